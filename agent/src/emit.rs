@@ -407,7 +407,7 @@ impl Emitter {
         let Self { request_log: log, config, counters, .. } = self;
         logs::push_session(&mut log.open, row_ends, facts, session, origin, now, &mut counters.truncated);
         set_row!(log.open.columns, { left_out: left_out, duplicate: is_duplicate });
-        let row = log.last();
+        let row = log.added(row_ends);
         if is_full(&log.open, config) {
             log.cut(now);
         }

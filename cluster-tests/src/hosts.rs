@@ -50,7 +50,7 @@ impl Host {
     /// Runs a line of the shell in the host's folder, and returns what it prints.
     pub fn run(&mut self, line: &str) -> Result<String> {
         const END: &str = "ended with ";
-        writeln!(self.input, "{line}\necho; echo '{END}'$?")?;
+        writeln!(self.input, "{line}\nprintf '\\n{END}%s\\n' $?")?;
         let mut printed = String::new();
         loop {
             let begin = printed.len();
@@ -72,7 +72,7 @@ impl Host {
     }
 
     /// Starts an agent that looks at packets. By eBPF it would see the processes of all hosts, because they
-    /// have one kernel.
+    /// have one kernel. The shell has its process id in `$agent`.
     pub fn start_agent(&mut self, machine_id: &str, servers: &[String], more: &str) -> Result<()> {
         let folder = self.folder.display();
         let text = format!(
@@ -80,7 +80,8 @@ impl Host {
              true\n[ebpf]\nenabled = \"off\"\n{more}\n"
         );
         std::fs::write(self.folder.join("agent.toml"), text)?;
-        self.spawn(&format!("{} --config agent.toml", binary("metaflow-agent").display()))
+        self.spawn(&format!("{} --config agent.toml", binary("metaflow-agent").display()))?;
+        self.run("agent=$!").map(drop)
     }
 
     /// Gives the host a container: a network of its own behind a bridge of the host, which forwards for it

@@ -9,11 +9,14 @@ use std::collections::VecDeque;
 
 use metaflow_schema::tables::L7_FLOW_LOG;
 
-use super::{Chunk, columns::Builder};
+use super::{Chunk, columns::Builder, row_ends::RowEnds};
 
-/// How long a complete batch rests: longer than a view waits for a better one, and than it takes until every
-/// node knows that the agent of another host sees a server.
+/// How long a complete batch rests: longer than a view waits for a better one.
 const REST_US: u64 = 1_000_000;
+/// The same if it has requests from other hosts, whose agents may count them. Such an agent takes up to 0.7 s
+/// to tell its node that it sees a new server, and other nodes hear of it 0.6 s later. The rest is for busy
+/// machines. Rows of metrics wait as long.
+const REST_FOR_OTHER_HOSTS_US: u64 = 3_000_000;
 
 /// Where a row is.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -27,17 +30,22 @@ pub(super) struct RequestLog {
     pub(super) open: Builder,
     /// Number of the open batch.
     number: u64,
+    /// How long the open batch will rest.
+    rest_us: u64,
     /// Complete batches with the time when they can go; the oldest first.
     resting: VecDeque<(u64, Builder)>,
 }
 
 impl RequestLog {
     pub(super) fn new() -> Self {
-        Self { open: Builder::new(&L7_FLOW_LOG), number: 0, resting: VecDeque::new() }
+        Self { open: Builder::new(&L7_FLOW_LOG), number: 0, rest_us: REST_US, resting: VecDeque::new() }
     }
 
-    /// The latest row.
-    pub(super) fn last(&self) -> Row {
+    /// Notes that a row with these ends was added to the open batch, and returns where it is.
+    pub(super) fn added(&mut self, row_ends: &RowEnds) -> Row {
+        if row_ends.may_come_from_other_host() {
+            self.rest_us = REST_FOR_OTHER_HOSTS_US;
+        }
         Row { batch: self.number, row: self.open.rows().saturating_sub(1) }
     }
 
@@ -57,7 +65,8 @@ impl RequestLog {
     pub(super) fn cut(&mut self, now: u64) {
         if self.open.rows() > 0 {
             let complete = std::mem::replace(&mut self.open, Builder::new(&L7_FLOW_LOG));
-            self.resting.push_back((now.saturating_add(REST_US), complete));
+            let rest_us = std::mem::replace(&mut self.rest_us, REST_US);
+            self.resting.push_back((now.saturating_add(rest_us), complete));
             self.number += 1;
         }
     }

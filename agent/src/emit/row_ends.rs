@@ -95,6 +95,13 @@ impl RowEnds {
         matches!(self.point, ObservationPoint::ClientProcess | ObservationPoint::ServerProcess)
     }
 
+    /// Whether the client is not known to be on this host.
+    pub(super) fn may_come_from_other_host(&self) -> bool {
+        use ObservationPoint::{Rest, Server, ServerProcess};
+        let is_here = self.client_pid != 0 || self.client_ip.is_loopback();
+        matches!(self.point, Server | ServerProcess | Rest) && !is_here
+    }
+
     /// Whether one end is MetaFlow itself.
     pub(super) fn is_own(&self, host: &dyn HostInfo) -> bool {
         host.is_own(self.client_pid) || host.is_own(self.server_pid)

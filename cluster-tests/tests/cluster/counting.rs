@@ -191,7 +191,13 @@ fn the_first_requests_to_new_servers_count_once_in_the_log_as_root() -> Result<(
         let ports: Vec<u16> = (8_001..8_021).collect();
         fleet.hosts[2].start_nginx_at("", &ports)?;
         let curl = "curl -fsS --retry 10 --retry-connrefused";
+        // The asking host is busy: its agent stands still for a second.
+        let pause = "kill -STOP $agent; sleep 1; kill -CONT $agent";
+        fleet.hosts[0].spawn(&format!("(sleep 1; {pause})"))?;
         fleet.hosts[0].run(&format!("{curl} --rate 5/s 'http://{serves}:[8001-8020]/'"))?;
+        // Both agents have sent all their rows.
+        let each = "SELECT agent, Sum(request) FROM flow_log.l7_flow_log GROUP BY agent ORDER BY agent";
+        fleet.expect(each, &["m-ha 20", "m-hc 20"]).await?;
         let sql = "SELECT Sum(request) AS requests FROM flow_log.l7_flow_log";
         fleet.expect(sql, &["20"]).await
     })
