@@ -133,6 +133,7 @@ pub enum Event<'a> {
     },
     /// A thread woke another one of its process.
     Woke {
+        time: u64,
         task: Task,
         other: u32,
     },
@@ -154,6 +155,8 @@ pub enum Event<'a> {
         time: u64,
         socket: u64,
         by_this_end: bool,
+        /// The sequence number behind all that the closing end has sent.
+        tcp_seq: u32,
     },
     /// Requests of a sampled connection that were only counted, since the last reported one. `error`: how
     /// those responses begin that are errors.
@@ -224,6 +227,7 @@ impl Event<'_> {
             | Self::Buffered { time, .. }
             | Self::Opened { time, .. }
             | Self::Connecting { time, .. }
+            | Self::Woke { time, .. }
             | Self::Closed { time, .. }
             | Self::Counted { time, .. }
             | Self::Sending { time, .. } => Some(time),
@@ -234,7 +238,6 @@ impl Event<'_> {
             | Self::TakeOver { .. }
             | Self::Fields { .. }
             | Self::Act { .. }
-            | Self::Woke { .. }
             | Self::ThreadExit { .. }
             | Self::Exec { .. } => None,
         }
@@ -325,7 +328,8 @@ pub fn read(record: &[u8]) -> Result<Event<'_>, Unusable> {
         kind::CONNECTING => Ok(Event::Connecting { time, socket, task }),
         kind::CLOSED if header.family == AF_UNIX => Ok(Event::UnixEnded { time, socket }),
         kind::CLOSED => {
-            Ok(Event::Closed { time, socket, by_this_end: header.flags & flag::CLOSED_HERE != 0 })
+            let by_this_end = header.flags & flag::CLOSED_HERE != 0;
+            Ok(Event::Closed { time, socket, by_this_end, tcp_seq: header.tcp_seq })
         }
         kind::COUNTED => {
             let counts = counts(rest).ok_or(Unusable::Short)?;
@@ -347,7 +351,7 @@ pub fn read(record: &[u8]) -> Result<Event<'_>, Unusable> {
         kind::TASK_WAKE => Ok(Event::Act { task, act: Act::Wakes, other: socket }),
         kind::TASK_SEND => Ok(Event::Act { task, act: Act::Sends, other: socket }),
         kind::TASK_WAIT => Ok(Event::Act { task, act: Act::Waits, other: socket }),
-        kind::WAKE => Ok(Event::Woke { task, other: socket as u32 }),
+        kind::WAKE => Ok(Event::Woke { time, task, other: socket as u32 }),
         kind::THREAD_EXIT => Ok(Event::ThreadExit { task }),
         kind::EXEC => Ok(Event::Exec { task }),
         _ => Err(Unusable::Kind),

@@ -191,6 +191,12 @@ pub(crate) trait Parser: Send {
         false
     }
 
+    /// Whether the parser would notice the end of the response that it reads. If the connection ends first,
+    /// the response was broken off.
+    fn sees_end_of_response(&self) -> bool {
+        false
+    }
+
     /// Continues after whole requests and responses that were not captured. Returns true if the parser keeps
     /// what later requests need (such as prepared statements); if false, it is replaced by a new parser.
     fn begin_anew(&mut self) -> bool {

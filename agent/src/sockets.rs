@@ -303,18 +303,8 @@ impl Sockets {
                 self.asks(task.pid);
                 self.connecting(socket, task);
             }
-            Event::Closed { time, socket, by_this_end } => {
-                let key = Key { socket, partner: None };
-                self.connecting.remove(&socket);
-                let closed_at = self.moment(time).wall_us;
-                if let Some(known) = self.sockets.get_mut(&key) {
-                    let until = time.saturating_add(CLOSED_KEPT_NS);
-                    known.closed_until = Some(until);
-                    known.closed_by = Some((if by_this_end { Way::Out } else { Way::In }, closed_at));
-                    self.closed.push_back((until, key));
-                    let asker = known.asker;
-                    self.threads.answered(asker, socket);
-                }
+            Event::Closed { time, socket, by_this_end, tcp_seq } => {
+                self.close(time, socket, if by_this_end { Way::Out } else { Way::In }, tcp_seq);
             }
             Event::Counted { time, socket, counts, error } => self.counted(time, socket, counts, error, out),
             Event::Cut { socket } => {
@@ -328,7 +318,7 @@ impl Sockets {
             Event::HandOver { task, place, stream } => self.hand_over(task, place, stream),
             Event::TakeOver { task, place, stream } => self.take_over(task, place, stream),
             Event::Fields { task, way, stream, fields } => self.told(task, way, stream, fields),
-            Event::Woke { task, other } => self.woke(task, other),
+            Event::Woke { time, task, other } => self.woke(time, task, other),
             Event::ThreadExit { task } => self.thread_ended(task),
             Event::Exec { task } => self.program_ended(task.pid),
         }
@@ -580,11 +570,21 @@ impl Sockets {
         }
         let is_loop = self.loops.contains_key(&pid);
         let Some(socket) = self.sockets.get(&key) else { return };
-        out.extend(self.sessions.drain(..).map(|session| socket.call(session, peer_pid, is_loop)));
+        for session in self.sessions.drain(..) {
+            let mut call = socket.call(session, peer_pid, is_loop);
+            self.thread_pools.link(&mut call);
+            out.push(call);
+        }
     }
 
     /// The process at the other end, if it is on this host.
     fn peer_pid(&self, key: Key, ends: SocketEnds) -> u32 {
         self.owners.get(&ends.other()).copied().unwrap_or_else(|| self.unix.peer_pid(key.socket))
     }
+}
+
+/// Gives out the number after `last`. 0 stands for none.
+fn next_trace(last: &mut u64) -> u64 {
+    *last = last.wrapping_add(1).max(1);
+    *last
 }

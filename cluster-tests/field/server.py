@@ -1,7 +1,7 @@
 """An HTTP server for the cases: python3 server.py PORT.
 
-Takes any method and path. Parts of the path change the answer: wait=SECONDS, status=CODE, size=BYTES, and
-body=SECONDS, how long the body comes after the head."""
+Takes any method and path. Parts of the path change the answer: wait=SECONDS, status=CODE, size=BYTES;
+body=SECONDS, how long the body comes after the head; sent=SHARE, after how much of it the server closes."""
 
 import re
 import sys
@@ -29,7 +29,9 @@ class Handler(BaseHTTPRequestHandler):
         if wait := self.number("body", 0):
             self.wfile.flush()
             time.sleep(wait)
-        self.wfile.write(b"x" * size)
+        sent = int(size * self.number("sent", 1))
+        self.wfile.write(b"x" * sent)
+        self.close_connection |= sent < size
 
     def __getattr__(self, name):
         if name.startswith("do_"):

@@ -30,8 +30,7 @@ class Workers {
 }
 END
     keep java Workers.java
-    wait_for_port 28023
-    seq 200 | xargs -P4 -I{} curl -s -o /dev/null 127.0.0.1:28023/work/{}
+    work_for_pool 28023
 }
 
 answer() { links 28022 | awk -F, '$1 == "wrong" || ($1 == "right" && $2 > 40) { print $1 }'; }

@@ -67,6 +67,20 @@ keep() {
     echo "$!" >>"$DEMO/pids"
 }
 
+# work_for_pool PORT: 50 requests for /work/N to a server with four workers, first four at a time, then more.
+# The first request shows the agent that there is a pool.
+work_for_pool() {
+    wait_for_port "$1"
+    curl -s -o /dev/null "127.0.0.1:$1/work/0"
+    until_true 30 "the first request" is_seen "$1"
+    seq 1 24 | xargs -P4 -I{} curl -s -o /dev/null "127.0.0.1:$1/work/{}"
+    seq 25 49 | xargs -P8 -I{} curl -s -o /dev/null "127.0.0.1:$1/work/{}"
+}
+
+is_seen() {
+    [[ "$(ask "SELECT Sum(request) FROM application.1s WHERE server_port = $1")" == [1-9]* ]]
+}
+
 # links PORT: requests to /.../N on this port were caused by requests for /work/N. Counts the traces in which
 # that is so, those that have no cause, and those with a wrong one.
 links() {
@@ -112,7 +126,7 @@ field_start() {
     # The traffic of the cases begins once a request was seen.
     serve 28000
     local started=$SECONDS
-    until [[ "$(ask "SELECT Sum(request) FROM application WHERE server_port = 28000")" == [1-9]* ]]; do
+    until is_seen 28000; do
         alive
         ((SECONDS - started < 60)) || demo_fail "no request was seen within 60 s" agent
         curl -s -o /dev/null 127.0.0.1:28000/

@@ -64,6 +64,14 @@ impl PayloadReader {
         self.conversation.set_config(config);
     }
 
+    /// Whether all payload before this sequence number was read, and none behind it.
+    pub(super) fn is_next(&self, direction: Direction, seq: u32) -> bool {
+        match direction {
+            Direction::ToServer => self.client.is_next(seq),
+            Direction::ToClient => self.server.is_next(seq),
+        }
+    }
+
     pub(super) fn reverse(&mut self) {
         std::mem::swap(&mut self.client, &mut self.server);
         self.turned = !self.turned;

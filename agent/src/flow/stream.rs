@@ -61,6 +61,11 @@ impl Stream {
         Self { started: true, next: seq, waiting: Vec::new() }
     }
 
+    /// Whether this is the next byte to hand over.
+    pub(super) fn is_next(&self, seq: u32) -> bool {
+        self.started && self.next == seq
+    }
+
     /// Whether payload waits for missing bytes.
     #[inline]
     pub(super) fn is_waiting(&self) -> bool {

@@ -39,7 +39,8 @@ impl Flow {
         }
         self.measure(packet, tcp, direction, verdict);
         if tcp.flags & (FIN | RST) != 0 {
-            self.ending.get_or_insert(Ending { by: direction, time: packet.timestamp });
+            let is_all_seen = self.reader.as_ref().is_some_and(|reader| reader.is_next(direction, tcp.seq));
+            self.ending.get_or_insert(Ending { by: direction, time: packet.timestamp, is_all_seen });
         }
         self.state =
             self.refusal(tcp, direction, verdict).unwrap_or_else(|| self.state.next(tcp.flags, direction));

@@ -154,6 +154,10 @@ impl Parser for Http1 {
         }
     }
 
+    fn sees_end_of_response(&self) -> bool {
+        matches!(self.responses.body, Body::Skipped | Body::ChunkSize)
+    }
+
     fn finish(&mut self, ctx: &Context<'_>, out: &mut Vec<Message>) {
         let Http1 { requests, responses, outstanding, awaits_body, upgraded } = self;
         for (side, is_request) in [(requests, true), (responses, false)] {

@@ -67,6 +67,10 @@ impl Parser for Http2 {
         side.told(stream, fields, is_to_come);
     }
 
+    fn sees_end_of_response(&self) -> bool {
+        true
+    }
+
     /// Clients that still talk wait for no answer.
     fn finish(&mut self, _ctx: &Context<'_>, out: &mut Vec<Message>) {
         let outcome = Outcome { status: ResponseStatus::Unknown, code: 0, exception: String::new() };

@@ -117,6 +117,10 @@ impl Parser for MySql {
         true
     }
 
+    fn sees_end_of_response(&self) -> bool {
+        !self.responses.stream.is_lost() && !self.reply.is_unclear()
+    }
+
     fn finish(&mut self, _ctx: &Context<'_>, out: &mut Vec<Message>) {
         if self.reply.is_open() {
             let received = self.responses.stream.progress().1;

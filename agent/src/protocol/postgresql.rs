@@ -97,6 +97,10 @@ impl Parser for PostgreSql {
         if shared.opaque { Progress::Done } else { Progress::Going }
     }
 
+    fn sees_end_of_response(&self) -> bool {
+        !self.responses.is_lost()
+    }
+
     fn finish(&mut self, _ctx: &Context<'_>, out: &mut Vec<Message>) {
         if let Some(request) = self.shared.commands.flush() {
             out.push(Message::Request(request.request));

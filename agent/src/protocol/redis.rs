@@ -177,6 +177,10 @@ impl Parser for Redis {
         self.requests.command.is_some() || self.requests.stream.is_amid()
     }
 
+    fn sees_end_of_response(&self) -> bool {
+        !self.responses.stream.is_lost()
+    }
+
     fn finish(&mut self, _ctx: &Context<'_>, _out: &mut Vec<Message>) {}
 }
 

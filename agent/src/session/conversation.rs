@@ -239,6 +239,7 @@ impl Conversation {
     pub(crate) fn hang_up(&mut self, ending: Ending, out: &mut Vec<SessionBox>) {
         let ending = ending.turned(self.reversed);
         if let State::Talking(talk) = &mut self.state {
+            talk.note_broken_responses(Some(ending));
             talk.pending.end(Some(ending), out);
         }
     }
@@ -249,6 +250,7 @@ impl Conversation {
         let ending = ending.map(|ending| ending.turned(self.reversed));
         let ctx = Context { config: &self.config, transport: self.transport, server_port: self.server_port };
         if let State::Talking(talk) = &mut self.state {
+            talk.note_broken_responses(ending);
             talk.parser.finish(&ctx, &mut talk.messages);
             talk.pair(out);
             talk.pending.end(ending, out);
@@ -335,6 +337,13 @@ fn last_of<'a>(segment: &Segment<'a>, rest: u64) -> Option<Segment<'a>> {
 }
 
 impl Talk {
+    fn note_broken_responses(&mut self, ending: Option<Ending>) {
+        let is_by_server = matches!(ending, Some(Ending { by: Direction::ToClient, is_all_seen: true, .. }));
+        if is_by_server && self.parser.sees_end_of_response() {
+            self.pending.break_off();
+        }
+    }
+
     fn count(&mut self, losses: &mut Losses) {
         losses.excess_requests += std::mem::take(&mut self.pending.excess);
         losses.resynchronisations += std::mem::take(&mut self.pending.losses);

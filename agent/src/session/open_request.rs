@@ -20,6 +20,7 @@ const HEAD_IS_ENOUGH_US: u64 = 1_000_000;
 /// Error texts of requests whose connection ended before the response.
 const GIVEN_UP: &str = "the client closed the connection before the response";
 const CLOSED: &str = "the server closed the connection without a response";
+const BROKEN_OFF: &str = "the server closed the connection in the middle of the response";
 /// Most kinds of requests that notes of one connection refer to.
 const KINDS_MAX: usize = 16;
 /// The texts that make a kind. They have few values.
@@ -57,6 +58,8 @@ pub struct Ending {
     pub by: Direction,
     /// Microseconds since 1970.
     pub time: u64,
+    /// The last bytes that this side sent were seen. So what is missing of a message was never sent.
+    pub is_all_seen: bool,
 }
 
 impl Ending {
@@ -168,7 +171,7 @@ impl Open {
 
     /// Makes the session of a request whose connection has ended.
     pub(super) fn cut_off(mut self, ending: Ending) -> SessionBox {
-        let Ending { by, time } = ending;
+        let Ending { by, time, is_all_seen: _ } = ending;
         match (by, self.answer) {
             _ if !self.is_owed() => self.leave(time),
             (Direction::ToServer, Answer::Head) if !self.waits_behind_head(time) => {}
@@ -187,6 +190,18 @@ impl Open {
             (Direction::ToClient, _) => {}
         }
         self.into_session()
+    }
+
+    /// The server has closed the connection although a response was not complete.
+    pub(super) fn break_off(&mut self) {
+        if self.answer == Answer::Nothing || self.waits || self.is_doubted {
+            return;
+        }
+        let session = self.session();
+        if !session.has_failed() {
+            session.status = ResponseStatus::ServerError;
+            session.texts.set(Text::Exception, BROKEN_OFF);
+        }
     }
 
     /// The request will not be answered, or its response will not be completed.

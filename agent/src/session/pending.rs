@@ -144,6 +144,15 @@ impl Pending {
         self.due = u64::MAX;
     }
 
+    /// Responses that have begun will never be completed.
+    pub(super) fn break_off(&mut self) {
+        for entry in &mut self.entries {
+            if let Entry::Open(open) = entry {
+                open.break_off();
+            }
+        }
+    }
+
     /// Responses of the open requests may have been lost.
     pub(super) fn doubt(&mut self) {
         for entry in &mut self.entries {

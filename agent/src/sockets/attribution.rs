@@ -2,7 +2,7 @@
 
 use metaflow_schema::enums::{L7Protocol, L7Type, ObservationPoint};
 
-use super::{Call, Key, Sockets};
+use super::{Call, Key, Sockets, next_trace};
 use crate::events::{Task, Way};
 use crate::session::Session;
 
@@ -20,9 +20,8 @@ impl Sockets {
             (false, Way::In) => {
                 let asked = is_turn || begins == Some(true);
                 if asked {
-                    self.trace = self.trace.wrapping_add(1).max(1);
-                    self.thread_pools.serves(task.pid, self.trace);
-                    socket.trace = self.trace;
+                    self.thread_pools.serves(task.pid, thread);
+                    socket.trace = next_trace(&mut self.trace);
                     if let Some(known) = known {
                         known.asked(socket.trace);
                     }
@@ -60,7 +59,7 @@ impl Sockets {
                     self.coroutine_asks(key, task, begins);
                 } else {
                     if begins {
-                        self.thread_pools.asks(task.pid, thread);
+                        self.thread_pools.asks(task.pid, thread, self.latest_ns, &mut self.trace);
                     }
                     socket.trace = thread.trace;
                     socket.is_doubted = false;
@@ -68,6 +67,7 @@ impl Sockets {
             }
             // A server that speaks first (a greeting) answers no request.
             (true, Way::In) => {
+                self.thread_pools.hears(&mut thread.pool, self.latest_ns);
                 // A thread that serves a request works for it until it is answered, and a task that takes
                 // work from queues finds its request there.
                 if socket.has_sent && thread.served == 0 && !self.tasks.has_sources(task) {
@@ -83,9 +83,6 @@ impl Sockets {
     pub(super) fn after(&mut self, task: Task, way: Way, next: u64, calls: &[Call]) {
         for call in calls.iter().filter(|call| is_over(&call.session)) {
             self.tasks_after(call);
-            if call.point == ObservationPoint::ServerProcess {
-                self.thread_pools.answered(call.worked_for);
-            }
             let has_sources = self.tasks.has_sources(task);
             let thread = self.threads.at(task);
             if let Some(known) = self.loops.get_mut(&task.pid) {

@@ -3,7 +3,7 @@
 
 use super::socket::Socket;
 use super::threads::EARLY_MAX;
-use super::{Key, Sockets};
+use super::{Key, Sockets, next_trace};
 use crate::events::{self, HeaderField, Task, Way};
 
 impl Sockets {
@@ -12,8 +12,7 @@ impl Sockets {
     pub(super) fn hand_over(&mut self, task: Task, place: u64, stream: u32) {
         let is_client = self.last_socket(task).map(|socket| socket.is_client_now());
         if stream != 0 && is_client != Some(true) {
-            let trace = self.trace.wrapping_add(1).max(1);
-            self.trace = trace;
+            let trace = next_trace(&mut self.trace);
             let thread = self.threads.at(task);
             thread.trace = trace;
             if let Some(socket) = self.last_socket(task) {

@@ -1,9 +1,10 @@
 //! Ends sockets that are closed or silent, and gives up requests that wait too long on the others.
 
-use super::{Call, Key, SocketVerdict, Sockets, unix};
-use crate::events::Task;
+use super::socket::ClosedBy;
+use super::{CLOSED_KEPT_NS, Call, Key, SocketVerdict, Sockets, unix};
+use crate::events::{Task, Way};
 use crate::metrics::Unread;
-use crate::session::{Ending, Transport};
+use crate::session::Transport;
 
 /// A socket that was silent for this long is taken for closed, since the report of its end may have been
 /// lost.
@@ -33,11 +34,24 @@ impl Sockets {
         self.loops.remove(&pid);
     }
 
+    /// A connection was closed by the side whose bytes go this way and end at `tcp_seq`.
+    pub(super) fn close(&mut self, time: u64, socket: u64, way: Way, tcp_seq: u32) {
+        let key = Key { socket, partner: None };
+        self.connecting.remove(&socket);
+        let time_us = self.moment(time).wall_us;
+        let Some(known) = self.sockets.get_mut(&key) else { return };
+        let until = time.saturating_add(CLOSED_KEPT_NS);
+        known.closed_until = Some(until);
+        known.closed_by = Some(ClosedBy { way, time_us, tcp_seq });
+        self.closed.push_back((until, key));
+        self.threads.answered(known.asker, socket);
+    }
+
     /// Ends a socket, and hands out the requests that were still open on it.
     pub(super) fn end(&mut self, key: Key, out: &mut Vec<Call>) {
         self.count_unseen_tls(key);
         let Some(socket) = self.sockets.get_mut(&key) else { return };
-        let ending = socket.closed_by.map(|(way, time)| Ending { by: socket.direction(way), time });
+        let ending = socket.ending();
         if let Some(conversation) = &mut socket.conversation {
             conversation.finish(ending, &mut self.sessions);
             conversation.take_losses().add_to(&mut self.unread, conversation.protocol());

@@ -12,7 +12,7 @@ use super::{Call, Moment, SocketVerdict, VerdictTarget};
 use crate::events::{SocketEnds, Task, Way, is_within_host};
 use crate::flow::{Ends, FlowFacts};
 use crate::protocol;
-use crate::session::{Conversation, Direction, Looks, Segment, Session, SessionBox, Transport};
+use crate::session::{Conversation, Direction, Ending, Looks, Segment, Session, SessionBox, Transport};
 
 /// Most HTTP/2 streams of a connection to remember; servers commonly allow 100 to 250 at the same time.
 const STREAMS_MAX: usize = 256;
@@ -69,8 +69,7 @@ pub(super) struct Socket {
     /// Set when the socket was closed: until then its last bytes may still be reported (same clock as
     /// `used`).
     pub(super) closed_until: Option<u64>,
-    /// The way of what the side says that closed the connection, and when it did, in microseconds since 1970.
-    pub(super) closed_by: Option<(Way, u64)>,
+    pub(super) closed_by: Option<ClosedBy>,
     /// HTTP/2 streams that were passed between coroutines, with the number of their request.
     streams: VecDeque<(u32, u64)>,
     /// TCP sequence numbers before which the kernel copies no payload: sent, received.
@@ -78,6 +77,16 @@ pub(super) struct Socket {
     sent: Stream,
     received: Stream,
     pub(super) conversation: Option<Box<Conversation>>,
+}
+
+/// The side that closed a connection.
+#[derive(Debug, Clone, Copy)]
+pub(super) struct ClosedBy {
+    /// The way of what it sent, and the TCP sequence number behind that.
+    pub(super) way: Way,
+    pub(super) tcp_seq: u32,
+    /// Microseconds since 1970.
+    pub(super) time_us: u64,
 }
 
 impl Socket {
@@ -177,6 +186,14 @@ impl Socket {
             Way::Out => &mut self.sent,
             Way::In => &mut self.received,
         }
+    }
+
+    /// How the connection ended, if that was seen.
+    pub(super) fn ending(&mut self) -> Option<Ending> {
+        let ClosedBy { way, tcp_seq, time_us } = self.closed_by?;
+        // A TLS library may hold plain text that its program never asked for.
+        let is_all_seen = !self.is_tls && self.stream(way).ends_at(tcp_seq);
+        Some(Ending { by: self.direction(way), time: time_us, is_all_seen })
     }
 
     /// Starts anew with the plain text inside TLS; what was seen before says nothing about it.

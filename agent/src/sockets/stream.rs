@@ -63,6 +63,11 @@ impl Stream {
         expected.is_some_and(|expected| expected != tcp_seq)
     }
 
+    /// Whether the last bytes that were seen end at this sequence number. A FIN takes one number, too.
+    pub(super) fn ends_at(&self, tcp_seq: u32) -> bool {
+        self.expected.is_some_and(|expected| tcp_seq.wrapping_sub(expected) <= 1)
+    }
+
     /// Accepts any sequence number next, without a gap.
     pub(super) fn pass_over(&mut self) {
         self.expected = None;

@@ -81,7 +81,7 @@ impl Host {
     /// `by_this_end`: the process of this socket has closed it.
     pub(super) fn end(&mut self, socket: u64, by_this_end: bool) {
         let time = self.now;
-        self.event(Event::Closed { time, socket, by_this_end });
+        self.event(Event::Closed { time, socket, by_this_end, tcp_seq: 0 });
     }
 
     pub(super) fn now(&self) -> u64 {
@@ -148,7 +148,7 @@ fn the_last_bytes_of_a_connection_that_was_reset_belong_to_it() {
     host.open(101);
     host.transfer(101, 20, Way::In, GET);
     let time = host.now;
-    host.event(Event::Closed { time, socket: 101, by_this_end: false });
+    host.event(Event::Closed { time, socket: 101, by_this_end: false, tcp_seq: 0 });
     host.event(Event::Transfer { time, socket: 101, ends: reset(101), tcp_seq: 7_000, data });
     let call = host.call();
     assert_eq!((call.facts.ends.server_port, call.session.l7_type), (801, L7Type::Session));

@@ -4,6 +4,7 @@ use std::collections::VecDeque;
 
 use rustc_hash::FxHashMap;
 
+use super::thread_pools::PoolThread;
 use super::tls_plaintext::Name;
 use crate::events::{Task, Way};
 
@@ -41,8 +42,7 @@ pub(super) struct Thread {
     pub(super) has_written: bool,
     /// The socket on which a request came that nobody has begun to answer; 0: none.
     pub(super) asked: u64,
-    /// Whether another thread gave it the work for `trace` (see `thread_pools`).
-    pub(super) is_given: bool,
+    pub(super) pool: PoolThread,
     /// HTTP/2 streams whose connection is not known yet, with the numbers of their requests.
     pub(super) early: Vec<(u32, u64)>,
     /// The socket of the plain text that it read or wrote last. Another coroutine may do the encrypted
@@ -212,9 +212,8 @@ impl<K: Copy + Eq + std::hash::Hash, V: Default> Recent<K, V> {
         self.young.get(key).or_else(|| self.old.get(key))
     }
 
-    fn remove(&mut self, key: &K) {
-        self.young.remove(key);
-        self.old.remove(key);
+    pub(super) fn remove(&mut self, key: &K) -> Option<V> {
+        self.young.remove(key).or_else(|| self.old.remove(key))
     }
 }
 

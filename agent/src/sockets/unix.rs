@@ -13,6 +13,7 @@ use std::collections::VecDeque;
 
 use rustc_hash::FxHashMap;
 
+use super::socket::ClosedBy;
 use super::{Call, Key, Sockets};
 use crate::events::{Data, SocketEnds, UnixEnd, Way};
 use crate::session::{SessionBox, Text};
@@ -226,7 +227,7 @@ impl Sockets {
                 let key = Key { socket, partner: None };
                 let closed_at = self.moment(due.saturating_sub(ENDED_KEPT_NS)).wall_us;
                 if let Some(known) = self.sockets.get_mut(&key) {
-                    known.closed_by = Some((by, closed_at));
+                    known.closed_by = Some(ClosedBy { way: by, time_us: closed_at, tcp_seq: 0 });
                     self.threads.answered(known.asker, socket);
                 }
                 self.end(key, out);

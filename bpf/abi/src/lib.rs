@@ -29,7 +29,7 @@ pub struct Header {
     /// Process and thread ids in the initial namespace; 0 if the record is not about the current task.
     pub pid: u32,
     pub thread: u32,
-    /// TCP sequence number of the first byte.
+    /// TCP sequence number of the first byte; with `CLOSED`, the one behind all that the closing end sent.
     pub tcp_seq: u32,
     pub local_port: u16,
     pub remote_port: u16,

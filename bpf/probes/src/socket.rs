@@ -264,8 +264,11 @@ fn change(sk: *const u8, before: i32, after: i32) {
     };
     let Some(Task { pid, thread }) = task else { return };
     let key = key(sk);
+    let mut tcp_seq = 0;
     if kind == kind::CLOSED {
         sampled::end(key);
+        let [sent, received] = [constant(constant::TCP_WRITE_SEQ), constant(constant::TCP_RCV_NXT)];
+        tcp_seq = read(sk, if flags == flag::CLOSED_HERE { sent } else { received }).unwrap_or(0);
     }
     let is_told = record::submit_short(
         #[inline(always)]
@@ -275,6 +278,7 @@ fn change(sk: *const u8, before: i32, after: i32) {
             header.pid = pid;
             header.thread = thread;
             header.socket = key;
+            header.tcp_seq = tcp_seq;
             socket.describe(header);
         },
     );

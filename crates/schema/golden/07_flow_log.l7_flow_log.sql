@@ -44,7 +44,7 @@ CREATE TABLE IF NOT EXISTS flow_log.`l7_flow_log`
     `req_tcp_seq` UInt32 COMMENT 'TCP sequence number of the request; for Unix sockets a number that both ends share' CODEC(T64, ZSTD(1)),
     `resp_tcp_seq` UInt32 COMMENT 'TCP sequence number of the response; for Unix sockets a number that both ends share' CODEC(T64, ZSTD(1)),
     `syscall_trace_id_request` UInt64 COMMENT 'number shared with the requests of the same process that caused this one or were caused by it' CODEC(T64, ZSTD(1)),
-    `syscall_trace_id_response` UInt64 COMMENT 'a second such number, given when the response was seen' CODEC(T64, ZSTD(1)),
+    `syscall_trace_id_response` UInt64 COMMENT 'a second such number, for what a pool of threads asked for this request; else the same' CODEC(T64, ZSTD(1)),
     `syscall_thread_0` UInt32 COMMENT 'thread of the client' CODEC(T64, ZSTD(1)),
     `syscall_thread_1` UInt32 COMMENT 'thread of the server' CODEC(T64, ZSTD(1)),
     `syscall_coroutine_0` UInt64 COMMENT 'coroutine of the client' CODEC(T64, ZSTD(1)),
@@ -112,7 +112,7 @@ CREATE TABLE IF NOT EXISTS flow_log.`l7_flow_log`
     `tag_source_1` UInt8 COMMENT 'how the tags were found' CODEC(T64, LZ4),
     INDEX by_time `time` TYPE minmax GRANULARITY 1,
     INDEX by_trace_id `trace_id` TYPE bloom_filter(0.01) GRANULARITY 1,
-    PROJECTION by_time_shared (SELECT start_time, time, agent_id, observation_point, req_tcp_seq, resp_tcp_seq, syscall_trace_id_request, trace_id, x_request_id_0, x_request_id_1, auto_service_type_1, auto_service_id_1, l7_protocol ORDER BY time)
+    PROJECTION by_time_shared (SELECT start_time, time, agent_id, observation_point, req_tcp_seq, resp_tcp_seq, syscall_trace_id_request, syscall_trace_id_response, trace_id, x_request_id_0, x_request_id_1, auto_service_type_1, auto_service_id_1, l7_protocol ORDER BY time)
 )
 ENGINE = MergeTree
 PARTITION BY toStartOfHour(time)

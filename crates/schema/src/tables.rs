@@ -77,6 +77,7 @@ const TRACE_PROJECTIONS: &[Projection] = &[Projection {
         "req_tcp_seq",
         "resp_tcp_seq",
         "syscall_trace_id_request",
+        "syscall_trace_id_response",
         "trace_id",
         "x_request_id_0",
         "x_request_id_1",

@@ -109,7 +109,10 @@ impl Keys {
             .map(|ids| select(&COLUMNS[..=SHARED], &format!("trace_id IN ({})", ids.join(", ")), span))
             .collect();
         let mut parts: Vec<(&[&str], Vec<String>)> = vec![
-            (&["syscall_trace_id_request"], syscalls.iter().map(u64::to_string).collect()),
+            (
+                &["syscall_trace_id_request", "syscall_trace_id_response"],
+                syscalls.iter().map(u64::to_string).collect(),
+            ),
             (&["req_tcp_seq"], requests.iter().map(u32::to_string).collect()),
             (&["resp_tcp_seq"], responses.iter().map(u32::to_string).collect()),
             (&["x_request_id_0", "x_request_id_1"], texts(x_requests)),
@@ -203,7 +206,7 @@ mod tests {
         keys.x_requests.insert("it's".to_owned());
         keys.x_requests.insert("a\\".to_owned());
         let statements = keys.statements(Span { from: 1_700_000_000, to: 1_700_000_100 });
-        assert_eq!(statements.len(), 1 + (4_000 + 4_000 + 3_999 + 2 * 4_000_usize).div_ceil(VALUES_MAX));
+        assert_eq!(statements.len(), 1 + (2 * 4_000 + 4_000 + 3_999 + 2 * 4_000_usize).div_ceil(VALUES_MAX));
         let request = Request { database: Some("flow_log"), now_seconds: 1_700_000_000, timezone: None };
         for statement in &statements {
             let Compiled::Select { sql, columns, .. } = compile(statement, &request).unwrap() else {

@@ -26,6 +26,7 @@ row! {
     req_tcp_seq: u32 = "req_tcp_seq",
     resp_tcp_seq: u32 = "resp_tcp_seq",
     syscall_trace_id_request: u64 = "syscall_trace_id_request",
+    syscall_trace_id_response: u64 = "syscall_trace_id_response",
     #[serde(deserialize_with = "text")]
     trace_id: String = "trace_id",
     #[serde(deserialize_with = "text")]
@@ -41,8 +42,6 @@ row! {
     flow_id: u64 = "flow_id",
     #[serde(default)]
     request_id: u64 = "request_id",
-    #[serde(default)]
-    syscall_trace_id_response: u64 = "syscall_trace_id_response",
     #[serde(default)]
     signal_source: u8 = "signal_source",
     #[serde(default)]
@@ -117,7 +116,7 @@ row! {
 }
 
 /// Columns that look-ups read.
-pub(super) const SHARED: usize = 13;
+pub(super) const SHARED: usize = 14;
 
 /// A name that is not known is null.
 fn text<'de, D: Deserializer<'de>>(deserializer: D) -> Result<String, D::Error> {

@@ -40,6 +40,19 @@ fn a_connection_that_ends_before_the_response_tells_who_ended_it() {
 }
 
 #[test]
+fn a_response_is_broken_off_only_if_no_packet_before_the_end_is_missing() {
+    const BEGUN: &[u8] = b"HTTP/1.1 200 OK\r\nContent-Length: 9\r\n\r\nabc";
+    let [request, mut response] = exchange(1_000, 101, 501);
+    (response.payload, response.payload_length) = (BEGUN, BEGUN.len() as u32);
+    for (missing, expected) in [(0, ResponseStatus::ServerError), (6, ResponseStatus::Normal)] {
+        let end = down(9_000, FIN | ACK, 501 + BEGUN.len() as u32 + missing, 101 + GET.len() as u32, 0);
+        let mut packets = handshake();
+        packets.extend([request, response, end]);
+        assert_eq!(requests_within(12, &packets), [(expected, Some(700))]);
+    }
+}
+
+#[test]
 fn a_client_that_closes_its_side_may_still_get_the_response() {
     let [request, response] = exchange(1_000, 101, 501);
     let next = 101 + GET.len() as u32;

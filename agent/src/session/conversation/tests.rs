@@ -1,5 +1,6 @@
 //! Tests of conversations, each written as a list of payloads with direction and time.
 
+mod broken_responses;
 mod damaged_streams;
 mod waiting;
 
@@ -77,7 +78,7 @@ impl Talker {
 
     /// One side ends the connection: the one that speaks in this direction.
     pub(crate) fn ended_by(&mut self, by: Direction, time: u64) -> &mut Self {
-        self.conversation.finish(Some(Ending { by, time }), &mut self.sessions);
+        self.conversation.finish(Some(Ending { by, time, is_all_seen: false }), &mut self.sessions);
         self
     }
 

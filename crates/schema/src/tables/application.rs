@@ -96,7 +96,7 @@ pub(super) const REQUEST: &[Declared] = columns! {
     33 => resp_tcp_seq: U32 Plain;
     /// number shared with the requests of the same process that caused this one or were caused by it
     34 => syscall_trace_id_request: U64 Plain;
-    /// a second such number, given when the response was seen
+    /// a second such number, for what a pool of threads asked for this request; else the same
     35 => syscall_trace_id_response: U64 Plain;
     /// thread of the client
     36 => syscall_thread_0: U32 Plain;
