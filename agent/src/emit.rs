@@ -341,7 +341,7 @@ impl Emitter {
         let mut counts = self.look(row_ends, facts, session.l7_type == L7Type::Session, part, now);
         let Ends { client_port, server_port, .. } = facts.ends;
         let rank = events::rank(client_port, server_port, session.sequence());
-        let left_out = self.limit.admit(now, rank, row_ends);
+        let left_out = self.limit.admit(now, rank, row_ends, &session);
         if let Some(left_out) = left_out {
             let row =
                 self.log((row_ends, facts, &session, origin), left_out, counts == Counts::Elsewhere, now);

@@ -45,6 +45,8 @@ pub mod reason {
     pub const CONNECTION_ENDS: &str = "connection_ends";
     /// Records of the eBPF programs that were lost because their ring was full.
     pub const EVENT_DROPS: &str = "event_drops";
+    /// Long transfers of which only the ends were copied, because the agent did not keep up.
+    pub const SHORTENED_TRANSFERS: &str = "shortened_transfers";
     /// Socket transfers whose bytes could not be read (sendfile, io_uring).
     pub const UNSEEN_TRANSFERS: &str = "unseen_transfers";
     /// TLS connections whose plain text was not seen, because the program has no known TLS library or no

@@ -179,6 +179,8 @@ pub struct Losses {
     pub unix_datagrams: u64,
     /// Operations given to io_uring, on kernels that do not show which of them are transfers.
     pub submitted: u64,
+    /// Long transfers of which only the ends were copied, because the ring was filling up.
+    pub shortened: u64,
     /// Programs in Go that cannot be probed.
     pub unseen_go: u64,
 }
@@ -471,6 +473,7 @@ impl Probes {
             unseen: sum(&self.counters, counter::UNSEEN),
             unix_datagrams: sum(&self.counters, counter::UNIX_DATAGRAMS),
             submitted: sum(&self.counters, counter::SUBMITTED),
+            shortened: sum(&self.counters, counter::SHORTENED),
             unseen_go: self.uprobes.as_ref().map_or(0, Uprobes::unseen_go),
         }
     }

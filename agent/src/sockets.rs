@@ -572,7 +572,7 @@ impl Sockets {
         let Some(socket) = self.sockets.get(&key) else { return };
         for session in self.sessions.drain(..) {
             let mut call = socket.call(session, peer_pid, is_loop);
-            self.thread_pools.link(&mut call);
+            self.thread_pools.link(&mut call, self.latest_ns);
             out.push(call);
         }
     }

@@ -1,5 +1,5 @@
 # shellcheck shell=bash
-# Large results do not hide the answers to the small statements around them.
+# Large results have their size, and do not hide the answers to the small statements around them.
 
 traffic() {
     python3 - "$MARIADB" <<'END'
@@ -27,11 +27,14 @@ answer() {
     ask "SELECT Enum(response_status), Count(row) FROM l7_flow_log WHERE server_port = $MARIADB
         AND duplicate = 0 AND request_resource LIKE '%_answer%' GROUP BY response_status
         ORDER BY response_status"
+    ask "SELECT attribute.db.response.returned_rows, Count(row) FROM l7_flow_log WHERE server_port = $MARIADB
+        AND duplicate = 0 AND request_resource LIKE '%large_answer%' AND response_length > 36000 GROUP BY 1"
 }
 
 right() {
     cat <<'END'
 normal,505
 client error,5
+300,5
 END
 }

@@ -5,31 +5,52 @@
 //! all views of a request share (as in the kernel's own sampling), so a request is logged with all its views
 //! or not at all.
 //!
-//! A row says how many requests to the same server had no row since the last one that has, so that sums over
-//! the log agree with the metrics. If no other row follows within a second, the last of these requests gets
-//! one.
+//! A row says how many requests with the same server, client and outcome had no row since the last one that
+//! has, so that sums over the log agree with the metrics. If no other row follows within a second, the last
+//! of these requests gets one. Where that would be too many rows, only the server has to be the same.
 
 use std::net::IpAddr;
 
-use metaflow_schema::enums::ObservationPoint;
+use metaflow_schema::enums::{L7Type, ObservationPoint, ResponseStatus};
 use rustc_hash::FxHashMap;
 
 use super::{logs::Origin, row_ends::RowEnds};
-use crate::{flow::FlowFacts, session::SessionBox};
+use crate::{
+    flow::FlowFacts,
+    session::{Session, SessionBox},
+};
 
 /// Shares are fractions of this number.
 const WHOLE: u64 = 1 << 32;
-/// Most servers whose requests without a row are remembered. Those of others are missing in sums over the
+/// Most groups whose requests without a row are remembered. Those of others are missing in sums over the
 /// log.
-const SERVERS_MAX: usize = 4_096;
+const GROUPS_MAX: usize = 4_096;
 
-/// How long requests without a row wait for the next row of their server.
+/// How long requests without a row wait for the next row of their group.
 const WAIT_US: u64 = 1_000_000;
 
-/// The server of a request, and where the request was seen.
-type Server = (IpAddr, u16, ObservationPoint);
+/// One in so many rows may be added to tell clients and outcomes apart.
+const ROWS_PER_GROUP: u32 = 10;
 
-/// Requests to one server that have no row.
+/// Requests for which one row can stand.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]
+struct Group {
+    /// With the place where the requests were seen.
+    server: (IpAddr, u16, ObservationPoint),
+    /// None: any.
+    client_and_outcome: Option<(IpAddr, u32, L7Type, ResponseStatus)>,
+}
+
+impl Group {
+    /// The narrow and the wide group of a request.
+    fn both(row_ends: &RowEnds, session: &Session) -> [Self; 2] {
+        let server = (row_ends.server_ip, row_ends.server_port, row_ends.point);
+        let narrow = (row_ends.client_ip, row_ends.client_pid, session.l7_type, session.status);
+        [Some(narrow), None].map(|client_and_outcome| Self { server, client_and_outcome })
+    }
+}
+
+/// Requests of one group that have no row.
 #[derive(Debug)]
 pub(super) struct LeftOut {
     pub requests: u32,
@@ -53,8 +74,8 @@ pub(super) struct RowSampler {
     share: u64,
     /// Requests that have no row, since the start.
     pub(super) left_out: u64,
-    /// Those since the last row of each server.
-    waiting: FxHashMap<Server, LeftOut>,
+    /// Those since the last row of each group.
+    waiting: FxHashMap<Group, LeftOut>,
 }
 
 impl RowSampler {
@@ -76,27 +97,38 @@ impl RowSampler {
 
     /// Whether a request gets a row; if so, how many others without a row this one stands for. `now` is in
     /// microseconds; `rank` is that of the request.
-    pub(super) fn admit(&mut self, now: u64, rank: u32, row_ends: &RowEnds) -> Option<u32> {
-        let is_kept = self.admits(now, rank);
-        is_kept.then(|| self.waiting.remove(&server(row_ends)).map_or(0, |left_out| left_out.requests))
+    pub(super) fn admit(
+        &mut self,
+        now: u64,
+        rank: u32,
+        row_ends: &RowEnds,
+        session: &Session,
+    ) -> Option<u32> {
+        self.admits(now, rank).then(|| {
+            let groups = Group::both(row_ends, session);
+            let waiting = groups.iter().filter_map(|group| self.waiting.remove(group));
+            waiting.map(|left_out| left_out.requests).fold(0, u32::saturating_add)
+        })
     }
 
     /// Notes requests that get no row.
     pub(super) fn leave_out(&mut self, mut left_out: LeftOut) {
         self.left_out += u64::from(left_out.requests);
-        let server = server(&left_out.row_ends);
-        if let Some(known) = self.waiting.get_mut(&server) {
+        let [narrow, wide] = Group::both(&left_out.row_ends, &left_out.session);
+        let has_room = self.waiting.len() < (GROUPS_MAX / 2).min((self.rows_max / ROWS_PER_GROUP) as usize);
+        let group = if has_room || self.waiting.contains_key(&narrow) { narrow } else { wide };
+        if let Some(known) = self.waiting.get_mut(&group) {
             left_out.requests = left_out.requests.saturating_add(known.requests);
             left_out.since = known.since;
             *known = left_out;
-        } else if self.waiting.len() < SERVERS_MAX {
-            self.waiting.insert(server, left_out);
+        } else if self.waiting.len() < GROUPS_MAX {
+            self.waiting.insert(group, left_out);
         }
     }
 
     /// Takes out the requests that have waited too long for the next row.
     pub(super) fn overdue(&mut self, now: u64) -> Vec<LeftOut> {
-        let is_overdue = |_: &Server, left_out: &mut LeftOut| left_out.since.saturating_add(WAIT_US) <= now;
+        let is_overdue = |_: &Group, left_out: &mut LeftOut| left_out.since.saturating_add(WAIT_US) <= now;
         self.waiting.extract_if(is_overdue).map(|(_, left_out)| left_out).collect()
     }
 
@@ -121,10 +153,6 @@ impl RowSampler {
         self.kept += u32::from(is_kept);
         is_kept
     }
-}
-
-fn server(row_ends: &RowEnds) -> Server {
-    (row_ends.server_ip, row_ends.server_port, row_ends.point)
 }
 
 #[cfg(test)]

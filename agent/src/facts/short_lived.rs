@@ -137,8 +137,11 @@ impl ShortLivedProcesses {
             }
             if let Some(process) = look(*pid) {
                 guest.process = process;
-            } else if let Some(parent) = parent(*pid, names, &snapshot.processes) {
-                // It has ended. It was in the same container, pod or unit.
+            } else if guest.process.container_id.is_empty()
+                && let Some(parent) = parent(*pid, names, &snapshot.processes)
+            {
+                // It has ended. It was in the same container, pod or unit. When a container has ended, too,
+                // the nearest parent is its runtime, which says less than what was known.
                 guest.process.unit.clone_from(&parent.unit);
                 guest.process.container_id.clone_from(&parent.container_id);
                 guest.process.pod_uid.clone_from(&parent.pod_uid);
@@ -208,6 +211,11 @@ mod tests {
         let mut snapshot = Snapshot::default();
         let script = Process { pid: 20, container_id: "web".to_owned(), ..Process::default() };
         snapshot.processes.insert(20, script);
+        guests.add_to(&mut snapshot, |_| None);
+        assert_eq!(snapshot.processes[&22].container_id, "web");
+        // The container ends.
+        guests.began(20, 1, "sh");
+        snapshot.processes = [(1, Process::default())].into();
         guests.add_to(&mut snapshot, |_| None);
         assert_eq!(snapshot.processes[&22].container_id, "web");
     }

@@ -9,7 +9,11 @@ const RECENT: Duration = Duration::from_secs(60);
 
 /// What was lost for each reason, and what helps. Other reasons are no losses: that something cannot be read,
 /// or is left out to keep the agent's limits, is told elsewhere.
-const WORDS: [(&str, &str); 8] = [
+const WORDS: [(&str, &str); 9] = [
+    (
+        reason::SHORTENED_TRANSFERS,
+        "long transfers were read in part, because they came faster than the agent read: raise ebpf.ring",
+    ),
     (
         reason::EVENT_DROPS,
         "events of processes were lost, because they came faster than the agent read them: raise ebpf.ring",

@@ -420,8 +420,9 @@ impl Thread {
         self.set_process_verdicts(&facts);
         let Some(probes) = &self.probes else { return };
         let losses = probes.losses();
-        let Losses { dropped, unseen, unix_datagrams, submitted, unseen_go } = self.counted;
+        let Losses { dropped, unseen, unix_datagrams, submitted, shortened, unseen_go } = self.counted;
         self.metrics.lose(reason::EVENT_DROPS, losses.dropped.saturating_sub(dropped));
+        self.metrics.lose(reason::SHORTENED_TRANSFERS, losses.shortened.saturating_sub(shortened));
         self.metrics.lose(reason::UNSEEN_TRANSFERS, losses.unseen.saturating_sub(unseen));
         self.metrics.lose(reason::IO_URING_SUBMISSIONS, losses.submitted.saturating_sub(submitted));
         self.metrics.lose(reason::UNSEEN_GO, losses.unseen_go.saturating_sub(unseen_go));

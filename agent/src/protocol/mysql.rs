@@ -27,7 +27,7 @@ pub(crate) static PROTOCOL: Protocol = Protocol {
     ports: &[3306, 3307, 6033, 33060],
     pairing: Pairing::Order,
     timeout_us: super::CONNECTION_TIMEOUT_US,
-    has_brief_answers: true,
+    has_brief_answers: false,
     counting: Some(Counting {
         // Queries (3) and prepared statements that run (23) change nothing for later commands.
         rule: Rule {

@@ -13,13 +13,14 @@ use crate::events::rank;
 
 /// Merges the calls that get no row of their own. `share` of 2^32 requests keep a row.
 pub fn merge_calls(calls: &mut Vec<Call>, share: u32) {
-    // Index of the last merged call of each flow and bucket of delays: fast and slow calls stay apart, so
-    // that percentiles are right.
-    let mut last: FxHashMap<(u64, u8), usize> = FxHashMap::default();
+    // Index of the last merged call of each flow, status and bucket of delays: fast and slow calls stay
+    // apart, so that percentiles are right.
+    let mut last: FxHashMap<(u64, ResponseStatus, u8), usize> = FxHashMap::default();
     let mut kept = 0;
     for at in 0..calls.len() {
         if let Some(exchanges) = exchanges(&calls[at], share) {
-            let alike = (calls[at].facts.flow_id, bucket(exchanges.duration_max_ns / 1_000));
+            let Call { facts, session, .. } = &calls[at];
+            let alike = (facts.flow_id, session.status, bucket(exchanges.duration_max_ns / 1_000));
             let before = last.insert(alike, kept);
             if let Some(before) = before.filter(|before| are_alike(&calls[*before], &calls[at])) {
                 if let Some(sum) = &mut calls[before].counted {

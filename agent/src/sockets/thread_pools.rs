@@ -12,13 +12,14 @@
 //! * The job's workers woke no other handler in this way, and none of them still waits for a server.
 //!
 //! All workers that one handler wakes share a job. Where nobody woke the worker, it is not known when its job
-//! began, so only the last thing that it asked is linked. Jobs that nobody waits for stand alone.
+//! began, so only the last thing that it asked is linked. Jobs that nobody waits for stand alone. Their end
+//! cannot be seen, so in a process that has such jobs both wakes must agree.
 //!
 //! The kernel reports who wakes whom only for processes that seem to have such a pool: a thread that works
 //! for no request asks another server, and the process has got requests.
 
 use metaflow_schema::enums::ObservationPoint;
-use rustc_hash::FxHashSet;
+use rustc_hash::{FxHashMap, FxHashSet};
 
 use super::threads::{Recent, Thread};
 use super::{Call, Sockets, next_trace};
@@ -26,12 +27,15 @@ use crate::events::Task;
 
 /// Most processes to remember.
 const PROCESSES_MAX: usize = 16_384;
+/// For so long after a job that nobody waited for, a process is taken to have more of them.
+const UNAWAITED_NS: u64 = 60_000_000_000;
 
 /// Processes that serve requests, those that have a pool of threads, and the jobs in these.
 #[derive(Debug, Default)]
 pub(super) struct ThreadPools {
     serving: FxHashSet<u32>,
-    known: FxHashSet<u32>,
+    /// Processes with a pool, each with the time until which it may have jobs that nobody waits for.
+    known: FxHashMap<u32, u64>,
     new: Vec<u32>,
     requests: Recent<u64, Request>,
     jobs: Recent<u64, Job>,
@@ -47,6 +51,8 @@ struct Request {
     /// Whether a result came from another job than `given`. Then the workers that it woke may have found
     /// jobs of other requests.
     is_mixed: bool,
+    /// Whether its handler was woken by a worker, for whatever reason.
+    has_waited: bool,
 }
 
 #[derive(Debug, Default)]
@@ -96,7 +102,8 @@ impl ThreadPools {
         if thread.trace != 0 && !thread.pool.has_jobs || !self.serving.contains(&pid) {
             return;
         }
-        if self.known.len() < PROCESSES_MAX && self.known.insert(pid) {
+        if self.known.len() < PROCESSES_MAX && !self.known.contains_key(&pid) {
+            self.known.insert(pid, 0);
             self.new.push(pid);
         }
         let worker = &mut thread.pool;
@@ -137,14 +144,14 @@ impl ThreadPools {
             request.given = next_trace(last_trace);
             self.jobs.at(request.given);
         }
-        // A worker that is woken for two requests may work for either.
-        let is_busy = self.jobs.get(&worker.given).is_some_and(|job| !job.is_over && job.owner == 0);
-        worker.given = if is_busy && worker.given != request.given { 0 } else { request.given };
+        // A worker that is at another job may have waited for a lock, or be done with that job.
+        let is_open = |job: &Job| !job.is_over && job.owner == 0;
+        let is_other = |job: &u64| *job != request.given && self.jobs.get(job).is_some_and(is_open);
+        worker.given = if [worker.given, worker.job].iter().any(is_other) { 0 } else { request.given };
     }
 
     /// A worker woke the handler of a request, which had waited for it.
     fn deliver(&mut self, trace: u64, worker: &mut PoolThread) {
-        self.stop_waiting(worker);
         let (request, job) = (self.requests.at(trace), self.jobs.at(worker.job));
         job.is_disputed |= job.owner != 0 && job.owner != trace;
         job.owner = trace;
@@ -157,17 +164,23 @@ impl ThreadPools {
     }
 
     /// Gives a request that has ended the number of its job, if one has proved to be its own.
-    pub(super) fn link(&mut self, call: &mut Call) {
-        if call.point != ObservationPoint::ServerProcess || !self.known.contains(&call.server_pid) {
+    pub(super) fn link(&mut self, call: &mut Call, now: u64) {
+        if call.point != ObservationPoint::ServerProcess {
             return;
         }
-        let Some(Request { given, done, is_mixed }) = self.requests.remove(&call.worked_for) else { return };
+        let Some(unawaited_until) = self.known.get_mut(&call.server_pid) else { return };
+        let Some(request) = self.requests.remove(&call.worked_for) else { return };
+        let Request { given, done, is_mixed, has_waited } = request;
         if given != 0 {
             self.jobs.at(given).is_over = true;
         }
+        if !has_waited {
+            *unawaited_until = now.saturating_add(UNAWAITED_NS);
+        }
         // No worker goes on with a job that is not known.
         let Some(job) = self.jobs.remove(&done) else { return };
-        if !job.is_disputed && job.waiting == 0 && (job.calls == 1 || !is_mixed) {
+        let is_last_call = job.calls == 1 && now >= *unawaited_until;
+        if !job.is_disputed && job.waiting == 0 && (is_last_call || !is_mixed) {
             call.traces[1] = done;
         }
     }
@@ -195,12 +208,15 @@ impl Sockets {
             ((thread.asked != 0).then_some(thread.trace), awake_at.max(transfer_at))
         });
         match (of_waker, of_woken) {
+            // A worker in the middle of a call has waited for a lock.
+            (Some(_), None) if self.threads.at(woken).pool.is_waiting => {}
             (Some(trace), None) => {
                 self.thread_pools.give(trace, &mut self.threads.at(woken).pool, &mut self.trace);
             }
             (None, Some(trace)) => {
                 let worker = &mut self.threads.at(waker).pool;
-                if worker.job != 0 && asleep_since <= worker.call_at {
+                self.thread_pools.requests.at(trace).has_waited = true;
+                if worker.job != 0 && !worker.is_waiting && asleep_since <= worker.call_at {
                     self.thread_pools.deliver(trace, worker);
                 }
             }

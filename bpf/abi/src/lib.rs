@@ -486,7 +486,9 @@ pub mod counter {
     pub const UNIX_DATAGRAMS: u32 = 2;
     /// Operations that were submitted to io_uring, on kernels that do not tell which of them are transfers.
     pub const SUBMITTED: u32 = 3;
-    pub const COUNT: u32 = 4;
+    /// Long transfers of which only the ends were copied, because the ring buffer was filling up.
+    pub const SHORTENED: u32 = 4;
+    pub const COUNT: u32 = 5;
 }
 
 /// Words of the bit set of excluded ports.

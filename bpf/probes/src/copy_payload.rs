@@ -461,12 +461,15 @@ pub(crate) fn ends(socket: u64, kind: u8, length: u32, source: u64) -> [u32; 2] 
     if length <= BRIEF_MAX {
         return [payload_max, 0];
     }
+    // SAFETY: only whether there is an entry matters.
+    if unsafe { BRIEF.get(source) }.is_some() {
+        return [payload_max.min(BRIEF_MAX), 0];
+    }
     if record::is_filling() {
+        count(counter::SHORTENED, 1);
         return [payload_max.min(BRIEF_MAX - TAIL), TAIL];
     }
-    // SAFETY: only whether there is an entry matters.
-    let is_brief = unsafe { BRIEF.get(source) }.is_some();
-    [if is_brief { payload_max.min(BRIEF_MAX) } else { payload_max }, 0]
+    [payload_max, 0]
 }
 
 #[inline(always)]

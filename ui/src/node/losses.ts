@@ -10,6 +10,7 @@ const LOSSES: Record<string, string> = {
   shed_packets: "Packets that the agent left out to keep its limits. Raise those below [guard] to see more.",
   kernel_drops: "Packets that came faster than the agent read them. Raise capture.ring.",
   connection_ends: "Ends of connections that the kernel could not report.",
+  shortened_transfers: "Long transfers that came too fast to be read whole. Raise ebpf.ring.",
   event_drops: "Requests that came faster than the agent read them. Raise ebpf.ring.",
   unseen_transfers: "Transfers whose content cannot be read, such as those by sendfile. They are not lost.",
   unseen_tls: "Encrypted connections of programs whose library is not known. Their packets are counted.",

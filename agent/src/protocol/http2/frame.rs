@@ -125,6 +125,9 @@ pub(super) fn are_frames(mut bytes: &[u8], from_client: bool) -> bool {
     bytes.is_empty()
 }
 
+/// The code of RST_STREAM that gRPC uses for `UNAVAILABLE`.
+pub(super) const REFUSED_STREAM: u32 = 7;
+
 /// Whether RST_STREAM with this code only means that no more data is wanted.
 pub(super) fn is_given_up(code: u32) -> bool {
     const NO_ERROR: u32 = 0;

@@ -489,6 +489,8 @@ fn reset(frame: Frame, view: View<'_>, work: &mut Work<'_, '_>) -> Step {
     let answered = call.as_ref().is_some_and(|call| if grpc { call.has_content } else { call.answered });
     let status = match work.from_client {
         false => ResponseStatus::ServerError,
+        // Clients say this when their server has gone.
+        true if code == frame::REFUSED_STREAM => ResponseStatus::ServerError,
         true if !frame::is_given_up(code) => ResponseStatus::ClientError,
         true if call.as_ref().is_some_and(Call::is_talking) => ResponseStatus::Unknown,
         // The client has waited long enough, as when it closes a connection of HTTP/1.

@@ -71,6 +71,11 @@ fn what_may_be_of_another_request_stands_alone() {
     check("A>x A>y x? y? x! x>A", "-");
     // A handler that ran a moment ago has waited for a lock.
     check("x? x! y>B x>B", "-");
+    // So has one that is woken in the middle of a call, and a worker in the middle of a job.
+    check("x? x>B x!", "-");
+    check("B>y x? x! B>x x? x! y? y! y>B", "--B");
+    // Behind a job that nobody waits for comes one that asks nothing.
+    check("A>x x? x! x>B", "-");
 }
 
 #[test]
