@@ -2,9 +2,7 @@
 //!
 //! Each refresh needs five queries: rates and errors from the metrics, delays from the request log (where
 //! percentiles are exact), callers from the service map, requests that still wait for their response, and
-//! from the flows the services whose requests are encrypted and cannot be read. A request may be seen at
-//! several points of its path. For each service, only one kind of point is used, so that no request counts
-//! twice.
+//! from the flows the services whose requests are encrypted and cannot be read.
 
 #[cfg(test)]
 mod tests;
@@ -46,10 +44,6 @@ const UNREAD: &str = "TLS";
 
 /// Service and protocol.
 type Key = (String, String);
-
-/// Observation points, best first: on the server's side, then on the client's. On each host, the metrics
-/// count a request at only one point, so the points in the same group can be added up.
-const POINTS: [&[&str]; 3] = [&["s-p", "s", "local"], &["c-p", "c"], &["rest"]];
 
 /// Figures of a service.
 #[derive(Debug, Clone, Default, PartialEq)]
@@ -98,21 +92,19 @@ async fn ask(client: &Client, seconds: u32) -> Result<BTreeMap<Key, Service>, Fa
 
 fn statements(seconds: u32) -> [String; 5] {
     let service = "auto_service_1, Enum(l7_protocol)";
-    let by = "Enum(observation_point)";
     let range = format!("time > now() - {seconds}");
     [
         format!(
-            "SELECT {service}, {by}, Sum(request), Sum(error), Sum(timeout) FROM `application_map.1s` \
-             WHERE {range} GROUP BY {service}, {by} LIMIT 10000"
+            "SELECT {service}, Sum(request), Sum(error), Sum(timeout) FROM `application_map.1s` \
+             WHERE {range} GROUP BY {service} LIMIT 10000"
         ),
         format!(
-            "SELECT {service}, {by}, Percentile(rrt, 0.5), Percentile(rrt, 0.95) FROM l7_flow_log WHERE \
-             {range} \
-             GROUP BY {service}, {by} LIMIT 10000"
+            "SELECT {service}, Percentile(rrt, 0.5), Percentile(rrt, 0.95) FROM l7_flow_log WHERE \
+             {range} GROUP BY {service} LIMIT 10000"
         ),
         format!(
-            "SELECT {service}, {by}, auto_service_0, Sum(request) FROM `application_map.1s` WHERE {range} \
-             GROUP BY {service}, {by}, auto_service_0 LIMIT 10000"
+            "SELECT {service}, auto_service_0, Sum(request) FROM `application_map.1s` WHERE {range} \
+             GROUP BY {service}, auto_service_0 LIMIT 10000"
         ),
         format!(
             "SELECT {service}, Max(pending) AS most FROM `application_map.1s` WHERE time > now() - {} \
@@ -152,49 +144,31 @@ fn add_unread(services: &mut BTreeMap<Key, Service>, encrypted: &Answer) {
     }
 }
 
-/// Index of the group in [`POINTS`].
-fn rank(point: &str) -> usize {
-    POINTS.iter().position(|points| points.contains(&point)).unwrap_or(POINTS.len())
-}
-
 /// Joins the three answers by service and protocol.
 fn join(rates: &Answer, delays: &Answer, callers: &Answer) -> BTreeMap<Key, Service> {
-    let mut services: BTreeMap<Key, (usize, Service)> = BTreeMap::new();
-    for row in &rates.values {
-        let Some((key, rank, [requests, errors, timeouts])) = figures(row) else { continue };
-        let entry = services.entry(key).or_insert_with(|| (rank, Service::default()));
-        if rank < entry.0 {
-            *entry = (rank, Service::default());
-        }
-        if rank == entry.0 {
-            entry.1.requests += requests.unwrap_or(0.0);
-            entry.1.errors += errors.unwrap_or(0.0) + timeouts.unwrap_or(0.0);
-        }
+    let mut services = BTreeMap::new();
+    for (key, sums) in rates.values.iter().filter_map(|row| figures(row)) {
+        let [requests, errors, timeouts] = sums.map(|sum| sum.unwrap_or(0.0));
+        services.insert(key, Service { requests, errors: errors + timeouts, ..Service::default() });
     }
-    for row in &delays.values {
-        let Some((key, rank, [p50, p95])) = figures(row) else { continue };
-        let Some((_, service)) = services.get_mut(&key).filter(|(best, _)| *best == rank) else { continue };
-        // Points in the same group see different requests. Percentiles cannot be added, so the higher one is
-        // shown.
-        service.p50 = service.p50.into_iter().chain(p50).reduce(f64::max);
-        service.p95 = service.p95.into_iter().chain(p95).reduce(f64::max);
+    for (key, [p50, p95]) in delays.values.iter().filter_map(|row| figures(row)) {
+        if let Some(service) = services.get_mut(&key) {
+            (service.p50, service.p95) = (p50, p95);
+        }
     }
     for row in &callers.values {
-        let Some((key, rank, _)) = figures::<2>(row) else { continue };
-        let Some((_, service)) = services.get_mut(&key).filter(|(best, _)| *best == rank) else { continue };
-        if let Some(caller) = row.get(3).and_then(Value::as_str).filter(|caller| !caller.is_empty()) {
-            service.callers.insert(caller.to_owned());
-        }
+        let Some(service) = figures(row).and_then(|(key, [])| services.get_mut(&key)) else { continue };
+        let caller = row.get(2).and_then(Value::as_str).filter(|caller| !caller.is_empty());
+        service.callers.extend(caller.map(str::to_owned));
     }
-    services.into_iter().map(|(key, (_, service))| (key, service)).collect()
+    services
 }
 
-/// Splits a row into service and protocol, point, and figures.
-fn figures<const N: usize>(row: &[Value]) -> Option<(Key, usize, [Option<f64>; N])> {
-    let [service, protocol, point, rest @ ..] = row else { return None };
+/// Splits a row into service and protocol, and figures.
+fn figures<const N: usize>(row: &[Value]) -> Option<(Key, [Option<f64>; N])> {
+    let [service, protocol, rest @ ..] = row else { return None };
     let key = (service.as_str()?.to_owned(), protocol.as_str()?.to_owned());
-    let figures = std::array::from_fn(|at| rest.get(at).and_then(Value::as_f64));
-    Some((key, rank(point.as_str()?), figures))
+    Some((key, std::array::from_fn(|at| rest.get(at).and_then(Value::as_f64))))
 }
 
 /// Whether the service has a name, and not just an address.

@@ -10,41 +10,27 @@ fn answer(values: Value) -> Answer {
 
 fn sample() -> BTreeMap<Key, Service> {
     let rates = answer(json!([
-        ["nginx", "HTTP", "c", 70, 7],
-        ["nginx", "HTTP", "s", 60, 3],
-        ["nginx", "HTTP", "local", 60, 3],
-        ["redis", "Redis", "c", 30, 0],
-        ["10.0.0.1", "DNS", "c", 6, 0],
-        ["idle", "HTTP", "s", 0, 0],
+        ["nginx", "HTTP", 120, 6],
+        ["redis", "Redis", 30, 0],
+        ["10.0.0.1", "DNS", 6, 0],
+        ["idle", "HTTP", 0, 0],
     ]));
     let delays = answer(json!([
-        ["nginx", "HTTP", "s", 250.0, 1500.4],
-        ["nginx", "HTTP", "local", 200.0, 2500.0],
-        ["nginx", "HTTP", "c", 9e9, 9e9],
-        ["redis", "Redis", "c", null, 2_000_000],
-        ["unseen", "HTTP", "s", 1, 1],
+        ["nginx", "HTTP", 250.0, 2500.0],
+        ["redis", "Redis", null, 2_000_000],
+        ["unseen", "HTTP", 1, 1],
     ]));
     let callers = answer(json!([
-        ["nginx", "HTTP", "local", "curl", 5],
-        ["nginx", "HTTP", "s", "curl", 5],
-        ["nginx", "HTTP", "s", "a", 5],
-        ["nginx", "HTTP", "s", "b", 5],
-        ["nginx", "HTTP", "s", "e", 5],
-        ["redis", "Redis", "c", "", 5],
+        ["nginx", "HTTP", "curl", 5],
+        ["nginx", "HTTP", "a", 5],
+        ["nginx", "HTTP", "b", 5],
+        ["nginx", "HTTP", "e", 5],
+        ["redis", "Redis", "", 5],
         ["redis", "Redis"],
     ]));
     let mut services = join(&rates, &delays, &callers);
     add_pending(&mut services, &answer(json!([["nginx", "HTTP", 12], ["hung", "MySQL", 7]])));
     services
-}
-
-#[test]
-fn a_request_seen_at_both_ends_counts_once() {
-    let services = sample();
-    let nginx = &services[&("nginx".to_owned(), "HTTP".to_owned())];
-    assert_eq!((nginx.requests, nginx.errors), (120.0, 6.0));
-    assert_eq!((nginx.p50, nginx.p95), (Some(250.0), Some(2500.0)));
-    assert_eq!(nginx.callers.len(), 4);
 }
 
 #[test]
@@ -81,9 +67,11 @@ fn an_empty_table_says_so_and_addresses_are_no_names() {
 }
 
 #[test]
-fn the_statements_are_of_the_dialect() {
+fn the_statements_count_each_request_once() {
     for sql in statements(60) {
         let request = metaflow_query::Request { database: None, now_seconds: 1_700_000_000, timezone: None };
-        metaflow_query::compile(&sql, &request).unwrap_or_else(|error| panic!("{sql}: {error}"));
+        let compiled = metaflow_query::compile(&sql, &request);
+        let Ok(metaflow_query::Compiled::Select { sql, .. }) = compiled else { panic!("{compiled:?}") };
+        assert!(sql.contains("duplicate"), "{sql}");
     }
 }
