@@ -149,6 +149,8 @@ pub enum Msg {
     /// Operators said something new by hand.
     ByHand(Reply<()>),
     Publish,
+    /// Answered when the labeler has all facts that came before.
+    AwaitPublished(Reply<()>),
     /// Facts of agents that have been silent for long.
     Forget,
 }
@@ -221,6 +223,12 @@ impl Controller {
 
     pub async fn facts(&self, agent_id: u32, facts: wire::Facts) -> Result<FactsReply, Error> {
         self.call(|reply| Msg::Facts(agent_id, Box::new(facts), reply)).await
+    }
+
+    /// Waits until the labeler has all facts that came so far. It takes no place among the calls, which it
+    /// would hold for long: each connection of an agent waits once.
+    pub async fn published(&self) -> Result<(), Error> {
+        self.mailbox.ask(Msg::AwaitPublished).await.unwrap_or(Err(Error::Stopped))
     }
 
     /// Takes what an agent learned from a source outside of its host.

@@ -20,6 +20,7 @@ mod ends;
 mod forwardings;
 mod label;
 mod named_services;
+mod presence;
 mod resources;
 mod shared_map;
 mod snapshot;
@@ -56,10 +57,10 @@ use crate::{
 pub use forwardings::Forwarding;
 pub use label::{Error, Input, Malformed, Names};
 pub use named_services::NamedServices;
+pub use presence::Presence;
 pub use resources::{ResourceKey, ResourceTags};
 pub use snapshot::{
-    AgentView, HostTags, Known, Listening, PodOf, Presence, ProcessTags, SeenServer, Service, Snapshot,
-    Subnet,
+    AgentView, HostTags, Known, Listening, PodOf, ProcessTags, SeenServer, Service, Snapshot, Subnet,
 };
 pub use units::service_of_unit;
 

@@ -55,6 +55,9 @@ use crate::{
     spool::{self, Spool, generation_at},
 };
 
+/// A file in `data_dir` that is there from the start of the agent until it has ended in order.
+const RUNNING: &str = "running";
+
 /// A running agent without its source of packets.
 struct Process {
     config: Config,
@@ -142,6 +145,7 @@ impl Process {
             spool_bytes_wait: start.spool_bytes_wait,
             clock: clock::now,
             running,
+            nodes: state.nodes.subscribe(),
         };
         let sealer =
             Sealer::new(settings, spool.clone(), start.host, start.seen_servers, Arc::clone(&metrics));
@@ -219,8 +223,16 @@ impl Process {
         self.stop_sender.cancel();
         self.sender.await.context("sender panicked")?;
         self.guard.await.context("guard panicked")?;
+        // It is missing where the disk was full at the start.
+        std::fs::remove_file(self.config.data_dir.join(RUNNING)).ok();
         Ok(status)
     }
+}
+
+/// Leaves the mark of a running agent. Returns whether that of an earlier one was still there.
+fn mark_running(config: &Config) -> bool {
+    let made = std::fs::File::create_new(config.data_dir.join(RUNNING));
+    made.is_err_and(|error| error.kind() == std::io::ErrorKind::AlreadyExists)
 }
 
 fn seal_thread(
@@ -281,6 +293,7 @@ fn hello(config: &Config, machine_id: &str) -> Hello {
         sources: Vec::new(),
         region_is_of_cloud: false,
         machine: None,
+        was_killed: mark_running(config),
         kernel_release,
         architecture,
         os,

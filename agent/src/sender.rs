@@ -19,6 +19,7 @@ mod window;
 
 use std::{
     hash::{BuildHasher as _, RandomState},
+    net::SocketAddr,
     path::PathBuf,
     sync::{
         Arc, Mutex, MutexGuard, PoisonError,
@@ -110,6 +111,23 @@ pub struct State {
     pub connected: AtomicBool,
     pub connections: AtomicU64,
     pub config_version: AtomicU64,
+    /// Addresses of the nodes that the agent has tried last. Traffic with them is its own.
+    pub nodes: watch::Sender<Vec<SocketAddr>>,
+}
+
+impl State {
+    /// Notes a node before it is called. Those of the configuration may have names; their ports are not
+    /// captured at all.
+    fn calls(&self, server: &str) {
+        /// An agent goes round a few nodes, and their flows end within minutes.
+        const NODES_MAX: usize = 16;
+        let Ok(node) = server.parse() else { return };
+        self.nodes.send_modify(|nodes| {
+            nodes.retain(|known| *known != node);
+            nodes.insert(0, node);
+            nodes.truncate(NODES_MAX);
+        });
+    }
 }
 
 pub struct Sender {
@@ -122,6 +140,10 @@ pub struct Sender {
     state: Arc<State>,
     facts_version: u64,
     sources: Sources,
+    /// When it last had a node, or began.
+    away_since: Instant,
+    /// No batch is sent before this.
+    holds_until: Instant,
 }
 
 impl Sender {
@@ -145,6 +167,8 @@ impl Sender {
             state: Arc::new(state),
             facts_version: 0,
             sources,
+            away_since: Instant::now(),
+            holds_until: Instant::now(),
         }
     }
 
@@ -164,13 +188,17 @@ impl Sender {
             () = stop.cancelled() => return,
             () = self.sources.first_answers() => {}
         }
+        self.away_since = Instant::now();
         while let Some(server) = servers.current() {
+            self.state.calls(&server);
             let welcomed = AtomicBool::new(false);
             let ended = tokio::select! {
                 () = stop.cancelled() => return,
                 ended = self.connect_and_serve(&server, &mut servers, &welcomed) => ended,
             };
-            self.state.connected.store(false, Ordering::Relaxed);
+            if self.state.connected.swap(false, Ordering::Relaxed) {
+                self.away_since = Instant::now();
+            }
             let how = match (&ended, welcomed.into_inner()) {
                 (Ok(End::Moves | End::IsClone | End::HasSource), _) => Ended::Moves,
                 (Err(error), true) if Broken::is_silence(error) => Ended::Silent,

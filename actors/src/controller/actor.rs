@@ -1,5 +1,7 @@
 //! The actor of the controller: one message after the other, those that may take long on another thread.
 
+use std::time::Duration;
+
 use metaflow_wire as wire;
 use ractor::{Actor, ActorProcessingErr, ActorRef};
 use tokio::{task::spawn_blocking, time::Instant};
@@ -7,6 +9,9 @@ use tracing::error;
 
 use super::{Config, Core, Error, Msg, Reply, Shared};
 use crate::disk::Disk;
+
+/// Longest pause between two publications of a busy node. Agents send rows a second after their facts.
+const INTERVAL_MAX: Duration = Duration::from_secs(1);
 
 #[derive(Clone)]
 pub(super) struct ControllerActor {
@@ -19,6 +24,8 @@ pub(super) struct ControllerActor {
 pub(super) struct State {
     core: Option<Box<Core>>,
     is_publishing: bool,
+    /// Who waits for that publication.
+    waiting: Vec<Reply<()>>,
 }
 
 #[ractor::async_trait]
@@ -31,7 +38,7 @@ impl Actor for ControllerActor {
         let Self { config, disk, known } = self.clone();
         let core = spawn_blocking(move || Core::open(config, disk, known)).await??;
         myself.send_interval(self.config.forget_facts_after / 60, || Msg::Forget);
-        Ok(State { core: Some(Box::new(core)), is_publishing: false })
+        Ok(State { core: Some(Box::new(core)), is_publishing: false, waiting: Vec::new() })
     }
 
     async fn handle(
@@ -81,13 +88,9 @@ impl Actor for ControllerActor {
             Msg::Sources(reply) => answer(reply, Ok(state.core()?.source_states())),
             Msg::ByHand(reply) => answer(reply, state.blocking(Core::take_by_hand).await?),
             Msg::List(after, reply) => answer(reply, Ok(state.core()?.agents.list(after, now))),
-            Msg::Publish => {
-                state.is_publishing = false;
-                if let Err(failure) = state.blocking(Core::publish).await? {
-                    error!(error = &failure as &dyn std::error::Error, "names of agents wait for the disk");
-                    state.schedule(&myself)?;
-                }
-            }
+            Msg::Publish => state.publish(&myself).await?,
+            Msg::AwaitPublished(reply) if state.is_publishing => state.waiting.push(reply),
+            Msg::AwaitPublished(reply) => answer(reply, Ok(())),
             Msg::Forget => {
                 match state.blocking(move |core| core.forget_silent(now)).await? {
                     Ok(true) => myself.cast(Msg::Forget)?,
@@ -126,6 +129,16 @@ impl State {
         Ok(result)
     }
 
+    async fn publish(&mut self, myself: &ActorRef<Msg>) -> Result<(), ActorProcessingErr> {
+        self.is_publishing = false;
+        if let Err(failure) = self.blocking(Core::publish).await? {
+            error!(error = &failure as &dyn std::error::Error, "names of agents wait for the disk");
+            self.schedule(myself)?;
+        }
+        self.waiting.drain(..).for_each(|reply| answer(reply, Ok(())));
+        Ok(())
+    }
+
     /// Publishes changes one interval after the last time, at once if that is over; with very many agents a
     /// snapshot takes a while, and the interval grows so that most of the time is left for other work.
     fn schedule(&mut self, myself: &ActorRef<Msg>) -> Result<(), ActorProcessingErr> {
@@ -134,7 +147,7 @@ impl State {
         if is_publishing || !core.agents.has_changes() {
             return Ok(());
         }
-        let interval = core.config.publish_interval.max(core.publishing_took * 10);
+        let interval = core.config.publish_interval.max(INTERVAL_MAX.min(core.publishing_took * 10));
         let wait = interval.saturating_sub(core.published.elapsed());
         self.is_publishing = true;
         myself.send_after(wait, || Msg::Publish);

@@ -276,7 +276,7 @@ impl Agents {
     /// An agent came. `seconds` is the time since 1970; `elsewhere` says when another node was in touch with
     /// it.
     pub(super) fn greet(&mut self, greeting: Greeting, now: Instant, seconds: u32, elsewhere: Presence) {
-        let agent_id = greeting.agent_id;
+        let (agent_id, was_killed) = (greeting.agent_id, greeting.hello.was_killed);
         match self.agents.get_mut(&agent_id) {
             Some(agent) => {
                 agent.host_id = greeting.host_id;
@@ -296,7 +296,7 @@ impl Agents {
         }
         self.changed.insert(agent_id);
         if let Some(agent) = self.agents.get_mut(&agent_id) {
-            agent.presence = agent.presence.max(elsewhere).came(seconds);
+            agent.presence = agent.presence.came(elsewhere, seconds, was_killed);
             // Until its facts come, other nodes know more of its host.
             if !agent.facts.is_empty() {
                 self.note_change(agent_id);
@@ -310,7 +310,12 @@ impl Agents {
         let agent = self.agents.get_mut(&agent_id).filter(|agent| agent.connections == connection);
         let Some(agent) = agent else { return false };
         agent.presence = agent.presence.went(seconds);
-        self.note_change(agent_id);
+        // If it went before its facts came, other nodes know more of its host.
+        if agent.facts.is_empty() && agent.revision == 0 {
+            self.changed.insert(agent_id);
+        } else {
+            self.note_change(agent_id);
+        }
         true
     }
 

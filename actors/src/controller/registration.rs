@@ -80,8 +80,12 @@ async fn run(mut queue: mpsc::Receiver<Call>, dictionary: Dictionary, controller
         match take(introductions, &dictionary, &controller).await {
             Ok(answers) => {
                 for (reply, answer) in replies.into_iter().zip(answers) {
-                    // Who asked may be gone: then nobody needs the answer.
-                    reply.send(answer.map_err(Error::from)).ok();
+                    // An agent that gave up meanwhile would count as connected for ever.
+                    if let Err(Ok(Admission { welcome, connection })) =
+                        reply.send(answer.map_err(Error::from))
+                    {
+                        controller.send(Msg::Went(welcome.agent_id, connection));
+                    }
                 }
             }
             Err(error) => {

@@ -104,12 +104,13 @@ impl Elsewhere {
     /// Whether another agent counts what happened from this second on.
     fn has(self, first: u32, seconds: u32) -> bool {
         let Self { asking, serving, own, is_client, is_between } = self;
-        let was_there = |other: Presence| other.has(first) && other.has(first.saturating_add(seconds - 1));
+        let last = first.saturating_add(seconds - 1);
+        let was_there = |other: Presence| other.has(first) && other.has(last);
         // Late rows count at the asking host. Captures that are replayed may be older than all agents.
         let is_late = !own.has(first) && !is_between;
         let comes_first = |other: Presence| was_there(other) || is_late && other.is_there();
         // What an agent saw right before it came was on its way.
-        let own_counts = if seconds == 1 { own.has_nearly(first) } else { own.has(first) };
+        let own_counts = own.had(last) || if seconds == 1 { own.has_nearly(first) } else { own.has(first) };
         asking.is_some_and(comes_first)
             || serving.is_some_and(|other| {
                 if is_client { was_there(other) && !own_counts } else { comes_first(other) }

@@ -9,7 +9,7 @@ use foldhash::{HashMap, HashMapExt as _};
 use metaflow_schema::column::Traffic;
 
 use super::{
-    NamedServices,
+    NamedServices, Presence,
     addresses::{is_link_local, is_loopback, is_unspecified},
     forwardings::{Forwarding, Forwardings},
     resources::{ResourceKey, ResourceTags, Resources},
@@ -85,7 +85,7 @@ pub struct Listening {
 }
 
 /// An address where something serves.
-#[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Hash)]
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Hash, PartialOrd, Ord)]
 pub struct Service {
     pub ip: [u8; 16],
     pub port: u16,
@@ -103,54 +103,6 @@ pub struct SeenServer {
     pub flows: bool,
     /// Requests are seen and understood.
     pub requests: bool,
-}
-
-/// An agent that comes back within this time was there all the while: what it saw meanwhile is on its way.
-const ABSENCE_SECONDS: u32 = 10;
-
-/// When a node was in touch with an agent, in seconds since 1970. The greater one is the later one.
-#[derive(Debug, Clone, Copy, Default, PartialEq, Eq, PartialOrd, Ord)]
-pub struct Presence {
-    /// The largest number: it is there.
-    until: u32,
-    since: u32,
-}
-
-impl Presence {
-    /// `until` is 0 for an agent that is there.
-    pub fn new(since: u32, until: u32) -> Self {
-        Self { since, until: if until == 0 { u32::MAX } else { until } }
-    }
-
-    /// Since when, and until when; 0 for an agent that is there.
-    pub fn seconds(self) -> (u32, u32) {
-        (self.since, if self.is_there() { 0 } else { self.until })
-    }
-
-    /// The agent came at this second; a short absence was none.
-    pub fn came(self, second: u32) -> Self {
-        let was_there = self.since > 0 && second.saturating_sub(self.until) <= ABSENCE_SECONDS;
-        Self { since: if was_there { self.since } else { second }, until: u32::MAX }
-    }
-
-    /// The agent went at this second.
-    pub fn went(self, second: u32) -> Self {
-        Self { until: second.min(self.until), ..self }
-    }
-
-    pub fn is_there(self) -> bool {
-        self.until == u32::MAX
-    }
-
-    /// Whether the agent was there at that second.
-    pub(super) fn has(self, second: u32) -> bool {
-        (self.since..self.until).contains(&second)
-    }
-
-    /// The same with what it saw right before it came: that was on its way.
-    pub(super) fn has_nearly(self, second: u32) -> bool {
-        self.has(second.saturating_add(ABSENCE_SECONDS)) || self.has(second)
-    }
 }
 
 /// Rows may be older than the start of their process by so many seconds: clocks are read one after the other,
@@ -171,8 +123,9 @@ pub struct AgentView {
     earlier: Vec<ProcessTags>,
     /// Uids of pods on this host, sorted.
     pods: Vec<Arc<str>>,
-    /// Process by address (all zero: every address), port and protocol.
-    listeners: HashMap<([u8; 16], u16, u8), u32>,
+    /// Address (all zero: every address), port and protocol with a process that listens there, or did so a
+    /// moment ago; sorted.
+    listeners: Box<[(Service, u32)]>,
     /// Addresses of interfaces, sorted.
     addresses: Vec<[u8; 16]>,
     /// The one that people know the host by.
@@ -197,12 +150,11 @@ impl AgentView {
         pods.sort_unstable();
         pods.dedup();
         let earlier = all.into_iter().filter_map(|process| processes.insert(process.pid, process)).collect();
-        let mut listeners = HashMap::new();
-        for Listening { ip, port, ip_protocol, pid } in listening {
-            let key = (if is_unspecified(&ip) { ANY } else { ip }, port, ip_protocol);
-            // Workers share their parent's socket; the parent is the oldest.
-            listeners.entry(key).and_modify(|first: &mut u32| *first = pid.min(*first)).or_insert(pid);
-        }
+        let listener = |Listening { ip, port, ip_protocol, pid }| {
+            (Service { ip: if is_unspecified(&ip) { ANY } else { ip }, port, ip_protocol }, pid)
+        };
+        let mut listeners: Box<[_]> = listening.into_iter().map(listener).collect();
+        listeners.sort_unstable();
         addresses.sort_unstable();
         addresses.dedup();
         subnets.sort_unstable_by_key(|subnet| std::cmp::Reverse(subnet.prefix_length));
@@ -277,19 +229,28 @@ impl AgentView {
         self.earlier[..end].last().filter(|earlier| earlier.pid == pid)
     }
 
-    /// The process that listens there: on the very address, else on every address.
-    pub(super) fn listener(&self, ip: &[u8; 16], port: u16, ip_protocol: u8) -> Option<&ProcessTags> {
-        let find = |ip: [u8; 16]| self.listeners.get(&(ip, port, ip_protocol));
-        self.process(*find(*ip).or_else(|| find(ANY))?)
+    /// The process that listened there at that second: on the very address, else on every address.
+    pub(super) fn listener(&self, server: &Service, second: u32) -> Option<&ProcessTags> {
+        [*server, Service { ip: ANY, ..*server }].iter().find_map(|server| {
+            let first = self.listeners.partition_point(|(known, _)| known < server);
+            let all = self.listeners[first..].iter().take_while(|(known, _)| known == server);
+            // The last one that had started. Of a parent and its workers it is the parent, by its lower pid.
+            let distance = |one: &&ProcessTags| (one.started > second, one.started.abs_diff(second));
+            all.filter_map(|(_, pid)| self.process(*pid)).min_by_key(distance)
+        })
+    }
+
+    /// One of the servers that the host forwards a port to.
+    pub(super) fn behind(&self, asked: &Service) -> Option<&Service> {
+        self.forwardings.iter().find(|known| known.asked == *asked).map(|known| &known.server)
     }
 
     /// Where processes of this name listen, as other hosts know it.
     pub(super) fn ports_of(&self, process_id: u32) -> impl Iterator<Item = Service> {
         let is_one = move |pid: &u32| self.process(*pid).is_some_and(|one| one.process_id == process_id);
         let own = self.listeners.iter().filter(move |(_, pid)| is_one(pid));
-        own.filter_map(|((ip, port, ip_protocol), _)| {
-            let ip = if *ip == ANY { self.address? } else { *ip };
-            Some(Service { ip, port: *port, ip_protocol: *ip_protocol })
+        own.filter_map(|(server, _)| {
+            Some(Service { ip: if server.ip == ANY { self.address? } else { server.ip }, ..*server })
         })
     }
 

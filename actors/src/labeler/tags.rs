@@ -10,7 +10,7 @@
 //! 4. for a client, the process of its host that asks this server, if it is the only one:
 //!    [`TagSource::Caller`];
 //! 5. the pod, node or machine that has the address: [`TagSource::Resource`];
-//! 6. the host that has the address: [`TagSource::Address`];
+//! 6. the host that has the address, with the program that it forwards the port to: [`TagSource::Address`];
 //! 7. a subnet of the agent's host: the address itself, within that subnet: [`TagSource::Subnet`];
 //! 8. a private address is itself, any other is the internet: [`TagSource::None`].
 //!
@@ -95,10 +95,26 @@ impl<'a> Finder<'a> {
         let Some(host) = host else {
             return with_all(address_tags(end, self.agent, !reached.is_empty()), reached, |_| true);
         };
-        match process_at(host, end, self.snapshot.resources(), reached) {
+        match process_at(host, end, self.snapshot.resources(), reached, self.second) {
             Some((process, source)) => self.process_tags(end, host, process, reached, source),
-            None => with_all(self.host_tags(end, host), reached, |_| true),
+            None => {
+                let tags = with_all(self.host_tags(end, host), reached, |_| true);
+                // There may be several servers, so the row only gets what they have in common.
+                match self.behind(host, end, reached) {
+                    Some(&ProcessTags { process_id, unit_id, .. }) => Tags { process_id, unit_id, ..tags },
+                    None => tags,
+                }
+            }
         }
+    }
+
+    /// The process on another host that a host forwards the asked port to, unless a source names that port.
+    fn behind(&self, host: &AgentView, end: &End, reached: &[&ResourceTags]) -> Option<&'a ProcessTags> {
+        if !end.is_server || !reached.iter().all(|resource| is_machine(resource.own().0)) {
+            return None;
+        }
+        let server = host.behind(&end.server)?;
+        self.snapshot.owner(self.agent, &server.ip)?.listener(server, self.second)
     }
 
     fn at_place(&mut self, end: &End) -> Rc<AtPlace<'a>> {
@@ -204,13 +220,14 @@ fn process_at<'a>(
     end: &End,
     resources: &Resources,
     reached: &[&ResourceTags],
+    second: u32,
 ) -> Option<(&'a ProcessTags, TagSource)> {
     let (process, source) = if end.is_server {
         // No process of the host listens for a service: others do.
         if reached.first().is_some_and(|resource| !is_machine(resource.own().0)) {
             return None;
         }
-        (host.listener(&end.ip, end.server.port, end.server.ip_protocol)?, TagSource::Listener)
+        (host.listener(&Service { ip: end.ip, ..end.server }, second)?, TagSource::Listener)
     } else {
         (host.process(host.seen(&end.server)?.client_pid)?, TagSource::Caller)
     };

@@ -1,7 +1,11 @@
 //! The processes, listeners and interfaces of a host at one moment, and the changes between two moments. Pure
 //! code.
 
-use std::{collections::BTreeMap, net::IpAddr, sync::Arc};
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    net::IpAddr,
+    sync::Arc,
+};
 
 use metaflow_wire as wire;
 
@@ -80,7 +84,7 @@ impl Snapshot {
             listeners: self.listeners.iter().map(|listener| listener.to_wire()).collect(),
             gone_listeners: Vec::new(),
             interfaces: self.interfaces.clone(),
-            seen_servers: Some(to_wire(&self.seen_servers)),
+            seen_servers: Some(to_wire(&self.seen_servers, &self.interfaces)),
             containers: self.containers.values().cloned().collect(),
         }
     }
@@ -115,7 +119,7 @@ impl Snapshot {
             listeners: new_of(listeners, &earlier.listeners),
             gone_listeners: new_of(&earlier.listeners, listeners),
             interfaces: interfaces.clone(),
-            seen_servers: (*seen_servers != earlier.seen_servers).then(|| to_wire(seen_servers)),
+            seen_servers: (*seen_servers != earlier.seen_servers).then(|| to_wire(seen_servers, interfaces)),
             containers: containers
                 .iter()
                 .filter(|(id, container)| earlier.containers.get(*id) != Some(*container))
@@ -125,7 +129,7 @@ impl Snapshot {
     }
 }
 
-fn to_wire(servers: &SeenServers) -> wire::SeenServers {
+fn to_wire(servers: &SeenServers, interfaces: &[wire::Interface]) -> wire::SeenServers {
     let server = |(server, seen): &(Server, Seen)| {
         let Seen { client_pid, flows, requests, forwarded_to: _, asked_at: _ } = *seen;
         wire::SeenServer {
@@ -146,7 +150,13 @@ fn to_wire(servers: &SeenServers) -> wire::SeenServers {
     };
     let forwardings =
         servers.iter().flat_map(|(server, seen)| seen.asked_at.iter().map(|asked| forwarding(server, asked)));
-    wire::SeenServers { servers: servers.iter().map(server).collect(), forwardings: forwardings.collect() }
+    let here: BTreeSet<_> = interfaces.iter().flat_map(|one| &one.addresses).map(|one| &one.ip).collect();
+    let to_other_hosts = servers.iter().filter_map(|(port, seen)| {
+        let real = seen.forwarded_to.filter(|real| !here.contains(&octets(real.ip())))?;
+        Some(forwarding(&Server { ip: real.ip(), port: real.port(), ..*port }, port))
+    });
+    let forwardings = forwardings.chain(to_other_hosts).collect();
+    wire::SeenServers { servers: servers.iter().map(server).collect(), forwardings }
 }
 
 #[cfg(test)]

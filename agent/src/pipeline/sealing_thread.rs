@@ -1,6 +1,7 @@
 //! The sealing thread: makes batches from reports, numbers them and writes them to the spool.
 
 use std::{
+    net::SocketAddr,
     sync::{
         Arc,
         atomic::{AtomicBool, Ordering},
@@ -17,6 +18,7 @@ use crate::{
     control::Running,
     emit::{self, Chunk, Emitter},
     facts::{Conntrack, Host, SeenServers},
+    flow::{FlowFacts, Output},
     metrics::{Metrics, reason},
     sender::SharedSpool,
     spool::generation_at,
@@ -32,6 +34,8 @@ pub struct Settings {
     pub clock: fn() -> u64,
     /// Settings that nodes may change while the agent runs; a replay has none.
     pub running: Option<Running>,
+    /// Addresses of the nodes that the agent calls.
+    pub nodes: watch::Receiver<Vec<SocketAddr>>,
 }
 
 /// How often a waiting replay checks for room in the spool.
@@ -110,6 +114,7 @@ impl Sealer {
         {
             self.emitter.set_request_rows_max(running.borrow_and_update().guard.request_rows_max);
         }
+        leave_out_nodes(&mut output, &self.settings.nodes.borrow());
         // The facts about the host are borrowed for one piece, a fraction of a millisecond.
         let host = Arc::clone(&self.host.borrow());
         match &mut self.conntrack {
@@ -174,4 +179,14 @@ impl Sealer {
             std::thread::park_timeout(ROOM_WAIT);
         }
     }
+}
+
+/// Removes what packets show of connections to nodes. That they are the agent's own is otherwise only known
+/// after the next look at the host's sockets.
+fn leave_out_nodes(output: &mut Output, nodes: &[SocketAddr]) {
+    let is_other =
+        |facts: &FlowFacts| !nodes.contains(&(facts.ends.server_ip, facts.ends.server_port).into());
+    output.sessions.retain(|(facts, _)| is_other(facts));
+    output.logs.retain(|report| is_other(&report.facts));
+    output.seconds.retain(|report| is_other(&report.facts));
 }

@@ -23,11 +23,12 @@ use crate::{
     config::{Config, Enabled},
     control::Control,
     emit,
-    facts::{self, Collector, Host, SeenServers, ShortLivedProcesses, Snapshot, machine_id},
+    facts::{self, Collector, Ended, Host, SeenServers, ShortLivedProcesses, Snapshot, machine_id},
     flow,
     guard::{Level, Shedding},
     metrics::RecentLosses,
     pipeline::{Feed, Overflow, capture},
+    sender::State,
 };
 
 /// How long the sender may go on after the capture has ended. What is left then stays in the spool.
@@ -76,6 +77,8 @@ pub async fn run(file: Config, stop: CancellationToken) -> anyhow::Result<Status
         host,
         guests: Arc::clone(&guests),
         seen_servers: seen_changes,
+        ended: Ended::default(),
+        sender: Arc::clone(&process.state),
         told: Instant::now(),
         left_out: LeftOut::new(process.config.excluded_ports(), Arc::clone(&process.metrics)),
     };
@@ -213,6 +216,8 @@ struct Look {
     host: watch::Sender<Arc<Host>>,
     guests: Arc<ShortLivedProcesses>,
     seen_servers: watch::Receiver<SeenServers>,
+    ended: Ended,
+    sender: Arc<State>,
     /// When news were last reported alone.
     told: Instant,
     left_out: LeftOut,
@@ -252,6 +257,8 @@ impl Look {
         let seen_servers = Arc::clone(&self.seen_servers.borrow_and_update());
         snapshot.see(seen_servers);
         self.left_out.look(&snapshot);
+        let has_node = self.sender.connected.load(Ordering::Relaxed);
+        self.ended.keep(&self.facts.borrow(), &mut snapshot, has_node);
         self.host.send_replace(Arc::new(seen));
         self.facts.send_if_modified(|known| {
             let is_new = **known != snapshot;

@@ -44,6 +44,8 @@ const UNREAD_EVERY: Duration = Duration::from_secs(5);
 /// If the watchdog runs later than this many of its intervals, this process itself stood still, and the node
 /// is not to blame for the silence.
 const LOOKS_MISSED: u32 = 4;
+/// Within this time every node hears of an agent that has come.
+const KNOWN_WITHIN: Duration = Duration::from_secs(2);
 
 type Client = AgentServiceClient<Channel>;
 
@@ -101,6 +103,8 @@ impl Sender {
         self.state.connections.fetch_add(1, Ordering::Relaxed);
         self.state.connected.store(true, Ordering::Relaxed);
         let now = Instant::now();
+        self.hello.was_killed = false;
+        self.wait_for_other_agents(now);
         let session = Session::new(now, servers.patience(now, self.config.silence_max));
         let link = Link {
             control,
@@ -114,6 +118,16 @@ impl Sender {
             asking,
         };
         self.serve(link, server, servers).await
+    }
+
+    /// After a time without nodes, other agents may be on their way back, too. Rows about their hosts would
+    /// lack names and count twice, so batches wait as long as an agent pauses between two attempts.
+    fn wait_for_other_agents(&mut self, now: Instant) {
+        let away = now.duration_since(self.away_since);
+        let facts = self.facts.borrow();
+        if away >= KNOWN_WITHIN && facts.seen_servers.iter().any(|(server, _)| !server.ip.is_loopback()) {
+            self.holds_until = now + away.min(self.config.backoff_max) + KNOWN_WITHIN;
+        }
     }
 
     async fn greet(
@@ -256,7 +270,7 @@ impl Sender {
 
     /// Sends batches from the spool until the credit is used up.
     fn send_batches(&self, link: &mut Link) -> anyhow::Result<()> {
-        while link.batches.capacity() > 0 {
+        while link.batches.capacity() > 0 && Instant::now() >= self.holds_until {
             let next = link.session.next_batch(&mut self.spool.lock(), Instant::now());
             let Some(batch) = next.context("failed to read the spool")? else { return Ok(()) };
             link.batches.try_send(batch).context("stream of batches is closed")?;

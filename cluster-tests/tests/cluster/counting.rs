@@ -14,6 +14,7 @@ use metaflow_cluster_tests::{
 
 const SERVERS: &str = "servers";
 const HOSTS: [&str; 3] = ["ha", "hb", "hc"];
+pub(crate) const CURL: &str = "curl -fsS --retry 10 --retry-connrefused";
 const PATIENCE: Duration = Duration::from_secs(60);
 
 pub(crate) struct Fleet {
@@ -28,6 +29,18 @@ impl Fleet {
         let text = |cell: &Value| cell.as_str().map_or_else(|| cell.to_string(), str::to_owned);
         let rows = self.cluster.nodes[node].sql("flow_metrics", sql).await?;
         Ok(rows.iter().map(|row| row.iter().map(text).collect::<Vec<_>>().join(" ")).collect())
+    }
+
+    pub(crate) async fn wait_for_agents(&self) -> Result<()> {
+        wait_for("all agents to be served", PATIENCE, async || {
+            let mut sessions = 0.0;
+            for node in &self.cluster.nodes {
+                sessions += node.metric("metaflow_agent_sessions").await?;
+            }
+            ensure!(sessions == 3.0, "{sessions}");
+            anyhow::Ok(())
+        })
+        .await
     }
 
     /// Waits until every node gives this answer, and checks that it stays.
@@ -45,7 +58,7 @@ impl Fleet {
 }
 
 /// Runs a test on a thread whose sockets are where the nodes are.
-fn run(test: impl AsyncFnOnce(Fleet) -> Result<()>) -> Result<()> {
+pub(crate) fn run(test: impl AsyncFnOnce(Fleet) -> Result<()>) -> Result<()> {
     run_with_hosts_called(HOSTS, test)
 }
 
@@ -68,16 +81,9 @@ pub(crate) fn run_with_hosts_called(
             host.start_agent(&format!("m-{name}"), &cluster.servers(), "")?;
             hosts.push(host);
         }
-        wait_for("all agents to be served", PATIENCE, async || {
-            let mut sessions = 0.0;
-            for node in &cluster.nodes {
-                sessions += node.metric("metaflow_agent_sessions").await?;
-            }
-            ensure!(sessions == 3.0, "{sessions}");
-            anyhow::Ok(())
-        })
-        .await?;
-        test(Fleet { network, cluster, hosts }).await
+        let fleet = Fleet { network, cluster, hosts };
+        fleet.wait_for_agents().await?;
+        test(fleet).await
     })
 }
 
@@ -119,8 +125,7 @@ fn a_request_through_address_translation_is_one_request_to_the_program_that_serv
         fleet.hosts[0].forward((SERVICE, 80), (serves, 8_080))?;
         // An agent looks for new containers every five seconds.
         fleet.hosts[0].run("sleep 6")?;
-        let curl = "curl -fsS --retry 10 --retry-connrefused";
-        fleet.hosts[0].run(&format!("{CONTAINER} {curl} 'http://{SERVICE}/[1-50]'"))?;
+        fleet.hosts[0].run(&format!("{CONTAINER} {CURL} 'http://{SERVICE}/[1-50]'"))?;
         fleet
             .expect(
                 "SELECT auto_service_1, ip_1, server_port, Sum(request) AS requests FROM application_map.1s \
@@ -149,18 +154,17 @@ fn a_request_through_a_third_host_is_one_request_as_root() -> Result<()> {
         fleet.hosts[1].forward((between, 30_080), (serves, 80))?;
         let masquerade = format!("ip daddr {serves} meta l4proto tcp ct original proto-dst 30080 masquerade");
         fleet.hosts[1].run(&format!("nft 'add rule ip nat sending {masquerade}'"))?;
-        let curl = "curl -fsS --retry 10 --retry-connrefused";
-        fleet.hosts[0].run(&format!("{curl} 'http://{between}:30080/[1-60]'"))?;
+        fleet.hosts[0].run(&format!("{CURL} 'http://{between}:30080/[1-60]'"))?;
         // A gateway, which leaves the client's address as it is. Answers go back through it.
         fleet.hosts[1].forward((between, 8_080), (serves, 80))?;
         fleet.hosts[1].run("echo 0 | tee /proc/sys/net/ipv4/conf/*/send_redirects")?;
         for client in [asks, fleet.network.address(SERVERS)] {
             fleet.hosts[2].run(&format!("ip route add {client} via {between}"))?;
         }
-        fleet.hosts[0].run(&format!("{curl} 'http://{between}:8080/[1-50]'"))?;
+        fleet.hosts[0].run(&format!("{CURL} 'http://{between}:8080/[1-50]'"))?;
         // A router.
         fleet.hosts[0].run(&format!("ip route add {serves} via {between}"))?;
-        fleet.hosts[0].run(&format!("{curl} 'http://{serves}/[1-40]'"))?;
+        fleet.hosts[0].run(&format!("{CURL} 'http://{serves}/[1-40]'"))?;
         let requests = "SELECT ip_0, ip_1, server_port, Sum(request) AS requests FROM";
         let groups = "GROUP BY ip_0, ip_1, server_port ORDER BY requests DESC";
         let mut expected = vec![
@@ -172,6 +176,8 @@ fn a_request_through_a_third_host_is_one_request_as_root() -> Result<()> {
         for table in ["application_map.1s", "flow_log.l7_flow_log"] {
             fleet.expect(&format!("{requests} {table} {groups}"), &lines).await?;
         }
+        let services = "SELECT auto_service_1, Sum(request) FROM application_map.1s GROUP BY 1";
+        fleet.expect(services, &["nginx 150"]).await?;
         // A client without an agent: the host of the server knows most.
         let client = fleet.network.address(SERVERS);
         let url = format!("http://{between}:8080/[1-30]");
@@ -190,11 +196,10 @@ fn the_first_requests_to_new_servers_count_once_in_the_log_as_root() -> Result<(
         // Each port is a server of its own, of which the nodes hear when it is asked.
         let ports: Vec<u16> = (8_001..8_021).collect();
         fleet.hosts[2].start_nginx_at("", &ports)?;
-        let curl = "curl -fsS --retry 10 --retry-connrefused";
         // The asking host is busy: its agent stands still for a second.
         let pause = "kill -STOP $agent; sleep 1; kill -CONT $agent";
         fleet.hosts[0].spawn(&format!("(sleep 1; {pause})"))?;
-        fleet.hosts[0].run(&format!("{curl} --rate 5/s 'http://{serves}:[8001-8020]/'"))?;
+        fleet.hosts[0].run(&format!("{CURL} --rate 5/s 'http://{serves}:[8001-8020]/'"))?;
         // Both agents have sent all their rows.
         let each = "SELECT agent, Sum(request) FROM flow_log.l7_flow_log GROUP BY agent ORDER BY agent";
         fleet.expect(each, &["m-ha 20", "m-hc 20"]).await?;

@@ -7,6 +7,7 @@ mod counting;
 mod encrypted;
 mod hosts;
 mod names;
+mod outages;
 mod releases;
 mod sandbox;
 mod simulation;

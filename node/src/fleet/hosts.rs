@@ -21,6 +21,9 @@ const ASK_EVERY: Duration = Duration::from_millis(500);
 const ANSWER_WITHIN: Duration = Duration::from_secs(5);
 /// A node that did not answer for so long is lost.
 const LOST_AFTER: Duration = Duration::from_secs(10);
+/// The same for one that gossip says is alive. It is probably busy, and would be more so if it had to tell
+/// of all its hosts again.
+const ALIVE_LOST_AFTER: Duration = Duration::from_secs(60);
 
 /// How far this node has heard of another one's hosts.
 struct Heard {
@@ -59,7 +62,8 @@ impl Fleet {
                 Err(status) => tracing::debug!(%address, %status, "a node does not tell of its hosts"),
             }
         }
-        if !heard.is_lost && heard.at.elapsed() >= LOST_AFTER {
+        let patience = if address.is_some() { ALIVE_LOST_AFTER } else { LOST_AFTER };
+        if !heard.is_lost && heard.at.elapsed() >= patience {
             heard.is_lost = self.controller.learn_hosts(node, None).await.is_ok();
             // Should it still be there, it tells everything again.
             heard.life = 0;

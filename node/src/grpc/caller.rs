@@ -15,8 +15,6 @@ use tonic::{Request, Status};
 
 /// How long the first rows of a connection wait for the facts that name them. An agent sends these at once.
 const FACTS_WITHIN: Duration = Duration::from_secs(1);
-/// The time until the labeler knows new facts: a controller publishes them every 100 ms.
-const PUBLISHED_WITHIN: Duration = Duration::from_millis(200);
 
 /// The agent of one connection; clones are for its streams.
 #[derive(Debug, Clone, Default)]
@@ -49,17 +47,13 @@ impl Caller {
         self.has_told.send_if_modified(|told| !std::mem::replace(told, true));
     }
 
-    /// Waits until the names of the host are known. An agent that was long without a node brings very many
-    /// rows at once, which would get none.
-    pub(super) async fn names_known(&self) {
+    /// Waits until the facts of the host have come. An agent that was long without a node brings very many
+    /// rows at once, which would get no names.
+    pub(super) async fn facts_came(&self) {
         let mut has_told = self.has_told.subscribe();
-        let told = async {
-            if has_told.wait_for(|told| *told).await.is_ok() {
-                tokio::time::sleep(PUBLISHED_WITHIN).await;
-            }
-        };
+        let told = has_told.wait_for(|told| *told);
         // Without facts, rows have the names that were known before.
-        let _too_late = tokio::time::timeout(FACTS_WITHIN, told).await;
+        drop(tokio::time::timeout(FACTS_WITHIN, told).await);
     }
 
     /// Whether an agent was welcomed on this connection.
@@ -90,13 +84,13 @@ mod tests {
     #[tokio::test]
     async fn rows_wait_for_the_facts_of_their_host_but_not_for_ever() {
         let caller = Caller::default();
-        let names = caller.names_known();
+        let names = caller.facts_came();
         tokio::pin!(names);
         assert!(futures::poll!(&mut names).is_pending());
         caller.clone().tell();
         let begin = std::time::Instant::now();
         names.await;
         assert!(begin.elapsed() < FACTS_WITHIN, "{:?}", begin.elapsed());
-        Caller::default().names_known().await;
+        Caller::default().facts_came().await;
     }
 }

@@ -161,7 +161,9 @@ async fn read(agents: Arc<Agents>, batches: Incoming, reply: Reply) -> Result<()
 async fn take(agents: &Agents, mut batches: Incoming, reply: &Reply) -> Result<(), Status> {
     let mut entered: Vec<Entered> = Vec::new();
     // Before anything is read, because what is read takes memory that others wait for.
-    batches.caller.names_known().await;
+    batches.caller.facts_came().await;
+    // While the controller starts again, rows have the names that were known before.
+    agents.controller.published().await.ok();
     while let Some((batch, permit)) = batches.next().await? {
         if !entered.iter().any(|one| one.agent_id == batch.agent_id) {
             entered.push(admit(agents, &batches.caller, batch.agent_id, entered.len()).await?);

@@ -106,6 +106,20 @@ fn a_request_between_two_hosts_counts_once_wherever_its_agents_were() {
 }
 
 #[test]
+fn what_an_agent_saw_before_nodes_missed_it_counts_when_it_is_back() {
+    let numbers = Numbers::default();
+    let there = Presence::new(1_000, 0);
+    let back = there.went(2_060).came(Presence::default(), 5_000, false);
+    // It was cut off at 2,000. The server's rows come at once, the client's when it is back.
+    for (second, then) in [(2_030, there), (2_090, there.went(2_060))] {
+        let counts = |web, agent_id, point| {
+            seen(&hosts(&numbers, (web, true), (there, true)), &numbers, agent_id, point, second).1
+        };
+        assert_ne!(counts(then, DB, Server as u8), counts(back, WEB, Client as u8), "{second}");
+    }
+}
+
+#[test]
 fn a_minute_is_counted_by_the_agent_that_was_there_all_the_while() {
     let numbers = Numbers::default();
     let presence = |since, until| (Presence::new(since, until), true);
