@@ -28,7 +28,7 @@ use crate::events::Task;
 /// Most processes to remember.
 const PROCESSES_MAX: usize = 16_384;
 /// For so long after a job that nobody waited for, a process is taken to have more of them.
-const UNAWAITED_NS: u64 = 60_000_000_000;
+const UNAWAITED_NS: u64 = 5_000_000_000;
 
 /// Processes that serve requests, those that have a pool of threads, and the jobs in these.
 #[derive(Debug, Default)]
