@@ -17,15 +17,18 @@ use std::{
 use anyhow::{Context as _, Result, bail, ensure};
 use metaflow_cluster_tests::{
     cluster::Cluster,
+    made_traces::deliver,
     process::{Node, binary},
     store_server::StoreServer,
     virtual_agents::{
-        Config, Count,
+        Config, Count, host_address,
         processes::{self, AgentProcesses},
     },
     wait_for,
 };
-use tokio::process::Command;
+use metaflow_schema::tables::L7_FLOW_LOG;
+use metaflow_wire::{Columns, seal};
+use tokio::{process::Command, task::JoinSet};
 
 /// Kernel clock ticks a second (`getconf CLK_TCK`).
 const TICKS: f64 = 100.0;
@@ -41,6 +44,8 @@ const PATIENCE: Duration = Duration::from_secs(240);
 const STARTS_OF_ALL_NODES: u32 = 3_000;
 /// Number of sessions for comparing plain text with encryption.
 const ENCRYPTED: u32 = 3_000;
+/// As many as agents put into a batch.
+const BATCH_ROWS: usize = 8_192;
 const LOOK: Duration = Duration::from_millis(20);
 
 struct Options {
@@ -65,15 +70,16 @@ async fn main() -> Result<()> {
     if options.starts_a_second == 0 {
         options.starts_a_second = STARTS_OF_ALL_NODES / u32::from(options.nodes);
     }
-    run(&options, &mut text).await?;
-    if options.encryption {
-        encryption(&mut text).await?;
+    let mut result = run(&options, &mut text).await;
+    if options.encryption && result.is_ok() {
+        result = encryption(&mut text).await;
     }
+    // What was measured before a failure is worth seeing, too.
     #[expect(clippy::print_stdout, reason = "a benchmark prints its result")]
     {
         print!("{text}");
     }
-    Ok(())
+    result
 }
 
 fn options(arguments: &[String]) -> Result<Options> {
@@ -181,7 +187,50 @@ async fn run(options: &Options, text: &mut String) -> Result<()> {
     if options.push {
         push(&cluster.nodes[0], folder.path(), &processes, options, text).await?;
     }
-    fail_over(&mut cluster, &processes, &servers, options, text).await
+    fail_over(&mut cluster, &processes, &servers, options, text).await?;
+    names(&cluster.nodes[1..], options.sessions, text).await
+}
+
+/// Sends each node a request to every host, and counts the hosts that have their name and their service's.
+async fn names(nodes: &[Node], hosts: u32, text: &mut String) -> Result<()> {
+    let addresses: Vec<_> = (0..hosts).map(|index| host_address(index).octets().to_vec()).collect();
+    let mut named = Vec::new();
+    for (at, node) in nodes.iter().enumerate() {
+        let mut clients = JoinSet::new();
+        for (part, servers) in addresses.chunks(BATCH_ROWS).enumerate() {
+            let (url, rows) = (node.grpc_url(), servers.len() as u32);
+            let columns = requests_to(servers, metaflow_agent::clock::now());
+            let batch = move |agent_id, seq| seal(agent_id, seq, L7_FLOW_LOG.number, rows, &columns);
+            clients.spawn(async move { deliver(&url, &format!("client-{at}-{part}"), batch).await });
+        }
+        clients.join_all().await.into_iter().collect::<Result<Vec<_>>>()?;
+        let rows = format!("FROM l7_flow_log WHERE agent LIKE 'client-{at}-%'");
+        let is_named = "(host_1 LIKE 'host-%.example' AND auto_service_1 LIKE 'service-%')";
+        let sql = format!("SELECT UniqExact(host_1) {rows} AND {is_named}");
+        named.push(node.number("flow_log", &sql).await?.to_string());
+        let sql = format!("SELECT ip_1, host_1, host_id_1, auto_service_1 {rows} AND NOT {is_named} LIMIT 5");
+        for row in node.sql("flow_log", &sql).await? {
+            writeln!(text, "without a name: {row:?}")?;
+        }
+    }
+    writeln!(text, "hosts whose name and service each node then puts on rows: {}", named.join(", "))?;
+    Ok(())
+}
+
+fn requests_to(servers: &[Vec<u8>], time: u64) -> Columns {
+    let all = |value: u64| vec![value; servers.len()];
+    Columns {
+        addresses: servers.to_vec(),
+        strings: vec![String::new()],
+        message: L7_FLOW_LOG.message,
+        cells: L7_FLOW_LOG.cells([
+            ("server_ip", (0..servers.len() as u64).collect()),
+            ("server_port", all(8_080)),
+            ("protocol", all(6)),
+            ("start_time", all(time)),
+            ("time", all(time)),
+        ]),
+    }
 }
 
 /// Changes the configuration of all agents with one command to one node.

@@ -191,3 +191,8 @@ impl VirtualAgents {
         }
     }
 }
+
+/// The address of an agent's host. It is called `host-N.example`, and `service-N` listens at its port 8080.
+pub fn host_address(index: u32) -> std::net::Ipv4Addr {
+    (u32::from_be_bytes([10, 0, 0, 1]) + index).into()
+}

@@ -26,7 +26,7 @@ use tokio::{
     time::{sleep_until, timeout},
 };
 
-use super::{Shared, http2::Connection};
+use super::{Shared, host_address, http2::Connection};
 
 /// Number of agents per source address. Each agent uses its own fixed ports: when the kernel had to find a
 /// free port among tens of thousands of closed connections, this took longer than all the nodes' work.
@@ -314,14 +314,13 @@ fn facts(index: u32) -> Facts {
     };
     let listener = |(port, pid)| Listener { ip: vec![0; 4], port, ip_protocol: 6, pid };
     let address = |ip: Ipv4Addr, prefix_length| Address { ip: ip.octets().to_vec(), prefix_length };
-    let own = Ipv4Addr::from(u32::from(Ipv4Addr::new(10, 0, 0, 1)) + index);
     Facts {
         version: 1,
         full: true,
         processes: [(400, "sshd"), (500, service.as_str()), (600, "cron")].map(process).into(),
         listeners: [(22, 400), (8080, 500)].map(listener).into(),
         interfaces: vec![Interface {
-            addresses: vec![address(Ipv4Addr::LOCALHOST, 8), address(own, 16)],
+            addresses: vec![address(Ipv4Addr::LOCALHOST, 8), address(host_address(index), 16)],
             ..Interface::default()
         }],
         ..Facts::default()
