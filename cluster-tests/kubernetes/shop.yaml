@@ -61,10 +61,14 @@ metadata: {name: pay, namespace: shop}
 spec:
   selector: {matchLabels: {app: pay}}
   template:
-    metadata: {labels: {app: pay}}
+    metadata: {labels: {app: pay}, annotations: {owner: money}}
     spec:
       terminationGracePeriodSeconds: 1
-      containers: [{name: server, image: docker.io/local/shop:1, imagePullPolicy: Never}]
+      containers:
+        - name: server
+          image: docker.io/local/shop:1
+          imagePullPolicy: Never
+          env: [{name: STAGE, value: live}, {name: BANK_PASSWORD, value: sesame}]
 ---
 apiVersion: apps/v1
 kind: StatefulSet

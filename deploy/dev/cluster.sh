@@ -148,8 +148,10 @@ cluster_start() {
 # Ends all pods, and what they leave behind on the machine. The programs themselves are ended by demo_stop.
 cluster_stop() {
     local task
-    timeout 20 kubectl delete --all --all-namespaces --force --grace-period=0 \
-        deployments,daemonsets,statefulsets,pods >/dev/null 2>&1 || true
+    timeout 20 kubectl delete --all --all-namespaces --wait=false \
+        deployments,daemonsets,statefulsets >/dev/null 2>&1 || true
+    timeout 20 kubectl delete --all-namespaces --field-selector spec.nodeName=machine \
+        --force --grace-period=0 pods >/dev/null 2>&1 || true
     for task in $(containers task ls -q 2>/dev/null); do
         containers task kill -s 9 "$task" 2>/dev/null || true
     done

@@ -4,6 +4,8 @@
 
 # How long the map may take to become right.
 MAP_SECONDS_MAX=60
+# How much more memory the node may take for 10,000 pods.
+CROWD_MB_MAX=300
 
 kubernetes_stop() {
     trap '' INT TERM
@@ -110,7 +112,7 @@ right_map() {
     kubectl get service -n shop front -o jsonpath='{.spec.clusterIP}{"\n"}'
 }
 
-# check_map WHAT
+# check_map WHAT: sets MAP_SINCE, the moment since which the map is right.
 check_map() {
     local since started=$SECONDS
     since=$(date +%s)
@@ -130,7 +132,50 @@ check_map() {
             since=$(date +%s)
         fi
     done
+    MAP_SINCE=$since
     say "right: the map $1"
+}
+
+# expect SQL LINE...: the answer has these lines, in any order.
+expect() {
+    local sql=$1
+    shift
+    diff <(printf '%s\n' "$@" | sort) <(ask "$sql" | sort) >&2 ||
+        fail "the answer to $sql" "< is right, > is what MetaFlow says"
+}
+
+# check_tags SINCE: labels, annotations and variables of pods are tags of both ends.
+check_tags() {
+    local requests="FROM l7_flow_log WHERE server_port = 8080 AND time > $1"
+    expect "SELECT k8s.label.app_0, k8s.label.app_1 $requests GROUP BY 1, 2" \
+        buyer,front catalog,stock front,catalog front,pay
+    expect "SELECT service.name_1, k8s.annotation.owner_1, k8s.env.STAGE_1 $requests
+        AND exist(k8s.annotation.owner_1) GROUP BY 1, 2, 3" pay,money,live
+    expect "SELECT k8s.pod.name_1 $requests AND k8s.label.app_0 LIKE 'cat%'
+        AND k8s.label.app_1 REGEXP '^st' GROUP BY 1" stock-0
+    expect "SELECT count() $requests AND k8s.env.BANK_PASSWORD_1 = 'sesame'" 0
+    say "right: labels, annotations and variables"
+}
+
+# The memory of the node's process, in MB. That of its engine is not part of it.
+node_megabytes() {
+    local container pid
+    container=$(kubectl get pod -n metaflow metaflow-0 -o jsonpath='{..containerStatuses[0].containerID}')
+    pid=$(containers task ls | awk -v id="${container#*//}" '$1 == id { print $2 }')
+    awk '$1 == "RssAnon:" { print int($2 / 1000) }' "/proc/$pid/status"
+}
+
+knows_pods() { (($(ask "SHOW TAG k8s.label.number VALUES LIMIT 20000" | wc -l) == $1)); }
+
+# 10,000 pods, of which 50 a second are replaced for a minute.
+check_crowd() {
+    local before rate more
+    before=$(node_megabytes)
+    rate=$(python3 "$SHOP/crowd.py" "$API_PORT" 10000 60)
+    until_true 30 "the arrival of all pods at the node" knows_pods 13000
+    more=$(($(node_megabytes) - before))
+    ((more <= CROWD_MB_MAX)) || fail "10,000 pods take $more MB of the node, more than $CROWD_MB_MAX"
+    say "right: 10,000 pods, $rate replaced a second; the node takes $more MB more"
 }
 
 verb_kubernetes() {
@@ -159,4 +204,9 @@ verb_kubernetes() {
     kubectl delete pod -n shop stock-0 >/dev/null
     wait_for_shop
     check_map "after new versions and a restart"
+    check_tags "$MAP_SINCE"
+    check_crowd
+    kubectl rollout restart -n shop deployment/pay >/dev/null
+    wait_for_shop
+    check_map "beside 10,000 pods"
 }
