@@ -93,18 +93,7 @@ impl Process {
     /// `config` includes the settings that nodes have sent earlier.
     fn start(config: Config, control: Control, start: Start) -> anyhow::Result<Self> {
         let sender_config = sender_config(&config)?;
-        let mut spool_config = spool::Config::new(config.data_dir.clone(), config.spool.bytes_max.0);
-        // Of 2^32 numbers of a generation, at least half are left.
-        spool_config.first_counter = sender::random() as u32 / 2;
-        let (spool, recovery) = Spool::open(spool_config, generation_at(clock::now()))?;
-        tracing::info!(
-            generation = spool.generation(),
-            agent_id = spool.agent_id(),
-            batches = recovery.batches,
-            corrupt_records = recovery.corrupt_records,
-            torn_bytes = recovery.torn_bytes,
-            "spool is open"
-        );
+        let (spool, recovery) = open_spool(&config)?;
         let generation = spool.generation();
         let spool = SharedSpool::new(spool);
         let metrics = Arc::new(Metrics::default());
@@ -227,6 +216,22 @@ impl Process {
         std::fs::remove_file(self.config.data_dir.join(RUNNING)).ok();
         Ok(status)
     }
+}
+
+fn open_spool(config: &Config) -> anyhow::Result<(Spool, spool::Recovery)> {
+    let mut spool_config = spool::Config::new(config.data_dir.clone(), config.spool.bytes_max.0);
+    // Of 2^32 numbers of a generation, at least half are left.
+    spool_config.first_counter = sender::random() as u32 / 2;
+    let (spool, recovery) = Spool::open(spool_config, generation_at(clock::now()))?;
+    tracing::info!(
+        generation = spool.generation(),
+        agent_id = spool.agent_id(),
+        batches = recovery.batches,
+        corrupt_records = recovery.corrupt_records,
+        torn_bytes = recovery.torn_bytes,
+        "spool is open"
+    );
+    Ok((spool, recovery))
 }
 
 /// Leaves the mark of a running agent. Returns whether that of an earlier one was still there.

@@ -110,7 +110,8 @@ impl Elsewhere {
         let is_late = !own.has(first) && !is_between;
         let comes_first = |other: Presence| was_there(other) || is_late && other.is_there();
         // What an agent saw right before it came was on its way.
-        let own_counts = own.had(last) || if seconds == 1 { own.has_nearly(first) } else { own.has(first) };
+        let own_counts = (own.had(first) && own.had(last))
+            || if seconds == 1 { own.has_nearly(first) } else { own.has(first) };
         asking.is_some_and(comes_first)
             || serving.is_some_and(|other| {
                 if is_client { was_there(other) && !own_counts } else { comes_first(other) }

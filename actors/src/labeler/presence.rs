@@ -9,14 +9,14 @@ pub struct Presence {
     /// The largest number: it is there.
     until: u32,
     since: u32,
-    /// When it went before its last absence; 0: not known. Other nodes are not told.
-    left: u32,
+    /// Since when and until when it was there before its last absence. Other nodes are not told.
+    before: (u32, u32),
 }
 
 impl Presence {
     /// `until` is 0 for an agent that is there.
     pub fn new(since: u32, until: u32) -> Self {
-        Self { since, until: if until == 0 { u32::MAX } else { until }, left: 0 }
+        Self { since, until: if until == 0 { u32::MAX } else { until }, before: (0, 0) }
     }
 
     /// Since when, and until when; 0 for an agent that is there.
@@ -30,14 +30,15 @@ impl Presence {
         let last = self.max(elsewhere);
         let was_there = last.since > 0 && second.saturating_sub(last.until) <= ABSENCE_SECONDS;
         let since = if was_there && !was_killed { last.since } else { second };
-        let ends = [self.left, self.until, elsewhere.until].into_iter().filter(|end| *end <= since);
-        Self { since, until: u32::MAX, left: ends.max().unwrap_or(0) }
+        let times = [self.before, (self.since, self.until), (elsewhere.since, elsewhere.until)];
+        let before = times.into_iter().filter(|(_, end)| *end <= since).max().unwrap_or_default();
+        Self { since, until: u32::MAX, before }
     }
 
     /// Whether nodes took the agent to be there at that second, before its last absence. They notice only
     /// after a minute that it is cut off.
     pub(super) fn had(self, second: u32) -> bool {
-        second < self.left
+        (self.before.0..self.before.1).contains(&second)
     }
 
     /// The agent went at this second.

@@ -234,7 +234,7 @@ impl AgentView {
         [*server, Service { ip: ANY, ..*server }].iter().find_map(|server| {
             let first = self.listeners.partition_point(|(known, _)| known < server);
             let all = self.listeners[first..].iter().take_while(|(known, _)| known == server);
-            // The last one that had started. Of a parent and its workers it is the parent, by its lower pid.
+            // The last one that had started; of those that started together, the one with the lowest pid.
             let distance = |one: &&ProcessTags| (one.started > second, one.started.abs_diff(second));
             all.filter_map(|(_, pid)| self.process(*pid)).min_by_key(distance)
         })

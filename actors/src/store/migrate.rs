@@ -45,6 +45,7 @@ pub(super) async fn migrate(client: &Client) -> Result<Migration, Error> {
             complete_columns(client, cluster, (table, table.name), &mut Migration::default()).await?;
         }
     }
+    drop_old_projection(client, cluster).await?;
     Ok(migration)
 }
 
@@ -90,6 +91,14 @@ async fn rename_resources(client: &Client, cluster: Option<&str>) -> Result<(), 
     client
         .execute(&format!("ALTER TABLE {table}{on} RENAME COLUMN things TO resources"), &patience(cluster))
         .await
+}
+
+/// Such stores also have a projection that lacks a column which traces need.
+async fn drop_old_projection(client: &Client, cluster: Option<&str>) -> Result<(), Error> {
+    let (database, name) = (L7_FLOW_LOG.database, ddl::stored_in(&L7_FLOW_LOG, cluster));
+    let on = ddl::on_cluster(cluster);
+    let sql = format!("ALTER TABLE {database}.`{name}`{on} DROP PROJECTION IF EXISTS by_time_shared");
+    client.execute(&sql, &patience(cluster)).await
 }
 
 /// Adds the columns that a table of the store lacks, and changes those that are outdated.

@@ -7,7 +7,7 @@
 //!
 //! A row says how many requests with the same server, client and outcome had no row since the last one that
 //! has, so that sums over the log agree with the metrics. If no other row follows within a second, the last
-//! of these requests gets one. Where that would be too many rows, only the server has to be the same.
+//! of these requests gets one. Where that would be too many rows, clients are not told apart.
 
 use std::net::IpAddr;
 
@@ -29,7 +29,7 @@ const GROUPS_MAX: usize = 4_096;
 /// How long requests without a row wait for the next row of their group.
 const WAIT_US: u64 = 1_000_000;
 
-/// One in so many rows may be added to tell clients and outcomes apart.
+/// One in so many rows may be added to tell clients apart.
 const ROWS_PER_GROUP: u32 = 10;
 
 /// Requests for which one row can stand.
@@ -37,16 +37,17 @@ const ROWS_PER_GROUP: u32 = 10;
 struct Group {
     /// With the place where the requests were seen.
     server: (IpAddr, u16, ObservationPoint),
-    /// None: any.
-    client_and_outcome: Option<(IpAddr, u32, L7Type, ResponseStatus)>,
+    outcome: (L7Type, ResponseStatus),
+    /// Address and process; none: any.
+    client: Option<(IpAddr, u32)>,
 }
 
 impl Group {
     /// The narrow and the wide group of a request.
     fn both(row_ends: &RowEnds, session: &Session) -> [Self; 2] {
         let server = (row_ends.server_ip, row_ends.server_port, row_ends.point);
-        let narrow = (row_ends.client_ip, row_ends.client_pid, session.l7_type, session.status);
-        [Some(narrow), None].map(|client_and_outcome| Self { server, client_and_outcome })
+        let outcome = (session.l7_type, session.status);
+        [Some((row_ends.client_ip, row_ends.client_pid)), None].map(|client| Self { server, outcome, client })
     }
 }
 

@@ -4,7 +4,10 @@
 //! remember ended processes themselves, but know nothing of those that came and went while no node was
 //! reached.
 
-use std::{collections::BTreeMap, sync::Arc};
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    sync::Arc,
+};
 
 use super::{Listener, Snapshot};
 
@@ -26,17 +29,23 @@ impl Ended {
     /// Adds to a new snapshot what is still needed of the one before.
     pub fn keep(&mut self, before: &Snapshot, now: &mut Snapshot, has_node: bool) {
         let left = |looks: Option<&u32>| looks.unwrap_or(&LOOKS_KEPT).checked_sub(has_node.into());
+        let is_unheard = |pid: &u32| !has_node || self.processes.contains_key(pid);
+        let ports: BTreeSet<_> = now.listeners.iter().map(|open| (open.port, open.ip_protocol)).collect();
         let closed = before.listeners.iter().filter(|known| now.listeners.binary_search(known).is_err());
-        self.listeners = closed
-            .filter_map(|listener| Some((*listener, left(self.listeners.get(listener))?)))
-            .take(LISTENERS_MAX)
-            .collect();
+        // A port that is open again is the new server's, unless rows of the old one wait in spools.
+        let is_needed =
+            |old: &&Listener| !ports.contains(&(old.port, old.ip_protocol)) || is_unheard(&old.pid);
+        let mut closed: Vec<_> = closed.filter(is_needed).collect();
+        // Sockets of UDP clients look like listeners. They have high ports, and so come last.
+        closed.sort_by_key(|listener| listener.port);
+        let kept = closed.into_iter().filter_map(|old| Some((*old, left(self.listeners.get(old))?)));
+        self.listeners = kept.take(LISTENERS_MAX).collect();
         now.listeners.extend(self.listeners.keys());
         now.listeners.sort_unstable();
 
-        let ended = before.processes.keys().filter(|pid| !now.processes.contains_key(pid));
-        self.processes = ended
-            .filter(|pid| !has_node || self.processes.contains_key(pid))
+        let servers_first = self.listeners.keys().map(|old| &old.pid).chain(before.processes.keys());
+        self.processes = servers_first
+            .filter(|pid| !now.processes.contains_key(pid) && is_unheard(pid))
             .filter_map(|pid| Some((*pid, left(self.processes.get(pid))?)))
             .take(PROCESSES_MAX)
             .collect();

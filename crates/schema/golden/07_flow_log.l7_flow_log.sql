@@ -112,7 +112,7 @@ CREATE TABLE IF NOT EXISTS flow_log.`l7_flow_log`
     `tag_source_1` UInt8 COMMENT 'how the tags were found' CODEC(T64, LZ4),
     INDEX by_time `time` TYPE minmax GRANULARITY 1,
     INDEX by_trace_id `trace_id` TYPE bloom_filter(0.01) GRANULARITY 1,
-    PROJECTION by_time_shared (SELECT start_time, time, agent_id, observation_point, req_tcp_seq, resp_tcp_seq, syscall_trace_id_request, syscall_trace_id_response, trace_id, x_request_id_0, x_request_id_1, auto_service_type_1, auto_service_id_1, l7_protocol ORDER BY time)
+    PROJECTION trace_keys (SELECT start_time, time, agent_id, observation_point, req_tcp_seq, resp_tcp_seq, syscall_trace_id_request, syscall_trace_id_response, trace_id, x_request_id_0, x_request_id_1, auto_service_type_1, auto_service_id_1, l7_protocol ORDER BY time)
 )
 ENGINE = MergeTree
 PARTITION BY toStartOfHour(time)

@@ -68,7 +68,7 @@ const TRACE_INDEXES: &[Index] = &[
 /// hour a look-up took 450 ms of CPU time without this projection and 20 ms with it. It costs a quarter of
 /// the CPU time of inserts and half as much disk again.
 const TRACE_PROJECTIONS: &[Projection] = &[Projection {
-    name: "by_time_shared",
+    name: "trace_keys",
     columns: &[
         "start_time",
         "time",

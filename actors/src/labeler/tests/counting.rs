@@ -111,7 +111,9 @@ fn what_an_agent_saw_before_nodes_missed_it_counts_when_it_is_back() {
     let there = Presence::new(1_000, 0);
     let back = there.went(2_060).came(Presence::default(), 5_000, false);
     // It was cut off at 2,000. The server's rows come at once, the client's when it is back.
-    for (second, then) in [(2_030, there), (2_090, there.went(2_060))] {
+    let back_again = back.went(5_005).came(Presence::default(), 5_020, false);
+    let missed = there.went(2_060);
+    for (second, then, back) in [(2_030, there, back), (2_090, missed, back), (2_090, missed, back_again)] {
         let counts = |web, agent_id, point| {
             seen(&hosts(&numbers, (web, true), (there, true)), &numbers, agent_id, point, second).1
         };

@@ -26,7 +26,7 @@ fn links(host: &mut Host, steps: &str) -> String {
     let traces: Vec<_> = host.calls.drain(..).map(|call| call.traces).collect();
     let (asked, served) = traces.split_at(traces.len() - 2);
     let handler = |[job, _]: &[u64; 2]| served.iter().position(|numbers| numbers.contains(job));
-    asked.iter().map(|call| handler(call).map_or('-', |at| ['A', 'B'][at])).collect()
+    asked.iter().map(|call| handler(call).map_or("-", |at| ["A", "B"][at])).collect::<Vec<_>>().join(" ")
 }
 
 fn server() -> Host {
@@ -41,39 +41,39 @@ fn server() -> Host {
 #[track_caller]
 fn check(steps: &str, expected: &str) {
     let mut host = server();
-    assert_eq!(links(&mut host, "A>x B>y x? y? x! y! x>A y>B"), "AB");
+    assert_eq!(links(&mut host, "A>x B>y x? y? x! y! x>A y>B"), "A B");
     assert_eq!(links(&mut host, steps), expected);
 }
 
 #[test]
 fn a_request_is_followed_to_the_workers_that_it_wakes() {
-    check("A>y B>x x? x! y? y! y? y! x>B y>A", "BAA");
+    check("A>y B>x x? x! y? y! y? y! x>B y>A", "B A A");
     // Two at a time, of which the handler waits for the slower one.
-    check("A>x A>y x? y? y! x! x>A", "AA");
+    check("A>x A>y x? y? y! x! x>A", "A A");
 }
 
 #[test]
 fn the_handler_that_gets_the_result_has_the_job_whoever_was_woken_for_it() {
-    check("A>x B>y x? y? x! y! x>B y>A", "BA");
-    check("A>x x? y? y! y>A x! x>B", "AB");
+    check("A>x B>y x? y? x! y! x>B y>A", "B A");
+    check("A>x x? y? y! y>A x! x>B", "A B");
     // Nobody is woken in a busy pool.
-    check("x? x! x>B x? x! x>A", "BA");
+    check("x? x! x>B x? x! x>A", "B A");
 }
 
 #[test]
 fn what_may_be_of_another_request_stands_alone() {
     // Nobody waited for the first job.
     check("A>x x? x!", "-");
-    check("x? x! x? x! x>B", "-B");
-    check("A>x x? x! x? x! x>B", "--");
+    check("x? x! x? x! x>B", "- B");
+    check("A>x x? x! x? x! x>B", "- -");
     // One of two workers found the job of another request.
-    check("A>x A>y x? y? x! y! x>A y>B", "--");
+    check("A>x A>y x? y? x! y! x>A y>B", "- -");
     check("A>x A>y x? y? x! x>A", "-");
     // A handler that ran a moment ago has waited for a lock.
     check("x? x! y>B x>B", "-");
     // So has one that is woken in the middle of a call, and a worker in the middle of a job.
     check("x? x>B x!", "-");
-    check("B>y x? x! B>x x? x! y? y! y>B", "--B");
+    check("B>y x? x! B>x x? x! y? y! y>B", "- - B");
     // Behind a job that nobody waits for comes one that asks nothing.
     check("A>x x? x! x>B", "-");
 }
