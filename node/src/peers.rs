@@ -29,7 +29,6 @@ use metaflow_wire::{
 use serde_json::Value;
 use tonic::{
     Code, Request, Status,
-    metadata::MetadataMap,
     service::{Interceptor, interceptor::InterceptedService},
     transport::{Channel, Endpoint},
 };
@@ -95,10 +94,7 @@ impl Interceptor for Shown {
     fn call(&mut self, request: Request<()>) -> Result<Request<()>, Status> {
         match &mut self.0 {
             Some(secret) => secret.call(request),
-            None => {
-                let (_, extensions, ()) = request.into_parts();
-                Ok(Request::from_parts(MetadataMap::new(), extensions, ()))
-            }
+            None => Ok(request),
         }
     }
 }

@@ -167,3 +167,10 @@ async fn a_comparison_is_broken_off_when_a_node_is_lost_and_not_when_one_comes()
     guides.send_replace(guide(&[one, three]));
     assert!(futures::poll!(losing.as_mut()).is_ready());
 }
+
+#[test]
+fn a_call_without_a_secret_keeps_the_content_type_that_tells_it_from_a_web_page() {
+    let mut call = Request::new(());
+    call.metadata_mut().insert("content-type", "application/grpc".parse().unwrap());
+    assert!(Shown(None).call(call).unwrap().metadata().contains_key("content-type"));
+}
