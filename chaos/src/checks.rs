@@ -159,7 +159,8 @@ pub async fn check_end(nodes: &[Node], ledgers: &Ledgers<'_>) -> Result<()> {
     })
     .await?;
     wait_for("one canonical id a name", SETTLES_WITHIN, async || check_ids(&observer, ledgers).await).await?;
-    check_places(&observer, nodes.len()).await
+    // Each node holds back those that it saw fail, so their views differ for a while after the last fault.
+    wait_for("one place an agent", SETTLES_WITHIN, async || check_places(&observer, nodes.len()).await).await
 }
 
 /// Number of stored rows for each batch of an agent.
