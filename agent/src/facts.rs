@@ -22,8 +22,6 @@ mod short_lived;
 mod snapshot;
 mod sockets;
 
-use std::{fs::File, io::Read as _, path::Path};
-
 pub use collect::Collector;
 pub(crate) use collect::OWN;
 pub use conntrack::Conntrack;
@@ -40,20 +38,6 @@ pub use snapshot::{Listener, SeenServers, Snapshot};
 /// `shop/app.py` for one.
 pub(crate) fn is_listed(names: &[String], name: &str) -> bool {
     names.iter().any(|listed| listed == name || name.rsplit('/').next() == Some(listed))
-}
-
-/// Size of the first read, which is enough for most files in /proc. The kernel does not tell their size in
-/// advance, and another read costs more than a large buffer.
-const TEXT_BYTES: usize = 4_096;
-
-/// Reads a text file, up to `bytes_max` bytes. Invalid UTF-8 is replaced.
-pub(crate) fn read_text(path: impl AsRef<Path>, bytes_max: u64) -> Option<String> {
-    let mut bytes = Vec::with_capacity(TEXT_BYTES);
-    File::open(path).ok()?.take(bytes_max).read_to_end(&mut bytes).ok()?;
-    Some(
-        String::from_utf8(bytes)
-            .unwrap_or_else(|error| String::from_utf8_lossy(error.as_bytes()).into_owned()),
-    )
 }
 
 #[cfg(test)]

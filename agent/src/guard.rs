@@ -12,6 +12,7 @@ use std::{
     time::Duration,
 };
 
+pub(crate) use usage::{Memory, memory, parse_cpu_time};
 pub use usage::{Usage, UsageMeter, cpu_time, free_bytes};
 
 /// How much is shed. Each level includes those before it.
@@ -71,6 +72,9 @@ const LOOKS_DOWN: u32 = 10;
 const LOOKS_DOWN_MAX: u32 = 640;
 /// "Well below" is this part of the limit, in percent. The gap keeps the level from switching back and forth.
 const RETURN_PERCENT: u64 = 70;
+/// The watchdog ends the agent at the memory limit, so shedding starts at this part of it, in percent.
+const MEMORY_SHED_PERCENT: u64 = 80;
+const MEMORY_EMERGENCY_PERCENT: u64 = 90;
 /// How often the guard looks.
 pub const LOOK_INTERVAL: Duration = Duration::from_secs(1);
 
@@ -98,15 +102,15 @@ impl Guard {
         let Usage { cpu_percent, memory_bytes, disk_free_bytes: _ } = *usage;
         let pairs = [
             (u64::from(cpu_percent), u64::from(ceilings.cpu_percent)),
-            (memory_bytes, ceilings.memory_bytes),
+            (memory_bytes, ceilings.memory_bytes / 100 * MEMORY_SHED_PERCENT),
         ];
         let is_above = pairs.iter().any(|(used, ceiling)| used > ceiling);
         let is_below = pairs.iter().all(|(used, ceiling)| used * 100 <= ceiling * RETURN_PERCENT);
         self.above = if is_above { self.above + 1 } else { 0 };
         self.below = if is_below { self.below + 1 } else { 0 };
         self.since_down = self.since_down.saturating_add(1);
-        // This far above the memory limit, the next look may come too late.
-        let is_emergency = memory_bytes > ceilings.memory_bytes.saturating_mul(2);
+        // This close to the memory limit, the next look may come too late.
+        let is_emergency = memory_bytes > ceilings.memory_bytes / 100 * MEMORY_EMERGENCY_PERCENT;
         if self.above >= LOOKS_UP || is_emergency {
             self.above = 0;
             self.patience = match self.since_down {
@@ -153,8 +157,9 @@ mod tests {
     }
 
     #[test]
-    fn memory_far_above_steps_at_every_look() {
-        assert_eq!(looks(&mut Guard::default(), usage(0, 2_001), 3), [1, 2, 3]);
+    fn shedding_starts_before_the_memory_limit_is_reached() {
+        assert_eq!(looks(&mut Guard::default(), usage(0, 801), 3), [0, 0, 1]);
+        assert_eq!(looks(&mut Guard::default(), usage(0, 901), 3), [1, 2, 3]);
     }
 
     #[test]

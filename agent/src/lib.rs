@@ -22,6 +22,7 @@ pub mod guard;
 pub mod heap;
 pub mod incidents;
 pub mod metrics;
+mod observed;
 pub mod packet;
 pub mod pipeline;
 pub mod probes;
@@ -34,5 +35,6 @@ pub mod session;
 pub mod sockets;
 pub mod sources;
 pub mod spool;
+pub mod watchdog;
 
 pub use metaflow_agent_config as config;

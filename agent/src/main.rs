@@ -15,8 +15,8 @@ use metaflow_agent::{
     heap,
     process::{self, Replay, Status},
     scheduling, sources,
+    watchdog::Watchdog,
 };
-use tokio::signal::unix::{SignalKind, signal};
 use tokio_util::sync::CancellationToken;
 use tracing_subscriber::EnvFilter;
 
@@ -121,17 +121,30 @@ fn start(cli: Cli) -> anyhow::Result<()> {
         return capabilities::print(&mut io::stdout(), &config);
     }
     init_log(&config.log)?;
+    let data_dir = matches!(command, None | Some(Command::Run)).then(|| config.data_dir.clone());
+    let watchdog = Watchdog::start(data_dir).context("failed to start the watchdog")?;
     let runtime = tokio::runtime::Builder::new_multi_thread()
         .worker_threads(1)
         .thread_name("network")
         .enable_all()
         .build()
         .context("failed to start the network threads")?;
-    runtime.block_on(serve(config, options, command))
+    let result = runtime.block_on(serve(config, options, command, watchdog.stop_token()));
+    watchdog.finish();
+    result
 }
 
-async fn serve(mut config: Config, options: Options, command: Option<Command>) -> anyhow::Result<()> {
-    let stop = stop_on_signals()?;
+async fn serve(
+    mut config: Config,
+    options: Options,
+    command: Option<Command>,
+    stop: CancellationToken,
+) -> anyhow::Result<()> {
+    let stopping = stop.clone().cancelled_owned();
+    tokio::spawn(async {
+        stopping.await;
+        tracing::info!("stopping");
+    });
     let (status, result) = match command {
         Some(Command::Replay(replay)) => {
             let ReplayOptions { files, times, pace, at, patience } = replay;
@@ -181,28 +194,6 @@ fn report(status: &Status, as_json: bool) -> anyhow::Result<()> {
         );
     }
     Ok(())
-}
-
-/// SIGTERM and Ctrl-C stop the agent in an orderly way; a second signal ends it immediately.
-fn stop_on_signals() -> anyhow::Result<CancellationToken> {
-    let stop = CancellationToken::new();
-    let mut terminate = signal(SignalKind::terminate()).context("failed to listen for SIGTERM")?;
-    let mut interrupt = signal(SignalKind::interrupt()).context("failed to listen for Ctrl-C")?;
-    let token = stop.clone();
-    tokio::spawn(async move {
-        loop {
-            tokio::select! {
-                _ = terminate.recv() => {}
-                _ = interrupt.recv() => {}
-            }
-            if token.is_cancelled() {
-                std::process::exit(130);
-            }
-            tracing::info!("stopping");
-            token.cancel();
-        }
-    });
-    Ok(stop)
 }
 
 fn init_log(log: &Log) -> anyhow::Result<()> {

@@ -64,6 +64,8 @@ pub mod reason {
     pub const REQUEST_ROWS: &str = "request_rows";
     /// Events of sockets beyond `ebpf.sockets_max`.
     pub const EXCESS_SOCKETS: &str = "excess_sockets";
+    /// Connections and files that were given up because their parser panicked.
+    pub const PARSER_PANICS: &str = "parser_panics";
 }
 
 /// Losses by reason.
@@ -135,6 +137,8 @@ pub mod unread {
     pub const EXCLUDED_PROCESSES: &str = "process left out by ebpf.excluded_processes";
     /// The kernel cannot tell what busy servers within the host send, and their packets are not captured.
     pub const NO_COUNTERS: &str = "second of a busy local server without tcp_diag";
+    /// A process blocked a read of its files, or its user had used up their share of the agent's time.
+    pub const BLOCKED_READS: &str = "read from a process that blocks the agent";
 }
 
 impl Unread {

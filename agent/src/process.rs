@@ -48,11 +48,13 @@ use crate::{
     emit,
     facts::{Host, Identity, SeenServers, Snapshot},
     guard::{Ceilings, Guard, LOOK_INTERVAL, Level, Shedding, UsageMeter, has_disk},
-    metrics::Metrics,
+    metrics::{Metrics, Unread, reason, unread},
+    observed,
     pipeline::{Piece, QUEUE, Sealer, Settings},
     sender::{self, Sender, SharedSpool, State},
     sources::Sources,
     spool::{self, Spool, generation_at},
+    watchdog,
 };
 
 /// A file in `data_dir` that is there from the start of the agent until it has ended in order.
@@ -247,7 +249,10 @@ fn seal_thread(
 ) -> anyhow::Result<JoinHandle<()>> {
     std::thread::Builder::new()
         .name("seal".to_owned())
-        .spawn(move || sealer.run(&pieces, &hurry))
+        .spawn(move || {
+            let _watched = watchdog::watch("sealing");
+            sealer.run(&pieces, &hurry);
+        })
         .context("failed to start the sealing thread")
 }
 
@@ -316,6 +321,9 @@ async fn guard(
 ) {
     let mut guard = Guard::default();
     let mut had_disk = true;
+    // The runtime has a single worker thread, which this task shares with the sender.
+    let _watched = watchdog::watch("network");
+    let mut skipped_calls = 0;
     let mut meter = UsageMeter::default();
     let mut look = tokio::time::interval(LOOK_INTERVAL);
     loop {
@@ -325,7 +333,12 @@ async fn guard(
             _ = look.tick() => {}
             Ok(()) = settings.changed() => {}
         }
+        watchdog::beat();
+        count_contained_faults(&metrics, &mut skipped_calls);
         let config = Arc::clone(&settings.borrow_and_update());
+        if is_guarded {
+            watchdog::set_memory_limit(config.guard.memory_max.0);
+        }
         let mut usage = meter.look(&config.data_dir);
         // The eBPF programs run in other processes, on the agent's account.
         usage.cpu_percent += metrics.ebpf_percent.load(Ordering::Relaxed);
@@ -359,6 +372,14 @@ async fn guard(
         }
         metrics.shedding.store(u32::from(shedding.level() as u8), Ordering::Relaxed);
     }
+}
+
+/// `counted`: the skipped calls that are in the metrics already.
+fn count_contained_faults(metrics: &Metrics, counted: &mut u64) {
+    metrics.lose(reason::PARSER_PANICS, watchdog::take_caught_panics());
+    let (mut blocked, skipped) = (Unread::default(), observed::skipped_calls());
+    blocked.add("", unread::BLOCKED_READS, "", skipped - std::mem::replace(counted, skipped));
+    metrics.leave_unread(blocked);
 }
 
 fn ceilings(config: &Config) -> Ceilings {

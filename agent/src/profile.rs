@@ -22,6 +22,8 @@ use crate::events::host::{Doing, Stack};
 
 /// Most distinct stacks of one period.
 const STACKS_MAX: usize = 16_384;
+/// Most bytes of their folded texts, which is as much as the stacks of real programs take.
+const STACKS_BYTES_MAX: usize = 32 << 20;
 /// Most threads that wait at the same time.
 const WAITS_MAX: usize = 32_768;
 /// Functions of the kernel with these prefixes run the agent's own eBPF programs, so they are left out.
@@ -83,6 +85,7 @@ pub struct Profile {
     /// Nanoseconds between two ticks.
     tick: u64,
     folded: FxHashMap<Raw, Arc<str>>,
+    folded_bytes: usize,
     /// Nanoseconds.
     sums: FxHashMap<Key, f64>,
     waits: FxHashMap<u32, Wait>,
@@ -96,6 +99,7 @@ impl Profile {
         Self {
             tick: 1_000_000_000 / u64::from(frequency.max(1)),
             folded: FxHashMap::default(),
+            folded_bytes: 0,
             sums: FxHashMap::default(),
             waits: FxHashMap::default(),
             excess: 0,
@@ -107,12 +111,13 @@ impl Profile {
         let raw = Raw { space, thread_name, kernel, user };
         let folded = match self.folded.get(&raw) {
             Some(folded) => Arc::clone(folded),
-            None if self.folded.len() >= STACKS_MAX => {
+            None if self.folded.len() >= STACKS_MAX || self.folded_bytes >= STACKS_BYTES_MAX => {
                 self.excess += 1;
                 return;
             }
             None => {
                 let folded: Arc<str> = fold(pid, &raw, names).into();
+                self.folded_bytes += folded.len();
                 self.folded.insert(raw, Arc::clone(&folded));
                 folded
             }
@@ -155,6 +160,7 @@ impl Profile {
         waits_still: impl Fn(u32, u32) -> bool,
         mut process: impl FnMut(u32) -> Arc<str>,
     ) -> Vec<Row> {
+        self.folded_bytes = 0;
         let Self { waits, sums, folded, .. } = self;
         waits.retain(|thread, wait| waits_still(wait.key.pid, *thread));
         for wait in waits.values_mut() {

@@ -30,6 +30,7 @@ use metaflow_schema::enums::{L7Protocol, ResponseStatus};
 
 use crate::events::{HeaderField, Rule};
 use crate::session::{Config, Direction, Segment, Texts, Transport};
+use crate::watchdog::catch_panic;
 
 /// All protocols. Those whose recognition is cheapest and most certain come first.
 pub(crate) static PROTOCOLS: &[&Protocol] = &[
@@ -116,13 +117,13 @@ pub(crate) fn usual_tcp_ports() -> impl Iterator<Item = (L7Protocol, u16)> {
 
 /// Whether a client begins with TLS here.
 pub(crate) fn begins_tls(payload: &[u8]) -> bool {
-    tls::is_hello(payload)
+    catch_panic(|| tls::is_hello(payload)).unwrap_or(false)
 }
 
 /// An id that a datagram shares with its answer and hardly any other datagram; none if the protocol has no
 /// such id.
 pub(crate) fn transaction(payload: &[u8]) -> Option<u64> {
-    dns::transaction(payload)
+    catch_panic(|| dns::transaction(payload))?
 }
 
 /// The first payload of a flow in one direction, or a later one if nothing was recognised yet.

@@ -7,12 +7,10 @@
 
 use std::{
     collections::BTreeMap,
-    ffi::OsStr,
-    fs::{self, File},
+    fs::File,
     io::{self, Read as _},
     net::IpAddr,
-    os::unix::{ffi::OsStrExt as _, fs::MetadataExt},
-    path::Path,
+    os::unix::ffi::OsStrExt as _,
 };
 
 use metaflow_wire::{Interface, Process};
@@ -24,8 +22,12 @@ use super::{
     details,
     inherited_ports::{self, Heirs},
     netlink, other_networks,
-    process::{self, Stat},
+    process::Stat,
     sockets::{self, Entry},
+};
+use crate::{
+    observed::{self, proc},
+    watchdog,
 };
 
 /// Most processes that are reported: 10,000 fill half a message.
@@ -34,6 +36,8 @@ const PROCESSES_MAX: usize = 10_000;
 const LISTENERS_MAX: usize = 20_000;
 /// Most links in /proc/PID/fd that are read in one scan; this takes about 50 ms in the worst case.
 const LINKS_MAX: usize = 20_000;
+/// Most links of one process that are read.
+const PROCESS_LINKS_MAX: usize = 1 << 20;
 /// Most network namespaces whose sockets are read.
 const NAMESPACES_MAX: usize = 64;
 /// The sockets of other network namespaces are read every so many scans.
@@ -198,18 +202,26 @@ impl Collector {
 
     fn look_at_processes(&mut self) {
         let mut alive = FxHashSet::default();
-        for pid in numbers(Path::new("/proc")).take(PROCESSES_MAX * 4) {
+        let mut due = Vec::new();
+        for pid in proc::pids().take(PROCESSES_MAX * 4) {
             if self.kernel_threads.contains(&pid) {
                 continue;
             }
             if self.known.get(&pid).is_some_and(|known| !known.is_due(pid, self.looks)) {
                 alive.insert(pid);
-                continue;
+            } else {
+                due.push(pid);
             }
-            let Some(stat) = details::read_text(pid, "stat").and_then(|text| process::parse_stat(&text))
-            else {
+        }
+        let mut stats = observed::run_each(&due, details::read_stat);
+        for pid in due {
+            watchdog::beat();
+            let Some(stat) = stats.remove(&pid) else {
+                // The read was blocked, so the process exists.
+                alive.insert(pid);
                 continue;
             };
+            let Some(stat) = stat else { continue };
             if stat.is_kernel_thread {
                 self.kernel_threads.insert(pid);
                 continue;
@@ -235,7 +247,7 @@ impl Collector {
     /// Returns the sockets of every network namespace that has a process. Those of this namespace come from
     /// netlink; those of others from files in /proc, which cost more and are read less often.
     fn read_tables(&mut self) -> Vec<(u8, Entry)> {
-        let own = namespace_of("self");
+        let own = proc::own_namespace("net").unwrap_or(0);
         let mut entries = Vec::new();
         self.read_own();
         entries.extend_from_slice(&self.listening);
@@ -326,7 +338,7 @@ impl Collector {
         for (table, _) in TABLES.iter().filter(|(_, protocol)| *protocol == ip_protocol) {
             // Each read makes the kernel start at the beginning of its table, so few large reads are cheaper.
             self.text.clear();
-            let read = File::open(format!("/proc/{process}/net/{table}"))
+            let read = proc::net_table(process, table)
                 .and_then(|mut file| read_in_large_pieces(&mut file, &mut self.text));
             if read.is_ok() {
                 let text = String::from_utf8_lossy(&self.text);
@@ -426,15 +438,11 @@ fn is_launcher(known: &BTreeMap<u32, Known>, pid: u32) -> bool {
 /// For each open file of a process the inode of its socket, if it is one. Nothing if the process has ended,
 /// or belongs to another user and may not be read.
 fn descriptors(pid: u32) -> impl Iterator<Item = Option<u64>> {
-    let descriptors = fs::read_dir(format!("/proc/{pid}/fd")).into_iter().flatten().flatten();
-    descriptors.map(|descriptor| {
-        let link = fs::read_link(descriptor.path()).ok()?;
-        sockets::parse_link(link.as_os_str().as_bytes())
-    })
-}
-
-fn namespace_of(process: &str) -> u64 {
-    fs::metadata(format!("/proc/{process}/ns/net")).map_or(0, |metadata| MetadataExt::ino(&metadata))
+    let inodes = proc::descriptors(pid, |descriptors| {
+        let inode = |open: proc::Descriptor| sockets::parse_link(open.target()?.as_os_str().as_bytes());
+        descriptors.take(PROCESS_LINKS_MAX).map(inode).collect::<Vec<_>>()
+    });
+    inodes.into_iter().flatten()
 }
 
 fn read_in_large_pieces(file: &mut File, text: &mut Vec<u8>) -> io::Result<()> {
@@ -451,17 +459,12 @@ fn read_in_large_pieces(file: &mut File, text: &mut Vec<u8>) -> io::Result<()> {
     Ok(())
 }
 
-fn numbers(directory: &Path) -> impl Iterator<Item = u32> {
-    fs::read_dir(directory)
-        .into_iter()
-        .flatten()
-        .flatten()
-        .filter_map(|entry| OsStr::to_str(&entry.file_name()).and_then(|name| name.parse().ok()))
-}
-
 fn read_known(pid: u32, stat: Stat, is_fresh: bool) -> Known {
-    let process = details::read(pid, &stat);
-    Known { stat, process, namespace: namespace_of(&pid.to_string()), is_fresh, read_at: 0 }
+    let skipped = observed::skipped_calls();
+    let (process, namespace) = (details::read(pid, &stat), proc::namespace(pid, "net").unwrap_or(0));
+    // Details that could not be read in time are read again.
+    let is_fresh = is_fresh || observed::skipped_calls() != skipped;
+    Known { stat, process, namespace, is_fresh, read_at: 0 }
 }
 
 #[cfg(test)]

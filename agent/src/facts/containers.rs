@@ -22,18 +22,22 @@ use std::{
     sync::{Arc, OnceLock},
 };
 
+use metaflow_schema::texts::shorten;
 use metaflow_wire::Container;
 use serde::Deserialize;
 
 pub(super) use owner::{Owner, owner};
 
-use super::{details, process, read_text};
+use super::{details, process};
+use crate::observed::proc;
 
 /// Longest file with settings that is read. Most have ten thousand bytes.
 const BYTES_MAX: u64 = 1 << 20;
 /// Labels of a container that are sent, and the longest of them.
 const LABELS_MAX: usize = 48;
 const LABEL_BYTES_MAX: usize = 512;
+/// Longest ID, name or image of a container. Any user can start a process that looks like a runtime.
+const NAME_BYTES_MAX: usize = 512;
 /// Parents of a process that are looked at.
 const PARENTS_MAX: usize = 32;
 
@@ -96,12 +100,21 @@ struct Settings {
 /// containerd that somebody chose an id for.
 pub(super) fn id_of(pid: u32) -> Option<String> {
     // Others are not worth reading more files: a container has process ids of its own.
-    let ids = |pid: &str| fs::read_link(format!("/proc/{pid}/ns/pid")).ok();
-    let is_contained = ids(&pid.to_string())? != ids("self")?;
-    is_contained.then(|| podman::id(pid).or_else(|| containerd::id(pid)))?
+    let is_contained = proc::namespace(pid, "pid")? != proc::own_namespace("pid")?;
+    let id = is_contained.then(|| podman::id(pid).or_else(|| containerd::id(pid)))?;
+    id.filter(|id| id.len() <= NAME_BYTES_MAX)
 }
 
 fn describe(id: &str, pid: u32) -> Option<Container> {
+    let mut container = crate::watchdog::catch_panic(|| read_metadata(id, pid))??;
+    for text in [&mut container.name, &mut container.image].into_iter().chain(container.labels.values_mut()) {
+        shorten(text, NAME_BYTES_MAX);
+        text.shrink_to_fit();
+    }
+    Some(container)
+}
+
+fn read_metadata(id: &str, pid: u32) -> Option<Container> {
     if lxc::is_guest(id) {
         return lxc::describe(id, pid);
     }
@@ -135,14 +148,13 @@ fn helper(pid: u32, name: &str) -> Option<u32> {
 
 /// What a helper was told by an option.
 fn told(helper: u32, option: &str) -> Option<String> {
-    let arguments = process::arguments(&fs::read(format!("/proc/{helper}/cmdline")).ok()?);
-    arguments.into_iter().skip_while(|argument| argument != option).nth(1)
+    details::read_arguments(helper).into_iter().skip_while(|argument| argument != option).nth(1)
 }
 
 /// Tells this run of the host from all others. Names of containers are unique on one host alone.
 fn boot_id() -> &'static str {
     static KNOWN: OnceLock<String> = OnceLock::new();
-    let read = || read_text("/proc/sys/kernel/random/boot_id", BYTES_MAX).unwrap_or_default();
+    let read = || fs::read_to_string("/proc/sys/kernel/random/boot_id").unwrap_or_default();
     KNOWN.get_or_init(read).trim_end()
 }
 
@@ -161,6 +173,10 @@ mod tests {
     };
 
     use super::*;
+
+    pub(super) fn own_root() -> crate::observed::Root {
+        crate::observed::Root::of(std::process::id()).unwrap()
+    }
 
     /// Databases that real runtimes wrote, by the name of a file in `samples`.
     pub(super) fn sample(compressed: &[u8]) -> Vec<u8> {

@@ -1,9 +1,6 @@
 //! Reads what is told of one process from its files in /proc.
 
-use std::{
-    fs,
-    sync::atomic::{AtomicU64, Ordering},
-};
+use std::sync::atomic::{AtomicU64, Ordering};
 
 use metaflow_schema::texts::shorten;
 use metaflow_wire::Process;
@@ -13,7 +10,10 @@ use super::{
     process::{self, Belonging, Stat},
     program_name::{self, Command, Name, java_files},
 };
-use crate::clock;
+use crate::{
+    clock,
+    observed::{self, Root, proc},
+};
 
 /// Longest name that is sent.
 const NAME_MAX: usize = 64;
@@ -21,17 +21,30 @@ const NAME_MAX: usize = 64;
 const TEXT_MAX: u64 = 1 << 20;
 /// Longest file with arguments of Java that is read.
 const ARGUMENTS_MAX: u64 = 64 << 10;
+/// Most generations of parents that are searched for a name.
+const PARENTS_MAX: u32 = 8;
 /// Clock ticks of /proc in a second, the same on every architecture that the agent runs on.
 const TICKS_PER_SECOND: u64 = 100;
 
 /// Reads what is told of a running process.
 pub(crate) fn process(pid: u32) -> Option<Process> {
-    let stat = read_text(pid, "stat").and_then(|text| process::parse_stat(&text))?;
-    Some(read(pid, &stat))
+    Some(read(pid, &read_stat(pid)?))
+}
+
+pub(super) fn read_stat(pid: u32) -> Option<Stat> {
+    process::parse_stat(&read_text(pid, "stat")?)
+}
+
+pub(super) fn read_arguments(pid: u32) -> Vec<String> {
+    process::arguments(&proc::bytes(pid, "cmdline", TEXT_MAX).unwrap_or_default())
 }
 
 pub(super) fn read(pid: u32, stat: &Stat) -> Process {
-    let arguments = process::arguments(&fs::read(format!("/proc/{pid}/cmdline")).unwrap_or_default());
+    read_with_parents(pid, stat, PARENTS_MAX)
+}
+
+fn read_with_parents(pid: u32, stat: &Stat, parents: u32) -> Process {
+    let arguments = read_arguments(pid);
     let Belonging { mut unit, guest, mut container_id, pod_uid } =
         read_text(pid, "cgroup").map(|text| process::parse_cgroup(&text)).unwrap_or_default();
     if !guest.is_empty() {
@@ -52,7 +65,7 @@ pub(super) fn read(pid: u32, stat: &Stat) -> Process {
         pid,
         start_ticks: stat.start_ticks,
         started: started(host_started(), stat.start_ticks),
-        name: read_name(pid, &stat.comm, &arguments, &status, owner.name),
+        name: read_name(pid, &stat.comm, &arguments, &status, owner.name, parents),
         command_line: process::command_line(&arguments),
         unit: if unit.is_empty() { owner.service.unwrap_or_default() } else { unit },
         container_id,
@@ -62,14 +75,25 @@ pub(super) fn read(pid: u32, stat: &Stat) -> Process {
 }
 
 /// Finds the name of a process; what its command line cannot tell is looked up elsewhere.
-fn read_name(pid: u32, comm: &str, arguments: &[String], status: &str, owner: Option<String>) -> String {
-    let link = |pid: u32, name: &str| {
-        fs::read_link(format!("/proc/{pid}/{name}"))
+fn read_name(
+    pid: u32,
+    comm: &str,
+    arguments: &[String],
+    status: &str,
+    owner: Option<String>,
+    parents: u32,
+) -> String {
+    let link = |pid: u32, name| {
+        proc::link(pid, name)
             .map(|path| path.to_string_lossy().trim_end_matches(" (deleted)").to_owned())
             .unwrap_or_default()
     };
-    let (file, folder) = (link(pid, "exe"), link(pid, "cwd"));
-    let read = |path: &str| super::read_text(format!("/proc/{pid}/root{path}"), ARGUMENTS_MAX);
+    let (file, folder) = observed::run(pid, move || (link(pid, "exe"), link(pid, "cwd"))).unwrap_or_default();
+    let read = |path: &str| {
+        // The PID may belong to a more privileged process by now.
+        let root = Root::of(pid).ok().filter(|_| read_arguments(pid) == arguments)?;
+        root.read_text(path, ARGUMENTS_MAX)
+    };
     let arguments = java_files::expand(arguments, &folder, read);
     let command = Command { comm, arguments: &arguments, file: &file, folder: &folder };
     let mut name = match program_name::name(&command) {
@@ -80,8 +104,8 @@ fn read_name(pid: u32, comm: &str, arguments: &[String], status: &str, owner: Op
         },
         Name::OfParent(name) => process::parse_parent(status)
             // Who lost its parent has a supervisor as parent now, which is another program.
-            .filter(|parent| !file.is_empty() && link(*parent, "exe") == file)
-            .and_then(process)
+            .filter(|parent| parents > 0 && !file.is_empty() && link(*parent, "exe") == file)
+            .and_then(|parent| Some(read_with_parents(parent, &read_stat(parent)?, parents - 1)))
             .map_or(name, |parent| parent.name),
     };
     shorten(&mut name, NAME_MAX);
@@ -105,8 +129,8 @@ pub(super) fn host_started() -> u64 {
     now
 }
 
-pub(super) fn read_text(pid: u32, file: &str) -> Option<String> {
-    super::read_text(format!("/proc/{pid}/{file}"), TEXT_MAX)
+pub(super) fn read_text(pid: u32, file: &'static str) -> Option<String> {
+    proc::text(pid, file, TEXT_MAX)
 }
 
 #[cfg(test)]

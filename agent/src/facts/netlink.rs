@@ -22,6 +22,7 @@ use rustix::{
 };
 
 use super::sockets::{self, Entry};
+use crate::observed::proc;
 
 const HEADER: usize = 16;
 const DONE: u16 = 3;
@@ -101,13 +102,13 @@ pub(super) fn tcp_sockets(states: u32) -> io::Result<(Vec<Entry>, bool)> {
 /// The kernel's counters of connections that begin and end in the network namespace of a process. While they
 /// stay the same, so do the connections. None if the kernel does not tell.
 pub(super) fn connections_counted(process: &str) -> Option<[u32; 5]> {
-    sockets::connections_counted(&fs::read_to_string(format!("/proc/{process}/net/snmp")).ok()?)
+    sockets::connections_counted(&proc::net_text(process, "snmp", u64::MAX)?)
 }
 
 /// How many sockets exist: TCP over IPv4 and IPv6, and UDP. The numbers include listening sockets.
 pub(super) fn sockets_in_use(process: &str) -> Option<[u32; 4]> {
-    let read = |file: &str| fs::read_to_string(format!("/proc/{process}/net/{file}"));
-    let [v4, v6] = [read("sockstat").ok()?, read("sockstat6").unwrap_or_default()];
+    let read = |file: &str| proc::net_text(process, file, u64::MAX);
+    let [v4, v6] = [read("sockstat")?, read("sockstat6").unwrap_or_default()];
     Some([
         sockets::in_use(&v4, "TCP")?,
         sockets::in_use(&v6, "TCP6").unwrap_or(0),

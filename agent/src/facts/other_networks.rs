@@ -1,22 +1,18 @@
 //! Addresses of other network namespaces, such as those of containers: they belong to this host, too.
 
-use std::{
-    net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr},
-    path::Path,
-};
+use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr};
 
 use metaflow_wire::{Address, Interface};
 
-use super::{read_text, snapshot::octets, sockets::Entry};
+use super::{snapshot::octets, sockets::Entry};
+use crate::observed::proc;
 
 /// Longest table that is read. Those of containers have a few hundred bytes.
 const TEXT_MAX: u64 = 64 << 10;
 
 /// The addresses of the network namespace of a process, without loopback and link-local ones.
 pub(super) fn addresses(process: &str) -> Vec<IpAddr> {
-    let read = |table: &str| {
-        read_text(Path::new("/proc").join(process).join("net").join(table), TEXT_MAX).unwrap_or_default()
-    };
+    let read = |table: &str| proc::net_text(process, table, TEXT_MAX).unwrap_or_default();
     let mut found: Vec<_> = v4(&read("fib_trie")).chain(v6(&read("if_inet6"))).collect();
     found.sort_unstable();
     found.dedup();

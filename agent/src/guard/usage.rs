@@ -6,6 +6,16 @@ use std::{
     time::{Duration, Instant},
 };
 
+use crate::observed::proc;
+
+/// The memory of this process, in bytes.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
+pub(crate) struct Memory {
+    pub(crate) resident: u64,
+    /// The part of `resident` that is mapped from files or from the kernel, such as the capture rings.
+    pub(crate) shared: u64,
+}
+
 /// The result of one measurement.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 pub struct Usage {
@@ -20,17 +30,12 @@ pub struct Usage {
 #[derive(Debug)]
 pub struct UsageMeter {
     ticks_per_second: u64,
-    page_bytes: u64,
     last: Option<(Instant, u64)>,
 }
 
 impl Default for UsageMeter {
     fn default() -> Self {
-        Self {
-            ticks_per_second: rustix::param::clock_ticks_per_second(),
-            page_bytes: rustix::param::page_size() as u64,
-            last: None,
-        }
+        Self { ticks_per_second: rustix::param::clock_ticks_per_second(), last: None }
     }
 }
 
@@ -38,7 +43,6 @@ impl UsageMeter {
     pub fn look(&mut self, disk: &Path) -> Usage {
         let now = Instant::now();
         let ticks = fs::read_to_string("/proc/self/stat").ok().and_then(|stat| cpu_ticks(&stat));
-        let pages = fs::read_to_string("/proc/self/statm").ok().and_then(|statm| resident_pages(&statm));
         let cpu_percent = match (ticks, self.last) {
             (Some(ticks), Some((then, before))) => {
                 percent(ticks.saturating_sub(before), self.ticks_per_second, now.duration_since(then))
@@ -46,18 +50,23 @@ impl UsageMeter {
             _ => 0,
         };
         self.last = ticks.map(|ticks| (now, ticks));
-        Usage {
-            cpu_percent,
-            memory_bytes: pages.unwrap_or(0) * self.page_bytes,
-            disk_free_bytes: free_bytes(disk),
-        }
+        Usage { cpu_percent, memory_bytes: memory().resident, disk_free_bytes: free_bytes(disk) }
     }
 }
 
 /// CPU time that a process has used so far; none if it has ended.
 pub fn cpu_time(pid: u32) -> Option<Duration> {
-    let ticks = cpu_ticks(&fs::read_to_string(format!("/proc/{pid}/stat")).ok()?)?;
+    parse_cpu_time(&proc::text(pid, "stat", 4_096)?)
+}
+
+pub(crate) fn parse_cpu_time(stat: &str) -> Option<Duration> {
+    let ticks = cpu_ticks(stat)?;
     Some(Duration::from_millis(ticks * 1_000 / rustix::param::clock_ticks_per_second().max(1)))
+}
+
+pub(crate) fn memory() -> Memory {
+    let statm = fs::read_to_string("/proc/self/statm").unwrap_or_default();
+    parse_memory(&statm, rustix::param::page_size() as u64).unwrap_or_default()
 }
 
 /// Space that this user can still write.
@@ -81,8 +90,9 @@ fn cpu_ticks(stat: &str) -> Option<u64> {
     user.checked_add(system)
 }
 
-fn resident_pages(statm: &str) -> Option<u64> {
-    statm.split_ascii_whitespace().nth(1)?.parse().ok()
+fn parse_memory(statm: &str, page_bytes: u64) -> Option<Memory> {
+    let mut sizes = statm.split_ascii_whitespace().map(|pages| Some(pages.parse::<u64>().ok()? * page_bytes));
+    Some(Memory { resident: sizes.nth(1)??, shared: sizes.next()?? })
 }
 
 #[cfg(test)]
@@ -94,7 +104,7 @@ mod tests {
         let stat = "7 (a) R 1) S 1 7 7 0 -1 4194560 100 0 0 0 250 50 0 0 20 0 1 0 99 1000 200";
         assert_eq!(cpu_ticks(stat), Some(300));
         assert_eq!(cpu_ticks("7 (a"), None);
-        assert_eq!(resident_pages("500 42 10 1 0 1 0"), Some(42));
+        assert_eq!(parse_memory("500 42 10 1 0 1 0", 2), Some(Memory { resident: 84, shared: 20 }));
         assert_eq!(percent(50, 100, Duration::from_secs(1)), 50);
         assert_eq!(percent(50, 100, Duration::ZERO), 50_000);
     }

@@ -9,7 +9,7 @@ const RECENT: Duration = Duration::from_secs(60);
 
 /// What was lost for each reason, and what helps. Other reasons are no losses: that something cannot be read,
 /// or is left out to keep the agent's limits, is told elsewhere.
-const WORDS: [(&str, &str); 9] = [
+const WORDS: [(&str, &str); 10] = [
     (
         reason::SHORTENED_TRANSFERS,
         "long transfers were read in part, because they came faster than the agent read: raise ebpf.ring",
@@ -28,6 +28,7 @@ const WORDS: [(&str, &str); 9] = [
     ),
     (reason::SPOOL_FULL, "rows were lost, because no node took them in time: raise spool.bytes_max"),
     (reason::DISK_FULL, "rows were lost, because the disk had no room for them: make room below data_dir"),
+    (reason::PARSER_PANICS, "connections or files were skipped, because a parser panicked: report this bug"),
     (reason::SPOOL_CORRUPT, "rows were lost, because the disk damaged them"),
     (reason::REJECTED, "rows were lost, because a node refused them: its log says why"),
     (

@@ -254,6 +254,7 @@ pub fn capture(
     feed.counted = Statistics::default();
     let mut result = Ok(());
     while !stop.load(Ordering::Relaxed) && !feed.is_closed {
+        crate::watchdog::beat();
         let level = feed.shedding.level();
         feed.take_settings();
         feed.table.set_sessions(level < Level::NoRequests);

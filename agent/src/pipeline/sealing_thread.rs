@@ -22,6 +22,7 @@ use crate::{
     metrics::{Metrics, reason},
     sender::SharedSpool,
     spool::generation_at,
+    watchdog,
 };
 
 #[derive(Debug, Clone)]
@@ -85,11 +86,13 @@ impl Sealer {
     pub fn run(mut self, queue: &Receiver<Piece>, hurry: &AtomicBool) {
         loop {
             let has_batches = self.spool.lock().stats().waiting_batches > 0;
-            let piece = if has_batches {
-                queue.recv_timeout(self.settings.flush_interval.saturating_sub(self.flushed.elapsed()))
-            } else {
-                queue.recv().map_err(|_| RecvTimeoutError::Disconnected)
-            };
+            let piece = watchdog::idle(|| {
+                if has_batches {
+                    queue.recv_timeout(self.settings.flush_interval.saturating_sub(self.flushed.elapsed()))
+                } else {
+                    queue.recv().map_err(|_| RecvTimeoutError::Disconnected)
+                }
+            });
             match piece {
                 Ok(piece) => self.take(piece),
                 Err(RecvTimeoutError::Timeout) => {}
@@ -176,7 +179,7 @@ impl Sealer {
     fn wait_for_room(&mut self, hurry: &AtomicBool) {
         let Some(limit) = self.settings.spool_bytes_wait else { return };
         while self.spool.lock().stats().disk_bytes > limit && !hurry.load(Ordering::Relaxed) {
-            std::thread::park_timeout(ROOM_WAIT);
+            watchdog::idle(|| std::thread::park_timeout(ROOM_WAIT));
         }
     }
 }

@@ -10,12 +10,19 @@ mod elf;
 mod go;
 mod returns;
 mod rust;
+#[cfg(test)]
+mod tests;
 mod tokio;
 
-use std::path::PathBuf;
+use std::io;
 
 use self::elf::Elf;
 use super::file_leases::Lease;
+use crate::observed::{MappedFile, Root};
+use crate::watchdog::catch_panic;
+
+/// Most places to probe in one file. Programs with tokio have the most, up to 1,024.
+const POINTS_MAX: usize = 2_048;
 
 /// A place to probe, and the eBPF program that runs there.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -38,6 +45,15 @@ pub(super) struct Findings {
 }
 
 impl Findings {
+    fn add(&mut self, points: impl IntoIterator<Item = Point>) -> Result<(), Error> {
+        self.points.extend(points.into_iter().take(POINTS_MAX + 1));
+        if self.points.len() > POINTS_MAX {
+            self.points = Vec::new();
+            return Err(Error::Form("it has too many places to probe"));
+        }
+        Ok(())
+    }
+
     /// Whether it has functions of a TLS library in C.
     pub(super) fn has_c_library(&self) -> bool {
         self.points.iter().any(|point| point.program == ENTRY)
@@ -69,27 +85,30 @@ pub(super) use tokio::PROGRAMS as TOKIO_PROGRAMS;
 
 #[derive(Debug, thiserror::Error)]
 pub(super) enum Error {
+    /// Another attempt may succeed.
     #[error("failed to read the file")]
-    Io(#[from] std::io::Error),
+    Io(#[source] io::Error),
     #[error("not a program or library of this machine")]
     Kind,
     #[error("{0}")]
     Form(&'static str),
 }
 
-/// Examines the first path that can be opened. Returns that path, and the lease that keeps the file from
-/// changing.
-pub(super) fn examine(paths: &[PathBuf], tls: bool) -> Result<(PathBuf, Findings, Lease), Error> {
-    let mut problem = None;
-    for path in paths {
-        let opened = Lease::take(path).map_err(Error::Io).and_then(|lease| Ok((Elf::open(path)?, lease)));
-        match opened {
-            Ok((elf, lease)) => return Ok((path.clone(), find(&elf, tls)?, lease)),
-            Err(error @ Error::Io(_)) => problem = Some(error),
-            Err(error) => return Err(error),
+impl From<io::Error> for Error {
+    fn from(error: io::Error) -> Self {
+        match error.kind() {
+            io::ErrorKind::QuotaExceeded => Self::Form("it takes too much memory or time to parse"),
+            io::ErrorKind::UnexpectedEof => Self::Form("it is truncated"),
+            _ => Self::Io(error),
         }
     }
-    Err(problem.unwrap_or(Error::Form("no path")))
+}
+
+/// Examines a file that process `pid` has mapped. The lease keeps the file from changing.
+pub(super) fn examine(pid: u32, mapped: &MappedFile, tls: bool) -> Result<(Findings, Lease), Error> {
+    let lease = Lease::take(Root::of(pid)?.open_mapped(mapped)?)?;
+    let findings = catch_panic(|| find(&Elf::open(lease.file())?, tls));
+    Ok((findings.unwrap_or(Err(Error::Form("the parser panicked")))?, lease))
 }
 
 fn find(elf: &Elf, tls: bool) -> Result<Findings, Error> {
@@ -124,7 +143,7 @@ fn c_libraries(elf: &Elf, findings: &mut Findings) -> Result<(), Error> {
         for (name, at_return) in names.iter().copied().zip(AT_RETURN).chain(extended) {
             if let Some(function) = found.get(name) {
                 let points = [ENTRY, at_return].map(|program| Point { program, offset: function.offset });
-                findings.points.extend(points);
+                findings.add(points)?;
             }
         }
         findings.has_tls = true;

@@ -4,12 +4,12 @@
 //! probe in a file works for every process that runs it, also for later ones. So each file needs to be
 //! examined only once.
 
-use std::path::{Path, PathBuf};
-
-use crate::facts::read_text;
+use crate::observed::{self, MappedFile, proc};
 
 /// Most bytes to read of a list of mappings.
 const MAPS_MAX: u64 = 4 << 20;
+/// Most files of one process to look at.
+const FILES_MAX: usize = 1_024;
 /// Most open files of a process to look at. One that opened more files before its first socket is found when
 /// it begins to speak TLS.
 const DESCRIPTORS_MAX: usize = 1_024;
@@ -17,7 +17,7 @@ const DESCRIPTORS_MAX: usize = 1_024;
 /// Identifies a file, wherever it is mounted.
 #[derive(Debug, Clone, PartialEq, Eq, Hash)]
 pub(super) struct FileKey {
-    device: String,
+    device: (u32, u32),
     inode: u64,
 }
 
@@ -27,67 +27,48 @@ pub(super) struct Mapped {
     pub(super) key: FileKey,
     /// Whether this is the program that the process was started with, not a library.
     pub(super) is_program: bool,
-    range: String,
-    path: String,
+    pub(super) file: MappedFile,
 }
 
 impl Mapped {
     pub(super) fn is_named(&self, names: &[&str]) -> bool {
-        let path = self.path.strip_suffix(" (deleted)").unwrap_or(&self.path);
+        let path = self.file.path.strip_suffix(" (deleted)").unwrap_or(&self.file.path);
         path.rsplit('/').next().is_some_and(|name| names.contains(&name))
-    }
-
-    /// Paths by which the file can be opened. The first is the mapping itself, which also leads to deleted
-    /// and replaced files. The second goes through the root of the process, since its container may have
-    /// other files.
-    pub(super) fn paths(&self, pid: u32) -> Vec<PathBuf> {
-        let Self { range, path, .. } = self;
-        // The names in `map_files` have no leading zeros.
-        let range: Vec<&str> = range.split('-').map(|address| address.trim_start_matches('0')).collect();
-        let range = range.join("-");
-        [format!("/proc/{pid}/map_files/{range}"), format!("/proc/{pid}/root{path}")]
-            .map(PathBuf::from)
-            .into()
     }
 }
 
 /// The files that a process runs; none if it has ended, or begins to run another program at this moment.
 pub(super) fn of_process(pid: u32) -> Vec<Mapped> {
-    let program = || std::fs::read_link(format!("/proc/{pid}/exe")).unwrap_or_default();
-    let before = program();
-    let text = read_text(format!("/proc/{pid}/maps"), MAPS_MAX).unwrap_or_default();
-    if program() == before { parse(&text, &before.to_string_lossy()) } else { Vec::new() }
+    let read = move || {
+        let program = || proc::link(pid, "exe").unwrap_or_default();
+        let before = program();
+        let text = proc::text(pid, "maps", MAPS_MAX)?;
+        (program() == before).then_some((text, before))
+    };
+    let read = observed::run(pid, read).ok().flatten();
+    read.map(|(text, program)| parse(&text, &program.to_string_lossy())).unwrap_or_default()
 }
 
 /// Whether a process has a socket of the internet protocols. True if its sockets may not be inspected.
 pub(super) fn has_network_socket(pid: u32) -> bool {
-    let descriptors = match std::fs::read_dir(format!("/proc/{pid}/fd")) {
-        Ok(descriptors) => descriptors,
-        Err(error) => return error.kind() == std::io::ErrorKind::PermissionDenied,
-    };
-    descriptors.flatten().take(DESCRIPTORS_MAX).any(|descriptor| {
-        let path = descriptor.path();
-        let is_socket = std::fs::read_link(&path)
-            .is_ok_and(|link| link.as_os_str().as_encoded_bytes().starts_with(b"socket:"));
-        is_socket && is_of_internet(&path)
-    })
+    let found = proc::descriptors(pid, |descriptors| {
+        descriptors.take(DESCRIPTORS_MAX).any(|descriptor| {
+            let is_socket = descriptor
+                .target()
+                .is_some_and(|link| link.as_os_str().as_encoded_bytes().starts_with(b"socket:"));
+            is_socket && is_of_internet(&descriptor)
+        })
+    });
+    found.unwrap_or_else(|error| error.kind() == std::io::ErrorKind::PermissionDenied)
 }
 
-/// The kernel tells the protocol of a socket as an attribute of its file: `TCP`, `UDPv6`, `UNIX-STREAM`.
-fn is_of_internet(socket: &Path) -> bool {
-    let mut name = [0; 32];
-    match rustix::fs::getxattr(socket, "system.sockprotoname", &mut name[..]) {
-        Ok(_) => ["TCP", "UDP", "MPTCP", "SCTP"].iter().any(|known| name.starts_with(known.as_bytes())),
+fn is_of_internet(socket: &proc::Descriptor) -> bool {
+    match socket.socket_protocol() {
+        Ok(name) => ["TCP", "UDP", "MPTCP", "SCTP"].iter().any(|known| name.starts_with(known.as_bytes())),
         // The process has closed it.
         Err(rustix::io::Errno::NOENT) => false,
         Err(_) => true,
     }
-}
-
-/// The ids of all processes.
-pub(super) fn processes() -> Vec<u32> {
-    let Ok(entries) = std::fs::read_dir("/proc") else { return Vec::new() };
-    entries.flatten().filter_map(|entry| entry.file_name().to_str()?.parse().ok()).collect()
 }
 
 /// Lines like `7f2c-7f3d r-xp 00001000 fd:01 123456 /usr/lib/libssl.so.3`.
@@ -104,11 +85,17 @@ fn parse(text: &str, program: &str) -> Vec<Mapped> {
         if rights.as_bytes().get(2) != Some(&b'x') || !path.starts_with('/') {
             continue;
         }
-        let Ok(inode) = inode.parse() else { continue };
-        let key = FileKey { device: device.to_owned(), inode };
-        if found.iter().all(|mapped| mapped.key != key) {
-            let is_program = path == program;
-            found.push(Mapped { key, is_program, range: range.to_owned(), path: path.to_owned() });
+        let address = |text| u64::from_str_radix(text, 16).ok();
+        let addresses = range.split_once('-').and_then(|(start, end)| Some(address(start)?..address(end)?));
+        let (Some(addresses), Some(device), Ok(inode)) =
+            (addresses, MappedFile::parse_device(device), inode.parse())
+        else {
+            continue;
+        };
+        let key = FileKey { device, inode };
+        if found.len() < FILES_MAX && found.iter().all(|mapped| mapped.key != key) {
+            let file = MappedFile { addresses, device, inode, path: path.to_owned() };
+            found.push(Mapped { key, is_program: path == program, file });
         }
     }
     found
@@ -135,19 +122,14 @@ mod tests {
         let mapped = parse(text, "/app/my server");
         assert!(mapped.iter().map(|mapped| mapped.is_program).eq([false, true, false]));
         assert!(mapped[1].is_named(&["my server"]) && mapped[2].is_named(&["libssl.so.1.1"]));
-        let found: Vec<_> = mapped.into_iter().map(|mapped| (mapped.key.inode, mapped.paths(9))).collect();
-        let paths = |range: &str, path: &str| {
-            vec![
-                PathBuf::from(format!("/proc/9/map_files/{range}")),
-                PathBuf::from(format!("/proc/9/root{path}")),
-            ]
-        };
+        let file =
+            |addresses, device, inode, path: &str| MappedFile { addresses, device, inode, path: path.into() };
         assert_eq!(
-            found,
+            mapped.into_iter().map(|mapped| mapped.file).collect::<Vec<_>>(),
             [
-                (11, paths("7f01-7f02", "/usr/lib/libssl.so.3")),
-                (13, paths("401000-74b000", "/app/my server")),
-                (14, paths("7f05-7f06", "/usr/lib/libssl.so.1.1 (deleted)")),
+                file(0x7f01..0x7f02, (0xfd, 1), 11, "/usr/lib/libssl.so.3"),
+                file(0x40_1000..0x74_b000, (0, 0x2a), 13, "/app/my server"),
+                file(0x7f05..0x7f06, (0xfd, 1), 14, "/usr/lib/libssl.so.1.1 (deleted)"),
             ]
         );
     }

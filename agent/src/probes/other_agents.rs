@@ -1,10 +1,11 @@
 //! Detects another agent on this host by its programs in the kernel.
 
 use std::fmt;
-use std::fs;
 
 use aya::Ebpf;
 use aya::programs::{ProgramInfo, loaded_programs};
+
+use crate::observed::proc;
 
 /// Beginning of the name of a program that every agent loads.
 const MARK: &str = "set_state";
@@ -73,10 +74,9 @@ pub fn loaded_program_ids() -> Vec<u32> {
 pub fn holder(program: u32) -> Option<u32> {
     let line = format!("prog_id:\t{program}");
     let holds = |pid: u32| {
-        let Ok(descriptors) = fs::read_dir(format!("/proc/{pid}/fdinfo")) else { return false };
-        descriptors.flatten().any(|descriptor| {
-            fs::read_to_string(descriptor.path()).is_ok_and(|text| text.lines().any(|other| other == line))
-        })
+        let line = line.clone();
+        let has_line = move |info: String| info.lines().any(|other| other == line);
+        proc::descriptors(pid, |descriptors| descriptors.filter_map(|open| open.info()).any(has_line))
     };
-    super::mapped_files::processes().into_iter().find(|pid| holds(*pid))
+    proc::pids().find(|pid| holds(*pid).unwrap_or(false))
 }

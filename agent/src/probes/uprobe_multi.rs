@@ -133,6 +133,7 @@ impl Programs {
                 .and_then(|id| program.take_link(id))
                 .map_err(|error| explain(&error))?;
             links.push(Box::new(link));
+            crate::watchdog::beat();
         }
         Ok(())
     }

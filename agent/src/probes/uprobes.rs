@@ -15,6 +15,7 @@ use super::uprobe_multi::Programs;
 use super::worker_threads::{Examined, WorkerThreads, detach};
 use super::{Settings, explain};
 use crate::facts::{self, OWN, is_listed};
+use crate::observed::proc;
 
 /// Processes to look at in one step, which takes a millisecond at most.
 const SLICE: usize = 8;
@@ -32,6 +33,8 @@ const SILENT_MS: u64 = 60_000;
 const OLD_EVERY_MS: u64 = 10_000;
 /// Most files to remember; most of them need no probes.
 const FILES_MAX: usize = 16_384;
+/// Most places that are probed in all files together. Each takes memory here and in the kernel.
+const POINTS_MAX: usize = 1 << 17;
 /// File descriptors that this process asks for: before Linux 6.6 each probe takes one.
 const DESCRIPTORS: u64 = 65_536;
 
@@ -200,7 +203,7 @@ impl Uprobes {
 
     /// Compares the list of processes with the known ones.
     fn list(&mut self, now_ms: u64, is_first: bool) {
-        let here: HashSet<u32> = mapped_files::processes().into_iter().collect();
+        let here: HashSet<u32> = proc::pids().collect();
         let gone: Vec<u32> = self.processes.keys().filter(|pid| !here.contains(pid)).copied().collect();
         let any_gone = !gone.is_empty();
         for pid in gone {
@@ -315,8 +318,7 @@ impl Uprobes {
             }
             return;
         }
-        let paths = mapped.paths(pid);
-        if self.workers.examine(mapped.key.clone(), paths) {
+        if self.workers.examine(mapped.key.clone(), pid, mapped.file) {
             self.files.insert(mapped.key, State::Waiting);
             self.waiting += 1;
         }
@@ -324,9 +326,9 @@ impl Uprobes {
 
     /// True if the file had something to probe.
     fn probe(&mut self, ebpf: &mut Ebpf, Examined { key, result }: Examined) -> bool {
-        if let Ok((path, Findings { go_problem: Some(problem), .. }, _)) = &result {
+        if let Ok((Findings { go_problem: Some(problem), .. }, lease)) = &result {
             self.unseen_go += 1;
-            let name = std::fs::read_link(path).unwrap_or_else(|_| path.clone());
+            let name = lease.file().name();
             tracing::warn!(
                 path = %name.display(),
                 problem,
@@ -334,8 +336,8 @@ impl Uprobes {
                  not linked to those that it serves"
             );
         }
-        let (path, findings, lease) = match result {
-            Ok(found) if !found.1.points.is_empty() => found,
+        let (findings, lease) = match result {
+            Ok(found) if !found.0.points.is_empty() => found,
             // Somebody is writing the file, or the process that led to it has ended. It may be found again.
             Err(binary::Error::Io(_)) => {
                 self.files.remove(&key);
@@ -351,7 +353,12 @@ impl Uprobes {
                 return false;
             }
         };
-        let name = std::fs::read_link(&path).unwrap_or(path);
+        let name = lease.file().name();
+        if self.probed().map(|(_, points, _)| points).sum::<usize>() + findings.points.len() > POINTS_MAX {
+            tracing::warn!(path = %name.display(), "a file is not probed: the agent has too many probes");
+            self.files.insert(key, State::Nothing);
+            return false;
+        }
         let having: Vec<u32> = self
             .processes
             .iter()

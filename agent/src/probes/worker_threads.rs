@@ -1,7 +1,6 @@
 //! Threads for slow work, so that the eBPF thread can go on reading records. One examines files, which takes
 //! a tenth of a second for a large program. One removes probes, since the kernel takes long over that.
 
-use std::path::PathBuf;
 use std::sync::mpsc::{Receiver, SyncSender, TrySendError, sync_channel};
 
 use rustix::process::setpriority_process;
@@ -11,6 +10,8 @@ use super::file_leases::Lease;
 use super::mapped_files::FileKey;
 use super::probed_file::Held;
 use super::tracepoints::Link;
+use crate::observed::MappedFile;
+use crate::watchdog;
 
 /// Priority of the thread that examines files. It still gets a tenth of a busy CPU, so a program is probed
 /// within a second or two.
@@ -26,12 +27,11 @@ const DETACH_THREADS: usize = 32;
 /// The result for one file.
 pub(super) struct Examined {
     pub(super) key: FileKey,
-    /// The path is one that could be opened, which the kernel can use as well.
-    pub(super) result: Result<(PathBuf, Findings, Lease), Error>,
+    pub(super) result: Result<(Findings, Lease), Error>,
 }
 
 pub(super) struct WorkerThreads {
-    work: SyncSender<(FileKey, Vec<PathBuf>)>,
+    work: SyncSender<(FileKey, u32, MappedFile)>,
     examined: Receiver<Examined>,
     unused: SyncSender<Held>,
 }
@@ -39,21 +39,23 @@ pub(super) struct WorkerThreads {
 impl WorkerThreads {
     /// `tls`: whether to look for TLS libraries. The threads end when this handle is dropped.
     pub(super) fn start(tls: bool) -> std::io::Result<Self> {
-        let (work, jobs) = sync_channel::<(FileKey, Vec<PathBuf>)>(QUEUE_MAX);
+        let (work, jobs) = sync_channel::<(FileKey, u32, MappedFile)>(QUEUE_MAX);
         let (results, examined) = sync_channel(QUEUE_MAX);
         std::thread::Builder::new().name("files".to_owned()).spawn(move || {
             // Other programs go first, also those that wait for a CPU.
             setpriority_process(None, NICE).ok();
-            for (key, paths) in jobs {
-                let result = binary::examine(&paths, tls);
-                if results.send(Examined { key, result }).is_err() {
+            let _watched = watchdog::watch("files");
+            while let Ok((key, pid, file)) = watchdog::idle(|| jobs.recv()) {
+                let result = binary::examine(pid, &file, tls);
+                if watchdog::idle(|| results.send(Examined { key, result }).is_err()) {
                     return;
                 }
             }
         })?;
         let (unused, files) = sync_channel::<Held>(QUEUE_MAX);
         std::thread::Builder::new().name("probes".to_owned()).spawn(move || {
-            for first in &files {
+            let _watched = watchdog::watch("probes");
+            while let Ok(first) = watchdog::idle(|| files.recv()) {
                 detach(std::iter::once(first).chain(files.try_iter()));
             }
         })?;
@@ -61,8 +63,8 @@ impl WorkerThreads {
     }
 
     /// False if there is no room: the caller must ask again later.
-    pub(super) fn examine(&self, key: FileKey, paths: Vec<PathBuf>) -> bool {
-        self.work.try_send((key, paths)).is_ok()
+    pub(super) fn examine(&self, key: FileKey, pid: u32, file: MappedFile) -> bool {
+        self.work.try_send((key, pid, file)).is_ok()
     }
 
     /// If the queue is full, the caller removes the probes itself.
@@ -88,7 +90,10 @@ pub(super) fn detach(files: impl IntoIterator<Item = Held>) {
             // If no thread can be started, the links are dropped here.
             std::thread::Builder::new().spawn_scoped(scope, move || drop(part)).ok();
         }
-        drop(links);
+        for link in links {
+            drop(link);
+            watchdog::beat();
+        }
     });
     drop(leases);
 }

@@ -36,6 +36,7 @@ use crate::{
     pipeline::{PIECE_ROWS, Piece},
     probes::{Capability, Losses, OtherAgent, Probes, RECORDS_MAX, RunTime, Settings, Step, Verdict},
     sockets::{self, Pace, Sockets, merge_calls},
+    watchdog,
 };
 
 /// How often records are read, unless the kernel reports that there are many. Reading more often would push
@@ -188,7 +189,9 @@ struct Thread {
 
 impl Thread {
     fn run(mut self, halt: &AtomicBool) {
+        let _watched = watchdog::watch("eBPF");
         while !halt.load(Ordering::Relaxed) && !self.is_closed {
+            watchdog::beat();
             self.follow_guard();
             self.apply_settings();
             if self.looked.is_none_or(|looked| looked.elapsed() >= LOOK_INTERVAL) {

@@ -6,6 +6,8 @@
 //! these programs is in the kernel.
 
 use std::{
+    collections::HashSet,
+    ffi::OsStr,
     sync::{
         Arc,
         atomic::{AtomicBool, Ordering},
@@ -31,12 +33,14 @@ use crate::{
     guard::{Level, Shedding},
     incidents::Incidents,
     metrics::{Metrics, reason},
+    observed::proc,
     pipeline::{PIECE_ROWS, Piece},
     probes::{
         Capability, Verdict,
         host::{self as probes, EventSettings, HostProbes, ProfileSettings},
     },
     profile::{self, Profile, Symbols},
+    watchdog,
 };
 
 /// How often records are read. The rings have room for more.
@@ -155,7 +159,9 @@ struct Thread {
 
 impl Thread {
     fn run(&mut self, halt: &AtomicBool) {
+        let _watched = watchdog::watch("profile");
         while !halt.load(Ordering::Relaxed) && !self.is_closed {
+            watchdog::beat();
             self.apply_settings();
             self.read();
             if self.looked.is_none_or(|looked| looked.elapsed() >= LOOK_INTERVAL) {
@@ -345,9 +351,11 @@ impl Thread {
         }
         self.devices_looked = Some(Instant::now());
         // A file that cannot be read gives no rows.
-        let read = |path| std::fs::read_to_string(path).unwrap_or_default();
-        let is_disk = |name: &str| std::fs::exists(format!("/sys/block/{name}")).unwrap_or(false);
-        let (disks, interfaces) = (read("/proc/diskstats"), read("/proc/net/dev"));
+        let disks = std::fs::read_to_string("/proc/diskstats").unwrap_or_default();
+        let interfaces = std::fs::read_to_string("/proc/net/dev").unwrap_or_default();
+        let block_devices = std::fs::read_dir("/sys/block").into_iter().flatten().flatten();
+        let names: HashSet<_> = block_devices.map(|device| device.file_name()).collect();
+        let is_disk = |name: &str| names.contains(OsStr::new(name));
         self.output.devices.extend(self.devices.look(clock::now(), &disks, &interfaces, is_disk));
     }
 
@@ -362,7 +370,7 @@ impl Thread {
         stacks.began = Instant::now();
         let facts = Arc::clone(&facts.borrow());
         let Stacks { profile, names, .. } = stacks;
-        let rows = profile.take(clock::monotonic_ns(), period, is_here, |pid| {
+        let rows = profile.take(clock::monotonic_ns(), period, proc::has_thread, |pid| {
             let known = names.get(&pid).filter(|_| !facts.processes.contains_key(&pid));
             known.map_or_else(|| name(&facts, pid), Arc::clone)
         });
@@ -443,17 +451,12 @@ fn log_capabilities(report: Vec<Capability>) {
     }
 }
 
-/// Whether the thread still exists.
-fn is_here(pid: u32, thread: u32) -> bool {
-    std::fs::exists(format!("/proc/{pid}/task/{thread}")).unwrap_or(false)
-}
-
 /// The name of a process from the facts, or from the process itself if the facts do not have it yet.
 fn name(facts: &Snapshot, pid: u32) -> Arc<str> {
     if let Some(process) = facts.processes.get(&pid) {
         return process.name.as_str().into();
     }
-    let own = std::fs::read_to_string(format!("/proc/{pid}/comm")).unwrap_or_default();
+    let own = proc::text(pid, "comm", 64).unwrap_or_default();
     own.trim_end().into()
 }
 

@@ -29,6 +29,7 @@ use crate::{
     metrics::RecentLosses,
     pipeline::{Feed, Overflow, capture},
     sender::State,
+    watchdog,
 };
 
 /// How long the sender may go on after the capture has ended. What is left then stays in the spool.
@@ -44,9 +45,10 @@ const NEWS_EVERY: Duration = Duration::from_millis(200);
 const LOOKS_LEFT_OUT: u32 = 9;
 
 pub async fn run(file: Config, stop: CancellationToken) -> anyhow::Result<Status> {
+    let _watched = watchdog::watch("main");
     let mut control = Control::open(file);
     let settings = control.running();
-    let mut source = open_first_source(&mut control)?;
+    let source = open_first_source(&mut control)?;
     let config = Config::clone(&settings.borrow());
     let ebpf = EbpfThread::open(&config)?;
     let sees_host = profile_thread::is_free();
@@ -98,11 +100,7 @@ pub async fn run(file: Config, stop: CancellationToken) -> anyhow::Result<Status
     if sees_processes {
         feed.is_second_view();
     }
-    let halted = Arc::clone(&halt);
-    let thread = std::thread::Builder::new()
-        .name("capture".to_owned())
-        .spawn(move || capture(&mut source, &mut feed, Some(clock::now), &halted))
-        .context("failed to start the capture thread")?;
+    let thread = spawn_capture(source, feed, Arc::clone(&halt))?;
     tracing::info!("capturing");
     let watched = watch_until(&process, &thread, &stop).await;
     halt.store(true, Ordering::Relaxed);
@@ -112,7 +110,21 @@ pub async fn run(file: Config, stop: CancellationToken) -> anyhow::Result<Status
     }
     join(watching, "profile").await?;
     let status = finish(process, looking, stop_looking).await?;
-    captured.context("capture ended").and(watched).map(|()| status)
+    captured.inspect_err(|error| watchdog::fail(format!("{error:#}")))?;
+    watched.map(|()| status)
+}
+
+fn spawn_capture(
+    mut source: LiveSource,
+    mut feed: Feed,
+    halt: Arc<AtomicBool>,
+) -> anyhow::Result<JoinHandle<anyhow::Result<()>>> {
+    let run = move || {
+        let _watched = watchdog::watch("capture");
+        capture(&mut source, &mut feed, Some(clock::now), &halt).context("capture ended")
+    };
+    let thread = std::thread::Builder::new().name("capture".to_owned());
+    thread.spawn(run).context("failed to start the capture thread")
 }
 
 /// Sends what is left, and writes the last status.
@@ -197,6 +209,7 @@ async fn watch_until<T>(
             () = stop.cancelled() => break,
             _ = look.tick() => {}
         }
+        watchdog::beat();
         let (status, now) = (process.status(), Instant::now());
         for loss in losses.look(&status.losses, now) {
             tracing::warn!("{loss}");
@@ -226,9 +239,11 @@ struct Look {
 impl Look {
     fn spawn(mut self, shedding: Arc<Shedding>, stop: CancellationToken) -> anyhow::Result<JoinHandle<()>> {
         let run = move || {
+            let _watched = watchdog::watch("facts");
             self.guests.told_by(std::thread::current());
             let (mut left_out, mut looked) = (0, Instant::now());
             while !stop.is_cancelled() {
+                watchdog::beat();
                 let (mut left, has_news) = (LOOK_INTERVAL.saturating_sub(looked.elapsed()), self.has_news());
                 if has_news {
                     left = left.min(NEWS_EVERY.saturating_sub(self.told.elapsed()));

@@ -35,6 +35,8 @@ pub struct Status {
     pub losses: Losses,
     /// What was lost within the last minute, and what helps; empty: nothing.
     pub losing: &'static str,
+    /// A stuck thread, or why the previous run failed. Empty if neither applies.
+    pub fault: String,
     /// What was seen and not read, or left out as the settings say, by protocol and reason.
     pub unread: Unread,
     /// Sources of names that this agent asks, or asked.
@@ -72,6 +74,7 @@ impl Status {
             rows: metrics.rows(),
             losses,
             losing: metrics.losing(),
+            fault: crate::watchdog::problem(),
             unread: metrics.unread(),
             sources: metrics.sources(),
             batches_sealed: metrics.batches_sealed.load(Ordering::Relaxed),

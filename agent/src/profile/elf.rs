@@ -5,13 +5,13 @@
 //! since some executables have a gigabyte. A malformed file gives no names.
 
 use std::{
-    fs::File,
-    os::unix::fs::FileExt as _,
+    io,
+    ops::Range,
     path::{Path, PathBuf},
 };
 
 use object::{
-    Endianness, ReadCache, ReadRef,
+    Endianness, ReadCache, ReadCacheOps, ReadRef,
     elf::{
         ELF_NOTE_GNU, FileHeader32, FileHeader64, NT_GNU_BUILD_ID, PT_LOAD, SHT_DYNSYM, SHT_NOTE, SHT_SYMTAB,
         STT_FUNC, STT_GNU_IFUNC,
@@ -19,10 +19,16 @@ use object::{
     read::elf::{FileHeader, ProgramHeader as _, SectionHeader as _, SectionTable, Sym as _},
 };
 
+use crate::observed::{Budget, ObservedFile, Root};
+
+/// Most bytes to read of a file and its separate symbols together.
+pub(super) const BUDGET_BYTES: u64 = 64 << 20;
+/// Most mapped parts of a file. Linkers make a handful.
+const SEGMENTS_MAX: usize = 64;
 /// Larger tables of symbols are not read. This is enough for two million functions.
 const TABLE_BYTES_MAX: u64 = 48 << 20;
 /// Longest name to read.
-const NAME_MAX: usize = 1_024;
+const NAME_MAX: u64 = 1_024;
 /// Where distributions put the symbols that they strip from programs.
 const DEBUG_FOLDER: &str = "usr/lib/debug/.build-id";
 
@@ -33,7 +39,7 @@ pub(super) struct Functions {
     segments: Vec<(u64, u64, u64)>,
     symbols: Vec<Symbol>,
     /// The file with the names, and the offset at which they begin.
-    names: Option<(File, u64)>,
+    names: Option<(ObservedFile, u64)>,
 }
 
 #[derive(Debug, Clone, Copy)]
@@ -56,16 +62,18 @@ struct Read {
 
 impl Functions {
     /// `root`: the root directory of the process that runs the file.
-    pub(super) fn open(file: File, root: &Path) -> Option<Self> {
-        let Read { segments, mut symbols, mut names_at, is_full, build_id } = read(&file)?;
+    pub(super) fn open(file: ObservedFile, root: &Root, budget: &Budget) -> Option<Self> {
+        let Read { segments, mut symbols, mut names_at, is_full, build_id } = read(&file, budget)?;
         let mut names = file;
         if !is_full
             && let Some(path) = debug_file(&build_id)
-            && let Some((debug, full)) = [root, Path::new("/")].iter().find_map(|root| {
-                let file = File::open(root.join(&path)).ok()?;
-                let read = read(&file).filter(|read| read.is_full && read.build_id == build_id)?;
-                Some((file, read))
-            })
+            && let Some((debug, full)) =
+                [Ok(root.clone()), root.on_host()].iter().flatten().find_map(|root| {
+                    let file = root.open(&path).ok()?;
+                    let read =
+                        read(&file, budget).filter(|read| read.is_full && read.build_id == build_id)?;
+                    Some((file, read))
+                })
         {
             (names, symbols, names_at) = (debug, full.symbols, full.names_at);
         }
@@ -81,7 +89,10 @@ impl Functions {
     pub(super) fn name(&self, offset: u64) -> Option<String> {
         let (names, names_at) = self.names.as_ref()?;
         let address = self.segments.iter().find_map(|(start, bytes, address)| {
-            offset.checked_sub(*start).filter(|within| within < bytes).map(|within| address + within)
+            offset
+                .checked_sub(*start)
+                .filter(|within| within < bytes)
+                .map(|within| address.wrapping_add(within))
         })?;
         let after = self.symbols.partition_point(|symbol| symbol.address <= address);
         let symbol = self.symbols.get(after.checked_sub(1)?)?;
@@ -89,10 +100,10 @@ impl Functions {
         if symbol.size > 0 && address - symbol.address >= u64::from(symbol.size) {
             return None;
         }
-        let mut name = vec![0; NAME_MAX];
-        let read = names.read_at(&mut name, names_at + u64::from(symbol.name)).ok()?;
-        let end = name[..read].iter().position(|byte| *byte == 0).unwrap_or(read);
-        name.truncate(end);
+        let at = names_at.checked_add(u64::from(symbol.name))?;
+        let length = names.size().checked_sub(at)?.min(NAME_MAX);
+        let mut name = names.read(at, length, &Budget::new(NAME_MAX)).ok()?;
+        name.truncate(memchr::memchr(0, &name).unwrap_or(name.len()));
         String::from_utf8(name).ok().filter(|name| !name.is_empty())
     }
 
@@ -102,21 +113,74 @@ impl Functions {
     }
 }
 
-fn read(file: &File) -> Option<Read> {
-    let cache = ReadCache::new(file.try_clone().ok()?);
+/// The file for [`ReadCache`].
+struct Reader<'a> {
+    file: &'a ObservedFile,
+    budget: &'a Budget,
+    position: u64,
+}
+
+impl ReadCacheOps for Reader<'_> {
+    fn len(&mut self) -> Result<u64, ()> {
+        Ok(self.file.size())
+    }
+
+    fn seek(&mut self, position: u64) -> Result<u64, ()> {
+        self.position = position;
+        Ok(position)
+    }
+
+    fn read(&mut self, buffer: &mut [u8]) -> Result<usize, ()> {
+        self.read_exact(buffer).map(|()| buffer.len())
+    }
+
+    fn read_exact(&mut self, buffer: &mut [u8]) -> Result<(), ()> {
+        // In chunks, so that a large table is not in memory twice.
+        let read = |chunk: &mut [u8]| -> io::Result<()> {
+            chunk.copy_from_slice(&self.file.read(self.position, chunk.len() as u64, self.budget)?);
+            self.position += chunk.len() as u64;
+            Ok(())
+        };
+        buffer.chunks_mut(1 << 20).try_for_each(read).map_err(drop)
+    }
+}
+
+/// [`ReadCache`] allocates whatever size the file asks for before it reads, so the budget is checked first.
+#[derive(Clone, Copy)]
+struct Cache<'a>(&'a ReadCache<Reader<'a>>, &'a Budget);
+
+impl<'a> ReadRef<'a> for Cache<'a> {
+    fn len(self) -> Result<u64, ()> {
+        self.0.len()
+    }
+
+    fn read_bytes_at(self, offset: u64, size: u64) -> Result<&'a [u8], ()> {
+        self.1.check(size).map_err(drop)?;
+        self.0.read_bytes_at(offset, size)
+    }
+
+    fn read_bytes_at_until(self, range: Range<u64>, delimiter: u8) -> Result<&'a [u8], ()> {
+        self.0.read_bytes_at_until(range, delimiter)
+    }
+}
+
+fn read(file: &ObservedFile, budget: &Budget) -> Option<Read> {
+    let cache = ReadCache::new(Reader { file, budget, position: 0 });
+    let cache = Cache(&cache, budget);
     match *cache.read_bytes_at(0, 5).ok()? {
-        [0x7f, b'E', b'L', b'F', 1] => read_as::<FileHeader32<Endianness>>(&cache),
-        [0x7f, b'E', b'L', b'F', 2] => read_as::<FileHeader64<Endianness>>(&cache),
+        [0x7f, b'E', b'L', b'F', 1] => read_as::<FileHeader32<Endianness>>(cache),
+        [0x7f, b'E', b'L', b'F', 2] => read_as::<FileHeader64<Endianness>>(cache),
         _ => None,
     }
 }
 
-fn read_as<Elf: FileHeader<Endian = Endianness>>(cache: &ReadCache<File>) -> Option<Read> {
+fn read_as<Elf: FileHeader<Endian = Endianness>>(cache: Cache<'_>) -> Option<Read> {
     let header = Elf::parse(cache).ok()?;
     let endian = header.endian().ok()?;
     let segments = header.program_headers(endian, cache).ok()?.iter();
     let segments = segments
         .filter(|segment| segment.p_type(endian) == PT_LOAD)
+        .take(SEGMENTS_MAX)
         .map(|segment| {
             let place = (segment.p_offset(endian), segment.p_filesz(endian), segment.p_vaddr(endian));
             (place.0.into(), place.1.into(), place.2.into())
@@ -133,9 +197,9 @@ fn read_as<Elf: FileHeader<Endian = Endianness>>(cache: &ReadCache<File>) -> Opt
 
 /// The functions of a table, and where their names begin in the file.
 fn symbols<'a, Elf: FileHeader<Endian = Endianness>>(
-    sections: &SectionTable<'a, Elf, &'a ReadCache<File>>,
+    sections: &SectionTable<'a, Elf, Cache<'a>>,
     endian: Endianness,
-    cache: &'a ReadCache<File>,
+    cache: Cache<'a>,
     kind: u32,
 ) -> Option<(Vec<Symbol>, u64)> {
     let section = sections.iter().find(|section| section.sh_type(endian) == kind)?;
@@ -158,9 +222,9 @@ fn symbols<'a, Elf: FileHeader<Endian = Endianness>>(
 }
 
 fn build_id<'a, Elf: FileHeader<Endian = Endianness>>(
-    sections: &SectionTable<'a, Elf, &'a ReadCache<File>>,
+    sections: &SectionTable<'a, Elf, Cache<'a>>,
     endian: Endianness,
-    cache: &'a ReadCache<File>,
+    cache: Cache<'a>,
 ) -> Option<Vec<u8>> {
     /// Notes have a few dozen bytes.
     const NOTES_BYTES_MAX: u64 = 64 << 10;
@@ -191,6 +255,25 @@ fn debug_file(build_id: &[u8]) -> Option<PathBuf> {
 mod tests {
     use super::*;
 
+    fn open(path: impl AsRef<Path>) -> Option<Functions> {
+        let root = Root::of(std::process::id()).unwrap();
+        Functions::open(root.open(path).unwrap(), &root, &Budget::new(BUDGET_BYTES))
+    }
+
+    #[test]
+    fn a_sparse_file_cannot_ask_for_unlimited_memory() {
+        // An extended section count, which makes the section table 64 GiB long.
+        let mut bytes = [&b"\x7fELF\x02\x01\x01"[..], &[0; 121]].concat();
+        (bytes[40], bytes[58], bytes[62]) = (64, 64, 1);
+        bytes[96..104].copy_from_slice(&(1_u64 << 30).to_le_bytes());
+        let mut file = tempfile::NamedTempFile::new().unwrap();
+        std::io::Write::write_all(&mut file, &bytes).unwrap();
+        file.as_file().set_len(65 << 30).unwrap();
+        let root = Root::of(std::process::id()).unwrap();
+        let (file, budget) = (root.open(&file).unwrap(), Budget::new(BUDGET_BYTES));
+        assert!(read(&file, &budget).is_none() && budget.spent() < 1 << 20);
+    }
+
     /// The compiler cannot inline this function, so it has a symbol in every build profile.
     #[inline(never)]
     fn known_by_its_name(number: u64) -> u64 {
@@ -200,8 +283,7 @@ mod tests {
     #[test]
     fn this_program_knows_its_own_functions() {
         assert_ne!(known_by_its_name(1), 1);
-        let file = File::open("/proc/self/exe").unwrap();
-        let functions = Functions::open(file, Path::new("/")).unwrap();
+        let functions = open(std::env::current_exe().unwrap()).unwrap();
         assert!(functions.symbols.len() > 1_000);
         let known = functions.symbols.iter().find_map(|symbol| {
             let segment = functions
@@ -218,15 +300,15 @@ mod tests {
     #[test]
     fn what_is_no_executable_has_no_functions() {
         for bytes in [&b""[..], b"\x7fELF", b"\x7fELF\x02\x01\x01", b"#!/bin/sh\n"] {
-            let mut file = tempfile::tempfile().unwrap();
+            let mut file = tempfile::NamedTempFile::new().unwrap();
             std::io::Write::write_all(&mut file, bytes).unwrap();
-            assert!(Functions::open(file, Path::new("/")).is_none(), "{bytes:?}");
+            assert!(open(&file).is_none(), "{bytes:?}");
         }
-        let mut cut = tempfile::tempfile().unwrap();
+        let mut cut = tempfile::NamedTempFile::new().unwrap();
         let whole = std::fs::read("/proc/self/exe").unwrap();
         std::io::Write::write_all(&mut cut, &whole[..whole.len() / 2]).unwrap();
         // The table of sections is at the end.
-        assert!(Functions::open(cut, Path::new("/")).is_none());
+        assert!(open(&cut).is_none());
     }
 
     #[test]

@@ -1,6 +1,9 @@
 //! Reads which files are mapped at which addresses of a process (`/proc/PID/maps`), and the names that
 //! just-in-time compilers write (`/tmp/perf-PID.map`). Pure.
 
+/// Most functions of a just-in-time compiler that are kept: the latest ones.
+const COMPILED_MAX: usize = 200_000;
+
 /// An executable mapping.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(super) struct Mapping {
@@ -64,13 +67,14 @@ pub(super) fn perf_map(text: &str) -> Vec<(u64, u64, &str)> {
     let number = |text: &str| u64::from_str_radix(text.trim_start_matches("0x"), 16).ok();
     let mut entries: Vec<_> = text
         .lines()
+        .rev()
+        .take(COMPILED_MAX)
         .filter_map(|line| {
             let mut fields = line.splitn(3, ' ');
             Some((number(fields.next()?)?, number(fields.next()?)?, fields.next()?))
         })
         .collect();
     // If an address has several entries, the last one counts, because the code was compiled again.
-    entries.reverse();
     entries.sort_by_key(|(start, _, _)| *start);
     entries.dedup_by_key(|(start, _, _)| *start);
     entries

@@ -5,10 +5,9 @@
 //! file in brackets.
 
 use std::{
+    fmt::{self, Write as _},
     fs::File,
     io::{BufReader, Read as _},
-    os::unix::fs::MetadataExt as _,
-    path::PathBuf,
     sync::Arc,
 };
 
@@ -16,17 +15,31 @@ use rustc_hash::FxHashMap;
 
 use super::{
     Names, UNKNOWN,
-    elf::Functions,
+    elf::{self, Functions},
     kernel::KernelSymbols,
     maps::{self, Mapping},
 };
-use crate::facts::read_text;
+use crate::{
+    observed::{Budget, MappedFile, Root, proc},
+    watchdog,
+};
 
 /// Most address spaces to remember, and for how long after their last use.
 const SPACES_MAX: usize = 4_096;
 const SPACE_KEPT_MS: u64 = 60_000;
 /// Most names to remember of one address space.
 const NAMES_MAX: usize = 16_384;
+/// Most memory for the mappings and names of all address spaces. Beyond it the largest one is emptied, and
+/// has no names for a while.
+const SPACES_BYTES_MAX: usize = 64 << 20;
+const EMPTIED_MS: u64 = 60_000;
+/// The total is checked whenever this much has been added.
+const GROWTH_BYTES_MAX: usize = 1 << 20;
+/// Estimated memory of a cached name besides its text.
+const NAME_OVERHEAD_BYTES: usize = 64;
+/// Most bytes of files to read between two ticks, which bounds how far the cache can exceed its limits.
+const LOADED_BYTES_MAX: u64 = 64 << 20;
+const FILE_BYTES_MIN: u64 = 128 << 10;
 /// Limits for the remembered functions of files.
 const FILES_BYTES_MAX: usize = 16 << 20;
 const FILES_MAX: usize = 512;
@@ -61,6 +74,10 @@ struct Space {
     compiled_bytes: u64,
     /// When that map was last looked for.
     compiled_ms: Option<u64>,
+    /// Memory of `mappings`, `names` and `compiled`.
+    bytes: [usize; 3],
+    /// Until then nothing is read for it.
+    emptied_until_ms: u64,
 }
 
 #[derive(Debug)]
@@ -77,6 +94,10 @@ pub struct Symbols {
     /// By process and address space: the kernel gives the number of a space that ended to another one.
     spaces: FxHashMap<(u32, u64), Space>,
     files: FxHashMap<FileKey, Known>,
+    /// Bytes of files that were read since the last tick.
+    loaded_bytes: u64,
+    /// Memory that address spaces took since their total was checked.
+    growth_bytes: usize,
     kernel: Option<KernelSymbols>,
     kernel_names: FxHashMap<u64, Arc<str>>,
 }
@@ -85,6 +106,7 @@ impl Symbols {
     /// Advances the clock, which never goes back, and forgets what was not used for long.
     pub fn tick(&mut self, now_ms: u64) {
         self.now_ms = now_ms;
+        self.loaded_bytes = 0;
         self.spaces.retain(|_, space| now_ms < space.used_ms + SPACE_KEPT_MS);
         while self.files.len() > FILES_MAX || self.file_bytes() > FILES_BYTES_MAX {
             let oldest = self.files.iter().min_by_key(|(_, known)| known.used_ms);
@@ -102,19 +124,29 @@ impl Symbols {
         if space == 0 || self.spaces.contains_key(&(pid, space)) || self.spaces.len() >= SPACES_MAX {
             return;
         }
-        let mut met = Space {
-            pid,
-            mappings: Vec::new(),
-            read_ms: now_ms,
-            pause_ms: REREAD_FIRST_MS,
-            used_ms: now_ms,
-            names: FxHashMap::default(),
-            compiled: Vec::new(),
-            compiled_bytes: 0,
-            compiled_ms: None,
-        };
+        let mut met = Space::new(pid, now_ms);
         met.read();
+        let bytes = met.bytes();
         self.spaces.insert((pid, space), met);
+        self.grow(bytes);
+    }
+
+    fn grow(&mut self, bytes: usize) {
+        self.growth_bytes += bytes;
+        if self.growth_bytes < GROWTH_BYTES_MAX {
+            return;
+        }
+        self.growth_bytes = 0;
+        while self.spaces.values().map(Space::bytes).sum::<usize>() > SPACES_BYTES_MAX
+            && let Some(largest) = self.spaces.values_mut().max_by_key(|space| space.bytes())
+        {
+            tracing::debug!(
+                pid = largest.pid,
+                "the symbol cache is full: a process has no names for a while"
+            );
+            let emptied_until_ms = self.now_ms + EMPTIED_MS;
+            *largest = Space { emptied_until_ms, ..Space::new(largest.pid, self.now_ms) };
+        }
     }
 
     fn file_bytes(&self) -> usize {
@@ -128,22 +160,30 @@ impl Names for Symbols {
         // the address before is looked up.
         let address = address.wrapping_sub(u64::from(is_call));
         self.meet(pid, space);
-        let Self { spaces, files, now_ms, .. } = self;
+        let Self { spaces, files, now_ms, loaded_bytes, .. } = self;
         let Some(space) = spaces.get_mut(&(pid, space)) else { return UNKNOWN.into() };
         space.used_ms = *now_ms;
         if let Some(name) = space.names.get(&address) {
             return Arc::clone(name);
         }
+        if *now_ms < space.emptied_until_ms {
+            return UNKNOWN.into();
+        }
+        watchdog::beat();
+        let bytes_before = space.bytes();
         if maps::find(&space.mappings, address).is_none() && *now_ms >= space.read_ms + space.pause_ms {
             space.read_ms = *now_ms;
             let most = if space.read() { REREAD_AFTER_MS } else { REREAD_SAME_MS };
             space.pause_ms = (2 * space.pause_ms).min(most);
         }
-        let (name, is_final) = space.name(address, files, *now_ms);
+        let (name, is_final) = space.name(address, files, loaded_bytes, *now_ms);
         let name: Arc<str> = name.into();
         if is_final && space.names.len() < NAMES_MAX {
             space.names.insert(address, Arc::clone(&name));
+            space.bytes[1] += NAME_OVERHEAD_BYTES + name.len();
         }
+        let growth = space.bytes().saturating_sub(bytes_before);
+        self.grow(growth);
         name
     }
 
@@ -169,20 +209,48 @@ impl Names for Symbols {
 }
 
 impl Space {
+    fn new(pid: u32, now_ms: u64) -> Self {
+        Self {
+            pid,
+            mappings: Vec::new(),
+            read_ms: now_ms,
+            pause_ms: REREAD_FIRST_MS,
+            used_ms: now_ms,
+            names: FxHashMap::default(),
+            compiled: Vec::new(),
+            compiled_bytes: 0,
+            compiled_ms: None,
+            bytes: [0; 3],
+            emptied_until_ms: 0,
+        }
+    }
+
+    fn bytes(&self) -> usize {
+        self.bytes.iter().sum()
+    }
+
     /// Returns whether the mappings have changed.
     fn read(&mut self) -> bool {
         // When the process has ended, its last known mappings are kept.
-        let Some(text) = read_text(format!("/proc/{}/maps", self.pid), MAPS_BYTES_MAX) else { return false };
+        let Some(text) = proc::text(self.pid, "maps", MAPS_BYTES_MAX) else { return false };
         let mappings = maps::parse(&text);
         let is_new = !mappings.is_empty() && mappings != self.mappings;
         if is_new {
+            self.bytes[0] =
+                mappings.iter().map(|mapping| 2 * size_of::<Mapping>() + mapping.path.len()).sum();
             self.mappings = mappings;
         }
         is_new
     }
 
     /// A name, and whether it is final.
-    fn name(&mut self, address: u64, files: &mut FxHashMap<FileKey, Known>, now_ms: u64) -> (String, bool) {
+    fn name(
+        &mut self,
+        address: u64,
+        files: &mut FxHashMap<FileKey, Known>,
+        loaded_bytes: &mut u64,
+        now_ms: u64,
+    ) -> (String, bool) {
         let Some(mapping) = maps::find(&self.mappings, address) else {
             return (UNKNOWN.to_owned(), false);
         };
@@ -192,21 +260,26 @@ impl Space {
             if mapping.path.starts_with("[v") {
                 return (mapping.path.clone(), true);
             }
-            return (self.compiled(address, now_ms), false);
+            return (self.compiled(address, loaded_bytes, now_ms), false);
         }
         let mapping = mapping.clone();
         let key = (mapping.device.clone(), mapping.inode);
-        let known = files
-            .entry(key)
-            .or_insert_with(|| Known { functions: open_file(self.pid, &mapping), used_ms: now_ms });
+        let unnamed = || format!("[{}]", clean(mapping.file_name()));
+        if *loaded_bytes >= LOADED_BYTES_MAX && !files.contains_key(&key) {
+            return (unnamed(), false);
+        }
+        let known = files.entry(key).or_insert_with(|| Known {
+            functions: open_file(self.pid, &mapping, loaded_bytes),
+            used_ms: now_ms,
+        });
         known.used_ms = now_ms;
-        let offset = address - mapping.start + mapping.offset;
+        let offset = (address - mapping.start).wrapping_add(mapping.offset);
         let name = known.functions.as_ref().and_then(|functions| functions.name(offset));
-        (name.map_or_else(|| format!("[{}]", clean(mapping.file_name())), |name| shown(&name)), true)
+        (name.map_or_else(unnamed, |name| shown(&name)), true)
     }
 
     /// A function made by a just-in-time compiler, if the compiler lists it in `/tmp/perf-PID.map`.
-    fn compiled(&mut self, address: u64, now_ms: u64) -> String {
+    fn compiled(&mut self, address: u64, loaded_bytes: &mut u64, now_ms: u64) -> String {
         let find = |entries: &[(u64, u64, Arc<str>)]| {
             let after = entries.partition_point(|(start, _, _)| *start <= address);
             let (start, size, name) = entries.get(after.checked_sub(1)?)?;
@@ -215,26 +288,33 @@ impl Space {
         if let Some(name) = find(&self.compiled) {
             return name;
         }
-        if self.compiled_ms.is_none_or(|looked| now_ms >= looked + REREAD_AFTER_MS) {
+        if *loaded_bytes < LOADED_BYTES_MAX
+            && self.compiled_ms.is_none_or(|looked| now_ms >= looked + REREAD_AFTER_MS)
+        {
             self.compiled_ms = Some(now_ms);
-            self.read_compiled();
+            *loaded_bytes += self.read_compiled().unwrap_or(0);
         }
         find(&self.compiled).unwrap_or_else(|| "[anonymous memory]".to_owned())
     }
 
-    fn read_compiled(&mut self) {
+    /// Returns the number of bytes read.
+    fn read_compiled(&mut self) -> Option<u64> {
         // The compiler uses the process id of its own namespace.
-        let status = read_text(format!("/proc/{}/status", self.pid), 64 << 10);
+        let status = proc::text(self.pid, "status", 64 << 10);
         let own = status.as_deref().and_then(own_pid).unwrap_or(self.pid);
-        let path = PathBuf::from(format!("/proc/{}/root/tmp/perf-{own}.map", self.pid));
-        let Ok(length) = std::fs::metadata(&path).map(|file| file.len()) else { return };
-        if length == self.compiled_bytes {
-            return;
+        let root = Root::of(self.pid).ok()?;
+        // Anybody can create this file for the process of another user.
+        let file = root.open(format!("/tmp/perf-{own}.map")).ok().filter(|file| root.owns(file))?;
+        if file.size() == self.compiled_bytes {
+            return None;
         }
-        self.compiled_bytes = length;
-        let Some(text) = read_text(&path, PERF_MAP_BYTES_MAX) else { return };
+        let text = file.text(PERF_MAP_BYTES_MAX)?;
+        self.compiled_bytes = file.size();
         let entries = maps::perf_map(&text).into_iter();
-        self.compiled = entries.map(|(start, size, name)| (start, size, name.into())).collect();
+        let kept = |name: &str| name[..name.floor_char_boundary(4 * SHOWN_MAX)].into();
+        self.compiled = entries.map(|(start, size, name)| (start, size, kept(name))).collect();
+        self.bytes[2] = self.compiled.iter().map(|(_, _, name)| NAME_OVERHEAD_BYTES + name.len()).sum();
+        Some(text.len() as u64)
     }
 }
 
@@ -245,35 +325,50 @@ fn own_pid(status: &str) -> Option<u32> {
 }
 
 /// Opens the mapped file itself, even if another file has its path by now.
-fn open_file(pid: u32, mapping: &Mapping) -> Option<Functions> {
-    let root = PathBuf::from(format!("/proc/{pid}/root"));
-    let exact = format!("/proc/{pid}/map_files/{:x}-{:x}", mapping.start, mapping.end);
-    let file = File::open(exact).ok().or_else(|| {
-        let path = root.join(mapping.path.trim_start_matches('/'));
-        let file = File::open(path).ok()?;
-        (file.metadata().ok()?.ino() == mapping.inode).then_some(file)
-    })?;
-    // A device or a pipe is no program, and reading it might have effects.
-    if !file.metadata().ok()?.is_file() {
-        return None;
-    }
-    Functions::open(file, &root)
+fn open_file(pid: u32, mapping: &Mapping, loaded_bytes: &mut u64) -> Option<Functions> {
+    let Mapping { start, end, offset: _, device, inode, path } = mapping.clone();
+    let mapped =
+        MappedFile { addresses: start..end, device: MappedFile::parse_device(&device)?, inode, path };
+    *loaded_bytes += FILE_BYTES_MIN;
+    let root = Root::of(pid).ok()?;
+    let file = root.open_mapped(&mapped).ok()?;
+    let budget = Budget::new(elf::BUDGET_BYTES);
+    let functions = watchdog::catch_panic(|| Functions::open(file, &root, &budget));
+    *loaded_bytes += budget.spent();
+    functions?
 }
 
 /// The name in the form of its language.
 fn shown(name: &str) -> String {
-    let plain = if let Ok(rust) = rustc_demangle::try_demangle(name) {
-        format!("{rust:#}")
-    } else if name.starts_with("_Z") {
-        let parsed = cpp_demangle::Symbol::new(name).ok();
-        let options = cpp_demangle::DemangleOptions::new().no_params().no_return_type();
-        let plain = parsed.and_then(|symbol| symbol.demangle_with_options(&options).ok());
-        plain.unwrap_or_else(|| name.to_owned())
-    } else {
-        // Cuts off the version of a C library function.
-        name.split('@').next().unwrap_or(name).to_owned()
-    };
-    clean(&plain)
+    let mut plain = Demangled(String::new());
+    let result = watchdog::catch_panic(|| {
+        if let Ok(rust) = rustc_demangle::try_demangle(name) {
+            write!(plain, "{rust:#}")
+        } else if name.starts_with("_Z") {
+            let options = cpp_demangle::DemangleOptions::new().no_params().no_return_type();
+            cpp_demangle::Symbol::new(name).map_err(|_| fmt::Error)?.structured_demangle(&mut plain, &options)
+        } else {
+            // Cuts off the version of a C library function.
+            plain.write_str(name.split('@').next().unwrap_or(name))
+        }
+    });
+    clean(if result == Some(Ok(())) || plain.is_full() { &plain.0 } else { name })
+}
+
+/// Stops a demangler once there is enough to show. Back references make its output grow exponentially.
+struct Demangled(String);
+
+impl Demangled {
+    fn is_full(&self) -> bool {
+        self.0.len() >= 4 * SHOWN_MAX
+    }
+}
+
+impl fmt::Write for Demangled {
+    fn write_str(&mut self, text: &str) -> fmt::Result {
+        self.0.push_str(text);
+        if self.is_full() { Err(fmt::Error) } else { Ok(()) }
+    }
 }
 
 /// Replaces characters that separate frames or lines.
@@ -335,6 +430,30 @@ mod tests {
         std::fs::remove_file(&path).unwrap();
         assert_eq!(&*name, "py::work:/app.py");
         assert_eq!(&*symbols.user(pid, 1, 0x1030, false), "[anonymous memory]");
+    }
+
+    #[test]
+    fn a_name_that_doubles_with_each_back_reference_is_cut_off() {
+        let levels = "0123456789ABCDEFGHIJKLMNOPQRSTUVWXYZ".chars().skip(1);
+        let doubling: String = levels.map(|level| format!("S0_IS{level}_S{level}_E")).collect();
+        let name = shown(&format!("_Z1fI1aIiiE{doubling}Evv"));
+        assert!(name.starts_with("f<a<int, int>, a<a<int, int>") && name.len() == SHOWN_MAX, "{name}");
+    }
+
+    #[test]
+    fn the_largest_address_space_is_emptied_when_all_together_exceed_the_limit() {
+        let (pid, mut symbols) = (std::process::id(), Symbols::default());
+        let address = own_pid as fn(&str) -> Option<u32> as usize as u64;
+        for (space, bytes) in [(1, SPACES_BYTES_MAX / 3), (2, SPACES_BYTES_MAX / 4 * 3)] {
+            symbols.meet(pid, space);
+            symbols.spaces.get_mut(&(pid, space)).unwrap().bytes[2] = bytes;
+            symbols.grow(bytes);
+        }
+        let is_named =
+            |symbols: &mut Symbols, space| symbols.user(pid, space, address, false).ends_with("own_pid");
+        assert!(is_named(&mut symbols, 1) && !is_named(&mut symbols, 2));
+        symbols.tick(EMPTIED_MS);
+        assert!(is_named(&mut symbols, 2));
     }
 
     #[test]

@@ -335,6 +335,7 @@ impl Sender {
             cpu_percent: self.metrics.cpu_percent.load(Ordering::Relaxed),
             unread,
             failing_sources,
+            fault: crate::watchdog::problem(),
         };
         send_control(link, sync_request::Body::Heartbeat(heartbeat)).map(|_| ())
     }

@@ -11,6 +11,7 @@ use super::{Config, Direction, Ending, Segment, SessionBox, Transport};
 use crate::events::HeaderField;
 use crate::metrics::{Unread, unread};
 use crate::protocol::{Context, Message, PROTOCOLS, Parser, Progress, Protocol};
+use crate::watchdog::catch_panic;
 
 /// Counters of what a conversation could not use, since the last call of [`Conversation::take_losses`].
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
@@ -160,13 +161,25 @@ impl Conversation {
 
     /// Reads new payload and appends the sessions that it completes.
     pub fn segment(&mut self, segment: &Segment<'_>, out: &mut Vec<SessionBox>) {
-        if let (State::Detecting(_), header @ 1..) = (&self.state, proxy_header(segment.payload)) {
-            let rest = u64::from(segment.payload_length).saturating_sub(header as u64);
-            if let Some(segment) = last_of(segment, rest) {
-                self.segment(&segment, out);
-            }
-            return;
+        self.isolate(|this| this.read(segment, out));
+    }
+
+    /// Runs parsing code. If it panics, the rest of this connection is ignored and others are not affected.
+    fn isolate(&mut self, parse: impl FnOnce(&mut Self)) {
+        if catch_panic(|| parse(self)).is_none() {
+            self.state = State::Deaf;
         }
+    }
+
+    fn read(&mut self, segment: &Segment<'_>, out: &mut Vec<SessionBox>) {
+        // Not a recursion: a payload may consist of thousands of headers, and a stack overflow is fatal.
+        let mut segment = *segment;
+        while let (State::Detecting(_), header @ 1..) = (&self.state, proxy_header(segment.payload)) {
+            let rest = u64::from(segment.payload_length).saturating_sub(header as u64);
+            let Some(rest) = last_of(&segment, rest) else { return };
+            segment = rest;
+        }
+        let segment = &segment;
         match &mut self.state {
             State::Deaf => {}
             State::Talking(_) => self.talk(segment, out),
@@ -193,23 +206,29 @@ impl Conversation {
         is_to_come: bool,
     ) {
         let direction = if self.reversed { direction.opposite() } else { direction };
-        if let State::Talking(talk) = &mut self.state {
-            talk.parser.told(direction, stream, fields, is_to_come);
-        }
+        self.isolate(|this| {
+            if let State::Talking(talk) = &mut this.state {
+                talk.parser.told(direction, stream, fields, is_to_come);
+            }
+        });
     }
 
     /// Appends requests that have waited too long for their response (`now_us` is microseconds since 1970).
     pub fn expire(&mut self, now_us: u64, out: &mut Vec<SessionBox>) {
-        if let State::Talking(talk) = &mut self.state {
-            talk.pending.expire(now_us, out);
-        }
+        self.isolate(|this| {
+            if let State::Talking(talk) = &mut this.state {
+                talk.pending.expire(now_us, out);
+            }
+        });
     }
 
     /// After each full minute, appends copies of the requests that were waiting for their response.
     pub(crate) fn tell_pending(&mut self, now_us: u64, out: &mut Vec<SessionBox>) {
-        if let State::Talking(talk) = &mut self.state {
-            talk.pending.tell_pending(now_us, out);
-        }
+        self.isolate(|this| {
+            if let State::Talking(talk) = &mut this.state {
+                talk.pending.tell_pending(now_us, out);
+            }
+        });
     }
 
     /// Responses may have been lost: nobody knows any more whether open requests have one.
@@ -221,41 +240,49 @@ impl Conversation {
 
     /// Packets were not captured for a while: appends the open requests, and continues with the next one.
     pub(crate) fn begin_anew(&mut self, out: &mut Vec<SessionBox>) {
-        let ctx = Context { config: &self.config, transport: self.transport, server_port: self.server_port };
-        if let State::Talking(talk) = &mut self.state
-            && let Some(protocol) = PROTOCOLS.iter().find(|protocol| protocol.number == self.protocol)
-        {
-            talk.parser.finish(&ctx, &mut talk.messages);
-            talk.pair(out);
-            talk.pending.flush(out);
-            if !talk.parser.begin_anew() {
-                talk.parser = (protocol.parser)(&ctx);
+        self.isolate(|this| {
+            let ctx =
+                Context { config: &this.config, transport: this.transport, server_port: this.server_port };
+            if let State::Talking(talk) = &mut this.state
+                && let Some(protocol) = PROTOCOLS.iter().find(|protocol| protocol.number == this.protocol)
+            {
+                talk.parser.finish(&ctx, &mut talk.messages);
+                talk.pair(out);
+                talk.pending.flush(out);
+                if !talk.parser.begin_anew() {
+                    talk.parser = (protocol.parser)(&ctx);
+                }
             }
-        }
+        });
     }
 
     /// Appends the requests without a response, because one side has closed the connection and nothing more
     /// came.
     pub(crate) fn hang_up(&mut self, ending: Ending, out: &mut Vec<SessionBox>) {
         let ending = ending.turned(self.reversed);
-        if let State::Talking(talk) = &mut self.state {
-            talk.note_broken_responses(Some(ending));
-            talk.pending.end(Some(ending), out);
-        }
+        self.isolate(|this| {
+            if let State::Talking(talk) = &mut this.state {
+                talk.note_broken_responses(Some(ending));
+                talk.pending.end(Some(ending), out);
+            }
+        });
     }
 
     /// Appends everything that is still open, because the flow is over. `ending`: who ended it, if that is
     /// known.
     pub fn finish(&mut self, ending: Option<Ending>, out: &mut Vec<SessionBox>) {
         let ending = ending.map(|ending| ending.turned(self.reversed));
-        let ctx = Context { config: &self.config, transport: self.transport, server_port: self.server_port };
-        if let State::Talking(talk) = &mut self.state {
-            talk.note_broken_responses(ending);
-            talk.parser.finish(&ctx, &mut talk.messages);
-            talk.pair(out);
-            talk.pending.end(ending, out);
-            talk.count(&mut self.losses);
-        }
+        self.isolate(|this| {
+            let ctx =
+                Context { config: &this.config, transport: this.transport, server_port: this.server_port };
+            if let State::Talking(talk) = &mut this.state {
+                talk.note_broken_responses(ending);
+                talk.parser.finish(&ctx, &mut talk.messages);
+                talk.pair(out);
+                talk.pending.end(ending, out);
+                talk.count(&mut this.losses);
+            }
+        });
         self.state = State::Deaf;
     }
 

@@ -18,6 +18,7 @@ use serde::{Deserialize, de::DeserializeOwned};
 
 use super::{Report, Source, http::Servers, registered::Registered};
 use crate::config::{self, Registry};
+use crate::observed::proc;
 
 /// How long Consul waits for a change before it answers all the same.
 const WAIT: Duration = Duration::from_secs(60);
@@ -87,9 +88,8 @@ pub(super) fn is_on_this_host() -> bool {
         let mut sockets = lines.map_while(Result::ok).skip(1).take_while(|socket| socket.contains(" 0A "));
         sockets.any(|socket| is_port_of_consul(&socket))
     });
-    let processes = || std::fs::read_dir("/proc").into_iter().flatten().flatten();
     let is_consul = |name: String| name.trim_end() == "consul";
-    is_served && processes().any(|it| std::fs::read_to_string(it.path().join("comm")).is_ok_and(is_consul))
+    is_served && proc::pids().any(|pid| proc::text(pid, "comm", 64).is_some_and(is_consul))
 }
 
 /// A line of the kernel's table has the address and port as hexadecimal numbers: `0: 0100007F:2134`.

@@ -93,6 +93,26 @@ const UNSAFE: &[&str] = &[
     "node/src/engine/library.rs",
 ];
 
+/// The part of the agent that opens the files of observed processes.
+const OBSERVED: &[&str] = &["agent/src/observed/"];
+
+/// Code that handles paths which observed processes choose. It may open only paths that are constants.
+const SEES_PROCESSES: &[&str] = &[
+    "agent/src/facts",
+    "agent/src/probes",
+    "agent/src/profile",
+    "agent/src/process/",
+    "agent/src/incidents",
+];
+
+/// Files of that code that open the agent's or the host's own files by a path in a variable.
+const OPENS_OWN_FILES: &[&str] = &[
+    "agent/src/facts/identity.rs",
+    "agent/src/facts/load_balancer.rs",
+    "agent/src/probes/uprobe_multi.rs",
+    "agent/src/process/status.rs",
+];
+
 /// Manifests of workspaces. The eBPF programs have their own.
 const ROOTS: &[&str] = &["Cargo.toml", "bpf/probes/Cargo.toml"];
 
@@ -275,6 +295,38 @@ fn pure_code_touches_nothing_outside() {
         }
     }
     check("take time, bytes and names as arguments; let the actor or the caller do the IO", &violations);
+}
+
+/// Whether a line accesses the file system by a path that is not a literal or a constant.
+fn opens_variable_path(line: &str) -> bool {
+    let calls = ["fs::", "File::", "OpenOptions::", "libc::open", "libc::stat"];
+    let methods = [".exists()", ".is_file()", ".is_dir()", ".canonicalize()", ".read_link()", ".read_dir()"];
+    let has_variable = |rest: &str| {
+        rest.split_once('(')
+            .is_some_and(|(_, path)| !path.starts_with(|c: char| c == '"' || c.is_uppercase()))
+    };
+    calls.iter().any(|call| line.split(call).skip(1).any(has_variable))
+        || methods.iter().any(|method| line.contains(method))
+}
+
+#[test]
+fn files_of_observed_processes_are_opened_in_one_place() {
+    let mut violations = Vec::new();
+    for source in files(".rs").iter().filter(|source| source.path.starts_with("agent/src/")) {
+        if source.is_test() || source.starts_with_any(OBSERVED) {
+            continue;
+        }
+        let is_restricted =
+            source.starts_with_any(SEES_PROCESSES) && !source.starts_with_any(OPENS_OWN_FILES);
+        for (number, line) in source.code().take_while(|(_, line)| !line.ends_with("mod tests {")) {
+            let is_of_process = line.contains("/proc/{") || line.contains("\"/proc\"");
+            if is_of_process || (is_restricted && opens_variable_path(line)) {
+                violations.push(format!("{}:{number}", source.path));
+            }
+        }
+    }
+    check("use observed::Root for the files of a process, and observed::proc for /proc/PID", &violations);
+    assert!(opens_variable_path("File::open(root.join(path))") && !opens_variable_path("fs::read(PATH)"));
 }
 
 #[test]

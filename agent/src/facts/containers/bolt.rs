@@ -4,7 +4,7 @@
 //! owner never changes a page that is in use, so it can be read at any time. Should a page be reused in that
 //! moment, nothing is found.
 
-use std::{fs::File, os::unix::fs::FileExt as _, path::Path};
+use crate::observed::{Budget, ObservedFile};
 
 /// What the first fields of a meta page have.
 const MAGIC: u32 = 0xed0c_daed;
@@ -17,17 +17,20 @@ const BUCKET: usize = 16;
 /// Most pages of one bucket that are read, and the longest of them.
 const PAGES_MAX: usize = 4_096;
 const PAGE_BYTES_MAX: usize = 1 << 20;
+/// Most bytes that all lookups in a database read and copy. Pages and entries can overlap or repeat.
+const BUDGET_BYTES: u64 = 64 << 20;
 
 #[derive(Debug)]
 pub(super) struct Database {
-    file: File,
+    file: ObservedFile,
+    budget: Budget,
     page_bytes: usize,
     root: Vec<u8>,
 }
 
 impl Database {
-    pub(super) fn open(path: impl AsRef<Path>) -> Option<Self> {
-        let mut database = Self { file: File::open(path).ok()?, page_bytes: 0, root: Vec::new() };
+    pub(super) fn open(file: ObservedFile) -> Option<Self> {
+        let mut database = Self { file, budget: Budget::new(BUDGET_BYTES), page_bytes: 0, root: Vec::new() };
         let first = database.read(0, 4_096)?;
         database.page_bytes = usize::try_from(u32_at(&first, HEADER + 8)?).ok()?;
         let second = database.read(u64::try_from(database.page_bytes).ok()?, 4_096)?;
@@ -60,9 +63,12 @@ impl Database {
             let Some(page) = pages.pop() else { break };
             let (Some(kind), Some(count)) = (u16_at(&page, 8), u16_at(&page, 10)) else { continue };
             for at in (0..usize::from(count)).map(|number| HEADER + number * ELEMENT) {
+                if at >= page.len() || self.budget.step().is_err() {
+                    break;
+                }
                 match kind {
                     IS_BRANCH => pages.extend(u64_at(&page, at + 8).and_then(|page| self.page(page))),
-                    IS_LEAF => entries.extend(entry(&page, at)),
+                    IS_LEAF => entries.extend(entry(&page, at, &self.budget)),
                     _ => {}
                 }
             }
@@ -78,17 +84,18 @@ impl Database {
     }
 
     fn read(&self, from: u64, length: usize) -> Option<Vec<u8>> {
-        let mut bytes = vec![0; Some(length).filter(|length| *length <= PAGE_BYTES_MAX)?];
-        self.file.read_exact_at(&mut bytes, from).ok()?;
-        Some(bytes)
+        let length = Some(length).filter(|length| *length <= PAGE_BYTES_MAX)?;
+        self.file.read(from, length as u64, &self.budget).ok()
     }
 }
 
-fn entry(page: &[u8], at: usize) -> Option<(Vec<u8>, Vec<u8>)> {
+fn entry(page: &[u8], at: usize, budget: &Budget) -> Option<(Vec<u8>, Vec<u8>)> {
     let number = |offset| u32_at(page, at + offset).and_then(|number| usize::try_from(number).ok());
     let key_at = at + number(4)?;
     let value_at = key_at + number(8)?;
-    Some((page.get(key_at..value_at)?.to_vec(), page.get(value_at..value_at + number(12)?)?.to_vec()))
+    let (key, value) = (page.get(key_at..value_at)?, page.get(value_at..value_at + number(12)?)?);
+    budget.spend((key.len() + value.len()) as u64).ok()?;
+    Some((key.to_vec(), value.to_vec()))
 }
 
 fn u16_at(bytes: &[u8], at: usize) -> Option<u16> {

@@ -4,15 +4,15 @@
 //! settings of its first container; those of the others are beside it. So the folder is found wherever
 //! containerd keeps its state. Images and labels are in containerd's database, but for those of Kubernetes.
 
-use std::{
-    fs,
-    path::{Path, PathBuf},
-};
+use std::path::PathBuf;
 
 use metaflow_wire::Container;
 
 use super::{BYTES_MAX, Settings, bolt, boot_id, helper, labels, pod, told};
-use crate::facts::{process::is_container_id, read_text};
+use crate::{
+    facts::process::is_container_id,
+    observed::{ObservedFile, Root, proc},
+};
 
 /// The helper's name in the kernel, which keeps 15 bytes.
 const HELPER: &str = "containerd-shim";
@@ -23,26 +23,21 @@ const OWN_LABELS: &str = "nerdctl/";
 /// `/run/containerd/io.containerd.runtime.v2.task/NAMESPACE/ID`.
 pub(super) struct Folder {
     /// Where the helper sees its files, since the agent may be in a container.
-    root: PathBuf,
+    pub(super) root: Root,
     path: PathBuf,
 }
 
 impl Folder {
     pub(super) fn of(container_id: &str, pid: u32) -> Option<Self> {
         let helper = helper(pid, HELPER)?;
-        let first = fs::read_link(format!("/proc/{helper}/cwd")).ok()?;
+        let first = proc::link(helper, "cwd")?;
         let path = first.parent()?.join(own_id(container_id));
-        Some(Self { root: PathBuf::from(format!("/proc/{helper}/root")), path })
-    }
-
-    /// A path of the helper, as the agent can read it.
-    pub(super) fn seen(&self, path: &Path) -> Option<PathBuf> {
-        Some(self.root.join(path.strip_prefix("/").ok()?))
+        Some(Self { root: Root::of(helper).ok()?, path })
     }
 
     /// The settings with which the container was started.
     pub(super) fn settings(&self) -> Option<String> {
-        read_text(self.seen(&self.path)?.join("config.json"), BYTES_MAX)
+        self.root.read_text(self.path.join("config.json"), BYTES_MAX)
     }
 }
 
@@ -61,9 +56,10 @@ fn own_id(container_id: &str) -> &str {
 pub(super) fn describe(container_id: &str, folder: &Folder, settings: &str) -> Option<Container> {
     of_pod(container_id, settings).or_else(|| {
         // `/var/lib/containerd/io.containerd.runtime.v2.task/NAMESPACE/ID`
-        let work = fs::read_link(folder.seen(&folder.path)?.join("work")).ok()?;
-        let database = folder.seen(work.ancestors().nth(3)?)?.join("io.containerd.metadata.v1.bolt/meta.db");
-        of_database(container_id, settings, folder.path.parent()?.file_name()?.to_str()?, &database)
+        let work = folder.root.read_link(folder.path.join("work"))?;
+        let database = work.ancestors().nth(3)?.join("io.containerd.metadata.v1.bolt/meta.db");
+        let database = folder.root.open(database).ok();
+        of_database(container_id, settings, folder.path.parent()?.file_name()?.to_str()?, database)
     })
 }
 
@@ -75,13 +71,18 @@ fn of_pod(container_id: &str, settings: &str) -> Option<Container> {
 }
 
 /// A container that nerdctl gave a name, or that was made under a name, as by `ctr run`.
-fn of_database(container_id: &str, settings: &str, namespace: &str, database: &Path) -> Option<Container> {
+fn of_database(
+    container_id: &str,
+    settings: &str,
+    namespace: &str,
+    database: Option<ObservedFile>,
+) -> Option<Container> {
     let Settings { mut annotations } = serde_json::from_str(settings).ok()?;
     let id = own_id(container_id);
     let chosen = Some(id.to_owned()).filter(|_| !is_container_id(id));
     let name = annotations.remove("nerdctl/name").or(chosen)?;
     let text = |bytes: Vec<u8>| String::from_utf8_lossy(&bytes).into_owned();
-    let database = bolt::Database::open(database);
+    let database = database.and_then(bolt::Database::open);
     let get = |what| database.as_ref()?.get(&["v1", namespace, "containers", id, what]);
     let known = get("labels").zip(database.as_ref()).map(|(bucket, database)| database.entries(&bucket));
     let known = known.into_iter().flatten().map(|(name, value)| (text(name), text(value)));
@@ -95,7 +96,12 @@ fn of_database(container_id: &str, settings: &str, namespace: &str, database: &P
 
 #[cfg(test)]
 mod tests {
-    use super::{super::tests::sample, *};
+    use std::fs;
+
+    use super::{
+        super::tests::{own_root, sample},
+        *,
+    };
 
     #[test]
     fn a_container_of_a_pod_has_the_names_of_both() {
@@ -118,14 +124,14 @@ mod tests {
         fs::write(database.path(), sample(include_bytes!("samples/nerdctl.z"))).unwrap();
         let settings = r#"{"annotations":{"nerdctl/name":"shop-cart-1","nerdctl/namespace":"default"}}"#;
         let id = "ab".repeat(32);
-        let container = of_database(&id, settings, "default", database.path()).unwrap();
+        let container = of_database(&id, settings, "default", own_root().open(&database).ok()).unwrap();
         assert_eq!(
             (container.name.as_str(), container.image.as_str()),
             ("shop-cart-1", "localhost/shop-base:1.0")
         );
         assert_eq!(container.labels["com.docker.compose.service"], "cart");
         assert!(!container.labels.contains_key("nerdctl/name"));
-        let container = of_database(&id, settings, "default", Path::new("/missing")).unwrap();
+        let container = of_database(&id, settings, "default", None).unwrap();
         assert_eq!((container.name.as_str(), container.image.as_str()), ("shop-cart-1", ""));
     }
 
@@ -133,9 +139,14 @@ mod tests {
     fn a_container_that_somebody_gave_an_id_has_it_as_its_name() {
         let database = tempfile::NamedTempFile::new().unwrap();
         fs::write(database.path(), sample(include_bytes!("samples/ctr.z"))).unwrap();
-        let container = of_database("boot/default/web1", "{}", "default", database.path()).unwrap();
+        let container =
+            of_database("boot/default/web1", "{}", "default", own_root().open(&database).ok()).unwrap();
         assert_eq!((container.name.as_str(), container.image.as_str()), ("web1", "localhost/shop-web:1.0"));
         assert_eq!(container.labels["team"], "shop");
-        assert_eq!(of_database(&"ab".repeat(32), "{}", "moby", database.path()), None, "one of Docker's");
+        assert_eq!(
+            of_database(&"ab".repeat(32), "{}", "moby", own_root().open(&database).ok()),
+            None,
+            "one of Docker's"
+        );
     }
 }

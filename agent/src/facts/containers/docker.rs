@@ -1,12 +1,12 @@
 //! What Docker says of its containers, from the files in which it keeps their settings.
 
-use std::{collections::BTreeMap, path::Path};
+use std::collections::BTreeMap;
 
 use metaflow_wire::Container;
 use serde::Deserialize;
 
 use super::{BYTES_MAX, containerd::Folder, labels};
-use crate::facts::{process::is_container_id, read_text};
+use crate::facts::process::is_container_id;
 
 #[derive(Deserialize)]
 #[serde(rename_all = "PascalCase")]
@@ -25,7 +25,7 @@ struct Config {
 /// Describes a container; none if Docker did not make it. `settings` are those with which it was started.
 pub(super) fn describe(container_id: &str, folder: &Folder, settings: &str) -> Option<Container> {
     let file = format!("{}/{container_id}/config.v2.json", own_folder(settings)?);
-    parse(container_id, &read_text(folder.seen(Path::new(&file))?, BYTES_MAX)?)
+    parse(container_id, &folder.root.read_text(file, BYTES_MAX)?)
 }
 
 /// Where Docker keeps its files about containers. It can be told to keep them anywhere, but each container

@@ -5,14 +5,13 @@
 
 use std::{
     collections::BTreeMap,
-    fs,
     path::{Path, PathBuf},
 };
 
 use metaflow_wire::Container;
 
-use super::{BYTES_MAX, ancestor, boot_id, labels};
-use crate::facts::{details, read_text};
+use super::{BYTES_MAX, NAME_BYTES_MAX, ancestor, boot_id, labels};
+use crate::{facts::details, observed::Root};
 
 const TITLE: &str = "[lxc monitor] ";
 /// Settings of Incus that a user gives a guest begin so. Those that set up the guest may contain passwords.
@@ -32,36 +31,41 @@ pub(super) fn is_guest(id: &str) -> bool {
 
 /// What people call the guest of a process. `guest` is what its cgroup says.
 pub(crate) fn name(guest: &str, pid: u32) -> String {
-    folder(pid).map_or_else(|| guest.to_owned(), |(folder, name)| shown_name(&folder, &name))
+    folder(pid).map_or_else(|| guest.to_owned(), |(root, folder, name)| shown_name(&root, &folder, &name))
 }
 
 /// Describes the guest of a process.
 pub(super) fn describe(id: &str, pid: u32) -> Option<Container> {
-    let (folder, name) = folder(pid)?;
+    let (root, folder, name) = folder(pid)?;
     let (image, known) =
-        read_text(folder.join("backup.yaml"), BYTES_MAX).map(|text| parse(&text)).unwrap_or_default();
-    Some(Container { id: id.to_owned(), name: shown_name(&folder, &name), image, labels: labels(known) })
+        root.read_text(folder.join("backup.yaml"), BYTES_MAX).map(|text| parse(&text)).unwrap_or_default();
+    Some(Container {
+        id: id.to_owned(),
+        name: shown_name(&root, &folder, &name),
+        image,
+        labels: labels(known),
+    })
 }
 
-/// The folder of a guest, as the agent can read it, and its name.
-fn folder(pid: u32) -> Option<(PathBuf, String)> {
+/// The root of a guest's monitor process, the guest's directory in it, and the guest's name.
+fn folder(pid: u32) -> Option<(Root, PathBuf, String)> {
     let title = |pid| details::read_text(pid, "cmdline").filter(|title| title.starts_with(TITLE));
     let monitor = ancestor(pid, |pid| title(pid).is_some())?;
+    let root = Root::of(monitor).ok()?;
     let title = title(monitor)?;
     let (path, name) = title.trim_end_matches('\0').strip_prefix(TITLE)?.rsplit_once(' ')?;
-    let root = PathBuf::from(format!("/proc/{monitor}/root"));
-    let seen = |path: &Path| Some(root.join(path.strip_prefix("/").ok()?));
+    let name = Some(name).filter(|name| name.len() <= NAME_BYTES_MAX)?;
     let folder = Path::new(path).join(name);
     // Incus links to the pool that the guest is stored in.
-    let folder = fs::read_link(seen(&folder)?).map_or(folder, |link| Path::new(path).join(link));
-    Some((seen(&folder)?, name.to_owned()))
+    let folder = root.read_link(&folder).map_or(folder, |link| Path::new(path).join(link));
+    Some((root, folder, name.to_owned()))
 }
 
 /// Proxmox numbers its guests, so the name is that of the host in it. Incus puts the project in front:
 /// `shop_web`.
-fn shown_name(folder: &Path, name: &str) -> String {
+fn shown_name(root: &Root, folder: &Path, name: &str) -> String {
     if name.bytes().all(|byte| byte.is_ascii_digit())
-        && let Some(settings) = read_text(folder.join("config"), BYTES_MAX)
+        && let Some(settings) = root.read_text(folder.join("config"), BYTES_MAX)
         && let Some(host) = host_name(&settings)
     {
         return host.to_owned();
@@ -103,11 +107,12 @@ mod tests {
     fn a_guest_has_the_name_that_people_see() {
         let folder = tempfile::tempdir().unwrap();
         let settings = "lxc.arch = amd64\nlxc.uts.name = \"shop\"\nlxc.rootfs.path = dir:/x\n";
-        fs::write(folder.path().join("config"), settings).unwrap();
-        assert_eq!(shown_name(folder.path(), "101"), "shop");
-        assert_eq!(shown_name(folder.path(), "my_web"), "my_web");
-        assert_eq!(shown_name(Path::new("/var/lib/incus/containers/shop_web"), "shop_web"), "web");
-        assert_eq!(shown_name(Path::new("/missing"), "101"), "101");
+        let root = super::super::tests::own_root();
+        std::fs::write(folder.path().join("config"), settings).unwrap();
+        assert_eq!(shown_name(&root, folder.path(), "101"), "shop");
+        assert_eq!(shown_name(&root, folder.path(), "my_web"), "my_web");
+        assert_eq!(shown_name(&root, Path::new("/var/lib/incus/containers/shop_web"), "shop_web"), "web");
+        assert_eq!(shown_name(&root, Path::new("/missing"), "101"), "101");
         let ids = [id("web"), id("api@1")];
         assert!(ids.iter().all(|id| is_guest(id) && !id.contains('@')) && ids[0] != ids[1], "{ids:?}");
     }

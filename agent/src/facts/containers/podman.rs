@@ -4,13 +4,13 @@
 //! it belongs to a user other than root. CRI-O keeps everything in the settings there. Podman has a database
 //! beside the folders: of SQLite, and of bbolt if it was made before version 4.8.
 
-use std::{collections::BTreeMap, fs, path::Path};
+use std::{collections::BTreeMap, path::Path};
 
 use metaflow_wire::Container;
 use serde::Deserialize;
 
 use super::{BYTES_MAX, Settings, bolt, helper, labels, pod, sqlite, told};
-use crate::facts::read_text;
+use crate::observed::{Budget, Root};
 
 const HELPER: &str = "conmon";
 /// Largest database of Podman that is read. A container needs some 20,000 bytes.
@@ -38,11 +38,11 @@ pub(super) fn describe(container_id: &str, pid: u32) -> Option<Container> {
     // `/var/lib/containers/storage/overlay-containers/ID/userdata`, and more for what `exec` started in it.
     let (containers, _) = folder.split_once(&format!("/{container_id}/"))?;
     // As the helper sees it, since the agent may be in a container.
-    let containers = format!("/proc/{helper}/root{containers}");
-    let settings = read_text(format!("{containers}/{container_id}/userdata/config.json"), BYTES_MAX);
+    let root = Root::of(helper).ok()?;
+    let settings = root.read_text(format!("{containers}/{container_id}/userdata/config.json"), BYTES_MAX);
     settings
         .and_then(|text| of_pod(container_id, &text))
-        .or_else(|| of_podman(container_id, Path::new(&containers).parent()?))
+        .or_else(|| of_podman(container_id, &root, Path::new(containers).parent()?))
 }
 
 fn of_pod(container_id: &str, settings: &str) -> Option<Container> {
@@ -55,17 +55,16 @@ fn of_pod(container_id: &str, settings: &str) -> Option<Container> {
     pod(container_id, sandbox.next()?, sandbox.next()?, container.unwrap_or_default(), said("ImageName"))
 }
 
-fn of_podman(container_id: &str, storage: &Path) -> Option<Container> {
-    let file = storage.join("db.sql");
-    let is_small = |file: &Path| fs::metadata(file).is_ok_and(|file| file.len() <= DATABASE_BYTES_MAX);
+fn of_podman(container_id: &str, root: &Root, storage: &Path) -> Option<Container> {
     let config = || {
-        sqlite::find(&fs::read(Some(&file).filter(|file| is_small(file))?).ok()?, |row| match row {
+        let file = root.open(storage.join("db.sql")).ok()?;
+        sqlite::find(&file.read(0, file.size(), &Budget::new(DATABASE_BYTES_MAX)).ok()?, |row| match row {
             [Some(id), Some(_), _, Some(config)] if *id == container_id => serde_json::from_str(config).ok(),
             _ => None,
         })
     };
     let older = || {
-        let database = bolt::Database::open(storage.join("libpod/bolt_state.db"))?;
+        let database = bolt::Database::open(root.open(storage.join("libpod/bolt_state.db")).ok()?)?;
         serde_json::from_slice(&database.get(&["ctr", container_id, "config"])?).ok()
     };
     let Config { name, image, labels: known } = config().or_else(older)?;
@@ -74,8 +73,13 @@ fn of_podman(container_id: &str, storage: &Path) -> Option<Container> {
 
 #[cfg(test)]
 mod tests {
+    use std::fs;
+
     use super::{
-        super::{owner::owner_of, tests::sample},
+        super::{
+            owner::owner_of,
+            tests::{own_root, sample},
+        },
         *,
     };
 
@@ -85,13 +89,13 @@ mod tests {
             let folder = tempfile::tempdir().unwrap();
             fs::create_dir(folder.path().join("libpod")).unwrap();
             fs::write(folder.path().join(file), sample(sampled)).unwrap();
-            let container = of_podman(id, folder.path()).unwrap();
+            let container = of_podman(id, &own_root(), folder.path()).unwrap();
             assert_eq!(
                 (container.name.as_str(), container.image.as_str()),
                 (name, "localhost/shop-base:1.0")
             );
             assert_eq!(owner_of(&container).as_deref(), Some(owner));
-            assert_eq!(of_podman("0123", folder.path()), None);
+            assert_eq!(of_podman("0123", &own_root(), folder.path()), None);
         };
         let older = include_bytes!("samples/podman_4.z");
         let id = "1d043c4bc158e2ff14acc77f1eee49ae6bdf3b70bfbec208e7d10aeda2683cca";

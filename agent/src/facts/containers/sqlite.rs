@@ -8,6 +8,11 @@ const IS_LEAF: u8 = 13;
 /// Bytes before the first page's content.
 const FILE_HEADER: usize = 100;
 const PAGE_BYTES_MIN: usize = 512;
+/// Larger rows are skipped. That of a container has some 20,000 bytes and a few columns.
+const ROW_BYTES_MAX: usize = 1 << 20;
+const COLUMNS_MAX: usize = 64;
+/// The least that a row takes in a page.
+const CELL_BYTES_MIN: usize = 4;
 
 /// What `wanted` makes of the first row that it takes. It gets the texts of a row, with nothing for columns
 /// that have none.
@@ -19,11 +24,16 @@ pub(super) fn find<T>(file: &[u8], wanted: impl Fn(&[Option<&str>]) -> Option<T>
     };
     let usable = page_bytes.checked_sub(usize::from(*file.get(20)?))?;
     let pages = file.chunks_exact(Some(page_bytes).filter(|bytes| *bytes >= PAGE_BYTES_MIN)?);
+    // Rows that share their bytes could add up to many times the size of the file.
+    let mut bytes_left = 2 * file.len();
     pages.enumerate().find_map(|(number, page)| {
         let header = if number == 0 { FILE_HEADER } else { 0 };
         let cells = if page[header] == IS_LEAF { u16_at(page, header + 3)? } else { 0 };
-        (0..cells).find_map(|cell| {
-            let row = row(file, page, u16_at(page, header + 8 + 2 * cell)?, page_bytes, usable)?;
+        (0..cells.min(page_bytes / CELL_BYTES_MIN)).find_map(|cell| {
+            let at = u16_at(page, header + 8 + 2 * cell)?;
+            let length = self::number(&mut page.get(at..)?).filter(|length| *length <= ROW_BYTES_MAX)?;
+            bytes_left = bytes_left.checked_sub(length)?;
+            let row = row(file, page, at, page_bytes, usable)?;
             wanted(&texts(&row)?)
         })
     })
@@ -59,7 +69,7 @@ fn texts(row: &[u8]) -> Option<Vec<Option<&str>>> {
     let mut kinds = row.get(row.len() - rest.len()..header)?;
     let mut values = &row[header..];
     let mut texts = Vec::new();
-    while !kinds.is_empty() {
+    while !kinds.is_empty() && texts.len() < COLUMNS_MAX {
         let kind = number(&mut kinds)?;
         let length = match kind {
             0 | 8 | 9 => 0,

@@ -4,6 +4,9 @@ use std::borrow::Cow;
 
 use super::{absolute, base_name};
 
+/// Most files that are read for one process. With the limit on each file, this bounds their total size.
+const FILES_MAX: usize = 8;
+
 /// Puts the contents of such files in their place. A file that cannot be read is left out. `read` gets the
 /// path as the process sees it.
 pub(in crate::facts) fn expand<'a>(
@@ -16,9 +19,12 @@ pub(in crate::facts) fn expand<'a>(
         return Cow::Borrowed(arguments);
     }
     let mut expanded = Vec::new();
+    let mut files = 0;
     for argument in arguments {
         match argument.strip_prefix('@') {
+            Some(_) if files == FILES_MAX => {}
             Some(file) => {
+                files += 1;
                 expanded.extend(read(&absolute(folder, file)).into_iter().flat_map(|text| words(&text)));
             }
             None => expanded.push(argument.clone()),
@@ -70,5 +76,12 @@ mod tests {
         check(&["java", "@options"], &["java", "-cp", "my \"files", "-Xmx1g", "com.acme.Shop"]);
         check(&["/usr/bin/java", "@/other", "Shop"], &["/usr/bin/java", "Shop"]);
         check(&["python3", "@options"], &["python3", "@options"]);
+    }
+
+    #[test]
+    fn the_number_of_files_is_limited() {
+        let mut arguments = vec!["@words".to_owned(); 2_000];
+        arguments[0] = "java".to_owned();
+        assert_eq!(expand(&arguments, "/", |_| Some("a b".to_owned())).len(), 1 + 2 * FILES_MAX);
     }
 }

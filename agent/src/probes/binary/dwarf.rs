@@ -3,7 +3,7 @@
 use gimli::{DebuggingInformationEntry, EndianSlice, LittleEndian, constants};
 
 use super::Error;
-use super::elf::Elf;
+use super::elf::{Elf, TABLE_MAX};
 
 type Slice<'a> = EndianSlice<'a, LittleEndian>;
 type Dwarf<'a> = gimli::Dwarf<Slice<'a>>;
@@ -11,6 +11,8 @@ type Unit<'a> = gimli::Unit<Slice<'a>>;
 
 /// Name of the unit that describes Go's runtime.
 const RUNTIME: &[u8] = b"runtime";
+/// Abbreviations take many times their size once they are parsed. Go has about a kilobyte of them.
+const ABBREVIATIONS_MAX: u64 = 256 << 10;
 
 /// The offsets of these fields, such as (`runtime.g`, `goid`), in the same order; none if there is no debug
 /// information.
@@ -18,11 +20,17 @@ pub(super) fn offsets<const N: usize>(
     elf: &Elf,
     fields: [(&str, &str); N],
 ) -> Result<Option<[u64; N]>, Error> {
-    let load = |id: gimli::SectionId| {
+    // All sections are in memory at once, so they share one limit.
+    let mut bytes_left = TABLE_MAX;
+    let mut load = |id: gimli::SectionId| {
         let name = id.name();
         let section =
             elf.section(name).cloned().or_else(|| elf.section(&name.replacen('.', ".z", 1)).cloned());
-        section.map_or(Ok(Vec::new()), |section| elf.bytes(&section))
+        let limit = if id == gimli::SectionId::DebugAbbrev { ABBREVIATIONS_MAX } else { TABLE_MAX };
+        let bytes =
+            section.map_or(Ok(Vec::new()), |section| elf.bytes_up_to(&section, limit.min(bytes_left)))?;
+        bytes_left -= bytes.len() as u64;
+        Ok::<_, Error>(bytes)
     };
     let sections = gimli::DwarfSections::load(|id| match id {
         gimli::SectionId::DebugInfo
@@ -34,32 +42,42 @@ pub(super) fn offsets<const N: usize>(
         _ => Ok(Vec::new()),
     })?;
     let dwarf = sections.borrow(|bytes| EndianSlice::new(bytes, LittleEndian));
-    of_runtime(&dwarf, fields).map_err(|_| Error::Form("the debug information cannot be read"))
+    of_runtime(elf, &dwarf, fields)
+}
+
+impl From<gimli::Error> for Error {
+    fn from(_: gimli::Error) -> Self {
+        Self::Form("the debug information cannot be read")
+    }
 }
 
 fn of_runtime<const N: usize>(
+    elf: &Elf,
     dwarf: &Dwarf<'_>,
     fields: [(&str, &str); N],
-) -> gimli::Result<Option<[u64; N]>> {
+) -> Result<Option<[u64; N]>, Error> {
     let mut units = dwarf.units();
     while let Some(header) = units.next()? {
+        elf.step()?;
         let unit = dwarf.unit(header)?;
         if unit.name.is_some_and(|name| name.slice() == RUNTIME) {
-            return of_unit(dwarf, &unit, fields);
+            return of_unit(elf, dwarf, &unit, fields);
         }
     }
     Ok(None)
 }
 
 fn of_unit<const N: usize>(
+    elf: &Elf,
     dwarf: &Dwarf<'_>,
     unit: &Unit<'_>,
     fields: [(&str, &str); N],
-) -> gimli::Result<Option<[u64; N]>> {
+) -> Result<Option<[u64; N]>, Error> {
     let mut found = [None; N];
     let mut structure: &[u8] = &[];
     let mut entries = unit.entries();
     while let Some(entry) = entries.next_dfs()? {
+        elf.step()?;
         match entry.tag() {
             constants::DW_TAG_structure_type => structure = name_of(dwarf, unit, entry)?,
             constants::DW_TAG_member => {

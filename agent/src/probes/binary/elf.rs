@@ -1,16 +1,21 @@
 //! Reads sections and functions of ELF files, piece by piece, so that large programs take little memory.
 
 use std::collections::HashMap;
-use std::fs::File;
-use std::os::unix::fs::FileExt as _;
-use std::path::Path;
 
 use object::LittleEndian as LE;
 use object::elf::{self, CompressionHeader64, FileHeader64, ProgramHeader64, Rela64, SectionHeader64, Sym64};
 use object::pod::{Pod, from_bytes, slice_from_all_bytes};
 
 use super::Error;
+use crate::observed::{Budget, ObservedFile};
 
+/// Most bytes that are read and decompressed for one file. The largest tables are read several times.
+const BUDGET_BYTES: u64 = 12 * TABLE_MAX;
+/// Longest names of a section and of a function. No longer ones are searched for.
+const SECTION_NAME_MAX: usize = 64;
+const NAME_MAX: usize = 16 << 10;
+/// Largest function whose code is read.
+const CODE_MAX: u64 = 1 << 20;
 /// Most sections of a file; the largest programs have some hundreds.
 const HEADERS_MAX: usize = 4_096;
 /// Larger tables are not read. The symbols and line tables of the largest programs take some tens of
@@ -32,8 +37,9 @@ const RELATIVE: u32 = elf::R_X86_64_RELATIVE;
 #[cfg(target_arch = "aarch64")]
 const RELATIVE: u32 = elf::R_AARCH64_RELATIVE;
 
-pub(super) struct Elf {
-    file: File,
+pub(super) struct Elf<'file> {
+    file: &'file ObservedFile,
+    budget: Budget,
     sections: Vec<Section>,
     segments: Vec<Segment>,
 }
@@ -66,14 +72,11 @@ pub(super) struct Function {
     pub(super) size: u64,
 }
 
-impl Elf {
-    pub(super) fn open(path: &Path) -> Result<Self, Error> {
-        let file = File::open(path)?;
-        if !file.metadata()?.is_file() {
-            return Err(Error::Kind);
-        }
-        let mut elf = Self { file, sections: Vec::new(), segments: Vec::new() };
-        let head = elf.read(0, size_of::<FileHeader64<LE>>() as u64).map_err(|_| Error::Kind)?;
+impl<'file> Elf<'file> {
+    pub(super) fn open(file: &'file ObservedFile) -> Result<Self, Error> {
+        let budget = Budget::new(BUDGET_BYTES);
+        let mut elf = Self { file, budget, sections: Vec::new(), segments: Vec::new() };
+        let head = elf.read(0, file.size().min(size_of::<FileHeader64<LE>>() as u64))?;
         let (head, _) = from_bytes::<FileHeader64<LE>>(&head).map_err(|()| Error::Kind)?;
         let ident = head.e_ident;
         let is_ours = ident.magic == elf::ELFMAG
@@ -104,7 +107,7 @@ impl Elf {
         elf.sections = headers
             .iter()
             .map(|header| Section {
-                name: text(&names, u64::from(header.sh_name.get(LE))).to_owned(),
+                name: text_up_to(&names, u64::from(header.sh_name.get(LE)), SECTION_NAME_MAX).to_owned(),
                 kind: header.sh_type.get(LE),
                 flags: header.sh_flags.get(LE),
                 address: header.sh_addr.get(LE),
@@ -116,12 +119,24 @@ impl Elf {
         Ok(elf)
     }
 
+    /// Fails when the file has taken too much CPU time.
+    pub(super) fn step(&self) -> Result<(), Error> {
+        Ok(self.budget.step()?)
+    }
+
     pub(super) fn section(&self, name: &str) -> Option<&Section> {
         self.sections.iter().find(|section| section.name == name)
     }
 
     /// The contents of a section, decompressed if necessary.
     pub(super) fn bytes(&self, section: &Section) -> Result<Vec<u8>, Error> {
+        self.bytes_up_to(section, TABLE_MAX)
+    }
+
+    pub(super) fn bytes_up_to(&self, section: &Section, bytes_max: u64) -> Result<Vec<u8>, Error> {
+        if section.size > bytes_max {
+            return Err(Error::Form("a section is too large"));
+        }
         let bytes = self.read(section.offset, section.size)?;
         let (packed, size) = if section.flags & u64::from(elf::SHF_COMPRESSED) != 0 {
             let (head, rest) = from_bytes::<CompressionHeader64<LE>>(&bytes)
@@ -135,15 +150,19 @@ impl Elf {
         } else {
             return Ok(bytes);
         };
-        if size > TABLE_MAX {
+        if size > bytes_max {
             return Err(Error::Form("a section is too large"));
         }
+        self.budget.spend(size)?;
         miniz_oxide::inflate::decompress_to_vec_zlib_with_limit(packed, size as usize)
             .map_err(|_| Error::Form("a section cannot be unpacked"))
     }
 
     /// The code of a function.
     pub(super) fn code(&self, function: Function) -> Result<Vec<u8>, Error> {
+        if function.size > CODE_MAX {
+            return Err(Error::Form("a function is too large"));
+        }
         self.read(function.offset, function.size)
     }
 
@@ -260,6 +279,7 @@ impl Elf {
                 let part: Vec<Sym64<LE>> =
                     self.table(table.offset + first * stride, SYMBOLS_READ.min(count - first))?;
                 for symbol in part.iter().filter(|symbol| is_function(symbol)) {
+                    self.step()?;
                     let name = text(&names, u64::from(symbol.st_name.get(LE)));
                     if let Some(function) = self.function(symbol.st_value.get(LE), symbol.st_size.get(LE)) {
                         each(name, function);
@@ -284,9 +304,7 @@ impl Elf {
         if size > TABLE_MAX {
             return Err(Error::Form("a section is too large"));
         }
-        let mut bytes = vec![0; size as usize];
-        self.file.read_exact_at(&mut bytes, offset)?;
-        Ok(bytes)
+        Ok(self.file.read(offset, size, &self.budget)?)
     }
 }
 
@@ -304,7 +322,12 @@ fn zdebug<'a>(section: &Section, bytes: &'a [u8]) -> Option<(u64, &'a [u8])> {
 
 /// The text at this position, up to its final zero.
 pub(super) fn text(bytes: &[u8], at: u64) -> &str {
+    text_up_to(bytes, at, NAME_MAX)
+}
+
+/// Empty if the text is longer than `length_max`.
+fn text_up_to(bytes: &[u8], at: u64, length_max: usize) -> &str {
     let rest = usize::try_from(at).ok().and_then(|at| bytes.get(at..)).unwrap_or_default();
-    let end = memchr::memchr(0, rest).unwrap_or(rest.len());
+    let end = memchr::memchr(0, &rest[..rest.len().min(length_max + 1)]).unwrap_or(0);
     std::str::from_utf8(&rest[..end]).unwrap_or_default()
 }

@@ -119,11 +119,11 @@ pub(super) fn find(elf: &Elf, tls: bool, findings: &mut Findings) -> Result<(), 
     for (name, place, program) in parts.iter().chain(&WORK) {
         let Some(function) = found.get(name) else { continue };
         match place {
-            Place::Entry => findings.points.push(Point { program, offset: function.offset }),
+            Place::Entry => findings.add([Point { program, offset: function.offset }])?,
             Place::Returns => {
                 let Some(returns) = returns::of(&elf.code(*function)?) else { continue };
                 let points = returns.into_iter().map(|at| Point { program, offset: function.offset + at });
-                findings.points.extend(points);
+                findings.add(points)?;
             }
         }
     }
@@ -179,6 +179,7 @@ fn functions<'a>(elf: &Elf, wanted: &[&'a str]) -> Result<HashMap<&'a str, Funct
     let table = FunctionTable::read(elf, &bytes)?;
     let mut found = HashMap::new();
     for index in 0..table.count() {
+        elf.step()?;
         let Some((name, address, end)) = table.function(index) else { continue };
         if let Some(name) = wanted.iter().find(|wanted| **wanted == name)
             && let Some(function) = elf.function(address, end.saturating_sub(address))

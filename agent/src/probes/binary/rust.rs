@@ -26,7 +26,7 @@ pub(super) fn find(elf: &Elf, findings: &mut Findings) -> Result<(), Error> {
     let mut found = [false; FUNCTIONS.len()];
     let mut points = Vec::new();
     elf.each_function(LIBRARY, |symbol, function| {
-        let Some(which) = which(symbol) else { return };
+        let Some(which) = which(symbol).filter(|_| points.len() <= super::POINTS_MAX) else { return };
         found[which] = true;
         let programs = FUNCTIONS[which].1.iter();
         points.extend(programs.map(|program| Point { program, offset: function.offset }));
@@ -35,7 +35,7 @@ pub(super) fn find(elf: &Elf, findings: &mut Findings) -> Result<(), Error> {
     if writes && (reads || shows && takes) {
         points.sort_unstable_by_key(|point| (point.offset, point.program));
         points.dedup();
-        findings.points.extend(points);
+        findings.add(points)?;
         findings.has_tls = true;
     }
     Ok(())

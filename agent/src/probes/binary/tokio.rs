@@ -33,6 +33,7 @@ pub(super) fn find(elf: &Elf, findings: &mut Findings) -> Result<(), Error> {
     elf.each_function(POLL, |name, function| {
         let program = FUNCTIONS.iter().find(|(parts, _)| has(name, parts)).map(|(_, program)| *program);
         if let Some(program) = program
+            && points.len() <= POINTS_MAX
             && known.insert(function.offset)
         {
             points.push(Point { program, offset: function.offset });
@@ -41,8 +42,7 @@ pub(super) fn find(elf: &Elf, findings: &mut Findings) -> Result<(), Error> {
     if points.len() > POINTS_MAX {
         return Err(Error::Form("it has too many types of tasks"));
     }
-    findings.points.extend(points);
-    Ok(())
+    findings.add(points)
 }
 
 /// The older mangling scheme ends a name with `17h` and a hash. Without that, the name belongs to a function

@@ -2,6 +2,7 @@
 
 mod broken_responses;
 mod damaged_streams;
+mod panics;
 mod waiting;
 
 use metaflow_schema::{

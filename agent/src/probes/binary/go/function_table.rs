@@ -100,7 +100,8 @@ impl<'a> FunctionTable<'a> {
     }
 
     pub(super) fn count(&self) -> u64 {
-        self.count
+        // An entry has at least 8 bytes, whatever the header claims.
+        self.count.min(self.functions.len() as u64 / 8)
     }
 
     /// Name, start address and end address of a function.

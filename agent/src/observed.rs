@@ -1,0 +1,29 @@
+//! The only way to the files of observed processes, which any local user controls.
+//!
+//! The agent may read everything on its host, so it must not open a path for a process as itself.
+//!
+//! * [`Root`] resolves a path inside the root directory of the process, with the permissions of its user, and
+//!   opens regular files only. Files are read and never mapped, so truncating one is just a read error.
+//! * [`Budget`] limits the total bytes and CPU time that parsing one file takes.
+//! * [`proc`] reads `/proc/PID`.
+//! * Calls that a process can block run on a helper thread, with a timeout (`timeout`).
+//!
+//! `crates/schema/tests/tidy.rs` keeps other code from opening such paths.
+
+mod access;
+mod budget;
+mod file;
+pub(crate) mod proc;
+mod resolve;
+#[cfg(test)]
+mod tests;
+mod timeout;
+
+pub(crate) use budget::Budget;
+pub(crate) use file::{MappedFile, ObservedFile, Root};
+pub(crate) use timeout::{run, run_each, skipped_calls};
+
+/// Invalid UTF-8 is replaced.
+fn text(bytes: Vec<u8>) -> String {
+    String::from_utf8(bytes).unwrap_or_else(|error| String::from_utf8_lossy(error.as_bytes()).into_owned())
+}

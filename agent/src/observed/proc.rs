@@ -1,0 +1,108 @@
+//! Reads `/proc/PID`.
+//!
+//! The kernel writes these files, but a process can block their readers: `cmdline` faults in its memory,
+//! `maps` waits for its mmap lock, and most others wait while it is in `execve`. So they are read with a
+//! timeout, and a process that does not answer looks like one that has exited.
+
+use std::{
+    ffi::OsStr,
+    fs::{self, File},
+    io::{self, Read as _},
+    os::unix::fs::MetadataExt as _,
+    path::PathBuf,
+};
+
+use super::run;
+
+/// Files that take no lock which a process can hold.
+const NEVER_BLOCK: [&str; 3] = ["cgroup", "comm", "status"];
+/// Size of the first read, which is enough for most files. The kernel does not report their size in advance,
+/// and another read costs more than a large buffer.
+const FIRST_READ_BYTES: usize = 4_096;
+
+/// The IDs of all processes.
+pub(crate) fn pids() -> impl Iterator<Item = u32> {
+    let entries = fs::read_dir("/proc").into_iter().flatten().flatten();
+    entries.filter_map(|entry| entry.file_name().to_str()?.parse().ok())
+}
+
+pub(crate) fn has_thread(pid: u32, thread: u32) -> bool {
+    fs::exists(format!("/proc/{pid}/task/{thread}")).unwrap_or(false)
+}
+
+/// The first `bytes_max` bytes of a file.
+pub(crate) fn bytes(pid: u32, name: &'static str, bytes_max: u64) -> Option<Vec<u8>> {
+    let read = move || read(File::open(format!("/proc/{pid}/{name}")).ok()?, bytes_max);
+    if NEVER_BLOCK.contains(&name) { read() } else { run(pid, read).ok()? }
+}
+
+pub(crate) fn text(pid: u32, name: &'static str, bytes_max: u64) -> Option<String> {
+    bytes(pid, name, bytes_max).map(super::text)
+}
+
+/// The target of a link such as `exe`. Only [`super::Root`] may open it.
+pub(crate) fn link(pid: u32, name: &'static str) -> Option<PathBuf> {
+    run(pid, move || fs::read_link(format!("/proc/{pid}/{name}")).ok()).ok()?
+}
+
+/// The inode that identifies a namespace, such as `net`.
+pub(crate) fn namespace(pid: u32, kind: &'static str) -> Option<u64> {
+    run(pid, move || Some(fs::metadata(format!("/proc/{pid}/ns/{kind}")).ok()?.ino())).ok()?
+}
+
+/// The same for the agent.
+pub(crate) fn own_namespace(kind: &'static str) -> Option<u64> {
+    Some(fs::metadata(format!("/proc/self/ns/{kind}")).ok()?.ino())
+}
+
+/// A table of the network namespace of `process`, which is a PID or `self`. These never block.
+pub(crate) fn net_table(process: &str, table: &str) -> io::Result<File> {
+    File::open(format!("/proc/{process}/net/{table}"))
+}
+
+pub(crate) fn net_text(process: &str, table: &str, bytes_max: u64) -> Option<String> {
+    read(net_table(process, table).ok()?, bytes_max).map(super::text)
+}
+
+/// An open file of a process.
+pub(crate) struct Descriptor {
+    pid: u32,
+    entry: fs::DirEntry,
+}
+
+impl Descriptor {
+    /// A path, or a text like `socket:[4711]`.
+    pub(crate) fn target(&self) -> Option<PathBuf> {
+        fs::read_link(self.entry.path()).ok()
+    }
+
+    /// The protocol of a socket, padded with zeros: `TCP`, `UDPv6`, `UNIX-STREAM`.
+    pub(crate) fn socket_protocol(&self) -> rustix::io::Result<[u8; 32]> {
+        let mut name = [0; 32];
+        rustix::fs::getxattr(self.entry.path(), "system.sockprotoname", &mut name[..]).map(|_| name)
+    }
+
+    /// The beginning of its `fdinfo`.
+    pub(crate) fn info(&self) -> Option<String> {
+        let number = self.entry.file_name();
+        let path = format!("/proc/{}/fdinfo/{}", self.pid, OsStr::display(&number));
+        read(File::open(path).ok()?, FIRST_READ_BYTES as u64).map(super::text)
+    }
+}
+
+/// Runs `inspect` on the open files of a process.
+pub(crate) fn descriptors<T: Send + 'static>(
+    pid: u32,
+    inspect: impl FnOnce(&mut dyn Iterator<Item = Descriptor>) -> T + Send + 'static,
+) -> io::Result<T> {
+    run(pid, move || {
+        let entries = fs::read_dir(format!("/proc/{pid}/fd"))?;
+        Ok(inspect(&mut entries.flatten().map(|entry| Descriptor { pid, entry })))
+    })?
+}
+
+fn read(file: File, bytes_max: u64) -> Option<Vec<u8>> {
+    let mut bytes = Vec::with_capacity(FIRST_READ_BYTES);
+    file.take(bytes_max).read_to_end(&mut bytes).ok()?;
+    Some(bytes)
+}
