@@ -194,6 +194,8 @@ pub struct AgentSummary {
     pub losses: Vec<(String, u64)>,
     /// What it has lost within the last minute, and what helps; empty: nothing.
     pub losing: String,
+    /// A thread that is stuck, or why its previous run failed. Empty if neither applies.
+    pub fault: String,
     /// What it has not read since its start, by name ([`wire::unread_name`]).
     pub unread: Vec<(String, u64)>,
     pub processes: usize,
@@ -335,6 +337,7 @@ impl Agents {
         for text in [&mut heartbeat.config_error, &mut heartbeat.last_error, &mut heartbeat.losing] {
             shorten(text, TEXT_BYTES_MAX);
         }
+        shorten(&mut heartbeat.fault, TEXT_BYTES_MAX);
         match &mut heartbeat.failing_sources {
             Some(failing) => shorten_errors(failing),
             None => heartbeat.failing_sources = agent.heartbeat.failing_sources.take(),
@@ -525,6 +528,7 @@ fn summary(agent_id: u32, agent: &Agent, now: Instant) -> AgentSummary {
         cpu_percent: heartbeat.cpu_percent,
         losses: heartbeat.losses.iter().map(|loss| (loss.reason.clone(), loss.rows)).collect(),
         losing: heartbeat.losing.clone(),
+        fault: heartbeat.fault.clone(),
         unread: heartbeat.unread.iter().map(|unread| (wire::unread_name(unread), unread.count)).collect(),
         processes: facts.running(),
         listeners: facts.listeners().len(),

@@ -45,8 +45,8 @@ pub(super) enum Verb {
         group: Option<String>,
         #[arg(long)]
         region: Option<String>,
-        /// Only agents with this status: ok, losing, shedding, stopped, disabled, silent; or with this state
-        /// of their configuration: applied, waiting, restart, refused.
+        /// Only agents with this status: ok, losing, faulty, shedding, stopped, disabled, silent; or with
+        /// this state of their configuration: applied, waiting, restart, refused.
         #[arg(long)]
         status: Option<String>,
         #[command(flatten)]

@@ -20,7 +20,7 @@ pub(crate) struct Agent {
     pub(crate) agent_id: u32,
     pub(crate) host: String,
     pub(crate) machine_id: String,
-    /// ok, losing, shedding, stopped, disabled or silent.
+    /// ok, losing, faulty, shedding, stopped, disabled or silent.
     pub(crate) status: &'static str,
     pub(crate) version: String,
     /// The node that last heard from the agent.
@@ -46,7 +46,7 @@ pub(crate) struct Agent {
     pub(crate) losses: BTreeMap<String, u64>,
     /// What it saw and did not read.
     pub(crate) unread: BTreeMap<String, u64>,
-    /// What it loses, as long as it does; otherwise its latest error.
+    /// Its fault or what it loses, as long as that lasts; otherwise its latest error.
     pub(crate) last_error: String,
     pub(crate) processes: u32,
     pub(crate) listeners: u32,
@@ -69,6 +69,7 @@ impl Agent {
             STOPPED.. if wanted.is_off => "disabled",
             STOPPED.. => "stopped",
             1.. => "shedding",
+            0 if !heartbeat.fault.is_empty() => "faulty",
             0 if !heartbeat.losing.is_empty() => "losing",
             0 => "ok",
         };
@@ -103,7 +104,10 @@ impl Agent {
             lost_rows: heartbeat.losses.iter().map(|loss| loss.rows).sum(),
             losses: heartbeat.losses.into_iter().map(|loss| (loss.reason, loss.rows)).collect(),
             unread: heartbeat.unread.iter().map(|unread| (unread_name(unread), unread.count)).collect(),
-            last_error: if heartbeat.losing.is_empty() { heartbeat.last_error } else { heartbeat.losing },
+            last_error: [heartbeat.fault, heartbeat.losing]
+                .into_iter()
+                .find(|text| !text.is_empty())
+                .unwrap_or(heartbeat.last_error),
             processes: state.processes,
             listeners: state.listeners,
             connections: state.connections,
@@ -175,6 +179,7 @@ pub(super) fn to_wire(summary: AgentSummary) -> AgentState {
             last_error: summary.last_error,
             failing_sources: Some(FailingSources { errors: summary.failing_sources.into_iter().collect() }),
             losing: summary.losing,
+            fault: summary.fault,
             unread: summary
                 .unread
                 .into_iter()

@@ -111,6 +111,22 @@ async fn doctor_names_each_source_that_fails() {
 }
 
 #[tokio::test]
+async fn the_fault_of_an_agent_shows_in_the_agent_list_and_in_doctor() {
+    let folder = tempfile::tempdir().unwrap();
+    let node = Node::start(folder.path()).await;
+    let mut agent = Agent::come(&node, "machine-1").await;
+    agent.until_chosen().await;
+    let fault = "the facts thread is stuck";
+    agent.say(Body::Heartbeat(Heartbeat { fault: fault.to_owned(), ..Heartbeat::default() })).await;
+    // An answer shows that the node has read it.
+    agent.answers.message().await.unwrap();
+    let (_, list) = node.ctl(&["agent", "list", "--status", "faulty"]).await;
+    assert!(list.contains("faulty") && list.contains(fault), "{list}");
+    let (_, doctor) = node.ctl(&["doctor"]).await;
+    assert!(doctor.contains(&format!("machine-1-host: {fault}")), "{doctor}");
+}
+
+#[tokio::test]
 async fn rows_have_the_names_of_services_and_pods_that_one_agent_told() {
     let folder = tempfile::tempdir().unwrap();
     let node = Node::start(folder.path()).await;

@@ -38,7 +38,7 @@ export interface Agent {
   agent_id: number;
   host: string;
   machine_id: string;
-  /** ok, losing, shedding, stopped, disabled or silent. */
+  /** ok, losing, faulty, shedding, stopped, disabled or silent. */
   status: string;
   version: string;
   node: string;

@@ -18,6 +18,7 @@
     ["", "Agents of every status"],
     ["ok", "They capture everything"],
     ["losing", "They have lost data within the last minute; their latest error says what helps"],
+    ["faulty", "A thread is stuck, or they restarted after a failure within the last hour"],
     ["shedding", "They look at less, to keep their limits of CPU and memory"],
     ["stopped", "They capture nothing: the disk is full, or their file says so"],
     ["disabled", "An operator switched them off"],

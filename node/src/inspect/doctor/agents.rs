@@ -1,6 +1,6 @@
 //! Checks of the agents that are connected to this node.
 
-use std::collections::BTreeMap;
+use std::{collections::BTreeMap, time::Duration};
 
 use metaflow_actors::controller::{AgentSummary, AskedBy, SourceState};
 use metaflow_wire::host_machine_id;
@@ -25,6 +25,16 @@ pub(super) async fn machine_ids(parts: &Parts) -> Option<Check> {
         found.extend(clones(&running.fleet.agents().await.ok()?.agents));
     }
     Some(rules::machine_ids(&found))
+}
+
+/// Agents with a stuck thread, and those that restarted after a failure.
+pub(super) async fn faults(parts: &Parts) -> Option<Check> {
+    /// An agent that has been gone for longer has been removed, or has moved to another node.
+    const SILENCE_MAX: Duration = Duration::from_secs(600);
+    let mut agents = parts.started().ok()?.controller.agents().await.ok()?;
+    agents.retain(|agent| !agent.fault.is_empty() && agent.silent_for.is_some_and(|time| time < SILENCE_MAX));
+    let hosts: Vec<String> = agents.iter().map(|agent| agent.host.clone()).collect();
+    Some(rules::agent_faults(&named(&hosts), &agents.first()?.fault))
 }
 
 /// What names pods, services and the like, as far as it is the business of this node.

@@ -177,6 +177,13 @@ pub(super) fn source(name: &str, resources: u64, asking: Option<Asking<'_>>) -> 
     Check::warn("source", format!("{found}, and fails now: {error}"), advice)
 }
 
+/// `fault` is that of the first host.
+pub(super) fn agent_faults(hosts: &str, fault: &str) -> Check {
+    let advice = "run `metaflow ctl agent list --status faulty` and read those agents' logs; a failure is \
+                  reported for an hour, or until you restart the agent";
+    Check::warn("agents", format!("{hosts}: {fault}"), advice)
+}
+
 /// No agent could ever ask the source.
 pub(super) fn missing_source(kind: &str, hosts: &str, error: &str) -> Check {
     let advice = "see [sources] in agent.toml there, and docs/sources.md for the rights that are needed";
