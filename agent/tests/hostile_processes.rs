@@ -10,7 +10,7 @@ use std::process::{Child, Command, Stdio};
 use std::time::{Duration, Instant};
 
 use metaflow_agent::facts::Collector;
-use rustix::process::{Pid, Signal, kill_process};
+use rustix::process::{Pid, Signal, kill_process, setpriority_process};
 
 const NOBODY: u32 = 65_534;
 const UNIT: &str = include_str!("../../deploy/systemd/metaflow-agent.service");
@@ -45,9 +45,9 @@ impl Drop for Attacker {
     }
 }
 
-struct Agent(Child);
+struct Program(Child);
 
-impl Drop for Agent {
+impl Drop for Program {
     fn drop(&mut self) {
         self.0.kill().unwrap();
         self.0.wait().unwrap();
@@ -72,15 +72,20 @@ fn survives(options: &[String]) {
     let mut command = Command::new("setpriv");
     command.args(options).args([env!("CARGO_BIN_EXE_metaflow-agent"), "--config"]).arg(path("agent.toml"));
     command.env("RUST_LOG", "info,metaflow_agent::probes=debug").stderr(File::create(path("log")).unwrap());
-    let mut agent = Agent(command.spawn().unwrap());
-    // The program of Python has no TLS, so a new process with this library shows that probing goes on.
+    let mut agent = Program(command.spawn().unwrap());
+    // A new copy of a TLS library shows that files are still examined after the crafted one.
     let library = "import ssl, shutil, ctypes, sys\n\
         path = next(line.split()[-1] for line in open('/proc/self/maps') if 'libssl' in line)\n\
         ctypes.CDLL(shutil.copy(path, sys.argv[1])); sys.stdin.read()";
     wait_until("the agent does not start", &path("log"), || path("data/status.json").exists());
+    // Files are examined at a low priority, which takes minutes on a busy machine.
+    for thread in fs::read_dir(format!("/proc/{}/task", agent.0.id())).unwrap() {
+        let id = thread.unwrap().file_name().to_str().unwrap().parse().unwrap();
+        setpriority_process(Pid::from_raw(id), -5).ok();
+    }
     let mut command = Command::new("/usr/bin/python3");
     command.args(["-c", library]).arg(path("libssl-copy.so")).uid(NOBODY).gid(NOBODY).stdin(Stdio::piped());
-    let _user_of_tls = Agent(command.spawn().unwrap());
+    let _user_of_tls = Program(command.spawn().unwrap());
     wait_until("a new library is not probed", &path("log"), || {
         let log = fs::read_to_string(path("log")).unwrap();
         log.lines().any(|line| line.contains("file is probed") && line.contains("libssl-copy.so"))

@@ -12,6 +12,8 @@ use crate::watchdog;
 const CPU_TIME_MAX: Duration = Duration::from_secs(5);
 /// Reading the CPU clock is a system call, so only one in this many steps does it.
 const STEPS_PER_CHECK: u32 = 256;
+/// Reads of this size take long enough to check the clock each time.
+const SLOW_READ_BYTES: u64 = 64 << 10;
 /// The least that a read costs, which limits the number of small ones.
 const READ_BYTES_MIN: u64 = 1_024;
 /// Allocations up to this size are made however close the agent is to its memory limit.
@@ -40,6 +42,9 @@ impl Budget {
 
     /// Checks that `bytes` may be allocated, without spending them.
     pub(crate) fn check(&self, bytes: u64) -> io::Result<()> {
+        if bytes >= SLOW_READ_BYTES {
+            self.steps.set(STEPS_PER_CHECK);
+        }
         self.step()?;
         if bytes > self.bytes_max.saturating_sub(self.spent()) {
             return Err(io::ErrorKind::QuotaExceeded.into());

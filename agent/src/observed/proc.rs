@@ -1,8 +1,8 @@
 //! Reads `/proc/PID`.
 //!
-//! The kernel writes these files, but a process can block their readers: `cmdline` faults in its memory,
-//! `maps` waits for its mmap lock, and most others wait while it is in `execve`. So they are read with a
-//! timeout, and a process that does not answer looks like one that has exited.
+//! The kernel writes these files, but a process can block their readers: `cmdline` and `maps` wait for its
+//! mmap lock, and on some kernels others wait while it is in `execve`. So they are read with a timeout, and a
+//! process that does not answer looks like one that has exited.
 
 use std::{
     ffi::OsStr,

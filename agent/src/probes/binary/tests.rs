@@ -36,7 +36,8 @@ fn sections_do_not_each_get_a_copy_of_a_long_name() {
 fn tables_that_share_their_bytes_use_up_the_budget() {
     let sections = vec![section(0, SHT_SYMTAB, 0, 0); 16_000];
     with_elf(&vec![0; 1 << 20], &sections, |elf| {
-        assert_eq!(find(elf, true).unwrap_err().to_string(), "it takes too much memory or time to parse");
+        let error = elf.functions(&[]).unwrap_err();
+        assert_eq!(error.to_string(), "it takes too much memory or time to parse");
     });
 }
 
