@@ -305,6 +305,7 @@ fn opens_variable_path(line: &str) -> bool {
         rest.split_once('(')
             .is_some_and(|(_, path)| !path.starts_with(|c: char| c == '"' || c.is_uppercase()))
     };
+    let line = line.replace("MappedFile::", "");
     calls.iter().any(|call| line.split(call).skip(1).any(has_variable))
         || methods.iter().any(|method| line.contains(method))
 }
