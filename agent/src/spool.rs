@@ -11,6 +11,7 @@
 //!   oldest go first, counted as `spool_full`.
 //! * After a crash, an incomplete record at the end is cut off, damaged records are skipped and counted, and
 //!   all batches without a mark are sent again (`resent`).
+//! * Rows in a segment that was truncated, overwritten or deleted are counted as `spool_corrupt`.
 //! * Batches that cannot be written (the disk is full) wait in bounded memory; beyond that the oldest are
 //!   dropped, counted as `disk_full`.
 //!
@@ -20,8 +21,12 @@
 //! This code has no threads, clock or network. The caller decides when to flush, in two steps
 //! ([`Spool::begin_flush`] and [`Spool::end_flush`]), so that it holds no lock while the disk syncs.
 
+#[cfg(test)]
+mod damage_tests;
 mod identity;
 mod index;
+mod pending;
+mod private;
 mod record;
 mod segment;
 #[cfg(test)]
@@ -165,7 +170,7 @@ impl Spool {
         let path = config.data_dir.clone();
         let directory = path.join("spool");
         let io_error = |source| OpenError::Io { path: path.clone(), source };
-        fs::create_dir_all(&directory).map_err(io_error)?;
+        private::prepare(&path).map_err(io_error)?;
         let lock = File::create(path.join("lock")).map_err(io_error)?;
         match lock.try_lock() {
             Ok(()) => {}
@@ -216,13 +221,13 @@ impl Spool {
         let mut recovery = Recovery::default();
         let mut last_seq: Option<u64> = None;
         let mut is_known = true;
+        let mut expected = pending::read_all(&self.directory)?;
         for ordinal in segment::list(&self.directory)? {
             self.next_ordinal = ordinal.saturating_add(1);
             let (segment, scan, marks) = Segment::open(&self.directory, ordinal)?;
             self.segments.insert(ordinal, segment);
             recovery.corrupt_records += scan.corrupt_records;
             recovery.torn_bytes += scan.torn_bytes as u64;
-            self.losses.add(reason::SPOOL_CORRUPT, scan.corrupt_rows);
             // Without a valid header, a segment does not tell where its numbers begin.
             is_known &= scan.header.is_some_and(|header| header.ordinal == ordinal);
             last_seq = last_seq.max(scan.last_seq).max(scan.header.map(|header| header.first_seq));
@@ -244,11 +249,32 @@ impl Spool {
                     self.forget(&entry);
                 }
             }
+            let found = self.segments.get(&ordinal).map_or(0, |segment| segment.live_rows);
+            let lost = match expected.remove(&ordinal) {
+                Some(pending) if scan.corrupt_records > 0 || (scan.length as u64) < pending.bytes => {
+                    u64::from(pending.rows).saturating_sub(found)
+                }
+                _ => scan.corrupt_rows,
+            };
+            self.count_damage(ordinal, lost);
         }
+        for (ordinal, deleted) in expected {
+            self.count_damage(ordinal, deleted.rows.into());
+            pending::remove(&self.directory, ordinal)?;
+        }
+        self.segments.values().for_each(Segment::save_pending);
         self.stats.corrupt_records = recovery.corrupt_records;
         let generation =
             last_seq.filter(|_| is_known).map(|last| u32::try_from(last >> 32).unwrap_or(u32::MAX));
         Ok((generation, recovery))
+    }
+
+    fn count_damage(&mut self, segment: u32, rows: u64) {
+        if rows > 0 {
+            let spool = self.directory.display();
+            tracing::error!(%spool, segment, rows, "lost rows in a damaged or missing spool segment");
+            self.losses.add(reason::SPOOL_CORRUPT, rows);
+        }
     }
 
     fn begin_generation(&mut self, generation: u32) -> io::Result<()> {
@@ -417,6 +443,7 @@ impl Spool {
         }
         if let Some(segment) = self.segments.get_mut(&ordinal) {
             segment.bytes = begin + bytes;
+            segment.save_pending();
         }
         Ok(())
     }
@@ -516,6 +543,7 @@ impl Spool {
     fn insert_entry(&mut self, seq: u64, entry: Entry) {
         if let Some(segment) = self.segments.get_mut(&entry.ordinal) {
             segment.live += 1;
+            segment.live_rows += u64::from(entry.rows);
         }
         // If a batch is in two segments, the later copy counts.
         if let Some(earlier) = self.index.insert(seq, entry) {
@@ -526,6 +554,7 @@ impl Spool {
     fn forget(&mut self, entry: &Entry) {
         if let Some(segment) = self.segments.get_mut(&entry.ordinal) {
             segment.live -= 1;
+            segment.live_rows -= u64::from(entry.rows);
         }
     }
 

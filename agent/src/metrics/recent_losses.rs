@@ -28,7 +28,10 @@ const WORDS: [(&str, &str); 9] = [
     ),
     (reason::SPOOL_FULL, "rows were lost, because no node took them in time: raise spool.bytes_max"),
     (reason::DISK_FULL, "rows were lost, because the disk had no room for them: make room below data_dir"),
-    (reason::SPOOL_CORRUPT, "rows were lost, because the disk damaged them"),
+    (
+        reason::SPOOL_CORRUPT,
+        "rows were lost, because spool files were damaged or deleted: check the disk and cleanup jobs",
+    ),
     (reason::REJECTED, "rows were lost, because a node refused them: its log says why"),
     (
         reason::EXCESS_SOCKETS,

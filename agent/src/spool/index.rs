@@ -80,7 +80,11 @@ impl Spool {
         let entry = *entry;
         let Some(segment) = self.segments.get(&entry.ordinal) else { return Ok(None) };
         let mut bytes = vec![0; entry.bytes];
-        segment.file.read_exact_at(&mut bytes, entry.offset)?;
+        match segment.file.read_exact_at(&mut bytes, entry.offset) {
+            // The file was truncated, which makes the record invalid.
+            Err(error) if error.kind() == io::ErrorKind::UnexpectedEof => bytes.clear(),
+            result => result?,
+        }
         let Some(mut batch) = record::decode_record(Bytes::from(bytes)).filter(|batch| batch.seq == seq)
         else {
             self.stats.corrupt_records += 1;
@@ -135,6 +139,8 @@ impl Spool {
             let count = u32::try_from(run.len()).unwrap_or(u32::MAX);
             let Some(segment) = self.segments.get_mut(&entry.ordinal) else { continue };
             segment.live -= run.len();
+            segment.live_rows -= run.iter().map(|(_, entry)| u64::from(entry.rows)).sum::<u64>();
+            segment.save_pending();
             if let Err(error) = segment.mark(seq, count) {
                 // Without the mark, the batch is sent again after a restart, and the node finds it in the
                 // store.

@@ -10,12 +10,14 @@ use std::{
 
 use super::{
     identity::sync_directory,
+    pending::{self, Pending},
     record::{self, MARK, SEGMENT_HEADER, Scan, SegmentHeader},
 };
 
 #[derive(Debug)]
 pub(super) struct Segment {
-    records_path: PathBuf,
+    directory: PathBuf,
+    ordinal: u32,
     marks_path: PathBuf,
     pub(super) file: Arc<File>,
     marks: Option<File>,
@@ -24,6 +26,7 @@ pub(super) struct Segment {
     pub(super) bytes: u64,
     /// Number of batches that are not done yet.
     pub(super) live: usize,
+    pub(super) live_rows: u64,
 }
 
 /// Batches that are done, as first number and count.
@@ -53,12 +56,14 @@ impl Segment {
         }
         Ok(Self {
             marks_path: marks_path(directory, header.ordinal),
-            records_path: path,
+            directory: directory.to_owned(),
+            ordinal: header.ordinal,
             file: Arc::new(file),
             marks: None,
             marks_bytes: 0,
             bytes: SEGMENT_HEADER as u64,
             live: 0,
+            live_rows: 0,
         })
     }
 
@@ -79,7 +84,8 @@ impl Segment {
             Err(error) => return Err(error),
         };
         let segment = Self {
-            records_path: path,
+            directory: directory.to_owned(),
+            ordinal,
             marks_path,
             file: Arc::new(file),
             marks: None,
@@ -87,6 +93,7 @@ impl Segment {
             marks_bytes: (marks.len() / MARK * MARK) as u64,
             bytes: scan.length as u64,
             live: 0,
+            live_rows: 0,
         };
         Ok((segment, scan, record::decode_marks(&marks).collect()))
     }
@@ -104,6 +111,11 @@ impl Segment {
         Ok(())
     }
 
+    pub(super) fn save_pending(&self) {
+        let rows = u32::try_from(self.live_rows).unwrap_or(u32::MAX);
+        pending::write(&self.directory, self.ordinal, Pending { bytes: self.bytes, rows });
+    }
+
     pub(super) fn disk_bytes(&self) -> u64 {
         self.bytes + self.marks_bytes
     }
@@ -111,7 +123,9 @@ impl Segment {
     /// Deletes both files, the marks last. Marks without a segment are harmless, but a segment without marks
     /// would be sent again.
     pub(super) fn delete(self) -> io::Result<()> {
-        fs::remove_file(&self.records_path)?;
+        // A record of pending rows without its segment would count as a loss.
+        pending::remove(&self.directory, self.ordinal)?;
+        fs::remove_file(records_path(&self.directory, self.ordinal))?;
         if self.marks_bytes > 0 { fs::remove_file(&self.marks_path) } else { Ok(()) }
     }
 }

@@ -31,12 +31,12 @@ fn config(directory: &Path, bytes_max: u64) -> Config {
     Config::new(directory.to_owned(), bytes_max)
 }
 
-fn open(directory: &TempDir) -> (Spool, Recovery) {
+pub(super) fn open(directory: &TempDir) -> (Spool, Recovery) {
     Spool::open(config(directory.path(), 1 << 30), NOW).unwrap()
 }
 
 /// Makes a spool with some flushed batches. Returns its directory, the segment file and the batches' numbers.
-fn filled(count: u32) -> (TempDir, PathBuf, Vec<u64>) {
+pub(super) fn filled(count: u32) -> (TempDir, PathBuf, Vec<u64>) {
     let directory = TempDir::new().unwrap();
     let (mut spool, _) = open(&directory);
     let numbers = (0..count).map(|mark| spool.append(batch(mark, 60), NOW).unwrap()).collect();
@@ -45,7 +45,7 @@ fn filled(count: u32) -> (TempDir, PathBuf, Vec<u64>) {
     (directory, path, numbers)
 }
 
-fn seqs(spool: &Spool) -> Vec<u64> {
+pub(super) fn seqs(spool: &Spool) -> Vec<u64> {
     std::iter::successors(spool.next_after(None), |(seq, _)| spool.next_after(Some(*seq)))
         .map(|(seq, _)| seq)
         .collect()

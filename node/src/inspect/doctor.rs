@@ -62,6 +62,7 @@ pub(super) async fn examine(parts: &Parts) -> Answer {
     checks.extend(store::store(parts).await);
     checks.extend(store::state(parts));
     checks.extend(agents::machine_ids(parts).await);
+    checks.extend(agents::spools(parts).await);
     checks.extend(agents::sources(parts).await.unwrap_or_default());
     Ok(findings(&checks))
 }

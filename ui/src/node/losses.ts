@@ -3,7 +3,7 @@
 const LOSSES: Record<string, string> = {
   spool_full: "Rows that no node took in time. Bring the nodes back, or raise spool.bytes_max.",
   disk_full: "Rows for which the disk of the host had no room. Make room below data_dir.",
-  spool_corrupt: "Rows that were damaged on the disk of the host.",
+  spool_corrupt: "Rows in spool files that were damaged or deleted. Check the host's disk and cleanup jobs.",
   emit_backlog: "Rows that came faster than the agent could write them. Raise guard.cpu_percent_max.",
   rejected: "Rows that a node refused for good. The log of the node says why.",
   batch_too_large: "Rows that were too large to send.",

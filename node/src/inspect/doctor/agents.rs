@@ -27,6 +27,26 @@ pub(super) async fn machine_ids(parts: &Parts) -> Option<Check> {
     Some(rules::machine_ids(&found))
 }
 
+/// Agents that have lost rows to damaged spool files since they started.
+pub(super) async fn spools(parts: &Parts) -> Option<Check> {
+    let agents = parts.started().ok()?.controller.agents().await.ok()?;
+    let (mut hosts, mut rows) = (Vec::new(), 0u64);
+    for agent in &agents {
+        for (_, lost) in agent.losses.iter().filter(|loss| loss.0 == "spool_corrupt") {
+            hosts.push(agent.host.clone());
+            rows = rows.saturating_add(*lost);
+        }
+    }
+    (rows > 0).then(|| {
+        Check::warn(
+            "agent spools",
+            format!("{} lost {rows} rows in damaged or deleted spool files", named(&hosts)),
+            "check the disk of the agent's data_dir, and exclude it from cleanup jobs; the rows cannot be \
+             recovered, and the count resets when the agent restarts",
+        )
+    })
+}
+
 /// What names pods, services and the like, as far as it is the business of this node.
 pub(super) async fn sources(parts: &Parts) -> Option<Vec<Check>> {
     let running = parts.started().ok()?;
