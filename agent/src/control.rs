@@ -11,7 +11,7 @@ use anyhow::Context as _;
 use serde::{Deserialize, Serialize};
 use tokio::sync::watch;
 
-use crate::config::{Config, Remote, take_hot};
+use crate::config::{Change, Config, Refused, Remote, changes, take_hot};
 
 /// Name of the file in the agent's directory that keeps these settings.
 const FILE: &str = "remote.toml";
@@ -37,12 +37,16 @@ pub struct ConfigStatus {
     pub pending: Vec<String>,
     /// Why the last configuration was not accepted, or only in part.
     pub problem: String,
+    /// Whether the host's file does not allow some settings of this version. `problem` names them.
+    pub is_limited: bool,
 }
 
 /// The settings of the file, with those of a node on top.
 #[derive(Debug)]
 pub struct Control {
     file: Config,
+    /// The latest accepted configuration, including the settings that wait for a restart.
+    accepted: Arc<Config>,
     path: PathBuf,
     running: watch::Sender<Arc<Config>>,
     status: ConfigStatus,
@@ -55,7 +59,10 @@ impl Control {
         let path = file.data_dir.join(FILE);
         let (config, status) =
             match read(&path).and_then(|kept| Ok((over(&file, &kept.settings)?, kept.version))) {
-                Ok((config, version)) => (config, ConfigStatus { version, ..ConfigStatus::default() }),
+                Ok(((config, refused), version)) => {
+                    let status = audit(version, &file, &config, &refused);
+                    (config, status)
+                }
                 Err(error) => {
                     let problem = format!("{error:#}");
                     tracing::warn!(
@@ -65,8 +72,9 @@ impl Control {
                     (file.clone(), ConfigStatus { problem, ..ConfigStatus::default() })
                 }
             };
-        let (running, _) = watch::channel(Arc::new(config));
-        Self { file, path, running, status }
+        let accepted = Arc::new(config);
+        let (running, _) = watch::channel(Arc::clone(&accepted));
+        Self { file, accepted, path, running, status }
     }
 
     pub fn running(&self) -> Running {
@@ -98,7 +106,7 @@ impl Control {
 
     /// Applies the configuration of a node, or says in [`ConfigStatus::problem`] why it cannot.
     pub fn take(&mut self, version: u64, settings: &str) {
-        let wanted = match over(&self.file, settings) {
+        let (wanted, refused) = match over(&self.file, settings) {
             Ok(wanted) => wanted,
             Err(error) => {
                 self.status.problem = format!("{error:#}");
@@ -111,7 +119,9 @@ impl Control {
             }
         };
         let (config, pending) = take_hot(&self.running.borrow(), &wanted);
-        self.status = ConfigStatus { version, pending: shortened(pending), problem: String::new() };
+        self.status = audit(version, &self.accepted, &wanted, &refused);
+        self.status.pending = shortened(pending);
+        self.accepted = Arc::new(wanted);
         if let Err(error) = self.keep(version, settings) {
             self.status.problem = format!("the configuration will be lost at the next start: {error:#}");
             tracing::warn!(problem = self.status.problem, "failed to save the configuration from the node");
@@ -147,7 +157,23 @@ fn read(path: &std::path::Path) -> anyhow::Result<Kept> {
     }
 }
 
-fn over(file: &Config, settings: &str) -> anyhow::Result<Config> {
+/// Logs what a remote configuration changes and what the host refuses, and returns the status for the node.
+fn audit(version: u64, old: &Config, new: &Config, refused: &[Refused]) -> ConfigStatus {
+    for Change { key, old, new } in changes(old, new) {
+        tracing::info!(version, key, %old, %new, "remote configuration changed a setting");
+    }
+    for Refused { key, wanted, used } in refused {
+        tracing::warn!(version, key, %wanted, %used, "agent.toml does not allow a remote setting");
+    }
+    let mut status = ConfigStatus { version, is_limited: !refused.is_empty(), ..ConfigStatus::default() };
+    if status.is_limited {
+        let keys: Vec<&str> = refused.iter().map(|refused| refused.key.as_str()).collect();
+        status.problem = format!("not allowed by the host's agent.toml: {}", keys.join(", "));
+    }
+    status
+}
+
+fn over(file: &Config, settings: &str) -> anyhow::Result<(Config, Vec<Refused>)> {
     Ok(Remote::parse(settings)?.over(file)?)
 }
 
@@ -197,5 +223,21 @@ mod tests {
         let control = Control::open(file.clone());
         assert_eq!(**control.running().borrow(), file);
         assert!(control.status().problem.contains(FILE));
+    }
+
+    #[test]
+    fn settings_beyond_the_file_are_refused_and_reported_also_after_a_restart() {
+        let directory = tempfile::tempdir().unwrap();
+        let file = Config { data_dir: directory.path().to_owned(), ..Config::default() };
+        let mut control = Control::open(file.clone());
+        control.take(3, "enabled = false\nsession.redact = false");
+        for control in [&control, &Control::open(file.clone())] {
+            assert_eq!(**control.running().borrow(), Config { enabled: false, ..file.clone() });
+            let ConfigStatus { version, problem, is_limited, .. } = control.status();
+            assert_eq!((*version, *is_limited), (3, true));
+            assert_eq!(problem, "not allowed by the host's agent.toml: session.redact");
+        }
+        control.take(4, "");
+        assert_eq!(control.status(), &ConfigStatus { version: 4, ..ConfigStatus::default() });
     }
 }

@@ -1,11 +1,6 @@
 //! The agent's program: reads the command line, sets up logging, and stops on signals.
 
-use std::{
-    io::{self, Write as _},
-    path::{Path, PathBuf},
-    process::ExitCode,
-    time::Duration,
-};
+use std::{io::Write as _, path::PathBuf, process::ExitCode, time::Duration};
 
 use anyhow::Context as _;
 use clap::{Args, Parser, Subcommand, ValueEnum};
@@ -16,6 +11,7 @@ use metaflow_agent::{
     process::{self, Replay, Status},
     scheduling, sources,
 };
+use metaflow_terminal as terminal;
 use tokio::signal::unix::{SignalKind, signal};
 use tokio_util::sync::CancellationToken;
 use tracing_subscriber::EnvFilter;
@@ -93,12 +89,13 @@ enum At {
 fn main() -> ExitCode {
     heap::keep_little();
     scheduling::interrupt_nobody();
+    // Everything that the agent writes is private to its user.
+    rustix::process::umask(rustix::fs::Mode::RWXG | rustix::fs::Mode::RWXO);
     let cli = Cli::parse();
     match start(cli) {
         Ok(()) => ExitCode::SUCCESS,
         Err(error) => {
-            // If standard error is closed, the exit code still tells.
-            writeln!(io::stderr(), "metaflow-agent: {error:#}").ok();
+            terminal::eprintln(&format_args!("metaflow-agent: {error:#}"));
             ExitCode::FAILURE
         }
     }
@@ -118,7 +115,7 @@ fn start(cli: Cli) -> anyhow::Result<()> {
     }
     config.check()?;
     if let Some(Command::Capabilities) = command {
-        return capabilities::print(&mut io::stdout(), &config);
+        return capabilities::print(&mut terminal::Stdout, &config);
     }
     init_log(&config.log)?;
     let runtime = tokio::runtime::Builder::new_multi_thread()
@@ -147,7 +144,7 @@ async fn serve(mut config: Config, options: Options, command: Option<Command>) -
             process::replay(config, replay, stop).await?
         }
         Some(Command::Sources { follow }) => {
-            let mut out = io::stdout();
+            let mut out = terminal::Stdout;
             return tokio::select! {
                 printed = sources::print(&mut out, &config.sources, follow) => printed,
                 () = stop.cancelled() => Ok(()),
@@ -157,7 +154,7 @@ async fn serve(mut config: Config, options: Options, command: Option<Command>) -
             if let Some(machine_id) = options.machine_id {
                 config.machine_id = machine_id;
             }
-            (process::run(config, stop).await?, Ok(()))
+            (Box::pin(process::run(config, stop)).await?, Ok(()))
         }
     };
     report(&status, options.status_json)?;
@@ -166,7 +163,7 @@ async fn serve(mut config: Config, options: Options, command: Option<Command>) -
 
 fn report(status: &Status, as_json: bool) -> anyhow::Result<()> {
     if as_json {
-        writeln!(io::stdout(), "{}", status.to_json()?).context("failed to print the status")?;
+        writeln!(terminal::Stdout, "{}", status.to_json()?).context("failed to print the status")?;
     } else {
         tracing::info!(
             packets = status.packets,
@@ -210,14 +207,11 @@ fn init_log(log: &Log) -> anyhow::Result<()> {
         Ok(filter) => EnvFilter::try_new(filter).context("RUST_LOG is not a valid log filter")?,
         Err(_) => EnvFilter::try_new(&log.filter).context("log.filter is not a valid log filter")?,
     };
-    let builder = tracing_subscriber::fmt().with_env_filter(filter).with_writer(io::stderr);
+    let builder =
+        tracing_subscriber::fmt().with_env_filter(filter).with_writer(|| terminal::Log).with_ansi(false);
     let result = match log.format {
-        LogFormat::Text => builder.with_ansi(is_terminal()).try_init(),
+        LogFormat::Text => builder.try_init(),
         LogFormat::Json => builder.json().try_init(),
     };
     result.map_err(|error| anyhow::anyhow!("failed to start logging: {error}"))
-}
-
-fn is_terminal() -> bool {
-    io::IsTerminal::is_terminal(&io::stderr()) && Path::new("/dev/tty").exists()
 }

@@ -8,7 +8,7 @@
 
 mod manual;
 
-use std::{io::Write as _, path::PathBuf, process::ExitCode};
+use std::{path::PathBuf, process::ExitCode};
 
 use anyhow::Context as _;
 use clap::{Args, CommandFactory as _, Parser, Subcommand};
@@ -85,7 +85,7 @@ fn fail(error: &anyhow::Error) -> u8 {
 /// Writes an error to standard error. Ignores a closed pipe (`2>&1 | head`), because the exit code still
 /// tells.
 pub(crate) fn complain(what: &dyn std::fmt::Display) {
-    writeln!(std::io::stderr(), "metaflow: {what}").ok();
+    metaflow_terminal::eprintln(&format_args!("metaflow: {what}"));
 }
 
 fn run_node(arguments: NodeArguments) -> anyhow::Result<()> {

@@ -3,10 +3,11 @@
 
 use std::{
     collections::VecDeque,
-    io::{self, IsTerminal as _},
+    io,
     sync::{Mutex, MutexGuard, PoisonError},
 };
 
+use metaflow_schema::texts::shortened;
 use tracing_subscriber::{EnvFilter, Layer, fmt, layer::SubscriberExt as _, util::SubscriberInitExt as _};
 
 use crate::config::{Log, LogFormat};
@@ -22,12 +23,12 @@ static LATEST: Latest = Latest(Mutex::new(VecDeque::new()));
 pub(crate) fn init(config: &Log) {
     let filter = EnvFilter::try_from_default_env().unwrap_or_else(|_| EnvFilter::new(config.level.filter()));
     let output = match config.format {
-        LogFormat::Text => fmt::layer()
-            .with_writer(io::stderr)
-            .with_ansi(io::stderr().is_terminal())
-            .with_target(false)
-            .boxed(),
-        LogFormat::Json => fmt::layer().json().flatten_event(true).with_writer(io::stderr).boxed(),
+        LogFormat::Text => {
+            fmt::layer().with_writer(|| metaflow_terminal::Log).with_ansi(false).with_target(false).boxed()
+        }
+        LogFormat::Json => {
+            fmt::layer().json().flatten_event(true).with_writer(|| metaflow_terminal::Log).boxed()
+        }
     };
     let kept = fmt::layer().with_writer(|| &LATEST).with_ansi(false).with_target(false);
     let started = tracing_subscriber::registry().with(filter).with(output).with(kept).try_init();
@@ -53,12 +54,13 @@ impl Latest {
 /// The formatter writes each line with a single call.
 impl io::Write for &Latest {
     fn write(&mut self, bytes: &[u8]) -> io::Result<usize> {
-        let text = String::from_utf8_lossy(&bytes[..bytes.len().min(LINE_BYTES_MAX)]);
+        let text = String::from_utf8_lossy(bytes);
+        let line = shortened(&metaflow_terminal::escape_line(text.trim_end()), LINE_BYTES_MAX).into_owned();
         let mut lines = self.lines();
         if lines.len() >= LINES_MAX {
             lines.pop_front();
         }
-        lines.push_back(text.trim_end().to_owned());
+        lines.push_back(line);
         Ok(bytes.len())
     }
 

@@ -182,6 +182,8 @@ pub struct AgentSummary {
     /// Keys of its configuration that wait for a restart.
     pub config_pending: Vec<String>,
     pub config_error: String,
+    /// The host does not allow some settings of this version.
+    pub config_is_limited: bool,
     /// What its guard sheds, 0 to 3.
     pub shedding: u32,
     pub last_error: String,
@@ -517,6 +519,7 @@ fn summary(agent_id: u32, agent: &Agent, now: Instant) -> AgentSummary {
         config_version: heartbeat.config_version,
         config_pending: heartbeat.config_pending.clone(),
         config_error: heartbeat.config_error.clone(),
+        config_is_limited: heartbeat.config_is_limited,
         shedding: heartbeat.shedding,
         last_error: heartbeat.last_error.clone(),
         failing_sources: failing_sources.into_iter().flat_map(|failing| failing.errors).collect(),

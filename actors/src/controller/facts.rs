@@ -289,10 +289,7 @@ impl Facts {
         wire::Facts {
             version: self.version(),
             full: true,
-            // Command lines may be long and name nothing.
-            processes: processes
-                .map(|process| wire::Process { command_line: String::new(), ..process })
-                .collect(),
+            processes: processes.collect(),
             gone_pids: Vec::new(),
             listeners: self.listeners.iter().copied().map(Listener::to_wire).collect(),
             gone_listeners: Vec::new(),
@@ -446,18 +443,9 @@ impl Facts {
 
 /// Cuts the texts of a process.
 fn bound(process: &mut wire::Process) {
-    let wire::Process {
-        pid: _,
-        start_ticks: _,
-        started: _,
-        name,
-        command_line,
-        unit,
-        container_id,
-        user_id: _,
-        pod_uid,
-    } = process;
-    for text in [name, command_line, unit, container_id, pod_uid] {
+    let wire::Process { pid: _, start_ticks: _, started: _, name, unit, container_id, user_id: _, pod_uid } =
+        process;
+    for text in [name, unit, container_id, pod_uid] {
         if text.len() > TEXT_BYTES_MAX {
             let end = (0..=TEXT_BYTES_MAX).rev().find(|end| text.is_char_boundary(*end)).unwrap_or(0);
             text.truncate(end);

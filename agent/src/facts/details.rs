@@ -53,7 +53,6 @@ pub(super) fn read(pid: u32, stat: &Stat) -> Process {
         start_ticks: stat.start_ticks,
         started: started(host_started(), stat.start_ticks),
         name: read_name(pid, &stat.comm, &arguments, &status, owner.name),
-        command_line: process::command_line(&arguments),
         unit: if unit.is_empty() { owner.service.unwrap_or_default() } else { unit },
         container_id,
         user_id: process::parse_user_id(&status).unwrap_or(0),

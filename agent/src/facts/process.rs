@@ -1,12 +1,6 @@
-//! Parses the files in /proc/PID: command line, user, and the container or service of a process. Takes
-//! secrets out of command lines. Pure code.
+//! Parses the files in /proc/PID: command line, user, and the container or service of a process.
+//! Pure code.
 
-use metaflow_schema::texts::shorten;
-
-use crate::session::redact::{self, GONE};
-
-/// Longest command line that is sent.
-const COMMAND_LINE_MAX: usize = 256;
 /// The flag for kernel threads in /proc/PID/stat.
 const PF_KTHREAD: u64 = 0x0020_0000;
 
@@ -47,65 +41,6 @@ pub(super) fn arguments(cmdline: &[u8]) -> Vec<String> {
         .map(|argument| String::from_utf8_lossy(argument).into_owned())
         .filter(|argument| !argument.is_empty())
         .collect()
-}
-
-fn base_name(path: &str) -> &str {
-    path.rsplit('/').next().unwrap_or(path)
-}
-
-const SECRET_WORDS: [&str; 9] =
-    ["password", "passwd", "passphrase", "secret", "token", "credential", "apikey", "api-key", "private-key"];
-
-fn names_secret(key: &str) -> bool {
-    let key = key.to_ascii_lowercase().replace('_', "-");
-    SECRET_WORDS.iter().any(|word| key.contains(word)) || key.ends_with("access-key") || key.ends_with("-pwd")
-}
-
-/// The command line without secrets, cut to the longest allowed length.
-pub(super) fn command_line(arguments: &[String]) -> String {
-    let is_mysql = arguments.first().is_some_and(|program| {
-        let program = base_name(program);
-        program.starts_with("mysql") || program.starts_with("mariadb")
-    });
-    let mut line = String::new();
-    let mut hide_next = false;
-    for argument in arguments {
-        if !line.is_empty() {
-            line.push(' ');
-        }
-        if std::mem::take(&mut hide_next) {
-            line.push_str(GONE);
-        } else if let Some((key, _)) = argument.split_once('=').filter(|(key, _)| names_secret(key)) {
-            line.push_str(key);
-            line.push('=');
-            line.push_str(GONE);
-        } else if is_mysql && argument.starts_with("-p") && argument.len() > 2 {
-            line.push_str("-p");
-            line.push_str(GONE);
-        } else {
-            hide_next = argument.starts_with('-') && names_secret(argument);
-            push_without_credentials(&mut line, argument);
-        }
-        if line.len() > COMMAND_LINE_MAX {
-            break;
-        }
-    }
-    redact::free_text(&mut line);
-    shorten(&mut line, COMMAND_LINE_MAX);
-    line
-}
-
-/// Adds an argument, but without the password in `scheme://user:password@host`.
-fn push_without_credentials(line: &mut String, argument: &str) {
-    let parts = argument.split_once("://").and_then(|(scheme, rest)| {
-        let (credentials, host) = rest.split_once('@')?;
-        let user = credentials.split_once(':').filter(|_| !credentials.contains('/'))?.0;
-        Some((scheme, user, host))
-    });
-    match parts {
-        Some((scheme, user, host)) => line.push_str(&format!("{scheme}://{user}:{GONE}@{host}")),
-        None => line.push_str(argument),
-    }
 }
 
 /// The container, pod or service of a process, from its cgroup.

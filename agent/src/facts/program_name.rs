@@ -19,6 +19,8 @@ pub(super) mod java_files;
 use common::{is_common, is_layout};
 use interpreters::Interpreter;
 
+use crate::session::redact::{Ids, is_secret};
+
 /// What /proc says about the program of a process.
 #[derive(Debug, Clone, Copy)]
 pub(super) struct Command<'a> {
@@ -94,7 +96,7 @@ fn script(interpreter: &Interpreter, program: &str, words: &[&str], folder: &str
         }
         runs = interpreter.what_runs(arguments);
     }
-    let Some((what, arguments)) = runs else {
+    let Some((what, arguments)) = runs.filter(|(what, _)| !is_data(what)) else {
         // Python starts the processes of a pool by `python -c "from multiprocessing.spawn import ..."`.
         let is_helper = words.iter().any(|word| word.starts_with("from multiprocessing."));
         let program = program.to_owned();
@@ -114,6 +116,14 @@ fn script(interpreter: &Interpreter, program: &str, words: &[&str], folder: &str
         "" => Name::Telling(program.to_owned()),
         file => named(file, parent(&path)),
     }
+}
+
+/// Whether an argument that is taken for a program looks like data, and could be a secret.
+fn is_data(what: &str) -> bool {
+    let file = without_version(base_name(what));
+    file.contains('=')
+        || is_secret(file.as_bytes(), Ids::Mask)
+        || (what.contains("://") && file.contains(['?', '@']))
 }
 
 /// The name of a tool that runs something of the user's, which tells more than the tool itself.

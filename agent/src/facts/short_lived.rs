@@ -104,7 +104,7 @@ impl ShortLivedProcesses {
             },
             |before| before.process,
         );
-        let process = Process { name: name.clone(), command_line: String::new(), ..process };
+        let process = Process { name: name.clone(), ..process };
         known.guests.insert(pid, Guest { name, until: Instant::now() + TOLD_FOR, process });
         known.has_news = true;
         drop(known);

@@ -4,7 +4,10 @@
 use metaflow_schema::attributes::{self, VALUE_BYTES_MAX};
 
 use super::text::{text, trim};
-use crate::session::{Config, redact};
+use crate::session::{
+    Config,
+    redact::{self, Ids},
+};
 
 /// Begins of the attributes' names. The header's own name follows.
 pub(crate) const HTTP_REQUEST: &str = "http.request.header.";
@@ -12,18 +15,10 @@ pub(crate) const HTTP_RESPONSE: &str = "http.response.header.";
 pub(crate) const GRPC_REQUEST: &str = "rpc.request.metadata.";
 pub(crate) const GRPC_RESPONSE: &str = "rpc.response.metadata.";
 
-/// How the values of credentials begin, whatever the header is called.
-const CREDENTIALS: [&str; 3] = ["Basic ", "Bearer ", "Digest "];
-
 /// The value of a header as it may be stored.
 pub(crate) fn value(config: &Config, value: &[u8]) -> String {
-    let mut value = text(&redact::url(config, trim(value), VALUE_BYTES_MAX), VALUE_BYTES_MAX);
-    if config.redact {
-        redact::free_text(&mut value);
-    }
-    let is_secret =
-        |begin: &&str| value.get(..begin.len()).is_some_and(|found| found.eq_ignore_ascii_case(begin));
-    if CREDENTIALS.iter().any(is_secret) { redact::GONE.to_owned() } else { value }
+    let value = redact::free_text(config, trim(value), Ids::Keep, VALUE_BYTES_MAX);
+    redact::patterns(config, value.as_bytes()).map_or(value, |masked| text(&masked, VALUE_BYTES_MAX))
 }
 
 /// Adds a header to the attributes of a message. `begin` is one of those above.
@@ -44,11 +39,11 @@ mod tests {
             "application/vnd.docker.distribution.manifest.v2+json",
             "application/vnd.docker.distribution.manifest.v2+json",
         );
-        check("https://joe:pw@shop/cart?token=abc&page=2", "https://?@shop/cart?token=?&page=2");
-        check("bearer abc", "?");
+        check("https://joe:pw@shop/cart?token=abc&page=2", "https://*@shop/cart?token=?&page=2");
+        check("bearer abc", "bearer ?");
         check("eyJhbGciOiJIUzI1NiJ9.e30.abc", "?");
         check("password=hunter2 page=2", "password=? page=2");
-        check(r#"{"password":"hunter2"}"#, r#"{"password":"?"}"#);
-        check(&"x".repeat(300), &format!("{}\u{2026}", "x".repeat(253)));
+        check(r#"{"password":"hunter2"}"#, "{?");
+        check(&"a".repeat(300), &format!("{}\u{2026}", "a".repeat(253)));
     }
 }

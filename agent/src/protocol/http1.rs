@@ -308,7 +308,7 @@ impl State<'_> {
         let (envelope, step) = self.begin(view, size, framing);
         let complete = *self.body == Body::None;
         *self.awaits_body = !complete && size == view.bytes.len() && !view.last && !headers.streams;
-        out.push(head::response(&line, &headers, envelope, complete, *self.awaits_body));
+        out.push(head::response(ctx.config, &line, &headers, envelope, complete, *self.awaits_body));
         step
     }
 

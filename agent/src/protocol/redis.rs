@@ -237,7 +237,7 @@ fn request(
     if have < size {
         *tail = Some(view.captured + have);
     }
-    let mut request = command.finish(ctx.config, view, size, have);
+    let mut request = command.finish(view, size, have);
     request.goes_on = have < size;
     shared.sent(&mut request);
     out.push(Message::Request(request));
@@ -258,7 +258,7 @@ fn inline(ctx: &Context<'_>, shared: &mut Shared, view: View<'_>, out: &mut Vec<
         command.argument(ctx.config, &word[..word.len().min(command::ARGUMENT_MAX)], word.len() as u64);
     }
     let size = end as u64 + 1;
-    let mut request = command.finish(ctx.config, view, size, size);
+    let mut request = command.finish(view, size, size);
     shared.sent(&mut request);
     out.push(Message::Request(request));
     Step::Take(size)

@@ -4,7 +4,7 @@
 //! It is a single pass over the bytes without a grammar, because statements can be hostile, cut, and of many
 //! dialects.
 
-use std::borrow::Cow;
+use std::{borrow::Cow, ops::Range};
 
 use super::text::{CUT, normalised, percent_decoded};
 use super::trace::Trace;
@@ -114,8 +114,19 @@ pub(crate) fn redact(statement: &str, dialect: Dialect) -> String {
     let mut out = String::with_capacity(statement.len());
     // Text that is kept is copied in one piece, from `kept` up to the next token that is replaced.
     let (mut kept, mut at) = (0, 0);
+    // The last word or literal before the current token.
+    let mut previous = (Token::Blank, &bytes[..0]);
     while at < bytes.len() {
-        let (token, mut end) = token(bytes, at, dialect);
+        let (mut token, mut end) = token(bytes, at, dialect);
+        match token {
+            Token::Text if has_unclear_end(bytes, at..end, dialect, previous.0) => end = bytes.len(),
+            // A password in the wrong quotes is a syntax error, but still a password.
+            Token::Quoted if previous.1.eq_ignore_ascii_case(b"PASSWORD") => token = Token::Text,
+            _ => {}
+        }
+        if !matches!(token, Token::Blank | Token::Comment) && bytes[at] != b'=' {
+            previous = (token, &bytes[at..end]);
+        }
         match token {
             Token::Text | Token::Number => {
                 out.push_str(&statement[kept..at]);
@@ -136,6 +147,31 @@ pub(crate) fn redact(statement: &str, dialect: Dialect) -> String {
     }
     out.push_str(&statement[kept..]);
     out
+}
+
+/// Whether the server may see another end of this string than [`text_end`] does. It depends on settings such
+/// as `NO_BACKSLASH_ESCAPES` and `standard_conforming_strings`, and a wrong guess turns the following strings
+/// inside out.
+fn has_unclear_end(bytes: &[u8], string: Range<usize>, dialect: Dialect, previous: Token) -> bool {
+    let quote = bytes[string.start];
+    let mut at = string.start;
+    while let Some(found) = bytes.get(at..string.end).and_then(|rest| memchr::memchr(b'\\', rest)) {
+        at += found + 2;
+        if bytes.get(at - 1) != Some(&quote) || quote == b'$' {
+            continue;
+        }
+        let after = bytes.get(at).copied().unwrap_or_default();
+        let is_unclear = match dialect {
+            // `O\'Brien` is an escape under any sensible reading.
+            Dialect::MySql => !after.is_ascii_alphanumeric(),
+            // A string that continues an `E''` string inherits its escapes.
+            Dialect::PostgreSql => at == string.end && (previous == Token::Text || !b",);".contains(&after)),
+        };
+        if is_unclear && &bytes[string.clone()] != br"'\'" {
+            return true;
+        }
+    }
+    false
 }
 
 /// The verb and the first table, such as `SELECT orders`; only the verb if the statement names no table.
@@ -425,6 +461,9 @@ mod tests {
         check("select 'cut", "select ?");
         check("select caf\u{e9} '\u{e9}'", "select caf\u{e9} ?");
         check("1-1", "?-?");
+        check(r"VALUES ('O\'Brien', 'a\\', 'secret')", "VALUES (?, ?, ?)");
+        // With NO_BACKSLASH_ESCAPES, the first string ends after the backslash.
+        check(r"VALUES ('C:\', 'secret', 'D:\', '$ecret')", "VALUES (?");
     }
 
     #[test]
@@ -444,6 +483,10 @@ mod tests {
         check("do $$ secret 'x' $$, $f$ it's $$ secret $f$ from a$b$c", "do ?, ? from a$b$c");
         check("select $1::int, $$cut", "select $1::int, ?");
         check("select a #> '{b}' /* x /* y */ secret */ --secret", "select a #> ? ");
+        check(r#"alter role "joe" password "secret""#, r#"alter role "joe" password ?"#);
+        check("select E'a'\n'b\\', secret', 1", "select E?\n?");
+        check(r"select 'it\'s secret', 1", "select ?");
+        check(r"a like 'x' escape '\' and b = 'secret'", "a like ? escape ? and b = ?");
         check("select \"cut", "select \"cut");
         let names = endpoint("select 1 from \"S\".\"orders\" o", Dialect::PostgreSql);
         assert_eq!(names, "SELECT S.orders");

@@ -309,7 +309,7 @@ impl Sender {
         losses.merge(spool.losses());
         let spool_bytes = spool.stats().pending_bytes;
         drop(spool);
-        let ConfigStatus { version, pending, problem } = self.control.status().clone();
+        let ConfigStatus { version, pending, problem, is_limited } = self.control.status().clone();
         let unread = if link.unread_told.is_none_or(|told| told.elapsed() >= UNREAD_EVERY) {
             link.unread_told = Some(Instant::now());
             self.metrics.unread().to_wire()
@@ -326,6 +326,7 @@ impl Sender {
             config_version: version,
             config_pending: pending,
             config_error: problem,
+            config_is_limited: is_limited,
             last_error: self.metrics.error_to_tell(),
             shedding: self.metrics.shedding.load(Ordering::Relaxed),
             losses: losses.to_wire(),

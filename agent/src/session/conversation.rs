@@ -7,7 +7,7 @@ use metaflow_schema::enums::{L7Protocol, L7Type};
 
 use super::detect::{Detector, Found, Looks, proxy_header};
 use super::pending::Pending;
-use super::{Config, Direction, Ending, Segment, SessionBox, Transport};
+use super::{Config, Direction, Ending, Segment, SessionBox, Transport, redact};
 use crate::events::HeaderField;
 use crate::metrics::{Unread, unread};
 use crate::protocol::{Context, Message, PROTOCOLS, Parser, Progress, Protocol};
@@ -226,7 +226,7 @@ impl Conversation {
             && let Some(protocol) = PROTOCOLS.iter().find(|protocol| protocol.number == self.protocol)
         {
             talk.parser.finish(&ctx, &mut talk.messages);
-            talk.pair(out);
+            talk.pair(&self.config, out);
             talk.pending.flush(out);
             if !talk.parser.begin_anew() {
                 talk.parser = (protocol.parser)(&ctx);
@@ -252,7 +252,7 @@ impl Conversation {
         if let State::Talking(talk) = &mut self.state {
             talk.note_broken_responses(ending);
             talk.parser.finish(&ctx, &mut talk.messages);
-            talk.pair(out);
+            talk.pair(&self.config, out);
             talk.pending.end(ending, out);
             talk.count(&mut self.losses);
         }
@@ -301,7 +301,7 @@ impl Conversation {
         let ctx = Context { config: &self.config, transport: self.transport, server_port: self.server_port };
         let segment_of_parser = Segment { direction, is_turn, ..*segment };
         let progress = talk.parser.parse(&ctx, &segment_of_parser, &mut talk.messages);
-        talk.pair(out);
+        talk.pair(&self.config, out);
         match progress {
             Progress::Going if talk.doubts >= DOUBTS_MAX => {
                 talk.pending.flush(out);
@@ -352,13 +352,14 @@ impl Talk {
         }
     }
 
-    fn pair(&mut self, out: &mut Vec<SessionBox>) {
+    fn pair(&mut self, config: &Config, out: &mut Vec<SessionBox>) {
         let before = out.len();
         self.doubts = self.doubts.saturating_add(u8::from(self.doubts > 0));
         for message in &mut self.messages {
             if matches!(message, Message::Lost) && !self.is_proven {
                 self.doubts = self.doubts.max(1);
             }
+            redact::message(config, message);
             self.pending.message(message, out);
         }
         if !self.is_proven && out[before..].iter().any(|session| session.l7_type == L7Type::Session) {

@@ -1,332 +1,299 @@
-//! Replaces secrets and personal data in resources and error texts, before anything is stored or sent.
+//! Removes secrets and personal data from observed strings, before anything is stored or sent.
 //!
-//! This is on unless the configuration switches it off. Authorization headers, cookies and bodies are not
-//! handled here, because they are never kept at all.
+//! Where a string has structure, only what is known to be harmless is kept: allowlisted query parameters,
+//! and the prose at the start of a database error. Elsewhere, `shape` recognizes secrets by their form,
+//! which is a heuristic. SQL literals are removed by `protocol::sql`. Authorization headers, cookies and
+//! bodies are never kept at all.
 
-mod free_text;
+mod shape;
+#[cfg(test)]
+mod tests;
 
-use std::borrow::Cow;
+use std::{borrow::Cow, ops::Range};
 
-use super::Config;
-use crate::protocol::text::{cut_text, mark_cut, shorten, text};
+use metaflow_agent_config::is_credential_name;
 
-/// Replaces removed text.
+use super::{Config, Text, Texts};
+use crate::protocol::{
+    Message, Outcome,
+    text::{CUT, MARK, TEXT_MAX, cut_text, mark_cut, shorten, text},
+};
+pub(crate) use shape::{Ids, is_secret};
+
+/// Replaces a removed value. In paths it is [`MARK`], because `?` would start the query.
 pub(crate) const GONE: &str = "?";
-/// Length of the shortest part of a parameter name that marks a secret.
-const SECRET_PART_MIN: usize = 3;
-/// Values of mixed letters and digits from this length on are treated as tokens. UUIDs are excepted: they
-/// have 36 bytes.
-const TOKEN_MIN: usize = 32;
-/// Lengths of payment card numbers (ISO/IEC 7812).
-const CARD_DIGITS: std::ops::RangeInclusive<usize> = 13..=19;
 
-/// A request target or URL without secret query values, passwords and card numbers. It is not checked to be
-/// valid text yet, unless it was cut.
+/// Phrases that follow the values in common database errors, and say what went wrong.
+const ERROR_PHRASES: [&str; 10] = [
+    " already exists",
+    " cannot be null",
+    " does not exist",
+    " doesn't exist",
+    " is ambiguous",
+    " is out of range",
+    " violates check constraint",
+    " violates foreign key constraint",
+    " violates not-null constraint",
+    " (using password: NO)",
+];
+
+/// Applies the rules that are the same for all protocols to a parsed message.
+pub(crate) fn message(config: &Config, message: &mut Message) {
+    if !config.redact {
+        return;
+    }
+    let (texts, outcome, result) = match message {
+        Message::Request(request) => (Some(&mut request.texts), None, None),
+        Message::Response(response) => {
+            let result = (!config.redact_patterns.is_empty()).then(|| response.result.to_mut());
+            (Some(&mut response.texts), Some(&mut response.outcome), result)
+        }
+        Message::ResponseMore(more) => (None, more.failure.as_mut(), Some(&mut more.result)),
+        Message::Failed { outcome, .. } => (None, Some(outcome), None),
+        Message::RequestMore { .. } | Message::Withdrawn | Message::Lost => return,
+    };
+    if let Some(texts) = texts {
+        fields(config, texts);
+    }
+    for value in outcome.map(|Outcome { exception, .. }| exception).into_iter().chain(result) {
+        if let Some(masked) = patterns(config, value.as_bytes()) {
+            *value = text(&masked, TEXT_MAX);
+        }
+    }
+}
+
+/// A request target or URL without credentials, tokens in its path, and parameter values. It is not checked
+/// to be valid text yet, unless it was cut.
 pub(crate) fn url<'a>(config: &Config, bytes: &'a [u8], max: usize) -> Cow<'a, [u8]> {
-    if bytes.len() > max {
-        return Cow::Owned(cut_text(&url(config, &bytes[..max], max), max).into_bytes());
+    let mut url = Cow::Borrowed(&bytes[..bytes.len().min(max)]);
+    if config.redact && !url.is_empty() {
+        let mut edit = Edit::new(config, &bytes[..url.len()]);
+        edit.url(0..url.len());
+        url = edit.finish().map_or(url, Cow::Owned);
+        // The endpoint is derived from the result, and may no longer match the patterns.
+        url = patterns(config, &url).map_or(url, Cow::Owned);
     }
-    let mut url = Cow::Borrowed(bytes);
-    if !config.redact || url.is_empty() {
-        return url;
-    }
-    if let Some(without) = without_user(&url) {
-        url = Cow::Owned(without);
-    }
-    let path = memchr::memchr(b'?', &url).unwrap_or(url.len());
-    if path < url.len()
-        && let Some(without) = without_secrets(&url, path + 1, b"&")
-    {
-        url = Cow::Owned(without);
-    }
-    // Parameters may also stand within the path: `/cart;jsessionid=1`.
-    if let Some(mark) = memchr::memchr(b';', &url[..path])
-        && let Some(without) = without_secrets(&url[..path], mark + 1, b";/")
-    {
-        url = Cow::Owned([&without, &url[path..]].concat());
-    }
-    if has_digits(&url, *CARD_DIGITS.start()) || free_text::has_token(&url) {
-        let mut text = text(&url, max);
-        known_secrets(&mut text);
-        url = Cow::Owned(text.into_bytes());
-    }
-    url
+    if bytes.len() > max || url.len() > max { cut_text(&url, max).into_bytes().into() } else { url }
 }
 
-/// Replaces secrets in a text of any kind, such as a header or an error message.
-pub(crate) fn free_text(value: &mut String) {
-    free_text::hide(value);
-    cards(value);
+/// A string without known structure, such as a header, key or status message, as valid text.
+pub(crate) fn free_text(config: &Config, bytes: &[u8], ids: Ids, max: usize) -> String {
+    let head = &bytes[..bytes.len().min(max)];
+    match config.redact.then(|| masked(config, head, ids)).flatten() {
+        Some(masked) if bytes.len() > max => cut_text(&masked, max),
+        Some(masked) => text(&masked, max),
+        None => text(bytes, max),
+    }
 }
 
-/// Replaces only what shows by itself that it is a secret: tokens of known services, and numbers of payment
-/// cards.
-pub(crate) fn known_secrets(value: &mut String) {
-    free_text::hide_tokens(value);
-    cards(value);
-}
-
-/// The value of a variable in the environment of a program, or a mark where there may be a secret in it.
-/// Variables hold more than URLs do, such as `host=db password=x`, so one is hidden as a whole.
-pub(crate) fn variable<'a>(name: &str, value: &'a str) -> &'a str {
-    let lower_case = name.to_ascii_lowercase();
-    let ends = ["auth", "cookie", "dsn", "key", "pass", "salt"];
-    let is_secret = ends.iter().any(|end| lower_case.ends_with(end))
-        || secret_value(format!("{name}={value}").as_bytes()).is_some()
-        || (has_secret_part(value.as_bytes()) && value.contains(['=', ':']))
-        || has_login(value);
-    if is_secret && !value.is_empty() { GONE } else { value }
-}
-
-/// Whether a text has `user:password@host`.
-fn has_login(value: &str) -> bool {
-    value.split_once('@').is_some_and(|(login, _)| login.rsplit("//").next().unwrap_or(login).contains(':'))
-}
-
-/// A server's error text without the quoted parts, which are taken from the request.
-pub(crate) fn quoted(config: &Config, bytes: &[u8], quote: char, max: usize) -> String {
+/// A database error up to the first thing that is not prose.
+///
+/// Servers echo values with any quoting or none, and do not escape quotes in them, so there is no telling
+/// where a value ends.
+pub(crate) fn database_error(config: &Config, bytes: &[u8], max: usize) -> String {
     let message = text(bytes, max);
     if !config.redact {
         return message;
     }
-    let mut out = String::with_capacity(message.len());
-    let mut inside = false;
-    for part in message.split_inclusive(quote) {
-        let closed = part.ends_with(quote);
-        if inside {
-            out.push_str(GONE);
-            out.extend(closed.then_some(quote));
-        } else {
-            out.push_str(part);
-        }
-        inside ^= closed;
+    let is_prose = |(at, character): &(usize, char)| {
+        character.is_alphabetic() || " ,-./;_".contains(*character) || is_contraction(message.as_bytes(), *at)
+    };
+    let end = message.char_indices().find(|next| !is_prose(next)).map_or(message.len(), |(at, _)| at);
+    let (mut prose, rest) = message.split_at(end);
+    if !rest.is_empty() && !rest.starts_with([':', '(']) {
+        // The value may have started earlier in this word.
+        prose = prose.trim_end_matches(|character: char| character.is_ascii_graphic());
     }
-    free_text(&mut out);
+    let mut out = free_text(config, prose.as_bytes(), Ids::Mask, max);
+    if !rest.is_empty() {
+        out.push_str(if rest.starts_with(':') { ": ?" } else { GONE });
+        out.extend(ERROR_PHRASES.into_iter().find(|phrase| rest.contains(phrase)));
+    }
     shorten(&mut out, max);
-    if bytes.len() > max {
-        // What was replaced last may have had the mark in it.
+    if rest.ends_with(CUT) {
         mark_cut(&mut out, max);
     }
     out
 }
 
-/// Replaces payment card numbers.
-fn cards(value: &mut String) {
-    let bytes = value.as_bytes();
-    if !has_digits(bytes, *CARD_DIGITS.start()) {
+/// The value of a pod's environment variable, if it is allowlisted.
+pub(crate) fn variable(allowlist: &[String], name: &str, value: &str) -> String {
+    if value.is_empty() || allowlist.iter().any(|allowed| allowed == name) {
+        free_text(&Config::default(), value.as_bytes(), Ids::Keep, usize::MAX)
+    } else {
+        GONE.to_owned()
+    }
+}
+
+fn fields(config: &Config, texts: &mut Texts) {
+    if let Some(masked) = masked(config, texts.user_agent().as_bytes(), Ids::Mask) {
+        texts.set_bytes(Text::UserAgent, &masked, TEXT_MAX);
+    }
+    for field in [Text::RequestIdOfRequest, Text::RequestIdOfResponse] {
+        let id = texts.get(field).as_bytes();
+        if !id.is_empty() && (masked(config, id, Ids::Keep).is_some() || patterns(config, id).is_some()) {
+            // Request IDs link spans, so a mask would link unrelated ones. A hash keeps them apart.
+            let digest = ring::digest::digest(&ring::digest::SHA256, id);
+            let hex: String = digest.as_ref()[..8].iter().map(|byte| format!("{byte:02x}")).collect();
+            texts.set(field, &format!("redacted-{hex}"));
+        }
+    }
+    if config.redact_patterns.is_empty() {
         return;
     }
-    let mut found = Vec::new();
-    let mut at = 0;
-    while at < bytes.len() {
-        if !bytes[at].is_ascii_digit() {
-            at += 1;
-            continue;
+    use Text::{Endpoint, ProxyClient, Referer, RequestDomain, RequestResource, UserAgent};
+    for field in [RequestDomain, RequestResource, Endpoint, UserAgent, Referer, ProxyClient] {
+        if let Some(masked) = patterns(config, texts.get(field).as_bytes()) {
+            texts.set(field, &String::from_utf8_lossy(&masked));
         }
-        let end = number_end(bytes, at);
-        if is_card(&bytes[at..end]) {
-            found.push(at..end);
-        }
-        at = end;
-    }
-    for range in found.into_iter().rev() {
-        value.replace_range(range, GONE);
     }
 }
 
-/// Whether there are at least `least` digits. Counting in single bytes lets the processor add many at a time.
-fn has_digits(bytes: &[u8], least: usize) -> bool {
-    let digits = |chunk: &[u8]| chunk.iter().fold(0u8, |sum, byte| sum + u8::from(byte.is_ascii_digit()));
-    bytes.len() >= least && bytes.chunks(255).map(|chunk| usize::from(digits(chunk))).sum::<usize>() >= least
+/// The string without the matches of the operator's patterns; none if there are no matches.
+pub(crate) fn patterns(config: &Config, bytes: &[u8]) -> Option<Vec<u8>> {
+    if !config.redact || config.redact_patterns.is_empty() {
+        return None;
+    }
+    let mut edit = Edit::new(config, bytes);
+    for range in config.redact_patterns.find(bytes) {
+        edit.replace(range, MARK);
+    }
+    edit.finish()
 }
 
-/// End of a run of digits, which may be grouped by single blanks or hyphens.
-fn number_end(bytes: &[u8], start: usize) -> usize {
-    let mut end = start;
-    while end < bytes.len() {
-        let grouped = matches!(bytes[end], b' ' | b'-') && bytes.get(end + 1).is_some_and(u8::is_ascii_digit);
-        if !bytes[end].is_ascii_digit() && !grouped {
-            break;
+fn masked(config: &Config, bytes: &[u8], ids: Ids) -> Option<Vec<u8>> {
+    let mut edit = Edit::new(config, bytes);
+    edit.free_text(ids);
+    edit.finish()
+}
+
+/// Whether the byte at this position is the apostrophe in a word such as `doesn't`.
+fn is_contraction(bytes: &[u8], at: usize) -> bool {
+    at > 1 && bytes[at - 2].is_ascii_alphabetic() && bytes[at - 1..].starts_with(b"n't ")
+}
+
+/// Replaces parts of a string from left to right, and allocates only if there are any.
+struct Edit<'a> {
+    config: &'a Config,
+    bytes: &'a [u8],
+    out: Vec<u8>,
+    /// End of the last replaced part.
+    done: usize,
+}
+
+impl<'a> Edit<'a> {
+    fn new(config: &'a Config, bytes: &'a [u8]) -> Self {
+        Self { config, bytes, out: Vec::new(), done: 0 }
+    }
+
+    fn replace(&mut self, range: Range<usize>, mark: &str) {
+        if range.is_empty() {
+            return;
         }
-        end += 1;
+        if range.start >= self.done {
+            self.out.reserve(self.bytes.len() - self.done);
+            self.out.extend_from_slice(&self.bytes[self.done..range.start]);
+            self.out.extend_from_slice(mark.as_bytes());
+        }
+        self.done = self.done.max(range.end);
     }
-    end
-}
 
-/// Whether length, first digit and check digit (Luhn) are those of a payment card.
-fn is_card(number: &[u8]) -> bool {
-    let digits = number.iter().filter(|byte| byte.is_ascii_digit()).count();
-    if !CARD_DIGITS.contains(&digits) || !(b'2'..=b'6').contains(&number[0]) {
-        return false;
-    }
-    let sum: u32 = (number.iter().rev().filter(|byte| byte.is_ascii_digit()).enumerate())
-        .map(|(place, byte)| {
-            let digit = u32::from(byte - b'0') << (place % 2);
-            if digit > 9 { digit - 9 } else { digit }
+    fn finish(mut self) -> Option<Vec<u8>> {
+        (self.done > 0).then(|| {
+            self.out.extend_from_slice(&self.bytes[self.done..]);
+            self.out
         })
-        .sum();
-    sum.is_multiple_of(10)
-}
-
-/// `http://user:password@host/` without the part before the `@`; none if there is no such part.
-fn without_user(url: &[u8]) -> Option<Vec<u8>> {
-    if url.starts_with(b"/") {
-        return None;
     }
-    let start = memchr::memmem::find(url, b"://")? + 3;
-    let end = memchr::memchr3(b'/', b'?', b'#', &url[start..]).map_or(url.len(), |end| start + end);
-    let at = memchr::memrchr(b'@', &url[start..end])?;
-    Some([&url[..start], GONE.as_bytes(), &url[start + at..]].concat())
-}
 
-/// The URL without the values of secret parameters, which begin at `query`; none if it has no secrets.
-fn without_secrets(url: &[u8], query: usize, separators: &[u8]) -> Option<Vec<u8>> {
-    let pairs = || url[query..].split(|byte| separators.contains(byte));
-    if !pairs().any(|pair| secret_value(pair).is_some()) {
-        return None;
+    /// Position of the first byte in the range that `is_end` accepts, or the end of the range.
+    fn find(&self, range: Range<usize>, is_end: impl Fn(u8) -> bool) -> usize {
+        self.bytes[range.clone()]
+            .iter()
+            .position(|byte| is_end(*byte))
+            .map_or(range.end, |at| range.start + at)
     }
-    let mut out = Vec::with_capacity(url.len());
-    let (mut start, mut kept) = (query, 0);
-    for pair in pairs() {
-        if let Some(value) = secret_value(pair) {
-            out.extend_from_slice(&url[kept..start + value]);
-            out.extend_from_slice(GONE.as_bytes());
-            kept = start + pair.len();
+
+    fn url(&mut self, Range { start, end }: Range<usize>) {
+        let bytes = self.bytes;
+        let path_end = memchr::memchr2(b'?', b'#', &bytes[start..end]).map_or(end, |at| start + at);
+        let mut at = start;
+        let slash = self.find(start..path_end, |byte| byte == b'/');
+        if bytes[slash..path_end].starts_with(b"//") && bytes[start..slash].ends_with(b":") {
+            at = self.find(slash + 2..path_end, |byte| byte == b'/');
+            if let Some(user) = memchr::memrchr(b'@', &bytes[slash + 2..at]) {
+                self.replace(slash + 2..slash + 2 + user, MARK);
+            }
         }
-        start += pair.len() + 1;
-    }
-    out.extend_from_slice(&url[kept..]);
-    Some(out)
-}
-
-/// Position of the value in `name=value`, if it is a secret.
-fn secret_value(pair: &[u8]) -> Option<usize> {
-    let equals = pair.iter().position(|byte| *byte == b'=')?;
-    let (name, value) = (&pair[..equals], &pair[equals + 1..]);
-    let is_name = |secret: &&str| name.eq_ignore_ascii_case(secret.as_bytes());
-    let is_secret = secret_names(name.len()).iter().any(is_name) || has_secret_part(name) || is_token(value);
-    (is_secret && !value.is_empty()).then_some(equals + 1)
-}
-
-/// Names of this length that mark a secret only as the whole parameter name.
-fn secret_names(length: usize) -> &'static [&'static str] {
-    match length {
-        3 => &["key", "otp", "pin", "sid", "sig"],
-        4 => &["auth", "code"],
-        7 => &["session"],
-        9 => &["phpsessid", "sessionid", "signature"],
-        10 => &["jsessionid"],
-        _ => &[],
-    }
-}
-
-fn has_secret_part(name: &[u8]) -> bool {
-    let begins = name.len().saturating_sub(SECRET_PART_MIN - 1);
-    name[..begins].iter().enumerate().any(|(at, first)| {
-        let is_here = |part: &&str| {
-            name[at..].get(..part.len()).is_some_and(|here| here.eq_ignore_ascii_case(part.as_bytes()))
-        };
-        secret_parts(*first).iter().any(is_here)
-    })
-}
-
-/// Parts that mark a secret wherever they appear in a parameter name; those that begin with this letter.
-fn secret_parts(first: u8) -> &'static [&'static str] {
-    match first.to_ascii_lowercase() {
-        b'a' => &["apikey", "api_key", "api-key", "access_key", "authorization"],
-        b'c' => &["credential"],
-        b'j' => &["jwt"],
-        b'p' => &["passw", "passphrase", "pwd"],
-        b's' => &["secret"],
-        b't' => &["token"],
-        _ => &[],
-    }
-}
-
-/// Whether a value is a JSON web token, or a long mix of letters and digits that is not a UUID.
-fn is_token(value: &[u8]) -> bool {
-    if value.starts_with(b"eyJ") && value.len() > 20 {
-        return true;
-    }
-    let uuid = || value.len() == 36 && [8, 13, 18, 23].iter().all(|at| value[*at] == b'-');
-    let known = |byte: &u8| byte.is_ascii_alphanumeric() || b"-_+/=.%~".contains(byte);
-    value.len() >= TOKEN_MIN
-        && !uuid()
-        && value.iter().all(known)
-        && value.iter().any(u8::is_ascii_digit)
-        && value.iter().any(u8::is_ascii_alphabetic)
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn urls_lose_their_secrets() {
-        #[track_caller]
-        fn check(input: &str, expected: &str) {
-            assert_eq!(url(&Config::default(), input.as_bytes(), 1024), expected.as_bytes(), "{input}");
-            let off = Config { redact: false, ..Config::default() };
-            assert_eq!(url(&off, input.as_bytes(), 1024), input.as_bytes());
+        while at < path_end {
+            let segment_end = self.find(at..path_end, |byte| byte == b'/');
+            // Parameters can be part of the path: `/cart;jsessionid=1`, `/token=1`.
+            let name_end = self.find(at..segment_end, |byte| byte == b';' || byte == b'=');
+            if bytes[name_end..segment_end].starts_with(b"=") {
+                self.parameters(at..segment_end, b';', MARK);
+            } else {
+                if is_secret(&bytes[at..name_end], Ids::Mask) {
+                    self.replace(at..name_end, MARK);
+                }
+                self.parameters(name_end + 1..segment_end, b';', MARK);
+            }
+            at = segment_end + 1;
         }
-        check("/a?channel=web&type=bff", "/a?channel=web&type=bff");
-        check("/a?x=1&Access_Token=abc&y=2", "/a?x=1&Access_Token=?&y=2");
-        check("/login?user=joe&password=s3cret", "/login?user=joe&password=?");
-        check("/a?q=eyJhbGciOiJIUzI1NiJ9.e30.abc", "/a?q=?");
-        check("/a?h=0123456789abcdef0123456789abcdef", "/a?h=?");
-        check("/a?id=123e4567-e89b-12d3-a456-426614174000", "/a?id=123e4567-e89b-12d3-a456-426614174000");
-        check("/pay/4111111111111111/now", "/pay/?/now");
-        check("/hooks/ghp_16C7e42F292c6912E7710c838347Ae178B4a/x", "/hooks/?/x");
-        check("/cart;jsessionid=1A2B;v=1/x?page=2", "/cart;jsessionid=?;v=1/x?page=2");
-        check("/a?password=1;2&b=3", "/a?password=?&b=3");
-        check("/pay?n=4111-1111-1111-1111", "/pay?n=?");
-        check("/t?at=1701689136165", "/t?at=1701689136165");
-        check("http://joe:pw@host/x", "http://?@host/x");
-        check("/a?key=&code=7", "/a?key=&code=?");
-        assert_eq!(&*url(&Config::default(), b"/a?b=1&token=x&c=2", 14), "/a?b=1&toke\u{2026}".as_bytes());
-        check("/a?monkey=1&ptoke=2&apikez=3&pas=4&jw=5", "/a?monkey=1&ptoke=2&apikez=3&pas=4&jw=5");
-        for name in ["passw", "passphrase", "pwd", "secret", "token", "apikey", "api_key", "api-key"] {
-            check(&format!("/a?my_{name}_2=1"), &format!("/a?my_{name}_2=?"));
-        }
-        for name in ["auth", "code", "key", "otp", "pin", "session", "sessionid", "sid", "sig", "SIGNATURE"] {
-            check(&format!("/a?x=1&{name}=1"), &format!("/a?x=1&{name}=?"));
-            check(&format!("/a?{name}x=1"), &format!("/a?{name}x=1"));
-        }
-        for name in ["access_key", "credential", "jwt", "authorization"] {
-            check(&format!("/a?{}=1", name.to_uppercase()), &format!("/a?{}=?", name.to_uppercase()));
+        let fragment = self.find(path_end..end, |byte| byte == b'#');
+        self.parameters(path_end + 1..fragment, b'&', GONE);
+        self.replace(fragment + 1..end, GONE);
+    }
+
+    fn parameters(&mut self, Range { start: mut at, end }: Range<usize>, separator: u8, mark: &str) {
+        while at < end {
+            let pair_end = self.find(at..end, |byte| byte == separator);
+            let equals = self.find(at..pair_end, |byte| byte == b'=');
+            let (name, value) = (&self.bytes[at..equals], (equals + 1).min(pair_end)..pair_end);
+            if self.config.is_allowed_parameter(name) {
+                if !shape::is_plain_value(&self.bytes[value.clone()]) {
+                    self.replace(value, mark);
+                }
+            } else if equals < pair_end && shape::is_name(name) {
+                self.replace(value, mark);
+            } else {
+                self.replace(at..pair_end, mark);
+            }
+            at = pair_end + 1;
         }
     }
 
-    #[test]
-    fn variables_lose_what_may_be_a_secret() {
-        let shown = |name: &str, value: &str| assert_eq!(variable(name, value), value, "{name}");
-        let hidden = |name: &str, value: &str| assert_eq!(variable(name, value), GONE, "{name}");
-        shown("LOG_LEVEL", "debug");
-        shown("DATABASE_URL", "postgres://db:5432/shop");
-        shown("REPOSITORY", "git@example.com:shop.git");
-        shown("PASSWORD", "");
-        for name in ["DB_PASSWORD", "DB_PASS", "PGPASSWORD", "API_KEY", "AWS_SECRET_ACCESS_KEY", "SENTRY_DSN"]
-        {
-            hidden(name, "x");
+    fn free_text(&mut self, ids: Ids) {
+        let (bytes, mut at) = (self.bytes, 0);
+        let is_blank = |byte: u8| byte.is_ascii_whitespace();
+        while at < bytes.len() {
+            let end = self.find(at..bytes.len(), |byte| !shape::is_word(byte));
+            let (word, rest) = (&bytes[at..end], &bytes[end..]);
+            let next = rest.first().copied().unwrap_or_default();
+            let is_path = next == b'/' && word.is_empty() && (at == 0 || is_blank(bytes[at - 1]));
+            if is_path || rest.starts_with(b"://") {
+                let url_end = self.find(end..bytes.len(), is_blank);
+                self.url(at..url_end);
+                at = url_end;
+                continue;
+            }
+            if let Some(length) = shape::card_length(&bytes[at..]).filter(|length| *length > word.len()) {
+                self.replace(at..at + length, GONE);
+            } else if is_secret(word, ids) {
+                self.replace(at..end, GONE);
+            }
+            if matches!(next, b'"' | b'\'' | b'`') && !is_contraction(bytes, end) {
+                return self.replace(end..bytes.len(), GONE);
+            }
+            let has_secret_value = match next {
+                b'=' => !self.config.is_allowed_parameter(word),
+                b':' => is_credential_name(word),
+                b' ' => shape::is_auth_scheme(word),
+                _ => false,
+            };
+            if has_secret_value && end >= self.done {
+                let start = self.find(end + 1..bytes.len(), |byte| next == b'=' || !is_blank(byte));
+                self.replace(start..self.find(start..bytes.len(), is_blank), GONE);
+            }
+            at = end + 1;
         }
-        hidden("DATABASE_URL", "postgres://shop:x@db:5432/shop");
-        hidden("REDIS_URL", "redis://:x@cache");
-        hidden("CONNECTION", "Server=db;User=shop;Password=x");
-        hidden("SETTINGS", r#"{"token": "x"}"#);
-        hidden("SESSION", "0123456789abcdef0123456789abcdef");
-    }
-
-    #[test]
-    fn error_texts_lose_what_they_quote() {
-        let check = |input: &str, expected: &str| {
-            assert_eq!(quoted(&Config::default(), input.as_bytes(), '\'', 1024), expected);
-        };
-        check("Duplicate entry 'joe@x' for key 'users.mail'", "Duplicate entry '?' for key '?'");
-        check("near 'select", "near '?");
-        check("no quotes", "no quotes");
-        check("bad url http://a/?token=x", "bad url http://a/?token=?");
-        // What is cut within quotes is marked behind them.
-        let cut = quoted(&Config::default(), b"near 'select 1, 2, 3, 4'", '\'', 16);
-        assert_eq!(cut, "near '?\u{2026}");
     }
 }

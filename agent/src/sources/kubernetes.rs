@@ -43,6 +43,7 @@ const SILENCE_MAX: Duration = Duration::from_secs(100);
 pub(super) struct Access {
     kubeconfig: Option<PathBuf>,
     cluster_name: String,
+    env_allowlist: Vec<String>,
 }
 
 impl Access {
@@ -52,6 +53,7 @@ impl Access {
         (config.kubernetes && (config.kubeconfig.is_some() || is_pod())).then(|| Self {
             kubeconfig: config.kubeconfig.clone(),
             cluster_name: config.cluster_name.clone(),
+            env_allowlist: config.env_allowlist.clone(),
         })
     }
 
@@ -72,7 +74,13 @@ impl Access {
         let system = namespaces.get("kube-system").await.context("the API does not answer the agent")?;
         let uid = system.metadata.uid.context("the namespace kube-system has no uid")?;
         let (name, cluster_name) = (format!("kubernetes/{uid}"), self.cluster_name.clone());
-        Ok(Arc::new(Kubernetes { client, name, uid, cluster_name }))
+        Ok(Arc::new(Kubernetes {
+            client,
+            name,
+            uid,
+            cluster_name,
+            env_allowlist: self.env_allowlist.clone(),
+        }))
     }
 }
 
@@ -81,6 +89,7 @@ struct Kubernetes {
     name: String,
     uid: String,
     cluster_name: String,
+    env_allowlist: Vec<String>,
 }
 
 #[tonic::async_trait]
@@ -90,7 +99,7 @@ impl Source for Kubernetes {
     }
 
     async fn ask(&self, report: &mut Report) -> anyhow::Result<Infallible> {
-        let mut events = select_all(objects::watch(&self.client));
+        let mut events = select_all(objects::watch(&self.client, &self.env_allowlist));
         let mut lists = Lists::new(Cluster::new(self.uid.clone(), self.cluster_name.clone()));
         while !lists.open.is_empty() {
             let (sort, event) = events.next().await.context("watching has ended")?;

@@ -307,7 +307,6 @@ fn facts(index: u32) -> Facts {
         pid,
         start_ticks: 100,
         name: name.to_owned(),
-        command_line: format!("/usr/bin/{name} --config /etc/{name}.conf"),
         unit: name.to_owned(),
         started: 1_700_000_000,
         ..Process::default()

@@ -4,6 +4,8 @@
 //! settings that agents could not use. `actors` decides which agent gets which settings.
 
 mod ebpf;
+mod floor;
+mod patterns;
 mod profile_and_events;
 mod remote;
 mod session;
@@ -24,9 +26,11 @@ use anyhow::{Context as _, ensure};
 use serde::{Deserialize, Serialize};
 
 pub use ebpf::{Ebpf, Enabled};
+pub use floor::Refused;
+pub use patterns::Patterns;
 pub use profile_and_events::{Events, Profile};
-pub use remote::{HOT, LOCAL, Problem, Remote, TEXT_BYTES_MAX, take_hot};
-pub use session::Session;
+pub use remote::{Change, HOT, Problem, Remote, TEXT_BYTES_MAX, changes, take_hot};
+pub use session::{Session, is_credential_name};
 pub use size::Size;
 pub use sources::{CONSUL_OF_HOST, Registry, Sources};
 pub use tls::Tls;

@@ -1,26 +1,14 @@
-//! Settings that an agent gets from its node. They win over the file on the host, key by key.
+//! Settings that an agent gets from its node. They override the file on the host key by key, within the
+//! limits of `floor`.
 //!
-//! Nodes can set everything except what only the host knows. A running agent applies some settings at once
-//! and the others at its next start.
+//! A running agent applies some settings at once and the others at its next start.
+
+use std::collections::BTreeMap;
 
 use serde::Deserialize as _;
 use toml::{Table, Value};
 
-use crate::Config;
-
-/// Keys that say where the host is, whom it trusts and whom it asks: no node decides that.
-pub const LOCAL: [&str; 10] = [
-    "servers",
-    "machine_id",
-    "data_dir",
-    "insecure",
-    "token_file",
-    "tls",
-    "region",
-    "zone",
-    "labels",
-    "sources",
-];
+use crate::{Config, Refused, floor};
 
 /// Keys and sections that a running agent applies at once. All others wait for its next start.
 pub const HOT: [&str; 8] = [
@@ -44,12 +32,20 @@ pub enum Problem {
     Size,
     #[error("the configuration is not TOML: {0}")]
     Syntax(String),
-    #[error("{0} can only be set on each host alone; a node can set: {allowed}", allowed = allowed())]
+    #[error("{0} can only be set on each host alone, in its agent.toml")]
     Local(String),
     #[error("{key}: {reason}")]
     Key { key: String, reason: String },
     #[error("the configuration as a whole is not valid: {0}")]
     Whole(String),
+}
+
+/// A setting that differs between two configurations.
+#[derive(Debug, Clone, PartialEq)]
+pub struct Change {
+    pub key: String,
+    pub old: Value,
+    pub new: Value,
 }
 
 /// Settings from a node: any part of a configuration.
@@ -65,11 +61,13 @@ impl Remote {
             return Err(Problem::Size);
         }
         let table: Table = text.parse().map_err(|error: toml::de::Error| Problem::Syntax(told(&error)))?;
-        if let Some(key) = LOCAL.iter().find(|key| table.contains_key(**key)) {
-            return Err(Problem::Local((*key).to_owned()));
-        }
         for (key, alone) in leaves(&table) {
-            Config::deserialize(alone).map_err(|error| Problem::Key { key, reason: told(&error) })?;
+            if let Err(error) = Config::deserialize(alone) {
+                return Err(Problem::Key { key, reason: told(&error) });
+            }
+            if floor::is_local(&key) {
+                return Err(Problem::Local(key));
+            }
         }
         let remote = Self { table };
         remote.over(&Config::default())?;
@@ -98,13 +96,19 @@ impl Remote {
         Self { table }
     }
 
-    /// The configuration of an agent: these settings over those of its file.
-    pub fn over(&self, file: &Config) -> Result<Config, Problem> {
-        let mut table = Table::try_from(file).map_err(|error| Problem::Whole(error.to_string()))?;
+    /// The configuration of an agent: these settings over those of its file, and the ones that the file does
+    /// not allow. The others apply regardless, so that an agent can always be switched off.
+    pub fn over(&self, file: &Config) -> Result<(Config, Vec<Refused>), Problem> {
+        let encode = |config| Table::try_from(config).map_err(|error| Problem::Whole(error.to_string()));
+        let decode = |table: Table| Config::deserialize(table).map_err(|error| Problem::Whole(told(&error)));
+        let own = encode(file)?;
+        let mut table = own.clone();
         lay_over(&mut table, &self.table);
-        let config = Config::deserialize(table).map_err(|error| Problem::Whole(told(&error)))?;
-        config.check().map_err(|error| Problem::Whole(format!("{error:#}")))?;
-        Ok(config)
+        let wanted = decode(table)?;
+        wanted.check().map_err(|error| Problem::Whole(format!("{error:#}")))?;
+        let mut table = encode(&wanted)?;
+        let refused = floor::enforce(file, &own, &mut table);
+        Ok((decode(table)?, refused))
     }
 
     /// The settings as TOML. Equal settings give equal texts.
@@ -114,15 +118,23 @@ impl Remote {
 
     /// One line for each key: `guard.cpu_percent_max = 50`.
     pub fn lines(&self) -> Vec<String> {
-        leaves(&self.table)
-            .into_iter()
-            .map(|(key, alone)| {
-                let value =
-                    key.split('.').try_fold(&Value::Table(alone), |value, part| value.get(part)).cloned();
-                format!("{key} = {}", value.map_or_else(String::new, |value| value.to_string()))
-            })
-            .collect()
+        values(&self.table).into_iter().map(|(key, value)| format!("{key} = {value}")).collect()
     }
+}
+
+/// The settings that have another value in `new` than in `old`.
+pub fn changes(old: &Config, new: &Config) -> Vec<Change> {
+    let [mut old, new] = [old, new].map(|config| values(&Table::try_from(config).unwrap_or_default()));
+    let change = |(key, new)| Some(Change { old: old.remove(&key).filter(|old| *old != new)?, key, new });
+    new.into_iter().filter_map(change).collect()
+}
+
+fn values(table: &Table) -> BTreeMap<String, Value> {
+    let value = |(key, alone): (String, Table)| {
+        let value = key.split('.').try_fold(&Value::Table(alone), |value, part| value.get(part))?.clone();
+        Some((key, value))
+    };
+    leaves(table).into_iter().filter_map(value).collect()
 }
 
 /// The configuration that a running agent can change to at once, and the keys of `wanted` that need a
@@ -180,12 +192,6 @@ fn lay_over(table: &mut Table, over: &Table) {
     }
 }
 
-fn allowed() -> String {
-    let keys = Table::try_from(Config::default()).unwrap_or_default();
-    let keys: Vec<&str> = keys.keys().map(String::as_str).filter(|key| !LOCAL.contains(key)).collect();
-    keys.join(", ")
-}
-
 /// The message on one line, without the part of the text that it refers to.
 fn told(error: &toml::de::Error) -> String {
     error.message().replace('\n', ", ")
@@ -202,7 +208,11 @@ mod tests {
             assert!(parts.iter().all(|part| error.contains(part)), "{text}: {error}");
         };
         check("a = ", &["not TOML"]);
-        check("servers = []", &["servers", "each host alone", "guard"]);
+        check("servers = []", &["servers", "each host alone"]);
+        check("[log]\nfilter = \"off\"", &["log.filter", "each host alone"]);
+        check("session.remote_headers = []", &["session.remote_headers", "each host alone"]);
+        // Serde also reads a struct from an array, which names no keys.
+        check("session = [false]", &["session"]);
         check("watch = 1", &["watch", "unknown field", "`guard`"]);
         check("[guard]\ncpu_max = 1", &["guard.cpu_max", "unknown field", "`cpu_percent_max`"]);
         check("[guard]\ncpu_percent_max = \"all\"", &["guard.cpu_percent_max", "u32"]);
@@ -220,7 +230,7 @@ mod tests {
                 .unwrap();
         let child = Remote::parse("[guard]\ncpu_percent_max = 20").unwrap();
         let file = Config::parse("machine_id = \"m\"\n[guard]\ndisk_free_min = \"1 GiB\"").unwrap();
-        let config = parent.with(&child).over(&file).unwrap();
+        let config = parent.with(&child).over(&file).unwrap().0;
         assert_eq!((config.enabled, config.machine_id.as_str()), (false, "m"));
         let guard = &config.guard;
         assert_eq!(
@@ -239,16 +249,16 @@ mod tests {
     fn only_what_is_hot_is_taken_and_the_rest_is_named() {
         let running = Config::default();
         let text = "enabled = false\n[guard]\ncpu_percent_max = 20\n[session]\nrequest_id_headers = \
-            [\"x-id\"]\n[capture]\nflows_max = 9\n[log]\nfilter = \"debug\"\n\
+            [\"x-correlation-id\"]\n[capture]\nflows_max = 9\n\
                     [ebpf]\ntls = false\nonly_ports = [80]\nexcluded_processes = [\"curl\"]";
-        let wanted = Remote::parse(text).unwrap().over(&running).unwrap();
+        let wanted = Remote::parse(text).unwrap().over(&running).unwrap().0;
         let (next, pending) = take_hot(&running, &wanted);
         assert_eq!((next.enabled, next.guard.cpu_percent_max), (false, 20));
         assert_eq!(next.capture, running.capture);
-        assert_eq!(next.session.request_id_headers, ["x-id"]);
+        assert_eq!(next.session.request_id_headers, ["x-correlation-id"]);
         assert_eq!((&next.ebpf.only_ports[..], next.ebpf.tls), (&[80][..], true));
         assert_eq!(next.ebpf.excluded_processes, ["curl"]);
-        assert_eq!(pending, ["capture.flows_max", "ebpf.tls", "log.filter"]);
+        assert_eq!(pending, ["capture.flows_max", "ebpf.tls"]);
         assert_eq!(take_hot(&next, &next), (next.clone(), vec![]));
     }
 }

@@ -3,10 +3,26 @@
 use anyhow::ensure;
 use serde::{Deserialize, Serialize};
 
+use crate::patterns::{PATTERNS_MAX, Patterns};
+
 /// Most names in one list. They are few because each is compared with every header of a request.
 const HEADERS_MAX: usize = 8;
 /// Longest name of a header that the parsers keep.
 const HEADER_BYTES_MAX: usize = 32;
+
+/// Most names in an allowlist. Each query parameter is compared with all of them.
+const ALLOWLIST_MAX: usize = 64;
+
+#[rustfmt::skip]
+const QUERY_ALLOWLIST: [&str; 14] = [
+    "charset", "follow", "format", "lang", "limit", "offset", "order", "page", "page_size", "per_page",
+    "sort", "timeout", "wait", "watch",
+];
+#[rustfmt::skip]
+const REMOTE_HEADERS: [&str; 10] = [
+    "b3", "content-type", "sw8", "traceparent", "uber-trace-id", "x-amzn-trace-id", "x-correlation-id",
+    "x-request-id", "x-tenant", "x-trace-id",
+];
 
 /// Headers that rows have columns for. The parsers read them anyway.
 const WITH_COLUMNS: [&str; 9] = [
@@ -21,8 +37,9 @@ const WITH_COLUMNS: [&str; 9] = [
     "x-request-id",
 ];
 /// What the names of headers with secrets contain.
-const SECRET_PARTS: [&str; 12] = [
+const SECRET_PARTS: [&str; 14] = [
     "api-key",
+    "api_key",
     "apikey",
     "authorization",
     "cookie",
@@ -30,6 +47,7 @@ const SECRET_PARTS: [&str; 12] = [
     "jwt",
     "passphrase",
     "passw",
+    "pwd",
     "secret",
     "session",
     "signature",
@@ -41,6 +59,10 @@ const SECRET_PARTS: [&str; 12] = [
 pub struct Session {
     /// Replace secrets and literals in requests before they are stored anywhere.
     pub redact: bool,
+    /// Query parameters whose values are kept. All other values are dropped.
+    pub query_allowlist: Vec<String>,
+    /// Regular expressions whose matches are masked, in addition to the built-in rules.
+    pub redact_patterns: Patterns,
     /// DNS names with these suffixes may not exist; that is no error. Resolvers try all search domains in
     /// turn.
     pub expected_nxdomain_suffixes: Vec<String>,
@@ -52,22 +74,35 @@ pub struct Session {
     /// Headers of HTTP and metadata of gRPC that rows have as attributes. Empty: none. Those that carry
     /// secrets are refused.
     pub attribute_headers: Vec<String>,
+    /// Headers that a node may put into the three lists above.
+    pub remote_headers: Vec<String>,
 }
 
 impl Default for Session {
     fn default() -> Self {
         Self {
             redact: true,
+            query_allowlist: QUERY_ALLOWLIST.map(str::to_owned).into(),
+            redact_patterns: Patterns::default(),
             expected_nxdomain_suffixes: Vec::new(),
             trace_headers: Vec::new(),
             request_id_headers: Vec::new(),
             attribute_headers: Vec::new(),
+            remote_headers: REMOTE_HEADERS.map(str::to_owned).into(),
         }
     }
 }
 
 impl Session {
     pub(super) fn check(&self) -> anyhow::Result<()> {
+        ensure!(
+            self.query_allowlist.len() <= ALLOWLIST_MAX,
+            "session.query_allowlist has more than {ALLOWLIST_MAX} names"
+        );
+        ensure!(
+            self.redact_patterns.len() <= PATTERNS_MAX,
+            "session.redact_patterns has more than {PATTERNS_MAX} patterns: join some with |"
+        );
         let lists = [
             ("session.trace_headers", &self.trace_headers),
             ("session.request_id_headers", &self.request_id_headers),
@@ -83,6 +118,10 @@ impl Session {
                 );
                 let is_known = |other: &String| other.eq_ignore_ascii_case(name);
                 ensure!(!names[..at].iter().any(is_known), "{key} has {name:?} twice");
+                ensure!(
+                    !is_credential_name(name.as_bytes()),
+                    "{key}: {name:?} carries secrets, which are never stored"
+                );
             }
         }
         for (at, (key, names)) in lists.iter().enumerate() {
@@ -100,13 +139,13 @@ impl Session {
                 !has_column,
                 "session.attribute_headers: rows have {name:?} anyway, in a column of its own"
             );
-            let is_secret = SECRET_PARTS.iter().any(|part| lower.contains(part));
-            ensure!(
-                !is_secret,
-                "session.attribute_headers: {name:?} carries secrets, which are never stored"
-            );
         }
         Ok(())
+    }
+
+    /// Whether the value of a query parameter is kept.
+    pub fn is_allowed_parameter(&self, name: &[u8]) -> bool {
+        self.query_allowlist.iter().any(|allowed| allowed.as_bytes().eq_ignore_ascii_case(name))
     }
 
     /// Whether other headers than the usual ones are configured.
@@ -128,6 +167,12 @@ impl Session {
         };
         self.expected_nxdomain_suffixes.iter().any(ends_with)
     }
+}
+
+/// Whether the name of a header or field suggests a credential. This only backs up the allowlists.
+pub fn is_credential_name(name: &[u8]) -> bool {
+    let contains = |part: &[u8]| name.windows(part.len()).any(|window| window.eq_ignore_ascii_case(part));
+    SECRET_PARTS.iter().any(|part| contains(part.as_bytes()))
 }
 
 /// Whether the byte may be in the name of a header (RFC 9110).

@@ -10,6 +10,9 @@ use crate::{Tls, port_of};
 /// Where a Consul on the agent's own host answers, if there is one.
 pub const CONSUL_OF_HOST: &str = "127.0.0.1:8500";
 
+const ENV_ALLOWLIST: [&str; 8] =
+    ["APP_ENV", "ENV", "ENVIRONMENT", "LOG_LEVEL", "NODE_ENV", "OTEL_SERVICE_NAME", "STAGE", "VERSION"];
+
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
 #[serde(default, deny_unknown_fields)]
 pub struct Sources {
@@ -21,6 +24,8 @@ pub struct Sources {
     pub kubeconfig: Option<PathBuf>,
     /// What that Kubernetes is called.
     pub cluster_name: String,
+    /// Environment variables of pods whose values are kept. All other values are dropped.
+    pub env_allowlist: Vec<String>,
     /// Files with resources as JSON.
     pub files: Vec<PathBuf>,
     /// Regions of AWS whose machines, load balancers and the like are asked for, such as `eu-central-1`.
@@ -83,6 +88,7 @@ impl Default for Sources {
         Self {
             metadata_service: true,
             kubernetes: true,
+            env_allowlist: ENV_ALLOWLIST.map(str::to_owned).into(),
             kubeconfig: None,
             cluster_name: "kubernetes".to_owned(),
             files: Vec::new(),

@@ -87,8 +87,15 @@ fn what_makes_no_sense_is_refused_by_name() {
     check("[session]\nattribute_headers = [\"User-Agent\"]", "a column of its own");
     check("[session]\nattribute_headers = [\"x-b3-sampled\"]", "a column of its own");
     for name in ["Authorization", "cookie", "Set-Cookie", "x-api-key", "X-Auth-Token", "x-session-id"] {
-        check(&format!("[session]\nattribute_headers = [\"{name}\"]"), "carries secrets");
+        for key in ["attribute_headers", "request_id_headers", "trace_headers"] {
+            check(&format!("session.{key} = [\"{name}\"]"), "carries secrets");
+        }
     }
+    check("session.redact_patterns = ['(']", "unclosed group");
+    check("session.redact_patterns = ['a*']", "matches the empty string");
+    check("session.redact_patterns = ['(a{999}){999}']", "size limit");
+    check(&format!("session.redact_patterns = ['{}']", "a".repeat(257)), "longer than 256");
+    check(&format!("session.redact_patterns = {:?}", ["a"; 17]), "more than 16");
     Config::parse("[session]\nattribute_headers = [\"x-tenant\", \"content-type\"]").unwrap();
 }
 

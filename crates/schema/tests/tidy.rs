@@ -293,6 +293,25 @@ fn actors_know_no_socket_and_no_command_line() {
 }
 
 #[test]
+fn programs_print_through_the_terminal_crate() {
+    let programs = ["agent/src/", "actors/src/", "node/src/"];
+    let streams = ["io::stdout", "io::stderr", "stdout()", "stderr()", "print!(", "println!("];
+    let mut violations = Vec::new();
+    for source in files(".rs").iter().filter(|source| source.starts_with_any(&programs) && !source.is_test())
+    {
+        // Unlike `code_without_tests`, this reads on after `#[cfg(test)] mod tests;`.
+        for (number, line) in source.code().take_while(|(_, line)| *line != "mod tests {") {
+            // clap's `use_stderr` only tells which stream its own message is for.
+            let line = line.replace("use_stderr()", "");
+            if streams.iter().any(|stream| line.contains(stream)) {
+                violations.push(format!("{}:{number}", source.path));
+            }
+        }
+    }
+    check("write through metaflow_terminal, which escapes control characters in untrusted text", &violations);
+}
+
+#[test]
 fn unsafe_code_stands_where_it_is_expected_and_says_why() {
     let forms = ["unsafe {", "unsafe fn", "unsafe impl", "unsafe extern", "allow(unsafe_code"];
     let mut violations = Vec::new();

@@ -1,14 +1,11 @@
 //! Options that several verbs share: output format, repeating, waiting, and dry runs.
 
-use std::{
-    io::{self, IsTerminal as _},
-    time::Duration,
-};
+use std::time::Duration;
 
 use clap::Args;
 use tokio::time::Instant;
 
-use super::{Failure, output::Format, print};
+use super::{Failure, output::Format, print, printed};
 
 /// Time between two checks with `--wait`.
 const LOOK_AGAIN_AFTER: Duration = Duration::from_millis(200);
@@ -137,7 +134,6 @@ pub(super) async fn repeat(
     interval: Duration,
     mut show: impl AsyncFnMut() -> Result<String, Failure>,
 ) -> Result<(), Failure> {
-    let terminal = io::stdout().is_terminal();
     loop {
         let shown = match show().await {
             Ok(text) => text,
@@ -145,8 +141,7 @@ pub(super) async fn repeat(
             Err(failure @ (Failure::Unreachable(_) | Failure::Degraded(_))) => format!("{failure}\n"),
             Err(failure) => return Err(failure),
         };
-        // Moves the cursor to the top and clears what is left of the old text. Clearing first would flicker.
-        print(&if terminal { format!("\x1b[H{}\x1b[J", shown.replace('\n', "\x1b[K\n")) } else { shown })?;
+        printed(metaflow_terminal::redraw(&shown))?;
         tokio::select! {
             () = tokio::time::sleep(interval) => {}
             _ = tokio::signal::ctrl_c() => return Ok(()),

@@ -163,11 +163,12 @@ pub(super) fn csv_of(fields: &[&str], objects: &[Object], with_header: bool) -> 
     header.into_iter().chain(lines).collect()
 }
 
-/// A line of CSV (RFC 4180).
+/// A line of CSV (RFC 4180). Cells that a spreadsheet would run as a formula get a leading apostrophe.
 pub(super) fn csv_line(cells: impl Iterator<Item = String>) -> String {
     let cells: Vec<String> = cells
+        .map(|cell| if is_formula(&cell) { format!("'{cell}") } else { cell })
         .map(|cell| {
-            if cell.contains(['"', ',', '\n', '\r']) {
+            if cell.contains(['"', ',', ';', '\t', '\n', '\r']) {
                 format!("\"{}\"", cell.replace('"', "\"\""))
             } else {
                 cell
@@ -175,6 +176,10 @@ pub(super) fn csv_line(cells: impl Iterator<Item = String>) -> String {
         })
         .collect();
     cells.join(",") + "\r\n"
+}
+
+fn is_formula(cell: &str) -> bool {
+    cell.len() > 1 && cell.trim_start().starts_with(['=', '+', '-', '@']) && cell.parse::<f64>().is_err()
 }
 
 fn field<'a>(object: &'a Object, path: &str) -> Option<&'a Value> {
@@ -319,5 +324,14 @@ mod tests {
         for (seconds, expected) in cases {
             assert_eq!(duration(seconds), expected, "{seconds}");
         }
+    }
+
+    #[test]
+    fn csv_cells_cannot_be_formulas() {
+        let cells = ["=1+1", "\t@SUM(A1)", "-2+3", "+cmd|x", "-1.5", "-", "a=b", "a;=1"];
+        assert_eq!(
+            csv_line(cells.map(str::to_owned).into_iter()),
+            "'=1+1,\"'\t@SUM(A1)\",'-2+3,'+cmd|x,-1.5,-,a=b,\"a;=1\"\r\n"
+        );
     }
 }

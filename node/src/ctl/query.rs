@@ -36,7 +36,7 @@ pub(super) async fn run(
         let answer = client.query_from(&sql, db.as_deref(), timezone.as_deref()).await?;
         let Answer { columns, values, note } = answer;
         if !note.is_empty() {
-            eprintln!("note: {note}");
+            metaflow_terminal::eprintln(&format_args!("note: {note}"));
         }
         render(&columns, &values, format)
     })

@@ -1,6 +1,7 @@
 //! `metaflow ctl shard`: explains which node serves an agent.
 
 use clap::Subcommand;
+use metaflow_terminal::escape_line;
 use serde_json::Value;
 
 use super::{
@@ -58,11 +59,12 @@ fn render(page: &Value, format: Format) -> Result<Shown, Failure> {
             let host = Some(text(page, "host")).filter(|host| !host.is_empty());
             let host = host.map_or_else(String::new, |host| format!(" {host}"));
             format!(
-                "agent {}{}: shard {}, {region}\n{}\n\n{}",
+                "agent {}{}: shard {}, {}\n{}\n\n{}",
                 page["agent_id"],
-                host,
+                escape_line(&host),
                 page["shard"],
-                text(page, "conclusion"),
+                escape_line(&region),
+                escape_line(text(page, "conclusion")),
                 short(&objects(&page["candidates"]), &COLUMNS, format)
             )
         }

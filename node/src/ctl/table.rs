@@ -31,8 +31,11 @@ fn line(row: &[String], widths: &[usize]) -> String {
 
 /// Removes control characters and cuts long texts.
 pub(super) fn clean(cell: &str) -> String {
-    let mut clean: String =
-        cell.chars().take(CELL_CHARS_MAX).map(|c| if c.is_control() { '?' } else { c }).collect();
+    let mut clean: String = cell
+        .chars()
+        .take(CELL_CHARS_MAX)
+        .map(|c| if metaflow_terminal::is_control(c) { '?' } else { c })
+        .collect();
     if cell.chars().nth(CELL_CHARS_MAX).is_some() {
         clean.push_str("...");
     }

@@ -75,6 +75,7 @@ impl Agent {
         let has_it = heartbeat.config_version == wanted.config.version;
         let config_state =
             match (has_it, heartbeat.config_error.is_empty(), heartbeat.config_pending.is_empty()) {
+                (true, _, _) if heartbeat.config_is_limited => "refused",
                 (true, _, true) => "applied",
                 (true, _, false) => "restart",
                 (false, false, _) => "refused",
@@ -171,6 +172,7 @@ pub(super) fn to_wire(summary: AgentSummary) -> AgentState {
             cpu_percent: summary.cpu_percent,
             config_pending: summary.config_pending,
             config_error: summary.config_error,
+            config_is_limited: summary.config_is_limited,
             shedding: summary.shedding,
             last_error: summary.last_error,
             failing_sources: Some(FailingSources { errors: summary.failing_sources.into_iter().collect() }),

@@ -23,6 +23,11 @@ async fn metaflow(node: &Node, arguments: &[&str]) -> Ended {
 
 /// An agent that applies and confirms each configuration. Returns the latest settings.
 async fn agent(node: &Node, machine: &str, region: &str) -> watch::Receiver<String> {
+    agent_with(node, machine, region, Heartbeat::default()).await
+}
+
+/// The same, with `status` in each heartbeat.
+async fn agent_with(node: &Node, machine: &str, region: &str, status: Heartbeat) -> watch::Receiver<String> {
     let (requests, queue) = tokio::sync::mpsc::channel(8);
     let hello = Hello {
         protocol_version: PROTOCOL_VERSION,
@@ -50,7 +55,7 @@ async fn agent(node: &Node, machine: &str, region: &str) -> watch::Receiver<Stri
                 },
                 _ = beat.tick() => {}
             }
-            let heartbeat = Heartbeat { config_version: version, cpu_percent: 150, ..Heartbeat::default() };
+            let heartbeat = Heartbeat { config_version: version, cpu_percent: 150, ..status.clone() };
             if requests.send(send(sync_request::Body::Heartbeat(heartbeat))).await.is_err() {
                 return;
             }
@@ -85,6 +90,33 @@ async fn operators_see_agents_tell_them_what_to_run_with_and_watch_what_they_see
     let node = Node::start(folder.path()).await;
     let (code, out, _) = metaflow(&node, &["ctl", "agent", "config", "show", "web"]).await;
     assert!(code == 0 && out.contains("cpu_percent_max = 20") && out.contains("for the weekend"), "{out}");
+    assert_eq!(node.terminate().await, Some(0));
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn refusals_and_spool_damage_reach_the_operator_and_escape_sequences_do_not() {
+    let directory = tempfile::tempdir().unwrap();
+    let node = Node::start(directory.path()).await;
+    let status = Heartbeat {
+        config_is_limited: true,
+        config_error: "session.redact \x1b[2J\u{9b}2J\u{202e}".to_owned(),
+        losses: vec![metaflow_wire::Loss { reason: "spool_corrupt".to_owned(), rows: 42 }],
+        ..Heartbeat::default()
+    };
+    let _agent = agent_with(&node, "web-1", "", status).await;
+    let list = async |format| {
+        metaflow(&node, &["ctl", "agent", "list", "--status", "refused", "-o", format]).await.1
+    };
+    let listing = async { while !list("json").await.contains("session.redact") {} };
+    tokio::time::timeout(PATIENCE, listing).await.expect("the agent is listed as refused");
+    for format in ["wide", "csv", "json", "yaml"] {
+        let out = list(format).await;
+        assert!(out.contains("session.redact") && !out.contains(['\x1b', '\u{9b}', '\u{202e}']), "{out:?}");
+    }
+    let agents: serde_json::Value = serde_json::from_str(&list("json").await).unwrap();
+    assert_eq!(agents[0]["config_error"], "session.redact \x1b[2J\u{9b}2J\u{202e}");
+    let (_, out, _) = metaflow(&node, &["ctl", "doctor"]).await;
+    assert!(out.contains("web-1-host lost 42 rows"), "{out}");
     assert_eq!(node.terminate().await, Some(0));
 }
 

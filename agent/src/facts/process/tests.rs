@@ -2,10 +2,6 @@
 
 use super::*;
 
-fn strings(arguments: &[&str]) -> Vec<String> {
-    arguments.iter().map(ToString::to_string).collect()
-}
-
 #[test]
 fn a_stat_is_read_past_any_name() {
     let tail = "S 1 7 7 0 -1 4194560 100 0 0 0 250 50 0 0 20 0 1 0 98765 1000 200";
@@ -18,22 +14,6 @@ fn a_stat_is_read_past_any_name() {
     }
     let status = "Name:\tx\nPid:\t7\nPPid:\t5\nUid:\t1000\t33\t1000\t1000\n";
     assert_eq!((parse_user_id(status), parse_parent(status)), (Some(33), Some(5)));
-}
-
-#[test]
-fn command_lines_carry_no_secrets_and_are_cut() {
-    let check = |arguments: &[&str], expected: &str| {
-        assert_eq!(command_line(&strings(arguments)), expected);
-    };
-    check(&["app", "--port=80", "-v"], "app --port=80 -v");
-    check(&["app", "--db-password=hunter2", "DB_PASSWORD=x"], "app --db-password=? DB_PASSWORD=?");
-    check(&["app", "--api-key", "abc", "x"], "app --api-key ? x");
-    check(&["mysql", "-uroot", "-phunter2"], "mysql -uroot -p?");
-    check(&["app", "postgres://shop:hunter2@db/x"], "app postgres://shop:?@db/x");
-    check(&["curl", "http://host/a:b@c"], "curl http://host/a:b@c");
-    check(&["curl", "-H", "Authorization: Bearer x1"], "curl -H Authorization: Bearer ?");
-    let long = command_line(&strings(&["app", &"ä".repeat(500)]));
-    assert!(long.len() <= 256 && long.starts_with("app ä"));
 }
 
 #[test]

@@ -101,11 +101,11 @@ const INTERPRETERS: &[Interpreter] = &[
         names: &["php"],
         letters: Letters { with_value: "cdStz", runs: "fF", inline: "rRBE", ..NONE },
         with_value: &["--php-ini", "--define", "--docroot", "--server", "--zend-extension"],
-        runs: &["--file"], inline: &["--run"], before: &[],
+        runs: &["--file"], inline: &["--run", "--"], before: &[],
     },
     Interpreter {
         names: &["sh", "bash", "dash", "zsh", "ksh", "ash"],
-        letters: Letters { with_value: "oO", inline: "c", ..NONE },
+        letters: Letters { with_value: "oO", inline: "cs", ..NONE },
         with_value: &["+o", "+O", "--rcfile", "--init-file"],
         runs: &[], inline: &[], before: &[],
     },
@@ -170,11 +170,19 @@ impl Interpreter {
 
     /// What runs, and its arguments.
     pub(super) fn what_runs<'w, 'a>(&self, words: &'w [&'a str]) -> Option<(&'a str, &'w [&'a str])> {
-        let mut at = 0;
+        let (mut at, mut is_after_unknown, mut is_unsure) = (0, false, false);
         while let Some(word) = words.get(at) {
             at += 1;
+            let may_be_value = std::mem::take(&mut is_after_unknown);
             match self.read(word) {
-                Next::Options => {}
+                Next::Options => is_after_unknown = may_take_value(word),
+                // This may be the option's value, and thus a secret. If it is the program instead, the
+                // following words are its arguments. From here on, only what looks like a script is safe.
+                Next::What(Some(what))
+                    if what == *word && (may_be_value || is_unsure) && !is_script(what) =>
+                {
+                    is_unsure = true;
+                }
                 Next::Value => at += 1,
                 Next::What(Some(what)) => return Some((what, words.get(at..)?)),
                 Next::What(None) => return Some((*words.get(at)?, words.get(at + 1..)?)),
@@ -206,4 +214,17 @@ impl Interpreter {
             None => Next::What(Some(word)),
         }
     }
+}
+
+/// Whether an option that is not in the tables may have its value in the next word.
+fn may_take_value(word: &str) -> bool {
+    let flags = ["--no-", "--enable-", "--allow-", "--yes", "--frozen", "--locked", "--quiet", "--login"];
+    word.starts_with("--") && !word.contains('=') && !flags.iter().any(|flag| word.starts_with(flag))
+}
+
+fn is_script(word: &str) -> bool {
+    let extensions = ["py", "js", "mjs", "cjs", "ts", "rb", "pl", "php", "sh", "jar", "war", "dll", "exe"];
+    word.rsplit_once('.').is_some_and(|(_, extension)| extensions.contains(&extension))
+        || word.starts_with("./")
+        || word.contains("bin/")
 }

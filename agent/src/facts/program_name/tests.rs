@@ -206,3 +206,17 @@ fn helpers_are_called_like_their_program() {
     let helper = python(&["[celeryd: celery@web-1:ForkPoolWorker-1]"]);
     assert_eq!(helper, Name::OfParent("celery".to_owned()));
 }
+
+#[test]
+fn arguments_that_may_be_secrets_do_not_become_names() {
+    check_interpreted(&[
+        ("/srv/shop", "node --unknown hunter2 billing.js", "billing.js"),
+        ("/srv/shop", "node --inspect billing hunter2", "node"),
+        ("/srv/shop", "npx --otp hunter2 publish", "npx"),
+        ("/srv/shop", "bash -s hunter2", "bash"),
+        ("/srv/shop", "php -- hunter2", "php"),
+        ("/srv/shop", "python3 PW=hunter2", "python3"),
+        ("/srv/shop", "java kQzXwbTrNcLpVmHaGsDjYfRe", "java"),
+        ("/srv/shop", "deno run https://example.com/a.ts?key=hunter2", "deno"),
+    ]);
+}

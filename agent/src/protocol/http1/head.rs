@@ -284,6 +284,7 @@ pub(super) fn request(
 }
 
 pub(super) fn response(
+    config: &Config,
     line: &StatusLine<'_>,
     headers: &Headers<'_>,
     envelope: Envelope,
@@ -298,7 +299,7 @@ pub(super) fn response(
     texts.set(Text::Attributes, &headers.attributes);
     Message::Response(Response {
         version: line.version,
-        outcome: outcome(line.code, line.reason),
+        outcome: outcome(config, line.code, line.reason),
         texts,
         complete,
         is_head,
@@ -307,13 +308,13 @@ pub(super) fn response(
 }
 
 /// Which side is at fault, by the status code.
-fn outcome(code: i32, reason: &[u8]) -> Outcome {
+fn outcome(config: &Config, code: i32, reason: &[u8]) -> Outcome {
     let status = match code {
         400..=499 => ResponseStatus::ClientError,
         500..=599 => ResponseStatus::ServerError,
         _ => return Outcome { status: ResponseStatus::Normal, code, exception: String::new() },
     };
-    Outcome { status, code, exception: text(reason, NAME_MAX) }
+    Outcome { status, code, exception: redact::free_text(config, reason, redact::Ids::Mask, NAME_MAX) }
 }
 
 /// The first line without its line break, and its size with it.

@@ -26,11 +26,11 @@ fn headers_become_fields() {
         "HTTP/1.1 503 Service Unavailable\r\nX-Request-Id: r-2\r\nContent-Length: 2\r\n\r\nno",
     );
     assert_eq!(session.texts.request_type(), "POST");
-    assert_eq!(session.texts.request_resource(), "/users/42?access_token=?&x=1");
+    assert_eq!(session.texts.request_resource(), "/users/42?access_token=?&x=?");
     assert_eq!(session.texts.endpoint(), "/users/*");
     assert_eq!(session.texts.request_domain(), "shop.example:8080");
     assert_eq!(session.texts.user_agent(), "curl/8");
-    assert_eq!(session.texts.referer(), "http://?@r.example/x");
+    assert_eq!(session.texts.referer(), "http://*@r.example/x");
     assert_eq!(session.texts.http_proxy_client(), "10.0.0.1");
     assert_eq!((session.texts.x_request_id_request(), session.texts.x_request_id_response()), ("r-1", "r-2"));
     assert_eq!(
@@ -262,11 +262,12 @@ fn headers_that_an_operator_asked_for_become_attributes() {
 
 #[test]
 fn long_texts_say_that_they_were_cut() {
-    let long = |length: usize| "x".repeat(length);
-    let head = format!("GET /a?b={} HTTP/1.1\r\nUser-Agent: {}\r\nHost: h\r\n\r\n", long(2_000), long(300));
+    let long = |length: usize| "a".repeat(length);
+    let head =
+        format!("GET /a?page={} HTTP/1.1\r\nUser-Agent: {}\r\nHost: h\r\n\r\n", long(2_000), long(300));
     let session = session(&head, OK);
     let texts = &session.texts;
-    assert_eq!(texts.request_resource(), format!("/a?b={}\u{2026}", long(1_024 - 8)));
+    assert_eq!(texts.request_resource(), format!("/a?page={}\u{2026}", long(1_024 - 11)));
     assert_eq!(texts.user_agent(), format!("{}\u{2026}", long(253)));
     assert_eq!((texts.endpoint(), texts.request_domain()), ("/a", "h"));
 }

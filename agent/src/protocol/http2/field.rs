@@ -87,6 +87,9 @@ pub(super) struct Fields {
     request_id_rank: u8,
     /// The client asks the server to wait.
     waits: bool,
+    /// Whether the path is that of a long poll with GET, and with POST. The method may come after it.
+    is_long_poll: [bool; 2],
+    may_take_s: u32,
     /// The body is a stream of what happens, of which the first part may come at any time.
     streams: bool,
     trace: Trace,
@@ -144,7 +147,15 @@ impl Fields {
         match field {
             Field::Method => texts.set_bytes(Text::RequestType, value, 32),
             Field::Path => {
-                texts.set_bytes(Text::RequestResource, &redact::url(ctx.config, value, TEXT_MAX), TEXT_MAX);
+                // Long polls are recognized by parameter values that redaction drops.
+                self.is_long_poll = ["GET", "POST"].map(|method| is_long_poll(method, value));
+                self.may_take_s = time_allowed_s(value);
+                let path = if is_grpc_method(value) {
+                    value.into()
+                } else {
+                    redact::url(ctx.config, value, TEXT_MAX)
+                };
+                texts.set_bytes(Text::RequestResource, &path, TEXT_MAX);
             }
             Field::Authority => texts.set_bytes(Text::RequestDomain, value, NAME_MAX),
             Field::Host if texts.request_domain().is_empty() => {
@@ -159,7 +170,8 @@ impl Fields {
             Field::Asked(at) => self.asked.push((at, asked_headers::value(ctx.config, value))),
             Field::GrpcStatus => self.grpc_status = number(value),
             Field::GrpcMessage => {
-                self.grpc_message = redact::quoted(ctx.config, &percent_decoded(value), '"', TEXT_MAX);
+                self.grpc_message =
+                    redact::free_text(ctx.config, &percent_decoded(value), redact::Ids::Mask, TEXT_MAX);
                 if value.len() > TEXT_MAX {
                     mark_cut(&mut self.grpc_message, TEXT_MAX);
                 }
@@ -204,8 +216,9 @@ impl Fields {
         let mut texts = self.texts;
         texts.set(Text::Attributes, &attributes);
         let resource = texts.request_resource().to_owned();
-        let waits = self.waits || is_long_poll(texts.request_type(), resource.as_bytes());
-        let mut may_take_s = time_allowed_s(resource.as_bytes());
+        let waits = self.waits
+            || matches!((texts.request_type(), self.is_long_poll), ("GET", [true, _]) | ("POST", [_, true]));
+        let mut may_take_s = self.may_take_s;
         if grpc {
             let method = resource.rsplit('/').next().unwrap_or_default();
             if sounds_like_stream(method) {
@@ -297,6 +310,22 @@ fn sounds_like_stream(method: &str) -> bool {
         method.strip_prefix(*verb).is_some_and(|rest| !rest.starts_with(|letter: char| letter.is_lowercase()))
     };
     VERBS.iter().any(is_verb)
+}
+
+/// Whether a path is `/package.Service/Method`. Such names are full of abbreviations, and are no tokens.
+fn is_grpc_method(path: &[u8]) -> bool {
+    let mut parts = path.split(|byte| *byte == b'/');
+    let (Some([]), Some(service), Some(method), None) =
+        (parts.next(), parts.next(), parts.next(), parts.next())
+    else {
+        return false;
+    };
+    let is_type = |name: &[u8]| {
+        name.first().is_some_and(u8::is_ascii_uppercase) && name.iter().all(u8::is_ascii_alphanumeric)
+    };
+    let Some(dot) = memchr::memrchr(b'.', service) else { return false };
+    let is_package = |byte: &u8| matches!(byte, b'a'..=b'z' | b'0'..=b'9' | b'.' | b'_');
+    service[..dot].iter().all(is_package) && is_type(&service[dot + 1..]) && is_type(method)
 }
 
 fn number(value: &[u8]) -> Option<i32> {

@@ -109,16 +109,32 @@ fn headers_become_fields() {
         (ToServer, [start(), request.clone()].concat()),
         (ToClient, [frame(4, 0, 0, &[]), headers(1, false, &response), data(1, true, b"no")].concat()),
     ];
-    let talker = check(&turns, &["POST /users/42?access_token=?&x=1 Session ServerError 503 1"]);
+    let talker = check(&turns, &["POST /users/42?access_token=?&x=? Session ServerError 503 1"]);
     let session = &talker.sessions[0];
     assert_eq!((session.protocol, session.version), (L7Protocol::Http2, "2"));
     assert_eq!((session.texts.endpoint(), session.texts.request_domain()), ("/users/*", "shop.example"));
-    assert_eq!((session.texts.user_agent(), session.texts.referer()), ("curl/8", "http://?@r.example/x"));
+    assert_eq!((session.texts.user_agent(), session.texts.referer()), ("curl/8", "http://*@r.example/x"));
     assert_eq!(session.texts.http_proxy_client(), "10.0.0.1");
     assert_eq!((session.texts.x_request_id_request(), session.texts.x_request_id_response()), ("r-1", "r-2"));
     assert_eq!((session.texts.trace_id(), session.texts.span_id()), (&trace[3..35], &trace[36..52]));
     assert_eq!((session.request_id, session.request_length), (1, request.len() as u64));
     assert!(!format!("{session:?}").contains("secret"));
+}
+
+#[test]
+fn redaction_spares_grpc_names_and_long_polls() {
+    let session = |method, path| {
+        let request = [start(), headers(1, true, &[(":path", path), (":method", method)])].concat();
+        let response = [frame(4, 0, 0, &[]), headers(1, true, &[(":status", "200")])].concat();
+        let mut talker = Talker::new(Transport::Tcp, 80, Config::default());
+        talker.client(0, request).server(1, response);
+        talker.sessions.remove(0)
+    };
+    let method = "/acme.v1.S3Svc/GetS3ObjByIdV2";
+    assert_eq!(session("POST", method).texts.request_resource(), method);
+    let poll = session("GET", "/socket.io/?transport=polling");
+    assert_eq!(poll.texts.request_resource(), "/socket.io/?transport=?");
+    assert!(poll.waiting_duration.is_some());
 }
 
 #[test]
@@ -188,7 +204,7 @@ fn calls_end_with_the_status_in_their_trailer() {
             "Get /shop.Cart/Get Session ServerError 502 1",
         ],
     );
-    assert_eq!(talker.sessions[1].texts.response_exception(), "no cart \"?\"");
+    assert_eq!(talker.sessions[1].texts.response_exception(), "no cart ?");
     assert_eq!(talker.sessions[0].protocol, L7Protocol::Grpc);
     assert_eq!(
         (talker.sessions[0].texts.endpoint(), talker.sessions[0].texts.request_domain()),

@@ -376,7 +376,10 @@ fn failure(config: &Config, rest: &[u8]) -> Outcome {
         [b'#', state @ ..] if state.len() >= 5 => state.split_at(5),
         _ => (&[][..], rest),
     };
-    let exception = redact::quoted(config, message, '\'', TEXT_MAX);
+    // SIGNAL takes any text, which applications build from data.
+    let is_signal = matches!(code, 1642..=1644) || state.starts_with(b"45");
+    let message = if is_signal && config.redact { redact::GONE.as_bytes() } else { message };
+    let exception = redact::database_error(config, message, TEXT_MAX);
     Outcome { status: blame(code, state), code: i32::from(code), exception }
 }
 

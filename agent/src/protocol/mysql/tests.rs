@@ -98,7 +98,10 @@ fn errors_name_number_and_text_without_values() {
     talker.client(1, query("insert into t values (1)")).server(2, &error);
     let session = &talker.sessions[0];
     assert_eq!((session.status, session.response_code), (ResponseStatus::ClientError, 1062));
-    assert_eq!(session.texts.response_exception(), "Duplicate entry '?' for key '?'");
+    assert_eq!(session.texts.response_exception(), "Duplicate entry ?");
+    let signal = reply(&[b"\xff\x6c\x06#45000wrong password sesame"]);
+    talker.client(3, query("call login()")).server(4, &signal);
+    assert_eq!(talker.sessions[1].texts.response_exception(), "?");
 }
 
 #[test]

@@ -276,17 +276,23 @@ fn unknown(exception: &str) -> Outcome {
 /// Reads SQL state and text from an error's fields.
 fn failure(config: &Config, mut fields: &[u8]) -> Outcome {
     let (mut state, mut message) = (&b""[..], &b""[..]);
+    let mut is_raised = false;
     while let [field @ (b'A'..=b'z'), rest @ ..] = fields {
         let (value, rest) = until_zero(rest);
         fields = rest;
         match field {
             b'C' => state = value,
             b'M' => message = value,
+            b'R' => is_raised = value == b"exec_stmt_raise",
             _ => {}
         }
     }
     let state = text(state, 5);
-    let message = redact::quoted(config, message, '"', TEXT_MAX);
+    // RAISE takes any text, which applications build from data.
+    if config.redact && (is_raised || state.starts_with("P0")) {
+        message = redact::GONE.as_bytes();
+    }
+    let message = redact::database_error(config, message, TEXT_MAX);
     let exception = if state.is_empty() { message } else { format!("{state}: {message}") };
     Outcome { status: blame(&state), code: state.parse().unwrap_or(0), exception }
 }

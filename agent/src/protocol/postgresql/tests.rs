@@ -123,8 +123,14 @@ fn errors_tell_state_and_text_without_values() {
     let texts: Vec<_> = talker.sessions.iter().map(|session| session.texts.response_exception()).collect();
     assert_eq!(
         texts,
-        ["42601: syntax error at or near \"?\"", "57014: canceling statement", "42P01: no relation"]
+        ["42601: syntax error at or near ?", "57014: canceling statement", "42P01: no relation"]
     );
+    let raised = [error("P0001", "wrong password sesame"), ready()].concat();
+    let talker = check(
+        &[(ToServer, query("select 1")), (ToClient, raised)],
+        &["QUERY select ? Session ServerError 0 1"],
+    );
+    assert_eq!(talker.sessions[0].texts.response_exception(), "P0001: ?");
 }
 
 #[test]

@@ -1,7 +1,7 @@
 //! Redis commands: their names, and which of their arguments may be shown without revealing values.
 
 use super::{View, name};
-use crate::protocol::text::{CUT, TEXT_MAX, shorten, text};
+use crate::protocol::text::{CUT, TEXT_MAX, shorten};
 use crate::protocol::{Envelope, Request};
 use crate::session::{Config, Text, Texts, redact};
 
@@ -58,7 +58,7 @@ impl Command {
             match self.shown {
                 Shown::First(count) if self.count > count => self.line.push('?'),
                 _ => {
-                    self.line.push_str(&text(bytes, ARGUMENT_MAX));
+                    self.line.push_str(&redact::free_text(config, bytes, redact::Ids::Mask, ARGUMENT_MAX));
                     self.line.extend((length > bytes.len() as u64).then_some(CUT));
                 }
             }
@@ -73,12 +73,9 @@ impl Command {
     }
 
     /// Makes the request. Its last piece has `size` bytes, of which `have` were captured.
-    pub(super) fn finish(self, config: &Config, view: View<'_>, size: u64, have: u64) -> Request {
+    pub(super) fn finish(self, view: View<'_>, size: u64, have: u64) -> Request {
         let Command { name, mut line, waits, start: (start_time, tcp_seq, offset, captured), .. } = self;
         shorten(&mut line, TEXT_MAX);
-        if config.redact {
-            redact::known_secrets(&mut line);
-        }
         let mut texts = Texts::default();
         texts.set(Text::RequestType, &name);
         texts.set(Text::RequestResource, &line);

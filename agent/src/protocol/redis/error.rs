@@ -13,9 +13,13 @@ pub(super) fn outcome(config: &Config, bytes: &[u8]) -> Outcome {
         _ => return Outcome { status: ResponseStatus::Normal, code: 0, exception: String::new() },
     };
     let end = message.iter().position(|byte| matches!(byte, b'\r' | b'\n')).unwrap_or(message.len());
-    let exception = redact::quoted(config, &message[..end], '\'', NAME_MAX);
     let is_full = message.starts_with(b"ERR max number of clients");
     let status = if is_full { ResponseStatus::ServerError } else { blame(&message[..end]) };
+    let exception = match status {
+        // A redirection has only a slot and an address.
+        ResponseStatus::Normal => redact::free_text(config, &message[..end], redact::Ids::Mask, NAME_MAX),
+        _ => redact::database_error(config, &message[..end], NAME_MAX),
+    };
     Outcome { status, code: 0, exception }
 }
 

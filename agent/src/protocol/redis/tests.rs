@@ -94,7 +94,7 @@ fn errors_tell_who_failed() {
         assert_eq!((session.status, session.texts.response_exception()), (status, exception));
         assert_eq!(session.texts.response_result(), "Error");
     }
-    check("-ERR unknown command 'x'\r\n", ResponseStatus::ClientError, "ERR unknown command '?'");
+    check("-ERR unknown command 'x'\r\n", ResponseStatus::ClientError, "ERR unknown command ?");
     check("-WRONGTYPE bad\r\n", ResponseStatus::ClientError, "WRONGTYPE bad");
     check("-LOADING dataset\r\n", ResponseStatus::ServerError, "LOADING dataset");
     check("-MOVED 1 a:1\r\n", ResponseStatus::Normal, "MOVED 1 a:1");

@@ -198,7 +198,7 @@ fn requests_that_ask_to_wait_have_no_response_time() {
     talker.server(DAY, OK).client(DAY, "GET /v1/kv/a HTTP/1.1\r\n\r\n").server(DAY + 5, OK);
     talker.client(DAY + 7, "GET /b HTTP/1.1\r\nPrefer: wait=10\r\n\r\n").server(DAY + 9, OK);
     talker.check(&[
-        "GET /v1/kv/a?index=7&wait=60s Session Normal 200 -",
+        "GET /v1/kv/a?index=?&wait=60s Session Normal 200 -",
         "GET /v1/kv/a Session Normal 200 5",
         "GET /b Session Normal 200 -",
     ]);
@@ -277,7 +277,7 @@ fn a_connection_that_ends_before_the_answer_is_a_failure_of_who_ended_it() {
     Talker::tcp(80)
         .client(1, poll)
         .ended_by(ToServer, 8)
-        .check(&["GET /v1/kv/a?index=7&wait=60s Request Unknown 0 -"]);
+        .check(&["GET /v1/kv/a?index=?&wait=60s Request Unknown 0 -"]);
     let stream = "HTTP/1.1 200 OK\r\nTransfer-Encoding: chunked\r\n\r\n1\r\nx\r\n";
     Talker::tcp(80)
         .client(1, ask)

@@ -141,25 +141,25 @@ type Watch = BoxStream<'static, (Sort, watcher::Result<watcher::Event<Object>>)>
 type Head = PartialObjectMeta<DynamicObject>;
 
 /// Follows all objects that are read.
-pub(super) fn watch(client: &Client) -> Vec<Watch> {
+pub(super) fn watch(client: &Client, env_allowlist: &[String]) -> Vec<Watch> {
     vec![
-        follow::<core::Namespace, Head>(client, Sort::Namespace),
-        follow::<core::Node, Node>(client, Sort::Node),
-        follow::<apps::Deployment, Head>(client, Sort::Deployment),
-        follow::<apps::StatefulSet, Head>(client, Sort::StatefulSet),
-        follow::<apps::DaemonSet, Head>(client, Sort::DaemonSet),
-        follow::<batch::CronJob, Head>(client, Sort::CronJob),
-        follow::<apps::ReplicaSet, Head>(client, Sort::ReplicaSet),
-        follow::<batch::Job, Head>(client, Sort::Job),
-        follow::<networking::Ingress, Ingress>(client, Sort::Ingress),
-        follow::<core::Service, Service>(client, Sort::Service),
-        follow::<discovery::EndpointSlice, DynamicObject>(client, Sort::EndpointSlice),
-        follow::<core::Pod, Pod>(client, Sort::Pod),
+        follow::<core::Namespace, Head>(client, Sort::Namespace, &[]),
+        follow::<core::Node, Node>(client, Sort::Node, &[]),
+        follow::<apps::Deployment, Head>(client, Sort::Deployment, &[]),
+        follow::<apps::StatefulSet, Head>(client, Sort::StatefulSet, &[]),
+        follow::<apps::DaemonSet, Head>(client, Sort::DaemonSet, &[]),
+        follow::<batch::CronJob, Head>(client, Sort::CronJob, &[]),
+        follow::<apps::ReplicaSet, Head>(client, Sort::ReplicaSet, &[]),
+        follow::<batch::Job, Head>(client, Sort::Job, &[]),
+        follow::<networking::Ingress, Ingress>(client, Sort::Ingress, &[]),
+        follow::<core::Service, Service>(client, Sort::Service, &[]),
+        follow::<discovery::EndpointSlice, DynamicObject>(client, Sort::EndpointSlice, &[]),
+        follow::<core::Pod, Pod>(client, Sort::Pod, env_allowlist),
     ]
 }
 
 /// Follows the objects that the API calls `T`, and reads them as `K`.
-fn follow<T, K>(client: &Client, sort: Sort) -> Watch
+fn follow<T, K>(client: &Client, sort: Sort, env_allowlist: &[String]) -> Watch
 where
     T: Resource<DynamicType = ()>,
     K: Resource<DynamicType = ApiResource> + Read + Clone + Debug + DeserializeOwned + Send + 'static,
@@ -170,23 +170,24 @@ where
         wanted = wanted.labels(WRITTEN_BY_HAND);
     }
     let events = watcher(api, wanted).default_backoff();
-    events.map(move |event| (sort, event.map(|event| read(sort, event)))).boxed()
+    let env_allowlist = env_allowlist.to_vec();
+    events.map(move |event| (sort, event.map(|event| read(sort, event, &env_allowlist)))).boxed()
 }
 
-fn read<K: Resource + Read>(sort: Sort, event: watcher::Event<K>) -> watcher::Event<Object> {
+fn read<K: Resource + Read>(sort: Sort, event: watcher::Event<K>, env: &[String]) -> watcher::Event<Object> {
     match event {
-        watcher::Event::Apply(object) => watcher::Event::Apply(Object::new(sort, object)),
-        watcher::Event::Delete(object) => watcher::Event::Delete(Object::new(sort, object)),
+        watcher::Event::Apply(object) => watcher::Event::Apply(Object::new(sort, object, env)),
+        watcher::Event::Delete(object) => watcher::Event::Delete(Object::new(sort, object, env)),
         watcher::Event::Init => watcher::Event::Init,
-        watcher::Event::InitApply(object) => watcher::Event::InitApply(Object::new(sort, object)),
+        watcher::Event::InitApply(object) => watcher::Event::InitApply(Object::new(sort, object, env)),
         watcher::Event::InitDone => watcher::Event::InitDone,
     }
 }
 
 impl Object {
-    pub(super) fn new<K: Resource + Read>(sort: Sort, mut object: K) -> Self {
+    pub(super) fn new<K: Resource + Read>(sort: Sort, mut object: K, env_allowlist: &[String]) -> Self {
         let details = object.details();
-        let environment = object.environment();
+        let environment = object.environment(env_allowlist);
         let head = std::mem::take(object.meta_mut());
         let owner = head.owner_references.into_iter().flatten().find(|owner| owner.controller == Some(true));
         let uid = head.uid.unwrap_or_default();
@@ -228,7 +229,7 @@ pub(super) trait Read {
         Details::None
     }
 
-    fn environment(&self) -> Vec<(String, String)> {
+    fn environment(&self, _allowlist: &[String]) -> Vec<(String, String)> {
         Vec::new()
     }
 }
@@ -310,10 +311,10 @@ impl Read for Pod {
         }
     }
 
-    fn environment(&self) -> Vec<(String, String)> {
+    fn environment(&self, allowlist: &[String]) -> Vec<(String, String)> {
         let variables = self.spec.containers.iter().flat_map(|container| &container.env);
         let plain = variables.filter_map(|Variable { name, value }| {
-            Some((name.clone(), redact::variable(name, value.as_deref()?).to_owned()))
+            Some((name.clone(), redact::variable(allowlist, name, value.as_deref()?)))
         });
         plain.collect()
     }
@@ -448,7 +449,7 @@ impl Read for DynamicObject {
 #[cfg(test)]
 pub(super) fn from_json(sort: Sort, json: serde_json::Value) -> Object {
     fn read<K: Resource + Read + DeserializeOwned>(sort: Sort, json: serde_json::Value) -> Object {
-        Object::new(sort, serde_json::from_value::<K>(json).unwrap())
+        Object::new(sort, serde_json::from_value::<K>(json).unwrap(), &["LEVEL".to_owned()])
     }
     match sort {
         Sort::Node => read::<Node>(sort, json),

@@ -1,0 +1,107 @@
+//! What a node can and cannot change on a host.
+
+use super::*;
+use crate::{Remote, changes};
+
+const HOST: &str = r#"
+capture = { interfaces = ["eth0", "eth1"] }
+ebpf = { enabled = "off", tls = false, only_ports = [80], excluded_processes = ["vault"] }
+profile = { on_cpu = false, excluded_processes = ["vault"] }
+session = { redact_patterns = ["acct-\\d+"], attribute_headers = ["x-plan"] }
+"#;
+
+/// The keys that change with their new values, and the refused keys.
+fn apply(remote: &str) -> (Vec<String>, Vec<String>) {
+    let host = Config::parse(HOST).unwrap();
+    let (config, refused) = Remote::parse(remote).unwrap().over(&host).unwrap();
+    let changes = changes(&host, &config).into_iter();
+    (
+        changes.map(|change| format!("{} = {}", change.key, change.new)).collect(),
+        refused.into_iter().map(|refused| refused.key).collect(),
+    )
+}
+
+#[test]
+fn every_setting_has_a_rule() {
+    let mut keys = Vec::new();
+    for (key, value) in Table::try_from(Config::default()).unwrap() {
+        match value {
+            Value::Table(section) if rule(&key) != Some(Rule::Local) => {
+                keys.extend(section.keys().map(|name| format!("{key}.{name}")));
+            }
+            _ => keys.push(key),
+        }
+    }
+    keys.push("token_file".to_owned());
+    keys.sort();
+    let mut classified: Vec<&str> = RULES.iter().map(|(key, _)| *key).collect();
+    classified.sort_unstable();
+    assert_eq!(keys, classified, "decide in floor::RULES how a node may change each setting");
+}
+
+#[test]
+fn a_node_cannot_go_beyond_the_host() {
+    for remote in [
+        "session.redact = false",
+        "session.redact_patterns = []",
+        r#"session.request_id_headers = ["x-vault-key"]"#,
+        r#"session.trace_headers = ["traceparent", "x-auth"]"#,
+        r#"session.attribute_headers = ["ocp-apim-subscription-key"]"#,
+        r#"guard.memory_max = "9000 GiB""#,
+        "guard.cpu_percent_max = 101",
+        "guard.disk_free_min = 0",
+        "guard.request_rows_max = 0",
+        r#"spool.bytes_max = "9000 GiB""#,
+        r#"spool.flush_interval = "1ms""#,
+        r#"capture.ring = "900 GiB""#,
+        "capture.excluded_ports = []",
+        "capture.interfaces = []",
+        r#"capture.interfaces = ["lo"]"#,
+        r#"ebpf.enabled = "auto""#,
+        "ebpf.tls = true",
+        "ebpf.only_ports = [80, 443]",
+        "ebpf.excluded_processes = []",
+        "profile.on_cpu = true",
+        "profile.excluded_processes = []",
+    ] {
+        let key = remote.split(' ').next().unwrap().to_owned();
+        assert_eq!(apply(remote), (vec![], vec![key]), "{remote}");
+    }
+}
+
+#[test]
+fn a_node_can_tighten() {
+    for remote in [
+        "enabled = false",
+        r#"guard.memory_max = "128 MiB""#,
+        r#"guard.disk_free_min = "1 GiB""#,
+        "guard.request_rows_max = 5",
+        r#"spool.flush_interval = "1s""#,
+        r#"capture.interfaces = ["eth1"]"#,
+        r#"ebpf.only_processes = ["nginx"]"#,
+        "session.query_allowlist = []",
+        r#"session.attribute_headers = ["X-Plan", "content-type"]"#,
+        "profile.off_cpu = true",
+    ] {
+        assert_eq!(apply(remote), (vec![remote.to_owned()], vec![]));
+    }
+}
+
+#[test]
+fn lists_are_combined_and_allowed_settings_apply_beside_refused_ones() {
+    let (changed, refused) = apply(
+        r#"
+        enabled = false
+        ebpf.excluded_processes = ["curl"]
+        session = { redact = false, query_allowlist = ["page", "password"], redact_patterns = ["x"] }
+        "#,
+    );
+    let expected = [
+        r#"ebpf.excluded_processes = ["vault", "curl"]"#,
+        "enabled = false",
+        r#"session.query_allowlist = ["page"]"#,
+        r#"session.redact_patterns = ['acct-\d+', "x"]"#,
+    ];
+    assert_eq!(changed, expected);
+    assert_eq!(refused, ["session.query_allowlist", "session.redact"]);
+}
