@@ -66,7 +66,6 @@ fn read_with_parents(pid: u32, stat: &Stat, parents: u32) -> Process {
         start_ticks: stat.start_ticks,
         started: started(host_started(), stat.start_ticks),
         name: read_name(pid, &stat.comm, &arguments, &status, owner.name, parents),
-        command_line: process::command_line(&arguments),
         unit: if unit.is_empty() { owner.service.unwrap_or_default() } else { unit },
         container_id,
         user_id: process::parse_user_id(&status).unwrap_or(0),
