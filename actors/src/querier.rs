@@ -5,7 +5,8 @@
 //! one more is refused; rows, bytes, time and memory of each are limited by the engine. On failure: the error
 //! says whose fault it is; nothing is tried again. A query whose caller is gone ends.
 //!
-//! Compiling and shaping happen where the caller runs; the actor decides which statement runs when.
+//! A few statements at a time are compiled on blocking threads. Results are shaped where the caller runs; the
+//! actor decides which statement runs when.
 
 mod answer;
 pub mod flame;
@@ -23,9 +24,12 @@ use std::{
     time::Duration,
 };
 
-use metaflow_query::{Compiled, Limits, Request};
+use metaflow_query::{Compiled, Limits, Regexes, Request};
 use ractor::{Actor, ActorProcessingErr, ActorRef};
-use tokio::{sync::oneshot, task::JoinSet};
+use tokio::{
+    sync::{Semaphore, oneshot},
+    task::{JoinSet, spawn_blocking},
+};
 
 use crate::{
     store::{self, Store},
@@ -42,6 +46,10 @@ const RESULT_BUFFER_BYTES: usize = 1 << 20;
 
 /// What the engine is given beyond a query's own time to stop by itself before the call is given up.
 const GRACE: Duration = Duration::from_secs(2);
+
+/// Statements that are compiled at a time. Most take under a millisecond, so this only limits the CPU and
+/// memory that expensive ones can take from ingestion.
+const COMPILING_MAX: usize = 2;
 
 pub enum Msg {
     /// Runs a statement, or lets it wait for its turn.
@@ -133,6 +141,7 @@ pub struct Querier<S> {
     source: Arc<S>,
     config: Config,
     load: Arc<Load>,
+    compiling: Arc<Semaphore>,
 }
 
 /// Queries at this moment.
@@ -149,14 +158,20 @@ impl<S> Clone for Querier<S> {
             source: Arc::clone(&self.source),
             config: self.config.clone(),
             load: Arc::clone(&self.load),
+            compiling: Arc::clone(&self.compiling),
         }
     }
 }
 
 impl<S: Source> Querier<S> {
     pub async fn start(supervisor: &Supervisor, source: S, config: Config) -> anyhow::Result<Self> {
-        let querier =
-            Self { mailbox: Mailbox::default(), source: Arc::new(source), config, load: Arc::default() };
+        let querier = Self {
+            mailbox: Mailbox::default(),
+            source: Arc::new(source),
+            config,
+            load: Arc::default(),
+            compiling: Arc::new(Semaphore::new(COMPILING_MAX)),
+        };
         // Callers hear that their query failed, and ask again.
         supervisor.start_actor("querier", querier.clone(), &querier.mailbox, || ()).await?;
         Ok(querier)
@@ -184,7 +199,35 @@ impl<S: Source> Querier<S> {
 
     /// The same for someone who has a time zone.
     pub async fn answer_request(&self, sql: &str, request: &Request<'_>) -> Result<Answer, Error> {
-        self.answer_compiled(metaflow_query::compile(sql, request)?).await
+        self.answer_compiled(self.compile(sql, request).await?).await
+    }
+
+    async fn compile(&self, sql: &str, request: &Request<'_>) -> Result<Compiled, Error> {
+        let turn = tokio::time::timeout(self.config.timeout, Arc::clone(&self.compiling).acquire_owned());
+        let Ok(Ok(turn)) = turn.await else {
+            return Err(Error::Busy { running: self.running(), waiting: self.waiting() });
+        };
+        let Request { database, now_seconds, timezone } = *request;
+        let (sql, database, timezone) =
+            (sql.to_owned(), database.map(str::to_owned), timezone.map(str::to_owned));
+        let compiled = spawn_blocking(move || {
+            // Held here, because the thread keeps working when the caller disconnects.
+            let _turn = turn;
+            let request =
+                Request { database: database.as_deref(), now_seconds, timezone: timezone.as_deref() };
+            metaflow_query::compile(&sql, &request)
+        });
+        Ok(compiled.await.map_err(|error| Error::Unavailable(format!("failed to compile: {error}")))??)
+    }
+
+    async fn validate(&self, regexes: &Regexes, limits: &Limits) -> Result<(), Error> {
+        let Some(probe) = regexes.probe() else { return Ok(()) };
+        match self.run(&probe, &Limits { rows: 1, ..*limits }).await {
+            Err(Error::Store(message)) => {
+                Err(regexes.explain(&message).map_or(Error::Store(message), Error::Refused))
+            }
+            result => result.map(drop),
+        }
     }
 
     async fn answer_compiled(&self, compiled: Compiled) -> Result<Answer, Error> {
@@ -200,7 +243,8 @@ impl<S: Source> Querier<S> {
                     }
                 }
             }
-            Compiled::Select { sql, columns, limits, notes } => {
+            Compiled::Select { sql, columns, limits, notes, regexes } => {
+                self.validate(&regexes, &limits).await?;
                 let body = self.run(&sql, &limits).await?;
                 Ok(Answer { notes, ..Answer::from_store(columns, &body)? })
             }
@@ -255,6 +299,8 @@ impl<S: Source> Querier<S> {
                 159 | 160 => Error::TimedOut(self.config.timeout),
                 // TOO_MANY_ROWS, TOO_MANY_BYTES, MEMORY_LIMIT_EXCEEDED, TOO_MANY_ROWS_OR_BYTES.
                 158 | 307 | 241 | 396 => Error::TooLarge(message),
+                // TOO_DEEP_SUBQUERIES, TOO_DEEP_AST, TOO_BIG_AST, TOO_DEEP_RECURSION.
+                162 | 167 | 168 | 306 => Error::TooLarge(message),
                 // TOO_MANY_SIMULTANEOUS_QUERIES: of a server that others ask too.
                 // ALL_CONNECTION_TRIES_FAILED: a shard of a ClickHouse cluster is away.
                 202 | 279 => Error::Unavailable(message),

@@ -161,3 +161,14 @@ async fn a_query_under_way_fails_with_the_actor_and_the_next_is_answered() {
     };
     tokio::time::timeout(Duration::from_secs(20), again).await.expect("the querier runs again");
 }
+
+#[tokio::test]
+async fn compilation_waits_for_a_turn_and_gives_up_after_the_timeout() {
+    let mut querier = querier(None).await;
+    querier.config.timeout = Duration::from_millis(20);
+    let turns = querier.compiling.acquire_many(COMPILING_MAX as u32).await.unwrap();
+    let refused = querier.answer("SHOW TABLES", None, 0).await;
+    assert!(matches!(refused, Err(Error::Busy { .. })), "{refused:?}");
+    drop(turns);
+    querier.answer("SHOW TABLES", None, 0).await.unwrap();
+}

@@ -10,6 +10,7 @@ use sqlparser::ast::Expr;
 use crate::{
     Error,
     attribute::{self, Attribute, OfResource},
+    budget::Budget,
     clock::Clock,
     condition::{self, Relation, Subjects, literals},
     expr::{self, Literal, bare, calculation, call, constant, name, refuse, start},
@@ -28,6 +29,7 @@ pub(crate) struct Scope<'a> {
     /// Selected columns: a filter may use their aliases.
     pub(crate) items: &'a [Item],
     pub(crate) clock: &'a Clock,
+    pub(crate) budget: &'a Budget,
 }
 
 /// What a comparison is about.
@@ -58,7 +60,12 @@ impl Subjects for Scope<'_> {
         }
         let all = |one: &dyn Fn(&Comparison<'_>) -> Result<Sql, Error>| {
             let comparisons = relations.iter().zip(&values).map(|(relation, values)| {
-                one(&Comparison { operator: relation.operator, values, clock: self.clock })
+                one(&Comparison {
+                    operator: relation.operator,
+                    values,
+                    clock: self.clock,
+                    budget: self.budget,
+                })
             });
             Ok(Sql::all(comparisons.collect::<Result<_, Error>>()?))
         };
@@ -131,7 +138,11 @@ fn subject(expr: &Expr, scope: &Scope<'_>) -> Result<Subject, Error> {
     match aliased {
         // An alias of itself would go round for ever.
         Some(item) if expr::name(&item.expr).is_none_or(|inner| inner != text) => {
-            subject(&item.expr, &Scope { items: &[], ..*scope })
+            let subject = subject(&item.expr, &Scope { items: &[], ..*scope })?;
+            if let Subject::Metric(sql) | Subject::Attribute(Attribute::OfRow(sql)) = &subject {
+                scope.budget.charge(sql, expr)?;
+            }
+            Ok(subject)
         }
         // Attributes come last, because nearly every name with a point can be one.
         _ => match attribute::find(scope.family, &text, at)? {

@@ -8,6 +8,7 @@
 //! Leaves out: running the statement, and the formats of answers (`actors::querier`).
 
 mod attribute;
+mod budget;
 mod clock;
 mod condition;
 mod error;
@@ -15,6 +16,7 @@ mod expr;
 mod filter;
 mod metric;
 mod range;
+mod regexes;
 mod select;
 mod show;
 mod sql;
@@ -22,8 +24,10 @@ mod statement;
 mod tag;
 mod tokens;
 
+use budget::Budget;
 use clock::Clock;
 pub use error::Error;
+pub use regexes::Regexes;
 
 /// A text longer than this is refused; the longest statement of a real dashboard is a tenth of it.
 pub const TEXT_BYTES_MAX: usize = 64 * 1024;
@@ -54,6 +58,8 @@ pub enum Compiled {
         /// What the asker must know to read the answer, in sentences: a width of buckets that was changed, a
         /// time zone that counted.
         notes: Vec<String>,
+        /// To be validated before the statement runs.
+        regexes: Regexes,
     },
     /// The answer itself: what `SHOW` lists stands in the catalogue. `more` is a statement for the store,
     /// whose rows belong behind these.
@@ -120,10 +126,15 @@ pub fn compile(sql: &str, request: &Request<'_>) -> Result<Compiled, Error> {
 
 fn compiled(sql: &str, request: &Request<'_>) -> Result<Compiled, Error> {
     let clock = Clock::new(request)?;
+    let budget = Budget::default();
     let mut compiled = match statement::parse(sql)? {
-        statement::Statement::Select(statement) => select::compile(&statement, request, &clock),
-        statement::Statement::Show(statement) => show::compile(&statement, request, &clock),
+        statement::Statement::Select(statement) => select::compile(&statement, request, &clock, &budget),
+        statement::Statement::Show(statement) => show::compile(&statement, request, &clock, &budget),
     }?;
+    if let Compiled::Select { sql, regexes, .. } = &mut compiled {
+        budget::check_length(sql)?;
+        *regexes = budget.into_regexes();
+    }
     if let (Compiled::Select { notes, .. }, Some(zone)) = (&mut compiled, clock.counted_zone()) {
         notes.push(format!("dates without an offset are in the time zone {zone}"));
     }
@@ -144,7 +155,7 @@ pub fn compile_names(ids: &[(u8, u64)]) -> Compiled {
     // A name may be there twice until parts are merged.
     let limits = limits(ROWS_MAX);
     let columns = names.map(column).to_vec();
-    Compiled::Select { sql: sql::names(ids), columns, limits, notes: vec![] }
+    Compiled::Select { sql: sql::names(ids), columns, limits, notes: vec![], regexes: Regexes::default() }
 }
 
 fn limits(rows: u64) -> Limits {

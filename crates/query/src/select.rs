@@ -23,7 +23,8 @@ use metaflow_schema::{
 };
 
 use crate::{
-    ColumnKind, Compiled, Error, ROWS_DEFAULT, Request, ResultColumn,
+    ColumnKind, Compiled, Error, ROWS_DEFAULT, Regexes, Request, ResultColumn,
+    budget::Budget,
     clock::Clock,
     expr::{bare, check, refuse, start},
     filter,
@@ -60,6 +61,7 @@ pub(crate) struct Compiler<'a> {
     bucket_micros: Option<u64>,
     fill_with: Option<bucket::Empty>,
     clock: &'a Clock,
+    budget: &'a Budget,
     registry: Registry,
     /// The statement groups rows; else it lists them.
     grouped: bool,
@@ -107,7 +109,12 @@ pub(crate) struct Ordering {
     pub(crate) descending: bool,
 }
 
-pub(crate) fn compile(statement: &Select, request: &Request<'_>, clock: &Clock) -> Result<Compiled, Error> {
+pub(crate) fn compile(
+    statement: &Select,
+    request: &Request<'_>,
+    clock: &Clock,
+    budget: &Budget,
+) -> Result<Compiled, Error> {
     for expr in expressions(statement) {
         check(expr)?;
     }
@@ -130,6 +137,7 @@ pub(crate) fn compile(statement: &Select, request: &Request<'_>, clock: &Clock) 
         bucket_micros: bucket.map(|bucket| bucket.micros),
         fill_with: bucket.and_then(|bucket| bucket.fill),
         clock,
+        budget,
         registry: Registry::default(),
         grouped,
         outputs: vec![],
@@ -143,7 +151,8 @@ pub(crate) fn compile(statement: &Select, request: &Request<'_>, clock: &Clock) 
         .zip(compiler.names)
         .map(|(output, name)| ResultColumn { name, unit: output.unit.clone(), kind: output.kind })
         .collect();
-    Ok(Compiled::Select { sql: render::statement(&plan), columns, limits: crate::limits(limit), notes })
+    let (sql, limits) = (render::statement(&plan), crate::limits(limit));
+    Ok(Compiled::Select { sql, columns, limits, notes, regexes: Regexes::default() })
 }
 
 fn expressions(statement: &Select) -> impl Iterator<Item = &Expr> {
@@ -232,13 +241,13 @@ impl<'a> Compiler<'a> {
 
     /// What conditions on rows are resolved in.
     fn scope(&self) -> filter::Scope<'a> {
-        filter::Scope { family: self.family, items: self.items, clock: self.clock }
+        filter::Scope { family: self.family, items: self.items, clock: self.clock, budget: self.budget }
     }
 
     /// The value that groups or orders: `2` is the second selected column.
     fn column(&mut self, expr: &Expr) -> Result<Output, Error> {
         match self.position(expr)? {
-            Some(at) => Ok(self.outputs[at].clone()),
+            Some(at) => self.copy(&self.outputs[at], expr),
             None => self.value(expr, true),
         }
     }

@@ -14,6 +14,7 @@ use sqlparser::ast::Expr;
 use crate::{
     ColumnKind, Compiled, Error, ROWS_DEFAULT, Request, ResultColumn, Value,
     attribute::{self, Attribute},
+    budget::Budget,
     clock::Clock,
     condition::{self, Relation, Subjects, literals},
     expr::check,
@@ -28,7 +29,12 @@ use crate::{
 /// What texts can be compared by.
 const TEXT_OPERATORS: &str = "=,!=,in,not in,like,not like,regexp,not regexp";
 
-pub(crate) fn compile(show: &Show, request: &Request<'_>, clock: &Clock) -> Result<Compiled, Error> {
+pub(crate) fn compile(
+    show: &Show,
+    request: &Request<'_>,
+    clock: &Clock,
+    budget: &Budget,
+) -> Result<Compiled, Error> {
     let Show { what, filter, limit: _, offset: _ } = show;
     if let Some(filter) = filter {
         check(filter)?;
@@ -94,7 +100,7 @@ pub(crate) fn compile(show: &Show, request: &Request<'_>, clock: &Clock) -> Resu
                 vec![text(&tag), Value::Integer(value.value.into()), text(value.name), text(value.doc)]
             },
         )),
-        What::TagValues { tag, table } => tag_values(show, tag, table, request, clock),
+        What::TagValues { tag, table } => tag_values(show, tag, table, request, clock, budget),
     }
 }
 
@@ -201,15 +207,16 @@ fn tag_values(
     table: &Name,
     request: &Request<'_>,
     clock: &Clock,
+    budget: &Budget,
 ) -> Result<Compiled, Error> {
     let source = range::source(table, request)?;
     let Some(ends) = tag::find(source.family, &tag.text, tag.span.start)? else {
         return match attribute::find(source.family, &tag.text, tag.span.start)? {
             Some(Attribute::OfResource(attribute)) => {
-                attributes::values_of_resource(show, &attribute, &tag.text, source.family, clock)
+                attributes::values_of_resource(show, &attribute, &tag.text, source.family, clock, budget)
             }
             Some(Attribute::OfRow(value)) => {
-                let (table, condition) = rows_asked(show, &source, clock)?;
+                let (table, condition) = rows_asked(show, &source, clock, budget)?;
                 Ok(attributes::values_of_rows(show, &value, table, condition))
             }
             None => Err(tag::unknown(source.family, &tag.text, tag.span.start)),
@@ -224,7 +231,7 @@ fn tag_values(
         }
         (TagValue::Name { kind, .. }, filter) => {
             let names = source_of(Some(*kind));
-            let asked = Names::new(&tag.text, Sql::Column("name"), source.family, clock);
+            let asked = Names::new(&tag.text, Sql::Column("name"), source.family, clock, budget);
             let of_kind = tag::is_kind(Sql::Column("kind"), *kind);
             if let Some(condition) = asked.condition(filter.as_ref(), of_kind)? {
                 return Ok(from_dictionary(show, names, [Sql::Column("id"), Sql::Column("name")], condition));
@@ -232,7 +239,7 @@ fn tag_values(
         }
         _ => {}
     }
-    let (table, condition) = rows_asked(show, &source, clock)?;
+    let (table, condition) = rows_asked(show, &source, clock, budget)?;
     Ok(from_rows(show, ends, table, condition))
 }
 
@@ -241,8 +248,9 @@ fn rows_asked(
     show: &Show,
     source: &range::Source,
     clock: &Clock,
+    budget: &Budget,
 ) -> Result<(&'static Table, Option<Sql>), Error> {
-    let scope = filter::Scope { family: source.family, items: &[], clock };
+    let scope = filter::Scope { family: source.family, items: &[], clock, budget };
     let condition = show.filter.as_ref().map(|filter| filter::condition(filter, &scope)).transpose()?;
     let range = range::bounds(show.filter.as_ref(), clock)?;
     Ok((source.table(range, None, clock.now_seconds), condition))
@@ -255,13 +263,14 @@ struct Names<'a> {
     text: Sql,
     family: &'static Family,
     clock: &'a Clock,
+    budget: &'a Budget,
     /// Another tag was compared, too.
     others: bool,
 }
 
 impl<'a> Names<'a> {
-    fn new(tag: &'a str, text: Sql, family: &'static Family, clock: &'a Clock) -> Self {
-        Self { tag, text, family, clock, others: false }
+    fn new(tag: &'a str, text: Sql, family: &'static Family, clock: &'a Clock, budget: &'a Budget) -> Self {
+        Self { tag, text, family, clock, budget, others: false }
     }
 
     /// The filter as a condition on names, beside that on their kind; none when it speaks of other tags.
@@ -289,7 +298,12 @@ impl Subjects for Names<'_> {
         let mut conditions = Vec::with_capacity(relations.len());
         for relation in relations {
             let values = literals(&relation.values, self.family, self.clock)?;
-            let comparison = Comparison { operator: relation.operator, values: &values, clock: self.clock };
+            let comparison = Comparison {
+                operator: relation.operator,
+                values: &values,
+                clock: self.clock,
+                budget: self.budget,
+            };
             conditions.push(comparison.on_text(self.text.clone())?);
         }
         Ok(Sql::all(conditions))
@@ -366,5 +380,6 @@ fn finish(show: &Show, mut out: Writer<'_>) -> Compiled {
         columns: columns(&["value", "display_name"]),
         limits: crate::limits(limit),
         notes: vec![],
+        regexes: crate::Regexes::default(),
     }
 }

@@ -9,6 +9,7 @@ use std::fmt::Write as _;
 
 use metaflow_schema::Table;
 
+use crate::budget::SQL_BYTES_MAX;
 use lookups::Lookup;
 pub(crate) use lookups::{attribute_text, json_text, names, source_of};
 
@@ -204,6 +205,35 @@ impl Sql {
         found
     }
 
+    /// The memory of the tree in nodes. A string counts as the nodes that would fit into its bytes.
+    pub(crate) fn weight(&self) -> usize {
+        let sum = |parts: &[Self]| parts.iter().map(Self::weight).sum::<usize>();
+        let string = |text: &str| text.len() / size_of::<Self>();
+        1 + match self {
+            Self::Call(_, parts) | Self::Infix(_, parts) | Self::Tuple(parts) | Self::Array(parts) => {
+                sum(parts)
+            }
+            Self::Lookup(lookup) => {
+                lookup.kind.weight() + lookup.id.weight() + lookup.attribute.as_deref().map_or(0, string)
+            }
+            Self::Not(inner) | Self::Lambda(_, inner) => inner.weight(),
+            Self::In(subject, list) => subject.weight() + sum(list),
+            Self::InDictionary { subject, condition, .. } => subject.weight() + condition.weight(),
+            Self::HasAttributes { kind, id, is_kind, condition: last }
+            | Self::AttributeOfRow { kind, id, is_kind, value: last } => {
+                kind.weight() + id.weight() + is_kind.weight() + last.weight()
+            }
+            Self::Text(text) => string(text),
+            Self::Column(_)
+            | Self::Computed(_)
+            | Self::Key(_)
+            | Self::Aggregate(_)
+            | Self::Variable(_)
+            | Self::Integer(_)
+            | Self::Float(_) => 0,
+        }
+    }
+
     /// Calls `visit` on this and everything under it.
     pub(crate) fn walk(&self, visit: &mut impl FnMut(&Self)) {
         visit(self);
@@ -279,6 +309,11 @@ impl<'a> Writer<'a> {
     }
 
     pub(crate) fn sql(&mut self, sql: &Sql) {
+        // Keys and aggregates are written out at each use, so the text can be far larger than the tree. The
+        // statement is refused for its length afterwards.
+        if self.out.len() > SQL_BYTES_MAX {
+            return;
+        }
         match sql {
             Sql::Column(name) | Sql::Variable(name) => self.raw(name),
             Sql::Computed(expression) => {

@@ -40,7 +40,7 @@ fn anew(golden: &str) -> String {
         writeln!(out, "{separator}--> {line}").unwrap();
         let request = Request { database: None, now_seconds: 1_700_000_000, timezone: Some("Europe/Berlin") };
         match compile(line, &request) {
-            Ok(Compiled::Select { sql, columns, limits, notes }) => {
+            Ok(Compiled::Select { sql, columns, limits, notes, regexes: _ }) => {
                 for column in columns {
                     writeln!(out, "-- {:?} {} [{}]", column.kind, column.name, column.unit).unwrap();
                 }

@@ -269,3 +269,37 @@ fn long_lists_and_chains_are_accepted() {
     let sql = compiled(&format!("SELECT Count(row) FROM l7_flow_log WHERE {}", chain.join(" OR "))).unwrap();
     assert_eq!(sql.matches(" OR ").count(), 299);
 }
+
+/// A sum of `count` terms in balanced brackets, which is shallow however long it is.
+fn sum(term: &str, count: usize) -> String {
+    match count {
+        1 => term.to_owned(),
+        _ => format!("({}+{})", sum(term, count / 2), sum(term, count - count / 2)),
+    }
+}
+
+#[test]
+fn expansions_that_multiply_are_refused() {
+    let list = |entry: &str, count: usize| vec![entry; count].join(",");
+    let (rows, groups, uses) = (sum("rrt", 128), sum("Avg(rrt)", 64), sum("a", 128));
+    let (ones, long) = (list("1", 3_000), "x".repeat(20_000));
+    let selects = [
+        format!("{rows} AS a FROM l7_flow_log WHERE {uses} > ({ones})"),
+        format!("{rows} AS a FROM l7_flow_log WHERE {uses} > 1"),
+        format!("rrt FROM l7_flow_log WHERE {rows} > ({ones})"),
+        format!("{groups} AS a FROM l7_flow_log HAVING {uses} > ({ones})"),
+        format!("{groups} AS a FROM l7_flow_log ORDER BY {uses}, {uses}"),
+        format!("countIf({} > ({ones})) FROM l7_flow_log", sum("rrt", 32)),
+        format!("countIf(rrt IN ({ones})) AS a FROM l7_flow_log HAVING {uses} > 1"),
+        format!("rrt FROM l7_flow_log WHERE `attribute.{long}` > ({ones})"),
+        format!("rrt FROM l7_flow_log WHERE Enum(l7_protocol) > ({})", list("'a'", 10_000)),
+        format!("rrt FROM l7_flow_log WHERE auto_service > ({})", list("'a'", 10_000)),
+        format!("Any({}) FROM l7_flow_log", list("\"pod_0\"", 5_000)),
+    ];
+    let show = format!("SHOW TAG pod VALUES FROM l7_flow_log WHERE {rows} > ({ones})");
+    for text in selects.iter().map(|select| format!("SELECT {select}")).chain([show]) {
+        let result = compile(&text, &Request { database: None, now_seconds: 0, timezone: None });
+        let message = result.err().map(|error| error.message).unwrap_or_default();
+        assert!(message.contains("too complex"), "{}: {message}", &text[..60]);
+    }
+}

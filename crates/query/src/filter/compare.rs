@@ -13,6 +13,7 @@ use sqlparser::ast::Expr;
 use crate::{
     Error,
     attribute::Owner,
+    budget::Budget,
     clock::Clock,
     condition::Operator,
     expr::{Literal, refuse},
@@ -30,6 +31,7 @@ pub(crate) struct Comparison<'a> {
     pub(crate) operator: Operator,
     pub(crate) values: &'a [(Literal, &'a Expr)],
     pub(crate) clock: &'a Clock,
+    pub(crate) budget: &'a Budget,
 }
 
 impl Comparison<'_> {
@@ -82,7 +84,7 @@ impl Comparison<'_> {
                 Literal::Day(_) | Literal::Interval(_) => Err(refuse(expr, "not a number")),
             })
             .collect::<Result<Vec<_>, _>>()?;
-        Ok(self.relation(&subject, numbers))
+        self.relation(&subject, numbers)
     }
 
     /// By the numbers that an id is made of, so that no text is made of each row.
@@ -110,7 +112,7 @@ impl Comparison<'_> {
         if self.operator.is_pattern() {
             return self.patterns(&subject);
         }
-        Ok(self.relation(&subject, self.texts()))
+        self.relation(&subject, self.texts())
     }
 
     /// On a moment that is stored as a number of units, each `unit` microseconds long.
@@ -119,7 +121,7 @@ impl Comparison<'_> {
             0 => Sql::Integer(i128::from(micros / unit)),
             _ => Sql::Float(micros as f64 / unit as f64),
         });
-        Ok(self.relation(subject, numbers.collect()))
+        self.relation(subject, numbers.collect())
     }
 
     /// The values as microseconds since 1970.
@@ -175,6 +177,7 @@ impl Comparison<'_> {
                     refuse(expr, "not an IP address").hint("e.g. '10.0.0.1', '10.0.0.0/8', 'fd00::/8'")
                 );
             };
+            self.budget.charge(&subject, expr)?;
             let bound = |symbol, address| Sql::Infix(symbol, vec![subject.clone(), address_literal(address)]);
             match self.operator {
                 Operator::Equal if first == last => equal.push(address_literal(first)),
@@ -186,7 +189,7 @@ impl Comparison<'_> {
             }
         }
         if !equal.is_empty() {
-            conditions.push(self.relation(&subject, equal));
+            conditions.push(self.relation(&subject, equal)?);
         }
         Ok(Sql::any(conditions))
     }
@@ -208,9 +211,9 @@ impl Comparison<'_> {
                 numbers.extend(
                     wanted.iter().filter_map(|name| name.parse::<u8>().ok()).map(|n| Sql::Integer(n.into())),
                 );
-                Ok(if numbers.is_empty() { Sql::Integer(0) } else { self.relation(&subject, numbers) })
+                if numbers.is_empty() { Ok(Sql::Integer(0)) } else { self.relation(&subject, numbers) }
             }
-            _ => Ok(self.relation(&tag::enum_name(subject, values), self.texts())),
+            _ => self.relation(&tag::enum_name(subject, values), self.texts()),
         }
     }
 
@@ -272,7 +275,9 @@ impl Comparison<'_> {
                     .filter_map(|text| text.parse::<IpAddr>().ok())
                     .map(|ip| address_literal(to_v6(ip)))
                     .collect();
-                (!addresses.is_empty()).then(|| self.relation(&Sql::Column(address), addresses))
+                (!addresses.is_empty())
+                    .then(|| self.relation(&Sql::Column(address), addresses))
+                    .transpose()?
             }
             _ => Some(self.on_text(tag::address_text(Sql::Column(address)))?),
         };
@@ -302,12 +307,17 @@ impl Comparison<'_> {
         })
     }
 
-    fn relation(&self, subject: &Sql, mut values: Vec<Sql>) -> Sql {
-        if self.operator == Operator::Equal && values.len() > 1 {
-            return Sql::In(Box::new(subject.clone()), values);
+    fn relation(&self, subject: &Sql, values: Vec<Sql>) -> Result<Sql, Error> {
+        let is_list = self.operator == Operator::Equal && values.len() > 1;
+        let copies = if is_list { 1 } else { values.len() };
+        for (_, expr) in self.values.iter().cycle().take(copies) {
+            self.budget.charge(subject, expr)?;
         }
-        let symbol = self.operator.symbol();
-        Sql::any(values.drain(..).map(|value| Sql::Infix(symbol, vec![subject.clone(), value])).collect())
+        if is_list {
+            return Ok(Sql::In(Box::new(subject.clone()), values));
+        }
+        let compare = |value| Sql::Infix(self.operator.symbol(), vec![subject.clone(), value]);
+        Ok(Sql::any(values.into_iter().map(compare).collect()))
     }
 
     fn patterns(&self, subject: &Sql) -> Result<Sql, Error> {
@@ -321,8 +331,12 @@ impl Comparison<'_> {
             let (function, pattern) = match self.operator {
                 Operator::Like => ("like", wildcards(&text)),
                 Operator::LikeAnyCase => ("ilike", wildcards(&text)),
-                _ => ("match", text),
+                _ => {
+                    self.budget.add_regex(&text, expr);
+                    ("match", text)
+                }
             };
+            self.budget.charge(subject, expr)?;
             conditions.push(Sql::Call(function, vec![subject.clone(), Sql::Text(pattern)]));
         }
         Ok(Sql::any(conditions))

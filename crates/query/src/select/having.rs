@@ -60,9 +60,9 @@ impl Groups<'_, '_> {
         relation: &Relation<'_>,
         compare: impl Fn(&Comparison<'_>) -> Result<Sql, Error>,
     ) -> Result<Sql, Error> {
-        let clock = self.compiler.clock;
+        let Compiler { clock, budget, .. } = *self.compiler;
         let values = literals(&relation.values, self.compiler.family, clock)?;
-        compare(&Comparison { operator: relation.operator, values: &values, clock })
+        compare(&Comparison { operator: relation.operator, values: &values, clock, budget })
     }
 }
 

@@ -17,7 +17,7 @@ impl Compiler<'_> {
     /// What `expr` stands for. `aliases`: names of selected columns count, and come first.
     pub(super) fn value(&mut self, expr: &Expr, aliases: bool) -> Result<Output, Error> {
         if aliases && let Some(output) = self.selected(expr) {
-            return Ok(output);
+            return self.copy(output, expr);
         }
         if let Some(literal) = constant(expr, self.clock)? {
             return Ok(Output::metric(number(expr, &literal)?, ""));
@@ -38,10 +38,16 @@ impl Compiler<'_> {
     }
 
     /// The selected column of that alias, or written in the same way.
-    pub(super) fn selected(&self, expr: &Expr) -> Option<Output> {
+    pub(super) fn selected(&self, expr: &Expr) -> Option<&Output> {
         let by_name = name(expr).and_then(|text| self.names.iter().position(|name| *name == text));
         let same = || self.items.iter().position(|item| item.expr == *expr);
-        by_name.or_else(same).and_then(|at| self.outputs.get(at)).cloned()
+        by_name.or_else(same).and_then(|at| self.outputs.get(at))
+    }
+
+    /// Copies the selected column that `reference` refers to.
+    pub(super) fn copy(&self, output: &Output, reference: &Expr) -> Result<Output, Error> {
+        self.budget.charge(&output.sql, reference)?;
+        Ok(output.clone())
     }
 
     fn named(&mut self, expr: &Expr, text: &str) -> Result<Output, Error> {

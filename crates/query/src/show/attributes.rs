@@ -12,6 +12,7 @@ use super::{Names, TEXT_OPERATORS, bases, finish, from_dictionary};
 use crate::{
     Compiled, Error, Limits, ROWS_DEFAULT,
     attribute::{self, OfResource, SHORT},
+    budget::Budget,
     clock::Clock,
     sql::{Layer, Registry, Sql, Writer, attribute_text},
     statement::{Show, clip},
@@ -111,9 +112,10 @@ pub(super) fn values_of_resource(
     tag: &str,
     family: &'static Family,
     clock: &Clock,
+    budget: &Budget,
 ) -> Result<Compiled, Error> {
     let value = attribute_text(&attribute.name);
-    let asked = Names::new(tag, value.clone(), family, clock);
+    let asked = Names::new(tag, value.clone(), family, clock, budget);
     match asked.condition(show.filter.as_ref(), attribute.shown().is_kind())? {
         Some(condition) => {
             let is_there = value.clone().differs(Sql::text(""));
