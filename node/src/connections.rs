@@ -4,10 +4,11 @@
 //! A client that does not read what it is sent is cut off after [`UNREAD_MAX`]. Leaves out what is said over
 //! a connection (`grpc::connection`, `http::connection`).
 
+mod slots;
 #[cfg(test)]
 mod tests;
 
-use std::{io, sync::Arc, time::Duration};
+use std::{io, pin::pin, sync::Arc, time::Duration};
 
 use metaflow_tls::{AcceptError, Server, ServerStream};
 use rustix::{
@@ -16,7 +17,8 @@ use rustix::{
 };
 use tokio::{
     net::{TcpListener, TcpStream},
-    sync::{OwnedSemaphorePermit, Semaphore},
+    sync::Semaphore,
+    time::Instant,
 };
 use tokio_util::{either::Either, sync::CancellationToken, task::TaskTracker};
 
@@ -24,6 +26,8 @@ use crate::{
     metrics::{Connections, Listener},
     plain_text_clients,
 };
+use slots::{Lease, Policy, Slots};
+pub(crate) use slots::{Rank, Slot};
 
 /// A client that takes nothing of what waits for it is cut off after this time: until then its answer takes
 /// memory.
@@ -32,6 +36,11 @@ pub(crate) const UNREAD_MAX: Duration = Duration::from_secs(if cfg!(test) { 2 } 
 const ACCEPT_PAUSE: Duration = Duration::from_millis(100);
 /// TLS handshakes at one time; more wait for their turn. Each has its own time limit.
 const HANDSHAKES_MAX: usize = 512;
+/// A slower handshake continues without its turn. Turns limit CPU work, and stalled clients must not use them
+/// up.
+const HANDSHAKE_TURN: Duration = Duration::from_millis(20);
+/// Time between two warnings about the connection limit.
+const WARNING_INTERVAL: Duration = Duration::from_secs(60);
 
 /// An accepted connection, in plain text or encrypted.
 pub(crate) type Stream = Either<TcpStream, Box<ServerStream>>;
@@ -46,26 +55,41 @@ pub(crate) struct Door {
     pub(crate) metrics: Connections,
 }
 
-/// Hands connections to `talk` until `stop`, then waits until each has ended. Connections above the bound
-/// wait in the kernel's queue.
+impl Door {
+    fn policy(&self) -> Policy {
+        match self.listener {
+            // Short, so that 512 slots drain the kernel's queue at 10,000 connections a second. One of the
+            // three ranks always exceeds its quarter.
+            Listener::Http => Policy { grace: Duration::from_millis(50), reserve: self.connections_max / 4 },
+            // An agent needs several round trips to authenticate.
+            Listener::Grpc => Policy { grace: Duration::from_millis(250), reserve: 0 },
+        }
+    }
+}
+
+/// Hands connections to `talk` until `stop`, then waits until each has ended. At the bound, a new connection
+/// evicts another one, or waits if none may be evicted.
 pub(crate) async fn serve<T, F>(listener: TcpListener, door: Door, stop: CancellationToken, talk: T)
 where
-    T: Fn(Stream) -> F + Send + Sync + 'static,
+    T: Fn(Stream, Slot) -> F + Send + Sync + 'static,
     F: Future<Output = ()> + Send + 'static,
 {
-    let room = Arc::new(Semaphore::new(door.connections_max));
+    let slots = Slots::new(door.connections_max, door.policy());
     let entrance = Arc::new(Entrance { door, handshakes: Semaphore::new(HANDSHAKES_MAX), stop, talk });
     let connections = TaskTracker::new();
+    let mut warned = None;
     loop {
-        let accepted = tokio::select! {
-            accepted = entrance.next(&listener, &room) => accepted,
-            () = entrance.stop.cancelled() => break,
-        };
-        let Some((stream, permit)) = accepted else { break };
+        let next = entrance.stop.run_until_cancelled(entrance.next(&listener, &slots, &mut warned));
+        let Some((stream, lease)) = next.await else { break };
         let entrance = Arc::clone(&entrance);
         connections.spawn(async move {
-            entrance.open(stream).await;
-            drop(permit);
+            tokio::select! {
+                () = entrance.open(stream, lease.slot.clone()) => {}
+                () = lease.evicted.cancelled() => {
+                    entrance.door.metrics.refuse(entrance.door.listener, "evicted");
+                }
+            }
+            drop(lease);
         });
     }
     // Who comes now is refused, and not left waiting.
@@ -109,50 +133,58 @@ struct Entrance<T> {
 
 impl<T, F> Entrance<T>
 where
-    T: Fn(Stream) -> F,
+    T: Fn(Stream, Slot) -> F,
     F: Future<Output = ()>,
 {
-    /// The next connection, when there may be one more; none when the node ends.
+    /// The next connection and its slot. `warned` is when the limit was last logged.
     async fn next(
         &self,
         listener: &TcpListener,
-        room: &Arc<Semaphore>,
-    ) -> Option<(TcpStream, OwnedSemaphorePermit)> {
-        if room.available_permits() == 0 {
-            let setting = match self.door.listener {
-                Listener::Grpc => "grpc.connections_max",
-                Listener::Http => "http.connections_max",
-            };
-            tracing::warn!(setting, "as many clients are connected as may be: more wait until others leave");
-        }
-        let permit = Arc::clone(room).acquire_owned().await.ok()?;
+        slots: &Slots,
+        warned: &mut Option<Instant>,
+    ) -> (TcpStream, Lease) {
         // The runtime must not interrupt this in favour of other tasks: after the death of a node its agents
         // come faster than the kernel's queue is long, and who does not fit into it tries again a second
         // later.
         let stream = tokio::task::unconstrained(accept(listener)).await;
-        Some((stream, permit))
+        if slots.is_full() && warned.is_none_or(|warned| warned.elapsed() >= WARNING_INTERVAL) {
+            *warned = Some(Instant::now());
+            let setting = match self.door.listener {
+                Listener::Grpc => "grpc.connections_max",
+                Listener::Http => "http.connections_max",
+            };
+            tracing::warn!(setting, "connection limit reached: new connections evict idle ones, or wait");
+        }
+        (stream, slots.acquire().await)
     }
 
     /// Encrypts a connection where that is asked for, and serves it.
-    async fn open(&self, stream: TcpStream) {
+    async fn open(&self, stream: TcpStream, slot: Slot) {
         if self.has_left(&stream) {
             return;
         }
-        let Some(tls) = &self.door.tls else { return (self.talk)(Either::Left(stream)).await };
+        let Some(tls) = &self.door.tls else { return (self.talk)(Either::Left(stream), slot).await };
         // Boxed: a handshake takes 8 KB, which are free again when the connection is served.
         let encrypting = Box::pin(self.stop.run_until_cancelled(self.encrypt(tls, stream)));
         if let Some(Some(stream)) = encrypting.await {
-            (self.talk)(Either::Right(stream)).await;
+            (self.talk)(Either::Right(stream), slot).await;
         }
     }
 
     /// None when the connection is refused, or its client has left.
     async fn encrypt(&self, tls: &Server, stream: TcpStream) -> Option<Box<ServerStream>> {
-        let _turn = self.handshakes.acquire().await.ok()?;
+        let turn = self.handshakes.acquire().await.ok()?;
         if self.has_left(&stream) {
             return None;
         }
-        match tls.accept(stream).await {
+        let mut handshake = pin!(tls.accept(stream));
+        let early = tokio::time::timeout(HANDSHAKE_TURN, &mut handshake).await;
+        drop(turn);
+        let accepted = match early {
+            Ok(accepted) => accepted,
+            Err(_) => handshake.await,
+        };
+        match accepted {
             Ok(stream) => Some(Box::new(stream)),
             // It only looked whether somebody is there.
             Err(AcceptError::Silent) => None,

@@ -13,6 +13,7 @@ mod endpoints;
 mod fleet;
 mod forward;
 mod guard;
+mod in_progress;
 mod inspect;
 mod member;
 mod observe;
@@ -59,6 +60,7 @@ pub(crate) fn router(services: Services) -> Router {
     pages(services.clone())
         .layer(middleware::from_fn_with_state(services.clone(), forward::to_member))
         .layer(middleware::from_fn_with_state(Budget::new(answers::BYTES_MAX), answers::bound))
+        .layer(middleware::from_fn(in_progress::protect))
         .layer(middleware::from_fn_with_state(services, guard::check))
 }
 

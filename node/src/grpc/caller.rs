@@ -13,6 +13,8 @@ use std::{
 use tokio::sync::watch;
 use tonic::{Request, Status};
 
+use crate::connections::{Rank, Slot};
+
 /// How long the first rows of a connection wait for the facts that name them. An agent sends these at once.
 const FACTS_WITHIN: Duration = Duration::from_secs(1);
 
@@ -22,9 +24,21 @@ pub(super) struct Caller {
     machine_id: Arc<OnceLock<Box<str>>>,
     /// Whether the agent has told what its host has.
     has_told: Arc<watch::Sender<bool>>,
+    slot: Slot,
 }
 
 impl Caller {
+    pub(super) fn new(slot: Slot) -> Self {
+        Self { slot, ..Self::default() }
+    }
+
+    /// Exempts the connection of an authenticated node from eviction.
+    pub(super) fn keep_node<T>(request: &Request<T>) {
+        if let Some(caller) = request.extensions().get::<Self>() {
+            caller.slot.set(Rank::Peer);
+        }
+    }
+
     /// The caller of a request.
     pub(super) fn of<T>(request: &Request<T>) -> Result<Self, Status> {
         let caller = request.extensions().get().cloned();
@@ -35,6 +49,7 @@ impl Caller {
     pub(super) fn welcome(&self, machine_id: &str) -> Result<(), Status> {
         let known = self.machine_id.get_or_init(|| machine_id.into());
         if **known == *machine_id {
+            self.slot.set(Rank::Peer);
             return Ok(());
         }
         Err(Status::failed_precondition(

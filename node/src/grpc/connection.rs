@@ -25,7 +25,7 @@ use super::{
     deadline,
     unread::{self, Answer},
 };
-use crate::connections::{self, Door, Stream};
+use crate::connections::{self, Door, Slot, Stream};
 
 /// Length of what every HTTP/2 client says first (RFC 9113, 3.4).
 const PREFACE_BYTES: usize = 24;
@@ -50,12 +50,12 @@ const HEAD_BYTES_MAX: u32 = 16 << 10;
 /// Serves until `stop`, then until every stream has ended.
 pub(super) async fn serve(listener: TcpListener, routes: Routes, door: Door, stop: CancellationToken) {
     let stopping = stop.clone();
-    let talk = move |stream| serve_one(stream, routes.clone(), stopping.clone());
+    let talk = move |stream, slot| serve_one(stream, slot, routes.clone(), stopping.clone());
     connections::serve(listener, door, stop, talk).await;
 }
 
 /// Serves a client until it leaves or, after `stop`, until its streams have ended.
-async fn serve_one(stream: Stream, routes: Routes, stop: CancellationToken) {
+async fn serve_one(stream: Stream, slot: Slot, routes: Routes, stop: CancellationToken) {
     let (mut reader, writer) = tokio::io::split(stream);
     let mut preface = [0; PREFACE_BYTES];
     let reading = tokio::time::timeout(PREFACE_TIMEOUT, reader.read_exact(&mut preface));
@@ -65,7 +65,7 @@ async fn serve_one(stream: Stream, routes: Routes, stop: CancellationToken) {
     };
     // hyper reads the preface again.
     let stream = tokio::io::join(Cursor::new(preface).chain(reader), writer);
-    let caller = Caller::default();
+    let caller = Caller::new(slot);
     let service = service_fn(|mut request| {
         let time = refuse_pages(request.headers()).and_then(|()| deadline::given(request.headers()));
         request.extensions_mut().insert(caller.clone());

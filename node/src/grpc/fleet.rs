@@ -83,6 +83,6 @@ impl FleetService for Service {
 
 impl Service {
     fn let_in<T>(&self, request: &Request<T>) -> Result<(), Status> {
-        self.trust.check(request.metadata())
+        self.trust.check(request.metadata()).inspect(|()| super::Caller::keep_node(request))
     }
 }

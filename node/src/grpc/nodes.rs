@@ -83,7 +83,7 @@ impl NodeService for Nodes {
 
 impl Nodes {
     fn let_in<T>(&self, request: &Request<T>) -> Result<(), Status> {
-        self.trust.check(request.metadata())
+        self.trust.check(request.metadata()).inspect(|()| super::Caller::keep_node(request))
     }
 
     /// Runs what blocks for the disk.

@@ -4,15 +4,13 @@
 use std::time::Duration;
 
 use axum::Router;
-use hyper::server::conn::http1;
-use hyper_util::{
-    rt::{TokioIo, TokioTimer},
-    service::TowerToHyperService,
-};
+use hyper::{server::conn::http1, service::service_fn};
+use hyper_util::rt::{TokioIo, TokioTimer};
 use tokio::net::TcpListener;
 use tokio_util::sync::CancellationToken;
+use tower_service::Service as _;
 
-use crate::connections::{self, Door, Stream};
+use crate::connections::{self, Door, Slot, Stream};
 
 /// Time from a connection's opening, or from its last answer, to the end of the next request's head. It also
 /// ends idle connections.
@@ -23,16 +21,20 @@ const BUFFER_BYTES_MAX: usize = 64 << 10;
 /// Serves until `stop`, then lets running requests end.
 pub(crate) async fn serve(listener: TcpListener, router: Router, door: Door, stop: CancellationToken) {
     let stopping = stop.clone();
-    let talk = move |stream| serve_one(stream, router.clone(), stopping.clone());
+    let talk = move |stream, slot| serve_one(stream, slot, router.clone(), stopping.clone());
     connections::serve(listener, door, stop, talk).await;
 }
 
-async fn serve_one(stream: Stream, router: Router, stop: CancellationToken) {
+async fn serve_one(stream: Stream, slot: Slot, router: Router, stop: CancellationToken) {
+    let service = service_fn(|mut request| {
+        request.extensions_mut().insert(slot.clone());
+        router.clone().call(request)
+    });
     let connection = http1::Builder::new()
         .timer(TokioTimer::new())
         .header_read_timeout(HEAD_TIMEOUT)
         .max_buf_size(BUFFER_BYTES_MAX)
-        .serve_connection(TokioIo::new(stream), TowerToHyperService::new(router));
+        .serve_connection(TokioIo::new(stream), service);
     tokio::pin!(connection);
     let ended = tokio::select! {
         ended = connection.as_mut() => ended,

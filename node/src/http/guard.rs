@@ -54,7 +54,7 @@ const READING_POSTS: [&str; 4] = ["/v1/query", "/v1/query/", super::trace::PATH,
 
 /// What a request needs; none for what everybody may see: whether the node lives, and the web page, which
 /// contains no data.
-fn needed(method: &Method, path: &str) -> Option<Scope> {
+pub(super) fn needed(method: &Method, path: &str) -> Option<Scope> {
     let is_get = matches!(*method, Method::GET | Method::HEAD);
     if is_get && (super::page::is_public(path) || path.starts_with("/health/")) {
         return None;

@@ -150,6 +150,23 @@ async fn say_hello(channel: Channel) -> Result<(), String> {
 }
 
 #[tokio::test]
+async fn stalled_handshakes_do_not_make_an_agent_wait() {
+    let folder = tempfile::tempdir().unwrap();
+    let node = Secured::start(folder.path()).await;
+    // More than the handshakes that get a turn at one time.
+    let mut stalled = Vec::new();
+    for _ in 0..600 {
+        let mut stream = tokio::net::TcpStream::connect(("127.0.0.1", node.grpc_port)).await.unwrap();
+        stream.write_all(&[0x16]).await.unwrap();
+        stalled.push(stream);
+    }
+    let client = node.client("tls", true, HTTP_2);
+    // A stalled handshake ends after 10 s.
+    let handshake = client.connect("127.0.0.1", node.grpc_port);
+    tokio::time::timeout(std::time::Duration::from_secs(7), handshake).await.unwrap().unwrap();
+}
+
+#[tokio::test]
 async fn only_those_with_certificate_and_token_are_let_in() {
     let folder = tempfile::tempdir().unwrap();
     let node = Secured::start(folder.path()).await;
