@@ -9,6 +9,7 @@
 //! and every start begins with it.
 
 mod acks;
+mod backlog;
 mod cost;
 mod in_flight;
 mod logic;
@@ -17,7 +18,6 @@ pub mod metrics;
 mod tests;
 
 use std::{
-    collections::VecDeque,
     sync::{Arc, atomic::Ordering::Relaxed},
     time::Duration,
 };
@@ -34,6 +34,7 @@ use crate::{
     wal::{Group, Left, NotWritten, Wal},
 };
 pub use acks::{Ack, Acks, Answers, Reply, Runs, acks};
+use backlog::Backlog;
 pub use cost::{COST_MIN, cost, intake};
 use cost::{INTAKE_OF_PAYLOAD_BYTE, PLACE_BYTES};
 pub use in_flight::Found;
@@ -159,9 +160,8 @@ impl Ingester {
 /// What the running actor holds.
 pub struct State {
     core: Core,
-    /// Batches that are in the log and not in memory, the oldest first. The memory for
-    /// each entry is paid for, so this needs no bound of its own.
-    waiting: VecDeque<Left>,
+    /// Batches that are in the log and not in memory.
+    waiting: Backlog,
     is_writing: bool,
     is_reading: bool,
 }
@@ -181,7 +181,8 @@ impl Actor for Ingester {
         // They found room before; with a smaller budget now, some go without.
         let places = (left.len() * PLACE_BYTES).min(self.memory.intake.capacity());
         core.place(self.memory.intake.try_acquire(places).unwrap_or_default());
-        Ok(State { core, waiting: left.into(), is_writing: false, is_reading: false })
+        core.limit_batches_per_agent(self.memory.intake.capacity() / PLACE_BYTES / 2);
+        Ok(State { core, waiting: self.backlog(left), is_writing: false, is_reading: false })
     }
 
     async fn post_start(&self, myself: ActorRef<Msg>, state: &mut State) -> Result<(), ActorProcessingErr> {
@@ -199,8 +200,8 @@ impl Actor for Ingester {
             Msg::Batch { batch, permit, reply } => state.core.batch(batch, permit, reply),
             Msg::Written(group) => state.written(self, group?),
             Msg::Read { id, batch, permit } => state.read(self, id, batch, permit),
-            Msg::Settled(outcome) => state.core.settled(outcome),
-            Msg::HandOnAgain => state.waiting = state.core.doubt_all(),
+            Msg::Settled(outcome) => state.settled(outcome),
+            Msg::HandOnAgain => state.waiting = self.backlog(state.core.doubt_all()),
             // Whoever asked may be gone: then nobody needs the answer.
             Msg::Find(id, reply) => drop(reply.send(state.core.find(id))),
             Msg::Oldest(reply) => drop(reply.send(state.core.oldest())),
@@ -234,7 +235,7 @@ impl State {
             tokio::spawn(write(ingester.wal.clone(), group, myself.clone()));
         }
         while !self.is_reading
-            && let Some(left) = self.waiting.pop_front()
+            && let Some(left) = self.waiting.pop()
         {
             // What waited may have been stored meanwhile by a part that was thought to have failed.
             if self.core.is_uncertain(left.id()).is_some() {
@@ -251,12 +252,13 @@ impl State {
         self.is_writing = false;
         self.core.durable(&group.ids());
         for entry in group.entries {
-            let is_next = self.waiting.is_empty() && !self.is_reading;
-            let room = is_next.then(|| ingester.memory.path.try_acquire(cost(&entry.batch))).flatten();
+            let bytes = cost(&entry.batch);
+            let is_next = !self.is_reading && self.waiting.admits(entry.batch.agent_id, bytes);
+            let room = is_next.then(|| ingester.memory.path.try_acquire(bytes)).flatten();
             match room {
                 // The permit for the way into the log is given back here.
-                Some(permit) => ingester.hand_on(Accepted { permit, ..entry.into() }),
-                None => self.waiting.push_back(entry.left()),
+                Some(permit) => self.hand_on(ingester, Accepted { permit, ..entry.into() }),
+                None => self.waiting.push(entry.left(), bytes),
             }
         }
     }
@@ -265,16 +267,30 @@ impl State {
         self.is_reading = false;
         match (self.core.is_uncertain(id), batch) {
             (None, _) => {}
-            (Some(uncertain), Some(batch)) => ingester.hand_on(Accepted { id, batch, uncertain, permit }),
+            (Some(uncertain), Some(batch)) => {
+                self.hand_on(ingester, Accepted { id, batch, uncertain, permit })
+            }
             (Some(_), None) => self.core.lost(id),
         }
+    }
+
+    fn hand_on(&mut self, ingester: &Ingester, accepted: Accepted) {
+        self.waiting.forwarded(accepted.id, accepted.permit.bytes());
+        // A labeler that failed is started again, and then everything is handed on again.
+        ingester.labeler.send(accepted);
+    }
+
+    fn settled(&mut self, outcome: Outcome) {
+        let (Outcome::Committed(id) | Outcome::Rejected(id, _)) = &outcome;
+        self.waiting.settled(*id);
+        self.core.settled(outcome);
     }
 }
 
 impl Ingester {
-    fn hand_on(&self, accepted: Accepted) {
-        // A labeler that failed is started again, and then everything is handed on again.
-        self.labeler.send(accepted);
+    /// One agent may hold half of the memory, so the batches of others always find some.
+    fn backlog(&self, waiting: impl IntoIterator<Item = Left>) -> Backlog {
+        Backlog::new(self.memory.path.capacity() / 2, waiting)
     }
 }
 

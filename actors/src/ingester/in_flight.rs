@@ -59,9 +59,18 @@ struct Taken {
     place: Permit,
 }
 
+/// What one agent has in the WAL.
+#[derive(Debug, Clone, Copy, Default)]
+pub(super) struct Usage {
+    pub(super) batches: usize,
+    pub(super) bytes: u64,
+}
+
 #[derive(Debug, Default)]
 pub(super) struct InFlight {
     batches: HashMap<BatchId, Taken>,
+    /// By agent, for those that have batches here.
+    usage: HashMap<u32, Usage>,
     /// The latest refusals, the oldest first.
     refused: VecDeque<(BatchId, String)>,
 }
@@ -77,8 +86,22 @@ impl InFlight {
             since: now,
             place: Permit::default(),
         };
-        let batches = left.iter().map(|entry| (entry.key.id(), known(entry))).collect();
-        Self { batches, refused: VecDeque::new() }
+        let mut in_flight = Self::default();
+        left.iter().for_each(|entry| in_flight.insert(known(entry)));
+        in_flight
+    }
+
+    pub(super) fn usage(&self, agent_id: u32) -> Usage {
+        self.usage.get(&agent_id).copied().unwrap_or_default()
+    }
+
+    fn insert(&mut self, taken: Taken) {
+        let id = taken.entry.id();
+        self.remove(id);
+        let usage = self.usage.entry(id.agent_id).or_default();
+        usage.batches += 1;
+        usage.bytes += taken.entry.bytes;
+        self.batches.insert(id, taken);
     }
 
     /// Shares memory out among what is here.
@@ -146,7 +169,7 @@ impl InFlight {
 
     pub(super) fn accept(&mut self, entry: Left, uncertain: bool, place: Permit, reply: Reply, now: Instant) {
         let known = Taken { entry, is_logged: false, uncertain, replies: vec![reply], since: now, place };
-        self.batches.insert(entry.key.id(), known);
+        self.insert(known);
     }
 
     /// Who is to be told that the batch is in the log.
@@ -159,6 +182,14 @@ impl InFlight {
 
     /// The batch came to its end: its place in the log, and who is to be told.
     pub(super) fn remove(&mut self, id: BatchId) -> Option<(Left, Vec<Reply>)> {
-        self.batches.remove(&id).map(|known| (known.entry, known.replies))
+        let Taken { entry, replies, .. } = self.batches.remove(&id)?;
+        match self.usage.get_mut(&id.agent_id) {
+            Some(usage) if usage.batches > 1 => {
+                usage.batches -= 1;
+                usage.bytes -= entry.bytes;
+            }
+            _ => drop(self.usage.remove(&id.agent_id)),
+        }
+        Some((entry, replies))
     }
 }

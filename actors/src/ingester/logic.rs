@@ -12,7 +12,7 @@ use tokio::time::Instant;
 
 use super::{
     Ack, Config, Found, Metrics, PLACE_BYTES, Reply,
-    in_flight::{Decision, InFlight},
+    in_flight::{Decision, InFlight, Usage},
     metrics,
 };
 use crate::{
@@ -26,11 +26,16 @@ use crate::{
 /// Streams that are remembered because the log had no room for their batches; the rest finds out by waiting.
 const DENIED_MAX: usize = 1_024;
 
+/// An agent may hold this many times the free space of the WAL. Alone it can fill seven eighths, and the rest
+/// stays available to other agents.
+const WAL_SHARE: u64 = 7;
+
 /// The batches of a node, from the socket until they are stored.
 pub struct Core {
     in_flight: InFlight,
-    /// Streams whose batches the log had no room for.
-    denied: Vec<Reply>,
+    /// Streams whose batches the log had no room for, with their agents.
+    denied: Vec<(u32, Reply)>,
+    batches_per_agent_max: usize,
     wal: Wal,
     metrics: Arc<Metrics>,
 }
@@ -51,7 +56,7 @@ impl Core {
     pub(super) fn load(wal: Wal, metrics: Arc<Metrics>) -> Result<(Self, Vec<Left>), disk::Error> {
         let left = wal.load()?;
         let in_flight = InFlight::new(&left, Instant::now());
-        Ok((Self { in_flight, denied: Vec::new(), wal, metrics }, left))
+        Ok((Self { in_flight, denied: Vec::new(), batches_per_agent_max: usize::MAX, wal, metrics }, left))
     }
 
     pub fn wal(&self) -> &Wal {
@@ -61,6 +66,19 @@ impl Core {
     /// Shares memory out among what a previous run left.
     pub(super) fn place(&mut self, places: Permit) {
         self.in_flight.place(places);
+    }
+
+    /// Each batch in the WAL takes memory that all agents share, however small the batch is.
+    pub(super) fn limit_batches_per_agent(&mut self, batches: usize) {
+        self.batches_per_agent_max = batches;
+    }
+
+    /// Whether `bytes` more of this agent fit into the WAL, which has `room`, and into the agent's share.
+    fn has_room(&self, agent_id: u32, bytes: u64, room: u64) -> bool {
+        let Some(free) = room.checked_sub(bytes) else { return false };
+        let Usage { batches, bytes: held } = self.in_flight.usage(agent_id);
+        batches == 0
+            || (batches < self.batches_per_agent_max && held + bytes <= free.saturating_mul(WAL_SHARE))
     }
 
     pub(super) fn find(&self, id: BatchId) -> Found {
@@ -114,7 +132,7 @@ impl Core {
             return;
         }
         let bytes = Wal::cost(&batch);
-        let has_room = self.wal.room() >= bytes;
+        let has_room = self.has_room(id.agent_id, bytes, self.wal.room());
         match self.in_flight.offer(id, &reply, has_room) {
             Decision::Logged => {
                 self.metrics.known.fetch_add(1, Relaxed);
@@ -126,9 +144,9 @@ impl Core {
             Decision::NoRoom => {
                 self.metrics.dropped(metrics::WAL_FULL);
                 if self.denied.len() < DENIED_MAX
-                    && !self.denied.iter().any(|other| other.is_same_stream(&reply))
+                    && !self.denied.iter().any(|(_, other)| other.is_same_stream(&reply))
                 {
-                    self.denied.push(reply);
+                    self.denied.push((id.agent_id, reply));
                 }
             }
             Decision::Accept => {
@@ -176,8 +194,16 @@ impl Core {
     /// they have lost their patience.
     fn invite(&mut self) {
         let enough = (wire::BATCH_BYTES_MAX as u64).min(self.wal.bytes_max() / 2);
-        if !self.denied.is_empty() && self.wal.room() >= enough {
-            self.denied.drain(..).for_each(|reply| reply.ask_again());
+        if self.denied.is_empty() {
+            return;
+        }
+        let room = self.wal.room();
+        for (agent_id, reply) in std::mem::take(&mut self.denied) {
+            if self.has_room(agent_id, enough, room) {
+                reply.ask_again();
+            } else {
+                self.denied.push((agent_id, reply));
+            }
         }
     }
 

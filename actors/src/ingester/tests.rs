@@ -22,3 +22,28 @@ fn a_batch_is_uncertain_when_its_agent_sent_it_before() {
         assert_eq!(entries.iter().map(|entry| entry.uncertain).collect::<Vec<_>>(), [resent]);
     }
 }
+
+#[test]
+fn one_agent_cannot_fill_the_wal_with_bytes_or_with_batches() {
+    for (wal_bytes_max, batches_max) in [(100_000, usize::MAX), (1 << 30, 50)] {
+        let disk = Disk::in_memory(&disk::Memory::default());
+        let (mut core, _) = Core::open(disk, &Config { wal_bytes_max, keep_free: 0 }).unwrap();
+        core.limit_batches_per_agent(batches_max);
+        let (reply, _answers) = acks();
+        let mut is_taken = |agent_id, seq| {
+            let batch = wire::Batch {
+                protocol_version: wire::PROTOCOL_VERSION,
+                agent_id,
+                seq,
+                table: metaflow_schema::tables::L7_FLOW_LOG.number,
+                payload: vec![0; 1_000].into(),
+                ..wire::Batch::default()
+            };
+            core.batch(batch, Permit::default(), reply.clone());
+            core.find(BatchId { agent_id, seq }) != Found::Unknown
+        };
+        let taken = (0..200).filter(|seq| is_taken(1, *seq)).count();
+        assert!((50..100).contains(&taken), "{taken}");
+        assert!(is_taken(2, 0));
+    }
+}

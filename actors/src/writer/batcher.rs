@@ -1,5 +1,8 @@
 //! The batcher of one table: collects blocks by partition, hands full or old ones to the inserter, and
 //! reports whole batches.
+//!
+//! Every block costs an insert, and an agent can cause many: one per partition, or one per resent batch. So
+//! blocks are inserted in fair-queuing order ([`Turns`]), and new batches are taken in between inserts.
 
 use std::{
     collections::{BTreeMap, HashMap},
@@ -20,18 +23,55 @@ use crate::{
     rows::{BatchId, Labelled, Report},
 };
 
+/// Batches that need an insert of their own and are claimed together, while all others wait.
+const ALONE_MAX: usize = 32;
+
 pub(super) struct Batcher<S> {
     config: Config,
     inserter: Inserter<S>,
     report: Report,
-    /// One open block a partition; batches are rarely of more than two.
-    open: BTreeMap<u32, Open>,
+    /// The blocks that wait for their insert, by serial number.
+    open: BTreeMap<u64, Open>,
+    /// For each partition, the block that takes more rows.
+    collecting: HashMap<u32, u64>,
+    next_serial: u64,
+    rows_waiting: usize,
+    turns: Turns,
     pending: HashMap<BatchId, Pending>,
 }
 
 struct Open {
     block: Block,
     since: Instant,
+    turn: u64,
+    /// One batch that another node may insert too, and that is therefore inserted alone.
+    is_alone: bool,
+}
+
+/// Self-clocked fair queuing. Each block that an agent opens is one turn behind its previous one, so an agent
+/// with many blocks waits for itself, and the next block of any other agent goes ahead of them.
+#[derive(Default)]
+struct Turns {
+    current: u64,
+    /// The last turn of each agent that is ahead of `current`.
+    last: HashMap<u32, u64>,
+}
+
+impl Turns {
+    fn next(&self, agent_id: u32) -> u64 {
+        self.last.get(&agent_id).unwrap_or(&self.current) + 1
+    }
+
+    fn take(&mut self, agent_id: u32) -> u64 {
+        let turn = self.next(agent_id);
+        self.last.insert(agent_id, turn);
+        turn
+    }
+
+    fn advance(&mut self, turn: u64) {
+        self.current = self.current.max(turn);
+        self.last.retain(|_, last| *last > self.current);
+    }
 }
 
 /// A batch some of whose rows are not stored yet.
@@ -44,13 +84,28 @@ struct Pending {
 
 impl<S: StoreAccess> Batcher<S> {
     pub(super) fn new(config: Config, inserter: Inserter<S>, report: Report) -> Self {
-        Self { config, inserter, report, open: BTreeMap::new(), pending: HashMap::new() }
+        Self {
+            config,
+            inserter,
+            report,
+            open: BTreeMap::new(),
+            collecting: HashMap::new(),
+            next_serial: 0,
+            rows_waiting: 0,
+            turns: Turns::default(),
+            pending: HashMap::new(),
+        }
     }
 
     pub(super) async fn run(mut self, queue: &mut mpsc::Receiver<Labelled>) {
         loop {
-            if self.is_due() {
-                self.flush_due().await;
+            for _ in 0..queue.len() {
+                let Ok(labelled) = queue.try_recv() else { break };
+                self.add(labelled);
+            }
+            let now = self.inserter.store.instant();
+            if let Some(serial) = self.first(|open| self.is_due(open, now)) {
+                self.flush(serial).await;
                 continue;
             }
             let oldest = self.open.values().map(|open| open.since + self.config.age_max).min();
@@ -65,9 +120,8 @@ impl<S: StoreAccess> Batcher<S> {
                 () = time.sleep_until(oldest.unwrap_or_else(|| time.instant())), if oldest.is_some() => {}
             }
         }
-        let partitions: Vec<_> = self.open.keys().copied().collect();
-        for partition in partitions {
-            self.flush(partition).await;
+        while let Some(serial) = self.first(|_| true) {
+            self.flush(serial).await;
         }
     }
 
@@ -87,51 +141,62 @@ impl<S: StoreAccess> Batcher<S> {
         self.inserter.metrics.underway.enter(id, Stage::Collecting(self.inserter.table));
         self.pending.insert(id, Pending { blocks: blocks.len(), failure: None, permit });
         for block in blocks {
-            match self.open.get_mut(&block.partition) {
-                Some(open) => {
-                    // Each batcher has one table.
-                    if let Err(error) = open.block.append(block) {
-                        tracing::error!(%error, "rows came to the wrong batcher");
-                        self.settle((id, Err(error.to_string())));
-                    }
-                }
-                None => {
-                    self.open.insert(block.partition, Open { block, since: self.inserter.store.instant() });
-                }
-            }
+            self.collect(id, uncertain && self.config.is_shared, block);
         }
         self.count_waiting();
     }
 
-    fn is_full(&self, open: &Open) -> bool {
-        open.block.rows.len() >= self.config.rows_max || open.block.rows.bytes() >= self.config.bytes_max
-    }
-
-    fn is_due(&self) -> bool {
-        self.due().next().is_some()
-    }
-
-    /// Partitions whose block is full or old.
-    fn due(&self) -> impl Iterator<Item = u32> {
-        let now = self.inserter.store.instant();
-        let is_old = move |open: &Open| now.saturating_duration_since(open.since) >= self.config.age_max;
-        let due = self.open.iter().filter(move |(_, open)| self.is_full(open) || is_old(open));
-        due.map(|(partition, _)| *partition)
-    }
-
-    async fn flush_due(&mut self) {
-        let due: Vec<_> = self.due().collect();
-        for partition in due {
-            self.flush(partition).await;
+    /// Appends the rows of one batch to the block of their partition, or opens a new block.
+    fn collect(&mut self, id: BatchId, is_alone: bool, block: Block) {
+        let (partition, rows) = (block.partition, block.rows.len());
+        let serial = self.collecting.get(&partition).filter(|_| !is_alone);
+        let open = serial.and_then(|serial| self.open.get_mut(serial));
+        if let Some(open) = open.filter(|open| !is_full(&open.block, &self.config)) {
+            // Joining costs no insert, and must not make the agent wait longer than a block of its own.
+            open.turn = open.turn.min(self.turns.next(id.agent_id));
+            // Each batcher has one table.
+            if let Err(error) = open.block.append(block) {
+                tracing::error!(%error, "rows came to the wrong batcher");
+                return self.settle((id, Err(error.to_string())));
+            }
+        } else {
+            let (since, turn) = (self.inserter.store.instant(), self.turns.take(id.agent_id));
+            self.open.insert(self.next_serial, Open { block, since, turn, is_alone });
+            if !is_alone {
+                self.collecting.insert(partition, self.next_serial);
+            }
+            self.next_serial += 1;
         }
+        self.rows_waiting += rows;
     }
 
-    async fn flush(&mut self, partition: u32) {
-        let Some(open) = self.open.remove(&partition) else { return };
-        for piece in &open.block.pieces {
+    fn is_due(&self, open: &Open, now: Instant) -> bool {
+        is_full(&open.block, &self.config) || now.saturating_duration_since(open.since) >= self.config.age_max
+    }
+
+    /// The block whose turn is first among the wanted ones.
+    fn first(&self, is_wanted: impl Fn(&Open) -> bool) -> Option<u64> {
+        let wanted = self.open.iter().filter(|(_, open)| is_wanted(open));
+        wanted.min_by_key(|(_, open)| open.turn).map(|(serial, _)| *serial)
+    }
+
+    async fn flush(&mut self, serial: u64) {
+        let Some(Open { mut block, turn, is_alone, since: _ }) = self.open.remove(&serial) else { return };
+        self.turns.advance(turn);
+        self.collecting.retain(|_, collecting| *collecting != serial);
+        while is_alone
+            && block.pieces.len() < ALONE_MAX
+            && !is_full(&block, &self.config)
+            && let Some(next) = self.first(|open| open.is_alone && open.block.partition == block.partition)
+            && let Some(next) = self.open.remove(&next)
+        {
+            block.append(next.block).expect("the blocks of a batcher are of one table");
+        }
+        for piece in &block.pieces {
             self.inserter.metrics.underway.enter(piece.id, Stage::Inserting(self.inserter.table));
         }
-        for settled in self.inserter.store(open.block).await {
+        self.rows_waiting -= block.rows.len();
+        for settled in self.inserter.store(block).await {
             self.settle(settled);
         }
         self.count_waiting();
@@ -154,7 +219,10 @@ impl<S: StoreAccess> Batcher<S> {
     }
 
     fn count_waiting(&self) {
-        let rows = self.open.values().map(|open| open.block.rows.len()).sum();
-        self.inserter.metrics.waiting(self.inserter.index, rows);
+        self.inserter.metrics.waiting(self.inserter.index, self.rows_waiting);
     }
+}
+
+fn is_full(block: &Block, config: &Config) -> bool {
+    block.rows.len() >= config.rows_max || block.rows.bytes() >= config.bytes_max
 }

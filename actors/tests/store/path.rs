@@ -255,6 +255,26 @@ async fn a_full_log_takes_the_credit_away_and_gives_it_back() {
 }
 
 #[tokio::test]
+async fn the_backlog_of_one_agent_leaves_memory_for_another() {
+    const BATCHES: u64 = 200;
+    let log = tempfile::tempdir().unwrap();
+    // Nothing is stored, so every forwarded batch keeps its memory.
+    let run = Run::start_within(log.path(), None, 1 << 30, 1 << 20, nothing_before_insert()).await;
+    let (reply, mut answers) = ingester::acks();
+    for seq in 0..BATCHES {
+        run.send(batch(seq, false), &reply).await;
+    }
+    wait_for(&mut answers, BATCHES, |acks| acks.received.count()).await;
+    // The ingester answers after it has forwarded what it can.
+    run.ingester.oldest().await;
+    assert!(run.ingester.metrics().waiting.load(Relaxed) > 0);
+    let available = run.memory.path.available();
+    run.send(wire::Batch { agent_id: 8, ..batch(0, false) }, &reply).await;
+    kit::eventually(|| async { (run.memory.path.available() < available).then_some(()) }).await;
+    run.kill().await;
+}
+
+#[tokio::test]
 async fn an_envelope_that_cannot_be_right_is_rejected_at_once() {
     let log = tempfile::tempdir().unwrap();
     let run = Run::start(log.path(), None, 1 << 30).await;
