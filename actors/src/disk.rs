@@ -7,6 +7,7 @@
 //! RocksDB takes no write any more once the disk was full, even when there is space again: then it is closed
 //! and opened anew.
 
+mod damage;
 mod memory;
 
 use std::{
@@ -232,7 +233,7 @@ impl Shared {
         let failed = |source: rocksdb::Error| Error {
             action: "read a key",
             family: family.name(),
-            source: source.into(),
+            source: explained(&self.path, source),
         };
         let db = self.db();
         let db = db.as_ref().map_err(|error| failed(error.clone()))?;
@@ -249,7 +250,7 @@ impl Shared {
             if source.kind() == ErrorKind::IOError {
                 self.open_anew(&source);
             }
-            Error { action: "write", family, source: source.into() }
+            Error { action: "write", family, source: explained(&self.path, source) }
         })
     }
 
@@ -259,8 +260,11 @@ impl Shared {
         start: &[u8],
         mut visit: impl FnMut(&[u8], &[u8]) -> bool,
     ) -> Result<(), Error> {
-        let failed =
-            |source: rocksdb::Error| Error { action: "scan", family: family.name(), source: source.into() };
+        let failed = |source: rocksdb::Error| Error {
+            action: "scan",
+            family: family.name(),
+            source: explained(&self.path, source),
+        };
         let mode = IteratorMode::From(start, Direction::Forward);
         let db = self.db();
         let db = db.as_ref().map_err(|error| failed(error.clone()))?;
@@ -347,8 +351,8 @@ fn open_known(path: &Path, memory_bytes: usize) -> Result<DB, Box<dyn std::error
     if let Some(found) = unknown_families(path) {
         return Err(newer(found).into());
     }
-    let db = open(path, memory_bytes)?;
-    let found = db.get_cf(&handle(&db, Family::Meta), FORMAT_KEY)?;
+    let db = open(path, memory_bytes).map_err(|error| explained(path, error))?;
+    let found = db.get_cf(&handle(&db, Family::Meta), FORMAT_KEY).map_err(|error| explained(path, error))?;
     let format = found.map(|found| <[u8; 4]>::try_from(found.as_slice()).map(u32::from_be_bytes));
     match format {
         None => db.put_cf(&handle(&db, Family::Meta), FORMAT_KEY, FORMAT.to_be_bytes())?,
@@ -357,6 +361,14 @@ fn open_known(path: &Path, memory_bytes: usize) -> Result<DB, Box<dyn std::error
         Some(Err(_)) => return Err(newer("a format that is no number".to_owned()).into()),
     }
     Ok(db)
+}
+
+/// Adds the consequences and the remedy to an error that means damaged or missing files.
+fn explained(path: &Path, error: rocksdb::Error) -> Box<dyn std::error::Error + Send + Sync> {
+    if error.kind() == ErrorKind::Corruption || error.as_ref().contains("No such file or directory") {
+        return damage::Damaged::new(path, error.into()).into();
+    }
+    error.into()
 }
 
 fn write(db: &DB, changes: &Changes, durability: Durability) -> Result<(), rocksdb::Error> {
@@ -409,6 +421,22 @@ mod tests {
     /// The text of the refusal.
     fn refused(path: &Path) -> String {
         Disk::open(path).err().map_or_else(String::new, |error| format!("{:#}", anyhow::Error::new(error)))
+    }
+
+    #[test]
+    fn damaged_files_are_reported_with_the_loss_and_what_to_do() {
+        let cases = [("CURRENT", ""), ("CURRENT", "MANIFEST-999999\n"), (".sst", ""), (".sst", "garbage")];
+        for (suffix, content) in cases {
+            let folder = tempfile::tempdir().unwrap();
+            // The second start flushes what the first one wrote to a table file.
+            (0..2).for_each(|_| drop(Disk::open(folder.path()).unwrap()));
+            let mut files = fs::read_dir(folder.path()).unwrap().map(|entry| entry.unwrap().path());
+            fs::write(files.find(|file| file.to_str().unwrap().ends_with(suffix)).unwrap(), content).unwrap();
+            let text = refused(folder.path());
+            for part in [folder.path().to_str().unwrap(), "is damaged", "KiB", "move the directory away"] {
+                assert!(text.contains(part), "{suffix}: {text}");
+            }
+        }
     }
 
     #[test]
