@@ -27,6 +27,7 @@ mod snapshot;
 mod tags;
 #[cfg(test)]
 mod tests;
+pub mod timestamps;
 mod units;
 
 use std::{
@@ -77,11 +78,15 @@ const TRIES_MAX: usize = 2;
 pub struct Config {
     /// Batches labelled at a time, each on a thread for blocking work.
     pub workers: usize,
+    /// Seconds since 1970.
+    pub clock: fn() -> u32,
+    /// Rows further ahead of the clock are refused.
+    pub future_max: Duration,
 }
 
-impl Default for Config {
-    fn default() -> Self {
-        Self { workers: std::thread::available_parallelism().map_or(2, usize::from) }
+impl Config {
+    pub fn new(clock: fn() -> u32, future_max: Duration) -> Self {
+        Self { workers: std::thread::available_parallelism().map_or(2, usize::from), clock, future_max }
     }
 }
 
@@ -94,6 +99,8 @@ pub struct Counters {
     pub rejected_batches: AtomicU64,
     /// Attempts that failed because the dictionary could not use its disk, or had no ids.
     pub retries: AtomicU64,
+    /// The part of `rejected_rows` that was refused for its timestamps.
+    pub out_of_range: timestamps::Counts,
     /// What is being labelled.
     pub underway: Underway,
 }
@@ -196,8 +203,15 @@ impl Labeler {
         let reason = loop {
             let (labeler, batch) = (self.clone(), Arc::clone(&batch));
             match spawn_blocking(move || labeler.label(id, &batch)).await {
-                Ok(Ok(labelled)) => {
-                    self.counters.rows.fetch_add(rows, Ordering::Relaxed);
+                Ok(Ok((labelled, refused))) => {
+                    self.counters.out_of_range.add(id.agent_id, refused);
+                    if labelled.is_empty() && refused.rows() > 0 {
+                        break format!(
+                            "{refused}: check the clocks of both hosts; replay old captures with --at now"
+                        );
+                    }
+                    self.counters.rejected_rows.fetch_add(refused.rows(), Ordering::Relaxed);
+                    self.counters.rows.fetch_add(labelled.len() as u64, Ordering::Relaxed);
                     self.counters.batches.fetch_add(1, Ordering::Relaxed);
                     if self.writer.write(Labelled { id, rows: labelled, uncertain, permit }).await.is_err() {
                         // Only while the node stops: the log has the batch.
@@ -227,13 +241,18 @@ impl Labeler {
         (self.report)(Outcome::Rejected(id, reason));
     }
 
-    fn label(&self, id: BatchId, batch: &metaflow_wire::Batch) -> Result<Rows, Error<dictionary::Error>> {
+    fn label(
+        &self,
+        id: BatchId,
+        batch: &metaflow_wire::Batch,
+    ) -> Result<(Rows, timestamps::OutOfRange), Error<dictionary::Error>> {
         let snapshot = self.snapshot.load_full();
         let names = self.dictionary.for_rows(id.agent_id, self.started.elapsed().as_secs() / 60);
         let rows = Input { snapshot: &snapshot, names: &names, id }.label(batch)?;
+        let (rows, refused) = timestamps::in_range(rows, (self.config.clock)(), self.config.future_max);
         if self.tap.is_open() {
             self.tap.show(id.agent_id, &rows);
         }
-        Ok(rows)
+        Ok((rows, refused))
     }
 }

@@ -5,6 +5,7 @@
 //! (`writer`), what to ask (`querier`).
 
 mod client;
+mod damage;
 pub mod embedded;
 mod fence;
 mod migrate;
@@ -28,6 +29,7 @@ use tokio::sync::watch;
 use crate::rows::BatchId;
 use client::Client;
 
+pub use damage::BrokenParts;
 pub use fence::Guard;
 pub use migrate::Migration;
 pub use ranges::IdRanges;
@@ -46,10 +48,19 @@ pub struct Servers {
     pub urls: Vec<String>,
     pub user: String,
     pub password: String,
+    /// The read-only user for [`Store::query`]. Without one, `user` runs those queries in read-only mode.
+    pub reader: Option<Credentials>,
     /// The ClickHouse cluster that the servers are of; none: each of them has all there is.
     pub cluster: Option<String>,
     /// LZ4 on inserts and answers: worth it across a network, not on loopback.
     pub compress: bool,
+}
+
+/// A ClickHouse user and its password.
+#[derive(Clone, PartialEq, Eq)]
+pub struct Credentials {
+    pub user: String,
+    pub password: String,
 }
 
 impl std::fmt::Debug for Servers {
@@ -304,7 +315,10 @@ mod tests {
     fn no_two_lives_of_a_node_name_a_query_alike() {
         let store = || {
             let (user, password) = (String::new(), String::new());
-            Store::servers(Servers { urls: vec![], user, password, cluster: None, compress: false }, 1)
+            Store::servers(
+                Servers { urls: vec![], user, password, reader: None, cluster: None, compress: false },
+                1,
+            )
         };
         let (one, other) = (store(), store());
         let names: HashSet<_> = (0..50).flat_map(|_| [one.query_id(), other.query_id()]).collect();

@@ -22,7 +22,7 @@ async fn main() -> Result<()> {
     let name =
         arguments.next().context("the name is missing; usage: release_fixture NAME [PROGRAM VERSION]")?;
     let folder = tempfile::tempdir()?;
-    let mut node = Node::configure(folder.path(), "")?;
+    let mut node = Node::configure(folder.path(), metaflow_cluster_tests::fixture::CONFIGURATION)?;
     let mut agent = LedgerAgent::new(MACHINE_ID, 1, BATCHES, ROWS_A_BATCH, SECOND);
     if let Some(program) = arguments.next() {
         node.run_program(PathBuf::from(program));

@@ -17,6 +17,8 @@ pub const MACHINE_ID: &str = "fixture-machine";
 /// Number of batches in the log, and rows in each.
 pub const BATCHES: u32 = 3;
 pub const ROWS_A_BATCH: u32 = 40;
+/// Node settings that accept the rows of fixtures, which lie in the future.
+pub const CONFIGURATION: &str = "[ingest]\nfuture_max = \"100y\"\n";
 /// 2100-01-01. With this time, rows are never too old for a table.
 pub const SECOND: u64 = 4_102_444_800;
 

@@ -27,7 +27,6 @@ pub struct StoreServer {
     /// Where the test reaches the server, as `host:port`.
     reached_at: String,
     http_port: u16,
-    tcp_port: u16,
     child: Option<Child>,
 }
 
@@ -48,7 +47,7 @@ impl StoreServer {
         std::fs::write(folder.join("config.xml"), server_configuration(&folder))?;
         std::fs::write(folder.join("users.xml"), users())?;
         std::fs::write(folder.join("password"), format!("{PASSWORD}\n"))?;
-        Ok(Self { folder, place, reached_at, http_port: free_port(), tcp_port: free_port(), child: None })
+        Ok(Self { folder, place, reached_at, http_port: free_port(), child: None })
     }
 
     /// The lines of a node's configuration that point to this server.
@@ -88,7 +87,7 @@ impl StoreServer {
             .arg(library)
             .arg("--data")
             .arg(&self.folder)
-            .args(["--http-port", &self.http_port.to_string(), "--tcp-port", &self.tcp_port.to_string()])
+            .args(["--http-port", &self.http_port.to_string()])
             // The server ends when this pipe closes.
             .stdin(Stdio::piped())
             .stdout(log.try_clone()?)
@@ -151,7 +150,7 @@ fn server_configuration(folder: &Path) -> String {
     format!(
         "<clickhouse>
 <users_config>{folder}/users.xml</users_config>
-<logger><level>warning</level><log>{folder}/engine.log</log><size>10M</size><count>1</count></logger>
+<logger><level>warning</level><log>{folder}/log/engine.log</log><size>10M</size><count>1</count></logger>
 <max_server_memory_usage>1073741824</max_server_memory_usage>
 <mark_cache_size>67108864</mark_cache_size>
 <background_pool_size>2</background_pool_size>

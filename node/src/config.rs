@@ -52,6 +52,7 @@ pub struct Config {
     pub http: Http,
     pub query: Query,
     pub memory: Memory,
+    pub ingest: Ingest,
     pub wal: Wal,
     pub store: Store,
 }
@@ -99,7 +100,7 @@ pub struct Http {
     /// What a reverse proxy or DNS calls this node. Other names are refused, so that no web page can use the
     /// node by a name of its own.
     pub names: Vec<String>,
-    /// Connections at one time; more wait to be accepted.
+    /// Connections at one time. At the limit, a new connection replaces the one that was idle longest.
     pub connections_max: NonZeroUsize,
 }
 
@@ -116,6 +117,15 @@ pub struct Query {
     pub timeout: Duration,
     /// Memory that the store may use for one query.
     pub memory: Size,
+}
+
+/// Which rows are accepted.
+#[derive(Debug, Clone, PartialEq, Eq, Deserialize)]
+#[serde(deny_unknown_fields, default)]
+pub struct Ingest {
+    /// Rows whose time is further ahead of this node's clock are refused.
+    #[serde(with = "humantime_serde")]
+    pub future_max: Duration,
 }
 
 /// The write-ahead log.
@@ -158,6 +168,12 @@ pub enum Store {
         /// A file that contains only the password, so that it does not stand in the configuration.
         #[serde(default)]
         password_file: Option<PathBuf>,
+        /// A read-only user that runs users' queries. Without it, `user` runs them in read-only mode.
+        #[serde(default)]
+        query_user: Option<String>,
+        /// A file that contains only the password of `query_user`.
+        #[serde(default)]
+        query_password_file: Option<PathBuf>,
     },
 }
 
@@ -195,6 +211,7 @@ impl Default for Config {
             http: Http::default(),
             query: Query::default(),
             memory: Memory::default(),
+            ingest: Ingest::default(),
             wal: Wal::default(),
             store: Store::Embedded { library: None },
         }
@@ -252,6 +269,12 @@ impl Default for Query {
     }
 }
 
+impl Default for Ingest {
+    fn default() -> Self {
+        Self { future_max: Duration::from_secs(600) }
+    }
+}
+
 impl Default for Wal {
     fn default() -> Self {
         Self { size_max: Size(10 * GIB), keep_free: Size(64 * MIB) }
@@ -293,6 +316,7 @@ fn check(config: &Config) -> anyhow::Result<()> {
         http,
         query,
         memory,
+        ingest,
         wal,
         store,
     } = config;
@@ -316,6 +340,10 @@ fn check(config: &Config) -> anyhow::Result<()> {
     ensure!((1..=3600).contains(&seconds), "query.timeout must be 1s to 1h");
     ensure!(query.memory.0 >= 16 * MIB, "query.memory is below 16MiB: no query would run");
     memory.check()?;
+    ensure!(
+        ingest.future_max.as_secs() >= 60,
+        "ingest.future_max is below 1m: current rows could be refused"
+    );
     ensure!(wal.size_max.0 >= 64 * MIB, "wal.size_max is below 64MiB");
     ensure!(
         !cluster.is_several() || matches!(store, Store::Server { .. }),
@@ -331,7 +359,17 @@ fn is_host_name(name: &str) -> bool {
 }
 
 fn check_store(store: &Store, insecure: bool) -> anyhow::Result<()> {
-    let Store::Server { urls, authority, cluster, user, password, password_file } = store else {
+    let Store::Server {
+        urls,
+        authority,
+        cluster,
+        user,
+        password,
+        password_file,
+        query_user,
+        query_password_file,
+    } = store
+    else {
         return Ok(());
     };
     ensure!(!urls.is_empty(), "store.urls is empty: name the HTTP address of a ClickHouse server");
@@ -362,6 +400,11 @@ fn check_store(store: &Store, insecure: bool) -> anyhow::Result<()> {
         "store.cluster = {cluster:?}: letters, digits, _ and -, as <remote_servers> of ClickHouse has it"
     );
     ensure!(!user.is_empty(), "store.user is empty");
+    ensure!(query_user.as_deref() != Some(""), "store.query_user is empty");
+    ensure!(
+        query_user.is_some() || query_password_file.is_none(),
+        "store.query_password_file is set without store.query_user"
+    );
     if password.is_some() && password_file.is_some() {
         bail!("store.password and store.password_file are both set");
     }

@@ -7,6 +7,8 @@
 // The path is given because the tests of `actors` include this file from another folder.
 #[path = "engine/library.rs"]
 mod library;
+#[path = "engine/sandbox.rs"]
+pub(crate) mod sandbox;
 
 use std::{
     fs::{File, TryLockError},
@@ -35,13 +37,11 @@ pub(crate) struct Arguments {
     pub(crate) data: PathBuf,
     #[arg(long)]
     pub(crate) http_port: u16,
-    #[arg(long)]
-    pub(crate) tcp_port: u16,
 }
 
 /// Runs the engine until standard input closes. Returns the exit code.
 pub(crate) fn run(arguments: Arguments) -> anyhow::Result<u8> {
-    let Arguments { library, data, http_port, tcp_port } = arguments;
+    let Arguments { library, data, http_port } = arguments;
     let lock_path = data.join("engine.lock");
     let lock = File::create(&lock_path).with_context(|| format!("failed to open {}", lock_path.display()))?;
     match lock.try_lock() {
@@ -57,8 +57,10 @@ pub(crate) fn run(arguments: Arguments) -> anyhow::Result<u8> {
         .name("lifeline".to_owned())
         .spawn(end_with_the_node)
         .context("failed to watch the node")?;
-    let statements = "SYSTEM START LISTEN HTTP; SYSTEM START LISTEN TCP; \
-                      SELECT count() FROM file('/proc/self/fd/0', 'LineAsString', 'line String')";
+    let start = data.join("start.sql");
+    std::fs::write(&start, "SYSTEM START LISTEN HTTP")
+        .and_then(|()| std::fs::create_dir_all(data.join("log")))
+        .with_context(|| format!("failed to write to {}", data.display()))?;
     let engine_arguments = [
         "metaflow-engine".to_owned(),
         // Set here, because the engine's default would override the configuration file.
@@ -67,10 +69,16 @@ pub(crate) fn run(arguments: Arguments) -> anyhow::Result<u8> {
         format!("--path={}", data.join("data").display()),
         "--listen_host=127.0.0.1".to_owned(),
         format!("--http_port={http_port}"),
-        format!("--tcp_port={tcp_port}"),
-        format!("--query={statements}"),
+        // The engine serves while it waits for the end of the second file.
+        "--queries-file".to_owned(),
+        start.display().to_string(),
+        "/proc/self/fd/0".to_owned(),
     ];
-    library::serve(&library, &engine_arguments)?;
+    let library = library::load(&library)?;
+    if sandbox::is_supported() {
+        sandbox::enter(&data, http_port).context("failed to sandbox the engine")?;
+    }
+    library::serve(library, &engine_arguments)?;
     drop(lock);
     Ok(0)
 }

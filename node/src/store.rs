@@ -36,10 +36,23 @@ pub(crate) async fn run(Arguments { data, port, library }: Arguments) -> anyhow:
         engine = embedded::Engine::start(config) => engine.context("failed to start the store")?,
         _ = signals.next() => return Ok(()),
     };
+    warn_without_sandbox();
     ctl::print(&settings(&folder, port))?;
     signals.next().await;
     engine.stop().await;
     Ok(())
+}
+
+/// What it means that the embedded engine runs without its sandbox.
+pub(crate) const NO_SANDBOX: &str = "Landlock is not available, so anyone with a password of the embedded \
+    ClickHouse can read files and run programs as this user";
+pub(crate) const NO_SANDBOX_ADVICE: &str =
+    "use Linux 5.19 or later with Landlock enabled (lsm=landlock,...), and allow its system calls";
+
+pub(crate) fn warn_without_sandbox() {
+    if !crate::engine::sandbox::is_supported() {
+        tracing::warn!(advice = NO_SANDBOX_ADVICE, "{NO_SANDBOX}");
+    }
 }
 
 /// The lines for `node.toml` of each node that uses this server.
@@ -47,8 +60,10 @@ fn settings(folder: &Path, port: u16) -> String {
     format!(
         "# A ClickHouse server runs until Ctrl-C. Put this into node.toml of each node on this machine:\n\
          [store]\nmode = \"server\"\nurls = [\"http://127.0.0.1:{port}\"]\n\
-         user = \"{}\"\npassword_file = {:?}\n",
+         user = \"{}\"\npassword_file = {:?}\nquery_user = \"{}\"\nquery_password_file = {:?}\n",
         embedded::USER,
-        embedded::password_file(folder)
+        embedded::password_file(folder),
+        embedded::QUERY_USER,
+        embedded::query_password_file(folder)
     )
 }

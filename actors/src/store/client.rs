@@ -11,7 +11,7 @@ use clickhouse::{Client as Http, Compression, error::Error as HttpError};
 use hyper_util::{client::legacy::Client as Hyper, rt::TokioExecutor};
 use tokio::sync::watch;
 
-use super::{Error, Insert, Servers, fence};
+use super::{Credentials, Error, Insert, Servers, fence};
 
 /// A block is 100 MB at most, so a connection that takes no byte for this long is dead.
 const SEND_WITHIN: Duration = Duration::from_secs(30);
@@ -87,10 +87,11 @@ impl Client {
             .with_compression(if servers.compress { Compression::Lz4 } else { Compression::None })
     }
 
-    /// User and password, for statements that must name them.
-    pub(super) fn credentials(&self) -> (String, String) {
+    /// The user with the fewest rights that can read the tables.
+    pub(super) fn reader(&self) -> Credentials {
         let servers = self.servers.borrow();
-        (servers.user.clone(), servers.password.clone())
+        let writer = || Credentials { user: servers.user.clone(), password: servers.password.clone() };
+        servers.reader.clone().unwrap_or_else(writer)
     }
 
     /// Name of the ClickHouse cluster, if the servers are of one.
@@ -142,7 +143,7 @@ impl Client {
         settings: &[(&'static str, String)],
         bytes_max: usize,
     ) -> Result<Vec<u8>, Error> {
-        tokio::time::timeout(ASK_WITHIN, self.fetch(sql, settings, bytes_max))
+        tokio::time::timeout(ASK_WITHIN, self.fetch(self.http(), sql, settings, bytes_max))
             .await
             .unwrap_or_else(|_| Err(Error::Unknown(format!("nothing came within {ASK_WITHIN:?}"))))
     }
@@ -159,18 +160,20 @@ impl Client {
             ("cancel_http_readonly_queries_on_client_close", "1".to_owned()),
         ];
         all.extend_from_slice(settings);
-        self.fetch(sql, &all, bytes_max).await
+        let Credentials { user, password } = self.reader();
+        self.fetch(self.http().with_user(user).with_password(password), sql, &all, bytes_max).await
     }
 
     async fn fetch(
         &self,
+        http: Http,
         sql: &str,
         settings: &[(&'static str, String)],
         bytes_max: usize,
     ) -> Result<Vec<u8>, Error> {
         let query = settings
             .iter()
-            .fold(self.http().query_raw(sql), |query, (name, value)| query.with_setting(*name, value));
+            .fold(http.query_raw(sql), |query, (name, value)| query.with_setting(*name, value));
         let mut cursor = query.fetch_bytes("TabSeparated").map_err(|error| self.classify(error))?;
         let mut body = Vec::new();
         while let Some(chunk) = cursor.next().await.map_err(|error| self.classify(error))? {

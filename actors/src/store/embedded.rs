@@ -1,11 +1,12 @@
 //! The embedded engine: a child process that serves ClickHouse on the loopback interface, and the task that
 //! keeps it running.
 //!
-//! The child ends when its standard input closes, so it never outlives this process. Each start has new
-//! ports, unless [`Config::port`] says otherwise; the password stays in the engine's folder. Leaves out: what
+//! The child ends when its standard input closes, so it never outlives this process. Each start has a new
+//! port, unless [`Config::port`] says otherwise; the passwords stay in the engine's folder. Leaves out: what
 //! is asked of the engine (`store::Store`) and the library call itself (node's `store-engine` verb).
 
 mod config;
+mod port;
 mod start;
 
 use std::{
@@ -22,7 +23,8 @@ use tokio::{
 
 use super::{Error, Servers};
 
-pub use config::{Limits, USER};
+pub use config::{Limits, QUERY_USER, USER};
+use port::Port;
 use start::Started;
 
 /// Version whose library the default path names.
@@ -78,15 +80,20 @@ pub struct Engine {
 impl Engine {
     /// Starts the engine and waits until it answers.
     pub async fn start(config: Config) -> Result<Self, Error> {
-        let file = password_file(&config.folder);
-        let password = start::password(&file).map_err(|error| {
-            Error::Setup(format!("failed to keep a password for the engine in {}: {error}", file.display()))
-        })?;
-        let Started { child, lifeline, servers } = start::start(&config, &password).await?;
+        let folder = &config.folder;
+        std::fs::create_dir_all(folder)
+            .map_err(|error| Error::Setup(format!("failed to create {}: {error}", folder.display())))?;
+        let passwords = Passwords {
+            writer: start::password(&password_file(folder))?,
+            reader: start::password(&query_password_file(folder))?,
+        };
+        let port = Port::reserve(config.port)?;
+        let Started { child, lifeline, servers } = start::start(&config, &passwords, &port).await?;
         let (servers_sender, servers) = watch::channel(servers);
         let (process_sender, process) = watch::channel(child.id());
         let (stop, stopped) = oneshot::channel();
-        let supervisor = Supervisor { config, password, servers: servers_sender, process: process_sender };
+        let supervisor =
+            Supervisor { config, passwords, port, servers: servers_sender, process: process_sender };
         let supervisor = tokio::spawn(supervisor.run(child, lifeline, stopped));
         Ok(Self { servers, process, stop: Some(stop), supervisor })
     }
@@ -117,16 +124,43 @@ pub fn password_file(folder: &Path) -> PathBuf {
     folder.join("password")
 }
 
+/// The same for the read-only user, as `store.query_password_file` reads it.
+pub fn query_password_file(folder: &Path) -> PathBuf {
+    folder.join("query-password")
+}
+
+/// Passwords of [`USER`] and [`QUERY_USER`].
+struct Passwords {
+    writer: String,
+    reader: String,
+}
+
 struct Supervisor {
     config: Config,
-    password: String,
+    passwords: Passwords,
+    /// The port that `servers` names.
+    port: Port,
     servers: watch::Sender<Servers>,
     process: watch::Sender<Option<u32>>,
 }
 
 impl Supervisor {
+    /// Starts the engine again and publishes its address. The old port stays reserved until then.
+    async fn restart(&mut self) -> Result<(Child, Option<ChildStdin>), Error> {
+        let new_port = self.config.port.is_none().then(|| Port::reserve(None)).transpose()?;
+        let port = new_port.as_ref().unwrap_or(&self.port);
+        let Started { child, lifeline, servers } = start::start(&self.config, &self.passwords, port).await?;
+        // First the name of the run: nobody may reach it under the old one.
+        self.process.send_replace(child.id());
+        self.servers.send_replace(servers);
+        if let Some(port) = new_port {
+            self.port = port;
+        }
+        Ok((child, lifeline))
+    }
+
     async fn run(
-        self,
+        mut self,
         mut child: Child,
         mut lifeline: Option<ChildStdin>,
         mut stopped: oneshot::Receiver<()>,
@@ -154,13 +188,8 @@ impl Supervisor {
                 wait = (wait * 2).min(RESTART_AFTER_MAX);
                 tokio::select! {
                     _ = &mut stopped => return,
-                    started = start::start(&self.config, &self.password) => match started {
-                        Ok(started) => {
-                            // First the name of the run: nobody may reach it under the old one.
-                            self.process.send_replace(started.child.id());
-                            self.servers.send_replace(started.servers);
-                            break (started.child, started.lifeline);
-                        }
+                    started = self.restart() => match started {
+                        Ok(started) => break started,
                         Err(error) => tracing::error!(error = %format!("{error:#}"), "the engine does not \
                             start"),
                     }

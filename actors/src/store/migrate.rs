@@ -12,7 +12,7 @@ use std::collections::HashMap;
 
 use metaflow_schema::{TABLES, Table, ddl, tables::L7_FLOW_LOG};
 
-use super::{Error, client::Client, quoted};
+use super::{Credentials, Error, client::Client, quoted};
 
 /// What was found and done.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
@@ -26,7 +26,7 @@ pub struct Migration {
 }
 
 pub(super) async fn migrate(client: &Client) -> Result<Migration, Error> {
-    let (user, password) = client.credentials();
+    let Credentials { user, password } = client.reader();
     let cluster = client.cluster();
     let cluster = cluster.as_deref();
     check_layout(client, cluster).await?;

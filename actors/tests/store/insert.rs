@@ -2,7 +2,7 @@
 //! another.
 
 use bytes::Bytes;
-use metaflow_actors::store::{Error, Guard, Insert, Migration, Servers, Store, embedded::Engine};
+use metaflow_actors::store::{Error, Guard, Insert, Migration, Store, embedded::Engine};
 use metaflow_schema::{Rows, TABLES, tables::NETWORK_MAP_1S, tags::INTERNET_EPC};
 
 use crate::kit::{self, NEW_YEAR};
@@ -72,35 +72,9 @@ async fn errors_say_whose_fault_it_is() {
     let large = store.query("SELECT number FROM numbers(1000000)", &[], 1000).await;
     assert!(matches!(large, Err(Error::TooLarge(1000))), "{large:?}");
     let write = store.query("TRUNCATE TABLE flow_metrics.`network_map.1s`", &[], 1000).await;
-    assert!(matches!(write, Err(Error::Transient { code: 164, .. })), "{write:?}");
+    assert!(matches!(write, Err(Error::Transient { code: 497, .. })), "{write:?}");
     let file = store.rows("SELECT * FROM file('/etc/passwd', 'LineAsString')").await;
     assert!(matches!(file, Err(Error::Transient { code: 497, .. })), "{file:?}");
-    engine.stop().await;
-}
-
-#[tokio::test]
-async fn without_the_password_nothing_is_answered() {
-    let folder = tempfile::tempdir().unwrap();
-    let (engine, _store) = kit::engine(folder.path()).await;
-    let urls = engine.servers().borrow().urls.clone();
-    for (user, password) in [("default", ""), ("metaflow", "guess")] {
-        let servers = Servers {
-            urls: urls.clone(),
-            user: user.to_owned(),
-            password: password.to_owned(),
-            cluster: None,
-            compress: false,
-        };
-        let stranger = Store::servers(servers, 9);
-        for sql in [
-            "SELECT count() FROM flow_metrics.`network_map.1s`",
-            "SELECT * FROM file('/etc/passwd', 'LineAsString')",
-            "SHOW DATABASES",
-            "SYSTEM STOP LISTEN HTTP",
-        ] {
-            assert!(stranger.rows(sql).await.is_err(), "{user}: {sql}");
-        }
-    }
     engine.stop().await;
 }
 

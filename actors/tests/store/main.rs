@@ -5,8 +5,10 @@
 
 #![allow(clippy::unwrap_used, reason = "helpers of tests fail like tests")]
 
+mod access;
 mod attributes;
 mod crash;
+mod fairness;
 mod fence;
 mod insert;
 mod kit;

@@ -182,7 +182,10 @@ async fn store_rows(store: &Store, dice: &mut Dice) {
     store.rows(&(insert + &rows.join(","))).await.unwrap();
     let columns: Vec<String> =
         ["_0", "_1"].iter().flat_map(|end| TAGS.map(|tag| format!("`{tag}{end}` String"))).collect();
-    let create = format!("CREATE TABLE {PLAIN} (request UInt64, {}) ENGINE = Memory", columns.join(","));
+    let create = format!(
+        "CREATE TABLE {PLAIN} (request UInt64, {}) ENGINE = MergeTree ORDER BY ()",
+        columns.join(",")
+    );
     store.rows(&create).await.unwrap();
     store.rows(&format!("INSERT INTO {PLAIN} VALUES {}", plain_rows.join(","))).await.unwrap();
 }

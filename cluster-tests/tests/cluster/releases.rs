@@ -21,7 +21,7 @@ async fn what_earlier_releases_left_behind_is_stored_and_named() -> Result<()> {
 async fn check(archive: &std::path::Path) -> Result<()> {
     let folder = tempfile::tempdir()?;
     fixture::unpack(archive, &folder.path().join("data"))?;
-    let mut node = Node::start(folder.path()).await?;
+    let mut node = Node::start_with(folder.path(), fixture::CONFIGURATION).await?;
     let rows = f64::from(BATCHES * ROWS_A_BATCH);
     wait_for("the log to be stored", Duration::from_secs(60), async || {
         let waiting = node.metric("metaflow_wal_batches").await?;

@@ -91,18 +91,20 @@ impl Rows {
         self.cells.get(at)
     }
 
+    /// The time of each row in seconds since 1970, or 0 if the table has none.
+    pub fn seconds(&self) -> impl Iterator<Item = i64> {
+        let times = self.find(|column| column.role == Role::Time);
+        (0..self.len()).map(move |row| match times {
+            Some(Cells::Micros(times)) => times[row] / 1_000_000,
+            Some(Cells::U32(times)) => times[row].into(),
+            _ => 0,
+        })
+    }
+
     /// The partition of each row, by its time.
     pub fn partitions(&self) -> impl Iterator<Item = u32> {
         let partition = self.table.partition;
-        let times = self.find(|column| column.role == Role::Time);
-        (0..self.len()).map(move |row| {
-            let second = match times {
-                Some(Cells::Micros(times)) => u32::try_from(times[row] / 1_000_000).unwrap_or(0),
-                Some(Cells::U32(times)) => times[row],
-                _ => 0,
-            };
-            partition.of(second)
-        })
+        self.seconds().map(move |second| partition.of(u32::try_from(second).unwrap_or(0)))
     }
 
     /// A copy of the rows at these indices, in this order.

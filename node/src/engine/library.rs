@@ -1,7 +1,7 @@
 //! Calls into libchdb. Only this file loads it.
 //!
-//! The library is ClickHouse built as a shared object. This file calls its command line, which serves HTTP
-//! and TCP. The library is never unloaded, because its threads continue after the call.
+//! The library is ClickHouse built as a shared object. This file calls its command line, which serves HTTP.
+//! The library is never unloaded, because its threads continue after the call.
 #![allow(unsafe_code, reason = "a foreign library has no safe interface")]
 
 use std::{
@@ -16,8 +16,17 @@ type SetSignalHandlers = unsafe extern "C" fn(c_int);
 type CommandLine = unsafe extern "C" fn(c_int, *mut *mut c_char) -> *mut c_void;
 type ResultError = unsafe extern "C" fn(*mut c_void) -> *const c_char;
 
+/// Loads the library, which starts no threads yet.
+pub(super) fn load(path: &Path) -> anyhow::Result<&'static Library> {
+    // SAFETY: the library's initialisers have no preconditions; the file is the one that the operator named.
+    let library = unsafe { Library::new(path) }
+        .with_context(|| format!("failed to load the engine at {}", path.display()))?;
+    // The library's threads run until the process ends, so its code must stay mapped.
+    Ok(Box::leak(Box::new(library)))
+}
+
 /// Runs the library's command line. Returns when its last statement has ended.
-pub(super) fn serve(path: &Path, arguments: &[String]) -> anyhow::Result<()> {
+pub(super) fn serve(library: &'static Library, arguments: &[String]) -> anyhow::Result<()> {
     let arguments: Vec<CString> = arguments
         .iter()
         .map(|argument| CString::new(argument.as_str()))
@@ -27,12 +36,6 @@ pub(super) fn serve(path: &Path, arguments: &[String]) -> anyhow::Result<()> {
     let mut pointers: Vec<*mut c_char> =
         arguments.iter().map(|argument| argument.as_ptr().cast_mut()).chain([std::ptr::null_mut()]).collect();
     let count = c_int::try_from(arguments.len()).context("too many arguments for the engine")?;
-
-    // SAFETY: the library's initialisers have no preconditions; the file is the one that the operator named.
-    let library = unsafe { Library::new(path) }
-        .with_context(|| format!("failed to load the engine at {}", path.display()))?;
-    // The library's threads run until the process ends, so its code must stay mapped.
-    let library: &'static Library = Box::leak(Box::new(library));
 
     // SAFETY: the types are those of chdb.h of the pinned version.
     let (set_signal_handlers, command_line, result_error) = unsafe {

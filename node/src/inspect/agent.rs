@@ -20,6 +20,7 @@ pub(super) async fn agent(parts: &Parts, arguments: &Arguments) -> Answer {
     let found = agents.into_iter().filter(|agent| {
         id.map_or_else(|| agent.host == wanted || agent.machine_id == wanted, |id| agent.agent_id == id)
     });
+    let out_of_range = running.labeler.out_of_range.by_agent();
     let agents: Vec<_> = found
         .take(SAME_NAME_MAX)
         .map(|agent| {
@@ -37,6 +38,7 @@ pub(super) async fn agent(parts: &Parts, arguments: &Arguments) -> Answer {
                 "silent_seconds": agent.silent_for.map(|silent| silent.as_secs()),
                 "spool_bytes": agent.spool_bytes,
                 "losses": losses,
+                "rows_out_of_range": out_of_range.get(&agent.agent_id),
             })
         })
         .collect();

@@ -9,6 +9,7 @@ mod host;
 mod network;
 mod rules;
 mod store;
+mod timestamps;
 
 use serde::Serialize;
 use serde_json::{Value, json};
@@ -61,6 +62,7 @@ pub(super) async fn examine(parts: &Parts) -> Answer {
     checks.extend(host::certificates(parts));
     checks.extend(store::store(parts).await);
     checks.extend(store::state(parts));
+    checks.extend(timestamps::refused_rows(parts).await);
     checks.extend(agents::machine_ids(parts).await);
     checks.extend(agents::sources(parts).await.unwrap_or_default());
     Ok(findings(&checks))

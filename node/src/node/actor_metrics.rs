@@ -106,8 +106,10 @@ impl Running {
         let mut add = |name, help, counter: &AtomicU64| out.push(Reading::counter(name, help, get(counter)));
         add("labeler_rows", "Rows labelled", &labeler.rows);
         add("labeler_batches", "Batches labelled", &labeler.batches);
-        add("labeler_rows_rejected", "Rows in malformed batches", &labeler.rejected_rows);
-        add("labeler_batches_rejected", "Malformed batches", &labeler.rejected_batches);
+        add("labeler_rows_rejected", "Rows in malformed batches or out of range", &labeler.rejected_rows);
+        add("labeler_rows_expired", "Rows older than their table's retention", &labeler.out_of_range.expired);
+        add("labeler_rows_future", "Rows more than ingest.future_max ahead", &labeler.out_of_range.future);
+        add("labeler_batches_rejected", "Batches malformed or out of range", &labeler.rejected_batches);
         add("labeler_retries", "Attempts that failed because of the dictionary's disk", &labeler.retries);
     }
 

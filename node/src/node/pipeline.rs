@@ -106,7 +106,7 @@ impl Pipeline {
         let writer_tasks =
             Writer::start(store, writer, before_insert, ingester.report(), again.clone()).await;
         let labeler = Labeler::new(
-            labeler::Config::default(),
+            labeler::Config::new(clock::seconds, config.ingest.future_max),
             dictionary.clone(),
             controller.snapshot(),
             writer_tasks.handle(),

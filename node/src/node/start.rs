@@ -1,6 +1,6 @@
 //! The start, step by step, and what a started node must do to stop.
 
-use std::{sync::Arc, time::Duration};
+use std::{path::Path, sync::Arc, time::Duration};
 
 use anyhow::Context as _;
 use metaflow_actors::{
@@ -8,7 +8,7 @@ use metaflow_actors::{
     disk::Disk,
     memory::Memory,
     querier::{self, Querier},
-    store::{self, Servers, Store, embedded},
+    store::{self, Credentials, Servers, Store, embedded},
 };
 use tokio::{net::TcpListener, task::JoinHandle};
 
@@ -163,25 +163,51 @@ async fn open_store(config: &Config, folder: &Folder) -> anyhow::Result<(Option<
             let engine = embedded::Config::new(program, library, folder.engine());
             let engine =
                 embedded::Engine::start(engine).await.context("failed to start the embedded engine")?;
+            crate::store::warn_without_sandbox();
             let store = Store::embedded(&engine, config.node_id.into());
             Ok((Some(engine), store))
         }
-        config::Store::Server { urls, authority: _, cluster, user, password, password_file } => {
-            let password = match (password, password_file) {
-                (Some(password), _) => password.expose().to_owned(),
-                (None, Some(file)) => tokio::fs::read_to_string(file)
-                    .await
-                    .with_context(|| format!("failed to read store.password_file {}", file.display()))?
-                    .trim_end()
-                    .to_owned(),
-                (None, None) => String::new(),
+        config::Store::Server {
+            urls,
+            authority: _,
+            cluster,
+            user,
+            password,
+            password_file,
+            query_user,
+            query_password_file,
+        } => {
+            let password = match password {
+                Some(password) => password.expose().to_owned(),
+                None => read_password("store.password_file", password_file.as_deref()).await?,
             };
+            let query_password =
+                read_password("store.query_password_file", query_password_file.as_deref()).await?;
+            let reader = query_user.clone().map(|user| Credentials { user, password: query_password });
             let compress = config::leave_machine(urls);
             let (urls, user, cluster) = (urls.clone(), user.clone(), cluster.clone());
-            let servers = Servers { urls, user, password, cluster, compress };
+            let servers = Servers { urls, user, password, reader, cluster, compress };
             let tls = config::store_tls(&config.store)?;
             Ok((None, Store::servers_over(tls.as_ref(), servers, config.node_id.into())))
         }
+    }
+}
+
+/// Without a file, the password is empty.
+async fn read_password(setting: &str, file: Option<&Path>) -> anyhow::Result<String> {
+    let Some(file) = file else { return Ok(String::new()) };
+    let text = tokio::fs::read_to_string(file).await;
+    Ok(text.with_context(|| format!("failed to read {setting} {}", file.display()))?.trim_end().to_owned())
+}
+
+async fn log_broken_parts(store: &Store) {
+    match store.broken_parts().await {
+        Ok(tables) => {
+            for store::BrokenParts { loss, advice } in tables {
+                tracing::error!(loss, advice, "the store has damaged parts");
+            }
+        }
+        Err(error) => tracing::warn!(%error, "failed to check the store for damaged parts"),
     }
 }
 
@@ -191,7 +217,10 @@ async fn make_tables(config: &Config, parts: &Parts, store: &Store) -> anyhow::R
     let may_come_later = matches!(config.store, config::Store::Server { .. });
     loop {
         match store.migrate().await {
-            Ok(_) => return Ok(()),
+            Ok(_) => {
+                log_broken_parts(store).await;
+                return Ok(());
+            }
             Err(error @ (store::Error::Unknown(_) | store::Error::Transient { .. })) if may_come_later => {
                 parts.stage("making the store's tables: the store does not answer or refuses, see the log");
                 tracing::warn!(%error, "the store's tables cannot be made, trying again");

@@ -7,7 +7,7 @@ use tokio::process::Command;
 use crate::test_node::{Node, PATIENCE, configure, program};
 
 /// Runs a node that must fail to start. Returns its output.
-async fn refused(arguments: &[&std::ffi::OsStr], engine: Option<&str>) -> String {
+pub(crate) async fn refused(arguments: &[&std::ffi::OsStr], engine: Option<&str>) -> String {
     let mut command = Command::new(program());
     command.arg("node").args(arguments).stdin(Stdio::null()).kill_on_drop(true);
     if let Some(engine) = engine {

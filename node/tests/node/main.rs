@@ -4,11 +4,13 @@
 #![allow(clippy::unwrap_used, reason = "a test that cannot go on fails there")]
 
 mod agents;
+mod damage;
 mod delays;
 mod fleet;
 mod http;
 mod inspect;
 mod lifecycle;
+mod limits;
 mod profile;
 mod secure;
 mod sources;

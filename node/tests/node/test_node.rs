@@ -56,7 +56,7 @@ impl Store {
         let mut printed = child.stdout.take().unwrap();
         let mut settings = String::new();
         let reading = async {
-            while !settings.contains("password_file") || !settings.ends_with('\n') {
+            while !settings.contains("query_password_file") || !settings.ends_with('\n') {
                 let mut part = [0; 1024];
                 let length = printed.read(&mut part).await.unwrap();
                 assert!(length > 0, "the store ended: {settings}");
@@ -137,7 +137,15 @@ impl Node {
     }
 
     async fn start_until(folder: &Path, before: &str, after: &str, page: &str) -> Self {
-        let (file, url, grpc) = configure_with(folder, before, after);
+        Self::start_configured(folder, configure_with(folder, before, after), page).await
+    }
+
+    /// Starts a node with what `configure` returned, and waits until `page` succeeds.
+    pub(crate) async fn start_configured(
+        folder: &Path,
+        (file, url, grpc): (PathBuf, String, String),
+        page: &str,
+    ) -> Self {
         let child = Command::new(program())
             .args(["node", "--config"])
             .arg(&file)
@@ -180,6 +188,12 @@ impl Node {
         let answer = self.http.get(format!("{}{path}", self.url)).send().await.unwrap();
         let status = answer.status().as_u16();
         Answer { status, body: answer.json().await.unwrap() }
+    }
+
+    /// The result of one check of `doctor`.
+    pub(crate) async fn check(&self, name: &str) -> String {
+        let (_, text) = self.ctl(&["doctor"]).await;
+        text.lines().filter(|line| line.contains(name)).collect::<Vec<_>>().join("\n")
     }
 
     /// Runs `metaflow ctl`. Returns its exit code and output.

@@ -33,7 +33,7 @@ async fn sound_batches_are_labelled_and_malformed_ones_are_refused_with_the_reas
     let (output, mut labelled) = mpsc::channel(8);
     let (outcomes, mut refused) = mpsc::channel(8);
     let labeler = Labeler::new(
-        super::super::Config { workers: 2 },
+        super::super::Config { workers: 2, clock: || 0, future_max: std::time::Duration::ZERO },
         dictionary.clone(),
         Published::default(),
         writer::Handle::to(&output),

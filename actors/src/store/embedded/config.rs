@@ -1,15 +1,41 @@
 //! The engine's configuration files: limits, log, and its users.
 //!
-//! `default` cannot be removed and cannot have a password, because the engine starts its own session with it.
-//! It may do nothing but that: its quota is the three statements of the start, its grants are what those
-//! need. The node's user has all of MetaFlow's databases and nothing of the machine: no files, no URLs.
+//! The engine logs in to itself as `default` from 127.0.0.1, so that user can have neither a password nor a
+//! narrower network. It is kept off the socket instead: HTTP is the only listener, and its only query handler
+//! matches requests that name one of our two users. The writer manages MetaFlow's databases, and the reader
+//! runs users' queries. What grants cannot forbid is left to the sandbox of the engine's process.
 
-use std::{fmt::Write, io::Write as _, os::unix::fs::OpenOptionsExt, path::Path};
+use std::{
+    fs::Permissions,
+    io::Write as _,
+    os::unix::fs::{OpenOptionsExt, PermissionsExt},
+    path::Path,
+};
 
-use super::Config;
+use ring::digest::{SHA256, digest};
+
+use super::{Config, Passwords, start::log_path};
 
 /// Name of the node's user.
 pub const USER: &str = "metaflow";
+/// Name of the read-only user that runs users' queries.
+pub const QUERY_USER: &str = "metaflow_query";
+
+/// What the node's user may do in MetaFlow's databases.
+const WRITER_GRANTS: &str = "SELECT, INSERT, ALTER TABLE, CREATE DATABASE, CREATE TABLE, CREATE VIEW, \
+    CREATE DICTIONARY, DROP TABLE, DROP VIEW, DROP DICTIONARY, TRUNCATE, OPTIMIZE, dictGet";
+
+/// Settings that no user may change: they enable CORS, or name a file or URL that needs no grant.
+const FIXED_SETTINGS: &[&str] = &[
+    "add_http_cors_header",
+    "format_avro_schema_registry_url",
+    "format_schema",
+    "format_schema_source",
+    "format_template_resultset",
+    "format_template_row",
+    "input_format_record_errors_file_path",
+    "output_format_schema",
+];
 
 /// What the engine may use.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -39,11 +65,15 @@ fn databases() -> Vec<&'static str> {
     databases
 }
 
-pub(super) fn write(config: &Config, password: &str) -> std::io::Result<()> {
+pub(super) fn write(config: &Config, passwords: &Passwords) -> std::io::Result<()> {
     let Config { executable: _, library: _, folder, limits, port: _, ready_within: _ } = config;
-    std::fs::create_dir_all(folder.join("data"))?;
+    // The engine would create its files readable by other users.
+    for directory in ["data", "log"].map(|name| folder.join(name)) {
+        std::fs::create_dir_all(&directory)?;
+        std::fs::set_permissions(&directory, Permissions::from_mode(0o700))?;
+    }
     write_private(&folder.join("config.xml"), &server(folder, limits))?;
-    write_private(&folder.join("users.xml"), &users(limits, password))
+    write_private(&folder.join("users.xml"), &users(limits, passwords))
 }
 
 /// Readable by this user alone.
@@ -62,7 +92,7 @@ pub(super) fn write_private(path: &Path, text: &str) -> std::io::Result<()> {
 
 fn server(folder: &Path, limits: &Limits) -> String {
     let Limits { memory_bytes, merges, query_threads: _, query_log } = limits;
-    let log = escape(&folder.join("engine.log").to_string_lossy());
+    let log = escape(&log_path(folder).to_string_lossy());
     let users = escape(&folder.join("users.xml").to_string_lossy());
     let query_log = if *query_log {
         "<query_log><database>system</database><table>query_log</table><ttl>event_date + INTERVAL 3 \
@@ -70,11 +100,23 @@ fn server(folder: &Path, limits: &Limits) -> String {
     } else {
         ""
     };
-    // The caches are a tenth of the engine's defaults, which are made for servers; the pools likewise.
+    // The caches are a tenth of the engine's defaults, which are made for servers; the pools likewise. The
+    // port is shared with its reservation (`port.rs`). Damaged parts never prevent a start: they are
+    // detached, and the node reports them.
     format!(
         "<clickhouse>
 <users_config>{users}</users_config>
 <logger><level>warning</level><log>{log}</log><size>10M</size><count>3</count></logger>
+<listen_reuse_port>1</listen_reuse_port>
+<http_options_response/>
+<http_handlers>
+<rule><url>/ping</url><methods>GET</methods><handler><type>ping</type></handler></rule>
+<rule>
+<methods>POST</methods>
+<headers><X-ClickHouse-User>regex:{USER}|{QUERY_USER}</X-ClickHouse-User></headers>
+<handler><type>dynamic_query_handler</type></handler>
+</rule>
+</http_handlers>
 <max_server_memory_usage>{memory_bytes}</max_server_memory_usage>
 <mark_cache_size>67108864</mark_cache_size>
 <uncompressed_cache_size>0</uncompressed_cache_size>
@@ -84,6 +126,8 @@ fn server(folder: &Path, limits: &Limits) -> String {
 <max_concurrent_queries>100</max_concurrent_queries>
 <shutdown_wait_unfinished>1</shutdown_wait_unfinished>
 <merge_tree>
+<max_suspicious_broken_parts>1000000</max_suspicious_broken_parts>
+<max_suspicious_broken_parts_bytes>1000000000000000</max_suspicious_broken_parts_bytes>
 <number_of_free_entries_in_pool_to_lower_max_size_of_merge>1</number_of_free_entries_in_pool_to_lower_max_size_of_merge>
 <number_of_free_entries_in_pool_to_execute_mutation>1</number_of_free_entries_in_pool_to_execute_mutation>
 <number_of_free_entries_in_pool_to_execute_optimize_entire_partition>1</number_of_free_entries_in_pool_to_execute_optimize_entire_partition>
@@ -94,48 +138,48 @@ fn server(folder: &Path, limits: &Limits) -> String {
     )
 }
 
-fn users(limits: &Limits, password: &str) -> String {
-    // Writing to a String does not fail.
-    let grants = databases().iter().fold(String::new(), |mut grants, database| {
-        let _infallible = write!(grants, "<query>GRANT ALL ON {database}.*</query>");
-        grants
-    });
+fn users(limits: &Limits, passwords: &Passwords) -> String {
+    let grant =
+        |rights| joined(databases(), |database| format!("<query>GRANT {rights} ON {database}.*</query>"));
+    let (write, read) = (grant(WRITER_GRANTS), grant("SELECT, dictGet"));
+    let fixed = joined(FIXED_SETTINGS, |setting| format!("<{setting}><readonly/></{setting}>"));
+    // Only hashes, because the engine can read this file, and so can its users.
+    let [writer, reader] =
+        [&passwords.writer, &passwords.reader].map(|text| hex(digest(&SHA256, text.as_bytes()).as_ref()));
     format!(
         "<clickhouse>
 <profiles>
 <default><log_queries>0</log_queries></default>
-<node><log_queries>{}</log_queries><max_threads>{}</max_threads></node>
+<node><log_queries>{}</log_queries><max_threads>{}</max_threads><constraints>{fixed}</constraints></node>
+<query><profile>node</profile><readonly>2</readonly></query>
 </profiles>
-<quotas>
-<default/>
-<start><interval><duration>1000000000</duration><queries>3</queries></interval></start>
-</quotas>
+<quotas><default/></quotas>
 <users>
 <default>
 <password></password>
 <networks><ip>127.0.0.1</ip></networks>
 <profile>default</profile>
-<quota>start</quota>
-<grants>
-<query>GRANT SYSTEM LISTEN ON *.*</query>
-<query>GRANT READ ON FILE</query>
-<query>GRANT CREATE TEMPORARY TABLE ON *.*</query>
-</grants>
+<grants><query>GRANT SYSTEM LISTEN ON *.*</query></grants>
 </default>
 <{USER}>
-<password>{password}</password>
+<password_sha256_hex>{writer}</password_sha256_hex>
 <networks><ip>127.0.0.1</ip></networks>
 <profile>node</profile>
-<quota>default</quota>
-<access_management>0</access_management>
 <grants>
-{grants}
+{write}
 <query>GRANT SELECT ON system.*</query>
 <query>GRANT KILL QUERY ON *.*</query>
-<query>GRANT TABLE ENGINE ON *</query>
-<query>GRANT SYSTEM RELOAD DICTIONARY, SYSTEM MERGES, SYSTEM FLUSH LOGS ON *.*</query>
+<query>GRANT TABLE ENGINE ON MergeTree</query>
+<query>GRANT TABLE ENGINE ON ReplacingMergeTree</query>
+<query>GRANT SYSTEM MERGES, SYSTEM FLUSH LOGS ON *.*</query>
 </grants>
 </{USER}>
+<{QUERY_USER}>
+<password_sha256_hex>{reader}</password_sha256_hex>
+<networks><ip>127.0.0.1</ip></networks>
+<profile>query</profile>
+<grants>{read}</grants>
+</{QUERY_USER}>
 </users>
 </clickhouse>
 ",
@@ -144,14 +188,20 @@ fn users(limits: &Limits, password: &str) -> String {
     )
 }
 
+fn joined<T>(items: impl IntoIterator<Item = T>, text: impl Fn(T) -> String) -> String {
+    items.into_iter().map(text).collect()
+}
+
+pub(super) fn hex(bytes: &[u8]) -> String {
+    joined(bytes, |byte| format!("{byte:02x}"))
+}
+
 fn escape(text: &str) -> String {
     text.replace('&', "&amp;").replace('<', "&lt;").replace('>', "&gt;")
 }
 
 #[cfg(test)]
 mod tests {
-    use std::os::unix::fs::PermissionsExt;
-
     use super::*;
 
     #[test]
@@ -159,18 +209,18 @@ mod tests {
         let folder = tempfile::tempdir().unwrap();
         std::fs::write(folder.path().join("users.xml"), "old").unwrap();
         let config = Config::new("".into(), "".into(), folder.path().to_owned());
-        write(&config, "secret").unwrap();
-        for name in ["config.xml", "users.xml"] {
+        write(&config, &Passwords { writer: "secret".to_owned(), reader: "secret".to_owned() }).unwrap();
+        for name in ["config.xml", "users.xml", "data", "log"] {
             let mode = std::fs::metadata(folder.path().join(name)).unwrap().permissions().mode();
-            assert_eq!(mode & 0o777, 0o600, "{name}");
+            assert_eq!(mode & 0o077, 0, "{name}");
         }
         let users = std::fs::read_to_string(folder.path().join("users.xml")).unwrap();
-        assert!(users.contains("secret"), "{users}");
+        assert!(users.contains("2bb80d537b1da3e38bd30361aa855686") && !users.contains("secret"), "{users}");
     }
 
     #[test]
     fn paths_cannot_change_the_configuration() {
         let text = server(Path::new("/a</log>&"), &Limits::default());
-        assert!(text.contains("<log>/a&lt;/log&gt;&amp;/engine.log</log>"));
+        assert!(text.contains("<log>/a&lt;/log&gt;&amp;/log/engine.log</log>"));
     }
 }

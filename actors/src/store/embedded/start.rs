@@ -1,7 +1,6 @@
 //! One start of the engine: ports, password, configuration, process, first answer.
 
 use std::{
-    fmt::Write,
     fs::File,
     io::Read,
     path::{Path, PathBuf},
@@ -11,18 +10,20 @@ use std::{
 
 use tokio::{
     io::{AsyncReadExt, AsyncWriteExt},
-    net::{TcpSocket, TcpStream},
+    net::TcpStream,
     process::{Child, ChildStdin, Command},
     time::Instant,
 };
 
-use super::{Config, config};
-use crate::store::{Error, Servers};
+use super::{Config, Passwords, config, port::Port};
+use crate::store::{Credentials, Error, Servers, damage};
 
 /// Exit code of an engine whose folder another one has.
 const FOLDER_IN_USE: i32 = 75;
-/// What an engine says that cannot listen.
-const PORT_IN_USE: &str = "Address already in use";
+/// Random bytes in a password.
+const PASSWORD_BYTES: usize = 16;
+/// The environment variables that the engine inherits. Its users can read its environment.
+const INHERITED: [&str; 2] = ["LD_LIBRARY_PATH", "TZ"];
 /// The engine answers 0.2-0.5 s after its start.
 const ASK_EVERY: Duration = Duration::from_millis(20);
 /// Time between two tries to get the folder of an engine that is ending.
@@ -37,7 +38,7 @@ pub(super) struct Started {
 }
 
 pub(super) fn log_path(folder: &Path) -> PathBuf {
-    folder.join("engine.log")
+    folder.join("log/engine.log")
 }
 
 fn output_path(folder: &Path) -> PathBuf {
@@ -45,10 +46,10 @@ fn output_path(folder: &Path) -> PathBuf {
 }
 
 /// Starts the engine and waits for its first answer; waits for a previous engine in the folder to end.
-pub(super) async fn start(config: &Config, password: &str) -> Result<Started, Error> {
+pub(super) async fn start(config: &Config, passwords: &Passwords, port: &Port) -> Result<Started, Error> {
     let deadline = Instant::now() + config.ready_within;
     loop {
-        match attempt(config, password, deadline).await? {
+        match attempt(config, passwords, port, deadline).await? {
             Some(started) => return Ok(started),
             None if Instant::now() + FOLDER_AGAIN_AFTER >= deadline => {
                 return Err(Error::Setup(format!(
@@ -64,23 +65,23 @@ pub(super) async fn start(config: &Config, password: &str) -> Result<Started, Er
 }
 
 /// None when another engine has the folder.
-async fn attempt(config: &Config, password: &str, deadline: Instant) -> Result<Option<Started>, Error> {
-    let Config { executable, library, folder, limits: _, port, ready_within } = config;
+async fn attempt(
+    config: &Config,
+    passwords: &Passwords,
+    port: &Port,
+    deadline: Instant,
+) -> Result<Option<Started>, Error> {
+    let Config { executable, library, folder, limits: _, port: _, ready_within } = config;
     let setup = |what: &str, error: std::io::Error| {
         Error::Setup(format!("failed to {what} of the embedded engine in {}: {error}", folder.display()))
     };
-    std::fs::create_dir_all(folder).map_err(|error| setup("create the folder", error))?;
     // The password of a running engine must not be overwritten: its lock is tried before the files are
     // written.
     if folder_is_in_use(folder).map_err(|error| setup("open the lock", error))? {
         return Ok(None);
     }
-    config::write(config, password).map_err(|error| setup("write the configuration", error))?;
-    let http_port = free_port(port.unwrap_or(0)).map_err(|error| match port {
-        Some(port) => Error::Setup(format!("port {port} cannot be had for the engine: {error}")),
-        None => setup("find a free port", error),
-    })?;
-    let tcp_port = free_port(0).map_err(|error| setup("find a free port", error))?;
+    config::write(config, passwords).map_err(|error| setup("write the configuration", error))?;
+    let http_port = port.number;
     let output = File::create(output_path(folder)).map_err(|error| setup("open the output", error))?;
     let errors = output.try_clone().map_err(|error| setup("open the output", error))?;
     let mut child = Command::new(executable)
@@ -89,7 +90,9 @@ async fn attempt(config: &Config, password: &str, deadline: Instant) -> Result<O
         .arg(library)
         .arg("--data")
         .arg(folder)
-        .args(["--http-port", &http_port.to_string(), "--tcp-port", &tcp_port.to_string()])
+        .args(["--http-port", &http_port.to_string()])
+        .env_clear()
+        .envs(INHERITED.into_iter().filter_map(|name| Some((name, std::env::var_os(name)?))))
         .stdin(Stdio::piped())
         .stdout(output)
         .stderr(errors)
@@ -106,21 +109,21 @@ async fn attempt(config: &Config, password: &str, deadline: Instant) -> Result<O
                 return Ok(None);
             }
             let output = last_lines(&output_path(folder));
-            if output.contains(PORT_IN_USE) {
-                tracing::info!(
-                    http_port,
-                    tcp_port,
-                    "another program took a port of the engine before it did"
-                );
-                return Box::pin(attempt(config, password, deadline)).await;
-            }
-            return Err(Error::Setup(format!("the embedded engine ended at its start ({status}): {output}")));
+            let advice = damage::explain_definition(&folder.join("data"), &output);
+            let advice = advice.map(|advice| format!("{advice}; ")).unwrap_or_default();
+            return Err(Error::Setup(format!(
+                "{advice}the embedded engine ended at its start ({status}): {output}"
+            )));
         }
         if answers(http_port).await {
             let servers = Servers {
                 urls: vec![url],
                 user: config::USER.to_owned(),
-                password: password.to_owned(),
+                password: passwords.writer.clone(),
+                reader: Some(Credentials {
+                    user: config::QUERY_USER.to_owned(),
+                    password: passwords.reader.clone(),
+                }),
                 cluster: None,
                 compress: false,
             };
@@ -142,33 +145,39 @@ fn folder_is_in_use(folder: &Path) -> std::io::Result<bool> {
     }
 }
 
-/// What the file says, or 128 random bits that it says from now on.
-pub(super) fn password(file: &Path) -> std::io::Result<String> {
-    match std::fs::read_to_string(file) {
-        Ok(known) if !known.trim().is_empty() => return Ok(known.trim().to_owned()),
-        Err(error) if error.kind() != std::io::ErrorKind::NotFound => return Err(error),
-        _ => {}
-    }
-    let mut random = [0; 16];
-    File::open("/dev/urandom")?.read_exact(&mut random)?;
-    let password = random.iter().fold(String::new(), |mut text, byte| {
-        // Writing to a String does not fail.
-        let _infallible = write!(text, "{byte:02x}");
-        text
-    });
-    file.parent().map_or(Ok(()), std::fs::create_dir_all)?;
-    config::write_private(file, &format!("{password}\n"))?;
-    Ok(password)
+/// Reads a password, or creates one of 128 random bits. A damaged password is replaced: no data depends on
+/// it.
+pub(super) fn password(file: &Path) -> Result<String, Error> {
+    read_or_create(file).map_err(|error| {
+        Error::Setup(format!(
+            "failed to keep a password for the engine in {}: {error}; fix the file or delete it, which loses \
+             no data",
+            file.display()
+        ))
+    })
 }
 
-/// A port that is free now: this one, or any for 0. Should somebody take it before the engine does, the
-/// engine ends and is started again.
-fn free_port(port: u16) -> std::io::Result<u16> {
-    let socket = TcpSocket::new_v4()?;
-    // An engine that is started again gets its port back from connections that still end.
-    socket.set_reuseaddr(true)?;
-    socket.bind(([127, 0, 0, 1], port).into())?;
-    Ok(socket.local_addr()?.port())
+fn read_or_create(file: &Path) -> std::io::Result<String> {
+    match std::fs::read(file) {
+        Ok(bytes) => {
+            let known = bytes.trim_ascii();
+            if known.len() >= 2 * PASSWORD_BYTES && known.iter().all(u8::is_ascii_graphic) {
+                return Ok(String::from_utf8_lossy(known).into_owned());
+            }
+            tracing::warn!(
+                file = %file.display(),
+                "replacing a damaged engine password; no data is lost, but other nodes that read this file \
+                 must be restarted"
+            );
+        }
+        Err(error) if error.kind() != std::io::ErrorKind::NotFound => return Err(error),
+        Err(_) => {}
+    }
+    let mut random = [0; PASSWORD_BYTES];
+    File::open("/dev/urandom")?.read_exact(&mut random)?;
+    let password = config::hex(&random);
+    config::write_private(file, &format!("{password}\n"))?;
+    Ok(password)
 }
 
 /// True when the engine says that it is ready.

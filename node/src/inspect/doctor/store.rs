@@ -2,11 +2,16 @@
 
 use std::collections::{BTreeSet, HashMap};
 
-use metaflow_actors::store::embedded;
+use metaflow_actors::store::{Store, embedded};
 use metaflow_schema::{TABLES, ddl};
 
 use super::{Check, rules};
-use crate::{config, inspect::ask_store, node::Parts};
+use crate::{
+    config,
+    inspect::{STORE_WITHIN, ask_store},
+    node::Parts,
+    store::{NO_SANDBOX, NO_SANDBOX_ADVICE},
+};
 
 /// Whether the store answers, and whether its tables can store each batch exactly once.
 pub(super) async fn store(parts: &Parts) -> Vec<Check> {
@@ -14,6 +19,7 @@ pub(super) async fn store(parts: &Parts) -> Vec<Check> {
     let advice = match &parts.config().store {
         config::Store::Embedded { library } => {
             checks.push(engine(library.as_deref()));
+            checks.push(sandbox());
             "the engine restarts automatically; if it does not, read its log below data_dir/store"
         }
         config::Store::Server { .. } => {
@@ -65,7 +71,31 @@ pub(super) async fn store(parts: &Parts) -> Vec<Check> {
             checks.push(Check::fail("table", found, "give store.user the right to read system.tables"));
         }
     }
+    checks.extend(broken_parts(&running.store).await);
     checks
+}
+
+async fn broken_parts(store: &Store) -> Vec<Check> {
+    const NAME: &str = "store parts";
+    let unknown = |reason: String| {
+        let advice = "give store.user the right to read system.detached_parts";
+        vec![Check::warn(NAME, format!("failed to check for damaged parts: {reason}"), advice)]
+    };
+    match tokio::time::timeout(STORE_WITHIN, store.broken_parts()).await {
+        Ok(Ok(tables)) if tables.is_empty() => vec![Check::ok(NAME, "no damaged parts were found")],
+        Ok(Ok(tables)) => {
+            tables.into_iter().map(|table| Check::fail(NAME, table.loss, table.advice)).collect()
+        }
+        Ok(Err(error)) => unknown(error.to_string()),
+        Err(timeout) => unknown(timeout.to_string()),
+    }
+}
+
+fn sandbox() -> Check {
+    if crate::engine::sandbox::is_supported() {
+        return Check::ok("engine sandbox", "Landlock confines the engine to its own files");
+    }
+    Check::warn("engine sandbox", NO_SANDBOX, NO_SANDBOX_ADVICE)
 }
 
 fn engine(library: Option<&std::path::Path>) -> Check {

@@ -1,0 +1,160 @@
+//! What the embedded engine refuses: everything without a password, and the rest of the machine with one.
+
+use std::{os::unix::process::CommandExt as _, path::Path, process::Command};
+
+use metaflow_actors::store::{Store, embedded::Engine};
+
+use crate::kit;
+
+const SECRET: &str = "top-secret";
+const NOBODY: u32 = 65_534;
+
+fn url(engine: &Engine) -> String {
+    engine.servers().borrow().urls[0].clone()
+}
+
+#[tokio::test]
+async fn without_a_password_nothing_is_answered() {
+    let folder = tempfile::tempdir().unwrap();
+    let (engine, _store) = kit::engine(folder.path()).await;
+    let (http, url) = (reqwest::Client::builder().no_proxy().build().unwrap(), url(&engine));
+    let post = |query: &str| http.post(format!("{url}/?add_http_cors_header=1&{query}")).body("SELECT 1");
+    let named = |user, query| post(query).header("X-ClickHouse-User", user);
+    let mut requests = vec![
+        post(""),
+        post("user=default"),
+        post("").basic_auth("default", Some("")),
+        named("default", ""),
+        named("", ""),
+        named("metaflow", ""),
+        named("metaflow_query", ""),
+        named("metaflow", "").header("X-ClickHouse-Key", "guess"),
+        named("metaflow", "user=default"),
+        named("metaflow", "").header("X-ClickHouse-User", "default"),
+        named("default", "").header("X-ClickHouse-User", "metaflow"),
+        named("metaflow", "").basic_auth("default", Some("")),
+        http.request(reqwest::Method::OPTIONS, &url),
+    ];
+    let pages = ["", "?query=SELECT+1", "play", "dashboard", "binary", "metrics", "replicas_status"];
+    requests.extend(pages.map(|page| http.get(format!("{url}/{page}"))));
+    for (case, request) in requests.into_iter().enumerate() {
+        let response = request.header("Origin", "http://evil.example").send().await.unwrap();
+        assert!(!response.status().is_success(), "{case}: {response:?}");
+        assert!(!response.headers().contains_key("access-control-allow-origin"), "{case}: {response:?}");
+    }
+    assert_eq!(listening_sockets(kit::process(&engine).await), 1);
+    engine.stop().await;
+}
+
+fn listening_sockets(process: u32) -> usize {
+    let files = std::fs::read_dir(format!("/proc/{process}/fd")).unwrap();
+    let open: Vec<_> = files.filter_map(|file| std::fs::read_link(file.ok()?.path()).ok()).collect();
+    let tables = ["tcp", "tcp6"].map(|name| std::fs::read_to_string(format!("/proc/net/{name}")));
+    let sockets = tables.iter().flatten().flat_map(|table| table.lines());
+    let sockets = sockets.map(|line| line.split_whitespace().collect::<Vec<_>>());
+    sockets.filter(|it| it[3] == "0A" && open.contains(&format!("socket:[{}]", it[9]).into())).count()
+}
+
+#[tokio::test]
+async fn as_root_another_user_can_neither_query_the_engine_nor_take_its_port() {
+    let folder = tempfile::tempdir().unwrap();
+    let (engine, _store) = kit::engine(folder.path()).await;
+    let sql = format!("SELECT file('{}')", folder.path().join("password").display());
+    let mut curl = Command::new("curl");
+    let output =
+        curl.args(["-si", "--noproxy", "*", "-d", &sql, &url(&engine)]).uid(NOBODY).output().unwrap();
+    assert!(output.stdout.starts_with(b"HTTP/1.1 404"), "{output:?}");
+
+    // The supervisor runs on this thread, so the engine stays dead until the test awaits something.
+    let (process, address) = (kit::process(&engine).await, url(&engine)["http://".len()..].parse().unwrap());
+    kit::signal(rustix::process::Signal::KILL, process);
+    while std::net::TcpStream::connect(address).is_ok() {}
+    let take = move || {
+        rustix::thread::set_thread_uid(rustix::process::Uid::from_raw(NOBODY)).unwrap();
+        let socket = tokio::net::TcpSocket::new_v4()?;
+        socket.set_reuseaddr(true)?;
+        socket.set_reuseport(true)?;
+        socket.bind(address)
+    };
+    assert_eq!(std::thread::spawn(take).join().unwrap().unwrap_err().kind(), std::io::ErrorKind::AddrInUse);
+    engine.stop().await;
+}
+
+/// Statements that would read the file `secret` in `outside`, write next to it, or reach `url`.
+fn escapes(outside: &Path, folder: &Path, url: &str) -> Vec<String> {
+    let (outside, folder) = (outside.display(), folder.display());
+    let table = "CREATE TABLE flow_tag.escape (a String) ENGINE";
+    vec![
+        format!("SELECT file('{outside}/secret')"),
+        format!("SELECT file('{folder}/password')"),
+        format!("SELECT file('/proc/{}/environ')", std::process::id()),
+        format!("SELECT file('/proc/self/root{outside}/secret')"),
+        format!("SELECT * FROM file('{outside}/secret', 'TSV')"),
+        format!("SELECT * FROM default.`{outside}/secret`"),
+        format!("SELECT * FROM url('{url}/ping', 'TSV')"),
+        format!("SELECT 1 SETTINGS format_template_resultset = '{outside}/secret'"),
+        format!("SELECT 1 SETTINGS output_format_schema = '{folder}/data/written'"),
+        "SELECT 1 SETTINGS add_http_cors_header = 1".to_owned(),
+        format!("SELECT 1 INTO OUTFILE '{outside}/written'"),
+        format!("BACKUP TABLE flow_tag.claims TO File('{outside}/written')"),
+        format!("{table} = File(TSV, '{outside}/written')"),
+        format!("{table} = Memory"),
+        format!(
+            "{table} = MergeTree ORDER BY a \
+             SETTINGS disk = disk(type = object_storage, object_storage_type = local, path = '{outside}/w/')"
+        ),
+        "SYSTEM START LISTEN TCP".to_owned(),
+    ]
+}
+
+async fn read_dictionary(store: &Store, source: &str) -> Option<Vec<Vec<String>>> {
+    let create = format!(
+        "CREATE OR REPLACE DICTIONARY flow_tag.source (a String) PRIMARY KEY a \
+         SOURCE({source} FORMAT 'TSV')) LAYOUT(COMPLEX_KEY_HASHED()) LIFETIME(0)"
+    );
+    store.rows(&create).await.unwrap();
+    store.rows("SELECT * FROM flow_tag.source").await.ok().filter(|rows| !rows.is_empty())
+}
+
+/// Needs Landlock with TCP rules: Linux 6.7.
+#[tokio::test]
+async fn no_user_reaches_files_programs_or_urls() {
+    let (folder, outside) = (tempfile::tempdir().unwrap(), tempfile::tempdir().unwrap());
+    std::fs::write(outside.path().join("secret"), SECRET).unwrap();
+    let (engine, store) = kit::engine(folder.path()).await;
+    let url = url(&engine);
+    for sql in escapes(outside.path(), folder.path(), &url) {
+        let (writer, reader) = (store.rows(&sql).await, store.query(&sql, &[], 1 << 20).await);
+        assert!(writer.is_err() && reader.is_err(), "{sql}: {writer:?}, {reader:?}");
+        assert!(!format!("{writer:?} {reader:?}").contains(SECRET), "{sql}");
+    }
+    for source in [
+        format!("FILE(PATH '{}/secret'", outside.path().display()),
+        format!("HTTP(URL '{url}/ping'"),
+        "EXECUTABLE(COMMAND 'echo escaped'".to_owned(),
+    ] {
+        assert_eq!(read_dictionary(&store, &source).await, None, "{source}");
+    }
+    assert_eq!(std::fs::read_dir(outside.path()).unwrap().count(), 1);
+    engine.stop().await;
+}
+
+#[tokio::test]
+async fn queries_run_as_a_user_that_only_reads_the_tables() {
+    let folder = tempfile::tempdir().unwrap();
+    let (engine, store) = kit::engine(folder.path()).await;
+    store.rows("INSERT INTO flow_tag.dictionary VALUES (1, 2, 'web', 0)").await.unwrap();
+    let sql = "SELECT currentUser(), dictGet('flow_tag.names', 'name', (1, 2))";
+    assert_eq!(store.query(sql, &[], 1000).await.unwrap(), b"metaflow_query\tweb\n");
+    let servers = engine.servers().borrow().clone();
+    let reader = servers.reader.clone().unwrap();
+    // Without the read-only mode that `query` asks for.
+    let servers = metaflow_actors::store::Servers { user: reader.user, password: reader.password, ..servers };
+    let reader = Store::servers(servers, 2);
+    for sql in
+        ["TRUNCATE TABLE flow_tag.claims", "SELECT 1 SETTINGS readonly = 0", "SELECT 1 FROM system.users"]
+    {
+        assert!(reader.rows(sql).await.is_err(), "{sql}");
+    }
+    engine.stop().await;
+}

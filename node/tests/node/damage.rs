@@ -1,0 +1,67 @@
+//! Damaged files of the embedded store are reported with the loss and what to do.
+
+use std::{fs, path::Path};
+
+use metaflow_wire::seq;
+
+use crate::{
+    agents::now,
+    lifecycle::refused,
+    test_node::{Node, acks_until, covers, requests},
+};
+
+/// Runs a node until it has stored seven rows.
+async fn store_rows(folder: &Path) {
+    let node = Node::start(folder).await;
+    let (agent_id, sender, mut acks) = node.ingest("machine-1").await;
+    sender.send(requests(agent_id, seq(1, 1), 7, now())).await.unwrap();
+    acks_until(&mut acks, |ack| covers(&ack.committed, seq(1, 1))).await;
+    drop((sender, acks));
+    assert_eq!(node.terminate().await, Some(0));
+}
+
+fn log(folder: &Path) -> String {
+    fs::read_to_string(folder.join("log")).unwrap()
+}
+
+#[tokio::test]
+async fn emptied_parts_fail_the_doctor_until_they_are_deleted() {
+    let folder = tempfile::tempdir().unwrap();
+    store_rows(folder.path()).await;
+    let table = folder.path().join("data/store/data/data/flow_log/l7_flow_log");
+    let parts = fs::read_dir(&table).unwrap().flat_map(|part| fs::read_dir(part.unwrap().path()));
+    for file in parts.flatten().map(|file| file.unwrap().path()).filter(|file| file.is_file()) {
+        fs::write(file, "").unwrap();
+    }
+    let node = Node::start(folder.path()).await;
+    let check = node.check("store parts").await;
+    for part in ["fail", "flow_log.l7_flow_log has 1 damaged part", "UTC", "/detached/broken*"] {
+        assert!(check.contains(part), "{check}");
+    }
+    assert!(log(folder.path()).contains("1 damaged part"));
+    for part in fs::read_dir(table.join("detached")).unwrap() {
+        fs::remove_dir_all(part.unwrap().path()).unwrap();
+    }
+    assert!(node.check("store parts").await.contains("no damaged parts"));
+}
+
+#[tokio::test]
+async fn a_damaged_password_is_replaced_and_a_damaged_definition_is_explained() {
+    let folder = tempfile::tempdir().unwrap();
+    store_rows(folder.path()).await;
+    let store = folder.path().join("data/store");
+    fs::write(store.join("password"), b"\xff\0<").unwrap();
+    fs::write(store.join("query-password"), "").unwrap();
+    let node = Node::start(folder.path()).await;
+    let rows = node.sql("flow_log", "SELECT Count(row), Any(endpoint) FROM l7_flow_log").await.rows();
+    assert_eq!(serde_json::json!(rows), serde_json::json!([[7, "/cart"]]));
+    assert!(log(folder.path()).contains("replacing a damaged engine password"));
+    assert_eq!(node.terminate().await, Some(0));
+
+    let definition = store.join("data/metadata/flow_log/l7_flow_log.sql");
+    fs::write(&definition, "ATTACH TABLE (").unwrap();
+    let text = refused(&["--config".as_ref(), folder.path().join("node.toml").as_ref()], None).await;
+    assert!(text.contains("l7_flow_log.sql is damaged") && text.contains("up to 7 rows"), "{text}");
+    fs::remove_file(definition).unwrap();
+    assert_eq!(Node::start(folder.path()).await.terminate().await, Some(0));
+}

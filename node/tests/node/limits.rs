@@ -1,0 +1,96 @@
+//! What one client or agent can take from a node: query complexity, timestamps, connections.
+
+use std::time::Duration;
+
+use metaflow_schema::tables::L7_FLOW_LOG;
+use metaflow_wire::{Columns, seal, seq};
+use tokio::{io::AsyncWriteExt as _, net::TcpStream, time::timeout};
+
+use crate::{
+    agents::now,
+    test_node::{Node, acks_until, configure, covers, requests},
+};
+
+#[tokio::test]
+async fn expensive_queries_and_invalid_patterns_are_the_clients_fault() {
+    let folder = tempfile::tempdir().unwrap();
+    let node = Node::start(folder.path()).await;
+    let sum = |term: &str| (0..7).fold(term.to_owned(), |sum, _| format!("({sum}+{sum})"));
+    let ones = vec!["1"; 3_000].join(",");
+    let bomb = format!("SELECT {} AS a FROM l7_flow_log WHERE {} > ({ones})", sum("rrt"), sum("a"));
+    let select = "SELECT rrt FROM l7_flow_log WHERE\n";
+    for (sql, status, part) in [
+        (bomb, 400, "too complex"),
+        (format!("{select}pod REGEXP '('"), 400, "regular expression: missing ) (line 2, column 12)"),
+        (format!("{select}pod REGEXP 'a' OR match(host, 'a(?=\\'b)')"), 400, "(line 2, column 31)"),
+        ("SHOW TAG pod VALUES FROM l7_flow_log WHERE pod REGEXP '[a'".to_owned(), 400, "missing ]"),
+        (format!("{select}pod REGEXP '^{{\\Q(\\E\\d+'"), 200, ""),
+    ] {
+        let answer = node.sql("flow_log", &sql).await;
+        assert!(answer.status == status && answer.description().contains(part), "{sql:.80}: {answer:?}");
+    }
+}
+
+#[tokio::test]
+async fn rows_outside_the_retention_are_refused_and_reported_by_agent() {
+    const DAY: u64 = 86_400;
+    let folder = tempfile::tempdir().unwrap();
+    let node = Node::start(folder.path()).await;
+    assert!(node.check("row timestamps").await.contains("ok"));
+    let (agent_id, sender, mut acks) = node.ingest("skewed").await;
+    sender.send(requests(agent_id, seq(1, 1), 5, now() + 3_600)).await.unwrap();
+    let ack = acks_until(&mut acks, |ack| !ack.rejected.is_empty()).await;
+    assert!(ack.rejected[0].reason.contains("5 ahead of the node's clock"), "{ack:?}");
+
+    let seconds = [now() - 4 * DAY, now() - 2 * DAY, now(), now() + 300, now() + 900];
+    let cells = L7_FLOW_LOG.cells([("time", seconds.map(|second| second * 1_000_000).to_vec())]);
+    let (strings, addresses) = (vec![String::new()], vec![vec![10, 0, 0, 1]]);
+    let columns = Columns { strings, addresses, message: L7_FLOW_LOG.message, cells };
+    sender.send(seal(agent_id, seq(1, 2), L7_FLOW_LOG.number, 5, &columns)).await.unwrap();
+    acks_until(&mut acks, |ack| covers(&ack.committed, seq(1, 2))).await;
+    assert_eq!(node.sql("flow_log", "SELECT Count(row) FROM l7_flow_log").await.rows(), [[3]]);
+
+    assert_eq!(node.metric("metaflow_labeler_rows_expired_total").await, 1.0);
+    assert_eq!(node.metric("metaflow_labeler_rows_future_total").await, 6.0);
+    let check = node.check("row timestamps").await;
+    assert!(check.contains("warn") && check.contains("skewed-host") && check.contains("6 ahead"), "{check}");
+}
+
+/// Opens connections that send `bytes` and then nothing.
+async fn stall(url: &str, bytes: &[u8]) -> Vec<TcpStream> {
+    let mut streams = Vec::new();
+    for _ in 0..100 {
+        let mut stream = TcpStream::connect(&url["http://".len()..]).await.unwrap();
+        stream.write_all(bytes).await.unwrap();
+        streams.push(stream);
+    }
+    streams
+}
+
+#[tokio::test]
+async fn stalled_connections_lock_out_neither_clients_nor_agents() {
+    // Shorter than any of the timeouts that end a stalled connection.
+    const PROMPTLY: Duration = Duration::from_secs(8);
+    let folder = tempfile::tempdir().unwrap();
+    let (file, url, grpc) = configure(folder.path());
+    let text =
+        std::fs::read_to_string(&file).unwrap().replace("]\nlisten", "]\nconnections_max = 32\nlisten");
+    std::fs::write(&file, text).unwrap();
+    let node = Node::start_configured(folder.path(), (file, url, grpc), "/health/ready").await;
+    let (agent_id, sender, mut acks) = node.ingest("connected").await;
+
+    let post = "POST /v1/query HTTP/1.1\r\nhost: localhost\r\ncontent-type: application/json\r\n\
+                content-length: 99\r\n\r\n{";
+    for bytes in ["", "GET /heal", "GET /health/live HTTP/1.1\r\nhost: localhost\r\n\r\n", post] {
+        let _stalled = stall(&node.url, bytes.as_bytes()).await;
+        let client = reqwest::Client::builder().no_proxy().timeout(PROMPTLY).build().unwrap();
+        let response = client.get(format!("{}/health/live", node.url)).send().await;
+        assert!(response.is_ok_and(|response| response.status() == 200), "{bytes}");
+    }
+    for bytes in ["", "PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n\0\0\0\x04\0\0\0\0\0"] {
+        let _stalled = stall(&node.grpc, bytes.as_bytes()).await;
+        timeout(PROMPTLY, node.agent_id(&format!("new-{}", bytes.len()))).await.expect(bytes);
+    }
+    sender.send(requests(agent_id, seq(1, 1), 1, now())).await.unwrap();
+    acks_until(&mut acks, |ack| covers(&ack.committed, seq(1, 1))).await;
+}
