@@ -12,6 +12,7 @@ mod error;
 mod pem;
 mod reload;
 mod server;
+mod shared_key;
 mod stream;
 #[cfg(test)]
 mod tests;
@@ -27,6 +28,7 @@ pub use client::{Client, ClientFiles, ClientStream, Connector};
 pub use error::{AcceptError, Error};
 pub use reload::Reloading;
 pub use server::{Server, ServerFiles, ServerStream, hang_up};
+pub use shared_key::{PeerKey, SharedKeyStream, SharedKeys};
 pub use stream::Stream;
 
 /// Names of protocols in the handshake (ALPN).
