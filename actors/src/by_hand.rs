@@ -90,7 +90,8 @@ impl ByHand {
 
     /// Tags of a host as its attributes.
     pub fn attributes(&self, name: &str, machine_id: &str) -> Vec<(String, String)> {
-        let tags = [name, machine_id].into_iter().filter_map(|host| self.hosts.get(host));
+        let keys = [name, metaflow_wire::host_machine_id(machine_id), machine_id];
+        let tags = keys.into_iter().filter_map(|host| self.hosts.get(host));
         tags.flatten().map(|(name, value)| (format!("{PREFIX}{name}"), value.clone())).collect()
     }
 }

@@ -291,6 +291,8 @@ fn hello(config: &Config, machine_id: &str) -> Hello {
         config_version: 0,
         agent_id: 0,
         agent_id_proof: Vec::new(),
+        key: Vec::new(),
+        instance: 0,
         region: config.region.clone(),
         zone: config.zone.clone(),
         labels: config.labels.clone().into_iter().collect(),

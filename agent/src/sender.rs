@@ -37,6 +37,9 @@ pub use session::{Broken, Session};
 
 use crate::{control::Control, facts::Snapshot, metrics::Metrics, sources::Sources, spool::Spool};
 
+/// Pause between attempts while a node finds out whether another process with this key is still alive.
+const KEY_RETRY_INTERVAL: Duration = Duration::from_millis(500);
+
 #[derive(Debug, Clone)]
 pub struct Config {
     /// Servers as `host:port`, the preferred one first.
@@ -159,7 +162,7 @@ impl Sender {
         let sources = Sources::none();
         Self {
             config,
-            hello,
+            hello: Hello { instance: random(), ..hello },
             spool,
             facts,
             control,
@@ -199,8 +202,12 @@ impl Sender {
             if self.state.connected.swap(false, Ordering::Relaxed) {
                 self.away_since = Instant::now();
             }
-            let how = match (&ended, welcomed.into_inner()) {
-                (Ok(End::Moves | End::IsClone | End::HasSource), _) => Ended::Moves,
+            let welcomed = welcomed.into_inner();
+            let ended = ended.or_else(|error| self.resolve_key_conflict(error, welcomed));
+            let pause_min =
+                if matches!(ended, Ok(End::KeyInUse)) { KEY_RETRY_INTERVAL } else { Duration::ZERO };
+            let how = match (&ended, welcomed) {
+                (Ok(End::Moves | End::IsClone | End::KeyInUse | End::HasSource), _) => Ended::Moves,
                 (Err(error), true) if Broken::is_silence(error) => Ended::Silent,
                 (_, true) => Ended::Lost,
                 (Err(error), _) if error.is::<NoWelcome>() => Ended::Late,
@@ -211,9 +218,10 @@ impl Sender {
                     tracing::info!(from = server, "moving to the node that this agent belongs to")
                 }
                 Ok(End::IsClone) => tracing::warn!(
-                    "another host is connected with the same machine id, so this agent takes one of its own: \
-                     give this host another /etc/machine-id and restart the agent"
+                    "another host is connected with this agent's key, so this agent generated a new one: \
+                     remove data_dir and /etc/machine-id from the image that the hosts were cloned from"
                 ),
+                Ok(End::KeyInUse) => tracing::info!(server, "another process is using this agent's key"),
                 Ok(End::HasSource) => tracing::debug!("the agent found a source, and says Hello again"),
                 Ok(End::Closed) => tracing::info!(server, "node closed the connection"),
                 Err(error) => tracing::info!(
@@ -222,7 +230,7 @@ impl Sender {
                     "failed to connect to node, or lost the connection"
                 ),
             }
-            let pause = servers.next(how, Instant::now(), &self.config, random());
+            let pause = servers.next(how, Instant::now(), &self.config, random()).max(pause_min);
             tokio::select! {
                 () = stop.cancelled() => return,
                 () = tokio::time::sleep(pause) => {}
@@ -246,8 +254,10 @@ enum End {
     Closed,
     /// The agent belongs to another node.
     Moves,
-    /// Another host has the same machine id. The agent has taken one of its own and says Hello with it.
+    /// Another host has the same key. The agent has generated a new one and says Hello with it.
     IsClone,
+    /// The node has a connection with the same key, from a clone or from this agent before a restart.
+    KeyInUse,
     /// The agent can ask another source than it said, and says Hello again.
     HasSource,
 }

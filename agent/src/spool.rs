@@ -15,13 +15,14 @@
 //!   dropped, counted as `disk_full`.
 //!
 //! Files: `SPOOL/<ordinal>.segment` (header, records), `SPOOL/<ordinal>.marks`, and beside the spool
-//! `generation`, `agent-id` and, on a clone, `machine-id`.
+//! `generation`, `agent-id` and `agent-key`.
 //!
 //! This code has no threads, clock or network. The caller decides when to flush, in two steps
 //! ([`Spool::begin_flush`] and [`Spool::end_flush`]), so that it holds no lock while the disk syncs.
 
 mod identity;
 mod index;
+mod key;
 mod record;
 mod segment;
 #[cfg(test)]
@@ -36,12 +37,13 @@ use std::{
     sync::Arc,
 };
 
-use metaflow_wire::{Batch, Welcome, clone_machine_id, host_machine_id, seq};
+use metaflow_wire::{Batch, Welcome, seq};
 
 pub use identity::generation_at;
 
 use crate::metrics::{Losses, reason};
 use index::{Entry, Index};
+use key::Key;
 use record::SegmentHeader;
 use segment::Segment;
 
@@ -52,8 +54,6 @@ const PASSING_BYTES: u64 = 32 << 20;
 /// File with ids that the nodes do not know, and how many are kept. If an id is forgotten too early, a node
 /// reports it again.
 const VOID: &str = "agent-id-void";
-/// File with the machine id of a clone.
-const OWN_MACHINE_ID: &str = "machine-id";
 const VOID_MAX: usize = 16;
 
 #[derive(Debug, Clone)]
@@ -142,8 +142,7 @@ pub struct Spool {
     next_counter: u32,
     agent_id: u32,
     agent_id_proof: Vec<u8>,
-    /// The machine id that this agent took because another host has the same. Empty: that of the host.
-    own_machine_id: String,
+    key: Key,
     /// Agent ids that the nodes do not know. Batches with these ids are sent with the current id instead.
     agent_ids_void: Vec<u32>,
     segments: BTreeMap<u32, Segment>,
@@ -186,7 +185,7 @@ impl Spool {
             next_counter: 0,
             agent_id,
             agent_id_proof: identity::read_proof(&config.data_dir.join("agent-id-proof"))?,
-            own_machine_id: identity::read_text(&config.data_dir.join(OWN_MACHINE_ID))?,
+            key: Key::load_or_generate(&config.data_dir)?,
             agent_ids_void: identity::read_numbers(&config.data_dir.join(VOID))?,
             segments: BTreeMap::new(),
             active: None,
@@ -304,18 +303,15 @@ impl Spool {
         Ok(())
     }
 
-    /// The machine id by which nodes know this agent.
-    pub fn machine_id<'a>(&'a self, of_host: &'a str) -> &'a str {
-        // The host may have got another machine id since, which no other host has.
-        if host_machine_id(&self.own_machine_id) == of_host { &self.own_machine_id } else { of_host }
+    /// The secret that nodes derive this agent's identity from.
+    pub fn key(&self) -> &[u8] {
+        self.key.expose()
     }
 
-    /// Takes a machine id of its own, because another host has the same. The next Welcome brings an agent id
-    /// for it. Batches that were sealed before keep the shared one, by which nodes know them.
-    pub fn take_own_machine_id(&mut self, of_host: &str, random: u32) -> io::Result<()> {
-        let own = clone_machine_id(of_host, random);
-        identity::write(&self.config.data_dir.join(OWN_MACHINE_ID), own.as_bytes())?;
-        self.own_machine_id = own;
+    /// Generates a new key, because another host has the same. The next Welcome brings an agent id for it.
+    /// Batches that were sealed before keep the shared one until a node rejects it.
+    pub fn replace_key(&mut self) -> io::Result<()> {
+        self.key = Key::generate(&self.config.data_dir)?;
         self.set_agent_id(0)
     }
 

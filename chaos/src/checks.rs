@@ -166,8 +166,8 @@ pub async fn check_end(nodes: &[Node], ledgers: &Ledgers<'_>) -> Result<()> {
 /// Number of stored rows for each batch of an agent.
 async fn batches_of(node: &Node, agent: &str) -> Result<BTreeMap<u64, u64>> {
     let sql = format!(
-        "SELECT batch_seq, Count(row) AS stored FROM `{}` WHERE agent = '{agent}' GROUP BY batch_seq LIMIT \
-         1000000",
+        "SELECT batch_seq, Count(row) AS stored FROM `{}` WHERE agent LIKE '{agent}~%' GROUP BY batch_seq \
+         LIMIT 1000000",
         LOG.1
     );
     let rows = node.sql(LOG.0, &sql).await?;
@@ -184,7 +184,10 @@ fn exact(cell: Option<&Value>) -> Result<u64> {
 /// Describes where a batch is, for the error message.
 async fn whereabouts(observer: &Observer, agent: &str, seq: u64) -> String {
     let asked = async {
-        let page = observer.page(0, &format!("/v1/dictionary/lookup?kind=agent&name={agent}")).await?;
+        let found = observer.page(0, &format!("/v1/cluster/agents/{agent}")).await?;
+        let identity =
+            found["agents"][0]["machine_id"].as_str().with_context(|| format!("no agent in {found}"))?;
+        let page = observer.page(0, &format!("/v1/dictionary/lookup?kind=agent&name={identity}")).await?;
         let ids = &page["nodes"][0]["ids"];
         let id = ids[0]["id"].as_u64().with_context(|| format!("no id in {page}"))?;
         let trace = observer.page(0, &format!("/v1/ingest/trace?agent={id}&seq={seq}")).await?;

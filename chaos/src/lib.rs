@@ -73,8 +73,8 @@ pub async fn stored_batches(
     agent: &str,
 ) -> Result<BTreeMap<u64, u64>> {
     let sql = format!(
-        "SELECT batch_seq, Count(row) AS stored FROM `{table}` WHERE agent = '{agent}' GROUP BY batch_seq \
-         LIMIT 1000000"
+        "SELECT batch_seq, Count(row) AS stored FROM `{table}` WHERE agent LIKE '{agent}~%' \
+         GROUP BY batch_seq LIMIT 1000000"
     );
     let rows = node.sql(database, &sql).await?;
     let cell = |row: &Vec<_>, at: usize| number(row.get(at)).unwrap_or(0.0) as u64;

@@ -39,8 +39,6 @@ pub struct LedgerAgent {
     last: u32,
     /// Batches that are not committed yet. The value is true once the batch was handed to a stream.
     open: BTreeMap<u64, bool>,
-    /// Every batch may have been sent by a former life.
-    may_be_sent: bool,
     pub received: BTreeSet<u64>,
     pub committed: BTreeSet<u64>,
     /// Number of streams that broke.
@@ -68,7 +66,6 @@ impl LedgerAgent {
             next: 0,
             last: batches,
             open: BTreeMap::new(),
-            may_be_sent: false,
             received: BTreeSet::new(),
             committed: BTreeSet::new(),
             breaks: 0,
@@ -78,12 +75,6 @@ impl LedgerAgent {
             protocol_version: PROTOCOL_VERSION,
             proof: Vec::new(),
         }
-    }
-
-    /// Begins as an agent does that finds a spool of its former life: it cannot know what of it was sent.
-    pub fn found_its_spool(mut self) -> Self {
-        self.may_be_sent = true;
-        self
     }
 
     /// What nodes and rows call it.
@@ -142,7 +133,7 @@ impl LedgerAgent {
             while self.next < self.last && self.open.len() < self.open_max {
                 let seq = seq(self.generation, self.next);
                 self.next += 1;
-                self.open.insert(seq, self.may_be_sent);
+                self.open.insert(seq, false);
                 self.send(&sender, seq).await?;
             }
             let ack =
@@ -170,6 +161,7 @@ impl LedgerAgent {
     ) -> Result<Streaming<SyncResponse>> {
         let hello = Hello {
             protocol_version: self.protocol_version,
+            key: vec![1; metaflow_wire::AGENT_KEY_BYTES],
             machine_id: self.machine_id.clone(),
             hostname: self.machine_id.clone(),
             agent_id: self.agent_id,

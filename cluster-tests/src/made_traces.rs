@@ -26,6 +26,7 @@ pub async fn deliver(server: &str, machine_id: &str, make: impl FnOnce(u32, u64)
     let (hello_sender, hellos) = mpsc::channel(1);
     let hello = Hello {
         protocol_version: PROTOCOL_VERSION,
+        key: vec![1; metaflow_wire::AGENT_KEY_BYTES],
         machine_id: machine_id.to_owned(),
         hostname: machine_id.to_owned(),
         ..Default::default()

@@ -54,6 +54,7 @@ impl Agent {
         agent.stream.write_all(&out)?;
         let hello = Hello {
             protocol_version: PROTOCOL_VERSION,
+            key: vec![1; metaflow_wire::AGENT_KEY_BYTES],
             agent_version: env!("CARGO_PKG_VERSION").to_owned(),
             machine_id: format!("{number:032x}"),
             hostname: format!("host-{number}.example"),

@@ -91,10 +91,15 @@ impl Fleet {
 
     /// The agents of the whole cluster.
     pub(crate) async fn agents(&self) -> Result<Gathered, Status> {
+        self.agents_with_timeout(LIST_WITHIN).await
+    }
+
+    /// Like `agents`. Nodes that take longer than `timeout` count as missing.
+    pub(crate) async fn agents_with_timeout(&self, timeout: Duration) -> Result<Gathered, Status> {
         let own = self.own_agents().await?.into_iter().map(|state| (self.own, state)).collect();
         let others = self.peers.others();
         let asked = others.into_iter().map(async |(node, address)| {
-            let answer = tokio::time::timeout(LIST_WITHIN, self.agents_of(address)).await;
+            let answer = tokio::time::timeout(timeout, self.agents_of(address)).await;
             let answer = answer.unwrap_or_else(|_| Err(Status::deadline_exceeded("no answer came in time")));
             answer
                 .map_err(|status| Missing {

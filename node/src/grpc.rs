@@ -19,6 +19,7 @@ mod unread;
 
 use std::sync::Arc;
 
+use futures::stream::BoxStream;
 use metaflow_actors::{
     controller::Controller, dictionary::Dictionary, groups::Registry, ingester::Ingester, memory::Memory,
 };
@@ -37,13 +38,13 @@ use crate::{
     fleet::Fleet,
     metrics::Ingest,
     node::Guides,
-    tokens::{Refusal, Scope, SharedTokens},
+    tokens::{Grant, Refusal, Scope, SharedTokens},
 };
 use caller::Caller;
 pub(crate) use ingest::Streams;
 use message_memory::{Admitted, Gated};
 pub(crate) use proofs::Proofs;
-pub(crate) use secret::{Secret, Trust};
+pub(crate) use secret::{FromNode, Purpose, Secret};
 pub(crate) use sessions::{Moves, Named, Sessions};
 
 /// What the services call; all streams share it.
@@ -79,16 +80,17 @@ pub(crate) async fn serve(
     fleet: Fleet,
     nodes: nodes::Nodes,
     door: Door,
+    secret: Option<Secret>,
 ) {
     let stop = agents.stop.serving.clone();
     let _credit =
         AbortOnDropHandle::new(tokio::spawn(Arc::clone(&agents.streams).share(agents.ingester.clone())));
-    connection::serve(listener, routes(agents, fleet, nodes), door, stop).await;
+    connection::serve(listener, routes(agents, fleet, nodes), door, secret, stop).await;
 }
 
 /// All services, each at its path.
 fn routes(agents: Agents, fleet: Fleet, nodes: nodes::Nodes) -> Routes {
-    let fleet = fleet::Service { fleet, trust: nodes.trust.clone(), stop: agents.stop.serving.clone() };
+    let fleet = fleet::Service { fleet, stop: agents.stop.serving.clone() };
     let fleet = FleetServiceServer::new(fleet)
         .max_decoding_message_size(MESSAGE_BYTES_MAX)
         .max_encoding_message_size(MESSAGE_BYTES_MAX);
@@ -113,19 +115,32 @@ impl AgentService for Service {
         &self,
         request: Request<Streaming<SyncRequest>>,
     ) -> Result<Response<Self::SyncStream>, Status> {
-        self.0.let_in(&request)?;
+        let grant = self.0.let_in(&request)?;
         let (admitted, caller) = (admitted(&request)?, Caller::of(&request)?);
-        Ok(Response::new(sync::answers(Arc::clone(&self.0), request.into_inner(), admitted, caller)))
+        let answers = sync::answers(Arc::clone(&self.0), request.into_inner(), admitted, caller);
+        Ok(Response::new(until_revoked(answers, grant)))
     }
 
     async fn ingest(
         &self,
         request: Request<Streaming<Batch>>,
     ) -> Result<Response<Self::IngestStream>, Status> {
-        self.0.let_in(&request)?;
+        let grant = self.0.let_in(&request)?;
         let (admitted, caller) = (admitted(&request)?, Caller::of(&request)?);
-        Ok(Response::new(ingest::answers(Arc::clone(&self.0), request.into_inner(), admitted, caller)))
+        let answers = ingest::answers(Arc::clone(&self.0), request.into_inner(), admitted, caller);
+        Ok(Response::new(until_revoked(answers, grant)))
     }
+}
+
+/// Ends a call when its token is revoked. The stream of answers also reads the requests, so both stop.
+fn until_revoked<T: 'static>(
+    answers: BoxStream<'static, Result<T, Status>>,
+    grant: Option<Grant>,
+) -> BoxStream<'static, Result<T, Status>> {
+    let Some(grant) = grant else { return answers };
+    Box::pin(grant.limit(answers, || {
+        Status::unauthenticated("the agent's token was revoked: write a valid one into its token_file")
+    }))
 }
 
 fn admitted<T>(request: &Request<T>) -> Result<Admitted, Status> {
@@ -135,13 +150,13 @@ fn admitted<T>(request: &Request<T>) -> Result<Admitted, Status> {
 
 impl Agents {
     /// Lets an agent begin a stream, or not.
-    fn let_in<T>(&self, request: &Request<T>) -> Result<(), Status> {
+    fn let_in<T>(&self, request: &Request<T>) -> Result<Option<Grant>, Status> {
         if self.stop.taking.is_cancelled() {
             return Err(Status::unavailable("the node is stopping"));
         }
-        let Some(tokens) = &self.tokens else { return Ok(()) };
+        let Some(tokens) = &self.tokens else { return Ok(None) };
         let shown = request.metadata().get("authorization").map(|value| value.as_encoded_bytes());
-        tokens.get().check(shown, Scope::Ingest).map_err(|refusal| {
+        tokens.authorize(shown, Scope::Ingest).map(Some).map_err(|refusal| {
             self.metrics.reject(refusal.name());
             let what = match refusal {
                 Refusal::NoToken => "the agent shows no token",

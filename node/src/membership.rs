@@ -8,17 +8,16 @@
 //! for dead and take over its agents, in addition to their own.
 //!
 //! Reading order: `member` is what a node tells about itself, `known_members` turns the state of gossip into
-//! a view, `sessions` keeps gossip running, `datagram_filter` checks datagrams before the library gets them,
+//! a view, `sessions` keeps gossip running, `authentication` verifies datagrams before the library gets them,
 //! and `gossip` is the only file that uses the library.
 //!
-//! Gossip is not authenticated, so its port belongs on a private network.
+//! Gossip is authenticated with the cluster secret, but not encrypted.
 
-mod datagram_filter;
-#[cfg(test)]
-mod forged_datagrams;
+mod authentication;
 mod generation;
 mod gossip;
 mod known_members;
+mod loopback;
 pub(crate) mod member;
 mod seeds;
 mod sessions;
@@ -49,7 +48,7 @@ use tokio::{
 };
 use tokio_util::sync::CancellationToken;
 
-use crate::{clock, metrics::Reading};
+use crate::{clock, grpc::Secret, metrics::Reading};
 use gossip::{Wire, lock};
 use known_members::KnownMembers;
 use sessions::Shared;
@@ -90,6 +89,7 @@ pub enum Transport {
     Udp {
         listen: SocketAddr,
         advertise: Option<SocketAddr>,
+        secret: Secret,
     },
     /// At this address of a network in memory.
     Memory(Network, SocketAddr),
@@ -112,13 +112,13 @@ impl Membership {
         facts.clock_ms = clock::milliseconds();
         let (wire, own_address, thread) = match transport {
             Transport::Alone => (None, SocketAddr::from((Ipv4Addr::UNSPECIFIED, 0)), Thread(None)),
-            Transport::Udp { listen, advertise } => {
+            Transport::Udp { listen, advertise, secret } => {
                 let thread = Thread::start().context("failed to start a thread for gossip")?;
                 let socket = thread.bind(listen).with_context(|| {
                     format!("failed to listen on cluster.listen = {listen} (UDP); is another node running?")
                 })?;
                 let own_address = advertise.map_or_else(|| socket.local_addr(), Ok)?;
-                (Some(Wire::Udp(Arc::new(socket))), own_address, thread)
+                (Some(Wire::Udp(Arc::new(socket), secret)), own_address, thread)
             }
             Transport::Memory(network, address) => (Some(Wire::Memory(network)), address, Thread(None)),
         };

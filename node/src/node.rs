@@ -35,6 +35,7 @@ use crate::{
     Environment,
     config::Config,
     connections::Door,
+    grpc::Secret,
     http,
     membership::{self, Membership, State},
     metrics::{Listener, Metrics, Read, Reading},
@@ -66,13 +67,13 @@ const BACKLOG: u32 = 16_384;
 pub(crate) async fn run(config: Config, environment: Environment) -> anyhow::Result<()> {
     let mut signals = Signals::listen(environment.stop)?;
     let files = open_files::raise_limit();
-    let Credentials { http: http_tls, grpc: grpc_tls, tokens } = Credentials::load(&config)?;
+    let Credentials { http: http_tls, grpc: grpc_tls, tokens, secret } = Credentials::load(&config)?;
     let folder = Folder::take(&config.data_dir)?;
     let http_listener = bind("http.listen", config.http.listen)?;
     let grpc_listener = bind("grpc.listen", config.grpc.listen)?;
     let (http_address, grpc_address) = (http_listener.local_addr()?, grpc_listener.local_addr()?);
 
-    let membership = Arc::new(join(&config, &folder, grpc_address, http_address).await?);
+    let membership = Arc::new(join(&config, &folder, secret.clone(), grpc_address, http_address).await?);
     let (parts, metrics) = parts_of(&config, &membership, grpc_tls.clone());
     let watching = tokio::spawn(change_events::watch(parts.clone()));
     let stop_http = CancellationToken::new();
@@ -94,7 +95,7 @@ pub(crate) async fn run(config: Config, environment: Environment) -> anyhow::Res
         metrics: metrics.connections(),
     };
     let tokens = credentials::tokens_of_agents(&config, tokens);
-    let server = start::GrpcServer { listener: grpc_listener, door, pages, tokens };
+    let server = start::GrpcServer { listener: grpc_listener, door, pages, tokens, secret };
     let starting =
         start::start(&config, &folder, &parts, metrics.ingest(), &membership, server, environment.route);
     let started = tokio::select! {
@@ -214,6 +215,7 @@ fn parts_of(
 async fn join(
     config: &Config,
     folder: &Folder,
+    secret: Option<Secret>,
     grpc: SocketAddr,
     http: SocketAddr,
 ) -> anyhow::Result<Membership> {
@@ -227,7 +229,7 @@ async fn join(
         phi_threshold: cluster.phi_threshold,
         generation_file: folder.gossip_generation(),
     };
-    let membership = Membership::start(member, cluster.transport()).await?;
+    let membership = Membership::start(member, cluster.transport(secret)).await?;
     Ok(membership)
 }
 

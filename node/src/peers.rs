@@ -7,6 +7,7 @@
 //! performs it.
 
 mod calls;
+mod connector;
 #[cfg(test)]
 mod tests;
 
@@ -28,8 +29,7 @@ use metaflow_wire::{
 };
 use serde_json::Value;
 use tonic::{
-    Code, Request, Status,
-    service::{Interceptor, interceptor::InterceptedService},
+    Code, Status,
     transport::{Channel, Endpoint},
 };
 
@@ -38,6 +38,7 @@ use crate::{
     grpc::Secret,
     node::{Guide, Guides},
 };
+use connector::Connector;
 
 /// Time for an owner to answer; labelling waits for it.
 const ASK_WITHIN: Duration = Duration::from_millis(300);
@@ -46,6 +47,8 @@ const ASK_WITHIN: Duration = Duration::from_millis(300);
 const ASK_OF_AGENTS_WITHIN: Duration = Duration::from_secs(1);
 /// Time for the answers that nothing waits for.
 const ANSWER_WITHIN: Duration = Duration::from_secs(10);
+/// Time to connect, with up to two TLS handshakes. A call that times out earlier does not abort them.
+const CONNECT_TIMEOUT: Duration = Duration::from_secs(1);
 /// Time to hear of news.
 const TELL_WITHIN: Duration = Duration::from_secs(2);
 /// Between two rounds of comparing.
@@ -62,8 +65,8 @@ const GATHER: Duration = Duration::from_millis(100);
 const GLANCES: u32 = 3;
 const GLANCE_AGAIN: Duration = Duration::from_millis(200);
 
-/// The way to another node, which shows the secret.
-pub(crate) type Way = InterceptedService<Channel, Shown>;
+/// A connection to another node.
+pub(crate) type Way = Channel;
 pub(crate) type Client = NodeServiceClient<Way>;
 type FleetClient = FleetServiceClient<Way>;
 
@@ -84,19 +87,6 @@ struct Inner {
     ask_within: Duration,
     links: Mutex<HashMap<SocketAddr, Way>>,
     silent: Mutex<Silent>,
-}
-
-/// Shows the secret where there is one.
-#[derive(Clone)]
-pub(crate) struct Shown(Option<Secret>);
-
-impl Interceptor for Shown {
-    fn call(&mut self, request: Request<()>) -> Result<Request<()>, Status> {
-        match &mut self.0 {
-            Some(secret) => secret.call(request),
-            None => Ok(request),
-        }
-    }
 }
 
 impl Peers {
@@ -173,16 +163,19 @@ impl Peers {
     }
 
     fn new_way(&self, address: SocketAddr) -> Option<Way> {
-        let scheme = if self.inner.tls.is_some() { "https" } else { "http" };
         let address = (self.inner.route)(address);
-        let endpoint = Endpoint::from_shared(format!("{scheme}://{address}"))
+        let endpoint = Endpoint::from_shared(format!("http://{address}"))
             .ok()?
-            .connect_timeout(self.inner.ask_within);
-        let channel = match &self.inner.tls {
-            Some(tls) => endpoint.connect_with_connector_lazy(tls.connector()),
+            .connect_timeout(self.inner.ask_within.max(CONNECT_TIMEOUT));
+        Some(match self.inner.secret.clone() {
+            Some(secret) => endpoint.connect_with_connector_lazy(Connector {
+                address,
+                secret,
+                tls: self.inner.tls.clone(),
+            }),
+            // A node without a secret has no peers, except in tests.
             None => endpoint.connect_lazy(),
-        };
-        Some(InterceptedService::new(channel, Shown(self.inner.secret.clone())))
+        })
     }
 
     fn silent(&self) -> MutexGuard<'_, Silent> {

@@ -2,6 +2,7 @@
 //!
 //! The file holds names, scopes and digests. A token itself is shown once, when it is made; it is never
 //! stored or logged. The file is read again when it changes, so taking a token away is deleting its lines.
+//! That also ends the streams that were opened with it.
 
 use std::{
     fs,
@@ -9,11 +10,15 @@ use std::{
     os::unix::fs::OpenOptionsExt as _,
     path::{Path, PathBuf},
     sync::Arc,
+    task::Poll,
+    time::Duration,
 };
 
 use anyhow::{Context as _, bail, ensure};
+use futures::{Stream, StreamExt as _};
 use metaflow_tls::{Error, Reloading};
 use serde::Deserialize;
+use tokio::sync::watch;
 
 use crate::secrets::{self, Digest};
 
@@ -22,6 +27,8 @@ const TOKENS_MAX: usize = 1000;
 const NAME_BYTES_MAX: usize = 64;
 /// What tokens begin with, so that people and scanners of leaked secrets know them.
 const PREFIX: &str = "mf_";
+/// How often the watcher asks for the current tokens. `Reloading` decides when the file is read.
+const WATCH_INTERVAL: Duration = Duration::from_secs(1);
 
 /// What a token is good for.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Deserialize, clap::ValueEnum)]
@@ -46,7 +53,60 @@ impl Scope {
 }
 
 /// The tokens of a file, for both servers of the node. The file is read again when it changes.
-pub(crate) type SharedTokens = Arc<Reloading<Tokens>>;
+#[derive(Debug, Clone)]
+pub(crate) struct SharedTokens(watch::Receiver<Arc<Tokens>>);
+
+impl SharedTokens {
+    /// Follows the file in one task, so that open streams need no timers. It ends with the last clone.
+    pub(crate) fn watch(file: Reloading<Tokens>) -> Self {
+        let (sender, receiver) = watch::channel(file.get());
+        tokio::spawn(async move {
+            while tokio::time::timeout(WATCH_INTERVAL, sender.closed()).await.is_err() {
+                let current = file.get();
+                sender.send_if_modified(|last| !Arc::ptr_eq(&std::mem::replace(last, current), last));
+            }
+        });
+        Self(receiver)
+    }
+
+    /// Checks an `Authorization` header for a scope.
+    pub(crate) fn authorize(&self, authorization: Option<&[u8]>, scope: Scope) -> Result<Grant, Refusal> {
+        let digest = self.0.borrow().check(authorization, scope)?;
+        Ok(Grant { tokens: self.clone(), digest, scope })
+    }
+}
+
+/// A token that was accepted for a scope.
+#[derive(Debug)]
+pub(crate) struct Grant {
+    tokens: SharedTokens,
+    digest: Digest,
+    scope: Scope,
+}
+
+impl Grant {
+    /// Ends a stream with an error as soon as the token is revoked.
+    pub(crate) fn limit<T, E, S>(self, stream: S, error: fn() -> E) -> impl Stream<Item = Result<T, E>>
+    where
+        S: Stream<Item = Result<T, E>> + Unpin,
+    {
+        let mut open = Some((stream, Box::pin(self.revoked())));
+        futures::stream::poll_fn(move |ctx| {
+            let Some((stream, revoked)) = &mut open else { return Poll::Ready(None) };
+            if revoked.as_mut().poll(ctx).is_pending() {
+                return stream.poll_next_unpin(ctx);
+            }
+            open = None;
+            Poll::Ready(Some(Err(error())))
+        })
+    }
+
+    /// Resolves when the token is deleted or loses the scope.
+    async fn revoked(mut self) {
+        // The watcher only ends with the runtime, and then no token is valid either.
+        self.tokens.0.wait_for(|tokens| tokens.allows(&self.digest, self.scope).is_err()).await.ok();
+    }
+}
 
 /// The tokens of a file.
 #[derive(Debug)]
@@ -97,15 +157,14 @@ struct Entry {
 
 impl Tokens {
     /// Reads `http.tokens_file`, now and whenever it changes.
-    pub(crate) fn load(file: PathBuf) -> Result<SharedTokens, Error> {
+    pub(crate) fn load(file: PathBuf) -> Result<Reloading<Self>, Error> {
         let path = file.clone();
-        let tokens = Reloading::load(vec![file], move |contents| {
+        Reloading::load(vec![file], move |contents| {
             let content = contents.first().map(Vec::as_slice).unwrap_or_default();
             let failed = |reason: String| Error::Content { path: path.clone(), reason };
             let text = std::str::from_utf8(content).map_err(|error| failed(error.to_string()))?;
             Self::parse(text).map_err(|error| failed(format!("{error:#}")))
-        });
-        tokens.map(Arc::new)
+        })
     }
 
     fn parse(text: &str) -> anyhow::Result<Self> {
@@ -127,13 +186,17 @@ impl Tokens {
     }
 
     /// Whether who shows this `Authorization` may do what needs `scope`.
-    pub(crate) fn check(&self, authorization: Option<&[u8]>, scope: Scope) -> Result<(), Refusal> {
+    fn check(&self, authorization: Option<&[u8]>, scope: Scope) -> Result<Digest, Refusal> {
         let shown = authorization.and_then(bearer).ok_or(Refusal::NoToken)?;
         let shown = Digest::of(shown);
+        self.allows(&shown, scope).map(|()| shown)
+    }
+
+    fn allows(&self, shown: &Digest, scope: Scope) -> Result<(), Refusal> {
         // All are compared, so that the time does not tell which one it was.
         let mut found = None;
         for token in &self.tokens {
-            if token.digest.equals(&shown) {
+            if token.digest.equals(shown) {
                 found = Some(token);
             }
         }
@@ -211,7 +274,7 @@ mod tests {
     use super::*;
 
     fn check(tokens: &Tokens, authorization: &str, scope: Scope) -> Result<(), Refusal> {
-        tokens.check(Some(authorization.as_bytes()), scope)
+        tokens.check(Some(authorization.as_bytes()), scope).map(drop)
     }
 
     #[test]
@@ -237,7 +300,7 @@ mod tests {
         for none in ["", "Bear", "Basic dTpw", &read] {
             assert_eq!(check(&tokens, none, Scope::Read), Err(Refusal::NoToken), "{none}");
         }
-        assert_eq!(tokens.check(None, Scope::Read), Err(Refusal::NoToken));
+        assert_eq!(tokens.check(None, Scope::Read).map(drop), Err(Refusal::NoToken));
     }
 
     #[test]

@@ -452,8 +452,10 @@ impl Agents {
     ) -> Result<Option<AgentView>, dictionary::Error> {
         let Some(agent) = self.agents.get(&agent_id) else { return Ok(None) };
         let host = HostTags { host_id: agent.host_id, vpc_id, ..HostTags::default() };
-        let around = around(wire::Hello::decode(&*agent.hello).unwrap_or_default());
-        view::build(&agent.facts, host, around, agent.presence, dictionary).map(Some)
+        let mut hello = wire::Hello::decode(&*agent.hello).unwrap_or_default();
+        let identity = std::mem::take(&mut hello.machine_id);
+        let view = view::build(&agent.facts, host, around(hello), agent.presence, dictionary)?;
+        Ok(Some(view.on_machine(&identity)))
     }
 
     /// The next ones behind an id: a part of them, so that others are not kept waiting.

@@ -20,7 +20,7 @@ pub(super) fn host(hello: wire::Hello, facts: &Facts, by_hand: &ByHand) -> Resou
         hello;
     let ip = address(facts).map(|ip| ip.to_string()).unwrap_or_default();
     let known = [
-        ("id", machine_id.clone()),
+        ("id", wire::host_machine_id(&machine_id).to_owned()),
         ("os", os),
         ("kernel", kernel_release),
         ("arch", architecture),

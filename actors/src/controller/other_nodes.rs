@@ -64,7 +64,7 @@ impl OtherHost {
                 let host = HostTags { host_id, ..HostTags::default() };
                 let view = view::build(&known, host, around, Presence::new(since, until), dictionary)?;
                 let sources = if until == 0 { sources } else { Vec::new() };
-                found.push(Self { agent_id, view, sources });
+                found.push(Self { agent_id, view: view.on_machine(key), sources });
             }
         }
         Ok(found)

@@ -3,7 +3,10 @@
 //! Immutable; the controller publishes a new one when facts change. A change rebuilds the view of its agent
 //! alone, and the map of addresses only when addresses changed.
 
-use std::sync::Arc;
+use std::{
+    hash::{BuildHasher as _, BuildHasherDefault, DefaultHasher},
+    sync::Arc,
+};
 
 use foldhash::{HashMap, HashMapExt as _};
 use metaflow_schema::column::Traffic;
@@ -113,6 +116,8 @@ const START_TOLERANCE: u32 = 2;
 #[derive(Debug, Clone, Default, PartialEq)]
 pub struct AgentView {
     presence: Presence,
+    /// Hash of the machine ID; 0 if unknown.
+    machine: u64,
     seen_servers: HashMap<Service, SeenServer>,
     /// Addresses of servers whose packets its agent sees, sorted.
     packets_of: Box<[[u8; 16]]>,
@@ -165,6 +170,12 @@ impl AgentView {
     pub fn in_vpc(mut self, vpc_id: u32) -> Self {
         self.host.vpc_id = vpc_id;
         self
+    }
+
+    /// Sets the machine ID from the agent's identity.
+    pub fn on_machine(self, identity: &str) -> Self {
+        let machine_id = metaflow_wire::host_machine_id(identity);
+        Self { machine: BuildHasherDefault::<DefaultHasher>::default().hash_one(machine_id), ..self }
     }
 
     /// The same with the time in which its agent was there.
@@ -447,16 +458,26 @@ impl Snapshot {
             Some(Owner::Several(all)) => {
                 let areas: [fn(&Resources, &AgentView) -> u32; 2] =
                     [Resources::cluster_of, Resources::vpc_of];
-                areas.iter().find_map(|area| {
+                let mut in_area = areas.iter().filter_map(|area| {
                     let own = area(&self.resources, agent);
                     let hosts = all.iter().filter_map(|agent_id| self.known(*agent_id)?.host());
                     let mut near = hosts.filter(|host| own != 0 && area(&self.resources, host) == own);
                     let first = near.next()?;
                     near.next().is_none().then_some(&**first)
-                })
+                });
+                in_area.next().or_else(|| self.successor(all))
             }
             Some(Owner::Many(_)) | None => None,
         }
+    }
+
+    /// Of several agents with one machine ID, the only one that is connected. An agent that lost its key
+    /// returns with a new ID, while its old one keeps the host's addresses for a day.
+    fn successor(&self, agent_ids: &[u32]) -> Option<&AgentView> {
+        let hosts = || agent_ids.iter().filter_map(|agent_id| self.known(*agent_id)?.host());
+        let mut connected = hosts().filter(|host| host.presence.is_there());
+        let first = connected.next().filter(|host| host.machine != 0)?;
+        (connected.next().is_none() && hosts().all(|host| host.machine == first.machine)).then_some(&**first)
     }
 }
 
@@ -503,6 +524,21 @@ mod tests {
         });
         let host = HostTags { host_id: 1, vpc_id, ..HostTags::default() };
         Arc::new(AgentView::new(host, [], [], addresses.collect(), vec![]))
+    }
+
+    #[test]
+    fn an_address_passes_to_a_new_key_of_its_machine_only_when_the_old_one_is_gone() {
+        let owner = |old_until, new_machine: &str| {
+            let host = |host_id, machine: &str, until| {
+                let mut host = AgentView::clone(&view(1, 1)).on_machine(&format!("{machine}~{host_id:024x}"));
+                host.host.host_id = host_id;
+                (host_id, Arc::new(host.there(Presence::new(1, until))))
+            };
+            let snapshot = Snapshot::default().with([host(1, "m", old_until), host(2, new_machine, 0)]);
+            let (observer, ip) = (view(1, 0), view(1, 1).addresses[0]);
+            snapshot.owner(Some(&observer), &ip).map(|host| host.host.host_id)
+        };
+        assert_eq!([owner(5, "m"), owner(0, "m"), owner(5, "other")], [Some(2), None, None]);
     }
 
     proptest! {

@@ -30,9 +30,8 @@ impl Identity {
 ///
 /// Clones of a host have the same one, and nothing else on a host tells them apart for certain: the serial
 /// number of the board is copied or missing on some virtual machines and shared by containers; addresses,
-/// network cards and the boot id change. So the agent does not guess. A node sees when two agents with one
-/// machine id are connected at the same time, and tells one of them, which then adds something of its own
-/// (`Spool::take_own_machine_id`). Until then both have one agent id, but other numbers for their batches.
+/// network cards and the boot id change. So nodes identify an agent by this ID together with a random key in
+/// its data directory, and tell it to generate a new key if that was copied, too (`Spool::replace_key`).
 pub fn machine_id(configured: &str) -> String {
     if !configured.is_empty() {
         return configured.to_owned();

@@ -21,7 +21,7 @@ use tokio::{
 };
 use tokio_stream::{StreamExt as _, wrappers::ReceiverStream};
 use tonic::{
-    Status, Streaming,
+    Code, Status, Streaming,
     metadata::{Ascii, MetadataValue},
     transport::Channel,
 };
@@ -145,7 +145,7 @@ impl Sender {
         self.sources.introduce(&mut hello);
         {
             let spool = self.spool.lock();
-            hello.machine_id = spool.machine_id(&self.hello.machine_id).to_owned();
+            hello.key = spool.key().to_vec();
             hello.agent_id = spool.agent_id();
             hello.agent_id_proof = spool.agent_id_proof().to_vec();
         }
@@ -198,11 +198,6 @@ impl Sender {
                         servers.welcome(server, &told.servers);
                         self.plan_move(&mut link, servers);
                     }
-                    Some(SyncResponse { body: Some(sync_response::Body::Heartbeat(told)) })
-                        if told.id_is_shared =>
-                    {
-                        return self.take_own_machine_id();
-                    }
                     Some(SyncResponse { body: Some(sync_response::Body::Heartbeat(told)) }) => {
                         let now = Instant::now();
                         link.session.hear(now);
@@ -247,9 +242,20 @@ impl Sender {
         }
     }
 
-    fn take_own_machine_id(&self) -> anyhow::Result<End> {
-        let taken = self.spool.lock().take_own_machine_id(&self.hello.machine_id, random() as u32);
-        taken.context("failed to store a machine id of its own").map(|()| End::IsClone)
+    /// Handles a node's report that another process uses this agent's key. Returns other errors unchanged.
+    pub(super) fn resolve_key_conflict(
+        &self,
+        error: anyhow::Error,
+        was_welcomed: bool,
+    ) -> anyhow::Result<End> {
+        match error.downcast_ref().map(Status::code) {
+            Some(Code::Aborted) if !was_welcomed => Ok(End::KeyInUse),
+            Some(Code::AlreadyExists) => {
+                self.spool.lock().replace_key().context("failed to store a new agent key")?;
+                Ok(End::IsClone)
+            }
+            _ => Err(error),
+        }
     }
 
     /// The error of a broken stream of batches. If the node does not know the agent of a batch, the spool is

@@ -20,7 +20,7 @@ use tokio_stream::{
     Stream, StreamExt as _,
     wrappers::{ReceiverStream, TcpListenerStream},
 };
-use tonic::{Request, Response, Status, Streaming};
+use tonic::{Code, Request, Response, Status, Streaming};
 
 /// What the node does with batches.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -37,8 +37,8 @@ pub(crate) enum Manner {
     NoCredit,
     /// Accepts connections and sends nothing after the welcome.
     Silent,
-    /// Another host with this machine id is connected.
-    IsTaken(&'static str),
+    /// Another host is connected with the first key that it sees.
+    IsTaken,
 }
 
 #[derive(Debug)]
@@ -49,7 +49,7 @@ pub(crate) struct Seen {
     pub(crate) hellos: usize,
     /// Ids of agents, from their Hello.
     pub(crate) agent_ids: Vec<u32>,
-    pub(crate) machine_ids: Vec<String>,
+    pub(crate) keys: Vec<Vec<u8>>,
     pub(crate) resources: Vec<Resources>,
 }
 
@@ -70,7 +70,7 @@ impl TestNode {
             heartbeats: vec![],
             hellos: 0,
             agent_ids: vec![],
-            machine_ids: vec![],
+            keys: vec![],
             resources: vec![],
         };
         Arc::new(Self {
@@ -130,7 +130,7 @@ impl TestNode {
         let ack = IngestAck { credit_bytes: 1 << 20, ..Default::default() };
         match self.manner() {
             Manner::Unknown(unknown) if agent_id == unknown => None,
-            Manner::Commit | Manner::Unknown(_) | Manner::IsTaken(_) => {
+            Manner::Commit | Manner::Unknown(_) | Manner::IsTaken => {
                 Some(IngestAck { received: range.clone(), committed: range, ..ack })
             }
             Manner::ReceiveOnly => Some(IngestAck { received: range, ..ack }),
@@ -162,7 +162,6 @@ impl AgentService for Service {
         let (replies, queue) = mpsc::channel(8);
         tokio::spawn(async move {
             let mut asked_again = false;
-            let mut machine_id = String::new();
             while let Some(Ok(request)) = requests.next().await {
                 let mut bodies = Vec::new();
                 match request.body {
@@ -170,9 +169,14 @@ impl AgentService for Service {
                         peer.see(|seen| {
                             seen.hellos += 1;
                             seen.agent_ids.push(hello.agent_id);
-                            seen.machine_ids.push(hello.machine_id.clone());
+                            seen.keys.push(hello.key.clone());
                         });
-                        machine_id = hello.machine_id;
+                        let (is_first_key, hellos) =
+                            peer.see(|seen| (seen.keys[0] == hello.key, seen.hellos));
+                        if peer.manner() == Manner::IsTaken && is_first_key {
+                            let code = if hellos == 1 { Code::Aborted } else { Code::AlreadyExists };
+                            return drop(replies.send(Err(Status::new(code, "the key is in use"))).await);
+                        }
                         let chosen = sync_response::Body::Sources(Sources { sources: hello.sources });
                         bodies.push(sync_response::Body::Welcome(Welcome {
                             agent_id: 5,
@@ -194,7 +198,6 @@ impl AgentService for Service {
                             bodies.push(sync_response::Body::Heartbeat(HeartbeatReply {
                                 spread_ms: 0,
                                 next_ms: peer.next_ms,
-                                id_is_shared: matches!(manner, Manner::IsTaken(id) if id == machine_id),
                             }));
                         }
                     }

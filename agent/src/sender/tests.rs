@@ -129,17 +129,17 @@ async fn after_a_broken_stream_all_that_is_not_committed_comes_again_as_resent()
 }
 
 #[tokio::test]
-async fn a_clone_takes_a_machine_id_of_its_own_and_loses_nothing() {
-    let peer = TestNode::new(Manner::IsTaken(""));
+async fn a_clone_generates_a_key_of_its_own_and_loses_nothing() {
+    let peer = TestNode::new(Manner::IsTaken);
     let (server, _task) = peer.serve().await;
     let rig = Rig::start(vec![server]);
     rig.append(3);
-    until("second Hello", || peer.see(|seen| seen.hellos >= 2)).await;
+    until("third Hello", || peer.see(|seen| seen.hellos >= 3)).await;
     rig.append(3);
     until("empty spool", || rig.spool.lock().is_empty()).await;
-    let (machine_ids, agent_ids) = peer.see(|seen| (seen.machine_ids.clone(), seen.agent_ids.clone()));
-    assert!(machine_ids[0].is_empty() && machine_ids[1].starts_with('~'), "{machine_ids:?}");
-    assert_eq!(agent_ids[1], 0, "the node gives it another id");
+    let keys = peer.see(|seen| seen.keys.clone());
+    assert_eq!(keys[1], keys[0], "it keeps its key while the node is not sure");
+    assert!(keys[2] != keys[0] && keys[2] == rig.spool.lock().key());
     assert_eq!(rig.spool.lock().stats().committed_batches, 6);
     rig.end().await;
 }

@@ -1,5 +1,5 @@
-//! Small files beside the spool, each replaced as a whole: the generation, the agent's id, the node's proof
-//! for this id, and the machine id of a clone.
+//! Small files beside the spool, each replaced as a whole: the generation, the agent's id, and the node's
+//! proof for this id.
 
 use std::{
     fs::{self, File},
@@ -57,16 +57,6 @@ pub(super) fn write_numbers(path: &Path, numbers: &[u32]) -> io::Result<()> {
 pub(super) fn read_proof(path: &Path) -> io::Result<Vec<u8>> {
     match fs::read(path) {
         Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(Vec::new()),
-        read => read,
-    }
-}
-
-/// Reads a short text; empty if the file is missing or damaged.
-pub(super) fn read_text(path: &Path) -> io::Result<String> {
-    match fs::read_to_string(path) {
-        Err(error) if matches!(error.kind(), io::ErrorKind::NotFound | io::ErrorKind::InvalidData) => {
-            Ok(String::new())
-        }
         read => read,
     }
 }

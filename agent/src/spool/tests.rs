@@ -423,26 +423,24 @@ fn clones_send_what_they_share_alike_and_all_else_under_other_numbers() {
 }
 
 #[test]
-fn a_clone_keeps_its_own_machine_id_until_the_host_gets_another() {
+fn a_clone_keeps_its_new_key_across_restarts() {
     let directory = TempDir::new().unwrap();
     let (mut spool, _) = open(&directory);
     spool.set_agent_id(7).unwrap();
     let before = spool.append(batch(1, 60), NOW).unwrap();
-    assert_eq!(spool.machine_id("host"), "host");
-    spool.take_own_machine_id("host", 0xabc).unwrap();
+    let shared = spool.key().to_vec();
+    spool.replace_key().unwrap();
+    let own = spool.key().to_vec();
+    assert_ne!(own, shared);
     let between = spool.append(batch(2, 60), NOW).unwrap();
     spool.flush().unwrap();
     drop(spool);
     let (mut spool, _) = open(&directory);
-    assert_eq!((spool.machine_id("host"), spool.agent_id()), ("host~00000abc", 0));
-    assert_eq!(spool.machine_id("other"), "other");
+    assert_eq!((spool.key(), spool.agent_id()), (&own[..], 0));
     spool.set_agent_id(8).unwrap();
     for number in [before, between] {
         assert_eq!(spool.read(number).unwrap().unwrap().agent_id, 7, "nodes know it by the shared id");
     }
-    // The clone was cloned.
-    spool.take_own_machine_id("host", 0xdef).unwrap();
-    assert_eq!(spool.machine_id("host"), "host~00000def");
 }
 
 #[derive(Debug, Clone)]

@@ -161,7 +161,7 @@ async fn a_full_disk_of_the_agent_makes_it_wait_and_loses_nothing_with_the_corpu
     disk.empty()?;
     let status = tokio::time::timeout(PATIENCE, child.wait()).await.context("the agent did not end")??;
     ensure!(status.success(), "the agent ended with {status}:\n{}", tail(&busy.log()));
-    let sql = "SELECT Sum(request) FROM l7_flow_log WHERE agent = 'full' AND l7_protocol = 60";
+    let sql = "SELECT Sum(request) FROM l7_flow_log WHERE agent LIKE 'full~%' AND l7_protocol = 60";
     let requests = node.number("flow_log", sql).await? as u64;
     ensure!(requests == LOOPS * REQUESTS, "{requests} requests are stored, {} were seen", LOOPS * REQUESTS);
     node.terminate().await

@@ -267,6 +267,7 @@ impl Session {
     fn hello(&self) -> Hello {
         Hello {
             protocol_version: PROTOCOL_VERSION,
+            key: vec![1; metaflow_wire::AGENT_KEY_BYTES],
             agent_version: env!("CARGO_PKG_VERSION").to_owned(),
             machine_id: format!("{:032x}", self.index),
             hostname: format!("host-{}.example", self.index),

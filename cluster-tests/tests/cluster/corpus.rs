@@ -59,7 +59,7 @@ async fn requests_of_the_corpus_come_out_of_sql() -> Result<()> {
         let agent = replay(&node, folder.path(), case.capture).await?;
         let log = format!(
             "SELECT Sum(request), Sum(response), Sum(client_error), Sum(server_error), Sum(rrt), Max(rrt) \
-             FROM l7_flow_log WHERE agent = '{agent}'"
+             FROM l7_flow_log WHERE agent LIKE '{agent}~%'"
         );
         let rows = node.sql("flow_log", &log).await?;
         let cells: Vec<u64> = rows[0].iter().map(|cell| number(Some(cell)).unwrap_or(0.0) as u64).collect();
@@ -67,7 +67,7 @@ async fn requests_of_the_corpus_come_out_of_sql() -> Result<()> {
             [case.requests, case.responses, case.client_errors, case.server_errors, case.sum, case.max];
         ensure!(cells == wanted, "{}: the log has {cells:?}, expected {wanted:?}", case.capture);
 
-        let timed = format!("SELECT Count(row) FROM l7_flow_log WHERE agent = '{agent}' AND rrt > 0");
+        let timed = format!("SELECT Count(row) FROM l7_flow_log WHERE agent LIKE '{agent}~%' AND rrt > 0");
         ensure!(
             node.number("flow_log", &timed).await? as u64 == case.times,
             "{}: number of times",
@@ -78,7 +78,7 @@ async fn requests_of_the_corpus_come_out_of_sql() -> Result<()> {
             let sql = format!(
                 "SELECT Sum(request), Sum(response), Sum(client_error), Sum(server_error), Max(rrt), \
                  Avg(rrt) \
-                 FROM `{table}` WHERE agent = '{agent}'"
+                 FROM `{table}` WHERE agent LIKE '{agent}~%'"
             );
             let rows = node.sql("flow_metrics", &sql).await?;
             let cells: Vec<f64> = rows[0].iter().map(|cell| number(Some(cell)).unwrap_or(0.0)).collect();
@@ -105,8 +105,9 @@ async fn response_times_and_ends_of_flows_of_the_corpus_come_out_of_sql() -> Res
     let folder = tempfile::tempdir()?;
     let mut node = Node::start(&folder.path().join("node")).await?;
     let agent = replay(&node, folder.path(), "redis/redis-debug.pcap").await?;
-    let max =
-        node.number("flow_log", &format!("SELECT Max(rrt) FROM l7_flow_log WHERE agent = '{agent}'")).await?;
+    let max = node
+        .number("flow_log", &format!("SELECT Max(rrt) FROM l7_flow_log WHERE agent LIKE '{agent}~%'"))
+        .await?;
     ensure!(max == 1209.0, "redis-debug: response time {max}");
 
     for (capture, close) in [
@@ -117,8 +118,8 @@ async fn response_times_and_ends_of_flows_of_the_corpus_come_out_of_sql() -> Res
     ] {
         let agent = replay(&node, folder.path(), capture).await?;
         let sql = format!(
-            "SELECT Enum(close_type) AS close, Count(row) AS flows FROM l4_flow_log WHERE agent = '{agent}' \
-             GROUP BY close"
+            "SELECT Enum(close_type) AS close, Count(row) AS flows FROM l4_flow_log \
+             WHERE agent LIKE '{agent}~%' GROUP BY close"
         );
         let rows = node.sql("flow_log", &sql).await?;
         ensure!(rows.iter().any(|row| row[0] == close), "{capture}: expected {close}, got {rows:?}");

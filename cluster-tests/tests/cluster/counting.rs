@@ -26,7 +26,9 @@ pub(crate) struct Fleet {
 impl Fleet {
     /// All rows of an answer, each as a line with the cells between spaces.
     async fn ask(&self, node: usize, sql: &str) -> Result<Vec<String>> {
-        let text = |cell: &Value| cell.as_str().map_or_else(|| cell.to_string(), str::to_owned);
+        // Agents are named without the fingerprints of their random keys.
+        let name = |text: &str| metaflow_wire::host_machine_id(text).to_owned();
+        let text = |cell: &Value| cell.as_str().map_or_else(|| cell.to_string(), name);
         let rows = self.cluster.nodes[node].sql("flow_metrics", sql).await?;
         Ok(rows.iter().map(|row| row.iter().map(text).collect::<Vec<_>>().join(" ")).collect())
     }

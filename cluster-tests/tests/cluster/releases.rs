@@ -5,7 +5,6 @@ use std::time::Duration;
 use anyhow::{Context as _, Result, ensure};
 use metaflow_cluster_tests::{
     fixture::{self, BATCHES, MACHINE_ID, ROWS_A_BATCH},
-    ledger::LedgerAgent,
     process::Node,
     wait_for,
 };
@@ -39,10 +38,7 @@ async fn check(archive: &std::path::Path) -> Result<()> {
         let is_named = |at: usize, part: &str| row[at].as_str().is_some_and(|name| name.contains(part));
         ensure!(is_named(0, ".shop.example") && is_named(1, "/api/v1/resource-"), "{row:?}");
     }
-    // The agent is who it was, and what it sends again is found in the store.
-    let agent = LedgerAgent::new(MACHINE_ID, 1, BATCHES, ROWS_A_BATCH, fixture::SECOND);
-    agent.found_its_spool().run(|| node.grpc_url(), Duration::from_secs(30)).await?;
-    let stored = node.number("flow_log", "SELECT Count(row) FROM l7_flow_log").await?;
-    ensure!(stored == rows, "{stored} rows after they were sent again");
+    let sql = format!("SELECT Count(row) FROM l7_flow_log WHERE agent = '{MACHINE_ID}'");
+    ensure!(node.number("flow_log", &sql).await? == rows, "the rows lost their agent");
     node.terminate().await
 }

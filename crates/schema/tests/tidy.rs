@@ -91,6 +91,7 @@ const UNSAFE: &[&str] = &[
     "agent/src/heap.rs",
     "agent/src/scheduling.rs",
     "node/src/engine/library.rs",
+    "node/src/membership/loopback.rs",
 ];
 
 /// Manifests of workspaces. The eBPF programs have their own.

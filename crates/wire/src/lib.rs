@@ -43,15 +43,17 @@ pub const fn is_spoken(version: u32) -> bool {
 /// machine. The agent sends batches under this id again under its own.
 pub const UNKNOWN_AGENT: &str = "metaflow-unknown-agent";
 
-/// The machine id of a clone: that of the host, and what its agent added to it because another agent with the
-/// same machine id was connected.
-pub fn clone_machine_id(of_host: &str, random: u32) -> String {
-    format!("{of_host}~{random:08x}")
-}
+/// Length of the key that an agent's identity is derived from.
+pub const AGENT_KEY_BYTES: usize = 32;
 
-/// The machine id of the host itself, which clones have in common.
+/// Hexadecimal digits of the key's fingerprint in an identity, `<machine ID>~<fingerprint>`. Forging an
+/// identity takes a second preimage of these 96 bits.
+pub const FINGERPRINT_DIGITS: usize = 24;
+
+/// The machine ID in an agent's identity, which clones have in common.
 pub fn host_machine_id(machine_id: &str) -> &str {
-    let is_added = |end: &str| end.len() == 8 && end.bytes().all(|byte| byte.is_ascii_hexdigit());
+    let is_added =
+        |end: &str| end.len() == FINGERPRINT_DIGITS && end.bytes().all(|byte| byte.is_ascii_hexdigit());
     machine_id.rsplit_once('~').filter(|(_, end)| is_added(end)).map_or(machine_id, |(of_host, _)| of_host)
 }
 
@@ -89,7 +91,7 @@ mod tests {
     #[test]
     fn a_clone_shows_the_machine_id_of_its_host() {
         let check = |machine_id: &str, expected| assert_eq!(host_machine_id(machine_id), expected);
-        check(&clone_machine_id("0123", 0xfe), "0123");
+        check(&format!("0123~{:024x}", 0xfe), "0123");
         check("0123", "0123");
         check("web~7", "web~7");
         check("", "");
@@ -105,7 +107,7 @@ mod tests {
             ..Default::default()
         };
         let request = SyncRequest { body: Some(sync_request::Body::Heartbeat(heartbeat)) };
-        let reply = HeartbeatReply { spread_ms: 3_000, next_ms: 3_000, id_is_shared: false };
+        let reply = HeartbeatReply { spread_ms: 3_000, next_ms: 3_000 };
         let reply = SyncResponse { body: Some(sync_response::Body::Heartbeat(reply)) };
         // gRPC puts five bytes before a message, HTTP/2 nine before those.
         assert!(request.encoded_len() + 5 + 9 < 64, "{}", request.encoded_len());

@@ -6,9 +6,12 @@ use anyhow::ensure;
 use serde::Deserialize;
 
 use super::loopback;
-use crate::membership::{
-    Facts, Transport,
-    member::{LABEL_BYTES_MAX, WEIGHTS, is_label},
+use crate::{
+    grpc::Secret,
+    membership::{
+        Facts, Transport,
+        member::{LABEL_BYTES_MAX, WEIGHTS, is_label},
+    },
 };
 
 /// Allowed time between two rounds of gossip. Shorter ones cost too much work, longer ones notice deaths too
@@ -41,7 +44,7 @@ pub struct Cluster {
     pub gossip_interval: Option<Duration>,
     /// A node counts as dead when it was silent for this many times the mean interval between its messages.
     pub phi_threshold: f64,
-    /// File with the secret that all nodes of the cluster share. Only nodes that know it may call each other.
+    /// File with the secret that all nodes of the cluster share. Required with `seeds`.
     pub secret_file: Option<PathBuf>,
 }
 
@@ -116,11 +119,14 @@ impl Cluster {
     }
 
     /// How this node reaches the others.
-    pub(crate) fn transport(&self) -> Transport {
-        if self.seeds.is_empty() {
-            return Transport::Alone;
+    pub(crate) fn transport(&self, secret: Option<Secret>) -> Transport {
+        match secret {
+            Some(secret) if self.is_several() => {
+                Transport::Udp { listen: self.listen, advertise: self.advertise, secret }
+            }
+            // The configuration is invalid if it has seeds and no secret.
+            _ => Transport::Alone,
         }
-        Transport::Udp { listen: self.listen, advertise: self.advertise }
     }
 
     /// What people call this node.

@@ -79,6 +79,11 @@ pub(super) fn check(config: &Config) -> anyhow::Result<()> {
         client_authority.is_none() || certificate.is_some(),
         "tls.client_authority needs tls.certificate and tls.key"
     );
+    ensure!(
+        !config.cluster.is_several() || config.cluster.secret_file.is_some(),
+        "cluster.seeds requires cluster.secret_file: set it to a file with the same secret on all nodes \
+         (`openssl rand -hex 32` makes one)"
+    );
     if config.insecure {
         return Ok(());
     }
@@ -96,12 +101,6 @@ pub(super) fn check(config: &Config) -> anyhow::Result<()> {
          ctl token create` makes one), \
          listen on 127.0.0.1, or write insecure = true",
         config.http.listen
-    );
-    ensure!(
-        !config.cluster.is_several() || config.cluster.secret_file.is_some(),
-        "cluster.seeds names other nodes, and everybody who connects could call as one of them: set \
-         cluster.secret_file to a file that all \
-         nodes share (`openssl rand -hex 32` makes a secret), or write insecure = true"
     );
     Ok(())
 }

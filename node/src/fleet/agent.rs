@@ -7,7 +7,9 @@ use metaflow_actors::{
     dictionary::NodeId,
     groups::{Groups, Who},
 };
-use metaflow_wire::{AgentState, FailingSources, Heartbeat, Hello, Loss, Unread, unread_name};
+use metaflow_wire::{
+    AgentState, FailingSources, Heartbeat, Hello, Loss, Unread, host_machine_id, unread_name,
+};
 use serde::Serialize;
 
 /// Agents send a heartbeat every second. One that is silent for this long has ended or can reach no node.
@@ -125,7 +127,8 @@ impl Agent {
 
     /// Whether an operator's text means this agent: by id, machine id or host name.
     pub(crate) fn is(&self, name: &str) -> bool {
-        name == self.machine_id || name == self.host || name.parse() == Ok(self.agent_id)
+        [&*self.machine_id, host_machine_id(&self.machine_id), &self.host].contains(&name)
+            || name.parse() == Ok(self.agent_id)
     }
 }
 

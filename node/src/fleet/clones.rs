@@ -1,4 +1,5 @@
-//! Finds hosts that have the same machine id, because they were made from one image.
+//! Finds hosts that have the same machine id, but different keys: clones of one image, reinstalled
+//! agents, or impostors.
 
 use std::collections::BTreeMap;
 
@@ -9,21 +10,30 @@ use super::Agent;
 /// Hosts that a warning names; of the others it gives the number.
 const NAMED_MAX: usize = 5;
 
-/// What operators do about clones.
-pub(crate) const ADVICE: &str = "on all of these hosts but one, run rm /etc/machine-id && \
-    systemd-machine-id-setup (or set machine_id in agent.toml), and restart the agent";
+/// A silent agent counts for this long, so that a machine ID that is taken in its absence is reported.
+const SILENT_SECONDS_MAX: u64 = 86_400;
 
-/// A sentence for each machine id that several connected hosts have.
+/// What operators do about clones.
+pub(crate) const ADVICE: &str = "each has its own key and agent ID. If the hosts are clones, run rm \
+    /etc/machine-id && systemd-machine-id-setup on all but one (or set machine_id in agent.toml) and restart \
+    the agent. If an agent lost its data directory, this warning ends within a day. Otherwise somebody is \
+    impersonating the host: revoke the agents' token";
+
+/// A sentence for each machine id that a connected agent shares with others.
 pub(crate) fn clones(agents: &[Agent]) -> Vec<String> {
-    let mut hosts: BTreeMap<&str, BTreeMap<&str, String>> = BTreeMap::new();
-    for agent in agents.iter().filter(|agent| agent.status != "silent") {
-        let host = format!("{} (agent {})", agent.host, agent.agent_id);
-        hosts.entry(host_machine_id(&agent.machine_id)).or_default().insert(&agent.machine_id, host);
+    let mut hosts: BTreeMap<&str, BTreeMap<&str, &Agent>> = BTreeMap::new();
+    let is_recent = |agent: &&Agent| agent.silent_seconds.is_some_and(|silent| silent < SILENT_SECONDS_MAX);
+    for agent in agents.iter().filter(is_recent) {
+        hosts.entry(host_machine_id(&agent.machine_id)).or_default().insert(&agent.machine_id, agent);
     }
-    let several = hosts.into_iter().filter(|(_, hosts)| hosts.len() > 1);
-    several
+    hosts
+        .into_iter()
+        .filter(|(_, hosts)| hosts.len() > 1 && hosts.values().any(|agent| agent.status != "silent"))
         .map(|(machine_id, hosts)| {
-            let hosts: Vec<String> = hosts.into_values().collect();
+            let mut hosts: Vec<&Agent> = hosts.into_values().collect();
+            hosts.sort_unstable_by_key(|agent| agent.agent_id);
+            let hosts: Vec<_> =
+                hosts.iter().map(|agent| format!("{} (agent {})", agent.host, agent.agent_id)).collect();
             format!("{} have the same machine id {machine_id}", named(&hosts))
         })
         .collect()

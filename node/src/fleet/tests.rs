@@ -23,7 +23,7 @@ use tokio_util::sync::CancellationToken;
 
 use super::*;
 use crate::{
-    grpc::{Secret, Trust, fleet::Service},
+    grpc::{FromNode, fleet::Service},
     live_requests::{Filter, Part},
     node::Guide,
 };
@@ -37,7 +37,7 @@ struct Member {
 }
 
 impl Member {
-    async fn start(number: u16, secret: Option<Secret>) -> Self {
+    async fn start(number: u16, trusts_callers: bool) -> Self {
         let own = NodeId::new(number).unwrap();
         let folder = tempfile::tempdir().unwrap();
         let disk = Disk::open(folder.path()).unwrap();
@@ -58,10 +58,10 @@ impl Member {
         };
         let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
         let address = listener.local_addr().unwrap();
-        let service =
-            Service { fleet: fleet.clone(), trust: Trust::new(secret, true), stop: CancellationToken::new() };
+        let service = Service { fleet: fleet.clone(), stop: CancellationToken::new() };
+        let mark = move |request| if trusts_callers { FromNode::assume(request) } else { Ok(request) };
         let serving = tonic::transport::Server::builder()
-            .add_service(FleetServiceServer::new(service))
+            .add_service(FleetServiceServer::with_interceptor(service, mark))
             .serve_with_incoming(TcpListenerStream::new(listener));
         let tasks = vec![
             tokio::spawn(async move { serving.await.unwrap() }),
@@ -109,7 +109,7 @@ impl Drop for Member {
 }
 
 async fn members<const N: usize>() -> [Member; N] {
-    let members = futures::future::join_all((1..=N).map(|at| Member::start(at as u16, None))).await;
+    let members = futures::future::join_all((1..=N).map(|at| Member::start(at as u16, true))).await;
     let members: [Member; N] = members.try_into().ok().unwrap();
     meet(&members, &(0..N).collect::<Vec<_>>());
     members
@@ -179,10 +179,7 @@ async fn what_one_node_is_told_counts_on_all_and_after_a_split_all_agree() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn who_does_not_show_the_secret_sets_nothing_and_sees_nothing() {
-    let folder = tempfile::tempdir().unwrap();
-    let file = folder.path().join("secret");
-    std::fs::write(&file, "1".repeat(32)).unwrap();
-    let nodes = [Member::start(1, None).await, Member::start(2, Some(Secret::load(file).unwrap())).await];
+    let nodes = [Member::start(1, true).await, Member::start(2, false).await];
     // Only in this direction: the first node accepts everybody, and the second would ask it for its
     // documents.
     nodes[0].guides.send_replace(guide_of(&nodes, &[0, 1]));

@@ -11,7 +11,10 @@ use std::{io::Cursor, pin::pin, time::Duration};
 use futures::TryFutureExt as _;
 use hyper::{server::conn::http2, service::service_fn};
 use hyper_util::rt::{TokioIo, TokioTimer};
-use tokio::{io::AsyncReadExt as _, net::TcpListener};
+use tokio::{
+    io::{AsyncRead, AsyncReadExt as _, AsyncWrite},
+    net::TcpListener,
+};
 use tokio_util::sync::CancellationToken;
 use tonic::{
     Status,
@@ -21,8 +24,9 @@ use tonic::{
 use tower_service::Service as _;
 
 use super::{
+    FromNode, Secret,
     caller::Caller,
-    deadline,
+    deadline, secret,
     unread::{self, Answer},
 };
 use crate::connections::{self, Door, Stream};
@@ -48,14 +52,20 @@ const SEND_BYTES_MAX: usize = 64 << 10;
 const HEAD_BYTES_MAX: u32 = 16 << 10;
 
 /// Serves until `stop`, then until every stream has ended.
-pub(super) async fn serve(listener: TcpListener, routes: Routes, door: Door, stop: CancellationToken) {
+pub(super) async fn serve(
+    listener: TcpListener,
+    routes: Routes,
+    door: Door,
+    secret: Option<Secret>,
+    stop: CancellationToken,
+) {
     let stopping = stop.clone();
-    let talk = move |stream| serve_one(stream, routes.clone(), stopping.clone());
+    let talk = move |stream| serve_one(stream, routes.clone(), secret.clone(), stopping.clone());
     connections::serve(listener, door, stop, talk).await;
 }
 
 /// Serves a client until it leaves or, after `stop`, until its streams have ended.
-async fn serve_one(stream: Stream, routes: Routes, stop: CancellationToken) {
+async fn serve_one(stream: Stream, routes: Routes, secret: Option<Secret>, stop: CancellationToken) {
     let (mut reader, writer) = tokio::io::split(stream);
     let mut preface = [0; PREFACE_BYTES];
     let reading = tokio::time::timeout(PREFACE_TIMEOUT, reader.read_exact(&mut preface));
@@ -63,12 +73,42 @@ async fn serve_one(stream: Stream, routes: Routes, stop: CancellationToken) {
         tracing::debug!("a gRPC connection ended before its client said anything");
         return;
     };
+    if let Some(secret) = secret.filter(|_| preface == *secret::PREFACE) {
+        // Boxed, so that the connections of agents do not pay for the state of a handshake.
+        return Box::pin(serve_node(tokio::io::join(reader, writer), routes, secret, stop)).await;
+    }
     // hyper reads the preface again.
     let stream = tokio::io::join(Cursor::new(preface).chain(reader), writer);
+    serve_calls(stream, routes, None, stop).await;
+}
+
+/// Serves another node, for as long as the secret that it authenticates with is valid.
+async fn serve_node<S>(stream: S, routes: Routes, secret: Secret, stop: CancellationToken)
+where
+    S: AsyncRead + AsyncWrite + Unpin + Send + 'static,
+{
+    let handshake = tokio::time::timeout(PREFACE_TIMEOUT, secret.accept(stream));
+    match stop.run_until_cancelled(handshake).await {
+        Some(Ok(Ok((stream, key)))) => tokio::select! {
+            () = serve_calls(stream, routes, Some(FromNode), stop) => {}
+            () = secret.retired(&key) => tracing::info!("closed a node's connection: its secret was removed"),
+        },
+        Some(Ok(Err(error))) => tracing::debug!(%error, "a peer failed to authenticate as a node"),
+        Some(Err(_)) | None => {}
+    }
+}
+
+async fn serve_calls<S>(stream: S, routes: Routes, from_node: Option<FromNode>, stop: CancellationToken)
+where
+    S: AsyncRead + AsyncWrite + Unpin + Send + 'static,
+{
     let caller = Caller::default();
     let service = service_fn(|mut request| {
         let time = refuse_pages(request.headers()).and_then(|()| deadline::given(request.headers()));
         request.extensions_mut().insert(caller.clone());
+        if let Some(from_node) = from_node {
+            request.extensions_mut().insert(from_node);
+        }
         deadline::enforce(time, routes.clone().call(request)).map_ok(|response| response.map(Answer))
     });
     let mut connection = pin!(http().serve_connection(TokioIo::new(stream), service));

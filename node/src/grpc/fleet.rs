@@ -12,7 +12,7 @@ use tokio_stream::wrappers::ReceiverStream;
 use tokio_util::sync::CancellationToken;
 use tonic::{Request, Response, Status};
 
-use super::Trust;
+use super::FromNode;
 use crate::{
     fleet::{AGENTS_A_MESSAGE, Fleet},
     live_requests::Filter,
@@ -21,8 +21,6 @@ use crate::{
 /// Serves other nodes.
 pub(crate) struct Service {
     pub(crate) fleet: Fleet,
-    /// None: the socket is of this machine alone.
-    pub(crate) trust: Trust,
     /// Ends the streams that last.
     pub(crate) stop: CancellationToken,
 }
@@ -38,7 +36,7 @@ impl FleetService for Service {
         &self,
         request: Request<CompareDocumentsRequest>,
     ) -> Result<Response<CompareDocumentsResponse>, Status> {
-        self.let_in(&request)?;
+        FromNode::require(&request)?;
         Ok(Response::new(self.fleet.compared(&request.into_inner().digests)))
     }
 
@@ -46,7 +44,7 @@ impl FleetService for Service {
         &self,
         request: Request<TellDocumentsRequest>,
     ) -> Result<Response<TellDocumentsResponse>, Status> {
-        self.let_in(&request)?;
+        FromNode::require(&request)?;
         self.fleet.told(request.into_inner().documents).await?;
         Ok(Response::new(TellDocumentsResponse {}))
     }
@@ -55,7 +53,7 @@ impl FleetService for Service {
         &self,
         request: Request<ListAgentsRequest>,
     ) -> Result<Response<Self::ListAgentsStream>, Status> {
-        self.let_in(&request)?;
+        FromNode::require(&request)?;
         let agents = self.fleet.own_agents().await?;
         let parts: Vec<_> = agents
             .chunks(AGENTS_A_MESSAGE)
@@ -65,7 +63,7 @@ impl FleetService for Service {
     }
 
     async fn hosts(&self, request: Request<HostsRequest>) -> Result<Response<HostsResponse>, Status> {
-        self.let_in(&request)?;
+        FromNode::require(&request)?;
         Ok(Response::new(self.fleet.own_hosts(request.into_inner()).await?))
     }
 
@@ -73,16 +71,10 @@ impl FleetService for Service {
         &self,
         request: Request<ObserveRequest>,
     ) -> Result<Response<Self::ObserveStream>, Status> {
-        self.let_in(&request)?;
+        FromNode::require(&request)?;
         let calls = self.fleet.own_calls(Filter::from_wire(request.into_inner()))?;
         let stop = self.stop.clone().cancelled_owned();
         let calls = ReceiverStream::new(calls).map(Ok).take_until(stop);
         Ok(Response::new(Box::pin(calls)))
-    }
-}
-
-impl Service {
-    fn let_in<T>(&self, request: &Request<T>) -> Result<(), Status> {
-        self.trust.check(request.metadata())
     }
 }

@@ -13,7 +13,7 @@ use metaflow_wire::{
 };
 use tonic::{Request, Response, Status};
 
-use super::Trust;
+use super::FromNode;
 use crate::{
     http,
     inspect::{self, Arguments, Failure, Topic},
@@ -23,8 +23,6 @@ use crate::{
 /// Serves other nodes.
 pub(crate) struct Nodes {
     pub(crate) dictionary: Dictionary,
-    /// None: the socket is of this machine alone.
-    pub(crate) trust: Trust,
     /// What else is known of this node; none where there is a dictionary alone.
     pub(crate) parts: Option<Parts>,
     /// What this node answers over HTTP.
@@ -34,13 +32,13 @@ pub(crate) struct Nodes {
 #[tonic::async_trait]
 impl NodeService for Nodes {
     async fn name_ids(&self, request: Request<NameIdsRequest>) -> Result<Response<NameIdsResponse>, Status> {
-        self.let_in(&request)?;
+        FromNode::require(&request)?;
         let request = request.into_inner();
         self.work(move |dictionary| name_ids(dictionary, &request)).await.map(Response::new)
     }
 
     async fn compare(&self, request: Request<CompareRequest>) -> Result<Response<CompareResponse>, Status> {
-        self.let_in(&request)?;
+        FromNode::require(&request)?;
         let request = request.into_inner();
         self.work(move |dictionary| dictionary.compare(&request).map_err(unavailable))
             .await
@@ -48,14 +46,14 @@ impl NodeService for Nodes {
     }
 
     async fn learn(&self, request: Request<LearnRequest>) -> Result<Response<LearnResponse>, Status> {
-        self.let_in(&request)?;
+        FromNode::require(&request)?;
         let LearnRequest { entries } = request.into_inner();
         self.work(move |dictionary| learn(dictionary, entries)).await?;
         Ok(Response::new(LearnResponse {}))
     }
 
     async fn inspect(&self, request: Request<InspectRequest>) -> Result<Response<InspectResponse>, Status> {
-        self.let_in(&request)?;
+        FromNode::require(&request)?;
         let InspectRequest { topic, arguments } = request.into_inner();
         let parts = self.parts.as_ref().ok_or_else(|| Status::unavailable("nothing is known here"))?;
         let topic = Topic::from_name(&topic).ok_or_else(|| Status::unimplemented("no such question"))?;
@@ -69,23 +67,19 @@ impl NodeService for Nodes {
     }
 
     async fn ping(&self, request: Request<PingRequest>) -> Result<Response<PingResponse>, Status> {
-        self.let_in(&request)?;
+        FromNode::require(&request)?;
         let node_id = self.parts.as_ref().map_or(0, |parts| parts.config().node_id);
         Ok(Response::new(PingResponse { node_id: node_id.into() }))
     }
 
     async fn forward(&self, request: Request<ForwardRequest>) -> Result<Response<ForwardResponse>, Status> {
-        self.let_in(&request)?;
+        FromNode::require(&request)?;
         let answer = http::answer_forwarded(self.pages.clone(), request.into_inner()).await;
         answer.map(Response::new).map_err(Status::out_of_range)
     }
 }
 
 impl Nodes {
-    fn let_in<T>(&self, request: &Request<T>) -> Result<(), Status> {
-        self.trust.check(request.metadata())
-    }
-
     /// Runs what blocks for the disk.
     async fn work<T: Send + 'static>(
         &self,

@@ -1,59 +1,66 @@
-//! What shows that a node of this cluster gave an agent its id.
+//! Agent identity: binds an agent to its key, and its numeric ID to that identity.
 //!
-//! An agent comes to nodes that have not heard of it yet, and its batches are known by its id, so it must
-//! keep it. But an id names one machine for ever, and the node that hears of it first writes that down. So
-//! nobody believes an agent's word: the node that gave the id signed it with the cluster's secret, together
-//! with the machine's identity. Nobody needs to be asked, not even the node that gave it.
+//! A token or certificate only admits an agent. Who it is follows from its machine ID and a random key that
+//! it generated: `<machine ID>~<fingerprint>`. Every node computes the same identity without shared state,
+//! and everything behind this file knows the agent and its host by that string only. The same machine ID
+//! with another key is therefore another agent. Nodes do not store the key.
 //!
-//! A node that is alone believes nobody: no other gave anything. Nodes that share no secret, because the
-//! operator wrote `insecure = true`, sign with an empty one: that finds mistakes, no more. Whoever reaches
-//! them can name things anyway.
+//! The numeric ID is too short to be derived. The node that assigns it signs it together with the identity,
+//! so that other nodes can accept it before their dictionaries have it. A node without a cluster secret is
+//! alone and accepts no such proof.
 
 use metaflow_actors::controller::Introduction;
-use metaflow_wire::{Hello, Welcome};
-use ring::hmac;
+use metaflow_wire::{AGENT_KEY_BYTES, FINGERPRINT_DIGITS, Hello, Welcome};
+use tonic::Status;
 
-use super::Trust;
+use super::{Purpose, Secret};
+use crate::secrets::Digest;
+
+/// Leaves room for the fingerprint in a dictionary entry.
+const MACHINE_ID_BYTES_MAX: usize = 200;
 
 #[derive(Clone, Debug)]
-pub(crate) struct Proofs(Trust);
+pub(crate) struct Proofs(Option<Secret>);
 
 impl Proofs {
-    pub(crate) fn new(trust: Trust) -> Self {
-        Self(trust)
+    pub(crate) fn new(secret: Option<Secret>) -> Self {
+        Self(secret)
     }
 
-    /// Looks whether the id that an agent says it has was given to it.
+    /// Looks whether the id that an agent says it has was given to it. Call [`identify`] first.
     pub(super) fn check(&self, mut hello: Hello) -> Introduction {
         let proof = std::mem::take(&mut hello.agent_id_proof);
         let signed = signed(hello.agent_id, &hello.machine_id);
-        let fits = |key: &hmac::Key| hmac::verify(key, &signed, &proof).is_ok();
-        let is_proven = match &self.0 {
-            Trust::Nobody => false,
-            Trust::Shared(secret) => secret.keys(|keys| keys.iter().any(fits)),
-            Trust::Everybody => fits(&key(b"")),
-        };
+        let is_proven =
+            self.0.as_ref().is_some_and(|secret| secret.verify(Purpose::AgentId, &signed, &proof));
         Introduction { hello, is_proven }
     }
 
     /// Adds the proof of the id that an agent is given.
     pub(super) fn sign(&self, welcome: &mut Welcome, machine_id: &str) {
-        let signed = signed(welcome.agent_id, machine_id);
-        let sign = |key: &hmac::Key| hmac::sign(key, &signed).as_ref().to_vec();
-        welcome.agent_id_proof = match &self.0 {
-            Trust::Nobody => Vec::new(),
-            Trust::Shared(secret) => secret.keys(|keys| keys.first().map(sign)).unwrap_or_default(),
-            Trust::Everybody => sign(&key(b"")),
-        };
+        if let Some(secret) = &self.0 {
+            let tag = secret.sign(Purpose::AgentId, &signed(welcome.agent_id, machine_id));
+            welcome.agent_id_proof = tag.as_ref().to_vec();
+        }
     }
 }
 
-/// The key of a secret.
-pub(super) fn key(secret: &[u8]) -> hmac::Key {
-    // The secret itself is for calls between nodes: what agents can see must say nothing of it, nor stand for
-    // it.
-    let purpose = hmac::Key::new(hmac::HMAC_SHA256, b"metaflow agent id");
-    hmac::Key::new(hmac::HMAC_SHA256, hmac::sign(&purpose, secret).as_ref())
+/// Replaces the machine ID in a Hello with the agent's identity, and removes the key.
+pub(super) fn identify(hello: &mut Hello) -> Result<(), Status> {
+    let key = std::mem::take(&mut hello.key);
+    if key.len() != AGENT_KEY_BYTES {
+        return Err(Status::invalid_argument(format!(
+            "the Hello has no agent key of {AGENT_KEY_BYTES} bytes: upgrade the agent"
+        )));
+    }
+    if !(1..=MACHINE_ID_BYTES_MAX).contains(&hello.machine_id.len()) {
+        return Err(Status::invalid_argument(format!(
+            "the machine ID must have 1 to {MACHINE_ID_BYTES_MAX} bytes: set machine_id in agent.toml"
+        )));
+    }
+    let digest = Digest::of(&[&key, hello.machine_id.as_bytes()].concat()).to_hex();
+    hello.machine_id = format!("{}~{}", hello.machine_id, &digest[..FINGERPRINT_DIGITS]);
+    Ok(())
 }
 
 fn signed(agent_id: u32, machine_id: &str) -> Vec<u8> {
@@ -63,16 +70,28 @@ fn signed(agent_id: u32, machine_id: &str) -> Vec<u8> {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::grpc::Secret;
 
-    const ONE: &str = "11111111111111111111111111111111";
-    const TWO: &str = "22222222222222222222222222222222";
+    fn proofs(lines: &[&str]) -> Proofs {
+        Proofs::new(Some(Secret::of(lines)))
+    }
 
-    /// With secrets from a file in `folder`.
-    fn proofs(folder: &tempfile::TempDir, lines: &[&str]) -> Proofs {
-        let file = folder.path().join(lines.join("-"));
-        std::fs::write(&file, lines.join("\n")).unwrap();
-        Proofs::new(Trust::Shared(Secret::load(file).unwrap()))
+    fn identity(machine_id: &str, key: &[u8]) -> Result<String, Status> {
+        let mut hello = Hello { machine_id: machine_id.to_owned(), key: key.to_vec(), ..Hello::default() };
+        identify(&mut hello)?;
+        assert!(hello.key.is_empty(), "the key is not kept");
+        Ok(hello.machine_id)
+    }
+
+    #[test]
+    fn only_the_holder_of_a_key_has_its_identity() {
+        let victim = identity("m", &[1; 32]).unwrap();
+        assert_eq!(metaflow_wire::host_machine_id(&victim), "m");
+        assert_eq!(identity("m", &[1; 32]).unwrap(), victim);
+        assert_ne!(identity("m", &[2; 32]).unwrap(), victim);
+        assert_ne!(identity(&victim, &[2; 32]).unwrap(), victim);
+        for (machine_id, key) in [(&*victim, &[][..]), ("", &[1; 32]), (&"m".repeat(201), &[1; 32])] {
+            assert_eq!(identity(machine_id, key).unwrap_err().code(), tonic::Code::InvalidArgument);
+        }
     }
 
     fn is_believed(by: &Proofs, giver: &Proofs, change: impl Fn(&mut Hello)) -> bool {
@@ -92,36 +111,21 @@ mod tests {
 
     #[test]
     fn what_another_node_gave_is_believed_and_nothing_else() {
-        let folder = tempfile::tempdir().unwrap();
-        let [node, other] = [(); 2].map(|()| proofs(&folder, &[ONE]));
-        let stranger = proofs(&folder, &[TWO]);
-        let (insecure, open) = (Proofs::new(Trust::Everybody), Proofs::new(Trust::Everybody));
-        let alone = Proofs::new(Trust::Nobody);
+        let [node, other, stranger] = ["1", "1", "2"].map(|line| proofs(&[line]));
+        let alone = Proofs::new(None);
         assert!(is_believed(&other, &node, |_| {}));
-        assert!(is_believed(&open, &insecure, |_| {}));
-        let strangers = [
-            (&stranger, &node),
-            (&insecure, &node),
-            (&node, &insecure),
-            (&alone, &alone),
-            (&alone, &insecure),
-            (&alone, &node),
-        ];
-        for (by, giver) in strangers {
+        for (by, giver) in [(&stranger, &node), (&node, &alone), (&alone, &alone), (&alone, &node)] {
             assert!(!is_believed(by, giver, |_| {}));
         }
-        for by in [&other, &open] {
-            assert!(!is_believed(by, by, |hello| hello.agent_id += 1));
-            assert!(!is_believed(by, by, |hello| hello.machine_id.push('x')));
-            assert!(!is_believed(by, by, |hello| hello.agent_id_proof.clear()));
-            assert!(!is_believed(by, by, |hello| hello.agent_id_proof[3] ^= 1));
-        }
+        assert!(!is_believed(&other, &node, |hello| hello.agent_id += 1));
+        assert!(!is_believed(&other, &node, |hello| hello.machine_id.push('x')));
+        assert!(!is_believed(&other, &node, |hello| hello.agent_id_proof.clear()));
+        assert!(!is_believed(&other, &node, |hello| hello.agent_id_proof[3] ^= 1));
     }
 
     #[test]
     fn a_proof_outlives_a_change_of_the_secret() {
-        let folder = tempfile::tempdir().unwrap();
-        let [old, both, new] = [&[ONE][..], &[TWO, ONE], &[TWO]].map(|lines| proofs(&folder, lines));
+        let [old, both, new] = [&["1"][..], &["2", "1"], &["2"]].map(proofs);
         assert!(is_believed(&both, &old, |_| {}) && is_believed(&new, &both, |_| {}));
         assert!(!is_believed(&new, &old, |_| {}));
     }

@@ -1,110 +1,123 @@
-//! The secret that the nodes of a cluster share: added to every call between nodes, and checked by the one
-//! that is called.
+//! The secret that the nodes of a cluster share, and the keys that are derived from it.
 //!
-//! What goes over the wire is the secret's digest, so a file may hold any text; the digest is as good as the
-//! secret to whoever reads along, which is what encryption between nodes is for. A file of two lines changes
-//! the secret without a pause: the first line is sent, each is believed.
+//! The secret never leaves the node. It yields separate keys for connections between nodes, for gossip and
+//! for agent ID proofs. The file may have several lines, for rotation without downtime: the first line signs,
+//! and every line verifies.
+//!
+//! A node opens a connection to another one with [`PREFACE`] instead of the HTTP/2 preface. A mutual TLS
+//! handshake follows, also within a connection that is encrypted already, because agents may have
+//! certificates of the same CA.
 
-use std::{fmt, path::PathBuf, sync::Arc};
+use std::{fmt, io, path::PathBuf, sync::Arc, time::Duration};
 
-use metaflow_tls::{Error, Reloading};
+use metaflow_tls::{Error, PeerKey, Reloading, SharedKeyStream, SharedKeys};
 use ring::hmac;
-use tonic::{
-    Request, Status,
-    metadata::{Ascii, MetadataMap, MetadataValue},
-    service::Interceptor,
-};
+use tokio::io::{AsyncRead, AsyncWrite, AsyncWriteExt as _};
+use tonic::{Request, Status};
 
-use super::proofs;
-use crate::secrets::Digest;
-
-/// The name of the header.
-const HEADER: &str = "metaflow-cluster-secret";
+/// The first bytes of a connection between nodes. As long as the HTTP/2 preface.
+pub(super) const PREFACE: &[u8; 24] = b"METAFLOW NODE TLS v1\r\n\r\n";
 /// A shorter secret could be guessed.
 const BYTES_MIN: usize = 32;
 /// The secret and the one before or after it.
 const LINES_MAX: usize = 4;
+/// How often an open connection checks that its peer's secret is still in the file.
+const RECHECK_INTERVAL: Duration = Duration::from_secs(1);
 
 /// The cluster's secret; clones share it. The file is read again when it changes.
 #[derive(Clone)]
-pub(crate) struct Secret {
-    lines: Arc<Reloading<Lines>>,
+pub struct Secret {
+    keys: Arc<Reloading<Keys>>,
 }
 
-struct Lines {
-    header: MetadataValue<Ascii>,
-    believed: Vec<Digest>,
-    /// For what agents are given, in the order of the lines.
-    keys: Vec<hmac::Key>,
+/// What a signature is for. A signature for one purpose is invalid for the other.
+#[derive(Debug, Clone, Copy)]
+pub(crate) enum Purpose {
+    AgentId,
+    Gossip,
+}
+
+/// One key of each kind per line of the file, of which there is at least one.
+struct Keys {
+    connections: SharedKeys,
+    /// Indexed by [`Purpose`].
+    signatures: Vec<[hmac::Key; 2]>,
+}
+
+/// Marks a request that arrived on a connection from an authenticated node.
+#[derive(Debug, Clone, Copy)]
+pub(crate) struct FromNode;
+
+impl FromNode {
+    /// Rejects a request without the mark.
+    pub(super) fn require<T>(request: &Request<T>) -> Result<(), Status> {
+        request.extensions().get::<Self>().map(drop).ok_or_else(|| {
+            Status::unauthenticated(
+                "only nodes of this cluster may call this: set the same cluster.secret_file on every node",
+            )
+        })
+    }
+
+    /// An interceptor for test servers that do no handshake.
+    #[cfg(test)]
+    pub(crate) fn assume(mut request: Request<()>) -> Result<Request<()>, Status> {
+        request.extensions_mut().insert(Self);
+        Ok(request)
+    }
 }
 
 impl Secret {
     /// Reads `cluster.secret_file`.
     pub(crate) fn load(file: PathBuf) -> Result<Self, Error> {
         let path = file.clone();
-        let lines = Reloading::load(vec![file], move |contents| {
+        let keys = Reloading::load(vec![file], move |contents| {
             parse(contents).map_err(|reason| Error::Content { path: path.clone(), reason })
         })?;
-        Ok(Self { lines: Arc::new(lines) })
+        Ok(Self { keys: Arc::new(keys) })
     }
 
-    /// What agents are given is signed with the first of these; each is believed.
-    pub(super) fn keys<T>(&self, read: impl FnOnce(&[hmac::Key]) -> T) -> T {
-        read(&self.lines.get().keys)
+    /// A secret with these lines that never changes.
+    #[cfg(test)]
+    pub(crate) fn of(lines: &[&str]) -> Self {
+        let content = lines.iter().map(|line| line.repeat(BYTES_MIN) + "\n").collect::<String>().into_bytes();
+        let keys = Reloading::load(vec![], move |_| Ok(parse(std::slice::from_ref(&content)).unwrap()));
+        Self { keys: Arc::new(keys.unwrap()) }
     }
 
-    /// Lets a call in, or not, by its headers. It never says what was wrong with the secret.
-    pub(crate) fn check(&self, metadata: &MetadataMap) -> Result<(), Status> {
-        let Some(shown) = metadata.get(HEADER) else {
-            return Err(Status::unauthenticated(
-                "the call has no cluster secret; set cluster.secret_file on every node",
-            ));
-        };
-        let shown = Digest::of(shown.as_bytes());
-        // All are compared, so that the time does not tell which one it was.
-        let lines = self.lines.get();
-        let found = lines.believed.iter().fold(false, |found, digest| digest.equals(&shown) | found);
-        if found { Ok(()) } else { Err(Status::unauthenticated("the cluster secret is another one")) }
+    pub(crate) fn sign(&self, purpose: Purpose, message: &[u8]) -> hmac::Tag {
+        hmac::sign(&self.keys.get().signatures[0][purpose as usize], message)
     }
-}
 
-/// Who is believed to be a node of this cluster.
-#[derive(Clone, Debug)]
-pub(crate) enum Trust {
-    /// Nobody: the node is alone.
-    Nobody,
-    /// Who shows the secret.
-    Shared(Secret),
-    /// Who connects: there are to be other nodes, and the operator wrote that no secret is needed.
-    Everybody,
-}
+    pub(crate) fn verify(&self, purpose: Purpose, message: &[u8], tag: &[u8]) -> bool {
+        let keys = self.keys.get();
+        keys.signatures.iter().any(|line| hmac::verify(&line[purpose as usize], message, tag).is_ok())
+    }
 
-impl Trust {
-    pub(crate) fn new(secret: Option<Secret>, is_several: bool) -> Self {
-        match secret {
-            Some(secret) => Self::Shared(secret),
-            None if is_several => Self::Everybody,
-            None => Self::Nobody,
+    /// Authenticates a new connection to another node, in both directions.
+    pub(crate) async fn connect<S>(&self, mut stream: S) -> io::Result<SharedKeyStream<S>>
+    where
+        S: AsyncRead + AsyncWrite + Unpin,
+    {
+        stream.write_all(PREFACE).await?;
+        self.keys.get().connections.connect(stream).await.map_err(|error| {
+            let text = format!("the peer did not prove that it has the same cluster.secret_file: {error}");
+            io::Error::new(error.kind(), text)
+        })
+    }
+
+    /// Authenticates a connection that began with [`PREFACE`], in both directions.
+    pub(super) async fn accept<S>(&self, stream: S) -> io::Result<(SharedKeyStream<S>, PeerKey)>
+    where
+        S: AsyncRead + AsyncWrite + Unpin,
+    {
+        self.keys.get().connections.accept(stream).await
+    }
+
+    /// Resolves when the secret that a peer authenticated with has been removed from the file.
+    pub(super) async fn retired(&self, key: &PeerKey) {
+        while self.keys.get().connections.accepts(key) {
+            tokio::time::sleep(RECHECK_INTERVAL).await;
         }
-    }
-
-    /// Lets a call in, or not, by its headers.
-    pub(crate) fn check(&self, metadata: &MetadataMap) -> Result<(), Status> {
-        match self {
-            Self::Nobody => Err(Status::unauthenticated(
-                "this node is a cluster of one: set cluster.seeds and cluster.secret_file",
-            )),
-            Self::Shared(secret) => secret.check(metadata),
-            Self::Everybody => Ok(()),
-        }
-    }
-}
-
-/// Adds the secret to a call: `NodeServiceClient::with_interceptor(channel, secret.clone())`.
-impl Interceptor for Secret {
-    fn call(&mut self, mut request: Request<()>) -> Result<Request<()>, Status> {
-        request.metadata_mut().insert(HEADER, self.lines.get().header.clone());
-        Ok(request)
     }
 }
 
@@ -114,13 +127,16 @@ impl fmt::Debug for Secret {
     }
 }
 
-fn parse(contents: &[Vec<u8>]) -> Result<Lines, String> {
+fn parse(contents: &[Vec<u8>]) -> Result<Keys, String> {
     let secrets: Vec<&[u8]> = contents
         .iter()
         .flat_map(|content| content.split(|byte| *byte == b'\n'))
         .map(<[u8]>::trim_ascii)
         .filter(|line| !line.is_empty())
         .collect();
+    if secrets.is_empty() {
+        return Err("it holds no secret".to_owned());
+    }
     if secrets.len() > LINES_MAX {
         return Err(format!("more than {LINES_MAX} secrets"));
     }
@@ -129,83 +145,73 @@ fn parse(contents: &[Vec<u8>]) -> Result<Lines, String> {
             "a secret has at least {BYTES_MIN} characters; make one with `openssl rand -hex 32`"
         ));
     }
-    let headers: Vec<String> = secrets.iter().map(|secret| Digest::of(secret).to_hex()).collect();
-    let first = headers.first().ok_or("it holds no secret")?;
-    let mut header: MetadataValue<Ascii> = first.parse().map_err(|_| "no header can be made of it")?;
-    header.set_sensitive(true);
-    let keys = secrets.iter().map(|secret| proofs::key(secret)).collect();
-    Ok(Lines { header, believed: headers.iter().map(|header| Digest::of(header.as_bytes())).collect(), keys })
+    let seeds: Vec<_> = secrets.iter().map(|secret| derive(secret, "metaflow connection")).collect();
+    let signatures = secrets.iter().map(|secret| {
+        ["metaflow agent id", "metaflow gossip"]
+            .map(|label| hmac::Key::new(hmac::HMAC_SHA256, &derive(secret, label)))
+    });
+    let connections = SharedKeys::new(&seeds).map_err(|error| error.to_string())?;
+    Ok(Keys { connections, signatures: signatures.collect() })
+}
+
+/// HKDF-Extract with the label as salt. Keys with different labels reveal nothing about each other.
+fn derive(secret: &[u8], label: &str) -> [u8; 32] {
+    let mut key = [0; 32];
+    key.copy_from_slice(hmac::sign(&hmac::Key::new(hmac::HMAC_SHA256, label.as_bytes()), secret).as_ref());
+    key
 }
 
 #[cfg(test)]
 mod tests {
+    use futures::FutureExt as _;
+    use tokio::io::AsyncReadExt as _;
+
     use super::*;
 
-    const ONE: &str = "11111111111111111111111111111111";
-    const TWO: &str = "22222222222222222222222222222222 with spaces and ünicode";
-
-    /// A secret from a file, and the folder to keep while it is used.
-    fn secret(text: &str) -> (tempfile::TempDir, Secret) {
-        let folder = tempfile::tempdir().unwrap();
-        let file = folder.path().join("secret");
-        std::fs::write(&file, text).unwrap();
-        let secret = Secret::load(file).unwrap();
-        (folder, secret)
+    async fn handshake(client: &Secret, server: &Secret) -> io::Result<PeerKey> {
+        let (near, mut far) = tokio::io::duplex(1 << 16);
+        let accepting = async {
+            far.read_exact(&mut [0; PREFACE.len()]).await?;
+            server.accept(far).await
+        };
+        let (connected, accepted) = tokio::join!(client.connect(near), accepting);
+        connected.and(accepted).map(|(_, key)| key)
     }
 
-    fn call(secret: &Secret) -> MetadataMap {
-        secret.clone().call(Request::new(())).unwrap().into_parts().0
-    }
-
-    #[test]
-    fn who_shares_the_secret_is_let_in_and_nobody_else() {
-        let ((_a, one), (_b, same), (_c, two)) = (secret(ONE), secret(&format!("{ONE}\n")), secret(TWO));
-        one.check(&call(&same)).unwrap();
-        two.check(&call(&two)).unwrap();
-        let refused = one.check(&call(&two)).unwrap_err();
-        assert_eq!(refused.code(), tonic::Code::Unauthenticated);
-        let missing = one.check(&MetadataMap::new()).unwrap_err();
-        assert!(missing.message().contains("cluster.secret_file"), "{missing}");
-        let mut forged = MetadataMap::new();
-        forged.insert(HEADER, ONE.parse().unwrap());
-        one.check(&forged).unwrap_err();
-    }
-
-    #[test]
-    fn a_node_that_is_alone_believes_nobody() {
-        let (_folder, one) = secret(ONE);
-        let check = |trust: Trust, headers: &MetadataMap| trust.check(headers).is_ok();
-        assert!(!check(Trust::new(None, false), &call(&one)));
-        for is_several in [false, true] {
-            assert!(check(Trust::new(Some(one.clone()), is_several), &call(&one)));
-            assert!(!check(Trust::new(Some(one.clone()), is_several), &MetadataMap::new()));
+    #[tokio::test]
+    async fn nodes_connect_at_every_step_of_a_rotation_but_not_across_it() {
+        let steps = [&["1"][..], &["1", "2"], &["2", "1"], &["2"]].map(Secret::of);
+        for pair in steps.windows(2) {
+            for (one, other) in [(&pair[0], &pair[1]), (&pair[1], &pair[0])] {
+                handshake(one, other).await.unwrap();
+                assert!(other.verify(Purpose::Gossip, b"x", one.sign(Purpose::Gossip, b"x").as_ref()));
+                assert!(!other.verify(Purpose::AgentId, b"x", one.sign(Purpose::Gossip, b"x").as_ref()));
+            }
         }
-        assert!(check(Trust::new(None, true), &MetadataMap::new()));
+        let error = handshake(&steps[0], &steps[3]).await.unwrap_err().to_string();
+        assert!(error.contains("cluster.secret_file"), "{error}");
     }
 
-    #[test]
-    fn a_secret_changes_without_a_pause() {
-        let ((_a, old), (_b, both), (_c, new)) = (secret(ONE), secret(&format!("{TWO}\n{ONE}")), secret(TWO));
-        both.check(&call(&old)).unwrap();
-        new.check(&call(&both)).unwrap();
-        old.check(&call(&both)).unwrap_err();
-        let (folder, changing) = secret(ONE);
-        std::fs::write(folder.path().join("secret"), TWO).unwrap();
-        changing.lines.reload();
-        changing.check(&call(&new)).unwrap();
+    #[tokio::test]
+    async fn removing_a_secret_retires_the_connections_that_used_it() {
+        let directory = tempfile::tempdir().unwrap();
+        let file = directory.path().join("secret");
+        std::fs::write(&file, "1".repeat(32)).unwrap();
+        let server = Secret::load(file.clone()).unwrap();
+        let key = handshake(&Secret::of(&["1"]), &server).await.unwrap();
+        assert!(server.retired(&key).now_or_never().is_none());
+        std::fs::write(&file, "2".repeat(32)).unwrap();
+        server.keys.reload();
+        assert!(server.retired(&key).now_or_never().is_some());
     }
 
     #[test]
     fn the_secret_is_not_printed_and_a_bad_file_is_named() {
-        let (_folder, one) = secret(ONE);
-        let headers = call(&one);
-        assert!(!headers.get(HEADER).unwrap().to_str().unwrap().contains(ONE));
-        assert!(!format!("{one:?} {headers:?}").contains(&Digest::of(ONE.as_bytes()).to_hex()));
+        assert_eq!(format!("{:?}", Secret::of(&["1"])), "(hidden)");
         let folder = tempfile::tempdir().unwrap();
         let file = folder.path().join("secret");
-        for (text, part) in
-            [("", "no secret"), ("short", "at least"), (&format!("{ONE}\n").repeat(5), "more than")]
-        {
+        let five = ("1".repeat(32) + "\n").repeat(5);
+        for (text, part) in [("", "no secret"), ("short", "at least"), (&five, "more than")] {
             std::fs::write(&file, text).unwrap();
             let error = Secret::load(file.clone()).unwrap_err().to_string();
             assert!(error.contains(part) && error.contains(&file.display().to_string()), "{error}");

@@ -1,10 +1,13 @@
 //! Which agents are connected to this node now, how many came and went since somebody looked, and which of
 //! them are clones.
 //!
-//! An agent has one control stream at a time. When two streams with one agent id are heard side by side, they
-//! are of two hosts that have the same machine id. This needs to know nothing about the hosts, and holds for
-//! virtual machines and containers alike. The later one is told, and takes a machine id of its own. When it
-//! has gone, the other one says Hello again, because the controller knows the host that did so last.
+//! An agent has one control stream at a time. Two processes that are alive side by side with the same key run
+//! on hosts with a copied disk. The one that is connected keeps its identity, and the other one is told to
+//! generate a new key. It is not admitted until then, so it cannot overwrite what is known of the first host.
+//!
+//! Clones of a running process, and those that connect in the same moment, are admitted and only recognized
+//! by their heartbeats. When such a clone has gone, the other one says Hello again, because the controller
+//! knows the host that did so last.
 
 use std::{
     collections::HashMap,
@@ -20,6 +23,10 @@ const NAMED_MAX: usize = 5;
 const PAUSE_MAX: Duration = Duration::from_secs(5);
 /// Two streams that are heard for this long are of two hosts.
 const SIDE_BY_SIDE: Duration = Duration::from_secs(5);
+/// Processes that can wait for one identity at the same time; more get their turn later.
+const CONTENDERS_MAX: usize = 64;
+/// A contender that has not returned for its verdict within this time may lose its place.
+const CONTENDER_TIMEOUT: Duration = Duration::from_secs(60);
 
 /// Control streams of agents; clones share them.
 #[derive(Debug, Clone, Default)]
@@ -30,6 +37,8 @@ pub(crate) struct Sessions {
 #[derive(Debug, Default)]
 struct Open {
     agents: HashMap<u32, Session>,
+    /// Agent IDs by identity.
+    ids: HashMap<Arc<str>, u32>,
     /// Number of the latest stream.
     last_stream: u64,
     moves: Moves,
@@ -43,12 +52,18 @@ pub(crate) struct Session {
     pub(crate) region: Box<str>,
     /// The oldest first: an agent that comes anew may have left one behind.
     streams: Vec<Stream>,
+    identity: Arc<str>,
+    /// Other processes with the same key that want to connect, and since when.
+    contenders: Vec<(u64, Instant)>,
+    /// A clone was rejected since the last heartbeat.
+    was_cloned: bool,
 }
 
 #[derive(Debug, Clone)]
 struct Stream {
     number: u64,
-    host: Box<str>,
+    /// The agent process.
+    instance: u64,
     /// A later stream has ended, so the controller knows the host of that one.
     is_replaced: bool,
     /// Since when it is heard without a pause.
@@ -87,46 +102,72 @@ impl Named {
     }
 }
 
+/// Whether a process may use an identity.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(super) enum Verdict {
+    Admit,
+    /// Another process had the identity a moment ago. It is not known yet whether that one is still alive.
+    Retry,
+    IsClone,
+}
+
 impl Sessions {
+    /// Decides on a Hello, before it changes anything.
+    pub(super) fn screen(&self, identity: &str, instance: u64, now: Instant) -> Verdict {
+        let open = &mut *self.lock();
+        let Some(session) = open.ids.get(identity).and_then(|id| open.agents.get_mut(id)) else {
+            return Verdict::Admit;
+        };
+        let Session { streams, contenders, was_cloned, .. } = session;
+        let age = |then: Instant| now.saturating_duration_since(then);
+        let is_alive = |stream: &&Stream| stream.instance != instance && age(stream.heard) <= PAUSE_MAX;
+        let Some(holder) = streams.iter().find(is_alive) else { return Verdict::Admit };
+        if streams.iter().any(|stream| stream.instance == instance && stream.number < holder.number) {
+            // This process was here first, and only reconnects.
+            return Verdict::Admit;
+        }
+        let Some(at) = contenders.iter().position(|(known, _)| *known == instance) else {
+            contenders.retain(|(_, since)| age(*since) < CONTENDER_TIMEOUT);
+            if contenders.len() < CONTENDERS_MAX {
+                contenders.push((instance, now));
+            }
+            return Verdict::Retry;
+        };
+        if holder.heard.saturating_duration_since(holder.steady_since.max(contenders[at].1)) < SIDE_BY_SIDE {
+            return Verdict::Retry;
+        }
+        contenders.swap_remove(at);
+        *was_cloned = true;
+        Verdict::IsClone
+    }
+
     /// Notes a stream of an agent until the answer is dropped.
-    pub(super) fn enter(&self, agent_id: u32, region: &str, host: &str, now: Instant) -> Entered {
+    pub(super) fn enter(
+        &self,
+        agent_id: u32,
+        region: &str,
+        identity: &str,
+        instance: u64,
+        now: Instant,
+    ) -> Entered {
+        let identity: Arc<str> = identity.into();
         let mut open = self.lock();
         open.last_stream += 1;
         let number = open.last_stream;
+        open.ids.insert(Arc::clone(&identity), agent_id);
         let session = open.agents.entry(agent_id).or_insert_with(|| Session {
             since: now,
             region: region.into(),
             streams: Vec::new(),
+            identity,
+            contenders: Vec::new(),
+            was_cloned: false,
         });
-        session.streams.push(Stream {
-            number,
-            host: host.into(),
-            is_replaced: false,
-            steady_since: now,
-            heard: now,
-        });
+        session.streams.push(Stream { number, instance, is_replaced: false, steady_since: now, heard: now });
         if session.streams.len() == 1 {
             open.moves.came.add(agent_id);
         }
         Entered { sessions: self.clone(), agent_id, number }
-    }
-
-    /// Hosts that use one agent id at the same time, for each such id. Agents of this release end that within
-    /// seconds.
-    pub(crate) fn clones(&self) -> Vec<(u32, Vec<String>)> {
-        let hosts = |session: &Session| -> Vec<String> {
-            let streams = &session.streams;
-            let is_clone = |one: &&Stream| {
-                streams.iter().any(|other| other.number != one.number && other.is_beside(one))
-            };
-            streams.iter().filter(is_clone).map(|stream| stream.host.to_string()).collect()
-        };
-        let open = self.lock();
-        let shared = open.agents.iter().filter(|(_, session)| session.streams.len() > 1);
-        shared
-            .map(|(agent_id, session)| (*agent_id, hosts(session)))
-            .filter(|(_, hosts)| !hosts.is_empty())
-            .collect()
     }
 
     /// Agents that are connected.
@@ -157,6 +198,8 @@ pub(super) enum Beat {
     IsClone,
     /// The controller knows another host by this id, which has gone: the agent must say Hello again.
     IsReplaced,
+    /// A clone was rejected. Another node may have admitted it before, so the host must be described again.
+    WasCloned,
 }
 
 /// A stream of an agent.
@@ -184,6 +227,9 @@ impl Entered {
         if older.iter().any(|older| older.is_beside(stream)) {
             return Beat::IsClone;
         }
+        if std::mem::take(&mut session.was_cloned) {
+            return Beat::WasCloned;
+        }
         if stream.is_replaced && session.streams.len() == 1 { Beat::IsReplaced } else { Beat::Fine }
     }
 }
@@ -197,6 +243,10 @@ impl Drop for Entered {
             older.is_replaced = true;
         }
         if session.streams.is_empty() {
+            let identity = Arc::clone(&session.identity);
+            if open.ids.get(&identity) == Some(&self.agent_id) {
+                open.ids.remove(&identity);
+            }
             open.agents.remove(&self.agent_id);
             open.moves.went.add(self.agent_id);
         }
@@ -210,7 +260,7 @@ mod tests {
     #[test]
     fn an_agent_is_there_until_its_last_stream_ends() {
         let sessions = Sessions::default();
-        let enter = |agent_id, region| sessions.enter(agent_id, region, "host", Instant::now());
+        let enter = |agent_id, region| sessions.enter(agent_id, region, "m", 1, Instant::now());
         let one = enter(7, "eu");
         let two = enter(7, "");
         assert_eq!(sessions.of(7).map(|session| session.region), Some("eu".into()));
@@ -232,8 +282,8 @@ mod tests {
         let sessions = Sessions::default();
         let begin = Instant::now();
         let at = |second: u64| begin + Duration::from_secs(second);
-        let one = sessions.enter(7, "", "web-1", at(0));
-        let other = sessions.enter(7, "", "web-2", at(10));
+        let one = sessions.enter(7, "", "m", 1, at(0));
+        let other = sessions.enter(7, "", "m", 1, at(10));
         let mut beats: Vec<_> = first.iter().map(|second| (*second, &one)).collect();
         beats.extend(second.iter().map(|second| (*second, &other)));
         beats.sort_by_key(|(second, _)| *second);
@@ -242,17 +292,14 @@ mod tests {
             match stream.beat(at(second)) {
                 Beat::Fine => {}
                 Beat::IsClone => told.push(stream.number),
-                Beat::IsReplaced => panic!("both are there"),
+                Beat::IsReplaced | Beat::WasCloned => panic!("both are there"),
             }
         }
         assert!(!told.contains(&one.number), "the first host keeps its id");
         assert_eq!(told.contains(&other.number), are_clones, "{first:?} {second:?}");
-        let expected =
-            if are_clones { vec![(7, vec!["web-1".to_owned(), "web-2".to_owned()])] } else { vec![] };
-        assert_eq!(sessions.clones(), expected);
         drop(other);
         assert_eq!(one.beat(at(31)), Beat::IsReplaced);
-        let again = sessions.enter(7, "", "web-1", at(32));
+        let again = sessions.enter(7, "", "m", 1, at(32));
         drop(one);
         assert_eq!(again.beat(at(33)), Beat::Fine);
     }
@@ -270,5 +317,36 @@ mod tests {
         check(&[0, 1, 2, 22, 22, 22], &late, false);
         // The second one went at once.
         check(&all, &[11, 12], false);
+    }
+
+    /// Process 1 is connected and heard at these seconds. `instance` tries to connect each second from 10 on.
+    /// Returns the second and the verdict that ends its attempts.
+    fn contend(heard: &[u64], instance: u64) -> (u64, Verdict) {
+        let sessions = Sessions::default();
+        let begin = Instant::now();
+        let at = |second: u64| begin + Duration::from_secs(second);
+        let holder = sessions.enter(7, "", "m", 1, at(0));
+        let mut verdicts = (0..60).filter_map(|second| {
+            for _ in heard.iter().filter(|heard| **heard == second) {
+                assert_eq!(holder.beat(at(second)), Beat::Fine);
+            }
+            (second >= 10).then(|| (second, sessions.screen("m", instance, at(second))))
+        });
+        let (second, verdict) = verdicts.find(|(_, verdict)| *verdict != Verdict::Retry).unwrap();
+        assert_eq!(holder.beat(at(second)) == Beat::WasCloned, verdict == Verdict::IsClone);
+        drop(holder);
+        assert_eq!(sessions.screen("m", 9, at(second)), Verdict::Admit, "a restart is admitted at once");
+        assert!(sessions.lock().ids.is_empty());
+        (second, verdict)
+    }
+
+    #[test]
+    fn a_second_process_is_a_clone_only_if_the_first_one_stays_alive() {
+        let all: Vec<u64> = (0..30).collect();
+        assert_eq!(contend(&all, 2), (15, Verdict::IsClone));
+        assert_eq!(contend(&all, 1), (10, Verdict::Admit), "a reconnect");
+        assert_eq!(contend(&all[..3], 2), (10, Verdict::Admit), "a reboot");
+        assert_eq!(contend(&all[..10], 2), (15, Verdict::Admit), "a very fast reboot");
+        assert_eq!(contend(&[4, 8, 12, 12, 12], 2), (18, Verdict::Admit), "delayed heartbeats");
     }
 }

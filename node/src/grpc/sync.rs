@@ -23,7 +23,8 @@ use tonic::{Status, Streaming};
 use super::{
     Admitted, Agents,
     caller::Caller,
-    sessions::{Beat, Entered},
+    proofs,
+    sessions::{Beat, Entered, Verdict},
 };
 use crate::{
     agent_sums::Told,
@@ -143,9 +144,10 @@ async fn open(
         }
         () = agents.stop.serving.cancelled() => return Err(stopping()),
     };
-    let Some(SyncRequest { body: Some(sync_request::Body::Hello(hello)) }) = first else {
+    let Some(SyncRequest { body: Some(sync_request::Body::Hello(mut hello)) }) = first else {
         return Err(Status::failed_precondition("the first message must be a Hello"));
     };
+    let instance = authenticate(&agents, &mut hello)?;
     let mut guides = agents.guides.clone();
     let guide = Arc::clone(&guides.borrow_and_update());
     let (who, config_version) = (Box::new(Who::from(&hello)), hello.config_version);
@@ -157,7 +159,8 @@ async fn open(
     drop(admitted.take());
     let mut asked = agents.controller.asked();
     asked.mark_changed();
-    let session = agents.sessions.enter(agent_id, &region, &who.hostname, std::time::Instant::now());
+    let session =
+        agents.sessions.enter(agent_id, &region, &who.machine_id, instance, std::time::Instant::now());
     let now = Instant::now();
     let alarm = Box::pin(sleep_until(now + SILENCE_MAX));
     let sums = agents.metrics.sums.begin();
@@ -185,6 +188,23 @@ async fn open(
     });
     control.configure();
     Ok(control)
+}
+
+/// Establishes the agent's identity, and that no other process is using it. Returns the process's instance.
+fn authenticate(agents: &Agents, hello: &mut Hello) -> Result<u64, Status> {
+    proofs::identify(hello)?;
+    let instance = std::mem::take(&mut hello.instance);
+    match agents.sessions.screen(&hello.machine_id, instance, std::time::Instant::now()) {
+        Verdict::Admit => Ok(instance),
+        Verdict::Retry => Err(Status::aborted("another process is connected with this agent's key: retry")),
+        Verdict::IsClone => Err(reject_clone(agents, &hello.machine_id)),
+    }
+}
+
+fn reject_clone(agents: &Agents, identity: &str) -> Status {
+    agents.metrics.reject("cloned_key");
+    tracing::warn!(identity, "rejected a second agent with the same key: its data directory was copied");
+    Status::already_exists("another agent is connected with this key: generate a new one")
 }
 
 /// The agent's connection and the first answers to it.
@@ -293,9 +313,13 @@ impl Control {
     }
 
     fn heartbeat(&mut self, heartbeat: Heartbeat) -> Result<(), Status> {
-        let beat = self.session.beat(self.heard.into_std());
-        if beat == Beat::IsReplaced {
-            return Err(Status::aborted("another host had this agent's id for a while: say Hello again"));
+        match self.session.beat(self.heard.into_std()) {
+            Beat::Fine => {}
+            Beat::IsClone => return Err(reject_clone(&self.agents, &self.who.machine_id)),
+            Beat::IsReplaced => {
+                return Err(Status::aborted("another host had this agent's id for a while: say Hello again"));
+            }
+            Beat::WasCloned => self.ready.push_back(Body::ResendFacts(ResendFacts {})),
         }
         self.sums.tell(&heartbeat);
         let is_news = self.told.as_ref().is_none_or(|(told, at)| {
@@ -309,11 +333,7 @@ impl Control {
         }
         self.follow();
         let agents = self.agents.streams.open();
-        let reply = HeartbeatReply {
-            spread_ms: spread_ms(agents),
-            next_ms: next_ms(agents),
-            id_is_shared: beat == Beat::IsClone,
-        };
+        let reply = HeartbeatReply { spread_ms: spread_ms(agents), next_ms: next_ms(agents) };
         self.ready.push_back(Body::Heartbeat(reply));
         Ok(())
     }

@@ -5,6 +5,7 @@
 //! known to read needs the widest scope, so that a new endpoint is not open by mistake.
 
 use axum::{
+    body::{Body, HttpBody as _},
     extract::{Request, State},
     http::{HeaderValue, Method, StatusCode, header},
     middleware::Next,
@@ -15,7 +16,7 @@ use super::{
     Services, api,
     cross_site::{self, Names},
 };
-use crate::tokens::{Refusal, Scope, SharedTokens};
+use crate::tokens::{Grant, Refusal, Scope, SharedTokens};
 
 /// What requests are checked with.
 #[derive(Debug, Clone)]
@@ -30,16 +31,17 @@ impl Guard {
         Self { tokens, names }
     }
 
-    fn check(&self, request: &Request) -> Result<(), Refused> {
+    fn check(&self, request: &Request) -> Result<Option<Grant>, Refused> {
         let head = request.headers();
         self.names.check(head).map_err(Refused::Site)?;
-        let Some(scope) = needed(request.method(), request.uri().path()) else { return Ok(()) };
-        if let Some(tokens) = &self.tokens {
-            let authorization = head.get(header::AUTHORIZATION).map(HeaderValue::as_bytes);
-            let checked = tokens.get().check(authorization, scope);
-            checked.map_err(|refusal| Refused::Token(refusal, scope))?;
+        let Some(scope) = needed(request.method(), request.uri().path()) else { return Ok(None) };
+        let authorization = head.get(header::AUTHORIZATION).map(HeaderValue::as_bytes);
+        let grant = self.tokens.as_ref().map(|tokens| tokens.authorize(authorization, scope)).transpose();
+        let grant = grant.map_err(|refusal| Refused::Token(refusal, scope))?;
+        if scope == Scope::Admin {
+            cross_site::check_change(head).map_err(Refused::Site)?;
         }
-        if scope == Scope::Admin { cross_site::check_change(head).map_err(Refused::Site) } else { Ok(()) }
+        Ok(grant)
     }
 }
 
@@ -68,12 +70,21 @@ fn needed(method: &Method, path: &str) -> Option<Scope> {
 /// Lets a request pass, or answers it.
 pub(super) async fn check(State(services): State<Services>, request: Request, next: Next) -> Response {
     match services.guard.check(&request) {
-        Ok(()) => next.run(request).await,
+        Ok(None) => next.run(request).await,
+        Ok(Some(grant)) => next.run(request).await.map(|body| until_revoked(body, grant)),
         Err(refused) => {
             services.metrics.unauthorized(refused.name());
             refused.answer()
         }
     }
+}
+
+/// Aborts a streamed response when its token is revoked. A body of known length is complete already.
+fn until_revoked(body: Body, grant: Grant) -> Body {
+    if body.size_hint().exact().is_some() {
+        return body;
+    }
+    Body::from_stream(grant.limit(body.into_data_stream(), || axum::Error::new("the token was revoked")))
 }
 
 impl Refused {

@@ -2,6 +2,7 @@
 
 use std::collections::BTreeMap;
 
+use metaflow_wire::host_machine_id;
 use serde_json::{Value, json};
 
 use super::{Answer, Answered, Arguments, Failure};
@@ -18,7 +19,8 @@ pub(super) async fn agent(parts: &Parts, arguments: &Arguments) -> Answer {
         running.controller.agents().await.map_err(|error| Failure::Unavailable(error.to_string()))?;
     let id = wanted.parse::<u32>().ok();
     let found = agents.into_iter().filter(|agent| {
-        id.map_or_else(|| agent.host == wanted || agent.machine_id == wanted, |id| agent.agent_id == id)
+        let names = [&*agent.host, &agent.machine_id, host_machine_id(&agent.machine_id)];
+        id.map_or_else(|| names.contains(&wanted), |id| agent.agent_id == id)
     });
     let agents: Vec<_> = found
         .take(SAME_NAME_MAX)

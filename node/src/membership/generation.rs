@@ -1,8 +1,8 @@
 //! The generation of this node's gossip, and the number of recent crashes.
 //!
 //! The generation grows with each start of gossip, so that others can tell a new start from an old one. Both
-//! numbers are kept in the data folder, because a wall clock can be set back and a process forgets. On a new
-//! disk, the generation begins with the current time in seconds, which is higher than what the old disk had.
+//! numbers are kept in the data folder, because a wall clock can be set back and a process forgets. The
+//! generation is at least the current time in seconds, so it also grows if the disk is new or restored.
 
 use std::{
     fs::{self, File},
@@ -10,9 +10,6 @@ use std::{
     path::Path,
 };
 
-/// If others have heard a higher generation of this node, it continues from there, but only up to this
-/// distance. A larger one must be forged, and following it would use up the numbers.
-pub(super) const CLAIM_DISTANCE_MAX: u64 = 1 << 32;
 /// How many seconds a crash is remembered, and how many crashes at most.
 const CRASHES_WITHIN: u32 = 600;
 const CRASHES_MAX: usize = 32;
@@ -32,18 +29,14 @@ struct Record {
 pub(super) struct Start {
     /// Whether this is the first start of gossip in this process.
     pub(super) of_process: bool,
-    /// The new generation must be at least this.
-    pub(super) generation_min: u64,
     pub(super) clock_seconds: u32,
 }
 
 /// Takes the next generation and writes it to disk. Also returns the number of recent crashes.
 pub(super) fn next(file: &Path, start: Start) -> io::Result<(u64, usize)> {
-    let Start { of_process, generation_min, clock_seconds } = start;
+    let Start { of_process, clock_seconds } = start;
     let mut record = read(file)?;
-    let first = u64::from(clock_seconds).max(1);
-    let next = record.generation.map_or(first, |last| last.saturating_add(1));
-    let generation = next.max(generation_min);
+    let generation = record.generation.unwrap_or(0).saturating_add(1).max(clock_seconds.into());
     if of_process && record.running {
         record.crashes.push(clock_seconds);
     }
@@ -96,19 +89,19 @@ fn write(file: &Path, record: &Record) -> io::Result<()> {
 mod tests {
     use super::*;
 
-    fn start(generation_min: u64, clock_seconds: u32) -> Start {
-        Start { of_process: true, generation_min, clock_seconds }
+    fn start(clock_seconds: u32) -> Start {
+        Start { of_process: true, clock_seconds }
     }
 
     #[test]
     fn generations_grow_whatever_the_clock_says() {
         let folder = tempfile::tempdir().unwrap();
         let file = folder.path().join("gossip-generation");
-        let next = |min, clock| next(&file, start(min, clock)).unwrap().0;
-        assert_eq!(next(0, 1000), 1000);
-        assert_eq!(next(0, 5), 1001);
-        assert_eq!(next(2000, 9999), 2000);
-        assert_eq!(next(0, 0), 2001);
+        let next = |clock| next(&file, start(clock)).unwrap().0;
+        assert_eq!(next(1000), 1000);
+        assert_eq!(next(5), 1001);
+        assert_eq!(next(2000), 2000);
+        assert_eq!(next(0), 2001);
     }
 
     #[test]
@@ -116,18 +109,18 @@ mod tests {
         let folder = tempfile::tempdir().unwrap();
         let file = folder.path().join("gossip-generation");
         fs::write(&file, b"\0\xffgarbage").unwrap();
-        assert_eq!(next(&file, start(0, 1_700_000_000)).unwrap(), (1_700_000_000, 0));
-        assert!(next(&folder.path().join("no/such"), start(0, 1)).is_err());
+        assert_eq!(next(&file, start(1_700_000_000)).unwrap(), (1_700_000_000, 0));
+        assert!(next(&folder.path().join("no/such"), start(1)).is_err());
     }
 
     #[test]
     fn crashes_are_counted_for_a_while_and_leaving_is_none() {
         let folder = tempfile::tempdir().unwrap();
         let file = folder.path().join("gossip-generation");
-        let crashes = |clock| next(&file, start(0, clock)).unwrap().1;
+        let crashes = |clock| next(&file, start(clock)).unwrap().1;
         assert_eq!(crashes(1000), 0);
         assert_eq!(crashes(1010), 1);
-        let again = Start { of_process: false, ..start(0, 1020) };
+        let again = Start { of_process: false, ..start(1020) };
         assert_eq!(next(&file, again).unwrap().1, 1, "gossip that starts anew is no crash");
         left(&file).unwrap();
         assert_eq!(crashes(1030), 1);

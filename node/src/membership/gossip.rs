@@ -1,7 +1,7 @@
 //! Runs the gossip library. This is the only file that uses it.
 //!
 //! It translates the library's data to our own types and stands between the library and the network, so that
-//! every datagram is checked first. The library can only decode what its own socket receives. So accepted
+//! every datagram is verified first. The library can only decode what its own socket receives. So accepted
 //! datagrams are sent to that socket over loopback, and what the library sends takes the same way back.
 
 use std::{
@@ -21,17 +21,27 @@ use futures::FutureExt as _;
 use tokio::{net::UdpSocket, sync::watch, time::Instant};
 
 use super::{
-    datagram_filter::{DatagramFilter, Identity, Refusal},
+    authentication::{Action, Authenticator, DATAGRAM_BYTES_MAX, Refusal},
+    loopback,
     stats::{Stats, add, raise},
     timing::Timing,
 };
+use crate::grpc::Secret;
 
-/// Largest payload of a UDP datagram.
-const DATAGRAM_BYTES_MAX: usize = 65_507;
 /// Loopback delivers at once. If nothing has arrived after this time, the library has dropped the datagram.
 const LOOPBACK_WITHIN: Duration = Duration::from_millis(100);
 /// Pause after an error, so that a broken socket does not keep a CPU busy.
 const ERROR_PAUSE: Duration = Duration::from_millis(50);
+/// Shortest time between two warnings about unauthenticated datagrams, which anybody can send.
+const WARNING_INTERVAL: Duration = Duration::from_secs(60);
+
+/// Identifies one start of a node's gossip at one address.
+#[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, Hash)]
+pub(super) struct Identity {
+    pub(super) node: Box<str>,
+    pub(super) generation: u64,
+    pub(super) address: SocketAddr,
+}
 
 /// A network in memory, to test many nodes in one process.
 #[derive(Clone, Default)]
@@ -55,7 +65,7 @@ impl std::fmt::Debug for Network {
 #[derive(Debug, Clone)]
 pub(super) enum Wire {
     /// The socket stays open when gossip is restarted.
-    Udp(Arc<UdpSocket>),
+    Udp(Arc<UdpSocket>, Secret),
     Memory(Network),
 }
 
@@ -91,14 +101,13 @@ impl Gossip {
     pub(super) async fn start(
         settings: Settings,
         wire: &Wire,
-        datagram_filter: Arc<Mutex<DatagramFilter>>,
         stats: Arc<Stats>,
         values: Vec<(String, String)>,
     ) -> anyhow::Result<Self> {
         let Settings { cluster, own, timing, phi_threshold, dead_grace } = settings;
         let config = ChitchatConfig {
             chitchat_id: ChitchatId::new(&*own.node, own.generation, own.address),
-            cluster_id: cluster,
+            cluster_id: cluster.clone(),
             gossip_interval: timing.interval,
             listen_addr: own.address,
             // `seeds` resolves the names instead. It does so more often and without delaying the start.
@@ -117,8 +126,8 @@ impl Gossip {
             protocol_version: ProtocolVersion::V1,
         };
         let handle = match wire {
-            Wire::Udp(outside) => {
-                let door = Doors { outside: Arc::clone(outside), datagram_filter, stats };
+            Wire::Udp(outside, secret) => {
+                let door = Doors { outside: Arc::clone(outside), secret: secret.clone(), cluster, stats };
                 spawn_chitchat(config, values, &door).await?
             }
             Wire::Memory(network) => spawn_chitchat(config, values, &network.0).await?,
@@ -188,7 +197,8 @@ impl Gossip {
 /// Opens the library's connection to a socket that is already bound.
 struct Doors {
     outside: Arc<UdpSocket>,
-    datagram_filter: Arc<Mutex<DatagramFilter>>,
+    secret: Secret,
+    cluster: String,
     stats: Arc<Stats>,
 }
 
@@ -199,12 +209,15 @@ impl Doors {
         let pipe = UdpSocket::bind(loopback).await.context("failed to open a socket on loopback")?;
         // Because the socket is connected, the kernel drops datagrams from other programs on this machine.
         pipe.connect(codec.local_addr()?).await.context("failed to connect on loopback")?;
+        loopback::restrict(codec.local_addr()?, pipe.local_addr()?)
+            .context("failed to restrict the gossip library's loopback socket")?;
         Ok(Door {
             pipe_address: pipe.local_addr()?,
             codec,
             pipe,
             outside: Arc::clone(&self.outside),
-            datagram_filter: Arc::clone(&self.datagram_filter),
+            authenticator: Authenticator::new(self.secret.clone(), self.cluster.clone())?,
+            warned: None,
             stats: Arc::clone(&self.stats),
             passed: None,
             buffer: vec![0; DATAGRAM_BYTES_MAX],
@@ -219,7 +232,7 @@ impl Transport for Doors {
     }
 }
 
-/// Connects the library with the network and filters datagrams.
+/// Connects the library with the network and authenticates datagrams.
 struct Door {
     outside: Arc<UdpSocket>,
     /// The library's own socket, which only uses loopback.
@@ -227,7 +240,9 @@ struct Door {
     /// The other end of the library's socket.
     pipe: UdpSocket,
     pipe_address: SocketAddr,
-    datagram_filter: Arc<Mutex<DatagramFilter>>,
+    authenticator: Authenticator,
+    /// When an unauthenticated datagram was last logged.
+    warned: Option<Instant>,
     stats: Arc<Stats>,
     /// The sender of the datagram that is on its way to the library, and the time at which we stop waiting
     /// for it.
@@ -250,21 +265,18 @@ impl Socket for Door {
             self.codec.send(self.pipe_address, envelope).await?;
             anyhow::Ok(self.pipe.recv(&mut self.buffer).await?)
         };
-        let sent = match tokio::time::timeout(LOOPBACK_WITHIN, encoded).await {
-            Ok(Ok(length)) => self.outside.send_to(&self.buffer[..length], to).await.map_err(Into::into),
-            Ok(Err(error)) => Err(error),
-            Err(_) => Err(anyhow::anyhow!("no datagram arrived over loopback")),
-        };
-        match sent {
-            Ok(num_bytes_sent) => {
-                add(&self.stats.datagrams_out, 1);
-                add(&self.stats.bytes_out, num_bytes_sent as u64);
-                raise(&self.stats.largest_out, num_bytes_sent as u64);
-                Ok(SendOutcome { num_bytes_sent })
+        match tokio::time::timeout(LOOPBACK_WITHIN, encoded)
+            .await
+            .context("no datagram on loopback")
+            .flatten()
+        {
+            Ok(length) => {
+                let datagrams = self.authenticator.seal(to, &self.buffer[..length]);
+                Ok(SendOutcome { num_bytes_sent: self.transmit(to, datagrams).await })
             }
             Err(error) => {
                 add(&self.stats.socket_errors, 1);
-                tracing::debug!(%error, %to, "a gossip datagram was not sent");
+                tracing::debug!(%error, %to, "a gossip message was not encoded");
                 Ok(SendOutcome { num_bytes_sent: 0 })
             }
         }
@@ -275,12 +287,10 @@ impl Socket for Door {
         loop {
             if let Some((from, until)) = self.passed {
                 match self.arrived(until).await {
-                    Some(Ok(outcome)) if outcome.from_addr == self.pipe_address => {
+                    Some(Ok(outcome)) => {
                         self.passed = None;
                         return Ok(RecvOutcome { from_addr: from, ..outcome });
                     }
-                    // This came from another program on this machine and was not checked.
-                    Some(Ok(_)) => {}
                     Some(Err(error)) => return Err(error),
                     None => {
                         self.passed = None;
@@ -295,6 +305,41 @@ impl Socket for Door {
 }
 
 impl Door {
+    /// Sends datagrams to the network. Returns the number of bytes sent.
+    async fn transmit(&self, to: SocketAddr, datagrams: Vec<Vec<u8>>) -> usize {
+        let mut total = 0;
+        for datagram in datagrams {
+            match self.outside.send_to(&datagram, to).await {
+                Ok(bytes) => {
+                    add(&self.stats.datagrams_out, 1);
+                    add(&self.stats.bytes_out, bytes as u64);
+                    raise(&self.stats.largest_out, bytes as u64);
+                    total += bytes;
+                }
+                Err(error) => {
+                    add(&self.stats.socket_errors, 1);
+                    tracing::debug!(%error, %to, "a gossip datagram was not sent");
+                }
+            }
+        }
+        total
+    }
+
+    fn refuse(&mut self, from: SocketAddr, refusal: Refusal) {
+        self.stats.refuse(refusal);
+        tracing::debug!(%from, reason = refusal.name(), "a gossip datagram was refused");
+        if refusal == Refusal::Unauthenticated
+            && self.warned.is_none_or(|at| at.elapsed() >= WARNING_INTERVAL)
+        {
+            self.warned = Some(Instant::now());
+            tracing::warn!(
+                %from,
+                "dropped unauthenticated gossip: if the sender is a node, give it the same cluster.name and \
+                 cluster.secret_file"
+            );
+        }
+    }
+
     /// The datagram that the library has decoded. None if the library dropped it.
     async fn arrived(&mut self, until: Instant) -> Option<anyhow::Result<RecvOutcome>> {
         if let Ok(arrived) = tokio::time::timeout_at(until, self.codec.recv()).await {
@@ -319,13 +364,16 @@ impl Door {
         };
         add(&self.stats.datagrams_in, 1);
         add(&self.stats.bytes_in, length as u64);
-        let datagram = &self.buffer[..length];
-        let verdict = lock(&self.datagram_filter).look(datagram);
-        if let Err(refusal) = verdict {
-            tracing::debug!(%from, reason = refusal.name(), "a gossip datagram was refused");
-            return self.stats.refuse(refusal);
-        }
-        match self.pipe.send(datagram).await {
+        let message = match self.authenticator.open(from, &self.buffer[..length]) {
+            Ok(Action::Deliver(message)) => message,
+            Ok(Action::Send(to, datagrams)) => {
+                self.transmit(to, datagrams).await;
+                return;
+            }
+            Ok(Action::Nothing) => return,
+            Err(refusal) => return self.refuse(from, refusal),
+        };
+        match self.pipe.send(&message).await {
             Ok(_) => self.passed = Some((from, Instant::now() + LOOPBACK_WITHIN)),
             Err(error) => {
                 add(&self.stats.socket_errors, 1);
@@ -341,32 +389,57 @@ pub(super) fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
 
 #[cfg(test)]
 mod tests {
-    use super::{
-        super::forged_datagrams::{Forged, identity},
-        *,
-    };
+    use chitchat::ChitchatMessage;
+
+    use super::*;
+
+    async fn door() -> Door {
+        let outside = Arc::new(UdpSocket::bind("127.0.0.1:0").await.unwrap());
+        let doors =
+            Doors { outside, secret: Secret::of(&["1"]), cluster: "c".to_owned(), stats: Arc::default() };
+        doors.door().await.unwrap()
+    }
+
+    fn syn(cluster_id: &str) -> ChitchatEnvelope {
+        let message = ChitchatMessage::Syn { cluster_id: cluster_id.to_owned(), digest: Default::default() };
+        ChitchatEnvelope { version: ProtocolVersion::V1, message }
+    }
+
+    /// Sends a first message and completes the challenge, so that the message waits at the receiver's socket.
+    async fn first_contact(sender: &mut Door, receiver: &mut Door, cluster_id: &str) {
+        sender.send(receiver.local_addr().unwrap(), syn(cluster_id)).await.unwrap();
+        receiver.admit().await;
+        sender.admit().await;
+    }
+
+    #[tokio::test]
+    async fn local_programs_cannot_bypass_authentication_through_the_loopback_socket() {
+        let (mut sender, mut door) = (door().await, door().await);
+        let mut local = Codec::open("127.0.0.1:0".parse().unwrap()).await.unwrap();
+        local.send(door.codec.local_addr().unwrap(), syn("forged")).await.unwrap();
+        first_contact(&mut sender, &mut door, "genuine").await;
+        door.admit().await;
+        assert_eq!(door.codec.recv().await.unwrap().envelope, syn("genuine"));
+    }
 
     #[tokio::test]
     async fn a_datagram_is_its_senders_however_late_the_process_looks() {
-        let outside = Arc::new(UdpSocket::bind("127.0.0.1:0").await.unwrap());
-        let address = outside.local_addr().unwrap();
-        let datagram_filter = Arc::new(Mutex::new(DatagramFilter::new("c".to_owned(), identity("1", 5))));
-        let mut door = Doors { outside, datagram_filter, stats: Arc::default() }.door().await.unwrap();
-        let syn = |digest: &Forged| Forged::message(0).stream(digest).text("c").0;
-        let sent = [syn(&Forged::default()), syn(&Forged::default().entry(&identity("2", 7), 3, 1))];
-        let mut senders = vec![];
-        for datagram in &sent {
-            let sender = UdpSocket::bind("127.0.0.1:0").await.unwrap();
-            sender.send_to(datagram, address).await.unwrap();
-            senders.push((sender.local_addr().unwrap(), datagram.len()));
+        let (mut senders, mut door) = ([door().await, door().await], door().await);
+        for sender in &mut senders {
+            first_contact(sender, &mut door, "c").await;
+            door.recv().await.unwrap();
+        }
+        let names = ["first", "second"];
+        for (sender, name) in senders.iter_mut().zip(names) {
+            sender.send(door.local_addr().unwrap(), syn(name)).await.unwrap();
         }
         door.admit().await;
         // The time for the way through loopback is over before anybody has looked.
         let (from, _) = door.passed.unwrap();
         door.passed = Some((from, Instant::now()));
-        for sender in senders {
+        for (sender, name) in senders.iter().zip(names) {
             let received = door.recv().await.unwrap();
-            assert_eq!((received.from_addr, received.num_bytes_received), sender);
+            assert_eq!((received.from_addr, received.envelope), (sender.local_addr().unwrap(), syn(name)));
         }
     }
 }

@@ -15,7 +15,9 @@ use std::{
 };
 
 use super::{
-    Duplicate, Facts, Member, State, View, datagram_filter::Identity, gossip::Seen, member::node_id,
+    Duplicate, Facts, Member, State, View,
+    gossip::{Identity, Seen},
+    member::node_id,
 };
 
 /// Two starts with the same node id belong to two different nodes if both are still heard this long after
@@ -103,10 +105,6 @@ impl KnownMembers {
     /// The latest known version of a start's values.
     pub(super) fn version(&self, identity: &Identity) -> Option<u64> {
         self.starts.get(identity).map(|start| start.version)
-    }
-
-    pub(super) fn knows(&self, identity: &Identity) -> bool {
-        self.starts.contains_key(identity)
     }
 
     /// For each live node except this one, the time since it was last heard.

@@ -22,10 +22,8 @@ use tokio::{
 use tokio_util::sync::CancellationToken;
 
 use super::{
-    Facts, View,
-    datagram_filter::{Claims, DatagramFilter, Identity},
-    generation,
-    gossip::{Gossip, Seen, Settings, Wire, lock},
+    Facts, View, generation,
+    gossip::{Gossip, Identity, Seen, Settings, Wire, lock},
     known_members::{KnownMembers, Unreadable},
     seeds::Seeds,
     stats::{Restart, Stats, add},
@@ -80,17 +78,15 @@ pub(super) struct Shared {
 /// Runs sessions until the node leaves the cluster.
 pub(super) async fn supervise(shared: Arc<Shared>, wire: Wire) {
     let mut pause = PAUSE_MIN;
-    let mut generation_min = 0;
     while !shared.leave.is_cancelled() {
         let started = Instant::now();
         // As a task of its own, so that a panic only ends the session. In a set, so that the session ends
         // with its supervisor.
         let mut session = JoinSet::new();
-        session.spawn(session_of(Arc::clone(&shared), wire.clone(), generation_min));
+        session.spawn(session_of(Arc::clone(&shared), wire.clone()));
         let reason = match session.join_next().await {
             Some(Ok(Ok(End::Left))) | None => return,
-            Some(Ok(Ok(End::Restart { reason, generation_min: min }))) => {
-                generation_min = min;
+            Some(Ok(Ok(End::Restart(reason)))) => {
                 tracing::warn!(?reason, "gossip is restarted with a new generation");
                 reason
             }
@@ -114,21 +110,13 @@ pub(super) async fn supervise(shared: Arc<Shared>, wire: Wire) {
 
 enum End {
     Left,
-    Restart { reason: Restart, generation_min: u64 },
-}
-
-impl End {
-    fn restart(reason: Restart) -> Self {
-        Self::Restart { reason, generation_min: 0 }
-    }
+    Restart(Restart),
 }
 
 /// One start of the library.
 struct Session {
     shared: Arc<Shared>,
-    own: Identity,
     gossip: Gossip,
-    datagram_filter: Arc<Mutex<DatagramFilter>>,
     alone: Arc<AtomicBool>,
     /// When the state of gossip was last read.
     looked: Instant,
@@ -136,10 +124,10 @@ struct Session {
     wrong_timing_since: Option<Instant>,
 }
 
-async fn session_of(shared: Arc<Shared>, wire: Wire, generation_min: u64) -> anyhow::Result<End> {
+async fn session_of(shared: Arc<Shared>, wire: Wire) -> anyhow::Result<End> {
     // Subscribe before the session reads the facts, so that no change is missed in between.
     let mut facts = shared.facts.subscribe();
-    let mut session = Session::start(Arc::clone(&shared), &wire, generation_min).await?;
+    let mut session = Session::start(Arc::clone(&shared), &wire).await?;
     let timing = *lock(&shared.timing);
     let (greet, mut greetings) = mpsc::channel(GREETINGS_MAX);
     let seeds = Seeds {
@@ -162,7 +150,7 @@ async fn session_of(shared: Arc<Shared>, wire: Wire, generation_min: u64) -> any
             ended = &mut ended => {
                 let error = ended.err().map(|error| format!("{error:#}"));
                 tracing::error!(error, "gossip ended unexpectedly and is restarted");
-                return Ok(End::restart(Restart::Ended));
+                return Ok(End::Restart(Restart::Ended));
             }
             Some(address) = greetings.recv() => {
                 session.gossip.greet(address);
@@ -184,12 +172,9 @@ async fn session_of(shared: Arc<Shared>, wire: Wire, generation_min: u64) -> any
 }
 
 /// Takes the next generation. Also returns how often the node has recently crashed.
-async fn take_generation(shared: &Arc<Shared>, generation_min: u64) -> anyhow::Result<(u64, usize)> {
-    let start = generation::Start {
-        of_process: shared.facts.borrow().start == 0,
-        generation_min,
-        clock_seconds: clock::seconds(),
-    };
+async fn take_generation(shared: &Arc<Shared>) -> anyhow::Result<(u64, usize)> {
+    let start =
+        generation::Start { of_process: shared.facts.borrow().start == 0, clock_seconds: clock::seconds() };
     let shared = Arc::clone(shared);
     let taking = tokio::task::spawn_blocking(move || {
         generation::next(&shared.generation_file, start)
@@ -199,8 +184,8 @@ async fn take_generation(shared: &Arc<Shared>, generation_min: u64) -> anyhow::R
 }
 
 impl Session {
-    async fn start(shared: Arc<Shared>, wire: &Wire, generation_min: u64) -> anyhow::Result<Self> {
-        let (generation, crashes) = take_generation(&shared, generation_min).await?;
+    async fn start(shared: Arc<Shared>, wire: &Wire) -> anyhow::Result<Self> {
+        let (generation, crashes) = take_generation(&shared).await?;
         shared.crashes.store(crashes, Ordering::Relaxed);
         let node = shared.node_id.to_string().into();
         let own = Identity { node, generation, address: shared.own_address };
@@ -214,7 +199,6 @@ impl Session {
             }
             first
         });
-        let datagram_filter = Arc::new(Mutex::new(DatagramFilter::new(shared.cluster.clone(), own.clone())));
         let settings = Settings {
             cluster: shared.cluster.clone(),
             own: own.clone(),
@@ -223,30 +207,18 @@ impl Session {
             dead_grace: DEAD_GRACE,
         };
         let values = shared.facts.borrow().key_values();
-        let (stats, for_gossip) = (Arc::clone(&shared.stats), Arc::clone(&datagram_filter));
-        let gossip = Gossip::start(settings, wire, for_gossip, stats, values).await?;
+        let gossip = Gossip::start(settings, wire, Arc::clone(&shared.stats), values).await?;
         lock(&shared.known_members)
             .relearn((Instant::now() + timing.interval * RELEARN_INTERVALS).into_std());
         tracing::debug!(generation, address = %own.address, "gossip started");
         let alone = Arc::new(AtomicBool::new(true));
-        Ok(Self {
-            shared,
-            own,
-            gossip,
-            datagram_filter,
-            alone,
-            looked: Instant::now(),
-            wrong_timing_since: None,
-        })
+        Ok(Self { shared, gossip, alone, looked: Instant::now(), wrong_timing_since: None })
     }
 
     /// Reads the state of gossip. Returns a reason if the session must end.
     async fn look(&mut self) -> Option<End> {
         let shared = Arc::clone(&self.shared);
-        // Read this before our own numbers: what others have heard until now, we must have sent before.
-        let claims = lock(&self.datagram_filter).claims();
         let seen = self.gossip.observe(|identity| lock(&shared.known_members).version(identity)).await;
-        let said = seen.iter().find(|seen| seen.identity == self.own).map(|own| (own.heartbeat, own.version));
         self.alone.store(seen.iter().filter(|seen| seen.live).count() <= 1, Ordering::Relaxed);
         let (now, clock_ms) = (Instant::now(), clock::milliseconds());
         let absent = now.duration_since(std::mem::replace(&mut self.looked, now));
@@ -256,31 +228,13 @@ impl Session {
             if absent > interval * ABSENT_INTERVALS {
                 known_members.relearn((now + interval * REHEAR_INTERVALS).into_std());
             }
-            let view = known_members.observe(seen, now.into_std(), clock_ms, |unreadable| match unreadable {
+            known_members.observe(seen, now.into_std(), clock_ms, |unreadable| match unreadable {
                 Unreadable::NodeId => add(&shared.stats.foreign_ids, 1),
                 Unreadable::Key(key) => shared.stats.malformed(key),
-            });
-            lock(&self.datagram_filter).retain(|identity| known_members.knows(identity));
-            view
+            })
         };
         shared.publish(view);
-        if let Some(end) = self.impersonated(claims, said) {
-            return Some(end);
-        }
         self.needs_other_timing(now)
-    }
-
-    /// Checks whether others have heard more of us than we sent. They would then ignore our messages, so a
-    /// new generation is needed.
-    fn impersonated(&self, claims: Claims, said: Option<(u64, u64)>) -> Option<End> {
-        let (heartbeat, version) = said?;
-        if claims.heartbeat <= heartbeat && claims.version <= version {
-            return None;
-        }
-        let own = self.own.generation;
-        let believable = claims.generation.saturating_sub(own) <= generation::CLAIM_DISTANCE_MAX;
-        let generation_min = if believable { claims.generation.max(own) + 1 } else { own + 1 };
-        Some(End::Restart { reason: Restart::Impersonated, generation_min })
     }
 
     fn needs_other_timing(&mut self, now: Instant) -> Option<End> {
@@ -290,7 +244,7 @@ impl Session {
         }
         let since = *self.wrong_timing_since.get_or_insert(now);
         let spread = TIMING_CHANGES_AFTER.mul_f64(f64::from(self.shared.node_id % 100) / 100.0);
-        (now.duration_since(since) >= TIMING_CHANGES_AFTER + spread).then(|| End::restart(Restart::Timing))
+        (now.duration_since(since) >= TIMING_CHANGES_AFTER + spread).then_some(End::Restart(Restart::Timing))
     }
 }
 

@@ -2,7 +2,7 @@
 
 use std::sync::atomic::{AtomicU64, Ordering::Relaxed};
 
-use super::{datagram_filter::Refusal, member};
+use super::{authentication::Refusal, member};
 use crate::metrics::Reading;
 
 /// Why gossip was restarted.
@@ -14,21 +14,18 @@ pub(super) enum Restart {
     Ended,
     /// It could not be started.
     Failed,
-    /// Somebody sent messages in our name. Others only listen to us again with a new generation.
-    Impersonated,
     /// The cluster has grown or shrunk so much that it needs another interval.
     Timing,
 }
 
 impl Restart {
-    const ALL: [Self; 5] = [Self::Panicked, Self::Ended, Self::Failed, Self::Impersonated, Self::Timing];
+    const ALL: [Self; 4] = [Self::Panicked, Self::Ended, Self::Failed, Self::Timing];
 
     fn name(self) -> &'static str {
         match self {
             Self::Panicked => "panicked",
             Self::Ended => "ended",
             Self::Failed => "failed",
-            Self::Impersonated => "impersonated",
             Self::Timing => "pace",
         }
     }

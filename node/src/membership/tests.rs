@@ -13,9 +13,8 @@ use tokio::{
 };
 
 use super::{
-    datagram_filter::{DatagramFilter, Identity, Refusal},
-    forged_datagrams::Forged,
-    gossip::{Gossip, Settings},
+    authentication::Refusal,
+    gossip::{Gossip, Identity, Settings},
     stats::Restart,
     *,
 };
@@ -37,7 +36,7 @@ fn config(folder: &Path, node_id: u16, seeds: &[String]) -> Config {
 
 async fn listening(config: Config, port: u16) -> anyhow::Result<Membership> {
     let listen = SocketAddr::from((Ipv4Addr::LOCALHOST, port));
-    Membership::start(config, Transport::Udp { listen, advertise: None }).await
+    Membership::start(config, Transport::Udp { listen, advertise: None, secret: Secret::of(&["1"]) }).await
 }
 
 /// Starts ready nodes with ids from 1. The first one is the seed of all others.
@@ -268,42 +267,23 @@ async fn a_cluster_of_one_opens_no_socket_and_shows_itself() {
     alone.leave().await;
 }
 
-/// Datagrams that would stop, fill or mislead the library, with the reason for which each is refused.
-fn hostile(target: &Identity) -> Vec<(Vec<u8>, Refusal)> {
-    let other = Identity { node: "500".into(), generation: 1, address: "127.0.0.1:9".parse().unwrap() };
-    let announced = Forged::message(1).stream(&Forged::default().entry(&other, 1, 0));
-    let key_beyond_ascii = Forged::default().of(&other).value("\u{e9}", "x", 1);
-    let going_back = Forged::default().of(&other).value("a", "x", 9).u8(2).number(1);
-    let own = Forged::default().of(target).value("state", "drained", 1 << 40);
-    let crowd = (0..1023).fold(Forged::default(), |digest, generation| {
-        digest.entry(&Identity { generation, ..other.clone() }, 1, 1)
-    });
-    let zeros = vec![0; usize::from(u16::MAX)];
-    let bomb = (0..2000).fold(Forged::message(0), |bomb, _| bomb.compressed(&zeros));
-    vec![
-        (b"garbage".to_vec(), Refusal::Foreign),
-        (vec![0xa5; 65_507], Refusal::Foreign),
-        (Forged::message(0).stream(&Forged::default()).text("another").0, Refusal::Cluster),
-        (announced.clone().stream(&key_beyond_ascii).0, Refusal::Keys),
-        (announced.stream(&going_back).0, Refusal::Malformed),
-        (Forged::message(2).stream(&own).0, Refusal::OwnState),
-        (Forged::message(0).stream(&crowd).text("test").0, Refusal::Members),
-        (bomb.u8(0).text("test").0, Refusal::Malformed),
-    ]
-}
-
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn hostile_datagrams_change_nothing_and_are_counted() {
     let folder = tempfile::tempdir().unwrap();
     let members = cluster(&folder, 2).await;
     let before = identity(&members[0]);
     let attacker = UdpSocket::bind("127.0.0.1:0").await.unwrap();
-    for (datagram, reason) in hostile(&before) {
-        let stats = &members[0].shared.stats;
-        let refused = stats.refused(reason);
-        attacker.send_to(&datagram, members[0].address()).await.unwrap();
-        eventually(|| stats.refused(reason) > refused).await;
+    let refused = || members[0].shared.stats.refused(Refusal::Unauthenticated);
+    for (count, datagram) in [vec![], b"garbage".to_vec(), vec![0xa5; 65_507]].iter().enumerate() {
+        attacker.send_to(datagram, members[0].address()).await.unwrap();
+        eventually(|| refused() > count as u64).await;
     }
+    let (listen, secret) = (SocketAddr::from((Ipv4Addr::LOCALHOST, 0)), Secret::of(&["2"]));
+    let config = config(folder.path(), 3, &[members[0].address().to_string()]);
+    let stranger =
+        Membership::start(config, Transport::Udp { listen, advertise: None, secret }).await.unwrap();
+    eventually(|| refused() > 3).await;
+    assert_eq!(stranger.shared.stats.datagrams_in.load(Ordering::Relaxed), 0, "it gets no answer");
     // The node still has the same start and is still heard: its new values arrive.
     members[0].set_load(Load { agents: 42, ..Load::default() });
     until(&members[1], |view| view.member(1).unwrap().facts.load.agents == 42).await;
@@ -312,32 +292,13 @@ async fn hostile_datagrams_change_nothing_and_are_counted() {
     let mut readings = vec![];
     members[0].readings(&mut readings);
     let total = |name: &str| readings.iter().filter(|r| r.name == name).map(|r| r.value).sum::<f64>();
-    assert!(total("gossip_refused") >= 8.0);
+    assert!(total("gossip_refused") >= 4.0);
     assert_eq!((total("gossip_restarts"), total("cluster_members")), (0.0, 2.0));
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_node_in_whose_name_others_spoke_is_heard_again() {
-    let folder = tempfile::tempdir().unwrap();
-    let members = cluster(&folder, 2).await;
-    let before = identity(&members[0]);
-    let attacker = UdpSocket::bind("127.0.0.1:0").await.unwrap();
-    // The second node is told that the first has sent more messages than it ever will. Without a reaction, it
-    // would ignore the first one.
-    let forged = Forged::message(0).stream(&Forged::default().entry(&before, 1 << 40, 1)).text("test");
-    attacker.send_to(&forged.0, members[1].address()).await.unwrap();
-    until(&members[1], |view| {
-        view.member(1).is_some_and(|first| first.generation > before.generation && first.word() == "ready")
-    })
-    .await;
-    assert!(members[0].shared.stats.restarts(Restart::Impersonated) > 0);
-    members[0].set_load(Load { agents: 42, ..Load::default() });
-    until(&members[1], |view| view.member(1).unwrap().facts.load.agents == 42).await;
-}
-
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_panic_of_the_library_is_survived() {
-    // The network in memory has no filter, so a bad key can end the library's task.
+    // A bad key from a member ends the library's task.
     let folder = tempfile::tempdir().unwrap();
     let network = Network::default();
     let address = |port: u16| SocketAddr::from((Ipv4Addr::LOCALHOST, port));
@@ -351,14 +312,13 @@ async fn a_panic_of_the_library_is_survived() {
     let own = Identity { node: "3".into(), generation: 1, address: address(3) };
     let settings = Settings {
         cluster: "test".to_owned(),
-        own: own.clone(),
+        own,
         timing: Timing::of_members(1, None),
         phi_threshold: 5.0,
         dead_grace: Duration::from_secs(60),
     };
-    let datagram_filter = Arc::new(Mutex::new(DatagramFilter::new("test".to_owned(), own)));
     let wire = Wire::Memory(network.clone());
-    let attacker = Gossip::start(settings, &wire, datagram_filter, Arc::default(), vec![]).await.unwrap();
+    let attacker = Gossip::start(settings, &wire, Arc::default(), vec![]).await.unwrap();
     let attacker = Arc::new(attacker);
     let poisoned = Arc::clone(&attacker);
     let publish =

@@ -21,6 +21,7 @@ pub(super) struct Credentials {
     pub(super) http: Option<Server>,
     pub(super) grpc: Option<Server>,
     pub(super) tokens: Option<SharedTokens>,
+    pub(super) secret: Option<grpc::Secret>,
 }
 
 impl Credentials {
@@ -28,11 +29,13 @@ impl Credentials {
     pub(super) fn load(config: &Config) -> anyhow::Result<Self> {
         let (http, grpc) = (config.tls.http()?, config.tls.grpc()?);
         let tokens = config.http.tokens_file.clone().map(Tokens::load).transpose();
-        let tokens = tokens.context("in http.tokens_file of the configuration")?;
+        let tokens = tokens.context("in http.tokens_file of the configuration")?.map(SharedTokens::watch);
+        let secret = config.cluster.secret_file.clone().map(grpc::Secret::load).transpose();
+        let secret = secret.context("in cluster.secret_file of the configuration")?;
         check_files_of_peers(config)?;
         warn_of_open_sockets(config);
         warn_of_end(grpc.as_ref());
-        Ok(Self { http, grpc, tokens })
+        Ok(Self { http, grpc, tokens, secret })
     }
 }
 
@@ -45,9 +48,6 @@ pub(super) fn tokens_of_agents(config: &Config, tokens: Option<SharedTokens>) ->
 fn check_files_of_peers(config: &Config) -> anyhow::Result<()> {
     config.tls.peers()?;
     config::store_tls(&config.store)?;
-    if let Some(file) = config.cluster.secret_file.clone() {
-        grpc::Secret::load(file).context("in cluster.secret_file of the configuration")?;
-    }
     Ok(())
 }
 

@@ -51,6 +51,7 @@ pub(super) struct GrpcServer {
     pub(super) pages: axum::Router,
     /// What agents must show; see [`grpc::Agents`].
     pub(super) tokens: Option<SharedTokens>,
+    pub(super) secret: Option<grpc::Secret>,
 }
 
 /// Everything up to the moment when rows are taken and queries answered.
@@ -63,7 +64,7 @@ pub(super) async fn start(
     server: GrpcServer,
     route: Route,
 ) -> anyhow::Result<Started> {
-    let GrpcServer { listener, door, pages, tokens } = server;
+    let GrpcServer { listener, door, pages, tokens, secret } = server;
     parts.stage("opening the node's database");
     let database = folder.database();
     let memory = config.memory.split();
@@ -77,10 +78,8 @@ pub(super) async fn start(
     let pipeline = Pipeline::start(config, disk, store.clone(), rows.clone()).await?;
     let stop = Stop::default();
     let (guides, guide) = agent_placement::follow(membership.view(), pipeline.dictionary.clone());
-    let secret = config.cluster.secret_file.clone().map(grpc::Secret::load).transpose()?;
-    let trust = grpc::Trust::new(secret.clone(), config.cluster.is_several());
     let own = NodeId::new(config.node_id).context("node_id is out of range")?;
-    let peers = Peers::new(own, guides.clone(), secret, config.tls.peers()?).over(route);
+    let peers = Peers::new(own, guides.clone(), secret.clone(), config.tls.peers()?).over(route);
     pipeline.dictionary.set_owners(Arc::new(peers.clone()));
     let fleet = fleet_of(own, &pipeline, &peers, parts);
     let names = tokio::spawn(peers.clone().keep_alike(pipeline.dictionary.clone()));
@@ -98,7 +97,7 @@ pub(super) async fn start(
         sessions: grpc::Sessions::default(),
         guides,
         registry: pipeline.registry.clone(),
-        proofs: grpc::Proofs::new(trust.clone()),
+        proofs: grpc::Proofs::new(secret.clone()),
         tokens,
     };
     let querier = querier_config(&config.query);
@@ -122,13 +121,9 @@ pub(super) async fn start(
         peers,
         fleet: fleet.clone(),
     });
-    let nodes = grpc::nodes::Nodes {
-        dictionary: pipeline.dictionary.clone(),
-        trust,
-        parts: Some(parts.clone()),
-        pages,
-    };
-    let grpc = tokio::spawn(grpc::serve(listener, agents, fleet, nodes, door));
+    let nodes =
+        grpc::nodes::Nodes { dictionary: pipeline.dictionary.clone(), parts: Some(parts.clone()), pages };
+    let grpc = tokio::spawn(grpc::serve(listener, agents, fleet, nodes, door, secret));
     let followers = vec![guide, names, documents, hosts, rollouts];
     Ok(Started { engine, pipeline, grpc, followers, stop })
 }

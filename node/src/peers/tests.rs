@@ -11,7 +11,7 @@ use tokio::{net::TcpSocket, sync::watch, task::JoinHandle};
 use tokio_stream::wrappers::TcpListenerStream;
 
 use super::*;
-use crate::grpc::{Trust, nodes::Nodes};
+use crate::grpc::{FromNode, nodes::Nodes};
 
 /// A node's dictionary, its service, and its way to the others.
 struct Member {
@@ -33,15 +33,10 @@ impl Member {
         Self { dictionary, tasks, guides }
     }
 
-    fn serve(&mut self, socket: TcpSocket, secret: Option<Secret>) {
+    fn serve(&mut self, socket: TcpSocket) {
         let listener = socket.listen(64).unwrap();
-        let nodes = Nodes {
-            dictionary: self.dictionary.clone(),
-            trust: Trust::new(secret, true),
-            parts: None,
-            pages: axum::Router::new(),
-        };
-        let nodes = NodeServiceServer::new(nodes);
+        let nodes = Nodes { dictionary: self.dictionary.clone(), parts: None, pages: axum::Router::new() };
+        let nodes = NodeServiceServer::with_interceptor(nodes, FromNode::assume);
         let serving = tonic::transport::Server::builder()
             .add_service(nodes)
             .serve_with_incoming(TcpListenerStream::new(listener));
@@ -109,8 +104,8 @@ fn nodes_of(ids: &[u32]) -> BTreeSet<u32> {
 async fn a_name_gets_one_id_from_its_owner_whichever_node_meets_it_first() {
     let folders = [tempfile::tempdir().unwrap(), tempfile::tempdir().unwrap()];
     let ([mut one, mut two], [first, second]) = two([folders[0].path(), folders[1].path()], [None, None]);
-    one.serve(first, None);
-    two.serve(second, None);
+    one.serve(first);
+    two.serve(second);
     let names = names(0..400);
     let (here, there) = tokio::join!(one.ids(&names), two.ids(&names));
     assert_eq!(here, there);
@@ -125,8 +120,8 @@ async fn names_that_were_given_apart_become_one_when_the_nodes_meet() {
     let (some, others) = (names(0..300), names(200..500));
     let (here, there) = tokio::join!(one.ids(&some), two.ids(&others));
     assert_eq!((nodes_of(&here), nodes_of(&there)), ([1].into(), [2].into()), "labelling goes on alone");
-    one.serve(first, None);
-    two.serve(second, None);
+    one.serve(first);
+    two.serve(second);
     until("both nodes to know the same", || one.digests() == two.digests()).await;
     let all = names(0..500);
     assert_eq!(one.ids(&all).await, two.ids(&all).await);
@@ -135,17 +130,11 @@ async fn names_that_were_given_apart_become_one_when_the_nodes_meet() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn who_does_not_know_the_secret_learns_nothing_and_names_alone() {
-    let folder = tempfile::tempdir().unwrap();
-    let secret = |name: &str| {
-        let file = folder.path().join(name);
-        std::fs::write(&file, format!("{name} {}", "x".repeat(40))).unwrap();
-        Some(Secret::load(file).unwrap())
-    };
+async fn a_server_that_does_not_know_the_secret_is_told_nothing_and_names_nothing() {
     let folders = [tempfile::tempdir().unwrap(), tempfile::tempdir().unwrap()];
-    let secrets = [secret("right"), secret("wrong")];
+    let secrets = [None, Some(Secret::of(&["1"]))];
     let ([mut one, two], [first, _second]) = two([folders[0].path(), folders[1].path()], secrets);
-    one.serve(first, secret("right"));
+    one.serve(first);
     assert_eq!(nodes_of(&two.ids(&names(0..100)).await), [2].into());
     assert!(one.dictionary.stats().is_empty(), "nothing was named or learnt for it");
 }
@@ -166,11 +155,4 @@ async fn a_comparison_is_broken_off_when_a_node_is_lost_and_not_when_one_comes()
     assert!(futures::poll!(losing.as_mut()).is_pending());
     guides.send_replace(guide(&[one, three]));
     assert!(futures::poll!(losing.as_mut()).is_ready());
-}
-
-#[test]
-fn a_call_without_a_secret_keeps_the_content_type_that_tells_it_from_a_web_page() {
-    let mut call = Request::new(());
-    call.metadata_mut().insert("content-type", "application/grpc".parse().unwrap());
-    assert!(Shown(None).call(call).unwrap().metadata().contains_key("content-type"));
 }

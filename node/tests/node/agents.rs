@@ -1,13 +1,11 @@
 //! Agents over gRPC: rows are accepted, acknowledged and found with their names by SQL. Wrong batches are
 //! refused with a reason.
 
-use std::time::Duration;
-
 use metaflow_wire::{
     BATCH_BYTES_MAX, Batch, Heartbeat, Hello, IngestAck, PROTOCOL_VERSION, PROTOCOL_VERSION_OLDEST,
-    SyncRequest, SyncResponse, UNKNOWN_AGENT, Welcome, seq, sync_request, sync_response,
+    SyncRequest, UNKNOWN_AGENT, Welcome, seq, sync_request, sync_response,
 };
-use tokio::{sync::mpsc, task::JoinHandle};
+use tokio::sync::mpsc;
 use tokio_stream::wrappers::ReceiverStream;
 use tonic::Streaming;
 
@@ -100,6 +98,7 @@ async fn an_agent_of_the_previous_release_is_served_in_its_own_version() {
     let hello = |protocol_version| {
         let hello = Hello {
             protocol_version,
+            key: vec![1; metaflow_wire::AGENT_KEY_BYTES],
             machine_id: "old-machine".to_owned(),
             hostname: "old".to_owned(),
             agent_version: "0.0.9".to_owned(),
@@ -230,6 +229,7 @@ async fn an_agent_brings_and_confirms_its_own_batches_alone() {
     let mut client = node.agent().await;
     let hello = |machine_id: &str| Hello {
         protocol_version: PROTOCOL_VERSION,
+        key: vec![1; metaflow_wire::AGENT_KEY_BYTES],
         machine_id: machine_id.to_owned(),
         ..Default::default()
     };
@@ -286,85 +286,5 @@ async fn a_caller_that_gives_a_call_a_time_gets_its_end_when_that_is_over() {
     let status = answers.message().await.unwrap_err();
     assert_eq!(status.code(), tonic::Code::DeadlineExceeded, "{status:?}");
     assert!(status.message().contains("the caller gave"), "{status:?}");
-    assert_eq!(node.terminate().await, Some(0));
-}
-
-/// Connects as an agent that sends heartbeats until the task is aborted. Returns its id, this task and the
-/// node's answers.
-async fn connected(
-    node: &Node,
-    machine_id: &str,
-    host: &str,
-) -> (u32, JoinHandle<()>, Streaming<SyncResponse>) {
-    let (requests, queue) = mpsc::channel(4);
-    let hello = Hello {
-        protocol_version: PROTOCOL_VERSION,
-        machine_id: machine_id.to_owned(),
-        hostname: host.to_owned(),
-        ..Hello::default()
-    };
-    requests.send(SyncRequest { body: Some(sync_request::Body::Hello(hello)) }).await.unwrap();
-    let mut answers = node.agent().await.sync(ReceiverStream::new(queue)).await.unwrap().into_inner();
-    let Some(sync_response::Body::Welcome(welcome)) = answers.message().await.unwrap().unwrap().body else {
-        panic!("the first answer is a Welcome");
-    };
-    let beats = tokio::spawn(async move {
-        let mut beat = tokio::time::interval(Duration::from_millis(500));
-        loop {
-            beat.tick().await;
-            let body = Some(sync_request::Body::Heartbeat(Heartbeat::default()));
-            if requests.send(SyncRequest { body }).await.is_err() {
-                return;
-            }
-        }
-    });
-    (welcome.agent_id, beats, answers)
-}
-
-/// Reads until the node says that another host has the agent's id.
-async fn until_told_to_change(answers: &mut Streaming<SyncResponse>) {
-    let reading = async {
-        loop {
-            let answer = answers.message().await.unwrap().unwrap();
-            if matches!(answer.body, Some(sync_response::Body::Heartbeat(reply)) if reply.id_is_shared) {
-                return;
-            }
-        }
-    };
-    tokio::time::timeout(PATIENCE, reading).await.unwrap();
-}
-
-/// Keeps reading until the node ends the stream. It answers only while it is read.
-fn go_on(mut answers: Streaming<SyncResponse>) -> JoinHandle<()> {
-    tokio::spawn(async move { while let Ok(Some(_)) = answers.message().await {} })
-}
-
-#[tokio::test]
-async fn clones_get_ids_of_their_own_and_the_operator_is_told_what_to_do() {
-    let folder = tempfile::tempdir().unwrap();
-    let node = Node::start(folder.path()).await;
-    let (first_id, _, first) = connected(&node, "machine", "web-1").await;
-    let first = go_on(first);
-    let (clone_id, beats, mut clone) = connected(&node, "machine", "web-2").await;
-    assert_eq!(clone_id, first_id, "nobody can tell them apart yet");
-    until_told_to_change(&mut clone).await;
-    let (_, doctor) = node.ctl(&["doctor"]).await;
-    assert!(doctor.contains("web-1 and web-2 use one agent id"), "{doctor}");
-    beats.abort();
-    drop(clone);
-    tokio::time::timeout(PATIENCE, first).await.expect("the first one is asked for its name again").unwrap();
-    let (again_id, _, first) = connected(&node, "machine", "web-1").await;
-    go_on(first);
-    assert_eq!(again_id, first_id);
-
-    let own = metaflow_wire::clone_machine_id("machine", 7);
-    let (own_id, _, clone) = connected(&node, &own, "web-2").await;
-    go_on(clone);
-    assert_ne!(own_id, first_id);
-    for verb in [&["agent", "list"][..], &["doctor"]] {
-        let (_, text) = node.ctl(verb).await;
-        let warning = format!("web-1 (agent {first_id}) and web-2 (agent {own_id}) have the same machine id");
-        assert!(text.contains(&warning) && text.contains("systemd-machine-id-setup"), "{text}");
-    }
     assert_eq!(node.terminate().await, Some(0));
 }

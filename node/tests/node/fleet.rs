@@ -26,6 +26,7 @@ async fn agent(node: &Node, machine: &str, region: &str) -> watch::Receiver<Stri
     let (requests, queue) = tokio::sync::mpsc::channel(8);
     let hello = Hello {
         protocol_version: PROTOCOL_VERSION,
+        key: vec![1; metaflow_wire::AGENT_KEY_BYTES],
         machine_id: machine.to_owned(),
         hostname: format!("{machine}-host"),
         agent_version: "0.0.0".to_owned(),
@@ -106,9 +107,10 @@ async fn listed(node: &Node) {
     assert!(code == 0 && agents.as_array().is_some_and(|agents| agents.len() == 1), "{agents}");
     let agent = &agents[0];
     assert_eq!(
-        (&agent["machine_id"], &agent["node_id"], &agent["group"]),
-        (&"web-1".into(), &1.into(), &"default".into())
+        (&agent["host"], &agent["node_id"], &agent["group"]),
+        (&"web-1-host".into(), &1.into(), &"default".into())
     );
+    assert_eq!(agent["machine_id"].as_str().map(metaflow_wire::host_machine_id), Some("web-1"));
     let (code, out, _) = metaflow(node, &["ctl", "agent", "list"]).await;
     assert!(code == 0 && out.lines().count() == 3 && out.contains("db-1-host"), "{out}");
     let (code, out, _) = metaflow(node, &["ctl", "agent", "show", "web-1-host"]).await;

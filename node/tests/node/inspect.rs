@@ -17,6 +17,9 @@ use crate::{
     test_node::{Node, PATIENCE, Store, acks_until, covers, free_port, program, requests},
 };
 
+/// The identity of `machine-1` with the key that all test agents have.
+const IDENTITY: &str = "machine-1~7ba37425c313b42fecc07b58";
+
 /// Requests a page until it fulfils a condition.
 async fn until(node: &Node, path: &str, wanted: impl Fn(&Value) -> bool) -> Value {
     let mut last = Value::Null;
@@ -60,6 +63,7 @@ async fn connect(node: &Node, machine_id: &str) -> (u32, mpsc::Sender<SyncReques
     let (sender, requests) = mpsc::channel(4);
     let hello = Hello {
         protocol_version: PROTOCOL_VERSION,
+        key: vec![1; metaflow_wire::AGENT_KEY_BYTES],
         machine_id: machine_id.to_owned(),
         hostname: format!("{machine_id}-host"),
         ..Default::default()
@@ -163,8 +167,8 @@ async fn commands(node: &Node, agent_id: u32, folder: &Path) {
         (&["shard", "explain", "nobody"], 1, "no node knows"),
         (&["balance", "--without", "n1"], 0, "would move"),
         (&["dict", "stats"], 0, "IDS USED"),
-        (&["dict", "lookup", "agent", "machine-1"], 0, "partition"),
-        (&["dict", "resolve", "agent", &agent, "-o", "json"], 0, "\"machine-1\""),
+        (&["dict", "lookup", "agent", IDENTITY], 0, "partition"),
+        (&["dict", "resolve", "agent", &agent, "-o", "json"], 0, IDENTITY),
         (&["dict", "verify"], 0, "0 of 1024 partitions differ"),
         (&["wal", "status", "-o", "wide"], 0, "SYNCS"),
         (&["ingest", "trace", &agent, "1:1"], 0, "stored: 7 rows"),
@@ -268,7 +272,7 @@ async fn batches(node: &Node, agent_id: u32) {
 }
 
 async fn names(node: &Node, other: &Node) {
-    let found = until(node, "/v1/dictionary/lookup?kind=agent&name=machine-1", |page| {
+    let found = until(node, &format!("/v1/dictionary/lookup?kind=agent&name={IDENTITY}"), |page| {
         page["nodes"].as_array().is_some_and(|nodes| {
             nodes.iter().all(|node| node["ids"].as_array().is_some_and(|ids| ids.len() == 1))
         })
@@ -277,7 +281,7 @@ async fn names(node: &Node, other: &Node) {
     assert!(found["owner"].is_string() && found["replicas"].as_array().map(Vec::len) == Some(1), "{found}");
     let id = found["canonical_id"].as_u64().unwrap();
     let resolved = node.page(&format!("/v1/dictionary/resolve?kind=agent&id={id}")).await.body;
-    assert_eq!(resolved["names"], serde_json::json!(["machine-1"]), "{resolved}");
+    assert_eq!(resolved["names"], serde_json::json!([IDENTITY]), "{resolved}");
     let fine = until(node, "/v1/dictionary/verify", |page| page["is_fine"] == true).await;
     assert!(fine["nodes"][0]["store"]["compared"]["entries"].as_u64() > Some(2), "{fine}");
     let stats = node.page("/v1/dictionary/stats").await.body;

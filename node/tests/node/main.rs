@@ -7,6 +7,7 @@ mod agents;
 mod delays;
 mod fleet;
 mod http;
+mod identity;
 mod inspect;
 mod lifecycle;
 mod profile;

@@ -43,7 +43,7 @@ fn port(url: &str) -> u16 {
     url.rsplit_once(':').unwrap().1.parse().unwrap()
 }
 
-async fn token(file: &Path, name: &str, scope: &str) -> String {
+pub(crate) async fn token(file: &Path, name: &str, scope: &str) -> String {
     let file = file.to_str().unwrap();
     let (code, text) =
         run(&["ctl", "token", "create", "--name", name, "--scope", scope, "--file", file]).await;
@@ -138,6 +138,7 @@ impl Secured {
 async fn say_hello(channel: Channel) -> Result<(), String> {
     let hello = Hello {
         protocol_version: PROTOCOL_VERSION,
+        key: vec![1; metaflow_wire::AGENT_KEY_BYTES],
         machine_id: "m".to_owned(),
         hostname: "h".to_owned(),
         agent_version: "0.0.0".to_owned(),
@@ -296,6 +297,7 @@ async fn an_agent_without_a_token_for_it_cannot_write_where_there_are_tokens() {
         let mut client = AgentServiceClient::with_interceptor(channel, shown);
         let hello = Hello {
             protocol_version: PROTOCOL_VERSION,
+            key: vec![1; metaflow_wire::AGENT_KEY_BYTES],
             machine_id: "machine-1".to_owned(),
             ..Default::default()
         };

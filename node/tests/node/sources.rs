@@ -30,6 +30,7 @@ impl Agent {
         let (requests, queue) = mpsc::channel(4);
         let hello = Hello {
             protocol_version: PROTOCOL_VERSION,
+            key: vec![1; metaflow_wire::AGENT_KEY_BYTES],
             machine_id: machine_id.to_owned(),
             hostname: format!("{machine_id}-host"),
             sources: vec![SOURCE.to_owned()],

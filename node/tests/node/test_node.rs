@@ -217,6 +217,7 @@ impl Node {
     pub(crate) async fn connect(&self, machine_id: &str, before: &Welcome) -> Agent {
         let hello = Hello {
             protocol_version: PROTOCOL_VERSION,
+            key: vec![1; metaflow_wire::AGENT_KEY_BYTES],
             machine_id: machine_id.to_owned(),
             hostname: format!("{machine_id}-host"),
             agent_version: "0.0.0".to_owned(),

@@ -163,7 +163,10 @@ export async function found(text: string, signal: AbortSignal): Promise<Agents> 
 }
 
 export const isMeant = ({ host, agent_id, machine_id }: Agent, text: string) =>
-  host.toLowerCase().includes(text.toLowerCase()) || `${agent_id}` === text || machine_id === text;
+  host.toLowerCase().includes(text.toLowerCase()) ||
+  `${agent_id}` === text ||
+  machine_id === text ||
+  machine_id.startsWith(`${text}~`);
 
 export const findings = async (signal: AbortSignal) =>
   merged(await get<OfNodes<{ checks: Check[] }>>("/v1/doctor", signal));

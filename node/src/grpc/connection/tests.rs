@@ -28,7 +28,7 @@ const PATIENCE: Duration = Duration::from_secs(60);
 /// Serves one connection at a time.
 fn start(listener: TcpListener, metrics: &Connections, routes: Routes) -> AbortOnDropHandle<()> {
     let door = Door { listener: Listener::Grpc, tls: None, connections_max: 1, metrics: metrics.clone() };
-    let serving = serve(listener, routes, door, CancellationToken::new());
+    let serving = serve(listener, routes, door, None, CancellationToken::new());
     AbortOnDropHandle::new(tokio::spawn(serving))
 }
 

@@ -1,9 +1,8 @@
 //! Checks of the agents that are connected to this node.
 
-use std::collections::BTreeMap;
+use std::{collections::BTreeMap, time::Duration};
 
 use metaflow_actors::controller::{AgentSummary, AskedBy, SourceState};
-use metaflow_wire::host_machine_id;
 
 use super::{Check, rules};
 use crate::{
@@ -12,19 +11,15 @@ use crate::{
     node::Parts,
 };
 
+/// A node that hangs must not delay the other checks for long.
+const LIST_TIMEOUT: Duration = Duration::from_secs(1);
+
 /// Hosts that have the same machine id.
 pub(super) async fn machine_ids(parts: &Parts) -> Option<Check> {
     let running = parts.started().ok()?;
-    // Agents of earlier releases go on with one id.
-    let one_id = running.sessions.clones().into_iter();
-    let mut found: Vec<String> =
-        one_id.map(|(id, hosts)| format!("{} use one agent id, {id}", named(&hosts))).collect();
-    // The others have ids of their own, perhaps from other nodes, which are asked only if there is a clone.
-    let agents = running.controller.agents().await.ok()?;
-    if agents.iter().any(|agent| host_machine_id(&agent.machine_id) != agent.machine_id) {
-        found.extend(clones(&running.fleet.agents().await.ok()?.agents));
-    }
-    Some(rules::machine_ids(&found))
+    // They have different agent IDs, so they are usually on different nodes.
+    let gathered = running.fleet.agents_with_timeout(LIST_TIMEOUT).await.ok()?;
+    Some(rules::machine_ids(&clones(&gathered.agents)))
 }
 
 /// What names pods, services and the like, as far as it is the business of this node.

@@ -1,6 +1,10 @@
 //! Tests of the known members, with made-up observations and times.
 
-use super::{super::forged_datagrams::identity, *};
+use super::*;
+
+fn identity(node: &str, generation: u64) -> Identity {
+    Identity { node: node.into(), generation, address: "10.0.0.1:20037".parse().unwrap() }
+}
 
 /// Shows one observation after the other.
 struct Story {
