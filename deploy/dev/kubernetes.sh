@@ -63,6 +63,17 @@ apply_example() {
         kubectl apply -f - >/dev/null
 }
 
+# The secrets that deploy/kubernetes/README.md describes. Exports the token for `metaflow ctl`.
+create_tokens() {
+    local create=(metaflow_ctl token create --file "$DEMO/tokens.toml")
+    "${create[@]}" --name agents --scope ingest >"$DEMO/agent-token"
+    METAFLOW_TOKEN=$("${create[@]}" --name admin --scope admin)
+    export METAFLOW_TOKEN
+    local secret=(kubectl create secret generic -n metaflow)
+    "${secret[@]}" metaflow-tokens --from-file="$DEMO/tokens.toml" >/dev/null
+    "${secret[@]}" metaflow-agent-token --from-file=token="$DEMO/agent-token" >/dev/null
+}
+
 start_node_as_pod() {
     HTTP_PORT=$(free_port 20416)
     install -d -o 10001 "$DEMO/node"
@@ -76,6 +87,7 @@ spec:
   hostPath: {path: $DEMO/node}
 END
     kubectl create namespace metaflow --save-config >/dev/null
+    create_tokens
     apply_example node.yaml
     kubectl rollout status -n metaflow --timeout=90s statefulset/metaflow >/dev/null ||
         fail "the node does not run as a pod"
@@ -93,6 +105,16 @@ start_agent_as_pod() {
     kubectl rollout status -n metaflow --timeout=60s daemonset/metaflow-agent >/dev/null ||
         fail "the agent does not run as a pod"
     say "agent: runs as a pod"
+}
+
+# A new pod of the agent finds the key of the old one, so the node still knows only one agent.
+check_agent_restart() {
+    kubectl rollout restart -n metaflow daemonset/metaflow-agent >/dev/null
+    kubectl rollout status -n metaflow --timeout=90s daemonset/metaflow-agent >/dev/null ||
+        fail "the agent does not run after a restart"
+    check_map "after a restart of the agent"
+    (($(ask "SELECT agent FROM l7_flow_log GROUP BY agent" | wc -l) == 1)) ||
+        fail "the agent has another identity after a restart"
 }
 
 # The map since a moment: who asks whom, each pod that is asked, and the address that the buyer asks for.
@@ -205,6 +227,7 @@ verb_kubernetes() {
     wait_for_shop
     check_map "after new versions and a restart"
     check_tags "$MAP_SINCE"
+    check_agent_restart
     check_crowd
     kubectl rollout restart -n shop deployment/pay >/dev/null
     wait_for_shop

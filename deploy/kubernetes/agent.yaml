@@ -58,6 +58,7 @@ data:
     servers = ["metaflow.metaflow:20035"]
     # Rows go to the node in plain text. README.md says how to encrypt them.
     insecure = true
+    token_file = "/etc/metaflow-token/token"
 
     [sources]
     cluster_name = "kubernetes"
@@ -103,13 +104,16 @@ spec:
             limits: {memory: 1Gi}
           volumeMounts:
             - {name: config, mountPath: /etc/metaflow}
+            - {name: token, mountPath: /etc/metaflow-token, readOnly: true}
             - {name: data, mountPath: /var/lib/metaflow-agent}
             - {name: machine-id, mountPath: /etc/machine-id, readOnly: true}
             - {name: tracing, mountPath: /sys/kernel/tracing, readOnly: true}
       volumes:
         - name: config
           configMap: {name: metaflow-agent}
-        # Rows that are not sent yet outlive the pod.
+        - name: token
+          secret: {secretName: metaflow-agent-token, defaultMode: 0400}
+        # The agent's key, and with it its ID, outlives the pod. So do rows that are not sent yet.
         - name: data
           hostPath: {path: /var/lib/metaflow-agent, type: DirectoryOrCreate}
         - name: machine-id

@@ -16,12 +16,16 @@ metadata:
   namespace: metaflow
 data:
   node.toml: |
-    # Agents of the cluster reach the node in plain text and without a token. People ask it through
-    # `kubectl port-forward`, so its HTTP port stays closed for others.
+    # Agents reach the node in plain text; README.md says how to encrypt that. The HTTP port only listens on
+    # loopback, for `kubectl port-forward`.
     insecure = true
 
     [grpc]
     listen = "0.0.0.0:20035"
+
+    [http]
+    # Agents and users need a token from this file.
+    tokens_file = "/etc/metaflow-tokens/tokens.toml"
 ---
 apiVersion: apps/v1
 kind: StatefulSet
@@ -57,11 +61,14 @@ spec:
             limits: {memory: 6Gi}
           volumeMounts:
             - {name: config, mountPath: /etc/metaflow}
+            - {name: tokens, mountPath: /etc/metaflow-tokens, readOnly: true}
             - {name: data, mountPath: /var/lib/metaflow}
             - {name: temporary, mountPath: /tmp}
       volumes:
         - name: config
           configMap: {name: metaflow}
+        - name: tokens
+          secret: {secretName: metaflow-tokens, defaultMode: 0440}
         - name: temporary
           emptyDir: {}
   volumeClaimTemplates:
