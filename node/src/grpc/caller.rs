@@ -32,13 +32,6 @@ impl Caller {
         Self { slot, ..Self::default() }
     }
 
-    /// Exempts the connection of an authenticated node from eviction.
-    pub(super) fn keep_node<T>(request: &Request<T>) {
-        if let Some(caller) = request.extensions().get::<Self>() {
-            caller.slot.set(Rank::Peer);
-        }
-    }
-
     /// The caller of a request.
     pub(super) fn of<T>(request: &Request<T>) -> Result<Self, Status> {
         let caller = request.extensions().get().cloned();

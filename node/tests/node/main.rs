@@ -8,6 +8,7 @@ mod damage;
 mod delays;
 mod fleet;
 mod http;
+mod identity;
 mod inspect;
 mod lifecycle;
 mod limits;
