@@ -174,7 +174,11 @@ async fn names(cluster: &Cluster<'_>) -> Result<()> {
     for index in 0..BATCHES.len() {
         wait_for("names to be known to both", PATIENCE, async || {
             let machine = format!("ledger-{index}");
-            let (_, found, complaint) = cluster.said(0, &["dict", "lookup", "agent", &machine]).await?;
+            let (_, agents, complaint) = cluster.said(0, &["agent", "list"]).await?;
+            let agent = agents.as_array().into_iter().flatten().find(|agent| agent["host"] == machine);
+            let identity = agent.and_then(|agent| agent["machine_id"].as_str());
+            let identity = identity.with_context(|| format!("{complaint} {agents}"))?;
+            let (_, found, complaint) = cluster.said(0, &["dict", "lookup", "agent", identity]).await?;
             let nodes = found["nodes"].as_array().with_context(|| format!("{complaint} {found}"))?;
             let known = |node_id: u64| {
                 let node = nodes.iter().find(|node| node["node_id"] == node_id)?;

@@ -236,7 +236,8 @@ impl Control {
             }
             tokio::select! {
                 request = self.requests.message() => match request? {
-                    Some(SyncRequest { body }) => self.take(body).await?,
+                    // Boxed, so that idle streams do not hold memory for handling a message.
+                    Some(SyncRequest { body }) => Box::pin(self.take(body)).await?,
                     None => return Ok(None),
                 },
                 Ok(()) = self.groups.changed() => self.configure(),
