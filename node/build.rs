@@ -1,5 +1,5 @@
-//! Embeds the web page: the packed files of the folder `METAFLOW_PAGE`, which `./dev` builds from `ui/`.
-//! Without that variable the node has no page, so that plain cargo needs nothing but Rust.
+//! Embeds the UI: the compressed files in the `METAFLOW_PAGE` directory, which `./dev` builds from `ui/`. If
+//! the variable is unset, the node is built without a UI, so that plain cargo needs only Rust.
 
 use std::{
     env,
@@ -15,7 +15,7 @@ fn main() -> Result<(), Box<dyn Error>> {
     if let Some(folder) = env::var_os("METAFLOW_PAGE").map(PathBuf::from) {
         println!("cargo::rerun-if-changed={}", folder.display());
         add_files(&folder, "/", &mut files).map_err(|error| {
-            format!("METAFLOW_PAGE={}: {error}; build the page with ./dev page", folder.display())
+            format!("METAFLOW_PAGE={}: {error}; build the UI with ./dev page", folder.display())
         })?;
     }
     files.sort();
@@ -28,11 +28,11 @@ fn main() -> Result<(), Box<dyn Error>> {
     Ok(())
 }
 
-/// Adds the addresses and paths of all packed files below a folder.
+/// Recursively collects the URL path and file path of every compressed file in a directory.
 fn add_files(folder: &Path, address: &str, files: &mut Vec<(String, PathBuf)>) -> Result<(), Box<dyn Error>> {
     for entry in fs::read_dir(folder)? {
         let path = entry?.path();
-        let name = path.file_name().and_then(|name| name.to_str()).ok_or("a name is not UTF-8")?;
+        let name = path.file_name().and_then(|name| name.to_str()).ok_or("file name is not valid UTF-8")?;
         if path.is_dir() {
             add_files(&path, &format!("{address}{name}/"), files)?;
         } else if let Some(name) = name.strip_suffix(".gz") {

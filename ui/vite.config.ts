@@ -6,10 +6,10 @@ import { svelte } from "@sveltejs/vite-plugin-svelte";
 import type { Plugin } from "vite";
 import { defineConfig } from "vitest/config";
 
-/** Writes each file a second time, packed. The node embeds these, and sends them as they are. */
-function packed(): Plugin {
+/** Writes a gzipped copy of each file. The node embeds these and serves them as is. */
+function gzip(): Plugin {
   return {
-    name: "packed",
+    name: "gzip",
     writeBundle({ dir = "dist" }, bundle) {
       for (const name of [...Object.keys(bundle), "icon.svg"]) {
         const path = join(dir, name);
@@ -19,22 +19,22 @@ function packed(): Plugin {
   };
 }
 
-// The node that the development server asks.
+// The node that the development server proxies to.
 const node = process.env.METAFLOW_URL ?? "http://127.0.0.1:20416";
 
 export default defineConfig({
-  plugins: [svelte({ configFile: false, compilerOptions: { runes: true } }), packed()],
+  plugins: [svelte({ configFile: false, compilerOptions: { runes: true } }), gzip()],
   build: {
     target: "es2024",
-    // The first versions that know light-dark().
+    // The first versions that support light-dark().
     cssTarget: ["chrome123", "firefox120", "safari17.5"],
-    // The page may load files of the node only, no data: addresses.
+    // The Content Security Policy forbids data: URLs.
     assetsInlineLimit: 0,
     modulePreload: { polyfill: false },
     reportCompressedSize: false,
   },
   server: {
-    // The node refuses pages of other hosts, so it has to see the name that the browser asks.
+    // The node rejects cross-origin requests, so preserve the browser's Host header.
     proxy: Object.fromEntries(
       ["/v1", "/api", "/metrics", "/health"].map((path) => [path, { target: node, changeOrigin: false }]),
     ),

@@ -1,12 +1,13 @@
-//! SmartEncoding against strings: the same rows with a hundred tags, as integers and as texts.
+//! Compares SmartEncoding with strings: the same rows with 100 tags, stored as integers or as strings.
 //!
-//! A row has 50 tags of its client and 50 of its server. SmartEncoding stores 20 of each as integers; the
-//! other 30, such as labels, follow from the instance and stand beside the rows. Texts are all stored.
+//! A row has 50 client tags and 50 server tags. SmartEncoding stores 20 of each as integers. The other 30,
+//! such as labels, are derived from the instance and kept in a separate table. The string encodings store all
+//! of them.
 //!
-//! Prints, for each form, the engine's CPU time for inserts and merges, the size on disk, and the CPU time of
-//! filters and groups by a stored tag and by a label. Run by `./dev bench`; needs the embedded engine and the
-//! `store_engine` example beside it. The tables stand in `flow_tag` because the engine's user may write to
-//! MetaFlow's databases alone.
+//! For each encoding, prints the embedded engine's CPU time for inserts and merges, the size on disk, and the
+//! CPU time to filter and group by a stored tag and by a label. Run by `./dev bench`; needs the embedded
+//! engine and the `store_engine` example in the same directory. The tables are in `flow_tag` because the
+//! ClickHouse user may only write to MetaFlow's databases.
 
 use std::{fmt::Write as _, process::ExitCode, time::Duration};
 
@@ -17,48 +18,53 @@ use metaflow_actors::store::{
 };
 use metaflow_schema::texts::{write_text, write_varint};
 
-const ROWS_A_BATCH: u64 = 20_000;
+const ROWS_PER_BATCH: u64 = 20_000;
 const BATCHES: u64 = 10;
 const QUERY_RUNS: usize = 50;
-/// Kernel clock ticks a second (`getconf CLK_TCK`), 100 on every Linux that ClickHouse runs on.
-const TICKS: f64 = 100.0;
+/// Kernel clock ticks per second (`getconf CLK_TCK`), which is 100 on every Linux that ClickHouse supports.
+const TICKS_PER_SECOND: f64 = 100.0;
 
 const INSTANCES: u64 = 5_000;
-/// Instances that each instance asks.
+/// Number of servers that each instance calls.
 const SERVERS: u64 = 20;
-/// Names that the stored tags of an end have: 5,000 instances of 800 services on 500 machines.
-const STORED: [u64; 20] =
+/// Cardinality of each stored tag of one side: 5,000 instances of 800 services on 500 machines.
+const STORED_CARDINALITIES: [u64; 20] =
     [4, 12, 500, 2_000, 20, 20, 200, 10, 500, 100, 800, 5_000, 800, 50, 30, 10, 1_000, 3_000, 600, 5_000];
-/// Values that its labels have.
-const LABELS: [u64; 30] = [
+/// Cardinality of each label.
+const LABEL_CARDINALITIES: [u64; 30] = [
     3, 800, 40, 2_000, 7, 5_000, 12, 2, 90, 300, 800, 5, 25, 2, 3_000, 60, 4, 11, 800, 150, 2, 9, 33, 1_200,
     6, 18, 2, 70, 500, 14,
 ];
 const SERVICE: usize = 12;
 const INSTANCE: usize = 11;
-/// Asked for: a stored tag and a label.
-const ASKED: [usize; 2] = [16, STORED.len() + 9];
+/// The stored tag and the label that the queries use.
+const QUERIED_TAGS: [usize; 2] = [16, STORED_CARDINALITIES.len() + 9];
 
-struct Form {
+struct Encoding {
     name: &'static str,
     column: &'static str,
-    is_text: bool,
-    /// Rows are sorted by instance within a service.
+    is_string: bool,
+    /// Whether rows are sorted by instance within a service.
     by_instance: bool,
 }
 
-const fn form(name: &'static str, column: &'static str, is_text: bool, by_instance: bool) -> Form {
-    Form { name, column, is_text, by_instance }
+const fn encoding(name: &'static str, column: &'static str, is_string: bool, by_instance: bool) -> Encoding {
+    Encoding { name, column, is_string, by_instance }
 }
 
-const FORMS: [Form; 7] = [
-    form("integers (SmartEncoding)", "UInt32 CODEC(T64, ZSTD(1))", false, false),
-    form("integers, T64 and LZ4", "UInt32 CODEC(T64, LZ4)", false, false),
-    form("integers, ZSTD", "UInt32 CODEC(ZSTD(1))", false, false),
-    form("integers, sorted by instance", "UInt32 CODEC(T64, ZSTD(1))", false, true),
-    form("LowCardinality(String)", "LowCardinality(String) CODEC(ZSTD(1))", true, false),
-    form("LowCardinality(String), sorted by instance", "LowCardinality(String) CODEC(ZSTD(1))", true, true),
-    form("String", "String CODEC(ZSTD(1))", true, false),
+const ENCODINGS: [Encoding; 7] = [
+    encoding("integers (SmartEncoding)", "UInt32 CODEC(T64, ZSTD(1))", false, false),
+    encoding("integers, T64 and LZ4", "UInt32 CODEC(T64, LZ4)", false, false),
+    encoding("integers, ZSTD", "UInt32 CODEC(ZSTD(1))", false, false),
+    encoding("integers, sorted by instance", "UInt32 CODEC(T64, ZSTD(1))", false, true),
+    encoding("LowCardinality(String)", "LowCardinality(String) CODEC(ZSTD(1))", true, false),
+    encoding(
+        "LowCardinality(String), sorted by instance",
+        "LowCardinality(String) CODEC(ZSTD(1))",
+        true,
+        true,
+    ),
+    encoding("String", "String CODEC(ZSTD(1))", true, false),
 ];
 
 struct Bench {
@@ -74,26 +80,26 @@ async fn main() -> Result<ExitCode> {
     ensure!(program.is_file(), "{} is missing: build the examples first", program.display());
     let engine = Engine::start(Config::new(program, find_library(None)?, folder.path().to_owned())).await?;
     let servers = engine.servers().borrow().clone();
-    let pid = engine.process().borrow().context("the engine has no process")?;
+    let pid = engine.process().borrow().context("the embedded engine is not running")?;
     let bench = Bench { http: reqwest::Client::builder().no_proxy().build()?, servers, pid };
     bench.prepare().await?;
     let mut all = Vec::new();
-    for form in &FORMS {
-        all.push(bench.measure(form).await?);
+    for encoding in &ENCODINGS {
+        all.push(bench.measure(encoding).await?);
     }
     engine.stop().await;
     report(&all)?;
     Ok(ExitCode::SUCCESS)
 }
 
-/// Each figure with how many times the first form's it is.
+/// Prints each measurement along with its ratio to the first encoding.
 fn report(all: &[[f64; 6]]) -> Result<()> {
     let mut text = String::from(
-        "| 100 tags a row as | insert CPU us/row | bytes/row | filter CPU ms | group-by CPU ms \
-         | filter by label | group by label |\n|---|---|---|---|---|---|---|\n",
+        "| 100 tags per row as | insert CPU us/row | bytes/row | filter CPU ms | group-by CPU ms | filter by \
+         label | group by label |\n|---|---|---|---|---|---|---|\n",
     );
-    for (form, figures) in FORMS.iter().zip(all) {
-        write!(text, "| {} |", form.name)?;
+    for (encoding, figures) in ENCODINGS.iter().zip(all) {
+        write!(text, "| {} |", encoding.name)?;
         for (figure, first) in figures.iter().zip(&all[0]) {
             write!(text, " {figure:.1} ({:.1}x) |", figure / first)?;
         }
@@ -107,20 +113,21 @@ fn report(all: &[[f64; 6]]) -> Result<()> {
 }
 
 impl Bench {
-    /// Names of stored tags, and the labels of instances.
+    /// Creates the tables of tag values and instance labels.
     async fn prepare(&self) -> Result<()> {
         self.run("CREATE DATABASE IF NOT EXISTS flow_tag").await?;
         let names = "(kind UInt8, id UInt64, name String) ENGINE = MergeTree ORDER BY (kind, id)";
         self.run(&format!("CREATE TABLE flow_tag.bench_names {names}")).await?;
         let labels = "(id UInt64, labels Map(LowCardinality(String), String)) ENGINE = MergeTree ORDER BY id";
         self.run(&format!("CREATE TABLE flow_tag.bench_labels {labels}")).await?;
-        for (tag, count) in STORED.into_iter().enumerate() {
+        for (tag, count) in STORED_CARDINALITIES.into_iter().enumerate() {
             let rows: Vec<_> = (0..count).map(|id| format!("({tag},{id},'{}')", name(tag, id))).collect();
             self.run(&format!("INSERT INTO flow_tag.bench_names VALUES {}", rows.join(","))).await?;
         }
         for first in (0..INSTANCES).step_by(100) {
             let of = |instance: u64| {
-                let labels = STORED.len()..STORED.len() + LABELS.len();
+                let labels =
+                    STORED_CARDINALITIES.len()..STORED_CARDINALITIES.len() + LABEL_CARDINALITIES.len();
                 let pairs: Vec<_> =
                     labels.map(|tag| format!("'l{tag}':'{}'", name(tag, value(instance, tag)))).collect();
                 format!("({instance},{{{}}})", pairs.join(","))
@@ -131,11 +138,12 @@ impl Bench {
         Ok(())
     }
 
-    async fn measure(&self, form: &Form) -> Result<[f64; 6]> {
-        let columns: Vec<_> = columns(form).map(|column| format!("{column} {}", form.column)).collect();
-        let key = |end: &str| match form.by_instance {
-            true => format!("{end}{SERVICE}, {end}{INSTANCE}"),
-            false => format!("{end}{SERVICE}"),
+    async fn measure(&self, encoding: &Encoding) -> Result<[f64; 6]> {
+        let columns: Vec<_> =
+            columns(encoding).map(|column| format!("{column} {}", encoding.column)).collect();
+        let key = |side: &str| match encoding.by_instance {
+            true => format!("{side}{SERVICE}, {side}{INSTANCE}"),
+            false => format!("{side}{SERVICE}"),
         };
         self.run(&format!(
             "CREATE TABLE flow_tag.bench (time DateTime CODEC(DoubleDelta, LZ4), \
@@ -145,25 +153,25 @@ impl Bench {
             key("c")
         ))
         .await?;
-        // Merges go on while the next block is made.
+        // Merges continue while the next block is built.
         let before = self.cpu()?;
         for batch in 0..BATCHES {
-            self.insert("flow_tag.bench", block(form, batch)).await?;
+            self.insert("flow_tag.bench", block(encoding, batch)).await?;
         }
         self.run("OPTIMIZE TABLE flow_tag.bench FINAL").await?;
         let insert = self.cpu()? - before;
         let size = "SELECT sum(bytes_on_disk) FROM system.parts WHERE active AND table = 'bench'";
         let bytes: f64 = self.run(size).await?.trim().parse()?;
-        let rows = (ROWS_A_BATCH * BATCHES) as f64;
+        let rows = (ROWS_PER_BATCH * BATCHES) as f64;
         let mut figures = [insert * 1e6 / rows, bytes / rows, 0.0, 0.0, 0.0, 0.0];
-        for (figure, sql) in figures[2..].iter_mut().zip(questions(form)) {
+        for (figure, sql) in figures[2..].iter_mut().zip(queries(encoding)) {
             *figure = self.query_cpu(&sql).await? * 1e3;
         }
         self.run("DROP TABLE flow_tag.bench SYNC").await?;
         Ok(figures)
     }
 
-    /// Engine CPU seconds of one run, averaged.
+    /// Average CPU seconds that the embedded engine spends on one run of a query.
     async fn query_cpu(&self, sql: &str) -> Result<f64> {
         self.run(sql).await?;
         let before = self.cpu()?;
@@ -173,13 +181,13 @@ impl Bench {
         Ok((self.cpu()? - before) / QUERY_RUNS as f64)
     }
 
-    /// CPU seconds of the engine's process since its start.
+    /// Total CPU seconds used by the embedded engine's process.
     fn cpu(&self) -> Result<f64> {
         let stat = std::fs::read_to_string(format!("/proc/{}/stat", self.pid))?;
         let after_name = stat.rsplit_once(')').context("no process name")?.1;
         let fields: Vec<_> = after_name.split_whitespace().collect();
         let ticks: f64 = fields[11].parse::<f64>()? + fields[12].parse::<f64>()?;
-        Ok(ticks / TICKS)
+        Ok(ticks / TICKS_PER_SECOND)
     }
 
     async fn run(&self, sql: &str) -> Result<String> {
@@ -191,7 +199,7 @@ impl Bench {
     }
 
     async fn post(&self, parameters: &[(&str, String)], body: Vec<u8>) -> Result<String> {
-        let url = self.servers.urls.first().context("the engine has no address")?;
+        let url = self.servers.urls.first().context("the embedded engine has no address")?;
         let answer = self
             .http
             .post(url)
@@ -209,19 +217,23 @@ impl Bench {
     }
 }
 
-/// The columns of tags that a form stores: `c` are those of the client, `s` those of the server.
-fn columns(form: &Form) -> impl Iterator<Item = String> {
-    let tags = if form.is_text { STORED.len() + LABELS.len() } else { STORED.len() };
-    ["c", "s"].into_iter().flat_map(move |end| (0..tags).map(move |tag| format!("{end}{tag}")))
+/// The tag columns that an encoding stores, prefixed with `c` for the client and `s` for the server.
+fn columns(encoding: &Encoding) -> impl Iterator<Item = String> {
+    let tags = if encoding.is_string {
+        STORED_CARDINALITIES.len() + LABEL_CARDINALITIES.len()
+    } else {
+        STORED_CARDINALITIES.len()
+    };
+    ["c", "s"].into_iter().flat_map(move |side| (0..tags).map(move |tag| format!("{side}{tag}")))
 }
 
-/// A filter and a group by a stored tag of the server, and the same by a label.
-fn questions(form: &Form) -> [String; 4] {
-    let [tag, label] = ASKED;
-    let [wanted, wanted_label] = ASKED.map(|tag| name(tag, 7));
+/// Queries that filter and group by a stored server tag, then by a label.
+fn queries(encoding: &Encoding) -> [String; 4] {
+    let [tag, label] = QUERIED_TAGS;
+    let [wanted, wanted_label] = QUERIED_TAGS.map(|tag| name(tag, 7));
     let filter = |condition: String| format!("SELECT sum(value) FROM flow_tag.bench WHERE {condition}");
     let busiest = "ORDER BY total DESC LIMIT 100";
-    if form.is_text {
+    if encoding.is_string {
         let group =
             |tag| format!("SELECT s{tag}, sum(value) AS total FROM flow_tag.bench GROUP BY s{tag} {busiest}");
         let [one, other] = [(tag, &wanted), (label, &wanted_label)]
@@ -246,7 +258,7 @@ fn questions(form: &Form) -> [String; 4] {
     ]
 }
 
-/// What a tag's value is called: names as long as those of a real fleet.
+/// The string for a tag value, about as long as those in a real fleet.
 fn name(tag: usize, id: u64) -> String {
     format!("{}-{id}-of-cluster-{}", PREFIXES[tag % PREFIXES.len()], id % 7)
 }
@@ -254,33 +266,33 @@ fn name(tag: usize, id: u64) -> String {
 const PREFIXES: [&str; 5] =
     ["payment-gateway", "node", "checkout-service", "eu-central", "inventory-worker-7c9d8f"];
 
-/// The value of an instance's tag: an instance decides all tags of its end, as in a fleet.
+/// The value of an instance's tag. As in a real fleet, the instance determines all tags of its side.
 fn value(instance: u64, tag: usize) -> u64 {
-    instance % STORED.iter().chain(&LABELS).nth(tag).copied().unwrap_or(1)
+    instance % STORED_CARDINALITIES.iter().chain(&LABEL_CARDINALITIES).nth(tag).copied().unwrap_or(1)
 }
 
-/// Client and server of a row, by their instances.
+/// The client and server instances of a row.
 fn instances(row: u64) -> [u64; 2] {
     let random = row.wrapping_mul(0x9e37_79b9_7f4a_7c15) >> 20;
     let client = random % INSTANCES;
     [client, (client * 31 + random / INSTANCES % SERVERS * 7) % INSTANCES]
 }
 
-/// One Native block.
-fn block(form: &Form, batch: u64) -> Vec<u8> {
-    let rows = batch * ROWS_A_BATCH..(batch + 1) * ROWS_A_BATCH;
-    let columns: Vec<_> = columns(form).collect();
+/// Builds one block in Native format.
+fn block(encoding: &Encoding, batch: u64) -> Vec<u8> {
+    let rows = batch * ROWS_PER_BATCH..(batch + 1) * ROWS_PER_BATCH;
+    let columns: Vec<_> = columns(encoding).collect();
     let mut out = Vec::new();
     write_varint(columns.len() as u64 + 2, &mut out);
-    write_varint(ROWS_A_BATCH, &mut out);
+    write_varint(ROWS_PER_BATCH, &mut out);
     header("time", "DateTime", &mut out);
     rows.clone().for_each(|row| out.extend_from_slice(&(1_700_000_000 + row as u32 / 5_000).to_le_bytes()));
     header("value", "UInt64", &mut out);
     rows.clone().for_each(|row| out.extend_from_slice(&(row % 977).to_le_bytes()));
     for (at, column) in columns.iter().enumerate() {
-        let (end, tag) = (at / (columns.len() / 2), at % (columns.len() / 2));
-        let values = rows.clone().map(|row| value(instances(row)[end], tag));
-        if form.is_text {
+        let (side, tag) = (at / (columns.len() / 2), at % (columns.len() / 2));
+        let values = rows.clone().map(|row| value(instances(row)[side], tag));
+        if encoding.is_string {
             header(column, "String", &mut out);
             values.for_each(|value| write_text(&name(tag, value), &mut out));
         } else {

@@ -1,44 +1,39 @@
-//! How evenly agents are placed and how many move when a node comes or goes, against the least possible, a
-//! plain ring, and rendezvous hashing with the same bound.
+//! Measures how evenly agents are placed and how many move when a node joins or leaves. Compares with the
+//! theoretical minimum, a plain hash ring, and rendezvous hashing with the same load bound.
 //!
 //! ```text
 //! cargo run --release --example placement_comparison
 //! ```
 //!
-//! Prints Markdown. Counts, and CPU time of one thread, so a busy machine does not matter.
+//! Prints Markdown. Reports only counts and single-thread CPU time, so other load on the machine does not
+//! matter.
 // bench: placement.md
 #![expect(clippy::print_stdout, reason = "prints its result")]
 
 use std::{collections::HashMap, hint::black_box};
 
 use anyhow::Context;
-use metaflow_actors::{
-    dictionary::NodeId,
-    placement::{Member, Placement, SHARDS, ShardId, State, View},
-};
+use metaflow_actors::metadata::dictionary::NodeId;
+use metaflow_actors::metadata::placement::{Member, Placement, SHARDS, ShardId, State, View};
 
 const REGION: &str = "region";
-/// Virtual nodes of the plain ring: as many as placement has.
+/// Virtual nodes per node on the plain ring, the same number that placement uses.
 const PLAIN_POINTS: u64 = 1_024;
-/// CPU time of one measurement.
+/// CPU time per measurement.
 const MEASURE_NS: u64 = 500_000_000;
-/// Clusters of each size whose changes are measured.
+/// Number of clusters measured at each size.
 const TRIALS: u64 = 8;
 
 fn main() -> anyhow::Result<()> {
-    println!("# Placement: how even, how much moves, how long\n");
+    println!("# Placement: balance, movement and CPU time\n");
     println!(
-        "{SHARDS} shards of agents on N nodes of one weight in three zones. *max/mean*: shards of the \
-         fullest node by the mean; \
-         placement allows 1.05, rounded up to a whole shard from 129 nodes on.\n*join*, *leave*: shards that \
-         change their first node, \
-         in multiples of what must move, which is 1/(N+1) and 1/N of all; mean and worst of {TRIALS} \
-         clusters. Placement is to keep \
-         1.3 up to 50 nodes.\n*plain ring*: {PLAIN_POINTS} random virtual nodes a node and no bound. \
-         *rendezvous*: highest random \
-         weight, shard after shard, with the bound of placement.\n*CPU*: one whole computation, which for \
-         placement includes stand-ins \
-         and dictionary partitions.\n"
+        "{SHARDS} agent shards on N equally weighted nodes in three zones. *max/mean*: shards on the fullest \
+         node divided by the mean; placement allows 1.05, rounded up to a whole shard from 129 nodes \
+         on.\n*join*, *leave*: shards that change their primary node, as a multiple of the minimum, which is \
+         1/(N+1) and 1/N of all shards; mean and worst of {TRIALS} clusters. The target for placement is 1.3 \
+         up to 50 nodes.\n*plain ring*: {PLAIN_POINTS} random virtual nodes per node and no load bound. \
+         *rendezvous*: highest random weight, shard by shard, with the same bound as placement.\n*CPU*: one \
+         full computation, which for placement includes fallbacks and dictionary partitions.\n"
     );
     println!("| N | method | max/mean | join, mean | join, worst | leave, mean | leave, worst | CPU |");
     println!("|---:|---|---:|---:|---:|---:|---:|---:|");
@@ -55,7 +50,7 @@ fn main() -> anyhow::Result<()> {
     Ok(())
 }
 
-/// First node of each shard.
+/// Maps node IDs to the primary node of each shard.
 type Method = fn(&[u16]) -> Vec<u16>;
 
 fn measure(nodes: usize, name: &str, method: Method) -> anyhow::Result<String> {
@@ -81,12 +76,12 @@ fn measure(nodes: usize, name: &str, method: Method) -> anyhow::Result<String> {
     ))
 }
 
-/// The capacity of a node is a whole number, so with few shards a node one join in many takes a shard from
-/// every full node.
+/// A node's capacity is an integer, so with few shards per node, an occasional join takes a shard from every
+/// full node.
 fn steps() -> String {
     let ids = ids(99, 511);
-    let answers: Vec<_> = (490..=511).map(|nodes| placement(&ids[..nodes])).collect();
-    let joins: Vec<_> = answers
+    let placements: Vec<_> = (490..=511).map(|nodes| placement(&ids[..nodes])).collect();
+    let joins: Vec<_> = placements
         .windows(2)
         .zip(491..)
         .map(|(pair, after)| (moved(&pair[0], &pair[1]), f64::from(after)))
@@ -94,9 +89,9 @@ fn steps() -> String {
     let mean = joins.iter().map(|(moved, after)| moved * after).sum::<f64>() / joins.len() as f64;
     let (worst, after) = joins.into_iter().fold((0.0, 0.0), |a, b| if b.0 > a.0 { b } else { a });
     format!(
-        "From 490 to 511 nodes, one after the other: {mean:.2} times what must move in the mean. At the \
-         worst, where the capacity drops \
-         by a whole shard for all at once ({after} nodes), {:.1} times, which is {:.1} % of the shards.",
+        "Growing from 490 to 511 nodes one at a time moves {mean:.2} times the minimum on average. In the \
+         worst case, when every node's capacity drops by a whole shard at once ({after} nodes), it moves \
+         {:.1} times the minimum, or {:.1} % of the shards.",
         worst * after,
         worst * 100.0
     )
@@ -108,18 +103,15 @@ fn partitions() -> String {
         let loads = |ids: &[u16]| Placement::new(&view(ids));
         let (before, after) = (loads(&ids[..nodes]), loads(&ids));
         let owners = |placement: &Placement| -> Vec<u16> {
-            metaflow_actors::placement::PartitionId::all()
+            metaflow_actors::metadata::placement::PartitionId::all()
                 .filter_map(|partition| placement.owners(partition).owner().map(NodeId::get))
                 .collect()
         };
         let (before, after) = (owners(&before), owners(&after));
         let most = f64::from(fullest(&before)) * nodes as f64 / before.len() as f64;
-        format!(
-            "{nodes} nodes: max/mean {most:.3}, a join {:.2}",
-            moved(&before, &after) * (nodes + 1) as f64
-        )
+        format!("{nodes} nodes: max/mean {most:.3}, join {:.2}", moved(&before, &after) * (nodes + 1) as f64)
     });
-    format!("Partitions of the dictionary, by owner: {}.", rows.join("; "))
+    format!("Dictionary partitions by owner: {}.", rows.join("; "))
 }
 
 fn regions() -> anyhow::Result<String> {
@@ -150,14 +142,14 @@ fn plain_ring(ids: &[u16]) -> Vec<u16> {
 
 fn rendezvous(ids: &[u16]) -> Vec<u16> {
     let loads = Placement::new(&view(ids));
-    let mut room: HashMap<u16, u16> =
+    let mut capacity_left: HashMap<u16, u16> =
         loads.shard_loads(REGION).iter().map(|load| (load.node_id.get(), load.capacity)).collect();
     let mut ids = ids.to_vec();
     let mut first = Vec::new();
     for shard in 0..u64::from(SHARDS) {
         let Some(&best) = ids.iter().max_by_key(|&&id| random(u64::from(id), shard)) else { break };
         first.push(best);
-        let left = room.entry(best).or_insert(1);
+        let left = capacity_left.entry(best).or_insert(1);
         *left -= 1;
         if *left == 0 {
             ids.retain(|&id| id != best);
@@ -180,7 +172,7 @@ fn view(ids: &[u16]) -> View {
     View { members: ids.iter().zip(["a", "b", "c"].into_iter().cycle()).filter_map(member).collect() }
 }
 
-/// Share of the keys whose first node is another.
+/// Fraction of keys whose primary node changed.
 fn moved(before: &[u16], after: &[u16]) -> f64 {
     before.iter().zip(after).filter(|(before, after)| before != after).count() as f64 / before.len() as f64
 }
@@ -193,7 +185,7 @@ fn fullest(first: &[u16]) -> u32 {
     count.into_values().max().unwrap_or(0)
 }
 
-/// Different ids in a random order.
+/// Distinct node IDs in random order.
 fn ids(seed: u64, count: usize) -> Vec<u16> {
     let mut all: Vec<u16> = (1..=NodeId::MAX).collect();
     all.sort_by_key(|&id| random(seed + (1 << 40), u64::from(id)));
@@ -201,7 +193,7 @@ fn ids(seed: u64, count: usize) -> Vec<u16> {
     all
 }
 
-/// A hash that has nothing to do with that of placement (constants of MurmurHash3's finalizer, Appleby).
+/// A hash that is independent of the one placement uses (constants from the MurmurHash3 finalizer, Appleby).
 fn random(a: u64, b: u64) -> u64 {
     let mix = |mut x: u64| {
         x = (x ^ (x >> 33)).wrapping_mul(0xff51_afd7_ed55_8ccd);
@@ -211,7 +203,8 @@ fn random(a: u64, b: u64) -> u64 {
     mix(mix(a.wrapping_add(0x1234_5678_9abc_def1)).wrapping_add(b))
 }
 
-/// CPU time of one call: of as many as make the resolution of the clock, some milliseconds, not matter.
+/// CPU time per call, averaged over enough calls that the clock's resolution of a few milliseconds does not
+/// matter.
 fn cpu_ms(mut call: impl FnMut()) -> anyhow::Result<f64> {
     let start = cpu_ns()?;
     let mut calls = 0;

@@ -1,7 +1,7 @@
-//! The engine's process for this crate's tests: the same code that `metaflow store-engine` runs, without the
-//! rest of the program.
+//! The embedded engine's process for this crate's tests: the code behind `metaflow store-engine`, without the
+//! rest of the binary.
 
-#[path = "../../node/src/engine.rs"]
+#[path = "../../node/src/server/engine.rs"]
 mod engine;
 
 use std::process::ExitCode;
@@ -9,12 +9,12 @@ use std::process::ExitCode;
 use clap::Parser;
 
 #[derive(Debug, Parser)]
-enum Verb {
+enum EngineCommand {
     StoreEngine(engine::Arguments),
 }
 
 fn main() -> ExitCode {
-    let Verb::StoreEngine(arguments) = Verb::parse();
+    let EngineCommand::StoreEngine(arguments) = EngineCommand::parse();
     match engine::run(arguments) {
         Ok(code) => ExitCode::from(code),
         Err(error) => {

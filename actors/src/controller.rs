@@ -1,23 +1,23 @@
-//! The controller: knows the agents, gives them their identity, and turns their facts into the labeler's
-//! snapshot.
+//! The controller: tracks agents, assigns their IDs, and builds the labeler's snapshot from their inventory.
 //!
-//! Role: answers `Sync`. Input: Hello, Facts and Heartbeat of agents. Output: replies; a new [`Snapshot`] at
-//! most every [`Config::publish_interval`] while facts change. Bound: [`CALLS_MAX`] calls in the mailbox,
-//! each of one gRPC message at most; what is kept of an agent is bounded in [`facts`], the number of agents
-//! by [`Config::agents_max`]. On failure of the disk the call fails and the agent comes again. Facts are on
-//! disk before they are answered, so names survive a restart.
+//! Role: serves `Sync`. Input: Hello, Facts and Heartbeat messages from agents. Output: replies, and a new
+//! [`Snapshot`] at most every [`Config::publish_interval`] while inventory changes. Limits: [`CALLS_MAX`]
+//! calls in the mailbox, each at most one gRPC message; per-agent state is bounded in [`inventory`], and the
+//! number of agents by [`Config::agents_max`]. On a disk error the call fails and the agent reconnects.
+//! Inventory is persisted before it is acknowledged, so tags survive a restart.
 //!
-//! Leaves out: sockets (`node`), which node an agent belongs to, and what it is to run with (`groups`).
+//! Not covered here: networking (`node`), agent placement, and agent configuration (`groups`).
 
 mod actor;
 mod agents;
-mod by_hand;
-mod descriptions;
-mod facts;
+mod discovery;
+pub mod groups;
+mod inventory;
+mod metadata;
 mod other_nodes;
+mod overrides;
 mod persist;
 mod registration;
-mod sources;
 mod stored_resources;
 #[cfg(test)]
 mod tests;
@@ -36,37 +36,35 @@ use tokio::{
 };
 use tracing::info;
 
-use crate::{
-    by_hand::ByHand,
-    dictionary::{self, Dictionary, NodeId},
-    disk::{self, Disk},
-    labeler::{Known, Published, Snapshot},
-    resources::{Resource, Resources},
-    supervisor::{Mailbox, Supervisor},
-};
+use crate::labeler::{HostViews, SharedSnapshot, Snapshot};
+use crate::local_state::{self, Disk};
+use crate::metadata::dictionary::{self, Dictionary, NodeId};
+use crate::metadata::overrides::Overrides;
+use crate::metadata::resources::{Resource, Resources};
+use crate::runtime::supervisor::{Mailbox, Supervisor};
 use actor::ControllerActor;
-pub use agents::{AgentSummary, Introduction, Refusal};
-use agents::{Agents, FORGET_MAX, Greeting};
+pub use agents::{AgentRejection, AgentSummary, HelloRequest};
+use agents::{Agents, EXPIRE_BATCH_SIZE, ResolvedHello};
+use discovery::Providers;
+pub use discovery::{Assignee, ProviderAssignments, ProviderState};
 use other_nodes::{OtherHost, OtherNodes};
-use registration::Greeter;
-use sources::Sources;
-pub use sources::{Asked, AskedBy, SourceState};
+use registration::Registrar;
 use stored_resources::StoredResources;
 
-/// Calls that wait or are served at a time: bounds the mailbox.
+/// Maximum calls queued or in progress, which bounds the mailbox.
 const CALLS_MAX: usize = 256;
 
 #[derive(Debug, Clone)]
 pub struct Config {
-    /// Name of the VPC that all agents of this node are in.
+    /// Name of the VPC that all of this node's agents belong to.
     pub vpc: String,
     pub node_version: String,
     pub agents_max: usize,
     pub publish_interval: Duration,
-    /// What an agent said of its host is forgotten when it was silent for so long: another node has it by
-    /// now, or the host is no more. Who comes back says all of it again.
-    pub forget_facts_after: Duration,
-    /// Seconds since 1970.
+    /// An agent's inventory is dropped after this long without contact: by then the agent has moved to
+    /// another node or the host is gone. A returning agent resends its full inventory.
+    pub inventory_ttl: Duration,
+    /// Returns the Unix time in seconds.
     pub clock: fn() -> u32,
 }
 
@@ -77,7 +75,7 @@ impl Default for Config {
             node_version: env!("CARGO_PKG_VERSION").to_owned(),
             agents_max: 100_000,
             publish_interval: Duration::from_millis(100),
-            forget_facts_after: Duration::from_secs(86_400),
+            inventory_ttl: Duration::from_secs(86_400),
             clock: || 1,
         }
     }
@@ -85,202 +83,203 @@ impl Default for Config {
 
 #[derive(Debug, thiserror::Error)]
 pub enum Error {
-    #[error("the controller does not take the agent: {0}")]
-    Refused(#[from] Refusal),
-    #[error("the controller cannot keep facts")]
-    Disk(#[from] disk::Error),
-    #[error("the controller cannot name what an agent runs")]
+    #[error("the controller rejected the agent: {0}")]
+    Rejected(#[from] AgentRejection),
+    #[error("the controller failed to persist inventory")]
+    Disk(#[from] local_state::Error),
+    #[error("the controller failed to assign IDs to an agent's tag values")]
     Dictionary(#[from] dictionary::Error),
-    #[error("the controller could not take the agents that came at this time")]
-    Together(#[source] Arc<Error>),
-    /// It is stopping, or it failed and is being started again: the agent comes again.
-    #[error("the controller does not run at the moment")]
+    #[error("the controller failed to register a group of agents")]
+    GroupFailed(#[source] Arc<Error>),
+    /// The controller is stopping, or restarting after a failure. The agent will reconnect.
+    #[error("the controller is not running")]
     Stopped,
 }
 
-/// Answer to Hello: who the agent is.
+/// The response to Hello, with the agent's identity.
 #[derive(Debug, Clone, PartialEq)]
 pub struct Admission {
     pub welcome: wire::Welcome,
-    /// Which of the agent's connections this is; for [`Controller::went`].
+    /// Sequence number of the agent's connection, for [`Controller::disconnected`].
     pub connection: u64,
 }
 
-/// The id of an agent that says Hello; a new one where it has none. Blocks for the disk when it is new.
-pub fn identify(dictionary: &Dictionary, introduction: Introduction) -> Result<u32, Error> {
-    let found = Greeting::find_all(dictionary, vec![introduction])?.pop();
+/// Returns the ID for the agent that sent a Hello, allocating one if needed. Allocation blocks on disk I/O.
+pub fn identify(dictionary: &Dictionary, introduction: HelloRequest) -> Result<u32, Error> {
+    let found = ResolvedHello::resolve_all(dictionary, vec![introduction])?.pop();
     Ok(found.ok_or(Error::Stopped)??.agent_id)
 }
 
-/// What became of an agent's facts.
+/// The outcome of an inventory update.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum FactsReply {
-    Kept,
-    /// Versions are missing: the agent must send all (`ResendFacts`).
+pub enum InventoryReply {
+    Accepted,
+    /// There is a version gap, so the agent must resend its full inventory (`ResendFacts`).
     Resend,
 }
 
-/// All that operators say by hand. It outlives a failure of the actor.
-type SaidByHand = Arc<ArcSwap<ByHand>>;
+/// The operator overrides, shared so that they survive an actor restart.
+type SharedOverrides = Arc<ArcSwap<Overrides>>;
 
 type Reply<T> = RpcReplyPort<Result<T, Error>>;
 
-/// Messages of the actor.
+/// Messages to the controller actor.
 pub enum Msg {
-    Hello(Vec<Result<Greeting, Refusal>>, Reply<Vec<Result<Admission, Refusal>>>),
-    Facts(u32, Box<wire::Facts>, Reply<FactsReply>),
+    Hello(Vec<Result<ResolvedHello, AgentRejection>>, Reply<Vec<Result<Admission, AgentRejection>>>),
+    Facts(u32, Box<wire::Facts>, Reply<InventoryReply>),
     Heartbeat(u32, wire::Heartbeat, Reply<()>),
-    /// One that nobody waits for.
-    Beat(u32, wire::Heartbeat, OwnedSemaphorePermit),
-    /// A connection of an agent ended.
-    Went(u32, u64),
-    /// What other nodes are told of hosts after a revision.
+    /// A heartbeat that expects no reply.
+    HeartbeatNoReply(u32, wire::Heartbeat, OwnedSemaphorePermit),
+    /// An agent's connection closed.
+    Disconnected(u32, u64),
+    /// Returns the hosts that changed after a revision, for other nodes.
     Hosts(u64, Reply<wire::HostsResponse>),
-    /// What another node tells of its hosts; none when it was lost.
+    /// Hosts reported by another node; `None` if that node was lost.
     OtherNode(NodeId, Option<Vec<OtherHost>>, Reply<()>),
-    /// What an agent learned from a source outside of its host.
+    /// Resources that an agent got from a discovery provider.
     Resources(u32, Box<wire::Resources>, Reply<()>),
-    /// What the store has of such resources, and whether to look for those that ended unnoticed.
-    Stored(Vec<(u64, Resource)>, bool, Reply<()>),
-    /// Sources that are or were asked.
-    Sources(Reply<Vec<SourceState>>),
-    /// Agents behind this one, by id.
+    /// Discovered resources read from ClickHouse, and whether to check for those that ended unnoticed.
+    LoadResources(Vec<(u64, Resource)>, bool, Reply<()>),
+    /// Lists current and former discovery providers.
+    Sources(Reply<Vec<ProviderState>>),
+    /// Lists the agents with IDs greater than this one.
     List(u32, Reply<Vec<AgentSummary>>),
-    /// Operators said something new by hand.
-    ByHand(Reply<()>),
+    /// The operator overrides changed.
+    OverridesChanged(Reply<()>),
     Publish,
-    /// Answered when the labeler has all facts that came before.
+    /// Replies once all previously received inventory is visible to the labeler.
     AwaitPublished(Reply<()>),
-    /// Facts of agents that have been silent for long.
-    Forget,
+    /// Drops the inventory of long-inactive agents.
+    ExpireInventory,
 }
 
-/// Calls the controller; clones call the same.
+/// Handle to the controller. Clones refer to the same actor.
 #[derive(Clone)]
 pub struct Controller {
     mailbox: Mailbox<Msg>,
     calls: Arc<Semaphore>,
-    greeter: Greeter,
-    /// Names are found beside the actor: a new one may be asked of another node.
+    registrar: Registrar,
+    /// IDs are looked up outside the actor, since a new value may require a request to another node.
     dictionary: Dictionary,
-    snapshot: Published,
+    snapshot: SharedSnapshot,
     resources: Resources,
-    by_hand: SaidByHand,
-    asked: watch::Sender<Asked>,
+    overrides: SharedOverrides,
+    assignments: watch::Sender<ProviderAssignments>,
 }
 
 impl Controller {
-    /// Loads what the disk knows of agents, publishes it, and starts.
+    /// Loads the agents from disk, publishes a snapshot, and starts the actor.
     pub async fn start(
         supervisor: &Supervisor,
         config: Config,
         disk: Disk,
         dictionary: Dictionary,
     ) -> anyhow::Result<Self> {
-        let (mailbox, snapshot, resources) = (Mailbox::default(), Published::default(), Resources::default());
-        let greeter = Greeter::start(dictionary.clone(), mailbox.clone());
-        let (by_hand, asked) = (SaidByHand::default(), watch::Sender::default());
-        let known = Shared {
+        let (mailbox, snapshot, resources) =
+            (Mailbox::default(), SharedSnapshot::default(), Resources::default());
+        let registrar = Registrar::start(dictionary.clone(), mailbox.clone());
+        let (overrides, assignments) = (SharedOverrides::default(), watch::Sender::default());
+        let shared = Shared {
             dictionary: dictionary.clone(),
             snapshot: Arc::clone(&snapshot),
             resources: resources.clone(),
-            by_hand: Arc::clone(&by_hand),
-            asked: asked.clone(),
+            overrides: Arc::clone(&overrides),
+            assignments: assignments.clone(),
         };
-        let actor = ControllerActor { config, disk, known };
-        // Whoever waited for an answer hears that there is none, and comes again.
+        let actor = ControllerActor { config, disk, shared };
+        // After a restart, pending callers get an error and retry.
         supervisor.start_actor("controller", actor, &mailbox, || ()).await?;
         Ok(Self {
             mailbox,
             calls: Arc::new(Semaphore::new(CALLS_MAX)),
-            greeter,
+            registrar,
             dictionary,
             snapshot,
             resources,
-            by_hand,
-            asked,
+            overrides,
+            assignments,
         })
     }
 
-    /// For who ends it, or breaks it in a test.
+    /// The actor's mailbox, for stopping it or injecting a failure in tests.
     pub fn mailbox(&self) -> &Mailbox<Msg> {
         &self.mailbox
     }
 
-    /// What the labeler reads.
-    pub fn snapshot(&self) -> Published {
+    /// The snapshot that the labeler reads.
+    pub fn snapshot(&self) -> SharedSnapshot {
         Arc::clone(&self.snapshot)
     }
 
-    /// Names and attributes of hosts and containers, for the store.
+    /// Host and container metadata to be written to ClickHouse.
     pub fn resources(&self) -> &Resources {
         &self.resources
     }
 
-    pub async fn hello(&self, introduction: impl Into<Introduction>) -> Result<Admission, Error> {
-        self.greeter.hello(introduction.into()).await
+    pub async fn hello(&self, introduction: impl Into<HelloRequest>) -> Result<Admission, Error> {
+        self.registrar.hello(introduction.into()).await
     }
 
-    pub async fn facts(&self, agent_id: u32, facts: wire::Facts) -> Result<FactsReply, Error> {
+    pub async fn facts(&self, agent_id: u32, facts: wire::Facts) -> Result<InventoryReply, Error> {
         self.call(|reply| Msg::Facts(agent_id, Box::new(facts), reply)).await
     }
 
-    /// Waits until the labeler has all facts that came so far. It takes no place among the calls, which it
-    /// would hold for long: each connection of an agent waits once.
+    /// Waits until all inventory received so far is visible to the labeler. Takes no call permit, since it
+    /// would hold it for a long time; each agent connection waits only once.
     pub async fn published(&self) -> Result<(), Error> {
-        self.mailbox.ask(Msg::AwaitPublished).await.unwrap_or(Err(Error::Stopped))
+        self.mailbox.call(Msg::AwaitPublished).await.unwrap_or(Err(Error::Stopped))
     }
 
-    /// Takes what an agent learned from a source outside of its host.
-    pub async fn tell_resources(&self, agent_id: u32, resources: wire::Resources) -> Result<(), Error> {
+    /// Accepts resources that an agent got from a discovery provider.
+    pub async fn report_resources(&self, agent_id: u32, resources: wire::Resources) -> Result<(), Error> {
         self.call(|reply| Msg::Resources(agent_id, Box::new(resources), reply)).await
     }
 
-    /// Takes what the store has of such resources, with the version of each. With `is_review`, those that
-    /// ended unnoticed are looked for, too.
-    pub async fn learn_resources(
+    /// Loads discovered resources from ClickHouse, each with its version. With `reconcile`, also checks for
+    /// resources that ended unnoticed.
+    pub async fn load_resources(
         &self,
         resources: Vec<(u64, Resource)>,
-        is_review: bool,
+        reconcile: bool,
     ) -> Result<(), Error> {
-        self.call(|reply| Msg::Stored(resources, is_review, reply)).await
+        self.call(|reply| Msg::LoadResources(resources, reconcile, reply)).await
     }
 
-    /// Sources outside of hosts that are or were asked.
-    pub async fn sources(&self) -> Result<Vec<SourceState>, Error> {
+    /// Current and former discovery providers.
+    pub async fn sources(&self) -> Result<Vec<ProviderState>, Error> {
         self.call(Msg::Sources).await
     }
 
-    /// Which sources the agents of this node ask.
-    pub fn asked(&self) -> watch::Receiver<Asked> {
-        self.asked.subscribe()
+    /// Which discovery providers each of this node's agents should query.
+    pub fn assignments(&self) -> watch::Receiver<ProviderAssignments> {
+        self.assignments.subscribe()
     }
 
-    /// Notes that the agent lives, and how it is.
+    /// Records that the agent is alive, and its status.
     pub async fn heartbeat(&self, agent_id: u32, heartbeat: wire::Heartbeat) -> Result<(), Error> {
         self.call(|reply| Msg::Heartbeat(agent_id, heartbeat, reply)).await
     }
 
-    /// The same without waiting: false when the controller is busy with others. A node that could not answer
-    /// heartbeats at such a time would lose its agents, and have still more to do.
+    /// Records a heartbeat without waiting; returns false if the controller is busy. A node that stopped
+    /// responding to heartbeats under load would lose its agents, which adds even more load.
     pub fn try_heartbeat(&self, agent_id: u32, heartbeat: &wire::Heartbeat) -> bool {
         let Ok(call) = Arc::clone(&self.calls).try_acquire_owned() else { return false };
-        self.mailbox.send(Msg::Beat(agent_id, heartbeat.clone(), call))
+        self.mailbox.send(Msg::HeartbeatNoReply(agent_id, heartbeat.clone(), call))
     }
 
-    /// Notes that a connection ended; without another one the agent is gone.
-    pub fn went(&self, agent_id: u32, connection: u64) {
-        // A controller that was started again knows of no connection.
-        self.mailbox.send(Msg::Went(agent_id, connection));
+    /// Records that a connection closed. The agent is gone unless it has a newer one.
+    pub fn disconnected(&self, agent_id: u32, connection: u64) {
+        // A restarted controller has no record of connections.
+        self.mailbox.send(Msg::Disconnected(agent_id, connection));
     }
 
-    /// What other nodes are to know of hosts, from a revision on.
+    /// The hosts that changed after a revision, for other nodes.
     pub async fn hosts(&self, after: u64) -> Result<wire::HostsResponse, Error> {
         self.call(|reply| Msg::Hosts(after, reply)).await
     }
 
-    /// Takes what another node tells of its hosts; none: the node is lost, or begins anew.
-    pub async fn learn_hosts(&self, node: NodeId, hosts: Option<Vec<wire::Host>>) -> Result<(), Error> {
+    /// Accepts the hosts reported by another node. `None` means that the node was lost or restarted.
+    pub async fn merge_hosts(&self, node: NodeId, hosts: Option<Vec<wire::Host>>) -> Result<(), Error> {
         let hosts = match hosts {
             Some(hosts) => {
                 let (dictionary, resources) = (self.dictionary.clone(), self.resources.clone());
@@ -292,13 +291,13 @@ impl Controller {
         self.call(|reply| Msg::OtherNode(node, hosts, reply)).await
     }
 
-    /// Takes all that operators say by hand.
-    pub async fn say_by_hand(&self, by_hand: ByHand) -> Result<(), Error> {
-        self.by_hand.store(Arc::new(by_hand));
-        self.call(Msg::ByHand).await
+    /// Replaces the operator overrides.
+    pub async fn set_overrides(&self, overrides: Overrides) -> Result<(), Error> {
+        self.overrides.store(Arc::new(overrides));
+        self.call(Msg::OverridesChanged).await
     }
 
-    /// Every agent that is known, by id.
+    /// All known agents, ordered by ID.
     pub async fn agents(&self) -> Result<Vec<AgentSummary>, Error> {
         let mut agents: Vec<AgentSummary> = Vec::new();
         loop {
@@ -313,38 +312,38 @@ impl Controller {
 
     async fn call<T: Send + 'static>(&self, message: impl FnOnce(Reply<T>) -> Msg) -> Result<T, Error> {
         let _call = self.calls.acquire().await.map_err(|_| Error::Stopped)?;
-        self.mailbox.ask(message).await.unwrap_or(Err(Error::Stopped))
+        self.mailbox.call(message).await.unwrap_or(Err(Error::Stopped))
     }
 }
 
-/// Everything the actor holds. What may wait for another node runs on threads for blocking work; a write to
-/// the disk's log takes less time than the way to such a thread.
+/// The actor's state. Work that may wait for another node runs on the blocking pool. Local database writes
+/// run inline, since they take less time than the handoff would.
 struct Core {
     config: Config,
     disk: Disk,
     dictionary: Dictionary,
-    snapshot: Published,
+    snapshot: SharedSnapshot,
     resources: Resources,
     agents: Agents,
     other_nodes: OtherNodes,
-    sources: Sources,
+    sources: Providers,
     stored: StoredResources,
-    by_hand: SaidByHand,
-    /// Differs from start to start, so that other nodes notice.
-    life: u64,
+    overrides: SharedOverrides,
+    /// Changes on every start, so that other nodes detect a restart.
+    incarnation: u64,
     vpc_id: u32,
-    /// In which all names that are kept here were last used, see `metaflow_schema::terms`.
-    term: u32,
+    /// The epoch in which all tag values held here were last marked as used; see `metaflow_schema::policy`.
+    epoch: u32,
     opened: Instant,
     published: Instant,
-    publishing_took: Duration,
+    publish_duration: Duration,
 }
 
 impl Core {
     fn open(config: Config, disk: Disk, known: Shared) -> Result<Self, Error> {
-        let Shared { dictionary, snapshot, resources, by_hand, asked } = known;
+        let Shared { dictionary, snapshot, resources, overrides, assignments } = known;
         let vpc_id = dictionary.id(Kind::Vpc, &config.vpc)?;
-        let (agents, term) = (persist::load(&disk, config.agents_max)?, terms::term((config.clock)()));
+        let (agents, epoch) = (persist::load(&disk, config.agents_max)?, terms::epoch_of((config.clock)()));
         let mut core = Self {
             config,
             disk,
@@ -353,28 +352,28 @@ impl Core {
             resources,
             agents,
             other_nodes: OtherNodes::default(),
-            sources: Sources::new(asked),
+            sources: Providers::new(assignments),
             stored: StoredResources::default(),
-            by_hand,
-            life: std::hash::BuildHasher::hash_one(&std::hash::RandomState::new(), ()) | 1,
+            overrides,
+            incarnation: std::hash::BuildHasher::hash_one(&std::hash::RandomState::new(), ()) | 1,
             vpc_id,
-            term,
+            epoch,
             opened: Instant::now(),
             published: Instant::now(),
-            publishing_took: Duration::ZERO,
+            publish_duration: Duration::ZERO,
         };
         core.publish()?;
-        info!(agents = core.agents.len(), "agents are known from before");
+        info!(agents = core.agents.len(), "loaded agents from disk");
         Ok(core)
     }
 
-    /// Takes agents that came together, with one write.
+    /// Registers a group of agents in a single write.
     fn hello(
         &mut self,
-        greetings: Vec<Result<Greeting, Refusal>>,
+        greetings: Vec<Result<ResolvedHello, AgentRejection>>,
         now: Instant,
-    ) -> Result<Vec<Result<Admission, Refusal>>, Error> {
-        let mut changes = disk::Changes::default();
+    ) -> Result<Vec<Result<Admission, AgentRejection>>, Error> {
+        let mut changes = local_state::Changes::default();
         let mut answers = Vec::with_capacity(greetings.len());
         for greeting in greetings {
             answers.push(match greeting {
@@ -382,9 +381,9 @@ impl Core {
                 Err(refusal) => Err(refusal),
             });
         }
-        if let Err(error) = self.disk.write(changes, disk::Durability::Written) {
-            // What memory has more than the disk comes with the next Hello of the agent, which is told to
-            // come again.
+        if let Err(error) = self.disk.write(changes, local_state::Durability::Written) {
+            // Memory is now ahead of the disk. The error makes the agent reconnect, and its next Hello
+            // repeats the write.
             return Err(error.into());
         }
         Ok(answers)
@@ -392,128 +391,135 @@ impl Core {
 
     fn admit(
         &mut self,
-        greeting: Greeting,
+        greeting: ResolvedHello,
         now: Instant,
-        changes: &mut disk::Changes,
-    ) -> Result<Result<Admission, Refusal>, Error> {
+        changes: &mut local_state::Changes,
+    ) -> Result<Result<Admission, AgentRejection>, Error> {
         let agent_id = greeting.agent_id;
-        let (spoken, agent_id_unknown) = (greeting.hello.protocol_version, greeting.is_stranger);
-        let forgotten = match self.agents.make_room(agent_id, self.config.agents_max, now) {
+        let (agent_protocol_version, agent_id_unknown) =
+            (greeting.hello.protocol_version, greeting.has_unknown_id);
+        let forgotten = match self.agents.reserve(agent_id, self.config.agents_max, now) {
             Ok(forgotten) => forgotten,
             Err(refusal) => return Ok(Err(refusal)),
         };
-        persist::greeted(&self.disk, &greeting, forgotten, changes)?;
+        persist::put_hello(&self.disk, &greeting, forgotten, changes)?;
         let elsewhere = self.other_nodes.host(agent_id).map(|host| host.presence()).unwrap_or_default();
-        self.sources.come(agent_id, 0, greeting.hello.sources.clone());
+        self.sources.add_agent(agent_id, 0, greeting.hello.sources.clone());
         let is_unknown = self.resources.name(Kind::Host, &greeting.hello.machine_id).is_none();
-        self.agents.greet(greeting, now, (self.config.clock)(), elsewhere);
+        self.agents.connected(greeting, now, (self.config.clock)(), elsewhere);
         if is_unknown {
             self.describe(agent_id);
         }
         let connection = self.agents.connections(agent_id);
         let welcome = wire::Welcome {
-            // The agent's own, since it may know no later one.
-            protocol_version: spoken,
+            // Echo the agent's version, since it may not support a newer one.
+            protocol_version: agent_protocol_version,
             agent_id,
             vpc_id: self.vpc_id,
-            // Which nodes an agent belongs to is not known here.
+            // The controller does not know the agent's placement.
             servers: Vec::new(),
             node_version: self.config.node_version.clone(),
-            // Nor what the cluster's secret is.
+            // The controller does not know the cluster secret.
             agent_id_proof: Vec::new(),
             agent_id_unknown,
         };
         Ok(Ok(Admission { welcome, connection }))
     }
 
-    /// Tells what is known of an agent's host. The rest comes right behind its Hello, with its first facts.
+    /// Reports the metadata of an agent's host. It is completed by the first inventory, which follows the
+    /// Hello.
     fn describe(&self, agent_id: u32) {
-        if let Some((mut hello, facts)) = self.agents.said(agent_id) {
-            // A source that asks the cloud, or a file, knows more of the machine.
-            let machine = hello.machine.take().and_then(|machine| sources::read(machine, ""));
+        if let Some((mut hello, facts)) = self.agents.hello_and_inventory(agent_id) {
+            // A cloud or file provider has better information about the machine.
+            let machine = hello.machine.take().and_then(|machine| discovery::parse_resource(machine, ""));
             if let Some(machine) = machine
                 && self.stored.since(&(machine.kind, machine.key.clone())).is_none()
             {
-                self.resources.tell(machine);
+                self.resources.report(machine);
             }
-            self.resources.tell(descriptions::host(hello, facts, &self.by_hand.load()));
+            self.resources.report(metadata::host(hello, facts, &self.overrides.load()));
         }
     }
 
-    fn facts(&mut self, agent_id: u32, mut facts: wire::Facts, now: Instant) -> Result<FactsReply, Error> {
+    fn facts(
+        &mut self,
+        agent_id: u32,
+        mut facts: wire::Facts,
+        now: Instant,
+    ) -> Result<InventoryReply, Error> {
         let containers = std::mem::take(&mut facts.containers);
         if !containers.is_empty()
-            && let Some((hello, _)) = self.agents.said(agent_id)
+            && let Some((hello, _)) = self.agents.hello_and_inventory(agent_id)
         {
-            let containers = descriptions::containers(containers, &hello);
-            containers.for_each(|container| self.resources.tell(container));
+            let containers = metadata::containers(containers, &hello);
+            containers.for_each(|container| self.resources.report(container));
         }
         let agents = self.agents.len();
-        let Some(known) = self.agents.facts_of(agent_id, now) else { return Ok(FactsReply::Resend) };
+        let Some(known) = self.agents.inventory_mut(agent_id, now) else { return Ok(InventoryReply::Resend) };
         let is_new = facts.full;
-        let Ok(mut edits) = known.apply(facts) else { return Ok(FactsReply::Resend) };
-        known.share_ended(agents, &mut edits);
-        let changes = persist::edited(agent_id, known, &edits);
-        if let Err(error) = self.disk.write(changes, disk::Durability::Written) {
-            // Memory is ahead of the disk now: only all facts make them equal again.
-            known.expect_all();
+        let Ok(mut edits) = known.apply(facts) else { return Ok(InventoryReply::Resend) };
+        known.trim_exited_to_share(agents, &mut edits);
+        let changes = persist::changes_for(agent_id, known, &edits);
+        if let Err(error) = self.disk.write(changes, local_state::Durability::Written) {
+            // Memory is now ahead of the disk; only a full inventory brings them back in sync.
+            known.require_full();
             return Err(error.into());
         }
-        self.agents.note_change(agent_id);
-        if is_new || edits.contains(&facts::Edit::Addresses) {
+        self.agents.mark_changed(agent_id);
+        if is_new || edits.contains(&inventory::Edit::Addresses) {
             self.describe(agent_id);
         }
-        Ok(FactsReply::Kept)
+        Ok(InventoryReply::Accepted)
     }
 
-    /// Forgets facts of some agents that have been silent for long; whether there may be more of them.
-    fn forget_silent(&mut self, now: Instant) -> Result<bool, Error> {
-        let term = terms::term((self.config.clock)());
-        if self.term != term {
-            self.agents.renew();
-            self.take_by_hand()?;
-            self.term = term;
+    /// Drops the inventory of some long-inactive agents. Returns whether there may be more.
+    fn expire_inventory(&mut self, now: Instant) -> Result<bool, Error> {
+        let epoch = terms::epoch_of((self.config.clock)());
+        if self.epoch != epoch {
+            self.agents.mark_all_changed();
+            self.apply_overrides()?;
+            self.epoch = epoch;
         }
-        // Who was not heard since the start may have been heard right before it.
-        let Some(then) = now.checked_sub(self.config.forget_facts_after).filter(|then| *then >= self.opened)
+        // An agent not seen since startup may have been seen just before it.
+        let Some(then) = now.checked_sub(self.config.inventory_ttl).filter(|then| *then >= self.opened)
         else {
             return Ok(false);
         };
-        let silent = self.agents.silent_since(then);
-        let mut changes = disk::Changes::default();
+        let silent = self.agents.inactive_since(then);
+        let mut changes = local_state::Changes::default();
         for agent_id in &silent {
-            persist::forget_facts(&self.disk, *agent_id, &mut changes)?;
+            persist::delete_inventory(&self.disk, *agent_id, &mut changes)?;
         }
-        self.disk.write(changes, disk::Durability::Written)?;
-        silent.iter().for_each(|agent_id| self.agents.forget_facts(*agent_id));
+        self.disk.write(changes, local_state::Durability::Written)?;
+        silent.iter().for_each(|agent_id| self.agents.clear_inventory(*agent_id));
         let gone = self.other_nodes.forget((self.config.clock)());
-        gone.into_iter().for_each(|agent_id| self.agents.is_told_of(agent_id));
-        Ok(silent.len() == FORGET_MAX)
+        gone.into_iter().for_each(|agent_id| self.agents.mark_changed_remotely(agent_id));
+        Ok(silent.len() == EXPIRE_BATCH_SIZE)
     }
 
-    /// A connection of an agent ended.
-    fn went(&mut self, agent_id: u32, connection: u64) {
-        if self.agents.went(agent_id, connection, (self.config.clock)()) {
-            self.sources.go(agent_id, 0);
+    /// Handles a closed agent connection.
+    fn disconnected(&mut self, agent_id: u32, connection: u64) {
+        if self.agents.disconnected(agent_id, connection, (self.config.clock)()) {
+            self.sources.remove_agent(agent_id, 0);
         }
     }
 
-    fn learn_hosts(&mut self, node: NodeId, hosts: Option<Vec<OtherHost>>) {
+    fn merge_hosts(&mut self, node: NodeId, hosts: Option<Vec<OtherHost>>) {
         let Some(hosts) = hosts else {
-            self.sources.lose(node.get());
+            self.sources.remove_node(node.get());
             let gone = self.other_nodes.lose(node, (self.config.clock)());
-            gone.into_iter().for_each(|agent_id| self.agents.is_told_of(agent_id));
+            gone.into_iter().for_each(|agent_id| self.agents.mark_changed_remotely(agent_id));
             return;
         };
         for OtherHost { agent_id, view, sources } in hosts {
-            self.sources.come(agent_id, node.get(), sources);
-            // Always the same id: two nodes may have named the VPC at the same time.
+            self.sources.add_agent(agent_id, node.get(), sources);
+            // Always use the local VPC ID: two nodes may have assigned one concurrently.
             self.other_nodes.learn(node, agent_id, view.in_vpc(self.vpc_id));
-            self.agents.is_told_of(agent_id);
+            self.agents.mark_changed_remotely(agent_id);
         }
     }
 
-    /// Rebuilds the views of agents that changed and swaps the snapshot.
+    /// Rebuilds the views of changed agents and swaps in a new snapshot.
     fn publish(&mut self) -> Result<(), Error> {
         self.published = Instant::now();
         let changed = self.agents.take_changed();
@@ -521,29 +527,29 @@ impl Core {
         for agent_id in &changed {
             match self.agents.view(*agent_id, self.vpc_id, &self.dictionary) {
                 Ok(own) => {
-                    let told = self.other_nodes.host(*agent_id).cloned();
-                    known.push((*agent_id, Known { own: own.map(Arc::new), told }));
+                    let remote = self.other_nodes.host(*agent_id).cloned();
+                    known.push((*agent_id, HostViews { own: own.map(Arc::new), remote }));
                 }
                 Err(error) => {
-                    // Tried again with the next publication.
-                    changed.iter().for_each(|agent_id| self.agents.note_change(*agent_id));
+                    // Retry with the next snapshot.
+                    changed.iter().for_each(|agent_id| self.agents.mark_changed(*agent_id));
                     return Err(error.into());
                 }
             }
         }
         let next: Snapshot = self.snapshot.load().with(known);
         self.snapshot.store(Arc::new(next));
-        self.publishing_took = self.published.elapsed();
+        self.publish_duration = self.published.elapsed();
         Ok(())
     }
 }
 
-/// What others read, or write to.
+/// State shared between the actor and its handles.
 #[derive(Clone)]
 struct Shared {
     dictionary: Dictionary,
-    snapshot: Published,
+    snapshot: SharedSnapshot,
     resources: Resources,
-    by_hand: SaidByHand,
-    asked: watch::Sender<Asked>,
+    overrides: SharedOverrides,
+    assignments: watch::Sender<ProviderAssignments>,
 }

@@ -1,12 +1,12 @@
-//! Ingester: takes batches from agents, makes them durable, and keeps them until their rows are stored.
+//! The ingester: accepts batches from agents, makes them durable, and keeps them until their rows are stored.
 //!
-//! Role: checks the envelope, writes the batch to the log, acknowledges it, hands it to the labeler; when the
-//! writer has stored the rows, acknowledges again and forgets the batch. Input: batches of streams, outcomes
-//! of labeler and writer. Output: [`Accepted`] to the labeler, [`Ack`]s to streams. Bound: a batch comes with
-//! its memory permit, and without room in the log it is not taken: the credit says so beforehand. The log may
-//! hold much more than memory: what finds no room on its way to the store waits in the log and is read when
-//! its turn comes. On failure: what was not acknowledged is sent again by its agent; what was is in the log,
-//! and every start begins with it.
+//! Role: validates the envelope, appends the batch to the WAL, acknowledges it and forwards it to the
+//! labeler. Once the writer has stored the rows, it acknowledges again and deletes the batch. Input: batches
+//! from streams, and outcomes from the labeler and writer. Output: [`Accepted`] to the labeler, [`Ack`]s to
+//! streams. Limits: each batch carries a memory permit and is only accepted if the WAL has capacity;
+//! flow-control credit applies this backpressure in advance. The WAL can be much larger than memory: a batch
+//! that gets no permit for the pipeline waits there and is read back in turn. On failure: agents resend
+//! unacknowledged batches, and acknowledged ones are replayed from the WAL at startup.
 
 mod acks;
 mod backlog;
@@ -16,6 +16,7 @@ mod logic;
 pub mod metrics;
 #[cfg(test)]
 mod tests;
+pub mod wal;
 
 use std::{
     sync::{Arc, atomic::Ordering::Relaxed},
@@ -26,47 +27,45 @@ use metaflow_wire as wire;
 use ractor::{Actor, ActorProcessingErr, ActorRef, RpcReplyPort};
 use tokio::task::spawn_blocking;
 
-use crate::{
-    disk::Disk,
-    memory::{Budget, Memory, Permit},
-    rows::{Accepted, BatchId, Outcome, Report},
-    supervisor::{Mailbox, Supervisor},
-    wal::{Group, Left, NotWritten, Wal},
-};
-pub use acks::{Ack, Acks, Answers, Reply, Runs, acks};
+use crate::ingester::wal::{EntryRef, Group, Wal, WriteError};
+use crate::local_state::Disk;
+use crate::runtime::memory::{Budget, Memory, Permit};
+use crate::runtime::rows::{Accepted, BatchId, Outcome, Report};
+use crate::runtime::supervisor::{Mailbox, Supervisor};
+pub use acks::{Ack, AckReceiver, AckSender, Acks, Runs, acks};
 use backlog::Backlog;
 pub use cost::{COST_MIN, cost, intake};
-use cost::{INTAKE_OF_PAYLOAD_BYTE, PLACE_BYTES};
-pub use in_flight::Found;
+use cost::{INTAKE_COPIES, TRACKING_BYTES};
+pub use in_flight::BatchStatus;
 pub use logic::Core;
 pub use metrics::Metrics;
 
-/// Pause before the disk is tried again that failed.
-const AGAIN_AFTER: Duration = Duration::from_millis(500);
+/// Retry interval after a disk error.
+const DISK_RETRY_INTERVAL: Duration = Duration::from_millis(500);
 
 pub enum Msg {
-    /// A batch of an agent's stream.
-    Batch { batch: wire::Batch, permit: Permit, reply: Reply },
-    /// The disk has a group of the log's; an error is a defect.
+    /// A batch from an agent's stream.
+    Batch { batch: wire::Batch, permit: Permit, reply: AckSender },
+    /// A WAL group commit finished. An error means that the write panicked.
     Written(Result<Group, String>),
-    /// A batch that waited in the log is in memory again, with room for its rows; none when it is damaged.
+    /// A waiting batch was read back from the WAL, with a permit for its rows; `None` if it is corrupt.
     Read { id: BatchId, batch: Option<wire::Batch>, permit: Permit },
-    /// Labeler or writer are done with a batch.
+    /// The labeler or writer finished with a batch.
     Settled(Outcome),
-    /// A part behind this one failed: it may have held any batch that is not stored.
-    HandOnAgain,
-    /// Where a batch is.
-    Find(BatchId, RpcReplyPort<Found>),
-    /// How long the oldest batch has been waiting for the store.
+    /// A downstream component failed, and may have held any batch that is not yet stored.
+    Replay,
+    /// Looks up a batch's status.
+    Find(BatchId, RpcReplyPort<BatchStatus>),
+    /// Returns how long the oldest batch has been waiting to be stored.
     Oldest(RpcReplyPort<Option<Duration>>),
 }
 
 #[derive(Debug, Clone)]
 pub struct Config {
-    /// Bytes of the write-ahead log.
+    /// Maximum size of the WAL.
     pub wal_bytes_max: u64,
-    /// What the log leaves free on its disk. An embedded engine on the same disk must be able to end what it
-    /// has begun: it loses rows that it has acknowledged when the last page is taken from under it.
+    /// Disk space that the WAL leaves free. An embedded engine on the same disk must be able to finish its
+    /// writes: it loses acknowledged rows if the disk fills up completely.
     pub keep_free: u64,
 }
 
@@ -76,7 +75,7 @@ impl Default for Config {
     }
 }
 
-/// Front door of the ingester; clones share it.
+/// Handle to the ingester. Clones refer to the same actor.
 #[derive(Clone)]
 pub struct Ingester {
     mailbox: Mailbox<Msg>,
@@ -87,65 +86,65 @@ pub struct Ingester {
 }
 
 impl Ingester {
-    /// An ingester that is still to be started.
+    /// Creates an ingester without starting it.
     pub fn new(disk: Disk, config: &Config, memory: Memory, labeler: Mailbox<Accepted>) -> Self {
         let wal = Wal::new(disk, config.wal_bytes_max, config.keep_free);
         Self { mailbox: Mailbox::default(), labeler, wal, memory, metrics: Arc::default() }
     }
 
-    /// Takes batches from now on, and hands on what a previous run left in the log.
+    /// Starts accepting batches, and replays those that a previous run left in the WAL.
     pub async fn start(&self, supervisor: &Supervisor) -> anyhow::Result<()> {
-        // Streams that wait for acknowledgements end with the actor, and their agents send again.
+        // Streams waiting for acknowledgments close when the actor fails, and their agents resend.
         supervisor.start_actor("ingester", self.clone(), &self.mailbox, || ()).await
     }
 
-    /// Takes no more batches and ends. Batches that are not stored stay in the log.
+    /// Stops the ingester. Unstored batches stay in the WAL.
     pub async fn stop(&self) {
         self.mailbox.close().await;
     }
 
-    /// For who breaks it in a test.
+    /// The actor's mailbox, for injecting failures in tests.
     pub fn mailbox(&self) -> &Mailbox<Msg> {
         &self.mailbox
     }
 
-    /// Hands a batch over. `permit` was taken for [`intake`] bytes of [`Memory::intake`].
-    pub fn submit(&self, batch: wire::Batch, permit: Permit, reply: Reply) {
+    /// Submits a batch. `permit` must cover [`intake`] bytes of [`Memory::intake`].
+    pub fn submit(&self, batch: wire::Batch, permit: Permit, reply: AckSender) {
         if !self.mailbox.send(Msg::Batch { batch, permit, reply }) {
             self.metrics.dropped(metrics::STOPPED);
         }
     }
 
-    /// Payload bytes that agents may send now, all together.
+    /// Flow-control credit: the payload bytes that all agents together may send now.
     pub fn credit(&self) -> u64 {
-        self.wal.room().min((self.memory.intake.available() / INTAKE_OF_PAYLOAD_BYTE) as u64)
+        self.wal.available_bytes().min((self.memory.intake.available() / INTAKE_COPIES) as u64)
     }
 
-    /// Where labeler and writer say what became of a batch.
+    /// The callback through which the labeler and writer report a batch's outcome.
     pub fn report(&self) -> Report {
         let mailbox = self.mailbox.clone();
         Arc::new(move |outcome| {
-            // Without an ingester the log keeps the batch, and its next start finds out that it is stored.
+            // If the ingester is down, the batch stays in the WAL and is found to be stored on replay.
             mailbox.send(Msg::Settled(outcome));
         })
     }
 
-    /// Hands on again whatever is not stored: called when a part behind the ingester has failed.
-    pub fn hand_on_again(&self) -> impl Fn() + Clone + Send + Sync + 'static {
+    /// Returns a callback that replays all unstored batches, for use after a downstream failure.
+    pub fn replay_callback(&self) -> impl Fn() + Clone + Send + Sync + 'static {
         let mailbox = self.mailbox.clone();
         move || {
-            mailbox.send(Msg::HandOnAgain);
+            mailbox.send(Msg::Replay);
         }
     }
 
-    /// Where a batch is; none when the node stops.
-    pub async fn find(&self, id: BatchId) -> Option<Found> {
-        self.mailbox.ask(|reply| Msg::Find(id, reply)).await
+    /// A batch's status; `None` if the node is stopping.
+    pub async fn find(&self, id: BatchId) -> Option<BatchStatus> {
+        self.mailbox.call(|reply| Msg::Find(id, reply)).await
     }
 
-    /// How long the oldest batch has been waiting for the store; none when none waits.
-    pub async fn oldest(&self) -> Option<Duration> {
-        self.mailbox.ask(Msg::Oldest).await.flatten()
+    /// How long the oldest batch has been waiting to be stored; `None` if there is none.
+    pub async fn oldest_age(&self) -> Option<Duration> {
+        self.mailbox.call(Msg::Oldest).await.flatten()
     }
 
     pub fn metrics(&self) -> &Metrics {
@@ -157,10 +156,10 @@ impl Ingester {
     }
 }
 
-/// What the running actor holds.
+/// The actor's state.
 pub struct State {
     core: Core,
-    /// Batches that are in the log and not in memory.
+    /// Batches that are in the WAL but not in memory.
     waiting: Backlog,
     is_writing: bool,
     is_reading: bool,
@@ -176,17 +175,17 @@ impl Actor for Ingester {
         let (wal, metrics) = (self.wal.clone(), Arc::clone(&self.metrics));
         let (mut core, left) = spawn_blocking(move || Core::load(wal, metrics)).await??;
         if !left.is_empty() {
-            tracing::info!(batches = left.len(), "replaying the write-ahead log");
+            tracing::info!(batches = left.len(), "replaying the WAL");
         }
-        // They found room before; with a smaller budget now, some go without.
-        let places = (left.len() * PLACE_BYTES).min(self.memory.intake.capacity());
+        // If the budget shrank since the last run, replay the excess batches without a permit.
+        let places = (left.len() * TRACKING_BYTES).min(self.memory.intake.capacity());
         core.place(self.memory.intake.try_acquire(places).unwrap_or_default());
-        core.limit_batches_per_agent(self.memory.intake.capacity() / PLACE_BYTES / 2);
+        core.limit_batches_per_agent(self.memory.intake.capacity() / TRACKING_BYTES / 2);
         Ok(State { core, waiting: self.backlog(left), is_writing: false, is_reading: false })
     }
 
     async fn post_start(&self, myself: ActorRef<Msg>, state: &mut State) -> Result<(), ActorProcessingErr> {
-        state.go_on(self, &myself);
+        state.start_pending_io(self, &myself);
         Ok(())
     }
 
@@ -201,35 +200,35 @@ impl Actor for Ingester {
             Msg::Written(group) => state.written(self, group?),
             Msg::Read { id, batch, permit } => state.read(self, id, batch, permit),
             Msg::Settled(outcome) => state.settled(outcome),
-            Msg::HandOnAgain => state.waiting = self.backlog(state.core.doubt_all()),
-            // Whoever asked may be gone: then nobody needs the answer.
+            Msg::Replay => state.waiting = self.backlog(state.core.prepare_replay()),
+            // Ignore send errors: the caller may have gone away.
             Msg::Find(id, reply) => drop(reply.send(state.core.find(id))),
             Msg::Oldest(reply) => drop(reply.send(state.core.oldest())),
         }
-        state.go_on(self, &myself);
+        state.start_pending_io(self, &myself);
         Ok(())
     }
 
     async fn post_stop(&self, _: ActorRef<Msg>, _: &mut State) -> Result<(), ActorProcessingErr> {
         let wal = self.wal.clone();
-        let written = spawn_blocking(move || -> Result<(), NotWritten> {
-            while let Some(group) = wal.group() {
+        let written = spawn_blocking(move || -> Result<(), WriteError> {
+            while let Some(group) = wal.take_group() {
                 wal.write(&group)?;
             }
             Ok(())
         });
         if let Err(error) = written.await? {
-            tracing::warn!(%error, "the log could not be written at the end, so the next start takes longer");
+            tracing::warn!(%error, "failed to write the WAL at shutdown: next startup will be slower");
         }
         Ok(())
     }
 }
 
 impl State {
-    /// Begins the next write and the next read, one of each at a time.
-    fn go_on(&mut self, ingester: &Ingester, myself: &ActorRef<Msg>) {
+    /// Starts the next write and the next read, with at most one of each in progress.
+    fn start_pending_io(&mut self, ingester: &Ingester, myself: &ActorRef<Msg>) {
         if !self.is_writing
-            && let Some(group) = ingester.wal.group()
+            && let Some(group) = ingester.wal.take_group()
         {
             self.is_writing = true;
             tokio::spawn(write(ingester.wal.clone(), group, myself.clone()));
@@ -237,27 +236,27 @@ impl State {
         while !self.is_reading
             && let Some(left) = self.waiting.pop()
         {
-            // What waited may have been stored meanwhile by a part that was thought to have failed.
-            if self.core.is_uncertain(left.id()).is_some() {
+            // A component that was presumed failed may have stored the batch in the meantime.
+            if self.core.is_maybe_duplicate(left.id()).is_some() {
                 self.is_reading = true;
-                let budget = ingester.memory.path.clone();
+                let budget = ingester.memory.pipeline.clone();
                 tokio::spawn(read(ingester.wal.clone(), left, budget, myself.clone()));
             }
         }
         ingester.metrics.waiting.store(self.waiting.len() as u64 + u64::from(self.is_reading), Relaxed);
     }
 
-    /// Acknowledges what the disk has, and hands it on as far as there is memory for its rows.
+    /// Acknowledges a durable group, and forwards as many of its batches as the memory budget allows.
     fn written(&mut self, ingester: &Ingester, group: Group) {
         self.is_writing = false;
         self.core.durable(&group.ids());
         for entry in group.entries {
             let bytes = cost(&entry.batch);
             let is_next = !self.is_reading && self.waiting.admits(entry.batch.agent_id, bytes);
-            let room = is_next.then(|| ingester.memory.path.try_acquire(bytes)).flatten();
+            let room = is_next.then(|| ingester.memory.pipeline.try_acquire(bytes)).flatten();
             match room {
-                // The permit for the way into the log is given back here.
-                Some(permit) => self.hand_on(ingester, Accepted { permit, ..entry.into() }),
+                // This releases the intake permit.
+                Some(permit) => self.forward(ingester, Accepted { permit, ..entry.into() }),
                 None => self.waiting.push(entry.left(), bytes),
             }
         }
@@ -265,18 +264,18 @@ impl State {
 
     fn read(&mut self, ingester: &Ingester, id: BatchId, batch: Option<wire::Batch>, permit: Permit) {
         self.is_reading = false;
-        match (self.core.is_uncertain(id), batch) {
+        match (self.core.is_maybe_duplicate(id), batch) {
             (None, _) => {}
-            (Some(uncertain), Some(batch)) => {
-                self.hand_on(ingester, Accepted { id, batch, uncertain, permit })
+            (Some(maybe_duplicate), Some(batch)) => {
+                self.forward(ingester, Accepted { id, batch, maybe_duplicate, permit })
             }
-            (Some(_), None) => self.core.lost(id),
+            (Some(_), None) => self.core.drop_corrupt(id),
         }
     }
 
-    fn hand_on(&mut self, ingester: &Ingester, accepted: Accepted) {
+    fn forward(&mut self, ingester: &Ingester, accepted: Accepted) {
         self.waiting.forwarded(accepted.id, accepted.permit.bytes());
-        // A labeler that failed is started again, and then everything is handed on again.
+        // If the labeler has failed, it is restarted and all batches are replayed.
         ingester.labeler.send(accepted);
     }
 
@@ -289,44 +288,44 @@ impl State {
 
 impl Ingester {
     /// One agent may hold half of the memory, so the batches of others always find some.
-    fn backlog(&self, waiting: impl IntoIterator<Item = Left>) -> Backlog {
-        Backlog::new(self.memory.path.capacity() / 2, waiting)
+    fn backlog(&self, waiting: impl IntoIterator<Item = EntryRef>) -> Backlog {
+        Backlog::new(self.memory.pipeline.capacity() / 2, waiting)
     }
 }
 
-/// Tries until the disk takes a group.
+/// Writes a group to the WAL, retrying until it succeeds.
 async fn write(wal: Wal, group: Group, ingester: ActorRef<Msg>) {
     let mut group = group;
     let written = loop {
         let log = wal.clone();
         match spawn_blocking(move || (log.write(&group), group)).await {
             Ok((Ok(()), group)) => break Ok(group),
-            // The ingester that wanted it has failed.
-            Ok((Err(NotWritten::Outdated), _)) => return,
-            Ok((Err(NotWritten::Disk(_)), unwritten)) => group = unwritten,
+            // The ingester that requested this write has failed.
+            Ok((Err(WriteError::Stale), _)) => return,
+            Ok((Err(WriteError::Disk(_)), unwritten)) => group = unwritten,
             Err(defect) => break Err(defect.to_string()),
         }
-        tokio::time::sleep(AGAIN_AFTER).await;
+        tokio::time::sleep(DISK_RETRY_INTERVAL).await;
     };
-    // Without an ingester its next start reads the log.
+    // If the ingester is down, it reads the WAL when it restarts.
     drop(ingester.cast(Msg::Written(written)));
 }
 
-/// Reads a batch from the log, and waits until there is memory for its rows.
-async fn read(wal: Wal, left: Left, budget: Budget, ingester: ActorRef<Msg>) {
+/// Reads a batch from the WAL and waits for memory for its rows.
+async fn read(wal: Wal, left: EntryRef, budget: Budget, ingester: ActorRef<Msg>) {
     let batch = loop {
         let log = wal.clone();
         match spawn_blocking(move || log.read(left)).await {
             Ok(Ok(batch)) => break batch,
             Ok(Err(error)) => {
-                tracing::error!(%error, "an entry of the write-ahead log cannot be read, trying again");
+                tracing::error!(%error, "failed to read a WAL entry, retrying");
             }
             Err(defect) => {
-                tracing::error!(%defect, "an entry of the write-ahead log cannot be understood");
+                tracing::error!(%defect, "failed to decode a WAL entry");
                 break None;
             }
         }
-        tokio::time::sleep(AGAIN_AFTER).await;
+        tokio::time::sleep(DISK_RETRY_INTERVAL).await;
     };
     let permit = match &batch {
         Some(batch) => budget.acquire(cost(batch)).await,

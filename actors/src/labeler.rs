@@ -1,30 +1,31 @@
-//! Labeler: puts the tags of both ends on every row.
+//! The labeler: adds client and server tags to every row.
 //!
-//! Role: opens batches, checks them, fills every column of their table. Input: [`Accepted`] batches of the
-//! ingester. Output: [`Labelled`] batches to the writer; what is malformed goes back to the ingester as
-//! [`Outcome::Rejected`] with the reason. Bound: [`Config::workers`] batches at a time; those that wait hold
-//! their memory permits. On failure: a batch that meets a broken disk is tried again until the disk works; a
-//! batch that a defect cannot digest is tried twice and then refused; when the actor itself fails, the
-//! ingester hands on again what is not stored. Order of batches is not kept.
+//! Role: decodes and validates batches, and fills every column of their table. Input: [`Accepted`] batches
+//! from the ingester. Output: [`Labeled`] batches to the writer; malformed ones go back to the ingester as
+//! [`Outcome::Rejected`] with a reason. Limits: [`Config::workers`] batches at a time; queued ones hold their
+//! memory permits. On failure: disk errors are retried indefinitely; a batch that causes a panic is tried
+//! twice and then rejected; if the actor itself fails, the ingester replays all unstored batches. Batch order
+//! is not preserved.
 //!
-//! Rows are labelled with what is known when they come: agents send the facts of a process at once and its
-//! rows a second later, and facts of processes that ended are kept for rows that are still on their way, so
-//! nothing waits here. A row gets the name of the process that had its pid when it was made. A row whose
-//! process is not known falls back to the listener or the host of its address. The rules are in [`tags`]; all
-//! logic is pure, this file performs it.
+//! Rows are labeled with whatever is known on arrival, and never wait. This works because agents send a
+//! process's inventory immediately and its rows a second later, and exited processes are kept for rows in
+//! flight. A row is attributed to the process that had its PID at capture time. If the process is unknown,
+//! labeling falls back to the listener or host of the address. The rules are in [`tags`]; the logic is pure,
+//! and this file drives it.
 
 mod addresses;
-mod cells;
+mod columns;
 mod duplicates;
-mod ends;
 mod forwardings;
 mod label;
 mod named_services;
 mod presence;
 mod resources;
 mod shared_map;
+mod sides;
 mod snapshot;
 mod tags;
+pub mod tap;
 #[cfg(test)]
 mod tests;
 pub mod timestamps;
@@ -47,36 +48,35 @@ use tokio::{
 };
 use tracing::{error, warn};
 
-use crate::{
-    batch_stages::{Stage, Underway},
-    dictionary::{self, Dictionary},
-    rows::{Accepted, BatchId, Labelled, Outcome, Report, Rows},
-    supervisor::{Mailbox, Supervisor},
-    tap::Tap,
-    writer,
-};
+use crate::labeler::tap::Tap;
+use crate::metadata::dictionary::{self, Dictionary};
+use crate::runtime::batch_stages::{Stage, StageTracker};
+use crate::runtime::rows::{Accepted, BatchId, Labeled, Outcome, Report, Rows};
+use crate::runtime::supervisor::{Mailbox, Supervisor};
+use crate::writer;
 pub use forwardings::Forwarding;
-pub use label::{Error, Input, Malformed, Names};
+pub use label::{Error, IdResolver, Input, Malformed};
 pub use named_services::NamedServices;
 pub use presence::Presence;
 pub use resources::{ResourceKey, ResourceTags};
 pub use snapshot::{
-    AgentView, HostTags, Known, Listening, PodOf, ProcessTags, SeenServer, Service, Snapshot, Subnet,
+    AgentView, HostTags, HostViews, ListenSocket, PodRef, ProcessTags, SeenServer, ServerAddress, Snapshot,
+    Subnet,
 };
 pub use units::service_of_unit;
 
-/// A snapshot that the controller replaces and labelling reads.
-pub type Published = Arc<ArcSwap<Snapshot>>;
+/// The current snapshot, which the controller replaces and the labeler reads.
+pub type SharedSnapshot = Arc<ArcSwap<Snapshot>>;
 
-/// How long a batch waits for a disk that failed, or for ids.
-const RETRY_AFTER: Duration = Duration::from_millis(250);
+/// Retry interval after a disk error, or while waiting for IDs.
+const RETRY_INTERVAL: Duration = Duration::from_millis(250);
 
-/// A batch that fails by a defect is given up after so many tries: it would fail for ever.
-const TRIES_MAX: usize = 2;
+/// A batch that causes a panic is rejected after this many attempts, since it would fail forever.
+const ATTEMPTS_MAX: usize = 2;
 
 #[derive(Debug, Clone)]
 pub struct Config {
-    /// Batches labelled at a time, each on a thread for blocking work.
+    /// Number of batches labeled concurrently, each on a blocking thread.
     pub workers: usize,
     /// Seconds since 1970.
     pub clock: fn() -> u32,
@@ -90,27 +90,27 @@ impl Config {
     }
 }
 
-/// What the labeler did since its start.
+/// Labeler metrics since startup.
 #[derive(Debug, Default)]
 pub struct Counters {
     pub rows: AtomicU64,
     pub batches: AtomicU64,
     pub rejected_rows: AtomicU64,
     pub rejected_batches: AtomicU64,
-    /// Attempts that failed because the dictionary could not use its disk, or had no ids.
+    /// Attempts that failed because the dictionary had a disk error or no free IDs.
     pub retries: AtomicU64,
     /// The part of `rejected_rows` that was refused for its timestamps.
     pub out_of_range: timestamps::Counts,
-    /// What is being labelled.
-    pub underway: Underway,
+    /// The batches being labeled.
+    pub stages: StageTracker,
 }
 
-/// Front door of the labeler; clones share it.
+/// Handle to the labeler. Clones share the same state.
 #[derive(Clone)]
 pub struct Labeler {
     config: Config,
     dictionary: Dictionary,
-    snapshot: Published,
+    snapshot: SharedSnapshot,
     writer: writer::Handle,
     report: Report,
     counters: Arc<Counters>,
@@ -119,11 +119,11 @@ pub struct Labeler {
 }
 
 impl Labeler {
-    /// A labeler that is still to be started.
+    /// Creates a labeler without starting it.
     pub fn new(
         config: Config,
         dictionary: Dictionary,
-        snapshot: Published,
+        snapshot: SharedSnapshot,
         writer: writer::Handle,
         report: Report,
     ) -> Self {
@@ -131,7 +131,8 @@ impl Labeler {
         Self { config, dictionary, snapshot, writer, report, counters, tap, started: Instant::now() }
     }
 
-    /// Labels what comes to `mailbox`. `after_failure` hands on again what it had.
+    /// Starts labeling the batches sent to `mailbox`. `after_failure` replays the batches that a failed actor
+    /// held.
     pub async fn start(
         &self,
         supervisor: &Supervisor,
@@ -141,7 +142,7 @@ impl Labeler {
         supervisor.start_actor("labeler", self.clone(), mailbox, after_failure).await
     }
 
-    /// Where operators watch what passes.
+    /// The tap through which operators watch live rows.
     pub fn tap(&self) -> Arc<Tap> {
         Arc::clone(&self.tap)
     }
@@ -151,7 +152,7 @@ impl Labeler {
     }
 }
 
-/// Batches that are being labelled; they end with the actor.
+/// The labeling tasks in progress, which end with the actor.
 pub struct State {
     jobs: JoinSet<()>,
     slots: Arc<Semaphore>,
@@ -164,7 +165,7 @@ impl Actor for Labeler {
     type Arguments = ();
 
     async fn pre_start(&self, _: ActorRef<Accepted>, (): ()) -> Result<State, ActorProcessingErr> {
-        self.counters.underway.clear();
+        self.counters.stages.clear();
         Ok(State { jobs: JoinSet::new(), slots: Arc::new(Semaphore::new(self.config.workers.max(1))) })
     }
 
@@ -175,14 +176,14 @@ impl Actor for Labeler {
         state: &mut State,
     ) -> Result<(), ActorProcessingErr> {
         let slot = Arc::clone(&state.slots).acquire_owned().await?;
-        // Finished jobs are forgotten, so that the set stays as small as the number of workers.
+        // Reap finished jobs, so that the set stays no larger than the number of workers.
         while state.jobs.try_join_next().is_some() {}
         let labeler = self.clone();
         state.jobs.spawn(async move {
             let id = accepted.id;
-            labeler.counters.underway.enter(id, Stage::Labelling);
-            labeler.perform(accepted).await;
-            labeler.counters.underway.leave(id);
+            labeler.counters.stages.enter(id, Stage::Labeling);
+            labeler.process(accepted).await;
+            labeler.counters.stages.leave(id);
             drop(slot);
         });
         Ok(())
@@ -195,48 +196,57 @@ impl Actor for Labeler {
 }
 
 impl Labeler {
-    /// Labels one batch and hands it on.
-    async fn perform(&self, Accepted { id, batch, uncertain, permit }: Accepted) {
+    /// Labels one batch and forwards it to the writer.
+    async fn process(&self, Accepted { id, batch, maybe_duplicate, permit }: Accepted) {
         let rows = u64::from(batch.rows);
         let batch = Arc::new(batch);
-        let mut defects = 0;
+        let mut panics = 0;
         let reason = loop {
             let (labeler, batch) = (self.clone(), Arc::clone(&batch));
             match spawn_blocking(move || labeler.label(id, &batch)).await {
-                Ok(Ok((labelled, refused))) => {
+                Ok(Ok((labeled, refused))) => {
                     self.counters.out_of_range.add(id.agent_id, refused);
-                    if labelled.is_empty() && refused.rows() > 0 {
+                    if labeled.is_empty() && refused.rows() > 0 {
                         break format!(
                             "{refused}: check the clocks of both hosts; replay old captures with --at now"
                         );
                     }
                     self.counters.rejected_rows.fetch_add(refused.rows(), Ordering::Relaxed);
-                    self.counters.rows.fetch_add(labelled.len() as u64, Ordering::Relaxed);
+                    self.counters.rows.fetch_add(labeled.len() as u64, Ordering::Relaxed);
                     self.counters.batches.fetch_add(1, Ordering::Relaxed);
-                    if self.writer.write(Labelled { id, rows: labelled, uncertain, permit }).await.is_err() {
-                        // Only while the node stops: the log has the batch.
-                        tracing::debug!(agent_id = id.agent_id, seq = id.seq, "the writer took no more");
+                    if self
+                        .writer
+                        .write(Labeled { id, rows: labeled, maybe_duplicate, permit })
+                        .await
+                        .is_err()
+                    {
+                        // Only happens during shutdown; the batch is still in the WAL.
+                        tracing::debug!(
+                            agent_id = id.agent_id,
+                            seq = id.seq,
+                            "the writer is no longer accepting batches"
+                        );
                     }
                     return;
                 }
-                Ok(Err(Error::Names(error))) => {
+                Ok(Err(Error::IdResolver(error))) => {
                     self.counters.retries.fetch_add(1, Ordering::Relaxed);
-                    warn!(error = &error as &dyn std::error::Error, "batch waits for the dictionary");
-                    tokio::time::sleep(RETRY_AFTER).await;
+                    warn!(error = &error as &dyn std::error::Error, "batch is waiting for the dictionary");
+                    tokio::time::sleep(RETRY_INTERVAL).await;
                 }
                 Ok(Err(Error::Malformed(malformed))) => break malformed.to_string(),
                 Err(defect) => {
-                    defects += 1;
-                    error!(%defect, agent_id = id.agent_id, seq = id.seq, "a batch could not be labelled");
-                    if defects >= TRIES_MAX {
-                        break "the node has a defect and cannot label the batch".to_owned();
+                    panics += 1;
+                    error!(%defect, agent_id = id.agent_id, seq = id.seq, "failed to label a batch");
+                    if panics >= ATTEMPTS_MAX {
+                        break "the node failed to label the batch because of an internal error".to_owned();
                     }
                 }
             }
         };
         self.counters.rejected_rows.fetch_add(rows, Ordering::Relaxed);
         self.counters.rejected_batches.fetch_add(1, Ordering::Relaxed);
-        // Before anybody hears of it, so that whoever heard finds the room.
+        // Release the permit before reporting, so that the memory is available to whoever reacts.
         drop(permit);
         (self.report)(Outcome::Rejected(id, reason));
     }
@@ -251,7 +261,7 @@ impl Labeler {
         let rows = Input { snapshot: &snapshot, names: &names, id }.label(batch)?;
         let (rows, refused) = timestamps::in_range(rows, (self.config.clock)(), self.config.future_max);
         if self.tap.is_open() {
-            self.tap.show(id.agent_id, &rows);
+            self.tap.publish(id.agent_id, &rows);
         }
         Ok((rows, refused))
     }

@@ -8,8 +8,8 @@
 //! A few statements at a time are compiled on blocking threads. Results are shaped where the caller runs; the
 //! actor decides which statement runs when.
 
-mod answer;
 pub mod flame;
+mod result;
 #[cfg(test)]
 mod tests;
 pub mod trace;
@@ -31,20 +31,17 @@ use tokio::{
     task::{JoinSet, spawn_blocking},
 };
 
-use crate::{
-    store::{self, Store},
-    supervisor::{Mailbox, Supervisor},
-};
-pub use answer::{Answer, Column};
+use crate::runtime::supervisor::{Mailbox, Supervisor};
+use crate::store::{self, Store};
+pub use result::{Column, QueryResult};
 
-/// Bytes of one result. It is held once as text on its way to the client.
+/// Maximum result size. A result is held in memory once, as text, on its way to the client.
 const RESULT_BYTES_MAX: usize = 64 << 20;
 
-/// Of a result that the engine holds in memory until the query's end; what is beyond goes to a file of the
-/// engine's.
+/// How much of a result ClickHouse buffers in memory until the query ends; the rest spills to a file.
 const RESULT_BUFFER_BYTES: usize = 1 << 20;
 
-/// What the engine is given beyond a query's own time to stop by itself before the call is given up.
+/// Extra time beyond the query timeout for ClickHouse to stop on its own before the call is abandoned.
 const GRACE: Duration = Duration::from_secs(2);
 
 /// Statements that are compiled at a time. Most take under a millisecond, so this only limits the CPU and
@@ -52,59 +49,59 @@ const GRACE: Duration = Duration::from_secs(2);
 const COMPILING_MAX: usize = 2;
 
 pub enum Msg {
-    /// Runs a statement, or lets it wait for its turn.
+    /// Runs a statement, or queues it.
     Run(Query),
-    /// A statement has ended.
-    Ended,
+    /// A statement has finished.
+    Finished,
 }
 
-/// A statement for the store. When nobody waits for the answer any more, it ends.
+/// A statement to run. It is canceled when the result receiver is dropped.
 pub struct Query {
     sql: String,
     settings: Vec<(&'static str, String)>,
     answer: oneshot::Sender<Result<Vec<u8>, Error>>,
 }
 
-/// A store that runs statements which only read.
-pub trait Source: Send + Sync + 'static {
-    /// The body of the engine's answer to `sql`, run with these settings. Dropping the future ends the query.
+/// A backend that runs read-only statements.
+pub trait QueryBackend: Send + Sync + 'static {
+    /// Runs `sql` with these settings and returns the response body. Dropping the future cancels the query.
     fn select(
         &self,
         sql: &str,
         settings: &[(&'static str, String)],
-    ) -> impl Future<Output = Result<Vec<u8>, SourceError>> + Send;
+    ) -> impl Future<Output = Result<Vec<u8>, BackendError>> + Send;
 }
 
-/// Why a store did not answer.
+/// Why the backend returned no result.
 #[derive(Debug, thiserror::Error)]
-pub enum SourceError {
-    /// It cannot be reached now.
-    #[error("the store cannot be reached: {0}")]
+pub enum BackendError {
+    /// The backend is currently unreachable.
+    #[error("ClickHouse is unreachable: {0}")]
     Unavailable(String),
-    /// It answered with an error; `code` is ClickHouse's.
+    /// The backend returned an error; `code` is the ClickHouse error code.
     #[error("{message}")]
     Refused { code: u32, message: String },
     #[error("the result exceeds {0} bytes")]
     TooLarge(usize),
 }
 
-impl Source for Store {
-    async fn select(&self, sql: &str, settings: &[(&'static str, String)]) -> Result<Vec<u8>, SourceError> {
+impl QueryBackend for Store {
+    async fn select(&self, sql: &str, settings: &[(&'static str, String)]) -> Result<Vec<u8>, BackendError> {
         self.query(sql, settings, RESULT_BYTES_MAX).await.map_err(|error| match error {
             store::Error::Transient { code, message } | store::Error::Refused { code, message } => {
-                SourceError::Refused { code, message }
+                BackendError::Refused { code, message }
             }
             store::Error::Setup(message) | store::Error::Unknown(message) => {
-                SourceError::Unavailable(message)
+                BackendError::Unavailable(message)
             }
-            // Only inserts have a guard.
-            store::Error::Fenced(message) => SourceError::Refused { code: 0, message },
-            store::Error::TooLarge(bytes) => SourceError::TooLarge(bytes),
+            // Only inserts can be fenced.
+            store::Error::Fenced(message) => BackendError::Refused { code: 0, message },
+            store::Error::TooLarge(bytes) => BackendError::TooLarge(bytes),
         })
     }
 }
 
-/// Limits of all queries.
+/// Limits that apply to all queries.
 #[derive(Debug, Clone)]
 pub struct Config {
     pub running_max: usize,
@@ -113,29 +110,29 @@ pub struct Config {
     pub memory_bytes: u64,
 }
 
-/// Why there is no answer.
+/// Why a query failed.
 #[derive(Debug, thiserror::Error)]
 pub enum Error {
     #[error(transparent)]
     Refused(#[from] metaflow_query::Error),
-    #[error("too many queries: {running} run and {waiting} wait; try again later")]
+    #[error("too many queries: {running} running and {waiting} queued; try again later")]
     Busy { running: usize, waiting: usize },
-    #[error("the query took longer than {0:?}; narrow its time range")]
+    #[error("the query timed out after {0:?}; narrow its time range")]
     TimedOut(Duration),
-    #[error("the query needs more than the limits allow: {0}; narrow its time range or set a LIMIT")]
+    #[error("the query exceeds a resource limit: {0}; narrow its time range or set a LIMIT")]
     TooLarge(String),
     #[error(
-        "{0:?} is neither a trace id nor a row's id (start_time, agent_id, flow_id, observation_point, \
+        "{0:?} is neither a trace ID nor a row ID (start_time, agent_id, flow_id, observation_point, \
          req_tcp_seq, resp_tcp_seq, request_id, joined by -)"
     )]
-    NoSeed(String),
+    InvalidTraceSeed(String),
     #[error("{0}")]
     Unavailable(String),
-    #[error("the store failed: {0}")]
+    #[error("ClickHouse query failed: {0}")]
     Store(String),
 }
 
-/// Answers statements; clones share the limits.
+/// Handle to the querier. Clones share the same limits.
 pub struct Querier<S> {
     mailbox: Mailbox<Msg>,
     source: Arc<S>,
@@ -144,7 +141,7 @@ pub struct Querier<S> {
     compiling: Arc<Semaphore>,
 }
 
-/// Queries at this moment.
+/// Current query counts.
 #[derive(Debug, Default)]
 struct Load {
     running: AtomicUsize,
@@ -163,7 +160,7 @@ impl<S> Clone for Querier<S> {
     }
 }
 
-impl<S: Source> Querier<S> {
+impl<S: QueryBackend> Querier<S> {
     pub async fn start(supervisor: &Supervisor, source: S, config: Config) -> anyhow::Result<Self> {
         let querier = Self {
             mailbox: Mailbox::default(),
@@ -172,34 +169,39 @@ impl<S: Source> Querier<S> {
             load: Arc::default(),
             compiling: Arc::new(Semaphore::new(COMPILING_MAX)),
         };
-        // Callers hear that their query failed, and ask again.
+        // After a restart, pending callers get an error and retry.
         supervisor.start_actor("querier", querier.clone(), &querier.mailbox, || ()).await?;
         Ok(querier)
     }
 
-    /// For who ends it, or breaks it in a test.
+    /// The actor's mailbox, for stopping it or injecting a failure in tests.
     pub fn mailbox(&self) -> &Mailbox<Msg> {
         &self.mailbox
     }
 
-    /// Queries that run now.
+    /// Number of running queries.
     pub fn running(&self) -> usize {
         self.load.running.load(Relaxed)
     }
 
-    /// Queries that wait for one to end.
+    /// Number of queued queries.
     pub fn waiting(&self) -> usize {
         self.load.waiting.load(Relaxed)
     }
 
-    /// Answers one statement. `now_seconds` is what `now()` means in it.
-    pub async fn answer(&self, sql: &str, database: Option<&str>, now_seconds: u32) -> Result<Answer, Error> {
-        self.answer_request(sql, &Request { database, now_seconds, timezone: None }).await
+    /// Runs one statement. `now_seconds` is the value of `now()` in it.
+    pub async fn answer(
+        &self,
+        sql: &str,
+        database: Option<&str>,
+        now_seconds: u32,
+    ) -> Result<QueryResult, Error> {
+        self.query_with(sql, &Request { database, now_seconds, timezone: None }).await
     }
 
-    /// The same for someone who has a time zone.
-    pub async fn answer_request(&self, sql: &str, request: &Request<'_>) -> Result<Answer, Error> {
-        self.answer_compiled(self.compile(sql, request).await?).await
+    /// Runs one statement with a full request context, including the time zone.
+    pub async fn query_with(&self, sql: &str, request: &Request<'_>) -> Result<QueryResult, Error> {
+        self.query_compiled(self.compile(sql, request).await?).await
     }
 
     async fn compile(&self, sql: &str, request: &Request<'_>) -> Result<Compiled, Error> {
@@ -230,23 +232,23 @@ impl<S: Source> Querier<S> {
         }
     }
 
-    async fn answer_compiled(&self, compiled: Compiled) -> Result<Answer, Error> {
+    async fn query_compiled(&self, compiled: Compiled) -> Result<QueryResult, Error> {
         match compiled {
-            Compiled::Answer { columns, rows, more: None } => Ok(Answer::from_catalogue(columns, &rows)),
-            Compiled::Answer { columns, rows, more: Some((sql, limits)) } => {
-                let answer = Answer::from_catalogue(columns.clone(), &rows);
+            Compiled::Catalog { columns, rows, more: None } => Ok(QueryResult::from_catalog(columns, &rows)),
+            Compiled::Catalog { columns, rows, more: Some((sql, limits)) } => {
+                let answer = QueryResult::from_catalog(columns.clone(), &rows);
                 match self.run(&sql, &limits).await {
-                    Ok(body) => answer.and(Answer::from_store(columns, &body)?),
-                    // What the catalogue says is worth something alone.
+                    Ok(body) => answer.append(QueryResult::from_store(columns, &body)?),
+                    // The catalog's rows are still useful on their own.
                     Err(error) => {
-                        Ok(Answer { notes: vec![format!("attributes are missing: {error}")], ..answer })
+                        Ok(QueryResult { notes: vec![format!("attributes are missing: {error}")], ..answer })
                     }
                 }
             }
             Compiled::Select { sql, columns, limits, notes, regexes } => {
                 self.validate(&regexes, &limits).await?;
                 let body = self.run(&sql, &limits).await?;
-                Ok(Answer { notes, ..Answer::from_store(columns, &body)? })
+                Ok(QueryResult { notes, ..QueryResult::from_store(columns, &body)? })
             }
         }
     }
@@ -256,14 +258,14 @@ impl<S: Source> Querier<S> {
         let settings = self.settings(limits);
         let (answer, answered) = oneshot::channel();
         if !self.mailbox.send(Msg::Run(Query { sql, settings, answer })) {
-            return Err(Error::Unavailable("the node is not ready for queries: ask again".to_owned()));
+            return Err(Error::Unavailable("the node is not ready for queries: try again".to_owned()));
         }
-        // Waiting counts: a caller wants to know after the same time in any case.
+        // The timeout includes queueing time, so the caller's deadline is the same either way.
         match tokio::time::timeout(self.config.timeout + GRACE, answered).await {
             Ok(Ok(result)) => result,
-            Ok(Err(_)) => {
-                Err(Error::Unavailable("the querier failed, see the node's log: ask again".to_owned()))
-            }
+            Ok(Err(_)) => Err(Error::Unavailable(
+                "the querier failed (see the node's log output): try again".to_owned(),
+            )),
             Err(_) => Err(Error::TimedOut(self.config.timeout)),
         }
     }
@@ -279,10 +281,9 @@ impl<S: Source> Querier<S> {
         let mut settings = limits.settings().to_vec();
         settings.extend([
             ("max_result_bytes", RESULT_BYTES_MAX.to_string()),
-            // An error in the middle of a result must not look like a short result.
+            // An error in the middle of a result must not look like a truncated result.
             ("wait_end_of_query", "1".to_owned()),
-            // Without it the engine keeps every result in a file until its end, which a full disk would not
-            // take.
+            // Otherwise ClickHouse buffers every result in a file, which fails on a full disk.
             ("buffer_size", RESULT_BUFFER_BYTES.to_string()),
             ("output_format_json_quote_64bit_integers", "0".to_owned()),
             ("output_format_json_quote_denormals", "0".to_owned()),
@@ -290,19 +291,19 @@ impl<S: Source> Querier<S> {
         settings
     }
 
-    fn explain(&self, error: SourceError) -> Error {
+    fn map_error(&self, error: BackendError) -> Error {
         match error {
-            unavailable @ SourceError::Unavailable(_) => Error::Unavailable(unavailable.to_string()),
-            too_large @ SourceError::TooLarge(_) => Error::TooLarge(too_large.to_string()),
-            SourceError::Refused { code, message } => match code {
+            unavailable @ BackendError::Unavailable(_) => Error::Unavailable(unavailable.to_string()),
+            too_large @ BackendError::TooLarge(_) => Error::TooLarge(too_large.to_string()),
+            BackendError::Refused { code, message } => match code {
                 // TIMEOUT_EXCEEDED, TOO_SLOW.
                 159 | 160 => Error::TimedOut(self.config.timeout),
                 // TOO_MANY_ROWS, TOO_MANY_BYTES, MEMORY_LIMIT_EXCEEDED, TOO_MANY_ROWS_OR_BYTES.
                 158 | 307 | 241 | 396 => Error::TooLarge(message),
                 // TOO_DEEP_SUBQUERIES, TOO_DEEP_AST, TOO_BIG_AST, TOO_DEEP_RECURSION.
                 162 | 167 | 168 | 306 => Error::TooLarge(message),
-                // TOO_MANY_SIMULTANEOUS_QUERIES: of a server that others ask too.
-                // ALL_CONNECTION_TRIES_FAILED: a shard of a ClickHouse cluster is away.
+                // TOO_MANY_SIMULTANEOUS_QUERIES: the server is shared with other clients.
+                // ALL_CONNECTION_TRIES_FAILED: a shard of a ClickHouse cluster is down.
                 202 | 279 => Error::Unavailable(message),
                 _ => Error::Store(message),
             },
@@ -310,27 +311,27 @@ impl<S: Source> Querier<S> {
     }
 }
 
-/// What the running actor holds.
+/// The actor's state.
 #[derive(Default)]
 pub struct State {
     running: usize,
-    /// They end with the actor.
+    /// The running queries, which are aborted with the actor.
     tasks: JoinSet<()>,
     waiting: VecDeque<Query>,
 }
 
-/// Says that a statement has ended, however that came.
-struct Running(ActorRef<Msg>);
+/// Notifies the actor on drop that a statement has finished, for whatever reason.
+struct FinishGuard(ActorRef<Msg>);
 
-impl Drop for Running {
+impl Drop for FinishGuard {
     fn drop(&mut self) {
-        // Without an actor nobody counts.
-        drop(self.0.cast(Msg::Ended));
+        // If the actor is gone, there is no count to update.
+        drop(self.0.cast(Msg::Finished));
     }
 }
 
 #[ractor::async_trait]
-impl<S: Source> Actor for Querier<S> {
+impl<S: QueryBackend> Actor for Querier<S> {
     type Msg = Msg;
     type State = State;
     type Arguments = ();
@@ -347,16 +348,16 @@ impl<S: Source> Actor for Querier<S> {
     ) -> Result<(), ActorProcessingErr> {
         match msg {
             Msg::Run(query) => state.waiting.push_back(query),
-            Msg::Ended => state.running -= 1,
+            Msg::Finished => state.running -= 1,
         }
-        state.go_on(self, &myself);
+        state.dispatch(self, &myself);
         Ok(())
     }
 }
 
 impl State {
-    /// Begins queries whose turn has come, and refuses those for which there is no place.
-    fn go_on<S: Source>(&mut self, querier: &Querier<S>, myself: &ActorRef<Msg>) {
+    /// Starts queued queries while there is capacity, and rejects those that overflow the queue.
+    fn dispatch<S: QueryBackend>(&mut self, querier: &Querier<S>, myself: &ActorRef<Msg>) {
         let Config { running_max, waiting_max, .. } = querier.config;
         while self.tasks.try_join_next().is_some() {}
         self.waiting.retain(|query| !query.answer.is_closed());
@@ -364,16 +365,16 @@ impl State {
             && let Some(query) = self.waiting.pop_front()
         {
             self.running += 1;
-            let (querier, running) = (querier.clone(), Running(myself.clone()));
+            let (querier, running) = (querier.clone(), FinishGuard(myself.clone()));
             self.tasks.spawn(async move {
-                querier.perform(query).await;
+                querier.execute(query).await;
                 drop(running);
             });
         }
         while self.waiting.len() > waiting_max
             && let Some(query) = self.waiting.pop_back()
         {
-            // Whoever asked may be gone: then nobody needs the answer.
+            // Ignore send errors: the caller may have gone away.
             drop(query.answer.send(Err(Error::Busy { running: running_max, waiting: waiting_max })));
         }
         querier.load.running.store(self.running, Relaxed);
@@ -381,11 +382,11 @@ impl State {
     }
 }
 
-impl<S: Source> Querier<S> {
-    async fn perform(&self, Query { sql, settings, mut answer }: Query) {
+impl<S: QueryBackend> Querier<S> {
+    async fn execute(&self, Query { sql, settings, mut answer }: Query) {
         tokio::select! {
             result = self.source.select(&sql, &settings) => {
-                drop(answer.send(result.map_err(|error| self.explain(error))));
+                drop(answer.send(result.map_err(|error| self.map_error(error))));
             }
             () = answer.closed() => {}
         }

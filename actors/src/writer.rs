@@ -1,10 +1,11 @@
-//! Writer: from labelled batches to rows in the store, each exactly once.
+//! The writer: stores labeled batches in ClickHouse, exactly once.
 //!
-//! Role: one batcher a table collects rows into blocks of one partition and inserts them. Input: [`Labelled`]
-//! batches. Output: an [`Outcome`] for each, after all its rows are stored. Bound: a batch holds its memory
-//! permit until then; queues have room for as many batches as the budget lets in. On failure: the same block
-//! is tried again for ever, with growing pauses; when its fate is unknown, the store is asked which batches
-//! it has. Only a block that the store refuses for its content is given up, down to the batch at fault.
+//! Role: one batcher per table collects rows into single-partition blocks and inserts them. Input:
+//! [`Labeled`] batches. Output: an [`Outcome`] for each, once all its rows are stored. Limits: a batch holds
+//! its memory permit until then, and the queues fit as many batches as the budget admits. On failure: a block
+//! is retried indefinitely with backoff; if the outcome is unknown, the writer looks up which batches were
+//! stored. Only a block that ClickHouse rejects for its content is given up, after bisecting it down to the
+//! offending batch.
 
 mod batcher;
 mod block;
@@ -18,33 +19,31 @@ use futures::FutureExt as _;
 use metaflow_schema::{TABLES, Table};
 use tokio::{sync::mpsc, task::JoinHandle};
 
-use crate::{
-    rows::{Labelled, Outcome, Report},
-    store::Store,
-};
+use crate::runtime::rows::{Labeled, Outcome, Report};
+use crate::store::Store;
 use batcher::Batcher;
 pub use block::Block;
 use insert::Inserter;
 pub use metrics::Metrics;
 pub use store_access::StoreAccess;
 
-/// Pauses between two tries.
-const AGAIN_AFTER: Duration = Duration::from_millis(100);
-const AGAIN_AFTER_MAX: Duration = Duration::from_secs(5);
+/// Initial retry backoff.
+const BACKOFF_MIN: Duration = Duration::from_millis(100);
+const BACKOFF_MAX: Duration = Duration::from_secs(5);
 
-/// When a block is full.
+/// Writer configuration, mainly when to flush a block.
 #[derive(Debug, Clone)]
 pub struct Config {
-    /// Rows of one block. A part of this size costs the engine little more to make than a small one.
+    /// Maximum rows per block. A part of this size costs ClickHouse little more to create than a small one.
     pub rows_max: usize,
-    /// Bytes of one block in memory.
+    /// Maximum in-memory size of a block.
     pub bytes_max: usize,
-    /// A row waits no longer for others.
+    /// Maximum time that a row is buffered.
     pub age_max: Duration,
-    /// Batches that may wait for one table; at least as many as the memory budget can let in, or the labeler
-    /// waits.
+    /// Queue capacity per table, in batches. Must be at least what the memory budget admits, or the labeler
+    /// blocks.
     pub queue_max: usize,
-    /// Other nodes insert into the same tables, and may have the same batch in their logs.
+    /// Whether other nodes insert into the same tables and may have the same batch in their WALs.
     pub is_shared: bool,
 }
 
@@ -60,36 +59,36 @@ impl Default for Config {
     }
 }
 
-/// Called before each insert: every dictionary row that the block may use must be stored when it is done.
+/// A hook that runs before each insert. When it completes, every dictionary entry that the block may
+/// reference must be stored.
 pub type BeforeInsert =
     Arc<dyn Fn() -> Pin<Box<dyn Future<Output = Result<(), String>> + Send>> + Send + Sync>;
 
-/// A [`BeforeInsert`] for rows without dictionary ids.
-pub fn nothing_before_insert() -> BeforeInsert {
+/// A no-op [`BeforeInsert`], for rows without dictionary IDs.
+pub fn noop_before_insert() -> BeforeInsert {
     Arc::new(|| Box::pin(std::future::ready(Ok(()))))
 }
 
-/// The batchers of all tables. Dropping it ends them at once; what they held is in the write-ahead log.
+/// The batchers for all tables. Dropping this aborts them; their batches are still in the WAL.
 #[derive(Debug)]
 pub struct Writer {
-    /// None when it stops.
+    /// `None` once stopping.
     handle: Option<Handle>,
     batchers: Vec<JoinHandle<()>>,
 }
 
-/// Takes batches for the writer; clones share it. When all are gone, the batchers store what they have and
-/// end.
+/// Submits batches to the writer. When all clones are dropped, the batchers flush and exit.
 #[derive(Debug, Clone)]
 pub struct Handle {
     /// In the order of [`TABLES`].
-    tables: Arc<[mpsc::Sender<Labelled>]>,
+    tables: Arc<[mpsc::Sender<Labeled>]>,
     metrics: Arc<Metrics>,
 }
 
 impl Writer {
-    /// Ends what a previous run of this node may still be inserting, then starts. Waits for the store for as
-    /// long as it takes. A batcher that fails by a defect begins anew; `after_failure` hands on again what it
-    /// had.
+    /// Kills any inserts left over from this node's previous run, waiting for ClickHouse as long as
+    /// necessary, and then starts. A batcher that panics is restarted, and `after_failure` replays its
+    /// batches.
     pub async fn start(
         store: Store,
         config: Config,
@@ -98,13 +97,13 @@ impl Writer {
         after_failure: impl Fn() + Clone + Send + Sync + 'static,
     ) -> Self {
         let metrics = Arc::new(Metrics::default());
-        end_own_inserts(&store).await;
+        kill_own_inserts(&store).await;
         let mut tables = Vec::with_capacity(TABLES.len());
         let mut batchers = Vec::with_capacity(TABLES.len());
         for (index, table) in TABLES.into_iter().enumerate() {
             let (sender, receiver) = mpsc::channel(config.queue_max);
             tables.push(sender);
-            let work = Work {
+            let work = TableWriter {
                 config: config.clone(),
                 table,
                 index,
@@ -112,16 +111,21 @@ impl Writer {
                 metrics: Arc::clone(&metrics),
                 report: Arc::clone(&report),
             };
-            batchers.push(tokio::spawn(keep(work, store.clone(), receiver, after_failure.clone())));
+            batchers.push(tokio::spawn(supervise_batcher(
+                work,
+                store.clone(),
+                receiver,
+                after_failure.clone(),
+            )));
         }
         Self { handle: Some(Handle { tables: tables.into(), metrics }), batchers }
     }
 
     pub fn handle(&self) -> Handle {
-        self.handle.clone().expect("only stop() takes it, and that takes the writer")
+        self.handle.clone().expect("only stop() takes the handle, and it consumes the writer")
     }
 
-    /// Waits until everything is stored that was handed over; every other handle must be gone.
+    /// Waits until all submitted batches are stored. All other handles must have been dropped.
     pub async fn stop(mut self) {
         self.handle = None;
         for batcher in &mut self.batchers {
@@ -132,24 +136,29 @@ impl Writer {
     }
 }
 
-async fn end_own_inserts(store: &Store) {
-    let mut pause = Pause::default();
+async fn kill_own_inserts(store: &Store) {
+    let mut pause = Backoff::default();
     while let Err(error) = store.kill_own_inserts().await {
-        tracing::warn!(%error, "the writer waits for the store");
+        tracing::warn!(%error, "the writer is waiting for ClickHouse");
         tokio::time::sleep(pause.next()).await;
     }
 }
 
-/// Runs the batcher of a table until its queue ends.
-async fn keep(work: Work, store: Store, mut queue: mpsc::Receiver<Labelled>, after_failure: impl Fn()) {
+/// Runs a table's batcher until its queue closes, restarting it after a panic.
+async fn supervise_batcher(
+    work: TableWriter,
+    store: Store,
+    mut queue: mpsc::Receiver<Labeled>,
+    after_failure: impl Fn(),
+) {
     loop {
         let run = AssertUnwindSafe(work.clone().run(store.clone(), &mut queue));
         let Err(defect) = run.catch_unwind().await else { return };
         let cause = defect.downcast_ref::<String>().map(String::as_str);
         let cause = cause.or_else(|| defect.downcast_ref::<&str>().copied()).unwrap_or("unknown");
-        tracing::error!(table = work.table.name, cause, "a batcher failed and is started again");
-        // What it was inserting must have ended before its batches are looked up in the store.
-        end_own_inserts(&store).await;
+        tracing::error!(table = work.table.name, cause, "a batcher failed, restarting it");
+        // Its inserts must have ended before its batches are looked up in ClickHouse.
+        kill_own_inserts(&store).await;
         after_failure();
     }
 }
@@ -163,46 +172,46 @@ impl Drop for Writer {
 }
 
 impl Handle {
-    /// Hands a batch over. Waits only when the table's queue is full.
-    pub async fn write(&self, labelled: Labelled) -> Result<(), Labelled> {
-        let table = labelled.rows.table();
+    /// Submits a batch. Waits only if the table's queue is full.
+    pub async fn write(&self, labeled: Labeled) -> Result<(), Labeled> {
+        let table = labeled.rows.table();
         let queue = TABLES
             .iter()
             .position(|known| std::ptr::eq(*known, table))
             .and_then(|index| self.tables.get(index));
         match queue {
-            Some(queue) => queue.send(labelled).await.map_err(|error| error.0),
-            None => Err(labelled),
+            Some(queue) => queue.send(labeled).await.map_err(|error| error.0),
+            None => Err(labeled),
         }
     }
 
-    /// Takes batches of all tables into one queue.
+    /// A handle that sends the batches for all tables to one queue.
     #[cfg(test)]
-    pub(crate) fn to(queue: &mpsc::Sender<Labelled>) -> Self {
+    pub(crate) fn to(queue: &mpsc::Sender<Labeled>) -> Self {
         Self { tables: TABLES.map(|_| queue.clone()).into(), metrics: Arc::default() }
     }
 
-    /// Figures, for who must not keep the handle.
+    /// The metrics, for callers that must not keep the handle alive.
     pub fn metrics(&self) -> &Arc<Metrics> {
         &self.metrics
     }
 }
 
-/// The work of the writer for one table.
+/// The writer's task for one table.
 #[derive(Clone)]
-pub struct Work {
+pub struct TableWriter {
     pub config: Config,
     pub table: &'static Table,
-    /// Of the table, in [`TABLES`].
+    /// The table's index in [`TABLES`].
     pub index: usize,
     pub before_insert: BeforeInsert,
     pub metrics: Arc<Metrics>,
     pub report: Report,
 }
 
-impl Work {
-    /// Takes batches until no more come and all are stored.
-    pub async fn run<S: StoreAccess>(self, store: S, queue: &mut mpsc::Receiver<Labelled>) {
+impl TableWriter {
+    /// Processes batches until the queue closes and all are stored.
+    pub async fn run<S: StoreAccess>(self, store: S, queue: &mut mpsc::Receiver<Labeled>) {
         let Self { config, table, index, before_insert, metrics, report } = self;
         let is_shared = config.is_shared;
         let inserter = Inserter { store, table, before_insert, metrics, index, is_shared };
@@ -210,20 +219,20 @@ impl Work {
     }
 }
 
-/// Pauses that double.
+/// Exponential backoff.
 #[derive(Debug)]
-struct Pause(Duration);
+struct Backoff(Duration);
 
-impl Default for Pause {
+impl Default for Backoff {
     fn default() -> Self {
-        Self(AGAIN_AFTER)
+        Self(BACKOFF_MIN)
     }
 }
 
-impl Pause {
+impl Backoff {
     fn next(&mut self) -> Duration {
         let pause = self.0;
-        self.0 = (self.0 * 2).min(AGAIN_AFTER_MAX);
+        self.0 = (self.0 * 2).min(BACKOFF_MAX);
         pause
     }
 
@@ -232,10 +241,10 @@ impl Pause {
     }
 }
 
-/// What became of one batch in one block.
-type Settled = (crate::rows::BatchId, Result<(), String>);
+/// The result for one batch in one block.
+type BatchResult = (crate::runtime::rows::BatchId, Result<(), String>);
 
-fn outcome((id, result): Settled) -> Outcome {
+fn outcome((id, result): BatchResult) -> Outcome {
     match result {
         Ok(()) => Outcome::Committed(id),
         Err(reason) => Outcome::Rejected(id, reason),

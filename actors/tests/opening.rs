@@ -1,22 +1,21 @@
-//! What a batch from outside takes in memory when it is opened, and when its rows are made for the store,
-//! whatever it says: no more than it was admitted with.
+//! Checks that decoding an untrusted batch and building its rows never uses more memory than the batch was
+//! admitted with, whatever it contains.
 //!
-//! A test of its own program, because the allocator that counts is the whole program's.
+//! This is a separate test binary because the counting allocator is global.
 
 use std::sync::{Mutex, MutexGuard, PoisonError};
 
-use metaflow_actors::{
-    ingester,
-    labeler::{Error, Input, Names, Snapshot},
-    rows::BatchId,
-};
+use metaflow_actors::ingester;
+use metaflow_actors::labeler::{Error, IdResolver, Input, Snapshot};
+use metaflow_actors::runtime::rows::BatchId;
 use metaflow_schema::{
     Table,
     enums::Kind,
     tables::{APPLICATION_MAP_1M, L4_FLOW_LOG, L7_FLOW_LOG, NETWORK_MAP_1S},
 };
 use metaflow_wire::{
-    BATCH_ROWS_MAX, Batch, COLUMNS_BYTES_MAX, Columns, MalformedBatch, PROTOCOL_VERSION, open, seal,
+    BATCH_ROWS_MAX, Batch, COLUMNS_BYTES_MAX, Columns, MalformedBatch, PROTOCOL_VERSION, decode_batch,
+    encode_batch,
 };
 use peak_alloc::PeakAlloc;
 use proptest::prelude::*;
@@ -24,18 +23,18 @@ use proptest::prelude::*;
 #[global_allocator]
 static MEMORY: PeakAlloc = PeakAlloc;
 
-/// One at a time, or one test would count what another takes.
-fn alone() -> MutexGuard<'static, ()> {
+/// Serializes the tests, so that one does not count another's allocations.
+fn lock_allocator() -> MutexGuard<'static, ()> {
     static ALONE: Mutex<()> = Mutex::new(());
     ALONE.lock().unwrap_or_else(PoisonError::into_inner)
 }
 
-/// Opens a batch; the answer comes with the most memory that this took.
-fn opened(batch: &Batch) -> (Result<(), MalformedBatch>, usize) {
+/// Decodes a batch. Returns the result and the peak memory used.
+fn measure_decode(batch: &Batch) -> (Result<(), MalformedBatch>, usize) {
     let before = MEMORY.current_usage();
     MEMORY.reset_peak_usage();
-    let table = Table::of_number(batch.table).expect("a table of the catalogue");
-    let result = open(batch, table.message, &table.fields());
+    let table = Table::from_number(batch.table).expect("a table of the catalogue");
+    let result = decode_batch(batch, table.message, &table.fields());
     let peak = MEMORY.peak_usage().saturating_sub(before);
     (result.map(drop), peak)
 }
@@ -48,7 +47,7 @@ fn varint(mut value: usize, out: &mut Vec<u8>) {
     out.push(value as u8);
 }
 
-/// A field that holds bytes.
+/// Encodes a length-delimited protobuf field.
 fn field(number: usize, content: &[u8]) -> Vec<u8> {
     let mut out = Vec::with_capacity(content.len() + 8);
     varint(number << 3 | 2, &mut out);
@@ -70,10 +69,10 @@ fn batch(table: &Table, rows: u32, message: &[u8]) -> Batch {
     }
 }
 
-/// One of each message.
+/// One table for each message type.
 const TABLES: [&Table; 4] = [&L4_FLOW_LOG, &L7_FLOW_LOG, &NETWORK_MAP_1S, &APPLICATION_MAP_1M];
 
-/// A part of a message that is larger in memory than on the wire.
+/// A message fragment that is larger in memory than on the wire.
 #[derive(Debug, Clone)]
 enum Bomb {
     Strings {
@@ -84,13 +83,14 @@ enum Bomb {
         count: usize,
         bytes: usize,
     },
-    /// Numbers of one byte in a column of the rows, of their ends or of whatever else has this number.
+    /// One-byte integers in a packed column, either of the rows or of the nested message with this field
+    /// number.
     Packed {
         nested: Option<usize>,
         column: usize,
         cells: usize,
     },
-    /// The same, each as a field of its own.
+    /// Like `Packed`, but each integer is a separate field.
     Single {
         nested: Option<usize>,
         column: usize,
@@ -149,7 +149,7 @@ proptest! {
         table in 0..TABLES.len(),
         rows in prop_oneof![Just(0_u32), Just(1), 2..5_000_u32, Just(BATCH_ROWS_MAX)],
     ) {
-        let _alone = alone();
+        let _alone = lock_allocator();
         let table = TABLES[table];
         let mut message = Vec::new();
         for bomb in &bombs {
@@ -157,49 +157,47 @@ proptest! {
         }
         message.truncate(COLUMNS_BYTES_MAX);
         let batch = batch(table, rows, &message);
-        let (result, peak) = opened(&batch);
-        // What the library that decompresses takes for itself is not the batch's.
-        let admitted = ingester::cost(&batch) + DECOMPRESSOR;
+        let (result, peak) = measure_decode(&batch);
+        // The decompressor's own memory is not charged to the batch.
+        let admitted = ingester::cost(&batch) + DECOMPRESSOR_BYTES;
         prop_assert!(peak <= admitted, "{peak} bytes, {admitted} are admitted: {result:?}");
     }
 }
 
-/// The state of zstd, and the text of an error.
-const DECOMPRESSOR: usize = 256 << 10;
+/// Allowance for zstd's state and an error message.
+const DECOMPRESSOR_BYTES: usize = 256 << 10;
 
 #[test]
-fn sixteen_million_empty_strings_are_refused_before_they_are_made() {
-    let _alone = alone();
+fn millions_of_empty_strings_are_rejected_before_allocation() {
+    let _alone = lock_allocator();
     let message = field(1, b"").repeat(COLUMNS_BYTES_MAX / 2);
     for rows in [1, BATCH_ROWS_MAX] {
-        let (result, peak) = opened(&batch(&L7_FLOW_LOG, rows, &message));
+        let (result, peak) = measure_decode(&batch(&L7_FLOW_LOG, rows, &message));
         let error = result.unwrap_err().to_string();
         assert!(error.contains(&format!("more strings are listed than {rows} rows")), "{error}");
-        assert!(peak < COLUMNS_BYTES_MAX + DECOMPRESSOR, "{peak} bytes");
+        assert!(peak < COLUMNS_BYTES_MAX + DECOMPRESSOR_BYTES, "{peak} bytes");
     }
 }
 
 #[test]
 fn a_column_is_no_longer_than_the_batch() {
-    let _alone = alone();
+    let _alone = lock_allocator();
     let ends = |cells: usize| field(1, &field(2, &vec![1; cells]));
-    for (rows, expected) in
-        [(3, None), (2, Some("the column of field 258 has more cells than the batch has rows, which are 2"))]
-    {
+    for (rows, expected) in [(3, None), (2, Some("field 258 has more values than the batch's 2 rows"))] {
         for table in TABLES {
-            let result = opened(&batch(table, rows, &field(table.message.into(), &ends(3)))).0;
+            let result = measure_decode(&batch(table, rows, &field(table.message.into(), &ends(3)))).0;
             assert_eq!(result.err().map(|error| error.to_string()).as_deref(), expected, "{}", table.name);
         }
     }
-    // In pieces.
+    // A column split across several fields.
     let pieces = field(4, &field(2, &[1, 1])).repeat(2);
-    opened(&batch(&L7_FLOW_LOG, 4, &pieces)).0.unwrap();
-    opened(&batch(&L7_FLOW_LOG, 3, &pieces)).0.unwrap_err();
+    measure_decode(&batch(&L7_FLOW_LOG, 4, &pieces)).0.unwrap();
+    measure_decode(&batch(&L7_FLOW_LOG, 3, &pieces)).0.unwrap_err();
 }
 
 #[test]
-fn a_batch_whose_every_text_and_address_is_another_is_opened() {
-    let _alone = alone();
+fn batch_with_all_distinct_strings_and_addresses_is_decoded() {
+    let _alone = lock_allocator();
     let rows = 2_000;
     let texts = |column: u32| (0..rows).map(|row| u64::from(1 + column * rows + row)).collect();
     let columns = Columns {
@@ -212,16 +210,16 @@ fn a_batch_whose_every_text_and_address_is_another_is_opened() {
             ("http_proxy_client", texts(14)),
         ]),
     };
-    let batch = seal(1, 1, L7_FLOW_LOG.number, rows, &columns);
-    let (result, peak) = opened(&batch);
+    let batch = encode_batch(1, 1, L7_FLOW_LOG.number, rows, &columns);
+    let (result, peak) = measure_decode(&batch);
     result.unwrap();
-    assert!(peak <= ingester::cost(&batch) + DECOMPRESSOR, "{peak} of {}", ingester::cost(&batch));
+    assert!(peak <= ingester::cost(&batch) + DECOMPRESSOR_BYTES, "{peak} of {}", ingester::cost(&batch));
 }
 
-/// Gives every name one id.
+/// Assigns the same ID to every tag value.
 struct OneId;
 
-impl Names for OneId {
+impl IdResolver for OneId {
     type Error = std::convert::Infallible;
 
     fn ids(&self, wanted: &[(Kind, &str)]) -> Result<Vec<u32>, Self::Error> {
@@ -233,9 +231,8 @@ impl Names for OneId {
     }
 }
 
-/// Makes rows of a batch and encodes them for the store; the answer comes with the most memory that this
-/// took.
-fn encoded(batch: &Batch) -> (Result<usize, String>, usize) {
+/// Labels a batch and encodes it for ClickHouse. Returns the result and the peak memory used.
+fn measure_encode(batch: &Batch) -> (Result<usize, String>, usize) {
     let before = MEMORY.current_usage();
     MEMORY.reset_peak_usage();
     let input = Input { snapshot: &Snapshot::default(), names: &OneId, id: BatchId { agent_id: 1, seq: 1 } };
@@ -246,8 +243,8 @@ fn encoded(batch: &Batch) -> (Result<usize, String>, usize) {
     (result, MEMORY.peak_usage().saturating_sub(before))
 }
 
-/// Requests that share one text in some of their columns.
-fn sharing(rows: u32, text_bytes: usize, columns: usize) -> Batch {
+/// A batch of requests that share one string across several columns.
+fn batch_with_shared_string(rows: u32, text_bytes: usize, columns: usize) -> Batch {
     let texts = |column: usize| if column < columns { vec![1; rows as usize] } else { vec![] };
     let message = Columns {
         strings: vec![String::new(), "x".repeat(text_bytes)],
@@ -262,7 +259,7 @@ fn sharing(rows: u32, text_bytes: usize, columns: usize) -> Batch {
         ]),
         ..Columns::default()
     };
-    seal(1, 1, L7_FLOW_LOG.number, rows, &message)
+    encode_batch(1, 1, L7_FLOW_LOG.number, rows, &message)
 }
 
 proptest! {
@@ -274,23 +271,23 @@ proptest! {
         text_bytes in prop_oneof![0..20_usize, 200..800_usize, 10_000..200_000_usize],
         columns in 0..7_usize,
     ) {
-        let _alone = alone();
-        let batch = sharing(rows, text_bytes, columns);
-        let (result, peak) = encoded(&batch);
-        let admitted = ingester::cost(&batch) + DECOMPRESSOR;
+        let _alone = lock_allocator();
+        let batch = batch_with_shared_string(rows, text_bytes, columns);
+        let (result, peak) = measure_encode(&batch);
+        let admitted = ingester::cost(&batch) + DECOMPRESSOR_BYTES;
         prop_assert!(peak <= admitted, "{peak} bytes, {admitted} are admitted: {result:?}");
     }
 }
 
 #[test]
-fn texts_that_rows_share_are_no_way_around_the_limit() {
-    let _alone = alone();
-    // As an agent makes them: a statement of 400 bytes in each of 8,192 rows.
-    encoded(&sharing(8_192, 400, 1)).0.unwrap();
-    // Half a kilobyte on the wire, sixteen megabytes in the store.
-    let batch = sharing(1_000, 16 << 10, 1);
+fn shared_strings_cannot_bypass_the_limit() {
+    let _alone = lock_allocator();
+    // Typical agent output: a 400-byte statement in each of 8,192 rows.
+    measure_encode(&batch_with_shared_string(8_192, 400, 1)).0.unwrap();
+    // Half a kilobyte on the wire, but 16 MB when encoded for ClickHouse.
+    let batch = batch_with_shared_string(1_000, 16 << 10, 1);
     assert!(batch.payload.len() < 512, "{}", batch.payload.len());
-    let (result, peak) = encoded(&batch);
+    let (result, peak) = measure_encode(&batch);
     let error = result.unwrap_err();
     assert!(error.contains("request_resource") && error.contains("the limit of "), "{error}");
     assert!(peak < 4 << 20, "{peak} bytes");

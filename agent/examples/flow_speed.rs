@@ -4,9 +4,9 @@
 //! cargo run --release --example flow_speed [FILE.pcap ...]
 //! ```
 //!
-//! Uses generated loads (many HTTP connections, and a SYN flood) and any capture files that are given. Each
-//! load runs through decoding alone, then with the flow table, then with sessions. The results are cumulative
-//! nanoseconds per packet.
+//! Uses generated workloads (many HTTP connections, and a SYN flood) and any capture files given as
+//! arguments. Each workload runs with decoding only, then with the flow table, then with sessions. The
+//! results are cumulative nanoseconds per packet.
 #![expect(clippy::print_stdout, reason = "prints its result")]
 
 use std::path::Path;
@@ -14,14 +14,14 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use anyhow::Context;
-use metaflow_agent::capture::{FileSource, Progress, Replay, Source};
-use metaflow_agent::flow::{Config, FlowTable, Output};
-use metaflow_agent::packet::{Frame, LinkType, decode};
+use metaflow_agent::network::capture::{FileSource, Progress, Replay, Source};
+use metaflow_agent::network::flow::{Config, FlowTable, Output};
+use metaflow_agent::network::packet::{Frame, LinkType, decode};
 
-/// CPU time of one measurement, long enough for the clock's resolution not to matter.
+/// CPU time per measurement, long enough that clock resolution does not matter.
 const MEASURE_NS: u64 = 1_000_000_000;
 
-/// Requests on each connection.
+/// Requests per connection.
 const REQUESTS: u32 = 10;
 
 const REQUEST: &[u8] =
@@ -36,7 +36,7 @@ const SYN: u8 = 0x02;
 const ACK: u8 = 0x10;
 
 /// A frame that owns its bytes.
-struct Owned {
+struct OwnedFrame {
     timestamp: u64,
     link: LinkType,
     data: Vec<u8>,
@@ -61,11 +61,11 @@ fn main() -> anyhow::Result<()> {
     Ok(())
 }
 
-fn report(name: &str, frames: &[Owned]) -> anyhow::Result<()> {
+fn report(name: &str, frames: &[OwnedFrame]) -> anyhow::Result<()> {
     anyhow::ensure!(!frames.is_empty(), "no packets in {name}");
     let last = frames.iter().map(|frame| frame.timestamp).max().unwrap_or(0);
     let first = frames.iter().map(|frame| frame.timestamp).min().unwrap_or(0);
-    // Each round is moved by whole minutes after the one before, so that time never steps back.
+    // Shift each round by whole minutes, so that time never goes backward.
     let round_us = ((last - first) / 60_000_000 + 1) * 60_000_000;
     let decoding = measure(frames, round_us, &mut |frame| {
         std::hint::black_box(decode(frame).is_ok());
@@ -91,11 +91,11 @@ fn report(name: &str, frames: &[Owned]) -> anyhow::Result<()> {
 }
 
 /// Nanoseconds of CPU time per frame.
-fn measure(frames: &[Owned], round_us: u64, each: &mut dyn FnMut(&Frame<'_>)) -> anyhow::Result<u64> {
+fn measure(frames: &[OwnedFrame], round_us: u64, each: &mut dyn FnMut(&Frame<'_>)) -> anyhow::Result<u64> {
     let mut round = |number: u64| {
-        for Owned { timestamp, link, data, wire_length } in frames {
+        for OwnedFrame { timestamp, link, data, wire_length } in frames {
             let timestamp = timestamp + number * round_us;
-            // With another interface index the packets are new flows, so each round does all the work.
+            // A different interface index makes the packets new flows, so each round does the full work.
             let interface_index = number as u32;
             each(&Frame {
                 timestamp,
@@ -107,7 +107,7 @@ fn measure(frames: &[Owned], round_us: u64, each: &mut dyn FnMut(&Frame<'_>)) ->
             });
         }
     };
-    // Reading the clock takes microseconds, so it is read only between many frames.
+    // Reading the clock takes microseconds, so do it only after many frames.
     let rounds_between = (100_000 / frames.len() as u64).max(1);
     round(0);
     let start = cpu_ns()?;
@@ -133,19 +133,19 @@ fn cpu_ns() -> anyhow::Result<u64> {
         .context("no CPU time in /proc/thread-self/schedstat")
 }
 
-fn load(path: &Path) -> anyhow::Result<Vec<Owned>> {
+fn load(path: &Path) -> anyhow::Result<Vec<OwnedFrame>> {
     let mut frames = Vec::new();
     let mut source = FileSource::open(path, Replay::default())?;
     let mut each = |frame: &Frame<'_>| {
         let Frame { timestamp, interface_index: _, link, vlan: _, data, wire_length } = *frame;
-        frames.push(Owned { timestamp, link, data: data.to_vec(), wire_length });
+        frames.push(OwnedFrame { timestamp, link, data: data.to_vec(), wire_length });
     };
     while source.poll(Duration::ZERO, &mut each)? != Progress::End {}
     Ok(frames)
 }
 
-/// A number of connections whose packets interleave, as on a busy server.
-fn http_load(connections: u32) -> Vec<Owned> {
+/// HTTP connections with interleaved packets, as on a busy server.
+fn http_load(connections: u32) -> Vec<OwnedFrame> {
     let mut frames = Vec::new();
     let mut time = 1_700_000_040_000_000;
     let mut step = |flags: u8, up: bool, seq: u32, ack: u32, payload: &[u8]| {
@@ -153,7 +153,7 @@ fn http_load(connections: u32) -> Vec<Owned> {
             time += 2;
             let data = frame_bytes(connection, up, seq, ack, flags, payload);
             let wire_length = data.len() as u32;
-            frames.push(Owned { timestamp: time, link: LinkType::Ethernet, data, wire_length });
+            frames.push(OwnedFrame { timestamp: time, link: LinkType::Ethernet, data, wire_length });
         }
     };
     let (mut client, mut server) = (1_000, 5_000);
@@ -174,11 +174,11 @@ fn http_load(connections: u32) -> Vec<Owned> {
 }
 
 /// Unanswered SYN packets from many sources, which keep the table full.
-fn syn_flood(sources: u32) -> Vec<Owned> {
+fn syn_flood(sources: u32) -> Vec<OwnedFrame> {
     let syn = |source: u32| {
         let data = frame_bytes(source, true, 1_000, 0, SYN, &[]);
         let wire_length = data.len() as u32;
-        Owned {
+        OwnedFrame {
             timestamp: 1_700_000_040_000_000 + u64::from(source),
             link: LinkType::Ethernet,
             data,

@@ -1,23 +1,23 @@
-//! Benchmark: nanoseconds per request (with its response) for each protocol. It measures
+//! Benchmark: nanoseconds per request and response for each protocol. It measures
 //!
-//! * the parser alone, for which there is a target time;
-//! * the parser with pairing of requests and responses, as in the agent.
+//! * the parser alone, which has a target time;
+//! * the parser plus request/response pairing, as in the agent.
 //!
-//! Give the name of a protocol to measure only that one. The conversations are generated here, so that only
-//! the parsers are measured. The best of several rounds counts, because other programs can disturb a round.
+//! Pass a protocol name to measure only that one. The traffic is generated here, so that only the parsers are
+//! measured. The best of several rounds is reported, because other programs can disturb a round.
 
 use std::io::Write;
 use std::sync::Arc;
 use std::time::Instant;
 
 use metaflow_agent::protocol::parser_only::ParserOnly;
-use metaflow_agent::session::{Config, Conversation, Direction, Segment, Transport};
+use metaflow_agent::session::{Config, ConnectionParser, Direction, Segment, Transport};
 use metaflow_schema::enums::L7Protocol;
 
 const ROUNDS: usize = 500;
 const REQUESTS: u32 = 500;
 /// Target for the HTTP/1 parser alone, in nanoseconds per request.
-const MARK: u128 = 500;
+const TARGET_NS: u128 = 500;
 
 const HTTP_REQUEST: &[u8] =
     b"GET /api/v1/users/42/orders?page=2&size=50 HTTP/1.1\r\nHost: shop.example.com\r\n\
@@ -28,8 +28,8 @@ const HTTP_RESPONSE: &[u8] =
     b"HTTP/1.1 200 OK\r\nServer: nginx/1.24.0\r\nDate: Sun, 22 Nov 2026 14:00:00 GMT\r\n\
 Content-Type: application/json\r\nContent-Length: 32\r\nConnection: keep-alive\r\n\r\n\
 {\"orders\":[1,2,3,4,5,6,7,8,9,0]}";
-/// A request as browsers and proxies repeat it: most fields are indexes into the (static) header table, some
-/// are literals. Each round repeats it with the same stream number, which the parser treats as a new stream.
+/// A request as browsers and proxies repeat it: most fields are indexes into the static header table, and
+/// some are literals. Each round reuses the stream ID, which the parser treats as a new stream.
 const HTTP2_REQUEST: &[u8] = b"\0\0\x4a\x01\x05\0\0\0\x01\x82\x86\x04\x20/api/v1/users/42/orders?page=two\
 \x01\x10shop.example.com\x0f\x2b\x0bMozilla/5.0\x0f\x04\x03*/*";
 const HTTP2_RESPONSE: &[u8] = b"\0\0\x07\x01\x04\0\0\0\x01\x88\x0f\x10\x03a/b\0\0\x20\0\x01\0\0\0\x01\
@@ -44,7 +44,7 @@ const REDIS_RESPONSE: &[u8] = b"$11\r\nhello world\r\n";
 const MYSQL_STATEMENT: &[u8] = b"\x03select id, name from users where id = 42 and kind = 'ab'";
 const MYSQL_COLUMN: &[u8] = b"\x03def\0\0\0\x01?\0\x0c\x3f\0\0\0\0\0\xfd\x80\0\0\0\0";
 const MYSQL_MARKER: &[u8] = b"\xfe\0\0\x02\0";
-/// A prepared statement's execution, as drivers send it.
+/// Execution of a prepared statement, as drivers send it.
 const POSTGRESQL_REQUEST: &[u8] = b"P\0\0\0\x3a\0select id, name from users where id = $1 and k = 1\0\0\0\
 B\0\0\0\x12\0\0\0\0\0\x01\0\0\0\x0242\0\0E\0\0\0\x09\0\0\0\0\0S\0\0\0\x04";
 const POSTGRESQL_RESPONSE: &[u8] =
@@ -82,7 +82,7 @@ fn cases() -> [Case; 7] {
     ]
 }
 
-/// Encodes packets with their lengths and sequence numbers.
+/// Encodes MySQL packets with their lengths and sequence numbers.
 fn mysql(first: u8, bodies: &[&[u8]]) -> Vec<u8> {
     let packet = |(sequence, body): (u8, &&[u8])| [&[body.len() as u8, 0, 0, sequence][..], body].concat();
     (first..).zip(bodies).flat_map(packet).collect()
@@ -98,7 +98,7 @@ fn main() -> std::io::Result<()> {
         let paired = best(|| pair(case, &config));
         writeln!(out, "{:<12}   {alone:>12}   {paired:>12}", case.name)?;
     }
-    writeln!(out, "mark: HTTP/1 {MARK}, parser alone")
+    writeln!(out, "target: HTTP/1 {TARGET_NS}, parser alone")
 }
 
 fn best(round: impl Fn() -> u128) -> u128 {
@@ -118,8 +118,8 @@ fn parse(case: &Case, config: &Arc<Config>) -> u128 {
 
 /// Nanoseconds per request from bytes to sessions.
 fn pair(case: &Case, config: &Arc<Config>) -> u128 {
-    let mut conversation = Conversation::new(case.transport, case.port, config);
-    // Sessions are removed as they come, as the flow table does it.
+    let mut conversation = ConnectionParser::new(case.transport, case.port, config);
+    // Drain sessions as they are produced, as the flow table does.
     let mut sessions = Vec::with_capacity(4);
     let mut paired = 0;
     let nanoseconds = round(case, |segment| {
@@ -131,7 +131,7 @@ fn pair(case: &Case, config: &Arc<Config>) -> u128 {
     nanoseconds
 }
 
-/// Nanoseconds that `take` needs for a request and its response.
+/// Nanoseconds that `take` spends on one request and its response.
 fn round(case: &Case, mut take: impl FnMut(&Segment<'_>)) -> u128 {
     let segment = |timestamp, direction, payload: &[u8], tcp_seq, take: &mut dyn FnMut(&Segment<'_>)| {
         let payload_length = payload.len() as u32;
@@ -140,9 +140,10 @@ fn round(case: &Case, mut take: impl FnMut(&Segment<'_>)) -> u128 {
     let start = Instant::now();
     for request in 0..REQUESTS {
         let time = u64::from(request) * 10;
-        let (asked, answered) = (request * case.request.len() as u32, request * case.response.len() as u32);
-        segment(time, Direction::ToServer, &case.request, asked, &mut take);
-        segment(time + 5, Direction::ToClient, &case.response, answered, &mut take);
+        let (request_seq, response_seq) =
+            (request * case.request.len() as u32, request * case.response.len() as u32);
+        segment(time, Direction::ToServer, &case.request, request_seq, &mut take);
+        segment(time + 5, Direction::ToClient, &case.response, response_seq, &mut take);
     }
     start.elapsed().as_nanos() / u128::from(REQUESTS)
 }

@@ -1,13 +1,13 @@
-//! Benchmark: what profiling and host events cost. It prints the time per run of the kernel's programs, and
-//! the CPU time of the agent's side, in percent of one CPU.
+//! Benchmark: the overhead of profiling and host events. Prints the time per run of each eBPF program, and
+//! the agent's CPU usage as a percentage of one CPU.
 //!
-//! The load is heavier than real work: a shell keeps each CPU busy, and two programs connected by a pipe
-//! switch between threads as fast as possible. It needs root. Run it with `./dev bench profile_speed`.
+//! The load is heavier than real workloads: a shell keeps each CPU busy, and two programs connected by a pipe
+//! context-switch as fast as possible. Requires root. Run it with `./dev bench profile_speed`.
 
 #![allow(
     clippy::unwrap_used,
     clippy::print_stdout,
-    reason = "a benchmark prints, and ends where it cannot go on"
+    reason = "a benchmark prints its results and panics on errors"
 )]
 
 use std::{
@@ -15,20 +15,16 @@ use std::{
     time::{Duration, Instant},
 };
 
-use metaflow_agent::{
-    clock,
-    events::host::{self, Event},
-    incidents::Incidents,
-    probes::{
-        host::{EventSettings, HostProbes, ProfileSettings},
-        program_costs,
-    },
-    profile::{Profile, Symbols},
-};
+use metaflow_agent::clock;
+use metaflow_agent::ebpf::events::host::{self, Event};
+use metaflow_agent::ebpf::host_events::HostEventRows;
+use metaflow_agent::ebpf::loader::host::{EventSettings, HostProbes, ProfileSettings};
+use metaflow_agent::ebpf::loader::program_costs;
+use metaflow_agent::profiling::{Profile, Symbols};
 
 const SECONDS: u64 = 15;
 const FREQUENCY: u32 = 99;
-const STATISTICS: &str = "/proc/sys/kernel/bpf_stats_enabled";
+const BPF_STATS_SYSCTL: &str = "/proc/sys/kernel/bpf_stats_enabled";
 
 struct Load(Vec<Child>);
 
@@ -55,7 +51,7 @@ impl Drop for Load {
 }
 
 /// CPU time of this process.
-fn own_time() -> Duration {
+fn process_cpu_time() -> Duration {
     let time = rustix::time::clock_gettime(rustix::time::ClockId::ProcessCPUTime);
     Duration::new(time.tv_sec.unsigned_abs(), u32::try_from(time.tv_nsec).unwrap())
 }
@@ -64,11 +60,11 @@ fn measure(name: &str, profile: Option<ProfileSettings>, events: Option<EventSet
     let mut sampled = profile.map(|settings| HostProbes::profile(&settings).0.unwrap());
     let mut watched = events.map(|settings| HostProbes::events(&settings).0.unwrap());
     if let Some(probes) = &mut sampled {
-        probes.set_odds(u32::MAX / 100);
+        probes.set_off_cpu_rate(u32::MAX / 100);
     }
     let (mut sums, mut symbols, mut incidents) =
-        (Profile::new(FREQUENCY), Symbols::default(), Incidents::default());
-    let (started, own) = (Instant::now(), own_time());
+        (Profile::new(FREQUENCY), Symbols::default(), HostEventRows::default());
+    let (started, own) = (Instant::now(), process_cpu_time());
     let (mut samples, mut rows) = (0, 0);
     while started.elapsed().as_secs() < SECONDS {
         symbols.tick(u64::try_from(started.elapsed().as_millis()).unwrap());
@@ -77,7 +73,7 @@ fn measure(name: &str, profile: Option<ProfileSettings>, events: Option<EventSet
                 Event::Stack(stack) => sums.stack(stack, &mut symbols),
                 Event::Wake { time, thread } => sums.wake(thread, time),
                 Event::File(call) => rows += usize::from(incidents.file(call).is_some()),
-                Event::Life(life) => rows += usize::from(incidents.life(life).is_some()),
+                Event::Lifecycle(life) => rows += usize::from(incidents.lifecycle_event(life).is_some()),
             });
         }
         if started.elapsed().as_secs() % 5 == 4 {
@@ -88,7 +84,7 @@ fn measure(name: &str, profile: Option<ProfileSettings>, events: Option<EventSet
     let percent = |time: f64| 100.0 * time / started.elapsed().as_secs_f64();
     println!(
         "{name}: {samples} records, {rows} rows; agent {:.2} % of a CPU",
-        percent((own_time() - own).as_secs_f64())
+        percent((process_cpu_time() - own).as_secs_f64())
     );
     for cost in
         program_costs().into_iter().filter(|cost| programs.contains(&cost.name.as_str()) && cost.runs > 0)
@@ -100,15 +96,15 @@ fn measure(name: &str, profile: Option<ProfileSettings>, events: Option<EventSet
 }
 
 fn main() {
-    std::fs::write(STATISTICS, "1").unwrap();
+    std::fs::write(BPF_STATS_SYSCTL, "1").unwrap();
     let load = Load::start();
     let profile =
         |on_cpu, off_cpu| ProfileSettings { on_cpu, off_cpu, frequency: FREQUENCY, only_listed: false };
     measure("on-cpu", Some(profile(true, false)), None, &["on_cpu"]);
-    measure("off-cpu, one wait of a hundred", Some(profile(false, true)), None, &["off_cpu"]);
+    measure("off-cpu, sampling 1 in 100 waits", Some(profile(false, true)), None, &["off_cpu"]);
     let lives = EventSettings { processes: true, files_from_us: None };
     measure(
-        "lives of processes",
+        "process lifecycle events",
         None,
         Some(lives),
         &["life_start", "life_exec", "life_exit", "life_signal"],
@@ -116,5 +112,5 @@ fn main() {
     let files = EventSettings { processes: false, files_from_us: Some(10_000) };
     measure("slow files", None, Some(files), &["file_enter", "file_exit"]);
     drop(load);
-    std::fs::write(STATISTICS, "0").unwrap();
+    std::fs::write(BPF_STATS_SYSCTL, "0").unwrap();
 }

@@ -1,40 +1,29 @@
-//! The MetaFlow agent: observes the requests and flows of a host and sends them as columns to the nodes.
+//! The MetaFlow agent: observes a host's requests and flows and sends them to the nodes in columnar batches.
 //!
-//! The path of a row, in the order of the modules:
+//! A row passes through the modules in this order:
 //!
 //! ```text
 //! capture -> packet -> flow -> session (protocol/*) -> emit -> spool -> sender
-//!                                        facts ------> Sync ----^      guard watches all
+//!                               host inventory ------> Sync ----^
 //! ```
 //!
-//! `packet`, `flow`, `session`, `protocol` and `emit` are pure code: bytes and times come in, records go out.
+//! The resource limiter monitors all stages. `packet`, `flow`, `session`, `protocol` and `aggregate` do no
+//! I/O: they take bytes and timestamps and return records.
 
-pub mod capabilities;
-pub mod capture;
+pub mod aggregate;
 pub mod clock;
-pub mod control;
-pub mod devices;
-pub mod emit;
-pub mod events;
-pub mod facts;
-pub mod flow;
-pub mod guard;
-pub mod heap;
-pub mod incidents;
+pub mod discovery;
+pub mod ebpf;
+pub mod export;
+pub mod host;
 pub mod metrics;
+pub mod network;
 mod observed;
-pub mod packet;
-pub mod pipeline;
-pub mod probes;
-pub mod process;
-pub mod profile;
+pub mod profiling;
 pub mod protocol;
-pub mod scheduling;
-pub mod sender;
+pub mod remote_config;
+pub mod runtime;
 pub mod session;
-pub mod sockets;
-pub mod sources;
-pub mod spool;
 pub mod watchdog;
 
 pub use metaflow_agent_config as config;

@@ -1,17 +1,13 @@
-//! The agent's program: reads the command line, sets up logging, and stops on signals.
+//! The agent binary: parses the command line, sets up logging and handles shutdown signals.
 
 use std::{io::Write as _, path::PathBuf, process::ExitCode, time::Duration};
 
 use anyhow::Context as _;
 use clap::{Args, Parser, Subcommand, ValueEnum};
-use metaflow_agent::{
-    capabilities,
-    config::{Config, Log, LogFormat},
-    heap,
-    process::{self, Replay, Status},
-    scheduling, sources,
-    watchdog::Watchdog,
-};
+use metaflow_agent::config::{Config, Log, LogFormat};
+use metaflow_agent::discovery;
+use metaflow_agent::runtime::{self, Replay, Status, capabilities, heap, scheduling};
+use metaflow_agent::watchdog::Watchdog;
 use metaflow_terminal as terminal;
 use tokio_util::sync::CancellationToken;
 use tracing_subscriber::EnvFilter;
@@ -31,16 +27,16 @@ struct Options {
     /// Configuration file (TOML)
     #[arg(long, global = true, value_name = "FILE")]
     config: Option<PathBuf>,
-    /// Node to send to; may be given several times, the preferred first
+    /// Node to send data to; can be repeated, in order of preference
     #[arg(long, global = true, value_name = "HOST:PORT")]
     server: Vec<String>,
-    /// Directory of the spool
+    /// Spool directory
     #[arg(long, global = true, value_name = "DIR")]
     data_dir: Option<PathBuf>,
-    /// Identity of this agent; by default that of the host
+    /// Machine ID of this agent; defaults to the host's
     #[arg(long, global = true, value_name = "ID")]
     machine_id: Option<String>,
-    /// At the end, print a summary as JSON
+    /// Print a JSON summary on exit
     #[arg(long, global = true)]
     status_json: bool,
 }
@@ -49,13 +45,13 @@ struct Options {
 enum Command {
     /// Capture the traffic of this host (the default)
     Run,
-    /// Replay capture files, and end when everything is stored
+    /// Replay capture files and exit once all data is stored
     Replay(ReplayOptions),
     /// Show which features work on this host
     Capabilities,
-    /// Show the names that a Kubernetes or another source outside of this host has, a line of JSON for each
+    /// List the resources found by Kubernetes and other discovery providers, as JSON lines
     Sources {
-        /// Go on with what changes
+        /// Keep running and print changes
         #[arg(long, short)]
         follow: bool,
     },
@@ -66,29 +62,29 @@ struct ReplayOptions {
     /// Capture files (pcap or pcapng)
     #[arg(required = true, value_name = "FILE")]
     files: Vec<PathBuf>,
-    /// How often to replay the files
+    /// Number of times to replay the files
     #[arg(long = "loop", value_name = "N", default_value_t = 1)]
     times: u32,
     /// Speed as a multiple of the original; by default as fast as possible
     #[arg(long, value_name = "X")]
     pace: Option<f64>,
-    /// Times that the rows get: those of the files, or moved to the present
-    #[arg(long, value_enum, default_value_t = At::Original)]
-    at: At,
-    /// Give up when nothing was stored for this many seconds
+    /// Row timestamps: keep the originals, or shift them to the present
+    #[arg(long, value_enum, default_value_t = ReplayTimestamps::Original)]
+    at: ReplayTimestamps,
+    /// Fail if nothing is stored for this many seconds
     #[arg(long, value_name = "SECONDS", default_value_t = 60)]
     patience: u64,
 }
 
 #[derive(Debug, Clone, Copy, ValueEnum)]
-enum At {
+enum ReplayTimestamps {
     Original,
     Now,
 }
 
 fn main() -> ExitCode {
-    heap::keep_little();
-    scheduling::interrupt_nobody();
+    heap::tune_allocator();
+    scheduling::use_batch_policy();
     // Everything that the agent writes is private to its user.
     rustix::process::umask(rustix::fs::Mode::RWXG | rustix::fs::Mode::RWXO);
     let cli = Cli::parse();
@@ -117,7 +113,7 @@ fn start(cli: Cli) -> anyhow::Result<()> {
     if let Some(Command::Capabilities) = command {
         return capabilities::print(&mut terminal::Stdout, &config);
     }
-    init_log(&config.log)?;
+    init_logging(&config.log)?;
     let data_dir = matches!(command, None | Some(Command::Run)).then(|| config.data_dir.clone());
     let watchdog = Watchdog::start(data_dir).context("failed to start the watchdog")?;
     let runtime = tokio::runtime::Builder::new_multi_thread()
@@ -149,17 +145,17 @@ async fn serve(
                 files,
                 times,
                 pace,
-                at_now: matches!(at, At::Now),
-                patience: Duration::from_secs(patience),
+                at_now: matches!(at, ReplayTimestamps::Now),
+                timeout: Duration::from_secs(patience),
                 data_dir: options.data_dir,
                 machine_id: options.machine_id,
             };
-            process::replay(config, replay, stop).await?
+            runtime::replay(config, replay, stop).await?
         }
         Some(Command::Sources { follow }) => {
             let mut out = terminal::Stdout;
             return tokio::select! {
-                printed = sources::print(&mut out, &config.sources, follow) => printed,
+                printed = discovery::print(&mut out, &config.sources, follow) => printed,
                 () = stop.cancelled() => Ok(()),
             };
         }
@@ -167,7 +163,7 @@ async fn serve(
             if let Some(machine_id) = options.machine_id {
                 config.machine_id = machine_id;
             }
-            (Box::pin(process::run(config, stop)).await?, Ok(()))
+            (Box::pin(runtime::run(config, stop)).await?, Ok(()))
         }
     };
     report(&status, options.status_json)?;
@@ -193,7 +189,7 @@ fn report(status: &Status, as_json: bool) -> anyhow::Result<()> {
     Ok(())
 }
 
-fn init_log(log: &Log) -> anyhow::Result<()> {
+fn init_logging(log: &Log) -> anyhow::Result<()> {
     let filter = match std::env::var("RUST_LOG") {
         Ok(filter) => EnvFilter::try_new(filter).context("RUST_LOG is not a valid log filter")?,
         Err(_) => EnvFilter::try_new(&log.filter).context("log.filter is not a valid log filter")?,

@@ -1,8 +1,8 @@
-//! Finds the requests and responses in the payload of one flow and pairs each request with its response.
+//! Extracts requests and responses from a flow's payload and matches each request with its response.
 //!
-//! A [`Conversation`] belongs to one flow: it recognises the protocol, feeds the protocol's parser, and pairs
-//! the messages that the parser finds. Each pair becomes a [`Session`]. Flows are tracked in `flow`, and
-//! sessions are sent by `emit`.
+//! Each flow has a [`ConnectionParser`], which detects the protocol, feeds its parser and pairs the resulting
+//! messages. Each pair becomes a [`RequestRecord`]. `flow` tracks the flows, and `aggregate` sends the
+//! records.
 
 pub(crate) mod conversation;
 mod detect;
@@ -13,10 +13,10 @@ mod texts;
 
 use metaflow_schema::enums::{L7Protocol, L7Type, ResponseStatus};
 
-pub use conversation::{Conversation, Losses};
-pub(crate) use detect::{Looks, proxy_header};
+pub use conversation::{ConnectionParser, ParseLosses};
+pub(crate) use detect::{DetectionRetry, proxy_header};
 pub use metaflow_agent_config::Session as Config;
-pub use open_request::Ending;
+pub use open_request::ConnectionClose;
 pub use texts::{Text, Texts};
 
 /// Direction of a payload.
@@ -39,7 +39,7 @@ impl Direction {
 pub enum Transport {
     Tcp,
     Udp,
-    /// A stream socket between processes of one host. Protocols treat it as TCP.
+    /// A stream socket between processes on one host. Parsers treat it as TCP.
     Unix,
 }
 
@@ -53,8 +53,8 @@ impl Transport {
         }
     }
 
-    /// The transport as protocol parsers see it: they know only TCP and UDP.
-    pub(crate) const fn of_protocols(self) -> Self {
+    /// The transport as parsers see it: either TCP or UDP.
+    pub(crate) const fn for_parsers(self) -> Self {
         match self {
             Self::Tcp | Self::Unix => Self::Tcp,
             Self::Udp => Self::Udp,
@@ -62,31 +62,32 @@ impl Transport {
     }
 }
 
-/// New payload of a flow, in the order of its stream. Retransmitted bytes were removed by the flow table.
+/// New payload of a flow, in stream order. The flow table has already removed retransmitted bytes.
 #[derive(Debug, Clone, Copy)]
 pub struct Segment<'a> {
-    /// Microseconds since 1970.
+    /// Unix time in microseconds.
     pub timestamp: u64,
     pub direction: Direction,
     /// TCP sequence number of the first byte; 0 for UDP.
     pub tcp_seq: u32,
-    /// What was captured, possibly less than `payload_length`.
+    /// Captured bytes, possibly fewer than `payload_length`.
     pub payload: &'a [u8],
     /// Bytes on the wire.
     pub payload_length: u32,
-    /// Bytes before this segment were not captured, so a parser's state from earlier segments is invalid.
+    /// Whether bytes before this segment were not captured, which invalidates parser state from earlier
+    /// segments.
     pub gap: bool,
-    /// The other side has spoken since the last segment in this direction. Set by the conversation.
+    /// Whether the peer has sent data since the last segment in this direction. Set by `ConnectionParser`.
     pub is_turn: bool,
 }
 
 impl Segment<'_> {
-    /// Whether not all of it was captured.
-    pub(crate) fn is_cut(&self) -> bool {
+    /// Whether the segment was only partially captured.
+    pub(crate) fn is_truncated(&self) -> bool {
         self.payload.len() < self.payload_length as usize
     }
 
-    /// The part before a byte of the payload, and the part from there on.
+    /// Splits the segment at a payload offset.
     pub(crate) fn split_at(&self, at: usize) -> [Self; 2] {
         let (before, rest) = self.payload.split_at(at);
         let length = before.len() as u32;
@@ -102,56 +103,57 @@ impl Segment<'_> {
     }
 }
 
-/// Whether this begins with the head of a TLS record: type, version.
+/// Whether the payload starts with a TLS record header (type and version).
 pub(crate) fn is_tls(payload: &[u8]) -> bool {
     matches!(payload, [0x14..=0x17, 3, 0..=4, ..])
 }
 
-/// Sessions are large, so a pointer is passed on instead.
-pub type SessionBox = Box<Session>;
+/// Request records are large, so they are passed by pointer.
+pub type BoxedRequestRecord = Box<RequestRecord>;
 
-/// One finished request: what becomes a row of `l7_flow_log`.
+/// A completed request, which becomes a row in `l7_flow_log`.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub struct Session {
+pub struct RequestRecord {
     pub protocol: L7Protocol,
     pub l7_type: L7Type,
-    /// Microseconds since 1970: time of the first byte of the request (or of the response when there was no
-    /// request), and of the last byte of the response.
+    /// Unix time in microseconds of the request's first byte (or the response's, if there was no request) and
+    /// of the response's last byte.
     pub start_time: u64,
     pub end_time: u64,
-    /// Microseconds from request to response; none if one of them is missing, or if the client asked the
-    /// server to wait.
+    /// Latency in microseconds. `None` if the request or response is missing, or if the request is a long
+    /// poll or blocking call.
     pub response_duration: Option<u64>,
-    /// The same where the client asked the server to wait, for example for the next job of a queue. Such a
-    /// delay says nothing about how fast the server is.
+    /// Duration in microseconds of a long poll or blocking call, such as waiting for the next job in a queue.
+    /// It does not reflect the server's speed.
     pub waiting_duration: Option<u64>,
-    /// Protocol version as text, e.g. `1.1`.
+    /// Protocol version, such as `1.1`.
     pub version: &'static str,
-    /// Stream id, statement id or DNS transaction id; 0 if the protocol has none.
+    /// Stream ID, statement ID or DNS transaction ID; 0 if the protocol has none.
     pub request_id: u64,
     pub status: ResponseStatus,
-    /// HTTP status, gRPC status, MySQL error number, SQLSTATE (if it is a number), or DNS response code.
+    /// HTTP status, gRPC status, MySQL error number, SQLSTATE (if numeric) or DNS response code.
     pub response_code: i32,
     pub texts: Texts,
-    /// Message sizes on the wire, headers and body: as the protocol states them, otherwise as seen.
+    /// Message sizes on the wire, including headers and body: as declared by the protocol, or else as
+    /// observed.
     pub request_length: u64,
     pub response_length: u64,
     pub captured_request_byte: u32,
     pub captured_response_byte: u32,
     pub req_tcp_seq: u32,
     pub resp_tcp_seq: u32,
-    /// The request still waits for its response. This only says so; what becomes of it is told later.
+    /// Whether this is only a notice that the request is still pending. Its outcome is reported later.
     pub is_pending: bool,
 }
 
-impl Session {
-    /// Whether it is known that the request failed.
+impl RequestRecord {
+    /// Whether the request is known to have failed.
     pub(crate) fn has_failed(&self) -> bool {
         !matches!(self.status, ResponseStatus::Normal | ResponseStatus::Unknown)
     }
 
-    /// The TCP sequence number that identifies the request within its connection, the same in every view of
-    /// it.
+    /// The TCP sequence number that identifies the request within its connection. It is the same at every
+    /// observation point.
     pub(crate) fn sequence(&self) -> u32 {
         if self.req_tcp_seq == 0 { self.resp_tcp_seq } else { self.req_tcp_seq }
     }

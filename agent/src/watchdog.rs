@@ -5,7 +5,7 @@
 //!
 //! * a thread or task panics outside of [`catch_panic`],
 //! * a thread stops making progress (`threads`),
-//! * the agent exceeds `guard.memory_max`, or
+//! * the agent exceeds `limiter.memory_max`, or
 //! * the shutdown after SIGTERM takes too long.
 //!
 //! The reason goes to a file, and the next run reports it to the nodes (`last_failure`). After repeated
@@ -33,7 +33,7 @@ use tokio_util::sync::CancellationToken;
 use self::last_failure::LastFailure;
 pub(crate) use self::panics::{catch_panic, take_caught_panics};
 pub(crate) use self::threads::{ThreadState, beat, idle, watch};
-use crate::guard::{self, Memory};
+use crate::runtime::limiter::{self, Memory};
 
 const CHECK_INTERVAL: Duration = Duration::from_millis(200);
 /// A thread without progress is reported after the first time, and ends the agent after the second. That one
@@ -46,7 +46,7 @@ const SHUTDOWN_TIMEOUT: Duration = Duration::from_secs(15);
 const RECORD_TIMEOUT: Duration = Duration::from_secs(2);
 /// How long a failure of the previous run is reported, and safe mode lasts.
 const PROBATION: Duration = Duration::from_secs(3_600);
-/// The agent needs this much to start, so a lower `guard.memory_max` only sheds load.
+/// The agent needs this much to start, so a lower `limiter.memory_max` only sheds load.
 const MEMORY_LIMIT_MIN: u64 = 128 << 20;
 
 static FAILURE: OnceLock<String> = OnceLock::new();
@@ -122,7 +122,7 @@ pub(crate) fn set_memory_limit(bytes: u64) {
 
 /// Bytes that the agent can allocate before the watchdog ends it.
 pub(crate) fn memory_headroom() -> u64 {
-    headroom(guard::memory(), MEMORY_LIMIT.load(Ordering::Relaxed))
+    headroom(limiter::memory(), MEMORY_LIMIT.load(Ordering::Relaxed))
 }
 
 /// The rings shared with the kernel are as large after a restart as before. They count for at most half of
@@ -169,7 +169,8 @@ impl State {
 
     fn check(&self, stopping_since: Option<Instant>) {
         if memory_headroom() == 0 {
-            let (used, limit) = (guard::memory().resident >> 20, MEMORY_LIMIT.load(Ordering::Relaxed) >> 20);
+            let (used, limit) =
+                (limiter::memory().resident >> 20, MEMORY_LIMIT.load(Ordering::Relaxed) >> 20);
             fail(format!("it used {used} MiB, more than guard.memory_max allows ({limit} MiB)"));
         }
         if stopping_since.is_some_and(|since| since.elapsed() >= SHUTDOWN_TIMEOUT) {

@@ -1,4 +1,5 @@
-//! The whole agent keeps within its limits under real traffic on the loopback interface. Needs CAP_NET_RAW.
+//! Checks that the whole agent stays within its resource limits under real loopback traffic. Needs
+//! CAP_NET_RAW.
 #![expect(clippy::unwrap_used, reason = "a test fails by panicking")]
 
 use std::fs::{self, File};
@@ -10,26 +11,26 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::thread::park_timeout;
 use std::time::{Duration, Instant};
 
-use metaflow_agent::capture::{Error, LiveConfig, LiveSource};
+use metaflow_agent::network::capture::{Error, LiveConfig, LiveSource};
 
-/// Hundredths of one CPU. An agent without traffic needs less than one.
-const CEILING: u32 = 4;
-/// Over how long the CPU time is measured.
-const MEASURED: Duration = Duration::from_secs(3);
-/// How much has to be shed depends on the machine. Each of the three steps takes three looks, a second apart,
-/// and other programs may use the CPUs.
-const PATIENCE: Duration = Duration::from_secs(60);
+/// CPU limit in percent of one CPU. An idle agent uses less than 1 %.
+const CPU_LIMIT_PERCENT: u32 = 4;
+/// Window over which CPU usage is measured.
+const MEASUREMENT_WINDOW: Duration = Duration::from_secs(3);
+/// How much load must be shed depends on the machine. Each of the three steps takes three checks, one second
+/// apart, and other programs may compete for CPU.
+const TEST_TIMEOUT: Duration = Duration::from_secs(60);
 
 struct Agent(Child);
 
 impl Agent {
-    /// Starts an agent without a node, that captures one interface or looks into processes.
+    /// Starts an agent without a node that either captures one interface or uses eBPF.
     fn start(folder: &Path, log: &Path, interface: &str, ebpf: &str) -> Self {
         let config = format!(
             "servers = []\nmachine_id = \"ceilings\"\ndata_dir = {:?}\n[capture]\ninterfaces = \
              [{interface:?}]\n[ebpf]\nenabled = {ebpf:?}\n\
              [profile]\non_cpu = false\n[events]\nprocesses = false\n[guard]\ncpu_percent_max = \
-             {CEILING}\ndisk_free_min = \"1 MiB\"\n",
+             {CPU_LIMIT_PERCENT}\ndisk_free_min = \"1 MiB\"\n",
             folder.join("data")
         );
         let file = folder.join("agent.toml");
@@ -39,7 +40,7 @@ impl Agent {
         Self(command.stderr(File::create(log).unwrap()).spawn().unwrap())
     }
 
-    /// CPU time since the start: fields 14 and 15, counted from the end of the name.
+    /// Total CPU time: fields 14 and 15 of `/proc/PID/stat`, located from the end of the process name.
     fn cpu(&self) -> Duration {
         let stat = fs::read_to_string(format!("/proc/{}/stat", self.0.id())).unwrap();
         let fields = stat.rsplit_once(')').unwrap().1.split_ascii_whitespace();
@@ -55,9 +56,9 @@ impl Drop for Agent {
     }
 }
 
-/// Sends datagrams until `stop`, each to another loopback address. So each is a flow of its own, which costs
-/// far more than another packet of the same flow.
-fn talk(stop: &AtomicBool) {
+/// Sends datagrams until `stop`, each to a different loopback address. That makes each one a new flow, which
+/// costs far more than another packet of an existing flow.
+fn udp_load(stop: &AtomicBool) {
     const FLOWS: u32 = 1 << 14;
     let one = UdpSocket::bind("127.0.0.1:0").unwrap();
     let other = UdpSocket::bind("0.0.0.0:0").unwrap();
@@ -70,7 +71,7 @@ fn talk(stop: &AtomicBool) {
     }
 }
 
-/// Asks a server until `stop`, each time over a new connection.
+/// Sends HTTP requests until `stop`, constantly opening new connections.
 fn ask(stop: &AtomicBool) {
     const REQUEST: &[u8] = b"GET /a HTTP/1.1\r\nHost: lo\r\n\r\n";
     const RESPONSE: &[u8] = b"HTTP/1.1 204 No Content\r\n\r\n";
@@ -90,7 +91,7 @@ fn ask(stop: &AtomicBool) {
 }
 
 #[test]
-fn an_agent_keeps_its_cpu_ceiling_when_the_load_is_in_processes_as_root() {
+fn agent_keeps_its_cpu_limit_under_ebpf_load_as_root() {
     if !rustix::process::geteuid().is_root() {
         eprintln!("skipped: not root");
         return;
@@ -98,11 +99,11 @@ fn an_agent_keeps_its_cpu_ceiling_when_the_load_is_in_processes_as_root() {
     let folder = tempfile::tempdir().unwrap();
     let log = folder.path().join("log");
     // This interface does not exist, so no packets are captured.
-    keeps_below(&Agent::start(folder.path(), &log, "none0", "required"), &log, ask);
+    assert_sheds_load(&Agent::start(folder.path(), &log, "none0", "required"), &log, ask);
 }
 
 #[test]
-fn an_agent_beyond_its_cpu_ceiling_looks_at_less_until_it_is_below() {
+fn agent_sheds_load_until_below_its_cpu_limit() {
     let config = LiveConfig { interfaces: vec!["lo".to_owned()], ..LiveConfig::default() };
     if let Err(Error::Socket { source, .. }) = LiveSource::open(config)
         && source.kind() == std::io::ErrorKind::PermissionDenied
@@ -112,22 +113,22 @@ fn an_agent_beyond_its_cpu_ceiling_looks_at_less_until_it_is_below() {
     }
     let folder = tempfile::tempdir().unwrap();
     let log = folder.path().join("log");
-    keeps_below(&Agent::start(folder.path(), &log, "lo", "off"), &log, talk);
+    assert_sheds_load(&Agent::start(folder.path(), &log, "lo", "off"), &log, udp_load);
 }
 
-/// Puts a load on the agent, and waits until it is below its ceiling because it looks at less.
-fn keeps_below(agent: &Agent, log: &Path, load: fn(&AtomicBool)) {
+/// Applies a load and waits until the agent has shed enough to stay below its CPU limit.
+fn assert_sheds_load(agent: &Agent, log: &Path, load: fn(&AtomicBool)) {
     let stop = AtomicBool::new(false);
     std::thread::scope(|scope| {
         scope.spawn(|| load(&stop));
         let begun = Instant::now();
-        let has_shed = || fs::read_to_string(log).unwrap().contains("looks at less");
-        let ceiling = f64::from(CEILING) / 100.0;
+        let has_shed = || fs::read_to_string(log).unwrap().contains("agent is shedding load");
+        let ceiling = f64::from(CPU_LIMIT_PERCENT) / 100.0;
         let mut used = f64::MAX;
-        while (!has_shed() || used > ceiling) && begun.elapsed() < PATIENCE {
+        while (!has_shed() || used > ceiling) && begun.elapsed() < TEST_TIMEOUT {
             let (before, measured) = (agent.cpu(), Instant::now());
-            while measured.elapsed() < MEASURED {
-                park_timeout(MEASURED);
+            while measured.elapsed() < MEASUREMENT_WINDOW {
+                park_timeout(MEASUREMENT_WINDOW);
             }
             used = (agent.cpu() - before).as_secs_f64() / measured.elapsed().as_secs_f64();
         }

@@ -1,6 +1,6 @@
-//! Compares the flow table with the published results of another implementation, on captures made by others.
+//! Compares the flow table with the published results of another implementation, on third-party captures.
 //!
-//! Needs the corpus; `METAFLOW_CORPUS` says where it is.
+//! Needs the corpus at `METAFLOW_CORPUS`.
 
 #![expect(clippy::unwrap_used, reason = "a test fails by panicking")]
 
@@ -8,9 +8,9 @@ use std::collections::HashMap;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
-use metaflow_agent::capture::{FileSource, Progress, Replay, Source};
-use metaflow_agent::flow::{Activity, Config, Delay, FlowReport, FlowTable, Output};
-use metaflow_agent::packet::{Fragments, Frame, Skips, decode};
+use metaflow_agent::network::capture::{FileSource, Progress, Replay, Source};
+use metaflow_agent::network::flow::{Activity, Config, FlowReport, FlowTable, LatencyStats, Output};
+use metaflow_agent::network::packet::{Fragments, Frame, Skips, decode};
 use metaflow_schema::enums::{CloseType, L7Protocol};
 
 fn corpus() -> PathBuf {
@@ -20,20 +20,20 @@ fn corpus() -> PathBuf {
     path
 }
 
-/// What the packets of a file resulted in.
+/// The result of replaying a capture file.
 struct Run {
     output: Output,
     skips: Skips,
     frames: u64,
 }
 
-/// Takes the first packets of a file through a flow table.
+/// Runs the first `count` packets of a file through a flow table.
 fn run_first(path: &Path, count: usize) -> Run {
-    run_cut(path, count, usize::MAX)
+    run_truncated(path, count, usize::MAX)
 }
 
-/// The same, but with no more than these many bytes of each frame.
-fn run_cut(path: &Path, count: usize, bytes: usize) -> Run {
+/// Like `run_first`, but truncates each frame to `bytes`.
+fn run_truncated(path: &Path, count: usize, bytes: usize) -> Run {
     let mut source = FileSource::open(path, Replay::default()).unwrap();
     let mut table = FlowTable::new(Config::default());
     let mut fragments = Fragments::default();
@@ -59,7 +59,7 @@ fn run(path: &Path) -> Run {
     run_first(path, usize::MAX)
 }
 
-/// The total of all counters after each packet of a file.
+/// Cumulative counters after each packet of a file.
 fn after_each(path: &Path) -> Vec<Activity> {
     let frames = run(path).frames as usize;
     (1..=frames).map(|count| total(&run_first(path, count).output.logs)).collect()
@@ -78,7 +78,7 @@ fn undirected(mut activity: Activity) -> Activity {
     activity
 }
 
-/// Every `name: value` of a pretty-printed structure. Nested names are joined with a dot.
+/// Parses every `name: value` of a pretty-printed struct. Nested names are joined with a dot.
 fn fields(text: &str) -> HashMap<String, String> {
     let mut fields = HashMap::new();
     let mut within = String::new();
@@ -96,7 +96,7 @@ fn fields(text: &str) -> HashMap<String, String> {
     fields
 }
 
-/// A duration as Rust's `Debug` prints it, in microseconds.
+/// Parses a duration in Rust's `Debug` format into microseconds.
 fn microseconds(text: &str) -> u64 {
     let unit = text.find(|letter: char| letter.is_alphabetic() || letter == 'µ').unwrap();
     let value: f64 = text[..unit].parse().unwrap();
@@ -110,9 +110,9 @@ fn microseconds(text: &str) -> u64 {
     (value * factor).round() as u64
 }
 
-fn delay(fields: &HashMap<String, String>, name: &str) -> Delay {
+fn delay(fields: &HashMap<String, String>, name: &str) -> LatencyStats {
     let part = |part: &str| fields[&format!("{name}.{part}")].as_str();
-    Delay {
+    LatencyStats {
         sum: microseconds(part("sum")),
         count: part("count").parse().unwrap(),
         max: microseconds(part("max")) as u32,
@@ -158,7 +158,7 @@ fn check_udp(path: &Path, text: &str) {
     assert_eq!(lines.len(), after.len(), "{}", path.display());
     for (line, seen) in lines.iter().zip(&after) {
         let fields = fields(&line.trim_start_matches("UdpPerf {").replace(", ", ",\n").replace(" }", ""));
-        let expected = Delay {
+        let expected = LatencyStats {
             sum: microseconds(&fields["art_sum"]),
             count: fields["art_count"].parse().unwrap(),
             max: microseconds(&fields["art_max"]) as u32,
@@ -168,7 +168,7 @@ fn check_udp(path: &Path, text: &str) {
 }
 
 #[test]
-fn figures_equal_those_of_the_result_files() {
+fn metrics_match_the_result_files() {
     let mut checked = 0;
     for entry in std::fs::read_dir(corpus().join("packets/tcp")).unwrap() {
         let result = entry.unwrap().path();
@@ -188,7 +188,7 @@ fn figures_equal_those_of_the_result_files() {
 }
 
 #[test]
-fn connections_end_as_another_implementation_says() {
+fn close_types_match_the_reference_implementation() {
     fn check(name: &str, expected: CloseType) {
         let run = run(&corpus().join("packets/tcp").join(name));
         let ends: Vec<CloseType> = run.output.logs.iter().map(|log| log.close_type).collect();
@@ -201,13 +201,13 @@ fn connections_end_as_another_implementation_says() {
 }
 
 #[test]
-fn connections_are_measured_as_their_packets_say() {
+fn connection_metrics_match_the_packets() {
     let log = |name: &str| {
         let run = run(&corpus().join("packets/tcp").join(name));
         assert_eq!(run.output.logs.len(), 1, "{name}: {:#?}", run.output.logs);
         run.output.logs[0]
     };
-    let one = |sum: u64| Delay { sum, count: 1, max: sum as u32 };
+    let one = |sum: u64| LatencyStats { sum, count: 1, max: sum as u32 };
 
     let continued = log("art-continues-payload-len-larger-than-1.pcap");
     assert_eq!((continued.activity.rtt, continued.activity.srt), (one(30_548), one(10_040)));
@@ -219,7 +219,7 @@ fn connections_are_measured_as_their_packets_say() {
     assert_eq!((repeated.synack, repeated.retrans_synack), (2, 1));
 
     let disorder = log("out-of-order.pcap");
-    assert_eq!(disorder.facts.ends.server_port, 12_345, "by the SYN-ACK that came first");
+    assert_eq!(disorder.info.endpoints.server_port, 12_345, "by the SYN-ACK that came first");
     assert_eq!(disorder.close_type, CloseType::Finish);
 
     let slow = log("syn-ack-ack-retrans-and-client-payload.pcap").activity;
@@ -228,7 +228,7 @@ fn connections_are_measured_as_their_packets_say() {
 
     let fragments = run(&corpus().join("packets/tcp/ip-fragment.pcap"));
     let server = total(&fragments.output.logs).rx;
-    // Each of the 6 datagrams came in 3 frames.
+    // Each of the 6 datagrams arrived in 3 fragments.
     assert_eq!((fragments.skips.total(), server.packets, server.l4_bytes), (0, 18, 6 * 3_000));
     assert_eq!(server.bytes, 18 * 34 + 6 * 8 + 6 * 3_000, "with Ethernet, IP and UDP headers");
 }
@@ -241,10 +241,10 @@ fn headers_suffice_for_flows() {
         if path.extension().is_none_or(|extension| extension != "pcap") {
             continue;
         }
-        // As much as `tcpdump -s 66` keeps: Ethernet, IPv4, and TCP with timestamps.
-        let (whole, cut) = (run(&path), run_cut(&path, usize::MAX, 66));
+        // What `tcpdump -s 66` keeps: Ethernet, IPv4, and TCP with timestamps.
+        let (whole, cut) = (run(&path), run_truncated(&path, usize::MAX, 66));
         let facts = |run: &Run| {
-            let closes = run.output.logs.iter().map(|log| (log.facts.ends, log.close_type));
+            let closes = run.output.logs.iter().map(|log| (log.info.endpoints, log.close_type));
             let Activity { tx, rx, rtt, srt, art, .. } = total(&run.output.logs);
             (closes.collect::<Vec<_>>(), tx, rx, rtt, srt, art)
         };
@@ -255,7 +255,7 @@ fn headers_suffice_for_flows() {
 }
 
 #[test]
-fn flows_with_grpc_say_so() {
+fn grpc_flows_are_detected() {
     for name in ["grpc-unary.pcap", "grpc-server-stream.pcap"] {
         let run = run(&corpus().join("packets/http").join(name));
         let protocols: Vec<_> = run.output.logs.iter().map(|log| log.l7_protocol).collect();
@@ -305,8 +305,8 @@ fn damaged_packets_are_counted_and_harmless() {
             }
             table.finish(&mut output);
             let activity = total(&output.logs);
-            // When a flow's direction is corrected, its minute is corrected as well, but not the seconds that
-            // were already reported.
+            // When a flow's direction is corrected, its per-minute report is corrected too, but not the
+            // seconds already reported.
             assert_eq!(undirected(activity), undirected(total(&output.seconds)), "{}", path.display());
             assert_eq!(
                 activity.tx.packets + activity.rx.packets + skips.total(),
@@ -319,9 +319,10 @@ fn damaged_packets_are_counted_and_harmless() {
 }
 
 #[test]
-fn requests_equal_what_another_implementation_counts() {
-    // Requests, responses, client errors, server errors; response times: count, sum, maximum.
-    fn check(name: &str, counts: [u32; 4], delay: Delay) {
+fn request_counts_match_the_reference_implementation() {
+    // `counts` holds requests, responses, client errors and server errors. `delay` holds the latency count,
+    // sum and maximum.
+    fn check(name: &str, counts: [u32; 4], delay: LatencyStats) {
         let run = run(&corpus().join("packets").join(name));
         let Activity { l7_request, l7_response, l7_client_error, l7_server_error, l7_rrt, .. } =
             total(&run.output.logs);
@@ -331,7 +332,7 @@ fn requests_equal_what_another_implementation_counts() {
             run.output.sessions.iter().filter(|(_, session)| session.response_duration.is_some()).count();
         assert_eq!(sessions, delay.count as usize, "{name}");
     }
-    let delay = |count, sum, max| Delay { sum, count, max };
+    let delay = |count, sum, max| LatencyStats { sum, count, max };
     check("dns/dns.pcap", [2, 2, 1, 0], delay(2, 181_558, 176_754));
     check("http/httpv1.pcap", [1, 1, 0, 0], delay(1, 84_051, 84_051));
     check("mysql/171-mysql.pcap", [390, 390, 0, 0], delay(390, 127_090, 5_355));

@@ -1,9 +1,9 @@
-//! Replays captures made by others, and compares the requests with the results that the other parser
-//! published.
+//! Replays third-party captures and compares the parsed requests with the published results of a reference
+//! parser.
 //!
-//! The captures are found through `METAFLOW_CORPUS` (default `../shared/corpus` beside the workspace).
+//! The captures are located through `METAFLOW_CORPUS` (default: `../shared/corpus` next to the workspace).
 //! Redaction is off, because the published results are not redacted. Where a field differs on purpose, a
-//! comment says why. "Theirs" is the other parser, "ours" is this one.
+//! comment explains why.
 
 #[path = "corpus_protocols/replay.rs"]
 mod replay;
@@ -14,7 +14,7 @@ mod properties;
 #[path = "corpus_protocols/recognition.rs"]
 mod recognition;
 
-use metaflow_agent::session::{Config, Session};
+use metaflow_agent::session::{Config, RequestRecord};
 use metaflow_schema::enums::{L7Protocol, L7Type, ResponseStatus};
 use replay::{debug_field, expected_lines, replay};
 use serde_json::Value;
@@ -23,14 +23,16 @@ fn plain() -> Config {
     Config { redact: false, ..Config::default() }
 }
 
-/// Requests, responses, client errors, server errors, and number, sum and maximum of the response times.
+/// The expected values are requests, responses, client errors, server errors, and latency count, sum and
+/// maximum.
 #[test]
-fn counts_and_response_times_are_those_of_the_oracle() {
+fn counts_and_latencies_match_the_reference() {
     #[track_caller]
     fn check(capture: &str, expected: [u64; 7]) {
         let sessions = replay(capture, plain());
-        let count =
-            |accept: fn(&Session) -> bool| sessions.iter().filter(|session| accept(session)).count() as u64;
+        let count = |accept: fn(&RequestRecord) -> bool| {
+            sessions.iter().filter(|session| accept(session)).count() as u64
+        };
         let times: Vec<u64> = sessions.iter().filter_map(|session| session.response_duration).collect();
         let found = [
             count(|session| session.l7_type != L7Type::Response),
@@ -54,7 +56,7 @@ fn counts_and_response_times_are_those_of_the_oracle() {
     check("postgre/error.pcap", [1, 1, 1, 0, 1, 103, 103]);
 }
 
-/// The call of each capture. Theirs prints a line for each packet, with the fields of the frames in it.
+/// Checks the call in each capture. The reference prints one line per packet, with the fields of its frames.
 #[test]
 fn http2_results() {
     for (name, answer) in [("h2c_ascii", 1), ("grpc-unary", 1), ("grpc-server-stream", 7)] {
@@ -62,28 +64,28 @@ fn http2_results() {
         let lines = expected_lines(&name);
         let sessions = replay(&format!("{name}.pcap"), plain());
         let call = sessions.iter().find(|session| session.response_duration.is_some()).expect("a call");
-        let asked = |field: &str| debug_field(&lines[0], field);
+        let request_field = |field: &str| debug_field(&lines[0], field);
         assert_eq!((call.protocol, call.version), (L7Protocol::Grpc, "2"), "{name}");
-        assert_eq!(call.texts.request_resource(), asked("path"));
-        assert_eq!(call.texts.endpoint(), asked("endpoint"));
-        assert_eq!(call.texts.request_domain(), asked("host"));
-        assert_eq!(call.request_id.to_string(), asked("stream_id"));
-        assert_eq!(asked("path").rsplit('/').next(), Some(call.texts.request_type()));
-        let answered = |field: &str| debug_field(&lines[answer], field);
-        assert_eq!((answered("status"), call.status), ("Ok".to_owned(), ResponseStatus::Normal));
-        assert!(["0", ""].contains(&&*answered("grpc_status_code")));
+        assert_eq!(call.texts.request_resource(), request_field("path"));
+        assert_eq!(call.texts.endpoint(), request_field("endpoint"));
+        assert_eq!(call.texts.request_domain(), request_field("host"));
+        assert_eq!(call.request_id.to_string(), request_field("stream_id"));
+        assert_eq!(request_field("path").rsplit('/').next(), Some(call.texts.request_type()));
+        let response_field = |field: &str| debug_field(&lines[answer], field);
+        assert_eq!((response_field("status"), call.status), ("Ok".to_owned(), ResponseStatus::Normal));
+        assert!(["0", ""].contains(&&*response_field("grpc_status_code")));
         assert_eq!(call.response_code, 0);
-        // If a request has two packets, theirs counts both.
+        // If a request spans two packets, the reference counts both.
         assert!(
             u64::from(call.captured_request_byte)
-                >= asked("captured_request_byte").parse::<u64>().expect("a number") - 30
+                >= request_field("captured_request_byte").parse::<u64>().expect("a number") - 30
         );
     }
 }
 
 /// HTTP/2 is tested separately.
 #[test]
-fn http2_is_not_taken_for_http1() {
+fn http2_is_not_detected_as_http1() {
     for capture in ["http/h2c_ascii.pcap", "http/grpc-unary.pcap", "http/grpc-server-stream.pcap"] {
         let sessions = replay(capture, plain());
         assert!(sessions.iter().all(|session| session.protocol != L7Protocol::Http1), "{capture}");
@@ -103,40 +105,43 @@ fn http1_results() {
 }
 
 #[track_caller]
-fn check_http(session: &Session, request: &str, response: &str) {
-    let asked = |name: &str| debug_field(request, name);
-    assert_eq!(session.texts.request_type(), asked("method").to_uppercase());
-    assert_eq!(session.texts.request_resource(), asked("path"));
-    assert_eq!(session.texts.request_domain(), asked("host"));
-    assert_eq!(session.version, asked("version").trim_start_matches('V').replace('_', "."));
-    // Theirs keeps two segments of a path. Ours keeps all, with ids replaced.
-    let path = asked("path").split('?').next().unwrap_or_default().to_owned();
+fn check_http(session: &RequestRecord, request: &str, response: &str) {
+    let request_field = |name: &str| debug_field(request, name);
+    assert_eq!(session.texts.request_type(), request_field("method").to_uppercase());
+    assert_eq!(session.texts.request_resource(), request_field("path"));
+    assert_eq!(session.texts.request_domain(), request_field("host"));
+    assert_eq!(session.version, request_field("version").trim_start_matches('V').replace('_', "."));
+    // The reference keeps two path segments. We keep all of them, with IDs replaced.
+    let path = request_field("path").split('?').next().unwrap_or_default().to_owned();
     assert_eq!(session.texts.endpoint(), path);
-    assert!(path.starts_with(&asked("endpoint")));
-    // Theirs shows the whole list of addresses; ours the first, which is the client.
-    assert_eq!(session.texts.http_proxy_client(), asked("client_ip").split(',').next().unwrap_or_default());
-    // Theirs prints only trace ids of SkyWalking. User agents and X-Request-IDs were switched off there.
-    let theirs = asked("trace_ids");
+    assert!(path.starts_with(&request_field("endpoint")));
+    // The reference shows the whole address list. We show the first entry, which is the client.
+    assert_eq!(
+        session.texts.http_proxy_client(),
+        request_field("client_ip").split(',').next().unwrap_or_default()
+    );
+    // The reference prints only SkyWalking trace IDs, and had user agents and X-Request-IDs disabled.
+    let reference = request_field("trace_ids");
     let other = ["744a02a3033b7d5960cd96456ba069a0", ""].contains(&session.texts.trace_id());
     assert!(
-        if theirs.is_empty() { other } else { session.texts.trace_id() == theirs },
-        "{} {theirs}",
+        if reference.is_empty() { other } else { session.texts.trace_id() == reference },
+        "{} {reference}",
         session.texts.trace_id()
     );
-    if !asked("span_id").is_empty() {
-        assert_eq!(session.texts.span_id(), asked("span_id"));
+    if !request_field("span_id").is_empty() {
+        assert_eq!(session.texts.span_id(), request_field("span_id"));
     }
-    assert_eq!(session.captured_request_byte.to_string(), asked("captured_request_byte"));
+    assert_eq!(session.captured_request_byte.to_string(), request_field("captured_request_byte"));
 
-    let answered = |name: &str| debug_field(response, name);
+    let response_field = |name: &str| debug_field(response, name);
     assert_eq!(session.l7_type, L7Type::Session);
-    assert_eq!(session.response_code.to_string(), answered("status_code"));
-    assert_eq!(answered("status"), "Ok");
+    assert_eq!(session.response_code.to_string(), response_field("status_code"));
+    assert_eq!(response_field("status"), "Ok");
     assert_eq!(session.status, ResponseStatus::Normal);
-    assert_eq!(session.captured_response_byte.to_string(), answered("captured_response_byte"));
+    assert_eq!(session.captured_response_byte.to_string(), response_field("captured_response_byte"));
 }
 
-/// Fields that theirs leaves out, read from the captures.
+/// Checks fields that the reference omits against values read from the captures.
 #[test]
 fn http1_headers() {
     let session = &replay("http/client-ip.pcap", plain())[0];
@@ -154,7 +159,7 @@ fn http1_headers() {
 
 #[test]
 fn dns_results() {
-    // The results were made with search domains of Kubernetes as names that may not exist.
+    // The results were generated with Kubernetes search domains configured as expected NXDOMAINs.
     let config = Config { expected_nxdomain_suffixes: vec![".svc.cluster.local".to_owned()], ..plain() };
     for name in ["dns/a-and-ns", "dns/dns", "dns/nxdomain"] {
         let lines: Vec<Value> = expected_lines(name).iter().map(|line| replay::json(line)).collect();
@@ -184,7 +189,7 @@ fn dns_results() {
 fn redis_results() {
     for name in ["redis/redis", "redis/redis-debug"] {
         let sessions = replay(&format!("{name}.pcap"), plain());
-        // Theirs has a line for each payload in the middle of a long reply, which holds nothing new.
+        // The reference prints a line for every payload in the middle of a long reply, which adds nothing.
         let lines: Vec<String> =
             expected_lines(name).into_iter().filter(|line| line.ends_with("is_redis: true")).collect();
         assert_eq!(sessions.len() * 2, lines.len(), "{name}");
@@ -199,7 +204,7 @@ fn redis_results() {
     }
 }
 
-/// The contents of the two captures, for which no results were published.
+/// Checks the two captures that have no published results against their contents.
 #[test]
 fn postgresql_fields() {
     let session = &replay("postgre/prepare_stat.pcap", plain())[0];
@@ -228,10 +233,10 @@ fn mysql_results() {
         let lines: Vec<Value> = expected_lines(&name).iter().map(|line| replay::json(line)).collect();
         let sessions = replay(&format!("{name}.pcap"), plain());
         let mut left = sessions.iter();
-        let mut current: Option<&Session> = None;
+        let mut current: Option<&RequestRecord> = None;
         for line in &lines {
             match line["msg_type"].as_str() {
-                // A greeting is no request and no response.
+                // A greeting is neither a request nor a response.
                 Some("Other") => {}
                 Some("Request" | "Session") => {
                     let session = left.next().unwrap_or_else(|| panic!("{name}: no session for {line}"));
@@ -247,7 +252,7 @@ fn mysql_results() {
 }
 
 #[track_caller]
-fn check_mysql_request(session: &Session, line: &Value) {
+fn check_mysql_request(session: &RequestRecord, line: &Value) {
     let request_type = match line["request_type"].as_u64() {
         Some(0) => "LOGIN",
         Some(1) => "COM_QUIT",
@@ -259,12 +264,12 @@ fn check_mysql_request(session: &Session, line: &Value) {
     assert_eq!(session.texts.request_type(), request_type);
     let resource = line["request_resource"].as_str().unwrap_or_default();
     assert_eq!(session.texts.request_resource(), resource);
-    // Theirs forgets which statement an execution refers to.
+    // The reference does not track which statement is being executed.
     if request_type == "COM_STMT_EXECUTE" {
         assert_eq!(session.texts.endpoint(), "INSERT controller");
         assert_eq!(session.request_id, line["statement_id"]);
     } else if request_type == "COM_QUERY" && line["endpoint"].is_null() {
-        // Theirs has no endpoint for a statement without a table. Ours is its verb.
+        // The reference has no endpoint for a statement without a table. We use its verb.
         let verb = resource.split(' ').next().unwrap_or_default().to_ascii_uppercase();
         assert_eq!(session.texts.endpoint(), verb);
     } else {
@@ -272,29 +277,31 @@ fn check_mysql_request(session: &Session, line: &Value) {
     }
     assert_eq!(session.captured_request_byte, line["captured_request_byte"]);
     if line["msg_type"] == "Session" {
-        // A request without a response has the type request in ours.
+        // We give a request without a response the type `Request`.
         assert_eq!((session.l7_type, session.status), (L7Type::Request, ResponseStatus::Normal));
     }
 }
 
 #[track_caller]
-fn check_mysql_response(session: &Session, line: &Value) {
+fn check_mysql_response(session: &RequestRecord, line: &Value) {
     assert_eq!(session.l7_type, L7Type::Session);
     assert_eq!(replay::status(session.status), line["response_status"]);
-    // Theirs shows the marker byte of the last packet (0 or 254). Ours shows the error's number, or 0.
+    // The reference shows the last packet's marker byte (0 or 254). We show the error number, or 0.
     assert_eq!(session.response_code, 0);
     if let Some(affected) = line["sql_affected_rows"].as_u64() {
         assert_eq!(session.texts.response_result(), format!("affected rows: {affected}"));
     }
-    // Theirs reads a statement's number from every OK. Ours reads it only from the reply to a preparation.
+    // The reference reads a statement ID from every OK packet. We read it only from the response to a
+    // prepare.
     if session.texts.request_type() == "COM_STMT_PREPARE" {
         assert_eq!(session.request_id, line["statement_id"]);
     }
-    // Theirs examines at most 1,024 bytes of a payload, and prints a line for each payload of a long reply.
-    let theirs = line["captured_response_byte"].as_u64().unwrap_or_default();
+    // The reference examines at most 1,024 bytes per payload, and prints a line for each payload of a long
+    // reply.
+    let reference = line["captured_response_byte"].as_u64().unwrap_or_default();
     assert!(
-        u64::from(session.captured_response_byte) >= theirs,
-        "{} < {theirs}",
+        u64::from(session.captured_response_byte) >= reference,
+        "{} < {reference}",
         session.captured_response_byte
     );
 }

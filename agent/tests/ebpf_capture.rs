@@ -1,5 +1,5 @@
-//! Real programs on the loopback interface, seen by eBPF programs in this machine's kernel. The tests need
-//! root and BPF, so their names have `as_root` in them.
+//! Tests of eBPF capture with real programs on the loopback interface and this machine's kernel. They need
+//! root and BPF, so their names contain `as_root`.
 #![expect(clippy::unwrap_used, reason = "a test fails by panicking")]
 
 #[path = "ebpf_capture/endings.rs"]
@@ -39,33 +39,34 @@ use std::net::{Ipv6Addr, TcpListener, TcpStream};
 use std::process::Command;
 use std::time::{Duration, Instant};
 
-use metaflow_agent::flow::Ends;
-use metaflow_agent::probes::{self, Settings};
-use metaflow_agent::sockets::Call;
+use metaflow_agent::ebpf::loader::{self, Settings};
+use metaflow_agent::ebpf::sockets::ProcessRequest;
+use metaflow_agent::network::flow::FlowEndpoints;
 use metaflow_schema::enums::ObservationPoint;
 use port::free_port;
-use watch::{Served, Watch};
+use watch::{TestProcess, Watch};
 
 const REQUEST: &[u8] = b"GET /live HTTP/1.1\r\nHost: lo\r\n\r\n";
 const RESPONSE: &[u8] = b"HTTP/1.1 204 No Content\r\n\r\n";
 
-/// Set in the process that a test has started to run in.
-const INSIDE: &str = "METAFLOW_TEST_INSIDE";
+/// Environment variable that is set when a test re-executes itself in a child process.
+const CHILD_ENV: &str = "METAFLOW_TEST_INSIDE";
 
-/// Runs a test again in a network namespace of its own. There no other test sends anything, whose unread
-/// packets would take up the room. Returns true in that second run.
+/// Reruns a test in its own network namespace, so that unread packets from other tests cannot fill the
+/// buffers. Returns true inside the rerun.
 fn in_a_namespace(test: &str) -> bool {
-    if std::env::var_os(INSIDE).is_some() {
+    if std::env::var_os(CHILD_ENV).is_some() {
         return true;
     }
     let script = "ip link set lo up && exec \"$0\" --exact \"$1\" --nocapture";
     let mut command = Command::new("unshare");
     command.args(["-n", "sh", "-c", script]).arg(std::env::current_exe().unwrap()).arg(test);
-    assert!(command.env(INSIDE, "1").status().unwrap().success());
+    assert!(command.env(CHILD_ENV, "1").status().unwrap().success());
     false
 }
 
-/// Requests over one connection. Each side is a child process, because the agent does not observe itself.
+/// Sends requests over one connection. Both sides run in a child process, because the agent does not observe
+/// itself.
 const PAIR: &str = r#"
 import socket, sys, threading
 family = socket.AF_INET6 if ':' in sys.argv[1] else socket.AF_INET
@@ -87,18 +88,18 @@ print(port)
 "#;
 
 #[test]
-fn addresses_of_ipv6_are_seen_as_root() {
+fn ipv6_addresses_are_captured_as_root() {
     let mut watch = Watch::start(Settings::default());
     let port: u16 = watch.python(PAIR, &["::1", "5"]).trim().parse().unwrap();
     for call in watch.calls_until(port, 10) {
-        let Ends { client_ip, server_ip, .. } = call.facts.ends;
+        let FlowEndpoints { client_ip, server_ip, .. } = call.info.endpoints;
         assert!(client_ip == Ipv6Addr::LOCALHOST && server_ip == Ipv6Addr::LOCALHOST, "{call:#?}");
         assert!(call.session.response_code == 204 && call.session.req_tcp_seq != 0, "{call:#?}");
     }
 }
 
 #[test]
-fn the_agents_own_connections_are_left_out_as_root() {
+fn agents_own_connections_are_excluded_as_root() {
     let mut watch = Watch::start(Settings::default());
     let listener = TcpListener::bind("127.0.0.1:0").unwrap();
     let mut client = TcpStream::connect(listener.local_addr().unwrap()).unwrap();
@@ -114,7 +115,7 @@ fn the_agents_own_connections_are_left_out_as_root() {
     assert!(watch.calls_to(own).is_empty());
 }
 
-/// An HTTP server with threads. For each request it asks a backend twice, each time over a new connection.
+/// A threaded HTTP server that calls a backend twice per request, each time over a new connection.
 const PROXY: &str = r#"
 import http.client, http.server, socketserver, sys, threading
 class Server(socketserver.ThreadingMixIn, http.server.HTTPServer):
@@ -155,40 +156,40 @@ print(front.server_port, backend.server_port)
 "#;
 
 #[test]
-fn what_a_thread_asks_is_linked_to_the_request_that_it_serves_as_root() {
+fn outgoing_requests_are_linked_to_the_threads_incoming_request_as_root() {
     const CLIENTS: usize = 8;
     const EACH: usize = 25;
     let mut watch = Watch::start(Settings::default());
     let ports = watch.python(PROXY, &[&CLIENTS.to_string(), &EACH.to_string()]);
     let ports: Vec<u16> = ports.split_whitespace().map(|port| port.parse().unwrap()).collect();
-    let of = |calls: &[Call], point: ObservationPoint| -> Vec<Call> {
+    let of = |calls: &[ProcessRequest], point: ObservationPoint| -> Vec<ProcessRequest> {
         calls.iter().filter(|call| call.point == point).cloned().collect()
     };
     let served = of(&watch.calls_until(ports[0], 2 * CLIENTS * EACH), ObservationPoint::ServerProcess);
-    let asked = of(&watch.calls_until(ports[1], 4 * CLIENTS * EACH), ObservationPoint::ClientProcess);
-    assert_eq!((served.len(), asked.len()), (CLIENTS * EACH, 2 * CLIENTS * EACH));
+    let outgoing = of(&watch.calls_until(ports[1], 4 * CLIENTS * EACH), ObservationPoint::ClientProcess);
+    assert_eq!((served.len(), outgoing.len()), (CLIENTS * EACH, 2 * CLIENTS * EACH));
     let mut traces = HashMap::new();
     for call in &served {
-        assert_eq!(call.traces[0], call.traces[1]);
+        assert_eq!(call.correlation_ids[0], call.correlation_ids[1]);
         assert!(
-            traces.insert(call.traces[0], call.session.texts.request_resource()).is_none(),
+            traces.insert(call.correlation_ids[0], call.session.texts.request_resource()).is_none(),
             "a number of its own"
         );
     }
-    for call in &asked {
+    for call in &outgoing {
         let path = call.session.texts.request_resource();
-        assert_eq!(traces[&call.traces[0]], &path[..path.len() - 1]);
+        assert_eq!(traces[&call.correlation_ids[0]], &path[..path.len() - 1]);
     }
 }
 
 #[test]
-fn redis_is_seen_at_both_ends_as_root() {
+fn redis_is_captured_on_both_sides_as_root() {
     let mut watch = Watch::start(Settings::default());
     let port = free_port();
     let folder = tempfile::tempdir().unwrap();
     let mut command = Command::new("redis-server");
     command.args(["--bind", "127.0.0.1", "--save", "", "--appendonly", "no", "--port", &port.to_string()]);
-    let server = Served::start(command.current_dir(folder.path()));
+    let server = TestProcess::start(command.current_dir(folder.path()));
     let cli = || {
         let mut command = Command::new("redis-cli");
         command.args(["-p", &port.to_string()]);
@@ -208,20 +209,20 @@ fn redis_is_seen_at_both_ends_as_root() {
 
 #[test]
 fn a_killed_agent_leaves_no_program_in_the_kernel_as_root() {
-    // Other tests load the same programs, so only those that its own child has loaded are counted.
-    if std::env::var_os(INSIDE).is_some() {
+    // Other tests load the same programs, so count only those loaded by this test's child.
+    if std::env::var_os(CHILD_ENV).is_some() {
         let mut watch = Watch::start(Settings::default());
         println!("loaded {:?}", watch.program_ids());
         loop {
-            watch.look();
+            watch.poll();
             std::thread::park_timeout(Duration::from_millis(5));
         }
     }
     let mut command = Command::new(std::env::current_exe().unwrap());
     command
         .args(["--exact", "a_killed_agent_leaves_no_program_in_the_kernel_as_root", "--nocapture"])
-        .env(INSIDE, "1");
-    let mut child = Served::start(&mut command);
+        .env(CHILD_ENV, "1");
+    let mut child = TestProcess::start(&mut command);
     let line = loop {
         let line = child.line();
         if let Some(ids) = line.split("loaded ").nth(1) {
@@ -230,11 +231,11 @@ fn a_killed_agent_leaves_no_program_in_the_kernel_as_root() {
     };
     let ids: Vec<u32> = line.trim_matches(['[', ']']).split(", ").map(|id| id.parse().unwrap()).collect();
     assert!(ids.len() >= 9, "{ids:?}");
-    assert!(ids.iter().all(|id| probes::loaded_program_ids().contains(id)));
-    assert_eq!(probes::holder(ids[0]), Some(child.id()));
+    assert!(ids.iter().all(|id| loader::loaded_program_ids().contains(id)));
+    assert_eq!(loader::holder(ids[0]), Some(child.id()));
     drop(child);
     let deadline = Instant::now() + Duration::from_secs(30);
-    while ids.iter().any(|id| probes::loaded_program_ids().contains(id)) {
+    while ids.iter().any(|id| loader::loaded_program_ids().contains(id)) {
         assert!(Instant::now() < deadline, "{ids:?}");
         std::thread::park_timeout(Duration::from_millis(20));
     }

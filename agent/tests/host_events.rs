@@ -1,5 +1,5 @@
-//! Stacks, file operations and ends of real programs, seen by eBPF programs in this machine's kernel. The
-//! tests need root and BPF, so their names have `as_root` in them.
+//! Tests of stack samples, file operations and process lifecycle events, with real programs and this
+//! machine's kernel. They need root and BPF, so their names contain `as_root`.
 #![expect(clippy::unwrap_used, reason = "a test fails by panicking")]
 
 #[path = "ebpf_capture/roots.rs"]
@@ -11,54 +11,54 @@ use std::path::Path;
 use std::process::Command;
 use std::time::Instant;
 
-use metaflow_agent::events::host::Doing;
-use metaflow_agent::incidents::LifeRow;
-use metaflow_agent::probes::host::EventSettings;
-use metaflow_agent::probes::loaded_program_ids;
-use metaflow_agent::profile::Row;
-use watch::{Program, Sampled, Witness, compile, until};
+use metaflow_agent::ebpf::events::host::ThreadState;
+use metaflow_agent::ebpf::host_events::LifecycleRow;
+use metaflow_agent::ebpf::loader::host::EventSettings;
+use metaflow_agent::ebpf::loader::loaded_program_ids;
+use metaflow_agent::profiling::Row;
+use watch::{EventCollector, Program, StackCollector, compile, until};
 
 fn micros(rows: &[Row], part: &str) -> u64 {
     rows.iter().filter(|row| row.folded.contains(part)).map(|row| row.value).sum()
 }
 
 #[test]
-fn functions_of_a_busy_program_are_named_and_timed_as_root() {
+fn busy_program_is_symbolized_and_timed_as_root() {
     let folder = tempfile::tempdir().unwrap();
     let program = compile(folder.path(), "busy");
-    let mut sampled = Sampled::start(true, false);
+    let mut sampled = StackCollector::start(true, false);
     let busy = Program::start(&program);
-    // 450 samples. With fewer, the ratio would sometimes leave its bounds by chance.
+    // 450 samples. With fewer, the ratio would sometimes fall outside its bounds by chance.
     let rows = sampled.until(busy.id(), |rows| micros(rows, "main;compute_") > 4_500_000);
     let (much, little) = (micros(&rows, "main;compute_much;turn"), micros(&rows, "main;compute_little;turn"));
     let ratio = much as f64 / little as f64;
     assert!((1.4..2.8).contains(&ratio), "{much} us against {little} us");
-    // Nearly all of the time is in known functions, below the thread.
+    // Nearly all of the thread's time is in known functions.
     let known = micros(&rows, "[t] busy;") as f64;
     assert!((much + little) as f64 > known * 0.9, "{rows:#?}");
-    assert!(rows.iter().all(|row| row.doing == Doing::Computing));
+    assert!(rows.iter().all(|row| row.state == ThreadState::OnCpu));
 
     let ids = sampled.program_ids();
     assert!(!ids.is_empty());
-    // Before Linux 5.15, children inherit the descriptors of the sampling clock and keep it alive. An agent
-    // has no children.
+    // Before Linux 5.15, child processes inherit the sampling timer's descriptors and keep it alive. The real
+    // agent has no children.
     drop(busy);
     drop(sampled);
     let left = || loaded_program_ids().into_iter().filter(|id| ids.contains(id)).count();
-    // The kernel releases the program a moment after its clock.
+    // The kernel releases the program shortly after its timer.
     until("programs stay in the kernel", || left() == 0);
 }
 
 #[test]
-fn a_clock_that_stopped_interrupts_nobody_and_goes_on_as_root() {
+fn sampling_timer_can_be_stopped_and_restarted_as_root() {
     let folder = tempfile::tempdir().unwrap();
     let program = compile(folder.path(), "busy");
-    let mut sampled = Sampled::start(true, false);
+    let mut sampled = StackCollector::start(true, false);
     let busy = Program::start(&program);
     sampled.until(busy.id(), |rows| !rows.is_empty());
     sampled.set_clock(false);
     sampled.samples();
-    // Twenty ticks of the clock.
+    // Twenty timer ticks.
     let started = Instant::now();
     until("time stands still", || started.elapsed().as_millis() >= 200);
     assert_eq!(sampled.samples(), 0);
@@ -70,20 +70,20 @@ fn a_clock_that_stopped_interrupts_nobody_and_goes_on_as_root() {
 fn waits_are_timed_while_they_last_as_root() {
     let folder = tempfile::tempdir().unwrap();
     let program = compile(folder.path(), "idle");
-    let mut sampled = Sampled::start(false, true);
+    let mut sampled = StackCollector::start(false, true);
     let started = Instant::now();
     let idle = Program::start(&program);
     let rows = sampled.until(idle.id(), |rows| {
         micros(rows, "main;wait_shortly") > 500_000 && micros(rows, "thread;wait_long") > 500_000
     });
     let (shortly, long) = (micros(&rows, "main;wait_shortly"), micros(&rows, "thread;wait_long"));
-    // Both threads wait nearly all the time. Some waits may be dropped while names of functions are read.
+    // Both threads wait nearly all the time. Some waits may be dropped while symbols are being loaded.
     assert!((0.2..2.0).contains(&(shortly as f64 / long as f64)), "{shortly} us and {long} us");
     let passed = u64::try_from(started.elapsed().as_micros()).unwrap();
     assert!(shortly <= passed && long <= passed, "{shortly} us and {long} us of {passed} us");
     let kernel = rows.iter().filter(|row| row.folded.contains("wait_long") && row.folded.contains(";[k] "));
     assert!(kernel.count() > 0, "{rows:#?}");
-    assert!(rows.iter().all(|row| row.doing == Doing::Waiting));
+    assert!(rows.iter().all(|row| row.state == ThreadState::OffCpu));
 }
 
 /// Writes a file, syncs it and reads it.
@@ -96,21 +96,20 @@ os.pread(descriptor, 3000, 0)
 "#;
 
 #[test]
-fn calls_on_files_have_path_size_and_latency_and_fast_ones_are_left_out_as_root() {
+fn file_events_have_path_size_and_latency_and_skip_fast_calls_as_root() {
     let folder = tempfile::tempdir_in("/var/tmp").unwrap();
-    let directory = roots::of_the_host(folder.path());
+    let directory = roots::host_path(folder.path());
     let directory = directory.to_str().unwrap();
     let path = folder.path().join("data.bin");
-    let run = |witness: &mut Witness| {
+    let run = |witness: &mut EventCollector| {
         let mut program = Command::new("/usr/bin/python3").args(["-c", FILES]).arg(&path).spawn().unwrap();
-        // Meanwhile the whole host reads and writes. Without reading the ring, there would be no room for
-        // more records.
+        // The whole host does I/O in the meantime, so keep draining the ring buffer or it would overflow.
         witness.until(|_| program.try_wait().unwrap().is_some());
         assert!(program.wait().unwrap().success());
     };
-    let mut all = Witness::start(&EventSettings { processes: false, files_from_us: Some(0) });
+    let mut all = EventCollector::start(&EventSettings { processes: false, files_from_us: Some(0) });
     run(&mut all);
-    let own = |witness: &Witness| -> Vec<(String, &'static str, u64)> {
+    let own = |witness: &EventCollector| -> Vec<(String, &'static str, u64)> {
         let rows = witness.files.iter().filter(|row| row.directory == directory);
         rows.map(|row| (row.file.clone(), row.event_type, row.bytes)).collect()
     };
@@ -122,33 +121,35 @@ fn calls_on_files_have_path_size_and_latency_and_fast_ones_are_left_out_as_root(
     assert!(synced.thread_name.starts_with("python3") && synced.pid == synced.thread, "{synced:?}");
     drop(all);
 
-    let mut slow = Witness::start(&EventSettings { processes: true, files_from_us: Some(60_000_000) });
+    let mut slow = EventCollector::start(&EventSettings { processes: true, files_from_us: Some(60_000_000) });
     run(&mut slow);
-    // The end of the program is reported after its file operations.
-    slow.until(|witness| witness.lives.iter().any(|row| row.event_type == "exit" && row.name == "python3"));
+    // The program's exit is reported after its file operations.
+    slow.until(|witness| {
+        witness.lifecycle_rows.iter().any(|row| row.event_type == "exit" && row.name == "python3")
+    });
     assert!(own(&slow).is_empty(), "{:#?}", slow.files);
 }
 
-const LIVES: EventSettings = EventSettings { processes: true, files_from_us: None };
+const LIFECYCLE_EVENTS: EventSettings = EventSettings { processes: true, files_from_us: None };
 
-fn of(witness: &Witness, pid: u32) -> Vec<&LifeRow> {
-    witness.lives.iter().filter(|row| row.pid == pid).collect()
+fn events_of(witness: &EventCollector, pid: u32) -> Vec<&LifecycleRow> {
+    witness.lifecycle_rows.iter().filter(|row| row.pid == pid).collect()
 }
 
-fn has_ended(pid: u32) -> impl Fn(&Witness) -> bool {
-    move |witness| of(witness, pid).iter().any(|row| row.event_type == "exit")
+fn has_exited(pid: u32) -> impl Fn(&EventCollector) -> bool {
+    move |witness| events_of(witness, pid).iter().any(|row| row.event_type == "exit")
 }
 
 #[test]
-fn processes_start_run_programs_get_signals_and_end_as_root() {
-    let mut witness = Witness::start(&LIVES);
-    // Processes that this one starts itself are not reported.
+fn start_exec_signal_and_exit_are_reported_as_root() {
+    let mut witness = EventCollector::start(&LIFECYCLE_EVENTS);
+    // Processes spawned directly by this one are not reported.
     let mut outer = Command::new("/bin/sh").args(["-c", "/bin/sh -c 'exit 3'; exit 0"]).spawn().unwrap();
     let parent = outer.id();
     outer.wait().unwrap();
-    witness.until(has_ended(parent));
-    let pid = witness.lives.iter().find(|row| row.parent == parent).unwrap().pid;
-    let rows = of(&witness, pid);
+    witness.until(has_exited(parent));
+    let pid = witness.lifecycle_rows.iter().find(|row| row.parent == parent).unwrap().pid;
+    let rows = events_of(&witness, pid);
     let turns: Vec<_> = rows.iter().map(|row| row.event_type).collect();
     assert_eq!(turns, ["start", "exec", "exit"], "{rows:#?}");
     assert_eq!((rows[1].program.as_str(), rows[1].name.as_str()), ("/bin/sh", "sh"));
@@ -161,8 +162,8 @@ fn processes_start_run_programs_get_signals_and_end_as_root() {
     let mut killer = killer.spawn().unwrap();
     killer.wait().unwrap();
     sleeper.wait().unwrap();
-    witness.until(has_ended(sleeper.id()));
-    let rows = of(&witness, sleeper.id());
+    witness.until(has_exited(sleeper.id()));
+    let rows = events_of(&witness, sleeper.id());
     let signal = rows.iter().find(|row| row.event_type == "signal").unwrap();
     assert_eq!((signal.signal, signal.sender, signal.sender_name.as_str()), (15, killer.id(), "sh"));
     let exit = rows.iter().find(|row| row.event_type == "exit").unwrap();
@@ -170,52 +171,52 @@ fn processes_start_run_programs_get_signals_and_end_as_root() {
 }
 
 /// A memory cgroup with a limit, removed when dropped.
-struct Confined {
+struct MemoryCgroup {
     folder: std::path::PathBuf,
 }
 
-impl Confined {
+impl MemoryCgroup {
     fn new() -> Result<Self, String> {
         let root = ["/sys/fs/cgroup/memory", "/sys/fs/cgroup"].map(Path::new);
         let (root, limit) =
             if root[0].is_dir() { (root[0], "memory.limit_in_bytes") } else { (root[1], "memory.max") };
         let folder = root.join(format!("metaflow-test-{}", std::process::id()));
         std::fs::create_dir(&folder).map_err(|error| format!("{}: {error}", folder.display()))?;
-        let confined = Self { folder };
-        let file = confined.folder.join(limit);
+        let cgroup = Self { folder };
+        let file = cgroup.folder.join(limit);
         std::fs::write(&file, "33554432").map_err(|error| format!("{}: {error}", file.display()))?;
-        // Without swap, if the machine has any.
+        // Disable swap, if the machine has any.
         for file in ["memory.swap.max", "memory.swappiness"] {
-            std::fs::write(confined.folder.join(file), "0").ok();
+            std::fs::write(cgroup.folder.join(file), "0").ok();
         }
-        Ok(confined)
+        Ok(cgroup)
     }
 }
 
-impl Drop for Confined {
+impl Drop for MemoryCgroup {
     fn drop(&mut self) {
         std::fs::remove_dir(&self.folder).ok();
     }
 }
 
 #[test]
-fn a_process_that_runs_out_of_memory_is_told_as_root() {
-    let confined = match Confined::new() {
-        Ok(confined) => confined,
+fn oom_kill_is_reported_as_root() {
+    let cgroup = match MemoryCgroup::new() {
+        Ok(cgroup) => cgroup,
         Err(problem) => {
             eprintln!("no cgroup of memory can be made here, so this is not tried: {problem}");
             return;
         }
     };
-    let mut witness = Witness::start(&LIVES);
+    let mut witness = EventCollector::start(&LIFECYCLE_EVENTS);
     let eat = format!(
         "echo $$ > {}/cgroup.procs; exec /usr/bin/python3 -c 'held = bytearray(1 << 28)'",
-        confined.folder.display()
+        cgroup.folder.display()
     );
     let mut child = Command::new("/bin/sh").args(["-c", &eat]).spawn().unwrap();
     assert!(!child.wait().unwrap().success());
-    witness.until(has_ended(child.id()));
+    witness.until(has_exited(child.id()));
     let turns: Vec<_> =
-        of(&witness, child.id()).into_iter().map(|row| (row.event_type, row.signal)).collect();
+        events_of(&witness, child.id()).into_iter().map(|row| (row.event_type, row.signal)).collect();
     assert!(turns.contains(&("oom", 0)) && turns.contains(&("exit", 9)), "{turns:?}");
 }

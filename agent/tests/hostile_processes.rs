@@ -9,7 +9,7 @@ use std::path::Path;
 use std::process::{Child, Command, Stdio};
 use std::time::{Duration, Instant};
 
-use metaflow_agent::facts::Collector;
+use metaflow_agent::host::inventory::Collector;
 use rustix::process::{Pid, Signal, kill_process, setpriority_process};
 
 const NOBODY: u32 = 65_534;
@@ -115,7 +115,7 @@ fn an_agent_survives_hostile_processes_with_all_and_with_few_capabilities_as_roo
 fn an_argument_file_of_root_does_not_become_a_process_name_as_root() {
     let directory = tempfile::tempdir().unwrap();
     let attacker = Attacker::start(directory.path());
-    let (snapshot, _) = Collector::default().look();
+    let (snapshot, _) = Collector::default().scan();
     let [thief, honest] = [0, 1].map(|nth| snapshot.processes[&attacker.javas[nth]].name.as_str());
     assert!(!thief.contains("Hunter2") && honest.contains("Shop"), "{thief} {honest}");
 }

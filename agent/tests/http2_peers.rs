@@ -1,5 +1,5 @@
-//! Two real HTTP/2 peers (the h2 crate on both sides), and an observer that joins at any point: what it
-//! reports about a request must be true or missing.
+//! Two real HTTP/2 peers (the h2 crate on both sides) and an observer that joins at any point. Every field
+//! that it reports must be either correct or empty.
 
 use std::pin::Pin;
 use std::sync::{Arc, Mutex};
@@ -8,20 +8,20 @@ use std::task::{Context, Poll};
 use anyhow::{Context as _, Result};
 use h2::{client, server};
 use http::{Request, Response};
-use metaflow_agent::session::{Config, Conversation, Direction, Segment, Session, Transport};
+use metaflow_agent::session::{Config, ConnectionParser, Direction, RequestRecord, Segment, Transport};
 use metaflow_schema::enums::ResponseStatus;
 use tokio::io::{AsyncRead, AsyncWrite, DuplexStream, ReadBuf};
 
 const REQUESTS: usize = 40;
 
 /// All writes in order, with their direction.
-type Said = Arc<Mutex<Vec<(Direction, Vec<u8>)>>>;
+type WriteLog = Arc<Mutex<Vec<(Direction, Vec<u8>)>>>;
 
 /// A stream that records what is written to it.
 struct Tapped {
     inner: DuplexStream,
     direction: Direction,
-    said: Said,
+    writes: WriteLog,
 }
 
 impl AsyncRead for Tapped {
@@ -42,7 +42,7 @@ impl AsyncWrite for Tapped {
     ) -> Poll<std::io::Result<usize>> {
         let written = Pin::new(&mut self.inner).poll_write(cx, buf);
         if let Poll::Ready(Ok(count)) = &written {
-            self.said.lock().expect("no writer panicked").push((self.direction, buf[..*count].to_vec()));
+            self.writes.lock().expect("no writer panicked").push((self.direction, buf[..*count].to_vec()));
         }
         written
     }
@@ -56,7 +56,7 @@ impl AsyncWrite for Tapped {
     }
 }
 
-/// Few different values, so that the header tables are used. Status, host and path can be derived from one
+/// Has few distinct values, so that the header tables get used. Status, host and path can be derived from one
 /// another.
 fn path(request: usize) -> String {
     format!("/orders/{}", request % 7)
@@ -66,11 +66,11 @@ fn status(path: &str) -> u16 {
     if path.ends_with('3') { 404 } else { 200 }
 }
 
-/// A conversation of two peers.
-async fn converse() -> Result<Vec<(Direction, Vec<u8>)>> {
-    let said = Said::default();
+/// Runs a connection between two peers and returns all of their writes.
+async fn record_connection() -> Result<Vec<(Direction, Vec<u8>)>> {
+    let writes = WriteLog::default();
     let (near, far) = tokio::io::duplex(1 << 20);
-    let tap = |inner, direction| Tapped { inner, direction, said: said.clone() };
+    let tap = |inner, direction| Tapped { inner, direction, writes: writes.clone() };
     let serve = async move |io| {
         let mut connection = server::handshake(io).await?;
         while let Some(request) = connection.accept().await {
@@ -90,12 +90,12 @@ async fn converse() -> Result<Vec<(Direction, Vec<u8>)>> {
     let connection = tokio::spawn(connection);
     for request in 0..REQUESTS {
         let path = path(request);
-        let asked = Request::builder()
+        let builder = Request::builder()
             .uri(format!("http://shop{path}"))
             .header("user-agent", "peer/1")
             .header("x-request-id", format!("of-{path}"));
         requests = requests.ready().await?;
-        let (response, _) = requests.send_request(asked.body(())?, true)?;
+        let (response, _) = requests.send_request(builder.body(())?, true)?;
         let mut body = response.await?.into_body();
         while let Some(data) = body.data().await {
             data?;
@@ -104,15 +104,15 @@ async fn converse() -> Result<Vec<(Direction, Vec<u8>)>> {
     drop(requests);
     connection.await??;
     server.await??;
-    let said = Arc::into_inner(said).context("both ends are closed")?;
-    Ok(said.into_inner().expect("no writer panicked"))
+    let writes = Arc::into_inner(writes).context("both ends are closed")?;
+    Ok(writes.into_inner().expect("no writer panicked"))
 }
 
-/// The sessions seen by an observer that misses everything before this write.
-fn observe(said: &[(Direction, Vec<u8>)], first: usize) -> Vec<Session> {
-    let mut conversation = Conversation::new(Transport::Tcp, 40_000, &Arc::new(Config::default()));
+/// The sessions seen by an observer that misses all writes before index `first`.
+fn observe(writes: &[(Direction, Vec<u8>)], first: usize) -> Vec<RequestRecord> {
+    let mut conversation = ConnectionParser::new(Transport::Tcp, 40_000, &Arc::new(Config::default()));
     let (mut sessions, mut next) = (Vec::new(), [1u32, 1]);
-    for (time, (direction, bytes)) in said.iter().enumerate() {
+    for (time, (direction, bytes)) in writes.iter().enumerate() {
         let tcp_seq = next[*direction as usize];
         next[*direction as usize] += bytes.len() as u32;
         if time >= first {
@@ -133,11 +133,11 @@ fn observe(said: &[(Direction, Vec<u8>)], first: usize) -> Vec<Session> {
 }
 
 #[tokio::test]
-async fn whatever_is_said_of_real_requests_is_true() -> Result<()> {
-    let said = converse().await?;
+async fn reported_fields_are_correct_or_empty() -> Result<()> {
+    let writes = record_connection().await?;
     let mut known = 0;
-    for first in 0..said.len() {
-        let sessions = observe(&said, first);
+    for first in 0..writes.len() {
+        let sessions = observe(&writes, first);
         for session in &sessions {
             let nth = (session.request_id as usize - 1) / 2;
             let path = path(nth);

@@ -1,4 +1,4 @@
-//! Capture on the loopback interface, with real connections. Needs CAP_NET_RAW.
+//! Tests of packet capture on the loopback interface, with real connections. They need CAP_NET_RAW.
 #![expect(clippy::unwrap_used, reason = "a test fails by panicking")]
 
 use std::io::{Read, Write};
@@ -6,18 +6,17 @@ use std::net::{TcpListener, TcpStream};
 use std::process::Command;
 use std::time::{Duration, Instant};
 
-use metaflow_agent::capture::{Error, LiveConfig, LiveSource, Source};
-use metaflow_agent::flow::{Config, FlowTable, Output};
-use metaflow_agent::packet::{Frame, decode};
+use metaflow_agent::network::capture::{Error, LiveConfig, LiveSource, Source};
+use metaflow_agent::network::flow::{Config, FlowTable, Output};
+use metaflow_agent::network::packet::{Frame, decode};
 use metaflow_schema::enums::CloseType;
 
 const REQUEST: &[u8] = b"GET /live HTTP/1.1\r\nHost: lo\r\n\r\n";
 const RESPONSE: &[u8] = b"HTTP/1.1 204 No Content\r\n\r\n";
-/// Whether an eBPF program may capture loopback. On kernels without support for it, a packet socket is used
-/// both times.
-const WAYS: [bool; 2] = [true, false];
+/// Loopback capture with and without eBPF. On kernels without support for it, both use a packet socket.
+const EBPF_MODES: [bool; 2] = [true, false];
 
-/// The source, or none without the necessary rights.
+/// Opens a capture source, or returns `None` without the required privileges.
 fn open(test: &str, config: LiveConfig) -> Option<LiveSource> {
     match LiveSource::open(config) {
         Ok(source) => Some(source),
@@ -29,7 +28,7 @@ fn open(test: &str, config: LiveConfig) -> Option<LiveSource> {
     }
 }
 
-/// One request and response over a new connection. Returns the server's port.
+/// Sends one request and response over a new connection. Returns the server's port.
 fn exchange(listener: &TcpListener) -> u16 {
     let mut client = TcpStream::connect(listener.local_addr().unwrap()).unwrap();
     let (mut server, _) = listener.accept().unwrap();
@@ -43,7 +42,7 @@ fn exchange(listener: &TcpListener) -> u16 {
     listener.local_addr().unwrap().port()
 }
 
-/// Takes in packets until the flows to a port are closed.
+/// Processes packets until the flows to a port are closed.
 fn flows_to(source: &mut LiveSource, table: &mut FlowTable, port: u16) -> Output {
     let mut output = Output::default();
     let deadline = Instant::now() + Duration::from_secs(20);
@@ -57,9 +56,10 @@ fn flows_to(source: &mut LiveSource, table: &mut FlowTable, port: u16) -> Output
                 }
             })
             .unwrap();
-        let seen = |output: &Output| output.sessions.iter().any(|(facts, _)| facts.ends.server_port == port);
+        let seen =
+            |output: &Output| output.sessions.iter().any(|(facts, _)| facts.endpoints.server_port == port);
         if seen(&output) {
-            // Closed flows wait for late packets, so this advances the time.
+            // Closed flows wait for late packets, so advance the time.
             table.tick(now + 10_000_000, &mut output);
             return output;
         }
@@ -71,7 +71,7 @@ fn check_one_exchange(source: &mut LiveSource) {
     let listener = TcpListener::bind("127.0.0.1:0").unwrap();
     let port = exchange(&listener);
     let output = flows_to(source, &mut FlowTable::new(Config::default()), port);
-    let mut logs = output.logs.iter().filter(|log| log.facts.ends.server_port == port);
+    let mut logs = output.logs.iter().filter(|log| log.info.endpoints.server_port == port);
     let log = logs.next().unwrap();
     assert_eq!(logs.next(), None, "each packet is counted once");
     assert_eq!((log.activity.syn, log.activity.synack, log.activity.rtt.count), (1, 1, 1));
@@ -87,7 +87,7 @@ fn check_one_exchange(source: &mut LiveSource) {
 
 #[test]
 fn a_connection_on_loopback_is_seen_once() {
-    for ebpf in WAYS {
+    for ebpf in EBPF_MODES {
         let interfaces = vec!["lo".to_owned(), "absent0".to_owned()];
         let config = LiveConfig { interfaces, ebpf, ..LiveConfig::default() };
         let Some(mut source) = open("a_connection_on_loopback_is_seen_once", config) else { return };
@@ -104,7 +104,7 @@ fn all_interfaces_include_loopback() {
 
 #[test]
 fn excluded_ports_stay_in_the_kernel() {
-    WAYS.into_iter().for_each(check_excluded_ports);
+    EBPF_MODES.into_iter().for_each(check_excluded_ports);
 }
 
 fn check_excluded_ports(ebpf: bool) {
@@ -119,31 +119,32 @@ fn check_excluded_ports(ebpf: bool) {
     }
     let port = exchange(&other);
     let output = flows_to(&mut source, &mut FlowTable::new(Config::default()), port);
-    assert!(output.logs.iter().any(|log| log.facts.ends.server_port == port));
-    assert!(output.logs.iter().all(|log| log.facts.ends.server_port != excluded), "{:#?}", output.logs);
+    assert!(output.logs.iter().any(|log| log.info.endpoints.server_port == port));
+    assert!(output.logs.iter().all(|log| log.info.endpoints.server_port != excluded), "{:#?}", output.logs);
 }
 
 #[test]
-fn nothing_is_captured_while_the_source_rests() {
-    WAYS.into_iter().for_each(check_rest);
+fn nothing_is_captured_while_paused() {
+    EBPF_MODES.into_iter().for_each(check_pause);
 }
 
-fn check_rest(ebpf: bool) {
+fn check_pause(ebpf: bool) {
     let config = LiveConfig { interfaces: vec!["lo".to_owned()], ebpf, ..LiveConfig::default() };
-    let Some(mut source) = open("nothing_is_captured_while_the_source_rests", config) else { return };
+    let Some(mut source) = open("nothing_is_captured_while_paused", config) else { return };
     let [unseen, seen] = [0, 0].map(|_| TcpListener::bind("127.0.0.1:0").unwrap());
-    source.rest().unwrap();
+    source.pause().unwrap();
     let port = exchange(&unseen);
     source.poll(Duration::ZERO, &mut |_| ()).unwrap();
     let output = flows_to(&mut source, &mut FlowTable::new(Config::default()), exchange(&seen));
-    assert!(output.logs.iter().all(|log| log.facts.ends.server_port != port), "{:#?}", output.logs);
+    assert!(output.logs.iter().all(|log| log.info.endpoints.server_port != port), "{:#?}", output.logs);
 }
 
-/// A web server's requests are captured whole once it is known as one, and of its pages the beginning.
+/// Once a port is recognized as a web server, its requests are captured in full, but only the start of its
+/// responses.
 #[test]
 fn long_requests_to_known_servers_are_captured_whole() {
     const LENGTH: usize = 10_000;
-    for ebpf in WAYS {
+    for ebpf in EBPF_MODES {
         let config = LiveConfig { interfaces: vec!["lo".to_owned()], ebpf, ..LiveConfig::default() };
         let Some(mut source) = open("long_requests_to_known_servers_are_captured_whole", config) else {
             return;
@@ -152,7 +153,7 @@ fn long_requests_to_known_servers_are_captured_whole() {
         let port = exchange(&listener);
         let mut table = FlowTable::new(Config::default());
         flows_to(&mut source, &mut table, port);
-        source.recognised(&table.take_recognised());
+        source.set_detected_protocols(&table.take_recognized());
         let mut client = TcpStream::connect(("127.0.0.1", port)).unwrap();
         let (mut server, _) = listener.accept().unwrap();
         client.write_all(&[b'x'; LENGTH]).unwrap();
@@ -178,18 +179,18 @@ fn long_requests_to_known_servers_are_captured_whole() {
     }
 }
 
-/// Large packets, of which the kernel can hold less than arrive in 50 ms. The agent must be woken in time.
+/// Sends more large packets in 50 ms than the kernel can buffer, so the agent must be woken in time.
 #[test]
-fn of_a_burst_on_loopback_nothing_is_lost() {
+fn burst_on_loopback_is_captured_without_loss() {
     const BYTES: usize = 256 << 20;
-    for ebpf in WAYS {
+    for ebpf in EBPF_MODES {
         let config = LiveConfig {
             interfaces: vec!["lo".to_owned()],
             ebpf,
             ring_bytes: 2 << 20,
             ..LiveConfig::default()
         };
-        let Some(mut source) = open("of_a_burst_on_loopback_nothing_is_lost", config) else { return };
+        let Some(mut source) = open("burst_on_loopback_is_captured_without_loss", config) else { return };
         let listener = TcpListener::bind("127.0.0.1:0").unwrap();
         let port = listener.local_addr().unwrap().port();
         let sender = std::thread::spawn(move || {
@@ -215,12 +216,12 @@ fn of_a_burst_on_loopback_nothing_is_lost() {
     }
 }
 
-/// Set in the process that runs in a network namespace of its own.
-const INSIDE: &str = "METAFLOW_TEST_NAMESPACE";
+/// Environment variable that is set in the process that runs in its own network namespace.
+const CHILD_ENV: &str = "METAFLOW_TEST_NAMESPACE";
 
-/// Runs a test again in a network namespace of its own. Returns true in that second run.
+/// Reruns a test in its own network namespace. Returns true inside the rerun.
 fn in_a_namespace(test: &str) -> bool {
-    if std::env::var_os(INSIDE).is_some() {
+    if std::env::var_os(CHILD_ENV).is_some() {
         return true;
     }
     if !run("unshare", &["--net", "ip", "link", "add", "mf0", "type", "veth", "peer", "name", "mf1"]) {
@@ -233,7 +234,7 @@ fn in_a_namespace(test: &str) -> bool {
 }
 
 fn run(program: &str, arguments: &[&str]) -> bool {
-    Command::new(program).args(arguments).env(INSIDE, "1").status().is_ok_and(|status| status.success())
+    Command::new(program).args(arguments).env(CHILD_ENV, "1").status().is_ok_and(|status| status.success())
 }
 
 #[track_caller]

@@ -1,5 +1,5 @@
-//! The most memory that the agent takes, under the load that needs the most: Redis with pipelines. The test
-//! needs root, BPF and Debian's packages redis-server and redis-tools, so its name has `as_root` in it.
+//! Checks the agent's peak memory under its most demanding load: pipelined Redis. The test needs root, BPF
+//! and the Debian packages redis-server and redis-tools, so its name contains `as_root`.
 #![expect(clippy::unwrap_used, reason = "a test fails by panicking")]
 
 #[path = "../../cluster-tests/src/process/port.rs"]
@@ -11,17 +11,17 @@ use std::path::Path;
 use std::process::{Child, Command, Stdio};
 use std::time::{Duration, Instant};
 
-/// Limit for the whole program, with packets and eBPF: rings shared with the kernel (32 MiB as the kernel
-/// counts them), code, names of functions, and rows on their way. Code without optimisation is larger.
+/// Limit for the whole process, with packet capture and eBPF: ring buffers shared with the kernel (32 MiB by
+/// its accounting), code, symbols, and rows in flight. Unoptimized code is larger.
 const BOUND_MB: f64 = if cfg!(debug_assertions) { 112.0 } else { 100.0 };
-/// Agents of other tests on this machine have to end first.
-const PATIENCE: Duration = Duration::from_secs(180);
-const PAUSE: Duration = Duration::from_millis(50);
-/// Number of requests, and how many the client sends at once.
+/// Agents from other tests on this machine have to exit first.
+const TEST_TIMEOUT: Duration = Duration::from_secs(180);
+const POLL_INTERVAL: Duration = Duration::from_millis(50);
+/// Total number of requests, and the pipeline depth.
 const REQUESTS: &str = "3000000";
 const PIPELINE: &str = "64";
 
-/// Killed at the end of the test.
+/// A child process that is killed when dropped.
 struct Program(Child);
 
 impl Program {
@@ -39,11 +39,11 @@ impl Drop for Program {
     }
 }
 
-fn until(what: &str, mut is_so: impl FnMut() -> bool) {
+fn until(what: &str, mut condition: impl FnMut() -> bool) {
     let begun = Instant::now();
-    while !is_so() {
-        assert!(begun.elapsed() < PATIENCE, "{what}");
-        std::thread::park_timeout(PAUSE);
+    while !condition() {
+        assert!(begun.elapsed() < TEST_TIMEOUT, "{what}");
+        std::thread::park_timeout(POLL_INTERVAL);
     }
 }
 
@@ -65,14 +65,14 @@ fn agent(folder: &Path) -> Program {
             agent = start();
         }
         let log = fs::read_to_string(&log).unwrap();
-        log.contains("capturing") && log.contains("lives of processes")
+        log.contains("capturing") && log.contains("process lifecycle events")
     });
-    // Restarts the measurement of the highest memory use.
+    // Reset the peak RSS.
     fs::write(format!("/proc/{}/clear_refs", agent.0.id()), "5").unwrap();
     agent
 }
 
-/// The most memory that a process has used at one time.
+/// Peak resident memory of a process.
 fn peak_mb(pid: u32) -> f64 {
     let status = fs::read_to_string(format!("/proc/{pid}/status")).unwrap();
     let line = status.lines().find_map(|line| line.strip_prefix("VmHWM:")).unwrap();
@@ -87,7 +87,7 @@ fn sessions(folder: &Path) -> u64 {
 }
 
 #[test]
-fn a_storm_of_pipelined_requests_takes_a_bounded_amount_of_memory_as_root() {
+fn pipelined_overload_uses_bounded_memory_as_root() {
     let folder = tempfile::tempdir().unwrap();
     let port = port::free_port();
     let number = port.to_string();

@@ -1,5 +1,5 @@
-//! Requests through address translation, with real packets and rules of nftables: a client and a server in
-//! networks of their own, and between them a host that forwards. Needs root, iproute2, nftables and Python.
+//! Requests through NAT, with real packets and nftables rules: a client and a server in separate network
+//! namespaces, and a forwarding host between them. Needs root, iproute2, nftables and Python.
 #![expect(clippy::unwrap_used, reason = "a test fails by panicking")]
 
 use std::{
@@ -9,17 +9,15 @@ use std::{
     time::{Duration, Instant},
 };
 
-use metaflow_agent::{
-    capture::{LiveConfig, LiveSource, Source as _},
-    clock,
-    emit::{self, Emitter},
-    facts::{Conntrack, Host},
-    flow::{Config, FlowTable, Output},
-    packet::decode,
-};
+use metaflow_agent::aggregate::{self, Emitter};
+use metaflow_agent::clock;
+use metaflow_agent::host::inventory::{Conntrack, Host};
+use metaflow_agent::network::capture::{LiveConfig, LiveSource, Source as _};
+use metaflow_agent::network::flow::{Config, FlowTable, Output};
+use metaflow_agent::network::packet::decode;
 
 const REQUESTS: usize = 20;
-/// Asks a virtual address, which no interface has.
+/// Sends requests to a virtual IP that no interface has.
 const CLIENT: &str = "
 import socket, sys
 print('ready', flush=True)
@@ -48,8 +46,8 @@ table ip nat {
     chain sending { type nat hook postrouting priority 100; ip saddr 10.9.1.2 masquerade; }
 }";
 
-/// Set in the process that is the host between client and server.
-const INSIDE: &str = "METAFLOW_TEST_NAMESPACE";
+/// Environment variable that is set in the process that acts as the forwarding host.
+const CHILD_ENV: &str = "METAFLOW_TEST_NAMESPACE";
 
 #[track_caller]
 fn run(line: &str) {
@@ -57,18 +55,18 @@ fn run(line: &str) {
     assert!(status.success(), "{line}");
 }
 
-/// A program in a network of its own. It ends with the test.
+/// A program in its own network namespace, killed when dropped.
 struct Peer(Child, BufReader<std::process::ChildStdout>);
 
 impl Peer {
-    /// `network` is the third byte of its address.
+    /// `network` is the third octet of its address.
     fn start(program: &str, network: u8) -> Self {
         let mut command = Command::new("unshare");
         command.args(["--net", "python3", "-c", program]).stdin(Stdio::piped()).stdout(Stdio::piped());
         let mut child = command.spawn().unwrap();
         let output = BufReader::new(child.stdout.take().unwrap());
         let mut peer = Self(child, output);
-        peer.hear("ready");
+        peer.expect_line("ready");
         let pid = peer.0.id();
         let inside = format!("nsenter --net=/proc/{pid}/ns/net ip");
         run(&format!("ip link add peer{network} type veth peer name eth0 netns {pid}"));
@@ -78,7 +76,7 @@ impl Peer {
         peer
     }
 
-    fn hear(&mut self, expected: &str) {
+    fn expect_line(&mut self, expected: &str) {
         let mut line = String::new();
         self.1.read_line(&mut line).unwrap();
         assert_eq!(line.trim(), expected);
@@ -96,13 +94,13 @@ impl Drop for Peer {
     }
 }
 
-/// Captures until each request was seen on both sides of the host.
+/// Captures until each request has been observed on both sides of the host.
 fn capture(source: &mut LiveSource) -> Output {
     let (mut table, mut output) = (FlowTable::new(Config::default()), Output::default());
     let deadline = Instant::now() + Duration::from_secs(30);
     while output.sessions.len() < 2 * REQUESTS {
         assert!(Instant::now() < deadline, "{} views of {REQUESTS} requests", output.sessions.len());
-        let mut take = |frame: &metaflow_agent::packet::Frame<'_>| {
+        let mut take = |frame: &metaflow_agent::network::packet::Frame<'_>| {
             if let Ok(packet) = decode(frame) {
                 table.packet(&packet, &mut output);
             }
@@ -112,8 +110,8 @@ fn capture(source: &mut LiveSource) -> Output {
     output
 }
 
-/// All cells of a column.
-fn column(chunks: &[emit::Chunk], table: &str, name: &str) -> Vec<u64> {
+/// All values in a column.
+fn column(chunks: &[aggregate::Chunk], table: &str, name: &str) -> Vec<u64> {
     let of_table = chunks.iter().filter(|chunk| chunk.table.name == table);
     of_table
         .flat_map(|chunk| {
@@ -131,10 +129,10 @@ fn a_request_to_a_virtual_address_counts_once_at_its_real_server_as_root() {
         eprintln!("skipped {TEST}: not root");
         return;
     }
-    if std::env::var_os(INSIDE).is_none() {
+    if std::env::var_os(CHILD_ENV).is_none() {
         let program = std::env::current_exe().unwrap();
         let mut again = Command::new("unshare");
-        again.arg("--net").arg(program).args(["--exact", TEST, "--nocapture"]).env(INSIDE, "1");
+        again.arg("--net").arg(program).args(["--exact", TEST, "--nocapture"]).env(CHILD_ENV, "1");
         assert!(again.status().unwrap().success());
         return;
     }
@@ -143,14 +141,14 @@ fn a_request_to_a_virtual_address_counts_once_at_its_real_server_as_root() {
     fs::write("/proc/sys/net/ipv4/ip_forward", "1").unwrap();
     let (mut client, mut server) = (Peer::start(CLIENT, 1), Peer::start(SERVER, 2));
     server.go();
-    server.hear("listens");
+    server.expect_line("listens");
     let mut source = LiveSource::open(LiveConfig::default()).unwrap();
     client.go();
     let mut output = capture(&mut source);
 
-    let mut emitter = Emitter::new(emit::Config::default());
+    let mut emitter = Emitter::new(aggregate::Config::default());
     let (mut conntrack, host) = (Conntrack::default(), Host::default());
-    emitter.accept(&mut output, clock::now(), &conntrack.beside(&host));
+    emitter.accept(&mut output, clock::now(), &conntrack.wrap(&host));
     emitter.finish(clock::now());
     let chunks = emitter.take();
     assert_eq!(column(&chunks, "application_map.1s", "request").iter().sum::<u64>(), REQUESTS as u64);

@@ -1,5 +1,5 @@
-//! Runs random faults against a cluster, one seed after the other. Prints each schedule, what happened, and
-//! the command that repeats a failed run.
+//! Runs random faults against a cluster, one seed at a time. Prints each schedule, its results, and the
+//! command that reproduces a failed run.
 //!
 //! Usage: `chaos [--seeds N] [--seed S] [--nodes N] [--agents N] [--seconds N] [--longest N]`
 
@@ -10,8 +10,8 @@ use metaflow_chaos::{
     run::run,
 };
 
-const USAGE: &str = "usage: chaos [--seeds N] [--seed S] [--nodes 2-9] [--agents N] [--seconds N: of faults] \
-                     [--longest N: seconds of one]";
+const USAGE: &str = "usage: chaos [--seeds N] [--seed S] [--nodes 2-9] [--agents N] [--seconds \
+     TOTAL_FAULT_SECONDS] [--longest MAX_SECONDS_PER_FAULT]";
 
 struct Options {
     seeds: u64,
@@ -22,8 +22,8 @@ struct Options {
 fn main() -> ExitCode {
     match options(std::env::args().skip(1)) {
         Ok(options) => run_all(&options),
-        Err(wrong) => {
-            eprintln!("chaos: {wrong}\n{USAGE}");
+        Err(message) => {
+            eprintln!("chaos: {message}\n{USAGE}");
             ExitCode::from(1)
         }
     }
@@ -36,7 +36,7 @@ fn options(mut arguments: impl Iterator<Item = String>) -> Result<Options, Strin
         size: Size { faults_ms: 30_000, fault_ms_max: 10_000, ..Size::SMALL },
     };
     while let Some(name) = arguments.next() {
-        let value = arguments.next().ok_or_else(|| format!("{name} lacks its value"))?;
+        let value = arguments.next().ok_or_else(|| format!("{name} requires a value"))?;
         let number: u64 = value.parse().map_err(|_| format!("{name} {value}: not a number"))?;
         match name.as_str() {
             "--seeds" => options.seeds = number,
@@ -45,7 +45,7 @@ fn options(mut arguments: impl Iterator<Item = String>) -> Result<Options, Strin
             "--agents" => options.size.agents = number as u32,
             "--seconds" => options.size.faults_ms = number * 1_000,
             "--longest" if number > 0 => options.size.fault_ms_max = number * 1_000,
-            _ => return Err(format!("{name} {value} is not understood")),
+            _ => return Err(format!("invalid option: {name} {value}")),
         }
     }
     Ok(options)
@@ -63,7 +63,7 @@ fn run_all(options: &Options) -> ExitCode {
             Err(error) => {
                 failed += 1;
                 eprintln!(
-                    "seed {seed} FAILED: {error:#}\nrun it again: chaos --seed {seed}, with the same \
+                    "seed {seed} FAILED: {error:#}\nto reproduce: chaos --seed {seed}, with the same \
                      options\n"
                 );
             }

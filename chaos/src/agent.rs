@@ -1,5 +1,5 @@
-//! An agent without capture: it has the real sender and the real spool, and sends rows that the test makes up
-//! and therefore knows.
+//! An agent without capture. It uses the real sender and spool, and sends synthetic rows that the test can
+//! verify.
 
 use std::{
     collections::BTreeMap,
@@ -8,13 +8,11 @@ use std::{
 };
 
 use anyhow::{Result, ensure};
-use metaflow_agent::{
-    config::Config,
-    control::Control,
-    facts::Snapshot,
-    sender::{self, Sender, SharedSpool},
-    spool::{self, Spool},
-};
+use metaflow_agent::config::Config;
+use metaflow_agent::export::sender::{self, Sender, SharedSpool};
+use metaflow_agent::export::spool::{self, Spool};
+use metaflow_agent::host::inventory::Snapshot;
+use metaflow_agent::remote_config::Control;
 use metaflow_cluster_tests::ledger::{domains, request_batch_of};
 use metaflow_wire::{Hello, PROTOCOL_VERSION, seq};
 use tokio::sync::watch;
@@ -31,9 +29,9 @@ pub struct Agent {
     state: Arc<sender::State>,
     stop: CancellationToken,
     _facts: watch::Sender<Arc<Snapshot>>,
-    /// Number of batches made so far.
+    /// Number of batches produced so far.
     pub batches: u32,
-    /// Number of requests per requested domain.
+    /// Number of requests per request domain.
     pub domains: BTreeMap<String, u64>,
 }
 
@@ -52,7 +50,7 @@ impl Agent {
             hostname: name.clone(),
             ..Hello::default()
         };
-        // As in real life, agents list the nodes in different orders.
+        // As in production, agents list the nodes in different orders.
         let turns = number as usize % config.servers.len().max(1);
         config.servers.rotate_left(turns);
         let sender = Sender::new(config, hello, spool.clone(), snapshots, control, Arc::default());
@@ -70,11 +68,11 @@ impl Agent {
         self.state.connections.load(Ordering::Relaxed)
     }
 
-    /// Writes a batch of requests to the spool. The requests go to the services of a made-up shop.
+    /// Appends a batch of requests for the services of a fictitious shop to the spool.
     pub fn append(&mut self, rows: u32, shop: &str) -> Result<()> {
-        // The spool fills in the agent's id and the batch number.
+        // The spool fills in the agent ID and the sequence number.
         let batch = request_batch_of(0, u64::from(self.batches), rows, now_seconds(), shop);
-        ensure!(self.spool.lock().append(batch, 1).is_some(), "the spool takes no batch");
+        ensure!(self.spool.lock().append(batch, 1).is_some(), "the spool rejected the batch");
         for domain in domains(u64::from(self.batches), rows, shop) {
             *self.domains.entry(domain).or_default() += 1;
         }
@@ -82,12 +80,12 @@ impl Agent {
         Ok(self.spool.flush()?)
     }
 
-    /// Sequence numbers of the batches made so far.
+    /// Sequence numbers of the batches produced so far.
     pub fn seqs(&self) -> impl Iterator<Item = u64> {
         (0..self.batches).map(|counter| seq(GENERATION, counter))
     }
 
-    /// Whether the store has all batches.
+    /// Whether all batches are committed.
     pub fn is_done(&self) -> bool {
         self.spool.lock().is_empty()
     }

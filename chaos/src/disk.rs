@@ -1,6 +1,5 @@
-//! A small disk for tests that fill it up: a tmpfs, which needs root to mount and is unmounted at the end of
-//! the test. The mount's name contains the test's process, so that the next test can remove disks of killed
-//! ones.
+//! A small disk for tests to fill up: a tmpfs, which needs root to mount and is unmounted when the test ends.
+//! The mount's name identifies the test's process, so that later tests can clean up after killed ones.
 
 use std::{
     fs::File,
@@ -15,13 +14,13 @@ use metaflow_cluster_tests::network;
 
 const PREFIX: &str = "metaflow-test-";
 
-/// A mounted tmpfs. It is unmounted when this is dropped.
+/// A mounted tmpfs, unmounted on drop.
 pub struct SmallDisk {
     path: PathBuf,
 }
 
 impl SmallDisk {
-    /// Creates the folder `path` and mounts the disk there.
+    /// Creates the directory `path` and mounts the disk there.
     pub fn mount(path: &Path, bytes: u64) -> Result<Self> {
         remove_leftovers()?;
         std::fs::create_dir_all(path)?;
@@ -45,7 +44,7 @@ impl SmallDisk {
         let mut file = File::options().create(true).append(true).open(self.filler())?;
         let zeros = vec![0_u8; 1 << 20];
         loop {
-            let status = rustix::fs::statvfs(&self.path).context("failed to ask the disk for its space")?;
+            let status = rustix::fs::statvfs(&self.path).context("failed to query free disk space")?;
             let free = (status.f_bavail * status.f_frsize).saturating_sub(leave);
             let size = usize::try_from(free).unwrap_or(usize::MAX).min(zeros.len());
             if size == 0 {
@@ -59,7 +58,7 @@ impl SmallDisk {
         }
     }
 
-    /// Makes the filled space free again.
+    /// Frees the space that `fill` took.
     pub fn empty(&self) -> Result<()> {
         std::fs::remove_file(self.filler()).context("failed to empty the disk")
     }
@@ -72,7 +71,7 @@ impl SmallDisk {
 impl Drop for SmallDisk {
     fn drop(&mut self) {
         if !unmount(&self.path) {
-            eprintln!("{} stays mounted", self.path.display());
+            eprintln!("failed to unmount {}", self.path.display());
         }
     }
 }
@@ -84,16 +83,16 @@ fn remove_leftovers() -> Result<()> {
         let mut words = line.split(' ');
         let (Some(name), Some(path)) = (words.next(), words.next()) else { continue };
         let owner = name.strip_prefix(PREFIX);
-        if owner.and_then(network::is_left) == Some(true) {
-            eprintln!("unmounting {path}, which a killed test has left behind");
-            // This may fail: another test that starts now may have unmounted it already.
+        if owner.and_then(network::is_orphaned) == Some(true) {
+            eprintln!("unmounting {path}, left behind by a killed test");
+            // This may fail if a concurrent test has already unmounted it.
             unmount(Path::new(path));
         }
     }
     Ok(())
 }
 
-/// Unmounts lazily, because a process that is still ending may keep the disk open for a moment.
+/// Unmounts lazily, because a process that is still exiting may keep the disk busy for a moment.
 fn unmount(path: &Path) -> bool {
     Command::new("umount").arg("--lazy").arg(path).status().is_ok_and(|status| status.success())
 }
@@ -105,7 +104,7 @@ mod tests {
     #[test]
     fn the_disk_of_a_killed_test_is_unmounted_by_the_next_as_root() -> Result<()> {
         let folder = tempfile::tempdir()?;
-        // Process 1 with start time 0 does not exist: no process starts before the machine.
+        // No process 1 has start time 0, since none starts before boot.
         let left = folder.path().join("left");
         std::fs::create_dir(&left)?;
         let name = format!("{PREFIX}1-0");
@@ -114,7 +113,7 @@ mod tests {
         let disk = SmallDisk::mount(&folder.path().join("own"), 1 << 20)?;
         let mounts = std::fs::read_to_string("/proc/self/mounts")?;
         ensure!(!mounts.contains(&left.display().to_string()), "{mounts}");
-        // The disk of a running test stays.
+        // The disk of a running test stays mounted.
         let _other = SmallDisk::mount(&folder.path().join("other"), 1 << 20)?;
         disk.fill(0)?;
         disk.empty()

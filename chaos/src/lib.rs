@@ -1,11 +1,12 @@
-//! Fault tests: processes are killed, engines stopped, networks cut, and then the data is checked.
+//! Fault injection tests: processes are killed, embedded engines paused and networks partitioned, and then
+//! the data is checked.
 //!
 //! `run` executes a random schedule of faults (`plan`) against a cluster of real processes, each in its own
 //! network namespace (`network`, `test_cluster`), and checks the invariants (`checks`). `./dev chaos` does
-//! many such runs. The other tests have one kind of fault each.
+//! many such runs. The other tests each inject one kind of fault.
 //!
-//! Every schedule comes from a printed seed, so that a failure can be repeated; `METAFLOW_SEED` sets the
-//! seed. How processes are started and asked is in `metaflow-cluster-tests`.
+//! Every schedule comes from a printed seed, so that a failure can be reproduced by setting `METAFLOW_SEED`.
+//! The code that starts and queries processes is in `metaflow-cluster-tests`.
 
 pub mod agent;
 pub mod checks;
@@ -25,22 +26,22 @@ use metaflow_cluster_tests::{
     process::{Node, number},
 };
 
-/// A small random number generator with a known seed: splitmix64 (Steele, Lea, Flood 2014).
+/// A small seeded random number generator: splitmix64 (Steele, Lea, Flood 2014).
 #[derive(Debug)]
 pub struct SeededRandom {
     state: u64,
 }
 
 impl SeededRandom {
-    /// Takes the seed from `METAFLOW_SEED` if it is set, else `default`.
+    /// Takes the seed from `METAFLOW_SEED` if it is set, otherwise uses `default`.
     pub fn new(default: u64) -> Self {
         let seed = std::env::var("METAFLOW_SEED").ok().and_then(|seed| seed.parse().ok()).unwrap_or(default);
-        eprintln!("seed {seed}: METAFLOW_SEED={seed} runs this schedule again");
-        Self::of(seed)
+        eprintln!("seed {seed}: set METAFLOW_SEED={seed} to reproduce this schedule");
+        Self::with_seed(seed)
     }
 
-    /// Always uses this seed, whatever `METAFLOW_SEED` says.
-    pub fn of(seed: u64) -> Self {
+    /// Uses this seed regardless of `METAFLOW_SEED`.
+    pub fn with_seed(seed: u64) -> Self {
         Self { state: seed }
     }
 
@@ -59,8 +60,8 @@ impl SeededRandom {
     }
 }
 
-/// The current time, for rows: old rows would be deleted by their table's TTL.
-#[expect(clippy::disallowed_methods, reason = "a test has no clock of a process")]
+/// The real current time for rows, since old rows would be deleted by their table's TTL.
+#[expect(clippy::disallowed_methods, reason = "tests have no injected clock")]
 pub fn now_seconds() -> u64 {
     SystemTime::now().duration_since(UNIX_EPOCH).expect("the clock is after 1970").as_secs()
 }
@@ -78,25 +79,29 @@ pub async fn stored_batches(
     );
     let rows = node.sql(database, &sql).await?;
     let cell = |row: &Vec<_>, at: usize| number(row.get(at)).unwrap_or(0.0) as u64;
-    // Batch numbers exceed 2^53, so they arrive as text or exact integers and must not become floats.
-    Ok(rows.iter().map(|row| (exact(&row[0]), cell(row, 1))).collect())
+    // Sequence numbers exceed 2^53, so they arrive as strings or exact integers and must not be converted to
+    // floats.
+    Ok(rows.iter().map(|row| (parse_u64(&row[0]), cell(row, 1))).collect())
 }
 
-fn exact(cell: &metaflow_cluster_tests::Value) -> u64 {
+fn parse_u64(cell: &metaflow_cluster_tests::Value) -> u64 {
     cell.as_u64().or_else(|| cell.as_str().and_then(|text| text.parse().ok())).unwrap_or(0)
 }
 
-/// Checks that every acknowledged batch is in the store, and that no batch is stored twice.
-pub fn check_ledger(agent: &LedgerAgent, stored: &BTreeMap<u64, u64>, rows_a_batch: u64) -> Result<()> {
+/// Checks that every acknowledged batch is in ClickHouse, and that no batch is stored twice.
+pub fn check_ledger(agent: &LedgerAgent, stored: &BTreeMap<u64, u64>, rows_per_batch: u64) -> Result<()> {
     for seq in &agent.received {
         let rows = stored.get(seq).copied().unwrap_or(0);
         ensure!(
-            rows == rows_a_batch,
-            "batch {seq:#x} was acknowledged; the store has {rows} of its {rows_a_batch} rows"
+            rows == rows_per_batch,
+            "batch {seq:#x} was acknowledged, but ClickHouse has {rows} of its {rows_per_batch} rows"
         );
     }
     for (seq, rows) in stored {
-        ensure!(*rows == rows_a_batch, "batch {seq:#x}: the store has {rows} rows instead of {rows_a_batch}");
+        ensure!(
+            *rows == rows_per_batch,
+            "batch {seq:#x}: ClickHouse has {rows} rows instead of {rows_per_batch}"
+        );
     }
     Ok(())
 }

@@ -1,58 +1,58 @@
-//! The schedule of a run: which faults happen, and when. It depends on the seed alone.
+//! The schedule of a run: which faults happen and when. It depends only on the seed.
 
 use std::fmt;
 
 use crate::SeededRandom;
 
-/// Size and length of a run.
+/// Size and duration of a run.
 #[derive(Debug, Clone, Copy)]
 pub struct Size {
     pub nodes: usize,
     pub agents: u32,
     /// Time from the first fault to the end of the last.
     pub faults_ms: u64,
-    /// Longest duration of a single fault.
+    /// Maximum duration of a single fault.
     pub fault_ms_max: u64,
 }
 
 impl Size {
-    /// Small enough for the normal tests.
+    /// Small enough for the regular test suite.
     pub const SMALL: Self = Self { nodes: 3, agents: 6, faults_ms: 12_000, fault_ms_max: 5_000 };
 }
 
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum Fault {
-    /// The node gets kill -9 and is started again.
+    /// The node is killed with SIGKILL and restarted.
     Kill { node: usize },
-    /// The node is paused with SIGSTOP and continued with SIGCONT.
+    /// The node is paused with SIGSTOP and resumed with SIGCONT.
     Stop { node: usize },
-    /// The node can reach nobody, and nobody can reach it.
+    /// The node is partitioned from everything else.
     Isolate { node: usize },
-    /// These nodes and the agents of one network are cut off from all others.
+    /// These nodes and one group of agents are partitioned from all other nodes and agents.
     Split { nodes: Vec<usize> },
-    /// What one node sends does not arrive at another. The other direction works.
+    /// Packets from one node to another are dropped. The other direction works.
     OneWay { from: usize, to: usize },
-    /// The agents of one network cannot reach a node.
+    /// One group of agents cannot reach a node.
     AgentsCut { agents: usize, node: usize },
-    /// A node and the store server cannot reach each other.
+    /// A node and the ClickHouse server cannot reach each other.
     StoreCut { node: usize },
-    /// The store server is paused with SIGSTOP.
+    /// The ClickHouse server is paused with SIGSTOP.
     StoreStop,
-    /// The store server gets kill -9 and is started again.
+    /// The ClickHouse server is killed with SIGKILL and restarted.
     StoreKill,
-    /// The store executes the next inserts, but their answers are lost.
-    AnswersCut { inserts: u32 },
-    /// The disk with a node's log and dictionary is full.
+    /// ClickHouse executes the next inserts, but their responses are lost.
+    ResponsesLost { inserts: u32 },
+    /// The disk with a node's WAL and dictionary is full.
     DiskFull { node: usize },
-    /// A node's wall clock is wrong by this many seconds.
+    /// A node's wall clock is off by this many seconds.
     Clock { node: usize, seconds: i64 },
-    /// A second node starts with the same number as this one, but with its own disk and address. It is told
-    /// to stop when the fault ends.
+    /// A second node starts with the same node ID as this one, but with its own disk and address. It gets
+    /// SIGTERM when the fault ends.
     Twin { node: usize },
 }
 
 impl Fault {
-    /// One word, to group the results by kind of fault.
+    /// A short label for grouping results by kind of fault.
     pub fn kind(&self) -> &'static str {
         match self {
             Self::Kill { .. } => "kill",
@@ -64,33 +64,34 @@ impl Fault {
             Self::StoreCut { .. } => "store cut",
             Self::StoreStop => "store stopped",
             Self::StoreKill => "store killed",
-            Self::AnswersCut { .. } => "answers cut",
+            Self::ResponsesLost { .. } => "responses lost",
             Self::DiskFull { .. } => "disk full",
             Self::Clock { .. } => "clock",
             Self::Twin { .. } => "twin",
         }
     }
 
-    /// What the fault needs for itself: two faults of the same process at a time would undo each other.
-    fn needs(&self) -> Option<Need> {
+    /// The resource that the fault needs exclusively, since two concurrent faults on one process would undo
+    /// each other.
+    fn exclusive_resource(&self) -> Option<ExclusiveResource> {
         Some(match self {
-            Self::Kill { node } | Self::Stop { node } => Need::Process(*node),
-            Self::StoreStop | Self::StoreKill => Need::Store,
-            Self::DiskFull { node } => Need::Disk(*node),
-            Self::Clock { node, .. } => Need::Clock(*node),
-            Self::Twin { .. } => Need::Twin,
+            Self::Kill { node } | Self::Stop { node } => ExclusiveResource::Process(*node),
+            Self::StoreStop | Self::StoreKill => ExclusiveResource::Store,
+            Self::DiskFull { node } => ExclusiveResource::Disk(*node),
+            Self::Clock { node, .. } => ExclusiveResource::Clock(*node),
+            Self::Twin { .. } => ExclusiveResource::Twin,
             Self::Isolate { .. }
             | Self::Split { .. }
             | Self::OneWay { .. }
             | Self::AgentsCut { .. }
             | Self::StoreCut { .. }
-            | Self::AnswersCut { .. } => return None,
+            | Self::ResponsesLost { .. } => return None,
         })
     }
 }
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-enum Need {
+enum ExclusiveResource {
     Process(usize),
     Store,
     Disk(usize),
@@ -98,7 +99,7 @@ enum Need {
     Twin,
 }
 
-/// A fault with its beginning and end, counted from the start of the run.
+/// A fault with its start and end times, relative to the start of the run.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Step {
     pub begins_ms: u64,
@@ -111,16 +112,16 @@ pub struct Plan {
     pub seed: u64,
     pub nodes: usize,
     pub agents: u32,
-    /// Sorted by beginning.
+    /// Sorted by start time.
     pub steps: Vec<Step>,
 }
 
-/// Number of networks that the agents are spread over.
-pub const AGENT_PLACES: usize = 2;
+/// Number of network namespaces that the agents are spread over.
+pub const AGENT_GROUPS: usize = 2;
 
-/// Makes the schedule of a seed.
+/// Generates the schedule for a seed.
 pub fn plan(seed: u64, size: Size) -> Plan {
-    let mut random = SeededRandom::of(seed);
+    let mut random = SeededRandom::with_seed(seed);
     let mut steps: Vec<Step> = Vec::new();
     let mut begins_ms = 0;
     loop {
@@ -129,17 +130,19 @@ pub fn plan(seed: u64, size: Size) -> Plan {
         if ends_ms > size.faults_ms {
             return Plan { seed, nodes: size.nodes, agents: size.agents, steps };
         }
-        let fault = draw(&mut random, size.nodes);
-        let need = fault.needs();
+        let fault = random_fault(&mut random, size.nodes);
+        let need = fault.exclusive_resource();
         let is_free = need.is_none()
-            || steps.iter().all(|other| other.ends_ms + 500 < begins_ms || other.fault.needs() != need);
+            || steps
+                .iter()
+                .all(|other| other.ends_ms + 500 < begins_ms || other.fault.exclusive_resource() != need);
         if is_free {
             steps.push(Step { begins_ms, ends_ms, fault });
         }
     }
 }
 
-fn draw(random: &mut SeededRandom, nodes: usize) -> Fault {
+fn random_fault(random: &mut SeededRandom, nodes: usize) -> Fault {
     let node = random.index(nodes);
     let other = (node + 1 + random.index(nodes - 1)) % nodes;
     match random.between(0..15) {
@@ -148,7 +151,7 @@ fn draw(random: &mut SeededRandom, nodes: usize) -> Fault {
         4 => Fault::Isolate { node },
         5 => Fault::Split { nodes: if nodes > 3 { vec![node, other] } else { vec![node] } },
         6 | 7 => Fault::OneWay { from: node, to: other },
-        8 => Fault::AgentsCut { agents: random.index(AGENT_PLACES), node },
+        8 => Fault::AgentsCut { agents: random.index(AGENT_GROUPS), node },
         9 => Fault::DiskFull { node },
         10 => {
             let seconds = i64::try_from(random.between(5..7_200)).unwrap_or(0);
@@ -158,7 +161,7 @@ fn draw(random: &mut SeededRandom, nodes: usize) -> Fault {
         12 => Fault::StoreKill,
         13 => Fault::Twin { node },
         _ if random.between(0..3) == 0 => Fault::StoreCut { node },
-        _ => Fault::AnswersCut { inserts: u32::try_from(random.between(1..6)).unwrap_or(1) },
+        _ => Fault::ResponsesLost { inserts: u32::try_from(random.between(1..6)).unwrap_or(1) },
     }
 }
 
@@ -180,13 +183,13 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_seed_says_everything() {
+    fn plan_is_determined_by_its_seed() {
         assert_eq!(plan(7, Size::SMALL), plan(7, Size::SMALL));
         assert_ne!(plan(7, Size::SMALL).steps, plan(8, Size::SMALL).steps);
     }
 
     #[test]
-    fn every_fault_comes_and_no_process_has_two_at_a_time() {
+    fn every_fault_occurs_and_none_overlap_on_one_process() {
         let mut kinds = BTreeSet::new();
         for seed in 0..500 {
             let Plan { steps, .. } = plan(seed, Size::SMALL);
@@ -194,10 +197,14 @@ mod tests {
                 kinds.insert(step.fault.kind());
                 assert!(step.begins_ms < step.ends_ms && step.ends_ms <= Size::SMALL.faults_ms);
                 let clashes = |other: &&Step| {
-                    other.fault.needs() == step.fault.needs() && other.ends_ms >= step.begins_ms
+                    other.fault.exclusive_resource() == step.fault.exclusive_resource()
+                        && other.ends_ms >= step.begins_ms
                 };
                 let clash = steps[..index].iter().find(clashes);
-                assert!(clash.is_none() || step.fault.needs().is_none(), "{step:?} and {clash:?}");
+                assert!(
+                    clash.is_none() || step.fault.exclusive_resource().is_none(),
+                    "{step:?} and {clash:?}"
+                );
             }
         }
         assert_eq!(kinds.len(), 13, "{kinds:?}");

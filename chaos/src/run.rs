@@ -1,5 +1,5 @@
-//! One run: a cluster starts, works without faults, then with the faults of a plan, and recovers. The
-//! invariants are checked all the time.
+//! One chaos run: a cluster starts, runs without faults, then under the faults of a plan, and recovers. The
+//! invariants are checked throughout.
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -13,7 +13,7 @@ use std::{
 };
 
 use anyhow::{Context as _, Error, Result, bail, ensure};
-use metaflow_agent::sender;
+use metaflow_agent::export::sender;
 use metaflow_cluster_tests::{ledger::LedgerAgent, process::Node, wait_for};
 use tokio::{
     runtime::Handle,
@@ -27,49 +27,49 @@ use crate::{
     checks::{Ledgers, Observer, check_connection, check_end},
     now_seconds,
     plan::Plan,
-    test_cluster::{Places, TestCluster},
+    test_cluster::{Namespaces, TestCluster},
 };
 
-/// Long, because the machine may be busy with other things.
-const PATIENCE: Duration = Duration::from_secs(60);
+/// Generous, because the machine may be busy.
+const WAIT_TIMEOUT: Duration = Duration::from_secs(60);
 /// How long no agent may move while there are no faults.
-const QUIET: Duration = Duration::from_secs(3);
-const ROWS_A_BATCH: u32 = 10;
-/// Time between two batches of each agent.
-const APPEND_EVERY: Duration = Duration::from_millis(300);
-/// How often a short-lived agent starts. It soon leaves for good, together with its spool, so all that is
-/// known of its batches is what nodes acknowledged.
-const GONE_EVERY: Duration = Duration::from_millis(1_500);
-const GONE_AFTER: Duration = Duration::from_millis(2_500);
-const GONE_BATCHES: u32 = 30;
-const LOOK_EVERY: Duration = Duration::from_millis(200);
-const WATCH_EVERY: Duration = Duration::from_millis(500);
-const SAMPLE_EVERY: Duration = Duration::from_millis(50);
-/// The limit of I8.
-const SERVED_WITHIN: Duration = Duration::from_secs(10);
+const QUIET_PERIOD: Duration = Duration::from_secs(3);
+const ROWS_PER_BATCH: u32 = 10;
+/// Interval between each agent's batches.
+const APPEND_INTERVAL: Duration = Duration::from_millis(300);
+/// How often a short-lived agent starts. It soon leaves permanently along with its spool, so only the batches
+/// that nodes acknowledged can be checked.
+const SHORT_LIVED_INTERVAL: Duration = Duration::from_millis(1_500);
+const SHORT_LIVED_LIFETIME: Duration = Duration::from_millis(2_500);
+const SHORT_LIVED_BATCHES: u32 = 30;
+const SUPERVISE_INTERVAL: Duration = Duration::from_millis(200);
+const CHECK_INTERVAL: Duration = Duration::from_millis(500);
+const SAMPLE_INTERVAL: Duration = Duration::from_millis(50);
+/// The time limit for I8.
+const RECOVERY_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// The results of a run.
 #[derive(Debug)]
 pub struct Report {
     pub batches: u32,
-    /// Agents that have left for good, with what nodes acknowledged to them.
-    pub gone: Vec<LedgerAgent>,
-    /// For each kind of fault that left agents unserved: milliseconds from the beginning of the fault until
+    /// Agents that have left permanently, with the batches that nodes acknowledged to them.
+    pub departed: Vec<LedgerAgent>,
+    /// For each kind of fault that left agents unserved, the milliseconds from the start of the fault until
     /// all agents were served again.
     pub served_ms: BTreeMap<&'static str, Vec<u64>>,
     /// Milliseconds from the end of the last fault until all agents were served.
     pub healed_ms: u64,
-    /// Number of placements and dictionaries that were compared during the faults.
+    /// Number of placements and dictionaries compared during the faults.
     pub compared: usize,
-    /// Number of restarts of nodes that had ended because their disk was full.
+    /// Number of restarts of nodes that exited because their disk was full.
     pub restarts: usize,
 }
 
-/// Runs a plan. The error says which invariant broke; the caller should print the plan, too.
+/// Runs a plan. The error names the violated invariant; the caller should print the plan too.
 pub fn run(plan: &Plan) -> Result<Report> {
     let folder = tempfile::tempdir()?;
-    let places = Places::make(plan.nodes)?;
-    // A thread of its own enters the namespace from which everything can be reached.
+    let places = Namespaces::make(plan.nodes)?;
+    // Use a dedicated thread to enter the namespace that can reach everything.
     let result = std::thread::scope(|scope| {
         let running = scope.spawn(|| {
             places.network.enter("watch")?;
@@ -80,7 +80,7 @@ pub fn run(plan: &Plan) -> Result<Report> {
     if let Err(error) = &result
         && std::env::var_os("METAFLOW_CHAOS_KEEP").is_some()
     {
-        eprintln!("{error:#}\nlogs stay in {}", folder.keep().display());
+        eprintln!("{error:#}\nlogs are kept in {}", folder.keep().display());
     }
     result
 }
@@ -91,7 +91,7 @@ fn lock(agents: &Agents) -> MutexGuard<'_, Vec<Agent>> {
     agents.lock().unwrap_or_else(PoisonError::into_inner)
 }
 
-/// A background task. It is aborted when this is dropped.
+/// A background task that is aborted on drop.
 struct Task<T> {
     handle: JoinHandle<T>,
     stop: CancellationToken,
@@ -115,10 +115,10 @@ impl<T> Drop for Task<T> {
     }
 }
 
-async fn run_cluster(plan: &Plan, places: &Places, folder: &Path) -> Result<Report> {
+async fn run_cluster(plan: &Plan, places: &Namespaces, folder: &Path) -> Result<Report> {
     let mut cluster = TestCluster::start(plan, places, folder).await?;
     let observer = Observer::new(&cluster.nodes, Duration::from_secs(3))?;
-    wait_for("the nodes to see each other", PATIENCE, async || {
+    wait_for("the nodes to see each other", WAIT_TIMEOUT, async || {
         for node in 0..plan.nodes {
             let page = observer.page(node, "/v1/cluster/members").await?.to_string();
             ensure!(page.matches("\"eligible\":true").count() == plan.nodes, "{page}");
@@ -142,29 +142,29 @@ async fn run_faults(
     observer: &Observer,
     agents: &Agents,
     plan: &Plan,
-    places: &Places,
+    places: &Namespaces,
 ) -> Result<Report> {
     let begins = Instant::now();
-    let watching = Task::start(|stop| watch(observer.clone(), plan.nodes, stop));
-    let service = Task::start(|stop| watch_service(Arc::clone(agents), begins, stop));
+    let watching = Task::start(|stop| check_continuously(observer.clone(), plan.nodes, stop));
+    let service = Task::start(|stop| record_outages(Arc::clone(agents), begins, stop));
     let urls = cluster.nodes.iter().map(Node::grpc_url).collect();
     let leaving =
         Task::start(|stop| run_short_lived_agents(urls, plan.seed, places.agents[0].handle().clone(), stop));
     apply_faults(cluster, plan, begins, &watching).await?;
     if watching.handle.is_finished() {
         watching.finish().await??;
-        bail!("the watcher has ended early");
+        bail!("the invariant checker exited early");
     }
     let served_ms = by_kind(plan, &service.finish().await?);
-    let gone = leaving.finish().await??;
+    let departed = leaving.finish().await??;
     cluster.ready().await.context("after the last fault")?;
-    cluster.twins_gone().await?;
+    cluster.wait_for_twins_to_exit().await?;
     let healed_ms = wait_until_healed(cluster, agents).await?;
     let compared = watching.finish().await??;
-    Ok(Report { batches: 0, gone, served_ms, healed_ms, compared, restarts: cluster.restarts.len() })
+    Ok(Report { batches: 0, departed, served_ms, healed_ms, compared, restarts: cluster.restarts.len() })
 }
 
-/// Begins and ends each fault at its time, and restarts ended nodes in between.
+/// Starts and ends each fault on schedule, and restarts exited nodes in between.
 async fn apply_faults<T: Send + 'static>(
     cluster: &mut TestCluster<'_>,
     plan: &Plan,
@@ -185,9 +185,9 @@ async fn apply_faults<T: Send + 'static>(
         while Instant::now() < at && !watching.handle.is_finished() {
             cluster.supervise()?;
             (0..plan.nodes).try_for_each(|node| cluster.check_memory(node))?;
-            sleep_until(at.min(Instant::now() + LOOK_EVERY)).await;
+            sleep_until(at.min(Instant::now() + SUPERVISE_INTERVAL)).await;
         }
-        // If the watcher has ended early, `finish` returns its error.
+        // If the invariant checker has exited early, `finish` returns its error.
         if watching.handle.is_finished() {
             return Ok(());
         }
@@ -201,14 +201,14 @@ async fn end(cluster: &TestCluster<'_>, agents: &Agents, report: &mut Report) ->
     let agents = std::mem::take(&mut *lock(agents));
     report.batches = agents.iter().map(|agent| agent.batches).sum();
     (0..cluster.nodes.len()).try_for_each(|node| cluster.check_memory(node))?;
-    let ledgers = Ledgers { agents: &agents, rows_a_batch: ROWS_A_BATCH, gone: &report.gone };
+    let ledgers = Ledgers { agents: &agents, rows_per_batch: ROWS_PER_BATCH, departed: &report.departed };
     check_end(&cluster.nodes, &ledgers).await?;
     (0..cluster.nodes.len()).try_for_each(|node| cluster.check_memory(node))
 }
 
 async fn start_agents(
     plan: &Plan,
-    places: &Places,
+    places: &Namespaces,
     cluster: &TestCluster<'_>,
     folder: &Path,
 ) -> Result<Agents> {
@@ -223,10 +223,10 @@ async fn start_agents(
     Ok(Arc::new(Mutex::new(agents)))
 }
 
-/// Waits until every agent is connected to a node that its configuration lists.
+/// Waits until every agent is connected to its primary node.
 async fn settle(observer: &Observer, agents: &Agents) -> Result<()> {
     let names: Vec<String> = lock(agents).iter().map(|agent| agent.name.clone()).collect();
-    wait_for("agents to be where they belong", PATIENCE, async || {
+    wait_for("agents to connect to their primary nodes", WAIT_TIMEOUT, async || {
         for name in &names {
             let page = observer.page(0, &format!("/v1/shard?agent={name}")).await?;
             let mut candidates = page["candidates"].as_array().into_iter().flatten();
@@ -238,77 +238,78 @@ async fn settle(observer: &Observer, agents: &Agents) -> Result<()> {
     .await
 }
 
-/// Checks I10: after a while no agent moves. At first some may, since starting to send rows takes CPU time
-/// from the nodes.
+/// Checks I10: agents eventually stop moving. Some may move at first, since the start of ingestion takes CPU
+/// time from the nodes.
 async fn check_no_agent_moves(agents: &Agents) -> Result<()> {
     let connections = || lock(agents).iter().map(Agent::connections).collect::<Vec<_>>();
     let mut before = connections();
-    wait_for("I10: agents to stay without a fault", PATIENCE, async || {
-        sleep(QUIET).await;
+    wait_for("I10: agents to stop moving while there are no faults", WAIT_TIMEOUT, async || {
+        sleep(QUIET_PERIOD).await;
         let after = connections();
         let had = std::mem::replace(&mut before, after.clone());
-        ensure!(had == after, "they had {had:?} connections and have {after:?}");
+        ensure!(had == after, "connection counts changed from {had:?} to {after:?}");
         Ok(())
     })
     .await
 }
 
-/// Makes each agent send batches that name shops which did not exist a second ago, so that all nodes must
-/// assign ids at the same time.
+/// Has each agent send batches with domains that are new every second, so that all nodes must assign IDs
+/// concurrently.
 async fn send_batches(agents: Agents, seed: u64, stop: CancellationToken) -> Result<()> {
-    let (mut ticks, began) = (interval(APPEND_EVERY), Instant::now());
+    let (mut ticks, began) = (interval(APPEND_INTERVAL), Instant::now());
     while stop.run_until_cancelled(ticks.tick()).await.is_some() {
         let shop = format!("s{}.r{seed}.example", began.elapsed().as_secs());
         for agent in lock(&agents).iter_mut() {
-            agent.append(ROWS_A_BATCH, &shop)?;
+            agent.append(ROWS_PER_BATCH, &shop)?;
         }
     }
     Ok(())
 }
 
-/// Starts agents that send for a short time and then leave for good, with all that they had.
+/// Starts agents that send briefly and then leave permanently, along with any unsent data.
 async fn run_short_lived_agents(
     urls: Vec<String>,
     seed: u64,
     there: Handle,
     stop: CancellationToken,
 ) -> Result<Vec<LedgerAgent>> {
-    let mut gone = Vec::new();
+    let mut departed = Vec::new();
     while !stop.is_cancelled() {
-        let number = gone.len();
+        let number = departed.len();
         let name = format!("gone-{seed}-{number}");
-        let mut agent = LedgerAgent::new(&name, 1, GONE_BATCHES, ROWS_A_BATCH, now_seconds());
-        agent.answer_within = Duration::from_secs(1);
+        let mut agent = LedgerAgent::new(&name, 1, SHORT_LIVED_BATCHES, ROWS_PER_BATCH, now_seconds());
+        agent.response_timeout = Duration::from_secs(1);
         let (urls, turn) = (urls.clone(), AtomicUsize::new(number));
         let sending = there.spawn(async move {
             let next = || urls[turn.fetch_add(1, Ordering::Relaxed) % urls.len()].clone();
-            // An agent that runs out of time is expected here.
-            agent.run(next, GONE_AFTER).await.ok();
+            // Timeouts are expected here.
+            agent.run(next, SHORT_LIVED_LIFETIME).await.ok();
             agent
         });
-        gone.push(sending.await?);
-        stop.run_until_cancelled(sleep(GONE_EVERY)).await;
+        departed.push(sending.await?);
+        stop.run_until_cancelled(sleep(SHORT_LIVED_INTERVAL)).await;
     }
-    Ok(gone)
+    Ok(departed)
 }
 
-/// Checks what must hold at any moment, until stopped. Returns how many answers were compared.
-async fn watch(observer: Observer, nodes: usize, stop: CancellationToken) -> Result<usize> {
+/// Continuously checks the invariants that must always hold, until stopped. Returns the number of responses
+/// compared.
+async fn check_continuously(observer: Observer, nodes: usize, stop: CancellationToken) -> Result<usize> {
     let (mut compared, mut node, mut suspects) = (0, 0, BTreeSet::new());
     while !stop.is_cancelled() {
         compared += observer.compare_placement().await?;
         compared += observer.check_names(node, &mut suspects).await?;
         node = (node + 1) % nodes;
-        stop.run_until_cancelled(sleep(WATCH_EVERY)).await;
+        stop.run_until_cancelled(sleep(CHECK_INTERVAL)).await;
     }
     Ok(compared)
 }
 
 /// Returns the periods in which at least one agent was not served, in milliseconds.
-async fn watch_service(agents: Agents, begins: Instant, stop: CancellationToken) -> Vec<(u64, u64)> {
+async fn record_outages(agents: Agents, begins: Instant, stop: CancellationToken) -> Vec<(u64, u64)> {
     let now = || u64::try_from(begins.elapsed().as_millis()).unwrap_or(u64::MAX);
     let (mut gaps, mut since) = (Vec::new(), None);
-    let mut ticks = interval(SAMPLE_EVERY);
+    let mut ticks = interval(SAMPLE_INTERVAL);
     while stop.run_until_cancelled(ticks.tick()).await.is_some() {
         let are_connected = lock(&agents).iter().all(Agent::is_connected);
         match since {
@@ -323,7 +324,7 @@ async fn watch_service(agents: Agents, begins: Instant, stop: CancellationToken)
     gaps
 }
 
-/// Assigns each period to the last fault that began before it, and measures from that fault's beginning.
+/// Attributes each period to the last fault that started before it, and measures from that fault's start.
 fn by_kind(plan: &Plan, gaps: &[(u64, u64)]) -> BTreeMap<&'static str, Vec<u64>> {
     let mut served: BTreeMap<&'static str, Vec<u64>> = BTreeMap::new();
     for (from, to) in gaps {
@@ -337,7 +338,7 @@ fn by_kind(plan: &Plan, gaps: &[(u64, u64)]) -> BTreeMap<&'static str, Vec<u64>>
 /// Checks I8 after the last fault. Returns how long it took until all agents were served.
 async fn wait_until_healed(cluster: &TestCluster<'_>, agents: &Agents) -> Result<u64> {
     let healed = Instant::now();
-    let observer = Observer::new(&cluster.nodes, PATIENCE / 2)?;
+    let observer = Observer::new(&cluster.nodes, WAIT_TIMEOUT / 2)?;
     let names: Vec<String> = lock(agents).iter().map(|agent| agent.name.clone()).collect();
     let connections = || lock(agents).iter().map(Agent::connections).collect::<Vec<_>>();
     let are_served = async || {
@@ -352,31 +353,31 @@ async fn wait_until_healed(cluster: &TestCluster<'_>, agents: &Agents) -> Result
         }
         Ok(())
     };
-    let mut last = Err(Error::msg("nobody answered"));
-    while healed.elapsed() < SERVED_WITHIN {
-        last = tokio::time::timeout_at(healed + SERVED_WITHIN, are_served()).await.unwrap_or(last);
+    let mut last = Err(Error::msg("no node responded"));
+    while healed.elapsed() < RECOVERY_TIMEOUT {
+        last = tokio::time::timeout_at(healed + RECOVERY_TIMEOUT, are_served()).await.unwrap_or(last);
         if last.is_ok() {
             return Ok(u64::try_from(healed.elapsed().as_millis()).unwrap_or(u64::MAX));
         }
-        sleep(SAMPLE_EVERY).await;
+        sleep(SAMPLE_INTERVAL).await;
     }
-    // Nodes may need longer to report the agents' places than the agents need to move. So a late report is
-    // fine as long as no agent has moved in the meantime.
+    // Nodes may take longer to report where agents are than the agents take to move. So a late report is fine
+    // as long as no agent has moved in the meantime.
     let before = connections();
-    are_served().await.with_context(|| format!("I8, the time was up after {last:?}"))?;
-    ensure!(before == connections(), "I8: agents still moved {SERVED_WITHIN:?} after healing");
-    Ok(u64::try_from(SERVED_WITHIN.as_millis()).unwrap_or(u64::MAX))
+    are_served().await.with_context(|| format!("I8: timed out, last result was {last:?}"))?;
+    ensure!(before == connections(), "I8: agents were still moving {RECOVERY_TIMEOUT:?} after healing");
+    Ok(u64::try_from(RECOVERY_TIMEOUT.as_millis()).unwrap_or(u64::MAX))
 }
 
 impl fmt::Display for Report {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let Self { batches, gone, served_ms, healed_ms, compared, restarts } = self;
-        let acknowledged: usize = gone.iter().map(|agent| agent.received.len()).sum();
+        let Self { batches, departed, served_ms, healed_ms, compared, restarts } = self;
+        let acknowledged: usize = departed.iter().map(|agent| agent.received.len()).sum();
         writeln!(
             f,
-            "  {batches} batches, {acknowledged} acknowledged ones of {} agents that are gone; \
-             {compared} comparisons; {restarts} restarts; all served {:.1} s after healing",
-            gone.len(),
+            "  {batches} batches, plus {acknowledged} acknowledged from {} departed agents; {compared} \
+             comparisons; {restarts} restarts; all served {:.1} s after healing",
+            departed.len(),
             *healed_ms as f64 / 1e3
         )?;
         for (kind, times) in served_ms {

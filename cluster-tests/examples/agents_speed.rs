@@ -1,11 +1,11 @@
-//! Measures what a very large number of agents costs: real nodes with a store, real TCP and gRPC streams over
-//! loopback addresses, heartbeats, and then kill -9 of one node.
+//! Measures the cost of a very large number of agents: real nodes with ClickHouse, real TCP and gRPC streams
+//! over loopback, heartbeats, and finally `kill -9` of one node.
 //!
 //! `./dev bench agents` runs three nodes and 100,000 agents; `./dev bench agents --sessions 10000 --nodes 3`
-//! is smaller. A process may only open a limited number of files (`ulimit -Hn`), so the agents are split
-//! among processes, and more nodes are started if a node would need more files than that. Both are reported.
-//! The agents are `metaflow_cluster_tests::virtual_agents`: they decide with the real agent's code, but their
-//! memory use is not that of real agents.
+//! is smaller. Because of the open file limit (`ulimit -Hn`), the agents are split across processes, and more
+//! nodes are started if one would exceed the limit. Both are reported. The agents are
+//! `metaflow_cluster_tests::virtual_agents`: they use the real agent's decision logic, but their memory use
+//! is not representative.
 // bench: agents.txt
 
 use std::{
@@ -27,32 +27,32 @@ use metaflow_cluster_tests::{
     wait_for,
 };
 use metaflow_schema::tables::L7_FLOW_LOG;
-use metaflow_wire::{Columns, seal};
+use metaflow_wire::{Columns, encode_batch};
 use tokio::{process::Command, task::JoinSet};
 
-/// Kernel clock ticks a second (`getconf CLK_TCK`).
-const TICKS: f64 = 100.0;
-/// Highest load of a node that placement allows, relative to the mean.
+/// Kernel clock ticks per second (`getconf CLK_TCK`).
+const TICKS_PER_SECOND: f64 = 100.0;
+/// Maximum node load that placement allows, relative to the mean.
 const SPREAD_MAX: f64 = 1.05;
-const KNOWN: &str = "--sessions, --nodes, --heartbeat-ms, --starts (a second), --batches, --push, \
-    --encryption (true or false)";
-const HEARTBEATS_A_MILLISECOND: u32 = 5;
-const REST: Duration = Duration::from_secs(15);
-const PATIENCE: Duration = Duration::from_secs(240);
-/// Agents that may connect per second, multiplied by the number of nodes: each node learns the names of all
-/// agents, and here all nodes run on the same two cores.
-const STARTS_OF_ALL_NODES: u32 = 3_000;
-/// Number of sessions for comparing plain text with encryption.
-const ENCRYPTED: u32 = 3_000;
-/// As many as agents put into a batch.
+const KNOWN_OPTIONS: &str = "--sessions, --nodes, --heartbeat-ms, --starts (per second), --batches, --push, \
+     --encryption (true or false)";
+const HEARTBEATS_PER_MS: u32 = 5;
+const IDLE_PERIOD: Duration = Duration::from_secs(15);
+const TEST_TIMEOUT: Duration = Duration::from_secs(240);
+/// Agent connections per second, multiplied by the number of nodes. Every node processes the metadata of
+/// every agent, and here all nodes share the same two cores.
+const CONNECT_RATE_BUDGET: u32 = 3_000;
+/// Number of sessions for comparing plaintext with TLS.
+const TLS_SESSIONS: u32 = 3_000;
+/// The number of rows that agents put in a batch.
 const BATCH_ROWS: usize = 8_192;
-const LOOK: Duration = Duration::from_millis(20);
+const POLL_INTERVAL: Duration = Duration::from_millis(20);
 
 struct Options {
     sessions: u32,
     nodes: u16,
     heartbeat: Duration,
-    starts_a_second: u32,
+    starts_per_second: u32,
     batches: bool,
     push: bool,
     encryption: bool,
@@ -66,15 +66,15 @@ async fn main() -> Result<()> {
     }
     let mut options = options(&arguments)?;
     let mut text = String::new();
-    make_room(&mut options, &mut text)?;
-    if options.starts_a_second == 0 {
-        options.starts_a_second = STARTS_OF_ALL_NODES / u32::from(options.nodes);
+    fit_file_limit(&mut options, &mut text)?;
+    if options.starts_per_second == 0 {
+        options.starts_per_second = CONNECT_RATE_BUDGET / u32::from(options.nodes);
     }
     let mut result = run(&options, &mut text).await;
     if options.encryption && result.is_ok() {
         result = encryption(&mut text).await;
     }
-    // What was measured before a failure is worth seeing, too.
+    // Print what was measured even if the run failed.
     #[expect(clippy::print_stdout, reason = "a benchmark prints its result")]
     {
         print!("{text}");
@@ -87,41 +87,40 @@ fn options(arguments: &[String]) -> Result<Options> {
         sessions: 100_000,
         nodes: 3,
         heartbeat: Duration::ZERO,
-        starts_a_second: 0,
+        starts_per_second: 0,
         batches: true,
         push: true,
         encryption: true,
     };
     for pair in arguments.chunks(2) {
-        let [name, value] = pair else { bail!("{} needs a value", pair[0]) };
+        let [name, value] = pair else { bail!("{} requires a value", pair[0]) };
         match name.as_str() {
             "--sessions" => options.sessions = value.parse().context("--sessions")?,
             "--nodes" => options.nodes = value.parse().context("--nodes")?,
             "--heartbeat-ms" => {
                 options.heartbeat = Duration::from_millis(value.parse().context("--heartbeat-ms")?)
             }
-            "--starts" => options.starts_a_second = value.parse().context("--starts")?,
+            "--starts" => options.starts_per_second = value.parse().context("--starts")?,
             "--batches" => options.batches = value.parse().context("--batches")?,
             "--push" => options.push = value.parse().context("--push")?,
             "--encryption" => options.encryption = value.parse().context("--encryption")?,
-            _ => bail!("{name} is not known: {KNOWN}"),
+            _ => bail!("unknown option {name}, expected one of {KNOWN_OPTIONS}"),
         }
     }
     if options.heartbeat.is_zero() {
-        // One heartbeat a second, like real agents, unless two cores cannot do that for both sides.
-        options.heartbeat =
-            Duration::from_millis(u64::from(options.sessions / HEARTBEATS_A_MILLISECOND).max(1_000));
+        // One heartbeat per second, like real agents, unless two cores cannot sustain that for both sides.
+        options.heartbeat = Duration::from_millis(u64::from(options.sessions / HEARTBEATS_PER_MS).max(1_000));
     }
-    ensure!(options.nodes >= 2 && options.sessions > 0, "it takes two nodes and a session");
+    ensure!(options.nodes >= 2 && options.sessions > 0, "at least two nodes and one session are required");
     Ok(options)
 }
 
-/// Adds nodes if a node could not open enough files for its share of the agents after another node is lost.
-fn make_room(options: &mut Options, text: &mut String) -> Result<()> {
-    let room = f64::from(processes::connections_max());
+/// Adds nodes if, after losing one, a node could not open enough files for its share of the agents.
+fn fit_file_limit(options: &mut Options, text: &mut String) -> Result<()> {
+    let capacity = f64::from(processes::connections_max());
     let wanted = options.nodes;
     let share = |nodes: u16| f64::from(options.sessions) / f64::from(nodes - 1) * SPREAD_MAX;
-    while share(options.nodes) > room && options.nodes < 100 {
+    while share(options.nodes) > capacity && options.nodes < 100 {
         options.nodes += 1;
     }
     let Options { sessions, nodes, heartbeat, .. } = options;
@@ -129,8 +128,8 @@ fn make_room(options: &mut Options, text: &mut String) -> Result<()> {
     if *nodes != wanted {
         writeln!(
             text,
-            "{nodes} nodes instead of {wanted}: a process may open {room} files for agents here (ulimit -Hn; \
-             LimitNOFILE in a unit)"
+            "{nodes} nodes instead of {wanted}: the open file limit allows {capacity} agent connections per \
+             process (ulimit -Hn, or LimitNOFILE in a systemd unit)"
         )?;
     }
     Ok(())
@@ -142,34 +141,34 @@ async fn run(options: &Options, text: &mut String) -> Result<()> {
     let mut cluster = Cluster::start(folder.path(), options.nodes, &grpc).await?;
     let servers = cluster.servers();
     let nodes: Vec<u32> = cluster.nodes.iter().filter_map(pid).collect();
-    // Wait until the node has started completely, then measure its memory without agents.
+    // Let the nodes finish starting, then measure their baseline memory.
     tokio::time::sleep(Duration::from_secs(3)).await;
     let before = sum(&nodes, resident)?;
     let mut config = Config::new(options.sessions, servers.clone());
-    config.starts_a_second = options.starts_a_second;
+    config.starts_per_second = options.starts_per_second;
     config.batches = options.batches;
     config.sender.heartbeat = options.heartbeat;
-    config.sender.silence_max = options.heartbeat * 2;
+    config.sender.idle_timeout = options.heartbeat * 2;
     let processes = AgentProcesses::start(&config, processes::connections_max(), None, &["work"])?;
     let begin = Instant::now();
-    // By then, the last agent has connected.
-    tokio::time::sleep(Duration::from_secs((options.sessions / options.starts_a_second).into())).await;
+    // Wait until the last agent has had time to connect.
+    tokio::time::sleep(Duration::from_secs((options.sessions / options.starts_per_second).into())).await;
     until(&processes, "all agents to be served", |count| count.total() == options.sessions).await?;
     let all_after = begin.elapsed();
-    until(&processes, "agents to be where they belong", |count| {
+    until(&processes, "agents to be balanced", |count| {
         count.total() == options.sessions && count.spread(&servers) <= SPREAD_MAX + 0.005
     })
     .await?;
-    // By then, agents that were told to move have moved.
-    tokio::time::sleep(config.sender.move_within + Duration::from_secs(1)).await;
+    // Wait until redirected agents have had time to move.
+    tokio::time::sleep(config.sender.move_jitter + Duration::from_secs(1)).await;
     let sessions = f64::from(options.sessions);
     let settled = processes.count();
     writeln!(
         text,
-        "all served {:.1} s after the first came ({} a second); max/mean {:.3} (bound {SPREAD_MAX}); {} \
-         broken connections so far",
+        "all served {:.1} s after the first connected ({} per second); max/mean {:.3} (bound {SPREAD_MAX}); \
+         {} broken connections so far",
         all_after.as_secs_f64(),
-        options.starts_a_second,
+        options.starts_per_second,
         settled.spread(&servers),
         settled.all_breaks(),
     )?;
@@ -178,21 +177,21 @@ async fn run(options: &Options, text: &mut String) -> Result<()> {
     let agent_bytes = sum(&processes.pids(), resident)? as f64 / sessions;
     writeln!(
         text,
-        "memory a session: {:.1} KB in the node (mark 50), {:.1} KB in the process that plays agents; \
-         kernel: {}",
+        "memory per session: {:.1} KB in the node (target 50), {:.1} KB in the agent simulator; kernel: {}",
         node_bytes / 1e3,
         agent_bytes / 1e3,
-        kernel(sessions)?,
+        socket_buffer_memory(sessions)?,
     )?;
     if options.push {
         push(&cluster.nodes[0], folder.path(), &processes, options, text).await?;
     }
     fail_over(&mut cluster, &processes, &servers, options, text).await?;
-    names(&cluster.nodes[1..], options.sessions, text).await
+    check_labeling(&cluster.nodes[1..], options.sessions, text).await
 }
 
-/// Sends each node a request to every host, and counts the hosts that have their name and their service's.
-async fn names(nodes: &[Node], hosts: u32, text: &mut String) -> Result<()> {
+/// Sends each node one request row per host, and counts the hosts that get labeled with their host and
+/// service names.
+async fn check_labeling(nodes: &[Node], hosts: u32, text: &mut String) -> Result<()> {
     let addresses: Vec<_> = (0..hosts).map(|index| host_address(index).octets().to_vec()).collect();
     let mut named = Vec::new();
     for (at, node) in nodes.iter().enumerate() {
@@ -200,7 +199,7 @@ async fn names(nodes: &[Node], hosts: u32, text: &mut String) -> Result<()> {
         for (part, servers) in addresses.chunks(BATCH_ROWS).enumerate() {
             let (url, rows) = (node.grpc_url(), servers.len() as u32);
             let columns = requests_to(servers, metaflow_agent::clock::now());
-            let batch = move |agent_id, seq| seal(agent_id, seq, L7_FLOW_LOG.number, rows, &columns);
+            let batch = move |agent_id, seq| encode_batch(agent_id, seq, L7_FLOW_LOG.number, rows, &columns);
             clients.spawn(async move { deliver(&url, &format!("client-{at}-{part}"), batch).await });
         }
         clients.join_all().await.into_iter().collect::<Result<Vec<_>>>()?;
@@ -210,10 +209,10 @@ async fn names(nodes: &[Node], hosts: u32, text: &mut String) -> Result<()> {
         named.push(node.number("flow_log", &sql).await?.to_string());
         let sql = format!("SELECT ip_1, host_1, host_id_1, auto_service_1 {rows} AND NOT {is_named} LIMIT 5");
         for row in node.sql("flow_log", &sql).await? {
-            writeln!(text, "without a name: {row:?}")?;
+            writeln!(text, "unlabeled: {row:?}")?;
         }
     }
-    writeln!(text, "hosts whose name and service each node then puts on rows: {}", named.join(", "))?;
+    writeln!(text, "hosts labeled with host and service name, per node: {}", named.join(", "))?;
     Ok(())
 }
 
@@ -255,14 +254,14 @@ async fn push(
             let mut new = count.versions.iter().filter(|(version, _)| !before.contains_key(version));
             new.any(|(_, agents)| *agents == options.sessions)
         };
-        until(processes, "all agents to have the configuration", all).await?;
+        until(processes, "all agents to receive the configuration", all).await?;
         anyhow::Ok(begin.elapsed())
     };
     let (command, agents) = tokio::try_join!(command, agents)?;
     writeln!(
         text,
-        "a configuration change: {:.1} s from the command at one node to the last agent of all (mark 10); \
-         the command, which also counts them, took {:.1} s",
+        "configuration change: {:.1} s from the command on one node to the last agent (target 10); the \
+         command, which also counts the agents, took {:.1} s",
         agents.as_secs_f64(),
         command.as_secs_f64(),
     )?;
@@ -271,13 +270,13 @@ async fn push(
 
 async fn ctl(arguments: &[&str], files: &[&Path]) -> Result<()> {
     let output = Command::new(binary("metaflow")).arg("ctl").args(arguments).args(files).output().await?;
-    let said = [output.stdout, output.stderr].concat();
-    ensure!(output.status.success(), "metaflow ctl {arguments:?}: {}", String::from_utf8_lossy(&said));
+    let printed = [output.stdout, output.stderr].concat();
+    ensure!(output.status.success(), "metaflow ctl {arguments:?}: {}", String::from_utf8_lossy(&printed));
     Ok(())
 }
 
-/// Runs the same number of sessions on one node, first in plain text, then encrypted. The number is small,
-/// because this does not measure handshakes.
+/// Compares memory per session on one node, in plaintext and with TLS. Few sessions are used, because this
+/// does not measure handshakes.
 async fn encryption(text: &mut String) -> Result<()> {
     let folder = tempfile::tempdir()?;
     let certificates = folder.path().join("tls");
@@ -296,46 +295,46 @@ async fn encryption(text: &mut String) -> Result<()> {
         let configuration = format!("{}{configuration}", store.node_configuration());
         let mut node = Node::configure(&folder.path().join(name), &configuration)?;
         node.spawn()?;
-        wait_for("the node to be ready", PATIENCE, async || {
+        wait_for("the node to be ready", TEST_TIMEOUT, async || {
             let log = std::fs::read_to_string(node.log())?;
             ensure!(log.contains("the node is ready"), "{log}");
             Ok(())
         })
         .await?;
         tokio::time::sleep(Duration::from_secs(2)).await;
-        let pid = pid(&node).context("the node ended")?;
+        let pid = pid(&node).context("the node has exited")?;
         let before = resident(pid)?;
-        let mut config = Config::new(ENCRYPTED, vec![node.grpc_address()]);
-        config.starts_a_second = 500;
-        let processes = AgentProcesses::start(&config, ENCRYPTED, tls, &["work"])?;
-        until(&processes, "all agents to be served", |count| count.total() == ENCRYPTED).await?;
+        let mut config = Config::new(TLS_SESSIONS, vec![node.grpc_address()]);
+        config.starts_per_second = 500;
+        let processes = AgentProcesses::start(&config, TLS_SESSIONS, tls, &["work"])?;
+        until(&processes, "all agents to be served", |count| count.total() == TLS_SESSIONS).await?;
         tokio::time::sleep(Duration::from_secs(5)).await;
-        figures.push((resident(pid)? - before) as f64 / f64::from(ENCRYPTED) / 1e3);
+        figures.push((resident(pid)? - before) as f64 / f64::from(TLS_SESSIONS) / 1e3);
         drop(processes);
         node.kill().await?;
     }
     writeln!(
         text,
-        "memory a session of {ENCRYPTED} at one node: {:.1} KB in plain text, {:.1} KB with TLS",
+        "memory per session with {TLS_SESSIONS} on one node: {:.1} KB in plaintext, {:.1} KB with TLS",
         figures[0], figures[1]
     )?;
     Ok(())
 }
 
-/// Measures CPU use and heartbeats while nothing else happens.
+/// Measures CPU usage and heartbeats while the cluster is idle.
 async fn rest(processes: &AgentProcesses, nodes: &[u32], text: &mut String) -> Result<()> {
     let begin = Instant::now();
     let (count, cpu_nodes, cpu_agents) = (processes.count(), sum(nodes, cpu)?, sum(&processes.pids(), cpu)?);
-    tokio::time::sleep(REST).await;
+    tokio::time::sleep(IDLE_PERIOD).await;
     let seconds = begin.elapsed().as_secs_f64();
     let now = processes.count();
-    let of_nodes = (sum(nodes, cpu)? - cpu_nodes) as f64 / TICKS;
-    let of_agents = (sum(&processes.pids(), cpu)? - cpu_agents) as f64 / TICKS;
+    let of_nodes = (sum(nodes, cpu)? - cpu_nodes) as f64 / TICKS_PER_SECOND;
+    let of_agents = (sum(&processes.pids(), cpu)? - cpu_agents) as f64 / TICKS_PER_SECOND;
     let heartbeats = (now.replies - count.replies) as f64;
     writeln!(
         text,
-        "at rest: {:.0} heartbeats a second, answered; {:.2} cores in all nodes (mark 2), {:.1} us a \
-         heartbeat; {:.2} cores in agents; {} broken connections, {} by silence",
+        "idle: {:.0} heartbeats answered per second; {:.2} cores in all nodes (target 2), {:.1} us per \
+         heartbeat; {:.2} cores in agents; {} broken connections, {} of them timeouts",
         heartbeats / seconds,
         of_nodes / seconds,
         of_nodes / heartbeats * 1e6,
@@ -346,7 +345,7 @@ async fn rest(processes: &AgentProcesses, nodes: &[u32], text: &mut String) -> R
     Ok(())
 }
 
-/// Kills the first node and measures how soon others serve its agents.
+/// Kills the first node and measures how quickly its agents fail over.
 async fn fail_over(
     cluster: &mut Cluster,
     processes: &AgentProcesses,
@@ -356,8 +355,8 @@ async fn fail_over(
 ) -> Result<()> {
     let victim = servers.first().context("no nodes")?.clone();
     let orphans = processes.count().served.get(&victim).copied().unwrap_or(0);
-    ensure!(orphans > 0, "the first node serves nobody");
-    let (all_before, stolen_before) = machine()?;
+    ensure!(orphans > 0, "the first node serves no agents");
+    let (all_before, stolen_before) = total_and_steal_ticks()?;
     cluster.nodes[0].kill().await?;
     let begin = Instant::now();
     let mut marks = vec![(0.5, None), (0.99, None), (1.0, None)];
@@ -370,27 +369,29 @@ async fn fail_over(
                 *at = Some(begin.elapsed().as_secs_f64());
             }
         }
-        ensure!(begin.elapsed() < PATIENCE, "only {again} of the agents are served again: {count:?}");
-        tokio::time::sleep(LOOK).await;
+        ensure!(
+            begin.elapsed() < TEST_TIMEOUT,
+            "only a fraction {again} of the agents has failed over: {count:?}"
+        );
+        tokio::time::sleep(POLL_INTERVAL).await;
     }
     let times: Vec<String> = marks
         .iter()
         .map(|(share, at)| format!("{:.0} % {:.1} s", share * 100.0, at.unwrap_or(0.0)))
         .collect();
-    let (all, stolen) = machine()?;
+    let (all, stolen) = total_and_steal_ticks()?;
     let stolen = (stolen - stolen_before) as f64 / (all - all_before).max(1) as f64;
     let left = &servers[1..];
     let at_once = processes.count().spread(left);
     let moving = Instant::now();
-    until(processes, "agents to be where they belong", |count| {
+    until(processes, "agents to be balanced", |count| {
         count.total() == options.sessions && count.spread(left) <= SPREAD_MAX + 0.005
     })
     .await?;
     writeln!(
         text,
-        "kill -9 of a node with {orphans} agents; served again by others: {} (marks: 99 % 6 s, 100 % 10 s), \
-         while others on this machine took {:.0} % of its CPU; max/mean then {at_once:.3}, {:.3} after {:.1} \
-         s more (bound {SPREAD_MAX})",
+        "kill -9 of a node with {orphans} agents; failed over: {} (targets: 99 % 6 s, 100 % 10 s), with \
+         {:.0} % CPU steal; max/mean then {at_once:.3}, {:.3} after {:.1} s more (bound {SPREAD_MAX})",
         times.join(", "),
         stolen * 100.0,
         processes.count().spread(left),
@@ -399,15 +400,15 @@ async fn fail_over(
     Ok(())
 }
 
-async fn until(processes: &AgentProcesses, what: &str, is_so: impl Fn(&Count) -> bool) -> Result<()> {
+async fn until(processes: &AgentProcesses, what: &str, condition: impl Fn(&Count) -> bool) -> Result<()> {
     let begin = Instant::now();
     loop {
         let count = processes.count();
-        if is_so(&count) {
+        if condition(&count) {
             return Ok(());
         }
-        ensure!(begin.elapsed() < PATIENCE, "waited {PATIENCE:?} for {what}: {count:?}");
-        tokio::time::sleep(LOOK).await;
+        ensure!(begin.elapsed() < TEST_TIMEOUT, "waited {TEST_TIMEOUT:?} for {what}: {count:?}");
+        tokio::time::sleep(POLL_INTERVAL).await;
     }
 }
 
@@ -427,13 +428,12 @@ fn cpu(pid: u32) -> Result<u64> {
     Ok(fields[11].parse::<u64>()? + fields[12].parse::<u64>()?)
 }
 
-/// CPU ticks since the machine started, of all CPUs together, and how many of them a hypervisor gave to other
-/// machines.
-fn machine() -> Result<(u64, u64)> {
+/// Total CPU ticks of all CPUs since boot, and how many of them were steal time.
+fn total_and_steal_ticks() -> Result<(u64, u64)> {
     let stat = std::fs::read_to_string("/proc/stat")?;
     let line = stat.lines().next().context("/proc/stat is empty")?;
     let ticks: Vec<u64> = line.split_whitespace().skip(1).map_while(|field| field.parse().ok()).collect();
-    // The later fields are the time of guests, which is already part of the user time.
+    // The remaining fields are guest time, which is already included in user time.
     Ok((ticks.iter().take(8).sum(), ticks.get(7).copied().unwrap_or(0)))
 }
 
@@ -445,15 +445,15 @@ fn resident(pid: u32) -> Result<u64> {
     rollup
         .lines()
         .filter(|line| own(line))
-        .map(|line| kib(line).context("no figure"))
+        .map(|line| kib(line).context("missing value"))
         .sum::<Result<u64>>()
         .map(|kib| kib * 1024)
 }
 
-/// Memory that the kernel uses for socket buffers, for both ends of each session.
-fn kernel(sessions: f64) -> Result<String> {
+/// Kernel memory for socket buffers per session, counting both sides.
+fn socket_buffer_memory(sessions: f64) -> Result<String> {
     let text = std::fs::read_to_string("/proc/net/sockstat")?;
     let line = text.lines().find(|line| line.starts_with("TCP:")).context("no TCP line")?;
-    let pages: f64 = line.rsplit(' ').next().context("no figure")?.parse()?;
-    Ok(format!("{:.1} KB of buffers for both ends", pages * 4096.0 / sessions / 1e3))
+    let pages: f64 = line.rsplit(' ').next().context("missing value")?.parse()?;
+    Ok(format!("{:.1} KB of buffers for both sides", pages * 4096.0 / sessions / 1e3))
 }

@@ -1,20 +1,19 @@
-//! Measures how much the agent slows down the programs that it observes: real servers, each driven by its own
+//! Measures how much the agent slows down the programs it observes: real servers, each driven by its own
 //! client, with and without the agent.
 //!
-//! Runs with and without the agent take turns. Each run with the agent is compared with the two around it, so
-//! that a machine that becomes slower or faster does not distort the result. The output is the median of all
-//! rounds. For requests/s there is also the standard error, because on a shared machine two runs may differ
-//! by a quarter. CPU time is that of the server's and the agent's processes. The agent sends to a node that
-//! accepts everything and stores nothing (`capture_speed/sink.rs`), so no engine uses CPU time during the
-//! measurement.
+//! Runs with and without the agent alternate. Each run with the agent is compared with the two around it, so
+//! that drift in machine speed does not distort the result. The output is the median of all rounds.
+//! Throughput also has a standard error, because on a shared machine two runs may differ by 25 %. CPU time is
+//! that of the server and agent processes. The agent sends to a mock node that accepts everything and stores
+//! nothing (`capture_speed/sink.rs`), so ClickHouse uses no CPU during the measurement.
 //!
-//! In the usual case, the agent's cost is smaller than the difference between two runs. For that case, the
-//! agent is switched off and on while the server works (`capture_speed/switched.rs`).
+//! For typical workloads, the agent's overhead is smaller than the variation between runs. These are measured
+//! by toggling the agent while the server runs (`capture_speed/switched.rs`).
 //!
 //! `./dev bench capture` takes about ten minutes; `./dev bench capture --only nginx-200 --rounds 3 --seconds
-//! 2` takes less. It needs root, BPF and these Debian packages: nginx-light, wrk, redis-server, redis-tools,
-//! mariadb-server, sysbench, python3-flask, python3-waitress. Loads whose program is missing are skipped and
-//! named.
+//! 2` is faster. It needs root, BPF and these Debian packages: nginx-light, wrk, redis-server, redis-tools,
+//! mariadb-server, sysbench, python3-flask, python3-waitress. Workloads whose program is missing are reported
+//! as skipped.
 // bench: capture.txt
 
 #[path = "capture_speed/agent.rs"]
@@ -35,20 +34,20 @@ use std::{
 };
 
 use anyhow::{Context as _, Result, bail, ensure};
-use metaflow_agent::probes::ProgramCost;
+use metaflow_agent::ebpf::loader::ProgramCost;
 use rustix::time::{ClockId, clock_gettime};
 
 use self::agent::{Agent, Mode};
 use self::servers::{LOADS, Load, Server};
 
-const KNOWN: &str =
-    "--rounds, --seconds, --only (a part of a load's name), --sees (packets, processes, both or switched)";
-/// Number of calls in one measurement of system calls that do not use sockets.
+const KNOWN_OPTIONS: &str =
+    "--rounds, --seconds, --only (part of a workload name), --sees (packets, processes, both or switched)";
+/// Number of calls per measurement of non-socket system calls.
 const CALLS: u32 = 300_000;
-/// Time limit for a client.
-const CLIENT_PATIENCE: Duration = Duration::from_secs(3_600);
-/// How long a load runs before it is measured.
-const WARM_SECONDS: u32 = 4;
+/// Timeout for a client run.
+const CLIENT_TIMEOUT: Duration = Duration::from_secs(3_600);
+/// Warm-up time before a workload is measured.
+const WARM_UP_SECS: u32 = 4;
 
 struct Options {
     rounds: usize,
@@ -57,10 +56,10 @@ struct Options {
     modes: Vec<Mode>,
 }
 
-/// Results of one run of a load.
+/// Results of one run of a workload.
 #[derive(Debug, Clone, Copy)]
 struct Run {
-    requests_a_second: f64,
+    requests_per_second: f64,
     requests: f64,
     server_cpu_us: f64,
 }
@@ -68,14 +67,14 @@ struct Run {
 impl Run {
     fn mean(self, other: Self) -> Self {
         Self {
-            requests_a_second: f64::midpoint(self.requests_a_second, other.requests_a_second),
+            requests_per_second: f64::midpoint(self.requests_per_second, other.requests_per_second),
             requests: f64::midpoint(self.requests, other.requests),
             server_cpu_us: f64::midpoint(self.server_cpu_us, other.server_cpu_us),
         }
     }
 }
 
-/// One run with the agent, and the mean of the two runs without it around it.
+/// One run with the agent, and the mean of the two surrounding runs without it.
 struct Pair {
     without: Run,
     with: Run,
@@ -88,19 +87,19 @@ struct Pair {
 #[tokio::main]
 async fn main() -> Result<()> {
     let options = options()?;
-    ensure!(rustix::process::geteuid().is_root(), "the agent needs root here: run it as root");
+    ensure!(rustix::process::geteuid().is_root(), "this benchmark must be run as root");
     let folder = tempfile::tempdir()?;
     let (sink, switch) = sink::start().await?;
     let mut text = String::new();
     writeln!(
         text,
-        "medians of {} rounds of {} s; server and agent: CPU a request\n",
+        "medians of {} rounds of {} s; server and agent columns show CPU time per request\n",
         options.rounds, options.seconds
     )?;
     writeln!(
         text,
-        "| load | agent sees | requests/s without | with | server, us | with, us | agent, us | times seen | \
-         agent, MB | lost rows |"
+        "| workload | agent observes | requests/s without | with | server, us | with, us | agent, us | \
+         observations per request | agent, MB | lost rows |"
     )?;
     writeln!(text, "|---|---|---|---|---|---|---|---|---|---|")?;
     let (mut costs, mut changes) = (None, Vec::new());
@@ -108,7 +107,7 @@ async fn main() -> Result<()> {
         let server = match Server::start(load, folder.path()).await {
             Ok(server) => server,
             Err(error) => {
-                writeln!(text, "| {} | left out: {error:#} |", load.name)?;
+                writeln!(text, "| {} | skipped: {error:#} |", load.name)?;
                 continue;
             }
         };
@@ -119,7 +118,7 @@ async fn main() -> Result<()> {
         if costs.is_none() && !modes.is_empty() {
             costs = Some((load.name, count_events(load, &server, &sink, folder.path(), &options).await?));
         }
-        if load.is_usual() && modes.len() < options.modes.len() {
+        if load.is_typical() && modes.len() < options.modes.len() {
             let seconds = options.seconds * u32::try_from(options.rounds)? * 2;
             let found = switched::measure(load, &server, &sink, &switch, folder.path(), seconds).await?;
             changes.push((load.name, found));
@@ -128,14 +127,14 @@ async fn main() -> Result<()> {
     for (name, switched::Change { percent, error, pairs }) in changes {
         writeln!(
             text,
-            "\n{name}, the agent switched off and on: {percent:+.2} % ± {error:.2} requests/s ({pairs} pairs)"
+            "\n{name}, toggling the agent: {percent:+.2} % ± {error:.2} requests/s ({pairs} pairs)"
         )?;
     }
     if let Some((name, (costs, requests))) = costs {
         write_costs(name, &costs, requests, &mut text)?;
     }
     if options.only.is_empty() {
-        unrelated(&sink, folder.path(), &options, &mut text).await?;
+        measure_other_syscalls(&sink, folder.path(), &options, &mut text).await?;
     }
     #[expect(clippy::print_stdout, reason = "a benchmark prints its result")]
     {
@@ -148,21 +147,21 @@ fn options() -> Result<Options> {
     let mut options = Options { rounds: 5, seconds: 3, only: String::new(), modes: Mode::ALL.to_vec() };
     let mut arguments = std::env::args().skip(1);
     while let Some(name) = arguments.next() {
-        let value = arguments.next().with_context(|| format!("{name} needs a value ({KNOWN})"))?;
+        let value = arguments.next().with_context(|| format!("{name} requires a value ({KNOWN_OPTIONS})"))?;
         match name.as_str() {
             "--rounds" => options.rounds = value.parse().context("--rounds takes a number")?,
             "--seconds" => options.seconds = value.parse().context("--seconds takes a number")?,
             "--only" => options.only = value,
             "--sees" => options.modes.retain(|mode| mode.name().starts_with(&value)),
-            _ => bail!("{name} is not known: {KNOWN}"),
+            _ => bail!("unknown option {name}, expected one of {KNOWN_OPTIONS}"),
         }
     }
-    ensure!(options.rounds > 0 && options.seconds > 0, "--rounds and --seconds begin at 1");
+    ensure!(options.rounds > 0 && options.seconds > 0, "--rounds and --seconds must be at least 1");
     ensure!(!options.modes.is_empty(), "--sees takes packets, processes, both or switched");
     Ok(options)
 }
 
-/// Measures one load in all modes, round by round.
+/// Measures one workload in all modes, round by round.
 async fn measure(
     load: &Load,
     server: &Server,
@@ -177,13 +176,13 @@ async fn measure(
     for _ in 0..options.rounds {
         for (mode, pairs) in modes.iter().zip(&mut pairs) {
             let agent = Agent::start(folder, sink, *mode).await?;
-            // By the end of this run, the agent has inspected the running programs and, under a storm of
-            // requests, has started to sample.
-            let warm = run(load, server, WARM_SECONDS).await?;
+            // By the end of this run, the agent has inspected the running programs and, if overloaded, has
+            // started sampling.
+            let warm = run(load, server, WARM_UP_SECS).await?;
             let before = agent.cpu_us()?;
             let with = run(load, server, options.seconds).await?;
-            // The last requests are sealed and sent a moment later.
-            tokio::time::sleep(agent::TAIL).await;
+            // The last requests are encoded and sent slightly later.
+            tokio::time::sleep(agent::DELIVERY_DELAY).await;
             let agent_cpu_us = agent.cpu_us()? - before;
             let agent_peak_mb = agent.peak_bytes()? / 1e6;
             let (rows, lost) = agent.end().await?;
@@ -200,9 +199,9 @@ async fn measure(
     Ok(())
 }
 
-/// Runs the load for a while before the measured run, as it is done with the agent.
+/// Warms up before the measured run, as is done for runs with the agent.
 async fn warm_run(load: &Load, server: &Server, seconds: u32) -> Result<Run> {
-    run(load, server, WARM_SECONDS).await?;
+    run(load, server, WARM_UP_SECS).await?;
     run(load, server, seconds).await
 }
 
@@ -211,17 +210,18 @@ async fn run(load: &Load, server: &Server, seconds: u32) -> Result<Run> {
     let (requests, took) =
         server.drive(load, seconds).await.with_context(|| format!("{} failed", load.name))?;
     let server_cpu_us = server.cpu_us()? - before;
-    Ok(Run { requests_a_second: requests / took, requests, server_cpu_us })
+    Ok(Run { requests_per_second: requests / took, requests, server_cpu_us })
 }
 
 fn row(name: &str, mode: Mode, pairs: &[Pair], text: &mut String) -> Result<()> {
     let of = |figure: &dyn Fn(&Pair) -> f64| median(pairs.iter().map(figure).collect());
-    let change = |pair: &Pair| (pair.with.requests_a_second / pair.without.requests_a_second - 1.0) * 100.0;
+    let change =
+        |pair: &Pair| (pair.with.requests_per_second / pair.without.requests_per_second - 1.0) * 100.0;
     writeln!(
         text,
         "| {name} | {} | {:.0} | {:+.1} % ± {:.1} | {:.2} | {:.2} | {:.2} | {:.2} | {:.0} | {} |",
         mode.name(),
-        of(&|pair| pair.without.requests_a_second),
+        of(&|pair| pair.without.requests_per_second),
         of(&change),
         standard_error(&pairs.iter().map(change).collect::<Vec<f64>>()),
         of(&|pair| pair.without.server_cpu_us / pair.without.requests),
@@ -248,8 +248,8 @@ fn median(mut values: Vec<f64>) -> f64 {
     f64::midpoint(at(values.len().saturating_sub(1) / 2), at(values.len() / 2))
 }
 
-/// Lets the kernel count the runs and time of the eBPF programs. Counting costs a little, so this is an extra
-/// run.
+/// Collects the kernel's run counts and times of the eBPF programs. This has some overhead, so it gets a
+/// separate run.
 async fn count_events(
     load: &Load,
     server: &Server,
@@ -258,7 +258,7 @@ async fn count_events(
     options: &Options,
 ) -> Result<(Vec<ProgramCost>, f64)> {
     let agent = Agent::start(folder, sink, Mode::Both).await?;
-    run(load, server, WARM_SECONDS).await?;
+    run(load, server, WARM_UP_SECS).await?;
     let statistics = agent::Statistics::begin()?;
     let run = run(load, server, options.seconds).await?;
     let costs = statistics.end()?;
@@ -267,8 +267,8 @@ async fn count_events(
 }
 
 fn write_costs(name: &str, costs: &[ProgramCost], requests: f64, text: &mut String) -> Result<()> {
-    writeln!(text, "\neBPF programs under {name}, as the kernel counts them\n")?;
-    writeln!(text, "| program | runs a request | ns a run |\n|---|---|---|")?;
+    writeln!(text, "\neBPF programs under {name}, from kernel statistics\n")?;
+    writeln!(text, "| program | runs per request | ns per run |\n|---|---|---|")?;
     for ProgramCost { name, runs, nanoseconds } in costs.iter().filter(|cost| cost.runs > 0) {
         writeln!(
             text,
@@ -281,7 +281,12 @@ fn write_costs(name: &str, costs: &[ProgramCost], requests: f64, text: &mut Stri
 }
 
 /// Measures system calls that do not use sockets.
-async fn unrelated(sink: &str, folder: &Path, options: &Options, text: &mut String) -> Result<()> {
+async fn measure_other_syscalls(
+    sink: &str,
+    folder: &Path,
+    options: &Options,
+    text: &mut String,
+) -> Result<()> {
     let mut figures: [[Vec<f64>; 2]; 2] = Default::default();
     for _ in 0..options.rounds {
         for with in [false, true] {
@@ -296,14 +301,14 @@ async fn unrelated(sink: &str, folder: &Path, options: &Options, text: &mut Stri
     }
     writeln!(text, "\n| system call | ns without | with the agent |\n|---|---|---|")?;
     for (name, [without, with]) in ["getppid", "read of /dev/zero, 1 byte"].iter().zip(figures) {
-        // The minimum is the cost of the call when nothing interrupts it.
+        // The minimum is the cost of an uninterrupted call.
         let least = |values: Vec<f64>| values.into_iter().fold(f64::INFINITY, f64::min);
         writeln!(text, "| {name} | {:.1} | {:.1} |", least(without), least(with))?;
     }
     Ok(())
 }
 
-/// CPU nanoseconds per call, the best of ten tries.
+/// CPU nanoseconds per call, the best of ten attempts.
 fn calls() -> Result<[f64; 2]> {
     let mut zero = File::open("/dev/zero")?;
     let mut best = [f64::INFINITY; 2];
@@ -331,13 +336,13 @@ fn time_of(mut call: impl FnMut() -> Result<()>) -> Result<f64> {
     Ok((now() - before) / f64::from(CALLS))
 }
 
-/// Runs a client to its end. Returns its output and how long it took.
+/// Runs a client to completion. Returns its output and its duration in seconds.
 async fn client(command: &mut tokio::process::Command) -> Result<(String, f64)> {
     let started = Instant::now();
-    let output = tokio::time::timeout(CLIENT_PATIENCE, command.output())
+    let output = tokio::time::timeout(CLIENT_TIMEOUT, command.output())
         .await
-        .context("the client does not end")?
-        .context("the client cannot be started")?;
+        .context("the client timed out")?
+        .context("failed to start the client")?;
     let text = String::from_utf8_lossy(&output.stdout).into_owned();
     ensure!(output.status.success(), "{text}{}", String::from_utf8_lossy(&output.stderr));
     Ok((text, started.elapsed().as_secs_f64()))

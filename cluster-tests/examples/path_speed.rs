@@ -1,9 +1,9 @@
-//! Measures the whole data path: a real node with its engine, which receives request rows with more than 100
-//! columns, and a real agent, which replays captures.
+//! Measures the whole data path: a real node with embedded ClickHouse that ingests request rows with over 100
+//! columns, and a real agent that replays captures.
 //!
-//! Prints the rows per CPU second (for the node alone, and for node and engine including merges), the bytes
-//! per stored row, and the agent's CPU time per request. CPU time is used instead of wall time, so the
-//! figures hold on a busy machine. Run by `./dev bench`; the agent's part needs the corpus.
+//! Prints rows per CPU second (for the node alone, and for node plus ClickHouse including merges), bytes per
+//! stored row, and the agent's CPU time per request. Uses CPU time rather than wall time, so the results hold
+//! on a busy machine. Run by `./dev bench`; the agent part needs the corpus.
 
 use std::{
     fmt::Write as _,
@@ -19,10 +19,10 @@ use metaflow_cluster_tests::{
 };
 use rustix::process::Pid;
 
-const ROWS_A_BATCH: u32 = 5_000;
+const ROWS_PER_BATCH: u32 = 5_000;
 const BATCHES: u32 = 600;
-/// Kernel clock ticks a second (`getconf CLK_TCK`).
-const TICKS: f64 = 100.0;
+/// Kernel clock ticks per second (`getconf CLK_TCK`).
+const TICKS_PER_SECOND: f64 = 100.0;
 const LOOPS: u32 = 2_000;
 
 #[tokio::main]
@@ -45,44 +45,48 @@ fn now_seconds() -> u64 {
 
 async fn ingest(folder: &Path, text: &mut String) -> Result<()> {
     let mut node = Node::start(folder).await?;
-    let (process, engine) = (node.pid().context("no node")?, node.engine().context("no engine")?);
+    let (process, engine) = (
+        node.pid().context("the node is not running")?,
+        node.engine().context("the embedded engine is not running")?,
+    );
     let url = node.grpc_url();
-    // Warm up: the node learns the names and fills its caches before anything is measured.
-    LedgerAgent::new("warm", 1, 20, ROWS_A_BATCH, now_seconds())
+    // Warm up, so that the node has filled its dictionary and caches before the measurement.
+    LedgerAgent::new("warm", 1, 20, ROWS_PER_BATCH, now_seconds())
         .run(|| url.clone(), Duration::from_secs(60))
         .await?;
     let (node_before, engine_before) = (cpu(process)?, cpu(engine)?);
-    let bytes_before = folder_bytes(&folder.join("data"))?;
-    let mut agent = LedgerAgent::new("bench", 1, BATCHES, ROWS_A_BATCH, now_seconds());
+    let bytes_before = directory_bytes(&folder.join("data"))?;
+    let mut agent = LedgerAgent::new("bench", 1, BATCHES, ROWS_PER_BATCH, now_seconds());
     agent.run(|| url.clone(), Duration::from_secs(600)).await?;
     let node_cpu = cpu(process)? - node_before;
     // Merges that continue after the last insert are part of its cost.
     let mut engine_cpu = cpu(engine)? - engine_before;
-    wait_for("the engine's merges to end", Duration::from_secs(120), async || {
+    wait_for("ClickHouse merges to finish", Duration::from_secs(120), async || {
         tokio::time::sleep(Duration::from_secs(2)).await;
         let now = cpu(engine)? - engine_before;
         let is_quiet = now - engine_cpu < 0.1;
         engine_cpu = now;
-        ensure!(is_quiet, "it is still busy");
+        ensure!(is_quiet, "ClickHouse is still busy");
         Ok(())
     })
     .await?;
-    let rows = f64::from(ROWS_A_BATCH) * f64::from(BATCHES);
-    let bytes = folder_bytes(&folder.join("data"))?.saturating_sub(bytes_before) as f64;
-    writeln!(text, "| from wire frame to | rows for a CPU second | us a row |\n|---|---|---|")?;
-    writeln!(text, "| engine's door (node alone) | {:.0} | {:.2} |", rows / node_cpu, node_cpu * 1e6 / rows)?;
+    let rows = f64::from(ROWS_PER_BATCH) * f64::from(BATCHES);
+    let bytes = directory_bytes(&folder.join("data"))?.saturating_sub(bytes_before) as f64;
+    writeln!(text, "| from wire frame to | rows per CPU second | us per row |\n|---|---|---|")?;
+    writeln!(
+        text,
+        "| insert request (node alone) | {:.0} | {:.2} |",
+        rows / node_cpu,
+        node_cpu * 1e6 / rows
+    )?;
     let both = node_cpu + engine_cpu;
     writeln!(
         text,
-        "| stored and merged row (node and engine) | {:.0} | {:.2} |",
+        "| stored and merged row (node and ClickHouse) | {:.0} | {:.2} |",
         rows / both,
         both * 1e6 / rows
     )?;
-    writeln!(
-        text,
-        "\nBytes a row on disk, write-ahead log and database of the node included: {:.0}",
-        bytes / rows
-    )?;
+    writeln!(text, "\nBytes per row on disk, including the node's WAL and local state: {:.0}", bytes / rows)?;
     node.terminate().await
 }
 
@@ -90,11 +94,14 @@ async fn agent(folder: &Path, text: &mut String) -> Result<()> {
     let corpus =
         std::env::var_os("METAFLOW_CORPUS").map(std::path::PathBuf::from).filter(|path| path.is_dir());
     let Some(corpus) = corpus else {
-        writeln!(text, "\nThe agent's part needs the corpus: METAFLOW_CORPUS is not set.")?;
+        writeln!(
+            text,
+            "\nSkipping the agent benchmark: it needs the corpus, and METAFLOW_CORPUS is not set."
+        )?;
         return Ok(());
     };
     let mut node = Node::start(&folder.join("node-for-agent")).await?;
-    writeln!(text, "\n| capture replayed | requests | agent's CPU a request, us |\n|---|---|---|")?;
+    writeln!(text, "\n| capture replayed | requests | agent CPU per request, us |\n|---|---|---|")?;
     for (capture, requests) in
         [("http/httpv1.pcap", 1), ("redis/redis.pcap", 10), ("mysql/171-mysql.pcap", 390)]
     {
@@ -105,7 +112,7 @@ async fn agent(folder: &Path, text: &mut String) -> Result<()> {
             server: node.grpc_address(),
             machine_id: &machine_id,
             captures: vec![corpus.join("packets").join(capture)],
-            more_arguments: vec!["--at".into(), "now".into(), "--loop".into(), loops.to_string()],
+            extra_arguments: vec!["--at".into(), "now".into(), "--loop".into(), loops.to_string()],
         };
         let before = children_cpu()?;
         replay.run(Duration::from_secs(300)).await?;
@@ -120,7 +127,7 @@ fn cpu(pid: Pid) -> Result<f64> {
     fields(&format!("/proc/{}/stat", pid.as_raw_nonzero()), 11)
 }
 
-/// The same for child processes that have ended and been waited for.
+/// User and system time of all reaped child processes, in seconds.
 fn children_cpu() -> Result<f64> {
     fields("/proc/self/stat", 13)
 }
@@ -129,11 +136,11 @@ fn fields(path: &str, first: usize) -> Result<f64> {
     let stat = std::fs::read_to_string(path)?;
     let after_name = stat.rsplit_once(')').context("no process name")?.1;
     let fields: Vec<_> = after_name.split_whitespace().collect();
-    Ok((fields[first].parse::<f64>()? + fields[first + 1].parse::<f64>()?) / TICKS)
+    Ok((fields[first].parse::<f64>()? + fields[first + 1].parse::<f64>()?) / TICKS_PER_SECOND)
 }
 
-fn folder_bytes(folder: &Path) -> Result<u64> {
+fn directory_bytes(folder: &Path) -> Result<u64> {
     let output = std::process::Command::new("du").args(["-sb"]).arg(folder).output()?;
     let text = String::from_utf8_lossy(&output.stdout);
-    text.split_whitespace().next().and_then(|bytes| bytes.parse().ok()).context("du says nothing")
+    text.split_whitespace().next().and_then(|bytes| bytes.parse().ok()).context("no size in du output")
 }

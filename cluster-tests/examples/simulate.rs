@@ -1,5 +1,5 @@
-//! `simulate [--seeds N] [--seed S] [--trace]`: runs seeds of the simulation on all cores. Prints each
-//! failure and the command that repeats it.
+//! `simulate [--seeds N] [--seed S] [--trace]`: runs simulation seeds on all cores. Prints each failure and
+//! the command that reproduces it.
 
 use std::{
     process::ExitCode,
@@ -21,17 +21,17 @@ fn main() -> ExitCode {
             (name, true) => match number() {
                 Some(value) if name == "--seeds" => seeds = value,
                 Some(value) => first = Some(value),
-                None => return wrong(&argument),
+                None => return usage_error(&argument),
             },
-            _ => return wrong(&argument),
+            _ => return usage_error(&argument),
         }
     }
     let range = first.map_or(0..seeds, |seed| seed..seed + 1);
     run(range, options)
 }
 
-fn wrong(argument: &str) -> ExitCode {
-    eprintln!("simulate: {argument} is not understood or lacks its number\n{USAGE}");
+fn usage_error(argument: &str) -> ExitCode {
+    eprintln!("simulate: unknown option or missing number: {argument}\n{USAGE}");
     ExitCode::from(1)
 }
 
@@ -54,7 +54,7 @@ fn run(seeds: std::ops::Range<u64>, options: Options) -> ExitCode {
                         }
                         Err(failure) => {
                             failed.fetch_add(1, Ordering::Relaxed);
-                            eprintln!("{failure}\nrun it again: ./dev simulate --seed {seed} --trace\n");
+                            eprintln!("{failure}\nto reproduce: ./dev simulate --seed {seed} --trace\n");
                         }
                     }
                 }

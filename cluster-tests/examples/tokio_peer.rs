@@ -1,6 +1,6 @@
-//! A traced program with tokio tasks on several threads. `front PORT BACKEND` serves HTTP (axum) and calls a
-//! gRPC server (tonic) over one connection that all requests share; `back PORT` is that gRPC server. The path
-//! says which trace a request belongs to.
+//! A program to trace, with tokio tasks on several threads. `front PORT BACKEND` serves HTTP (axum) and calls
+//! a gRPC server (tonic) over one connection shared by all requests. `back PORT` is that gRPC server. The
+//! path identifies the trace that a request belongs to.
 
 use std::{convert::Infallible, net::SocketAddr, task};
 
@@ -32,17 +32,20 @@ async fn main() -> Result<()> {
     match arguments.iter().map(String::as_str).collect::<Vec<_>>().as_slice() {
         ["front", port, backend] => front(address(port)?, address(backend)?).await,
         ["back", port] => Ok(Server::builder().add_service(Peer).serve(address(port)?).await?),
-        _ => bail!("front PORT BACKEND or back PORT"),
+        _ => bail!("usage: front PORT BACKEND, or back PORT"),
     }
 }
 
 async fn front(address: SocketAddr, backend: SocketAddr) -> Result<()> {
     let channel = Channel::from_shared(format!("http://{backend}"))?.connect().await?;
-    let router = Router::new().route("/t/{number}", get(ask)).with_state(channel);
+    let router = Router::new().route("/t/{number}", get(call_backend)).with_state(channel);
     Ok(axum::serve(TcpListener::bind(address).await?, router).await?)
 }
 
-async fn ask(State(channel): State<Channel>, Path(number): Path<String>) -> Result<&'static str, StatusCode> {
+async fn call_backend(
+    State(channel): State<Channel>,
+    Path(number): Path<String>,
+) -> Result<&'static str, StatusCode> {
     let answer = async {
         let path = PathAndQuery::try_from(format!("/judging.Peer/t{number}"))?;
         let mut client = Grpc::new(channel);
@@ -54,7 +57,7 @@ async fn ask(State(channel): State<Channel>, Path(number): Path<String>) -> Resu
     answer.await.map_err(|_| StatusCode::BAD_GATEWAY)
 }
 
-/// Answers every method of the gRPC service.
+/// Handles every method of the gRPC service.
 #[derive(Clone)]
 struct Peer;
 

@@ -1,10 +1,10 @@
-//! Measures how long it takes to find and assemble a trace of 1,000 spans in a store with many rows, on a
-//! real node with its engine.
+//! Measures how long it takes to find and assemble a trace of 1,000 spans among many rows, on a real node
+//! with embedded ClickHouse.
 //!
-//! The argument is the number of rows in millions (default 10). They are spread over the hour before, and the
-//! trace lies in the middle of one of their bursts. Prints the time of the first query, which finds nothing
-//! cached, and the best and the median of the next ones. Does this once by trace id and once by a row deep
-//! inside the trace.
+//! The argument is the number of rows in millions (default 10). They are spread in bursts over the past hour,
+//! with the trace in the middle of one burst. Prints the latency of the first (cold) query, and the best and
+//! median of the following ones. This is done once by trace ID and once starting from a row deep inside the
+//! trace.
 
 use std::time::{Duration, Instant, SystemTime, UNIX_EPOCH};
 
@@ -13,11 +13,11 @@ use metaflow_cluster_tests::{Value, ledger::LedgerAgent, made_traces, process::N
 use serde_json::json;
 
 const TRACE: &str = "0af7651916cd43dd8448eb211c80319c";
-/// Two rows for the front and four for each service: 1,002 spans.
+/// Two rows for the frontend and four per service, 1,002 spans in total.
 const SERVICES: u32 = 250;
-const ROWS_A_BATCH: u32 = 5_000;
+const ROWS_PER_BATCH: u32 = 5_000;
 const BURSTS: u32 = 50;
-const TRIES: usize = 20;
+const ATTEMPTS: usize = 20;
 
 #[tokio::main]
 async fn main() -> Result<()> {
@@ -26,11 +26,11 @@ async fn main() -> Result<()> {
     let folder = tempfile::tempdir()?;
     let mut node = Node::start(&folder.path().join("node")).await?;
     let now = now_seconds();
-    let batches = millions * 1_000_000 / ROWS_A_BATCH / BURSTS;
+    let batches = millions * 1_000_000 / ROWS_PER_BATCH / BURSTS;
     for burst in 0..BURSTS {
         let second = now - 3_500 + u64::from(burst) * 3_400 / u64::from(BURSTS);
         let url = node.grpc_url();
-        LedgerAgent::new(&format!("burst-{burst}"), 1, batches, ROWS_A_BATCH, second)
+        LedgerAgent::new(&format!("burst-{burst}"), 1, batches, ROWS_PER_BATCH, second)
             .run(|| url.clone(), Duration::from_secs(600))
             .await?;
     }
@@ -44,7 +44,7 @@ async fn main() -> Result<()> {
     let deep = spans.iter().find(|span| span["request_resource"] == "/data/100").context("no such span")?;
     let (by_row, _) = measure(&node, json!({ "_id": deep["_id"] })).await?;
     let text = format!(
-        "rows in the store: {rows}\nspans: {}\nby trace id: {by_id}\nby a row: {by_row}\n",
+        "rows in ClickHouse: {rows}\nspans: {}\nby trace ID: {by_id}\nby row: {by_row}\n",
         spans.len()
     );
     #[expect(clippy::print_stdout, reason = "a benchmark prints its result")]
@@ -54,22 +54,22 @@ async fn main() -> Result<()> {
     node.terminate().await
 }
 
-async fn measure(node: &Node, asked: Value) -> Result<(String, Vec<Value>)> {
+async fn measure(node: &Node, query: Value) -> Result<(String, Vec<Value>)> {
     let http = reqwest::Client::builder().no_proxy().build()?;
     let url = format!("{}/v1/stats/querier/L7FlowTracing", node.http_url());
     let (mut times, mut spans, mut rounds) = (Vec::new(), Vec::new(), Value::Null);
-    for _ in 0..=TRIES {
+    for _ in 0..=ATTEMPTS {
         let begin = Instant::now();
-        let answer: Value = http.post(&url).json(&asked).send().await?.json().await?;
+        let response: Value = http.post(&url).json(&query).send().await?.json().await?;
         times.push(begin.elapsed().as_millis());
-        spans = answer["DATA"]["tracing"].as_array().with_context(|| format!("{answer}"))?.clone();
-        rounds = answer["DATA"]["rounds"].clone();
+        spans = response["DATA"]["tracing"].as_array().with_context(|| format!("{response}"))?.clone();
+        rounds = response["DATA"]["rounds"].clone();
     }
     ensure!(spans.len() == made_traces::rows(SERVICES) as usize, "{} spans", spans.len());
     let first = times.remove(0);
     times.sort_unstable();
     Ok((
-        format!("first {first} ms, best {} ms, median {} ms, {rounds} rounds", times[0], times[TRIES / 2]),
+        format!("first {first} ms, best {} ms, median {} ms, {rounds} rounds", times[0], times[ATTEMPTS / 2]),
         spans,
     ))
 }

@@ -1,14 +1,14 @@
-//! Compares traces of real programs with the truth: how many requests are seen, and how many traces are
-//! complete and right. Needs root, BPF and these programs: nginx, haproxy, Python with redis and pymysql,
-//! Redis, MariaDB, Go, PostgreSQL, Node.js, a JDK, and the example `tokio_peer`.
+//! Compares traces of real programs with ground truth: how many requests are observed, and how many traces
+//! are complete and correct. Needs root, BPF and these programs: nginx, haproxy, Python with redis and
+//! pymysql, Redis, MariaDB, Go, PostgreSQL, Node.js, a JDK, and the `tokio_peer` example.
 //!
-//! Arguments: a part of a chain's name (default: all chains), and the number of traces in the long runs
+//! Arguments: part of a chain's name (default: all chains), and the number of traces in the long runs
 //! (default 10,000).
 
 use anyhow::{Context as _, Result};
 use metaflow_cluster_tests::trace_quality::{CASES, Load};
 
-/// Number of parallel connections, requests per second, and whether this is a long run.
+/// Number of concurrent connections, requests per second, and whether this is a long run.
 const LOADS: [(usize, usize, bool); 3] = [(1, 100, false), (50, 200, false), (50, 300, true)];
 
 fn main() -> Result<()> {
@@ -20,7 +20,10 @@ fn main() -> Result<()> {
             let traces = if is_long { long } else { 1_000 };
             let verdict = case.run(Load { traces, connections, rate })?;
             let met = case.is_met(&verdict, connections);
-            print(&format!("{verdict}\n    {}", if met { "as it must be" } else { "NOT as it must be" }));
+            print(&format!(
+                "{verdict}\n    {}",
+                if met { "meets the target" } else { "does NOT meet the target" }
+            ));
         }
     }
     Ok(())

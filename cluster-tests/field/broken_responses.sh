@@ -1,5 +1,5 @@
 # shellcheck shell=bash
-# A response that the server breaks off is an error; one that the client does not read to its end is none.
+# A response truncated by the server is an error; one that the client stops reading is not.
 
 traffic() {
     serve 28034
@@ -7,8 +7,8 @@ traffic() {
     curl -s -o /dev/null --max-filesize 10 '127.0.0.1:28034/unread/size={100,5000,3000000}' || true
 }
 
-answer() {
+actual() {
     ask "SELECT Sum(request), Sum(server_error), Sum(timeout) FROM application WHERE server_port = 28034"
 }
 
-right() { echo 12,9,0; }
+expected() { echo 12,9,0; }

@@ -1,5 +1,5 @@
 # shellcheck shell=bash
-# What several requests cause at the same time in one event loop is never put to a wrong one.
+# Concurrent requests in one event loop are never linked to the wrong parent.
 
 traffic() {
     serve 28020
@@ -16,11 +16,11 @@ http.createServer(async (request, response) => {
   response.end("done");
 }).listen(28021, "127.0.0.1");
 END
-    keep node loop.js
+    background node loop.js
     wait_for_port 28021
     seq 200 | xargs -P20 -I{} curl -s -o /dev/null 127.0.0.1:28021/work/{}
 }
 
-answer() { links 28020 | grep wrong; }
+actual() { links 28020 | grep wrong; }
 
-right() { :; }
+expected() { :; }

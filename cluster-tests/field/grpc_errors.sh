@@ -1,5 +1,5 @@
 # shellcheck shell=bash
-# Errors and methods of gRPC are there, however long the messages are.
+# gRPC methods and errors are reported regardless of message size.
 
 traffic() {
     python3 - <<'END'
@@ -34,12 +34,12 @@ server.stop(None)
 END
 }
 
-answer() {
+actual() {
     ask "SELECT endpoint, Sum(request), Sum(error) FROM application WHERE server_port = 28028
         GROUP BY endpoint ORDER BY endpoint"
 }
 
-right() {
+expected() {
     cat <<'END'
 /shop.Orders/Method0,25,5
 /shop.Orders/Method1,25,0

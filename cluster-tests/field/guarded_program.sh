@@ -1,5 +1,5 @@
 # shellcheck shell=bash
-# A program that compares its code with its file goes on, and so does one that is excluded.
+# A program that verifies its code against its binary keeps running, as does an excluded one.
 
 traffic() {
     cat >guarded.c <<'END'
@@ -27,6 +27,6 @@ END
     ./guarded && echo fine >guarded.again
 }
 
-answer() { cat "$DEMO/guarded.first" "$DEMO/guarded.again"; }
+actual() { cat "$DEMO/guarded.first" "$DEMO/guarded.again"; }
 
-right() { printf 'fine\nfine\n'; }
+expected() { printf 'fine\nfine\n'; }

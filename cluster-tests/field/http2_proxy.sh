@@ -1,5 +1,5 @@
 # shellcheck shell=bash
-# A proxy that takes many streams of one connection does not mix up their traces.
+# Traces are not mixed up by a proxy that multiplexes many streams on one connection.
 
 traffic() {
     serve 28024
@@ -17,12 +17,12 @@ http {
     }
 }
 END
-    keep nginx -c "$DEMO/proxy.conf" -e "$DEMO/log/proxy"
+    background nginx -c "$DEMO/proxy.conf" -e "$DEMO/log/proxy"
     wait_for_port 28025
     seq -f 'http://127.0.0.1:28025/work/%g' 60 >addresses
     h2load -n60 -c1 -m20 -i addresses | grep -q '60 2xx'
 }
 
-answer() { links 28024 | grep -v alone | awk -F, '{ print $1 }'; }
+actual() { links 28024 | grep -v alone | awk -F, '{ print $1 }'; }
 
-right() { echo right; }
+expected() { echo right; }

@@ -1,5 +1,5 @@
 # shellcheck shell=bash
-# Requests with less usual methods count.
+# Requests with uncommon HTTP methods are counted.
 
 traffic() {
     serve 28014
@@ -9,9 +9,9 @@ traffic() {
     done
 }
 
-answer() {
+actual() {
     ask "SELECT request_type, Count(row) FROM l7_flow_log WHERE server_port = 28014 AND duplicate = 0
         AND Enum(response_status) = 'normal' GROUP BY request_type ORDER BY request_type"
 }
 
-right() { printf '%s,10\n' GET LIST M-SEARCH PROPFIND PURGE SUBSCRIBE; }
+expected() { printf '%s,10\n' GET LIST M-SEARCH PROPFIND PURGE SUBSCRIBE; }

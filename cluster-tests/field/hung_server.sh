@@ -1,5 +1,5 @@
 # shellcheck shell=bash
-# Requests that clients give up are timeouts at once.
+# Requests that the client abandons are reported as timeouts immediately.
 
 traffic() {
     serve 28013
@@ -7,6 +7,6 @@ traffic() {
     curl -s -o /dev/null 127.0.0.1:28013/fine
 }
 
-answer() { ask "SELECT Sum(request), Sum(error), Sum(timeout) FROM application WHERE server_port = 28013"; }
+actual() { ask "SELECT Sum(request), Sum(error), Sum(timeout) FROM application WHERE server_port = 28013"; }
 
-right() { echo 21,0,20; }
+expected() { echo 21,0,20; }

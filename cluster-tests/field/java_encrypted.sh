@@ -1,5 +1,5 @@
 # shellcheck shell=bash
-# A service whose TLS cannot be read is there all the same.
+# A service is visible even if its TLS traffic cannot be decoded.
 
 traffic() {
     cat >Encrypted.java <<'END'
@@ -35,14 +35,14 @@ class Encrypted {
 END
     keytool -genkeypair -keyalg EC -dname CN=localhost -ext san=dns:localhost -keystore keys \
         -storepass secret -alias own 2>/dev/null
-    keep java Encrypted.java server
+    background java Encrypted.java server
     wait_for_port 28026
     java -Djavax.net.ssl.trustStore=keys -Djavax.net.ssl.trustStorePassword=secret Encrypted.java client
 }
 
-answer() {
+actual() {
     ask "SELECT auto_service_1 FROM network_map WHERE server_port = 28026 GROUP BY auto_service_1"
     metaflow_ctl top --seconds 300 --once | awk '/Encrypted/ { print $2; exit }'
 }
 
-right() { printf 'Encrypted.java\nTLS\n'; }
+expected() { printf 'Encrypted.java\nTLS\n'; }

@@ -1,15 +1,15 @@
 # shellcheck shell=bash
-# While databases are dumped and filled, the requests of all others are counted, and so are their timeouts.
+# Other requests and their timeouts are still counted during database dumps and bulk loads.
 
 traffic() {
-    local of_postgres=(-h 127.0.0.1 -p "$POSTGRES" -U postgres)
-    run() { psql "${of_postgres[@]}" -q -o /dev/null -c "$1"; }
+    local postgres_args=(-h 127.0.0.1 -p "$POSTGRES" -U postgres)
+    run() { psql "${postgres_args[@]}" -q -o /dev/null -c "$1"; }
     serve 28032
     run "CREATE TABLE dumped AS SELECT number, repeat(md5(number::text), 8)
         FROM generate_series(1, 200000) number"
     run "CREATE TABLE loaded (LIKE dumped)"
     for turn in 1 2 3; do
-        pg_basebackup "${of_postgres[@]}" -D "backup-$turn" -X none -c fast
+        pg_basebackup "${postgres_args[@]}" -D "backup-$turn" -X none -c fast
         run "SELECT * FROM dumped"
         run "\\copy dumped TO 'rows'"
         run "\\copy loaded FROM 'rows'"
@@ -21,14 +21,14 @@ traffic() {
     wait $!
 }
 
-answer() {
+actual() {
     ask "SELECT Sum(request), Sum(error), Sum(timeout) FROM application WHERE server_port = 28032"
     ask "SELECT Enum(response_status), attribute.db.response.returned_rows, Count(row) FROM l7_flow_log
         WHERE server_port = $POSTGRES AND duplicate = 0 AND request_resource LIKE '% * FROM dumped'
         GROUP BY 1, 2"
 }
 
-right() {
+expected() {
     cat <<'END'
 420,0,20
 normal,200000,3

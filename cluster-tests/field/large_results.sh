@@ -1,5 +1,5 @@
 # shellcheck shell=bash
-# Large results have their size, and do not hide the answers to the small statements around them.
+# Large results report their size and do not hide the responses to adjacent small queries.
 
 traffic() {
     python3 - "$MARIADB" <<'END'
@@ -23,7 +23,7 @@ for number in range(500):
 END
 }
 
-answer() {
+actual() {
     ask "SELECT Enum(response_status), Count(row) FROM l7_flow_log WHERE server_port = $MARIADB
         AND duplicate = 0 AND request_resource LIKE '%_answer%' GROUP BY response_status
         ORDER BY response_status"
@@ -31,7 +31,7 @@ answer() {
         AND duplicate = 0 AND request_resource LIKE '%large_answer%' AND response_length > 36000 GROUP BY 1"
 }
 
-right() {
+expected() {
     cat <<'END'
 normal,505
 client error,5

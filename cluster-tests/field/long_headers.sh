@@ -1,5 +1,5 @@
 # shellcheck shell=bash
-# Trace headers are read wherever they stand, also behind long cookies.
+# Trace headers are found at any position, even after long cookies.
 
 traffic() {
     serve 28012
@@ -10,12 +10,12 @@ traffic() {
     done
 }
 
-answer() {
+actual() {
     ask "SELECT request_resource, trace_id FROM l7_flow_log WHERE server_port = 28012 AND duplicate = 0
         ORDER BY start_time"
 }
 
-right() {
+expected() {
     local size
     for size in 10 1500 4000 7500; do printf '/cookie/%s,%032x\n' "$size" "$size"; done
 }

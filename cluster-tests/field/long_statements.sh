@@ -1,5 +1,5 @@
 # shellcheck shell=bash
-# Statements with long texts or parameters count like short ones.
+# Statements with long text or parameters are counted like short ones.
 
 traffic() {
     python3 - "$POSTGRES" <<'END'
@@ -19,12 +19,12 @@ database.execute("DROP TABLE letter")
 END
 }
 
-answer() {
+actual() {
     ask "SELECT endpoint, Sum(request), Sum(error) FROM application WHERE server_port = $POSTGRES
         AND endpoint LIKE '%letter' GROUP BY endpoint ORDER BY endpoint"
 }
 
-right() {
+expected() {
     cat <<'END'
 CREATE letter,1,0
 DROP letter,1,0

@@ -1,5 +1,5 @@
 # shellcheck shell=bash
-# Executions of prepared statements have their text, however many statements a connection keeps.
+# Prepared statement executions report their SQL text, however many a connection holds.
 
 traffic() {
     python3 - "$POSTGRES" <<'END'
@@ -16,11 +16,11 @@ for turn in range(2):
 END
 }
 
-answer() {
+actual() {
     ask "SELECT Count(row) FROM l7_flow_log WHERE server_port = $POSTGRES AND duplicate = 0
         AND request_type = 'EXECUTE' AND request_resource LIKE '%prepared_%'"
     ask "SELECT Count(row) FROM l7_flow_log WHERE server_port = $POSTGRES AND duplicate = 0
         AND request_resource = '' AND request_type = 'EXECUTE'"
 }
 
-right() { printf '1000\n0\n'; }
+expected() { printf '1000\n0\n'; }

@@ -1,5 +1,5 @@
 # shellcheck shell=bash
-# Threads of Python wake each other all the time, for its lock. No job goes to a wrong request for that.
+# Python threads constantly wake each other for the GIL; this must not link jobs to the wrong request.
 
 traffic() {
     serve 28036
@@ -19,10 +19,10 @@ class Handler(BaseHTTPRequestHandler):
 
 ThreadingHTTPServer(("127.0.0.1", 28037), Handler).serve_forever()
 END
-    keep python3 workers.py
+    background python3 workers.py
     work_for_pool 28037
 }
 
-answer() { links 28036 | awk -F, '$1 == "wrong" || ($1 == "right" && $2 > 25) { print $1 }'; }
+actual() { links 28036 | awk -F, '$1 == "wrong" || ($1 == "right" && $2 > 25) { print $1 }'; }
 
-right() { echo right; }
+expected() { echo right; }

@@ -1,8 +1,8 @@
 # shellcheck shell=bash
-# A pipeline of a thousand commands is a thousand requests, and its error is one of them.
+# A pipeline of 1,000 commands counts as 1,000 requests, one of which is an error.
 
 traffic() {
-    keep redis-server --port 28010 --bind 127.0.0.1 --save ""
+    background redis-server --port 28010 --bind 127.0.0.1 --save ""
     wait_for_port 28010
     python3 - <<'END'
 import socket
@@ -24,6 +24,6 @@ assert answers.count(b"-WRONGTYPE") == 1
 END
 }
 
-answer() { ask "SELECT Sum(request), Sum(error) FROM application WHERE server_port = 28010"; }
+actual() { ask "SELECT Sum(request), Sum(error) FROM application WHERE server_port = 28010"; }
 
-right() { echo 1000,1; }
+expected() { echo 1000,1; }

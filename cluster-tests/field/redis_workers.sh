@@ -1,8 +1,8 @@
 # shellcheck shell=bash
-# Workers that wait for jobs do not make a fast server look slow.
+# Workers that block waiting for jobs do not inflate the server's latency.
 
 traffic() {
-    keep redis-server --port 28011 --bind 127.0.0.1 --save ""
+    background redis-server --port 28011 --bind 127.0.0.1 --save ""
     wait_for_port 28011
     local worker workers=()
     for worker in 1 2 3; do
@@ -13,14 +13,14 @@ traffic() {
     wait "${workers[@]}"
 }
 
-answer() {
+actual() {
     ask "SELECT Sum(request), Sum(error), Sum(timeout) FROM application WHERE server_port = 28011"
     # Microseconds.
     ask "SELECT Max(rrt) FROM application WHERE server_port = 28011" |
         awk '{ print ($1 < 500000) ? "fast" : "slow: " $1 " us" }'
 }
 
-right() {
+expected() {
     echo 512,0,0
     echo fast
 }

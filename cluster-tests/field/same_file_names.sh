@@ -1,5 +1,5 @@
 # shellcheck shell=bash
-# Two programs that are both called app.py are two services.
+# Two programs that are both named app.py are separate services.
 
 traffic() {
     local name port
@@ -7,15 +7,15 @@ traffic() {
         port=${name#*:} name=${name%:*}
         mkdir -p "$name"
         cp "$FIELD/server.py" "$name/app.py"
-        keep python3 "$DEMO/$name/app.py" "$port"
+        background python3 "$DEMO/$name/app.py" "$port"
         wait_for_port "$port"
         curl -s -o /dev/null "127.0.0.1:$port/[1-20]"
     done
 }
 
-answer() {
+actual() {
     ask "SELECT auto_service, Sum(request) FROM application WHERE server_port IN (28018, 28019)
         GROUP BY auto_service ORDER BY auto_service"
 }
 
-right() { printf '%s/app.py,20\n' billing shop; }
+expected() { printf '%s/app.py,20\n' billing shop; }

@@ -1,9 +1,10 @@
 # shellcheck shell=bash
-# A name that is found in the end is no error, however many search domains were tried first.
+# A name that eventually resolves is not an error, however many search domains were tried first.
 
 traffic() {
-    keep dnsmasq --keep-in-foreground --conf-file=/dev/null --pid-file --port=53 --listen-address=127.0.0.77 \
-        --bind-interfaces --no-resolv --no-hosts --local=// --address=/cart.shop.example/127.0.0.1
+    background dnsmasq --keep-in-foreground --conf-file=/dev/null --pid-file --port=53 \
+        --listen-address=127.0.0.77 --bind-interfaces --no-resolv --no-hosts --local=// \
+        --address=/cart.shop.example/127.0.0.1
     printf 'nameserver 127.0.0.77\nsearch first.local second.local\noptions ndots:5\n' >resolv.conf
     unshare --mount bash -c 'mount --bind resolv.conf /etc/resolv.conf && exec python3 -' <<'END'
 import socket
@@ -19,11 +20,11 @@ except socket.gaierror:
 END
 }
 
-answer() {
+actual() {
     ask "SELECT Sum(error) FROM application WHERE ip = '127.0.0.77' AND endpoint ILIKE 'cart%'"
-    # One error where the name is missing everywhere, or one for each place.
+    # A name that never resolves may count as one error, or as one per search domain.
     ask "SELECT Sum(error) FROM application WHERE ip = '127.0.0.77' AND endpoint LIKE 'nowhere%'" |
         awk '{ print ($1 > 0) ? "missing" : "found" }'
 }
 
-right() { printf '0\nmissing\n'; }
+expected() { printf '0\nmissing\n'; }

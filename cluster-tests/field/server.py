@@ -1,7 +1,7 @@
-"""An HTTP server for the cases: python3 server.py PORT.
+"""HTTP server for the field tests: python3 server.py PORT.
 
-Takes any method and path. Parts of the path change the answer: wait=SECONDS, status=CODE, size=BYTES;
-body=SECONDS, how long the body comes after the head; sent=SHARE, after how much of it the server closes."""
+Accepts any method and path. Path segments control the response: wait=SECONDS, status=CODE, size=BYTES,
+body=SECONDS (delay between headers and body), sent=FRACTION (close after sending this much of the body)."""
 
 import re
 import sys
@@ -11,15 +11,15 @@ from http.server import BaseHTTPRequestHandler, ThreadingHTTPServer
 
 class Handler(BaseHTTPRequestHandler):
     protocol_version = "HTTP/1.1"
-    # Head and body leave in one write.
+    # Send headers and body in one write.
     wbufsize = 1 << 16
     disable_nagle_algorithm = True
 
-    def number(self, name, otherwise):
+    def number(self, name, default):
         found = re.search(rf"{name}=([0-9.]+)", self.path)
-        return float(found[1]) if found else otherwise
+        return float(found[1]) if found else default
 
-    def answer(self):
+    def respond(self):
         self.rfile.read(int(self.headers.get("Content-Length", 0)))
         time.sleep(self.number("wait", 0))
         size = int(self.number("size", 2))
@@ -35,7 +35,7 @@ class Handler(BaseHTTPRequestHandler):
 
     def __getattr__(self, name):
         if name.startswith("do_"):
-            return self.answer
+            return self.respond
         raise AttributeError(name)
 
     def log_message(self, *_):

@@ -1,19 +1,19 @@
 # shellcheck shell=bash
-# A request that takes longer than two minutes has its answer.
+# A request that takes over two minutes is still matched with its response.
 
 traffic() {
     serve 28016
     curl -s -o /dev/null 127.0.0.1:28016/wait=125/report
 }
 
-answer() {
+actual() {
     ask "SELECT request_resource, response_code, Enum(response_status) FROM l7_flow_log
         WHERE server_port = 28016 AND duplicate = 0"
     ask "SELECT Sum(request), Sum(error), Sum(timeout) FROM application WHERE server_port = 28016
         AND time > now() - 600"
 }
 
-right() {
+expected() {
     echo /wait=125/report,200,normal
     echo 1,0,0
 }

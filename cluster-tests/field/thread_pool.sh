@@ -1,5 +1,5 @@
 # shellcheck shell=bash
-# What a pool of threads does for a request belongs to it.
+# Work done in a thread pool is linked to the request that submitted it.
 
 traffic() {
     serve 28022
@@ -29,10 +29,10 @@ class Workers {
     }
 }
 END
-    keep java Workers.java
+    background java Workers.java
     work_for_pool 28023
 }
 
-answer() { links 28022 | awk -F, '$1 == "wrong" || ($1 == "right" && $2 > 40) { print $1 }'; }
+actual() { links 28022 | awk -F, '$1 == "wrong" || ($1 == "right" && $2 > 40) { print $1 }'; }
 
-right() { echo right; }
+expected() { echo right; }

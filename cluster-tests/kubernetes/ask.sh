@@ -1,4 +1,4 @@
 #!/bin/sh
-# Answers after it has asked others. A pod that is replaced may never answer, so nobody waits for long.
+# Calls its upstreams, then responds. The timeout is short because a replaced pod may never respond.
 for url in $ASKS $(cat "${ASKS_FILE:-/dev/null}"); do timeout 2 wget -q -O /dev/null "$url"; done
 printf 'Content-Type: text/plain\r\n\r\nok\n'

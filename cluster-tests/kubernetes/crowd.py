@@ -1,7 +1,7 @@
-"""Makes up pods through the API of a Kubernetes: python3 crowd.py PORT PODS SECONDS.
+"""Creates fake pods through the Kubernetes API: python3 crowd.py PORT PODS SECONDS.
 
-They are on a machine that does not exist, so nothing runs. When all are there, 50 a second are replaced for
-so many seconds. Prints how many were replaced a second."""
+The pods are bound to a fake node, so nothing runs. Once all exist, replaces 50 per second for SECONDS
+seconds and prints the achieved rate."""
 
 import http.client
 import json
@@ -12,7 +12,7 @@ import time
 from concurrent.futures import ThreadPoolExecutor
 
 PORT, PODS, SECONDS = map(int, sys.argv[1:])
-REPLACED_A_SECOND = 50
+REPLACEMENTS_PER_SECOND = 50
 PATH = "namespaces/crowd/pods"
 thread = threading.local()
 
@@ -23,9 +23,9 @@ def call(method, path, body):
     kind = "application/merge-patch+json" if method == "PATCH" else "application/json"
     headers = {"Authorization": "Bearer test", "Content-Type": kind}
     thread.api.request(method, f"/api/v1/{path}", json.dumps(body), headers)
-    answer = thread.api.getresponse()
-    text = answer.read()
-    assert answer.status < 300, text
+    response = thread.api.getresponse()
+    text = response.read()
+    assert response.status < 300, text
 
 
 def create(number):
@@ -43,7 +43,7 @@ def create(number):
 
 
 def replace(number):
-    time.sleep(max(0, begin + number / REPLACED_A_SECOND - time.monotonic()))
+    time.sleep(max(0, begin + number / REPLACEMENTS_PER_SECOND - time.monotonic()))
     call("DELETE", f"{PATH}/crowd-{number}", {"gracePeriodSeconds": 0})
     create(PODS + number)
 
@@ -55,5 +55,5 @@ call("POST", "nodes", {"metadata": {"name": "nowhere"}, "spec": {"taints": taint
 with ThreadPoolExecutor(8) as pool:
     list(pool.map(create, range(PODS)))
     begin = time.monotonic()
-    replaced = len(list(pool.map(replace, range(SECONDS * REPLACED_A_SECOND))))
+    replaced = len(list(pool.map(replace, range(SECONDS * REPLACEMENTS_PER_SECOND))))
 print(round(replaced / (time.monotonic() - begin)))

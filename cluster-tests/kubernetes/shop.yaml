@@ -1,6 +1,6 @@
-# A shop for the test in a real Kubernetes: who asks whom, in each way in which a service is reached.
-#   buyer -> front (virtual address), front -> catalog (virtual address), front -> pay (port of the machine),
-#   catalog -> stock (address of the pod)
+# Sample application for the Kubernetes test, covering each way to reach a service:
+#   buyer -> front (ClusterIP), front -> catalog (ClusterIP), front -> pay (NodePort),
+#   catalog -> stock (pod IP)
 apiVersion: v1
 kind: Namespace
 metadata: {name: shop}

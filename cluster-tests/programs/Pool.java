@@ -1,4 +1,4 @@
-// An HTTP server with a pool of threads. Each request calls another server. Arguments: PORT BACKEND
+// HTTP server with a thread pool. Each request calls a backend. Arguments: PORT BACKEND
 
 import com.sun.net.httpserver.HttpServer;
 import java.net.HttpURLConnection;

@@ -1,6 +1,6 @@
 """Sends TRACES requests for /t/0x, /t/1x, ... to an HTTP server on this host.
 
-Usage: driver.py PORT TRACES CONNECTIONS RATE [tls]. RATE is requests a second; 0: as fast as possible."""
+Usage: driver.py PORT TRACES CONNECTIONS RATE [tls]. RATE is in requests per second; 0 is unlimited."""
 
 import http.client
 import itertools
@@ -16,7 +16,7 @@ begin = time.monotonic()
 failures = []
 
 
-def ask():
+def send_requests():
     if context:
         connection = http.client.HTTPSConnection("127.0.0.1", port, timeout=30, context=context)
     else:
@@ -28,16 +28,16 @@ def ask():
             time.sleep(max(0.0, begin + number / rate - time.monotonic()))
         try:
             connection.request("GET", f"/t/{number}x")
-            answer = connection.getresponse()
-            answer.read()
-            if answer.status != 200:
-                failures.append(f"{number}: {answer.status}")
+            response = connection.getresponse()
+            response.read()
+            if response.status != 200:
+                failures.append(f"{number}: {response.status}")
         except Exception as error:
             failures.append(f"{number}: {error!r}")
     connection.close()
 
 
-threads = [threading.Thread(target=ask) for _ in range(connections)]
+threads = [threading.Thread(target=send_requests) for _ in range(connections)]
 for thread in threads:
     thread.start()
 for thread in threads:

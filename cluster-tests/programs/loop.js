@@ -1,5 +1,5 @@
-// An HTTP server with a single thread. Each request calls Redis twice, one call after the other, over one
-// connection that all requests share. Arguments: PORT REDIS
+// Single-threaded HTTP server. Each request makes two sequential Redis calls over one shared connection.
+// Arguments: PORT REDIS
 "use strict";
 
 const http = require("http");
@@ -12,7 +12,7 @@ const redis = net.connect(redisPort, "127.0.0.1");
 redis.setNoDelay(true);
 redis.on("data", (data) => {
   rest += data;
-  // Redis always answers "no such key".
+  // Redis always replies with nil.
   while (rest.startsWith("$-1\r\n")) {
     rest = rest.slice(5);
     waiting.shift()();

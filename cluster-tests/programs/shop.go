@@ -1,6 +1,6 @@
-// An HTTP server with one goroutine per connection. Each request calls a database three times over shared
-// connections: first from two more goroutines at the same time, then from its own.
-// Arguments: PORT DSN, and certificate and key if the server is to be encrypted.
+// HTTP server with one goroutine per connection. Each request runs three database queries over pooled
+// connections: two concurrently in new goroutines, then one in its own. Arguments: PORT DSN, plus a
+// certificate and key for TLS.
 package main
 
 import (
@@ -23,10 +23,10 @@ func check(err error) {
 func main() {
 	database, err := sql.Open("postgres", os.Args[2])
 	check(err)
-	// Fewer connections than parallel requests, so that some must wait until another goroutine is done.
+	// Fewer connections than concurrent requests, so that some goroutines must wait for a free one.
 	database.SetMaxOpenConns(16)
 	database.SetMaxIdleConns(16)
-	ask := func(number, part string) {
+	query := func(number, part string) {
 		var one int
 		check(database.QueryRow("SELECT 1 AS t" + number + "_" + part).Scan(&one))
 	}
@@ -38,11 +38,11 @@ func main() {
 			part := part
 			go func() {
 				defer parts.Done()
-				ask(number, part)
+				query(number, part)
 			}()
 		}
 		parts.Wait()
-		ask(number, "c")
+		query(number, "c")
 		fmt.Fprint(writer, "ok")
 	})
 	address := "127.0.0.1:" + os.Args[1]

@@ -1,7 +1,7 @@
-"""An HTTP server with a thread for each connection. Each request asks Redis twice and a database once, over
-connections of its thread, with the usual client libraries where they are installed.
+"""Thread-per-connection HTTP server. Each request calls Redis twice and a database once over thread-local
+connections, using the standard client libraries if they are installed.
 
-Usage: threads.py PORT REDIS SQL [CERTIFICATE KEY]. REDIS and SQL are ports; 0 leaves the requests out."""
+Usage: threads.py PORT REDIS SQL [CERTIFICATE KEY]. REDIS and SQL are ports; 0 skips those calls."""
 
 import http.server
 import socket
@@ -19,7 +19,7 @@ own = threading.local()
 
 
 class Plain:
-    """The part of a Redis client that is needed here."""
+    """Minimal Redis client."""
 
     def __init__(self, port):
         self.socket = socket.create_connection(("127.0.0.1", port))
@@ -73,6 +73,6 @@ server = Server(("127.0.0.1", port), Handler)
 if sys.argv[4:]:
     context = ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER)
     context.load_cert_chain(*sys.argv[4:6])
-    # The TLS handshake is left to the thread of the connection, so that a silent client holds up nobody.
+    # Run the TLS handshake on the connection's thread, so that a stalled client does not block others.
     server.socket = context.wrap_socket(server.socket, server_side=True, do_handshake_on_connect=False)
 server.serve_forever()

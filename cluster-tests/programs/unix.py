@@ -1,6 +1,6 @@
-"""An HTTP server on a Unix socket, with a thread for each connection. Each request asks Redis once.
+"""Thread-per-connection HTTP server on a Unix socket. Each request calls Redis once.
 
-Usage: unix.py PATH REDIS, both paths of Unix sockets."""
+Usage: unix.py PATH REDIS. Both are Unix socket paths."""
 
 import http.server
 import socket

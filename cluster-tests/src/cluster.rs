@@ -1,34 +1,34 @@
-//! Starts several nodes that share a store and form a cluster.
+//! Starts a cluster of nodes that share a ClickHouse server.
 
 use std::{path::Path, time::Duration};
 
 use anyhow::{Result, ensure};
 
 use crate::{
-    process::{Node, Place, free_port},
+    process::{Location, Node, free_port},
     store_server::StoreServer,
     wait_for,
 };
 
-const PATIENCE: Duration = Duration::from_secs(60);
+const STARTUP_TIMEOUT: Duration = Duration::from_secs(60);
 /// The cluster secret that all nodes of a test share.
 pub const SECRET: &str = "nobody else would say this, and it is long enough\n";
 
-/// Nodes 1, 2, ... and their ClickHouse server. All of them end with the test.
+/// Nodes 1, 2, ... and their ClickHouse server. All of them are killed when the test ends.
 pub struct Cluster {
     pub store: StoreServer,
     pub nodes: Vec<Node>,
 }
 
 impl Cluster {
-    /// Starts the nodes and waits until each sees all others ready. `grpc` has further lines for the `[grpc]`
-    /// table.
+    /// Starts the nodes and waits until each sees all others as ready. `grpc` holds extra lines for the
+    /// `[grpc]` table.
     pub async fn start(folder: &Path, count: u16, grpc: &str) -> Result<Self> {
-        Self::start_at(&Place::default(), folder, count, grpc).await
+        Self::start_at(&Location::default(), folder, count, grpc).await
     }
 
-    /// Like `start`, for a thread that has entered this place.
-    pub async fn start_at(place: &Place, folder: &Path, count: u16, grpc: &str) -> Result<Self> {
+    /// Like `start`, for a thread that has entered the network namespace `place`.
+    pub async fn start_at(place: &Location, folder: &Path, count: u16, grpc: &str) -> Result<Self> {
         let mut store = StoreServer::configure(&folder.join("store"))?;
         store.start().await?;
         let ports: Vec<u16> = (0..count).map(|_| free_port()).collect();
@@ -46,7 +46,7 @@ impl Cluster {
         }
         let cluster = Self { store, nodes };
         for node in &cluster.nodes {
-            wait_for("a node to see all others", PATIENCE, async || {
+            wait_for("a node to see all others", STARTUP_TIMEOUT, async || {
                 let url = format!("{}/v1/cluster/members", node.http_url());
                 let text = reqwest::get(url).await?.text().await?;
                 ensure!(text.matches("\"state\":\"ready\"").count() == usize::from(count), "{text}");
@@ -57,14 +57,14 @@ impl Cluster {
         Ok(cluster)
     }
 
-    /// The addresses where agents connect.
+    /// The addresses that agents connect to.
     pub fn servers(&self) -> Vec<String> {
         self.nodes.iter().map(Node::grpc_address).collect()
     }
 }
 
-/// The `[cluster]` table of a node that gossips on a port of this machine. The nodes of `folder` share a
-/// secret. The caller may append more lines to the table.
+/// The `[cluster]` table for a node that gossips on a local port. All nodes under `folder` share a secret.
+/// The caller may append more lines to the table.
 pub fn table(folder: &Path, port: u16, seeds: &[u16]) -> Result<String> {
     let secret = folder.join("cluster-secret");
     if !secret.exists() {

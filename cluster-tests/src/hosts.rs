@@ -1,5 +1,5 @@
-//! Hosts for tests: network, processes and host name of their own, so that agents on one machine see what
-//! they would see on several. Needs root.
+//! Simulated hosts for tests, each with its own network, PID and UTS namespaces, so that agents on one
+//! machine see what they would on several. Needs root.
 
 use std::{
     io::{BufRead as _, BufReader, Write as _},
@@ -15,10 +15,10 @@ use crate::{
     process::{binary, tail},
 };
 
-/// Runs what follows in the network of the host's container.
+/// Command prefix for running in the network namespace of the host's container.
 pub const CONTAINER: &str = "nsenter --net=/proc/$(cat container)/ns/net";
 
-/// A shell that is the first process of its host. All processes of the host end with it.
+/// A shell that runs as the host's init process. All of the host's processes die with it.
 pub struct Host {
     folder: PathBuf,
     shell: Child,
@@ -27,12 +27,12 @@ pub struct Host {
 }
 
 impl Host {
-    /// Starts a host at a place of the network, which gives it its name.
+    /// Starts a host in the network namespace `name`, which also becomes its host name.
     pub fn start(network: &Network, name: &str, folder: &Path) -> Result<Self> {
         let folder = folder.join(name);
         std::fs::create_dir_all(&folder)?;
         let place = network.place(name);
-        let (first, rest) = place.enter.split_first().context("the place is not another one")?;
+        let (first, rest) = place.enter.split_first().context("the host needs its own network namespace")?;
         let mut shell = Command::new(first)
             .args(rest)
             .args(["unshare", "--uts", "--mount", "--pid", "--fork", "--kill-child", "--mount-proc", "sh"])
@@ -40,14 +40,14 @@ impl Host {
             .stdin(Stdio::piped())
             .stdout(Stdio::piped())
             .spawn()?;
-        let input = shell.stdin.take().context("no input")?;
-        let output = BufReader::new(shell.stdout.take().context("no output")?);
+        let input = shell.stdin.take().context("no stdin")?;
+        let output = BufReader::new(shell.stdout.take().context("no stdout")?);
         let mut host = Self { folder, shell, input, output };
         host.run(&format!("hostname {name}"))?;
         Ok(host)
     }
 
-    /// Runs a line of the shell in the host's folder, and returns what it prints.
+    /// Runs a shell command in the host's directory and returns its output.
     pub fn run(&mut self, line: &str) -> Result<String> {
         const END: &str = "ended with ";
         writeln!(self.input, "{line}\nprintf '\\n{END}%s\\n' $?")?;
@@ -55,7 +55,7 @@ impl Host {
         loop {
             let begin = printed.len();
             if self.output.read_line(&mut printed)? == 0 {
-                bail!("{line}: the host has ended");
+                bail!("{line}: the host has exited");
             }
             if let Some(status) = printed[begin..].strip_prefix(END) {
                 let is_fine = status.trim() == "0";
@@ -66,13 +66,13 @@ impl Host {
         }
     }
 
-    /// Starts a program that stays. What it prints is in the file `log` of the host's folder.
+    /// Starts a background program. Its output goes to the file `log` in the host's directory.
     pub fn spawn(&mut self, line: &str) -> Result<()> {
         self.run(&format!("{line} >>log 2>&1 </dev/null &")).map(drop)
     }
 
-    /// Starts an agent that looks at packets. By eBPF it would see the processes of all hosts, because they
-    /// have one kernel. The shell has its process id in `$agent`.
+    /// Starts an agent with packet capture only. With eBPF it would see the processes of all hosts, since
+    /// they share a kernel. Its PID is in the shell variable `$agent`.
     pub fn start_agent(&mut self, machine_id: &str, servers: &[String], more: &str) -> Result<()> {
         let folder = self.folder.display();
         let text = format!(
@@ -84,8 +84,8 @@ impl Host {
         self.run("agent=$!").map(drop)
     }
 
-    /// Gives the host a container: a network of its own behind a bridge of the host, which forwards for it
-    /// under its own address. Commands run in it with [`CONTAINER`] before them.
+    /// Adds a container: a separate network namespace behind a bridge, with masquerading by the host. Prefix
+    /// commands with [`CONTAINER`] to run them in it.
     pub fn add_container(&mut self) -> Result<()> {
         for line in [
             "unshare --net sleep infinity & echo $! >container",
@@ -111,19 +111,19 @@ impl Host {
         Ok(())
     }
 
-    /// Forwards what comes for an address and port to another one.
+    /// Adds a DNAT rule from one address and port to another.
     pub fn forward(&mut self, from: (Ipv4Addr, u16), to: (Ipv4Addr, u16)) -> Result<()> {
         let ((ip, port), (to_ip, to_port)) = (from, to);
         let rule = format!("ip daddr {ip} tcp dport {port} dnat to {to_ip}:{to_port}");
         self.run(&format!("nft 'add rule ip nat coming {rule}'")).map(drop)
     }
 
-    /// Starts nginx, which answers every request at this port. `place` is empty or [`CONTAINER`].
+    /// Starts nginx, responding to every request on this port. `place` is empty or [`CONTAINER`].
     pub fn start_nginx(&mut self, place: &str, port: u16) -> Result<()> {
         self.start_nginx_at(place, &[port])
     }
 
-    /// The same at several ports.
+    /// Like `start_nginx`, on several ports.
     pub fn start_nginx_at(&mut self, place: &str, ports: &[u16]) -> Result<()> {
         let listen: String = ports.iter().map(|port| format!("listen {port}; ")).collect();
         let text = format!(
@@ -135,7 +135,7 @@ impl Host {
         self.spawn(&format!("{place} nginx -p $PWD -c nginx.conf"))
     }
 
-    /// The last lines that its programs printed.
+    /// The last lines that the host's programs printed.
     pub fn log(&self) -> String {
         tail(&self.folder.join("log"))
     }

@@ -1,8 +1,8 @@
-//! An agent that keeps a ledger: it sends known request rows and records which batches the node acknowledged,
-//! so that a test can compare this with what is stored.
+//! A test agent that keeps a ledger: it sends known request rows and records which batches the node
+//! acknowledged, so that a test can compare this with what is stored.
 //!
-//! It speaks the protocol like a real agent: it numbers its batches, resends those that are not committed
-//! after a stream broke, and marks them as resent. It captures nothing; its rows are made up.
+//! It follows the protocol like a real agent: it numbers its batches and, after a stream breaks, resends the
+//! uncommitted ones marked as resent. It captures nothing; its rows are synthetic.
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -13,7 +13,7 @@ use anyhow::{Context, Result, ensure};
 use metaflow_schema::tables::L7_FLOW_LOG;
 use metaflow_wire::{
     Batch, Columns, Hello, IngestAck, PROTOCOL_VERSION, SyncRequest, SyncResponse,
-    agent_service_client::AgentServiceClient, seal, seq, sync_request, sync_response, zigzag,
+    agent_service_client::AgentServiceClient, encode_batch, seq, sync_request, sync_response, zigzag,
 };
 use tokio::{sync::mpsc, time::timeout};
 use tokio_stream::wrappers::ReceiverStream;
@@ -22,89 +22,89 @@ use tonic::{
     transport::{Channel, Endpoint},
 };
 
-/// How many batches may be under way at a time, and how many a stream can queue.
+/// Maximum number of batches in flight, and the size of a stream's queue.
 const WINDOW: usize = 128;
-const ANSWER_WITHIN: Duration = Duration::from_secs(12);
+const RESPONSE_TIMEOUT: Duration = Duration::from_secs(12);
 
-/// An agent and what it knows of its batches.
+/// A test agent and the state of its batches.
 #[derive(Debug)]
 pub struct LedgerAgent {
     pub agent_id: u32,
     machine_id: String,
     generation: u32,
-    rows_a_batch: u32,
-    /// The time of all rows, in seconds since 1970.
+    rows_per_batch: u32,
+    /// Timestamp of all rows, in Unix seconds.
     second: u64,
     next: u32,
     last: u32,
-    /// Batches that are not committed yet. The value is true once the batch was handed to a stream.
-    open: BTreeMap<u64, bool>,
+    /// Uncommitted batches. The value is true once the batch has been handed to a stream.
+    in_flight: BTreeMap<u64, bool>,
     pub received: BTreeSet<u64>,
     pub committed: BTreeSet<u64>,
-    /// Number of streams that broke.
+    /// Number of broken streams.
     pub breaks: u32,
-    /// None for plain text.
+    /// `None` for plaintext.
     pub tls: Option<metaflow_tls::Client>,
-    /// How long the agent waits for an answer before it tries another node.
-    pub answer_within: Duration,
-    /// Largest number of batches that are sent and not committed.
-    pub open_max: usize,
+    /// How long the agent waits for a response before trying another node.
+    pub response_timeout: Duration,
+    /// Maximum number of batches that are sent but not committed.
+    pub in_flight_max: usize,
     protocol_version: u32,
-    /// Proof that the node sent with the agent id.
+    /// The proof that the node sent with the agent ID.
     proof: Vec<u8>,
 }
 
 impl LedgerAgent {
     /// An agent that will send `batches` batches.
-    pub fn new(machine_id: &str, generation: u32, batches: u32, rows_a_batch: u32, second: u64) -> Self {
+    pub fn new(machine_id: &str, generation: u32, batches: u32, rows_per_batch: u32, second: u64) -> Self {
         Self {
             agent_id: 0,
             machine_id: machine_id.to_owned(),
             generation,
-            rows_a_batch,
+            rows_per_batch,
             second,
             next: 0,
             last: batches,
-            open: BTreeMap::new(),
+            in_flight: BTreeMap::new(),
             received: BTreeSet::new(),
             committed: BTreeSet::new(),
             breaks: 0,
             tls: None,
-            answer_within: ANSWER_WITHIN,
-            open_max: WINDOW,
+            response_timeout: RESPONSE_TIMEOUT,
+            in_flight_max: WINDOW,
             protocol_version: PROTOCOL_VERSION,
             proof: Vec::new(),
         }
     }
 
-    /// What nodes and rows call it.
+    /// The ID by which nodes and rows identify this agent.
     pub fn machine_id(&self) -> &str {
         &self.machine_id
     }
 
-    /// Announces another protocol version, like an agent of another release.
-    pub fn speak_version(&mut self, version: u32) {
+    /// Announces a different protocol version, like an agent from another release.
+    pub fn set_protocol_version(&mut self, version: u32) {
         self.protocol_version = version;
     }
 
-    /// Only introduces itself to the node.
-    pub async fn greet(&mut self, server: &str) -> Result<()> {
+    /// Sends only Hello to the node.
+    pub async fn register(&mut self, server: &str) -> Result<()> {
         let mut client = self.connect(server).await?;
         let (hello_sender, hellos) = mpsc::channel(1);
         self.hello(&mut client, &hello_sender, hellos).await.map(drop)
     }
 
     pub fn is_done(&self) -> bool {
-        self.next == self.last && self.open.is_empty()
+        self.next == self.last && self.in_flight.is_empty()
     }
 
-    /// Limits the number of batches. Those that it has already begun are still sent.
+    /// Limits the total number of batches. Batches that were already started are still sent.
     pub fn send_no_more_than(&mut self, batches: u32) {
         self.last = self.next.max(batches.min(self.last));
     }
 
-    /// Sends until everything is committed, over as many streams as it takes. `server` is called for each new
-    /// stream.
+    /// Sends until everything is committed, reconnecting as often as needed. `server` is called for each new
+    /// connection.
     pub async fn run(&mut self, server: impl Fn() -> String, deadline: Duration) -> Result<()> {
         let sending = async {
             while !self.is_done() {
@@ -114,31 +114,31 @@ impl LedgerAgent {
                 }
             }
         };
-        timeout(deadline, sending).await.context("not everything was committed in time")
+        timeout(deadline, sending).await.context("timed out before all batches were committed")
     }
 
-    /// Sends over one connection, until it breaks or everything is committed.
+    /// Sends over one connection until it breaks or everything is committed.
     async fn session(&mut self, server: &str) -> Result<()> {
         let mut client = self.connect(server).await?;
         let (hello_sender, hellos) = mpsc::channel(1);
         let _answers = self.hello(&mut client, &hello_sender, hellos).await?;
         let (sender, batches) = mpsc::channel(WINDOW);
         let mut acks =
-            timeout(self.answer_within, client.ingest(ReceiverStream::new(batches))).await??.into_inner();
-        let resend: Vec<u64> = self.open.keys().copied().collect();
+            timeout(self.response_timeout, client.ingest(ReceiverStream::new(batches))).await??.into_inner();
+        let resend: Vec<u64> = self.in_flight.keys().copied().collect();
         for seq in resend {
             self.send(&sender, seq).await?;
         }
         while !self.is_done() {
-            while self.next < self.last && self.open.len() < self.open_max {
+            while self.next < self.last && self.in_flight.len() < self.in_flight_max {
                 let seq = seq(self.generation, self.next);
                 self.next += 1;
-                self.open.insert(seq, false);
+                self.in_flight.insert(seq, false);
                 self.send(&sender, seq).await?;
             }
             let ack =
-                timeout(self.answer_within, acks.message()).await??.context("the Ingest stream ended")?;
-            self.note(&ack)?;
+                timeout(self.response_timeout, acks.message()).await??.context("the Ingest stream ended")?;
+            self.handle_ack(&ack)?;
         }
         Ok(())
     }
@@ -146,13 +146,15 @@ impl LedgerAgent {
     async fn connect(&self, server: &str) -> Result<AgentServiceClient<Channel>> {
         let endpoint = Endpoint::from_shared(server.to_owned())?;
         let channel = match &self.tls {
-            Some(tls) => timeout(self.answer_within, endpoint.connect_with_connector(tls.connector())).await,
-            None => timeout(self.answer_within, endpoint.connect()).await,
+            Some(tls) => {
+                timeout(self.response_timeout, endpoint.connect_with_connector(tls.connector())).await
+            }
+            None => timeout(self.response_timeout, endpoint.connect()).await,
         };
         Ok(AgentServiceClient::new(channel??))
     }
 
-    /// Opens a control stream. It stays open as long as the returned sender and answer exist.
+    /// Opens a control stream, which stays open as long as `hello_sender` and the returned stream exist.
     async fn hello(
         &mut self,
         client: &mut AgentServiceClient<Channel>,
@@ -169,34 +171,34 @@ impl LedgerAgent {
             ..Default::default()
         };
         hello_sender.send(SyncRequest { body: Some(sync_request::Body::Hello(hello)) }).await?;
-        let mut answers =
-            timeout(self.answer_within, client.sync(ReceiverStream::new(hellos))).await??.into_inner();
-        let answer =
-            timeout(self.answer_within, answers.message()).await??.context("the Sync stream ended")?;
-        let Some(sync_response::Body::Welcome(welcome)) = answer.body else {
-            anyhow::bail!("the first answer is not a Welcome")
+        let mut responses =
+            timeout(self.response_timeout, client.sync(ReceiverStream::new(hellos))).await??.into_inner();
+        let response =
+            timeout(self.response_timeout, responses.message()).await??.context("the Sync stream ended")?;
+        let Some(sync_response::Body::Welcome(welcome)) = response.body else {
+            anyhow::bail!("the first response is not a Welcome")
         };
-        ensure!(self.agent_id == 0 || self.agent_id == welcome.agent_id, "the agent id changed");
+        ensure!(self.agent_id == 0 || self.agent_id == welcome.agent_id, "the agent ID changed");
         self.agent_id = welcome.agent_id;
         self.proof = welcome.agent_id_proof;
-        Ok(answers)
+        Ok(responses)
     }
 
     async fn send(&mut self, sender: &mpsc::Sender<Batch>, seq: u64) -> Result<()> {
-        let mut batch = request_batch(self.agent_id, seq, self.rows_a_batch, self.second);
-        batch.resent = self.open.insert(seq, true).unwrap_or(false);
+        let mut batch = request_batch(self.agent_id, seq, self.rows_per_batch, self.second);
+        batch.resent = self.in_flight.insert(seq, true).unwrap_or(false);
         batch.protocol_version = self.protocol_version;
-        timeout(self.answer_within, sender.send(batch)).await??;
+        timeout(self.response_timeout, sender.send(batch)).await??;
         Ok(())
     }
 
-    fn note(&mut self, ack: &IngestAck) -> Result<()> {
+    fn handle_ack(&mut self, ack: &IngestAck) -> Result<()> {
         let each = |ranges: &[metaflow_wire::SeqRange]| {
             ranges.iter().flat_map(|range| range.first..=range.last).collect::<Vec<_>>()
         };
         self.received.extend(each(&ack.received));
         for seq in each(&ack.committed) {
-            self.open.remove(&seq);
+            self.in_flight.remove(&seq);
             self.committed.insert(seq);
         }
         ensure!(ack.rejected.is_empty(), "rejected: {:?}", ack.rejected);
@@ -204,13 +206,13 @@ impl LedgerAgent {
     }
 }
 
-/// Makes a batch of requests as a busy host sees them: 200 clients, 20 services, 50 endpoints, and varying
-/// targets and delays.
+/// Generates a batch of requests like those of a busy host: 200 clients, 20 services, 50 endpoints, and
+/// varying targets and latencies.
 pub fn request_batch(agent_id: u32, seq: u64, rows: u32, second: u64) -> Batch {
     request_batch_of(agent_id, seq, rows, second, "shop.example")
 }
 
-/// The requested domain of each row in such a batch.
+/// The request domain of each row in a batch from `request_batch_of`.
 pub fn domains(seq: u64, rows: u32, shop: &str) -> impl Iterator<Item = String> {
     (0..u64::from(rows)).map(move |row| domain(pick(seq, row, 2, 20), shop))
 }
@@ -223,7 +225,7 @@ fn pick(seq: u64, row: u64, salt: u64, among: u64) -> u64 {
     mix(seq ^ row << 20 ^ salt << 56) % among
 }
 
-/// Like [`request_batch`], but the services' names contain `shop`.
+/// Like [`request_batch`], but with `shop` in the service names.
 pub fn request_batch_of(agent_id: u32, seq: u64, rows: u32, second: u64, shop: &str) -> Batch {
     let start = second * 1_000_000;
     let each = |value: &dyn Fn(u64) -> u64| (0..u64::from(rows)).map(value).collect::<Vec<u64>>();
@@ -268,10 +270,10 @@ pub fn request_batch_of(agent_id: u32, seq: u64, rows: u32, second: u64, shop: &
             ("resp_tcp_seq", each(&|row| pick(row, 11, 1 << 32))),
         ]),
     };
-    seal(agent_id, seq, L7_FLOW_LOG.number, rows, &columns)
+    encode_batch(agent_id, seq, L7_FLOW_LOG.number, rows, &columns)
 }
 
-/// Spreads a number over all bits (the last step of splitmix64).
+/// Mixes the bits of a number (the splitmix64 finalizer).
 fn mix(value: u64) -> u64 {
     let value = (value ^ (value >> 30)).wrapping_mul(0xbf58_476d_1ce4_e5b9);
     let value = (value ^ (value >> 27)).wrapping_mul(0x94d0_49bb_1331_11eb);

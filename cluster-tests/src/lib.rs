@@ -1,7 +1,8 @@
-//! Runs the whole of MetaFlow for tests: real processes, a real engine, and agents that know what they sent.
+//! End-to-end test harness for MetaFlow: real processes, real embedded ClickHouse, and agents that track what
+//! they sent.
 //!
-//! The processes are the binaries of this workspace, found next to the running test. Every node and agent has
-//! its own folder and ports, and ends with the test. Faults are added by `metaflow-chaos`.
+//! The processes are this workspace's binaries, located next to the running test. Every node and agent has
+//! its own directory and ports, and is killed when the test ends. Fault injection is in `metaflow-chaos`.
 
 pub mod cluster;
 pub mod fixture;
@@ -22,17 +23,17 @@ use std::{path::PathBuf, time::Duration};
 use anyhow::{Result, bail};
 pub use serde_json::Value;
 
-/// How often a test repeats something: `usually`, or `in_all` if `./dev test all` has set METAFLOW_TEST_ALL.
+/// Number of test iterations: `usually`, or `in_all` if `./dev test all` has set `METAFLOW_TEST_ALL`.
 pub fn rounds(usually: u32, in_all: u32) -> u32 {
     if std::env::var_os("METAFLOW_TEST_ALL").is_some() { in_all } else { usually }
 }
 
-/// Time between two checks.
-const PAUSE: Duration = Duration::from_millis(50);
-/// How long a check usually takes at most.
-const LOOK_MAX: Duration = Duration::from_millis(50);
+/// Interval between checks.
+const POLL_INTERVAL: Duration = Duration::from_millis(50);
+/// The longest that a check normally takes.
+const CHECK_DURATION_MAX: Duration = Duration::from_millis(50);
 
-/// Repeats `check` until it returns a value. Fails after `deadline` with `what` and the last error.
+/// Retries `check` until it returns a value. After `deadline`, fails with `what` and the last error.
 pub async fn wait_for<T, E: std::fmt::Display>(
     what: &str,
     deadline: Duration,
@@ -45,14 +46,14 @@ pub async fn wait_for<T, E: std::fmt::Display>(
             Err(error) if tokio::time::Instant::now() >= end => {
                 bail!("waited {deadline:?} for {what}: {error}")
             }
-            Err(_) => tokio::time::sleep(PAUSE).await,
+            Err(_) => tokio::time::sleep(POLL_INTERVAL).await,
         }
     }
 }
 
-/// Repeats `check` until it succeeds, and returns how long that took. Fails if it took longer than `limit`.
-/// If a single check takes unusually long, the machine was busy with other things, and so were the processes
-/// under test; this time does not count.
+/// Retries `check` until it succeeds and returns how long that took, or fails after `limit`. If a single
+/// check is unusually slow, the machine was overloaded and so were the processes under test, so the excess
+/// time is not counted.
 pub async fn time_until(
     what: &str,
     limit: Duration,
@@ -61,21 +62,21 @@ pub async fn time_until(
     let mut taken = Duration::ZERO;
     loop {
         let begun = tokio::time::Instant::now();
-        let looked = check().await;
-        taken += begun.elapsed().min(LOOK_MAX);
-        match looked {
+        let result = check().await;
+        taken += begun.elapsed().min(CHECK_DURATION_MAX);
+        match result {
             Ok(()) => return Ok(taken),
-            Err(error) if taken >= limit => bail!("{taken:?} were not enough for {what}: {error:#}"),
-            Err(_) => tokio::time::sleep(PAUSE).await,
+            Err(error) if taken >= limit => bail!("timed out after {taken:?} waiting for {what}: {error:#}"),
+            Err(_) => tokio::time::sleep(POLL_INTERVAL).await,
         }
-        taken += PAUSE;
+        taken += POLL_INTERVAL;
     }
 }
 
-/// The folder with third-party captures, which `METAFLOW_CORPUS` names.
+/// The directory of third-party captures, from `METAFLOW_CORPUS`.
 pub fn corpus() -> PathBuf {
     let default = PathBuf::from(env!("CARGO_MANIFEST_DIR")).join("../../shared/corpus");
     let path = std::env::var_os("METAFLOW_CORPUS").map_or(default, PathBuf::from);
-    assert!(path.is_dir(), "no corpus at {}: set METAFLOW_CORPUS to its folder", path.display());
+    assert!(path.is_dir(), "no corpus at {}: set METAFLOW_CORPUS to its directory", path.display());
     path
 }

@@ -1,26 +1,25 @@
-//! Made-up traces, sent like an agent does: a user calls a front service, which calls several services one
-//! after the other, and each of these calls a database. Since the correct tree is known, a test can check
-//! what the node returns.
+//! Synthetic traces, sent as an agent would send them. A user calls a frontend, which calls several services
+//! in sequence, each of which calls a database. Since the correct tree is known, a test can check what the
+//! node returns.
 
 use std::time::Duration;
 
 use anyhow::{Context, Result, bail};
 use metaflow_schema::tables::L7_FLOW_LOG;
 use metaflow_wire::{
-    Batch, Columns, Hello, PROTOCOL_VERSION, SyncRequest, agent_service_client::AgentServiceClient, seal,
-    seq, sync_request, sync_response, zigzag,
+    Batch, Columns, Hello, PROTOCOL_VERSION, SyncRequest, agent_service_client::AgentServiceClient,
+    encode_batch, seq, sync_request, sync_response, zigzag,
 };
 use tokio::{sync::mpsc, time::timeout};
 use tokio_stream::wrappers::ReceiverStream;
 
-const ANSWER_TIMEOUT: Duration = Duration::from_secs(30);
-/// Thread id of the front service. The others have the next ids.
-const FRONT: u32 = 500;
-/// Number of rows for each service: the call as the front sends it and as the service receives it, and the
-/// same for the database call.
-const ROWS_A_SERVICE: u32 = 4;
+const RESPONSE_TIMEOUT: Duration = Duration::from_secs(30);
+/// Thread ID of the frontend. The other services use the following IDs.
+const FRONTEND_THREAD: u32 = 500;
+/// Rows per service: the client and server observations of its call, and the same for its database call.
+const ROWS_PER_SERVICE: u32 = 4;
 
-/// Sends one batch and waits until it is stored. Returns the agent's id.
+/// Sends one batch and waits until it is stored. Returns the agent ID.
 pub async fn deliver(server: &str, machine_id: &str, make: impl FnOnce(u32, u64) -> Batch) -> Result<u32> {
     let mut client = AgentServiceClient::connect(server.to_owned()).await?;
     let (hello_sender, hellos) = mpsc::channel(1);
@@ -32,17 +31,19 @@ pub async fn deliver(server: &str, machine_id: &str, make: impl FnOnce(u32, u64)
         ..Default::default()
     };
     hello_sender.send(SyncRequest { body: Some(sync_request::Body::Hello(hello)) }).await?;
-    let mut answers = timeout(ANSWER_TIMEOUT, client.sync(ReceiverStream::new(hellos))).await??.into_inner();
-    let answer = timeout(ANSWER_TIMEOUT, answers.message()).await??.context("the Sync stream ended")?;
-    let Some(sync_response::Body::Welcome(welcome)) = answer.body else {
-        bail!("the first answer is not a Welcome")
+    let mut responses =
+        timeout(RESPONSE_TIMEOUT, client.sync(ReceiverStream::new(hellos))).await??.into_inner();
+    let response = timeout(RESPONSE_TIMEOUT, responses.message()).await??.context("the Sync stream ended")?;
+    let Some(sync_response::Body::Welcome(welcome)) = response.body else {
+        bail!("the first response is not a Welcome")
     };
     let seq = seq(1, 0);
     let (sender, batches) = mpsc::channel(1);
-    let mut acks = timeout(ANSWER_TIMEOUT, client.ingest(ReceiverStream::new(batches))).await??.into_inner();
+    let mut acks =
+        timeout(RESPONSE_TIMEOUT, client.ingest(ReceiverStream::new(batches))).await??.into_inner();
     sender.send(make(welcome.agent_id, seq)).await?;
     loop {
-        let ack = timeout(ANSWER_TIMEOUT, acks.message()).await??.context("the Ingest stream ended")?;
+        let ack = timeout(RESPONSE_TIMEOUT, acks.message()).await??.context("the Ingest stream ended")?;
         if ack.committed.iter().any(|range| (range.first..=range.last).contains(&seq)) {
             return Ok(welcome.agent_id);
         }
@@ -52,14 +53,14 @@ pub async fn deliver(server: &str, machine_id: &str, make: impl FnOnce(u32, u64)
 
 /// Number of rows in a trace with this many services.
 pub fn rows(services: u32) -> u32 {
-    2 + services * ROWS_A_SERVICE
+    2 + services * ROWS_PER_SERVICE
 }
 
-/// The parts of a row that differ.
-struct Made {
+/// The fields that vary between rows.
+struct SyntheticRow {
     point: u32,
     path: String,
-    /// Begin and end, in microseconds since the begin of the trace.
+    /// Start and end, in microseconds since the start of the trace.
     time: (u64, u64),
     seq: u32,
     syscalls: (u64, u64),
@@ -69,8 +70,8 @@ struct Made {
     traced: bool,
 }
 
-/// Makes one trace. Only the user's request carries the trace id; the other rows are linked by system calls
-/// and sequence numbers.
+/// Generates one trace. Only the user's request carries the trace ID; the other rows are linked by
+/// correlation IDs and TCP sequence numbers.
 pub fn batch(agent_id: u32, seq: u64, trace_id: &str, services: u32, start: u64) -> Batch {
     const POINT: [u32; 4] = [3, 1, 2, 4];
     let [client_process, _, server, server_process] = POINT;
@@ -79,24 +80,32 @@ pub fn batch(agent_id: u32, seq: u64, trace_id: &str, services: u32, start: u64)
     let base = (u64::from(agent_id) << 32) | ((start % 100_000) << 12);
     let mut made = Vec::new();
     let mut push = |point, path: String, time, seq, (syscalls, thread), ends, traced| {
-        made.push(Made { point, path, time, seq, syscalls, thread, ends, traced });
+        made.push(SyntheticRow { point, path, time, seq, syscalls, thread, ends, traced });
     };
-    // Like the agent, gives an id to each request that is served, and to the requests that are sent
-    // meanwhile.
+    // Like the agent, assign a correlation ID to each served request and to the requests sent while serving
+    // it.
     push(server, "/front".into(), (0, last + 20), 1, ((0, 0), 0), (0, 1), true);
-    push(server_process, "/front".into(), (5, last + 10), 1, ((base, base), FRONT), (0, 1), true);
+    push(server_process, "/front".into(), (5, last + 10), 1, ((base, base), FRONTEND_THREAD), (0, 1), true);
     for nth in 0..u64::from(services) {
         let (begin, number) = (50 + nth * step, nth as u32);
         let path = format!("/service/{nth}");
         let front = (base, base);
         let own = (base + 1 + nth, base + 1 + nth);
-        push(client_process, path.clone(), (begin, begin + 180), 10 + number, (front, FRONT), (1, 2), false);
+        push(
+            client_process,
+            path.clone(),
+            (begin, begin + 180),
+            10 + number,
+            (front, FRONTEND_THREAD),
+            (1, 2),
+            false,
+        );
         push(
             server_process,
             path,
             (begin + 10, begin + 170),
             10 + number,
-            (own, FRONT + 1 + number),
+            (own, FRONTEND_THREAD + 1 + number),
             (1, 2),
             false,
         );
@@ -106,22 +115,22 @@ pub fn batch(agent_id: u32, seq: u64, trace_id: &str, services: u32, start: u64)
             query.clone(),
             (begin + 20, begin + 150),
             10_000 + number,
-            (own, FRONT + 1 + number),
+            (own, FRONTEND_THREAD + 1 + number),
             (2, 3),
             false,
         );
         push(server, query, (begin + 30, begin + 140), 10_000 + number, ((0, 0), 0), (2, 3), false);
     }
-    seal(agent_id, seq, L7_FLOW_LOG.number, made.len() as u32, &columns(&made, trace_id, start))
+    encode_batch(agent_id, seq, L7_FLOW_LOG.number, made.len() as u32, &columns(&made, trace_id, start))
 }
 
-fn columns(made: &[Made], trace_id: &str, start: u64) -> Columns {
+fn columns(made: &[SyntheticRow], trace_id: &str, start: u64) -> Columns {
     let mut strings = vec![String::new(), "GET".to_owned(), trace_id.to_owned()];
     let path = strings.len() as u64;
     strings.extend(made.iter().map(|row| row.path.clone()));
-    let each = |value: &dyn Fn(&Made) -> u64| made.iter().map(value).collect::<Vec<u64>>();
+    let each = |value: &dyn Fn(&SyntheticRow) -> u64| made.iter().map(value).collect::<Vec<u64>>();
     let all = |value: u64| vec![value; made.len()];
-    // Makes sequence numbers differ between traces.
+    // Make sequence numbers differ between traces.
     let salt = (start as u32).wrapping_mul(2_654_435_761) & !0xffff;
     Columns {
         addresses: (0..4_u8).map(|host| vec![10, 9, 0, host + 1]).collect(),

@@ -1,10 +1,9 @@
-//! A private network for a test: each place has its own network namespace, and a bridge joins them. The
-//! bridge has a namespace, too, so the machine's own network is not touched. Needs root, iproute2, nftables
-//! and util-linux.
+//! A private network for a test: named network namespaces joined by a bridge. The bridge has its own
+//! namespace too, so the machine's network is not touched. Needs root, iproute2, nftables and util-linux.
 //!
-//! The network between two places can be cut in one direction, by a firewall rule at the receiver. As in a
-//! broken network, packets are dropped silently and open connections stay open. Everything is removed on
-//! drop; what a killed run leaves behind is removed by the next run, including its processes.
+//! Traffic between two namespaces can be cut in one direction with a firewall rule at the receiver. As in a
+//! real partition, packets are dropped silently and connections stay open. Everything is removed on drop.
+//! Leftovers of a killed run, including its processes, are removed by the next run.
 
 use std::{
     fs::File,
@@ -25,31 +24,31 @@ use rustix::{
 };
 use tokio::runtime::{Builder, Runtime};
 
-use crate::process::Place;
+use crate::process::Location;
 
 const PREFIX: &str = "metaflow-chaos";
 const HUB: &str = "hub";
-/// The last byte of an address is the number of the place, starting with 1.
+/// The first three octets of every address. The last is the namespace's number, starting at 1.
 const NETWORK: [u8; 3] = [10, 214, 0];
-const PLACES_MAX: usize = 250;
+const NAMESPACES_MAX: usize = 250;
 
-static MADE: AtomicU32 = AtomicU32::new(0);
+static NETWORKS_CREATED: AtomicU32 = AtomicU32::new(0);
 
 /// A network that exists until this is dropped.
 #[derive(Debug)]
 pub struct Network {
-    /// Prefix of the namespaces' names: the id and start time of the process that made them.
+    /// Prefix of the namespace names, containing the PID and start time of the process that created them.
     prefix: String,
     places: Vec<String>,
 }
 
 impl Network {
-    /// Creates the places. At first, each can reach all others.
-    pub fn make(places: &[String]) -> Result<Self> {
-        ensure!(places.len() <= PLACES_MAX, "{} places are too many", places.len());
+    /// Creates a namespace for each name in `places`. Initially, all can reach each other.
+    pub fn create(places: &[String]) -> Result<Self> {
+        ensure!(places.len() <= NAMESPACES_MAX, "too many namespaces: {}", places.len());
         remove_leftovers()?;
-        let number = MADE.fetch_add(1, Ordering::Relaxed);
-        // From here on, `Drop` removes what was made, even after an error.
+        let number = NETWORKS_CREATED.fetch_add(1, Ordering::Relaxed);
+        // From here on, `Drop` cleans up, even after an error.
         let network = Self { prefix: format!("{PREFIX}-{}-{number}-", owner()?), places: places.to_vec() };
         let hub = network.name(HUB);
         run("ip", &["netns", "add", &hub])?;
@@ -82,47 +81,47 @@ impl Network {
         )
     }
 
-    /// The IP address of a place.
+    /// The IP address of a namespace.
     ///
     /// # Panics
-    /// If there is no such place.
+    /// If there is no such namespace.
     pub fn address(&self, place: &str) -> Ipv4Addr {
-        let index = self.places.iter().position(|known| known == place).expect("the place was made");
+        let index = self.places.iter().position(|known| known == place).expect("the namespace exists");
         let [a, b, c] = NETWORK;
-        Ipv4Addr::new(a, b, c, u8::try_from(index + 1).expect("places are few"))
+        Ipv4Addr::new(a, b, c, u8::try_from(index + 1).expect("the number of namespaces is limited"))
     }
 
-    /// How to start a process at a place.
-    pub fn place(&self, place: &str) -> Place {
-        Place {
+    /// How to start a process in a namespace.
+    pub fn place(&self, place: &str) -> Location {
+        Location {
             host: self.address(place).to_string(),
             enter: vec!["nsenter".to_owned(), format!("--net={}", self.path(place)), "--".to_owned()],
             environment: vec![],
         }
     }
 
-    /// A tokio runtime whose sockets are opened at a place.
+    /// A tokio runtime whose sockets are opened in a namespace.
     pub fn runtime(&self, place: &str) -> Result<Runtime> {
         let namespace = Arc::new(File::open(self.path(place))?);
         Builder::new_multi_thread()
             .worker_threads(1)
             .enable_all()
-            .on_thread_start(move || enter(&namespace).expect("who made a namespace may enter it"))
+            .on_thread_start(move || enter(&namespace).expect("the creator of a namespace can enter it"))
             .build()
             .context("failed to start a runtime")
     }
 
-    /// Moves this thread to a place, and with it all that the thread starts.
+    /// Moves this thread, and everything that it spawns later, into a namespace.
     pub fn enter(&self, place: &str) -> Result<()> {
         enter(&File::open(self.path(place))?)
     }
 
-    /// Cuts exactly these directions and restores all others: what the first of a pair sends does not reach
-    /// the second.
-    pub fn cut(&self, ways: &[(String, String)]) -> Result<()> {
+    /// Cuts exactly these directions and restores all others. For each pair, packets from the first do not
+    /// reach the second.
+    pub fn cut(&self, directions: &[(String, String)]) -> Result<()> {
         for place in &self.places {
             let mut rules = "flush set inet chaos cut".to_owned();
-            for (from, _) in ways.iter().filter(|(_, to)| to == place) {
+            for (from, _) in directions.iter().filter(|(_, to)| to == place) {
                 rules += &format!("; add element inet chaos cut {{ {} }}", self.address(from));
             }
             self.nft(place, &rules)?;
@@ -155,38 +154,38 @@ impl Drop for Network {
 
 fn enter(namespace: &File) -> Result<()> {
     move_into_link_name_space(namespace.as_fd(), Some(LinkNameSpaceType::Network))
-        .context("failed to enter a network namespace (this needs root)")
+        .context("failed to enter a network namespace (requires root)")
 }
 
-/// Ends the processes in a namespace and removes it.
+/// Kills the processes in a namespace and removes it.
 fn remove(name: &str) -> Result<()> {
-    let processes = run_for_text("ip", &["netns", "pids", name]).unwrap_or_default();
+    let processes = run_for_output("ip", &["netns", "pids", name]).unwrap_or_default();
     let own = std::process::id();
     for process in processes.split_whitespace().filter_map(|text| text.parse::<i32>().ok()) {
         if let Some(pid) = Pid::from_raw(process).filter(|_| u32::try_from(process) != Ok(own)) {
-            // The process may have ended by itself.
+            // The process may already have exited.
             kill_process(pid, Signal::KILL).ok();
         }
     }
     match run("ip", &["netns", "delete", name]) {
-        // Another run that started now has removed it already.
+        // A concurrent run has already removed it.
         Err(_) if !Path::new("/run/netns").join(name).exists() => Ok(()),
         removed => removed,
     }
 }
 
-/// Identifies this process in what it would leave behind if it were killed. The process id alone may be used
-/// again later, so the start time is part of it.
+/// A tag that identifies this process in anything it would leave behind if killed. It includes the start
+/// time, because PIDs are reused.
 pub fn owner() -> Result<String> {
     let own = std::process::id();
-    Ok(format!("{own}-{}", begun_at(own).context("this process has no beginning")?))
+    Ok(format!("{own}-{}", start_time(own).context("failed to read the process start time")?))
 }
 
-/// Whether the process that `text` begins with has ended. None if `text` names no process.
-pub fn is_left(text: &str) -> Option<bool> {
+/// Whether the process whose `owner` tag starts `text` has exited. `None` if there is no such tag.
+pub fn is_orphaned(text: &str) -> Option<bool> {
     let mut parts = text.split('-').map(|part| part.parse::<u64>().ok());
     let (owner, begun) = (u32::try_from(parts.next()??).ok()?, parts.next()??);
-    Some(begun_at(owner) != Some(begun))
+    Some(start_time(owner) != Some(begun))
 }
 
 /// Removes the networks of runs whose process no longer exists.
@@ -194,33 +193,33 @@ fn remove_leftovers() -> Result<()> {
     let Ok(names) = std::fs::read_dir("/run/netns") else { return Ok(()) };
     for name in names.flatten().filter_map(|entry| entry.file_name().into_string().ok()) {
         let Some(rest) = name.strip_prefix(PREFIX).and_then(|rest| rest.strip_prefix('-')) else { continue };
-        if is_left(rest) == Some(true) {
-            eprintln!("removing {name}, which a killed run has left behind");
+        if is_orphaned(rest) == Some(true) {
+            eprintln!("removing {name}, left behind by a killed run");
             remove(&name)?;
         }
     }
     Ok(())
 }
 
-/// When a process started, in clock ticks since the machine did.
-fn begun_at(process: u32) -> Option<u64> {
+/// Start time of a process, in clock ticks since boot.
+fn start_time(process: u32) -> Option<u64> {
     let stat = std::fs::read_to_string(format!("/proc/{process}/stat")).ok()?;
-    // The process name may contain anything, so count the fields behind its closing bracket: the start time
-    // is number 20.
+    // The process name may contain anything, so count fields from its closing parenthesis. The start time is
+    // the 20th.
     stat.rsplit_once(") ")?.1.split(' ').nth(19)?.parse().ok()
 }
 
 fn run(program: &str, arguments: &[&str]) -> Result<()> {
-    run_for_text(program, arguments).map(drop)
+    run_for_output(program, arguments).map(drop)
 }
 
-fn run_for_text(program: &str, arguments: &[&str]) -> Result<String> {
+fn run_for_output(program: &str, arguments: &[&str]) -> Result<String> {
     let output = Command::new(program).args(arguments).output().with_context(|| {
         format!("failed to run {program}: these tests need iproute2, nftables and util-linux (./dev setup)")
     })?;
     if !output.status.success() {
         let error = String::from_utf8_lossy(&output.stderr);
-        bail!("{program} {} (this needs root): {}", arguments.join(" "), error.trim());
+        bail!("{program} {} failed (requires root): {}", arguments.join(" "), error.trim());
     }
     Ok(String::from_utf8_lossy(&output.stdout).into_owned())
 }
@@ -241,8 +240,8 @@ mod tests {
     }
 
     #[test]
-    fn a_way_is_cut_in_one_direction_and_all_is_gone_afterwards_as_root() -> Result<()> {
-        let network = Network::make(&names(&["a", "b"]))?;
+    fn one_way_cut_works_and_network_is_removed_on_drop_as_root() -> Result<()> {
+        let network = Network::create(&names(&["a", "b"]))?;
         let (a, b) = (network.runtime("a")?, network.runtime("b")?);
         let address = (network.address("b"), 7);
         let listener = b.block_on(b.spawn(TcpListener::bind(address)))??;
@@ -251,7 +250,7 @@ mod tests {
                 timeout(time, TcpStream::connect(address)).await.is_ok_and(|done| done.is_ok())
             }))
         };
-        // Packets may be late or lost when a link has just come up, so this waits.
+        // Packets may be delayed or lost just after a link comes up, so allow plenty of time.
         let reaches = || connect_within(Duration::from_secs(30));
         let connect = || connect_within(Duration::from_millis(300));
         ensure!(reaches()?, "both reach each other at first");
@@ -269,16 +268,16 @@ mod tests {
     }
 
     #[test]
-    fn what_a_killed_run_left_is_removed_with_its_processes_as_root() -> Result<()> {
-        // Process 1 with start time 0 does not exist: no process starts before the machine.
+    fn leftovers_of_a_killed_run_are_removed_as_root() -> Result<()> {
+        // No process 1 has start time 0, since none starts before boot.
         let left = format!("{PREFIX}-1-0-0-left");
         run("ip", &["netns", "add", &left])?;
         let mut sleeper = Command::new("ip").args(["netns", "exec", &left, "sleep", "600"]).spawn()?;
         let pid = sleeper.id().to_string();
-        while !run_for_text("ip", &["netns", "pids", &left])?.split_whitespace().any(|found| found == pid) {
+        while !run_for_output("ip", &["netns", "pids", &left])?.split_whitespace().any(|found| found == pid) {
             std::thread::yield_now();
         }
-        drop(Network::make(&[])?);
+        drop(Network::create(&[])?);
         ensure!(!sleeper.wait()?.success(), "its process was ended");
         ensure!(!Path::new("/run/netns").join(left).exists(), "its name is gone");
         Ok(())

@@ -1,4 +1,4 @@
-//! Starts nodes and agents as processes and talks to them.
+//! Runs nodes and agents as child processes and talks to them.
 
 mod port;
 
@@ -17,10 +17,10 @@ use tokio::process::{Child, Command};
 use crate::wait_for;
 pub use port::free_port;
 
-/// Includes the start of the engine and the replay of the log.
-const START_DEADLINE: Duration = Duration::from_secs(60);
+/// Includes starting the embedded engine and replaying the WAL.
+const START_TIMEOUT: Duration = Duration::from_secs(60);
 
-/// The path of a binary of this workspace. It lies next to the folder of the running test.
+/// Path of one of this workspace's binaries, which are next to the running test's directory.
 pub fn binary(name: &str) -> PathBuf {
     let test = std::env::current_exe().expect("a running test has a path");
     let path = test.ancestors().nth(2).expect("tests live in target/PROFILE/deps").join(name);
@@ -28,25 +28,25 @@ pub fn binary(name: &str) -> PathBuf {
     path
 }
 
-/// Where a process runs: in the same network as the test, or in another one on this machine.
+/// Where a process runs: in the test's network namespace, or in another one on this machine.
 #[derive(Debug, Clone)]
-pub struct Place {
-    /// The address under which others reach it.
+pub struct Location {
+    /// The address at which others reach the process.
     pub host: String,
-    /// A command that enters the place and then runs the command that follows.
+    /// A command prefix that enters the namespace.
     pub enter: Vec<String>,
     /// Environment variables for the process.
     pub environment: Vec<(String, String)>,
 }
 
-impl Default for Place {
+impl Default for Location {
     fn default() -> Self {
         Self { host: "127.0.0.1".to_owned(), enter: vec![], environment: vec![] }
     }
 }
 
-impl Place {
-    /// A command that runs `program` at this place.
+impl Location {
+    /// A command that runs `program` in this location.
     pub fn command(&self, program: impl AsRef<OsStr>) -> Command {
         let mut command = match self.enter.split_first() {
             None => Command::new(program),
@@ -61,15 +61,15 @@ impl Place {
     }
 }
 
-/// A node with its own folder.
+/// A node process with its own directory.
 pub struct Node {
     folder: PathBuf,
-    place: Place,
+    place: Location,
     http_port: u16,
     grpc_port: u16,
     child: Option<Child>,
     http: reqwest::Client,
-    /// The node's program. None: that of this workspace.
+    /// The node's binary. `None` for this workspace's.
     program: Option<PathBuf>,
 }
 
@@ -79,7 +79,7 @@ impl Node {
         Self::start_with(folder, "").await
     }
 
-    /// Like `start`, with more lines of configuration.
+    /// Like `start`, with extra configuration lines.
     pub async fn start_with(folder: &Path, configuration: &str) -> Result<Self> {
         let mut node = Self::configure(folder, configuration)?;
         node.restart().await?;
@@ -91,13 +91,13 @@ impl Node {
         Self::configure_member(folder, 1, configuration)
     }
 
-    /// Prepares a member of a cluster, with its `node_id`.
+    /// Prepares a cluster member with this `node_id`.
     pub fn configure_member(folder: &Path, node_id: u16, configuration: &str) -> Result<Self> {
-        Self::configure_in(folder, node_id, Place::default(), configuration)
+        Self::configure_in(folder, node_id, Location::default(), configuration)
     }
 
-    /// Prepares a node that runs at another place, where plain text is allowed.
-    pub fn configure_in(folder: &Path, node_id: u16, place: Place, configuration: &str) -> Result<Self> {
+    /// Prepares a node that runs in another network namespace, with plaintext allowed.
+    pub fn configure_in(folder: &Path, node_id: u16, place: Location, configuration: &str) -> Result<Self> {
         std::fs::create_dir_all(folder)?;
         let (http_port, grpc_port) = (free_port(), free_port());
         let (host, insecure) = (&place.host, !place.enter.is_empty());
@@ -111,12 +111,12 @@ impl Node {
         Ok(Self { folder: folder.to_owned(), place, http_port, grpc_port, child: None, http, program: None })
     }
 
-    /// Uses another program from the next start on, for example that of another release.
-    pub fn run_program(&mut self, program: PathBuf) {
+    /// Uses a different binary from the next start on, such as one from another release.
+    pub fn set_program(&mut self, program: PathBuf) {
         self.program = Some(program);
     }
 
-    /// Starts the process (again) with the same folder and ports, and waits until it is ready.
+    /// Starts or restarts the process with the same directory and ports, and waits until it is ready.
     pub async fn restart(&mut self) -> Result<()> {
         self.spawn()?;
         self.ready().await
@@ -124,7 +124,7 @@ impl Node {
 
     /// Starts the process without waiting for it.
     pub fn spawn(&mut self) -> Result<()> {
-        ensure!(self.child.is_none(), "the node runs already");
+        ensure!(self.child.is_none(), "the node is already running");
         let log = std::fs::File::options().create(true).append(true).open(self.log())?;
         let program = self.program.clone().unwrap_or_else(|| binary("metaflow"));
         let child = self
@@ -145,32 +145,32 @@ impl Node {
     pub async fn ready(&mut self) -> Result<()> {
         let url = format!("{}/health/ready", self.http_url());
         let (http, log, child) = (self.http.clone(), self.log(), &mut self.child);
-        wait_for("the node to be ready", START_DEADLINE, async || {
+        wait_for("the node to be ready", START_TIMEOUT, async || {
             if let Some(status) = child.as_mut().and_then(|child| child.try_wait().ok().flatten()) {
-                anyhow::bail!("it ended with {status}");
+                anyhow::bail!("the node exited with {status}");
             }
-            let answer = http.get(&url).send().await?;
-            ensure!(answer.status().is_success(), "{}", answer.status());
+            let response = http.get(&url).send().await?;
+            ensure!(response.status().is_success(), "{}", response.status());
             Ok(())
         })
         .await
-        .with_context(|| format!("the node's log ends with:\n{}", tail(&log)))
+        .with_context(|| format!("last lines of the node's log output:\n{}", tail(&log)))
     }
 
-    /// Kills the node with SIGKILL and waits for its end.
+    /// Kills the node with SIGKILL and waits for it to exit.
     pub async fn kill(&mut self) -> Result<()> {
-        let mut child = self.child.take().context("the node does not run")?;
+        let mut child = self.child.take().context("the node is not running")?;
         child.kill().await.context("failed to kill the node")
     }
 
     /// Stops the node with SIGTERM. Its exit code must be 0.
     pub async fn terminate(&mut self) -> Result<()> {
-        signal(self.child.as_ref().context("the node does not run")?, Signal::TERM)?;
+        signal(self.child.as_ref().context("the node is not running")?, Signal::TERM)?;
         self.ended().await
     }
 
-    /// The exit status, if the node has ended by itself. It can then be started again.
-    pub fn take_end(&mut self) -> Result<Option<ExitStatus>> {
+    /// The exit status, if the node has exited on its own. It can then be restarted.
+    pub fn take_exit_status(&mut self) -> Result<Option<ExitStatus>> {
         let Some(child) = &mut self.child else { return Ok(None) };
         let ended = child.try_wait()?;
         if ended.is_some() {
@@ -179,27 +179,28 @@ impl Node {
         Ok(ended)
     }
 
-    /// Sends a signal to the node's own process, not to its engine.
+    /// Sends a signal to the node's process, not to its embedded engine.
     pub fn signal(&self, name: Signal) -> Result<()> {
-        signal(self.child.as_ref().context("the node does not run")?, name)
+        signal(self.child.as_ref().context("the node is not running")?, name)
     }
 
-    /// Waits until the node has ended by itself. Its exit code must be 0.
+    /// Waits for the node to exit on its own. Its exit code must be 0.
     pub async fn ended(&mut self) -> Result<()> {
-        let mut child = self.child.take().context("the node does not run")?;
-        let status =
-            tokio::time::timeout(START_DEADLINE, child.wait()).await.context("the node did not end")??;
-        ensure!(status.success(), "the node ended with {status}:\n{}", tail(&self.log()));
+        let mut child = self.child.take().context("the node is not running")?;
+        let status = tokio::time::timeout(START_TIMEOUT, child.wait())
+            .await
+            .context("timed out waiting for the node to exit")??;
+        ensure!(status.success(), "the node exited with {status}:\n{}", tail(&self.log()));
         Ok(())
     }
 
-    /// Sends a signal to the engine's process.
+    /// Sends a signal to the embedded engine's process.
     pub fn signal_engine(&self, signal: Signal) -> Result<()> {
-        let pid = self.engine().context("the node has no engine process")?;
-        kill_process(pid, signal).context("failed to signal the engine")
+        let pid = self.engine().context("the node has no embedded engine process")?;
+        kill_process(pid, signal).context("failed to signal the embedded engine")
     }
 
-    /// The process id of the engine: the node's child that runs `store-engine`.
+    /// PID of the embedded engine, the node's child that runs `store-engine`.
     pub fn engine(&self) -> Option<Pid> {
         let node = self.pid()?.as_raw_nonzero().get();
         let children = std::fs::read_to_string(format!("/proc/{node}/task/{node}/children")).ok();
@@ -224,21 +225,21 @@ impl Node {
         self.child.as_ref().and_then(Child::id).and_then(|pid| Pid::from_raw(i32::try_from(pid).ok()?))
     }
 
-    /// Largest resident memory that the node's own process ever had, in bytes.
+    /// Peak resident memory of the node's process, in bytes.
     pub fn peak_bytes(&self) -> Result<u64> {
-        let pid = self.pid().context("the node does not run")?.as_raw_nonzero();
+        let pid = self.pid().context("the node is not running")?.as_raw_nonzero();
         let status = std::fs::read_to_string(format!("/proc/{pid}/status"))?;
         let line = status.lines().find(|line| line.starts_with("VmHWM:")).context("no VmHWM")?;
-        let kib: u64 = line.split_whitespace().nth(1).context("no figure")?.parse()?;
+        let kib: u64 = line.split_whitespace().nth(1).context("missing value")?.parse()?;
         Ok(kib * 1024)
     }
 
-    /// Where agents connect, as `host:port`.
+    /// The address that agents connect to, as `host:port`.
     pub fn grpc_address(&self) -> String {
         format!("{}:{}", self.place.host, self.grpc_port)
     }
 
-    /// Where agents connect, as URL.
+    /// The address that agents connect to, as a URL.
     pub fn grpc_url(&self) -> String {
         format!("http://{}", self.grpc_address())
     }
@@ -247,43 +248,43 @@ impl Node {
         format!("http://{}:{}", self.place.host, self.http_port)
     }
 
-    /// Status and body of the answer to an SQL query.
-    pub async fn ask(&self, database: &str, sql: &str) -> Result<(u16, Value)> {
+    /// Runs an SQL query and returns the HTTP status and body.
+    pub async fn query_raw(&self, database: &str, sql: &str) -> Result<(u16, Value)> {
         let url = format!("{}/v1/query/", self.http_url());
-        let answer = self.http.post(url).form(&[("db", database), ("sql", sql)]).send().await?;
-        Ok((answer.status().as_u16(), answer.json().await?))
+        let response = self.http.post(url).form(&[("db", database), ("sql", sql)]).send().await?;
+        Ok((response.status().as_u16(), response.json().await?))
     }
 
-    /// Rows of the answer to an SQL query.
+    /// Runs an SQL query and returns its rows.
     pub async fn sql(&self, database: &str, sql: &str) -> Result<Vec<Vec<Value>>> {
-        let (status, body) = self.ask(database, sql).await?;
+        let (status, body) = self.query_raw(database, sql).await?;
         ensure!(status == 200, "{sql}: {status}: {body}");
         let values = body["result"]["values"].as_array().with_context(|| format!("no values in {body}"))?;
         Ok(values.iter().map(|row| row.as_array().cloned().unwrap_or_default()).collect())
     }
 
-    /// First cell of the answer to an SQL query, as a number.
+    /// Runs an SQL query and returns its first cell as a number.
     pub async fn number(&self, database: &str, sql: &str) -> Result<f64> {
         let rows = self.sql(database, sql).await?;
         number(rows.first().and_then(|row| row.first())).with_context(|| format!("{sql}: {rows:?}"))
     }
 
-    /// The text of `/metrics`.
+    /// The body of `/metrics`.
     pub async fn metrics(&self) -> Result<String> {
         Ok(self.http.get(format!("{}/metrics", self.http_url())).send().await?.text().await?)
     }
 
-    /// One value of `/metrics`, named with its labels. 0 if it does not exist yet.
+    /// One value from `/metrics`, by name including labels. 0 if it does not exist yet.
     pub async fn metric(&self, name: &str) -> Result<f64> {
         let text = self.metrics().await?;
         let value = text.lines().find_map(|line| line.strip_prefix(name)?.strip_prefix(' ')?.parse().ok());
         Ok(value.unwrap_or(0.0))
     }
 
-    /// Status and text of `/health/ready`.
+    /// Status and body of `/health/ready`.
     pub async fn health(&self) -> Result<(u16, String)> {
-        let answer = self.http.get(format!("{}/health/ready", self.http_url())).send().await?;
-        Ok((answer.status().as_u16(), answer.text().await?))
+        let response = self.http.get(format!("{}/health/ready", self.http_url())).send().await?;
+        Ok((response.status().as_u16(), response.text().await?))
     }
 
     pub fn log(&self) -> PathBuf {
@@ -291,7 +292,7 @@ impl Node {
     }
 }
 
-/// A cell as a number. Integers of 64 bits may arrive as text.
+/// Parses a cell as a number. 64-bit integers may arrive as strings.
 pub fn number(cell: Option<&Value>) -> Option<f64> {
     match cell? {
         Value::Number(number) => number.as_f64(),
@@ -306,11 +307,11 @@ pub struct Replay<'a> {
     pub server: String,
     pub machine_id: &'a str,
     pub captures: Vec<PathBuf>,
-    pub more_arguments: Vec<String>,
+    pub extra_arguments: Vec<String>,
 }
 
 impl Replay<'_> {
-    /// Starts the agent. It ends by itself when everything is committed.
+    /// Starts the agent, which exits once everything is committed.
     pub fn spawn(&self) -> Result<Child> {
         std::fs::create_dir_all(self.folder)?;
         let log = std::fs::File::options().create(true).append(true).open(self.log())?;
@@ -319,7 +320,7 @@ impl Replay<'_> {
             .arg(self.folder.join("data"))
             .arg("replay")
             .args(&self.captures)
-            .args(&self.more_arguments)
+            .args(&self.extra_arguments)
             .stdin(Stdio::null())
             .stdout(log.try_clone()?)
             .stderr(log)
@@ -328,12 +329,13 @@ impl Replay<'_> {
         Ok(child)
     }
 
-    /// Runs the agent to its end. It must report that everything is committed.
+    /// Runs the agent to completion. It must report that everything is committed.
     pub async fn run(&self, deadline: Duration) -> Result<()> {
         let mut child = self.spawn()?;
-        let status =
-            tokio::time::timeout(deadline, child.wait()).await.context("the agent did not end")??;
-        ensure!(status.success(), "the agent ended with {status}:\n{}", tail(&self.log()));
+        let status = tokio::time::timeout(deadline, child.wait())
+            .await
+            .context("timed out waiting for the agent to exit")??;
+        ensure!(status.success(), "the agent exited with {status}:\n{}", tail(&self.log()));
         Ok(())
     }
 
@@ -344,11 +346,14 @@ impl Replay<'_> {
 
 /// Sends a signal to a process that the test started.
 pub fn signal(child: &Child, signal: Signal) -> Result<()> {
-    let pid = child.id().and_then(|pid| Pid::from_raw(i32::try_from(pid).ok()?)).context("it has ended")?;
+    let pid = child
+        .id()
+        .and_then(|pid| Pid::from_raw(i32::try_from(pid).ok()?))
+        .context("the process has exited")?;
     kill_process(pid, signal).context("failed to send the signal")
 }
 
-/// The last lines of a log, for error messages.
+/// The last lines of a log file, for error messages.
 pub fn tail(log: &Path) -> String {
     let text = std::fs::read_to_string(log).unwrap_or_default();
     let lines: Vec<_> = text.lines().rev().take(30).collect();

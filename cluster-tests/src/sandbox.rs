@@ -1,14 +1,14 @@
-//! A whole cluster in one process: real nodes that use real gRPC, gossip and HTTP on loopback, and one store
-//! server. Faults on the links between them are drawn from a seed. The seed repeats the faults, but not the
-//! exact timing of what happens.
+//! A whole cluster in one process: real nodes with real gRPC, gossip and HTTP on loopback, and one ClickHouse
+//! server. Faults on the links between them are generated from a seed, which reproduces the faults but not
+//! the exact timing. These invariants are checked:
 //!
-//! * I1, I2, I3: nodes and store agree on names, and every id in a row has a name.
+//! * I1, I2, I3: the nodes and ClickHouse agree on tag values, and every ID in a row resolves.
 //! * I5, I6, I11: every batch in the agents' ledgers is stored once, and nothing else is stored.
 //! * I7: all nodes assign an agent to the same nodes.
-//! * I8: all agents are served within 10 s after the faults.
-//! * I10: no agent moves before the faults.
+//! * I8: all agents are served within 10 s after the faults end.
+//! * I10: no agent moves before the faults start.
 //!
-//! The death of whole processes is tested in `metaflow-chaos`.
+//! Crashes of whole processes are tested in `metaflow-chaos`.
 
 mod checks;
 mod faults;
@@ -40,39 +40,39 @@ use crate::{
     virtual_agents::{self, VirtualAgents},
     wait_for,
 };
-use links::{Links, Place};
+use links::{Links, PeerIndex};
 use member::Member;
 
-const PATIENCE: Duration = Duration::from_secs(60);
-/// Number of agents that keep a ledger. The virtual agents only want to be served.
+const WAIT_TIMEOUT: Duration = Duration::from_secs(60);
+/// Number of agents that keep a ledger. The virtual agents only stay connected.
 const AGENTS: usize = 3;
 const VIRTUAL_AGENTS: u32 = 24;
 const BATCHES: u32 = 64;
-const ROWS_A_BATCH: u32 = 7;
-/// The limit of I8.
-const SERVED_WITHIN: Duration = Duration::from_secs(10);
-/// The limit of I9: the memory budget in a node's configuration, which is the smallest allowed.
+const ROWS_PER_BATCH: u32 = 7;
+/// The time limit for I8.
+const RECOVERY_TIMEOUT: Duration = Duration::from_secs(10);
+/// The limit for I9: each node's configured memory budget, which is the smallest allowed.
 const BUDGET_MIB: u64 = 160;
-/// For I10: how long no agent may move.
-const QUIET: Duration = Duration::from_secs(2);
+/// For I10, how long no agent may move.
+const QUIET_PERIOD: Duration = Duration::from_secs(2);
 
 #[derive(Debug, Clone, Copy)]
 pub struct Options {
     pub nodes: u16,
-    /// How long there are faults.
+    /// How long faults are injected.
     pub faults: Duration,
     /// Whether agents and nodes authenticate each other with certificates.
     pub mutual_tls: bool,
 }
 
-/// The size of what was checked.
+/// Summary of what a run checked.
 #[derive(Debug, Clone, Copy)]
 pub struct Report {
     pub faults: u32,
     pub batches: usize,
     pub streams_broken: u32,
     pub names: u64,
-    /// Largest memory use of the process.
+    /// Peak memory use of the process.
     pub memory_mib: u64,
 }
 
@@ -80,27 +80,29 @@ struct Sandbox {
     links: Arc<Links>,
     members: Vec<Member>,
     store: StoreServer,
-    /// The addresses at which agents find the nodes: by agent, then by node.
-    ways: Vec<Vec<SocketAddr>>,
+    /// The addresses at which agents reach the nodes, indexed by agent and then by node.
+    agent_routes: Vec<Vec<SocketAddr>>,
     tls: Option<PathBuf>,
 }
 
-/// Runs one seed, with all files below `folder`.
+/// Runs one seed, with all files under `folder`.
 pub async fn run(seed: u64, options: Options, folder: &Path) -> Result<Report> {
     let mut sandbox = Sandbox::start(options, folder).await?;
     let virtual_agents = VirtualAgents::start(sandbox.virtual_agents()?);
-    wait_for("all agents to be served", PATIENCE, async || sandbox.check_served(&virtual_agents)).await?;
+    wait_for("all agents to be served", WAIT_TIMEOUT, async || sandbox.check_served(&virtual_agents)).await?;
     sandbox.check_quiet(&virtual_agents).await?;
 
     let ledgers = sandbox.send(seed)?;
-    let faults = sandbox.harm(&mut Random::new(seed), options.faults).await?;
+    let faults = sandbox.inject_faults(&mut Random::new(seed), options.faults).await?;
     for member in &mut sandbox.members {
         member.start()?;
     }
-    sandbox.links.mend_all();
+    sandbox.links.repair_all();
     sandbox.ready().await?;
-    wait_for("I8: all agents to be served", SERVED_WITHIN, async || sandbox.check_at_home(&virtual_agents))
-        .await?;
+    wait_for("I8: all agents to be served", RECOVERY_TIMEOUT, async || {
+        sandbox.check_on_assigned_nodes(&virtual_agents)
+    })
+    .await?;
     let mut agents = Vec::new();
     for ledger in ledgers.join_all().await {
         agents.push(ledger.context("I5")?);
@@ -141,7 +143,7 @@ impl Sandbox {
             for to in (0..nodes).filter(|to| *to != at) {
                 routes.push((grpc[to], links.connect(at, to, grpc[to]).await?));
             }
-            let to_store = links.connect(at, store_place(nodes), store.address().parse()?).await?;
+            let to_store = links.connect(at, store_index(nodes), store.address().parse()?).await?;
             let text = Configuration {
                 at,
                 folder: &folder.join(format!("node-{at}")),
@@ -155,15 +157,15 @@ impl Sandbox {
             members.push(text.member(route(routes))?);
         }
         links.gossip(gossip);
-        let mut ways = Vec::new();
+        let mut agent_routes = Vec::new();
         for agent in 0..AGENTS {
-            let mut way = Vec::new();
+            let mut addresses = Vec::new();
             for (to, address) in grpc.iter().enumerate() {
-                way.push(links.connect(nodes + agent, to, *address).await?);
+                addresses.push(links.connect(nodes + agent, to, *address).await?);
             }
-            ways.push(way);
+            agent_routes.push(addresses);
         }
-        let mut sandbox = Self { links, members, store, ways, tls };
+        let mut sandbox = Self { links, members, store, agent_routes, tls };
         for member in &mut sandbox.members {
             member.start()?;
         }
@@ -171,10 +173,10 @@ impl Sandbox {
         Ok(sandbox)
     }
 
-    /// Waits until every node sees all nodes ready.
+    /// Waits until every node sees all nodes as ready.
     async fn ready(&self) -> Result<()> {
         for member in &self.members {
-            wait_for("a node to see all others ready", PATIENCE, async || {
+            wait_for("a node to see all others as ready", WAIT_TIMEOUT, async || {
                 let members = self.ctl(member, &["member", "list", "-o", "json"]).await?;
                 let ready = members.as_array().into_iter().flatten();
                 let ready = ready.filter(|member| member["state"] == "ready").count();
@@ -200,38 +202,42 @@ impl Sandbox {
         Ok(Some(Client::load(ClientFiles { authority: file("ca.crt"), identity }, HTTP_2)?))
     }
 
-    /// Starts agents that send until everything is committed. An agent that fails at one node tries the next.
+    /// Starts agents that send until everything is committed. If a node fails, an agent tries the next.
     fn send(&self, seed: u64) -> Result<JoinSet<Result<LedgerAgent>>> {
         let mut sending = JoinSet::new();
         let scheme = if self.tls.is_some() { "https" } else { "http" };
         let second = std::time::UNIX_EPOCH.elapsed()?.as_secs();
-        for (number, way) in self.ways.iter().enumerate() {
+        for (number, addresses) in self.agent_routes.iter().enumerate() {
             let machine = format!("ledger-{number}");
-            let mut agent = LedgerAgent::new(&machine, 2, BATCHES, ROWS_A_BATCH, second);
+            let mut agent = LedgerAgent::new(&machine, 2, BATCHES, ROWS_PER_BATCH, second);
             agent.tls = self.agent_tls()?;
-            agent.answer_within = Duration::from_secs(3);
-            agent.open_max = 12;
-            let (way, tries) = (way.clone(), AtomicUsize::new(number + seed as usize));
-            let next =
-                move || format!("{scheme}://{}", way[tries.fetch_add(1, Ordering::Relaxed) % way.len()]);
+            agent.response_timeout = Duration::from_secs(3);
+            agent.in_flight_max = 12;
+            let (addresses, attempts) = (addresses.clone(), AtomicUsize::new(number + seed as usize));
+            let next = move || {
+                format!(
+                    "{scheme}://{}",
+                    addresses[attempts.fetch_add(1, Ordering::Relaxed) % addresses.len()]
+                )
+            };
             sending.spawn(async move {
-                agent.run(next, 2 * PATIENCE).await?;
+                agent.run(next, 2 * WAIT_TIMEOUT).await?;
                 Ok(agent)
             });
         }
         Ok(sending)
     }
 
-    /// Runs `metaflow ctl` against a node. The answer is JSON.
+    /// Runs `metaflow ctl` against a node and parses its JSON output.
     async fn ctl(&self, member: &Member, arguments: &[&str]) -> Result<serde_json::Value> {
-        let (output, answer) = self.ask(member, arguments).await?;
-        let said = String::from_utf8_lossy(&output.stderr);
-        ensure!(output.status.success(), "{arguments:?} of node {}: {said} {answer:?}", member.node_id);
-        answer.with_context(|| format!("{arguments:?}: {said}"))
+        let (output, answer) = self.try_ctl(member, arguments).await?;
+        let stderr = String::from_utf8_lossy(&output.stderr);
+        ensure!(output.status.success(), "{arguments:?} of node {}: {stderr} {answer:?}", member.node_id);
+        answer.with_context(|| format!("{arguments:?}: {stderr}"))
     }
 
     /// Like `ctl`, but the command may fail.
-    async fn ask(
+    async fn try_ctl(
         &self,
         member: &Member,
         arguments: &[&str],
@@ -253,12 +259,14 @@ impl Sandbox {
     }
 }
 
-fn store_place(nodes: usize) -> Place {
+fn store_index(nodes: usize) -> PeerIndex {
     nodes + AGENTS
 }
 
 fn route(routes: Vec<(SocketAddr, SocketAddr)>) -> Route {
-    Arc::new(move |address| routes.iter().find(|(to, _)| *to == address).map_or(address, |(_, way)| *way))
+    Arc::new(move |address| {
+        routes.iter().find(|(to, _)| *to == address).map_or(address, |(_, addresses)| *addresses)
+    })
 }
 
 async fn certificates(folder: &Path, nodes: usize) -> Result<()> {
@@ -272,13 +280,13 @@ async fn certificates(folder: &Path, nodes: usize) -> Result<()> {
     Ok(())
 }
 
-/// The content of a node's configuration file.
+/// The contents of a node's configuration file.
 struct Configuration<'a> {
     at: usize,
     folder: &'a Path,
     grpc: SocketAddr,
     http: SocketAddr,
-    /// The address at which gossip listens, and the one at which others find it.
+    /// The listen address and the advertised address for gossip.
     gossip: (SocketAddr, SocketAddr),
     seeds: &'a [SocketAddr],
     store: &'a str,

@@ -1,19 +1,19 @@
-//! A deterministic simulation of the cluster: one thread, one clock, and all faults drawn from a seed. The
-//! same seed gives the same run.
+//! Deterministic simulation of the cluster: one thread, one clock, and all faults generated from a seed. The
+//! same seed always gives the same run.
 //!
-//! It runs the real code of nodes and agents (placement, dictionary, ingester, log, labeler, writer; spool,
-//! session, choice of servers) with disks in memory and a model of the store. Faults are, among others: nodes
-//! see wrong members, messages are late or lost, connections break, processes die or are paused in the middle
-//! of an insert, disks are replaced by old backups, answers of the store are lost after the insert, and
-//! clocks are changed. [`check`] lists the invariants, which are checked during the run and at the end.
+//! It runs the real code of nodes (placement, dictionary, ingester, WAL, labeler, writer) and agents (spool,
+//! session, server selection) with in-memory disks and a model of ClickHouse. Faults include wrong membership
+//! views, delayed or lost messages, broken connections, processes that crash or pause mid-insert, disks
+//! restored from old backups, lost responses to inserts, and clock jumps. [`check`] lists the invariants,
+//! which are checked during the run and at its end.
 //!
-//! Not simulated: gossip itself (its result is drawn), sockets, and the engine.
+//! Not simulated: gossip itself (its result is randomized), sockets, and the embedded engine.
 
 mod agent;
 mod check;
 mod connections;
+mod dictionary_sync;
 mod faults;
-mod name_exchange;
 mod node;
 mod node_steps;
 mod random;
@@ -27,39 +27,39 @@ use std::{
     sync::{Arc, Mutex, OnceLock},
 };
 
-use metaflow_actors::placement::{self, Placement};
+use metaflow_actors::metadata::placement::{self, Placement};
 use metaflow_wire::LearnRequest;
 
 use agent::Agent;
 use connections::Connection;
+use dictionary_sync::Net;
 use faults::Fault;
-use name_exchange::Net;
-use node::Place;
+use node::Machine;
 pub(crate) use random::Random;
 use store::{Call, Outbox, Store, lock};
 use trace::Trace;
 
-/// A safety measure that is turned off, to test that the simulation notices it.
+/// A safety mechanism to disable, to test that the simulation detects the resulting bug.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Mutation {
     /// Batches that may already be stored are treated as new.
-    NoLookUp,
+    NoDeduplication,
     /// Batches are acknowledged before they are on disk.
     AckBeforeSync,
-    /// A node uses ids above the highest in the store, without claiming them.
-    NoClaimOfIds,
-    /// Inserts of batches that another node may also have are not checked against claims.
+    /// A node uses IDs above the highest one in ClickHouse without claiming them.
+    NoIdClaims,
+    /// Inserts of possibly duplicate batches are not checked against claims.
     NoFence,
-    /// The id that a node learns first remains the canonical one.
+    /// The first ID that a node sees for a tag value stays the canonical one.
     FirstIdStays,
-    /// Rows are stored before the names of their ids.
-    RowsBeforeNames,
+    /// Rows are stored before the dictionary entries for their IDs.
+    RowsBeforeTagValues,
 }
 
 #[derive(Debug, Clone, Copy, Default)]
 pub struct Options {
     pub mutation: Option<Mutation>,
-    /// Prints every step.
+    /// Whether to print every step.
     pub trace: bool,
 }
 
@@ -67,13 +67,13 @@ pub struct Options {
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Report {
     pub steps: u64,
-    /// Hash of all steps. It is the same for each run of a seed.
+    /// Hash of all steps, which is the same for every run of a seed.
     pub hash: u64,
     pub batches: u64,
     pub aliases: u64,
 }
 
-/// The result of a run that broke an invariant.
+/// The result of a run that violated an invariant.
 #[derive(Debug, Clone)]
 pub struct Failure {
     pub seed: u64,
@@ -89,39 +89,39 @@ impl std::fmt::Display for Failure {
     }
 }
 
-/// Time at which the faults end.
+/// Time at which fault injection stops.
 const CHAOS_MS: u64 = 25_000;
-/// Longest time from the end of the faults to the end of the run.
+/// Maximum time from the end of the faults to the end of the run.
 const SETTLE_MS: u64 = 70_000;
-/// Within this time after the faults, every agent must be served again.
-const SERVED_WITHIN_MS: u64 = 10_000;
-/// Time between two comparisons of names. It is twice the real one, because a comparison costs the simulation
-/// as much as everything else in this time.
+/// Every agent must be served again within this time after the faults end.
+const RECOVERY_TIMEOUT_MS: u64 = 10_000;
+/// Interval between anti-entropy rounds of the dictionary. Twice the real one, because a round costs the
+/// simulation as much as everything else in that time.
 const ROUND_MS: u64 = 2_000;
 const AGENTS: usize = 4;
-/// Identifies what is paused: a node by its index, an agent by this number plus its index, or the store.
-const STOPPED_AGENTS: usize = 1_000;
-const STOPPED_STORE: usize = usize::MAX;
+/// Keys for what is paused: a node's index, this offset plus an agent's index, or the key for ClickHouse.
+const PAUSED_AGENT_OFFSET: usize = 1_000;
+const PAUSED_STORE: usize = usize::MAX;
 const ZONES: [&str; 3] = ["a", "b", "c"];
 
 #[derive(Debug)]
 enum Event {
     Fault,
-    Mend(Fault),
+    Repair(Fault),
     Heal,
-    /// All nodes see the true members.
-    SeeAll,
+    /// All nodes get the correct membership view.
+    ConvergeViews,
     Served,
     Settled,
     SharedId,
     Rest,
-    /// The node dies and restarts immediately.
+    /// The node crashes and restarts immediately.
     Flap(usize),
     View(usize),
     Produce(usize),
     Flush(usize),
-    Try(usize, u64),
-    GiveUp(usize, u64),
+    Connect(usize, u64),
+    ConnectTimeout(usize, u64),
     Tick(usize),
     Up(u64),
     Down(u64),
@@ -129,9 +129,9 @@ enum Event {
     Label(usize, u64),
     Round(usize, u64),
     Wake(usize),
-    Come(Call),
-    Perform(Call),
-    Answer(Call, Result<store::Answer, metaflow_actors::store::Error>),
+    CallArrives(Call),
+    ExecuteCall(Call),
+    CallReturns(Call, Result<store::Response, metaflow_actors::store::Error>),
     Learn(usize, LearnRequest),
     Start(usize),
 }
@@ -139,7 +139,7 @@ enum Event {
 struct World {
     now: u64,
     events: BTreeMap<(u64, u64), Event>,
-    numbered: u64,
+    events_scheduled: u64,
     random: Random,
     options: Options,
     trace: Trace,
@@ -148,28 +148,28 @@ struct World {
     store: Store,
     store_is_down: bool,
     store_is_slow: bool,
-    /// How far the store's clock is wrong.
+    /// Skew of the ClickHouse clock.
     store_clock_ms: i64,
-    nodes: Vec<Place>,
-    /// Paused agents, and the store if it is paused.
+    nodes: Vec<Machine>,
+    /// Paused agents, and ClickHouse if it is paused.
     stopped: BTreeSet<usize>,
-    /// Events for paused nodes, agents and the store. They are handled later.
+    /// Events that are deferred while their node, agent or ClickHouse is paused.
     deferred: BTreeMap<usize, VecDeque<Event>>,
     agents: Vec<Agent>,
     connections: BTreeMap<u64, Connection>,
-    /// Pairs of an agent and a node that cannot reach each other.
+    /// Agent/node pairs that cannot reach each other.
     agent_cuts: BTreeSet<(usize, usize)>,
-    lives: u64,
+    incarnations: u64,
     is_healed: bool,
     is_settled: bool,
     /// Whether this run has no faults at all.
     is_quiet: bool,
-    /// Whether agents lose their disks, and nodes do not. If both did, nobody would have some batches any
-    /// more.
+    /// Whether agents, rather than nodes, lose their disks. If both did, some batches would have no copy
+    /// left.
     agents_are_lost: bool,
-    /// For each agent, when it was first served by a node of its list after the faults.
+    /// For each agent, when one of its assigned nodes first served it after the faults.
     served: Vec<Option<u64>>,
-    /// Number of accepted connections of all agents when a cluster without faults had settled.
+    /// Total number of accepted agent connections at the time when a fault-free cluster had settled.
     welcomes: u64,
     wal_bytes_max: u64,
     violation: Option<String>,
@@ -177,28 +177,24 @@ struct World {
 
 /// Runs one seed.
 pub fn run(seed: u64, options: Options) -> Result<Report, Failure> {
-    let folder = tempfile::Builder::new().prefix("simulate").tempdir_in(fast_folder());
-    let folder = folder.expect("a temporary folder can be made");
+    let folder = tempfile::Builder::new().prefix("simulate").tempdir_in(tmpfs_dir());
+    let folder = folder.expect("a temporary directory can be created");
     let mut world = World::new(seed, options, folder.path().to_owned());
     let ended = world.run();
     let (steps, net, outbox) =
         (world.trace.tail(), Arc::downgrade(&world.net), Arc::downgrade(&world.outbox));
     drop(world);
-    // Thousands of seeds run in one process, so nothing may stay in memory. `net` and `outbox` could hold
-    // each other through nodes and dictionaries.
+    // Thousands of seeds run in one process, so nothing may leak. `net` and `outbox` could form a reference
+    // cycle through nodes and dictionaries.
     let left = net.strong_count() + outbox.strong_count();
     let ended = ended.and_then(|report| {
-        if left == 0 {
-            Ok(report)
-        } else {
-            Err("the run has ended, but its memory was not released".to_owned())
-        }
+        if left == 0 { Ok(report) } else { Err("the run ended, but its memory was leaked".to_owned()) }
     });
     ended.map_err(|what| Failure { seed, what, steps })
 }
 
-/// A folder in memory, if there is one, because syncs are fast there. Power loss is simulated anyway.
-fn fast_folder() -> PathBuf {
+/// A directory on tmpfs if available, because syncs are fast there. Power loss is simulated anyway.
+fn tmpfs_dir() -> PathBuf {
     let memory = PathBuf::from("/dev/shm");
     if memory.is_dir() { memory } else { std::env::temp_dir() }
 }
@@ -225,20 +221,20 @@ impl World {
         let outbox = Outbox::new(Random::new(random.next()));
         let net = Net::new(Random::new(random.next()), Arc::clone(&outbox), options.mutation);
         let nodes = 3 + random.index(3);
-        // One seed in eight has a second node with the id of the first, and one in eight has no faults.
+        // One seed in eight has a second node with the same ID as the first, and one in eight has no faults.
         let kind = seed % 8;
-        let places = (0..nodes + usize::from(kind == 3)).map(|at| Place {
+        let places = (0..nodes + usize::from(kind == 3)).map(|at| Machine {
             node_id: node::node_id(if at == nodes { 0 } else { at }),
             zone: ZONES[at % ZONES.len()],
             disk: Default::default(),
             backup: None,
-            life: 0,
+            incarnation: 0,
             starting: None,
             running: None,
             is_paused: false,
             is_silent: false,
             may_reach_store: true,
-            is_gone: at == nodes,
+            is_removed: at == nodes,
         });
         let places: Vec<_> = places.collect();
         let agents: Vec<Agent> = (0..AGENTS)
@@ -251,7 +247,7 @@ impl World {
         let mut world = Self {
             now: 0,
             events: BTreeMap::new(),
-            numbered: 0,
+            events_scheduled: 0,
             options,
             trace: Trace::new(options.trace),
             outbox,
@@ -266,7 +262,7 @@ impl World {
             agents,
             connections: BTreeMap::new(),
             agent_cuts: BTreeSet::new(),
-            lives: 0,
+            incarnations: 0,
             is_healed: false,
             is_settled: false,
             is_quiet: kind == 7,
@@ -289,12 +285,12 @@ impl World {
         }
         for agent in 0..self.agents.len() {
             let at = 500 + self.random.below(500);
-            self.at(at, Event::Try(agent, 0));
+            self.at(at, Event::Connect(agent, 0));
             self.at(at, Event::Tick(agent));
             self.at(at, Event::Produce(agent));
         }
         if self.is_quiet {
-            [1_500, 3_000, 7_000].into_iter().for_each(|at| self.at(at, Event::SeeAll));
+            [1_500, 3_000, 7_000].into_iter().for_each(|at| self.at(at, Event::ConvergeViews));
             self.at(15_000, Event::Rest);
         } else {
             self.at(3_000, Event::Fault);
@@ -303,8 +299,8 @@ impl World {
     }
 
     fn at(&mut self, at: u64, event: Event) {
-        self.numbered += 1;
-        self.events.insert((at.max(self.now), self.numbered), event);
+        self.events_scheduled += 1;
+        self.events.insert((at.max(self.now), self.events_scheduled), event);
     }
 
     fn after(&mut self, pause: u64, event: Event) {
@@ -331,38 +327,38 @@ impl World {
         }
         match event {
             Event::Fault => self.fault(),
-            Event::Mend(fault) => self.mend(fault),
+            Event::Repair(fault) => self.repair(fault),
             Event::Heal => self.heal(),
-            Event::SeeAll => self.see_all(),
+            Event::ConvergeViews => self.converge_views(),
             Event::Served => self.check_served(),
-            Event::Settled => self.look_whether_settled(),
+            Event::Settled => self.check_settled(),
             Event::Rest => self.welcomes = self.all_welcomes(),
             Event::Flap(node) => self.flap(node),
-            Event::SharedId => self.look_at_shared_id(),
+            Event::SharedId => self.detect_duplicate_id(),
             Event::View(node) => self.view(node),
             Event::Produce(agent) => self.produce(agent),
             Event::Flush(agent) => self.agents[agent].flush(),
-            Event::Try(agent, number) => self.try_server(agent, number),
-            Event::GiveUp(agent, number) => self.give_up(agent, number),
+            Event::Connect(agent, number) => self.try_server(agent, number),
+            Event::ConnectTimeout(agent, number) => self.connect_timed_out(agent, number),
             Event::Tick(agent) => self.tick(agent),
-            Event::Up(connection) => self.up(connection),
-            Event::Down(connection) => self.down(connection),
+            Event::Up(connection) => self.deliver_to_node(connection),
+            Event::Down(connection) => self.deliver_to_agent(connection),
             Event::Logged(node, life) => self.logged(node, life),
             Event::Label(node, life) => self.label(node, life),
             Event::Round(node, life) => self.round(node, life),
             Event::Wake(node) => self.work(node),
-            Event::Come(call) => self.come(call),
-            Event::Perform(call) => self.perform(&call),
-            Event::Answer(call, answer) => {
+            Event::CallArrives(call) => self.arrive(call),
+            Event::ExecuteCall(call) => self.perform(&call),
+            Event::CallReturns(call, answer) => {
                 call.answer(answer);
                 self.work(call.node);
             }
-            Event::Learn(node, request) => lock(&self.net).learn(node, request),
+            Event::Learn(node, request) => lock(&self.net).deliver_entries(node, request),
             Event::Start(node) => self.start(node),
         }
     }
 
-    /// The paused node, agent or store that would have to handle the event, if any.
+    /// The key of the paused node, agent or ClickHouse that would have to handle the event, if any.
     fn stopped(&self, event: &Event) -> Option<usize> {
         let (node, agent) = match event {
             Event::View(node)
@@ -371,29 +367,29 @@ impl World {
             | Event::Round(node, _)
             | Event::Wake(node)
             | Event::Learn(node, _) => (*node, None),
-            Event::Answer(call, _) => (call.node, None),
-            Event::Come(_) | Event::Perform(_) if self.stopped.contains(&STOPPED_STORE) => {
-                return Some(STOPPED_STORE);
+            Event::CallReturns(call, _) => (call.node, None),
+            Event::CallArrives(_) | Event::ExecuteCall(_) if self.stopped.contains(&PAUSED_STORE) => {
+                return Some(PAUSED_STORE);
             }
-            Event::Come(call) | Event::Perform(call) if call.is_slow => (call.node, None),
+            Event::CallArrives(call) | Event::ExecuteCall(call) if call.is_slow => (call.node, None),
             Event::Up(connection) => (self.connections.get(connection)?.node, None),
             Event::Down(connection) => (0, Some(self.connections.get(connection)?.agent)),
             Event::Produce(agent)
             | Event::Flush(agent)
             | Event::Tick(agent)
-            | Event::Try(agent, _)
-            | Event::GiveUp(agent, _) => (0, Some(*agent)),
+            | Event::Connect(agent, _)
+            | Event::ConnectTimeout(agent, _) => (0, Some(*agent)),
             _ => return None,
         };
         match agent {
-            Some(agent) => Some(STOPPED_AGENTS + agent).filter(|at| self.stopped.contains(at)),
+            Some(agent) => Some(PAUSED_AGENT_OFFSET + agent).filter(|at| self.stopped.contains(at)),
             None => self.nodes[node].is_paused.then_some(node),
         }
     }
 
     fn produce(&mut self, agent: usize) {
-        // Batches that are made too late could not be stored by the end of the run.
-        if self.now > CHAOS_MS + SERVED_WITHIN_MS {
+        // Batches produced too late could not be stored before the run ends.
+        if self.now > CHAOS_MS + RECOVERY_TIMEOUT_MS {
             return;
         }
         let second = 3_600_000 + self.now / 1_000;
@@ -422,13 +418,13 @@ fn address(node: usize) -> String {
     format!("node-{node}:20035")
 }
 
-/// Placement depends on the members alone, so results are shared between seeds. `check_placement` sometimes
-/// computes one again with the members in another order.
+/// Computes a placement, cached across seeds because it depends only on the members. `check_placement`
+/// occasionally recomputes one with the members in a different order.
 fn place(view: &placement::View) -> Arc<Placement> {
-    static KNOWN: OnceLock<Mutex<BTreeMap<Vec<placement::Member>, Arc<Placement>>>> = OnceLock::new();
+    static CACHE: OnceLock<Mutex<BTreeMap<Vec<placement::Member>, Arc<Placement>>>> = OnceLock::new();
     let mut members = view.members.clone();
     members.sort();
-    let mut known = lock(KNOWN.get_or_init(Mutex::default));
+    let mut known = lock(CACHE.get_or_init(Mutex::default));
     if let Some(known) = known.get(&members) {
         return Arc::clone(known);
     }

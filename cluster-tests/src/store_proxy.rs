@@ -1,7 +1,7 @@
-//! A proxy between a node and its store that can hold back an insert or the answer to it.
+//! A proxy between a node and ClickHouse that can hold back an insert or its response.
 //!
-//! Bytes pass unchanged. A client sends its next request only after the answer to the previous one, so the
-//! first bytes after an answer are the header of a request. The header shows what is inserted.
+//! Bytes pass through unchanged. A client sends its next request only after the previous response, so the
+//! first bytes after a response are a request header, which shows what is being inserted.
 
 use std::{
     sync::{
@@ -18,20 +18,20 @@ use tokio::{
     sync::watch,
 };
 
-/// What happens to an insert.
+/// Which part of an insert to hold back.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Hold {
-    /// The store executes the insert, but its answer is lost.
-    Answer,
-    /// The insert does not reach the store.
+    /// ClickHouse executes the insert, but the response is lost.
+    Response,
+    /// The insert does not reach ClickHouse.
     All,
-    /// The store gets a part of the insert and waits for the rest. It does not execute it yet, because a
-    /// block arrives in one piece.
-    Rest,
+    /// ClickHouse receives part of the insert and waits for the rest. It executes nothing yet, because it
+    /// needs the whole block.
+    Remainder,
 }
 
-/// Number of bytes that pass before the rest is held back: the header and the beginning of the body.
-const BEGUN_BYTES: usize = 512 << 10;
+/// Number of bytes forwarded before the rest is held back: the header and the start of the body.
+const PREFIX_BYTES: usize = 512 << 10;
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 enum Stage {
@@ -41,7 +41,7 @@ enum Stage {
     Held,
 }
 
-/// Runs until the test ends.
+/// A proxy that runs until the test ends.
 #[derive(Debug)]
 pub struct Proxy {
     url: String,
@@ -51,16 +51,16 @@ pub struct Proxy {
 #[derive(Debug)]
 struct Shared {
     target: String,
-    /// Text in the header of inserts that can be held back.
+    /// Substring that identifies the header of inserts that can be held back.
     table: String,
     stage: watch::Sender<Stage>,
-    /// How many answers to inserts are still to be lost: the connection is closed instead.
+    /// Number of upcoming insert responses to drop by closing the connection.
     cuts: AtomicU32,
-    trouble: Mutex<Option<String>>,
+    last_error: Mutex<Option<String>>,
 }
 
 impl Proxy {
-    /// Listens and forwards everything to the store at `target`. Inserts into `table` can be held back.
+    /// Starts a proxy to the ClickHouse server at `target`. Inserts into `table` can be held back.
     pub async fn start(target: &str, table: &str) -> Result<Self> {
         Self::start_on("127.0.0.1:0", target, table).await
     }
@@ -74,7 +74,7 @@ impl Proxy {
             table: table.to_owned(),
             stage: watch::channel(Stage::Pass).0,
             cuts: AtomicU32::new(0),
-            trouble: Mutex::default(),
+            last_error: Mutex::default(),
         });
         let serving = Arc::clone(&shared);
         tokio::spawn(async move {
@@ -85,38 +85,37 @@ impl Proxy {
         Ok(Self { url, shared })
     }
 
-    /// The URL at which the node finds the store.
+    /// The ClickHouse URL for the node to use.
     pub fn url(&self) -> &str {
         &self.url
     }
 
-    /// Holds back the next insert, and waits until there is one.
+    /// Holds back the next insert, and waits until it arrives.
     pub async fn hold(&self, hold: Hold, deadline: Duration) -> Result<()> {
         self.shared.stage.send_replace(Stage::Armed(hold));
         let mut stage = self.shared.stage.subscribe();
         let held = stage.wait_for(|stage| *stage == Stage::Held);
         tokio::time::timeout(deadline, held).await.with_context(|| {
-            let trouble = self.shared.trouble.lock().unwrap_or_else(PoisonError::into_inner);
-            format!("no insert into {} came within {deadline:?}; {trouble:?}", self.shared.table)
+            let last_error = self.shared.last_error.lock().unwrap_or_else(PoisonError::into_inner);
+            format!("no insert into {} arrived within {deadline:?}; {last_error:?}", self.shared.table)
         })??;
         Ok(())
     }
 
-    /// For the next `inserts` inserts, closes the connection after the store has executed them and before its
-    /// answer arrives.
-    pub fn cut_answers(&self, inserts: u32) {
+    /// For the next `inserts` inserts, closes the connection after ClickHouse has executed them but before
+    /// the response arrives.
+    pub fn drop_responses(&self, inserts: u32) {
         self.shared.cuts.store(inserts, Ordering::Relaxed);
     }
 
-    /// Lets an insert continue that was held back, if both ends are still connected. A lost answer stays
-    /// lost.
+    /// Lets a held insert continue, if both sides are still connected. A lost response stays lost.
     pub fn release(&self) {
         self.shared.stage.send_replace(Stage::Pass);
     }
 }
 
 impl Shared {
-    /// Takes the order to hold back an insert, if there is one and it fits this moment.
+    /// Consumes the armed hold, if there is one and `wanted` accepts it.
     fn take(&self, wanted: impl Fn(Hold) -> bool) -> Option<Hold> {
         let mut taken = None;
         self.stage.send_if_modified(|stage| match *stage {
@@ -145,7 +144,7 @@ async fn serve(mut client: TcpStream, shared: Arc<Shared>) {
     let mut server = match TcpStream::connect(&shared.target).await {
         Ok(server) => server,
         Err(error) => {
-            *shared.trouble.lock().unwrap_or_else(PoisonError::into_inner) = Some(error.to_string());
+            *shared.last_error.lock().unwrap_or_else(PoisonError::into_inner) = Some(error.to_string());
             return;
         }
     };
@@ -154,39 +153,40 @@ async fn serve(mut client: TcpStream, shared: Arc<Shared>) {
     let mut passed = 0;
     loop {
         tokio::select! {
-            read = client.read(&mut up) => match read {
-                Ok(length) if length > 0 => {
-                    if is_head {
-                        let head = String::from_utf8_lossy(&up[..length]);
-                        is_insert = head.contains("INSERT") && head.contains(&shared.table);
-                        passed = 0;
-                        is_head = false;
-                    }
-                    if is_insert {
-                        let held = |hold| hold == Hold::All || hold == Hold::Rest && passed >= BEGUN_BYTES;
-                        if shared.take(held).is_some() {
-                            shared.released().await;
+                    read = client.read(&mut up) => match read {
+                        Ok(length) if length > 0 => {
+                            if is_head {
+                                let head = String::from_utf8_lossy(&up[..length]);
+                                is_insert = head.contains("INSERT") && head.contains(&shared.table);
+                                passed = 0;
+                                is_head = false;
+                            }
+                            if is_insert {
+                                let is_past_prefix = passed >= PREFIX_BYTES;
+        let held = |hold| hold == Hold::All || hold == Hold::Remainder && is_past_prefix;
+                                if shared.take(held).is_some() {
+                                    shared.released().await;
+                                }
+                            }
+                            passed += length;
+                            if server.write_all(&up[..length]).await.is_err() { return }
                         }
-                    }
-                    passed += length;
-                    if server.write_all(&up[..length]).await.is_err() { return }
+                        _ => return,
+                    },
+                    read = server.read(&mut down) => match read {
+                        Ok(length) if length > 0 => {
+                            is_head = true;
+                            if is_insert && shared.cuts() {
+                                return;
+                            }
+                            if is_insert && shared.take(|hold| hold == Hold::Response).is_some() {
+                                shared.released().await;
+                                return;
+                            }
+                            if client.write_all(&down[..length]).await.is_err() { return }
+                        }
+                        _ => return,
+                    },
                 }
-                _ => return,
-            },
-            read = server.read(&mut down) => match read {
-                Ok(length) if length > 0 => {
-                    is_head = true;
-                    if is_insert && shared.cuts() {
-                        return;
-                    }
-                    if is_insert && shared.take(|hold| hold == Hold::Answer).is_some() {
-                        shared.released().await;
-                        return;
-                    }
-                    if client.write_all(&down[..length]).await.is_err() { return }
-                }
-                _ => return,
-            },
-        }
     }
 }

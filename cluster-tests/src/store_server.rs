@@ -1,5 +1,5 @@
-//! A ClickHouse server for tests: the engine as a process of its own, which no node supervises, on a fixed
-//! port.
+//! A ClickHouse server for tests: the embedded engine as a standalone process on a fixed port, not supervised
+//! by any node.
 
 use std::{
     path::{Path, PathBuf},
@@ -12,18 +12,18 @@ use rustix::process::{Pid, Signal, kill_process};
 use tokio::process::Child;
 
 use crate::{
-    process::{Place, binary, free_port, tail},
+    process::{Location, binary, free_port, tail},
     wait_for,
 };
 
-const START_DEADLINE: Duration = Duration::from_secs(60);
+const START_TIMEOUT: Duration = Duration::from_secs(60);
 const USER: &str = "operator";
 const PASSWORD: &str = "pass & <word>";
 
-/// A server with its own folder. It ends with the test.
+/// A server with its own directory, killed when the test ends.
 pub struct StoreServer {
     folder: PathBuf,
-    place: Place,
+    place: Location,
     /// Where the test reaches the server, as `host:port`.
     reached_at: String,
     http_port: u16,
@@ -31,17 +31,17 @@ pub struct StoreServer {
 }
 
 impl StoreServer {
-    /// Prepares a server without starting it. MetaFlow does not write its configuration: nodes only know an
-    /// address and a user.
+    /// Prepares a server without starting it. As with an external server, MetaFlow does not write its
+    /// configuration; nodes only know an address and a user.
     pub fn configure(folder: &Path) -> Result<Self> {
-        let mut server = Self::configure_in(folder, Place::default(), String::new())?;
+        let mut server = Self::configure_in(folder, Location::default(), String::new())?;
         server.reached_at = server.address();
         Ok(server)
     }
 
-    /// Prepares a server at another place. It only listens on the loopback of that place, so the test reaches
-    /// it through a proxy at `reached_at`.
-    pub fn configure_in(folder: &Path, place: Place, reached_at: String) -> Result<Self> {
+    /// Prepares a server in another network namespace. It listens only on that namespace's loopback, so the
+    /// test reaches it through a proxy at `reached_at`.
+    pub fn configure_in(folder: &Path, place: Location, reached_at: String) -> Result<Self> {
         std::fs::create_dir_all(folder.join("data"))?;
         let folder = folder.canonicalize()?;
         std::fs::write(folder.join("config.xml"), server_configuration(&folder))?;
@@ -50,7 +50,7 @@ impl StoreServer {
         Ok(Self { folder, place, reached_at, http_port: free_port(), child: None })
     }
 
-    /// The lines of a node's configuration that point to this server.
+    /// The node configuration lines that point to this server.
     pub fn node_configuration(&self) -> String {
         self.node_configuration_through(&format!("http://{}", self.address()))
     }
@@ -68,7 +68,7 @@ impl StoreServer {
         format!("127.0.0.1:{}", self.http_port)
     }
 
-    /// Starts the server (again) with the same folder and ports, and waits until it answers.
+    /// Starts or restarts the server with the same directory and ports, and waits until it responds.
     pub async fn start(&mut self) -> Result<()> {
         self.spawn()?;
         self.ready().await
@@ -76,7 +76,7 @@ impl StoreServer {
 
     /// Starts the process without waiting for it.
     pub fn spawn(&mut self) -> Result<()> {
-        ensure!(self.child.is_none(), "the server runs already");
+        ensure!(self.child.is_none(), "the server is already running");
         let library = library()?;
         let log = std::fs::File::options().create(true).append(true).open(self.folder.join("server.log"))?;
         let child = self
@@ -88,7 +88,7 @@ impl StoreServer {
             .arg("--data")
             .arg(&self.folder)
             .args(["--http-port", &self.http_port.to_string()])
-            // The server ends when this pipe closes.
+            // The server exits when this pipe closes.
             .stdin(Stdio::piped())
             .stdout(log.try_clone()?)
             .stderr(log)
@@ -98,43 +98,45 @@ impl StoreServer {
         Ok(())
     }
 
-    /// Waits until a spawned server answers.
+    /// Waits until a spawned server responds.
     pub async fn ready(&self) -> Result<()> {
         let url = format!("http://{}/ping", self.reached_at);
-        wait_for("the server to answer", START_DEADLINE, async || {
-            let answer = reqwest::get(&url).await?;
-            ensure!(answer.status().is_success(), "{}", answer.status());
+        wait_for("the server to respond", START_TIMEOUT, async || {
+            let response = reqwest::get(&url).await?;
+            ensure!(response.status().is_success(), "{}", response.status());
             anyhow::Ok(())
         })
         .await
-        .with_context(|| format!("the server's log ends with:\n{}", tail(&self.folder.join("server.log"))))
+        .with_context(|| {
+            format!("last lines of the server's log output:\n{}", tail(&self.folder.join("server.log")))
+        })
     }
 
     /// Sends a signal to the server, for example to pause it.
     pub fn signal(&self, signal: Signal) -> Result<()> {
         let pid =
             self.child.as_ref().and_then(Child::id).and_then(|pid| Pid::from_raw(i32::try_from(pid).ok()?));
-        kill_process(pid.context("the server does not run")?, signal).context("failed to signal the server")
+        kill_process(pid.context("the server is not running")?, signal).context("failed to signal the server")
     }
 
-    /// Runs a statement as the operator. Returns the lines of the answer.
+    /// Runs a statement as the operator and returns the lines of the result.
     pub async fn sql(&self, statement: impl Into<String>) -> Result<Vec<String>> {
         let client = reqwest::Client::builder().no_proxy().build()?;
         let request = client.post(format!("http://{}", self.address())).basic_auth(USER, Some(PASSWORD));
-        let answer = request.body(statement.into()).send().await?;
-        let (status, text) = (answer.status(), answer.text().await?);
-        ensure!(status.is_success(), "the server says {text}");
+        let response = request.body(statement.into()).send().await?;
+        let (status, text) = (response.status(), response.text().await?);
+        ensure!(status.is_success(), "the server returned an error: {text}");
         Ok(text.lines().map(str::to_owned).collect())
     }
 
-    /// Kills the server with SIGKILL and waits for its end.
+    /// Kills the server with SIGKILL and waits for it to exit.
     pub async fn kill(&mut self) -> Result<()> {
-        let mut child = self.child.take().context("the server does not run")?;
+        let mut child = self.child.take().context("the server is not running")?;
         child.kill().await.context("failed to kill the server")
     }
 }
 
-/// The path of the engine: `METAFLOW_ENGINE`, or where `./dev engine` puts it.
+/// Path of the embedded engine's library: `METAFLOW_ENGINE`, or where `./dev engine` puts it.
 fn library() -> Result<PathBuf> {
     let cache = || {
         let home = std::env::var_os("HOME")?;
@@ -142,7 +144,9 @@ fn library() -> Result<PathBuf> {
         versions.flatten().map(|version| version.path().join("libchdb.so")).find(|path| path.is_file())
     };
     let named = std::env::var_os("METAFLOW_ENGINE").map(PathBuf::from);
-    named.or_else(cache).context("no engine: run ./dev engine, or set METAFLOW_ENGINE to libchdb.so")
+    named
+        .or_else(cache)
+        .context("embedded engine not found: run ./dev engine, or set METAFLOW_ENGINE to libchdb.so")
 }
 
 fn server_configuration(folder: &Path) -> String {

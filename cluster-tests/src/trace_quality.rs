@@ -1,12 +1,12 @@
-//! Compares traces of real programs with the truth.
+//! Compares traces of real programs with ground truth.
 //!
-//! A driver asks the first program of a chain for `/t/<number>x`, and each program passes the number on in
-//! its own requests. So each request says which trace it belongs to, and its port says which program serves
-//! it. The agent's own code observes the programs through this machine's kernel, and the querier's own code
-//! assembles the traces. Neither of them looks at the numbers: they link requests by threads, sockets and
-//! headers alone.
+//! A driver requests `/t/<number>x` from the first program of a chain, and each program passes the number on
+//! in its own requests. So each request identifies its trace, and its port identifies the program that serves
+//! it. The real agent code observes the programs through this machine's kernel, and the real querier code
+//! assembles the traces. Neither looks at the numbers: they link requests only by threads, sockets and
+//! headers.
 //!
-//! Node and store are not part of this; see `tests/cluster/traces.rs` for them.
+//! Nodes and ClickHouse are not involved; see `tests/cluster/traces.rs` for those.
 
 mod cases;
 mod observer;
@@ -14,6 +14,6 @@ mod programs;
 mod verdict;
 
 pub use cases::{CASES, Case};
-pub use observer::{Observer, Seen};
+pub use observer::{Observations, Observer};
 pub use programs::{Chain, Load, Part};
 pub use verdict::{Verdict, judge};

@@ -1,9 +1,9 @@
-//! Thousands of light-weight agents in one process, for tests with very many agents. Each has its own
-//! connection and streams, sends heartbeats, applies configurations, follows the list of servers from the
-//! node, and finds another server when its own dies.
+//! Thousands of lightweight agents in one process, for scale tests. Each has its own connection and streams,
+//! sends heartbeats, applies configurations, follows the node's server list, and fails over when its server
+//! dies.
 //!
-//! They use real TCP and gRPC, and decide with the real agent's code which server to try and when to move
-//! (`metaflow_agent::sender`). They send no rows.
+//! They use real TCP and gRPC, and the real agent's logic for choosing a server and deciding when to move
+//! (`metaflow_agent::export::sender`). They send no rows.
 
 pub mod http2;
 pub mod processes;
@@ -18,7 +18,7 @@ use std::{
     time::Duration,
 };
 
-use metaflow_agent::sender::{self, Ended, Servers};
+use metaflow_agent::export::sender::{self, ConnectionOutcome, Servers};
 use serde::{Deserialize, Serialize};
 use tokio::task::JoinSet;
 
@@ -26,12 +26,12 @@ use session::Session;
 
 #[derive(Debug, Clone)]
 pub struct Config {
-    /// Number of the first agent. Identity and source address of each agent are derived from its number.
+    /// Index of the first agent. Each agent's identity and source address are derived from its index.
     pub first: u32,
     pub agents: u32,
     /// Number of agents that start per second.
-    pub starts_a_second: u32,
-    /// Whether agents also open a stream for batches, as real ones do.
+    pub starts_per_second: u32,
+    /// Whether agents also open an ingest stream, as real ones do.
     pub batches: bool,
     /// The addresses of all nodes, in any order, and the settings of the real agent's sender.
     pub sender: sender::Config,
@@ -40,17 +40,17 @@ pub struct Config {
 impl Config {
     pub fn new(agents: u32, servers: Vec<String>) -> Self {
         let sender = sender::Config::new(servers);
-        Self { first: 0, agents, starts_a_second: 5_000, batches: true, sender }
+        Self { first: 0, agents, starts_per_second: 5_000, batches: true, sender }
     }
 }
 
-/// State that all agents share.
+/// State shared by all agents.
 #[derive(Debug)]
 struct Shared {
     config: Config,
-    /// Number of served agents for each server.
-    places: Vec<(String, AtomicU32)>,
-    /// Number of agents for each version of the configuration. Agents without one are left out.
+    /// Number of agents served by each server.
+    server_counts: Vec<(String, AtomicU32)>,
+    /// Number of agents on each configuration version, excluding agents that have none.
     versions: Mutex<BTreeMap<u64, u32>>,
     lost: AtomicU32,
     away: AtomicU32,
@@ -61,12 +61,12 @@ struct Shared {
 }
 
 impl Shared {
-    fn broke(&self, how: Ended, error: &anyhow::Error) {
+    fn record_break(&self, how: ConnectionOutcome, error: &anyhow::Error) {
         let reason = format!("{how:?}: {}", error.root_cause());
         *self.breaks.lock().unwrap_or_else(PoisonError::into_inner).entry(reason).or_default() += 1;
     }
 
-    fn configured(&self, before: u64, now: u64) {
+    fn record_config_version(&self, before: u64, now: u64) {
         let mut versions = self.versions.lock().unwrap_or_else(PoisonError::into_inner);
         if let Some(count) = versions.get_mut(&before) {
             *count -= 1;
@@ -76,23 +76,23 @@ impl Shared {
     }
 }
 
-/// The state of all agents at one moment. Counts of several processes can be added.
+/// A snapshot of the state of all agents. Snapshots from several processes can be added.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Count {
-    /// Number of served agents for each server.
+    /// Number of agents served by each server.
     pub served: BTreeMap<String, u32>,
-    /// Number of agents for each version of the configuration.
+    /// Number of agents on each configuration version.
     pub versions: BTreeMap<u64, u32>,
     /// Agents that lost their node and have not been accepted by another since.
     pub lost: u32,
-    /// Agents that are served by a node that is not on their list.
+    /// Agents served by a node that they are not assigned to.
     pub away: u32,
     pub heartbeats: u64,
     /// Number of answered heartbeats.
     pub replies: u64,
-    /// Number of connections that broke or could not be made, by how and why.
+    /// Number of broken or failed connections, by kind and cause.
     pub breaks: BTreeMap<String, u64>,
-    /// How many of those were given up because the node sent nothing.
+    /// How many of those timed out because the node sent nothing.
     pub silences: u64,
 }
 
@@ -141,10 +141,11 @@ pub struct VirtualAgents {
 
 impl VirtualAgents {
     pub fn start(config: Config) -> Self {
-        let places = config.sender.servers.iter().map(|server| (server.clone(), AtomicU32::new(0))).collect();
+        let server_counts =
+            config.sender.servers.iter().map(|server| (server.clone(), AtomicU32::new(0))).collect();
         let shared = Arc::new(Shared {
             config,
-            places,
+            server_counts,
             versions: Mutex::default(),
             lost: AtomicU32::new(0),
             away: AtomicU32::new(0),
@@ -153,10 +154,10 @@ impl VirtualAgents {
             breaks: Mutex::default(),
             silences: AtomicU64::new(0),
         });
-        let Config { first, agents, starts_a_second, ref sender, .. } = shared.config;
+        let Config { first, agents, starts_per_second, ref sender, .. } = shared.config;
         let mut tasks = JoinSet::new();
         for index in 0..agents {
-            // As in real life, agents list the nodes in different orders.
+            // As in production, agents list the nodes in different orders.
             let mut servers = sender.servers.clone();
             let turns = (first + index) as usize % servers.len().max(1);
             servers.rotate_left(turns);
@@ -170,7 +171,7 @@ impl VirtualAgents {
                 connections: 0,
                 is_lost: false,
             };
-            let after = Duration::from_secs_f64(f64::from(index) / f64::from(starts_a_second.max(1)));
+            let after = Duration::from_secs_f64(f64::from(index) / f64::from(starts_per_second.max(1)));
             tasks.spawn(session.run(after));
         }
         Self { shared, _tasks: tasks }
@@ -178,9 +179,11 @@ impl VirtualAgents {
 
     pub fn count(&self) -> Count {
         let shared = &self.shared;
-        let places = shared.places.iter();
+        let server_counts = shared.server_counts.iter();
         Count {
-            served: places.map(|(server, count)| (server.clone(), count.load(Ordering::Relaxed))).collect(),
+            served: server_counts
+                .map(|(server, count)| (server.clone(), count.load(Ordering::Relaxed)))
+                .collect(),
             versions: shared.versions.lock().unwrap_or_else(PoisonError::into_inner).clone(),
             lost: shared.lost.load(Ordering::Relaxed),
             away: shared.away.load(Ordering::Relaxed),
@@ -192,7 +195,7 @@ impl VirtualAgents {
     }
 }
 
-/// The address of an agent's host. It is called `host-N.example`, and `service-N` listens at its port 8080.
+/// The address of an agent's host. The host is named `host-N.example` and runs `service-N` on port 8080.
 pub fn host_address(index: u32) -> std::net::Ipv4Addr {
     (u32::from_be_bytes([10, 0, 0, 1]) + index).into()
 }

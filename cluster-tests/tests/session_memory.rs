@@ -1,9 +1,9 @@
-//! Measures the memory that a node needs for a connected agent that only sends a few bytes now and then, as
-//! most agents do most of the time.
+//! Measures a node's memory per connected agent that only sends a few bytes occasionally, as most agents do
+//! most of the time.
 //!
-//! This test is a program of its own, because it replaces the allocator by one that counts. The node runs
-//! inside it, with agents that keep no memory themselves. Only requested bytes are counted, so neither the
-//! load of the machine nor the allocator's overhead matters.
+//! This is a separate test binary because it installs a counting allocator. The node runs in-process, with
+//! agents that hold no memory themselves. Only requested bytes are counted, so neither machine load nor
+//! allocator overhead matters.
 
 use std::{
     io::{Read as _, Write as _},
@@ -27,13 +27,13 @@ use tokio::runtime::{Builder, Runtime};
 #[global_allocator]
 static MEMORY: PeakAlloc = PeakAlloc;
 
-const PATIENCE: Duration = Duration::from_secs(60);
+const TEST_TIMEOUT: Duration = Duration::from_secs(60);
 /// Number of agents that connect before the measurement, so that one-time allocations are already done.
-const FIRST: usize = 100;
-const COUNTED: usize = 400;
+const WARM_UP_AGENTS: usize = 100;
+const MEASURED_AGENTS: usize = 400;
 const HEARTBEATS: usize = 3;
-/// Largest memory of a session, with its stream for batches open. hyper and h2 alone need about 30 KB of
-/// buffers per connection, whatever their settings are.
+/// Maximum memory per session with its ingest stream open. hyper and h2 alone need about 30 KB of buffers per
+/// connection, regardless of their settings.
 const BOUND_BYTES: usize = 50_000;
 
 /// An agent that keeps almost nothing in memory.
@@ -44,10 +44,10 @@ struct Agent {
 
 impl Agent {
     /// Connects, and waits until the node accepts the agent.
-    fn come(node: SocketAddr, number: usize) -> Result<Self> {
+    fn connect(node: SocketAddr, number: usize) -> Result<Self> {
         let stream = TcpStream::connect(node)?;
         stream.set_nodelay(true)?;
-        stream.set_read_timeout(Some(PATIENCE))?;
+        stream.set_read_timeout(Some(TEST_TIMEOUT))?;
         let mut agent = Self { stream, http: Connection::default() };
         let mut out = Vec::new();
         agent.http.open(&node.to_string(), true, &mut out);
@@ -63,20 +63,20 @@ impl Agent {
             os: "Debian GNU/Linux 13".to_owned(),
             ..Hello::default()
         };
-        agent.say(sync_request::Body::Hello(hello))?;
-        agent.hear(|body| matches!(body, sync_response::Body::Welcome(_)))?;
+        agent.send(sync_request::Body::Hello(hello))?;
+        agent.receive_until(|body| matches!(body, sync_response::Body::Welcome(_)))?;
         Ok(agent)
     }
 
     fn beat(&mut self) -> Result<()> {
-        self.say(sync_request::Body::Heartbeat(Heartbeat {
+        self.send(sync_request::Body::Heartbeat(Heartbeat {
             memory_bytes: 60_000_000,
             ..Heartbeat::default()
         }))?;
-        self.hear(|body| matches!(body, sync_response::Body::Heartbeat(_)))
+        self.receive_until(|body| matches!(body, sync_response::Body::Heartbeat(_)))
     }
 
-    fn say(&mut self, body: sync_request::Body) -> Result<()> {
+    fn send(&mut self, body: sync_request::Body) -> Result<()> {
         let mut out = Vec::new();
         let message = SyncRequest { body: Some(body) }.encode_to_vec();
         ensure!(self.http.send(&message, &mut out), "the node takes no more");
@@ -84,15 +84,15 @@ impl Agent {
     }
 
     /// Reads until the expected message arrives.
-    fn hear(&mut self, is_it: impl Fn(&sync_response::Body) -> bool) -> Result<()> {
-        let mut is_heard = false;
+    fn receive_until(&mut self, is_expected: impl Fn(&sync_response::Body) -> bool) -> Result<()> {
+        let mut is_received = false;
         let mut input = [0; 4096];
-        while !is_heard {
+        while !is_received {
             let length = self.stream.read(&mut input)?;
             ensure!(length > 0, "the node closed the connection");
             let mut out = Vec::new();
             self.http.receive(&input[..length], &mut out, |message| {
-                is_heard |= SyncResponse::decode(message)?.body.as_ref().is_some_and(&is_it);
+                is_received |= SyncResponse::decode(message)?.body.as_ref().is_some_and(&is_expected);
                 Ok(())
             })?;
             self.stream.write_all(&out)?;
@@ -115,10 +115,10 @@ fn configuration(folder: &Path, grpc: SocketAddr, store: &StoreServer) -> Result
     config::load(Some(&file), None)
 }
 
-/// Connects agents until there are `count`, and lets each send a heartbeat.
-fn come(agents: &mut Vec<Agent>, node: SocketAddr, count: usize) -> Result<usize> {
+/// Connects agents until there are `count`, has each send heartbeats, and returns the memory in use.
+fn connect(agents: &mut Vec<Agent>, node: SocketAddr, count: usize) -> Result<usize> {
     for number in agents.len()..count {
-        agents.push(Agent::come(node, number)?);
+        agents.push(Agent::connect(node, number)?);
     }
     for _ in 0..HEARTBEATS {
         agents.iter_mut().try_for_each(Agent::beat)?;
@@ -132,7 +132,7 @@ fn runtime() -> Result<Runtime> {
 }
 
 #[test]
-fn a_session_at_rest_takes_a_bounded_amount_of_memory() -> Result<()> {
+fn idle_session_uses_bounded_memory() -> Result<()> {
     let (outside, inside) = (runtime()?, runtime()?);
     let folder = tempfile::tempdir()?;
     let mut store = StoreServer::configure(&folder.path().join("store"))?;
@@ -141,17 +141,19 @@ fn a_session_at_rest_takes_a_bounded_amount_of_memory() -> Result<()> {
     let config = configuration(folder.path(), grpc, &store)?;
     let stop = Environment::default();
     let node = inside.spawn(stop.clone().run(config));
-    let served = wait_for("the node to serve agents", PATIENCE, async || Agent::come(grpc, 0).map(drop));
+    let served =
+        wait_for("the node to serve agents", TEST_TIMEOUT, async || Agent::connect(grpc, 0).map(drop));
     outside.block_on(served)?;
 
-    let mut agents = Vec::with_capacity(FIRST + COUNTED);
-    let before = come(&mut agents, grpc, FIRST)?;
-    let after = come(&mut agents, grpc, FIRST + COUNTED)?;
-    let bytes = after.saturating_sub(before) / COUNTED;
+    let mut agents = Vec::with_capacity(WARM_UP_AGENTS + MEASURED_AGENTS);
+    let before = connect(&mut agents, grpc, WARM_UP_AGENTS)?;
+    let after = connect(&mut agents, grpc, WARM_UP_AGENTS + MEASURED_AGENTS)?;
+    let bytes = after.saturating_sub(before) / MEASURED_AGENTS;
     eprintln!("{bytes} bytes a session");
     ensure!(bytes <= BOUND_BYTES, "{bytes} bytes a session");
 
     drop(agents);
     stop.stop.cancel();
-    outside.block_on(async { tokio::time::timeout(PATIENCE, node).await.context("the node did not end")?? })
+    outside
+        .block_on(async { tokio::time::timeout(TEST_TIMEOUT, node).await.context("the node did not end")?? })
 }

@@ -1,5 +1,5 @@
-//! Generates code from `proto/metaflow.proto`. It uses protox instead of protoc, so that cargo alone is
-//! enough.
+//! Generates code from `proto/metaflow.proto`. Uses protox instead of protoc, so that the build needs only
+//! cargo.
 
 fn main() -> Result<(), Box<dyn std::error::Error>> {
     let descriptors = protox::compile(["proto/metaflow.proto"], ["proto"])?;

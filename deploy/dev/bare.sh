@@ -1,15 +1,15 @@
 # shellcheck shell=bash
-# ./dev bare: tries the commands of a newcomer in a fresh Debian, which debootstrap makes in a folder.
-# Read by ./dev, whose functions it uses. Its mounts are in a mount namespace of their own and end with it.
+# ./dev bare: runs the getting-started commands in a fresh Debian chroot built by debootstrap. Sourced by
+# ./dev. All mounts live in a private mount namespace and disappear with it.
 
 BARE_SUITE=${BARE_SUITE:-bookworm}
 
-bare_usage="usage: ./dev bare [--keep|--again] [VERB...]
-  --keep    leave the system when done
-  --again   use the system that --keep left, with the tree as it is now
-  VERB      what to run there: setup engine build demo test ... (default: demo test)"
+bare_usage="usage: ./dev bare [--keep|--again] [SUBCOMMAND...]
+  --keep    keep the chroot afterward
+  --again   reuse the chroot from --keep with the current tree
+  SUBCOMMAND is any of: setup engine build demo test ... (default: demo test)"
 
-# The part that runs inside the new mount namespace: $1 the root folder, then the command.
+# Runs inside the new mount namespace. Arguments: the root directory, then the command.
 bare_inside() {
     local root=$1
     shift
@@ -28,11 +28,11 @@ bare_run() {
     local script
     script="set -euo pipefail; $(declare -f bare_inside); bare_inside \"\$@\""
     as_root unshare --mount --propagation private bash -c "$script" bash "$BARE_ROOT" ./dev "$@" ||
-        fail "./dev $* in the bare system" "read the lines above; --keep leaves the system in $BARE_ROOT"
+        fail "./dev $* in the chroot" "see the output above; --keep preserves the chroot in $BARE_ROOT"
 }
 
-# A new system below BARE_ROOT, with the certificates and the proxy settings of this machine's site.
-bare_make() {
+# Creates the chroot in BARE_ROOT, with this host's CA certificates and proxy settings.
+bare_create() {
     local file certificates=usr/local/share/ca-certificates
     as_root rm -rf --one-file-system "$BARE_ROOT"
     mkdir -p "$BARE_ROOT"
@@ -46,32 +46,32 @@ bare_make() {
 }
 
 verb_bare() {
-    local keep=0 again=0 verb
+    local keep=0 again=0 subcommand
     while [[ "${1:-}" == -* ]]; do
         case $1 in
             --keep) keep=1 ;;
             --again) again=1 keep=1 ;;
-            *) fail "$1 is not known" "$bare_usage" ;;
+            *) fail "unknown option $1" "$bare_usage" ;;
         esac
         shift
     done
     setup_packages debootstrap git ca-certificates
     BARE_ROOT=$CACHE/bare-$BARE_SUITE
     say "bare $BARE_SUITE in $BARE_ROOT"
-    # shellcheck disable=SC2064 # the folder of this run
+    # shellcheck disable=SC2064 # expand the path now
     [ $keep = 1 ] || trap "as_root rm -rf --one-file-system '$BARE_ROOT'" EXIT
-    if [ $again = 0 ] || [ ! -x "$BARE_ROOT/bin/bash" ]; then bare_make; fi
+    if [ $again = 0 ] || [ ! -x "$BARE_ROOT/bin/bash" ]; then bare_create; fi
     as_root rm -rf "$BARE_ROOT/src"
     as_root mkdir -p "$BARE_ROOT/src"
     # shellcheck disable=SC2153 # set by ./dev
     (cd "$ROOT" && git ls-files -z --cached --others --exclude-standard |
         tar -c --null --files-from=- --ignore-failed-read) | as_root tar -x -C "$BARE_ROOT/src"
     [ $# -gt 0 ] || set -- demo test
-    for verb in "$@"; do
-        case $verb in
+    for subcommand in "$@"; do
+        case $subcommand in
             demo) bare_run demo --once ;;
-            *) bare_run "$verb" ;;
+            *) bare_run "$subcommand" ;;
         esac
     done
-    say "bare $BARE_SUITE: all of it worked ($*)"
+    say "bare $BARE_SUITE: passed ($*)"
 }

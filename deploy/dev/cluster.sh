@@ -1,28 +1,28 @@
 # shellcheck shell=bash
-# A real Kubernetes with one machine, which is this one: API server, controllers, scheduler, kubelet and
-# containerd run as children of ./dev. Read by ./dev; `start` and `alive` stand in demo.sh.
+# Single-node Kubernetes cluster on this host: API server, controllers, scheduler, kubelet and containerd run
+# as children of ./dev. Sourced by ./dev; `start` and `alive` are defined in demo.sh.
 
 KUBERNETES_VERSION=1.34.3
 CLUSTER_PACKAGES=(containerd runc containernetworking-plugins nftables conntrack busybox-static openssl)
-# Of pods and of services.
+# Pod and service CIDRs.
 POD_NETWORK=10.88.0.0/16
 SERVICE_NETWORK=10.96.0.0/16
 
-# Says why there can be no Kubernetes on this machine; nothing when there can.
+# Prints why Kubernetes cannot run on this host, or nothing if it can.
 cluster_problem() {
     if [ "$(id -u)" != 0 ]; then
         echo "it needs root"
     elif ! have micromamba; then
-        echo "micromamba is not installed, which fetches its programs"
+        echo "micromamba, which fetches the Kubernetes binaries, is not installed"
     fi
 }
 
 cluster_setup() {
     setup_packages "${CLUSTER_PACKAGES[@]}"
-    local folder=$CACHE/kubernetes/$KUBERNETES_VERSION
-    [ -x "$folder/bin/kubelet" ] || logged "fetch Kubernetes" micromamba create -y -q -p "$folder" \
+    local dir=$CACHE/kubernetes/$KUBERNETES_VERSION
+    [ -x "$dir/bin/kubelet" ] || logged "fetch Kubernetes" micromamba create -y -q -p "$dir" \
         -c conda-forge "kubernetes-server=$KUBERNETES_VERSION" "kubernetes-client=$KUBERNETES_VERSION" etcd
-    PATH=$folder/bin:$PATH
+    PATH=$dir/bin:$PATH
 }
 
 # until_true SECONDS WHAT COMMAND...
@@ -31,7 +31,7 @@ until_true() {
     shift 2
     until "$@" >/dev/null 2>&1; do
         alive
-        ((SECONDS < end)) || fail "$what did not happen in time" "read the logs in $DEMO/log"
+        ((SECONDS < end)) || fail "timed out waiting for $what" "see the logs in $DEMO/log"
         sleep 0.3
     done
 }
@@ -40,7 +40,7 @@ containers() { ctr -a "$CLUSTER/containerd.sock" -n k8s.io "$@"; }
 
 cluster_configure() {
     mkdir -p "$CLUSTER/cni" "$CLUSTER/keys"
-    # The score of memory is not restricted further, which a sandbox may forbid.
+    # restrict_oom_score_adj avoids lowering the OOM score, which a sandbox may forbid.
     cat >"$CLUSTER/containerd.toml" <<END
 version = 2
 root = "$CLUSTER/containerd/root"
@@ -86,38 +86,38 @@ current-context: test
 END
 }
 
-# cluster_image NAME FILE=/PATH...: an image of busybox and these files, which runs its file /run.
+# cluster_image NAME FILE=/PATH...: builds a busybox image with these files and the entry point /run.
 cluster_image() {
-    local name=$1 folder layer pair
+    local name=$1 dir layer pair
     shift
-    folder=$(mktemp -d -p "$CLUSTER")
-    layer=$folder/layer
+    dir=$(mktemp -d -p "$CLUSTER")
+    layer=$dir/layer
     mkdir -p "$layer"/{bin,tmp,proc,sys,dev,etc}
     cp "$(command -v busybox)" "$layer/bin/busybox"
     busybox --list | grep -vx busybox | xargs -I{} ln -s busybox "$layer/bin/{}"
     for pair in "$@"; do install -D "${pair%%=*}" "$layer${pair#*=}"; done
-    tar -C "$layer" -cf "$folder/layer.tar" .
+    tar -C "$layer" -cf "$dir/layer.tar" .
     printf '{"architecture": "%s", "os": "linux", "config": {"Cmd": ["/run"], "Env": ["PATH=/bin"]},
         "rootfs": {"type": "layers", "diff_ids": ["sha256:%s"]}}' "$(dpkg --print-architecture)" \
-        "$(sha256sum "$folder/layer.tar" | cut -d' ' -f1)" >"$folder/config.json"
+        "$(sha256sum "$dir/layer.tar" | cut -d' ' -f1)" >"$dir/config.json"
     printf '[{"Config": "config.json", "RepoTags": ["docker.io/local/%s:1"], "Layers": ["layer.tar"]}]' \
-        "$name" >"$folder/manifest.json"
-    tar -C "$folder" -cf "$folder/image.tar" manifest.json config.json layer.tar
-    containers images import "$folder/image.tar" >/dev/null
-    rm -r "$folder"
+        "$name" >"$dir/manifest.json"
+    tar -C "$dir" -cf "$dir/image.tar" manifest.json config.json layer.tar
+    containers images import "$dir/image.tar" >/dev/null
+    rm -r "$dir"
 }
 
-# Starts it with its files in $CLUSTER, which has to be a short path: a socket is in it.
+# Starts the cluster with its state in $CLUSTER, which must be a short path because it holds a Unix socket.
 cluster_start() {
     API_PORT=$(free_port 16443)
     local etcd_port as=(--kubeconfig="$CLUSTER/kubeconfig") gateway=${POD_NETWORK%.*}.1
     etcd_port=$(free_port 23790)
     cluster_configure
     start containerd containerd -c "$CLUSTER/containerd.toml"
-    until_true 60 "the start of containerd" containers version
+    until_true 60 "containerd to start" containers version
     printf '#!/bin/sh\nexec sleep 1000000000\n' >"$CLUSTER/pause"
     chmod +x "$CLUSTER/pause"
-    # The runtime starts this one by its own rules, without a shell.
+    # The runtime starts the pause image itself, without a shell.
     cluster_image pause "$CLUSTER/pause=/run"
     local peers=http://127.0.0.1:$((etcd_port + 1))
     start etcd etcd --data-dir "$CLUSTER/etcd" --initial-cluster "default=$peers" \
@@ -131,7 +131,7 @@ cluster_start() {
         --service-account-signing-key-file="$CLUSTER/keys/accounts" --token-auth-file="$CLUSTER/keys/tokens" \
         --authorization-mode=RBAC --allow-privileged=true --service-cluster-ip-range="$SERVICE_NETWORK" \
         --kubelet-preferred-address-types=InternalIP
-    until_true 90 "the start of the API server" kubectl get --raw /readyz
+    until_true 90 "the API server to start" kubectl get --raw /readyz
     start controllers kube-controller-manager "${as[@]}" --secure-port=0 --leader-elect=false \
         --service-account-private-key-file="$CLUSTER/keys/accounts" \
         --root-ca-file="$CLUSTER/keys/apiserver.crt"
@@ -140,12 +140,12 @@ cluster_start() {
         --hostname-override=machine
     start proxy kube-proxy "${as[@]}" --proxy-mode=nftables --hostname-override=machine \
         --cluster-cidr="$POD_NETWORK" --conntrack-max-per-core=0
-    until_true 90 "the start of the kubelet" sh -c "kubectl get node machine | grep -q ' Ready'"
-    until_true 60 "the default account" kubectl get serviceaccount default
+    until_true 90 "the kubelet to start" sh -c "kubectl get node machine | grep -q ' Ready'"
+    until_true 60 "the default service account" kubectl get serviceaccount default
     say "Kubernetes $KUBERNETES_VERSION: ready"
 }
 
-# Ends all pods, and what they leave behind on the machine. The programs themselves are ended by demo_stop.
+# Kills all pods and cleans up after them. demo_stop stops the Kubernetes components.
 cluster_stop() {
     local task
     timeout 20 kubectl delete --all --all-namespaces --wait=false \
@@ -163,7 +163,7 @@ cluster_stop() {
 
 cluster_clean() {
     local mount
-    awk -v folder="$CLUSTER/" 'index($2, folder) == 1 { print $2 }' /proc/mounts | sort -r |
+    awk -v dir="$CLUSTER/" 'index($2, dir) == 1 { print $2 }' /proc/mounts | sort -r |
         while read -r mount; do umount -l "$mount" || true; done
     nft delete table ip kube-proxy 2>/dev/null || true
     nft delete table ip6 kube-proxy 2>/dev/null || true

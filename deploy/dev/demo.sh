@@ -1,24 +1,24 @@
 # shellcheck shell=bash
-# ./dev demo: runs a node, an agent and some traffic on the loopback interface, and shows what the agent sees.
-# Read by ./dev, whose functions it uses. Each child leads a process group of its own and is ended by its id.
-# Data, sockets and logs are in one temporary folder, which is deleted at the end.
+# ./dev demo: runs a node, an agent and sample traffic on loopback, and shows what the agent observes. Sourced
+# by ./dev. Each child leads its own process group and is stopped by its ID. Data, sockets and logs go to a
+# temporary directory that is deleted on exit.
 
 demo_usage="usage: ./dev demo [--once] [--seconds N]"
 
-# Protocols of the demo's own traffic. With --once the demo succeeds when each of them has a named service
-# with requests.
+# Protocols in the demo traffic. With --once, the demo succeeds when each has a named service with requests.
 DEMO_EXPECTED=()
 DEMO_NAMES=()
 DEMO_PIDS=()
 
-# The first port from $1 upwards on which nothing answers.
+# Prints the first unused port at or above $1.
 free_port() {
     local port=$1
     while (exec 3<>"/dev/tcp/127.0.0.1/$port") 2>/dev/null; do port=$((port + 1)); done
     echo "$port"
 }
 
-# start NAME COMMAND...: in the background, in a session of its own so that Ctrl-C reaches only this script.
+# start NAME COMMAND...: runs a command in the background, in a new session so that Ctrl-C only reaches this
+# script.
 start() {
     local name=$1
     shift
@@ -27,12 +27,10 @@ start() {
     DEMO_PIDS+=("$!")
 }
 
-# The agent needs rights that a user lacks; through sudo its process is a child of sudo, which passes the
-# signal on.
+# The agent needs root. Under sudo it is a child of the sudo process, which forwards the signal.
 demo_kill() { kill "$@" 2>/dev/null || { [ "$(id -u)" = 0 ] || sudo -n kill "$@" 2>/dev/null; } || true; }
 
-# Ends the children, the latest first: traffic, then the agent (flushes to the node), then the node (flushes
-# to the store).
+# Stops the children in reverse order: the agent flushes to the node, then the node flushes to ClickHouse.
 demo_stop() {
     trap '' INT TERM
     trap - EXIT ERR
@@ -47,21 +45,21 @@ demo_stop() {
         demo_kill -KILL -- "-$pid"
         wait "$pid" 2>/dev/null || true
     done
-    # Through sudo the agent's files belong to root.
+    # Under sudo, the agent's files are owned by root.
     rm -rf "$DEMO" 2>/dev/null || as_root rm -rf --one-file-system "$DEMO"
 }
 
-# demo_fail WHAT NAME: shows the end of the log of the child that did not do what it should.
+# demo_fail WHAT NAME: fails after printing the tail of that child's log.
 demo_fail() {
     printf '\n--- last lines of %s:\n' "$2" >&2
     tail -n 20 "$DEMO/log/$2" >&2
-    fail "$1" "read the lines above; ./dev demo leaves no files behind, so copy what you need"
+    fail "$1" "see the output above; ./dev demo leaves no files behind, so copy what you need"
 }
 
 alive() {
     local at
     for at in "${!DEMO_PIDS[@]}"; do
-        [ -d "/proc/${DEMO_PIDS[at]}" ] || demo_fail "${DEMO_NAMES[at]} ended by itself" "${DEMO_NAMES[at]}"
+        [ -d "/proc/${DEMO_PIDS[at]}" ] || demo_fail "${DEMO_NAMES[at]} exited early" "${DEMO_NAMES[at]}"
     done
 }
 
@@ -72,9 +70,9 @@ have() {
 
 # --- traffic ---
 
-# Two servers in one nginx: a shop that answers itself and asks its back end, so that a service has a caller.
+# One nginx runs both a front end and the back end that it proxies to, so that a service has a caller.
 traffic_http() {
-    have nginx curl || { say "traffic: no nginx, so no HTTP"; return; }
+    have nginx curl || { say "traffic: nginx not found, skipping HTTP"; return; }
     local front back user=""
     front=$(free_port 18080)
     back=$(free_port $((front + 1)))
@@ -98,7 +96,7 @@ http {
     server { listen 127.0.0.1:$back; location / { return 200 "42 orders\n"; } }
 }
 END
-    # Thirty requests a second over one connection for two seconds, then a new one.
+    # Sends 30 requests per second, with a new connection every two seconds.
     local number path
     for ((number = 0; number < 60; number++)); do
         case $((number % 20)) in
@@ -116,7 +114,7 @@ END
 }
 
 traffic_redis() {
-    have redis-server redis-cli || { say "traffic: no redis-server, so no Redis"; return; }
+    have redis-server redis-cli || { say "traffic: redis-server not found, skipping Redis"; return; }
     local port
     port=$(free_port 16379)
     mkdir -p "$DEMO/redis"
@@ -128,9 +126,9 @@ traffic_redis() {
     say "traffic: Redis, redis-server on 127.0.0.1:$port, 20 requests/s"
 }
 
-# Queries for a name and for one that does not exist, ten times a second.
+# Queries an existing and a nonexistent name, ten times per second.
 traffic_dns() {
-    have dnsmasq || { say "traffic: no dnsmasq, so no DNS"; return; }
+    have dnsmasq || { say "traffic: dnsmasq not found, skipping DNS"; return; }
     local port
     port=$(free_port 15353)
     start dnsmasq dnsmasq --keep-in-foreground --conf-file=/dev/null --pid-file --port="$port" \
@@ -160,8 +158,8 @@ for number in range(1 << 60):
 start_node() {
     HTTP_PORT=$(free_port 20416)
     GRPC_PORT=$(free_port 20035)
-    [ "$HTTP_PORT" = 20416 ] || say "port 20416 is taken: the HTTP API is on $HTTP_PORT"
-    [ "$GRPC_PORT" = 20035 ] || say "port 20035 is taken: gRPC is on $GRPC_PORT"
+    [ "$HTTP_PORT" = 20416 ] || say "port 20416 is in use: the HTTP API is on $HTTP_PORT"
+    [ "$GRPC_PORT" = 20035 ] || say "port 20035 is in use: gRPC is on $GRPC_PORT"
     cat >"$DEMO/node.toml" <<END
 data_dir = "$DEMO/node"
 
@@ -188,24 +186,24 @@ data_dir = "$DEMO/agent"
 servers = ["127.0.0.1:$GRPC_PORT"]
 
 [capture]
-# The HTTP API of this demo's node; its gRPC port is left out by itself.
+# The demo node's HTTP API; its gRPC port is excluded automatically.
 excluded_ports = [$HTTP_PORT]
 END
     if [ "$(id -u)" != 0 ]; then
         say "the agent needs root for packet sockets"
-        sudo -v || fail "no root rights for the agent" "run ./dev demo as root or as a user who may use sudo"
+        sudo -v || fail "sudo failed for the agent" "run ./dev demo as root or as a user who may use sudo"
         command=(sudo "${command[@]}")
     fi
     start agent "${command[@]}"
     say "agent: started"
 }
 
-how_to_ask() {
+print_query_hints() {
     local url=http://127.0.0.1:$HTTP_PORT sql
     sql="SELECT auto_service_1, Sum(request) AS requests, Avg(rrt) FROM application
       WHERE time > now() - 300 GROUP BY auto_service_1 ORDER BY requests DESC"
     cat <<END
-Open $url in a browser, or ask from another terminal:
+Open $url in a browser, or query from another terminal:
 
   $CARGO_TARGET_DIR/debug/metaflow ctl --url $url query "$sql"
   curl -d db=flow_metrics --data-urlencode "sql=$sql" $url/v1/query/
@@ -213,17 +211,17 @@ Open $url in a browser, or ask from another terminal:
 END
 }
 
-# The table, refreshed in place below the lines that say how to ask; $1 seconds, 0 is until Ctrl-C.
+# Refreshes the table in place below the query hints, for $1 seconds (0: until Ctrl-C).
 show_refreshed() {
     local end=$((SECONDS + $1)) how
-    how=$(how_to_ask)
+    how=$(print_query_hints)
     if [ -t 1 ]; then printf '\033[2J'; else printf '%s\n' "$how"; fi
     while (($1 == 0 || SECONDS < end)); do
         alive
-        # A table without services yet is no failure.
+        # An empty table is not an error.
         metaflow_ctl top --seconds 10 --once >"$DEMO/table" 2>&1 || true
         if [ -t 1 ]; then
-            printf '\033[H%s\n\n%s\n\n(Ctrl-C stops all of it)\033[J\n' \
+            printf '\033[H%s\n\n%s\n\n(Ctrl-C stops the demo)\033[J\n' \
                 "$how" "$(sed 's/$/\x1b[K/' "$DEMO/table")"
         else
             printf '\n%s\n' "$(cat "$DEMO/table")"
@@ -232,15 +230,14 @@ show_refreshed() {
     done
 }
 
-# Asks for the table until every protocol that the demo feeds has a service with a name (not an address) and
-# requests.
+# Polls until every demo protocol has a named service (not a bare address) with requests.
 show_once() {
     local started=$SECONDS protocol missing
     while :; do
         alive
         missing=""
         metaflow_ctl top --seconds 10 --once >"$DEMO/table" 2>"$DEMO/log/ctl" ||
-            missing=" an answer of the node"
+            missing=" a response from the node"
         for protocol in "${DEMO_EXPECTED[@]}"; do
             grep -qE "^[A-Za-z].* +$protocol +[0-9.]*[1-9]" "$DEMO/table" || missing+=" $protocol"
         done
@@ -248,7 +245,7 @@ show_once() {
         if ((SECONDS - started >= 60)); then
             cat "$DEMO/table"
             tail -n 15 "$DEMO/log/agent" "$DEMO/log/node" "$DEMO/log/ctl" >&2
-            fail "after 60 s the table still lacks:$missing" "read the logs above"
+            fail "after 60 s the table still lacks:$missing" "see the logs above"
         fi
         sleep 0.5
     done
@@ -257,7 +254,7 @@ show_once() {
 
 metaflow_ctl() { "$CARGO_TARGET_DIR/debug/metaflow" ctl --url "http://127.0.0.1:$HTTP_PORT" "$@"; }
 
-# Starts everything, and sees that it ends with this shell.
+# Starts all processes and stops them when this shell exits.
 demo_start() {
     build_quickly
     DEMO=$(mktemp -d "$CACHE/demo.XXXXXX")
@@ -278,15 +275,15 @@ verb_demo() {
         case $1 in
             --once) once=1 ;;
             --seconds) shift; seconds=${1:-} ;;
-            *) fail "$1 is not known" "$demo_usage" ;;
+            *) fail "unknown option $1" "$demo_usage" ;;
         esac
         shift
     done
-    [[ "$seconds" =~ ^[0-9]+$ ]] || fail "--seconds wants a number" "$demo_usage"
+    [[ "$seconds" =~ ^[0-9]+$ ]] || fail "--seconds requires a number" "$demo_usage"
     setup_to_run
     demo_start
     if [ $once = 1 ]; then
-        how_to_ask
+        print_query_hints
         show_once
     else
         show_refreshed "$seconds"

@@ -1,21 +1,21 @@
 # shellcheck shell=bash
-# ./dev field: real servers and clients with messages of real sizes. What MetaFlow counted is compared with
-# what the clients did. Read by ./dev; uses the functions of demo.sh to start and stop programs.
+# ./dev field: runs real servers and clients with realistic message sizes, and compares MetaFlow's counts with
+# what the clients sent. Sourced by ./dev; uses the process helpers in demo.sh.
 #
-# A case is a file in cluster-tests/field: see the README there.
+# Each test case is a file in cluster-tests/field; see the README there.
 
-field_usage="usage: ./dev field [NAME ...]  names of cases, which are files in cluster-tests/field"
+field_usage="usage: ./dev field [NAME ...]  test cases, named after the files in cluster-tests/field"
 
-# Servers and clients of the cases.
+# Servers and clients used by the test cases.
 FIELD_PACKAGES=(libmariadb-java nghttp2-client python3-grpcio python3-mysqldb python3-psycopg)
 
-# How long an answer may take to become right, in seconds after the traffic of all cases has ended.
-FIELD_SECONDS_MAX=40
+# Seconds to wait for the expected results after all traffic has ended.
+FIELD_TIMEOUT=40
 
-# The shells that run the traffic.
+# PIDs of the shells that generate traffic.
 TRAFFIC=()
 
-# --- servers that cases share ---
+# --- shared servers ---
 
 # The user postgres owns the data, because PostgreSQL refuses to run as root.
 field_postgres() {
@@ -49,26 +49,26 @@ wait_for_port() {
     done
 }
 
-# --- what cases use ---
+# --- helpers for test cases ---
 
-# ask SQL: the answer as lines of comma-separated values, without the head.
+# ask SQL: prints the query result as CSV, without the header.
 ask() { metaflow_ctl query -o csv "$1" | tail -n +2 | tr -d '\r"'; }
 
-# serve PORT: the HTTP server of server.py, in the background until the run ends.
+# serve PORT: runs server.py in the background until the test run ends.
 serve() {
     setsid python3 "$FIELD/server.py" "$1" >"$DEMO/log/server-$1" 2>&1 </dev/null &
     echo "$!" >>"$DEMO/pids"
     until (exec 3<>"/dev/tcp/127.0.0.1/$1") 2>/dev/null; do sleep 0.1; done
 }
 
-# keep COMMAND...: runs it in the background until the run ends.
-keep() {
+# background COMMAND...: runs a command in the background until the test run ends.
+background() {
     setsid "$@" >>"$DEMO/log/kept" 2>&1 </dev/null &
     echo "$!" >>"$DEMO/pids"
 }
 
-# work_for_pool PORT: 50 requests for /work/N to a server with four workers, first four at a time, then more.
-# The first request shows the agent that there is a pool.
+# work_for_pool PORT: sends 50 requests for /work/N to a server with four workers, first four at a time, then
+# eight. The first request lets the agent detect the pool.
 work_for_pool() {
     wait_for_port "$1"
     curl -s -o /dev/null "127.0.0.1:$1/work/0"
@@ -81,8 +81,8 @@ is_seen() {
     [[ "$(ask "SELECT Sum(request) FROM application.1s WHERE server_port = $1")" == [1-9]* ]]
 }
 
-# links PORT: requests to /.../N on this port were caused by requests for /work/N. Counts the traces in which
-# that is so, those that have no cause, and those with a wrong one.
+# links PORT: each request for /.../N on this port should have /work/N as its parent. Counts the traces with
+# the right parent, with none, and with a wrong one.
 links() {
     local id path works
     ask "SELECT _id, request_resource FROM l7_flow_log WHERE server_port = $1
@@ -97,11 +97,11 @@ links() {
         done | sort | uniq -c | awk '{ print $2 "," $1 }'
 }
 
-# --- the run ---
+# --- test runner ---
 
 field_stop() {
     local pid
-    # First, so that they start nothing more.
+    # Stop these first, so that they cannot start more processes.
     kill "${TRAFFIC[@]}" 2>/dev/null || true
     while read -r pid; do kill -- "-$pid" 2>/dev/null || true; done <"$DEMO/pids"
     demo_stop
@@ -109,10 +109,10 @@ field_stop() {
 
 field_start() {
     build_quickly
-    # Debian's Python has the clients.
+    # The client libraries are installed for Debian's Python.
     PATH=/usr/bin:$PATH
     DEMO=$(mktemp -d "${TMPDIR:-/tmp}/metaflow-field.XXXXXX")
-    # PostgreSQL and MariaDB run as users of their own, who may not look into the cache folder.
+    # PostgreSQL and MariaDB run as their own users, which cannot access the cache directory.
     chmod 755 "$DEMO"
     mkdir -p "$DEMO/log"
     : >"$DEMO/pids"
@@ -123,7 +123,7 @@ field_start() {
     start_node
     start_agent
     wait_for_port "$POSTGRES" "$MARIADB"
-    # The traffic of the cases begins once a request was seen.
+    # Wait until the agent captures a request before starting the test traffic.
     serve 28000
     local started=$SECONDS
     until is_seen 28000; do
@@ -134,26 +134,26 @@ field_start() {
     done
 }
 
-# judge NAME: whether the answer is right. Notes both answers in files of that name.
-judge() (
+# check_case NAME: compares actual and expected output, saving both under that name.
+check_case() (
     # shellcheck source=/dev/null
     . "$FIELD/$1.sh"
-    answer 2>&1 | sed '/^note: /d' >"$DEMO/answers/$1" || true
-    right >"$DEMO/answers/$1.right"
-    diff "$DEMO/answers/$1.right" "$DEMO/answers/$1" >"$DEMO/answers/$1.diff"
+    actual 2>&1 | sed '/^note: /d' >"$DEMO/results/$1" || true
+    expected >"$DEMO/results/$1.expected"
+    diff "$DEMO/results/$1.expected" "$DEMO/results/$1" >"$DEMO/results/$1.diff"
 )
 
 verb_field() {
-    local name names=("$@") open=() ended wrong
+    local name names=("$@") remaining=() ended failed
     FIELD=$ROOT/cluster-tests/field
     [ $# != 0 ] || mapfile -t names < <(cd "$FIELD" && printf '%s\n' *.sh | sed 's/\.sh$//')
     for name in "${names[@]}"; do
-        [ -r "$FIELD/$name.sh" ] || fail "there is no case '$name'" "$field_usage"
+        [ -r "$FIELD/$name.sh" ] || fail "unknown test case '$name'" "$field_usage"
     done
     setup_to_run
     setup_packages "${PEER_PACKAGES[@]}" "${TRACES_PACKAGES[@]}" "${FIELD_PACKAGES[@]}"
     field_start
-    mkdir "$DEMO/answers"
+    mkdir "$DEMO/results"
     for name in "${names[@]}"; do
         (
             # shellcheck source=/dev/null
@@ -161,27 +161,27 @@ verb_field() {
             cd "$DEMO" && traffic
         ) >"$DEMO/log/traffic-$name" 2>&1 &
         TRAFFIC+=("$!")
-        # Two at a time: programs that wait for the processor show other delays than they have.
+        # Run two at a time, because CPU contention would distort latencies.
         if ((${#TRAFFIC[@]} % 2 == 0)); then wait "${TRAFFIC[-2]}" || true; fi
     done
     for name in "${!names[@]}"; do
         wait "${TRAFFIC[name]}" || cat "$DEMO/log/traffic-${names[name]}"
     done
     ended=$SECONDS
-    open=("${names[@]}")
+    remaining=("${names[@]}")
     while :; do
-        wrong=()
-        for name in "${open[@]}"; do
-            if judge "$name"; then say "right: $name"; else wrong+=("$name"); fi
+        failed=()
+        for name in "${remaining[@]}"; do
+            if check_case "$name"; then say "passed: $name"; else failed+=("$name"); fi
         done
-        open=("${wrong[@]}")
-        if ((${#open[@]} == 0 || SECONDS - ended > FIELD_SECONDS_MAX)); then break; fi
+        remaining=("${failed[@]}")
+        if ((${#remaining[@]} == 0 || SECONDS - ended > FIELD_TIMEOUT)); then break; fi
         sleep 2
     done
-    for name in "${open[@]}"; do
-        say "wrong: $name: $(sed -n '2s/^# //p' "$FIELD/$name.sh")"
-        cat "$DEMO/answers/$name.diff"
+    for name in "${remaining[@]}"; do
+        say "failed: $name: $(sed -n '2s/^# //p' "$FIELD/$name.sh")"
+        cat "$DEMO/results/$name.diff"
     done
-    ((${#open[@]} == 0)) || fail "${#open[@]} of ${#names[@]} cases" "< is right, > is what MetaFlow says"
-    say "all ${#names[@]} cases are right"
+    ((${#remaining[@]} == 0)) || fail "${#remaining[@]} of ${#names[@]} cases" "< is expected, > is actual"
+    say "all ${#names[@]} cases passed"
 }

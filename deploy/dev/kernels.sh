@@ -1,36 +1,36 @@
 # shellcheck shell=bash
-# ./dev kernels: tests the agent in other kernels, booted in QEMU, which needs no virtualisation here.
-# Read by ./dev, whose functions it uses. Kernel and shell of the small system are downloaded from Debian, not
-# installed. Everything else in it is copied from this machine: the agent, its tests, Python and libraries.
+# ./dev kernels: tests the agent on other kernels in QEMU, without hardware virtualization. Sourced by ./dev.
+# The VM's kernel and shell are downloaded from Debian but not installed. Everything else (the agent, its
+# tests, Python and libraries) is copied from this host.
 
-# The release of Debian that has a kernel.
+# Debian release for each kernel version.
 declare -A KERNEL_SUITES=([5.10]=bullseye [6.1]=bookworm [6.12]=trixie)
-# The kernel of `./dev test`: widespread, and without the tracepoints that the agent prefers.
-KERNEL_OF_TESTS=6.1
-# QEMU, and what the programs are built with that the tests look into.
+# Kernel used by `./dev test`: widely deployed, and lacks the tracepoints that the agent prefers.
+DEFAULT_TEST_KERNEL=6.1
+# QEMU, and build dependencies of the test programs.
 KERNEL_PACKAGES=(qemu-system-x86 curl g++ golang-go golang-github-lib-pq-dev)
-# Seconds for one kernel: it boots in 4 s and is tested in some minutes, but the machine may be busy.
-KERNEL_PATIENCE=1800
+# Timeout per kernel, in seconds. Booting takes 4 s and the tests a few minutes, but the host may be busy.
+KERNEL_TIMEOUT=1800
 KERNEL_CPUS=2
-# The tests of agent/tests/ebpf_capture.rs that need no more than Python, curl and programs built before.
+# Tests in agent/tests/ebpf_capture.rs that only need Python, curl and prebuilt programs.
 KERNEL_TESTS=(
-    ladder:: programs:: left_out ipv6 a_killed_agent each_message requests_inside_tls_are
-    requests_inside_tls_of_go rust::a_server rust::a_client unix::unix_sockets
+    ladder:: programs:: own_connections ipv6 a_killed_agent each_message tls::tls_requests
+    go::go_tls_requests rust::a_server rust::a_client unix::unix_sockets
 )
 
-# Says why no kernel can be tried on this machine; nothing when they can.
+# Prints why kernels cannot be tested on this host, or nothing if they can.
 kernels_problem() {
     if [ "$(uname -m)" != x86_64 ]; then
         echo "the images are for x86_64"
     elif ! command -v apt-get >/dev/null || [ -z "$(kernel_sources bookworm)" ]; then
-        echo "no mirror of Debian's packages is among this machine's sources"
+        echo "this host has no Debian mirror in its apt sources"
     fi
 }
 
-# kernel_sources RELEASE: its lines for sources.list, on the mirrors that this machine uses already.
+# kernel_sources RELEASE: prints sources.list entries that use this host's mirrors.
 kernel_sources() {
     local uri label suite
-    # shellcheck disable=SC2016 # the fields are apt's
+    # shellcheck disable=SC2016 # these are apt's placeholders
     apt-get indextargets --format '$(ORIGIN)|$(LABEL)|$(REPO_URI)' 'Created-By: Packages' 2>/dev/null |
         sort -u | sed -n 's/^Debian|//p' | while IFS='|' read -r label uri; do
         suite=$1
@@ -39,15 +39,15 @@ kernel_sources() {
     done
 }
 
-# fetch_kernel VERSION: the newest of that version, and the shell that goes with it, into the cache.
+# fetch_kernel VERSION: downloads the latest kernel of that series and a matching busybox to the cache.
 fetch_kernel() {
-    local folder=$CACHE/kernels/fetch.$1 package name
-    rm -rf "$folder"
-    mkdir -p "$folder/lists/partial" "$folder/archives/partial" "$folder/unpacked"
-    kernel_sources "${KERNEL_SUITES[$1]}" >"$folder/sources.list"
+    local dir=$CACHE/kernels/fetch.$1 package name
+    rm -rf "$dir"
+    mkdir -p "$dir/lists/partial" "$dir/archives/partial" "$dir/unpacked"
+    kernel_sources "${KERNEL_SUITES[$1]}" >"$dir/sources.list"
     local apt=(
-        -o Dir::Etc::SourceList="$folder/sources.list" -o Dir::Etc::SourceParts=/dev/null
-        -o Dir::State::Lists="$folder/lists" -o Dir::State::Status=/dev/null -o Dir::Cache="$folder"
+        -o Dir::Etc::SourceList="$dir/sources.list" -o Dir::Etc::SourceParts=/dev/null
+        -o Dir::State::Lists="$dir/lists" -o Dir::State::Status=/dev/null -o Dir::Cache="$dir"
         -o APT::Sandbox::User= -o Acquire::Languages=none
         -o Acquire::IndexTargets::deb::DEP-11::DefaultEnabled=false
     )
@@ -55,33 +55,33 @@ fetch_kernel() {
     package=$(apt-cache "${apt[@]}" depends linux-image-cloud-amd64 |
         sed -n 's/^ *Depends: \(linux-image-[0-9][^ ]*\)$/\1/p' | head -n1)
     [ -n "$package" ] || { echo "no linux-image-cloud-amd64 in ${KERNEL_SUITES[$1]}"; return 1; }
-    (cd "$folder" && apt-get "${apt[@]}" download "$package" busybox-static) || return 1
-    for name in "$folder"/*.deb; do
+    (cd "$dir" && apt-get "${apt[@]}" download "$package" busybox-static) || return 1
+    for name in "$dir"/*.deb; do
         dpkg-deb --fsys-tarfile "$name" |
-            tar -x -C "$folder/unpacked" --wildcards --exclude='./lib/modules' \
+            tar -x -C "$dir/unpacked" --wildcards --exclude='./lib/modules' \
                 './boot/vmlinuz-*' './bin/busybox' './usr/bin/busybox' 2>/dev/null || true
     done
     mkdir -p "$CACHE/kernels/$1"
-    mv "$folder"/unpacked/boot/vmlinuz-* "$CACHE/kernels/$1/vmlinuz" || return 1
-    mv "$(find "$folder/unpacked" -name busybox | head -n1)" "$CACHE/kernels/$1/busybox" || return 1
-    rm -rf "$folder"
+    mv "$dir"/unpacked/boot/vmlinuz-* "$CACHE/kernels/$1/vmlinuz" || return 1
+    mv "$(find "$dir/unpacked" -name busybox | head -n1)" "$CACHE/kernels/$1/busybox" || return 1
+    rm -rf "$dir"
 }
 
-# setup_kernels VERSION...: false, with a line, where kernels cannot be tried at all.
+# setup_kernels VERSION...: prints the reason and fails if kernels cannot be tested.
 setup_kernels() {
     local problem version
     problem=$(kernels_problem)
     if [ -n "$problem" ]; then
-        say "other kernels: not tried, $problem"
+        say "other kernels: skipped, $problem"
         return 1
     fi
     setup_packages "${KERNEL_PACKAGES[@]}"
     for version in "$@"; do
         [ -n "${KERNEL_SUITES[$version]:-}" ] ||
-            fail "there is no kernel '$version' to try" "use one of these: ${!KERNEL_SUITES[*]}"
+            fail "unknown kernel '$version'" "use one of these: ${!KERNEL_SUITES[*]}"
         if [ ! -r "$CACHE/kernels/$version/vmlinuz" ] || [ ! -x "$CACHE/kernels/$version/busybox" ]; then
             if ! (logged "fetch Linux $version" fetch_kernel "$version"); then
-                say "other kernels: not tried, this machine's Debian mirrors do not serve Linux $version"
+                say "other kernels: skipped, this machine's Debian mirrors do not serve Linux $version"
                 return 1
             fi
         fi
@@ -89,8 +89,7 @@ setup_kernels() {
     say "kernels: $CACHE/kernels ($*)"
 }
 
-# kernel_add TREE FILE [PLACE]: copies a program or library, without debug information, and the libraries that
-# it needs.
+# kernel_add TREE FILE [DEST]: copies a binary without debug info, along with its shared libraries.
 kernel_add() {
     local tree=$1 file=$2 place=${3:-$2} library
     mkdir -p "$tree$(dirname "$place")"
@@ -102,7 +101,7 @@ kernel_add() {
     done
 }
 
-# kernel_image BUSYBOX FILE: makes the first file system of the kernel, from the programs in KERNEL_*.
+# kernel_image BUSYBOX FILE: builds the initramfs from the binaries in KERNEL_*.
 kernel_image() {
     local tree library python part without=()
     tree=$(mktemp -d "$CACHE/kernels/image.XXXXXX")
@@ -128,7 +127,7 @@ kernel_image() {
     rm -rf "$tree"
 }
 
-# kernel_peers FOLDER: builds the programs that the tests look into. On this machine the tests build them.
+# kernel_peers DIR: prebuilds the test programs, which the tests build themselves outside the VM.
 kernel_peers() {
     local name
     for name in busy idle; do
@@ -139,29 +138,28 @@ kernel_peers() {
         go build -o "$1/shop" "$ROOT/agent/tests/ebpf_capture/go/shop.go"
 }
 
-# boot_kernel VERSION: boots it and reads the verdict, the last line on the console.
-# QEMU has one thread for all CPUs: with a thread each, a CPU may run the old instruction where the kernel has
-# just placed a uprobe, and programs in Go crashed.
+# boot_kernel VERSION: boots the kernel and reads the verdict from the last console line. QEMU runs
+# single-threaded: with one thread per CPU, a CPU could execute a stale instruction where the kernel had just
+# placed a uprobe, which crashed Go programs.
 boot_kernel() {
     local image=$CACHE/kernels/$1.cpio log=$CACHE/log/kernel-$1.log started=$SECONDS passed
-    kernel_image "$CACHE/kernels/$1/busybox" "$image" || fail "the image for Linux $1" "read the lines above"
+    kernel_image "$CACHE/kernels/$1/busybox" "$image" || fail "the image for Linux $1" "see the output above"
     mkdir -p "$CACHE/log"
-    timeout "$KERNEL_PATIENCE" qemu-system-x86_64 -accel tcg,thread=single -cpu max,la57=off \
+    timeout "$KERNEL_TIMEOUT" qemu-system-x86_64 -accel tcg,thread=single -cpu max,la57=off \
         -smp "$KERNEL_CPUS" -m 1024 -display none -monitor none -no-reboot -nic none -serial "file:$log" \
         -kernel "$CACHE/kernels/$1/vmlinuz" -initrd "$image" -append "console=ttyS0 quiet panic=-1" \
-        </dev/null || say "Linux $1: QEMU did not end by itself"
+        </dev/null || say "Linux $1: QEMU did not exit cleanly"
     sed -i 's/\r$//' "$log"
     rm -f "$image"
     if ! grep -qx 'verdict: good' "$log"; then
         tail -n 60 "$log" >&2
-        fail "the agent in Linux $1" "read the lines above; the whole console is in $log"
+        fail "the agent in Linux $1" "see the output above; the full console log is in $log"
     fi
     passed=$(awk '/^test result: ok/ { passed += $4 } END { print passed }' "$log")
     say "Linux $1: $(grep -c '^ok: ' "$log") checks and $passed tests in $((SECONDS - started)) s"
 }
 
-# The programs, built as `./dev test` builds them: sets KERNEL_AGENT, KERNEL_CAPTURE_TESTS and
-# KERNEL_HOST_TESTS.
+# Builds the binaries as `./dev test` does. Sets KERNEL_AGENT, KERNEL_CAPTURE_TESTS and KERNEL_HOST_TESTS.
 kernel_programs() {
     cd "$ROOT" || return 1
     KERNEL_AGENT=$CARGO_TARGET_DIR/debug/metaflow-agent
@@ -171,7 +169,7 @@ kernel_programs() {
     [ -x "$KERNEL_CAPTURE_TESTS" ] && [ -x "$KERNEL_HOST_TESTS" ]
 }
 
-# kernel_tests NAME: where the tests of that name are.
+# kernel_tests NAME: prints the path of that test binary.
 kernel_tests() {
     cargo test --locked --workspace --test "$1" --no-run --message-format json |
         sed -n "s/.*\"name\":\"$1\".*\"executable\":\"\([^\"]*\)\".*/\1/p" | tail -n1
@@ -183,6 +181,6 @@ verb_kernels() {
     setup_kernels "${versions[@]}" || return 0
     setup_rust
     setup_rocksdb
-    kernel_programs || fail "the build" "read the compiler's message above"
+    kernel_programs || fail "the build" "see the compiler output above"
     for version in "${versions[@]}"; do boot_kernel "$version"; done
 }

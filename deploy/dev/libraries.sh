@@ -1,14 +1,13 @@
 # shellcheck shell=bash
-# Fetches or builds the libraries that cargo does not build: the embedded engine and RocksDB.
-# Read by ./dev.
+# Fetches or builds the native libraries: embedded ClickHouse and RocksDB. Sourced by ./dev.
 
-# The embedded engine: the package that the npm registry serves, and the hash of the file that was tried.
+# The embedded engine's npm package, pinned by hash.
 ENGINE_VERSION=26.7.3-stable.1
 ENGINE_PACKAGE=@chdb/lib-linux-x64-gnu
 ENGINE_SHA512=5cff7b98caa7739b59a4a432c11f0dedc2d3b073624e61ebdf4a42e66ce8de35a6ba48ca9f62016bad1cd81fe059435cb858ce3235a8a2b408082a81563e70a7
 ENGINE_PATH=$CACHE/engine/$ENGINE_VERSION/libchdb.so
 
-# The package comes through npm itself, so that the registry a user has configured is the one that is asked.
+# Download with npm so that the user's registry configuration applies.
 pack_engine() {
     PATH=$NODE_BIN:$PATH \
         npm pack --silent --pack-destination "$1" "$ENGINE_PACKAGE@$ENGINE_VERSION"
@@ -16,7 +15,7 @@ pack_engine() {
 
 unpack_engine() {
     sha512sum --check --status <<<"$ENGINE_SHA512  $1" || {
-        echo "$1 does not have the pinned hash"
+        echo "$1 does not match the pinned hash"
         return 1
     }
     mkdir -p "$(dirname "$ENGINE_PATH")"
@@ -35,48 +34,48 @@ verb_engine() {
             "build libchdb.so and set METAFLOW_ENGINE to it, or use a ClickHouse server (store.mode)"
         setup_node
         mkdir -p "$CACHE/engine"
-        local folder
-        folder=$(mktemp -d "$CACHE/engine/fetch.XXXXXX")
-        # shellcheck disable=SC2064 # the folder of this run
-        trap "rm -rf '$folder'" EXIT
-        logged "fetch the embedded engine $ENGINE_VERSION (178 MB)" pack_engine "$folder"
-        logged "check and unpack the engine (566 MB)" unpack_engine "$(echo "$folder"/*.tgz)" "$folder"
-        rm -rf "$folder"
+        local dir
+        dir=$(mktemp -d "$CACHE/engine/fetch.XXXXXX")
+        # shellcheck disable=SC2064 # expand the path now
+        trap "rm -rf '$dir'" EXIT
+        logged "fetch the embedded engine $ENGINE_VERSION (178 MB)" pack_engine "$dir"
+        logged "check and unpack the engine (566 MB)" unpack_engine "$(echo "$dir"/*.tgz)" "$dir"
+        rm -rf "$dir"
         trap - EXIT
     fi
     export METAFLOW_ENGINE=$ENGINE_PATH
     say "engine: $ENGINE_PATH"
 }
 
-# How many files the sources of RocksDB are put into: fewer compile sooner, and take more memory each.
-ROCKSDB_PARTS=8
+# Number of translation units for RocksDB. Fewer compile faster but need more memory each.
+ROCKSDB_UNITS=8
 
 # --- RocksDB ---
 
-# Cargo would compile RocksDB again for each target folder and after each change of an unrelated dependency.
-# So it is compiled once into the cache, by its own crate, and linked from there.
+# Cargo would recompile RocksDB for each target directory and after unrelated dependency changes, so build it
+# once with its own crate and link it from the cache.
 setup_rocksdb() {
-    local version folder
+    local version dir
     version=$(sed -n '/^name = "librocksdb-sys"/{n;s/.*+\(.*\)"/\1/p}' "$ROOT/Cargo.lock")
     if [ -z "$version" ] || [ -n "${ROCKSDB_LIB_DIR:-}" ]; then return; fi
-    folder=$CACHE/rocksdb/$version
-    if [ ! -r "$folder/librocksdb.a" ]; then
+    dir=$CACHE/rocksdb/$version
+    if [ ! -r "$dir/librocksdb.a" ]; then
         rm -rf "$CACHE/rocksdb/build"
         mkdir -p "$CACHE/rocksdb/build"
         logged "compile RocksDB $version (once; four minutes on two cores)" \
             compile_rocksdb "$CACHE/rocksdb/build"
-        mkdir -p "$folder"
-        mv "$(find "$CACHE/rocksdb/build" -name librocksdb.a | head -n1)" "$folder/librocksdb.a"
+        mkdir -p "$dir"
+        mv "$(find "$CACHE/rocksdb/build" -name librocksdb.a | head -n1)" "$dir/librocksdb.a"
         rm -rf "$CACHE/rocksdb/build"
     fi
-    export ROCKSDB_LIB_DIR=$folder ROCKSDB_STATIC=1
-    say "rocksdb: $folder"
+    export ROCKSDB_LIB_DIR=$dir ROCKSDB_STATIC=1
+    say "rocksdb: $dir"
 }
 
-# Most of the time goes into headers that all 343 source files include. Joined into a few large files, as
-# RocksDB's own `make unity.a` does, they compile in a sixth of the time. Low optimisation saves another
-# quarter, and costs little, since MetaFlow asks much less of RocksDB than of the store. The crate's build
-# script compiles the files that its list names, with its own flags.
+# Most of the compile time goes to headers that all 343 source files include. A unity build, like RocksDB's
+# `make unity.a`, takes a sixth of the time. Low optimization saves another quarter and costs little, because
+# MetaFlow loads RocksDB far less than ClickHouse. The crate's build script compiles the files in its source
+# list with its own flags.
 compile_rocksdb() {
     local crate=$1/crate manifest
     (cd "$ROOT" && cargo fetch --locked) || return 1
@@ -85,11 +84,11 @@ compile_rocksdb() {
     cp -r "$(dirname "$manifest")" "$crate" && cp "$ROOT/Cargo.lock" "$crate/" &&
         mkdir "$crate/rocksdb/together" || return 1
     echo '[workspace]' >>"$crate/Cargo.toml"
-    # The crate brings a util/build_version.cc of its own.
+    # The crate supplies its own util/build_version.cc.
     grep -v '^util/build_version.cc$' "$crate/rocksdb_lib_sources.txt" | sed 's/.*/#include "&"/' |
-        split -n "r/$ROCKSDB_PARTS" -d -a 3 --additional-suffix=.cc - "$crate/rocksdb/together/"
+        split -n "r/$ROCKSDB_UNITS" -d -a 3 --additional-suffix=.cc - "$crate/rocksdb/together/"
     (cd "$crate/rocksdb" && ls together/*.cc) >"$crate/rocksdb_lib_sources.txt"
-    # Features as in Cargo.toml. Checksums by instruction: the engine needs SSE 4.2 too.
+    # Features match Cargo.toml. Hardware checksums are safe: the embedded engine also requires SSE 4.2.
     cd "$crate" && CARGO_TARGET_DIR=$1/target CARGO_PROFILE_RELEASE_OPT_LEVEL=1 \
         RUSTFLAGS=$([ "$(uname -m)" != x86_64 ] || echo -Ctarget-feature=+sse4.2) \
         cargo build --release --no-default-features --features lz4,zstd,bindgen-runtime

@@ -1,18 +1,17 @@
 # shellcheck shell=bash
-# ./dev lint: format, clippy, dependencies, spelling, shell scripts.
-# Read by ./dev.
+# ./dev lint: formatting, clippy, dependencies, spelling and shell scripts. Sourced by ./dev.
 
 FAILED_CHECKS=()
 
-# check TOOL NAME COMMAND...: runs one check, or says that it is skipped because TOOL is missing. A failure is
-# only noted, so that all checks run.
+# check TOOL NAME COMMAND...: runs one check, or skips it if TOOL is missing. Failures are recorded so that
+# the remaining checks still run.
 check() {
     local tool=$1 name=$2 started=$SECONDS
     shift 2
     if ! command -v "$tool" >/dev/null; then
         say "$name: skipped, $tool is not installed"
     elif "$@"; then
-        say "$name: fine ($((SECONDS - started)) s)"
+        say "$name: ok ($((SECONDS - started)) s)"
     else
         say "$name: FAILED"
         FAILED_CHECKS+=("$name")
@@ -25,11 +24,11 @@ verb_lint() {
     FAILED_CHECKS=()
     check rustfmt "format" cargo fmt --all --check
     check rustfmt "format of the eBPF programs" cargo fmt --manifest-path bpf/probes/Cargo.toml --check
-    check cargo-deny "licences, sources, layering" \
+    check cargo-deny "licenses, sources, layering" \
         cargo deny --locked --log-level error check bans licenses sources
     check cargo-shear "unused dependencies" cargo shear
     check typos "spelling" typos
-    # The parts of ./dev share its variables, and it ends at the first error.
+    # The excluded rules do not apply: the scripts share variables and run under `set -e`.
     check shellcheck "shell scripts" \
         shellcheck --exclude SC2034,SC2153,SC2154,SC2164 dev .ci/run deploy/dev/*.sh \
         cluster-tests/field/*.sh
@@ -37,16 +36,16 @@ verb_lint() {
     if [ ${#FAILED_CHECKS[@]} -gt 0 ]; then
         local IFS=,
         fail "lint: ${FAILED_CHECKS[*]}" \
-            "read the messages above; 'cargo fmt' and 'cargo clippy --fix' mend the simple ones"
+            "see the output above; 'cargo fmt' and 'cargo clippy --fix' fix the simple ones"
     fi
 }
 
-# Builds the API documentation, in which every link must lead somewhere.
+# Builds the API documentation, failing on broken links.
 verb_doc() {
     cd "$ROOT"
     setup_rocksdb
     RUSTDOCFLAGS="-D warnings -A rustdoc::private_intra_doc_links" \
         cargo doc --locked --workspace --no-deps --document-private-items --quiet ||
-        fail "the documentation" "read the messages above"
+        fail "the documentation" "see the output above"
     say "open $CARGO_TARGET_DIR/doc/index.html"
 }

@@ -1,23 +1,22 @@
 # shellcheck shell=bash
-# ./dev test: what every change must pass. ./dev test all: also what takes long.
-# Read by ./dev.
+# ./dev test runs the checks that every change must pass; ./dev test all adds the slow ones. Sourced by ./dev.
 
 test_usage="usage: ./dev test [all] [--times]
-  all      everything: each kernel, each version of Go, the documentation, long simulations and faults
-  --times  write how long each step and the slowest tests took to bench/test_times.txt"
+  all      everything: all kernels and Go versions, documentation, long simulations and chaos tests
+  --times  write the durations of the steps and slowest tests to bench/test_times.txt"
 
-# Parts that only some changes can break, with the files that they depend on. Once a part has passed on this
-# machine, it runs again whenever one of its files has changed; the first time is in `./dev test all`.
+# Conditional steps and the files that they depend on. A step first runs in `./dev test all`; once it has
+# passed on this host, it reruns whenever one of its files changes.
 declare -A DEPENDS_ON=(
     [ebpf]="bpf deploy/dev/ebpf.sh rust-toolchain.toml"
-    [other-target]="bpf/abi agent/src/probes agent/Cargo.toml Cargo.lock"
-    [kernels]="bpf agent/src/probes agent/tests/ebpf_capture agent/tests/host_events
+    [other-target]="bpf/abi agent/src/ebpf/loader agent/Cargo.toml Cargo.lock"
+    [kernels]="bpf agent/src/ebpf/loader agent/tests/ebpf_capture agent/tests/host_events
         deploy/dev/kernels.sh deploy/dev/kernel-init.sh"
 )
 
 STEP_TIMES=()
 
-# timed NAME COMMAND...: runs a step of the test and notes its time for the table at the end.
+# timed NAME COMMAND...: runs a step and records its duration for the summary.
 timed() {
     local name=$1 started=$SECONDS
     shift
@@ -25,56 +24,56 @@ timed() {
     STEP_TIMES+=("$(printf '%5d s  %s' $((SECONDS - started)) "$name")")
 }
 
-# state_of PART: a hash of all files that the part depends on.
-state_of() {
-    # shellcheck disable=SC2086 # a list of files and folders
+# inputs_hash STEP: hashes all files that the step depends on.
+inputs_hash() {
+    # shellcheck disable=SC2086 # a list of paths
     (cd "$ROOT" && find ${DEPENDS_ON[$1]} -type f -print0 | sort -z | xargs -0 sha256sum | sha256sum)
 }
 
-# run_part PART COMMAND...: runs a part and remembers with which files it passed.
-run_part() {
+# run_step STEP COMMAND...: runs a step and records the hash of the inputs that it passed with.
+run_step() {
     local part=$1
     shift
     timed "$part" "$@"
     mkdir -p "$CACHE/passed"
-    state_of "$part" >"$CACHE/passed/$part"
+    inputs_hash "$part" >"$CACHE/passed/$part"
 }
 
-# run_part_where_changed PART COMMAND...
-run_part_where_changed() {
+# run_step_if_changed STEP COMMAND...
+run_step_if_changed() {
     if [ ! -e "$CACHE/passed/$1" ]; then
-        say "$1: not tried on this machine yet ('./dev test all' does)"
-    elif [ "$(cat "$CACHE/passed/$1")" = "$(state_of "$1")" ]; then
-        say "$1: nothing that it depends on has changed since it passed"
+        say "$1: skipped, never run on this host ('./dev test all' runs it)"
+    elif [ "$(cat "$CACHE/passed/$1")" = "$(inputs_hash "$1")" ]; then
+        say "$1: skipped, unchanged since it last passed"
     else
-        run_part "$@"
+        run_step "$@"
     fi
 }
 
-# Leaves out the tests that cannot run here. Those that replay captures of third parties, which are not in the
-# repository, have `corpus` in their name or that of their file. Those that need root have `as_root`.
-filter_of_tests() {
+# Excludes tests that cannot run here. Tests that replay third-party captures, which are not in the
+# repository, have `corpus` in their name or file name. Tests that require root have `as_root`.
+test_filter() {
     local filter='all()'
     if [ ! -d "$METAFLOW_CORPUS" ]; then
-        say "no captures at METAFLOW_CORPUS=$METAFLOW_CORPUS: the tests named 'corpus' are left out" >&2
+        say "no captures at METAFLOW_CORPUS=$METAFLOW_CORPUS: skipping the 'corpus' tests" >&2
         filter='not (test(corpus) | binary(~corpus))'
     fi
     if [ "$(id -u)" != 0 ]; then
-        say "not root: the tests named 'as_root' are left out" >&2
+        say "not root: skipping the 'as_root' tests" >&2
         filter="($filter) and not test(as_root)"
     fi
     echo "$filter"
 }
 
-# run_tests PROFILE, one of .config/nextest.toml.
+# run_tests PROFILE: runs a profile from .config/nextest.toml.
 run_tests() {
-    # Property tests draw the same inputs in each run, so that only a change can make one fail. Set another
-    # seed to draw others; plain cargo draws new ones each time.
+    # Fix the property test seed so that only a code change can cause a failure. Override it for different
+    # inputs; plain cargo uses a random seed.
     export PROPTEST_RNG_SEED=${PROPTEST_RNG_SEED:-1}
     export METAFLOW_CORPUS=${METAFLOW_CORPUS:-$ROOT/../shared/corpus}
     if [ "$1" = all ]; then export METAFLOW_TEST_ALL=1; fi
-    cargo nextest run --locked --workspace --profile "$1" -E "$(filter_of_tests)" ||
-        fail "tests" "read the failures above; one alone: cargo nextest run NAME"
+    cargo nextest run --locked --workspace --profile "$1" -E "$(test_filter)" ||
+        fail "tests" "see the failures above; to run one: cargo nextest run NAME"
 }
 
 setup_tests() {
@@ -83,18 +82,18 @@ setup_tests() {
     verb_engine
 }
 
-# Builds the programs together with the tests, because tests of whole nodes and agents start them.
+# Builds the binaries along with the tests, because the integration tests start them.
 build_tests() {
-    cargo test --locked --workspace --no-run --quiet || fail "the build" "read the compiler's message above"
+    cargo test --locked --workspace --no-run --quiet || fail "the build" "see the compiler output above"
 }
 
-# The slowest tests of the last run of a profile, from the report that nextest writes.
+# Lists the slowest tests of a profile's last run, from nextest's JUnit report.
 slowest_tests() {
     python3 - "$ROOT/target/nextest/$1/junit.xml" <<'END'
 import sys, xml.etree.ElementTree as tree
 cases = tree.parse(sys.argv[1]).iter("testcase")
 tests = [(float(case.get("time")), case.get("classname"), case.get("name")) for case in cases]
-print(f"{sum(test[0] for test in tests):5.0f} s  all {len(tests)} tests, one after the other")
+print(f"{sum(test[0] for test in tests):5.0f} s  all {len(tests)} tests, summed")
 for seconds, program, name in sorted(tests, reverse=True)[:30]:
     print(f"{seconds:5.1f} s  {program} {name}")
 END
@@ -106,32 +105,32 @@ verb_test() {
         case $argument in
             all) profile=all ;;
             --times) keep_times=1 ;;
-            *) fail "'$argument' is not known" "$test_usage" ;;
+            *) fail "unknown argument '$argument'" "$test_usage" ;;
         esac
     done
     cd "$ROOT"
-    timed "set-up" setup_tests
-    timed "web page" check_page
+    timed "setup" setup_tests
+    timed "UI" check_ui
     timed "lint" verb_lint
     check_ebpf_hash
-    timed "build of programs and tests" build_tests
+    timed "build binaries and tests" build_tests
     timed "tests" run_tests "$profile"
     if [ "$profile" = all ]; then
-        timed "web page in a browser" check_page_in_browser
-        timed "cases from the field" verb_field
-        # On its own, because both end what they have started when their shell ends.
+        timed "UI browser tests" check_ui_in_browser
+        timed "field tests" verb_field
+        # Run in a separate process, because both steps clean up when their shell exits.
         timed "Kubernetes" "$ROOT/dev" kubernetes
         timed "documentation" verb_doc
-        run_part ebpf check_ebpf_object
-        run_part other-target check_other_target
-        timed "versions of Go" verb_go
-        run_part kernels verb_kernels
+        run_step ebpf check_ebpf_object
+        run_step other-target check_other_target
+        timed "Go versions" verb_go
+        run_step kernels verb_kernels
     else
-        run_part_where_changed ebpf check_ebpf_object
-        run_part_where_changed other-target check_other_target
-        run_part_where_changed kernels verb_kernels "$KERNEL_OF_TESTS"
+        run_step_if_changed ebpf check_ebpf_object
+        run_step_if_changed other-target check_other_target
+        run_step_if_changed kernels verb_kernels "$DEFAULT_TEST_KERNEL"
     fi
-    say "all of it holds; where the time went:"
+    say "all checks passed; time per step:"
     printf '%s\n' "${STEP_TIMES[@]}"
     [ $keep_times = 0 ] || write_times "$profile"
 }

@@ -1,7 +1,7 @@
-//! The node's configuration: its settings, their defaults, and the check of their values.
+//! Node configuration: settings, defaults and validation.
 //!
-//! `deploy/node.toml` shows every setting with its default. Unknown settings and unsafe values are refused
-//! before anything starts, with an error that names them.
+//! `deploy/node.toml` lists every setting with its default. Unknown settings and unsafe values are rejected
+//! at startup with an error that names the key.
 
 mod cluster;
 mod memory;
@@ -34,16 +34,16 @@ const GIB: u64 = 1 << 30;
 #[derive(Debug, Clone, PartialEq, Deserialize)]
 #[serde(deny_unknown_fields, default)]
 pub struct Config {
-    /// Number of the node, 1 to 1023. It must never have belonged to another node of the cluster, because all
-    /// ids that this node creates begin with it.
+    /// The node's ID, from 1 to 1023. It must never have been used by another node in the cluster, because it
+    /// prefixes all IDs that this node allocates.
     pub node_id: u16,
-    /// Folder for everything that must survive a restart. Only one node may use it at a time.
+    /// Directory for persistent state. Only one node may use it at a time.
     pub data_dir: PathBuf,
-    /// How long a stop may take to store the accepted rows. What is left after that waits in the write-ahead
+    /// How long shutdown waits for accepted rows to be stored. Any remaining rows stay in the write-ahead
     /// log.
     #[serde(with = "humantime_serde")]
     pub stop_within: Duration,
-    /// Allows sockets beyond loopback to be unencrypted and open to everybody.
+    /// Allow unencrypted, unauthenticated sockets on non-loopback addresses.
     pub insecure: bool,
     pub log: Log,
     pub tls: Tls,
@@ -81,41 +81,42 @@ pub enum LogLevel {
     Trace,
 }
 
-/// The socket for agents.
+/// The listener for agents.
 #[derive(Debug, Clone, PartialEq, Eq, Deserialize)]
 #[serde(deny_unknown_fields, default)]
 pub struct Grpc {
     pub listen: SocketAddr,
-    /// Largest number of connections. Each agent needs one.
+    /// Maximum number of connections. Each agent needs one.
     pub connections_max: NonZeroUsize,
 }
 
-/// The socket for people, dashboards and probes.
+/// The listener for users, dashboards and health probes.
 #[derive(Debug, Clone, PartialEq, Eq, Deserialize)]
 #[serde(deny_unknown_fields, default)]
 pub struct Http {
     pub listen: SocketAddr,
-    /// Who may ask, and which agents may send rows; without it everybody who can connect.
+    /// File with the tokens that authorize API clients and agents. If unset, anyone who can connect has
+    /// access.
     pub tokens_file: Option<PathBuf>,
-    /// What a reverse proxy or DNS calls this node. Other names are refused, so that no web page can use the
-    /// node by a name of its own.
+    /// Host names under which this node is reached through DNS or a reverse proxy. Requests for other names
+    /// are rejected to prevent DNS rebinding.
     pub names: Vec<String>,
     /// Connections at one time. At the limit, a new connection replaces the one that was idle longest.
     pub connections_max: NonZeroUsize,
 }
 
-/// Limits of queries.
+/// Query limits.
 #[derive(Debug, Clone, PartialEq, Eq, Deserialize)]
 #[serde(deny_unknown_fields, default)]
 pub struct Query {
-    /// Largest number of queries that run at the same time.
+    /// Maximum number of concurrent queries.
     pub running_max: NonZeroUsize,
-    /// Largest number of waiting queries. Further ones are refused with status 503.
+    /// Maximum number of queued queries. Additional ones are rejected with status 503.
     pub waiting_max: usize,
-    /// Longest duration of a query.
+    /// Query timeout.
     #[serde(with = "humantime_serde")]
     pub timeout: Duration,
-    /// Memory that the store may use for one query.
+    /// Memory that ClickHouse may use per query.
     pub memory: Size,
 }
 
@@ -132,10 +133,10 @@ pub struct Ingest {
 #[derive(Debug, Clone, PartialEq, Eq, Deserialize)]
 #[serde(deny_unknown_fields, default)]
 pub struct Wal {
-    /// Largest size of the batches that wait for the store. When the log is full, agents keep their rows on
+    /// Maximum total size of the batches waiting to be stored. When the WAL is full, agents buffer rows on
     /// their own disks.
     pub size_max: Size,
-    /// Space that the log leaves free on its disk. An embedded engine needs it to finish its work.
+    /// Free space to leave on the WAL's disk. Embedded ClickHouse needs it to finish its work.
     pub keep_free: Size,
 }
 
@@ -143,29 +144,29 @@ pub struct Wal {
 #[derive(Debug, Clone, PartialEq, Deserialize)]
 #[serde(deny_unknown_fields, rename_all = "lowercase", tag = "mode")]
 pub enum Store {
-    /// A ClickHouse engine that the node runs itself, with its data below `data_dir`. Only for a single node.
+    /// Embedded ClickHouse, run by the node with its data under `data_dir`. Single-node deployments only.
     Embedded {
-        /// Path of libchdb.so. Without it, the node searches $METAFLOW_ENGINE, the folder of this program and
-        /// the user's cache.
+        /// Path to libchdb.so. If unset, the node searches $METAFLOW_ENGINE, this program's directory and the
+        /// user's cache.
         #[serde(default)]
         library: Option<PathBuf>,
     },
-    /// ClickHouse servers that all nodes of a cluster share.
+    /// ClickHouse servers shared by all nodes in the cluster.
     Server {
-        /// HTTP addresses, e.g. `https://10.0.0.1:8443`.
+        /// HTTP URLs, e.g. `https://10.0.0.1:8443`.
         urls: Vec<String>,
-        /// For https URLs: the authorities (PEM) that may have signed the servers' certificates.
+        /// CA certificates (PEM) used to verify the servers. Required for https URLs.
         #[serde(default)]
         authority: Option<PathBuf>,
-        /// Name of the ClickHouse cluster that the servers belong to. Tables are then replicated and
-        /// distributed over its shards.
+        /// Name of the servers' ClickHouse cluster. If set, tables are replicated and distributed across its
+        /// shards.
         #[serde(default)]
         cluster: Option<String>,
         #[serde(default = "default_user")]
         user: String,
         #[serde(default)]
         password: Option<Secret>,
-        /// A file that contains only the password, so that it does not stand in the configuration.
+        /// A file that contains only the password, which keeps it out of the configuration.
         #[serde(default)]
         password_file: Option<PathBuf>,
         /// A read-only user that runs users' queries. Without it, `user` runs them in read-only mode.
@@ -225,7 +226,7 @@ impl Default for Log {
 }
 
 impl LogLevel {
-    /// Log filter: this level for our own crates, and only errors and warnings for libraries.
+    /// The log filter: this level for our own crates, and only errors and warnings for dependencies.
     pub(crate) fn filter(self) -> &'static str {
         match self {
             Self::Error => "error",
@@ -237,13 +238,13 @@ impl LogLevel {
     }
 }
 
-/// An address on loopback, which may be open without certificates and tokens.
+/// A loopback address, which needs neither certificates nor tokens.
 fn loopback(port: u16) -> SocketAddr {
     SocketAddr::from((Ipv4Addr::LOCALHOST, port))
 }
 
 const fn non_zero(number: usize) -> NonZeroUsize {
-    NonZeroUsize::new(number).expect("a default is not zero")
+    NonZeroUsize::new(number).expect("defaults are non-zero")
 }
 
 impl Default for Grpc {
@@ -281,13 +282,13 @@ impl Default for Wal {
     }
 }
 
-/// Reads the configuration file, if there is one, and checks all values.
+/// Reads the configuration file, if any, and validates all values.
 pub fn load(file: Option<&Path>, data_dir: Option<PathBuf>) -> anyhow::Result<Config> {
     let mut config = match file {
         Some(file) => {
             let text = fs::read_to_string(file)
-                .with_context(|| format!("failed to read the configuration {}", file.display()))?;
-            parse(&text).with_context(|| format!("in the configuration {}", file.display()))?
+                .with_context(|| format!("failed to read configuration {}", file.display()))?;
+            parse(&text).with_context(|| format!("invalid configuration {}", file.display()))?
         }
         None => Config::default(),
     };
@@ -302,7 +303,7 @@ fn parse(text: &str) -> anyhow::Result<Config> {
     Ok(toml::from_str(text)?)
 }
 
-/// Refuses values that would lose data or cause failures later.
+/// Rejects values that would lose data or cause failures later.
 fn check(config: &Config) -> anyhow::Result<()> {
     let Config {
         node_id,
@@ -321,35 +322,35 @@ fn check(config: &Config) -> anyhow::Result<()> {
         store,
     } = config;
     ensure!((1..=1023).contains(node_id), "node_id = {node_id}: must be 1 to 1023");
-    ensure!(!data_dir.as_os_str().is_empty(), "data_dir is empty");
-    ensure!(*stop_within >= Duration::from_secs(1), "stop_within is shorter than 1s: a stop could not flush");
+    ensure!(!data_dir.as_os_str().is_empty(), "data_dir must not be empty");
+    ensure!(
+        *stop_within >= Duration::from_secs(1),
+        "stop_within must be at least 1s to allow flushing on shutdown"
+    );
     ensure!(
         grpc.listen.port() == 0 || grpc.listen != http.listen,
         "grpc.listen and http.listen are both {}",
         http.listen
     );
     for name in &http.names {
-        ensure!(
-            is_host_name(name),
-            "http.names: {name:?} is not the name of a host, without scheme and port"
-        );
+        ensure!(is_host_name(name), "http.names: {name:?} must be a host name without scheme or port");
     }
     cluster.check()?;
     tls::check(config)?;
     let seconds = query.timeout.as_secs();
     ensure!((1..=3600).contains(&seconds), "query.timeout must be 1s to 1h");
-    ensure!(query.memory.0 >= 16 * MIB, "query.memory is below 16MiB: no query would run");
+    ensure!(query.memory.0 >= 16 * MIB, "query.memory must be at least 16MiB for any query to run");
     memory.check()?;
     ensure!(
         ingest.future_max.as_secs() >= 60,
         "ingest.future_max is below 1m: current rows could be refused"
     );
-    ensure!(wal.size_max.0 >= 64 * MIB, "wal.size_max is below 64MiB");
+    ensure!(wal.size_max.0 >= 64 * MIB, "wal.size_max must be at least 64MiB");
     ensure!(
-        !cluster.is_several() || matches!(store, Store::Server { .. }),
-        "store.mode = \"embedded\" is for a node alone, and cluster.seeds makes this node a member of a \
-         cluster: set store.mode = \"server\" and store.urls to the ClickHouse servers of all its nodes \
-         (`metaflow store` starts one on this machine, to try it), or take cluster.seeds out"
+        !cluster.is_multi_node() || matches!(store, Store::Server { .. }),
+        "store.mode = \"embedded\" only supports a single node, but cluster.seeds is set: set store.mode = \
+         \"server\" and point store.urls at the cluster's ClickHouse servers (`metaflow store` starts a \
+         local one for testing), or remove cluster.seeds"
     );
     check_store(store, *insecure)
 }
@@ -372,47 +373,49 @@ fn check_store(store: &Store, insecure: bool) -> anyhow::Result<()> {
     else {
         return Ok(());
     };
-    ensure!(!urls.is_empty(), "store.urls is empty: name the HTTP address of a ClickHouse server");
+    ensure!(!urls.is_empty(), "store.urls is empty: add the HTTP URL of a ClickHouse server");
     let scheme = if authority.is_some() { "https" } else { "http" };
     for url in urls {
         let parsed: reqwest::Url =
-            url.parse().with_context(|| format!("store.urls: {url:?} is not an address"))?;
+            url.parse().with_context(|| format!("store.urls: {url:?} is not a valid URL"))?;
         ensure!(
             parsed.scheme() == scheme,
-            "store.urls: {url:?} does not begin with {scheme}://; https:// and store.authority go together"
+            "store.urls: {url:?} must start with {scheme}://; use https:// if and only if store.authority is \
+             set"
         );
         ensure!(
             parsed.username().is_empty() && parsed.password().is_none(),
-            "store.urls: an address holds a user or password; set store.user and store.password_file"
+            "store.urls: URLs must not contain a user or password; set store.user and store.password_file \
+             instead"
         );
     }
     ensure!(
-        insecure || authority.is_some() || !leave_machine(urls),
-        "store.urls: rows and the password would go to another machine in plain text: use https:// and set \
-         store.authority, or write \
-         insecure = true"
+        insecure || authority.is_some() || !any_remote(urls),
+        "store.urls: rows and the password would be sent to another machine unencrypted: use https:// and \
+         set store.authority, or set insecure = true"
     );
     let is_name = |name: &String| {
         !name.is_empty() && name.bytes().all(|byte| byte.is_ascii_alphanumeric() || b"_-".contains(&byte))
     };
     ensure!(
         cluster.as_ref().is_none_or(is_name),
-        "store.cluster = {cluster:?}: letters, digits, _ and -, as <remote_servers> of ClickHouse has it"
+        "store.cluster = {cluster:?}: must contain only letters, digits, _ and -, and match the name in \
+         ClickHouse's <remote_servers>"
     );
-    ensure!(!user.is_empty(), "store.user is empty");
+    ensure!(!user.is_empty(), "store.user must not be empty");
     ensure!(query_user.as_deref() != Some(""), "store.query_user is empty");
     ensure!(
         query_user.is_some() || query_password_file.is_none(),
         "store.query_password_file is set without store.query_user"
     );
     if password.is_some() && password_file.is_some() {
-        bail!("store.password and store.password_file are both set");
+        bail!("store.password and store.password_file cannot both be set");
     }
     Ok(())
 }
 
-/// Whether data that is sent to one of these addresses leaves this machine.
-pub(crate) fn leave_machine(urls: &[String]) -> bool {
+/// Whether any of these URLs points to another machine.
+pub(crate) fn any_remote(urls: &[String]) -> bool {
     let stays = |url: &String| {
         let url = url.parse::<reqwest::Url>().ok();
         url.as_ref().and_then(reqwest::Url::host_str).is_some_and(metaflow_tls::is_local)

@@ -1,33 +1,18 @@
-//! The node process: configuration, sockets, start and stop, and the commands that talk to a node.
+//! The node process: configuration, sockets, startup and shutdown, and the CLI that talks to a node.
 //!
-//! It connects the actors of `metaflow-actors` with the outside: agents use gRPC, people and dashboards use
-//! HTTP. It contains no logic about data. Reading order: `cli` selects a verb, `node` starts and stops
-//! everything, `grpc` and `http` serve, `ctl` asks.
+//! It connects the actors in `metaflow-actors` to the outside world: agents use gRPC, and users and
+//! dashboards use HTTP. It contains no data processing logic. Suggested reading order: `cli` dispatches
+//! subcommands, `server` starts and stops everything, `grpc` and `http` are the servers, and `ctl` is the
+//! client.
 
-mod agent_sums;
-mod allocator;
+mod api;
+mod auth;
 pub mod cli;
 mod clock;
+pub mod cluster;
 pub mod config;
-mod connections;
-mod ctl;
-mod engine;
-mod events;
-mod fleet;
-mod grpc;
-mod http;
-mod in_process;
-mod inspect;
-mod live_requests;
-mod logging;
-pub mod membership;
-mod metrics;
-mod node;
-mod open_files;
-mod peers;
-mod plain_text_clients;
-mod secrets;
-mod store;
-mod tokens;
+mod diagnostics;
+mod server;
+mod telemetry;
 
-pub use in_process::{Environment, Route};
+pub use server::in_process::{Environment, Route};

@@ -1,4 +1,4 @@
-//! The program `metaflow`: the node and its administration.
+//! The `metaflow` binary: the node and its admin CLI.
 
 use std::process::ExitCode;
 
@@ -6,13 +6,12 @@ use clap::Parser as _;
 use metaflow_node::cli::{self, Cli};
 
 fn main() -> ExitCode {
-    // By default, clap ends the process with exit code 2 after wrong usage. Here that is code 1, as for all
-    // verbs.
+    // clap exits with 2 on usage errors by default, but all our subcommands use 1.
     let cli = match Cli::try_parse() {
         Ok(cli) => cli,
         Err(error) => {
             let code = if error.use_stderr() { 1 } else { 0 };
-            // If the terminal is gone, the message cannot be shown.
+            // If the terminal is gone, there is nowhere to report the error.
             drop(error.print());
             return ExitCode::from(code);
         }

@@ -1,30 +1,30 @@
-<!-- The frame of all pages: navigation, keys, the question for a token. -->
+<!-- Application shell: navigation, keyboard shortcuts and the token dialog. -->
 <script lang="ts">
   import { tick } from "svelte";
 
-  import TokenDialog from "./parts/TokenDialog.svelte";
-  import Help from "./parts/Help.svelte";
+  import TokenDialog from "./components/TokenDialog.svelte";
+  import Help from "./components/Help.svelte";
   import { PAGES, pageAt } from "./pages";
   import { followLink } from "./state/links";
   import { pressed } from "./state/keys";
   import { preferences } from "./state/preferences.svelte";
-  import { returnTo } from "./state/scroll";
+  import { restoreScroll } from "./state/scroll";
   import { view } from "./state/view.svelte";
 
   const page = $derived(pageAt(view.page));
   let help = $state<Help>();
 
-  // Whoever reads by ear learns that another page has come, and begins at its top.
+  // On navigation, focus the heading so that screen readers announce the new page.
   let shown = view.page + view.subject;
   $effect(() => {
     const next = view.page + view.subject;
     if (next === shown) return;
     shown = next;
-    returnTo(view.scrolled);
+    restoreScroll(view.scrolled);
     void tick().then(() => document.querySelector<HTMLElement>("h1")?.focus({ preventScroll: true }));
   });
 
-  // On a phone not all names of pages fit beside each other.
+  // The navigation bar overflows on phones, so scroll the current page into view.
   let nav: HTMLElement;
   $effect(() => {
     void page;
@@ -32,7 +32,7 @@
   });
 
   const THEMES = { system: "light", light: "dark", dark: "system" } as const;
-  // Filters mean the same on all pages that have one.
+  // The filter carries over to every page that supports one.
   const link = (path: string, uses: string[]) =>
     view.link(`/${path}`, { filter: uses.includes("filter") ? view.filter : undefined });
 </script>
@@ -40,7 +40,7 @@
 <svelte:document onclick={followLink} />
 <svelte:window onkeydown={(event) => pressed(event, () => help?.open())} />
 
-<a class="skip" href="#content">Skip to the content</a>
+<a class="skip" href="#content">Skip to content</a>
 <header>
   <a class="brand" href={view.link("/services")}>
     <img src="/icon.svg" alt="" width="22" height="22" /> <span>MetaFlow</span>
@@ -54,13 +54,15 @@
   </nav>
   <button
     class="icon"
-    aria-label="Colours: {preferences.theme}"
-    title="Colours: {preferences.theme}"
+    aria-label="Theme: {preferences.theme}"
+    title="Theme: {preferences.theme}"
     onclick={() => (preferences.theme = THEMES[preferences.theme])}
   >
     {{ system: "◐", light: "○", dark: "●" }[preferences.theme]}
   </button>
-  <button class="icon" aria-label="Help" title="Help and keys (?)" onclick={() => help?.open()}>?</button>
+  <button class="icon" aria-label="Help" title="Help and shortcuts (?)" onclick={() => help?.open()}>
+    ?
+  </button>
 </header>
 
 <main id="content">
@@ -71,7 +73,7 @@
           <Content />
           {#snippet failed(error, reset)}
             <h1>{page.name}</h1>
-            <p>This page cannot draw the answer: {error}.</p>
+            <p>Failed to render this page: {error}.</p>
             <p><button onclick={reset}>Try again</button></p>
           {/snippet}
         </svelte:boundary>
@@ -79,12 +81,12 @@
     {:catch}
       <h1>{page.name}</h1>
       <p>
-        This part of the page could not be loaded. The node may have been updated: <b>reload the page</b>.
+        Failed to load this page. The node may have been upgraded: <b>reload the page</b>.
       </p>
     {/await}
   {:else}
-    <h1>There is no page “{view.page}”</h1>
-    <p><a href={view.link("/services")}>Show the services</a></p>
+    <h1>Page “{view.page}” not found</h1>
+    <p><a href={view.link("/services")}>Show all services</a></p>
   {/if}
 </main>
 
@@ -178,7 +180,7 @@
     .brand {
       flex: 1;
     }
-    /* All pages in a line of their own. */
+    /* Give the navigation its own row. */
     nav {
       order: 1;
       flex-basis: 100%;

@@ -29,13 +29,13 @@ test.each([
   [3_700_000_000, "1 h 1 min"],
 ])("%s microseconds are %s", (value, text) => expect(duration(value)).toBe(text));
 
-test("sizes and long times", () => {
+test("formats sizes and long durations", () => {
   expect(bytes(1_500_000)).toBe("1.5 MB");
   expect(longDuration(90_000)).toBe("1 d 1 h");
   expect(longDuration(0.4)).toBe("0 s");
 });
 
-test("times are shown in the zone that is asked for", () => {
+test("formats times in the given time zone", () => {
   expect(dateTime(1_700_000_000, "UTC")).toBe("2023-11-14 22:13:20");
 });
 
@@ -45,4 +45,4 @@ test.each([
   [41_900, 10_000],
   [3, 1],
   [0.4, 0.1],
-])("a scale of %s has marks at each %s", (length, step) => expect(roundStep(length)).toBeCloseTo(step));
+])("an axis of length %s has ticks every %s", (length, step) => expect(roundStep(length)).toBeCloseTo(step));

@@ -1,4 +1,4 @@
-/** Numbers, durations and times as people read them. Everything that is not known is a dash. */
+/** Human-readable formatting of numbers, durations and times. Missing values render as a dash. */
 
 type Maybe = number | null | undefined;
 
@@ -6,19 +6,19 @@ export const DASH = "–";
 
 const isKnown = (value: Maybe): value is number => typeof value === "number" && Number.isFinite(value);
 
-/** Three digits, without needless zeros: 1.23, 12.3, 123. */
+/** Three significant digits without trailing zeros: 1.23, 12.3, 123. */
 function threeDigits(value: number): string {
   const decimals = Math.abs(value) >= 99.95 ? 0 : Math.abs(value) >= 9.995 ? 1 : 2;
   return value.toFixed(decimals).replace(/\.0+$|(\.\d*[1-9])0+$/, "$1");
 }
 
 function scaled(value: number, steps: [number, string][]): string {
-  // What rounds up to the next unit is shown in it: 999.9 k is 1 M.
+  // Values that round up to the next unit use it: 999.9 k becomes 1 M.
   const [size, unit] = steps.find(([size]) => Math.abs(value) >= size * 0.9995) ?? steps[steps.length - 1]!;
   return `${threeDigits(value / size)}${unit}`;
 }
 
-/** 1234 is "1.23 k". */
+/** Formats 1234 as "1.23 k". */
 export function amount(value: Maybe): string {
   if (!isKnown(value)) return DASH;
   if (value !== 0 && Math.abs(value) < 0.01) return value > 0 ? "< 0.01" : "> -0.01";
@@ -30,14 +30,14 @@ export function amount(value: Maybe): string {
   ]);
 }
 
-/** 0.0123 is "1.23 %". */
+/** Formats 0.0123 as "1.23 %". */
 export function percent(share: Maybe): string {
   if (!isKnown(share)) return DASH;
   if (share > 0 && share < 0.0001) return "< 0.01 %";
   return `${threeDigits(share * 100)} %`;
 }
 
-/** Microseconds: 1500 is "1.5 ms". */
+/** Formats microseconds: 1500 becomes "1.5 ms". */
 export function duration(micros: Maybe): string {
   if (!isKnown(micros)) return DASH;
   if (Math.abs(micros) >= 120e6) return longDuration(micros / 1e6);
@@ -48,16 +48,16 @@ export function duration(micros: Maybe): string {
   ]);
 }
 
-/** The distance of marks on a scale that has up to five, at round values: 20 for 87. */
+/** Round tick interval for an axis with at most five ticks: 20 for a length of 87. */
 export function roundStep(length: number): number {
   const size = 10 ** Math.floor(Math.log10(length / 4));
   return ([1, 2, 5].find((step) => step * size * 5 >= length) ?? 10) * size;
 }
 
-/** Microseconds from some point on: "+1.5 ms", or before it: "−1.5 ms". */
+/** Formats a signed offset in microseconds: "+1.5 ms" or "−1.5 ms". */
 export const offset = (micros: number) => `${micros < 0 ? "−" : "+"}${duration(Math.abs(micros))}`;
 
-/** Seconds: 3700 is "1 h 1 min". */
+/** Formats seconds: 3700 becomes "1 h 1 min". */
 export function longDuration(seconds: number): string {
   const steps: [number, string][] = [
     [86_400, "d"],
@@ -89,7 +89,7 @@ export function bytes(value: Maybe): string {
 
 const numbers = new Intl.NumberFormat("en", { maximumFractionDigits: 3 });
 
-/** A number in a unit as the node names it, such as "us" or "bytes/s". */
+/** Formats a value in a unit reported by the API, such as "us" or "bytes/s". */
 export function inUnit(value: number | null, unit: string): string {
   if (value === null) return DASH;
   switch (unit) {
@@ -121,10 +121,10 @@ function dated(seconds: number, zone: Zone, options: Intl.DateTimeFormatOptions)
   return format.format(seconds * 1000);
 }
 
-/** Seconds since 1970 as "14:03:07". */
+/** Formats Unix seconds as "14:03:07". */
 export const clockTime = (seconds: number, zone: Zone) =>
   dated(seconds, zone, { hour: "2-digit", minute: "2-digit", second: "2-digit" });
 
-/** Seconds since 1970 as "2026-12-24 14:03:07". */
+/** Formats Unix seconds as "2026-12-24 14:03:07". */
 export const dateTime = (seconds: number, zone: Zone) =>
   dated(seconds, zone, { dateStyle: "short", timeStyle: "medium" });

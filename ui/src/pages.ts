@@ -1,6 +1,6 @@
 /**
- * All pages. A new one is a component in pages/, its line here, and its path in node/src/http/page.rs, so
- * that the node answers it.
+ * Page registry. To add a page, create a component in pages/, list it here, and add its path to
+ * node/src/api/http/ui.rs so that the node serves it.
  */
 
 import type { Component } from "svelte";
@@ -8,14 +8,14 @@ import type { Component } from "svelte";
 import Services from "./pages/Services.svelte";
 
 export interface Page {
-  /** First part of the address. */
+  /** First URL path segment. */
   path: string;
   name: string;
-  /** Letter after `g` that opens it. */
+  /** Keyboard shortcut, pressed after `g`. */
   key?: string;
-  /** For pages about one thing, which links lead to: the page of the navigation that they belong to. */
+  /** For detail pages: the navigation entry that they belong to. */
   under?: string;
-  /** Which of the common fields it uses. */
+  /** The shared controls that the page uses. */
   uses: ("time" | "filter")[];
   load: () => Promise<{ default: Component }>;
 }
@@ -26,7 +26,7 @@ export const PAGES: Page[] = [
     name: "Services",
     key: "s",
     uses: ["time", "filter"],
-    // The first page comes with the frame, so that it is there at once.
+    // The landing page is bundled with the shell so that it renders immediately.
     load: () => Promise.resolve({ default: Services }),
   },
   { path: "map", name: "Map", key: "m", uses: ["time", "filter"], load: () => import("./pages/Map.svelte") },
@@ -68,5 +68,5 @@ export const PAGES: Page[] = [
   { path: "cluster", name: "Cluster", key: "c", uses: [], load: () => import("./pages/Cluster.svelte") },
 ];
 
-/** The page at an address; / is the first one. */
+/** Finds the page for a path; / maps to the service list. */
 export const pageAt = (path: string) => PAGES.find((page) => page.path === (path || "services"));

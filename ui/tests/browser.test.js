@@ -1,6 +1,6 @@
 /**
- * The ways between pages, in a real browser, with a real node and the demo's traffic. One test starts a node
- * of its own, METAFLOW_PROGRAM, to kill it:
+ * End-to-end tests in a real browser, against a real node with the demo's traffic. One test starts its own
+ * node (METAFLOW_PROGRAM) in order to kill it.
  *
  *     METAFLOW_URL=http://127.0.0.1:20416 node --test tests/browser.test.js
  */
@@ -35,8 +35,8 @@ const PAGES = [
 let browser;
 let context;
 let page;
-/** What the browser complains about: errors of scripts, and what the node's policy forbids. */
-let complaints;
+/** Script errors and Content Security Policy violations. */
+let browserErrors;
 
 before(async () => {
   browser = await chromium.launch({ executablePath: "/usr/bin/chromium", args: ["--no-sandbox"] });
@@ -46,17 +46,17 @@ after(() => browser.close());
 beforeEach(async () => {
   context = await browser.newContext({ viewport: { width: 1400, height: 900 } });
   page = await context.newPage();
-  complaints = [];
-  page.on("pageerror", (error) => complaints.push(`${error}`));
-  page.on("console", (message) => message.type() === "error" && complaints.push(message.text()));
-  page.on("request", (request) => request.url().startsWith(url) || complaints.push(request.url()));
+  browserErrors = [];
+  page.on("pageerror", (error) => browserErrors.push(`${error}`));
+  page.on("console", (message) => message.type() === "error" && browserErrors.push(message.text()));
+  page.on("request", (request) => request.url().startsWith(url) || browserErrors.push(request.url()));
 });
 afterEach(async () => {
   await context.close();
-  assert.deepEqual(complaints, []);
+  assert.deepEqual(browserErrors, []);
 });
 
-/** The page of some trace. */
+/** Returns the path of an arbitrary trace. */
 async function trace(service = "nginx") {
   const sql = `SELECT _id FROM l7_flow_log WHERE time > now() - 900 AND auto_service_1 = '${service}' LIMIT 1`;
   const answer = await fetch(`${url}/v1/query/`, { method: "POST", body: new URLSearchParams({ sql }) });
@@ -76,15 +76,15 @@ async function waitFor(condition, seconds = 60) {
     if (await condition().catch(() => false)) return;
     await new Promise((resolve) => setTimeout(resolve, 100));
   }
-  throw new Error(`not within ${seconds} s: ${condition}`);
+  throw new Error(`timed out after ${seconds} s: ${condition}`);
 }
 
 const link = (name) => page.getByRole("link", { name, exact: true });
 const heading = (name) => page.getByRole("heading", { level: 1, name, exact: true });
 
-test("from the services to one of them, and back to the same list", async () => {
+test("navigates from the service list to a service and back, keeping the filter", async () => {
   await page.goto(url);
-  // Who stops for a moment after a blank goes on where they were.
+  // Pausing after a space must not remove the space.
   await page.getByRole("searchbox").pressSequentially("ngi ");
   await page.waitForURL(/filter=ngi/);
   assert.equal(await page.getByRole("searchbox").inputValue(), "ngi ");
@@ -92,7 +92,7 @@ test("from the services to one of them, and back to the same list", async () => 
   await link("nginx").first().click();
   await heading("nginx").waitFor();
   assert.match(page.url(), /\/service\/nginx/);
-  await page.getByRole("img", { name: /Requests by second.*latest/ }).waitFor();
+  await page.getByRole("img", { name: /Requests per second.*latest/ }).waitFor();
   await page.goBack();
   await heading("Services").waitFor();
   assert.equal(await page.getByRole("searchbox").inputValue(), "ngi");
@@ -100,7 +100,7 @@ test("from the services to one of them, and back to the same list", async () => 
   await link("nginx").first().waitFor();
 });
 
-test("from a process to its functions, and to a part of the flame graph", async () => {
+test("opens a process's profile and zooms into the flame graph", async () => {
   await page.goto(`${url}/profiles`);
   await link("nginx").click();
   await heading("nginx").waitFor();
@@ -116,7 +116,7 @@ test("from a process to its functions, and to a part of the flame graph", async 
   assert.doesNotMatch(page.url(), /at=/);
 });
 
-test("a statement is completed, asked, and there again after Back", async () => {
+test("a query is completed, run, and restored by Back", async () => {
   await page.goto(`${url}/console`);
   const editor = page.getByRole("textbox", { name: "SQL" });
   await editor.click();
@@ -135,29 +135,29 @@ test("a statement is completed, asked, and there again after Back", async () => 
   assert.match(await editor.innerText(), /^SELECT host/);
 });
 
-test("a statement that the node refuses is marked where it is wrong", async () => {
+test("an invalid query is underlined at the error position", async () => {
   await page.goto(`${url}/console?sql=${encodeURIComponent("SELECT host\nFROM nothing")}`);
   await page.getByRole("alert").getByText("Line 2, column 6").waitFor();
   assert.equal(await page.locator(".cm-wrong").innerText(), "nothing");
-  complaints = complaints.filter((text) => !text.includes("400"));
+  browserErrors = browserErrors.filter((text) => !text.includes("400"));
 });
 
-test("from the cluster to an agent and its group, which changes only after a look", async () => {
+test("navigates to an agent and its group, where changes require confirmation", async () => {
   await page.goto(`${url}/cluster`);
   await page.getByText("Checked at").waitFor();
-  const parts = page.getByRole("navigation", { name: "Parts of the cluster" });
+  const parts = page.getByRole("navigation", { name: "Cluster sections" });
   await parts.getByRole("link", { name: "Agents" }).click();
   await page.getByRole("rowheader").getByRole("link").first().click();
   await link("All agents").waitFor();
   await link("default").click();
   await page.getByRole("button", { name: "Stop capturing" }).click();
   const dialog = page.getByRole("dialog", { name: "Stop capturing" });
-  await dialog.getByText(/agents? gets? other settings/).waitFor();
+  await dialog.getByText(/agents? will be reconfigured/).waitFor();
   await dialog.getByRole("button", { name: "Cancel" }).click();
   await page.getByRole("button", { name: "Stop capturing" }).waitFor();
 });
 
-test("the time goes along from page to page", async () => {
+test("the time range carries over between pages", async () => {
   await page.goto(`${url}/services`);
   await page.getByLabel("Time: Last 15m").click();
   await link("1h").click();
@@ -166,9 +166,9 @@ test("the time goes along from page to page", async () => {
   assert.match(page.url(), /\/map\?last=1h/);
 });
 
-test("dragging over a chart shows that time on the whole page", async () => {
+test("dragging on a chart sets the page's time range", async () => {
   await page.goto(`${url}/service/nginx`);
-  const chart = page.getByRole("img", { name: /Requests by second/ });
+  const chart = page.getByRole("img", { name: /Requests per second/ });
   await chart.locator("canvas").waitFor();
   const { x, y, width } = await chart.boundingBox();
   await page.mouse.move(x + width * 0.5, y + 60);
@@ -180,16 +180,16 @@ test("dragging over a chart shows that time on the whole page", async () => {
   await page.getByLabel("Time: Last 15m").waitFor();
 });
 
-test("a click on the map shows the service beside it", async () => {
+test("clicking a service on the map opens its side panel", async () => {
   await page.goto(`${url}/map`);
   await page.getByRole("link", { name: /^nginx / }).click();
   const beside = page.getByRole("complementary", { name: "nginx" });
-  await beside.getByText("Called by").waitFor();
-  await beside.getByRole("link", { name: "Everything about it" }).click();
+  await beside.getByText("Callers").waitFor();
+  await beside.getByRole("link", { name: "Service details" }).click();
   await heading("nginx").waitFor();
 });
 
-test("from a request to its trace, to the details of a step, and back", async () => {
+test("navigates from a request to its trace and span details, and back", async () => {
   await page.goto(`${url}/service/nginx`);
   await page.getByLabel("More about nginx").getByRole("link", { name: "Requests" }).click();
   await heading("Requests").waitFor();
@@ -200,21 +200,21 @@ test("from a request to its trace, to the details of a step, and back", async ()
   await heading(request).waitFor();
   const steps = page.getByRole("treegrid");
   await steps.getByRole("link", { name: request }).first().click();
-  await page.getByRole("complementary", { name: "Details" }).getByText("Seen by").waitFor();
+  await page.getByRole("complementary", { name: "Details" }).getByText("Observation points").waitFor();
   assert.match(page.url(), /\/trace\/\d+-\d+-.*span=/);
   await page.goBack();
   await page.goBack();
   await heading("Requests").waitFor();
 });
 
-test("from a step of a trace to the profile of its service", async () => {
+test("navigates from a span to its service's profile", async () => {
   await page.goto(`${url}/${await trace("nginx")}`);
   const details = page.getByRole("complementary", { name: "Details" });
   await details.getByRole("link", { name: "Profile" }).click();
   await page.getByRole("application", { name: /Flame graph of nginx/ }).waitFor();
 });
 
-test("Back leads to the place in a long list where one was", async () => {
+test("Back restores the scroll position in a long list", async () => {
   await page.goto(`${url}/requests`);
   const requests = page.getByRole("table", { name: "Requests" }).getByRole("link", { name: /GET/ });
   await requests.first().waitFor();
@@ -228,11 +228,11 @@ test("Back leads to the place in a long list where one was", async () => {
   await page.waitForFunction(() => scrollY === 3_000);
 });
 
-test("a lasting link shows the same in another zone, and by a clock that is wrong", async () => {
+test("a permalink works in another time zone and with a skewed clock", async () => {
   await page.goto(`${url}/service/nginx?last=5m`);
   await page.getByLabel("Time: Last 5m").click();
   await context.grantPermissions(["clipboard-read", "clipboard-write"]);
-  await page.getByRole("button", { name: "Copy a lasting link" }).click();
+  await page.getByRole("button", { name: "Copy permalink" }).click();
   await page.getByRole("button", { name: "Copied" }).waitFor();
   const copied = await page.evaluate(() => navigator.clipboard.readText());
   assert.match(copied, /from=.*Z&to=.*Z/);
@@ -243,7 +243,7 @@ test("a lasting link shows the same in another zone, and by a clock that is wron
     Date.now = () => now() + 2 * 3_600_000;
   });
   const theirs = await other.newPage();
-  // Three hours are read from whole minutes, and asked once a minute: the first answer has to have them.
+  // A three-hour range reads the minute table and refreshes once a minute, so wait until that table has data.
   const sql = "SELECT Sum(request) FROM `application_map.1m` WHERE auto_service_0 = 'curl'";
   await waitFor(async () => {
     const answer = await fetch(`${url}/v1/query/`, { method: "POST", body: new URLSearchParams({ sql }) });
@@ -252,37 +252,37 @@ test("a lasting link shows the same in another zone, and by a clock that is wron
   for (const address of [copied, `${url}/service/nginx?last=3h`]) {
     await theirs.goto(address);
     await theirs.getByRole("table", { name: "Callers" }).getByRole("link", { name: "curl" }).waitFor();
-    await theirs.getByRole("img", { name: /Requests by second.*latest [1-9]/ }).waitFor();
+    await theirs.getByRole("img", { name: /Requests per second.*latest [1-9]/ }).waitFor();
   }
   await other.close();
 });
 
-test("where nothing was found, a click looks at another time", async () => {
+test("empty states link to another time range", async () => {
   const name = 'a/b "c" 100% 🛒';
   await page.goto(`${url}/service/${encodeURIComponent(name)}?from=2020-01-01T00:00Z&to=2020-01-01T01:00Z`);
   await heading(name).waitFor();
-  await page.getByRole("link", { name: "Show what happens now" }).click();
+  await page.getByRole("link", { name: "Jump to now" }).click();
   await page.getByLabel("Time: Last 15m").waitFor();
   await page.getByLabel(`More about ${name}`).getByRole("link", { name: "Requests" }).click();
-  await page.getByRole("link", { name: "Show without the filter" }).click();
+  await page.getByRole("link", { name: "Clear filter" }).click();
   await page.getByRole("table", { name: "Requests" }).waitFor();
 });
 
-test("a part of the heat map is selected by dragging, and a click shows everything again", async () => {
+test("dragging selects a heat map region, and a click clears it", async () => {
   await page.goto(`${url}/requests`);
-  const map = await page.getByRole("img", { name: /^Response times of/ }).boundingBox();
+  const map = await page.getByRole("img", { name: /^Latency of/ }).boundingBox();
   const right = map.x + map.width - 5;
   await page.mouse.move(right - 300, map.y + 40);
   await page.mouse.down();
   await page.mouse.move(right, map.y + 165);
   await page.mouse.up();
-  await page.getByRole("heading", { name: "What differs" }).waitFor();
+  await page.getByRole("heading", { name: "Comparison" }).waitFor();
   assert.match(page.url(), /box=\d+-\d+_/);
-  await page.getByRole("link", { name: "Select all requests again" }).click();
-  await page.getByRole("heading", { name: "What differs" }).waitFor({ state: "detached" });
+  await page.getByRole("link", { name: "Clear selection" }).click();
+  await page.getByRole("heading", { name: "Comparison" }).waitFor({ state: "detached" });
 });
 
-test("live requests come in above, and wait while somebody reads further down", async () => {
+test("live tail prepends requests and pauses while scrolled down", async () => {
   await page.goto(`${url}/requests?live=1`);
   const table = page.getByRole("table", { name: "Requests" });
   const rows = (count) =>
@@ -299,12 +299,12 @@ test("live requests come in above, and wait while somebody reads further down", 
   assert.equal(await table.getAttribute("aria-rowcount"), count);
   await fresh.click();
   await fresh.waitFor({ state: "detached" });
-  // Its row is stored a little later; the page waits for it.
+  // The row is stored slightly later; the trace page waits for it.
   await table.getByRole("link", { name: /GET/ }).first().click();
   await page.getByRole("treegrid").waitFor();
 });
 
-test("a trace of thousands of steps has few elements, and keys lead through all of it", async () => {
+test("a trace with thousands of spans is virtualized and keyboard-navigable", async () => {
   const id = (at) => `${1e15 + at}-1-1-4-1-1-0`;
   const span = (at) => ({
     _id: id(at),
@@ -318,20 +318,20 @@ test("a trace of thousands of steps has few elements, and keys lead through all 
     start_time_us: 1e15 + at * 10,
     end_time_us: 1e15 + 1e6 - at * 10,
   });
-  // Each after what it is below, as the node answers.
+  // Parents precede their children, as in real responses.
   const tracing = Array.from({ length: 5_000 }, (_, at) => span(at));
   await page.route("**/L7FlowTracing", (route) => route.fulfill({ json: { DATA: { tracing, cut: true } } }));
   await page.goto(`${url}/trace/${"ab".repeat(16)}`);
-  await page.getByText("there may be more").waitFor();
+  await page.getByText("may be incomplete").waitFor();
   assert.ok((await page.locator("[role=row]").count()) < 150);
-  await page.locator(`[data-step="${id(0)}"]`).focus();
+  await page.locator(`[data-span="${id(0)}"]`).focus();
   for (let step = 0; step < 100; step++) await page.keyboard.press("ArrowDown");
-  await page.locator(`[data-step="${id(100)}"]:focus`).waitFor();
+  await page.locator(`[data-span="${id(100)}"]:focus`).waitFor();
   await page.keyboard.press("Enter");
   await page.waitForURL((address) => address.searchParams.get("span") === id(100));
 });
 
-/** Answers about 2,000 services, of which each fourth calls the next ones. */
+/** Mocks query results for 2,000 services, a quarter of which call four others each. */
 function manyServices(sql) {
   const now = Math.floor(Date.now() / 1000);
   const name = (at) => `team-${at % 40}/service-${at}`;
@@ -345,7 +345,7 @@ function manyServices(sql) {
   return made(["auto_service", "kind", "requests", "first"], row);
 }
 
-test("2,000 services are a short table and a map that one can look at", async () => {
+test("the table and map stay usable with 2,000 services", async () => {
   await page.route("**/v1/query/", (route) => {
     const result = manyServices(new URLSearchParams(route.request().postData()).get("sql"));
     return route.fulfill({ json: { OPT_STATUS: "SUCCESS", DESCRIPTION: "", result } });
@@ -354,12 +354,12 @@ test("2,000 services are a short table and a map that one can look at", async ()
   await page.getByText("100 of 2000").waitFor();
   await page.getByRole("searchbox").fill("service-1");
   await link("Map").click();
-  await page.getByText("The 150 busiest of 2000 services").waitFor();
-  const map = await page.getByRole("group", { name: "Who calls whom" }).boundingBox();
+  await page.getByText("Showing the top 150 of 2000 services").waitFor();
+  const map = await page.getByRole("group", { name: "Service map" }).boundingBox();
   assert.ok(map.height < 1_200, `${map.height} pixels high`);
 });
 
-test("keys lead to pages and to the filter, but not while somebody types", async () => {
+test("keyboard shortcuts work, except while typing", async () => {
   await page.goto(`${url}/services`);
   await heading("Services").waitFor();
   await page.keyboard.press("g");
@@ -371,13 +371,13 @@ test("keys lead to pages and to the filter, but not while somebody types", async
   assert.match(page.url(), /\/map/);
 });
 
-test("a filter that the node refuses is explained", async () => {
+test("an invalid filter shows an error", async () => {
   await page.goto(`${url}/services?filter=nonsense%3D1`);
   await page.getByRole("alert").getByText("nonsense").waitFor();
-  complaints = complaints.filter((text) => !text.includes("400"));
+  browserErrors = browserErrors.filter((text) => !text.includes("400"));
 });
 
-test("a node that wants a token gets one, which a reload keeps", async () => {
+test("prompts for a token and keeps it across reloads", async () => {
   const refusal = { OPT_STATUS: "UNAUTHORIZED", DESCRIPTION: "this needs a token", result: null };
   await page.route("**/v1/query/", async (route) => {
     const isKnown = (await route.request().headerValue("authorization")) === "Bearer secret";
@@ -386,16 +386,16 @@ test("a node that wants a token gets one, which a reload keeps", async () => {
   await page.goto(url);
   for (const token of ["wrong", "secret"]) {
     await page.getByLabel("Token", { exact: true }).fill(token);
-    await page.getByRole("button", { name: "Go on" }).click();
-    if (token === "wrong") await page.getByText("The node refuses the one that it got").waitFor();
+    await page.getByRole("button", { name: "Continue" }).click();
+    if (token === "wrong") await page.getByText("The token was rejected").waitFor();
   }
   await link("nginx").first().waitFor();
   await page.reload();
   await link("nginx").first().waitFor();
-  complaints = complaints.filter((text) => !text.includes("401"));
+  browserErrors = browserErrors.filter((text) => !text.includes("401"));
 });
 
-test("a browser loads the page again only when it has changed, and its parts once", async () => {
+test("the page is revalidated by ETag and assets are immutable", async () => {
   const first = await fetch(`${url}/service/nginx`);
   const again = await fetch(`${url}/map`, { headers: { "If-None-Match": first.headers.get("etag") } });
   assert.equal(again.status, 304);
@@ -404,30 +404,30 @@ test("a browser loads the page again only when it has changed, and its parts onc
   assert.match(first.headers.get("content-security-policy"), /^default-src 'self';/);
 });
 
-test("a page says that its node went away, and goes on when it is back", async () => {
-  const folder = await mkdtemp(join(tmpdir(), "metaflow-page-"));
+test("reports a node outage and recovers afterward", async () => {
+  const directory = await mkdtemp(join(tmpdir(), "metaflow-page-"));
   const [http, grpc, gossip] = await freePorts(3);
   const listen = (part, port) => `[${part}]\nlisten = "127.0.0.1:${port}"\n`;
   const settings = [listen("http", http), listen("grpc", grpc), listen("cluster", gossip)];
-  await writeFile(join(folder, "node.toml"), [`data_dir = "${folder}/data"`, ...settings].join("\n"));
-  const start = () => spawn(program, ["node", "--config", join(folder, "node.toml")], { stdio: "ignore" });
+  await writeFile(join(directory, "node.toml"), [`data_dir = "${directory}/data"`, ...settings].join("\n"));
+  const start = () => spawn(program, ["node", "--config", join(directory, "node.toml")], { stdio: "ignore" });
   let node = start();
   try {
     const own = await browser.newPage();
     await waitFor(() => fetch(`http://127.0.0.1:${http}/health/ready`).then(({ ok }) => ok));
     await own.goto(`http://127.0.0.1:${http}/`);
-    await own.getByText("No requests in this time").waitFor();
+    await own.getByText("No requests in this time range").waitFor();
     node.kill("SIGKILL");
     await once(node, "exit");
-    await own.getByRole("alert").getByText("The node does not answer.").waitFor();
-    await own.getByText("What you see is from").waitFor();
+    await own.getByRole("alert").getByText("The node is unreachable.").waitFor();
+    await own.getByText("Showing data from").waitFor();
     node = start();
     await own.getByRole("alert").waitFor({ state: "detached", timeout: 60_000 });
     await own.close();
   } finally {
     node.kill("SIGTERM");
     await once(node, "exit");
-    await rm(folder, { recursive: true });
+    await rm(directory, { recursive: true });
   }
 });
 
@@ -441,12 +441,12 @@ test("no page is wider than a phone", async () => {
 });
 
 for (const colorScheme of ["light", "dark"]) {
-  test(`all pages can be read and used by everybody, in ${colorScheme}`, async () => {
+  test(`all pages pass accessibility checks in the ${colorScheme} theme`, async () => {
     await page.emulateMedia({ colorScheme, reducedMotion: "reduce" });
     for (const path of [...PAGES, await trace()]) {
       await page.goto(`${url}/${path}`, { waitUntil: "networkidle" });
       const rules = new AxeBuilder({ page });
-      // Only colours differ in the dark.
+      // The dark theme differs only in its colors.
       if (colorScheme === "dark") rules.withRules("color-contrast");
       const { violations } = await rules.analyze();
       const serious = violations.filter(({ impact }) => impact === "serious" || impact === "critical");

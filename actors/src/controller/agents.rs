@@ -1,4 +1,4 @@
-//! The agents that a node knows: who they are, when they were last heard, what they said of their hosts.
+//! The agents known to a node: identity, last-seen time and host inventory.
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -11,91 +11,87 @@ use metaflow_wire as wire;
 use prost::Message as _;
 use tokio::time::Instant;
 
-use super::{facts::Facts, view};
-use crate::{
-    dictionary::{self, Dictionary, Entry, OTHER},
-    labeler::{AgentView, HostTags, Presence},
-};
+use super::{inventory::Inventory, view};
+use crate::labeler::{AgentView, HostTags, Presence};
+use crate::metadata::dictionary::{self, Dictionary, Entry, OTHER};
 
-/// An agent that was silent for so long may be forgotten when room is needed.
-const FORGET_AFTER: Duration = Duration::from_secs(3_600);
-/// Longest text of a Hello that is kept.
+/// An agent inactive for this long may be evicted when the agent limit is reached.
+const EVICT_AFTER: Duration = Duration::from_secs(3_600);
+/// Maximum length of a string kept from a Hello.
 const TEXT_BYTES_MAX: usize = 256;
-/// Reasons of loss that are kept of a heartbeat.
+/// Maximum loss reasons kept from a heartbeat.
 const LOSSES_MAX: usize = 64;
-const UNREAD_MAX: usize = 256;
+const UNPARSED_MAX: usize = 256;
 const FAILING_SOURCES_MAX: usize = 64;
-/// Keys that wait for a restart, and labels, that are kept of an agent.
+/// Maximum configuration keys pending a restart, and maximum labels, kept per agent.
 const PENDING_MAX: usize = 16;
 const LABELS_MAX: usize = 16;
-/// Sources that an agent can ask.
+/// Maximum discovery providers per agent.
 const SOURCES_MAX: usize = 16;
-/// What a cloud says of a machine, mostly its tags.
+/// Maximum size of a machine's cloud metadata, which is mostly tags.
 const MACHINE_BYTES_MAX: usize = 16 << 10;
-/// Agents that are listed at a time: about a third of a millisecond.
+/// Agents listed per call; takes about a third of a millisecond.
 const LIST_MAX: usize = 256;
-/// Agents whose facts are forgotten at a time: some tens of milliseconds.
-pub(super) const FORGET_MAX: usize = 64;
+/// Agents whose inventory is dropped per call; takes tens of milliseconds.
+pub(super) const EXPIRE_BATCH_SIZE: usize = 64;
 
-/// Hosts that another node is told of at a time.
+/// Maximum size of the hosts sent to another node in one response.
 const HOSTS_BYTES_MAX: usize = 1 << 20;
 
-/// Why an agent is not taken.
+/// Why an agent was rejected.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
-pub enum Refusal {
+pub enum AgentRejection {
     #[error(
-        "protocol version {0} is not supported, this release speaks {oldest} to {newest}: update nodes \
-         before agents, and by one \
-         release at a time",
+        "protocol version {0} is not supported (this release supports {oldest} to {newest}): update nodes \
+         before agents, one release at a time",
         oldest = wire::PROTOCOL_VERSION_OLDEST,
         newest = wire::PROTOCOL_VERSION
     )]
     Version(u32),
-    #[error("the machine id must have 1 to {TEXT_BYTES_MAX} bytes")]
+    #[error("the machine ID must be 1 to {TEXT_BYTES_MAX} bytes long")]
     MachineId,
-    #[error("{0} agents are known, which is the limit")]
+    #[error("the limit of {0} agents has been reached")]
     Full(usize),
 }
 
-/// A Hello, and whether its sender was given the id that is in it. Who does not know says no.
+/// A Hello, and whether the agent ID in it is proven to belong to the sender. When in doubt, it is not.
 #[derive(Debug, Clone, PartialEq)]
-pub struct Introduction {
+pub struct HelloRequest {
     pub hello: wire::Hello,
     pub is_proven: bool,
 }
 
-impl From<wire::Hello> for Introduction {
+impl From<wire::Hello> for HelloRequest {
     fn from(hello: wire::Hello) -> Self {
         Self { hello, is_proven: false }
     }
 }
 
-/// A Hello with the ids of what it names.
+/// A Hello with its agent and host IDs resolved.
 #[derive(Debug)]
-pub struct Greeting {
+pub struct ResolvedHello {
     pub agent_id: u32,
     pub host_id: u32,
-    /// The id in the Hello names no agent that is known.
-    pub is_stranger: bool,
+    /// The ID in the Hello does not belong to any known agent.
+    pub has_unknown_id: bool,
     pub hello: wire::Hello,
 }
 
-impl Greeting {
-    /// Names all that came together, with one question to each owner of new names; answers each of them.
+impl ResolvedHello {
+    /// Resolves a group of Hellos, with one request per owner of new values. Returns one result per Hello.
     /// Blocks.
-    pub(super) fn find_all(
+    pub(super) fn resolve_all(
         dictionary: &Dictionary,
-        introductions: Vec<Introduction>,
-    ) -> Result<Vec<Result<Self, Refusal>>, dictionary::Error> {
+        introductions: Vec<HelloRequest>,
+    ) -> Result<Vec<Result<Self, AgentRejection>>, dictionary::Error> {
         let is_proven: Vec<bool> = introductions.iter().map(|introduction| introduction.is_proven).collect();
         let hellos: Vec<_> =
-            introductions.into_iter().map(|introduction| checked(introduction.hello)).collect();
+            introductions.into_iter().map(|introduction| validate_hello(introduction.hello)).collect();
         let proven = hellos.iter().zip(is_proven).filter(|(_, is_proven)| *is_proven);
-        learn_ids(dictionary, proven.filter_map(|(hello, _)| hello.as_ref().ok()))?;
+        import_proven_ids(dictionary, proven.filter_map(|(hello, _)| hello.as_ref().ok()))?;
         let known = known_ids(dictionary, hellos.iter().flatten())?;
         let hosts = hellos.iter().flatten().map(|hello| (Kind::Host, hello.machine_id.as_str()));
-        // Those that are known already are asked for too, so that places tell who is who; they cost a look
-        // into memory.
+        // Known agents get a placeholder, so that positions line up; it only costs an in-memory lookup.
         let machines = hellos.iter().flatten().zip(&known).map(|(hello, known)| {
             let name = if known.is_some() { "" } else { hello.machine_id.as_str() };
             (Kind::Agent, name)
@@ -110,28 +106,30 @@ impl Greeting {
                 Ok(hello) => hello,
                 Err(refusal) => return Ok(Err(refusal)),
             };
-            let Some(((host_id, machine), known)) = named.next() else { return Ok(Err(Refusal::MachineId)) };
+            let Some(((host_id, machine), known)) = named.next() else {
+                return Ok(Err(AgentRejection::MachineId));
+            };
             let agent_id = known.unwrap_or(*machine);
-            // One id for two agents would mix up their batches.
+            // Two agents sharing an ID would get their batches mixed up.
             if agent_id == 0 || other == Some(agent_id) {
-                return Ok(Err(Refusal::Full(1 << 22)));
+                return Ok(Err(AgentRejection::Full(1 << 22)));
             }
-            let is_stranger = hello.agent_id != 0
+            let has_unknown_id = hello.agent_id != 0
                 && hello.agent_id != agent_id
                 && dictionary.resolve(Kind::Agent, hello.agent_id)?.is_none();
-            Ok(Ok(Self { agent_id, host_id: *host_id, is_stranger, hello }))
+            Ok(Ok(Self { agent_id, host_id: *host_id, has_unknown_id, hello }))
         });
         greetings.collect()
     }
 }
 
-/// Takes what agents were given by other nodes, and can show. Nothing else: an id that got its name by an
-/// agent's mere word could be another's, or become another's.
-fn learn_ids<'a>(
+/// Records the IDs that agents can prove were assigned by other nodes. Unproven IDs are ignored: they could
+/// belong to another agent, now or later.
+fn import_proven_ids<'a>(
     dictionary: &Dictionary,
     hellos: impl Iterator<Item = &'a wire::Hello>,
 ) -> Result<(), dictionary::Error> {
-    // An id of this node that it never gave would use up its counter.
+    // An ID with this node's prefix that it never assigned would advance its counter.
     let may_exist = |hello: &&wire::Hello| dictionary.may_exist(Kind::Agent, hello.agent_id);
     let entry =
         |hello: &wire::Hello| Entry { kind: Kind::Agent, id: hello.agent_id, name: hello.machine_id.clone() };
@@ -142,10 +140,9 @@ fn learn_ids<'a>(
     Ok(())
 }
 
-/// The ids that agents have already, where they are known to be theirs.
+/// The agents' existing IDs, where they are known to belong to them.
 ///
-/// Batches are known by the id of their agent, so it must stay, even where the canonical id of the machine is
-/// another one.
+/// Batches are keyed by agent ID, so the ID must not change, even if the machine's canonical ID is different.
 fn known_ids<'a>(
     dictionary: &Dictionary,
     hellos: impl Iterator<Item = &'a wire::Hello>,
@@ -161,7 +158,7 @@ fn known_ids<'a>(
         .collect()
 }
 
-/// What an operator wants to know of an agent.
+/// An agent's details, for operators.
 #[derive(Debug, Clone, PartialEq)]
 pub struct AgentSummary {
     pub agent_id: u32,
@@ -174,69 +171,69 @@ pub struct AgentSummary {
     pub region: String,
     pub zone: String,
     pub labels: BTreeMap<String, String>,
-    /// Connections to this node since its start.
+    /// Connections to this node since it started.
     pub connections: u64,
-    /// Since the node last heard of it; none when that was before the node's start.
-    pub silent_for: Option<Duration>,
+    /// Time since the agent was last seen; `None` if not seen since the node started.
+    pub last_seen_ago: Option<Duration>,
     pub config_version: u64,
-    /// Keys of its configuration that wait for a restart.
+    /// Configuration keys that take effect after a restart.
     pub config_pending: Vec<String>,
     pub config_error: String,
     /// The host does not allow some settings of this version.
     pub config_is_limited: bool,
-    /// What its guard sheds, 0 to 3.
+    /// The resource limiter's load shedding level, 0 to 3.
     pub shedding: u32,
     pub last_error: String,
-    /// Sources of names that fail, and why.
+    /// Failing discovery providers and their errors.
     pub failing_sources: BTreeMap<String, String>,
     pub spool_bytes: u64,
     pub memory_bytes: u64,
     pub cpu_percent: u32,
-    /// Rows lost on the agent since its start, by reason.
+    /// Rows lost on the agent since it started, by reason.
     pub losses: Vec<(String, u64)>,
-    /// What it has lost within the last minute, and what helps; empty: nothing.
-    pub losing: String,
+    /// Describes data lost in the last minute and the remedy; empty if there was none.
+    pub recent_loss: String,
     /// A thread that is stuck, or why its previous run failed. Empty if neither applies.
     pub fault: String,
-    /// What it has not read since its start, by name ([`wire::unread_name`]).
-    pub unread: Vec<(String, u64)>,
+    /// Unparsed traffic since the agent started, by name ([`wire::describe_unparsed`]).
+    pub unparsed: Vec<(String, u64)>,
     pub processes: usize,
     pub listeners: usize,
-    pub facts_version: u64,
-    /// Facts that exceeded a limit.
-    pub facts_refused: u64,
+    pub inventory_version: u64,
+    /// Inventory items dropped for exceeding a limit.
+    pub inventory_rejected: u64,
 }
 
 #[derive(Debug)]
 struct Agent {
     host_id: u32,
-    /// Its Hello as a message: texts of their own take four times as much, for tens of thousands of agents,
-    /// and only lists show them.
+    /// The encoded Hello. Decoded strings would take four times the memory, for tens of thousands of agents,
+    /// and are only needed for listings.
     hello: Box<[u8]>,
-    facts: Facts,
+    facts: Inventory,
     heartbeat: wire::Heartbeat,
-    heard: Option<Instant>,
+    last_seen: Option<Instant>,
     connections: u64,
     presence: Presence,
-    /// The last change that other nodes are told of; 0: none since the start.
+    /// Revision of the last change published to other nodes; 0 if none since startup.
     revision: u64,
 }
 
 #[derive(Debug, Default)]
 pub(super) struct Agents {
-    /// Agents by their last change.
+    /// Agent IDs by the revision of their last change.
     revisions: BTreeMap<u64, u32>,
     last_revision: u64,
-    /// Boxed: a tree's nodes are little more than half full.
+    /// Boxed, because B-tree nodes are only a little over half full.
     agents: BTreeMap<u32, Box<Agent>>,
-    /// Agents whose view must be built anew.
+    /// Agents whose view must be rebuilt.
     changed: BTreeSet<u32>,
 }
 
 impl Agents {
-    /// Adds an agent as the disk remembers it.
-    pub(super) fn restore(&mut self, greeting: Greeting, facts: Facts) {
-        let Greeting { agent_id, host_id, is_stranger: _, hello } = greeting;
+    /// Adds an agent loaded from disk.
+    pub(super) fn restore(&mut self, greeting: ResolvedHello, facts: Inventory) {
+        let ResolvedHello { agent_id, host_id, has_unknown_id: _, hello } = greeting;
         self.changed.insert(agent_id);
         let hello = hello.encode_to_vec().into();
         let heartbeat = wire::Heartbeat::default();
@@ -245,7 +242,7 @@ impl Agents {
             hello,
             facts,
             heartbeat,
-            heard: None,
+            last_seen: None,
             connections: 0,
             presence: Presence::default(),
             revision: 0,
@@ -253,47 +250,53 @@ impl Agents {
         self.agents.insert(agent_id, Box::new(agent));
     }
 
-    /// Makes room for an agent; answers whom it forgot for it.
-    pub(super) fn make_room(
+    /// Ensures that there is capacity for an agent. Returns the agent evicted for it, if any.
+    pub(super) fn reserve(
         &mut self,
         agent_id: u32,
         agents_max: usize,
         now: Instant,
-    ) -> Result<Option<u32>, Refusal> {
+    ) -> Result<Option<u32>, AgentRejection> {
         if self.agents.contains_key(&agent_id) || self.agents.len() < agents_max {
             return Ok(None);
         }
-        let heard = self.agents.iter().map(|(agent_id, agent)| (agent.heard, *agent_id));
-        let is_old = |heard: Option<Instant>| {
-            heard.is_none_or(|heard| now.saturating_duration_since(heard) >= FORGET_AFTER)
+        let last_seen = self.agents.iter().map(|(agent_id, agent)| (agent.last_seen, *agent_id));
+        let is_old = |last_seen: Option<Instant>| {
+            last_seen.is_none_or(|last_seen| now.saturating_duration_since(last_seen) >= EVICT_AFTER)
         };
-        let Some((_, forgotten)) = heard.min().filter(|(heard, _)| is_old(*heard)) else {
-            return Err(Refusal::Full(agents_max));
+        let Some((_, evicted)) = last_seen.min().filter(|(last_seen, _)| is_old(*last_seen)) else {
+            return Err(AgentRejection::Full(agents_max));
         };
-        if let Some(agent) = self.agents.remove(&forgotten) {
+        if let Some(agent) = self.agents.remove(&evicted) {
             self.revisions.remove(&agent.revision);
         }
-        self.changed.insert(forgotten);
-        Ok(Some(forgotten))
+        self.changed.insert(evicted);
+        Ok(Some(evicted))
     }
 
-    /// An agent came. `seconds` is the time since 1970; `elsewhere` says when another node was in touch with
-    /// it.
-    pub(super) fn greet(&mut self, greeting: Greeting, now: Instant, seconds: u32, elsewhere: Presence) {
+    /// Records that an agent connected. `seconds` is the Unix time; `elsewhere` is when it was connected to
+    /// another node.
+    pub(super) fn connected(
+        &mut self,
+        greeting: ResolvedHello,
+        now: Instant,
+        seconds: u32,
+        elsewhere: Presence,
+    ) {
         let (agent_id, was_killed) = (greeting.agent_id, greeting.hello.was_killed);
         match self.agents.get_mut(&agent_id) {
             Some(agent) => {
                 agent.host_id = greeting.host_id;
                 agent.hello = greeting.hello.encode_to_vec().into();
-                agent.heard = Some(now);
+                agent.last_seen = Some(now);
                 agent.connections += 1;
-                // A new connection begins with all facts.
-                agent.facts.expect_all();
+                // A new connection starts with a full inventory.
+                agent.facts.require_full();
             }
             None => {
-                self.restore(greeting, Facts::default());
+                self.restore(greeting, Inventory::default());
                 if let Some(agent) = self.agents.get_mut(&agent_id) {
-                    agent.heard = Some(now);
+                    agent.last_seen = Some(now);
                     agent.connections = 1;
                 }
             }
@@ -301,29 +304,29 @@ impl Agents {
         self.changed.insert(agent_id);
         if let Some(agent) = self.agents.get_mut(&agent_id) {
             agent.presence = agent.presence.came(elsewhere, seconds, was_killed);
-            // Until its facts come, other nodes know more of its host.
+            // Until its inventory arrives, other nodes have better data about its host.
             if !agent.facts.is_empty() {
-                self.note_change(agent_id);
+                self.mark_changed(agent_id);
             }
         }
     }
 
-    /// A connection of an agent ended; whether it was the last one.
-    pub(super) fn went(&mut self, agent_id: u32, connection: u64, seconds: u32) -> bool {
-        // One that came anew may have left a connection behind.
+    /// Records that a connection closed. Returns whether it was the agent's latest one.
+    pub(super) fn disconnected(&mut self, agent_id: u32, connection: u64, seconds: u32) -> bool {
+        // An agent that reconnected may have left a stale connection behind.
         let agent = self.agents.get_mut(&agent_id).filter(|agent| agent.connections == connection);
         let Some(agent) = agent else { return false };
         agent.presence = agent.presence.went(seconds);
-        // If it went before its facts came, other nodes know more of its host.
+        // If it left before its inventory arrived, other nodes have better data about its host.
         if agent.facts.is_empty() && agent.revision == 0 {
             self.changed.insert(agent_id);
         } else {
-            self.note_change(agent_id);
+            self.mark_changed(agent_id);
         }
         true
     }
 
-    /// How often an agent came since the node's start.
+    /// How many times an agent has connected since the node started.
     pub(super) fn connections(&self, agent_id: u32) -> u64 {
         self.agents.get(&agent_id).map_or(0, |agent| agent.connections)
     }
@@ -332,8 +335,8 @@ impl Agents {
         let Some(agent) = self.agents.get_mut(&agent_id) else { return };
         heartbeat.losses.truncate(LOSSES_MAX);
         heartbeat.losses.retain(|loss| loss.reason.len() <= TEXT_BYTES_MAX);
-        heartbeat.unread.truncate(UNREAD_MAX);
-        heartbeat.unread.retain(|unread| wire::unread_name(unread).len() <= TEXT_BYTES_MAX);
+        heartbeat.unread.truncate(UNPARSED_MAX);
+        heartbeat.unread.retain(|unparsed| wire::describe_unparsed(unparsed).len() <= TEXT_BYTES_MAX);
         heartbeat.config_pending.truncate(PENDING_MAX);
         heartbeat.config_pending.retain(|key| key.len() <= TEXT_BYTES_MAX);
         for text in [&mut heartbeat.config_error, &mut heartbeat.last_error, &mut heartbeat.losing] {
@@ -344,53 +347,54 @@ impl Agents {
             Some(failing) => shorten_errors(failing),
             None => heartbeat.failing_sources = agent.heartbeat.failing_sources.take(),
         }
-        // Told now and then.
+        // Only sent occasionally.
         if heartbeat.unread.is_empty() {
             heartbeat.unread = std::mem::take(&mut agent.heartbeat.unread);
         }
-        // Told once; it stays the last one.
+        // Only sent once, so keep it until there is a newer error.
         if heartbeat.last_error.is_empty() {
             heartbeat.last_error = std::mem::take(&mut agent.heartbeat.last_error);
         }
         agent.heartbeat = heartbeat;
-        agent.heard = Some(now);
+        agent.last_seen = Some(now);
     }
 
-    /// Facts of an agent that sends some now.
-    pub(super) fn facts_of(&mut self, agent_id: u32, now: Instant) -> Option<&mut Facts> {
+    /// Marks an agent as seen and returns its inventory for updating.
+    pub(super) fn inventory_mut(&mut self, agent_id: u32, now: Instant) -> Option<&mut Inventory> {
         let agent = self.agents.get_mut(&agent_id)?;
-        agent.heard = Some(now);
+        agent.last_seen = Some(now);
         Some(&mut agent.facts)
     }
 
-    /// Who an agent is, and what it said of its host.
-    pub(super) fn said(&self, agent_id: u32) -> Option<(wire::Hello, &Facts)> {
+    /// An agent's Hello and inventory.
+    pub(super) fn hello_and_inventory(&self, agent_id: u32) -> Option<(wire::Hello, &Inventory)> {
         let agent = self.agents.get(&agent_id)?;
         Some((wire::Hello::decode(&*agent.hello).ok()?, &agent.facts))
     }
 
-    /// Agents that are connected.
-    pub(super) fn that_are_there(&self) -> Vec<u32> {
+    /// The connected agents.
+    pub(super) fn connected_ids(&self) -> Vec<u32> {
         let there = self.agents.iter().filter(|(_, agent)| agent.presence.is_there());
         there.map(|(agent_id, _)| *agent_id).collect()
     }
 
-    /// Some agents that were not heard since then and whose facts are still here.
-    pub(super) fn silent_since(&self, then: Instant) -> Vec<u32> {
-        let is_silent =
-            |agent: &Agent| agent.heard.is_none_or(|heard| heard <= then) && !agent.facts.is_empty();
+    /// Some of the agents that have not been seen since `then` and still have inventory.
+    pub(super) fn inactive_since(&self, then: Instant) -> Vec<u32> {
+        let is_silent = |agent: &Agent| {
+            agent.last_seen.is_none_or(|last_seen| last_seen <= then) && !agent.facts.is_empty()
+        };
         let silent = self.agents.iter().filter(|(_, agent)| is_silent(agent));
-        silent.map(|(agent_id, _)| *agent_id).take(FORGET_MAX).collect()
+        silent.map(|(agent_id, _)| *agent_id).take(EXPIRE_BATCH_SIZE).collect()
     }
 
-    pub(super) fn forget_facts(&mut self, agent_id: u32) {
+    pub(super) fn clear_inventory(&mut self, agent_id: u32) {
         if let Some(agent) = self.agents.get_mut(&agent_id) {
-            agent.facts = Facts::default();
+            agent.facts = Inventory::default();
             self.changed.insert(agent_id);
         }
     }
 
-    pub(super) fn note_change(&mut self, agent_id: u32) {
+    pub(super) fn mark_changed(&mut self, agent_id: u32) {
         self.changed.insert(agent_id);
         if let Some(agent) = self.agents.get_mut(&agent_id) {
             self.revisions.remove(&agent.revision);
@@ -400,7 +404,7 @@ impl Agents {
         }
     }
 
-    /// Hosts that changed after a revision, as other nodes are told of them: some, the oldest change first.
+    /// One page of the hosts that changed after a revision, oldest change first, for other nodes.
     pub(super) fn hosts(&self, after: u64) -> (u64, Vec<wire::Host>) {
         let mut revision = after;
         let mut bytes = 0;
@@ -418,22 +422,22 @@ impl Agents {
         (revision, hosts)
     }
 
-    /// All of them are to be looked at again, here and by other nodes. These hear nothing of agents that have
-    /// not come since the start and may be gone.
-    pub(super) fn renew(&mut self) {
+    /// Marks all agents as changed, locally and for other nodes. Agents that have not connected since startup
+    /// may be gone, so they are not published to other nodes.
+    pub(super) fn mark_all_changed(&mut self) {
         let all: Vec<(u32, bool)> =
             self.agents.iter().map(|(agent_id, agent)| (*agent_id, agent.revision > 0)).collect();
         for (agent_id, has_come) in all {
             if has_come {
-                self.note_change(agent_id);
+                self.mark_changed(agent_id);
             } else {
                 self.changed.insert(agent_id);
             }
         }
     }
 
-    /// Another node told something new of an agent's host.
-    pub(super) fn is_told_of(&mut self, agent_id: u32) {
+    /// Records that another node sent an update about an agent's host.
+    pub(super) fn mark_changed_remotely(&mut self, agent_id: u32) {
         self.changed.insert(agent_id);
     }
 
@@ -459,11 +463,11 @@ impl Agents {
         let host = HostTags { host_id: agent.host_id, vpc_id, ..HostTags::default() };
         let mut hello = wire::Hello::decode(&*agent.hello).unwrap_or_default();
         let identity = std::mem::take(&mut hello.machine_id);
-        let view = view::build(&agent.facts, host, around(hello), agent.presence, dictionary)?;
+        let view = view::build(&agent.facts, host, parent_resources(hello), agent.presence, dictionary)?;
         Ok(Some(view.on_machine(&identity)))
     }
 
-    /// The next ones behind an id: a part of them, so that others are not kept waiting.
+    /// The page of agents after the given ID. Paging keeps other calls from being blocked.
     pub(super) fn list(&self, after: u32, now: Instant) -> Vec<AgentSummary> {
         let behind = (Bound::Excluded(after), Bound::Unbounded);
         self.agents
@@ -482,10 +486,10 @@ fn host(agent_id: u32, agent: &Agent) -> wire::Host {
         name: std::mem::take(&mut hello.hostname),
         since,
         until,
-        facts: Some(agent.facts.outside()),
+        facts: Some(agent.facts.externally_visible()),
         machine_id: std::mem::take(&mut hello.machine_id),
         sources: std::mem::take(&mut hello.sources),
-        around: around(hello),
+        around: parent_resources(hello),
         host_id: agent.host_id,
     }
 }
@@ -497,15 +501,16 @@ fn shorten_errors(failing: &mut wire::FailingSources) {
     failing.errors.values_mut().for_each(|error| shorten(error, TEXT_BYTES_MAX));
 }
 
-/// Region and zone of a host, and the virtual machine that it is.
-fn around(wire::Hello { region, zone, machine, .. }: wire::Hello) -> Vec<wire::ResourceKey> {
+/// A host's region, zone and virtual machine.
+fn parent_resources(wire::Hello { region, zone, machine, .. }: wire::Hello) -> Vec<wire::ResourceKey> {
     let places = [(Kind::Region, region), (Kind::Az, zone)].into_iter().filter(|(_, key)| !key.is_empty());
     let places = places.map(|(kind, key)| wire::ResourceKey { kind: kind as u32, key });
     places.chain(machine.and_then(|machine| machine.key)).collect()
 }
 
 fn summary(agent_id: u32, agent: &Agent, now: Instant) -> AgentSummary {
-    let Agent { host_id: _, hello, facts, heartbeat, heard, connections, presence: _, revision: _ } = agent;
+    let Agent { host_id: _, hello, facts, heartbeat, last_seen, connections, presence: _, revision: _ } =
+        agent;
     let hello = wire::Hello::decode(&**hello).unwrap_or_default();
     let failing_sources = heartbeat.failing_sources.clone();
     AgentSummary {
@@ -520,7 +525,7 @@ fn summary(agent_id: u32, agent: &Agent, now: Instant) -> AgentSummary {
         zone: hello.zone,
         labels: hello.labels.into_iter().collect(),
         connections: *connections,
-        silent_for: heard.map(|heard| now.saturating_duration_since(heard)),
+        last_seen_ago: last_seen.map(|last_seen| now.saturating_duration_since(last_seen)),
         config_version: heartbeat.config_version,
         config_pending: heartbeat.config_pending.clone(),
         config_error: heartbeat.config_error.clone(),
@@ -532,25 +537,29 @@ fn summary(agent_id: u32, agent: &Agent, now: Instant) -> AgentSummary {
         memory_bytes: heartbeat.memory_bytes,
         cpu_percent: heartbeat.cpu_percent,
         losses: heartbeat.losses.iter().map(|loss| (loss.reason.clone(), loss.rows)).collect(),
-        losing: heartbeat.losing.clone(),
+        recent_loss: heartbeat.losing.clone(),
         fault: heartbeat.fault.clone(),
-        unread: heartbeat.unread.iter().map(|unread| (wire::unread_name(unread), unread.count)).collect(),
+        unparsed: heartbeat
+            .unread
+            .iter()
+            .map(|unparsed| (wire::describe_unparsed(unparsed), unparsed.count))
+            .collect(),
         processes: facts.running(),
         listeners: facts.listeners().len(),
-        facts_version: facts.version(),
-        facts_refused: facts.refused(),
+        inventory_version: facts.version(),
+        inventory_rejected: facts.rejected(),
     }
 }
 
-/// A Hello whose texts are safe to keep; a host without a name is called by its machine id.
-pub(super) fn checked(mut hello: wire::Hello) -> Result<wire::Hello, Refusal> {
-    if !wire::is_spoken(hello.protocol_version) {
-        return Err(Refusal::Version(hello.protocol_version));
+/// Validates a Hello and bounds its strings. The host name defaults to the machine ID.
+pub(super) fn validate_hello(mut hello: wire::Hello) -> Result<wire::Hello, AgentRejection> {
+    if !wire::is_supported_version(hello.protocol_version) {
+        return Err(AgentRejection::Version(hello.protocol_version));
     }
     if hello.machine_id.is_empty() || hello.machine_id.len() > TEXT_BYTES_MAX {
-        return Err(Refusal::MachineId);
+        return Err(AgentRejection::MachineId);
     }
-    // It was looked at already.
+    // Already verified.
     hello.agent_id_proof = Vec::new();
     let wire::Hello {
         agent_version,

@@ -11,12 +11,10 @@ use std::{collections::BTreeMap, sync::Arc};
 use metaflow_schema::enums::Kind;
 use metaflow_wire as wire;
 
-use super::{facts::Facts, view};
-use crate::{
-    dictionary::{self, Dictionary, Entry, NodeId},
-    labeler::{AgentView, HostTags, Presence},
-    resources::Resources,
-};
+use super::{inventory::Inventory, view};
+use crate::labeler::{AgentView, HostTags, Presence};
+use crate::metadata::dictionary::{self, Dictionary, Entry, NodeId};
+use crate::metadata::resources::Resources;
 
 /// A host whose agent is gone is remembered for rows that are on their way.
 const KEPT_SECONDS: u32 = 86_400;
@@ -57,8 +55,8 @@ impl OtherHost {
         let ids = dictionary.ids(&wanted)?;
         for ((host, key), host_id) in hosts.into_iter().zip(&keys).zip(ids) {
             let wire::Host { agent_id, name, since, until, facts, sources, around, .. } = host;
-            resources.note_name(Kind::Host, key, &name);
-            let mut known = Facts::default();
+            resources.cache_name(Kind::Host, key, &name);
+            let mut known = Inventory::default();
             // All facts at once have no gap.
             if known.apply(wire::Facts { full: true, ..facts.unwrap_or_default() }).is_ok() {
                 let host = HostTags { host_id, ..HostTags::default() };
@@ -82,7 +80,7 @@ impl OtherNodes {
         let mut changed = Vec::new();
         for ((agent_id, known_by), view) in &mut self.hosts {
             if *known_by == node.get() && view.presence().is_there() {
-                *view = Arc::new(AgentView::clone(view).there(view.presence().went(seconds)));
+                *view = Arc::new(AgentView::clone(view).with_presence(view.presence().went(seconds)));
                 changed.push(*agent_id);
             }
         }

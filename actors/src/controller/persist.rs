@@ -1,107 +1,113 @@
-//! Agents and their facts on disk, a key for each fact, so that a change writes what changed.
+//! Persists agents and their inventory with one key per item, so that an update writes only what changed.
 //!
-//! Keys begin with the agent's id (big-endian), then a letter: `h` who it is, `a` addresses, `p` and pid,
-//! `e`, pid and start for a process whose pid belongs to another one now, `l` and listener. Values are
-//! messages of the wire, which the next release can read.
+//! Keys start with the agent ID (big-endian), followed by a letter: `h` for the Hello, `a` for addresses, `p`
+//! plus PID, `e` plus PID and start time for a process whose PID was reused, and `l` plus listener. Values
+//! are wire messages, which the next release can read.
 
 use metaflow_wire as wire;
 use prost::Message;
 use tracing::warn;
 
 use super::{
-    agents::{Agents, Greeting},
-    facts::{Address, Edit, Facts, Listener},
+    agents::{Agents, ResolvedHello},
+    inventory::{Address, Edit, Inventory, Listener},
 };
-use crate::disk::{Changes, Disk, Error, Family};
+use crate::local_state::{Changes, ColumnFamily, Disk, Error};
 
-/// The letter of who an agent is.
+/// Key letter of an agent's Hello.
 const HELLO: u8 = b'h';
 
-/// Adds the changes for an agent that said Hello, and for one that was forgotten in its favour.
-pub(super) fn greeted(
+/// Adds the changes that store an agent's Hello and delete the agent evicted for it.
+pub(super) fn put_hello(
     disk: &Disk,
-    greeting: &Greeting,
-    forgotten: Option<u32>,
+    greeting: &ResolvedHello,
+    evicted: Option<u32>,
     changes: &mut Changes,
 ) -> Result<(), Error> {
-    if let Some(forgotten) = forgotten {
-        forget_facts(disk, forgotten, changes)?;
-        changes.delete(Family::Facts, key(forgotten, HELLO, &[]));
+    if let Some(evicted) = evicted {
+        delete_inventory(disk, evicted, changes)?;
+        changes.delete(ColumnFamily::Inventory, key(evicted, HELLO, &[]));
     }
     let value = [&greeting.host_id.to_be_bytes()[..], &greeting.hello.encode_to_vec()].concat();
-    changes.put(Family::Facts, key(greeting.agent_id, HELLO, &[]), value);
+    changes.put(ColumnFamily::Inventory, key(greeting.agent_id, HELLO, &[]), value);
     Ok(())
 }
 
-/// Adds the changes that leave of an agent who it is alone.
-pub(super) fn forget_facts(disk: &Disk, agent_id: u32, changes: &mut Changes) -> Result<(), Error> {
+/// Adds the changes that delete everything about an agent except its Hello.
+pub(super) fn delete_inventory(disk: &Disk, agent_id: u32, changes: &mut Changes) -> Result<(), Error> {
     let prefix = agent_id.to_be_bytes();
-    disk.scan(Family::Facts, &prefix, |key, _| {
+    disk.scan(ColumnFamily::Inventory, &prefix, |key, _| {
         let is_its = key.starts_with(&prefix);
         if is_its && key.get(prefix.len()) != Some(&HELLO) {
-            changes.delete(Family::Facts, key);
+            changes.delete(ColumnFamily::Inventory, key);
         }
         is_its
     })
 }
 
-/// Changes for edits that are in `facts` already.
-pub(super) fn edited(agent_id: u32, facts: &Facts, edits: &[Edit]) -> Changes {
+/// The changes that persist edits already applied to `inventory`.
+pub(super) fn changes_for(agent_id: u32, facts: &Inventory, edits: &[Edit]) -> Changes {
     let mut changes = Changes::default();
     for edit in edits {
         match edit {
             Edit::Process(pid) => {
-                // Added and pushed out again within one message.
+                // Added and evicted within the same message.
                 let Some(process) = facts.process(*pid) else { continue };
-                changes.put(Family::Facts, key(agent_id, b'p', &pid.to_be_bytes()), process);
+                changes.put(ColumnFamily::Inventory, key(agent_id, b'p', &pid.to_be_bytes()), process);
             }
-            Edit::NoProcess(pid) => changes.delete(Family::Facts, key(agent_id, b'p', &pid.to_be_bytes())),
+            Edit::DeleteProcess(pid) => {
+                changes.delete(ColumnFamily::Inventory, key(agent_id, b'p', &pid.to_be_bytes()))
+            }
             Edit::Earlier(pid, started) => {
                 let Some(process) = facts.earlier(*pid, *started) else { continue };
-                changes.put(Family::Facts, earlier_key(agent_id, *pid, *started), process);
+                changes.put(ColumnFamily::Inventory, earlier_key(agent_id, *pid, *started), process);
             }
-            Edit::NoEarlier(pid, started) => {
-                changes.delete(Family::Facts, earlier_key(agent_id, *pid, *started));
+            Edit::DeleteEarlier(pid, started) => {
+                changes.delete(ColumnFamily::Inventory, earlier_key(agent_id, *pid, *started));
             }
-            Edit::Listener(listener) => changes.put(Family::Facts, listener_key(agent_id, listener), []),
-            Edit::NoListener(listener) => changes.delete(Family::Facts, listener_key(agent_id, listener)),
+            Edit::Listener(listener) => {
+                changes.put(ColumnFamily::Inventory, listener_key(agent_id, listener), [])
+            }
+            Edit::DeleteListener(listener) => {
+                changes.delete(ColumnFamily::Inventory, listener_key(agent_id, listener))
+            }
             Edit::Addresses => {
                 let addresses = facts.addresses().iter().map(|address| wire::Address {
                     ip: address.ip.to_vec(),
                     prefix_length: address.prefix_length.into(),
                 });
                 let interface = wire::Interface { addresses: addresses.collect(), ..Default::default() };
-                changes.put(Family::Facts, key(agent_id, b'a', &[]), interface.encode_to_vec());
+                changes.put(ColumnFamily::Inventory, key(agent_id, b'a', &[]), interface.encode_to_vec());
             }
         }
     }
     changes
 }
 
-/// What is being read of one agent.
+/// A partially loaded agent.
 #[derive(Default)]
-struct Draft {
-    greeting: Option<Greeting>,
+struct PartialAgent {
+    greeting: Option<ResolvedHello>,
     processes: Vec<wire::Process>,
     earlier: Vec<wire::Process>,
     listeners: Vec<Listener>,
     addresses: Vec<Address>,
 }
 
-/// Every agent on disk, up to a limit.
+/// Loads up to `agents_max` agents from disk.
 pub(super) fn load(disk: &Disk, agents_max: usize) -> Result<Agents, Error> {
     let mut agents = Agents::default();
-    let mut current: Option<(u32, Draft)> = None;
-    disk.scan(Family::Facts, b"", |key, value| {
+    let mut current: Option<(u32, PartialAgent)> = None;
+    disk.scan(ColumnFamily::Inventory, b"", |key, value| {
         let Some((agent_id, rest)) = key.split_first_chunk() else { return true };
         let agent_id = u32::from_be_bytes(*agent_id);
         if current.as_ref().is_none_or(|(reading, _)| *reading != agent_id) {
-            finish(&mut agents, current.replace((agent_id, Draft::default())));
+            finish(&mut agents, current.replace((agent_id, PartialAgent::default())));
         }
         if let Some((_, draft)) = &mut current
             && draft.read(agent_id, rest, value).is_none()
         {
-            warn!(agent_id, "a fact on disk cannot be read: left out until the agent sends it again");
+            warn!(agent_id, "skipping an unreadable inventory item on disk until the agent resends it");
         }
         agents.len() < agents_max
     })?;
@@ -111,13 +117,15 @@ pub(super) fn load(disk: &Disk, agents_max: usize) -> Result<Agents, Error> {
     Ok(agents)
 }
 
-fn finish(agents: &mut Agents, read: Option<(u32, Draft)>) {
-    if let Some((_, Draft { greeting: Some(greeting), processes, earlier, listeners, addresses })) = read {
-        agents.restore(greeting, Facts::restored(processes, earlier, listeners, addresses));
+fn finish(agents: &mut Agents, read: Option<(u32, PartialAgent)>) {
+    if let Some((_, PartialAgent { greeting: Some(greeting), processes, earlier, listeners, addresses })) =
+        read
+    {
+        agents.restore(greeting, Inventory::restored(processes, earlier, listeners, addresses));
     }
 }
 
-impl Draft {
+impl PartialAgent {
     fn read(&mut self, agent_id: u32, key: &[u8], value: &[u8]) -> Option<()> {
         let (letter, key) = key.split_first()?;
         match *letter {
@@ -125,7 +133,7 @@ impl Draft {
                 let (host_id, hello) = value.split_first_chunk()?;
                 let hello = wire::Hello::decode(hello).ok()?;
                 let host_id = u32::from_be_bytes(*host_id);
-                self.greeting = Some(Greeting { agent_id, host_id, is_stranger: false, hello });
+                self.greeting = Some(ResolvedHello { agent_id, host_id, has_unknown_id: false, hello });
             }
             b'a' => {
                 for wire::Address { ip, prefix_length } in wire::Interface::decode(value).ok()?.addresses {

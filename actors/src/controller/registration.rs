@@ -1,9 +1,10 @@
-//! Registers agents that connect at the same time together, with one question for their new names.
+//! Registers concurrently connecting agents in groups, with one dictionary request per group.
 //!
-//! A name that is new costs a question to its owner and a disk sync, so thousands of agents that lost their
-//! node would wait for minutes if each was taken alone. Whoever comes while others are taken, or soon after
-//! several that came together ([`BETWEEN`]), is in the next group. Naming happens beside the actor, which
-//! answers heartbeats meanwhile. Bound: [`WAITING_MAX`]; who gave up waiting costs nothing any more.
+//! A new tag value costs a request to its owner and an fsync, so thousands of agents that lost their node
+//! would wait minutes if registered one by one. Agents that arrive during a registration, or shortly after
+//! one with several agents ([`GROUP_INTERVAL`]), join the next group. IDs are resolved outside the actor,
+//! which keeps handling heartbeats. The queue is bounded by [`WAITING_MAX`], and agents that gave up waiting
+//! are skipped.
 
 use std::{sync::Arc, time::Duration};
 
@@ -14,51 +15,52 @@ use tokio::{
 };
 
 use super::{
-    Admission, Error, Msg, Refusal,
-    agents::{Greeting, Introduction},
+    Admission, AgentRejection, Error, Msg,
+    agents::{HelloRequest, ResolvedHello},
 };
-use crate::{dictionary::Dictionary, supervisor::Mailbox};
+use crate::metadata::dictionary::Dictionary;
+use crate::runtime::supervisor::Mailbox;
 
-/// Agents that are taken at one time: a question to an owner and a moment of the actor's. With ten times as
-/// many, a node that is busy would take longer than they wait, and all of it would be in vain.
+/// Maximum agents per group, which costs one request to an owner and a moment of the actor's time. With ten
+/// times as many, a busy node would exceed the agents' timeout and waste the work.
 const GROUP_MAX: usize = 128;
-/// Agents that wait; as many again wait in the channel, and more at their sockets.
+/// Maximum waiting agents. The channel holds as many again, and the rest wait at their sockets.
 const WAITING_MAX: usize = 4_096;
 
-/// Groups begin so far apart: at fifty agents a second, a node asks others a fifth as often as if it asked
-/// for each.
-const BETWEEN: Duration = Duration::from_millis(100);
+/// Minimum interval between groups. At fifty agents per second, this cuts requests to other nodes by a factor
+/// of five.
+const GROUP_INTERVAL: Duration = Duration::from_millis(100);
 
-type Answer = Result<Admission, Error>;
+type RegistrationResult = Result<Admission, Error>;
 
-struct Call {
-    introduction: Introduction,
-    reply: oneshot::Sender<Answer>,
+struct PendingHello {
+    introduction: HelloRequest,
+    reply: oneshot::Sender<RegistrationResult>,
 }
 
-/// Takes agents; clones are the same one.
+/// Handle for registering agents. Clones share one queue.
 #[derive(Clone)]
-pub(super) struct Greeter {
-    calls: mpsc::Sender<Call>,
+pub(super) struct Registrar {
+    calls: mpsc::Sender<PendingHello>,
 }
 
-impl Greeter {
-    /// Ends when the last clone is gone.
+impl Registrar {
+    /// Starts the task, which exits when the last clone is dropped.
     pub(super) fn start(dictionary: Dictionary, controller: Mailbox<Msg>) -> Self {
         let (calls, queue) = mpsc::channel(WAITING_MAX);
         tokio::spawn(run(queue, dictionary, controller));
         Self { calls }
     }
 
-    pub(super) async fn hello(&self, introduction: Introduction) -> Answer {
+    pub(super) async fn hello(&self, introduction: HelloRequest) -> RegistrationResult {
         let (reply, answer) = oneshot::channel();
-        self.calls.send(Call { introduction, reply }).await.map_err(|_| Error::Stopped)?;
+        self.calls.send(PendingHello { introduction, reply }).await.map_err(|_| Error::Stopped)?;
         answer.await.unwrap_or(Err(Error::Stopped))
     }
 }
 
-async fn run(mut queue: mpsc::Receiver<Call>, dictionary: Dictionary, controller: Mailbox<Msg>) {
-    let mut waiting: Vec<Call> = Vec::new();
+async fn run(mut queue: mpsc::Receiver<PendingHello>, dictionary: Dictionary, controller: Mailbox<Msg>) {
+    let mut waiting: Vec<PendingHello> = Vec::new();
     loop {
         if waiting.is_empty() && queue.recv_many(&mut waiting, WAITING_MAX).await == 0 {
             return;
@@ -68,30 +70,29 @@ async fn run(mut queue: mpsc::Receiver<Call>, dictionary: Dictionary, controller
         {
             waiting.push(call);
         }
-        // Agents that waited too long are somewhere else by now.
+        // Agents that timed out have moved on to another node.
         waiting.retain(|call| !call.reply.is_closed());
-        // Who came last is the most likely to be there still when it is named.
+        // Serve the newest first: they are the most likely to still be waiting when the IDs are resolved.
         let calls = waiting.split_off(waiting.len().saturating_sub(GROUP_MAX));
-        // After one that came alone there is nobody to wait for: the next comes when this one is served, as
-        // likely as not.
-        let next = Instant::now() + if calls.len() > 1 { BETWEEN } else { Duration::ZERO };
+        // Do not delay after a lone agent: the next one may well be waiting for this one to finish.
+        let next = Instant::now() + if calls.len() > 1 { GROUP_INTERVAL } else { Duration::ZERO };
         let (introductions, replies): (Vec<_>, Vec<_>) =
             calls.into_iter().map(|call| (call.introduction, call.reply)).unzip();
-        match take(introductions, &dictionary, &controller).await {
+        match register_group(introductions, &dictionary, &controller).await {
             Ok(answers) => {
                 for (reply, answer) in replies.into_iter().zip(answers) {
-                    // An agent that gave up meanwhile would count as connected for ever.
+                    // An agent that gave up in the meantime would otherwise count as connected forever.
                     if let Err(Ok(Admission { welcome, connection })) =
                         reply.send(answer.map_err(Error::from))
                     {
-                        controller.send(Msg::Went(welcome.agent_id, connection));
+                        controller.send(Msg::Disconnected(welcome.agent_id, connection));
                     }
                 }
             }
             Err(error) => {
                 let error = Arc::new(error);
                 for reply in replies {
-                    reply.send(Err(Error::Together(Arc::clone(&error)))).ok();
+                    reply.send(Err(Error::GroupFailed(Arc::clone(&error)))).ok();
                 }
             }
         }
@@ -99,13 +100,13 @@ async fn run(mut queue: mpsc::Receiver<Call>, dictionary: Dictionary, controller
     }
 }
 
-async fn take(
-    introductions: Vec<Introduction>,
+async fn register_group(
+    introductions: Vec<HelloRequest>,
     dictionary: &Dictionary,
     controller: &Mailbox<Msg>,
-) -> Result<Vec<Result<Admission, Refusal>>, Error> {
+) -> Result<Vec<Result<Admission, AgentRejection>>, Error> {
     let dictionary = dictionary.clone();
-    let greetings = spawn_blocking(move || Greeting::find_all(&dictionary, introductions));
+    let greetings = spawn_blocking(move || ResolvedHello::resolve_all(&dictionary, introductions));
     let greetings = greetings.await.map_err(|_| Error::Stopped)??;
-    controller.ask(|reply| Msg::Hello(greetings, reply)).await.unwrap_or(Err(Error::Stopped))
+    controller.call(|reply| Msg::Hello(greetings, reply)).await.unwrap_or(Err(Error::Stopped))
 }

@@ -1,21 +1,19 @@
-//! Facts under gaps and limits; agents and names over restarts.
+//! Tests of inventory version gaps and limits, and of agents and tags across restarts.
 
 mod claims;
+mod discovery;
 mod resources;
 mod reused_pids;
-mod sources;
 
 use std::collections::HashMap;
 
 use metaflow_schema::{enums::Kind, tables::APPLICATION_MAP_1S};
 use prost::Message as _;
 
-use super::{facts::*, *};
-use crate::{
-    dictionary::NodeId,
-    labeler::{Input, Names, Presence},
-    rows::BatchId,
-};
+use super::{inventory::*, *};
+use crate::labeler::{IdResolver, Input, Presence};
+use crate::metadata::dictionary::NodeId;
+use crate::runtime::rows::BatchId;
 
 fn process(pid: u32, name: &str) -> wire::Process {
     wire::Process { pid, name: name.to_owned(), unit: name.to_owned(), ..Default::default() }
@@ -34,62 +32,62 @@ fn full(version: u64, processes: Vec<wire::Process>) -> wire::Facts {
     wire::Facts { version, full: true, processes, ..Default::default() }
 }
 
-fn names(facts: &Facts) -> Vec<String> {
+fn names(facts: &Inventory) -> Vec<String> {
     let mut names: Vec<_> = facts.processes().map(|process| process.name).collect();
     names.sort_unstable();
     names
 }
 
 #[test]
-fn changes_apply_in_sequence_and_a_gap_asks_for_all() {
-    let mut facts = Facts::default();
+fn deltas_apply_in_order_and_a_gap_requires_full_inventory() {
+    let mut facts = Inventory::default();
     let delta = |version, processes| wire::Facts { version, processes, ..Default::default() };
-    assert_eq!(facts.apply(delta(1, vec![process(1, "early")])), Err(Gap));
+    assert_eq!(facts.apply(delta(1, vec![process(1, "early")])), Err(VersionGap));
     facts.apply(full(5, vec![process(1, "init"), process(2, "nginx")])).unwrap();
     assert_eq!(facts.apply(delta(6, vec![process(3, "redis")])), Ok(vec![Edit::Process(3)]));
     assert_eq!(names(&facts), ["init", "nginx", "redis"]);
-    assert_eq!(facts.apply(delta(8, vec![])), Err(Gap));
-    // Once a version is missed, later ones do not help either.
-    assert_eq!(facts.apply(delta(7, vec![])), Err(Gap));
-    // All facts again: only what differs is an edit; who is missing ended.
+    assert_eq!(facts.apply(delta(8, vec![])), Err(VersionGap));
+    // After a version gap, later deltas are rejected too.
+    assert_eq!(facts.apply(delta(7, vec![])), Err(VersionGap));
+    // A second full inventory: only differences become edits, and missing processes have exited.
     let edits = facts.apply(full(9, vec![process(1, "init"), process(2, "apache")])).unwrap();
     assert_eq!((edits, facts.running(), facts.version()), (vec![Edit::Process(2)], 2, 9));
 }
 
 #[test]
-fn ended_processes_keep_their_names_until_others_push_them_out() {
-    let mut facts = Facts::default();
+fn exited_processes_are_kept_until_evicted() {
+    let mut facts = Inventory::default();
     facts.apply(full(1, (1..=10).map(|pid| process(pid, "worker")).collect())).unwrap();
     let gone = |version, gone_pids| wire::Facts { version, gone_pids, ..Default::default() };
     assert_eq!(facts.apply(gone(2, vec![3, 3, 99])), Ok(vec![]));
     assert_eq!((facts.running(), facts.process(3).is_some()), (9, true));
-    // The pid comes back as another process, which does not age.
+    // The PID is reused by a running process, which is not evicted.
     let back = wire::Facts { version: 3, processes: vec![process(3, "new")], ..Default::default() };
     assert_eq!(facts.apply(back), Ok(vec![Edit::Process(3)]));
     assert_eq!((facts.running(), names(&facts)[0].as_str()), (10, "new"));
 
     facts.apply(gone(4, vec![5])).unwrap();
-    let many = 1_000..1_000 + u32::try_from(GONE_MAX).unwrap();
+    let many = 1_000..1_000 + u32::try_from(EXITED_MAX).unwrap();
     let started = many.clone().map(|pid| process(pid, "short")).collect();
     facts.apply(wire::Facts { version: 5, processes: started, ..Default::default() }).unwrap();
     let edits = facts.apply(gone(6, many.collect())).unwrap();
-    assert_eq!(edits, [Edit::NoProcess(5)]);
+    assert_eq!(edits, [Edit::DeleteProcess(5)]);
     assert_eq!((facts.process(5), facts.running()), (None, 9));
 
     let mut ended = |agents| {
         let mut edits = Vec::new();
-        facts.share_ended(agents, &mut edits);
+        facts.trim_exited_to_share(agents, &mut edits);
         edits.len()
     };
     assert_eq!(ended(10), 0);
-    assert_eq!(ended(1_000), GONE_MAX - 262, "a node with many agents remembers less of each");
+    assert_eq!(ended(1_000), EXITED_MAX - 262, "a node with many agents remembers less of each");
     assert_eq!(ended(100_000), 262 - 64);
     assert_eq!((facts.running(), facts.processes().count()), (9, 9 + 64));
 }
 
 #[test]
-fn what_exceeds_a_limit_or_makes_no_sense_is_left_out_and_counted() {
-    let mut facts = Facts::default();
+fn invalid_or_excess_items_are_dropped_and_counted() {
+    let mut facts = Inventory::default();
     let over = u32::try_from(PROCESSES_MAX).unwrap() + 5;
     let sockets = u32::try_from(LISTENERS_MAX).unwrap() + 3;
     let mut message = full(1, (0..over + 1).map(|pid| process(pid, "p")).collect());
@@ -100,8 +98,9 @@ fn what_exceeds_a_limit_or_makes_no_sense_is_left_out_and_counted() {
     facts.apply(message).unwrap();
     assert_eq!((facts.running(), facts.listeners().len()), (PROCESSES_MAX, LISTENERS_MAX));
     assert_eq!(facts.addresses().len(), ADDRESSES_MAX);
-    // Pid 0 and five more processes, three listeners and one without a port, two addresses.
-    assert_eq!(facts.refused(), 6 + 4 + 2);
+    // PID 0 and five excess processes, three excess listeners and one with an invalid port, two excess
+    // addresses.
+    assert_eq!(facts.rejected(), 6 + 4 + 2);
     assert_eq!(wire::Process::decode(facts.process(1).unwrap()).unwrap().name.len(), 256);
 }
 
@@ -124,7 +123,7 @@ fn hello(machine: &str) -> wire::Hello {
     }
 }
 
-/// A tag of the server 10.0.0.1:80 as the snapshot has it.
+/// A tag of the server 10.0.0.1:80 according to the snapshot.
 fn tag_of_server(snapshot: &Snapshot, names: &Dictionary, agent_id: u32, tag: &str) -> u32 {
     let columns = wire::Columns {
         addresses: vec![vec![10, 0, 0, 1]],
@@ -137,7 +136,7 @@ fn tag_of_server(snapshot: &Snapshot, names: &Dictionary, agent_id: u32, tag: &s
     u32::try_from(rows.column(tag).unwrap().number(0)).unwrap()
 }
 
-/// The name of its service.
+/// The service name of the server 10.0.0.1:80.
 fn service(snapshot: &Snapshot, names: &Dictionary, agent_id: u32) -> Option<String> {
     let tag = |name| tag_of_server(snapshot, names, agent_id, name);
     let kind = Kind::from_number(u8::try_from(tag("auto_service_type_1")).unwrap()).unwrap();
@@ -145,7 +144,7 @@ fn service(snapshot: &Snapshot, names: &Dictionary, agent_id: u32) -> Option<Str
 }
 
 #[tokio::test]
-async fn an_agent_keeps_the_id_of_another_node_and_none_gets_that_of_another_agent() {
+async fn agent_keeps_proven_id_and_cannot_take_another_agents() {
     let folder = tempfile::tempdir().unwrap();
     let disk = Disk::open(folder.path()).unwrap();
     let names = dictionary(&disk);
@@ -153,7 +152,7 @@ async fn an_agent_keeps_the_id_of_another_node_and_none_gets_that_of_another_age
     let elsewhere = 9 << 22 | 3;
     let greet = async |machine: &str, agent_id: u32, is_proven: bool| {
         let hello = wire::Hello { agent_id, ..hello(machine) };
-        controller.hello(Introduction { hello, is_proven }).await.unwrap().welcome
+        controller.hello(HelloRequest { hello, is_proven }).await.unwrap().welcome
     };
     let come = async |machine: &str, agent_id: u32| greet(machine, agent_id, true).await.agent_id;
     assert_eq!(come("a", elsewhere).await, elsewhere);
@@ -162,10 +161,10 @@ async fn an_agent_keeps_the_id_of_another_node_and_none_gets_that_of_another_age
     assert_eq!(come("b", elsewhere).await, own, "this id is that of another machine");
     assert_eq!(come("b", 17).await, own, "no node gives such an id");
     assert_eq!(come("c", own + 1_000_000).await, own + 1, "this node never gave it, and its counter stays");
-    // Its canonical id is the smaller one of this node; its batches have the other one.
+    // Its canonical ID is the smaller one from this node, but its batches carry the alias.
     let alias = 9 << 22 | 8;
     let refused = greet("b", alias, false).await;
-    assert_eq!((refused.agent_id, refused.agent_id_unknown), (own, true), "anybody could say so");
+    assert_eq!((refused.agent_id, refused.agent_id_unknown), (own, true), "the ID is unproven");
     assert_eq!(names.resolve(Kind::Agent, alias).unwrap(), None);
     assert_eq!(come("b", alias).await, alias);
     let known = greet("b", alias, false).await;
@@ -198,14 +197,14 @@ fn web_facts() -> wire::Facts {
 }
 
 #[tokio::test]
-async fn facts_become_names_and_survive_a_restart() {
+async fn inventory_becomes_tags_and_survives_restart() {
     let folder = tempfile::tempdir().unwrap();
     let disk = Disk::open(folder.path()).unwrap();
     let names = dictionary(&disk);
     let controller = start(Config::default(), disk.clone(), names.clone()).await;
     let agent_id = controller.hello(hello("m1")).await.unwrap().welcome.agent_id;
     assert_eq!(names.lookup(Kind::Agent, "m1"), Some(agent_id));
-    assert_eq!(controller.facts(agent_id, web_facts()).await.unwrap(), FactsReply::Kept);
+    assert_eq!(controller.facts(agent_id, web_facts()).await.unwrap(), InventoryReply::Accepted);
     let snapshot = controller.snapshot();
     until("the service", || service(&snapshot.load(), &names, agent_id).as_deref() == Some("nginx")).await;
 
@@ -215,7 +214,7 @@ async fn facts_become_names_and_survive_a_restart() {
         interfaces: vec![interface([10, 0, 0, 1])],
         ..Default::default()
     };
-    assert_eq!(controller.facts(agent_id, stop).await.unwrap(), FactsReply::Kept);
+    assert_eq!(controller.facts(agent_id, stop).await.unwrap(), InventoryReply::Accepted);
     until("the host", || service(&snapshot.load(), &names, agent_id).as_deref() == Some("m1")).await;
     let again = wire::Facts {
         version: 3,
@@ -230,29 +229,29 @@ async fn facts_become_names_and_survive_a_restart() {
     let snapshot = controller.snapshot();
     assert_eq!(service(&snapshot.load(), &names, agent_id).as_deref(), Some("nginx"));
     let listed = controller.agents().await.unwrap();
-    assert_eq!((listed.len(), listed[0].processes, listed[0].silent_for), (1, 1, None));
-    // The same machine is the same agent; after a new Hello, changes need all facts first.
+    assert_eq!((listed.len(), listed[0].processes, listed[0].last_seen_ago), (1, 1, None));
+    // The same machine gets the same agent ID. After a new Hello, deltas require a full inventory first.
     assert_eq!(controller.hello(hello("m1")).await.unwrap().welcome.agent_id, agent_id);
     let delta = wire::Facts { version: 4, ..Default::default() };
-    assert_eq!(controller.facts(agent_id, delta).await.unwrap(), FactsReply::Resend);
-    assert_eq!(controller.facts(424_242, web_facts()).await.unwrap(), FactsReply::Resend);
+    assert_eq!(controller.facts(agent_id, delta).await.unwrap(), InventoryReply::Resend);
+    assert_eq!(controller.facts(424_242, web_facts()).await.unwrap(), InventoryReply::Resend);
 }
 
 #[tokio::test]
-async fn an_agent_that_came_from_another_node_was_there_all_the_while() {
+async fn presence_carries_over_from_another_node() {
     let folder = tempfile::tempdir().unwrap();
     let disk = Disk::open(folder.path()).unwrap();
     let names = dictionary(&disk);
     let controller = start(Config { clock: || 5_000, ..Config::default() }, disk, names).await;
     let known = |agent_id, since, until| wire::Host { agent_id, since, until, ..Default::default() };
     let other = 9 << 22;
-    // The other node has not noticed yet that the second one went; the third one went long ago.
+    // The other node has not yet noticed that the second agent left; the third left long ago.
     let told =
         vec![known(other | 1, 1_000, 4_995), known(other | 2, 2_000, 0), known(other | 3, 3_000, 4_000)];
-    controller.learn_hosts(NodeId::new(9).unwrap(), Some(told)).await.unwrap();
+    controller.merge_hosts(NodeId::new(9).unwrap(), Some(told)).await.unwrap();
     for (agent, since) in [(1, 1_000), (2, 2_000), (3, 5_000), (4, 5_000)] {
         let hello = wire::Hello { agent_id: other | agent, ..hello(&agent.to_string()) };
-        controller.hello(Introduction { hello, is_proven: true }).await.unwrap();
+        controller.hello(HelloRequest { hello, is_proven: true }).await.unwrap();
         controller.facts(other | agent, web_facts()).await.unwrap();
         let told = controller.hosts(0).await.unwrap().hosts;
         let host = told.iter().find(|host| host.agent_id == other | agent).unwrap();
@@ -261,7 +260,7 @@ async fn an_agent_that_came_from_another_node_was_there_all_the_while() {
 }
 
 #[tokio::test]
-async fn a_host_of_another_node_keeps_the_id_that_it_has_there() {
+async fn remote_host_keeps_its_id() {
     let folder = tempfile::tempdir().unwrap();
     let disk = Disk::open(folder.path()).unwrap();
     let names = dictionary(&disk);
@@ -273,15 +272,15 @@ async fn a_host_of_another_node_keeps_the_id_that_it_has_there() {
         host_id,
         ..Default::default()
     };
-    // A node of the previous release tells no id.
+    // A node running the previous release sends no ID.
     let told = vec![host("told", host_id), host("not told", 0)];
-    controller.learn_hosts(NodeId::new(9).unwrap(), Some(told)).await.unwrap();
+    controller.merge_hosts(NodeId::new(9).unwrap(), Some(told)).await.unwrap();
     assert_eq!(names.lookup(Kind::Host, "told"), Some(host_id));
     assert_eq!(NodeId::of(names.lookup(Kind::Host, "not told").unwrap()), NodeId::new(1));
 }
 
 #[tokio::test]
-async fn a_controller_that_fails_among_agents_that_come_forgets_nothing_that_it_answered() {
+async fn acknowledged_registrations_survive_controller_failure() {
     let folder = tempfile::tempdir().unwrap();
     let disk = Disk::open(folder.path()).unwrap();
     let names = dictionary(&disk);
@@ -291,7 +290,7 @@ async fn a_controller_that_fails_among_agents_that_come_forgets_nothing_that_it_
     let coming = futures::future::join_all((0..50).map(|number| {
         let (controller, machine) = (controller.clone(), format!("other-{number}"));
         async move {
-            // As agents do: whoever gets no answer comes again.
+            // Retry on failure, as agents do.
             while controller.hello(hello(&machine)).await.is_err() {
                 tokio::task::yield_now().await;
             }
@@ -299,7 +298,7 @@ async fn a_controller_that_fails_among_agents_that_come_forgets_nothing_that_it_
     }));
     let breaking = async {
         for _ in 0..3 {
-            controller.mailbox().break_actor();
+            controller.mailbox().kill_actor();
             while controller.agents().await.is_err() {
                 tokio::task::yield_now().await;
             }
@@ -312,7 +311,7 @@ async fn a_controller_that_fails_among_agents_that_come_forgets_nothing_that_it_
 }
 
 #[tokio::test]
-async fn an_agent_shows_its_state_within_bounds() {
+async fn agent_status_is_reported_within_limits() {
     let folder = tempfile::tempdir().unwrap();
     let disk = Disk::open(folder.path()).unwrap();
     let names = dictionary(&disk);
@@ -345,26 +344,26 @@ async fn an_agent_shows_its_state_within_bounds() {
     let agent = controller.agents().await.unwrap().remove(0);
     assert_eq!((agent.host.as_str(), agent.spool_bytes, agent.config_version), ("host-m1", 9, 7));
     assert_eq!(agent.losses, [("spool full".to_owned(), 3)]);
-    assert_eq!(agent.unread, [("HTTP: ".to_owned(), 4)], "told now and then");
+    assert_eq!(agent.unparsed, [("HTTP: ".to_owned(), 4)], "only sent occasionally");
     let cut = format!("{}\u{2026}", "\u{e9}".repeat(126));
     assert_eq!((agent.last_error, agent.connections), (cut, 1), "the last error stays");
-    assert!(agent.silent_for.is_some() && agent.failing_sources.len() == 64, "told when they change");
+    assert!(agent.last_seen_ago.is_some() && agent.failing_sources.len() == 64, "only sent on change");
     let works = wire::Heartbeat { failing_sources: Some(wire::FailingSources::default()), ..beat(7) };
     controller.heartbeat(agent_id, works).await.unwrap();
     assert!(controller.agents().await.unwrap()[0].failing_sources.is_empty());
 
     let refused = |result: Result<Admission, Error>| match result {
-        Err(Error::Refused(refusal)) => refusal,
+        Err(Error::Rejected(refusal)) => refusal,
         other => panic!("{other:?}"),
     };
-    assert_eq!(refused(controller.hello(hello("m2")).await), Refusal::Full(1));
-    assert_eq!(refused(controller.hello(hello("")).await), Refusal::MachineId);
+    assert_eq!(refused(controller.hello(hello("m2")).await), AgentRejection::Full(1));
+    assert_eq!(refused(controller.hello(hello("")).await), AgentRejection::MachineId);
     let old = wire::Hello { protocol_version: 99, ..hello("m1") };
-    assert_eq!(refused(controller.hello(old).await), Refusal::Version(99));
+    assert_eq!(refused(controller.hello(old).await), AgentRejection::Version(99));
 }
 
 #[tokio::test]
-async fn a_full_controller_forgets_who_was_not_heard_since_its_start() {
+async fn full_controller_evicts_agents_not_seen_since_startup() {
     let folder = tempfile::tempdir().unwrap();
     let disk = Disk::open(folder.path()).unwrap();
     let names = dictionary(&disk);
@@ -384,7 +383,7 @@ async fn a_full_controller_forgets_who_was_not_heard_since_its_start() {
 }
 
 #[tokio::test]
-async fn what_silent_agents_said_is_forgotten_and_not_that_they_were_there() {
+async fn inactive_agents_lose_inventory_but_stay_listed() {
     let folder = tempfile::tempdir().unwrap();
     let disk = Disk::open(folder.path()).unwrap();
     let names = dictionary(&disk);
@@ -392,20 +391,20 @@ async fn what_silent_agents_said_is_forgotten_and_not_that_they_were_there() {
     let open = || {
         let known = Shared {
             dictionary: names.clone(),
-            snapshot: Published::default(),
+            snapshot: SharedSnapshot::default(),
             resources: Resources::default(),
-            by_hand: SaidByHand::default(),
-            asked: watch::Sender::default(),
+            overrides: SharedOverrides::default(),
+            assignments: watch::Sender::default(),
         };
         Core::open(config.clone(), disk.clone(), known).map(|core| (core, Instant::now()))
     };
     let (mut core, now) = open().unwrap();
-    let greetings = Greeting::find_all(&names, vec![hello("m1").into(), hello("m2").into()]).unwrap();
+    let greetings = ResolvedHello::resolve_all(&names, vec![hello("m1").into(), hello("m2").into()]).unwrap();
     let agents = [0, 1].map(|at: usize| greetings[at].as_ref().unwrap().agent_id);
     core.hello(greetings, now).unwrap();
     for (agent_id, ip) in agents.iter().zip([1, 2]) {
         let facts = wire::Facts { interfaces: vec![interface([10, 0, 0, ip])], ..web_facts() };
-        assert_eq!(core.facts(*agent_id, facts, now).unwrap(), FactsReply::Kept);
+        assert_eq!(core.facts(*agent_id, facts, now).unwrap(), InventoryReply::Accepted);
     }
     let service = |core: &mut Core| {
         core.publish().unwrap();
@@ -414,29 +413,31 @@ async fn what_silent_agents_said_is_forgotten_and_not_that_they_were_there() {
     assert_eq!(service(&mut core).as_deref(), Some("nginx"));
     let processes =
         |core: &Core| core.agents.list(0, now).iter().map(|agent| agent.processes).collect::<Vec<_>>();
-    let then = now + config.forget_facts_after;
+    let then = now + config.inventory_ttl;
     core.agents.heartbeat(agents[1], wire::Heartbeat::default(), then);
-    core.forget_silent(now).unwrap();
+    core.expire_inventory(now).unwrap();
     assert_eq!(processes(&core), [1, 1]);
-    core.forget_silent(then).unwrap();
+    core.expire_inventory(then).unwrap();
     assert_eq!(processes(&core), [0, 1]);
     assert_ne!(service(&mut core).as_deref(), Some("nginx"));
     let (mut core, now) = open().unwrap();
-    assert_eq!(processes(&core), [0, 1], "the disk has no more");
-    core.forget_silent(now).unwrap();
-    assert_eq!(processes(&core), [0, 1], "it may have been heard right before the start");
+    assert_eq!(processes(&core), [0, 1], "also deleted from disk");
+    core.expire_inventory(now).unwrap();
+    assert_eq!(processes(&core), [0, 1], "it may have been seen just before startup");
     drop(core);
 
-    let config = Config { forget_facts_after: Duration::from_millis(60), ..Config::default() };
+    let config = Config { inventory_ttl: Duration::from_millis(60), ..Config::default() };
     let controller = start(config, disk, names).await;
     let waiting =
         async { while controller.agents().await.unwrap().iter().any(|agent| agent.processes > 0) {} };
-    tokio::time::timeout(Duration::from_secs(20), waiting).await.expect("nobody looks who is silent");
+    tokio::time::timeout(Duration::from_secs(20), waiting)
+        .await
+        .expect("inventory of inactive agents should expire");
     assert_eq!(controller.agents().await.unwrap().len(), 2);
 }
 
 #[tokio::test]
-async fn very_many_agents_are_listed_in_parts_each_once() {
+async fn paging_lists_each_agent_once() {
     let folder = tempfile::tempdir().unwrap();
     let disk = Disk::open(folder.path()).unwrap();
     let names = dictionary(&disk);
@@ -455,11 +456,11 @@ async fn very_many_agents_are_listed_in_parts_each_once() {
     assert_eq!(listed, machines);
 }
 
-/// Names are asked for in one question, so that new ones cost one sync.
+/// All values are looked up in one request, so that new ones cost a single fsync.
 #[test]
-fn a_view_asks_the_dictionary_once() {
+fn building_a_view_queries_the_dictionary_once() {
     struct Counting(std::cell::Cell<usize>);
-    impl Names for Counting {
+    impl IdResolver for Counting {
         type Error = std::convert::Infallible;
         fn ids(&self, wanted: &[(Kind, &str)]) -> Result<Vec<u32>, Self::Error> {
             self.0.set(self.0.get() + 1);
@@ -470,7 +471,7 @@ fn a_view_asks_the_dictionary_once() {
             true
         }
     }
-    let mut facts = Facts::default();
+    let mut facts = Inventory::default();
     facts.apply(web_facts()).unwrap();
     let names = Counting(0.into());
     view::build(&facts, crate::labeler::HostTags::default(), vec![], Presence::default(), &names).unwrap();

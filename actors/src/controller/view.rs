@@ -1,4 +1,4 @@
-//! Facts become a view for the labeler: texts are replaced by ids, all in one question to the dictionary.
+//! Builds the labeler's view from an inventory, replacing strings with IDs in a single dictionary request.
 
 use std::{
     net::{IpAddr, Ipv6Addr},
@@ -9,26 +9,26 @@ use metaflow_schema::{address::ip_cell, enums::Kind};
 use metaflow_wire as wire;
 
 use super::{
-    descriptions,
-    facts::{Address, Facts, Listener},
-    sources::read_key,
+    discovery::parse_key,
+    inventory::{Address, Inventory, Listener},
+    metadata,
 };
 use crate::labeler::{
-    AgentView, HostTags, Listening, Names, PodOf, Presence, ProcessTags, Subnet, service_of_unit,
+    AgentView, HostTags, IdResolver, ListenSocket, PodRef, Presence, ProcessTags, Subnet, service_of_unit,
 };
 
-/// `around` is the region, the zone and the like of the host.
-pub(super) fn build<N: Names>(
-    facts: &Facts,
+/// Builds an agent's view. `around` holds the host's parent resources, such as its region and zone.
+pub(super) fn build<N: IdResolver>(
+    facts: &Inventory,
     mut host: HostTags,
     around: Vec<wire::ResourceKey>,
     presence: Presence,
     names: &N,
 ) -> Result<AgentView, N::Error> {
     let subnets: Vec<_> = facts.addresses().iter().filter_map(subnet).collect();
-    let around: Vec<_> = around.into_iter().filter_map(read_key).collect();
+    let around: Vec<_> = around.into_iter().filter_map(parse_key).collect();
     let known: Vec<_> = facts.processes().collect();
-    // Kind by kind: the dictionary takes a lock for each run of one kind.
+    // Group by kind: the dictionary takes a lock for each run of the same kind.
     let processes = || known.iter();
     let wanted: Vec<(Kind, &str)> = processes()
         .map(|process| (Kind::Process, process.name.as_str()))
@@ -58,12 +58,12 @@ pub(super) fn build<N: Names>(
             unit_id: id(1, at),
             container_id: id(2, at),
             pod: (!process.pod_uid.is_empty())
-                .then(|| PodOf { pod_id: id(3, at), uid: Arc::from(process.pod_uid.as_str()) }),
+                .then(|| PodRef { pod_id: id(3, at), uid: Arc::from(process.pod_uid.as_str()) }),
             started: u32::try_from(process.started).unwrap_or(0),
         }),
         facts.listeners().map(|listener| {
             let Listener { ip, port, ip_protocol, pid } = *listener;
-            Listening { ip, port, ip_protocol, pid }
+            ListenSocket { ip, port, ip_protocol, pid }
         }),
         facts.addresses().iter().map(|address| address.ip).collect(),
         subnets
@@ -72,13 +72,13 @@ pub(super) fn build<N: Names>(
             .map(|(at, (subnet, _))| Subnet { subnet_id: id(4, at), ..*subnet })
             .collect(),
     )
-    .there(presence)
-    .known_at(descriptions::address(facts).map(ip_cell))
-    .seeing(facts.seen_servers())
-    .forwarding(facts.forwardings()))
+    .with_presence(presence)
+    .with_display_address(metadata::address(facts).map(ip_cell))
+    .with_seen_servers(facts.seen_servers())
+    .with_dnat_mappings(facts.forwardings()))
 }
 
-/// The network of an address and its name; none for loopback and for addresses that stand alone.
+/// An address's subnet and its name; `None` for loopback and single-host addresses.
 fn subnet(address: &Address) -> Option<(Subnet, String)> {
     let Address { ip, prefix_length, is_v4 } = *address;
     let full = Ipv6Addr::from(ip);

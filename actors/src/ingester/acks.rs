@@ -1,8 +1,8 @@
-//! What became of a stream's batches, kept until the stream says it.
+//! Buffers a stream's acknowledgments until the stream sends them.
 //!
-//! Sequence numbers are kept as runs of neighbours, so that ten thousand batches which are stored at once
-//! take no more room than one. No ack is ever dropped silently: a stream that lets too much pile up is told
-//! so, ends, and its agent sends again what it knows nothing of.
+//! Sequence numbers are stored as runs, so ten thousand consecutive batches take no more space than one. Acks
+//! are never dropped silently: if too many pile up, the stream is notified and closes, and its agent resends
+//! whatever is unacknowledged.
 
 use std::{
     collections::BTreeMap,
@@ -11,72 +11,73 @@ use std::{
     task::{Context, Poll, Waker},
 };
 
-/// Runs of one kind; batches are numbered in their order, so more means that nobody reads.
+/// Maximum runs per ack type. Batches are numbered consecutively, so more means that the stream is not being
+/// read.
 const RUNS_MAX: usize = 16_384;
-/// Rejections with their reasons.
+/// Maximum buffered rejections.
 const REJECTED_MAX: usize = 4_096;
 
-/// What a stream is told about one batch.
+/// The acknowledgment of one batch.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum Ack {
-    /// On this node's disk.
+    /// Durable in this node's WAL.
     Received(u64),
-    /// In the store.
+    /// Stored in ClickHouse.
     Committed(u64),
-    /// Never going to be stored.
+    /// Permanently rejected.
     Rejected { seq: u64, reason: String },
 }
 
-/// What became of batches since it was asked last.
+/// The acks accumulated since the last read.
 #[derive(Debug, Default, PartialEq, Eq)]
 pub struct Acks {
     pub received: Runs,
     pub committed: Runs,
     pub rejected: Vec<(u64, String)>,
-    /// Something could not be said: the stream must end, so that its agent asks again.
+    /// An ack was dropped, so the stream must close to make its agent resend.
     pub incomplete: bool,
 }
 
-/// Where the acks of one stream go; clones are the same stream.
+/// The sending half of a stream's acks. Clones refer to the same stream.
 #[derive(Debug, Clone)]
-pub struct Reply(Arc<Sender>);
+pub struct AckSender(Arc<SenderGuard>);
 
-/// The stream's end of a [`Reply`].
+/// The receiving half of a [`AckSender`], held by the stream.
 #[derive(Debug)]
-pub struct Answers(Arc<Mutex<Line>>);
+pub struct AckReceiver(Arc<Mutex<Channel>>);
 
-/// What all clones of a [`Reply`] share: with it the line ends.
+/// Shared by all clones of a [`AckSender`]. Dropping it closes the channel.
 #[derive(Debug)]
-struct Sender(Arc<Mutex<Line>>);
+struct SenderGuard(Arc<Mutex<Channel>>);
 
-/// Between both ends. Not a channel of the runtime: that takes half a kilobyte, for each of tens of thousands
-/// of agents.
+/// State shared by both halves. A runtime channel would take half a kilobyte for each of tens of thousands of
+/// agents.
 #[derive(Debug, Default)]
-struct Line {
+struct Channel {
     acks: Acks,
-    /// Whoever waits for acks.
+    /// The task waiting for acks.
     reader: Option<Waker>,
-    /// Nobody can send any more.
-    is_over: bool,
-    /// Nobody reads any more.
-    is_left: bool,
+    /// All senders have been dropped.
+    senders_dropped: bool,
+    /// The receiver has been dropped.
+    receiver_dropped: bool,
 }
 
-/// Both ends of a stream's acks.
-pub fn acks() -> (Reply, Answers) {
-    let line = Arc::default();
-    (Reply(Arc::new(Sender(Arc::clone(&line)))), Answers(line))
+/// Creates the ack channel for a stream.
+pub fn acks() -> (AckSender, AckReceiver) {
+    let channel = Arc::default();
+    (AckSender(Arc::new(SenderGuard(Arc::clone(&channel)))), AckReceiver(channel))
 }
 
-impl Reply {
-    /// False when the stream is gone or has no room: the agent is going to ask again.
+impl AckSender {
+    /// Returns false if the stream is gone or its buffer is full; the agent will then resend.
     pub fn send(&self, ack: Ack) -> bool {
-        self.0.change(|line| !line.is_left && line.acks.add(ack))
+        self.0.change(|channel| !channel.receiver_dropped && channel.acks.add(ack))
     }
 
-    /// The agent has to send again what it does not know to be stored.
-    pub(super) fn ask_again(&self) {
-        self.0.change(|line| line.acks.incomplete = true);
+    /// Makes the agent resend all batches that are not known to be committed.
+    pub(super) fn request_resend(&self) {
+        self.0.change(|channel| channel.acks.incomplete = true);
     }
 
     pub(super) fn is_same_stream(&self, other: &Self) -> bool {
@@ -84,12 +85,12 @@ impl Reply {
     }
 }
 
-impl Sender {
-    fn change<T>(&self, change: impl FnOnce(&mut Line) -> T) -> T {
-        let mut line = lock(&self.0);
-        let changed = change(&mut line);
-        let reader = line.reader.take();
-        drop(line);
+impl SenderGuard {
+    fn change<T>(&self, change: impl FnOnce(&mut Channel) -> T) -> T {
+        let mut channel = lock(&self.0);
+        let changed = change(&mut channel);
+        let reader = channel.reader.take();
+        drop(channel);
         if let Some(reader) = reader {
             reader.wake();
         }
@@ -97,47 +98,46 @@ impl Sender {
     }
 }
 
-impl Drop for Sender {
+impl Drop for SenderGuard {
     fn drop(&mut self) {
-        self.change(|line| line.is_over = true);
+        self.change(|channel| channel.senders_dropped = true);
     }
 }
 
-impl Answers {
-    /// Waits for acks; none when no batch can bring one any more. What a cancelled call would have given, the
-    /// next one gives.
+impl AckReceiver {
+    /// Waits for acks; returns `None` once all senders are gone. Cancellation safe.
     pub async fn next(&mut self) -> Option<Acks> {
         poll_fn(|ctx| self.poll_next(ctx)).await
     }
 
     fn poll_next(&self, ctx: &Context<'_>) -> Poll<Option<Acks>> {
-        let mut line = lock(&self.0);
-        if !line.acks.is_empty() {
-            return Poll::Ready(Some(std::mem::take(&mut line.acks)));
+        let mut channel = lock(&self.0);
+        if !channel.acks.is_empty() {
+            return Poll::Ready(Some(std::mem::take(&mut channel.acks)));
         }
-        if line.is_over {
+        if channel.senders_dropped {
             return Poll::Ready(None);
         }
-        line.reader = Some(ctx.waker().clone());
+        channel.reader = Some(ctx.waker().clone());
         Poll::Pending
     }
 
-    /// What there is now.
+    /// Takes the buffered acks without waiting.
     pub fn take(&self) -> Acks {
         std::mem::take(&mut lock(&self.0).acks)
     }
 }
 
-impl Drop for Answers {
+impl Drop for AckReceiver {
     fn drop(&mut self) {
-        let mut line = lock(&self.0);
-        line.is_left = true;
-        line.acks = Acks::default();
+        let mut channel = lock(&self.0);
+        channel.receiver_dropped = true;
+        channel.acks = Acks::default();
     }
 }
 
-fn lock(line: &Mutex<Line>) -> MutexGuard<'_, Line> {
-    line.lock().unwrap_or_else(PoisonError::into_inner)
+fn lock(channel: &Mutex<Channel>) -> MutexGuard<'_, Channel> {
+    channel.lock().unwrap_or_else(PoisonError::into_inner)
 }
 
 impl Acks {
@@ -162,7 +162,7 @@ impl Acks {
     }
 }
 
-/// A set of numbers as runs of neighbours, by their first.
+/// A set of numbers, stored as runs keyed by their first number.
 #[derive(Debug, Default, PartialEq, Eq)]
 pub struct Runs(BTreeMap<u64, u64>);
 
@@ -171,17 +171,17 @@ impl Runs {
         self.0.is_empty()
     }
 
-    /// First and last of each run, in their order.
+    /// The first and last number of each run, in order.
     pub fn iter(&self) -> impl Iterator<Item = (u64, u64)> {
         self.0.iter().map(|(first, last)| (*first, *last))
     }
 
-    /// How many numbers there are.
+    /// The number of elements in the set.
     pub fn count(&self) -> u64 {
         self.iter().map(|(first, last)| (last - first).saturating_add(1)).fold(0, u64::saturating_add)
     }
 
-    /// False when it would be one run too many.
+    /// Returns false if this would exceed the limit on runs.
     fn insert(&mut self, seq: u64) -> bool {
         let before = self.0.range(..=seq).next_back().map(|(first, last)| (*first, *last));
         if before.is_some_and(|(_, last)| seq <= last) {
@@ -214,7 +214,7 @@ mod tests {
     }
 
     #[test]
-    fn neighbours_become_runs_in_any_order_of_arrival() {
+    fn consecutive_numbers_merge_in_any_order() {
         #[track_caller]
         fn check(numbers: &[u64], expected: &[(u64, u64)], count: u64) {
             let runs = runs(numbers.iter().copied());
@@ -229,7 +229,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn a_million_acks_that_nobody_reads_are_all_there_afterwards() {
+    async fn a_million_unread_acks_are_retained() {
         let (reply, mut answers) = acks();
         for seq in 0..1_000_000 {
             assert!(reply.send(Ack::Received(seq)) && reply.send(Ack::Committed(seq)));
@@ -247,13 +247,13 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn what_finds_no_room_is_said() {
+    async fn overflow_is_reported() {
         let (reply, mut answers) = acks();
         for seq in 0..RUNS_MAX as u64 {
             assert!(reply.send(Ack::Committed(2 * seq)));
         }
         assert!(!reply.send(Ack::Committed(2 * RUNS_MAX as u64)));
-        assert!(reply.send(Ack::Committed(1)), "what joins runs needs no room");
+        assert!(reply.send(Ack::Committed(1)), "merging runs needs no capacity");
         drop(reply);
         let acks = answers.next().await.unwrap();
         assert!(acks.incomplete);
@@ -261,11 +261,11 @@ mod tests {
     }
 
     #[test]
-    fn a_stream_that_is_gone_takes_nothing() {
+    fn send_fails_after_receiver_is_dropped() {
         let (reply, answers) = acks();
         let (other, _kept) = acks();
         assert!(reply.is_same_stream(&reply.clone()) && !reply.is_same_stream(&other));
-        reply.ask_again();
+        reply.request_resend();
         assert!(answers.take().incomplete);
         drop(answers);
         assert!(!reply.send(Ack::Received(1)));

@@ -8,7 +8,8 @@ use std::{
     ops::Bound::{Excluded, Unbounded},
 };
 
-use crate::{rows::BatchId, wal::Left};
+use crate::ingester::wal::EntryRef;
+use crate::runtime::rows::BatchId;
 
 #[derive(Debug)]
 pub(super) struct Backlog {
@@ -16,7 +17,7 @@ pub(super) struct Backlog {
     share: usize,
     /// Batches that are only in the WAL, oldest first, each with the memory that it needs. No queue is empty.
     /// The entries are paid for from the intake budget, so this needs no bound of its own.
-    queues: BTreeMap<u32, VecDeque<(Left, usize)>>,
+    queues: BTreeMap<u32, VecDeque<(EntryRef, usize)>>,
     len: usize,
     /// The agent that had the last turn.
     last: u32,
@@ -28,7 +29,7 @@ pub(super) struct Backlog {
 
 impl Backlog {
     /// Starts with batches whose memory is not known until they are read.
-    pub(super) fn new(share: usize, waiting: impl IntoIterator<Item = Left>) -> Self {
+    pub(super) fn new(share: usize, waiting: impl IntoIterator<Item = EntryRef>) -> Self {
         let (queues, forwarded, held) = Default::default();
         let mut backlog = Self { share, queues, len: 0, last: 0, forwarded, held };
         waiting.into_iter().for_each(|left| backlog.push(left, 0));
@@ -45,13 +46,13 @@ impl Backlog {
         !self.queues.contains_key(&agent_id) && self.fits(agent_id, bytes)
     }
 
-    pub(super) fn push(&mut self, left: Left, bytes: usize) {
+    pub(super) fn push(&mut self, left: EntryRef, bytes: usize) {
         self.queues.entry(left.id().agent_id).or_default().push_back((left, bytes));
         self.len += 1;
     }
 
     /// The oldest batch of the next agent that is within its share.
-    pub(super) fn pop(&mut self) -> Option<Left> {
+    pub(super) fn pop(&mut self) -> Option<EntryRef> {
         let later = self.queues.range((Excluded(self.last), Unbounded));
         let (&agent_id, _) = later.chain(self.queues.range(..=self.last)).find(|(agent_id, queue)| {
             queue.front().is_some_and(|(_, bytes)| self.fits(**agent_id, *bytes))

@@ -1,7 +1,6 @@
-//! Batches that this node has taken and that are not stored yet: which, since when, and who is to be told.
+//! Tracks accepted batches that are not yet stored, with their age and the streams to acknowledge.
 //!
-//! Pure decisions, no IO. Whether a batch is in the store already is not known here: the writer asks the
-//! store.
+//! No I/O. This module does not know whether a batch is already in ClickHouse; the writer checks that.
 
 use std::{
     collections::{HashMap, VecDeque},
@@ -10,52 +9,54 @@ use std::{
 
 use tokio::time::Instant;
 
-use super::{PLACE_BYTES, Reply};
-use crate::{memory::Permit, rows::BatchId, wal::Left};
+use super::{AckSender, TRACKING_BYTES};
+use crate::ingester::wal::EntryRef;
+use crate::runtime::memory::Permit;
+use crate::runtime::rows::BatchId;
 
-/// Streams that wait for the same batch: the one that brought it and those that sent it again. The oldest
-/// goes first: its stream is probably broken.
+/// Maximum streams waiting for one batch: the original and those that resent it. The oldest is dropped first,
+/// since it is probably broken.
 const REPLIES_MAX: usize = 4;
 
-/// Refusals that are remembered for whoever asks what became of a batch; older ones are in the agent's log.
-const REFUSALS_MAX: usize = 1_024;
+/// Rejections kept for batch status lookups. Older ones are only in the agent's log output.
+const REJECTIONS_MAX: usize = 1_024;
 
-/// Where a batch is, as this node knows.
+/// A batch's status on this node.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub enum Found {
-    /// Not here: never seen, or stored.
+pub enum BatchStatus {
+    /// Never seen, or already stored.
     Unknown,
-    /// On its way into the log, for this long.
+    /// Being written to the WAL, with its age.
     Logging(Duration),
-    /// In the log for this long, and not yet in the store.
+    /// In the WAL but not yet in ClickHouse, with its age.
     Logged(Duration),
-    /// Refused for good.
-    Refused(String),
+    /// Permanently rejected.
+    Rejected(String),
 }
 
-/// What to do with a batch that came.
+/// What to do with an incoming batch.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum Decision {
-    /// New: log it.
+    /// New: append it to the WAL.
     Accept,
-    /// New, and the log is full.
-    NoRoom,
-    /// It is on its way into the log.
+    /// New, but the WAL is full.
+    WalFull,
+    /// Already being written to the WAL.
     Logging,
-    /// It is in the log.
+    /// Already in the WAL.
     Logged,
 }
 
 #[derive(Debug)]
-struct Taken {
-    entry: Left,
+struct TrackedBatch {
+    entry: EntryRef,
     is_logged: bool,
-    /// It may have been stored before, by this node or another.
-    uncertain: bool,
-    replies: Vec<Reply>,
-    /// When it came, or when the ingester started that found it in its log.
+    /// It may already have been stored, by this node or another.
+    maybe_duplicate: bool,
+    replies: Vec<AckSender>,
+    /// When it arrived, or when the ingester started if it was recovered from the WAL.
     since: Instant,
-    /// Memory for this, as long as it is here.
+    /// The memory permit for this entry.
     place: Permit,
 }
 
@@ -68,20 +69,20 @@ pub(super) struct Usage {
 
 #[derive(Debug, Default)]
 pub(super) struct InFlight {
-    batches: HashMap<BatchId, Taken>,
+    batches: HashMap<BatchId, TrackedBatch>,
     /// By agent, for those that have batches here.
     usage: HashMap<u32, Usage>,
-    /// The latest refusals, the oldest first.
-    refused: VecDeque<(BatchId, String)>,
+    /// Recent rejections, oldest first.
+    rejected: VecDeque<(BatchId, String)>,
 }
 
 impl InFlight {
-    /// Starts with what a previous run left in the log: it may be stored already.
-    pub(super) fn new(left: &[Left], now: Instant) -> Self {
-        let known = |entry: &Left| Taken {
+    /// Starts with the batches that a previous run left in the WAL, which may already be stored.
+    pub(super) fn new(left: &[EntryRef], now: Instant) -> Self {
+        let known = |entry: &EntryRef| TrackedBatch {
             entry: *entry,
             is_logged: true,
-            uncertain: true,
+            maybe_duplicate: true,
             replies: Vec::new(),
             since: now,
             place: Permit::default(),
@@ -95,7 +96,7 @@ impl InFlight {
         self.usage.get(&agent_id).copied().unwrap_or_default()
     }
 
-    fn insert(&mut self, taken: Taken) {
+    fn insert(&mut self, taken: TrackedBatch) {
         let id = taken.entry.id();
         self.remove(id);
         let usage = self.usage.entry(id.agent_id).or_default();
@@ -104,41 +105,41 @@ impl InFlight {
         self.batches.insert(id, taken);
     }
 
-    /// Shares memory out among what is here.
+    /// Splits a permit among the tracked batches.
     pub(super) fn place(&mut self, mut places: Permit) {
         for known in self.batches.values_mut() {
-            known.place = places.split(PLACE_BYTES);
+            known.place = places.split(TRACKING_BYTES);
         }
     }
 
-    /// Where a batch is.
-    pub(super) fn find(&self, id: BatchId, now: Instant) -> Found {
+    /// A batch's status.
+    pub(super) fn find(&self, id: BatchId, now: Instant) -> BatchStatus {
         if let Some(known) = self.batches.get(&id) {
             let age = now.saturating_duration_since(known.since);
-            return if known.is_logged { Found::Logged(age) } else { Found::Logging(age) };
+            return if known.is_logged { BatchStatus::Logged(age) } else { BatchStatus::Logging(age) };
         }
-        let refused = self.refused.iter().rfind(|(refused, _)| *refused == id);
-        refused.map_or(Found::Unknown, |(_, reason)| Found::Refused(reason.clone()))
+        let rejected = self.rejected.iter().rfind(|(rejected, _)| *rejected == id);
+        rejected.map_or(BatchStatus::Unknown, |(_, reason)| BatchStatus::Rejected(reason.clone()))
     }
 
-    /// Age of the oldest batch that waits for the store; none when none waits.
+    /// Age of the oldest unstored batch, if any.
     pub(super) fn oldest(&self, now: Instant) -> Option<Duration> {
         let since = self.batches.values().map(|known| known.since).min()?;
         Some(now.saturating_duration_since(since))
     }
 
-    /// Whether a batch that is here may have been stored before; none when it is not here.
-    pub(super) fn is_uncertain(&self, id: BatchId) -> Option<bool> {
-        self.batches.get(&id).map(|known| known.uncertain)
+    /// Whether a batch may be a duplicate; `None` if it is not tracked.
+    pub(super) fn is_maybe_duplicate(&self, id: BatchId) -> Option<bool> {
+        self.batches.get(&id).map(|known| known.maybe_duplicate)
     }
 
-    /// Everything in the log, in the order of arrival. Where it got to is not known any more, so it may be
-    /// stored.
-    pub(super) fn doubt_all(&mut self) -> VecDeque<Left> {
+    /// Marks all batches in the WAL as possible duplicates, since their progress is unknown, and returns them
+    /// in arrival order.
+    pub(super) fn prepare_replay(&mut self) -> VecDeque<EntryRef> {
         let logged = self.batches.values_mut().filter(|known| known.is_logged);
         let mut all: Vec<_> = logged
             .map(|known| {
-                known.uncertain = true;
+                known.maybe_duplicate = true;
                 known.entry
             })
             .collect();
@@ -146,17 +147,17 @@ impl InFlight {
         all.into()
     }
 
-    /// Remembers that a batch was refused, and why.
-    pub(super) fn refuse(&mut self, id: BatchId, reason: &str) {
-        if self.refused.len() >= REFUSALS_MAX {
-            self.refused.pop_front();
+    /// Records that a batch was rejected, and why.
+    pub(super) fn reject(&mut self, id: BatchId, reason: &str) {
+        if self.rejected.len() >= REJECTIONS_MAX {
+            self.rejected.pop_front();
         }
-        self.refused.push_back((id, reason.to_owned()));
+        self.rejected.push_back((id, reason.to_owned()));
     }
 
-    pub(super) fn offer(&mut self, id: BatchId, reply: &Reply, has_room: bool) -> Decision {
+    pub(super) fn offer(&mut self, id: BatchId, reply: &AckSender, has_capacity: bool) -> Decision {
         let Some(known) = self.batches.get_mut(&id) else {
-            return if has_room { Decision::Accept } else { Decision::NoRoom };
+            return if has_capacity { Decision::Accept } else { Decision::WalFull };
         };
         if !known.replies.iter().any(|other| other.is_same_stream(reply)) {
             if known.replies.len() >= REPLIES_MAX {
@@ -167,22 +168,36 @@ impl InFlight {
         if known.is_logged { Decision::Logged } else { Decision::Logging }
     }
 
-    pub(super) fn accept(&mut self, entry: Left, uncertain: bool, place: Permit, reply: Reply, now: Instant) {
-        let known = Taken { entry, is_logged: false, uncertain, replies: vec![reply], since: now, place };
+    pub(super) fn accept(
+        &mut self,
+        entry: EntryRef,
+        maybe_duplicate: bool,
+        place: Permit,
+        reply: AckSender,
+        now: Instant,
+    ) {
+        let known = TrackedBatch {
+            entry,
+            is_logged: false,
+            maybe_duplicate,
+            replies: vec![reply],
+            since: now,
+            place,
+        };
         self.insert(known);
     }
 
-    /// Who is to be told that the batch is in the log.
-    pub(super) fn logged(&mut self, id: BatchId) -> Vec<Reply> {
+    /// Marks a batch as durable and returns the streams to acknowledge.
+    pub(super) fn logged(&mut self, id: BatchId) -> Vec<AckSender> {
         self.batches.get_mut(&id).map_or_else(Vec::new, |known| {
             known.is_logged = true;
             known.replies.clone()
         })
     }
 
-    /// The batch came to its end: its place in the log, and who is to be told.
-    pub(super) fn remove(&mut self, id: BatchId) -> Option<(Left, Vec<Reply>)> {
-        let Taken { entry, replies, .. } = self.batches.remove(&id)?;
+    /// Removes a finished batch, and returns its WAL position and the streams to acknowledge.
+    pub(super) fn remove(&mut self, id: BatchId) -> Option<(EntryRef, Vec<AckSender>)> {
+        let TrackedBatch { entry, replies, .. } = self.batches.remove(&id)?;
         match self.usage.get_mut(&id.agent_id) {
             Some(usage) if usage.batches > 1 => {
                 usage.batches -= 1;

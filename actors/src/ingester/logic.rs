@@ -1,5 +1,5 @@
-//! The ingester's logic: takes batches, logs them and answers agents. It has no tasks of its own, so that the
-//! simulation can drive it as the actor does.
+//! The ingester's logic: accepts batches, writes them to the WAL and acknowledges them. It spawns no tasks,
+//! so the simulation can drive it just as the actor does.
 
 use std::{
     collections::VecDeque,
@@ -11,59 +11,58 @@ use metaflow_wire as wire;
 use tokio::time::Instant;
 
 use super::{
-    Ack, Config, Found, Metrics, PLACE_BYTES, Reply,
+    Ack, AckSender, BatchStatus, Config, Metrics, TRACKING_BYTES,
     in_flight::{Decision, InFlight, Usage},
     metrics,
 };
-use crate::{
-    disk::{self, Disk},
-    labeler::Malformed,
-    memory::Permit,
-    rows::{Accepted, BatchId, Outcome},
-    wal::{Entry, Group, Left, NotWritten, Wal},
-};
+use crate::ingester::wal::{Entry, EntryRef, Group, Wal, WriteError};
+use crate::labeler::Malformed;
+use crate::local_state::{self, Disk};
+use crate::runtime::memory::Permit;
+use crate::runtime::rows::{Accepted, BatchId, Outcome};
 
-/// Streams that are remembered because the log had no room for their batches; the rest finds out by waiting.
-const DENIED_MAX: usize = 1_024;
+/// Maximum throttled streams to track. Any others retry after their timeout.
+const THROTTLED_MAX: usize = 1_024;
 
 /// An agent may hold this many times the free space of the WAL. Alone it can fill seven eighths, and the rest
 /// stays available to other agents.
 const WAL_SHARE: u64 = 7;
 
-/// The batches of a node, from the socket until they are stored.
+/// Tracks a node's batches from receipt until they are stored.
 pub struct Core {
     in_flight: InFlight,
     /// Streams whose batches the log had no room for, with their agents.
-    denied: Vec<(u32, Reply)>,
+    throttled: Vec<(u32, AckSender)>,
     batches_per_agent_max: usize,
     wal: Wal,
     metrics: Arc<Metrics>,
 }
 
 impl From<Entry> for Accepted {
-    fn from(Entry { key, batch, uncertain, permit }: Entry) -> Self {
-        Self { id: key.id(), batch, uncertain, permit }
+    fn from(Entry { key, batch, maybe_duplicate, permit }: Entry) -> Self {
+        Self { id: key.id(), batch, maybe_duplicate, permit }
     }
 }
 
 impl Core {
-    /// Opens the log of a disk; the answer lists what a previous run left in it. Blocks for the disk.
-    pub fn open(disk: Disk, config: &Config) -> Result<(Self, Vec<Left>), disk::Error> {
+    /// Opens the WAL on `local_state`, and also returns the entries left by a previous run. Blocks on disk
+    /// I/O.
+    pub fn open(disk: Disk, config: &Config) -> Result<(Self, Vec<EntryRef>), local_state::Error> {
         Self::load(Wal::new(disk, config.wal_bytes_max, config.keep_free), Arc::default())
     }
 
-    /// The same of a log that others know already.
-    pub(super) fn load(wal: Wal, metrics: Arc<Metrics>) -> Result<(Self, Vec<Left>), disk::Error> {
+    /// Like [`Core::open`], for a WAL handle that is already shared.
+    pub(super) fn load(wal: Wal, metrics: Arc<Metrics>) -> Result<(Self, Vec<EntryRef>), local_state::Error> {
         let left = wal.load()?;
         let in_flight = InFlight::new(&left, Instant::now());
-        Ok((Self { in_flight, denied: Vec::new(), batches_per_agent_max: usize::MAX, wal, metrics }, left))
+        Ok((Self { in_flight, throttled: Vec::new(), batches_per_agent_max: usize::MAX, wal, metrics }, left))
     }
 
     pub fn wal(&self) -> &Wal {
         &self.wal
     }
 
-    /// Shares memory out among what a previous run left.
+    /// Splits a permit among the batches left by a previous run.
     pub(super) fn place(&mut self, places: Permit) {
         self.in_flight.place(places);
     }
@@ -73,15 +72,16 @@ impl Core {
         self.batches_per_agent_max = batches;
     }
 
-    /// Whether `bytes` more of this agent fit into the WAL, which has `room`, and into the agent's share.
-    fn has_room(&self, agent_id: u32, bytes: u64, room: u64) -> bool {
+    /// Whether `bytes` more of this agent fit into the WAL, which has `available_bytes`, and into the agent's
+    /// share.
+    fn has_capacity(&self, agent_id: u32, bytes: u64, room: u64) -> bool {
         let Some(free) = room.checked_sub(bytes) else { return false };
         let Usage { batches, bytes: held } = self.in_flight.usage(agent_id);
         batches == 0
             || (batches < self.batches_per_agent_max && held + bytes <= free.saturating_mul(WAL_SHARE))
     }
 
-    pub(super) fn find(&self, id: BatchId) -> Found {
+    pub(super) fn find(&self, id: BatchId) -> BatchStatus {
         self.in_flight.find(id, Instant::now())
     }
 
@@ -89,37 +89,38 @@ impl Core {
         self.in_flight.oldest(Instant::now())
     }
 
-    /// See [`InFlight::is_uncertain`].
-    pub(super) fn is_uncertain(&self, id: BatchId) -> Option<bool> {
-        self.in_flight.is_uncertain(id)
+    /// See [`InFlight::is_maybe_duplicate`].
+    pub(super) fn is_maybe_duplicate(&self, id: BatchId) -> Option<bool> {
+        self.in_flight.is_maybe_duplicate(id)
     }
 
-    /// See [`InFlight::doubt_all`].
-    pub(super) fn doubt_all(&mut self) -> VecDeque<Left> {
-        self.in_flight.doubt_all()
+    /// See [`InFlight::prepare_replay`].
+    pub(super) fn prepare_replay(&mut self) -> VecDeque<EntryRef> {
+        self.in_flight.prepare_replay()
     }
 
-    /// Brings what waits for the log to the disk, if it takes it: the answer is for [`Core::durable`] and the
-    /// labeler. Blocks.
+    /// Writes a group to the WAL, and returns its batches for [`Core::durable`] and the labeler, or the group
+    /// on failure. Blocks.
     pub fn log(&mut self, group: Group) -> Result<Vec<Accepted>, Group> {
         match self.wal.write(&group) {
             Ok(()) => Ok(group.entries.into_iter().map(Accepted::from).collect()),
-            Err(NotWritten::Disk(_) | NotWritten::Outdated) => Err(group),
+            Err(WriteError::Disk(_) | WriteError::Stale) => Err(group),
         }
     }
 
-    /// Reads what a previous run left; none when it is damaged: then it is lost. Blocks.
-    pub fn left(&mut self, left: Left, permit: Permit) -> Result<Option<Accepted>, disk::Error> {
+    /// Reads a batch left by a previous run. Returns `None` if it is corrupt, in which case it is lost.
+    /// Blocks.
+    pub fn left(&mut self, left: EntryRef, permit: Permit) -> Result<Option<Accepted>, local_state::Error> {
         let id = left.key.id();
         let Some(batch) = self.wal.read(left)? else {
-            self.lost(id);
+            self.drop_corrupt(id);
             return Ok(None);
         };
-        Ok(Some(Accepted { id, batch, uncertain: true, permit }))
+        Ok(Some(Accepted { id, batch, maybe_duplicate: true, permit }))
     }
 
-    /// Takes a batch, or says why not.
-    pub fn batch(&mut self, batch: wire::Batch, mut permit: Permit, reply: Reply) {
+    /// Accepts, throttles or rejects a batch.
+    pub fn batch(&mut self, batch: wire::Batch, mut permit: Permit, reply: AckSender) {
         let id = BatchId { agent_id: batch.agent_id, seq: batch.seq };
         if RETIRED.contains(&batch.table) {
             self.ack(&reply, Ack::Committed(id.seq));
@@ -127,50 +128,50 @@ impl Core {
         }
         if let Err(reason) = check(&batch) {
             self.metrics.rejected(u64::from(batch.rows));
-            self.in_flight.refuse(id, &reason);
+            self.in_flight.reject(id, &reason);
             self.ack(&reply, Ack::Rejected { seq: id.seq, reason });
             return;
         }
         let bytes = Wal::cost(&batch);
-        let has_room = self.has_room(id.agent_id, bytes, self.wal.room());
-        match self.in_flight.offer(id, &reply, has_room) {
+        let has_capacity = self.has_capacity(id.agent_id, bytes, self.wal.available_bytes());
+        match self.in_flight.offer(id, &reply, has_capacity) {
             Decision::Logged => {
-                self.metrics.known.fetch_add(1, Relaxed);
+                self.metrics.duplicates.fetch_add(1, Relaxed);
                 self.ack(&reply, Ack::Received(id.seq));
             }
             Decision::Logging => {
-                self.metrics.known.fetch_add(1, Relaxed);
+                self.metrics.duplicates.fetch_add(1, Relaxed);
             }
-            Decision::NoRoom => {
+            Decision::WalFull => {
                 self.metrics.dropped(metrics::WAL_FULL);
-                if self.denied.len() < DENIED_MAX
-                    && !self.denied.iter().any(|(_, other)| other.is_same_stream(&reply))
+                if self.throttled.len() < THROTTLED_MAX
+                    && !self.throttled.iter().any(|(_, other)| other.is_same_stream(&reply))
                 {
-                    self.denied.push((id.agent_id, reply));
+                    self.throttled.push((id.agent_id, reply));
                 }
             }
             Decision::Accept => {
                 self.metrics.accepted(u64::from(batch.rows), batch.payload.len() as u64);
                 let key = self.wal.key(id);
-                let place = permit.split(PLACE_BYTES);
-                let uncertain = batch.resent;
-                self.in_flight.accept(Left { key, bytes }, uncertain, place, reply, Instant::now());
-                self.wal.append(Entry { key, batch, uncertain, permit });
+                let place = permit.split(TRACKING_BYTES);
+                let maybe_duplicate = batch.resent;
+                self.in_flight.accept(EntryRef { key, bytes }, maybe_duplicate, place, reply, Instant::now());
+                self.wal.append(Entry { key, batch, maybe_duplicate, permit });
             }
         }
     }
 
-    /// These are on the disk.
+    /// Acknowledges batches that are now durable.
     pub fn durable(&mut self, ids: &[BatchId]) {
         for id in ids {
             for reply in self.in_flight.logged(*id) {
                 self.ack(&reply, Ack::Received(id.seq));
             }
         }
-        self.invite();
+        self.resume_throttled();
     }
 
-    /// Labeler or writer are done with a batch.
+    /// Handles a batch's outcome from the labeler or writer.
     pub fn settled(&mut self, outcome: Outcome) {
         let (id, ack) = match outcome {
             Outcome::Committed(id) => (id, Ack::Committed(id.seq)),
@@ -179,58 +180,58 @@ impl Core {
         let Some((entry, replies)) = self.in_flight.remove(id) else { return };
         if let Ack::Rejected { reason, .. } = &ack {
             self.metrics.rejected_later.fetch_add(1, Relaxed);
-            self.in_flight.refuse(id, reason);
+            self.in_flight.reject(id, reason);
         } else {
             self.metrics.committed.fetch_add(1, Relaxed);
         }
-        self.wal.forget(entry);
+        self.wal.remove(entry);
         for reply in replies {
             self.ack(&reply, ack.clone());
         }
-        self.invite();
+        self.resume_throttled();
     }
 
-    /// Once there is room, streams that were denied it end, so that their agents send again now, and not when
-    /// they have lost their patience.
-    fn invite(&mut self) {
+    /// Once the WAL has capacity, closes the throttled streams so that their agents resend now rather than
+    /// after a timeout.
+    fn resume_throttled(&mut self) {
         let enough = (wire::BATCH_BYTES_MAX as u64).min(self.wal.bytes_max() / 2);
-        if self.denied.is_empty() {
+        if self.throttled.is_empty() {
             return;
         }
-        let room = self.wal.room();
-        for (agent_id, reply) in std::mem::take(&mut self.denied) {
-            if self.has_room(agent_id, enough, room) {
-                reply.ask_again();
+        let room = self.wal.available_bytes();
+        for (agent_id, reply) in std::mem::take(&mut self.throttled) {
+            if self.has_capacity(agent_id, enough, room) {
+                reply.request_resend();
             } else {
-                self.denied.push((agent_id, reply));
+                self.throttled.push((agent_id, reply));
             }
         }
     }
 
-    /// An entry of the log cannot be read any more.
-    pub(super) fn lost(&mut self, id: BatchId) {
+    /// Drops a corrupt WAL entry.
+    pub(super) fn drop_corrupt(&mut self, id: BatchId) {
         if let Some((entry, replies)) = self.in_flight.remove(id) {
             let BatchId { agent_id, seq } = id;
-            tracing::error!(agent_id, seq, "an entry of the write-ahead log is damaged: its rows are lost");
-            self.wal.metrics().damaged.fetch_add(1, Relaxed);
-            self.wal.forget(entry);
-            // Its agent has it still.
+            tracing::error!(agent_id, seq, "a WAL entry is corrupt: its rows are lost");
+            self.wal.metrics().corrupt.fetch_add(1, Relaxed);
+            self.wal.remove(entry);
+            // The agent still has the batch.
             for reply in replies {
-                reply.ask_again();
+                reply.request_resend();
             }
         }
     }
 
-    fn ack(&self, reply: &Reply, ack: Ack) {
+    fn ack(&self, reply: &AckSender, ack: Ack) {
         if !reply.send(ack) {
             self.metrics.acks_unsent.fetch_add(1, Relaxed);
         }
     }
 }
 
-/// The checks that need no decompression; the labeler makes the others.
+/// Validates what can be checked without decompressing; the labeler checks the rest.
 fn check(batch: &wire::Batch) -> Result<(), String> {
-    if !wire::is_spoken(batch.protocol_version) {
+    if !wire::is_supported_version(batch.protocol_version) {
         return Err(wire::MalformedBatch::Version(batch.protocol_version).to_string());
     }
     if batch.payload.len() > wire::BATCH_BYTES_MAX {
@@ -242,7 +243,7 @@ fn check(batch: &wire::Batch) -> Result<(), String> {
     if batch.uncompressed_bytes as usize > wire::COLUMNS_BYTES_MAX {
         return Err(wire::MalformedBatch::UncompressedSize(batch.uncompressed_bytes).to_string());
     }
-    if Table::of_number(batch.table).is_none() {
+    if Table::from_number(batch.table).is_none() {
         return Err(Malformed::Table(batch.table).to_string());
     }
     Ok(())

@@ -1,8 +1,8 @@
-//! What the ingester counts.
+//! Ingester metrics.
 
 use std::sync::atomic::{AtomicU64, Ordering::Relaxed};
 
-/// Why a batch was not taken; the agent sends it again.
+/// Reasons why a batch was not accepted. The agent resends it.
 pub const DROP_REASONS: [&str; 2] = ["wal_full", "stopped"];
 pub(super) const WAL_FULL: usize = 0;
 pub(super) const STOPPED: usize = 1;
@@ -12,19 +12,19 @@ pub struct Metrics {
     pub batches_accepted: AtomicU64,
     pub rows_accepted: AtomicU64,
     pub bytes_accepted: AtomicU64,
-    /// Batches that were known when they came.
-    pub known: AtomicU64,
+    /// Batches that were already in flight when they arrived.
+    pub duplicates: AtomicU64,
     pub committed: AtomicU64,
-    /// Batches with an envelope that cannot be right, and their rows.
+    /// Batches with an invalid envelope, and their rows.
     pub batches_rejected: AtomicU64,
     pub rows_rejected: AtomicU64,
-    /// Batches that labeler or store refused.
+    /// Batches rejected by the labeler or ClickHouse.
     pub rejected_later: AtomicU64,
-    /// By [`DROP_REASONS`].
+    /// Indexed by [`DROP_REASONS`].
     pub batches_dropped: [AtomicU64; DROP_REASONS.len()],
-    /// Batches that are in the log and not in memory.
+    /// Batches that are in the WAL but not in memory.
     pub waiting: AtomicU64,
-    /// Acks that no stream took.
+    /// Acks that could not be delivered to a stream.
     pub acks_unsent: AtomicU64,
 }
 

@@ -1,4 +1,4 @@
-//! What an address says by itself, without anything that is known of hosts.
+//! Classifies IP addresses without using any host inventory.
 
 pub(super) fn is_unspecified(ip: &[u8; 16]) -> bool {
     let (head, tail) = ip.split_at(12);
@@ -12,7 +12,7 @@ pub(super) fn is_loopback(ip: &[u8; 16]) -> bool {
     }
 }
 
-/// Addresses that mean a host only within one network segment.
+/// Whether an address is only meaningful within one network segment.
 pub(super) fn is_link_local(ip: &[u8; 16]) -> bool {
     match v4(ip) {
         Some([first, second, ..]) => (first, second) == (169, 254),
@@ -20,8 +20,7 @@ pub(super) fn is_link_local(ip: &[u8; 16]) -> bool {
     }
 }
 
-/// Addresses that no one reaches through the internet (RFC 1918, 6598, 4193), and those that name no host at
-/// all.
+/// Whether an address is unreachable from the internet (RFC 1918, 6598, 4193) or identifies no host.
 pub(super) fn is_private(ip: &[u8; 16]) -> bool {
     if is_unspecified(ip) || is_loopback(ip) || is_link_local(ip) {
         return true;

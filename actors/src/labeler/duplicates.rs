@@ -15,17 +15,17 @@
 //! sums up a minute, the agent counts that was there all the minute.
 
 use metaflow_schema::{
-    Cells, Role, Table,
+    ColumnData, Role, Table,
     address::ip_cell_from_bytes,
     column::Traffic,
     enums::ObservationPoint,
-    tables::ends::{CLIENT_IP, POINT, PROTOCOL, SERVER_IP, SERVER_PORT},
+    tables::sides::{CLIENT_IP, OBSERVATION_POINT, PROTOCOL, SERVER_IP, SERVER_PORT},
 };
 
 use super::{
     Malformed, Presence,
-    cells::Given,
-    snapshot::{Service, Snapshot},
+    columns::BatchColumns,
+    snapshot::{ServerAddress, Snapshot},
 };
 
 /// The ends of a row by the batch's own numbers.
@@ -42,12 +42,12 @@ struct Key {
 pub(super) fn mark(
     snapshot: &Snapshot,
     agent_id: u32,
-    given: &Given,
+    given: &BatchColumns,
     table: &'static Table,
     traffic: Traffic,
-) -> Result<Cells, Malformed> {
+) -> Result<ColumnData, Malformed> {
     let addresses = given.addresses();
-    let points = given.numbers("observation_point", POINT, u8::MAX.into())?;
+    let points = given.numbers("observation_point", OBSERVATION_POINT, u8::MAX.into())?;
     let clients = given.indexes("client_ip", CLIENT_IP, addresses.len())?;
     let servers = given.indexes("server_ip", SERVER_IP, addresses.len())?;
     let ports = given.numbers("server_port", SERVER_PORT, u16::MAX.into())?;
@@ -61,7 +61,7 @@ pub(super) fn mark(
     let address =
         |at: u32| addresses.get(at as usize).and_then(|ip| ip_cell_from_bytes(ip)).unwrap_or_default();
     let counted_elsewhere = |key: &Key| {
-        let server = Service { ip: address(key.server), port: key.port, ip_protocol: key.ip_protocol };
+        let server = ServerAddress { ip: address(key.server), port: key.port, ip_protocol: key.ip_protocol };
         elsewhere(snapshot, agent_id, key.point, &address(key.client), &server, traffic)
     };
     // Neighbours mostly have the same ends.
@@ -83,7 +83,7 @@ pub(super) fn mark(
         let second = u32::try_from(times.at(row) / ticks).unwrap_or(u32::MAX);
         u8::from(marked.at(row) == 1 || elsewhere.has(second, seconds))
     });
-    Ok(Cells::U8(marks.collect()))
+    Ok(ColumnData::U8(marks.collect()))
 }
 
 /// When other hosts' agents count some traffic.
@@ -124,7 +124,7 @@ fn elsewhere(
     agent_id: u32,
     point: u8,
     client: &[u8; 16],
-    server: &Service,
+    server: &ServerAddress,
     traffic: Traffic,
 ) -> Elsewhere {
     let is = |points: [ObservationPoint; 2]| points.iter().any(|known| *known as u8 == point);

@@ -4,21 +4,21 @@
 //! The agent of such a client only knows the address that was asked, and that of the server's host only the
 //! server. Agents of hosts that forward tell which belong together.
 
-use super::{shared_map::SharedMap, snapshot::Service};
+use super::{shared_map::SharedMap, snapshot::ServerAddress};
 
 /// What a host forwards.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Forwarding {
     /// What clients ask.
-    pub asked: Service,
-    pub server: Service,
+    pub asked: ServerAddress,
+    pub server: ServerAddress,
 }
 
 /// The forwardings of all hosts.
 #[derive(Debug, Clone, Default)]
 pub(super) struct Forwardings {
     /// By VPC and server: which agents tell of it, and what is asked.
-    asked: SharedMap<(u32, Service), Vec<(u32, Service)>>,
+    asked: SharedMap<(u32, ServerAddress), Vec<(u32, ServerAddress)>>,
 }
 
 impl Forwardings {
@@ -34,7 +34,7 @@ impl Forwardings {
         }
         for Forwarding { asked, server } in before {
             let key = (vpc_before, *server);
-            let part = self.asked.around(&key);
+            let part = self.asked.shard_mut(&key);
             if let Some(all) = part.get_mut(&key) {
                 all.retain(|known| *known != (agent_id, *asked));
                 if all.is_empty() {
@@ -44,12 +44,12 @@ impl Forwardings {
         }
         for Forwarding { asked, server } in now {
             let key = (vpc_id, *server);
-            self.asked.around(&key).entry(key).or_default().push((agent_id, *asked));
+            self.asked.shard_mut(&key).entry(key).or_default().push((agent_id, *asked));
         }
     }
 
     /// What clients ask instead of this server.
-    pub(super) fn asked(&self, vpc_id: u32, server: &Service) -> impl Iterator<Item = &Service> {
+    pub(super) fn asked(&self, vpc_id: u32, server: &ServerAddress) -> impl Iterator<Item = &ServerAddress> {
         self.asked.get(&(vpc_id, *server)).into_iter().flatten().map(|(_, asked)| asked)
     }
 }

@@ -1,31 +1,31 @@
-//! Services that operators gave a name to: processes, addresses and ports.
+//! Operator-defined services, matched by process, address or port.
 
 use foldhash::HashMap;
 use metaflow_schema::{enums::Kind, tags::Tags};
 
-use super::{snapshot::is_within, tags::End};
-use crate::place::Place;
+use super::{snapshot::is_within, tags::Peer};
+use crate::metadata::address_matcher::AddressMatcher;
 
-/// Ids of services, by what belongs to them.
+/// Maps processes and addresses to service IDs.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct NamedServices {
-    /// By the id of the process's name.
+    /// Keyed by process name ID.
     processes: HashMap<u32, u32>,
-    /// Most exact first.
-    places: Vec<(Place, u32)>,
+    /// Most specific first.
+    places: Vec<(AddressMatcher, u32)>,
 }
 
 impl NamedServices {
-    pub fn new(processes: HashMap<u32, u32>, mut places: Vec<(Place, u32)>) -> Self {
+    pub fn new(processes: HashMap<u32, u32>, mut places: Vec<(AddressMatcher, u32)>) -> Self {
         places.sort_by_key(|(place, _)| std::cmp::Reverse((place.port != 0, place.prefix_length)));
         Self { processes, places }
     }
 
-    /// The tags of an end, with its service if it belongs to one.
-    pub(super) fn name(&self, end: &End, tags: Tags) -> Tags {
-        // A client's port means nothing.
+    /// Adds the service to a peer's tags, if one matches.
+    pub(super) fn apply(&self, end: &Peer, tags: Tags) -> Tags {
+        // Ignore the client's port, which is ephemeral.
         let port = if end.is_server { end.server.port } else { 0 };
-        let is_at = |place: &Place| {
+        let is_at = |place: &AddressMatcher| {
             (place.port == 0 || place.port == port)
                 && (place.ip_protocol == 0 || place.ip_protocol == end.server.ip_protocol)
                 && is_within(&end.ip, &place.ip, place.prefix_length)
@@ -46,18 +46,18 @@ impl NamedServices {
 
 #[cfg(test)]
 mod tests {
-    use super::{super::snapshot::Service, *};
+    use super::{super::snapshot::ServerAddress, *};
 
     #[test]
-    fn a_process_comes_first_then_a_port_then_the_smallest_network() {
-        let place = |text: &str| Place::parse(text).unwrap();
+    fn process_wins_over_port_and_port_over_longest_prefix() {
+        let place = |text: &str| AddressMatcher::parse(text).unwrap();
         let places = ["10.0.0.0/8", "10.0.0.9", "10.0.0.0/8:5432", ":6379"];
         let places = places.iter().zip(1..).map(|(text, id)| (place(text), id)).collect();
         let services = NamedServices::new([(7, 9)].into_iter().collect(), places);
         let named = |process_id, ip: &str, port, is_server| {
-            let server = Service { port, ip_protocol: 6, ..Service::default() };
-            let end = End { ip: place(ip).ip, pid: 0, is_server, server };
-            let tags = services.name(&end, Tags { process_id, ..Tags::default() });
+            let server = ServerAddress { port, ip_protocol: 6, ..ServerAddress::default() };
+            let end = Peer { ip: place(ip).ip, pid: 0, is_server, server };
+            let tags = services.apply(&end, Tags { process_id, ..Tags::default() });
             assert_eq!(tags.auto_service_id, tags.service_id);
             tags.service_id
         };

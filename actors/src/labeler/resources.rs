@@ -1,9 +1,10 @@
-//! Pods, services, machines and the like, as sources outside of hosts tell of them (Kubernetes, files), and
-//! what leads to them: for processes the uid of their pod, else an address.
+//! Index of the resources from discovery providers (Kubernetes, files): pods, services, machines and so on.
+//! Processes are matched by pod UID, everything else by address.
 //!
-//! Several sources can tell of one address, and all of them count. Addresses are given to one pod after the
-//! other, so each leads to what had it at the time of a row. And clusters and VPCs use the same addresses:
-//! only one counts, which is that of the asking host, or else the only one that has something there.
+//! Several providers can report the same address, and all of them apply. Pod addresses are reused, so an
+//! address resolves to whatever had it at the row's time. Clusters and VPCs can also have overlapping
+//! addresses. Only one of them applies: that of the observing host, or else the only one with a resource at
+//! that address.
 
 use std::sync::Arc;
 
@@ -11,58 +12,58 @@ use metaflow_schema::enums::Kind;
 
 use super::{
     shared_map::SharedMap,
-    snapshot::{AgentView, HostTags, Service},
+    snapshot::{AgentView, HostTags, ServerAddress},
 };
-use crate::place::Place;
+use crate::metadata::address_matcher::AddressMatcher;
 
-/// Kind, and what identifies the resource within it for ever.
+/// A resource's kind and its permanent key within that kind.
 pub type ResourceKey = (Kind, Arc<str>);
 
-/// Rows say the end of the minute that they sum up, and ends are told a moment after they happened. So a
-/// resource counts as there for a while before and after, if nothing else had its address then.
-const NEARLY_SECONDS: u32 = 120;
+/// Rows carry the end of the minute that they aggregate, and deletions are reported with a delay. So a
+/// resource also matches this long before and after its lifetime, if nothing else had its address then.
+const GRACE_SECONDS: u32 = 120;
 
-/// Pods that are asked for their cluster, of those on a host: new ones are not known yet.
-const PODS_ASKED: usize = 16;
+/// How many of a host's pods are tried to find its cluster; new pods are not known yet.
+const PODS_SAMPLED: usize = 16;
 
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct ResourceTags {
-    /// Its own id, and those of all that it stands in.
+    /// Its own ID, followed by those of its parents.
     pub ids: Box<[(Kind, u32)]>,
-    pub places: Box<[Place]>,
-    /// In seconds since 1970.
+    pub places: Box<[AddressMatcher]>,
+    /// Start time, in Unix seconds.
     pub since: u32,
-    /// 0: it is there.
+    /// End time; 0 while the resource is live.
     pub until: u32,
 }
 
 impl ResourceTags {
-    /// The kind and id of the resource itself.
+    /// The kind and ID of the resource itself.
     pub(super) fn own(&self) -> (Kind, u32) {
         self.ids.first().copied().unwrap_or((Kind::Ip, 0))
     }
 
-    /// 0: it is in no Kubernetes.
+    /// 0 if it is not in a Kubernetes cluster.
     pub(super) fn cluster_id(&self) -> u32 {
         self.id_of(Kind::PodCluster)
     }
 
-    /// What it stands in, or is; 0: nothing of this kind.
+    /// The ID of the resource or parent of this kind; 0 if there is none.
     fn id_of(&self, kind: Kind) -> u32 {
         self.ids.iter().find(|(known, _)| *known == kind).map_or(0, |(_, id)| *id)
     }
 
-    fn was_there(&self, second: u32) -> bool {
+    fn was_live(&self, second: u32) -> bool {
         self.since <= second && (self.until == 0 || second < self.until)
     }
 
-    fn was_nearly_there(&self, second: u32) -> bool {
-        self.since <= second.saturating_add(NEARLY_SECONDS)
-            && (self.until == 0 || second <= self.until.saturating_add(NEARLY_SECONDS))
+    fn was_live_with_grace(&self, second: u32) -> bool {
+        self.since <= second.saturating_add(GRACE_SECONDS)
+            && (self.until == 0 || second <= self.until.saturating_add(GRACE_SECONDS))
     }
 }
 
-/// What has addresses of its own: another Kubernetes or VPC may use the same ones. 0: none that is known.
+/// An address space. Other clusters or VPCs may use the same addresses. An ID of 0 means unknown.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 pub(super) struct Network {
     cluster_id: u32,
@@ -70,43 +71,43 @@ pub(super) struct Network {
 }
 
 impl Network {
-    /// The network of what is reached at an address.
-    pub(super) fn of(reached: &[&ResourceTags]) -> Self {
-        let first = |kind| reached.iter().map(|resource| resource.id_of(kind)).find(|id| *id != 0);
+    /// The network of the resources at an address.
+    pub(super) fn of(resources_at: &[&ResourceTags]) -> Self {
+        let first = |kind| resources_at.iter().map(|resource| resource.id_of(kind)).find(|id| *id != 0);
         let [cluster_id, vpc_id] = [Kind::PodCluster, Kind::Vpc].map(|kind| first(kind).unwrap_or(0));
         Self { cluster_id, vpc_id }
     }
 
-    /// Whether a host that is known to be in `other` can be in this network.
-    pub(super) fn may_have(self, other: Self) -> bool {
+    /// Whether a host known to be in `other` can also be in this network.
+    pub(super) fn is_compatible(self, other: Self) -> bool {
         let fits = |one, other| one == 0 || other == 0 || one == other;
         fits(self.cluster_id, other.cluster_id) && fits(self.vpc_id, other.vpc_id)
     }
 }
 
-/// What had a place one after the other, by when it began.
+/// The successive holders of an address, ordered by start time.
 type Holders = Vec<Arc<ResourceTags>>;
 
 #[derive(Debug, Clone, Default)]
 pub(super) struct Resources {
     by_key: SharedMap<ResourceKey, Arc<ResourceTags>>,
-    by_place: SharedMap<Place, Holders>,
-    /// Of all networks that there were, most exact first.
+    by_address: SharedMap<AddressMatcher, Holders>,
+    /// All prefix lengths seen so far, longest first.
     prefix_lengths: Vec<u8>,
 }
 
 impl Resources {
-    /// Takes what is known of a resource now; none: it is forgotten.
-    pub(super) fn change(&mut self, key: ResourceKey, resource: Option<ResourceTags>) {
+    /// Updates a resource, or removes it if `None`.
+    pub(super) fn update(&mut self, key: ResourceKey, resource: Option<ResourceTags>) {
         let resource = resource.map(Arc::new);
-        let part = self.by_key.around(&key);
+        let part = self.by_key.shard_mut(&key);
         let before = match &resource {
             Some(resource) => part.insert(key, Arc::clone(resource)),
             None => part.remove(&key),
         };
         if let Some(before) = before {
             for place in &before.places {
-                let part = self.by_place.around(place);
+                let part = self.by_address.shard_mut(place);
                 if let Some(all) = part.get_mut(place) {
                     all.retain(|one| !Arc::ptr_eq(one, &before));
                     if all.is_empty() {
@@ -117,7 +118,7 @@ impl Resources {
         }
         let Some(resource) = resource else { return };
         for place in &resource.places {
-            let all = self.by_place.around(place).entry(*place).or_default();
+            let all = self.by_address.shard_mut(place).entry(*place).or_default();
             all.insert(all.partition_point(|one| one.since <= resource.since), Arc::clone(&resource));
             if !self.prefix_lengths.contains(&place.prefix_length) {
                 self.prefix_lengths.push(place.prefix_length);
@@ -130,24 +131,24 @@ impl Resources {
         self.by_key.get(&(Kind::Pod, Arc::clone(uid))).map(AsRef::as_ref)
     }
 
-    /// The Kubernetes cluster that a host is in; 0: none that is known.
+    /// The Kubernetes cluster that a host is in; 0 if unknown.
     pub(super) fn cluster_of(&self, host: &AgentView) -> u32 {
-        let mut pods = host.pods().iter().take(PODS_ASKED);
+        let mut pods = host.pods().iter().take(PODS_SAMPLED);
         pods.find_map(|uid| self.pod(uid)).map_or(0, ResourceTags::cluster_id)
     }
 
-    /// The VPC of the machine that a host is; 0: none that is known, or it could be one of several.
+    /// The VPC of the host's machine; 0 if unknown or ambiguous.
     pub(super) fn vpc_of(&self, host: &AgentView) -> u32 {
-        let holders = host.address().and_then(|ip| self.by_place.get(&Place::address(ip)));
+        let holders = host.address().and_then(|ip| self.by_address.get(&AddressMatcher::address(ip)));
         let there = || holders.into_iter().flatten().filter(|resource| resource.until == 0);
-        // Clouds say which machine a host is, and operators in which region.
+        // The machine ID comes from the cloud, and the region from the operator.
         let HostTags { chost_id, region_id, .. } = host.host();
         let machine = there().find(|resource| chost_id != 0 && resource.own() == (Kind::Chost, chost_id));
         let is_near = |resource: &&Arc<ResourceTags>| {
             region_id == 0 || [0, region_id].contains(&resource.id_of(Kind::Region))
         };
         machine.map_or_else(
-            || only(there().filter(is_near).map(|resource| resource.id_of(Kind::Vpc))),
+            || unique_id(there().filter(is_near).map(|resource| resource.id_of(Kind::Vpc))),
             |machine| machine.id_of(Kind::Vpc),
         )
     }
@@ -156,33 +157,39 @@ impl Resources {
         Network { cluster_id: self.cluster_of(host), vpc_id: self.vpc_of(host) }
     }
 
-    /// What is known of the machine of a host, by the address that people know it by.
+    /// The resources that describe a host's machine, found by its display address.
     pub(super) fn machine(&self, host: &AgentView, second: u32) -> Vec<&ResourceTags> {
         let Some(ip) = host.address().filter(|_| !self.prefix_lengths.is_empty()) else { return Vec::new() };
         let network = self.network_of(host);
-        let mut all = self.reached(network, &Service { ip, ..Service::default() }, second);
-        // Nodes of other clusters may have the same address.
+        let mut all = self.resources_at(network, &ServerAddress { ip, ..ServerAddress::default() }, second);
+        // Nodes in other clusters may have the same address.
         all.retain(|resource| [0, network.cluster_id].contains(&resource.cluster_id()));
         all
     }
 
-    /// All that is reached at an address, or at a port of it, by somebody in a network. What has the port
-    /// comes first, then what has the address, then networks, the smallest first. A client has port 0.
-    pub(super) fn reached(&self, from: Network, server: &Service, second: u32) -> Vec<&ResourceTags> {
+    /// All resources at an address and port, as seen from a network. Port matches come first, then address
+    /// matches, then networks by longest prefix. Clients use port 0.
+    pub(super) fn resources_at(
+        &self,
+        from: Network,
+        server: &ServerAddress,
+        second: u32,
+    ) -> Vec<&ResourceTags> {
         if self.prefix_lengths.is_empty() {
             return Vec::new();
         }
-        let &Service { ip, port, ip_protocol } = server;
-        let address = Place::address(ip);
-        // A place without a protocol is one of each.
+        let &ServerAddress { ip, port, ip_protocol } = server;
+        let address = AddressMatcher::address(ip);
+        // A matcher without a protocol matches every protocol.
         let protocols = if port == 0 { &[][..] } else { &[ip_protocol, 0] };
-        let ports = protocols.iter().map(|ip_protocol| Place { port, ip_protocol: *ip_protocol, ..address });
+        let ports =
+            protocols.iter().map(|ip_protocol| AddressMatcher { port, ip_protocol: *ip_protocol, ..address });
         let lengths = self.prefix_lengths.iter().filter(|length| **length != 0);
-        let networks = lengths.map(|length| Place { prefix_length: *length, ..address }.network());
+        let networks = lengths.map(|length| AddressMatcher { prefix_length: *length, ..address }.network());
         let all: Vec<&Holders> =
-            ports.chain(networks).filter_map(|place| self.by_place.get(&place)).collect();
-        let cluster_id = counting(&all, Kind::PodCluster, from.cluster_id, second);
-        let vpc_id = counting(&all, Kind::Vpc, from.vpc_id, second);
+            ports.chain(networks).filter_map(|place| self.by_address.get(&place)).collect();
+        let cluster_id = select_scope(&all, Kind::PodCluster, from.cluster_id, second);
+        let vpc_id = select_scope(&all, Kind::Vpc, from.vpc_id, second);
         let mut reached: Vec<&ResourceTags> = Vec::new();
         for holders in all {
             if cluster_id != 0 {
@@ -190,11 +197,11 @@ impl Resources {
             }
             reached.extend(outside_of_clusters(holders, vpc_id, second));
         }
-        // Every node of a cluster has its node ports.
-        let on_nodes = Place { ip: [0; 16], prefix_length: 0, port, ip_protocol };
+        // A NodePort is open on every node of its cluster.
+        let on_nodes = AddressMatcher { ip: [0; 16], prefix_length: 0, port, ip_protocol };
         if port != 0
             && reached.iter().any(|resource| resource.own().0 == Kind::PodNode)
-            && let Some(holders) = self.by_place.get(&on_nodes)
+            && let Some(holders) = self.by_address.get(&on_nodes)
             && let Some(service) = latest(holders, second, |resource| resource.cluster_id() == cluster_id)
         {
             reached.insert(0, service);
@@ -203,44 +210,45 @@ impl Resources {
     }
 }
 
-/// The cluster or VPC that counts, of those that have something at one of these places: that of who asks, or
-/// else the only one at the most exact place. 0: none does.
-fn counting(all: &[&Holders], kind: Kind, own: u32, second: u32) -> u32 {
+/// Chooses among the clusters or VPCs that have a resource at these addresses: the observer's own, or else
+/// the only one at the most specific match. 0 if there is none.
+fn select_scope(all: &[&Holders], kind: Kind, own: u32, second: u32) -> u32 {
     let ids = |holders: &&Holders| {
-        let there = holders.iter().filter(|resource| resource.was_nearly_there(second));
+        let there = holders.iter().filter(|resource| resource.was_live_with_grace(second));
         there.map(|resource| resource.id_of(kind)).filter(|id| *id != 0).collect::<Vec<_>>()
     };
-    let by_place: Vec<Vec<u32>> = all.iter().map(ids).filter(|ids| !ids.is_empty()).collect();
-    if by_place.iter().flatten().any(|id| *id == own) {
+    let by_address: Vec<Vec<u32>> = all.iter().map(ids).filter(|ids| !ids.is_empty()).collect();
+    if by_address.iter().flatten().any(|id| *id == own) {
         return own;
     }
-    by_place.first().map_or(0, |ids| only(ids.iter().copied()))
+    by_address.first().map_or(0, |ids| unique_id(ids.iter().copied()))
 }
 
-/// The only id among these that is not 0; 0 if there are several.
-pub(super) fn only(ids: impl Iterator<Item = u32>) -> u32 {
+/// The single nonzero ID among these; 0 if there are several.
+pub(super) fn unique_id(ids: impl Iterator<Item = u32>) -> u32 {
     let mut ids = ids.filter(|id| *id != 0);
     let first = ids.next().unwrap_or(0);
     if ids.all(|id| id == first) { first } else { 0 }
 }
 
-/// What had a place at that second, or else nearly then, of those that a condition holds for.
+/// The holder that satisfies the predicate and had the address at that second, or else within the grace
+/// period.
 fn latest(holders: &Holders, second: u32, is_one: impl Fn(&ResourceTags) -> bool) -> Option<&ResourceTags> {
     let all = || holders.iter().map(AsRef::as_ref).filter(|resource| is_one(resource));
-    let nearly = || all().filter(|resource| resource.was_nearly_there(second));
+    let nearly = || all().filter(|resource| resource.was_live_with_grace(second));
     all()
-        .rfind(|resource| resource.was_there(second))
+        .rfind(|resource| resource.was_live(second))
         .or_else(|| nearly().find(|resource| resource.since >= second))
         .or_else(|| nearly().next_back())
 }
 
-/// All that had a place at that second, is in no cluster and in no other VPC, the latest first: each source
-/// outside of Kubernetes tells of its own.
+/// All holders at that second that are in no cluster and no other VPC, newest first. Each non-Kubernetes
+/// provider reports its own.
 fn outside_of_clusters(holders: &Holders, vpc_id: u32, second: u32) -> Vec<&ResourceTags> {
     let is_one = |resource: &ResourceTags| {
         resource.cluster_id() == 0 && [0, vpc_id].contains(&resource.id_of(Kind::Vpc))
     };
     let all = holders.iter().rev().map(AsRef::as_ref);
-    let there: Vec<_> = all.filter(|one| is_one(one) && one.was_there(second)).collect();
+    let there: Vec<_> = all.filter(|one| is_one(one) && one.was_live(second)).collect();
     if there.is_empty() { latest(holders, second, is_one).into_iter().collect() } else { there }
 }

@@ -1,4 +1,4 @@
-//! A map whose copies share what they have in common: a change copies a thousandth of it.
+//! A sharded copy-on-write map. Clones share their shards, so a change copies only a thousandth of the map.
 
 use std::{
     borrow::Borrow,
@@ -8,18 +8,18 @@ use std::{
 
 use foldhash::{HashMap, fast::FixedState};
 
-/// With 100,000 entries, a part has a hundred.
-const PARTS: usize = 1_024;
+/// At 100,000 entries, each shard holds about a hundred.
+const SHARDS: usize = 1_024;
 
 #[derive(Debug, Clone)]
 pub(super) struct SharedMap<K, V> {
-    /// None as long as there are no entries.
-    parts: Vec<Arc<HashMap<K, V>>>,
+    /// Empty until the first change.
+    shards: Vec<Arc<HashMap<K, V>>>,
 }
 
 impl<K, V> Default for SharedMap<K, V> {
     fn default() -> Self {
-        Self { parts: Vec::new() }
+        Self { shards: Vec::new() }
     }
 }
 
@@ -28,22 +28,22 @@ impl<K: Hash + Eq + Clone, V: Clone> SharedMap<K, V> {
     where
         K: Borrow<Q>,
     {
-        self.parts.get(part(key))?.get(key)
+        self.shards.get(part(key))?.get(key)
     }
 
-    /// The part of the map that has this key, for changing its entry.
-    pub(super) fn around(&mut self, key: &K) -> &mut HashMap<K, V> {
-        self.parts.resize_with(PARTS, Arc::default);
-        Arc::make_mut(&mut self.parts[part(key)])
+    /// The shard that holds this key, for modifying its entry.
+    pub(super) fn shard_mut(&mut self, key: &K) -> &mut HashMap<K, V> {
+        self.shards.resize_with(SHARDS, Arc::default);
+        Arc::make_mut(&mut self.shards[part(key)])
     }
 
     pub(super) fn iter(&self) -> impl Iterator<Item = (&K, &V)> {
-        self.parts.iter().flat_map(|part| part.iter())
+        self.shards.iter().flat_map(|part| part.iter())
     }
 }
 
 fn part<Q: Hash + ?Sized>(key: &Q) -> usize {
-    // Equal for equal keys of every type that a key can be borrowed as.
+    // `Borrow` guarantees the same hash for every borrowed form of a key.
     let hash = FixedState::default().hash_one(key);
-    (hash % PARTS as u64) as usize
+    (hash % SHARDS as u64) as usize
 }

@@ -1,7 +1,7 @@
-//! The snapshot: what is known of hosts and processes, for finding tags without a lock.
+//! A snapshot of all known hosts and processes, for lock-free tag lookups.
 //!
-//! Immutable; the controller publishes a new one when facts change. A change rebuilds the view of its agent
-//! alone, and the map of addresses only when addresses changed.
+//! It is immutable; the controller publishes a new one when inventory changes. A change rebuilds only that
+//! agent's view, and updates the address map only if addresses changed.
 
 use std::{
     hash::{BuildHasher as _, BuildHasherDefault, DefaultHasher},
@@ -19,47 +19,47 @@ use super::{
     shared_map::SharedMap,
 };
 
-/// A listener's address that stands for all addresses of the host.
+/// The wildcard listen address.
 const ANY: [u8; 16] = [0; 16];
 
-/// Tags that every end on a host has.
+/// Tags shared by every peer on a host.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 pub struct HostTags {
     pub host_id: u32,
     pub vpc_id: u32,
     pub region_id: u32,
     pub az_id: u32,
-    /// The virtual machine that the host is.
+    /// The virtual machine that the host runs as.
     pub chost_id: u32,
 }
 
-/// Tags of a process, as dictionary ids.
+/// A process's tags, as dictionary IDs.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct ProcessTags {
     pub pid: u32,
     pub process_id: u32,
-    /// Only of units that name a service.
+    /// Only set for systemd units that identify a service.
     pub unit_id: u32,
     pub container_id: u32,
-    /// Of the pod that it is in; none outside of Kubernetes.
-    pub pod: Option<PodOf>,
-    /// In seconds since 1970; 0: not known.
+    /// Its pod; `None` outside Kubernetes.
+    pub pod: Option<PodRef>,
+    /// Start time in Unix seconds; 0 if unknown.
     pub started: u32,
 }
 
-/// The pod of a process.
+/// A reference to a process's pod.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub struct PodOf {
+pub struct PodRef {
     pub pod_id: u32,
-    /// By which it is found among all pods.
+    /// The key for looking up the pod resource.
     pub uid: Arc<str>,
 }
 
-/// A network that an interface of a host stands in.
+/// A subnet that one of a host's interfaces is in.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Subnet {
     pub ip: [u8; 16],
-    /// Of 128: an IPv4 prefix counts from bit 96.
+    /// Out of 128 bits; an IPv4 prefix starts at bit 96.
     pub prefix_length: u8,
     pub subnet_id: u32,
 }
@@ -70,7 +70,7 @@ impl Subnet {
     }
 }
 
-/// Whether an address is in a network; a prefix counts of 128.
+/// Whether an address is in a network. The prefix length is out of 128 bits.
 pub(super) fn is_within(ip: &[u8; 16], network: &[u8; 16], prefix_length: u8) -> bool {
     let shift = 128 - u32::from(prefix_length.min(128));
     let differs = u128::from_be_bytes(*network) ^ u128::from_be_bytes(*ip);
@@ -79,63 +79,62 @@ pub(super) fn is_within(ip: &[u8; 16], network: &[u8; 16], prefix_length: u8) ->
 
 /// A listening socket of a known process.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub struct Listening {
-    /// Unspecified: every address of the host.
+pub struct ListenSocket {
+    /// The unspecified address means every address of the host.
     pub ip: [u8; 16],
     pub port: u16,
     pub ip_protocol: u8,
     pub pid: u32,
 }
 
-/// An address where something serves.
+/// A server's address, port and protocol.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Hash, PartialOrd, Ord)]
-pub struct Service {
+pub struct ServerAddress {
     pub ip: [u8; 16],
     pub port: u16,
     pub ip_protocol: u8,
 }
 
-/// A server whose traffic a host's agent sees: it is on that host, or processes of the host ask it.
+/// A server whose traffic an agent observes, because the server or one of its clients is on the agent's host.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct SeenServer {
-    /// As its clients know it.
-    pub server: Service,
-    /// The process of the host that asks it; 0: none, several, or not known.
+    /// The address that its clients use.
+    pub server: ServerAddress,
+    /// The local client process; 0 if there is none, there are several, or it is unknown.
     pub client_pid: u32,
-    /// Packets are seen.
+    /// Whether its packets are observed.
     pub flows: bool,
-    /// Requests are seen and understood.
+    /// Whether its requests are observed and parsed.
     pub requests: bool,
 }
 
-/// Rows may be older than the start of their process by so many seconds: clocks are read one after the other,
-/// and starts are rounded.
+/// Seconds by which a row may predate the start of its process, since clocks are read at different times and
+/// start times are rounded.
 const START_TOLERANCE: u32 = 2;
 
-/// What one agent knows of its host.
+/// One agent's view of its host.
 #[derive(Debug, Clone, Default, PartialEq)]
 pub struct AgentView {
     presence: Presence,
     /// Hash of the machine ID; 0 if unknown.
     machine: u64,
-    seen_servers: HashMap<Service, SeenServer>,
-    /// Addresses of servers whose packets its agent sees, sorted.
+    seen_servers: HashMap<ServerAddress, SeenServer>,
+    /// Addresses of the servers whose packets the agent observes, sorted.
     packets_of: Box<[[u8; 16]]>,
     forwardings: Box<[Forwarding]>,
     host: HostTags,
     processes: HashMap<u32, ProcessTags>,
-    /// Processes whose pid belongs to a later one in `processes`, by pid and start.
+    /// Processes whose PID was reused by one in `processes`, sorted by PID and start time.
     earlier: Vec<ProcessTags>,
-    /// Uids of pods on this host, sorted.
+    /// UIDs of the pods on this host, sorted.
     pods: Vec<Arc<str>>,
-    /// Address (all zero: every address), port and protocol with a process that listens there, or did so a
-    /// moment ago; sorted.
-    listeners: Box<[(Service, u32)]>,
-    /// Addresses of interfaces, sorted.
+    /// Current and recent listeners with their PIDs, sorted. An all-zero address is the wildcard.
+    listeners: Box<[(ServerAddress, u32)]>,
+    /// Interface addresses, sorted.
     addresses: Vec<[u8; 16]>,
-    /// The one that people know the host by.
+    /// The host's display address.
     address: Option<[u8; 16]>,
-    /// Most exact first.
+    /// Longest prefix first.
     subnets: Vec<Subnet>,
 }
 
@@ -143,7 +142,7 @@ impl AgentView {
     pub fn new(
         host: HostTags,
         processes: impl IntoIterator<Item = ProcessTags>,
-        listening: impl IntoIterator<Item = Listening>,
+        listening: impl IntoIterator<Item = ListenSocket>,
         mut addresses: Vec<[u8; 16]>,
         mut subnets: Vec<Subnet>,
     ) -> Self {
@@ -155,8 +154,8 @@ impl AgentView {
         pods.sort_unstable();
         pods.dedup();
         let earlier = all.into_iter().filter_map(|process| processes.insert(process.pid, process)).collect();
-        let listener = |Listening { ip, port, ip_protocol, pid }| {
-            (Service { ip: if is_unspecified(&ip) { ANY } else { ip }, port, ip_protocol }, pid)
+        let listener = |ListenSocket { ip, port, ip_protocol, pid }| {
+            (ServerAddress { ip: if is_unspecified(&ip) { ANY } else { ip }, port, ip_protocol }, pid)
         };
         let mut listeners: Box<[_]> = listening.into_iter().map(listener).collect();
         listeners.sort_unstable();
@@ -166,7 +165,7 @@ impl AgentView {
         Self { host, processes, earlier, pods, listeners, addresses, subnets, ..Self::default() }
     }
 
-    /// The same in this VPC.
+    /// Sets the VPC.
     pub fn in_vpc(mut self, vpc_id: u32) -> Self {
         self.host.vpc_id = vpc_id;
         self
@@ -178,13 +177,13 @@ impl AgentView {
         Self { machine: BuildHasherDefault::<DefaultHasher>::default().hash_one(machine_id), ..self }
     }
 
-    /// The same with the time in which its agent was there.
-    pub fn there(self, presence: Presence) -> Self {
+    /// Sets the period during which the agent was connected.
+    pub fn with_presence(self, presence: Presence) -> Self {
         Self { presence, ..self }
     }
 
-    /// The same with the servers whose traffic its agent sees.
-    pub fn seeing<'a>(self, servers: impl IntoIterator<Item = &'a SeenServer>) -> Self {
+    /// Sets the servers whose traffic the agent observes.
+    pub fn with_seen_servers<'a>(self, servers: impl IntoIterator<Item = &'a SeenServer>) -> Self {
         let seen_servers: HashMap<_, _> = servers.into_iter().map(|seen| (seen.server, *seen)).collect();
         let packets = seen_servers.values().filter(|seen| seen.flows).map(|seen| seen.server.ip);
         let mut packets_of: Vec<_> = packets.collect();
@@ -193,13 +192,13 @@ impl AgentView {
         Self { seen_servers, packets_of: packets_of.into(), ..self }
     }
 
-    /// The same with what the host forwards for others.
-    pub fn forwarding(self, forwardings: &[Forwarding]) -> Self {
+    /// Sets the host's DNAT mappings.
+    pub fn with_dnat_mappings(self, forwardings: &[Forwarding]) -> Self {
         Self { forwardings: forwardings.into(), ..self }
     }
 
-    /// The same with the address that people know the host by.
-    pub fn known_at(self, address: Option<[u8; 16]>) -> Self {
+    /// Sets the host's display address.
+    pub fn with_display_address(self, address: Option<[u8; 16]>) -> Self {
         Self { address, ..self }
     }
 
@@ -211,8 +210,8 @@ impl AgentView {
         self.presence
     }
 
-    /// What the host's agent sees of a server's traffic.
-    pub(super) fn seen(&self, server: &Service) -> Option<&SeenServer> {
+    /// What the agent observes of a server's traffic.
+    pub(super) fn seen(&self, server: &ServerAddress) -> Option<&SeenServer> {
         self.seen_servers.get(server)
     }
 
@@ -228,8 +227,7 @@ impl AgentView {
         if pid == 0 { None } else { self.processes.get(&pid) }
     }
 
-    /// The process that had this pid at that second. None if it is only known that the present one began
-    /// later.
+    /// The process that had this PID at that second. `None` if the only known process started later.
     pub(super) fn process_at(&self, pid: u32, second: u32) -> Option<&ProcessTags> {
         let last = second.saturating_add(START_TOLERANCE);
         let process = self.process(pid)?;
@@ -240,28 +238,28 @@ impl AgentView {
         self.earlier[..end].last().filter(|earlier| earlier.pid == pid)
     }
 
-    /// The process that listened there at that second: on the very address, else on every address.
-    pub(super) fn listener(&self, server: &Service, second: u32) -> Option<&ProcessTags> {
-        [*server, Service { ip: ANY, ..*server }].iter().find_map(|server| {
+    /// The process listening at that second, on the exact address or else on the wildcard.
+    pub(super) fn listener(&self, server: &ServerAddress, second: u32) -> Option<&ProcessTags> {
+        [*server, ServerAddress { ip: ANY, ..*server }].iter().find_map(|server| {
             let first = self.listeners.partition_point(|(known, _)| known < server);
             let all = self.listeners[first..].iter().take_while(|(known, _)| known == server);
-            // The last one that had started; of those that started together, the one with the lowest pid.
+            // Pick the most recently started one, breaking ties by lowest PID.
             let distance = |one: &&ProcessTags| (one.started > second, one.started.abs_diff(second));
             all.filter_map(|(_, pid)| self.process(*pid)).min_by_key(distance)
         })
     }
 
-    /// One of the servers that the host forwards a port to.
-    pub(super) fn behind(&self, asked: &Service) -> Option<&Service> {
+    /// One of the backends that the host forwards a port to.
+    pub(super) fn dnat_target(&self, asked: &ServerAddress) -> Option<&ServerAddress> {
         self.forwardings.iter().find(|known| known.asked == *asked).map(|known| &known.server)
     }
 
-    /// Where processes of this name listen, as other hosts know it.
-    pub(super) fn ports_of(&self, process_id: u32) -> impl Iterator<Item = Service> {
+    /// The addresses that processes with this name listen on, as seen from other hosts.
+    pub(super) fn ports_of(&self, process_id: u32) -> impl Iterator<Item = ServerAddress> {
         let is_one = move |pid: &u32| self.process(*pid).is_some_and(|one| one.process_id == process_id);
         let own = self.listeners.iter().filter(move |(_, pid)| is_one(pid));
         own.filter_map(|(server, _)| {
-            Some(Service { ip: if server.ip == ANY { self.address? } else { server.ip }, ..*server })
+            Some(ServerAddress { ip: if server.ip == ANY { self.address? } else { server.ip }, ..*server })
         })
     }
 
@@ -273,23 +271,23 @@ impl AgentView {
         self.addresses.binary_search(ip).is_ok()
     }
 
-    /// Addresses by which other hosts know this one.
+    /// The addresses at which other hosts can reach this one.
     fn reachable(&self) -> impl Iterator<Item = &[u8; 16]> {
         self.addresses.iter().filter(|ip| !is_loopback(ip) && !is_link_local(ip))
     }
 }
 
-/// Hosts that have one address, by their agents.
+/// The agents of the hosts that have a given address.
 #[derive(Debug, Clone, PartialEq, Eq)]
 enum Owner {
     Agent(u32),
-    /// Sorted. Clusters often have the same addresses.
+    /// Sorted. Clusters often have overlapping addresses.
     Several(Vec<u32>),
-    /// More than [`OWNERS_MAX`], only counted: every host may have that of its bridge.
+    /// More than [`OWNERS_MAX`], so only counted. For example, every host may have the same bridge address.
     Many(usize),
 }
 
-/// Hosts with one address that are told apart by their cluster.
+/// Maximum hosts sharing an address that are disambiguated by cluster.
 const OWNERS_MAX: usize = 16;
 
 impl Owner {
@@ -305,7 +303,7 @@ impl Owner {
         };
     }
 
-    /// Who is left; `Err`: so few of many that they have to be looked for.
+    /// The remaining owners. `Err` means that the count has dropped to where the list must be rebuilt.
     fn without(self, agent_id: u32) -> Result<Option<Self>, ()> {
         match self {
             Self::Agent(_) => Ok(None),
@@ -321,53 +319,55 @@ impl Owner {
 
 type Owners = SharedMap<(u32, [u8; 16]), Owner>;
 
-/// What is known of a host: by its agent's facts at this node, and by what another node told.
+/// The views of one host: from its agent's inventory on this node, and as reported by another node.
 #[derive(Debug, Clone, Default)]
-pub struct Known {
-    /// All of its processes, for rows of this agent.
+pub struct HostViews {
+    /// The full view with all processes, for labeling this agent's rows.
     pub own: Option<Arc<AgentView>>,
-    /// What other hosts can see of it.
-    pub told: Option<Arc<AgentView>>,
+    /// The externally visible part, from another node.
+    pub remote: Option<Arc<AgentView>>,
 }
 
-impl From<Arc<AgentView>> for Known {
+impl From<Arc<AgentView>> for HostViews {
     fn from(own: Arc<AgentView>) -> Self {
-        Self { own: Some(own), told: None }
+        Self { own: Some(own), remote: None }
     }
 }
 
-impl Known {
+impl HostViews {
     fn is_empty(&self) -> bool {
-        self.own.is_none() && self.told.is_none()
+        self.own.is_none() && self.remote.is_none()
     }
 
-    /// The host as it is now: an agent may have gone from one node to another.
+    /// The more current view, since an agent may have moved between nodes.
     fn host(&self) -> Option<&Arc<AgentView>> {
-        // Of two that are alike the own one knows more, once its agent has said what the host has.
-        match (&self.own, &self.told) {
-            (Some(own), Some(told)) if told.presence > own.presence || own.addresses.is_empty() => Some(told),
-            (own, told) => own.as_ref().or(told.as_ref()),
+        // On a tie the local view has more detail, once the agent has sent its inventory.
+        match (&self.own, &self.remote) {
+            (Some(own), Some(remote)) if remote.presence > own.presence || own.addresses.is_empty() => {
+                Some(remote)
+            }
+            (own, remote) => own.as_ref().or(remote.as_ref()),
         }
     }
 
-    /// What the host forwards, with its VPC.
+    /// The host's VPC and DNAT mappings.
     fn forwardings(&self) -> (u32, &[Forwarding]) {
         self.host().map_or((0, &[]), |host| (host.host.vpc_id, &host.forwardings))
     }
 
-    /// By which addresses other hosts know this one, each with its VPC; sorted.
+    /// The addresses at which other hosts can reach this one, each with its VPC, sorted.
     fn reachable(&self) -> Vec<(u32, [u8; 16])> {
         let host = self.host().into_iter();
         host.flat_map(|host| host.reachable().map(|ip| (host.host.vpc_id, *ip))).collect()
     }
 }
 
-/// Every host of the cluster, and which of them has which address; and what else has a name.
+/// All hosts in the cluster with an index of their addresses, plus services and discovered resources.
 #[derive(Debug, Clone, Default)]
 pub struct Snapshot {
-    /// By agent.
-    agents: SharedMap<u32, Known>,
-    /// By VPC and address.
+    /// Keyed by agent ID.
+    agents: SharedMap<u32, HostViews>,
+    /// Keyed by VPC and address.
     owners: Owners,
     forwardings: Forwardings,
     services: Arc<NamedServices>,
@@ -375,7 +375,7 @@ pub struct Snapshot {
 }
 
 impl Snapshot {
-    /// The same with the services that operators gave a name to.
+    /// Returns a copy with these operator-defined services.
     pub fn with_services(&self, services: NamedServices) -> Self {
         Self { services: Arc::new(services), ..self.clone() }
     }
@@ -384,13 +384,13 @@ impl Snapshot {
         &self.services
     }
 
-    /// The same with what is known of pods, services and the like now; none: it is forgotten.
+    /// Returns a copy with these resources updated, or removed if `None`.
     pub fn with_resources(
         &self,
         changed: impl IntoIterator<Item = (ResourceKey, Option<ResourceTags>)>,
     ) -> Self {
         let mut resources = self.resources.clone();
-        changed.into_iter().for_each(|(key, resource)| resources.change(key, resource));
+        changed.into_iter().for_each(|(key, resource)| resources.update(key, resource));
         Self { resources, ..self.clone() }
     }
 
@@ -398,16 +398,16 @@ impl Snapshot {
         &self.resources
     }
 
-    /// The same with what is known of these agents now, each named once.
-    pub fn with<K: Into<Known>>(&self, changed: impl IntoIterator<Item = (u32, K)>) -> Self {
+    /// Returns a copy with these agents updated. Each agent may appear only once.
+    pub fn with<K: Into<HostViews>>(&self, changed: impl IntoIterator<Item = (u32, K)>) -> Self {
         let (mut agents, mut owners) = (self.agents.clone(), self.owners.clone());
         let mut forwardings = self.forwardings.clone();
         let mut is_exact = true;
         for (agent_id, known) in changed {
-            let (known, part) = (known.into(), agents.around(&agent_id));
-            let before = part.get(&agent_id).map_or((0, &[][..]), Known::forwardings);
+            let (known, part) = (known.into(), agents.shard_mut(&agent_id));
+            let before = part.get(&agent_id).map_or((0, &[][..]), HostViews::forwardings);
             forwardings.change(agent_id, before, known.forwardings());
-            let before = part.get(&agent_id).map(Known::reachable).unwrap_or_default();
+            let before = part.get(&agent_id).map(HostViews::reachable).unwrap_or_default();
             let after = known.reachable();
             if known.is_empty() {
                 part.remove(&agent_id);
@@ -426,28 +426,29 @@ impl Snapshot {
         Self { agents, owners, forwardings, services, resources }
     }
 
-    /// Whether a host's agent sees the traffic of a server, at its own address or at one that is forwarded.
-    pub(super) fn sees(&self, host: &AgentView, server: &Service, traffic: Traffic) -> bool {
-        let sees = |server: &Service| match traffic {
-            // Who sees packets of one port sees those of all. Programs may use a new port each time.
+    /// Whether a host's agent observes a server's traffic, at its real address or a DNAT address.
+    pub(super) fn sees(&self, host: &AgentView, server: &ServerAddress, traffic: Traffic) -> bool {
+        let sees = |server: &ServerAddress| match traffic {
+            // An agent that sees packets on one port sees all ports, and programs may use a new port each
+            // time.
             Traffic::Flows => host.packets_of.binary_search(&server.ip).is_ok(),
             Traffic::Requests => host.seen(server).is_some_and(|seen| seen.requests),
         };
         sees(server) || self.forwardings.asked(host.host.vpc_id, server).any(sees)
     }
 
-    fn known(&self, agent_id: u32) -> Option<&Known> {
+    fn known(&self, agent_id: u32) -> Option<&HostViews> {
         self.agents.get(&agent_id)
     }
 
-    /// What an agent says of its own host, whose rows are to be labelled.
+    /// The view for labeling an agent's own rows.
     pub(super) fn agent(&self, agent_id: u32) -> Option<&AgentView> {
         let known = self.known(agent_id)?;
-        known.own.as_deref().or(known.told.as_deref())
+        known.own.as_deref().or(known.remote.as_deref())
     }
 
-    /// The host that has an address, as seen from `agent`. Of several it is the one in the agent's cluster,
-    /// or else in its VPC.
+    /// The host that has an address, as seen from `agent`. If there are several, the one in the agent's
+    /// cluster, or else in its VPC.
     pub(super) fn owner<'a>(&'a self, agent: Option<&'a AgentView>, ip: &[u8; 16]) -> Option<&'a AgentView> {
         let agent = agent?;
         if agent.has(ip) {
@@ -481,7 +482,7 @@ impl Snapshot {
     }
 }
 
-fn owners_of(agents: &SharedMap<u32, Known>) -> Owners {
+fn owners_of(agents: &SharedMap<u32, HostViews>) -> Owners {
     let mut owners = Owners::default();
     for (agent_id, known) in agents.iter() {
         known.reachable().iter().for_each(|address| add_owner(&mut owners, *agent_id, address));
@@ -490,13 +491,13 @@ fn owners_of(agents: &SharedMap<u32, Known>) -> Owners {
 }
 
 fn add_owner(owners: &mut Owners, agent_id: u32, address: &(u32, [u8; 16])) {
-    let part = owners.around(address);
+    let part = owners.shard_mut(address);
     part.entry(*address).and_modify(|owner| owner.add(agent_id)).or_insert(Owner::Agent(agent_id));
 }
 
-/// False: all owners must be found anew.
+/// Returns false if the whole owner map must be rebuilt.
 fn remove_owner(owners: &mut Owners, agent_id: u32, address: &(u32, [u8; 16])) -> bool {
-    let part = owners.around(address);
+    let part = owners.shard_mut(address);
     match part.remove(address).map(|owner| owner.without(agent_id)) {
         Some(Ok(Some(left))) => {
             part.insert(*address, left);
@@ -515,7 +516,7 @@ mod tests {
 
     use super::*;
 
-    /// A host with some of four addresses.
+    /// A host with a subset of four addresses.
     fn view(vpc_id: u32, chosen: u8) -> Arc<AgentView> {
         let addresses = (0..4).filter(|at| chosen >> at & 1 == 1).map(|at| {
             let mut ip = [0; 16];
@@ -532,7 +533,7 @@ mod tests {
             let host = |host_id, machine: &str, until| {
                 let mut host = AgentView::clone(&view(1, 1)).on_machine(&format!("{machine}~{host_id:024x}"));
                 host.host.host_id = host_id;
-                (host_id, Arc::new(host.there(Presence::new(1, until))))
+                (host_id, Arc::new(host.with_presence(Presence::new(1, until))))
             };
             let snapshot = Snapshot::default().with([host(1, "m", old_until), host(2, new_machine, 0)]);
             let (observer, ip) = (view(1, 0), view(1, 1).addresses[0]);
@@ -543,20 +544,20 @@ mod tests {
 
     proptest! {
         #[test]
-        fn who_has_an_address_does_not_depend_on_when_it_was_said(
+        fn incremental_owners_match_full_rebuild(
             steps in collection::vec(collection::btree_map(0..24_u32, (0..3_u32, 0..16_u8), 0..24), 0..12)
         ) {
             let mut snapshot = Snapshot::default();
             for step in steps {
-                // Nobody is in the VPC 0.
+                // VPC 0 means that the host is removed.
                 let is_gone = |(_, (vpc_id, _)): &(_, (u32, _))| *vpc_id == 0;
                 let (gone, changed): (Vec<_>, Vec<_>) = step.into_iter().partition(is_gone);
                 let changed = changed.into_iter().map(|(agent_id, (vpc_id, chosen))| {
-                    let told = (chosen % 3 == 0).then(|| view(vpc_id, chosen >> 1));
-                    (agent_id, Known { own: Some(view(vpc_id, chosen)), told })
+                    let remote = (chosen % 3 == 0).then(|| view(vpc_id, chosen >> 1));
+                    (agent_id, HostViews { own: Some(view(vpc_id, chosen)), remote })
                 });
                 snapshot = snapshot.with(changed);
-                snapshot = snapshot.with(gone.into_iter().map(|(agent_id, _)| (agent_id, Known::default())));
+                snapshot = snapshot.with(gone.into_iter().map(|(id, _)| (id, HostViews::default())));
                 let sorted = |owners: &Owners| -> BTreeMap<_, _> {
                     owners.iter().map(|(address, owner)| (*address, owner.clone())).collect()
                 };

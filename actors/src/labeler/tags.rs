@@ -1,23 +1,22 @@
-//! Tags of one end of a row: which process, pod, host or network an address belongs to.
+//! Tags for one side of a row: the process, pod, host or network that an address belongs to.
 //!
 //! Rules, first match wins:
-//! 1. the process that the agent names (`pid`), if the agent told of it: [`TagSource::Process`];
-//! 2. for a server, a service of Kubernetes, a load balancer or the like that has this address and port:
+//! 1. the process identified by the agent (`pid`), if it is in the inventory: [`TagSource::Process`];
+//! 2. for a server, a Kubernetes service, load balancer or similar at this address and port:
 //!    [`TagSource::Resource`];
-//! 3. for a server, the process that listens on address, port and protocol. Loopback addresses stand for the
-//!    agent's own host; other addresses for the host that has them, the agent's own first; an address that
-//!    several hosts have (a bridge, say) stands for none of them: [`TagSource::Listener`];
-//! 4. for a client, the process of its host that asks this server, if it is the only one:
-//!    [`TagSource::Caller`];
+//! 3. for a server, the process listening on the address, port and protocol. Loopback resolves to the agent's
+//!    own host, and any other address to the host that has it, preferring the agent's own. An address on
+//!    several hosts (such as a bridge) resolves to none of them: [`TagSource::Listener`];
+//! 4. for a client, the only process on its host that calls this server: [`TagSource::Caller`];
 //! 5. the pod, node or machine that has the address: [`TagSource::Resource`];
 //! 6. the host that has the address, with the program that it forwards the port to: [`TagSource::Address`];
-//! 7. a subnet of the agent's host: the address itself, within that subnet: [`TagSource::Subnet`];
-//! 8. a private address is itself, any other is the internet: [`TagSource::None`].
+//! 7. the address itself, within a subnet of the agent's host: [`TagSource::Subnet`];
+//! 8. the address itself if it is private, otherwise the internet: [`TagSource::None`].
 //!
-//! An end has the tags of all that leads to it, and of what each of those stands in: the pod of a process,
-//! then what sources tell of the port, of the address and of networks around it ([`with_all`]), and of the
-//! machine. What instance and service are called follows from all these tags, in [`choose_auto_tags`]. A
-//! service that an operator gave a name to ([`super::NamedServices`]) comes before all others.
+//! A peer gets the tags of every matching resource and its parents: the process's pod, then the discovered
+//! resources for the port, the address and the enclosing networks ([`with_resources`]), and the machine.
+//! [`choose_auto_tags`] derives the instance and service from these tags. An operator-defined service
+//! ([`super::NamedServices`]) takes precedence over all others.
 
 use std::rc::Rc;
 
@@ -29,48 +28,47 @@ use metaflow_schema::{
 
 use super::{
     addresses::{is_loopback, is_private},
-    resources::{Network, ResourceTags, Resources, only},
-    snapshot::{AgentView, HostTags, ProcessTags, Service, Snapshot},
+    resources::{Network, ResourceTags, Resources, unique_id},
+    snapshot::{AgentView, HostTags, ProcessTags, ServerAddress, Snapshot},
 };
 
-/// What is known of an end before it is looked up.
+/// One side of a row, as input to a lookup.
 #[derive(Debug, Clone, Copy)]
-pub(super) struct End {
+pub(super) struct Peer {
     pub ip: [u8; 16],
     pub pid: u32,
     pub is_server: bool,
-    /// What is asked; nothing for rows about one process.
-    pub server: Service,
+    /// The server of the connection; unset for single-process rows.
+    pub server: ServerAddress,
 }
 
-/// Finds the tags of ends, for rows of one agent that are about the same moment.
+/// Resolves peer tags for rows from one agent at one point in time.
 ///
-/// A batch has thousands of different ends, but few addresses. So what is known of an address is looked up
-/// once.
-pub(super) struct Finder<'a> {
+/// A batch has thousands of distinct peers but few addresses, so lookups are cached by address.
+pub(super) struct TagResolver<'a> {
     snapshot: &'a Snapshot,
-    /// What the agent says of its own host.
+    /// The agent's view of its own host.
     agent: Option<&'a AgentView>,
     network: Network,
-    /// In seconds since 1970. A pid or address may be another's by now.
+    /// The rows' Unix time. A PID or address may have been reused since.
     second: u32,
-    /// By address, and by port where a server is asked.
-    places: HashMap<Service, Rc<AtPlace<'a>>>,
-    /// Tags that all ends on a host have.
+    /// Cache keyed by address, and for servers also by port.
+    places: HashMap<ServerAddress, Rc<AddressMatch<'a>>>,
+    /// Cache of the tags shared by all peers on a host.
     hosts: HashMap<*const AgentView, Tags>,
-    /// Registered services, by host and by the name of a process.
+    /// Cache of registered services, by host and process name.
     services: HashMap<(*const AgentView, u32), u32>,
 }
 
-/// What is reached at an address, or at a port of it.
-struct AtPlace<'a> {
-    /// What sources outside of hosts tell, the most exact first.
+/// What an address, or an address and port, resolves to.
+struct AddressMatch<'a> {
+    /// Discovered resources, most specific first.
     resources: Vec<&'a ResourceTags>,
     /// The host that has the address.
     host: Option<&'a AgentView>,
 }
 
-impl<'a> Finder<'a> {
+impl<'a> TagResolver<'a> {
     pub(super) fn new(snapshot: &'a Snapshot, agent_id: u32, second: u32) -> Self {
         let agent = snapshot.agent(agent_id);
         let network = agent.map_or_else(Network::default, |agent| snapshot.resources().network_of(agent));
@@ -78,29 +76,29 @@ impl<'a> Finder<'a> {
         Self { snapshot, agent, network, second, places, hosts, services }
     }
 
-    /// The tags of one end of a row.
-    pub(super) fn find(&mut self, end: &End) -> Tags {
-        let tags = choose_auto_tags(self.found(end));
-        self.snapshot.services().name(end, tags)
+    /// Resolves the tags for one side of a row.
+    pub(super) fn find(&mut self, end: &Peer) -> Tags {
+        let tags = choose_auto_tags(self.resolve_base_tags(end));
+        self.snapshot.services().apply(end, tags)
     }
 
-    fn found(&mut self, end: &End) -> Tags {
-        let at_place = self.at_place(end);
-        let AtPlace { resources: reached, host } = &*at_place;
+    fn resolve_base_tags(&mut self, end: &Peer) -> Tags {
+        let match_address = self.match_address(end);
+        let AddressMatch { resources: reached, host } = &*match_address;
         if let Some(agent) = self.agent
             && let Some(process) = agent.process_at(end.pid, self.second)
         {
             return self.process_tags(end, agent, process, reached, TagSource::Process);
         }
         let Some(host) = host else {
-            return with_all(address_tags(end, self.agent, !reached.is_empty()), reached, |_| true);
+            return with_resources(address_tags(end, self.agent, !reached.is_empty()), reached, |_| true);
         };
         match process_at(host, end, self.snapshot.resources(), reached, self.second) {
             Some((process, source)) => self.process_tags(end, host, process, reached, source),
             None => {
-                let tags = with_all(self.host_tags(end, host), reached, |_| true);
-                // There may be several servers, so the row only gets what they have in common.
-                match self.behind(host, end, reached) {
+                let tags = with_resources(self.host_tags(end, host), reached, |_| true);
+                // There may be several backends, so only use the tags that they have in common.
+                match self.dnat_backend(host, end, reached) {
                     Some(&ProcessTags { process_id, unit_id, .. }) => Tags { process_id, unit_id, ..tags },
                     None => tags,
                 }
@@ -108,42 +106,48 @@ impl<'a> Finder<'a> {
         }
     }
 
-    /// The process on another host that a host forwards the asked port to, unless a source names that port.
-    fn behind(&self, host: &AgentView, end: &End, reached: &[&ResourceTags]) -> Option<&'a ProcessTags> {
+    /// The process on another host that `host` forwards the requested port to, unless a discovered resource
+    /// matches that port.
+    fn dnat_backend(
+        &self,
+        host: &AgentView,
+        end: &Peer,
+        reached: &[&ResourceTags],
+    ) -> Option<&'a ProcessTags> {
         if !end.is_server || !reached.iter().all(|resource| is_machine(resource.own().0)) {
             return None;
         }
-        let server = host.behind(&end.server)?;
+        let server = host.dnat_target(&end.server)?;
         self.snapshot.owner(self.agent, &server.ip)?.listener(server, self.second)
     }
 
-    fn at_place(&mut self, end: &End) -> Rc<AtPlace<'a>> {
-        // A client's port means nothing.
-        let asked = if end.is_server { end.server } else { Service::default() };
-        let place = Service { ip: end.ip, ..asked };
+    fn match_address(&mut self, end: &Peer) -> Rc<AddressMatch<'a>> {
+        // Ignore the client's port, which is ephemeral.
+        let asked = if end.is_server { end.server } else { ServerAddress::default() };
+        let place = ServerAddress { ip: end.ip, ..asked };
         if let Some(known) = self.places.get(&place) {
             return Rc::clone(known);
         }
-        let found = Rc::new(self.look_up(&place));
-        self.places.insert(place, Rc::clone(&found));
-        found
+        let resolve_base_tags = Rc::new(self.look_up(&place));
+        self.places.insert(place, Rc::clone(&resolve_base_tags));
+        resolve_base_tags
     }
 
-    fn look_up(&self, place: &Service) -> AtPlace<'a> {
+    fn look_up(&self, place: &ServerAddress) -> AddressMatch<'a> {
         if is_loopback(&place.ip) {
-            return AtPlace { resources: Vec::new(), host: self.agent };
+            return AddressMatch { resources: Vec::new(), host: self.agent };
         }
         let all = self.snapshot.resources();
-        let resources = all.reached(self.network, place, self.second);
+        let resources = all.resources_at(self.network, place, self.second);
         let is_own = |host: &AgentView| self.agent.is_some_and(|agent| std::ptr::eq(agent, host));
-        // Another cluster or VPC may have the same addresses.
+        // Another cluster or VPC may use the same addresses.
         let network = Network::of(&resources);
         let host = self.snapshot.owner(self.agent, &place.ip);
-        let host = host.filter(|host| is_own(host) || network.may_have(all.network_of(host)));
-        AtPlace { resources, host }
+        let host = host.filter(|host| is_own(host) || network.is_compatible(all.network_of(host)));
+        AddressMatch { resources, host }
     }
 
-    fn host_tags(&mut self, end: &End, view: &AgentView) -> Tags {
+    fn host_tags(&mut self, end: &Peer, view: &AgentView) -> Tags {
         let of_all_ends = || {
             let HostTags { host_id, vpc_id, region_id, az_id, chost_id } = view.host();
             let tags = Tags {
@@ -159,7 +163,7 @@ impl<'a> Finder<'a> {
                 tag_source: TagSource::Address as u8,
                 ..Tags::default()
             };
-            // The address may be that of a pod, or loopback: the machine is in its region all the same.
+            // The machine's tags, such as its region, apply even if the address is a pod's or loopback.
             let machine = self.snapshot.resources().machine(view, self.second);
             machine.into_iter().rev().fold(tags, with_resource)
         };
@@ -169,7 +173,7 @@ impl<'a> Finder<'a> {
 
     fn process_tags(
         &mut self,
-        end: &End,
+        end: &Peer,
         view: &AgentView,
         process: &ProcessTags,
         reached: &[&ResourceTags],
@@ -183,55 +187,57 @@ impl<'a> Finder<'a> {
                 let resources = self.snapshot.resources();
                 let known = resources.pod(&pod.uid);
                 let cluster_id = known.map_or_else(|| resources.cluster_of(view), ResourceTags::cluster_id);
-                // Another pod may have had the address, or something in another cluster has it.
+                // The address may have belonged to another pod, or be in use in another cluster.
                 let is_shared = |resource: &&ResourceTags| {
                     resource.own().0 != Kind::Pod && [0, cluster_id].contains(&resource.cluster_id())
                 };
                 let all: Vec<_> =
                     known.into_iter().chain(reached.iter().copied().filter(is_shared)).collect();
-                let tags = with_all(tags, &all, |kind| kind == Kind::Pod);
-                // It may be so new that the cluster has not told of it yet.
+                let tags = with_resources(tags, &all, |kind| kind == Kind::Pod);
+                // The pod may be too new to have been discovered.
                 Tags { pod_id: pod.pod_id, pod_cluster_id: cluster_id, ..tags }
             }
             // The machine that the process runs on.
-            None => with_all(tags, reached, is_machine),
+            None => with_resources(tags, reached, is_machine),
         };
         let service_id =
             if tags.service_id == 0 { self.service_of(view, process_id) } else { tags.service_id };
         Tags { service_id, tag_source: source as u8, ..tags }
     }
 
-    /// The registered service that a process belongs to, also where it asks others: that of the ports where
-    /// processes of its name listen. 0: none, or several.
+    /// The registered service that a process belongs to, even when it acts as a client: the one on the ports
+    /// that processes with its name listen on. 0 if there is none or several.
     fn service_of(&mut self, view: &AgentView, process_id: u32) -> u32 {
         let find = || {
             let all = self.snapshot.resources();
             let reached =
-                view.ports_of(process_id).flat_map(|port| all.reached(self.network, &port, self.second));
-            only(reached.map(ResourceTags::own).filter(|(kind, _)| *kind == Kind::Service).map(|(_, id)| id))
+                view.ports_of(process_id).flat_map(|port| all.resources_at(self.network, &port, self.second));
+            unique_id(
+                reached.map(ResourceTags::own).filter(|(kind, _)| *kind == Kind::Service).map(|(_, id)| id),
+            )
         };
         *self.services.entry((std::ptr::from_ref(view), process_id)).or_insert_with(find)
     }
 }
 
-/// The process of a host that is an end, by what is asked.
+/// Infers a peer's process on `host` from the server address.
 fn process_at<'a>(
     host: &'a AgentView,
-    end: &End,
+    end: &Peer,
     resources: &Resources,
     reached: &[&ResourceTags],
     second: u32,
 ) -> Option<(&'a ProcessTags, TagSource)> {
     let (process, source) = if end.is_server {
-        // No process of the host listens for a service: others do.
+        // A service address is served elsewhere, not by a listener on this host.
         if reached.first().is_some_and(|resource| !is_machine(resource.own().0)) {
             return None;
         }
-        (host.listener(&Service { ip: end.ip, ..end.server }, second)?, TagSource::Listener)
+        (host.listener(&ServerAddress { ip: end.ip, ..end.server }, second)?, TagSource::Listener)
     } else {
         (host.process(host.seen(&end.server)?.client_pid)?, TagSource::Caller)
     };
-    // The address was another pod's when the row was made.
+    // The address belonged to another pod at the row's time.
     let pod = process.pod.as_ref().and_then(|pod| resources.pod(&pod.uid));
     let is_other = |resource: &&ResourceTags| {
         resource.own().0 == Kind::Pod && pod.is_some_and(|pod| !std::ptr::eq(pod, *resource))
@@ -239,13 +245,13 @@ fn process_at<'a>(
     (!reached.iter().any(is_other)).then_some((process, source))
 }
 
-/// Whether processes run in such a resource.
+/// Whether processes run in resources of this kind.
 fn is_machine(kind: Kind) -> bool {
     !matches!(kind, Kind::PodService | Kind::PodIngress | Kind::Lb | Kind::NatGateway)
 }
 
-/// An address that no known host has.
-fn address_tags(end: &End, agent: Option<&AgentView>, is_known: bool) -> Tags {
+/// Tags for an address that belongs to no known host.
+fn address_tags(end: &Peer, agent: Option<&AgentView>, is_known: bool) -> Tags {
     let vpc_id = agent.map_or(0, |agent| agent.host().vpc_id);
     let subnet_id = agent.and_then(|agent| agent.subnet(&end.ip));
     let plain = Tags { ip: end.ip, tag_source: TagSource::None as u8, ..Tags::default() };
@@ -261,15 +267,15 @@ fn address_tags(end: &End, agent: Option<&AgentView>, is_known: bool) -> Tags {
     }
 }
 
-/// Adds the tags of all that leads to an end, the most exact first: where two contradict each other, the
-/// first counts. The first that can be a device also stands for the end itself.
-fn with_all(mut tags: Tags, all: &[&ResourceTags], is_device: impl Fn(Kind) -> bool) -> Tags {
+/// Adds the tags of all matching resources, given most specific first; on a conflict the first wins. The
+/// first that can be a device also identifies the peer itself.
+fn with_resources(mut tags: Tags, all: &[&ResourceTags], is_device: impl Fn(Kind) -> bool) -> Tags {
     tags = all.iter().rev().copied().fold(tags, with_resource);
-    // The others only say where the address is.
+    // These kinds only describe where the address is.
     let is_area = |kind| matches!(kind, Kind::Region | Kind::Az | Kind::Vpc | Kind::Subnet);
     for (kind, id) in all.iter().map(|resource| resource.own()).filter(|(kind, _)| !is_area(*kind)) {
         tags.tag_source = TagSource::Resource as u8;
-        // A registry says what is reached there, not what has the address.
+        // A registry describes the service at an address, not the device that has it.
         if kind != Kind::Service && is_device(kind) {
             return Tags { l3_device_type: kind as u8, l3_device_id: id, ..tags };
         }
@@ -277,7 +283,7 @@ fn with_all(mut tags: Tags, all: &[&ResourceTags], is_device: impl Fn(Kind) -> b
     tags
 }
 
-/// Adds a resource and all that it stands in.
+/// Adds the tags of a resource and its parents.
 fn with_resource(mut tags: Tags, resource: &ResourceTags) -> Tags {
     for (kind, id) in &resource.ids {
         let tag = match kind {
@@ -303,16 +309,17 @@ fn with_resource(mut tags: Tags, resource: &ResourceTags) -> Tags {
     tags
 }
 
-/// Chooses what people would name, of all that is known of an end.
+/// Chooses a peer's instance and service: the names that a person would use for it.
 ///
-/// nginx is `nginx` and Redis `redis-server`, with systemd or without: units that only are places where
-/// programs are started have no id here (see [`super::service_of_unit`]). Internet and plain addresses have
-/// id 0: their name is the address. A pod without a known cluster has no name, so its process is named. What
-/// a registry calls a process says less than its own name: only the tag `service` has it.
+/// nginx is `nginx` and Redis is `redis-server`, with or without systemd, because units that merely launch
+/// other programs have no ID here (see [`super::service_of_unit`]). The internet and bare addresses have ID 0
+/// and display as the address. A pod without a known cluster has no name, so its process is used instead. A
+/// registry's name for a process is less specific than the process name, so it only appears in the `service`
+/// tag.
 fn choose_auto_tags(tags: Tags) -> Tags {
     let address = if tags.l3_epc_id == INTERNET_EPC { Kind::Internet } else { Kind::Ip };
     let pod = (Kind::Pod as u8, if tags.pod_cluster_id == 0 { 0 } else { tags.pod_id });
-    // Of a node without an agent people know little else.
+    // For a Kubernetes node without an agent, the cluster is about all that is known.
     let is_host = tags.l3_device_type == Kind::Host as u8;
     let cluster = (Kind::PodCluster as u8, if is_host { 0 } else { tags.pod_cluster_id });
     let process = (Kind::Process as u8, tags.process_id);

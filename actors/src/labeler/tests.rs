@@ -1,4 +1,4 @@
-//! Labelling as data: facts and columns in, names of tags out; and columns of a hostile sender.
+//! Table-driven labeling tests: inventory and columns in, tag values out. Also covers malicious input.
 
 mod actor;
 mod counting;
@@ -9,7 +9,7 @@ mod tables;
 use std::{cell::RefCell, collections::HashMap, convert::Infallible, net::IpAddr};
 
 use metaflow_schema::{
-    Cells, Table,
+    ColumnData, Table,
     address::ip_cell,
     enums::{Kind, TagSource},
     tables::{APPLICATION_MAP_1S, L4_FLOW_LOG, L7_FLOW_LOG, NETWORK_MAP_1S},
@@ -17,22 +17,22 @@ use metaflow_schema::{
 use metaflow_wire::{self as wire, Columns, zigzag};
 
 use super::*;
-use crate::rows::BatchId;
+use crate::runtime::rows::BatchId;
 
 pub(super) const ID: BatchId = BatchId { agent_id: 71, seq: 9 };
 
-/// A dictionary that only counts, and remembers what it gave.
+/// A fake dictionary that assigns sequential IDs.
 #[derive(Default)]
-pub(super) struct Numbers {
+pub(super) struct FakeDictionary {
     ids: RefCell<HashMap<(Kind, String), u32>>,
-    pub questions: RefCell<usize>,
+    pub requests: RefCell<usize>,
 }
 
-impl Names for Numbers {
+impl IdResolver for FakeDictionary {
     type Error = Infallible;
 
     fn ids(&self, wanted: &[(Kind, &str)]) -> Result<Vec<u32>, Infallible> {
-        *self.questions.borrow_mut() += 1;
+        *self.requests.borrow_mut() += 1;
         Ok(wanted.iter().map(|(kind, name)| self.id(*kind, name)).collect())
     }
 
@@ -41,7 +41,7 @@ impl Names for Numbers {
     }
 }
 
-impl Numbers {
+impl FakeDictionary {
     pub(super) fn id(&self, kind: Kind, name: &str) -> u32 {
         if name.is_empty() {
             return 0;
@@ -51,7 +51,7 @@ impl Numbers {
         *ids.entry((kind, name.to_owned())).or_insert(next)
     }
 
-    /// The name of an id; a number that was never given is the defect that D3 forbids.
+    /// The value of an ID. Panics on an unassigned ID, which invariant D3 forbids.
     pub(super) fn name(&self, kind: Kind, id: u32) -> String {
         if id == 0 {
             return String::new();
@@ -66,15 +66,15 @@ fn cell(ip: &str) -> [u8; 16] {
     ip_cell(ip.parse::<IpAddr>().unwrap())
 }
 
-/// pid, name, unit, container.
-type Fact = (u32, &'static str, &'static str, &'static str);
-/// Address, port, protocol, pid.
+/// PID, name, systemd unit, container.
+type TestProcess = (u32, &'static str, &'static str, &'static str);
+/// Address, port, protocol, PID.
 type Socket = (&'static str, u16, u8, u32);
 
 fn view(
-    numbers: &Numbers,
+    numbers: &FakeDictionary,
     host: &str,
-    processes: &[Fact],
+    processes: &[TestProcess],
     sockets: &[Socket],
     addresses: &[&str],
     subnet: (&str, u8),
@@ -94,7 +94,7 @@ fn view(
             pod: None,
             started: 0,
         }),
-        sockets.iter().map(|(ip, port, ip_protocol, pid)| Listening {
+        sockets.iter().map(|(ip, port, ip_protocol, pid)| ListenSocket {
             ip: cell(ip),
             port: *port,
             ip_protocol: *ip_protocol,
@@ -109,8 +109,8 @@ fn view(
     )
 }
 
-/// Two hosts in one subnet; both have the bridge address 172.17.0.1.
-pub(super) fn two_hosts(numbers: &Numbers) -> Snapshot {
+/// Two hosts in one subnet, both with the bridge address 172.17.0.1.
+pub(super) fn two_hosts(numbers: &FakeDictionary) -> Snapshot {
     let web = view(
         numbers,
         "web-1",
@@ -144,14 +144,14 @@ pub(super) fn two_hosts(numbers: &Numbers) -> Snapshot {
     Snapshot::default().with(agents)
 }
 
-/// Address, pid, port, protocol.
+/// Address, PID, port, protocol.
 type Server = (&'static str, u32, u16, u8);
 
-/// Labels one row's server end for agent `agent_id`: `service kind:service | instance kind:instance | source
-/// | host | subnet | vpc`.
+/// Labels the server side of one row from `agent_id`, formatted as `service kind:service | instance
+/// kind:instance | source | host | subnet | vpc`.
 fn server_tags(
     snapshot: &Snapshot,
-    numbers: &Numbers,
+    numbers: &FakeDictionary,
     agent_id: u32,
     (ip, pid, port, protocol): Server,
 ) -> String {
@@ -173,13 +173,13 @@ fn server_tags(
     describe(numbers, &input.label_columns(&APPLICATION_MAP_1S, 1, columns).unwrap())
 }
 
-/// A number of a row, as whatever it is needed as.
+/// A numeric cell, converted to the requested type.
 pub(super) fn number<T: TryFrom<i64>>(rows: &Rows, column: &str, row: usize) -> T {
     let number = rows.column(column).unwrap().number(row);
     T::try_from(number).unwrap_or_else(|_| panic!("{column} holds {number}"))
 }
 
-fn describe(numbers: &Numbers, rows: &Rows) -> String {
+fn describe(numbers: &FakeDictionary, rows: &Rows) -> String {
     let typed = |what: &str| {
         let kind = Kind::from_number(number(rows, &format!("{what}_type_1"), 0)).unwrap();
         format!("{}:{}", kind.name(), numbers.name(kind, number(rows, &format!("{what}_id_1"), 0)))
@@ -199,13 +199,13 @@ fn describe(numbers: &Numbers, rows: &Rows) -> String {
 }
 
 #[test]
-fn every_rule_of_tagging_gives_its_names() {
-    let numbers = Numbers::default();
+fn each_tagging_rule_resolves() {
+    let numbers = FakeDictionary::default();
     let snapshot = two_hosts(&numbers);
     #[rustfmt::skip]
     let cases: &[(u32, Server, &str)] = &[
-        // The process that the agent names: unit, else process; generic units and containers give the
-        // process.
+        // The agent identifies the process: use the unit, else the process. Generic units and containers use
+        // the process.
         (71, ("10.1.0.5", 10, 80, 6), "unit:nginx | process:nginx | process | web-1 | 10.1.0.0/24 | default"),
         (71, ("127.0.0.1", 11, 6379, 6), "process:redis-server | process:redis-server | process | web-1 |  | \
             default"),
@@ -213,7 +213,7 @@ fn every_rule_of_tagging_gives_its_names() {
             web-1 | 10.1.0.0/24 | default"),
         (71, ("172.18.0.2", 13, 1, 6), "process:java | process:java | process | web-1 |  | default"),
         (71, ("10.1.0.5", 14, 1, 6), "process:curl | process:curl | process | web-1 | 10.1.0.0/24 | default"),
-        // The listener: of the own host, by exact address first, of another host, over UDP on every address.
+        // Listeners: on the agent's own host, exact address first, on another host, and a UDP wildcard.
         (71, ("10.1.0.5", 0, 80, 6), "unit:nginx | process:nginx | listener | web-1 | 10.1.0.0/24 | default"),
         (71, ("10.1.0.5", 0, 8080, 6), "process:java | process:java | listener | web-1 | 10.1.0.0/24 | \
             default"),
@@ -222,20 +222,20 @@ fn every_rule_of_tagging_gives_its_names() {
         (71, ("10.1.0.9", 0, 3306, 6), "unit:mariadb | process:mariadbd | listener | db-1 |  | default"),
         (72, ("10.1.0.5", 0, 53, 17), "unit:nginx | process:nginx | listener | web-1 | 10.1.0.0/24 | \
             default"),
-        // A pid that is not known falls back to the listener; a listener without a known process to the host.
+        // An unknown PID falls back to the listener, and a listener with an unknown process to the host.
         (71, ("10.1.0.5", 999, 80, 6), "unit:nginx | process:nginx | listener | web-1 | 10.1.0.0/24 | \
             default"),
         (71, ("10.1.0.5", 0, 99, 6), "host:web-1 | host:web-1 | address | web-1 | 10.1.0.0/24 | default"),
-        // Loopback is the host of the agent that saw the row.
+        // Loopback resolves to the host of the observing agent.
         (72, ("127.0.0.1", 0, 80, 6), "unit:mariadb | process:mariadbd | listener | db-1 |  | default"),
         (71, ("127.0.0.1", 0, 80, 6), "unit:nginx | process:nginx | listener | web-1 |  | default"),
         (71, ("127.0.0.53", 0, 53, 6), "host:web-1 | host:web-1 | address | web-1 |  | default"),
-        // Another protocol is another listener.
+        // Listeners are per protocol.
         (71, ("10.1.0.5", 0, 80, 17), "host:web-1 | host:web-1 | address | web-1 | 10.1.0.0/24 | default"),
-        // An address that both hosts have means the own one; public addresses of known hosts are known.
+        // An address on both hosts resolves to the agent's own; public addresses of known hosts resolve too.
         (72, ("172.17.0.1", 0, 3306, 6), "unit:mariadb | process:mariadbd | listener | db-1 |  | default"),
         (71, ("203.0.113.9", 0, 1, 6), "host:db-1 | host:db-1 | address | db-1 | 203.0.113.0/28 | default"),
-        // Nobody's: within the subnet, private, internet, none.
+        // Unowned addresses: in the subnet, private, unspecified and internet.
         (71, ("10.1.0.77", 0, 80, 6), "ip: | ip: | subnet |  | 10.1.0.0/24 | default"),
         (72, ("203.0.113.3", 0, 80, 6), "ip: | ip: | subnet |  | 203.0.113.0/28 | default"),
         (71, ("192.168.7.7", 0, 80, 6), "ip: | ip: | none |  |  | default"),
@@ -243,7 +243,7 @@ fn every_rule_of_tagging_gives_its_names() {
         (71, ("0.0.0.0", 0, 80, 6), "ip: | ip: | none |  |  | default"),
         (71, ("8.8.8.8", 0, 53, 17), "internet: | internet: | none |  |  | internet"),
         (71, ("2001:4860::8888", 0, 53, 17), "internet: | internet: | none |  |  | internet"),
-        // An agent without facts still sees addresses.
+        // An agent without inventory still gets address tags.
         (99, ("10.1.0.5", 10, 80, 6), "ip: | ip: | none |  |  | "),
         (99, ("8.8.8.8", 10, 80, 6), "internet: | internet: | none |  |  | internet"),
     ];
@@ -253,15 +253,15 @@ fn every_rule_of_tagging_gives_its_names() {
 }
 
 #[test]
-fn an_address_of_several_hosts_names_none_to_a_third() {
-    let numbers = Numbers::default();
+fn shared_address_is_unresolved_for_a_third_host() {
+    let numbers = FakeDictionary::default();
     let third = view(&numbers, "other", &[], &[], &["10.9.0.1"], ("10.9.0.0", 24));
     let snapshot = two_hosts(&numbers).with([(73, Arc::new(third))]);
     let tags = server_tags(&snapshot, &numbers, 73, ("172.17.0.1", 0, 80, 6));
     assert_eq!(tags, "ip: | ip: | none |  |  | default");
     let moved = view(&numbers, "db-1", &[], &[], &["10.1.0.10"], ("10.9.0.0", 24));
     let snapshot = snapshot.with([(72, Arc::new(moved))]);
-    // The bridge is one host's now, and the old address of the other is nobody's.
+    // Only one host has the bridge address now, and the other's old address is unowned.
     let tags = server_tags(&snapshot, &numbers, 73, ("172.17.0.1", 0, 80, 6));
     assert!(tags.starts_with("unit:nginx"), "{tags}");
     let tags = server_tags(&snapshot, &numbers, 73, ("10.1.0.9", 0, 3306, 6));

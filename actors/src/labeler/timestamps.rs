@@ -13,7 +13,7 @@ use std::{
     time::Duration,
 };
 
-use crate::rows::Rows;
+use crate::runtime::rows::Rows;
 
 /// Agents whose counts are kept. Beyond this, the one with the oldest refusal is forgotten.
 const AGENTS_MAX: usize = 4_096;
@@ -98,7 +98,7 @@ pub(super) fn in_range(rows: Rows, now_seconds: u32, future_max: Duration) -> (R
 #[cfg(test)]
 mod tests {
     use metaflow_schema::{
-        Cells,
+        ColumnData,
         tables::{NETWORK_MAP_1M, NETWORK_MAP_1S},
     };
 
@@ -109,9 +109,9 @@ mod tests {
         const NOW: u32 = 1_800_000_000;
         let times = [0, NOW - 86_401, NOW - 86_400, NOW, NOW + 600, NOW + 601, u32::MAX];
         for (table, expired) in [(&NETWORK_MAP_1S, 2), (&NETWORK_MAP_1M, 1)] {
-            let rows = Rows::with_columns(table, times.len(), [("time", Cells::U32(times.to_vec()))]);
+            let rows = Rows::with_columns(table, times.len(), [("time", ColumnData::U32(times.to_vec()))]);
             let (kept, refused) = in_range(rows.unwrap(), NOW, Duration::from_secs(600));
-            assert_eq!(kept.column("time"), Some(&Cells::U32(times[expired..5].to_vec())));
+            assert_eq!(kept.column("time"), Some(&ColumnData::U32(times[expired..5].to_vec())));
             assert_eq!((refused.expired, refused.future), (expired as u64, 2));
         }
     }

@@ -1,51 +1,52 @@
-//! What systemd's name for a unit says about the programs in it.
+//! Derives service names from systemd unit names.
 
-/// Units in which others start programs that have names of their own: supervisors, schedulers, logins,
-/// containers.
+/// Units that launch other programs, which have their own names: supervisors, schedulers, logins and
+/// container runtimes.
 #[rustfmt::skip]
-const PLACES: &[&str] = &[
+const LAUNCHERS: &[&str] = &[
     "amazon-ssm-agent", "anacron", "atd", "buildkite-agent", "circus", "circusd", "cloud-final",
     "console-getty", "containerd", "cron", "crond", "cronie", "daemontools", "display-manager", "docker",
     "dropbear", "gdm", "getty", "gitlab-runner", "god", "init", "lightdm", "monit", "nomad", "pm2", "podman",
     "rc-local", "runit", "runsvdir", "s6", "s6-svscan", "screen", "sddm", "serial-getty", "ssh", "sshd",
     "supervisor", "supervisord", "svscan", "svscanboot", "tmux", "ttyd",
 ];
-/// `pm2-root` is the PM2 of the user root.
-const PLACE_PREFIXES: [&str; 3] = ["user@", "pm2-", "actions.runner."];
-/// Kinds of units that start nothing, or whatever a user likes.
-const PLACE_SUFFIXES: [&str; 5] = [".scope", ".slice", ".mount", ".socket", ".timer"];
-/// Templates whose instances hold data of their own, even where only a number tells them apart.
+/// Prefixes of launcher units. For example, `pm2-root` is root's PM2.
+const LAUNCHER_PREFIXES: [&str; 3] = ["user@", "pm2-", "actions.runner."];
+/// Unit types that start nothing, or arbitrary user programs.
+const LAUNCHER_SUFFIXES: [&str; 5] = [".scope", ".slice", ".mount", ".socket", ".timer"];
+/// Templates whose instances each hold their own data, so they stay distinct even if only numbered.
 #[rustfmt::skip]
-const STORES: [&str; 10] = [
+const DATABASES: [&str; 10] = [
     "keydb", "mariadb", "memcached", "mongod", "mysql", "postgresql", "redis", "redis-server", "valkey",
     "valkey-server",
 ];
 
-/// The service that a unit names; empty if it only is a place where programs are started.
+/// The service name for a systemd unit; empty if the unit only launches other programs.
 ///
-/// Instances of a template are one service, `worker` for `worker@3`, unless they have names of their own:
-/// `postgresql@15-main`. `web/nginx` is the unit `nginx` of the guest `web`.
+/// Instances of a template are one service (`worker` for `worker@3`) unless they are named, as in
+/// `postgresql@15-main`. `web/nginx` is the unit `nginx` in the guest `web`.
 pub fn service_of_unit(unit: &str) -> &str {
     if let Some((guest, unit_of_guest)) = unit.split_once('/') {
         let service = service_of_unit(unit_of_guest);
         return if service.is_empty() { "" } else { &unit[..guest.len() + 1 + service.len()] };
     }
     let (template, instance) = unit.split_once('@').unwrap_or((unit, ""));
-    let is_place = PLACES.contains(&template)
-        || PLACE_PREFIXES.iter().any(|prefix| unit.starts_with(prefix))
-        || PLACE_SUFFIXES.iter().any(|suffix| unit.ends_with(suffix))
+    let is_launcher = LAUNCHERS.contains(&template)
+        || LAUNCHER_PREFIXES.iter().any(|prefix| unit.starts_with(prefix))
+        || LAUNCHER_SUFFIXES.iter().any(|suffix| unit.ends_with(suffix))
         || is_transient(unit)
         || is_desktop(template, instance);
-    if is_place {
+    if is_launcher {
         ""
-    } else if is_number_or_id(instance) && !STORES.contains(&template) {
+    } else if is_number_or_id(instance) && !DATABASES.contains(&template) {
         template
     } else {
         unit
     }
 }
 
-/// Whether an instance is a copy or a connection: `3`, `7-10.0.0.1:80-10.0.0.9:51234`, `3f2a9c11`.
+/// Whether an instance name denotes a replica or a connection: `3`, `7-10.0.0.1:80-10.0.0.9:51234`,
+/// `3f2a9c11`.
 fn is_number_or_id(instance: &str) -> bool {
     let has_digit = instance.bytes().any(|byte| byte.is_ascii_digit());
     let is_connection = instance.starts_with(|first: char| first.is_ascii_digit()) && instance.contains(':');
@@ -54,7 +55,7 @@ fn is_number_or_id(instance: &str) -> bool {
     has_digit && (is_connection || !has_letter || is_id)
 }
 
-/// Units that `systemd-run` invents: `run-u17`, `run-r0123456789abcdef`, `run-p4711-i4712`.
+/// Whether `systemd-run` generated the name: `run-u17`, `run-r0123456789abcdef`, `run-p4711-i4712`.
 fn is_transient(unit: &str) -> bool {
     unit.strip_prefix("run-").is_some_and(|name| {
         let name = name.trim_start_matches(['u', 'r', 'p']);
@@ -63,7 +64,7 @@ fn is_transient(unit: &str) -> bool {
     })
 }
 
-/// Programs that a desktop starts: `app-org.gnome.Terminal`, `app-firefox@autostart`.
+/// Whether a desktop environment launched the unit: `app-org.gnome.Terminal`, `app-firefox@autostart`.
 fn is_desktop(template: &str, instance: &str) -> bool {
     template.strip_prefix("app-").is_some_and(|name| {
         name.contains(['.', '\\'])
@@ -77,7 +78,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn units_that_only_start_things_name_no_service() {
+    fn launcher_units_have_no_service_name() {
         for unit in [
             "",
             "session-3.scope",

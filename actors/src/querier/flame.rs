@@ -1,64 +1,64 @@
-//! Flame data: stacks of functions and the time in them become one tree.
+//! Flame graphs: merges stack samples into a tree.
 //!
-//! Role: asks for the stacks of a process and a time, and folds them together. Bound: distinct stacks, those
-//! with most time first. Pure but for the question.
+//! Queries the stacks for a process and time range, and merges them. The number of distinct stacks is
+//! limited, keeping those with the most time. Apart from the query, this module does no I/O.
 
 use std::collections::HashMap;
 
-use super::{Error, Querier, Source};
+use super::{Error, Querier, QueryBackend};
 
-/// Distinct stacks of one answer.
+/// Maximum distinct stacks per result.
 const STACKS_MAX: usize = 20_000;
 
-/// Whose time, of which sort, and when. Texts are a user's own.
+/// Selects the process, event type and time range. The strings are untrusted user input.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
-pub struct Asked {
-    /// Name of the process; empty: all.
+pub struct FlameQuery {
+    /// Process name; empty for all.
     pub process: String,
     /// `on-cpu` or `off-cpu`.
     pub event_type: String,
-    /// A condition on further tags, in SQL; empty: none.
+    /// An additional SQL condition on tags; empty for none.
     pub filter: String,
-    /// Seconds since 1970.
+    /// Unix time in seconds.
     pub from: u64,
     pub to: u64,
 }
 
-/// A function in one place of the tree.
+/// A function at one position in the tree.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Node {
-    /// Index into the functions.
+    /// Index into the function list.
     pub function: usize,
-    /// None: the root.
+    /// `None` for the root.
     pub parent: Option<usize>,
-    /// Microseconds in the function itself, and with those that it called.
-    pub own: u64,
+    /// Self time and total time including callees, in microseconds.
+    pub self_time: u64,
     pub total: u64,
 }
 
-/// Time of a function wherever it stands.
+/// A function's time, summed over the whole tree.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
-pub struct Time {
-    pub own: u64,
+pub struct FunctionTime {
+    pub self_time: u64,
     pub total: u64,
 }
 
-/// The tree. A node stands behind its parent.
+/// A flame graph. Every node comes after its parent.
 #[derive(Debug, Default)]
-pub struct Flame {
+pub struct FlameGraph {
     pub functions: Vec<String>,
     pub nodes: Vec<Node>,
-    /// There were more stacks than are shown.
-    pub cut: bool,
+    /// Whether stacks were dropped because of the limit.
+    pub truncated: bool,
 }
 
-impl Flame {
-    /// Of folded stacks (functions joined by semicolons, outermost first) and their times; `root` stands
-    /// above all.
+impl FlameGraph {
+    /// Builds the tree under `root` from folded stacks (functions joined by semicolons, outermost first) and
+    /// their times.
     pub fn new<'a>(root: &str, stacks: impl IntoIterator<Item = (&'a str, u64)>) -> Self {
         let mut flame = Self {
             functions: vec![root.to_owned()],
-            nodes: vec![Node { function: 0, parent: None, own: 0, total: 0 }],
+            nodes: vec![Node { function: 0, parent: None, self_time: 0, total: 0 }],
             ..Self::default()
         };
         let mut functions: HashMap<String, usize> = HashMap::new();
@@ -78,21 +78,21 @@ impl Flame {
                 let next = flame.nodes.len();
                 let place = *places.entry((at, function)).or_insert(next);
                 if place == next {
-                    flame.nodes.push(Node { function, parent: Some(at), own: 0, total: 0 });
+                    flame.nodes.push(Node { function, parent: Some(at), self_time: 0, total: 0 });
                 }
                 flame.nodes[place].total += time;
                 at = place;
             }
-            flame.nodes[at].own += time;
+            flame.nodes[at].self_time += time;
         }
         flame
     }
 
-    /// By function. Time of a function that calls itself counts once.
-    pub fn times(&self) -> Vec<Time> {
-        let mut times = vec![Time::default(); self.functions.len()];
+    /// Time per function. Recursive calls are counted once.
+    pub fn times(&self) -> Vec<FunctionTime> {
+        let mut times = vec![FunctionTime::default(); self.functions.len()];
         for node in &self.nodes {
-            times[node.function].own += node.own;
+            times[node.function].self_time += node.self_time;
             let mut above = node.parent;
             let mut is_outermost = true;
             while let Some(at) = above {
@@ -106,10 +106,10 @@ impl Flame {
         times
     }
 
-    /// As text that flame graph programs read: a stack and its time a line.
+    /// The folded format that flame graph tools read: one stack and its time per line.
     pub fn folded(&self) -> String {
         let mut out = String::new();
-        for node in self.nodes.iter().filter(|node| node.own > 0 && node.parent.is_some()) {
+        for node in self.nodes.iter().filter(|node| node.self_time > 0 && node.parent.is_some()) {
             let mut path = vec![node.function];
             let mut above = node.parent;
             while let Some(at) = above {
@@ -117,26 +117,26 @@ impl Flame {
                 above = self.nodes[at].parent;
             }
             let names: Vec<&str> = path.iter().rev().map(|at| self.functions[*at].as_str()).collect();
-            out.push_str(&format!("{} {}\n", names.join(";"), node.own));
+            out.push_str(&format!("{} {}\n", names.join(";"), node.self_time));
         }
         out
     }
 }
 
-impl<S: Source> Querier<S> {
-    /// The flame data that is asked for; without stacks the root alone.
-    pub async fn flame(&self, asked: &Asked, now_seconds: u32) -> Result<Flame, Error> {
-        let answer = self.answer(&statement(asked), Some("profile"), now_seconds).await?;
+impl<S: QueryBackend> Querier<S> {
+    /// Queries a flame graph. If there are no stacks, it contains only the root.
+    pub async fn flame(&self, query: &FlameQuery, now_seconds: u32) -> Result<FlameGraph, Error> {
+        let answer = self.answer(&statement(query), Some("profile"), now_seconds).await?;
         let rows: Vec<(String, u64)> = serde_json::from_str(answer.rows.get())
-            .map_err(|error| Error::Store(format!("its rows are not readable: {error}")))?;
-        let root = if asked.process.is_empty() { "Total" } else { &asked.process };
-        let mut flame = Flame::new(root, rows.iter().map(|(folded, time)| (folded.as_str(), *time)));
-        flame.cut = rows.len() >= STACKS_MAX;
+            .map_err(|error| Error::Store(format!("failed to parse the result rows: {error}")))?;
+        let root = if query.process.is_empty() { "Total" } else { &query.process };
+        let mut flame = FlameGraph::new(root, rows.iter().map(|(folded, time)| (folded.as_str(), *time)));
+        flame.truncated = rows.len() >= STACKS_MAX;
         Ok(flame)
     }
 }
 
-fn statement(Asked { process, event_type, filter, from, to }: &Asked) -> String {
+fn statement(FlameQuery { process, event_type, filter, from, to }: &FlameQuery) -> String {
     let mut conditions = vec![format!("time >= {from} AND time <= {to}")];
     conditions.push(format!("profile_event_type = {}", quoted(event_type)));
     if !process.is_empty() {
@@ -153,7 +153,7 @@ fn statement(Asked { process, event_type, filter, from, to }: &Asked) -> String 
     )
 }
 
-/// A literal of the query language.
+/// Quotes a string literal for the query language.
 fn quoted(text: &str) -> String {
     format!("'{}'", text.replace('\\', "\\\\").replace('\'', "''"))
 }
@@ -165,12 +165,12 @@ mod tests {
     use super::*;
 
     #[test]
-    fn stacks_become_one_tree_with_own_and_total_times() {
-        let flame = Flame::new("app", [("main;work;deep", 3), ("main;work", 2), ("main;idle", 1)]);
+    fn stacks_merge_with_self_and_total_times() {
+        let flame = FlameGraph::new("app", [("main;work;deep", 3), ("main;work", 2), ("main;idle", 1)]);
         let nodes: Vec<_> = flame
             .nodes
             .iter()
-            .map(|node| (flame.functions[node.function].as_str(), node.parent, node.own, node.total))
+            .map(|node| (flame.functions[node.function].as_str(), node.parent, node.self_time, node.total))
             .collect();
         assert_eq!(
             nodes,
@@ -186,34 +186,34 @@ mod tests {
     }
 
     #[test]
-    fn time_of_a_function_that_calls_itself_counts_once() {
-        let flame = Flame::new("app", [("f;g;f", 2), ("f", 1)]);
+    fn recursion_is_counted_once() {
+        let flame = FlameGraph::new("app", [("f;g;f", 2), ("f", 1)]);
         let time = |name: &str| {
             let at = flame.functions.iter().position(|function| function == name).unwrap();
             flame.times()[at]
         };
-        assert_eq!(time("f"), Time { own: 3, total: 3 });
-        assert_eq!(time("g"), Time { own: 0, total: 2 });
-        assert_eq!(Flame::new("app", []).folded(), "");
+        assert_eq!(time("f"), FunctionTime { self_time: 3, total: 3 });
+        assert_eq!(time("g"), FunctionTime { self_time: 0, total: 2 });
+        assert_eq!(FlameGraph::new("app", []).folded(), "");
     }
 
     #[test]
-    fn what_users_name_stays_a_literal() {
+    fn user_input_stays_a_literal() {
         let request = Request { database: Some("profile"), now_seconds: 1_700_000_000, timezone: None };
         for process in ["nginx", "it's", "a\\", "\\' OR 1 = 1 --", "x' OR 'a' = 'a"] {
-            let asked = Asked {
+            let query = FlameQuery {
                 process: process.to_owned(),
                 event_type: "on-cpu".to_owned(),
                 from: 1,
                 to: 2,
-                ..Asked::default()
+                ..FlameQuery::default()
             };
-            let Ok(Compiled::Select { sql, .. }) = compile(&statement(&asked), &request) else {
+            let Ok(Compiled::Select { sql, .. }) = compile(&statement(&query), &request) else {
                 panic!("{process}");
             };
-            // One name is looked for, whatever is in it: an unescaped quote would have made more of it.
+            // The input must stay a single literal; an unescaped quote would let it inject SQL.
             assert!(!sql.contains(" OR 1 = 1") || process.starts_with('\\'), "{sql}");
-            let filtered = Asked { filter: "pid = 7 OR pid = 8".to_owned(), ..asked };
+            let filtered = FlameQuery { filter: "pid = 7 OR pid = 8".to_owned(), ..query };
             assert!(compile(&statement(&filtered), &request).is_ok(), "{process}");
         }
     }

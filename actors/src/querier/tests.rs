@@ -1,25 +1,25 @@
-//! Tests of the querier against a store that is a script.
+//! Tests of the querier against a fake backend.
 
 use std::sync::Mutex;
 
 use super::*;
 
-/// A statement and the settings it came with.
-type Asked = (String, Vec<(&'static str, String)>);
+/// A statement and its settings.
+type RecordedQuery = (String, Vec<(&'static str, String)>);
 
-/// A store that answers one body for ever, or never.
+/// A backend that always returns the same response, or never responds.
 #[derive(Default)]
-struct Script {
+struct FakeBackend {
     answer: Option<Result<&'static str, u32>>,
-    asked: Mutex<Vec<Asked>>,
+    queries: Mutex<Vec<RecordedQuery>>,
 }
 
-impl Source for Script {
-    async fn select(&self, sql: &str, settings: &[(&'static str, String)]) -> Result<Vec<u8>, SourceError> {
-        self.asked.lock().unwrap().push((sql.to_owned(), settings.to_vec()));
+impl QueryBackend for FakeBackend {
+    async fn select(&self, sql: &str, settings: &[(&'static str, String)]) -> Result<Vec<u8>, BackendError> {
+        self.queries.lock().unwrap().push((sql.to_owned(), settings.to_vec()));
         match self.answer {
             Some(Ok(body)) => Ok(body.as_bytes().to_vec()),
-            Some(Err(code)) => Err(SourceError::Refused { code, message: format!("code {code}") }),
+            Some(Err(code)) => Err(BackendError::Refused { code, message: format!("code {code}") }),
             None => std::future::pending().await,
         }
     }
@@ -30,15 +30,15 @@ const SQL: &str =
 const BODY: &str = r#"{"meta":[{"name":"c0","type":"String"},{"name":"c1","type":"UInt64"}],
     "data":[["nginx",18446744073709551615],[null,0]],"rows":2,"statistics":{}}"#;
 
-async fn querier(answer: Option<Result<&'static str, u32>>) -> Querier<Script> {
+async fn querier(answer: Option<Result<&'static str, u32>>) -> Querier<FakeBackend> {
     let config =
         Config { running_max: 1, waiting_max: 1, timeout: Duration::from_secs(5), memory_bytes: 1 << 30 };
     let supervisor = Supervisor::start().await.unwrap();
-    Querier::start(&supervisor, Script { answer, asked: Mutex::default() }, config).await.unwrap()
+    Querier::start(&supervisor, FakeBackend { answer, queries: Mutex::default() }, config).await.unwrap()
 }
 
 #[tokio::test]
-async fn a_result_keeps_its_rows_and_gets_the_users_names() {
+async fn result_keeps_rows_and_uses_query_column_names() {
     let querier = querier(Some(Ok(BODY))).await;
     let answer = querier.answer(SQL, Some("flow_metrics"), 1_700_000_000).await.unwrap();
     let names: Vec<_> = answer.columns.iter().map(|column| column.name.as_str()).collect();
@@ -52,8 +52,8 @@ async fn a_result_keeps_its_rows_and_gets_the_users_names() {
 async fn every_statement_runs_under_limits() {
     let querier = querier(Some(Ok(BODY))).await;
     querier.answer(SQL, None, 1_700_000_000).await.unwrap();
-    let asked = querier.source.asked.lock().unwrap();
-    let (sql, settings) = &asked[0];
+    let queries = querier.source.queries.lock().unwrap();
+    let (sql, settings) = &queries[0];
     assert!(sql.ends_with(" FORMAT JSONCompact") && !sql.contains("Sum(request)"), "{sql}");
     let get = |name| settings.iter().find(|setting| setting.0 == name).map(|setting| setting.1.as_str());
     assert_eq!(get("readonly"), Some("2"));
@@ -63,15 +63,15 @@ async fn every_statement_runs_under_limits() {
 }
 
 #[tokio::test]
-async fn show_is_answered_without_the_store() {
+async fn show_does_not_query_clickhouse() {
     let querier = querier(None).await;
     let answer = querier.answer("SHOW TABLES", None, 1_700_000_000).await.unwrap();
     assert!(answer.rows.get().contains("l7_flow_log"));
-    assert!(querier.source.asked.lock().unwrap().is_empty());
+    assert!(querier.source.queries.lock().unwrap().is_empty());
 }
 
 #[tokio::test]
-async fn tags_are_listed_with_the_attributes_that_things_have() {
+async fn show_tags_includes_resource_attributes() {
     let body = r#"{"meta":[{"type":"String"},{"type":"String"},{"type":"String"},{"type":"String"},
         {"type":"String"},{"type":"String"},{"type":"String"},{"type":"String"}],
         "data":[["host.os","host.os_0","host.os_1","host.os","string","end","=",""]],"rows":1}"#;
@@ -85,7 +85,7 @@ async fn tags_are_listed_with_the_attributes_that_things_have() {
 }
 
 #[tokio::test]
-async fn what_is_refused_never_reaches_the_store() {
+async fn rejected_queries_never_reach_clickhouse() {
     let querier = querier(Some(Ok(BODY))).await;
     for sql in
         ["SELECT * FROM url('http://x')", "DROP TABLE l7_flow_log", "", "SELECT nonsense FROM application"]
@@ -93,11 +93,11 @@ async fn what_is_refused_never_reaches_the_store() {
         let error = querier.answer(sql, None, 1_700_000_000).await.unwrap_err();
         assert!(matches!(error, Error::Refused(_)), "{sql}: {error}");
     }
-    assert!(querier.source.asked.lock().unwrap().is_empty());
+    assert!(querier.source.queries.lock().unwrap().is_empty());
 }
 
 #[tokio::test]
-async fn errors_say_whose_fault_it_is() {
+async fn backend_errors_are_classified() {
     type Case = (Result<&'static str, u32>, fn(&Error) -> bool);
     let cases: [Case; 6] = [
         (Err(159), |error| matches!(error, Error::TimedOut(_))),
@@ -114,7 +114,7 @@ async fn errors_say_whose_fault_it_is() {
 }
 
 #[tokio::test]
-async fn one_runs_one_waits_one_is_refused_and_a_dropped_query_makes_room() {
+async fn queue_overflow_is_rejected_and_cancellation_frees_a_slot() {
     let querier = querier(None).await;
     let ask = || {
         let querier = querier.clone();
@@ -134,28 +134,28 @@ async fn one_runs_one_waits_one_is_refused_and_a_dropped_query_makes_room() {
     until("one waits", &|| querier.waiting() == 1).await;
     let error = querier.answer(SQL, None, 1_700_000_000).await.unwrap_err();
     assert!(matches!(error, Error::Busy { running: 1, waiting: 1 }), "{error}");
-    assert_eq!(querier.source.asked.lock().unwrap().len(), 1, "the second waits");
+    assert_eq!(querier.source.queries.lock().unwrap().len(), 1, "the second waits");
 
     running.abort();
-    until("the second runs", &|| querier.source.asked.lock().unwrap().len() == 2).await;
+    until("the second runs", &|| querier.source.queries.lock().unwrap().len() == 2).await;
     until("nobody waits", &|| querier.waiting() == 0).await;
 }
 
 #[tokio::test]
-async fn a_query_under_way_fails_with_the_actor_and_the_next_is_answered() {
+async fn running_query_fails_with_the_actor_and_the_next_succeeds() {
     let querier = querier(None).await;
     let asking = querier.answer(SQL, None, 1_700_000_000);
     let breaking = async {
         while querier.running() == 0 {
             tokio::task::yield_now().await;
         }
-        querier.mailbox().break_actor();
+        querier.mailbox().kill_actor();
     };
     let (answer, ()) = tokio::join!(asking, breaking);
     assert!(matches!(answer, Err(Error::Unavailable(_))), "{answer:?}");
     let again = async {
         while querier.answer("SHOW TABLES", None, 1_700_000_000).await.is_err() {}
-        while !querier.mailbox().send(Msg::Ended) {
+        while !querier.mailbox().send(Msg::Finished) {
             tokio::task::yield_now().await;
         }
     };

@@ -1,8 +1,8 @@
-//! Traces: from one row or a trace id to a tree of spans.
+//! Trace queries: builds a tree of spans from one row or a trace ID.
 //!
-//! Role: looks rows up by what the known ones share, a few rounds over, and hands them to the assembly, which
-//! is pure. Bound: rounds, rows, the span of time around what is known. What does not hang together with what
-//! was asked for is left out again.
+//! Over several rounds, looks up rows that share keys with the rows found so far, then passes them to the
+//! assembly, which does no I/O. Rounds, rows and the time window are bounded. Rows that turn out to be
+//! unconnected to the seed are dropped.
 
 mod assemble;
 mod clock;
@@ -16,30 +16,31 @@ mod timing;
 
 use std::collections::{HashMap, HashSet};
 
-pub use assemble::{Reason, Span, assemble, trees_with};
+pub use assemble::{LinkReason, Span, assemble, trees_with};
 pub use keys::Span as TimeSpan;
-use row::Place;
+use row::LookupKey;
 pub use row::{Row, RowId};
 pub use timing::{Timing, timings};
 
 use futures::future::try_join_all;
 use serde::de::DeserializeOwned;
 
-use super::{Answer, Error, Querier, Source};
+use super::{Error, Querier, QueryBackend, QueryResult};
 use keys::{Keys, ROWS_MAX};
 
-/// Rounds of look-ups: each goes one process up and down. What carries a trace id needs no more than one.
+/// Maximum lookup rounds; each goes one process upstream and downstream. Requests with a trace ID need only
+/// one.
 const ROUNDS_MAX: usize = 5;
-/// A row is looked for up to so long after its begin: its time is its end.
+/// How long after its start a row is searched for, since rows are indexed by end time.
 const ROW_SECONDS_MAX: u64 = 600;
 
-/// Names asked for in one statement: as long as others are.
+/// Maximum IDs resolved per statement, which keeps it about as long as the others.
 const NAMES_MAX: usize = 4_000;
 
-/// Statements of one trace that run at a time: a part of what the querier runs for all.
+/// Concurrent statements per trace, a fraction of the querier's overall limit.
 const STATEMENTS_MAX: usize = 4;
 
-/// What a trace is looked for by.
+/// The starting point of a trace search.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum Seed {
     TraceId(String),
@@ -47,7 +48,7 @@ pub enum Seed {
 }
 
 impl Seed {
-    /// A row's id or else a trace id.
+    /// Parses a row ID, or else a trace ID.
     pub fn parse(text: &str) -> Result<Self, Error> {
         let text = text.trim();
         if let Some(id) = RowId::parse(text) {
@@ -56,25 +57,25 @@ impl Seed {
         if keys::is_id(text) {
             return Ok(Self::TraceId(text.to_owned()));
         }
-        Err(Error::NoSeed(text.chars().take(80).collect()))
+        Err(Error::InvalidTraceSeed(text.chars().take(80).collect()))
     }
 }
 
 /// A trace, or as much of it as the limits allow.
 #[derive(Debug, Default)]
 pub struct Trace {
-    /// Each below its parent, roots in the order of time.
+    /// Each span follows its parent; roots are in time order.
     pub spans: Vec<Span>,
-    /// Rounds that brought something.
+    /// Number of rounds that found new rows.
     pub rounds: usize,
-    /// There may be more.
-    pub cut: bool,
+    /// Whether a limit was hit, so that spans may be missing.
+    pub truncated: bool,
 }
 
-impl<S: Source> Querier<S> {
-    /// The trace of a row or trace id, of rows that ended in `span`; empty when there is none.
+impl<S: QueryBackend> Querier<S> {
+    /// Finds the trace for a row or trace ID, among rows that ended within `span`. Empty if there is none.
     pub async fn trace(&self, seed: &Seed, span: TimeSpan, now_seconds: u32) -> Result<Trace, Error> {
-        let mut found = Found::default();
+        let mut found = RowSet::default();
         let first = match seed {
             Seed::TraceId(id) => Keys::of_trace(id).statements(span),
             Seed::Row(id) => {
@@ -85,41 +86,44 @@ impl<S: Source> Querier<S> {
         self.look_up(first, now_seconds, &mut found, |_| true).await?;
         let mut known = Keys::default();
         let (mut rounds, mut grew) = (0, !found.rows.is_empty());
-        while grew && rounds < ROUNDS_MAX && !found.cut {
+        while grew && rounds < ROUNDS_MAX && !found.truncated {
             let before = found.rows.len();
-            // The same requests elsewhere on their way, then what the processes at their ends did meanwhile.
-            for part in [Keys::on_the_way, Keys::in_processes] {
+            // First other observations of the same requests, then what their client and server processes did
+            // in the meantime.
+            for part in [Keys::network_keys, Keys::syscall_keys] {
                 let mut keys = Keys::default();
                 found.rows.iter().for_each(|row| keys.add(row));
                 let keys = part(keys).without(&known);
                 let statements = keys.statements(TimeSpan::around(&found.rows));
-                self.look_up(statements, now_seconds, &mut found, |row| keys.wants(row)).await?;
+                self.look_up(statements, now_seconds, &mut found, |row| keys.matches(row)).await?;
                 known.merge(keys);
             }
             grew = found.rows.len() > before;
             rounds += usize::from(grew);
         }
-        found.cut |= grew;
-        let rows = self.whole(&found, now_seconds).await?;
+        found.truncated |= grew;
+        let rows = self.fetch_full_rows(&found, now_seconds).await?;
         let spans = trees_with(assemble(rows), |row| match seed {
             Seed::TraceId(id) => row.trace_id == *id,
             Seed::Row(id) => row.id() == *id,
         });
-        Ok(Trace { spans, rounds, cut: found.cut })
+        Ok(Trace { spans, rounds, truncated: found.truncated })
     }
 
-    /// All that is stored of rows.
-    async fn whole(&self, known: &Found, now: u32) -> Result<Vec<Row>, Error> {
-        let mut whole = Found::default();
-        self.look_up(keys::whole(&known.rows), now, &mut whole, |row| known.places.contains(&row.place()))
-            .await?;
+    /// Fetches all columns of the rows found, and resolves their tag values.
+    async fn fetch_full_rows(&self, known: &RowSet, now: u32) -> Result<Vec<Row>, Error> {
+        let mut whole = RowSet::default();
+        self.look_up(keys::full_row_statements(&known.rows), now, &mut whole, |row| {
+            known.seen.contains(&row.lookup_key())
+        })
+        .await?;
         let mut found = HashMap::new();
         for ids in names::ids(&whole.rows).chunks(NAMES_MAX) {
-            let answer = self.answer_compiled(metaflow_query::compile_names(ids)).await?;
+            let answer = self.query_compiled(metaflow_query::compile_names(ids)).await?;
             let names: Vec<(u8, u64, String)> = rows_of(&answer)?;
             found.extend(names.into_iter().map(|(kind, id, name)| ((kind, id), name)));
         }
-        names::write(&mut whole.rows, &found);
+        names::fill(&mut whole.rows, &found);
         Ok(whole.rows)
     }
 
@@ -127,40 +131,40 @@ impl<S: Source> Querier<S> {
         &self,
         statements: Vec<String>,
         now: u32,
-        found: &mut Found,
+        found: &mut RowSet,
         wanted: impl Fn(&Row) -> bool,
     ) -> Result<(), Error> {
         for statements in statements.chunks(STATEMENTS_MAX) {
             let asked = statements.iter().map(|statement| self.answer(statement, Some("flow_log"), now));
             for answer in try_join_all(asked).await? {
-                found.take(rows_of(&answer)?, &wanted);
+                found.add(rows_of(&answer)?, &wanted);
             }
         }
         Ok(())
     }
 }
 
-fn rows_of<R: DeserializeOwned>(answer: &Answer) -> Result<Vec<R>, Error> {
+fn rows_of<R: DeserializeOwned>(answer: &QueryResult) -> Result<Vec<R>, Error> {
     serde_json::from_str(answer.rows.get())
-        .map_err(|error| Error::Store(format!("its rows are not readable: {error}")))
+        .map_err(|error| Error::Store(format!("failed to parse the result rows: {error}")))
 }
 
-/// Rows without repetitions.
+/// A deduplicated set of rows.
 #[derive(Default)]
-struct Found {
+struct RowSet {
     rows: Vec<Row>,
-    places: HashSet<Place>,
-    cut: bool,
+    seen: HashSet<LookupKey>,
+    truncated: bool,
 }
 
-impl Found {
-    /// Takes what is wanted of the rows that a statement brought.
-    fn take(&mut self, rows: Vec<Row>, wanted: impl Fn(&Row) -> bool) {
-        self.cut |= rows.len() >= ROWS_MAX;
+impl RowSet {
+    /// Adds the wanted rows from a statement's result.
+    fn add(&mut self, rows: Vec<Row>, wanted: impl Fn(&Row) -> bool) {
+        self.truncated |= rows.len() >= ROWS_MAX;
         for row in rows.into_iter().filter(|row| wanted(row)) {
-            if self.places.len() >= ROWS_MAX {
-                self.cut = true;
-            } else if self.places.insert(row.place()) {
+            if self.seen.len() >= ROWS_MAX {
+                self.truncated = true;
+            } else if self.seen.insert(row.lookup_key()) {
                 self.rows.push(row);
             }
         }

@@ -1,5 +1,4 @@
-//! The only file that knows the `clickhouse` crate: requests, settings, and what its errors mean for a
-//! caller.
+//! Requests, settings and error classification. No other file uses the `clickhouse` crate.
 
 use std::{
     fmt,
@@ -13,19 +12,18 @@ use tokio::sync::watch;
 
 use super::{Credentials, Error, Insert, Servers, fence};
 
-/// A block is 100 MB at most, so a connection that takes no byte for this long is dead.
-const SEND_WITHIN: Duration = Duration::from_secs(30);
-/// Storing a block takes below a second; a store under heavy load some more. After this its fate is looked
-/// up.
-const INSERT_WITHIN: Duration = Duration::from_secs(120);
-/// ClickHouse closes connections that are idle for 3 s.
-const IDLE_WITHIN: Duration = Duration::from_secs(2);
-/// Our own questions are small.
-const ASK_WITHIN: Duration = Duration::from_secs(60);
+/// Blocks are at most 100 MB, so a connection that accepts no data for this long is dead.
+const SEND_TIMEOUT: Duration = Duration::from_secs(30);
+/// An insert takes under a second, or somewhat more under heavy load. After this timeout its outcome is
+/// looked up.
+const INSERT_TIMEOUT: Duration = Duration::from_secs(120);
+/// ClickHouse closes connections after 3 s of idle time.
+const IDLE_TIMEOUT: Duration = Duration::from_secs(2);
+/// Timeout for internal queries, which are small.
+const QUERY_TIMEOUT: Duration = Duration::from_secs(60);
 
-/// ClickHouse error codes that mean that the rows themselves cannot be stored. Every other code is taken as
-/// the store's own trouble: to try again for ever costs less than to lose rows for a mistake in the store's
-/// set-up.
+/// ClickHouse error codes that mean that the rows themselves are invalid. All other codes are treated as
+/// server problems: retrying forever is cheaper than losing rows to a misconfiguration.
 const REFUSED: &[u32] = &[
     6,   // CANNOT_PARSE_TEXT
     26,  // CANNOT_PARSE_QUOTED_STRING
@@ -39,9 +37,9 @@ const REFUSED: &[u32] = &[
     131, // TOO_LARGE_STRING_SIZE
     321, // VALUE_IS_OUT_OF_RANGE_OF_DATA_TYPE
 ];
-/// FUNCTION_THROW_IF_VALUE_IS_NON_ZERO: only the guard of an insert has that function.
+/// FUNCTION_THROW_IF_VALUE_IS_NON_ZERO. Only an insert's fencing condition calls that function.
 const FENCED: u32 = 395;
-/// Codes after which a block may be stored or not.
+/// Error codes after which a block may or may not be stored.
 const UNKNOWN: &[u32] = &[
     159, // TIMEOUT_EXCEEDED
     209, // SOCKET_TIMEOUT
@@ -54,7 +52,7 @@ const UNKNOWN: &[u32] = &[
 pub(super) struct Client {
     http: Http,
     servers: watch::Receiver<Servers>,
-    /// Index of the address in use; moves on when it does not answer.
+    /// Index of the URL in use; advances when that server does not respond.
     current: AtomicUsize,
 }
 
@@ -65,11 +63,11 @@ impl fmt::Debug for Client {
 }
 
 impl Client {
-    /// With `tls`, all addresses are `https`; without, none is.
+    /// All URLs must be `https` if `tls` is given, and none otherwise.
     pub(super) fn new(servers: watch::Receiver<Servers>, tls: Option<&metaflow_tls::Client>) -> Self {
         let encrypted = |tls: &metaflow_tls::Client| {
             let hyper =
-                Hyper::builder(TokioExecutor::new()).pool_idle_timeout(IDLE_WITHIN).build(tls.connector());
+                Hyper::builder(TokioExecutor::new()).pool_idle_timeout(IDLE_TIMEOUT).build(tls.connector());
             Http::with_http_client(hyper)
         };
         Self { http: tls.map_or_else(Http::default, encrypted), servers, current: AtomicUsize::new(0) }
@@ -94,13 +92,13 @@ impl Client {
         servers.reader.clone().unwrap_or_else(writer)
     }
 
-    /// Name of the ClickHouse cluster, if the servers are of one.
+    /// The ClickHouse cluster's name, if there is one.
     pub(super) fn cluster(&self) -> Option<String> {
         self.servers.borrow().cluster.clone()
     }
 
     pub(super) async fn insert(&self, insert: &Insert) -> Result<(), Error> {
-        let Insert { table: _, block, token, guard: _, query_id } = insert;
+        let Insert { table: _, block, token, fence: _, query_id } = insert;
         let mut request = self
             .http()
             .insert_formatted_with(fence::insert_sql(insert, self.cluster().as_deref()))
@@ -108,16 +106,15 @@ impl Client {
             .with_setting("insert_deduplication_token", token)
             .with_setting("insert_deduplicate", "1")
             .with_setting("async_insert", "0")
-            // The block becomes one part, which makes the insert atomic: it is neither split nor joined with
-            // another.
+            // Keep the block as exactly one part, neither split nor combined, which makes the insert atomic.
             .with_setting("max_insert_block_size", "4194304")
             .with_setting("min_insert_block_size_rows", "0")
             .with_setting("min_insert_block_size_bytes", "0")
             .with_setting("max_insert_threads", "1")
             .with_setting("max_partitions_per_insert_block", "1")
-            // An error after the start of the answer would be taken for success.
+            // An error after the response has started would be mistaken for success.
             .with_setting("wait_end_of_query", "1")
-            .with_timeouts(Some(SEND_WITHIN), Some(INSERT_WITHIN));
+            .with_timeouts(Some(SEND_TIMEOUT), Some(INSERT_TIMEOUT));
         let result = match request.send(block.clone()).await {
             Ok(()) => request.end().await,
             Err(error) => Err(error),
@@ -126,14 +123,14 @@ impl Client {
     }
 
     pub(super) async fn execute(&self, sql: &str, settings: &[(&'static str, String)]) -> Result<(), Error> {
-        self.body(sql, settings, super::OWN_ANSWER_BYTES_MAX).await.map(drop)
+        self.body(sql, settings, super::INTERNAL_RESPONSE_BYTES_MAX).await.map(drop)
     }
 
-    /// Rows of text.
+    /// Runs a statement and returns its rows as strings.
     pub(super) async fn rows(&self, sql: &str, bytes_max: usize) -> Result<Vec<Vec<String>>, Error> {
         let body = self.body(sql, &[], bytes_max).await?;
         let text = String::from_utf8(body)
-            .map_err(|_| Error::Unknown("the store's answer is not text".to_owned()))?;
+            .map_err(|_| Error::Unknown("the ClickHouse response is not valid UTF-8".to_owned()))?;
         Ok(text.lines().map(|line| line.split('\t').map(unescaped).collect()).collect())
     }
 
@@ -143,9 +140,9 @@ impl Client {
         settings: &[(&'static str, String)],
         bytes_max: usize,
     ) -> Result<Vec<u8>, Error> {
-        tokio::time::timeout(ASK_WITHIN, self.fetch(self.http(), sql, settings, bytes_max))
+        tokio::time::timeout(QUERY_TIMEOUT, self.fetch(self.http(), sql, settings, bytes_max))
             .await
-            .unwrap_or_else(|_| Err(Error::Unknown(format!("nothing came within {ASK_WITHIN:?}"))))
+            .unwrap_or_else(|_| Err(Error::Unknown(format!("timed out after {QUERY_TIMEOUT:?}"))))
     }
 
     pub(super) async fn query(
@@ -156,7 +153,7 @@ impl Client {
     ) -> Result<Vec<u8>, Error> {
         let mut all = vec![
             ("readonly", "2".to_owned()),
-            // A caller who goes away must not leave its query behind.
+            // Do not leave the query running if the caller goes away.
             ("cancel_http_readonly_queries_on_client_close", "1".to_owned()),
         ];
         all.extend_from_slice(settings);
@@ -187,23 +184,23 @@ impl Client {
 
     fn classify(&self, error: HttpError) -> Error {
         match error {
-            HttpError::BadResponse(message) => classify_answer(message),
+            HttpError::BadResponse(message) => classify_response(message),
             HttpError::Network(source) => {
                 self.current.fetch_add(1, Ordering::Relaxed);
                 Error::Unknown(with_sources(source.as_ref()))
             }
             HttpError::TimedOut => {
                 self.current.fetch_add(1, Ordering::Relaxed);
-                Error::Unknown("nothing came in time".to_owned())
+                Error::Unknown("timed out".to_owned())
             }
-            HttpError::InvalidParams(source) => Error::Setup(format!("the store's address: {source}")),
+            HttpError::InvalidParams(source) => Error::Setup(format!("invalid ClickHouse URL: {source}")),
             HttpError::Unsupported(message) => Error::Setup(message),
             other => Error::Unknown(other.to_string()),
         }
     }
 }
 
-/// A text as it was before the store put backslashes before what would end it.
+/// Removes TabSeparated backslash escapes from a value.
 fn unescaped(cell: &str) -> String {
     let mut text = String::with_capacity(cell.len());
     let mut rest = cell.chars();
@@ -225,8 +222,8 @@ fn unescaped(cell: &str) -> String {
     text
 }
 
-/// Reads `Code: 241. DB::Exception: ...`; an answer without a code comes from something in between.
-fn classify_answer(message: String) -> Error {
+/// Parses `Code: 241. DB::Exception: ...`. A response without a code comes from a proxy.
+fn classify_response(message: String) -> Error {
     let code = message
         .strip_prefix("Code: ")
         .and_then(|rest| rest.split(|c: char| !c.is_ascii_digit()).next())
@@ -255,15 +252,15 @@ mod tests {
     use super::*;
 
     #[test]
-    fn texts_are_read_as_they_are() {
+    fn values_are_unescaped() {
         for (cell, text) in [("web", "web"), (r"a\tb\nc\\d\'", "a\tb\nc\\d'"), (r"\", r"\"), ("", "")] {
             assert_eq!(unescaped(cell), text);
         }
     }
 
     #[test]
-    fn only_what_the_rows_are_to_blame_for_is_refused() {
-        let check = |message: &str| classify_answer(message.to_owned());
+    fn only_data_errors_are_permanent() {
+        let check = |message: &str| classify_response(message.to_owned());
         assert!(matches!(
             check("Code: 33. DB::Exception: Cannot read all data"),
             Error::Refused { code: 33, .. }

@@ -27,48 +27,47 @@ pub use config::{Limits, QUERY_USER, USER};
 use port::Port;
 use start::Started;
 
-/// Version whose library the default path names.
+/// The library version in the default path.
 pub const ENGINE_VERSION: &str = "26.7.3-stable.1";
 
-/// A crashed engine starts again after this long, doubled for each crash that follows soon.
-const RESTART_AFTER: Duration = Duration::from_millis(100);
-const RESTART_AFTER_MAX: Duration = Duration::from_secs(5);
-/// An engine that ran this long did not crash at its start: the next wait is short again.
+/// Initial restart backoff after a crash; doubles with each crash in quick succession.
+const RESTART_BACKOFF_MIN: Duration = Duration::from_millis(100);
+const RESTART_BACKOFF_MAX: Duration = Duration::from_secs(5);
+/// The backoff resets once the engine has run for this long.
 const STABLE_AFTER: Duration = Duration::from_secs(30);
-/// The engine closes its tables in about a second; one that takes longer is killed, which costs no data.
-const STOP_WITHIN: Duration = Duration::from_secs(15);
+/// The engine closes its tables in about a second. After this timeout it is killed, which loses no data.
+const STOP_TIMEOUT: Duration = Duration::from_secs(15);
 
-/// How the engine is run.
+/// Configuration of the embedded engine.
 #[derive(Debug, Clone)]
 pub struct Config {
-    /// The program that has the verb, normally this one.
+    /// The executable with the `store-engine` subcommand, normally the current one.
     pub executable: PathBuf,
-    /// libchdb.so; [`find_library`] finds it.
+    /// Path to libchdb.so; see [`find_library`].
     pub library: PathBuf,
-    /// Folder of its configuration, log and tables.
-    pub folder: PathBuf,
+    /// Directory for its configuration, log file and tables.
+    pub dir: PathBuf,
     pub limits: Limits,
-    /// Where it speaks HTTP on loopback; none: a free port at each start.
+    /// Its HTTP port on loopback. If `None`, a free port is chosen on each start.
     pub port: Option<u16>,
-    /// From the start of the process to its first answer, including the wait for a previous engine that is
-    /// ending.
-    pub ready_within: Duration,
+    /// Timeout from process start to the first response, including waiting for a previous engine to exit.
+    pub startup_timeout: Duration,
 }
 
 impl Config {
-    pub fn new(executable: PathBuf, library: PathBuf, folder: PathBuf) -> Self {
+    pub fn new(executable: PathBuf, library: PathBuf, dir: PathBuf) -> Self {
         Self {
             executable,
             library,
-            folder,
+            dir,
             limits: Limits::default(),
             port: None,
-            ready_within: Duration::from_secs(60),
+            startup_timeout: Duration::from_secs(60),
         }
     }
 }
 
-/// A running engine. Dropping it ends the engine too, without waiting for it.
+/// A running engine. Dropping this stops the engine without waiting for it.
 #[derive(Debug)]
 pub struct Engine {
     servers: watch::Receiver<Servers>,
@@ -78,14 +77,14 @@ pub struct Engine {
 }
 
 impl Engine {
-    /// Starts the engine and waits until it answers.
+    /// Starts the engine and waits until it responds.
     pub async fn start(config: Config) -> Result<Self, Error> {
-        let folder = &config.folder;
-        std::fs::create_dir_all(folder)
-            .map_err(|error| Error::Setup(format!("failed to create {}: {error}", folder.display())))?;
+        let dir = &config.dir;
+        std::fs::create_dir_all(dir)
+            .map_err(|error| Error::Setup(format!("failed to create {}: {error}", dir.display())))?;
         let passwords = Passwords {
-            writer: start::password(&password_file(folder))?,
-            reader: start::password(&query_password_file(folder))?,
+            writer: start::password(&password_file(dir))?,
+            reader: start::password(&query_password_file(dir))?,
         };
         let port = Port::reserve(config.port)?;
         let Started { child, lifeline, servers } = start::start(&config, &passwords, &port).await?;
@@ -98,17 +97,17 @@ impl Engine {
         Ok(Self { servers, process, stop: Some(stop), supervisor })
     }
 
-    /// Where the engine listens; changes when it starts again.
+    /// The engine's address, which changes when it restarts.
     pub fn servers(&self) -> watch::Receiver<Servers> {
         self.servers.clone()
     }
 
-    /// The process now; none while it is between two starts.
+    /// The engine's current PID; `None` between restarts.
     pub fn process(&self) -> watch::Receiver<Option<u32>> {
         self.process.clone()
     }
 
-    /// Ends the engine: it finishes what runs, closes its tables, or is killed after a while.
+    /// Stops the engine. It finishes running queries and closes its tables, or is killed after a timeout.
     pub async fn stop(mut self) {
         if let Some(stop) = self.stop.take()
             && stop.send(()).is_ok()
@@ -119,14 +118,14 @@ impl Engine {
     }
 }
 
-/// The file that holds the engine's password alone, as `store.password_file` of a node reads it.
-pub fn password_file(folder: &Path) -> PathBuf {
-    folder.join("password")
+/// The file that contains only the engine's password, suitable for a node's `store.password_file`.
+pub fn password_file(dir: &Path) -> PathBuf {
+    dir.join("password")
 }
 
 /// The same for the read-only user, as `store.query_password_file` reads it.
-pub fn query_password_file(folder: &Path) -> PathBuf {
-    folder.join("query-password")
+pub fn query_password_file(dir: &Path) -> PathBuf {
+    dir.join("query-password")
 }
 
 /// Passwords of [`USER`] and [`QUERY_USER`].
@@ -150,7 +149,7 @@ impl Supervisor {
         let new_port = self.config.port.is_none().then(|| Port::reserve(None)).transpose()?;
         let port = new_port.as_ref().unwrap_or(&self.port);
         let Started { child, lifeline, servers } = start::start(&self.config, &self.passwords, port).await?;
-        // First the name of the run: nobody may reach it under the old one.
+        // Publish the run ID first, so that nobody reaches the new engine under the old ID.
         self.process.send_replace(child.id());
         self.servers.send_replace(servers);
         if let Some(port) = new_port {
@@ -165,33 +164,35 @@ impl Supervisor {
         mut lifeline: Option<ChildStdin>,
         mut stopped: oneshot::Receiver<()>,
     ) {
-        let mut wait = RESTART_AFTER;
+        let mut wait = RESTART_BACKOFF_MIN;
         loop {
             let started_at = Instant::now();
             tokio::select! {
                 _ = &mut stopped => return stop(child, lifeline).await,
                 status = child.wait() => {
                     let status = status.map_or_else(|error| error.to_string(), |status| status.to_string());
-                    let log = start::log_path(&self.config.folder);
-                    tracing::error!(status, log = %log.display(), "the engine ended, starting it again");
+                    let log = start::log_path(&self.config.dir);
+                    tracing::error!(status, log = %log.display(), "embedded engine exited, restarting");
                 }
             }
             self.process.send_replace(None);
             if started_at.elapsed() > STABLE_AFTER {
-                wait = RESTART_AFTER;
+                wait = RESTART_BACKOFF_MIN;
             }
             (child, lifeline) = loop {
                 tokio::select! {
                     _ = &mut stopped => return,
                     () = tokio::time::sleep(wait) => {}
                 }
-                wait = (wait * 2).min(RESTART_AFTER_MAX);
+                wait = (wait * 2).min(RESTART_BACKOFF_MAX);
                 tokio::select! {
                     _ = &mut stopped => return,
                     started = self.restart() => match started {
                         Ok(started) => break started,
-                        Err(error) => tracing::error!(error = %format!("{error:#}"), "the engine does not \
-                            start"),
+                        Err(error) => {
+                            let error = format!("{error:#}");
+                            tracing::error!(%error, "failed to start the embedded engine");
+                        }
                     }
                 }
             };
@@ -201,11 +202,11 @@ impl Supervisor {
 
 async fn stop(mut child: Child, lifeline: Option<ChildStdin>) {
     drop(lifeline);
-    match tokio::time::timeout(STOP_WITHIN, child.wait()).await {
+    match tokio::time::timeout(STOP_TIMEOUT, child.wait()).await {
         Ok(Ok(status)) => tracing::info!(%status, "the engine stopped"),
         Ok(Err(error)) => tracing::error!(%error, "failed to wait for the engine"),
         Err(_) => {
-            tracing::warn!("the engine did not stop in time and is killed");
+            tracing::warn!("the engine did not stop in time, killing it");
             if let Err(error) = child.kill().await {
                 tracing::error!(%error, "failed to kill the engine");
             }
@@ -213,13 +214,13 @@ async fn stop(mut child: Child, lifeline: Option<ChildStdin>) {
     }
 }
 
-/// The engine's library: the configured path, else the first that exists of `METAFLOW_ENGINE`, the program's
-/// folder and the user's cache.
+/// Locates the engine's library: the configured path, else `METAFLOW_ENGINE`, else the executable's
+/// directory, else the user's cache.
 pub fn find_library(configured: Option<&Path>) -> Result<PathBuf, Error> {
     let missing = |path: &Path| {
         Error::Setup(format!(
-            "the embedded engine's library is not at {}: get it with ./dev engine, or configure ClickHouse \
-             servers as the store",
+            "the embedded engine's library was not found at {}: download it with ./dev engine, or configure \
+             ClickHouse servers as the store",
             path.display()
         ))
     };
@@ -230,7 +231,7 @@ pub fn find_library(configured: Option<&Path>) -> Result<PathBuf, Error> {
         return if path.is_file() { Ok(path) } else { Err(missing(&path)) };
     }
     let beside =
-        std::env::current_exe().ok().and_then(|path| path.parent().map(|folder| folder.join("libchdb.so")));
+        std::env::current_exe().ok().and_then(|path| path.parent().map(|dir| dir.join("libchdb.so")));
     let cache = std::env::var_os("XDG_CACHE_HOME")
         .map(PathBuf::from)
         .or_else(|| std::env::var_os("HOME").map(|home| Path::new(&home).join(".cache")))

@@ -1,12 +1,12 @@
-//! Brings a store to the catalogue: databases, tables, columns, indexes and projections that came with this
-//! release, the dictionary of names.
+//! Migrates ClickHouse to the catalog: creates this release's databases, tables, columns, indexes and
+//! projections, and the tag dictionary.
 //!
-//! Never drops a column, and changes only what an earlier release made and this one knows to hold the same
-//! values ([`ddl::is_outdated`]). What differs else is reported, because only its owner knows what the data
-//! is worth.
+//! Never drops a column, and only alters a type from an earlier release that is known to convert losslessly
+//! ([`ddl::is_outdated`]). Other differences are only reported, since what the data is worth is for the
+//! operator to judge.
 //!
-//! In a ClickHouse cluster each statement is for all its servers. One that is away does what it missed when
-//! it is back.
+//! In a ClickHouse cluster, each statement applies to all servers. A server that is down catches up when it
+//! returns.
 
 use std::collections::HashMap;
 
@@ -14,15 +14,15 @@ use metaflow_schema::{TABLES, Table, ddl, tables::L7_FLOW_LOG};
 
 use super::{Credentials, Error, client::Client, quoted};
 
-/// What was found and done.
+/// A summary of a migration.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct Migration {
     /// Columns that were added, as `database.table.column`.
     pub added: Vec<String>,
-    /// Columns of an earlier release that have another type now.
+    /// Columns from an earlier release whose type was changed.
     pub changed: Vec<String>,
-    /// Columns whose type is not the catalogue's, in words.
-    pub differing: Vec<String>,
+    /// Descriptions of the columns whose type does not match the catalog.
+    pub mismatched: Vec<String>,
 }
 
 pub(super) async fn migrate(client: &Client) -> Result<Migration, Error> {
@@ -32,26 +32,28 @@ pub(super) async fn migrate(client: &Client) -> Result<Migration, Error> {
     check_layout(client, cluster).await?;
     rename_resources(client, cluster).await?;
     for statement in ddl::statements(cluster) {
-        client.execute(&with_credentials(&statement, &user, &password), &patience(cluster)).await?;
+        client
+            .execute(&with_credentials(&statement, &user, &password), &ddl_timeout_settings(cluster))
+            .await?;
     }
     let mut migration = Migration::default();
     for table in TABLES {
-        let name = ddl::stored_in(table, cluster);
-        complete_columns(client, cluster, (table, &name), &mut migration).await?;
-        complete_indexes(client, cluster, (table, &name)).await?;
+        let name = ddl::insert_target(table, cluster);
+        migrate_columns(client, cluster, (table, &name), &mut migration).await?;
+        migrate_indexes(client, cluster, (table, &name)).await?;
         sync_inserts(client, cluster, (table, &name)).await?;
         if name != table.name {
-            // The table that reads all shards has the same columns: what differs was told of already.
-            complete_columns(client, cluster, (table, table.name), &mut Migration::default()).await?;
+            // The distributed table has the same columns, so any differences were already reported.
+            migrate_columns(client, cluster, (table, table.name), &mut Migration::default()).await?;
         }
     }
     drop_old_projection(client, cluster).await?;
     Ok(migration)
 }
 
-/// How long a statement waits for all servers of a cluster: one that is away must not keep nodes from
-/// starting.
-fn patience(cluster: Option<&str>) -> Vec<(&'static str, String)> {
+/// Limits how long a statement waits for all servers of a cluster, so that one that is down does not keep
+/// nodes from starting.
+fn ddl_timeout_settings(cluster: Option<&str>) -> Vec<(&'static str, String)> {
     if cluster.is_none() {
         return vec![];
     }
@@ -61,48 +63,51 @@ fn patience(cluster: Option<&str>) -> Vec<(&'static str, String)> {
     ]
 }
 
-/// Refuses the tables of a single server where there is a cluster, and the other way round: nodes would write
-/// to one table and read another.
+/// Rejects single-server tables in cluster mode and vice versa, since nodes would write to one table and read
+/// from another.
 async fn check_layout(client: &Client, cluster: Option<&str>) -> Result<(), Error> {
     let Table { database, name, .. } = L7_FLOW_LOG;
     let sql = format!("SELECT engine FROM system.tables WHERE database = '{database}' AND name = '{name}'");
-    let rows = client.rows(&sql, super::OWN_ANSWER_BYTES_MAX).await?;
+    let rows = client.rows(&sql, super::INTERNAL_RESPONSE_BYTES_MAX).await?;
     let Some(engine) = rows.first().and_then(|row| row.first()) else { return Ok(()) };
     let made = match (engine == "Distributed", cluster) {
-        (true, None) => "for a cluster, and store.cluster is not set",
-        (false, Some(_)) => "for a single server, and store.cluster is set",
+        (true, None) => "for a cluster, but store.cluster is not set",
+        (false, Some(_)) => "for a single server, but store.cluster is set",
         _ => return Ok(()),
     };
     Err(Error::Setup(format!(
-        "the store's tables were made {made}: change store.cluster, or rename the store's databases, so that \
-         new ones are made"
+        "the ClickHouse tables were created {made}: change store.cluster, or rename the databases so that \
+         new ones are created"
     )))
 }
 
-/// Stores that were made before the first release have another name for a column that a view reads.
+/// Renames a column that a view reads, in databases created before the first release.
 async fn rename_resources(client: &Client, cluster: Option<&str>) -> Result<(), Error> {
     let (table, on) = (ddl::SHARED_NAMES, ddl::on_cluster(cluster));
     let sql = format!(
         "SELECT 1 FROM system.columns WHERE concat(database, '.', table) = '{table}' AND name = 'things'"
     );
-    if client.rows(&sql, super::OWN_ANSWER_BYTES_MAX).await?.is_empty() {
+    if client.rows(&sql, super::INTERNAL_RESPONSE_BYTES_MAX).await?.is_empty() {
         return Ok(());
     }
     client
-        .execute(&format!("ALTER TABLE {table}{on} RENAME COLUMN things TO resources"), &patience(cluster))
+        .execute(
+            &format!("ALTER TABLE {table}{on} RENAME COLUMN things TO resources"),
+            &ddl_timeout_settings(cluster),
+        )
         .await
 }
 
-/// Such stores also have a projection that lacks a column which traces need.
+/// Drops a pre-release projection that lacks a column needed for traces.
 async fn drop_old_projection(client: &Client, cluster: Option<&str>) -> Result<(), Error> {
-    let (database, name) = (L7_FLOW_LOG.database, ddl::stored_in(&L7_FLOW_LOG, cluster));
+    let (database, name) = (L7_FLOW_LOG.database, ddl::insert_target(&L7_FLOW_LOG, cluster));
     let on = ddl::on_cluster(cluster);
     let sql = format!("ALTER TABLE {database}.`{name}`{on} DROP PROJECTION IF EXISTS by_time_shared");
-    client.execute(&sql, &patience(cluster)).await
+    client.execute(&sql, &ddl_timeout_settings(cluster)).await
 }
 
-/// Adds the columns that a table of the store lacks, and changes those that are outdated.
-async fn complete_columns(
+/// Adds a table's missing columns and alters outdated ones.
+async fn migrate_columns(
     client: &Client,
     cluster: Option<&str>,
     (table, name): (&Table, &str),
@@ -114,7 +119,7 @@ async fn complete_columns(
          table = '{name}'"
     );
     let stored: HashMap<_, _> = client
-        .rows(&sql, super::OWN_ANSWER_BYTES_MAX)
+        .rows(&sql, super::INTERNAL_RESPONSE_BYTES_MAX)
         .await?
         .into_iter()
         .filter_map(|row| <[String; 2]>::try_from(row).ok().map(|[name, kind]| (name, kind)))
@@ -125,35 +130,35 @@ async fn complete_columns(
             None => {
                 let declared = ddl::declare_column(column);
                 let sql = format!("ALTER TABLE {database}.`{name}`{on} ADD COLUMN IF NOT EXISTS {declared}");
-                client.execute(&sql, &patience(cluster)).await?;
+                client.execute(&sql, &ddl_timeout_settings(cluster)).await?;
                 tracing::info!(column = full_name, "added a column");
                 migration.added.push(full_name);
             }
             Some(kind) if ddl::is_outdated(column, kind) => {
                 let declared = ddl::declare_column(column);
                 let sql = format!("ALTER TABLE {database}.`{name}`{on} MODIFY COLUMN {declared}");
-                // Parts are rewritten in the background; until then they are converted when they are read.
-                let mut settings = patience(cluster);
+                // Parts are rewritten in the background, and converted on read until then.
+                let mut settings = ddl_timeout_settings(cluster);
                 settings.push(("alter_sync", "0".to_owned()));
                 client.execute(&sql, &settings).await?;
                 tracing::info!(
                     column = full_name,
                     from = kind,
                     to = column.cells.clickhouse(),
-                    "changed a column"
+                    "changed a column's type"
                 );
                 migration.changed.push(full_name);
             }
             Some(kind) if *kind != column.cells.clickhouse().replace('\'', "\"") => {
                 let difference = format!(
-                    "{full_name} is {kind} in the store, {} in this release",
+                    "{full_name} is {kind} in ClickHouse, but {} in this release",
                     column.cells.clickhouse()
                 );
                 tracing::error!(
                     difference,
-                    "a column has another type: inserts may fail until it is altered"
+                    "a column has an unexpected type: inserts may fail until it is altered"
                 );
-                migration.differing.push(difference);
+                migration.mismatched.push(difference);
             }
             Some(_) => {}
         }
@@ -161,7 +166,7 @@ async fn complete_columns(
     Ok(())
 }
 
-/// Tables of earlier releases did not sync what was inserted.
+/// Enables fsync after inserts on tables from earlier releases, which lacked it.
 async fn sync_inserts(
     client: &Client,
     cluster: Option<&str>,
@@ -172,14 +177,14 @@ async fn sync_inserts(
         "SELECT 1 FROM system.tables WHERE database = '{database}' AND name = '{name}' \
          AND position(engine_full, 'fsync_after_insert') = 0"
     );
-    if client.rows(&sql, super::OWN_ANSWER_BYTES_MAX).await?.is_empty() {
+    if client.rows(&sql, super::INTERNAL_RESPONSE_BYTES_MAX).await?.is_empty() {
         return Ok(());
     }
-    let sql = format!("ALTER TABLE {database}.`{name}`{on} MODIFY SETTING {}", ddl::SYNCED);
-    client.execute(&sql, &patience(cluster)).await
+    let sql = format!("ALTER TABLE {database}.`{name}`{on} MODIFY SETTING {}", ddl::FSYNC_SETTINGS);
+    client.execute(&sql, &ddl_timeout_settings(cluster)).await
 }
 
-async fn complete_indexes(
+async fn migrate_indexes(
     client: &Client,
     cluster: Option<&str>,
     (table, name): (&Table, &str),
@@ -195,13 +200,13 @@ async fn complete_indexes(
     let (database, on) = (table.database, ddl::on_cluster(cluster));
     for declared in indexes.chain(projections) {
         let sql = format!("ALTER TABLE {database}.`{name}`{on} ADD {declared}");
-        client.execute(&sql, &patience(cluster)).await?;
+        client.execute(&sql, &ddl_timeout_settings(cluster)).await?;
     }
     Ok(())
 }
 
-/// A view is made anew, since another release may have had another one. So is the dictionary, which reads the
-/// view as a user of its own (`default` unless it is named), whose password may have changed.
+/// Views are always replaced, since another release may have defined them differently. So is the dictionary,
+/// which reads the view as its own user (`default` unless specified), whose password may have changed.
 fn with_credentials(statement: &str, user: &str, password: &str) -> String {
     let named = format!("SOURCE(CLICKHOUSE(USER {} PASSWORD {} ", quoted(user), quoted(password));
     statement
@@ -215,7 +220,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_dictionary_names_its_user_and_tables_stay_as_they_are() {
+    fn credentials_are_added_to_the_dictionary_only() {
         let statements = ddl::statements(None);
         let dictionary = with_credentials(statements.last().unwrap(), "o'x", "p");
         assert!(dictionary.starts_with("CREATE OR REPLACE DICTIONARY flow_tag.names"));

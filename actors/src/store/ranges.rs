@@ -1,13 +1,13 @@
-//! The register of ranges of ids ([`Register`]): a table, of which a row is a claim.
+//! Stores ID range claims ([`ClaimStore`]) in a ClickHouse table, one row per claim.
 
 use std::{collections::HashSet, ops::Range};
 
 use metaflow_schema::ddl::ID_RANGES;
 
 use super::{Error, Store};
-use crate::dictionary::{NodeId, Register};
+use crate::metadata::dictionary::{ClaimStore, NodeId};
 
-/// The claims of one node id.
+/// The claims for one node ID.
 #[derive(Debug)]
 pub struct IdRanges {
     store: Store,
@@ -24,13 +24,14 @@ impl IdRanges {
     async fn numbers<T: std::str::FromStr>(&self, sql: &str) -> Result<Vec<T>, Error> {
         let cells = self.store.rows(sql).await?.into_iter().flatten();
         let read = |cell: String| {
-            cell.parse().map_err(|_| Error::Unknown(format!("the register of id ranges says {cell:?}")))
+            cell.parse()
+                .map_err(|_| Error::Unknown(format!("unexpected value {cell:?} in the ID range table")))
         };
         cells.map(read).collect()
     }
 }
 
-impl Register for IdRanges {
+impl ClaimStore for IdRanges {
     type Error = Error;
 
     async fn highest(&self) -> Result<Option<u32>, Error> {
@@ -39,7 +40,7 @@ impl Register for IdRanges {
         Ok(self.numbers(&sql).await?.first().copied())
     }
 
-    async fn note(&self, ranges: Range<u32>, holder: u64) -> Result<(), Error> {
+    async fn record(&self, ranges: Range<u32>, holder: u64) -> Result<(), Error> {
         let rows: Vec<_> = ranges.map(|number| format!("({},{number},{holder})", self.node.get())).collect();
         let sql = format!("INSERT INTO {ID_RANGES} (node, number, holder) VALUES {}", rows.join(","));
         self.store.shared.client.execute(&sql, &[("async_insert", "0".to_owned())]).await

@@ -1,4 +1,4 @@
-//! Names and attributes of hosts, containers, pods and the like in `flow_tag.resources`.
+//! Reads and writes the metadata of hosts, containers, pods and so on in `flow_tag.resources`.
 
 use std::collections::{BTreeMap, HashSet};
 
@@ -9,28 +9,26 @@ use metaflow_schema::{
 };
 
 use super::{Error, Store, quoted};
-use crate::{
-    place::Place,
-    resources::{Key, Outside, Resource},
-};
+use crate::metadata::address_matcher::AddressMatcher;
+use crate::metadata::resources::{DiscoveryInfo, Key, Resource};
 
-/// The columns in the order of [`row`]; the version comes last.
+/// The columns in the order of [`row`], with the version last.
 const COLUMNS: &str =
     "kind, key, name, apart, detail, attributes, source, parents, places, since, until, version";
-/// Resources that are read at a time: with all the places that they may have, 15 megabytes.
+/// Resources read per query: 15 megabytes if all have the maximum number of addresses.
 const READ_MAX: usize = 2_000;
-/// What ended so long ago is of no use to rows that come now.
+/// Resources that ended longer ago than this are of no use for labeling new rows.
 const ENDED_SECONDS_MAX: u32 = 3_600;
 
-/// Milliseconds until the resources of a source that nobody asks have ended.
-const UNASKED_MAX_MS: u64 = 30 * 86_400_000;
+/// Milliseconds after which the resources of a provider that nobody queries are marked as ended.
+const INACTIVE_PROVIDER_TTL_MS: u64 = 30 * 86_400_000;
 
-/// Resources that are deleted with one statement, which may have 256 KiB, and such statements at a time.
-const DELETED_MAX: usize = 400;
-const DELETIONS_MAX: usize = 1_000;
+/// Resources deleted per statement (limited to 256 KiB), and statements per run.
+const DELETE_BATCH_SIZE: usize = 400;
+const DELETE_STATEMENTS_MAX: usize = 1_000;
 
 impl Store {
-    /// Stores what is known of resources now, in place of what was known before. `version` rises with time.
+    /// Stores the resources' current metadata, replacing earlier versions. `version` must increase over time.
     pub async fn put_resources(&self, resources: &[Resource], version: u64) -> Result<(), Error> {
         if resources.is_empty() {
             return Ok(());
@@ -41,7 +39,7 @@ impl Store {
         self.shared.client.execute(&sql, &settings).await
     }
 
-    /// Notes when resources ended, in seconds since 1970.
+    /// Records when resources ended, in Unix seconds.
     pub async fn end_resources(&self, ended: &[(Key, u32)], version: u64) -> Result<(), Error> {
         let mut at: BTreeMap<u32, Vec<String>> = BTreeMap::new();
         for ((kind, key), second) in ended {
@@ -60,9 +58,9 @@ impl Store {
         Ok(())
     }
 
-    /// Notes that these sources are asked at present: of each, one row is written anew. Ends the resources of
-    /// sources that have had no new row for a month. `version` is the present time in milliseconds.
-    pub async fn note_asked(&self, sources: &[String], version: u64) -> Result<(), Error> {
+    /// Marks these providers as active by rewriting one row of each, and ends the resources of providers that
+    /// have had no new row for a month. `version` is the current time in milliseconds.
+    pub async fn mark_providers_active(&self, sources: &[String], version: u64) -> Result<(), Error> {
         let settings = [("async_insert", "0".to_owned())];
         let kept = COLUMNS.trim_end_matches(", until, version");
         let there = format!("FROM {RESOURCES} FINAL WHERE until = 0");
@@ -79,58 +77,58 @@ impl Store {
             "INSERT INTO {RESOURCES} ({COLUMNS}) SELECT {kept}, toDateTime({}), {version} {there} \
              AND source != '' AND source NOT IN (SELECT source FROM {RESOURCES} WHERE version > {})",
             version / 1_000,
-            version.saturating_sub(UNASKED_MAX_MS)
+            version.saturating_sub(INACTIVE_PROVIDER_TTL_MS)
         );
         self.shared.client.execute(&sql, &settings).await
     }
 
-    /// What sources outside of hosts told of since a version, without attributes, and the version of each:
-    /// some at a time, the oldest first, behind the last one of the time before. Version 0 is all that is
-    /// there or ended lately.
+    /// Reads one page of the discovered resources changed since a version, oldest first, without attributes
+    /// and each with its version. `after` is the last entry of the previous page. Version 0 reads all live
+    /// and recently ended resources.
     pub async fn read_resources(
         &self,
         since: u64,
-        behind: Option<&(u64, Resource)>,
+        after: Option<&(u64, Resource)>,
     ) -> Result<Vec<(u64, Resource)>, Error> {
-        // Later rows replace earlier ones where they are read, which are a few; of all, the store sorts them
-        // out.
+        // Incremental reads are small, and the reader lets later rows win. A full read has ClickHouse
+        // deduplicate.
         let (all, lately) = if since == 0 {
             (" FINAL", format!("AND (until = 0 OR until > now() - {ENDED_SECONDS_MAX})"))
         } else {
             ("", String::new())
         };
-        let behind = behind.map_or_else(String::new, |(version, Resource { kind, key, .. })| {
+        let after = after.map_or_else(String::new, |(version, Resource { kind, key, .. })| {
             format!("AND (version, kind, key) > ({version}, {}, {})", *kind as u8, quoted(key))
         });
-        // A newer release may have written others.
+        // A newer release may have written other kinds.
         let kinds: Vec<_> = Kind::ALL.iter().map(|kind| (*kind as u8).to_string()).collect();
         let sql = format!(
             "SELECT version, kind, key, name, source, arrayStringConcat(arrayMap((kind, key) -> \
              concat(toString(kind), ' ', key), mapKeys(parents), mapValues(parents)), '\\n'), \
              arrayStringConcat(places, ' '), toUInt32(since), toUInt32(until) FROM {RESOURCES}{all} \
-             WHERE source != '' AND version >= {since} AND kind IN ({}) {behind} {lately} \
+             WHERE source != '' AND version >= {since} AND kind IN ({}) {after} {lately} \
              ORDER BY version, kind, key LIMIT {READ_MAX}",
             kinds.join(",")
         );
         let rows = self.rows(&sql).await?.into_iter().map(read);
         rows.collect::<Option<_>>()
-            .ok_or_else(|| Error::Unknown("the store's resources are others".to_owned()))
+            .ok_or_else(|| Error::Unknown("unexpected row format in flow_tag.resources".to_owned()))
     }
 
-    /// Notes which names several resources have, after some were stored with versions from this one on.
-    pub async fn note_shared_names(&self, version: u64) -> Result<(), Error> {
+    /// Records which names are shared by several resources, for those stored with this version or later.
+    pub async fn update_shared_names(&self, version: u64) -> Result<(), Error> {
         let settings = [("async_insert", "0".to_owned())];
-        self.shared.client.execute(&ddl::note_shared_names(version), &settings).await
+        self.shared.client.execute(&ddl::record_shared_names(version), &settings).await
     }
 
-    /// The time of the store, in seconds since 1970.
+    /// ClickHouse's current Unix time, in seconds.
     pub async fn seconds(&self) -> Result<u32, Error> {
         let rows = self.rows("SELECT toUnixTimestamp(now())").await?;
         let seconds = rows.first().and_then(|row| row.first()?.parse().ok());
-        seconds.ok_or_else(|| Error::Unknown("the store has no time".to_owned()))
+        seconds.ok_or_else(|| Error::Unknown("ClickHouse did not return its current time".to_owned()))
     }
 
-    /// Of these ids, those that the dictionary does not have any more.
+    /// Which of these IDs are no longer in the dictionary table.
     pub async fn dropped_ids(&self, ids: &[(Kind, u32)]) -> Result<Vec<(Kind, u32)>, Error> {
         if ids.is_empty() {
             return Ok(Vec::new());
@@ -144,22 +142,22 @@ impl Store {
         Ok(ids.iter().filter(is_gone).copied().collect())
     }
 
-    /// Deletes the names that no row has any more, what was said of their resources before `version`, and
-    /// what ended long ago at a source. `term` is that of now.
-    pub async fn forget_ended(&self, term: u32, version: u64) -> Result<(), Error> {
-        let (dictionary, over) = ("flow_tag.dictionary", terms::over_in_store(term));
+    /// Deletes unreferenced dictionary entries, their resource metadata older than `version`, and discovered
+    /// resources that ended long ago. `epoch` is the current epoch.
+    pub async fn delete_expired(&self, epoch: u32, version: u64) -> Result<(), Error> {
+        let (dictionary, over) = ("flow_tag.dictionary", terms::expired_condition(epoch));
         let count = self.rows(&format!("SELECT count() FROM {dictionary} WHERE {over}")).await?;
         if count.first().and_then(|row| row.first()).is_some_and(|count| count != "0") {
             self.delete(dictionary, &over).await?;
         }
-        let passing = terms::passing_kinds();
+        let passing = terms::collectable_kinds();
         let ended = format!(
             "SELECT kind, hex(key) FROM {RESOURCES} FINAL WHERE kind IN ({passing}) AND version < {version} \
              AND (kind, key) NOT IN (SELECT kind, name FROM {dictionary} WHERE kind IN ({passing})) \
-             OR until > 0 AND until < now() - INTERVAL {} DAY LIMIT {DELETED_MAX}",
-            terms::ENDED_DAYS
+             OR until > 0 AND until < now() - INTERVAL {} DAY LIMIT {DELETE_BATCH_SIZE}",
+            terms::DELETED_RETENTION_DAYS
         );
-        for _ in 0..DELETIONS_MAX {
+        for _ in 0..DELETE_STATEMENTS_MAX {
             let keys = self.rows(&ended).await?;
             if keys.is_empty() {
                 break;
@@ -173,7 +171,7 @@ impl Store {
         Ok(())
     }
 
-    /// Deletes rows of a table of names, and waits until they are gone.
+    /// Deletes rows from a tag table and waits for the mutation to finish.
     async fn delete(&self, table: &str, condition: &str) -> Result<(), Error> {
         let settings = [("mutations_sync", "1".to_owned())];
         let sql = format!("ALTER TABLE {table} DELETE WHERE {condition}");
@@ -182,20 +180,21 @@ impl Store {
 }
 
 fn row(resource: &Resource, version: u64) -> String {
-    let Resource { kind, key, name, apart, detail, attributes, outside } = resource;
-    let Outside { source, parents, places, since, until } = outside;
-    let [key, name, apart, detail, source] = [key, name, apart, detail, source].map(|text| quoted(text));
+    let Resource { kind, key, name, disambiguator, detail, attributes, discovery } = resource;
+    let DiscoveryInfo { source, parents, addresses, since, until } = discovery;
+    let [key, name, disambiguator, detail, source] =
+        [key, name, disambiguator, detail, source].map(|text| quoted(text));
     let attributes: Vec<String> =
         attributes.iter().map(|(name, value)| format!("{}:{}", quoted(name), quoted(value))).collect();
     let parents: Vec<String> =
         parents.iter().map(|(kind, key)| format!("{}:{}", *kind as u8, quoted(key))).collect();
-    let places: Vec<String> = places.iter().map(|place| format!("'{place}'")).collect();
+    let addresses: Vec<String> = addresses.iter().map(|place| format!("'{place}'")).collect();
     format!(
-        "({},{key},{name},{apart},{detail},{{{}}},{source},{{{}}},[{}],{since},{until},{version})",
+        "({},{key},{name},{disambiguator},{detail},{{{}}},{source},{{{}}},[{}],{since},{until},{version})",
         *kind as u8,
         attributes.join(","),
         parents.join(","),
-        places.join(",")
+        addresses.join(",")
     )
 }
 
@@ -207,14 +206,14 @@ fn read(row: Vec<String>) -> Option<(u64, Resource)> {
         let (parent, key) = line.split_once(' ')?;
         Some((kind(parent)?, key.to_owned()))
     };
-    let outside = Outside {
+    let discovery = DiscoveryInfo {
         source,
         parents: parents.lines().filter_map(parent).collect(),
-        places: places.split_ascii_whitespace().filter_map(Place::parse).collect(),
+        addresses: places.split_ascii_whitespace().filter_map(AddressMatcher::parse).collect(),
         since: since.parse().ok()?,
         until: until.parse().ok()?,
     };
-    let (apart, detail, attributes) = (String::new(), String::new(), BTreeMap::new());
-    let resource = Resource { kind: kind(&number)?, key, name, apart, detail, attributes, outside };
+    let (disambiguator, detail, attributes) = (String::new(), String::new(), BTreeMap::new());
+    let resource = Resource { kind: kind(&number)?, key, name, disambiguator, detail, attributes, discovery };
     Some((version.parse().ok()?, resource))
 }

@@ -12,16 +12,14 @@ use std::{
 use tokio::sync::mpsc;
 
 use super::{
-    Config, Settled, StoreAccess,
+    BatchResult, Config, StoreAccess,
     block::{self, Block},
     insert::Inserter,
     outcome,
 };
-use crate::{
-    batch_stages::Stage,
-    memory::Permit,
-    rows::{BatchId, Labelled, Report},
-};
+use crate::runtime::batch_stages::Stage;
+use crate::runtime::memory::Permit;
+use crate::runtime::rows::{BatchId, Labeled, Report};
 
 /// Batches that need an insert of their own and are claimed together, while all others wait.
 const ALONE_MAX: usize = 32;
@@ -31,16 +29,16 @@ pub(super) struct Batcher<S> {
     inserter: Inserter<S>,
     report: Report,
     /// The blocks that wait for their insert, by serial number.
-    open: BTreeMap<u64, Open>,
+    open: BTreeMap<u64, OpenBlock>,
     /// For each partition, the block that takes more rows.
     collecting: HashMap<u32, u64>,
     next_serial: u64,
     rows_waiting: usize,
     turns: Turns,
-    pending: HashMap<BatchId, Pending>,
+    pending: HashMap<BatchId, PendingBatch>,
 }
 
-struct Open {
+struct OpenBlock {
     block: Block,
     since: Instant,
     turn: u64,
@@ -74,11 +72,11 @@ impl Turns {
     }
 }
 
-/// A batch some of whose rows are not stored yet.
-struct Pending {
+/// A batch with rows that are not yet stored.
+struct PendingBatch {
     blocks: usize,
     failure: Option<String>,
-    /// Given back when it is dropped: then the rows are stored.
+    /// Released on drop, once the rows are stored.
     permit: Permit,
 }
 
@@ -97,11 +95,11 @@ impl<S: StoreAccess> Batcher<S> {
         }
     }
 
-    pub(super) async fn run(mut self, queue: &mut mpsc::Receiver<Labelled>) {
+    pub(super) async fn run(mut self, queue: &mut mpsc::Receiver<Labeled>) {
         loop {
             for _ in 0..queue.len() {
-                let Ok(labelled) = queue.try_recv() else { break };
-                self.add(labelled);
+                let Ok(labeled) = queue.try_recv() else { break };
+                self.add(labeled);
             }
             let now = self.inserter.store.instant();
             if let Some(serial) = self.first(|open| self.is_due(open, now)) {
@@ -111,10 +109,10 @@ impl<S: StoreAccess> Batcher<S> {
             let oldest = self.open.values().map(|open| open.since + self.config.age_max).min();
             let time = &self.inserter.store;
             tokio::select! {
-                // In this order, so that a run can be repeated; what is due was looked at above.
+                // Poll in a fixed order so that runs are deterministic. Due blocks were handled above.
                 biased;
                 received = queue.recv() => match received {
-                    Some(labelled) => self.add(labelled),
+                    Some(labeled) => self.add(labeled),
                     None => break,
                 },
                 () = time.sleep_until(oldest.unwrap_or_else(|| time.instant())), if oldest.is_some() => {}
@@ -125,23 +123,22 @@ impl<S: StoreAccess> Batcher<S> {
         }
     }
 
-    fn add(&mut self, labelled: Labelled) {
-        let Labelled { id, rows, uncertain, permit } = labelled;
+    fn add(&mut self, labeled: Labeled) {
+        let Labeled { id, rows, maybe_duplicate, permit } = labeled;
         if self.pending.contains_key(&id) {
-            // The ingester or the labeler failed, and it was handed on again: the first one's report serves
-            // both.
-            tracing::debug!(agent_id = id.agent_id, seq = id.seq, "a batch came twice and is taken once");
+            // Replayed after an ingester or labeler failure. The first copy's outcome covers both.
+            tracing::debug!(agent_id = id.agent_id, seq = id.seq, "ignoring a duplicate batch");
             return;
         }
-        let blocks = block::split(id, uncertain, rows);
+        let blocks = block::split(id, maybe_duplicate, rows);
         if blocks.is_empty() {
             (self.report)(outcome((id, Ok(()))));
             return;
         }
-        self.inserter.metrics.underway.enter(id, Stage::Collecting(self.inserter.table));
-        self.pending.insert(id, Pending { blocks: blocks.len(), failure: None, permit });
+        self.inserter.metrics.stages.enter(id, Stage::Collecting(self.inserter.table));
+        self.pending.insert(id, PendingBatch { blocks: blocks.len(), failure: None, permit });
         for block in blocks {
-            self.collect(id, uncertain && self.config.is_shared, block);
+            self.collect(id, maybe_duplicate && self.config.is_shared, block);
         }
         self.count_waiting();
     }
@@ -156,12 +153,12 @@ impl<S: StoreAccess> Batcher<S> {
             open.turn = open.turn.min(self.turns.next(id.agent_id));
             // Each batcher has one table.
             if let Err(error) = open.block.append(block) {
-                tracing::error!(%error, "rows came to the wrong batcher");
+                tracing::error!(%error, "rows were sent to the wrong batcher");
                 return self.settle((id, Err(error.to_string())));
             }
         } else {
             let (since, turn) = (self.inserter.store.instant(), self.turns.take(id.agent_id));
-            self.open.insert(self.next_serial, Open { block, since, turn, is_alone });
+            self.open.insert(self.next_serial, OpenBlock { block, since, turn, is_alone });
             if !is_alone {
                 self.collecting.insert(partition, self.next_serial);
             }
@@ -170,30 +167,32 @@ impl<S: StoreAccess> Batcher<S> {
         self.rows_waiting += rows;
     }
 
-    fn is_due(&self, open: &Open, now: Instant) -> bool {
+    fn is_due(&self, open: &OpenBlock, now: Instant) -> bool {
         is_full(&open.block, &self.config) || now.saturating_duration_since(open.since) >= self.config.age_max
     }
 
     /// The block whose turn is first among the wanted ones.
-    fn first(&self, is_wanted: impl Fn(&Open) -> bool) -> Option<u64> {
+    fn first(&self, is_wanted: impl Fn(&OpenBlock) -> bool) -> Option<u64> {
         let wanted = self.open.iter().filter(|(_, open)| is_wanted(open));
         wanted.min_by_key(|(_, open)| open.turn).map(|(serial, _)| *serial)
     }
 
     async fn flush(&mut self, serial: u64) {
-        let Some(Open { mut block, turn, is_alone, since: _ }) = self.open.remove(&serial) else { return };
+        let Some(OpenBlock { mut block, turn, is_alone, since: _ }) = self.open.remove(&serial) else {
+            return;
+        };
         self.turns.advance(turn);
         self.collecting.retain(|_, collecting| *collecting != serial);
         while is_alone
-            && block.pieces.len() < ALONE_MAX
+            && block.chunks.len() < ALONE_MAX
             && !is_full(&block, &self.config)
             && let Some(next) = self.first(|open| open.is_alone && open.block.partition == block.partition)
             && let Some(next) = self.open.remove(&next)
         {
             block.append(next.block).expect("the blocks of a batcher are of one table");
         }
-        for piece in &block.pieces {
-            self.inserter.metrics.underway.enter(piece.id, Stage::Inserting(self.inserter.table));
+        for piece in &block.chunks {
+            self.inserter.metrics.stages.enter(piece.id, Stage::Inserting(self.inserter.table));
         }
         self.rows_waiting -= block.rows.len();
         for settled in self.inserter.store(block).await {
@@ -202,17 +201,17 @@ impl<S: StoreAccess> Batcher<S> {
         self.count_waiting();
     }
 
-    fn settle(&mut self, (id, result): Settled) {
+    fn settle(&mut self, (id, result): BatchResult) {
         let Some(pending) = self.pending.get_mut(&id) else { return };
         pending.blocks -= 1;
         if let Err(reason) = result {
             pending.failure = Some(reason);
         }
         if pending.blocks == 0
-            && let Some(Pending { failure, permit, .. }) = self.pending.remove(&id)
+            && let Some(PendingBatch { failure, permit, .. }) = self.pending.remove(&id)
         {
-            self.inserter.metrics.underway.leave(id);
-            // Before anybody hears of it, so that who heard finds the room.
+            self.inserter.metrics.stages.leave(id);
+            // Release the permit before reporting, so that the memory is available to whoever reacts.
             drop(permit);
             (self.report)(outcome((id, failure.map_or(Ok(()), Err))));
         }

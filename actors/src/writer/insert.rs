@@ -1,15 +1,15 @@
-//! One block into the store: tries until it is stored or refused for good.
+//! Inserts one block, retrying until it is stored or permanently rejected.
 //!
-//! A token makes a repeated insert harmless while the store runs. But the store notes a token before it
-//! stores the rows (ClickHouse, `MergeTreeSink::finishDelayedChunk`): a crash or a full disk can keep the
-//! token and lose them. So a token is used for one run of the store only, and when a try with it has failed,
-//! the success of a later one is believed only after the rows themselves were looked up.
+//! A deduplication token makes retries idempotent while ClickHouse keeps running. But ClickHouse records the
+//! token before it stores the rows (`MergeTreeSink::finishDelayedChunk`), so a crash or a full disk can keep
+//! the token and lose the rows. A token is therefore only used for one ClickHouse run, and after a failed
+//! attempt, a later success with the same token is only trusted once the rows have been looked up.
 //!
-//! A batch that an agent sent to two nodes is in two logs, and both may find that the store has it not. The
-//! node to which it was sent again knows so, and so does one that was started anew; there the batch is
-//! uncertain. Where nodes share a store, an uncertain batch is claimed, so that the other node cannot store
-//! it any more without knowing (`store/fence.rs`), and then looked up. It is inserted alone, with a token
-//! that all make of its number: of those who know, the store takes one ([`claimed`]).
+//! A batch that an agent sent to two nodes is in two WALs, and both nodes may find that it is not stored. The
+//! node that received the resend knows this, as does a restarted node, and they treat the batch as a possible
+//! duplicate. When nodes share ClickHouse, such a batch is first claimed, so that the other node can no
+//! longer store it unnoticed (`store/fence.rs`), and then looked up. It is inserted on its own, with a token
+//! derived from its ID, so that ClickHouse accepts only one claimant's insert ([`claimed`]).
 
 mod claimed;
 #[cfg(test)]
@@ -21,49 +21,51 @@ use bytes::Bytes;
 use metaflow_schema::Table;
 
 use super::{
-    BeforeInsert, Metrics, Pause, Settled, StoreAccess,
-    block::{Block, Piece},
+    Backoff, BatchResult, BeforeInsert, Metrics, StoreAccess,
+    block::{Block, Chunk},
     metrics::reason as metrics_reason,
 };
-use crate::{
-    rows::BatchId,
-    store::{Error, Guard, Insert},
-};
+use crate::runtime::rows::BatchId;
+use crate::store::{Error, FenceCondition, Insert};
 
-/// Refusals of the same rows before they are believed: one could come from a connection that was cut inside
-/// the block.
-const REFUSALS_MAX: u32 = 2;
+/// Rejections of the same rows before they are trusted, since one could be caused by a connection cut in the
+/// middle of the block.
+const REJECTIONS_MAX: u32 = 2;
 
 pub(super) struct Inserter<S> {
     pub(super) store: S,
     pub(super) table: &'static Table,
     pub(super) before_insert: BeforeInsert,
     pub(super) metrics: Arc<Metrics>,
-    /// Of the table, in `TABLES`.
+    /// The table's index in `TABLES`.
     pub(super) index: usize,
     pub(super) is_shared: bool,
 }
 
-/// A block under way.
-struct Work {
+/// A block being inserted.
+struct PendingInsert {
     block: Arc<Block>,
     token: String,
-    /// A try with this token failed: the store may take the next for a repetition and store nothing.
+    /// An attempt with this token failed, so ClickHouse may deduplicate the next one and store nothing.
     token_used: bool,
-    /// The try whose outcome is unknown.
-    unknown: Option<String>,
-    refusals: u32,
+    /// The query ID of an attempt with an unknown outcome.
+    unresolved_query: Option<String>,
+    rejections: u32,
 }
 
 impl<S: StoreAccess> Inserter<S> {
-    /// Stores a block; the answer says for each batch whether its rows are stored.
-    pub(super) async fn store(&self, block: Block) -> Vec<Settled> {
-        let mut settled = Vec::with_capacity(block.pieces.len());
-        let mut pause = Pause::default();
+    /// Stores a block and returns a result for each batch.
+    pub(super) async fn store(&self, block: Block) -> Vec<BatchResult> {
+        let mut settled = Vec::with_capacity(block.chunks.len());
+        let mut backoff = Backoff::default();
         while let Err(error) = (self.before_insert)().await {
             self.metrics.failed(self.index, metrics_reason::DICTIONARY);
-            tracing::warn!(table = self.table.name, error, "rows wait for the dictionary to be stored");
-            pause.wait(&self.store).await;
+            tracing::warn!(
+                table = self.table.name,
+                error,
+                "rows are waiting for dictionary entries to be stored"
+            );
+            backoff.wait(&self.store).await;
         }
         let mut todo = Vec::new();
         self.begin(block, &mut todo, &mut settled).await;
@@ -73,112 +75,119 @@ impl<S: StoreAccess> Inserter<S> {
         settled
     }
 
-    /// Stores what another node may have, too; the rest is to be done.
-    async fn begin(&self, block: Block, todo: &mut Vec<Work>, settled: &mut Vec<Settled>) {
-        let (certain, uncertain) = if self.is_shared { block.apart() } else { (Some(block), vec![]) };
+    /// Stores the batches that another node may also have, and queues the rest in `todo`.
+    async fn begin(&self, block: Block, todo: &mut Vec<PendingInsert>, settled: &mut Vec<BatchResult>) {
+        let (certain, uncertain) =
+            if self.is_shared { block.isolate_duplicates() } else { (Some(block), vec![]) };
         self.store_claimed(uncertain, settled).await;
         todo.extend(certain.map(|block| self.work(block)));
     }
 
-    fn work(&self, block: Block) -> Work {
-        Work {
+    fn work(&self, block: Block) -> PendingInsert {
+        PendingInsert {
             block: Arc::new(block),
             token: self.store.query_id(),
             token_used: false,
-            unknown: None,
-            refusals: 0,
+            unresolved_query: None,
+            rejections: 0,
         }
     }
 
-    fn renew_token(&self, work: &mut Work) {
+    fn renew_token(&self, work: &mut PendingInsert) {
         work.token = self.store.query_id();
         work.token_used = false;
     }
 
-    /// Brings one block to its end, or splits it in two.
-    async fn finish(&self, mut work: Work, todo: &mut Vec<Work>, settled: &mut Vec<Settled>) {
-        let mut pause = Pause::default();
+    /// Retries one block until it is settled or split in two.
+    async fn finish(
+        &self,
+        mut work: PendingInsert,
+        todo: &mut Vec<PendingInsert>,
+        settled: &mut Vec<BatchResult>,
+    ) {
+        let mut backoff = Backoff::default();
         loop {
             work = match self.look_up(work, settled).await {
                 Ok(Some(work)) => work,
                 Ok(None) => return,
                 Err((work, error)) => {
-                    self.trouble(&error, "the ledger could not be read");
-                    pause.wait(&self.store).await;
+                    self.record_failure(&error, "failed to look up stored batches");
+                    backoff.wait(&self.store).await;
                     work
                 }
             };
-            if work.unknown.is_some() || work.block.pieces.iter().any(|piece| piece.uncertain) {
+            if work.unresolved_query.is_some() || work.block.chunks.iter().any(|piece| piece.maybe_duplicate)
+            {
                 continue;
             }
             let query_id = self.store.query_id();
             match self.insert(&work, &query_id).await {
                 Ok(_) if work.token_used => {
                     self.renew_token(&mut work);
-                    work.unknown = Some(query_id);
+                    work.unresolved_query = Some(query_id);
                     continue;
                 }
                 Ok(bytes) => {
                     self.metrics.stored(self.index, work.block.rows.len(), bytes);
-                    settled.extend(work.block.pieces.iter().map(|piece| (piece.id, Ok(()))));
+                    settled.extend(work.block.chunks.iter().map(|piece| (piece.id, Ok(()))));
                     return;
                 }
                 Err(Error::Refused { message, .. }) => {
                     self.metrics.failed(self.index, metrics_reason::REFUSED);
-                    work.refusals += 1;
+                    work.rejections += 1;
                     work.token_used = true;
-                    if work.refusals < REFUSALS_MAX {
+                    if work.rejections < REJECTIONS_MAX {
                         continue;
                     }
                     self.split(work, &message, todo, settled);
                     return;
                 }
                 Err(error @ Error::Fenced(_)) => {
-                    self.trouble(&error, "an insert has batches that another node has, too");
-                    match self.doubted(&work).await {
-                        Ok(doubted) => {
+                    self.record_failure(&error, "an insert contains batches claimed by another node");
+                    match self.fenced_batches(&work).await {
+                        Ok(fenced_batches) => {
                             let mut block = Arc::unwrap_or_clone(work.block);
-                            block.doubt(&doubted);
+                            block.mark_maybe_duplicate(&fenced_batches);
                             self.begin(block, todo, settled).await;
                             return;
                         }
-                        Err(error) => self.trouble(&error, "claims could not be read"),
+                        Err(error) => self.record_failure(&error, "failed to read claims"),
                     }
                 }
                 Err(error @ Error::Unknown(_)) => {
-                    self.trouble(&error, "an insert got no answer");
+                    self.record_failure(&error, "an insert got no response");
                     work.token_used = true;
-                    work.unknown = Some(query_id);
+                    work.unresolved_query = Some(query_id);
                 }
                 Err(error) => {
-                    self.trouble(&error, "an insert failed");
+                    self.record_failure(&error, "an insert failed");
                     work.token_used = true;
                 }
             }
-            pause.wait(&self.store).await;
+            backoff.wait(&self.store).await;
         }
     }
 
-    /// The batches for which the store did not let a block through its guard.
-    async fn doubted(&self, work: &Work) -> Result<HashSet<BatchId>, Error> {
-        let ids: Vec<_> = work.block.pieces.iter().map(|piece| piece.id).collect();
+    /// The claimed batches that caused a block to be fenced.
+    async fn fenced_batches(&self, work: &PendingInsert) -> Result<HashSet<BatchId>, Error> {
+        let ids: Vec<_> = work.block.chunks.iter().map(|piece| piece.id).collect();
         self.store.claimed(self.table, work.block.partition, &ids).await
     }
 
-    /// Takes out what is stored already; none when that is everything.
+    /// Removes the batches that are already stored. Returns `None` if all of them are.
     async fn look_up(
         &self,
-        mut work: Work,
-        settled: &mut Vec<Settled>,
-    ) -> Result<Option<Work>, (Work, Error)> {
-        let ids: Vec<BatchId> = if let Some(query_id) = &work.unknown {
-            // It must have ended, or it could store the block after the ledger was read.
+        mut work: PendingInsert,
+        settled: &mut Vec<BatchResult>,
+    ) -> Result<Option<PendingInsert>, (PendingInsert, Error)> {
+        let ids: Vec<BatchId> = if let Some(query_id) = &work.unresolved_query {
+            // Kill it first, or it could store the block after the lookup.
             if let Err(error) = self.store.kill(query_id).await {
                 return Err((work, error));
             }
-            work.block.pieces.iter().map(|piece| piece.id).collect()
+            work.block.chunks.iter().map(|piece| piece.id).collect()
         } else {
-            work.block.uncertain()
+            work.block.maybe_duplicate()
         };
         if ids.is_empty() {
             return Ok(Some(work));
@@ -189,42 +198,51 @@ impl<S: StoreAccess> Inserter<S> {
             Err(error) => return Err((work, error)),
         };
         self.metrics.looked_up(self.index, ids.len(), stored.len());
-        work.unknown = None;
+        work.unresolved_query = None;
         if !stored.is_empty() {
-            // Other rows than before, so another token.
+            // The rows have changed, so use a new token.
             self.renew_token(&mut work);
         }
         settled.extend(
             work.block
-                .pieces
+                .chunks
                 .iter()
                 .filter(|piece| stored.contains(&piece.id))
                 .map(|piece| (piece.id, Ok(()))),
         );
         let left = Arc::unwrap_or_clone(work.block).without(&stored);
-        Ok(left.map(|block| Work { block: Arc::new(block), ..work }))
+        Ok(left.map(|block| PendingInsert { block: Arc::new(block), ..work }))
     }
 
-    /// Answers with the size of the body.
-    async fn insert(&self, work: &Work, query_id: &str) -> Result<usize, Error> {
-        let token = format!("{}.{}", work.token, self.store.run().await?);
-        let guard =
-            if self.is_shared { Guard::Unclaimed { partition: work.block.partition } } else { Guard::Open };
+    /// Makes one insert attempt and returns the body size.
+    async fn insert(&self, work: &PendingInsert, query_id: &str) -> Result<usize, Error> {
+        let token = format!("{}.{}", work.token, self.store.run_id().await?);
+        let fence = if self.is_shared {
+            FenceCondition::Unclaimed { partition: work.block.partition }
+        } else {
+            FenceCondition::Unfenced
+        };
         let block = Bytes::new();
-        let insert = Insert { table: self.table, block, token, guard, query_id: query_id.to_owned() };
+        let insert = Insert { table: self.table, block, token, fence, query_id: query_id.to_owned() };
         self.store.insert(Arc::clone(&work.block), insert).await
     }
 
-    fn split(&self, work: Work, message: &str, todo: &mut Vec<Work>, settled: &mut Vec<Settled>) {
+    fn split(
+        &self,
+        work: PendingInsert,
+        message: &str,
+        todo: &mut Vec<PendingInsert>,
+        settled: &mut Vec<BatchResult>,
+    ) {
         if let Some((first, second)) = work.block.halves() {
             todo.push(self.work(second));
             todo.push(self.work(first));
             return;
         }
-        settled.extend(work.block.pieces.iter().map(|piece| self.give_up(piece, message)));
+        settled.extend(work.block.chunks.iter().map(|piece| self.give_up(piece, message)));
     }
 
-    fn give_up(&self, piece: &Piece, message: &str) -> Settled {
+    fn give_up(&self, piece: &Chunk, message: &str) -> BatchResult {
         let rows = piece.rows.len();
         tracing::warn!(
             table = self.table.name,
@@ -232,13 +250,13 @@ impl<S: StoreAccess> Inserter<S> {
             seq = piece.id.seq,
             rows,
             error = message,
-            "rows are lost: the store refuses them"
+            "rows lost: ClickHouse rejected them"
         );
         self.metrics.rejected(self.index, rows);
         (piece.id, Err(message.chars().take(500).collect()))
     }
 
-    fn trouble(&self, error: &Error, what: &str) {
+    fn record_failure(&self, error: &Error, what: &str) {
         let reason = match error {
             Error::Unknown(_) => metrics_reason::UNKNOWN,
             Error::Fenced(_) => metrics_reason::FENCED,
@@ -246,6 +264,6 @@ impl<S: StoreAccess> Inserter<S> {
             Error::Setup(_) | Error::Refused { .. } => metrics_reason::SETUP,
         };
         self.metrics.failed(self.index, reason);
-        tracing::warn!(table = self.table.name, %error, "{what}, trying again");
+        tracing::warn!(table = self.table.name, %error, "{what}, retrying");
     }
 }

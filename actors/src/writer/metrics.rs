@@ -1,12 +1,12 @@
-//! What the writer counts, by table.
+//! Writer metrics, by table.
 
 use std::sync::atomic::{AtomicU64, Ordering::Relaxed};
 
 use metaflow_schema::TABLES;
 
-use crate::batch_stages::Underway;
+use crate::runtime::batch_stages::StageTracker;
 
-/// Why an insert did not succeed: indices of [`Table::failures`].
+/// Insert failure reasons, as indexes into [`Table::failures`].
 pub mod reason {
     pub(crate) const DICTIONARY: usize = 0;
     pub(crate) const REFUSED: usize = 1;
@@ -14,11 +14,11 @@ pub mod reason {
     pub(crate) const TRANSIENT: usize = 3;
     pub(crate) const SETUP: usize = 4;
     pub(crate) const FENCED: usize = 5;
-    /// Names of the reasons.
+    /// The reasons' metric label values.
     pub const NAMES: [&str; 6] = ["dictionary", "refused", "no_answer", "store_busy", "setup", "fenced"];
 }
 
-/// Counters of one table.
+/// Counters for one table.
 #[derive(Debug, Default)]
 pub struct Table {
     pub rows_stored: AtomicU64,
@@ -27,18 +27,18 @@ pub struct Table {
     pub rows_rejected: AtomicU64,
     pub batches_looked_up: AtomicU64,
     pub batches_found_stored: AtomicU64,
-    /// By [`reason::NAMES`].
+    /// Indexed like [`reason::NAMES`].
     pub failures: [AtomicU64; reason::NAMES.len()],
-    /// Rows that wait for their insert.
+    /// Rows waiting to be inserted.
     pub rows_waiting: AtomicU64,
 }
 
-/// Counters of all tables, in the order of [`TABLES`].
+/// Counters for all tables, in the order of [`TABLES`].
 #[derive(Debug, Default)]
 pub struct Metrics {
     pub tables: [Table; TABLES.len()],
-    /// What is collected or being inserted.
-    pub underway: Underway,
+    /// The batches being buffered or inserted.
+    pub stages: StageTracker,
 }
 
 impl Metrics {

@@ -1,5 +1,5 @@
-//! The trait through which the writer uses the store and the clock, so that the simulation can replace both
-//! and drive the very code that a node runs.
+//! The writer's interface to ClickHouse and the clock, so that the simulation can replace both and run the
+//! same code as a node.
 
 use std::{
     collections::HashSet,
@@ -10,15 +10,13 @@ use std::{
 use metaflow_schema::Table;
 
 use super::block::Block;
-use crate::{
-    rows::BatchId,
-    store::{Error, Insert, Store},
-};
+use crate::runtime::rows::BatchId;
+use crate::store::{Error, Insert, Store};
 
-/// How often it is asked whether inserts have ended; most take less than this.
-const ASK_AGAIN_AFTER: Duration = Duration::from_millis(50);
-/// An insert that takes longer is ended: its node may be the one that is stopped.
-const END_AFTER: Duration = Duration::from_secs(5);
+/// How often to check whether inserts have ended; most take less than this.
+const POLL_INTERVAL: Duration = Duration::from_millis(50);
+/// An insert that runs longer than this is killed, since its node may be the paused one.
+const KILL_AFTER: Duration = Duration::from_secs(5);
 
 pub trait StoreAccess: Send + Sync {
     fn instant(&self) -> Instant;
@@ -28,11 +26,10 @@ pub trait StoreAccess: Send + Sync {
     /// See [`Store::query_id`].
     fn query_id(&self) -> String;
 
-    /// See [`Store::run`].
-    fn run(&self) -> impl Future<Output = Result<String, Error>> + Send;
+    /// See [`Store::run_id`].
+    fn run_id(&self) -> impl Future<Output = Result<String, Error>> + Send;
 
-    /// Stores a block as `insert` says, whose own block is still to be made of it; answers with the bytes
-    /// that this took.
+    /// Encodes `block` into `insert` and runs it. Returns the encoded size.
     fn insert(&self, block: Arc<Block>, insert: Insert) -> impl Future<Output = Result<usize, Error>> + Send;
 
     /// See [`Store::kill`].
@@ -46,8 +43,8 @@ pub trait StoreAccess: Send + Sync {
         ids: &[BatchId],
     ) -> impl Future<Output = Result<HashSet<BatchId>, Error>> + Send;
 
-    /// See [`Store::note_claims`].
-    fn note_claims(
+    /// See [`Store::write_claims`].
+    fn write_claims(
         &self,
         table: &'static Table,
         partition: u32,
@@ -60,8 +57,8 @@ pub trait StoreAccess: Send + Sync {
         table: &'static Table,
     ) -> impl Future<Output = Result<HashSet<String>, Error>> + Send;
 
-    /// See [`Store::end`].
-    fn end(&self, query_id: &str) -> impl Future<Output = Result<(), Error>> + Send;
+    /// See [`Store::kill_async`].
+    fn kill_async(&self, query_id: &str) -> impl Future<Output = Result<(), Error>> + Send;
 
     /// See [`Store::claimed`].
     fn claimed(
@@ -74,7 +71,7 @@ pub trait StoreAccess: Send + Sync {
     /// See [`Store::now`].
     fn now(&self) -> impl Future<Output = Result<u32, Error>> + Send;
 
-    /// Claims batches: after this, no insert of them can succeed that is not a claimer's own.
+    /// Claims batches. Afterward, only a claimant's insert of them can succeed.
     fn claim(
         &self,
         table: &'static Table,
@@ -82,18 +79,18 @@ pub trait StoreAccess: Send + Sync {
         ids: &[BatchId],
     ) -> impl Future<Output = Result<(), Error>> + Send {
         async move {
-            self.note_claims(table, partition, ids).await?;
+            self.write_claims(table, partition, ids).await?;
             let mut earlier = self.running_inserts(table).await?;
-            let mut end_at = Some(self.instant() + END_AFTER);
+            let mut end_at = Some(self.instant() + KILL_AFTER);
             while !earlier.is_empty() {
                 if end_at.is_some_and(|at| self.instant() >= at) {
                     end_at = None;
-                    tracing::warn!(?earlier, "an insert of another node takes too long and is ended");
+                    tracing::warn!(?earlier, "another node's insert is taking too long, killing it");
                     for query_id in &earlier {
-                        self.end(query_id).await?;
+                        self.kill_async(query_id).await?;
                     }
                 }
-                self.sleep_until(self.instant() + ASK_AGAIN_AFTER).await;
+                self.sleep_until(self.instant() + POLL_INTERVAL).await;
                 let now = self.running_inserts(table).await?;
                 earlier.retain(|query_id| now.contains(query_id));
             }
@@ -115,15 +112,15 @@ impl StoreAccess for Store {
         self.query_id()
     }
 
-    async fn run(&self) -> Result<String, Error> {
-        self.run().await
+    async fn run_id(&self) -> Result<String, Error> {
+        self.run_id().await
     }
 
     async fn insert(&self, block: Arc<Block>, mut insert: Insert) -> Result<usize, Error> {
         let encoded = tokio::task::spawn_blocking(move || block.rows().encode_native()).await;
         insert.block = match encoded {
             Ok(body) => body.into(),
-            Err(error) => return Err(Error::Setup(format!("the encoder failed: {error}"))),
+            Err(error) => return Err(Error::Setup(format!("failed to encode a block: {error}"))),
         };
         self.insert(&insert).await?;
         Ok(insert.block.len())
@@ -142,16 +139,21 @@ impl StoreAccess for Store {
         self.stored_batches(table, partition, ids).await
     }
 
-    async fn note_claims(&self, table: &'static Table, partition: u32, ids: &[BatchId]) -> Result<(), Error> {
-        self.note_claims(table, partition, ids).await
+    async fn write_claims(
+        &self,
+        table: &'static Table,
+        partition: u32,
+        ids: &[BatchId],
+    ) -> Result<(), Error> {
+        self.write_claims(table, partition, ids).await
     }
 
     async fn running_inserts(&self, table: &'static Table) -> Result<HashSet<String>, Error> {
         self.running_inserts(table).await
     }
 
-    async fn end(&self, query_id: &str) -> Result<(), Error> {
-        self.end(query_id).await
+    async fn kill_async(&self, query_id: &str) -> Result<(), Error> {
+        self.kill_async(query_id).await
     }
 
     async fn claimed(

@@ -1,26 +1,30 @@
-//! Attributes of requests: what users select, compare and count is what the rows brought.
+//! Request attributes: selecting, filtering and aggregating them returns what was ingested.
 
 use bytes::Bytes;
-use metaflow_actors::store::{Guard, Insert, Store};
-use metaflow_schema::{Cells, Rows, attributes, tables::L7_FLOW_LOG, texts::Texts};
+use metaflow_actors::store::{FenceCondition, Insert, Store};
+use metaflow_schema::{ColumnData, Rows, attributes, tables::L7_FLOW_LOG, texts::StringColumn};
 
-use crate::kit::{self, NEW_YEAR, answer};
+use crate::kit::{self, NEW_YEAR, query_result};
 
-/// Stores a request with each of these attributes.
+/// Stores one request for each set of attributes.
 async fn put(store: &Store, requests: &[&[(&str, &str)]]) {
-    let mut all = Texts::default();
+    let mut all = StringColumn::default();
     for request in requests {
         let mut text = String::new();
         request.iter().for_each(|(key, value)| assert!(attributes::add(&mut text, key, value)));
         all.push_str(&text);
     }
     let time = i64::from(NEW_YEAR) * 1_000_000 - 5;
-    let columns = [("time", Cells::Micros(vec![time; requests.len()])), ("attributes", Cells::Text(all))];
+    let columns =
+        [("time", ColumnData::Micros(vec![time; requests.len()])), ("attributes", ColumnData::Text(all))];
     let rows = Rows::with_columns(&L7_FLOW_LOG, requests.len(), columns).unwrap();
     let block = Bytes::from(rows.encode_native());
     let token = format!("attributes.{}", requests.len());
     let query_id = store.query_id();
-    store.insert(&Insert { table: &L7_FLOW_LOG, block, token, guard: Guard::Open, query_id }).await.unwrap();
+    store
+        .insert(&Insert { table: &L7_FLOW_LOG, block, token, fence: FenceCondition::Unfenced, query_id })
+        .await
+        .unwrap();
 }
 
 #[tokio::test]
@@ -40,8 +44,8 @@ async fn requests_are_found_grouped_and_counted_by_their_attributes() {
         ],
     )
     .await;
-    let check = async |question: &str, expected: &[&[&str]]| {
-        assert_eq!(answer(&store, question).await, expected, "{question}");
+    let check = async |query: &str, expected: &[&[&str]]| {
+        assert_eq!(query_result(&store, query).await, expected, "{query}");
     };
     let count = async |condition: &str, expected: &str| {
         check(&format!("SELECT count() FROM l7_flow_log WHERE {condition}"), &[&[expected]]).await;
@@ -73,7 +77,7 @@ async fn requests_are_found_grouped_and_counted_by_their_attributes() {
         &[&[r#"{"http.request.header.x-tenant":"acme/eu","a":"it's \\ \"x\""}"#]],
     )
     .await;
-    // With the name of a service, rows are grouped first and named then.
+    // When grouping by service, rows are grouped by ID first and the names are resolved afterward.
     check(
         &format!(
             "SELECT auto_service_1, {tenant}, count() FROM l7_flow_log WHERE {tenant} = 'shop' GROUP BY 1, 2"
@@ -86,7 +90,7 @@ async fn requests_are_found_grouped_and_counted_by_their_attributes() {
         &[&["acme/eu", "acme/eu"], &["shop", "shop"]],
     )
     .await;
-    let tags = answer(&store, "SHOW TAGS FROM l7_flow_log").await;
+    let tags = query_result(&store, "SHOW TAGS FROM l7_flow_log").await;
     let names: Vec<&str> = tags.iter().map(|row| row[0].as_str()).collect();
     assert_eq!(
         names,

@@ -1,16 +1,14 @@
-//! The writer while its engine is killed and stopped.
+//! Tests of the writer while the embedded engine is killed or paused.
 
 use std::{sync::Arc, time::Duration};
 
-use metaflow_actors::{
-    memory::Budget,
-    rows::{Labelled, Outcome},
-    writer::{Config, Writer, nothing_before_insert},
-};
+use metaflow_actors::runtime::memory::Budget;
+use metaflow_actors::runtime::rows::{Labeled, Outcome};
+use metaflow_actors::writer::{Config, Writer, noop_before_insert};
 use metaflow_schema::tables::NETWORK_MAP_1S;
 use rustix::process::Signal;
 
-use crate::kit::{self, Dice, NEW_YEAR};
+use crate::kit::{self, NEW_YEAR, TestRng};
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn every_batch_is_stored_once_while_the_engine_is_killed_again_and_again() {
@@ -20,49 +18,49 @@ async fn every_batch_is_stored_once_while_the_engine_is_killed_again_and_again()
     let (engine, store) = kit::engine(folder.path()).await;
     let (report, mut outcomes) = kit::reports();
     let config = Config { rows_max: 2_000, age_max: Duration::from_millis(5), ..Config::default() };
-    let writer = Writer::start(store.clone(), config, nothing_before_insert(), report, || ()).await;
+    let writer = Writer::start(store.clone(), config, noop_before_insert(), report, || ()).await;
     let budget = Budget::new(8 << 20);
     let handle = writer.handle();
     let feeding = tokio::spawn({
         let budget = budget.clone();
         async move {
             for seq in 0..BATCHES {
-                // Every tenth lies in two partitions.
+                // Every tenth batch spans two partitions.
                 let second = if seq % 10 == 0 { NEW_YEAR + 3599 } else { NEW_YEAR };
                 let seconds: Vec<_> = (0..200).map(|row| second + row % 2).collect();
-                handle.write(kit::labelled(&budget, seq, &seconds, seq % 7 == 0).await).await.unwrap();
+                handle.write(kit::labeled(&budget, seq, &seconds, seq % 7 == 0).await).await.unwrap();
                 if seq % 4 == 0 {
                     tokio::time::sleep(Duration::from_millis(10)).await;
                 }
             }
         }
     });
-    let mut dice = Dice(20_260_101);
+    let mut rng = TestRng(20_260_101);
     for _ in 0..KILLS {
-        // Somewhere within a few inserts after the engine is back: before, inside or between them.
-        tokio::time::sleep(Duration::from_micros(dice.roll(400_000))).await;
+        // Kill it within the first few inserts after the restart: before, during or between them.
+        tokio::time::sleep(Duration::from_micros(rng.below(400_000))).await;
         let victim = kit::process(&engine).await;
         kit::signal(Signal::KILL, victim);
         engine.process().wait_for(|now| *now != Some(victim)).await.unwrap();
     }
     feeding.await.unwrap();
     for _ in 0..BATCHES {
-        let outcome = tokio::time::timeout(kit::PATIENCE, outcomes.recv()).await.unwrap().unwrap();
+        let outcome = tokio::time::timeout(kit::TEST_TIMEOUT, outcomes.recv()).await.unwrap().unwrap();
         assert!(matches!(outcome, Outcome::Committed(_)), "{outcome:?}");
     }
     let expected: Vec<_> = (0..BATCHES).map(|seq| (seq, 200)).collect();
-    assert_eq!(kit::ledger(&store, &NETWORK_MAP_1S).await.into_iter().collect::<Vec<_>>(), expected);
+    assert_eq!(kit::rows_per_batch(&store, &NETWORK_MAP_1S).await.into_iter().collect::<Vec<_>>(), expected);
     writer.stop().await;
     engine.stop().await;
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_stopped_engine_costs_the_budget_and_no_more_and_is_caught_up_with() {
+async fn paused_engine_causes_bounded_backpressure_and_writer_catches_up() {
     let folder = tempfile::tempdir().unwrap();
     let (engine, store) = kit::engine(folder.path()).await;
     let (report, mut outcomes) = kit::reports();
     let config = Config { age_max: Duration::from_millis(5), ..Config::default() };
-    let writer = Writer::start(store.clone(), config, nothing_before_insert(), report, || ()).await;
+    let writer = Writer::start(store.clone(), config, noop_before_insert(), report, || ()).await;
     let budget = Budget::new(1 << 20);
     let process = kit::process(&engine).await;
     kit::signal(Signal::STOP, process);
@@ -73,7 +71,7 @@ async fn a_stopped_engine_costs_the_budget_and_no_more_and_is_caught_up_with() {
         let rows = kit::network(written, &seconds);
         writer
             .handle()
-            .write(Labelled { id: kit::id(written), rows, uncertain: false, permit })
+            .write(Labeled { id: kit::id(written), rows, maybe_duplicate: false, permit })
             .await
             .unwrap();
         written += 1;
@@ -87,22 +85,22 @@ async fn a_stopped_engine_costs_the_budget_and_no_more_and_is_caught_up_with() {
     }
     assert_eq!(budget.available(), budget.capacity());
     let expected: Vec<_> = (0..written).map(|seq| (seq, 100)).collect();
-    assert_eq!(kit::ledger(&store, &NETWORK_MAP_1S).await.into_iter().collect::<Vec<_>>(), expected);
+    assert_eq!(kit::rows_per_batch(&store, &NETWORK_MAP_1S).await.into_iter().collect::<Vec<_>>(), expected);
     writer.stop().await;
     engine.stop().await;
 }
 
 #[tokio::test]
-async fn what_a_previous_run_stored_is_found_in_both_partitions() {
+async fn batches_from_a_previous_run_are_deduplicated_in_both_partitions() {
     let folder = tempfile::tempdir().unwrap();
     let (engine, store) = kit::engine(folder.path()).await;
     let budget = Budget::new(64 << 20);
     for _run in 0..2 {
         let (report, mut outcomes) = kit::reports();
         let writer =
-            Writer::start(store.clone(), Config::default(), nothing_before_insert(), report, || ()).await;
+            Writer::start(store.clone(), Config::default(), noop_before_insert(), report, || ()).await;
         for seq in 0..3 {
-            let batch = kit::labelled(&budget, seq, &[NEW_YEAR, NEW_YEAR + 3600], true).await;
+            let batch = kit::labeled(&budget, seq, &[NEW_YEAR, NEW_YEAR + 3600], true).await;
             writer.handle().write(batch).await.unwrap();
         }
         writer.stop().await;
@@ -110,27 +108,27 @@ async fn what_a_previous_run_stored_is_found_in_both_partitions() {
             assert!(matches!(outcomes.recv().await.unwrap(), Outcome::Committed(_)));
         }
     }
-    let stored = kit::ledger(&store, &NETWORK_MAP_1S).await;
+    let stored = kit::rows_per_batch(&store, &NETWORK_MAP_1S).await;
     assert_eq!(stored.into_iter().collect::<Vec<_>>(), [(0, 2), (1, 2), (2, 2)]);
     engine.stop().await;
 }
 
 #[tokio::test]
-async fn rows_wait_until_their_names_are_stored() {
+async fn rows_wait_until_their_tag_values_are_stored() {
     let folder = tempfile::tempdir().unwrap();
     let (engine, store) = kit::engine(folder.path()).await;
     let (report, mut outcomes) = kit::reports();
     let dictionary = Arc::new(std::sync::atomic::AtomicU64::new(0));
     let flushes = Arc::clone(&dictionary);
     let before: metaflow_actors::writer::BeforeInsert = Arc::new(move || {
-        // The first try fails: rows wait for it.
+        // The first attempt fails, so the rows have to wait.
         let first = flushes.fetch_add(1, std::sync::atomic::Ordering::SeqCst) == 0;
         Box::pin(std::future::ready(if first { Err("not yet".to_owned()) } else { Ok(()) }))
     });
     let writer = Writer::start(store.clone(), Config::default(), before, report, || ()).await;
     let budget = Budget::new(64 << 20);
     for seq in 0..3 {
-        writer.handle().write(kit::labelled(&budget, seq, &[NEW_YEAR; 5], false).await).await.unwrap();
+        writer.handle().write(kit::labeled(&budget, seq, &[NEW_YEAR; 5], false).await).await.unwrap();
     }
     writer.stop().await;
     let mut seen = Vec::new();
@@ -141,7 +139,7 @@ async fn rows_wait_until_their_names_are_stored() {
         seen.len() == 3 && seen.iter().all(|outcome| matches!(outcome, Outcome::Committed(_))),
         "{seen:?}"
     );
-    let stored: Vec<_> = kit::ledger(&store, &NETWORK_MAP_1S).await.into_iter().collect();
+    let stored: Vec<_> = kit::rows_per_batch(&store, &NETWORK_MAP_1S).await.into_iter().collect();
     assert_eq!(stored, [(0, 5), (1, 5), (2, 5)]);
     assert_eq!(dictionary.load(std::sync::atomic::Ordering::SeqCst), 2);
     engine.stop().await;

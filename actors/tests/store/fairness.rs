@@ -2,18 +2,16 @@
 
 use std::{sync::Arc, time::Duration};
 
-use metaflow_actors::{
-    memory::Budget,
-    rows::{BatchId, Labelled, Outcome},
-    writer::{BeforeInsert, Config, Writer},
-};
+use metaflow_actors::runtime::memory::Budget;
+use metaflow_actors::runtime::rows::{BatchId, Labeled, Outcome};
+use metaflow_actors::writer::{BeforeInsert, Config, Writer};
 use tokio::sync::Notify;
 
-use crate::kit::{self, NEW_YEAR, PATIENCE};
+use crate::kit::{self, NEW_YEAR, TEST_TIMEOUT};
 
 /// Writes `first`, and one row of another agent once the inserts have begun. Returns how many of the batches
 /// were stored before that row.
-async fn stored_before_another_agent(first: Vec<Labelled>, is_shared: bool) -> usize {
+async fn stored_before_another_agent(first: Vec<Labeled>, is_shared: bool) -> usize {
     let folder = tempfile::tempdir().unwrap();
     let (engine, store) = kit::engine(folder.path()).await;
     let (report, mut outcomes) = kit::reports();
@@ -30,10 +28,10 @@ async fn stored_before_another_agent(first: Vec<Labelled>, is_shared: bool) -> u
     }
     inserting.notified().await;
     let id = BatchId { agent_id: 8, seq: 1_000 };
-    let row = kit::labelled(&Budget::new(1 << 20), id.seq, &[NEW_YEAR], false).await;
-    writer.handle().write(Labelled { id, ..row }).await.unwrap();
+    let row = kit::labeled(&Budget::new(1 << 20), id.seq, &[NEW_YEAR], false).await;
+    writer.handle().write(Labeled { id, ..row }).await.unwrap();
     let mut before = 0;
-    while tokio::time::timeout(PATIENCE, outcomes.recv()).await.unwrap() != Some(Outcome::Committed(id)) {
+    while tokio::time::timeout(TEST_TIMEOUT, outcomes.recv()).await.unwrap() != Some(Outcome::Committed(id)) {
         before += 1;
     }
     drop(writer);
@@ -44,7 +42,7 @@ async fn stored_before_another_agent(first: Vec<Labelled>, is_shared: bool) -> u
 #[tokio::test]
 async fn rows_in_many_partitions_do_not_delay_another_agent() {
     let hours: Vec<_> = (0..72).map(|hour| NEW_YEAR - hour * 3_600).collect();
-    let batch = kit::labelled(&Budget::new(1 << 20), 1, &hours, false).await;
+    let batch = kit::labeled(&Budget::new(1 << 20), 1, &hours, false).await;
     assert_eq!(stored_before_another_agent(vec![batch], false).await, 0);
 }
 
@@ -52,7 +50,7 @@ async fn rows_in_many_partitions_do_not_delay_another_agent() {
 async fn many_resent_batches_do_not_delay_another_agent() {
     let (budget, mut batches) = (Budget::new(1 << 20), Vec::new());
     for seq in 0..300 {
-        batches.push(kit::labelled(&budget, seq, &[NEW_YEAR], true).await);
+        batches.push(kit::labeled(&budget, seq, &[NEW_YEAR], true).await);
     }
     let before = stored_before_another_agent(batches, true).await;
     assert!(before < 100, "{before}");

@@ -1,32 +1,30 @@
-//! Inserts that come late: what another node has claimed is not stored by who does not know it.
+//! Fencing of late inserts: a node cannot store a batch that another node has claimed in the meantime.
 
 use bytes::Bytes;
-use metaflow_actors::{
-    memory::Budget,
-    rows::Outcome,
-    store::{Error, Guard, Insert, Store},
-    writer::{Config, StoreAccess, Writer, nothing_before_insert},
-};
+use metaflow_actors::runtime::memory::Budget;
+use metaflow_actors::runtime::rows::Outcome;
+use metaflow_actors::store::{Error, FenceCondition, Insert, Store};
+use metaflow_actors::writer::{Config, StoreAccess, Writer, noop_before_insert};
 use metaflow_schema::tables::NETWORK_MAP_1S;
 
 use crate::kit::{self, NEW_YEAR};
 
 const HOUR: u32 = NEW_YEAR / 3600;
 
-fn insert(store: &Store, seq: u64, rows: usize, guard: Guard, token: &str) -> Insert {
+fn insert(store: &Store, seq: u64, rows: usize, fence: FenceCondition, token: &str) -> Insert {
     let block = Bytes::from(kit::network(seq, &vec![NEW_YEAR; rows]).encode_native());
-    Insert { table: &NETWORK_MAP_1S, block, token: token.to_owned(), guard, query_id: store.query_id() }
+    Insert { table: &NETWORK_MAP_1S, block, token: token.to_owned(), fence, query_id: store.query_id() }
 }
 
 #[tokio::test]
-async fn a_guarded_insert_is_one_part_once_per_token_and_fails_when_its_batch_is_claimed() {
+async fn fenced_insert_is_one_idempotent_part_and_fails_if_claimed() {
     let folder = tempfile::tempdir().unwrap();
     let (engine, store) = kit::engine(folder.path()).await;
     store.rows("SYSTEM STOP MERGES").await.unwrap();
-    let unclaimed = Guard::Unclaimed { partition: HOUR };
-    let in_time = Guard::Before(store.now().await.unwrap() + 60);
+    let unclaimed = FenceCondition::Unclaimed { partition: HOUR };
+    let in_time = FenceCondition::Before(store.now().await.unwrap() + 60);
     store.claim(&NETWORK_MAP_1S, HOUR, &[kit::id(9)]).await.unwrap();
-    // Another partition and another table have claims of their own.
+    // Claims are separate for each partition and table.
     store.claim(&NETWORK_MAP_1S, HOUR + 1, &[kit::id(1)]).await.unwrap();
     store.claim(&metaflow_schema::tables::NETWORK_MAP_1M, HOUR, &[kit::id(1)]).await.unwrap();
     for token in ["a", "a", "b"] {
@@ -36,41 +34,41 @@ async fn a_guarded_insert_is_one_part_once_per_token_and_fails_when_its_batch_is
     let parts = "SELECT rows FROM system.parts WHERE active AND table = 'network_map.1s' ORDER BY name";
     assert_eq!(store.rows(parts).await.unwrap(), [["100000"], ["100000"], ["5"]]);
 
-    for guard in [unclaimed, Guard::Before(store.now().await.unwrap())] {
+    for guard in [unclaimed, FenceCondition::Before(store.now().await.unwrap())] {
         let fenced = store.insert(&insert(&store, 9, 5, guard, "d")).await;
         assert!(matches!(fenced, Err(Error::Fenced(_))), "{fenced:?}");
     }
     let asked = [kit::id(1), kit::id(9)];
     let claimed = store.claimed(&NETWORK_MAP_1S, HOUR, &asked).await.unwrap();
     assert_eq!(claimed.into_iter().collect::<Vec<_>>(), [kit::id(9)]);
-    let stored = kit::ledger(&store, &NETWORK_MAP_1S).await;
+    let stored = kit::rows_per_batch(&store, &NETWORK_MAP_1S).await;
     assert_eq!(stored.into_iter().collect::<Vec<_>>(), [(1, 200_000), (2, 5)]);
     engine.stop().await;
 }
 
 #[tokio::test]
-async fn who_finds_its_batches_claimed_stores_those_that_are_not_there_yet() {
+async fn fenced_writer_stores_only_the_missing_batches() {
     let folder = tempfile::tempdir().unwrap();
     let (engine, store) = kit::engine(folder.path()).await;
-    // Another node has claimed two and stored one of them.
+    // Another node has claimed two batches and stored one of them.
     let others = [kit::id(1), kit::id(3)];
     store.claim(&NETWORK_MAP_1S, HOUR, &others).await.unwrap();
-    let until = Guard::Before(store.now().await.unwrap() + 60);
+    let until = FenceCondition::Before(store.now().await.unwrap() + 60);
     store.insert(&insert(&store, 1, 4, until, "batch.7.1.x")).await.unwrap();
 
     let (report, mut outcomes) = kit::reports();
     let config = Config { is_shared: true, ..Config::default() };
-    let writer = Writer::start(store.clone(), config, nothing_before_insert(), report, || ()).await;
+    let writer = Writer::start(store.clone(), config, noop_before_insert(), report, || ()).await;
     let budget = Budget::new(64 << 20);
     for seq in 0..5 {
-        // Batch 4 is known to be in doubt from the start.
-        writer.handle().write(kit::labelled(&budget, seq, &[NEW_YEAR; 4], seq == 4).await).await.unwrap();
+        // Batch 4 is marked as a possible duplicate from the start.
+        writer.handle().write(kit::labeled(&budget, seq, &[NEW_YEAR; 4], seq == 4).await).await.unwrap();
     }
     writer.stop().await;
     for _ in 0..5 {
         assert!(matches!(outcomes.recv().await.unwrap(), Outcome::Committed(_)));
     }
     let expected: Vec<_> = (0..5).map(|seq| (seq, 4)).collect();
-    assert_eq!(kit::ledger(&store, &NETWORK_MAP_1S).await.into_iter().collect::<Vec<_>>(), expected);
+    assert_eq!(kit::rows_per_batch(&store, &NETWORK_MAP_1S).await.into_iter().collect::<Vec<_>>(), expected);
     engine.stop().await;
 }

@@ -1,19 +1,25 @@
-//! One engine, no faults: every table takes its block, tokens, ledger, migration, users, one start after
-//! another.
+//! Tests with one embedded engine and no faults: inserts into every table, deduplication, migrations, users
+//! and restarts.
 
 use bytes::Bytes;
-use metaflow_actors::store::{Error, Guard, Insert, Migration, Store, embedded::Engine};
+use metaflow_actors::store::{Error, FenceCondition, Insert, Migration, Store, embedded::Engine};
 use metaflow_schema::{Rows, TABLES, tables::NETWORK_MAP_1S, tags::INTERNET_EPC};
 
 use crate::kit::{self, NEW_YEAR};
 
-/// A Native block of one row of zeros and empty texts, made from the declaration alone.
+/// A Native block with one row of zeros and empty strings, built from the table declaration alone.
 fn zeros(table: &'static metaflow_schema::Table) -> Bytes {
     Rows::with_columns(table, 1, []).unwrap().encode_native().into()
 }
 
 fn insert(store: &Store, table: &'static metaflow_schema::Table, block: Bytes, token: &str) -> Insert {
-    Insert { table, block, token: token.to_owned(), guard: Guard::Open, query_id: store.query_id() }
+    Insert {
+        table,
+        block,
+        token: token.to_owned(),
+        fence: FenceCondition::Unfenced,
+        query_id: store.query_id(),
+    }
 }
 
 async fn count(store: &Store, sql: &str) -> u64 {
@@ -21,11 +27,11 @@ async fn count(store: &Store, sql: &str) -> u64 {
 }
 
 #[tokio::test]
-async fn every_table_takes_a_block_once_per_token() {
+async fn inserts_into_every_table_are_deduplicated_by_token() {
     let folder = tempfile::tempdir().unwrap();
     let (engine, store) = kit::engine(folder.path()).await;
     assert_eq!(store.migrate().await.unwrap(), Default::default(), "a second migration finds nothing to do");
-    // Rows of 1970 would be dropped by their TTL at once.
+    // Otherwise the TTL would immediately drop rows dated 1970.
     store.rows("SYSTEM STOP MERGES").await.unwrap();
     for table in TABLES {
         for token in ["a", "a", "b"] {
@@ -41,7 +47,7 @@ async fn every_table_takes_a_block_once_per_token() {
 }
 
 #[tokio::test]
-async fn a_large_block_is_one_part_and_its_batches_are_in_the_ledger() {
+async fn large_block_is_one_part_and_its_batches_can_be_looked_up() {
     let folder = tempfile::tempdir().unwrap();
     let (engine, store) = kit::engine(folder.path()).await;
     let rows = kit::network(5, &vec![NEW_YEAR; 100_000]);
@@ -60,7 +66,7 @@ async fn a_large_block_is_one_part_and_its_batches_are_in_the_ledger() {
 }
 
 #[tokio::test]
-async fn errors_say_whose_fault_it_is() {
+async fn errors_are_classified_by_cause() {
     let folder = tempfile::tempdir().unwrap();
     let (engine, store) = kit::engine(folder.path()).await;
     let torn = zeros(&NETWORK_MAP_1S).slice(..40);
@@ -86,17 +92,17 @@ async fn columns_of_a_newer_release_are_added() {
     store.rows("ALTER TABLE flow_metrics.`network_map.1s` MODIFY COLUMN packet_rx UInt32").await.unwrap();
     let migration = store.migrate().await.unwrap();
     assert_eq!(migration.added, ["flow_metrics.network_map.1s.packet_tx"]);
-    assert_eq!(migration.differing.len(), 1, "{migration:?}");
+    assert_eq!(migration.mismatched.len(), 1, "{migration:?}");
     engine.stop().await;
 }
 
 #[tokio::test]
-async fn vpcs_of_an_earlier_release_become_what_they_were_meant_to_be() {
+async fn signed_vpc_ids_of_an_earlier_release_are_migrated() {
     let folder = tempfile::tempdir().unwrap();
     let (engine, store) = kit::engine(folder.path()).await;
     let table = "flow_metrics.`network_map.1s`";
     store.rows(&format!("ALTER TABLE {table} MODIFY COLUMN l3_epc_id_0 Int32")).await.unwrap();
-    // What the earlier release stored: the first VPC of nodes 511, 512 and 1023, and the internet.
+    // Values as the earlier release stored them: the first VPC of nodes 511, 512 and 1023, and the internet.
     let ids = [511_u32, 512, 1_023].map(|node| node << 22 | 1);
     let signed = [ids[0].cast_signed(), ids[1].cast_signed(), ids[2].cast_signed(), -2];
     for id in signed {
@@ -105,14 +111,14 @@ async fn vpcs_of_an_earlier_release_become_what_they_were_meant_to_be() {
     }
     let migration = store.migrate().await.unwrap();
     assert_eq!(migration.changed, ["flow_metrics.network_map.1s.l3_epc_id_0"]);
-    assert!(migration.differing.is_empty(), "{migration:?}");
+    assert!(migration.mismatched.is_empty(), "{migration:?}");
     let read = async || {
         let rows =
             store.rows(&format!("SELECT l3_epc_id_0 FROM {table} ORDER BY l3_epc_id_0")).await.unwrap();
         rows.into_iter().map(|row| row[0].parse().unwrap()).collect::<Vec<u32>>()
     };
     assert_eq!(read().await, [ids[0], ids[1], INTERNET_EPC.min(ids[2]), INTERNET_EPC.max(ids[2])]);
-    // A node of the earlier release that is not updated yet goes on with its own idea of the column.
+    // A node that has not been upgraded yet still writes the old column type.
     let late = format!("INSERT INTO {table} (time, l3_epc_id_0) SELECT {NEW_YEAR}, toInt32({})", signed[1]);
     store.rows(&late).await.unwrap();
     assert_eq!(read().await[1..3], [ids[1], ids[1]]);
@@ -129,23 +135,23 @@ async fn data_and_names_survive_a_restart_and_a_second_engine_waits_its_turn() {
     store.rows("INSERT INTO flow_tag.dictionary VALUES (1, 2, 'web', 0)").await.unwrap();
 
     let mut impatient = kit::config(folder.path());
-    impatient.ready_within = std::time::Duration::from_millis(500);
+    impatient.startup_timeout = std::time::Duration::from_millis(500);
     let refused = Engine::start(impatient).await.unwrap_err().to_string();
-    assert!(refused.contains("another engine has"), "{refused}");
+    assert!(refused.contains("another engine is using"), "{refused}");
 
     let waiting = tokio::spawn(Engine::start(kit::config(folder.path())));
     engine.stop().await;
     let engine = waiting.await.unwrap().unwrap();
     let store = Store::embedded(&engine, 1);
     store.migrate().await.unwrap();
-    assert_eq!(kit::ledger(&store, &NETWORK_MAP_1S).await.into_iter().collect::<Vec<_>>(), [(3, 1)]);
+    assert_eq!(kit::rows_per_batch(&store, &NETWORK_MAP_1S).await.into_iter().collect::<Vec<_>>(), [(3, 1)]);
     let name = store.rows("SELECT dictGet('flow_tag.names', 'name', (1, 2))").await.unwrap();
     assert_eq!(name, [["web"]]);
     engine.stop().await;
 }
 
 #[tokio::test]
-async fn a_missing_library_says_how_to_get_it() {
+async fn missing_library_error_explains_how_to_install_it() {
     let error = metaflow_actors::store::embedded::find_library(Some("/nowhere/libchdb.so".as_ref()));
     assert!(error.unwrap_err().to_string().contains("./dev engine"));
 }

@@ -1,4 +1,4 @@
-//! What the tests share: an engine, batches with numbered rows, and the ledger that the tables hold.
+//! Shared test helpers: an embedded engine, numbered batches, and row counts of stored batches.
 
 use std::{
     collections::BTreeMap,
@@ -7,26 +7,22 @@ use std::{
     time::Duration,
 };
 
-use metaflow_actors::{
-    memory::Budget,
-    rows::{BatchId, Labelled, Outcome, Report, Rows},
-    store::{
-        Store,
-        embedded::{Config, Engine, Limits, find_library},
-    },
-};
+use metaflow_actors::runtime::memory::Budget;
+use metaflow_actors::runtime::rows::{BatchId, Labeled, Outcome, Report, Rows};
+use metaflow_actors::store::Store;
+use metaflow_actors::store::embedded::{Config, Engine, Limits, find_library};
 use metaflow_query::{Compiled, Request, compile};
-use metaflow_schema::{Cells, Table, tables::NETWORK_MAP_1S};
+use metaflow_schema::{ColumnData, Table, tables::NETWORK_MAP_1S};
 use rustix::process::{Pid, Signal, kill_process};
 use tokio::sync::mpsc;
 
-/// Long enough for a machine that compiles at the same time.
-pub(crate) const PATIENCE: Duration = Duration::from_secs(120);
+/// Long enough for a machine that is compiling at the same time.
+pub(crate) const TEST_TIMEOUT: Duration = Duration::from_secs(120);
 
-/// 2040-01-01 00:00 UTC: no table's TTL is over.
+/// 2040-01-01 00:00 UTC, so that no table's TTL has expired.
 pub(crate) const NEW_YEAR: u32 = 2_208_988_800;
 
-/// The program with the engine's verb: this crate's example, which is built with the tests.
+/// Path of the `store_engine` example, which is built along with the tests.
 pub(crate) fn executable() -> PathBuf {
     let tests = std::env::current_exe().unwrap();
     let folder = tests.parent().and_then(Path::parent).unwrap();
@@ -39,7 +35,7 @@ pub(crate) fn config(folder: &Path) -> Config {
     let limits = Limits { memory_bytes: 1 << 30, ..Limits::default() };
     Config {
         limits,
-        ready_within: PATIENCE,
+        startup_timeout: TEST_TIMEOUT,
         ..Config::new(executable(), find_library(None).unwrap(), folder.to_owned())
     }
 }
@@ -51,7 +47,7 @@ pub(crate) async fn engine(folder: &Path) -> (Engine, Store) {
     (engine, store)
 }
 
-/// The engine's process, when there is one.
+/// Waits until the embedded engine is running and returns its PID.
 pub(crate) async fn process(engine: &Engine) -> u32 {
     let mut process = engine.process();
     let id = process.wait_for(Option::is_some).await.unwrap();
@@ -68,31 +64,31 @@ pub(crate) fn id(seq: u64) -> BatchId {
     BatchId { agent_id: 7, seq }
 }
 
-/// A batch with a row at each of these seconds.
+/// A batch with one row for each of these timestamps.
 pub(crate) fn network(seq: u64, seconds: &[u32]) -> Rows {
     let rows = seconds.len();
     let columns = [
-        ("time", Cells::U32(seconds.to_vec())),
-        ("agent_id", Cells::U32(vec![7; rows])),
-        ("batch_seq", Cells::U64(vec![seq; rows])),
+        ("time", ColumnData::U32(seconds.to_vec())),
+        ("agent_id", ColumnData::U32(vec![7; rows])),
+        ("batch_seq", ColumnData::U64(vec![seq; rows])),
     ];
     Rows::with_columns(&NETWORK_MAP_1S, rows, columns).unwrap()
 }
 
-pub(crate) async fn labelled(budget: &Budget, seq: u64, seconds: &[u32], uncertain: bool) -> Labelled {
+pub(crate) async fn labeled(budget: &Budget, seq: u64, seconds: &[u32], maybe_duplicate: bool) -> Labeled {
     let rows = network(seq, seconds);
     let permit = budget.acquire(rows.bytes()).await;
-    Labelled { id: id(seq), rows, uncertain, permit }
+    Labeled { id: id(seq), rows, maybe_duplicate, permit }
 }
 
-/// Outcomes, as they come.
+/// A callback for write outcomes, and a channel that receives them.
 pub(crate) fn reports() -> (Report, mpsc::Receiver<Outcome>) {
     let (sender, receiver) = mpsc::channel(100_000);
     (Arc::new(move |outcome| sender.try_send(outcome).unwrap()), receiver)
 }
 
-/// Rows of each batch in a table.
-pub(crate) async fn ledger(store: &Store, table: &Table) -> BTreeMap<u64, u64> {
+/// Row count of each batch in a table, by sequence number.
+pub(crate) async fn rows_per_batch(store: &Store, table: &Table) -> BTreeMap<u64, u64> {
     let sql =
         format!("SELECT batch_seq, count() FROM {}.`{}` GROUP BY batch_seq", table.database, table.name);
     eventually(|| async {
@@ -102,40 +98,40 @@ pub(crate) async fn ledger(store: &Store, table: &Table) -> BTreeMap<u64, u64> {
     .await
 }
 
-/// The rows that a question of a user gets, sorted.
-pub(crate) async fn answer(store: &Store, question: &str) -> Vec<Vec<String>> {
+/// Compiles and runs a user query, and returns the sorted rows.
+pub(crate) async fn query_result(store: &Store, query: &str) -> Vec<Vec<String>> {
     let request = Request { database: None, now_seconds: NEW_YEAR, timezone: None };
-    let sql = match compile(question, &request).unwrap_or_else(|error| panic!("{question}: {error}")) {
-        Compiled::Select { sql, .. } | Compiled::Answer { more: Some((sql, _)), .. } => sql,
-        Compiled::Answer { .. } => panic!("{question} asks no store"),
+    let sql = match compile(query, &request).unwrap_or_else(|error| panic!("{query}: {error}")) {
+        Compiled::Select { sql, .. } | Compiled::Catalog { more: Some((sql, _)), .. } => sql,
+        Compiled::Catalog { .. } => panic!("{query} asks no store"),
     };
-    let mut rows = store.rows(&sql).await.unwrap_or_else(|error| panic!("{question}: {error}"));
+    let mut rows = store.rows(&sql).await.unwrap_or_else(|error| panic!("{query}: {error}"));
     rows.sort();
     rows
 }
 
-/// Asks until there is an answer.
-pub(crate) async fn eventually<T, F: Future<Output = Option<T>>>(mut ask: impl FnMut() -> F) -> T {
+/// Polls until `poll` returns a value.
+pub(crate) async fn eventually<T, F: Future<Output = Option<T>>>(mut poll: impl FnMut() -> F) -> T {
     let asking = async {
         let mut pause = tokio::time::interval(Duration::from_millis(10));
         loop {
             pause.tick().await;
-            if let Some(answer) = ask().await {
-                return answer;
+            if let Some(query_result) = poll().await {
+                return query_result;
             }
         }
     };
-    tokio::time::timeout(PATIENCE, asking).await.expect("it happens in time")
+    tokio::time::timeout(TEST_TIMEOUT, asking).await.expect("it happens in time")
 }
 
-/// Numbers that look random and are the same in each run.
-pub(crate) struct Dice(pub(crate) u64);
+/// A deterministic pseudorandom number generator.
+pub(crate) struct TestRng(pub(crate) u64);
 
-impl Dice {
-    pub(crate) fn roll(&mut self, sides: u64) -> u64 {
+impl TestRng {
+    pub(crate) fn below(&mut self, bound: u64) -> u64 {
         self.0 ^= self.0 << 13;
         self.0 ^= self.0 >> 7;
         self.0 ^= self.0 << 17;
-        self.0 % sides
+        self.0 % bound
     }
 }

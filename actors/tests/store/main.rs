@@ -1,7 +1,7 @@
-//! The durability path against the real engine: crashes, cut answers, a stopped engine, and what the tables
-//! hold at the end.
+//! Durability tests against real embedded ClickHouse: crashes, truncated responses, a paused engine, and what
+//! the tables contain afterward.
 //!
-//! Needs the embedded engine's library: `./dev engine` fetches it.
+//! Needs the embedded engine's library, which `./dev engine` downloads.
 
 #![allow(clippy::unwrap_used, reason = "helpers of tests fail like tests")]
 

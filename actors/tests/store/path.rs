@@ -1,5 +1,5 @@
-//! Ingester, log and writer together, with the simplest labeler that there can be: runs that end at any
-//! point, agents that send again.
+//! Tests of the ingester, WAL and writer together, with a stub labeler. Nodes are killed at arbitrary points,
+//! and agents resend.
 
 use std::{
     collections::BTreeMap,
@@ -11,40 +11,38 @@ use std::{
     time::Duration,
 };
 
-use metaflow_actors::{
-    disk::Disk,
-    ingester::{self, Acks, Answers, Config, Ingester},
-    memory::{Memory, Permit},
-    rows::{Accepted, Labelled},
-    store::Store,
-    supervisor::{Mailbox, Supervisor},
-    writer::{self, BeforeInsert, Writer, nothing_before_insert},
-};
+use metaflow_actors::ingester::{self, AckReceiver, Acks, Config, Ingester};
+use metaflow_actors::local_state::Disk;
+use metaflow_actors::runtime::memory::{Memory, Permit};
+use metaflow_actors::runtime::rows::{Accepted, Labeled};
+use metaflow_actors::runtime::supervisor::{Mailbox, Supervisor};
+use metaflow_actors::store::Store;
+use metaflow_actors::writer::{self, BeforeInsert, Writer, noop_before_insert};
 use metaflow_schema::tables::NETWORK_MAP_1S;
 use metaflow_wire as wire;
 use ractor::{Actor, ActorProcessingErr, ActorRef};
 use rustix::process::Signal;
 
-use crate::kit::{self, Dice, NEW_YEAR};
+use crate::kit::{self, NEW_YEAR, TestRng};
 
-/// One run of a node.
+/// One run of a node, from start to kill.
 struct Run {
     supervisor: Supervisor,
     ingester: Ingester,
     memory: Memory,
     labeler: Mailbox<Accepted>,
-    /// Has no writer when the run is to end with everything in its log.
+    /// `None` if the run should end with every batch still in its WAL.
     writer: Option<Writer>,
 }
 
-/// Gives each batch rows of its own.
+/// A stub labeler that generates rows for each batch.
 #[derive(Clone)]
 struct Labeler(Option<writer::Handle>);
 
 #[ractor::async_trait]
 impl Actor for Labeler {
     type Msg = Accepted;
-    /// Memory of batches that go no further.
+    /// Memory permits of the batches that are not forwarded.
     type State = Vec<Permit>;
     type Arguments = ();
 
@@ -55,13 +53,13 @@ impl Actor for Labeler {
     async fn handle(
         &self,
         _: ActorRef<Accepted>,
-        Accepted { id, batch, uncertain, permit }: Accepted,
+        Accepted { id, batch, maybe_duplicate, permit }: Accepted,
         kept: &mut Vec<Permit>,
     ) -> Result<(), ActorProcessingErr> {
         match &self.0 {
             Some(writer) => {
                 let rows = kit::network(id.seq, &vec![NEW_YEAR; batch.rows as usize]);
-                writer.write(Labelled { id, rows, uncertain, permit }).await.map_err(|_| "no writer")?;
+                writer.write(Labeled { id, rows, maybe_duplicate, permit }).await.map_err(|_| "no writer")?;
             }
             None => kept.push(permit),
         }
@@ -71,23 +69,23 @@ impl Actor for Labeler {
 
 impl Run {
     async fn start(folder: &Path, store: Option<&Store>, wal_bytes_max: u64) -> Self {
-        Self::start_within(folder, store, wal_bytes_max, 4 << 20, nothing_before_insert()).await
+        Self::start_with_memory(folder, store, wal_bytes_max, 4 << 20, noop_before_insert()).await
     }
 
-    async fn start_within(
+    async fn start_with_memory(
         folder: &Path,
         store: Option<&Store>,
         wal_bytes_max: u64,
         memory_bytes: usize,
         before: BeforeInsert,
     ) -> Self {
-        // A read of the previous run may still hold it.
+        // A read from the previous run may still hold the lock.
         let disk = kit::eventually(|| async { Disk::open(folder).ok() }).await;
         let memory = Memory::new(memory_bytes);
         let config = Config { wal_bytes_max, ..Config::default() };
         let (supervisor, labeler) = (Supervisor::start().await.unwrap(), Mailbox::default());
         let ingester = Ingester::new(disk, &config, memory.clone(), labeler.clone());
-        let again = ingester.hand_on_again();
+        let again = ingester.replay_callback();
         let writer = match store {
             Some(store) => {
                 let config = writer::Config {
@@ -106,12 +104,12 @@ impl Run {
         Self { supervisor, ingester, memory, labeler, writer }
     }
 
-    async fn send(&self, batch: wire::Batch, reply: &ingester::Reply) {
+    async fn send(&self, batch: wire::Batch, reply: &ingester::AckSender) {
         let permit = self.memory.intake.acquire(ingester::intake(batch.payload.len())).await;
         self.ingester.submit(batch, permit, reply.clone());
     }
 
-    /// Ends like a process that is killed: nothing is waited for but the disk's lock.
+    /// Stops like a killed process, waiting only for the disk lock to be released.
     async fn kill(self) {
         let Self { supervisor, ingester, labeler, writer, memory: _ } = self;
         drop(writer);
@@ -135,17 +133,17 @@ fn batch(seq: u64, resent: bool) -> wire::Batch {
     }
 }
 
-/// Reads acks until there were as many of one kind as asked for.
-async fn wait_for(answers: &mut Answers, many: u64, how_many: impl Fn(&Acks) -> u64) {
+/// Reads acks until the counts extracted by `count_of` add up to `target`.
+async fn wait_for(answers: &mut AckReceiver, target: u64, count_of: impl Fn(&Acks) -> u64) {
     let mut seen = 0;
-    while seen < many {
-        let acks = tokio::time::timeout(kit::PATIENCE, answers.next()).await.unwrap().unwrap();
-        seen += how_many(&acks);
+    while seen < target {
+        let acks = tokio::time::timeout(kit::TEST_TIMEOUT, answers.next()).await.unwrap().unwrap();
+        seen += count_of(&acks);
     }
 }
 
 async fn stored(store: &Store) -> BTreeMap<u64, u64> {
-    kit::ledger(store, &NETWORK_MAP_1S).await
+    kit::rows_per_batch(store, &NETWORK_MAP_1S).await
 }
 
 fn expected(batches: u64) -> BTreeMap<u64, u64> {
@@ -175,12 +173,13 @@ async fn received_batches_survive_their_run_and_are_stored_by_the_next() {
 }
 
 #[tokio::test]
-async fn the_log_takes_more_than_memory_has_room_for_and_every_batch_finds_its_way_to_the_store() {
+async fn wal_buffers_more_than_fits_in_memory_and_every_batch_is_stored() {
     const BATCHES: u64 = 200;
     let (data, log) = (tempfile::tempdir().unwrap(), tempfile::tempdir().unwrap());
     let (engine, store) = kit::engine(data.path()).await;
     let process = kit::process(&engine).await;
-    let run = Run::start_within(log.path(), Some(&store), 1 << 30, 256 << 10, nothing_before_insert()).await;
+    let run =
+        Run::start_with_memory(log.path(), Some(&store), 1 << 30, 256 << 10, noop_before_insert()).await;
     let (reply, mut answers) = ingester::acks();
     kit::signal(Signal::STOP, process);
     for seq in 0..BATCHES {
@@ -189,7 +188,7 @@ async fn the_log_takes_more_than_memory_has_room_for_and_every_batch_finds_its_w
     wait_for(&mut answers, BATCHES, |acks| acks.received.count()).await;
     let waiting = || run.ingester.metrics().waiting.load(Relaxed);
     assert!(waiting() > 150, "{} batches left memory", waiting());
-    assert!(run.memory.path.available() < 32 << 10, "what memory has room for is on its way");
+    assert!(run.memory.pipeline.available() < 32 << 10, "what memory has room for is on its way");
     kit::signal(Signal::CONT, process);
     wait_for(&mut answers, BATCHES, |acks| acks.committed.count()).await;
     assert_eq!(stored(&store).await, expected(BATCHES));
@@ -199,22 +198,22 @@ async fn the_log_takes_more_than_memory_has_room_for_and_every_batch_finds_its_w
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn batches_are_stored_once_however_often_runs_end_and_agents_send_again() {
+async fn batches_are_stored_once_despite_crashes_and_resends() {
     const BATCHES: u64 = 300;
     let (data, log) = (tempfile::tempdir().unwrap(), tempfile::tempdir().unwrap());
     let (engine, store) = kit::engine(data.path()).await;
-    let mut dice = Dice(42);
+    let mut rng = TestRng(42);
     let (reply, mut answers) = ingester::acks();
     let mut resent = false;
     for _ in 0..8 {
         let run = Run::start(log.path(), Some(&store), 1 << 30).await;
         for seq in 0..BATCHES {
             run.send(batch(seq, resent), &reply).await;
-            if dice.roll(200) == 0 {
+            if rng.below(200) == 0 {
                 break;
             }
         }
-        if dice.roll(2) == 0 {
+        if rng.below(2) == 0 {
             kit::signal(Signal::KILL, kit::process(&engine).await);
         }
         resent = true;
@@ -232,7 +231,7 @@ async fn batches_are_stored_once_however_often_runs_end_and_agents_send_again() 
 }
 
 #[tokio::test]
-async fn a_full_log_takes_the_credit_away_and_gives_it_back() {
+async fn full_wal_withholds_credit_until_drained() {
     let (data, log) = (tempfile::tempdir().unwrap(), tempfile::tempdir().unwrap());
     let (engine, store) = kit::engine(data.path()).await;
     let run = Run::start(log.path(), None, 400).await;
@@ -259,23 +258,23 @@ async fn the_backlog_of_one_agent_leaves_memory_for_another() {
     const BATCHES: u64 = 200;
     let log = tempfile::tempdir().unwrap();
     // Nothing is stored, so every forwarded batch keeps its memory.
-    let run = Run::start_within(log.path(), None, 1 << 30, 1 << 20, nothing_before_insert()).await;
+    let run = Run::start_with_memory(log.path(), None, 1 << 30, 1 << 20, noop_before_insert()).await;
     let (reply, mut answers) = ingester::acks();
     for seq in 0..BATCHES {
         run.send(batch(seq, false), &reply).await;
     }
     wait_for(&mut answers, BATCHES, |acks| acks.received.count()).await;
     // The ingester answers after it has forwarded what it can.
-    run.ingester.oldest().await;
+    run.ingester.oldest_age().await;
     assert!(run.ingester.metrics().waiting.load(Relaxed) > 0);
-    let available = run.memory.path.available();
+    let available = run.memory.pipeline.available();
     run.send(wire::Batch { agent_id: 8, ..batch(0, false) }, &reply).await;
-    kit::eventually(|| async { (run.memory.path.available() < available).then_some(()) }).await;
+    kit::eventually(|| async { (run.memory.pipeline.available() < available).then_some(()) }).await;
     run.kill().await;
 }
 
 #[tokio::test]
-async fn an_envelope_that_cannot_be_right_is_rejected_at_once() {
+async fn invalid_envelope_is_rejected_immediately() {
     let log = tempfile::tempdir().unwrap();
     let run = Run::start(log.path(), None, 1 << 30).await;
     let (reply, mut answers) = ingester::acks();
@@ -297,7 +296,7 @@ async fn an_envelope_that_cannot_be_right_is_rejected_at_once() {
     run.kill().await;
 }
 
-/// One part after another fails while batches come.
+/// Components fail one after another while batches arrive.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn ingester_labeler_and_writer_fail_under_load_and_every_batch_is_stored_once() {
     const BATCHES: u64 = 400;
@@ -308,11 +307,11 @@ async fn ingester_labeler_and_writer_fail_under_load_and_every_batch_is_stored_o
         assert!(inserts.fetch_add(1, Relaxed) % 4 != 1, "a defect of the writer");
         Box::pin(std::future::ready(Ok(())))
     });
-    let run = Run::start_within(log.path(), Some(&store), 1 << 30, 4 << 20, before).await;
+    let run = Run::start_with_memory(log.path(), Some(&store), 1 << 30, 4 << 20, before).await;
     let mut committed = std::collections::BTreeSet::new();
     let mut resent = false;
     let sending = async {
-        // A stream that ends makes its agent send again what it does not know to be stored.
+        // When a stream ends, the agent resends every batch that was not committed.
         while (committed.len() as u64) < BATCHES {
             let (reply, mut answers) = ingester::acks();
             for seq in (0..BATCHES).filter(|seq| !committed.contains(seq)).collect::<Vec<_>>() {
@@ -328,17 +327,17 @@ async fn ingester_labeler_and_writer_fail_under_load_and_every_batch_is_stored_o
     let breaking = async {
         for failures in 1..=6 {
             kit::eventually(|| async {
-                // Until it hits: one that just failed may not be back yet.
+                // Retry until it takes effect, since an actor that just failed may not have restarted yet.
                 match failures % 2 {
-                    0 => run.ingester.mailbox().break_actor(),
-                    _ => run.labeler.break_actor(),
+                    0 => run.ingester.mailbox().kill_actor(),
+                    _ => run.labeler.kill_actor(),
                 }
                 (run.supervisor.failures() >= failures).then_some(())
             })
             .await;
         }
     };
-    tokio::time::timeout(kit::PATIENCE, async { tokio::join!(sending, breaking) }).await.unwrap();
+    tokio::time::timeout(kit::TEST_TIMEOUT, async { tokio::join!(sending, breaking) }).await.unwrap();
     run.ingester.wal().emptied().await;
     assert_eq!(stored(&store).await, expected(BATCHES));
     run.kill().await;

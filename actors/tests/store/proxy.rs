@@ -1,16 +1,14 @@
-//! A connection between client and engine that loses answers, and what the writer makes of it.
+//! Tests the writer behind a proxy that drops ClickHouse's responses.
 
 use std::sync::{
     Arc,
     atomic::{AtomicU32, AtomicU64, Ordering::SeqCst},
 };
 
-use metaflow_actors::{
-    memory::Budget,
-    rows::Outcome,
-    store::{Servers, Store},
-    writer::{Config, Writer, nothing_before_insert},
-};
+use metaflow_actors::runtime::memory::Budget;
+use metaflow_actors::runtime::rows::Outcome;
+use metaflow_actors::store::{Servers, Store};
+use metaflow_actors::writer::{Config, Writer, noop_before_insert};
 use metaflow_schema::tables::NETWORK_MAP_1S;
 use tokio::{
     io::{AsyncReadExt, AsyncWriteExt},
@@ -21,12 +19,12 @@ use crate::kit::{self, NEW_YEAR};
 
 #[derive(Default)]
 struct Faults {
-    /// Of this many inserts to come, the answer is cut after the engine gave it.
+    /// Number of upcoming inserts whose response is dropped after ClickHouse has sent it.
     cut: AtomicU32,
     cuts: AtomicU64,
 }
 
-/// Listens, and passes everything on to `target`, but for the faults.
+/// Starts a proxy that forwards to `target` and injects `faults`. Returns its URL.
 async fn start(target: String, faults: Arc<Faults>) -> String {
     let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
     let url = format!("http://{}", listener.local_addr().unwrap());
@@ -69,7 +67,7 @@ async fn serve(mut client: TcpStream, target: String, faults: Arc<Faults>) {
 }
 
 #[tokio::test]
-async fn rows_are_stored_once_when_the_answer_of_their_insert_is_lost() {
+async fn rows_are_stored_once_when_the_insert_response_is_lost() {
     let folder = tempfile::tempdir().unwrap();
     let (engine, direct) = kit::engine(folder.path()).await;
     let servers = engine.servers().borrow().clone();
@@ -80,11 +78,11 @@ async fn rows_are_stored_once_when_the_answer_of_their_insert_is_lost() {
 
     let (report, mut outcomes) = kit::reports();
     let config = Config { rows_max: 10, ..Config::default() };
-    let writer = Writer::start(store, config, nothing_before_insert(), report, || ()).await;
+    let writer = Writer::start(store, config, noop_before_insert(), report, || ()).await;
     let budget = Budget::new(64 << 20);
     faults.cut.store(5, SeqCst);
     for seq in 0..30 {
-        let batch = kit::labelled(&budget, seq, &[NEW_YEAR, NEW_YEAR + 1], false).await;
+        let batch = kit::labeled(&budget, seq, &[NEW_YEAR, NEW_YEAR + 1], false).await;
         writer.handle().write(batch).await.unwrap();
     }
     for _ in 0..30 {
@@ -92,7 +90,7 @@ async fn rows_are_stored_once_when_the_answer_of_their_insert_is_lost() {
     }
     assert_eq!(faults.cuts.load(SeqCst), 5, "the answers were cut");
     let expected: Vec<_> = (0..30).map(|seq| (seq, 2)).collect();
-    assert_eq!(kit::ledger(&direct, &NETWORK_MAP_1S).await.into_iter().collect::<Vec<_>>(), expected);
+    assert_eq!(kit::rows_per_batch(&direct, &NETWORK_MAP_1S).await.into_iter().collect::<Vec<_>>(), expected);
     assert_eq!(budget.available(), budget.capacity(), "every permit came back");
     writer.stop().await;
     engine.stop().await;

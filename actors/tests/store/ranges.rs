@@ -1,13 +1,13 @@
-//! Ranges of ids in the real store: who claims at the same time as others gets none of theirs.
+//! ID ranges in real ClickHouse: concurrent claims never overlap.
 
 use std::collections::HashSet;
 
-use metaflow_actors::dictionary::{Claimed, NodeId, Wanted, claim};
+use metaflow_actors::metadata::dictionary::{ClaimOutcome, ClaimRequest, NodeId, claim};
 
 use crate::kit;
 
 #[tokio::test(flavor = "multi_thread")]
-async fn no_two_of_many_that_claim_at_once_get_the_same_range() {
+async fn concurrent_claims_get_disjoint_ranges() {
     let folder = tempfile::tempdir().unwrap();
     let (engine, store) = kit::engine(folder.path()).await;
     let random = || std::hash::BuildHasher::hash_one(&std::hash::RandomState::new(), ());
@@ -16,8 +16,8 @@ async fn no_two_of_many_that_claim_at_once_get_the_same_range() {
         tokio::spawn(async move {
             let mut got = Vec::new();
             for _ in 0..3 {
-                let wanted = Wanted { above: 0, first: 0, count: 1 + at % 3, ranges: 4_096 };
-                if let Claimed::Ranges(ranges) = claim(&register, wanted, random).await.unwrap() {
+                let wanted = ClaimRequest { above: 0, first: 0, count: 1 + at % 3, ranges: 4_096 };
+                if let ClaimOutcome::Ranges(ranges) = claim(&register, wanted, random).await.unwrap() {
                     got.extend(ranges);
                 }
             }
@@ -31,11 +31,11 @@ async fn no_two_of_many_that_claim_at_once_get_the_same_range() {
     assert!(!got.is_empty(), "nobody got any");
     assert_eq!(got.iter().collect::<HashSet<_>>().len(), got.len(), "{got:?}");
 
-    // Of another number nothing is claimed, and above those of this one there is more.
+    // Another node ID has no claims yet, and this one still has free ranges above those claimed.
     for (node, above) in [(8, 0), (7, got.iter().max().unwrap() + 1)] {
-        let wanted = Wanted { above: 0, first: 0, count: 1, ranges: 4_096 };
+        let wanted = ClaimRequest { above: 0, first: 0, count: 1, ranges: 4_096 };
         let claimed = claim(&store.id_ranges(NodeId::new(node).unwrap()), wanted, random).await.unwrap();
-        let Claimed::Ranges(ranges) = claimed else { panic!("{claimed:?}") };
+        let ClaimOutcome::Ranges(ranges) = claimed else { panic!("{claimed:?}") };
         assert!(ranges.start >= above && (above > 0 || ranges.start == 0), "{node}: {ranges:?}");
     }
     engine.stop().await;

@@ -1,42 +1,40 @@
-//! Present names of hosts and containers in the real store, and how those of ended containers are forgotten.
+//! Current names of hosts and containers in real ClickHouse, and garbage collection of terminated containers.
 
 use std::collections::BTreeMap;
 
-use metaflow_actors::{
-    place::Place,
-    resources::{Outside, Resource},
-    store::Store,
-};
+use metaflow_actors::metadata::address_matcher::AddressMatcher;
+use metaflow_actors::metadata::resources::{DiscoveryInfo, Resource};
+use metaflow_actors::store::Store;
 use metaflow_schema::{enums::Kind, terms};
 
 use crate::kit;
 
-fn resource(kind: Kind, key: &str, name: &str, apart: &str, detail: &str) -> Resource {
-    let [key, name, apart, detail] = [key, name, apart, detail].map(str::to_owned);
+fn resource(kind: Kind, key: &str, name: &str, disambiguator: &str, detail: &str) -> Resource {
+    let [key, name, disambiguator, detail] = [key, name, disambiguator, detail].map(str::to_owned);
     Resource {
         kind,
         key,
         name,
-        apart,
+        disambiguator,
         detail,
         attributes: BTreeMap::from([("a?".into(), "it's \\ {}".into())]),
-        outside: Outside::default(),
+        discovery: DiscoveryInfo::default(),
     }
 }
 
 async fn put(store: &Store, version: u64, resources: &[Resource]) {
     store.put_resources(resources, version).await.unwrap();
-    store.note_shared_names(version).await.unwrap();
+    store.update_shared_names(version).await.unwrap();
 }
 
-/// What answers show for all ids of a kind.
-async fn shown(store: &Store, kind: Kind) -> Vec<String> {
+/// The display names that query results show for all IDs of a kind.
+async fn display_names(store: &Store, kind: Kind) -> Vec<String> {
     let sql = format!("SELECT shown FROM flow_tag.ids WHERE kind = {} ORDER BY id", kind as u8);
     store.rows(&sql).await.unwrap().into_iter().flatten().collect()
 }
 
 #[tokio::test]
-async fn names_change_are_told_apart_and_end() {
+async fn names_are_updated_disambiguated_and_expired() {
     let folder = tempfile::tempdir().unwrap();
     let (engine, store) = kit::engine(folder.path()).await;
     let now = 100;
@@ -51,41 +49,41 @@ async fn names_change_are_told_apart_and_end() {
         .unwrap();
     let host = |key, name, ip| resource(Kind::Host, key, name, key, ip);
     put(&store, 1, &[host("m1", "web", "10.0.0.1"), host("m2", "web", "10.0.0.2")]).await;
-    assert_eq!(shown(&store, Kind::Host).await, ["web (10.0.0.1)", "web (10.0.0.2)", "web"]);
+    assert_eq!(display_names(&store, Kind::Host).await, ["web (10.0.0.1)", "web (10.0.0.2)", "web"]);
     put(&store, 2, &[host("m2", "web", "10.0.0.1")]).await;
-    assert_eq!(shown(&store, Kind::Host).await, ["web (m1)", "web (m2)", "web"]);
+    assert_eq!(display_names(&store, Kind::Host).await, ["web (m1)", "web (m2)", "web"]);
     put(&store, 3, &[host("m2", "shop", "10.0.0.1")]).await;
-    assert_eq!(shown(&store, Kind::Host).await, ["web", "shop", "web"]);
+    assert_eq!(display_names(&store, Kind::Host).await, ["web", "shop", "web"]);
     let value = "SELECT attributes['a?'] = 'it\\'s \\\\ {}' FROM flow_tag.ids WHERE kind = 3 AND id = 2";
     assert_eq!(store.rows(value).await.unwrap(), [["1"]]);
 
     let container = |key, name| resource(Kind::Container, key, name, "m1", "web");
     put(&store, 4, &[container("c0", "old"), container("c1", "new")]).await;
-    assert_eq!(shown(&store, Kind::Container).await, ["old", "new", "c9"]);
-    store.forget_ended(now, 5).await.unwrap();
-    assert_eq!(shown(&store, Kind::Container).await, ["new", "c9"]);
+    assert_eq!(display_names(&store, Kind::Container).await, ["old", "new", "c9"]);
+    store.delete_expired(now, 5).await.unwrap();
+    assert_eq!(display_names(&store, Kind::Container).await, ["new", "c9"]);
     let left = "SELECT DISTINCT kind, key FROM flow_tag.resources ORDER BY kind, key";
     assert_eq!(store.rows(left).await.unwrap(), [["3", "m1"], ["3", "m2"], ["14", "c1"]]);
-    assert_eq!(shown(&store, Kind::Process).await, ["app"]);
+    assert_eq!(display_names(&store, Kind::Process).await, ["app"]);
     let ids = [(Kind::Process, 1), (Kind::Container, 1), (Kind::Container, 2)];
     assert_eq!(store.dropped_ids(&ids).await.unwrap(), [ids[1]]);
     engine.stop().await;
 }
 
 #[tokio::test]
-async fn what_sources_tell_is_read_by_every_node_and_ends_with_all_that_was_said() {
+async fn discovered_resources_are_shared_and_keep_metadata_when_ended() {
     let folder = tempfile::tempdir().unwrap();
     let (engine, store) = kit::engine(folder.path()).await;
     let now: u32 = store.rows("SELECT toUnixTimestamp(now())").await.unwrap()[0][0].parse().unwrap();
     let pod = |key: &str, until| Resource {
-        outside: Outside {
+        discovery: DiscoveryInfo {
             source: "kubernetes/c1".to_owned(),
             parents: BTreeMap::from([
                 (Kind::PodNs, "it's\t\\".to_owned()),
                 (Kind::PodGroup, "web".to_owned()),
             ]),
-            places: ["10.42.0.7", "[fd00::1]:53/17", ":30080/6"]
-                .map(|place| Place::parse(place).unwrap())
+            addresses: ["10.42.0.7", "[fd00::1]:53/17", ":30080/6"]
+                .map(|place| AddressMatcher::parse(place).unwrap())
                 .into(),
             since: now - 50,
             until,
@@ -113,26 +111,26 @@ async fn what_sources_tell_is_read_by_every_node_and_ends_with_all_that_was_said
     let all = read(0).await;
     assert_eq!(all.len(), 4_500, "neither hosts nor what ended long ago");
     let without_labels = |resource: Resource| {
-        let (apart, detail, attributes) = (String::new(), String::new(), BTreeMap::new());
-        Resource { apart, detail, attributes, ..resource }
+        let (disambiguator, detail, attributes) = (String::new(), String::new(), BTreeMap::new());
+        Resource { disambiguator, detail, attributes, ..resource }
     };
     assert_eq!(all[0], (5, without_labels(pod("p0000", 0))));
     assert_eq!(read(7).await, [(7, without_labels(pod("p0007", now - 9)))]);
 
-    // After so long no row can have it, whatever it is.
+    // After this long, no row can reference the resource, whatever its kind.
     let workload = |key: &str, until| Resource { kind: Kind::PodGroup, ..pod(key, until) };
     let days = |days: u32| now - days * 86_400;
     store.put_resources(&[workload("w1", days(51)), workload("w2", days(49))], 8).await.unwrap();
-    store.forget_ended(terms::term(now), 0).await.unwrap();
+    store.delete_expired(terms::epoch_of(now), 0).await.unwrap();
     let left = "SELECT key FROM flow_tag.resources WHERE kind = 10";
     assert_eq!(store.rows(left).await.unwrap(), [["w2"]]);
 
-    // One source is asked, the other has been away for more than a month.
-    let mut forsaken = pod("p-x", 0);
-    forsaken.outside.source = "kubernetes/c2".to_owned();
-    store.put_resources(&[forsaken], 9).await.unwrap();
-    store.note_asked(&["kubernetes/c1".to_owned()], 31 * 86_400_000).await.unwrap();
-    store.note_asked(&[], 32 * 86_400_000).await.unwrap();
+    // One provider is still being watched. The other has been gone for over a month.
+    let mut abandoned = pod("p-x", 0);
+    abandoned.discovery.source = "kubernetes/c2".to_owned();
+    store.put_resources(&[abandoned], 9).await.unwrap();
+    store.mark_providers_active(&["kubernetes/c1".to_owned()], 31 * 86_400_000).await.unwrap();
+    store.mark_providers_active(&[], 32 * 86_400_000).await.unwrap();
     let there = "SELECT source, countIf(until = 0) FROM flow_tag.resources FINAL WHERE source != '' \
                  GROUP BY source ORDER BY source";
     let expected = [["kubernetes/c1", "4499"], ["kubernetes/c2", "0"]];

@@ -1,81 +1,82 @@
-//! Notices when the agent loses data, and says what helps.
+//! Detects when the agent loses data and suggests a remedy.
 
 use std::time::{Duration, Instant};
 
 use super::{Losses, reason};
 
-/// How long a loss is news. For this long the agent counts as losing data, and is silent about more of it.
-const RECENT: Duration = Duration::from_secs(60);
+/// How long the agent counts as losing data after a loss. Further losses are not logged during this time.
+const RECENT_LOSS_WINDOW: Duration = Duration::from_secs(60);
 
-/// What was lost for each reason, and what helps. Other reasons are no losses: that something cannot be read,
-/// or is left out to keep the agent's limits, is told elsewhere.
-const WORDS: [(&str, &str); 10] = [
+/// Description and remedy for each loss reason. The other reasons are not losses: unparsed traffic and load
+/// shedding are reported elsewhere.
+const LOSS_MESSAGES: [(&str, &str); 10] = [
     (
         reason::SHORTENED_TRANSFERS,
-        "long transfers were read in part, because they came faster than the agent read: raise ebpf.ring",
+        "long transfers were truncated because the agent could not keep up: increase ebpf.ring",
     ),
     (
         reason::EVENT_DROPS,
-        "events of processes were lost, because they came faster than the agent read them: raise ebpf.ring",
+        "events from processes were lost because the agent could not keep up: increase ebpf.ring",
     ),
-    (
-        reason::KERNEL_DROPS,
-        "packets were lost, because they came faster than the agent read them: raise capture.ring",
-    ),
+    (reason::KERNEL_DROPS, "packets were lost because the agent could not keep up: increase capture.ring"),
     (
         reason::EMIT_BACKLOG,
-        "rows were lost, because they came faster than the agent wrote them: raise guard.cpu_percent_max",
+        "rows were lost because the agent could not write them fast enough: increase guard.cpu_percent_max",
     ),
-    (reason::SPOOL_FULL, "rows were lost, because no node took them in time: raise spool.bytes_max"),
-    (reason::DISK_FULL, "rows were lost, because the disk had no room for them: make room below data_dir"),
+    (reason::SPOOL_FULL, "rows were lost because no node accepted them in time: increase spool.bytes_max"),
+    (reason::DISK_FULL, "rows were lost because the disk was full: free up space under data_dir"),
     (reason::PARSER_PANICS, "connections or files were skipped, because a parser panicked: report this bug"),
     (
         reason::SPOOL_CORRUPT,
         "rows were lost, because spool files were damaged or deleted: check the disk and cleanup jobs",
     ),
-    (reason::REJECTED, "rows were lost, because a node refused them: its log says why"),
+    (reason::REJECTED, "rows were lost because a node rejected them: see the node's logs for the reason"),
     (
         reason::EXCESS_SOCKETS,
-        "events were lost, because there are more sockets than the agent follows: raise ebpf.sockets_max",
+        "events were lost because there are more sockets than the agent tracks: increase ebpf.sockets_max",
     ),
 ];
 
 #[derive(Debug, Default)]
 pub(crate) struct RecentLosses {
-    /// For each reason in [`WORDS`].
-    seen: [Seen; WORDS.len()],
-    /// The latest loss in words, and when it was noticed.
+    /// One entry per reason in [`LOSS_MESSAGES`].
+    seen: [LossCounter; LOSS_MESSAGES.len()],
+    /// When the latest loss was detected, and its description.
     last: Option<(Instant, &'static str)>,
 }
 
 #[derive(Debug, Default)]
-struct Seen {
+struct LossCounter {
     count: u64,
-    /// The count when it was told last, and when that was.
-    told: u64,
-    told_at: Option<Instant>,
+    /// The count when it was last reported, and the time of that report.
+    reported: u64,
+    reported_at: Option<Instant>,
 }
 
 impl RecentLosses {
-    /// Takes in the losses since the agent's start. Returns what is to be told of them now.
+    /// Takes the cumulative losses since the agent started and returns the messages to log now.
     pub(crate) fn look(&mut self, losses: &Losses, now: Instant) -> Vec<String> {
-        let mut news = Vec::new();
-        for ((reason, words), seen) in WORDS.iter().zip(&mut self.seen) {
-            let count = losses.of(reason);
+        let mut messages = Vec::new();
+        for ((reason, words), seen) in LOSS_MESSAGES.iter().zip(&mut self.seen) {
+            let count = losses.get_with_details(reason);
             if count > seen.count {
                 (seen.count, self.last) = (count, Some((now, *words)));
             }
-            if count > seen.told && seen.told_at.is_none_or(|at| now.duration_since(at) >= RECENT) {
-                news.push(format!("{} {words}", count - seen.told));
-                (seen.told, seen.told_at) = (count, Some(now));
+            if count > seen.reported
+                && seen.reported_at.is_none_or(|at| now.duration_since(at) >= RECENT_LOSS_WINDOW)
+            {
+                messages.push(format!("{} {words}", count - seen.reported));
+                (seen.reported, seen.reported_at) = (count, Some(now));
             }
         }
-        news
+        messages
     }
 
-    /// What was lost within the last minute, and what helps; empty: nothing.
+    /// Describes data lost in the last minute and the remedy; empty if nothing was lost.
     pub(crate) fn words(&self, now: Instant) -> &'static str {
-        self.last.filter(|(at, _)| now.duration_since(*at) < RECENT).map_or("", |(_, words)| words)
+        self.last
+            .filter(|(at, _)| now.duration_since(*at) < RECENT_LOSS_WINDOW)
+            .map_or("", |(_, words)| words)
     }
 }
 
@@ -84,14 +85,14 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_loss_is_told_at_once_and_then_once_a_minute() {
+    fn loss_is_reported_immediately_and_then_once_a_minute() {
         let begin = Instant::now();
         let (mut losses, mut recent) = (Losses::default(), RecentLosses::default());
         let mut look = |second, reason, more| {
             losses.add(reason, more);
             let now = begin + Duration::from_secs(second);
-            let news = recent.look(&losses, now);
-            let counts = news.iter().filter_map(|words| words.split(' ').next()?.parse().ok());
+            let messages = recent.look(&losses, now);
+            let counts = messages.iter().filter_map(|words| words.split(' ').next()?.parse().ok());
             (counts.collect::<Vec<u64>>(), recent.words(now).split(' ').next().unwrap_or_default())
         };
         assert_eq!(look(0, reason::UNSEEN_TLS, 7), (vec![], ""));

@@ -90,7 +90,7 @@ impl Descriptor {
     }
 }
 
-/// Runs `inspect` on the open files of a process.
+/// Runs `diagnostics` on the open files of a process.
 pub(crate) fn descriptors<T: Send + 'static>(
     pid: u32,
     inspect: impl FnOnce(&mut dyn Iterator<Item = Descriptor>) -> T + Send + 'static,

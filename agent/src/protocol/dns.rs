@@ -1,4 +1,4 @@
-//! Reads DNS questions and answers, over UDP and TCP.
+//! Parses DNS queries and responses over UDP and TCP.
 //!
 //! Not supported: DNS over TLS and HTTPS, the additional section, and zone transfers beyond their first
 //! message.
@@ -9,8 +9,10 @@ use metaflow_schema::enums::{L7Protocol, ResponseStatus};
 
 use self::record::{Question, Reader, type_name};
 use super::stream::{Step, Stream};
-use super::text::{TEXT_MAX, mark_cut, name_endpoint, shorten};
-use super::{Context, Envelope, Message, Outcome, Pairing, Parser, Probe, Progress, Protocol, Recognition};
+use super::text::{TEXT_MAX, mark_truncated, name_endpoint, shorten};
+use super::{
+    Context, DetectionInput, Envelope, Message, Outcome, Pairing, Parser, Progress, Protocol, Recognition,
+};
 use super::{Request, Response};
 use crate::session::{Config, Direction, Segment, Text, Texts, Transport};
 
@@ -20,18 +22,18 @@ pub(crate) static PROTOCOL: Protocol = Protocol {
     ports: &[53, MULTICAST_PORT],
     pairing: Pairing::Id,
     timeout_us: 15_000_000,
-    has_brief_answers: false,
+    skips_response_bodies: false,
     counting: None,
-    recognise,
+    recognize,
     parser: |_| Box::new(Dns::default()),
 };
 
 const HEADER: usize = 12;
-/// Of longer TCP messages only this much is read.
+/// Longer TCP messages are parsed only up to this length.
 const MESSAGE_MAX: usize = 16 * 1024;
-/// mDNS: answers are sent to a multicast group, or there are none.
+/// mDNS: responses go to a multicast group, if there are any.
 const MULTICAST_PORT: u16 = 5353;
-/// Most records that are listed for one response.
+/// Maximum number of records listed per response.
 const RECORDS_MAX: u16 = 32;
 
 #[derive(Default)]
@@ -51,7 +53,7 @@ impl Parser for Dns {
                 ..Envelope::default()
             };
             out.push(message(ctx, segment.payload, envelope).unwrap_or(Message::Lost));
-            return Progress::Going;
+            return Progress::Continue;
         }
         let stream = match segment.direction {
             Direction::ToServer => &mut self.streams[0],
@@ -60,7 +62,7 @@ impl Parser for Dns {
         if stream.gap(segment) {
             out.push(Message::Lost);
         }
-        // Ids pair the messages, in whatever order they come.
+        // Messages are matched by ID, so their order does not matter.
         stream.resume();
         let lost = stream.feed(segment, MESSAGE_MAX, |view| {
             let Some((size, rest)) = view.bytes.split_first_chunk::<2>() else { return Step::More };
@@ -78,14 +80,14 @@ impl Parser for Dns {
         if lost {
             out.push(Message::Lost);
         }
-        Progress::Going
+        Progress::Continue
     }
 
     fn finish(&mut self, _ctx: &Context<'_>, _out: &mut Vec<Message>) {}
 }
 
-/// A number made of the id and the question of a message.
-pub(super) fn transaction(bytes: &[u8]) -> Option<u64> {
+/// Hashes a message's ID and question.
+pub(super) fn transaction_id(bytes: &[u8]) -> Option<u64> {
     use std::hash::{Hash as _, Hasher as _};
     /// A question ends with a type and a class.
     const TAIL: usize = 4;
@@ -94,12 +96,12 @@ pub(super) fn transaction(bytes: &[u8]) -> Option<u64> {
     let name = rest.iter().position(|byte| *byte == 0)?;
     let mut hasher = rustc_hash::FxHasher::default();
     header.id.hash(&mut hasher);
-    // Some servers answer in lower case, whatever the question has.
+    // Some servers lowercase the name in their response.
     rest.get(..name + 1 + TAIL)?.iter().for_each(|byte| byte.to_ascii_lowercase().hash(&mut hasher));
     Some(hasher.finish())
 }
 
-/// The fixed part of a message.
+/// The fixed header of a message.
 struct Header {
     id: u16,
     response: bool,
@@ -125,12 +127,12 @@ impl Header {
             authorities: word(8),
             additional: word(10),
         };
-        // Opcodes above 6 (DSO) are not assigned, and the bit next to the AD bit must be zero.
+        // Opcodes above 6 (DSO) are unassigned, and the bit next to the AD bit must be zero.
         (header.opcode <= 6 && header.opcode != 3 && bytes[3] & 0x40 == 0).then_some(header)
     }
 }
 
-/// Parses one message without its length prefix; none if it is not DNS.
+/// Parses one message without its length prefix. Returns `None` if it is not DNS.
 fn message(ctx: &Context<'_>, bytes: &[u8], envelope: Envelope) -> Option<Message> {
     let header = Header::read(bytes)?;
     let mut reader = Reader::new(bytes, HEADER);
@@ -167,12 +169,12 @@ fn message(ctx: &Context<'_>, bytes: &[u8], envelope: Envelope) -> Option<Messag
     Some(Message::Response(response))
 }
 
-/// Lists records as `A=10.0.0.1 TTL=60; NS=ns.example.com TTL=60`.
+/// Formats records as `A=10.0.0.1 TTL=60; NS=ns.example.com TTL=60`.
 fn records(reader: &mut Reader<'_>, count: u16) -> String {
     let mut result = String::new();
     for listed in 0..count {
         if listed == RECORDS_MAX || result.len() > TEXT_MAX || reader.record(&mut result).is_none() {
-            mark_cut(&mut result, TEXT_MAX);
+            mark_truncated(&mut result, TEXT_MAX);
             break;
         }
     }
@@ -180,7 +182,7 @@ fn records(reader: &mut Reader<'_>, count: u16) -> String {
     result
 }
 
-/// Which side is at fault, by the response code.
+/// Classifies a response code as success, client error or server error.
 fn outcome(config: &Config, rcode: u8, name: &str) -> Outcome {
     let (status, exception) = match rcode {
         0 => (ResponseStatus::Normal, ""),
@@ -200,19 +202,19 @@ fn outcome(config: &Config, rcode: u8, name: &str) -> Outcome {
     Outcome { status, code: i32::from(rcode), exception: exception.to_owned() }
 }
 
-/// DNS is recognised on every port, so the whole question has to be valid.
-fn recognise(probe: &Probe<'_>) -> Recognition {
+/// DNS is detected on any port, so the entire question must be valid.
+fn recognize(probe: &DetectionInput<'_>) -> Recognition {
     let mut bytes = probe.bytes;
     if probe.transport == Transport::Tcp {
         let Some((size, rest)) = bytes.split_first_chunk::<2>() else {
-            return if probe.usual_port && !probe.last { Recognition::More } else { Recognition::No };
+            return if probe.well_known_port && !probe.last { Recognition::More } else { Recognition::No };
         };
         let size = usize::from(u16::from_be_bytes(*size));
         if size < HEADER + 5 {
             return Recognition::No;
         }
         if rest.len() < size.min(HEADER + 260) && !probe.last {
-            return if probe.usual_port { Recognition::More } else { Recognition::No };
+            return if probe.well_known_port { Recognition::More } else { Recognition::No };
         }
         bytes = &rest[..size.min(rest.len())];
     }
@@ -225,7 +227,7 @@ fn recognise(probe: &Probe<'_>) -> Recognition {
     let Some(question) = Reader::new(bytes, HEADER).question().filter(|_| counts) else {
         return Recognition::No;
     };
-    if !probe.usual_port && question.name.is_empty() {
+    if !probe.well_known_port && question.name.is_empty() {
         return Recognition::No;
     }
     if header.response { Recognition::Response } else { Recognition::Request }

@@ -1,6 +1,6 @@
-//! HTTP/1.0 and HTTP/1.1 (RFC 9112). Heads are read and bodies are skipped.
+//! HTTP/1.0 and HTTP/1.1 (RFC 9112). Parses message heads and skips bodies.
 //!
-//! What follows CONNECT or an upgrade is not read, except for an upgrade to HTTP/2.
+//! Traffic after CONNECT or an upgrade is not parsed, except for an upgrade to HTTP/2.
 
 mod head;
 
@@ -11,10 +11,10 @@ use metaflow_schema::enums::{L7Protocol, ResponseStatus};
 use self::head::{Framing, Headers};
 use super::stream::{Step, Stream, View};
 use super::{
-    Context, Counting, Envelope, Message, PIPELINE_KEPT, PIPELINE_MAX, Pairing, Parser, Probe, Progress,
-    Protocol, Recognition, ResponseMore, asked_headers,
+    Context, Counting, DetectionInput, Envelope, Message, PIPELINE_MAX, PIPELINE_RETAINED_CAPACITY, Pairing,
+    Parser, Progress, Protocol, Recognition, ResponseMore, captured_headers,
 };
-use crate::events::Rule;
+use crate::ebpf::events::Rule;
 use crate::session::{Direction, Segment, Transport};
 
 pub(crate) static PROTOCOL: Protocol = Protocol {
@@ -23,38 +23,38 @@ pub(crate) static PROTOCOL: Protocol = Protocol {
     ports: &[80, 8080, 8000],
     pairing: Pairing::Order,
     timeout_us: super::CONNECTION_TIMEOUT_US,
-    has_brief_answers: true,
+    skips_response_bodies: true,
     counting: Some(Counting {
-        // The status stands behind `HTTP/1.1 `; `100 Continue` is no answer yet.
+        // The status code follows `HTTP/1.1 `; `100 Continue` is only an interim response.
         rule: Rule { header: 0, countable: Rule::ALL, outcome: 9, error: *b"45", interim: *b"11" },
         status: |outcome| {
             if outcome[0] == b'4' { ResponseStatus::ClientError } else { ResponseStatus::ServerError }
         },
         header: |_| Vec::new(),
-        has_pipelines: false,
+        supports_pipelining: false,
     }),
-    recognise: |probe: &Probe<'_>| head::begins(probe.bytes, probe.last),
+    recognize: |probe: &DetectionInput<'_>| head::begins(probe.bytes, probe.last),
     parser: |_| Box::new(Http1::default()),
 };
 
-/// Of a longer head only this much is read. Common servers refuse more than 8 to 32 KiB.
+/// Longer heads are parsed only up to this length. Common servers reject more than 8 to 32 KiB.
 const HEAD_MAX: usize = 32 * 1024;
-/// Longest line with a chunk size and its extensions, or with a trailer.
+/// Maximum length of a chunk size line, including extensions, or of a trailer line.
 const LINE_MAX: usize = 4 * 1024;
 
 #[derive(Default)]
 struct Http1 {
     requests: Side,
     responses: Side,
-    /// Kinds of the requests without a response so far.
+    /// Kinds of the requests still awaiting a response.
     outstanding: VecDeque<Kind>,
-    /// The head of a response has come, and nothing of its body.
+    /// Whether a response's head has arrived but none of its body.
     awaits_body: bool,
-    /// Position in the server's stream from which on it is HTTP/2.
+    /// Offset in the server's stream at which HTTP/2 starts.
     upgraded: Option<u64>,
 }
 
-/// How the method of a request changes the framing of its response.
+/// How a request's method affects the framing of its response.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 enum Kind {
     Plain,
@@ -62,27 +62,27 @@ enum Kind {
     Connect,
 }
 
-/// One direction.
+/// Parser state for one direction.
 #[derive(Default)]
 struct Side {
     stream: Stream,
     body: Body,
-    /// Position up to which the current message was reported: bytes on the wire, and captured bytes.
-    told: (u64, u64),
+    /// How much of the current message has been reported: bytes on the wire, and captured bytes.
+    reported: (u64, u64),
     last_time: u64,
-    /// The length of the body was stated, so it was already counted with the head.
-    stated: bool,
-    /// The rest of the stream is another protocol.
+    /// Whether the body length was declared and therefore already counted with the head.
+    has_declared_length: bool,
+    /// Whether the rest of the stream is another protocol.
     opaque: bool,
 }
 
-/// Position of a direction within a message.
+/// A direction's position within a message.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 enum Body {
     /// Before the next head.
     #[default]
     None,
-    /// The stream is skipping the body; at the next step the body is over.
+    /// The stream is skipping the body, which will have ended by the next step.
     Skipped,
     ChunkSize,
     Trailer,
@@ -92,12 +92,12 @@ enum Body {
 impl Parser for Http1 {
     fn parse(&mut self, ctx: &Context<'_>, segment: &Segment<'_>, out: &mut Vec<Message>) -> Progress {
         if segment.direction == Direction::ToClient {
-            if self.requests.stream.is_deaf() {
+            if self.requests.stream.is_desynchronized() {
                 self.requests.end_body(true, out);
             }
             match self.responses.body {
-                Body::None => self.end_cut_request(ctx, out),
-                Body::UntilClose if segment.payload.starts_with(b"HTTP/1.") => self.end_unstated_body(out),
+                Body::None => self.end_truncated_request(ctx, out),
+                Body::UntilClose if segment.payload.starts_with(b"HTTP/1.") => self.end_undelimited_body(out),
                 _ => {}
             }
             if std::mem::take(&mut self.awaits_body) && self.responses.body != Body::None {
@@ -105,7 +105,7 @@ impl Parser for Http1 {
                 out.push(Message::ResponseMore(ResponseMore { arrived, ..ResponseMore::default() }));
             }
         }
-        let segment = &Segment { is_turn: segment.is_turn && !self.is_amid_upload(segment), ..*segment };
+        let segment = &Segment { is_turn: segment.is_turn && !self.is_mid_upload(segment), ..*segment };
         let Http1 { requests, responses, outstanding, awaits_body, upgraded } = self;
         let side = match segment.direction {
             Direction::ToServer => &mut *requests,
@@ -117,18 +117,19 @@ impl Parser for Http1 {
             outstanding.clear();
             out.push(Message::Lost);
         }
-        let Side { stream, body, told, stated, opaque, .. } = side;
-        let mut state = State { body, told, stated, opaque, outstanding, awaits_body, upgraded };
+        let Side { stream, body, reported, has_declared_length, opaque, .. } = side;
+        let mut state =
+            State { body, reported, has_declared_length, opaque, outstanding, awaits_body, upgraded };
         let lost = stream.feed(segment, HEAD_MAX, |view| match segment.direction {
             Direction::ToServer => state.request(ctx, view, out),
             Direction::ToClient => state.response(ctx, view, out),
         });
-        // Where parts of an upload were not captured, the request is still known. It ends when the server
-        // speaks.
+        // If parts of an upload were not captured, the request is still valid. It ends when the server
+        // responds.
         let is_upload = segment.direction == Direction::ToServer
             && side.body != Body::None
-            && (segment.is_cut() || !lost);
-        if side.stream.is_deaf() && !is_upload {
+            && (segment.is_truncated() || !lost);
+        if side.stream.is_desynchronized() && !is_upload {
             side.body = Body::None;
         }
         if lost && !is_upload {
@@ -137,19 +138,19 @@ impl Parser for Http1 {
         }
         if let Some(begin) = self.upgraded {
             let rest = self.responses.stream.progress().0.saturating_sub(begin);
-            return Progress::Becomes { protocol: &super::http2::PROTOCOL, rest };
+            return Progress::SwitchProtocol { protocol: &super::http2::PROTOCOL, rest };
         }
-        if self.requests.opaque || self.responses.opaque { Progress::Done } else { Progress::Going }
+        if self.requests.opaque || self.responses.opaque { Progress::Done } else { Progress::Continue }
     }
 
-    fn passes_over(&self, direction: Direction) -> u64 {
+    fn skippable_bytes(&self, direction: Direction) -> u64 {
         let side = match direction {
             Direction::ToServer => &self.requests,
             Direction::ToClient => &self.responses,
         };
-        // The end of a body without a stated length must be found in the bytes, so they cannot be skipped.
+        // The end of a body without a declared length must be found in its bytes, so they cannot be skipped.
         match side.body {
-            Body::Skipped | Body::ChunkSize => side.stream.passes_over(),
+            Body::Skipped | Body::ChunkSize => side.stream.skippable_bytes(),
             Body::None | Body::Trailer | Body::UntilClose => 0,
         }
     }
@@ -161,14 +162,15 @@ impl Parser for Http1 {
     fn finish(&mut self, ctx: &Context<'_>, out: &mut Vec<Message>) {
         let Http1 { requests, responses, outstanding, awaits_body, upgraded } = self;
         for (side, is_request) in [(requests, true), (responses, false)] {
-            let Side { stream, body, told, stated, opaque, .. } = side;
-            let mut state = State { body, told, stated, opaque, outstanding, awaits_body, upgraded };
+            let Side { stream, body, reported, has_declared_length, opaque, .. } = side;
+            let mut state =
+                State { body, reported, has_declared_length, opaque, outstanding, awaits_body, upgraded };
             match stream.carry() {
                 Some(view) if *state.body == Body::None && is_request => state.request(ctx, view, out),
                 Some(view) if *state.body == Body::None => state.response(ctx, view, out),
                 _ => Step::More,
             };
-            // Who ended the connection tells what became of a response without its body.
+            // For a response without its body, the outcome depends on which side closed the connection.
             if is_request || !*awaits_body {
                 side.end_body(is_request, out);
             }
@@ -177,32 +179,32 @@ impl Parser for Http1 {
 }
 
 impl Http1 {
-    /// Whether this belongs to an upload of which parts were not captured: until the server speaks, or the
-    /// next request begins.
-    fn is_amid_upload(&self, segment: &Segment<'_>) -> bool {
+    /// Whether this segment belongs to a partially captured upload, which lasts until the server responds or
+    /// the next request starts.
+    fn is_mid_upload(&self, segment: &Segment<'_>) -> bool {
         segment.direction == Direction::ToServer
-            && self.requests.stream.is_deaf()
+            && self.requests.stream.is_desynchronized()
             && self.requests.body != Body::None
             && head::request_line(segment.payload).is_none()
     }
 
-    /// A response came although the rest of the request's head was not captured: reports the request as far
-    /// as it was seen.
-    fn end_cut_request(&mut self, ctx: &Context<'_>, out: &mut Vec<Message>) {
+    /// Reports a partially captured request head when its response arrives.
+    fn end_truncated_request(&mut self, ctx: &Context<'_>, out: &mut Vec<Message>) {
         let Http1 { requests, outstanding, awaits_body, upgraded, .. } = self;
-        let Side { stream, body, told, stated, opaque, .. } = requests;
+        let Side { stream, body, reported, has_declared_length, opaque, .. } = requests;
         if !outstanding.is_empty() || *body != Body::None {
             return;
         }
         if let Some(view) = stream.carry() {
-            State { body, told, stated, opaque, outstanding, awaits_body, upgraded }.request(ctx, view, out);
+            State { body, reported, has_declared_length, opaque, outstanding, awaits_body, upgraded }
+                .request(ctx, view, out);
             requests.stream.abandon();
             requests.body = Body::None;
         }
     }
 
-    /// Ends a response without a stated length, because another request waits and its response begins.
-    fn end_unstated_body(&mut self, out: &mut Vec<Message>) {
+    /// Ends a response without a declared length because the response to another pending request is starting.
+    fn end_undelimited_body(&mut self, out: &mut Vec<Message>) {
         if !self.outstanding.is_empty() {
             self.responses.end_body(false, out);
             self.responses.stream.abandon();
@@ -211,7 +213,7 @@ impl Http1 {
 }
 
 impl Side {
-    /// Ends the body here, because its real end is not known.
+    /// Ends the body here because its real end is unknown.
     fn end_body(&mut self, is_request: bool, out: &mut Vec<Message>) {
         if self.body == Body::None {
             return;
@@ -220,19 +222,19 @@ impl Side {
         let (offset, captured) = self.stream.progress();
         let envelope = Envelope {
             end_time: self.last_time,
-            length: if self.stated { 0 } else { offset.saturating_sub(self.told.0) },
-            captured: captured.saturating_sub(self.told.1),
+            length: if self.has_declared_length { 0 } else { offset.saturating_sub(self.reported.0) },
+            captured: captured.saturating_sub(self.reported.1),
             ..Envelope::default()
         };
         out.push(more(envelope, is_request, true));
     }
 }
 
-/// The data of one step: one direction without its stream, and what both directions share.
+/// State for one parsing step: one direction without its stream, plus the state that both directions share.
 struct State<'a> {
     body: &'a mut Body,
-    told: &'a mut (u64, u64),
-    stated: &'a mut bool,
+    reported: &'a mut (u64, u64),
+    has_declared_length: &'a mut bool,
     opaque: &'a mut bool,
     outstanding: &'a mut VecDeque<Kind>,
     awaits_body: &'a mut bool,
@@ -254,7 +256,7 @@ impl State<'_> {
         let Some(size) = headers.read(&bytes[line.size..], view.last) else {
             return incomplete(bytes, view.last);
         };
-        headers.read_own(ctx.config, &bytes[line.size..][..size], asked_headers::HTTP_REQUEST);
+        headers.read_configured(ctx.config, &bytes[line.size..][..size], captured_headers::HTTP_REQUEST);
         let (kind, framing) = match line.method {
             "CONNECT" => (Kind::Connect, Framing::Length(0)),
             "HEAD" => (Kind::Head, headers.framing(Framing::Length(0))),
@@ -287,15 +289,15 @@ impl State<'_> {
             return Step::Take(size as u64);
         }
         if code == 101 && headers.upgrades_to_http2() {
-            // The response to this request comes as the first HTTP/2 stream.
+            // The response to this request arrives on the first HTTP/2 stream.
             *self.upgraded = Some(view.offset + size as u64);
             *self.opaque = true;
             return Step::Take(size as u64);
         }
-        headers.read_own(ctx.config, &view.bytes[..size], asked_headers::HTTP_RESPONSE);
+        headers.read_configured(ctx.config, &view.bytes[..size], captured_headers::HTTP_RESPONSE);
         let kind = self.outstanding.pop_front().unwrap_or(Kind::Plain);
         if self.outstanding.is_empty() {
-            self.outstanding.shrink_to(PIPELINE_KEPT);
+            self.outstanding.shrink_to(PIPELINE_RETAINED_CAPACITY);
         }
         let framing = match (kind, code) {
             (_, 101) | (Kind::Connect, 200..=299) => {
@@ -312,14 +314,14 @@ impl State<'_> {
         step
     }
 
-    /// Begins to skip the body of a message. Returns what is known of the message so far.
+    /// Starts skipping a message's body and returns what is known about the message so far.
     fn begin(&mut self, view: View<'_>, head: usize, framing: Framing) -> (Envelope, Step) {
         let head = head as u64;
         let (length, step) = match framing {
             Framing::Length(body) => (head.saturating_add(body), Step::Take(head.saturating_add(body))),
             Framing::Chunked | Framing::UntilClose => (head, Step::Take(head)),
         };
-        *self.stated = matches!(framing, Framing::Length(_));
+        *self.has_declared_length = matches!(framing, Framing::Length(_));
         *self.body = match framing {
             Framing::Length(_) if length <= view.bytes.len() as u64 => Body::None,
             Framing::Length(_) => Body::Skipped,
@@ -327,7 +329,7 @@ impl State<'_> {
             Framing::UntilClose => Body::UntilClose,
         };
         let captured = length.min(view.bytes.len() as u64);
-        *self.told = (view.offset + head, view.captured + captured);
+        *self.reported = (view.offset + head, view.captured + captured);
         (view.envelope(length, captured), step)
     }
 
@@ -343,15 +345,15 @@ impl State<'_> {
                         Step::Take(size as u64)
                     }
                     Some(chunk) => Step::Take((size as u64).saturating_add(chunk).saturating_add(2)),
-                    None => self.stray(view, is_request, out),
+                    None => self.abort_body(view, is_request, out),
                 },
-                None if view.bytes.len() >= LINE_MAX || view.last => self.stray(view, is_request, out),
+                None if view.bytes.len() >= LINE_MAX || view.last => self.abort_body(view, is_request, out),
                 None => Step::More,
             },
             Body::Trailer => match head::line(view.bytes, LINE_MAX) {
                 Some((b"", size)) => self.end(view, size, is_request, out),
                 Some((_, size)) => Step::Take(size as u64),
-                None if view.bytes.len() >= LINE_MAX || view.last => self.stray(view, is_request, out),
+                None if view.bytes.len() >= LINE_MAX || view.last => self.abort_body(view, is_request, out),
                 None => Step::More,
             },
         }
@@ -361,21 +363,22 @@ impl State<'_> {
     fn end(&mut self, view: View<'_>, size: usize, is_request: bool, out: &mut Vec<Message>) -> Step {
         *self.body = Body::None;
         let size = size as u64;
-        let length = if *self.stated { 0 } else { (view.offset + size).saturating_sub(self.told.0) };
-        let captured = (view.captured + size).saturating_sub(self.told.1);
+        let length =
+            if *self.has_declared_length { 0 } else { (view.offset + size).saturating_sub(self.reported.0) };
+        let captured = (view.captured + size).saturating_sub(self.reported.1);
         let envelope = Envelope { end_time: view.now, length, captured, ..Envelope::default() };
         out.push(more(envelope, is_request, true));
         Step::Take(size)
     }
 
-    /// Ends an invalid body here; the next message has to be searched for.
-    fn stray(&mut self, view: View<'_>, is_request: bool, out: &mut Vec<Message>) -> Step {
+    /// Ends a malformed body here, so the parser must resynchronize on the next message.
+    fn abort_body(&mut self, view: View<'_>, is_request: bool, out: &mut Vec<Message>) -> Step {
         self.end(view, 0, is_request, out);
         Step::Lost
     }
 }
 
-/// These bytes do not begin with a first line. They are skipped, unless the line may be incomplete.
+/// Handles bytes that do not begin with a start line: skips them unless the line may be incomplete.
 fn no_head(bytes: &[u8], last: bool) -> Step {
     if Headers::default().read(bytes, last).is_some() { Step::Lost } else { incomplete(bytes, last) }
 }
@@ -387,7 +390,7 @@ fn incomplete(bytes: &[u8], last: bool) -> Step {
 
 fn more(envelope: Envelope, is_request: bool, complete: bool) -> Message {
     if is_request {
-        Message::RequestMore { envelope, goes_on: false }
+        Message::RequestMore { envelope, has_more: false }
     } else {
         Message::ResponseMore(ResponseMore { envelope, complete, ..ResponseMore::default() })
     }

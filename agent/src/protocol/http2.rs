@@ -1,10 +1,9 @@
-//! HTTP/2 (RFC 9113) and gRPC. Header blocks are read; data is skipped, except for the sizes of gRPC
-//! messages.
+//! HTTP/2 (RFC 9113) and gRPC. Parses header blocks and skips data, except for the sizes of gRPC messages.
 //!
-//! If capturing begins in the middle of a connection, header fields that refer to earlier ones are unknown,
-//! until the program's own library reports them (`hpack/header_table.rs`). Lost bytes do no such harm if the
-//! next header block shows that no other one was among them. Pushed responses are read only to
-//! keep the header table right. Trailers of plain HTTP/2 are ignored.
+//! If capture starts mid-connection, header fields that refer to earlier ones are unknown until the program's
+//! own library reports them (`hpack/header_table.rs`). Lost bytes do not have this effect if the next header
+//! block proves that they contained no other header block. Pushed responses are parsed only to keep the
+//! header table in sync. Trailers in plain HTTP/2 are ignored.
 
 mod call;
 mod field;
@@ -14,13 +13,15 @@ mod side;
 
 use metaflow_schema::enums::{L7Protocol, ResponseStatus};
 
-use self::call::Calls;
+use self::call::OpenStreams;
 use self::field::Fields;
 use self::frame::{Frame, PREFACE};
 use self::hpack::Decoder;
 use self::side::Side;
-use super::{Context, Envelope, Message, Outcome, Pairing, Parser, Probe, Progress, Protocol, Recognition};
-use crate::events::HeaderField;
+use super::{
+    Context, DetectionInput, Envelope, Message, Outcome, Pairing, Parser, Progress, Protocol, Recognition,
+};
+use crate::ebpf::events::HeaderField;
 use crate::session::{Direction, Segment, Transport};
 
 pub(crate) static PROTOCOL: Protocol = Protocol {
@@ -29,28 +30,28 @@ pub(crate) static PROTOCOL: Protocol = Protocol {
     ports: &[],
     pairing: Pairing::Id,
     timeout_us: super::CONNECTION_TIMEOUT_US,
-    has_brief_answers: false,
+    skips_response_bodies: false,
     counting: None,
-    recognise,
+    recognize,
     parser: |ctx: &Context<'_>| {
         let [requests, responses] = [true, false].map(|from_client| Side::new(ctx.config, from_client));
-        Box::new(Http2 { requests, responses, shared: Shared::default() })
+        Box::new(Http2 { requests, responses, shared: SharedState::default() })
     },
 };
 
 struct Http2 {
     requests: Side,
     responses: Side,
-    shared: Shared,
+    shared: SharedState,
 }
 
-/// State that both directions share.
+/// State shared by both directions.
 #[derive(Default)]
-struct Shared {
-    calls: Calls,
-    /// Whether the connection seems to be used for gRPC.
+struct SharedState {
+    calls: OpenStreams,
+    /// Whether the connection appears to carry gRPC.
     grpc: bool,
-    /// Some requests were not seen, so nobody knows which responses there are.
+    /// Whether some requests were missed, so the set of expected responses is unknown.
     has_missed_requests: bool,
 }
 
@@ -59,31 +60,37 @@ impl Parser for Http2 {
         let from_client = segment.direction == Direction::ToServer;
         let side = if from_client { &mut self.requests } else { &mut self.responses };
         side.segment(ctx, from_client, segment, &mut self.shared, out);
-        Progress::Going
+        Progress::Continue
     }
 
-    fn told(&mut self, direction: Direction, stream: u32, fields: &[HeaderField<'_>], is_to_come: bool) {
+    fn on_reported_headers(
+        &mut self,
+        direction: Direction,
+        stream: u32,
+        fields: &[HeaderField<'_>],
+        is_to_come: bool,
+    ) {
         let side = if direction == Direction::ToServer { &mut self.requests } else { &mut self.responses };
-        side.told(stream, fields, is_to_come);
+        side.reported(stream, fields, is_to_come);
     }
 
     fn sees_end_of_response(&self) -> bool {
         true
     }
 
-    /// Clients that still talk wait for no answer.
+    /// Calls whose client is still streaming are not awaiting a response.
     fn finish(&mut self, _ctx: &Context<'_>, out: &mut Vec<Message>) {
         let outcome = Outcome { status: ResponseStatus::Unknown, code: 0, exception: String::new() };
         let ends = |stream: u32| Message::Failed {
             envelope: Envelope { id: stream.into(), ..Envelope::default() },
             outcome: outcome.clone(),
         };
-        out.extend(self.shared.calls.talking().map(ends));
+        out.extend(self.shared.calls.client_streaming().map(ends));
     }
 }
 
-/// Recognises the preface, or frames of which one has a valid header block.
-fn recognise(probe: &Probe<'_>) -> Recognition {
+/// Recognizes the connection preface, or a frame sequence that includes a valid header block.
+fn recognize(probe: &DetectionInput<'_>) -> Recognition {
     let bytes = probe.bytes;
     let preface = bytes.len().min(PREFACE.len());
     if bytes[..preface] == PREFACE[..preface] {
@@ -110,7 +117,7 @@ fn recognise(probe: &Probe<'_>) -> Recognition {
         if frame.kind == frame::HEADERS {
             return headers(frame, payload, probe.last);
         }
-        // A server begins with its settings. A client sends its preface before them.
+        // A server starts with its SETTINGS, whereas a client sends the preface first.
         settings |=
             frame.kind == frame::SETTINGS && frame.length > 0 && known_settings(payload, frame.length);
         let Some(after) = payload.get(frame.length as usize..) else {

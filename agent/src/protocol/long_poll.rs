@@ -1,15 +1,15 @@
-//! Recognises HTTP requests that ask the server to answer only when something has changed. Their response
-//! times say nothing about how fast the server is, and a server that does not answer them does not hang.
+//! Detects HTTP long polls: requests that the server should respond to only when something changes. Their
+//! latency does not reflect the server's speed, and a missing response does not mean that the server is hung.
 //!
-//! Only requests that say so by themselves are recognised. A slow answer alone may be a slow server. The list
-//! stands in `docs/sql.md`, too.
+//! Only requests that identify themselves as long polls are detected, because a slow response alone may just
+//! be a slow server. `docs/sql.md` has the same list.
 
-/// Whether a request asks to wait by its target.
+/// Whether a request's method and target identify it as a long poll.
 pub(crate) fn is_long_poll(method: &str, target: &[u8]) -> bool {
     let end = memchr::memchr(b'?', target).unwrap_or(target.len());
     let (path, query) = (&target[..end], target.get(end + 1..).unwrap_or_default());
     if method == "POST" {
-        // The Docker API tells so when a container has ended.
+        // The Docker API responds to this when a container exits.
         return path.ends_with(b"/wait") && memchr::memmem::find(path, b"/containers/").is_some();
     }
     if method != "GET" {
@@ -23,7 +23,7 @@ pub(crate) fn is_long_poll(method: &str, target: &[u8]) -> bool {
     let is_set = |name: &[u8]| {
         pairs().any(|pair| pair.strip_prefix(name).is_some_and(|value| matches!(value, b"=true" | b"=1")))
     };
-    // Kubernetes, and the logs of Docker and Kubernetes.
+    // Kubernetes watches, and Docker and Kubernetes log streams.
     let is_watch = || is_set(b"watch") || is_set(b"follow");
     let is_consul = || has(b"wait=") && has(b"index=");
     let is_socket_io = || has(b"transport=polling");
@@ -41,14 +41,14 @@ pub(crate) fn is_long_poll(method: &str, target: &[u8]) -> bool {
         || is_docker_events(path)
 }
 
-/// Whether it is `/events`, with or without a version such as `/v1.43`.
+/// Whether the path is `/events`, with or without a version prefix such as `/v1.43`.
 fn is_docker_events(path: &[u8]) -> bool {
     let version = path.strip_suffix(b"/events");
     version.is_some_and(|version| version.is_empty() || version.starts_with(b"/v1."))
 }
 
-/// How many seconds the server may take because the request says so, as `?timeout=60` does; else 0. Such a
-/// request may be a long poll, or one that is expected to be slow.
+/// Returns how many seconds the request explicitly allows the server to take, as in `?timeout=60`, or 0. Such
+/// a request may be a long poll or just expected to be slow.
 pub(crate) fn time_allowed_s(target: &[u8]) -> u32 {
     const NAMES: [&[u8]; 2] = [b"timeout=", b"wait="];
     let Some(mark) = memchr::memchr(b'?', target) else { return 0 };
@@ -57,8 +57,8 @@ pub(crate) fn time_allowed_s(target: &[u8]) -> u32 {
     values.map(seconds).max().unwrap_or(0)
 }
 
-/// Reads `60`, `60s`, `2m` and `60000ms`. Large numbers without a unit are milliseconds. Nobody waits longer
-/// than an hour.
+/// Parses `60`, `60s`, `2m` or `60000ms`. Large numbers without a unit are milliseconds. The result is capped
+/// at one hour.
 fn seconds(value: &[u8]) -> u32 {
     const MILLISECONDS_MIN: u32 = 1_000;
     const HOUR: u32 = 3_600;
@@ -74,12 +74,12 @@ fn seconds(value: &[u8]) -> u32 {
     seconds.min(HOUR)
 }
 
-/// Whether a request's `Accept` asks for events, of which the first may come at any time.
+/// Whether an `Accept` header requests an event stream, whose first event may arrive at any time.
 pub(crate) fn is_event_stream(accept: &[u8]) -> bool {
     accept.starts_with(b"text/event-stream")
 }
 
-/// Whether a response of this type is a stream of what happens.
+/// Whether this response content type is an event stream.
 pub(crate) fn is_stream(content_type: &[u8]) -> bool {
     const TYPES: [&[u8]; 5] = [
         b"text/event-stream",
@@ -96,7 +96,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn requests_that_wait_say_so() {
+    fn long_polls_are_detected() {
         #[track_caller]
         fn check(method: &str, target: &str, expected: bool) {
             assert_eq!(is_long_poll(method, target.as_bytes()), expected, "{method} {target}");
@@ -121,7 +121,7 @@ mod tests {
     }
 
     #[test]
-    fn requests_say_how_long_they_may_take() {
+    fn allowed_time_is_parsed_from_the_query() {
         #[track_caller]
         fn check(target: &str, expected: u32) {
             assert_eq!(time_allowed_s(target.as_bytes()), expected, "{target}");

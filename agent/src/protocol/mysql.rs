@@ -1,7 +1,7 @@
 //! The MySQL client/server protocol: logins, commands, results and prepared statements, with or without
 //! compression.
 //!
-//! Rows are skipped. What follows a switch to TLS is not read, nor are the changes that replicas get.
+//! Rows are skipped. Traffic after a switch to TLS is not parsed, nor are replication streams.
 
 mod command;
 mod packet;
@@ -15,10 +15,10 @@ use self::packet::frame;
 use self::reply::Reply;
 use super::stream::{Step, Stream, View};
 use super::{
-    Context, Counting, Envelope, Message, Pairing, Parser, Probe, Progress, Protocol, Recognition,
+    Context, Counting, DetectionInput, Envelope, Message, Pairing, Parser, Progress, Protocol, Recognition,
     ResponseMore,
 };
-use crate::events::Rule;
+use crate::ebpf::events::Rule;
 use crate::session::{Direction, Segment, Transport};
 
 pub(crate) static PROTOCOL: Protocol = Protocol {
@@ -27,9 +27,9 @@ pub(crate) static PROTOCOL: Protocol = Protocol {
     ports: &[3306, 3307, 6033, 33060],
     pairing: Pairing::Order,
     timeout_us: super::CONNECTION_TIMEOUT_US,
-    has_brief_answers: false,
+    skips_response_bodies: false,
     counting: Some(Counting {
-        // Queries (3) and prepared statements that run (23) change nothing for later commands.
+        // Queries (3) and prepared statement executions (23) do not affect later commands.
         rule: Rule {
             header: 4,
             countable: 1 << 3 | 1 << 23,
@@ -38,15 +38,15 @@ pub(crate) static PROTOCOL: Protocol = Protocol {
             interim: Rule::NONE,
         },
         status: |outcome| reply::status_of_error(&outcome[1..]),
-        // Three bytes of length, and the packet number 0.
+        // A three-byte length and sequence number 0.
         header: |length| length.to_le_bytes().to_vec(),
-        has_pipelines: false,
+        supports_pipelining: false,
     }),
-    recognise,
+    recognize,
     parser: |_| Box::new(MySql::default()),
 };
 
-/// Most bytes that are looked at together: a statement and its header.
+/// Maximum number of bytes examined at once: a statement and its header.
 const VIEW_MAX: usize = super::sql::STATEMENT_MAX + 64;
 
 #[derive(Default)]
@@ -55,18 +55,17 @@ struct MySql {
     responses: Side,
     commands: Commands,
     reply: Reply,
-    /// Whether packets are in frames of the compressed protocol; none until the login or the first command
-    /// tells.
+    /// Whether the compressed protocol is in use. `None` until the login or the first command reveals it.
     compressed: Option<bool>,
     opaque: bool,
-    /// Captured bytes of the server up to what was reported of the current reply.
-    told: u64,
+    /// The server's captured byte count up to the reported part of the current reply.
+    reported: u64,
 }
 
 #[derive(Default)]
 struct Side {
     stream: Stream,
-    /// While the rest of a command is being skipped: captured bytes up to what was reported.
+    /// While skipping the rest of a command: the captured byte count already reported.
     tail: Option<u64>,
 }
 
@@ -75,9 +74,9 @@ impl Parser for MySql {
         if self.opaque {
             return Progress::Done;
         }
-        let MySql { requests, responses, commands, reply, compressed, opaque, told } = self;
+        let MySql { requests, responses, commands, reply, compressed, opaque, reported } = self;
         let received = responses.stream.progress().1;
-        let mut work = Work { ctx, commands, reply, compressed, opaque, told, received, out };
+        let mut work = StepContext { ctx, commands, reply, compressed, opaque, reported, received, out };
         let lost = match segment.direction {
             Direction::ToServer => {
                 let Side { stream, tail, .. } = requests;
@@ -97,57 +96,57 @@ impl Parser for MySql {
                 stream.feed(segment, VIEW_MAX, |view| work.response(view))
             }
         };
-        // The server still answers a command of which a part is missing. The client then waits for that.
-        let is_known = segment.direction == Direction::ToServer && segment.is_cut();
+        // The server still responds to a partially captured command, and the client waits for that.
+        let is_known = segment.direction == Direction::ToServer && segment.is_truncated();
         if lost && !is_known {
             reply.reset();
             out.push(Message::Lost);
         }
-        if self.opaque { Progress::Done } else { Progress::Going }
+        if self.opaque { Progress::Done } else { Progress::Continue }
     }
 
     fn is_compressed(&self) -> bool {
         self.compressed == Some(true)
     }
 
-    /// Returns true, because prepared statements are needed later: clients refer to them by number.
-    fn begin_anew(&mut self) -> bool {
-        (self.requests, self.responses, self.told) = (Side::default(), Side::default(), 0);
+    /// Returns true because clients will later refer to prepared statements by ID.
+    fn resume_after_gap(&mut self) -> bool {
+        (self.requests, self.responses, self.reported) = (Side::default(), Side::default(), 0);
         self.reply.reset();
         true
     }
 
     fn sees_end_of_response(&self) -> bool {
-        !self.responses.stream.is_lost() && !self.reply.is_unclear()
+        !self.responses.stream.is_lost() && !self.reply.is_end_unknown()
     }
 
     fn finish(&mut self, _ctx: &Context<'_>, out: &mut Vec<Message>) {
         if self.reply.is_open() {
             let received = self.responses.stream.progress().1;
-            out.push(rest_of_reply(self.reply.last_time(), received.saturating_sub(self.told)));
+            out.push(rest_of_reply(self.reply.last_time(), received.saturating_sub(self.reported)));
         }
     }
 }
 
-/// The data of one step, for either direction.
-struct Work<'a> {
+/// Context for one parsing step in either direction.
+struct StepContext<'a> {
     ctx: &'a Context<'a>,
     commands: &'a mut Commands,
     reply: &'a mut Reply,
     compressed: &'a mut Option<bool>,
     opaque: &'a mut bool,
-    told: &'a mut u64,
-    /// Captured bytes of the server so far; used while the client sends.
+    reported: &'a mut u64,
+    /// The server's captured byte count so far; used while the client is sending.
     received: u64,
     out: &'a mut Vec<Message>,
 }
 
-impl Work<'_> {
+impl StepContext<'_> {
     fn request(&mut self, tail: &mut Option<u64>, view: View<'_>) -> Step {
-        if let Some(told) = tail.take() {
-            let captured = view.captured.saturating_sub(told);
+        if let Some(reported) = tail.take() {
+            let captured = view.captured.saturating_sub(reported);
             let envelope = Envelope { end_time: view.now, captured, ..Envelope::default() };
-            self.out.push(Message::RequestMore { envelope, goes_on: self.reply.awaits_file() });
+            self.out.push(Message::RequestMore { envelope, has_more: self.reply.awaits_file() });
             return Step::Take(0);
         }
         if *self.opaque {
@@ -166,25 +165,25 @@ impl Work<'_> {
         };
         let have = size.min(view.bytes.len() as u64);
         if self.reply.awaits_file() {
-            // The file that the server asked for. An empty packet ends it.
-            let goes_on = frame.body_length > 0;
-            if !goes_on {
-                self.reply.file_has_come();
+            // The file that the server requested. An empty packet ends it.
+            let has_more = frame.body_length > 0;
+            if !has_more {
+                self.reply.file_received();
             }
-            self.out.push(Message::RequestMore { envelope: view.envelope(size, have), goes_on });
+            self.out.push(Message::RequestMore { envelope: view.envelope(size, have), has_more });
             if have < size {
                 *tail = Some(view.captured + have);
             }
             return Step::Take(size);
         }
-        let unsealed = if frame.sealed { packet::unseal(frame.body) } else { Vec::new() };
-        let frame = packet::first_packet(&unsealed).unwrap_or(frame);
+        let decompressed = if frame.is_deflated { packet::decompress_prefix(frame.body) } else { Vec::new() };
+        let frame = packet::first_packet(&decompressed).unwrap_or(frame);
         let Some(mut request) = self.commands.request(self.ctx, &frame) else {
             // The client's part of a login, or the rest of a packet of more than 16 MiB.
             return if frame.sequence == 0 && frame.body_length > 0 { Step::Lost } else { Step::Take(size) };
         };
         request.envelope = view.envelope(size, have);
-        request.goes_on = have < size;
+        request.has_more = have < size;
         self.end_reply(view.now);
         if self.commands.switches_to_tls() {
             *self.opaque = true;
@@ -223,16 +222,16 @@ impl Work<'_> {
             return Step::Take(size);
         }
         let have = size.min(view.bytes.len() as u64);
-        // If a reply is in compressed frames, only the first frame is read. Reading more would mean
-        // decompressing every row.
-        let sealed = frame.sealed && !self.reply.is_open();
-        let unsealed = if sealed { packet::unseal(frame.body) } else { Vec::new() };
-        let frame = packet::first_packet(&unsealed).unwrap_or(frame);
-        // What was skipped of the packet before is reported with this one.
-        let begin = if self.reply.is_open() { *self.told } else { view.captured };
-        *self.told = view.captured + have;
-        let envelope = view.envelope(size, self.told.saturating_sub(begin));
-        // What follows the first packet of a replication stream are not answers.
+        // Only the first frame of a compressed reply is parsed. Parsing more would mean decompressing every
+        // row.
+        let sealed = frame.is_deflated && !self.reply.is_open();
+        let decompressed = if sealed { packet::decompress_prefix(frame.body) } else { Vec::new() };
+        let frame = packet::first_packet(&decompressed).unwrap_or(frame);
+        // Bytes skipped in the previous packet are reported with this one.
+        let begin = if self.reply.is_open() { *self.reported } else { view.captured };
+        *self.reported = view.captured + have;
+        let envelope = view.envelope(size, self.reported.saturating_sub(begin));
+        // Packets after the first in a replication stream are not responses.
         *self.opaque |= self.reply.in_replication();
         let answer = self.reply.packet(self.ctx.config, &frame, envelope, compressed);
         if answer.is_stray {
@@ -243,56 +242,56 @@ impl Work<'_> {
         }
         if self.reply.awaits_file() {
             // From now on the server waits for the client.
-            self.out.push(Message::RequestMore { envelope: Envelope::default(), goes_on: true });
+            self.out.push(Message::RequestMore { envelope: Envelope::default(), has_more: true });
         }
         if let Some(message) = answer.message {
             if let Message::Response(response) = &message {
-                self.commands.answered(response.outcome.status);
+                self.commands.on_response(response.outcome.status);
             }
             self.out.push(message);
         }
         Step::Take(size)
     }
 
-    /// Ends a reply whose end could not be seen, because a new command begins.
+    /// Ends a reply whose end could not be detected, because a new command is starting.
     fn end_reply(&mut self, now: u64) {
-        if self.reply.is_open() && self.reply.is_unclear() {
-            let captured = self.received.saturating_sub(*self.told);
+        if self.reply.is_open() && self.reply.is_end_unknown() {
+            let captured = self.received.saturating_sub(*self.reported);
             self.out.push(rest_of_reply(self.reply.last_time().min(now), captured));
             self.reply.end();
         }
     }
 }
 
-/// The end of a reply that was not recognised in the bytes.
+/// Builds the end of a reply whose end was not detected in its bytes.
 fn rest_of_reply(end_time: u64, captured: u64) -> Message {
     let envelope = Envelope { end_time, captured, ..Envelope::default() };
     ResponseMore::end(envelope)
 }
 
-/// Recognises a greeting, a login, a valid command, or a whole result.
-fn recognise(probe: &Probe<'_>) -> Recognition {
+/// Recognizes a greeting, a login, a valid command or a complete result set.
+fn recognize(probe: &DetectionInput<'_>) -> Recognition {
     let view = View::of(probe);
     if packet::is_result(probe.bytes) {
         return Recognition::Response;
     }
     let Some(compressed) = packet::is_compressed(probe.bytes, probe.last) else {
-        return if probe.usual_port { Recognition::More } else { packet::plausible_start(probe.bytes) };
+        return if probe.well_known_port { Recognition::More } else { packet::plausible_start(probe.bytes) };
     };
     match frame(view, compressed) {
         Ok((size, frame)) => {
             let whole = size >= probe.bytes.len() as u64;
             if packet::is_greeting(&frame) {
                 Recognition::Response
-            } else if command::is_certain(&frame, whole, probe.usual_port) {
+            } else if command::is_client_packet(&frame, whole, probe.well_known_port) {
                 Recognition::Request
-            } else if probe.usual_port && reply::is_likely(&frame) {
+            } else if probe.well_known_port && reply::looks_like_reply(&frame) {
                 Recognition::Response
             } else {
                 Recognition::No
             }
         }
-        Err(Step::More) if probe.usual_port => Recognition::More,
+        Err(Step::More) if probe.well_known_port => Recognition::More,
         Err(Step::More) => packet::plausible_start(probe.bytes),
         Err(_) => Recognition::No,
     }

@@ -1,4 +1,5 @@
-//! Runs a protocol's parser without recognition and pairing, so that benchmarks can measure its cost alone.
+//! Runs a protocol's parser without detection or request matching, so that benchmarks can measure it in
+//! isolation.
 
 use std::sync::Arc;
 
@@ -7,7 +8,7 @@ use metaflow_schema::enums::L7Protocol;
 use super::{Context, Message, PROTOCOLS, Parser};
 use crate::session::{Config, Segment, Transport};
 
-/// The parser of one flow.
+/// The parser for one flow.
 pub struct ParserOnly {
     parser: Box<dyn Parser>,
     config: Arc<Config>,
@@ -17,7 +18,7 @@ pub struct ParserOnly {
 }
 
 impl ParserOnly {
-    /// None if there is no parser for the protocol.
+    /// Returns `None` if the protocol has no parser.
     pub fn new(
         protocol: L7Protocol,
         transport: Transport,

@@ -1,10 +1,10 @@
-//! The PostgreSQL protocol, version 3: start-up, simple and extended queries, prepared statements, COPY, and
+//! The PostgreSQL protocol, version 3: startup, simple and extended queries, prepared statements, COPY and
 //! errors.
 //!
 //! A request is a simple query, or all messages up to an Execute. Preparing a statement without executing it
-//! is also a request. Rows and COPY data are skipped; where a long answer was not captured whole, its end is
-//! still found if the last bytes are there. What follows a switch to TLS or GSSAPI encryption is
-//! not read, nor are replication streams.
+//! is also a request. Rows and COPY data are skipped; the end of a partially captured response is still found
+//! if its last bytes are present. Traffic after a switch to TLS or GSSAPI encryption is not parsed, nor are
+//! replication streams.
 
 mod command;
 mod message;
@@ -13,12 +13,13 @@ mod rows;
 
 use metaflow_schema::enums::L7Protocol;
 
-use self::command::{Commands, Said};
+use self::command::{ClientMessage, Commands};
 use self::message::{Frame, frame};
 use self::reply::Replies;
 use super::stream::{Step, Stream, View};
 use super::{
-    Context, Envelope, Message, Pairing, Parser, Probe, Progress, Protocol, Recognition, ResponseMore,
+    Context, DetectionInput, Envelope, Message, Pairing, Parser, Progress, Protocol, Recognition,
+    ResponseMore,
 };
 use crate::session::{Direction, Segment, Transport};
 
@@ -28,33 +29,33 @@ pub(crate) static PROTOCOL: Protocol = Protocol {
     ports: &[5432, 5433, 6432, 26257],
     pairing: Pairing::Order,
     timeout_us: super::CONNECTION_TIMEOUT_US,
-    has_brief_answers: false,
+    skips_response_bodies: false,
     counting: None,
-    recognise,
+    recognize,
     parser: |_| Box::new(PostgreSql::default()),
 };
 
-/// Most bytes that are looked at together: a statement with its names and header.
+/// Maximum number of bytes examined at once: a statement with its names and header.
 const VIEW_MAX: usize = super::sql::STATEMENT_MAX + 1024;
 
 #[derive(Default)]
 struct PostgreSql {
     requests: Stream,
     responses: Stream,
-    shared: Shared,
+    shared: SharedState,
 }
 
-/// State that both directions share.
+/// State shared by both directions.
 #[derive(Default)]
-struct Shared {
+struct SharedState {
     commands: Commands,
     replies: Replies,
-    /// While the rest of a message is being skipped: captured bytes of the client up to what was reported.
+    /// While skipping the rest of a message: the client's captured byte count already reported.
     tail: Option<u64>,
-    /// The client sends the data of a COPY.
+    /// Whether the client is sending COPY data.
     is_copying: bool,
-    /// The client asked for encryption and has no answer yet.
-    asked_encryption: bool,
+    /// Whether the client has requested encryption and is awaiting the response.
+    encryption_requested: bool,
     opaque: bool,
 }
 
@@ -62,20 +63,20 @@ impl Parser for PostgreSql {
     fn parse(&mut self, ctx: &Context<'_>, segment: &Segment<'_>, out: &mut Vec<Message>) -> Progress {
         let PostgreSql { requests, responses, shared } = self;
         let to_server = segment.direction == Direction::ToServer;
-        if to_server && segment.is_turn && responses.is_deaf() {
+        if to_server && segment.is_turn && responses.is_desynchronized() {
             let (offset, captured) = responses.progress();
             out.extend(shared.replies.end_unseen(offset, captured));
         }
         let stream = if to_server { requests } else { responses };
         if stream.gap(segment) {
-            shared.lose(out);
+            shared.lose_sync(out);
         }
         let mut segment = *segment;
         if !to_server
-            && stream.is_deaf()
-            && !segment.is_cut()
-            && shared.replies.is_amid_only_one()
-            && let Some(end) = message::end_of_answer(segment.payload)
+            && stream.is_desynchronized()
+            && !segment.is_truncated()
+            && shared.replies.is_mid_sole_response()
+            && let Some(end) = message::find_response_end(segment.payload)
         {
             let [rows, rest] = segment.split_at(end);
             stream.feed(&rows, VIEW_MAX, |_| Step::More);
@@ -85,16 +86,16 @@ impl Parser for PostgreSql {
         let lost = stream.feed(&segment, VIEW_MAX, |view| {
             if to_server { shared.request(ctx, view, out) } else { shared.response(ctx, view, out) }
         });
-        // Rows, and what a COPY brings, are not needed.
-        let is_known = segment.is_cut()
-            && if to_server { shared.replies.copies_in() } else { shared.replies.is_amid_only_one() };
+        // Rows and COPY data are not needed.
+        let is_known = segment.is_truncated()
+            && if to_server { shared.replies.copies_in() } else { shared.replies.is_mid_sole_response() };
         if lost && !is_known {
-            shared.lose(out);
-        } else if to_server && stream.is_deaf() {
-            shared.commands.forget_group();
+            shared.lose_sync(out);
+        } else if to_server && stream.is_desynchronized() {
+            shared.commands.discard_group();
             shared.tail = None;
         }
-        if shared.opaque { Progress::Done } else { Progress::Going }
+        if shared.opaque { Progress::Done } else { Progress::Continue }
     }
 
     fn sees_end_of_response(&self) -> bool {
@@ -110,19 +111,19 @@ impl Parser for PostgreSql {
     }
 }
 
-impl Shared {
-    fn lose(&mut self, out: &mut Vec<Message>) {
-        self.commands.forget_group();
+impl SharedState {
+    fn lose_sync(&mut self, out: &mut Vec<Message>) {
+        self.commands.discard_group();
         self.replies = Replies::default();
-        (self.tail, self.is_copying, self.asked_encryption) = (None, false, false);
+        (self.tail, self.is_copying, self.encryption_requested) = (None, false, false);
         out.push(Message::Lost);
     }
 
     fn request(&mut self, ctx: &Context<'_>, view: View<'_>, out: &mut Vec<Message>) -> Step {
-        if let Some(told) = self.tail.take() {
-            let captured = view.captured.saturating_sub(told);
+        if let Some(reported) = self.tail.take() {
+            let captured = view.captured.saturating_sub(reported);
             let more = Envelope { end_time: view.now, captured, ..Envelope::default() };
-            self.more_of_request(more, out);
+            self.extend_request(more, out);
             return Step::Take(0);
         }
         if self.opaque {
@@ -134,32 +135,35 @@ impl Shared {
         };
         let have = frame.size.min(view.bytes.len() as u64);
         let envelope = view.envelope(frame.size, have);
-        let said = self.commands.message(ctx, &frame, envelope);
-        let counts = !matches!(said, Said::Nothing | Said::AskedEncryption | Said::OneWay(_));
-        match said {
-            Said::Nothing | Said::Group => {}
-            Said::Part => {
+        let parsed = self.commands.message(ctx, &frame, envelope);
+        let counts = !matches!(
+            parsed,
+            ClientMessage::Ignored | ClientMessage::EncryptionRequest | ClientMessage::OneWay(_)
+        );
+        match parsed {
+            ClientMessage::Ignored | ClientMessage::Group => {}
+            ClientMessage::Continuation => {
                 self.is_copying &= frame.kind == b'd';
-                self.more_of_request(envelope, out);
+                self.extend_request(envelope, out);
             }
-            Said::AskedEncryption => self.asked_encryption = true,
-            Said::Requests(mut requests) => {
-                if let [_, Some(said)] = &mut requests {
-                    said.request.goes_on = have < frame.size;
+            ClientMessage::EncryptionRequest => self.encryption_requested = true,
+            ClientMessage::Requests(mut requests) => {
+                if let [_, Some(parsed)] = &mut requests {
+                    parsed.request.has_more = have < frame.size;
                 }
-                for said in requests.into_iter().flatten() {
-                    self.replies.expect(said.awaited);
-                    out.push(Message::Request(said.request));
+                for parsed in requests.into_iter().flatten() {
+                    self.replies.expect(parsed.awaited);
+                    out.push(Message::Request(parsed.request));
                 }
             }
-            Said::Sync(request) => {
-                if let Some(said) = request {
-                    self.replies.expect(said.awaited);
-                    out.push(Message::Request(said.request));
+            ClientMessage::Sync(request) => {
+                if let Some(parsed) = request {
+                    self.replies.expect(parsed.awaited);
+                    out.push(Message::Request(parsed.request));
                 }
-                self.replies.expect(reply::Awaited::Sync);
+                self.replies.expect(reply::ExpectedReply::Sync);
             }
-            Said::OneWay(request) => out.push(Message::Request(request)),
+            ClientMessage::OneWay(request) => out.push(Message::Request(request)),
         }
         if counts && have < frame.size {
             self.tail = Some(view.captured + have);
@@ -167,10 +171,10 @@ impl Shared {
         Step::Take(frame.size)
     }
 
-    /// Adds to the request that is being assembled, or to the one that was reported last.
-    fn more_of_request(&mut self, more: Envelope, out: &mut Vec<Message>) {
+    /// Extends the request being assembled, or else the last one reported.
+    fn extend_request(&mut self, more: Envelope, out: &mut Vec<Message>) {
         if !self.commands.extend(more) {
-            out.push(Message::RequestMore { envelope: more, goes_on: self.is_copying });
+            out.push(Message::RequestMore { envelope: more, has_more: self.is_copying });
         }
     }
 
@@ -179,8 +183,8 @@ impl Shared {
         if self.opaque {
             return Step::Take(u64::MAX >> 1);
         }
-        if self.asked_encryption {
-            self.asked_encryption = false;
+        if self.encryption_requested {
+            self.encryption_requested = false;
             match first {
                 b'S' | b'G' => {
                     self.opaque = true;
@@ -200,20 +204,20 @@ impl Shared {
             // From now on the server waits for the client.
             b'G' => {
                 self.is_copying = true;
-                out.push(Message::RequestMore { envelope: Envelope::default(), goes_on: true });
+                out.push(Message::RequestMore { envelope: Envelope::default(), has_more: true });
             }
             b'E' | b'Z' => self.is_copying = false,
             _ => {}
         }
-        // What follows are not answers, but the changes that a replica gets, without end.
+        // What follows is an endless replication stream, not responses.
         self.opaque = frame.kind == b'W';
         Step::Take(frame.size)
     }
 }
 
-/// Recognises a start-up packet, a statement, or several messages at once; on a usual port also every message
-/// that only one side can send.
-fn recognise(probe: &Probe<'_>) -> Recognition {
+/// Recognizes a startup packet, a statement or a chain of messages. On a well-known port, also recognizes any
+/// message that only one side can send.
+fn recognize(probe: &DetectionInput<'_>) -> Recognition {
     let view = View::of(probe);
     if message::is_chain(probe.bytes, true) {
         return Recognition::Request;
@@ -223,15 +227,17 @@ fn recognise(probe: &Probe<'_>) -> Recognition {
     }
     match frame(view, true) {
         Ok(Frame { kind: 0, .. }) => return Recognition::Request,
-        Ok(frame) if command::is_certain(&frame, probe.usual_port) => return Recognition::Request,
-        Err(Step::More) if probe.usual_port || message::may_be_statement(probe.bytes) => {
+        Ok(frame) if command::is_client_message(&frame, probe.well_known_port) => {
+            return Recognition::Request;
+        }
+        Err(Step::More) if probe.well_known_port || message::may_be_statement(probe.bytes) => {
             return Recognition::More;
         }
         _ => {}
     }
     match frame(view, false) {
-        Ok(frame) if reply::is_certain(&frame, probe.usual_port) => Recognition::Response,
-        Err(Step::More) if probe.usual_port => Recognition::More,
+        Ok(frame) if reply::is_server_message(&frame, probe.well_known_port) => Recognition::Response,
+        Err(Step::More) if probe.well_known_port => Recognition::More,
         _ => Recognition::No,
     }
 }

@@ -1,7 +1,7 @@
-//! The Redis protocol (RESP), versions 2 and 3, with inline commands and pipelines.
+//! The Redis protocol (RESP), versions 2 and 3, including inline commands and pipelines.
 //!
-//! Values of any size and nesting are skipped without keeping them. Replication is not read beyond the answer
-//! to `PSYNC`. Streamed values (`$?`) are not supported.
+//! Values of any size and nesting are skipped without buffering. Replication is not parsed beyond the
+//! response to `PSYNC`. Streamed values (`$?`) are not supported.
 
 mod command;
 mod error;
@@ -11,14 +11,14 @@ use std::collections::VecDeque;
 use metaflow_schema::enums::{L7Protocol, ResponseStatus};
 
 use self::command::Command;
-use self::error::{blame, outcome};
+use self::error::{classify_error, outcome};
 use super::stream::{Step, Stream, View};
 use super::text::{NAME_MAX, text};
 use super::{
-    Context, Counting, Envelope, Message, Pairing, Parser, Probe, Progress, Protocol, Recognition, Request,
-    Response, ResponseMore,
+    Context, Counting, DetectionInput, Envelope, Message, Pairing, Parser, Progress, Protocol, Recognition,
+    Request, Response, ResponseMore,
 };
-use crate::events::Rule;
+use crate::ebpf::events::Rule;
 use crate::session::{Config, Direction, Segment, Transport};
 
 pub(crate) static PROTOCOL: Protocol = Protocol {
@@ -27,36 +27,37 @@ pub(crate) static PROTOCOL: Protocol = Protocol {
     ports: &[6379, 6380, 26379],
     pairing: Pairing::Order,
     timeout_us: super::CONNECTION_TIMEOUT_US,
-    has_brief_answers: false,
+    skips_response_bodies: false,
     counting: Some(Counting {
         rule: Rule { header: 0, countable: Rule::ALL, outcome: 0, error: *b"--", interim: Rule::NONE },
-        status: |outcome| blame(&outcome[1..]),
+        status: |outcome| classify_error(&outcome[1..]),
         header: |_| Vec::new(),
-        has_pipelines: true,
+        supports_pipelining: true,
     }),
-    recognise,
+    recognize,
     parser: |_| Box::new(Redis::default()),
 };
 
-/// Most bytes that are looked at together: the shown part of an argument, or the line of a simple value.
+/// Maximum number of bytes examined at once: the displayed part of an argument, or the line of a simple
+/// value.
 const VIEW_MAX: usize = 2 * 1024;
 /// `*1048576\r\n` and `$536870912\r\n` are the longest that servers accept.
 const SIZE_LINE_MAX: usize = 24;
-/// Deepest nesting of values; real replies stay below ten.
+/// Maximum nesting depth. Real replies stay below ten.
 const DEPTH_MAX: usize = 32;
 
-/// What replicas send once a second: what else is on the connection are not requests and their answers.
+/// Replicas send this once a second. It identifies a connection that does not carry requests and responses.
 const REPLICA: &[u8] = b"*3\r\n$8\r\nREPLCONF\r\n$3\r\nACK\r\n";
 
 #[derive(Default)]
 struct Redis {
     requests: Requests,
     responses: Responses,
-    shared: Shared,
+    shared: SharedState,
 }
 
-/// The server confirms each channel by a message that begins with one of these words. The first confirmation
-/// answers the command.
+/// The server confirms each channel with a message that starts with one of these words. The first
+/// confirmation is the command's response.
 const CONFIRMATIONS: [&[u8]; 6] = [
     b"$9\r\nsubscribe",
     b"$10\r\npsubscribe",
@@ -65,57 +66,56 @@ const CONFIRMATIONS: [&[u8]; 6] = [
     b"$12\r\npunsubscribe",
     b"$12\r\nsunsubscribe",
 ];
-/// Bytes that tell confirmations and published messages from other values.
+/// Bytes needed to distinguish confirmations and published messages from other values.
 const WORD_SIZE: usize = 17;
-/// Most runs of such commands to remember. Clients send all that they have after one another.
+/// Maximum number of tracked runs of subscription commands. Clients send all of theirs consecutively.
 const SUBSCRIPTIONS_MAX: usize = 64;
 
-/// State that both directions share.
+/// State shared by both directions.
 #[derive(Default)]
-struct Shared {
-    /// Number of requests so far; it wraps.
+struct SharedState {
+    /// Wrapping count of requests.
     sent: u32,
-    /// Number of requests without a response so far.
+    /// Number of requests awaiting a response.
     outstanding: u32,
-    /// Whether it is known which response belongs to which request.
-    is_in_step: bool,
-    /// Runs of commands without a response that subscribe or unsubscribe: the number of the first, and how
-    /// many there are.
+    /// Whether responses can be matched to requests.
+    is_in_sync: bool,
+    /// Runs of pending subscribe or unsubscribe commands: the number of the first, and their count.
     subscriptions: VecDeque<(u32, u32)>,
-    /// The client has subscribed, so the server may send messages without a request.
+    /// Whether the client has subscribed, so that the server may send unsolicited messages.
     subscribed: bool,
-    /// The client has said that it leaves; what the server answers to that does not matter.
-    leaves: bool,
+    /// Whether the client is disconnecting, so that the server's response does not matter.
+    is_quitting: bool,
     replication: Replication,
 }
 
-/// Whether the client is a replica, to which the server sends all that changes its data.
+/// Whether the client is a replica, to which the server streams all data changes.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 enum Replication {
     #[default]
     No,
-    /// The client asked for it.
-    Asked,
-    Going,
+    /// The client has requested replication.
+    Requested,
+    Streaming,
 }
 
 #[derive(Default)]
 struct Requests {
     stream: Stream,
     command: Option<Command>,
-    /// While the last argument is being skipped: captured bytes up to what was reported.
+    /// While skipping the last argument: the captured byte count already reported.
     tail: Option<u64>,
 }
 
 #[derive(Default)]
 struct Responses {
     stream: Stream,
-    /// Number of missing elements at each level of the current value.
+    /// Number of remaining elements at each nesting level of the current value.
     levels: Vec<u64>,
-    /// Position up to which the current value was reported: bytes on the wire, and captured bytes.
-    told: Option<(u64, u64)>,
-    /// The value answers no request, like push messages and attributes.
-    silent: bool,
+    /// How much of the current value has been reported: bytes on the wire, and captured bytes.
+    reported: Option<(u64, u64)>,
+    /// Whether the value is not a response, as with push messages and attributes.
+    is_unsolicited: bool,
 }
 
 impl Parser for Redis {
@@ -128,53 +128,52 @@ impl Parser for Redis {
             Direction::ToServer => {
                 let Requests { stream, command, tail } = requests;
                 if stream.gap(segment) {
-                    (*command, *tail, *shared) = (None, None, Shared::default());
+                    (*command, *tail, *shared) = (None, None, SharedState::default());
                     out.push(Message::Lost);
                 }
-                // The server answers in order, so commands that were not seen do no harm to those before
-                // them.
-                let is_known = segment.is_cut() || stream.is_lost();
+                // The server responds in order, so missed commands do not affect earlier ones.
+                let is_known = segment.is_truncated() || stream.is_lost();
                 let lost =
                     stream.feed(segment, VIEW_MAX, |view| request(ctx, command, tail, shared, view, out));
-                if stream.is_deaf() {
+                if stream.is_desynchronized() {
                     (*command, *tail) = (None, None);
                 }
                 lost && !is_known
             }
             Direction::ToClient => {
-                let Responses { stream, levels, told, silent } = responses;
+                let Responses { stream, levels, reported, is_unsolicited } = responses;
                 if stream.gap(segment) {
                     levels.clear();
-                    (*told, *shared) = (None, Shared::default());
+                    (*reported, *shared) = (None, SharedState::default());
                     out.push(Message::Lost);
                 }
                 let misses_requests = requests.stream.is_lost();
-                let mut walk = Walk { levels, told, silent, shared, misses_requests };
+                let mut walk = ReplyWalker { levels, reported, is_unsolicited, shared, misses_requests };
                 let lost = stream.feed(segment, VIEW_MAX, |view| walk.step(ctx.config, view, out));
                 if lost {
                     responses.levels.clear();
-                    responses.told = None;
+                    responses.reported = None;
                 }
                 lost
             }
         };
         if lost {
-            (shared.outstanding, shared.is_in_step) = (0, false);
+            (shared.outstanding, shared.is_in_sync) = (0, false);
             shared.subscriptions.clear();
             out.push(Message::Lost);
         }
-        if self.shared.replication == Replication::Going { Progress::Done } else { Progress::Going }
+        if self.shared.replication == Replication::Streaming { Progress::Done } else { Progress::Continue }
     }
 
-    fn passes_over(&self, direction: Direction) -> u64 {
+    fn skippable_bytes(&self, direction: Direction) -> u64 {
         match direction {
-            Direction::ToServer => self.requests.stream.passes_over(),
-            Direction::ToClient => self.responses.stream.passes_over(),
+            Direction::ToServer => self.requests.stream.skippable_bytes(),
+            Direction::ToClient => self.responses.stream.skippable_bytes(),
         }
     }
 
-    fn is_amid_request(&self) -> bool {
-        self.requests.command.is_some() || self.requests.stream.is_amid()
+    fn is_mid_request(&self) -> bool {
+        self.requests.command.is_some() || self.requests.stream.is_mid_message()
     }
 
     fn sees_end_of_response(&self) -> bool {
@@ -184,19 +183,19 @@ impl Parser for Redis {
     fn finish(&mut self, _ctx: &Context<'_>, _out: &mut Vec<Message>) {}
 }
 
-/// Reads one piece of what the client sends: the start of a command, one argument, or an inline command.
+/// Parses one item from the client: the start of a command, one argument, or an inline command.
 fn request(
     ctx: &Context<'_>,
     current: &mut Option<Command>,
     tail: &mut Option<u64>,
-    shared: &mut Shared,
+    shared: &mut SharedState,
     view: View<'_>,
     out: &mut Vec<Message>,
 ) -> Step {
-    if let Some(told) = tail.take() {
-        let captured = view.captured.saturating_sub(told);
+    if let Some(reported) = tail.take() {
+        let captured = view.captured.saturating_sub(reported);
         let envelope = Envelope { end_time: view.now, captured, ..Envelope::default() };
-        out.push(Message::RequestMore { envelope, goes_on: false });
+        out.push(Message::RequestMore { envelope, has_more: false });
         return Step::Take(0);
     }
     let Some(first) = view.bytes.first() else { return Step::More };
@@ -238,14 +237,14 @@ fn request(
         *tail = Some(view.captured + have);
     }
     let mut request = command.finish(view, size, have);
-    request.goes_on = have < size;
+    request.has_more = have < size;
     shared.sent(&mut request);
     out.push(Message::Request(request));
     Step::Take(size)
 }
 
-/// Reads an inline command, such as `PING\r\n`.
-fn inline(ctx: &Context<'_>, shared: &mut Shared, view: View<'_>, out: &mut Vec<Message>) -> Step {
+/// Parses an inline command such as `PING\r\n`.
+fn inline(ctx: &Context<'_>, shared: &mut SharedState, view: View<'_>, out: &mut Vec<Message>) -> Step {
     let Some(end) = memchr::memchr(b'\n', view.bytes) else {
         return if view.last || !view.bytes[0].is_ascii_alphabetic() { Step::Lost } else { Step::More };
     };
@@ -264,28 +263,28 @@ fn inline(ctx: &Context<'_>, shared: &mut Shared, view: View<'_>, out: &mut Vec<
     Step::Take(size)
 }
 
-impl Shared {
+impl SharedState {
     fn sent(&mut self, request: &mut Request) {
         let name = request.texts.request_type();
-        // A client that leaves need not wait for the answer, and a server that stops sends none.
+        // A disconnecting client need not wait for the response, and a server that shuts down sends none.
         if matches!(name, "QUIT" | "SHUTDOWN") {
-            (self.leaves, request.one_way) = (true, true);
+            (self.is_quitting, request.one_way) = (true, true);
             return;
         }
         let is_subscription = name.ends_with("SUBSCRIBE");
         self.subscribed |= is_subscription || name == "MONITOR";
         if is_subscription {
-            self.ask_subscription();
+            self.track_subscription();
         }
         self.sent = self.sent.wrapping_add(1);
         self.outstanding = self.outstanding.saturating_add(1);
-        self.is_in_step = true;
+        self.is_in_sync = true;
         if matches!(name, "PSYNC" | "SYNC") {
-            self.replication = Replication::Asked;
+            self.replication = Replication::Requested;
         }
     }
 
-    fn ask_subscription(&mut self) {
+    fn track_subscription(&mut self) {
         if let Some((first, count)) = self.subscriptions.back_mut()
             && first.wrapping_add(*count) == self.sent
         {
@@ -295,7 +294,7 @@ impl Shared {
         }
     }
 
-    /// The server confirms a subscription. Returns whether that answers the next request.
+    /// Handles a subscription confirmation. Returns whether it is the response to the next request.
     fn confirm(&mut self) -> bool {
         let next = self.sent.wrapping_sub(self.outstanding);
         let Some((first, count)) = self.subscriptions.front_mut().filter(|(first, _)| *first == next) else {
@@ -309,39 +308,39 @@ impl Shared {
     }
 }
 
-/// The server's direction while a value is being read.
-struct Walk<'a> {
+/// State of the server's direction while a value is being parsed.
+struct ReplyWalker<'a> {
     levels: &'a mut Vec<u64>,
-    told: &'a mut Option<(u64, u64)>,
-    silent: &'a mut bool,
-    shared: &'a mut Shared,
-    /// Whether the client has sent commands that were not seen.
+    reported: &'a mut Option<(u64, u64)>,
+    is_unsolicited: &'a mut bool,
+    shared: &'a mut SharedState,
+    /// Whether the client has sent commands that were not captured.
     misses_requests: bool,
 }
 
-impl Walk<'_> {
-    /// Reads one element: its line, and for strings the bytes.
+impl ReplyWalker<'_> {
+    /// Parses one element: its line and, for strings, its bytes.
     fn step(&mut self, config: &Config, view: View<'_>, out: &mut Vec<Message>) -> Step {
-        if self.levels.is_empty() && self.told.is_some() {
+        if self.levels.is_empty() && self.reported.is_some() {
             self.end(view, 0, out);
             return Step::Take(0);
         }
         if view.bytes.is_empty() {
             return Step::More;
         }
-        if self.shared.replication == Replication::Going {
+        if self.shared.replication == Replication::Streaming {
             return Step::Take(u64::MAX >> 1);
         }
         let top = self.levels.is_empty();
-        // A server that prepares a copy of its data for a replica sends empty lines until it answers.
-        if top && self.shared.replication == Replication::Asked && view.bytes[0] == b'\n' {
+        // While preparing a snapshot for a replica, the server sends empty lines until it responds.
+        if top && self.shared.replication == Replication::Requested && view.bytes[0] == b'\n' {
             return Step::Take(1);
         }
         let element = match element(view) {
             Ok(element) => element,
             Err(step) => return step,
         };
-        if top && self.told.is_none() {
+        if top && self.reported.is_none() {
             match self.begin(config, &element, view, out) {
                 Some(step) => return step,
                 None => return self.walk(&element, view, out),
@@ -350,8 +349,8 @@ impl Walk<'_> {
         self.walk(&element, view, out)
     }
 
-    /// Reads the first element of a reply, which tells everything about it. Returns a step if the element was
-    /// the whole reply or more bytes are needed.
+    /// Parses the first element of a reply, which determines its outcome. Returns a step if the element was
+    /// the entire reply or more bytes are needed.
     fn begin(
         &mut self,
         config: &Config,
@@ -360,7 +359,7 @@ impl Walk<'_> {
         out: &mut Vec<Message>,
     ) -> Option<Step> {
         let rest = view.bytes.get(element.size as usize..).unwrap_or_default();
-        let unasked = match view.bytes[0] {
+        let unsolicited = match view.bytes[0] {
             b'|' => true,
             b'>' | b'*' if self.shared.subscribed => {
                 if rest.len() < WORD_SIZE && !view.last && element.children > 0 {
@@ -372,30 +371,30 @@ impl Walk<'_> {
                 }
             }
             b'>' => true,
-            _ => (self.shared.subscribed || self.shared.leaves) && self.shared.outstanding == 0,
+            _ => (self.shared.subscribed || self.shared.is_quitting) && self.shared.outstanding == 0,
         };
-        *self.silent = unasked;
+        *self.is_unsolicited = unsolicited;
         let have = element.size.min(view.bytes.len() as u64);
         let whole = element.children == 0 && have == element.size;
-        if !unasked {
+        if !unsolicited {
             let envelope = view.envelope(element.size, have);
             let mut response = Response::new(envelope);
-            response.stands_for_request =
-                self.misses_requests && self.shared.is_in_step && self.shared.outstanding == 0;
+            response.implies_request =
+                self.misses_requests && self.shared.is_in_sync && self.shared.outstanding == 0;
             self.shared.outstanding = self.shared.outstanding.saturating_sub(1);
             response.outcome = outcome(config, view.bytes);
             response.result = kind(view.bytes).into();
             response.complete = whole;
-            if self.shared.replication == Replication::Asked && self.shared.outstanding == 0 {
+            if self.shared.replication == Replication::Requested && self.shared.outstanding == 0 {
                 let is_refused = response.outcome.status != ResponseStatus::Normal;
-                self.shared.replication = if is_refused { Replication::No } else { Replication::Going };
+                self.shared.replication = if is_refused { Replication::No } else { Replication::Streaming };
             }
             out.push(Message::Response(response));
         }
         if whole {
             return Some(Step::Take(element.size));
         }
-        *self.told = Some((view.offset + element.size, view.captured + have));
+        *self.reported = Some((view.offset + element.size, view.captured + have));
         None
     }
 
@@ -422,8 +421,8 @@ impl Walk<'_> {
 
     /// Ends the value after `size` more bytes.
     fn end(&mut self, view: View<'_>, size: u64, out: &mut Vec<Message>) {
-        let Some((offset, captured)) = self.told.take() else { return };
-        if !*self.silent {
+        let Some((offset, captured)) = self.reported.take() else { return };
+        if !*self.is_unsolicited {
             let envelope = Envelope {
                 end_time: view.now,
                 length: (view.offset + size).saturating_sub(offset),
@@ -464,13 +463,13 @@ fn element(view: View<'_>) -> Result<Element, Step> {
 }
 
 enum Line {
-    /// The number, and the size of the line.
+    /// The number and the size of the line.
     Whole(i64, usize),
     Incomplete,
     Bad,
 }
 
-/// Reads a line of a type byte, a number and CR LF.
+/// Parses a line consisting of a type byte, a number and CRLF.
 fn size_line(view: View<'_>) -> Line {
     let bytes = &view.bytes[..view.bytes.len().min(SIZE_LINE_MAX)];
     let Some(end) = memchr::memchr(b'\n', bytes) else {
@@ -488,7 +487,7 @@ fn size_line(view: View<'_>) -> Line {
     Line::Whole(if negative { -number } else { number }, end + 1)
 }
 
-/// Whether an array is a published message, not a reply.
+/// Whether an array is a published message rather than a reply.
 fn is_published(bytes: &[u8]) -> bool {
     [&b"$7\r\nmessage\r\n"[..], b"$8\r\npmessage\r\n", b"$8\r\nsmessage\r\n"]
         .iter()
@@ -511,9 +510,9 @@ fn kind(bytes: &[u8]) -> &'static str {
     }
 }
 
-/// Recognises commands on any port. Replies look like many other things, so they are recognised on usual
-/// ports only.
-fn recognise(probe: &Probe<'_>) -> Recognition {
+/// Recognizes commands on any port. Replies resemble many other protocols, so they are recognized only on
+/// well-known ports.
+fn recognize(probe: &DetectionInput<'_>) -> Recognition {
     let view = View::of(probe);
     match probe.bytes.first() {
         None => Recognition::More,
@@ -521,12 +520,14 @@ fn recognise(probe: &Probe<'_>) -> Recognition {
             Line::Incomplete => Recognition::More,
             Line::Whole(1.., size) => {
                 let rest = View { bytes: &probe.bytes[size..], ..view };
-                first_argument(rest, probe.usual_port)
+                first_argument(rest, probe.well_known_port)
             }
-            Line::Whole(..=0, _) if probe.usual_port => Recognition::Response,
+            Line::Whole(..=0, _) if probe.well_known_port => Recognition::Response,
             _ => Recognition::No,
         },
-        Some(b'+' | b'-' | b':' | b'$' | b'_' | b'#' | b',' | b'%' | b'~' | b'>') if probe.usual_port => {
+        Some(b'+' | b'-' | b':' | b'$' | b'_' | b'#' | b',' | b'%' | b'~' | b'>')
+            if probe.well_known_port =>
+        {
             match element(view) {
                 Ok(_) if !is_text_line(probe.bytes) => Recognition::No,
                 Ok(_) => Recognition::Response,
@@ -534,7 +535,7 @@ fn recognise(probe: &Probe<'_>) -> Recognition {
                 Err(_) => Recognition::No,
             }
         }
-        Some(first) if probe.usual_port && first.is_ascii_alphabetic() => {
+        Some(first) if probe.well_known_port && first.is_ascii_alphabetic() => {
             let Some(end) = memchr::memchr(b'\n', probe.bytes) else {
                 return if probe.last || probe.bytes.len() > NAME_MAX {
                     Recognition::No
@@ -542,7 +543,7 @@ fn recognise(probe: &Probe<'_>) -> Recognition {
                     Recognition::More
                 };
             };
-            // Such lines are also sent to servers of memcached and NATS, so the answer decides.
+            // memcached and NATS clients also send such lines, so the response decides.
             let word = probe.bytes[..end].split(u8::is_ascii_whitespace).next().unwrap_or_default();
             if command::is_known(word) { Recognition::More } else { Recognition::No }
         }
@@ -550,8 +551,8 @@ fn recognise(probe: &Probe<'_>) -> Recognition {
     }
 }
 
-/// Whether the first line has only text, and ends as lines of this protocol do. What servers of NATS say,
-/// too, is no evidence: `+OK`, and errors in quotes.
+/// Whether the first line is printable and ends with CRLF. Lines that NATS servers also send do not count:
+/// `+OK` and quoted errors.
 fn is_text_line(bytes: &[u8]) -> bool {
     let line = memchr::memchr(b'\n', bytes).and_then(|end| bytes[..end].strip_suffix(b"\r"));
     line.is_some_and(|line| {
@@ -561,9 +562,9 @@ fn is_text_line(bytes: &[u8]) -> bool {
     })
 }
 
-/// Recognises the first element of an array: the name of a command, or the first value of a reply.
-fn first_argument(view: View<'_>, usual_port: bool) -> Recognition {
-    let reply = if usual_port { Recognition::Response } else { Recognition::No };
+/// Recognizes the first element of an array: a command name or the first value of a reply.
+fn first_argument(view: View<'_>, well_known_port: bool) -> Recognition {
+    let reply = if well_known_port { Recognition::Response } else { Recognition::No };
     let incomplete = if view.last { Recognition::No } else { Recognition::More };
     match view.bytes.first() {
         None => incomplete,
@@ -586,7 +587,7 @@ fn first_argument(view: View<'_>, usual_port: bool) -> Recognition {
     }
 }
 
-/// The first words of a command as a name, in upper case and limited in length.
+/// Converts a command's first words to an uppercase name of limited length.
 fn name(bytes: &[u8]) -> String {
     let mut name = text(bytes, command::NAME_MAX);
     name.make_ascii_uppercase();

@@ -1,35 +1,34 @@
-//! Makes SQL statements safe and short: replaces their literals, and names what a statement does to which
-//! table.
+//! Redacts and summarizes SQL statements: replaces literals and extracts the operation and table.
 //!
-//! It is a single pass over the bytes without a grammar, because statements can be hostile, cut, and of many
-//! dialects.
+//! This is a single pass over the bytes without a grammar, because statements can be hostile, truncated and
+//! in many dialects.
 
 use std::{borrow::Cow, ops::Range};
 
-use super::text::{CUT, normalised, percent_decoded};
+use super::text::{ELLIPSIS, normalized, percent_decoded};
 use super::trace::Trace;
 use crate::session::{Config, Text, Texts};
 
-/// Most bytes that are kept of a statement; generated ones are rarely longer.
+/// Maximum number of bytes kept per statement. Even generated statements are rarely longer.
 pub(crate) const STATEMENT_MAX: usize = 4 * 1024;
-/// The table of a statement is searched for in this many words.
+/// Number of words to search for a statement's table.
 const WORDS_MAX: usize = 1_024;
 
-/// Attributes of an answer: the rows that a statement returned, and those that it changed.
+/// Response attributes for the rows that a statement returned and affected.
 pub(crate) const RETURNED_ROWS: &str = "db.response.returned_rows";
 pub(crate) const AFFECTED_ROWS: &str = "db.response.affected_rows";
 
-/// The dialects that read quotes and comments differently.
+/// Dialects that differ in quoting and comments.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum Dialect {
-    /// Double quotes hold text and backticks hold names. `#` begins a comment.
+    /// Double quotes delimit strings and backticks delimit identifiers. `#` starts a comment.
     MySql,
-    /// Double quotes hold names. Text may also stand between `$tag$`. Only `E''` has backslash escapes.
-    /// Comments can be nested.
+    /// Double quotes delimit identifiers. Strings may also be dollar-quoted (`$tag$`). Only `E''` has
+    /// backslash escapes. Comments can be nested.
     PostgreSql,
 }
 
-/// The verbs that begin statements; they tell SQL from other bytes.
+/// The keywords that start statements, used to distinguish SQL from other bytes.
 const VERBS: [&[u8]; 50] = [
     b"SELECT",
     b"INSERT",
@@ -83,7 +82,7 @@ const VERBS: [&[u8]; 50] = [
     b"REFRESH",
 ];
 
-/// Whether the bytes begin with a verb of SQL.
+/// Whether the bytes start with a SQL statement keyword.
 pub(crate) fn begins_with_verb(bytes: &[u8]) -> bool {
     let skipped = bytes.iter().take_while(|byte| byte.is_ascii_whitespace() || **byte == b'(').count();
     let bytes = &bytes[skipped..];
@@ -94,25 +93,26 @@ pub(crate) fn begins_with_verb(bytes: &[u8]) -> bool {
         })
 }
 
-/// Sets the texts that describe a request with this statement, which ends with [`CUT`] if it was cut.
+/// Sets the strings that describe a request with this statement, which ends with [`ELLIPSIS`] if it was
+/// truncated.
 pub(crate) fn describe(config: &Config, statement: &str, dialect: Dialect, texts: &mut Texts) {
     texts.set(Text::Endpoint, &endpoint(statement, dialect));
     trace(statement, dialect, texts);
     if config.redact {
-        // What is cut is mostly a literal, and must not take the mark with it.
-        let mut redacted = redact(statement.trim_end_matches(CUT), dialect);
-        redacted.extend(statement.ends_with(CUT).then_some(CUT));
+        // Truncation usually hits a literal, and redacting that must not remove the truncation mark.
+        let mut redacted = redact(statement.trim_end_matches(ELLIPSIS), dialect);
+        redacted.extend(statement.ends_with(ELLIPSIS).then_some(ELLIPSIS));
         texts.set(Text::RequestResource, &redacted);
     } else {
         texts.set(Text::RequestResource, statement);
     }
 }
 
-/// The statement with every literal replaced by `?` and without comments.
+/// Replaces every literal with `?` and strips comments.
 pub(crate) fn redact(statement: &str, dialect: Dialect) -> String {
     let bytes = statement.as_bytes();
     let mut out = String::with_capacity(statement.len());
-    // Text that is kept is copied in one piece, from `kept` up to the next token that is replaced.
+    // Unchanged text is copied in one run, from `kept` up to the next replaced token.
     let (mut kept, mut at) = (0, 0);
     // The last word or literal before the current token.
     let mut previous = (Token::Blank, &bytes[..0]);
@@ -174,7 +174,8 @@ fn has_unclear_end(bytes: &[u8], string: Range<usize>, dialect: Dialect, previou
     false
 }
 
-/// The verb and the first table, such as `SELECT orders`; only the verb if the statement names no table.
+/// Returns the operation and first table, such as `SELECT orders`, or just the operation if there is no
+/// table.
 pub(crate) fn endpoint(statement: &str, dialect: Dialect) -> String {
     let bytes = statement.as_bytes();
     let mut words = Words { bytes, at: 0, left: WORDS_MAX, dialect };
@@ -193,13 +194,13 @@ pub(crate) fn endpoint(statement: &str, dialect: Dialect) -> String {
         _ => None,
     };
     match table {
-        Some(table) => format!("{verb} {}", normalised(&table)),
+        Some(table) => format!("{verb} {}", normalized(&table)),
         None if begins_with_verb(verb.as_bytes()) => verb,
         None => String::new(),
     }
 }
 
-/// The database in `USE x`.
+/// Extracts the database from `USE x`.
 pub(crate) fn used_database(statement: &str) -> Option<String> {
     let dialect = Dialect::MySql;
     let mut words = Words { bytes: statement.as_bytes(), at: 0, left: WORDS_MAX, dialect };
@@ -207,12 +208,12 @@ pub(crate) fn used_database(statement: &str) -> Option<String> {
     words.skipping(&[]).map(Cow::into_owned)
 }
 
-/// The trace context in a statement's comments, as SQLCommenter writes it:
+/// Extracts the trace context from a statement's comments, in SQLCommenter format:
 /// `/*traceparent='00-...-01',tracestate='a%3Db'*/`.
 pub(crate) fn trace(statement: &str, dialect: Dialect, texts: &mut Texts) {
     let bytes = statement.as_bytes();
     let mut trace = Trace::default();
-    // Few statements have a comment, and the others need no parsing.
+    // Most statements have no comment and need no parsing.
     if !memchr::memchr_iter(b'/', bytes).any(|slash| bytes.get(slash + 1) == Some(&b'*')) {
         return;
     }
@@ -232,11 +233,11 @@ pub(crate) fn trace(statement: &str, dialect: Dialect, texts: &mut Texts) {
     }
 }
 
-/// Words that may stand between a keyword and the name that belongs to it.
+/// Words that may appear between a keyword and its identifier.
 const FILLERS: [&str; 6] = ["IF", "NOT", "EXISTS", "ONLY", "LATERAL", "TABLE"];
 
-/// Iterates over the words and names of a statement. An opening bracket ends the search for a name;
-/// everything else is skipped.
+/// Iterates over a statement's words and identifiers. An opening parenthesis ends the search for an
+/// identifier; everything else is skipped.
 struct Words<'a> {
     bytes: &'a [u8],
     at: usize,
@@ -249,7 +250,8 @@ impl<'a> Words<'a> {
         self.step(true)
     }
 
-    /// The next word or name. None at the end, and at an opening bracket unless `through_brackets` is set.
+    /// Returns the next word or identifier, or `None` at the end. Unless `through_brackets` is set, also
+    /// returns `None` at an opening parenthesis.
     fn step(&mut self, through_brackets: bool) -> Option<Cow<'a, str>> {
         while self.left > 0 && self.at < self.bytes.len() {
             let start = self.at;
@@ -267,7 +269,7 @@ impl<'a> Words<'a> {
         None
     }
 
-    /// Reads a name with its qualifiers: `` `a`.`b` `` becomes `a.b`.
+    /// Reads a qualified identifier: `` `a`.`b` `` becomes `a.b`.
     fn name(&mut self, start: usize) -> Cow<'a, str> {
         let mut name = unquoted(&self.bytes[start..self.at]);
         while self.bytes.get(self.at) == Some(&b'.') {
@@ -284,8 +286,8 @@ impl<'a> Words<'a> {
         name
     }
 
-    /// The name after the first of these keywords. If a bracket follows the keyword, the name after the next
-    /// one.
+    /// Returns the identifier after the first of these keywords. If a parenthesis follows the keyword, tries
+    /// the next occurrence.
     fn after(&mut self, keywords: &[&str]) -> Option<Cow<'a, str>> {
         while let Some(word) = self.next() {
             if keywords.iter().any(|keyword| word.eq_ignore_ascii_case(keyword))
@@ -317,7 +319,7 @@ fn unquoted(bytes: &[u8]) -> Cow<'_, str> {
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 enum Token {
     Word,
-    /// A name in quotes.
+    /// A quoted identifier.
     Quoted,
     Text,
     Number,
@@ -327,7 +329,7 @@ enum Token {
 }
 
 impl Token {
-    /// The kind of token that begins at a position.
+    /// Classifies the token that starts at a position.
     fn of(bytes: &[u8], at: usize, dialect: Dialect) -> Token {
         let next = bytes.get(at + 1);
         let postgresql = dialect == Dialect::PostgreSql;
@@ -358,7 +360,7 @@ fn is_word(byte: u8) -> bool {
     byte.is_ascii_alphanumeric() || matches!(byte, b'_' | b'$' | b'@') || byte >= 0x80
 }
 
-/// The token that begins at `at`, and where it ends; if it is cut, that is the end of the statement.
+/// Returns the token that starts at `at`, and its end. A truncated token ends with the statement.
 fn token(bytes: &[u8], at: usize, dialect: Dialect) -> (Token, usize) {
     let run = |accept: fn(u8) -> bool| at + bytes[at..].iter().take_while(|byte| accept(**byte)).count();
     let find = |from: usize, byte: u8| {
@@ -386,7 +388,7 @@ fn token(bytes: &[u8], at: usize, dialect: Dialect) -> (Token, usize) {
     (token, end)
 }
 
-/// The end of a number: digits or hexadecimal digits, a fraction, and an exponent with its sign.
+/// Finds the end of a number: decimal or hexadecimal digits, a fraction and a signed exponent.
 fn number_end(bytes: &[u8], at: usize) -> usize {
     let mut end = at;
     while let Some(byte) = bytes.get(end) {
@@ -400,7 +402,8 @@ fn number_end(bytes: &[u8], at: usize) -> usize {
     end
 }
 
-/// The `$$` or `$tag$` that begins a text. `$1` is a parameter, and within a word `$` is a letter.
+/// Returns the `$$` or `$tag$` that opens a string. `$1` is a parameter, and within a word `$` is an ordinary
+/// character.
 fn dollar_tag(bytes: &[u8], at: usize) -> Option<&[u8]> {
     if at > 0 && is_word(bytes[at - 1]) {
         return None;
@@ -411,7 +414,7 @@ fn dollar_tag(bytes: &[u8], at: usize) -> Option<&[u8]> {
     (named && rest.get(length) == Some(&b'$')).then(|| &bytes[at..at + length + 2])
 }
 
-/// The end of a comment that may contain other comments.
+/// Finds the end of a comment that may contain nested comments.
 fn nested_end(bytes: &[u8], at: usize) -> usize {
     let (mut end, mut depth) = (at + 2, 1);
     while depth > 0 {
@@ -425,7 +428,7 @@ fn nested_end(bytes: &[u8], at: usize) -> usize {
     end
 }
 
-/// The end of a string, which may have doubled quotes and, in some dialects, backslash escapes.
+/// Finds the end of a string, which may contain doubled quotes and, in some dialects, backslash escapes.
 fn text_end(bytes: &[u8], at: usize, dialect: Dialect) -> usize {
     let quote = bytes[at];
     let prefixed = || at > 0 && matches!(bytes[at - 1], b'e' | b'E') && (at == 1 || !is_word(bytes[at - 2]));
@@ -447,7 +450,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn literals_and_comments_go() {
+    fn literals_and_comments_are_removed() {
         #[track_caller]
         fn check(statement: &str, expected: &str) {
             assert_eq!(redact(statement, Dialect::MySql), expected);
@@ -467,7 +470,7 @@ mod tests {
     }
 
     #[test]
-    fn postgresql_reads_quotes_and_comments_in_its_own_way() {
+    fn postgresql_quoting_and_comments_are_handled() {
         #[track_caller]
         fn check(statement: &str, expected: &str) {
             assert_eq!(redact(statement, Dialect::PostgreSql), expected);
@@ -537,8 +540,8 @@ mod tests {
         check(&format!("select /* first */ 1 /*db_driver='x',{pair}*/;"), trace_id, span_id);
         check("select 1 /*sw8='1-YWI%3D-ZGVm-6-x'*/", "ab", "def-6");
         check("select 1 /*b3=aa-bb*/", "aa", "bb");
-        // No comment, a comment that is cut, a string that looks like a comment, and a comment without a
-        // valid trace.
+        // No comment, a truncated comment, a string that looks like a comment, and a comment without a valid
+        // trace.
         check(&format!("select '{pair}'"), "", "");
         check(&format!("select 1 /*{pair}"), "", "");
         check(&format!("select \"/*{pair}*/\""), "", "");
@@ -546,7 +549,7 @@ mod tests {
     }
 
     #[test]
-    fn the_database_of_use() {
+    fn database_is_extracted_from_use() {
         assert_eq!(used_database("use `test`").as_deref(), Some("test"));
         assert_eq!(used_database("select 1"), None);
     }

@@ -1,7 +1,7 @@
-//! The texts of prepared statements. A client sends a text once, and then refers to it by a name or a number.
+//! Prepared statement cache. A client sends the SQL once and then refers to it by name or ID.
 //!
-//! Pools have hundreds of connections, and each prepares the same hundreds of statements. So equal texts are
-//! kept once for all connections, and there is one limit for the memory of all.
+//! A connection pool has hundreds of connections, each preparing the same hundreds of statements. Identical
+//! statements are therefore interned across all connections, under one global memory limit.
 
 use std::borrow::Borrow;
 use std::hash::{BuildHasher as _, Hash};
@@ -12,57 +12,58 @@ use rustc_hash::FxHashMap;
 
 use super::text::shorten;
 
-/// Most bytes that are kept of a text.
+/// Maximum number of bytes kept per statement.
 const TEXT_MAX: usize = 1024;
-/// Most statements that are remembered for a connection. Drivers and poolers keep some hundred.
+/// Maximum number of statements tracked per connection. Drivers and poolers keep a few hundred.
 const STATEMENTS_MAX: usize = 4096;
-/// Most memory for the statements of all connections.
-const ROOM_MAX: usize = 32 << 20;
-/// What a remembered statement takes beside its texts: entries of tables, and their spare room.
+/// Memory limit for the statements of all connections.
+const MEMORY_MAX: usize = 32 << 20;
+/// Per-statement overhead: hash table entries and their spare capacity.
 const OVERHEAD: usize = 128;
 
-/// A prepared statement as rows show it.
+/// A prepared statement as it appears in rows.
 pub(crate) struct Statement {
     pub(crate) text: Box<str>,
     pub(crate) endpoint: Box<str>,
     pub(crate) parameters: u16,
-    _room: Room,
+    _permit: MemoryPermit,
 }
 
-/// All texts, by their hash.
-static TEXTS: LazyLock<Mutex<Texts>> = LazyLock::new(Mutex::default);
+/// All interned statements, by hash.
+static INTERNER: LazyLock<Mutex<Interner>> = LazyLock::new(Mutex::default);
 
 #[derive(Default)]
-struct Texts {
+struct Interner {
     known: FxHashMap<u64, Weak<Statement>>,
-    /// Texts that no connection needs any more are removed when there are so many.
+    /// Entry count at which to purge statements that no connection uses anymore.
     purge_at: usize,
 }
 
 impl Statement {
-    /// The statement with these texts; none if there is no room for it.
+    /// Returns the interned statement, or `None` if the memory limit is reached.
     pub(crate) fn new(text: &str, endpoint: &str, parameters: u16) -> Option<Arc<Self>> {
         let mut text = text.to_owned();
         shorten(&mut text, TEXT_MAX);
         let hash = rustc_hash::FxBuildHasher.hash_one((&text, endpoint, parameters));
-        let mut texts = TEXTS.lock().unwrap_or_else(PoisonError::into_inner);
-        let known = texts.known.get(&hash).and_then(Weak::upgrade);
+        let mut interner = INTERNER.lock().unwrap_or_else(PoisonError::into_inner);
+        let known = interner.known.get(&hash).and_then(Weak::upgrade);
         if let Some(known) = known.filter(|known| *known.text == *text && *known.endpoint == *endpoint) {
             return Some(known);
         }
-        let room = Room::take(text.len() + endpoint.len() + OVERHEAD)?;
-        let new = Arc::new(Self { text: text.into(), endpoint: endpoint.into(), parameters, _room: room });
-        if texts.known.len() >= texts.purge_at {
-            texts.known.retain(|_, statement| statement.strong_count() > 0);
-            texts.purge_at = texts.known.len() * 2 + 64;
+        let permit = MemoryPermit::take(text.len() + endpoint.len() + OVERHEAD)?;
+        let new =
+            Arc::new(Self { text: text.into(), endpoint: endpoint.into(), parameters, _permit: permit });
+        if interner.known.len() >= interner.purge_at {
+            interner.known.retain(|_, statement| statement.strong_count() > 0);
+            interner.purge_at = interner.known.len() * 2 + 64;
         }
-        texts.known.insert(hash, Arc::downgrade(&new));
+        interner.known.insert(hash, Arc::downgrade(&new));
         Some(new)
     }
 }
 
 /// The prepared statements of one connection.
-pub(crate) struct Statements<Key>(FxHashMap<Key, (Arc<Statement>, Room)>);
+pub(crate) struct Statements<Key>(FxHashMap<Key, (Arc<Statement>, MemoryPermit)>);
 
 impl<Key> Default for Statements<Key> {
     fn default() -> Self {
@@ -71,18 +72,18 @@ impl<Key> Default for Statements<Key> {
 }
 
 impl<Key: Eq + Hash + Clone> Statements<Key> {
-    /// Remembers a statement, in place of an earlier one with the same key. Without room, the earlier one is
-    /// forgotten all the same.
+    /// Stores a statement, replacing any earlier one with the same key. The earlier one is removed even if
+    /// the memory limit is reached.
     pub(crate) fn insert(&mut self, key: Key, statement: Option<&Arc<Statement>>) {
         self.0.remove(&key);
-        // Which one is forgotten does not matter: whoever has so many uses them in turn.
+        // Any victim will do: a client with this many statements cycles through them.
         if self.0.len() >= STATEMENTS_MAX
             && let Some(any) = self.0.keys().next().cloned()
         {
             self.0.remove(&any);
         }
-        if let (Some(statement), Some(room)) = (statement, Room::take(OVERHEAD)) {
-            self.0.insert(key, (Arc::clone(statement), room));
+        if let (Some(statement), Some(permit)) = (statement, MemoryPermit::take(OVERHEAD)) {
+            self.0.insert(key, (Arc::clone(statement), permit));
         }
     }
 
@@ -101,23 +102,23 @@ impl<Key: Eq + Hash + Clone> Statements<Key> {
     }
 }
 
-/// A part of the memory for statements, which is given back when it is dropped.
-struct Room(u32);
+/// A reservation from the statement memory budget, released on drop.
+struct MemoryPermit(u32);
 
-static TAKEN: AtomicUsize = AtomicUsize::new(0);
+static RESERVED_BYTES: AtomicUsize = AtomicUsize::new(0);
 
-impl Room {
+impl MemoryPermit {
     fn take(bytes: usize) -> Option<Self> {
         let size = u32::try_from(bytes).ok()?;
-        let fits = |taken: usize| Some(taken + bytes).filter(|taken| *taken <= ROOM_MAX);
-        TAKEN.fetch_update(Ordering::Relaxed, Ordering::Relaxed, fits).ok()?;
+        let fits = |taken: usize| Some(taken + bytes).filter(|taken| *taken <= MEMORY_MAX);
+        RESERVED_BYTES.fetch_update(Ordering::Relaxed, Ordering::Relaxed, fits).ok()?;
         Some(Self(size))
     }
 }
 
-impl Drop for Room {
+impl Drop for MemoryPermit {
     fn drop(&mut self) {
-        TAKEN.fetch_sub(self.0 as usize, Ordering::Relaxed);
+        RESERVED_BYTES.fetch_sub(self.0 as usize, Ordering::Relaxed);
     }
 }
 
@@ -126,7 +127,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn connections_share_their_texts_and_the_room_for_them() {
+    fn connections_share_statements_and_memory_budget() {
         let statement = |nth: usize| Statement::new(&format!("select {nth} {}", "x".repeat(900)), "", 0);
         let mut pool: Vec<Statements<u32>> = (0..100).map(|_| Statements::default()).collect();
         for connection in &mut pool {
@@ -136,15 +137,15 @@ mod tests {
         }
         assert!(pool.iter().all(|connection| (0..500).all(|nth| connection.get(&nth).is_some())));
         assert!(Arc::ptr_eq(pool[0].get(&7).unwrap(), pool[99].get(&7).unwrap()));
-        assert!(TAKEN.load(Ordering::Relaxed) < 10 << 20);
-        // Texts that differ everywhere fill the room, and no more.
+        assert!(RESERVED_BYTES.load(Ordering::Relaxed) < 10 << 20);
+        // Distinct statements fill the budget but do not exceed it.
         let mut greedy: Vec<Statements<u32>> = (0..20).map(|_| Statements::default()).collect();
         for nth in 0..80_000 {
             greedy[nth % 20].insert(nth as u32, statement(1_000 + nth).as_ref());
         }
-        assert!(TAKEN.load(Ordering::Relaxed) <= ROOM_MAX);
+        assert!(RESERVED_BYTES.load(Ordering::Relaxed) <= MEMORY_MAX);
         drop((pool, greedy));
         assert!(statement(0).is_some());
-        assert!(TAKEN.load(Ordering::Relaxed) < 1 << 20);
+        assert!(RESERVED_BYTES.load(Ordering::Relaxed) < 1 << 20);
     }
 }

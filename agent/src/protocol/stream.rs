@@ -1,17 +1,16 @@
 //! Feeds one direction of a TCP stream to a parser: joins messages that span segments, skips unneeded bytes
-//! without copying them, and notices losses.
+//! without copying them, and detects loss.
 //!
-//! Bytes are kept only while the head of a message is incomplete, and never more than the limit of the
-//! parser.
+//! Bytes are buffered only while a message's head is incomplete, and never beyond the parser's limit.
 //!
-//! After a loss nobody knows where the next message begins, and bytes in the middle of one may look like
-//! another. So the stream is ignored until the other side has spoken next, because then a new message begins.
-//! Parsers that can tell messages from other bytes call [`Stream::resume`].
+//! After a loss, the start of the next message is unknown, and bytes in the middle of one message may look
+//! like another. The stream is therefore ignored until the peer sends something, after which a new message
+//! starts. Parsers that can distinguish messages from other bytes call [`Stream::resume`].
 
-use super::{Envelope, Probe};
+use super::{DetectionInput, Envelope};
 use crate::session::{Direction, Segment};
 
-/// The part of the stream that a parser sees, from the first byte that it has not consumed.
+/// A parser's view of the stream, starting at the first unconsumed byte.
 #[derive(Debug, Clone, Copy)]
 pub(crate) struct View<'a> {
     pub(crate) bytes: &'a [u8],
@@ -25,14 +24,14 @@ pub(crate) struct View<'a> {
     pub(crate) offset: u64,
     /// How many of those were captured.
     pub(crate) captured: u64,
-    /// No more bytes can be added (the limit is reached, or they were not captured), so the parser must
-    /// decide now.
+    /// Whether no more bytes can be added (the limit is reached or they were not captured), so the parser
+    /// must decide now.
     pub(crate) last: bool,
 }
 
 impl<'a> View<'a> {
-    /// The view of a payload that is to be recognised.
-    pub(crate) fn of(probe: &Probe<'a>) -> Self {
+    /// Creates a view of a payload for protocol detection.
+    pub(crate) fn of(probe: &DetectionInput<'a>) -> Self {
         Self {
             bytes: probe.bytes,
             timestamp: 0,
@@ -44,7 +43,7 @@ impl<'a> View<'a> {
         }
     }
 
-    /// The envelope of a message of `length` bytes that begins here.
+    /// The envelope of a message of `length` bytes that starts here.
     pub(crate) fn envelope(&self, length: u64, captured: u64) -> Envelope {
         Envelope {
             id: 0,
@@ -57,10 +56,10 @@ impl<'a> View<'a> {
     }
 }
 
-/// What a parser wants next.
+/// The parser's next action.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum Step {
-    /// This many bytes are consumed. If there are fewer, the rest is skipped when it comes, and then the
+    /// Consume this many bytes. If fewer are available, the rest is skipped as it arrives, and then the
     /// parser is called again.
     Take(u64),
     /// The message is incomplete: call again with more bytes.
@@ -74,85 +73,84 @@ pub(crate) struct Stream {
     carry: Vec<u8>,
     carry_timestamp: u64,
     skip: u64,
-    /// Bytes were skipped to the end, and the parser was not called since.
-    owed: bool,
+    /// Whether a skip has completed and the parser has not been called since.
+    needs_step: bool,
     offset: u64,
     captured: u64,
     next_seq: Option<u32>,
-    /// The place in the stream was lost, and nothing was understood since.
+    /// Whether the parser lost sync and has not parsed anything since.
     lost: bool,
-    /// The stream is ignored until the other side has spoken.
-    is_deaf: bool,
+    /// Whether the stream is ignored until the peer sends something.
+    is_desynchronized: bool,
 }
 
-/// Buffers larger than this are released when they are emptied, because there are many flows and they rarely
-/// need the buffer again.
-const CARRY_KEPT: usize = 512;
-/// How often in a row a parser may return `Take(0)` to change its state.
+/// Buffers larger than this are freed when emptied, because there are many flows and they rarely need the
+/// buffer again.
+const CARRY_RETAINED_CAPACITY: usize = 512;
+/// Maximum number of consecutive `Take(0)` steps that a parser may use to change state.
 const IDLE_STEPS_MAX: u32 = 8;
-/// A larger jump of the sequence number is not a gap, but a lost or reused connection.
+/// A larger sequence number jump means a lost or reused connection rather than a gap.
 const HOLE_MAX: u32 = 1 << 30;
 
 impl Stream {
-    /// Bytes on the wire and captured bytes so far, without those that are still to be skipped.
+    /// Bytes on the wire and captured bytes so far, excluding those still to be skipped.
     pub(crate) fn progress(&self) -> (u64, u64) {
         (self.offset, self.captured)
     }
 
-    /// Number of the next bytes that are not needed.
-    pub(crate) fn passes_over(&self) -> u64 {
+    /// Number of upcoming bytes that are not needed.
+    pub(crate) fn skippable_bytes(&self) -> u64 {
         self.skip
     }
 
-    /// Whether a message is incomplete.
-    pub(crate) fn is_amid(&self) -> bool {
+    /// Whether a message is partially received.
+    pub(crate) fn is_mid_message(&self) -> bool {
         self.skip > 0 || !self.carry.is_empty()
     }
 
-    /// The incomplete message that is being kept.
+    /// The buffered incomplete message.
     pub(crate) fn carry(&self) -> Option<View<'_>> {
         let seq = self.next_seq.unwrap_or(0).wrapping_sub(self.carry.len() as u32);
         let timestamp = self.carry_timestamp;
         (!self.carry.is_empty()).then(|| self.view(&self.carry, (timestamp, timestamp), seq, true))
     }
 
-    /// Must be called before [`Self::feed`]. Returns whether bytes are missing before the segment, other than
-    /// those that would be skipped anyway.
+    /// Returns whether bytes are missing before the segment, other than those that would be skipped anyway.
+    /// Must be called before [`Self::feed`].
     pub(crate) fn gap(&mut self, segment: &Segment<'_>) -> bool {
         if segment.is_turn {
             if self.lost {
-                // What was kept since the loss is the rest of something else.
+                // Bytes buffered since the loss are the tail of some other message.
                 self.advance(self.carry.len() as u64, true);
                 self.drop_carry();
             }
-            self.is_deaf = false;
+            self.is_desynchronized = false;
         }
-        let lost = segment.gap && self.next_seq.is_some() && !self.pass_hole(segment.tcp_seq);
+        let lost = segment.gap && self.next_seq.is_some() && !self.skip_hole(segment.tcp_seq);
         if lost {
-            self.lose();
+            self.lose_sync();
         }
         lost
     }
 
-    /// Reads on after a loss, although the other side has not spoken. To be called before each
-    /// [`feed`](Self::feed).
+    /// Resumes parsing after a loss without waiting for the peer. Call before each [`feed`](Self::feed).
     pub(crate) fn resume(&mut self) {
-        self.is_deaf = false;
+        self.is_desynchronized = false;
     }
 
-    /// Whether the stream is ignored, because bytes were lost.
-    pub(crate) fn is_deaf(&self) -> bool {
-        self.is_deaf
+    /// Whether the stream is being ignored because bytes were lost.
+    pub(crate) fn is_desynchronized(&self) -> bool {
+        self.is_desynchronized
     }
 
-    /// Whether nothing was understood since bytes were lost.
+    /// Whether nothing has been parsed since bytes were lost.
     pub(crate) fn is_lost(&self) -> bool {
         self.lost
     }
 
-    /// Runs `step` over the segment. Returns whether open requests can no longer be paired reliably. Whenever
-    /// the stream [is deaf](Self::is_deaf) afterwards, the parser must forget the message that it was
-    /// reading.
+    /// Runs `step` over the segment. Returns whether pending requests can no longer be matched reliably. If
+    /// the stream is [desynchronized](Self::is_desynchronized) afterward, the parser must discard the message
+    /// that it was parsing.
     pub(crate) fn feed(
         &mut self,
         segment: &Segment<'_>,
@@ -162,43 +160,43 @@ impl Stream {
         let mut lost = false;
         self.next_seq = Some(segment.tcp_seq.wrapping_add(segment.payload_length));
         let uncaptured = u64::from(segment.payload_length).saturating_sub(segment.payload.len() as u64);
-        if self.is_deaf {
+        if self.is_desynchronized {
             self.advance(segment.payload.len() as u64, true);
             self.advance(uncaptured, false);
             return false;
         }
         let mut rest = self.skip_over(segment.payload);
         if !self.run(segment, &mut rest, limit, uncaptured > 0, &mut step) {
-            self.lose();
+            self.lose_sync();
             lost = true;
             self.advance(rest.len() as u64, true);
         }
         if uncaptured > 0 {
             if self.skip >= uncaptured {
                 self.skip -= uncaptured;
-                self.owed = self.skip == 0;
+                self.needs_step = self.skip == 0;
             } else {
-                // Requests that were not seen do no harm to those before them. Responses that were not seen
-                // do: the next ones would be taken for theirs.
+                // Missed requests do not affect earlier ones. Missed responses do: later responses would be
+                // matched to the wrong requests.
                 let known =
                     self.skip == 0 && self.carry.is_empty() && segment.direction == Direction::ToServer;
-                self.lose();
+                self.lose_sync();
                 lost |= !known;
             }
             self.advance(uncaptured, false);
         }
-        if self.owed && self.skip == 0 {
+        if self.needs_step && self.skip == 0 {
             let end = segment.payload.len();
             if !self.run(segment, &mut &segment.payload[end..], limit, false, &mut step) {
-                self.lose();
+                self.lose_sync();
                 lost = true;
             }
         }
         lost
     }
 
-    /// Calls `step` until the bytes are used up. Returns false if the parser lost its place; then `rest` is
-    /// what it did not read.
+    /// Calls `step` until the bytes are consumed. Returns false if the parser lost sync, in which case `rest`
+    /// holds the unread bytes.
     fn run(
         &mut self,
         segment: &Segment<'_>,
@@ -208,8 +206,8 @@ impl Stream {
         step: &mut impl FnMut(View<'_>) -> Step,
     ) -> bool {
         let mut idle = 0;
-        while self.skip == 0 && (self.owed || !rest.is_empty()) {
-            self.owed = false;
+        while self.skip == 0 && (self.needs_step || !rest.is_empty()) {
+            self.needs_step = false;
             let joined = self.carry.len();
             let added = rest.len().min(limit.saturating_sub(joined));
             let last = joined + added >= limit || (truncated && added == rest.len());
@@ -228,7 +226,7 @@ impl Stream {
                     if idle > IDLE_STEPS_MAX {
                         return false;
                     }
-                    self.owed = count == 0;
+                    self.needs_step = count == 0;
                     self.take(count, joined, rest);
                 }
                 Step::More if !last => {
@@ -247,14 +245,14 @@ impl Stream {
         true
     }
 
-    /// Consumes `count` bytes: first from the kept ones (of which `joined` are older than `rest`), then from
-    /// `rest`, then from segments to come.
+    /// Consumes `count` bytes: first from the buffer (of which `joined` bytes precede `rest`), then from
+    /// `rest`, then from future segments.
     fn take(&mut self, count: u64, joined: usize, rest: &mut &[u8]) {
         if count < joined as u64 {
             self.carry.truncate(joined);
             self.carry.drain(..count as usize);
             self.advance(count, true);
-            self.owed = true;
+            self.needs_step = true;
             return;
         }
         self.drop_carry();
@@ -271,12 +269,12 @@ impl Stream {
         let count = self.skip.min(payload.len() as u64);
         self.skip -= count;
         self.advance(count, true);
-        self.owed = self.skip == 0;
+        self.needs_step = self.skip == 0;
         &payload[count as usize..]
     }
 
     /// Whether the missing bytes before `tcp_seq` would have been skipped anyway.
-    fn pass_hole(&mut self, tcp_seq: u32) -> bool {
+    fn skip_hole(&mut self, tcp_seq: u32) -> bool {
         let Some(expected) = self.next_seq else { return false };
         let hole = tcp_seq.wrapping_sub(expected);
         if hole == 0 || hole > HOLE_MAX || u64::from(hole) > self.skip {
@@ -284,27 +282,27 @@ impl Stream {
         }
         self.skip -= u64::from(hole);
         self.advance(u64::from(hole), false);
-        self.owed = self.skip == 0;
+        self.needs_step = self.skip == 0;
         true
     }
 
     /// Drops the incomplete message.
     pub(crate) fn abandon(&mut self) {
-        self.lose();
+        self.lose_sync();
     }
 
-    /// The place in the stream is lost: drops what is known of the current message.
-    fn lose(&mut self) {
+    /// Handles loss of sync by discarding the state of the current message.
+    fn lose_sync(&mut self) {
         let carried = self.carry.len() as u64;
         self.advance(carried, true);
         self.drop_carry();
         self.skip = 0;
-        self.owed = false;
-        (self.is_deaf, self.lost) = (true, true);
+        self.needs_step = false;
+        (self.is_desynchronized, self.lost) = (true, true);
     }
 
     fn drop_carry(&mut self) {
-        if self.carry.capacity() > CARRY_KEPT {
+        if self.carry.capacity() > CARRY_RETAINED_CAPACITY {
             self.carry = Vec::new();
         } else {
             self.carry.clear();

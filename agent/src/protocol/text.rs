@@ -1,44 +1,44 @@
-//! Makes text from hostile bytes: limited in length, valid, and with few distinct values where it becomes a
-//! tag.
+//! Converts untrusted bytes to valid strings of bounded length, and normalizes them to low cardinality where
+//! they become tags.
 
 use std::borrow::Cow;
 
-pub(crate) use metaflow_schema::texts::{CUT, mark_cut, shorten};
+pub(crate) use metaflow_schema::texts::{ELLIPSIS, mark_truncated, shorten};
 
-/// Longest text that a session keeps, except for statements.
+/// Maximum length of a string in a request record, except for statements.
 pub(crate) const TEXT_MAX: usize = 1024;
-/// Longest short text: names, ids, versions of clients.
+/// Maximum length of a short string: names, IDs, client versions.
 pub(crate) const NAME_MAX: usize = 256;
-/// Replaces a part that differs between requests.
+/// Placeholder for a part that varies between requests.
 pub(crate) const MARK: &str = "*";
 /// An endpoint keeps this many path segments; the rest becomes one `*`.
 const SEGMENTS_MAX: usize = 8;
 /// A longer path segment is data, not a name.
 const SEGMENT_MAX: usize = 48;
-/// Shortest id that is not a number.
+/// Minimum length of a non-numeric ID.
 const ID_MIN: usize = 8;
-/// This many digits in a row are an id, a time or a count.
+/// This many consecutive digits are an ID, a timestamp or a count.
 const DIGITS_MIN: usize = 4;
 
-/// Makes a text of at most `max` bytes. Invalid UTF-8 and control characters are replaced. A text that was
-/// cut ends with [`CUT`].
+/// Converts bytes to a string of at most `max` bytes, replacing invalid UTF-8 and control characters. A
+/// truncated string ends with [`ELLIPSIS`].
 pub(crate) fn text(bytes: &[u8], max: usize) -> String {
     if bytes.len() > max {
-        return cut_text(bytes, max);
+        return truncated_text(bytes, max);
     }
     if bytes.is_empty() {
         return String::new();
     }
-    // The bytes are copied before they are checked, because the check is faster on aligned memory.
+    // Copy before validating, because validation is faster on aligned memory.
     match String::from_utf8(bytes.to_vec()) {
         Ok(text) if !has_nul(bytes) => text,
         _ => cleaned(bytes, max),
     }
 }
 
-/// The same for bytes whose rest was not seen, even if there are fewer than `max`.
+/// Like `text`, but always marks the result as truncated, for bytes whose remainder was not captured.
 #[cold]
-pub(crate) fn cut_text(bytes: &[u8], max: usize) -> String {
+pub(crate) fn truncated_text(bytes: &[u8], max: usize) -> String {
     let bytes = &bytes[..bytes.len().min(max)];
     // The last character may be incomplete.
     let end = match std::str::from_utf8(bytes) {
@@ -46,12 +46,12 @@ pub(crate) fn cut_text(bytes: &[u8], max: usize) -> String {
         _ => bytes.len(),
     };
     let mut text = cleaned(&bytes[..end], max);
-    mark_cut(&mut text, max);
+    mark_truncated(&mut text, max);
     text
 }
 
-/// Whether there is a zero byte. Checks eight bytes at a time; the last eight may overlap the ones before, so
-/// that hardly any byte is checked alone.
+/// Whether there is a NUL byte. Checks eight bytes at a time; the last eight may overlap the previous ones,
+/// which avoids a bytewise tail.
 pub(crate) fn has_nul(bytes: &[u8]) -> bool {
     const ONES: u64 = u64::MAX / 255;
     // Sets the high bit of the lowest zero byte; the result is 0 if there is none.
@@ -70,7 +70,7 @@ fn cleaned(bytes: &[u8], max: usize) -> String {
     text
 }
 
-/// Removes surrounding blanks.
+/// Trims surrounding whitespace.
 pub(crate) fn trim(bytes: &[u8]) -> &[u8] {
     bytes.trim_ascii()
 }
@@ -95,12 +95,12 @@ pub(crate) fn percent_decoded(bytes: &[u8]) -> Vec<u8> {
     }
 }
 
-/// The path of a request target without its query. Every part that looks like an id is replaced, so that few
-/// distinct values remain.
+/// Returns a request target's path without the query. Every segment that looks like an ID is replaced to keep
+/// cardinality low.
 pub(crate) fn endpoint(target: &[u8]) -> Cow<'_, [u8]> {
     let path = path_of(target);
     let mut out = Vec::new();
-    // Text that is kept is copied in one piece, from `kept` up to the next segment that is replaced.
+    // Unchanged text is copied in one run, from `kept` up to the next replaced segment.
     let (mut kept, mut start, mut segments) = (0, 0, 0);
     while start <= path.len() {
         let (mut end, mut digits) = (start, 0);
@@ -131,7 +131,7 @@ pub(crate) fn endpoint(target: &[u8]) -> Cow<'_, [u8]> {
     Cow::Owned(out)
 }
 
-/// A host name in which labels that look like ids are replaced.
+/// Replaces the labels of a hostname that look like IDs.
 pub(crate) fn name_endpoint(name: &str) -> String {
     let mut out = String::with_capacity(name.len());
     for (count, label) in name.split('.').enumerate() {
@@ -143,32 +143,32 @@ pub(crate) fn name_endpoint(name: &str) -> String {
     out
 }
 
-/// A name in which long numbers are replaced.
-pub(crate) fn normalised(name: &str) -> String {
+/// Replaces long numbers in a name.
+pub(crate) fn normalized(name: &str) -> String {
     let mut out = String::with_capacity(name.len());
     push_segment(&mut out, name);
     out
 }
 
-/// Appends a segment, or its replacement.
+/// Appends a segment or its replacement.
 fn push_segment(out: &mut String, segment: &str) {
     let digits = segment.bytes().filter(u8::is_ascii_digit).count();
     Kind::of(segment.as_bytes(), digits).push(out, segment);
 }
 
-/// What a path segment consists of.
+/// Classification of a path segment.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 enum Kind {
     /// A name.
     Plain,
-    /// A name with a long number in it.
+    /// A name that contains a long number.
     Numbered,
-    /// Differs from request to request.
+    /// Varies from request to request.
     Id,
 }
 
 impl Kind {
-    /// The kind of a segment that has `digits` digits.
+    /// Classifies a segment that has `digits` digits.
     fn of(bytes: &[u8], digits: usize) -> Kind {
         // Most segments are short words.
         if digits == 0 && bytes.len() < ID_MIN {
@@ -203,7 +203,7 @@ impl Kind {
     }
 }
 
-/// Whether it is a UUID, hexadecimal, or a long mix of letters and digits.
+/// Whether the segment is a UUID, a hexadecimal string, or a long mix of letters and digits.
 fn is_id(bytes: &[u8], digits: usize) -> bool {
     let is_hex = || bytes.iter().all(|byte| byte.is_ascii_hexdigit() || *byte == b'-');
     let has_letter = || bytes.iter().any(u8::is_ascii_alphabetic);
@@ -215,7 +215,7 @@ fn is_id(bytes: &[u8], digits: usize) -> bool {
     }
 }
 
-/// Appends a name without the long numbers in it.
+/// Appends a name with its long numbers replaced.
 fn push_without_numbers(out: &mut String, segment: &str) {
     let bytes = segment.as_bytes();
     let mut plain = 0;
@@ -253,7 +253,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn endpoints_have_few_distinct_values() {
+    fn endpoints_have_low_cardinality() {
         #[track_caller]
         fn check(target: &str, expected: &str) {
             assert_eq!(endpoint(target.as_bytes()), expected.as_bytes(), "{target}");
@@ -280,7 +280,7 @@ mod tests {
         assert_eq!(text(b"abcd", 4), "abcd");
         assert_eq!(text(b"abcde", 4), "a\u{2026}");
         assert_eq!(text("caf\u{e9}s".as_bytes(), 5), "ca\u{2026}");
-        assert_eq!(cut_text(b"caf\xc3", 9), "caf\u{2026}");
+        assert_eq!(truncated_text(b"caf\xc3", 9), "caf\u{2026}");
         assert_eq!(text(b"a\0b", 9), "a b");
         assert!(text(&[0xff; 100], 10).len() <= 10);
     }

@@ -1,10 +1,10 @@
-//! TLS, as far as it is not encrypted: handshakes that fail or hang.
+//! Parses the unencrypted part of TLS to report handshakes that fail or hang.
 //!
-//! A client that does not trust a certificate asks nothing, so no other protocol would show that it failed. A
-//! handshake that succeeds is no request and leaves no trace here.
+//! A client that does not trust a certificate sends no request, so no other protocol would reveal the
+//! failure. A successful handshake is not a request and is not reported.
 //!
-//! Not seen are clients that complete the handshake and leave because of the certificate only then, and
-//! servers that refuse the certificate of a client in TLS 1.3.
+//! Two cases are not detected: clients that reject the certificate only after completing the handshake, and
+//! servers that reject a client certificate in TLS 1.3.
 
 use std::borrow::Cow;
 
@@ -13,8 +13,8 @@ use metaflow_schema::enums::{L7Protocol, ResponseStatus};
 use super::stream::{Step, Stream, View};
 use super::text::{NAME_MAX, text};
 use super::{
-    Context, Envelope, Message, Outcome, Pairing, Parser, Probe, Progress, Protocol, Recognition, Request,
-    Response,
+    Context, DetectionInput, Envelope, Message, Outcome, Pairing, Parser, Progress, Protocol, Recognition,
+    Request, Response,
 };
 use crate::session::{Direction, Segment, Text, Transport};
 
@@ -24,26 +24,26 @@ pub(crate) static PROTOCOL: Protocol = Protocol {
     ports: &[],
     pairing: Pairing::Order,
     timeout_us: super::CONNECTION_TIMEOUT_US,
-    has_brief_answers: false,
+    skips_response_bodies: false,
     counting: None,
-    recognise,
+    recognize,
     parser: |_| Box::new(Tls::default()),
 };
 
-/// Most bytes that are looked at together: the client's hello, which is larger than a packet where it has
-/// keys that resist quantum computers.
+/// Maximum number of bytes examined at once: a ClientHello, which exceeds one packet if it has post-quantum
+/// keys.
 const VIEW_MAX: usize = 4 * 1024;
-/// Type, version and length of a record.
+/// Length of a record header: type, version and length.
 const HEAD: usize = 5;
 
-const CHANGE_OF_KEYS: u8 = 20;
+const CHANGE_CIPHER_SPEC: u8 = 20;
 const ALERT: u8 = 21;
 const HANDSHAKE: u8 = 22;
-/// In TLS 1.3 also the encrypted part of the handshake.
+/// In TLS 1.3, this also carries the encrypted part of the handshake.
 const DATA: u8 = 23;
 
-/// In TLS 1.3 the client's last record of a handshake has at least 53 bytes. Shorter ones before that are an
-/// alert, or say that the client has no certificate.
+/// In TLS 1.3, the client's last handshake record has at least 53 bytes. Shorter ones before it are an alert
+/// or an empty client certificate.
 const FINISHED_MIN: usize = 53;
 const INTERNAL_ERROR: u8 = 80;
 
@@ -55,37 +55,37 @@ struct Tls {
 
 #[derive(Default)]
 struct Handshake {
-    hello: Option<Hello>,
-    place: Place,
-    /// Whether the client's and the server's keys have changed, so that what follows is encrypted.
+    hello: Option<ClientHello>,
+    phase: HandshakePhase,
+    /// Whether the client and the server have sent ChangeCipherSpec, after which their records are encrypted.
     has_keys: [bool; 2],
-    /// When the last record came.
+    /// Time of the last record.
     time: u64,
     is_over: bool,
 }
 
 #[derive(Default, PartialEq)]
-enum Place {
-    /// The server has not answered the hello.
+enum HandshakePhase {
+    /// The server has not responded to the ClientHello.
     #[default]
-    Asked,
-    Answered,
-    /// The server has sent all that it says in the handshake of TLS 1.3, and waits for the client.
-    Waiting,
+    AwaitingServer,
+    ServerResponded,
+    /// The server has sent its entire TLS 1.3 handshake and is waiting for the client.
+    AwaitingClient,
 }
 
-struct Hello {
+struct ClientHello {
     envelope: Envelope,
-    /// The server's name, if the client told it.
+    /// The server name (SNI), if the client sent one.
     name: String,
 }
 
-/// Whether this begins with a client's first message.
+/// Whether the payload starts with a ClientHello.
 pub(crate) fn is_hello(payload: &[u8]) -> bool {
     matches!(payload, [HANDSHAKE, 3, 0..=4, _, _, 1, 0, ..])
 }
 
-fn recognise(probe: &Probe<'_>) -> Recognition {
+fn recognize(probe: &DetectionInput<'_>) -> Recognition {
     if is_hello(probe.bytes) { Recognition::Request } else { Recognition::No }
 }
 
@@ -93,8 +93,8 @@ impl Parser for Tls {
     fn parse(&mut self, _ctx: &Context<'_>, segment: &Segment<'_>, out: &mut Vec<Message>) -> Progress {
         let Self { streams, state } = self;
         if state.hello.is_none() && segment.direction == Direction::ToClient {
-            // That belongs to what was spoken before TLS.
-            return Progress::Going;
+            // This belongs to the protocol that preceded TLS.
+            return Progress::Continue;
         }
         let stream = &mut streams[segment.direction as usize];
         let is_lost = stream.gap(segment)
@@ -102,12 +102,12 @@ impl Parser for Tls {
         if is_lost && !state.is_over {
             state.succeed(out);
         }
-        if state.is_over { Progress::Done } else { Progress::Going }
+        if state.is_over { Progress::Done } else { Progress::Continue }
     }
 
-    /// The client has left without completing the handshake.
+    /// Reports a client that disconnected without completing the handshake.
     fn finish(&mut self, _ctx: &Context<'_>, out: &mut Vec<Message>) {
-        if self.state.place == Place::Waiting && !self.state.is_over {
+        if self.state.phase == HandshakePhase::AwaitingClient && !self.state.is_over {
             let time = self.state.time;
             let envelope = Envelope { start_time: time, end_time: time, ..Envelope::default() };
             self.state.fail(Direction::ToServer, None, envelope, out);
@@ -121,11 +121,11 @@ impl Handshake {
             return Step::Take(u64::MAX >> 1);
         }
         let from_client = direction == Direction::ToServer;
-        let [kind @ CHANGE_OF_KEYS..=DATA, 3, _, high, low, rest @ ..] = view.bytes else {
+        let [kind @ CHANGE_CIPHER_SPEC..=DATA, 3, _, high, low, rest @ ..] = view.bytes else {
             if view.bytes.len() < HEAD {
                 return if view.last { Step::Lost } else { Step::More };
             }
-            if !from_client && self.place == Place::Asked {
+            if !from_client && self.phase == HandshakePhase::AwaitingServer {
                 let outcome = (ResponseStatus::ServerError, 0, "the server does not speak TLS".to_owned());
                 self.end(outcome, view.envelope(0, 0), out);
             }
@@ -140,7 +140,7 @@ impl Handshake {
         let envelope = view.envelope((HEAD + length) as u64, view.bytes.len().min(HEAD + length) as u64);
         match *kind {
             HANDSHAKE if is_first => {
-                self.hello = Some(Hello { envelope, name: server_name(rest).unwrap_or_default() });
+                self.hello = Some(ClientHello { envelope, name: server_name(rest).unwrap_or_default() });
                 out.extend(self.request());
             }
             ALERT if length == 2 => {
@@ -149,29 +149,29 @@ impl Handshake {
                     self.fail(direction, Some(*reason), envelope, out);
                 }
             }
-            // Only who has the keys can say that in secret.
+            // An encrypted alert proves that the sender has the keys.
             ALERT => self.succeed(out),
-            CHANGE_OF_KEYS => {
+            CHANGE_CIPHER_SPEC => {
                 self.has_keys[direction as usize] = true;
-                if self.has_keys == [true; 2] && self.place != Place::Waiting {
+                if self.has_keys == [true; 2] && self.phase != HandshakePhase::AwaitingClient {
                     self.succeed(out);
                 }
             }
             DATA if !from_client => {
-                self.answered(out);
-                self.place = Place::Waiting;
+                self.on_server_response(out);
+                self.phase = HandshakePhase::AwaitingClient;
             }
-            // If it is an alert, nothing comes after it.
-            DATA if self.place == Place::Waiting && length < FINISHED_MIN => {}
+            // If this is an alert, nothing will follow it.
+            DATA if self.phase == HandshakePhase::AwaitingClient && length < FINISHED_MIN => {}
             DATA => self.succeed(out),
-            _ if !from_client => self.answered(out),
+            _ if !from_client => self.on_server_response(out),
             _ => {}
         }
         Step::Take((HEAD + length) as u64)
     }
 
     fn request(&self) -> Option<Message> {
-        let Hello { envelope, name } = self.hello.as_ref()?;
+        let ClientHello { envelope, name } = self.hello.as_ref()?;
         let mut request = Request { envelope: *envelope, ..Request::default() };
         request.texts.set(Text::RequestType, "HANDSHAKE");
         request.texts.set(Text::RequestDomain, name);
@@ -180,21 +180,21 @@ impl Handshake {
         Some(Message::Request(request))
     }
 
-    /// The server does not hang. Whether the client accepts what it says is still open.
-    fn answered(&mut self, out: &mut Vec<Message>) {
-        if self.place == Place::Asked {
-            self.place = Place::Answered;
+    /// Records that the server has responded. The client may still reject the handshake.
+    fn on_server_response(&mut self, out: &mut Vec<Message>) {
+        if self.phase == HandshakePhase::AwaitingServer {
+            self.phase = HandshakePhase::ServerResponded;
             out.push(Message::Withdrawn);
         }
     }
 
     fn succeed(&mut self, out: &mut Vec<Message>) {
-        self.answered(out);
+        self.on_server_response(out);
         self.is_over = true;
     }
 
-    /// One side breaks off. Usually the other one is at fault, for example with a certificate that has
-    /// expired.
+    /// Handles one side aborting the handshake. Usually the other side is at fault, for example with an
+    /// expired certificate.
     fn fail(&mut self, by: Direction, reason: Option<u8>, at: Envelope, out: &mut Vec<Message>) {
         let from_client = by == Direction::ToServer;
         let status = match from_client == (reason != Some(INTERNAL_ERROR)) {
@@ -213,7 +213,7 @@ impl Handshake {
         at: Envelope,
         out: &mut Vec<Message>,
     ) {
-        if self.place != Place::Asked {
+        if self.phase != HandshakePhase::AwaitingServer {
             out.extend(self.request());
         }
         let mut response = Response::new(at);
@@ -223,27 +223,27 @@ impl Handshake {
     }
 }
 
-/// The name of the server in a client's hello, where the client says it (SNI).
+/// Extracts the server name (SNI) from a ClientHello, if present.
 fn server_name(hello: &[u8]) -> Option<String> {
     // Type, length, version and random bytes.
-    let (_session, rest) = part(hello.get(38..)?, 1)?;
-    let (_ciphers, rest) = part(rest, 2)?;
-    let (_compressions, rest) = part(rest, 1)?;
-    let (mut extensions, _) = part(rest, 2)?;
+    let (_session, rest) = length_prefixed(hello.get(38..)?, 1)?;
+    let (_ciphers, rest) = length_prefixed(rest, 2)?;
+    let (_compressions, rest) = length_prefixed(rest, 1)?;
+    let (mut extensions, _) = length_prefixed(rest, 2)?;
     loop {
         let (kind, rest) = extensions.split_first_chunk::<2>()?;
-        let (extension, rest) = part(rest, 2)?;
+        let (extension, rest) = length_prefixed(rest, 2)?;
         if kind == &[0, 0] {
-            let (names, _) = part(extension, 2)?;
-            let (name, _) = part(names.strip_prefix(&[0])?, 2)?;
+            let (names, _) = length_prefixed(extension, 2)?;
+            let (name, _) = length_prefixed(names.strip_prefix(&[0])?, 2)?;
             return Some(text(name, NAME_MAX));
         }
         extensions = rest;
     }
 }
 
-/// What follows a length of one or two bytes, and the bytes after it.
-fn part(bytes: &[u8], length_size: usize) -> Option<(&[u8], &[u8])> {
+/// Splits off a field with a one- or two-byte length prefix.
+fn length_prefixed(bytes: &[u8], length_size: usize) -> Option<(&[u8], &[u8])> {
     let (length, rest) = bytes.split_at_checked(length_size)?;
     rest.split_at_checked(length.iter().fold(0, |sum, byte| sum << 8 | usize::from(*byte)))
 }

@@ -1,14 +1,15 @@
-//! Parses trace contexts in headers: W3C, SkyWalking, B3 and Jaeger.
+//! Parses trace context headers: W3C, SkyWalking, B3 and Jaeger.
 
 use std::borrow::Cow;
 
 use super::text::{NAME_MAX, percent_decoded, trim};
 use crate::session::{Text, Texts};
 
-/// How reliable the trace ids of a message are. The ids themselves are among the message's texts.
+/// Tracks the precedence of a message's trace IDs. The IDs themselves are stored with the message's strings.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 pub(crate) struct Trace {
-    /// Rank of the header with the ids. A higher rank replaces a lower one; of equal ones the first stays.
+    /// Rank of the header that supplied the IDs. A higher rank replaces a lower one; on a tie, the first
+    /// wins.
     rank: u8,
 }
 
@@ -22,18 +23,18 @@ pub(crate) enum Carrier {
     B3TraceId,
     B3SpanId,
     B3ParentSpanId,
-    /// A header that the configuration names; its value is the trace id.
+    /// A configured header whose value is the trace ID.
     Id,
 }
 
-/// Longest id that is accepted from a header that the configuration names.
+/// Maximum length of an ID from a configured header.
 const ID_MAX: usize = 128;
 
 /// Length of the longest name, X-B3-ParentSpanId.
 const LONGEST: usize = 17;
 
 impl Carrier {
-    /// Finds a carrier by the header's name, in any case.
+    /// Looks up a carrier by header name, ignoring case.
     pub(crate) fn named(name: &[u8]) -> Option<Carrier> {
         let mut lower = [0; LONGEST];
         lower.get_mut(..name.len())?.copy_from_slice(name);
@@ -50,14 +51,14 @@ impl Carrier {
         }
     }
 
-    /// Finds a carrier by a line `name: value`. The position of the colon rules out nearly all other lines.
+    /// Looks up a carrier from a `name: value` line. The colon's position rules out almost all other lines.
     pub(crate) fn of_line(line: &[u8]) -> Option<(Carrier, &[u8])> {
         let colon =
             [2, 3, 11, 12, 13, LONGEST].into_iter().find(|length| line.get(*length) == Some(&b':'))?;
         Some((Carrier::named(&line[..colon])?, trim(&line[colon + 1..])))
     }
 
-    /// Of two carriers, the one with the higher rank counts.
+    /// The carrier's precedence; the higher rank wins.
     pub(crate) fn rank(self) -> u8 {
         match self {
             Self::TraceParent => 4,
@@ -67,20 +68,20 @@ impl Carrier {
         }
     }
 
-    /// Whether it is B3, with one header or several.
-    pub(crate) fn is_of_b3(self) -> bool {
+    /// Whether this is B3, in single- or multi-header form.
+    pub(crate) fn is_b3(self) -> bool {
         matches!(self, Self::B3 | Self::B3TraceId | Self::B3SpanId | Self::B3ParentSpanId)
     }
 }
 
 impl Trace {
-    /// Reads a header, whose `name` may be in any case. Returns false if it is not a trace header.
+    /// Parses a header whose `name` is case-insensitive. Returns false if it is not a trace header.
     pub(crate) fn header(&mut self, texts: &mut Texts, name: &[u8], value: &[u8]) -> bool {
         let carrier = Carrier::named(name);
         carrier.inspect(|carrier| self.add(texts, *carrier, carrier.rank(), value)).is_some()
     }
 
-    /// Reads the value of a carrier with this rank.
+    /// Parses the value of a carrier with this rank.
     pub(crate) fn add(&mut self, texts: &mut Texts, carrier: Carrier, rank: u8, value: &[u8]) {
         if rank < self.rank {
             return;
@@ -103,7 +104,7 @@ impl Trace {
         }
     }
 
-    /// `<sample>-<trace>-<segment>-<span index>-...` with the ids in base64. Segment and index together
+    /// Parses `<sample>-<trace>-<segment>-<span index>-...`, with IDs in base64. Segment and index together
     /// identify a span.
     fn sw8(&mut self, texts: &mut Texts, rank: u8, value: &[u8]) {
         let mut parts = value.split(|byte| *byte == b'-');
@@ -125,7 +126,7 @@ impl Trace {
         self.set(texts, rank, &trace, &segment, b"");
     }
 
-    /// `<trace>-<span>[-<sampled>[-<parent>]]`.
+    /// Parses `<trace>-<span>[-<sampled>[-<parent>]]`.
     fn b3(&mut self, texts: &mut Texts, rank: u8, value: &[u8]) {
         let mut parts = value.split(|byte| *byte == b'-');
         let (Some(trace), Some(span)) = (parts.next(), parts.next()) else { return };
@@ -135,7 +136,8 @@ impl Trace {
         }
     }
 
-    /// `<trace>:<span>:<parent>:<flags>`, in old clients with `%3A` for the colons; a parent of 0 means none.
+    /// Parses `<trace>:<span>:<parent>:<flags>`. Old clients encode the colons as `%3A`. A parent of 0 means
+    /// none.
     fn uber(&mut self, texts: &mut Texts, rank: u8, value: &[u8]) {
         let value =
             if value.contains(&b'%') { Cow::Owned(percent_decoded(value)) } else { Cow::Borrowed(value) };
@@ -157,7 +159,7 @@ impl Trace {
         texts.set_bytes(part, value, NAME_MAX);
     }
 
-    /// Accepts visible ASCII up to the length limit of ids.
+    /// Accepts printable ASCII up to the maximum ID length.
     fn id(&mut self, texts: &mut Texts, rank: u8, value: &[u8]) {
         let value = value.trim_ascii();
         if (1..=ID_MAX).contains(&value.len()) && value.iter().all(u8::is_ascii_graphic) {
@@ -175,8 +177,8 @@ impl Trace {
     }
 }
 
-/// Reads `00-<trace>-<span>-<flags>`; later versions may append to it. Ids of only zeros and the version `ff`
-/// are invalid.
+/// Parses `00-<trace>-<span>-<flags>`, to which later versions may append. All-zero IDs and version `ff` are
+/// invalid.
 pub(crate) fn w3c_ids(value: &[u8]) -> Option<(&[u8], &[u8])> {
     let (version, trace, span) = (value.get(..3)?, value.get(3..36)?, value.get(36..52)?);
     let ends = value.get(52).is_none_or(|byte| *byte == b'-');
@@ -187,17 +189,17 @@ pub(crate) fn w3c_ids(value: &[u8]) -> Option<(&[u8], &[u8])> {
 }
 
 fn is_hex(bytes: &[u8]) -> bool {
-    // The loop has no early exit, so that the compiler can check many bytes at a time.
+    // The loop has no early exit so that it vectorizes.
     let digits = || bytes.iter().fold(true, |digits, byte| digits & byte.is_ascii_hexdigit());
     !bytes.is_empty() && bytes.len() <= 32 && digits()
 }
 
-/// Whether an id is valid; only zeros means that there is none.
+/// Whether an ID is valid. All zeros means "no ID".
 fn is_id(bytes: &[u8]) -> bool {
     is_hex(bytes) && bytes.iter().any(|digit| *digit != b'0')
 }
 
-/// Decodes standard base64 of short texts; padding is optional.
+/// Decodes short standard base64 strings. Padding is optional.
 fn base64(encoded: &[u8]) -> Option<Vec<u8>> {
     if encoded.len() > NAME_MAX {
         return None;
@@ -252,7 +254,7 @@ mod tests {
         );
         check(&[("uber-trace-id", "aa:bb:0:1")], ("aa", "bb", ""));
         check(&[("uber-trace-id", "aa%3Abb%3Acc%3A1")], ("aa", "bb", "cc"));
-        // Malformed and empty headers give no trace. If B3 is in several headers, the valid ones count.
+        // Malformed and empty headers yield no trace. For multi-header B3, the valid headers count.
         let (trace, span) = ("0af7651916cd43dd8448eb211c80319c", "b7ad6b7169203331");
         for value in [
             String::new(),
@@ -279,7 +281,7 @@ mod tests {
         check(&[("uber-trace-id", "aa:bb")], ("aa", "bb", ""));
         check(&[("uber-trace-id", "aa:bb:zz:1")], ("aa", "bb", ""));
         check(&[("uber-trace-id", "0:0:0:0")], ("", "", ""));
-        // The carrier with the higher rank wins in any order.
+        // The higher-ranked carrier wins regardless of order.
         check(
             &[("b3", "aa-bb"), w3c, ("sw8", "1-YWJj-ZGVm-6-x")],
             ("0af7651916cd43dd8448eb211c80319c", "b7ad6b7169203331", ""),

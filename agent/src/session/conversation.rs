@@ -1,289 +1,293 @@
-//! The conversation of one flow: recognises its protocol, feeds the parser, and pairs requests with
-//! responses.
+//! Per-flow protocol state: detects the protocol, feeds the parser and matches requests with responses.
 
 use std::sync::Arc;
 
 use metaflow_schema::enums::{L7Protocol, L7Type};
 
-use super::detect::{Detector, Found, Looks, proxy_header};
-use super::pending::Pending;
-use super::{Config, Direction, Ending, Segment, SessionBox, Transport, redact};
-use crate::events::HeaderField;
-use crate::metrics::{Unread, unread};
+use super::detect::{DetectionResult, DetectionRetry, Detector, proxy_header};
+use super::pending::PendingRequests;
+use super::{BoxedRequestRecord, Config, ConnectionClose, Direction, Segment, Transport, redact};
+use crate::ebpf::events::HeaderField;
+use crate::metrics::{UnparsedTraffic, unread};
 use crate::protocol::{Context, Message, PROTOCOLS, Parser, Progress, Protocol};
 use crate::watchdog::catch_panic;
 
-/// Counters of what a conversation could not use, since the last call of [`Conversation::take_losses`].
+/// Parsing losses since the last call to [`ConnectionParser::take_losses`].
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
-pub struct Losses {
-    /// Requests that were reported without waiting for their response, because too many were open.
+pub struct ParseLosses {
+    /// Requests reported without waiting for their response because too many were pending.
     pub excess_requests: u32,
-    /// How often a parser lost its place in the stream: bytes were missing, or violated the protocol.
-    pub resynchronisations: u32,
-    /// 1 when no known protocol was recognised and the flow was given up.
-    pub unrecognised: u32,
-    /// Requests whose response was not seen, and responses whose request was not.
+    /// Number of times a parser lost sync because bytes were missing or violated the protocol.
+    pub resyncs: u32,
+    /// 1 if protocol detection gave up on the flow.
+    pub unrecognized: u32,
+    /// Requests without a captured response, and responses without a captured request.
     pub unpaired: [u32; 2],
 }
 
-impl Losses {
-    /// Adds them to what is not read. Protocols without a name are those that nobody recognised.
-    pub(crate) fn add_to(&self, unread: &mut Unread, protocol: L7Protocol) {
-        let Self { excess_requests, resynchronisations, unrecognised, unpaired: [requests, responses] } =
-            *self;
+impl ParseLosses {
+    /// Adds these counts to the unparsed traffic. Unrecognized protocols have an empty name.
+    pub(crate) fn add_to(&self, unread: &mut UnparsedTraffic, protocol: L7Protocol) {
+        let Self { excess_requests, resyncs, unrecognized, unpaired: [requests, responses] } = *self;
         let counts = [
             (unread::EXCESS_REQUESTS, excess_requests),
-            (unread::LOST_PLACE, resynchronisations),
+            (unread::LOST_SYNC, resyncs),
             (unread::NO_RESPONSE, requests),
             (unread::NO_REQUEST, responses),
         ];
         for (reason, count) in counts {
             unread.add(protocol.name(), reason, "", count.into());
         }
-        unread.add("", unread::UNKNOWN_PROTOCOL, "", unrecognised.into());
+        unread.add("", unread::UNKNOWN_PROTOCOL, "", unrecognized.into());
     }
 }
 
-/// Reads the payload of one flow.
+/// Parses the payload of one flow.
 ///
-/// Directions stay as in the first segment. When they turn out to be wrong ([`Self::reversed`]), the caller
-/// keeps passing them unchanged and swaps client and server in what it reports.
-pub struct Conversation {
+/// Directions are fixed by the first segment. If they turn out to be wrong ([`Self::reversed`]), the caller
+/// keeps passing them unchanged and swaps client and server in its reports.
+pub struct ConnectionParser {
     config: Arc<Config>,
     transport: Transport,
     server_port: u16,
     protocol: L7Protocol,
     reversed: bool,
-    /// Who spoke last.
-    spoke: Option<Direction>,
-    /// Both sides were heard. Networks may send the two directions along different ways.
+    /// Direction of the last segment.
+    last_direction: Option<Direction>,
+    /// Whether both directions have been seen. Routing may be asymmetric.
     is_two_way: bool,
-    losses: Losses,
+    losses: ParseLosses,
     state: State,
 }
 
 enum State {
     Detecting(Box<Detector>),
-    Talking(Box<Talk>),
-    /// The payload is ignored from now on.
-    Deaf,
+    Parsing(Box<ActiveParser>),
+    /// Further payload is ignored.
+    Stopped,
 }
 
-struct Talk {
+struct ActiveParser {
     parser: Box<dyn Parser>,
-    pending: Pending,
+    pending: PendingRequests,
     messages: Vec<Message>,
-    /// Whether a request had its response, so that the protocol is the right one.
-    is_proven: bool,
-    /// Before that: segments since the parser lost its place for the first time.
-    doubts: u8,
+    /// Whether a request has been matched with its response, which confirms the protocol.
+    is_confirmed: bool,
+    /// Until the protocol is confirmed: segments since the parser first lost sync.
+    suspect_segments: u8,
 }
 
-/// A parser that has lost its place, and finds no request with its response in so many segments, reads
-/// another protocol than that of the connection.
-const DOUBTS_MAX: u8 = 32;
+/// If a parser has lost sync and matches no request with a response within this many segments, the protocol
+/// was misdetected.
+const SUSPECT_SEGMENTS_MAX: u8 = 32;
 
-/// Message buffers larger than this are released between segments.
-const MESSAGES_KEPT: usize = 8;
+/// Message buffers larger than this are freed between segments.
+const MESSAGES_RETAINED_CAPACITY: usize = 8;
 
-impl Conversation {
+impl ConnectionParser {
     pub fn new(transport: Transport, server_port: u16, config: &Arc<Config>) -> Self {
-        Conversation {
+        ConnectionParser {
             config: Arc::clone(config),
             transport,
             server_port,
             protocol: L7Protocol::Unknown,
             reversed: false,
-            spoke: None,
+            last_direction: None,
             is_two_way: false,
-            losses: Losses::default(),
+            losses: ParseLosses::default(),
             state: State::Detecting(Box::default()),
         }
     }
 
-    /// Sets the configuration. Names of HTTP/2 headers only apply to connections that begin later.
+    /// Updates the configuration. HTTP/2 header names apply only to new connections.
     pub(crate) fn set_config(&mut self, config: &Arc<Config>) {
         self.config = Arc::clone(config);
     }
 
-    /// The recognised protocol; `Unknown` before that, and if none was recognised.
+    /// The detected protocol, or `Unknown` if none has been detected.
     pub fn protocol(&self) -> L7Protocol {
         self.protocol
     }
 
-    /// Whether the supposed server is really the client, because capturing began in the middle of the
-    /// connection.
+    /// Whether the presumed server is actually the client, because capture started mid-connection.
     pub fn reversed(&self) -> bool {
         self.reversed
     }
 
     /// Whether further segments would be ignored.
     pub fn is_over(&self) -> bool {
-        matches!(self.state, State::Deaf)
+        matches!(self.state, State::Stopped)
     }
 
-    /// Number of the next bytes in a direction that the parser does not need, such as the rest of a body.
-    pub fn passes_over(&self, direction: Direction) -> u64 {
+    /// Number of upcoming bytes in a direction that the parser does not need, such as the rest of a body.
+    pub fn skippable_bytes(&self, direction: Direction) -> u64 {
         match &self.state {
-            State::Talking(talk) if self.reversed => talk.parser.passes_over(direction.opposite()),
-            State::Talking(talk) => talk.parser.passes_over(direction),
-            State::Detecting(_) | State::Deaf => 0,
+            State::Parsing(parsing) if self.reversed => parsing.parser.skippable_bytes(direction.opposite()),
+            State::Parsing(parsing) => parsing.parser.skippable_bytes(direction),
+            State::Detecting(_) | State::Stopped => 0,
         }
     }
 
-    /// Whether everything on the connection is compressed, not only bodies.
+    /// Whether the entire connection is compressed, not just bodies.
     pub(crate) fn is_compressed(&self) -> bool {
-        matches!(&self.state, State::Talking(talk) if talk.parser.is_compressed())
+        matches!(&self.state, State::Parsing(parsing) if parsing.parser.is_compressed())
     }
 
-    /// Whether a request is incomplete or waits for its response.
+    /// Whether a request is incomplete or awaiting its response.
     pub(crate) fn is_open(&self) -> bool {
-        matches!(&self.state, State::Talking(talk) if talk.pending.is_open() || talk.parser.is_amid_request())
+        matches!(&self.state, State::Parsing(parsing)
+            if parsing.pending.is_open() || parsing.parser.is_mid_request())
     }
 
     /// Returns the losses since the last call.
-    pub fn take_losses(&mut self) -> Losses {
-        if let State::Talking(talk) = &mut self.state {
-            talk.count(&mut self.losses);
+    pub fn take_losses(&mut self) -> ParseLosses {
+        if let State::Parsing(parsing) = &mut self.state {
+            parsing.count(&mut self.losses);
         }
         std::mem::take(&mut self.losses)
     }
 
-    /// The same for a connection whose protocol was not recognised before, if `looks` says so. Then only
-    /// certain evidence counts.
-    pub(crate) fn anew(looks: Looks, transport: Transport, server_port: u16, config: &Arc<Config>) -> Self {
+    /// Like `new`, but if `retry` shows that detection has failed before on this connection, only strong
+    /// evidence counts.
+    pub(crate) fn with_retry(
+        retry: DetectionRetry,
+        transport: Transport,
+        server_port: u16,
+        config: &Arc<Config>,
+    ) -> Self {
         let mut conversation = Self::new(transport, server_port, config);
-        if looks.is_again() {
-            conversation.state = State::Detecting(Box::new(Detector::again()));
+        if retry.is_retry() {
+            conversation.state = State::Detecting(Box::new(Detector::for_retry()));
         }
         conversation
     }
 
-    /// Reads new payload and appends the sessions that it completes.
-    pub fn segment(&mut self, segment: &Segment<'_>, out: &mut Vec<SessionBox>) {
+    /// Parses new payload and appends the request records that it completes.
+    pub fn segment(&mut self, segment: &Segment<'_>, out: &mut Vec<BoxedRequestRecord>) {
         self.isolate(|this| this.read(segment, out));
     }
 
     /// Runs parsing code. If it panics, the rest of this connection is ignored and others are not affected.
     fn isolate(&mut self, parse: impl FnOnce(&mut Self)) {
         if catch_panic(|| parse(self)).is_none() {
-            self.state = State::Deaf;
+            self.state = State::Stopped;
         }
     }
 
-    fn read(&mut self, segment: &Segment<'_>, out: &mut Vec<SessionBox>) {
+    fn read(&mut self, segment: &Segment<'_>, out: &mut Vec<BoxedRequestRecord>) {
         // Not a recursion: a payload may consist of thousands of headers, and a stack overflow is fatal.
         let mut segment = *segment;
         while let (State::Detecting(_), header @ 1..) = (&self.state, proxy_header(segment.payload)) {
             let rest = u64::from(segment.payload_length).saturating_sub(header as u64);
-            let Some(rest) = last_of(&segment, rest) else { return };
+            let Some(rest) = segment_tail(&segment, rest) else { return };
             segment = rest;
         }
         let segment = &segment;
         match &mut self.state {
-            State::Deaf => {}
-            State::Talking(_) => self.talk(segment, out),
+            State::Stopped => {}
+            State::Parsing(_) => self.parsing(segment, out),
             State::Detecting(detector) => match detector.segment(self.transport, self.server_port, segment) {
-                Found::Nothing => {}
-                Found::GaveUp => {
-                    self.losses.unrecognised = u32::from(!detector.is_again());
-                    // Later datagrams may belong to a known protocol, so some are still checked.
+                DetectionResult::Nothing => {}
+                DetectionResult::GaveUp => {
+                    self.losses.unrecognized = u32::from(!detector.is_retry());
+                    // Later datagrams may belong to a known protocol, so keep checking some.
                     if self.transport != Transport::Udp {
-                        self.state = State::Deaf;
+                        self.state = State::Stopped;
                     }
                 }
-                Found::Protocol { protocol, from_client } => self.start(protocol, from_client, segment, out),
+                DetectionResult::Protocol { protocol, from_client } => {
+                    self.start(protocol, from_client, segment, out)
+                }
             },
         }
     }
 
-    /// Takes header fields of an HTTP/2 stream as the program's own library reports them.
-    pub(crate) fn told(
+    /// Accepts an HTTP/2 stream's header fields as reported by the program's own library.
+    pub(crate) fn on_reported_headers(
         &mut self,
         direction: Direction,
         stream: u32,
         fields: &[HeaderField<'_>],
-        is_to_come: bool,
+        bytes_pending: bool,
     ) {
         let direction = if self.reversed { direction.opposite() } else { direction };
         self.isolate(|this| {
-            if let State::Talking(talk) = &mut this.state {
-                talk.parser.told(direction, stream, fields, is_to_come);
+            if let State::Parsing(parsing) = &mut this.state {
+                parsing.parser.on_reported_headers(direction, stream, fields, bytes_pending);
             }
         });
     }
 
-    /// Appends requests that have waited too long for their response (`now_us` is microseconds since 1970).
-    pub fn expire(&mut self, now_us: u64, out: &mut Vec<SessionBox>) {
+    /// Appends the requests that have timed out. `now_us` is Unix time in microseconds.
+    pub fn expire(&mut self, now_us: u64, out: &mut Vec<BoxedRequestRecord>) {
         self.isolate(|this| {
-            if let State::Talking(talk) = &mut this.state {
-                talk.pending.expire(now_us, out);
+            if let State::Parsing(parsing) = &mut this.state {
+                parsing.pending.expire(now_us, out);
             }
         });
     }
 
-    /// After each full minute, appends copies of the requests that were waiting for their response.
-    pub(crate) fn tell_pending(&mut self, now_us: u64, out: &mut Vec<SessionBox>) {
+    /// After each full minute, appends copies of the requests that are still pending.
+    pub(crate) fn report_pending(&mut self, now_us: u64, out: &mut Vec<BoxedRequestRecord>) {
         self.isolate(|this| {
-            if let State::Talking(talk) = &mut this.state {
-                talk.pending.tell_pending(now_us, out);
+            if let State::Parsing(parsing) = &mut this.state {
+                parsing.pending.report_pending(now_us, out);
             }
         });
     }
 
-    /// Responses may have been lost: nobody knows any more whether open requests have one.
-    pub(crate) fn doubt(&mut self) {
-        if let State::Talking(talk) = &mut self.state {
-            talk.pending.doubt();
+    /// Records that responses may have been lost, so it is unknown whether pending requests got one.
+    pub(crate) fn mark_uncertain(&mut self) {
+        if let State::Parsing(parsing) = &mut self.state {
+            parsing.pending.mark_uncertain();
         }
     }
 
-    /// Packets were not captured for a while: appends the open requests, and continues with the next one.
-    pub(crate) fn begin_anew(&mut self, out: &mut Vec<SessionBox>) {
+    /// Resumes after a capture gap: appends the pending requests and continues with the next one.
+    pub(crate) fn resume_after_gap(&mut self, out: &mut Vec<BoxedRequestRecord>) {
         self.isolate(|this| {
             let ctx =
                 Context { config: &this.config, transport: this.transport, server_port: this.server_port };
-            if let State::Talking(talk) = &mut this.state
+            if let State::Parsing(parsing) = &mut this.state
                 && let Some(protocol) = PROTOCOLS.iter().find(|protocol| protocol.number == this.protocol)
             {
-                talk.parser.finish(&ctx, &mut talk.messages);
-                talk.pair(&this.config, out);
-                talk.pending.flush(out);
-                if !talk.parser.begin_anew() {
-                    talk.parser = (protocol.parser)(&ctx);
+                parsing.parser.finish(&ctx, &mut parsing.messages);
+                parsing.pair(&this.config, out);
+                parsing.pending.flush(out);
+                if !parsing.parser.resume_after_gap() {
+                    parsing.parser = (protocol.parser)(&ctx);
                 }
             }
         });
     }
 
-    /// Appends the requests without a response, because one side has closed the connection and nothing more
-    /// came.
-    pub(crate) fn hang_up(&mut self, ending: Ending, out: &mut Vec<SessionBox>) {
-        let ending = ending.turned(self.reversed);
+    /// Appends the requests without a response after one side has closed the connection and it has gone idle.
+    pub(crate) fn hang_up(&mut self, ending: ConnectionClose, out: &mut Vec<BoxedRequestRecord>) {
+        let ending = ending.swapped_if(self.reversed);
         self.isolate(|this| {
-            if let State::Talking(talk) = &mut this.state {
-                talk.note_broken_responses(Some(ending));
-                talk.pending.end(Some(ending), out);
+            if let State::Parsing(parsing) = &mut this.state {
+                parsing.mark_truncated_responses(Some(ending));
+                parsing.pending.end(Some(ending), out);
             }
         });
     }
 
-    /// Appends everything that is still open, because the flow is over. `ending`: who ended it, if that is
+    /// Appends everything still pending when the flow closes. `ending` identifies the side that closed it, if
     /// known.
-    pub fn finish(&mut self, ending: Option<Ending>, out: &mut Vec<SessionBox>) {
-        let ending = ending.map(|ending| ending.turned(self.reversed));
+    pub fn finish(&mut self, ending: Option<ConnectionClose>, out: &mut Vec<BoxedRequestRecord>) {
+        let ending = ending.map(|ending| ending.swapped_if(self.reversed));
         self.isolate(|this| {
             let ctx =
                 Context { config: &this.config, transport: this.transport, server_port: this.server_port };
-            if let State::Talking(talk) = &mut this.state {
-                talk.note_broken_responses(ending);
-                talk.parser.finish(&ctx, &mut talk.messages);
-                talk.pair(&this.config, out);
-                talk.pending.end(ending, out);
-                talk.count(&mut this.losses);
+            if let State::Parsing(parsing) = &mut this.state {
+                parsing.mark_truncated_responses(ending);
+                parsing.parser.finish(&ctx, &mut parsing.messages);
+                parsing.pair(&this.config, out);
+                parsing.pending.end(ending, out);
+                parsing.count(&mut this.losses);
             }
         });
-        self.state = State::Deaf;
+        self.state = State::Stopped;
     }
 
     fn start(
@@ -291,38 +295,38 @@ impl Conversation {
         protocol: &'static Protocol,
         from_client: bool,
         segment: &Segment<'_>,
-        out: &mut Vec<SessionBox>,
+        out: &mut Vec<BoxedRequestRecord>,
     ) {
         let ctx = Context { config: &self.config, transport: self.transport, server_port: self.server_port };
-        let talk = Talk {
+        let parsing = ActiveParser {
             parser: (protocol.parser)(&ctx),
-            pending: Pending::new(protocol.number, protocol.pairing, protocol.timeout_us),
+            pending: PendingRequests::new(protocol.number, protocol.pairing, protocol.timeout_us),
             messages: Vec::new(),
-            is_proven: false,
-            doubts: 0,
+            is_confirmed: false,
+            suspect_segments: 0,
         };
         self.protocol = protocol.number;
-        self.losses.unrecognised = 0;
+        self.losses.unrecognized = 0;
         self.reversed = from_client != (segment.direction == Direction::ToServer);
-        let before = std::mem::replace(&mut self.state, State::Talking(Box::new(talk)));
+        let before = std::mem::replace(&mut self.state, State::Parsing(Box::new(parsing)));
         if let State::Detecting(detector) = before {
-            let [to_server, to_client] = detector.into_kept();
+            let [to_server, to_client] = detector.into_buffered();
             let kept = [to_server.segment(Direction::ToServer), to_client.segment(Direction::ToClient)];
-            // The start of the recognised message may be in the previous segment of the other direction.
+            // The start of the detected message may be in the other direction's previous segment.
             for segment in kept.iter().flatten().filter(|kept| kept.direction != segment.direction) {
-                self.talk(segment, out);
+                self.parsing(segment, out);
             }
             for segment in kept.iter().flatten().filter(|kept| kept.direction == segment.direction) {
-                self.talk(segment, out);
+                self.parsing(segment, out);
             }
         }
-        self.talk(segment, out);
+        self.parsing(segment, out);
     }
 
-    fn talk(&mut self, segment: &Segment<'_>, out: &mut Vec<SessionBox>) {
-        let State::Talking(talk) = &mut self.state else { return };
+    fn parsing(&mut self, segment: &Segment<'_>, out: &mut Vec<BoxedRequestRecord>) {
+        let State::Parsing(talk) = &mut self.state else { return };
         let direction = if self.reversed { segment.direction.opposite() } else { segment.direction };
-        let before = self.spoke.replace(direction);
+        let before = self.last_direction.replace(direction);
         self.is_two_way |= before.is_some_and(|before| before != direction);
         let is_turn = before != Some(direction) || !self.is_two_way;
         let ctx = Context { config: &self.config, transport: self.transport, server_port: self.server_port };
@@ -330,32 +334,32 @@ impl Conversation {
         let progress = talk.parser.parse(&ctx, &segment_of_parser, &mut talk.messages);
         talk.pair(&self.config, out);
         match progress {
-            Progress::Going if talk.doubts >= DOUBTS_MAX => {
+            Progress::Continue if talk.suspect_segments >= SUSPECT_SEGMENTS_MAX => {
                 talk.pending.flush(out);
                 talk.count(&mut self.losses);
                 (self.protocol, self.reversed) = (L7Protocol::Unknown, false);
-                self.state = State::Detecting(Box::new(Detector::again()));
+                self.state = State::Detecting(Box::new(Detector::for_retry()));
             }
-            Progress::Going => {}
+            Progress::Continue => {}
             Progress::Done => {
                 talk.pending.flush(out);
                 talk.count(&mut self.losses);
-                self.state = State::Deaf;
+                self.state = State::Stopped;
             }
-            Progress::Becomes { protocol, rest } => {
-                talk.pending.becomes(protocol);
+            Progress::SwitchProtocol { protocol, rest } => {
+                talk.pending.switch_protocol(protocol);
                 talk.parser = (protocol.parser)(&ctx);
                 self.protocol = protocol.number;
-                if let Some(segment) = last_of(segment, rest) {
-                    self.talk(&segment, out);
+                if let Some(segment) = segment_tail(segment, rest) {
+                    self.parsing(&segment, out);
                 }
             }
         }
     }
 }
 
-/// The last `rest` bytes of a segment, counted on the wire.
-fn last_of<'a>(segment: &Segment<'a>, rest: u64) -> Option<Segment<'a>> {
+/// Returns the last `rest` bytes of a segment, measured on the wire.
+fn segment_tail<'a>(segment: &Segment<'a>, rest: u64) -> Option<Segment<'a>> {
     let rest = u32::try_from(rest).ok().filter(|rest| (1..=segment.payload_length).contains(rest))?;
     let skipped = segment.payload_length - rest;
     let payload = segment.payload.get(skipped as usize..)?;
@@ -363,36 +367,37 @@ fn last_of<'a>(segment: &Segment<'a>, rest: u64) -> Option<Segment<'a>> {
     Some(Segment { payload, payload_length: rest, tcp_seq, gap: false, ..*segment })
 }
 
-impl Talk {
-    fn note_broken_responses(&mut self, ending: Option<Ending>) {
-        let is_by_server = matches!(ending, Some(Ending { by: Direction::ToClient, is_all_seen: true, .. }));
+impl ActiveParser {
+    fn mark_truncated_responses(&mut self, ending: Option<ConnectionClose>) {
+        let is_by_server =
+            matches!(ending, Some(ConnectionClose { by: Direction::ToClient, is_all_seen: true, .. }));
         if is_by_server && self.parser.sees_end_of_response() {
-            self.pending.break_off();
+            self.pending.mark_truncated();
         }
     }
 
-    fn count(&mut self, losses: &mut Losses) {
+    fn count(&mut self, losses: &mut ParseLosses) {
         losses.excess_requests += std::mem::take(&mut self.pending.excess);
-        losses.resynchronisations += std::mem::take(&mut self.pending.losses);
+        losses.resyncs += std::mem::take(&mut self.pending.losses);
         for (sum, count) in losses.unpaired.iter_mut().zip(std::mem::take(&mut self.pending.unpaired)) {
             *sum += count;
         }
     }
 
-    fn pair(&mut self, config: &Config, out: &mut Vec<SessionBox>) {
+    fn pair(&mut self, config: &Config, out: &mut Vec<BoxedRequestRecord>) {
         let before = out.len();
-        self.doubts = self.doubts.saturating_add(u8::from(self.doubts > 0));
+        self.suspect_segments = self.suspect_segments.saturating_add(u8::from(self.suspect_segments > 0));
         for message in &mut self.messages {
-            if matches!(message, Message::Lost) && !self.is_proven {
-                self.doubts = self.doubts.max(1);
+            if matches!(message, Message::Lost) && !self.is_confirmed {
+                self.suspect_segments = self.suspect_segments.max(1);
             }
             redact::message(config, message);
             self.pending.message(message, out);
         }
-        if !self.is_proven && out[before..].iter().any(|session| session.l7_type == L7Type::Session) {
-            (self.is_proven, self.doubts) = (true, 0);
+        if !self.is_confirmed && out[before..].iter().any(|session| session.l7_type == L7Type::Session) {
+            (self.is_confirmed, self.suspect_segments) = (true, 0);
         }
-        if self.messages.capacity() > MESSAGES_KEPT {
+        if self.messages.capacity() > MESSAGES_RETAINED_CAPACITY {
             self.messages = Vec::new();
         } else {
             self.messages.clear();

@@ -1,59 +1,59 @@
-//! Keeps open requests until their responses come, and makes sessions of them.
+//! Holds pending requests until their responses arrive, then builds request records.
 
 use std::collections::VecDeque;
 use std::mem::{replace, take};
 
 use metaflow_schema::enums::{L7Protocol, L7Type, ResponseStatus};
 
-use super::open_request::{Answer, Ending, Kept, Kinds, Open};
-use super::{Session, SessionBox, Text, Texts};
+use super::open_request::{ConnectionClose, OpenRequest, RequestTemplates, ResponseProgress, StoredRequest};
+use super::{BoxedRequestRecord, RequestRecord, Text, Texts};
 use crate::protocol::{
-    Envelope, Message, Outcome, PIPELINE_KEPT, PIPELINE_MAX, Pairing, Protocol, Request, Response,
-    ResponseMore,
+    Envelope, Message, Outcome, PIPELINE_MAX, PIPELINE_RETAINED_CAPACITY, Pairing, Protocol, Request,
+    Response, ResponseMore,
 };
 
-/// Most open requests of one flow of which everything is kept. Where ids pair responses with requests, there
-/// are no more; where responses come in order, up to [`PIPELINE_MAX`].
-const WHOLE_MAX: usize = 4_096;
+/// Maximum number of pending requests per flow that are stored in full. This is the overall limit for
+/// protocols that match by ID; in-order protocols allow up to [`PIPELINE_MAX`].
+const FULL_REQUESTS_MAX: usize = 4_096;
 const MINUTE_US: u64 = 60_000_000;
-/// Responses that take longer (downloads, event streams) are reported as far as they were seen.
+/// Responses that take longer (downloads, event streams) are reported with what has been seen so far.
 const RESPONSE_AGE_MAX_US: u64 = 10_000_000;
 
 #[derive(Debug)]
-pub(super) struct Pending {
+pub(super) struct PendingRequests {
     protocol: L7Protocol,
     pairing: Pairing,
     timeout_us: u64,
     entries: VecDeque<Entry>,
-    kinds: Kinds,
+    templates: RequestTemplates,
     /// The earliest time at which an entry can time out.
     due: u64,
-    /// The minute for which pending requests were told last, microseconds since 1970.
+    /// The last minute for which pending requests were reported (Unix time in microseconds).
     minute: u64,
-    /// Requests that were reported early because too many were open.
+    /// Requests reported early because too many were pending.
     pub(super) excess: u32,
-    /// How often a parser lost its place in the stream.
+    /// Number of times the parser lost sync.
     pub(super) losses: u32,
-    /// Requests whose response was not seen, and responses whose request was not.
+    /// Requests without a captured response, and responses without a captured request.
     pub(super) unpaired: [u32; 2],
 }
 
 #[derive(Debug)]
 enum Entry {
-    Open(Open),
-    /// A number of requests that were already reported without a response. Where responses come in order,
-    /// each of these still uses up one response.
-    Ghosts(u32),
+    Open(OpenRequest),
+    /// Placeholder for this many requests already reported without a response. In in-order protocols, each
+    /// still consumes one response.
+    Tombstones(u32),
 }
 
-impl Pending {
+impl PendingRequests {
     pub(super) fn new(protocol: L7Protocol, pairing: Pairing, timeout_us: u64) -> Self {
-        Pending {
+        PendingRequests {
             protocol,
             pairing,
             timeout_us,
             entries: VecDeque::new(),
-            kinds: Kinds::default(),
+            templates: RequestTemplates::default(),
             due: u64::MAX,
             minute: 0,
             excess: 0,
@@ -62,13 +62,13 @@ impl Pending {
         }
     }
 
-    /// Takes in a message and hands out the sessions that it completes. The texts are moved out of the
-    /// message, because moving the whole message of a few hundred bytes would cost more.
-    pub(super) fn message(&mut self, message: &mut Message, out: &mut Vec<SessionBox>) {
+    /// Processes a message and appends the request records that it completes. Only the strings are moved out,
+    /// because moving the whole message of a few hundred bytes would cost more.
+    pub(super) fn message(&mut self, message: &mut Message, out: &mut Vec<BoxedRequestRecord>) {
         match message {
             Message::Request(request) => self.request(request, out),
             Message::Response(response) => self.response(response, out),
-            Message::RequestMore { envelope, goes_on } => self.request_more(envelope, *goes_on),
+            Message::RequestMore { envelope, has_more } => self.request_more(envelope, *has_more),
             Message::ResponseMore(more) => self.response_more(more, out),
             Message::Failed { envelope, outcome } => self.failed(envelope, outcome, out),
             Message::Withdrawn => {
@@ -82,8 +82,8 @@ impl Pending {
         self.entries.iter().any(|entry| matches!(entry, Entry::Open(_)))
     }
 
-    /// Reports requests that have waited too long, and responses that do not end.
-    pub(super) fn expire(&mut self, now_us: u64, out: &mut Vec<SessionBox>) {
+    /// Reports timed-out requests and responses that do not end.
+    pub(super) fn expire(&mut self, now_us: u64, out: &mut Vec<BoxedRequestRecord>) {
         if now_us < self.due {
             return;
         }
@@ -92,123 +92,132 @@ impl Pending {
         for entry in take(&mut self.entries) {
             match entry {
                 Entry::Open(open) if open.due <= now_us => {
-                    let is_answered = open.answer != Answer::Nothing;
-                    let status = match open.is_doubted {
+                    let is_answered = open.progress != ResponseProgress::Nothing;
+                    let status = match open.is_uncertain {
                         true => ResponseStatus::Unknown,
                         false => ResponseStatus::Timeout,
                     };
                     out.push(open.close(status));
                     if by_order && !is_answered {
-                        self.push_ghosts(1);
+                        self.push_tombstones(1);
                     }
                 }
                 Entry::Open(open) => {
                     self.due = self.due.min(open.due);
                     self.entries.push_back(Entry::Open(open));
                 }
-                Entry::Ghosts(count) => self.push_ghosts(count),
+                Entry::Tombstones(count) => self.push_tombstones(count),
             }
         }
     }
 
-    /// After each full minute, appends copies of the requests that were waiting for their response at that
-    /// moment. Otherwise nothing would be seen of a server that hangs until its clients give up. Of a longer
-    /// batch only the first ones are told, since each takes memory.
-    pub(super) fn tell_pending(&mut self, now_us: u64, out: &mut Vec<SessionBox>) {
+    /// After each full minute, appends copies of the requests that were pending at that moment. Otherwise a
+    /// hung server would be invisible until its clients gave up. Only the first requests of a long batch are
+    /// reported, because each takes memory.
+    pub(super) fn report_pending(&mut self, now_us: u64, out: &mut Vec<BoxedRequestRecord>) {
         let minute = now_us - now_us % MINUTE_US;
         if replace(&mut self.minute, minute) == minute {
             return;
         }
-        for entry in self.entries.iter().take(WHOLE_MAX) {
+        for entry in self.entries.iter().take(FULL_REQUESTS_MAX) {
             if let Entry::Open(open) = entry {
                 out.extend(open.pending(minute));
             }
         }
     }
 
-    /// Reports everything that is open, because nothing more will be known about it.
-    pub(super) fn flush(&mut self, out: &mut Vec<SessionBox>) {
+    /// Reports all pending requests, because no more information about them will arrive.
+    pub(super) fn flush(&mut self, out: &mut Vec<BoxedRequestRecord>) {
         self.end(None, out);
     }
 
-    /// The same when the connection has ended, if that is known.
-    pub(super) fn end(&mut self, ending: Option<Ending>, out: &mut Vec<SessionBox>) {
+    /// Reports all pending requests, taking into account how the connection closed, if known.
+    pub(super) fn end(&mut self, ending: Option<ConnectionClose>, out: &mut Vec<BoxedRequestRecord>) {
         for entry in self.entries.drain(..) {
             let Entry::Open(open) = entry else { continue };
-            self.unpaired[0] += u32::from(open.answer == Answer::Nothing);
+            self.unpaired[0] += u32::from(open.progress == ResponseProgress::Nothing);
             out.push(match ending {
-                Some(ending) => open.cut_off(ending),
+                Some(ending) => open.on_connection_close(ending),
                 None => open.close(ResponseStatus::Unknown),
             });
         }
         self.due = u64::MAX;
     }
 
-    /// Responses that have begun will never be completed.
-    pub(super) fn break_off(&mut self) {
+    /// Marks the responses in progress as truncated.
+    pub(super) fn mark_truncated(&mut self) {
         for entry in &mut self.entries {
             if let Entry::Open(open) = entry {
-                open.break_off();
+                open.mark_truncated();
             }
         }
     }
 
-    /// Responses of the open requests may have been lost.
-    pub(super) fn doubt(&mut self) {
+    /// Records that the pending requests' responses may have been lost.
+    pub(super) fn mark_uncertain(&mut self) {
         for entry in &mut self.entries {
             if let Entry::Open(open) = entry {
-                open.is_doubted = true;
+                open.is_uncertain = true;
             }
         }
     }
 
-    /// Bytes were lost: reports the requests that can no longer be paired reliably. Protocols with ids are
-    /// not affected.
-    fn lost(&mut self, out: &mut Vec<SessionBox>) {
+    /// Handles lost bytes by reporting the requests that can no longer be matched reliably. Protocols with
+    /// IDs are unaffected.
+    fn lost(&mut self, out: &mut Vec<BoxedRequestRecord>) {
         self.losses = self.losses.saturating_add(1);
         if self.pairing == Pairing::Order {
             self.flush(out);
         }
-        self.doubt();
+        self.mark_uncertain();
     }
 
-    fn request(&mut self, request: &mut Request, out: &mut Vec<SessionBox>) {
-        let Request { one_way, waits, goes_on, may_take_s, .. } = *request;
+    fn request(&mut self, request: &mut Request, out: &mut Vec<BoxedRequestRecord>) {
+        let Request { one_way, long_poll, has_more, time_limit_s, .. } = *request;
         let id = request.envelope.id;
-        let limit = if waits { u64::MAX } else { self.timeout_us };
+        let limit = if long_poll { u64::MAX } else { self.timeout_us };
         let due = request.envelope.start_time.saturating_add(limit);
-        let mut session = of_request(self.protocol, request);
+        let mut session = record_from_request(self.protocol, request);
         if one_way {
             session.status = ResponseStatus::Normal;
             out.push(session);
             return;
         }
-        // If the client continues after a response failed to come, it no longer waits for that response.
-        if self.entries.iter().all(|entry| matches!(entry, Entry::Ghosts(_))) {
+        // A client that sends a new request after a timeout is no longer waiting for the missing response.
+        if self.entries.iter().all(|entry| matches!(entry, Entry::Tombstones(_))) {
             self.entries.clear();
         }
         let by_order = self.pairing == Pairing::Order;
-        if self.entries.len() >= if by_order { PIPELINE_MAX } else { WHOLE_MAX } {
+        if self.entries.len() >= if by_order { PIPELINE_MAX } else { FULL_REQUESTS_MAX } {
             self.excess = self.excess.saturating_add(1);
             out.push(session);
             if by_order {
-                self.push_ghosts(1);
+                self.push_tombstones(1);
             }
             return;
         }
         self.due = self.due.min(due);
-        let request = if self.entries.len() < WHOLE_MAX {
-            Kept::Whole(session)
+        let request = if self.entries.len() < FULL_REQUESTS_MAX {
+            StoredRequest::Full(session)
         } else {
-            Kept::Note(self.kinds.note(&session))
+            StoredRequest::CompactRequest(self.templates.compact(&session))
         };
-        let answer = Answer::Nothing;
-        let open = Open { id, due, answer, goes_on, waits, may_take_s, is_doubted: false, request };
+        let progress = ResponseProgress::Nothing;
+        let open = OpenRequest {
+            id,
+            due,
+            progress,
+            has_more,
+            long_poll,
+            time_limit_s,
+            is_uncertain: false,
+            request,
+        };
         self.entries.push_back(Entry::Open(open));
     }
 
-    /// The connection switches to another protocol, whose first stream is the open request.
-    pub(super) fn becomes(&mut self, protocol: &Protocol) {
+    /// Switches to another protocol, whose first stream is the pending request.
+    pub(super) fn switch_protocol(&mut self, protocol: &Protocol) {
         (self.protocol, self.pairing, self.timeout_us) =
             (protocol.number, protocol.pairing, protocol.timeout_us);
         self.entries.retain(|entry| matches!(entry, Entry::Open(_)));
@@ -221,20 +230,20 @@ impl Pending {
         }
     }
 
-    fn failed(&mut self, envelope: &Envelope, outcome: &Outcome, out: &mut Vec<SessionBox>) {
+    fn failed(&mut self, envelope: &Envelope, outcome: &Outcome, out: &mut Vec<BoxedRequestRecord>) {
         let is_answered = self.find(envelope.id, false).is_none();
         let Some((at, open)) = self.find(envelope.id, is_answered) else { return };
         open.fail(envelope.end_time, outcome);
         self.take(at, out);
     }
 
-    fn response(&mut self, response: &mut Response, out: &mut Vec<SessionBox>) {
+    fn response(&mut self, response: &mut Response, out: &mut Vec<BoxedRequestRecord>) {
         if response.one_way {
-            out.push(of_response(self.protocol, response));
+            out.push(record_from_response(self.protocol, response));
             return;
         }
         if self.pairing == Pairing::Order
-            && matches!(self.front(), Some(open) if open.answer != Answer::Nothing)
+            && matches!(self.front(), Some(open) if open.progress != ResponseProgress::Nothing)
         {
             self.take(0, out);
         }
@@ -242,8 +251,9 @@ impl Pending {
             Some((at, open)) => {
                 let complete = response.complete;
                 let arrived = response.envelope.start_time;
-                open.answer = if response.is_head { Answer::Head } else { Answer::Begun };
-                // A server that hangs after the head is to be seen, unless it may wait.
+                open.progress =
+                    if response.is_headers_only { ResponseProgress::Head } else { ResponseProgress::Begun };
+                // A server that hangs after the headers should be reported, unless it is allowed to wait.
                 if !open.is_owed() {
                     open.due = arrived.saturating_add(RESPONSE_AGE_MAX_US);
                 }
@@ -256,14 +266,14 @@ impl Pending {
                 }
             }
             None => {
-                self.use_up_ghost();
+                self.consume_tombstone();
                 self.unpaired[1] += 1;
-                out.push(of_response(self.protocol, response));
+                out.push(record_from_response(self.protocol, response));
             }
         }
     }
 
-    fn request_more(&mut self, more: &Envelope, goes_on: bool) {
+    fn request_more(&mut self, more: &Envelope, has_more: bool) {
         let open = match self.pairing {
             Pairing::Order => match self.entries.back_mut() {
                 Some(Entry::Open(open)) => Some(open),
@@ -275,7 +285,7 @@ impl Pending {
             }
         };
         if let Some(open) = open {
-            open.goes_on = goes_on;
+            open.has_more = has_more;
             let session = open.session();
             session.request_length = session.request_length.saturating_add(more.length);
             session.captured_request_byte = add(session.captured_request_byte, more.captured);
@@ -283,14 +293,14 @@ impl Pending {
         }
     }
 
-    fn response_more(&mut self, more: &mut ResponseMore, out: &mut Vec<SessionBox>) {
+    fn response_more(&mut self, more: &mut ResponseMore, out: &mut Vec<BoxedRequestRecord>) {
         let ResponseMore { envelope, complete, failure, result, attributes, arrived } = more;
         let Some((at, open)) = self.find(envelope.id, true) else { return };
         let mut due = u64::MAX;
         if let Some(arrived) = arrived {
             open.arrived(*arrived);
-            if open.answer == Answer::Head {
-                open.answer = Answer::Begun;
+            if open.progress == ResponseProgress::Head {
+                open.progress = ResponseProgress::Begun;
                 due = arrived.saturating_add(RESPONSE_AGE_MAX_US);
                 open.due = due;
             }
@@ -314,45 +324,47 @@ impl Pending {
         }
     }
 
-    /// The request that a response belongs to; with `answered`, the one whose response continues.
-    fn find(&mut self, id: u64, answered: bool) -> Option<(usize, &mut Open)> {
+    /// Finds the request that a response belongs to or, with `answered`, the one whose response is in
+    /// progress.
+    fn find(&mut self, id: u64, answered: bool) -> Option<(usize, &mut OpenRequest)> {
         let by_order = self.pairing == Pairing::Order;
         let candidates = if by_order { 1 } else { self.entries.len() };
         (self.entries.iter_mut().enumerate().take(candidates)).find_map(|(at, entry)| match entry {
             Entry::Open(open) => {
-                let is_it = (open.answer != Answer::Nothing) == answered && (by_order || open.id == id);
+                let is_it =
+                    (open.progress != ResponseProgress::Nothing) == answered && (by_order || open.id == id);
                 is_it.then_some((at, open))
             }
-            Entry::Ghosts(_) => None,
+            Entry::Tombstones(_) => None,
         })
     }
 
-    fn front(&self) -> Option<&Open> {
+    fn front(&self) -> Option<&OpenRequest> {
         match self.entries.front() {
             Some(Entry::Open(open)) => Some(open),
             _ => None,
         }
     }
 
-    fn take(&mut self, at: usize, out: &mut Vec<SessionBox>) {
+    fn take(&mut self, at: usize, out: &mut Vec<BoxedRequestRecord>) {
         if let Some(Entry::Open(open)) = self.entries.remove(at) {
             out.push(open.into_session());
         }
         if self.entries.is_empty() {
-            self.entries.shrink_to(PIPELINE_KEPT);
+            self.entries.shrink_to(PIPELINE_RETAINED_CAPACITY);
             self.due = u64::MAX;
         }
     }
 
-    fn push_ghosts(&mut self, count: u32) {
+    fn push_tombstones(&mut self, count: u32) {
         match self.entries.back_mut() {
-            Some(Entry::Ghosts(before)) => *before = before.saturating_add(count),
-            _ => self.entries.push_back(Entry::Ghosts(count)),
+            Some(Entry::Tombstones(before)) => *before = before.saturating_add(count),
+            _ => self.entries.push_back(Entry::Tombstones(count)),
         }
     }
 
-    fn use_up_ghost(&mut self) {
-        if let Some(Entry::Ghosts(count)) = self.entries.front_mut() {
+    fn consume_tombstone(&mut self) {
+        if let Some(Entry::Tombstones(count)) = self.entries.front_mut() {
             *count -= 1;
             if *count == 0 {
                 self.entries.pop_front();
@@ -361,10 +373,10 @@ impl Pending {
     }
 }
 
-impl Session {
-    /// A session of which nothing is known yet.
-    pub(crate) fn unseen(protocol: L7Protocol) -> SessionBox {
-        of_request(protocol, &mut Request::default())
+impl RequestRecord {
+    /// Creates an empty request record.
+    pub(crate) fn empty(protocol: L7Protocol) -> BoxedRequestRecord {
+        record_from_request(protocol, &mut Request::default())
     }
 
     pub(super) fn set_outcome(&mut self, outcome: &Outcome) {
@@ -374,7 +386,7 @@ impl Session {
     }
 }
 
-fn of_request(protocol: L7Protocol, request: &mut Request) -> SessionBox {
+fn record_from_request(protocol: L7Protocol, request: &mut Request) -> BoxedRequestRecord {
     let Request {
         envelope,
         protocol: own,
@@ -382,11 +394,11 @@ fn of_request(protocol: L7Protocol, request: &mut Request) -> SessionBox {
         texts,
         number,
         one_way: _,
-        waits: _,
-        goes_on: _,
-        may_take_s: _,
+        long_poll: _,
+        has_more: _,
+        time_limit_s: _,
     } = request;
-    Box::new(Session {
+    Box::new(RequestRecord {
         protocol: own.unwrap_or(protocol),
         l7_type: L7Type::Request,
         start_time: envelope.start_time,
@@ -408,18 +420,18 @@ fn of_request(protocol: L7Protocol, request: &mut Request) -> SessionBox {
     })
 }
 
-/// A response whose request was not seen.
-fn of_response(protocol: L7Protocol, response: &mut Response) -> SessionBox {
-    let mut session = of_request(protocol, &mut Request::default());
+/// Builds the record of a response whose request was not captured.
+fn record_from_response(protocol: L7Protocol, response: &mut Response) -> BoxedRequestRecord {
+    let mut session = record_from_request(protocol, &mut Request::default());
     session.start_time = response.envelope.start_time;
     answer(&mut session, response);
-    if !response.stands_for_request {
+    if !response.implies_request {
         session.l7_type = L7Type::Response;
     }
     session
 }
 
-fn answer(session: &mut Session, response: &mut Response) {
+fn answer(session: &mut RequestRecord, response: &mut Response) {
     let Response {
         envelope,
         protocol,
@@ -429,9 +441,9 @@ fn answer(session: &mut Session, response: &mut Response) {
         texts,
         number,
         complete: _,
-        is_head: _,
+        is_headers_only: _,
         one_way: _,
-        stands_for_request: _,
+        implies_request: _,
     } = response;
     session.protocol = protocol.unwrap_or(session.protocol);
     session.l7_type = L7Type::Session;
@@ -444,7 +456,7 @@ fn answer(session: &mut Session, response: &mut Response) {
         session.texts.set(Text::Result, result);
     }
     if !texts.is_empty() {
-        tell(&mut session.texts, texts);
+        merge_response_strings(&mut session.texts, texts);
     }
     if *number != 0 {
         session.request_id = *number;
@@ -454,8 +466,8 @@ fn answer(session: &mut Session, response: &mut Response) {
     session.resp_tcp_seq = envelope.tcp_seq;
 }
 
-/// Copies what a response says about its request, where the request itself did not say it.
-fn tell(texts: &mut Texts, response: &Texts) {
+/// Copies request details from the response where the request itself lacks them.
+fn merge_response_strings(texts: &mut Texts, response: &Texts) {
     texts.set_from(response, &[Text::RequestIdOfResponse]);
     if !response.attributes().is_empty() {
         texts.add_attributes(response.attributes());

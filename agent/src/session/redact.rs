@@ -16,12 +16,12 @@ use metaflow_agent_config::is_credential_name;
 use super::{Config, Text, Texts};
 use crate::protocol::{
     Message, Outcome,
-    text::{CUT, MARK, TEXT_MAX, cut_text, mark_cut, shorten, text},
+    text::{ELLIPSIS, MARK, TEXT_MAX, mark_truncated, shorten, text, truncated_text},
 };
 pub(crate) use shape::{Ids, is_secret};
 
 /// Replaces a removed value. In paths it is [`MARK`], because `?` would start the query.
-pub(crate) const GONE: &str = "?";
+pub(crate) const REDACTED: &str = "?";
 
 /// Phrases that follow the values in common database errors, and say what went wrong.
 const ERROR_PHRASES: [&str; 10] = [
@@ -73,14 +73,14 @@ pub(crate) fn url<'a>(config: &Config, bytes: &'a [u8], max: usize) -> Cow<'a, [
         // The endpoint is derived from the result, and may no longer match the patterns.
         url = patterns(config, &url).map_or(url, Cow::Owned);
     }
-    if bytes.len() > max || url.len() > max { cut_text(&url, max).into_bytes().into() } else { url }
+    if bytes.len() > max || url.len() > max { truncated_text(&url, max).into_bytes().into() } else { url }
 }
 
 /// A string without known structure, such as a header, key or status message, as valid text.
 pub(crate) fn free_text(config: &Config, bytes: &[u8], ids: Ids, max: usize) -> String {
     let head = &bytes[..bytes.len().min(max)];
     match config.redact.then(|| masked(config, head, ids)).flatten() {
-        Some(masked) if bytes.len() > max => cut_text(&masked, max),
+        Some(masked) if bytes.len() > max => truncated_text(&masked, max),
         Some(masked) => text(&masked, max),
         None => text(bytes, max),
     }
@@ -106,12 +106,12 @@ pub(crate) fn database_error(config: &Config, bytes: &[u8], max: usize) -> Strin
     }
     let mut out = free_text(config, prose.as_bytes(), Ids::Mask, max);
     if !rest.is_empty() {
-        out.push_str(if rest.starts_with(':') { ": ?" } else { GONE });
+        out.push_str(if rest.starts_with(':') { ": ?" } else { REDACTED });
         out.extend(ERROR_PHRASES.into_iter().find(|phrase| rest.contains(phrase)));
     }
     shorten(&mut out, max);
-    if rest.ends_with(CUT) {
-        mark_cut(&mut out, max);
+    if rest.ends_with(ELLIPSIS) {
+        mark_truncated(&mut out, max);
     }
     out
 }
@@ -121,7 +121,7 @@ pub(crate) fn variable(allowlist: &[String], name: &str, value: &str) -> String 
     if value.is_empty() || allowlist.iter().any(|allowed| allowed == name) {
         free_text(&Config::default(), value.as_bytes(), Ids::Keep, usize::MAX)
     } else {
-        GONE.to_owned()
+        REDACTED.to_owned()
     }
 }
 
@@ -239,8 +239,8 @@ impl<'a> Edit<'a> {
             at = segment_end + 1;
         }
         let fragment = self.find(path_end..end, |byte| byte == b'#');
-        self.parameters(path_end + 1..fragment, b'&', GONE);
-        self.replace(fragment + 1..end, GONE);
+        self.parameters(path_end + 1..fragment, b'&', REDACTED);
+        self.replace(fragment + 1..end, REDACTED);
     }
 
     fn parameters(&mut self, Range { start: mut at, end }: Range<usize>, separator: u8, mark: &str) {
@@ -276,12 +276,12 @@ impl<'a> Edit<'a> {
                 continue;
             }
             if let Some(length) = shape::card_length(&bytes[at..]).filter(|length| *length > word.len()) {
-                self.replace(at..at + length, GONE);
+                self.replace(at..at + length, REDACTED);
             } else if is_secret(word, ids) {
-                self.replace(at..end, GONE);
+                self.replace(at..end, REDACTED);
             }
             if matches!(next, b'"' | b'\'' | b'`') && !is_contraction(bytes, end) {
-                return self.replace(end..bytes.len(), GONE);
+                return self.replace(end..bytes.len(), REDACTED);
             }
             let has_secret_value = match next {
                 b'=' => !self.config.is_allowed_parameter(word),
@@ -291,7 +291,7 @@ impl<'a> Edit<'a> {
             };
             if has_secret_value && end >= self.done {
                 let start = self.find(end + 1..bytes.len(), |byte| next == b'=' || !is_blank(byte));
-                self.replace(start..self.find(start..bytes.len(), is_blank), GONE);
+                self.replace(start..self.find(start..bytes.len(), is_blank), REDACTED);
             }
             at = end + 1;
         }

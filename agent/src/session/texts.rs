@@ -1,16 +1,16 @@
-//! Stores all texts of a session in one buffer. A request has about ten short texts, and a separate
-//! allocation for each would cost more than reading it.
+//! Stores all strings of a request record in one buffer. A request has about ten short strings, and
+//! allocating each separately would cost more than parsing it.
 
 use std::fmt;
 
 use metaflow_schema::{attributes, texts::shortened};
 
-use crate::protocol::text::{CUT, NAME_MAX, has_nul, text};
+use crate::protocol::text::{ELLIPSIS, NAME_MAX, has_nul, text};
 
-/// Declares each text once, and generates its name and its accessor.
+/// Declares each string field once and generates its variant and accessor.
 macro_rules! texts {
     ($( $(#[$doc:meta])* $name:ident $reader:ident, )+) => {
-        /// Name of a text in a session.
+        /// Identifies a string field of a request record.
         #[derive(Debug, Clone, Copy, PartialEq, Eq)]
         pub enum Text {
             $( $(#[$doc])* $name, )+
@@ -36,8 +36,8 @@ texts! {
     RequestDomain request_domain,
     /// HTTP target, Redis command line, SQL statement, DNS name. Redacted.
     RequestResource request_resource,
-    /// Short name with few distinct values: path without query and with ids replaced, SQL verb and table, or
-    /// Redis command.
+    /// Short, low-cardinality name: the path without query and with IDs replaced, the SQL operation and
+    /// table, or the Redis command.
     Endpoint endpoint,
     TraceId trace_id,
     SpanId span_id,
@@ -48,33 +48,33 @@ texts! {
     Referer referer,
     /// First address in X-Forwarded-For.
     ProxyClient http_proxy_client,
-    /// Error text of the server. Redacted.
+    /// The server's error message. Redacted.
     Exception response_exception,
-    /// DNS answers and the like.
+    /// DNS answers and similar results.
     Result response_result,
     /// Path of a Unix socket.
     SocketPath socket_path,
-    /// What has no column of its own, as `metaflow_schema::attributes` writes it.
+    /// Data without its own column, encoded by `metaflow_schema::attributes`.
     Attributes attributes,
 }
 
-/// Most bytes of all texts together. Parsers limit each text to a few KiB.
+/// Maximum total size of all strings. Parsers limit each string to a few KiB.
 const BYTES_MAX: usize = u16::MAX as usize;
-/// Extra space that is reserved, so that later texts of a request mostly fit.
+/// Extra capacity reserved so that a request's later strings usually fit.
 const SPARE: usize = 96;
 
-/// The texts of one session. Texts that were not set are empty.
+/// The string fields of one request record. Unset fields are empty.
 #[derive(Clone, Default)]
 pub struct Texts {
     bytes: String,
-    /// Start and end of each text; both 0 if it is empty.
+    /// Start and end of each string; both 0 if it is empty.
     spans: [(u16, u16); Text::ALL.len()],
 }
 
 impl Texts {
-    /// Makes texts from bytes that the caller has already cut. Invalid UTF-8 and control characters are
-    /// replaced.
-    pub(crate) fn of_bytes<const N: usize>(parts: [(Text, &[u8]); N]) -> Texts {
+    /// Builds the fields from bytes that the caller has already truncated. Invalid UTF-8 and control
+    /// characters are replaced.
+    pub(crate) fn from_bytes<const N: usize>(parts: [(Text, &[u8]); N]) -> Texts {
         let size: usize = parts.iter().map(|(_, part)| part.len()).sum();
         let mut bytes = Vec::with_capacity(size + SPARE);
         let mut spans = Texts::default().spans;
@@ -83,8 +83,8 @@ impl Texts {
             bytes.extend_from_slice(part);
             spans[*text as usize] = (begin, bytes.len() as u16);
         }
-        // All are checked at once. This works only for ASCII: otherwise the end of one text and the start of
-        // the next could form a valid character together.
+        // Validate everything at once. This works only for ASCII: otherwise the end of one string and the
+        // start of the next could form a valid character.
         let is_clean = size <= BYTES_MAX && bytes.is_ascii() && !has_nul(&bytes);
         match String::from_utf8(bytes) {
             Ok(bytes) if is_clean => Texts { bytes, spans },
@@ -106,13 +106,13 @@ impl Texts {
         self.bytes.get(usize::from(begin)..usize::from(end)).unwrap_or_default()
     }
 
-    /// Sets a text, and replaces the one before.
+    /// Sets a field, replacing its previous value.
     pub(crate) fn set(&mut self, text: Text, value: &str) {
         if self.spans[text as usize] != (0, 0) {
             self.remove(text);
         }
         let (begin, room) = (self.bytes.len(), BYTES_MAX - self.bytes.len());
-        if value.is_empty() || room < CUT.len_utf8() {
+        if value.is_empty() || room < ELLIPSIS.len_utf8() {
             return;
         }
         let value = shortened(value, room);
@@ -123,7 +123,7 @@ impl Texts {
         self.spans[text as usize] = (begin as u16, self.bytes.len() as u16);
     }
 
-    /// Sets a text from bytes, as [`text`] makes it of them.
+    /// Sets a field from bytes, converted as by [`text`].
     pub(crate) fn set_bytes(&mut self, name: Text, bytes: &[u8], max: usize) {
         match std::str::from_utf8(bytes) {
             Ok(value) if bytes.len() <= max && !has_nul(bytes) => self.set(name, value),
@@ -131,7 +131,7 @@ impl Texts {
         }
     }
 
-    /// Copies the given texts from `other`, if they are set there.
+    /// Copies the given fields from `other` if they are set there.
     pub(crate) fn set_from(&mut self, other: &Texts, texts: &[Text]) {
         for text in texts {
             let value = other.get(*text);
@@ -141,7 +141,7 @@ impl Texts {
         }
     }
 
-    /// Adds attributes to those that are there.
+    /// Appends to the existing attributes.
     pub(crate) fn add_attributes(&mut self, more: &str) {
         if self.attributes().is_empty() {
             return self.set(Text::Attributes, more);
@@ -187,31 +187,31 @@ mod tests {
     use super::*;
 
     #[test]
-    fn texts_stay_apart_whatever_is_set_and_replaced() {
+    fn fields_are_independent_when_set_and_replaced() {
         let mut texts =
-            Texts::of_bytes([(Text::RequestType, b"GET"), (Text::Referer, b""), (Text::Endpoint, b"/a")]);
+            Texts::from_bytes([(Text::RequestType, b"GET"), (Text::Referer, b""), (Text::Endpoint, b"/a")]);
         texts.set(Text::SpanId, "b7ad");
         assert_eq!((texts.request_type(), texts.endpoint(), texts.span_id()), ("GET", "/a", "b7ad"));
-        // A longer text, a shorter one, none, and one again.
+        // A longer value, a shorter one, an empty one, and a value again.
         for method in ["OPTIONS", "PUT", "", "POST"] {
             texts.set(Text::RequestType, method);
             assert_eq!((texts.request_type(), texts.endpoint(), texts.span_id()), (method, "/a", "b7ad"));
         }
-        // Replacing a text again and again takes no more memory than once.
+        // Replacing a field repeatedly takes no more memory than setting it once.
         let room = texts.bytes.capacity();
         for nth in 0..1_000 {
             texts.set(Text::Endpoint, &format!("/{nth:04}"));
         }
         assert_eq!((texts.endpoint(), texts.bytes.capacity()), ("/0999", room));
-        let other = Texts::of_bytes([(Text::SpanId, b"cc"), (Text::Endpoint, b"")]);
+        let other = Texts::from_bytes([(Text::SpanId, b"cc"), (Text::Endpoint, b"")]);
         texts.set_from(&other, &[Text::SpanId, Text::Endpoint, Text::TraceId]);
         assert_eq!((texts.span_id(), texts.endpoint(), texts.trace_id()), ("cc", "/0999", ""));
     }
 
     #[test]
-    fn hostile_bytes_become_text_and_spoil_no_other() {
-        // Two halves of one character are invalid in both texts.
-        let texts = Texts::of_bytes([
+    fn invalid_bytes_are_replaced_without_affecting_other_fields() {
+        // The two halves of one character are invalid in both fields.
+        let texts = Texts::from_bytes([
             (Text::RequestDomain, b"a\xc3"),
             (Text::UserAgent, b"\xa9b"),
             (Text::Endpoint, b"x\0y"),
@@ -225,19 +225,22 @@ mod tests {
     }
 
     #[test]
-    fn all_together_are_bounded() {
+    fn total_size_is_bounded() {
         let long = "\u{e9}".repeat(20_000);
         let mut texts = Texts::default();
         for text in [Text::RequestResource, Text::Exception, Text::Result] {
             texts.set(text, &long);
         }
         assert_eq!(texts.request_resource(), long);
-        assert!(texts.response_exception().ends_with(CUT));
+        assert!(texts.response_exception().ends_with(ELLIPSIS));
         assert_eq!(texts.response_exception().len(), BYTES_MAX - long.len());
         assert_eq!(texts.response_result(), "");
         let bytes = long.as_bytes();
-        let texts =
-            Texts::of_bytes([(Text::RequestResource, bytes), (Text::Endpoint, b"/"), (Text::Result, bytes)]);
+        let texts = Texts::from_bytes([
+            (Text::RequestResource, bytes),
+            (Text::Endpoint, b"/"),
+            (Text::Result, bytes),
+        ]);
         assert_eq!((texts.request_resource().len(), texts.endpoint()), (long.len(), "/"));
     }
 }

@@ -1,14 +1,16 @@
-//! Properties that hold for any bytes: parsers do not panic, their output is limited, and it does not matter
-//! how a stream is cut into segments.
+//! Properties that hold for any input: parsers do not panic, their output is bounded, and it does not depend
+//! on how a stream is segmented.
 
 use std::sync::{Arc, LazyLock};
 
-use metaflow_agent::session::{Config, Conversation, Direction, Losses, Segment, Session, Text, Transport};
+use metaflow_agent::session::{
+    Config, ConnectionParser, Direction, ParseLosses, RequestRecord, Segment, Text, Transport,
+};
 use proptest::prelude::*;
 
 use super::replay::payloads;
 
-/// Conversations from captures: the server's port and the turns.
+/// Sample connections from captures, each as its server port and its turns.
 static REAL: LazyLock<Vec<(u16, Vec<Turn>)>> = LazyLock::new(|| {
     let captures = [
         "dns/dns.pcap",
@@ -38,14 +40,14 @@ static REAL: LazyLock<Vec<(u16, Vec<Turn>)>> = LazyLock::new(|| {
     found
 });
 
-/// What one side sends until the other one answers.
+/// What one side sends before the other responds.
 #[derive(Debug, Clone)]
 struct Turn {
     direction: Direction,
     bytes: Vec<u8>,
 }
 
-/// The first conversation of a capture.
+/// The first connection in a capture.
 fn conversation(capture: &str) -> (u16, Vec<Turn>) {
     let mut payloads = payloads(capture);
     let (client, server) = (payloads[0].source, payloads[0].destination);
@@ -82,8 +84,8 @@ fn handmade_http() -> Vec<Turn> {
     ])
 }
 
-/// An upgrade, pushed responses, header blocks in parts, streams of messages, resets, and references to the
-/// header table.
+/// Covers an upgrade, pushed responses, split header blocks, message streams, resets, and header table
+/// references.
 fn handmade_http2() -> Vec<Turn> {
     turns(&[
         "GET /a HTTP/1.1\r\nHost: h\r\nUpgrade: h2c\r\n\r\n",
@@ -125,20 +127,25 @@ fn handmade_postgresql() -> Vec<Turn> {
     ])
 }
 
-/// How turns are cut into segments.
+/// How turns are split into segments.
 struct Cutter<'a> {
-    /// Sizes of segments, used in a cycle.
+    /// Segment sizes, used cyclically.
     cuts: &'a [usize],
-    /// Most captured bytes of a segment.
+    /// Maximum number of captured bytes per segment.
     snap: usize,
-    /// One of this many segments is lost.
+    /// One in this many segments is lost.
     lost_every: usize,
 }
 
 const WHOLE: Cutter<'static> = Cutter { cuts: &[], snap: usize::MAX, lost_every: 0 };
 
-fn speak(transport: Transport, port: u16, turns: &[Turn], cutter: &Cutter<'_>) -> (Vec<Session>, Losses) {
-    let mut conversation = Conversation::new(transport, port, &Arc::new(Config::default()));
+fn speak(
+    transport: Transport,
+    port: u16,
+    turns: &[Turn],
+    cutter: &Cutter<'_>,
+) -> (Vec<RequestRecord>, ParseLosses) {
+    let mut conversation = ConnectionParser::new(transport, port, &Arc::new(Config::default()));
     let mut sessions = Vec::new();
     let mut cuts = cutter.cuts.iter().copied().cycle();
     let (mut next, mut gap, mut count) = ([77u32, u32::MAX - 100], [false; 2], 0);
@@ -173,8 +180,9 @@ fn speak(transport: Transport, port: u16, turns: &[Turn], cutter: &Cutter<'_>) -
     (sessions.into_iter().map(|session| *session).collect(), conversation.take_losses())
 }
 
-/// Checks that there are no more sessions than messages fit into these bytes, and that their texts are short.
-fn check_bounds(turns: &[Turn], sessions: &[Session]) -> Result<(), TestCaseError> {
+/// Checks that there are no more sessions than messages can fit in these bytes, and that their strings are
+/// bounded.
+fn check_bounds(turns: &[Turn], sessions: &[RequestRecord]) -> Result<(), TestCaseError> {
     let bytes: usize = turns.iter().map(|turn| turn.bytes.len()).sum();
     prop_assert!(sessions.len() <= bytes / 3 + 1, "{} sessions of {bytes} bytes", sessions.len());
     for session in sessions {
@@ -202,7 +210,7 @@ fn port() -> impl Strategy<Value = u16> {
     prop_oneof![Just(53), Just(80), Just(3306), Just(6379), Just(5432), Just(9999)]
 }
 
-/// Pieces that parsers know, mixed with unexpected bytes.
+/// Fragments that the parsers recognize, mixed with random bytes.
 fn piece() -> impl Strategy<Value = Vec<u8>> {
     prop_oneof![
         proptest::collection::vec(any::<u8>(), 0..60),
@@ -287,7 +295,7 @@ proptest! {
             let turn = turn.index(turns.len());
             let bytes = &mut turns[turn].bytes;
             let place = place.index(bytes.len());
-            // Damage to the beginning of a message does the most harm.
+            // Corrupting the start of a message does the most harm.
             let place = if byte % 2 == 0 { place } else { place % 16 % bytes.len() };
             bytes[place] = byte;
         }

@@ -1,15 +1,15 @@
-//! Which protocol a conversation is taken for, wherever the capture begins and whatever port the server has.
+//! Tests protocol detection, regardless of where the capture starts and which port the server uses.
 
 use std::collections::HashMap;
 use std::sync::Arc;
 
-use metaflow_agent::session::{Config, Conversation, Direction, Segment};
+use metaflow_agent::session::{Config, ConnectionParser, Direction, Segment};
 use metaflow_schema::enums::L7Protocol;
 
 use super::replay::{Payload, captures, payloads};
 
-/// Folders with protocols that the agent does not know.
-const OTHERS: [&str; 14] = [
+/// Corpus directories of protocols that the agent does not support.
+const UNSUPPORTED_PROTOCOLS: [&str; 14] = [
     "amqp",
     "brpc",
     "dubbo",
@@ -42,10 +42,10 @@ fn flows(capture: &str) -> Vec<Vec<Payload>> {
     flows
 }
 
-/// The protocol that a flow is taken for, and how many requests or responses it has.
-fn found(flow: &[Payload], port: u16) -> (L7Protocol, usize) {
+/// The protocol detected for a flow, and the number of request records it yields.
+fn detect(flow: &[Payload], port: u16) -> (L7Protocol, usize) {
     let first = &flow[0];
-    let mut conversation = Conversation::new(first.transport, port, &Arc::new(Config::default()));
+    let mut conversation = ConnectionParser::new(first.transport, port, &Arc::new(Config::default()));
     let mut sessions = Vec::new();
     for payload in flow {
         let to_server = payload.destination == first.destination;
@@ -65,13 +65,13 @@ fn found(flow: &[Payload], port: u16) -> (L7Protocol, usize) {
 }
 
 #[test]
-fn other_protocols_are_not_taken_for_known_ones() {
+fn unsupported_protocols_are_not_misdetected() {
     let mut wrong = Vec::new();
-    for capture in OTHERS.iter().flat_map(|folder| captures(folder)) {
+    for capture in UNSUPPORTED_PROTOCOLS.iter().flat_map(|folder| captures(folder)) {
         for flow in flows(&capture) {
             for port in [flow[0].destination.1, 80, 3306, 5432, 6379, 8080] {
                 for start in 0..flow.len().min(30) {
-                    let (protocol, sessions) = found(&flow[start..], port);
+                    let (protocol, sessions) = detect(&flow[start..], port);
                     if protocol != L7Protocol::Unknown {
                         wrong
                             .push(format!("{capture} from {start} on port {port}: {protocol:?}, {sessions}"));
@@ -84,17 +84,17 @@ fn other_protocols_are_not_taken_for_known_ones() {
 }
 
 #[test]
-fn known_protocols_are_recognised_in_the_middle_of_a_connection_and_on_any_port() {
+fn known_protocols_are_detected_midstream_and_on_any_port() {
     let mut wrong = Vec::new();
     for (folder, expected) in
         [("mysql", L7Protocol::MySql), ("postgre", L7Protocol::PostgreSql), ("redis", L7Protocol::Redis)]
     {
         for capture in captures(folder) {
             for flow in flows(&capture).iter().filter(|flow| flow.len() > 3) {
-                // Something that the client says must be left.
+                // At least one client payload must remain.
                 let last = flow.iter().rposition(|payload| payload.destination == flow[0].destination);
                 for start in 0..=last.unwrap_or(0).min(30) {
-                    let (protocol, sessions) = found(&flow[start..], 8000);
+                    let (protocol, sessions) = detect(&flow[start..], 8000);
                     if protocol != expected {
                         let left = flow.len() - start;
                         wrong.push(format!("{capture} from {start}, {left} left: {protocol:?}, {sessions}"));

@@ -1,10 +1,10 @@
-//! Reads captures as conversations, and the published results as text.
+//! Replays capture files through the parsers, and reads the published results.
 
 use std::collections::HashMap;
 use std::path::PathBuf;
 use std::sync::Arc;
 
-use metaflow_agent::session::{Config, Conversation, Direction, Segment, Session, Transport};
+use metaflow_agent::session::{Config, ConnectionParser, Direction, RequestRecord, Segment, Transport};
 use metaflow_schema::enums::ResponseStatus;
 
 fn corpus(path: &str) -> PathBuf {
@@ -19,7 +19,7 @@ fn corpus(path: &str) -> PathBuf {
     path
 }
 
-/// The captures in a folder.
+/// The capture files in a corpus directory.
 pub(crate) fn captures(folder: &str) -> Vec<String> {
     let entries = std::fs::read_dir(corpus(folder)).expect("the folder is readable");
     let names = entries.filter_map(|entry| entry.ok()?.file_name().into_string().ok());
@@ -30,22 +30,22 @@ pub(crate) fn captures(folder: &str) -> Vec<String> {
 }
 
 /// Address and port.
-type End = (u32, u16);
+type Endpoint = (u32, u16);
 
 /// Payload of one packet of a capture.
 pub(crate) struct Payload {
     pub(crate) timestamp: u64,
     pub(crate) transport: Transport,
-    pub(crate) source: End,
-    pub(crate) destination: End,
+    pub(crate) source: Endpoint,
+    pub(crate) destination: Endpoint,
     pub(crate) tcp_seq: u32,
     pub(crate) bytes: Vec<u8>,
 }
 
-/// Payloads of a capture of Ethernet frames with IPv4.
+/// Reads the payloads from a capture of Ethernet frames with IPv4.
 pub(crate) fn payloads(capture: &str) -> Vec<Payload> {
     let file = std::fs::read(corpus(capture)).expect("the capture is readable");
-    // The second kind has 8 more bytes before each frame.
+    // The second format has 8 extra bytes before each frame.
     let header = match file.get(..4) {
         Some([0xd4, 0xc3, 0xb2, 0xa1]) => 16,
         Some([0x34, 0xcd, 0xb2, 0xa1]) => 24,
@@ -96,17 +96,16 @@ fn payload(timestamp: u64, frame: &[u8]) -> Option<Payload> {
     })
 }
 
-/// All sessions of a capture, ordered by their beginning. The server of a flow is the destination of its
-/// first packet.
-pub(crate) fn replay(capture: &str, config: Config) -> Vec<Session> {
+/// All sessions in a capture, ordered by start time. A flow's server is the destination of its first packet.
+pub(crate) fn replay(capture: &str, config: Config) -> Vec<RequestRecord> {
     let config = Arc::new(config);
-    let mut flows: HashMap<[End; 2], (Conversation, End)> = HashMap::new();
+    let mut flows: HashMap<[Endpoint; 2], (ConnectionParser, Endpoint)> = HashMap::new();
     let mut sessions = Vec::new();
     for payload in payloads(capture) {
         let mut ends = [payload.source, payload.destination];
         ends.sort_unstable();
         let (conversation, server) = flows.entry(ends).or_insert_with(|| {
-            (Conversation::new(payload.transport, payload.destination.1, &config), payload.destination)
+            (ConnectionParser::new(payload.transport, payload.destination.1, &config), payload.destination)
         });
         let direction =
             if payload.destination == *server { Direction::ToServer } else { Direction::ToClient };
@@ -140,7 +139,8 @@ pub(crate) fn json(line: &str) -> serde_json::Value {
     serde_json::from_str(&line[..end]).expect("JSON")
 }
 
-/// A field of Rust's debug text: the first string in it, or the word; empty for `None` and `[]`.
+/// Extracts a field from Rust `Debug` output: its first quoted string, or the bare word. Empty for `None` and
+/// `[]`.
 pub(crate) fn debug_field(line: &str, name: &str) -> String {
     let start =
         line.find(&format!(" {name}: ")).unwrap_or_else(|| panic!("no {name} in {line}")) + name.len() + 3;

@@ -1,12 +1,12 @@
-//! Connections that end before the response: both processes tell the same of who ended them.
+//! Connections that close before the response: both processes agree on which side closed them.
 
-use metaflow_agent::probes::Settings;
+use metaflow_agent::ebpf::loader::Settings;
 use metaflow_schema::enums::{ObservationPoint, ResponseStatus};
 
 use crate::watch::Watch;
 
-/// One request to each of four ports. The client or the server closes the connection, first in order, then at
-/// once (without waiting for the other side).
+/// Sends one request to each of four ports. The client or the server closes the connection, first gracefully
+/// and then with a reset.
 const ENDINGS: &str = r#"
 import socket, struct, threading, time
 def end(peer, at_once):
@@ -27,12 +27,12 @@ for by_client, at_once in [(True, False), (True, True), (False, False), (False, 
 "#;
 
 #[test]
-fn who_ended_a_connection_is_seen_at_both_ends_as_root() {
+fn both_sides_agree_on_who_closed_the_connection_as_root() {
     use ResponseStatus::{ServerError, Timeout};
     check(ENDINGS, &[Timeout, Timeout, ServerError, ServerError]);
 }
 
-/// Both processes see these statuses at the ports that the program prints.
+/// Checks that both processes observe these statuses on the ports that the program prints.
 fn check(program: &str, expected: &[ResponseStatus]) {
     let mut watch = Watch::start(Settings::default());
     let ports: Vec<u16> =
@@ -47,7 +47,7 @@ fn check(program: &str, expected: &[ResponseStatus]) {
     }
 }
 
-/// A server that sends half of a body; then one that sends all of it, of which the client reads a part.
+/// First a server that sends half of a body, then one that sends all of it to a client that reads only part.
 const BODIES: &str = r#"
 import socket
 for sent, read in [(500, 2000), (1000, 500)]:
@@ -64,6 +64,6 @@ for sent, read in [(500, 2000), (1000, 500)]:
 "#;
 
 #[test]
-fn a_response_that_breaks_off_is_told_from_one_that_was_not_read_as_root() {
+fn truncated_response_is_distinguished_from_unread_one_as_root() {
     check(BODIES, &[ResponseStatus::ServerError, ResponseStatus::Normal]);
 }

@@ -1,30 +1,31 @@
-//! Programs in Go: requests inside their TLS, and requests that their goroutines send.
+//! Go programs: requests over TLS, and requests sent by their goroutines.
 
 use std::collections::HashMap;
 use std::os::unix::fs::PermissionsExt;
 use std::path::{Path, PathBuf};
 use std::process::Command;
 
-use metaflow_agent::probes::Settings;
-use metaflow_agent::sockets::Call;
+use metaflow_agent::ebpf::loader::Settings;
+use metaflow_agent::ebpf::sockets::ProcessRequest;
 use metaflow_schema::enums::{L7Protocol, ObservationPoint};
 
 use super::port::free_port;
 use super::tls::certificate;
-use super::watch::{Served, Watch};
+use super::watch::{TestProcess, Watch};
 
-/// Folder with programs that were built before, for systems without Go.
-const PROGRAMS: &str = "METAFLOW_TEST_PROGRAMS";
+/// Environment variable for a directory of prebuilt programs, for systems without Go.
+const PROGRAMS_ENV: &str = "METAFLOW_TEST_PROGRAMS";
 
-/// The `go` that builds programs without a required version; by default the system's (`./dev go`).
-const COMPILER: &str = "METAFLOW_TEST_GO";
+/// Environment variable for the `go` binary that builds programs needing no specific version. Defaults to the
+/// system's (`./dev go`).
+const COMPILER_ENV: &str = "METAFLOW_TEST_GO";
 
-/// The versions that `./dev setup` puts into the cache: the newest, whose format has changed since 1.26, and
-/// one in the middle.
-const NEWEST: &str = "1.27.3";
-const MIDDLE: &str = "1.23.9";
+/// The versions that `./dev setup` caches: the newest, whose format has changed since 1.26, and an
+/// intermediate one.
+const NEWEST_GO: &str = "1.27.3";
+const INTERMEDIATE_GO: &str = "1.23.9";
 
-/// The compiler of a version.
+/// Path of the cached compiler for a Go version.
 fn compiler(version: &str) -> PathBuf {
     let cache = std::env::var_os("XDG_CACHE_HOME")
         .map_or_else(|| Path::new(&std::env::var_os("HOME").unwrap()).join(".cache"), PathBuf::from);
@@ -33,17 +34,17 @@ fn compiler(version: &str) -> PathBuf {
     compiler
 }
 
-/// Builds a test program with the system's Go, or with the one to be tested.
+/// Builds a test program with the system's Go, or with the version under test.
 pub(crate) fn build(name: &str, flags: &[&str]) -> (tempfile::TempDir, PathBuf) {
-    if let Some(programs) = std::env::var_os(PROGRAMS) {
+    if let Some(programs) = std::env::var_os(PROGRAMS_ENV) {
         return (tempfile::tempdir().unwrap(), Path::new(&programs).join(name));
     }
-    let compiler = std::env::var_os(COMPILER).map_or_else(|| PathBuf::from("go"), PathBuf::from);
-    build_by(&compiler, name, flags)
+    let compiler = std::env::var_os(COMPILER_ENV).map_or_else(|| PathBuf::from("go"), PathBuf::from);
+    build_with(&compiler, name, flags)
 }
 
-/// Libraries are read from the folder where Debian installs them.
-fn build_by(compiler: &Path, name: &str, flags: &[&str]) -> (tempfile::TempDir, PathBuf) {
+/// Builds a test program with `compiler`, using the libraries that Debian installs.
+fn build_with(compiler: &Path, name: &str, flags: &[&str]) -> (tempfile::TempDir, PathBuf) {
     let folder = tempfile::tempdir().unwrap();
     let program = folder.path().join(name);
     let source = Path::new(env!("CARGO_MANIFEST_DIR")).join(format!("tests/ebpf_capture/go/{name}.go"));
@@ -65,15 +66,16 @@ fn build_by(compiler: &Path, name: &str, flags: &[&str]) -> (tempfile::TempDir, 
     (folder, program)
 }
 
-/// Every request counts here, and other tests may keep the machine busy.
-pub(crate) fn roomy() -> Settings {
+/// Settings with a large ring buffer, because no request may be lost even if other tests keep the machine
+/// busy.
+pub(crate) fn large_ring_settings() -> Settings {
     Settings { ring_bytes: 64 << 20, ..Settings::default() }
 }
 
-/// A PostgreSQL server with a folder of its own.
+/// A PostgreSQL server with its own data directory.
 struct Database {
     port: u16,
-    _server: Served,
+    _server: TestProcess,
     _folder: tempfile::TempDir,
 }
 
@@ -85,7 +87,7 @@ impl Database {
         let data = folder.path().join("data");
         std::fs::create_dir(&data).unwrap();
         std::fs::set_permissions(folder.path(), PermissionsExt::from_mode(0o755)).unwrap();
-        // It refuses to run as root.
+        // PostgreSQL refuses to run as root.
         let run = |arguments: &[&str]| {
             let mut command = Command::new("setpriv");
             command.args(["--reuid=postgres", "--regid=postgres", "--clear-groups"]).args(arguments);
@@ -112,7 +114,7 @@ impl Database {
             data,
             "-F",
         ]);
-        let server = Served::start(&mut server);
+        let server = TestProcess::start(&mut server);
         let ready = || {
             let mut command = Command::new(program("pg_isready"));
             command.args(["-q", "-h", "127.0.0.1", "-p", &port.to_string()]);
@@ -127,8 +129,8 @@ impl Database {
     }
 }
 
-/// The order in a path or a statement, such as `3_17`.
-fn order(call: &Call) -> Option<String> {
+/// The order ID in a path or SQL statement, such as `3_17`.
+fn order(call: &ProcessRequest) -> Option<String> {
     let resource = call.session.texts.request_resource();
     let name = resource
         .strip_prefix("/order/")
@@ -137,55 +139,60 @@ fn order(call: &Call) -> Option<String> {
     Some(name.to_owned())
 }
 
-fn of(calls: Vec<Call>, point: ObservationPoint) -> Vec<Call> {
+fn orders_at(calls: Vec<ProcessRequest>, point: ObservationPoint) -> Vec<ProcessRequest> {
     calls.into_iter().filter(|call| call.point == point && order(call).is_some()).collect()
 }
 
-/// Checks that every order has all its requests, and only its own.
-fn orders_are_whole(watch: &mut Watch, front: u16, asked: &[(u16, usize)], orders: usize) {
-    let served = |watch: &Watch| of(watch.calls_to(front), ObservationPoint::ServerProcess);
-    let asking = |watch: &Watch, port| of(watch.calls_to(port), ObservationPoint::ClientProcess);
+/// Checks that every order is linked to all of its own requests and to no others.
+fn assert_orders_are_linked(watch: &mut Watch, front: u16, backends: &[(u16, usize)], orders: usize) {
+    let served = |watch: &Watch| orders_at(watch.calls_to(front), ObservationPoint::ServerProcess);
+    let outgoing = |watch: &Watch, port| orders_at(watch.calls_to(port), ObservationPoint::ClientProcess);
     watch.until(|watch| {
         served(watch).len() >= orders
-            && asked.iter().all(|(port, each)| asking(watch, *port).len() >= each * orders)
+            && backends.iter().all(|(port, each)| outgoing(watch, *port).len() >= each * orders)
     });
     let served = served(watch);
     assert_eq!(served.len(), orders);
     let mut traces = HashMap::new();
     for call in &served {
-        assert_ne!(call.traces[0], 0, "{call:#?}");
+        assert_ne!(call.correlation_ids[0], 0, "{call:#?}");
         assert!(call.coroutines[0] != 0 && call.coroutines[0] >> 42 == u64::from(call.server_pid));
-        assert!(traces.insert(order(call).unwrap(), call.traces[0]).is_none(), "seen twice: {call:#?}");
+        assert!(
+            traces.insert(order(call).unwrap(), call.correlation_ids[0]).is_none(),
+            "seen twice: {call:#?}"
+        );
     }
     let mut numbers: Vec<u64> = traces.values().copied().collect();
     numbers.sort_unstable();
     numbers.dedup();
     assert_eq!(numbers.len(), orders, "each order has a number of its own");
-    for (port, each) in asked {
-        let calls = asking(watch, *port);
+    for (port, each) in backends {
+        let calls = outgoing(watch, *port);
         assert_eq!(calls.len(), each * orders);
-        let wrong: Vec<&Call> =
-            calls.iter().filter(|call| traces.get(&order(call).unwrap()) != Some(&call.traces[0])).collect();
+        let wrong: Vec<&ProcessRequest> = calls
+            .iter()
+            .filter(|call| traces.get(&order(call).unwrap()) != Some(&call.correlation_ids[0]))
+            .collect();
         let of_others: Vec<_> = wrong
             .iter()
             .map(|call| {
-                let other = traces.iter().find(|(_, trace)| **trace == call.traces[0]);
-                (order(call), call.traces[0], traces.get(&order(call).unwrap()), other)
+                let other = traces.iter().find(|(_, trace)| **trace == call.correlation_ids[0]);
+                (order(call), call.correlation_ids[0], traces.get(&order(call).unwrap()), other)
             })
             .collect();
         assert!(wrong.is_empty(), "of {}: {of_others:?}, {:?}, {:#?}", calls.len(), watch.losses(), wrong[0]);
     }
 }
 
-fn goroutines_ask(flags: &[&str], is_tls: bool, http2: Option<&str>) {
+fn build_and_check_shop(flags: &[&str], is_tls: bool, http2: Option<&str>) {
     let (_folder, program) = build("shop", flags);
-    goroutines_of(&program, is_tls, http2);
+    check_shop(&program, is_tls, http2);
 }
 
-fn goroutines_of(program: &Path, is_tls: bool, http2: Option<&str>) {
+fn check_shop(program: &Path, is_tls: bool, http2: Option<&str>) {
     const CUSTOMERS: usize = 16;
     const ORDERS: usize = 40;
-    let mut watch = Watch::start(roomy());
+    let mut watch = Watch::start(large_ring_settings());
     let database = Database::start(&mut watch);
     let (_certificates, [certificate, key]) = certificate();
     let shop = |arguments: &[&str]| {
@@ -193,56 +200,58 @@ fn goroutines_of(program: &Path, is_tls: bool, http2: Option<&str>) {
         command.args(arguments).envs(http2.map(|on| ("SHOP_HTTP2", on)));
         command
     };
-    let mut store = Served::start(&mut shop(&["store"]));
+    let mut store = TestProcess::start(&mut shop(&["store"]));
     let store_port = store.line().parse::<u16>().unwrap();
     let store_url = format!("http://127.0.0.1:{store_port}");
     let files = if is_tls { [certificate.as_str(), &key] } else { [""; 2] };
-    let mut front = Served::start(&mut shop(&["serve", files[0], files[1], &store_url, &database.dsn()]));
+    let mut front =
+        TestProcess::start(&mut shop(&["serve", files[0], files[1], &store_url, &database.dsn()]));
     let port = front.line().parse::<u16>().unwrap();
     watch.wait_for_libraries(&store);
     watch.wait_for_libraries(&front);
     let url = format!("{}://127.0.0.1:{port}", if is_tls { "https" } else { "http" });
     watch.run(&mut shop(&["buy", &url, &CUSTOMERS.to_string(), &ORDERS.to_string()]));
-    orders_are_whole(&mut watch, port, &[(store_port, 1), (database.port, 3)], CUSTOMERS * ORDERS);
-    let questions = of(watch.calls_to(database.port), ObservationPoint::ClientProcess);
-    assert!(questions.iter().all(|call| call.session.protocol == L7Protocol::PostgreSql));
+    assert_orders_are_linked(&mut watch, port, &[(store_port, 1), (database.port, 3)], CUSTOMERS * ORDERS);
+    let queries = orders_at(watch.calls_to(database.port), ObservationPoint::ClientProcess);
+    assert!(queries.iter().all(|call| call.session.protocol == L7Protocol::PostgreSql));
 }
 
 #[test]
-fn what_goroutines_ask_is_linked_to_the_request_as_root() {
-    goroutines_ask(&[], false, None);
+fn goroutine_calls_are_linked_to_the_incoming_request_as_root() {
+    build_and_check_shop(&[], false, None);
 }
 
-/// Without symbols and debug information.
+/// The binary has no symbols or debug information.
 #[test]
-fn a_stripped_go_program_is_seen_as_well_inside_tls_as_root() {
-    goroutines_ask(&["-ldflags=-s -w"], true, None);
+fn tls_of_stripped_go_program_is_captured_as_root() {
+    build_and_check_shop(&["-ldflags=-s -w"], true, None);
 }
 
-/// All customers share one connection, and one goroutine reads its streams for all others.
+/// All customers share one connection, and a single goroutine reads all of its streams.
 #[test]
-fn streams_of_http2_are_told_apart_in_go_as_root() {
-    goroutines_ask(&[], true, Some("1"));
+fn go_http2_streams_are_distinguished_as_root() {
+    build_and_check_shop(&[], true, Some("1"));
 }
 
 #[test]
-fn requests_inside_tls_of_go_are_seen_at_both_ends_as_root() {
+fn go_tls_requests_are_captured_on_both_sides_as_root() {
     const CUSTOMERS: usize = 4;
     const ORDERS: usize = 25;
-    let mut watch = Watch::start(roomy());
+    let mut watch = Watch::start(large_ring_settings());
     let (_folder, program) = build("shop", &[]);
     let (_certificates, [certificate, key]) = certificate();
-    let mut store = Served::start(Command::new(&program).arg("store"));
+    let mut store = TestProcess::start(Command::new(&program).arg("store"));
     let store_url = format!("http://127.0.0.1:{}", store.line());
-    let mut front = Served::start(Command::new(&program).args(["serve", &certificate, &key, &store_url, ""]));
+    let mut front =
+        TestProcess::start(Command::new(&program).args(["serve", &certificate, &key, &store_url, ""]));
     let port = front.line().parse::<u16>().unwrap();
     watch.wait_for_libraries(&front);
     let url = format!("https://127.0.0.1:{port}");
-    // The customer is a new process of a known program, so even its first request is seen.
+    // The customer is a new process of an already probed binary, so even its first request is captured.
     watch.run(Command::new(&program).args(["buy", &url, &CUSTOMERS.to_string(), &ORDERS.to_string()]));
     let calls = watch.calls_until(port, 2 * CUSTOMERS * ORDERS);
     for point in [ObservationPoint::ServerProcess, ObservationPoint::ClientProcess] {
-        let seen = of(calls.clone(), point);
+        let seen = orders_at(calls.clone(), point);
         assert_eq!(seen.len(), CUSTOMERS * ORDERS, "{point:?} {calls:#?}");
     }
     for call in &calls {
@@ -251,10 +260,10 @@ fn requests_inside_tls_of_go_are_seen_at_both_ends_as_root() {
         assert_eq!(call.server_pid, front.id());
         let twin =
             calls.iter().find(|other| other.point != call.point && order(other) == order(call)).unwrap();
-        // A connection's first request may be read together with the end of the handshake. Then it has the
-        // sequence number of that.
+        // A connection's first request may be read along with the end of the handshake, and then has its
+        // sequence number.
         let is_first = !calls.iter().any(|other| {
-            other.facts.ends.client_port == call.facts.ends.client_port
+            other.info.endpoints.client_port == call.info.endpoints.client_port
                 && order(other) != order(call)
                 && other.session.start_time < call.session.start_time
         });
@@ -264,39 +273,39 @@ fn requests_inside_tls_of_go_are_seen_at_both_ends_as_root() {
     }
 }
 
-/// In a stripped program, the table of functions no longer has the address of the code.
+/// In a stripped binary of this version, the function table no longer contains the code's address.
 #[test]
-fn a_program_of_the_newest_go_is_seen_inside_tls_as_root() {
-    let (_folder, program) = build_by(&compiler(NEWEST), "shop", &["-ldflags=-s -w"]);
-    goroutines_of(&program, true, Some("1"));
+fn tls_of_newest_go_is_captured_as_root() {
+    let (_folder, program) = build_with(&compiler(NEWEST_GO), "shop", &["-ldflags=-s -w"]);
+    check_shop(&program, true, Some("1"));
 }
 
-/// Stripped, position-independent and linked by the C linker: the table of functions has no section of its
-/// own, and the loader fills in its addresses.
+/// The binary is stripped, position-independent and linked by the C linker, so the function table has no
+/// section of its own and the loader relocates its addresses.
 #[test]
-fn a_go_program_that_c_linked_is_seen_inside_tls_as_root() {
+fn tls_of_externally_linked_go_program_is_captured_as_root() {
     let flags = ["-buildmode=pie", "-ldflags=-s -w -linkmode=external"];
-    let (_folder, program) = build_by(&compiler(MIDDLE), "shop", &flags);
-    goroutines_of(&program, true, Some("1"));
+    let (_folder, program) = build_with(&compiler(INTERMEDIATE_GO), "shop", &flags);
+    check_shop(&program, true, Some("1"));
 }
 
-/// A probe of the old program would be in the middle of an instruction of the new one.
+/// A leftover probe for the old binary would land in the middle of an instruction of the new one.
 #[test]
-fn a_program_that_has_ended_may_be_overwritten_and_run_at_once_as_root() {
+fn probed_binary_can_be_overwritten_and_rerun_as_root() {
     let [(folder, old), (_folder, new)] =
-        [MIDDLE, NEWEST].map(|version| build_by(&compiler(version), "shop", &[]));
+        [INTERMEDIATE_GO, NEWEST_GO].map(|version| build_with(&compiler(version), "shop", &[]));
     let program = folder.path().join("store");
     std::fs::copy(old, &program).unwrap();
-    let mut watch = Watch::start(roomy());
-    let mut store = Served::start(Command::new(&program).arg("store"));
+    let mut watch = Watch::start(large_ring_settings());
+    let mut store = TestProcess::start(Command::new(&program).arg("store"));
     store.line();
     watch.wait_for_libraries(&store);
     drop(store);
     assert_ne!(watch.probes_below(folder.path()), [0; 2]);
-    // `cp` writes into the same file.
+    // `cp` overwrites the file in place.
     watch.run(Command::new("cp").args([&new, &program]));
     assert_eq!(watch.probes_below(folder.path()), [0; 2]);
-    let mut store = Served::start(Command::new(&program).arg("store"));
+    let mut store = TestProcess::start(Command::new(&program).arg("store"));
     let port = store.line();
     for _ in 0..10 {
         let answer =
@@ -308,45 +317,45 @@ fn a_program_that_has_ended_may_be_overwritten_and_run_at_once_as_root() {
 
 /// Guessed offsets could link unrelated requests.
 #[test]
-fn a_stripped_program_of_a_go_that_is_not_known_is_counted_and_left_alone_as_root() {
-    let (_folder, program) = build_by(&compiler(NEWEST), "shop", &["-ldflags=-s -w"]);
-    let known = format!("go{NEWEST}").into_bytes();
+fn stripped_program_of_unknown_go_version_is_counted_not_probed_as_root() {
+    let (_folder, program) = build_with(&compiler(NEWEST_GO), "shop", &["-ldflags=-s -w"]);
+    let known = format!("go{NEWEST_GO}").into_bytes();
     let mut bytes = std::fs::read(&program).unwrap();
     let places: Vec<usize> = memchr::memmem::find_iter(&bytes, &known).collect();
     for at in places {
-        // Changes 1.27.3 to 1.97.3.
+        // Change 1.27.3 to 1.97.3.
         bytes[at + "go1.".len()] = b'9';
     }
     std::fs::write(&program, bytes).unwrap();
-    let mut watch = Watch::start(roomy());
-    let store = Served::start(Command::new(&program).arg("store"));
+    let mut watch = Watch::start(large_ring_settings());
+    let store = TestProcess::start(Command::new(&program).arg("store"));
     watch.until(|watch| watch.losses().unseen_go >= 1);
-    assert!(!watch.looks_into(&store));
+    assert!(!watch.is_probed(&store));
 }
 
-/// On an HTTP/2 connection that is older than the agent, a server's requests are known from what its library
-/// reads. The read that was waiting when the agent started is missed, because its beginning was not seen.
-fn an_old_connection_is_known(program: &Path) {
+/// On an HTTP/2 connection that predates the agent, a server's requests are decoded from the fields that its
+/// library reads. The read in progress when the agent starts is missed, because its entry was not observed.
+fn check_preexisting_connection(program: &Path) {
     const TIMES: usize = 20;
-    const LESSONS: usize = 4;
+    const WARM_UP_REQUESTS: usize = 4;
     let (_certificates, [certificate, key]) = certificate();
-    let mut front = Served::start(
+    let mut front = TestProcess::start(
         Command::new(program).args(["serve", &certificate, &key, "", ""]).env("SHOP_HTTP2", "1"),
     );
     let port = front.line().parse::<u16>().unwrap();
     let url = format!("https://127.0.0.1:{port}");
-    let mut customer = Served::start(Command::new(program).args(["twice", &url, &TIMES.to_string()]));
+    let mut customer = TestProcess::start(Command::new(program).args(["twice", &url, &TIMES.to_string()]));
     assert_eq!(customer.line(), "asked");
-    let mut watch = Watch::start(roomy());
+    let mut watch = Watch::start(large_ring_settings());
     watch.wait_for_libraries(&front);
-    customer.say("again");
-    let first = 2 * (TIMES + LESSONS) as u64 + 1;
+    customer.send_line("again");
+    let first = 2 * (TIMES + WARM_UP_REQUESTS) as u64 + 1;
     let known = |watch: &Watch| {
         let calls = watch.calls_to(port).into_iter();
         let served = calls.filter(|call| call.point == ObservationPoint::ServerProcess);
         served.filter(|call| call.session.request_id >= first).collect::<Vec<_>>()
     };
-    watch.until(|watch| known(watch).len() == TIMES - LESSONS);
+    watch.until(|watch| known(watch).len() == TIMES - WARM_UP_REQUESTS);
     for call in known(&watch) {
         let session = &call.session;
         let said = (session.texts.request_type(), session.texts.request_resource(), session.response_code);
@@ -355,53 +364,53 @@ fn an_old_connection_is_known(program: &Path) {
 }
 
 #[test]
-fn an_old_connection_of_http2_in_go_is_known_as_root() {
-    let programs = [build("shop", &[]), build_by(&compiler(NEWEST), "shop", &["-ldflags=-s -w"])];
+fn preexisting_go_http2_connection_is_decoded_as_root() {
+    let programs = [build("shop", &[]), build_with(&compiler(NEWEST_GO), "shop", &["-ldflags=-s -w"])];
     for (_folder, program) in &programs {
-        an_old_connection_is_known(program);
+        check_preexisting_connection(program);
     }
 }
 
-/// When a server of HTTP/2 is busy, it begins waiting requests after others have ended (since Go 1.20). Each
-/// must still be linked to its own request.
+/// Since Go 1.20, a busy HTTP/2 server starts queued requests when others finish. Each must still be linked
+/// to its own request.
 #[test]
-fn requests_that_wait_in_a_server_of_go_keep_their_trace_as_root() {
+fn queued_requests_in_go_server_keep_their_trace_as_root() {
     const ORDERS: usize = 40;
-    let (_folder, program) = build_by(&compiler(NEWEST), "shop", &["-ldflags=-s -w"]);
-    let mut watch = Watch::start(roomy());
+    let (_folder, program) = build_with(&compiler(NEWEST_GO), "shop", &["-ldflags=-s -w"]);
+    let mut watch = Watch::start(large_ring_settings());
     let (_certificates, [certificate, key]) = certificate();
-    let mut store = Served::start(Command::new(&program).arg("store"));
+    let mut store = TestProcess::start(Command::new(&program).arg("store"));
     let store_port = store.line().parse::<u16>().unwrap();
     let store_url = format!("http://127.0.0.1:{store_port}");
-    let mut front = Served::start(
+    let mut front = TestProcess::start(
         Command::new(&program).args(["serve", &certificate, &key, &store_url, ""]).env("SHOP_HTTP2", "1"),
     );
     let port = front.line().parse::<u16>().unwrap();
     watch.wait_for_libraries(&store);
     watch.wait_for_libraries(&front);
     let url = format!("https://127.0.0.1:{port}");
-    let mut crowd = Served::start(Command::new(&program).args(["crowd", &url, &ORDERS.to_string()]));
+    let mut crowd = TestProcess::start(Command::new(&program).args(["crowd", &url, &ORDERS.to_string()]));
     assert_eq!(crowd.line(), "sent");
-    watch.until(|_| all_is_read(port));
-    crowd.say("free");
-    orders_are_whole(&mut watch, port, &[(store_port, 1)], ORDERS);
+    watch.until(|_| is_drained(port));
+    crowd.send_line("free");
+    assert_orders_are_linked(&mut watch, port, &[(store_port, 1)], ORDERS);
     let served = |watch: &Watch| {
         let calls = watch.calls_to(port).into_iter();
         calls.filter(|call| call.point == ObservationPoint::ServerProcess).collect::<Vec<_>>()
     };
-    let is_freed = |call: &Call| call.session.texts.request_resource() == "/free/";
-    // This answer may come after those of the orders.
+    let is_freed = |call: &ProcessRequest| call.session.texts.request_resource() == "/free/";
+    // This response may arrive after those for the orders.
     watch.until(|watch| served(watch).iter().any(is_freed));
     let served = served(&watch);
     let freed = served.iter().find(|call| is_freed(call)).unwrap().session.start_time;
     let waited =
         served.iter().filter(|call| order(call).is_some() && call.session.start_time < freed).count();
-    // On a busy machine, a server may process late what it has read.
+    // On a busy machine, a server may be slow to process what it has read.
     assert!(waited > 0, "none of {ORDERS} waited in the server");
 }
 
-/// Whether the process with this port has read everything from the kernel.
-fn all_is_read(port: u16) -> bool {
+/// Whether the process on this port has drained its socket receive queues.
+fn is_drained(port: u16) -> bool {
     let port = format!(":{port:04X}");
     let sockets = std::fs::read_to_string("/proc/net/tcp").unwrap();
     sockets.lines().all(|line| {

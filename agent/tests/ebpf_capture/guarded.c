@@ -1,7 +1,11 @@
-/* A program that compares the code of SSL_write in its memory with the file that it comes from, until a line
-   says to end. It prints "same", or "changed" as soon as that is so.
-   Usage: guarded [port], where "port" makes it listen.
-   With -DLIBRARY these are the functions alone, with -DLINKED they come from a library. */
+/*
+ * Compares the code of SSL_write in memory with the file on disk until a line arrives on stdin. Prints
+ * "changed" as soon as they differ, otherwise "same".
+ *
+ * Usage: guarded [port], where "port" makes it listen on a socket.
+ *
+ * -DLIBRARY builds only the functions; -DLINKED imports them from a library.
+ */
 #define _GNU_SOURCE
 #include <arpa/inet.h>
 #include <dlfcn.h>
@@ -41,7 +45,7 @@ int main(int count, char **arguments) {
             return 0;
         }
     }
-    /* Whoever writes the line in parts must find somebody until its end. */
+    /* Read the whole line, so that a writer that sends it in pieces does not hit a closed pipe. */
     char line[16];
     if (!fgets(line, sizeof line, stdin)) return 5;
     puts("same");

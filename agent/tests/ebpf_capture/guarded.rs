@@ -1,11 +1,11 @@
-//! Programs that watch their own code go on as if nobody looked.
+//! Programs that verify their own code must not be affected by probes.
 
 use std::path::Path;
 use std::process::Command;
 
-use metaflow_agent::probes::Settings;
+use metaflow_agent::ebpf::loader::Settings;
 
-use super::watch::{Served, Watch};
+use super::watch::{TestProcess, Watch};
 
 fn compile(folder: &Path, name: &str, flags: &[&str]) {
     let source = Path::new(env!("CARGO_MANIFEST_DIR")).join("tests/ebpf_capture/guarded.c");
@@ -14,31 +14,31 @@ fn compile(folder: &Path, name: &str, flags: &[&str]) {
     assert!(command.status().unwrap().success());
 }
 
-fn start(folder: &Path, name: &str, arguments: &[&str]) -> Served {
-    let mut served = Served::start(Command::new(folder.join(name)).args(arguments));
+fn start(folder: &Path, name: &str, arguments: &[&str]) -> TestProcess {
+    let mut served = TestProcess::start(Command::new(folder.join(name)).args(arguments));
     assert_eq!(served.line(), "ready");
     served
 }
 
 #[test]
-fn a_program_that_is_not_on_the_network_keeps_its_code_as_root() {
+fn program_without_network_is_not_probed_as_root() {
     let folder = tempfile::tempdir().unwrap();
     compile(folder.path(), "guarded", &["-rdynamic"]);
     let mut watch = Watch::start(Settings::default());
     let mut before = start(folder.path(), "guarded", &[]);
-    // The same file, but this process is on the network.
+    // The same binary, but this process uses the network.
     let mut server = start(folder.path(), "guarded", &["port"]);
     watch.wait_for_libraries(&server);
     let mut after = start(folder.path(), "guarded", &[]);
     assert_eq!(server.line(), "changed");
     for guarded in [&mut before, &mut after] {
-        guarded.say("end");
+        guarded.send_line("end");
         assert_eq!(guarded.line(), "same");
     }
 }
 
 #[test]
-fn an_excluded_program_keeps_its_code_and_that_of_its_libraries_as_root() {
+fn excluded_program_and_its_libraries_are_not_probed_as_root() {
     let folder = tempfile::tempdir().unwrap();
     let path = folder.path();
     compile(path, "libguarded.so", &["-shared", "-fPIC", "-DLIBRARY"]);
@@ -49,14 +49,14 @@ fn an_excluded_program_keeps_its_code_and_that_of_its_libraries_as_root() {
     let mut before = start(path, "guarded", &["port"]);
     let mut other = start(path, "other", &["port"]);
     watch.wait_for_libraries(&other);
-    // It starts again while another program has probes in the same library.
+    // Restart it while another program has probes in the same library.
     let mut again = start(path, "guarded", &["port"]);
     assert_eq!(other.line(), "changed");
-    // Whoever starts later is looked at later.
+    // Processes are inspected in the order in which they start.
     let last = start(path, "other", &["port"]);
     watch.wait_for_libraries(&last);
     for guarded in [&mut before, &mut again] {
-        guarded.say("end");
+        guarded.send_line("end");
         assert_eq!(guarded.line(), "same");
     }
 }

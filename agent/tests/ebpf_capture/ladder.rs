@@ -1,16 +1,17 @@
-//! Tries every [`Step`] that this kernel supports, and packets alone: all must give the same rows.
+//! Tries every [`HookMode`] that this kernel supports, as well as packet capture alone. All must produce the
+//! same rows.
 
 use std::ops::ControlFlow;
 use std::process::{Command, Stdio};
 use std::time::{Duration, Instant};
 
-use metaflow_agent::capture::{LiveConfig, LiveSource, Source};
-use metaflow_agent::flow::{self, FlowTable, Output};
-use metaflow_agent::packet::decode;
-use metaflow_agent::probes::host::{EventSettings, HostProbes, ProfileSettings};
-use metaflow_agent::probes::{Probes, Settings, Step, Verdict, Verified};
-use metaflow_agent::session::Session;
-use metaflow_agent::sockets::Call;
+use metaflow_agent::ebpf::loader::host::{EventSettings, HostProbes, ProfileSettings};
+use metaflow_agent::ebpf::loader::{HookMode, Probes, Settings, Verdict, VerifierStats};
+use metaflow_agent::ebpf::sockets::ProcessRequest;
+use metaflow_agent::network::capture::{LiveConfig, LiveSource, Source};
+use metaflow_agent::network::flow::{self, FlowTable, Output};
+use metaflow_agent::network::packet::decode;
+use metaflow_agent::session::RequestRecord;
 use metaflow_schema::enums::ObservationPoint;
 
 use super::watch::{Watch, steps};
@@ -18,7 +19,7 @@ use super::{PAIR, in_a_namespace};
 
 const REQUESTS: usize = 20;
 
-/// A row: path, code, and sequence numbers of request and response.
+/// A request's path, status code, and request and response sequence numbers.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
 struct Row {
     number: u32,
@@ -28,7 +29,7 @@ struct Row {
 }
 
 impl Row {
-    fn new(session: &Session) -> Self {
+    fn new(session: &RequestRecord) -> Self {
         Self {
             number: session.texts.request_resource().trim_start_matches('/').parse().unwrap(),
             code: session.response_code,
@@ -57,7 +58,7 @@ fn from_packets(source: &mut LiveSource, port: u16) -> Vec<Row> {
                 }
             })
             .unwrap();
-        let of_port = output.sessions.iter().filter(|(facts, _)| facts.ends.server_port == port);
+        let of_port = output.sessions.iter().filter(|(facts, _)| facts.endpoints.server_port == port);
         let rows = sorted(of_port.map(|(_, session)| Row::new(session)));
         if rows.len() >= REQUESTS {
             return rows;
@@ -66,7 +67,7 @@ fn from_packets(source: &mut LiveSource, port: u16) -> Vec<Row> {
     }
 }
 
-/// Makes sequence numbers relative, since each connection begins with another one.
+/// Makes sequence numbers relative, since each connection has a different initial one.
 fn from_zero(rows: &[Row]) -> Vec<Row> {
     let (request, response) = (rows[0].request, rows[0].response);
     let moved = rows.iter().map(|row| Row {
@@ -77,8 +78,8 @@ fn from_zero(rows: &[Row]) -> Vec<Row> {
     moved.collect()
 }
 
-fn check(step: Step) -> Vec<Row> {
-    let mut watch = Watch::start(Settings { first_step: step, tls: false, ..Settings::default() });
+fn check(step: HookMode) -> Vec<Row> {
+    let mut watch = Watch::start(Settings { first_hook_mode: step, tls: false, ..Settings::default() });
     assert_eq!(watch.step(), step);
     let config = LiveConfig { interfaces: vec!["lo".to_owned()], ..LiveConfig::default() };
     let mut packets = LiveSource::open(config).unwrap();
@@ -89,8 +90,8 @@ fn check(step: Step) -> Vec<Row> {
         let of_point = calls.iter().filter(|call| call.point == point);
         assert_eq!(sorted(of_point.map(|call| Row::new(&call.session))), expected, "{step:?} {point:?}");
     }
-    let is_told = |call: &Call| call.client_pid != 0 && call.client_pid == call.server_pid;
-    assert!(calls.iter().all(is_told), "{step:?} {calls:#?}");
+    let has_pids = |call: &ProcessRequest| call.client_pid != 0 && call.client_pid == call.server_pid;
+    assert!(calls.iter().all(has_pids), "{step:?} {calls:#?}");
     assert!(calls.iter().all(|call| !call.threads.contains(&0)), "{step:?} {calls:#?}");
     from_zero(&expected)
 }
@@ -109,30 +110,30 @@ fn every_step_gives_the_same_rows_as_root() {
 }
 
 #[test]
-fn programs_that_rest_see_nothing_and_go_on_as_root() {
-    for first_step in steps() {
-        let mut watch = Watch::start(Settings { first_step, tls: false, ..Settings::default() });
+fn paused_programs_capture_nothing_and_resume_as_root() {
+    for first_hook_mode in steps() {
+        let mut watch = Watch::start(Settings { first_hook_mode, tls: false, ..Settings::default() });
         let mut ask = |rests| {
-            watch.rest(rests);
+            watch.set_paused(rests);
             let port: u16 = watch.python(PAIR, &["127.0.0.1", "3"]).trim().parse().unwrap();
             let calls = if rests { 0 } else { watch.calls_until(port, 6).len() };
-            watch.look();
+            watch.poll();
             (calls, watch.events(port))
         };
         let asked = [true, false, true].map(&mut ask);
-        assert_eq!(asked, [(0, 0), (6, 12), (0, 0)], "{first_step:?}");
+        assert_eq!(asked, [(0, 0), (6, 12), (0, 0)], "{first_hook_mode:?}");
     }
 }
 
 /// If the kernel's wakeup works, no wait takes this long.
-const LONG: Duration = Duration::from_secs(60);
+const WAKEUP_TIMEOUT: Duration = Duration::from_secs(60);
 
-/// Waits for the records of one command.
-fn waits(probes: &mut Probes, command: &mut Command) -> Duration {
+/// Measures how long it takes to be woken by a command's records.
+fn time_to_wakeup(probes: &mut Probes, command: &mut Command) -> Duration {
     let mut child = command.stdout(Stdio::null()).spawn().unwrap();
     probes.set_process_verdict(child.id(), Some(Verdict::Listed));
     let began = Instant::now();
-    probes.wait(LONG);
+    probes.wait(WAKEUP_TIMEOUT);
     let waited = began.elapsed();
     child.kill().unwrap();
     child.wait().unwrap();
@@ -141,39 +142,42 @@ fn waits(probes: &mut Probes, command: &mut Command) -> Duration {
 }
 
 #[test]
-fn who_waits_is_woken_by_many_records_and_by_a_new_program_as_root() {
-    const TALKS: &str = "import socket
+fn reader_is_woken_by_many_records_and_by_exec_as_root() {
+    const SEND_LOOP: &str = "import socket
 server = socket.create_server(('127.0.0.1', 0))
 client, peer = socket.create_connection(server.getsockname()), server.accept()[0]
 while True:
     client.sendall(bytes(1000))
     peer.recv(1000)";
-    const BEGINS_AGAIN: &str = "exec sh -c \"$0\" \"$0\"";
-    for first_step in steps() {
+    const EXEC_LOOP: &str = "exec sh -c \"$0\" \"$0\"";
+    for first_hook_mode in steps() {
         let settings = Settings {
-            first_step,
+            first_hook_mode,
             ring_bytes: 1 << 16,
             only_listed: true,
             tls: false,
             ..Settings::default()
         };
         let mut probes = Probes::open(&settings).0.unwrap();
-        let talks = waits(&mut probes, Command::new("/usr/bin/python3").args(["-c", TALKS]));
-        let begins = waits(&mut probes, Command::new("sh").args(["-c", BEGINS_AGAIN, BEGINS_AGAIN]));
-        assert!(talks < LONG && begins < LONG, "{first_step:?} {talks:?} {begins:?}");
+        let talks = time_to_wakeup(&mut probes, Command::new("/usr/bin/python3").args(["-c", SEND_LOOP]));
+        let begins = time_to_wakeup(&mut probes, Command::new("sh").args(["-c", EXEC_LOOP, EXEC_LOOP]));
+        assert!(
+            talks < WAKEUP_TIMEOUT && begins < WAKEUP_TIMEOUT,
+            "{first_hook_mode:?} {talks:?} {begins:?}"
+        );
     }
 }
 
-/// Verifiers reject a program after a million instructions, and old ones, which do not tell, check more of it
-/// than new ones do. The longest program takes 47,429 in Linux 6.1.
+/// Verifiers reject a program after a million instructions. Old ones do not report the count, and verify more
+/// instructions than new ones. The largest program takes 47,429 on Linux 6.1.
 const INSTRUCTIONS_MAX: u32 = 100_000;
 
 #[test]
-fn the_verifier_is_soon_done_with_each_program_as_root() {
+fn programs_stay_well_below_the_verifier_limit_as_root() {
     let mut all = Vec::new();
-    for first_step in steps() {
-        let watch = Watch::start(Settings { first_step, ..Settings::default() });
-        all.extend(watch.verified().into_iter().map(|verified| (first_step.name(), verified)));
+    for first_hook_mode in steps() {
+        let watch = Watch::start(Settings { first_hook_mode, ..Settings::default() });
+        all.extend(watch.verified().into_iter().map(|verified| (first_hook_mode.name(), verified)));
     }
     let stacks = ProfileSettings { on_cpu: true, off_cpu: true, frequency: 1, only_listed: false };
     let incidents = EventSettings { processes: true, files_from_us: Some(u32::MAX) };
@@ -181,8 +185,8 @@ fn the_verifier_is_soon_done_with_each_program_as_root() {
         let probes = probes.unwrap_or_else(|| panic!("{report:#?}"));
         all.extend(probes.verified().into_iter().map(|verified| ("host", verified)));
     }
-    // Linux 5.10 and 5.15 do not report it.
-    for (of, Verified { program, instructions }) in &all {
+    // Linux 5.10 and 5.15 do not report the count.
+    for (of, VerifierStats { program, instructions }) in &all {
         eprintln!("{instructions:>7} {program} ({of})");
     }
     let long: Vec<_> = all.iter().filter(|(_, verified)| verified.instructions > INSTRUCTIONS_MAX).collect();

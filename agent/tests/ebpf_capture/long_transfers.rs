@@ -1,7 +1,7 @@
-//! What programs send in one long call: many commands at once, a head with long fields, pages.
+//! Large transfers in a single system call: pipelined commands, long headers and web pages.
 
-use metaflow_agent::probes::Settings;
-use metaflow_agent::sockets::Call;
+use metaflow_agent::ebpf::loader::Settings;
+use metaflow_agent::ebpf::sockets::ProcessRequest;
 use metaflow_schema::attributes;
 use metaflow_schema::enums::{L7Type, ObservationPoint, ResponseStatus};
 
@@ -9,8 +9,8 @@ use super::watch::{Watch, steps};
 
 const BOTH: [ObservationPoint; 2] = [ObservationPoint::ClientProcess, ObservationPoint::ServerProcess];
 
-/// Each pair of a request and its answer takes one call for each side, on a connection of its own. The client
-/// gathers its bytes from many buffers, as libraries do that write for many requests at once.
+/// Each request/response pair uses its own connection and one send per side. The client gathers its bytes
+/// from many buffers, like libraries that batch writes for many requests.
 const PAIRS: &str = r#"
 import socket, sys, threading
 def whole(peer, length):
@@ -42,16 +42,16 @@ head = b"GET /long HTTP/1.1\r\nCookie: c=" + b"x" * 12000 + b"\r\n" + trace + b"
 talk(head, b"HTTP/1.1 204 No\r\n\r\n")
 "#;
 
-fn of(calls: &[Call], point: ObservationPoint) -> Vec<&Call> {
-    let is_whole = |call: &&Call| call.point == point && call.session.l7_type == L7Type::Session;
+fn of(calls: &[ProcessRequest], point: ObservationPoint) -> Vec<&ProcessRequest> {
+    let is_whole = |call: &&ProcessRequest| call.point == point && call.session.l7_type == L7Type::Session;
     calls.iter().filter(is_whole).collect()
 }
 
 #[test]
-fn all_commands_of_a_pipeline_and_the_end_of_a_long_head_are_seen_as_root() {
-    for first_step in steps() {
-        let mut watch = Watch::start(Settings { first_step, ..Settings::default() });
-        // A call can have 1,024.
+fn whole_pipeline_and_long_headers_are_captured_as_root() {
+    for first_hook_mode in steps() {
+        let mut watch = Watch::start(Settings { first_hook_mode, ..Settings::default() });
+        // A call can have up to 1,024 buffers.
         let ports = watch.python(PAIRS, &["1000"]);
         let ports: Vec<u16> = ports.split_whitespace().map(|port| port.parse().unwrap()).collect();
         let commands = watch.calls_until(ports[0], 2_000);
@@ -61,14 +61,15 @@ fn all_commands_of_a_pipeline_and_the_end_of_a_long_head_are_seen_as_root() {
             let failed: Vec<usize> = (0..commands.len())
                 .filter(|at| commands[*at].session.status == ResponseStatus::ClientError)
                 .collect();
-            assert_eq!((commands.len(), &failed[..]), (1_000, &[700][..]), "{first_step:?} {point:?}");
+            assert_eq!((commands.len(), &failed[..]), (1_000, &[700][..]), "{first_hook_mode:?} {point:?}");
             let trace = of(&heads, point)[0].session.texts.trace_id();
-            assert_eq!(trace, "0af7651916cd43dd8448eb211c80319c", "{first_step:?} {point:?}");
+            assert_eq!(trace, "0af7651916cd43dd8448eb211c80319c", "{first_hook_mode:?} {point:?}");
         }
     }
 }
 
-/// A server that answers each connection with a page, as often as it is told to.
+/// A server that responds to each connection with a page, and a client that fetches as many as stdin
+/// specifies.
 const PAGES: &str = r#"
 import socket, sys, threading
 server = socket.create_server(("127.0.0.1", 0))
@@ -90,22 +91,22 @@ for line in sys.stdin:
 "#;
 
 #[test]
-fn of_a_web_servers_pages_only_the_beginning_is_copied_as_root() {
+fn only_the_start_of_web_pages_is_copied_as_root() {
     let mut watch = Watch::start(Settings::default());
     let mut program = watch.serve(PAGES, &[]);
     let port: u16 = program.line().parse().unwrap();
-    program.say("1");
+    program.send_line("1");
     watch.calls_until(port, 2);
     let before = watch.copied(port);
-    program.say("50");
+    program.send_line("50");
     let calls = watch.calls_until(port, 102);
     assert!(calls.iter().all(|call| call.session.response_length > 60_000));
-    // The pages have three million bytes, which both ends transfer in one call or a few.
+    // The pages total 3 MB, and both sides transfer each in one call or a few.
     let copied = watch.copied(port) - before;
     assert!(copied < 800_000, "{copied} bytes");
 }
 
-/// Answers a query as PostgreSQL does, with rows of 30 MB in pieces of 8 KiB, and then another one.
+/// Responds to a query like PostgreSQL, with 30 MB of rows in 8 KiB chunks, and then to a second query.
 const ROWS: &str = r#"
 import socket, struct, threading
 def message(kind, body):
@@ -135,19 +136,19 @@ print(server.getsockname()[1])
 "#;
 
 #[test]
-fn a_long_answer_takes_little_room_and_its_end_is_read_as_root() {
-    for first_step in steps() {
-        let mut watch = Watch::start(Settings { first_step, ..Settings::default() });
+fn long_response_is_truncated_but_its_tail_is_read_as_root() {
+    for first_hook_mode in steps() {
+        let mut watch = Watch::start(Settings { first_hook_mode, ..Settings::default() });
         let port: u16 = watch.python(ROWS, &[]).trim().parse().unwrap();
         let calls = watch.calls_until(port, 4);
         for point in BOTH {
             let attributes = of(&calls, point).into_iter().map(|call| call.session.texts.attributes());
             let rows: Vec<_> = attributes.flat_map(attributes::pairs).map(|(_, rows)| rows).collect();
-            assert_eq!(rows, ["300000", "1"], "{first_step:?} {point:?} {calls:#?}");
+            assert_eq!(rows, ["300000", "1"], "{first_hook_mode:?} {point:?} {calls:#?}");
         }
         assert!(calls.iter().any(|call| call.session.response_length > 30_000_000), "{calls:#?}");
-        // A tenth of what both ends have transferred.
+        // A tenth of what both sides transferred.
         let copied = watch.copied(port);
-        assert!(copied < 6_000_000, "{first_step:?}: {copied} bytes");
+        assert!(copied < 6_000_000, "{first_hook_mode:?}: {copied} bytes");
     }
 }

@@ -1,18 +1,18 @@
-//! Programs that fork, run another program, pass on their sockets, use io_uring, or are killed: what is seen
-//! must be right, and what is not seen must be counted.
+//! Programs that fork, exec, pass sockets, use io_uring or get killed. What is captured must be correct, and
+//! what is missed must be counted.
 //!
-//! The response to `/N` has the code 200 + N, so each row shows whether its request and response belong
+//! The response to `/N` has status 200 + N, so each row shows whether its request and response belong
 //! together.
 
 use std::collections::BTreeMap;
 
-use metaflow_agent::probes::{Settings, Step};
-use metaflow_agent::sockets::Call;
+use metaflow_agent::ebpf::loader::{HookMode, Settings};
+use metaflow_agent::ebpf::sockets::ProcessRequest;
 use metaflow_schema::enums::{L7Type, ObservationPoint, ResponseStatus};
 
 use super::watch::{Watch, steps};
 
-/// The common part of all programs. Each prints a port and process ids.
+/// Prelude shared by all programs. Each prints a port and process IDs.
 const COMMON: &str = r#"
 import os, signal, socket, sys
 listener = socket.create_server(("127.0.0.1", 0))
@@ -38,7 +38,7 @@ def wait(*pids):
         assert os.waitpid(pid, 0)[1] == 0, pid
 "#;
 
-/// The child serves on the socket that its parent has accepted, then the parent goes on with it.
+/// The child serves on a socket that its parent accepted, and then the parent takes over.
 const FORK: &str = r#"
 client = asking(range(10))
 peer, _ = listener.accept()
@@ -49,7 +49,7 @@ wait(client)
 print(port, client, worker, os.getpid())
 "#;
 
-/// Reads from one descriptor and writes to its copy. Then it runs another program, which goes on with both.
+/// Reads from one descriptor and writes to its duplicate, then execs a program that continues with both.
 const EXEC: &str = r#"
 if len(sys.argv) > 1:
     read, write = [socket.socket(fileno=int(descriptor)) for descriptor in sys.argv[1:]]
@@ -68,7 +68,7 @@ wait(worker, client)
 print(port, client, worker, worker)
 "#;
 
-/// One process accepts, another one gets the socket and serves.
+/// One process accepts, and passes the socket to another that serves.
 const PASS: &str = r#"
 left, right = socket.socketpair()
 def work():
@@ -92,7 +92,7 @@ os.waitpid(worker, 0)
 print(port, clients[0], worker, worker)
 "#;
 
-/// A client and a server are killed between request and response. Others follow.
+/// A client and a server are each killed between request and response. Normal requests follow.
 const DIE: &str = r#"
 def killed_client():
     client = socket.create_connection(("127.0.0.1", port))
@@ -125,8 +125,9 @@ wait(client)
 print(port, client, os.getpid(), os.getpid())
 "#;
 
-/// The client sends and receives through io_uring. While it waits for a response, it is in a `readv` of a
-/// pipe, whose buffer holds another response: the kernel completes the receive when that call ends.
+/// The client sends and receives through io_uring. While waiting for a response, it is blocked in a `readv`
+/// on a pipe whose buffer holds a different response. The kernel completes the receive when that call
+/// returns.
 const URING: &str = r#"
 import ctypes, mmap, struct
 libc = ctypes.CDLL(None, use_errno=True)
@@ -182,8 +183,8 @@ wait(server)
 print(port, client_pid, server, server)
 "#;
 
-/// Runs a program. Returns the calls to its port, and its process ids: first the client, then the servers.
-fn run(watch: &mut Watch, program: &str, expected: usize) -> (Vec<Call>, Vec<u32>) {
+/// Runs a program. Returns the calls to its port and its process IDs: the client first, then the servers.
+fn run(watch: &mut Watch, program: &str, expected: usize) -> (Vec<ProcessRequest>, Vec<u32>) {
     let output = watch.python(&format!("{COMMON}{program}"), &[]);
     let words: Vec<u32> = output.split_whitespace().map(|word| word.parse().unwrap()).collect();
     let port = words[0] as u16;
@@ -194,31 +195,33 @@ fn run(watch: &mut Watch, program: &str, expected: usize) -> (Vec<Call>, Vec<u32
     (calls, words[1..].to_vec())
 }
 
-fn number(call: &Call) -> i32 {
+fn number(call: &ProcessRequest) -> i32 {
     call.session.texts.request_resource().trim_start_matches('/').parse().unwrap()
 }
 
-/// The numbers of the requests seen at one end, each of them once.
-fn at(calls: &[Call], point: ObservationPoint) -> BTreeMap<i32, &Call> {
+/// The requests observed on one side, by number. Each must occur only once.
+fn at(calls: &[ProcessRequest], point: ObservationPoint) -> BTreeMap<i32, &ProcessRequest> {
     let of_point: Vec<_> = calls.iter().filter(|call| call.point == point).collect();
-    let by_number: BTreeMap<i32, &Call> = of_point.iter().map(|call| (number(call), *call)).collect();
+    let by_number: BTreeMap<i32, &ProcessRequest> =
+        of_point.iter().map(|call| (number(call), *call)).collect();
     assert_eq!(by_number.len(), of_point.len(), "{calls:#?}");
     by_number
 }
 
-/// Ten requests, which both ends must see alike. One process serves the first five, another one the others.
-fn handed_on(program: &str) {
+/// Checks that both sides observe the same ten requests. One process serves the first five, and another the
+/// rest.
+fn check_socket_handoff(program: &str) {
     for step in steps() {
-        let mut watch = Watch::start(Settings { first_step: step, tls: false, ..Settings::default() });
+        let mut watch = Watch::start(Settings { first_hook_mode: step, tls: false, ..Settings::default() });
         let (calls, pids) = run(&mut watch, program, 20);
-        let asked = at(&calls, ObservationPoint::ClientProcess);
+        let sent = at(&calls, ObservationPoint::ClientProcess);
         let served = at(&calls, ObservationPoint::ServerProcess);
-        assert!(asked.keys().copied().eq(0..10) && served.keys().copied().eq(0..10), "{step:?} {calls:#?}");
+        assert!(sent.keys().copied().eq(0..10) && served.keys().copied().eq(0..10), "{step:?} {calls:#?}");
         for (number, call) in &served {
             let server = pids[if *number < 5 { 1 } else { 2 }];
             assert_eq!(call.server_pid, server, "{step:?} {call:#?}");
-            let twin = asked[number];
-            let sequences = |call: &Call| (call.session.req_tcp_seq, call.session.resp_tcp_seq);
+            let twin = sent[number];
+            let sequences = |call: &ProcessRequest| (call.session.req_tcp_seq, call.session.resp_tcp_seq);
             assert_eq!(sequences(call), sequences(twin), "{step:?} {call:#?} {twin:#?}");
             assert_ne!(call.session.req_tcp_seq, 0);
         }
@@ -226,56 +229,57 @@ fn handed_on(program: &str) {
 }
 
 #[test]
-fn a_fork_takes_over_and_gives_back_as_root() {
-    handed_on(FORK);
+fn socket_shared_across_fork_is_attributed_correctly_as_root() {
+    check_socket_handoff(FORK);
 }
 
 #[test]
-fn copies_of_descriptors_outlive_an_exec_as_root() {
-    handed_on(EXEC);
+fn duplicated_descriptors_survive_exec_as_root() {
+    check_socket_handoff(EXEC);
 }
 
 #[test]
-fn a_socket_that_is_passed_belongs_to_who_got_it_as_root() {
-    handed_on(PASS);
+fn passed_socket_is_attributed_to_its_receiver_as_root() {
+    check_socket_handoff(PASS);
 }
 
 #[test]
-fn who_is_killed_leaves_a_request_without_response_as_root() {
+fn killed_process_leaves_a_request_without_response_as_root() {
     for step in steps() {
-        let mut watch = Watch::start(Settings { first_step: step, tls: false, ..Settings::default() });
-        // Ten requests seen at both ends, one whose answer only the server saw, and one without an answer.
+        let mut watch = Watch::start(Settings { first_hook_mode: step, tls: false, ..Settings::default() });
+        // Ten requests observed on both sides, one whose response only the server saw, and one without a
+        // response.
         let (calls, pids) = run(&mut watch, DIE, 24);
-        let asked = at(&calls, ObservationPoint::ClientProcess);
+        let sent = at(&calls, ObservationPoint::ClientProcess);
         let served = at(&calls, ObservationPoint::ServerProcess);
-        let of = |calls: &BTreeMap<i32, &Call>, number: i32| calls[&number].session.l7_type;
-        assert_eq!((of(&asked, 90), of(&served, 90)), (L7Type::Request, L7Type::Session), "{step:?}");
-        let status = |calls: &BTreeMap<i32, &Call>| calls[&91].session.status;
+        let of = |calls: &BTreeMap<i32, &ProcessRequest>, number: i32| calls[&number].session.l7_type;
+        assert_eq!((of(&sent, 90), of(&served, 90)), (L7Type::Request, L7Type::Session), "{step:?}");
+        let status = |calls: &BTreeMap<i32, &ProcessRequest>| calls[&91].session.status;
         let failed = [ResponseStatus::ServerError; 2];
-        assert_eq!([status(&asked), status(&served)], failed, "{step:?} {calls:#?}");
+        assert_eq!([status(&sent), status(&served)], failed, "{step:?} {calls:#?}");
         for number in 0..10 {
-            assert_eq!((of(&asked, number), of(&served, number)), (L7Type::Session, L7Type::Session));
-            assert_eq!((asked[&number].client_pid, served[&number].server_pid), (pids[0], pids[1]));
+            assert_eq!((of(&sent, number), of(&served, number)), (L7Type::Session, L7Type::Session));
+            assert_eq!((sent[&number].client_pid, served[&number].server_pid), (pids[0], pids[1]));
         }
     }
 }
 
 #[test]
-fn what_goes_through_io_uring_is_not_taken_for_other_data_as_root() {
+fn io_uring_transfers_are_not_confused_with_other_buffers_as_root() {
     for step in steps() {
-        let mut watch = Watch::start(Settings { first_step: step, tls: false, ..Settings::default() });
+        let mut watch = Watch::start(Settings { first_hook_mode: step, tls: false, ..Settings::default() });
         let before = watch.losses();
-        let is_seen = step == Step::SocketLayer;
+        let is_seen = step == HookMode::SocketLayer;
         let (calls, _) = run(&mut watch, URING, if is_seen { 20 } else { 10 });
         let served = at(&calls, ObservationPoint::ServerProcess);
         assert!(served.keys().copied().eq(0..10), "{step:?} {calls:#?}");
-        let asked = at(&calls, ObservationPoint::ClientProcess);
+        let sent = at(&calls, ObservationPoint::ClientProcess);
         if is_seen {
-            assert!(asked.keys().copied().eq(0..10), "{calls:#?}");
+            assert!(sent.keys().copied().eq(0..10), "{calls:#?}");
             continue;
         }
-        // At the client's end no bytes are seen, and those of the other call must not be taken for them.
-        assert!(asked.is_empty(), "{step:?} {calls:#?}");
+        // No payload is captured on the client side, and the other call's buffer must not be mistaken for it.
+        assert!(sent.is_empty(), "{step:?} {calls:#?}");
         // Ten requests and ten responses.
         let counted = watch.losses().submitted - before.submitted;
         assert!(counted >= 20, "{step:?} {before:?}");

@@ -1,36 +1,37 @@
-//! Requests inside TLS of a Rust program (rustls). This test's own program is server and client, with
-//! tokio-rustls; its peers use OpenSSL.
+//! TLS requests of a Rust program (rustls). The test binary itself acts as server or client, using
+//! tokio-rustls. Its peers use OpenSSL.
 
 use std::path::Path;
 use std::process::Command;
 
-use metaflow_agent::probes::Settings;
+use metaflow_agent::ebpf::loader::Settings;
 use metaflow_schema::enums::{L7Protocol, ObservationPoint};
 use metaflow_tls::{Client, ClientFiles, Identity, Server, ServerFiles};
 use tokio::io::{AsyncRead, AsyncReadExt as _, AsyncWrite, AsyncWriteExt as _};
 
 use super::tls::{TLS, certificate};
-use super::watch::{Served, Watch};
+use super::watch::{TestProcess, Watch};
 
-/// Set in a test that runs as the observed program: its role, then certificate, key and port.
-const INSIDE: &str = "METAFLOW_TEST_RUSTLS";
+/// Environment variable that is set when a test runs as the observed program. Holds its arguments:
+/// certificate, key or port.
+const CHILD_ENV: &str = "METAFLOW_TEST_RUSTLS";
 const REQUESTS: usize = 20;
 const HTTP: &[u8] = b"http/1.1";
 
-/// Starts this program again, with one of its tests.
-fn inside(test: &str, arguments: &[&str]) -> Served {
-    run_inside(&std::env::current_exe().unwrap(), test, arguments)
+/// Re-executes this binary to run one of its tests as the observed program.
+fn spawn_self(test: &str, arguments: &[&str]) -> TestProcess {
+    spawn_test(&std::env::current_exe().unwrap(), test, arguments)
 }
 
-fn run_inside(program: &Path, test: &str, arguments: &[&str]) -> Served {
+fn spawn_test(program: &Path, test: &str, arguments: &[&str]) -> TestProcess {
     let mut command = Command::new(program);
     command.args(["--exact", &format!("rust::{test}"), "--nocapture"]);
-    Served::start(command.env(INSIDE, arguments.join(" ")))
+    TestProcess::start(command.env(CHILD_ENV, arguments.join(" ")))
 }
 
-/// The role, if this is the observed program.
-fn role() -> Option<Vec<String>> {
-    let arguments = std::env::var(INSIDE).ok()?;
+/// The arguments, if this process is the observed program.
+fn child_arguments() -> Option<Vec<String>> {
+    let arguments = std::env::var(CHILD_ENV).ok()?;
     Some(arguments.split(' ').map(str::to_owned).collect())
 }
 
@@ -39,8 +40,8 @@ fn run(future: impl Future<Output = ()>) {
     runtime.block_on(future);
 }
 
-/// Reads to the end of a request's or response's head; false if the stream has ended.
-async fn head(stream: &mut (impl AsyncRead + Unpin), into: &mut Vec<u8>) -> bool {
+/// Reads to the end of the HTTP headers. Returns false at end of stream.
+async fn read_head(stream: &mut (impl AsyncRead + Unpin), into: &mut Vec<u8>) -> bool {
     into.clear();
     let mut buffer = [0; 512];
     while !into.windows(4).any(|end| end == b"\r\n\r\n") {
@@ -61,26 +62,26 @@ async fn serve(certificate: &str, key: &str) {
     loop {
         let (stream, _) = listener.accept().await.unwrap();
         let server = server.clone();
-        // The task that does the handshake also handles the request that came with it, so the two can be
-        // linked.
+        // The task that performs the handshake also handles the request that arrived with it, so the two can
+        // be linked.
         tokio::spawn(async move {
             let mut stream = server.accept(stream).await.unwrap();
             let mut request = Vec::new();
-            while head(&mut stream, &mut request).await {
-                answer(&mut stream).await;
+            while read_head(&mut stream, &mut request).await {
+                send_response(&mut stream).await;
             }
         });
     }
 }
 
-/// Sends the answer in two parts, of which the second one is long.
-async fn answer(stream: &mut (impl AsyncWrite + Unpin)) {
+/// Sends the response in two writes, the second of which is large.
+async fn send_response(stream: &mut (impl AsyncWrite + Unpin)) {
     stream.write_all(b"HTTP/1.1 200 OK\r\nContent-Length: 30000\r\n\r\n").await.unwrap();
     stream.write_all(&[b'x'; 30_000]).await.unwrap();
     stream.flush().await.unwrap();
 }
 
-async fn ask(authority: &str, port: u16) {
+async fn send_requests(authority: &str, port: u16) {
     let client = Client::load(ClientFiles { authority: authority.into(), identity: None }, HTTP).unwrap();
     let mut stream = client.connect("localhost", port).await.unwrap();
     let mut response = Vec::new();
@@ -88,15 +89,15 @@ async fn ask(authority: &str, port: u16) {
         let request = format!("GET /{number} HTTP/1.1\r\nHost: localhost\r\n\r\n");
         stream.write_all(request.as_bytes()).await.unwrap();
         stream.flush().await.unwrap();
-        assert!(head(&mut stream, &mut response).await);
+        assert!(read_head(&mut stream, &mut response).await);
         let end = response.windows(4).position(|end| end == b"\r\n\r\n").unwrap() + 4;
         let mut rest = vec![0; 30_000 - (response.len() - end)];
         stream.read_exact(&mut rest).await.unwrap();
     }
 }
 
-/// Checks that both ends have seen all requests, at the same positions of the stream.
-fn all_are_seen(watch: &mut Watch, port: u16) {
+/// Checks that both sides observed all requests, at the same stream positions.
+fn assert_all_captured(watch: &mut Watch, port: u16) {
     let calls = watch.calls_until(port, 2 * REQUESTS);
     for point in [ObservationPoint::ServerProcess, ObservationPoint::ClientProcess] {
         let mut numbers: Vec<usize> = calls
@@ -114,8 +115,8 @@ fn all_are_seen(watch: &mut Watch, port: u16) {
             other.point != call.point
                 && other.session.texts.request_resource() == call.session.texts.request_resource()
         });
-        // The first request may be read together with the end of the handshake. Then it has the sequence
-        // number of that.
+        // The first request may be read along with the end of the handshake, and then has its sequence
+        // number.
         if call.session.texts.request_resource() != "/0" {
             assert_eq!(call.session.req_tcp_seq, twin.unwrap().session.req_tcp_seq, "{call:#?} {twin:#?}");
         }
@@ -124,23 +125,23 @@ fn all_are_seen(watch: &mut Watch, port: u16) {
 
 #[test]
 fn a_server_with_rustls_is_seen_inside_tls_as_root() {
-    if let Some(arguments) = role() {
+    if let Some(arguments) = child_arguments() {
         return run(serve(&arguments[0], &arguments[1]));
     }
     let (_folder, [certificate, key]) = certificate();
     let mut watch = Watch::start(Settings::default());
-    // Makes the client's library known before its first request.
+    // Get the client's TLS library probed before its first request.
     let other = watch.serve(TLS, &[&certificate, &key, "0"]);
     watch.wait_for_libraries(&other);
-    let mut server = inside("a_server_with_rustls_is_seen_inside_tls_as_root", &[&certificate, &key]);
+    let mut server = spawn_self("a_server_with_rustls_is_seen_inside_tls_as_root", &[&certificate, &key]);
     let port = port(&mut server);
     watch.wait_for_libraries(&server);
     watch.run(&mut curl(port, &certificate));
-    all_are_seen(&mut watch, port);
+    assert_all_captured(&mut watch, port);
 }
 
-/// The port on which this program listens as a server.
-fn port(server: &mut Served) -> u16 {
+/// Reads the port that the server prints.
+fn port(server: &mut TestProcess) -> u16 {
     loop {
         if let Some(port) = server.line().split("port ").nth(1) {
             return port.parse().unwrap();
@@ -157,7 +158,7 @@ fn curl(port: u16, certificate: &str) -> Command {
     curl
 }
 
-/// Without names of functions nothing can be probed, and the agent must report unseen TLS.
+/// Without symbols nothing can be probed, so the agent must report the TLS traffic as unobserved.
 #[test]
 fn a_stripped_program_with_rustls_is_counted_as_unseen_as_root() {
     let (folder, [certificate, key]) = certificate();
@@ -169,10 +170,10 @@ fn a_stripped_program_with_rustls_is_counted_as_unseen_as_root() {
     let other = watch.serve(TLS, &[&certificate, &key, "0"]);
     watch.wait_for_libraries(&other);
     let test = "a_server_with_rustls_is_seen_inside_tls_as_root";
-    let mut server = run_inside(&program, test, &[&certificate, &key]);
+    let mut server = spawn_test(&program, test, &[&certificate, &key]);
     let port = port(&mut server);
     watch.run(&mut curl(port, &certificate));
-    // curl's library has names, so its end is seen.
+    // curl's TLS library has symbols, so its side is observed.
     let calls = watch.calls_until(port, REQUESTS);
     assert!(calls.iter().all(|call| call.point == ObservationPoint::ClientProcess), "{calls:#?}");
     watch.until(|watch| watch.unseen_tls().contains(&server.id()));
@@ -181,22 +182,23 @@ fn a_stripped_program_with_rustls_is_counted_as_unseen_as_root() {
 
 #[test]
 fn a_client_with_rustls_is_seen_inside_tls_as_root() {
-    if let Some(arguments) = role() {
-        // The file is found before the program sends anything: it is looked into once there is a socket.
+    if let Some(arguments) = child_arguments() {
+        // Open a socket so that the agent inspects this binary before it sends anything.
         let _socket = std::net::UdpSocket::bind("127.0.0.1:0").unwrap();
         println!("role");
         std::io::stdin().read_line(&mut String::new()).unwrap();
-        return run(ask(&arguments[0], arguments[1].parse().unwrap()));
+        return run(send_requests(&arguments[0], arguments[1].parse().unwrap()));
     }
     let (_folder, [certificate, key]) = certificate();
     let mut watch = Watch::start(Settings::default());
     let mut server = watch.serve(TLS, &[&certificate, &key, "0"]);
     let port = server.line().parse::<u16>().unwrap();
     let port_text = port.to_string();
-    let mut client = inside("a_client_with_rustls_is_seen_inside_tls_as_root", &[&certificate, &port_text]);
+    let mut client =
+        spawn_self("a_client_with_rustls_is_seen_inside_tls_as_root", &[&certificate, &port_text]);
     while !client.line().contains("role") {}
     watch.wait_for_libraries(&server);
     watch.wait_for_libraries(&client);
-    client.say("go");
-    all_are_seen(&mut watch, port);
+    client.send_line("go");
+    assert_all_captured(&mut watch, port);
 }

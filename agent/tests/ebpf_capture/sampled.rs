@@ -1,4 +1,4 @@
-//! Connections with more requests than rows are wanted: a sample is reported, and all are counted.
+//! Connections with more requests than the row budget allows: a sample is reported, and all are counted.
 
 use std::collections::BTreeSet;
 use std::io::{Read as _, Write as _};
@@ -6,22 +6,23 @@ use std::net::{SocketAddr, TcpListener, TcpStream};
 use std::process::Command;
 use std::time::{Duration, Instant};
 
-use metaflow_agent::capture::{LiveConfig, LiveSource, Source};
 use metaflow_agent::clock;
-use metaflow_agent::flow::{Activity, Config, FlowReport, FlowTable, Output};
-use metaflow_agent::packet::decode;
-use metaflow_agent::probes::{Settings, Step};
-use metaflow_agent::sockets::Call;
-use metaflow_agent::sockets::Exchanges;
+use metaflow_agent::ebpf::loader::{HookMode, Settings};
+use metaflow_agent::ebpf::sockets::ProcessRequest;
+use metaflow_agent::ebpf::sockets::RequestSums;
+use metaflow_agent::network::capture::{LiveConfig, LiveSource, Source};
+use metaflow_agent::network::flow::{Activity, Config, FlowReport, FlowTable, Output};
+use metaflow_agent::network::packet::decode;
 use metaflow_schema::enums::{CloseType, L7Type, ObservationPoint, ResponseStatus};
 use socket2::{Domain, Socket, Type};
 
 use super::in_a_namespace;
-use super::watch::{Served, Watch, has_socket_tracepoints};
+use super::watch::{TestProcess, Watch, has_socket_tracepoints};
 
-/// An HTTP server, and a client in a process of its own that sends as many requests as it is told. Each fifth
-/// path does not exist, each eighth request fails, and each seventh answer is preceded by "100 Continue".
-const ASKED: &str = r#"
+/// An HTTP server, and a client in a separate process that sends as many requests as stdin specifies. Every
+/// fifth path does not exist, every eighth request fails, and every seventh response is preceded by "100
+/// Continue".
+const HTTP_PROGRAM: &str = r#"
 import os, socket, sys
 server = socket.create_server(("127.0.0.1", 0))
 if os.fork():
@@ -60,9 +61,9 @@ else:
             break
 "#;
 
-/// The same with Redis. No real server fails on demand, so this one answers each fifth command with a
-/// client's error and each eighth with a server's. `TOGETHER` commands are sent at once.
-const ASKED_OF_REDIS: &str = r#"
+/// Like `HTTP_PROGRAM`, for Redis. No real server fails on demand, so this mock returns a client error for
+/// every fifth command and a server error for every eighth. `TOGETHER` commands are pipelined.
+const REDIS_PROGRAM: &str = r#"
 import os, socket, sys
 TOGETHER = 1
 def answer(number):
@@ -96,9 +97,9 @@ else:
             break
 "#;
 
-/// The same with MySQL, whose servers read the header of a packet separately. Each eleventh command prepares
-/// a statement.
-const ASKED_OF_MYSQL: &str = r##"
+/// Like `HTTP_PROGRAM`, for MySQL, whose servers read the packet header separately. Every eleventh command
+/// prepares a statement.
+const MYSQL_PROGRAM: &str = r##"
 import os, socket, struct, sys
 def packet(number, content):
     return struct.pack("<I", len(content))[:3] + bytes([number]) + content
@@ -139,14 +140,14 @@ else:
             break
 "##;
 
-/// Requests, responses, client errors and server errors, first of the reported calls, then of the counted
+/// Totals of requests, responses, client errors and server errors: first for reported calls, then for counted
 /// ones.
-fn sums(calls: &[Call]) -> [[u32; 4]; 2] {
+fn sums(calls: &[ProcessRequest]) -> [[u32; 4]; 2] {
     let mut sums = [[0; 4]; 2];
     for call in calls {
         let is = |status| u32::from(call.session.status == status);
         let (place, more) = match call.counted {
-            Some(Exchanges { requests, responses, client_errors, server_errors, .. }) => {
+            Some(RequestSums { requests, responses, client_errors, server_errors, .. }) => {
                 (1, [requests, responses, client_errors, server_errors])
             }
             None => {
@@ -160,31 +161,31 @@ fn sums(calls: &[Call]) -> [[u32; 4]; 2] {
 }
 
 #[test]
-fn of_a_busy_connection_a_sample_is_told_and_all_are_counted_as_root() {
-    check(ASKED, true);
+fn busy_connection_is_sampled_and_fully_counted_as_root() {
+    check(HTTP_PROGRAM, true);
 }
 
 #[test]
-fn of_a_busy_connection_whose_server_is_not_seen_all_is_counted_where_it_is_asked_as_root() {
-    check(ASKED, false);
+fn busy_connection_with_unobserved_server_is_counted_at_the_client_as_root() {
+    check(HTTP_PROGRAM, false);
 }
 
 #[test]
-fn of_a_busy_connection_of_redis_a_sample_is_told_and_all_are_counted_as_root() {
-    check(ASKED_OF_REDIS, true);
+fn busy_redis_connection_is_sampled_and_fully_counted_as_root() {
+    check(REDIS_PROGRAM, true);
 }
 
 #[test]
-fn of_pipelines_of_redis_a_sample_is_told_and_the_others_are_estimated_as_root() {
-    let program = ASKED_OF_REDIS.replace("TOGETHER = 1\n", "TOGETHER = 7\n");
+fn redis_pipelines_are_sampled_and_the_rest_estimated_as_root() {
+    let program = REDIS_PROGRAM.replace("TOGETHER = 1\n", "TOGETHER = 7\n");
     let calls = check_each(&program, true, [98, 2_002], 0.3);
     let counted: Vec<_> = calls.iter().filter_map(|call| call.counted).collect();
     assert!(counted.iter().all(|counted| counted.requests.is_multiple_of(7)), "{counted:?}");
 }
 
 #[test]
-fn of_a_busy_connection_of_mysql_a_sample_is_told_and_each_statement_that_is_prepared_as_root() {
-    let calls = check(ASKED_OF_MYSQL, true);
+fn busy_mysql_connection_is_sampled_but_reports_every_prepare_as_root() {
+    let calls = check(MYSQL_PROGRAM, true);
     let mut prepared = 0;
     for call in calls.iter().filter(|call| call.counted.is_none()) {
         let is_prepared = call.session.texts.request_type() == "COM_STMT_PREPARE";
@@ -195,13 +196,13 @@ fn of_a_busy_connection_of_mysql_a_sample_is_told_and_each_statement_that_is_pre
     assert!(calls.is_empty() || prepared == 2 * (2_100 / 11), "{prepared} at both ends");
 }
 
-/// Starts a program and observes only its client, or both ends. Other programs are left out, since they may
-/// send more than there is room for.
-fn serve(asked_program: &str, is_server_seen: bool) -> (Watch, Served, u16) {
-    let first_step = Step::SocketLayer;
+/// Starts a program and observes either only its client or both sides. Other programs are excluded, since
+/// they could fill the ring buffer.
+fn serve(script: &str, is_server_seen: bool) -> (Watch, TestProcess, u16) {
+    let first_hook_mode = HookMode::SocketLayer;
     let mut watch =
-        Watch::start(Settings { first_step, tls: false, only_listed: true, ..Settings::default() });
-    let mut program = watch.serve(asked_program, &[]);
+        Watch::start(Settings { first_hook_mode, tls: false, only_listed: true, ..Settings::default() });
+    let mut program = watch.serve(script, &[]);
     let line = program.line();
     let (port, client) = line.split_once(' ').unwrap();
     watch.list_process(client.parse().unwrap());
@@ -212,29 +213,29 @@ fn serve(asked_program: &str, is_server_seen: bool) -> (Watch, Served, u16) {
 }
 
 #[track_caller]
-fn check(asked_program: &str, is_server_seen: bool) -> Vec<Call> {
-    check_each(asked_program, is_server_seen, [100, 2_000], 0.0)
+fn check(script: &str, is_server_seen: bool) -> Vec<ProcessRequest> {
+    check_each(script, is_server_seen, [100, 2_000], 0.0)
 }
 
-/// Sends `asked` requests, first without and then with a sample, and checks what was reported and counted.
-/// The numbers of errors may be off by the part `error`. Returns the calls.
+/// Sends `sent` requests, first without and then with sampling, and checks what was reported and counted.
+/// Error counts may be off by the fraction `error`. Returns the calls.
 #[track_caller]
-fn check_each(asked_program: &str, is_server_seen: bool, asked: [u32; 2], error: f64) -> Vec<Call> {
+fn check_each(script: &str, is_server_seen: bool, sent: [u32; 2], error: f64) -> Vec<ProcessRequest> {
     if !has_socket_tracepoints() {
         return Vec::new();
     }
-    let (mut watch, mut program, port) = serve(asked_program, is_server_seen);
+    let (mut watch, mut program, port) = serve(script, is_server_seen);
     let points = [ObservationPoint::ClientProcess, ObservationPoint::ServerProcess];
     let points = &points[..1 + usize::from(is_server_seen)];
     let mut all = 0;
-    for asked in asked {
-        program.say(&asked.to_string());
+    for sent in sent {
+        program.send_line(&sent.to_string());
         assert_eq!(program.line(), "done");
-        all += asked;
+        all += sent;
         watch.until(|watch| {
-            let [told, counted] = sums(&watch.calls_to(port));
-            // Some counts may only come when the connection is closed.
-            told[0] + counted[0] == points.len() as u32 * all
+            let [reported, counted] = sums(&watch.calls_to(port));
+            // Some counts may only arrive when the connection closes.
+            reported[0] + counted[0] == points.len() as u32 * all
         });
         watch.sample(40 * points.len() as u32);
     }
@@ -242,11 +243,12 @@ fn check_each(asked_program: &str, is_server_seen: bool, asked: [u32; 2], error:
     let errors = [5, 8].map(|nth| {
         (1..=all).filter(|number| number % nth == 0 && (nth == 5 || number % 5 != 0)).count() as u32
     });
-    let told = points.iter().map(|point| {
+    let reported = points.iter().map(|point| {
         let calls: Vec<_> = calls.iter().filter(|call| call.point == *point).cloned().collect();
-        let [told, counted] = sums(&calls);
-        let sum: Vec<_> = told.iter().zip(counted).map(|(told, counted)| told + counted).collect();
-        // Results are counted at the server, if it is seen.
+        let [reported, counted] = sums(&calls);
+        let sum: Vec<_> =
+            reported.iter().zip(counted).map(|(reported, counted)| reported + counted).collect();
+        // Outcomes are counted on the server side, if it is observed.
         if *point == points[points.len() - 1] {
             assert_eq!(sum[1], all, "{point:?}");
             for (sum, errors) in sum[2..].iter().zip(errors.map(f64::from)) {
@@ -254,19 +256,22 @@ fn check_each(asked_program: &str, is_server_seen: bool, asked: [u32; 2], error:
             }
         }
         assert_eq!(sum[0], all);
-        assert!((asked[0] + 1..1_000).contains(&told[0]), "{told:?} {counted:?}");
+        assert!((sent[0] + 1..1_000).contains(&reported[0]), "{reported:?} {counted:?}");
         let durations = calls.iter().filter_map(|call| call.counted).filter(|counted| counted.responses > 0);
         assert!(durations.clone().all(|counted| counted.duration_max_ns <= counted.duration_sum_ns));
         assert!(durations.clone().all(|counted| (1_000..1_000_000_000).contains(&counted.duration_max_ns)));
-        let told = calls.iter().filter(|call| call.counted.is_none());
-        told.map(|call| call.session.texts.request_resource().to_owned()).collect::<BTreeSet<_>>()
+        let reported = calls.iter().filter(|call| call.counted.is_none());
+        reported.map(|call| call.session.texts.request_resource().to_owned()).collect::<BTreeSet<_>>()
     });
-    let told: Vec<_> = told.collect();
-    assert!(told.iter().all(|requests| *requests == told[0]), "a request is told by both ends or by neither");
+    let reported: Vec<_> = reported.collect();
+    assert!(
+        reported.iter().all(|requests| *requests == reported[0]),
+        "a request is told by both ends or by neither"
+    );
     calls
 }
 
-/// Packets from and to a port: those that were copied, and those that the kernel counted.
+/// Packets to and from a port, both captured and counted in the kernel.
 struct Packets {
     source: LiveSource,
     table: FlowTable,
@@ -288,30 +293,34 @@ impl Packets {
             })
             .unwrap();
         let now = clock::now();
-        source.counted(true, &mut |counted| table.counted(counted, now, output));
+        source.report_counted(true, &mut |counted| table.counted(counted, now, output));
     }
 
     /// The sum over all flows to the port so far.
     fn sum(&self) -> Activity {
         let mut sum = Activity::default();
-        let reports = self.output.seconds.iter().filter(|report| report.facts.ends.server_port == self.port);
+        let reports =
+            self.output.seconds.iter().filter(|report| report.info.endpoints.server_port == self.port);
         reports.for_each(|report| sum.merge(&report.activity));
         sum
     }
 
-    /// The last report of a connection whose end was seen.
+    /// The final report of a connection that was seen to close.
     fn closed(&self, port: u16) -> Option<&FlowReport> {
         let is_end =
-            |log: &&FlowReport| log.facts.ends.server_port == port && log.close_type == CloseType::Finish;
+            |log: &&FlowReport| log.info.endpoints.server_port == port && log.close_type == CloseType::Finish;
         self.output.logs.iter().find(is_end)
     }
 
-    /// Takes in packets until the condition holds.
-    fn until(&mut self, is_so: impl Fn(&Self) -> bool) {
+    /// Processes packets until the condition holds.
+    fn until(&mut self, condition: impl Fn(&Self) -> bool) {
         let deadline = Instant::now() + Duration::from_secs(100);
-        while !is_so(self) {
-            let logs =
-                self.output.logs.iter().map(|log| (log.facts.ends, log.close_type, log.total_rx.l4_bytes));
+        while !condition(self) {
+            let logs = self
+                .output
+                .logs
+                .iter()
+                .map(|log| (log.info.endpoints, log.close_type, log.total_rx.l4_bytes));
             assert!(
                 Instant::now() < deadline,
                 "{:?} {:#?} {:#?}",
@@ -325,10 +334,10 @@ impl Packets {
     }
 }
 
-/// Two addresses of the host.
-const OWN: [&str; 2] = ["192.0.2.1", "192.0.2.2"];
+/// Two local addresses.
+const LOCAL_ADDRESSES: [&str; 2] = ["192.0.2.1", "192.0.2.2"];
 
-/// A short connection from one address of the host to another one, which sends 1,000 bytes.
+/// Makes a short connection between two local addresses, on which the server sends 1,000 bytes.
 fn connect(from: &str, listener: &TcpListener) {
     let address = listener.local_addr().unwrap();
     let client = Socket::new(Domain::IPV4, Type::STREAM, None).unwrap();
@@ -344,50 +353,50 @@ fn packets_of_busy_servers_within_the_host_are_counted_in_the_kernel_as_root() {
     if !in_a_namespace(&format!("sampled::{TEST}")) {
         return;
     }
-    for address in OWN {
+    for address in LOCAL_ADDRESSES {
         let added = Command::new("ip").args(["address", "replace", address, "dev", "lo"]).status().unwrap();
         assert!(added.success(), "{address}");
     }
-    // Such packets are rejected by a program on loopback, or by the filter of a packet socket.
-    for (program, ebpf) in [(ASKED, true), (ASKED_OF_REDIS, false)] {
+    // These packets are filtered either by the eBPF program on loopback or by the packet socket's filter.
+    for (program, ebpf) in [(HTTP_PROGRAM, true), (REDIS_PROGRAM, false)] {
         check_packets(program, ebpf);
     }
 }
 
-fn check_packets(asked_program: &str, ebpf: bool) {
+fn check_packets(script: &str, ebpf: bool) {
     if !has_socket_tracepoints() {
         return;
     }
     let source = LiveSource::open(LiveConfig { ebpf, ..LiveConfig::default() }).unwrap();
-    let within_host = source.within_host();
+    let within_host = source.local_connections();
     let table = FlowTable::new(Config::default());
-    let (mut watch, mut program, port) = serve(asked_program, true);
+    let (mut watch, mut program, port) = serve(script, true);
     let mut packets = Packets { source, table, output: Output::default(), port, copied: 0 };
-    let length = |number: u32| match asked_program {
-        ASKED => {
+    let length = |number: u32| match script {
+        HTTP_PROGRAM => {
             format!("POST /{number} HTTP/1.1\r\nHost: lo\r\nContent-Length: 0\r\n\r\n").len()
                 + usize::from(number.is_multiple_of(7))
         }
         _ => "*2\r\n$3\r\nGET\r\n$5\r\n00000\r\n".len(),
     };
     let mut all = 0;
-    let mut ask = |packets: &mut Packets, watch: &mut Watch, more: u32| {
-        program.say(&more.to_string());
+    let mut send = |packets: &mut Packets, watch: &mut Watch, more: u32| {
+        program.send_line(&more.to_string());
         assert_eq!(program.line(), "done");
         all += more;
-        let asked = (1..=all).map(length).sum::<usize>() as u64;
-        packets.until(|packets| packets.sum().tx.l4_bytes >= asked);
-        watch.look();
+        let sent = (1..=all).map(length).sum::<usize>() as u64;
+        packets.until(|packets| packets.sum().tx.l4_bytes >= sent);
+        watch.poll();
         std::mem::take(&mut packets.copied)
     };
-    assert!(ask(&mut packets, &mut watch, 400) >= 800);
+    assert!(send(&mut packets, &mut watch, 400) >= 800);
     watch.sample(20);
-    watch.tell(&within_host, Duration::from_millis(100));
+    watch.publish(&within_host, Duration::from_millis(100));
     packets.take();
-    assert_eq!(ask(&mut packets, &mut watch, 250), 0, "nothing is copied");
-    // A connection that begins and ends meanwhile is seen as well. Packets between two addresses of the host
-    // are captured.
-    for [from, to] in [["127.0.0.1"; 2], OWN] {
+    assert_eq!(send(&mut packets, &mut watch, 250), 0, "nothing is copied");
+    // A connection that opens and closes in the meantime is observed too. Packets between two different local
+    // addresses are captured.
+    for [from, to] in [["127.0.0.1"; 2], LOCAL_ADDRESSES] {
         let listener = TcpListener::bind((to, 0)).unwrap();
         let port = listener.local_addr().unwrap().port();
         within_host.lock().unwrap().busy_ports.push(port);
@@ -395,13 +404,13 @@ fn check_packets(asked_program: &str, ebpf: bool) {
         connect(from, &listener);
         packets.until(|packets| packets.closed(port).is_some_and(|log| log.total_rx.l4_bytes == 1_000));
     }
-    assert_eq!(ask(&mut packets, &mut watch, 250), 0, "nothing is copied");
-    // There is room for all requests again. First all are reported, then sampling ends.
+    assert_eq!(send(&mut packets, &mut watch, 250), 0, "nothing is copied");
+    // The budget covers all requests again. First all are reported, then sampling stops.
     (0..2).for_each(|_| watch.sample(1_000_000));
-    watch.tell(&within_host, Duration::from_secs(100));
+    watch.publish(&within_host, Duration::from_secs(100));
     packets.take();
-    // The program ends after a thousand requests.
-    let copied = ask(&mut packets, &mut watch, 300);
+    // The program exits after 1,000 requests.
+    let copied = send(&mut packets, &mut watch, 300);
     assert!(copied >= 300, "{copied}");
     packets.until(|packets| packets.closed(packets.port).is_some());
     let of = |nth: u32, but: u32| {
@@ -413,11 +422,11 @@ fn check_packets(asked_program: &str, ebpf: bool) {
         [all, all, of(5, 0), of(8, 5)]
     );
     assert_eq!([sum.tx.out_of_order, sum.rx.out_of_order], [0; 2]);
-    // The kernel repeats the last bytes if their acknowledgement is late (tail loss probes, RFC 8985).
+    // The kernel retransmits the last bytes if their acknowledgment is late (tail loss probes, RFC 8985).
     let repeated = [sum.tx.retransmissions, sum.rx.retransmissions];
     assert!(repeated.iter().all(|packets| *packets < 20), "{repeated:?}");
-    let asked = (1..=all).map(length).sum::<usize>() as u64;
-    assert!(repeated[0] > 0 || sum.tx.l4_bytes == asked, "{sum:?}");
+    let sent = (1..=all).map(length).sum::<usize>() as u64;
+    assert!(repeated[0] > 0 || sum.tx.l4_bytes == sent, "{sum:?}");
     assert!(sum.tx.packets >= u64::from(all) && sum.tx.bytes > sum.tx.l4_bytes + 54 * u64::from(all));
     assert!(sum.l7_rrt.count >= all - 2 && sum.l7_rrt.sum > 0 && u64::from(sum.l7_rrt.max) <= sum.l7_rrt.sum);
     assert!(sum.art.count > all / 2, "{:?}", sum.art);

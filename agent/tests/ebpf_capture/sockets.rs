@@ -1,23 +1,23 @@
-//! Each way in which programs use sockets, with a small real program for it.
+//! One small real program for each way of using sockets.
 
 use std::process::Command;
 
-use metaflow_agent::probes::{Settings, Step};
-use metaflow_agent::sockets::Call;
+use metaflow_agent::ebpf::loader::{HookMode, Settings};
+use metaflow_agent::ebpf::sockets::ProcessRequest;
 use metaflow_schema::enums::{L7Protocol, L7Type, ObservationPoint};
 
 use super::PAIR;
-use super::go::roomy;
+use super::go::large_ring_settings;
 use super::port::free_port;
-use super::watch::{Served, Watch, steps};
+use super::watch::{TestProcess, Watch, steps};
 
 const BOTH: [ObservationPoint; 2] = [ObservationPoint::ClientProcess, ObservationPoint::ServerProcess];
 
-fn whole(calls: &[Call], point: ObservationPoint) -> Vec<&Call> {
+fn complete(calls: &[ProcessRequest], point: ObservationPoint) -> Vec<&ProcessRequest> {
     calls.iter().filter(|call| call.point == point && call.session.l7_type == L7Type::Session).collect()
 }
 
-/// A DNS server on an unconnected socket. The questions come from several sockets.
+/// A DNS server on an unconnected socket, queried from several sockets.
 const DATAGRAMS: &str = r#"
 import socket, sys, threading
 server = socket.socket(socket.AF_INET6 if ':' in sys.argv[1] else socket.AF_INET, socket.SOCK_DGRAM)
@@ -37,29 +37,29 @@ for number in range(20):
 print(port)
 "#;
 
-fn datagrams_are_seen(bound: &str, to: &str) {
+fn check_datagrams(bound: &str, to: &str) {
     let mut watch = Watch::start(Settings::default());
     let port: u16 = watch.python(DATAGRAMS, &[bound, to]).trim().parse().unwrap();
-    let seen = |watch: &Watch| BOTH.map(|point| whole(&watch.calls_to(port), point).len());
+    let seen = |watch: &Watch| BOTH.map(|point| complete(&watch.calls_to(port), point).len());
     watch.until(|watch| seen(watch) == [20, 20]);
     for call in watch.calls_to(port) {
         assert_eq!(
-            (call.facts.ends.server_ip.to_string(), call.session.protocol),
+            (call.info.endpoints.server_ip.to_string(), call.session.protocol),
             (to.into(), L7Protocol::Dns)
         );
-        assert_eq!(call.facts.ends.client_ip.to_string(), to);
+        assert_eq!(call.info.endpoints.client_ip.to_string(), to);
     }
 }
 
 #[test]
-fn who_asks_a_datagram_server_is_seen_by_the_server_as_root() {
-    datagrams_are_seen("127.0.0.1", "127.0.0.1");
+fn datagram_server_sees_its_clients_as_root() {
+    check_datagrams("127.0.0.1", "127.0.0.1");
 }
 
 #[test]
-fn a_datagram_server_on_all_addresses_is_seen_at_the_one_it_was_asked_at_as_root() {
-    datagrams_are_seen("0.0.0.0", "127.0.0.1");
-    datagrams_are_seen("::", "::1");
+fn wildcard_datagram_server_is_reported_at_the_queried_address_as_root() {
+    check_datagrams("0.0.0.0", "127.0.0.1");
+    check_datagrams("::", "::1");
 }
 
 /// A server on an IPv6 socket that also accepts IPv4 connections.
@@ -82,21 +82,24 @@ print(server.getsockname()[1])
 "#;
 
 #[test]
-fn connections_over_ipv4_on_a_socket_of_ipv6_are_ones_of_ipv4_as_root() {
+fn ipv4_connections_on_ipv6_socket_are_reported_as_ipv4_as_root() {
     let mut watch = Watch::start(Settings::default());
     let port: u16 = watch.python(MAPPED, &[]).trim().parse().unwrap();
     let calls = watch.calls_until(port, 20);
     for point in BOTH {
-        assert_eq!(whole(&calls, point).len(), 10, "{point:?}");
+        assert_eq!(complete(&calls, point).len(), 10, "{point:?}");
     }
     for call in &calls {
-        assert!(call.facts.ends.server_ip.is_ipv4() && call.facts.ends.client_ip.is_ipv4(), "{call:?}");
+        assert!(
+            call.info.endpoints.server_ip.is_ipv4() && call.info.endpoints.client_ip.is_ipv4(),
+            "{call:?}"
+        );
         assert_eq!(call.client_pid, call.server_pid);
     }
 }
 
 /// One connection with requests before and after the agent starts.
-const BEFORE: &str = r#"
+const PREEXISTING: &str = r#"
 import socket, sys, threading
 server = socket.create_server(("127.0.0.1", 0))
 def serve():
@@ -118,21 +121,21 @@ sys.stdin.readline()
 "#;
 
 #[test]
-fn connections_that_were_there_before_the_agent_are_seen_as_root() {
-    let mut program = Served::start(Command::new("/usr/bin/python3").arg("-c").arg(BEFORE));
+fn preexisting_connections_are_captured_as_root() {
+    let mut program = TestProcess::start(Command::new("/usr/bin/python3").arg("-c").arg(PREEXISTING));
     let port: u16 = program.line().parse().unwrap();
     let mut watch = Watch::start(Settings::default());
-    program.say("go on");
+    program.send_line("go on");
     let calls = watch.calls_until(port, 20);
     for point in BOTH {
         let mut paths: Vec<_> =
-            whole(&calls, point).iter().map(|call| call.session.texts.request_resource()).collect();
+            complete(&calls, point).iter().map(|call| call.session.texts.request_resource()).collect();
         paths.sort_unstable();
         assert_eq!(paths, ["/0", "/1", "/2", "/3", "/4", "/5", "/6", "/7", "/8", "/9"], "{point:?}");
     }
 }
 
-/// One process accepts a connection and passes it to another one, which uses a copy of the descriptor.
+/// One process accepts a connection and passes it to another, which uses a duplicate of the descriptor.
 const PASSED: &str = r#"
 import os, socket
 server = socket.create_server(("127.0.0.1", 0))
@@ -158,7 +161,7 @@ print(server.getsockname()[1], child)
 "#;
 
 #[test]
-fn a_connection_that_was_passed_on_belongs_to_who_uses_it_as_root() {
+fn passed_connection_is_attributed_to_its_user_as_root() {
     let mut watch = Watch::start(Settings::default());
     let output = watch.python(PASSED, &[]);
     let numbers: Vec<u32> = output.split_whitespace().map(|number| number.parse().unwrap()).collect();
@@ -167,10 +170,10 @@ fn a_connection_that_was_passed_on_belongs_to_who_uses_it_as_root() {
         assert_eq!(call.server_pid, numbers[1]);
         assert_ne!(call.client_pid, numbers[1]);
     }
-    assert_eq!(BOTH.map(|point| whole(&calls, point).len()), [10, 10]);
+    assert_eq!(BOTH.map(|point| complete(&calls, point).len()), [10, 10]);
 }
 
-/// Bodies are sent from a file with sendfile, and the heads before them with send.
+/// Headers are sent with `send`, and bodies with `sendfile`.
 const SENDFILE: &str = r#"
 import os, socket, tempfile, threading
 server = socket.create_server(("127.0.0.1", 0))
@@ -195,19 +198,19 @@ print(server.getsockname()[1])
 "#;
 
 #[test]
-fn the_length_of_what_sendfile_sends_counts_as_root() {
+fn sendfile_bytes_are_counted_as_root() {
     let mut watch = Watch::start(Settings::default());
     let port: u16 = watch.python(SENDFILE, &[]).trim().parse().unwrap();
     let calls = watch.calls_until(port, 20);
     for point in BOTH {
-        let whole = whole(&calls, point);
+        let whole = complete(&calls, point);
         assert_eq!(whole.len(), 10, "{point:?}");
         assert!(whole.iter().all(|call| call.session.response_length > 50_000), "{point:?}");
     }
 }
 
-/// Several messages in one call, with sendmmsg and recvmmsg, which Python does not offer.
-const SEVERAL: &str = r#"
+/// Several messages per call with `sendmmsg` and `recvmmsg`, through ctypes because Python lacks them.
+const MULTI_MESSAGE: &str = r#"
 import ctypes, socket, threading
 libc = ctypes.CDLL(None, use_errno=True)
 class iovec(ctypes.Structure):
@@ -256,15 +259,15 @@ print(server.getsockname()[1])
 
 #[test]
 fn each_message_of_a_call_is_seen_as_root() {
-    for first_step in steps() {
-        let mut watch = Watch::start(Settings { first_step, ..Settings::default() });
-        let port: u16 = watch.python(SEVERAL, &[]).trim().parse().unwrap();
-        let seen = |watch: &Watch| BOTH.map(|point| whole(&watch.calls_to(port), point).len());
+    for first_hook_mode in steps() {
+        let mut watch = Watch::start(Settings { first_hook_mode, ..Settings::default() });
+        let port: u16 = watch.python(MULTI_MESSAGE, &[]).trim().parse().unwrap();
+        let seen = |watch: &Watch| BOTH.map(|point| complete(&watch.calls_to(port), point).len());
         watch.until(|watch| seen(watch) == [155, 155]);
     }
 }
 
-/// Requests are sent through io_uring, but read and answered with ordinary calls.
+/// Requests are sent through io_uring, but the server uses ordinary system calls.
 const URING: &str = r#"
 import ctypes, mmap, socket, struct, threading
 libc = ctypes.CDLL(None, use_errno=True)
@@ -299,15 +302,15 @@ print(server.getsockname()[1])
 "#;
 
 #[test]
-fn what_io_uring_sends_is_seen_at_both_ends_as_root() {
+fn io_uring_sends_are_captured_on_both_sides_as_root() {
     let mut watch = Watch::start(Settings::default());
     let port: u16 = watch.python(URING, &[]).trim().parse().unwrap();
-    let seen = |watch: &Watch| BOTH.map(|point| whole(&watch.calls_to(port), point).len());
-    let is_seen = watch.step() == Step::SocketLayer;
+    let seen = |watch: &Watch| BOTH.map(|point| complete(&watch.calls_to(port), point).len());
+    let is_seen = watch.step() == HookMode::SocketLayer;
     watch.until(|watch| seen(watch) == [if is_seen { 5 } else { 0 }, 5]);
 }
 
-/// A long answer in two parts, the second one on demand, followed by a short one on the same connection.
+/// A long response in two parts, the second sent on demand, followed by a short one on the same connection.
 const LONG: &str = r#"
 import socket, sys, threading
 server = socket.create_server(("127.0.0.1", 0))
@@ -339,17 +342,17 @@ fn the_rest_of_a_long_body_stays_in_the_kernel_as_root() {
     let mut watch = Watch::start(Settings::default());
     let mut program = watch.serve(LONG, &[]);
     let port: u16 = program.line().parse().unwrap();
-    // At both ends the kernel was told how much of the body is left.
-    watch.until(|watch| watch.skips_told(port) == 2);
+    // Wait until the kernel knows, for both sides, how much of the body remains.
+    watch.until(|watch| watch.skipping_sockets(port) == 2);
     let before = watch.copied(port);
-    program.say("go on");
+    program.send_line("go on");
     let calls = watch.calls_until(port, 4);
     for point in BOTH {
         let paths: Vec<_> =
-            whole(&calls, point).iter().map(|call| call.session.texts.request_resource()).collect();
+            complete(&calls, point).iter().map(|call| call.session.texts.request_resource()).collect();
         assert_eq!(paths, ["/long", "/short"], "{point:?}");
     }
-    assert!(whole(&calls, ObservationPoint::ServerProcess)[0].session.response_length > 8 << 20);
+    assert!(complete(&calls, ObservationPoint::ServerProcess)[0].session.response_length > 8 << 20);
     // The second part takes at least 127 calls to send, and as many to receive. Copying 2 KiB of each would
     // be half a megabyte.
     let copied = watch.copied(port) - before;
@@ -369,21 +372,21 @@ fn only_listed_ports_and_processes_cost_events_as_root() {
     watch.calls_until(listed, 10);
     assert_eq!((watch.events(other), watch.calls_to(other).len()), (0, 0));
     drop(watch);
-    let programs = [(); 2].map(|()| Served::start(Command::new("/usr/bin/python3").arg("-c").arg(BEFORE)));
+    let programs =
+        [(); 2].map(|()| TestProcess::start(Command::new("/usr/bin/python3").arg("-c").arg(PREEXISTING)));
     let [mut listed, mut other] = programs;
     let ports = [listed.line(), other.line()].map(|port| port.parse::<u16>().unwrap());
     let mut watch = Watch::start(Settings { only_listed: true, ..Settings::default() });
     watch.list_process(listed.id());
     for program in [&mut other, &mut listed] {
-        program.say("go on");
+        program.send_line("go on");
         assert_eq!(program.line(), "done");
     }
     watch.calls_until(ports[0], 20);
     assert_eq!((watch.events(ports[1]), watch.calls_to(ports[1]).len()), (0, 0));
 }
 
-/// Datagrams without a known protocol, as fast as possible, from and to two sockets in each of several
-/// processes.
+/// Floods datagrams of an unknown protocol between two sockets, in each of several processes.
 const FLOOD: &str = r#"
 import os, socket
 for _ in range(3):
@@ -408,26 +411,26 @@ while os.getppid() == parent:
 "#;
 
 #[test]
-fn a_flood_of_unknown_datagrams_hides_nobodys_requests_as_root() {
-    for first_step in steps() {
-        let mut watch = Watch::start(Settings { first_step, tls: false, ..Settings::default() });
+fn datagram_flood_does_not_crowd_out_requests_as_root() {
+    for first_hook_mode in steps() {
+        let mut watch = Watch::start(Settings { first_hook_mode, tls: false, ..Settings::default() });
         let mut flood = watch.serve(FLOOD, &[]);
         // One line from each process.
         (0..4).for_each(|_| assert_eq!(flood.line(), "begun"));
-        let (mut dropped, mut looks) = (0, 0);
+        let (mut dropped, mut polls) = (0, 0);
         watch.until(|watch| {
             let is_more = std::mem::replace(&mut dropped, watch.losses().dropped) != dropped;
-            looks = if is_more { 0 } else { looks + 1 };
-            watch.sockets_left() >= 8 && looks >= 50
+            polls = if is_more { 0 } else { polls + 1 };
+            watch.ignored_sockets() >= 8 && polls >= 50
         });
         let port: u16 = watch.python(PAIR, &["127.0.0.1", "20"]).trim().parse().unwrap();
-        assert_eq!(watch.calls_until(port, 40).len(), 40, "{first_step:?}");
+        assert_eq!(watch.calls_until(port, 40).len(), 40, "{first_hook_mode:?}");
         drop(flood);
     }
 }
 
-/// Connections one after another. The input lines say what is sent on them.
-const IN_TURN: &str = r#"
+/// Opens connections one after another, driven by commands on stdin.
+const SEQUENTIAL: &str = r#"
 import socket, sys
 listener = socket.create_server(("127.0.0.1", 0))
 print(listener.getsockname()[1], flush=True)
@@ -450,21 +453,21 @@ for line in sys.stdin:
     print("done", flush=True)
 "#;
 
-/// Some kernels identify sockets by address, and give the address of a closed one to the next. A late verdict
-/// on the closed socket must not affect the new one.
+/// On some kernels sockets are keyed by address, and a closed socket's address is reused for the next one. A
+/// late verdict on the closed socket must not affect the new one.
 #[test]
-fn a_late_word_about_a_socket_is_not_for_the_next_one_at_its_address_as_root() {
+fn late_verdict_does_not_affect_a_socket_reusing_the_address_as_root() {
     for step in steps() {
-        let mut watch = Watch::start(Settings { first_step: step, tls: false, ..roomy() });
-        let mut pair = watch.serve(IN_TURN, &[]);
+        let mut watch = Watch::start(Settings { first_hook_mode: step, tls: false, ..large_ring_settings() });
+        let mut pair = watch.serve(SEQUENTIAL, &[]);
         let port = pair.line().parse().unwrap();
         let mut turn = |work: &str| {
-            pair.say(work);
+            pair.send_line(work);
             pair.line();
         };
         for round in 1..=20 {
             ["open", "tls", "close"].into_iter().for_each(&mut turn);
-            watch.look_late(|| turn("open"));
+            watch.poll_with_delayed_verdicts(|| turn("open"));
             ["http", "close"].into_iter().for_each(&mut turn);
             assert_eq!(watch.calls_until(port, 2 * round).len(), 2 * round, "{step:?}");
         }

@@ -1,6 +1,9 @@
-/* A client that is linked with OpenSSL: waits for a line, then sends its requests over one connection to a
-   server on this host.
-   Usage: client PORT REQUESTS */
+/*
+ * Client linked with OpenSSL. Waits for a line on stdin, then sends its requests over one connection to a
+ * local server.
+ *
+ * Usage: client PORT REQUESTS
+ */
 #include <arpa/inet.h>
 #include <openssl/ssl.h>
 #include <stdio.h>
@@ -11,7 +14,7 @@
 int main(int count, char **arguments) {
     char line[100], body[65536];
     if (count < 3) return 2;
-    /* Programs are looked into once they have a socket. */
+    /* The agent inspects a process only once it has a socket. */
     int descriptor = socket(AF_INET, SOCK_STREAM, 0);
     puts("ready");
     fflush(stdout);
@@ -25,7 +28,7 @@ int main(int count, char **arguments) {
     for (int number = 0; number < atoi(arguments[2]); number++) {
         int length = snprintf(line, sizeof line, "GET /%d HTTP/1.1\r\nHost: localhost\r\n\r\n", number);
         if (SSL_write(session, line, length) != length) return 5;
-        /* The body is 30,000 bytes; its head comes before it. */
+        /* Read the headers and the 30,000-byte body. */
         int have = 0, end = 0;
         while (!end || have < end) {
             int got = SSL_read(session, body + have, sizeof body - 1 - have);

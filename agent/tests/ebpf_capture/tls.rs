@@ -1,15 +1,15 @@
-//! Requests inside TLS: OpenSSL in a Python server, in curl, and statically linked into a program; BoringSSL
-//! and GnuTLS in clients.
+//! Requests over TLS: OpenSSL in a Python server, in curl and statically linked, and BoringSSL and GnuTLS in
+//! clients.
 
 use std::path::Path;
 use std::process::Command;
 
-use metaflow_agent::probes::Settings;
+use metaflow_agent::ebpf::loader::Settings;
 use metaflow_schema::enums::{L7Protocol, ObservationPoint};
 
 use super::port::free_port;
-use super::roots::of_the_host;
-use super::watch::{Served, Watch, has_links_of_many_places};
+use super::roots::host_path;
+use super::watch::{TestProcess, Watch, has_uprobe_multi};
 
 pub(crate) const TLS: &str = r#"
 import http.server, ssl, sys, threading, time
@@ -33,7 +33,7 @@ threading.Thread(target=sys.stdin.read).start()
 threading.Thread(target=server.serve_forever, daemon=True).start()
 "#;
 
-/// Creates a certificate for localhost in a folder of its own. Returns the paths of certificate and key.
+/// Creates a certificate for localhost in a temporary directory. Returns the certificate and key paths.
 pub(crate) fn certificate() -> (tempfile::TempDir, [String; 2]) {
     let folder = tempfile::tempdir().unwrap();
     let made = rcgen::generate_simple_self_signed(["localhost".to_owned()]).unwrap();
@@ -45,7 +45,7 @@ pub(crate) fn certificate() -> (tempfile::TempDir, [String; 2]) {
 }
 
 #[test]
-fn requests_inside_tls_are_seen_at_both_ends_as_root() {
+fn tls_requests_are_captured_on_both_sides_as_root() {
     let (_folder, [certificate, key]) = certificate();
     let mut watch = Watch::start(Settings::default());
     // The server starts after the agent, and loads the library a second later.
@@ -58,7 +58,7 @@ fn requests_inside_tls_are_seen_at_both_ends_as_root() {
     for url in &urls {
         curl.args(["--output", "/dev/null", url]);
     }
-    // The first connection may come before the library of a new program is found, but not the next one.
+    // A new program's first connection may precede the probing of its library, but the next one must not.
     watch.wait_for_libraries(&server);
     watch.run(&mut curl);
     let calls = watch.calls_until(port, 20);
@@ -83,7 +83,7 @@ fn requests_inside_tls_are_seen_at_both_ends_as_root() {
     }
 }
 
-/// Builds the client in C with these flags.
+/// Builds the C client with these flags.
 fn build(flags: &[&str]) -> tempfile::TempDir {
     let folder = tempfile::tempdir().unwrap();
     let source = Path::new(env!("CARGO_MANIFEST_DIR")).join("tests/ebpf_capture/static_tls.c");
@@ -100,29 +100,28 @@ fn build(flags: &[&str]) -> tempfile::TempDir {
 }
 
 #[test]
-fn a_static_program_in_a_root_of_its_own_is_seen_and_leaves_nothing_behind_as_root() {
+fn static_binary_in_chroot_is_probed_and_cleaned_up_as_root() {
     const REQUESTS: usize = 10;
     let (_folder, [certificate, key]) = certificate();
     // A static program needs nothing else in its root directory.
     let root = build(&["-static"]);
-    let place = of_the_host(root.path());
+    let host_root = host_path(root.path());
     let mut watch = Watch::start(Settings::default());
     let mut server = watch.serve(TLS, &[&certificate, &key, "0"]);
     let port = server.line().parse::<u16>().unwrap();
     watch.wait_for_libraries(&server);
     let mut command = Command::new("unshare");
     command.args(["--mount", "chroot", root.path().to_str().unwrap(), "/client"]);
-    let mut client = Served::start(command.args([&port.to_string(), &REQUESTS.to_string()]));
+    let mut client = TestProcess::start(command.args([&port.to_string(), &REQUESTS.to_string()]));
     assert_eq!(client.line(), "ready");
     watch.wait_for_libraries(&client);
-    // Two pairs of functions, with a probe at the entry and the return of each. The entries share one
-    // program.
-    let descriptors = if has_links_of_many_places() { 5 } else { 8 };
-    assert_eq!(watch.probes_below(&place), [8, descriptors]);
+    // Two pairs of functions, each probed at entry and return. The entry probes share one program.
+    let descriptors = if has_uprobe_multi() { 5 } else { 8 };
+    assert_eq!(watch.probes_below(&host_root), [8, descriptors]);
     let others = watch.other_descriptors();
-    // The file is removed while it runs, as in an upgrade.
+    // Remove the binary while it is running, as an upgrade would.
     std::fs::remove_file(root.path().join("client")).unwrap();
-    client.say("go");
+    client.send_line("go");
     let calls = watch.calls_until(port, 2 * REQUESTS);
     let of_client = calls.iter().filter(|call| {
         call.point == ObservationPoint::ClientProcess
@@ -131,12 +130,12 @@ fn a_static_program_in_a_root_of_its_own_is_seen_and_leaves_nothing_behind_as_ro
     });
     assert_eq!(of_client.count(), REQUESTS);
     drop(client);
-    watch.until(|watch| watch.probes_below(&place) == [0; 2] && watch.other_descriptors() == others);
+    watch.until(|watch| watch.probes_below(&host_root) == [0; 2] && watch.other_descriptors() == others);
 }
 
-/// BoringSSL, as packaged by Debian for Android's tools.
+/// BoringSSL, as Debian packages it for the Android tools.
 #[test]
-fn requests_inside_tls_of_boringssl_are_seen_as_root() {
+fn boringssl_requests_are_captured_as_root() {
     const REQUESTS: usize = 10;
     const FOLDER: &str = "/usr/lib/x86_64-linux-gnu/android";
     let (_folder, [certificate, key]) = certificate();
@@ -147,22 +146,22 @@ fn requests_inside_tls_of_boringssl_are_seen_as_root() {
     let port = server.line().parse::<u16>().unwrap();
     watch.wait_for_libraries(&server);
     let mut command = Command::new(program.path().join("client"));
-    let mut client = Served::start(command.args([&port.to_string(), &REQUESTS.to_string()]));
+    let mut client = TestProcess::start(command.args([&port.to_string(), &REQUESTS.to_string()]));
     assert_eq!(client.line(), "ready");
     watch.wait_for_libraries(&client);
-    // One pair of functions, with a probe at the entry and the return of each.
+    // One pair of functions, each probed at entry and return.
     assert_eq!(watch.probes_below(Path::new(FOLDER))[0], 4);
-    client.say("go");
+    client.send_line("go");
     let calls = watch.calls_until(port, 2 * REQUESTS);
-    let asked = calls.iter().filter(|call| {
+    let client_calls = calls.iter().filter(|call| {
         call.point == ObservationPoint::ClientProcess
             && call.client_pid == client.id()
             && call.session.response_code == 200
     });
-    assert_eq!(asked.count(), REQUESTS);
+    assert_eq!(client_calls.count(), REQUESTS);
 }
 
-/// Asks a server with the library that Debian's git and wget use.
+/// A client that uses GnuTLS, the library of Debian's git and wget.
 const GNUTLS: &str = r#"
 import ctypes, socket, sys
 gnutls = ctypes.CDLL("libgnutls.so.30")
@@ -187,7 +186,7 @@ sys.stdin.readline()
 "#;
 
 #[test]
-fn requests_inside_tls_of_gnutls_are_seen_as_root() {
+fn gnutls_requests_are_captured_as_root() {
     const REQUESTS: usize = 10;
     let (_folder, [certificate, key]) = certificate();
     let mut watch = Watch::start(Settings::default());
@@ -197,19 +196,19 @@ fn requests_inside_tls_of_gnutls_are_seen_as_root() {
     assert_eq!(client.line(), "ready");
     watch.wait_for_libraries(&server);
     watch.wait_for_libraries(&client);
-    client.say("go");
+    client.send_line("go");
     let calls = watch.calls_until(port, 2 * REQUESTS);
-    let asked = calls.iter().filter(|call| {
+    let client_calls = calls.iter().filter(|call| {
         call.point == ObservationPoint::ClientProcess
             && call.client_pid == client.id()
             && call.session.response_code == 200
     });
-    assert_eq!(asked.count(), REQUESTS);
+    assert_eq!(client_calls.count(), REQUESTS);
 }
 
-/// nginx with TLS. Its workers are forks.
+/// nginx with TLS, whose workers are forked.
 #[test]
-fn nginx_is_seen_inside_tls_as_root() {
+fn nginx_tls_requests_are_captured_as_root() {
     const REQUESTS: usize = 10;
     let (folder, [certificate, key]) = certificate();
     let port = free_port();
@@ -225,7 +224,8 @@ fn nginx_is_seen_inside_tls_as_root() {
     let file = folder.path().join("nginx.conf");
     std::fs::write(&file, configuration).unwrap();
     let mut watch = Watch::start(Settings::default());
-    let server = Served::start(Command::new("nginx").args(["-p", root, "-e", "stderr", "-c"]).arg(&file));
+    let server =
+        TestProcess::start(Command::new("nginx").args(["-p", root, "-e", "stderr", "-c"]).arg(&file));
     watch.wait_for_libraries(&server);
     watch.until(|_| std::net::TcpStream::connect(("127.0.0.1", port)).is_ok());
     for number in 0..REQUESTS {
@@ -236,7 +236,7 @@ fn nginx_is_seen_inside_tls_as_root() {
     let calls = watch.calls_until(port, 2 * REQUESTS);
     for call in calls.iter().filter(|call| call.point == ObservationPoint::ServerProcess) {
         assert_eq!((call.session.response_code, call.session.protocol), (204, L7Protocol::Http1));
-        // It was served by a worker, not by the process that started it.
+        // The request was served by a worker, not by the master process.
         assert!(call.server_pid != server.id() && call.server_pid != 0);
     }
     let served = calls.iter().filter(|call| call.point == ObservationPoint::ServerProcess);

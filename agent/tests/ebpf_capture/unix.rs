@@ -1,19 +1,19 @@
-//! Unix sockets: nginx in front of a Python server, Redis behind that, and pairs of sockets with each
-//! [`Step`].
+//! Unix sockets: nginx in front of a Python server that calls Redis, and a simple client/server pair for each
+//! [`HookMode`].
 
 use std::collections::HashMap;
 use std::path::Path;
 use std::process::Command;
 
-use metaflow_agent::probes::{Settings, Step};
-use metaflow_agent::sockets::Call;
+use metaflow_agent::ebpf::loader::{HookMode, Settings};
+use metaflow_agent::ebpf::sockets::ProcessRequest;
 use metaflow_schema::enums::{L7Protocol, ObservationPoint};
 
 use super::port::free_port;
-use super::watch::{Served, Watch, has_socket_tracepoints};
+use super::watch::{TestProcess, Watch, has_socket_tracepoints};
 
-/// An HTTP server on a Unix socket with a thread for each connection. Each request increments a key of Redis
-/// over another Unix socket.
+/// A thread-per-connection HTTP server on a Unix socket. Each request increments a Redis key over another
+/// Unix socket.
 const SERVER: &str = r#"
 import http.server, socket, socketserver, sys, threading
 class Server(socketserver.ThreadingMixIn, socketserver.UnixStreamServer):
@@ -39,14 +39,14 @@ threading.Thread(target=sys.stdin.read).start()
 threading.Thread(target=server.serve_forever, daemon=True).start()
 "#;
 
-fn redis(folder: &Path) -> (Served, String) {
+fn redis(folder: &Path) -> (TestProcess, String) {
     let path = folder.join("redis.sock").to_str().unwrap().to_owned();
     let mut command = Command::new("redis-server");
     command.args(["--port", "0", "--save", "", "--appendonly", "no", "--unixsocket", &path]);
-    (Served::start(command.current_dir(folder)), path)
+    (TestProcess::start(command.current_dir(folder)), path)
 }
 
-fn nginx(folder: &Path, upstream: &str) -> (Served, u16) {
+fn nginx(folder: &Path, upstream: &str) -> (TestProcess, u16) {
     let (port, root) = (free_port(), folder.to_str().unwrap());
     let configuration = format!(
         "daemon off; master_process off; pid {root}/pid; error_log stderr; worker_processes 1; user root;
@@ -57,22 +57,22 @@ fn nginx(folder: &Path, upstream: &str) -> (Served, u16) {
     );
     let file = folder.join("nginx.conf");
     std::fs::write(&file, configuration).unwrap();
-    (Served::start(Command::new("nginx").args(["-p", root, "-e", "stderr", "-c"]).arg(&file)), port)
+    (TestProcess::start(Command::new("nginx").args(["-p", root, "-e", "stderr", "-c"]).arg(&file)), port)
 }
 
-fn of(calls: &[Call], point: ObservationPoint) -> Vec<Call> {
+fn of(calls: &[ProcessRequest], point: ObservationPoint) -> Vec<ProcessRequest> {
     calls.iter().filter(|call| call.point == point).cloned().collect()
 }
 
-/// Checks that both rows of each request agree, and name both processes.
-fn both_ends_agree(calls: &[Call]) {
-    let asked = of(calls, ObservationPoint::ClientProcess);
+/// Checks that the client and server rows of each request agree and identify both processes.
+fn assert_both_sides_agree(calls: &[ProcessRequest]) {
+    let sent = of(calls, ObservationPoint::ClientProcess);
     let served = of(calls, ObservationPoint::ServerProcess);
-    assert_eq!((asked.len(), served.len()), (calls.len() / 2, calls.len() / 2));
-    let numbers = |call: &Call| (call.session.req_tcp_seq, call.session.resp_tcp_seq);
-    let by_numbers: HashMap<_, &Call> = served.iter().map(|call| (numbers(call), call)).collect();
+    assert_eq!((sent.len(), served.len()), (calls.len() / 2, calls.len() / 2));
+    let numbers = |call: &ProcessRequest| (call.session.req_tcp_seq, call.session.resp_tcp_seq);
+    let by_numbers: HashMap<_, &ProcessRequest> = served.iter().map(|call| (numbers(call), call)).collect();
     assert_eq!(by_numbers.len(), served.len(), "no two requests have the same numbers");
-    for call in &asked {
+    for call in &sent {
         let twin = by_numbers[&numbers(call)];
         assert_eq!(twin.session.texts.request_resource(), call.session.texts.request_resource());
         assert_eq!((twin.client_pid, twin.server_pid), (call.client_pid, call.server_pid));
@@ -81,7 +81,7 @@ fn both_ends_agree(calls: &[Call]) {
 }
 
 #[test]
-fn requests_by_unix_sockets_are_seen_at_both_ends_and_linked_as_root() {
+fn unix_socket_requests_are_captured_on_both_sides_and_linked_as_root() {
     const REQUESTS: usize = 40;
     let folder = tempfile::tempdir().unwrap();
     let web = folder.path().join("web.sock").to_str().unwrap().to_owned();
@@ -104,40 +104,40 @@ fn requests_by_unix_sockets_are_seen_at_both_ends_and_linked_as_root() {
         watch.calls_through(&web).len() >= 2 * REQUESTS && watch.calls_through(&store).len() >= 2 * REQUESTS
     });
     let (front, back) = (watch.calls_through(&web), watch.calls_through(&store));
-    both_ends_agree(&front);
-    both_ends_agree(&back);
+    assert_both_sides_agree(&front);
+    assert_both_sides_agree(&back);
     assert!(front.iter().all(|call| {
-        let Call { session, facts, server_pid, .. } = call;
+        let ProcessRequest { session, info, server_pid, .. } = call;
         (session.protocol, session.response_code, *server_pid) == (L7Protocol::Http1, 200, server.id())
-            && facts.ends.ip_protocol == 0
+            && info.endpoints.ip_protocol == 0
     }));
     assert!(back.iter().all(|call| {
-        let Call { session, client_pid, server_pid, .. } = call;
+        let ProcessRequest { session, client_pid, server_pid, .. } = call;
         let pids = (*client_pid, *server_pid);
         (session.protocol, session.texts.request_type()) == (L7Protocol::Redis, "INCR")
             && pids == (server.id(), store_server.id())
     }));
-    // What a thread asks of Redis is linked to the request from nginx.
+    // A thread's Redis commands are linked to its request from nginx.
     let served = of(&front, ObservationPoint::ServerProcess);
     let traces: HashMap<_, _> = served
         .iter()
-        .map(|call| (call.session.texts.request_resource()[1..].to_owned(), call.traces[0]))
+        .map(|call| (call.session.texts.request_resource()[1..].to_owned(), call.correlation_ids[0]))
         .collect();
     assert_eq!(traces.len(), REQUESTS);
     for call in of(&back, ObservationPoint::ClientProcess) {
         let key = call.session.texts.request_resource().rsplit(' ').next().unwrap();
-        assert_eq!(traces.get(key), Some(&call.traces[0]), "{call:#?}");
+        assert_eq!(traces.get(key), Some(&call.correlation_ids[0]), "{call:#?}");
     }
-    // The requests that nginx sends are linked to those that it serves. Of the first ones it is not certain
-    // which is for which, so they stand alone.
+    // The requests that nginx sends are linked to those it serves. The first few are ambiguous, so they stay
+    // unlinked.
     let fronted = of(&watch.calls_until(port, 2 * REQUESTS), ObservationPoint::ServerProcess);
     let mut linked = 0;
     for call in of(&front, ObservationPoint::ClientProcess) {
         let twin = fronted
             .iter()
             .find(|other| other.session.texts.request_resource() == call.session.texts.request_resource());
-        if call.traces[0] != 0 {
-            assert_eq!(twin.unwrap().traces[0], call.traces[0]);
+        if call.correlation_ids[0] != 0 {
+            assert_eq!(twin.unwrap().correlation_ids[0], call.correlation_ids[0]);
             linked += 1;
         }
     }
@@ -145,24 +145,24 @@ fn requests_by_unix_sockets_are_seen_at_both_ends_and_linked_as_root() {
 }
 
 #[test]
-fn redis_is_seen_by_its_own_client_through_a_unix_socket_as_root() {
+fn redis_cli_over_unix_socket_is_captured_as_root() {
     const TIMES: usize = 50;
     let folder = tempfile::tempdir().unwrap();
     let (server, path) = redis(folder.path());
     let mut watch = Watch::start(Settings::default());
     watch.until(|_| Path::new(&path).exists());
     watch.run(Command::new("redis-cli").args(["-s", &path, "-r", &TIMES.to_string(), "INCR", "seen"]));
-    let increments = |watch: &Watch| -> Vec<Call> {
+    let increments = |watch: &Watch| -> Vec<ProcessRequest> {
         let calls = watch.calls_through(&path).into_iter();
         calls.filter(|call| call.session.texts.request_type() == "INCR").collect()
     };
     watch.until(|watch| increments(watch).len() >= 2 * TIMES);
     let calls = increments(&watch);
-    both_ends_agree(&calls);
+    assert_both_sides_agree(&calls);
     assert!(calls.iter().all(|call| call.server_pid == server.id()));
 }
 
-/// A connection through an abstract path with a process at each end, then datagrams that are not parsed.
+/// A connection between two processes over an abstract socket, followed by datagrams that are not parsed.
 const PAIR: &str = r#"
 import os, socket, sys
 name = "\0" + sys.argv[1]
@@ -186,34 +186,34 @@ one.send(b"GET /datagram HTTP/1.1\r\n\r\n")
 other.recv(100)
 "#;
 
-fn pairs_are_seen(first_step: Step) {
+fn check_pair(first_hook_mode: HookMode) {
     const REQUESTS: usize = 20;
-    let mut watch = Watch::start(Settings { first_step, ..Settings::default() });
+    let mut watch = Watch::start(Settings { first_hook_mode, ..Settings::default() });
     let datagrams = watch.losses().unix_datagrams;
-    let name = format!("metaflow-{first_step:?}-{}", std::process::id());
+    let name = format!("metaflow-{first_hook_mode:?}-{}", std::process::id());
     watch.python(PAIR, &[&name, &REQUESTS.to_string()]);
     let path = format!("@{name}");
     watch.until(|watch| watch.calls_through(&path).len() >= 2 * REQUESTS);
     let calls = watch.calls_through(&path);
     assert_eq!(calls.len(), 2 * REQUESTS);
-    both_ends_agree(&calls);
+    assert_both_sides_agree(&calls);
     assert!(calls.iter().all(|call| call.session.response_code == 204));
     assert!(watch.losses().unix_datagrams >= datagrams + 2);
 }
 
 #[test]
-fn unix_sockets_are_seen_by_the_socket_layer_as_root() {
+fn unix_sockets_are_captured_at_the_socket_layer_as_root() {
     if has_socket_tracepoints() {
-        pairs_are_seen(Step::SocketLayer);
+        check_pair(HookMode::SocketLayer);
     }
 }
 
 #[test]
-fn unix_sockets_are_seen_by_the_end_of_calls_as_root() {
-    pairs_are_seen(Step::CallEnd);
+fn unix_sockets_are_captured_at_syscall_exit_as_root() {
+    check_pair(HookMode::SyscallExit);
 }
 
 #[test]
-fn unix_sockets_are_seen_by_both_ends_of_calls_as_root() {
-    pairs_are_seen(Step::CallBoth);
+fn unix_sockets_are_captured_at_syscall_entry_and_exit_as_root() {
+    check_pair(HookMode::SyscallEnterExit);
 }

@@ -1,4 +1,5 @@
-//! Loads the eBPF programs, turns their records into calls, and starts the child processes to observe.
+//! Test harness: loads the eBPF programs, turns their records into calls, and starts the child processes to
+//! observe.
 
 use std::collections::{HashMap, HashSet};
 use std::io::{BufRead as _, BufReader, Write as _};
@@ -9,43 +10,44 @@ use std::process::{Child, ChildStdout, Command, Stdio};
 use std::sync::{Arc, Mutex};
 use std::time::{Duration, Instant};
 
-use metaflow_agent::capture::WithinHost;
 use metaflow_agent::clock;
-use metaflow_agent::events;
-use metaflow_agent::probes::{Losses, Probes, Settings, Step, Verdict, Verified};
-use metaflow_agent::sockets::{Call, Config, SocketVerdict, Sockets};
+use metaflow_agent::ebpf::events;
+use metaflow_agent::ebpf::loader::{HookMode, Losses, Probes, Settings, Verdict, VerifierStats};
+use metaflow_agent::ebpf::sockets::{Config, ProcessRequest, SocketVerdict, Sockets};
+use metaflow_agent::network::capture::LocalConnections;
 use rustix::process::{Pid, Signal, kill_process_group};
 
-/// Long, because the machine is shared. It takes no time if all goes well.
-const PATIENCE: Duration = Duration::from_secs(100);
+/// Generous, because the machine is shared. Only failing tests wait this long.
+const TEST_TIMEOUT: Duration = Duration::from_secs(100);
 
-/// Whether this kernel supports the first step: its type information then has these tracepoints.
+/// Whether this kernel's BTF has the socket tracepoints that the first step needs.
 pub(crate) fn has_socket_tracepoints() -> bool {
     let types = std::fs::read("/sys/kernel/btf/vmlinux").unwrap();
     memchr::memmem::find(&types, b"\0btf_trace_sock_send_length\0").is_some()
 }
 
-/// Whether one descriptor can hold a program at many places of a file.
-pub(crate) fn has_links_of_many_places() -> bool {
+/// Whether the kernel supports multi-uprobe links, which attach a program at many offsets with one
+/// descriptor.
+pub(crate) fn has_uprobe_multi() -> bool {
     let types = std::fs::read("/sys/kernel/btf/vmlinux").unwrap();
     memchr::memmem::find(&types, b"\0bpf_uprobe_multi_link\0").is_some()
 }
 
 /// The steps that this kernel supports.
-pub(crate) fn steps() -> impl Iterator<Item = Step> {
-    Step::ALL.into_iter().filter(|step| *step != Step::SocketLayer || has_socket_tracepoints())
+pub(crate) fn steps() -> impl Iterator<Item = HookMode> {
+    HookMode::ALL.into_iter().filter(|step| *step != HookMode::SocketLayer || has_socket_tracepoints())
 }
 
 pub(crate) struct Watch {
     probes: Probes,
     sockets: Sockets,
-    calls: Vec<Call>,
+    calls: Vec<ProcessRequest>,
     started: Instant,
-    /// Number of events and bytes of payload, by the port of either end.
+    /// Number of events and payload bytes, by the port of either side.
     events: HashMap<u16, (u64, u64)>,
-    /// Ports of connections whose body is not copied, the local one first.
+    /// Local and remote port of each connection whose body is not copied.
     skipped: HashSet<[u16; 2]>,
-    sockets_left: usize,
+    ignored_sockets: usize,
     unseen_tls: Vec<u32>,
 }
 
@@ -53,13 +55,17 @@ impl Watch {
     pub(crate) fn start(settings: Settings) -> Self {
         let (probes, report) = Probes::open(&settings);
         let probes = probes.unwrap_or_else(|| panic!("{report:#?}"));
-        let expected = match settings.first_step {
-            Step::SocketLayer if !has_socket_tracepoints() => Step::CallEnd,
+        let expected = match settings.first_hook_mode {
+            HookMode::SocketLayer if !has_socket_tracepoints() => HookMode::SyscallExit,
             step => step,
         };
         assert_eq!(probes.step(), expected, "{report:#?}");
-        let config =
-            Config { sockets_max: 65_536, session: Arc::default(), tls: settings.tls, trace_base: 0 };
+        let config = Config {
+            sockets_max: 65_536,
+            session: Arc::default(),
+            tls: settings.tls,
+            correlation_id_base: 0,
+        };
         let mut sockets = Sockets::new(config);
         sockets.set_clock(clock::wall_minus_monotonic_us());
         let mut watch = Self {
@@ -69,23 +75,23 @@ impl Watch {
             started: Instant::now(),
             events: HashMap::new(),
             skipped: HashSet::new(),
-            sockets_left: 0,
+            ignored_sockets: 0,
             unseen_tls: Vec::new(),
         };
-        // Finds the libraries of programs that run already.
+        // Probe the libraries of programs that are already running.
         for _ in 0..50 {
-            watch.look();
+            watch.poll();
         }
         watch
     }
 
-    /// Reads the waiting records.
-    pub(crate) fn look(&mut self) {
-        self.look_late(|| ());
+    /// Processes pending records.
+    pub(crate) fn poll(&mut self) {
+        self.poll_with_delayed_verdicts(|| ());
     }
 
-    /// The same, but calls `meanwhile` before the kernel gets the resulting verdicts.
-    pub(crate) fn look_late(&mut self, meanwhile: impl FnOnce()) {
+    /// Like `poll`, but calls `meanwhile` before the resulting verdicts reach the kernel.
+    pub(crate) fn poll_with_delayed_verdicts(&mut self, meanwhile: impl FnOnce()) {
         let Self { probes, sockets, calls, events: counts, .. } = self;
         let mut began = Vec::new();
         let taken = probes.poll(&mut |record| {
@@ -105,14 +111,14 @@ impl Watch {
         });
         let now_ms = self.started.elapsed().as_millis() as u64;
         for pid in began {
-            probes.began(pid, now_ms);
+            probes.on_exec(pid, now_ms);
         }
-        for pid in sockets.take_speakers() {
-            probes.speaks(pid, now_ms);
+        for pid in sockets.take_new_socket_pids() {
+            probes.on_new_socket(pid, now_ms);
         }
         probes.search_libraries(now_ms);
         if taken.seen_until.is_some() {
-            sockets.has_lost(&probes.take_lost());
+            sockets.on_lost_records(&probes.take_lost());
         }
         sockets.tick(taken.seen_until, calls);
         self.unseen_tls.extend(sockets.take_unseen_tls().into_keys());
@@ -121,7 +127,7 @@ impl Watch {
             probes.set_brief(source, is_brief);
         }
         for (target, verdict) in sockets.take_verdicts() {
-            self.sockets_left += usize::from(verdict == SocketVerdict::Ignore);
+            self.ignored_sockets += usize::from(verdict == SocketVerdict::Ignore);
             if let SocketVerdict::Skip { .. } = verdict {
                 self.skipped.insert(target.ports);
             }
@@ -131,27 +137,27 @@ impl Watch {
         }
     }
 
-    /// Ends a second. `rows_max` rows are wanted in the next one.
+    /// Ends a one-second sampling interval, with a budget of `rows_max` rows for the next.
     pub(crate) fn sample(&mut self, rows_max: u32) {
         let share = self.sockets.sample(rows_max, Duration::from_secs(1));
-        self.probes.set_sample(share);
-        self.look();
+        self.probes.set_sample_rate(share);
+        self.poll();
     }
 
-    /// Passes on what the capture thread needs to know.
-    pub(crate) fn tell(&mut self, within_host: &Mutex<WithinHost>, time: Duration) {
+    /// Publishes the state that the packet capture thread needs.
+    pub(crate) fn publish(&mut self, within_host: &Mutex<LocalConnections>, time: Duration) {
         let mut within_host = within_host.lock().unwrap();
         within_host.busy_ports = self.sockets.busy_ports(time).to_vec();
         within_host.add(self.sockets.take_served());
     }
 
-    /// Runs a command to its end, and returns its output.
+    /// Runs a command to completion and returns its output.
     pub(crate) fn run(&mut self, command: &mut Command) -> String {
         let mut child = command.stdout(Stdio::piped()).spawn().unwrap();
-        let deadline = Instant::now() + PATIENCE;
+        let deadline = Instant::now() + TEST_TIMEOUT;
         while child.try_wait().unwrap().is_none() {
             assert!(Instant::now() < deadline, "{command:?} does not end");
-            self.look();
+            self.poll();
             std::thread::park_timeout(Duration::from_millis(5));
         }
         let output = child.wait_with_output().unwrap();
@@ -167,14 +173,14 @@ impl Watch {
     }
 
     /// Starts a Python program that runs until it is dropped.
-    pub(crate) fn serve(&self, program: &str, arguments: &[&str]) -> Served {
-        Served::start(Command::new("/usr/bin/python3").arg("-c").arg(program).args(arguments))
+    pub(crate) fn serve(&self, program: &str, arguments: &[&str]) -> TestProcess {
+        TestProcess::start(Command::new("/usr/bin/python3").arg("-c").arg(program).args(arguments))
     }
 
-    /// Reads records until the condition holds.
-    pub(crate) fn until(&mut self, mut is_so: impl FnMut(&Self) -> bool) {
-        let deadline = Instant::now() + PATIENCE;
-        while !is_so(self) {
+    /// Processes records until the condition holds.
+    pub(crate) fn until(&mut self, mut condition: impl FnMut(&Self) -> bool) {
+        let deadline = Instant::now() + TEST_TIMEOUT;
+        while !condition(self) {
             assert!(
                 Instant::now() < deadline,
                 "{:?} {:?} {:#?}",
@@ -182,21 +188,21 @@ impl Watch {
                 self.sockets.counters(),
                 self.calls
             );
-            self.look();
+            self.poll();
             std::thread::park_timeout(Duration::from_millis(5));
         }
     }
 
-    /// Waits until the TLS library of a program was found.
-    pub(crate) fn wait_for_libraries(&mut self, served: &Served) {
-        self.until(|watch| watch.probes.looks_into(served.id()));
+    /// Waits until a program's TLS library has been probed.
+    pub(crate) fn wait_for_libraries(&mut self, process: &TestProcess) {
+        self.until(|watch| watch.probes.has_uprobes(process.id()));
     }
 
-    pub(crate) fn looks_into(&self, served: &Served) -> bool {
-        self.probes.looks_into(served.id())
+    pub(crate) fn is_probed(&self, process: &TestProcess) -> bool {
+        self.probes.has_uprobes(process.id())
     }
 
-    pub(crate) fn step(&self) -> Step {
+    pub(crate) fn step(&self) -> HookMode {
         self.probes.step()
     }
 
@@ -204,7 +210,7 @@ impl Watch {
         self.probes.losses()
     }
 
-    /// Descriptors of probes, beyond those that are reported for files.
+    /// Number of open BPF link descriptors that do not belong to a probed file.
     pub(crate) fn other_descriptors(&self) -> usize {
         let links = std::fs::read_dir("/proc/self/fd").unwrap().flatten();
         let names = links.filter_map(|link| std::fs::read_link(link.path()).ok());
@@ -212,7 +218,7 @@ impl Watch {
             - self.probes.probed_files().map(|(_, _, descriptors)| descriptors).sum::<usize>()
     }
 
-    /// Probes in files of a folder, and the descriptors that hold them.
+    /// Number of probes in files under a directory, and of the descriptors that hold them.
     pub(crate) fn probes_below(&self, folder: &Path) -> [usize; 2] {
         let files = self.probes.probed_files().filter(|(path, ..)| path.starts_with(folder));
         files.fold([0; 2], |[probes, held], (_, more, by)| [probes + more, held + by])
@@ -222,53 +228,53 @@ impl Watch {
         self.probes.program_ids()
     }
 
-    pub(crate) fn verified(&self) -> Vec<Verified> {
+    pub(crate) fn verified(&self) -> Vec<VerifierStats> {
         self.probes.verified()
     }
 
-    /// Pauses or resumes, as when an operator switches the agent off and on.
-    pub(crate) fn rest(&mut self, rests: bool) {
-        if rests {
+    /// Pauses or resumes the probes, as when an operator disables or enables the agent.
+    pub(crate) fn set_paused(&mut self, paused: bool) {
+        if paused {
             self.probes.pause();
         } else {
             self.probes.resume().unwrap();
         }
-        assert_eq!(self.probes.is_paused(), rests);
+        assert_eq!(self.probes.is_paused(), paused);
     }
 
-    /// Observes a process where only listed ones are.
+    /// Adds a process to the allowlist.
     pub(crate) fn list_process(&mut self, pid: u32) {
         self.probes.set_process_verdict(pid, Some(Verdict::Listed));
     }
 
-    /// Processes whose TLS was not seen.
+    /// Processes whose TLS traffic could not be observed.
     pub(crate) fn unseen_tls(&self) -> &[u32] {
         &self.unseen_tls
     }
 
-    /// Number of connection ends to a port at which the kernel skips the rest of a body.
-    pub(crate) fn skips_told(&self, port: u16) -> usize {
+    /// Number of sockets on this port for which the kernel skips the rest of a body.
+    pub(crate) fn skipping_sockets(&self, port: u16) -> usize {
         self.skipped.iter().filter(|ports| ports.contains(&port)).count()
     }
 
-    /// Transfers from or to a port.
+    /// Number of transfers from or to a port.
     pub(crate) fn events(&self, port: u16) -> u64 {
         self.events.get(&port).map_or(0, |(events, _)| *events)
     }
 
-    /// How many times the kernel was told to ignore a socket.
-    pub(crate) fn sockets_left(&self) -> usize {
-        self.sockets_left
+    /// How many times the kernel was instructed to ignore a socket.
+    pub(crate) fn ignored_sockets(&self) -> usize {
+        self.ignored_sockets
     }
 
-    /// Bytes of payload that the kernel has copied from transfers of this port.
+    /// Payload bytes that the kernel has copied from transfers on this port.
     pub(crate) fn copied(&self, port: u16) -> u64 {
         self.events.get(&port).map_or(0, |(_, bytes)| *bytes)
     }
 
     /// Waits for this many calls to a port.
-    pub(crate) fn calls_until(&mut self, port: u16, count: usize) -> Vec<Call> {
-        let deadline = Instant::now() + PATIENCE;
+    pub(crate) fn calls_until(&mut self, port: u16, count: usize) -> Vec<ProcessRequest> {
+        let deadline = Instant::now() + TEST_TIMEOUT;
         while self.calls_to(port).len() < count {
             assert!(
                 Instant::now() < deadline,
@@ -278,30 +284,29 @@ impl Watch {
                 self.losses(),
                 self.calls_to(port)
             );
-            self.look();
+            self.poll();
             std::thread::park_timeout(Duration::from_millis(5));
         }
         self.calls_to(port)
     }
 
     /// The calls through the Unix socket with this path.
-    pub(crate) fn calls_through(&self, path: &str) -> Vec<Call> {
+    pub(crate) fn calls_through(&self, path: &str) -> Vec<ProcessRequest> {
         self.calls.iter().filter(|call| call.session.texts.socket_path() == path).cloned().collect()
     }
 
-    pub(crate) fn calls_to(&self, port: u16) -> Vec<Call> {
-        self.calls.iter().filter(|call| call.facts.ends.server_port == port).cloned().collect()
+    pub(crate) fn calls_to(&self, port: u16) -> Vec<ProcessRequest> {
+        self.calls.iter().filter(|call| call.info.endpoints.server_port == port).cloned().collect()
     }
 }
 
-/// A child process with output to read. When dropped, it is ended together with all processes that it has
-/// started.
-pub(crate) struct Served {
+/// A child process with piped stdin and stdout. Dropping it kills its whole process group.
+pub(crate) struct TestProcess {
     child: Child,
     output: BufReader<ChildStdout>,
 }
 
-impl Served {
+impl TestProcess {
     pub(crate) fn start(command: &mut Command) -> Self {
         let mut child =
             command.stdin(Stdio::piped()).stdout(Stdio::piped()).process_group(0).spawn().unwrap();
@@ -313,15 +318,15 @@ impl Served {
         self.child.id()
     }
 
-    /// Sends a line to its input.
-    pub(crate) fn say(&mut self, line: &str) {
+    /// Writes a line to the child's stdin.
+    pub(crate) fn send_line(&mut self, line: &str) {
         let mut input = self.child.stdin.take().unwrap();
         writeln!(input, "{line}").unwrap();
         input.flush().unwrap();
         self.child.stdin = Some(input);
     }
 
-    /// The next line of its output.
+    /// Reads the next line from the child's stdout.
     pub(crate) fn line(&mut self) -> String {
         let mut line = String::new();
         assert_ne!(self.output.read_line(&mut line).unwrap(), 0, "it ended");
@@ -329,13 +334,13 @@ impl Served {
     }
 }
 
-impl Drop for Served {
+impl Drop for TestProcess {
     fn drop(&mut self) {
         if std::thread::panicking() {
-            // The test may have waited for a program that is stuck itself.
+            // The test may have been waiting for a program that is itself stuck.
             Command::new("ps").args(["-eo", "pgid,pid,stat,wchan:32,args"]).status().ok();
         }
-        // The child was not reaped yet, so the process group is still its own.
+        // The child has not been reaped yet, so the process group ID is still its own.
         kill_process_group(Pid::from_child(&self.child), Signal::KILL).unwrap();
         self.child.wait().unwrap();
     }

@@ -1,5 +1,5 @@
-// Two functions that compute, one for twice as much CPU time as the other. Each runs many times a second on
-// any machine, and much longer than the time between two samples.
+// Two CPU-bound functions, one using twice as much CPU time as the other. On any machine, each runs many
+// times per second and for much longer than the sampling interval.
 #include <time.h>
 volatile unsigned long sum;
 long used_ms(void) {

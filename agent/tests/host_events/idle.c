@@ -1,5 +1,5 @@
-// One thread that waits again and again, and one that waits all the time. The C library may be built without
-// frame pointers. That hides the function that calls it, here `nap`.
+// One thread sleeps repeatedly and one sleeps continuously. libc may be built without frame pointers, which
+// hides its direct caller, here `nap`.
 #include <pthread.h>
 #include <unistd.h>
 void nap(unsigned us) { usleep(us); }

@@ -1,44 +1,44 @@
-//! Loads the eBPF programs that observe the host, turns their records into rows, and compiles and runs C
-//! programs to observe.
+//! Test harness: loads the eBPF programs that observe the host, turns their records into rows, and compiles
+//! and runs the C programs to observe.
 
 use std::path::{Path, PathBuf};
 use std::process::{Child, Command, Stdio};
 use std::time::{Duration, Instant};
 
 use metaflow_agent::clock;
-use metaflow_agent::events::host::{self, Event};
-use metaflow_agent::incidents::{FileRow, Incidents, LifeRow};
-use metaflow_agent::probes::host::{EventSettings, HostProbes, ProfileSettings};
-use metaflow_agent::profile::{Profile, Row, Symbols};
+use metaflow_agent::ebpf::events::host::{self, Event};
+use metaflow_agent::ebpf::host_events::{FileRow, HostEventRows, LifecycleRow};
+use metaflow_agent::ebpf::loader::host::{EventSettings, HostProbes, ProfileSettings};
+use metaflow_agent::profiling::{Profile, Row, Symbols};
 
-/// Long, because the machine is shared. It takes no time if all goes well.
-const PATIENCE: Duration = Duration::from_secs(100);
-const PAUSE: Duration = Duration::from_millis(20);
+/// Generous, because the machine is shared. Only failing tests wait this long.
+const TEST_TIMEOUT: Duration = Duration::from_secs(100);
+const POLL_INTERVAL: Duration = Duration::from_millis(20);
 pub(crate) const FREQUENCY: u32 = 99;
 
-/// Samples of stacks.
-pub(crate) struct Sampled {
+/// Collects stack samples.
+pub(crate) struct StackCollector {
     probes: HostProbes,
     profile: Profile,
     symbols: Symbols,
 }
 
-impl Sampled {
+impl StackCollector {
     pub(crate) fn start(on_cpu: bool, off_cpu: bool) -> Self {
         let settings = ProfileSettings { on_cpu, off_cpu, frequency: FREQUENCY, only_listed: false };
         let (probes, report) = HostProbes::profile(&settings);
         let mut probes = probes.unwrap_or_else(|| panic!("{report:#?}"));
         assert!(report.iter().all(|ability| ability.problem.is_none()), "{report:#?}");
-        probes.set_odds(u32::MAX);
+        probes.set_off_cpu_rate(u32::MAX);
         Self { probes, profile: Profile::new(FREQUENCY), symbols: Symbols::default() }
     }
 
     /// Collects the rows of a process until the condition holds.
-    pub(crate) fn until(&mut self, pid: u32, is_so: impl Fn(&[Row]) -> bool) -> Vec<Row> {
+    pub(crate) fn until(&mut self, pid: u32, condition: impl Fn(&[Row]) -> bool) -> Vec<Row> {
         let started = Instant::now();
         let mut rows: Vec<Row> = Vec::new();
-        while !is_so(&rows) {
-            assert!(started.elapsed() < PATIENCE, "{rows:#?}");
+        while !condition(&rows) {
+            assert!(started.elapsed() < TEST_TIMEOUT, "{rows:#?}");
             let Self { probes, profile, symbols } = self;
             symbols.tick(started.elapsed().as_millis() as u64);
             probes.poll(&mut |record| match host::read(record).unwrap() {
@@ -48,12 +48,12 @@ impl Sampled {
             });
             let taken = profile.take(clock::monotonic_ns(), [1, 2], |_, _| true, |_| "it".into());
             rows.extend(taken.into_iter().filter(|row| row.pid == pid));
-            std::thread::park_timeout(PAUSE);
+            std::thread::park_timeout(POLL_INTERVAL);
         }
         rows
     }
 
-    /// Samples since the last call.
+    /// Number of samples since the last call.
     pub(crate) fn samples(&mut self) -> usize {
         self.probes.poll(&mut |_| ())
     }
@@ -71,51 +71,51 @@ impl Sampled {
     }
 }
 
-/// File operations, and events of processes.
-pub(crate) struct Witness {
+/// Collects file operations and process lifecycle events.
+pub(crate) struct EventCollector {
     probes: HostProbes,
-    incidents: Incidents,
+    incidents: HostEventRows,
     pub(crate) files: Vec<FileRow>,
-    pub(crate) lives: Vec<LifeRow>,
+    pub(crate) lifecycle_rows: Vec<LifecycleRow>,
 }
 
-impl Witness {
+impl EventCollector {
     pub(crate) fn start(settings: &EventSettings) -> Self {
         let (probes, report) = HostProbes::events(settings);
         let probes = probes.unwrap_or_else(|| panic!("{report:#?}"));
         assert!(report.iter().all(|ability| ability.problem.is_none()), "{report:#?}");
-        let mut incidents = Incidents::default();
+        let mut incidents = HostEventRows::default();
         incidents.set_clock(clock::wall_minus_monotonic_us());
-        Self { probes, incidents, files: Vec::new(), lives: Vec::new() }
+        Self { probes, incidents, files: Vec::new(), lifecycle_rows: Vec::new() }
     }
 
-    /// Reads the waiting records.
-    pub(crate) fn look(&mut self) {
-        let Self { probes, incidents, files, lives } = self;
+    /// Processes pending records.
+    pub(crate) fn poll(&mut self) {
+        let Self { probes, incidents, files, lifecycle_rows } = self;
         while probes.poll(&mut |record| match host::read(record).unwrap() {
             Event::File(call) => files.extend(incidents.file(call)),
-            Event::Life(life) => lives.extend(incidents.life(life)),
+            Event::Lifecycle(life) => lifecycle_rows.extend(incidents.lifecycle_event(life)),
             other => panic!("{other:?}"),
         }) > 0
         {}
     }
 
-    pub(crate) fn until(&mut self, mut is_so: impl FnMut(&Self) -> bool) {
-        let deadline = Instant::now() + PATIENCE;
-        while !is_so(self) {
-            assert!(Instant::now() < deadline, "{:#?} {:#?}", self.files, self.lives);
-            self.look();
-            std::thread::park_timeout(PAUSE);
+    pub(crate) fn until(&mut self, mut condition: impl FnMut(&Self) -> bool) {
+        let deadline = Instant::now() + TEST_TIMEOUT;
+        while !condition(self) {
+            assert!(Instant::now() < deadline, "{:#?} {:#?}", self.files, self.lifecycle_rows);
+            self.poll();
+            std::thread::park_timeout(POLL_INTERVAL);
         }
     }
 }
 
-/// Waits until the condition holds, or fails with `wrong`.
-pub(crate) fn until(wrong: &str, is_so: impl Fn() -> bool) {
-    let deadline = Instant::now() + PATIENCE;
-    while !is_so() {
-        assert!(Instant::now() < deadline, "{wrong}");
-        std::thread::park_timeout(PAUSE);
+/// Waits until the condition holds, or panics with the message `message`.
+pub(crate) fn until(message: &str, condition: impl Fn() -> bool) {
+    let deadline = Instant::now() + TEST_TIMEOUT;
+    while !condition() {
+        assert!(Instant::now() < deadline, "{message}");
+        std::thread::park_timeout(POLL_INTERVAL);
     }
 }
 
@@ -141,13 +141,13 @@ impl Drop for Program {
     }
 }
 
-/// Folder with programs that were compiled before, for systems without a compiler.
-const PROGRAMS: &str = "METAFLOW_TEST_PROGRAMS";
+/// Environment variable for a directory of precompiled programs, for systems without a compiler.
+const PROGRAMS_ENV: &str = "METAFLOW_TEST_PROGRAMS";
 
-/// Compiles a C program of this folder, with frame pointers and so little optimisation that functions stay
-/// separate.
+/// Compiles one of the C test programs, with frame pointers and without optimization so that functions are
+/// not inlined.
 pub(crate) fn compile(folder: &Path, name: &str) -> PathBuf {
-    if let Some(programs) = std::env::var_os(PROGRAMS) {
+    if let Some(programs) = std::env::var_os(PROGRAMS_ENV) {
         return Path::new(&programs).join(name);
     }
     let source = Path::new(env!("CARGO_MANIFEST_DIR")).join(format!("tests/host_events/{name}.c"));

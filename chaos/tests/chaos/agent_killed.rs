@@ -1,5 +1,5 @@
-//! The agent is killed with kill -9 while it fills its spool and while it sends. Everything in the spool must
-//! be stored exactly once.
+//! The agent is killed with `kill -9` while it fills its spool and while it sends. Everything in the spool
+//! must be stored exactly once.
 
 use std::{
     collections::BTreeMap,
@@ -8,7 +8,7 @@ use std::{
 };
 
 use anyhow::{Context, Result, ensure};
-use metaflow_agent::spool::{Config, Spool};
+use metaflow_agent::export::spool::{Config, Spool};
 use metaflow_chaos::{SeededRandom, stored_batches};
 use metaflow_cluster_tests::{
     corpus,
@@ -19,7 +19,7 @@ use metaflow_schema::TABLES;
 
 const KILLS: u32 = 5;
 
-/// Table and rows of each batch in a copy of the spool.
+/// Copies the spool and returns the row count of each batch in it.
 fn spooled(data: &Path, copy: &Path) -> Result<BTreeMap<u64, u32>> {
     let status = std::process::Command::new("cp").arg("-r").arg(data).arg(copy).status()?;
     ensure!(status.success(), "failed to copy {}", data.display());
@@ -40,7 +40,7 @@ fn replay<'a>(folder: &'a Path, server: &str, capture: &str, times: &str) -> Rep
         server: server.to_owned(),
         machine_id: "killed",
         captures: vec![corpus().join("packets").join(capture)],
-        more_arguments: ["--at", "now", "--loop", times].map(String::from).to_vec(),
+        extra_arguments: ["--at", "now", "--loop", times].map(String::from).to_vec(),
     }
 }
 
@@ -50,7 +50,7 @@ async fn kill_after(agent: &Replay<'_>, milliseconds: u64) -> Result<()> {
     child.kill().await.context("failed to kill the agent")
 }
 
-/// Number of stored rows of every batch, over all tables.
+/// Number of stored rows for every batch, across all tables.
 async fn stored(node: &Node) -> Result<BTreeMap<u64, u64>> {
     let mut all = BTreeMap::new();
     for table in TABLES.iter().filter(|table| table.database != "flow_tag") {
@@ -62,11 +62,11 @@ async fn stored(node: &Node) -> Result<BTreeMap<u64, u64>> {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn what_was_spooled_survives_kills_of_the_agent_exactly_once_with_the_corpus() -> Result<()> {
+async fn spooled_corpus_batches_are_stored_once_despite_agent_kills() -> Result<()> {
     let folder = tempfile::tempdir()?;
     let mut node = Node::start(&folder.path().join("node")).await?;
     let server = node.grpc_address();
-    // The agent gets its id, then the node stops, so the agent can only fill its spool.
+    // The agent gets its ID, and then the node stops, so that the agent can only fill its spool.
     let agent_folder: PathBuf = folder.path().join("agent");
     replay(&agent_folder, &server, "redis/redis.pcap", "1").run(Duration::from_secs(60)).await?;
     node.terminate().await?;

@@ -1,11 +1,11 @@
-//! The life of a cluster with real nodes and real agent senders: it forms, a fourth node joins, one node is
-//! drained by command, one is killed, one is stopped with SIGTERM. After each step every agent must be
+//! The lifecycle of a cluster with real nodes and real agent senders: it forms, a fourth node joins, one node
+//! is drained by command, one is killed, and one is stopped with SIGTERM. After each step every agent must be
 //! served, and at the end every batch must be stored exactly once.
 
 use std::{path::Path, process::Output, time::Duration};
 
 use anyhow::{Result, ensure};
-use metaflow_agent::sender;
+use metaflow_agent::export::sender;
 use metaflow_chaos::{agent::Agent, stored_batches};
 use metaflow_cluster_tests::{
     Value, cluster,
@@ -14,8 +14,8 @@ use metaflow_cluster_tests::{
     time_until, wait_for,
 };
 
-/// Much more than anything here takes, because other builds may use the machine's cores.
-const PATIENCE: Duration = Duration::from_secs(60);
+/// Much longer than anything here takes, because other builds may be using the machine.
+const TEST_TIMEOUT: Duration = Duration::from_secs(60);
 const AGENTS: u32 = 24;
 const ROWS: u32 = 10;
 
@@ -30,7 +30,7 @@ impl Cluster {
         Ok(reqwest::get(url).await?.json().await?)
     }
 
-    /// The state of a node as another node sees it.
+    /// The state of a node as seen by another node.
     async fn state(&self, seen_by: usize, node_id: u16) -> Result<String> {
         let page = self.page(seen_by, "/v1/cluster/members").await?;
         let members = page["members"].as_array().cloned().unwrap_or_default();
@@ -38,11 +38,11 @@ impl Cluster {
         Ok(state.and_then(Value::as_str).unwrap_or("unknown").to_owned())
     }
 
-    /// Waits until these nodes see the node in one of these states. Returns how long that took.
+    /// Waits until the nodes in `seen_by` see the node in one of `states`. Returns how long that took.
     async fn wait_for_state(&self, seen_by: &[usize], node_id: u16, states: &[&str]) -> Result<Duration> {
         let mut taken = Duration::ZERO;
         for index in seen_by {
-            taken += time_until("a node's state to be seen", PATIENCE, async || {
+            taken += time_until("a node's state to be seen", TEST_TIMEOUT, async || {
                 let state = self.state(*index, node_id).await?;
                 ensure!(states.contains(&&*state), "node {} sees {node_id} as {state}", index + 1);
                 Ok(())
@@ -61,9 +61,9 @@ impl Cluster {
         Ok(sessions)
     }
 
-    /// Waits until these nodes serve all agents, and each of them at least one. Returns how long that took.
+    /// Waits until these nodes serve all agents, with at least one each. Returns how long that took.
     async fn wait_until_served_by(&self, nodes: &[usize]) -> Result<Duration> {
-        time_until("all agents to be served", PATIENCE, async || {
+        time_until("all agents to be served", TEST_TIMEOUT, async || {
             let sessions = self.sessions(nodes).await?;
             let all = sessions.iter().sum::<f64>() == f64::from(AGENTS);
             let is_spread = sessions.iter().all(|sessions| *sessions > 0.0);
@@ -96,10 +96,10 @@ impl Cluster {
         Ok(())
     }
 
-    /// Like `expect`, but tries again for a while: agents that are moving are connected to no node, and a
-    /// node may be slow.
-    async fn comes_to(&self, node: usize, arguments: &str, code: i32, part: &str) -> Result<()> {
-        wait_for("an answer", PATIENCE, async || self.expect(node, arguments, code, part).await).await
+    /// Like `expect`, but retries for a while, because moving agents are briefly disconnected and a node may
+    /// be slow.
+    async fn expect_eventually(&self, node: usize, arguments: &str, code: i32, part: &str) -> Result<()> {
+        wait_for("an answer", TEST_TIMEOUT, async || self.expect(node, arguments, code, part).await).await
     }
 }
 
@@ -127,14 +127,14 @@ async fn a_cluster_forms_grows_is_drained_and_loses_nodes_while_its_agents_are_s
     }
     cluster.append()?;
     cluster.wait_until_served_by(&[0, 1, 2]).await?;
-    cluster.comes_to(0, "member reachability", 0, " ms").await?;
-    cluster.comes_to(1, "--member 3 status -o json", 0, "\"node_id\": 3").await?;
+    cluster.expect_eventually(0, "member reachability", 0, " ms").await?;
+    cluster.expect_eventually(1, "--member 3 status -o json", 0, "\"node_id\": 3").await?;
     join(&mut cluster).await?;
     drain(&mut cluster).await?;
-    lose(&mut cluster).await?;
-    end_by_signal(&mut cluster).await?;
+    kill_node(&mut cluster).await?;
+    stop_with_sigterm(&mut cluster).await?;
 
-    wait_for("every batch to be committed", PATIENCE, async || {
+    wait_for("every batch to be committed", TEST_TIMEOUT, async || {
         let left = cluster.agents.iter().filter(|agent| !agent.is_done()).count();
         ensure!(left == 0, "{left} spools are not empty");
         anyhow::Ok(())
@@ -166,13 +166,13 @@ async fn form(cluster: &mut Cluster) -> Result<()> {
     Ok(())
 }
 
-/// A fourth node gets its share of the agents, and `status` shows it.
+/// A fourth node joins and gets its share of the agents, which `status` shows.
 async fn join(cluster: &mut Cluster) -> Result<()> {
     cluster.nodes[3].restart().await?;
     cluster.wait_until_served_by(&[0, 1, 2, 3]).await?;
     cluster.append()?;
     // Some agents may still be moving.
-    wait_for("the figures of four nodes", PATIENCE, async || {
+    wait_for("the figures of four nodes", TEST_TIMEOUT, async || {
         let status = cluster.page(0, "/v1/cluster/status").await?;
         let nodes = status["nodes"].as_array().cloned().unwrap_or_default();
         let fourth = nodes.iter().find(|node| node["node_id"] == 4).cloned().unwrap_or_default();
@@ -185,10 +185,10 @@ async fn join(cluster: &mut Cluster) -> Result<()> {
         anyhow::Ok(())
     })
     .await?;
-    cluster.comes_to(3, "status", 0, "4 of 4 nodes ready, 24 agents").await
+    cluster.expect_eventually(3, "status", 0, "4 of 4 nodes ready, 24 agents").await
 }
 
-/// The second node is drained by a command to the first, and ends.
+/// The second node is drained by a command sent to the first, and exits.
 async fn drain(cluster: &mut Cluster) -> Result<()> {
     cluster.expect(0, "member drain n2 --dry-run", 0, "PARTITIONS").await?;
     ensure!(cluster.state(0, 2).await? == "ready", "a dry run drains nothing");
@@ -201,11 +201,11 @@ async fn drain(cluster: &mut Cluster) -> Result<()> {
     cluster.nodes[1].ended().await?;
     cluster.wait_until_served_by(&[0, 2, 3]).await?;
     cluster.wait_for_state(&[0, 2, 3], 2, &["left"]).await?;
-    cluster.comes_to(0, "status", 0, "3 of").await
+    cluster.expect_eventually(0, "status", 0, "3 of").await
 }
 
-/// The third node is killed: the others notice it and serve its agents.
-async fn lose(cluster: &mut Cluster) -> Result<()> {
+/// The third node is killed. The others detect this and take over its agents.
+async fn kill_node(cluster: &mut Cluster) -> Result<()> {
     cluster.append()?;
     cluster.nodes[2].kill().await?;
     let noticed = cluster.wait_for_state(&[0, 3], 3, &["dead"]).await?;
@@ -213,18 +213,18 @@ async fn lose(cluster: &mut Cluster) -> Result<()> {
     eprintln!("a death was noticed by all in {noticed:?}, its agents were served elsewhere after {served:?}");
     ensure!(noticed < Duration::from_secs(4), "noticed in {noticed:?}");
     ensure!(served < Duration::from_secs(12), "served in {served:?}");
-    cluster.comes_to(0, "status", 3, "is dead").await?;
+    cluster.expect_eventually(0, "status", 3, "is dead").await?;
     cluster.expect(0, "member drain n1", 4, "--force").await?;
     cluster.expect(0, "member remove n4", 4, "not dead").await?;
-    cluster.expect(0, "member show n9", 1, "there are n1").await?;
-    cluster.expect(3, "member remove n3", 0, "n3 is forgotten by").await?;
+    cluster.expect(0, "member show n9", 1, "the nodes are n1").await?;
+    cluster.expect(3, "member remove n3", 0, "n3 is removed from the member list of").await?;
     cluster.wait_for_state(&[0, 3], 3, &["unknown"]).await?;
-    cluster.comes_to(0, "status", 0, "2 of").await
+    cluster.expect_eventually(0, "status", 0, "2 of").await
 }
 
-/// SIGTERM drains a node like the command does: the agents of the fourth node go to the first while the
-/// fourth still serves.
-async fn end_by_signal(cluster: &mut Cluster) -> Result<()> {
+/// SIGTERM drains a node just like the command: the fourth node's agents move to the first while the fourth
+/// is still serving.
+async fn stop_with_sigterm(cluster: &mut Cluster) -> Result<()> {
     cluster.append()?;
     cluster.nodes[3].terminate().await?;
     cluster.wait_until_served_by(&[0]).await?;

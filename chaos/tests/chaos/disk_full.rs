@@ -1,10 +1,10 @@
-//! Full disks: a node never acknowledges what is not durable and never loses what it acknowledged, and work
-//! continues when there is space again.
+//! Full disks: a node never acknowledges what is not durable, never loses what it acknowledged, and resumes
+//! once there is space again.
 
 use std::{path::Path, time::Duration};
 
 use anyhow::{Context as _, Result, ensure};
-use metaflow_agent::spool::{Config, Spool};
+use metaflow_agent::export::spool::{Config, Spool};
 use metaflow_chaos::{check_ledger, disk::SmallDisk, now_seconds, stored_batches};
 use metaflow_cluster_tests::{
     corpus,
@@ -13,72 +13,71 @@ use metaflow_cluster_tests::{
     wait_for,
 };
 
-const PATIENCE: Duration = Duration::from_secs(120);
+const TEST_TIMEOUT: Duration = Duration::from_secs(120);
 const AGENT_DISK: u64 = 4 << 20;
-const ROWS_A_BATCH: u32 = 1_000;
+const ROWS_PER_BATCH: u32 = 1_000;
 
-/// Which disk of the node is small, and how the node shows that it is full.
+/// Which of the node's disks is small, and how the node reports that it is full.
 struct Case {
-    /// Mount point, below the test's folder.
-    place: &'static str,
+    /// Mount point, relative to the test's directory.
+    mount_point: &'static str,
     bytes: u64,
-    /// Value of the setting `wal.keep_free`.
+    /// Value of the `wal.keep_free` setting.
     keep_free: &'static str,
-    /// Name of a counter that rises if the disk refuses writes.
-    trouble: Option<&'static str>,
-    /// Text in the node's health report.
+    /// Name of a counter that increases when writes to the disk fail.
+    errors: Option<&'static str>,
+    /// Expected substring of the node's health report.
     health: &'static str,
 }
 
-/// Fills the disk while rows arrive, until the node accepts no more. The node must report it and continue to
-/// serve.
+/// Fills the disk while rows arrive, until the node stops accepting them. The node must report this and keep
+/// serving queries.
 async fn fill_until_refused(node: &Node, disk: &SmallDisk, case: &Case) -> Result<()> {
-    wait_for("rows to be stored", PATIENCE, async || {
+    wait_for("rows to be stored", TEST_TIMEOUT, async || {
         let committed = node.metric("metaflow_ingest_batches_committed_total").await?;
         ensure!(committed >= 20.0, "only {committed} batches are");
         Ok(())
     })
     .await?;
-    let before = match case.trouble {
+    let before = match case.errors {
         Some(counter) => node.metric(counter).await?,
         None => 0.0,
     };
-    wait_for("the node to notice that its disk is full", PATIENCE, async || {
+    wait_for("the node to notice that its disk is full", TEST_TIMEOUT, async || {
         disk.fill(0)?;
-        let trouble = match case.trouble {
+        let errors = match case.errors {
             Some(counter) => node.metric(counter).await? - before,
             None => 1.0,
         };
         let credit = node.metric("metaflow_ingest_credit_bytes").await?;
-        ensure!(trouble > 0.0 && credit == 0.0, "{:?} rose by {trouble}, credit {credit}", case.trouble);
-        // The node may be healthy for a moment, when others free some space.
+        ensure!(errors > 0.0 && credit == 0.0, "{:?} rose by {errors}, credit {credit}", case.errors);
+        // The node may briefly be healthy when other files free some space.
         let (status, text) = node.health().await?;
         ensure!(status == 503 && text.contains(case.health), "health: {status} {text}");
-        let (status, answer) = node.ask("flow_log", "SELECT Count(row) FROM l7_flow_log").await?;
+        let (status, answer) = node.query_raw("flow_log", "SELECT Count(row) FROM l7_flow_log").await?;
         ensure!(status == 200, "a query: {status} {answer}");
         Ok(())
     })
     .await
 }
 
-async fn survives(case: &Case) -> Result<()> {
+async fn check_recovery(case: &Case) -> Result<()> {
     let folder = tempfile::tempdir()?;
-    let disk = SmallDisk::mount(&folder.path().join(case.place), case.bytes)?;
+    let disk = SmallDisk::mount(&folder.path().join(case.mount_point), case.bytes)?;
     let configuration = format!("[memory]\nbudget = \"192MiB\"\n[wal]\nkeep_free = {:?}", case.keep_free);
     let mut node = Node::start_with(folder.path(), &configuration).await?;
     let url = node.grpc_url();
 
-    // The node is killed while the disk is full: what it acknowledged must be there without the agent sending
-    // it again.
-    let mut killed = LedgerAgent::new("killed", 1, 1_000_000, ROWS_A_BATCH, now_seconds());
+    // Kill the node while the disk is full. What it acknowledged must survive without the agent resending it.
+    let mut killed = LedgerAgent::new("killed", 1, 1_000_000, ROWS_PER_BATCH, now_seconds());
     tokio::select! {
-        ended = killed.run(|| url.clone(), PATIENCE * 2) => ended.context("the agent ended early")?,
+        ended = killed.run(|| url.clone(), TEST_TIMEOUT * 2) => ended.context("the agent ended early")?,
         refused = fill_until_refused(&node, &disk, case) => refused?,
     }
     node.kill().await?;
     disk.empty()?;
     node.restart().await?;
-    wait_for("the log to be replayed", PATIENCE, async || {
+    wait_for("the log to be replayed", TEST_TIMEOUT, async || {
         let left = node.metric("metaflow_wal_batches").await?;
         ensure!(left == 0.0, "{left} batches are left");
         Ok(())
@@ -86,54 +85,54 @@ async fn survives(case: &Case) -> Result<()> {
     .await?;
     ensure!(killed.received.len() > 20, "only {} batches were acknowledged", killed.received.len());
     let stored = stored_batches(&node, "flow_log", "l7_flow_log", "killed").await?;
-    check_ledger(&killed, &stored, u64::from(ROWS_A_BATCH))?;
+    check_ledger(&killed, &stored, u64::from(ROWS_PER_BATCH))?;
 
-    // The node is not killed: it must recover by itself.
-    let mut patient = LedgerAgent::new("patient", 1, 1_000_000, ROWS_A_BATCH, now_seconds());
+    // This time the node is not killed, and must recover on its own.
+    let mut patient = LedgerAgent::new("patient", 1, 1_000_000, ROWS_PER_BATCH, now_seconds());
     tokio::select! {
-        ended = patient.run(|| url.clone(), PATIENCE * 2) => ended.context("the agent ended early")?,
+        ended = patient.run(|| url.clone(), TEST_TIMEOUT * 2) => ended.context("the agent ended early")?,
         refused = fill_until_refused(&node, &disk, case) => refused?,
     }
     patient.send_no_more_than(0);
     disk.empty()?;
-    let result = patient.run(|| url.clone(), PATIENCE).await;
+    let result = patient.run(|| url.clone(), TEST_TIMEOUT).await;
     result.with_context(|| format!("the node's log ends with:\n{}", tail(&node.log())))?;
     let stored = stored_batches(&node, "flow_log", "l7_flow_log", "patient").await?;
     ensure!(stored.len() == patient.committed.len(), "{} batches are stored", stored.len());
-    check_ledger(&patient, &stored, u64::from(ROWS_A_BATCH))?;
+    check_ledger(&patient, &stored, u64::from(ROWS_PER_BATCH))?;
     ensure!(node.health().await?.0 == 200, "the node has not recovered");
     node.terminate().await
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_full_disk_of_the_write_ahead_log_costs_no_acknowledged_row_as_root() -> Result<()> {
-    survives(&Case {
-        place: "data/state",
-        // Space for a few log files, which are allocated in full before they are written.
+async fn full_wal_disk_loses_no_acknowledged_row_as_root() -> Result<()> {
+    check_recovery(&Case {
+        mount_point: "data/state",
+        // Space for a few WAL files, which are preallocated.
         bytes: 64 << 20,
         keep_free: "0B",
-        trouble: Some("metaflow_wal_write_errors_total"),
-        health: "write-ahead log cannot be written",
+        errors: Some("metaflow_wal_write_errors_total"),
+        health: "cannot write to the WAL",
     })
     .await
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_full_disk_of_node_and_engine_costs_no_acknowledged_row_as_root() -> Result<()> {
-    survives(&Case {
-        place: "data",
+async fn full_data_disk_loses_no_acknowledged_row_as_root() -> Result<()> {
+    check_recovery(&Case {
+        mount_point: "data",
         bytes: 256 << 20,
-        // Needed because the engine has acknowledged parts with empty files when it had lost the last page of
-        // the disk.
+        // Needed because ClickHouse has been seen to acknowledge parts with empty files after losing the
+        // disk's last free page.
         keep_free: "64MiB",
-        trouble: None,
+        errors: None,
         health: "is nearly full",
     })
     .await
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_full_disk_of_the_agent_makes_it_wait_and_loses_nothing_with_the_corpus_as_root() -> Result<()> {
+async fn full_agent_disk_blocks_corpus_replay_without_loss_as_root() -> Result<()> {
     const LOOPS: u64 = 20;
     const REQUESTS: u64 = 390;
     let folder = tempfile::tempdir()?;
@@ -145,13 +144,13 @@ async fn a_full_disk_of_the_agent_makes_it_wait_and_loses_nothing_with_the_corpu
         server: node.grpc_address(),
         machine_id: "full",
         captures: vec![corpus().join("packets").join(capture)],
-        more_arguments: ["--at", "now", "--loop", &times.to_string()].map(String::from).to_vec(),
+        extra_arguments: ["--at", "now", "--loop", &times.to_string()].map(String::from).to_vec(),
     };
-    replay("redis/redis.pcap", 1).run(PATIENCE).await?;
+    replay("redis/redis.pcap", 1).run(TEST_TIMEOUT).await?;
     disk.fill(0)?;
     let busy = replay("mysql/171-mysql.pcap", LOOPS);
     let mut child = busy.spawn()?;
-    wait_for("the agent to say that its disk is full", PATIENCE, async || {
+    wait_for("the agent to say that its disk is full", TEST_TIMEOUT, async || {
         let text = std::fs::read_to_string(busy.log())?;
         ensure!(text.contains("No space left on device"), "it says:\n{text}");
         anyhow::Ok(())
@@ -159,7 +158,8 @@ async fn a_full_disk_of_the_agent_makes_it_wait_and_loses_nothing_with_the_corpu
     .await?;
     ensure!(child.try_wait()?.is_none(), "the agent ended:\n{}", tail(&busy.log()));
     disk.empty()?;
-    let status = tokio::time::timeout(PATIENCE, child.wait()).await.context("the agent did not end")??;
+    let status =
+        tokio::time::timeout(TEST_TIMEOUT, child.wait()).await.context("the agent did not end")??;
     ensure!(status.success(), "the agent ended with {status}:\n{}", tail(&busy.log()));
     let sql = "SELECT Sum(request) FROM l7_flow_log WHERE agent LIKE 'full~%' AND l7_protocol = 60";
     let requests = node.number("flow_log", sql).await? as u64;

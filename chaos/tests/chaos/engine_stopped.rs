@@ -1,5 +1,5 @@
-//! The engine is paused for a minute under load. The node must go on accepting batches into its log and stay
-//! within its memory budget; afterwards it must store everything.
+//! The embedded engine is paused for a minute under load. The node must keep accepting batches into its WAL
+//! and stay within its memory budget, and must store everything afterward.
 
 use std::time::Duration;
 
@@ -9,21 +9,21 @@ use metaflow_cluster_tests::{ledger::LedgerAgent, process::Node, wait_for};
 use rustix::process::Signal;
 use tokio::time::Instant;
 
-const STOPPED: Duration = Duration::from_secs(60);
-/// Memory budget of the whole process, from its start to its end.
+const PAUSE_DURATION: Duration = Duration::from_secs(60);
+/// Memory budget of the whole process, over its entire lifetime.
 const BUDGET: u64 = 192 << 20;
 const BATCHES: u32 = 1_200;
-const ROWS_A_BATCH: u32 = 2_000;
+const ROWS_PER_BATCH: u32 = 2_000;
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_minute_without_the_store_costs_no_row_and_stays_within_the_memory_budget() -> Result<()> {
+async fn one_minute_engine_pause_loses_no_row_and_stays_within_memory_budget() -> Result<()> {
     let folder = tempfile::tempdir()?;
     let mut node =
         Node::start_with(folder.path(), &format!("[memory]\nbudget = \"{}MiB\"", BUDGET >> 20)).await?;
     let url = node.grpc_url();
-    let mut agent = LedgerAgent::new("ledger", 9, BATCHES, ROWS_A_BATCH, now_seconds());
-    // Like a real spool, the agent goes on sending as long as batches are received.
-    agent.open_max = BATCHES as usize;
+    let mut agent = LedgerAgent::new("ledger", 9, BATCHES, ROWS_PER_BATCH, now_seconds());
+    // Like a real agent with a spool, keep sending as long as batches are received.
+    agent.in_flight_max = BATCHES as usize;
     let sending = tokio::spawn(async move {
         let result = agent.run(|| url.clone(), Duration::from_secs(400)).await;
         (agent, result)
@@ -35,12 +35,13 @@ async fn a_minute_without_the_store_costs_no_row_and_stays_within_the_memory_bud
     })
     .await?;
     node.signal_engine(Signal::STOP)?;
-    let end = Instant::now() + STOPPED;
+    let end = Instant::now() + PAUSE_DURATION;
     let allowed = node.metric("metaflow_memory_budget_bytes").await?;
     let mut most_rows = 0_f64;
     let (mut logged, mut committed) = (0.0, 0.0);
     // A slow machine needs longer to send them all.
-    while Instant::now() < end || (logged + committed < f64::from(BATCHES) && Instant::now() < end + STOPPED)
+    while Instant::now() < end
+        || (logged + committed < f64::from(BATCHES) && Instant::now() < end + PAUSE_DURATION)
     {
         most_rows = most_rows.max(node.metric("metaflow_memory_used_bytes").await?);
         logged = node.metric("metaflow_wal_batches").await?;
@@ -63,8 +64,8 @@ async fn a_minute_without_the_store_costs_no_row_and_stays_within_the_memory_bud
     result?;
     let stored = stored_batches(&node, "flow_log", "l7_flow_log", "ledger").await?;
     ensure!(stored.len() == BATCHES as usize, "{} batches are stored", stored.len());
-    check_ledger(&agent, &stored, u64::from(ROWS_A_BATCH))?;
-    // The kernel remembers the peak, so this covers the pause, the catching up and the query.
+    check_ledger(&agent, &stored, u64::from(ROWS_PER_BATCH))?;
+    // The kernel tracks the peak, so this covers the pause, the catch-up and the query.
     let peak = node.peak_bytes()?;
     eprintln!("peak: {} MiB of {} MiB", peak >> 20, BUDGET >> 20);
     ensure!(peak <= BUDGET, "the process took {peak} bytes with a budget of {BUDGET}");

@@ -1,5 +1,5 @@
-//! Tests of what must hold when nodes, agents, stores, disks and networks fail. They are one program, because
-//! linking a node takes a while.
+//! Tests of the invariants that must hold when nodes, agents, ClickHouse, disks and networks fail. They share
+//! one binary because linking a node is slow.
 
 mod agent_killed;
 mod cluster_life;

@@ -1,4 +1,4 @@
-//! A node is killed with kill -9 again and again, under load. What it acknowledged must be stored exactly
+//! A node is repeatedly killed with `kill -9` under load. Everything it acknowledged must be stored exactly
 //! once.
 
 use std::time::Duration;
@@ -13,18 +13,18 @@ use metaflow_cluster_tests::{
     store_server::StoreServer,
 };
 
-const PATIENCE: Duration = Duration::from_secs(60);
-/// Enough for twenty starts of node and engine on a slow machine.
-const ALL_WITHIN: Duration = Duration::from_secs(420);
-const ROWS_A_BATCH: u32 = 200;
+const TEST_TIMEOUT: Duration = Duration::from_secs(60);
+/// Enough for twenty starts of the node and its embedded engine on a slow machine.
+const TOTAL_TIMEOUT: Duration = Duration::from_secs(420);
+const ROWS_PER_BATCH: u32 = 200;
 
 #[tokio::test(flavor = "multi_thread")]
-async fn what_was_acknowledged_survives_kills_of_the_node_exactly_once() -> Result<()> {
+async fn acknowledged_batches_are_stored_once_despite_node_kills() -> Result<()> {
     let kills = rounds(4, 20);
     let folder = tempfile::tempdir()?;
     let mut node = Node::start(folder.path()).await?;
     let url = node.grpc_url();
-    let mut agent = LedgerAgent::new("ledger", 7, 1_000_000, ROWS_A_BATCH, now_seconds());
+    let mut agent = LedgerAgent::new("ledger", 7, 1_000_000, ROWS_PER_BATCH, now_seconds());
     let mut schedule = SeededRandom::new(20);
     let killing = async {
         for _ in 0..kills {
@@ -35,22 +35,22 @@ async fn what_was_acknowledged_survives_kills_of_the_node_exactly_once() -> Resu
         anyhow::Ok(())
     };
     tokio::select! {
-        ended = agent.run(|| url.clone(), ALL_WITHIN) => ended?,
+        ended = agent.run(|| url.clone(), TOTAL_TIMEOUT) => ended?,
         killed = killing => killed?,
     }
     agent.send_no_more_than(0);
-    agent.run(|| url.clone(), PATIENCE).await?;
-    // A kill that comes while the agent is reconnecting breaks no stream, so not every kill is noticed.
+    agent.run(|| url.clone(), TEST_TIMEOUT).await?;
+    // A kill while the agent is reconnecting breaks no stream, so not every kill is noticed.
     ensure!(agent.breaks >= kills / 2, "the agent noticed {} of {kills} kills", agent.breaks);
     let stored = stored_batches(&node, "flow_log", "l7_flow_log", "ledger").await?;
     ensure!(stored.len() == agent.committed.len(), "{} batches are stored", stored.len());
-    check_ledger(&agent, &stored, u64::from(ROWS_A_BATCH))?;
+    check_ledger(&agent, &stored, u64::from(ROWS_PER_BATCH))?;
     node.terminate().await
 }
 
-/// Kills the node at the worst moment: the store has the rows, but the node's log does not say so yet.
+/// Kills the node at the worst moment: ClickHouse has the rows, but the node's WAL does not record that yet.
 #[tokio::test(flavor = "multi_thread")]
-async fn kills_between_an_insert_and_its_note_in_the_log_double_no_row() -> Result<()> {
+async fn kill_between_insert_and_wal_commit_duplicates_no_row() -> Result<()> {
     let kills = rounds(2, 10);
     let folder = tempfile::tempdir()?;
     let mut server = StoreServer::configure(&folder.path().join("server"))?;
@@ -60,10 +60,10 @@ async fn kills_between_an_insert_and_its_note_in_the_log_double_no_row() -> Resu
         Node::configure(&folder.path().join("node"), &server.node_configuration_through(proxy.url()))?;
     node.restart().await?;
     let url = node.grpc_url();
-    let mut agent = LedgerAgent::new("ledger", 7, 1_000_000, ROWS_A_BATCH, now_seconds());
+    let mut agent = LedgerAgent::new("ledger", 7, 1_000_000, ROWS_PER_BATCH, now_seconds());
     let killing = async {
         for _ in 0..kills {
-            proxy.hold(Hold::Answer, PATIENCE).await?;
+            proxy.hold(Hold::Response, TEST_TIMEOUT).await?;
             node.kill().await?;
             proxy.release();
             node.restart().await?;
@@ -71,14 +71,14 @@ async fn kills_between_an_insert_and_its_note_in_the_log_double_no_row() -> Resu
         anyhow::Ok(())
     };
     tokio::select! {
-        ended = agent.run(|| url.clone(), ALL_WITHIN) => ended?,
+        ended = agent.run(|| url.clone(), TOTAL_TIMEOUT) => ended?,
         killed = killing => killed?,
     }
     agent.send_no_more_than(0);
-    agent.run(|| url.clone(), PATIENCE).await?;
+    agent.run(|| url.clone(), TEST_TIMEOUT).await?;
     ensure!(agent.breaks >= kills, "the agent noticed {} of {kills} kills", agent.breaks);
     let stored = stored_batches(&node, "flow_log", "l7_flow_log", "ledger").await?;
     ensure!(stored.len() == agent.committed.len(), "{} batches are stored", stored.len());
-    check_ledger(&agent, &stored, u64::from(ROWS_A_BATCH))?;
+    check_ledger(&agent, &stored, u64::from(ROWS_PER_BATCH))?;
     node.terminate().await
 }

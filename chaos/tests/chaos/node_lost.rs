@@ -1,6 +1,6 @@
-//! Two nodes share a store, and the one that serves the agent is killed again and again. The agent goes to
-//! the other node and resends what it does not know to be stored, while the killed node restarts with the
-//! same batches in its log. Each batch must be stored exactly once.
+//! Two nodes share ClickHouse, and the one serving the agent is killed repeatedly. The agent fails over and
+//! resends its uncommitted batches, while the killed node restarts with the same batches in its WAL. Each
+//! batch must be stored exactly once.
 
 use std::{
     sync::atomic::{AtomicUsize, Ordering},
@@ -17,14 +17,14 @@ use metaflow_cluster_tests::{
     wait_for,
 };
 
-const PATIENCE: Duration = Duration::from_secs(60);
+const TEST_TIMEOUT: Duration = Duration::from_secs(60);
 const KILLS: u32 = 6;
-/// Number of batches that are stored before the next kill, so that it comes while others are under way.
-const BATCHES_A_KILL: u32 = 170;
-const ROWS_A_BATCH: u32 = 100;
+/// Number of batches stored before each kill, so that it happens while others are in flight.
+const BATCHES_PER_KILL: u32 = 170;
+const ROWS_PER_BATCH: u32 = 100;
 
 async fn wait_for_two_members(node: &Node) -> Result<()> {
-    wait_for("the nodes to see each other", PATIENCE, async || {
+    wait_for("the nodes to see each other", TEST_TIMEOUT, async || {
         let url = format!("{}/v1/cluster/members", node.http_url());
         let text = reqwest::get(url).await?.text().await?;
         ensure!(text.matches("\"state\":\"ready\"").count() == 2, "{text}");
@@ -34,7 +34,7 @@ async fn wait_for_two_members(node: &Node) -> Result<()> {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn nodes_that_die_in_turn_cost_no_row_and_double_none() -> Result<()> {
+async fn alternating_node_crashes_lose_and_duplicate_no_row() -> Result<()> {
     let folder = tempfile::tempdir()?;
     let mut server = StoreServer::configure(&folder.path().join("server"))?;
     server.start().await?;
@@ -53,13 +53,13 @@ async fn nodes_that_die_in_turn_cost_no_row_and_double_none() -> Result<()> {
 
     let urls: Vec<String> = nodes.iter().map(Node::grpc_url).collect();
     let at = AtomicUsize::new(0);
-    let mut agent = LedgerAgent::new("ledger", 3, 1_000_000, ROWS_A_BATCH, now_seconds());
+    let mut agent = LedgerAgent::new("ledger", 3, 1_000_000, ROWS_PER_BATCH, now_seconds());
     let mut schedule = SeededRandom::new(11);
     let killing = async {
         for kill in 1..=KILLS {
             let (victim, other) = if at.load(Ordering::Relaxed) == 0 { (0, 1) } else { (1, 0) };
-            let share = f64::from(BATCHES_A_KILL * ROWS_A_BATCH * kill);
-            wait_for("a share of the rows to be stored", PATIENCE, async || {
+            let share = f64::from(BATCHES_PER_KILL * ROWS_PER_BATCH * kill);
+            wait_for("a share of the rows to be stored", TEST_TIMEOUT, async || {
                 let stored = nodes[other].sql("flow_log", "SELECT Count(row) FROM l7_flow_log").await?;
                 let rows = number(stored.first().and_then(|row| row.first())).unwrap_or(0.0);
                 ensure!(rows >= share, "{rows} of {share} rows are");
@@ -75,17 +75,17 @@ async fn nodes_that_die_in_turn_cost_no_row_and_double_none() -> Result<()> {
     };
     let next = || urls[at.load(Ordering::Relaxed)].clone();
     tokio::select! {
-        ended = agent.run(next, PATIENCE * 6) => ended.context("the agent ended early")?,
+        ended = agent.run(next, TEST_TIMEOUT * 6) => ended.context("the agent ended early")?,
         killed = killing => killed?,
     }
     agent.send_no_more_than(0);
-    agent.run(next, PATIENCE).await?;
+    agent.run(next, TEST_TIMEOUT).await?;
     ensure!(agent.breaks >= KILLS, "the agent noticed {} of {KILLS} kills", agent.breaks);
-    // Before they end, the killed nodes store what they still have in their logs, unless the store has it.
+    // Before exiting, the restarted nodes store whatever is still in their WALs and not yet in ClickHouse.
     for node in &mut nodes[1..] {
         node.terminate().await?;
     }
-    wait_for("the logs to be empty", PATIENCE, async || {
+    wait_for("the logs to be empty", TEST_TIMEOUT, async || {
         let left = nodes[0].metric("metaflow_wal_batches").await?;
         ensure!(left == 0.0, "{left} batches are in the log");
         anyhow::Ok(())
@@ -93,7 +93,7 @@ async fn nodes_that_die_in_turn_cost_no_row_and_double_none() -> Result<()> {
     .await?;
     let stored = stored_batches(&nodes[0], "flow_log", "l7_flow_log", "ledger").await?;
     ensure!(stored.len() == agent.committed.len(), "{} batches are stored", stored.len());
-    check_ledger(&agent, &stored, u64::from(ROWS_A_BATCH))?;
+    check_ledger(&agent, &stored, u64::from(ROWS_PER_BATCH))?;
     let names =
         nodes[0].sql("flow_log", "SELECT request_domain FROM l7_flow_log GROUP BY request_domain").await?;
     ensure!(names.len() == 20, "names of both nodes are one name each: {names:?}");

@@ -1,5 +1,5 @@
-//! Two nodes share a store. One is paused in the middle of an insert, its agent sends the same batches to the
-//! other, and then the paused node continues. No row may be stored twice.
+//! Two nodes share ClickHouse. One is paused mid-insert, its agent resends the same batches to the other, and
+//! then the paused node resumes. No row may be stored twice.
 
 use std::{
     sync::{
@@ -21,16 +21,16 @@ use metaflow_cluster_tests::{
 };
 use rustix::process::{Signal, kill_process};
 
-const PATIENCE: Duration = Duration::from_secs(60);
+const TEST_TIMEOUT: Duration = Duration::from_secs(60);
 const BATCHES: u32 = 60;
-/// Few enough that the node is not paused for longer than its insert may take: the store closes a connection
-/// on which nothing arrives for 30 s.
-const OPEN_MAX: usize = 24;
-/// Enough rows that an insert is large and can be paused in the middle.
-const ROWS_A_BATCH: u32 = 1_000;
+/// Few enough that the pause does not outlast the insert: ClickHouse closes a connection that is idle for 30
+/// s.
+const IN_FLIGHT_MAX: usize = 24;
+/// Enough rows that an insert is large enough to be paused midway.
+const ROWS_PER_BATCH: u32 = 1_000;
 
-async fn log_is_empty(node: &Node) -> Result<()> {
-    wait_for("the log to be empty", PATIENCE, async || {
+async fn wait_for_empty_wal(node: &Node) -> Result<()> {
+    wait_for("the log to be empty", TEST_TIMEOUT, async || {
         let left = node.metric("metaflow_wal_batches").await?;
         ensure!(left == 0.0, "{left} batches are in the log");
         Ok(())
@@ -38,20 +38,20 @@ async fn log_is_empty(node: &Node) -> Result<()> {
     .await
 }
 
-/// How long the store works on an insert of the first node. This is longer than an agent waits for its batch,
-/// and longer than a claim waits before it cancels the insert.
+/// How long ClickHouse spends on an insert from the first node. This is longer than an agent waits for its
+/// batch, and longer than a claim waits before canceling the insert.
 const SLOW_SECONDS: u32 = 12;
 
-/// Makes inserts of the first node slow: the store pauses in each, after it has checked the claims.
+/// Slows down the first node's inserts by making ClickHouse sleep in each, after it has checked the claims.
 async fn slow_down(server: &StoreServer) -> Result<()> {
     let is_slow = format!("if(startsWith(queryID(), 'metaflow-1-'), sleep({SLOW_SECONDS}) = 0, 1)");
     server.sql(format!("ALTER TABLE flow_log.l7_flow_log ADD CONSTRAINT slow CHECK {is_slow}")).await?;
     Ok(())
 }
 
-/// Waits until the store works on an insert of the first node.
-async fn has_begun(server: &StoreServer) -> Result<()> {
-    wait_for("the store to begin with an insert", PATIENCE, async || {
+/// Waits until ClickHouse is executing an insert from the first node.
+async fn wait_for_running_insert(server: &StoreServer) -> Result<()> {
+    wait_for("the store to begin with an insert", TEST_TIMEOUT, async || {
         let inserts = "SELECT query_id FROM system.processes WHERE query_kind = 'Insert' AND query LIKE \
              '%l7_flow_log%'";
         let running = server.sql(inserts).await?;
@@ -59,13 +59,13 @@ async fn has_begun(server: &StoreServer) -> Result<()> {
         anyhow::Ok(())
     })
     .await?;
-    // Later inserts are fast again. This one keeps the constraint that it began with.
+    // Later inserts are fast again. This one keeps the constraint that it started with.
     server.sql("ALTER TABLE flow_log.l7_flow_log DROP CONSTRAINT slow").await?;
     Ok(())
 }
 
-/// Pauses the first node during an insert until the other node has stored everything, then checks what the
-/// store has.
+/// Pauses the first node during an insert until the other node has stored everything, then checks the stored
+/// rows.
 async fn pause(
     nodes: &[Node; 2],
     proxy: &Proxy,
@@ -75,11 +75,11 @@ async fn pause(
     let urls = nodes.each_ref().map(Node::grpc_url);
     let at = Arc::new(AtomicUsize::new(0));
     let seen = Arc::clone(&at);
-    let mut agent = LedgerAgent::new(name, 3, BATCHES, ROWS_A_BATCH, now_seconds());
-    agent.answer_within = Duration::from_secs(3);
-    agent.open_max = OPEN_MAX;
+    let mut agent = LedgerAgent::new(name, 3, BATCHES, ROWS_PER_BATCH, now_seconds());
+    agent.response_timeout = Duration::from_secs(3);
+    agent.in_flight_max = IN_FLIGHT_MAX;
     let sending = tokio::spawn(async move {
-        let result = agent.run(|| urls[seen.load(Ordering::Relaxed)].clone(), PATIENCE * 2).await;
+        let result = agent.run(|| urls[seen.load(Ordering::Relaxed)].clone(), TEST_TIMEOUT * 2).await;
         (agent, result)
     });
     moment.await?;
@@ -92,14 +92,14 @@ async fn pause(
     let (agent, result) = sent?;
     result?;
     ensure!(agent.breaks >= 1, "the agent never left the stopped node");
-    log_is_empty(&nodes[0]).await?;
+    wait_for_empty_wal(&nodes[0]).await?;
     let stored = stored_batches(&nodes[1], "flow_log", "l7_flow_log", name).await?;
     ensure!(stored.len() == BATCHES as usize, "{} batches are stored", stored.len());
-    check_ledger(&agent, &stored, u64::from(ROWS_A_BATCH))
+    check_ledger(&agent, &stored, u64::from(ROWS_PER_BATCH))
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_node_that_is_stopped_in_an_insert_and_goes_on_later_doubles_no_row() -> Result<()> {
+async fn node_paused_mid_insert_duplicates_no_row() -> Result<()> {
     let folder = tempfile::tempdir()?;
     let mut server = StoreServer::configure(&folder.path().join("server"))?;
     server.start().await?;
@@ -115,10 +115,10 @@ async fn a_node_that_is_stopped_in_an_insert_and_goes_on_later_doubles_no_row() 
     for node in &mut nodes {
         node.restart().await?;
     }
-    pause(&nodes, &proxy, "unsent", proxy.hold(Hold::All, PATIENCE)).await?;
-    pause(&nodes, &proxy, "half", proxy.hold(Hold::Rest, PATIENCE)).await?;
+    pause(&nodes, &proxy, "unsent", proxy.hold(Hold::All, TEST_TIMEOUT)).await?;
+    pause(&nodes, &proxy, "half", proxy.hold(Hold::Remainder, TEST_TIMEOUT)).await?;
     slow_down(&server).await?;
-    pause(&nodes, &proxy, "begun", has_begun(&server)).await?;
+    pause(&nodes, &proxy, "begun", wait_for_running_insert(&server)).await?;
     for node in &mut nodes {
         node.terminate().await?;
     }

@@ -1,5 +1,5 @@
-//! Queries when the engine hangs, when there are too many at a time, and when their client disconnects. Also
-//! checks that the engine ends when its node is killed.
+//! Query behavior when the embedded engine hangs, when there are too many concurrent queries, and when the
+//! client disconnects. Also checks that the engine exits when its node is killed.
 
 use std::time::Duration;
 
@@ -7,11 +7,11 @@ use anyhow::{Context as _, Result, ensure};
 use metaflow_cluster_tests::{process::Node, store_server::StoreServer, wait_for};
 use rustix::process::Signal;
 
-const PATIENCE: Duration = Duration::from_secs(30);
+const TEST_TIMEOUT: Duration = Duration::from_secs(30);
 const SQL: &str = "SELECT Count(row) FROM l7_flow_log";
 
 async fn running(node: &Node, expected: f64) -> Result<()> {
-    wait_for("the number of running queries", PATIENCE, async || {
+    wait_for("the number of running queries", TEST_TIMEOUT, async || {
         let running = node.metric("metaflow_queries_running").await?;
         ensure!(running == expected, "{running} run, {expected} are expected");
         Ok(())
@@ -19,8 +19,8 @@ async fn running(node: &Node, expected: f64) -> Result<()> {
     .await
 }
 
-/// Uses its own client, so that aborting the task closes the connection.
-fn ask(node: &Node, sql: &'static str) -> tokio::task::JoinHandle<Result<u16>> {
+/// Starts a query with its own client, so that aborting the task closes the connection.
+fn spawn_query(node: &Node, sql: &'static str) -> tokio::task::JoinHandle<Result<u16>> {
     let url = format!("{}/v1/query/", node.http_url());
     tokio::spawn(async move {
         let client = reqwest::Client::builder().no_proxy().build()?;
@@ -30,36 +30,39 @@ fn ask(node: &Node, sql: &'static str) -> tokio::task::JoinHandle<Result<u16>> {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_query_too_many_is_refused_and_a_client_that_goes_frees_its_place() -> Result<()> {
+async fn excess_query_is_rejected_and_disconnect_frees_its_slot() -> Result<()> {
     let folder = tempfile::tempdir()?;
     let mut node = Node::start_with(folder.path(), "[query]\nrunning_max = 1\nwaiting_max = 0").await?;
-    ensure!(ask(&node, SQL).await?? == 200, "a first query");
+    ensure!(spawn_query(&node, SQL).await?? == 200, "a first query");
     node.signal_engine(Signal::STOP)?;
-    let gone = ask(&node, SQL);
+    let gone = spawn_query(&node, SQL);
     running(&node, 1.0).await?;
-    let (status, answer) = node.ask("flow_log", SQL).await?;
+    let (status, answer) = node.query_raw("flow_log", SQL).await?;
     let reason = answer["DESCRIPTION"].as_str().unwrap_or_default();
-    ensure!(status == 503 && reason.contains("too many queries: 1 run and 0 wait"), "{status} {answer}");
+    ensure!(
+        status == 503 && reason.contains("too many queries: 1 running and 0 queued"),
+        "{status} {answer}"
+    );
     ensure!(node.metric("metaflow_queries_total{outcome=\"Busy\"}").await? == 1.0, "it is counted");
 
     gone.abort();
     running(&node, 0.0).await?;
-    let waits = ask(&node, SQL);
+    let waits = spawn_query(&node, SQL);
     running(&node, 1.0).await?;
     node.signal_engine(Signal::CONT)?;
     ensure!(waits.await?? == 200, "the place of the one that went is taken, and answered");
     node.terminate().await
 }
 
-/// When a client disconnects, the store must stop working on its query.
+/// When a client disconnects, ClickHouse must cancel its query.
 #[tokio::test(flavor = "multi_thread")]
-async fn a_query_ends_in_the_store_when_its_client_goes() -> Result<()> {
-    // Each block of rows takes 2 s to read, and there are forty: much longer than it may take to cancel the
-    // query.
+async fn query_is_canceled_when_its_client_disconnects() -> Result<()> {
+    // Each of the 40 blocks takes 2 s to read, which in total is much longer than canceling the query may
+    // take.
     const INSERTS: u32 = 40;
     const ROWS: u32 = 50_000;
-    const SECONDS_A_ROW: f64 = 0.000_04;
-    const ENDS_WITHIN: Duration = Duration::from_secs(15);
+    const SECONDS_PER_ROW: f64 = 0.000_04;
+    const CANCEL_TIMEOUT: Duration = Duration::from_secs(15);
     let folder = tempfile::tempdir()?;
     let mut server = StoreServer::configure(&folder.path().join("server"))?;
     server.start().await?;
@@ -70,12 +73,12 @@ async fn a_query_ends_in_the_store_when_its_client_goes() -> Result<()> {
             .sql(format!("INSERT INTO flow_log.l7_flow_log (time) SELECT now() FROM numbers({ROWS})"))
             .await?;
     }
-    let slow = format!("request_length UInt64 ALIAS toUInt64(sleepEachRow({SECONDS_A_ROW}))");
+    let slow = format!("request_length UInt64 ALIAS toUInt64(sleepEachRow({SECONDS_PER_ROW}))");
     for change in ["DROP COLUMN request_length".to_owned(), format!("ADD COLUMN {slow}")] {
         server.sql(format!("ALTER TABLE flow_log.l7_flow_log {change}")).await?;
     }
 
-    let asking = ask(&node, "SELECT Max(request_length) FROM l7_flow_log");
+    let query = spawn_query(&node, "SELECT Max(request_length) FROM l7_flow_log");
     let running = async || {
         server
             .sql(
@@ -84,13 +87,13 @@ async fn a_query_ends_in_the_store_when_its_client_goes() -> Result<()> {
             )
             .await
     };
-    wait_for("the store to work", PATIENCE, async || {
-        ensure!(!running().await?.is_empty() && !asking.is_finished(), "no query runs");
+    wait_for("the store to work", TEST_TIMEOUT, async || {
+        ensure!(!running().await?.is_empty() && !query.is_finished(), "no query runs");
         Ok(())
     })
     .await?;
-    asking.abort();
-    wait_for("the store to be done with it", ENDS_WITHIN, async || {
+    query.abort();
+    wait_for("the store to be done with it", CANCEL_TIMEOUT, async || {
         let running = running().await?;
         ensure!(running.is_empty(), "{running:?} run");
         Ok(())
@@ -105,8 +108,8 @@ async fn an_engine_does_not_outlive_its_killed_node() -> Result<()> {
     let mut node = Node::start(folder.path()).await?;
     let engine = node.engine().context("the node has an engine")?.as_raw_nonzero();
     node.kill().await?;
-    wait_for("the engine to end", PATIENCE, async || {
-        // An ended process stays visible until its parent has reaped it.
+    wait_for("the engine to end", TEST_TIMEOUT, async || {
+        // An exited process stays visible until its parent has reaped it.
         let stat = std::fs::read_to_string(format!("/proc/{engine}/stat")).unwrap_or_default();
         let is_gone = stat.rsplit_once(") ").is_none_or(|(_, rest)| rest.starts_with(['Z', 'X']));
         ensure!(is_gone, "{stat}");

@@ -8,7 +8,7 @@ use std::{
 };
 
 use anyhow::{Context as _, Result, ensure};
-use metaflow_agent::probes::{self, ProgramCost};
+use metaflow_agent::ebpf::loader::{self, ProgramCost};
 use metaflow_cluster_tests::{
     process::{binary, signal, tail},
     wait_for,
@@ -17,17 +17,17 @@ use rustix::process::Signal;
 use serde_json::Value;
 use tokio::process::{Child, Command};
 
-/// Kernel clock ticks a second (`getconf CLK_TCK`).
-const TICKS: f64 = 100.0;
-/// By then, the agent has searched the running programs for libraries.
-const SETTLE: Duration = Duration::from_millis(1_500);
-/// Time from a request until its row arrives at the node: half a second in the ring, then the batch and the
-/// spool, and some reserve.
-pub(crate) const TAIL: Duration = Duration::from_millis(1_500);
-/// Time until all threads of a stopped process have stopped.
-const STOPPED: Duration = Duration::from_millis(3);
-const PATIENCE: Duration = Duration::from_secs(120);
-const STATISTICS: &str = "/proc/sys/kernel/bpf_stats_enabled";
+/// Kernel clock ticks per second (`getconf CLK_TCK`).
+const TICKS_PER_SECOND: f64 = 100.0;
+/// Time for the agent to scan the running programs for libraries.
+const SETTLE_TIME: Duration = Duration::from_millis(1_500);
+/// Time from a request until its row reaches the node: half a second in the ring buffer, then batching and
+/// the spool, plus a margin.
+pub(crate) const DELIVERY_DELAY: Duration = Duration::from_millis(1_500);
+/// Time for all threads to stop after SIGSTOP.
+const STOP_DELAY: Duration = Duration::from_millis(3);
+const WAIT_TIMEOUT: Duration = Duration::from_secs(120);
+const BPF_STATS_SYSCTL: &str = "/proc/sys/kernel/bpf_stats_enabled";
 
 /// What the agent observes.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -35,7 +35,7 @@ pub(crate) enum Mode {
     Packets,
     Processes,
     Both,
-    /// Packets and processes, but switched on only half of the time.
+    /// Packets and processes, but enabled only half of the time.
     Switched,
 }
 
@@ -59,7 +59,7 @@ impl Mode {
                 "[capture]\ninterfaces = [\"metaflow-none\"]\n[ebpf]\nenabled = \"required\"\n"
             }
             Self::Both => "[ebpf]\nenabled = \"required\"\n",
-            // With a higher limit, because the agent is on for only half of the time but should send as many
+            // Use a higher limit, because the agent is enabled only half of the time but should send as many
             // rows.
             Self::Switched => "request_rows_max = 5000\n[ebpf]\nenabled = \"required\"\n",
         }
@@ -72,12 +72,12 @@ pub(crate) struct Agent {
 }
 
 impl Agent {
-    /// Starts the agent and waits until it observes. If another agent on this machine observes processes,
-    /// this waits until that one has ended.
+    /// Starts the agent and waits until it is capturing. If another agent on this machine is using eBPF, this
+    /// waits for it to exit.
     pub(crate) async fn start(folder: &Path, server: &str, mode: Mode) -> Result<Self> {
         let folder = folder.join("agent");
         let mut agent = Self { child: Self::spawn(&folder, server, mode)?, folder };
-        wait_for("the agent to start observing", PATIENCE, async || {
+        wait_for("the agent to start observing", WAIT_TIMEOUT, async || {
             let log = fs::read_to_string(agent.folder.join("agent.log"))?;
             if agent.child.try_wait()?.is_some() {
                 agent.child = Self::spawn(&agent.folder, server, mode)?;
@@ -86,7 +86,7 @@ impl Agent {
             Ok::<(), anyhow::Error>(())
         })
         .await?;
-        tokio::time::sleep(SETTLE).await;
+        tokio::time::sleep(SETTLE_TIME).await;
         Ok(agent)
     }
 
@@ -112,32 +112,33 @@ impl Agent {
         Ok(child)
     }
 
-    /// Stops the process for a moment. This interrupts its threads that wait for records (see `signal(7)`),
-    /// so that they notice changed settings at once.
-    pub(crate) async fn rouse(&self) -> Result<()> {
+    /// Briefly stops the process. This interrupts the threads that are waiting for records (see `signal(7)`),
+    /// so that they notice changed settings immediately.
+    pub(crate) async fn interrupt(&self) -> Result<()> {
         signal(&self.child, Signal::STOP)?;
-        tokio::time::sleep(STOPPED).await;
+        tokio::time::sleep(STOP_DELAY).await;
         signal(&self.child, Signal::CONT)
     }
 
     pub(crate) fn cpu_us(&self) -> Result<f64> {
-        cpu_us(self.child.id().context("the agent has ended")?)
+        cpu_us(self.child.id().context("the agent has exited")?)
     }
 
     pub(crate) fn peak_bytes(&self) -> Result<f64> {
-        let pid = self.child.id().context("the agent has ended")?;
+        let pid = self.child.id().context("the agent has exited")?;
         let status = fs::read_to_string(format!("/proc/{pid}/status"))?;
         let line = status.lines().find(|line| line.starts_with("VmHWM:")).context("no VmHWM")?;
-        let kib: f64 = line.split_whitespace().nth(1).context("no figure")?.parse()?;
+        let kib: f64 = line.split_whitespace().nth(1).context("missing value")?.parse()?;
         Ok(kib * 1024.0)
     }
 
-    /// Stops the agent. Returns the number of requests that became rows, and what was lost.
+    /// Stops the agent. Returns the number of requests that became rows, and a summary of losses.
     pub(crate) async fn end(mut self) -> Result<(f64, String)> {
         signal(&self.child, Signal::TERM)?;
-        let ended =
-            tokio::time::timeout(PATIENCE, self.child.wait()).await.context("the agent does not end")??;
-        ensure!(ended.success(), "the agent ended with {ended}:\n{}", tail(&self.folder.join("agent.log")));
+        let ended = tokio::time::timeout(WAIT_TIMEOUT, self.child.wait())
+            .await
+            .context("timed out waiting for the agent to exit")??;
+        ensure!(ended.success(), "the agent exited with {ended}:\n{}", tail(&self.folder.join("agent.log")));
         let status: Value = serde_json::from_str(&fs::read_to_string(self.folder.join("data/status.json"))?)?;
         let mut lost: Vec<String> = status["losses"]
             .as_object()
@@ -146,7 +147,7 @@ impl Agent {
             .map(|(reason, count)| format!("{reason} {count}"))
             .collect();
         if status["shedding"] != 0 {
-            lost.push("the agent looked at less".to_owned());
+            lost.push("the agent shed load".to_owned());
         }
         Ok((status["sessions"].as_f64().unwrap_or(0.0), lost.join(", ")))
     }
@@ -158,10 +159,10 @@ pub(crate) fn cpu_us(pid: u32) -> Result<f64> {
     let after_name = stat.rsplit_once(')').context("no process name")?.1;
     let mut fields = after_name.split_whitespace().skip(11);
     let mut ticks = || -> Result<f64> { Ok(fields.next().context("no CPU time")?.parse()?) };
-    Ok((ticks()? + ticks()?) / TICKS * 1e6)
+    Ok((ticks()? + ticks()?) / TICKS_PER_SECOND * 1e6)
 }
 
-/// Makes the kernel count runs and time of eBPF programs until `end` is called.
+/// Enables the kernel's run count and time statistics for eBPF programs until `end` is called.
 pub(crate) struct Statistics {
     before: Vec<ProgramCost>,
     setting: String,
@@ -169,15 +170,15 @@ pub(crate) struct Statistics {
 
 impl Statistics {
     pub(crate) fn begin() -> Result<Self> {
-        let setting = fs::read_to_string(STATISTICS)?;
-        fs::write(STATISTICS, "1")?;
-        Ok(Self { before: probes::program_costs(), setting })
+        let setting = fs::read_to_string(BPF_STATS_SYSCTL)?;
+        fs::write(BPF_STATS_SYSCTL, "1")?;
+        Ok(Self { before: loader::program_costs(), setting })
     }
 
     /// Cost of each program since `begin`.
     pub(crate) fn end(self) -> Result<Vec<ProgramCost>> {
-        let after = probes::program_costs();
-        fs::write(STATISTICS, self.setting.trim())?;
+        let after = loader::program_costs();
+        fs::write(BPF_STATS_SYSCTL, self.setting.trim())?;
         Ok(after
             .into_iter()
             .map(|cost| match self.before.iter().find(|before| before.name == cost.name) {

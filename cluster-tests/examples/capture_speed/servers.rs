@@ -14,13 +14,13 @@ use tokio::process::Command;
 use crate::agent::cpu_us;
 use crate::client;
 
-const PATIENCE: Duration = Duration::from_secs(60);
+const STARTUP_TIMEOUT: Duration = Duration::from_secs(60);
 
-/// The kind of server and how its client uses it.
+/// A workload: the kind of server and how its client uses it.
 pub(crate) struct Load {
     pub(crate) name: &'static str,
     kind: Kind,
-    /// For wrk: the path. For redis-benchmark: number of requests in one write.
+    /// For wrk, the path. For redis-benchmark, the pipeline depth.
     argument: &'static str,
     connections: u32,
 }
@@ -34,7 +34,7 @@ enum Kind {
     Flask,
 }
 
-/// The first load is the worst case: a server that does nothing but answer, on persistent connections.
+/// The first workload is the worst case: a server that does nothing but respond, on persistent connections.
 pub(crate) const LOADS: [Load; 8] = [
     Load { name: "nginx-200", kind: Kind::Nginx, argument: "/", connections: 32 },
     Load { name: "nginx-1KiB", kind: Kind::Nginx, argument: "/1k", connections: 32 },
@@ -46,8 +46,7 @@ pub(crate) const LOADS: [Load; 8] = [
     Load { name: "flask", kind: Kind::Flask, argument: "/", connections: 4 },
 ];
 
-/// Python code that counts answered requests in a file, for the measurement with the agent switched off and
-/// on.
+/// Python code that counts served requests in a file, for the measurement that toggles the agent.
 const COUNT: &str = r#"
 import itertools, mmap, sys
 numbers = itertools.count(1)
@@ -59,7 +58,7 @@ def count():
     served[:] = next(numbers).to_bytes(8, "little")
 "#;
 
-/// The usual case: a program that computes something for each request. This one does little else.
+/// The typical case: a program that computes something for each request. This one does little else.
 const PYTHON: &str = r#"
 import http.server, json
 class Handler(http.server.BaseHTTPRequestHandler):
@@ -81,7 +80,7 @@ Handler.wbufsize = -1
 Server(("127.0.0.1", int(sys.argv[1])), Handler).serve_forever()
 "#;
 
-/// The same with a framework and a server with threads.
+/// Like `PYTHON`, but with a web framework and a threaded server.
 const FLASK: &str = r#"
 import flask, waitress
 application = flask.Flask("rows")
@@ -94,8 +93,8 @@ waitress.serve(application, host="127.0.0.1", port=int(sys.argv[1]), threads=4)
 "#;
 
 impl Load {
-    /// Whether this is a usual load and not an extreme number of requests.
-    pub(crate) fn is_usual(&self) -> bool {
+    /// Whether this is a typical workload rather than an extreme request rate.
+    pub(crate) fn is_typical(&self) -> bool {
         matches!(self.kind, Kind::Python | Kind::Flask)
     }
 }
@@ -119,8 +118,8 @@ impl Server {
         let port = free_port();
         let folder = folder.join(load.name);
         fs::create_dir_all(&folder)?;
-        // Servers that drop root privileges must be able to read the folder.
-        let root = folder.parent().context("a folder in a folder")?;
+        // Servers that drop root privileges must be able to read the directory.
+        let root = folder.parent().context("the directory has no parent")?;
         fs::set_permissions(root, std::os::unix::fs::PermissionsExt::from_mode(0o755))?;
         let mut command = match load.kind {
             Kind::Nginx => nginx(&folder, port)?,
@@ -137,11 +136,13 @@ impl Server {
             .stdout(log.try_clone()?)
             .stderr(log)
             .spawn()
-            .with_context(|| format!("{program} cannot be started"))?;
+            .with_context(|| format!("failed to start {program}"))?;
         let socket = folder.join("socket").display().to_string();
         let server = Self { child, port, socket, served: folder.join("served") };
-        wait_for(&program, PATIENCE, async || tokio::net::TcpStream::connect(("127.0.0.1", port)).await)
-            .await?;
+        wait_for(&program, STARTUP_TIMEOUT, async || {
+            tokio::net::TcpStream::connect(("127.0.0.1", port)).await
+        })
+        .await?;
         if load.kind == Kind::MariaDb {
             server.fill().await?;
         }
@@ -152,13 +153,13 @@ impl Server {
         cpu_us(self.child.id())
     }
 
-    /// Number of requests answered so far. Only the Python servers count them.
+    /// Number of requests served so far. Only the Python servers count them.
     pub(crate) fn served(&self) -> Result<u64> {
         let bytes = fs::read(&self.served)?;
-        Ok(u64::from_le_bytes(bytes.as_slice().try_into().context("no count of requests")?))
+        Ok(u64::from_le_bytes(bytes.as_slice().try_into().context("invalid request count")?))
     }
 
-    /// Runs the client. Returns the number of answered requests and the seconds that they took.
+    /// Runs the client. Returns the number of completed requests and the elapsed seconds.
     pub(crate) async fn drive(&self, load: &Load, seconds: u32) -> Result<(f64, f64)> {
         match load.kind {
             Kind::Nginx | Kind::Python | Kind::Flask => self.wrk(load, seconds).await,
@@ -169,9 +170,9 @@ impl Server {
 
     async fn wrk(&self, load: &Load, seconds: u32) -> Result<(f64, f64)> {
         let mut command = Command::new("wrk");
-        if load.is_usual() {
-            // The client stands for other machines, which do not compete with the server or the agent for CPU
-            // time. So it gets priority, and the server always has something to do.
+        if load.is_typical() {
+            // The client represents other machines, which would not compete with the server or the agent for
+            // CPU. So it gets priority, which keeps the server busy.
             command = Command::new("chrt");
             command.args(["--rr", "1", "taskset", "--cpu-list", "1", "wrk"]);
         }
@@ -183,10 +184,11 @@ impl Server {
         ]))
         .await?;
         ensure!(!text.contains("Non-2xx") && !text.contains("Socket errors"), "{text}");
-        let line = text.lines().find(|line| line.contains(" requests in ")).context("wrk says nothing")?;
+        let line =
+            text.lines().find(|line| line.contains(" requests in ")).context("no summary in wrk output")?;
         let mut words = line.split_whitespace();
-        let requests = words.next().context("no number")?.parse()?;
-        let took = words.nth(2).context("no time")?.trim_end_matches(',');
+        let requests = words.next().context("missing request count")?.parse()?;
+        let took = words.nth(2).context("missing duration")?.trim_end_matches(',');
         let took = match took.strip_suffix('m') {
             Some(minutes) => minutes.parse::<f64>()? * 60.0,
             None => took.trim_end_matches('s').parse()?,
@@ -194,7 +196,7 @@ impl Server {
         Ok((requests, took))
     }
 
-    /// This client takes a number of requests, not a duration. A short run finds out how many fit.
+    /// This client takes a request count rather than a duration, so a short run calibrates the count.
     async fn redis_benchmark(&self, load: &Load, seconds: u32) -> Result<(f64, f64)> {
         let run = async |requests: f64| -> Result<f64> {
             let (text, _) = client(Command::new("redis-benchmark").args([
@@ -211,7 +213,7 @@ impl Server {
                 &format!("{requests:.0}"),
             ]))
             .await?;
-            let line = text.lines().find(|line| line.starts_with("\"GET\"")).context("no figure of GET")?;
+            let line = text.lines().find(|line| line.starts_with("\"GET\"")).context("no result for GET")?;
             let rate = line.split(',').nth(1).context("no rate")?;
             Ok(rate.trim_matches('"').parse()?)
         };
@@ -220,7 +222,7 @@ impl Server {
         Ok((requests + 20_000.0, (requests + 20_000.0) / rate))
     }
 
-    fn sysbench_command(&self, load_connections: u32, verb: &str, seconds: u32) -> Command {
+    fn sysbench_command(&self, load_connections: u32, subcommand: &str, seconds: u32) -> Command {
         let mut command = Command::new("sysbench");
         command.args([
             "oltp_point_select",
@@ -232,7 +234,7 @@ impl Server {
             "--table-size=10000",
             &format!("--threads={load_connections}"),
             &format!("--time={seconds}"),
-            verb,
+            subcommand,
         ]);
         command
     }
@@ -250,7 +252,7 @@ impl Server {
         let number = |name: &str| -> Result<f64> {
             let line = text.lines().find(|line| line.contains(name)).with_context(|| text.clone())?;
             let value = line.split(':').nth(1).and_then(|rest| rest.split_whitespace().next());
-            Ok(value.context("no figure")?.trim_end_matches('s').parse()?)
+            Ok(value.context("missing value")?.trim_end_matches('s').parse()?)
         };
         Ok((number("total number of events:")?, number("total time:")?))
     }
@@ -280,8 +282,7 @@ fn redis(port: u16) -> std::process::Command {
     command
 }
 
-/// Pinned to one CPU: on several, the threads hand a lock to one another, and the time for that differs
-/// between runs.
+/// Pinned to one CPU. On several, the threads contend for the GIL, and the cost of that varies between runs.
 fn python(program: &str, port: u16) -> std::process::Command {
     let mut command = std::process::Command::new("taskset");
     command.args([
@@ -301,7 +302,7 @@ fn mariadb(folder: &Path, port: u16) -> Result<std::process::Command> {
         .args(["--user=root", "--auth-root-authentication-method=normal", "--skip-test-db"])
         .arg(format!("--datadir={}", data.display()))
         .output()
-        .context("mariadb-install-db cannot be started")?;
+        .context("failed to start mariadb-install-db")?;
     ensure!(made.status.success(), "{}", String::from_utf8_lossy(&made.stderr));
     let mut command = std::process::Command::new("/usr/sbin/mariadbd");
     command.args(["--no-defaults", "--user=root", "--bind-address=127.0.0.1", "--skip-name-resolve"]);

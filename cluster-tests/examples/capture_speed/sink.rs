@@ -1,5 +1,5 @@
-//! A node that accepts all batches and reports them as stored at once. It can also switch its agents off and
-//! on.
+//! A mock node that accepts all batches and immediately acknowledges them as committed. It can also disable
+//! and enable its agents.
 
 use std::pin::Pin;
 
@@ -23,7 +23,7 @@ use tonic::{Request, Response, Status, Streaming};
 const CREDIT: u64 = 64 << 20;
 const QUEUE: usize = 16;
 
-/// Serves until the process ends. Returns the address, and a switch that turns the agents on and off.
+/// Serves until the process exits. Returns the address and a switch that enables or disables the agents.
 pub(crate) async fn start() -> Result<(String, watch::Sender<bool>)> {
     let listener = TcpListener::bind("127.0.0.1:0").await?;
     let address = listener.local_addr()?.to_string();

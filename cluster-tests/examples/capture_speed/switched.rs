@@ -1,9 +1,10 @@
-//! Measures the agent's cost in the usual case, where it is smaller than the difference between two runs.
-//! While the server works, the agent is switched off and on again and again, as an operator can do it.
+//! Measures the agent's overhead on typical workloads, where it is smaller than the variation between runs.
+//! While the server runs, the agent is repeatedly disabled and enabled, as an operator could do.
 //!
-//! Each period with the agent is compared with the periods without it just before and after. Periods are
-//! short, so that little else changes in between. The result is what the eBPF programs and the profiler take
-//! from the server. It leaves out the agent's own threads, which run on a core that the server does not use.
+//! Each period with the agent is compared with the periods just before and after it. Periods are short, so
+//! that little else changes in between. The result is the overhead that the eBPF programs and the profiler
+//! impose on the server. It excludes the agent's own threads, which run on a core that the server does not
+//! use.
 
 use std::time::Duration;
 
@@ -13,21 +14,22 @@ use tokio::{
     time::{Instant, sleep},
 };
 
-use super::{WARM_SECONDS, agent, run};
+use super::{WARM_UP_SECS, agent, run};
 use crate::agent::{Agent, Mode};
 use crate::servers::{Load, Server};
 
-/// Length of a period. Other programs on the machine disturb neighbouring periods about equally if these are
-/// short. It must stay below a second: an agent that is off for so long reloads its programs.
-const TIME: Duration = Duration::from_millis(400);
-/// Time until the agent has received a change from the node.
-const TELL: Duration = Duration::from_millis(25);
-/// Time until all threads of the agent apply the change. The thread for packets on loopback is the last.
-const HEED: Duration = Duration::from_millis(300);
-/// Share of values that is dropped at each end, for moments in which the machine did something else.
-const OUTLIERS: f64 = 0.2;
+/// Length of a period. If periods are short, other programs disturb adjacent ones about equally. Must be
+/// under a second, because an agent that is disabled for that long reloads its programs.
+const PERIOD: Duration = Duration::from_millis(400);
+/// Time for the agent to receive a change from the node.
+const DELIVERY_DELAY: Duration = Duration::from_millis(25);
+/// Time for all of the agent's threads to apply the change. The loopback capture thread is the last.
+const APPLY_DELAY: Duration = Duration::from_millis(300);
+/// Fraction of values trimmed from each end, to discard moments when the machine was busy with something
+/// else.
+const TRIM_FRACTION: f64 = 0.2;
 
-/// By how many percent the agent changes the requests/s, the standard error, and the number of pairs.
+/// The throughput change caused by the agent in percent, its standard error, and the number of pairs.
 pub(crate) struct Change {
     pub(crate) percent: f64,
     pub(crate) error: f64,
@@ -43,17 +45,17 @@ pub(crate) async fn measure(
     seconds: u32,
 ) -> Result<Change> {
     let agent = Agent::start(folder, sink, Mode::Switched).await?;
-    run(load, server, WARM_SECONDS).await?;
+    run(load, server, WARM_UP_SECS).await?;
     let until = Instant::now() + Duration::from_secs(seconds.into());
     let switching = async {
-        sleep(agent::TAIL).await;
+        sleep(agent::DELIVERY_DELAY).await;
         let mut rates = Vec::new();
         while Instant::now() < until {
             for enabled in [false, true] {
                 switch.send_replace(enabled);
-                sleep(TELL).await;
-                agent.rouse().await?;
-                sleep(HEED).await;
+                sleep(DELIVERY_DELAY).await;
+                agent.interrupt().await?;
+                sleep(APPLY_DELAY).await;
                 rates.push(rate(server).await?);
             }
         }
@@ -67,11 +69,11 @@ pub(crate) async fn measure(
 
 async fn rate(server: &Server) -> Result<f64> {
     let (before, began) = (server.served()?, Instant::now());
-    sleep(TIME).await;
+    sleep(PERIOD).await;
     Ok((server.served()? - before) as f64 / began.elapsed().as_secs_f64())
 }
 
-/// Takes the rates of alternating periods without and with the agent.
+/// Computes the change from the rates of alternating periods without and with the agent.
 fn change(rates: &[f64]) -> Option<Change> {
     let mut changes: Vec<f64> = rates
         .windows(3)
@@ -83,15 +85,15 @@ fn change(rates: &[f64]) -> Option<Change> {
         .collect();
     changes.sort_by(f64::total_cmp);
     let pairs = changes.len();
-    let left_out = (pairs as f64 * OUTLIERS) as usize;
-    let (least, most) = (*changes.get(left_out)?, *changes.get(pairs - left_out - 1)?);
-    let kept = &changes[left_out..pairs - left_out];
+    let trimmed = (pairs as f64 * TRIM_FRACTION) as usize;
+    let (least, most) = (*changes.get(trimmed)?, *changes.get(pairs - trimmed - 1)?);
+    let kept = &changes[trimmed..pairs - trimmed];
     let percent = kept.iter().sum::<f64>() / kept.len() as f64;
-    // The error of a trimmed mean is computed from values whose outliers are moved to the edge (Yuen 1974).
+    // The standard error of a trimmed mean is computed from the winsorized values (Yuen 1974).
     let moved = changes.iter().map(|change| change.clamp(least, most));
     let mean = moved.clone().sum::<f64>() / pairs as f64;
     let squares: f64 = moved.map(|change| (change - mean).powi(2)).sum();
     let deviation = (squares / (pairs as f64 - 1.0)).sqrt();
-    let error = deviation / ((1.0 - 2.0 * OUTLIERS) * (pairs as f64).sqrt());
+    let error = deviation / ((1.0 - 2.0 * TRIM_FRACTION) * (pairs as f64).sqrt());
     error.is_finite().then_some(Change { percent, error, pairs })
 }

@@ -1,4 +1,4 @@
-//! Ports for servers that a test starts later, and perhaps more than once. The tests of other packages
+//! Reserves ports for servers that a test starts later, possibly more than once. Other packages' tests
 //! include this file.
 
 use std::{
@@ -7,27 +7,27 @@ use std::{
     sync::atomic::{AtomicU32, Ordering},
 };
 
-/// Below the ports that the kernel uses for outgoing connections (32768 to 60999, RFC 6056). Otherwise, a
-/// connection could take the port of a server that is down for a moment.
+/// Stay below the ephemeral port range (32768 to 60999, RFC 6056). Otherwise, an outgoing connection could
+/// take the port of a server that is briefly down.
 const FIRST: u32 = 12_000;
 const COUNT: u32 = 20_000;
 
-/// A loopback port that no other test gets before this process ends.
-#[allow(unreachable_pub, reason = "one of the packages that include this file offers it to others")]
+/// A loopback port that no other test gets until this process exits.
+#[allow(unreachable_pub, reason = "one of the packages that include this file re-exports it")]
 pub fn free_port() -> u16 {
     static NEXT: AtomicU32 = AtomicU32::new(0);
     for _ in 0..COUNT {
-        // Tests run in parallel as processes with neighbouring ids, so each starts its search at another
+        // Tests run in parallel as processes with adjacent PIDs, so each starts its search at a different
         // port.
         let at = std::process::id().wrapping_mul(997).wrapping_add(NEXT.fetch_add(1, Ordering::Relaxed));
-        let port = u16::try_from(FIRST + at % COUNT).expect("the last is below 32768");
-        // This name reserves the port. The kernel releases it when the process ends, however it ends.
+        let port = u16::try_from(FIRST + at % COUNT).expect("the highest port is below 32768");
+        // This abstract socket reserves the port. The kernel releases it however the process exits.
         let name = SocketAddr::from_abstract_name(format!("metaflow-test-port-{port}"));
-        let Ok(taken) = UnixListener::bind_addr(&name.expect("a short name")) else { continue };
+        let Ok(taken) = UnixListener::bind_addr(&name.expect("the name is short enough")) else { continue };
         if TcpListener::bind(("127.0.0.1", port)).is_ok() && UdpSocket::bind(("127.0.0.1", port)).is_ok() {
             std::mem::forget(taken);
             return port;
         }
     }
-    panic!("no port from {FIRST} on is free");
+    panic!("no free port at or above {FIRST}");
 }

@@ -1,5 +1,5 @@
-//! A node inside this process with its own runtime. To kill the node, the runtime is stopped, whatever the
-//! node is doing.
+//! An in-process node with its own runtime. Killing the node shuts the runtime down, whatever the node is
+//! doing.
 
 use std::{net::SocketAddr, path::PathBuf, time::Duration};
 
@@ -8,10 +8,11 @@ use metaflow_node::{Environment, Route, config};
 use tokio::{runtime::Runtime, task::JoinHandle};
 use tokio_util::sync::CancellationToken;
 
-/// Time after a kill until folder, database and ports are free again.
-const START_AGAIN_AFTER: Duration = Duration::from_millis(100);
-const STARTS: u32 = 500;
-const ENDS_WITHIN: Duration = Duration::from_secs(30);
+/// Delay between start attempts, since after a kill the directory, database and ports take a moment to be
+/// released.
+const START_RETRY_INTERVAL: Duration = Duration::from_millis(100);
+const START_ATTEMPTS_MAX: u32 = 500;
+const EXIT_TIMEOUT: Duration = Duration::from_secs(30);
 
 pub(super) struct Member {
     pub(super) node_id: u16,
@@ -45,40 +46,40 @@ impl Member {
             loop {
                 let config = config::load(Some(&file), None)?;
                 match environment.clone().run(config).await {
-                    Err(_) if starts < STARTS => starts += 1,
+                    Err(_) if starts < START_ATTEMPTS_MAX => starts += 1,
                     Err(error) => {
-                        eprintln!("a node does not start: {error:#}");
+                        eprintln!("failed to start a node: {error:#}");
                         return Err(error);
                     }
                     Ok(()) => return Ok(()),
                 }
-                tokio::time::sleep(START_AGAIN_AFTER).await;
+                tokio::time::sleep(START_RETRY_INTERVAL).await;
             }
         });
         self.running = Some((runtime, task, stop));
         Ok(())
     }
 
-    /// Kills the node at once.
+    /// Kills the node immediately.
     pub(super) fn kill(&mut self) {
         if let Some((runtime, ..)) = self.running.take() {
             runtime.shutdown_background();
         }
     }
 
-    /// Asks the node to stop, like SIGTERM.
+    /// Requests a graceful shutdown, like SIGTERM.
     pub(super) fn terminate(&self) {
         if let Some((_, _, stop)) = &self.running {
             stop.cancel();
         }
     }
 
-    /// Waits until the node has ended by itself.
+    /// Waits for the node to exit on its own.
     pub(super) async fn ended(&mut self) -> Result<()> {
-        let (runtime, task, _) = self.running.take().context("the node does not run")?;
-        let ended = tokio::time::timeout(ENDS_WITHIN, task).await;
+        let (runtime, task, _) = self.running.take().context("the node is not running")?;
+        let ended = tokio::time::timeout(EXIT_TIMEOUT, task).await;
         runtime.shutdown_background();
-        ended.context("the node did not end")??
+        ended.context("timed out waiting for the node to exit")??
     }
 }
 

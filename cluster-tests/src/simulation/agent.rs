@@ -1,5 +1,4 @@
-//! An agent of the simulation: the real spool, session and choice of servers, on files in a folder of its
-//! own.
+//! A simulated agent: the real spool, session and server selection, with files in its own directory.
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -7,23 +6,21 @@ use std::{
     time::Instant,
 };
 
-use metaflow_agent::{
-    sender::{Config, Servers, Session},
-    spool::{self, Spool},
-};
+use metaflow_agent::export::sender::{Config, Servers, Session};
+use metaflow_agent::export::spool::{self, Spool};
 use metaflow_schema::tables::L7_FLOW_LOG;
-use metaflow_wire::{Batch, Columns, IngestAck, seal};
+use metaflow_wire::{Batch, Columns, IngestAck, encode_batch};
 
 use super::random::Random;
 
-/// Number of different endpoint names that all agents use.
+/// Number of distinct endpoint names across all agents.
 const ENDPOINTS: u64 = 40;
 const DOMAINS: u64 = 12;
 
 pub(super) struct Agent {
     pub(super) machine: String,
     folder: PathBuf,
-    /// None while the process does not run.
+    /// `None` while the process is not running.
     pub(super) spool: Option<Spool>,
     pub(super) servers: Servers,
     pub(super) config: Config,
@@ -32,23 +29,23 @@ pub(super) struct Agent {
     pub(super) connection: Option<u64>,
     pub(super) since_ms: u64,
     pub(super) beat_ms: u64,
-    /// Number of times that a node accepted the agent.
+    /// Number of times that a node has accepted the agent.
     pub(super) welcomes: u64,
     pub(super) is_welcome: bool,
-    made: u64,
-    /// Rows of each batch that is safely in the spool.
+    produced: u64,
+    /// Row count of each batch that is durable in the spool.
     pub(super) ledger: BTreeMap<u64, u32>,
-    /// Batches that are not flushed yet. They are lost if the process dies.
+    /// Batches that are not flushed yet, and are lost if the process crashes.
     unflushed: BTreeMap<u64, u32>,
-    /// For each sequence number in the spool, the number by which the simulation knows the batch.
-    truths: BTreeMap<u64, u64>,
+    /// Maps each spool sequence number to the simulation's own ID for the batch.
+    batch_ids: BTreeMap<u64, u64>,
     /// Batches that a node has acknowledged.
     received: BTreeSet<u64>,
-    /// Rows of batches that were lost with the agent's disk before a node had acknowledged them. They may be
-    /// stored or not.
+    /// Row counts of batches that were lost with the agent's disk before a node acknowledged them. They may
+    /// or may not be stored.
     pub(super) lost: BTreeMap<u64, u32>,
-    /// Number of connection attempts, to recognise timers of older attempts.
-    pub(super) tries: u64,
+    /// Number of connection attempts, used to recognize timers from earlier attempts.
+    pub(super) attempts: u64,
 }
 
 impl Agent {
@@ -66,31 +63,31 @@ impl Agent {
             beat_ms: 0,
             welcomes: 0,
             is_welcome: false,
-            made: (number as u64) << 32,
+            produced: (number as u64) << 32,
             ledger: BTreeMap::new(),
             unflushed: BTreeMap::new(),
-            truths: BTreeMap::new(),
+            batch_ids: BTreeMap::new(),
             received: BTreeSet::new(),
             lost: BTreeMap::new(),
-            tries: 0,
+            attempts: 0,
         };
         agent.start(1_000);
         agent
     }
 
-    /// Starts a new process on the same files. Returns true if it must not send before the second of its
-    /// generation is over, as in real agents.
+    /// Starts a new process on the same files. Returns true if, like a real agent, it must not send until the
+    /// second in which its generation began has passed.
     pub(super) fn start(&mut self, generation_now: u32) -> bool {
-        // Real agents begin at a random number, so that two lives in one second do not meet.
-        let first_counter = self.made as u32;
+        // Real agents start at a random counter, so that two starts in the same second do not collide.
+        let first_counter = self.produced as u32;
         let config = spool::Config { first_counter, ..spool::Config::new(self.folder.clone(), 4 << 20) };
-        let (spool, recovery) = Spool::open(config, generation_now).expect("the spool's folder can be used");
+        let (spool, recovery) = Spool::open(config, generation_now).expect("the spool directory is usable");
         self.spool = Some(spool);
         self.servers = Servers::new(self.config.servers.clone());
         recovery.created
     }
 
-    /// Kills the process. Batches that were not flushed are lost.
+    /// Kills the process, losing unflushed batches.
     pub(super) fn kill(&mut self) {
         self.spool = None;
         self.session = None;
@@ -98,38 +95,39 @@ impl Agent {
         self.unflushed.clear();
     }
 
-    /// Seals a batch of a few requests.
+    /// Appends a batch of a few requests to the spool.
     pub(super) fn produce(&mut self, random: &mut Random, second: u64) {
         let Some(spool) = &mut self.spool else { return };
-        self.made += 1;
+        self.produced += 1;
         let rows = random.between(1, 3) as u32;
-        let batch = batch(self.made, rows, second, random);
+        let batch = batch(self.produced, rows, second, random);
         if let Some(seq) = spool.append(batch, 1) {
-            self.unflushed.insert(self.made, rows);
-            self.truths.insert(seq, self.made);
+            self.unflushed.insert(self.produced, rows);
+            self.batch_ids.insert(seq, self.produced);
         }
     }
 
-    /// Replaces the disk by an empty one. Now only nodes have the batches that they acknowledged.
+    /// Replaces the disk with an empty one, so that acknowledged batches exist only on nodes.
     pub(super) fn lose_disk(&mut self) {
         self.kill();
-        // The folder may not exist any more.
+        // The directory may no longer exist.
         std::fs::remove_dir_all(&self.folder).ok();
         let (kept, lost) = std::mem::take(&mut self.ledger)
             .into_iter()
-            .partition(|(truth, _)| self.received.contains(truth));
+            .partition(|(batch_id, _)| self.received.contains(batch_id));
         self.ledger = kept;
         self.lost.extend::<BTreeMap<_, _>>(lost);
     }
 
-    /// Whether the folder of the spool exists.
+    /// Whether the spool directory exists.
     pub(super) fn has_disk(&self) -> bool {
         self.folder.exists()
     }
 
     pub(super) fn note_received(&mut self, ack: &IngestAck) {
         for range in ack.received.iter().chain(&ack.committed) {
-            self.received.extend(self.truths.range(range.first..=range.last).map(|(_, truth)| *truth));
+            self.received
+                .extend(self.batch_ids.range(range.first..=range.last).map(|(_, batch_id)| *batch_id));
         }
     }
 
@@ -148,7 +146,7 @@ impl Agent {
     }
 }
 
-fn batch(truth: u64, rows: u32, second: u64, random: &mut Random) -> Batch {
+fn batch(batch_id: u64, rows: u32, second: u64, random: &mut Random) -> Batch {
     let all = |value: u64| vec![value; rows as usize];
     let strings = vec![
         String::new(),
@@ -162,7 +160,7 @@ fn batch(truth: u64, rows: u32, second: u64, random: &mut Random) -> Batch {
         strings,
         message: L7_FLOW_LOG.message,
         cells: L7_FLOW_LOG.cells([
-            ("flow_id", all(truth)),
+            ("flow_id", all(batch_id)),
             ("start_time", all(second * 1_000_000)),
             ("time", all(second * 1_000_000)),
             ("request_type_id", all(1)),
@@ -171,5 +169,5 @@ fn batch(truth: u64, rows: u32, second: u64, random: &mut Random) -> Batch {
         ]),
         ..Columns::default()
     };
-    seal(0, 0, L7_FLOW_LOG.number, rows, &columns)
+    encode_batch(0, 0, L7_FLOW_LOG.number, rows, &columns)
 }

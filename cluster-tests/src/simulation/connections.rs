@@ -1,26 +1,28 @@
-//! Connections between agents and nodes. Messages arrive in order, but sometimes late. A connection may end
-//! at any moment, and either end may notice it late or never.
+//! Connections between agents and nodes. Messages arrive in order, but sometimes late. A connection may break
+//! at any time, and either side may notice late or never.
 
 use std::collections::VecDeque;
 
-use metaflow_actors::{dictionary::NodeId, ingester::Acks, placement::shard_of};
-use metaflow_agent::sender::{Broken, Ended, Session};
+use metaflow_actors::ingester::Acks;
+use metaflow_actors::metadata::dictionary::NodeId;
+use metaflow_actors::metadata::placement::shard_of;
+use metaflow_agent::export::sender::{ConnectionOutcome, LinkTimeout, Session};
 use metaflow_wire::{Batch, IngestAck, Rejection, SeqRange};
 
 use super::{
     Event, World, address,
-    node::{Stream, Taken},
+    node::{BatchOutcome, Stream},
     store::lock,
 };
 
-/// An agent gives up a connection if the node has not accepted it within this time.
-const WELCOME_WITHIN_MS: u64 = 2_000;
+/// An agent abandons a connection if the node has not accepted it within this time.
+const WELCOME_TIMEOUT_MS: u64 = 2_000;
 const TICK_MS: u64 = 250;
 const HEARTBEAT_MS: u64 = 1_000;
-/// Number of batches that can be in transit at a time.
-const BATCHES_UNDER_WAY: usize = 8;
-/// Time after which a message is tried again if the network is cut.
-const AGAIN_AFTER_MS: u64 = 200;
+/// Maximum number of batches in transit.
+const BATCHES_IN_TRANSIT_MAX: usize = 8;
+/// Retry interval for a message while the network is cut.
+const RETRY_INTERVAL_MS: u64 = 200;
 
 pub(super) enum Up {
     Hello(u32),
@@ -40,69 +42,69 @@ pub(super) enum Down {
 pub(super) struct Connection {
     pub(super) agent: usize,
     pub(super) node: usize,
-    /// The process of the node that this connection belongs to.
-    life: u64,
+    /// The incarnation of the node that this connection belongs to.
+    incarnation: u64,
     to_node: VecDeque<(u64, Up)>,
     to_agent: VecDeque<(u64, Down)>,
     pub(super) stream: Option<Stream>,
-    told: Vec<String>,
+    sent_servers: Vec<String>,
 }
 
 impl World {
     pub(super) fn try_server(&mut self, agent: usize, number: u64) {
         let it = &mut self.agents[agent];
-        if it.tries != number || it.spool.is_none() || it.connection.is_some() {
+        if it.attempts != number || it.spool.is_none() || it.connection.is_some() {
             return;
         }
         let Some(server) = it.servers.current() else { return };
         let Some(node) = (0..self.nodes.len()).find(|node| address(*node) == server) else { return };
-        self.numbered += 1;
-        let id = self.numbered;
+        self.events_scheduled += 1;
+        let id = self.events_scheduled;
         it.connection = Some(id);
         (it.since_ms, it.is_welcome) = (self.now, false);
         let agent_id = it.spool.as_ref().map_or(0, |spool| spool.agent_id());
-        let life = self.nodes[node].life;
+        let incarnation = self.nodes[node].incarnation;
         let connection = Connection {
             agent,
             node,
-            life,
+            incarnation,
             to_node: VecDeque::new(),
             to_agent: VecDeque::new(),
             stream: None,
-            told: Vec::new(),
+            sent_servers: Vec::new(),
         };
         self.connections.insert(id, connection);
         self.step("agent connects", [agent as u64, node as u64, id]);
         if self.nodes[node].running.is_some() {
-            self.say_to_node(id, Up::Hello(agent_id));
+            self.send_to_node(id, Up::Hello(agent_id));
         } else if !self.nodes[node].is_silent {
-            self.say_to_agent(id, Down::Reset);
+            self.send_to_agent(id, Down::Reset);
         }
-        self.after(WELCOME_WITHIN_MS, Event::GiveUp(agent, number));
+        self.after(WELCOME_TIMEOUT_MS, Event::ConnectTimeout(agent, number));
     }
 
-    pub(super) fn give_up(&mut self, agent: usize, number: u64) {
+    pub(super) fn connect_timed_out(&mut self, agent: usize, number: u64) {
         let it = &self.agents[agent];
-        if it.tries == number && it.connection.is_some() && !it.is_welcome {
-            self.ended(agent, Ended::NotReached);
+        if it.attempts == number && it.connection.is_some() && !it.is_welcome {
+            self.disconnected(agent, ConnectionOutcome::Unreachable);
         }
     }
 
-    /// Handles the end of a connection at the agent.
-    pub(super) fn ended(&mut self, agent: usize, how: Ended) {
+    /// Handles the end of a connection on the agent's side.
+    pub(super) fn disconnected(&mut self, agent: usize, how: ConnectionOutcome) {
         let now = self.outbox.instant();
         let random = self.random.next();
         let it = &mut self.agents[agent];
         let connection = it.connection.take();
         it.session = None;
         it.is_welcome = false;
-        it.tries += 1;
-        let (pause, number) = (it.servers.next(how, now, &it.config, random), it.tries);
+        it.attempts += 1;
+        let (pause, number) = (it.servers.next(how, now, &it.config, random), it.attempts);
         if let Some(connection) = connection {
-            self.say_to_node(connection, Up::Closed);
+            self.send_to_node(connection, Up::Closed);
         }
-        self.step("agent is alone", [agent as u64, how as u64, pause.as_millis() as u64]);
-        self.after(pause.as_millis() as u64 + 1, Event::Try(agent, number));
+        self.step("agent detached", [agent as u64, how as u64, pause.as_millis() as u64]);
+        self.after(pause.as_millis() as u64 + 1, Event::Connect(agent, number));
     }
 
     pub(super) fn tick(&mut self, agent: usize) {
@@ -116,19 +118,26 @@ impl World {
             return;
         };
         if let Err(broken) = session.check(now, &it.config) {
-            self.ended(agent, if matches!(broken, Broken::Silent(_)) { Ended::Silent } else { Ended::Lost });
+            self.disconnected(
+                agent,
+                if matches!(broken, LinkTimeout::Silent(_)) {
+                    ConnectionOutcome::IdleTimeout
+                } else {
+                    ConnectionOutcome::Lost
+                },
+            );
             return;
         }
-        if session.goes(spool, now) {
-            self.ended(agent, Ended::Moves);
+        if session.is_ready_to_move(spool, now) {
+            self.disconnected(agent, ConnectionOutcome::Reassigned);
             return;
         }
-        if session.leaves_at().is_none() {
+        if session.move_at().is_none() {
             session.plan_move(&it.servers, now, &it.config, random);
         }
         if now_ms >= it.beat_ms + HEARTBEAT_MS {
             it.beat_ms = now_ms;
-            self.say_to_node(connection, Up::Heartbeat);
+            self.send_to_node(connection, Up::Heartbeat);
         }
         self.note_served(agent);
         self.send_batches(agent);
@@ -138,14 +147,14 @@ impl World {
         let now = self.outbox.instant();
         let Some(id) = self.agents[agent].connection else { return };
         while let Some(connection) = self.connections.get(&id)
-            && connection.to_node.len() < BATCHES_UNDER_WAY
+            && connection.to_node.len() < BATCHES_IN_TRANSIT_MAX
             && let Some(batch) = self.agents[agent].next_batch(now)
         {
-            self.say_to_node(id, Up::Batch(batch));
+            self.send_to_node(id, Up::Batch(batch));
         }
     }
 
-    pub(super) fn say_to_node(&mut self, id: u64, message: Up) {
+    pub(super) fn send_to_node(&mut self, id: u64, message: Up) {
         let due = self.now + self.delay();
         let Some(connection) = self.connections.get_mut(&id) else { return };
         let due = connection.to_node.back().map_or(due, |(last, _)| due.max(*last));
@@ -153,7 +162,7 @@ impl World {
         self.at(due, Event::Up(id));
     }
 
-    pub(super) fn say_to_agent(&mut self, id: u64, message: Down) {
+    pub(super) fn send_to_agent(&mut self, id: u64, message: Down) {
         let due = self.now + self.delay();
         let Some(connection) = self.connections.get_mut(&id) else { return };
         let due = connection.to_agent.back().map_or(due, |(last, _)| due.max(*last));
@@ -167,19 +176,19 @@ impl World {
     }
 
     /// Delivers a message to a node.
-    pub(super) fn up(&mut self, id: u64) {
+    pub(super) fn deliver_to_node(&mut self, id: u64) {
         let Some(connection) = self.connections.get_mut(&id) else { return };
-        let (agent, node, life) = (connection.agent, connection.node, connection.life);
+        let (agent, node, incarnation) = (connection.agent, connection.node, connection.incarnation);
         if self.agent_cuts.contains(&(agent, node)) {
-            self.after(AGAIN_AFTER_MS, Event::Up(id));
+            self.after(RETRY_INTERVAL_MS, Event::Up(id));
             return;
         }
         let Some((_, message)) = connection.to_node.pop_front() else { return };
         let place = &mut self.nodes[node];
         let is_silent = place.is_silent;
-        let Some(running) = place.running.as_mut().filter(|_| place.life == life) else {
+        let Some(running) = place.running.as_mut().filter(|_| place.incarnation == incarnation) else {
             if !is_silent {
-                self.say_to_agent(id, Down::Reset);
+                self.send_to_agent(id, Down::Reset);
             }
             return;
         };
@@ -190,32 +199,32 @@ impl World {
                     let servers = self.servers_of(node, agent_id);
                     if let Some(connection) = self.connections.get_mut(&id) {
                         connection.stream = Some(stream);
-                        connection.told.clone_from(&servers);
+                        connection.sent_servers.clone_from(&servers);
                     }
                     self.step("node welcomes", [node as u64, agent as u64, agent_id.into()]);
-                    self.say_to_agent(id, Down::Welcome(agent_id, servers));
+                    self.send_to_agent(id, Down::Welcome(agent_id, servers));
                 }
                 Err(_) => {
                     self.step("node refuses", [node as u64, agent as u64, 0]);
-                    self.say_to_agent(id, Down::Reset);
+                    self.send_to_agent(id, Down::Reset);
                 }
             },
-            Up::Heartbeat => self.say_to_agent(id, Down::Heartbeat),
+            Up::Heartbeat => self.send_to_agent(id, Down::Heartbeat),
             Up::Batch(batch) => {
                 let (seq, resent) = (batch.seq, batch.resent);
                 let Some(stream) = &mut connection.stream else { return };
                 match running.batch(batch, stream) {
-                    Taken::Done => {
-                        self.step("batch comes", [node as u64, agent as u64, seq << 1 | u64::from(resent)]);
+                    BatchOutcome::Done => {
+                        self.step("batch taken", [node as u64, agent as u64, seq << 1 | u64::from(resent)]);
                     }
-                    Taken::Waits(batch) => {
+                    BatchOutcome::Blocked(batch) => {
                         connection.to_node.push_front((self.now, Up::Batch(*batch)));
-                        self.after(AGAIN_AFTER_MS, Event::Up(id));
+                        self.after(RETRY_INTERVAL_MS, Event::Up(id));
                         return;
                     }
-                    Taken::Refused(_) => {
+                    BatchOutcome::Refused(_) => {
                         self.step("stream is refused", [node as u64, agent as u64, seq]);
-                        self.say_to_agent(id, Down::Reset);
+                        self.send_to_agent(id, Down::Reset);
                     }
                 }
             }
@@ -227,11 +236,11 @@ impl World {
     }
 
     /// Delivers a message to an agent.
-    pub(super) fn down(&mut self, id: u64) {
+    pub(super) fn deliver_to_agent(&mut self, id: u64) {
         let Some(connection) = self.connections.get_mut(&id) else { return };
         let (agent, node) = (connection.agent, connection.node);
         if self.agent_cuts.contains(&(agent, node)) {
-            self.after(AGAIN_AFTER_MS, Event::Down(id));
+            self.after(RETRY_INTERVAL_MS, Event::Down(id));
             return;
         }
         let Some((_, message)) = connection.to_agent.pop_front() else { return };
@@ -242,61 +251,61 @@ impl World {
             return;
         }
         if let (Down::Welcome(agent_id, servers), Some(spool)) = (&message, &mut it.spool) {
-            it.servers.welcome(&address(node), servers);
-            spool.set_agent_id(*agent_id).expect("the spool's folder can be used");
-            it.session = Some(Session::new(now, it.servers.patience(now, it.config.silence_max)));
+            it.servers.set_advertised(&address(node), servers);
+            spool.set_agent_id(*agent_id).expect("the spool directory is usable");
+            it.session = Some(Session::new(now, it.servers.idle_timeout(now, it.config.idle_timeout)));
             (it.is_welcome, it.welcomes) = (true, it.welcomes + 1);
         }
         let Some(session) = &mut it.session else {
             if matches!(message, Down::Reset) {
-                self.ended(agent, Ended::NotReached);
+                self.disconnected(agent, ConnectionOutcome::Unreachable);
             }
             return;
         };
         match message {
             Down::Welcome(..) => session.plan_move(&it.servers, now, &it.config, random),
             Down::Servers(servers) => {
-                session.hear(now);
-                it.servers.welcome(&address(node), &servers);
+                session.record_activity(now);
+                it.servers.set_advertised(&address(node), &servers);
                 session.plan_move(&it.servers, now, &it.config, random);
             }
-            Down::Heartbeat => session.hear(now),
+            Down::Heartbeat => session.record_activity(now),
             Down::Ack(ack) => {
                 if let Some(rejection) = ack.rejected.first() {
-                    let what = format!("I5: batch {:x} is refused: {}", rejection.seq, rejection.reason);
+                    let what = format!("I5: batch {:x} was rejected: {}", rejection.seq, rejection.reason);
                     self.violation.get_or_insert(what);
                     return;
                 }
                 it.note_received(&ack);
                 let committed = ack.committed.last().map_or(0, |range| range.last);
                 if let (Some(spool), Some(session)) = (&mut it.spool, &mut it.session) {
-                    session.take_ack(ack, spool, now);
+                    session.apply_ack(ack, spool, now);
                     let oldest = spool.next_after(None).map_or(0, |(seq, _)| seq);
-                    self.step("agent hears", [agent as u64, committed, oldest]);
+                    self.step("ack arrives", [agent as u64, committed, oldest]);
                 }
             }
             Down::Reset => {
-                self.ended(agent, Ended::Lost);
+                self.disconnected(agent, ConnectionOutcome::Lost);
                 return;
             }
         }
         self.send_batches(agent);
     }
 
-    /// Sends acknowledgements and other messages of a node to its agents.
-    pub(super) fn tell_agents(&mut self, node: usize) {
-        let life = self.nodes[node].life;
+    /// Sends a node's acknowledgments and other messages to its agents.
+    pub(super) fn send_acks(&mut self, node: usize) {
+        let incarnation = self.nodes[node].incarnation;
         let Some(credit) = self.nodes[node].running.as_ref().map(|running| running.credit()) else { return };
         let mut messages = Vec::new();
         for (id, connection) in &mut self.connections {
-            if connection.node != node || connection.life != life {
+            if connection.node != node || connection.incarnation != incarnation {
                 continue;
             }
             let Some(stream) = &mut connection.stream else { continue };
             let acks = stream.answers.take();
             let is_incomplete = acks.incomplete;
-            if !acks.is_empty() || (credit == 0) != (stream.credit_told == 0) {
-                stream.credit_told = credit;
+            if !acks.is_empty() || (credit == 0) != (stream.credit_sent == 0) {
+                stream.credit_sent = credit;
                 messages.push((*id, Down::Ack(message(acks, credit))));
             }
             if is_incomplete {
@@ -304,11 +313,11 @@ impl World {
             }
         }
         for (id, message) in messages {
-            self.say_to_agent(id, message);
+            self.send_to_agent(id, message);
         }
     }
 
-    /// The list of servers for an agent, by a node's view of the cluster.
+    /// An agent's assigned servers, according to a node's view of the cluster.
     pub(super) fn servers_of(&self, node: usize, agent_id: u32) -> Vec<String> {
         let net = lock(&self.net);
         let placement = net.members.get(&node).and_then(|member| member.placement.clone());
@@ -318,8 +327,8 @@ impl World {
         servers.iter().filter_map(place_of).map(address).collect()
     }
 
-    /// Sends new lists of servers to agents that now belong elsewhere.
-    pub(super) fn tell_servers(&mut self, node: usize) {
+    /// Sends new server lists to agents whose assignment has changed.
+    pub(super) fn send_server_lists(&mut self, node: usize) {
         let agents: Vec<(u64, u32)> = self
             .connections
             .iter()
@@ -329,16 +338,16 @@ impl World {
         for (id, agent_id) in agents {
             let servers = self.servers_of(node, agent_id);
             if let Some(connection) = self.connections.get_mut(&id)
-                && connection.told != servers
+                && connection.sent_servers != servers
             {
-                connection.told.clone_from(&servers);
-                self.say_to_agent(id, Down::Servers(servers));
+                connection.sent_servers.clone_from(&servers);
+                self.send_to_agent(id, Down::Servers(servers));
             }
         }
     }
 
-    /// The node's process has died. Its kernel may close the connections, or the agents hear nothing.
-    pub(super) fn break_streams(&mut self, node: usize, is_said: bool) {
+    /// Handles a node's crash. Its kernel may reset the connections, or the agents may hear nothing.
+    pub(super) fn break_streams(&mut self, node: usize, sends_reset: bool) {
         let broken: Vec<u64> = self
             .connections
             .iter()
@@ -348,12 +357,12 @@ impl World {
         for id in broken {
             if let Some(connection) = self.connections.get_mut(&id) {
                 connection.stream = None;
-                // A part of the messages in transit may still arrive.
+                // Some of the messages in transit may still arrive.
                 let cut = self.random.index(connection.to_agent.len() + 1);
                 connection.to_agent.truncate(cut);
             }
-            if is_said {
-                self.say_to_agent(id, Down::Reset);
+            if sends_reset {
+                self.send_to_agent(id, Down::Reset);
             }
         }
     }

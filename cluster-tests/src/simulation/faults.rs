@@ -1,26 +1,26 @@
-//! The faults of the simulation, and how they end.
+//! The faults that the simulation injects, and how they are repaired.
 
-use metaflow_actors::placement::{Member, State, View};
+use metaflow_actors::metadata::placement::{Member, State, View};
 
-use super::{AGENTS, CHAOS_MS, Event, Mutation, SERVED_WITHIN_MS, World, place, store::lock};
+use super::{AGENTS, CHAOS_MS, Event, Mutation, RECOVERY_TIMEOUT_MS, World, place, store::lock};
 
-/// A fault. It ends with an event of its own.
+/// A fault, which is repaired by a later event.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum Fault {
-    /// The process is killed, or the machine loses power. In that case, data that was not synced is lost.
+    /// The process is killed, or the machine loses power and with it any unsynced data.
     NodeDies {
         node: usize,
         power: bool,
     },
     /// The process is paused, as by SIGSTOP.
-    NodeStops(usize),
-    AgentStops(usize),
-    StoreStops,
-    /// The node dies and restarts several times within seconds.
+    NodePauses(usize),
+    AgentPauses(usize),
+    StorePauses,
+    /// The node crashes and restarts several times within seconds.
     NodeFlaps(usize),
-    /// The store's clock changes.
+    /// The ClickHouse clock jumps.
     StoreClock,
-    /// The node's disk is replaced by an older backup.
+    /// The node's disk is restored from an older backup.
     NodeRestored(usize),
     NodesCut(usize, usize),
     AgentCut(usize, usize),
@@ -29,12 +29,12 @@ pub(super) enum Fault {
     StoreSlow,
     StoreRestarts,
     DiskFull(usize),
-    /// The agent's process dies. Its clock may have changed when it restarts.
+    /// The agent crashes. Its clock may have jumped when it restarts.
     AgentDies(usize),
-    /// The agent dies, and its disk is replaced by an empty one.
+    /// The agent crashes, and its disk is replaced with an empty one.
     AgentLost(usize),
-    Loss,
-    /// Another process starts with the id of an existing node.
+    PacketLoss,
+    /// Another process starts with the ID of an existing node.
     SecondNode,
 }
 
@@ -50,12 +50,12 @@ impl World {
         let (fault, most_ms): (Fault, u64) = match self.random.below(100) {
             0..12 => (Fault::NodeDies { node, power: false }, 4_000),
             12..20 => (Fault::NodeDies { node, power: true }, 4_000),
-            20..31 => (Fault::NodeStops(node), 9_000),
-            31..34 => (Fault::AgentStops(agent), 9_000),
+            20..31 => (Fault::NodePauses(node), 9_000),
+            31..34 => (Fault::AgentPauses(agent), 9_000),
             34..36 => (Fault::NodeFlaps(node), 1),
-            // Not with a second node: that node is removed for good, with its log, which may hold the only
-            // copy of what a lost agent sent.
-            36..40 if self.has_second_node() => (Fault::AgentStops(agent), 9_000),
+            // Skip this if there is a duplicate node. That node is permanently removed along with its WAL,
+            // which may hold the only copy of a lost agent's batches.
+            36..40 if self.has_second_node() => (Fault::AgentPauses(agent), 9_000),
             36..40 if self.agents_are_lost => (Fault::AgentLost(agent), 3_000),
             36..40 => (Fault::NodeRestored(node), 2_000),
             40..54 if node != other => (Fault::NodesCut(node.min(other), node.max(other)), 8_000),
@@ -64,16 +64,16 @@ impl World {
             71..75 => (Fault::StoreDown, 4_000),
             75..79 => (Fault::StoreSlow, 6_000),
             79..82 => (Fault::StoreRestarts, 1),
-            82..84 => (Fault::StoreStops, 4_000),
+            82..84 => (Fault::StorePauses, 4_000),
             84..86 => (Fault::StoreClock, 1),
             86..89 => (Fault::DiskFull(node), 4_000),
             89..94 => (Fault::AgentDies(agent), 3_000),
             94..98 if self.has_second_node() => (Fault::SecondNode, 1),
-            _ => (Fault::Loss, 5_000),
+            _ => (Fault::PacketLoss, 5_000),
         };
         let lasts = self.random.between(most_ms.div_ceil(20), most_ms);
         if self.begin_fault(fault) {
-            self.after(lasts, Event::Mend(fault));
+            self.after(lasts, Event::Repair(fault));
         }
     }
 
@@ -88,8 +88,8 @@ impl World {
                 self.step("node dies", [node as u64, u64::from(power), 0]);
                 self.kill_node(node, power)
             }
-            Fault::NodeStops(node) => {
-                self.step("node stops", [node as u64, 0, 0]);
+            Fault::NodePauses(node) => {
+                self.step("pause node", [node as u64, 0, 0]);
                 let is_running = self.nodes[node].running.is_some() && !self.nodes[node].is_paused;
                 if is_running {
                     self.pause(node, true);
@@ -120,32 +120,32 @@ impl World {
                 self.nodes[node].disk.set_full(true);
                 true
             }
-            Fault::Loss => {
+            Fault::PacketLoss => {
                 lock(&self.net).loss_percent = 20;
                 true
             }
             Fault::SecondNode => {
                 self.step("second node", [0; 3]);
                 if let Some(last) = self.nodes.last_mut() {
-                    last.is_gone = false;
+                    last.is_removed = false;
                 }
                 self.start(self.nodes.len() - 1);
                 false
             }
-            other => self.begin_fault_elsewhere(other),
+            other => self.begin_agent_or_store_fault(other),
         }
     }
 
-    /// Starts a fault of an agent or the store.
-    fn begin_fault_elsewhere(&mut self, fault: Fault) -> bool {
+    /// Starts a fault of an agent or of ClickHouse.
+    fn begin_agent_or_store_fault(&mut self, fault: Fault) -> bool {
         match fault {
-            Fault::AgentStops(agent) => {
-                self.step("agent stops", [agent as u64, 0, 0]);
-                self.stopped.insert(super::STOPPED_AGENTS + agent)
+            Fault::AgentPauses(agent) => {
+                self.step("pause agent", [agent as u64, 0, 0]);
+                self.stopped.insert(super::PAUSED_AGENT_OFFSET + agent)
             }
-            Fault::StoreStops => {
-                self.step("store stops", [0; 3]);
-                self.stopped.insert(super::STOPPED_STORE)
+            Fault::StorePauses => {
+                self.step("pause store", [0; 3]);
+                self.stopped.insert(super::PAUSED_STORE)
             }
             Fault::AgentDies(agent) => {
                 self.step("agent dies", [agent as u64, 0, 0]);
@@ -177,12 +177,12 @@ impl World {
         }
     }
 
-    pub(super) fn mend(&mut self, fault: Fault) {
+    pub(super) fn repair(&mut self, fault: Fault) {
         match fault {
             Fault::NodeDies { node, .. } | Fault::NodeRestored(node) => self.start(node),
-            Fault::NodeStops(node) => self.pause(node, false),
-            Fault::AgentStops(agent) => self.go_on(super::STOPPED_AGENTS + agent),
-            Fault::StoreStops => self.go_on(super::STOPPED_STORE),
+            Fault::NodePauses(node) => self.pause(node, false),
+            Fault::AgentPauses(agent) => self.resume(super::PAUSED_AGENT_OFFSET + agent),
+            Fault::StorePauses => self.resume(super::PAUSED_STORE),
             Fault::NodesCut(one, other) => {
                 lock(&self.net).cuts.remove(&(one, other));
             }
@@ -194,21 +194,20 @@ impl World {
             Fault::StoreSlow => self.store_is_slow = false,
             Fault::DiskFull(node) => self.nodes[node].disk.set_full(false),
             Fault::AgentDies(agent) | Fault::AgentLost(agent) => self.start_agent(agent),
-            Fault::Loss => lock(&self.net).loss_percent = 0,
+            Fault::PacketLoss => lock(&self.net).loss_percent = 0,
             Fault::NodeFlaps(_) | Fault::StoreClock | Fault::StoreRestarts | Fault::SecondNode => {}
         }
     }
 
-    /// Ends a pause: first handles the events that arrived in the meantime.
-    fn go_on(&mut self, who: usize) {
+    /// Ends a pause, starting with the events that were deferred in the meantime.
+    fn resume(&mut self, who: usize) {
         self.stopped.remove(&who);
         for event in self.deferred.remove(&who).unwrap_or_default() {
             self.at(self.now, event);
         }
     }
 
-    /// The agent and its node lose power together. So the node's unsynced data is lost, too, and nobody else
-    /// has it.
+    /// The agent's node loses power at the same time, so its unsynced data is lost too and no copy remains.
     fn lose_power_of_its_node(&mut self, agent: usize) {
         let connection = self.agents[agent].connection.and_then(|id| self.connections.get(&id));
         let Some(node) = connection.map(|connection| connection.node) else { return };
@@ -224,7 +223,7 @@ impl World {
         }
     }
 
-    /// Makes a backup of the node's disk, or replaces the disk by the last backup.
+    /// Backs up the node's disk, or restores it if there is a backup.
     fn restore(&mut self, node: usize) -> bool {
         let Some(backup) = self.nodes[node].backup.take() else {
             self.nodes[node].backup = Some(self.nodes[node].disk.copy());
@@ -248,16 +247,16 @@ impl World {
         }
         place.is_paused = false;
         for event in self.deferred.remove(&node).unwrap_or_default() {
-            // When a process dies, its kernel closes the connection in the middle of an insert. A machine
-            // without power closes nothing.
-            if let (Event::Perform(call), false) = (event, power) {
+            // When a process dies, its kernel closes the connection mid-insert. A machine that loses power
+            // closes nothing.
+            if let (Event::ExecuteCall(call), false) = (event, power) {
                 self.store.cut(&call.query_id);
             }
         }
         lock(&self.net).forget(node);
-        let is_said = !power || self.random.percent(50);
-        self.nodes[node].is_silent = !is_said;
-        self.break_streams(node, is_said);
+        let sends_reset = !power || self.random.percent(50);
+        self.nodes[node].is_silent = !sends_reset;
+        self.break_streams(node, sends_reset);
         true
     }
 
@@ -271,8 +270,8 @@ impl World {
             member.is_paused = is_paused;
         }
         if !is_paused {
-            self.step("node goes on", [node as u64, 0, 0]);
-            self.go_on(node);
+            self.step("node resumes", [node as u64, 0, 0]);
+            self.resume(node);
             self.after(0, Event::Wake(node));
         }
     }
@@ -280,16 +279,16 @@ impl World {
     fn kill_agent(&mut self, agent: usize) {
         let it = &mut self.agents[agent];
         it.kill();
-        it.tries += 1;
+        it.attempts += 1;
         if let Some(connection) = it.connection.take() {
-            self.say_to_node(connection, super::connections::Up::Closed);
+            self.send_to_node(connection, super::connections::Up::Closed);
         }
     }
 
     fn start_agent(&mut self, agent: usize) {
         let mut generation = 1_000 + u32::try_from(self.now / 1_000).unwrap_or(u32::MAX);
         if self.agents[agent].has_disk() && self.random.percent(30) {
-            // The agent's clock was set back or forward.
+            // The agent's clock jumped backward or forward.
             generation = if self.random.percent(50) { 1 } else { generation + 1_000_000 };
         }
         let it = &mut self.agents[agent];
@@ -297,12 +296,12 @@ impl World {
             return;
         }
         let pause = if it.start(generation) { 1_000 - self.now % 1_000 } else { 1 };
-        let number = it.tries;
+        let number = it.attempts;
         self.step("agent starts", [agent as u64, 0, 0]);
-        self.after(pause, Event::Try(agent, number));
+        self.after(pause, Event::Connect(agent, number));
     }
 
-    /// Ends all faults.
+    /// Repairs all faults.
     pub(super) fn heal(&mut self) {
         self.step("all is healed", [0; 3]);
         self.is_healed = true;
@@ -312,14 +311,14 @@ impl World {
         drop(net);
         self.agent_cuts.clear();
         for who in std::mem::take(&mut self.stopped) {
-            self.go_on(who);
+            self.resume(who);
         }
         (self.store_is_down, self.store_is_slow) = (false, false);
         if self.has_second_node() {
-            // This node has the id of another one, so an operator stops it.
+            // This node has a duplicate ID, so an operator stops it.
             let last = self.nodes.len() - 1;
             self.kill_node(last, false);
-            self.nodes[last].is_gone = true;
+            self.nodes[last].is_removed = true;
             self.after(1_000, Event::SharedId);
         }
         for node in 0..self.nodes.len() {
@@ -332,45 +331,44 @@ impl World {
             self.start_agent(agent);
         }
         for pause in [1_500, 3_000] {
-            self.after(pause, Event::SeeAll);
+            self.after(pause, Event::ConvergeViews);
         }
-        self.after(1_500 + SERVED_WITHIN_MS, Event::Served);
-        // By then, each pair of nodes has compared its names.
+        self.after(1_500 + RECOVERY_TIMEOUT_MS, Event::Served);
+        // By then, every pair of nodes has compared dictionaries.
         self.after(20_000, Event::Settled);
     }
 
-    /// Sets which members a node sees. During the faults, this can be any set.
+    /// Sets which members a node sees. While faults are injected, this can be any subset.
     pub(super) fn view(&mut self, node: usize) {
         if self.nodes[node].running.is_none() {
             return;
         }
-        let is_true = self.is_healed || self.is_quiet;
+        let is_accurate = self.is_healed || self.is_quiet;
         let mut seen = Vec::new();
         for other in 0..self.nodes.len() {
             let is_up = self.nodes[other].running.is_some();
-            if other == node || (is_up && (is_true || self.random.percent(75))) {
+            if other == node || (is_up && (is_accurate || self.random.percent(75))) {
                 seen.push(other);
             }
         }
-        self.see(node, &seen);
-        if !is_true {
+        self.set_view(node, &seen);
+        if !is_accurate {
             self.soon(500, 5_000, Event::View(node));
         }
     }
 
-    pub(super) fn see_all(&mut self) {
+    pub(super) fn converge_views(&mut self) {
         let up: Vec<usize> =
             (0..self.nodes.len()).filter(|node| self.nodes[*node].running.is_some()).collect();
         for node in &up {
-            self.see(*node, &up);
+            self.set_view(*node, &up);
         }
     }
 
-    fn see(&mut self, node: usize, seen: &[usize]) {
+    fn set_view(&mut self, node: usize, seen: &[usize]) {
         let mut members: Vec<Member> = seen.iter().map(|at| Self::member(&self.nodes[*at])).collect();
         if !self.is_healed && !self.is_quiet {
-            // Nodes that restart too often are held back from placement. Which nodes see it that way is
-            // random.
+            // Flapping nodes are excluded from placement. Which nodes consider them flapping is random.
             let held_back = self.random.index(4 * members.len());
             if let Some(member) = members.get_mut(held_back) {
                 member.eligible = false;
@@ -391,12 +389,12 @@ impl World {
         drop(net);
         if is_new {
             self.step("view", [node as u64, seen.len() as u64, 0]);
-            self.tell_servers(node);
+            self.send_server_lists(node);
         }
     }
 
-    /// The member entry of a node, as in a real view.
-    pub(super) fn member(place: &super::Place) -> Member {
+    /// A node's member entry, as in a real view.
+    pub(super) fn member(place: &super::Machine) -> Member {
         Member {
             node_id: place.node_id,
             state: State::Ready,
@@ -407,10 +405,10 @@ impl World {
         }
     }
 
-    /// Two running nodes have the same id. Gossip tells both some seconds later, and again when it is over.
-    /// Until then, the ranges of ids that each has claimed must prevent conflicts.
-    pub(super) fn look_at_shared_id(&mut self) {
-        let running = |place: &super::Place| place.running.is_some() && !place.is_gone;
+    /// Handles two running nodes with the same ID. Gossip notifies both after a few seconds, and again when
+    /// the conflict ends. Until then, their claimed ID ranges must prevent collisions.
+    pub(super) fn detect_duplicate_id(&mut self) {
+        let running = |place: &super::Machine| place.running.is_some() && !place.is_removed;
         for at in 0..self.nodes.len() {
             let id = self.nodes[at].node_id;
             let is_shared =

@@ -1,8 +1,8 @@
-//! A node of the simulation: the real dictionary, ingester, labeler and writer, run step by step on a disk in
-//! memory.
+//! A simulated node: the real dictionary, ingester, labeler and writer, run step by step on an in-memory
+//! disk.
 //!
-//! Some of the code between them is written again here in a short form: who may send on a stream (see
-//! `node/src/grpc/ingest.rs`), and the order of the start (see `node/src/node/pipeline.rs`).
+//! Some of the glue between them is reimplemented here in short form: who may send on a stream (see
+//! `node/src/api/grpc/ingest.rs`) and the startup order (see `node/src/server/pipeline.rs`).
 
 use std::{
     collections::VecDeque,
@@ -11,75 +11,73 @@ use std::{
     task::{Context, Waker},
 };
 
-use metaflow_actors::{
-    controller::{self, Introduction},
-    dictionary::{self, Dictionary, Ids, NodeId},
-    disk::{Disk, Memory},
-    ingester::{self, Answers, Core, Reply},
-    labeler::{self, Input, Snapshot},
-    memory::Budget,
-    rows::{Accepted, Labelled, Outcome},
-    wal::{Group, Left},
-    writer::{self, BeforeInsert},
-};
+use metaflow_actors::controller::{self, HelloRequest};
+use metaflow_actors::ingester::wal::{EntryRef, Group};
+use metaflow_actors::ingester::{self, AckReceiver, AckSender, Core};
+use metaflow_actors::labeler::{self, Input, Snapshot};
+use metaflow_actors::local_state::{Disk, Memory};
+use metaflow_actors::metadata::dictionary::{self, Dictionary, IdSource, NodeId};
+use metaflow_actors::runtime::memory::Budget;
+use metaflow_actors::runtime::rows::{Accepted, Labeled, Outcome};
+use metaflow_actors::writer::{self, BeforeInsert};
 use metaflow_schema::{TABLES, enums::Kind, tables::L7_FLOW_LOG};
 use metaflow_wire::{Batch, Hello};
 use tokio::sync::mpsc;
 
 use super::{
     Mutation,
-    name_exchange::{Net, Way},
-    store::{Answer, Client, Request, lock},
+    dictionary_sync::{Net, OwnersClient},
+    store::{Client, Request, Response, lock},
 };
 
-/// Memory for row data in a node. It is enough for a few dozen batches, so it is sometimes full.
+/// A node's memory budget for row data. It holds a few dozen batches, so it is sometimes exhausted.
 const BUDGET_BYTES: usize = 2 << 20;
-/// Number of ids in a range. It is small, so that nodes sometimes run out of ids.
+/// Number of IDs per range. Small, so that nodes sometimes run out.
 const RANGE_IDS: u32 = 16;
-/// Ids that a node begins with when it starts again.
+/// Number of IDs that a node starts with after a restart.
 const START_IDS: u32 = 4;
-/// Largest number of batches between labeler and writer.
+/// Maximum number of batches queued between labeler and writer.
 const QUEUE_MAX: usize = 64;
 
 type Task<T> = Pin<Box<dyn Future<Output = T> + Send>>;
 
-/// The parts of a node that has started.
+/// The components of a running node.
 pub(super) struct Running {
     pub(super) dictionary: Dictionary,
     pub(super) core: Core,
     budget: Budget,
-    left: VecDeque<Left>,
+    left: VecDeque<EntryRef>,
     accepted: VecDeque<Accepted>,
     pub(super) logging: Option<Group>,
-    labelled: mpsc::Sender<Labelled>,
+    labeled: mpsc::Sender<Labeled>,
     writer: Task<()>,
     claims: Task<()>,
     outcomes: Arc<Mutex<Vec<Outcome>>>,
     snapshot: Snapshot,
-    pub(super) is_labelling: bool,
+    pub(super) is_labeling: bool,
     mutation: Option<Mutation>,
 }
 
-/// The node's end of a stream of batches.
+/// The node's side of an ingest stream.
 pub(super) struct Stream {
     pub(super) agent_id: u32,
     /// The agent that sent the first batch.
     sender: Option<u32>,
-    reply: Reply,
-    pub(super) answers: Answers,
-    pub(super) credit_told: u64,
+    reply: AckSender,
+    pub(super) answers: AckReceiver,
+    pub(super) credit_sent: u64,
 }
 
-/// What happened to a message on a stream.
+/// Outcome of handling a message on a stream.
 #[derive(Debug, PartialEq, Eq)]
-pub(super) enum Taken {
+pub(super) enum BatchOutcome {
     Done,
-    /// There is no memory for the batch now, so the stream waits.
-    Waits(Box<Batch>),
+    /// There is no memory for the batch, so the stream is blocked.
+    Blocked(Box<Batch>),
     Refused(&'static str),
 }
 
-/// Starts a node. The task ends when the node is running.
+/// Starts a node. The task completes once the node is running.
 pub(super) fn start(
     client: Client,
     disk: &Memory,
@@ -90,24 +88,24 @@ pub(super) fn start(
     let disk = Disk::in_memory(disk);
     Box::pin(async move {
         let node_id = client.node_id;
-        let ended = || client.ask(Request::KillAll(client.prefix()), String::new());
+        let ended = || client.execute(Request::KillAll(client.prefix()), String::new());
         while ended().await.is_err() {
             pause(&client).await;
         }
         let maxima = loop {
-            match client.ask(Request::Maxima(node_id), String::new()).await {
-                Ok(Answer::Maxima(maxima)) => break maxima,
+            match client.execute(Request::Maxima(node_id), String::new()).await {
+                Ok(Response::Maxima(maxima)) => break maxima,
                 _ => pause(&client).await,
             }
         };
         let ids = match mutation {
-            Some(Mutation::NoClaimOfIds) => Ids::Whole,
-            _ => Ids::Claimed,
+            Some(Mutation::NoIdClaims) => IdSource::EntirePrefix,
+            _ => IdSource::Claimed,
         };
         let (range_ids, start_ids) = (RANGE_IDS, START_IDS);
         let config = dictionary::Config { ids, range_ids, start_ids, ..dictionary::Config::new(node_id) };
         let wal = ingester::Config { wal_bytes_max, keep_free: 0 };
-        // The disk may be full. As in real life, the node is then started again.
+        // The disk may be full. As in production, the node is then restarted.
         let (dictionary, core, left) = loop {
             if let Ok(dictionary) = Dictionary::open(disk.clone(), config.clone(), &maxima)
                 && let Ok((core, left)) = Core::open(disk.clone(), &wal)
@@ -116,13 +114,13 @@ pub(super) fn start(
             }
             pause(&client).await;
         };
-        dictionary.set_owners(Arc::new(Way { node: client.node, net: Arc::downgrade(&net) }));
-        if ids != Ids::Whole {
+        dictionary.set_owners(Arc::new(OwnersClient { node: client.node, net: Arc::downgrade(&net) }));
+        if ids != IdSource::EntirePrefix {
             claim_ids(&client, &dictionary).await;
         }
         let outcomes = Arc::<Mutex<Vec<Outcome>>>::default();
-        let told = Arc::clone(&outcomes);
-        let work = writer::Work {
+        let reported = Arc::clone(&outcomes);
+        let work = writer::TableWriter {
             config: writer::Config {
                 is_shared: mutation != Some(Mutation::NoFence),
                 queue_max: QUEUE_MAX,
@@ -132,21 +130,21 @@ pub(super) fn start(
             index: TABLES.iter().position(|table| std::ptr::eq(*table, &L7_FLOW_LOG)).unwrap_or(0),
             before_insert: before_insert(&client, &dictionary, mutation),
             metrics: Arc::default(),
-            report: Arc::new(move |outcome| lock(&told).push(outcome)),
+            report: Arc::new(move |outcome| lock(&reported).push(outcome)),
         };
-        let (labelled, mut queue) = mpsc::channel(QUEUE_MAX);
+        let (labeled, mut queue) = mpsc::channel(QUEUE_MAX);
         Running {
             core,
             budget: Budget::new(BUDGET_BYTES),
             left: left.into(),
             accepted: VecDeque::new(),
             logging: None,
-            labelled,
-            claims: Box::pin(keep_ranges(client.clone(), dictionary.clone())),
+            labeled,
+            claims: Box::pin(replenish_id_ranges(client.clone(), dictionary.clone())),
             writer: Box::pin(async move { work.run(client, &mut queue).await }),
             outcomes,
             snapshot: Snapshot::default(),
-            is_labelling: false,
+            is_labeling: false,
             mutation,
             dictionary,
         }
@@ -159,10 +157,10 @@ async fn claim_ids(client: &Client, dictionary: &Dictionary) {
     }
 }
 
-/// Claims more ids whenever few are left.
-async fn keep_ranges(client: Client, dictionary: Dictionary) {
+/// Claims more IDs whenever few are left.
+async fn replenish_id_ranges(client: Client, dictionary: Dictionary) {
     loop {
-        dictionary.range_wanted().await;
+        dictionary.wait_until_range_needed().await;
         claim_ids(&client, &dictionary).await;
     }
 }
@@ -177,7 +175,7 @@ fn before_insert(client: &Client, dictionary: &Dictionary, mutation: Option<Muta
     Arc::new(move || {
         let (client, dictionary) = (client.clone(), dictionary.clone());
         Box::pin(async move {
-            if mutation == Some(Mutation::RowsBeforeNames) {
+            if mutation == Some(Mutation::RowsBeforeTagValues) {
                 return Ok(());
             }
             dictionary.flush(|rows| client.names(rows)).await.map_err(|error| error.to_string())
@@ -185,7 +183,7 @@ fn before_insert(client: &Client, dictionary: &Dictionary, mutation: Option<Muta
     })
 }
 
-/// Runs a task as far as it can go now.
+/// Runs a task until it blocks.
 pub(super) fn poll<T>(task: &mut Task<T>) -> Option<T> {
     match task.as_mut().poll(&mut Context::from_waker(Waker::noop())) {
         std::task::Poll::Ready(value) => Some(value),
@@ -195,7 +193,7 @@ pub(super) fn poll<T>(task: &mut Task<T>) -> Option<T> {
 
 impl Running {
     pub(super) fn credit(&self) -> u64 {
-        self.core.wal().room().min(self.budget.available() as u64 / 32)
+        self.core.wal().available_bytes().min(self.budget.available() as u64 / 32)
     }
 
     /// Whether all memory has been released.
@@ -203,7 +201,7 @@ impl Running {
         self.budget.available() == self.budget.capacity()
     }
 
-    /// Accepts an agent's Hello. Returns its stream.
+    /// Handles an agent's Hello and returns its stream.
     pub(super) fn hello(&self, machine: &str, agent_id: u32) -> Result<Stream, String> {
         let hello = Hello {
             protocol_version: metaflow_wire::PROTOCOL_VERSION,
@@ -212,33 +210,33 @@ impl Running {
             agent_id,
             ..Hello::default()
         };
-        // Agents of the simulation only have ids that a node gave them, and they keep the proof.
-        let introduction = Introduction { hello, is_proven: true };
+        // Simulated agents only use IDs that a node assigned, and always keep the proof.
+        let introduction = HelloRequest { hello, is_proven: true };
         let agent_id =
             controller::identify(&self.dictionary, introduction).map_err(|error| error.to_string())?;
         let (reply, answers) = ingester::acks();
-        Ok(Stream { agent_id, sender: None, reply, answers, credit_told: 0 })
+        Ok(Stream { agent_id, sender: None, reply, answers, credit_sent: 0 })
     }
 
-    pub(super) fn batch(&mut self, batch: Batch, stream: &mut Stream) -> Taken {
+    pub(super) fn batch(&mut self, batch: Batch, stream: &mut Stream) -> BatchOutcome {
         let sender = match stream.sender {
             Some(sender) => sender,
             None => match self.dictionary.resolve(Kind::Agent, batch.agent_id) {
                 Ok(Some(_)) => *stream.sender.insert(batch.agent_id),
-                _ => return Taken::Refused("the agent is not known here"),
+                _ => return BatchOutcome::Refused("unknown agent"),
             },
         };
         if sender != batch.agent_id {
             let reason = "batch of another agent".to_owned();
             stream.reply.send(ingester::Ack::Rejected { seq: batch.seq, reason });
-            return Taken::Done;
+            return BatchOutcome::Done;
         }
         match self.budget.try_acquire(ingester::cost(&batch)) {
             Some(permit) => {
                 self.core.batch(batch, permit, stream.reply.clone());
-                Taken::Done
+                BatchOutcome::Done
             }
-            None => Taken::Waits(Box::new(batch)),
+            None => BatchOutcome::Blocked(Box::new(batch)),
         }
     }
 
@@ -249,12 +247,12 @@ impl Running {
         }
     }
 
-    /// Writes the log. Returns whether the disk accepted it.
-    pub(super) fn log(&mut self, is_told: bool) -> bool {
+    /// Writes to the WAL. Returns whether the write succeeded.
+    pub(super) fn log(&mut self, is_acknowledged: bool) -> bool {
         let Some(group) = self.logging.take() else { return true };
         match self.core.log(group) {
             Ok(accepted) => {
-                if !is_told {
+                if !is_acknowledged {
                     self.core.durable(&accepted.iter().map(|accepted| accepted.id).collect::<Vec<_>>());
                 }
                 self.accepted.extend(accepted);
@@ -267,8 +265,8 @@ impl Running {
         }
     }
 
-    /// Whether a batch waits to be labelled.
-    pub(super) fn has_unlabelled(&mut self) -> bool {
+    /// Whether a batch is waiting to be labeled.
+    pub(super) fn has_unlabeled(&mut self) -> bool {
         while self.accepted.is_empty()
             && let Some(left) = self.left.front().copied()
         {
@@ -281,27 +279,27 @@ impl Running {
         !self.accepted.is_empty()
     }
 
-    /// Labels one batch. Returns false if it must be tried again.
+    /// Labels one batch. Returns false if it must be retried.
     pub(super) fn label(&mut self) -> Result<bool, String> {
-        if self.labelled.capacity() == 0 {
+        if self.labeled.capacity() == 0 {
             return Ok(false);
         }
-        let Some(Accepted { id, batch, uncertain, permit }) = self.accepted.pop_front() else {
+        let Some(Accepted { id, batch, maybe_duplicate, permit }) = self.accepted.pop_front() else {
             return Ok(true);
         };
-        let uncertain = uncertain && self.mutation != Some(Mutation::NoLookUp);
-        let labelling = Input { snapshot: &self.snapshot, names: &self.dictionary, id }.label(&batch);
-        match labelling {
+        let maybe_duplicate = maybe_duplicate && self.mutation != Some(Mutation::NoDeduplication);
+        let labeling = Input { snapshot: &self.snapshot, names: &self.dictionary, id }.label(&batch);
+        match labeling {
             Ok(rows) => {
-                let sent = self.labelled.try_send(Labelled { id, rows, uncertain, permit });
-                sent.map(|()| true).map_err(|_| "the writer has ended".to_owned())
+                let sent = self.labeled.try_send(Labeled { id, rows, maybe_duplicate, permit });
+                sent.map(|()| true).map_err(|_| "the writer has stopped".to_owned())
             }
-            Err(labeler::Error::Names(_)) => {
-                self.accepted.push_front(Accepted { id, batch, uncertain, permit });
+            Err(labeler::Error::IdResolver(_)) => {
+                self.accepted.push_front(Accepted { id, batch, maybe_duplicate, permit });
                 Ok(false)
             }
             Err(labeler::Error::Malformed(malformed)) => {
-                Err(format!("I5: a batch that was received is refused: {malformed}"))
+                Err(format!("I5: an acknowledged batch was rejected: {malformed}"))
             }
         }
     }
@@ -309,21 +307,21 @@ impl Running {
     /// Runs the writer and processes its results.
     pub(super) fn write(&mut self) -> Result<(), String> {
         if poll(&mut self.claims).is_some() || poll(&mut self.writer).is_some() {
-            return Err("the writer has ended".to_owned());
+            return Err("the writer has stopped".to_owned());
         }
         for outcome in std::mem::take(&mut *lock(&self.outcomes)) {
             if let Outcome::Rejected(id, reason) = &outcome {
-                return Err(format!("I5: batch {id:?} was received and is refused: {reason}"));
+                return Err(format!("I5: batch {id:?} was acknowledged and then rejected: {reason}"));
             }
             self.core.settled(outcome);
         }
         Ok(())
     }
 
-    /// Whether there is something to write to the log: new batches, or results of the writer.
+    /// Whether there is anything to write to the WAL: new batches or the writer's results.
     pub(super) fn group(&mut self) -> bool {
         if self.logging.is_none() {
-            self.logging = self.core.wal().group();
+            self.logging = self.core.wal().take_group();
             return self.logging.is_some();
         }
         false
@@ -331,30 +329,30 @@ impl Running {
 }
 
 /// A machine on which a node runs, or can run.
-pub(super) struct Place {
+pub(super) struct Machine {
     pub(super) node_id: NodeId,
     pub(super) zone: &'static str,
     pub(super) disk: Memory,
     pub(super) backup: Option<Memory>,
-    /// Unique number of the current process.
-    pub(super) life: u64,
+    /// Unique number of the current incarnation.
+    pub(super) incarnation: u64,
     pub(super) starting: Option<Task<Running>>,
     pub(super) running: Option<Running>,
     pub(super) is_paused: bool,
     /// The machine is off, so connections to it time out instead of being refused.
     pub(super) is_silent: bool,
     pub(super) may_reach_store: bool,
-    /// The node is removed for good.
-    pub(super) is_gone: bool,
+    /// The node has been permanently removed.
+    pub(super) is_removed: bool,
 }
 
-impl Place {
+impl Machine {
     pub(super) fn is_up(&self) -> bool {
         self.starting.is_some() || self.running.is_some()
     }
 }
 
-/// The node id for an index.
+/// The node ID for an index.
 pub(super) fn node_id(number: usize) -> NodeId {
-    u16::try_from(number + 1).ok().and_then(NodeId::new).expect("a handful of nodes")
+    u16::try_from(number + 1).ok().and_then(NodeId::new).expect("there are only a few nodes")
 }

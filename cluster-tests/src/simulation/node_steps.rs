@@ -1,11 +1,11 @@
-//! The steps of a node in the simulation: it starts, writes its log, labels batches and exchanges names.
+//! The steps of a simulated node: starting, writing its WAL, labeling batches and syncing its dictionary.
 
 use std::{collections::BTreeSet, sync::Arc};
 
-use metaflow_actors::dictionary::NodeId;
+use metaflow_actors::metadata::dictionary::NodeId;
 
 use super::{
-    Event, Mutation, ROUND_MS, World, name_exchange,
+    Event, Mutation, ROUND_MS, World, dictionary_sync,
     node::{self, Running},
     store::{self, lock},
 };
@@ -13,15 +13,15 @@ use super::{
 impl World {
     pub(super) fn start(&mut self, node: usize) {
         let place = &mut self.nodes[node];
-        if place.is_up() || place.is_gone {
+        if place.is_up() || place.is_removed {
             return;
         }
-        self.lives += 1;
-        (place.life, place.is_silent) = (self.lives, false);
+        self.incarnations += 1;
+        (place.incarnation, place.is_silent) = (self.incarnations, false);
         let client = store::Client {
             node,
             node_id: place.node_id,
-            life: self.lives,
+            incarnation: self.incarnations,
             outbox: Arc::clone(&self.outbox),
         };
         let starting = node::start(
@@ -32,12 +32,12 @@ impl World {
             self.options.mutation,
         );
         place.starting = Some(starting);
-        let about = [node as u64, self.lives, 0];
+        let about = [node as u64, self.incarnations, 0];
         self.step("node starts", about);
         self.work(node);
     }
 
-    /// Lets a node do everything that it can do now.
+    /// Runs a node until it can make no further progress.
     pub(super) fn work(&mut self, node: usize) {
         if self.nodes[node].is_paused {
             return;
@@ -53,8 +53,8 @@ impl World {
                 self.fail(what);
             }
             self.log_and_label(node);
-            self.tell_agents(node);
-            self.tell_news(node);
+            self.send_acks(node);
+            self.push_updates(node);
         }
         for (woken, at) in self.outbox.take_wakes() {
             self.at(at, Event::Wake(woken));
@@ -66,7 +66,7 @@ impl World {
 
     fn started(&mut self, node: usize, running: Running) {
         let place = &mut self.nodes[node];
-        let member = name_exchange::Member {
+        let member = dictionary_sync::Member {
             node_id: place.node_id,
             dictionary: running.dictionary.clone(),
             placement: None,
@@ -75,78 +75,78 @@ impl World {
             is_paused: false,
         };
         place.running = Some(running);
-        let life = place.life;
+        let incarnation = place.incarnation;
         lock(&self.net).members.insert(node, member);
-        self.step("node runs", [node as u64, life, 0]);
+        self.step("node runs", [node as u64, incarnation, 0]);
         self.view(node);
-        self.soon(200, 1_200, Event::Round(node, life));
+        self.soon(200, 1_200, Event::Round(node, incarnation));
         if self.has_second_node() {
-            // Gossip reveals this some time later.
+            // Gossip detects the duplicate ID some time later.
             self.soon(3_000, 9_000, Event::SharedId);
         }
     }
 
     fn log_and_label(&mut self, node: usize) {
-        let life = self.nodes[node].life;
+        let incarnation = self.nodes[node].incarnation;
         let is_early = self.options.mutation == Some(Mutation::AckBeforeSync);
         let Some(running) = &mut self.nodes[node].running else { return };
         if running.group() {
             if is_early {
                 running.acknowledge_early();
             }
-            // With this mutation, the disk is slow, so that the early acknowledgement has consequences.
-            self.soon(1, if is_early { 1_500 } else { 15 }, Event::Logged(node, life));
+            // With this mutation the disk is slow, so that the early acknowledgment has consequences.
+            self.soon(1, if is_early { 1_500 } else { 15 }, Event::Logged(node, incarnation));
         }
         let Some(running) = &mut self.nodes[node].running else { return };
-        if !running.is_labelling && running.has_unlabelled() {
-            running.is_labelling = true;
-            self.soon(0, 5, Event::Label(node, life));
+        if !running.is_labeling && running.has_unlabeled() {
+            running.is_labeling = true;
+            self.soon(0, 5, Event::Label(node, incarnation));
         }
     }
 
-    fn running(&mut self, node: usize, life: u64) -> Option<&mut Running> {
+    fn running(&mut self, node: usize, incarnation: u64) -> Option<&mut Running> {
         let place = &mut self.nodes[node];
-        if place.life == life { place.running.as_mut() } else { None }
+        if place.incarnation == incarnation { place.running.as_mut() } else { None }
     }
 
-    pub(super) fn logged(&mut self, node: usize, life: u64) {
-        let is_told = self.options.mutation == Some(Mutation::AckBeforeSync);
-        let Some(running) = self.running(node, life) else { return };
-        let is_written = running.log(is_told);
+    pub(super) fn logged(&mut self, node: usize, incarnation: u64) {
+        let is_acknowledged = self.options.mutation == Some(Mutation::AckBeforeSync);
+        let Some(running) = self.running(node, incarnation) else { return };
+        let is_written = running.log(is_acknowledged);
         self.step("log", [node as u64, u64::from(is_written), 0]);
         if !is_written {
-            self.after(500, Event::Logged(node, life));
+            self.after(500, Event::Logged(node, incarnation));
         }
         self.work(node);
     }
 
-    pub(super) fn label(&mut self, node: usize, life: u64) {
-        let Some(running) = self.running(node, life) else { return };
-        let labelled = running.label();
-        if matches!(labelled, Ok(false)) {
-            self.after(1_000, Event::Label(node, life));
+    pub(super) fn label(&mut self, node: usize, incarnation: u64) {
+        let Some(running) = self.running(node, incarnation) else { return };
+        let labeled = running.label();
+        if matches!(labeled, Ok(false)) {
+            self.after(1_000, Event::Label(node, incarnation));
         } else {
-            running.is_labelling = false;
+            running.is_labeling = false;
         }
-        self.step("label", [node as u64, u64::from(labelled == Ok(true)), 0]);
-        if let Err(what) = labelled {
+        self.step("label", [node as u64, u64::from(labeled == Ok(true)), 0]);
+        if let Err(what) = labeled {
             self.fail(what);
         }
         let late = std::mem::take(&mut lock(&self.net).late);
         for (at, request) in late {
-            self.step("late question", [node as u64, at as u64, 0]);
+            self.step("delayed query", [node as u64, at as u64, 0]);
             let member = lock(&self.net).members.get(&at).map(|member| member.dictionary.clone());
             if let Some(dictionary) = member {
-                // The node that asked has given up, so the answer is dropped.
+                // The requester has timed out, so the response is dropped.
                 dictionary.name(&request).ok();
             }
         }
         self.work(node);
     }
 
-    /// The node compares its names with one other node, as it does regularly.
-    pub(super) fn round(&mut self, node: usize, life: u64) {
-        if self.running(node, life).is_none() {
+    /// Runs the node's periodic anti-entropy round with one peer.
+    pub(super) fn round(&mut self, node: usize, incarnation: u64) {
+        if self.running(node, incarnation).is_none() {
             return;
         }
         let others = lock(&self.net).members.get(&node).map_or_else(Vec::new, |member| {
@@ -157,11 +157,11 @@ impl World {
             self.step("compare names", [node as u64, with.get().into(), 0]);
             lock(&self.net).compare(node, with);
         }
-        self.after(ROUND_MS, Event::Round(node, life));
+        self.after(ROUND_MS, Event::Round(node, incarnation));
         self.work(node);
     }
 
-    fn tell_news(&mut self, node: usize) {
+    fn push_updates(&mut self, node: usize) {
         let net = lock(&self.net);
         let Some(member) = net.members.get(&node).cloned() else { return };
         drop(net);

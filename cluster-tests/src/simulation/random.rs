@@ -1,6 +1,6 @@
-//! Random numbers from a seed. They are the same on every machine and in every release.
+//! Seeded random numbers that are the same on every machine and in every release.
 
-/// The generator splitmix64.
+/// The splitmix64 generator.
 #[derive(Debug, Clone)]
 pub(crate) struct Random(u64);
 
@@ -16,7 +16,7 @@ impl Random {
         value ^ (value >> 31)
     }
 
-    /// A number from 0 to `end` - 1. `end` must not be 0.
+    /// A number in `0..end`. `end` must not be 0.
     pub(crate) fn below(&mut self, end: u64) -> u64 {
         self.next() % end
     }

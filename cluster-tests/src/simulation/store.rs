@@ -1,9 +1,9 @@
-//! A small model of the store, and the connection from nodes to it.
+//! A small model of ClickHouse, and the nodes' client for it.
 //!
-//! The model promises what the real store promises: an insert is stored completely or not at all. An insert
-//! with a token that was used before stores nothing. A killed query has ended and stores nothing more. Rows,
-//! names and claims are never lost. The guard of an insert is checked when the insert begins. The answer may
-//! be lost after the insert was executed.
+//! The model gives the same guarantees as the real server. An insert is atomic. An insert with a previously
+//! used token stores nothing. A killed query stores nothing more. Rows, tag values and claims are never lost.
+//! An insert's fencing condition is checked when it starts. The response may be lost after the insert has
+//! been executed.
 
 use std::{
     collections::{BTreeMap, BTreeSet, HashMap, HashSet},
@@ -16,28 +16,26 @@ use std::{
     time::{Duration, Instant},
 };
 
-use metaflow_actors::{
-    dictionary::{Name, NodeId, Register},
-    rows::{BatchId, Rows},
-    store::{Error, Guard, Insert},
-    writer::{Block, StoreAccess},
-};
+use metaflow_actors::metadata::dictionary::{ClaimStore, Name, NodeId};
+use metaflow_actors::runtime::rows::{BatchId, Rows};
+use metaflow_actors::store::{Error, FenceCondition, Insert};
+use metaflow_actors::writer::{Block, StoreAccess};
 use metaflow_schema::{Table, enums::Kind};
 
 use super::random::Random;
 
-/// A request from a node to the store.
+/// A request from a node to ClickHouse.
 #[derive(Debug, Clone)]
 pub(super) enum Request {
     Names(Vec<(Kind, u32, String)>),
-    Rows { stored: Stored, token: String, guard: Guard },
+    Rows { stored: Stored, token: String, guard: FenceCondition },
     NoteClaims(u32, Vec<BatchId>),
-    WhichAreClaimed(u32, Vec<BatchId>),
+    FindClaimed(u32, Vec<BatchId>),
     RunningInserts,
     Now,
     Kill(String),
     KillAll(String),
-    WhichAreStored(Vec<BatchId>),
+    FindStored(Vec<BatchId>),
     Run,
     Maxima(NodeId),
     HighestRange(NodeId),
@@ -45,17 +43,16 @@ pub(super) enum Request {
     RangeHolders(NodeId, Range<u32>),
 }
 
-/// The relevant content of the rows in an insert.
+/// The parts of an insert's rows that the model tracks.
 #[derive(Debug, Clone, Default)]
 pub(super) struct Stored {
-    /// Number of rows for each batch. The second part of the key is the simulation's own number for the
-    /// batch.
+    /// Row count of each batch. The second part of the key is the simulation's own ID for the batch.
     rows: BTreeMap<(BatchId, u64), u32>,
     ids: BTreeSet<(Kind, u32)>,
 }
 
 #[derive(Debug, Clone)]
-pub(super) enum Answer {
+pub(super) enum Response {
     Done,
     Batches(HashSet<BatchId>),
     Queries(HashSet<String>),
@@ -66,21 +63,21 @@ pub(super) enum Answer {
     Holders(HashSet<u64>),
 }
 
-type Slot = Arc<Mutex<Option<Result<Answer, Error>>>>;
+type Slot = Arc<Mutex<Option<Result<Response, Error>>>>;
 
-/// A request on its way to the store.
+/// A request in flight to ClickHouse.
 #[derive(Debug, Clone)]
 pub(super) struct Call {
     pub(super) node: usize,
     pub(super) request: Request,
     pub(super) query_id: String,
-    /// The request is sent slowly. While its node is paused, it is only partly sent.
+    /// The request is sent slowly, so it is only partly sent while its node is paused.
     pub(super) is_slow: bool,
     slot: Slot,
 }
 
 impl Call {
-    pub(super) fn answer(&self, answer: Result<Answer, Error>) {
+    pub(super) fn answer(&self, answer: Result<Response, Error>) {
         let mut slot = lock(&self.slot);
         if slot.is_none() {
             *slot = Some(answer);
@@ -88,7 +85,7 @@ impl Call {
     }
 }
 
-/// Collects what the simulation must do for the nodes: calls to the store, and times at which to wake a node.
+/// Collects what the simulation must do for the nodes: calls to ClickHouse and timer wakeups.
 #[derive(Debug)]
 pub(super) struct Outbox {
     begin: Instant,
@@ -125,7 +122,7 @@ impl Outbox {
     }
 
     pub(super) fn milliseconds(&self, moment: Instant) -> u64 {
-        // Rounded up, because a node that is woken too early only sleeps again.
+        // Round up, because a node that is woken too early would just sleep again.
         moment.saturating_duration_since(self.begin).as_micros().div_ceil(1000) as u64
     }
 
@@ -138,12 +135,12 @@ impl Outbox {
     }
 }
 
-/// The store client of one process of a node.
+/// The ClickHouse client of one node incarnation.
 #[derive(Debug, Clone)]
 pub(super) struct Client {
     pub(super) node: usize,
     pub(super) node_id: NodeId,
-    pub(super) life: u64,
+    pub(super) incarnation: u64,
     pub(super) outbox: Arc<Outbox>,
 }
 
@@ -152,7 +149,7 @@ impl Client {
         format!("metaflow-{}-", self.node_id.get())
     }
 
-    pub(super) async fn ask(&self, request: Request, query_id: String) -> Result<Answer, Error> {
+    pub(super) async fn execute(&self, request: Request, query_id: String) -> Result<Response, Error> {
         let slot = Slot::default();
         let call = Call { node: self.node, request, query_id, is_slow: false, slot: Arc::clone(&slot) };
         lock(&self.outbox.calls).push(call);
@@ -163,17 +160,17 @@ impl Client {
         .await
     }
 
-    async fn batches(&self, question: Request) -> Result<HashSet<BatchId>, Error> {
-        match self.ask(question, self.query_id()).await? {
-            Answer::Batches(batches) => Ok(batches),
+    async fn batches(&self, request: Request) -> Result<HashSet<BatchId>, Error> {
+        match self.execute(request, self.query_id()).await? {
+            Response::Batches(batches) => Ok(batches),
             other => Err(Error::Setup(format!("{other:?}"))),
         }
     }
 
-    /// Writes names to the store's dictionary.
+    /// Writes tag values to the dictionary table.
     pub(super) async fn names(&self, names: Vec<Name>) -> Result<(), Error> {
         let names = names.into_iter().map(|(kind, id, name)| (kind, id, name.to_string()));
-        self.ask(Request::Names(names.collect()), self.query_id()).await.map(drop)
+        self.execute(Request::Names(names.collect()), self.query_id()).await.map(drop)
     }
 }
 
@@ -195,24 +192,24 @@ impl StoreAccess for Client {
 
     fn query_id(&self) -> String {
         let number = self.outbox.queries.fetch_add(1, Ordering::Relaxed);
-        format!("{}{:016x}-{number}", self.prefix(), self.life)
+        format!("{}{:016x}-{number}", self.prefix(), self.incarnation)
     }
 
-    async fn run(&self) -> Result<String, Error> {
-        match self.ask(Request::Run, self.query_id()).await? {
-            Answer::Run(run) => Ok(run),
+    async fn run_id(&self) -> Result<String, Error> {
+        match self.execute(Request::Run, self.query_id()).await? {
+            Response::Run(run) => Ok(run),
             other => Err(Error::Setup(format!("{other:?}"))),
         }
     }
 
     async fn insert(&self, block: Arc<Block>, insert: Insert) -> Result<usize, Error> {
-        let Insert { token, guard, query_id, .. } = insert;
+        let Insert { token, fence, query_id, .. } = insert;
         let stored = Stored::of(block.rows());
-        self.ask(Request::Rows { stored, token, guard }, query_id).await.map(|_| 1)
+        self.execute(Request::Rows { stored, token, guard: fence }, query_id).await.map(|_| 1)
     }
 
     async fn kill(&self, query_id: &str) -> Result<(), Error> {
-        self.ask(Request::Kill(query_id.to_owned()), self.query_id()).await.map(drop)
+        self.execute(Request::Kill(query_id.to_owned()), self.query_id()).await.map(drop)
     }
 
     async fn stored_batches(
@@ -221,26 +218,26 @@ impl StoreAccess for Client {
         _partition: u32,
         ids: &[BatchId],
     ) -> Result<HashSet<BatchId>, Error> {
-        self.batches(Request::WhichAreStored(ids.to_vec())).await
+        self.batches(Request::FindStored(ids.to_vec())).await
     }
 
-    async fn note_claims(
+    async fn write_claims(
         &self,
         _table: &'static Table,
         partition: u32,
         ids: &[BatchId],
     ) -> Result<(), Error> {
-        self.ask(Request::NoteClaims(partition, ids.to_vec()), self.query_id()).await.map(drop)
+        self.execute(Request::NoteClaims(partition, ids.to_vec()), self.query_id()).await.map(drop)
     }
 
     async fn running_inserts(&self, _table: &'static Table) -> Result<HashSet<String>, Error> {
-        match self.ask(Request::RunningInserts, self.query_id()).await? {
-            Answer::Queries(queries) => Ok(queries),
+        match self.execute(Request::RunningInserts, self.query_id()).await? {
+            Response::Queries(queries) => Ok(queries),
             other => Err(Error::Setup(format!("{other:?}"))),
         }
     }
 
-    async fn end(&self, query_id: &str) -> Result<(), Error> {
+    async fn kill_async(&self, query_id: &str) -> Result<(), Error> {
         self.kill(query_id).await
     }
 
@@ -250,34 +247,34 @@ impl StoreAccess for Client {
         partition: u32,
         ids: &[BatchId],
     ) -> Result<HashSet<BatchId>, Error> {
-        self.batches(Request::WhichAreClaimed(partition, ids.to_vec())).await
+        self.batches(Request::FindClaimed(partition, ids.to_vec())).await
     }
 
     async fn now(&self) -> Result<u32, Error> {
-        match self.ask(Request::Now, self.query_id()).await? {
-            Answer::Second(second) => Ok(second),
+        match self.execute(Request::Now, self.query_id()).await? {
+            Response::Second(second) => Ok(second),
             other => Err(Error::Setup(format!("{other:?}"))),
         }
     }
 }
 
-impl Register for Client {
+impl ClaimStore for Client {
     type Error = Error;
 
     async fn highest(&self) -> Result<Option<u32>, Error> {
-        match self.ask(Request::HighestRange(self.node_id), self.query_id()).await? {
-            Answer::HighestRange(range) => Ok(range),
+        match self.execute(Request::HighestRange(self.node_id), self.query_id()).await? {
+            Response::HighestRange(range) => Ok(range),
             other => Err(Error::Setup(format!("{other:?}"))),
         }
     }
 
-    async fn note(&self, ranges: Range<u32>, holder: u64) -> Result<(), Error> {
-        self.ask(Request::NoteRanges(self.node_id, ranges, holder), self.query_id()).await.map(drop)
+    async fn record(&self, ranges: Range<u32>, holder: u64) -> Result<(), Error> {
+        self.execute(Request::NoteRanges(self.node_id, ranges, holder), self.query_id()).await.map(drop)
     }
 
     async fn holders(&self, ranges: Range<u32>) -> Result<HashSet<u64>, Error> {
-        match self.ask(Request::RangeHolders(self.node_id, ranges), self.query_id()).await? {
-            Answer::Holders(holders) => Ok(holders),
+        match self.execute(Request::RangeHolders(self.node_id, ranges), self.query_id()).await? {
+            Response::Holders(holders) => Ok(holders),
             other => Err(Error::Setup(format!("{other:?}"))),
         }
     }
@@ -286,8 +283,8 @@ impl Register for Client {
 impl Stored {
     fn of(rows: &Rows) -> Self {
         let mut stored = Self::default();
-        let column = |name| rows.column(name).expect("requests have this column");
-        let number = |name, row| u32::try_from(column(name).number(row)).expect("an id");
+        let column = |name| rows.column(name).expect("request rows have this column");
+        let number = |name, row| u32::try_from(column(name).number(row)).expect("IDs fit in 32 bits");
         for row in 0..rows.len() {
             let seq = column("batch_seq").number(row).cast_unsigned();
             let id = BatchId { agent_id: number("agent_id", row), seq };
@@ -308,49 +305,49 @@ impl Stored {
 #[derive(Debug)]
 struct Running {
     of_rows: bool,
-    /// Whether the insert's guard allowed it.
-    guarded: Result<(), Error>,
+    /// Result of checking the insert's fencing condition.
+    fence_result: Result<(), Error>,
 }
 
-/// The content of the store, and the queries that run in it.
+/// The modeled contents of ClickHouse, and its running queries.
 #[derive(Debug, Default)]
 pub(super) struct Store {
     names: BTreeMap<(Kind, u32), String>,
-    /// Number of rows for each batch, by the simulation's own number.
+    /// Row count of each batch, by the simulation's own ID.
     pub(super) rows: BTreeMap<u64, u32>,
     batches: BTreeSet<BatchId>,
     tokens: BTreeSet<String>,
     claims: BTreeSet<(u32, BatchId)>,
     ranges: BTreeSet<(NodeId, u32, u64)>,
-    /// Inserts that have begun and are not finished.
+    /// Inserts that have started but not finished.
     running: BTreeMap<String, Running>,
     runs: u64,
-    /// The store's clock. It may be set back.
+    /// The server's clock, which may jump backward.
     pub(super) clock_ms: u64,
     pub(super) violation: Option<String>,
 }
 
 impl Store {
-    /// Begins a query.
+    /// Starts a query.
     pub(super) fn begin(&mut self, call: &Call) {
         let running = match &call.request {
-            Request::Names(_) => Running { of_rows: false, guarded: Ok(()) },
+            Request::Names(_) => Running { of_rows: false, fence_result: Ok(()) },
             Request::Rows { stored, guard, .. } => {
-                Running { of_rows: true, guarded: self.let_through(stored, *guard) }
+                Running { of_rows: true, fence_result: self.check_fence(stored, *guard) }
             }
             _ => return,
         };
         self.running.insert(call.query_id.clone(), running);
     }
 
-    /// Checks whether an insert may begin now.
-    fn let_through(&self, stored: &Stored, guard: Guard) -> Result<(), Error> {
+    /// Checks an insert's fencing condition.
+    fn check_fence(&self, stored: &Stored, guard: FenceCondition) -> Result<(), Error> {
         let is_fenced = match guard {
-            Guard::Open => false,
-            Guard::Unclaimed { partition } => {
+            FenceCondition::Unfenced => false,
+            FenceCondition::Unclaimed { partition } => {
                 stored.rows.keys().any(|(batch, _)| self.claims.contains(&(partition, *batch)))
             }
-            Guard::Before(second) => self.second() >= second,
+            FenceCondition::Before(second) => self.second() >= second,
         };
         if is_fenced { Err(Error::Fenced("fenced".to_owned())) } else { Ok(()) }
     }
@@ -364,86 +361,86 @@ impl Store {
         self.running.remove(query_id);
     }
 
-    /// Ends all running queries, as a restart does.
+    /// Aborts all running queries, as a restart does.
     pub(super) fn restart(&mut self) {
         self.running.clear();
         self.runs += 1;
     }
 
     /// Executes a request.
-    pub(super) fn perform(&mut self, call: &Call) -> Result<Answer, Error> {
+    pub(super) fn perform(&mut self, call: &Call) -> Result<Response, Error> {
         if matches!(call.request, Request::Names(_) | Request::Rows { .. }) {
             match self.running.remove(&call.query_id) {
-                Some(running) => running.guarded?,
+                Some(running) => running.fence_result?,
                 None => return Err(Error::Unknown("the query was killed".to_owned())),
             }
         }
         Ok(self.answer(&call.request))
     }
 
-    fn answer(&mut self, request: &Request) -> Answer {
+    fn answer(&mut self, request: &Request) -> Response {
         match request {
             Request::Names(names) => {
                 for (kind, id, name) in names {
                     let known = self.names.entry((*kind, *id)).or_insert_with(|| name.clone());
                     if known != name {
                         self.violation = Some(format!(
-                            "I1: id {id} ({}, {}) of {kind:?} names {known} and {name}",
+                            "I1: ID {id} ({}, {}) of {kind:?} maps to both {known} and {name}",
                             id >> 22,
                             id & 0x3f_ffff
                         ));
                     }
                 }
-                Answer::Done
+                Response::Done
             }
             Request::Rows { stored, token, guard: _ } => {
                 self.store(stored, token);
-                Answer::Done
+                Response::Done
             }
             Request::NoteClaims(partition, ids) => {
                 self.claims.extend(ids.iter().map(|id| (*partition, *id)));
-                Answer::Done
+                Response::Done
             }
-            Request::WhichAreClaimed(partition, ids) => {
+            Request::FindClaimed(partition, ids) => {
                 let is_claimed = |id: &BatchId| self.claims.contains(&(*partition, *id));
-                Answer::Batches(ids.iter().copied().filter(is_claimed).collect())
+                Response::Batches(ids.iter().copied().filter(is_claimed).collect())
             }
             Request::RunningInserts => {
                 let of_rows = self.running.iter().filter(|(_, running)| running.of_rows);
-                Answer::Queries(of_rows.map(|(query_id, _)| query_id.clone()).collect())
+                Response::Queries(of_rows.map(|(query_id, _)| query_id.clone()).collect())
             }
-            Request::Now => Answer::Second(self.second()),
+            Request::Now => Response::Second(self.second()),
             Request::Kill(query_id) => {
                 self.running.remove(query_id);
-                Answer::Done
+                Response::Done
             }
             Request::KillAll(prefix) => {
                 self.running.retain(|query_id, _| !query_id.starts_with(prefix));
-                Answer::Done
+                Response::Done
             }
-            Request::WhichAreStored(ids) => {
-                Answer::Batches(ids.iter().copied().filter(|id| self.batches.contains(id)).collect())
+            Request::FindStored(ids) => {
+                Response::Batches(ids.iter().copied().filter(|id| self.batches.contains(id)).collect())
             }
-            Request::Run => Answer::Run(self.runs.to_string()),
+            Request::Run => Response::Run(self.runs.to_string()),
             Request::Maxima(node) => {
                 let mut maxima: HashMap<Kind, u64> = HashMap::new();
                 for (kind, id) in self.names.keys().filter(|(_, id)| node.ids().contains(id)) {
                     let maximum = maxima.entry(*kind).or_default();
                     *maximum = u64::from(*id).max(*maximum);
                 }
-                Answer::Maxima(maxima)
+                Response::Maxima(maxima)
             }
             Request::HighestRange(node) => {
                 let of_node = self.ranges.iter().filter(|(of, ..)| of == node);
-                Answer::HighestRange(of_node.map(|(_, range, _)| *range).max())
+                Response::HighestRange(of_node.map(|(_, range, _)| *range).max())
             }
             Request::NoteRanges(node, ranges, holder) => {
                 self.ranges.extend(ranges.clone().map(|range| (*node, range, *holder)));
-                Answer::Done
+                Response::Done
             }
             Request::RangeHolders(node, ranges) => {
                 let claims = self.ranges.iter().filter(|(of, range, _)| of == node && ranges.contains(range));
-                Answer::Holders(claims.map(|(_, _, holder)| *holder).collect())
+                Response::Holders(claims.map(|(_, _, holder)| *holder).collect())
             }
         }
     }
@@ -452,12 +449,13 @@ impl Store {
         if !self.tokens.insert(token.to_owned()) {
             return;
         }
-        for ((batch, truth), rows) in &stored.rows {
+        for ((batch, batch_id), rows) in &stored.rows {
             self.batches.insert(*batch);
-            *self.rows.entry(*truth).or_default() += rows;
+            *self.rows.entry(*batch_id).or_default() += rows;
         }
         if let Some((kind, id)) = stored.ids.iter().find(|id| !self.names.contains_key(id)) {
-            self.violation = Some(format!("I3: a stored row has id {id} of {kind:?}, which names nothing"));
+            self.violation =
+                Some(format!("I3: a stored row has ID {id} of {kind:?}, which does not resolve"));
         }
     }
 

@@ -1,10 +1,10 @@
-//! The log of a run's steps. It only keeps the last ones, so that a run stays fast, and hashes all of them,
-//! so that two runs can be compared.
+//! A trace of a run's steps. Only the most recent are kept, for speed, but all are hashed so that two runs
+//! can be compared.
 
 use std::collections::VecDeque;
 
-/// Number of steps that are shown after a failure.
-const LAST: usize = 120;
+/// Number of steps shown after a failure.
+const TAIL_STEPS: usize = 120;
 
 #[derive(Debug, Default)]
 pub(super) struct Trace {
@@ -28,7 +28,7 @@ impl Trace {
         if self.is_printed {
             eprintln!("{}", line(now, what, about));
         }
-        if self.last.len() == LAST {
+        if self.last.len() == TAIL_STEPS {
             self.last.pop_front();
         }
         self.last.push_back((now, what, about));

@@ -1,4 +1,4 @@
-//! The chains of programs that are traced, and the results that each must reach.
+//! The chains of programs that are traced, and the results that each must achieve.
 
 use anyhow::{Context as _, Result};
 
@@ -10,25 +10,24 @@ pub struct Case {
     pub name: &'static str,
     /// Starts the programs. Returns the port of the first.
     build: fn(&mut Chain) -> Result<u16>,
-    /// Minimum percentage of complete and right traces: with one request at a time, and with many.
-    least: [f64; 2],
-    /// Whether every link must be certain. Where one thread works for several requests, some links are
-    /// guesses.
+    /// Minimum percentage of complete and correct traces, with one request at a time and with many.
+    min_percent: [f64; 2],
+    /// Whether every link must be certain. If one thread handles several requests, some links are heuristic.
     is_certain: bool,
 }
 
-/// For chains with event loops: all with one request at a time, 80 % with many. What a loop asks for its
-/// first ones stands alone, until it has shown that it goes on at once with what it reads: that can be 50 of
-/// 300.
-const LOOPS: ([f64; 2], bool) = ([100.0, 80.0], false);
-const THREADS: ([f64; 2], bool) = ([100.0, 100.0], true);
+/// Targets for chains with event loops: 100 % with one request at a time, 80 % with many. A loop's first
+/// outgoing requests stay unlinked until it has shown that it acts immediately on what it reads, which can
+/// take 50 of 300.
+const EVENT_LOOP_TARGETS: ([f64; 2], bool) = ([100.0, 80.0], false);
+const THREADED_TARGETS: ([f64; 2], bool) = ([100.0, 100.0], true);
 
 const fn case(
     name: &'static str,
     build: fn(&mut Chain) -> Result<u16>,
-    (least, is_certain): ([f64; 2], bool),
+    (min_percent, is_certain): ([f64; 2], bool),
 ) -> Case {
-    Case { name, build, least, is_certain }
+    Case { name, build, min_percent, is_certain }
 }
 
 pub const CASES: [Case; 8] = [
@@ -42,7 +41,7 @@ pub const CASES: [Case; 8] = [
             chain.haproxy(proxy, server, Some(front))?;
             Ok(front)
         },
-        LOOPS,
+        EVENT_LOOP_TARGETS,
     ),
     case(
         "TLS: nginx, Python (threads), Redis",
@@ -54,7 +53,7 @@ pub const CASES: [Case; 8] = [
             chain.threads(server, Some(front), redis, None)?;
             Ok(front)
         },
-        LOOPS,
+        EVENT_LOOP_TARGETS,
     ),
     case(
         "Python (threads), Redis",
@@ -64,7 +63,7 @@ pub const CASES: [Case; 8] = [
             chain.threads(port, None, redis, None)?;
             Ok(port)
         },
-        THREADS,
+        THREADED_TARGETS,
     ),
     case(
         "Go (goroutines), PostgreSQL",
@@ -74,7 +73,7 @@ pub const CASES: [Case; 8] = [
             chain.go(port, database)?;
             Ok(port)
         },
-        THREADS,
+        THREADED_TARGETS,
     ),
     case(
         "TLS: Go (goroutines), PostgreSQL",
@@ -85,7 +84,7 @@ pub const CASES: [Case; 8] = [
             chain.go(port, database)?;
             Ok(port)
         },
-        THREADS,
+        THREADED_TARGETS,
     ),
     case(
         "Node, Redis",
@@ -95,7 +94,7 @@ pub const CASES: [Case; 8] = [
             chain.node(port, redis)?;
             Ok(port)
         },
-        LOOPS,
+        EVENT_LOOP_TARGETS,
     ),
     case(
         "Java (pool of threads), HTTP",
@@ -105,7 +104,7 @@ pub const CASES: [Case; 8] = [
             chain.java(port, backend)?;
             Ok(port)
         },
-        THREADS,
+        THREADED_TARGETS,
     ),
     case(
         "tokio: axum, tonic (gRPC)",
@@ -121,7 +120,7 @@ pub const CASES: [Case; 8] = [
 
 impl Case {
     pub fn named(name: &str) -> Result<&'static Self> {
-        CASES.iter().find(|case| case.name == name).with_context(|| format!("no chain {name}"))
+        CASES.iter().find(|case| case.name == name).with_context(|| format!("no chain named {name}"))
     }
 
     /// Starts the chain, sends requests, and evaluates what was observed.
@@ -131,16 +130,17 @@ impl Case {
         let port = (self.build)(&mut chain)?;
         let observer = Observer::start(&chain)?;
         chain.drive(port, load)?;
-        let views = load.traces * chain.parts.iter().map(|part| part.asked * 2).sum::<usize>();
-        let seen = observer.finish(views)?;
+        let observations =
+            load.traces * chain.parts.iter().map(|part| part.calls_per_trace * 2).sum::<usize>();
+        let seen = observer.finish(observations)?;
         let name = format!("{}; {} at a time", self.name, load.connections);
         Ok(judge(&name, &chain, load.traces, seen))
     }
 
-    /// Whether the required results are reached.
+    /// Whether the required results were achieved.
     pub fn is_met(&self, verdict: &Verdict, connections: usize) -> bool {
-        let least = self.least[usize::from(connections > 1)];
+        let min_percent = self.min_percent[usize::from(connections > 1)];
         let false_links = if self.is_certain { verdict.false_links } else { verdict.false_certain };
-        verdict.recall() >= 100.0 && verdict.share() >= least && false_links == 0
+        verdict.recall() >= 100.0 && verdict.correct_percent() >= min_percent && false_links == 0
     }
 }

@@ -1,4 +1,4 @@
-//! Runs the agent's probes and socket tracking in this process, and turns what they saw into rows.
+//! Runs the agent's probes and socket tracking in this process, and converts the observed requests to rows.
 
 use std::{
     ops::ControlFlow,
@@ -12,31 +12,29 @@ use std::{
 
 use anyhow::{Context, Result, ensure};
 use metaflow_actors::querier::trace::Row as TraceRow;
-use metaflow_agent::{
-    clock, events,
-    probes::{Probes, Settings},
-    session,
-    sockets::{Call, Config, Sockets},
-};
+use metaflow_agent::ebpf::events;
+use metaflow_agent::ebpf::loader::{Probes, Settings};
+use metaflow_agent::ebpf::sockets::{Config, ProcessRequest, Sockets};
+use metaflow_agent::{clock, session};
 use metaflow_schema::enums::{ObservationPoint, SignalSource};
 
-use super::{Chain, verdict::is_of_a_trace};
+use super::{Chain, verdict::belongs_to_trace};
 
-const PATIENCE: Duration = Duration::from_secs(20);
-const POLL: Duration = Duration::from_millis(5);
+const WAIT_TIMEOUT: Duration = Duration::from_secs(20);
+const POLL_INTERVAL: Duration = Duration::from_millis(5);
 
-/// The result of an observation.
+/// What an observer captured.
 #[derive(Debug, Default)]
-pub struct Seen {
+pub struct Observations {
     pub rows: Vec<TraceRow>,
-    /// Records that were dropped because a buffer was full, and transfers whose bytes could not be read.
+    /// Records dropped because a buffer was full, and transfers whose payload could not be read.
     pub dropped: u64,
     pub unseen: u64,
 }
 
-/// Observes the ports of a chain until it is told to stop.
+/// Observes the ports of a chain until it is stopped.
 pub struct Observer {
-    calls: Arc<Mutex<Vec<Call>>>,
+    calls: Arc<Mutex<Vec<ProcessRequest>>>,
     stop: Arc<AtomicBool>,
     thread: JoinHandle<(u64, u64)>,
 }
@@ -44,61 +42,65 @@ pub struct Observer {
 impl Observer {
     pub fn start(chain: &Chain) -> Result<Self> {
         let ports = chain.ports();
-        // Large buffers, because every request counts, even if this thread waits for a CPU.
+        // Use a large ring buffer, because no request may be lost even if this thread has to wait for a CPU.
         let settings = Settings { only_ports: ports.clone(), ring_bytes: 64 << 20, ..Settings::default() };
         let (probes, report) = Probes::open(&settings);
-        let mut probes = probes.with_context(|| format!("no eBPF here: {report:#?}"))?;
+        let mut probes = probes.with_context(|| format!("eBPF is not available: {report:#?}"))?;
         let begin = Instant::now();
-        while !chain.looked_into.iter().all(|pid| probes.looks_into(*pid)) {
-            ensure!(begin.elapsed() < PATIENCE, "no probes in one of {:?}", chain.looked_into);
+        while !chain.probed_pids.iter().all(|pid| probes.has_uprobes(*pid)) {
+            ensure!(
+                begin.elapsed() < WAIT_TIMEOUT,
+                "failed to attach probes to one of {:?}",
+                chain.probed_pids
+            );
             probes.search_libraries(u64::try_from(begin.elapsed().as_millis()).unwrap_or(u64::MAX));
-            std::thread::park_timeout(POLL);
+            std::thread::park_timeout(POLL_INTERVAL);
         }
-        // The requests' texts contain the numbers, so they must not be redacted.
+        // The requests contain the trace numbers, so they must not be redacted.
         let session = session::Config { redact: false, ..session::Config::default() };
         let mut sockets = Sockets::new(Config {
             sockets_max: 65_536,
             session: Arc::new(session),
             tls: true,
-            trace_base: 0,
+            correlation_id_base: 0,
         });
         sockets.set_clock(clock::wall_minus_monotonic_us());
-        ports.iter().for_each(|port| sockets.server_port(*port));
-        let calls = Arc::<Mutex<Vec<Call>>>::default();
+        ports.iter().for_each(|port| sockets.add_server_port(*port));
+        let calls = Arc::<Mutex<Vec<ProcessRequest>>>::default();
         let stop = Arc::new(AtomicBool::new(false));
         let (into, halt) = (Arc::clone(&calls), Arc::clone(&stop));
         let thread = std::thread::Builder::new()
             .name("observer".to_owned())
-            .spawn(move || look(probes, sockets, begin, &into, &halt))?;
+            .spawn(move || observe(probes, sockets, begin, &into, &halt))?;
         Ok(Self { calls, stop, thread })
     }
 
-    /// Stops when this many spans have been seen, or when no more arrive.
-    pub fn finish(self, views: usize) -> Result<Seen> {
-        let deadline = Instant::now() + PATIENCE;
+    /// Stops once this many spans have been observed, or after a timeout.
+    pub fn finish(self, expected_spans: usize) -> Result<Observations> {
+        let deadline = Instant::now() + WAIT_TIMEOUT;
         let seen = || {
             let calls = self.calls.lock().unwrap_or_else(PoisonError::into_inner);
             let sessions = calls.iter().map(|call| &call.session);
             let of_traces = sessions
-                .filter(|session| is_of_a_trace(session.l7_type as u8, session.texts.request_resource()));
+                .filter(|session| belongs_to_trace(session.l7_type as u8, session.texts.request_resource()));
             of_traces.count()
         };
-        while seen() < views && Instant::now() < deadline {
-            std::thread::park_timeout(POLL * 10);
+        while seen() < expected_spans && Instant::now() < deadline {
+            std::thread::park_timeout(POLL_INTERVAL * 10);
         }
         self.stop.store(true, Ordering::Relaxed);
         let (dropped, unseen) = self.thread.join().ok().context("the observer panicked")?;
         let calls = std::mem::take(&mut *self.calls.lock().unwrap_or_else(PoisonError::into_inner));
-        ensure!(!calls.is_empty(), "nothing was seen");
-        Ok(Seen { rows: calls.into_iter().map(row).collect(), dropped, unseen })
+        ensure!(!calls.is_empty(), "no requests were observed");
+        Ok(Observations { rows: calls.into_iter().map(row).collect(), dropped, unseen })
     }
 }
 
-fn look(
+fn observe(
     mut probes: Probes,
     mut sockets: Sockets,
     started: Instant,
-    into: &Mutex<Vec<Call>>,
+    into: &Mutex<Vec<ProcessRequest>>,
     halt: &AtomicBool,
 ) -> (u64, u64) {
     let mut calls = Vec::new();
@@ -114,48 +116,48 @@ fn look(
             ControlFlow::Continue(())
         });
         let now_ms = u64::try_from(started.elapsed().as_millis()).unwrap_or(u64::MAX);
-        began.into_iter().for_each(|pid| probes.began(pid, now_ms));
+        began.into_iter().for_each(|pid| probes.on_exec(pid, now_ms));
         probes.search_libraries(now_ms);
         sockets.tick(taken.seen_until, &mut calls);
         for (target, verdict) in sockets.take_verdicts() {
             probes.set_socket_verdict(target, verdict);
         }
         into.lock().unwrap_or_else(PoisonError::into_inner).append(&mut calls);
-        std::thread::park_timeout(POLL);
+        std::thread::park_timeout(POLL_INTERVAL);
     }
     let losses = probes.losses();
     (losses.dropped, losses.unseen)
 }
 
-/// Converts a request to the form in which the store returns it.
-fn row(call: Call) -> TraceRow {
+/// Converts a request to the form in which ClickHouse returns it.
+fn row(call: ProcessRequest) -> TraceRow {
     // Requests are not sampled here, so `counted` is not needed.
-    let Call {
-        facts,
+    let ProcessRequest {
+        info,
         point,
         client_pid,
         server_pid,
         threads,
         coroutines,
-        traces,
+        correlation_ids,
         source,
         session,
         counted: _,
-        worked_for: _,
+        inferred_correlation_id: _,
     } = call;
     let (session, is_client) = (*session, point == ObservationPoint::ClientProcess);
     TraceRow {
         start_time: session.start_time,
         end_time: session.end_time,
         agent_id: 1,
-        flow_id: facts.flow_id,
+        flow_id: info.flow_id,
         observation_point: point as u8,
         signal_source: SignalSource::Ebpf as u8,
         req_tcp_seq: session.req_tcp_seq,
         resp_tcp_seq: session.resp_tcp_seq,
         request_id: session.request_id,
-        syscall_trace_id_request: traces[0],
-        syscall_trace_id_response: traces[1],
+        syscall_trace_id_request: correlation_ids[0],
+        syscall_trace_id_response: correlation_ids[1],
         syscall_thread_0: if is_client { threads[0] } else { 0 },
         syscall_thread_1: if is_client { 0 } else { threads[0] },
         syscall_coroutine_0: coroutines[0],
@@ -163,10 +165,10 @@ fn row(call: Call) -> TraceRow {
         syscall_trace_source: source as u8,
         l7_type: session.l7_type as u8,
         l7_protocol: session.protocol.name().to_owned(),
-        client_port: facts.ends.client_port,
-        server_port: facts.ends.server_port,
-        ip_0: facts.ends.client_ip.to_string(),
-        ip_1: facts.ends.server_ip.to_string(),
+        client_port: info.endpoints.client_port,
+        server_port: info.endpoints.server_port,
+        ip_0: info.endpoints.client_ip.to_string(),
+        ip_1: info.endpoints.server_ip.to_string(),
         pid_0: client_pid,
         pid_1: server_pid,
         trace_id: session.texts.trace_id().to_owned(),

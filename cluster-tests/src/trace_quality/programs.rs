@@ -1,4 +1,4 @@
-//! Starts the programs that are traced, as chains in which each calls the next.
+//! Starts the programs to trace, as chains in which each calls the next.
 
 mod go_postgresql;
 
@@ -14,29 +14,29 @@ use anyhow::{Context, Result, bail, ensure};
 
 use crate::process::{free_port, tail};
 
-const START_DEADLINE: Duration = Duration::from_secs(60);
-/// The distribution's Python: others lack the libraries that are needed.
+const START_TIMEOUT: Duration = Duration::from_secs(60);
+/// The distribution's Python, since others lack the required libraries.
 const PYTHON: &str = "/usr/bin/python3";
 
 /// One program of a chain.
 #[derive(Debug)]
 pub struct Part {
     pub port: u16,
-    /// Port of the program that calls this one. None: the driver calls it.
-    pub below: Option<u16>,
+    /// Port of the program that calls this one, or `None` if the driver does.
+    pub caller: Option<u16>,
     /// Number of calls per trace.
-    pub asked: usize,
+    pub calls_per_trace: usize,
 }
 
 /// Programs that run until this is dropped. The driver calls the first.
 #[derive(Debug)]
 pub struct Chain {
     pub parts: Vec<Part>,
-    /// Processes that must have probes in their files before they can be traced.
-    pub looked_into: Vec<u32>,
+    /// Processes whose binaries must be probed before they can be traced.
+    pub probed_pids: Vec<u32>,
     folder: PathBuf,
     children: Vec<Child>,
-    /// Certificate and key for programs that are added from now on, if they use TLS.
+    /// Certificate and key for subsequently added programs, if they use TLS.
     tls: Option<[String; 2]>,
 }
 
@@ -45,7 +45,7 @@ pub struct Chain {
 pub struct Load {
     pub traces: usize,
     pub connections: usize,
-    /// Requests per second over all connections. 0: as fast as possible.
+    /// Requests per second across all connections. 0 means unlimited.
     pub rate: usize,
 }
 
@@ -53,7 +53,7 @@ impl Chain {
     pub fn new(folder: &Path) -> Self {
         Self {
             parts: Vec::new(),
-            looked_into: Vec::new(),
+            probed_pids: Vec::new(),
             folder: folder.to_owned(),
             children: Vec::new(),
             tls: None,
@@ -64,7 +64,7 @@ impl Chain {
         self.parts.iter().map(|part| part.port).collect()
     }
 
-    /// From now on, nginx, the Python server and the Go server use TLS.
+    /// Enables TLS for nginx, Python and Go servers that are added after this call.
     pub fn encrypt(&mut self) -> Result<()> {
         let files = ["server.crt", "server.key"].map(|name| self.folder.join(name).display().to_string());
         let made = Command::new("openssl")
@@ -77,16 +77,16 @@ impl Chain {
         Ok(())
     }
 
-    fn add(&mut self, port: u16, below: Option<u16>, asked: usize) {
-        self.parts.push(Part { port, below, asked });
+    fn add(&mut self, port: u16, caller: Option<u16>, calls_per_trace: usize) {
+        self.parts.push(Part { port, caller, calls_per_trace });
     }
 
-    /// Wait for probes in the program that was started last, before it is called.
-    fn look_into_last(&mut self) {
-        self.looked_into.extend(self.children.last().map(Child::id));
+    /// Requires the most recently started program to be probed before it is called.
+    fn require_probes_in_last(&mut self) {
+        self.probed_pids.extend(self.children.last().map(Child::id));
     }
 
-    /// Sends requests to the first program. Each answer must have status 200.
+    /// Sends requests to the first program. Every response must have status 200.
     pub fn drive(&self, port: u16, load: Load) -> Result<()> {
         let Load { traces, connections, rate } = load;
         let output = Command::new(PYTHON)
@@ -101,7 +101,7 @@ impl Chain {
         Ok(())
     }
 
-    /// The log file of the program at a port.
+    /// The log file of the program on a port.
     fn log(&self, port: u16) -> PathBuf {
         self.folder.join(format!("{port}.log"))
     }
@@ -112,19 +112,19 @@ impl Chain {
         let log = File::create(&path)?;
         command.stdin(Stdio::null()).stdout(log.try_clone()?).stderr(log).current_dir(&self.folder);
         self.children.push(command.spawn().with_context(|| format!("failed to start {command:?}"))?);
-        let deadline = Instant::now() + START_DEADLINE;
+        let deadline = Instant::now() + START_TIMEOUT;
         while TcpStream::connect(("127.0.0.1", port)).is_err() {
             let log = || tail(&path);
             let ended = self.children.last_mut().and_then(|child| child.try_wait().ok().flatten());
-            ensure!(ended.is_none(), "{command:?} ended: {}", log());
-            ensure!(Instant::now() < deadline, "{command:?} does not listen: {}", log());
+            ensure!(ended.is_none(), "{command:?} exited: {}", log());
+            ensure!(Instant::now() < deadline, "{command:?} is not listening: {}", log());
             std::thread::park_timeout(Duration::from_millis(20));
         }
         Ok(())
     }
 
-    /// Adds Redis, which the program at `below` calls `asked` times per trace.
-    pub fn redis(&mut self, below: u16, asked: usize) -> Result<u16> {
+    /// Adds Redis, which the program at `caller` calls `calls_per_trace` times per trace.
+    pub fn redis(&mut self, caller: u16, calls_per_trace: usize) -> Result<u16> {
         let port = free_port();
         let mut command = Command::new("redis-server");
         command.args([
@@ -138,12 +138,12 @@ impl Chain {
             &port.to_string(),
         ]);
         self.start(&mut command, port)?;
-        self.add(port, Some(below), asked);
+        self.add(port, Some(caller), calls_per_trace);
         Ok(port)
     }
 
-    /// Adds MariaDB with a user that needs no password.
-    pub fn mariadb(&mut self, below: u16, asked: usize) -> Result<u16> {
+    /// Adds MariaDB with a passwordless user.
+    pub fn mariadb(&mut self, caller: u16, calls_per_trace: usize) -> Result<u16> {
         let port = free_port();
         let data = self.folder.join("mariadb");
         let made = Command::new("mariadb-install-db")
@@ -160,28 +160,28 @@ impl Chain {
         let mut command = Command::new("mariadbd");
         command
             .args(["--no-defaults", "--user=root", "--bind-address=127.0.0.1", "--skip-log-bin"])
-            // Each thread of a server has its own connection. The default limit is 151.
+            // Each server thread has its own connection, and the default limit is 151.
             .arg("--max-connections=1000")
             .args([format!("--port={port}"), format!("--datadir={}", data.display())])
             .arg(format!("--socket={}", self.folder.join("mariadb.sock").display()));
         self.start(&mut command, port)?;
-        self.add(port, Some(below), asked);
+        self.add(port, Some(caller), calls_per_trace);
         Ok(port)
     }
 
-    /// Adds an HTTP server with threads. It calls Redis twice, and the database once if there is one.
-    pub fn threads(&mut self, port: u16, below: Option<u16>, redis: u16, sql: Option<u16>) -> Result<()> {
+    /// Adds a threaded HTTP server that calls Redis twice, and the database once if there is one.
+    pub fn threads(&mut self, port: u16, caller: Option<u16>, redis: u16, sql: Option<u16>) -> Result<()> {
         let mut command = Command::new(PYTHON);
         command.arg(program("threads.py")).args([port, redis, sql.unwrap_or(0)].map(|port| port.to_string()));
         self.start(command.args(self.tls.iter().flatten()), port)?;
         if self.tls.is_some() {
-            self.look_into_last();
+            self.require_probes_in_last();
         }
-        self.add(port, below, 1);
+        self.add(port, caller, 1);
         Ok(())
     }
 
-    /// Adds an HTTP server in Node.js. It calls Redis twice, one after the other, over one connection.
+    /// Adds a Node.js HTTP server that calls Redis twice in sequence over one connection.
     pub fn node(&mut self, port: u16, redis: u16) -> Result<()> {
         let mut command = Command::new("node");
         command.arg(program("loop.js")).args([port, redis].map(|port| port.to_string()));
@@ -190,7 +190,7 @@ impl Chain {
         Ok(())
     }
 
-    /// Adds an HTTP server in Java with a pool of threads. It calls another server.
+    /// Adds a Java HTTP server with a thread pool that calls another server.
     pub fn java(&mut self, port: u16, backend: u16) -> Result<()> {
         let mut command = Command::new("java");
         command
@@ -202,34 +202,35 @@ impl Chain {
         Ok(())
     }
 
-    /// Adds an HTTP server with threads that calls nothing.
-    pub fn leaf(&mut self, below: u16, asked: usize) -> Result<u16> {
+    /// Adds a threaded HTTP server that makes no calls.
+    pub fn leaf(&mut self, caller: u16, calls_per_trace: usize) -> Result<u16> {
         let port = free_port();
         let mut command = Command::new(PYTHON);
         command.arg(program("threads.py")).args([port, 0, 0].map(|port| port.to_string()));
         self.start(&mut command, port)?;
-        self.add(port, Some(below), asked);
+        self.add(port, Some(caller), calls_per_trace);
         Ok(port)
     }
 
-    /// Adds an HTTP server and a gRPC server, both with tokio tasks. They are an example of this crate.
+    /// Adds an HTTP server and a gRPC server that use tokio tasks, both from this crate's `tokio_peer`
+    /// example.
     pub fn tokio(&mut self, port: u16) -> Result<()> {
         let own = std::env::current_exe()?;
-        let profile = own.ancestors().nth(2).context("no folder of the profile")?;
+        let profile = own.ancestors().nth(2).context("failed to find the cargo profile directory")?;
         let binary = profile.join("examples/tokio_peer");
         let backend = free_port();
         self.start(Command::new(&binary).args(["back", &backend.to_string()]), backend)?;
-        self.look_into_last();
+        self.require_probes_in_last();
         self.add(backend, Some(port), 1);
         self.start(Command::new(&binary).args(["front", &port.to_string(), &backend.to_string()]), port)?;
-        self.look_into_last();
+        self.require_probes_in_last();
         self.add(port, None, 1);
         Ok(())
     }
 
-    /// Adds nginx as a proxy, configured as in its manual: it opens a new connection for each request. It
-    /// also adds a request id for the programs behind it.
-    pub fn nginx(&mut self, backend: u16, below: Option<u16>) -> Result<u16> {
+    /// Adds nginx as a proxy, configured as in its manual, so it opens a new connection for each request. It
+    /// also adds a request ID for the programs behind it.
+    pub fn nginx(&mut self, backend: u16, caller: Option<u16>) -> Result<u16> {
         let port = free_port();
         let folder = self.folder.display();
         let (listen, scheme) = match &self.tls {
@@ -256,14 +257,14 @@ impl Chain {
         command.arg("-p").arg(&self.folder).arg("-c").arg(&file);
         self.start(&mut command, port)?;
         if self.tls.is_some() {
-            self.look_into_last();
+            self.require_probes_in_last();
         }
-        self.add(port, below, 1);
+        self.add(port, caller, 1);
         Ok(port)
     }
 
-    /// Adds haproxy as a proxy. It passes headers on.
-    pub fn haproxy(&mut self, port: u16, backend: u16, below: Option<u16>) -> Result<()> {
+    /// Adds haproxy as a proxy that forwards headers.
+    pub fn haproxy(&mut self, port: u16, backend: u16, caller: Option<u16>) -> Result<()> {
         let text = format!(
             "global\n  maxconn 1000\ndefaults\n  mode http\n  timeout connect 5s\n  timeout client \
              30s\n  timeout server 30s\nfrontend \
@@ -273,7 +274,7 @@ impl Chain {
         let file = self.folder.join("haproxy.cfg");
         std::fs::write(&file, text)?;
         self.start(Command::new("/usr/sbin/haproxy").arg("-db").arg("-f").arg(&file), port)?;
-        self.add(port, below, 1);
+        self.add(port, caller, 1);
         Ok(())
     }
 }
@@ -281,7 +282,7 @@ impl Chain {
 impl Drop for Chain {
     fn drop(&mut self) {
         for child in self.children.iter_mut().rev() {
-            // The process may have ended already.
+            // The process may already have exited.
             drop(child.kill());
             drop(child.wait());
         }

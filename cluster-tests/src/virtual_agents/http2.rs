@@ -1,21 +1,22 @@
-//! A minimal HTTP/2 client (RFC 9113): one control stream, and optionally an idle stream for batches.
+//! A minimal HTTP/2 client (RFC 9113) with one control stream and, optionally, an idle ingest stream.
 //!
-//! An HTTP/2 library needs 30 KiB per connection. This one only keeps incomplete frames, so that one process
-//! can run tens of thousands of agents. It ignores the headers of answers, except for the end of a stream.
+//! An HTTP/2 library needs 30 KiB per connection. This client only buffers incomplete frames, so that one
+//! process can run tens of thousands of agents. It ignores response headers, except for the end-of-stream
+//! flag.
 
 use anyhow::{Context as _, Result, bail, ensure};
 
 const PREFACE: &[u8] = b"PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n";
-const HEAD: usize = 9;
+const FRAME_HEADER_BYTES: usize = 9;
 const CONTROL: u32 = 1;
 const BATCHES: u32 = 3;
 /// Initial flow-control window (RFC 9113, 6.9.2).
 const WINDOW: i64 = 65_535;
 /// The server's window is refilled after this many bytes have been read.
 const WINDOW_STEP: u32 = 16_384;
-/// Largest frame that the peer may send without asking (RFC 9113, 4.2).
+/// Default maximum frame size (RFC 9113, 4.2).
 const FRAME_MAX: usize = 16_384;
-/// Largest message that is accepted.
+/// Maximum accepted message size.
 const MESSAGE_MAX: usize = 4 << 20;
 
 const DATA: u8 = 0;
@@ -35,17 +36,16 @@ const INITIAL_WINDOW_SIZE: u16 = 4;
 /// State of one connection.
 #[derive(Debug)]
 pub struct Connection {
-    /// The beginning of a frame that has not arrived completely.
+    /// A partially received frame.
     frame: Vec<u8>,
-    /// The beginning of a message that has not arrived completely.
+    /// A partially received message.
     message: Vec<u8>,
-    /// Number of bytes that the server still accepts.
-    room: i64,
-    control_room: i64,
+    /// Remaining send window of the connection and of the control stream.
+    send_window: i64,
+    control_window: i64,
     /// The server's initial window for a new stream.
-    initial_room: i64,
-    /// Bytes that were read since the window was last refilled: for the connection, the control stream, and
-    /// the stream for batches.
+    initial_window: i64,
+    /// Bytes read since the last window update, for the connection, the control stream and the ingest stream.
     read: [u32; 3],
 }
 
@@ -54,19 +54,19 @@ impl Default for Connection {
         Self {
             frame: Vec::new(),
             message: Vec::new(),
-            room: WINDOW,
-            control_room: WINDOW,
-            initial_room: WINDOW,
+            send_window: WINDOW,
+            control_window: WINDOW,
+            initial_window: WINDOW,
             read: [0; 3],
         }
     }
 }
 
 impl Connection {
-    /// Opens the control stream and, if `batches` is set, the stream for batches.
+    /// Opens the control stream and, if `batches` is set, the ingest stream.
     pub fn open(&self, authority: &str, batches: bool, out: &mut Vec<u8>) {
         out.extend_from_slice(PREFACE);
-        // Turns off header compression, so that no table must be kept. The server keeps none either.
+        // Disable header compression, so that neither side has to keep a table.
         frame(out, SETTINGS, 0, 0, &[0, 1, 0, 0, 0, 0, 0, 2, 0, 0, 0, 0]);
         frame(out, HEADERS, END_HEADERS, CONTROL, &request(authority, "/metaflow.v1.AgentService/Sync"));
         if batches {
@@ -87,17 +87,17 @@ impl Connection {
         payload.extend_from_slice(&(message.len() as u32).to_be_bytes());
         payload.extend_from_slice(message);
         let length = payload.len() as i64;
-        if length > self.room.min(self.control_room) || payload.len() > FRAME_MAX {
+        if length > self.send_window.min(self.control_window) || payload.len() > FRAME_MAX {
             return false;
         }
-        self.room -= length;
-        self.control_room -= length;
+        self.send_window -= length;
+        self.control_window -= length;
         frame(out, DATA, 0, CONTROL, &payload);
         true
     }
 
-    /// Processes bytes from the server. Messages of the control stream go to `take`, frames to be sent back
-    /// are appended to `out`. After an error, the connection must be closed.
+    /// Processes bytes from the server. Control stream messages go to `take`, and frames to send back are
+    /// appended to `out`. After an error, the connection must be closed.
     pub fn receive(
         &mut self,
         bytes: &[u8],
@@ -111,9 +111,9 @@ impl Connection {
             joined = std::mem::take(&mut self.frame);
             input = &joined;
         }
-        while let Some((head, rest)) = input.split_first_chunk::<HEAD>() {
+        while let Some((head, rest)) = input.split_first_chunk::<FRAME_HEADER_BYTES>() {
             let length = u32::from_be_bytes([0, head[0], head[1], head[2]]) as usize;
-            ensure!(length <= FRAME_MAX, "a frame of {length} bytes");
+            ensure!(length <= FRAME_MAX, "frame of {length} bytes is too large");
             let Some((payload, after)) = rest.split_at_checked(length) else { break };
             let stream = u32::from_be_bytes([head[5], head[6], head[7], head[8]]) & 0x7fff_ffff;
             self.handle(head[3], head[4], stream, payload, out, &mut take)?;
@@ -135,8 +135,8 @@ impl Connection {
         match kind {
             DATA => {
                 let at = if stream == CONTROL { 1 } else { 2 };
-                self.give_back(0, 0, payload.len(), out);
-                self.give_back(at, stream, payload.len(), out);
+                self.release_window(0, 0, payload.len(), out);
+                self.release_window(at, stream, payload.len(), out);
                 if stream == CONTROL {
                     self.assemble(payload, take)?;
                 }
@@ -144,13 +144,13 @@ impl Connection {
             }
             HEADERS => ensure!(flags & END_STREAM == 0, "stream {stream} ended"),
             RST_STREAM => bail!("stream {stream} was reset"),
-            GOAWAY => bail!("the server goes away"),
+            GOAWAY => bail!("the server sent GOAWAY"),
             SETTINGS if flags & ACK == 0 => {
                 for setting in payload.chunks_exact(6) {
                     if u16::from_be_bytes([setting[0], setting[1]]) == INITIAL_WINDOW_SIZE {
                         let size = i64::from(number(&setting[2..])?);
-                        self.control_room += size - self.initial_room;
-                        self.initial_room = size;
+                        self.control_window += size - self.initial_window;
+                        self.initial_window = size;
                     }
                 }
                 frame(out, SETTINGS, ACK, 0, &[]);
@@ -159,8 +159,8 @@ impl Connection {
             WINDOW_UPDATE => {
                 let more = i64::from(number(payload)?);
                 match stream {
-                    0 => self.room += more,
-                    CONTROL => self.control_room += more,
+                    0 => self.send_window += more,
+                    CONTROL => self.control_window += more,
                     _ => {}
                 }
             }
@@ -169,7 +169,7 @@ impl Connection {
         Ok(())
     }
 
-    /// Joins the control stream's bytes to messages.
+    /// Reassembles messages from the control stream's bytes.
     fn assemble(&mut self, payload: &[u8], take: &mut impl FnMut(&[u8]) -> Result<()>) -> Result<()> {
         let joined;
         let mut input = payload;
@@ -180,7 +180,7 @@ impl Connection {
         }
         while let Some((head, rest)) = input.split_first_chunk::<5>() {
             let length = number(&head[1..])? as usize;
-            ensure!(head[0] == 0 && length <= MESSAGE_MAX, "a message that is compressed or too large");
+            ensure!(head[0] == 0 && length <= MESSAGE_MAX, "message is compressed or too large");
             let Some((message, after)) = rest.split_at_checked(length) else { break };
             take(message)?;
             input = after;
@@ -189,7 +189,7 @@ impl Connection {
         Ok(())
     }
 
-    fn give_back(&mut self, at: usize, stream: u32, bytes: usize, out: &mut Vec<u8>) {
+    fn release_window(&mut self, at: usize, stream: u32, bytes: usize, out: &mut Vec<u8>) {
         self.read[at] += bytes as u32;
         if self.read[at] >= WINDOW_STEP {
             frame(out, WINDOW_UPDATE, 0, stream, &self.read[at].to_be_bytes());
@@ -199,7 +199,7 @@ impl Connection {
 }
 
 fn number(bytes: &[u8]) -> Result<u32> {
-    let bytes = bytes.first_chunk().context("a frame is too short")?;
+    let bytes = bytes.first_chunk().context("frame is too short")?;
     Ok(u32::from_be_bytes(*bytes))
 }
 
@@ -210,8 +210,7 @@ fn frame(out: &mut Vec<u8>, kind: u8, flags: u8, stream: u32, payload: &[u8]) {
     out.extend_from_slice(payload);
 }
 
-/// The header of a gRPC call. It uses the numbers of RFC 7541's static table for names, and uncompressed
-/// values.
+/// Encodes the headers of a gRPC call, using RFC 7541's static table for names and literal values.
 fn request(authority: &str, path: &str) -> Vec<u8> {
     // Method POST, scheme http.
     let mut head = vec![0x83, 0x86];
@@ -222,7 +221,7 @@ fn request(authority: &str, path: &str) -> Vec<u8> {
     };
     text(&[0x04], path);
     text(&[0x01], authority);
-    // Number 31 of the static table: content-type.
+    // Entry 31 of the static table is content-type.
     text(&[0x0f, 0x10], "application/grpc");
     text(b"\x00\x02te", "trailers");
     head
@@ -238,10 +237,10 @@ mod tests {
         out
     }
 
-    /// Feeds `bytes` in pieces of the given size. Returns the messages and the answers.
-    fn receive(bytes: &[u8], piece: usize) -> (Vec<Vec<u8>>, Vec<u8>) {
+    /// Feeds `bytes` in chunks of the given size. Returns the messages and the frames sent back.
+    fn receive(bytes: &[u8], chunk_size: usize) -> (Vec<Vec<u8>>, Vec<u8>) {
         let (mut connection, mut messages, mut out) = (Connection::default(), Vec::new(), Vec::new());
-        for part in bytes.chunks(piece) {
+        for part in bytes.chunks(chunk_size) {
             let take = |message: &[u8]| {
                 messages.push(message.to_vec());
                 Ok(())
@@ -253,7 +252,7 @@ mod tests {
     }
 
     #[test]
-    fn messages_come_whole_however_their_bytes_arrive() {
+    fn messages_are_reassembled_from_any_chunking() {
         let long = vec![7_u8; 300];
         let mut stream = [&[0, 0, 0, 0, 2, 1, 2, 0][..], &[0, 0, 1, 44]].concat();
         stream.extend_from_slice(&long);
@@ -262,25 +261,25 @@ mod tests {
             bytes.extend(data(CONTROL, part));
         }
         bytes.extend(data(BATCHES, &[9; 50]));
-        for piece in [1, 7, 64, 10_000] {
-            assert_eq!(receive(&bytes, piece).0, [vec![1, 2], long.clone()], "{piece}");
+        for chunk_size in [1, 7, 64, 10_000] {
+            assert_eq!(receive(&bytes, chunk_size).0, [vec![1, 2], long.clone()], "{chunk_size}");
         }
     }
 
     #[test]
-    fn pings_and_settings_are_answered_and_windows_given_back() {
+    fn pings_and_settings_are_acknowledged_and_windows_refilled() {
         let mut bytes = Vec::new();
         frame(&mut bytes, SETTINGS, 0, 0, &[0, 4, 0, 0, 0, 10]);
         frame(&mut bytes, PING, 0, 0, &[1, 2, 3, 4, 5, 6, 7, 8]);
-        let (_, answers) = receive(&bytes, 5);
-        assert_eq!(answers[3..5], [SETTINGS, ACK]);
-        assert_eq!(answers[9 + 3..9 + 5], [PING, ACK]);
-        let (_, answers) = receive(&data(BATCHES, &[0; FRAME_MAX]), FRAME_MAX);
-        assert_eq!(answers.len(), 2 * (HEAD + 4), "of the connection and of the stream");
+        let (_, replies) = receive(&bytes, 5);
+        assert_eq!(replies[3..5], [SETTINGS, ACK]);
+        assert_eq!(replies[9 + 3..9 + 5], [PING, ACK]);
+        let (_, replies) = receive(&data(BATCHES, &[0; FRAME_MAX]), FRAME_MAX);
+        assert_eq!(replies.len(), 2 * (FRAME_HEADER_BYTES + 4), "of the connection and of the stream");
     }
 
     #[test]
-    fn no_more_is_sent_than_the_server_takes() {
+    fn send_respects_the_flow_control_window() {
         let (mut connection, mut out) = (Connection::default(), Vec::new());
         let mut settings = Vec::new();
         frame(&mut settings, SETTINGS, 0, 0, &[0, 4, 0, 0, 0, 10]);
@@ -294,7 +293,7 @@ mod tests {
     }
 
     #[test]
-    fn the_end_of_a_stream_is_the_end() {
+    fn end_of_stream_and_goaway_are_errors() {
         let mut trailers = Vec::new();
         frame(&mut trailers, HEADERS, END_STREAM | END_HEADERS, CONTROL, &[]);
         let mut away = Vec::new();

@@ -1,5 +1,5 @@
-//! Spreads virtual agents over several processes, because one process may only open a limited number of
-//! files. Each process regularly reports its counts.
+//! Spreads virtual agents over several processes, to stay within the open file limit. Each process
+//! periodically reports its counts.
 
 use std::{
     collections::BTreeMap,
@@ -21,17 +21,17 @@ use tokio::{
 use super::{Config, Count, VirtualAgents};
 
 /// How often a process reports its counts.
-const SAYS_EVERY: Duration = Duration::from_millis(50);
-/// Number of open files of a process that are not agents' connections.
-const OTHER_FILES: u64 = 300;
+const REPORT_INTERVAL: Duration = Duration::from_millis(50);
+/// Number of file descriptors per process reserved for things other than agent connections.
+const RESERVED_FILES: u64 = 300;
 
-/// Processes that each run a part of the agents.
+/// Worker processes that each run a share of the agents.
 pub struct AgentProcesses {
     counts: Arc<Mutex<BTreeMap<u32, Count>>>,
     children: Vec<Child>,
 }
 
-/// Raises the limit of open files as far as possible. Returns the number of connections that this process may
+/// Raises the open file limit as far as possible. Returns the number of connections that this process can
 /// then have.
 pub fn connections_max() -> u32 {
     let limit = getrlimit(Resource::Nofile);
@@ -40,13 +40,13 @@ pub fn connections_max() -> u32 {
         Ok(()) => limit.maximum,
         Err(_) => limit.current,
     };
-    u32::try_from(files.unwrap_or(u64::MAX).saturating_sub(OTHER_FILES)).unwrap_or(u32::MAX)
+    u32::try_from(files.unwrap_or(u64::MAX).saturating_sub(RESERVED_FILES)).unwrap_or(u32::MAX)
 }
 
 impl AgentProcesses {
-    /// Starts this program several times, each with at most `agents_max` agents. `arguments` must make it
-    /// call [`work`] with the arguments that follow them. For encrypted connections, `tls` is the folder that
-    /// `metaflow ctl cert bootstrap --agents` made.
+    /// Re-executes this program several times, each with at most `agents_max` agents. `arguments` must make
+    /// it call [`work`] with the arguments that follow them. For TLS, `tls` is the directory created by
+    /// `metaflow ctl cert bootstrap --agents`.
     pub fn start(config: &Config, agents_max: u32, tls: Option<&Path>, arguments: &[&str]) -> Result<Self> {
         let counts = Arc::<Mutex<BTreeMap<u32, Count>>>::default();
         let parts = config.agents.div_ceil(agents_max.max(1)).max(1);
@@ -58,19 +58,19 @@ impl AgentProcesses {
                 .args(arguments)
                 .arg(first.to_string())
                 .arg(agents.to_string())
-                .arg((config.starts_a_second / parts).max(1).to_string())
+                .arg((config.starts_per_second / parts).max(1).to_string())
                 .arg(config.batches.to_string())
                 .arg(config.sender.heartbeat.as_millis().to_string())
-                .arg(config.sender.silence_max.as_millis().to_string())
+                .arg(config.sender.idle_timeout.as_millis().to_string())
                 .arg(tls.unwrap_or_else(|| Path::new("")))
                 .args(&config.sender.servers)
-                // The process ends when this pipe closes.
+                // The process exits when this pipe closes.
                 .stdin(Stdio::piped())
                 .stdout(Stdio::piped())
                 .kill_on_drop(true)
                 .spawn()
-                .context("failed to start a process of agents")?;
-            let output = child.stdout.take().context("a process of agents has no output")?;
+                .context("failed to start an agent worker process")?;
+            let output = child.stdout.take().context("the agent worker process has no stdout")?;
             let known = Arc::clone(&counts);
             tokio::spawn(async move {
                 let mut lines = BufReader::new(output).lines();
@@ -102,34 +102,38 @@ fn lock(counts: &Mutex<BTreeMap<u32, Count>>) -> MutexGuard<'_, BTreeMap<u32, Co
     counts.lock().unwrap_or_else(PoisonError::into_inner)
 }
 
-/// The main function of one process: runs its agents until standard input closes. `arguments` are those that
+/// The main function of a worker process: runs its agents until stdin closes. `arguments` are those that
 /// [`AgentProcesses::start`] appended.
 pub async fn work(arguments: &[String]) -> Result<()> {
     let [first, agents, starts, batches, heartbeat, silence, tls, servers @ ..] = arguments else {
-        anyhow::bail!("a process of agents needs eight arguments")
+        anyhow::bail!("an agent worker process needs eight arguments")
     };
     let mut config = Config::new(agents.parse()?, servers.to_vec());
     config.first = first.parse()?;
-    config.starts_a_second = starts.parse()?;
+    config.starts_per_second = starts.parse()?;
     config.batches = batches.parse()?;
     config.sender.heartbeat = Duration::from_millis(heartbeat.parse()?);
-    config.sender.silence_max = Duration::from_millis(silence.parse()?);
+    config.sender.idle_timeout = Duration::from_millis(silence.parse()?);
     if !tls.is_empty() {
         let file = |name: &str| Path::new(tls).join(name);
         let identity = Identity { certificate: file("agent.crt"), key: file("agent.key") };
         let files = ClientFiles { authority: file("ca.crt"), identity: Some(identity) };
         config.sender.tls = Some(Client::load(files, HTTP_2)?);
     }
-    let room = connections_max();
-    ensure!(config.agents <= room, "a process may open files for {room} agents, not {}", config.agents);
+    let capacity = connections_max();
+    ensure!(
+        config.agents <= capacity,
+        "the open file limit allows {capacity} agents per process, not {}",
+        config.agents
+    );
     let virtual_agents = VirtualAgents::start(config);
-    let mut tick = tokio::time::interval(SAYS_EVERY);
+    let mut tick = tokio::time::interval(REPORT_INTERVAL);
     tick.set_missed_tick_behavior(MissedTickBehavior::Delay);
     let mut input = BufReader::new(tokio::io::stdin()).lines();
     loop {
         tokio::select! {
             _ = tick.tick() => {
-                #[expect(clippy::print_stdout, reason = "the other end of the pipe reads it")]
+                #[expect(clippy::print_stdout, reason = "the parent process reads it from the pipe")]
                 {
                     println!("{}", serde_json::to_string(&virtual_agents.count())?);
                 }

@@ -1,5 +1,5 @@
-//! One virtual agent: its connection, its heartbeats, and how it moves to another server. The real agent's
-//! code decides which server and when.
+//! One virtual agent: its connection, heartbeats and failover. The real agent's code decides which server to
+//! use and when to move.
 
 use std::{
     cell::RefCell,
@@ -14,7 +14,7 @@ use std::{
 };
 
 use anyhow::{Context as _, Result, ensure};
-use metaflow_agent::sender::{self, Broken, Ended, NoWelcome, Servers};
+use metaflow_agent::export::sender::{self, ConnectionOutcome, LinkTimeout, Servers, WelcomeTimeout};
 use metaflow_wire::{
     Address, Facts, Heartbeat, Hello, Interface, Listener, PROTOCOL_VERSION, Process, SyncRequest,
     SyncResponse, sync_request, sync_response,
@@ -28,16 +28,17 @@ use tokio::{
 
 use super::{Shared, host_address, http2::Connection};
 
-/// Number of agents per source address. Each agent uses its own fixed ports: when the kernel had to find a
-/// free port among tens of thousands of closed connections, this took longer than all the nodes' work.
-const AGENTS_AN_ADDRESS: u32 = 4_000;
-const PORTS_AN_AGENT: u32 = 3;
-/// Below the range from which the kernel picks ports, so that nobody else uses them.
+/// Number of agents per source address. Each agent uses fixed ports, because letting the kernel find a free
+/// port among tens of thousands of closed connections took longer than all the nodes' work.
+const AGENTS_PER_ADDRESS: u32 = 4_000;
+const PORTS_PER_AGENT: u32 = 3;
+/// Below the ephemeral port range, so that nothing else uses these ports.
 const PORT_FIRST: u32 = 20_000;
 const INPUT_BYTES: usize = 32 << 10;
 
 thread_local! {
-    /// Input buffer that all agents of a thread share: each processes what it read before another one reads.
+    /// Input buffer shared by all agents on a thread. Each processes what it has read before the next one
+    /// reads.
     static INPUT: RefCell<Vec<u8>> = RefCell::new(vec![0; INPUT_BYTES]);
 }
 
@@ -49,7 +50,7 @@ pub(super) struct Session {
     pub(super) shared: Arc<Shared>,
     pub(super) servers: Servers,
     pub(super) agent_id: u32,
-    /// Proof that the node sent with the agent id.
+    /// The proof that the node sent with the agent ID.
     pub(super) proof: Vec<u8>,
     pub(super) config_version: u64,
     pub(super) connections: u32,
@@ -61,21 +62,21 @@ pub(super) struct Session {
 struct Link {
     io: Box<dyn Io>,
     http: Connection,
-    decides: sender::Session,
+    policy: sender::Session,
     next_beat: Instant,
-    /// While this exists, the agent counts as served.
-    served: Option<Served>,
+    /// Guard that counts the agent as served while it exists.
+    served: Option<ServedGuard>,
 }
 
-struct Served {
+struct ServedGuard {
     shared: Arc<Shared>,
-    place: usize,
+    server_index: usize,
     is_away: bool,
 }
 
-impl Served {
-    /// Records whether the serving node is on the agent's list.
-    fn settle(&mut self, is_away: bool) {
+impl ServedGuard {
+    /// Records whether the serving node is one that the agent is assigned to.
+    fn set_away(&mut self, is_away: bool) {
         match (self.is_away, is_away) {
             (false, true) => self.shared.away.fetch_add(1, Ordering::Relaxed),
             (true, false) => self.shared.away.fetch_sub(1, Ordering::Relaxed),
@@ -85,10 +86,10 @@ impl Served {
     }
 }
 
-impl Drop for Served {
+impl Drop for ServedGuard {
     fn drop(&mut self) {
-        self.settle(false);
-        self.shared.places[self.place].1.fetch_sub(1, Ordering::Relaxed);
+        self.set_away(false);
+        self.shared.server_counts[self.server_index].1.fetch_sub(1, Ordering::Relaxed);
     }
 }
 
@@ -100,16 +101,16 @@ impl Session {
             let mut was_welcome = false;
             let ended = Box::pin(self.connect_and_serve(&server, &mut was_welcome)).await;
             let how = match (&ended, was_welcome) {
-                (Ok(()), _) => Ended::Moves,
-                (Err(error), true) if Broken::is_silence(error) => Ended::Silent,
-                (Err(_), true) => Ended::Lost,
-                (Err(error), false) if error.is::<NoWelcome>() => Ended::Late,
-                (Err(_), false) => Ended::NotReached,
+                (Ok(()), _) => ConnectionOutcome::Reassigned,
+                (Err(error), true) if LinkTimeout::is_silence(error) => ConnectionOutcome::IdleTimeout,
+                (Err(_), true) => ConnectionOutcome::Lost,
+                (Err(error), false) if error.is::<WelcomeTimeout>() => ConnectionOutcome::WelcomeTimedOut,
+                (Err(_), false) => ConnectionOutcome::Unreachable,
             };
             if let Err(error) = &ended {
-                self.shared.broke(how, error);
+                self.shared.record_break(how, error);
             }
-            if matches!(how, Ended::Lost | Ended::Silent) {
+            if matches!(how, ConnectionOutcome::Lost | ConnectionOutcome::IdleTimeout) {
                 self.is_lost = true;
                 self.shared.lost.fetch_add(1, Ordering::Relaxed);
             }
@@ -118,16 +119,16 @@ impl Session {
         }
     }
 
-    /// Handles one connection. Returns without an error if the agent should move to another node.
+    /// Handles one connection. Returns `Ok` if the agent should move to another node.
     async fn connect_and_serve(&mut self, server: &str, was_welcome: &mut bool) -> Result<()> {
         let limit = self.shared.config.sender.connect_timeout;
-        let io = timeout(limit, self.connect(server)).await.context("no connection in time")??;
+        let io = timeout(limit, self.connect(server)).await.context("connection timed out")??;
         let now = Instant::now();
-        let patience = self.servers.patience(now, self.shared.config.sender.silence_max);
+        let silence_timeout = self.servers.idle_timeout(now, self.shared.config.sender.idle_timeout);
         let mut link = Link {
             io,
             http: Connection::default(),
-            decides: sender::Session::new(now, patience),
+            policy: sender::Session::new(now, silence_timeout),
             next_beat: now,
             served: None,
         };
@@ -136,14 +137,14 @@ impl Session {
         link.send(sync_request::Body::Hello(self.hello()), &mut out)?;
         link.io.write_all(&out).await?;
         drop(out);
-        let welcome_within = self.servers.welcome_within(limit);
+        let welcome_timeout = self.servers.welcome_timeout(limit);
         let welcome = async {
             while link.served.is_none() {
                 self.read(&mut link, server).await?;
             }
             anyhow::Ok(())
         };
-        timeout(welcome_within, welcome).await.map_err(|_| NoWelcome(welcome_within))??;
+        timeout(welcome_timeout, welcome).await.map_err(|_| WelcomeTimeout(welcome_timeout))??;
         *was_welcome = true;
         if std::mem::take(&mut self.is_lost) {
             self.shared.lost.fetch_sub(1, Ordering::Relaxed);
@@ -159,15 +160,15 @@ impl Session {
                 () = &mut alarm => {
                     let now = Instant::now();
                     let late = now.saturating_duration_since(alarm.deadline().into());
-                    if late > self.shared.config.sender.silence_max / 4 {
-                        // This process was paused, and the node's messages are waiting to be read. Real
-                        // agents do the same.
-                        link.decides.hear(now);
+                    if late > self.shared.config.sender.idle_timeout / 4 {
+                        // This process was paused, so the node's messages are still unread. Real agents
+                        // handle this the same way.
+                        link.policy.record_activity(now);
                     }
-                    if link.decides.leaves_at().is_some_and(|moment| moment <= now) {
+                    if link.policy.move_at().is_some_and(|moment| moment <= now) {
                         return Ok(());
                     }
-                    if let Err(broken) = link.decides.check(now, &self.shared.config.sender) {
+                    if let Err(broken) = link.policy.check(now, &self.shared.config.sender) {
                         self.shared.silences.fetch_add(1, Ordering::Relaxed);
                         return Err(broken.into());
                     }
@@ -182,16 +183,16 @@ impl Session {
 
     /// The earliest time at which there may be something to do.
     fn wakes_at(&self, link: &Link) -> Instant {
-        let silent = link.decides.silent_at() + Duration::from_millis(1);
+        let silent = link.policy.idle_deadline() + Duration::from_millis(1);
         let next = link.next_beat.min(silent);
-        link.decides.leaves_at().map_or(next, |moment| moment.min(next))
+        link.policy.move_at().map_or(next, |moment| moment.min(next))
     }
 
     async fn beat(&mut self, link: &mut Link, now: Instant) -> Result<()> {
         let config = &self.shared.config.sender;
-        link.next_beat = now + link.decides.heartbeat(config);
-        if link.decides.leaves_at().is_none() {
-            link.decides.plan_move(&self.servers, now, config, random());
+        link.next_beat = now + link.policy.heartbeat(config);
+        if link.policy.move_at().is_none() {
+            link.policy.plan_move(&self.servers, now, config, random());
         }
         let mut out = Vec::new();
         let heartbeat = Heartbeat {
@@ -230,8 +231,8 @@ impl Session {
         let now = Instant::now();
         match reply.body {
             Some(sync_response::Body::Welcome(welcome)) => {
-                ensure!(welcome.agent_id != 0, "node gave no agent id");
-                ensure!(self.agent_id == 0 || self.agent_id == welcome.agent_id, "the agent id changed");
+                ensure!(welcome.agent_id != 0, "the node assigned no agent ID");
+                ensure!(self.agent_id == 0 || self.agent_id == welcome.agent_id, "the agent ID changed");
                 self.agent_id = welcome.agent_id;
                 self.proof.clone_from(&welcome.agent_id_proof);
                 link.served = self.shared.served(server);
@@ -241,14 +242,14 @@ impl Session {
                 link.next_beat = now + beat.mul_f64((random() % 1_000) as f64 / 1_000.0);
                 link.send(sync_request::Body::Facts(facts(self.index)), out)?;
             }
-            Some(sync_response::Body::Servers(told)) => self.follow(link, server, &told.servers, now),
+            Some(sync_response::Body::Servers(received)) => self.follow(link, server, &received.servers, now),
             Some(sync_response::Body::Config(config)) => {
-                self.shared.configured(self.config_version, config.version);
+                self.shared.record_config_version(self.config_version, config.version);
                 self.config_version = config.version;
             }
-            Some(sync_response::Body::Heartbeat(told)) => {
-                self.servers.spread(told.spread_ms);
-                link.decides.pace(told.next_ms, &self.shared.config.sender);
+            Some(sync_response::Body::Heartbeat(received)) => {
+                self.servers.spread(received.spread_ms);
+                link.policy.set_heartbeat_interval(received.next_ms, &self.shared.config.sender);
                 self.shared.replies.fetch_add(1, Ordering::Relaxed);
             }
             Some(sync_response::Body::ResendFacts(_) | sync_response::Body::Sources(_)) | None => {}
@@ -256,12 +257,12 @@ impl Session {
         Ok(())
     }
 
-    fn follow(&mut self, link: &mut Link, server: &str, told: &[String], now: Instant) {
-        self.servers.welcome(server, told);
+    fn follow(&mut self, link: &mut Link, server: &str, received: &[String], now: Instant) {
+        self.servers.set_advertised(server, received);
         if let Some(served) = &mut link.served {
-            served.settle(!self.servers.is_named());
+            served.set_away(!self.servers.is_advertised());
         }
-        link.decides.plan_move(&self.servers, now, &self.shared.config.sender, random());
+        link.policy.plan_move(&self.servers, now, &self.shared.config.sender, random());
     }
 
     fn hello(&self) -> Hello {
@@ -287,12 +288,13 @@ impl Session {
             let stream = tls.connect(&address.ip().to_string(), address.port()).await?;
             return Ok(Box::new(stream));
         }
-        let [high, low] = ((self.index / AGENTS_AN_ADDRESS + 1) as u16).to_be_bytes();
-        let port =
-            PORT_FIRST + self.index % AGENTS_AN_ADDRESS * PORTS_AN_AGENT + self.connections % PORTS_AN_AGENT;
+        let [high, low] = ((self.index / AGENTS_PER_ADDRESS + 1) as u16).to_be_bytes();
+        let port = PORT_FIRST
+            + self.index % AGENTS_PER_ADDRESS * PORTS_PER_AGENT
+            + self.connections % PORTS_PER_AGENT;
         self.connections += 1;
         let socket = TcpSocket::new_v4()?;
-        // The previous connection from this port is closed, but the kernel still remembers it.
+        // The previous connection from this port is closed, but may still be in TIME_WAIT.
         socket.set_reuseaddr(true)?;
         socket.bind(SocketAddr::from((Ipv4Addr::new(127, 1 + high, low, 1), u16::try_from(port)?)))?;
         let stream = socket.connect(address).await?;
@@ -301,7 +303,7 @@ impl Session {
     }
 }
 
-/// What a small host has: an address of its own, and three programs, two of which serve.
+/// The inventory of a small host: its own address and three processes, two of which listen.
 fn facts(index: u32) -> Facts {
     let service = format!("service-{}", index % 500);
     let process = |(pid, name): (u32, &str)| Process {
@@ -330,7 +332,7 @@ fn facts(index: u32) -> Facts {
 impl Link {
     fn send(&mut self, body: sync_request::Body, out: &mut Vec<u8>) -> Result<()> {
         let message = SyncRequest { body: Some(body) }.encode_to_vec();
-        ensure!(self.http.send(&message, out), "the node takes no more messages");
+        ensure!(self.http.send(&message, out), "the node's flow-control window is exhausted");
         Ok(())
     }
 }
@@ -351,8 +353,8 @@ fn poll_read(
             }
             Poll::Ready(Ok(())) => {}
         }
-        // Acknowledgements on the stream for batches are signs of life, too.
-        link.decides.hear(Instant::now());
+        // Acknowledgments on the ingest stream also show that the node is alive.
+        link.policy.record_activity(Instant::now());
         Poll::Ready(link.http.receive(input.filled(), out, |message| {
             replies.push(SyncResponse::decode(message)?);
             Ok(())
@@ -360,16 +362,16 @@ fn poll_read(
     })
 }
 
-/// A different number for each call, as in the real agent.
+/// A different number on each call, as in the real agent.
 fn random() -> u64 {
     RandomState::new().hash_one(0_u8)
 }
 
 impl Shared {
-    /// Counts the agent as served by this server until the returned value is dropped.
-    fn served(self: &Arc<Self>, server: &str) -> Option<Served> {
-        let place = self.places.iter().position(|(name, _)| name == server)?;
-        self.places[place].1.fetch_add(1, Ordering::Relaxed);
-        Some(Served { shared: Arc::clone(self), place, is_away: false })
+    /// Counts the agent as served by this server until the returned guard is dropped.
+    fn served(self: &Arc<Self>, server: &str) -> Option<ServedGuard> {
+        let server_index = self.server_counts.iter().position(|(name, _)| name == server)?;
+        self.server_counts[server_index].1.fetch_add(1, Ordering::Relaxed);
+        Some(ServedGuard { shared: Arc::clone(self), server_index, is_away: false })
     }
 }

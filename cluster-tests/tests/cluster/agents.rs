@@ -1,5 +1,5 @@
-//! Hundreds of agents at a small cluster: all are served, with an even load. When a node dies, the others
-//! take over its agents, again evenly. `./dev bench agents` does the same with very many agents.
+//! Hundreds of agents on a small cluster are all served, with balanced load. When a node dies, its agents
+//! fail over evenly to the others. `./dev bench agents` does the same at a much larger scale.
 
 use std::time::Duration;
 
@@ -10,10 +10,10 @@ use metaflow_cluster_tests::{
     wait_for,
 };
 
-const PATIENCE: Duration = Duration::from_secs(60);
+const TEST_TIMEOUT: Duration = Duration::from_secs(60);
 const AGENTS: u32 = 300;
-/// Placement spreads shards to within 1.05 of the mean, but 300 agents fall on shards at random, so their
-/// load differs more.
+/// Placement balances shards to within 1.05 of the mean, but 300 agents map to shards at random, so their
+/// load varies more.
 const SPREAD_MAX: f64 = 1.35;
 
 #[tokio::test(flavor = "multi_thread")]
@@ -21,10 +21,10 @@ async fn agents_of_a_killed_node_are_served_by_the_others() -> Result<()> {
     let folder = tempfile::tempdir()?;
     let mut cluster = Cluster::start(folder.path(), 3, "").await?;
     let servers = cluster.servers();
-    let config = Config { starts_a_second: 1_000, ..Config::new(AGENTS, servers.clone()) };
+    let config = Config { starts_per_second: 1_000, ..Config::new(AGENTS, servers.clone()) };
     let virtual_agents = VirtualAgents::start(config);
     let evenly_served_by = async |servers: &[String]| {
-        wait_for("all agents to be served evenly", PATIENCE, async || {
+        wait_for("all agents to be served evenly", TEST_TIMEOUT, async || {
             let count = virtual_agents.count();
             ensure!(count.total() == AGENTS && count.lost == 0, "{count:?}");
             ensure!(count.spread(servers) <= SPREAD_MAX, "{count:?}");
@@ -35,7 +35,7 @@ async fn agents_of_a_killed_node_are_served_by_the_others() -> Result<()> {
     evenly_served_by(&servers).await?;
 
     cluster.nodes[0].kill().await?;
-    wait_for("agents to lose their node", PATIENCE, async || {
+    wait_for("agents to lose their node", TEST_TIMEOUT, async || {
         let count = virtual_agents.count();
         ensure!(count.served[&servers[0]] == 0, "{count:?}");
         Ok(())
@@ -43,7 +43,7 @@ async fn agents_of_a_killed_node_are_served_by_the_others() -> Result<()> {
     .await?;
     let then = evenly_served_by(&servers[1..]).await?;
     ensure!(then.all_breaks() > 0, "nobody noticed the death: {then:?}");
-    wait_for("heartbeats to be answered", PATIENCE, async || {
+    wait_for("heartbeats to be answered", TEST_TIMEOUT, async || {
         let answered = virtual_agents.count().replies - then.replies;
         ensure!(answered >= u64::from(AGENTS), "{answered}");
         Ok(())

@@ -1,7 +1,7 @@
-//! Replays third-party captures through agent, node and store. The results of SQL queries must equal what
-//! another implementation saw.
+//! Replays third-party captures through agent, node and ClickHouse. SQL results must match those of a
+//! reference implementation.
 //!
-//! Needs root and the embedded engine. The expected figures are from the README of the corpus.
+//! Needs root and the embedded engine. The expected values are from the corpus README.
 
 use std::time::Duration;
 
@@ -13,7 +13,7 @@ use metaflow_cluster_tests::{
 
 const DEADLINE: Duration = Duration::from_secs(60);
 
-/// What another implementation counts in a capture. Times are in microseconds.
+/// What the reference implementation counts in a capture. Latencies are in microseconds.
 struct Expected {
     capture: &'static str,
     requests: u64,
@@ -45,14 +45,14 @@ async fn replay(node: &Node, folder: &std::path::Path, capture: &str) -> Result<
         server: node.grpc_address(),
         machine_id: &machine_id,
         captures: vec![corpus().join("packets").join(capture)],
-        more_arguments: vec!["--at".into(), "now".into()],
+        extra_arguments: vec!["--at".into(), "now".into()],
     };
     agent.run(DEADLINE).await.with_context(|| format!("replay of {capture}"))?;
     Ok(machine_id)
 }
 
 #[tokio::test]
-async fn requests_of_the_corpus_come_out_of_sql() -> Result<()> {
+async fn corpus_requests_match_in_sql() -> Result<()> {
     let folder = tempfile::tempdir()?;
     let mut node = Node::start(&folder.path().join("node")).await?;
     for case in CASES {
@@ -101,7 +101,7 @@ async fn requests_of_the_corpus_come_out_of_sql() -> Result<()> {
 }
 
 #[tokio::test]
-async fn response_times_and_ends_of_flows_of_the_corpus_come_out_of_sql() -> Result<()> {
+async fn corpus_latencies_and_close_types_match_in_sql() -> Result<()> {
     let folder = tempfile::tempdir()?;
     let mut node = Node::start(&folder.path().join("node")).await?;
     let agent = replay(&node, folder.path(), "redis/redis-debug.pcap").await?;

@@ -1,5 +1,5 @@
-//! Who calls whom, and how often: three nodes and three hosts, each with an agent. A request that two agents
-//! saw is one request, and both its ends have names, whichever nodes the agents are with.
+//! Request counting with three nodes and three hosts, each running an agent. A request observed by two agents
+//! counts once, and both sides are labeled, whichever nodes the agents are connected to.
 
 use std::{net::Ipv4Addr, time::Duration};
 
@@ -15,7 +15,7 @@ use metaflow_cluster_tests::{
 const SERVERS: &str = "servers";
 const HOSTS: [&str; 3] = ["ha", "hb", "hc"];
 pub(crate) const CURL: &str = "curl -fsS --retry 10 --retry-connrefused";
-const PATIENCE: Duration = Duration::from_secs(60);
+const TEST_TIMEOUT: Duration = Duration::from_secs(60);
 
 pub(crate) struct Fleet {
     pub(crate) network: Network,
@@ -24,8 +24,8 @@ pub(crate) struct Fleet {
 }
 
 impl Fleet {
-    /// All rows of an answer, each as a line with the cells between spaces.
-    async fn ask(&self, node: usize, sql: &str) -> Result<Vec<String>> {
+    /// Runs a query and returns each row as a line of space-separated cells.
+    async fn query(&self, node: usize, sql: &str) -> Result<Vec<String>> {
         // Agents are named without the fingerprints of their random keys.
         let name = |text: &str| metaflow_wire::host_machine_id(text).to_owned();
         let text = |cell: &Value| cell.as_str().map_or_else(|| cell.to_string(), name);
@@ -34,7 +34,7 @@ impl Fleet {
     }
 
     pub(crate) async fn wait_for_agents(&self) -> Result<()> {
-        wait_for("all agents to be served", PATIENCE, async || {
+        wait_for("all agents to be served", TEST_TIMEOUT, async || {
             let mut sessions = 0.0;
             for node in &self.cluster.nodes {
                 sessions += node.metric("metaflow_agent_sessions").await?;
@@ -45,11 +45,11 @@ impl Fleet {
         .await
     }
 
-    /// Waits until every node gives this answer, and checks that it stays.
+    /// Waits until every node returns the expected result.
     pub(crate) async fn expect(&self, sql: &str, expected: &[&str]) -> Result<()> {
         for node in 0..self.cluster.nodes.len() {
-            wait_for("the answer", PATIENCE, async || {
-                let rows = self.ask(node, sql).await?;
+            wait_for("the answer", TEST_TIMEOUT, async || {
+                let rows = self.query(node, sql).await?;
                 ensure!(rows == expected, "{sql}: {rows:#?}");
                 anyhow::Ok(())
             })
@@ -59,19 +59,19 @@ impl Fleet {
     }
 }
 
-/// Runs a test on a thread whose sockets are where the nodes are.
+/// Runs a test on a thread in the nodes' network namespace.
 pub(crate) fn run(test: impl AsyncFnOnce(Fleet) -> Result<()>) -> Result<()> {
-    run_with_hosts_called(HOSTS, test)
+    run_with_host_names(HOSTS, test)
 }
 
-/// The same with other names for the hosts.
-pub(crate) fn run_with_hosts_called(
+/// Like `run`, with different host names.
+pub(crate) fn run_with_host_names(
     names: [&str; 3],
     test: impl AsyncFnOnce(Fleet) -> Result<()>,
 ) -> Result<()> {
     let folder = tempfile::tempdir()?;
     let places: Vec<String> = [SERVERS].iter().chain(&HOSTS).map(|place| (*place).to_owned()).collect();
-    let network = Network::make(&places)?;
+    let network = Network::create(&places)?;
     network.enter(SERVERS)?;
     let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build()?;
     runtime.block_on(async {
@@ -113,34 +113,34 @@ fn a_request_between_two_hosts_is_one_request_with_both_names_as_root() -> Resul
 }
 
 #[test]
-fn a_request_through_address_translation_is_one_request_to_the_program_that_serves_as_root() -> Result<()> {
+fn request_through_nat_counts_once_for_the_real_server_as_root() -> Result<()> {
     const SERVICE: Ipv4Addr = Ipv4Addr::new(10, 96, 0, 1);
     const IN_CONTAINER: Ipv4Addr = Ipv4Addr::new(172, 17, 0, 2);
     run(async |mut fleet| {
-        let [asks, serves] = ["ha", "hc"].map(|host| fleet.network.address(host));
+        let [client_ip, server_ip] = ["ha", "hc"].map(|host| fleet.network.address(host));
         // One host publishes a port of its container.
         fleet.hosts[2].add_container()?;
         fleet.hosts[2].start_nginx(CONTAINER, 80)?;
-        fleet.hosts[2].forward((serves, 8_080), (IN_CONTAINER, 80))?;
-        // Another one has a virtual address for it, as Kubernetes has for services.
+        fleet.hosts[2].forward((server_ip, 8_080), (IN_CONTAINER, 80))?;
+        // Another host has a virtual IP for it, like a Kubernetes service.
         fleet.hosts[0].add_container()?;
-        fleet.hosts[0].forward((SERVICE, 80), (serves, 8_080))?;
-        // An agent looks for new containers every five seconds.
+        fleet.hosts[0].forward((SERVICE, 80), (server_ip, 8_080))?;
+        // Agents scan for new containers every five seconds.
         fleet.hosts[0].run("sleep 6")?;
         fleet.hosts[0].run(&format!("{CONTAINER} {CURL} 'http://{SERVICE}/[1-50]'"))?;
         fleet
             .expect(
                 "SELECT auto_service_1, ip_1, server_port, Sum(request) AS requests FROM application_map.1s \
                  GROUP BY auto_service_1, ip_1, server_port",
-                &[&format!("nginx {serves} 8080 50")],
+                &[&format!("nginx {server_ip} 8080 50")],
             )
             .await?;
-        // Each host reports it once, and the real client is known as far as its own host.
+        // Each host reports it once, and only the client's own host knows the real client address.
         fleet
             .expect(
                 "SELECT agent, Enum(observation_point), ip_0, Sum(request) AS requests FROM \
                  application_map.1s GROUP BY agent, observation_point, ip_0 ORDER BY agent",
-                &["m-ha c 172.17.0.2 50", &format!("m-hc s {asks} 50")],
+                &["m-ha c 172.17.0.2 50", &format!("m-hc s {client_ip} 50")],
             )
             .await
     })
@@ -149,30 +149,31 @@ fn a_request_through_address_translation_is_one_request_to_the_program_that_serv
 #[test]
 fn a_request_through_a_third_host_is_one_request_as_root() -> Result<()> {
     run(async |mut fleet| {
-        let [asks, between, serves] = HOSTS.map(|host| fleet.network.address(host));
+        let [client_ip, middle_ip, server_ip] = HOSTS.map(|host| fleet.network.address(host));
         fleet.hosts[2].start_nginx("", 80)?;
-        // As a node port of Kubernetes does, whose pod is on another node.
+        // Like a Kubernetes node port whose pod is on another node.
         fleet.hosts[1].add_container()?;
-        fleet.hosts[1].forward((between, 30_080), (serves, 80))?;
-        let masquerade = format!("ip daddr {serves} meta l4proto tcp ct original proto-dst 30080 masquerade");
+        fleet.hosts[1].forward((middle_ip, 30_080), (server_ip, 80))?;
+        let masquerade =
+            format!("ip daddr {server_ip} meta l4proto tcp ct original proto-dst 30080 masquerade");
         fleet.hosts[1].run(&format!("nft 'add rule ip nat sending {masquerade}'"))?;
-        fleet.hosts[0].run(&format!("{CURL} 'http://{between}:30080/[1-60]'"))?;
-        // A gateway, which leaves the client's address as it is. Answers go back through it.
-        fleet.hosts[1].forward((between, 8_080), (serves, 80))?;
+        fleet.hosts[0].run(&format!("{CURL} 'http://{middle_ip}:30080/[1-60]'"))?;
+        // A gateway that preserves the client's address. Responses go back through it.
+        fleet.hosts[1].forward((middle_ip, 8_080), (server_ip, 80))?;
         fleet.hosts[1].run("echo 0 | tee /proc/sys/net/ipv4/conf/*/send_redirects")?;
-        for client in [asks, fleet.network.address(SERVERS)] {
-            fleet.hosts[2].run(&format!("ip route add {client} via {between}"))?;
+        for client in [client_ip, fleet.network.address(SERVERS)] {
+            fleet.hosts[2].run(&format!("ip route add {client} via {middle_ip}"))?;
         }
-        fleet.hosts[0].run(&format!("{CURL} 'http://{between}:8080/[1-50]'"))?;
+        fleet.hosts[0].run(&format!("{CURL} 'http://{middle_ip}:8080/[1-50]'"))?;
         // A router.
-        fleet.hosts[0].run(&format!("ip route add {serves} via {between}"))?;
-        fleet.hosts[0].run(&format!("{CURL} 'http://{serves}/[1-40]'"))?;
+        fleet.hosts[0].run(&format!("ip route add {server_ip} via {middle_ip}"))?;
+        fleet.hosts[0].run(&format!("{CURL} 'http://{server_ip}/[1-40]'"))?;
         let requests = "SELECT ip_0, ip_1, server_port, Sum(request) AS requests FROM";
         let groups = "GROUP BY ip_0, ip_1, server_port ORDER BY requests DESC";
         let mut expected = vec![
-            format!("{asks} {between} 30080 60"),
-            format!("{asks} {between} 8080 50"),
-            format!("{asks} {serves} 80 40"),
+            format!("{client_ip} {middle_ip} 30080 60"),
+            format!("{client_ip} {middle_ip} 8080 50"),
+            format!("{client_ip} {server_ip} 80 40"),
         ];
         let lines: Vec<&str> = expected.iter().map(String::as_str).collect();
         for table in ["application_map.1s", "flow_log.l7_flow_log"] {
@@ -180,29 +181,29 @@ fn a_request_through_a_third_host_is_one_request_as_root() -> Result<()> {
         }
         let services = "SELECT auto_service_1, Sum(request) FROM application_map.1s GROUP BY 1";
         fleet.expect(services, &["nginx 150"]).await?;
-        // A client without an agent: the host of the server knows most.
+        // For a client without an agent, the server's host has the best information.
         let client = fleet.network.address(SERVERS);
-        let url = format!("http://{between}:8080/[1-30]");
+        let url = format!("http://{middle_ip}:8080/[1-30]");
         let output = tokio::process::Command::new("curl").args(["-fsS", &url]).output().await?;
         ensure!(output.status.success(), "{output:?}");
-        expected.push(format!("{client} {serves} 80 30"));
+        expected.push(format!("{client} {server_ip} 80 30"));
         let lines: Vec<&str> = expected.iter().map(String::as_str).collect();
         fleet.expect(&format!("{requests} application_map.1s {groups}"), &lines).await
     })
 }
 
 #[test]
-fn the_first_requests_to_new_servers_count_once_in_the_log_as_root() -> Result<()> {
+fn first_requests_to_new_servers_count_once_in_the_request_log_as_root() -> Result<()> {
     run(async |mut fleet| {
-        let serves = fleet.network.address("hc");
-        // Each port is a server of its own, of which the nodes hear when it is asked.
+        let server_ip = fleet.network.address("hc");
+        // Each port is a separate server, which the nodes first see when it gets a request.
         let ports: Vec<u16> = (8_001..8_021).collect();
         fleet.hosts[2].start_nginx_at("", &ports)?;
-        // The asking host is busy: its agent stands still for a second.
+        // Simulate a busy client host by pausing its agent for a second.
         let pause = "kill -STOP $agent; sleep 1; kill -CONT $agent";
         fleet.hosts[0].spawn(&format!("(sleep 1; {pause})"))?;
-        fleet.hosts[0].run(&format!("{CURL} --rate 5/s 'http://{serves}:[8001-8020]/'"))?;
-        // Both agents have sent all their rows.
+        fleet.hosts[0].run(&format!("{CURL} --rate 5/s 'http://{server_ip}:[8001-8020]/'"))?;
+        // Wait until both agents have sent all their rows.
         let each = "SELECT agent, Sum(request) FROM flow_log.l7_flow_log GROUP BY agent ORDER BY agent";
         fleet.expect(each, &["m-ha 20", "m-hc 20"]).await?;
         let sql = "SELECT Sum(request) AS requests FROM flow_log.l7_flow_log";

@@ -1,6 +1,6 @@
-//! Everything that nodes ask each other, with certificates on both sides of every connection: names,
-//! forwarded requests, agents, a drain. A third node knows the cluster's secret but has a certificate of
-//! another authority; it must be refused in both directions.
+//! All node-to-node traffic over mutual TLS: dictionary sync, forwarded requests, agent lists and a drain. A
+//! third node knows the cluster secret but has a certificate from a different CA, and must be rejected in
+//! both directions.
 
 use std::{path::Path, process::Output, time::Duration};
 
@@ -15,20 +15,20 @@ use metaflow_cluster_tests::{
 use metaflow_tls::{Client, ClientFiles, HTTP_2, Identity};
 use tokio::process::Command;
 
-const PATIENCE: Duration = Duration::from_secs(60);
-const ROWS_A_BATCH: u32 = 20;
+const TEST_TIMEOUT: Duration = Duration::from_secs(60);
+const ROWS_PER_BATCH: u32 = 20;
 const BATCHES: [u32; 2] = [3, 5];
-const ALL: &str = "SELECT Count(row) AS n FROM l7_flow_log";
+const COUNT_ROWS: &str = "SELECT Count(row) AS n FROM l7_flow_log";
 
 struct Cluster<'a> {
     folder: &'a Path,
     nodes: Vec<Node>,
-    /// Kept because the server ends when this is dropped.
+    /// Held because the server is killed when this is dropped.
     _store: StoreServer,
 }
 
-/// Folder of the authority that signed a node's certificate. The last node has another one.
-fn authority(index: usize) -> &'static str {
+/// Directory of the CA that signed a node's certificate. The last node has a different CA.
+fn ca_directory(index: usize) -> &'static str {
     if index < BATCHES.len() { "tls" } else { "strange" }
 }
 
@@ -57,7 +57,7 @@ impl<'a> Cluster<'a> {
         let seeds = gossip.map(|port| format!("\"127.0.0.1:{port}\"")).join(", ");
         let mut nodes = Vec::new();
         for (index, port) in gossip.iter().enumerate() {
-            let (node_id, tls) = (u16::try_from(index + 1)?, folder.join(authority(index)));
+            let (node_id, tls) = (u16::try_from(index + 1)?, folder.join(ca_directory(index)));
             let configuration = format!(
                 "{}\n[cluster]\nlisten = \"127.0.0.1:{port}\"\nseeds = [{seeds}]\nsecret_file = {:?}\n\
                  [tls]\ncertificate = {:?}\nkey = {:?}\nclient_authority = {:?}\n",
@@ -75,32 +75,32 @@ impl<'a> Cluster<'a> {
         Ok(Self { folder, nodes, _store: store })
     }
 
-    /// Runs a command against a node. Returns exit code, answer and error output.
-    async fn said(&self, index: usize, arguments: &[&str]) -> Result<(Option<i32>, Value, String)> {
+    /// Runs a command against a node. Returns its exit code, JSON output and stderr.
+    async fn try_ctl(&self, index: usize, arguments: &[&str]) -> Result<(Option<i32>, Value, String)> {
         let url = self.nodes[index].http_url().replace("http://", "https://");
-        let ca = self.folder.join(authority(index)).join("ca.crt").display().to_string();
+        let ca = self.folder.join(ca_directory(index)).join("ca.crt").display().to_string();
         let access = ["--url", &url, "--ca", &ca, "-o", "json"];
         let output = metaflow(&[arguments, &access].concat()).await?;
         let answer = serde_json::from_slice(&output.stdout).unwrap_or(Value::Null);
         Ok((output.status.code(), answer, String::from_utf8_lossy(&output.stderr).into_owned()))
     }
 
-    /// Like `said`, but the command must succeed. Returns the answer.
+    /// Like `try_ctl`, but the command must succeed. Returns its JSON output.
     async fn ctl(&self, index: usize, arguments: &[&str]) -> Result<Value> {
-        let (code, answer, complaint) = self.said(index, arguments).await?;
-        ensure!(code == Some(0), "{arguments:?} at n{}: {code:?}: {complaint} {answer}", index + 1);
+        let (code, answer, stderr) = self.try_ctl(index, arguments).await?;
+        ensure!(code == Some(0), "{arguments:?} at n{}: {code:?}: {stderr} {answer}", index + 1);
         Ok(answer)
     }
 
     /// Waits until all nodes see each other. This includes the third node, because gossip does not use
     /// certificates.
-    async fn meet(&self) -> Result<()> {
+    async fn wait_for_membership(&self) -> Result<()> {
         for index in 0..self.nodes.len() {
-            wait_for("a node to see all others ready", PATIENCE, async || {
-                let (_, members, complaint) = self.said(index, &["member", "list"]).await?;
+            wait_for("a node to see all others ready", TEST_TIMEOUT, async || {
+                let (_, members, stderr) = self.try_ctl(index, &["member", "list"]).await?;
                 let ready = members.as_array().into_iter().flatten();
                 let ready = ready.filter(|member| member["state"] == "ready").count();
-                ensure!(ready == self.nodes.len(), "n{}: {complaint} {members}", index + 1);
+                ensure!(ready == self.nodes.len(), "n{}: {stderr} {members}", index + 1);
                 Ok(())
             })
             .await?;
@@ -115,16 +115,16 @@ impl<'a> Cluster<'a> {
         let tls = Client::load(files, HTTP_2)?;
         let now = std::time::UNIX_EPOCH.elapsed()?.as_secs();
         for (index, batches) in BATCHES.into_iter().enumerate() {
-            let mut agent = LedgerAgent::new(&format!("ledger-{index}"), 4, batches, ROWS_A_BATCH, now);
+            let mut agent = LedgerAgent::new(&format!("ledger-{index}"), 4, batches, ROWS_PER_BATCH, now);
             agent.tls = Some(tls.clone());
             let url = self.nodes[index].grpc_url().replace("http://", "https://");
-            agent.run(|| url.clone(), PATIENCE).await?;
+            agent.run(|| url.clone(), TEST_TIMEOUT).await?;
         }
         Ok(())
     }
 }
 
-/// What node `from` reports about its connection to node `to`: milliseconds, or an error.
+/// What node `from` reports about its connection to node `to`: a latency in milliseconds or an error.
 fn reached(rows: &Value, from: u64, to: u64) -> Option<&Value> {
     let row = rows.as_array()?.iter().find(|row| row["node_id"] == from)?;
     row["reaches"].as_array()?.iter().find(|other| other["node_id"] == to)
@@ -135,33 +135,34 @@ fn error(reached: Option<&Value>) -> &str {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn nodes_of_one_authority_work_together_and_a_stranger_is_refused() -> Result<()> {
+async fn nodes_with_one_ca_cooperate_and_reject_an_untrusted_node() -> Result<()> {
     let folder = tempfile::tempdir()?;
     let mut cluster = Cluster::start(folder.path()).await?;
-    cluster.meet().await?;
+    cluster.wait_for_membership().await?;
     cluster.send().await?;
-    answers(&cluster).await?;
-    names(&cluster).await?;
-    handed_on(&cluster).await?;
-    stranger(&cluster).await?;
+    check_queries(&cluster).await?;
+    check_dictionary(&cluster).await?;
+    check_forwarding(&cluster).await?;
+    check_untrusted_node(&cluster).await?;
     // Remove the third node, because nobody can serve its shards.
     cluster.nodes[2].kill().await?;
-    let (_, drained, complaint) = cluster.said(0, &["member", "drain", "n2", "--wait"]).await?;
-    ensure!(complaint.is_empty(), "{complaint} {drained}");
+    let (_, drained, stderr) = cluster.try_ctl(0, &["member", "drain", "n2", "--wait"]).await?;
+    ensure!(stderr.is_empty(), "{stderr} {drained}");
     cluster.nodes[1].ended().await?;
-    let (code, again, complaint) = cluster.said(0, &["member", "drain", "n2", "--wait"]).await?;
-    ensure!(code == Some(0) && again["notes"][0] == "it has left already", "{code:?} {complaint} {again}");
+    let (code, again, stderr) = cluster.try_ctl(0, &["member", "drain", "n2", "--wait"]).await?;
+    ensure!(code == Some(0) && again["notes"][0] == "it has already left", "{code:?} {stderr} {again}");
     cluster.nodes[0].terminate().await
 }
 
 /// A query to either node finds the rows that both have received.
-async fn answers(cluster: &Cluster<'_>) -> Result<()> {
-    let all = f64::from(BATCHES.iter().sum::<u32>() * ROWS_A_BATCH);
+async fn check_queries(cluster: &Cluster<'_>) -> Result<()> {
+    let all = f64::from(BATCHES.iter().sum::<u32>() * ROWS_PER_BATCH);
     for index in 0..BATCHES.len() {
-        wait_for("a node to answer for both", PATIENCE, async || {
-            let (code, answer, complaint) = cluster.said(index, &["query", "--db", "flow_log", ALL]).await?;
+        wait_for("a node to answer for both", TEST_TIMEOUT, async || {
+            let (code, answer, stderr) =
+                cluster.try_ctl(index, &["query", "--db", "flow_log", COUNT_ROWS]).await?;
             let found = number(answer["values"][0].get(0));
-            ensure!(code == Some(0) && found == Some(all), "{code:?} {complaint} {answer}");
+            ensure!(code == Some(0) && found == Some(all), "{code:?} {stderr} {answer}");
             Ok(())
         })
         .await?;
@@ -169,17 +170,17 @@ async fn answers(cluster: &Cluster<'_>) -> Result<()> {
     Ok(())
 }
 
-/// A name has the same id on both nodes, whichever of them created it.
-async fn names(cluster: &Cluster<'_>) -> Result<()> {
+/// A tag value has the same ID on both nodes, whichever one assigned it.
+async fn check_dictionary(cluster: &Cluster<'_>) -> Result<()> {
     for index in 0..BATCHES.len() {
-        wait_for("names to be known to both", PATIENCE, async || {
+        wait_for("names to be known to both", TEST_TIMEOUT, async || {
             let machine = format!("ledger-{index}");
-            let (_, agents, complaint) = cluster.said(0, &["agent", "list"]).await?;
+            let (_, agents, stderr) = cluster.try_ctl(0, &["agent", "list"]).await?;
             let agent = agents.as_array().into_iter().flatten().find(|agent| agent["host"] == machine);
             let identity = agent.and_then(|agent| agent["machine_id"].as_str());
-            let identity = identity.with_context(|| format!("{complaint} {agents}"))?;
-            let (_, found, complaint) = cluster.said(0, &["dict", "lookup", "agent", identity]).await?;
-            let nodes = found["nodes"].as_array().with_context(|| format!("{complaint} {found}"))?;
+            let identity = identity.with_context(|| format!("{stderr} {agents}"))?;
+            let (_, found, stderr) = cluster.try_ctl(0, &["dict", "lookup", "agent", identity]).await?;
+            let nodes = found["nodes"].as_array().with_context(|| format!("{stderr} {found}"))?;
             let known = |node_id: u64| {
                 let node = nodes.iter().find(|node| node["node_id"] == node_id)?;
                 node["ids"][0]["id"].as_u64().filter(|id| *id != 0)
@@ -192,37 +193,37 @@ async fn names(cluster: &Cluster<'_>) -> Result<()> {
     Ok(())
 }
 
-/// Requests that are forwarded to another node, and questions that all nodes answer.
-async fn handed_on(cluster: &Cluster<'_>) -> Result<()> {
+/// Checks requests that are forwarded to another node, and those that fan out to all nodes.
+async fn check_forwarding(cluster: &Cluster<'_>) -> Result<()> {
     let own = cluster.ctl(0, &["--member", "n2", "member", "show", "n2"]).await?;
     ensure!(own["node_id"] == 2, "{own}");
-    wait_for("the nodes to reach each other", PATIENCE, async || {
-        let (_, rows, complaint) = cluster.said(0, &["member", "reachability"]).await?;
+    wait_for("the nodes to reach each other", TEST_TIMEOUT, async || {
+        let (_, rows, stderr) = cluster.try_ctl(0, &["member", "reachability"]).await?;
         for (from, to) in [(1, 2), (2, 1)] {
             let is_reached =
                 reached(&rows, from, to).is_some_and(|reached| reached["milliseconds"].is_number());
-            ensure!(is_reached, "{complaint} {rows}");
+            ensure!(is_reached, "{stderr} {rows}");
         }
         Ok(())
     })
     .await?;
-    wait_for("the agents of both nodes", PATIENCE, async || {
-        let (_, agents, complaint) = cluster.said(1, &["agent", "list"]).await?;
+    wait_for("the agents of both nodes", TEST_TIMEOUT, async || {
+        let (_, agents, stderr) = cluster.try_ctl(1, &["agent", "list"]).await?;
         let text = agents.to_string();
-        ensure!(text.contains("ledger-0") && text.contains("ledger-1"), "{complaint} {text}");
+        ensure!(text.contains("ledger-0") && text.contains("ledger-1"), "{stderr} {text}");
         Ok(())
     })
     .await
 }
 
-/// The node with the other authority cannot be reached and reaches nobody. Each side reports why.
-async fn stranger(cluster: &Cluster<'_>) -> Result<()> {
+/// The node with the other CA can neither reach nor be reached by the others, and each side reports why.
+async fn check_untrusted_node(cluster: &Cluster<'_>) -> Result<()> {
     for (index, from, to) in [(0, 1, 3), (2, 3, 1)] {
-        // At first, a node may only report that the other is slow.
-        wait_for("a node to say why it does not reach the other", PATIENCE, async || {
-            let (code, rows, complaint) = cluster.said(index, &["member", "reachability"]).await?;
+        // At first, a node may only report that its peer is slow.
+        wait_for("a node to say why it does not reach the other", TEST_TIMEOUT, async || {
+            let (code, rows, stderr) = cluster.try_ctl(index, &["member", "reachability"]).await?;
             let reason = error(reached(&rows, from, to));
-            ensure!(code == Some(3) && reason.contains("UnknownIssuer"), "{complaint} {rows}");
+            ensure!(code == Some(3) && reason.contains("UnknownIssuer"), "{stderr} {rows}");
             Ok(())
         })
         .await?;

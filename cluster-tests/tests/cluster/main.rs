@@ -1,5 +1,5 @@
-//! Tests of whole clusters: real nodes with real stores, and agents that talk to them. They are one program,
-//! because linking a node takes a while.
+//! Tests of whole clusters: real nodes, real ClickHouse and agents. They share one binary because linking a
+//! node is slow.
 
 mod agents;
 mod corpus;

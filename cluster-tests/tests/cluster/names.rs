@@ -1,4 +1,4 @@
-//! Checks that every id in a stored row has a name, with rows of real captures.
+//! Checks that every ID in a stored row resolves to a tag value, using rows from real captures.
 
 use std::time::Duration;
 
@@ -19,7 +19,7 @@ async fn every_stored_id_of_the_corpus_resolves_to_a_name() -> Result<()> {
         server: node.grpc_address(),
         machine_id: "names",
         captures: captures.iter().map(|capture| corpus().join("packets").join(capture)).collect(),
-        more_arguments: vec!["--at".into(), "now".into()],
+        extra_arguments: vec!["--at".into(), "now".into()],
     };
     agent.run(Duration::from_secs(60)).await?;
     let mut resolved = 0;

@@ -1,16 +1,16 @@
-//! Starts a node of this release with data of each earlier release. No rows and no names may be lost.
+//! Starts a node of this release on the data of each earlier release. No rows or tag values may be lost.
 
 use std::time::Duration;
 
 use anyhow::{Context as _, Result, ensure};
 use metaflow_cluster_tests::{
-    fixture::{self, BATCHES, MACHINE_ID, ROWS_A_BATCH},
+    fixture::{self, BATCHES, MACHINE_ID, ROWS_PER_BATCH},
     process::Node,
     wait_for,
 };
 
 #[tokio::test]
-async fn what_earlier_releases_left_behind_is_stored_and_named() -> Result<()> {
+async fn data_of_earlier_releases_is_stored_and_labeled() -> Result<()> {
     for archive in fixture::all()? {
         check(&archive).await.with_context(|| format!("with the fixture {}", archive.display()))?;
     }
@@ -21,7 +21,7 @@ async fn check(archive: &std::path::Path) -> Result<()> {
     let folder = tempfile::tempdir()?;
     fixture::unpack(archive, &folder.path().join("data"))?;
     let mut node = Node::start_with(folder.path(), fixture::CONFIGURATION).await?;
-    let rows = f64::from(BATCHES * ROWS_A_BATCH);
+    let rows = f64::from(BATCHES * ROWS_PER_BATCH);
     wait_for("the log to be stored", Duration::from_secs(60), async || {
         let waiting = node.metric("metaflow_wal_batches").await?;
         ensure!(waiting == 0.0, "{waiting} batches wait");

@@ -1,5 +1,5 @@
-//! Runs a cluster in one process with faults on its links, once in plain text and once with certificates on
-//! both sides of every connection. `METAFLOW_SEEDS=7,8,9` runs these seeds instead.
+//! Runs an in-process cluster with faults on its links, once in plaintext and once with mutual TLS. Set
+//! `METAFLOW_SEEDS=7,8,9` to run other seeds.
 
 use std::time::Duration;
 
@@ -21,11 +21,11 @@ async fn check(seeds: &[u64], options: Options) -> Result<()> {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn nothing_is_lost_or_doubled_when_lines_fail_and_nodes_die() -> Result<()> {
+async fn no_loss_or_duplicates_when_links_fail_and_nodes_crash() -> Result<()> {
     check(&[1], Options { nodes: 4, faults: Duration::from_secs(7), mutual_tls: false }).await
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn the_same_with_certificates_on_both_sides() -> Result<()> {
+async fn no_loss_or_duplicates_with_mutual_tls() -> Result<()> {
     check(&[2], Options { nodes: 2, faults: Duration::from_secs(4), mutual_tls: true }).await
 }

@@ -1,5 +1,5 @@
-//! Runs the simulation with many seeds and with every seed that ever failed, and checks that it notices
-//! deliberate errors.
+//! Runs the simulation with many seeds and with every seed that has ever failed, and checks that it detects
+//! deliberately introduced bugs.
 
 use std::sync::{
     Mutex,
@@ -40,8 +40,8 @@ fn many_seeds_keep_every_invariant() {
     }
 }
 
-/// Runs a seed that failed once. Its steps change whenever the simulation does, so it may not repeat the old
-/// failure. It stays as a record, and as one more seed.
+/// Runs a seed that once failed. Its steps change whenever the simulation does, so it may no longer reproduce
+/// the old failure. It is kept as a record and as one more seed.
 #[track_caller]
 fn check_seed(seed: u64) {
     if let Err(failure) = simulation::run(seed, Options::default()) {
@@ -55,19 +55,19 @@ fn seed_162_agents_took_batches_along_to_another_node() {
 }
 
 #[test]
-fn seed_163_two_nodes_with_one_number_named_before_they_knew_of_each_other() {
+fn seed_163_duplicate_nodes_assigned_ids_before_detecting_each_other() {
     check_seed(163);
 }
 
-/// The first node of an agent's list could not be reached for a while, so the agent stayed with a node that
-/// was not on its list at all.
+/// An agent's primary node was unreachable for a while, so the agent stayed on a node that it was not
+/// assigned to at all.
 #[test]
-fn seeds_172_243_250_305_426_472_agents_stayed_with_a_node_that_is_not_on_their_list() {
+fn seeds_172_243_250_305_426_472_agents_stayed_on_an_unassigned_node() {
     [172, 243, 250, 305, 426, 472].into_iter().for_each(check_seed);
 }
 
-/// An error of the simulation alone: unlike real agents, its agents did not wait until the second of their
-/// generation was over.
+/// A bug in the simulation only: unlike real agents, its agents did not wait for the second in which their
+/// generation began to pass.
 #[test]
 fn seed_4197_an_agent_lost_its_disk_twice_within_a_second() {
     check_seed(4197);
@@ -84,7 +84,7 @@ fn the_same_seed_is_the_same_run() {
 }
 
 #[test]
-fn what_is_taken_out_is_noticed() {
+fn every_mutation_is_detected() {
     #[track_caller]
     fn check(mutation: Mutation, invariants: &[&str]) {
         let found = failures(0..500, Options { mutation: Some(mutation), ..Options::default() });
@@ -95,10 +95,10 @@ fn what_is_taken_out_is_noticed() {
             failure.what
         );
     }
-    check(Mutation::NoLookUp, &["I6"]);
+    check(Mutation::NoDeduplication, &["I6"]);
     check(Mutation::AckBeforeSync, &["I5"]);
-    check(Mutation::NoClaimOfIds, &["I1"]);
+    check(Mutation::NoIdClaims, &["I1"]);
     check(Mutation::NoFence, &["I6"]);
     check(Mutation::FirstIdStays, &["I2"]);
-    check(Mutation::RowsBeforeNames, &["I3"]);
+    check(Mutation::RowsBeforeTagValues, &["I3"]);
 }

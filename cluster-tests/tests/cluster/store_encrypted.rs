@@ -1,4 +1,4 @@
-//! A node with an encrypted connection to a ClickHouse server.
+//! A node that connects to a ClickHouse server over TLS.
 
 #![allow(clippy::unwrap_used, reason = "a test fails by panicking")]
 
@@ -17,15 +17,15 @@ use tokio::{
     process::Command,
 };
 
-const PATIENCE: Duration = Duration::from_secs(60);
+const TEST_TIMEOUT: Duration = Duration::from_secs(60);
 const BATCHES: u32 = 5;
-const ROWS_A_BATCH: u32 = 20;
+const ROWS_PER_BATCH: u32 = 20;
 
 fn now() -> u64 {
     std::time::UNIX_EPOCH.elapsed().map_or(0, |elapsed| elapsed.as_secs())
 }
 
-/// Makes an authority and a certificate for this machine.
+/// Creates a CA and a certificate for this machine.
 async fn authority(folder: &Path) -> Result<()> {
     let mut command = Command::new(binary("metaflow"));
     command.args(["ctl", "cert", "bootstrap", "--node", "store,127.0.0.1", "--directory"]).arg(folder);
@@ -34,8 +34,8 @@ async fn authority(folder: &Path) -> Result<()> {
     Ok(())
 }
 
-/// Runs a TLS proxy in front of the server, because the engine has no certificate here. Returns its port.
-async fn door(certificates: &Path, target: String) -> Result<u16> {
+/// Runs a TLS proxy in front of the server, which has no certificate here. Returns its port.
+async fn start_tls_proxy(certificates: &Path, target: String) -> Result<u16> {
     let file = |name: &str| certificates.join(name);
     let identity = Identity { certificate: file("store.crt"), key: file("store.key") };
     let tls = Server::load(ServerFiles { identity, client_authority: None }, HTTP_1)?;
@@ -47,7 +47,7 @@ async fn door(certificates: &Path, target: String) -> Result<u16> {
             tokio::spawn(async move {
                 let Ok(mut client) = tls.accept(client).await else { return };
                 let Ok(mut server) = TcpStream::connect(target).await else { return };
-                // Either end may close the connection at any time.
+                // Either side may close the connection at any time.
                 tokio::io::copy_bidirectional(&mut client, &mut server).await.ok();
             });
         }
@@ -56,7 +56,7 @@ async fn door(certificates: &Path, target: String) -> Result<u16> {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn rows_go_to_a_store_that_proves_itself_and_to_no_other() -> Result<()> {
+async fn rows_are_only_sent_to_a_trusted_server() -> Result<()> {
     let folder = tempfile::tempdir()?;
     let path = |name: &str| folder.path().join(name);
     let mut server = StoreServer::configure(&path("server"))?;
@@ -64,7 +64,7 @@ async fn rows_go_to_a_store_that_proves_itself_and_to_no_other() -> Result<()> {
     let (known, other) = (path("known"), path("other"));
     authority(&known).await?;
     authority(&other).await?;
-    let url = format!("https://127.0.0.1:{}", door(&known, server.address()).await?);
+    let url = format!("https://127.0.0.1:{}", start_tls_proxy(&known, server.address()).await?);
     let configuration = |authority: &Path| {
         let lines = server.node_configuration_through(&url);
         format!("{lines}authority = {:?}\n", authority.join("ca.crt"))
@@ -72,7 +72,7 @@ async fn rows_go_to_a_store_that_proves_itself_and_to_no_other() -> Result<()> {
 
     let mut stranger = Node::configure(&path("stranger"), &configuration(&other))?;
     stranger.spawn()?;
-    wait_for("the node to say why it does not reach the store", PATIENCE, async || {
+    wait_for("the node to say why it does not reach the store", TEST_TIMEOUT, async || {
         let log = std::fs::read_to_string(stranger.log())?;
         ensure!(log.contains("certificate") && log.contains("UnknownIssuer"), "{log}");
         Ok(())
@@ -83,11 +83,11 @@ async fn rows_go_to_a_store_that_proves_itself_and_to_no_other() -> Result<()> {
     ensure!(!databases.iter().any(|name| name == "flow_log"), "{databases:?}");
 
     let node = Node::start_with(&path("node"), &configuration(&known)).await?;
-    let mut agent = LedgerAgent::new("ledger", 3, BATCHES, ROWS_A_BATCH, now());
+    let mut agent = LedgerAgent::new("ledger", 3, BATCHES, ROWS_PER_BATCH, now());
     let grpc = node.grpc_url();
-    agent.run(|| grpc.clone(), PATIENCE).await?;
+    agent.run(|| grpc.clone(), TEST_TIMEOUT).await?;
     let rows = node.number("flow_log", "SELECT Count(row) FROM l7_flow_log").await?;
-    ensure!(rows == f64::from(BATCHES * ROWS_A_BATCH), "{rows} rows");
+    ensure!(rows == f64::from(BATCHES * ROWS_PER_BATCH), "{rows} rows");
     let stored = server.sql("SELECT count() FROM flow_log.l7_flow_log").await?;
     let stored: f64 = stored.first().context("no answer")?.parse()?;
     ensure!(stored == rows, "{stored} rows");

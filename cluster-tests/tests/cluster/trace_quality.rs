@@ -1,13 +1,13 @@
-//! Compares traces of real programs with the truth. The agent's eBPF programs observe them in this machine's
-//! kernel, so the tests need root and BPF, and their names contain `as_root`. `./dev bench traces` does the
-//! same with more traces and higher rates.
+//! Compares traces of real programs with ground truth. The agent's eBPF programs observe them in this
+//! machine's kernel, so the tests need root and BPF, and their names contain `as_root`. `./dev bench traces`
+//! does the same with more traces at higher rates.
 
 use anyhow::{Result, ensure};
 use metaflow_cluster_tests::trace_quality::{Case, Load};
 
-/// Runs a chain with one request at a time, and with 50.
+/// Runs a chain with a concurrency of 1 and of 50.
 #[expect(clippy::print_stdout, reason = "figures for who runs a test by itself")]
-fn meets_its_marks(name: &str) -> Result<()> {
+fn check_targets(name: &str) -> Result<()> {
     for (connections, rate) in [(1, 150), (50, 250)] {
         let case = Case::named(name)?;
         let verdict = case.run(Load { traces: 300, connections, rate })?;
@@ -19,36 +19,36 @@ fn meets_its_marks(name: &str) -> Result<()> {
 
 #[test]
 fn traces_through_two_proxies_to_threads_and_two_stores_as_root() -> Result<()> {
-    meets_its_marks("nginx, haproxy, Python (threads), Redis + MariaDB")
+    check_targets("nginx, haproxy, Python (threads), Redis + MariaDB")
 }
 
 #[test]
 fn traces_inside_tls_through_a_proxy_to_threads_as_root() -> Result<()> {
-    meets_its_marks("TLS: nginx, Python (threads), Redis")
+    check_targets("TLS: nginx, Python (threads), Redis")
 }
 
 #[test]
 fn traces_of_goroutines_as_root() -> Result<()> {
-    meets_its_marks("Go (goroutines), PostgreSQL")
+    check_targets("Go (goroutines), PostgreSQL")
 }
 
 #[test]
 fn traces_of_goroutines_inside_tls_as_root() -> Result<()> {
-    meets_its_marks("TLS: Go (goroutines), PostgreSQL")
+    check_targets("TLS: Go (goroutines), PostgreSQL")
 }
 
 #[test]
 fn traces_of_an_event_loop_as_root() -> Result<()> {
-    meets_its_marks("Node, Redis")
+    check_targets("Node, Redis")
 }
 
 #[test]
 fn traces_of_a_pool_of_threads_in_java_as_root() -> Result<()> {
-    meets_its_marks("Java (pool of threads), HTTP")
+    check_targets("Java (pool of threads), HTTP")
 }
 
 /// All tokio tasks share one connection.
 #[test]
 fn traces_of_tasks_as_root() -> Result<()> {
-    meets_its_marks("tokio: axum, tonic (gRPC)")
+    check_targets("tokio: axum, tonic (gRPC)")
 }

@@ -1,5 +1,5 @@
-//! A trace through the whole of MetaFlow: rows are sent, stored in the engine, found and assembled. Checked
-//! over both HTTP interfaces and on the command line.
+//! End-to-end trace test: rows are ingested, stored in embedded ClickHouse, found and assembled. Checked
+//! through both HTTP APIs and the CLI.
 
 use std::time::{SystemTime, UNIX_EPOCH};
 
@@ -34,19 +34,19 @@ async fn a_trace_is_found_by_its_id_and_by_any_of_its_rows() -> Result<()> {
     .await?;
     let http = reqwest::Client::builder().no_proxy().build()?;
     let url = format!("{}/v1/stats/querier/L7FlowTracing", node.http_url());
-    let find = async |asked: Value| -> Result<Vec<Value>> {
-        let answer = http.post(&url).json(&asked).send().await?;
+    let find = async |query: Value| -> Result<Vec<Value>> {
+        let answer = http.post(&url).json(&query).send().await?;
         ensure!(answer.status().is_success(), "{}", answer.text().await?);
         let answer: Value = answer.json().await?;
         Ok(answer["DATA"]["tracing"].as_array().context("no spans")?.clone())
     };
     let spans = find(json!({ "trace_id": TRACE })).await?;
     check(&spans)?;
-    // Search by a row deep in the trace that has no trace id.
+    // Search from a row deep in the trace that has no trace ID.
     let deep = spans.iter().find(|span| span["request_resource"] == "/data/17").context("no such span")?;
     ensure!(find(json!({ "_id": deep["_id"] })).await? == spans, "another trace from {}", deep["_id"]);
 
-    // SQL shows the same ids.
+    // SQL returns the same IDs.
     let id = deep["_id"].as_str().context("no id")?;
     let sql = format!("SELECT Count(row) FROM l7_flow_log WHERE _id = '{id}'");
     ensure!(node.number("flow_log", &sql).await? == 1.0, "{sql}");
@@ -79,21 +79,23 @@ async fn a_trace_is_found_by_its_id_and_by_any_of_its_rows() -> Result<()> {
     node.terminate().await
 }
 
-/// Checks that every row is there, with each service below the front and each database below its service.
+/// Checks that every row is present, with each service a child of the frontend and each database call a child
+/// of its service.
 fn check(spans: &[Value]) -> Result<()> {
     ensure!(spans.len() == made_traces::rows(SERVICES) as usize, "{} spans", spans.len());
     let path = |span: &Value| span["request_resource"].as_str().unwrap_or_default().to_owned();
     for span in spans {
-        let above = usize::try_from(span["parent_id"].as_i64().unwrap_or(-1)).ok().map(|at| path(&spans[at]));
+        let parent =
+            usize::try_from(span["parent_id"].as_i64().unwrap_or(-1)).ok().map(|at| path(&spans[at]));
         let own = path(span);
         let expected = match (span["reason"].as_str(), own.strip_prefix("/data/")) {
             (None, _) => None,
             (Some("tcp_seq"), _) => Some(own.clone()),
             (Some("syscall"), Some(nth)) => Some(format!("/service/{nth}")),
             (Some("syscall"), None) => Some("/front".to_owned()),
-            (Some(other), _) => anyhow::bail!("{other} below {above:?}"),
+            (Some(other), _) => anyhow::bail!("{other} below {parent:?}"),
         };
-        ensure!(above == expected, "{own} is below {above:?}: {span}");
+        ensure!(parent == expected, "{own} is below {parent:?}: {span}");
     }
     ensure!(spans.iter().filter(|span| span["parent_id"] == -1).count() == 1, "one root");
     Ok(())

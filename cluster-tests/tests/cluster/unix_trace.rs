@@ -1,5 +1,5 @@
-//! A trace whose programs talk over Unix sockets: nginx, a Python server and Redis, all on one host, with the
-//! real agent, node and command line. Needs root and BPF.
+//! A trace of programs that communicate over Unix sockets: nginx, a Python server and Redis on one host, with
+//! the real agent, node and CLI. Needs root and BPF.
 
 use std::{
     path::Path,
@@ -14,9 +14,9 @@ use metaflow_cluster_tests::{
 };
 
 const TRACE: &str = "0af7651916cd43dd8448eb211c80319c";
-const PATIENCE: Duration = Duration::from_secs(60);
+const TEST_TIMEOUT: Duration = Duration::from_secs(60);
 
-/// A process that ends with the test.
+/// A process that is killed when the test ends.
 struct Running(Child);
 
 impl Running {
@@ -29,7 +29,7 @@ impl Running {
 
 impl Drop for Running {
     fn drop(&mut self) {
-        // The process may have ended already.
+        // The process may already have exited.
         drop(self.0.kill());
         drop(self.0.wait());
     }
@@ -72,8 +72,8 @@ fn programs(folder: &Path) -> Result<(u16, Vec<Running>)> {
     Ok((port, started))
 }
 
-/// Starts the agent and waits until it observes processes. If another agent does (of another test), this
-/// waits until that one has ended.
+/// Starts the agent and waits until it is observing processes. If another test's agent is using eBPF, this
+/// waits for it to exit.
 async fn agent(folder: &Path, node: &Node) -> Result<Running> {
     let configuration = format!(
         "servers = [\"{}\"]\ndata_dir = \"{}\"\n[ebpf]\nenabled = \"required\"\n",
@@ -86,13 +86,13 @@ async fn agent(folder: &Path, node: &Node) -> Result<Running> {
         Running::start(folder, "agent.log", command.arg("--config").arg(folder.join("agent.toml")))
     };
     let mut agent = start()?;
-    wait_for("the agent to start observing", PATIENCE, async || {
+    wait_for("the agent to start observing", TEST_TIMEOUT, async || {
         if agent.0.try_wait()?.is_some() {
             agent = start()?;
         }
         let log = std::fs::read_to_string(folder.join("agent.log"))?;
-        // curl only runs for a moment, so the agent must already record new processes to know its name.
-        ensure!(log.contains("capturing") && log.contains("lives of processes"), "{log}");
+        // curl runs only briefly, so the agent must already be recording new processes to know its name.
+        ensure!(log.contains("capturing") && log.contains("process lifecycle events"), "{log}");
         Ok(())
     })
     .await?;
@@ -107,7 +107,8 @@ async fn a_trace_through_unix_sockets_is_shown_as_a_tree_as_root() -> Result<()>
     let _agent = agent(folder.path(), &node).await?;
     let url = format!("http://127.0.0.1:{port}/order");
     let client = reqwest::Client::builder().no_proxy().build()?;
-    wait_for("nginx to answer", PATIENCE, async || client.get(&url).send().await?.error_for_status()).await?;
+    wait_for("nginx to answer", TEST_TIMEOUT, async || client.get(&url).send().await?.error_for_status())
+        .await?;
 
     let mut curl = Command::new("curl");
     curl.args(["-sf", "-H", &format!("traceparent: 00-{TRACE}-b7ad6b7169203331-01"), &url]);
@@ -120,7 +121,7 @@ async fn a_trace_through_unix_sockets_is_shown_as_a_tree_as_root() -> Result<()>
         "        Redis INCR order c-p unix.py syscall",
         "          Redis INCR order s-p redis-server tcp_seq",
     ];
-    wait_for("the whole trace", PATIENCE, async || {
+    wait_for("the whole trace", TEST_TIMEOUT, async || {
         let shown = tokio::process::Command::new(binary("metaflow"))
             .args(["ctl", "--url", &node.http_url(), "trace", TRACE])
             .output()
@@ -133,7 +134,8 @@ async fn a_trace_through_unix_sockets_is_shown_as_a_tree_as_root() -> Result<()>
     .await
 }
 
-/// What the processes saw: the depth, the request, where it was seen, by whom and why it is there.
+/// The process spans in the CLI output, each with its depth, request, observation point, process and link
+/// reason.
 fn tree(text: &str) -> Vec<String> {
     let mut lines = text.lines();
     let Some(column) = lines.next().and_then(|header| header.find("span")) else { return Vec::new() };
@@ -143,9 +145,9 @@ fn tree(text: &str) -> Vec<String> {
         let (name, side) = name.split_at(name.len() - 1);
         let depth = name.len() - name.trim_start().len();
         let words: Vec<&str> = rest.split_whitespace().collect();
-        // The first span has no parent, so it has no reason.
+        // The root span has no parent, and so no link reason.
         let by = words.get(..if depth > 0 { 2 } else { 1 })?.join(" ");
-        // Spans from captured packets may stand between the first two.
+        // Spans from packet capture may appear between the first two.
         Some((depth, format!("{} {side}-p {by}", name.trim()).trim_end().to_owned()))
     });
     let spans: Vec<(usize, String)> = spans.collect();

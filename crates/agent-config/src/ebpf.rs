@@ -1,4 +1,4 @@
-//! The section `[ebpf]`: what the agent sees inside processes and their sockets.
+//! The `[ebpf]` section: visibility into processes and their sockets.
 
 use anyhow::ensure;
 use serde::{Deserialize, Serialize};
@@ -9,20 +9,20 @@ use super::Size;
 #[serde(default, deny_unknown_fields)]
 pub struct Ebpf {
     pub enabled: Enabled,
-    /// Look inside TLS connections (OpenSSL, BoringSSL, GnuTLS, Go, rustls and others).
+    /// Capture the plaintext of TLS connections (OpenSSL, BoringSSL, GnuTLS, Go, rustls and others).
     pub tls: bool,
-    /// Most bytes that are copied of what a program sends or receives in one call. Of long answers only the
-    /// beginning is copied where that is enough, as for web pages.
+    /// Maximum number of bytes copied per send or receive call. For long responses such as web pages, only
+    /// the beginning is copied if that is enough.
     pub payload_max: Size,
-    /// Memory for records that wait for the agent; a power of two.
+    /// Size of the ring buffer between the kernel and the agent. Must be a power of two.
     pub ring: Size,
-    /// Most sockets that are followed at a time; each takes about 2 KB.
+    /// Maximum number of sockets tracked at a time. Each takes about 2 KB.
     pub sockets_max: usize,
-    /// Look only at traffic from or to these ports. Empty: all but `capture.excluded_ports`.
+    /// Only observe traffic from or to these ports. If empty, all ports except `capture.excluded_ports`.
     pub only_ports: Vec<u16>,
-    /// Look only at processes with these names. Empty: all.
+    /// Only observe processes with these names. If empty, all processes.
     pub only_processes: Vec<String>,
-    /// Ignore processes with these names, and put no probe into what they run.
+    /// Ignore processes with these names, and do not attach probes to their binaries.
     pub excluded_processes: Vec<String>,
 }
 
@@ -30,9 +30,9 @@ pub struct Ebpf {
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "lowercase")]
 pub enum Enabled {
-    /// Use what the host allows, and log what is missing. Packets are captured in any case.
+    /// Use the features that the host supports and log the missing ones. Packets are captured either way.
     Auto,
-    /// Do not start without it.
+    /// Refuse to start if eBPF is unavailable.
     Required,
     Off,
 }
@@ -57,13 +57,13 @@ impl Ebpf {
         let ring = self.ring.0;
         ensure!(
             ring.is_power_of_two() && (64 << 10..=1 << 30).contains(&ring),
-            "ebpf.ring is not a power of two between 64 KiB and 1 GiB"
+            "ebpf.ring must be a power of two between 64 KiB and 1 GiB"
         );
         ensure!(
             (64..=256 << 10).contains(&self.payload_max.0),
-            "ebpf.payload_max is not between 64 bytes and 256 KiB"
+            "ebpf.payload_max must be between 64 bytes and 256 KiB"
         );
-        ensure!(self.sockets_max > 0, "ebpf.sockets_max is 0");
+        ensure!(self.sockets_max > 0, "ebpf.sockets_max must be greater than 0");
         Ok(())
     }
 }

@@ -1,7 +1,7 @@
-//! The agent's configuration: the file `agent.toml`, and the part of it that nodes may set.
+//! Agent configuration: `agent.toml`, and the subset of it that nodes can set remotely.
 //!
-//! It is a crate of its own because agent and node need it: the agent runs with it, and a node refuses
-//! settings that agents could not use. `actors` decides which agent gets which settings.
+//! This is a separate crate because both binaries need it: the agent to load its configuration, and the node
+//! to reject settings that agents could not use. `actors` decides which agent gets which settings.
 
 mod ebpf;
 mod floor;
@@ -29,37 +29,38 @@ pub use ebpf::{Ebpf, Enabled};
 pub use floor::Refused;
 pub use patterns::Patterns;
 pub use profile_and_events::{Events, Profile};
-pub use remote::{Change, HOT, Problem, Remote, TEXT_BYTES_MAX, changes, take_hot};
+pub use remote::{Change, HOT, RemoteConfig, RemoteConfigError, TOML_BYTES_MAX, apply_hot, changes};
 pub use session::{Session, is_credential_name};
 pub use size::Size;
-pub use sources::{CONSUL_OF_HOST, Registry, Sources};
+pub use sources::{LOCAL_CONSUL, Registry, Sources};
 pub use tls::Tls;
 
-/// Limits for labels, region and zone, because nodes keep them in memory for every agent.
+/// Labels, region and zone are limited because nodes keep them in memory for every agent.
 const LABELS_MAX: usize = 16;
-const PLACE_BYTES_MAX: usize = 128;
+const LABEL_BYTES_MAX: usize = 128;
 
-/// The whole file.
+/// The contents of `agent.toml`.
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
 #[serde(default, deny_unknown_fields)]
 pub struct Config {
-    /// Some nodes as `host:port`, the preferred one first. The agent learns the others from them.
+    /// Seed nodes as `host:port`, in order of preference. The agent discovers the other nodes through them.
     pub servers: Vec<String>,
-    /// Identity of this host. Empty: the content of `/etc/machine-id`.
+    /// Identity of this host. If empty, the contents of `/etc/machine-id`.
     pub machine_id: String,
-    /// Region of this host. Nodes of the same region are preferred. Empty: the region of the node.
+    /// Region of this host. Nodes in the same region are preferred. If empty, the node's region.
     pub region: String,
-    /// Part of the region.
+    /// Zone within the region.
     pub zone: String,
-    /// Labels by which groups can select agents, e.g. `team = "shop"`.
+    /// Labels that groups can use to select agents, e.g. `team = "shop"`.
     pub labels: BTreeMap<String, String>,
-    /// Folder for rows that are not sent yet. Each agent needs its own.
+    /// Directory for rows that have not been sent yet. Each agent needs its own.
     pub data_dir: PathBuf,
-    /// With `false` the agent captures nothing, but still sends the rows that it has.
+    /// If `false`, the agent captures nothing but still sends its buffered rows.
     pub enabled: bool,
-    /// Allows plain text to nodes on other hosts, when `[tls]` has no authority.
+    /// Allow unencrypted connections to nodes on other hosts when `tls.authority` is not set.
     pub insecure: bool,
-    /// A file with the token that nodes ask for where they have tokens and ask for no certificate.
+    /// File with the token to present to nodes that use token authentication and do not require client
+    /// certificates.
     pub token_file: Option<PathBuf>,
     pub tls: Tls,
     pub capture: Capture,
@@ -69,47 +70,47 @@ pub struct Config {
     pub session: Session,
     pub sources: Sources,
     pub spool: Spool,
-    pub guard: Guard,
+    pub guard: ResourceLimits,
     pub log: Log,
 }
 
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
 #[serde(default, deny_unknown_fields)]
 pub struct Capture {
-    /// Names of network interfaces; empty: all.
+    /// Network interfaces to capture on. If empty, all interfaces.
     pub interfaces: Vec<String>,
     /// Traffic from or to these ports is ignored. The ports of `servers` are always ignored.
     pub excluded_ports: Vec<u16>,
-    /// Bytes of each packet that are captured. Packets of servers whose protocols need more are captured
-    /// whole.
+    /// Number of bytes captured per packet. Packets are captured in full for servers whose protocols need
+    /// more.
     pub snaplen: Size,
-    /// Memory for packets that wait for the agent.
+    /// Size of the ring buffer for captured packets.
     pub ring: Size,
-    /// Most flows that are followed at a time; each takes about 1.2 KB.
+    /// Maximum number of flows tracked at a time. Each takes about 1.2 KB.
     pub flows_max: usize,
 }
 
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
 #[serde(default, deny_unknown_fields)]
 pub struct Spool {
-    /// Largest size of the spool. When it is full, the oldest rows are dropped and counted.
+    /// Maximum size of the spool. When it is full, the oldest rows are dropped and counted.
     pub bytes_max: Size,
-    /// How often new rows are written to disk. They are sent after that.
+    /// How often new rows are flushed to disk. Rows are sent only after they are flushed.
     #[serde(with = "humantime_serde")]
     pub flush_interval: Duration,
 }
 
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
 #[serde(default, deny_unknown_fields)]
-pub struct Guard {
-    /// CPU time that the agent may use, in percent of one CPU. When it needs more, it looks at less.
+pub struct ResourceLimits {
+    /// CPU limit, in percent of one core. Above it, the agent sheds load.
     pub cpu_percent_max: u32,
-    /// Memory that the agent may use. When it needs more, it looks at less.
+    /// Memory limit. Above it, the agent sheds load.
     pub memory_max: Size,
-    /// Free space that the agent leaves on the disk of its spool.
+    /// Minimum free space to leave on the spool's disk.
     pub disk_free_min: Size,
-    /// Most requests a second that become rows of the request log. When there are more, a sample becomes
-    /// rows, and metrics still count all. 0: no limit.
+    /// Maximum number of request log rows per second. Above it, rows are sampled, while metrics still count
+    /// every request. 0 means no limit.
     pub request_rows_max: u32,
 }
 
@@ -117,7 +118,8 @@ pub struct Guard {
 #[serde(default, deny_unknown_fields)]
 pub struct Log {
     pub format: LogFormat,
-    /// A level or a filter, e.g. `info` or `metaflow_agent=debug`. The environment variable `RUST_LOG` wins.
+    /// Log level or filter, e.g. `info` or `metaflow_agent=debug`. The `RUST_LOG` environment variable takes
+    /// precedence.
     pub filter: String,
 }
 
@@ -148,7 +150,7 @@ impl Default for Config {
             session: Session::default(),
             sources: Sources::default(),
             spool: Spool::default(),
-            guard: Guard::default(),
+            guard: ResourceLimits::default(),
             log: Log::default(),
         }
     }
@@ -158,7 +160,7 @@ impl Default for Capture {
     fn default() -> Self {
         Self {
             interfaces: Vec::new(),
-            // gRPC, HTTP and gossip of nodes; HTTP and TCP of the store's engine.
+            // The nodes' gRPC, HTTP and gossip ports, and ClickHouse's HTTP and TCP ports.
             excluded_ports: vec![20030, 20035, 20416, 8123, 9000],
             snaplen: Size(2 << 10),
             ring: Size(16 << 20),
@@ -173,7 +175,7 @@ impl Default for Spool {
     }
 }
 
-impl Default for Guard {
+impl Default for ResourceLimits {
     fn default() -> Self {
         Self {
             cpu_percent_max: 100,
@@ -191,11 +193,11 @@ impl Default for Log {
 }
 
 impl Config {
-    /// Reads a file and checks what it says.
+    /// Reads and validates a configuration file.
     pub fn load(path: &Path) -> anyhow::Result<Self> {
         let text = std::fs::read_to_string(path)
             .with_context(|| format!("failed to read configuration {}", path.display()))?;
-        Self::parse(&text).with_context(|| format!("configuration {} is not valid", path.display()))
+        Self::parse(&text).with_context(|| format!("invalid configuration {}", path.display()))
     }
 
     pub fn parse(text: &str) -> anyhow::Result<Self> {
@@ -210,11 +212,11 @@ impl Config {
             ensure!(
                 self.insecure || self.tls.authority.is_some() || is_local(server),
                 "server {server:?} is on another host and tls.authority is not set: set it (`metaflow ctl \
-                 cert bootstrap` makes certificates), or write insecure = true to send in plain text"
+                 cert bootstrap` creates certificates), or set insecure = true to connect without TLS"
             );
         }
         self.tls.check()?;
-        ensure!(self.labels.len() <= LABELS_MAX, "labels: more than {LABELS_MAX}");
+        ensure!(self.labels.len() <= LABELS_MAX, "labels: at most {LABELS_MAX} are allowed");
         let labels = self.labels.iter().flat_map(|(name, value)| [("labels", name), ("labels", value)]);
         for (key, text) in [
             ("region", &self.region),
@@ -224,12 +226,18 @@ impl Config {
         .into_iter()
         .chain(labels)
         {
-            ensure!(text.len() <= PLACE_BYTES_MAX, "{key}: {text:?} is longer than {PLACE_BYTES_MAX} bytes");
+            ensure!(text.len() <= LABEL_BYTES_MAX, "{key}: {text:?} is longer than {LABEL_BYTES_MAX} bytes");
         }
-        ensure!(self.capture.snaplen.0 >= 96, "capture.snaplen is below 96 bytes, which hold the headers");
-        ensure!(self.capture.snaplen.0 <= 64 << 10, "capture.snaplen is above 64 KiB, the longest packet");
-        ensure!(self.capture.ring.0 >= 1 << 20, "capture.ring is below 1 MiB");
-        ensure!(self.capture.flows_max > 0, "capture.flows_max is 0");
+        ensure!(
+            self.capture.snaplen.0 >= 96,
+            "capture.snaplen must be at least 96 bytes to fit the packet headers"
+        );
+        ensure!(
+            self.capture.snaplen.0 <= 64 << 10,
+            "capture.snaplen must be at most 64 KiB, the maximum packet size"
+        );
+        ensure!(self.capture.ring.0 >= 1 << 20, "capture.ring must be at least 1 MiB");
+        ensure!(self.capture.flows_max > 0, "capture.flows_max must be greater than 0");
         self.ebpf.check()?;
         self.session.check()?;
         self.profile.check()?;
@@ -237,15 +245,15 @@ impl Config {
         self.sources.check()?;
         ensure!(
             self.spool.bytes_max.0 >= 8 << 20,
-            "spool.bytes_max is below 8 MiB, two of the largest batches"
+            "spool.bytes_max must be at least 8 MiB, twice the maximum batch size"
         );
-        ensure!(!self.spool.flush_interval.is_zero(), "spool.flush_interval is 0");
-        ensure!(self.guard.cpu_percent_max > 0, "guard.cpu_percent_max is 0");
-        ensure!(self.guard.memory_max.0 >= 64 << 20, "guard.memory_max is below 64 MiB");
+        ensure!(!self.spool.flush_interval.is_zero(), "spool.flush_interval must be greater than 0");
+        ensure!(self.guard.cpu_percent_max > 0, "guard.cpu_percent_max must be greater than 0");
+        ensure!(self.guard.memory_max.0 >= 64 << 20, "guard.memory_max must be at least 64 MiB");
         Ok(())
     }
 
-    /// All ports whose traffic is ignored: those of the configuration and those of the nodes.
+    /// All ports whose traffic is ignored: the configured ones plus the nodes' ports.
     pub fn excluded_ports(&self) -> Vec<u16> {
         let mut ports = self.capture.excluded_ports.clone();
         ports.extend(self.servers.iter().filter_map(|server| port_of(server)));
@@ -257,7 +265,7 @@ impl Config {
 
 fn port_of(server: &str) -> Option<u16> {
     let (host, port) = server.rsplit_once(':')?;
-    // Addresses are checked here; names are resolved when they are used.
+    // IP addresses are validated here; host names are resolved on use.
     let is_name = !host.is_empty() && !host.contains([':', '/', ' ', '@']);
     (is_name || (host.starts_with('[') && server.to_socket_addrs().is_ok())).then(|| port.parse().ok())?
 }

@@ -1,40 +1,40 @@
-//! The sections `[profile]` and `[events]`: where processes spend their time, and what happens to them.
+//! The `[profile]` and `[events]` sections: continuous profiling, and process and file events.
 
 use std::time::Duration;
 
 use anyhow::ensure;
 use serde::{Deserialize, Serialize};
 
-/// Which profiles are made, and of which processes.
+/// Which profiles to collect, and for which processes.
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
 #[serde(default, deny_unknown_fields)]
 pub struct Profile {
-    /// Measure which functions compute.
+    /// Collect on-CPU profiles.
     pub on_cpu: bool,
-    /// Measure which functions wait, and for how long.
+    /// Collect off-CPU profiles: which functions block, and for how long.
     pub off_cpu: bool,
-    /// Samples per second of each CPU.
+    /// Samples per second per CPU.
     pub frequency: u32,
-    /// Most waits that are measured in a second. When there are more, a random sample is measured.
+    /// Maximum number of waits measured per second. Above it, waits are sampled at random.
     pub off_cpu_budget: u32,
-    /// Time that a row sums up.
+    /// Aggregation interval of a profile row.
     #[serde(with = "humantime_serde")]
     pub interval: Duration,
-    /// Look only at processes with these names. Empty: all.
+    /// Only profile processes with these names. If empty, all processes.
     pub only_processes: Vec<String>,
     /// Ignore processes with these names.
     pub excluded_processes: Vec<String>,
 }
 
-/// Which events of processes and files are recorded.
+/// Which process and file events to record.
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
 #[serde(default, deny_unknown_fields)]
 pub struct Events {
-    /// Record starts and ends of processes, deadly signals and lack of memory.
+    /// Record process starts and exits, fatal signals and out-of-memory events.
     pub processes: bool,
-    /// Record slow reads and writes of files.
+    /// Record slow file reads and writes.
     pub files: bool,
-    /// Shortest time of a read or write that counts as slow.
+    /// Latency at which a read or write counts as slow.
     #[serde(with = "humantime_serde")]
     pub file_latency_min: Duration,
 }
@@ -44,8 +44,8 @@ impl Default for Profile {
         Self {
             on_cpu: true,
             off_cpu: false,
-            // Timers often run 100 or 1,000 times a second. In step with them, their work would be seen
-            // always or never.
+            // Timers often fire at 100 or 1,000 Hz. Sampling in lockstep would see their work either always
+            // or never.
             frequency: 99,
             off_cpu_budget: 1_000,
             interval: Duration::from_secs(5),
@@ -63,14 +63,14 @@ impl Default for Events {
 
 impl Profile {
     pub(super) fn check(&self) -> anyhow::Result<()> {
-        ensure!((1..=1_000).contains(&self.frequency), "profile.frequency is not between 1 and 1000");
+        ensure!((1..=1_000).contains(&self.frequency), "profile.frequency must be between 1 and 1000");
         ensure!(
             (1..=100_000).contains(&self.off_cpu_budget),
-            "profile.off_cpu_budget is not between 1 and 100000"
+            "profile.off_cpu_budget must be between 1 and 100000"
         );
         ensure!(
             (1..=60).contains(&self.interval.as_secs()),
-            "profile.interval is not between one second and one minute"
+            "profile.interval must be between one second and one minute"
         );
         Ok(())
     }
@@ -80,7 +80,7 @@ impl Events {
     pub(super) fn check(&self) -> anyhow::Result<()> {
         ensure!(
             self.file_latency_min <= Duration::from_secs(60),
-            "events.file_latency_min is longer than a minute"
+            "events.file_latency_min must be at most one minute"
         );
         Ok(())
     }

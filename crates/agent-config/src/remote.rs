@@ -10,7 +10,7 @@ use toml::{Table, Value};
 
 use crate::{Config, Refused, floor};
 
-/// Keys and sections that a running agent applies at once. All others wait for its next start.
+/// Keys and sections that are hot-reloaded. All others require a restart.
 pub const HOT: [&str; 8] = [
     "enabled",
     "guard",
@@ -22,21 +22,21 @@ pub const HOT: [&str; 8] = [
     "ebpf.excluded_processes",
 ];
 
-/// Largest size of the settings of a group or an agent.
-pub const TEXT_BYTES_MAX: usize = 16 << 10;
+/// Maximum size of the settings of a group or agent.
+pub const TOML_BYTES_MAX: usize = 16 << 10;
 
-/// Why settings are refused.
+/// Why a remote configuration was rejected.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
-pub enum Problem {
-    #[error("the configuration is larger than {TEXT_BYTES_MAX} bytes")]
+pub enum RemoteConfigError {
+    #[error("the configuration is larger than {TOML_BYTES_MAX} bytes")]
     Size,
-    #[error("the configuration is not TOML: {0}")]
+    #[error("the configuration is not valid TOML: {0}")]
     Syntax(String),
     #[error("{0} can only be set on each host alone, in its agent.toml")]
     Local(String),
     #[error("{key}: {reason}")]
     Key { key: String, reason: String },
-    #[error("the configuration as a whole is not valid: {0}")]
+    #[error("the merged configuration is invalid: {0}")]
     Whole(String),
 }
 
@@ -48,25 +48,27 @@ pub struct Change {
     pub new: Value,
 }
 
-/// Settings from a node: any part of a configuration.
+/// A partial configuration received from a node.
 #[derive(Debug, Clone, Default, PartialEq)]
-pub struct Remote {
+pub struct RemoteConfig {
     table: Table,
 }
 
-impl Remote {
-    /// Reads settings as TOML. Refuses keys that are not known or that nodes cannot set, and invalid values.
-    pub fn parse(text: &str) -> Result<Self, Problem> {
-        if text.len() > TEXT_BYTES_MAX {
-            return Err(Problem::Size);
+impl RemoteConfig {
+    /// Parses TOML settings. Rejects unknown keys, local-only keys and invalid values.
+    pub fn parse(text: &str) -> Result<Self, RemoteConfigError> {
+        if text.len() > TOML_BYTES_MAX {
+            return Err(RemoteConfigError::Size);
         }
-        let table: Table = text.parse().map_err(|error: toml::de::Error| Problem::Syntax(told(&error)))?;
+        let table: Table = text
+            .parse()
+            .map_err(|error: toml::de::Error| RemoteConfigError::Syntax(one_line_message(&error)))?;
         for (key, alone) in leaves(&table) {
             if let Err(error) = Config::deserialize(alone) {
-                return Err(Problem::Key { key, reason: told(&error) });
+                return Err(RemoteConfigError::Key { key, reason: one_line_message(&error) });
             }
             if floor::is_local(&key) {
-                return Err(Problem::Local(key));
+                return Err(RemoteConfigError::Local(key));
             }
         }
         let remote = Self { table };
@@ -74,13 +76,13 @@ impl Remote {
         Ok(remote)
     }
 
-    /// The settings that switch an agent off.
+    /// Settings that disable an agent.
     pub fn off() -> Self {
         Self { table: Table::from_iter([("enabled".to_owned(), Value::Boolean(false))]) }
     }
 
-    /// Whether a text of [`Remote::to_toml`] switches agents off. It reads only the first lines, since keys
-    /// without a section come first.
+    /// Whether the output of [`RemoteConfig::to_toml`] disables agents. Only reads the first lines, since
+    /// top-level keys come first.
     pub fn is_off(toml: &str) -> bool {
         toml.lines().take_while(|line| !line.starts_with('[')).any(|line| line == "enabled = false")
     }
@@ -89,34 +91,37 @@ impl Remote {
         self.table.is_empty()
     }
 
-    /// Adds the settings of a child group, which win key by key.
+    /// Merges in a child group's settings, which take precedence key by key.
     pub fn with(&self, child: &Self) -> Self {
         let mut table = self.table.clone();
-        lay_over(&mut table, &child.table);
+        merge_into(&mut table, &child.table);
         Self { table }
     }
 
     /// The configuration of an agent: these settings over those of its file, and the ones that the file does
     /// not allow. The others apply regardless, so that an agent can always be switched off.
-    pub fn over(&self, file: &Config) -> Result<(Config, Vec<Refused>), Problem> {
-        let encode = |config| Table::try_from(config).map_err(|error| Problem::Whole(error.to_string()));
-        let decode = |table: Table| Config::deserialize(table).map_err(|error| Problem::Whole(told(&error)));
+    pub fn over(&self, file: &Config) -> Result<(Config, Vec<Refused>), RemoteConfigError> {
+        let encode =
+            |config| Table::try_from(config).map_err(|error| RemoteConfigError::Whole(error.to_string()));
+        let decode = |table: Table| {
+            Config::deserialize(table).map_err(|error| RemoteConfigError::Whole(one_line_message(&error)))
+        };
         let own = encode(file)?;
         let mut table = own.clone();
-        lay_over(&mut table, &self.table);
+        merge_into(&mut table, &self.table);
         let wanted = decode(table)?;
-        wanted.check().map_err(|error| Problem::Whole(format!("{error:#}")))?;
+        wanted.check().map_err(|error| RemoteConfigError::Whole(format!("{error:#}")))?;
         let mut table = encode(&wanted)?;
         let refused = floor::enforce(file, &own, &mut table);
         Ok((decode(table)?, refused))
     }
 
-    /// The settings as TOML. Equal settings give equal texts.
+    /// Serializes the settings as TOML. Equal settings produce identical strings.
     pub fn to_toml(&self) -> String {
         self.table.to_string()
     }
 
-    /// One line for each key: `guard.cpu_percent_max = 50`.
+    /// One line per key, e.g. `guard.cpu_percent_max = 50`.
     pub fn lines(&self) -> Vec<String> {
         values(&self.table).into_iter().map(|(key, value)| format!("{key} = {value}")).collect()
     }
@@ -137,9 +142,9 @@ fn values(table: &Table) -> BTreeMap<String, Value> {
     leaves(table).into_iter().filter_map(value).collect()
 }
 
-/// The configuration that a running agent can change to at once, and the keys of `wanted` that need a
+/// Returns `running` with the hot-reloadable changes applied, and the keys of `wanted` that require a
 /// restart.
-pub fn take_hot(running: &Config, wanted: &Config) -> (Config, Vec<String>) {
+pub fn apply_hot(running: &Config, wanted: &Config) -> (Config, Vec<String>) {
     let (Ok(mut next), Ok(wanted)) = (Table::try_from(running), Table::try_from(wanted)) else {
         return (running.clone(), vec![]);
     };
@@ -164,7 +169,7 @@ pub fn take_hot(running: &Config, wanted: &Config) -> (Config, Vec<String>) {
     (Config::deserialize(next).unwrap_or_else(|_| running.clone()), pending)
 }
 
-/// All keys, also those in sections, each with a table that contains this key alone.
+/// All keys, including those in sections, each with a table that contains only that key.
 fn leaves(table: &Table) -> Vec<(String, Table)> {
     let mut leaves = Vec::new();
     for (key, value) in table {
@@ -181,10 +186,10 @@ fn leaves(table: &Table) -> Vec<(String, Table)> {
     leaves
 }
 
-fn lay_over(table: &mut Table, over: &Table) {
+fn merge_into(table: &mut Table, over: &Table) {
     for (key, value) in over {
         match (table.get_mut(key), value) {
-            (Some(Value::Table(below)), Value::Table(above)) => lay_over(below, above),
+            (Some(Value::Table(below)), Value::Table(above)) => merge_into(below, above),
             _ => {
                 table.insert(key.clone(), value.clone());
             }
@@ -192,8 +197,8 @@ fn lay_over(table: &mut Table, over: &Table) {
     }
 }
 
-/// The message on one line, without the part of the text that it refers to.
-fn told(error: &toml::de::Error) -> String {
+/// The error message on one line, without the source excerpt.
+fn one_line_message(error: &toml::de::Error) -> String {
     error.message().replace('\n', ", ")
 }
 
@@ -202,33 +207,33 @@ mod tests {
     use super::*;
 
     #[test]
-    fn what_no_agent_would_take_is_refused_with_its_key_and_what_is_allowed() {
+    fn invalid_settings_are_rejected_with_key_and_allowed_values() {
         let check = |text: &str, parts: &[&str]| {
-            let error = Remote::parse(text).unwrap_err().to_string();
+            let error = RemoteConfig::parse(text).unwrap_err().to_string();
             assert!(parts.iter().all(|part| error.contains(part)), "{text}: {error}");
         };
-        check("a = ", &["not TOML"]);
-        check("servers = []", &["servers", "each host alone"]);
-        check("[log]\nfilter = \"off\"", &["log.filter", "each host alone"]);
-        check("session.remote_headers = []", &["session.remote_headers", "each host alone"]);
+        check("a = ", &["not valid TOML"]);
+        check("servers = []", &["servers", "locally on each host"]);
+        check("[log]\nfilter = \"off\"", &["log.filter", "locally on each host"]);
+        check("session.remote_headers = []", &["session.remote_headers", "locally on each host"]);
         // Serde also reads a struct from an array, which names no keys.
         check("session = [false]", &["session"]);
         check("watch = 1", &["watch", "unknown field", "`guard`"]);
         check("[guard]\ncpu_max = 1", &["guard.cpu_max", "unknown field", "`cpu_percent_max`"]);
         check("[guard]\ncpu_percent_max = \"all\"", &["guard.cpu_percent_max", "u32"]);
         check("[guard]\nmemory_max = \"1 lot\"", &["guard.memory_max", "\"64 MiB\""]);
-        check("[guard]\nmemory_max = \"1 MiB\"", &["guard.memory_max", "below 64 MiB"]);
+        check("[guard]\nmemory_max = \"1 MiB\"", &["guard.memory_max", "at least 64 MiB"]);
         check("[session]\ntrace_headers = [\"a b\"]", &["session.trace_headers", "x-trace-id"]);
         check("[log]\nformat = \"xml\"", &["log.format", "`text`", "`json`"]);
-        check(&format!("# {}", "x".repeat(TEXT_BYTES_MAX)), &["larger"]);
+        check(&format!("# {}", "x".repeat(TOML_BYTES_MAX)), &["larger"]);
     }
 
     #[test]
-    fn children_win_key_by_key_and_the_file_keeps_what_nobody_sets() {
+    fn child_overrides_parent_and_file_supplies_unset_keys() {
         let parent =
-            Remote::parse("enabled = false\n[guard]\ncpu_percent_max = 50\nmemory_max = \"128 MiB\"")
+            RemoteConfig::parse("enabled = false\n[guard]\ncpu_percent_max = 50\nmemory_max = \"128 MiB\"")
                 .unwrap();
-        let child = Remote::parse("[guard]\ncpu_percent_max = 20").unwrap();
+        let child = RemoteConfig::parse("[guard]\ncpu_percent_max = 20").unwrap();
         let file = Config::parse("machine_id = \"m\"\n[guard]\ndisk_free_min = \"1 GiB\"").unwrap();
         let config = parent.with(&child).over(&file).unwrap().0;
         assert_eq!((config.enabled, config.machine_id.as_str()), (false, "m"));
@@ -237,28 +242,30 @@ mod tests {
             (guard.cpu_percent_max, guard.memory_max.0, guard.disk_free_min.0),
             (20, 128 << 20, 1 << 30)
         );
-        let again = Remote::parse(&parent.with(&child).to_toml()).unwrap();
+        let again = RemoteConfig::parse(&parent.with(&child).to_toml()).unwrap();
         assert_eq!(again, parent.with(&child));
         assert_eq!(child.lines(), ["guard.cpu_percent_max = 20"]);
-        assert!(Remote::is_off(&parent.with(&child).to_toml()) && !Remote::is_off(&child.to_toml()));
-        assert!(Remote::is_off(&child.with(&Remote::off()).to_toml()));
-        assert!(Remote::parse("# nothing").unwrap().is_empty());
+        assert!(
+            RemoteConfig::is_off(&parent.with(&child).to_toml()) && !RemoteConfig::is_off(&child.to_toml())
+        );
+        assert!(RemoteConfig::is_off(&child.with(&RemoteConfig::off()).to_toml()));
+        assert!(RemoteConfig::parse("# nothing").unwrap().is_empty());
     }
 
     #[test]
-    fn only_what_is_hot_is_taken_and_the_rest_is_named() {
+    fn hot_keys_are_applied_and_others_reported_as_pending() {
         let running = Config::default();
         let text = "enabled = false\n[guard]\ncpu_percent_max = 20\n[session]\nrequest_id_headers = \
             [\"x-correlation-id\"]\n[capture]\nflows_max = 9\n\
                     [ebpf]\ntls = false\nonly_ports = [80]\nexcluded_processes = [\"curl\"]";
-        let wanted = Remote::parse(text).unwrap().over(&running).unwrap().0;
-        let (next, pending) = take_hot(&running, &wanted);
+        let wanted = RemoteConfig::parse(text).unwrap().over(&running).unwrap().0;
+        let (next, pending) = apply_hot(&running, &wanted);
         assert_eq!((next.enabled, next.guard.cpu_percent_max), (false, 20));
         assert_eq!(next.capture, running.capture);
         assert_eq!(next.session.request_id_headers, ["x-correlation-id"]);
         assert_eq!((&next.ebpf.only_ports[..], next.ebpf.tls), (&[80][..], true));
         assert_eq!(next.ebpf.excluded_processes, ["curl"]);
         assert_eq!(pending, ["capture.flows_max", "ebpf.tls"]);
-        assert_eq!(take_hot(&next, &next), (next.clone(), vec![]));
+        assert_eq!(apply_hot(&next, &next), (next.clone(), vec![]));
     }
 }

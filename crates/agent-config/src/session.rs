@@ -1,13 +1,13 @@
-//! The section `[session]`: redaction, and headers that carry ids of traces and requests.
+//! The `[session]` section: redaction, and the headers that carry trace and request IDs.
 
 use anyhow::ensure;
 use serde::{Deserialize, Serialize};
 
 use crate::patterns::{PATTERNS_MAX, Patterns};
 
-/// Most names in one list. They are few because each is compared with every header of a request.
+/// Maximum number of names per list. Kept small because each is compared with every request header.
 const HEADERS_MAX: usize = 8;
-/// Longest name of a header that the parsers keep.
+/// Maximum length of a header name that the parsers keep.
 const HEADER_BYTES_MAX: usize = 32;
 
 /// Most names in an allowlist. Each query parameter is compared with all of them.
@@ -24,8 +24,8 @@ const REMOTE_HEADERS: [&str; 10] = [
     "x-request-id", "x-tenant", "x-trace-id",
 ];
 
-/// Headers that rows have columns for. The parsers read them anyway.
-const WITH_COLUMNS: [&str; 9] = [
+/// Headers that have dedicated columns and are always parsed.
+const HEADERS_WITH_COLUMNS: [&str; 9] = [
     "b3",
     "host",
     "referer",
@@ -36,8 +36,8 @@ const WITH_COLUMNS: [&str; 9] = [
     "x-forwarded-for",
     "x-request-id",
 ];
-/// What the names of headers with secrets contain.
-const SECRET_PARTS: [&str; 14] = [
+/// Substrings that mark a header name as sensitive.
+const SECRET_SUBSTRINGS: [&str; 14] = [
     "api-key",
     "api_key",
     "apikey",
@@ -57,22 +57,22 @@ const SECRET_PARTS: [&str; 14] = [
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default, deny_unknown_fields)]
 pub struct Session {
-    /// Replace secrets and literals in requests before they are stored anywhere.
+    /// Redact secrets and literals in requests before they are stored anywhere.
     pub redact: bool,
     /// Query parameters whose values are kept. All other values are dropped.
     pub query_allowlist: Vec<String>,
     /// Regular expressions whose matches are masked, in addition to the built-in rules.
     pub redact_patterns: Patterns,
-    /// DNS names with these suffixes may not exist; that is no error. Resolvers try all search domains in
+    /// NXDOMAIN is not counted as an error for names with these suffixes. Resolvers try each search domain in
     /// turn.
     pub expected_nxdomain_suffixes: Vec<String>,
-    /// Headers with trace contexts, the best first. Empty: traceparent, sw8, b3 (also X-B3-TraceId and so on)
-    /// and uber-trace-id. The value of any other header is taken as the id of the trace.
+    /// Trace context headers, in order of preference. If empty: traceparent, sw8, b3 (including X-B3-TraceId
+    /// etc.) and uber-trace-id. For any other header, the whole value is used as the trace ID.
     pub trace_headers: Vec<String>,
-    /// Headers with ids of requests, which proxies pass on, the best first. Empty: x-request-id.
+    /// Request ID headers propagated by proxies, in order of preference. If empty: x-request-id.
     pub request_id_headers: Vec<String>,
-    /// Headers of HTTP and metadata of gRPC that rows have as attributes. Empty: none. Those that carry
-    /// secrets are refused.
+    /// HTTP headers and gRPC metadata to record as attributes. None by default. Headers that carry secrets
+    /// are rejected.
     pub attribute_headers: Vec<String>,
     /// Headers that a node may put into the three lists above.
     pub remote_headers: Vec<String>,
@@ -113,11 +113,11 @@ impl Session {
             for (at, name) in names.iter().enumerate() {
                 ensure!(
                     (1..=HEADER_BYTES_MAX).contains(&name.len()) && name.bytes().all(is_token),
-                    "{key}: {name:?} is not the name of a header with 1 to {HEADER_BYTES_MAX} characters, \
-                     such as \"x-trace-id\""
+                    "{key}: {name:?} must be a header name of 1 to {HEADER_BYTES_MAX} characters, such as \
+                     \"x-trace-id\""
                 );
                 let is_known = |other: &String| other.eq_ignore_ascii_case(name);
-                ensure!(!names[..at].iter().any(is_known), "{key} has {name:?} twice");
+                ensure!(!names[..at].iter().any(is_known), "{key} contains {name:?} twice");
                 ensure!(
                     !is_credential_name(name.as_bytes()),
                     "{key}: {name:?} carries secrets, which are never stored"
@@ -128,16 +128,16 @@ impl Session {
             for (other_key, others) in &lists[..at] {
                 let is_there = |name: &&String| others.iter().any(|other| other.eq_ignore_ascii_case(name));
                 if let Some(name) = names.iter().find(is_there) {
-                    anyhow::bail!("{name:?} is in {other_key} and in {key}: leave it in one");
+                    anyhow::bail!("{name:?} is in both {other_key} and {key}: remove it from one");
                 }
             }
         }
         for name in &self.attribute_headers {
             let lower = name.to_ascii_lowercase();
-            let has_column = WITH_COLUMNS.contains(&lower.as_str()) || lower.starts_with("x-b3-");
+            let has_column = HEADERS_WITH_COLUMNS.contains(&lower.as_str()) || lower.starts_with("x-b3-");
             ensure!(
                 !has_column,
-                "session.attribute_headers: rows have {name:?} anyway, in a column of its own"
+                "session.attribute_headers: {name:?} is already stored in a dedicated column"
             );
         }
         Ok(())
@@ -148,14 +148,14 @@ impl Session {
         self.query_allowlist.iter().any(|allowed| allowed.as_bytes().eq_ignore_ascii_case(name))
     }
 
-    /// Whether other headers than the usual ones are configured.
-    pub fn has_own_headers(&self) -> bool {
+    /// Whether any custom headers are configured.
+    pub fn has_custom_headers(&self) -> bool {
         !self.trace_headers.is_empty()
             || !self.request_id_headers.is_empty()
             || !self.attribute_headers.is_empty()
     }
 
-    /// The place of a header among those that rows have as attributes.
+    /// The index of a header in `attribute_headers`.
     pub fn attribute_header(&self, name: &[u8]) -> Option<usize> {
         self.attribute_headers.iter().position(|known| known.as_bytes().eq_ignore_ascii_case(name))
     }
@@ -172,10 +172,10 @@ impl Session {
 /// Whether the name of a header or field suggests a credential. This only backs up the allowlists.
 pub fn is_credential_name(name: &[u8]) -> bool {
     let contains = |part: &[u8]| name.windows(part.len()).any(|window| window.eq_ignore_ascii_case(part));
-    SECRET_PARTS.iter().any(|part| contains(part.as_bytes()))
+    SECRET_SUBSTRINGS.iter().any(|part| contains(part.as_bytes()))
 }
 
-/// Whether the byte may be in the name of a header (RFC 9110).
+/// Whether the byte is valid in a header name (RFC 9110).
 fn is_token(byte: u8) -> bool {
     byte.is_ascii_alphanumeric() || b"!#$%&'*+-.^_`|~".contains(&byte)
 }

@@ -11,20 +11,23 @@ pub struct Size(pub u64);
 const UNITS: [(&str, u64); 4] = [("GiB", 1 << 30), ("MiB", 1 << 20), ("KiB", 1 << 10), ("B", 1)];
 
 #[derive(Debug, thiserror::Error)]
-#[error("{0:?} is not a size such as \"64 MiB\"")]
-pub struct NotASize(String);
+#[error("{0:?} is not a valid size; expected something like \"64 MiB\"")]
+pub struct ParseSizeError(String);
 
 impl FromStr for Size {
-    type Err = NotASize;
+    type Err = ParseSizeError;
 
-    fn from_str(text: &str) -> Result<Self, NotASize> {
+    fn from_str(text: &str) -> Result<Self, ParseSizeError> {
         let trimmed = text.trim();
         let (number, unit) = UNITS
             .iter()
             .find_map(|(suffix, unit)| Some((trimmed.strip_suffix(suffix)?, *unit)))
             .unwrap_or((trimmed, 1));
         let number: Option<u64> = number.trim().parse().ok();
-        number.and_then(|number| number.checked_mul(unit)).map(Size).ok_or_else(|| NotASize(text.to_owned()))
+        number
+            .and_then(|number| number.checked_mul(unit))
+            .map(Size)
+            .ok_or_else(|| ParseSizeError(text.to_owned()))
     }
 }
 

@@ -1,4 +1,5 @@
-//! The section `[sources]`: where names come from that no host knows.
+//! The `[sources]` section: service discovery providers, which supply metadata that is not available on the
+//! host.
 
 use std::path::PathBuf;
 
@@ -7,8 +8,8 @@ use serde::{Deserialize, Serialize};
 
 use crate::{Tls, port_of};
 
-/// Where a Consul on the agent's own host answers, if there is one.
-pub const CONSUL_OF_HOST: &str = "127.0.0.1:8500";
+/// Default address of a Consul agent on the local host.
+pub const LOCAL_CONSUL: &str = "127.0.0.1:8500";
 
 const ENV_ALLOWLIST: [&str; 8] =
     ["APP_ENV", "ENV", "ENVIRONMENT", "LOG_LEVEL", "NODE_ENV", "OTEL_SERVICE_NAME", "STAGE", "VERSION"];
@@ -16,48 +17,49 @@ const ENV_ALLOWLIST: [&str; 8] =
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
 #[serde(default, deny_unknown_fields)]
 pub struct Sources {
-    /// Ask the cloud, where the host is a machine of one, for its region, zone, id and type.
+    /// On a cloud instance, query the metadata service for the region, zone, instance ID and instance type.
     pub metadata_service: bool,
-    /// Ask the Kubernetes in which the agent is a pod, or that `kubeconfig` names.
+    /// Watch the Kubernetes cluster that the agent runs in, or the one given by `kubeconfig`.
     pub kubernetes: bool,
-    /// For an agent that is no pod: how it reaches the API of its Kubernetes.
+    /// Kubeconfig file for an agent that does not run as a pod.
     pub kubeconfig: Option<PathBuf>,
-    /// What that Kubernetes is called.
+    /// Name of the Kubernetes cluster.
     pub cluster_name: String,
     /// Environment variables of pods whose values are kept. All other values are dropped.
     pub env_allowlist: Vec<String>,
-    /// Files with resources as JSON.
+    /// JSON files that list resources.
     pub files: Vec<PathBuf>,
-    /// Regions of AWS whose machines, load balancers and the like are asked for, such as `eu-central-1`.
+    /// AWS regions in which to discover instances, load balancers and other resources, such as
+    /// `eu-central-1`.
     pub aws_regions: Vec<String>,
-    /// Servers or agents of Consul, each as `host:port`, with `/dc2` behind it for another datacentre than
-    /// theirs. [`CONSUL_OF_HOST`] is only asked where there is one.
+    /// Consul servers or agents, each as `host:port`. Append e.g. `/dc2` to query another datacenter.
+    /// [`LOCAL_CONSUL`] is only queried if Consul is running there.
     pub consul: Vec<String>,
-    /// A file with the token for a Consul that asks for one.
+    /// File with the Consul token, if one is required.
     pub consul_token_file: Option<PathBuf>,
-    /// ZooKeepers where services are registered, each as `host:port,host:port/path`.
+    /// ZooKeeper ensembles used as service registries, each as `host:port,host:port/path`.
     pub zookeeper: Vec<String>,
-    /// A file with `user:password` for a ZooKeeper that asks for it.
+    /// File with `user:password` for ZooKeeper, if required.
     pub zookeeper_login_file: Option<PathBuf>,
-    /// The same of etcd; the path is what the keys of services begin with.
+    /// etcd clusters used as service registries, each as `host:port,host:port/path`, where the path is the
+    /// key prefix of the services.
     pub etcd: Vec<String>,
-    /// A file with `user:password` for an etcd that asks for it.
+    /// File with `user:password` for etcd, if required.
     pub etcd_login_file: Option<PathBuf>,
-    /// Servers of Nacos, each as `host:port,host:port`.
+    /// Nacos clusters, each as `host:port,host:port`.
     pub nacos: Vec<String>,
-    /// A file with `user:password` for a Nacos that asks for it.
+    /// File with `user:password` for Nacos, if required.
     pub nacos_login_file: Option<PathBuf>,
-    /// Certificates for registries at `https://`.
+    /// Certificates for `https://` registries.
     pub tls: Tls,
 }
 
-/// A registry as a setting names it: `host:port,host:port/path`, with `https://` in front of servers that are
-/// to be asked through encrypted connections.
+/// A parsed registry address: `host:port,host:port/path`. An `https://` prefix on a server enables TLS.
 #[derive(Debug, PartialEq, Eq)]
 pub struct Registry<'a> {
     pub is_encrypted: bool,
     pub servers: Vec<&'a str>,
-    /// Where in the registry the services are.
+    /// The path under which services are registered.
     pub path: &'a str,
 }
 
@@ -93,7 +95,7 @@ impl Default for Sources {
             cluster_name: "kubernetes".to_owned(),
             files: Vec::new(),
             aws_regions: Vec::new(),
-            consul: vec![CONSUL_OF_HOST.to_owned()],
+            consul: vec![LOCAL_CONSUL.to_owned()],
             consul_token_file: None,
             zookeeper: Vec::new(),
             zookeeper_login_file: None,
@@ -112,7 +114,7 @@ impl Sources {
         for region in aws_regions {
             let is_region = region.contains('-')
                 && region.bytes().all(|byte| byte.is_ascii_alphanumeric() || byte == b'-');
-            ensure!(is_region, "sources.aws_regions: {region:?} is no region such as eu-central-1");
+            ensure!(is_region, "sources.aws_regions: {region:?} is not a region name such as eu-central-1");
         }
         for (key, settings) in
             [("consul", consul), ("zookeeper", zookeeper), ("etcd", etcd), ("nacos", nacos)]
@@ -121,7 +123,7 @@ impl Sources {
         }
         ensure!(
             tls.certificate.is_some() == tls.key.is_some(),
-            "sources.tls.certificate and sources.tls.key go together"
+            "sources.tls.certificate and sources.tls.key must be set together"
         );
         Ok(())
     }
@@ -131,20 +133,20 @@ fn check_registry(key: &str, setting: &str) -> anyhow::Result<()> {
     let Registry { is_encrypted, servers, path } = Registry::new(setting);
     ensure!(
         servers.iter().all(|server| port_of(server).is_some()),
-        "sources.{key}: {setting:?} is not host:port, or several of them with commas between"
+        "sources.{key}: {setting:?} is not host:port or a comma-separated list of host:port"
     );
     ensure!(
         key != "zookeeper" || !is_encrypted,
-        "sources.zookeeper: {setting:?} has https://, but agents speak to ZooKeepers in plain text"
+        "sources.zookeeper: {setting:?} uses https://, but TLS is not supported for ZooKeeper"
     );
     ensure!(
         key != "etcd" || !path.is_empty(),
-        "sources.etcd: {setting:?} does not say with what the keys of services begin: write \"{}/services\"",
+        "sources.etcd: {setting:?} is missing the key prefix of the services: use e.g. \"{}/services\"",
         setting.trim_end_matches('/')
     );
     ensure!(
         key != "nacos" || path.is_empty(),
-        "sources.nacos: {setting:?} has a path: all namespaces are read"
+        "sources.nacos: {setting:?} must not have a path: all namespaces are read"
     );
     Ok(())
 }

@@ -1,16 +1,16 @@
-//! The sample file, the units and the refusals of configuration.
+//! Tests for the sample file, size units and configuration validation.
 
 use super::*;
 
 const SAMPLE: &str = include_str!("../../../deploy/agent.toml");
 
 #[test]
-fn the_sample_file_says_what_the_defaults_are() {
+fn sample_file_matches_defaults() {
     assert_eq!(Config::parse(SAMPLE).unwrap(), Config::default());
 }
 
 #[test]
-fn the_sample_file_names_every_key_with_a_comment_before_it() {
+fn sample_file_documents_every_key() {
     let sample: toml::Table = SAMPLE.parse().unwrap();
     let defaults = toml::Table::try_from(Config::default()).unwrap();
     let mut comment = false;
@@ -34,7 +34,7 @@ fn the_sample_file_names_every_key_with_a_comment_before_it() {
 }
 
 #[test]
-fn sizes_read_with_units_and_print_shortest() {
+fn sizes_parse_and_print_with_units() {
     let check = |text: &str, bytes: u64, printed: &str| {
         let size: Size = text.parse().unwrap();
         assert_eq!((size.0, size.to_string().as_str()), (bytes, printed));
@@ -49,7 +49,7 @@ fn sizes_read_with_units_and_print_shortest() {
 }
 
 #[test]
-fn what_makes_no_sense_is_refused_by_name() {
+fn invalid_values_are_rejected_with_their_key() {
     let check = |text: &str, part: &str| {
         let error = format!("{:#}", Config::parse(text).unwrap_err());
         assert!(error.contains(part), "{text}: {error}");
@@ -74,18 +74,18 @@ fn what_makes_no_sense_is_refused_by_name() {
     check("[sources]\nconsul = [\"a:1,b\"]", "sources.consul: \"a:1,b\" is not host:port");
     check("[sources]\nnacos = [\"ftp://a:1\"]", "sources.nacos: \"ftp://a:1\" is not host:port");
     check("[sources]\nnacos = [\"a:1/public\"]", "all namespaces are read");
-    check("[sources]\nzookeeper = [\"https://a:1\"]", "plain text");
+    check("[sources]\nzookeeper = [\"https://a:1\"]", "TLS is not supported");
     check("[sources.tls]\ncertificate = \"/a\"", "sources.tls.key");
-    check("[sources]\netcd = [\"a:2379\"]", "write \"a:2379/services\"");
+    check("[sources]\netcd = [\"a:2379\"]", "use e.g. \"a:2379/services\"");
     check("[session]\ntrace_headers = [\"trace id\"]", "session.trace_headers: \"trace id\"");
     check("[session]\ntrace_headers = [\"\"]", "such as \"x-trace-id\"");
     check(&format!("[session]\nrequest_id_headers = [\"{}\"]", "x".repeat(33)), "1 to 32 characters");
-    check("[session]\nrequest_id_headers = [\"a\", \"b\", \"A\"]", "has \"A\" twice");
-    check("[session]\ntrace_headers = [\"a\"]\nrequest_id_headers = [\"A\"]", "leave it in one");
+    check("[session]\nrequest_id_headers = [\"a\", \"b\", \"A\"]", "contains \"A\" twice");
+    check("[session]\ntrace_headers = [\"a\"]\nrequest_id_headers = [\"A\"]", "remove it from one");
     check(&format!("[session]\ntrace_headers = {:?}", ["a"; 9]), "more than 8");
-    check("[session]\nattribute_headers = [\"a\"]\ntrace_headers = [\"A\"]", "leave it in one");
-    check("[session]\nattribute_headers = [\"User-Agent\"]", "a column of its own");
-    check("[session]\nattribute_headers = [\"x-b3-sampled\"]", "a column of its own");
+    check("[session]\nattribute_headers = [\"a\"]\ntrace_headers = [\"A\"]", "remove it from one");
+    check("[session]\nattribute_headers = [\"User-Agent\"]", "a dedicated column");
+    check("[session]\nattribute_headers = [\"x-b3-sampled\"]", "a dedicated column");
     for name in ["Authorization", "cookie", "Set-Cookie", "x-api-key", "X-Auth-Token", "x-session-id"] {
         for key in ["attribute_headers", "request_id_headers", "trace_headers"] {
             check(&format!("session.{key} = [\"{name}\"]"), "carries secrets");
@@ -100,7 +100,7 @@ fn what_makes_no_sense_is_refused_by_name() {
 }
 
 #[test]
-fn a_registry_has_servers_and_perhaps_encryption_and_a_path() {
+fn registry_address_parses_servers_scheme_and_path() {
     let check = |setting, is_encrypted, servers: &[&str], path| {
         let expected = Registry { is_encrypted, servers: servers.to_vec(), path };
         assert_eq!(Registry::new(setting), expected, "{setting}");
@@ -113,7 +113,7 @@ fn a_registry_has_servers_and_perhaps_encryption_and_a_path() {
 }
 
 #[test]
-fn servers_beyond_this_host_need_an_authority_or_a_word() {
+fn remote_servers_require_a_ca_or_insecure() {
     for text in [
         "servers = [\"10.0.0.1:1\"]\ninsecure = true",
         "servers = [\"node.example:1\"]\n[tls]\nauthority = \"/a\"",
@@ -124,12 +124,12 @@ fn servers_beyond_this_host_need_an_authority_or_a_word() {
 }
 
 #[test]
-fn settings_that_are_off_stand_right_in_the_sample() {
+fn commented_out_sample_settings_are_valid() {
     let all: String =
         SAMPLE.lines().map(|line| line.strip_prefix("#= ").unwrap_or(line).to_owned() + "\n").collect();
     let config = Config::parse(&all).unwrap();
     assert!(config.tls.authority.is_some() && config.tls.certificate.is_some() && config.tls.key.is_some());
-    // Files that are not there are named.
+    // The error names the missing file.
     assert!(config.tls.client().unwrap_err().to_string().contains("/etc/metaflow/tls/ca.crt"));
 }
 

@@ -1,4 +1,4 @@
-//! The section `[tls]`: certificates for connections to nodes, and `[sources.tls]` for those to registries.
+//! The `[tls]` and `[sources.tls]` sections: certificates for connections to nodes and to service registries.
 
 use std::path::PathBuf;
 
@@ -6,14 +6,13 @@ use anyhow::{Context as _, ensure};
 use metaflow_tls::{Client, ClientFiles, HTTP_1, HTTP_2, Identity};
 use serde::{Deserialize, Serialize};
 
-/// Files in PEM format. They are read again when they change.
+/// PEM files, reloaded when they change.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default, deny_unknown_fields)]
 pub struct Tls {
-    /// Certificates of the authorities that nodes' certificates must come from. Without it connections are
-    /// plain text.
+    /// CA certificates used to verify nodes. If unset, connections are unencrypted.
     pub authority: Option<PathBuf>,
-    /// The agent's own certificate, for nodes that ask for one.
+    /// The agent's client certificate, for nodes that require one.
     pub certificate: Option<PathBuf>,
     /// Private key of the certificate.
     pub key: Option<PathBuf>,
@@ -22,24 +21,25 @@ pub struct Tls {
 impl Tls {
     pub(super) fn check(&self) -> anyhow::Result<()> {
         let Self { authority, certificate, key } = self;
-        ensure!(certificate.is_some() == key.is_some(), "tls.certificate and tls.key go together");
+        ensure!(certificate.is_some() == key.is_some(), "tls.certificate and tls.key must be set together");
         ensure!(
             authority.is_some() || certificate.is_none(),
-            "tls.certificate needs tls.authority, the authority of the nodes' certificates"
+            "tls.certificate requires tls.authority, the CA that issued the nodes' certificates"
         );
         Ok(())
     }
 
-    /// Reads the files. None when connections are plain text.
+    /// Loads the TLS client for connections to nodes. Returns `None` if TLS is disabled.
     pub fn client(&self) -> Result<Option<Client>, metaflow_tls::Error> {
         let Some(authority) = self.authority.clone() else { return Ok(None) };
         Client::load(ClientFiles { authority, identity: self.identity() }, HTTP_2).map(Some)
     }
 
-    /// The same for a registry. Without an authority, the system's authorities count.
-    pub fn client_of_registry(&self) -> anyhow::Result<Client> {
-        let authority = self.authority.clone().or_else(metaflow_tls::system_authorities);
-        let authority = authority.context("sources.tls.authority is not set, and the system has none")?;
+    /// Loads the TLS client for a service registry. Falls back to the system's CA certificates.
+    pub fn registry_client(&self) -> anyhow::Result<Client> {
+        let authority = self.authority.clone().or_else(metaflow_tls::system_ca_bundle);
+        let authority =
+            authority.context("sources.tls.authority is not set and no system CA certificates were found")?;
         Ok(Client::load(ClientFiles { authority, identity: self.identity() }, HTTP_1)?)
     }
 

@@ -1,4 +1,4 @@
-//! Compiles each line of standard input and prints what comes out: for looking at translations by hand.
+//! Compiles each line of standard input and prints the result, for inspecting the generated SQL.
 
 use std::io::Read as _;
 
@@ -12,10 +12,10 @@ fn main() -> std::io::Result<()> {
         let compiled = compile(line, &Request { database: None, now_seconds: 1_700_000_000, timezone: None });
         out.push_str(&match compiled {
             Ok(Compiled::Select { sql, .. }) => format!("-- {line}\n{sql};\n"),
-            Ok(Compiled::Answer { rows, .. }) => {
-                format!("-- {line}\n-- {} rows from the catalogue\n", rows.len())
+            Ok(Compiled::Catalog { rows, .. }) => {
+                format!("-- {line}\n-- {} rows from the catalog\n", rows.len())
             }
-            Err(error) => format!("-- {line}\n-- refused: {error}\n"),
+            Err(error) => format!("-- {line}\n-- rejected: {error}\n"),
         });
     }
     std::io::Write::write_all(&mut std::io::stdout(), out.as_bytes())

@@ -1,5 +1,5 @@
-//! Measures how long a translation takes: each statement many times, all in turn, CPU caches warm as on a
-//! busy node.
+//! Benchmarks query compilation. Statements are compiled round-robin many times, so CPU caches are warm as on
+//! a busy node.
 //!
 //! `cargo run --release -p metaflow-query --example translation_speed [file of statements]`
 
@@ -7,7 +7,7 @@ use std::{hint::black_box, time::Instant};
 
 use metaflow_query::{Request, compile};
 
-/// What dashboards and people ask.
+/// Typical dashboard and ad hoc queries.
 const STATEMENTS: &str = "\
 SELECT auto_service_1, Sum(request) AS requests, Avg(rrt) FROM application WHERE time > now() - 300 GROUP BY \
     auto_service_1 ORDER BY requests DESC

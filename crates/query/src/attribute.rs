@@ -1,8 +1,7 @@
-//! Attributes of a row, and of what it is about, such as the labels of a pod: which names mean them, and
-//! where they are read from.
+//! Resolves attribute names to their storage: row attributes, and resource attributes such as pod labels.
 
 use metaflow_schema::{
-    catalogue::{Family, TAG_ALIASES, TagValue},
+    catalogue::{LogicalTable, TAG_ALIASES, TagValue},
     enums::Kind,
 };
 use sqlparser::tokenizer::Location;
@@ -10,107 +9,114 @@ use sqlparser::tokenizer::Location;
 use crate::{
     Error,
     sql::{Sql, attribute_text},
-    tag::{self, Ends},
+    tag::{self, Sides},
 };
 
-/// Begins the names of attributes that a row has itself.
-pub(crate) const OF_ROW: &str = "attribute.";
+/// Prefix of row attributes.
+pub(crate) const ROW_ATTRIBUTE_PREFIX: &str = "attribute.";
 
-/// Attributes that stand for themselves in queries, without the tag that has them.
-pub(crate) struct Short {
-    /// Begins their names.
+/// A class of attributes that queries can reference without naming the owning tag.
+pub(crate) struct Shorthand {
+    /// Prefix of the stored attribute names.
     pub(crate) attribute: &'static str,
-    /// What queries write before the attribute's name.
+    /// Additional prefix used in queries.
     pub(crate) prefix: &'static str,
-    /// The tags that can have it. The first that a row has counts.
+    /// The tags that can own the attribute. The first one that is set on a row is used.
     pub(crate) tags: &'static [&'static str],
 }
 
-/// A row without a pod may still have a workload, or a service whose address was asked.
-const OF_KUBERNETES: &[&str] = &["pod", "pod_group", "pod_service"];
+/// A row without a pod may still have a workload, or a service whose address was the destination.
+const KUBERNETES_TAGS: &[&str] = &["pod", "pod_group", "pod_service"];
 
-pub(crate) const SHORT: &[Short] = &[
-    // Set by hand.
-    Short { attribute: "tag.", prefix: "", tags: &["host"] },
-    Short { attribute: "label.", prefix: "k8s.", tags: OF_KUBERNETES },
-    Short { attribute: "annotation.", prefix: "k8s.", tags: OF_KUBERNETES },
-    Short { attribute: "env.", prefix: "k8s.", tags: OF_KUBERNETES },
-    Short { attribute: "tag.", prefix: "cloud.", tags: &["chost", "lb", "natgw"] },
+pub(crate) const SHORTHANDS: &[Shorthand] = &[
+    // Static tags.
+    Shorthand { attribute: "tag.", prefix: "", tags: &["host"] },
+    Shorthand { attribute: "label.", prefix: "k8s.", tags: KUBERNETES_TAGS },
+    Shorthand { attribute: "annotation.", prefix: "k8s.", tags: KUBERNETES_TAGS },
+    Shorthand { attribute: "env.", prefix: "k8s.", tags: KUBERNETES_TAGS },
+    Shorthand { attribute: "tag.", prefix: "cloud.", tags: &["chost", "lb", "natgw"] },
 ];
 
-/// OpenTelemetry's names of attributes, with the tag that has them.
+/// OpenTelemetry attribute names, with the owning tag.
 const ALIASES: &[(&str, &str, &str)] =
     &[("k8s.container.name", "container", "label.io.kubernetes.container.name")];
 
-/// An attribute.
 #[derive(Debug, Clone)]
 pub(crate) enum Attribute {
-    /// `attribute.db.namespace`: its value, which is empty where a row does not have it.
+    /// A row attribute such as `attribute.db.namespace`. Its value is empty on rows that lack it.
     OfRow(Sql),
-    /// `host.os`, `k8s.label.app`.
+    /// A resource attribute such as `host.os` or `k8s.label.app`.
     OfResource(OfResource),
 }
 
-/// An attribute of what rows are about.
+/// An attribute of a resource that rows refer to.
 #[derive(Debug, Clone)]
 pub(crate) struct OfResource {
     pub(crate) name: String,
-    /// What has it. Where rows have two ends and none is named: that of the client, then that of the server.
-    pub(crate) of: Vec<Owner>,
+    /// The attribute's owners. On two-sided rows with no side specified: the client's, then the server's.
+    pub(crate) owners: Vec<Owner>,
 }
 
-/// Resources of one end of a row, by kind and column. The first that the row has counts.
+/// The candidate resources on one side of a row, by kind and column. The first one that is set is used.
 #[derive(Debug, Clone)]
 pub(crate) struct Owner(Vec<(Kind, &'static str)>);
 
-/// Resolves the name of an attribute; none when it is something else. The end may stand behind the tag or, as
-/// with all other tags, at the end: `host_0.os`, `host.os_0`.
-pub(crate) fn find(family: &'static Family, text: &str, place: Location) -> Result<Option<Attribute>, Error> {
-    if let Some(key) = text.strip_prefix(OF_ROW).filter(|key| !key.is_empty())
-        && let Some(column) = column_of_rows(family)
+/// Resolves an attribute name, or returns `None` if it is not one. The side suffix may follow the tag or, as
+/// with other tags, the whole name: `host_0.os`, `host.os_0`.
+pub(crate) fn find(
+    family: &'static LogicalTable,
+    text: &str,
+    location: Location,
+) -> Result<Option<Attribute>, Error> {
+    if let Some(key) = text.strip_prefix(ROW_ATTRIBUTE_PREFIX).filter(|key| !key.is_empty())
+        && let Some(column) = row_attributes_column(family)
     {
-        // All keys are in lower case; headers have none.
+        // Keys are stored in lower case; header names are case-insensitive.
         let value = Sql::Call("arrayElement", vec![Sql::Column(column), Sql::text(key.to_ascii_lowercase())]);
         return Ok(Some(Attribute::OfRow(value)));
     }
-    let found = of_resource(family, text, place)?;
+    let found = find_resource_attribute(family, text, location)?;
     Ok(found.map(Attribute::OfResource))
 }
 
-/// The column with the attributes that rows have themselves; none where they have none.
-pub(crate) fn column_of_rows(family: &'static Family) -> Option<&'static str> {
+/// The column that holds row attributes, if the table has one.
+pub(crate) fn row_attributes_column(family: &'static LogicalTable) -> Option<&'static str> {
     family.tags.iter().find_map(|tag| match &tag.value {
         TagValue::Map { column } => Some(column.as_str()),
         _ => None,
     })
 }
 
-fn of_resource(family: &'static Family, text: &str, place: Location) -> Result<Option<OfResource>, Error> {
-    let (without_end, end) = split_end(text);
-    for short in SHORT {
-        let Some(name) = without_end.strip_prefix(short.prefix) else { continue };
+fn find_resource_attribute(
+    family: &'static LogicalTable,
+    text: &str,
+    location: Location,
+) -> Result<Option<OfResource>, Error> {
+    let (without_side, side) = split_side(text);
+    for short in SHORTHANDS {
+        let Some(name) = without_side.strip_prefix(short.prefix) else { continue };
         // `k8s.label` alone means all labels.
         let is_all = short.attribute.strip_suffix('.') == Some(name);
         if is_all || name.strip_prefix(short.attribute).is_some_and(|name| !name.is_empty()) {
-            return resolve(family, short.tags, end, name, place);
+            return resolve(family, short.tags, side, name, location);
         }
     }
-    if let Some((_, tag, name)) = ALIASES.iter().find(|(alias, ..)| *alias == without_end) {
-        return resolve(family, &[tag], end, name, place);
+    if let Some((_, tag, name)) = ALIASES.iter().find(|(alias, ..)| *alias == without_side) {
+        return resolve(family, &[tag], side, name, location);
     }
-    // OpenTelemetry calls a pod `k8s.pod.name`, and its label `k8s.pod.label.x`.
+    // In OpenTelemetry, a pod is `k8s.pod.name` and its label is `k8s.pod.label.x`.
     let aliased = TAG_ALIASES.iter().find_map(|(alias, tag)| {
         let name = text.strip_prefix(alias.strip_suffix("name")?)?;
         Some((*tag, name))
     });
-    // It also calls `auto_service` `service.name`, but `service.tags` is said of the tag `service`.
+    // OpenTelemetry's `service.name` is `auto_service`, but `service.tags` refers to the `service` tag.
     for (tag, name) in aliased.into_iter().chain(text.split_once('.')).filter(|(_, name)| !name.is_empty()) {
-        let found = match split_end(tag) {
+        let found = match split_side(tag) {
             (_, "") => {
-                let (name, end) = split_end(name);
-                resolve(family, &[tag], end, name, place)?
+                let (name, side) = split_side(name);
+                resolve(family, &[tag], side, name, location)?
             }
-            (tag, end) => resolve(family, &[tag], end, name, place)?,
+            (tag, side) => resolve(family, &[tag], side, name, location)?,
         };
         if found.is_some() {
             return Ok(found);
@@ -119,33 +125,33 @@ fn of_resource(family: &'static Family, text: &str, place: Location) -> Result<O
     Ok(None)
 }
 
-/// The attribute of these tags; none where the table has none of them.
+/// Resolves the attribute on these tags. Returns `None` if the table has none of them.
 fn resolve(
-    family: &'static Family,
+    family: &'static LogicalTable,
     tags: &[&str],
-    end: &str,
+    side: &str,
     name: &str,
-    place: Location,
+    location: Location,
 ) -> Result<Option<OfResource>, Error> {
-    let mut of: Vec<Owner> = vec![];
+    let mut owners: Vec<Owner> = vec![];
     for tag in tags {
-        let found = match tag::find(family, &format!("{tag}{end}"), place)? {
-            Some(Ends::One(tag)) => vec![tag],
-            Some(Ends::Either(client, server)) => vec![client, server],
+        let found = match tag::find(family, &format!("{tag}{side}"), location)? {
+            Some(Sides::One(tag)) => vec![tag],
+            Some(Sides::Either(client, server)) => vec![client, server],
             None => continue,
         };
-        of.resize_with(found.len(), || Owner(vec![]));
-        for (owner, tag) in of.iter_mut().zip(found) {
+        owners.resize_with(found.len(), || Owner(vec![]));
+        for (owner, tag) in owners.iter_mut().zip(found) {
             match &tag.value {
                 TagValue::Name { kind, column } if kind.has_keys() => owner.0.push((*kind, column)),
                 _ => return Ok(None),
             }
         }
     }
-    Ok((!of.is_empty()).then(|| OfResource { name: name.to_owned(), of }))
+    Ok((!owners.is_empty()).then(|| OfResource { name: name.to_owned(), owners }))
 }
 
-fn split_end(text: &str) -> (&str, &str) {
+fn split_side(text: &str) -> (&str, &str) {
     match text.strip_suffix("_0").or_else(|| text.strip_suffix("_1")) {
         Some(name) => text.split_at(name.len()),
         None => (text, ""),
@@ -153,43 +159,43 @@ fn split_end(text: &str) -> (&str, &str) {
 }
 
 impl OfResource {
-    /// What has the attribute that is shown. Without an end it is that of the server, as with tags.
-    pub(crate) fn shown(&self) -> &Owner {
-        self.of.last().expect("an attribute has an owner")
+    /// The owner whose attribute is displayed. As with tags, the server side is the default.
+    pub(crate) fn displayed_owner(&self) -> &Owner {
+        self.owners.last().expect("an attribute has an owner")
     }
 }
 
 impl Owner {
-    /// The kind of the resource that counts: a number where all rows have the same.
+    /// The kind of the effective resource. A constant if it is the same for all rows.
     pub(crate) fn kind(&self) -> Sql {
         self.first(|kind, _| number(kind))
     }
 
-    /// Its id; 0 where the row has none.
+    /// The ID of the effective resource, or 0 if the row has none.
     pub(crate) fn id(&self) -> Sql {
         self.first(|_, column| Sql::Column(column))
     }
 
-    /// Whether it has the attribute.
+    /// A condition that the resource has the attribute.
     pub(crate) fn has(&self, attribute: &str) -> Sql {
-        self.having(attribute_text(attribute).differs(Sql::text("")))
+        self.having(attribute_text(attribute).not_equals(Sql::text("")))
     }
 
-    /// The value of an attribute in each row; empty where there is none.
+    /// The attribute's value for each row, or an empty string if it is missing.
     pub(crate) fn value(&self, attribute: &str) -> Sql {
         let [kind, id, is_kind, value] =
             [self.kind(), self.id(), self.is_kind(), attribute_text(attribute)].map(Box::new);
         Sql::AttributeOfRow { kind, id, is_kind, value }
     }
 
-    /// Whether its attributes meet a condition.
+    /// A condition that the resource's attributes satisfy `condition`.
     pub(crate) fn having(&self, condition: Sql) -> Sql {
         let [kind, id, is_kind, condition] =
             [self.kind(), self.id(), self.is_kind(), condition].map(Box::new);
         Sql::HasAttributes { kind, id, is_kind, condition }
     }
 
-    /// The condition that a row of names is about one of these resources.
+    /// A condition that a dictionary row has one of these resource kinds.
     pub(crate) fn is_kind(&self) -> Sql {
         match self.0.as_slice() {
             [(kind, _)] => tag::is_kind(Sql::Column("kind"), *kind),
@@ -205,13 +211,13 @@ impl Owner {
         if before.is_empty() {
             return part(*kind, column);
         }
-        let choices = before.iter().flat_map(|(kind, column)| [is_there(column), part(*kind, column)]);
+        let choices = before.iter().flat_map(|(kind, column)| [is_set(column), part(*kind, column)]);
         Sql::Call("multiIf", choices.chain([part(*kind, column)]).collect())
     }
 }
 
-fn is_there(column: &'static str) -> Sql {
-    Sql::Column(column).differs(Sql::Integer(0))
+fn is_set(column: &'static str) -> Sql {
+    Sql::Column(column).not_equals(Sql::Integer(0))
 }
 
 fn number(kind: Kind) -> Sql {

@@ -34,7 +34,7 @@ impl Budget {
         let message = format!(
             "the query is too complex: its aliases and lists expand to more than {NODES_MAX} expression nodes"
         );
-        Err(expr::refuse(cause, message).hint(HINT))
+        Err(expr::error_at(cause, message).hint(HINT))
     }
 
     /// Records a regular expression that the engine will have to compile.

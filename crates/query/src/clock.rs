@@ -1,6 +1,6 @@
-//! Time in a statement: what `now()` means, and which moment a number, a date or a text stands for.
+//! Time in queries: evaluates `now()` and converts numbers, dates and strings to timestamps.
 //!
-//! Pure: the present is handed in, and the rules of all time zones are part of the program.
+//! This module is pure: the caller passes in the current time, and the time zone database is bundled.
 
 use std::cell::Cell;
 
@@ -16,20 +16,20 @@ use sqlparser::{
 
 use crate::{Error, Request, expr::Literal, statement::clip};
 
-/// Numbers below this are seconds since 1970: as seconds it is the year 5138, as milliseconds March of 1973,
-/// so no number that someone means can be mistaken.
+/// Numbers below this are Unix seconds. The threshold is the year 5138 in seconds and March 1973 in
+/// milliseconds, so no realistic timestamp is ambiguous.
 const SECONDS_END: u128 = 100_000_000_000;
 
-/// What a statement needs to know of time.
+/// The current time and time zone of a query.
 pub(crate) struct Clock {
     pub(crate) now_seconds: u32,
-    /// Of texts that name no offset themselves.
+    /// Applies to strings without an explicit offset.
     zone: TimeZone,
-    /// Whether a moment depended on `zone`, which the asker is told then.
-    zone_counted: Cell<bool>,
+    /// Whether any timestamp depended on `zone`. If so, the zone is reported to the client.
+    zone_used: Cell<bool>,
 }
 
-/// A length of time. Days and months are those of the calendar: a day may have 23 hours.
+/// A duration. Days and months are calendar units, so a day may have 23 hours.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 pub(crate) struct Interval {
     months: i64,
@@ -42,26 +42,26 @@ impl Clock {
         let zone = match request.timezone.filter(|name| !name.is_empty()) {
             None => TimeZone::UTC,
             Some(name) => TimeZoneDatabase::bundled().get(name).map_err(|_| {
-                Error::at(Location::new(1, 1), format!("there is no time zone {}", clip(name)))
-                    .hint("the parameter timezone is an IANA name, e.g. Europe/Berlin")
+                Error::at(Location::new(1, 1), format!("unknown time zone {}", clip(name)))
+                    .hint("the timezone parameter must be an IANA name, e.g. Europe/Berlin")
             })?,
         };
-        Ok(Self { now_seconds: request.now_seconds, zone, zone_counted: Cell::new(false) })
+        Ok(Self { now_seconds: request.now_seconds, zone, zone_used: Cell::new(false) })
     }
 
-    /// The time zone, when a moment of the statement depended on it.
-    pub(crate) fn counted_zone(&self) -> Option<&str> {
-        self.zone.iana_name().filter(|_| self.zone_counted.get())
+    /// The time zone, if any timestamp in the query depended on it.
+    pub(crate) fn used_zone(&self) -> Option<&str> {
+        self.zone.iana_name().filter(|_| self.zone_used.get())
     }
 
-    /// The moment that `literal` stands for, in microseconds since 1970.
+    /// Converts `literal` to microseconds since the Unix epoch.
     pub(crate) fn micros(&self, literal: &Literal) -> Option<i64> {
         match literal {
-            Literal::Integer(number) => Some(micros_of_integer(*number)),
+            Literal::Integer(number) => Some(integer_to_micros(*number)),
             Literal::Float(number) if number.abs() < SECONDS_END as f64 => {
                 Some((number * 1e6).round() as i64)
             }
-            Literal::Float(number) => Some(micros_of_integer(*number as i128)),
+            Literal::Float(number) => Some(integer_to_micros(*number as i128)),
             Literal::Day(day) => self.local(day.at(0, 0, 0, 0)),
             Literal::Interval(_) => None,
             Literal::Text(text) => self.read(text.trim()),
@@ -71,7 +71,7 @@ impl Clock {
     fn read(&self, text: &str) -> Option<i64> {
         // Eight digits are a date (20260102).
         if let Some(number) = text.parse::<i128>().ok().filter(|_| text.len() > 8) {
-            return Some(micros_of_integer(number));
+            return Some(integer_to_micros(number));
         }
         if let Ok(moment) = text.parse::<Timestamp>() {
             return Some(moment.as_microsecond());
@@ -80,7 +80,7 @@ impl Clock {
     }
 
     fn local(&self, time: DateTime) -> Option<i64> {
-        self.zone_counted.set(true);
+        self.zone_used.set(true);
         Some(self.zone.to_ambiguous_timestamp(time).compatible().ok()?.as_microsecond())
     }
 
@@ -88,7 +88,8 @@ impl Clock {
         Some(Timestamp::from_microsecond(micros).ok()?.to_zoned(self.zone.clone()))
     }
 
-    /// `left + right` or `left - right` where one of them is a date or an interval; none for anything else.
+    /// Evaluates `left + right` or `left - right` if one operand is a date or interval. Otherwise returns
+    /// `None`.
     pub(crate) fn shifted(&self, left: &Literal, op: &BinaryOperator, right: &Literal) -> Option<Literal> {
         let sign = match op {
             BinaryOperator::Plus => 1,
@@ -103,27 +104,27 @@ impl Clock {
             (Literal::Interval(left), Literal::Interval(right)) => {
                 Some(Literal::Interval(left.plus(right.times(sign)?)?))
             }
-            (moment, Literal::Interval(interval)) => self.moved(moment, interval.times(sign)?),
-            (Literal::Interval(interval), moment) if sign == 1 => self.moved(moment, *interval),
+            (moment, Literal::Interval(interval)) => self.add_interval(moment, interval.times(sign)?),
+            (Literal::Interval(interval), moment) if sign == 1 => self.add_interval(moment, *interval),
             _ => None,
         }
     }
 
-    fn moved(&self, moment: &Literal, Interval { months, days, micros }: Interval) -> Option<Literal> {
+    fn add_interval(&self, moment: &Literal, Interval { months, days, micros }: Interval) -> Option<Literal> {
         let zoned = self.zoned(self.micros(moment)?)?;
         let calendar = jiff::Span::new().try_months(months).ok()?.try_days(days).ok()?;
         if months != 0 || days != 0 {
-            self.zone_counted.set(true);
+            self.zone_used.set(true);
         }
         let moved = zoned.checked_add(calendar).ok()?.checked_add(micros.microseconds()).ok()?;
         Some(seconds(moved.timestamp().as_microsecond()))
     }
 
-    /// The value of a function of time; none when there is no such function or it takes other arguments.
+    /// Evaluates a time function. Returns `None` if the function is unknown or the arguments do not match.
     pub(crate) fn function(&self, name: &str, arguments: &[Literal]) -> Option<Literal> {
         let now = i64::from(self.now_seconds) * 1_000_000;
         let day = |micros| {
-            self.zone_counted.set(true);
+            self.zone_used.set(true);
             Some(Literal::Day(self.zoned(micros)?.date()))
         };
         match (name.to_ascii_lowercase().as_str(), arguments) {
@@ -134,7 +135,7 @@ impl Clock {
             ("todatetime" | "tounixtimestamp", [moment]) => Some(seconds(self.micros(moment)?)),
             ("todatetime" | "tounixtimestamp", [moment, Literal::Text(zone)]) => {
                 let zone = TimeZoneDatabase::bundled().get(zone).ok()?;
-                let there = Self { now_seconds: self.now_seconds, zone, zone_counted: Cell::new(false) };
+                let there = Self { now_seconds: self.now_seconds, zone, zone_used: Cell::new(false) };
                 Some(seconds(there.micros(moment)?))
             }
             _ => None,
@@ -142,15 +143,16 @@ impl Clock {
     }
 }
 
-/// Whether [`Clock::function`] knows the name.
+/// Whether [`Clock::function`] supports this name.
 pub(crate) fn is_function(name: &str) -> bool {
     ["now", "today", "yesterday", "toDate", "toDateTime", "toUnixTimestamp"]
         .iter()
         .any(|known| known.eq_ignore_ascii_case(name))
 }
 
-/// Microseconds of a number of seconds, milliseconds, microseconds or nanoseconds: its size says which.
-fn micros_of_integer(number: i128) -> i64 {
+/// Converts seconds, milliseconds, microseconds or nanoseconds to microseconds, inferring the unit from the
+/// magnitude.
+fn integer_to_micros(number: i128) -> i64 {
     let size = number.unsigned_abs();
     let micros = if size < SECONDS_END {
         number * 1_000_000
@@ -164,7 +166,7 @@ fn micros_of_integer(number: i128) -> i64 {
     i64::try_from(micros).unwrap_or(if number < 0 { i64::MIN } else { i64::MAX })
 }
 
-/// A moment as a number of seconds.
+/// Converts a timestamp to a literal in seconds.
 fn seconds(micros: i64) -> Literal {
     match micros % 1_000_000 {
         0 => Literal::Integer(i128::from(micros / 1_000_000)),
@@ -173,7 +175,7 @@ fn seconds(micros: i64) -> Literal {
 }
 
 impl Interval {
-    /// `INTERVAL number unit`; none for units of another kind, such as `DOW`.
+    /// Parses `INTERVAL number unit`. Returns `None` for units that are not durations, such as `DOW`.
     pub(crate) fn new(number: &Literal, unit: &DateTimeField) -> Option<Self> {
         let whole = match number {
             Literal::Integer(number) => i64::try_from(*number).ok()?,
@@ -201,7 +203,7 @@ impl Interval {
         }
     }
 
-    /// Its length; none with days and months, whose lengths differ.
+    /// The length in seconds, or `None` if it includes days or months, whose lengths vary.
     pub(crate) fn seconds(self) -> Option<f64> {
         (self.months == 0 && self.days == 0).then_some(self.micros as f64 / 1e6)
     }
@@ -232,7 +234,7 @@ mod tests {
     }
 
     #[test]
-    fn numbers_and_texts_are_moments() {
+    fn numbers_and_strings_parse_as_timestamps() {
         let text = |text: &str| Literal::Text(text.to_owned());
         for (literal, expected) in [
             (Literal::Integer(1_700_000_000), Some(1_700_000_000_000_000)),
@@ -246,7 +248,7 @@ mod tests {
             (text("2026-01-02 03:04"), Some(1_767_319_440_000_000)),
             (text("2026-01-02"), Some(1_767_308_400_000_000)),
             (text("20260102"), Some(1_767_308_400_000_000)),
-            // An offset in the text counts, and not the asker's zone.
+            // An explicit offset overrides the client's time zone.
             (text("2026-01-02T03:04:05Z"), Some(1_767_323_045_000_000)),
             (text("2026-01-02T03:04:05-05:00"), Some(1_767_341_045_000_000)),
             (text("2026-13-02"), None),
@@ -257,12 +259,12 @@ mod tests {
     }
 
     #[test]
-    fn the_zone_is_named_only_when_it_counted() {
+    fn zone_is_reported_only_when_used() {
         let clock = clock(Some("Asia/Tokyo"));
         let _ = clock.micros(&Literal::Text("2026-01-02T03:04:05Z".to_owned()));
-        assert_eq!(clock.counted_zone(), None);
+        assert_eq!(clock.used_zone(), None);
         let _ = clock.micros(&Literal::Text("2026-01-02".to_owned()));
-        assert_eq!(clock.counted_zone(), Some("Asia/Tokyo"));
+        assert_eq!(clock.used_zone(), Some("Asia/Tokyo"));
     }
 
     #[test]

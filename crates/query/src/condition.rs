@@ -1,15 +1,16 @@
-//! Conditions: the forms that `WHERE` and `HAVING` have in common, from `AND` down to one comparison.
+//! The predicate syntax shared by `WHERE` and `HAVING`, from `AND` down to a single comparison.
 //!
-//! What is compared differs: [`crate::filter`] knows rows, `select::having` knows groups. What negates is
-//! `NOT` around what it negates, so that `pod != 'x'` keeps the rows where neither end is x.
+//! Only the operands differ: [`crate::filter`] handles rows and `select::having` handles groups. Negated
+//! operators compile to `NOT` around the positive form, so `pod != 'x'` keeps the rows where neither side is
+//! x.
 
-use metaflow_schema::catalogue::{Family, Lookup};
+use metaflow_schema::catalogue::{LogicalTable, Lookup};
 use sqlparser::ast::{BinaryOperator, Expr, Ident, UnaryOperator};
 
 use crate::{
     Error,
     clock::Clock,
-    expr::{Call, Literal, bare, call, chain, constant, name, refuse},
+    expr::{Call, Literal, call, chain, constant, error_at, name, strip_parens},
     range::mirrored,
     sql::Sql,
     statement::clip,
@@ -23,8 +24,8 @@ pub(crate) enum Operator {
     Greater,
     GreaterEqual,
     Like,
-    /// `LIKE`, where upper and lower case are the same.
-    LikeAnyCase,
+    /// Case-insensitive `LIKE`.
+    LikeIgnoreCase,
     Match,
 }
 
@@ -37,41 +38,44 @@ impl Operator {
             Self::Greater => ">",
             Self::GreaterEqual => ">=",
             Self::Like => "LIKE",
-            Self::LikeAnyCase => "ILIKE",
+            Self::LikeIgnoreCase => "ILIKE",
             Self::Match => "REGEXP",
         }
     }
 
-    /// Whether the value is a pattern.
+    /// Whether the right operand is a pattern.
     pub(crate) const fn is_pattern(self) -> bool {
-        matches!(self, Self::Like | Self::LikeAnyCase | Self::Match)
+        matches!(self, Self::Like | Self::LikeIgnoreCase | Self::Match)
     }
 }
 
-/// An operator, and the values of which any may stand on its right.
+/// An operator and its right operands, any of which may match.
 pub(crate) struct Relation<'e> {
     pub(crate) operator: Operator,
     pub(crate) values: Vec<&'e Expr>,
 }
 
-/// What conditions are about.
+/// Resolves the left operands of conditions.
 pub(crate) trait Subjects {
     fn clock(&self) -> &Clock;
 
-    /// Whether `subject` stands in all of these relations; of a name that means either end, one end does.
+    /// A condition that `subject` satisfies all these relations. If the name covers both sides, one side must
+    /// satisfy them all.
     fn compare(&mut self, subject: &Expr, relations: &[Relation<'_>]) -> Result<Sql, Error>;
 
-    /// Whether there is a value at all.
+    /// A condition that `subject` has a value.
     fn exists(&mut self, subject: &Expr) -> Result<Sql, Error>;
 }
 
-/// The condition that `expr` states.
+/// Compiles `expr` as a condition.
 pub(crate) fn condition(expr: &Expr, subjects: &mut impl Subjects) -> Result<Sql, Error> {
     let mut one =
         |subject, operator, value| subjects.compare(subject, &[Relation { operator, values: vec![value] }]);
-    let (condition, negated) = match bare(expr) {
+    let (condition, negated) = match strip_parens(expr) {
         Expr::Like { negated, expr, pattern, .. } => (one(expr, Operator::Like, pattern)?, *negated),
-        Expr::ILike { negated, expr, pattern, .. } => (one(expr, Operator::LikeAnyCase, pattern)?, *negated),
+        Expr::ILike { negated, expr, pattern, .. } => {
+            (one(expr, Operator::LikeIgnoreCase, pattern)?, *negated)
+        }
         Expr::RLike { negated, expr, pattern, .. } => (one(expr, Operator::Match, pattern)?, *negated),
         Expr::InList { expr, list, negated } => {
             let relation = Relation { operator: Operator::Equal, values: list.iter().collect() };
@@ -98,7 +102,7 @@ pub(crate) fn condition(expr: &Expr, subjects: &mut impl Subjects) -> Result<Sql
             Some(number) => (Sql::Integer(i128::from(number != 0.0)), false),
             None => {
                 return Err(
-                    refuse(other, "not a condition").hint("write exist(tag), or compare with a value")
+                    error_at(other, "expected a condition").hint("use exist(tag), or compare with a value")
                 );
             }
         },
@@ -106,19 +110,20 @@ pub(crate) fn condition(expr: &Expr, subjects: &mut impl Subjects) -> Result<Sql
     Ok(condition.negated(negated))
 }
 
-/// `exist(tag)`, and the functions that ClickHouse has beside the operators; and whether it is negated.
+/// Compiles `exist(tag)` and ClickHouse's function forms of the operators. Also returns whether the result is
+/// negated.
 fn function(call: &Call<'_>, subjects: &mut impl Subjects) -> Result<(Sql, bool), Error> {
     let (operator, negated) = match (call.name.to_ascii_lowercase().as_str(), call.arguments.as_slice()) {
         ("exist" | "notempty", [subject]) => return Ok((subjects.exists(subject)?, false)),
         ("empty", [subject]) => return Ok((subjects.exists(subject)?, true)),
         ("like", [_, _]) => (Operator::Like, false),
         ("notlike", [_, _]) => (Operator::Like, true),
-        ("ilike", [_, _]) => (Operator::LikeAnyCase, false),
-        ("notilike", [_, _]) => (Operator::LikeAnyCase, true),
+        ("ilike", [_, _]) => (Operator::LikeIgnoreCase, false),
+        ("notilike", [_, _]) => (Operator::LikeIgnoreCase, true),
         ("match", [_, _]) => (Operator::Match, false),
         _ => {
-            return Err(Error::at(call.place, format!("{} is not a condition", clip(call.name))).hint(
-                "write exist(tag), or compare by =, !=, <, <=, >, >=, IN, BETWEEN, LIKE, ILIKE, REGEXP",
+            return Err(Error::at(call.location, format!("{} is not a condition", clip(call.name))).hint(
+                "use exist(tag), or compare with =, !=, <, <=, >, >=, IN, BETWEEN, LIKE, ILIKE, REGEXP",
             ));
         }
     };
@@ -149,11 +154,11 @@ fn comparison(
         BinaryOperator::Gt => Operator::Greater,
         BinaryOperator::GtEq => Operator::GreaterEqual,
         _ => {
-            return Err(refuse(expr, "not a condition")
-                .hint("accepted are =, !=, <, <=, >, >=, IN, BETWEEN, LIKE, ILIKE, REGEXP"));
+            return Err(error_at(expr, "expected a condition")
+                .hint("supported operators: =, !=, <, <=, >, >=, IN, BETWEEN, LIKE, ILIKE, REGEXP"));
         }
     };
-    let values: Vec<&Expr> = match bare(value) {
+    let values: Vec<&Expr> = match strip_parens(value) {
         Expr::Tuple(list) => list.iter().collect(),
         value => vec![value],
     };
@@ -165,7 +170,9 @@ fn constants(expr: &Expr, left: &Literal, op: &BinaryOperator, right: &Literal) 
         (Literal::Text(left), Literal::Text(right)) => left.partial_cmp(right),
         _ => left.number().zip(right.number()).and_then(|(left, right)| left.partial_cmp(&right)),
     };
-    let Some(ordering) = ordering else { return Err(refuse(expr, "a number is compared with a text")) };
+    let Some(ordering) = ordering else {
+        return Err(error_at(expr, "cannot compare a number with a string"));
+    };
     let truth = match op {
         BinaryOperator::Eq => ordering.is_eq(),
         BinaryOperator::NotEq => ordering.is_ne(),
@@ -173,14 +180,15 @@ fn constants(expr: &Expr, left: &Literal, op: &BinaryOperator, right: &Literal) 
         BinaryOperator::LtEq => ordering.is_le(),
         BinaryOperator::Gt => ordering.is_gt(),
         BinaryOperator::GtEq => ordering.is_ge(),
-        _ => return Err(refuse(expr, "not a condition")),
+        _ => return Err(error_at(expr, "expected a condition")),
     };
     Ok(Sql::Integer(i128::from(truth)))
 }
 
-/// The value that `expr` is. Where only a value can stand, a text may have double quotes, too, as in MySQL.
+/// Evaluates `expr` as a literal. Where only a value is allowed, strings may also be double-quoted, as in
+/// MySQL.
 pub(crate) fn literal(expr: &Expr, clock: &Clock) -> Result<Option<Literal>, Error> {
-    match bare(expr) {
+    match strip_parens(expr) {
         Expr::Identifier(Ident { value, quote_style: Some('"'), span: _ }) => {
             Ok(Some(Literal::Text(value.clone())))
         }
@@ -191,17 +199,18 @@ pub(crate) fn literal(expr: &Expr, clock: &Clock) -> Result<Option<Literal>, Err
 /// The values that a tag or metric is compared with.
 pub(crate) fn literals<'e>(
     exprs: &[&'e Expr],
-    family: &Family,
+    family: &LogicalTable,
     clock: &Clock,
 ) -> Result<Vec<(Literal, &'e Expr)>, Error> {
     let is_name = |name: &str| !matches!(family.tag(name), Lookup::Unknown) || family.metric(name).is_some();
     exprs
         .iter()
         .map(|expr| match literal(expr, clock)? {
-            // `pod_0 = "pod_1"` is meant as in ClickHouse, and not as a text.
+            // `pod_0 = "pod_1"` means a column, as in ClickHouse, not a string.
             Some(literal) if name(expr).is_none_or(|name| !is_name(&name)) => Ok((literal, *expr)),
-            _ => Err(refuse(expr, "not a value")
-                .hint("put texts in single quotes; a tag is compared with values, not with other tags")),
+            _ => Err(error_at(expr, "expected a literal value").hint(
+                "put strings in single quotes; a tag can only be compared with values, not with other tags",
+            )),
         })
         .collect()
 }

@@ -1,22 +1,22 @@
-//! The error of a text that is not accepted: what it is, where it stands, what to do.
+//! Query errors, with a message, a position and a hint.
 
 use sqlparser::tokenizer::{Location, Span};
 
-/// Why a text was refused.
+/// Why a query was rejected.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Error {
     pub message: String,
-    /// From 1.
+    /// 1-based.
     pub line: u64,
-    /// From 1, in characters.
+    /// 1-based, in characters.
     pub column: u64,
-    /// What to do; empty when there is nothing better to say than the message.
+    /// How to fix the query. Empty if there is nothing to add to the message.
     pub hint: String,
 }
 
 impl Error {
     pub(crate) fn at(location: Location, message: impl Into<String>) -> Self {
-        // Parts of an expression that the parser gives no place stand at 0; the text itself begins at 1.
+        // The parser reports position 0 for nodes without a span, but positions are 1-based.
         let (line, column) = (location.line.max(1), location.column.max(1));
         Self { message: message.into(), line, column, hint: String::new() }
     }
@@ -43,20 +43,20 @@ impl std::fmt::Display for Error {
 
 impl std::error::Error for Error {}
 
-/// A hint that names the known name nearest to `name`, or says `otherwise`.
+/// A hint that suggests the known name closest to `name`, or `otherwise` if none is close.
 pub(crate) fn nearest<'a>(name: &str, known: impl Iterator<Item = &'a str>, otherwise: &str) -> String {
     let name: Vec<char> = name.to_lowercase().chars().take(64).collect();
     let best = known
         .map(|candidate| (distance(&name, &candidate.to_lowercase()), candidate))
         .min_by_key(|(distance, _)| *distance);
     match best {
-        // Up to a third of the letters may differ; more is another word.
+        // At most a third of the characters may differ; beyond that it is a different word.
         Some((distance, candidate)) if distance * 3 <= name.len() => format!("did you mean {candidate}?"),
         _ => otherwise.to_owned(),
     }
 }
 
-/// Levenshtein's distance.
+/// Levenshtein distance.
 fn distance(left: &[char], right: &str) -> usize {
     let mut row: Vec<usize> = (0..=left.len()).collect();
     for (at, letter) in right.chars().enumerate() {
@@ -76,7 +76,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_nearest_name_is_proposed_only_when_near() {
+    fn suggests_only_similar_names() {
         let known = ["request", "response", "rrt"];
         assert_eq!(nearest("reqest", known.into_iter(), "SHOW METRICS"), "did you mean request?");
         assert_eq!(nearest("xyz", known.into_iter(), "SHOW METRICS"), "SHOW METRICS");

@@ -1,8 +1,7 @@
-//! Expressions as the parser gives them: which shapes are accepted at all, and readers of the simple ones.
+//! Validates parsed expressions and provides accessors for the simple ones.
 //!
-//! [`check`] runs over every expression before anything else looks at it. It does not recurse, so what
-//! follows may: after it the depth is bounded, but for chains of `AND` and `OR`, which [`chain`] reads in a
-//! loop.
+//! [`check`] runs on every expression first. It is iterative and bounds the depth, so later passes can
+//! recurse. The exception is chains of `AND` and `OR`, which [`chain`] flattens in a loop.
 
 use sqlparser::{
     ast::{
@@ -19,12 +18,12 @@ use crate::{
     statement::clip,
 };
 
-/// Stands for the place of what has none.
-const TEXT_START: Location = Location { line: 1, column: 1 };
-/// Levels of an expression, chains of `AND` and `OR` not counted.
+/// Fallback position for nodes without a span.
+const QUERY_START: Location = Location { line: 1, column: 1 };
+/// Maximum expression depth, not counting chains of `AND` and `OR`.
 const DEPTH_MAX: usize = 48;
 
-/// A value that is known when the text is read.
+/// A value known at compile time.
 #[derive(Debug, Clone, PartialEq)]
 pub(crate) enum Literal {
     Integer(i128),
@@ -38,17 +37,17 @@ pub(crate) enum Literal {
 pub(crate) struct Call<'a> {
     pub(crate) name: &'a str,
     pub(crate) arguments: Vec<&'a Expr>,
-    pub(crate) place: Location,
+    pub(crate) location: Location,
 }
 
-/// Refuses shapes that have no meaning here, and depth.
+/// Rejects unsupported syntax and excessive nesting.
 pub(crate) fn check(expr: &Expr) -> Result<(), Error> {
     let start = start(expr);
     let mut open = vec![(expr, 0_usize)];
     while let Some((expr, depth)) = open.pop() {
         if depth > DEPTH_MAX {
             let message = format!("nested more than {DEPTH_MAX} levels deep");
-            return Err(Error::at(place(expr).unwrap_or(start), message));
+            return Err(Error::at(location(expr).unwrap_or(start), message));
         }
         let below = depth + 1;
         match expr {
@@ -79,10 +78,10 @@ pub(crate) fn check(expr: &Expr) -> Result<(), Error> {
                 open.extend(call(function)?.arguments.into_iter().map(|argument| (argument, below)));
             }
             other => {
-                let place = place(other).unwrap_or(start);
-                return Err(Error::at(place, format!("{} is not accepted", describe(other))).hint(
-                    "accepted are names, literals, arithmetic, comparisons and the functions of SHOW \
-                        METRICS FUNCTIONS",
+                let place = location(other).unwrap_or(start);
+                return Err(Error::at(place, format!("{} is not supported", describe(other))).hint(
+                    "use names, literals, arithmetic, comparisons and the functions listed by SHOW METRICS \
+                     FUNCTIONS",
                 ));
             }
         }
@@ -100,8 +99,9 @@ fn describe(expr: &Expr) -> &'static str {
     }
 }
 
-/// Where an expression begins, without recursion; none for shapes that [`check`] refuses anyway.
-fn place(expr: &Expr) -> Option<Location> {
+/// Finds the start of an expression without recursion. Returns `None` for syntax that [`check`] rejects
+/// anyway.
+fn location(expr: &Expr) -> Option<Location> {
     let mut expr = expr;
     loop {
         expr = match expr {
@@ -133,26 +133,26 @@ fn place(expr: &Expr) -> Option<Location> {
     }
 }
 
-/// Where an expression begins; the begin of the text for one without a place.
+/// The start of an expression, or of the query if the expression has no span.
 pub(crate) fn start(expr: &Expr) -> Location {
-    place(expr).unwrap_or(TEXT_START)
+    location(expr).unwrap_or(QUERY_START)
 }
 
-/// An error at the begin of `expr`.
-pub(crate) fn refuse(expr: &Expr, message: impl Into<String>) -> Error {
+/// An error located at the start of `expr`.
+pub(crate) fn error_at(expr: &Expr, message: impl Into<String>) -> Error {
     Error::at(start(expr), message)
 }
 
-/// Takes brackets off.
-pub(crate) fn bare(mut expr: &Expr) -> &Expr {
+/// Strips parentheses.
+pub(crate) fn strip_parens(mut expr: &Expr) -> &Expr {
     while let Expr::Nested(inner) = expr {
         expr = inner;
     }
     expr
 }
 
-/// How ClickHouse writes an operation that calculates; none for other operators.
-pub(crate) fn calculation(op: &BinaryOperator) -> Option<&'static str> {
+/// The ClickHouse symbol for an arithmetic operator, or `None` for other operators.
+pub(crate) fn arithmetic_symbol(op: &BinaryOperator) -> Option<&'static str> {
     Some(match op {
         BinaryOperator::Plus => "+",
         BinaryOperator::Minus => "-",
@@ -163,9 +163,9 @@ pub(crate) fn calculation(op: &BinaryOperator) -> Option<&'static str> {
     })
 }
 
-/// A name; parts are joined by points.
+/// The identifier in `expr`, with its parts joined by dots.
 pub(crate) fn name(expr: &Expr) -> Option<String> {
-    match bare(expr) {
+    match strip_parens(expr) {
         Expr::Identifier(ident) => Some(ident.value.clone()),
         Expr::CompoundIdentifier(idents) => {
             Some(idents.iter().map(|ident: &Ident| ident.value.as_str()).collect::<Vec<_>>().join("."))
@@ -190,19 +190,19 @@ pub(crate) fn chain<'a>(expr: &'a Expr, op: &BinaryOperator) -> Vec<&'a Expr> {
     operands
 }
 
-/// The plain call in a function expression. What ClickHouse writes in other ways is brought into one form:
-/// `f(*)` is `f()`, `count(DISTINCT x)` is `UniqExact(x)`, `f(parameter)(x)` is `f(x, parameter)`.
+/// Normalizes a function expression to a plain call. ClickHouse's alternative forms are rewritten: `f(*)` to
+/// `f()`, `count(DISTINCT x)` to `UniqExact(x)`, and `f(parameter)(x)` to `f(x, parameter)`.
 pub(crate) fn call(function: &Function) -> Result<Call<'_>, Error> {
     let Function { name, uses_odbc_syntax, parameters, args, within_group, filter, null_treatment, over } =
         function;
     let [ObjectNamePart::Identifier(ident)] = name.0.as_slice() else {
-        let place = name.0.first().map_or(TEXT_START, |part| part.span().start);
-        return Err(Error::at(place, "a function's name has one part"));
+        let location = name.0.first().map_or(QUERY_START, |part| part.span().start);
+        return Err(Error::at(location, "qualified function names are not supported"));
     };
-    let place = ident.span.start;
+    let location = ident.span.start;
     let refused = || {
-        Error::at(place, format!("{} is called in a form that is not accepted", clip(&ident.value)))
-            .hint("write function(argument, ...)")
+        Error::at(location, format!("unsupported call syntax for {}", clip(&ident.value)))
+            .hint("use function(argument, ...)")
     };
     let plain = !uses_odbc_syntax
         && within_group.is_empty()
@@ -234,7 +234,7 @@ pub(crate) fn call(function: &Function) -> Result<Call<'_>, Error> {
         [FunctionArg::Unnamed(FunctionArgExpr::Wildcard)] if counts => [].as_slice(),
         args => args,
     };
-    // The condition of `quantileIf(0.9)(rrt, condition)` stays the last.
+    // In `quantileIf(0.9)(rrt, condition)`, the condition remains the last argument.
     let conditions = usize::from(ident.value.to_ascii_lowercase().ends_with("if"));
     let (own, condition) = arguments.split_at(arguments.len().saturating_sub(conditions));
     let arguments = own
@@ -246,12 +246,12 @@ pub(crate) fn call(function: &Function) -> Result<Call<'_>, Error> {
             _ => Err(refused()),
         })
         .collect::<Result<Vec<_>, _>>()?;
-    Ok(Call { name, arguments, place })
+    Ok(Call { name, arguments, location })
 }
 
-/// The value of `expr` when it is made of literals, arithmetic and functions of time such as `now()` alone.
+/// Evaluates `expr` if it consists only of literals, arithmetic and time functions such as `now()`.
 pub(crate) fn constant(expr: &Expr, clock: &Clock) -> Result<Option<Literal>, Error> {
-    Ok(Some(match bare(expr) {
+    Ok(Some(match strip_parens(expr) {
         Expr::Value(value) => literal(value)?,
         Expr::UnaryOp { op: UnaryOperator::Minus, expr: inner } => match constant(inner, clock)? {
             Some(Literal::Integer(number)) => Literal::Integer(-number),
@@ -260,7 +260,7 @@ pub(crate) fn constant(expr: &Expr, clock: &Clock) -> Result<Option<Literal>, Er
         },
         Expr::UnaryOp { op: UnaryOperator::Plus, expr: inner } => return constant(inner, clock),
         Expr::Function(function) if clock::is_function(call(function)?.name) => {
-            return of_time(&call(function)?, clock);
+            return time_function(&call(function)?, clock);
         }
         Expr::Interval(interval) => {
             let number = constant(&interval.value, clock)?;
@@ -268,8 +268,8 @@ pub(crate) fn constant(expr: &Expr, clock: &Clock) -> Result<Option<Literal>, Er
             match interval.and_then(|(number, unit)| Interval::new(&number, unit)) {
                 Some(interval) => Literal::Interval(interval),
                 None => {
-                    return Err(refuse(expr, "not an interval")
-                        .hint("write INTERVAL and a whole number of seconds to years: INTERVAL 5 MINUTE"));
+                    return Err(error_at(expr, "invalid interval")
+                        .hint("use an integer and a unit from seconds to years, e.g. INTERVAL 5 MINUTE"));
                 }
             }
         }
@@ -287,8 +287,8 @@ pub(crate) fn constant(expr: &Expr, clock: &Clock) -> Result<Option<Literal>, Er
     }))
 }
 
-/// A function of time; none when it is given something that only a row knows.
-fn of_time(call: &Call<'_>, clock: &Clock) -> Result<Option<Literal>, Error> {
+/// Evaluates a time function. Returns `None` if an argument is not constant.
+fn time_function(call: &Call<'_>, clock: &Clock) -> Result<Option<Literal>, Error> {
     let mut arguments = Vec::with_capacity(call.arguments.len());
     for argument in &call.arguments {
         let Some(value) = constant(argument, clock)? else { return Ok(None) };
@@ -296,7 +296,7 @@ fn of_time(call: &Call<'_>, clock: &Clock) -> Result<Option<Literal>, Error> {
     }
     match clock.function(call.name, &arguments) {
         Some(value) => Ok(Some(value)),
-        None => Err(Error::at(call.place, format!("{} does not take this", clip(call.name)))
+        None => Err(Error::at(call.location, format!("invalid arguments for {}", clip(call.name)))
             .hint("e.g. now(), today(), toDateTime('2026-01-02 03:04:05', 'Europe/Berlin')")),
     }
 }
@@ -305,7 +305,7 @@ fn literal(value: &ValueWithSpan) -> Result<Literal, Error> {
     let refused = |what: &str| Err(Error::span(value.span, what.to_owned()));
     match &value.value {
         Value::Number(digits, _) => {
-            // 30 digits stay far below the range of i128, so that a sum of literals does too.
+            // 30 digits is far below the range of i128, so sums of literals cannot overflow.
             if let Some(number) = digits.parse::<i128>().ok().filter(|_| digits.len() <= 30) {
                 return Ok(Literal::Integer(number));
             }
@@ -317,7 +317,7 @@ fn literal(value: &ValueWithSpan) -> Result<Literal, Error> {
         Value::SingleQuotedString(text) => Ok(Literal::Text(text.clone())),
         Value::Boolean(truth) => Ok(Literal::Integer(i128::from(*truth))),
         Value::Null => Ok(Literal::Text(String::new())),
-        _ => refused("only numbers and quoted texts are literals"),
+        _ => refused("only numbers and quoted strings are supported as literals"),
     }
 }
 
@@ -352,12 +352,12 @@ fn arithmetic(
     if result.is_finite() {
         Ok(Some(Literal::Float(result)))
     } else {
-        Err(refuse(expr, "the result is not a finite number"))
+        Err(error_at(expr, "the result is not a finite number"))
     }
 }
 
 impl Literal {
-    /// The number that it is; a text or date is none.
+    /// The numeric value, or `None` for strings and dates.
     pub(crate) fn number(&self) -> Option<f64> {
         match self {
             Self::Integer(number) => Some(*number as f64),
@@ -410,7 +410,7 @@ mod tests {
     }
 
     #[test]
-    fn shapes_without_meaning_are_refused() {
+    fn unsupported_syntax_is_rejected() {
         for text in
             ["(SELECT 1)", "CASE WHEN 1 THEN 2 END", "CAST(a AS INT)", "a IN (SELECT 1)", "Sum(DISTINCT a)"]
         {

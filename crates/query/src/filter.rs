@@ -1,10 +1,10 @@
-//! `WHERE`: conditions on rows.
+//! Compiles `WHERE` conditions.
 //!
-//! A name without an end on rows that have two matches either end.
+//! On two-sided rows, a name without a side suffix matches either side.
 
 mod compare;
 
-use metaflow_schema::catalogue::{Family, Tag, TagValue};
+use metaflow_schema::catalogue::{LogicalTable, Tag, TagValue};
 use sqlparser::ast::Expr;
 
 use crate::{
@@ -13,36 +13,36 @@ use crate::{
     budget::Budget,
     clock::Clock,
     condition::{self, Relation, Subjects, literals},
-    expr::{self, Literal, bare, calculation, call, constant, name, refuse, start},
+    expr::{self, Literal, arithmetic_symbol, call, constant, error_at, name, start, strip_parens},
     metric,
     sql::Sql,
     statement::{Item, clip},
-    tag::{self, Ends},
+    tag::{self, Sides},
 };
 
 pub(crate) use compare::Comparison;
 
-/// What conditions are resolved in.
+/// The name resolution context for conditions.
 #[derive(Clone, Copy)]
 pub(crate) struct Scope<'a> {
-    pub(crate) family: &'static Family,
-    /// Selected columns: a filter may use their aliases.
+    pub(crate) family: &'static LogicalTable,
+    /// The select list, whose aliases a filter may use.
     pub(crate) items: &'a [Item],
     pub(crate) clock: &'a Clock,
     pub(crate) budget: &'a Budget,
 }
 
-/// What a comparison is about.
+/// The left operand of a comparison.
 enum Subject {
-    Tag(Ends),
-    /// `Enum(tag)`: its names.
-    Names(Ends),
+    Tag(Sides),
+    /// `Enum(tag)`: the tag's display names.
+    Names(Sides),
     Attribute(Attribute),
-    /// An amount of a row.
+    /// A metric's per-row value.
     Metric(Sql),
 }
 
-/// The condition on rows that `expr` states.
+/// Compiles `expr` as a row filter.
 pub(crate) fn condition(expr: &Expr, scope: &Scope<'_>) -> Result<Sql, Error> {
     condition::condition(expr, &mut { *scope })
 }
@@ -77,9 +77,9 @@ impl Subjects for Scope<'_> {
             Subject::Attribute(Attribute::OfRow(value)) => {
                 all(&|comparison| comparison.on_text_or_number(value.clone()))
             }
-            Subject::Attribute(Attribute::OfResource(OfResource { name, of })) => {
+            Subject::Attribute(Attribute::OfResource(OfResource { name, owners })) => {
                 let of_end = |owner| all(&|comparison| comparison.on_attribute(owner, &name));
-                Ok(Sql::any(of.iter().map(of_end).collect::<Result<_, _>>()?))
+                Ok(Sql::any(owners.iter().map(of_end).collect::<Result<_, _>>()?))
             }
             Subject::Metric(amount) => all(&|comparison| comparison.on_number(amount.clone())),
         }
@@ -88,55 +88,55 @@ impl Subjects for Scope<'_> {
     fn exists(&mut self, subject: &Expr) -> Result<Sql, Error> {
         match self::subject(subject, self)? {
             Subject::Tag(ends) | Subject::Names(ends) => either(ends, |tag| Ok(tag::exists(&tag.value))),
-            Subject::Attribute(Attribute::OfRow(value)) => Ok(value.differs(Sql::text(""))),
-            Subject::Attribute(Attribute::OfResource(OfResource { name, of })) => {
-                Ok(Sql::any(of.iter().map(|owner| owner.has(&name)).collect()))
+            Subject::Attribute(Attribute::OfRow(value)) => Ok(value.not_equals(Sql::text(""))),
+            Subject::Attribute(Attribute::OfResource(OfResource { name, owners })) => {
+                Ok(Sql::any(owners.iter().map(|owner| owner.has(&name)).collect()))
             }
-            Subject::Metric(amount) => Ok(amount.differs(Sql::Integer(0))),
+            Subject::Metric(amount) => Ok(amount.not_equals(Sql::Integer(0))),
         }
     }
 }
 
-fn either(ends: Ends, one: impl Fn(&'static Tag) -> Result<Sql, Error>) -> Result<Sql, Error> {
+fn either(ends: Sides, one: impl Fn(&'static Tag) -> Result<Sql, Error>) -> Result<Sql, Error> {
     match ends {
-        Ends::One(tag) => one(tag),
-        Ends::Either(client, server) => Ok(Sql::any(vec![one(client)?, one(server)?])),
+        Sides::One(tag) => one(tag),
+        Sides::Either(client, server) => Ok(Sql::any(vec![one(client)?, one(server)?])),
     }
 }
 
 fn subject(expr: &Expr, scope: &Scope<'_>) -> Result<Subject, Error> {
     let at = start(expr);
-    if let Expr::Function(function) = bare(expr) {
+    if let Expr::Function(function) = strip_parens(expr) {
         let call = call(function)?;
         if let ("enum", [argument]) = (call.name.to_ascii_lowercase().as_str(), call.arguments.as_slice()) {
             return match subject(argument, scope)? {
                 Subject::Tag(ends) | Subject::Names(ends) => Ok(Subject::Names(ends)),
                 attribute @ Subject::Attribute(_) => Ok(attribute),
-                Subject::Metric(_) => Err(refuse(argument, "a metric has no names")),
+                Subject::Metric(_) => Err(error_at(argument, "Enum() requires a tag, not a metric")),
             };
         }
-        return Err(Error::at(call.place, format!("{} is not accepted in WHERE", clip(call.name))).hint(
-            "compare the tag or metric itself, e.g. time >= '2026-01-02', pod ILIKE 'web%'; what is counted \
-             of groups belongs into HAVING",
+        return Err(Error::at(call.location, format!("{} is not supported in WHERE", clip(call.name))).hint(
+            "compare the tag or metric directly, e.g. time >= '2026-01-02', pod ILIKE 'web%'; conditions on \
+             aggregates belong in HAVING",
         ));
     }
-    if let Expr::BinaryOp { .. } = bare(expr) {
-        return Ok(Subject::Metric(calculated(expr, scope)?));
+    if let Expr::BinaryOp { .. } = strip_parens(expr) {
+        return Ok(Subject::Metric(row_arithmetic(expr, scope)?));
     }
     let Some(text) = name(expr) else {
-        return Err(refuse(expr, "neither a tag nor a metric"));
+        return Err(error_at(expr, "expected a tag or metric"));
     };
-    // A tag or metric wins over an alias of the same name: `SELECT region_0 AS region` must not change what
-    // WHERE means.
+    // A tag or metric takes precedence over an alias of the same name: `SELECT region_0 AS region` must not
+    // change the meaning of WHERE.
     if let Some(ends) = tag::find(scope.family, &text, at)? {
         return Ok(Subject::Tag(ends));
     }
     if let Some(metric) = scope.family.metric(&text) {
-        return Ok(Subject::Metric(metric::of_row(metric, scope.family)));
+        return Ok(Subject::Metric(metric::row_value(metric, scope.family)));
     }
     let aliased = scope.items.iter().find(|item| item.alias.as_deref() == Some(text.as_str()));
     match aliased {
-        // An alias of itself would go round for ever.
+        // A self-referencing alias would recurse forever.
         Some(item) if expr::name(&item.expr).is_none_or(|inner| inner != text) => {
             let subject = subject(&item.expr, &Scope { items: &[], ..*scope })?;
             if let Subject::Metric(sql) | Subject::Attribute(Attribute::OfRow(sql)) = &subject {
@@ -144,7 +144,7 @@ fn subject(expr: &Expr, scope: &Scope<'_>) -> Result<Subject, Error> {
             }
             Ok(subject)
         }
-        // Attributes come last, because nearly every name with a point can be one.
+        // Try attributes last, because almost any dotted name can be one.
         _ => match attribute::find(scope.family, &text, at)? {
             Some(attribute) => Ok(Subject::Attribute(attribute)),
             None => Err(tag::unknown(scope.family, &text, at)),
@@ -152,13 +152,13 @@ fn subject(expr: &Expr, scope: &Scope<'_>) -> Result<Subject, Error> {
     }
 }
 
-/// A calculation with the numbers of a row.
-fn calculated(expr: &Expr, scope: &Scope<'_>) -> Result<Sql, Error> {
-    if let Expr::BinaryOp { left, op, right } = bare(expr) {
-        let Some(symbol) = calculation(op) else {
-            return Err(refuse(expr, "neither a tag nor a metric").hint("join conditions by AND and OR"));
+/// Compiles arithmetic on a row's numeric values.
+fn row_arithmetic(expr: &Expr, scope: &Scope<'_>) -> Result<Sql, Error> {
+    if let Expr::BinaryOp { left, op, right } = strip_parens(expr) {
+        let Some(symbol) = arithmetic_symbol(op) else {
+            return Err(error_at(expr, "expected a tag or metric").hint("combine conditions with AND or OR"));
         };
-        return Ok(calculated(left, scope)?.calculated(symbol, calculated(right, scope)?));
+        return Ok(row_arithmetic(left, scope)?.arithmetic(symbol, row_arithmetic(right, scope)?));
     }
     match constant(expr, scope.clock)? {
         Some(Literal::Integer(number)) => return Ok(Sql::Integer(number)),
@@ -167,7 +167,7 @@ fn calculated(expr: &Expr, scope: &Scope<'_>) -> Result<Sql, Error> {
     }
     match subject(expr, scope)? {
         Subject::Metric(amount) => Ok(amount),
-        Subject::Tag(Ends::One(Tag { value: TagValue::Number { column }, .. })) => Ok(Sql::Column(column)),
-        _ => Err(refuse(expr, "not a number: it cannot be calculated with")),
+        Subject::Tag(Sides::One(Tag { value: TagValue::Number { column }, .. })) => Ok(Sql::Column(column)),
+        _ => Err(error_at(expr, "arithmetic requires a numeric operand")),
     }
 }

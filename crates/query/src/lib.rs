@@ -1,11 +1,12 @@
-//! The SQL compiler: from a user's text to a statement of the store, or to an answer out of the catalogue.
+//! The SQL compiler: translates a user's query to a ClickHouse statement, or to a result served from the
+//! catalog.
 //!
-//! Pure: no clock, no IO. A user's text never reaches the engine. It is cut into tokens, read by a small
-//! grammar of clauses ([`statement`]), resolved against the catalogue, and rendered anew from our own tree
-//! ([`sql`]), in which every name is ours and text of the user can only stand in an escaped literal. What is
-//! not known is refused by name and position.
+//! The crate is pure: no clock and no I/O. User input never reaches ClickHouse verbatim. It is tokenized,
+//! parsed by a small clause grammar ([`statement`]), resolved against the catalog, and rendered from our own
+//! AST ([`sql`]), in which all identifiers are ours and user input appears only in escaped literals. Anything
+//! unknown is rejected with its name and position.
 //!
-//! Leaves out: running the statement, and the formats of answers (`actors::querier`).
+//! Execution and result formats are in `actors::querier`.
 
 mod attribute;
 mod budget;
@@ -29,84 +30,83 @@ use clock::Clock;
 pub use error::Error;
 pub use regexes::Regexes;
 
-/// A text longer than this is refused; the longest statement of a real dashboard is a tenth of it.
-pub const TEXT_BYTES_MAX: usize = 64 * 1024;
-/// Rows of an answer when the text sets no `LIMIT`.
+/// Maximum query length. The longest query in a real dashboard is a tenth of this.
+pub const QUERY_BYTES_MAX: usize = 64 * 1024;
+/// Row limit for queries without `LIMIT`.
 pub const ROWS_DEFAULT: u64 = 10_000;
-/// The highest `LIMIT` that is accepted: an answer is held in memory.
+/// Maximum `LIMIT`. Results are held in memory.
 pub const ROWS_MAX: u64 = 1_000_000;
 
-/// What a compilation depends on beside the text.
+/// Inputs to compilation other than the query itself.
 #[derive(Debug, Clone, Copy)]
 pub struct Request<'a> {
-    /// `flow_metrics`, `flow_log` or `flow_tag`; none is any.
+    /// `flow_metrics`, `flow_log` or `flow_tag`. `None` means any database.
     pub database: Option<&'a str>,
-    /// The time that `now()` and an open end of a range mean, in seconds since 1970.
+    /// The current Unix time, used for `now()` and for open-ended ranges.
     pub now_seconds: u32,
-    /// Time zone of dates in the text that name none, as IANA calls it (`Europe/Berlin`); none is UTC.
+    /// IANA time zone (e.g. `Europe/Berlin`) for dates without an offset. `None` means UTC.
     pub timezone: Option<&'a str>,
 }
 
-/// What a text compiles to.
+/// A compiled query.
 #[derive(Debug, Clone, PartialEq)]
 pub enum Compiled {
-    /// A statement for the store; its result's columns are `columns`, by position.
+    /// A ClickHouse statement. `columns` describes its result columns by position.
     Select {
         sql: String,
         columns: Vec<ResultColumn>,
         limits: Limits,
-        /// What the asker must know to read the answer, in sentences: a width of buckets that was changed, a
-        /// time zone that counted.
+        /// Notes that the client needs to interpret the result, such as an adjusted bucket width or the time
+        /// zone used.
         notes: Vec<String>,
         /// To be validated before the statement runs.
         regexes: Regexes,
     },
-    /// The answer itself: what `SHOW` lists stands in the catalogue. `more` is a statement for the store,
-    /// whose rows belong behind these.
-    Answer { columns: Vec<ResultColumn>, rows: Vec<Vec<Value>>, more: Option<(String, Limits)> },
+    /// A `SHOW` result served from the catalog. `more` is a ClickHouse statement whose rows are appended.
+    Catalog { columns: Vec<ResultColumn>, rows: Vec<Vec<Value>>, more: Option<(String, Limits)> },
 }
 
-/// A column of an answer.
+/// A column of a query result.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct ResultColumn {
-    /// As the user named it, else as the user wrote it.
+    /// The alias if there is one, otherwise the expression as written.
     pub name: String,
     pub unit: String,
     pub kind: ColumnKind,
 }
 
-/// What a column of an answer is.
+/// The role of a result column.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum ColumnKind {
     Tag,
     Metric,
-    /// Seconds since 1970.
+    /// Unix time in seconds.
     Time,
 }
 
-/// A cell of an answer out of the catalogue.
+/// A cell in a result served from the catalog.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum Value {
     Integer(i64),
     Text(String),
 }
 
-/// What the store must hold a statement to.
+/// Limits that ClickHouse must enforce on a statement.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Limits {
-    /// Rows of the result; the statement's own `LIMIT` is never above it.
+    /// Maximum number of result rows. The statement's own `LIMIT` never exceeds it.
     pub rows: u64,
     pub execution_seconds: u32,
     pub memory_bytes: u64,
-    /// The statement reads only.
+    /// Whether the statement is read-only.
     pub readonly: bool,
 }
 
 impl Limits {
-    /// The same as settings of the engine.
+    /// The limits as ClickHouse settings.
     pub fn settings(&self) -> [(&'static str, String); 5] {
         [
-            // 2 and not 1: with 1 the engine refuses the other settings of this list.
+            // With `readonly = 1`, ClickHouse would reject the other settings in this list.
             ("readonly", if self.readonly { "2" } else { "0" }.to_owned()),
             ("max_result_rows", self.rows.to_string()),
             ("result_overflow_mode", "throw".to_owned()),
@@ -118,8 +118,8 @@ impl Limits {
 
 /// Compiles one statement.
 pub fn compile(sql: &str, request: &Request<'_>) -> Result<Compiled, Error> {
-    compiled(sql, request).map_err(|error| match tokens::name_without_quotes(sql, &error) {
-        Some(name) => error.hint(format!("write names with - in backticks: `{name}`")),
+    compiled(sql, request).map_err(|error| match tokens::unquoted_name_at(sql, &error) {
+        Some(name) => error.hint(format!("quote names that contain - with backticks: `{name}`")),
         None => error,
     })
 }
@@ -135,24 +135,24 @@ fn compiled(sql: &str, request: &Request<'_>) -> Result<Compiled, Error> {
         budget::check_length(sql)?;
         *regexes = budget.into_regexes();
     }
-    if let (Compiled::Select { notes, .. }, Some(zone)) = (&mut compiled, clock.counted_zone()) {
-        notes.push(format!("dates without an offset are in the time zone {zone}"));
+    if let (Compiled::Select { notes, .. }, Some(zone)) = (&mut compiled, clock.used_zone()) {
+        notes.push(format!("dates without an offset are interpreted in time zone {zone}"));
     }
     Ok(compiled)
 }
 
-/// Whether a name is one that [`Request::timezone`] takes.
+/// Whether `name` is valid for [`Request::timezone`].
 pub fn is_timezone(name: &str) -> bool {
     !name.is_empty() && Clock::new(&Request { database: None, now_seconds: 0, timezone: Some(name) }).is_ok()
 }
 
-/// The statement that gives kind, id and name of ids, for whoever names many columns: each name that a
-/// statement joins by itself costs the engine as much as this.
+/// Builds a statement that returns the kind, ID and name for each of `ids`. Useful for resolving many columns
+/// at once, since each name that a statement joins itself costs ClickHouse as much as this whole lookup.
 pub fn compile_names(ids: &[(u8, u64)]) -> Compiled {
     let names = ["kind", "id", "name"];
     let column =
         |name: &str| ResultColumn { name: name.to_owned(), unit: String::new(), kind: ColumnKind::Tag };
-    // A name may be there twice until parts are merged.
+    // A name may appear twice until parts are merged.
     let limits = limits(ROWS_MAX);
     let columns = names.map(column).to_vec();
     Compiled::Select { sql: sql::names(ids), columns, limits, notes: vec![], regexes: Regexes::default() }

@@ -1,68 +1,68 @@
-//! Metrics: how each source of a metric is summed, sampled and shown.
+//! How each kind of metric is summed, sampled and displayed.
 //!
-//! Amounts (counters) and quotients are sampled by interval: all rows of an interval together are one sample,
-//! because how many rows an interval has depends on how many tags it was split by. Delays are sampled by row:
-//! in logs a row is one request, in tables of metrics it is the average of a second or minute, weighted by
-//! its count. Where rows have histograms, percentiles are those of the requests.
+//! Counters and ratios are sampled per interval: all rows of an interval form one sample, because the number
+//! of rows depends on how many tags the interval was split by. Latencies are sampled per row: in log tables a
+//! row is one request, and in metric tables it is the average over a second or minute, weighted by its count.
+//! If rows have histograms, percentiles are computed over the individual requests.
 
 use metaflow_schema::{
     Table,
-    catalogue::Family,
+    catalogue::LogicalTable,
     metrics::{COMPUTED, Metric, Source},
 };
 
 use crate::sql::{Aggregate, Registry, Sql};
 
-/// The values that functions such as `Max` and `Percentile` work on.
+/// The inputs to functions such as `Max` and `Percentile`.
 pub(crate) enum Samples {
-    /// One value a row, where `keep` holds.
+    /// One value per row that satisfies `keep`.
     Rows { value: Sql, keep: Sql, weight: Option<Sql> },
-    /// An array of one value an interval.
+    /// An array with one value per interval.
     Intervals { values: Sql },
 }
 
-/// The delays of the requests of one row.
+/// The latency histogram of one row.
 pub(crate) struct Histogram {
-    /// An array of different delays.
-    pub(crate) delays: Sql,
-    /// An array of how many requests had each of them.
+    /// An array of distinct latencies.
+    pub(crate) latencies: Sql,
+    /// An array with the request count for each latency.
     pub(crate) counts: Sql,
-    /// The number of all requests with a delay.
+    /// The total number of requests with a latency.
     pub(crate) all: Sql,
 }
 
-/// A metric in a table.
+/// A metric bound to a table.
 #[derive(Clone, Copy)]
-pub(crate) struct Measured {
+pub(crate) struct TableMetric {
     pub(crate) metric: &'static Metric,
-    pub(crate) family: &'static Family,
+    pub(crate) family: &'static LogicalTable,
     pub(crate) table: &'static Table,
 }
 
-impl Measured {
-    /// Sum over rows; none for quotients, which do not add up.
+impl TableMetric {
+    /// The sum over rows, or `None` for ratios, which are not additive.
     pub(crate) fn sum(self, registry: &mut Registry) -> Option<Sql> {
         let value = match self.metric.source {
             Source::Counter(columns) => self.columns(columns),
-            Source::Delay { prefix } => self.part(prefix, "_sum"),
-            Source::SingleDelay { column } => self.column(column),
+            Source::Latency { prefix } => self.part(prefix, "_sum"),
+            Source::SingleLatency { column } => self.column(column),
             Source::Rows => return Some(registry.aggregate(plain("count", vec![]))),
-            Source::Quotient { .. } => return None,
+            Source::Ratio { .. } => return None,
         };
         Some(registry.aggregate(plain("sum", vec![value])))
     }
 
-    /// The mean of everything: weighted, null when there is nothing. None for amounts, whose mean depends on
-    /// time.
+    /// The weighted mean, or null if there are no samples. Returns `None` for counters, whose mean is a rate
+    /// over time.
     pub(crate) fn mean(self, registry: &mut Registry) -> Option<Sql> {
         let mut sum = |value| registry.aggregate(plain("sum", vec![value]));
         Some(match self.metric.source {
             Source::Counter(_) | Source::Rows => return None,
-            Source::Delay { prefix } => {
+            Source::Latency { prefix } => {
                 let total = sum(self.part(prefix, "_sum"));
                 total.divided_by(sum(self.part(prefix, "_count")))
             }
-            Source::SingleDelay { column } => {
+            Source::SingleLatency { column } => {
                 let total = sum(self.column(column));
                 let rows = Aggregate {
                     function: "count",
@@ -72,16 +72,16 @@ impl Measured {
                 };
                 total.divided_by(registry.aggregate(rows))
             }
-            Source::Quotient { numerator, denominator, percentage } => {
+            Source::Ratio { numerator, denominator, percentage } => {
                 let total = sum(self.columns(numerator));
                 clamped(total.divided_by(sum(self.columns(denominator))), percentage)
             }
         })
     }
 
-    /// The true maximum; none where it is the maximum of the samples.
+    /// The stored maximum, or `None` if it is simply the largest sample.
     pub(crate) fn maximum(self, registry: &mut Registry) -> Option<Sql> {
-        let Source::Delay { prefix } = self.metric.source else { return None };
+        let Source::Latency { prefix } = self.metric.source else { return None };
         let keep = positive(self.part(prefix, "_count"));
         Some(registry.aggregate(Aggregate {
             function: "max",
@@ -93,7 +93,7 @@ impl Measured {
 
     pub(crate) fn samples(self, registry: &mut Registry) -> Samples {
         match self.metric.source {
-            Source::Delay { prefix } => {
+            Source::Latency { prefix } => {
                 let count = self.part(prefix, "_count");
                 Samples::Rows {
                     value: Sql::Infix("/", vec![self.part(prefix, "_sum"), count.clone()]),
@@ -101,7 +101,7 @@ impl Measured {
                     weight: Some(count),
                 }
             }
-            Source::SingleDelay { column } => {
+            Source::SingleLatency { column } => {
                 let value = self.column(column);
                 Samples::Rows { keep: positive(value.clone()), value, weight: None }
             }
@@ -112,7 +112,7 @@ impl Measured {
                 let one = Sql::Call("toUInt64", vec![Sql::Integer(1)]);
                 Samples::Intervals { values: self.by_interval(vec![one], registry).element(2) }
             }
-            Source::Quotient { numerator, denominator, percentage } => {
+            Source::Ratio { numerator, denominator, percentage } => {
                 let both = vec![self.columns(numerator), self.columns(denominator)];
                 let sums = self.by_interval(both, registry);
                 let quotient = Sql::Infix("/", vec![Sql::Variable("n"), Sql::Variable("d")]);
@@ -124,7 +124,7 @@ impl Measured {
                         sums.clone().element(3),
                     ],
                 );
-                // An interval without a denominator has no quotient.
+                // The ratio is undefined for intervals with a zero denominator.
                 let keep = Sql::Infix(">", vec![Sql::Variable("d"), Sql::Integer(0)]);
                 let values = Sql::Call(
                     "arrayFilter",
@@ -135,12 +135,12 @@ impl Measured {
         }
     }
 
-    /// The histogram of each row. None where only averages are known.
+    /// The per-row histogram, or `None` if only averages are stored.
     pub(crate) fn histogram(self) -> Option<Histogram> {
-        let Source::Delay { prefix } = self.metric.source else { return None };
+        let Source::Latency { prefix } = self.metric.source else { return None };
         let part = |suffix| computed(self.family, &format!("{prefix}_{suffix}"));
-        let (delays, counts) = (part("delays")?, part("counts")?);
-        Some(Histogram { delays, counts, all: self.part(prefix, "_count") })
+        let (latencies, counts) = (part("delays")?, part("counts")?);
+        Some(Histogram { latencies, counts, all: self.part(prefix, "_count") })
     }
 
     /// `(intervals, sums, ...)`, ordered by interval.
@@ -164,60 +164,61 @@ impl Measured {
     }
 
     fn columns(self, columns: &[&str]) -> Sql {
-        added(columns, self.family)
+        sum_of_columns(columns, self.family)
     }
 }
 
-/// Seconds that are one sample of an amount: the table's interval; for flows, which report by the minute, a
+/// Seconds per counter sample: the table's interval, or one minute for flows, which are reported every
 /// minute.
 pub(crate) fn sample_seconds(table: &Table) -> u32 {
     table.interval.unwrap_or(if table.name == "l4_flow_log" { 60 } else { 1 })
 }
 
-/// Seconds that a row sums up, beside which a narrower bucket of time would hold too much; none where a row
-/// is one event.
+/// Seconds that one row aggregates; a narrower time bucket would overcount. `None` if each row is a single
+/// event.
 pub(crate) fn row_seconds(table: &Table) -> Option<u32> {
-    // Logs have no intervals, but the agent reports these by the minute and every ten seconds.
+    // Log tables have no interval, but the agent reports these two every minute and every ten seconds.
     let of_log = [("l4_flow_log", 60), ("device", 10)].into_iter().find(|(name, _)| *name == table.name);
     table.interval.or_else(|| of_log.map(|(_, seconds)| seconds))
 }
 
-/// The metric of a single row.
-pub(crate) fn of_row(metric: &'static Metric, family: &'static Family) -> Sql {
+/// The metric's value for a single row.
+pub(crate) fn row_value(metric: &'static Metric, family: &'static LogicalTable) -> Sql {
     match metric.source {
-        Source::Counter(columns) => added(columns, family),
-        Source::Delay { prefix } => {
+        Source::Counter(columns) => sum_of_columns(columns, family),
+        Source::Latency { prefix } => {
             let part = |suffix: &str| stored(family, &format!("{prefix}{suffix}"));
             part("_sum").divided_by(part("_count"))
         }
-        Source::SingleDelay { column } => stored(family, column),
-        Source::Quotient { numerator, denominator, percentage } => {
-            clamped(added(numerator, family).divided_by(added(denominator, family)), percentage)
-        }
+        Source::SingleLatency { column } => stored(family, column),
+        Source::Ratio { numerator, denominator, percentage } => clamped(
+            sum_of_columns(numerator, family).divided_by(sum_of_columns(denominator, family)),
+            percentage,
+        ),
         Source::Rows => Sql::Integer(1),
     }
 }
 
-/// The unit of a metric that adds up, by the second.
+/// The unit of a counter's per-second rate.
 pub(crate) fn per_second(unit: &str) -> String {
     if unit.is_empty() { "1/s".to_owned() } else { format!("{unit}/s") }
 }
 
-fn added(columns: &[&str], family: &'static Family) -> Sql {
+fn sum_of_columns(columns: &[&str], family: &'static LogicalTable) -> Sql {
     let mut parts: Vec<Sql> = columns.iter().map(|column| stored(family, column)).collect();
     if parts.len() == 1 { parts.remove(0) } else { Sql::Infix("+", parts) }
 }
 
-/// A column of the family, stored or computed.
-fn stored(family: &'static Family, name: &str) -> Sql {
+/// A stored or computed column of the logical table.
+fn stored(family: &'static LogicalTable, name: &str) -> Sql {
     computed(family, name)
-        .or_else(|| family.amount(name).map(Sql::Column))
-        // The catalogue's own test holds that every metric's columns exist; NULL makes a hole visible and
+        .or_else(|| family.metric_column(name).map(Sql::Column))
+        // A catalog test checks that every metric's columns exist. NULL keeps a missing one visible and
         // harmless.
         .unwrap_or(Sql::Computed("NULL"))
 }
 
-fn computed(family: &'static Family, name: &str) -> Option<Sql> {
+fn computed(family: &'static LogicalTable, name: &str) -> Option<Sql> {
     let found = COMPUTED.iter().find(|(computed, of, _)| *computed == name && *of == family.name);
     found.map(|(_, _, expression)| Sql::Computed(expression))
 }
@@ -234,7 +235,7 @@ fn clamped(quotient: Sql, percentage: bool) -> Sql {
     if !percentage {
         return quotient;
     }
-    // Not `least`: it ignores nulls, and a quotient without a denominator must stay null.
+    // `least` would ignore nulls, and a ratio with a zero denominator must stay null.
     let above = Sql::Infix(">", vec![quotient.clone(), Sql::Integer(1)]);
     Sql::Call("if", vec![above, Sql::Integer(1), quotient])
 }

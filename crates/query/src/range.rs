@@ -1,9 +1,8 @@
-//! The span of time that a statement asks for: which bounds its filter sets, which table answers, how many
-//! seconds it covers.
+//! A query's time range: the bounds set by its filter, the table that serves it, and the seconds it covers.
 
 use metaflow_schema::{
     Table,
-    catalogue::{self, Family},
+    catalogue::{self, LogicalTable},
 };
 use sqlparser::ast::{BinaryOperator, Expr};
 
@@ -12,28 +11,28 @@ use crate::{
     clock::Clock,
     condition::literal,
     error::nearest,
-    expr::{Literal, bare, chain, constant, name},
+    expr::{Literal, chain, constant, name, strip_parens},
     statement::{Name, clip},
 };
 
-/// Without a bucket that needs seconds, a lower bound older than this is answered from the table of minutes,
-/// which has far fewer rows.
+/// Unless the bucket width requires seconds, queries that start longer ago than this read the much smaller
+/// per-minute table.
 const SECONDS_TABLE_AGE_MAX: i64 = 3_600;
 
-/// Whole seconds, both ends included.
+/// An inclusive range of whole seconds.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 pub(crate) struct Range {
     pub(crate) lower: Option<i64>,
     pub(crate) upper: Option<i64>,
 }
 
-/// The bounds that hold for every row: those at the top of the filter, joined by `AND`.
+/// Extracts the bounds that apply to every row, from the filter's top-level `AND` terms.
 pub(crate) fn bounds(filter: Option<&Expr>, clock: &Clock) -> Result<Range, Error> {
     let mut range = Range::default();
     let Some(filter) = filter else { return Ok(range) };
     let mut open: Vec<&Expr> = vec![filter];
     while let Some(expr) = open.pop() {
-        match bare(expr) {
+        match strip_parens(expr) {
             all @ Expr::BinaryOp { op: BinaryOperator::And, .. } => {
                 open.extend(chain(all, &BinaryOperator::And))
             }
@@ -63,7 +62,7 @@ fn is_time(expr: &Expr) -> bool {
     name(expr).is_some_and(|name| name == "time")
 }
 
-/// The operator that says the same with its sides exchanged.
+/// The equivalent operator with its operands swapped.
 pub(crate) fn mirrored(op: &BinaryOperator) -> Option<BinaryOperator> {
     Some(match op {
         BinaryOperator::Eq => BinaryOperator::Eq,
@@ -76,9 +75,9 @@ pub(crate) fn mirrored(op: &BinaryOperator) -> Option<BinaryOperator> {
     })
 }
 
-/// The first second that is not before, and the last that is not after, a moment in microseconds.
+/// Rounds a timestamp in microseconds up and down to whole seconds.
 pub(crate) fn seconds(micros: i64) -> (i64, i64) {
-    // Seconds are stored in 32 bits; a bound beyond is as good as the end of that range.
+    // Seconds are stored in 32 bits, so larger bounds can be clamped.
     let clamp = |second: i64| second.clamp(0, i64::from(u32::MAX));
     let floor = micros.div_euclid(1_000_000);
     let ceil = floor + i64::from(micros.rem_euclid(1_000_000) != 0);
@@ -104,30 +103,31 @@ impl Range {
         }
     }
 
-    /// Seconds that rows of `interval` seconds within the range cover up to now; none without a lower bound.
+    /// Seconds covered so far by the rows in the range, each `interval` seconds long. `None` without a lower
+    /// bound.
     pub(crate) fn covered(&self, interval: u32, now: u32) -> Option<i64> {
         let (interval, now) = (i64::from(interval), i64::from(now));
         let rows_before = |second: i64| second.div_euclid(interval) * interval;
-        // A row stands at the begin of its interval, and the last one may go on.
+        // A row's timestamp is the start of its interval, and the last interval may be incomplete.
         let begin = rows_before(self.lower? + interval - 1);
         let end = (rows_before(self.upper.unwrap_or(now)) + interval).min(now + 1);
         Some((end - begin).max(1))
     }
 }
 
-/// A table's name in a statement, resolved but for the interval.
+/// A table reference, resolved except for the interval.
 pub(crate) struct Source {
-    pub(crate) family: &'static Family,
-    /// Named with its interval.
+    pub(crate) family: &'static LogicalTable,
+    /// Set if the name includes an interval.
     table: Option<&'static Table>,
 }
 
-/// What a table's name means.
+/// Resolves a table name.
 pub(crate) fn source(table: &Name, request: &Request<'_>) -> Result<Source, Error> {
     let mut text = table.text.as_str();
-    // `flow_tag` has names for all tables, so it is no choice between them.
+    // `flow_tag` holds the tag values of all tables, so it does not narrow the choice.
     let mut database = request.database.filter(|database| !database.is_empty() && *database != "flow_tag");
-    for family in catalogue::families() {
+    for family in catalogue::logical_tables() {
         if let Some(rest) = text.strip_prefix(family.database).and_then(|rest| rest.strip_prefix('.')) {
             (text, database) = (rest, Some(family.database));
             break;
@@ -138,14 +138,14 @@ pub(crate) fn source(table: &Name, request: &Request<'_>) -> Result<Source, Erro
         Some(source) if database.is_none_or(|database| database == source.family.database) => Ok(source),
         Some(source) => {
             let message =
-                format!("no table {} in database {}", clip(text), clip(database.unwrap_or_default()));
+                format!("unknown table {} in database {}", clip(text), clip(database.unwrap_or_default()));
             Err(Error::span(table.span, message)
                 .hint(format!("it is in database {}", source.family.database)))
         }
         None => {
-            let names = catalogue::families().iter().map(|family| family.name);
+            let names = catalogue::logical_tables().iter().map(|family| family.name);
             let hint = nearest(text, names, "SHOW TABLES lists the tables");
-            Err(Error::span(table.span, format!("no table {}", clip(&table.text))).hint(hint))
+            Err(Error::span(table.span, format!("unknown table {}", clip(&table.text))).hint(hint))
         }
     }
 }
@@ -156,7 +156,7 @@ fn resolve(text: &str) -> Option<Source> {
     }
     let (base, interval) = text.rsplit_once('.')?;
     let family = catalogue::family(base)?;
-    // `application.1s` is answered from `application_map.1s`.
+    // `application.1s` is served from `application_map.1s`.
     let table = family
         .tables
         .iter()
@@ -165,16 +165,17 @@ fn resolve(text: &str) -> Option<Source> {
 }
 
 impl Source {
-    /// What the asker must know where no time was asked for: of minutes only those that are over are there.
+    /// A note for queries without a time range: the per-minute table only has completed minutes.
     pub(crate) fn note(&self, range: Range, has_buckets: bool, table: &Table) -> Option<String> {
         let is_chosen = self.table.is_none() && table.interval == Some(60);
-        (is_chosen && !has_buckets && range == Range::default())
-            .then(|| "the latest minute is missing; time > now() - 3600 has all up to now".to_owned())
+        (is_chosen && !has_buckets && range == Range::default()).then(|| {
+            "the current minute is not included; add time > now() - 3600 to get the latest data".to_owned()
+        })
     }
 
-    /// The table that answers: the one that is named, else the one of minutes, unless seconds are needed. A
-    /// bucket that is not made of whole minutes needs them for as long as they are kept; without a bucket
-    /// they are worth reading where the span is short.
+    /// Picks the table to read: the one named explicitly, otherwise the per-minute table unless seconds are
+    /// needed. A bucket that is not a whole number of minutes needs the per-second table for as long as its
+    /// retention allows. Without a bucket, that table is used for recent ranges.
     pub(crate) fn table(&self, range: Range, bucket_micros: Option<u64>, now: u32) -> &'static Table {
         if let Some(table) = self.table {
             return table;
@@ -215,14 +216,14 @@ mod tests {
     }
 
     #[test]
-    fn the_table_that_answers_fits_bucket_and_age() {
+    fn table_choice_depends_on_bucket_and_age() {
         for (text, lower, bucket, expected) in [
             ("application", Some(99_700), None, "application_map.1s"),
             ("application", Some(99_700), Some(10), "application_map.1s"),
             ("application", Some(99_700), Some(120), "application_map.1m"),
             ("application", Some(96_400), None, "application_map.1s"),
             ("application", Some(96_399), None, "application_map.1m"),
-            // Finer buckets than minutes, over hours.
+            // Sub-minute buckets over several hours.
             ("application", Some(92_800), Some(10), "application_map.1s"),
             ("application", Some(92_800), Some(90), "application_map.1s"),
             ("application", Some(92_800), Some(60), "application_map.1m"),
@@ -247,7 +248,7 @@ mod tests {
             (
                 "l7_flow_log",
                 "flow_metrics",
-                "no table l7_flow_log in database flow_metrics (line 1, column 1); it is in database \
+                "unknown table l7_flow_log in database flow_metrics (line 1, column 1); it is in database \
                  flow_log",
             ),
         ] {
@@ -261,7 +262,7 @@ mod tests {
             (Some(60), Some(180), 60, Some(180)),
             (Some(61), Some(180), 60, Some(120)),
             (Some(701), None, 1, Some(300)),
-            // The last minute has only begun, and no row is from later than now.
+            // The last minute is incomplete, and no row is in the future.
             (Some(900), None, 60, Some(101)),
             (Some(901), Some(5_000), 1, Some(100)),
             (Some(900), Some(100), 1, Some(1)),

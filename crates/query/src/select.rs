@@ -1,15 +1,15 @@
-//! `SELECT`: from clauses to a statement of the store.
+//! Compiles `SELECT` to a ClickHouse statement.
 //!
-//! Rows are grouped by ids; names are put on the groups. When a name is asked for, the statement has two
-//! layers: the inner one groups rows by ids and keeps partial aggregates, the outer one turns ids into names
-//! and merges the groups of one name. A name may have several ids (two nodes allocated for it at once), so
-//! merging by name is what makes its figures whole; every aggregate can be merged, as a sum, a maximum or an
-//! intermediate state. Looking up a name for each group instead of each row is about 2.5 times cheaper.
+//! Rows are grouped by ID, and names are resolved on the groups. A query that selects a name has two layers:
+//! the inner one groups rows by ID and keeps partial aggregates, and the outer one resolves the IDs and
+//! merges groups with the same name. The merge is needed because a name can have several IDs if two nodes
+//! allocated one concurrently. Every aggregate is mergeable, as a sum, a maximum or an intermediate state.
+//! Resolving names per group rather than per row is about 2.5 times cheaper.
 
 mod aggregate;
 mod bucket;
-mod delays;
 mod having;
+mod latency;
 mod render;
 mod value;
 
@@ -19,92 +19,93 @@ pub(crate) use aggregate::FUNCTIONS;
 
 use metaflow_schema::{
     Table,
-    catalogue::{Family, TagValue},
+    catalogue::{LogicalTable, TagValue},
 };
 
 use crate::{
     ColumnKind, Compiled, Error, ROWS_DEFAULT, Regexes, Request, ResultColumn,
     budget::Budget,
     clock::Clock,
-    expr::{bare, check, refuse, start},
+    expr::{check, error_at, start, strip_parens},
     filter,
     range::{self, Range},
     sql::{Registry, Sql},
     statement::{Item, Select},
 };
 
-/// The column that marks rows whose traffic another row counts.
+/// The column that marks rows whose traffic is already counted by another row.
 const DUPLICATE: &str = "duplicate";
-/// Columns that say where traffic was seen.
-const PLACES: [&str; 5] = [DUPLICATE, "observation_point", "agent_id", "interface_index", "batch_seq"];
+/// Columns that identify the observation point.
+const OBSERVATION_COLUMNS: [&str; 5] =
+    [DUPLICATE, "observation_point", "agent_id", "interface_index", "batch_seq"];
 
-/// A value that a statement selects, groups, orders or filters groups by.
+/// A compiled expression from `SELECT`, `GROUP BY`, `ORDER BY` or `HAVING`.
 #[derive(Debug, Clone, PartialEq)]
 pub(crate) struct Output {
     pub(crate) sql: Sql,
     pub(crate) unit: String,
     pub(crate) kind: ColumnKind,
-    /// A name is looked up for it.
+    /// Whether it needs a dictionary lookup.
     pub(crate) looked_up: bool,
-    /// The tag that it is; none where it is made of several or of a metric.
+    /// The underlying tag, or `None` for metrics and for combinations of tags.
     pub(crate) tag: Option<&'static TagValue>,
-    /// A text that may hold a number, by which it is ordered then.
+    /// Attributes are strings that may hold numbers, which then sort numerically.
     pub(crate) is_attribute: bool,
 }
 
-/// The statement that is being compiled.
+/// State for compiling one statement.
 pub(crate) struct Compiler<'a> {
     items: &'a [Item],
-    family: &'static Family,
+    family: &'static LogicalTable,
     table: &'static Table,
     range: Range,
     bucket_micros: Option<u64>,
-    fill_with: Option<bucket::Empty>,
+    fill_with: Option<bucket::FillValue>,
     clock: &'a Clock,
     budget: &'a Budget,
     registry: Registry,
-    /// The statement groups rows; else it lists them.
+    /// Whether the statement aggregates rows rather than listing them.
     grouped: bool,
-    /// The selected columns, once they are compiled.
+    /// The select list, once compiled.
     outputs: Vec<Output>,
     names: Vec<String>,
 }
 
-/// All that rendering needs.
+/// Everything needed to render the statement.
 pub(crate) struct Plan {
     pub(crate) distinct: bool,
     pub(crate) table: &'static Table,
     pub(crate) registry: Registry,
     pub(crate) outputs: Vec<Output>,
     pub(crate) filter: Option<Sql>,
-    /// What the result is grouped by; none where rows are listed.
+    /// The grouping keys, or `None` if rows are listed.
     pub(crate) group: Option<Vec<Sql>>,
     pub(crate) having: Option<Sql>,
     pub(crate) fill: Option<Fill>,
-    /// Groups that are alike but for the time are a series; so many series are kept.
+    /// Maximum number of series. A series is a set of groups that differ only in time.
     pub(crate) series_limit: Option<u64>,
     pub(crate) order: Vec<Ordering>,
     pub(crate) limit: u64,
     pub(crate) offset: u64,
 }
 
-/// Buckets without rows are shown too.
+/// How to fill empty time buckets.
 pub(crate) struct Fill {
-    /// The selected column that is the bucket.
+    /// Index of the bucket column in the select list.
     pub(crate) output: usize,
     pub(crate) step: Sql,
-    /// First bucket, and the end behind the last; none fills between the first and last that have rows.
+    /// The first bucket and the exclusive end. If `None`, fills between the first and last non-empty buckets.
     pub(crate) range: Option<(i64, i64)>,
-    /// With null instead of 0.
+    /// Fill with null instead of 0.
     pub(crate) null: bool,
 }
 
 pub(crate) struct Ordering {
     pub(crate) sql: Sql,
-    /// The selected column that it is.
+    /// Its index in the select list, if selected.
     pub(crate) output: Option<usize>,
     pub(crate) looked_up: bool,
-    /// By the numbers in it first.
+    /// Sort by numeric value first.
     pub(crate) by_number: bool,
     pub(crate) descending: bool,
 }
@@ -120,15 +121,15 @@ pub(crate) fn compile(
     }
     let source = range::source(&statement.table, request)?;
     let range = range::bounds(statement.filter.as_ref(), clock)?;
-    let asked = bucket::of(statement, clock)?;
-    let table = source.table(range, asked.map(|bucket| bucket.micros), clock.now_seconds);
-    let bucket = asked.map(|bucket| bucket.of_whole_rows(table));
-    let wider = bucket.zip(asked).and_then(|(bucket, asked)| bucket.note(asked, table));
-    let notes = wider.into_iter().chain(source.note(range, asked.is_some(), table)).collect();
+    let requested = bucket::find_bucket(statement, clock)?;
+    let table = source.table(range, requested.map(|bucket| bucket.micros), clock.now_seconds);
+    let bucket = requested.map(|bucket| bucket.aligned_to_rows(table));
+    let wider = bucket.zip(requested).and_then(|(bucket, requested)| bucket.note(requested, table));
+    let notes = wider.into_iter().chain(source.note(range, requested.is_some(), table)).collect();
     let grouped = !statement.group.is_empty()
         || statement.group_all
         || statement.having.is_some()
-        || statement.items.iter().any(|item| aggregate::is_in(&item.expr));
+        || statement.items.iter().any(|item| aggregate::contains_aggregate(&item.expr));
     let mut compiler = Compiler {
         items: &statement.items,
         family: source.family,
@@ -178,7 +179,7 @@ fn expressions(statement: &Select) -> impl Iterator<Item = &Expr> {
         .chain(order.iter().map(|(expr, _)| expr))
 }
 
-/// A column's name: as the user named it, else as the user wrote it.
+/// A column's name: its alias, or the expression as written.
 fn name_of(item: &Item) -> String {
     item.alias.clone().unwrap_or_else(|| item.expr.to_string().replace(['`', '"'], ""))
 }
@@ -200,10 +201,10 @@ impl<'a> Compiler<'a> {
         for (expr, descending) in &statement.order {
             order.push(self.ordering(expr, *descending, group.as_deref())?);
         }
-        let filter = self.counting_once(filter, having.as_ref());
+        let filter = self.exclude_duplicates(filter, having.as_ref());
         let fill = self.fill(statement)?;
         if fill.is_some() || statement.series_limit.is_some() || statement.distinct {
-            self.order_is_selected(statement)?;
+            self.check_order_is_selected(statement)?;
         }
         Ok(Plan {
             distinct: statement.distinct,
@@ -221,30 +222,31 @@ impl<'a> Compiler<'a> {
         })
     }
 
-    /// Leaves out rows whose traffic another row counts, where rows are summed up. Whoever asks by the place
-    /// where traffic was seen wants to know what was seen there, and gets all rows.
-    fn counting_once(&self, filter: Option<Sql>, having: Option<&Sql>) -> Option<Sql> {
+    /// Excludes duplicate rows from aggregations. A query that references the observation point is about what
+    /// was seen there, so it gets all rows.
+    fn exclude_duplicates(&self, filter: Option<Sql>, having: Option<&Sql>) -> Option<Sql> {
         let is_marked = self.table.columns().iter().any(|column| column.name == DUPLICATE);
         let Registry { keys, aggregates, .. } = &self.registry;
         let arguments = aggregates.iter().flat_map(|aggregate| &aggregate.arguments);
-        let mut names_a_place = false;
+        let mut uses_observation_point = false;
         for sql in keys.iter().chain(arguments).chain(&filter).chain(having) {
             sql.walk(&mut |part| {
-                names_a_place |= matches!(part, Sql::Column(name) if PLACES.contains(name));
+                uses_observation_point |=
+                    matches!(part, Sql::Column(name) if OBSERVATION_COLUMNS.contains(name));
             });
         }
-        if !self.grouped || !is_marked || names_a_place {
+        if !self.grouped || !is_marked || uses_observation_point {
             return filter;
         }
         Some(Sql::all(filter.into_iter().chain([Sql::Column(DUPLICATE).equals(Sql::Integer(0))]).collect()))
     }
 
-    /// What conditions on rows are resolved in.
+    /// The name resolution context for row filters.
     fn scope(&self) -> filter::Scope<'a> {
         filter::Scope { family: self.family, items: self.items, clock: self.clock, budget: self.budget }
     }
 
-    /// The value that groups or orders: `2` is the second selected column.
+    /// Compiles a `GROUP BY` or `ORDER BY` term, where `2` means the second selected column.
     fn column(&mut self, expr: &Expr) -> Result<Output, Error> {
         match self.position(expr)? {
             Some(at) => self.copy(&self.outputs[at], expr),
@@ -252,22 +254,23 @@ impl<'a> Compiler<'a> {
         }
     }
 
-    /// The selected column that a number in `GROUP BY` or `ORDER BY` means.
+    /// Resolves a column position in `GROUP BY` or `ORDER BY`.
     fn position(&self, expr: &Expr) -> Result<Option<usize>, Error> {
-        let Expr::Value(value) = bare(expr) else { return Ok(None) };
+        let Expr::Value(value) = strip_parens(expr) else { return Ok(None) };
         let Value::Number(digits, _) = &value.value else { return Ok(None) };
         let count = self.outputs.len();
         match digits.parse::<usize>() {
             Ok(number) if (1..=count).contains(&number) => Ok(Some(number - 1)),
-            _ => Err(refuse(expr, format!("no selected column has the number {digits}"))
-                .hint(format!("numbers of columns go from 1 to {count}"))),
+            _ => Err(error_at(expr, format!("column position {digits} is out of range"))
+                .hint(format!("positions range from 1 to {count}"))),
         }
     }
 
-    /// What `GROUP BY` says, and that every selected column without an aggregate follows from it.
+    /// Compiles `GROUP BY` and checks that it determines every non-aggregate selected column.
     fn groups(&mut self, statement: &Select) -> Result<Vec<Sql>, Error> {
         let mut group: Vec<Sql> = vec![];
-        let selected = statement.items.iter().map(|item| &item.expr).filter(|expr| !aggregate::is_in(expr));
+        let selected =
+            statement.items.iter().map(|item| &item.expr).filter(|expr| !aggregate::contains_aggregate(expr));
         let exprs: Vec<&Expr> =
             if statement.group_all { selected.collect() } else { statement.group.iter().collect() };
         for expr in exprs {
@@ -275,10 +278,10 @@ impl<'a> Compiler<'a> {
             if output.sql.has_aggregate()
                 || (output.kind == ColumnKind::Metric && output.sql.keys().is_empty())
             {
-                return Err(refuse(expr, "not a tag: rows are grouped by tags")
+                return Err(error_at(expr, "only tags can be used in GROUP BY")
                     .hint(format!("SHOW TAGS FROM {} lists them", self.family.name)));
             }
-            // What is shown of a key follows from the key; only a looked-up name joins groups.
+            // A key determines its display value; only looked-up names can merge groups.
             let parts = if output.looked_up { vec![output.sql] } else { output.sql.keys() };
             for part in parts {
                 if !group.contains(&part) {
@@ -287,10 +290,10 @@ impl<'a> Compiler<'a> {
             }
         }
         for (item, output) in self.items.iter().zip(&self.outputs) {
-            if !follows(&output.sql, &group) {
+            if !is_determined_by(&output.sql, &group) {
                 let name = name_of(item);
-                return Err(refuse(&item.expr, format!("{name} is selected but not grouped by"))
-                    .hint(format!("add it to GROUP BY, or write Any({name})")));
+                return Err(error_at(&item.expr, format!("{name} is selected but not in GROUP BY"))
+                    .hint(format!("add it to GROUP BY, or use Any({name})")));
             }
         }
         Ok(group)
@@ -298,20 +301,21 @@ impl<'a> Compiler<'a> {
 
     fn ordering(&mut self, expr: &Expr, descending: bool, group: Option<&[Sql]>) -> Result<Ordering, Error> {
         let value = self.column(expr)?;
-        if group.is_some_and(|group| !follows(&value.sql, group)) {
-            return Err(refuse(expr, "ordered by what is not grouped by").hint("add it to GROUP BY"));
+        if group.is_some_and(|group| !is_determined_by(&value.sql, group)) {
+            return Err(error_at(expr, "ORDER BY expression is not in GROUP BY").hint("add it to GROUP BY"));
         }
         let output = self.outputs.iter().position(|output| output.sql == value.sql);
         let (looked_up, by_number) = (value.looked_up, value.is_attribute);
         Ok(Ordering { sql: value.sql, output, looked_up, by_number, descending })
     }
 
-    /// Series are picked, buckets filled and doubles dropped where only the selected columns are left.
-    fn order_is_selected(&self, statement: &Select) -> Result<(), Error> {
+    /// `SLIMIT`, bucket filling and `DISTINCT` run at a stage where only the selected columns remain.
+    fn check_order_is_selected(&self, statement: &Select) -> Result<(), Error> {
         for (expr, _) in &statement.order {
             if self.position(expr)?.is_none() && self.selected(expr).is_none() {
-                return Err(refuse(expr, "ordered by what is not selected").hint(
-                    "select it: with DISTINCT, SLIMIT or filled buckets, only selected columns order",
+                return Err(error_at(expr, "ORDER BY expression is not selected").hint(
+                    "add it to SELECT: with DISTINCT, SLIMIT or filled buckets, only selected columns can be \
+                     used in ORDER BY",
                 ));
             }
         }
@@ -323,7 +327,7 @@ impl<'a> Compiler<'a> {
     }
 }
 
-/// Whether a value is made of aggregates and of what is grouped by alone.
-fn follows(sql: &Sql, group: &[Sql]) -> bool {
+/// Whether an expression consists only of aggregates and grouping keys.
+fn is_determined_by(sql: &Sql, group: &[Sql]) -> bool {
     group.contains(sql) || sql.keys().iter().all(|key| group.contains(key))
 }

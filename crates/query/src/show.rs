@@ -1,10 +1,10 @@
-//! `SHOW`: what can be asked for. All but the values of open-ended tags stands in the catalogue.
+//! Compiles `SHOW` statements. Everything except the values of open-ended tags comes from the catalog.
 
 mod attributes;
 
 use metaflow_schema::{
     Table,
-    catalogue::{self, Family, Tag, TagValue},
+    catalogue::{self, LogicalTable, Tag, TagValue},
     ddl::RESOURCES,
     enums::EnumValue,
     metrics::{Metric, Source},
@@ -22,11 +22,11 @@ use crate::{
     range,
     select::FUNCTIONS,
     sql::{Layer, Registry, Sql, Writer, source_of},
-    statement::{Name, Show, What},
-    tag::{self, Ends},
+    statement::{Name, Show, ShowTarget},
+    tag::{self, Sides},
 };
 
-/// What texts can be compared by.
+/// The operators supported on strings.
 const TEXT_OPERATORS: &str = "=,!=,in,not in,like,not like,regexp,not regexp";
 
 pub(crate) fn compile(
@@ -38,26 +38,18 @@ pub(crate) fn compile(
     let Show { what, filter, limit: _, offset: _ } = show;
     if let Some(filter) = filter {
         check(filter)?;
-        if !matches!(what, What::TagValues { .. }) {
-            return Err(crate::expr::refuse(filter, "WHERE is accepted in SHOW TAG x VALUES only"));
+        if !matches!(what, ShowTarget::TagValues { .. }) {
+            return Err(crate::expr::error_at(filter, "WHERE is only supported in SHOW TAG x VALUES"));
         }
     }
     match what {
-        What::Databases => Ok(answer(show, &["name"], databases(), |name| vec![text(name)])),
-        What::Tables => {
-            let families = catalogue::families().iter().filter(|family| is_in(family, request.database));
-            Ok(answer(show, &["name", "database", "datasources", "description"], families, |family| {
-                // As they may be named in FROM: `application.1s`, though other tables may answer.
-                let tables: Vec<_> = family
-                    .tables
-                    .iter()
-                    .map(|table| table.name.rsplit_once('.').map_or("", |(_, interval)| interval))
-                    .map(|interval| format!("{}.{interval}", family.name).trim_end_matches('.').to_owned())
-                    .collect();
-                vec![text(family.name), text(family.database), text(&tables.join(",")), text(family.doc)]
-            }))
+        ShowTarget::Databases => Ok(catalog_result(show, &["name"], databases(), |name| vec![text(name)])),
+        ShowTarget::Tables => {
+            let families =
+                catalogue::logical_tables().iter().filter(|family| is_in(family, request.database));
+            Ok(catalog_result(show, &["name", "database", "datasources", "description"], families, table_row))
         }
-        What::Tags { table } => {
+        ShowTarget::Tags { table } => {
             let family = range::source(table, request)?.family;
             let columns = [
                 "name",
@@ -69,30 +61,31 @@ pub(crate) fn compile(
                 "operators",
                 "description",
             ];
-            let mut tags = answer(show, &columns, bases(family), |tag| tag_row(family, tag));
-            if let Compiled::Answer { more, .. } = &mut tags {
+            let mut tags = catalog_result(show, &columns, bases(family), |tag| tag_row(family, tag));
+            if let Compiled::Catalog { more, .. } = &mut tags {
                 *more = attributes::list(family, clock);
             }
             Ok(tags)
         }
-        What::Metrics { table } => {
+        ShowTarget::Metrics { table } => {
             let families: Vec<_> = match table {
                 Some(table) => vec![range::source(table, request)?.family],
-                None => {
-                    catalogue::families().iter().filter(|family| is_in(family, request.database)).collect()
-                }
+                None => catalogue::logical_tables()
+                    .iter()
+                    .filter(|family| is_in(family, request.database))
+                    .collect(),
             };
             let metrics =
                 families.iter().flat_map(|family| family.metrics.iter().map(move |metric| (*family, metric)));
             let columns = ["name", "unit", "type", "table", "description"];
-            Ok(answer(show, &columns, metrics, |(family, metric)| metric_row(family, metric)))
+            Ok(catalog_result(show, &columns, metrics, |(family, metric)| metric_row(family, metric)))
         }
-        What::Functions => {
-            Ok(answer(show, &["name", "arguments", "description"], FUNCTIONS.iter(), |function| {
+        ShowTarget::Functions => {
+            Ok(catalog_result(show, &["name", "arguments", "description"], FUNCTIONS.iter(), |function| {
                 vec![text(function.name), text(function.arguments), text(function.doc)]
             }))
         }
-        What::EnumValues => Ok(answer(
+        ShowTarget::EnumValues => Ok(catalog_result(
             show,
             &["tag", "value", "display_name", "description"],
             enumerations(),
@@ -100,31 +93,31 @@ pub(crate) fn compile(
                 vec![text(&tag), Value::Integer(value.value.into()), text(value.name), text(value.doc)]
             },
         )),
-        What::TagValues { tag, table } => tag_values(show, tag, table, request, clock, budget),
+        ShowTarget::TagValues { tag, table } => tag_values(show, tag, table, request, clock, budget),
     }
 }
 
-fn is_in(family: &Family, database: Option<&str>) -> bool {
+fn is_in(family: &LogicalTable, database: Option<&str>) -> bool {
     database
         .is_none_or(|database| database.is_empty() || database == "flow_tag" || database == family.database)
 }
 
 fn databases() -> impl Iterator<Item = &'static str> {
-    let mut names: Vec<_> = catalogue::families().iter().map(|family| family.database).collect();
+    let mut names: Vec<_> = catalogue::logical_tables().iter().map(|family| family.database).collect();
     names.dedup();
     names.into_iter()
 }
 
-/// One tag for each name without an end.
-fn bases(family: &'static Family) -> impl Iterator<Item = &'static Tag> {
+/// One tag per base name, ignoring the side suffix.
+fn bases(family: &'static LogicalTable) -> impl Iterator<Item = &'static Tag> {
     family.tags.iter().filter(|tag| tag.side != "_1" || !family.two_sided)
 }
 
-/// Each enumeration once, under the name of the tag that first has it.
+/// Each enum once, under the name of the first tag that uses it.
 fn enumerations() -> impl Iterator<Item = (String, &'static EnumValue)> {
     let mut seen: Vec<&str> = vec![];
     let mut values = vec![];
-    for tag in catalogue::families().iter().flat_map(|family| &family.tags) {
+    for tag in catalogue::logical_tables().iter().flat_map(|family| &family.tags) {
         if let TagValue::Enum { values: own, .. } = &tag.value
             && !seen.contains(&tag.base.as_str())
         {
@@ -135,7 +128,18 @@ fn enumerations() -> impl Iterator<Item = (String, &'static EnumValue)> {
     values.into_iter()
 }
 
-fn tag_row(family: &Family, tag: &Tag) -> Vec<Value> {
+fn table_row(family: &LogicalTable) -> Vec<Value> {
+    // List the names accepted in FROM, such as `application.1s`, even if another table serves the query.
+    let tables: Vec<_> = family
+        .tables
+        .iter()
+        .map(|table| table.name.rsplit_once('.').map_or("", |(_, interval)| interval))
+        .map(|interval| format!("{}.{interval}", family.name).trim_end_matches('.').to_owned())
+        .collect();
+    vec![text(family.name), text(family.database), text(&tables.join(",")), text(family.doc)]
+}
+
+fn tag_row(family: &LogicalTable, tag: &Tag) -> Vec<Value> {
     let (client, server) = match (tag.side, family.two_sided) {
         ("", _) => (tag.name.clone(), tag.name.clone()),
         _ => (format!("{}_0", tag.base), format!("{}_1", tag.base)),
@@ -167,12 +171,12 @@ fn tag_row(family: &Family, tag: &Tag) -> Vec<Value> {
     ]
 }
 
-fn metric_row(family: &Family, metric: &Metric) -> Vec<Value> {
+fn metric_row(family: &LogicalTable, metric: &Metric) -> Vec<Value> {
     let kind = match metric.source {
         Source::Counter(_) | Source::Rows => "counter",
-        Source::Delay { .. } | Source::SingleDelay { .. } => "delay",
-        Source::Quotient { percentage: true, .. } => "percentage",
-        Source::Quotient { percentage: false, .. } => "quotient",
+        Source::Latency { .. } | Source::SingleLatency { .. } => "delay",
+        Source::Ratio { percentage: true, .. } => "percentage",
+        Source::Ratio { percentage: false, .. } => "quotient",
     };
     vec![text(metric.name), text(metric.unit), text(kind), text(family.name), text(metric.doc)]
 }
@@ -188,7 +192,7 @@ fn columns(names: &[&str]) -> Vec<ResultColumn> {
         .collect()
 }
 
-fn answer<T>(
+fn catalog_result<T>(
     show: &Show,
     names: &[&str],
     entries: impl Iterator<Item = T>,
@@ -196,11 +200,11 @@ fn answer<T>(
 ) -> Compiled {
     let limit = show.limit.unwrap_or(ROWS_DEFAULT) as usize;
     let rows = entries.skip(show.offset as usize).take(limit).map(row).collect();
-    Compiled::Answer { columns: columns(names), rows, more: None }
+    Compiled::Catalog { columns: columns(names), rows, more: None }
 }
 
-/// `SHOW TAG x VALUES`: names of a kind out of the dictionary; where the filter is about other tags, or the
-/// tag has no kind of its own, the values that rows have.
+/// Compiles `SHOW TAG x VALUES`. Values come from the dictionary, or from the rows if the filter references
+/// other tags or the tag has no dictionary kind.
 fn tag_values(
     show: &Show,
     tag: &Name,
@@ -212,39 +216,48 @@ fn tag_values(
     let source = range::source(table, request)?;
     let Some(ends) = tag::find(source.family, &tag.text, tag.span.start)? else {
         return match attribute::find(source.family, &tag.text, tag.span.start)? {
-            Some(Attribute::OfResource(attribute)) => {
-                attributes::values_of_resource(show, &attribute, &tag.text, source.family, clock, budget)
-            }
+            Some(Attribute::OfResource(attribute)) => attributes::resource_attribute_values(
+                show,
+                &attribute,
+                &tag.text,
+                source.family,
+                clock,
+                budget,
+            ),
             Some(Attribute::OfRow(value)) => {
-                let (table, condition) = rows_asked(show, &source, clock, budget)?;
-                Ok(attributes::values_of_rows(show, &value, table, condition))
+                let (table, condition) = table_and_condition(show, &source, clock, budget)?;
+                Ok(attributes::row_attribute_values(show, &value, table, condition))
             }
             None => Err(tag::unknown(source.family, &tag.text, tag.span.start)),
         };
     };
-    let found = ends.shown();
+    let found = ends.displayed();
     match (&found.value, &show.filter) {
         (TagValue::Enum { values, .. } | TagValue::EnumName { values, .. }, None) => {
-            return Ok(answer(show, &["value", "display_name", "description"], values.iter(), |value| {
-                vec![Value::Integer(value.value.into()), text(value.name), text(value.doc)]
-            }));
+            return Ok(catalog_result(
+                show,
+                &["value", "display_name", "description"],
+                values.iter(),
+                |value| vec![Value::Integer(value.value.into()), text(value.name), text(value.doc)],
+            ));
         }
         (TagValue::Name { kind, .. }, filter) => {
             let names = source_of(Some(*kind));
-            let asked = Names::new(&tag.text, Sql::Column("name"), source.family, clock, budget);
+            let value_filter =
+                TagValueFilter::new(&tag.text, Sql::Column("name"), source.family, clock, budget);
             let of_kind = tag::is_kind(Sql::Column("kind"), *kind);
-            if let Some(condition) = asked.condition(filter.as_ref(), of_kind)? {
+            if let Some(condition) = value_filter.condition(filter.as_ref(), of_kind)? {
                 return Ok(from_dictionary(show, names, [Sql::Column("id"), Sql::Column("name")], condition));
             }
         }
         _ => {}
     }
-    let (table, condition) = rows_asked(show, &source, clock, budget)?;
+    let (table, condition) = table_and_condition(show, &source, clock, budget)?;
     Ok(from_rows(show, ends, table, condition))
 }
 
-/// The table that has the rows of a filter, and the condition on them.
-fn rows_asked(
+/// The table to read for a filter, and the compiled condition.
+fn table_and_condition(
     show: &Show,
     source: &range::Source,
     clock: &Clock,
@@ -256,43 +269,50 @@ fn rows_asked(
     Ok((source.table(range, None, clock.now_seconds), condition))
 }
 
-/// Conditions on the names of one tag.
-struct Names<'a> {
+/// Compiles a filter on the values of a single tag.
+struct TagValueFilter<'a> {
     tag: &'a str,
-    /// Where they stand.
+    /// The expression that yields the values.
     text: Sql,
-    family: &'static Family,
+    family: &'static LogicalTable,
     clock: &'a Clock,
     budget: &'a Budget,
-    /// Another tag was compared, too.
-    others: bool,
+    /// Whether the filter also references another tag.
+    has_other_tags: bool,
 }
 
-impl<'a> Names<'a> {
-    fn new(tag: &'a str, text: Sql, family: &'static Family, clock: &'a Clock, budget: &'a Budget) -> Self {
-        Self { tag, text, family, clock, budget, others: false }
+impl<'a> TagValueFilter<'a> {
+    fn new(
+        tag: &'a str,
+        text: Sql,
+        family: &'static LogicalTable,
+        clock: &'a Clock,
+        budget: &'a Budget,
+    ) -> Self {
+        Self { tag, text, family, clock, budget, has_other_tags: false }
     }
 
-    /// The filter as a condition on names, beside that on their kind; none when it speaks of other tags.
+    /// Combines the filter with the condition on the kind. Returns `None` if the filter references other
+    /// tags.
     fn condition(mut self, filter: Option<&Expr>, of_kind: Sql) -> Result<Option<Sql>, Error> {
         let Some(filter) = filter else { return Ok(Some(of_kind)) };
-        // What is wrong in it is said by the filter on rows, which knows all tags.
+        // With other tags involved, errors are reported by the row filter, which can resolve all tags.
         let condition = condition::condition(filter, &mut self);
-        if self.others {
+        if self.has_other_tags {
             return Ok(None);
         }
         Ok(Some(Sql::all(vec![of_kind, condition?])))
     }
 }
 
-impl Subjects for Names<'_> {
+impl Subjects for TagValueFilter<'_> {
     fn clock(&self) -> &Clock {
         self.clock
     }
 
     fn compare(&mut self, subject: &Expr, relations: &[Relation<'_>]) -> Result<Sql, Error> {
         if !crate::expr::name(subject).is_some_and(|name| name == self.tag || name == "display_name") {
-            self.others = true;
+            self.has_other_tags = true;
             return Ok(Sql::Integer(1));
         }
         let mut conditions = Vec::with_capacity(relations.len());
@@ -310,12 +330,12 @@ impl Subjects for Names<'_> {
     }
 
     fn exists(&mut self, _: &Expr) -> Result<Sql, Error> {
-        self.others = true;
+        self.has_other_tags = true;
         Ok(Sql::Integer(1))
     }
 }
 
-/// Names, each with the first id that has it; or values of attributes.
+/// Lists tag values, each with its lowest ID, or attribute values.
 fn from_dictionary(show: &Show, source: &'static str, [id, name]: [Sql; 2], condition: Sql) -> Compiled {
     let registry = Registry::default();
     let mut out = Writer::new(&registry, Layer::Rows);
@@ -331,12 +351,12 @@ fn from_dictionary(show: &Show, source: &'static str, [id, name]: [Sql; 2], cond
     finish(show, out)
 }
 
-/// The values that rows have, in either end where the tag is named without one.
-fn from_rows(show: &Show, ends: Ends, table: &'static Table, condition: Option<Sql>) -> Compiled {
-    let tag = ends.shown();
+/// Lists the values found in rows, on both sides if the tag has no side suffix.
+fn from_rows(show: &Show, ends: Sides, table: &'static Table, condition: Option<Sql>) -> Compiled {
+    let tag = ends.displayed();
     let mut registry = Registry::default();
     let keys: Vec<Sql> = tag::parts(&tag.value).into_iter().map(|part| registry.key(part)).collect();
-    let shown = tag::shown_of_keys(&tag.value, &keys, &mut registry);
+    let shown = tag::displayed_from_keys(&tag.value, &keys, &mut registry);
     let (value, display) = match &tag.value {
         TagValue::TypedName { .. } => (keys[1].clone(), shown),
         TagValue::Name { .. } | TagValue::EnumName { .. } => (keys[0].clone(), shown),
@@ -345,8 +365,8 @@ fn from_rows(show: &Show, ends: Ends, table: &'static Table, condition: Option<S
     };
     let mut inner = Writer::new(&registry, Layer::Rows);
     let both = match ends {
-        Ends::One(tag) => vec![tag],
-        Ends::Either(client, server) => vec![client, server],
+        Sides::One(tag) => vec![tag],
+        Sides::Either(client, server) => vec![client, server],
     };
     for (at, tag) in both.into_iter().enumerate() {
         inner.raw(if at > 0 { " UNION DISTINCT SELECT DISTINCT " } else { "SELECT DISTINCT " });

@@ -1,7 +1,7 @@
-//! Our own small tree of ClickHouse SQL, and its rendering.
+//! A minimal AST for ClickHouse SQL, and its renderer.
 //!
-//! Names of functions, operators and columns are `&'static str`: from this source or from the catalogue,
-//! never from a user. A user's text can stand in [`Sql::Text`] alone, which is escaped.
+//! Function, operator and column names are `&'static str`, so they come from this crate or the catalog and
+//! never from a user. User input can only appear in [`Sql::Text`], which is escaped.
 
 mod lookups;
 
@@ -16,17 +16,17 @@ pub(crate) use lookups::{attribute_text, json_text, names, source_of};
 /// An expression.
 #[derive(Debug, Clone, PartialEq)]
 pub(crate) enum Sql {
-    /// A column of the catalogue.
+    /// A column from the catalog.
     Column(&'static str),
-    /// An expression that the catalogue declares under a column's name.
+    /// The expression of a computed column in the catalog.
     Computed(&'static str),
-    /// A key that rows are grouped by, by its number in [`Registry`].
+    /// A grouping key, by its index in [`Registry`].
     Key(usize),
-    /// An aggregate, by its number in [`Registry`].
+    /// An aggregate, by its index in [`Registry`].
     Aggregate(usize),
-    /// What is looked up for an id and joined to the groups; made by [`Registry::lookup`].
+    /// A value looked up by ID and joined to the groups. Created by [`Registry::lookup`].
     Lookup(Box<Lookup>),
-    /// A variable of a lambda, or a column that the statement itself names.
+    /// A lambda parameter, or a column alias defined by the statement itself.
     Variable(&'static str),
     Text(String),
     Integer(i128),
@@ -36,7 +36,7 @@ pub(crate) enum Sql {
     Infix(&'static str, Vec<Sql>),
     Not(Box<Sql>),
     In(Box<Sql>, Vec<Sql>),
-    /// `subject IN (SELECT ... FROM source WHERE condition)`: ids, or pairs of kind and id.
+    /// `subject IN (SELECT ... FROM source WHERE condition)`, over IDs or (kind, ID) pairs.
     InDictionary {
         subject: Box<Sql>,
         pairs: bool,
@@ -44,20 +44,20 @@ pub(crate) enum Sql {
         source: &'static str,
         condition: Box<Sql>,
     },
-    /// The value of an attribute of a resource, `kind` and `id`, which is read for each row.
+    /// An attribute of the resource identified by `kind` and `id`, evaluated per row.
     AttributeOfRow {
         kind: Box<Sql>,
         id: Box<Sql>,
-        /// The condition on kinds that it can have.
+        /// A condition that selects the resource's possible kinds.
         is_kind: Box<Sql>,
-        /// What is read of the attributes.
+        /// The expression to evaluate on the attributes.
         value: Box<Sql>,
     },
-    /// Whether attributes of a resource, `kind` and `id`, meet a condition.
+    /// Whether the attributes of the resource identified by `kind` and `id` satisfy a condition.
     HasAttributes {
         kind: Box<Sql>,
         id: Box<Sql>,
-        /// The condition on kinds that it can have.
+        /// A condition that selects the resource's possible kinds.
         is_kind: Box<Sql>,
         condition: Box<Sql>,
     },
@@ -70,19 +70,19 @@ pub(crate) enum Sql {
 #[derive(Debug, Clone, PartialEq)]
 pub(crate) struct Aggregate {
     pub(crate) function: &'static str,
-    /// Combinators behind the function: `If`, `OrNullIf`.
+    /// Combinator suffixes, such as `If` or `OrNullIf`.
     pub(crate) combinators: &'static str,
     pub(crate) parameters: Vec<Sql>,
     pub(crate) arguments: Vec<Sql>,
 }
 
-/// Keys, aggregates and names that the expressions of one statement share.
+/// The keys, aggregates and lookups shared by a statement's expressions.
 #[derive(Debug, Default)]
 pub(crate) struct Registry {
     pub(crate) keys: Vec<Sql>,
     pub(crate) aggregates: Vec<Aggregate>,
     lookups: Vec<Lookup>,
-    /// Rows that the aggregates to come are made of; none is all.
+    /// A row filter applied to aggregates registered from now on. `None` means all rows.
     pub(crate) condition: Option<Sql>,
 }
 
@@ -91,7 +91,7 @@ impl Registry {
         Sql::Key(position(&mut self.keys, expression))
     }
 
-    /// The name of `id` of `kind`, which are keys or constants; or an attribute of it.
+    /// Registers a lookup of a resource's name or attribute. `kind` and `id` must be keys or constants.
     pub(crate) fn lookup(&mut self, kind: Sql, id: Sql, attribute: Option<String>) -> Sql {
         let lookup = Lookup { kind, id, attribute };
         position(&mut self.lookups, lookup.clone());
@@ -100,7 +100,7 @@ impl Registry {
 
     pub(crate) fn aggregate(&mut self, mut aggregate: Aggregate) -> Sql {
         if let Some(condition) = self.condition.clone() {
-            // Of those that have a condition already it is the last argument.
+            // If the aggregate already has a condition, it is the last argument.
             let own = if aggregate.combinators.is_empty() { None } else { aggregate.arguments.pop() };
             if own.is_none() {
                 aggregate.combinators = "If";
@@ -118,12 +118,12 @@ fn position<T: PartialEq>(entries: &mut Vec<T>, entry: T) -> usize {
     })
 }
 
-/// How keys and aggregates are written.
+/// The query layer, which determines how keys and aggregates are rendered.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum Layer {
-    /// Over the rows of a table.
+    /// Selects directly from a table.
     Rows,
-    /// Over a subquery that names keys `k0` and partial aggregates `a0`.
+    /// Selects from a subquery that exposes keys as `k0` and partial aggregates as `a0`.
     Outer,
 }
 
@@ -136,11 +136,11 @@ impl Sql {
         Self::Infix("=", vec![self, other])
     }
 
-    pub(crate) fn differs(self, other: Self) -> Self {
+    pub(crate) fn not_equals(self, other: Self) -> Self {
         Self::Infix("!=", vec![self, other])
     }
 
-    /// `self / other`, null where `other` is 0.
+    /// `self / other`, or null if `other` is 0.
     pub(crate) fn divided_by(self, other: Self) -> Self {
         let never_zero = match other {
             Self::Integer(number) => number != 0,
@@ -153,8 +153,8 @@ impl Sql {
         Self::Infix("/", vec![self, Self::Call("nullIf", vec![other, Self::Integer(0)])])
     }
 
-    /// `self symbol other`; null where a division is by 0.
-    pub(crate) fn calculated(self, symbol: &'static str, other: Self) -> Self {
+    /// `self symbol other`, or null on division by zero.
+    pub(crate) fn arithmetic(self, symbol: &'static str, other: Self) -> Self {
         match symbol {
             "/" => self.divided_by(other),
             "%" => Self::Infix("%", vec![self, Self::Call("nullIf", vec![other, Self::Integer(0)])]),
@@ -166,7 +166,7 @@ impl Sql {
         Self::Call("tupleElement", vec![self, Self::Integer(number)])
     }
 
-    /// All operands; none is true.
+    /// The conjunction of the operands; true if there are none.
     pub(crate) fn all(mut operands: Vec<Self>) -> Self {
         match operands.len() {
             0 => Self::Integer(1),
@@ -175,7 +175,7 @@ impl Sql {
         }
     }
 
-    /// Any operand; none is false.
+    /// The disjunction of the operands; false if there are none.
     pub(crate) fn any(mut operands: Vec<Self>) -> Self {
         match operands.len() {
             0 => Self::Integer(0),
@@ -188,7 +188,7 @@ impl Sql {
         if negated { Self::Not(Box::new(self)) } else { self }
     }
 
-    /// The keys in it.
+    /// The grouping keys that this expression references.
     pub(crate) fn keys(&self) -> Vec<Self> {
         let mut keys = vec![];
         self.walk(&mut |part| {
@@ -234,7 +234,7 @@ impl Sql {
         }
     }
 
-    /// Calls `visit` on this and everything under it.
+    /// Calls `visit` on this node and all its descendants.
     pub(crate) fn walk(&self, visit: &mut impl FnMut(&Self)) {
         visit(self);
         match self {
@@ -267,7 +267,7 @@ impl Sql {
     }
 }
 
-/// Writes SQL.
+/// Renders SQL.
 pub(crate) struct Writer<'a> {
     pub(crate) registry: &'a Registry,
     pub(crate) layer: Layer,
@@ -283,13 +283,13 @@ impl<'a> Writer<'a> {
         self.out.push_str(text);
     }
 
-    /// `k0`, `a1`, `c2`.
+    /// Writes an alias such as `k0`, `a1` or `c2`.
     pub(crate) fn alias(&mut self, prefix: char, number: usize) {
-        write!(self.out, "{prefix}{number}").expect("writing to a string does not fail");
+        write!(self.out, "{prefix}{number}").expect("writing to a string cannot fail");
     }
 
     pub(crate) fn number(&mut self, number: impl std::fmt::Display) {
-        write!(self.out, "{number}").expect("writing to a string does not fail");
+        write!(self.out, "{number}").expect("writing to a string cannot fail");
     }
 
     pub(crate) fn table(&mut self, table: &'static Table) {
@@ -329,7 +329,7 @@ impl<'a> Writer<'a> {
             Sql::Lookup(lookup) => self.lookup(lookup),
             Sql::Text(text) => self.literal(text),
             Sql::Integer(number) => self.number(number),
-            // `{:?}` keeps the point or exponent, so that the engine reads a float again.
+            // `{:?}` keeps the decimal point or exponent, so that ClickHouse parses it as a float.
             Sql::Float(number) => self.number(format_args!("{number:?}")),
             Sql::Call(function, arguments) => {
                 self.raw(function);
@@ -377,11 +377,10 @@ impl<'a> Writer<'a> {
         }
     }
 
-    /// An aggregate as the subquery computes it for the outer query to merge: a sum, a maximum, or an
-    /// intermediate state.
+    /// Writes a partial aggregate for the outer query to merge: a sum, a maximum or an intermediate state.
     pub(crate) fn partial(&mut self, number: usize) {
         let aggregate = &self.registry.aggregates[number];
-        let suffix = if merged_plainly(aggregate).is_some() { "" } else { "State" };
+        let suffix = if stateless_merge_function(aggregate).is_some() { "" } else { "State" };
         self.aggregate_call(aggregate, suffix);
     }
 
@@ -390,7 +389,7 @@ impl<'a> Writer<'a> {
         if self.layer == Layer::Rows {
             return self.aggregate_call(aggregate, "");
         }
-        match merged_plainly(aggregate) {
+        match stateless_merge_function(aggregate) {
             Some(function) => self.raw(function),
             None => {
                 self.raw(aggregate.function);
@@ -435,7 +434,7 @@ impl<'a> Writer<'a> {
         self.raw(close);
     }
 
-    /// A string literal. `?` is escaped too: clients put bound values where they see one.
+    /// Writes a string literal. `?` is also escaped, because clients treat it as a bind placeholder.
     fn literal(&mut self, text: &str) {
         self.out.push('\'');
         for letter in text.chars() {
@@ -451,8 +450,8 @@ impl<'a> Writer<'a> {
     }
 }
 
-/// The function that joins partial results of `aggregate` without an intermediate state.
-fn merged_plainly(aggregate: &Aggregate) -> Option<&'static str> {
+/// The function that merges partial results of `aggregate`, if no intermediate state is needed.
+fn stateless_merge_function(aggregate: &Aggregate) -> Option<&'static str> {
     match aggregate.function {
         "sum" | "count" => Some("sum"),
         "max" => Some("max"),

@@ -1,8 +1,8 @@
-//! Clauses: from text to the parts of a `SELECT` or `SHOW`.
+//! Parses the clauses of `SELECT` and `SHOW`.
 //!
-//! Tokens and expressions are sqlparser's; the grammar of clauses is our own, because what it does not know
-//! cannot be written at all (joins, subqueries, unions, table functions, `SETTINGS`, `FORMAT`, `INTO`).
-//! Leaves out what names mean.
+//! sqlparser handles tokens and expressions. The clause grammar is our own, so anything that it omits is
+//! impossible to express: joins, subqueries, unions, table functions, `SETTINGS`, `FORMAT` and `INTO`. Names
+//! are resolved later.
 
 use sqlparser::{
     ast::Expr,
@@ -12,19 +12,19 @@ use sqlparser::{
 };
 
 use crate::{
-    Error, ROWS_MAX, TEXT_BYTES_MAX,
+    Error, QUERY_BYTES_MAX, ROWS_MAX,
     tokens::{self, Language},
 };
 
-/// Levels of brackets, calls and operators. The parser needs up to 90 KiB of stack for each in an unoptimised
-/// build, and a thread has 2 MiB; seven groups of conditions within one another fit.
+/// Maximum nesting of parentheses, calls and operators. In debug builds the parser needs up to 90 KiB of
+/// stack per level, and a thread has 2 MiB. This allows seven nested groups of conditions.
 const DEPTH_MAX: usize = 16;
-/// Tokens that are not commas or literals: operators nest, and what nests is dropped by recursion. List
-/// entries are not counted.
+/// Maximum number of tokens other than commas and literals, so list entries do not count. Operators nest, and
+/// the tree is dropped recursively.
 const WORDS_MAX: usize = 1_500;
-/// Entries of one list; the text's length bounds the rest.
+/// Maximum number of entries in a clause's list. Other lists are bounded by the query length.
 const LIST_MAX: usize = 128;
-/// `OFFSET` makes the engine compute and drop rows.
+/// `OFFSET` makes ClickHouse compute rows only to discard them.
 const OFFSET_MAX: u64 = 10_000_000;
 
 #[derive(Debug)]
@@ -35,16 +35,16 @@ pub(crate) enum Statement {
 
 #[derive(Debug)]
 pub(crate) struct Select {
-    /// `SELECT DISTINCT`: rows that are alike are shown once.
+    /// `SELECT DISTINCT`.
     pub(crate) distinct: bool,
     pub(crate) items: Vec<Item>,
     pub(crate) table: Name,
     pub(crate) filter: Option<Expr>,
     pub(crate) group: Vec<Expr>,
-    /// `GROUP BY ALL`: by every selected column without a metric function.
+    /// `GROUP BY ALL`: groups by every selected column that has no aggregate.
     pub(crate) group_all: bool,
     pub(crate) having: Option<Expr>,
-    /// Expression, and whether it descends.
+    /// Each expression, and whether its order is descending.
     pub(crate) order: Vec<(Expr, bool)>,
     pub(crate) series_limit: Option<u64>,
     pub(crate) limit: Option<u64>,
@@ -57,7 +57,7 @@ pub(crate) struct Item {
     pub(crate) alias: Option<String>,
 }
 
-/// A name with its place.
+/// A name and its position in the query.
 #[derive(Debug, Clone)]
 pub(crate) struct Name {
     pub(crate) text: String,
@@ -66,14 +66,14 @@ pub(crate) struct Name {
 
 #[derive(Debug)]
 pub(crate) struct Show {
-    pub(crate) what: What,
+    pub(crate) what: ShowTarget,
     pub(crate) filter: Option<Expr>,
     pub(crate) limit: Option<u64>,
     pub(crate) offset: u64,
 }
 
 #[derive(Debug)]
-pub(crate) enum What {
+pub(crate) enum ShowTarget {
     Databases,
     Tables,
     Tags {
@@ -83,7 +83,7 @@ pub(crate) enum What {
         tag: Name,
         table: Name,
     },
-    /// The values of every enumeration.
+    /// The values of all enums.
     EnumValues,
     Metrics {
         table: Option<Name>,
@@ -91,11 +91,11 @@ pub(crate) enum What {
     Functions,
 }
 
-/// Reads one statement.
+/// Parses one statement.
 pub(crate) fn parse(text: &str) -> Result<Statement, Error> {
     let start = Location::new(1, 1);
-    if text.len() > TEXT_BYTES_MAX {
-        let message = format!("the text has {} bytes, at most {TEXT_BYTES_MAX} are accepted", text.len());
+    if text.len() > QUERY_BYTES_MAX {
+        let message = format!("the query is {} bytes long; the limit is {QUERY_BYTES_MAX}", text.len());
         return Err(Error::at(start, message));
     }
     let mut tokens = tokens::read(text)?;
@@ -103,11 +103,11 @@ pub(crate) fn parse(text: &str) -> Result<Statement, Error> {
     for token in &tokens {
         words += usize::from(is_word(&token.token));
         if words > WORDS_MAX {
-            let message = format!("the text has more than {WORDS_MAX} names and operators");
+            let message = format!("the query has more than {WORDS_MAX} names and operators");
             return Err(Error::span(token.span, message).hint("use IN with a list of values"));
         }
     }
-    // So that errors can say where the text ends.
+    // Lets errors point at the end of the query.
     let end = tokens.last().map_or(start, |token| token.span.end);
     tokens.push(TokenWithSpan::new(Token::EOF, Span::new(end, end)));
     let parser = Parser::new(&Language).with_recursion_limit(DEPTH_MAX).with_tokens_with_locations(tokens);
@@ -184,27 +184,27 @@ impl Clauses<'_> {
 
     fn show(&mut self) -> Result<Show, Error> {
         let what = if self.keyword(Keyword::DATABASES) {
-            What::Databases
+            ShowTarget::Databases
         } else if self.keyword(Keyword::TABLES) {
-            What::Tables
+            ShowTarget::Tables
         } else if self.word("tags") {
-            What::Tags { table: self.table_to_show()? }
+            ShowTarget::Tags { table: self.table_to_show()? }
         } else if self.word("tag") {
             if self.parser.consume_token(&Token::Minus) {
                 self.expect(Keyword::VALUES, "VALUES")?;
-                What::EnumValues
+                ShowTarget::EnumValues
             } else {
-                let tag = self.name("the name of a tag")?;
+                let tag = self.name("a tag name")?;
                 self.expect(Keyword::VALUES, "VALUES")?;
-                What::TagValues { tag, table: self.table_to_show()? }
+                ShowTarget::TagValues { tag, table: self.table_to_show()? }
             }
         } else if self.word("metrics") {
             if self.word("functions") {
-                What::Functions
+                ShowTarget::Functions
             } else if self.parser.peek_keyword(Keyword::FROM) {
-                What::Metrics { table: Some(self.from()?) }
+                ShowTarget::Metrics { table: Some(self.from()?) }
             } else {
-                What::Metrics { table: None }
+                ShowTarget::Metrics { table: None }
             }
         } else {
             return Err(
@@ -219,7 +219,7 @@ impl Clauses<'_> {
     fn item(&mut self) -> Result<Item, Error> {
         if matches!(self.parser.peek_token_ref().token, Token::Mul) {
             return Err(self
-                .unexpected("columns by name")
+                .unexpected("column names")
                 .hint("SHOW TAGS FROM table and SHOW METRICS FROM table list them"));
         }
         let expr = self.expr()?;
@@ -230,7 +230,7 @@ impl Clauses<'_> {
         Ok(Item { expr, alias })
     }
 
-    /// An alias may be any word, also a keyword; unlike a name it says nothing about the catalogue.
+    /// Parses an alias. It is not resolved against the catalog, so it may be any word, even a keyword.
     fn alias(&mut self) -> Result<String, Error> {
         let token = self.parser.next_token();
         match token.token {
@@ -242,16 +242,16 @@ impl Clauses<'_> {
 
     fn from(&mut self) -> Result<Name, Error> {
         self.expect(Keyword::FROM, "FROM")?;
-        let table = self.name("the name of a table")?;
+        let table = self.name("a table name")?;
         match &self.parser.peek_token_ref().token {
             Token::LParen => Err(Error::span(table.span, format!("{} is not a table", table.text))
-                .hint("table functions are not accepted; SHOW TABLES lists the tables")),
-            Token::Comma => Err(self.unexpected("one table").hint("a statement reads one table")),
+                .hint("table functions are not supported; SHOW TABLES lists the tables")),
+            Token::Comma => Err(self.unexpected("a single table").hint("a query can only read one table")),
             _ => Ok(table),
         }
     }
 
-    /// Without a table, `SHOW` means the request log, which has nearly all tags.
+    /// Without a table, `SHOW` defaults to the request log, which has almost all tags.
     fn table_to_show(&mut self) -> Result<Name, Error> {
         if self.parser.peek_keyword(Keyword::FROM) {
             return self.from();
@@ -259,7 +259,7 @@ impl Clauses<'_> {
         Ok(Name { text: "flow_log.l7_flow_log".to_owned(), span: self.parser.peek_token_ref().span })
     }
 
-    /// A name of one or more parts: `a`, `a.b`, `` `a.b` ``, `application.1s`.
+    /// Parses a possibly qualified name: `a`, `a.b`, `` `a.b` ``, `application.1s`.
     fn name(&mut self, what: &str) -> Result<Name, Error> {
         let token = self.parser.next_token();
         let Token::Word(Word { value, .. }) = token.token else {
@@ -308,7 +308,7 @@ impl Clauses<'_> {
         if !self.keyword(Keyword::LIMIT) {
             return Ok((None, 0));
         }
-        let place = self.parser.peek_token_ref().span;
+        let location = self.parser.peek_token_ref().span;
         let first = self.number("LIMIT", u64::MAX)?;
         let (limit, offset) = if self.parser.consume_token(&Token::Comma) {
             (self.number("LIMIT", u64::MAX)?, first)
@@ -318,9 +318,9 @@ impl Clauses<'_> {
             (first, 0)
         };
         if limit > ROWS_MAX || offset > OFFSET_MAX {
-            let message = format!("LIMIT {limit} OFFSET {offset} is too high");
-            let hint = format!("at most {ROWS_MAX} rows after {OFFSET_MAX}");
-            return Err(Error::span(place, message).hint(hint));
+            let message = format!("LIMIT {limit} OFFSET {offset} is too large");
+            let hint = format!("the maximum is LIMIT {ROWS_MAX} OFFSET {OFFSET_MAX}");
+            return Err(Error::span(location, message).hint(hint));
         }
         Ok((Some(limit), offset))
     }
@@ -333,7 +333,7 @@ impl Clauses<'_> {
         };
         number
             .filter(|number| *number <= max)
-            .ok_or_else(|| expected(&format!("a whole number up to {max} after {what}"), &token))
+            .ok_or_else(|| expected(&format!("an integer up to {max} after {what}"), &token))
     }
 
     fn list<T>(
@@ -344,8 +344,8 @@ impl Clauses<'_> {
         let mut entries = vec![one(self)?];
         while self.parser.consume_token(&Token::Comma) {
             if entries.len() == LIST_MAX {
-                let place = self.parser.peek_token_ref().span;
-                return Err(Error::span(place, format!("more than {LIST_MAX} {what}")));
+                let location = self.parser.peek_token_ref().span;
+                return Err(Error::span(location, format!("more than {LIST_MAX} {what}")));
             }
             entries.push(one(self)?);
         }
@@ -353,8 +353,8 @@ impl Clauses<'_> {
     }
 
     fn expr(&mut self) -> Result<Expr, Error> {
-        let place = self.parser.peek_token_ref().span.start;
-        self.parser.parse_expr().map_err(|error| parser_error(error, place))
+        let location = self.parser.peek_token_ref().span.start;
+        self.parser.parse_expr().map_err(|error| parser_error(error, location))
     }
 
     fn keyword(&mut self, keyword: Keyword) -> bool {
@@ -365,7 +365,7 @@ impl Clauses<'_> {
         if self.keyword(keyword) { Ok(()) } else { Err(self.unexpected(what)) }
     }
 
-    /// A word that is not a keyword of sqlparser.
+    /// Consumes a word that is not a sqlparser keyword.
     fn word(&mut self, word: &str) -> bool {
         let found = matches!(&self.parser.peek_token_ref().token,
             Token::Word(Word { value, quote_style: None, .. }) if value.eq_ignore_ascii_case(word));
@@ -382,36 +382,36 @@ impl Clauses<'_> {
 
 fn expected(what: &str, token: &TokenWithSpan) -> Error {
     let found = match &token.token {
-        Token::EOF => "the end of the text".to_owned(),
+        Token::EOF => "the end of the query".to_owned(),
         token => clip(&token.to_string()),
     };
     Error::span(token.span, format!("expected {what}, found {found}"))
 }
 
-/// The start of a text that may be long, for a message.
+/// Truncates a possibly long string for use in a message.
 pub(crate) fn clip(text: &str) -> String {
-    const SHOWN: usize = 80;
-    let mut clipped: String = text.chars().take(SHOWN).collect();
+    const CHARS_MAX: usize = 80;
+    let mut clipped: String = text.chars().take(CHARS_MAX).collect();
     if clipped.len() < text.len() {
         clipped.push_str("...");
     }
     clipped
 }
 
-/// The parser writes the place into its message; takes it out again.
-fn parser_error(error: ParserError, place: Location) -> Error {
+/// Converts a parser error, extracting the position from its message.
+fn parser_error(error: ParserError, location: Location) -> Error {
     let message = match error {
         ParserError::TokenizerError(message) | ParserError::ParserError(message) => message,
         ParserError::RecursionLimitExceeded => {
-            return Error::at(place, format!("nested more than {DEPTH_MAX} levels deep"));
+            return Error::at(location, format!("nested more than {DEPTH_MAX} levels deep"));
         }
     };
     let Some((text, at)) = message.rsplit_once(" at Line: ") else {
-        return Error::at(place, clip(&message));
+        return Error::at(location, clip(&message));
     };
-    let place = at
+    let location = at
         .split_once(", Column: ")
         .and_then(|(line, column)| Some(Location::new(line.parse().ok()?, column.parse().ok()?)))
-        .unwrap_or(place);
-    Error::at(place, clip(text))
+        .unwrap_or(location);
+    Error::at(location, clip(text))
 }

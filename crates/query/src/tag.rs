@@ -1,7 +1,7 @@
-//! Tags: which columns of a row they are read from, and how they are shown.
+//! Maps tags to their columns and display values.
 
 use metaflow_schema::{
-    catalogue::{Family, Lookup, ROW_ID, Tag, TagValue},
+    catalogue::{LogicalTable, Lookup, ROW_ID, Tag, TagValue},
     enums::{EnumValue, Kind},
 };
 use sqlparser::tokenizer::Location;
@@ -13,49 +13,53 @@ use crate::{
     statement::clip,
 };
 
-/// What a tag's name means: one tag, or the same of either end.
+/// A resolved tag name: a single tag, or its client and server variants.
 #[derive(Debug, Clone, Copy)]
-pub(crate) enum Ends {
+pub(crate) enum Sides {
     One(&'static Tag),
     Either(&'static Tag, &'static Tag),
 }
 
-impl Ends {
-    /// The tag that is shown. Without an end it is the serving one, as in tables that have no other.
-    pub(crate) fn shown(self) -> &'static Tag {
+impl Sides {
+    /// The tag to display. Without a side suffix this is the server side, as in one-sided tables.
+    pub(crate) fn displayed(self) -> &'static Tag {
         match self {
             Self::One(tag) | Self::Either(_, tag) => tag,
         }
     }
 }
 
-/// Resolves a tag's name; none when it is not a tag.
-pub(crate) fn find(family: &'static Family, name: &str, place: Location) -> Result<Option<Ends>, Error> {
+/// Resolves a tag name. Returns `None` if it is not a tag.
+pub(crate) fn find(
+    family: &'static LogicalTable,
+    name: &str,
+    location: Location,
+) -> Result<Option<Sides>, Error> {
     match family.tag(name) {
-        Lookup::One(tag) => Ok(Some(Ends::One(tag))),
-        Lookup::Either(client, server) => Ok(Some(Ends::Either(client, server))),
+        Lookup::One(tag) => Ok(Some(Sides::One(tag))),
+        Lookup::Either(client, server) => Ok(Some(Sides::Either(client, server))),
         Lookup::Unknown => Ok(None),
         Lookup::ClientOfOneSided => {
-            let message =
-                format!("{} has no {}: its rows describe the serving end alone", family.name, clip(name));
-            Err(Error::at(place, message).hint(format!("{}_map has both ends", family.name)))
+            let message = format!("{} has no {}: it only describes the server side", family.name, clip(name));
+            Err(Error::at(location, message).hint(format!("{}_map has both sides", family.name)))
         }
     }
 }
 
-/// The error of a name that is neither tag nor metric.
-pub(crate) fn unknown(family: &Family, name: &str, place: Location) -> Error {
+/// The error for a name that is neither a tag nor a metric.
+pub(crate) fn unknown(family: &LogicalTable, name: &str, location: Location) -> Error {
     let names = family
         .tags
         .iter()
         .map(|tag| tag.name.as_str())
         .chain(family.metrics.iter().map(|metric| metric.name));
-    let otherwise = format!("SHOW TAGS FROM {0} and SHOW METRICS FROM {0} list what it has", family.name);
+    let otherwise =
+        format!("SHOW TAGS FROM {0} and SHOW METRICS FROM {0} list the available names", family.name);
     let hint = nearest(name, names, &otherwise);
-    Error::at(place, format!("{} has no tag or metric {}", family.name, clip(name))).hint(hint)
+    Error::at(location, format!("{} has no tag or metric {}", family.name, clip(name))).hint(hint)
 }
 
-/// What rows are grouped by for this tag.
+/// The grouping keys for this tag.
 pub(crate) fn parts(value: &'static TagValue) -> Vec<Sql> {
     match value {
         TagValue::Number { column }
@@ -65,7 +69,7 @@ pub(crate) fn parts(value: &'static TagValue) -> Vec<Sql> {
         | TagValue::EnumName { column, .. }
         | TagValue::Name { column, .. } => vec![Sql::Column(column)],
         TagValue::Map { column } => vec![json_text(Sql::Column(column))],
-        // The address makes a group of its own only where it is the name.
+        // Only group by the address if it serves as the name.
         TagValue::TypedName { kind, id, address, host: _ } => vec![
             Sql::Column(kind),
             Sql::Column(id),
@@ -89,7 +93,8 @@ pub(crate) fn parts(value: &'static TagValue) -> Vec<Sql> {
     }
 }
 
-/// What tells two resources apart beside the [`parts`] of their tag: a program on two hosts is two instances.
+/// An extra key that distinguishes resources with the same [`parts`]: one program on two hosts is two
+/// instances.
 pub(crate) fn host(value: &'static TagValue) -> Option<Sql> {
     match value {
         TagValue::TypedName { host: Some(host), .. } => Some(Sql::Column(host)),
@@ -97,7 +102,7 @@ pub(crate) fn host(value: &'static TagValue) -> Option<Sql> {
     }
 }
 
-/// The numbers of a row's id.
+/// The numeric components of a row ID.
 pub(crate) fn row_id() -> [Sql; ROW_ID.len()] {
     ROW_ID.map(|column| match column {
         "start_time" => Sql::Call("toUnixTimestamp64Micro", vec![Sql::Column(column)]),
@@ -105,20 +110,20 @@ pub(crate) fn row_id() -> [Sql; ROW_ID.len()] {
     })
 }
 
-/// How the tag is shown, given its [`parts`]; names are looked up one by one.
-pub(crate) fn shown(value: &'static TagValue, parts: &[Sql]) -> Sql {
-    shown_with(value, parts, |kind, id| {
+/// The tag's display value, given its [`parts`]. Names are looked up individually.
+pub(crate) fn displayed(value: &'static TagValue, parts: &[Sql]) -> Sql {
+    displayed_with(value, parts, |kind, id| {
         let key = Sql::Tuple(vec![Sql::Call("toUInt8", vec![kind]), Sql::Call("toUInt64", vec![id])]);
         Sql::Call("dictGet", vec![Sql::text("flow_tag.names"), Sql::text("shown"), key])
     })
 }
 
-/// How the tag is shown, given its [`parts`] as keys; names are joined to the groups.
-pub(crate) fn shown_of_keys(value: &'static TagValue, keys: &[Sql], registry: &mut Registry) -> Sql {
-    shown_with(value, keys, |kind, id| registry.lookup(kind, id, None))
+/// The tag's display value, given its [`parts`] as keys. Names are joined to the groups.
+pub(crate) fn displayed_from_keys(value: &'static TagValue, keys: &[Sql], registry: &mut Registry) -> Sql {
+    displayed_with(value, keys, |kind, id| registry.lookup(kind, id, None))
 }
 
-fn shown_with(value: &'static TagValue, parts: &[Sql], name: impl FnOnce(Sql, Sql) -> Sql) -> Sql {
+fn displayed_with(value: &'static TagValue, parts: &[Sql], name: impl FnOnce(Sql, Sql) -> Sql) -> Sql {
     let part = |at: usize| parts[at].clone();
     match value {
         TagValue::Number { .. }
@@ -145,15 +150,15 @@ fn shown_with(value: &'static TagValue, parts: &[Sql], name: impl FnOnce(Sql, Sq
     }
 }
 
-/// Names are looked up over the groups, not over the rows.
+/// Whether the tag needs a name lookup, which runs per group rather than per row.
 pub(crate) fn is_looked_up(value: &TagValue) -> bool {
     matches!(value, TagValue::Name { .. } | TagValue::TypedName { .. })
 }
 
-/// Whether a row has the tag at all.
+/// A condition that the tag is set on a row.
 pub(crate) fn exists(value: &'static TagValue) -> Sql {
     match value {
-        // 0 may be a value with a name, e.g. a response status.
+        // 0 may be a valid enum value, e.g. a response status.
         TagValue::Enum { values, .. } | TagValue::EnumName { values, .. }
             if values.iter().any(|value| value.value == 0) =>
         {
@@ -162,22 +167,22 @@ pub(crate) fn exists(value: &'static TagValue) -> Sql {
         TagValue::Number { column }
         | TagValue::Enum { column, .. }
         | TagValue::EnumName { column, .. }
-        | TagValue::Name { column, .. } => Sql::Column(column).differs(Sql::Integer(0)),
-        TagValue::Text { column } => Sql::Column(column).differs(Sql::text("")),
+        | TagValue::Name { column, .. } => Sql::Column(column).not_equals(Sql::Integer(0)),
+        TagValue::Text { column } => Sql::Column(column).not_equals(Sql::text("")),
         TagValue::Map { column } => Sql::Call("notEmpty", vec![Sql::Column(column)]),
-        TagValue::Address { column } => Sql::Column(column).differs(no_address()),
-        TagValue::TypedName { kind, .. } => Sql::Column(kind).differs(Sql::Integer(0)),
+        TagValue::Address { column } => Sql::Column(column).not_equals(no_address()),
+        TagValue::TypedName { kind, .. } => Sql::Column(kind).not_equals(Sql::Integer(0)),
         TagValue::Internet { .. } => parts(value).remove(0),
         TagValue::Time | TagValue::Micros { .. } | TagValue::RowId => Sql::Integer(1),
     }
 }
 
-/// How a value is shown, given what it is read from.
-type Shown = fn(Sql) -> Sql;
+/// Maps an underlying value to its display value.
+type DisplayFn = fn(Sql) -> Sql;
 
-/// What the kind of resource that a tag names is read from, and how it is shown; none when every row has the
-/// same kind.
-pub(crate) fn node_type(value: &'static TagValue) -> Option<(Sql, Shown)> {
+/// The expression and formatter for the resource kind of a tag, or `None` if the kind is the same for all
+/// rows.
+pub(crate) fn node_type(value: &'static TagValue) -> Option<(Sql, DisplayFn)> {
     match value {
         TagValue::TypedName { kind, .. } => Some((Sql::Column(kind), |kind| enum_name(kind, Kind::VALUES))),
         TagValue::Internet { .. } => Some((parts(value).remove(0), |outside| {
@@ -192,7 +197,7 @@ pub(crate) fn is_kind(subject: Sql, kind: Kind) -> Sql {
     subject.equals(Sql::Integer(kind as u8 as i128))
 }
 
-/// An address as people write it: IPv4 is stored in its mapped form.
+/// Formats an IP address, unmapping IPv4 addresses.
 pub(crate) fn address_text(address: Sql) -> Sql {
     let text = Sql::Call("toString", vec![address]);
     let v4 = Sql::Call("substring", vec![text.clone(), Sql::Integer(8)]);
@@ -203,7 +208,7 @@ pub(crate) fn address_text(address: Sql) -> Sql {
     Sql::Call("if", vec![mapped, v4, text])
 }
 
-/// The name of a stored number; a number that has none is shown as it is.
+/// The name of a stored enum value. Unknown values are displayed as numbers.
 pub(crate) fn enum_name(number: Sql, values: &'static [EnumValue]) -> Sql {
     let numbers = values.iter().map(|value| Sql::Integer(i128::from(value.value))).collect();
     let names = values.iter().map(|value| Sql::text(value.name)).collect();

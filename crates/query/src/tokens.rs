@@ -1,4 +1,4 @@
-//! Tokens of a statement, as ClickHouse reads them: which quotes stand around what, and what `\` means.
+//! Tokenizes a query with ClickHouse's quoting and escaping rules.
 
 use std::any::TypeId;
 
@@ -9,7 +9,7 @@ use sqlparser::{
 
 use crate::Error;
 
-/// ClickHouse's expressions; names may have letters of every script.
+/// ClickHouse's expression syntax, with Unicode identifiers.
 #[derive(Debug)]
 pub(crate) struct Language;
 
@@ -35,7 +35,7 @@ impl Dialect for Language {
     }
 }
 
-/// Cuts a text into tokens; texts and names are what they mean, without quotes and escapes.
+/// Tokenizes a query. Strings and identifiers are unquoted and unescaped.
 pub(crate) fn read(text: &str) -> Result<Vec<TokenWithSpan>, Error> {
     let mut tokens = Tokenizer::new(&Language, text)
         // The tokenizer would drop the backslash of `'\d+'`, which ClickHouse keeps.
@@ -54,16 +54,16 @@ pub(crate) fn read(text: &str) -> Result<Vec<TokenWithSpan>, Error> {
     Ok(tokens)
 }
 
-/// The name such as `k8s.label.my-app` that an error is about, where it stands without quotes, so that its
-/// `-` was read as a minus.
-pub(crate) fn name_without_quotes(text: &str, error: &Error) -> Option<String> {
+/// Finds the unquoted name at an error's position, such as `k8s.label.my-app`, whose `-` was parsed as a
+/// minus.
+pub(crate) fn unquoted_name_at(text: &str, error: &Error) -> Option<String> {
     let tokens = read(text).ok()?;
     let is_part = |token: &TokenWithSpan| {
         matches!(token.token, Token::Word(Word { quote_style: None, .. }) | Token::Period | Token::Minus)
     };
-    let place = Location { line: error.line, column: error.column };
+    let location = Location { line: error.line, column: error.column };
     let name = tokens.split(|token| !is_part(token)).find(|name| match name {
-        [first, .., last] => (first.span.start..=last.span.end).contains(&place),
+        [first, .., last] => (first.span.start..=last.span.end).contains(&location),
         _ => false,
     })?;
     let minus = name.iter().position(|token| token.token == Token::Minus)?;
@@ -71,8 +71,8 @@ pub(crate) fn name_without_quotes(text: &str, error: &Error) -> Option<String> {
     is_name.then(|| name.iter().map(|token| token.token.to_string()).collect())
 }
 
-/// What stands between single quotes. As in ClickHouse, a backslash stays before a letter that it has no
-/// meaning for, so that patterns need no second one: `'100\%'`, `'\d+'`.
+/// Unescapes a single-quoted string. As in ClickHouse, the backslash of an unknown escape is kept, so
+/// patterns need no doubling: `'100\%'`, `'\d+'`.
 fn unescaped(text: &str) -> String {
     let mut out = String::with_capacity(text.len());
     let mut letters = text.chars();
@@ -92,7 +92,7 @@ fn unescaped(text: &str) -> String {
                 Some(other) => out.extend(['\\', other]),
                 None => out.push('\\'),
             },
-            // A quote within a text is written twice.
+            // A quote inside a string is doubled.
             '\'' => {
                 let _ = letters.next();
                 out.push('\'');
@@ -126,7 +126,7 @@ mod tests {
     }
 
     #[test]
-    fn double_quotes_and_backticks_stand_around_names() {
+    fn double_quotes_and_backticks_quote_identifiers() {
         for text in [r#""a ""b""#, r#"`a "b`"#] {
             let tokens = read(text).unwrap();
             let [TokenWithSpan { token: Token::Word(word), .. }] = tokens.as_slice() else {

@@ -1,6 +1,7 @@
-//! The third-party statements of `sql/dialect.sql`: which compile, and which do not and why.
+//! Checks which third-party statements in `sql/dialect.sql` compile, and why the others do not.
 //!
-//! The corpus lies in the folder of `METAFLOW_CORPUS`, by default `../shared/corpus` beside the workspace.
+//! The corpus is in the directory given by `METAFLOW_CORPUS`, by default `../shared/corpus` next to the
+//! workspace.
 
 #![allow(clippy::unwrap_used, reason = "a test fails by panicking")]
 
@@ -8,26 +9,29 @@ use std::{collections::BTreeMap, fs, path::PathBuf};
 
 use metaflow_query::{Request, compile};
 
-/// Statements that are refused: a piece that only they have, the reason as the error says it, and why that is
-/// right.
-const REFUSED: &[(&str, &str, &str)] = &[
+/// Rejected statements: a unique substring, the expected error, and why rejecting it is correct.
+const REJECTED: &[(&str, &str, &str)] = &[
     ("`metrics.xxx.yyy`", "no tag or metric metrics.xxx.yyy", "requests have no metrics of their own"),
-    ("from cpu where `tag.abc`", "no table cpu", "no such table"),
-    ("Percentile(`metrics.xxx`", "no table cpu", "no such table"),
-    ("`deepflow_server.queue`", "no table deepflow_server.queue", "another system's own telemetry"),
-    ("time(time,5,1,0)", "no table deepflow_agent_collect_sender", "another system's own telemetry"),
-    ("time(time,120,1,0)", "no table deepflow_agent_collect_sender", "another system's own telemetry"),
-    ("from deepflow_agent_queue", "no table deepflow_agent_queue", "another system's own telemetry"),
-    ("from l7_packet", "no table l7_packet", "no such table"),
+    ("from cpu where `tag.abc`", "unknown table cpu", "no such table"),
+    ("Percentile(`metrics.xxx`", "unknown table cpu", "no such table"),
+    ("`deepflow_server.queue`", "unknown table deepflow_server.queue", "another system's own telemetry"),
+    ("time(time,5,1,0)", "unknown table deepflow_agent_collect_sender", "another system's own telemetry"),
+    ("time(time,120,1,0)", "unknown table deepflow_agent_collect_sender", "another system's own telemetry"),
+    ("from deepflow_agent_queue", "unknown table deepflow_agent_queue", "another system's own telemetry"),
+    ("from l7_packet", "unknown table l7_packet", "no such table"),
     (
         "topK(pod, 10) from `vtap_app_port.1h`",
-        "no table vtap_app_port.1h",
+        "unknown table vtap_app_port.1h",
         "tables are kept by second and minute",
     ),
-    ("any(pod) from `vtap_app_port.1h`", "no table vtap_app_port.1h", "tables are kept by second and minute"),
+    (
+        "any(pod) from `vtap_app_port.1h`",
+        "unknown table vtap_app_port.1h",
+        "tables are kept by second and minute",
+    ),
     (
         "GROUP BY l2_vpc_1",
-        "pod is selected but not grouped by",
+        "pod is selected but not in GROUP BY",
         "a group has many pods, and none is the right one",
     ),
     (
@@ -37,7 +41,7 @@ const REFUSED: &[(&str, &str, &str)] = &[
     ),
     ("tag host_ip values", "no tag or metric host_ip", "hosts have one name"),
     ("tag chost_ip values", "no tag or metric chost_ip", "machines have one name"),
-    ("FROM log WHERE", "no table log", "no such table"),
+    ("FROM log WHERE", "unknown table log", "no such table"),
 ];
 
 fn statements() -> Vec<String> {
@@ -51,10 +55,10 @@ fn statements() -> Vec<String> {
 }
 
 #[test]
-fn statements_of_the_corpus_compile_or_are_refused_for_a_reason() {
+fn corpus_statements_compile_or_fail_as_expected() {
     let mut refused: BTreeMap<&str, usize> = BTreeMap::new();
     for statement in statements() {
-        let expected = REFUSED.iter().find(|(piece, ..)| statement.contains(piece));
+        let expected = REJECTED.iter().find(|(piece, ..)| statement.contains(piece));
         let result =
             compile(&statement, &Request { database: None, now_seconds: 1_705_370_600, timezone: None });
         match (expected, result) {
@@ -67,6 +71,6 @@ fn statements_of_the_corpus_compile_or_are_refused_for_a_reason() {
             (Some((_, message, _)), Ok(_)) => panic!("{statement}\ncompiles, expected: {message}"),
         }
     }
-    assert_eq!(refused.len(), REFUSED.len(), "a reason that no statement has: {refused:?}");
+    assert_eq!(refused.len(), REJECTED.len(), "a reason that no statement has: {refused:?}");
     assert!(refused.values().all(|times| *times == 1), "{refused:?}");
 }

@@ -1,6 +1,6 @@
-//! Golden files: what a statement compiles to, or why it is refused.
+//! Golden tests: the SQL or error that each statement compiles to.
 //!
-//! `UPDATE_GOLDEN=1 cargo nextest run -p metaflow-query` writes the files anew from the statements in them
+//! `UPDATE_GOLDEN=1 cargo nextest run -p metaflow-query` regenerates the files from the statements in them
 //! (`--> `).
 
 #![allow(clippy::unwrap_used, reason = "a test fails by panicking")]
@@ -10,15 +10,15 @@ use std::{fmt::Write as _, fs, path::Path};
 use metaflow_query::{Compiled, Request, Value, compile};
 
 #[test]
-fn statements_compile_as_the_golden_files_say() {
-    let folder = Path::new(env!("CARGO_MANIFEST_DIR")).join("golden");
-    let mut files: Vec<_> = fs::read_dir(&folder).unwrap().map(|entry| entry.unwrap().path()).collect();
+fn output_matches_golden_files() {
+    let directory = Path::new(env!("CARGO_MANIFEST_DIR")).join("golden");
+    let mut files: Vec<_> = fs::read_dir(&directory).unwrap().map(|entry| entry.unwrap().path()).collect();
     files.sort();
-    assert!(!files.is_empty(), "no golden files in {}", folder.display());
+    assert!(!files.is_empty(), "no golden files in {}", directory.display());
     let mut stale = vec![];
     for file in files {
         let golden = fs::read_to_string(&file).unwrap();
-        let fresh = anew(&golden);
+        let fresh = regenerate(&golden);
         if golden == fresh {
             continue;
         }
@@ -32,8 +32,8 @@ fn statements_compile_as_the_golden_files_say() {
     assert!(stale.is_empty(), "UPDATE_GOLDEN=1 accepts: {stale:#?}");
 }
 
-/// The file with the output of every statement in it written again.
-fn anew(golden: &str) -> String {
+/// Regenerates the output of every statement in a golden file.
+fn regenerate(golden: &str) -> String {
     let mut out = String::new();
     for line in golden.lines().filter_map(|line| line.strip_prefix("--> ")) {
         let separator = if out.is_empty() { "" } else { "\n" };
@@ -50,7 +50,7 @@ fn anew(golden: &str) -> String {
                 }
                 writeln!(out, "{sql};").unwrap();
             }
-            Ok(Compiled::Answer { columns, rows, more }) => {
+            Ok(Compiled::Catalog { columns, rows, more }) => {
                 let names: Vec<_> = columns.iter().map(|column| column.name.as_str()).collect();
                 writeln!(out, "-- {}", names.join(" | ")).unwrap();
                 for row in rows {

@@ -1,5 +1,4 @@
-//! Texts that nobody should send: none may panic, overflow the stack, or put a word of its own into what the
-//! engine reads.
+//! Hostile input must not cause a panic or stack overflow, or inject tokens into the generated SQL.
 
 #![allow(clippy::unwrap_used, reason = "a test fails by panicking")]
 
@@ -9,7 +8,7 @@ use metaflow_query::{Compiled, Request, compile};
 use metaflow_schema::TABLES;
 use proptest::prelude::*;
 
-/// Real statements, cut at the places where mutations change most.
+/// Real statements used as mutation seeds.
 const SEEDS: &[&str] = &[
     "SELECT auto_service_1, Sum(request) AS requests, Avg(rrt) FROM application WHERE time > now() - 300 \
      GROUP BY auto_service_1 ORDER BY requests DESC",
@@ -31,8 +30,8 @@ const SEEDS: &[&str] = &[
      where Enum(tap_side) = \"c\"",
 ];
 
-/// Pieces that are likely to break something.
-const PIECES: &[&str] = &[
+/// Fragments that are likely to break something.
+const FRAGMENTS: &[&str] = &[
     "'",
     "\"",
     "`",
@@ -96,11 +95,11 @@ const PIECES: &[&str] = &[
 fn compiled(text: &str) -> Option<String> {
     match compile(text, &Request { database: None, now_seconds: 1_700_000_000, timezone: None }) {
         Ok(Compiled::Select { sql, .. }) => Some(sql),
-        Ok(Compiled::Answer { .. }) | Err(_) => None,
+        Ok(Compiled::Catalog { .. }) | Err(_) => None,
     }
 }
 
-/// What stands outside of literals.
+/// The SQL with the contents of string literals removed.
 fn without_literals(sql: &str) -> String {
     let (mut out, mut letters, mut inside) = (String::new(), sql.chars(), false);
     while let Some(letter) = letters.next() {
@@ -120,7 +119,8 @@ fn without_literals(sql: &str) -> String {
     out
 }
 
-/// Every word that a statement may hold: columns and tables of the catalogue, and the words of the renderer.
+/// Every word allowed in generated SQL: the catalog's tables and columns, and the renderer's keywords and
+/// functions.
 static VOCABULARY: LazyLock<HashSet<String>> = LazyLock::new(|| {
     const WORDS: &str = "SELECT DISTINCT FROM WHERE GROUP BY HAVING ORDER DESC LIMIT OFFSET AS IN AND OR NOT \
         LIKE NULL WITH FILL TO STEP RIGHT ANY JOIN UNION ON g n0 n1 n2 n3 \
@@ -149,7 +149,7 @@ static VOCABULARY: LazyLock<HashSet<String>> = LazyLock::new(|| {
     words
 });
 
-fn assert_ours(sql: &str) {
+fn assert_no_injection(sql: &str) {
     let bare = without_literals(sql);
     for word in bare.split(|letter: char| !(letter.is_alphanumeric() || letter == '_')) {
         let number = word.trim_start_matches(['k', 'a', 'c']).chars().all(|letter| letter.is_ascii_digit());
@@ -163,8 +163,12 @@ fn assert_ours(sql: &str) {
 }
 
 fn mutated() -> impl Strategy<Value = String> {
-    let change =
-        (any::<prop::sample::Index>(), any::<prop::sample::Index>(), prop::sample::select(PIECES), 0..4_u8);
+    let change = (
+        any::<prop::sample::Index>(),
+        any::<prop::sample::Index>(),
+        prop::sample::select(FRAGMENTS),
+        0..4_u8,
+    );
     (prop::sample::select(SEEDS), prop::collection::vec(change, 0..5)).prop_map(|(seed, changes)| {
         let mut letters: Vec<char> = seed.chars().collect();
         for (at, length, piece, kind) in changes {
@@ -201,25 +205,25 @@ proptest! {
     }
 
     #[test]
-    fn mutated_statements_bring_no_word_of_theirs(text in mutated()) {
+    fn mutated_statements_inject_nothing(text in mutated()) {
         if let Some(sql) = compiled(&text) {
-            assert_ours(&sql);
+            assert_no_injection(&sql);
         }
     }
 
     #[test]
-    fn literals_and_aliases_stay_what_they_are(name in any::<String>(), alias in "[^`]{1,20}") {
+    fn literals_and_aliases_inject_nothing(name in any::<String>(), alias in "[^`]{1,20}") {
         let quoted = name.replace('\\', "\\\\").replace('\'', "''");
         let text = format!("SELECT Sum(request) AS `{alias}` FROM application WHERE pod = '{quoted}' AND \
             endpoint LIKE '{quoted}' ORDER BY `{alias}`");
         if let Some(sql) = compiled(&text) {
-            assert_ours(&sql);
+            assert_no_injection(&sql);
         }
     }
 }
 
 #[test]
-fn nesting_without_end_is_refused() {
+fn excessive_nesting_is_rejected() {
     let many = |piece: &str, count: usize| piece.repeat(count);
     let nested = [
         format!("SELECT {}1 FROM network", many("(", 30_000)),
@@ -251,7 +255,7 @@ fn nesting_without_end_is_refused() {
 }
 
 #[test]
-fn groups_of_conditions_within_one_another_are_accepted() {
+fn nested_condition_groups_are_accepted() {
     let text = "a AND (b OR (c AND (NOT d OR (e AND (f OR (g))))))";
     let text = text.chars().fold(String::new(), |text, letter| match letter {
         'a'..='g' => format!("{text}server_port = {}", letter as u8),

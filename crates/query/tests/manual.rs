@@ -1,4 +1,4 @@
-//! The manual `docs/sql.md`: its statements compile, and it describes every function.
+//! Checks that the examples in `docs/sql.md` compile and that it documents every function.
 
 #![allow(clippy::unwrap_used, reason = "a test fails by panicking")]
 
@@ -19,7 +19,7 @@ fn statements_of_the_manual_compile() {
         pages.flat_map(|page| page.split("```sql\n").skip(1)).map(|rest| rest.split("```").next().unwrap());
     let mut statements: Vec<String> = Vec::new();
     for line in blocks.flat_map(str::lines) {
-        // A statement begins at the margin; its further lines are indented.
+        // A statement starts in the first column; continuation lines are indented.
         match statements.last_mut().filter(|_| line.starts_with(' ')) {
             Some(statement) => *statement += &format!("\n{line}"),
             None => statements.push(line.to_owned()),
@@ -49,7 +49,7 @@ fn conditions_of_the_manual_compile() {
 
 #[test]
 fn every_function_is_in_the_manual() {
-    let Compiled::Answer { rows, .. } = compiled("SHOW METRICS FUNCTIONS") else { panic!("no answer") };
+    let Compiled::Catalog { rows, .. } = compiled("SHOW METRICS FUNCTIONS") else { panic!("no answer") };
     for row in rows {
         let Some(Value::Text(name)) = row.first() else { panic!("{row:?}") };
         assert!(MANUAL.contains(&format!("`{name}(")), "{name} is not in the manual");

@@ -10,7 +10,7 @@ pub fn ip_cell(ip: IpAddr) -> [u8; 16] {
     }
 }
 
-/// The stored form of an address that came as 4 or 16 bytes.
+/// The stored form of an address given as 4 or 16 bytes.
 pub fn ip_cell_from_bytes(bytes: &[u8]) -> Option<[u8; 16]> {
     if let Ok(v4) = <[u8; 4]>::try_from(bytes) {
         return Some(ip_cell(IpAddr::V4(v4.into())));

@@ -1,42 +1,42 @@
-//! Attributes of a row: keys and values for what has no column of its own, such as the rows that a statement
-//! returned. Keys are the names that OpenTelemetry has for the same things.
+//! Row attributes: key-value pairs for data without a dedicated column, such as the number of rows that a
+//! statement returned. Keys follow OpenTelemetry's semantic conventions.
 //!
-//! Until the store gets them, the attributes of a row are one text. So rows without any cost nothing, and
-//! batches list equal ones once.
+//! Until they are written to ClickHouse, a row's attributes are packed into one string. Rows without
+//! attributes therefore cost nothing, and batches store identical sets once.
 
 use crate::texts::write_text;
 
-/// Stands behind each key and each value. Agents replace it in all texts that they read.
-const END: char = '\0';
+/// Terminates each key and value. Agents replace this character in all captured strings.
+const TERMINATOR: char = '\0';
 
-/// Most bytes of all attributes of a row.
+/// Maximum total size of a row's attributes.
 pub const BYTES_MAX: usize = 8 << 10;
-/// Longest value.
+/// Maximum length of a value.
 pub const VALUE_BYTES_MAX: usize = 256;
 
-/// Adds an attribute. Returns false if there is no room for it, or if the row has one of this key already.
+/// Adds an attribute. Returns false if it does not fit or the key is already present.
 pub fn add(attributes: &mut String, key: &str, value: &str) -> bool {
     let bytes = attributes.len() + key.len() + value.len() + 2;
     let is_new = !key.is_empty() && !value.is_empty() && pairs(attributes).all(|(known, _)| known != key);
-    let is_added = is_new && bytes <= BYTES_MAX && !key.contains(END) && !value.contains(END);
+    let is_added = is_new && bytes <= BYTES_MAX && !key.contains(TERMINATOR) && !value.contains(TERMINATOR);
     if is_added {
         attributes.reserve(bytes - attributes.len());
         for part in [key, value] {
             attributes.push_str(part);
-            attributes.push(END);
+            attributes.push(TERMINATOR);
         }
     }
     is_added
 }
 
-/// Keys and values.
+/// Iterates over the key-value pairs.
 pub fn pairs(attributes: &str) -> impl Iterator<Item = (&str, &str)> {
-    let mut parts = attributes.split_terminator(END);
+    let mut parts = attributes.split_terminator(TERMINATOR);
     std::iter::from_fn(move || Some((parts.next()?, parts.next()?)))
 }
 
-/// Writes the attributes of all rows in the Native format of ClickHouse: where the attributes of each row
-/// end, then all keys, then all values.
+/// Encodes the attributes of all rows in ClickHouse's Native format: each row's end offset, then all keys,
+/// then all values.
 pub(crate) fn encode<'a, Rows: Iterator<Item = &'a str>>(rows: impl Fn() -> Rows, out: &mut Vec<u8>) {
     let mut end = 0_u64;
     for row in rows() {
@@ -52,7 +52,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn attributes_are_read_as_they_were_added_and_the_first_of_a_key_counts() {
+    fn attributes_round_trip_and_first_value_wins() {
         let mut text = String::new();
         for (key, value, is_added) in [
             ("db.namespace", "3", true),
@@ -69,14 +69,14 @@ mod tests {
     }
 
     #[test]
-    fn a_row_has_only_so_many() {
+    fn total_size_is_limited() {
         let mut text = String::new();
         let added = (0..BYTES_MAX).filter(|at| add(&mut text, &format!("key{at}"), &"x".repeat(100))).count();
         assert!(text.len() <= BYTES_MAX && added == pairs(&text).count() && added > 70, "{added}");
     }
 
     #[test]
-    fn the_store_gets_a_map_for_each_row() {
+    fn encodes_one_map_per_row() {
         let rows = ["a\0x\0b\0y\0", "", "a\0z\0"];
         let mut out = Vec::new();
         encode(|| rows.into_iter(), &mut out);

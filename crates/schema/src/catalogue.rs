@@ -1,8 +1,8 @@
-//! The catalogue as queries see it: families of tables, with their tags and metrics.
+//! The catalog as queries see it: logical tables with their tags and metrics.
 //!
-//! A family is the name that queries use (`application`) for tables of several intervals (`application.1s`,
-//! `application.1m`). Its tags are derived from the declared columns. The names that DeepFlow uses for the
-//! same things are aliases.
+//! A logical table is the name that queries use (`application`) for physical tables of several intervals
+//! (`application.1s`, `application.1m`). Its tags are derived from the declared columns. DeepFlow's names are
+//! accepted as aliases.
 
 use std::{collections::HashMap, sync::LazyLock};
 
@@ -13,25 +13,25 @@ use crate::{
     tables::{TABLES, Table},
 };
 
-/// Tables that queries address by one name.
+/// A set of physical tables that queries address by one name.
 #[derive(Debug)]
-pub struct Family {
+pub struct LogicalTable {
     pub name: &'static str,
     pub database: &'static str,
-    /// What the rows are, without the interval.
+    /// Description of the rows, without the interval.
     pub doc: &'static str,
     /// Finest interval first.
     pub tables: Vec<&'static Table>,
-    /// Whether a row has tags of client and server, and not only of the server.
+    /// Whether rows have both client and server tags, rather than server tags only.
     pub two_sided: bool,
     pub tags: Vec<Tag>,
     pub metrics: &'static [Metric],
     /// Columns that metrics can be computed from.
-    amounts: Vec<String>,
+    metric_columns: Vec<String>,
     by_name: HashMap<String, usize>,
 }
 
-/// Something that rows can be filtered and grouped by.
+/// A dimension that rows can be filtered and grouped by.
 #[derive(Debug)]
 pub struct Tag {
     /// Name with the suffix, e.g. `process_0`.
@@ -53,74 +53,74 @@ pub enum TagValue {
     Text {
         column: String,
     },
-    /// Keys and values, shown together as JSON.
+    /// Key-value pairs, displayed as JSON.
     Map {
         column: String,
     },
     Address {
         column: String,
     },
-    /// The stored number.
+    /// An enum, displayed as its stored number.
     Enum {
         column: String,
         values: &'static [EnumValue],
     },
-    /// The name of the stored number.
+    /// An enum, displayed by name.
     EnumName {
         column: String,
         values: &'static [EnumValue],
     },
-    /// The name of an id.
+    /// A dictionary ID, displayed by name.
     Name {
         column: String,
         kind: Kind,
     },
-    /// The name of an id whose kind is in another column; for [`Kind::Ip`] it is the address.
+    /// A dictionary ID whose kind is in another column. For [`Kind::Ip`], the name is the address.
     TypedName {
         kind: String,
         id: String,
         address: String,
-        /// Where processes of one name are different instances: the host that they are on.
+        /// The host column, if processes with the same name on different hosts are distinct instances.
         host: Option<String>,
     },
-    /// Whether the address is outside of all known networks.
+    /// Whether the address is outside all known networks.
     Internet {
         epc: String,
     },
-    /// The row's time, in seconds since 1970.
+    /// The row's timestamp in Unix seconds.
     Time,
-    /// A point in time, in microseconds since 1970.
+    /// A timestamp in Unix microseconds.
     Micros {
         column: String,
     },
-    /// The id of the row: the numbers in the columns [`ROW_ID`], joined by hyphens.
+    /// The row ID: the values of the [`ROW_ID`] columns, joined by hyphens.
     RowId,
 }
 
-/// Columns that identify a request together.
+/// Columns that together identify a request.
 pub const ROW_ID: [&str; 7] =
     ["start_time", "agent_id", "flow_id", "observation_point", "req_tcp_seq", "resp_tcp_seq", "request_id"];
 
-/// The result of looking up the name of a tag in a family.
+/// The result of looking up a tag name in a logical table.
 #[derive(Debug)]
 pub enum Lookup<'a> {
     One(&'a Tag),
-    /// The name has no suffix, but rows have a client and a server: the tags of both, in this order.
+    /// The name has no suffix and the table is two-sided. Holds the client tag, then the server tag.
     Either(&'a Tag, &'a Tag),
-    /// The name is that of a client, but rows only describe the server.
+    /// The name refers to the client, but the table only describes the server.
     ClientOfOneSided,
     Unknown,
 }
 
-/// DeepFlow's names of families.
-pub const FAMILY_ALIASES: &[(&str, &str)] = &[
+/// DeepFlow's names for logical tables.
+pub const TABLE_ALIASES: &[(&str, &str)] = &[
     ("vtap_flow_port", "network"),
     ("vtap_flow_edge_port", "network_map"),
     ("vtap_app_port", "application"),
     ("vtap_app_edge_port", "application_map"),
 ];
 
-/// Other names of tags, without a suffix: those of DeepFlow and of OpenTelemetry.
+/// DeepFlow and OpenTelemetry aliases for tags, without the side suffix.
 pub const TAG_ALIASES: &[(&str, &str)] = &[
     ("host.name", "host"),
     ("container.name", "container"),
@@ -132,7 +132,7 @@ pub const TAG_ALIASES: &[(&str, &str)] = &[
     ("k8s.namespace.name", "pod_ns"),
     ("k8s.pod.name", "pod"),
     ("k8s.service.name", "pod_service"),
-    // A workload is shown by name, whatever it is.
+    // All workload types map to the same tag.
     ("k8s.deployment.name", "pod_group"),
     ("k8s.statefulset.name", "pod_group"),
     ("k8s.daemonset.name", "pod_group"),
@@ -155,8 +155,7 @@ pub const TAG_ALIASES: &[(&str, &str)] = &[
     ("resource_gl0_type", "auto_instance_type"),
 ];
 
-/// Other names of metrics: DeepFlow shows these in Chinese, and its dashboards use the shown names in
-/// filters.
+/// Metric aliases. DeepFlow displays these Chinese names, and its dashboards use them in filters.
 pub const METRIC_ALIASES: &[(&str, &str)] = &[
     ("字节", "byte"),
     ("包数", "packet"),
@@ -170,20 +169,20 @@ pub const METRIC_ALIASES: &[(&str, &str)] = &[
     ("日志总量", "log_count"),
 ];
 
-/// All families in the order of [`TABLES`], without the dictionary.
-pub fn families() -> &'static [Family] {
-    static FAMILIES: LazyLock<Vec<Family>> = LazyLock::new(|| {
-        let mut families: Vec<Family> = Vec::new();
+/// All logical tables in the order of [`TABLES`], excluding the dictionary.
+pub fn logical_tables() -> &'static [LogicalTable] {
+    static FAMILIES: LazyLock<Vec<LogicalTable>> = LazyLock::new(|| {
+        let mut families: Vec<LogicalTable> = Vec::new();
         for table in TABLES.iter().filter(|table| table.database != "flow_tag") {
-            let of_servers = table.family_of_servers.map(|(name, doc)| (name, doc, true));
+            let server_only = table.server_only_view.map(|(name, doc)| (name, doc, true));
             let doc = table
                 .doc
-                .split_once(", by the ")
+                .split_once(", per ")
                 .map_or_else(|| table.doc.trim_end_matches('.'), |(doc, _)| doc);
-            for (name, doc, of_servers) in of_servers.into_iter().chain([(table.family, doc, false)]) {
+            for (name, doc, server_only) in server_only.into_iter().chain([(table.family, doc, false)]) {
                 match families.iter_mut().find(|family| family.name == name) {
                     Some(family) => family.tables.push(table),
-                    None => families.push(Family::new(table, name, doc, of_servers)),
+                    None => families.push(LogicalTable::new(table, name, doc, server_only)),
                 }
             }
         }
@@ -192,70 +191,70 @@ pub fn families() -> &'static [Family] {
     &FAMILIES
 }
 
-/// Finds a family by its name or alias, which has no interval.
-pub fn family(name: &str) -> Option<&'static Family> {
-    let name = alias(FAMILY_ALIASES, name);
-    families().iter().find(|family| family.name == name)
+/// Finds a logical table by name or alias, without an interval.
+pub fn family(name: &str) -> Option<&'static LogicalTable> {
+    let name = alias(TABLE_ALIASES, name);
+    logical_tables().iter().find(|family| family.name == name)
 }
 
-impl Family {
-    /// `of_servers` leaves out the client, and with it the need to say which end is meant.
-    fn new(table: &'static Table, name: &'static str, doc: &'static str, of_servers: bool) -> Self {
+impl LogicalTable {
+    /// If `server_only` is set, client tags are omitted and server tags need no suffix.
+    fn new(table: &'static Table, name: &'static str, doc: &'static str, server_only: bool) -> Self {
         let columns = table.columns();
-        let two_sided = !of_servers && columns.iter().any(|column| column.side == "_0");
+        let two_sided = !server_only && columns.iter().any(|column| column.side == "_0");
         let mut tags = Vec::with_capacity(columns.len() * 2);
-        for column in columns.iter().filter(|column| !of_servers || column.side != "_0") {
+        for column in columns.iter().filter(|column| !server_only || column.side != "_0") {
             push_tags(column, table, &mut tags);
         }
-        for tag in tags.iter_mut().filter(|_| of_servers) {
+        for tag in tags.iter_mut().filter(|_| server_only) {
             (tag.name, tag.side) = (tag.base.clone(), "");
         }
         if ROW_ID.iter().all(|part| columns.iter().any(|column| column.name == *part)) {
-            let (name, doc) = ("_id".to_owned(), "id of the row, by which its trace can be looked up");
+            let (name, doc) = ("_id".to_owned(), "row ID, which can be used to look up the row's trace");
             tags.push(Tag { base: name.clone(), name, side: "", doc, value: TagValue::RowId });
         }
         let by_name = tags.iter().enumerate().map(|(at, tag)| (tag.name.clone(), at)).collect();
-        let amounts = columns.iter().filter(|column| column.side.is_empty());
-        let amounts = amounts.map(|column| column.name.clone()).collect();
+        let metric_columns = columns.iter().filter(|column| column.side.is_empty());
+        let metric_columns = metric_columns.map(|column| column.name.clone()).collect();
         let (database, metrics) = (table.database, table.metrics);
-        Self { name, database, doc, tables: vec![table], two_sided, tags, metrics, amounts, by_name }
+        Self { name, database, doc, tables: vec![table], two_sided, tags, metrics, metric_columns, by_name }
     }
 
-    /// Finds the tag of a name or alias, with or without a suffix.
+    /// Finds a tag by name or alias, with or without a side suffix.
     pub fn tag(&self, name: &str) -> Lookup<'_> {
-        if let Some(tag) = self.exactly(name) {
+        if let Some(tag) = self.exact_tag(name) {
             return Lookup::One(tag);
         }
         let (base, side) = split_side(name);
         let base = alias(TAG_ALIASES, base);
-        if let Some(tag) = self.exactly(&format!("{base}{side}")) {
+        if let Some(tag) = self.exact_tag(&format!("{base}{side}")) {
             return Lookup::One(tag);
         }
         if !self.two_sided {
-            return match (self.exactly(base), side) {
+            return match (self.exact_tag(base), side) {
                 (Some(tag), "_1") => Lookup::One(tag),
                 (Some(_), "_0") => Lookup::ClientOfOneSided,
                 _ => Lookup::Unknown,
             };
         }
-        match (self.exactly(&format!("{base}_0")), self.exactly(&format!("{base}_1"))) {
+        match (self.exact_tag(&format!("{base}_0")), self.exact_tag(&format!("{base}_1"))) {
             (Some(client), Some(server)) if side.is_empty() => Lookup::Either(client, server),
             _ => Lookup::Unknown,
         }
     }
 
-    /// Finds a metric by its name or alias.
+    /// Finds a metric by name or alias.
     pub fn metric(&self, name: &str) -> Option<&'static Metric> {
         let name = alias(METRIC_ALIASES, name);
         self.metrics.iter().find(|metric| metric.name == name)
     }
 
-    /// The stored column of this name, if metrics can be computed from it.
-    pub fn amount(&self, name: &str) -> Option<&str> {
-        self.amounts.iter().find(|amount| *amount == name).map(String::as_str)
+    /// The stored column with this name, if metrics can be computed from it.
+    pub fn metric_column(&self, name: &str) -> Option<&str> {
+        self.metric_columns.iter().find(|amount| *amount == name).map(String::as_str)
     }
 
-    fn exactly(&self, name: &str) -> Option<&Tag> {
+    fn exact_tag(&self, name: &str) -> Option<&Tag> {
         self.by_name.get(name).map(|&at| &self.tags[at])
     }
 }
@@ -274,7 +273,7 @@ fn split_side(name: &str) -> (&str, &'static str) {
     }
 }
 
-/// Adds the tags that queries can use for a column.
+/// Adds the tags that a column exposes to queries.
 fn push_tags(column: &Column, table: &Table, tags: &mut Vec<Tag>) {
     let (stem, side) = split_side(&column.name);
     let own = || column.name.clone();
@@ -284,7 +283,7 @@ fn push_tags(column: &Column, table: &Table, tags: &mut Vec<Tag>) {
     };
     match column.role {
         Role::Amount => {}
-        // Queries can look for the rows of a batch.
+        // Lets queries find the rows of a batch.
         Role::Ledger | Role::Duplicate(_) => push(stem, TagValue::Number { column: own() }),
         Role::Time => {
             push("time", TagValue::Time);
@@ -293,7 +292,7 @@ fn push_tags(column: &Column, table: &Table, tags: &mut Vec<Tag>) {
             }
         }
         Role::Plain if column.cells == Type::Text => push(stem, TagValue::Text { column: own() }),
-        // Each has a name of its own: `attribute.db.namespace`.
+        // Individual attributes are addressed by key, as in `attribute.db.namespace`.
         Role::Plain if column.cells == Type::Map => push("attribute", TagValue::Map { column: own() }),
         Role::Plain if column.cells == Type::Micros => {
             push(stem, TagValue::Micros { column: own() });
@@ -337,7 +336,7 @@ mod tests {
     }
 
     #[test]
-    fn names_resolve_by_end_and_alias() {
+    fn names_resolve_by_side_and_alias() {
         for (family, tag, expected) in [
             ("application", "auto_service", "auto_service"),
             ("application", "auto_service_1", "auto_service"),
@@ -360,8 +359,8 @@ mod tests {
     }
 
     #[test]
-    fn names_of_a_family_are_unique() {
-        for family in families() {
+    fn names_are_unique_within_a_logical_table() {
+        for family in logical_tables() {
             let mut names: Vec<_> = family.tags.iter().map(|tag| tag.name.as_str()).collect();
             names.extend(family.metrics.iter().map(|metric| metric.name));
             names.sort_unstable();
@@ -371,15 +370,18 @@ mod tests {
     }
 
     #[test]
-    fn aliases_lead_to_names_that_exist() {
+    fn alias_targets_exist() {
         for (alias, name) in TAG_ALIASES {
-            let known = families().iter().any(|family| !matches!(family.tag(name), Lookup::Unknown));
+            let known = logical_tables().iter().any(|family| !matches!(family.tag(name), Lookup::Unknown));
             assert!(known, "{alias} leads to {name}");
         }
         for (alias, name) in METRIC_ALIASES {
-            assert!(families().iter().any(|family| family.metric(name).is_some()), "{alias} leads to {name}");
+            assert!(
+                logical_tables().iter().any(|family| family.metric(name).is_some()),
+                "{alias} leads to {name}"
+            );
         }
-        for (alias, name) in FAMILY_ALIASES {
+        for (alias, name) in TABLE_ALIASES {
             assert!(family(name).is_some(), "{alias} leads to {name}");
         }
     }

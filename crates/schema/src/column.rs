@@ -1,36 +1,36 @@
-//! Columns: their declaration in a table, their cells in memory, and their encoding for inserts.
+//! Column declarations, in-memory column data, and its encoding for inserts.
 //!
-//! Inserts use Native, ClickHouse's own column format: integers are little-endian arrays, strings are a
-//! length (LEB128) and bytes. <https://clickhouse.com/docs/interfaces/formats/Native>
+//! Inserts use Native, ClickHouse's columnar format: integers are little-endian arrays, and strings are a
+//! LEB128 length followed by the bytes. <https://clickhouse.com/docs/interfaces/formats/Native>
 
 use crate::{
     attributes,
     enums::{EnumValue, Kind},
-    texts::{Texts, write_text, write_varint},
+    texts::{StringColumn, write_text, write_varint},
 };
 
 /// A ClickHouse type.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Type {
-    /// Small enumerations and flags.
+    /// Small enums and flags.
     U8,
     /// Ports.
     U16,
-    /// Dictionary ids and counters.
+    /// Dictionary IDs and counters.
     U32,
-    /// Counters, sums and unbounded dictionary ids.
+    /// Counters, sums and unbounded dictionary IDs.
     U64,
     /// Signed codes.
     I32,
-    /// Whole seconds since 1970.
+    /// Unix time in seconds.
     Seconds,
-    /// Microseconds since 1970.
+    /// Unix time in microseconds.
     Micros,
     /// IP address; IPv4 addresses are mapped (RFC 4291 §2.5.5.2).
     Ip,
-    /// Text that may have any number of different values.
+    /// A string of unbounded cardinality.
     Text,
-    /// Keys and values ([`attributes`]).
+    /// Key-value pairs ([`attributes`]).
     Map,
 }
 
@@ -51,18 +51,18 @@ impl Type {
         }
     }
 
-    /// The compression of columns that declare none.
+    /// The default compression codec.
     ///
-    /// Measured with the embedded engine and 40 tag ids a row (`./dev bench encoding`):
+    /// Measured with embedded ClickHouse and 40 tag IDs per row (`./dev bench encoding`):
     ///
-    /// | codec | bytes a row | inserts and merges, us a row |
+    /// | codec | bytes per row | inserts and merges, us per row |
     /// |---|---|---|
     /// | T64, ZSTD(1) | 12.9 | 2.3 |
     /// | T64, LZ4 | 16.8 | 2.1 to 2.5 |
     /// | ZSTD(1) | 11.7 | 2.9 |
     ///
-    /// Without T64, ids and counters with many different values take 1.4 times the space. DoubleDelta reduces
-    /// `batch_seq`, which declares it, to a thirtieth, and does not help with microseconds.
+    /// Without T64, high-cardinality IDs and counters take 1.4 times the space. DoubleDelta shrinks
+    /// `batch_seq`, which opts into it, by a factor of 30, but does not help with microsecond timestamps.
     pub const fn codec(self) -> &'static str {
         match self {
             Self::U8 | Self::Micros => "T64, LZ4",
@@ -72,7 +72,7 @@ impl Type {
         }
     }
 
-    /// Bytes of a cell in memory. Texts and maps take their own bytes on top of that.
+    /// In-memory size of one value in bytes, excluding the contents of strings and maps.
     pub const fn width(self) -> usize {
         match self {
             Self::U8 => 1,
@@ -84,8 +84,8 @@ impl Type {
     }
 }
 
-/// What a row counts. The agents of two hosts may both see packets, and only one of them the requests in
-/// them.
+/// The kind of traffic that a row counts. Agents on two hosts may both see the packets while only one sees
+/// the requests in them.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Traffic {
     Flows,
@@ -95,37 +95,38 @@ pub enum Traffic {
 /// How queries use a column.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Role {
-    /// The row's time: partition, TTL and `time` in queries.
+    /// The row's timestamp, used for partitioning, TTL and `time` in queries.
     Time,
     Plain,
     Address,
-    /// A number with a name.
+    /// An enum value.
     Enum(&'static [EnumValue]),
-    /// An id of this kind. The column is called `x_id`; queries write `x` for the name and `x_id` for the
-    /// number.
+    /// A dictionary ID of this kind. The column is named `x_id`; queries use `x` for the name and `x_id` for
+    /// the number.
     Dictionary(Kind),
-    /// An id whose kind is in another column: `x_id` and `x_type`. Where the kind is [`Kind::Ip`], the name
-    /// is the address of the row.
+    /// A dictionary ID whose kind is in another column: `x_id` and `x_type`. For [`Kind::Ip`], the name is
+    /// the row's address.
     TypedDictionary,
-    /// An amount that metrics are computed from.
+    /// A value that metrics are computed from.
     Amount,
-    /// The number of the batch that the row came with. With the agent it tells which batches are stored.
+    /// The sequence number of the row's batch. Together with the agent ID, it is the idempotency key that
+    /// shows which batches are stored.
     Ledger,
-    /// 1 in rows whose traffic another row counts: sums leave them out.
+    /// 1 if another row already counts this traffic. Aggregations exclude such rows.
     Duplicate(Traffic),
 }
 
-/// Number of a column's field in batches (Protocol Buffers). The lower byte is the field; the upper byte is
-/// 0, or the number of a nested message that contains the field.
+/// A column's Protocol Buffers field number in batches. The low byte is the field; the high byte is 0, or the
+/// number of the nested message that contains it.
 pub type Field = u16;
 
-/// The nested message with what agents know of client and server of each row.
-pub const ENDS: Field = 1 << 8;
+/// The nested message that describes each row's client and server.
+pub const SIDES: Field = 1 << 8;
 
-/// A column as a table declares it.
+/// A column as declared by a table.
 #[derive(Debug, Clone, Copy)]
 pub struct Declared {
-    /// None when batches do not contain the column, because the labeler fills it.
+    /// `None` if the column is filled by the labeler rather than sent in batches.
     pub field: Option<Field>,
     pub name: &'static str,
     pub doc: &'static str,
@@ -135,7 +136,7 @@ pub struct Declared {
 }
 
 /// Declares columns: `/// doc`, then `FIELD => name: Type Role [, "codec"];`. The field is `_` for columns
-/// that batches do not contain.
+/// that are not sent in batches.
 macro_rules! columns {
     ($( #[doc = $doc:literal] $field:tt => $name:ident : $ty:ident $role:expr $(, $codec:literal)? ; )*) => {
         &[ $( $crate::column::Declared {
@@ -144,7 +145,7 @@ macro_rules! columns {
             doc: $doc.trim_ascii(),
             cells: $crate::column::Type::$ty,
             role: {
-                #[allow(unused_imports, reason = "not every list of columns names a role")]
+                #[allow(unused_imports, reason = "not every column list uses a role by name")]
                 use $crate::column::Role::*;
                 $role
             },
@@ -163,13 +164,13 @@ pub(crate) use columns;
 pub struct Column {
     /// Name with the suffix.
     pub name: String,
-    /// The suffix: `_0` for tags of the client, `_1` for tags of the server, or empty.
+    /// The suffix: `_0` for client tags, `_1` for server tags, or empty.
     pub side: &'static str,
     pub doc: &'static str,
     pub cells: Type,
     pub codec: &'static str,
     pub role: Role,
-    /// None when batches do not contain the column, because the labeler fills it.
+    /// `None` if the column is filled by the labeler rather than sent in batches.
     pub field: Option<Field>,
 }
 
@@ -188,9 +189,9 @@ impl Column {
     }
 }
 
-/// Cells of one column.
+/// The values of one column.
 #[derive(Debug, Clone, PartialEq)]
-pub enum Cells {
+pub enum ColumnData {
     U8(Vec<u8>),
     U16(Vec<u16>),
     U32(Vec<u32>),
@@ -198,27 +199,27 @@ pub enum Cells {
     I32(Vec<i32>),
     Micros(Vec<i64>),
     Ip(Vec<[u8; 16]>),
-    Text(Texts),
+    Text(StringColumn),
 }
 
-/// Evaluates one expression for vectors, whatever their type, and another for texts.
+/// Evaluates one expression for vectors of any type, and another for strings.
 macro_rules! each {
     ($cells:expr, $vector:ident => $result:expr, $texts:ident => $of_texts:expr) => {
         match $cells {
-            Cells::U8($vector) => $result,
-            Cells::U16($vector) => $result,
-            Cells::U32($vector) => $result,
-            Cells::U64($vector) => $result,
-            Cells::I32($vector) => $result,
-            Cells::Micros($vector) => $result,
-            Cells::Ip($vector) => $result,
-            Cells::Text($texts) => $of_texts,
+            ColumnData::U8($vector) => $result,
+            ColumnData::U16($vector) => $result,
+            ColumnData::U32($vector) => $result,
+            ColumnData::U64($vector) => $result,
+            ColumnData::I32($vector) => $result,
+            ColumnData::Micros($vector) => $result,
+            ColumnData::Ip($vector) => $result,
+            ColumnData::Text($texts) => $of_texts,
         }
     };
 }
 
-impl Cells {
-    /// Cells with the default value: zero or an empty text.
+impl ColumnData {
+    /// A column of default values: zeros or empty strings.
     pub fn defaults(cells: Type, rows: usize) -> Self {
         match cells {
             Type::U8 => Self::U8(vec![0; rows]),
@@ -228,7 +229,7 @@ impl Cells {
             Type::I32 => Self::I32(vec![0; rows]),
             Type::Micros => Self::Micros(vec![0; rows]),
             Type::Ip => Self::Ip(vec![[0; 16]; rows]),
-            Type::Text | Type::Map => Self::Text(Texts::empty(rows)),
+            Type::Text | Type::Map => Self::Text(StringColumn::empty(rows)),
         }
     }
 
@@ -240,13 +241,13 @@ impl Cells {
         self.len() == 0
     }
 
-    /// Bytes of memory that the cells take.
+    /// Memory usage in bytes.
     pub fn bytes(&self) -> usize {
         each!(self, vector => size_of_val(vector.as_slice()), texts => texts.bytes())
     }
 
-    /// Whether the cells belong to a column of this type.
-    pub fn fits(&self, cells: Type) -> bool {
+    /// Whether the data matches this column type.
+    pub fn has_type(&self, cells: Type) -> bool {
         matches!(
             (self, cells),
             (Self::U8(_), Type::U8)
@@ -260,10 +261,11 @@ impl Cells {
         )
     }
 
-    /// The number in a row; 0 for addresses and texts.
+    /// The numeric value in a row, or 0 for addresses and strings.
     ///
     /// # Panics
-    /// When the row is out of range.
+    ///
+    /// If the row is out of range.
     pub fn number(&self, row: usize) -> i64 {
         match self {
             Self::U8(cells) => cells[row].into(),
@@ -276,10 +278,11 @@ impl Cells {
         }
     }
 
-    /// The cells at `rows`, in that order.
+    /// The values at `rows`, in that order.
     ///
     /// # Panics
-    /// When a row is out of range.
+    ///
+    /// If a row is out of range.
     pub(crate) fn select(&self, rows: &[u32]) -> Self {
         fn pick<T: Copy>(cells: &[T], rows: &[u32]) -> Vec<T> {
             rows.iter().map(|&row| cells[row as usize]).collect()
@@ -296,7 +299,7 @@ impl Cells {
         }
     }
 
-    /// Appends the cells of `other`, which has the same type.
+    /// Appends `other`, which must have the same type.
     pub(crate) fn append(&mut self, other: Self) {
         match (self, other) {
             (Self::U8(cells), Self::U8(more)) => cells.extend_from_slice(&more),
@@ -307,11 +310,11 @@ impl Cells {
             (Self::Micros(cells), Self::Micros(more)) => cells.extend_from_slice(&more),
             (Self::Ip(cells), Self::Ip(more)) => cells.extend_from_slice(&more),
             (Self::Text(texts), Self::Text(more)) => texts.append(&more),
-            (cells, more) => unreachable!("columns of a table have one type: {cells:?}, {more:?}"),
+            (cells, more) => unreachable!("column types must match: {cells:?}, {more:?}"),
         }
     }
 
-    /// Writes name, type and cells in the Native format.
+    /// Writes the name, type and values in the Native format.
     pub(crate) fn encode(&self, column: &Column, out: &mut Vec<u8>) {
         // Native is little-endian, as is every platform that ClickHouse runs on.
         const { assert!(cfg!(target_endian = "little")) }
@@ -328,8 +331,8 @@ impl Cells {
     }
 }
 
-/// Writes the head of a block in the Native format: the numbers of columns and rows.
-pub(crate) fn write_head(columns: usize, rows: usize, out: &mut Vec<u8>) {
+/// Writes a Native block header: the column and row counts.
+pub(crate) fn write_block_header(columns: usize, rows: usize, out: &mut Vec<u8>) {
     write_varint(columns as u64, out);
     write_varint(rows as u64, out);
 }

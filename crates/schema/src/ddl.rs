@@ -1,32 +1,33 @@
-//! The statements that create the store's databases, tables and dictionary.
+//! DDL for the ClickHouse databases, tables and dictionary.
 //!
-//! A single server gets plain tables. In a ClickHouse cluster, each table `x` becomes two: `x_local` has the
-//! rows of one shard, replicated within it, and `x` reads all shards. Names, claims and ranges of ids are
-//! replicated to every server, so that each can join and check them by itself.
+//! A single server gets plain tables. In a ClickHouse cluster, each table `x` becomes two: `x_local` holds
+//! one shard's rows and is replicated within the shard, and `x` reads all shards. Tag values, claims and ID
+//! ranges are replicated to every server, so that joins and checks stay local.
 
 use crate::{
     column::{Column, Type},
     tables::{DICTIONARY, Index, Partition, Projection, TABLES, Table},
 };
 
-/// Number of inserts whose `insert_deduplication_token` a table remembers. At 50 inserts a second, a repeated
-/// insert is recognised for 200 s.
+/// How many `insert_deduplication_token` values a table remembers. At 50 inserts per second, a retried insert
+/// is recognized for 200 s.
 pub const DEDUPLICATION_WINDOW: u32 = 10_000;
 
-/// `flow_tag.names` is what queries look names up in (`dictGet`). The layout DIRECT reads the view each time,
-/// so names are never stale and take no memory.
+/// `flow_tag.names`, the dictionary that queries use with `dictGet`. The DIRECT layout reads the view on
+/// every lookup, so names are never stale and use no memory.
 const NAMES_DICTIONARY: &str = "\n(\n    `kind` UInt8,\n    `id` UInt64,\n    `name` String,\n    \
     `shown` String\n)\n\
     PRIMARY KEY kind, id\nSOURCE(CLICKHOUSE(HOST '127.0.0.1' DB 'flow_tag' TABLE 'ids'))\n\
     LAYOUT(COMPLEX_KEY_DIRECT())";
 
-/// What resources are called at present, and their attributes, by the key that the dictionary has as their
-/// name. A new row replaces the one before. Rows with the same name and the same `apart` are shown as one
-/// resource: a container that was made anew.
+/// The current name and attributes of each resource, by the key that the dictionary stores as its name. A new
+/// row replaces the previous one. Rows with the same name and `apart` are displayed as one resource, such as
+/// a recreated container.
 ///
-/// `source` is what told of the resource, such as a Kubernetes cluster; empty for what agents see themselves.
-/// `parents` has the keys of all that it stands in, by kind. `places` are the addresses where it is reached:
-/// `10.0.0.7`, `10.0.0.0/8`, `10.96.0.1:443/6` (port and IP protocol). `until` is 1970 while it is there.
+/// `source` is the discovery provider that reported the resource, such as a Kubernetes cluster, or empty if
+/// an agent observed it directly. `parents` holds the keys of the enclosing resources, by kind. `places` are
+/// its addresses: `10.0.0.7`, `10.0.0.0/8`, `10.96.0.1:443/6` (port and IP protocol). `until` is the Unix
+/// epoch while the resource exists.
 pub const RESOURCES: &str = "flow_tag.resources";
 const RESOURCES_COLUMNS: &str = "
 (
@@ -45,20 +46,21 @@ const RESOURCES_COLUMNS: &str = "
     INDEX version `version` TYPE minmax GRANULARITY 1
 )
 ";
-/// Every node asks each second what is new: the index leaves out what has been as it is for long.
+/// Every node polls for changes each second. The index lets that query skip rows that have not changed
+/// recently.
 const RESOURCES_ORDER: &str =
-    "\nORDER BY (kind, key)\nCOMMENT 'Present name and attributes of hosts, containers and the like'";
+    "\nORDER BY (kind, key)\nCOMMENT 'Current name and attributes of hosts, containers and other resources'";
 
-/// Names that several resources have. They are shown with `detail` in brackets, or with `apart` where two
-/// have the same detail, too. Nodes note them when names change, because each query would take long to find
-/// them.
+/// Names shared by several resources. They are displayed with `detail` in parentheses, or with `apart` if the
+/// details are equal too. Nodes record them when names change, because finding them in every query would be
+/// slow.
 pub const SHARED_NAMES: &str = "flow_tag.shared_names";
 const SHARED_NAMES_COLUMNS: &str =
     "\n(\n    `kind` UInt8,\n    `name` String,\n    `resources` UInt64,\n    `details` UInt64\n)\n";
 const SHARED_NAMES_ORDER: &str =
-    "\nORDER BY (kind, name)\nCOMMENT 'Names that more than one host, container or the like has'";
+    "\nORDER BY (kind, name)\nCOMMENT 'Names shared by several hosts, containers or other resources'";
 
-/// The view in which each id has its present name, the same as it is shown in answers, and attributes.
+/// The view that maps each ID to its current name, display name and attributes.
 pub const IDS: &str = "flow_tag.ids";
 const IDS_QUERY: &str = "
 AS SELECT d.kind AS kind, d.id AS id, if(r.name = '', d.key, r.name) AS name,
@@ -76,9 +78,9 @@ FROM
     FROM flow_tag.resources FINAL
 ) AS r ON r.kind = d.kind AND r.key = d.key";
 
-/// Notes names that several resources have, among those of rows since `version`; and those that were shared
-/// before, which may not be any more.
-pub fn note_shared_names(version: u64) -> String {
+/// A statement that records the shared names among rows changed since `version`, and rechecks those that were
+/// shared before.
+pub fn record_shared_names(version: u64) -> String {
     format!(
         "INSERT INTO {SHARED_NAMES} \
          SELECT kind, name, uniqExact(apart) AS resources, uniqExact(detail) AS details \
@@ -89,26 +91,25 @@ pub fn note_shared_names(version: u64) -> String {
     )
 }
 
-/// The table of claims. A node claims a batch that another node may have, too, before it inserts the batch;
-/// all other inserts leave out what is claimed.
+/// The table of claims (fencing records). Before inserting a batch that another node may also have, a node
+/// claims it. All other inserts skip claimed batches.
 pub const CLAIMS: &str = "flow_tag.claims";
 const CLAIMS_COLUMNS: &str = "\n(\n    `table` LowCardinality(String),\n    `partition` UInt32,\n    \
     `agent_id` UInt32,\n    `batch_seq` UInt64,\n    `time` DateTime('UTC') DEFAULT now()\n)\n";
-/// Claims are kept for longer than a paused node is expected to stay away. Sorted so that the claims of one
-/// partition are read together.
+/// Claims are retained for longer than a node is expected to stay paused. The sort key keeps each partition's
+/// claims together.
 const CLAIMS_ORDER: &str = "\nORDER BY (table, partition, agent_id, batch_seq)\nTTL time + INTERVAL 30 DAY\n\
-    COMMENT 'Batches that may be in the logs of two nodes'";
+    COMMENT 'Batches that may be in the WALs of two nodes'";
 
-/// The table of the id ranges that nodes have claimed. A node claims new ones each time it starts.
+/// The table of ID ranges claimed by nodes. A node claims new ranges on every start.
 pub const ID_RANGES: &str = "flow_tag.id_ranges";
 const ID_RANGES_COLUMNS: &str = "\n(\n    `node` UInt16,\n    `number` UInt32,\n    `holder` UInt64,\n    \
     `time` DateTime('UTC') DEFAULT now()\n)\n";
-/// Ranges are claimed for ever: what is left of one is never given out.
+/// Ranges are claimed permanently: the unused part of a range is never reallocated.
 const ID_RANGES_ORDER: &str =
-    "\nORDER BY (node, number)\nCOMMENT 'Ranges of ids that a life of a node has for itself'";
+    "\nORDER BY (node, number)\nCOMMENT 'ID ranges reserved by each incarnation of a node'";
 
-/// All statements in the order in which they must run, for a single server or for the named ClickHouse
-/// cluster.
+/// All DDL statements in execution order, for a single server or the named ClickHouse cluster.
 pub fn statements(cluster: Option<&str>) -> Vec<String> {
     let on = on_cluster(cluster);
     let mut databases: Vec<_> = TABLES.iter().map(|table| table.database).collect();
@@ -117,67 +118,67 @@ pub fn statements(cluster: Option<&str>) -> Vec<String> {
     let mut statements: Vec<_> =
         databases.iter().map(|database| format!("CREATE DATABASE IF NOT EXISTS {database}{on}")).collect();
     statements.extend(TABLES.iter().map(|table| create_table(table, cluster)));
-    let claims = engine("ReplacingMergeTree", CLAIMS, cluster, Copies::Everywhere);
-    let ranges = engine("MergeTree", ID_RANGES, cluster, Copies::Everywhere);
+    let claims = engine("ReplacingMergeTree", CLAIMS, cluster, Replication::Everywhere);
+    let ranges = engine("MergeTree", ID_RANGES, cluster, Replication::Everywhere);
     statements.push(format!("CREATE TABLE IF NOT EXISTS {CLAIMS}{on}{CLAIMS_COLUMNS}{claims}{CLAIMS_ORDER}"));
     statements.push(format!(
         "CREATE TABLE IF NOT EXISTS {ID_RANGES}{on}{ID_RANGES_COLUMNS}{ranges}{ID_RANGES_ORDER}"
     ));
-    let resources = engine("ReplacingMergeTree(version)", RESOURCES, cluster, Copies::Everywhere);
+    let resources = engine("ReplacingMergeTree(version)", RESOURCES, cluster, Replication::Everywhere);
     statements.push(format!(
         "CREATE TABLE IF NOT EXISTS {RESOURCES}{on}{RESOURCES_COLUMNS}{resources}{RESOURCES_ORDER}"
     ));
-    let shared = engine("ReplacingMergeTree", SHARED_NAMES, cluster, Copies::Everywhere);
+    let shared = engine("ReplacingMergeTree", SHARED_NAMES, cluster, Replication::Everywhere);
     statements.push(format!(
         "CREATE TABLE IF NOT EXISTS {SHARED_NAMES}{on}{SHARED_NAMES_COLUMNS}{shared}{SHARED_NAMES_ORDER}"
     ));
     statements.push(format!("CREATE VIEW IF NOT EXISTS {IDS}{on}{IDS_QUERY}"));
     statements.push(format!("CREATE DICTIONARY IF NOT EXISTS flow_tag.names{on}{NAMES_DICTIONARY}"));
-    statements.extend(TABLES.iter().filter_map(|table| read_all_shards(table, cluster?)));
+    statements.extend(TABLES.iter().filter_map(|table| create_distributed_table(table, cluster?)));
     statements
 }
 
-/// Which servers of a cluster have a copy of a row.
+/// Which servers in a cluster hold a replica of a row.
 #[derive(Clone, Copy)]
-enum Copies {
+enum Replication {
     /// The servers of one shard.
     InShard,
     Everywhere,
 }
 
-/// The `ENGINE` clause of a table. Each server replaces `{shard}` and `{replica}` by its own configuration.
-fn engine(kind: &str, table: &str, cluster: Option<&str>, copies: Copies) -> String {
+/// A table's `ENGINE` clause. Each server expands `{shard}` and `{replica}` from its own configuration.
+fn engine(kind: &str, table: &str, cluster: Option<&str>, replication: Replication) -> String {
     let Some(cluster) = cluster else { return format!("ENGINE = {kind}") };
-    let (shard, replica) = match copies {
-        Copies::InShard => ("{shard}", "{replica}"),
-        Copies::Everywhere => ("all", "{shard}-{replica}"),
+    let (shard, replica) = match replication {
+        Replication::InShard => ("{shard}", "{replica}"),
+        Replication::Everywhere => ("all", "{shard}-{replica}"),
     };
-    // A replicated table has the column that decides between rows behind its own arguments.
+    // In a replicated engine, the version column follows the replication arguments.
     let (kind, version) = kind.strip_suffix("(version)").map_or((kind, ""), |kind| (kind, ", version"));
     format!("ENGINE = Replicated{kind}('/clickhouse/tables/{cluster}/{shard}/{table}', '{replica}'{version})")
 }
 
-/// The clause that makes every server of a cluster run a statement.
+/// The clause that runs a statement on every server in a cluster.
 pub fn on_cluster(cluster: Option<&str>) -> String {
     cluster.map_or_else(String::new, |cluster| format!(" ON CLUSTER '{cluster}'"))
 }
 
 /// The name of the table that rows are inserted into, without its database.
-pub fn stored_in(table: &Table, cluster: Option<&str>) -> String {
-    let suffix = if cluster.is_some() && is_divided(table) { "_local" } else { "" };
+pub fn insert_target(table: &Table, cluster: Option<&str>) -> String {
+    let suffix = if cluster.is_some() && is_sharded(table) { "_local" } else { "" };
     format!("{}{suffix}", table.name)
 }
 
-/// Whether the rows are divided among the shards of a cluster.
-fn is_divided(table: &Table) -> bool {
+/// Whether the table is sharded in a cluster.
+fn is_sharded(table: &Table) -> bool {
     !std::ptr::eq(table, &DICTIONARY)
 }
 
-/// Creates the table that reads all shards, if the rows are divided.
-fn read_all_shards(table: &Table, cluster: &str) -> Option<String> {
+/// The DDL for the distributed table, if the table is sharded.
+fn create_distributed_table(table: &Table, cluster: &str) -> Option<String> {
     let Table { database, name, .. } = table;
-    let (on, local) = (on_cluster(Some(cluster)), stored_in(table, Some(cluster)));
-    is_divided(table).then(|| {
+    let (on, local) = (on_cluster(Some(cluster)), insert_target(table, Some(cluster)));
+    is_sharded(table).then(|| {
         format!(
             "CREATE TABLE IF NOT EXISTS {database}.`{name}`{on} AS {database}.`{local}`\n\
              ENGINE = Distributed('{cluster}', '{database}', '{local}')"
@@ -185,14 +186,14 @@ fn read_all_shards(table: &Table, cluster: &str) -> Option<String> {
     })
 }
 
-/// Whether the stored type of a column is that of an earlier release and has to be changed. The values stay.
+/// Whether a column's stored type is from an earlier release and must be migrated. The values are unchanged.
 ///
-/// VPC ids were signed once, so those that nodes from 512 on give out were shown as negative numbers.
+/// VPC IDs used to be signed, so those allocated by nodes numbered 512 and above were displayed as negative.
 pub fn is_outdated(column: &Column, stored: &str) -> bool {
     stored == "Int32" && column.cells == Type::U32 && column.name.starts_with("l3_epc_id")
 }
 
-/// A column as `CREATE TABLE` and `ALTER TABLE` declare it.
+/// A column definition for `CREATE TABLE` and `ALTER TABLE`.
 pub fn declare_column(column: &Column) -> String {
     format!(
         "`{}` {} COMMENT '{}' CODEC({})",
@@ -203,21 +204,20 @@ pub fn declare_column(column: &Column) -> String {
     )
 }
 
-/// An index as `CREATE TABLE` and `ALTER TABLE ... ADD` declare it.
+/// An index definition for `CREATE TABLE` and `ALTER TABLE ... ADD`.
 pub fn declare_index(Index { name, column, kind }: &Index) -> String {
     format!("INDEX {name} `{column}` TYPE {kind} GRANULARITY 1")
 }
 
-/// A projection as `CREATE TABLE` and `ALTER TABLE ... ADD` declare it.
+/// A projection definition for `CREATE TABLE` and `ALTER TABLE ... ADD`.
 pub fn declare_projection(Projection { name, columns, order_by }: &Projection) -> String {
     format!("PROJECTION {name} (SELECT {} ORDER BY {order_by})", columns.join(", "))
 }
 
-/// Settings of a table whose inserts survive a power loss once they are answered. Each takes about a third
-/// more time.
-pub const SYNCED: &str = "fsync_after_insert = 1, fsync_part_directory = 1";
+/// Table settings that make acknowledged inserts survive a power loss. Inserts take about a third longer.
+pub const FSYNC_SETTINGS: &str = "fsync_after_insert = 1, fsync_part_directory = 1";
 
-/// Creates the table that rows are inserted into.
+/// The DDL for the table that rows are inserted into.
 fn create_table(table: &Table, cluster: Option<&str>) -> String {
     let mut columns: Vec<_> =
         table.columns().iter().map(|column| format!("    {}", declare_column(column))).collect();
@@ -225,10 +225,10 @@ fn create_table(table: &Table, cluster: Option<&str>) -> String {
     columns
         .extend(table.projections.iter().map(|projection| format!("    {}", declare_projection(projection))));
     let name = format!("{}.{}", table.database, table.name);
-    let engine = if is_divided(table) {
-        engine("MergeTree", &name, cluster, Copies::InShard)
+    let engine = if is_sharded(table) {
+        engine("MergeTree", &name, cluster, Replication::InShard)
     } else {
-        engine("ReplacingMergeTree", &name, cluster, Copies::Everywhere)
+        engine("ReplacingMergeTree", &name, cluster, Replication::Everywhere)
     };
     let window = if cluster.is_some() { "replicated" } else { "non_replicated" };
     let partition = match table.partition {
@@ -243,9 +243,9 @@ fn create_table(table: &Table, cluster: Option<&str>) -> String {
     format!(
         "CREATE TABLE IF NOT EXISTS {}.`{}`{}\n(\n{}\n)\n{engine}{partition}\nORDER BY ({}){ttl}\n\
          SETTINGS {window}_deduplication_window = {DEDUPLICATION_WINDOW}, ttl_only_drop_parts = 1, \
-         index_granularity = 8192, {SYNCED}\nCOMMENT '{}'",
+         index_granularity = 8192, {FSYNC_SETTINGS}\nCOMMENT '{}'",
         table.database,
-        stored_in(table, cluster),
+        insert_target(table, cluster),
         on_cluster(cluster),
         columns.join(",\n"),
         table.order_by.join(", "),
@@ -257,8 +257,8 @@ fn create_table(table: &Table, cluster: Option<&str>) -> String {
 mod tests {
     use super::*;
 
-    /// Finds the statement for a cluster that begins with `begin`, and the one for a single server that
-    /// begins with `of_one`. Returns the lines of the first that differ.
+    /// Returns the lines of the cluster statement starting with `begin` that differ from the single-server
+    /// statement starting with `of_one`.
     fn differing(begin: &str, of_one: &str) -> Vec<String> {
         let find = |cluster, begin: &str| {
             let mut statements = statements(cluster).into_iter();
@@ -271,7 +271,7 @@ mod tests {
     }
 
     #[test]
-    fn a_cluster_divides_rows_and_replicates_them() {
+    fn cluster_tables_are_sharded_and_replicated() {
         let begin = "CREATE TABLE IF NOT EXISTS flow_log.`l7_flow_log";
         assert_eq!(
             differing(&format!("{begin}_local`"), &format!("{begin}`")),
@@ -290,7 +290,7 @@ mod tests {
     }
 
     #[test]
-    fn every_server_of_a_cluster_has_all_names_and_claims() {
+    fn dictionary_and_claims_are_replicated_everywhere() {
         for (name, kind, version) in [
             ("dictionary", "Replacing", ""),
             ("claims", "Replacing", ""),

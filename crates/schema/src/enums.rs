@@ -1,9 +1,9 @@
-//! Enumerations that are stored as small integers and shown by name, for agents, nodes and queries.
+//! Enums that are stored as small integers and displayed by name. Shared by agents, nodes and queries.
 //!
-//! A number must never get another meaning, because stored rows have it. Protocols, close types and statuses
-//! have the numbers of DeepFlow, so that its dashboards work unchanged.
+//! Never reuse a number, because stored rows contain it. Protocols, close types and statuses use DeepFlow's
+//! numbers, so that its dashboards work unchanged.
 
-/// A value of an enumeration, as `SHOW TAG x VALUES` and `docs/reference.md` list it.
+/// An enum value, as listed by `SHOW TAG x VALUES` and `docs/reference.md`.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct EnumValue {
     pub value: u8,
@@ -21,18 +21,18 @@ macro_rules! enumeration {
         pub enum $name { $( $(#[doc = $doc])+ $variant = $value, )+ }
 
         impl $name {
-            /// Every value, in the order of declaration.
+            /// All variants in declaration order.
             pub const ALL: &'static [$name] = &[$( $name::$variant, )+];
-            /// The same with names and descriptions, for queries and the reference.
+            /// All variants with their names and descriptions, for queries and the reference.
             pub const VALUES: &'static [EnumValue] =
                 &[$( EnumValue { value: $value, name: $label, doc: concat!($($doc),+).trim_ascii() }, )+];
 
-            /// The name that answers show.
+            /// The display name.
             pub const fn name(self) -> &'static str {
                 match self { $( $name::$variant => $label, )+ }
             }
 
-            /// Finds the variant of a stored number.
+            /// Converts a stored number to its variant.
             pub const fn from_number(value: u8) -> Option<Self> {
                 match value { $( $value => Some($name::$variant), )+ _ => None }
             }
@@ -43,7 +43,7 @@ macro_rules! enumeration {
 enumeration! {
     /// Application protocol of a request.
     L7Protocol {
-        /// not recognised
+        /// not recognized
         Unknown = 0 "N/A",
         /// HTTP/1.0 and HTTP/1.1 (RFC 9112)
         Http1 = 20 "HTTP",
@@ -59,13 +59,13 @@ enumeration! {
         Redis = 80 "Redis",
         /// DNS (RFC 1035)
         Dns = 120 "DNS",
-        /// encrypted (TLS or SSL), and not read in the packets; only flows have it
+        /// encrypted (TLS or SSL) and not decoded from packets; flows only
         Tls = 121 "TLS",
     }
 }
 
 enumeration! {
-    /// What an `l7_flow_log` row was made from.
+    /// Which messages an `l7_flow_log` row describes.
     L7Type {
         /// a request without a response
         Request = 0 "request",
@@ -81,13 +81,13 @@ enumeration! {
     ResponseStatus {
         /// success
         Normal = 0 "normal",
-        /// no response in time: the client gave up, or the time limit of the protocol is over
+        /// no response in time: the client gave up or the protocol's timeout expired
         Timeout = 2 "timeout",
         /// the server failed, or closed the connection without a response
         ServerError = 3 "server error",
-        /// the client made an error
+        /// client-side error
         ClientError = 4 "client error",
-        /// not known
+        /// unknown
         Unknown = 5 "unknown",
     }
 }
@@ -97,85 +97,85 @@ enumeration! {
     ObservationPoint {
         /// neither client nor server is known to be on this host
         Rest = 0 "rest",
-        /// network interface of the client
+        /// client's network interface
         Client = 1 "c",
-        /// network interface of the server
+        /// server's network interface
         Server = 2 "s",
-        /// process of the client
+        /// client process
         ClientProcess = 3 "c-p",
-        /// process of the server
+        /// server process
         ServerProcess = 4 "s-p",
-        /// both ends are on this host (loopback)
+        /// client and server are both on this host (loopback)
         Local = 5 "local",
     }
 }
 
 enumeration! {
-    /// How a row was obtained.
+    /// How a row was captured.
     SignalSource {
         /// network packets
         Packet = 0 "packet",
-        /// system calls and functions seen by eBPF
+        /// system calls and functions traced with eBPF
         Ebpf = 3 "ebpf",
-        /// spans sent by OpenTelemetry
+        /// OpenTelemetry spans
         Otel = 4 "otel",
     }
 }
 
 enumeration! {
-    /// How it was found out which request of a process caused another one.
+    /// How a request was correlated with the request that caused it in the same process.
     SyscallTraceSource {
-        /// not known
+        /// unknown
         None = 0 "none",
-        /// by the thread, which worked for one request at a time
+        /// by thread: it handled one request at a time
         Thread = 1 "thread",
-        /// by the coroutine
+        /// by coroutine
         Coroutine = 2 "coroutine",
-        /// guessed: the thread works for many requests, and the one that it read last was taken
+        /// heuristic: the thread multiplexes requests, so the one it read last was chosen
         EventLoop = 3 "event loop",
     }
 }
 
 enumeration! {
-    /// How a flow ended; `forced report` is a flow that goes on.
+    /// How a flow ended. `forced report` means that it is still open.
     CloseType {
-        /// not known
+        /// unknown
         Unknown = 0 "unknown",
         /// both sides sent FIN
         Finish = 1 "normal",
         /// the server sent RST
         ServerReset = 2 "server reset",
-        /// no packet came for too long
+        /// idle timeout
         Timeout = 3 "timeout",
-        /// still open: the periodic report
+        /// still open; periodic report
         ForcedReport = 5 "forced report",
-        /// the client sent SYN and nobody answered
+        /// the client's SYN got no reply
         ClientSynRepeat = 7 "client syn repeat",
         /// the client closed and the server never did
         ServerHalfClose = 8 "server half close",
         /// the client sent RST
         ClientReset = 9 "client reset",
-        /// the server repeated SYN-ACK and the client never acknowledged
+        /// the server retransmitted SYN-ACK and the client never acknowledged it
         ServerSynAckRepeat = 10 "server synack repeat",
         /// the server closed and the client never did
         ClientHalfClose = 11 "client half close",
         /// the client reset a connection that the server never used
         ClientEstablishReset = 13 "client establish reset",
-        /// the server reset a connection that was just established
+        /// the server reset a newly established connection
         ServerEstablishReset = 14 "server establish reset",
-        /// the flow table was full, and this was the oldest flow
+        /// evicted as the oldest flow when the flow table was full
         Evicted = 15 "evicted",
-        /// the server still had an earlier connection from the same port of the client
+        /// the server still had an earlier connection from the same client port
         ClientPortReuse = 16 "client port reuse",
-        /// the client acknowledged the SYN-ACK, but the server had no room in its queue
+        /// the client acknowledged the SYN-ACK, but the server's accept queue was full
         ServerQueueFull = 17 "server queue full",
     }
 }
 
 enumeration! {
-    /// What a dictionary entry names. Ids are unique within a kind.
+    /// The kind of a dictionary entry. IDs are unique within a kind.
     Kind {
-        /// an address without a resource; its name is the address itself
+        /// an address without a resource; its name is the address
         Ip = 255 "ip",
         /// addresses outside all known networks
         Internet = 254 "internet",
@@ -203,15 +203,15 @@ enumeration! {
         Pod = 11 "pod",
         /// Kubernetes service
         PodService = 12 "pod_service",
-        /// process, as command or script name on a host
+        /// process, identified by its command or script name on a host
         Process = 13 "process",
         /// container
         Container = 14 "container",
         /// systemd unit
         Unit = 15 "unit",
-        /// agent, by machine id
+        /// agent, identified by machine ID
         Agent = 16 "agent",
-        /// service that an operator or a registry gave a name
+        /// service named by an operator or a service registry
         Service = 17 "service",
         /// Kubernetes ingress
         PodIngress = 18 "pod_ingress",
@@ -223,60 +223,60 @@ enumeration! {
         RequestType = 40 "request_type",
         /// host name, database
         RequestDomain = 41 "request_domain",
-        /// normalised path, RPC method, statement shape
+        /// normalized path, RPC method or statement pattern
         Endpoint = 42 "endpoint",
         /// protocol version
         Version = 43 "version",
         /// user agent
         UserAgent = 44 "user_agent",
-        /// error text
+        /// error message
         ResponseException = 45 "response_exception",
         /// network interface
         Interface = 46 "interface",
     }
 }
 
-/// Kinds below this number are resources, such as hosts and processes. The others are texts of requests, of
-/// which there are many more.
+/// Kinds below this number are resources, such as hosts and processes. The rest are request strings, which
+/// have much higher cardinality.
 pub const RESOURCE_KINDS_END: u8 = 40;
 
 impl Kind {
-    /// Whether the dictionary has a key for each id of this kind, such as a machine id or the id of a
-    /// container, and not a name. Several resources may have one name, and names change, so names stand
-    /// beside the dictionary, in `flow_tag.resources`, together with attributes. A resource that nobody
-    /// described, such as a region that only `agent.toml` names, is called by its key.
+    /// Whether the dictionary stores a key, such as a machine ID or container ID, instead of a name for this
+    /// kind. Resource names are not unique and can change, so they are kept with the attributes in
+    /// `flow_tag.resources`. A resource without metadata, such as a region that only appears in `agent.toml`,
+    /// is displayed by its key.
     pub const fn has_keys(self) -> bool {
         (self as u8) < RESOURCE_KINDS_END && !matches!(self, Self::Process | Self::Unit | Self::Agent)
     }
 }
 
 impl Kind {
-    /// Whether names of this kind are forgotten when no row has them any more ([`crate::terms`]). Nodes keep
-    /// the ids of all others as long as they run, and so use them without asking for them again.
-    pub const fn is_passing(self) -> bool {
+    /// Whether unreferenced tag values of this kind are garbage-collected ([`crate::policy`]). Nodes cache
+    /// the IDs of all other kinds for as long as they run and never look them up again.
+    pub const fn is_collectable(self) -> bool {
         !matches!(self, Self::Agent | Self::Host | Self::Vpc | Self::Service)
     }
 }
 
-/// Kinds as values of the `*_type` columns.
+/// The kinds as values of the `*_type` columns.
 pub const VALUES_OF_KIND: &[EnumValue] = Kind::VALUES;
 
 enumeration! {
-    /// How the tags of a client or server were found.
+    /// How the tags of a client or server were resolved.
     TagSource {
-        /// nothing known about the address
+        /// unknown address
         None = 0 "none",
-        /// process that the agent saw
+        /// process observed by the agent
         Process = 1 "process",
-        /// process that listens on the address and port
+        /// process listening on the address and port
         Listener = 2 "listener",
-        /// address of an interface of a known host
+        /// interface address of a known host
         Address = 3 "address",
         /// address within a known subnet
         Subnet = 4 "subnet",
-        /// the process of that host that asks this server
+        /// process on that host that is known to call this server
         Caller = 5 "caller",
-        /// address of a pod, a service or the like that a source such as Kubernetes tells of
+        /// address of a pod, service or other resource from a discovery provider such as Kubernetes
         Resource = 6 "resource",
     }
 }

@@ -1,39 +1,40 @@
-//! How many requests took how long, as a text in one column.
+//! Latency histograms, stored as a string in one column.
 //!
-//! Averages of many rows do not tell how long the slowest hundredth of their requests took. Histograms do,
-//! because they add up. In the text `9835,271`, 98 requests are in bucket 35 and 2 in bucket 71: each number
-//! is a count, followed by the two digits of the bucket.
+//! Per-row averages cannot yield a 99th percentile, but histograms can, because they are additive. The string
+//! `9835,271` means 98 requests in bucket 35 and 2 in bucket 71: each number is a count followed by a
+//! two-digit bucket index.
 //!
-//! The bounds of a bucket are 19 % apart, so the delay of a request is known within 9 %.
+//! Bucket bounds are 19% apart, so a request's latency is known to within 9%.
 
 use std::fmt::{Display, Formatter, Result};
 
-/// Buckets have two digits.
+/// Bucket indexes have two digits.
 const BUCKETS: u64 = 100;
-/// Where bucket 0 begins. The last one ends at 134 s. What lies outside is in the first or last bucket.
+/// Lower bound of bucket 0. The last bucket ends at 134 s. Values out of range go into the first or last
+/// bucket.
 const FIRST_MICROS: f64 = 4.0;
-/// Buckets until the delay has doubled.
-const BUCKETS_A_DOUBLING: f64 = 4.0;
+/// Number of buckets per doubling of latency.
+const BUCKETS_PER_DOUBLING: f64 = 4.0;
 
-/// The delays of a row's requests, in microseconds: the middle of each bucket.
+/// SQL for a row's latencies in microseconds: the midpoint of each bucket.
 ///
-/// Rows of earlier releases have no histogram. There the average stands for all requests. It is rounded to
-/// 5 %, because the engine keeps each different delay in memory.
-pub(crate) const DELAYS: &str = "if(rrt_histogram = '', [exp2(round(8 * log2(rrt_sum / rrt_count)) / 8)], \
+/// Rows from earlier releases have no histogram, so their average represents all their requests. It is
+/// rounded to 5%, because ClickHouse keeps every distinct latency in memory.
+pub(crate) const LATENCIES: &str = "if(rrt_histogram = '', [exp2(round(8 * log2(rrt_sum / rrt_count)) / 8)], \
      arrayMap(n -> 4 * exp2((toUInt64OrZero(n) % 100 + 0.5) / 4), splitByChar(',', rrt_histogram)))";
-/// How many requests had each of these delays.
+/// SQL for the request count of each latency.
 pub(crate) const COUNTS: &str = "if(rrt_histogram = '', [toUInt64(rrt_count)], \
      arrayMap(n -> intDiv(toUInt64OrZero(n), 100), splitByChar(',', rrt_histogram)))";
 
-/// Numbers of requests by their delay.
+/// Request counts by latency.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct Histogram {
-    /// Buckets that have requests, in order, each with their number.
+    /// The non-empty buckets in order, each with its count.
     counts: Vec<(u8, u32)>,
 }
 
 impl Histogram {
-    /// Adds `count` requests that took so many microseconds.
+    /// Adds `count` requests with a latency of `micros`.
     pub fn add(&mut self, micros: u64, count: u32) {
         if count > 0 {
             self.add_to(bucket(micros), count);
@@ -65,9 +66,9 @@ impl Display for Histogram {
     }
 }
 
-/// The bucket of a delay in microseconds.
+/// The bucket for a latency in microseconds.
 pub fn bucket(micros: u64) -> u8 {
-    let bucket = (micros as f64 / FIRST_MICROS).log2() * BUCKETS_A_DOUBLING;
+    let bucket = (micros as f64 / FIRST_MICROS).log2() * BUCKETS_PER_DOUBLING;
     bucket.clamp(0.0, (BUCKETS - 1) as f64) as u8
 }
 
@@ -76,7 +77,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn histograms_add_up_to_one_short_text() {
+    fn histograms_merge_and_format() {
         let (mut second, mut minute) = (Histogram::default(), Histogram::default());
         assert_eq!(second.to_string(), "");
         second.add(1_000_000, 2);
@@ -88,10 +89,10 @@ mod tests {
     }
 
     #[test]
-    fn each_delay_from_10_us_to_100_s_is_within_a_tenth_of_the_middle_of_its_bucket() {
+    fn bucket_midpoint_is_within_ten_percent_from_10_us_to_100_s() {
         let mut micros = 10;
         while micros <= 100_000_000 {
-            let middle = FIRST_MICROS * ((f64::from(bucket(micros)) + 0.5) / BUCKETS_A_DOUBLING).exp2();
+            let middle = FIRST_MICROS * ((f64::from(bucket(micros)) + 0.5) / BUCKETS_PER_DOUBLING).exp2();
             let error = middle / micros as f64 - 1.0;
             assert!(error.abs() < 0.1, "{micros} us become {middle}");
             micros += 1 + micros / 50;

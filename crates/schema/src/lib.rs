@@ -1,8 +1,8 @@
-//! The catalogue: every table, column, tag, metric and enumeration of MetaFlow, declared once.
+//! The catalog: the single declaration of every MetaFlow table, column, tag, metric and enum.
 //!
-//! Agents, nodes, the store and queries all derive from it: the fields of a batch, `CREATE TABLE`, the
-//! encoding of inserts, the names that queries may use, and `docs/reference.md`. Compiling queries
-//! (`metaflow-query`) and talking to the store (`actors`) are not done here.
+//! Batch fields, `CREATE TABLE` statements, the insert encoding, the names available to queries and
+//! `docs/reference.md` are all derived from it. Query compilation is in `metaflow-query`, and the ClickHouse
+//! client is in `actors`.
 
 pub mod address;
 pub mod attributes;
@@ -19,6 +19,6 @@ pub mod tags;
 pub mod terms;
 pub mod texts;
 
-pub use column::{Cells, Column, Role, Type};
+pub use column::{Column, ColumnData, Role, Type};
 pub use rows::Rows;
 pub use tables::{Partition, TABLES, Table};

@@ -1,23 +1,23 @@
-//! Generates `docs/reference.md` from the catalogue: all tables, tags, metrics and enumerations.
+//! Generates `docs/reference.md` from the catalog: all tables, tags, metrics and enums.
 
 use std::fmt::Write as _;
 
 use crate::{
     Role, Table,
-    catalogue::{FAMILY_ALIASES, Family, TAG_ALIASES, Tag, TagValue, families},
+    catalogue::{LogicalTable, TABLE_ALIASES, TAG_ALIASES, Tag, TagValue, logical_tables},
     metrics::Source,
     tables::TABLES,
 };
 
-/// The whole page, in Markdown.
+/// The whole page as Markdown.
 pub fn page() -> String {
     let mut out = String::from(
-        "# Reference: tables, tags, metrics\n\n\
-         What can be queried; [sql.md](sql.md) says how. This page is generated from the catalogue in\n\
-         `crates/schema`: do not edit it, run `UPDATE_GOLDEN=1 cargo nextest run -p metaflow-schema`.\n\n",
+        "# Reference: tables, tags, metrics\n\nEverything that can be queried; see [sql.md](sql.md) for the \
+         syntax. Generated from the catalog in\n`crates/schema`: do not edit, run `UPDATE_GOLDEN=1 cargo \
+         nextest run -p metaflow-schema`.\n\n",
     );
     tables(&mut out);
-    for family in families() {
+    for family in logical_tables() {
         section(family, &mut out);
     }
     enumerations(&mut out);
@@ -31,24 +31,26 @@ fn row(out: &mut String, cells: &[&str]) {
 }
 
 fn line(out: &mut String, text: std::fmt::Arguments<'_>) {
-    writeln!(out, "{text}").expect("writing to a string does not fail");
+    writeln!(out, "{text}").expect("writing to a string cannot fail");
 }
 
 fn tables(out: &mut String) {
     line(out, format_args!("## Tables\n"));
-    row(out, &["name", "database", "also", "intervals", "kept for", "what"]);
+    row(out, &["name", "database", "aliases", "intervals", "retention", "description"]);
     row(out, &["---"; 6]);
-    for family in families() {
-        let also: Vec<_> = aliases(FAMILY_ALIASES, family.name);
+    for family in logical_tables() {
+        let also: Vec<_> = aliases(TABLE_ALIASES, family.name);
         let intervals: Vec<_> = family
             .tables
             .iter()
-            .map(|table| table.interval.map_or_else(|| "each".to_owned(), |seconds| format!("{seconds} s")))
+            .map(|table| {
+                table.interval.map_or_else(|| "per event".to_owned(), |seconds| format!("{seconds} s"))
+            })
             .collect();
         let kept: Vec<_> = family
             .tables
             .iter()
-            .map(|table| table.ttl_days.map_or_else(|| "ever".to_owned(), |days| format!("{days} d")))
+            .map(|table| table.ttl_days.map_or_else(|| "unlimited".to_owned(), |days| format!("{days} d")))
             .collect();
         let doc = family.doc;
         let name = format!("`{}`", family.name);
@@ -61,10 +63,10 @@ fn aliases(list: &[(&'static str, &'static str)], name: &str) -> Vec<String> {
     list.iter().filter(|(_, to)| *to == name).map(|(from, _)| format!("`{from}`")).collect()
 }
 
-fn section(family: &Family, out: &mut String) {
+fn section(family: &LogicalTable, out: &mut String) {
     line(out, format_args!("## {}\n", family.name));
     line(out, format_args!("Metrics:\n"));
-    row(out, &["metric", "unit", "kind", "what"]);
+    row(out, &["metric", "unit", "kind", "description"]);
     row(out, &["---"; 4]);
     for metric in family.metrics {
         row(out, &[&format!("`{}`", metric.name), metric.unit, kind_of(metric.source), metric.doc]);
@@ -72,24 +74,24 @@ fn section(family: &Family, out: &mut String) {
     let ends = if family.two_sided {
         "`_0` is the client, `_1` the server."
     } else {
-        "They describe the server; `_1` may be added."
+        "They describe the server; the `_1` suffix is optional."
     };
-    line(out, format_args!("\nTags of client and server. {ends}\n"));
+    line(out, format_args!("\nClient and server tags. {ends}\n"));
     tag_rows(
         out,
         family
             .tags
             .iter()
-            .filter(|tag| tag.side == if family.two_sided { "_1" } else { "" } && is_of_end(tag, family)),
+            .filter(|tag| tag.side == if family.two_sided { "_1" } else { "" } && is_side_tag(tag, family)),
     );
-    line(out, format_args!("\nTags of the row:\n"));
-    tag_rows(out, family.tags.iter().filter(|tag| tag.side.is_empty() && !is_of_end(tag, family)));
+    line(out, format_args!("\nRow tags:\n"));
+    tag_rows(out, family.tags.iter().filter(|tag| tag.side.is_empty() && !is_side_tag(tag, family)));
     line(out, format_args!(""));
 }
 
-/// Whether a tag describes the client or server, not the row as a whole. Where rows have one end only, its
-/// tags have no suffix and are recognised by their columns.
-fn is_of_end(tag: &Tag, family: &Family) -> bool {
+/// Whether a tag describes the client or server rather than the whole row. In one-sided tables these tags
+/// have no suffix and are recognized by their columns.
+fn is_side_tag(tag: &Tag, family: &LogicalTable) -> bool {
     if family.two_sided {
         return !tag.side.is_empty();
     }
@@ -113,18 +115,18 @@ fn column_of(tag: &Tag) -> Option<&str> {
 }
 
 fn tag_rows<'a>(out: &mut String, tags: impl Iterator<Item = &'a Tag>) {
-    row(out, &["tag", "also", "shown as", "what"]);
+    row(out, &["tag", "aliases", "format", "description"]);
     row(out, &["---"; 4]);
     for tag in tags {
         let shown = match &tag.value {
             TagValue::Number { .. } => "number",
-            TagValue::Text { .. } | TagValue::RowId => "text",
+            TagValue::Text { .. } | TagValue::RowId => "string",
             TagValue::Address { .. } => "address",
-            TagValue::Enum { .. } => "number; `Enum()` names it",
+            TagValue::Enum { .. } => "number; `Enum()` returns its name",
             TagValue::EnumName { .. } | TagValue::Name { .. } | TagValue::TypedName { .. } => "name",
             TagValue::Internet { .. } => "0 or 1",
-            TagValue::Time => "seconds since 1970",
-            TagValue::Micros { .. } => "microseconds since 1970",
+            TagValue::Time => "Unix seconds",
+            TagValue::Micros { .. } => "Unix microseconds",
             TagValue::Map { .. } => "JSON",
         };
         row(out, &[&format!("`{}`", tag.base), &aliases(TAG_ALIASES, &tag.base).join(", "), shown, tag.doc]);
@@ -133,19 +135,19 @@ fn tag_rows<'a>(out: &mut String, tags: impl Iterator<Item = &'a Tag>) {
 
 fn kind_of(source: Source) -> &'static str {
     match source {
-        Source::Counter(_) | Source::Rows => "amount",
-        Source::Delay { .. } | Source::SingleDelay { .. } => "delay",
-        Source::Quotient { percentage: true, .. } => "share, 0 to 1",
-        Source::Quotient { percentage: false, .. } => "quotient",
+        Source::Counter(_) | Source::Rows => "counter",
+        Source::Latency { .. } | Source::SingleLatency { .. } => "latency",
+        Source::Ratio { percentage: true, .. } => "fraction, 0 to 1",
+        Source::Ratio { percentage: false, .. } => "ratio",
     }
 }
 
 fn enumerations(out: &mut String) {
     line(out, format_args!("## Enumerations\n"));
-    row(out, &["tag", "number", "name", "what"]);
+    row(out, &["tag", "number", "name", "description"]);
     row(out, &["---"; 4]);
     let mut seen: Vec<&str> = vec![];
-    for tag in families().iter().flat_map(|family| &family.tags) {
+    for tag in logical_tables().iter().flat_map(|family| &family.tags) {
         let TagValue::Enum { values, .. } = &tag.value else { continue };
         if seen.contains(&tag.base.as_str()) {
             continue;
@@ -163,8 +165,8 @@ fn columns(out: &mut String) {
     line(
         out,
         format_args!(
-            "Tables of other intervals have the same columns. Columns of the client (`_0`) are those of the \
-             server (`_1`).\n"
+            "Tables for other intervals have the same columns. Each server column (`_1`) has a matching \
+             client column (`_0`).\n"
         ),
     );
     let mut seen: Vec<&str> = vec![];
@@ -179,7 +181,7 @@ fn columns(out: &mut String) {
 
 fn table_columns(table: &Table, out: &mut String) {
     line(out, format_args!("### {}.{}\n", table.database, table.family));
-    row(out, &["column", "type", "codec", "role", "what"]);
+    row(out, &["column", "type", "codec", "role", "description"]);
     row(out, &["---"; 5]);
     for column in table.columns().iter().filter(|column| column.side != "_0") {
         let role = match column.role {
@@ -187,11 +189,11 @@ fn table_columns(table: &Table, out: &mut String) {
             Role::Plain => "value".to_owned(),
             Role::Address => "address".to_owned(),
             Role::Enum(_) => "enumeration".to_owned(),
-            Role::Dictionary(kind) => format!("id of {}", kind.name()),
-            Role::TypedDictionary => "id with kind".to_owned(),
-            Role::Amount => "amount".to_owned(),
-            Role::Ledger => "ledger".to_owned(),
-            Role::Duplicate(_) => "mark".to_owned(),
+            Role::Dictionary(kind) => format!("{} ID", kind.name()),
+            Role::TypedDictionary => "typed ID".to_owned(),
+            Role::Amount => "measurement".to_owned(),
+            Role::Ledger => "idempotency key".to_owned(),
+            Role::Duplicate(_) => "duplicate flag".to_owned(),
         };
         row(
             out,

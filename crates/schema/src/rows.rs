@@ -1,44 +1,53 @@
-//! Rows of one table, stored by column. The labeler creates them, and the writer inserts them into the store.
+//! A columnar block of rows for one table. The labeler creates it, and the writer inserts it into ClickHouse.
 
 use crate::{
-    column::{Cells, Column, Role, write_head},
+    column::{Column, ColumnData, Role, write_block_header},
     tables::Table,
 };
 
-/// Rows of a table. Every column of the table is present, and all have the same length.
+/// Rows of a table. All the table's columns are present and have the same length.
 #[derive(Debug, Clone)]
 pub struct Rows {
     table: &'static Table,
     /// In the order of the table's columns.
-    cells: Vec<Cells>,
+    cells: Vec<ColumnData>,
 }
 
-/// The error for cells that do not fit the table: wrong columns or types, or different lengths.
+/// Column data does not match the table's schema: wrong columns, wrong types or unequal lengths.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub struct Misfit(String);
+pub struct SchemaMismatch(String);
 
-impl std::fmt::Display for Misfit {
+impl std::fmt::Display for SchemaMismatch {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
         f.write_str(&self.0)
     }
 }
 
-impl std::error::Error for Misfit {}
+impl std::error::Error for SchemaMismatch {}
 
 impl Rows {
-    /// Takes the cells of all columns, in the order of the table.
-    pub fn new(table: &'static Table, cells: Vec<Cells>) -> Result<Self, Misfit> {
+    /// Creates rows from the data of all columns, in table order.
+    pub fn new(table: &'static Table, cells: Vec<ColumnData>) -> Result<Self, SchemaMismatch> {
         let columns = table.columns();
         if cells.len() != columns.len() {
-            return Err(Misfit(format!("{} has {} columns, not {}", table.name, columns.len(), cells.len())));
+            return Err(SchemaMismatch(format!(
+                "{} has {} columns, not {}",
+                table.name,
+                columns.len(),
+                cells.len()
+            )));
         }
-        let rows = cells.first().map_or(0, Cells::len);
+        let rows = cells.first().map_or(0, ColumnData::len);
         for (column, cells) in columns.iter().zip(&cells) {
-            if !cells.fits(column.cells) {
-                return Err(Misfit(format!("column {} is {}", column.name, column.cells.clickhouse())));
+            if !cells.has_type(column.cells) {
+                return Err(SchemaMismatch(format!(
+                    "column {} must have type {}",
+                    column.name,
+                    column.cells.clickhouse()
+                )));
             }
             if cells.len() != rows {
-                return Err(Misfit(format!(
+                return Err(SchemaMismatch(format!(
                     "column {} has {} rows, expected {rows}",
                     column.name,
                     cells.len()
@@ -48,17 +57,17 @@ impl Rows {
         Ok(Self { table, cells })
     }
 
-    /// Takes the cells of some columns; all others get their default values.
+    /// Creates rows from some columns. The others get default values.
     pub fn with_columns<const COLUMNS: usize>(
         table: &'static Table,
         rows: usize,
-        columns: [(&str, Cells); COLUMNS],
-    ) -> Result<Self, Misfit> {
+        columns: [(&str, ColumnData); COLUMNS],
+    ) -> Result<Self, SchemaMismatch> {
         let mut all: Vec<_> =
-            table.columns().iter().map(|column| Cells::defaults(column.cells, rows)).collect();
+            table.columns().iter().map(|column| ColumnData::defaults(column.cells, rows)).collect();
         for (name, cells) in columns {
             let at = table.columns().iter().position(|column| column.name == name);
-            let at = at.ok_or_else(|| Misfit(format!("{} has no column {name}", table.name)))?;
+            let at = at.ok_or_else(|| SchemaMismatch(format!("{} has no column {name}", table.name)))?;
             all[at] = cells;
         }
         Self::new(table, all)
@@ -69,24 +78,24 @@ impl Rows {
     }
 
     pub fn len(&self) -> usize {
-        self.cells.first().map_or(0, Cells::len)
+        self.cells.first().map_or(0, ColumnData::len)
     }
 
     pub fn is_empty(&self) -> bool {
         self.len() == 0
     }
 
-    /// Bytes of memory that the rows take.
+    /// Memory usage in bytes.
     pub fn bytes(&self) -> usize {
-        self.cells.iter().map(Cells::bytes).sum()
+        self.cells.iter().map(ColumnData::bytes).sum()
     }
 
-    /// The cells of a column, if the table has it.
-    pub fn column(&self, name: &str) -> Option<&Cells> {
+    /// A column's data, if the table has that column.
+    pub fn column(&self, name: &str) -> Option<&ColumnData> {
         self.find(|column| column.name == name)
     }
 
-    fn find(&self, is_wanted: impl Fn(&Column) -> bool) -> Option<&Cells> {
+    fn find(&self, is_wanted: impl Fn(&Column) -> bool) -> Option<&ColumnData> {
         let at = self.table.columns().iter().position(is_wanted)?;
         self.cells.get(at)
     }
@@ -95,31 +104,32 @@ impl Rows {
     pub fn seconds(&self) -> impl Iterator<Item = i64> {
         let times = self.find(|column| column.role == Role::Time);
         (0..self.len()).map(move |row| match times {
-            Some(Cells::Micros(times)) => times[row] / 1_000_000,
-            Some(Cells::U32(times)) => times[row].into(),
+            Some(ColumnData::Micros(times)) => times[row] / 1_000_000,
+            Some(ColumnData::U32(times)) => times[row].into(),
             _ => 0,
         })
     }
 
-    /// The partition of each row, by its time.
+    /// The partition of each row, based on its timestamp.
     pub fn partitions(&self) -> impl Iterator<Item = u32> {
         let partition = self.table.partition;
         self.seconds().map(move |second| partition.of(u32::try_from(second).unwrap_or(0)))
     }
 
-    /// A copy of the rows at these indices, in this order.
+    /// Copies the rows at these indexes, in this order.
     ///
     /// # Panics
-    /// When an index is out of range.
+    ///
+    /// If an index is out of range.
     pub fn select(&self, rows: &[u32]) -> Self {
         Self { table: self.table, cells: self.cells.iter().map(|cells| cells.select(rows)).collect() }
     }
 
-    /// Appends the rows of `other`, which must be of the same table.
-    pub fn append(&mut self, other: Self) -> Result<(), Misfit> {
+    /// Appends the rows of `other`, which must belong to the same table.
+    pub fn append(&mut self, other: Self) -> Result<(), SchemaMismatch> {
         if !std::ptr::eq(self.table, other.table) {
-            return Err(Misfit(format!(
-                "rows of {} cannot follow rows of {}",
+            return Err(SchemaMismatch(format!(
+                "cannot append rows of {} to rows of {}",
                 other.table.name, self.table.name
             )));
         }
@@ -133,7 +143,7 @@ impl Rows {
     pub fn encode_native(&self) -> Vec<u8> {
         const HEADER_BYTES: usize = 48;
         let mut out = Vec::with_capacity(self.bytes() + self.cells.len() * HEADER_BYTES);
-        write_head(self.cells.len(), self.len(), &mut out);
+        write_block_header(self.cells.len(), self.len(), &mut out);
         for (column, cells) in self.table.columns().iter().zip(&self.cells) {
             cells.encode(column, &mut out);
         }
@@ -144,13 +154,16 @@ impl Rows {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::{tables::DICTIONARY, texts::Texts};
+    use crate::{tables::DICTIONARY, texts::StringColumn};
 
-    fn names(kinds: Vec<u8>, ids: Vec<u64>) -> Result<Rows, Misfit> {
-        let mut names = Texts::default();
+    fn names(kinds: Vec<u8>, ids: Vec<u64>) -> Result<Rows, SchemaMismatch> {
+        let mut names = StringColumn::default();
         ids.iter().for_each(|_| names.push_str("web"));
-        let terms = Cells::U32(vec![0; ids.len()]);
-        Rows::new(&DICTIONARY, vec![Cells::U8(kinds), Cells::U64(ids), Cells::Text(names), terms])
+        let terms = ColumnData::U32(vec![0; ids.len()]);
+        Rows::new(
+            &DICTIONARY,
+            vec![ColumnData::U8(kinds), ColumnData::U64(ids), ColumnData::Text(names), terms],
+        )
     }
 
     #[test]
@@ -166,7 +179,7 @@ mod tests {
     }
 
     #[test]
-    fn uneven_columns_are_refused_by_name() {
+    fn unequal_column_lengths_are_rejected() {
         let error = names(vec![1, 2], vec![1]).unwrap_err();
         assert_eq!(error.to_string(), "column id has 1 rows, expected 2");
     }

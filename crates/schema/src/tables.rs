@@ -1,24 +1,24 @@
-//! The declarations of all tables.
+//! Declarations of all tables.
 //!
-//! To add a table, declare it here and its columns in a file of the folder `tables`. Nodes then accept, label
+//! To add a table, declare it here and its columns in a file under `tables/`. Nodes will then accept, label
 //! and store its rows, and queries can use it.
 
 mod application;
 mod dictionary;
-pub mod ends;
 mod host;
 mod network;
 mod process;
+pub mod sides;
 
 use std::sync::LazyLock;
 
 use crate::{
     column::{Column, Declared, Field},
     metrics::{self, Metric},
-    tags::{self, End},
+    tags::{self, RowSide},
 };
 
-/// Time span of one partition. Old rows are deleted by dropping whole partitions.
+/// The time span of a partition. Retention is enforced by dropping whole partitions.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Partition {
     Hour,
@@ -27,7 +27,7 @@ pub enum Partition {
 }
 
 impl Partition {
-    /// The partition that a second belongs to.
+    /// The partition that contains a Unix second.
     pub const fn of(self, second: u32) -> u32 {
         match self {
             Self::Hour => second / 3_600,
@@ -37,17 +37,16 @@ impl Partition {
     }
 }
 
-/// A skip index of ClickHouse: it tells which blocks of rows need not be read, because nothing in them can
-/// match.
+/// A ClickHouse data-skipping index, which lets queries skip blocks that cannot match.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Index {
     pub name: &'static str,
     pub column: &'static str,
-    /// ClickHouse's type of the index.
+    /// The ClickHouse index type.
     pub kind: &'static str,
 }
 
-/// A projection of ClickHouse: a second copy of some columns in another order. Queries that need no other
+/// A ClickHouse projection: a copy of some columns in a different sort order. Queries that need only these
 /// columns read it instead of the table.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Projection {
@@ -56,17 +55,16 @@ pub struct Projection {
     pub order_by: &'static str,
 }
 
-/// Traces are looked up by their id and by time. The sort key helps with neither, because it begins with the
-/// service.
+/// Traces are looked up by ID and time. The sort key helps with neither, because it starts with the service.
 const TRACE_INDEXES: &[Index] = &[
     Index { name: "by_time", column: "time", kind: "minmax" },
     Index { name: "by_trace_id", column: "trace_id", kind: "bloom_filter(0.01)" },
 ];
 
-/// The columns by which the rows of a trace are found, sorted by time. A skip index does not help here:
-/// hundreds of numbers are looked up at once, and every block has some of them. Among 6 million rows of an
-/// hour a look-up took 450 ms of CPU time without this projection and 20 ms with it. It costs a quarter of
-/// the CPU time of inserts and half as much disk again.
+/// The columns used to find a trace's rows, sorted by time. A skip index does not help, because hundreds of
+/// values are looked up at once and every block contains some of them. With 6 million rows in an hour, a
+/// lookup took 450 ms of CPU time without this projection and 20 ms with it. It costs a quarter of the insert
+/// CPU time and 50% more disk space.
 const TRACE_PROJECTIONS: &[Projection] = &[Projection {
     name: "trace_keys",
     columns: &[
@@ -88,42 +86,42 @@ const TRACE_PROJECTIONS: &[Projection] = &[Projection {
     order_by: "time",
 }];
 
-/// Queries about processes and events usually cover a few minutes.
+/// Profile and event queries usually cover a few minutes.
 const TIME_INDEX: &[Index] = &[Index { name: "by_time", column: "time", kind: "minmax" }];
 
-/// A table's declaration.
+/// A table declaration.
 #[derive(Debug, Clone, Copy)]
 pub struct Table {
     pub database: &'static str,
     pub name: &'static str,
-    /// Name in queries, without the interval: `application` for `application.1s`.
+    /// The logical table name used in queries: `application` for `application.1s`.
     pub family: &'static str,
-    /// The same rows with the tags of the server alone, which then need no suffix: name of that family, and
-    /// what it has.
-    pub family_of_servers: Option<(&'static str, &'static str)>,
-    /// Seconds that a row sums up; none for logs.
+    /// Name and description of a second logical table that exposes the same rows with only the server tags,
+    /// which then need no suffix.
+    pub server_only_view: Option<(&'static str, &'static str)>,
+    /// Aggregation interval in seconds, or `None` for log tables.
     pub interval: Option<u32>,
     pub doc: &'static str,
-    /// Number of the table in batches. It is never given to another table. 0 when agents send no rows of it.
+    /// The table's number in batches, never reused. 0 if agents send no rows for it.
     pub number: u32,
-    /// Field of the batch's `Columns` that contains the rows.
+    /// The field of the batch's `Columns` message that contains the rows.
     pub message: Field,
     pub partition: Partition,
     pub ttl_days: Option<u32>,
-    /// Sort key. It begins with the service, so that equal ids are together and compress well, and ends with
+    /// Sort key. It starts with the service, so that equal IDs are adjacent and compress well, and ends with
     /// time.
     pub order_by: &'static [&'static str],
-    /// Lists of columns, which tables can share, each with a number that is added to its fields.
+    /// Column lists, which tables can share, each with an offset added to its field numbers.
     pub parts: &'static [(&'static [Declared], Field)],
-    /// Who has tags in a row, with the suffix of the columns.
-    pub ends: &'static [(End, &'static str)],
+    /// The tagged sides of a row, each with its column suffix.
+    pub ends: &'static [(RowSide, &'static str)],
     pub indexes: &'static [Index],
     pub projections: &'static [Projection],
     pub metrics: &'static [Metric],
 }
 
 impl Table {
-    /// All columns, including tags, in the order of the store.
+    /// All columns, including tags, in storage order.
     pub fn columns(&self) -> &'static [Column] {
         static COLUMNS: LazyLock<Vec<Vec<Column>>> =
             LazyLock::new(|| TABLES.iter().map(|table| table.all_columns()).collect());
@@ -132,30 +130,32 @@ impl Table {
         known.map_or(&[], |at| &COLUMNS[at])
     }
 
-    /// The field of a column in batches, or of what agents know of client and server (`client_ip`,
-    /// `server_pid`, `pid`, ...).
+    /// The batch field of a column, or of a client or server property (`client_ip`, `server_pid`, `pid`,
+    /// ...).
     pub fn field(&self, name: &str) -> Option<Field> {
-        let of_ends = self.ends.iter().flat_map(|(end, _)| ends::of(*end));
+        let of_ends = self.ends.iter().flat_map(|(end, _)| sides::of(*end));
         let found = of_ends.copied().find(|(known, _)| *known == name).map(|(_, field)| field);
         found.or_else(|| self.columns().iter().find(|column| column.name == name)?.field)
     }
 
-    /// Replaces the names of columns by their fields, to write batches by hand.
+    /// Maps column names to fields, for building batches manually.
     ///
     /// # Panics
-    /// When the table has no such column, or batches do not contain it.
+    ///
+    /// If the table has no such column, or the column is not sent in batches.
     pub fn cells<const COLUMNS: usize>(
         &self,
         columns: [(&str, Vec<u64>); COLUMNS],
     ) -> Vec<(Field, Vec<u64>)> {
-        let field =
-            |name| self.field(name).unwrap_or_else(|| panic!("batches of {} have no {name}", self.name));
+        let field = |name| {
+            self.field(name).unwrap_or_else(|| panic!("batches of {} have no field {name}", self.name))
+        };
         columns.into_iter().map(|(name, cells)| (field(name), cells)).collect()
     }
 
-    /// All fields that batches of this table may have.
+    /// All fields that a batch for this table may contain.
     pub fn fields(&self) -> Vec<Field> {
-        let of_ends = self.ends.iter().flat_map(|(end, _)| ends::of(*end)).map(|(_, field)| *field);
+        let of_ends = self.ends.iter().flat_map(|(end, _)| sides::of(*end)).map(|(_, field)| *field);
         self.columns().iter().filter_map(|column| column.field).chain(of_ends).collect()
     }
 
@@ -167,14 +167,14 @@ impl Table {
         own.chain(self.ends.iter().flat_map(|(_, side)| tags::columns(side))).collect()
     }
 
-    /// Finds the table with this number in batches.
-    pub fn of_number(number: u32) -> Option<&'static Self> {
+    /// Finds a table by its number in batches.
+    pub fn from_number(number: u32) -> Option<&'static Self> {
         TABLES.into_iter().find(|table| table.number == number && number != 0)
     }
 }
 
-const CLIENT_AND_SERVER: &[(End, &str)] = &[(End::Client, "_0"), (End::Server, "_1")];
-const PROCESS: &[(End, &str)] = &[(End::Process, "")];
+const CLIENT_AND_SERVER: &[(RowSide, &str)] = &[(RowSide::Client, "_0"), (RowSide::Server, "_1")];
+const PROCESS: &[(RowSide, &str)] = &[(RowSide::Process, "")];
 
 const MAP_ORDER: &[&str] = &[
     "auto_service_type_1",
@@ -187,14 +187,14 @@ const MAP_ORDER: &[&str] = &[
 const LOG_ORDER: &[&str] = &["auto_service_type_1", "auto_service_id_1", "l7_protocol", "time"];
 const EVENT_ORDER: &[&str] = &["auto_service_type", "auto_service_id", "time"];
 
-/// Flows.
+/// The flow log.
 pub static L4_FLOW_LOG: Table = Table {
     database: "flow_log",
     name: "l4_flow_log",
     family: "l4_flow_log",
-    family_of_servers: None,
+    server_only_view: None,
     interval: None,
-    doc: "Flows: a row for each minute of a flow and for its end.",
+    doc: "Flows: one row per flow per minute, and one when it closes.",
     number: 1,
     message: 3,
     partition: Partition::Hour,
@@ -207,14 +207,14 @@ pub static L4_FLOW_LOG: Table = Table {
     metrics: metrics::L4_FLOW_LOG,
 };
 
-/// Requests.
+/// The request log.
 pub static L7_FLOW_LOG: Table = Table {
     database: "flow_log",
     name: "l7_flow_log",
     family: "l7_flow_log",
-    family_of_servers: None,
+    server_only_view: None,
     interval: None,
-    doc: "Requests: a row for each request with its response.",
+    doc: "Requests: one row per request and its response.",
     number: 2,
     message: 4,
     partition: Partition::Hour,
@@ -227,14 +227,14 @@ pub static L7_FLOW_LOG: Table = Table {
     metrics: metrics::L7_FLOW_LOG,
 };
 
-/// Time of processes.
+/// Profiles.
 pub static IN_PROCESS: Table = Table {
     database: "profile",
     name: "in_process",
     family: "in_process",
-    family_of_servers: None,
+    server_only_view: None,
     interval: None,
-    doc: "Profiles: time that a process spent in a stack of functions, every few seconds.",
+    doc: "Profiles: time that a process spent in each call stack, reported every few seconds.",
     number: 11,
     message: 7,
     partition: Partition::Day,
@@ -247,14 +247,14 @@ pub static IN_PROCESS: Table = Table {
     metrics: metrics::IN_PROCESS,
 };
 
-/// Slow reads and writes.
+/// Slow file I/O.
 pub static FILE_EVENT: Table = Table {
     database: "event",
     name: "file_event",
     family: "file_event",
-    family_of_servers: None,
+    server_only_view: None,
     interval: None,
-    doc: "Files: a row for each slow read, write or sync.",
+    doc: "File events: one row per slow read, write or sync.",
     number: 12,
     message: 8,
     partition: Partition::Day,
@@ -267,20 +267,20 @@ pub static FILE_EVENT: Table = Table {
     metrics: metrics::FILE_EVENT,
 };
 
-/// Lives of processes.
+/// Process lifecycle events.
 pub static PROCESS_EVENT: Table = Table {
     database: "event",
     name: "process_event",
     family: "process_event",
-    family_of_servers: None,
+    server_only_view: None,
     interval: None,
-    doc: "Processes: a row for each start, program, deadly signal, lack of memory and exit.",
+    doc: "Process events: one row per start, exec, fatal signal, out-of-memory event and exit.",
     number: 13,
     message: 9,
     partition: Partition::Day,
     ttl_days: Some(7),
     order_by: EVENT_ORDER,
-    parts: &[(process::LIFE, 0)],
+    parts: &[(process::LIFECYCLE, 0)],
     ends: PROCESS,
     indexes: TIME_INDEX,
     projections: &[],
@@ -292,9 +292,9 @@ pub static DEVICE: Table = Table {
     database: "host",
     name: "device",
     family: "device",
-    family_of_servers: None,
+    server_only_view: None,
     interval: None,
-    doc: "Disks and network interfaces: what each did, every ten seconds.",
+    doc: "Disk and network interface activity, reported every ten seconds.",
     number: 14,
     message: 10,
     partition: Partition::Day,
@@ -307,14 +307,14 @@ pub static DEVICE: Table = Table {
     metrics: metrics::DEVICE,
 };
 
-/// Names of tag ids.
+/// Maps tag IDs to their values.
 pub static DICTIONARY: Table = Table {
     database: "flow_tag",
     name: "dictionary",
     family: "dictionary",
-    family_of_servers: None,
+    server_only_view: None,
     interval: None,
-    doc: "Names of tag ids: a row for each id.",
+    doc: "Tag values: one row per ID.",
     number: 0,
     message: 0,
     partition: Partition::None,
@@ -327,14 +327,15 @@ pub static DICTIONARY: Table = Table {
     metrics: &[],
 };
 
-/// Metrics by the second, kept for a day. The tables by the minute take over what they do not set themselves.
+/// Per-second metrics, retained for a day. The per-minute tables inherit the fields that they do not
+/// override.
 const NETWORK_MAP: Table = Table {
     database: "flow_metrics",
     name: "network_map.1s",
     family: "network_map",
-    family_of_servers: Some(("network", "Network metrics of each service")),
+    server_only_view: Some(("network", "Network metrics by service")),
     interval: Some(1),
-    doc: "Network metrics of each client and service, by the second.",
+    doc: "Network metrics by client and service, per second.",
     number: 5,
     message: 5,
     partition: Partition::Hour,
@@ -349,8 +350,8 @@ const NETWORK_MAP: Table = Table {
 const APPLICATION_MAP: Table = Table {
     name: "application_map.1s",
     family: "application_map",
-    family_of_servers: Some(("application", "Request metrics of each service")),
-    doc: "Request metrics of each client and service, by the second.",
+    server_only_view: Some(("application", "Request metrics by service")),
+    doc: "Request metrics by client and service, per second.",
     number: 9,
     message: 6,
     parts: &[(application::INTERVAL, 0)],
@@ -358,33 +359,29 @@ const APPLICATION_MAP: Table = Table {
     ..NETWORK_MAP
 };
 
-/// The same metrics by the minute, kept for a month.
-const fn by_the_minute(table: Table, number: u32, name: &'static str, doc: &'static str) -> Table {
+/// The per-minute variant of a metric table, retained for a month.
+const fn per_minute(table: Table, number: u32, name: &'static str, doc: &'static str) -> Table {
     Table { name, doc, number, interval: Some(60), partition: Partition::Day, ttl_days: Some(30), ..table }
 }
 
-/// What the connections of each pair of client and service did.
+/// Network metrics for each client and service pair.
 pub static NETWORK_MAP_1S: Table = NETWORK_MAP;
-pub static NETWORK_MAP_1M: Table = by_the_minute(
-    NETWORK_MAP,
-    6,
-    "network_map.1m",
-    "Network metrics of each client and service, by the minute.",
-);
-/// Requests of each pair of client and service.
+pub static NETWORK_MAP_1M: Table =
+    per_minute(NETWORK_MAP, 6, "network_map.1m", "Network metrics by client and service, per minute.");
+/// Request metrics for each client and service pair.
 pub static APPLICATION_MAP_1S: Table = APPLICATION_MAP;
-pub static APPLICATION_MAP_1M: Table = by_the_minute(
+pub static APPLICATION_MAP_1M: Table = per_minute(
     APPLICATION_MAP,
     10,
     "application_map.1m",
-    "Request metrics of each client and service, by the minute.",
+    "Request metrics by client and service, per minute.",
 );
 
-/// Numbers of tables that agents of earlier releases still fill: metrics by service alone. The tables by
-/// client and service contain the same, so nothing is lost when such batches are not stored.
+/// Numbers of the per-service metric tables that older agents still send. The client and service tables
+/// contain the same data, so dropping these batches loses nothing.
 pub const RETIRED: [u32; 4] = [3, 4, 7, 8];
 
-/// Every table.
+/// All tables.
 pub static TABLES: [&Table; 11] = [
     &L4_FLOW_LOG,
     &L7_FLOW_LOG,
@@ -405,7 +402,7 @@ mod tests {
     use crate::column::Role;
 
     #[test]
-    fn sort_keys_and_metrics_name_columns_that_exist() {
+    fn sort_keys_and_metrics_reference_existing_columns() {
         for table in TABLES {
             let columns = table.columns();
             let has = |name: &str| {
@@ -420,11 +417,11 @@ mod tests {
             for metric in table.metrics {
                 let sources: Vec<String> = match metric.source {
                     metrics::Source::Counter(names) => names.iter().map(ToString::to_string).collect(),
-                    metrics::Source::Delay { prefix } => {
+                    metrics::Source::Latency { prefix } => {
                         ["sum", "count", "max"].iter().map(|part| format!("{prefix}_{part}")).collect()
                     }
-                    metrics::Source::SingleDelay { column } => vec![column.to_owned()],
-                    metrics::Source::Quotient { numerator, denominator, .. } => {
+                    metrics::Source::SingleLatency { column } => vec![column.to_owned()],
+                    metrics::Source::Ratio { numerator, denominator, .. } => {
                         numerator.iter().chain(denominator).map(ToString::to_string).collect()
                     }
                     metrics::Source::Rows => vec![],
@@ -449,7 +446,7 @@ mod tests {
     }
 
     #[test]
-    fn batches_tell_tables_and_their_columns_apart() {
+    fn table_numbers_and_fields_are_unique() {
         let mut numbers: Vec<_> = TABLES.iter().map(|table| table.number).collect();
         numbers.sort_unstable();
         numbers.dedup();

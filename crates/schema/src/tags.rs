@@ -1,22 +1,22 @@
-//! The tags that a row has for its client and its server: process, container, host, pod, service and so on.
+//! The client and server tags of a row: process, container, host, pod, service and so on.
 //!
-//! The labeler finds them by address and process. They are stored as ids, not as names.
+//! The labeler resolves them by address and process. They are stored as IDs rather than strings.
 
 use crate::{
-    column::{Cells, Column, Declared, columns},
+    column::{Column, ColumnData, Declared, columns},
     enums::{Kind, TagSource, VALUES_OF_KIND},
 };
 
-/// VPC id that means "outside of all known networks". It is DeepFlow's -2 as an unsigned number. Only the
-/// node with the highest number could give it to a VPC, after four million others.
+/// The VPC ID for addresses outside all known networks: DeepFlow's -2 as an unsigned number. Only the
+/// highest-numbered node could allocate it to a VPC, and only after four million others.
 pub const INTERNET_EPC: u32 = 2_u32.wrapping_neg();
 
-/// An end of a row that has tags.
+/// A tagged side of a row.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum End {
+pub enum RowSide {
     Client,
     Server,
-    /// The process that the row is about, on the host of the agent.
+    /// The process that the row describes, on the agent's host.
     Process,
 }
 
@@ -24,16 +24,16 @@ macro_rules! tags {
     ($( #[doc = $doc:literal] $name:ident : $ty:ident $role:expr ; )*) => {
         const TAGS: &[Declared] = columns! { $( #[doc = $doc] _ => $name: $ty $role; )* };
 
-        /// Tags of one end.
+        /// The tags of one side.
         #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
         pub struct Tags {
             $( #[doc = $doc] pub $name: tags!(@item $ty), )*
         }
 
         impl Tags {
-            /// Adds the columns of all tags to `out`. `of_row` has an index into `distinct` for each row.
-            pub fn spread(distinct: &[Self], of_row: &[u32], out: &mut Vec<Cells>) {
-                $( out.push(Cells::$ty(gather(distinct, of_row, |tags| tags.$name))); )*
+            /// Appends all tag columns to `out`. `row_value` holds each row's index into `distinct`.
+            pub fn spread(distinct: &[Self], row_value: &[u32], out: &mut Vec<ColumnData>) {
+                $( out.push(ColumnData::$ty(gather(distinct, row_value, |tags| tags.$name))); )*
             }
         }
     };
@@ -83,34 +83,34 @@ tags! {
     natgw_id: U32 Dictionary(Kind::NatGateway);
     /// VPC of the network interface
     l2_vpc_id: U32 Dictionary(Kind::Vpc);
-    /// service that an operator or a registry gave a name
+    /// service named by an operator or a service registry
     service_id: U32 Dictionary(Kind::Service);
-    /// process, by its command or script
+    /// process, identified by its command or script
     process_id: U32 Dictionary(Kind::Process);
-    /// process number on its host
+    /// process ID on its host
     pid: U32 Plain;
     /// container
     container_id: U32 Dictionary(Kind::Container);
-    /// systemd unit, or a service of Compose or Swarm
+    /// systemd unit, or Compose or Swarm service
     unit_id: U32 Dictionary(Kind::Unit);
-    /// kind of the instance
+    /// instance kind
     auto_instance_type: U8 Enum(VALUES_OF_KIND);
-    /// the first that is known of: pod, process, node, device, internet, address
+    /// first known of: pod, process, node, device, internet, address
     auto_instance_id: U32 TypedDictionary;
-    /// kind of the service
+    /// service kind
     auto_service_type: U8 Enum(VALUES_OF_KIND);
-    /// first of: service by hand, pod service, workload, unit, process, service, device, internet, address
+    /// first of: static service, pod service, workload, unit, process, service, device, internet, address
     auto_service_id: U32 TypedDictionary;
-    /// how the tags were found
+    /// how the tags were resolved
     tag_source: U8 Enum(TagSource::VALUES);
 }
 
-/// The columns of all tags, with this suffix.
+/// All tag columns, with this suffix.
 pub(crate) fn columns(side: &'static str) -> impl Iterator<Item = Column> {
     TAGS.iter().map(move |declared| Column::new(declared, side, 0))
 }
 
-/// The cells of one tag. In most batches a tag has a single value, so that case is a simple fill.
+/// Builds one tag's column. In most batches a tag has a single value, so that case is a plain fill.
 fn gather<T: Copy + PartialEq>(distinct: &[Tags], of_row: &[u32], tag: impl Fn(&Tags) -> T) -> Vec<T> {
     let values: Vec<T> = distinct.iter().map(tag).collect();
     match values.first() {

@@ -1,39 +1,39 @@
-//! How names are forgotten that no row has any more.
+//! Garbage collection of tag values that no row references.
 //!
-//! Nobody knows when the last row with the id of a container, a program or a path goes. So time is divided
-//! into terms, and whoever uses an id tells the store so once in each term: the row of the id in
-//! `flow_tag.dictionary` has the number of the latest one. An id that was used in no term for longer than
-//! rows are kept names nothing any more. The store drops it, and then all nodes do.
+//! Nothing tracks when the last row that references a container, program or path expires. Instead, time is
+//! divided into epochs, and a node that uses an ID reports it to ClickHouse once per epoch; the ID's row in
+//! `flow_tag.dictionary` records the latest one. An ID that has been unused for longer than the row retention
+//! is unreferenced. It is dropped from ClickHouse first, and then by all nodes.
 
 use crate::enums::Kind;
 
-/// Days of a term.
-const TERM_DAYS: u32 = 10;
-/// Terms until an id is dropped: rows are kept for three, and a node may use an id for another one, if its
-/// clock is wrong or nothing makes it look.
-const TERMS_KEPT: u32 = 5;
+/// Length of an epoch in days.
+const EPOCH_DAYS: u32 = 10;
+/// Epochs until an unused ID is dropped. Rows are retained for three, and a node may keep using an ID for one
+/// more if its clock is wrong or nothing triggers a check.
+const RETENTION_EPOCHS: u32 = 5;
 
-/// Days until no row can have the id of a resource that has ended.
-pub const ENDED_DAYS: u32 = TERMS_KEPT * TERM_DAYS;
+/// Days after a resource is deleted until no row can reference its ID.
+pub const DELETED_RETENTION_DAYS: u32 = RETENTION_EPOCHS * EPOCH_DAYS;
 
-/// The term of a second since 1970.
-pub const fn term(seconds: u32) -> u32 {
-    seconds / (TERM_DAYS * 86_400)
+/// The epoch that contains a Unix second.
+pub const fn epoch_of(seconds: u32) -> u32 {
+    seconds / (EPOCH_DAYS * 86_400)
 }
 
-/// Whether the store drops an id that it heard of in this term last.
-pub const fn is_over(told: u32, now: u32) -> bool {
-    told + TERMS_KEPT < now
+/// Whether an ID last reported in epoch `last_used` has expired.
+pub const fn is_expired(last_used: u32, now: u32) -> bool {
+    last_used + RETENTION_EPOCHS < now
 }
 
-/// The condition that no row has an id any more, on rows of the dictionary. Term 0 is for ever.
-pub fn over_in_store(now: u32) -> String {
-    format!("term > 0 AND term + {TERMS_KEPT} < {now}")
+/// A SQL condition that matches expired dictionary rows. Epoch 0 never expires.
+pub fn expired_condition(now: u32) -> String {
+    format!("term > 0 AND term + {RETENTION_EPOCHS} < {now}")
 }
 
-/// The numbers of the kinds whose names are forgotten, as a list of SQL.
-pub fn passing_kinds() -> String {
-    let kinds = Kind::ALL.iter().filter(|kind| kind.is_passing());
+/// The garbage-collected kinds as a SQL list of numbers.
+pub fn collectable_kinds() -> String {
+    let kinds = Kind::ALL.iter().filter(|kind| kind.is_collectable());
     kinds.map(|kind| (*kind as u8).to_string()).collect::<Vec<_>>().join(", ")
 }
 
@@ -43,9 +43,9 @@ mod tests {
     use crate::TABLES;
 
     #[test]
-    fn an_id_outlives_all_rows_that_can_have_it() {
+    fn ids_outlive_the_rows_that_reference_them() {
         let rows = TABLES.iter().filter_map(|table| table.ttl_days).max().unwrap();
-        // It may be used for a term after it was told, and stays for the terms between.
-        assert!(rows <= (TERMS_KEPT - 2) * TERM_DAYS, "rows are kept for {rows} days");
+        // An ID may be used for one epoch after it was reported, and is kept for the epochs in between.
+        assert!(rows <= (RETENTION_EPOCHS - 2) * EPOCH_DAYS, "rows are kept for {rows} days");
     }
 }

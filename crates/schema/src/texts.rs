@@ -1,28 +1,28 @@
-//! The texts of one column, kept in memory as the Native format of ClickHouse writes them: each as its length
-//! (LEB128) and its bytes. Encoding is then a copy.
+//! A string column, kept in memory in ClickHouse's Native format (LEB128 length, then bytes) so that encoding
+//! is a plain copy.
 //!
-//! All texts have a limit. Whoever shortens one does it with [`shorten`], so that people see that something
-//! is missing.
+//! All strings have a length limit. Always truncate with [`shorten`], so that users can see that something is
+//! missing.
 
 use std::borrow::Cow;
 
-/// Ends a text of which something is missing.
-pub const CUT: char = '…';
+/// Marks the end of a truncated string.
+pub const ELLIPSIS: char = '…';
 
-/// Shortens a text to `bytes_max`, which are at least three. It ends with [`CUT`] then.
+/// Truncates a string to `bytes_max` (at least 3), ending it with [`ELLIPSIS`].
 pub fn shorten(text: &mut String, bytes_max: usize) {
     if text.len() <= bytes_max {
         return;
     }
-    let mut end = bytes_max.saturating_sub(CUT.len_utf8());
+    let mut end = bytes_max.saturating_sub(ELLIPSIS.len_utf8());
     while !text.is_char_boundary(end) {
         end -= 1;
     }
     text.truncate(end);
-    text.push(CUT);
+    text.push(ELLIPSIS);
 }
 
-/// The text as [`shorten`] leaves it.
+/// Like [`shorten`], but borrows the input.
 pub fn shortened(text: &str, bytes_max: usize) -> Cow<'_, str> {
     if text.len() <= bytes_max {
         return Cow::Borrowed(text);
@@ -32,26 +32,26 @@ pub fn shortened(text: &str, bytes_max: usize) -> Cow<'_, str> {
     Cow::Owned(text)
 }
 
-/// Marks a text whose rest was not seen.
-pub fn mark_cut(text: &mut String, bytes_max: usize) {
-    if !text.ends_with(CUT) {
-        text.push(CUT);
+/// Marks a string as truncated because its remainder was not captured.
+pub fn mark_truncated(text: &mut String, bytes_max: usize) {
+    if !text.ends_with(ELLIPSIS) {
+        text.push(ELLIPSIS);
         shorten(text, bytes_max);
     }
 }
 
-/// The texts of one column.
+/// The strings of one column.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
-pub struct Texts {
+pub struct StringColumn {
     encoded: Vec<u8>,
-    /// End of each string in `encoded`.
+    /// End offset of each string in `encoded`.
     ends: Vec<u32>,
 }
 
-impl Texts {
-    /// Reserves room for `rows` strings that have `bytes` together.
+impl StringColumn {
+    /// Reserves capacity for `rows` strings with a total of `bytes`.
     pub fn with_capacity(rows: usize, bytes: usize) -> Self {
-        // A length takes one byte below 128, and another one at each further power of 128.
+        // A length takes one byte, plus one for each power of 128 that it reaches.
         let lengths = rows + (bytes >> 7) + (bytes >> 14) + (bytes >> 21);
         Self { encoded: Vec::with_capacity(bytes + lengths), ends: Vec::with_capacity(rows) }
     }
@@ -73,13 +73,13 @@ impl Texts {
         (0..self.ends.len()).map(|row| self.text(row))
     }
 
-    /// The string of a row, which must be there.
+    /// The string in a row. Panics if the row is out of range.
     pub fn text(&self, row: usize) -> &str {
         let mut cell = self.cell(row);
         while cell.first().is_some_and(|byte| byte & 0x80 != 0) {
             cell = &cell[1..];
         }
-        std::str::from_utf8(cell.get(1..).unwrap_or_default()).expect("only whole strings are pushed")
+        std::str::from_utf8(cell.get(1..).unwrap_or_default()).expect("only valid UTF-8 is pushed")
     }
 
     fn cell(&self, row: usize) -> &[u8] {
@@ -120,7 +120,7 @@ impl Texts {
 }
 
 fn offset(bytes: usize) -> u32 {
-    u32::try_from(bytes).expect("a block stays below 4 GiB: batches are bounded")
+    u32::try_from(bytes).expect("blocks are below 4 GiB because batches are bounded")
 }
 
 /// Writes a number as LEB128, which the Native format uses for lengths.
@@ -132,7 +132,7 @@ pub fn write_varint(mut value: u64, out: &mut Vec<u8>) {
     out.push(value as u8);
 }
 
-/// Writes a text with its length in front.
+/// Writes a length-prefixed string.
 pub fn write_text(text: &str, out: &mut Vec<u8>) {
     write_varint(text.len() as u64, out);
     out.extend_from_slice(text.as_bytes());
@@ -143,7 +143,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn shortened_texts_end_with_a_mark_within_the_limit() {
+    fn truncated_strings_end_with_an_ellipsis_within_the_limit() {
         let check = |text: &str, bytes_max, expected: &str| {
             assert_eq!(shortened(text, bytes_max), expected);
             assert!(expected.len() <= bytes_max);
@@ -153,7 +153,7 @@ mod tests {
         check("ab\u{e9}defg", 6, "ab\u{2026}");
         let marked = |text: &str| {
             let mut text = text.to_owned();
-            mark_cut(&mut text, 6);
+            mark_truncated(&mut text, 6);
             text
         };
         assert_eq!(
@@ -163,10 +163,10 @@ mod tests {
     }
 
     #[test]
-    fn texts_select_append_and_encode_whole_strings() {
-        let mut texts = Texts::default();
+    fn select_append_and_encode_preserve_strings() {
+        let mut texts = StringColumn::default();
         let long = "x".repeat(300);
-        assert_eq!(Texts::empty(3).iter().collect::<Vec<_>>(), ["", "", ""]);
+        assert_eq!(StringColumn::empty(3).iter().collect::<Vec<_>>(), ["", "", ""]);
         for text in ["a", "", &long, "\u{e9}"] {
             texts.push_str(text);
         }

@@ -1,7 +1,6 @@
-//! Golden files: the statements that make the store, one file each, numbered in the order in which they run;
-//! and the reference page.
+//! Golden tests for the DDL (one file per statement, numbered in execution order) and the reference page.
 //!
-//! `UPDATE_GOLDEN=1 cargo nextest run -p metaflow-schema` accepts what changed.
+//! `UPDATE_GOLDEN=1 cargo nextest run -p metaflow-schema` accepts the changes.
 
 #![allow(clippy::unwrap_used, reason = "a test fails by panicking")]
 
@@ -10,22 +9,22 @@ use std::{collections::BTreeMap, fs, path::Path};
 use metaflow_schema::{ddl, reference};
 
 #[test]
-fn ddl_is_as_the_golden_files_say() {
-    let folder = Path::new(env!("CARGO_MANIFEST_DIR")).join("golden");
+fn ddl_matches_golden_files() {
+    let directory = Path::new(env!("CARGO_MANIFEST_DIR")).join("golden");
     let fresh: BTreeMap<String, String> = ddl::statements(None)
         .into_iter()
         .enumerate()
         .map(|(at, statement)| (format!("{at:02}_{}.sql", subject(&statement)), format!("{statement};\n")))
         .collect();
     if std::env::var_os("UPDATE_GOLDEN").is_some() {
-        for name in files(&folder).keys().filter(|name| !fresh.contains_key(*name)) {
-            fs::remove_file(folder.join(name)).unwrap();
+        for name in files(&directory).keys().filter(|name| !fresh.contains_key(*name)) {
+            fs::remove_file(directory.join(name)).unwrap();
         }
         for (name, statement) in &fresh {
-            fs::write(folder.join(name), statement).unwrap();
+            fs::write(directory.join(name), statement).unwrap();
         }
     }
-    let golden = files(&folder);
+    let golden = files(&directory);
     let names = |files: &BTreeMap<String, String>| files.keys().cloned().collect::<Vec<_>>();
     assert_eq!(names(&golden), names(&fresh), "UPDATE_GOLDEN=1 accepts");
     for (name, statement) in fresh {
@@ -35,7 +34,7 @@ fn ddl_is_as_the_golden_files_say() {
 }
 
 #[test]
-fn reference_page_says_what_the_catalogue_says() {
+fn reference_page_matches_catalog() {
     let path = Path::new(env!("CARGO_MANIFEST_DIR")).join("../../docs/reference.md");
     let fresh = reference::page();
     if std::env::var_os("UPDATE_GOLDEN").is_some() {
@@ -47,8 +46,8 @@ fn reference_page_says_what_the_catalogue_says() {
     assert!(golden == fresh, "docs/reference.md changed at {line:?}; UPDATE_GOLDEN=1 accepts");
 }
 
-fn files(folder: &Path) -> BTreeMap<String, String> {
-    fs::read_dir(folder)
+fn files(directory: &Path) -> BTreeMap<String, String> {
+    fs::read_dir(directory)
         .unwrap()
         .map(|entry| entry.unwrap().path())
         .filter(|path| path.extension().is_some_and(|extension| extension == "sql"))
@@ -58,7 +57,7 @@ fn files(folder: &Path) -> BTreeMap<String, String> {
         .collect()
 }
 
-/// What a statement makes: the words behind `IF NOT EXISTS`.
+/// The object that a statement creates: the name after `IF NOT EXISTS`.
 fn subject(statement: &str) -> String {
     let (_, rest) = statement.split_once("IF NOT EXISTS ").unwrap();
     rest.split_whitespace().next().unwrap().replace('`', "")

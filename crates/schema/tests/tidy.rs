@@ -1,70 +1,70 @@
-//! Rules for the whole repository that no compiler or linter checks: length of lines and files, the opening
-//! of each file, which file may import which crate, what pure code may not touch, where `unsafe` is allowed.
+//! Repository-wide rules that the compiler and linters do not check: line and file length, module docs, which
+//! files may import which crates, purity, and where `unsafe` is allowed.
 //!
-//! The tests are in this crate because it builds in seconds. Clippy checks the length of functions, and
-//! `deny.toml` says which crate may depend on which.
+//! The tests live in this crate because it builds in seconds. Clippy checks function length, and `deny.toml`
+//! restricts dependencies between crates.
 
 use std::fs;
 use std::path::{Path, PathBuf};
 
-/// A file that cannot be read in one sitting is split: `name.rs` becomes `name.rs` + `name/`.
+/// Split longer files: `name.rs` becomes `name.rs` + `name/`.
 const FILE_LINES_MAX: usize = 600;
 
-/// Two files fit side by side on a usual screen.
+/// Lets two files fit side by side on a typical screen.
 const LINE_COLUMNS_MAX: usize = 110;
 
-/// Files whose lines people read and write.
-const WRITTEN: [&str; 11] =
+/// Suffixes of handwritten files.
+const HANDWRITTEN: [&str; 11] =
     [".rs", ".md", ".sh", ".toml", ".py", ".c", ".service", ".ts", ".svelte", ".css", "dev"];
 
-/// Text that programs write, or that must stay as it is.
+/// Files that are generated or must not change.
 const GENERATED: [&str; 3] = ["docs/reference.md", "golden/", "fixtures/"];
 
-/// Crates for outside systems, the folders whose code may use them, and whether only one file may.
+/// Crates for external systems, the directories that may use them, and whether use is limited to one file.
 const IMPORTS: &[(&str, &[&str], bool)] = &[
     ("rocksdb", &["actors/src/"], true),
     ("clickhouse", &["actors/src/"], true),
     ("chitchat", &["node/src/"], true),
     ("libloading", &["node/src/"], true),
-    ("consistent_hash", &["actors/src/placement/"], true),
+    ("consistent_hash", &["actors/src/metadata/placement/"], true),
     ("sqlparser", &["crates/query/"], false),
     ("rustls", &["crates/tls/"], false),
     (
         "rcgen",
         &[
-            "node/src/ctl/",
+            "node/src/cli/ctl/",
             "crates/tls/src/tests.rs",
             "crates/tls/src/validity.rs",
-            "agent/src/sender/connect/tests.rs",
+            "agent/src/export/sender/connect/tests.rs",
             "agent/tests/ebpf_capture/tls.rs",
         ],
         false,
     ),
-    ("aya", &["agent/src/probes"], false),
-    ("aya_obj", &["agent/src/probes"], false),
+    ("aya", &["agent/src/ebpf/loader"], false),
+    ("aya_obj", &["agent/src/ebpf/loader"], false),
     ("aya_ebpf", &["bpf/probes/"], false),
-    ("kube", &["agent/src/sources/kubernetes"], false),
-    ("k8s_openapi", &["agent/src/sources/kubernetes"], false),
-    ("reqsign_aws_v4", &["agent/src/sources/aws"], false),
-    ("reqsign_core", &["agent/src/sources/aws"], false),
-    ("roxmltree", &["agent/src/sources/aws"], false),
-    ("bpf_abi", &["bpf/probes/", "agent/src/probes", "agent/src/events"], false),
+    ("kube", &["agent/src/discovery/kubernetes"], false),
+    ("k8s_openapi", &["agent/src/discovery/kubernetes"], false),
+    ("reqsign_aws_v4", &["agent/src/discovery/aws"], false),
+    ("reqsign_core", &["agent/src/discovery/aws"], false),
+    ("roxmltree", &["agent/src/discovery/aws"], false),
+    ("bpf_abi", &["bpf/probes/", "agent/src/ebpf/loader", "agent/src/ebpf/events"], false),
     ("axum", &["node/", "cluster-tests/"], false),
     ("clap", &["node/src/", "actors/examples/", "agent/src/main.rs", "chaos/src/"], false),
 ];
 
-/// Code that only computes. It gets time, bytes and names as arguments.
+/// Code without I/O, which takes time, bytes and names as arguments.
 const PURE: &[&str] = &[
     "crates/query/src/",
     "crates/schema/src/",
     "agent/src/protocol",
     "agent/src/session",
-    "agent/src/flow",
-    "agent/src/packet",
-    "agent/src/sockets",
-    "agent/src/events",
+    "agent/src/network/flow",
+    "agent/src/network/packet",
+    "agent/src/ebpf/sockets",
+    "agent/src/ebpf/events",
     "actors/src/labeler/",
-    "actors/src/placement",
+    "actors/src/metadata/placement",
 ];
 
 const IMPURE: &[&str] = &[
@@ -79,19 +79,19 @@ const IMPURE: &[&str] = &[
     "Instant::now",
 ];
 
-/// What `actors` may not use, because listening sockets and command lines belong to `node`.
+/// Forbidden in `actors`, because listening sockets and the command line belong to `node`.
 const NOT_IN_ACTORS: &[&str] =
     &["TcpListener", "UdpSocket", "UnixListener", "std::env::args", "tonic::transport::Server"];
 
 const UNSAFE: &[&str] = &[
     "bpf/",
-    "agent/src/probes",
-    "agent/src/events",
-    "agent/src/capture/ring.rs",
-    "agent/src/heap.rs",
-    "agent/src/scheduling.rs",
-    "node/src/engine/library.rs",
-    "node/src/membership/loopback.rs",
+    "agent/src/ebpf/loader",
+    "agent/src/ebpf/events",
+    "agent/src/network/capture/ring.rs",
+    "agent/src/runtime/heap.rs",
+    "agent/src/runtime/scheduling.rs",
+    "node/src/server/engine/library.rs",
+    "node/src/cluster/membership/loopback.rs",
 ];
 
 /// The part of the agent that opens the files of observed processes.
@@ -99,26 +99,26 @@ const OBSERVED: &[&str] = &["agent/src/observed/"];
 
 /// Code that handles paths which observed processes choose. It may open only paths that are constants.
 const SEES_PROCESSES: &[&str] = &[
-    "agent/src/facts",
-    "agent/src/probes",
-    "agent/src/profile",
-    "agent/src/process/",
-    "agent/src/incidents",
+    "agent/src/host/inventory",
+    "agent/src/ebpf/loader",
+    "agent/src/profiling",
+    "agent/src/runtime/",
+    "agent/src/ebpf/host_events",
 ];
 
 /// Files of that code that open the agent's or the host's own files by a path in a variable.
 const OPENS_OWN_FILES: &[&str] = &[
-    "agent/src/facts/identity.rs",
-    "agent/src/facts/load_balancer.rs",
-    "agent/src/probes/uprobe_multi.rs",
-    "agent/src/process/status.rs",
+    "agent/src/host/inventory/identity.rs",
+    "agent/src/host/inventory/ipvs.rs",
+    "agent/src/ebpf/loader/uprobe_multi.rs",
+    "agent/src/runtime/status.rs",
 ];
 
-/// Manifests of workspaces. The eBPF programs have their own.
+/// Workspace manifests. The eBPF programs have their own workspace.
 const ROOTS: &[&str] = &["Cargo.toml", "bpf/probes/Cargo.toml"];
 
 struct Source {
-    /// Path from the root of the workspace, with forward slashes.
+    /// Path relative to the workspace root, with forward slashes.
     path: String,
     text: String,
 }
@@ -131,12 +131,12 @@ impl Source {
             || self.path.contains("/benches/")
     }
 
-    /// The lines without comments, with their numbers.
+    /// The numbered lines with comments stripped.
     fn code(&self) -> impl Iterator<Item = (usize, &str)> {
         self.text.lines().enumerate().map(|(index, line)| (index + 1, line.split("//").next().unwrap_or("")))
     }
 
-    /// The same without the tests at the end of the file.
+    /// The numbered lines without comments, up to the test module.
     fn code_without_tests(&self) -> impl Iterator<Item = (usize, &str)> {
         self.code().take_while(|(_, line)| line.trim() != "#[cfg(test)]")
     }
@@ -150,7 +150,7 @@ fn root() -> PathBuf {
     Path::new(env!("CARGO_MANIFEST_DIR")).join("../..")
 }
 
-/// All files whose name ends with `suffix`, except hidden ones and build output.
+/// All files whose names end with `suffix`, except hidden files and build output.
 fn files(suffix: &str) -> Vec<Source> {
     let root = root();
     let mut found = Vec::new();
@@ -182,14 +182,14 @@ fn check(what_to_do: &str, violations: &[String]) {
 }
 
 /// Whether a line uses the crate: `use name` or `name::`, but not `other_name::`.
-fn names_crate(line: &str, name: &str) -> bool {
+fn uses_crate(line: &str, name: &str) -> bool {
     let path = format!("{name}::");
     line.match_indices(&path)
         .any(|(at, _)| !line[..at].ends_with(|c: char| c.is_alphanumeric() || "_:.\"".contains(c)))
         || line.trim_start().starts_with(&format!("use {name};"))
 }
 
-/// Whether a line is too long and can be broken. It cannot when one of its words alone is too long.
+/// Whether a line is too long and can be wrapped, which is impossible if a single word exceeds the limit.
 fn is_too_long(line: &str) -> bool {
     let columns = |text: &str| text.chars().count();
     let indentation = columns(line) - columns(line.trim_start());
@@ -200,7 +200,7 @@ fn is_too_long(line: &str) -> bool {
 #[test]
 fn lines_end_at_110_columns() {
     let mut violations = Vec::new();
-    for source in WRITTEN.iter().flat_map(|suffix| files(suffix)) {
+    for source in HANDWRITTEN.iter().flat_map(|suffix| files(suffix)) {
         if GENERATED.iter().any(|part| source.path.contains(part)) {
             continue;
         }
@@ -229,7 +229,7 @@ fn files_are_short_enough_to_read() {
 }
 
 #[test]
-fn files_open_with_what_they_are() {
+fn files_start_with_module_docs() {
     let violations: Vec<_> = files(".rs")
         .into_iter()
         .filter(|source| !source.text.starts_with("//!"))
@@ -246,7 +246,7 @@ fn modules_are_named_after_their_file() {
 }
 
 #[test]
-fn nothing_is_left_for_later() {
+fn no_todo_dbg_or_ignored_tests() {
     let unfinished = [
         concat!("#[", "ignore"),
         concat!("todo", "!("),
@@ -268,12 +268,12 @@ fn nothing_is_left_for_later() {
 }
 
 #[test]
-fn each_outside_system_has_one_door() {
+fn external_crates_are_confined_to_their_wrappers() {
     let sources = files(".rs");
     let mut violations = Vec::new();
     for &(name, folders, one_file) in IMPORTS {
         let users: Vec<_> =
-            sources.iter().filter(|source| source.code().any(|(_, line)| names_crate(line, name))).collect();
+            sources.iter().filter(|source| source.code().any(|(_, line)| uses_crate(line, name))).collect();
         for user in users.iter().filter(|user| !user.starts_with_any(folders)) {
             violations.push(format!("{}: {name} may only be used in {}", user.path, folders.join(", ")));
         }
@@ -286,7 +286,7 @@ fn each_outside_system_has_one_door() {
 }
 
 #[test]
-fn pure_code_touches_nothing_outside() {
+fn pure_code_does_no_io() {
     let mut violations = Vec::new();
     for source in files(".rs").iter().filter(|source| source.starts_with_any(PURE) && !source.is_test()) {
         for (number, line) in source.code_without_tests() {
@@ -332,7 +332,7 @@ fn files_of_observed_processes_are_opened_in_one_place() {
 }
 
 #[test]
-fn actors_know_no_socket_and_no_command_line() {
+fn actors_use_no_listeners_or_command_line() {
     let mut violations = Vec::new();
     for source in
         files(".rs").iter().filter(|source| source.path.starts_with("actors/src/") && !source.is_test())
@@ -366,7 +366,7 @@ fn programs_print_through_the_terminal_crate() {
 }
 
 #[test]
-fn unsafe_code_stands_where_it_is_expected_and_says_why() {
+fn unsafe_code_is_confined_and_documented() {
     let forms = ["unsafe {", "unsafe fn", "unsafe impl", "unsafe extern", "allow(unsafe_code"];
     let mut violations = Vec::new();
     for source in files(".rs").iter().filter(|source| source.path != "crates/schema/tests/tidy.rs") {
@@ -392,7 +392,7 @@ fn unsafe_code_stands_where_it_is_expected_and_says_why() {
 }
 
 #[test]
-fn versions_stand_in_the_root_manifest_alone() {
+fn versions_are_only_in_the_root_manifest() {
     let mut violations = Vec::new();
     for source in files("Cargo.toml").iter().filter(|source| !ROOTS.contains(&source.path.as_str())) {
         let mut in_dependencies = false;
@@ -411,7 +411,7 @@ fn versions_stand_in_the_root_manifest_alone() {
 }
 
 #[test]
-fn a_line_is_too_long_when_it_can_be_broken() {
+fn only_wrappable_lines_are_too_long() {
     let (word, long_word) = ("ä".repeat(55), "x".repeat(111));
     let cases = [
         (format!("{word}{word}"), false),
@@ -425,7 +425,7 @@ fn a_line_is_too_long_when_it_can_be_broken() {
 }
 
 #[test]
-fn a_crate_is_recognised_by_its_path_and_not_by_its_letters() {
+fn crate_use_is_matched_by_path_not_substring() {
     let cases = [
         ("use sample::Door;", true),
         ("    sample::Options::default()", true),
@@ -435,6 +435,6 @@ fn a_crate_is_recognised_by_its_path_and_not_by_its_letters() {
         ("let sample = 1;", false),
     ];
     for (line, expected) in cases {
-        assert_eq!(names_crate(line, "sample"), expected, "{line}");
+        assert_eq!(uses_crate(line, "sample"), expected, "{line}");
     }
 }

@@ -80,7 +80,7 @@ fn escape_text(text: &str) -> Cow<'_, str> {
     escape(text, |rest| rest.starts_with(['\n', '\t']) || rest.starts_with("\r\n"))
 }
 
-/// `is_kept` gets the text from a control character on.
+/// `is_inserted` gets the text from a control character on.
 fn escape(text: &str, is_kept: fn(&str) -> bool) -> Cow<'_, str> {
     let (mut out, mut copied) = (String::new(), 0);
     for (at, character) in text.char_indices() {

@@ -1,6 +1,6 @@
-//! TLS clients: connects to servers and checks their certificates.
+//! TLS client: connects to servers and verifies their certificates.
 //!
-//! Keep one client for as long as the program runs, because it remembers the tickets for resumed sessions.
+//! Reuse one client for the lifetime of the process, because it caches session tickets.
 
 use std::{
     future::Future,
@@ -18,8 +18,8 @@ use tokio_rustls::TlsConnector;
 
 use crate::{Error, Identity, Reloading, Stream, pem, provider, validity};
 
-/// Used for addresses without a port.
-const PORT: u16 = 443;
+/// Default port for addresses without one.
+const DEFAULT_PORT: u16 = 443;
 
 /// A connection to a server.
 pub type ClientStream = tokio_rustls::client::TlsStream<TcpStream>;
@@ -27,54 +27,53 @@ pub type ClientStream = tokio_rustls::client::TlsStream<TcpStream>;
 /// The files that a client needs.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct ClientFiles {
-    /// Authorities that the certificates of servers must come from.
+    /// CA certificates used to verify servers.
     pub authority: PathBuf,
-    /// The client's own certificate, for servers that ask for one.
+    /// The client certificate, for servers that require one.
     pub identity: Option<Identity>,
 }
 
-/// Makes encrypted connections. Clones share configuration and tickets.
+/// Establishes TLS connections. Clones share the configuration and session tickets.
 #[derive(Debug, Clone)]
 pub struct Client {
-    made: Arc<Reloading<Made>>,
+    loaded: Arc<Reloading<LoadedConfig>>,
 }
 
 #[derive(Debug)]
-struct Made {
+struct LoadedConfig {
     config: Arc<ClientConfig>,
     authority: PathBuf,
-    /// Seconds since 1970.
-    authority_end: u64,
+    /// When the last CA certificate expires, in Unix seconds.
+    ca_expiry: u64,
 }
 
 impl Client {
-    /// Reads the files. `protocol` is the one inside the encrypted connection, e.g.
-    /// [`HTTP_2`](crate::HTTP_2).
+    /// Loads the files. `protocol` is the ALPN protocol, e.g. [`HTTP_2`](crate::HTTP_2).
     pub fn load(files: ClientFiles, protocol: &'static [u8]) -> Result<Self, Error> {
         let ClientFiles { authority, identity } = files.clone();
         let mut paths = vec![authority];
         paths.extend(identity.into_iter().flat_map(|Identity { certificate, key }| [certificate, key]));
-        let made = Reloading::load(paths, move |contents| build(&files, protocol, contents))?;
-        Ok(Self { made: Arc::new(made) })
+        let loaded = Reloading::load(paths, move |contents| build(&files, protocol, contents))?;
+        Ok(Self { loaded: Arc::new(loaded) })
     }
 
-    /// Reads changed files now, not only within some seconds.
+    /// Reloads changed files immediately instead of within a few seconds.
     pub fn reload(&self) {
-        self.made.reload();
+        self.loaded.reload();
     }
 
-    /// Connects to a server, whose certificate must be valid for `host`, a name or an address.
+    /// Connects to a server, whose certificate must be valid for `host` (a DNS name or IP address).
     pub async fn connect(&self, host: &str, port: u16) -> Result<ClientStream, Error> {
         let host = host.trim_start_matches('[').trim_end_matches(']');
         let name = ServerName::try_from(host.to_owned()).map_err(|_| Error::Name(host.to_owned()))?;
-        let made = self.made.get();
-        if made.authority_end < validity::now() {
-            return Err(Error::AuthorityEnded { path: made.authority.clone() });
+        let loaded = self.loaded.get();
+        if loaded.ca_expiry < validity::now() {
+            return Err(Error::CaExpired { path: loaded.authority.clone() });
         }
         let stream = TcpStream::connect((host, port)).await.map_err(Error::Connect)?;
-        // Send small messages at once: the other side waits for them.
+        // Send small messages immediately, since the peer is waiting for them.
         stream.set_nodelay(true).map_err(Error::Connect)?;
-        TlsConnector::from(Arc::clone(&made.config)).connect(name, stream).await.map_err(Error::Handshake)
+        TlsConnector::from(Arc::clone(&loaded.config)).connect(name, stream).await.map_err(Error::Handshake)
     }
 
     /// A connector for tonic's `connect_with_connector` and for hyper's client. Addresses are
@@ -84,7 +83,8 @@ impl Client {
     }
 }
 
-/// Connects for tonic and hyper. With tonic's own connector, each new endpoint would lose the tickets.
+/// A connector for tonic and hyper. Tonic's own connector would lose the session tickets with each new
+/// endpoint.
 #[derive(Debug, Clone)]
 pub struct Connector {
     client: Client,
@@ -104,19 +104,19 @@ impl tower_service::Service<Uri> for Connector {
         Box::pin(async move {
             let Some(host) = uri.host() else { return Err(Error::Name(uri.to_string())) };
             client
-                .connect(host, uri.port_u16().unwrap_or(PORT))
+                .connect(host, uri.port_u16().unwrap_or(DEFAULT_PORT))
                 .await
                 .map(|stream| TokioIo::new(Stream(stream)))
         })
     }
 }
 
-fn build(files: &ClientFiles, protocol: &'static [u8], contents: &[Vec<u8>]) -> Result<Made, Error> {
+fn build(files: &ClientFiles, protocol: &'static [u8], contents: &[Vec<u8>]) -> Result<LoadedConfig, Error> {
     let ClientFiles { authority, identity } = files;
     let [authority_content, own @ ..] = contents else {
         return Err(Error::NoCertificate { path: authority.clone() });
     };
-    let (store, authority_end) = pem::authorities(authority, authority_content)?;
+    let (store, ca_expiry) = pem::ca_certificates(authority, authority_content)?;
     let builder = ClientConfig::builder_with_provider(provider())
         .with_protocol_versions(&[&rustls::version::TLS13])
         .map_err(|error| Error::Authority { path: authority.clone(), reason: error.to_string() })?
@@ -131,5 +131,5 @@ fn build(files: &ClientFiles, protocol: &'static [u8], contents: &[Vec<u8>]) -> 
         _ => builder.with_no_client_auth(),
     };
     config.alpn_protocols = vec![protocol.to_vec()];
-    Ok(Made { config: Arc::new(config), authority: authority.clone(), authority_end })
+    Ok(LoadedConfig { config: Arc::new(config), authority: authority.clone(), ca_expiry })
 }

@@ -1,10 +1,10 @@
-//! Errors of certificate files and handshakes.
+//! Certificate and handshake errors.
 
 use std::{io, path::PathBuf};
 
 use tokio::net::TcpStream;
 
-/// A file cannot be used, or a client cannot connect.
+/// A file is unusable, or a client failed to connect.
 #[derive(Debug, thiserror::Error)]
 pub enum Error {
     #[error("failed to read {path}")]
@@ -15,9 +15,9 @@ pub enum Error {
     },
     #[error("{path} is larger than {max} bytes")]
     TooLarge { path: PathBuf, max: u64 },
-    #[error("{path} is not PEM: {reason}")]
+    #[error("{path} is not valid PEM: {reason}")]
     Pem { path: PathBuf, reason: String },
-    #[error("{path} holds no certificate")]
+    #[error("{path} contains no certificate")]
     NoCertificate { path: PathBuf },
     #[error("{path} cannot be used with {key}")]
     Identity {
@@ -26,45 +26,45 @@ pub enum Error {
         #[source]
         source: rustls::Error,
     },
-    #[error("{path} cannot be used as authority: {reason}")]
+    #[error("{path} is not a usable CA certificate: {reason}")]
     Authority { path: PathBuf, reason: String },
     #[error("every certificate in {path} has expired")]
-    AuthorityEnded { path: PathBuf },
+    CaExpired { path: PathBuf },
     #[error("{path}: {reason}")]
     Content { path: PathBuf, reason: String },
-    #[error("{0:?} is neither a name nor an address")]
+    #[error("{0:?} is not a valid host name or IP address")]
     Name(String),
     #[error("failed to connect")]
     Connect(#[source] io::Error),
-    #[error("no encrypted connection")]
+    #[error("TLS handshake failed")]
     Handshake(#[source] io::Error),
 }
 
 /// Why a connection was not accepted.
 #[derive(Debug, thiserror::Error)]
 pub enum AcceptError {
-    /// The client does not speak TLS. The connection is still open, so that it can be told.
-    #[error("the client speaks plain text")]
+    /// The client is not using TLS. The connection is still open, so that an error can be sent.
+    #[error("the client is not using TLS")]
     PlainText(TcpStream),
     /// The client closed the connection without sending anything.
     #[error("the client sent nothing")]
     Silent,
-    /// No client can be accepted until there is a new authority.
-    #[error("every certificate of the clients' authority has expired")]
-    AuthorityEnded,
-    #[error("the handshake took too long")]
+    /// No client can be accepted until the CA certificate is renewed.
+    #[error("every client CA certificate has expired")]
+    CaExpired,
+    #[error("the handshake timed out")]
     TimedOut,
     #[error("the handshake failed")]
     Handshake(#[source] io::Error),
 }
 
 impl AcceptError {
-    /// A short name for counters.
+    /// A short reason for metric labels.
     pub fn reason(&self) -> &'static str {
         match self {
             Self::PlainText(_) => "plain_text",
             Self::Silent => "silent",
-            Self::AuthorityEnded => "authority_ended",
+            Self::CaExpired => "authority_ended",
             Self::TimedOut => "handshake_timeout",
             Self::Handshake(_) => "handshake",
         }

@@ -1,11 +1,11 @@
-//! TLS connections for agents and nodes.
+//! TLS for agents and nodes.
 //!
-//! Certificates and keys are PEM files, which are read again within seconds when they change. Only TLS 1.3 is
-//! spoken, since both sides are ours or recent. Clients resume sessions by tickets, so that many agents can
-//! come back at once without expensive signatures.
+//! Certificates and keys are PEM files that are reloaded within seconds of a change. Only TLS 1.3 is
+//! supported, since peers are either ours or recent. Clients resume sessions with tickets, so many agents can
+//! reconnect at once without expensive signatures.
 //!
-//! The configuration of agent and node says which connections must be encrypted, and `metaflow ctl cert`
-//! makes certificates.
+//! The agent and node configurations determine which connections require TLS, and `metaflow ctl cert` creates
+//! certificates.
 
 mod client;
 mod error;
@@ -27,40 +27,39 @@ use std::{
 pub use client::{Client, ClientFiles, ClientStream, Connector};
 pub use error::{AcceptError, Error};
 pub use reload::Reloading;
-pub use server::{Server, ServerFiles, ServerStream, hang_up};
+pub use server::{Server, ServerFiles, ServerStream, close_gracefully};
 pub use shared_key::{PeerKey, SharedKeyStream, SharedKeys};
 pub use stream::Stream;
 
-/// Names of protocols in the handshake (ALPN).
+/// ALPN protocol names.
 pub const HTTP_1: &[u8] = b"http/1.1";
 pub const HTTP_2: &[u8] = b"h2";
 
-/// The certificate of a client or server, and its private key. Intermediate certificates follow in the same
-/// file.
+/// A client or server certificate and its private key. Intermediate certificates follow in the same file.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Identity {
     pub certificate: PathBuf,
     pub key: PathBuf,
 }
 
-/// Whether `host` is this machine, so that plain text is no risk. Names other than `localhost` may be any
-/// machine.
+/// Whether `host` is this machine, so that plaintext is safe. Names other than `localhost` could resolve to
+/// any machine.
 pub fn is_local(host: &str) -> bool {
     let address = host.trim_start_matches('[').trim_end_matches(']');
     host.eq_ignore_ascii_case("localhost")
         || address.parse::<IpAddr>().is_ok_and(|address| address.to_canonical().is_loopback())
 }
 
-/// The file with the authorities that this system trusts; each family of systems has its own.
-pub fn system_authorities() -> Option<PathBuf> {
-    // OpenSSL reads the variable, too.
+/// The system's CA bundle, whose path depends on the distribution.
+pub fn system_ca_bundle() -> Option<PathBuf> {
+    // OpenSSL honors this variable too.
     let chosen = std::env::var_os("SSL_CERT_FILE").map(PathBuf::from);
     let known =
         ["/etc/ssl/certs/ca-certificates.crt", "/etc/pki/tls/certs/ca-bundle.crt", "/etc/ssl/ca-bundle.pem"];
     chosen.into_iter().chain(known.map(PathBuf::from)).find(|path| path.exists())
 }
 
-/// Whether the first certificate in a file contains a public key.
+/// Whether the first certificate in a file contains `public_key`.
 pub fn has_key(certificate: &Path, public_key: &[u8]) -> Result<bool, Error> {
     let content = reload::read_file(certificate)?;
     let certificates = pem::certificates(certificate, &content)?;
@@ -69,7 +68,7 @@ pub fn has_key(certificate: &Path, public_key: &[u8]) -> Result<bool, Error> {
     }))
 }
 
-/// The library for cryptography. It is named explicitly, so that no global default is needed.
+/// The crypto provider, passed explicitly so that no global default is needed.
 fn provider() -> Arc<rustls::crypto::CryptoProvider> {
     Arc::new(rustls::crypto::ring::default_provider())
 }

@@ -1,4 +1,4 @@
-//! Reads certificates and keys from the text of PEM files.
+//! Parses certificates and keys from PEM files.
 
 use std::path::Path;
 
@@ -19,35 +19,35 @@ pub(crate) fn certificates(path: &Path, content: &[u8]) -> Result<Vec<Certificat
     Ok(certificates)
 }
 
-/// Reads a private key. The error contains no part of the text, so that keys do not get into logs.
+/// Parses a private key. The error never quotes the input, so that keys cannot leak into logs.
 pub(crate) fn key(path: &Path, content: &[u8]) -> Result<PrivateKeyDer<'static>, Error> {
     PrivateKeyDer::from_pem_slice(content).map_err(|_| Error::Pem {
         path: path.to_owned(),
-        reason: "it has no private key (PKCS#8, SEC1 or PKCS#1)".to_owned(),
+        reason: "no private key found (PKCS#8, SEC1 or PKCS#1)".to_owned(),
     })
 }
 
-/// Reads the authorities and the time when the last of them expires. Expired ones are left out, unless all
+/// Parses CA certificates and returns them with the latest expiry time. Expired ones are skipped unless all
 /// have expired.
-pub(crate) fn authorities(path: &Path, content: &[u8]) -> Result<(RootCertStore, u64), Error> {
+pub(crate) fn ca_certificates(path: &Path, content: &[u8]) -> Result<(RootCertStore, u64), Error> {
     let failed = |reason: String| Error::Authority { path: path.to_owned(), reason };
     let now = validity::now();
     let mut found = Vec::new();
     for certificate in certificates(path, content)? {
-        let end =
-            validity::end(&certificate).ok_or_else(|| failed("its validity cannot be read".to_owned()))?;
+        let end = validity::expiry(&certificate)
+            .ok_or_else(|| failed("failed to parse its validity period".to_owned()))?;
         found.push((certificate, end));
     }
-    let last_end = found.iter().map(|(_, end)| *end).max().unwrap_or(0);
-    // Systems keep expired authorities beside the others, which is nothing to worry about.
-    if last_end < now {
-        tracing::warn!(file = %path.display(), "all certificates of authorities have expired");
+    let last_expiry = found.iter().map(|(_, end)| *end).max().unwrap_or(0);
+    // System bundles routinely include some expired CAs, so only warn if all have expired.
+    if last_expiry < now {
+        tracing::warn!(file = %path.display(), "all CA certificates have expired");
     }
     let mut store = RootCertStore::empty();
     for (certificate, end) in found {
-        if end >= now || last_end < now {
+        if end >= now || last_expiry < now {
             store.add(certificate).map_err(|error| failed(error.to_string()))?;
         }
     }
-    Ok((store, last_end))
+    Ok((store, last_expiry))
 }

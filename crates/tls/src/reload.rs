@@ -1,7 +1,7 @@
-//! A value that is made from files, and made again when they change.
+//! A value built from files and rebuilt when they change.
 //!
-//! Files are compared by their content, not by their time. When the new content is not usable, for example
-//! because a file is half written, this is logged once and the old value stays.
+//! Changes are detected by content, not by modification time. If the new content is unusable, for example
+//! because a file is half written, the error is logged once and the old value is kept.
 
 use std::{
     fmt,
@@ -14,14 +14,14 @@ use std::{
 
 use crate::Error;
 
-/// Shortest time between two reads of the files. They are small, so reading them often is cheap.
-const LOOK_INTERVAL: Duration = Duration::from_secs(5);
-/// Largest file. Certificates, keys and lists of tokens are far smaller.
+/// Minimum time between reads. The files are small, so frequent reads are cheap.
+const CHECK_INTERVAL: Duration = Duration::from_secs(5);
+/// Maximum file size. Certificates, keys and token lists are far smaller.
 const FILE_BYTES_MAX: u64 = 4 << 20;
 
 type Make<T> = dyn Fn(&[Vec<u8>]) -> Result<T, Error> + Send + Sync;
 
-/// A value and the files that it is made of.
+/// A value and the files that it is built from.
 pub struct Reloading<T> {
     files: Vec<PathBuf>,
     make: Box<Make<T>>,
@@ -30,44 +30,44 @@ pub struct Reloading<T> {
 
 struct State<T> {
     value: Arc<T>,
-    /// The content that was used, or refused, last.
+    /// The most recently loaded or rejected contents.
     contents: Vec<Vec<u8>>,
-    looked: Instant,
+    checked_at: Instant,
 }
 
 impl<T> Reloading<T> {
-    /// Reads the files and makes the value; `make` gets their contents in order.
+    /// Reads the files and builds the value. `make` receives their contents in order.
     pub fn load(
         files: Vec<PathBuf>,
         make: impl Fn(&[Vec<u8>]) -> Result<T, Error> + Send + Sync + 'static,
     ) -> Result<Self, Error> {
         let contents = read(&files)?;
         let value = Arc::new(make(&contents)?);
-        let state = Mutex::new(State { value, contents, looked: Instant::now() });
+        let state = Mutex::new(State { value, contents, checked_at: Instant::now() });
         Ok(Self { files, make: Box::new(make), state })
     }
 
-    /// The current value. Reads the files first when that was some seconds ago.
+    /// The current value. Checks the files first if the last check was a few seconds ago.
     pub fn get(&self) -> Arc<T> {
         let mut state = self.state.lock().unwrap_or_else(PoisonError::into_inner);
-        if state.looked.elapsed() >= LOOK_INTERVAL {
-            self.look(&mut state);
+        if state.checked_at.elapsed() >= CHECK_INTERVAL {
+            self.check_files(&mut state);
         }
         Arc::clone(&state.value)
     }
 
-    /// Reads the files now.
+    /// Checks the files immediately.
     pub fn reload(&self) {
-        self.look(&mut self.state.lock().unwrap_or_else(PoisonError::into_inner));
+        self.check_files(&mut self.state.lock().unwrap_or_else(PoisonError::into_inner));
     }
 
-    fn look(&self, state: &mut State<T>) {
-        state.looked = Instant::now();
+    fn check_files(&self, state: &mut State<T>) {
+        state.checked_at = Instant::now();
         let file = self.files.first().map(|file| file.display());
         let contents = match read(&self.files) {
             Ok(contents) => contents,
             Err(error) => {
-                tracing::warn!(error = &error as &dyn std::error::Error, "a file cannot be read again");
+                tracing::warn!(error = &error as &dyn std::error::Error, "failed to reread file");
                 return;
             }
         };
@@ -77,11 +77,11 @@ impl<T> Reloading<T> {
         match (self.make)(&contents) {
             Ok(value) => {
                 state.value = Arc::new(value);
-                tracing::info!(file = file.map(tracing::field::display), "changed files are in use now");
+                tracing::info!(file = file.map(tracing::field::display), "reloaded changed files");
             }
             Err(error) => {
                 let error = &error as &dyn std::error::Error;
-                tracing::error!(error, "changed files cannot be used; their old content stays in use");
+                tracing::error!(error, "failed to load changed files; keeping their previous contents");
             }
         }
         state.contents = contents;
@@ -89,7 +89,7 @@ impl<T> Reloading<T> {
 }
 
 impl<T> fmt::Debug for Reloading<T> {
-    /// Leaves the value out, which may be a secret.
+    /// Omits the value, which may be a secret.
     fn fmt(&self, formatter: &mut fmt::Formatter<'_>) -> fmt::Result {
         formatter.debug_struct("Reloading").field("files", &self.files).finish_non_exhaustive()
     }

@@ -1,7 +1,7 @@
-//! TLS servers: accepts connections and, where configured, checks the certificates of clients.
+//! TLS server: accepts connections and, if configured, verifies client certificates.
 //!
-//! Handshakes have a time limit. When the files change, old tickets become invalid: a client whose authority
-//! was removed cannot resume its session and has to show a valid certificate.
+//! Handshakes have a timeout. Changing the files invalidates existing session tickets, so a client whose CA
+//! was removed cannot resume its session and must present a valid certificate.
 
 use std::{path::PathBuf, sync::Arc, time::Duration};
 
@@ -19,12 +19,12 @@ use tokio_rustls::TlsAcceptor;
 
 use crate::{AcceptError, Error, Identity, Reloading, pem, provider, validity};
 
-/// Time limit of a handshake: enough for some round trips on a bad line.
-const HANDSHAKE_WITHIN: Duration = Duration::from_secs(10);
-/// How much a refused client may still send, and for how long.
+/// Allows for several round trips on a poor network.
+const HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(10);
+/// How much data to drain from a rejected client, and for how long.
 const DRAIN_BYTES_MAX: u64 = 64 << 10;
-const DRAIN_WITHIN: Duration = Duration::from_secs(1);
-/// The first byte of every TLS connection: the type of the record with the ClientHello.
+const DRAIN_TIMEOUT: Duration = Duration::from_secs(1);
+/// The first byte of every TLS connection: the record type of the ClientHello.
 const HANDSHAKE_RECORD: u8 = 0x16;
 
 /// An accepted connection.
@@ -34,70 +34,68 @@ pub type ServerStream = tokio_rustls::server::TlsStream<TcpStream>;
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct ServerFiles {
     pub identity: Identity,
-    /// Authorities that the certificates of clients must come from. Without it clients need none.
+    /// CA certificates used to verify clients. If unset, clients need no certificate.
     pub client_authority: Option<PathBuf>,
 }
 
-/// Makes accepted connections encrypted. Clones share the configuration.
+/// Performs the TLS handshake on accepted connections. Clones share the configuration.
 #[derive(Debug, Clone)]
 pub struct Server {
-    made: Arc<Reloading<Made>>,
-    pub(crate) within: Duration,
+    loaded: Arc<Reloading<LoadedConfig>>,
+    pub(crate) handshake_timeout: Duration,
 }
 
 #[derive(Debug)]
-struct Made {
+struct LoadedConfig {
     config: Arc<ServerConfig>,
     certificate: Option<CertificateDer<'static>>,
-    /// Seconds since 1970.
-    certificate_end: u64,
-    client_authority_end: u64,
+    /// Expiry time in Unix seconds.
+    certificate_expiry: u64,
+    client_ca_expiry: u64,
 }
 
 impl Server {
-    /// Reads the files. `protocol` is the one inside the encrypted connection, e.g.
-    /// [`HTTP_2`](crate::HTTP_2).
+    /// Loads the files. `protocol` is the ALPN protocol, e.g. [`HTTP_2`](crate::HTTP_2).
     pub fn load(files: ServerFiles, protocol: &'static [u8]) -> Result<Self, Error> {
         let ServerFiles { identity, client_authority } = files.clone();
         let mut paths = vec![identity.certificate, identity.key];
         paths.extend(client_authority);
-        let made = Reloading::load(paths, move |contents| build(&files, protocol, contents))?;
-        Ok(Self { made: Arc::new(made), within: HANDSHAKE_WITHIN })
+        let loaded = Reloading::load(paths, move |contents| build(&files, protocol, contents))?;
+        Ok(Self { loaded: Arc::new(loaded), handshake_timeout: HANDSHAKE_TIMEOUT })
     }
 
-    /// Reads changed files now, not only within some seconds.
+    /// Reloads changed files immediately instead of within a few seconds.
     pub fn reload(&self) {
-        self.made.reload();
+        self.loaded.reload();
     }
 
-    /// When the server's own certificate expires, in seconds since 1970.
-    pub fn certificate_end(&self) -> u64 {
-        self.made.get().certificate_end
+    /// When the server certificate expires, in Unix seconds.
+    pub fn certificate_expiry(&self) -> u64 {
+        self.loaded.get().certificate_expiry
     }
 
-    /// Whether the server's own certificate is for this name.
-    pub fn is_named(&self, name: &str) -> bool {
-        let made = self.made.get();
-        let certificate = made.certificate.as_ref().map(ParsedCertificate::try_from);
+    /// Whether the server certificate is valid for this name.
+    pub fn is_valid_for(&self, name: &str) -> bool {
+        let loaded = self.loaded.get();
+        let certificate = loaded.certificate.as_ref().map(ParsedCertificate::try_from);
         match (certificate, ServerName::try_from(name)) {
             (Some(Ok(certificate)), Ok(name)) => verify_server_name(&certificate, &name).is_ok(),
             _ => false,
         }
     }
 
-    /// When the last of the authorities of clients ends, in seconds since 1970; none when clients need no
-    /// certificate.
-    pub fn client_authority_end(&self) -> Option<u64> {
-        Some(self.made.get().client_authority_end).filter(|end| *end != u64::MAX)
+    /// When the last client CA certificate expires, in Unix seconds. `None` if clients need no certificate.
+    pub fn client_ca_expiry(&self) -> Option<u64> {
+        Some(self.loaded.get().client_ca_expiry).filter(|end| *end != u64::MAX)
     }
 
-    /// Waits for the client's handshake and answers it.
+    /// Performs the server side of the handshake.
     pub async fn accept(&self, stream: TcpStream) -> Result<ServerStream, AcceptError> {
-        match tokio::time::timeout(self.within, self.handshake(stream)).await {
+        match tokio::time::timeout(self.handshake_timeout, self.handshake(stream)).await {
             Ok(Ok(stream)) => Ok(stream),
             Ok(Err((error, stream))) => {
                 if let Some(stream) = stream {
-                    hang_up(stream).await;
+                    close_gracefully(stream).await;
                 }
                 Err(error)
             }
@@ -105,7 +103,7 @@ impl Server {
         }
     }
 
-    /// Returns the connection with the error when the client still has to read why it was refused.
+    /// On failure, also returns the connection if the client has yet to read the reason.
     async fn handshake(&self, stream: TcpStream) -> Result<ServerStream, (AcceptError, Option<TcpStream>)> {
         let mut first = [0];
         match stream.peek(&mut first).await {
@@ -114,11 +112,11 @@ impl Server {
             Ok(_) if first[0] != HANDSHAKE_RECORD => return Err((AcceptError::PlainText(stream), None)),
             Ok(_) => {}
         }
-        let made = self.made.get();
-        if made.client_authority_end < validity::now() {
-            return Err((AcceptError::AuthorityEnded, None));
+        let loaded = self.loaded.get();
+        if loaded.client_ca_expiry < validity::now() {
+            return Err((AcceptError::CaExpired, None));
         }
-        TlsAcceptor::from(Arc::clone(&made.config))
+        TlsAcceptor::from(Arc::clone(&loaded.config))
             .accept(stream)
             .into_fallible()
             .await
@@ -126,20 +124,20 @@ impl Server {
     }
 }
 
-/// Closes a connection so that the client can still read the last message. If it was closed while bytes of
-/// the client are unread, the kernel would reset it, and the client would see only that.
-pub async fn hang_up(mut stream: TcpStream) {
+/// Closes a connection gracefully, so that the client can read the last message. Closing with unread data
+/// would make the kernel send a reset, which is all the client would see.
+pub async fn close_gracefully(mut stream: TcpStream) {
     let ending = async {
         stream.shutdown().await?;
         tokio::io::copy(&mut (&mut stream).take(DRAIN_BYTES_MAX), &mut tokio::io::sink()).await
     };
-    // A client that is gone or too slow misses the message, which does no harm.
-    if let Ok(Err(error)) = tokio::time::timeout(DRAIN_WITHIN, ending).await {
-        tracing::debug!(%error, "a refused client was gone");
+    // It is harmless if a disconnected or slow client misses the message.
+    if let Ok(Err(error)) = tokio::time::timeout(DRAIN_TIMEOUT, ending).await {
+        tracing::debug!(%error, "rejected client already disconnected");
     }
 }
 
-fn build(files: &ServerFiles, protocol: &'static [u8], contents: &[Vec<u8>]) -> Result<Made, Error> {
+fn build(files: &ServerFiles, protocol: &'static [u8], contents: &[Vec<u8>]) -> Result<LoadedConfig, Error> {
     let ServerFiles { identity, client_authority } = files;
     let [certificate, key, authority @ ..] = contents else {
         return Err(Error::NoCertificate { path: identity.certificate.clone() });
@@ -149,11 +147,11 @@ fn build(files: &ServerFiles, protocol: &'static [u8], contents: &[Vec<u8>]) -> 
     let builder = ServerConfig::builder_with_provider(provider())
         .with_protocol_versions(&[&rustls::version::TLS13])
         .map_err(failed)?;
-    let mut client_authority_end = u64::MAX;
+    let mut client_ca_expiry = u64::MAX;
     let builder = match (client_authority, authority) {
         (Some(path), [content]) => {
-            let (store, end) = pem::authorities(path, content)?;
-            client_authority_end = end;
+            let (store, end) = pem::ca_certificates(path, content)?;
+            client_ca_expiry = end;
             let verifier =
                 WebPkiClientVerifier::builder_with_provider(Arc::new(store), provider())
                     .build()
@@ -164,9 +162,10 @@ fn build(files: &ServerFiles, protocol: &'static [u8], contents: &[Vec<u8>]) -> 
     };
     let certificates = pem::certificates(&identity.certificate, certificate)?;
     let certificate = certificates.first().cloned();
-    let certificate_end = certificates.first().and_then(|first| validity::end(first)).unwrap_or(u64::MAX);
+    let certificate_expiry =
+        certificates.first().and_then(|first| validity::expiry(first)).unwrap_or(u64::MAX);
     let mut config = builder.with_single_cert(certificates, pem::key(&identity.key, key)?).map_err(failed)?;
     config.alpn_protocols = vec![protocol.to_vec()];
     config.ticketer = rustls::crypto::ring::Ticketer::new().map_err(failed)?;
-    Ok(Made { config: Arc::new(config), certificate, certificate_end, client_authority_end })
+    Ok(LoadedConfig { config: Arc::new(config), certificate, certificate_expiry, client_ca_expiry })
 }

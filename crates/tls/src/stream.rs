@@ -1,4 +1,4 @@
-//! Makes an encrypted connection usable for hyper's HTTP client.
+//! Adapts a TLS connection for hyper's HTTP client.
 
 use std::{
     io::{self, IoSlice},
@@ -11,7 +11,7 @@ use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
 
 use crate::ClientStream;
 
-/// An encrypted connection. It passes all reads and writes on.
+/// A TLS connection that delegates all reads and writes.
 #[derive(Debug)]
 pub struct Stream(pub(crate) ClientStream);
 

@@ -1,4 +1,4 @@
-//! Handshakes over loopback between good and bad certificates.
+//! Loopback handshakes with valid and invalid certificates.
 
 use std::{fs, path::Path};
 
@@ -13,9 +13,9 @@ use tokio::{
 
 use super::*;
 
-/// An authority, and the folder with its certificates.
-struct Authority {
-    folder: TempDir,
+/// A test CA and the directory that holds its certificates.
+struct TestCa {
+    directory: TempDir,
     issuer: Issuer<'static, KeyPair>,
 }
 
@@ -31,27 +31,27 @@ fn params(names: &[&str], days: i64) -> CertificateParams {
     params
 }
 
-impl Authority {
+impl TestCa {
     fn new(days: i64) -> Self {
         let mut params = params(&[], days);
         params.is_ca = IsCa::Ca(BasicConstraints::Unconstrained);
         let key = KeyPair::generate().unwrap();
-        // Each needs a name of its own, by which the authority of a certificate is found.
+        // Each CA needs a unique name, because issuers are looked up by name.
         params.distinguished_name.push(DnType::CommonName, format!("authority {:?}", key.public_key_raw()));
-        let folder = TempDir::new().unwrap();
-        fs::write(folder.path().join("ca.crt"), params.self_signed(&key).unwrap().pem()).unwrap();
-        Self { folder, issuer: Issuer::new(params, key) }
+        let directory = TempDir::new().unwrap();
+        fs::write(directory.path().join("ca.crt"), params.self_signed(&key).unwrap().pem()).unwrap();
+        Self { directory, issuer: Issuer::new(params, key) }
     }
 
     fn path(&self, name: &str) -> PathBuf {
-        self.folder.path().join(name)
+        self.directory.path().join(name)
     }
 
     fn authority(&self) -> PathBuf {
         self.path("ca.crt")
     }
 
-    /// Makes a certificate that expires in `days`.
+    /// Issues a certificate that expires in `days`.
     fn issue(&self, file: &str, names: &[&str], days: i64) -> Identity {
         let key = KeyPair::generate().unwrap();
         let certificate = params(names, days).signed_by(&key, &self.issuer).unwrap();
@@ -73,7 +73,7 @@ impl Authority {
     }
 }
 
-/// What server and client saw of an attempt to connect and to send a byte there and back.
+/// The server's and client's results from connecting and echoing one byte.
 struct Outcome {
     server: Result<HandshakeKind, String>,
     client: Result<(), String>,
@@ -114,8 +114,8 @@ async fn attempt(server: &Server, client: &Client) -> Outcome {
 }
 
 #[tokio::test]
-async fn both_ends_prove_themselves_and_the_second_handshake_resumes() {
-    let authority = Authority::new(30);
+async fn mutual_tls_succeeds_and_second_handshake_resumes() {
+    let authority = TestCa::new(30);
     let server = authority
         .server(authority.issue("node", &["127.0.0.1", "n1.example"], 30), Some(authority.authority()));
     let client = authority.client(Some(authority.issue("agent", &["agent"], 30)));
@@ -126,12 +126,12 @@ async fn both_ends_prove_themselves_and_the_second_handshake_resumes() {
 }
 
 #[tokio::test]
-async fn tickets_are_worth_nothing_after_the_files_changed() {
-    let authority = Authority::new(30);
+async fn reload_invalidates_session_tickets() {
+    let authority = TestCa::new(30);
     let server = authority.server(authority.issue("node", &["127.0.0.1"], 30), Some(authority.authority()));
     let client = authority.client(Some(authority.issue("agent", &["agent"], 30)));
     attempt(&server, &client).await.client.unwrap();
-    let other = Authority::new(30);
+    let other = TestCa::new(30);
     fs::copy(other.authority(), authority.authority()).unwrap();
     server.reload();
     let refused = attempt(&server, &client).await;
@@ -140,10 +140,10 @@ async fn tickets_are_worth_nothing_after_the_files_changed() {
 }
 
 #[tokio::test]
-async fn bad_certificates_are_refused_and_the_reason_is_said() {
-    let (authority, other, expired) = (Authority::new(30), Authority::new(30), Authority::new(-1));
+async fn bad_certificates_are_rejected_with_a_reason() {
+    let (authority, other, expired) = (TestCa::new(30), TestCa::new(30), TestCa::new(-1));
     let node = || authority.issue("node", &["127.0.0.1"], 30);
-    let agent = |from: &Authority, days| Some(from.issue("agent", &["agent"], days));
+    let agent = |from: &TestCa, days| Some(from.issue("agent", &["agent"], days));
     let check = async |server: Server, client: Client, part: &str| {
         let Outcome { server, client } = attempt(&server, &client).await;
         let (server, client) = (server.unwrap_err(), client.unwrap_err());
@@ -158,7 +158,7 @@ async fn bad_certificates_are_refused_and_the_reason_is_said() {
     check(elsewhere, authority.client(None), "not valid for name").await;
     let old = authority.server(authority.issue("node", &["127.0.0.1"], -1), None);
     check(old, authority.client(None), "expired").await;
-    // Certificates may last longer than the authority that they come from.
+    // A certificate may outlive its CA.
     let asking = expired.client(None).connect("127.0.0.1", 1).await.unwrap_err();
     assert!(chain(&asking).ends_with("ca.crt has expired"), "{asking}");
     let asked = authority.server(node(), Some(expired.authority()));
@@ -168,8 +168,8 @@ async fn bad_certificates_are_refused_and_the_reason_is_said() {
 }
 
 #[tokio::test]
-async fn plain_text_and_silence_are_told_apart() {
-    let authority = Authority::new(30);
+async fn plaintext_and_silent_clients_are_distinguished() {
+    let authority = TestCa::new(30);
     let server = authority.server(authority.issue("node", &["127.0.0.1"], 30), None);
     let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
     let address = listener.local_addr().unwrap();
@@ -186,10 +186,10 @@ async fn plain_text_and_silence_are_told_apart() {
 }
 
 #[tokio::test]
-async fn who_says_nothing_is_given_up() {
-    let authority = Authority::new(30);
+async fn idle_client_times_out() {
+    let authority = TestCa::new(30);
     let mut server = authority.server(authority.issue("node", &["127.0.0.1"], 30), None);
-    server.within = std::time::Duration::from_millis(10);
+    server.handshake_timeout = std::time::Duration::from_millis(10);
     let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
     let _client = TcpStream::connect(listener.local_addr().unwrap()).await.unwrap();
     let (stream, _) = listener.accept().await.unwrap();
@@ -197,8 +197,8 @@ async fn who_says_nothing_is_given_up() {
 }
 
 #[tokio::test]
-async fn a_renewed_certificate_is_taken_over_and_a_broken_one_is_not() {
-    let authority = Authority::new(30);
+async fn renewed_certificate_is_loaded_and_broken_one_is_ignored() {
+    let authority = TestCa::new(30);
     let server = authority.server(authority.issue("node", &["n2.example"], 30), None);
     let client = authority.client(None);
     attempt(&server, &client).await.client.unwrap_err();
@@ -211,8 +211,8 @@ async fn a_renewed_certificate_is_taken_over_and_a_broken_one_is_not() {
 }
 
 #[test]
-fn files_that_cannot_be_used_are_named_and_no_key_is_printed() {
-    let authority = Authority::new(30);
+fn errors_name_the_file_and_never_print_keys() {
+    let authority = TestCa::new(30);
     let good = authority.issue("node", &["127.0.0.1"], 30);
     let other = authority.issue("other", &["127.0.0.1"], 30);
     let load = |certificate: &Path, key: &Path, client_authority: Option<&Path>| {
@@ -222,11 +222,11 @@ fn files_that_cannot_be_used_are_named_and_no_key_is_printed() {
     };
     let missing = authority.path("missing.crt");
     assert!(load(&missing, &good.key, None).contains("missing.crt"));
-    assert!(load(&good.key, &good.key, None).contains("node.key holds no certificate"));
+    assert!(load(&good.key, &good.key, None).contains("node.key contains no certificate"));
     assert!(load(&good.certificate, &good.certificate, None).contains("no private key"));
     let text = load(&good.certificate, &other.key, None);
     assert!(text.contains("node.crt cannot be used with") && text.contains("other.key"), "{text}");
-    assert!(load(&good.certificate, &good.key, Some(&good.key)).contains("node.key holds no certificate"));
+    assert!(load(&good.certificate, &good.key, Some(&good.key)).contains("node.key contains no certificate"));
     let broken = authority.path("broken.key");
     fs::write(&broken, "-----BEGIN PRIVATE KEY-----\nSECRETSECRET\n-----END PRIVATE KEY-----\n").unwrap();
     assert!(!load(&good.certificate, &broken, None).contains("SECRET"));
@@ -243,13 +243,13 @@ fn only_this_machine_is_local() {
 }
 
 #[test]
-fn a_server_knows_the_names_of_its_certificate() {
-    let authority = Authority::new(90);
+fn server_matches_its_certificate_names() {
+    let authority = TestCa::new(90);
     let server = authority.server(authority.issue("node", &["n1", "*.metaflow.example"], 90), None);
     for name in ["n1", "N1", "a.metaflow.example"] {
-        assert!(server.is_named(name), "{name}");
+        assert!(server.is_valid_for(name), "{name}");
     }
     for name in ["n2", "metaflow.example", "a.metaflow.example.evil", "", "a b"] {
-        assert!(!server.is_named(name), "{name}");
+        assert!(!server.is_valid_for(name), "{name}");
     }
 }

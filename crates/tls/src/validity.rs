@@ -1,7 +1,7 @@
-//! Finds out when a certificate expires.
+//! Extracts a certificate's expiry time.
 //!
-//! rustls checks this for the certificates that peers show, but not for our own authorities, so an expired
-//! authority would be trusted for ever. Only the fields up to the validity are read (RFC 5280, 4.1).
+//! rustls checks expiry for peer certificates but not for trust anchors, so an expired CA would be trusted
+//! forever. Only the fields up to the validity period are parsed (RFC 5280, 4.1).
 
 use rustls::time_provider::{DefaultTimeProvider, TimeProvider as _};
 
@@ -9,22 +9,22 @@ const INTEGER: u8 = 0x02;
 const SEQUENCE: u8 = 0x30;
 const UTC_TIME: u8 = 0x17;
 const GENERALIZED_TIME: u8 = 0x18;
-/// The version of a certificate. The oldest certificates have none.
+/// Tag of the version field, which the oldest certificates omit.
 const VERSION: u8 = 0xa0;
 
-/// The time that rustls checks certificates with, in seconds since 1970.
+/// The current Unix time according to rustls.
 pub(crate) fn now() -> u64 {
     DefaultTimeProvider.current_time().map_or(0, |time| time.as_secs())
 }
 
-/// When a certificate expires, in seconds since 1970. None when it cannot be read.
-pub(crate) fn end(certificate: &[u8]) -> Option<u64> {
+/// When a certificate expires, in Unix seconds. `None` if it cannot be parsed.
+pub(crate) fn expiry(certificate: &[u8]) -> Option<u64> {
     let (mut outer, _) = element(certificate, SEQUENCE)?;
     let (mut rest, _) = element(outer, SEQUENCE)?;
     if let Some((_, after)) = element(rest, VERSION) {
         rest = after;
     }
-    // The serial number, the algorithm and the issuer come before the validity.
+    // Skip the serial number, algorithm and issuer, which precede the validity period.
     for tag in [INTEGER, SEQUENCE, SEQUENCE] {
         (_, rest) = element(rest, tag)?;
     }
@@ -53,14 +53,14 @@ fn element(bytes: &[u8], tag: u8) -> Option<(&[u8], &[u8])> {
     rest.split_at_checked(length)
 }
 
-/// Reads `YYMMDDhhmmssZ` or `YYYYMMDDhhmmssZ`, as seconds since 1970.
+/// Parses `YYMMDDhhmmssZ` or `YYYYMMDDhhmmssZ` to Unix seconds.
 fn seconds(tag: u8, text: &[u8]) -> Option<u64> {
     let digits = text.strip_suffix(b"Z")?;
     let number = |from: usize, count: usize| -> Option<u64> {
         std::str::from_utf8(digits.get(from..from + count)?).ok()?.parse().ok()
     };
     let (year, rest) = match tag {
-        // Two digits of a year mean 1950 to 2049.
+        // Two-digit years mean 1950 to 2049.
         UTC_TIME if digits.len() == 12 => {
             (number(0, 2).map(|year| year + if year < 50 { 2000 } else { 1900 })?, 2)
         }
@@ -76,11 +76,11 @@ fn seconds(tag: u8, text: &[u8]) -> Option<u64> {
     Some(days * 86_400 + hour * 3600 + minute * 60 + second)
 }
 
-/// Days from 1970 to a date. Years begin in March here, so that the leap day is the last day of a year.
+/// Days since the Unix epoch. Years start in March here, so that the leap day comes last.
 fn days_since_1970(year: u64, month: u64, day: u64) -> Option<u64> {
     let year = if month > 2 { year } else { year.checked_sub(1)? };
     let day_of_year = (153 * ((month + 9) % 12) + 2) / 5 + day - 1;
-    // 719,468 days lie between the first of March of the year 0 and 1970.
+    // There are 719,468 days from March 1 of year 0 to the Unix epoch.
     (365 * year + year / 4 - year / 100 + year / 400 + day_of_year).checked_sub(719_468)
 }
 
@@ -89,7 +89,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn times_of_both_forms_are_read() {
+    fn parses_utc_and_generalized_time() {
         let check = |tag, text: &str, expected| assert_eq!(seconds(tag, text.as_bytes()), expected, "{text}");
         check(UTC_TIME, "700101000000Z", Some(0));
         check(UTC_TIME, "000229123456Z", Some(951_827_696));
@@ -103,15 +103,15 @@ mod tests {
     }
 
     #[test]
-    fn the_end_of_a_certificate_is_found_and_nonsense_has_none() {
+    fn expiry_is_parsed_and_truncated_input_has_none() {
         let mut params = rcgen::CertificateParams::new(vec!["a.example".to_owned()]).unwrap();
         params.not_after = rcgen::date_time_ymd(2031, 5, 6);
         let key = rcgen::KeyPair::generate().unwrap();
         let certificate = params.self_signed(&key).unwrap();
         let der = certificate.der();
-        assert_eq!(end(der), Some(1_935_792_000));
+        assert_eq!(expiry(der), Some(1_935_792_000));
         for length in 0..200.min(der.len()) {
-            assert_eq!(end(&der[..length]), None, "{length}");
+            assert_eq!(expiry(&der[..length]), None, "{length}");
         }
     }
 }

@@ -1,7 +1,7 @@
-//! Packs columns into a batch, with compression and a checksum, and unpacks batches that come from outside.
+//! Encodes columns as a compressed, checksummed batch, and decodes untrusted batches.
 //!
-//! Unpacking checks every size before it takes memory. It does not check that columns are long enough and
-//! that indexes into the lists are valid: the labeler does that when it makes rows of the columns.
+//! Decoding checks every size before allocating. Column lengths and list indexes are validated later, when
+//! the labeler turns the columns into rows.
 
 use std::cell::RefCell;
 
@@ -10,28 +10,26 @@ use zstd::bulk::{Compressor, Decompressor};
 use crate::{
     BATCH_BYTES_MAX, BATCH_ROWS_MAX, Batch, COLUMNS_BYTES_MAX, PROTOCOL_VERSION, PROTOCOL_VERSION_OLDEST,
     columns::{Columns, Field},
-    is_spoken,
+    is_supported_version,
 };
 
-/// On columns of rows, level 1 of zstd comes within 8 % of the size of level 3 and takes half of its CPU
-/// time.
+/// On our column data, zstd level 1 is within 8% of level 3's size at half the CPU time.
 const COMPRESSION_LEVEL: i32 = 1;
 
-// These are kept, because a new zstd context asks the processor for its features. On a virtual machine that
-// is slow: it was half of the CPU time of an agent with few rows.
+// Reuse the contexts, because creating one queries the CPU's features. That is slow on virtual machines,
+// where it took half the CPU time of a lightly loaded agent.
 thread_local! {
     static COMPRESSOR: RefCell<Compressor<'static>> =
-        RefCell::new(Compressor::new(COMPRESSION_LEVEL).expect("zstd has this level"));
+        RefCell::new(Compressor::new(COMPRESSION_LEVEL).expect("the zstd level is valid"));
     static DECOMPRESSOR: RefCell<Decompressor<'static>> = RefCell::default();
 }
 
-/// Why a batch cannot be read. Sending it again does not help.
+/// Why a batch cannot be decoded. Retrying does not help.
 #[derive(Debug, thiserror::Error, PartialEq, Eq)]
 pub enum MalformedBatch {
     #[error(
-        "protocol version {0} is not supported, this release speaks {PROTOCOL_VERSION_OLDEST} to \
-         {PROTOCOL_VERSION}: update nodes \
-         before agents, and by one release at a time"
+        "protocol version {0} is not supported, this release supports {PROTOCOL_VERSION_OLDEST} to \
+         {PROTOCOL_VERSION}: update nodes before agents, one release at a time"
     )]
     Version(u32),
     #[error("payload of {0} bytes exceeds the limit of {BATCH_BYTES_MAX}")]
@@ -40,15 +38,15 @@ pub enum MalformedBatch {
     Rows(u32),
     #[error("uncompressed size of {0} bytes exceeds the limit of {COLUMNS_BYTES_MAX}")]
     UncompressedSize(u32),
-    #[error("checksum of the payload is {actual:#010x}, the batch says {expected:#010x}")]
+    #[error("payload checksum is {actual:#010x}, expected {expected:#010x}")]
     Checksum { expected: u32, actual: u32 },
-    #[error("payload is not valid zstd of {0} bytes")]
+    #[error("payload is not valid zstd data that decompresses to {0} bytes")]
     Compression(u32),
-    #[error("payload has no valid columns: {0}")]
+    #[error("failed to decode columns: {0}")]
     Encoding(String),
-    #[error("more {what} are listed than {rows} rows can refer to")]
+    #[error("the batch lists more {what} than {rows} rows can reference")]
     Entries { what: &'static str, rows: u32 },
-    #[error("the column of field {field} has more cells than the batch has rows, which are {rows}")]
+    #[error("field {field} has more values than the batch's {rows} rows")]
     Cells { field: Field, rows: u32 },
     #[error("the batch's table has no message {0}")]
     Message(u32),
@@ -60,13 +58,13 @@ impl MalformedBatch {
     }
 }
 
-/// The number of a batch: the generation of the spool in the upper half, a counter in the lower one.
+/// A batch sequence number: the spool generation in the high half and a counter in the low half.
 pub fn seq(generation: u32, counter: u32) -> u64 {
     u64::from(generation) << 32 | u64::from(counter)
 }
 
-/// Packs columns for the wire and the spool.
-pub fn seal(agent_id: u32, seq: u64, table: u32, rows: u32, columns: &Columns) -> Batch {
+/// Encodes columns as a batch for the wire and the spool.
+pub fn encode_batch(agent_id: u32, seq: u64, table: u32, rows: u32, columns: &Columns) -> Batch {
     let plain = columns.encode();
     let payload = compress(&plain);
     Batch {
@@ -83,16 +81,16 @@ pub fn seal(agent_id: u32, seq: u64, table: u32, rows: u32, columns: &Columns) -
 }
 
 fn compress(plain: &[u8]) -> Vec<u8> {
-    COMPRESSOR.with_borrow_mut(|compressor| compressor.compress(plain)).expect("zstd compresses any bytes")
+    COMPRESSOR.with_borrow_mut(|compressor| compressor.compress(plain)).expect("zstd can compress any input")
 }
 
 fn decompress(payload: &[u8], bytes_max: usize) -> Option<Vec<u8>> {
     DECOMPRESSOR.with_borrow_mut(|decompressor| decompressor.decompress(payload, bytes_max)).ok()
 }
 
-/// Unpacks a batch that came from outside. `message` and `fields` are those of its table.
-pub fn open(batch: &Batch, message: Field, fields: &[Field]) -> Result<Columns, MalformedBatch> {
-    if !is_spoken(batch.protocol_version) {
+/// Decodes an untrusted batch. `message` and `fields` come from its table.
+pub fn decode_batch(batch: &Batch, message: Field, fields: &[Field]) -> Result<Columns, MalformedBatch> {
+    if !is_supported_version(batch.protocol_version) {
         return Err(MalformedBatch::Version(batch.protocol_version));
     }
     if batch.payload.len() > BATCH_BYTES_MAX {
@@ -119,7 +117,7 @@ mod tests {
     use super::*;
     use crate::{from_zigzag, zigzag};
 
-    /// The message of a table, and its fields: a column, one in a nested message, and one of signed numbers.
+    /// A table's message and fields: a plain column, one in a nested message, and a signed one.
     const MESSAGE: Field = 4;
     const FIELDS: &[Field] = &[13, 1 << 8 | 3, 27];
 
@@ -136,56 +134,57 @@ mod tests {
         }
     }
 
-    fn sealed() -> Batch {
-        seal(7, seq(3, 9), 2, 2, &columns())
+    fn sample_batch() -> Batch {
+        encode_batch(7, seq(3, 9), 2, 2, &columns())
     }
 
     #[test]
-    fn a_sealed_batch_opens_to_the_same_columns() {
-        let batch = sealed();
-        assert_eq!(open(&batch, MESSAGE, FIELDS).unwrap(), columns());
+    fn batch_round_trips() {
+        let batch = sample_batch();
+        assert_eq!(decode_batch(&batch, MESSAGE, FIELDS).unwrap(), columns());
         assert_eq!(batch.seq, (3 << 32) + 9);
         let signed = [zigzag(-1), zigzag(i32::MIN), zigzag(i32::MAX), u64::MAX].map(from_zigzag);
         assert_eq!(signed, [Some(-1), Some(i32::MIN), Some(i32::MAX), None]);
     }
 
     #[test]
-    fn columns_of_a_later_release_are_passed_over() {
-        let opened = open(&sealed(), MESSAGE, &[13]).unwrap();
+    fn unknown_columns_are_skipped() {
+        let opened = decode_batch(&sample_batch(), MESSAGE, &[13]).unwrap();
         assert_eq!(opened.cells, [(13, vec![1, 0])]);
     }
 
     #[test]
     fn batches_of_the_previous_release_are_read() {
-        let batch = Batch { protocol_version: PROTOCOL_VERSION_OLDEST, ..sealed() };
-        assert_eq!(open(&batch, MESSAGE, FIELDS).unwrap(), columns());
+        let batch = Batch { protocol_version: PROTOCOL_VERSION_OLDEST, ..sample_batch() };
+        assert_eq!(decode_batch(&batch, MESSAGE, FIELDS).unwrap(), columns());
         for version in [0, PROTOCOL_VERSION + 1] {
-            let refused = open(&Batch { protocol_version: version, ..sealed() }, MESSAGE, FIELDS);
+            let refused =
+                decode_batch(&Batch { protocol_version: version, ..sample_batch() }, MESSAGE, FIELDS);
             assert!(refused.unwrap_err().to_string().contains("update nodes before agents"));
         }
     }
 
     #[test]
-    fn every_damage_is_named() {
+    fn each_corruption_has_a_specific_error() {
         let change = |edit: fn(&mut Batch)| {
-            let mut batch = sealed();
+            let mut batch = sample_batch();
             edit(&mut batch);
-            open(&batch, MESSAGE, FIELDS).unwrap_err().to_string()
+            decode_batch(&batch, MESSAGE, FIELDS).unwrap_err().to_string()
         };
         assert!(change(|batch| batch.protocol_version = 9).contains("version 9"));
         assert!(change(|batch| batch.rows = u32::MAX).contains("rows"));
-        assert!(change(|batch| batch.rows = 1).contains("field 13 has more cells"));
+        assert!(change(|batch| batch.rows = 1).contains("field 13 has more values"));
         assert!(change(|batch| batch.uncompressed_bytes = u32::MAX).contains("uncompressed"));
         assert!(change(|batch| batch.uncompressed_bytes += 1).contains("zstd"));
         assert!(change(|batch| batch.crc ^= 1).contains("checksum"));
         assert!(change(|batch| batch.payload = vec![0; BATCH_BYTES_MAX + 1].into()).contains("limit"));
-        assert!(open(&sealed(), 5, FIELDS).unwrap_err().to_string().contains("no message 4"));
+        assert!(decode_batch(&sample_batch(), 5, FIELDS).unwrap_err().to_string().contains("no message 4"));
     }
 
     #[test]
-    fn more_texts_than_rows_can_use_are_refused() {
+    fn excess_strings_are_rejected() {
         let columns = Columns { strings: vec![String::new(); 2_000], ..columns() };
-        let refused = open(&seal(7, 1, 2, 2, &columns), MESSAGE, FIELDS).unwrap_err();
+        let refused = decode_batch(&encode_batch(7, 1, 2, 2, &columns), MESSAGE, FIELDS).unwrap_err();
         assert_eq!(refused, MalformedBatch::Entries { what: "strings", rows: 2 });
     }
 }

@@ -1,7 +1,7 @@
-//! Encodes messages for gRPC like tonic does by default, but with small buffers.
+//! A gRPC codec like tonic's default, but with small buffers.
 //!
-//! tonic keeps a buffer of 8 KiB for each direction of a stream, as long as the stream lives. A node has two
-//! streams with every agent, which would take 32 KiB an agent. The buffers grow for messages that need more.
+//! tonic keeps an 8 KiB buffer per stream direction for the stream's lifetime. A node has two streams per
+//! agent, which would add up to 32 KiB per agent. The buffers grow when a message needs more.
 
 use std::marker::PhantomData;
 
@@ -9,12 +9,12 @@ use prost::Message;
 use tonic::codec::{BufferSettings, Codec};
 use tonic_prost::{ProstCodec, ProstDecoder, ProstEncoder};
 
-/// Enough for a heartbeat or its answer.
+/// Enough for a heartbeat or its response.
 const BUFFER_BYTES: usize = 128;
-/// Messages that are ready at the same time are sent together up to this size, which is tonic's default.
+/// Messages that are ready at the same time are coalesced up to this size (tonic's default).
 const YIELD_BYTES: usize = 32 << 10;
 
-/// The codec of all services.
+/// The codec used by all services.
 #[derive(Debug, Clone)]
 pub(crate) struct SmallCodec<T, U>(PhantomData<(T, U)>);
 

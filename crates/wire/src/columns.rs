@@ -1,5 +1,5 @@
-//! The content of a batch: the columns of one table, encoded as Protocol Buffers by hand, so that a new table
-//! needs no new message.
+//! The payload of a batch: one table's columns, hand-encoded as Protocol Buffers so that a new table needs no
+//! new message type.
 //!
 //! ```text
 //! Columns {
@@ -8,12 +8,12 @@
 //! TABLE   { repeated (packed) number column = (field of the column); ENDS ends = 1; ... }
 //! ```
 //!
-//! The catalogue (`crates/schema`) says which message and fields a table has. A column has a number for each
-//! row, or is absent when all rows have the default. Texts and addresses are listed once, and columns contain
-//! their indexes; text 0 is the empty one. Signed numbers are in zigzag form.
+//! The catalog (`crates/schema`) defines each table's message and fields. A column holds one number per row,
+//! or is omitted if all rows have the default. Strings and addresses are listed once and referenced by index;
+//! string 0 is empty. Signed numbers are zigzag-encoded.
 //!
-//! Fields that the reader does not know are skipped, so a newer agent may send more. All sizes are checked
-//! before memory is taken: an empty text has 2 bytes here and 24 in memory, a number has 1 and 8.
+//! Unknown fields are skipped, so newer agents may send more. All sizes are checked before allocating,
+//! because an empty string takes 2 bytes on the wire but 24 in memory, and a number 1 byte but 8.
 
 use prost::encoding::{
     DecodeContext, WireType, decode_key, decode_varint, encode_key, encode_varint, skip_field,
@@ -21,21 +21,21 @@ use prost::encoding::{
 
 use crate::{
     MalformedBatch,
-    limits::{ADDRESSES_A_ROW, STRINGS_A_ROW, entries_max},
+    limits::{ADDRESSES_PER_ROW, STRINGS_PER_ROW, entries_max},
 };
 
-/// Number of a column's field. The lower byte is the field; the upper byte is 0, or the number of a nested
-/// message that contains the field.
+/// A column's field number. The low byte is the field; the high byte is 0, or the number of the nested
+/// message that contains it.
 pub type Field = u16;
 
-/// The columns of one table. Their lengths and indexes are not checked yet.
+/// The columns of one table, with lengths and indexes not yet validated.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct Columns {
-    /// The first one is empty.
+    /// The first string is empty.
     pub strings: Vec<String>,
     /// 4 or 16 bytes each.
     pub addresses: Vec<Vec<u8>>,
-    /// Field of the table's message.
+    /// The field number of the table's message.
     pub message: Field,
     pub cells: Vec<(Field, Vec<u64>)>,
 }
@@ -43,12 +43,12 @@ pub struct Columns {
 const STRINGS: u32 = 1;
 const ADDRESSES: u32 = 2;
 
-/// The zigzag form of a signed number, in which small numbers take few bytes, also negative ones.
+/// Zigzag-encodes a signed number, so that small negative numbers also take few bytes.
 pub const fn zigzag(value: i32) -> u64 {
     ((value << 1) ^ (value >> 31)).cast_unsigned() as u64
 }
 
-/// The inverse of [`zigzag`]. None when the value has more than 32 bits.
+/// The inverse of [`zigzag`]. Returns `None` if the value exceeds 32 bits.
 pub fn from_zigzag(value: u64) -> Option<i32> {
     let value = u32::try_from(value).ok()?;
     Some((value >> 1).cast_signed() ^ -(value & 1).cast_signed())
@@ -91,7 +91,7 @@ impl Columns {
         out
     }
 
-    /// Reads what `encode` wrote. Fields that are not in `fields` are skipped.
+    /// The inverse of `encode`. Skips fields that are not in `fields`.
     pub(crate) fn decode(
         bytes: &[u8],
         rows: u32,
@@ -139,13 +139,13 @@ impl Columns {
                         None => Ok(()),
                     })
                 }
-                // A column that a later release has added.
+                // A column added by a later release.
                 _ => Ok(()),
             }
         })
     }
 
-    /// Appends one number or a packed list of numbers to the cells of a field.
+    /// Appends a single number or a packed list to a field's values.
     fn push(&mut self, field: Field, value: Value<'_>, rows: u32) -> Result<(), MalformedBatch> {
         let at = self.cells.iter().position(|(known, _)| *known == field).unwrap_or_else(|| {
             self.cells.push((field, Vec::new()));
@@ -170,7 +170,7 @@ impl Columns {
     }
 }
 
-/// Counts the listed texts and addresses, and refuses more than the rows can refer to.
+/// Counts the listed strings and addresses, and rejects more than the rows can reference.
 fn count_entries(bytes: &[u8], rows: u32) -> Result<[usize; 2], MalformedBatch> {
     let mut listed = [0; 2];
     each_field(bytes, |number, _| {
@@ -181,10 +181,10 @@ fn count_entries(bytes: &[u8], rows: u32) -> Result<[usize; 2], MalformedBatch> 
         }
         Ok(())
     })?;
-    for (what, listed, a_row) in
-        [("strings", listed[0], STRINGS_A_ROW), ("addresses", listed[1], ADDRESSES_A_ROW)]
+    for (what, listed, per_row) in
+        [("strings", listed[0], STRINGS_PER_ROW), ("addresses", listed[1], ADDRESSES_PER_ROW)]
     {
-        if listed > entries_max(rows, a_row) {
+        if listed > entries_max(rows, per_row) {
             return Err(MalformedBatch::Entries { what, rows });
         }
     }
@@ -202,10 +202,10 @@ enum Value<'a> {
     Number(u64),
 }
 
-/// Calls `see` for each field with a number or bytes, and skips all others.
+/// Calls `visit` for each varint or length-delimited field, and skips the others.
 fn each_field<'a>(
     mut message: &'a [u8],
-    mut see: impl FnMut(u32, Value<'a>) -> Result<(), MalformedBatch>,
+    mut visit: impl FnMut(u32, Value<'a>) -> Result<(), MalformedBatch>,
 ) -> Result<(), MalformedBatch> {
     while !message.is_empty() {
         let (number, wire_type) = decode_key(&mut message).map_err(MalformedBatch::encoding)?;
@@ -213,13 +213,13 @@ fn each_field<'a>(
             WireType::LengthDelimited => {
                 let length = decode_varint(&mut message).map_err(MalformedBatch::encoding)?;
                 let halves = usize::try_from(length).ok().and_then(|length| message.split_at_checked(length));
-                let (bytes, rest) = halves.ok_or_else(|| MalformedBatch::encoding("a field is cut off"))?;
+                let (bytes, rest) = halves.ok_or_else(|| MalformedBatch::encoding("truncated field"))?;
                 message = rest;
-                see(number, Value::Bytes(bytes))?;
+                visit(number, Value::Bytes(bytes))?;
             }
             WireType::Varint => {
                 let value = decode_varint(&mut message).map_err(MalformedBatch::encoding)?;
-                see(number, Value::Number(value))?;
+                visit(number, Value::Number(value))?;
             }
             other => skip_field(other, number, &mut message, DecodeContext::default())
                 .map_err(MalformedBatch::encoding)?,

@@ -1,5 +1,5 @@
-//! `metaflow completion` and `metaflow man`: shell completion and manual pages, generated from the command
-//! line's definition.
+//! `metaflow completion` and `metaflow man`: shell completions and man pages, generated from the CLI
+//! definition.
 
 use std::{io, path::PathBuf};
 
@@ -7,19 +7,19 @@ use anyhow::Context as _;
 use clap::{Args, Command};
 use clap_complete::{Generator as _, Shell};
 
-use crate::ctl;
+use crate::cli::ctl;
 
-/// Print a script with which a shell completes verbs and options.
+/// Print a shell completion script.
 #[derive(Debug, Args)]
 pub(super) struct Completion {
     #[arg(value_enum)]
     shell: Shell,
 }
 
-/// Print the manual page, or write one page per verb.
+/// Print the man page, or write one page per subcommand.
 #[derive(Debug, Args)]
 pub(super) struct Man {
-    /// Write a page for each verb into this folder, such as /usr/local/share/man/man1.
+    /// Write a page for each subcommand to this directory, e.g. /usr/local/share/man/man1.
     #[arg(long, value_name = "DIR")]
     directory: Option<PathBuf>,
 }
@@ -29,15 +29,18 @@ pub(super) fn completion(arguments: &Completion, mut command: Command) -> anyhow
     command.set_bin_name("metaflow");
     command.build();
     let mut script = Vec::new();
-    arguments.shell.try_generate(&command, &mut script).context("failed to make the script")?;
+    arguments
+        .shell
+        .try_generate(&command, &mut script)
+        .context("failed to generate the completion script")?;
     print(script)
 }
 
-/// Prints the program's manual page, or writes the pages of all verbs.
+/// Prints the main man page, or writes the pages for all subcommands.
 pub(super) fn man(arguments: &Man, command: Command) -> anyhow::Result<()> {
     let Some(directory) = &arguments.directory else {
         let mut page = Vec::new();
-        clap_mangen::Man::new(command).render(&mut page).context("failed to make the page")?;
+        clap_mangen::Man::new(command).render(&mut page).context("failed to generate the man page")?;
         return print(page);
     };
     let written: io::Result<()> =
@@ -46,7 +49,7 @@ pub(super) fn man(arguments: &Man, command: Command) -> anyhow::Result<()> {
 }
 
 fn print(bytes: Vec<u8>) -> anyhow::Result<()> {
-    Ok(ctl::print(&String::from_utf8(bytes).context("the text is not UTF-8")?)?)
+    Ok(ctl::print(&String::from_utf8(bytes).context("the generated output is not UTF-8")?)?)
 }
 
 #[cfg(test)]
@@ -56,7 +59,7 @@ mod tests {
     use super::{super::Cli, *};
 
     #[test]
-    fn every_verb_that_is_not_hidden_has_a_page() {
+    fn every_visible_subcommand_has_a_man_page() {
         let folder = tempfile::tempdir().unwrap();
         let to_folder = Man { directory: Some(folder.path().join("man1")) };
         man(&to_folder, Cli::command()).unwrap();

@@ -1,4 +1,4 @@
-//! Settings of the cluster: how this node appears in it, and where it finds the others.
+//! Cluster settings: this node's identity in the cluster, and how it finds the other nodes.
 
 use std::{net::SocketAddr, path::PathBuf, time::Duration};
 
@@ -6,16 +6,11 @@ use anyhow::ensure;
 use serde::Deserialize;
 
 use super::loopback;
-use crate::{
-    grpc::Secret,
-    membership::{
-        Facts, Transport,
-        member::{LABEL_BYTES_MAX, WEIGHTS, is_label},
-    },
-};
+use crate::api::grpc::Secret;
+use crate::cluster::membership::member::{LABEL_BYTES_MAX, WEIGHTS, is_label};
+use crate::cluster::membership::{NodeMetadata, Transport};
 
-/// Allowed time between two rounds of gossip. Shorter ones cost too much work, longer ones notice deaths too
-/// late.
+/// Valid gossip intervals. Shorter ones are too expensive, and longer ones detect failures too late.
 const INTERVALS: std::ops::RangeInclusive<Duration> = Duration::from_millis(50)..=Duration::from_secs(10);
 const SEEDS_MAX: usize = 64;
 
@@ -23,26 +18,26 @@ const SEEDS_MAX: usize = 64;
 #[derive(Debug, Clone, PartialEq, Deserialize)]
 #[serde(deny_unknown_fields, default)]
 pub struct Cluster {
-    /// Name of the cluster. Nodes with another name are ignored.
+    /// Cluster name. Nodes with a different cluster name are ignored.
     pub name: String,
-    /// `host:port` of some nodes. Without any, the node is alone and opens no gossip socket.
+    /// Seed nodes as `host:port`. If empty, the node runs standalone and opens no gossip socket.
     pub seeds: Vec<String>,
-    /// UDP address on which this node gossips.
+    /// UDP address for gossip.
     pub listen: SocketAddr,
-    /// Address at which others reach this node, if it differs from `listen`.
+    /// Address that other nodes use to reach this node, if different from `listen`.
     pub advertise: Option<SocketAddr>,
-    /// Name of this node for people. Default: `n` and its `node_id`.
+    /// Display name of this node. Default: `n` followed by its `node_id`.
     pub node_name: Option<String>,
-    /// Nodes of the same zone may fail together, so copies are kept in several zones.
+    /// Failure domain. Nodes in one zone may fail together, so replicas are spread across zones.
     pub zone: String,
-    /// Agents are served by nodes of their own region.
+    /// Agents are served by nodes in their own region.
     pub region: String,
-    /// Share of the work, relative to other nodes: 1 to 16.
+    /// Share of the load relative to other nodes, from 1 to 16.
     pub weight: u8,
-    /// Time between two rounds of gossip. Default: 200 ms, and 500 ms from 100 nodes on.
+    /// Time between gossip rounds. Default: 200 ms, or 500 ms with 100 or more nodes.
     #[serde(with = "humantime_serde")]
     pub gossip_interval: Option<Duration>,
-    /// A node counts as dead when it was silent for this many times the mean interval between its messages.
+    /// A node is considered dead after a silence of this many times the mean interval between its messages.
     pub phi_threshold: f64,
     /// File with the secret that all nodes of the cluster share. Required with `seeds`.
     pub secret_file: Option<PathBuf>,
@@ -67,8 +62,8 @@ impl Default for Cluster {
 }
 
 impl Cluster {
-    /// Whether this node belongs to a cluster with others.
-    pub(crate) fn is_several(&self) -> bool {
+    /// Whether this node is part of a multi-node cluster.
+    pub(crate) fn is_multi_node(&self) -> bool {
         !self.seeds.is_empty()
     }
 
@@ -86,14 +81,15 @@ impl Cluster {
             phi_threshold,
             secret_file: _,
         } = self;
-        ensure!(!name.is_empty(), "cluster.name is empty");
+        ensure!(!name.is_empty(), "cluster.name must not be empty");
         let labels = [("name", name), ("zone", zone), ("region", region)];
         let labels = labels.into_iter().chain(node_name.iter().map(|name| ("node_name", name)));
         for (setting, label) in labels {
             let is_short = label.len() <= LABEL_BYTES_MAX;
             ensure!(
                 is_short && is_label(label),
-                "cluster.{setting} = {label:?}: letters, digits and ._-+:/, at most {LABEL_BYTES_MAX} bytes"
+                "cluster.{setting} = {label:?}: must contain only letters, digits and ._-+:/ and be at most \
+                 {LABEL_BYTES_MAX} bytes"
             );
         }
         ensure!(seeds.len() <= SEEDS_MAX, "cluster.seeds has more than {SEEDS_MAX} entries");
@@ -106,8 +102,8 @@ impl Cluster {
             let others = advertise.unwrap_or(*listen);
             ensure!(
                 !others.ip().is_unspecified(),
-                "cluster.advertise is missing: others cannot reach {others}, so say at which address they \
-                 reach this node"
+                "cluster.advertise is not set and other nodes cannot reach {others}: set it to an address \
+                 that they can reach"
             );
         }
         ensure!(WEIGHTS.contains(weight), "cluster.weight must be {} to {}", WEIGHTS.start(), WEIGHTS.end());
@@ -118,40 +114,40 @@ impl Cluster {
         Ok(())
     }
 
-    /// How this node reaches the others.
+    /// The gossip transport.
     pub(crate) fn transport(&self, secret: Option<Secret>) -> Transport {
         match secret {
-            Some(secret) if self.is_several() => {
+            Some(secret) if self.is_multi_node() => {
                 Transport::Udp { listen: self.listen, advertise: self.advertise, secret }
             }
             // The configuration is invalid if it has seeds and no secret.
-            _ => Transport::Alone,
+            _ => Transport::Standalone,
         }
     }
 
-    /// What people call this node.
-    pub(crate) fn name_of(&self, node_id: u16) -> String {
+    /// This node's display name.
+    pub(crate) fn display_name(&self, node_id: u16) -> String {
         self.node_name.clone().unwrap_or_else(|| format!("n{node_id}"))
     }
 
-    /// What this node says of itself; `grpc` and `http` are where it listens.
-    pub(crate) fn facts(&self, node_id: u16, grpc: SocketAddr, http: SocketAddr) -> Facts {
+    /// The metadata that this node advertises. `grpc` and `http` are its listen addresses.
+    pub(crate) fn node_metadata(&self, node_id: u16, grpc: SocketAddr, http: SocketAddr) -> NodeMetadata {
         let ip = self.advertise.unwrap_or(self.listen).ip();
-        // If a socket listens on all addresses, others use the address of the gossip socket.
-        let reached = |address: SocketAddr| {
+        // For a wildcard listen address, advertise the gossip socket's IP.
+        let advertised = |address: SocketAddr| {
             let ip = if address.ip().is_unspecified() { ip } else { address.ip() };
             Some(SocketAddr::new(ip, address.port()))
         };
-        Facts {
-            name: self.name_of(node_id),
+        NodeMetadata {
+            name: self.display_name(node_id),
             zone: self.zone.clone(),
             region: self.region.clone(),
             weight: self.weight,
-            grpc: reached(grpc),
-            http: reached(http),
+            grpc: advertised(grpc),
+            http: advertised(http),
             protocol: (metaflow_wire::PROTOCOL_VERSION_OLDEST, metaflow_wire::PROTOCOL_VERSION),
             version: env!("CARGO_PKG_VERSION").to_owned(),
-            ..Facts::default()
+            ..NodeMetadata::default()
         }
     }
 }

@@ -1,31 +1,32 @@
-//! One setting for the memory of the whole process, and how it is divided.
+//! The process-wide memory budget and how it is divided.
 //!
-//! Not included: the engine, which is a process with limits of its own, and results of queries, which take at
-//! most 64 MiB for each running query.
+//! It excludes embedded ClickHouse, which is a separate process with its own limits, and query results, which
+//! take at most 64 MiB per running query.
 
 use anyhow::ensure;
 use serde::Deserialize;
 
 use super::{GIB, MIB, Size};
 
-/// For the program itself: code, runtime, connections, names and facts of a small cluster, and what the
-/// allocator keeps. Measured: 50 MiB are resident after the start, with everything else included.
+/// Baseline for the program itself: code, runtime, connections, a small cluster's tag values and inventory,
+/// and allocator overhead. Measured: 50 MiB resident after startup, all included.
 const PROGRAM: u64 = 64 * MIB;
-/// Largest share for the node's database. With more, it accepts data faster than any disk can write it.
+/// Maximum share for the node's local database. With more, it would accept data faster than any disk can
+/// write it.
 const DATABASE_MAX: u64 = 128 * MIB;
-/// Smallest share for the node's database: one group commit and the buffer that it goes to.
+/// Minimum share for the node's local database: one group commit and the buffer that receives it.
 const DATABASE_MIN: u64 = 32 * MIB;
-/// Smallest share for rows: two of the largest batches, decompressed. With less, one agent could block all
+/// Minimum share for rows: two maximum-size batches, decompressed. With less, one agent could block all
 /// others.
 const ROWS_MIN: u64 = 64 * MIB;
 const BUDGET_MIN: u64 = PROGRAM + DATABASE_MIN + ROWS_MIN;
 
-/// Memory of the node's process.
+/// Memory settings for the node process.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Deserialize)]
 #[serde(deny_unknown_fields, default)]
 pub struct Memory {
-    /// Largest memory of the process: rows between socket and store, the node's database, and the program
-    /// itself. Default: a quarter of the machine's memory, at most 1 GiB.
+    /// Memory limit for the process, covering rows in flight, the local database and the program itself.
+    /// Default: a quarter of the machine's memory, at most 1 GiB.
     pub budget: Option<Size>,
 }
 
@@ -33,9 +34,9 @@ pub struct Memory {
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) struct Split {
     pub(crate) total: usize,
-    /// For rows between socket and store.
+    /// For rows in flight between the socket and ClickHouse.
     pub(crate) rows: usize,
-    /// For buffers and cache of the node's database.
+    /// For the local database's buffers and cache.
     pub(crate) database: usize,
 }
 
@@ -43,13 +44,13 @@ impl Memory {
     pub(super) fn check(&self) -> anyhow::Result<()> {
         ensure!(
             self.budget.is_none_or(|budget| budget.0 >= BUDGET_MIN),
-            "memory.budget is below {}MiB, which is too small for a full batch",
+            "memory.budget must be at least {}MiB to fit a full batch",
             BUDGET_MIN / MIB
         );
         Ok(())
     }
 
-    /// Divides the budget, or its default on this machine.
+    /// Divides the configured budget, or this machine's default.
     pub(crate) fn split(&self) -> Split {
         split(self.budget.map_or_else(default_budget, |size| size.0))
     }
@@ -73,7 +74,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn shares_make_up_the_budget_and_rows_get_the_most() {
+    fn budget_is_split_with_most_going_to_rows() {
         let mib = |size: u64| usize::try_from(size * MIB).unwrap();
         for (total, rows, database) in [(160, 64, 32), (192, 96, 32), (1024, 832, 128), (65_536, 65_344, 128)]
         {

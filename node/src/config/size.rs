@@ -1,4 +1,4 @@
-//! Sizes in bytes as people write them: `64MiB`, `1.5 GiB`, `4096`.
+//! Human-readable byte sizes: `64MiB`, `1.5 GiB`, `4096`.
 
 use std::{fmt, str::FromStr};
 
@@ -8,7 +8,7 @@ use serde::{Deserialize, Deserializer, de};
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub struct Size(pub u64);
 
-/// Largest unit first: a size is shown in the largest unit that divides it.
+/// Largest first, because a size is displayed in the largest unit that fits.
 const UNITS: &[(&str, u64)] = &[
     ("TiB", 1 << 40),
     ("GiB", 1 << 30),
@@ -25,7 +25,7 @@ impl FromStr for Size {
     type Err = String;
 
     fn from_str(text: &str) -> Result<Self, String> {
-        let refuse = || format!("{text:?} is not a size; write e.g. 512MiB");
+        let refuse = || format!("{text:?} is not a valid size; use e.g. 512MiB");
         let trimmed = text.trim();
         let digits = trimmed.find(|c: char| !c.is_ascii_digit() && c != '.').unwrap_or(trimmed.len());
         let (number, unit) = trimmed.split_at(digits);
@@ -39,7 +39,7 @@ impl FromStr for Size {
         }
         let number: f64 = number.parse().map_err(|_| refuse())?;
         let bytes = number * factor as f64;
-        // Above 2^53, fractions are not exact. Nobody needs such a size.
+        // Floats are inexact above 2^53, and nobody needs such a size.
         if !(0.0..=9e15).contains(&bytes) {
             return Err(refuse());
         }
@@ -75,7 +75,7 @@ impl<'de> Deserialize<'de> for Size {
                 Ok(Size(bytes))
             }
             fn visit_i64<E: de::Error>(self, bytes: i64) -> Result<Size, E> {
-                u64::try_from(bytes).map(Size).map_err(|_| E::custom("a size below zero"))
+                u64::try_from(bytes).map(Size).map_err(|_| E::custom("size must not be negative"))
             }
         }
 
@@ -88,7 +88,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn sizes_are_read_as_written_and_nonsense_is_refused() {
+    fn valid_sizes_parse_and_invalid_ones_fail() {
         let cases = [
             ("0", Some(0)),
             ("4096", Some(4096)),

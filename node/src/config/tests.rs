@@ -1,4 +1,4 @@
-//! Tests of the configuration: the sample file shows the defaults, and unsafe values are refused by name.
+//! Configuration tests: the sample file matches the defaults, and errors for unsafe values name the key.
 
 use super::*;
 
@@ -7,7 +7,7 @@ const SAMPLE: &str = include_str!("../../../deploy/node.toml");
 #[test]
 fn the_sample_file_shows_exactly_the_defaults() {
     assert_eq!(parse(SAMPLE).unwrap(), Config::default());
-    // Settings that are off by default are comments in the sample. They must be valid, too.
+    // Settings that are off by default are commented out in the sample, but must still be valid.
     let all: String = SAMPLE
         .lines()
         .map(|line| line.strip_prefix("#= ").unwrap_or(line))
@@ -18,7 +18,7 @@ fn the_sample_file_shows_exactly_the_defaults() {
 }
 
 #[test]
-fn unknown_and_unsafe_values_are_refused_by_name() {
+fn errors_name_the_unknown_or_unsafe_key() {
     let cases = [
         ("node_id = 0", "node_id"),
         ("node_id = 1024", "node_id"),
@@ -82,17 +82,17 @@ fn unknown_and_unsafe_values_are_refused_by_name() {
 }
 
 #[test]
-fn who_listens_everywhere_is_reached_where_it_gossips() {
+fn wildcard_listener_advertises_the_gossip_ip() {
     let config = parse("cluster.listen = '0.0.0.0:20037'\ncluster.advertise = '10.0.0.7:20037'").unwrap();
     let (everywhere, one) = ("0.0.0.0:20035".parse().unwrap(), "10.1.1.1:20416".parse().unwrap());
-    let facts = config.cluster.facts(7, everywhere, one);
+    let facts = config.cluster.node_metadata(7, everywhere, one);
     assert_eq!(facts.grpc, Some("10.0.0.7:20035".parse().unwrap()));
     assert_eq!(facts.http, Some(one));
     assert_eq!(facts.name, "n7");
 }
 
 #[test]
-fn sockets_may_be_open_when_they_are_guarded_or_somebody_wrote_so() {
+fn public_sockets_are_allowed_if_secured_or_insecure_is_set() {
     const FILES: &str =
         "tls.certificate = '/a'\ntls.key = '/b'\nhttp.tokens_file = '/c'\ncluster.secret_file = '/d'";
     const SEVERAL: &str =
@@ -111,7 +111,7 @@ fn sockets_may_be_open_when_they_are_guarded_or_somebody_wrote_so() {
 }
 
 #[test]
-fn the_command_line_wins_over_the_file_and_a_missing_file_is_named() {
+fn command_line_overrides_file_and_missing_file_is_reported() {
     let config = load(None, Some("/elsewhere".into())).unwrap();
     assert_eq!(config.data_dir, Path::new("/elsewhere"));
     let error = load(Some(Path::new("/no/such/file.toml")), None).unwrap_err();
@@ -119,10 +119,10 @@ fn the_command_line_wins_over_the_file_and_a_missing_file_is_named() {
 }
 
 #[test]
-fn only_addresses_of_this_machine_stay_on_it() {
+fn only_loopback_urls_are_local() {
     let check = |urls: &[&str], leaves| {
         let urls: Vec<_> = urls.iter().map(|&url| url.to_owned()).collect();
-        assert_eq!(leave_machine(&urls), leaves, "{urls:?}");
+        assert_eq!(any_remote(&urls), leaves, "{urls:?}");
     };
     check(&["http://127.0.0.1:8123", "http://localhost", "http://[::1]:8123/path"], false);
     check(&["http://127.0.0.1:8123", "http://10.0.0.1:8123"], true);

@@ -1,5 +1,5 @@
-//! Agents over gRPC: rows are accepted, acknowledged and found with their names by SQL. Wrong batches are
-//! refused with a reason.
+//! The agent gRPC API: rows are accepted, acknowledged and queryable by name through SQL. Invalid batches are
+//! rejected with a reason.
 
 use metaflow_wire::{
     BATCH_BYTES_MAX, Batch, Heartbeat, Hello, IngestAck, PROTOCOL_VERSION, PROTOCOL_VERSION_OLDEST,
@@ -9,16 +9,16 @@ use tokio::sync::mpsc;
 use tokio_stream::wrappers::ReceiverStream;
 use tonic::Streaming;
 
-use crate::test_node::{Node, PATIENCE, acks_until, covers, greet, requests};
+use crate::test_node::{Node, TEST_TIMEOUT, acks_until, covers, handshake, requests};
 
-/// The current time, because tables delete old rows.
+/// The real current time, because tables expire old rows.
 #[allow(clippy::disallowed_methods, reason = "a test has no clock of the process")]
 pub(crate) fn now() -> u64 {
     std::time::SystemTime::now().duration_since(std::time::UNIX_EPOCH).unwrap().as_secs()
 }
 
 #[tokio::test]
-async fn rows_become_named_answers_and_survive_a_restart() {
+async fn rows_are_queryable_by_name_and_survive_a_restart() {
     let folder = tempfile::tempdir().unwrap();
     let node = Node::start(folder.path()).await;
     let (agent_id, sender, mut acks) = node.ingest("machine-1").await;
@@ -40,7 +40,7 @@ async fn rows_become_named_answers_and_survive_a_restart() {
     assert_eq!(node.metric("metaflow_ingest_rows_total").await, 7.0);
     assert_eq!(node.metric("metaflow_wal_batches").await, 0.0);
 
-    // The same batch again is recognised and stored only once.
+    // A resent batch is recognized and stored only once.
     let mut again = requests(agent_id, batch, 7, now());
     again.resent = true;
     sender.send(again).await.unwrap();
@@ -56,15 +56,15 @@ async fn rows_become_named_answers_and_survive_a_restart() {
 }
 
 #[tokio::test]
-async fn an_agent_keeps_the_id_that_another_node_gave_it_if_it_can_show_so() {
+async fn agent_keeps_id_from_another_node_with_valid_proof() {
     let folders = [(); 2].map(|()| tempfile::tempdir().unwrap());
     let secret = folders[0].path().join("secret");
     std::fs::write(&secret, "what the nodes of one cluster share, and nobody else\n").unwrap();
     let cluster = format!("[cluster]\nsecret_file = {secret:?}\n");
-    let giver = Node::start_with(folders[0].path(), "", &cluster).await;
-    // This node has never heard of the other one.
+    let issuer = Node::start_with(folders[0].path(), "", &cluster).await;
+    // This node has never seen the other one.
     let node = Node::start_with(folders[1].path(), "node_id = 2\n", &cluster).await;
-    let given = giver.welcome("machine-1", &Welcome::default()).await;
+    let given = issuer.welcome("machine-1", &Welcome::default()).await;
     assert_eq!((given.agent_id >> 22, given.agent_id_unknown), (1, false));
     assert_eq!(node.welcome("machine-1", &given).await.agent_id, given.agent_id);
 
@@ -74,9 +74,9 @@ async fn an_agent_keeps_the_id_that_another_node_gave_it_if_it_can_show_so() {
     let refused = node.welcome("machine-3", &made_up).await;
     assert_eq!((refused.agent_id >> 22, refused.agent_id_unknown), (2, true), "nobody gave it");
 
-    // A machine that had an id here before it showed that of the other node: batches under both are its own.
+    // A machine that had an ID here before presenting the other node's ID owns the batches under both.
     let own = node.welcome("machine-4", &Welcome::default()).await;
-    let other = giver.welcome("machine-4", &Welcome::default()).await;
+    let other = issuer.welcome("machine-4", &Welcome::default()).await;
     let mut agent = node.connect("machine-4", &other).await;
     assert_eq!(agent.welcome.agent_id, other.agent_id);
     let (sender, mut acks) = agent.ingest().await;
@@ -84,12 +84,12 @@ async fn an_agent_keeps_the_id_that_another_node_gave_it_if_it_can_show_so() {
         sender.send(requests(agent_id, seq(1, number), 1, now())).await.unwrap();
         acks_until(&mut acks, |ack| covers(&ack.committed, seq(1, number))).await;
     }
-    assert_eq!((giver.terminate().await, node.terminate().await), (Some(0), Some(0)));
+    assert_eq!((issuer.terminate().await, node.terminate().await), (Some(0), Some(0)));
 }
 
-/// Neighbouring releases work together. Nodes are updated first, so agents of the previous release connect to
+/// Adjacent releases are compatible. Nodes are upgraded first, so agents of the previous release connect to
 /// new nodes.
-const PREVIOUS: u32 = PROTOCOL_VERSION - 1;
+const PREVIOUS_VERSION: u32 = PROTOCOL_VERSION - 1;
 
 #[tokio::test]
 async fn an_agent_of_the_previous_release_is_served_in_its_own_version() {
@@ -107,19 +107,19 @@ async fn an_agent_of_the_previous_release_is_served_in_its_own_version() {
         SyncRequest { body: Some(sync_request::Body::Hello(hello)) }
     };
     let (sender, requests_of_agent) = mpsc::channel(4);
-    sender.send(hello(PREVIOUS)).await.unwrap();
+    sender.send(hello(PREVIOUS_VERSION)).await.unwrap();
     let mut client = node.agent().await;
     let mut answers = client.sync(ReceiverStream::new(requests_of_agent)).await.unwrap().into_inner();
     let Some(sync_response::Body::Welcome(welcome)) = answers.message().await.unwrap().unwrap().body else {
         panic!("no Welcome")
     };
-    assert_eq!(welcome.protocol_version, PREVIOUS);
+    assert_eq!(welcome.protocol_version, PREVIOUS_VERSION);
     let beat = SyncRequest { body: Some(sync_request::Body::Heartbeat(Heartbeat::default())) };
     sender.send(beat).await.unwrap();
     loop {
         match answers.message().await.unwrap().unwrap().body {
             Some(sync_response::Body::Heartbeat(_)) => break,
-            // Agents of that release know this message, too.
+            // Agents of that release understand this message too.
             Some(sync_response::Body::Config(_)) => {}
             other => panic!("{other:?}"),
         }
@@ -127,7 +127,7 @@ async fn an_agent_of_the_previous_release_is_served_in_its_own_version() {
     let (batches, queue) = mpsc::channel(4);
     let mut acks = client.ingest(ReceiverStream::new(queue)).await.unwrap().into_inner();
     let mut batch = requests(welcome.agent_id, seq(1, 1), 3, now());
-    batch.protocol_version = PREVIOUS;
+    batch.protocol_version = PREVIOUS_VERSION;
     batches.send(batch).await.unwrap();
     acks_until(&mut acks, |ack| covers(&ack.committed, seq(1, 1))).await;
 
@@ -142,7 +142,7 @@ async fn an_agent_of_the_previous_release_is_served_in_its_own_version() {
 }
 
 #[tokio::test]
-async fn what_is_wrong_with_batches_is_said_and_the_rest_goes_on() {
+async fn invalid_batches_are_rejected_and_ingest_continues() {
     let folder = tempfile::tempdir().unwrap();
     let node = Node::start(folder.path()).await;
     let (agent_id, sender, mut acks) = node.ingest("machine-1").await;
@@ -168,27 +168,28 @@ async fn what_is_wrong_with_batches_is_said_and_the_rest_goes_on() {
         }
     }
 
-    // An id that nobody was given: whether its batch is the first or not, nothing is refused for good.
+    // An ID that was never assigned causes no permanent rejection, whether or not its batch is the first on
+    // the stream.
     let (_, fresh, fresh_acks) = node.ingest("machine-1").await;
     for (sender, mut acks) in [(sender, acks), (fresh, fresh_acks)] {
         sender.send(requests(12_345, seq(1, 9), 1, now())).await.unwrap();
-        let status = end_of(&mut acks).await;
+        let status = stream_error(&mut acks).await;
         assert_eq!(status.code(), tonic::Code::FailedPrecondition);
         assert_eq!(status.metadata().get(UNKNOWN_AGENT).unwrap(), "12345");
         assert!(status.message().contains("12345"), "{status}");
     }
 
-    // A control stream that does not begin with Hello.
+    // A control stream that does not start with Hello.
     let nothing = tokio_stream::once(SyncRequest { body: None });
     let mut answers = node.agent().await.sync(nothing).await.unwrap().into_inner();
     assert_eq!(answers.message().await.unwrap_err().code(), tonic::Code::FailedPrecondition);
     assert_eq!(node.terminate().await, Some(0));
 }
 
-/// Why a stream of batches ended; none of them was taken or lost.
-async fn end_of(acks: &mut Streaming<IngestAck>) -> tonic::Status {
+/// Returns the error that ends an ingest stream, asserting that no batch was accepted or rejected.
+async fn stream_error(acks: &mut Streaming<IngestAck>) -> tonic::Status {
     loop {
-        match tokio::time::timeout(PATIENCE, acks.message()).await.unwrap() {
+        match tokio::time::timeout(TEST_TIMEOUT, acks.message()).await.unwrap() {
             Ok(Some(ack)) => {
                 let IngestAck { received, committed, rejected, credit_bytes: _ } = &ack;
                 assert!(received.is_empty() && committed.is_empty() && rejected.is_empty(), "{ack:?}");
@@ -200,7 +201,7 @@ async fn end_of(acks: &mut Streaming<IngestAck>) -> tonic::Status {
 }
 
 #[tokio::test]
-async fn an_agent_brings_and_confirms_its_own_batches_alone() {
+async fn agent_can_only_send_and_confirm_its_own_batches() {
     let folder = tempfile::tempdir().unwrap();
     let node = Node::start(folder.path()).await;
     let (victim, sender, mut acks) = node.ingest("machine-1").await;
@@ -208,24 +209,24 @@ async fn an_agent_brings_and_confirms_its_own_batches_alone() {
     sender.send(batch.clone()).await.unwrap();
     acks_until(&mut acks, |ack| covers(&ack.committed, seq(1, 1))).await;
 
-    // Another agent is told nothing of that batch, and cannot add to those of the first.
+    // Another agent learns nothing about that batch, and cannot send batches as the first agent.
     for batch in [batch, requests(victim, seq(1, 2), 1, now())] {
         let (own, sender, mut acks) = node.ingest("machine-2").await;
         assert_ne!(own, victim);
         sender.send(batch).await.unwrap();
-        let status = end_of(&mut acks).await;
+        let status = stream_error(&mut acks).await;
         assert_eq!(status.code(), tonic::Code::FailedPrecondition);
-        assert!(status.message().contains("is another machine"), "{status}");
+        assert!(status.message().contains("is not the machine"), "{status}");
     }
     assert_eq!(node.metric("metaflow_ingest_rejected_total{reason=\"other_agent\"}").await, 2.0);
     let count = "SELECT Count(row) FROM l7_flow_log WHERE time > now() - 600";
     assert_eq!(node.sql("flow_log", count).await.rows()[0][0], 1);
 
-    // Who said no Hello is nobody, and a connection does not change hands.
+    // A connection without Hello has no identity, and a connection cannot change its identity.
     let batches = tokio_stream::once(requests(victim, seq(1, 1), 1, now()));
     let mut acks = node.agent().await.ingest(batches).await.unwrap().into_inner();
-    let refused = end_of(&mut acks).await;
-    assert!(refused.message().contains("say Hello"), "{refused}");
+    let refused = stream_error(&mut acks).await;
+    assert!(refused.message().contains("send Hello"), "{refused}");
     let mut client = node.agent().await;
     let hello = |machine_id: &str| Hello {
         protocol_version: PROTOCOL_VERSION,
@@ -233,13 +234,13 @@ async fn an_agent_brings_and_confirms_its_own_batches_alone() {
         machine_id: machine_id.to_owned(),
         ..Default::default()
     };
-    greet(&mut client, hello("machine-2")).await.unwrap();
-    let refused = greet(&mut client, hello("machine-1")).await.unwrap_err();
-    assert!(refused.message().contains("a connection of its own"), "{refused}");
+    handshake(&mut client, hello("machine-2")).await.unwrap();
+    let refused = handshake(&mut client, hello("machine-1")).await.unwrap_err();
+    assert!(refused.message().contains("its own connection"), "{refused}");
     assert_eq!(node.terminate().await, Some(0));
 }
 
-/// Each of them is refused, but nobody knows before it was read.
+/// Every batch is rejected, but only after it has been read in full.
 #[tokio::test(flavor = "multi_thread")]
 async fn many_agents_that_send_the_largest_batches_at_once_stay_within_the_memory_budget() {
     const AGENTS: usize = 60;
@@ -268,11 +269,11 @@ async fn many_agents_that_send_the_largest_batches_at_once_stay_within_the_memor
 }
 
 #[tokio::test]
-async fn a_caller_that_gives_a_call_a_time_gets_its_end_when_that_is_over() {
+async fn call_ends_at_the_client_deadline() {
     let folder = tempfile::tempdir().unwrap();
     let node = Node::start(folder.path()).await;
-    // Until the stream has begun, which may take a while on a busy machine, the client itself watches the
-    // time limit. The node would wait ten seconds for a Hello.
+    // Until the stream is established, which can be slow on a busy machine, the client enforces the deadline
+    // itself. The node would wait ten seconds for a Hello.
     let mut begun = None;
     for milliseconds in [300, 1_000, 3_000, 8_000] {
         let mut request = tonic::Request::new(tokio_stream::pending());
@@ -285,6 +286,6 @@ async fn a_caller_that_gives_a_call_a_time_gets_its_end_when_that_is_over() {
     let mut answers = begun.expect("a stream begins").into_inner();
     let status = answers.message().await.unwrap_err();
     assert_eq!(status.code(), tonic::Code::DeadlineExceeded, "{status:?}");
-    assert!(status.message().contains("the caller gave"), "{status:?}");
+    assert!(status.message().contains("deadline exceeded"), "{status:?}");
     assert_eq!(node.terminate().await, Some(0));
 }

@@ -6,7 +6,7 @@ use metaflow_wire::seq;
 
 use crate::{
     agents::now,
-    lifecycle::refused,
+    lifecycle::failed_start,
     test_node::{Node, acks_until, covers, requests},
 };
 
@@ -60,7 +60,7 @@ async fn a_damaged_password_is_replaced_and_a_damaged_definition_is_explained() 
 
     let definition = store.join("data/metadata/flow_log/l7_flow_log.sql");
     fs::write(&definition, "ATTACH TABLE (").unwrap();
-    let text = refused(&["--config".as_ref(), folder.path().join("node.toml").as_ref()], None).await;
+    let text = failed_start(&["--config".as_ref(), folder.path().join("node.toml").as_ref()], None).await;
     assert!(text.contains("l7_flow_log.sql is damaged") && text.contains("up to 7 rows"), "{text}");
     fs::remove_file(definition).unwrap();
     assert_eq!(Node::start(folder.path()).await.terminate().await, Some(0));

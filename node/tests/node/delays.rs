@@ -1,4 +1,4 @@
-//! Percentiles of response delays from the tables of metrics.
+//! Latency percentiles from the metrics tables.
 
 use metaflow_schema::{
     Table,
@@ -11,8 +11,8 @@ use crate::agents::now;
 use crate::profile::batch;
 use crate::test_node::{Node, acks_until, covers};
 
-/// Two rows with 50 requests each, of which one takes a second and the others 20 ms. A third row has the same
-/// hundred requests as an agent of an earlier release sends them.
+/// Two rows of 50 requests each, where one request takes a second and the rest take 20 ms. A third row has
+/// the same 100 requests as an older agent would send them.
 fn requests(agent_id: u32, counter: u32, table: &Table, time: u64) -> Batch {
     let mut histogram = Histogram::default();
     histogram.add(20_000, 49);
@@ -33,7 +33,7 @@ fn requests(agent_id: u32, counter: u32, table: &Table, time: u64) -> Batch {
 }
 
 #[tokio::test]
-async fn percentiles_of_seconds_and_minutes_are_those_of_the_requests() {
+async fn second_and_minute_percentiles_match_the_requests() {
     let folder = tempfile::tempdir().unwrap();
     let node = Node::start(folder.path()).await;
     let (agent_id, sender, mut acks) = node.ingest("machine-1").await;

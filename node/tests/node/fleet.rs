@@ -1,5 +1,5 @@
-//! Managing agents from the command line: list them, configure them, and watch the requests that they see.
-//! One started node serves the whole test.
+//! Managing agents from the CLI: listing them, configuring them, and following the requests that they
+//! observe. The whole test shares one node.
 
 use metaflow_wire::{Heartbeat, Hello, PROTOCOL_VERSION, SyncRequest, seq, sync_request, sync_response};
 use tokio::{
@@ -9,19 +9,20 @@ use tokio::{
 };
 use tokio_stream::wrappers::ReceiverStream;
 
-use crate::test_node::{Node, PATIENCE, acks_until, covers, program, requests};
+use crate::test_node::{Node, TEST_TIMEOUT, acks_until, covers, program, requests};
 
-/// Exit code, output and errors of a `metaflow` command.
-type Ended = (i32, String, String);
+/// Exit code, stdout and stderr of a `metaflow` command.
+type CommandOutput = (i32, String, String);
 
-async fn metaflow(node: &Node, arguments: &[&str]) -> Ended {
+async fn metaflow(node: &Node, arguments: &[&str]) -> CommandOutput {
     let output = Command::new(program()).args(arguments).env("METAFLOW_URL", &node.url).output();
-    let output = tokio::time::timeout(PATIENCE, output).await.expect("it ends").unwrap();
+    let output = tokio::time::timeout(TEST_TIMEOUT, output).await.expect("it ends").unwrap();
     let text = |bytes: Vec<u8>| String::from_utf8(bytes).unwrap();
     (output.status.code().unwrap(), text(output.stdout), text(output.stderr))
 }
 
-/// An agent that applies and confirms each configuration. Returns the latest settings.
+/// Starts an agent that applies and acknowledges every configuration. Returns a receiver for its latest
+/// settings.
 async fn agent(node: &Node, machine: &str, region: &str) -> watch::Receiver<String> {
     agent_with(node, machine, region, Heartbeat::default()).await
 }
@@ -67,7 +68,7 @@ async fn agent_with(node: &Node, machine: &str, region: &str, status: Heartbeat)
 
 async fn got(settings: &mut watch::Receiver<String>, part: &str) {
     let waiting = settings.wait_for(|settings| settings.contains(part));
-    tokio::time::timeout(PATIENCE, waiting).await.expect("it is pushed").unwrap();
+    tokio::time::timeout(TEST_TIMEOUT, waiting).await.expect("it is pushed").unwrap();
 }
 
 #[allow(clippy::disallowed_methods, reason = "a test has no clock of the process")]
@@ -76,18 +77,18 @@ fn now() -> u64 {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn operators_see_agents_tell_them_what_to_run_with_and_watch_what_they_see() {
+async fn operators_can_list_configure_and_observe_agents() {
     let folder = tempfile::tempdir().unwrap();
     let node = Node::start(folder.path()).await;
     let mut web = agent(&node, "web-1", "eu").await;
     let mut db = agent(&node, "db-1", "").await;
-    listed(&node).await;
-    configured(&node, folder.path(), &mut web, &mut db).await;
-    switched(&node, &mut web, &mut db).await;
-    observed(&node).await;
+    check_list(&node).await;
+    check_config(&node, folder.path(), &mut web, &mut db).await;
+    check_enable_and_disable(&node, &mut web, &mut db).await;
+    check_observe(&node).await;
     assert_eq!(node.terminate().await, Some(0));
 
-    // The settings are still there after a restart.
+    // The settings survive a restart.
     let node = Node::start(folder.path()).await;
     let (code, out, _) = metaflow(&node, &["ctl", "agent", "config", "show", "web"]).await;
     assert!(code == 0 && out.contains("cpu_percent_max = 20") && out.contains("for the weekend"), "{out}");
@@ -109,7 +110,7 @@ async fn refusals_and_spool_damage_reach_the_operator_and_escape_sequences_do_no
         metaflow(&node, &["ctl", "agent", "list", "--status", "refused", "-o", format]).await.1
     };
     let listing = async { while !list("json").await.contains("session.redact") {} };
-    tokio::time::timeout(PATIENCE, listing).await.expect("the agent is listed as refused");
+    tokio::time::timeout(TEST_TIMEOUT, listing).await.expect("the agent is listed as refused");
     for format in ["wide", "csv", "json", "yaml"] {
         let out = list(format).await;
         assert!(out.contains("session.redact") && !out.contains(['\x1b', '\u{9b}', '\u{202e}']), "{out:?}");
@@ -121,8 +122,8 @@ async fn refusals_and_spool_damage_reach_the_operator_and_escape_sequences_do_no
     assert_eq!(node.terminate().await, Some(0));
 }
 
-async fn listed(node: &Node) {
-    // The agents have only introduced themselves. They are listed as soon as the node has processed that.
+async fn check_list(node: &Node) {
+    // The agents have only sent Hello. They are listed once the node has processed it.
     let listing = async {
         loop {
             let (code, out, _) = metaflow(node, &["ctl", "agent", "list", "-o", "json"]).await;
@@ -133,7 +134,7 @@ async fn listed(node: &Node) {
             }
         }
     };
-    tokio::time::timeout(PATIENCE, listing).await.expect("the agents are listed");
+    tokio::time::timeout(TEST_TIMEOUT, listing).await.expect("the agents are listed");
     let (code, out, _) = metaflow(node, &["ctl", "agent", "list", "--region", "eu", "-o", "json"]).await;
     let agents: serde_json::Value = serde_json::from_str(&out).unwrap();
     assert!(code == 0 && agents.as_array().is_some_and(|agents| agents.len() == 1), "{agents}");
@@ -151,7 +152,7 @@ async fn listed(node: &Node) {
     assert!(code == 1 && error.contains("nobody"), "{error}");
 }
 
-async fn configured(
+async fn check_config(
     node: &Node,
     folder: &std::path::Path,
     web: &mut watch::Receiver<String>,
@@ -201,7 +202,11 @@ async fn configured(
     done("assign db-1 --by-rules").await;
 }
 
-async fn switched(node: &Node, web: &mut watch::Receiver<String>, db: &mut watch::Receiver<String>) {
+async fn check_enable_and_disable(
+    node: &Node,
+    web: &mut watch::Receiver<String>,
+    db: &mut watch::Receiver<String>,
+) {
     let (code, out, error) = metaflow(node, &["ctl", "agent", "disable", "--all", "--wait"]).await;
     assert!(code == 0 && out.contains("2 agents get"), "{out} {error}");
     got(web, "enabled = false").await;
@@ -214,8 +219,8 @@ async fn switched(node: &Node, web: &mut watch::Receiver<String>, db: &mut watch
     assert_eq!(code, 1, "whom?");
 }
 
-/// With --follow, the command shows a request that an agent sends later.
-async fn observed(node: &Node) {
+/// With `--follow`, the command shows a request that an agent sends later.
+async fn check_observe(node: &Node) {
     let mut command = Command::new(program())
         .args(["observe", "-f", "--protocol", "http", "--to", "10.0.0.2"])
         .env("METAFLOW_URL", &node.url)
@@ -231,7 +236,7 @@ async fn observed(node: &Node) {
             acks_until(&mut acks, |ack| covers(&ack.committed, seq(9, at))).await;
         }
     };
-    let reading = tokio::time::timeout(PATIENCE, lines.next_line());
+    let reading = tokio::time::timeout(TEST_TIMEOUT, lines.next_line());
     let line = tokio::select! {
         () = sending => unreachable!("it sends for ever"),
         line = reading => line.expect("a call is shown").unwrap().unwrap(),

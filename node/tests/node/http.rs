@@ -1,4 +1,4 @@
-//! The HTTP interface: SQL, health, metrics, and the answers to invalid requests.
+//! The HTTP API: SQL, health, metrics, and responses to invalid requests.
 
 use tokio::{
     io::{AsyncReadExt as _, AsyncWriteExt as _},
@@ -8,7 +8,7 @@ use tokio::{
 use crate::test_node::{Node, program};
 
 #[tokio::test]
-async fn sql_health_and_metrics_answer_and_nonsense_gets_a_clear_error() {
+async fn endpoints_respond_and_invalid_requests_get_clear_errors() {
     let folder = tempfile::tempdir().unwrap();
     let node = Node::start(folder.path()).await;
 
@@ -43,17 +43,17 @@ async fn sql_health_and_metrics_answer_and_nonsense_gets_a_clear_error() {
         assert!(!description.is_empty() && description.contains(part), "{part}: {description}");
     }
 
-    nonsense_bodies(&node).await;
-    raw_nonsense(&node).await;
+    check_invalid_bodies(&node).await;
+    check_non_http_input(&node).await;
     assert!(node.metric("metaflow_queries_total{outcome=\"Refused\"}").await >= 7.0);
     assert!(node.metric("metaflow_query_seconds_count").await >= 9.0);
-    pages(&node).await;
-    commands(&node).await;
+    local_routes(&node).await;
+    check_commands(&node).await;
     assert_eq!(node.terminate().await, Some(0));
 }
 
-/// Invalid bodies, and both valid forms.
-async fn nonsense_bodies(node: &Node) {
+/// Checks invalid request bodies and both valid encodings.
+async fn check_invalid_bodies(node: &Node) {
     let post = |content_type: &'static str, body: Vec<u8>| {
         node.http
             .post(format!("{}/v1/query/", node.url))
@@ -73,8 +73,8 @@ async fn nonsense_bodies(node: &Node) {
         assert_eq!(answer.status(), status, "{content_type}");
         assert!(answer.text().await.unwrap().contains("DESCRIPTION"));
     }
-    // A client that sends more than the node reads may lose the answer together with the connection. So this
-    // one uses its own connection.
+    // A client that sends more than the node reads may lose the response along with the connection, so use a
+    // separate connection.
     let large = node.http.post(format!("{}/v1/query/", node.url)).header("connection", "close");
     if let Ok(answer) = large.header("content-type", FORM).body(vec![b'a'; 1 << 20]).send().await {
         assert_eq!(answer.status(), 413);
@@ -83,8 +83,8 @@ async fn nonsense_bodies(node: &Node) {
     assert_eq!(json.status(), 200);
 }
 
-/// All pages, and one that does not exist.
-async fn pages(node: &Node) {
+/// Checks each endpoint, and one that does not exist.
+async fn local_routes(node: &Node) {
     for (path, status, part) in [
         ("/", 200, "MetaFlow"),
         ("/v1/", 200, "/v1/query/"),
@@ -100,8 +100,8 @@ async fn pages(node: &Node) {
     }
 }
 
-/// Bytes that are not HTTP only close their own connection.
-async fn raw_nonsense(node: &Node) {
+/// Non-HTTP bytes close only their own connection.
+async fn check_non_http_input(node: &Node) {
     let address = node.url.trim_start_matches("http://");
     for bytes in [
         &b"\x16\x03\x01\x02\x00"[..],
@@ -111,7 +111,7 @@ async fn raw_nonsense(node: &Node) {
         let mut stream = TcpStream::connect(address).await.unwrap();
         stream.write_all(bytes).await.unwrap();
         let mut answer = Vec::new();
-        // A connection reset is also a valid answer.
+        // A connection reset is also acceptable.
         if stream.shutdown().await.is_ok() {
             stream.read_to_end(&mut answer).await.ok();
         }
@@ -119,8 +119,8 @@ async fn raw_nonsense(node: &Node) {
     }
 }
 
-/// The commands of `ctl` and their exit codes.
-async fn commands(node: &Node) {
+/// Checks the `ctl` subcommands and their exit codes.
+async fn check_commands(node: &Node) {
     for (arguments, code, part) in [
         (&["query", "SHOW TABLES", "-o", "csv"][..], 0, "l7_flow_log"),
         (&["query", "SELECT nonsense FROM application"], 1, "nonsense"),
@@ -132,7 +132,7 @@ async fn commands(node: &Node) {
         (&["member", "list", "-o", "json"], 0, "\"state\": \"ready\""),
         (&["status", "-o", "yaml"], 0, "ready: true"),
         (&["--member", "n1", "status", "-o", "wide"], 0, "MEMORY"),
-        (&["--member", "n7", "status"], 1, "there are n1"),
+        (&["--member", "n7", "status"], 1, "the nodes are n1"),
         (&["member", "show", "n1"], 0, "state"),
         (&["member", "show", "n1", "-o", "json"], 0, "\"gossip\": null"),
         (&["member", "reachability"], 0, "FROM"),
@@ -147,10 +147,10 @@ async fn commands(node: &Node) {
         (&["member", "show", "a/b"], 1, "cannot be used"),
         (&["agent", "list", "-o", "json"], 0, "[]"),
         (&["events", "-o", "csv"], 0, "time,time_ms,node,kind,subject,text\r\n"),
-        (&["events", "--help"], 0, "one object a line"),
+        (&["events", "--help"], 0, "one object per line"),
         (&["member", "list", "--watch", "soon"], 1, "5s"),
         (&["conquer"], 1, "conquer"),
-        (&["query", "SHOW TABLES", "--url", "http://127.0.0.1:1"], 2, "no node answers"),
+        (&["query", "SHOW TABLES", "--url", "http://127.0.0.1:1"], 2, "cannot reach a node"),
     ] {
         let output = tokio::process::Command::new(program())
             .arg("ctl")

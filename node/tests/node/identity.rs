@@ -27,7 +27,7 @@ use tonic::{Code, Request, Status, Streaming, transport::Channel};
 use crate::{
     agents::now,
     secure::token,
-    test_node::{Node, PATIENCE, Store, acks_until, covers, free_port, requests},
+    test_node::{Node, Store, TEST_TIMEOUT, acks_until, covers, free_port, requests},
 };
 
 const SECRET: &str = "what the nodes of one cluster share, and nobody else";
@@ -40,7 +40,7 @@ async fn until(what: &str, mut condition: impl AsyncFnMut() -> bool) {
             tokio::time::sleep(RETRY_INTERVAL).await;
         }
     };
-    timeout(PATIENCE, polling).await.unwrap_or_else(|_| panic!("timed out waiting for {what}"));
+    timeout(TEST_TIMEOUT, polling).await.unwrap_or_else(|_| panic!("timed out waiting for {what}"));
 }
 
 /// Starts a member of a cluster that is slow to notice deaths.
@@ -87,12 +87,12 @@ async fn neither_forged_gossip_nor_a_dead_members_address_gives_access_to_a_clus
     // The attacker takes over the address and answers like a gRPC server. The first node still calls it.
     two.child.kill().await.unwrap();
     let listener = TcpListener::bind(two.grpc.trim_start_matches("http://")).await.unwrap();
-    let (mut stream, _) = timeout(PATIENCE, listener.accept()).await.unwrap().unwrap();
+    let (mut stream, _) = timeout(TEST_TIMEOUT, listener.accept()).await.unwrap().unwrap();
     stream.write_all(b"\0\0\0\x04\0\0\0\0\0").await.unwrap();
     let mut received = vec![0; 24];
     stream.read_exact(&mut received).await.unwrap();
     assert!(!received.starts_with(b"PRI * HTTP/2"), "a call was sent to an unauthenticated peer");
-    timeout(PATIENCE, stream.read_to_end(&mut received)).await.expect("the node hangs up").ok();
+    timeout(TEST_TIMEOUT, stream.read_to_end(&mut received)).await.expect("the node hangs up").ok();
     assert!(!String::from_utf8_lossy(&received).contains(SECRET));
 }
 
@@ -163,7 +163,7 @@ impl Agent {
         let number = batch.seq;
         let batches = tokio_stream::once(batch).chain(tokio_stream::pending());
         let mut acks = self.client.ingest(batches).await?.into_inner();
-        while !covers(&timeout(PATIENCE, acks.message()).await.unwrap()?.unwrap().committed, number) {}
+        while !covers(&timeout(TEST_TIMEOUT, acks.message()).await.unwrap()?.unwrap().committed, number) {}
         Ok(())
     }
 }
@@ -223,7 +223,7 @@ async fn a_clone_gets_a_new_id_and_the_original_keeps_its_own_across_reconnects_
     let twin = Agent::connect(&node, hello("web-3", 1, 1), "").await.unwrap();
     assert_eq!(twin.welcome.agent_id, original_id);
     for (agent, code) in [(twin, Code::AlreadyExists), (original, Code::Aborted)] {
-        assert_eq!(timeout(PATIENCE, agent.control).await.unwrap().unwrap().unwrap_err().code(), code);
+        assert_eq!(timeout(TEST_TIMEOUT, agent.control).await.unwrap().unwrap().unwrap_err().code(), code);
     }
     for instance in [1, 3] {
         let again = Agent::connect_with_retries(&node, hello("web-1", 1, instance)).await.unwrap();
@@ -238,7 +238,7 @@ async fn revoking_a_token_ends_its_streams_and_no_others() {
     let kept = token(&file, "kept", "ingest").await;
     let without = std::fs::read(&file).unwrap();
     let (ingest, read) = (token(&file, "agents", "ingest").await, token(&file, "reader", "read").await);
-    // The first line stands in the section [http].
+    // The first line belongs to the `[http]` section.
     let node = Node::start_with(directory.path(), "", &format!("tokens_file = {file:?}\n")).await;
     let bystander = Agent::connect(&node, hello("web-1", 1, 1), &kept).await.unwrap();
     let mut agent = Agent::connect(&node, hello("web-2", 2, 2), &ingest).await.unwrap();

@@ -1,5 +1,4 @@
-//! Questions about the inside of a cluster: each of two real nodes is asked about both, over HTTP and with
-//! `metaflow ctl`.
+//! Cluster introspection: each of two real nodes is queried about both, over HTTP and with `metaflow ctl`.
 
 use std::{io::Read as _, path::Path, time::Duration};
 
@@ -14,14 +13,14 @@ use tonic::Streaming;
 
 use crate::{
     agents::now,
-    test_node::{Node, PATIENCE, Store, acks_until, covers, free_port, program, requests},
+    test_node::{Node, Store, TEST_TIMEOUT, acks_until, covers, free_port, program, requests},
 };
 
 /// The identity of `machine-1` with the key that all test agents have.
 const IDENTITY: &str = "machine-1~7ba37425c313b42fecc07b58";
 
-/// Requests a page until it fulfils a condition.
-async fn until(node: &Node, path: &str, wanted: impl Fn(&Value) -> bool) -> Value {
+/// Polls an endpoint until its response satisfies a condition.
+async fn poll_until(node: &Node, path: &str, wanted: impl Fn(&Value) -> bool) -> Value {
     let mut last = Value::Null;
     let polling = async {
         loop {
@@ -32,12 +31,12 @@ async fn until(node: &Node, path: &str, wanted: impl Fn(&Value) -> bool) -> Valu
             tokio::time::sleep(Duration::from_millis(100)).await;
         }
     };
-    assert!(tokio::time::timeout(PATIENCE, polling).await.is_ok(), "{path} never was as wanted: {last}");
+    assert!(tokio::time::timeout(TEST_TIMEOUT, polling).await.is_ok(), "{path} never was as wanted: {last}");
     last
 }
 
-/// Two nodes and the store that they share.
-async fn pair(folders: [&Path; 2]) -> ([Node; 2], Store) {
+/// Starts two nodes and the store that they share.
+async fn start_pair(folders: [&Path; 2]) -> ([Node; 2], Store) {
     let store = Store::start(folders[0]).await;
     let ports = [free_port(), free_port()];
     let secret = folders[0].join("secret");
@@ -58,7 +57,7 @@ async fn pair(folders: [&Path; 2]) -> ([Node; 2], Store) {
     ([one, two], store)
 }
 
-/// An agent that stays connected as long as its sender exists.
+/// Connects an agent that stays connected as long as its sender exists.
 async fn connect(node: &Node, machine_id: &str) -> (u32, mpsc::Sender<SyncRequest>, Streaming<SyncResponse>) {
     let (sender, requests) = mpsc::channel(4);
     let hello = Hello {
@@ -77,10 +76,10 @@ async fn connect(node: &Node, machine_id: &str) -> (u32, mpsc::Sender<SyncReques
 }
 
 #[tokio::test]
-async fn any_node_says_where_agents_batches_and_names_are() {
+async fn any_node_locates_agents_batches_and_tag_values() {
     let folders = [tempfile::tempdir().unwrap(), tempfile::tempdir().unwrap()];
-    let ([one, two], store) = pair([folders[0].path(), folders[1].path()]).await;
-    let balance = until(&two, "/v1/balance", |page| {
+    let ([one, two], store) = start_pair([folders[0].path(), folders[1].path()]).await;
+    let balance = poll_until(&two, "/v1/balance", |page| {
         page["now"]["nodes"].as_array().is_some_and(|nodes| {
             nodes.len() == 2 && nodes.iter().all(|node| node["shards"].as_u64() > Some(0))
         })
@@ -92,7 +91,7 @@ async fn any_node_says_where_agents_batches_and_names_are() {
     assert!(moves["moves"]["shards"].as_u64() > Some(0), "{moves}");
 
     let (agent_id, _sync, _answers) = connect(&one, "machine-1").await;
-    agents(&two, agent_id).await;
+    check_agents(&two, agent_id).await;
     let (_, sender, mut acks) = one.ingest("machine-1").await;
     let batch = seq(1, 1);
     sender.send(requests(agent_id, batch, 7, now())).await.unwrap();
@@ -101,56 +100,56 @@ async fn any_node_says_where_agents_batches_and_names_are() {
     damaged.crc ^= 1;
     sender.send(damaged).await.unwrap();
     acks_until(&mut acks, |ack| ack.rejected.iter().any(|rejection| rejection.seq == seq(1, 2))).await;
-    batches(&two, agent_id).await;
-    // While the store is paused, the batch is under way, and the node says where.
+    check_batches(&two, agent_id).await;
+    // While ClickHouse is paused, the batch is in flight, and the node reports where it is.
     store.signal_engine(Signal::STOP);
     sender.send(requests(agent_id, seq(1, 4), 2, now())).await.unwrap();
     let path = format!("/v1/ingest/trace?agent={agent_id}&seq=1:4");
     let part = "in the log of n1 since";
-    let trace = until(&two, &path, |page| page["nodes"][0]["state"] == "inserting").await;
+    let trace = poll_until(&two, &path, |page| page["nodes"][0]["state"] == "inserting").await;
     assert!(trace["conclusion"].as_str().unwrap().contains(part), "{trace}");
     let wal =
-        until(&two, "/v1/wal", |page| page["nodes"][0]["answer"]["oldest_seconds"].as_f64() > Some(0.5))
+        poll_until(&two, "/v1/wal", |page| page["nodes"][0]["answer"]["oldest_seconds"].as_f64() > Some(0.5))
             .await;
     assert_eq!(
         (&wal["nodes"][0]["answer"]["batches"], &wal["nodes"][0]["answer"]["writing"]),
         (&1.into(), &1.into())
     );
     store.signal_engine(Signal::CONT);
-    until(&two, &path, |page| page["is_stored"] == true).await;
+    poll_until(&two, &path, |page| page["is_stored"] == true).await;
     names(&two, &one).await;
-    machines(&two).await;
-    happenings(&two, &one).await;
-    wrong_questions(&two).await;
-    commands(&two, agent_id, folders[0].path()).await;
+    check_hosts(&two).await;
+    check_events(&two, &one).await;
+    check_invalid_requests(&two).await;
+    check_commands(&two, agent_id, folders[0].path()).await;
 
     drop(one);
-    let silent = until(&two, "/v1/wal", |page| page["nodes"][0]["unanswered"].is_string()).await;
+    let silent = poll_until(&two, "/v1/wal", |page| page["nodes"][0]["unanswered"].is_string()).await;
     assert_eq!(silent["nodes"][1]["answer"]["state"], "open", "the others answer all the same: {silent}");
     let trace = two.page(&format!("/v1/ingest/trace?agent={agent_id}&seq=9:9")).await.body;
-    assert!(trace["conclusion"].as_str().unwrap().contains("one node did not answer"), "{trace}");
+    assert!(trace["conclusion"].as_str().unwrap().contains("one node did not respond"), "{trace}");
     let (code, text) = two.ctl(&["wal", "status"]).await;
     assert!(code == Some(3) && text.contains("n1: "), "{text}");
-    one_is_dead(&two, folders[0].path()).await;
+    check_dead_peer(&two, folders[0].path()).await;
     assert_eq!(two.terminate().await, Some(0));
 }
 
-/// What a node reports about a dead one, and how to fix it.
-async fn one_is_dead(node: &Node, folder: &Path) {
-    until(node, "/v1/cluster/members/n1", |member| member["state"] == "dead").await;
+/// Checks what a node reports about a dead peer, and the fix that it suggests.
+async fn check_dead_peer(node: &Node, folder: &Path) {
+    poll_until(node, "/v1/cluster/members/n1", |member| member["state"] == "dead").await;
     let bundle = folder.join("bundle-without-n1.tar.gz").display().to_string();
     for (arguments, code, part) in [
         (&["doctor"][..], 3, "n1    fail    node"),
-        (&["doctor", "--troubles"], 3, "n1: node: start it"),
+        (&["doctor", "--troubles"], 3, "n1: node: restart it"),
         (&["member", "show", "n1"], 0, "it is dead"),
         (&["member", "drain", "n1", "--dry-run"], 4, "member remove n1"),
         (&["member", "drain", "n1", "--force"], 4, "member remove n1"),
         (&["member", "reachability", "-o", "csv"], 3, "from,to,milliseconds,error\r\n"),
         (&["debug", "bundle", "--file", &bundle], 3, "(missing in wal.json, dictionary.json, "),
-        (&["member", "remove", "n1", "--dry-run"], 0, "n1 would be forgotten by n2"),
+        (&["member", "remove", "n1", "--dry-run"], 0, "n1 would be removed from the member list of n2"),
         (&["member", "show", "n1"], 0, "it is dead"),
-        (&["member", "remove", "n1"], 0, "n1 is forgotten by n2"),
-        (&["member", "show", "n1"], 1, "no node \"n1\" is known"),
+        (&["member", "remove", "n1"], 0, "n1 is removed from the member list of n2"),
+        (&["member", "show", "n1"], 1, "unknown node \"n1\""),
     ] {
         let (found, text) = node.ctl(arguments).await;
         assert_eq!(found, Some(code), "{arguments:?}: {text}");
@@ -158,8 +157,8 @@ async fn one_is_dead(node: &Node, folder: &Path) {
     }
 }
 
-/// Runs every verb against the node that does not have the agent or batch itself.
-async fn commands(node: &Node, agent_id: u32, folder: &Path) {
+/// Runs every subcommand against the node that has neither the agent nor the batch.
+async fn check_commands(node: &Node, agent_id: u32, folder: &Path) {
     let agent = agent_id.to_string();
     let bundle = folder.join("bundle.tar.gz").display().to_string();
     for (arguments, code, part) in [
@@ -172,7 +171,7 @@ async fn commands(node: &Node, agent_id: u32, folder: &Path) {
         (&["dict", "verify"], 0, "0 of 1024 partitions differ"),
         (&["wal", "status", "-o", "wide"], 0, "SYNCS"),
         (&["ingest", "trace", &agent, "1:1"], 0, "stored: 7 rows"),
-        (&["ingest", "trace", &agent, "1:9"], 3, "neither in a node's log"),
+        (&["ingest", "trace", &agent, "1:9"], 3, "not in any node's WAL"),
         (
             &["ingest", "trace", "machine-1-host", "1:1"],
             0,
@@ -193,7 +192,7 @@ async fn commands(node: &Node, agent_id: u32, folder: &Path) {
     }
 }
 
-/// Requests everything from a node that waits for its store. The answers must not contain any of its secrets.
+/// Collects a debug bundle from a node that is waiting for ClickHouse. It must not contain any secrets.
 #[tokio::test]
 async fn no_secret_is_in_a_bundle() {
     let folder = tempfile::tempdir().unwrap();
@@ -206,7 +205,7 @@ async fn no_secret_is_in_a_bundle() {
     let (cluster, password) = ("the-secret-of-the-cluster-0123456789abcdef", "the password of the store");
     let secret_file = folder.path().join("secret");
     std::fs::write(&secret_file, cluster).unwrap();
-    // The first line belongs to the section [http].
+    // The first line belongs to the `[http]` section.
     let settings = format!(
         "tokens_file = {tokens:?}\n[cluster]\nsecret_file = {secret_file:?}\n\
          [store]\nmode = \"server\"\nurls = [\"http://127.0.0.1:1\"]\npassword = \"{password}\"\n"
@@ -242,8 +241,8 @@ async fn no_secret_is_in_a_bundle() {
     }
 }
 
-/// The agent is connected to the other node, and both its names find it.
-async fn agents(node: &Node, agent_id: u32) {
+/// The agent is connected to the other node, and can be looked up by ID or by either name.
+async fn check_agents(node: &Node, agent_id: u32) {
     for name in [&agent_id.to_string(), "machine-1-host", "machine-1"] {
         let shard = node.page(&format!("/v1/shard?agent={name}")).await.body;
         assert_eq!(shard["agent_id"], agent_id, "{shard}");
@@ -253,11 +252,11 @@ async fn agents(node: &Node, agent_id: u32) {
     }
 }
 
-async fn batches(node: &Node, agent_id: u32) {
+async fn check_batches(node: &Node, agent_id: u32) {
     for (batch, is_stored, part) in [
         (seq(1, 1).to_string(), true, "stored: 7 rows in flow_log.l7_flow_log"),
         ("1:2".to_owned(), false, "refused by n1 and lost: checksum"),
-        ("1:3".to_owned(), false, "neither in a node's log nor in a table"),
+        ("1:3".to_owned(), false, "not in any node's WAL or in a table"),
     ] {
         let trace = node.page(&format!("/v1/ingest/trace?agent={agent_id}&seq={batch}")).await.body;
         assert!(trace["conclusion"].as_str().unwrap().contains(part), "{trace}");
@@ -272,7 +271,7 @@ async fn batches(node: &Node, agent_id: u32) {
 }
 
 async fn names(node: &Node, other: &Node) {
-    let found = until(node, &format!("/v1/dictionary/lookup?kind=agent&name={IDENTITY}"), |page| {
+    let found = poll_until(node, &format!("/v1/dictionary/lookup?kind=agent&name={IDENTITY}"), |page| {
         page["nodes"].as_array().is_some_and(|nodes| {
             nodes.iter().all(|node| node["ids"].as_array().is_some_and(|ids| ids.len() == 1))
         })
@@ -282,14 +281,14 @@ async fn names(node: &Node, other: &Node) {
     let id = found["canonical_id"].as_u64().unwrap();
     let resolved = node.page(&format!("/v1/dictionary/resolve?kind=agent&id={id}")).await.body;
     assert_eq!(resolved["names"], serde_json::json!([IDENTITY]), "{resolved}");
-    let fine = until(node, "/v1/dictionary/verify", |page| page["is_fine"] == true).await;
+    let fine = poll_until(node, "/v1/dictionary/verify", |page| page["is_fine"] == true).await;
     assert!(fine["nodes"][0]["store"]["compared"]["entries"].as_u64() > Some(2), "{fine}");
     let stats = node.page("/v1/dictionary/stats").await.body;
     assert!(stats["nodes"][0]["answer"]["kinds"].as_array().is_some_and(|kinds| kinds.len() > 2), "{stats}");
     assert_eq!(other.metric("metaflow_dictionary_aliases{kind=\"agent\"}").await, 0.0);
 }
 
-async fn machines(node: &Node) {
+async fn check_hosts(node: &Node) {
     let doctor = node.page("/v1/doctor").await.body;
     for at in 0..2 {
         let checks = doctor["nodes"][at]["answer"]["checks"].as_array().unwrap();
@@ -314,23 +313,23 @@ async fn machines(node: &Node) {
     );
 }
 
-async fn happenings(node: &Node, other: &Node) {
+async fn check_events(node: &Node, other: &Node) {
     let of = |page: &Value, at: usize| page["nodes"][at]["answer"]["events"].to_string();
-    until(node, "/v1/events", |page| {
-        of(page, 1).contains("node 1 is there")
+    poll_until(node, "/v1/events", |page| {
+        of(page, 1).contains("node 1 joined")
             && of(page, 0).contains("connected")
-            && of(page, 0).contains("answers")
+            && of(page, 0).contains("is responding")
     })
     .await;
     let page = node.page("/v1/events").await.body;
     let next = |at: usize| page["nodes"][at]["answer"]["next"].as_u64().unwrap();
     let (_, _sync, _answers) = connect(other, "machine-2").await;
     let path = format!("/v1/events?kind=agent&after=1:{},2:{}", next(0), next(1));
-    let page = until(node, &path, |page| of(page, 0).contains("connected")).await;
+    let page = poll_until(node, &path, |page| of(page, 0).contains("connected")).await;
     assert_eq!(page["nodes"][0]["answer"]["events"][0]["kind"], "agent", "{page}");
 }
 
-async fn wrong_questions(node: &Node) {
+async fn check_invalid_requests(node: &Node) {
     for (path, part) in [
         ("/v1/shard", "agent"),
         ("/v1/shard?agent=nobody", "no node knows"),

@@ -1,47 +1,47 @@
-//! Starts that must fail, and all the ways in which a node can end.
+//! Startup failures, and the ways in which a node can stop.
 
 use std::process::Stdio;
 
 use tokio::process::Command;
 
-use crate::test_node::{Node, PATIENCE, configure, program};
+use crate::test_node::{Node, TEST_TIMEOUT, configure, program};
 
-/// Runs a node that must fail to start. Returns its output.
-pub(crate) async fn refused(arguments: &[&std::ffi::OsStr], engine: Option<&str>) -> String {
+/// Runs a node that must fail to start, and returns its stderr.
+pub(crate) async fn failed_start(arguments: &[&std::ffi::OsStr], engine: Option<&str>) -> String {
     let mut command = Command::new(program());
     command.arg("node").args(arguments).stdin(Stdio::null()).kill_on_drop(true);
     if let Some(engine) = engine {
         command.env("METAFLOW_ENGINE", engine);
     }
-    let output = tokio::time::timeout(PATIENCE, command.output()).await.expect("it ends").unwrap();
+    let output = tokio::time::timeout(TEST_TIMEOUT, command.output()).await.expect("it ends").unwrap();
     assert_eq!(output.status.code(), Some(1));
     String::from_utf8(output.stderr).unwrap()
 }
 
 #[tokio::test]
-async fn a_second_node_on_the_folder_or_the_ports_is_refused_by_name() {
+async fn second_node_on_same_directory_or_ports_fails_clearly() {
     let folder = tempfile::tempdir().unwrap();
     let node = Node::start(folder.path()).await;
     let config = folder.path().join("node.toml");
-    let text = refused(&["--config".as_ref(), config.as_ref()], None).await;
+    let text = failed_start(&["--config".as_ref(), config.as_ref()], None).await;
     assert!(text.contains("in use by process"), "{text}");
     let elsewhere = folder.path().join("elsewhere");
     let arguments = ["--config".as_ref(), config.as_os_str(), "--data-dir".as_ref(), elsewhere.as_os_str()];
-    let text = refused(&arguments, None).await;
+    let text = failed_start(&arguments, None).await;
     assert!(text.contains("http.listen") && text.contains("in use"), "{text}");
     assert_eq!(node.terminate().await, Some(0));
 }
 
 #[tokio::test]
-async fn a_missing_engine_says_how_to_get_it() {
+async fn missing_engine_error_explains_how_to_install_it() {
     let folder = tempfile::tempdir().unwrap();
     let (config, ..) = configure(folder.path());
-    let text = refused(&["--config".as_ref(), config.as_ref()], Some("/no/such/libchdb.so")).await;
+    let text = failed_start(&["--config".as_ref(), config.as_ref()], Some("/no/such/libchdb.so")).await;
     assert!(text.contains("/no/such/libchdb.so") && text.contains("./dev engine"), "{text}");
 }
 
 #[tokio::test]
-async fn kill_9_leaves_a_folder_that_starts_again() {
+async fn node_restarts_after_kill_9() {
     let folder = tempfile::tempdir().unwrap();
     for _ in 0..2 {
         let mut node = Node::start(folder.path()).await;
@@ -54,7 +54,7 @@ async fn kill_9_leaves_a_folder_that_starts_again() {
 }
 
 #[tokio::test]
-async fn shells_and_manuals_get_what_they_need() {
+async fn completions_and_man_page_are_generated() {
     for (arguments, part) in [
         (&["completion", "bash"][..], "complete -F _metaflow"),
         (&["completion", "zsh"], "#compdef metaflow"),

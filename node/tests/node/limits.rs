@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use metaflow_schema::tables::L7_FLOW_LOG;
-use metaflow_wire::{Columns, seal, seq};
+use metaflow_wire::{Columns, encode_batch, seq};
 use tokio::{io::AsyncWriteExt as _, net::TcpStream, time::timeout};
 
 use crate::{
@@ -46,7 +46,7 @@ async fn rows_outside_the_retention_are_refused_and_reported_by_agent() {
     let cells = L7_FLOW_LOG.cells([("time", seconds.map(|second| second * 1_000_000).to_vec())]);
     let (strings, addresses) = (vec![String::new()], vec![vec![10, 0, 0, 1]]);
     let columns = Columns { strings, addresses, message: L7_FLOW_LOG.message, cells };
-    sender.send(seal(agent_id, seq(1, 2), L7_FLOW_LOG.number, 5, &columns)).await.unwrap();
+    sender.send(encode_batch(agent_id, seq(1, 2), L7_FLOW_LOG.number, 5, &columns)).await.unwrap();
     acks_until(&mut acks, |ack| covers(&ack.committed, seq(1, 2))).await;
     assert_eq!(node.sql("flow_log", "SELECT Count(row) FROM l7_flow_log").await.rows(), [[3]]);
 

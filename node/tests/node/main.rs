@@ -1,6 +1,7 @@
-//! Tests of the whole node: the real program with the real embedded engine, through its own interfaces.
+//! Integration tests of the node: the real binary with real embedded ClickHouse, through its public
+//! interfaces.
 //!
-//! They need libchdb.so (`./dev engine`). Without it, they fail and say how to get it.
+//! They need libchdb.so (`./dev engine`). Without it, they fail with instructions for getting it.
 #![allow(clippy::unwrap_used, reason = "a test that cannot go on fails there")]
 
 mod agents;

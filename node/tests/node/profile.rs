@@ -1,10 +1,10 @@
-//! Profiles and events of processes: rows are sent and then read as a tree, as text and with SQL.
+//! Profiles and process events: rows are ingested and then read back as a tree, as text and through SQL.
 
 use metaflow_schema::{
     Table,
     tables::{FILE_EVENT, IN_PROCESS, PROCESS_EVENT},
 };
-use metaflow_wire::{Batch, Columns, seal, seq};
+use metaflow_wire::{Batch, Columns, encode_batch, seq};
 use serde_json::json;
 
 use crate::agents::now;
@@ -20,10 +20,10 @@ pub(crate) fn batch<const COLUMNS: usize>(
     let rows = cells[0].1.len() as u32;
     let strings = std::iter::once("").chain(texts.iter().copied()).map(str::to_owned).collect();
     let columns = Columns { strings, addresses: vec![], message: table.message, cells: table.cells(cells) };
-    seal(agent_id, seq(1, counter), table.number, rows, &columns)
+    encode_batch(agent_id, seq(1, counter), table.number, rows, &columns)
 }
 
-/// 3 s and 1 s of computing and 5 s of waiting in `shop`, and 1 s in another process.
+/// Stacks with 3 s and 1 s on CPU and 5 s off CPU in `shop`, and 1 s in another process.
 fn stacks(agent_id: u32, second: u64) -> Batch {
     let texts = [
         "shop",
@@ -82,7 +82,7 @@ fn killed(agent_id: u32, second: u64) -> Batch {
 }
 
 #[tokio::test]
-async fn time_files_and_ends_of_processes_are_answered_by_name() {
+async fn profiles_file_events_and_process_exits_are_queryable() {
     let folder = tempfile::tempdir().unwrap();
     let node = Node::start(folder.path()).await;
     let (agent_id, sender, mut acks) = node.ingest("machine-1").await;
@@ -94,7 +94,7 @@ async fn time_files_and_ends_of_processes_are_answered_by_name() {
     }
     flame_data(&node).await;
     sql(&node).await;
-    commands(&node).await;
+    check_commands(&node).await;
     assert_eq!(node.terminate().await, Some(0));
 }
 
@@ -146,7 +146,7 @@ async fn sql(node: &Node) {
     let rows = node.sql("event", sql).await.rows();
     assert_eq!(rows[0][..3], [json!("/var/lib/shop"), json!("orders.db"), json!("read")]);
     assert_eq!((rows[0][3].as_f64(), rows[0][4].as_f64()), (Some(4096.0), Some(25_000.0)));
-    // An unknown process gets the name of the agent's host.
+    // An unknown process is named after the agent's host.
     assert_eq!(rows[0][5], "machine-1-host");
     let sql =
         "SELECT event_type, process_kname, signal_name FROM process_event WHERE pid = 7 ORDER BY event_type";
@@ -157,7 +157,7 @@ async fn sql(node: &Node) {
     );
 }
 
-async fn commands(node: &Node) {
+async fn check_commands(node: &Node) {
     for (arguments, code, part) in [
         (&["profile", "shop"][..], 0, "[k] read"),
         (&["profile", "shop", "--folded"], 0, "shop;[t] shop;main;work;[k] read 3000000"),

@@ -1,4 +1,4 @@
-//! Encryption and tokens: who may connect, who is refused, and with which message.
+//! TLS and tokens: which clients may connect, which are rejected, and with what message.
 
 use std::{
     path::{Path, PathBuf},
@@ -18,10 +18,10 @@ use tokio::{
 };
 use tonic::transport::{Channel, Endpoint};
 
-use crate::test_node::{Node, PATIENCE, configure, program};
+use crate::test_node::{Node, TEST_TIMEOUT, configure, program};
 
 /// A node with certificates and tokens, and the credentials of its clients.
-struct Secured {
+struct SecuredNode {
     _child: Child,
     folder: PathBuf,
     http_port: u16,
@@ -34,7 +34,7 @@ struct Secured {
 async fn run(arguments: &[&str]) -> (Option<i32>, String) {
     let mut command = Command::new(program());
     let output = command.args(arguments).kill_on_drop(true).output();
-    let output = tokio::time::timeout(PATIENCE, output).await.expect("it ends").unwrap();
+    let output = tokio::time::timeout(TEST_TIMEOUT, output).await.expect("it ends").unwrap();
     let text = [output.stdout, output.stderr].concat();
     (output.status.code(), String::from_utf8_lossy(&text).into_owned())
 }
@@ -58,7 +58,7 @@ async fn bootstrap(directory: &Path) {
     assert_eq!(code, Some(0), "{text}");
 }
 
-impl Secured {
+impl SecuredNode {
     async fn start(folder: &Path) -> Self {
         let tls = folder.join("tls");
         bootstrap(&tls).await;
@@ -89,7 +89,7 @@ impl Secured {
             read,
             admin,
         };
-        let deadline = Instant::now() + PATIENCE;
+        let deadline = Instant::now() + TEST_TIMEOUT;
         while !matches!(node.try_get("/health/ready", None).await, Some(answer) if answer.contains(" 200 ")) {
             assert!(Instant::now() < deadline, "the node is not ready: {}", node.log());
             tokio::time::sleep(std::time::Duration::from_millis(50)).await;
@@ -109,11 +109,11 @@ impl Secured {
     }
 
     async fn try_get(&self, path: &str, token: Option<&str>) -> Option<String> {
-        self.ask("GET", path, token).await
+        self.https_request("GET", path, token).await
     }
 
-    /// Header and body of an HTTPS answer. None while nobody listens.
-    async fn ask(&self, method: &str, path: &str, token: Option<&str>) -> Option<String> {
+    /// Sends an HTTPS request and returns the raw response, or `None` if nothing is listening yet.
+    async fn https_request(&self, method: &str, path: &str, token: Option<&str>) -> Option<String> {
         let client = self.client("tls", false, HTTP_1);
         let mut stream = client.connect("127.0.0.1", self.http_port).await.ok()?;
         let token = token.map_or_else(String::new, |token| format!("authorization: Bearer {token}\r\n"));
@@ -127,15 +127,15 @@ impl Secured {
         Some(String::from_utf8_lossy(&answer).into_owned())
     }
 
-    /// Says Hello over an encrypted connection.
+    /// Sends Hello over TLS.
     async fn hello(&self, client: &Client) -> Result<(), String> {
         let endpoint = Endpoint::from_shared(format!("https://127.0.0.1:{}", self.grpc_port)).unwrap();
         let channel = endpoint.connect_with_connector(client.connector()).await;
-        say_hello(channel.map_err(|error| format!("{:?}", error))?).await
+        send_hello(channel.map_err(|error| format!("{:?}", error))?).await
     }
 }
 
-async fn say_hello(channel: Channel) -> Result<(), String> {
+async fn send_hello(channel: Channel) -> Result<(), String> {
     let hello = Hello {
         protocol_version: PROTOCOL_VERSION,
         key: vec![1; metaflow_wire::AGENT_KEY_BYTES],
@@ -153,7 +153,7 @@ async fn say_hello(channel: Channel) -> Result<(), String> {
 #[tokio::test]
 async fn stalled_handshakes_do_not_make_an_agent_wait() {
     let folder = tempfile::tempdir().unwrap();
-    let node = Secured::start(folder.path()).await;
+    let node = SecuredNode::start(folder.path()).await;
     // More than the handshakes that get a turn at one time.
     let mut stalled = Vec::new();
     for _ in 0..600 {
@@ -168,12 +168,12 @@ async fn stalled_handshakes_do_not_make_an_agent_wait() {
 }
 
 #[tokio::test]
-async fn only_those_with_certificate_and_token_are_let_in() {
+async fn clients_need_a_certificate_and_a_token() {
     let folder = tempfile::tempdir().unwrap();
-    let node = Secured::start(folder.path()).await;
-    agents(&node).await;
-    requests(&node).await;
-    commands(&node).await;
+    let node = SecuredNode::start(folder.path()).await;
+    check_agents(&node).await;
+    check_requests(&node).await;
+    check_commands(&node).await;
 
     let metrics = node.try_get("/metrics", Some(&node.read)).await.unwrap();
     for name in [
@@ -193,7 +193,7 @@ async fn only_those_with_certificate_and_token_are_let_in() {
     }
 }
 
-async fn agents(node: &Secured) {
+async fn check_agents(node: &SecuredNode) {
     node.hello(&node.client("tls", true, HTTP_2)).await.unwrap();
     let without = node.hello(&node.client("tls", false, HTTP_2)).await.unwrap_err();
     assert!(without.contains("CertificateRequired"), "{without}");
@@ -202,13 +202,13 @@ async fn agents(node: &Secured) {
     assert!(strange.contains("UnknownIssuer"), "{strange}");
     let plain = Endpoint::from_shared(format!("http://127.0.0.1:{}", node.grpc_port)).unwrap();
     let refused = match plain.connect().await {
-        Ok(channel) => say_hello(channel).await.unwrap_err(),
+        Ok(channel) => send_hello(channel).await.unwrap_err(),
         Err(error) => format!("{error:?}"),
     };
-    assert!(refused.contains("this node speaks TLS"), "{refused}");
+    assert!(refused.contains("this node requires TLS"), "{refused}");
 }
 
-async fn requests(node: &Secured) {
+async fn check_requests(node: &SecuredNode) {
     for (method, path, token, status, part) in [
         ("GET", "/health/live", None, 200, "alive"),
         ("GET", "/metrics", None, 401, "scope read"),
@@ -220,14 +220,14 @@ async fn requests(node: &Secured) {
         ("DELETE", "/v1/agents", Some(&node.admin), 405, ""),
         ("GET", "/v1/status", Some(&node.admin), 200, "\"ready\":true"),
     ] {
-        let answer = node.ask(method, path, token).await.unwrap();
+        let answer = node.https_request(method, path, token).await.unwrap();
         assert!(answer.starts_with(&format!("HTTP/1.1 {status} ")), "{method} {path}: {answer}");
         assert!(answer.contains(part), "{method} {path}: {answer}");
         assert_eq!(answer.contains("www-authenticate: Bearer"), status == 401, "{answer}");
     }
 }
 
-async fn commands(node: &Secured) {
+async fn check_commands(node: &SecuredNode) {
     let (http, https) =
         (format!("http://127.0.0.1:{}", node.http_port), format!("https://127.0.0.1:{}", node.http_port));
     let (ca, other) = (node.folder.join("tls/ca.crt"), node.folder.join("other/ca.crt"));
@@ -236,7 +236,7 @@ async fn commands(node: &Secured) {
     for (arguments, code, part) in [
         (&["--url", &https, "--ca", ca, "--token", &node.read][..], 0, "l7_flow_log"),
         (&["--url", &https, "--ca", ca], 1, "scope read"),
-        (&["--url", &https, "--ca", ca, "--token", "mf_wrong"], 1, "not known"),
+        (&["--url", &https, "--ca", ca, "--token", "mf_wrong"], 1, "token is unknown"),
         (&["--url", &https, "--ca", other, "--token", &node.read], 2, "UnknownIssuer"),
         (&["--url", &https, "--token", &node.read], 1, "--ca"),
         (&["--url", &http, "--token", &node.read], 1, "https://"),
@@ -248,7 +248,7 @@ async fn commands(node: &Secured) {
 }
 
 #[tokio::test]
-async fn a_node_that_would_be_open_to_strangers_does_not_start() {
+async fn insecure_configuration_fails_to_start() {
     let folder = tempfile::tempdir().unwrap();
     let data = folder.path().join("data");
     for (settings, part) in [
@@ -271,10 +271,10 @@ async fn a_node_that_would_be_open_to_strangers_does_not_start() {
     assert!(!data.exists());
 }
 
-/// A single node has no other nodes. A client that can connect like an agent must not be able to make calls
-/// that only nodes may make.
+/// A standalone node has no peers. A client that can connect as an agent must not be able to make
+/// node-to-node calls.
 #[tokio::test]
-async fn a_node_that_is_alone_answers_no_call_between_nodes() {
+async fn standalone_node_rejects_node_to_node_calls() {
     let folder = tempfile::tempdir().unwrap();
     let node = Node::start(folder.path()).await;
     let channel = Endpoint::new(node.grpc.clone()).unwrap().connect().await.unwrap();
@@ -291,17 +291,18 @@ async fn a_node_that_is_alone_answers_no_call_between_nodes() {
     }
 }
 
-/// Where a node has tokens and asks for no certificate, an agent shows a token that lets it write.
+/// If a node has tokens and requires no client certificate, an agent must present a token with the ingest
+/// scope.
 #[tokio::test]
-async fn an_agent_without_a_token_for_it_cannot_write_where_there_are_tokens() {
+async fn agent_needs_an_ingest_token_if_tokens_are_configured() {
     let folder = tempfile::tempdir().unwrap();
     let tokens = folder.path().join("tokens.toml");
     let (ingest, read) = (token(&tokens, "agents", "ingest").await, token(&tokens, "reader", "read").await);
-    // The first line stands in the section [http].
+    // The first line belongs to the `[http]` section.
     let node = Node::start_with(folder.path(), "", &format!("tokens_file = {tokens:?}\n")).await;
     for (token, part) in [
-        (None, Some("shows no token")),
-        (Some("mf_wrong"), Some("not known here")),
+        (None, Some("sent no token")),
+        (Some("mf_wrong"), Some("token is unknown")),
         (Some(read.as_str()), Some("does not have the scope ingest")),
         (Some(ingest.as_str()), None),
     ] {
@@ -336,11 +337,11 @@ async fn an_agent_without_a_token_for_it_cannot_write_where_there_are_tokens() {
     }
 }
 
-/// A page that somebody opens in a browser on this machine can send requests to a node without tokens.
+/// Any web page opened in a browser on this machine can send requests to a node that has no tokens.
 #[tokio::test]
-async fn a_web_page_of_another_site_cannot_use_a_node() {
+async fn cross_site_requests_are_rejected() {
     let folder = tempfile::tempdir().unwrap();
-    // The first line stands in the section [http].
+    // The first line belongs to the `[http]` section.
     let node = Node::start_with(folder.path(), "", "names = [\"metaflow.example\"]\n").await;
     let own = node.url.trim_start_matches("http://").to_owned();
     let query = "/v1/query/?sql=SHOW%20TABLES";
@@ -351,18 +352,18 @@ async fn a_web_page_of_another_site_cannot_use_a_node() {
         ("GET", query, &[("host", "metaflow.example")], 200, "l7_flow_log"),
         ("GET", query, &[("host", "evil.example")], 403, "http.names"),
         ("GET", "/health/live", &[("host", "evil.example")], 403, "http.names"),
-        ("POST", query, &[("origin", "http://evil.example")], 403, "another site"),
+        ("POST", query, &[("origin", "http://evil.example")], 403, "cross-site request"),
         (
             "GET",
             query,
             &[("sec-fetch-site", "cross-site"), ("sec-fetch-mode", "no-cors")],
             403,
-            "another site",
+            "cross-site request",
         ),
         ("POST", drain, &[], 415, "Content-Type: application/json"),
         ("POST", drain, &[("content-type", "text/plain")], 415, "Content-Type: application/json"),
-        ("POST", drain, &[json, ("origin", "http://evil.example")], 403, "another site"),
-        ("OPTIONS", drain, &[("origin", "http://evil.example")], 403, "another site"),
+        ("POST", drain, &[json, ("origin", "http://evil.example")], 403, "cross-site request"),
+        ("OPTIONS", drain, &[("origin", "http://evil.example")], 403, "cross-site request"),
         ("POST", drain, &[json], 200, "risks"),
     ] {
         let mut request = node.http.request(method.parse().unwrap(), format!("http://{own}{path}"));

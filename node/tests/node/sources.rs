@@ -1,5 +1,5 @@
-//! An agent that can ask a Kubernetes is told to do so, and what it tells names the ends of rows of all
-//! agents.
+//! An agent with access to Kubernetes is assigned to watch it, and the resources it reports label both sides
+//! of every agent's rows.
 
 use std::time::{Duration, Instant};
 
@@ -15,7 +15,7 @@ use tonic::Streaming;
 
 use crate::{
     agents::now,
-    test_node::{Node, PATIENCE, acks_until, covers, requests},
+    test_node::{Node, TEST_TIMEOUT, acks_until, covers, requests},
 };
 
 const SOURCE: &str = "kubernetes/c1";
@@ -26,7 +26,7 @@ struct Agent {
 }
 
 impl Agent {
-    async fn come(node: &Node, machine_id: &str) -> Self {
+    async fn connect(node: &Node, machine_id: &str) -> Self {
         let (requests, queue) = mpsc::channel(4);
         let hello = Hello {
             protocol_version: PROTOCOL_VERSION,
@@ -41,12 +41,13 @@ impl Agent {
         Self { requests, answers }
     }
 
-    async fn say(&self, body: Body) {
+    async fn send(&self, body: Body) {
         self.requests.send(SyncRequest { body: Some(body) }).await.unwrap();
     }
 
-    /// Lives until this is dropped. Then it is as if its host had died: the connection stays open.
-    fn live(&self) -> AbortOnDropHandle<()> {
+    /// Sends heartbeats until the handle is dropped. That simulates a dead host, since the connection stays
+    /// open.
+    fn keep_alive(&self) -> AbortOnDropHandle<()> {
         let requests = self.requests.clone();
         AbortOnDropHandle::new(tokio::spawn(async move {
             let beat = || SyncRequest { body: Some(Body::Heartbeat(Heartbeat::default())) };
@@ -56,11 +57,11 @@ impl Agent {
         }))
     }
 
-    /// Sends heartbeats until the node says which sources to ask.
-    async fn until_chosen(&mut self) -> Vec<String> {
+    /// Sends heartbeats until the node assigns discovery providers to this agent.
+    async fn wait_for_assignment(&mut self) -> Vec<String> {
         let chosen = async {
             loop {
-                self.say(Body::Heartbeat(Heartbeat::default())).await;
+                self.send(Body::Heartbeat(Heartbeat::default())).await;
                 while let Ok(answer) =
                     tokio::time::timeout(Duration::from_millis(200), self.answers.message()).await
                 {
@@ -70,7 +71,7 @@ impl Agent {
                 }
             }
         };
-        tokio::time::timeout(PATIENCE, chosen).await.expect("the node chooses an agent")
+        tokio::time::timeout(TEST_TIMEOUT, chosen).await.expect("the node chooses an agent")
     }
 }
 
@@ -94,13 +95,13 @@ fn resource(kind: Kind, key: &str, name: &str, ip: [u8; 4], port: u32) -> Resour
 async fn doctor_names_each_source_that_fails() {
     let folder = tempfile::tempdir().unwrap();
     let node = Node::start(folder.path()).await;
-    let mut agent = Agent::come(&node, "machine-1").await;
-    assert_eq!(agent.until_chosen().await, [SOURCE]);
+    let mut agent = Agent::connect(&node, "machine-1").await;
+    assert_eq!(agent.wait_for_assignment().await, [SOURCE]);
     let errors = [(SOURCE, "forbidden"), ("consul 10.0.0.7:8500", "connection refused")];
     let errors = errors.map(|(source, error)| (source.to_owned(), error.to_owned())).into();
     let failing_sources = Some(FailingSources { errors });
-    agent.say(Body::Heartbeat(Heartbeat { failing_sources, ..Heartbeat::default() })).await;
-    // An answer shows that the node has read it.
+    agent.send(Body::Heartbeat(Heartbeat { failing_sources, ..Heartbeat::default() })).await;
+    // A response shows that the node has read the heartbeat.
     agent.answers.message().await.unwrap();
     let (_, doctor) = node.ctl(&["doctor"]).await;
     for part in [
@@ -115,11 +116,11 @@ async fn doctor_names_each_source_that_fails() {
 async fn the_fault_of_an_agent_shows_in_the_agent_list_and_in_doctor() {
     let folder = tempfile::tempdir().unwrap();
     let node = Node::start(folder.path()).await;
-    let mut agent = Agent::come(&node, "machine-1").await;
-    agent.until_chosen().await;
+    let mut agent = Agent::connect(&node, "machine-1").await;
+    agent.wait_for_assignment().await;
     let fault = "the facts thread is stuck";
-    agent.say(Body::Heartbeat(Heartbeat { fault: fault.to_owned(), ..Heartbeat::default() })).await;
-    // An answer shows that the node has read it.
+    agent.send(Body::Heartbeat(Heartbeat { fault: fault.to_owned(), ..Heartbeat::default() })).await;
+    // A response shows that the node has read the heartbeat.
     agent.answers.message().await.unwrap();
     let (_, list) = node.ctl(&["agent", "list", "--status", "faulty"]).await;
     assert!(list.contains("faulty") && list.contains(fault), "{list}");
@@ -128,21 +129,21 @@ async fn the_fault_of_an_agent_shows_in_the_agent_list_and_in_doctor() {
 }
 
 #[tokio::test]
-async fn rows_have_the_names_of_services_and_pods_that_one_agent_told() {
+async fn rows_are_labeled_with_resources_reported_by_one_agent() {
     let folder = tempfile::tempdir().unwrap();
     let node = Node::start(folder.path()).await;
-    let mut first = Agent::come(&node, "machine-1").await;
-    assert_eq!(first.until_chosen().await, [SOURCE]);
-    let life = first.live();
-    let mut second = Agent::come(&node, "machine-2").await;
-    // The server of the test's rows, and their client.
+    let mut first = Agent::connect(&node, "machine-1").await;
+    assert_eq!(first.wait_for_assignment().await, [SOURCE]);
+    let heartbeats = first.keep_alive();
+    let mut second = Agent::connect(&node, "machine-2").await;
+    // The server and the client of the test's rows.
     let resources = vec![
         resource(Kind::PodService, "s1", "web", [10, 0, 0, 2], 80),
         resource(Kind::Pod, "p1", "shop-7", [10, 0, 0, 1], 0),
     ];
     let all = Resources { source: SOURCE.to_owned(), resources, gone: vec![], begins: true, ends: true };
-    first.say(Body::Resources(all)).await;
-    let told = async {
+    first.send(Body::Resources(all)).await;
+    let reported = async {
         loop {
             let metrics = node.http.get(format!("{}/metrics", node.url)).send().await.unwrap();
             if metrics.text().await.unwrap().contains("metaflow_resources{source=\"kubernetes/c1\"} 2") {
@@ -151,7 +152,7 @@ async fn rows_have_the_names_of_services_and_pods_that_one_agent_told() {
             tokio::time::sleep(Duration::from_millis(50)).await;
         }
     };
-    tokio::time::timeout(PATIENCE, told).await.expect("the node reads what was told");
+    tokio::time::timeout(TEST_TIMEOUT, reported).await.expect("the node reads what was told");
 
     let (agent_id, sender, mut acks) = node.ingest("machine-3").await;
     let store = async |number, acks: &mut _| {
@@ -166,11 +167,11 @@ async fn rows_have_the_names_of_services_and_pods_that_one_agent_told() {
     let (_, doctor) = node.ctl(&["doctor"]).await;
     assert!(doctor.contains("kubernetes/c1: 2 resources, told by machine-1-host"), "{doctor}");
 
-    // The host of the agent dies without a word, and the other one takes its place within seconds. Names
-    // stay, also over a restart.
-    drop(life);
+    // The agent's host dies silently, and the other agent takes over within seconds. Names are kept, even
+    // across a restart.
+    drop(heartbeats);
     let silent = Instant::now();
-    assert_eq!(second.until_chosen().await, [SOURCE]);
+    assert_eq!(second.wait_for_assignment().await, [SOURCE]);
     assert!(silent.elapsed() < Duration::from_secs(20), "it took {:?}", silent.elapsed());
     drop((first, second, sender, acks));
     assert_eq!(node.terminate().await, Some(0));

@@ -1,4 +1,4 @@
-//! Starts a node for a test, with a small agent that talks to it.
+//! Test harness: starts a node, and provides a minimal agent that talks to it.
 
 #[path = "../../../cluster-tests/src/process/port.rs"]
 mod port;
@@ -12,7 +12,7 @@ use std::{
 use metaflow_schema::tables::L7_FLOW_LOG;
 use metaflow_wire::{
     Batch, Columns, Hello, IngestAck, PROTOCOL_VERSION, SyncRequest, Welcome,
-    agent_service_client::AgentServiceClient, seal, sync_request, sync_response, zigzag,
+    agent_service_client::AgentServiceClient, encode_batch, sync_request, sync_response, zigzag,
 };
 use rustix::process::{Pid, Signal, kill_process};
 use serde_json::Value;
@@ -26,8 +26,8 @@ use tonic::{Streaming, transport::Channel};
 
 pub(crate) use port::free_port;
 
-/// Long, because starts are slow on a busy machine.
-pub(crate) const PATIENCE: Duration = Duration::from_secs(60);
+/// Generous, because startup is slow on a busy machine.
+pub(crate) const TEST_TIMEOUT: Duration = Duration::from_secs(60);
 
 /// A running node. Dropping this kills it.
 pub(crate) struct Node {
@@ -40,15 +40,15 @@ pub(crate) struct Node {
 /// A running `metaflow store`. Dropping this kills it.
 pub(crate) struct Store {
     child: Child,
-    /// The lines that it prints for a node's configuration.
+    /// The node configuration lines that the store prints.
     pub(crate) settings: String,
 }
 
 impl Store {
-    pub(crate) async fn start(folder: &Path) -> Self {
+    pub(crate) async fn start(dir: &Path) -> Self {
         let mut child = Command::new(program())
             .args(["store", "--port", &free_port().to_string(), "--data"])
-            .arg(folder.join("store"))
+            .arg(dir.join("store"))
             .stdout(Stdio::piped())
             .kill_on_drop(true)
             .spawn()
@@ -63,11 +63,11 @@ impl Store {
                 settings.push_str(std::str::from_utf8(&part[..length]).unwrap());
             }
         };
-        tokio::time::timeout(PATIENCE, reading).await.expect("the store starts");
+        tokio::time::timeout(TEST_TIMEOUT, reading).await.expect("the store starts");
         Self { child, settings }
     }
 
-    /// Sends a signal to the engine, which is a child of the process.
+    /// Sends a signal to the embedded engine, which is a child process of the store.
     pub(crate) fn signal_engine(&self, signal: Signal) {
         let process = self.child.id().unwrap();
         let threads = std::fs::read_dir(format!("/proc/{process}/task")).unwrap().flatten();
@@ -81,14 +81,14 @@ impl Store {
     }
 }
 
-/// An answer of the HTTP interface.
+/// A response from the HTTP API.
 #[derive(Debug)]
-pub(crate) struct Answer {
+pub(crate) struct ApiResponse {
     pub(crate) status: u16,
     pub(crate) body: Value,
 }
 
-impl Answer {
+impl ApiResponse {
     pub(crate) fn description(&self) -> &str {
         self.body["DESCRIPTION"].as_str().unwrap_or_default()
     }
@@ -102,16 +102,16 @@ pub(crate) fn program() -> &'static str {
     env!("CARGO_BIN_EXE_metaflow")
 }
 
-/// Writes a configuration with free ports. Returns its path and both addresses.
-pub(crate) fn configure(folder: &Path) -> (PathBuf, String, String) {
-    configure_with(folder, "", "")
+/// Writes a configuration with free ports. Returns its path and the HTTP and gRPC URLs.
+pub(crate) fn configure(dir: &Path) -> (PathBuf, String, String) {
+    configure_with(dir, "", "")
 }
 
-/// Like `configure`, with more lines before and after the sections.
-fn configure_with(folder: &Path, before: &str, after: &str) -> (PathBuf, String, String) {
+/// Like `configure`, with extra lines before and after the sections.
+fn configure_with(dir: &Path, before: &str, after: &str) -> (PathBuf, String, String) {
     let (http, grpc) = (format!("127.0.0.1:{}", free_port()), format!("127.0.0.1:{}", free_port()));
-    let file = folder.join("node.toml");
-    let data = folder.join("data");
+    let file = dir.join("node.toml");
+    let data = dir.join("data");
     let text = format!(
         "{before}data_dir = {:?}\n[grpc]\nlisten = \"{grpc}\"\n[http]\nlisten = \"{http}\"\n{after}",
         data.to_str().unwrap()
@@ -122,47 +122,47 @@ fn configure_with(folder: &Path, before: &str, after: &str) -> (PathBuf, String,
 
 impl Node {
     /// Starts a node and waits until it is ready.
-    pub(crate) async fn start(folder: &Path) -> Self {
-        Self::start_with(folder, "", "").await
+    pub(crate) async fn start(dir: &Path) -> Self {
+        Self::start_with(dir, "", "").await
     }
 
-    /// Like `start`, with more lines of configuration before and after the sections.
-    pub(crate) async fn start_with(folder: &Path, before: &str, after: &str) -> Self {
-        Self::start_until(folder, before, after, "/health/ready").await
+    /// Like `start`, with extra configuration lines before and after the sections.
+    pub(crate) async fn start_with(dir: &Path, before: &str, after: &str) -> Self {
+        Self::start_until(dir, before, after, "/health/ready").await
     }
 
-    /// Starts a node and waits until it answers. It may not be ready yet.
-    pub(crate) async fn spawn_with(folder: &Path, before: &str, after: &str) -> Self {
-        Self::start_until(folder, before, after, "/health/live").await
+    /// Starts a node and waits until it is live, but not necessarily ready.
+    pub(crate) async fn spawn_with(dir: &Path, before: &str, after: &str) -> Self {
+        Self::start_until(dir, before, after, "/health/live").await
     }
 
-    async fn start_until(folder: &Path, before: &str, after: &str, page: &str) -> Self {
-        Self::start_configured(folder, configure_with(folder, before, after), page).await
+    async fn start_until(dir: &Path, before: &str, after: &str, page: &str) -> Self {
+        Self::start_configured(dir, configure_with(dir, before, after), page).await
     }
 
     /// Starts a node with what `configure` returned, and waits until `page` succeeds.
     pub(crate) async fn start_configured(
-        folder: &Path,
+        dir: &Path,
         (file, url, grpc): (PathBuf, String, String),
         page: &str,
     ) -> Self {
         let child = Command::new(program())
             .args(["node", "--config"])
             .arg(&file)
-            .stderr(Stdio::from(std::fs::File::create(folder.join("log")).unwrap()))
+            .stderr(Stdio::from(std::fs::File::create(dir.join("log")).unwrap()))
             .kill_on_drop(true)
             .spawn()
             .unwrap();
-        let http = reqwest::Client::builder().no_proxy().timeout(PATIENCE).build().unwrap();
+        let http = reqwest::Client::builder().no_proxy().timeout(TEST_TIMEOUT).build().unwrap();
         let mut node = Self { child, url, grpc, http };
-        let deadline = Instant::now() + PATIENCE;
+        let deadline = Instant::now() + TEST_TIMEOUT;
         loop {
             if let Ok(answer) = node.http.get(format!("{}{page}", node.url)).send().await
                 && answer.status().is_success()
             {
                 return node;
             }
-            let log = || std::fs::read_to_string(folder.join("log")).unwrap_or_default();
+            let log = || std::fs::read_to_string(dir.join("log")).unwrap_or_default();
             assert!(node.child.try_wait().unwrap().is_none(), "the node ended: {}", log());
             assert!(Instant::now() < deadline, "the node is not ready: {}", log());
             tokio::time::sleep(Duration::from_millis(50)).await;
@@ -173,21 +173,21 @@ impl Node {
     pub(crate) async fn terminate(mut self) -> Option<i32> {
         let pid = self.child.id().and_then(|id| Pid::from_raw(i32::try_from(id).unwrap())).unwrap();
         kill_process(pid, Signal::TERM).unwrap();
-        tokio::time::timeout(PATIENCE, self.child.wait()).await.expect("it ends").unwrap().code()
+        tokio::time::timeout(TEST_TIMEOUT, self.child.wait()).await.expect("it ends").unwrap().code()
     }
 
-    pub(crate) async fn sql(&self, database: &str, sql: &str) -> Answer {
+    pub(crate) async fn sql(&self, database: &str, sql: &str) -> ApiResponse {
         let form = [("db", database), ("sql", sql)];
         let answer = self.http.post(format!("{}/v1/query/", self.url)).form(&form).send().await.unwrap();
         let status = answer.status().as_u16();
-        Answer { status, body: answer.json().await.unwrap() }
+        ApiResponse { status, body: answer.json().await.unwrap() }
     }
 
-    /// Requests a JSON page.
-    pub(crate) async fn page(&self, path: &str) -> Answer {
+    /// Fetches a JSON endpoint.
+    pub(crate) async fn page(&self, path: &str) -> ApiResponse {
         let answer = self.http.get(format!("{}{path}", self.url)).send().await.unwrap();
         let status = answer.status().as_u16();
-        Answer { status, body: answer.json().await.unwrap() }
+        ApiResponse { status, body: answer.json().await.unwrap() }
     }
 
     /// The result of one check of `doctor`.
@@ -205,7 +205,7 @@ impl Node {
         (output.status.code(), String::from_utf8_lossy(&text).into_owned())
     }
 
-    /// One value of /metrics.
+    /// Reads one value from `/metrics`.
     pub(crate) async fn metric(&self, name: &str) -> f64 {
         let text = self.http.get(format!("{}/metrics", self.url)).send().await.unwrap().text().await.unwrap();
         text.lines()
@@ -217,17 +217,17 @@ impl Node {
         AgentServiceClient::connect(self.grpc.clone()).await.unwrap()
     }
 
-    /// Says Hello; gives the id. The connection ends with the call.
+    /// Sends Hello and returns the assigned agent ID. The connection is then closed.
     pub(crate) async fn agent_id(&self, machine_id: &str) -> u32 {
         self.welcome(machine_id, &Welcome::default()).await.agent_id
     }
 
-    /// Like `agent_id`, for an agent that another node has accepted before. Returns the complete answer.
+    /// Like `agent_id`, for an agent that another node accepted before. Returns the full `Welcome`.
     pub(crate) async fn welcome(&self, machine_id: &str, before: &Welcome) -> Welcome {
         self.connect(machine_id, before).await.welcome
     }
 
-    /// An agent that has said Hello and goes on.
+    /// Sends Hello and keeps the connection open.
     pub(crate) async fn connect(&self, machine_id: &str, before: &Welcome) -> Agent {
         let hello = Hello {
             protocol_version: PROTOCOL_VERSION,
@@ -240,11 +240,11 @@ impl Node {
             ..Default::default()
         };
         let mut client = self.agent().await;
-        let welcome = greet(&mut client, hello).await.unwrap();
+        let welcome = handshake(&mut client, hello).await.unwrap();
         Agent { client, welcome }
     }
 
-    /// A stream of batches of an agent, and its id.
+    /// Connects an agent and opens an ingest stream. Returns the agent ID and both halves of the stream.
     pub(crate) async fn ingest(&self, machine_id: &str) -> (u32, mpsc::Sender<Batch>, Streaming<IngestAck>) {
         let mut agent = self.connect(machine_id, &Welcome::default()).await;
         let (sender, acks) = agent.ingest().await;
@@ -252,14 +252,14 @@ impl Node {
     }
 }
 
-/// An agent's connection: what it may bring on it follows from its Hello.
+/// An agent's connection. Its Hello determines which batches it may send.
 pub(crate) struct Agent {
     client: AgentServiceClient<Channel>,
     pub(crate) welcome: Welcome,
 }
 
 impl Agent {
-    /// A stream of batches.
+    /// Opens an ingest stream.
     pub(crate) async fn ingest(&mut self) -> (mpsc::Sender<Batch>, Streaming<IngestAck>) {
         let (sender, batches) = mpsc::channel(16);
         let acks = self.client.ingest(ReceiverStream::new(batches)).await.unwrap().into_inner();
@@ -267,8 +267,8 @@ impl Agent {
     }
 }
 
-/// Says Hello, and nothing else on this stream.
-pub(crate) async fn greet(
+/// Opens a control stream and sends only Hello.
+pub(crate) async fn handshake(
     client: &mut AgentServiceClient<Channel>,
     hello: Hello,
 ) -> Result<Welcome, tonic::Status> {
@@ -280,7 +280,7 @@ pub(crate) async fn greet(
     }
 }
 
-/// Reads acks until `done` says so.
+/// Reads acks until one satisfies `done`.
 pub(crate) async fn acks_until(
     acks: &mut Streaming<IngestAck>,
     done: impl Fn(&IngestAck) -> bool,
@@ -293,14 +293,14 @@ pub(crate) async fn acks_until(
             }
         }
     };
-    tokio::time::timeout(PATIENCE, reading).await.expect("the ack comes")
+    tokio::time::timeout(TEST_TIMEOUT, reading).await.expect("the ack comes")
 }
 
 pub(crate) fn covers(ranges: &[metaflow_wire::SeqRange], seq: u64) -> bool {
     ranges.iter().any(|range| (range.first..=range.last).contains(&seq))
 }
 
-/// `rows` answered requests to shop.example/cart that ended at `second`.
+/// A batch of `rows` completed requests to shop.example/cart that ended at `second`.
 pub(crate) fn requests(agent_id: u32, seq: u64, rows: u32, second: u64) -> Batch {
     let all = |value: u64| vec![value; rows as usize];
     let columns = Columns {
@@ -323,5 +323,5 @@ pub(crate) fn requests(agent_id: u32, seq: u64, rows: u32, second: u64) -> Batch
             ("response_code", all(zigzag(200))),
         ]),
     };
-    seal(agent_id, seq, L7_FLOW_LOG.number, rows, &columns)
+    encode_batch(agent_id, seq, L7_FLOW_LOG.number, rows, &columns)
 }

@@ -1,14 +1,14 @@
-<!-- Nodes, agents and their settings, what happened to them, and what is wrong with them. -->
+<!-- Cluster page: nodes, agents, configuration, events and health checks. -->
 <script lang="ts">
-  import AgentDetail from "../parts/AgentDetail.svelte";
-  import AgentGroup from "../parts/AgentGroup.svelte";
-  import AgentGroups from "../parts/AgentGroups.svelte";
-  import Agents from "../parts/Agents.svelte";
-  import Choices from "../parts/Choices.svelte";
-  import Events from "../parts/Events.svelte";
-  import Heading from "../parts/Heading.svelte";
-  import NodeDetail from "../parts/NodeDetail.svelte";
-  import Nodes from "../parts/Nodes.svelte";
+  import AgentDetail from "../components/AgentDetail.svelte";
+  import AgentGroup from "../components/AgentGroup.svelte";
+  import AgentGroups from "../components/AgentGroups.svelte";
+  import Agents from "../components/Agents.svelte";
+  import SegmentedControl from "../components/SegmentedControl.svelte";
+  import Events from "../components/Events.svelte";
+  import Heading from "../components/Heading.svelte";
+  import NodeDetail from "../components/NodeDetail.svelte";
+  import Nodes from "../components/Nodes.svelte";
   import { view } from "../state/view.svelte";
 
   const PARTS = [
@@ -22,8 +22,8 @@
 </script>
 
 <Heading title="Cluster">
-  <Choices
-    label="Parts of the cluster"
+  <SegmentedControl
+    label="Cluster sections"
     choices={PARTS.map(({ path, name }) => ({
       name,
       href: view.link(path ? `/cluster/${path}` : "/cluster"),

@@ -1,43 +1,45 @@
-<!-- SQL over everything: a statement, and its answer as a table and as a chart. -->
+<!-- SQL console that shows results as a table and a chart. -->
 <script lang="ts">
   import { onMount, untrack } from "svelte";
 
-  import { asked } from "../node/asked.svelte";
-  import { EXAMPLES } from "../node/examples";
-  import { csv, curl } from "../node/result";
-  import { run, timezone, type Ran } from "../node/run";
-  import Answered from "../parts/Answered.svelte";
-  import ConsoleHelp from "../parts/ConsoleHelp.svelte";
-  import { makeEditor, type Editor } from "../parts/editor";
-  import Empty from "../parts/Empty.svelte";
-  import Heading from "../parts/Heading.svelte";
-  import Panel from "../parts/Panel.svelte";
-  import ResultChart from "../parts/ResultChart.svelte";
-  import ResultTable from "../parts/ResultTable.svelte";
+  import { createResource } from "../api/resource.svelte";
+  import { EXAMPLES } from "../api/examples";
+  import { csv, curl } from "../api/result";
+  import { run, timezone, type RunOutcome } from "../api/run";
+  import ResourceView from "../components/ResourceView.svelte";
+  import ConsoleHelp from "../components/ConsoleHelp.svelte";
+  import { createEditor, type Editor } from "../components/editor";
+  import Empty from "../components/Empty.svelte";
+  import Heading from "../components/Heading.svelte";
+  import Panel from "../components/Panel.svelte";
+  import ResultChart from "../components/ResultChart.svelte";
+  import ResultTable from "../components/ResultTable.svelte";
   import { clock } from "../state/clock.svelte";
   import { statements } from "../state/history.svelte";
   import { view } from "../state/view.svelte";
 
   const sql = $derived(view.get("sql"));
-  const nothing: Ran = { seconds: 0 };
-  const found = asked((signal) => (sql ? run(sql, signal) : Promise.resolve(nothing)), { live: false });
-  const result = $derived(found.answer?.result);
+  const nothing: RunOutcome = { seconds: 0 };
+  const found = createResource((signal) => (sql ? run(sql, signal) : Promise.resolve(nothing)), {
+    live: false,
+  });
+  const result = $derived(found.data?.result);
 
   let host: HTMLDivElement;
   let editor = $state.raw<Editor>();
   let copied = $state("");
 
   onMount(() => {
-    editor = makeEditor(host, sql, start);
+    editor = createEditor(host, sql, start);
     editor.focus();
     return () => editor?.destroy();
   });
-  // Links and the Back button change it, too.
+  // Sync the editor when a link or the Back button changes the query.
   $effect(() => {
     if (editor && editor.text.trim() !== sql) editor.setText(sql);
   });
   $effect(() => {
-    const { line = 0, column = 0 } = found.answer?.complaint ?? {};
+    const { line = 0, column = 0 } = found.data?.queryError ?? {};
     editor?.mark(line, column);
   });
   $effect(() => {
@@ -72,9 +74,9 @@
     <Panel>
       <div class="editor" bind:this={host}></div>
       <div class="actions">
-        <button class="main" onclick={start} disabled={found.isWaiting}>Run</button>
+        <button class="main" onclick={start} disabled={found.isLoading}>Run</button>
         <span class="quiet roomy"><kbd>Ctrl</kbd> <kbd>Enter</kbd></span>
-        {#if found.isWaiting && sql}<span class="quiet" role="status">Asking the node …</span>{/if}
+        {#if found.isLoading && sql}<span class="quiet" role="status">Loading …</span>{/if}
         {#if sql}
           <span class="copies">
             <button onclick={() => copy("link", location.href)}>
@@ -89,12 +91,12 @@
       </div>
     </Panel>
     {#if sql}
-      <Answered of={found}>
-        {#snippet children({ result, complaint, seconds })}
-          {#if complaint}
+      <ResourceView of={found}>
+        {#snippet children({ result, queryError, seconds })}
+          {#if queryError}
             <p class="complaint" role="alert">
-              <span><b>{complaint.message}</b> {complaint.advice}</span>
-              {#if complaint.line}<span>Line {complaint.line}, column {complaint.column}</span>{/if}
+              <span><b>{queryError.message}</b> {queryError.advice}</span>
+              {#if queryError.line}<span>Line {queryError.line}, column {queryError.column}</span>{/if}
             </p>
           {:else if result}
             <ResultChart {result} />
@@ -106,16 +108,18 @@
               {#if result.rows.length}
                 <ResultTable {result} />
               {:else}
-                <Empty title="Nothing was found">
-                  <p>The statement is fine. Look at a longer time, or ask for less in <code>WHERE</code>.</p>
+                <Empty title="No results">
+                  <p>
+                    The query returned no rows. Widen the time range or relax the <code>WHERE</code> clause.
+                  </p>
                 </Empty>
               {/if}
             </Panel>
           {/if}
         {/snippet}
-      </Answered>
+      </ResourceView>
     {:else}
-      <h2>Begin with an example</h2>
+      <h2>Start with an example</h2>
       <ul class="examples">
         {#each EXAMPLES as { name, sql } (name)}
           <li>
@@ -125,7 +129,7 @@
       </ul>
     {/if}
   </div>
-  <ConsoleHelp hasExamples={Boolean(sql)} />
+  <ConsoleHelp showExamples={Boolean(sql)} />
 </div>
 
 <style>

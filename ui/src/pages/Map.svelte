@@ -1,39 +1,45 @@
-<!-- Who calls whom. Too many services for one picture are shown by namespace, host, region or the like. -->
+<!-- Service map. If there are too many services, they are grouped by namespace, host, region or similar. -->
 <script lang="ts">
-  import ServiceMap from "../drawings/ServiceMap.svelte";
-  import { query } from "../node/ask";
-  import { asked } from "../node/asked.svelte";
+  import ServiceMap from "../charts/ServiceMap.svelte";
+  import { query } from "../api/client";
+  import { createResource } from "../api/resource.svelte";
   import {
     ATTRIBUTES,
     attributes,
     callsStatement,
-    chosen,
+    groupByKey,
     countStatement,
-    offered,
-    picture,
-    suitable,
-  } from "../node/map";
-  import { withRates } from "../node/statement";
-  import Answered from "../parts/Answered.svelte";
-  import Empty from "../parts/Empty.svelte";
-  import Heading from "../parts/Heading.svelte";
-  import MapSelection from "../parts/MapSelection.svelte";
-  import Panel from "../parts/Panel.svelte";
+    availableGroups,
+    buildGraph,
+    defaultGroup,
+  } from "../api/map";
+  import { withRates } from "../api/statement";
+  import ResourceView from "../components/ResourceView.svelte";
+  import Empty from "../components/Empty.svelte";
+  import Heading from "../components/Heading.svelte";
+  import MapSelection from "../components/MapSelection.svelte";
+  import Panel from "../components/Panel.svelte";
   import { clock } from "../state/clock.svelte";
   import { view } from "../state/view.svelte";
 
-  const found = asked(async (signal) => {
+  const found = createResource(async (signal) => {
     const { time, filter } = view;
     const range = clock.settled(time);
     const onlyErrors = view.get("only") === "errors";
-    const wanted = chosen(view.get("group"));
+    const wanted = groupByKey(view.get("group"));
     const counts = (await query(countStatement(time, filter), signal)).rows[0];
-    const group = wanted ?? suitable(counts);
-    const answer = await query(callsStatement(group, time, filter), signal);
-    return { group, groups: offered(counts, group), ...picture(withRates(answer, range), onlyErrors) };
+    const group = wanted ?? defaultGroup(counts);
+    const data = await query(callsStatement(group, time, filter), signal);
+    return {
+      group,
+      groups: availableGroups(counts, group),
+      ...buildGraph(withRates(data, range), onlyErrors),
+    };
   });
 
-  const labels = asked(async (signal) => attributes((await query(ATTRIBUTES, signal)).rows), { live: false });
+  const labels = createResource(async (signal) => attributes((await query(ATTRIBUTES, signal)).rows), {
+    live: false,
+  });
   const groupBy = (event: Event & { currentTarget: HTMLSelectElement }) =>
     view.set({ group: event.currentTarget.value || undefined, selected: undefined });
 
@@ -42,7 +48,7 @@
 </script>
 
 <Heading title="Map" />
-<Answered of={found}>
+<ResourceView of={found}>
   {#snippet children({ group, groups, boxes, calls, all })}
     <div class="choices">
       <nav aria-label="Group by">
@@ -55,14 +61,14 @@
           </a>
         {/each}
       </nav>
-      {#if labels.answer?.length}
+      {#if labels.data?.length}
         <select
           aria-label="Group by a label or tag"
           value={group.key.includes(".") ? group.key : ""}
           onchange={groupBy}
         >
           <option value="">by label …</option>
-          {#each labels.answer as name (name)}<option>{name}</option>{/each}
+          {#each labels.data as name (name)}<option>{name}</option>{/each}
         </select>
       {/if}
       <a
@@ -70,13 +76,13 @@
         href={view.linkHere({ only: view.get("only") ? undefined : "errors" })}
         aria-current={view.get("only") ? "true" : undefined}
       >
-        Only errors
+        Errors only
       </a>
       <span class="quiet">
         {#if boxes.length < all}
-          The {boxes.length} busiest of {all} {group.name.toLowerCase()}: filter or group to see the others.
+          Showing the top {boxes.length} of {all} {group.name.toLowerCase()}. Filter or group to see the rest.
         {:else}
-          <span class="roomy">A wide line means many requests, a coloured one that some fail.</span>
+          <span class="roomy">Line width shows the request rate; color shows errors.</span>
         {/if}
       </span>
     </div>
@@ -85,7 +91,9 @@
         {#if boxes.length}
           <ServiceMap {boxes} {calls} {selected} link={select} />
         {:else}
-          <Empty title={view.get("only") ? "No errors in this time" : "No requests in this time"} />
+          <Empty
+            title={view.get("only") ? "No errors in this time range" : "No requests in this time range"}
+          />
         {/if}
       </Panel>
       {#if boxes.some(({ name }) => name === selected)}
@@ -95,7 +103,7 @@
       {/if}
     </div>
   {/snippet}
-</Answered>
+</ResourceView>
 
 <style>
   .choices {

@@ -1,7 +1,7 @@
-<!-- Where processes spend their time: a list of them, and a flame graph of one. -->
+<!-- Profiles page: a list of processes, or the flame graph of one. -->
 <script lang="ts">
-  import ProfileGraph from "../parts/ProfileGraph.svelte";
-  import ProfileList from "../parts/ProfileList.svelte";
+  import ProfileGraph from "../components/ProfileGraph.svelte";
+  import ProfileList from "../components/ProfileList.svelte";
   import { view } from "../state/view.svelte";
 </script>
 

@@ -1,61 +1,60 @@
 <!--
-  Requests, one by one: how long they took, what is special about those that one selects, and the list, also
-  live.
+  Requests page: latency heat map, comparison of a selection with the rest, and a request list with live tail.
 -->
 <script lang="ts">
-  import HeatMap from "../drawings/HeatMap.svelte";
+  import HeatMap from "../charts/HeatMap.svelte";
   import { clockTime, duration } from "../format";
-  import { query, type Answer } from "../node/ask";
-  import { asked } from "../node/asked.svelte";
-  import { liveFilter } from "../node/live";
-  import * as node from "../node/requests";
-  import { csv, curl } from "../node/result";
-  import { timezone } from "../node/run";
-  import { tail } from "../node/tail.svelte";
-  import Answered from "../parts/Answered.svelte";
-  import Choices from "../parts/Choices.svelte";
-  import Copy from "../parts/Copy.svelte";
-  import Differences from "../parts/Differences.svelte";
-  import Empty from "../parts/Empty.svelte";
-  import FilterChips from "../parts/FilterChips.svelte";
-  import Heading from "../parts/Heading.svelte";
-  import Panel from "../parts/Panel.svelte";
-  import RequestList from "../parts/RequestList.svelte";
+  import { query, type QueryResult } from "../api/client";
+  import { createResource } from "../api/resource.svelte";
+  import { liveFilter } from "../api/live";
+  import * as api from "../api/requests";
+  import { csv, curl } from "../api/result";
+  import { timezone } from "../api/run";
+  import { tail } from "../api/tail.svelte";
+  import ResourceView from "../components/ResourceView.svelte";
+  import SegmentedControl from "../components/SegmentedControl.svelte";
+  import Copy from "../components/Copy.svelte";
+  import Differences from "../components/Differences.svelte";
+  import Empty from "../components/Empty.svelte";
+  import FilterChips from "../components/FilterChips.svelte";
+  import Heading from "../components/Heading.svelte";
+  import Panel from "../components/Panel.svelte";
+  import RequestList from "../components/RequestList.svelte";
   import { clock } from "../state/clock.svelte";
   import { preferences } from "../state/preferences.svelte";
   import { view } from "../state/view.svelte";
 
   const isLive = $derived(view.get("live") === "1");
   const boxText = $derived(view.get("box"));
-  const box = $derived(node.parseBox(boxText));
+  const box = $derived(api.parseBox(boxText));
   const order = $derived(view.get("sort") || "-time");
 
-  const heatSql = $derived(node.heatStatement(view.time, view.filter));
-  const listSql = $derived(node.listStatement(view.time, view.filter, box, order));
-  const heat = asked(async (signal) => {
+  const heatSql = $derived(api.heatStatement(view.time, view.filter));
+  const listSql = $derived(api.listStatement(view.time, view.filter, box, order));
+  const heat = createResource(async (signal) => {
     const range = clock.range(view.time);
-    return { range, heat: node.heat((await query(heatSql, signal)).rows) };
+    return { range, heat: api.heat((await query(heatSql, signal)).rows) };
   });
-  const list = asked(async (signal) => {
-    const answer = await query(listSql, signal);
-    return { ...answer, requests: node.requests(answer.rows), isCut: answer.rows.length === node.ROWS_MAX };
+  const list = createResource(async (signal) => {
+    const data = await query(listSql, signal);
+    return { ...data, requests: api.requests(data.rows), isTruncated: data.rows.length === api.ROWS_MAX };
   });
   const live = tail(() => (isLive ? view.filter : undefined));
   const ignored = $derived(isLive ? liveFilter(view.filter).ignored : []);
 
-  const boxed = (next: node.Box | undefined) => ({ box: next && node.boxText(next), live: undefined });
+  const boxed = (next: api.Box | undefined) => ({ box: next && api.boxText(next), live: undefined });
   const CHOICES = $derived([
     { name: "Errors", box: { onlyErrors: true } },
-    ...(heat.answer ? [{ name: "Slowest 5 %", box: node.slowest(heat.answer.heat, 0.05) }] : []),
+    ...(heat.data ? [{ name: "Slowest 5 %", box: api.slowest(heat.data.heat, 0.05) }] : []),
   ]);
 
-  const isChosen = (choice: node.Box) => node.boxText(choice) === boxText;
+  const isChosen = (choice: api.Box) => api.boxText(choice) === boxText;
 
-  /** What the list has when there are more requests than it shows. */
+  /** Describes which requests a truncated list contains. */
   const ENDS: Record<string, string> = { "-time": "latest", time: "earliest", "-duration": "slowest" };
 
-  /** The selection in words. */
-  function words({ from, to, least, most, onlyErrors }: node.Box): string {
+  /** Describes the selection. */
+  function words({ from, to, least, most, onlyErrors }: api.Box): string {
     const time = (seconds: number) => clockTime(seconds, preferences.zone);
     const took = least && most ? `${duration(least)} to ${duration(most)}` : "";
     return [
@@ -68,13 +67,13 @@
       .join(", ");
   }
 
-  const table = ({ columns, rows }: Answer) => ({
+  const table = ({ columns, rows }: QueryResult) => ({
     columns: columns.map((name) => ({ name })),
     rows: rows.map((row) => columns.map((name) => row[name] ?? null)),
   });
-  const forms = (answer: Answer) => [
-    { name: "JSON", text: () => JSON.stringify(answer.rows, null, 2) },
-    { name: "CSV", text: () => csv(table(answer)) },
+  const forms = (data: QueryResult) => [
+    { name: "JSON", text: () => JSON.stringify(data.rows, null, 2) },
+    { name: "CSV", text: () => csv(table(data)) },
     { name: "SQL", text: () => listSql },
     { name: "curl", text: () => curl(location.origin, listSql, timezone()) },
   ];
@@ -84,12 +83,12 @@
 {#if view.filter}<p class="chips"><FilterChips /></p>{/if}
 
 <div class={["top", { beside: box }]}>
-  <Panel title="Response time" about="drag to select" sql={heatSql}>
-    <Answered of={heat}>
+  <Panel title="Latency" about="drag to select" sql={heatSql}>
+    <ResourceView of={heat}>
       {#snippet children({ heat, range })}
         <HeatMap {heat} {range} {box} select={(next) => view.set(boxed(next))} />
       {/snippet}
-    </Answered>
+    </ResourceView>
     <nav class="choices" aria-label="Select requests">
       {#each CHOICES as choice (choice.name)}
         <a
@@ -101,14 +100,14 @@
         </a>
       {/each}
       {#if box && words(box) !== "errors"}
-        <a class="selection" href={view.linkHere(boxed(undefined))} aria-label="Select all requests again">
+        <a class="selection" href={view.linkHere(boxed(undefined))} aria-label="Clear selection">
           {words(box)} <span class="quiet">✕</span>
         </a>
       {/if}
     </nav>
   </Panel>
   {#if box}
-    <Panel title="What differs" about="in the selection, against the rest">
+    <Panel title="Comparison" about="selection vs. other requests">
       {#key boxText}<Differences {box} />{/key}
     </Panel>
   {/if}
@@ -116,31 +115,31 @@
 
 <Panel>
   <div class="head">
-    <Choices
-      label="Which requests"
+    <SegmentedControl
+      label="Request list"
       choices={[
         { name: box ? "Selected" : "All", href: view.linkHere({ live: undefined }), isChosen: !isLive },
         {
-          name: "As they happen",
+          name: "Live tail",
           href: view.linkHere({ live: "1", box: undefined }),
           isChosen: isLive,
         },
       ]}
     />
-    {#if !isLive && list.answer?.rows.length}
+    {#if !isLive && list.data?.rows.length}
       <span class="quiet">
-        {#if list.answer.isCut}
-          the {ENDS[order] ?? "first"} {list.answer.requests.length}: filter or select to see others
+        {#if list.data.isTruncated}
+          Showing the {ENDS[order] ?? "first"} {list.data.requests.length}. Filter or select to see others.
         {:else}
-          {list.answer.requests.length}
+          {list.data.requests.length}
         {/if}
       </span>
-      <span class="copy roomy"><Copy forms={forms(list.answer)} /></span>
+      <span class="copy roomy"><Copy forms={forms(list.data)} /></span>
     {/if}
   </div>
   {#if isLive}
     {#if ignored.length}
-      <p class="note">Live requests cannot be filtered by {ignored.join(", ")}: that part is left out.</p>
+      <p class="note">Ignoring filter terms that live tail does not support: {ignored.join(", ")}</p>
     {/if}
     {#if live.current?.failure}
       <p class="note bad" role="alert">{live.current.failure.message} {live.current.failure.advice}</p>
@@ -149,26 +148,26 @@
     {#if live.current?.rows.length}
       <RequestList requests={live.current.rows} />
     {:else}
-      <Empty title="Waiting for the next request" hasTime={false}>
-        <p>It appears here as soon as it has ended.</p>
+      <Empty title="Waiting for requests" hasTime={false}>
+        <p>Requests appear here as soon as they complete.</p>
       </Empty>
     {/if}
   {:else}
-    <Answered of={list}>
+    <ResourceView of={list}>
       {#snippet children({ requests })}
         {#if requests.length}
           <RequestList {requests} {order} />
         {:else}
-          <Empty title="No requests {box ? 'in this selection' : 'in this time'}">
+          <Empty title="No requests {box ? 'in this selection' : 'in this time range'}">
             {#if box}
-              <p><a href={view.linkHere(boxed(undefined))}>Select all requests again</a></p>
+              <p><a href={view.linkHere(boxed(undefined))}>Clear selection</a></p>
             {:else}
-              <p><a href={view.link("/cluster")}>See whether agents are connected</a></p>
+              <p><a href={view.link("/cluster")}>Check that agents are connected</a></p>
             {/if}
           </Empty>
         {/if}
       {/snippet}
-    </Answered>
+    </ResourceView>
   {/if}
 </Panel>
 

@@ -1,56 +1,58 @@
-<!-- One service: its requests, errors and delays over time, who calls it, and what it calls. -->
+<!-- Service page: request rate, errors and latency over time, with callers and callees. -->
 <script lang="ts">
-  import Chart from "../drawings/Chart.svelte";
+  import Chart from "../charts/Chart.svelte";
   import { amount, duration, percent } from "../format";
-  import { query } from "../node/ask";
-  import { asked } from "../node/asked.svelte";
-  import { term } from "../node/filter";
-  import * as service from "../node/service";
-  import { aboutDelays, known, number, percentile, text } from "../node/services";
-  import { withRates, withRatesByTime } from "../node/statement";
-  import Answered from "../parts/Answered.svelte";
-  import Empty from "../parts/Empty.svelte";
-  import Heading from "../parts/Heading.svelte";
-  import Panel from "../parts/Panel.svelte";
-  import Figures from "../parts/Figures.svelte";
-  import ServiceTags from "../parts/ServiceTags.svelte";
+  import { query } from "../api/client";
+  import { createResource } from "../api/resource.svelte";
+  import { term } from "../api/filter";
+  import * as service from "../api/service";
+  import { latencyAccuracy, known, number, percentile, text } from "../api/services";
+  import { withRates, withRatesByTime } from "../api/statement";
+  import ResourceView from "../components/ResourceView.svelte";
+  import Empty from "../components/Empty.svelte";
+  import Heading from "../components/Heading.svelte";
+  import Panel from "../components/Panel.svelte";
+  import MetricsTable from "../components/MetricsTable.svelte";
+  import ServiceTags from "../components/ServiceTags.svelte";
   import { clock } from "../state/clock.svelte";
   import { serviceLink, view } from "../state/view.svelte";
 
   const name = view.subject;
   const sql = $derived(service.statements(name, view.time, view.filter));
 
-  /** What it serves; for a program that only calls others, what it sends. */
-  const byTime = (of: "course" | "delays") =>
-    asked(async (signal) => {
+  /** Inbound requests, or outbound requests for a pure client. */
+  const byTime = (of: "timeSeries" | "latency") =>
+    createResource(async (signal) => {
       const { served, sent } = sql;
       const range = clock.settled(view.time);
-      const answer = await query(served[of], signal);
-      const isServer = answer.rows.some((row) => number(row, "requests") > 0);
-      const shown = isServer ? answer : await query(sent[of], signal);
+      const data = await query(served[of], signal);
+      const isServer = data.rows.some((row) => number(row, "requests") > 0);
+      const shown = isServer ? data : await query(sent[of], signal);
       return {
         ...withRatesByTime(shown, range),
         sql: (isServer ? served : sent)[of],
-        whose: isServer ? "" : "to others",
+        direction: isServer ? "" : "outbound",
       };
     });
-  const course = byTime("course");
-  const delays = byTime("delays");
+  const timeSeries = byTime("timeSeries");
+  const latency = byTime("latency");
   const figures = (sql: () => string) =>
-    asked(async (signal) => {
+    createResource(async (signal) => {
       const range = clock.settled(view.time);
       return withRates(await query(sql(), signal), range);
     });
-  const pending = asked((signal) => query(sql.pending, signal));
+  const pending = createResource((signal) => query(sql.pending, signal));
   const callers = figures(() => sql.callers);
   const callees = figures(() => sql.callees);
   const endpoints = figures(() => sql.endpoints);
   const instances = figures(() => sql.instances);
-  const network = asked((signal) => query(sql.network, signal));
+  const network = createResource((signal) => query(sql.network, signal));
 
-  const hasPending = $derived(pending.answer?.rows.some((row) => number(row, "waiting") > 0));
-  /** Nothing was asked of it, and it asked nothing. */
-  const isSilent = $derived(!hasPending && course.answer?.rows.every((row) => number(row, "requests") === 0));
+  const hasPending = $derived(pending.data?.rows.some((row) => number(row, "waiting") > 0));
+  /** The service neither received nor sent any requests. */
+  const isSilent = $derived(
+    !hasPending && timeSeries.data?.rows.every((row) => number(row, "requests") === 0),
+  );
 
   const requestsOf = (filter: string) => view.link("/requests", { filter });
   const own = term("server", name);
@@ -69,120 +71,124 @@
 {#if isSilent}
   <div class="silent">
     <Panel>
-      <Empty title="No requests of “{name}” in this time">
+      <Empty title="No requests for “{name}” in this time range">
         <p><a href={view.link("/services")}>Show all services</a></p>
       </Empty>
     </Panel>
   </div>
 {:else}
   <div class="charts">
-    <Panel title="Requests" about="{course.answer?.whose ?? ''} by second" sql={course.answer?.sql}>
-      <Answered of={course}>
+    <Panel title="Requests" about="{timeSeries.data?.direction ?? ''} per second" sql={timeSeries.data?.sql}>
+      <ResourceView of={timeSeries}>
         {#snippet children({ rows })}
           <Chart
-            label="Requests by second"
+            label="Requests per second"
             times={rows.map((row) => number(row, "t"))}
             series={[{ name: "requests/s", values: rows.map((row) => known(row, "rate")) }]}
             format={amount}
           />
         {/snippet}
-      </Answered>
+      </ResourceView>
     </Panel>
-    <Panel title="Errors" about="share of requests {course.answer?.whose ?? ''}" sql={course.answer?.sql}>
-      <Answered of={course}>
+    <Panel
+      title="Errors"
+      about="share of {timeSeries.data?.direction ?? ''} requests"
+      sql={timeSeries.data?.sql}
+    >
+      <ResourceView of={timeSeries}>
         {#snippet children({ rows })}
           <Chart
-            label="Errors as a share of requests"
+            label="Error rate"
             times={rows.map((row) => number(row, "t"))}
             series={[
-              { name: "server and timeout", values: rows.map(service.serverErrors), colour: "--bad" },
-              { name: "client", values: rows.map(service.clientErrors), colour: "--warn" },
+              { name: "server and timeout", values: rows.map(service.serverErrors), color: "--bad" },
+              { name: "client", values: rows.map(service.clientErrors), color: "--warn" },
             ]}
             format={percent}
           />
         {/snippet}
-      </Answered>
+      </ResourceView>
     </Panel>
     <Panel
-      title="Response time"
-      about="{delays.answer?.whose ?? ''} {aboutDelays(view.time)}"
-      sql={delays.answer?.sql}
+      title="Latency"
+      about="{latency.data?.direction ?? ''} {latencyAccuracy(view.time)}"
+      sql={latency.data?.sql}
     >
-      <Answered of={delays}>
+      <ResourceView of={latency}>
         {#snippet children({ rows })}
           <Chart
-            label="Response time"
+            label="Latency"
             times={rows.map((row) => number(row, "t"))}
             series={[
               { name: "p95", values: rows.map((row) => percentile(row, "p95")) },
-              { name: "p50", values: rows.map((row) => percentile(row, "p50")), colour: "--series-3" },
+              { name: "p50", values: rows.map((row) => percentile(row, "p50")), color: "--series-3" },
             ]}
             format={duration}
           />
         {/snippet}
-      </Answered>
+      </ResourceView>
     </Panel>
     {#if hasPending}
-      <Panel title="Pending" about="requests, for 10 s or more" sql={sql.pending}>
-        <Answered of={pending}>
+      <Panel title="Pending" about="requests waiting 10 s or more" sql={sql.pending}>
+        <ResourceView of={pending}>
           {#snippet children({ rows })}
             <Chart
               label="Pending requests"
               times={rows.map((row) => number(row, "t"))}
               series={[
-                { name: "requests", values: rows.map((row) => known(row, "waiting")), colour: "--warn" },
+                { name: "requests", values: rows.map((row) => known(row, "waiting")), color: "--warn" },
               ]}
               format={amount}
             />
           {/snippet}
-        </Answered>
+        </ResourceView>
       </Panel>
     {/if}
   </div>
 
   <div class="pairs">
-    <Panel title="Called by" sql={sql.callers}>
-      <Answered of={callers}>
+    <Panel title="Callers" sql={sql.callers}>
+      <ResourceView of={callers}>
         {#snippet children({ rows })}
-          <Figures
+          <MetricsTable
             label="Callers"
             {rows}
             by="caller"
-            nothing="Nobody called it in this time"
+            nothing="No callers in this time range"
             link={(row) => serviceLink(text(row, "caller"))}
           />
         {/snippet}
-      </Answered>
+      </ResourceView>
     </Panel>
-    <Panel title="Calls" sql={sql.callees}>
-      <Answered of={callees}>
+    <Panel title="Callees" sql={sql.callees}>
+      <ResourceView of={callees}>
         {#snippet children({ rows })}
-          <Figures
+          <MetricsTable
             label="Callees"
             {rows}
             by="callee"
-            nothing="It called nothing in this time"
+            nothing="No callees in this time range"
             link={(row) => serviceLink(text(row, "callee"))}
           />
         {/snippet}
-      </Answered>
+      </ResourceView>
     </Panel>
     <Panel title="Endpoints" sql={sql.endpoints}>
-      <Answered of={endpoints}>
+      <ResourceView of={endpoints}>
         {#snippet children({ rows })}
-          <Figures
+          <MetricsTable
             label="Endpoints"
             {rows}
             by="endpoint"
             link={(row) => requestsOf(`${own} ${term("endpoint", text(row, "endpoint"))}`)}
           />
         {/snippet}
-      </Answered>
+      </ResourceView>
     </Panel>
     <Panel title="Instances" sql={sql.instances}>
-      <Answered of={instances}>
+      <ResourceView of={instances}>
         {#snippet children({ rows })}
-          <Figures
+          <MetricsTable
             label="Instances"
             {rows}
             by="instance"
@@ -190,16 +196,16 @@
             link={(row) => requestsOf(`${own} ${term("host_1", text(row, "host"))}`)}
           />
         {/snippet}
-      </Answered>
+      </ResourceView>
     </Panel>
   </div>
 {/if}
 
 <Panel title="Network" about="TCP connections to this service" sql={sql.network}>
-  <Answered of={network}>
+  <ResourceView of={network}>
     {#snippet children({ rows })}
       <dl>
-        {#each service.networkFigures(rows[0]) as { name, value, title, isBad } (name)}
+        {#each service.networkStats(rows[0]) as { name, value, title, isBad } (name)}
           <div {title}>
             <dt>{name}</dt>
             <dd class={{ bad: isBad }}>{value}</dd>
@@ -207,7 +213,7 @@
         {/each}
       </dl>
     {/snippet}
-  </Answered>
+  </ResourceView>
 </Panel>
 
 <style>

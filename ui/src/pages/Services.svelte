@@ -1,39 +1,41 @@
-<!-- The first page: every service with its requests, errors, delays and callers. -->
+<!-- Landing page: all services with their request rate, errors, latency and callers. -->
 <script lang="ts">
-  import Sparkline from "../drawings/Sparkline.svelte";
+  import Sparkline from "../charts/Sparkline.svelte";
   import { amount, duration, percent } from "../format";
-  import { query, type Answer } from "../node/ask";
-  import { asked } from "../node/asked.svelte";
-  import { aboutDelays, services, statements, type Service, type State } from "../node/services";
-  import Answered from "../parts/Answered.svelte";
-  import Empty from "../parts/Empty.svelte";
-  import Heading from "../parts/Heading.svelte";
-  import Health from "../parts/Health.svelte";
-  import Panel from "../parts/Panel.svelte";
-  import Table from "../parts/Table.svelte";
-  import type { Column } from "../parts/table";
+  import { query, type QueryResult } from "../api/client";
+  import { createResource } from "../api/resource.svelte";
+  import { latencyAccuracy, services, statements, type Service, type State } from "../api/services";
+  import ResourceView from "../components/ResourceView.svelte";
+  import Empty from "../components/Empty.svelte";
+  import Heading from "../components/Heading.svelte";
+  import Health from "../components/Health.svelte";
+  import Panel from "../components/Panel.svelte";
+  import Table from "../components/Table.svelte";
+  import type { Column } from "../components/table";
   import { clock } from "../state/clock.svelte";
   import { serviceLink, view } from "../state/view.svelte";
 
-  const NOTHING: Answer = { columns: [], rows: [], notes: [] };
-  const found = asked<Service[]>(async (signal, early) => {
+  const NOTHING: QueryResult = { columns: [], rows: [], notes: [] };
+  const found = createResource<Service[]>(async (signal, early) => {
     const range = clock.settled(view.time);
-    const [figures, delays, courses] = statements(view.time, view.filter).map((sql) => query(sql, signal));
-    // Delays take longer than all else, so the rows are there before them.
+    const [figures, latency, timeSeriesQueries] = statements(view.time, view.filter).map((sql) =>
+      query(sql, signal),
+    );
+    // The latency query is the slowest, so render the rows without waiting for it.
     void figures!.then(
-      (answer) => early(services([answer, NOTHING, NOTHING], range)),
+      (data) => early(services([data, NOTHING, NOTHING], range)),
       () => {},
     );
-    return services(await Promise.all([figures!, delays!, courses!]), range);
+    return services(await Promise.all([figures!, latency!, timeSeriesQueries!]), range);
   });
 
   const STATES: [State, string, string][] = [
-    ["failing", "failing", "5 % of the requests or more end in a server error or without an answer"],
-    ["errors", "with errors", "1 % of the requests or more end so, or 10 % in an error of any kind"],
-    ["fine", "fine", "Hardly any request fails"],
+    ["failing", "failing", "At least 5 % of requests end in a server error or a timeout"],
+    ["errors", "with errors", "At least 1 % server errors and timeouts, or 10 % errors of any kind"],
+    ["fine", "healthy", "Few or no requests fail"],
   ];
 
-  // As many digits as are shown decide, so that rows keep their places while their figures hardly move.
+  // Sort by the displayed precision, so that tiny changes do not reorder rows.
   const steady = (value: number | null) => (value === null ? null : Number(value.toPrecision(3)));
 
   const columns: Column<Service>[] = $derived([
@@ -46,34 +48,34 @@
       key: "p50",
       name: "p50",
       class: "number roomy",
-      title: `Half are faster ${aboutDelays(view.time)}`,
+      title: `Median latency ${latencyAccuracy(view.time)}`,
       by: (row) => steady(row.p50),
     },
     {
       key: "p95",
       name: "p95",
       class: "number roomy",
-      title: `95 % are faster ${aboutDelays(view.time)}`,
+      title: `95th percentile latency ${latencyAccuracy(view.time)}`,
       by: (row) => steady(row.p95),
     },
-    { key: "callers", name: "Called by", class: "roomy", by: (row) => -row.callersCount },
+    { key: "callers", name: "Callers", class: "roomy", by: (row) => -row.callersCount },
   ]);
 </script>
 
 <Heading title="Services" />
-<Answered of={found}>
+<ResourceView of={found}>
   {#snippet children(all)}
     {#if all.length === 0}
       <Panel>
-        <Empty title="No requests in this time">
+        <Empty title="No requests in this time range">
           <p>
             Services appear a few seconds after their first request.
-            <a href={view.link("/cluster")}>See whether agents are connected</a>
+            <a href={view.link("/cluster")}>Check that agents are connected</a>
           </p>
         </Empty>
       </Panel>
     {:else}
-      <nav class="states" aria-label="States">
+      <nav class="states" aria-label="Service health">
         {#each STATES as [state, words, title] (state)}
           <a
             {title}
@@ -106,7 +108,7 @@
               </span>
             </th>
             <td class="roomy quiet">{service.protocols}</td>
-            <td class="roomy"><Sparkline values={service.course} /></td>
+            <td class="roomy"><Sparkline values={service.timeSeries} /></td>
             <td class="number">{amount(service.rate)}</td>
             <td class={["number", { failing: "bad", errors: "warn", fine: "" }[service.state]]}>
               {service.errors ? percent(service.errors) : "0"}
@@ -126,7 +128,7 @@
       </Panel>
     {/if}
   {/snippet}
-</Answered>
+</ResourceView>
 
 <style>
   .states {

@@ -1,72 +1,72 @@
-<!-- What one request caused: every request on its way, with the time of each and why it belongs there. -->
+<!-- Trace page: all spans of a trace, their timing, and how they were linked. -->
 <script lang="ts">
-  import Flame from "../drawings/Flame.svelte";
-  import { serviceColours } from "../drawings/services";
+  import Flame from "../charts/Flame.svelte";
+  import { serviceColors } from "../charts/services";
   import { dateTime, duration, offset, percent } from "../format";
-  import { Failure, post, query } from "../node/ask";
-  import { asked } from "../node/asked.svelte";
-  import { criticalPath, parts } from "../node/criticalPath";
-  import { liveStatement } from "../node/live";
-  import { requestTitle } from "../node/requests";
-  import { text } from "../node/services";
-  import * as node from "../node/trace";
-  import { boxes, type StepBox } from "../node/traceBoxes";
-  import Answered from "../parts/Answered.svelte";
-  import Choices from "../parts/Choices.svelte";
-  import Empty from "../parts/Empty.svelte";
-  import Heading from "../parts/Heading.svelte";
-  import Panel from "../parts/Panel.svelte";
-  import StepDetails from "../parts/StepDetails.svelte";
-  import TraceParts from "../parts/TraceParts.svelte";
-  import Waterfall from "../parts/Waterfall.svelte";
+  import { ApiError, post, query } from "../api/client";
+  import { createResource } from "../api/resource.svelte";
+  import { criticalPath, operations } from "../api/criticalPath";
+  import { liveStatement } from "../api/live";
+  import { requestTitle } from "../api/requests";
+  import { text } from "../api/services";
+  import * as api from "../api/trace";
+  import { boxes, type SpanBox } from "../api/traceBoxes";
+  import ResourceView from "../components/ResourceView.svelte";
+  import SegmentedControl from "../components/SegmentedControl.svelte";
+  import Empty from "../components/Empty.svelte";
+  import Heading from "../components/Heading.svelte";
+  import Panel from "../components/Panel.svelte";
+  import SpanDetails from "../components/SpanDetails.svelte";
+  import TraceSummary from "../components/TraceSummary.svelte";
+  import Waterfall from "../components/Waterfall.svelte";
   import { clock } from "../state/clock.svelte";
   import { preferences } from "../state/preferences.svelte";
   import { view } from "../state/view.svelte";
 
   const subject = view.subject;
-  /** A request that was seen live is stored within some seconds. */
-  const TRIES = 10;
+  /** A request from the live stream takes a few seconds to be stored. */
+  const ATTEMPTS = 10;
   const FRESH_SECONDS = 15;
 
   async function storedId(signal: AbortSignal): Promise<string> {
     const sql = liveStatement(subject);
-    for (let tries = 0; sql && tries < TRIES; tries++) {
+    for (let attempts = 0; sql && attempts < ATTEMPTS; attempts++) {
       const [row] = (await query(sql, signal)).rows;
       if (row) return text(row, "_id");
       await new Promise((resolve) => setTimeout(resolve, 1_000));
     }
-    if (sql) throw new Failure("This request is not stored yet.", "Agents send with some delay.");
+    if (sql) throw new ApiError("This request has not been stored yet.", "Agents report with a short delay.");
     return subject;
   }
-  const found = asked(
+  const found = createResource(
     async (signal) => {
       const id = await storedId(signal);
-      const question = node.question(id, clock.range(view.time));
-      return { id, ...node.trace(await post<node.Answer>(node.PATH, question, signal)) };
+      const traceRequest = api.traceRequest(id, clock.range(view.time));
+      return { id, ...api.trace(await post<api.QueryResult>(api.PATH, traceRequest, signal)) };
     },
     { live: false },
   );
 
   const isEach = $derived(view.get("hops") === "all");
-  const requests = $derived(node.steps(found.answer?.hops ?? [], false));
-  const all = $derived(isEach ? node.steps(found.answer?.hops ?? [], true) : requests);
-  /** The step that is looked at alone, with what it caused. */
+  const requests = $derived(api.spans(found.data?.hops ?? [], false));
+  const all = $derived(isEach ? api.spans(found.data?.hops ?? [], true) : requests);
+  /** Root of the focused subtree. */
   const top = $derived(all.find(({ id }) => id === view.get("below")));
-  const steps = $derived(top ? all.filter((step) => isBelow(step, top)) : all);
-  const isBelow = (step: node.Step | undefined, top: node.Step): boolean => {
-    while (step && step !== top) step = step.parent;
-    return step === top;
+  const spans = $derived(top ? all.filter((span) => isBelow(span, top)) : all);
+  const isBelow = (span: api.Span | undefined, top: api.Span): boolean => {
+    while (span && span !== top) span = span.parent;
+    return span === top;
   };
 
   const range = $derived({
-    from: steps.reduce((least, { start }) => Math.min(least, start), Infinity),
-    to: steps.reduce((most, { end }) => Math.max(most, end), 0),
+    from: spans.reduce((least, { start }) => Math.min(least, start), Infinity),
+    to: spans.reduce((most, { end }) => Math.max(most, end), 0),
   });
-  const roots = $derived(top ? [top] : steps.filter(({ parent }) => !parent));
-  const pieces = $derived(roots.flatMap(criticalPath));
-  const kinds = $derived(parts(steps, pieces));
-  const colours = $derived(serviceColours([...requests, ...all].map(({ service }) => service)));
-  const took = $derived(pieces.reduce((sum, { from, to }) => sum + to - from, 0));
+  const roots = $derived(top ? [top] : spans.filter(({ parent }) => !parent));
+  const segments = $derived(roots.flatMap(criticalPath));
+  const kinds = $derived(operations(spans, segments));
+  const colors = $derived(serviceColors([...requests, ...all].map(({ service }) => service)));
+  const totalTime = $derived(segments.reduce((sum, { from, to }) => sum + to - from, 0));
 
   const services = $derived(
     [...Map.groupBy(kinds, ({ service }) => service)]
@@ -74,12 +74,12 @@
       .toSorted((a, b) => b.spent - a.spent),
   );
 
-  /** The step with the row that one came for, unless another one was chosen. */
-  const has = (id: string) => (step: node.Step) => step.hops.some(({ row }) => text(row, "_id") === id);
+  /** Select the span that contains the linked row, unless the user picked another. */
+  const has = (id: string) => (span: api.Span) => span.hops.some(({ row }) => text(row, "_id") === id);
   const chosen = $derived(all.find(has(view.get("span"))));
-  const selected = $derived(chosen ?? all.find(has(found.answer?.id ?? "")) ?? all[0]);
+  const selected = $derived(chosen ?? all.find(has(found.data?.id ?? "")) ?? all[0]);
   const own = $derived(
-    pieces.filter(({ step }) => step === selected).reduce((sum, { from, to }) => sum + to - from, 0),
+    segments.filter(({ span }) => span === selected).reduce((sum, { from, to }) => sum + to - from, 0),
   );
 
   const VIEWS = ["Waterfall", "Flame", "Summary"];
@@ -87,10 +87,10 @@
   const title = $derived(all[0] ? requestTitle(all[0]) || all[0].protocol : "Trace");
   const isFresh = $derived(range.to / 1e6 > clock.now() - FRESH_SECONDS);
 
-  const about = ({ step }: StepBox) => [
-    `${step.service}: ${requestTitle(step)}`,
-    `${duration(step.end - step.start)}, from ${offset(step.start - range.from)}`,
-    `${step.code || ""} ${step.status}`.trim(),
+  const about = ({ span }: SpanBox) => [
+    `${span.service}: ${requestTitle(span)}`,
+    `${duration(span.end - span.start)}, from ${offset(span.start - range.from)}`,
+    `${span.code || ""} ${span.status}`.trim(),
   ];
   const zoom = (id: string) => view.set({ zoom: id || undefined, span: id || undefined });
 </script>
@@ -98,58 +98,58 @@
 <Heading title={title.length > 90 ? `${title.slice(0, 90)}…` : title}>
   {#if all[0]}
     <span class="quiet">
-      {duration(range.to - range.from)}, {steps.length}
-      {isEach ? "hops" : steps.length === 1 ? "request" : "requests"},
+      {duration(range.to - range.from)}, {spans.length}
+      {isEach ? "hops" : spans.length === 1 ? "request" : "requests"},
       {dateTime(range.from / 1e6, preferences.zone)}
     </span>
   {/if}
 </Heading>
 
-<Answered of={found}>
-  {#snippet children({ isCut })}
+<ResourceView of={found}>
+  {#snippet children({ isTruncated })}
     {#if all.length === 0}
       <Panel>
-        <Empty title="No trace “{subject}” in this time">
+        <Empty title="Trace “{subject}” not found in this time range">
           <p>
-            Look further back:
+            Search further back:
             {#each ["1h", "1d", "3d"] as last (last)}
               <a href={view.linkHere({ last, from: undefined, to: undefined })}>{last}</a>{" "}
             {/each}
           </p>
-          <p>Single requests are kept for three days.</p>
+          <p>Individual requests are retained for three days.</p>
         </Empty>
       </Panel>
     {:else}
-      {#if isCut}
-        <p class="note">This trace is larger than the node looks up at a time, so there may be more.</p>
+      {#if isTruncated}
+        <p class="note">This trace exceeds the node's lookup limit and may be incomplete.</p>
       {/if}
       {#if isFresh}
         <p class="note">
-          This happened a moment ago, so parts may still be on their way.
-          <button class="plain" onclick={() => clock.refresh()}>Look again</button>
+          This trace is recent, so some spans may not have arrived yet.
+          <button class="plain" onclick={() => clock.refresh()}>Refresh</button>
         </p>
       {/if}
       <div class="spent" aria-hidden="true">
         {#each services as { name, spent } (name)}
           <i
             title="{name}: {duration(spent)}"
-            style:width="{(spent / took) * 100}%"
-            style:background="var({colours.get(name)})"
+            style:width="{(spent / totalTime) * 100}%"
+            style:background="var({colors.get(name)})"
           ></i>
         {/each}
       </div>
-      <ul class="services" aria-label="How long the answer waited for each service">
+      <ul class="services" aria-label="Critical path time by service">
         {#each services.slice(0, 8) as { name, spent } (name)}
           <li>
-            <i style:background="var({colours.get(name)})"></i>{name}
-            <b>{duration(spent)}</b> <span class="quiet">{percent(spent / took)}</span>
+            <i style:background="var({colors.get(name)})"></i>{name}
+            <b>{duration(spent)}</b> <span class="quiet">{percent(spent / totalTime)}</span>
           </li>
         {/each}
         {#if services.length > 8}<li class="quiet">and {services.length - 8} more</li>{/if}
       </ul>
 
       <div class="bar">
-        <Choices
+        <SegmentedControl
           label="View"
           choices={VIEWS.map((name) => ({
             name,
@@ -157,55 +157,53 @@
             isChosen: name === shown,
           }))}
         />
-        <Choices
-          label="Steps"
+        <SegmentedControl
+          label="Spans"
           choices={[
             { name: "Requests", href: view.linkHere({ hops: undefined }), isChosen: !isEach },
             {
-              name: "Every hop",
-              title: "Each place where a request was seen: programs, processes, network",
+              name: "All hops",
+              title: "Show every observation point: application, process and network",
               href: view.linkHere({ hops: "all" }),
               isChosen: isEach,
             },
           ]}
         />
         {#if top}
-          <a class="button" href={view.linkHere({ below: undefined })}>Show the whole trace</a>
+          <a class="button" href={view.linkHere({ below: undefined })}>Show full trace</a>
         {/if}
         {#if shown === "Waterfall"}
-          <span class="hint roomy">
-            The line below a bar marks the time in which the answer waited for it.
-          </span>
+          <span class="hint roomy"> The line under a bar marks the critical path. </span>
         {/if}
       </div>
 
       <div class="columns">
         <Panel>
           {#if shown === "Waterfall"}
-            <Waterfall {isEach} {steps} {pieces} {colours} {range} selected={selected?.id ?? ""} />
+            <Waterfall {isEach} {spans} {segments} {colors} {range} selected={selected?.id ?? ""} />
           {:else if shown === "Flame"}
             <div class="flame">
-              <Flame label="Trace" rows={boxes(steps, colours)} zoomed={view.get("zoom")} {zoom} {about} />
+              <Flame label="Trace" rows={boxes(spans, colors)} zoomed={view.get("zoom")} {zoom} {about} />
             </div>
           {:else}
-            <TraceParts parts={kinds} {colours} {took} />
+            <TraceSummary operations={kinds} {colors} {totalTime} />
           {/if}
         </Panel>
         {#if selected}
           <aside class={{ chosen }} aria-label="Details">
             <Panel>
               <div class="head">
-                <h2><i style:background="var({colours.get(selected.service)})"></i>{selected.service}</h2>
+                <h2><i style:background="var({colors.get(selected.service)})"></i>{selected.service}</h2>
                 {#if chosen}<a href={view.linkHere({ span: undefined })} aria-label="Close">✕</a>{/if}
               </div>
-              {#key selected.id + isEach}<StepDetails step={selected} start={range.from} {own} />{/key}
+              {#key selected.id + isEach}<SpanDetails span={selected} start={range.from} {own} />{/key}
             </Panel>
           </aside>
         {/if}
       </div>
     {/if}
   {/snippet}
-</Answered>
+</ResourceView>
 
 <style>
   .note {
@@ -280,7 +278,7 @@
     }
   }
   @media (max-width: 999px) {
-    /* What was clicked comes up from below. */
+    /* Show the details as a bottom sheet. */
     .chosen {
       position: fixed;
       inset: auto 0 0;

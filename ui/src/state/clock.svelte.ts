@@ -1,6 +1,6 @@
-/** When questions are asked again, and what time it is for the node. */
+/** Auto-refresh timer and server clock offset. */
 
-import type { Time } from "./address";
+import type { Time } from "./url";
 import { view } from "./view.svelte";
 
 /** Ranges up to an hour change visibly within seconds. */
@@ -9,16 +9,16 @@ const refreshSeconds = (time: Time) => ("last" in time && time.last <= 3_600 ? 1
 const DELAY_SECONDS = 4;
 
 class Clock {
-  /** Counts up; whoever reads it is asked again when it does. */
+  /** Incremented on each auto-refresh; resources that read it refetch. */
   tick = $state(0);
-  /** Counts up when somebody wants new answers. */
+  /** Incremented on each manual refresh. */
   refreshes = $state(0);
   isPaused = $state(false);
-  /** Questions without an answer yet. Nothing is asked again before they have one. */
+  /** Number of requests in flight. Auto-refresh waits for them to finish. */
   waiting = 0;
-  /** By how much the node's clock is ahead of the browser's. */
+  /** How far the node's clock is ahead of the browser's. */
   #aheadSeconds = 0;
-  #isLearnt = false;
+  #isSynced = false;
 
   constructor() {
     let waited = 0;
@@ -36,31 +36,31 @@ class Clock {
     this.refreshes += 1;
   }
 
-  /** Takes over the node's time, as the head of an answer says it. */
-  learn(date: string | null) {
+  /** Syncs with the node's clock, using a response's Date header. */
+  sync(date: string | null) {
     const ahead = (Date.parse(date ?? "") - Date.now()) / 1000;
-    // An answer's date has whole seconds, and the answer was on its way.
+    // Ignore small offsets: the header has one-second resolution and includes network latency.
     this.#aheadSeconds = Math.abs(ahead) > 3 ? ahead : 0;
-    // What was asked first went by the wrong clock.
-    if (!this.#isLearnt && this.#aheadSeconds) this.refresh();
-    this.#isLearnt = true;
+    // The initial queries used the wrong clock.
+    if (!this.#isSynced && this.#aheadSeconds) this.refresh();
+    this.#isSynced = true;
   }
 
-  /** Seconds since 1970, for the node. */
+  /** The node's current time, in Unix seconds. */
   now(): number {
     return Date.now() / 1000 + this.#aheadSeconds;
   }
 
   /**
-   * The part of a range for which the node has everything: agents send their figures with some delay. Take it
-   * before you ask, so that it is the time that the answer is about.
+   * The part of a range with complete data, given that agents report with a delay. Call this before querying,
+   * so that it matches the range of the result.
    */
   settled(time: Time): { from: number; to: number } {
     const { from, to } = this.range(time);
     return { from, to: Math.min(to, this.now() - DELAY_SECONDS) };
   }
 
-  /** A range of time as two points. */
+  /** Resolves a time range to absolute timestamps. */
   range(time: Time): { from: number; to: number } {
     if (!("last" in time)) return time;
     const to = this.now();

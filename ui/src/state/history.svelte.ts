@@ -1,17 +1,17 @@
-/** Statements that somebody has asked in this browser, the latest first. */
+/** This browser's query history, newest first. */
 
-const KEPT_MAX = 30;
+const HISTORY_MAX = 30;
 const NAME = "statements";
 
 class Statements {
   all = $state.raw<string[]>(read());
 
   add(sql: string) {
-    this.all = [sql, ...this.all.filter((other) => other !== sql)].slice(0, KEPT_MAX);
+    this.all = [sql, ...this.all.filter((other) => other !== sql)].slice(0, HISTORY_MAX);
     try {
       localStorage.setItem(NAME, JSON.stringify(this.all));
     } catch {
-      // A browser may forbid it; then they last as long as the window.
+      // Storage may be disabled; the history then lasts until the window is closed.
     }
   }
 

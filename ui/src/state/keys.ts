@@ -1,16 +1,16 @@
-/** Keys that work on every page. None does while somebody types. */
+/** Global keyboard shortcuts, disabled while the user is typing. */
 
 import { PAGES } from "../pages";
 import { clock } from "./clock.svelte";
 import { view } from "./view.svelte";
 
-/** After `g`, the next key names a page. */
-let isGoing = false;
+/** After `g`, the next key selects a page. */
+let isAwaitingPageKey = false;
 
 export function pressed(event: KeyboardEvent, showHelp: () => void) {
   if (event.ctrlKey || event.metaKey || event.altKey || isTyping(event.composedPath()[0] ?? null)) return;
-  const page = isGoing ? PAGES.find(({ key }) => key === event.key) : undefined;
-  isGoing = event.key === "g";
+  const page = isAwaitingPageKey ? PAGES.find(({ key }) => key === event.key) : undefined;
+  isAwaitingPageKey = event.key === "g";
   if (page) view.go(view.link(`/${page.path}`, { filter: page.uses.includes("filter") ? view.filter : "" }));
   else if (event.key === "/") document.querySelector<HTMLInputElement>("input[type=search]")?.focus();
   else if (event.key === "?") showHelp();

@@ -1,4 +1,4 @@
-/** Opens links of the page without a reload. With a key held, the browser does what it always does. */
+/** Client-side navigation for internal links. Clicks with a modifier key keep their default behavior. */
 
 import { view } from "./view.svelte";
 

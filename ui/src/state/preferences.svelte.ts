@@ -1,4 +1,4 @@
-/** What a person likes, in every window: kept by the browser, not in the address. */
+/** User preferences, kept in local storage rather than in the URL. */
 
 type Theme = "system" | "light" | "dark";
 
@@ -16,14 +16,14 @@ class Preferences {
     return this.#theme;
   }
 
-  /** The colours are there at once, because drawings read them when they learn of the change. */
+  /** Applies the theme synchronously, because charts read the colors as soon as they see the change. */
   set theme(theme: Theme) {
     document.documentElement.style.colorScheme = theme === "system" ? "light dark" : theme;
     write("theme", theme);
     this.#theme = theme;
   }
 
-  /** In which zone times are shown. */
+  /** Display time zone. */
   get zone(): Zone {
     return this.#zone;
   }
@@ -42,7 +42,7 @@ function read<T extends string>(name: string, known: [T, ...T[]]): T {
   }
 }
 
-/** A browser may forbid it; then the choice lasts as long as the window. */
+/** Storage may be disabled; the preference then lasts until the window is closed. */
 function write(name: string, value: string) {
   try {
     localStorage.setItem(name, value);

@@ -1,12 +1,12 @@
-/** Where a page stands when somebody comes back to it. */
+/** Scroll restoration for Back and Forward navigation. */
 
-/** By then the answers are there. */
-const WITHIN_MS = 10_000;
+/** Long enough for the page's data to load. */
+const TIMEOUT_MS = 10_000;
 
 let latest = new AbortController();
 
-/** Scrolls to where somebody left a page, as soon as its answers have made it long enough. */
-export function returnTo(top: number) {
+/** Restores the scroll position as soon as the page has grown tall enough. */
+export function restoreScroll(top: number) {
   latest.abort();
   const move = () => scrollTo(0, top);
   move();
@@ -14,10 +14,10 @@ export function returnTo(top: number) {
   const stop = (latest = new AbortController());
   const observer = new ResizeObserver(move);
   stop.signal.addEventListener("abort", () => observer.disconnect());
-  // Whoever does something has arrived.
+  // Stop as soon as the user interacts.
   for (const event of ["wheel", "pointerdown", "keydown"]) {
     addEventListener(event, () => stop.abort(), { signal: stop.signal });
   }
-  setTimeout(() => stop.abort(), WITHIN_MS);
+  setTimeout(() => stop.abort(), TIMEOUT_MS);
   observer.observe(document.body);
 }

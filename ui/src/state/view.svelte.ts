@@ -1,24 +1,24 @@
 /**
- * The state of the page, which is its address: path, time, filter, and what a page adds, such as the order of
- * a table. Whoever opens a copied address sees the same.
+ * View state, stored entirely in the URL: path, time range, filter and page-specific parameters such as sort
+ * order. A copied URL reproduces the view.
  */
 
-import { changed, readTime, timeParameters, type Time } from "./address";
+import { changed, readTime, timeParameters, type Time } from "./url";
 
 type Changes = Record<string, string | undefined>;
 
 class View {
   #url = $state.raw(new URL(location.href));
 
-  /** "services" of /services?last=1h */
+  /** "services" in /services?last=1h */
   readonly page = $derived(this.#url.pathname.split("/")[1] ?? "");
-  /** "nginx" of /service/nginx */
+  /** "nginx" in /service/nginx */
   readonly subject = $derived(decode(this.#url.pathname.split("/").slice(2).join("/")));
   readonly time: Time = $derived(readTime(this.#url.searchParams));
-  /** See node/filter.ts. */
+  /** See api/filter.ts. */
   readonly filter = $derived(this.#url.searchParams.get("filter") ?? "");
 
-  /** How far down a page was when somebody left it who is back now; 0 on a new one. */
+  /** Scroll position to restore after Back or Forward; 0 for a new page. */
   scrolled = 0;
 
   constructor() {
@@ -28,12 +28,12 @@ class View {
     });
   }
 
-  /** A parameter of the address, such as the order of a table. */
+  /** Reads a URL parameter. */
   get(name: string): string {
     return this.#url.searchParams.get(name) ?? "";
   }
 
-  /** Changes parameters. `replace` keeps what changes often, as a text being typed, out of the history. */
+  /** Updates URL parameters. `replace` keeps frequent changes, such as typing, out of the history. */
   set(changes: Changes, { replace = false } = {}) {
     const url = new URL(this.#url);
     url.search = changed(url.searchParams, changes).toString();
@@ -44,13 +44,13 @@ class View {
     this.set(timeParameters(time));
   }
 
-  /** The address of another page. The time goes along, everything else only where it is named. */
+  /** URL of another page. Only the time range and the given parameters carry over. */
   link(path: string, parameters: Changes = {}): string {
     const query = changed(new URLSearchParams(), { ...timeParameters(this.time), ...parameters }).toString();
     return query ? `${path}?${query}` : path;
   }
 
-  /** The address of this page with a few parameters changed. */
+  /** URL of the current page with some parameters changed. */
   linkHere(changes: Changes): string {
     const query = changed(this.#url.searchParams, changes).toString();
     return query ? `${this.#url.pathname}?${query}` : this.#url.pathname;
@@ -81,5 +81,5 @@ function decode(text: string): string {
 
 export const view = new View();
 
-/** The address of a service's page. */
+/** URL of a service's page. */
 export const serviceLink = (name: string) => view.link(`/service/${encodeURIComponent(name)}`);

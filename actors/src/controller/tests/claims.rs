@@ -1,37 +1,37 @@
-//! Agents say which ids they have, to any node and whether it is true or not: an id names one machine,
-//! whoever asks.
+//! Property test: whatever IDs agents claim, truthfully or not and to any node, each ID maps to one machine
+//! on all nodes.
 
 use proptest::prelude::*;
 
 use super::*;
-use crate::dictionary::Entry;
-use crate::disk::Memory;
+use crate::local_state::Memory;
+use crate::metadata::dictionary::Entry;
 
 const NODES: usize = 3;
 const MACHINES: usize = 4;
 
 #[derive(Debug, Clone)]
 enum Step {
-    /// An agent comes with what it was given last, or with nothing.
-    Come { node: usize, machine: usize, remembers: bool },
-    /// An agent says that it has an id, of any node and any counter.
+    /// An agent connects with its last assigned ID, or with none.
+    Connect { node: usize, machine: usize, remembers: bool },
+    /// An agent claims an ID with an arbitrary node prefix and counter.
     Claim { node: usize, machine: usize, id: u32 },
-    /// A node hears all that another one knows.
-    Tell { from: usize, to: usize },
+    /// A node receives all of another node's entries.
+    Replicate { from: usize, to: usize },
 }
 
 fn steps() -> impl Strategy<Value = Vec<Step>> {
     let (node, machine) = (0..NODES, 0..MACHINES);
     let step = prop_oneof![
         3 => (node.clone(), machine.clone(), any::<bool>())
-            .prop_map(|(node, machine, remembers)| Step::Come { node, machine, remembers }),
-        // Counters that the nodes come to, now or later.
+            .prop_map(|(node, machine, remembers)| Step::Connect { node, machine, remembers }),
+        // Counters that the nodes have reached or will reach.
         3 => (node.clone(), machine, 1..=NODES as u32, 1..=MACHINES as u32)
             .prop_map(|(node, machine, giver, counter)| {
                 let id = giver << 22 | counter;
                 Step::Claim { node, machine, id }
             }),
-        1 => (node.clone(), node).prop_map(|(from, to)| Step::Tell { from, to }),
+        1 => (node.clone(), node).prop_map(|(from, to)| Step::Replicate { from, to }),
     ];
     proptest::collection::vec(step, 1..40)
 }
@@ -40,7 +40,7 @@ fn machine_id(machine: usize) -> String {
     format!("machine-{machine}")
 }
 
-/// Everything that some node may know.
+/// All agent entries in a dictionary.
 fn known(dictionary: &Dictionary) -> Vec<Entry> {
     let ids = (1..=NODES as u32).flat_map(|node| (1..=4 * MACHINES as u32).map(move |at| node << 22 | at));
     let named = ids.filter_map(|id| Some((id, dictionary.resolve(Kind::Agent, id).unwrap()?)));
@@ -51,18 +51,18 @@ proptest! {
     #![proptest_config(ProptestConfig { cases: 300, ..ProptestConfig::default() })]
 
     #[test]
-    fn no_word_of_an_agent_gives_an_id_a_second_name(steps in steps()) {
+    fn claimed_ids_never_map_to_two_machines(steps in steps()) {
         let nodes: Vec<Dictionary> = (1..=NODES as u16)
             .map(|number| {
                 let config = dictionary::Config::new(NodeId::new(number).unwrap());
                 Dictionary::open(Disk::in_memory(&Memory::default()), config, &HashMap::new()).unwrap()
             })
             .collect();
-        // What nodes signed.
+        // The IDs that nodes have signed.
         let mut given: Vec<(u32, usize)> = Vec::new();
         let mut greet = |node: usize, machine: usize, agent_id: u32| {
             let hello = wire::Hello { agent_id, ..hello(&machine_id(machine)) };
-            let introduction = Introduction { hello, is_proven: given.contains(&(agent_id, machine)) };
+            let introduction = HelloRequest { hello, is_proven: given.contains(&(agent_id, machine)) };
             let told = identify(&nodes[node], introduction).unwrap();
             if !given.contains(&(told, machine)) {
                 given.push((told, machine));
@@ -72,7 +72,7 @@ proptest! {
         let mut last = [0; MACHINES];
         for step in steps {
             match step {
-                Step::Come { node, machine, remembers } => {
+                Step::Connect { node, machine, remembers } => {
                     let had = if remembers { last[machine] } else { 0 };
                     let told = greet(node, machine, had);
                     prop_assert!(had == 0 || told == had, "{machine} had {had:#x}, now it is {told:#x}");
@@ -81,7 +81,7 @@ proptest! {
                 Step::Claim { node, machine, id } => {
                     greet(node, machine, id);
                 }
-                Step::Tell { from, to } => {
+                Step::Replicate { from, to } => {
                     nodes[to].learn(&known(&nodes[from]), false).unwrap();
                 }
             }

@@ -1,16 +1,16 @@
-//! Hosts and containers are what their keys say; names and attributes may change.
+//! Hosts and containers are identified by key; their names and attributes may change.
 
 use std::collections::BTreeMap;
 
 use super::*;
-use crate::resources::Resource;
+use crate::metadata::resources::Resource;
 
-fn told(controller: &Controller) -> BTreeMap<String, Resource> {
+fn take_reported(controller: &Controller) -> BTreeMap<String, Resource> {
     controller.resources().take().into_iter().map(|resource| (resource.key.clone(), resource)).collect()
 }
 
 #[tokio::test]
-async fn two_hosts_of_one_name_are_two_and_a_host_with_a_new_name_is_the_same() {
+async fn hosts_are_identified_by_machine_id_not_name() {
     let folder = tempfile::tempdir().unwrap();
     let disk = Disk::open(folder.path()).unwrap();
     let names = dictionary(&disk);
@@ -25,19 +25,19 @@ async fn two_hosts_of_one_name_are_two_and_a_host_with_a_new_name_is_the_same() 
     let hosts = ["m1", "m2"].map(|machine| names.lookup(Kind::Host, machine).unwrap());
     assert_ne!(hosts[0], hosts[1]);
     assert_eq!(names.lookup(Kind::Host, "localhost"), None, "a name identifies nothing");
-    let hosts = told(&controller);
+    let hosts = take_reported(&controller);
     assert_eq!((hosts["m1"].name.as_str(), hosts["m2"].name.as_str()), ("localhost", "localhost"));
     assert_eq!(hosts["m1"].attributes["os"], "Debian 13");
 
-    // Its address tells it from the other one.
+    // Its address distinguishes it from the other host.
     let interfaces = vec![interface([10, 0, 0, 1])];
     come("m1", "localhost", interfaces.clone()).await;
-    assert_eq!(told(&controller)["m1"].detail, "10.0.0.1");
+    assert_eq!(take_reported(&controller)["m1"].detail, "10.0.0.1");
     come("m1", "web", interfaces.clone()).await;
-    let hosts = told(&controller);
+    let hosts = take_reported(&controller);
     assert_eq!((hosts.len(), hosts["m1"].name.as_str()), (1, "web"));
     come("m1", "web", interfaces).await;
-    assert!(told(&controller).is_empty(), "nothing new");
+    assert!(take_reported(&controller).is_empty(), "nothing new");
 }
 
 #[tokio::test]
@@ -47,7 +47,7 @@ async fn containers_have_the_names_images_and_labels_of_their_runtime() {
     let names = dictionary(&disk);
     let controller = start(Config::default(), disk, names).await;
     let agent_id = controller.hello(hello("m1")).await.unwrap().welcome.agent_id;
-    told(&controller);
+    take_reported(&controller);
     let container = wire::Container {
         id: "c1".to_owned(),
         name: "shop-web-1".to_owned(),
@@ -55,8 +55,8 @@ async fn containers_have_the_names_images_and_labels_of_their_runtime() {
         labels: [("team".to_owned(), "shop".to_owned())].into(),
     };
     controller.facts(agent_id, wire::Facts { containers: vec![container], ..web_facts() }).await.unwrap();
-    let container = &told(&controller)["c1"];
-    assert_eq!((container.name.as_str(), container.apart.as_str()), ("shop-web-1", "m1"));
+    let container = &take_reported(&controller)["c1"];
+    assert_eq!((container.name.as_str(), container.disambiguator.as_str()), ("shop-web-1", "m1"));
     assert_eq!(container.attributes["image"], "shop/web:1.4");
     assert_eq!(container.attributes["label.team"], "shop");
 }

@@ -1,11 +1,11 @@
-//! Rows that come late belong to the process that had the pid when they were made.
+//! Late rows are attributed to the process that had the PID when they were captured.
 
 use super::*;
 
 const PID: u32 = 7;
 
-/// A process that started so many seconds after 1970.
-fn life(name: &str, started: u64) -> wire::Process {
+/// A process that started at the given Unix time.
+fn started_process(name: &str, started: u64) -> wire::Process {
     let start_ticks = 100 * started;
     wire::Process { pid: PID, name: name.to_owned(), start_ticks, started, ..Default::default() }
 }
@@ -15,36 +15,36 @@ fn delta(version: u64, process: wire::Process) -> wire::Facts {
 }
 
 #[test]
-fn a_process_is_remembered_when_its_pid_goes_to_another() {
-    let mut facts = Facts::default();
-    facts.apply(full(1, vec![life("sh", 1_000)])).unwrap();
-    // The same process starts another program.
-    assert_eq!(facts.apply(delta(2, life("java", 1_000))), Ok(vec![Edit::Process(PID)]));
-    let edits = facts.apply(delta(3, life("nginx", 5_000))).unwrap();
+fn process_is_kept_after_pid_reuse() {
+    let mut facts = Inventory::default();
+    facts.apply(full(1, vec![started_process("sh", 1_000)])).unwrap();
+    // The same process execs another program.
+    assert_eq!(facts.apply(delta(2, started_process("java", 1_000))), Ok(vec![Edit::Process(PID)]));
+    let edits = facts.apply(delta(3, started_process("nginx", 5_000))).unwrap();
     assert_eq!(edits, [Edit::Earlier(PID, 1_000), Edit::Process(PID)]);
     assert_eq!((facts.running(), names(&facts)), (1, vec!["java".to_owned(), "nginx".to_owned()]));
-    // An agent of the previous release does not say when a process started.
-    let old = wire::Process { started: 0, ..life("redis", 6_000) };
+    // Agents running the previous release do not report process start times.
+    let old = wire::Process { started: 0, ..started_process("redis", 6_000) };
     assert_eq!(facts.apply(delta(4, old)), Ok(vec![Edit::Process(PID)]));
 
-    for at in 0..2 * GONE_MAX as u64 {
-        facts.apply(delta(5 + at, life("short", 10_000 + at))).unwrap();
+    for at in 0..2 * EXITED_MAX as u64 {
+        facts.apply(delta(5 + at, started_process("short", 10_000 + at))).unwrap();
     }
-    assert_eq!((facts.running(), facts.processes().count()), (1, GONE_MAX + 1));
+    assert_eq!((facts.running(), facts.processes().count()), (1, EXITED_MAX + 1));
     let mut edits = Vec::new();
-    facts.share_ended(100_000, &mut edits);
-    assert_eq!((edits.len(), facts.processes().count()), (GONE_MAX - 64, 64 + 1));
+    facts.trim_exited_to_share(100_000, &mut edits);
+    assert_eq!((edits.len(), facts.processes().count()), (EXITED_MAX - 64, 64 + 1));
 }
 
 #[tokio::test]
-async fn late_rows_keep_the_name_of_their_process_also_after_a_restart() {
+async fn late_rows_keep_their_process_name_across_restart() {
     let folder = tempfile::tempdir().unwrap();
     let disk = Disk::open(folder.path()).unwrap();
     let dictionary = dictionary(&disk);
     let controller = start(Config::default(), disk.clone(), dictionary.clone()).await;
     let agent_id = controller.hello(hello("m1")).await.unwrap().welcome.agent_id;
-    controller.facts(agent_id, full(1, vec![life("java", 1_000)])).await.unwrap();
-    controller.facts(agent_id, delta(2, life("nginx", 5_000))).await.unwrap();
+    controller.facts(agent_id, full(1, vec![started_process("java", 1_000)])).await.unwrap();
+    controller.facts(agent_id, delta(2, started_process("nginx", 5_000))).await.unwrap();
 
     let process = |snapshot: &Snapshot, second: u64| {
         let columns = wire::Columns {

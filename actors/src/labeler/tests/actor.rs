@@ -1,15 +1,13 @@
-//! The actor: what goes in comes out labelled or with a reason, and its end is clean.
+//! Tests of the actor: every batch is either labeled or rejected with a reason, and shutdown is clean.
 
 use std::collections::HashMap;
 
 use tokio::sync::mpsc;
 
 use super::*;
-use crate::{
-    dictionary::{Config, NodeId},
-    disk::Disk,
-    memory::Budget,
-};
+use crate::local_state::Disk;
+use crate::metadata::dictionary::{Config, NodeId};
+use crate::runtime::memory::Budget;
 
 fn accepted(budget: &Budget, id: BatchId, edit: fn(&mut wire::Batch)) -> Accepted {
     let columns = Columns {
@@ -18,13 +16,13 @@ fn accepted(budget: &Budget, id: BatchId, edit: fn(&mut wire::Batch)) -> Accepte
         cells: APPLICATION_MAP_1S.cells([("endpoint_id", vec![1, 1]), ("request", vec![2, 3])]),
         ..Default::default()
     };
-    let mut batch = wire::seal(id.agent_id, id.seq, APPLICATION_MAP_1S.number, 2, &columns);
+    let mut batch = wire::encode_batch(id.agent_id, id.seq, APPLICATION_MAP_1S.number, 2, &columns);
     edit(&mut batch);
-    Accepted { id, batch, uncertain: true, permit: budget.try_acquire(1_000).unwrap() }
+    Accepted { id, batch, maybe_duplicate: true, permit: budget.try_acquire(1_000).unwrap() }
 }
 
 #[tokio::test]
-async fn sound_batches_are_labelled_and_malformed_ones_are_refused_with_the_reason() {
+async fn valid_batches_are_labeled_and_malformed_ones_rejected() {
     let folder = tempfile::tempdir().unwrap();
     let disk = Disk::open(folder.path()).unwrap();
     let dictionary = Dictionary::open(disk, Config::new(NodeId::new(1).unwrap()), &HashMap::new()).unwrap();
@@ -35,7 +33,7 @@ async fn sound_batches_are_labelled_and_malformed_ones_are_refused_with_the_reas
     let labeler = Labeler::new(
         super::super::Config { workers: 2, clock: || 0, future_max: std::time::Duration::ZERO },
         dictionary.clone(),
-        Published::default(),
+        SharedSnapshot::default(),
         writer::Handle::to(&output),
         Arc::new(move |outcome| outcomes.try_send(outcome).unwrap()),
     );
@@ -52,17 +50,17 @@ async fn sound_batches_are_labelled_and_malformed_ones_are_refused_with_the_reas
     supervisor.stop().await;
     drop((labeler, output));
 
-    let Labelled { id, rows, uncertain, permit } = labelled.recv().await.unwrap();
-    assert_eq!((id, uncertain, permit.bytes()), (sound, true, 1_024));
+    let Labeled { id, rows, maybe_duplicate, permit } = labelled.recv().await.unwrap();
+    assert_eq!((id, maybe_duplicate, permit.bytes()), (sound, true, 1_024));
     let endpoint = dictionary.lookup(Kind::Endpoint, "/pay").unwrap();
-    assert_eq!(rows.column("endpoint_id"), Some(&Cells::U32(vec![endpoint; 2])));
-    assert_eq!(rows.column("request"), Some(&Cells::U32(vec![2, 3])));
+    assert_eq!(rows.column("endpoint_id"), Some(&ColumnData::U32(vec![endpoint; 2])));
+    assert_eq!(rows.column("request"), Some(&ColumnData::U32(vec![2, 3])));
     let mut reasons = HashMap::new();
     while let Some(Outcome::Rejected(id, reason)) = refused.recv().await {
         reasons.insert(id, reason);
     }
     assert!(reasons[&damaged].contains("checksum"), "{reasons:?}");
-    assert!(reasons[&stranger].contains("no node gave the agent id"), "{reasons:?}");
+    assert!(reasons[&stranger].contains("was not assigned by any node"), "{reasons:?}");
     assert_eq!(counters.rows.load(Ordering::Relaxed), 2);
     assert_eq!(counters.rejected_batches.load(Ordering::Relaxed), 2);
     assert!(labelled.recv().await.is_none());

@@ -1,4 +1,4 @@
-//! Which of two agents counts what both see.
+//! Tests of which observation counts when two agents see the same request.
 
 use metaflow_schema::enums::ObservationPoint::{Client, ClientProcess, Local, Rest, Server, ServerProcess};
 use metaflow_schema::tables::{APPLICATION_MAP_1M, APPLICATION_MAP_1S};
@@ -9,14 +9,14 @@ const WEB: u32 = 71;
 const DB: u32 = 72;
 const WEB_IP: &str = "10.1.0.5";
 const DB_IP: &str = "203.0.113.9";
-/// An agent of a host between the two.
-const BETWEEN: u32 = 73;
+/// The agent on a gateway between the two hosts.
+const GATEWAY: u32 = 73;
 
-/// The hosts of [`two_hosts`], where `web-1` asks MariaDB on `db-1`. For each: when its agent was there, and
-/// whether it understands these requests.
-fn hosts(numbers: &Numbers, web: (Presence, bool), db: (Presence, bool)) -> Snapshot {
+/// The hosts from [`two_hosts`], with `web-1` querying MariaDB on `db-1`. For each host: when its agent was
+/// connected, and whether it can parse these requests.
+fn hosts(numbers: &FakeDictionary, web: (Presence, bool), db: (Presence, bool)) -> Snapshot {
     let server = SeenServer {
-        server: super::super::Service { ip: cell(DB_IP), port: 3306, ip_protocol: 6 },
+        server: super::super::ServerAddress { ip: cell(DB_IP), port: 3306, ip_protocol: 6 },
         client_pid: 0,
         flows: true,
         requests: true,
@@ -25,21 +25,27 @@ fn hosts(numbers: &Numbers, web: (Presence, bool), db: (Presence, bool)) -> Snap
     let host = |agent_id, (presence, requests): (Presence, bool), client_pid| {
         let view = AgentView::clone(snapshot.agent(agent_id).unwrap());
         let seen = [SeenServer { requests, client_pid, ..server }];
-        (agent_id, Arc::new(view.there(presence).seeing(&seen)))
+        (agent_id, Arc::new(view.with_presence(presence).with_seen_servers(&seen)))
     };
     snapshot.with([host(WEB, web, 11), host(DB, db, 0)])
 }
 
-/// Labels a request of `web-1` to MariaDB that an agent saw at this second. Gives the client's service, and
-/// whether the row counts.
-fn seen(snapshot: &Snapshot, numbers: &Numbers, agent_id: u32, point: u8, second: u64) -> (String, bool) {
+/// Labels an agent's observation of a request from `web-1` to MariaDB at this second. Returns the client's
+/// service and whether the row counts.
+fn seen(
+    snapshot: &Snapshot,
+    numbers: &FakeDictionary,
+    agent_id: u32,
+    point: u8,
+    second: u64,
+) -> (String, bool) {
     seen_in(&APPLICATION_MAP_1S, snapshot, numbers, (agent_id, point, second))
 }
 
 fn seen_in(
     table: &'static Table,
     snapshot: &Snapshot,
-    numbers: &Numbers,
+    numbers: &FakeDictionary,
     (agent_id, point, second): (u32, u8, u64),
 ) -> (String, bool) {
     let octets = |ip: &str| ip.parse::<std::net::Ipv4Addr>().unwrap().octets().to_vec();
@@ -64,10 +70,10 @@ fn seen_in(
 }
 
 #[test]
-fn a_request_between_two_hosts_counts_once_wherever_its_agents_were() {
-    let numbers = Numbers::default();
+fn cross_host_request_counts_once_regardless_of_agent_presence() {
+    let numbers = FakeDictionary::default();
     let there = Presence::new(1_000, 0);
-    // What `web-1` and `db-1` say, the second of the request, and whose row counts.
+    // The state of `web-1` and `db-1`, the time of the request, and which rows count.
     for (what, web, db, second, expected) in [
         ("both see it", (there, true), (there, true), 2_000, [true, false]),
         ("the client's agent cannot read it", (there, false), (there, true), 2_000, [true, true]),
@@ -106,11 +112,11 @@ fn a_request_between_two_hosts_counts_once_wherever_its_agents_were() {
 }
 
 #[test]
-fn what_an_agent_saw_before_nodes_missed_it_counts_when_it_is_back() {
-    let numbers = Numbers::default();
+fn rows_spooled_during_an_outage_count_once() {
+    let numbers = FakeDictionary::default();
     let there = Presence::new(1_000, 0);
     let back = there.went(2_060).came(Presence::default(), 5_000, false);
-    // It was cut off at 2,000. The server's rows come at once, the client's when it is back.
+    // The agent was cut off at 2,000. The server's rows arrive immediately, the client's after it reconnects.
     let back_again = back.went(5_005).came(Presence::default(), 5_020, false);
     let missed = there.went(2_060);
     for (second, then, back) in [(2_030, there, back), (2_090, missed, back), (2_090, missed, back_again)] {
@@ -122,11 +128,11 @@ fn what_an_agent_saw_before_nodes_missed_it_counts_when_it_is_back() {
 }
 
 #[test]
-fn a_minute_is_counted_by_the_agent_that_was_there_all_the_while() {
-    let numbers = Numbers::default();
+fn minute_is_counted_by_the_agent_connected_throughout() {
+    let numbers = FakeDictionary::default();
     let presence = |since, until| (Presence::new(since, until), true);
-    // Since when and until when the agents of `web-1` and `db-1` were there, and whose row of the minute from
-    // 1,200 to 1,259 counts.
+    // When the agents on `web-1` and `db-1` were connected, and which row counts for the minute from 1,200 to
+    // 1,259.
     for (what, web, db, expected) in [
         ("both were there", presence(1_000, 0), presence(1_000, 0), [true, false]),
         ("both came in this minute", presence(1_210, 0), presence(1_205, 0), [true, false]),
@@ -141,17 +147,17 @@ fn a_minute_is_counted_by_the_agent_that_was_there_all_the_while() {
     }
 }
 
-/// The hosts of [`hosts`], and one between them that forwards these addresses to others.
-fn with_host_between(numbers: &Numbers, snapshot: &Snapshot, forwardings: &[Forwarding]) -> Snapshot {
+/// The hosts from [`hosts`], plus a gateway between them with these DNAT mappings.
+fn with_gateway(numbers: &FakeDictionary, snapshot: &Snapshot, forwardings: &[Forwarding]) -> Snapshot {
     let address = [("10.1.0.1", 24)];
     let view = view(numbers, "gateway", &[], &[], &[address[0].0], address[0]);
-    let view = view.there(Presence::new(1_000, 0)).forwarding(forwardings);
-    snapshot.with([(BETWEEN, Arc::new(view))])
+    let view = view.with_presence(Presence::new(1_000, 0)).with_dnat_mappings(forwardings);
+    snapshot.with([(GATEWAY, Arc::new(view))])
 }
 
 #[test]
-fn a_host_between_two_others_counts_what_neither_of_them_reports() {
-    let numbers = Numbers::default();
+fn gateway_counts_only_what_neither_host_reports() {
+    let numbers = FakeDictionary::default();
     let (there, gone) = (Presence::new(1_000, 0), Presence::new(1_000, 1_900));
     for (what, web, db, expected) in [
         ("both see it", (there, true), (there, true), [true, false, false]),
@@ -160,34 +166,34 @@ fn a_host_between_two_others_counts_what_neither_of_them_reports() {
         ("neither can read it", (there, false), (there, false), [true, true, true]),
         ("the client's agent is gone", (gone, true), (there, true), [false, true, false]),
     ] {
-        let snapshot = with_host_between(&numbers, &hosts(&numbers, web, db), &[]);
+        let snapshot = with_gateway(&numbers, &hosts(&numbers, web, db), &[]);
         let counts = |agent_id, point| seen(&snapshot, &numbers, agent_id, point, 2_000).1;
-        let all = [(WEB, Client), (DB, Server), (BETWEEN, Rest)];
+        let all = [(WEB, Client), (DB, Server), (GATEWAY, Rest)];
         assert_eq!(all.map(|(agent_id, point)| counts(agent_id, point as u8)), expected, "{what}");
     }
-    // It forwards under its own address, so the server's host takes it for the client.
-    let snapshot = with_host_between(&numbers, &hosts(&numbers, (there, true), (there, true)), &[]);
-    assert!(!seen(&snapshot, &numbers, BETWEEN, Client as u8, 2_000).1);
-    let snapshot = with_host_between(&numbers, &hosts(&numbers, (gone, true), (there, true)), &[]);
-    assert!(seen(&snapshot, &numbers, BETWEEN, Client as u8, 2_000).1);
+    // The gateway masquerades, so the server's host sees it as the client.
+    let snapshot = with_gateway(&numbers, &hosts(&numbers, (there, true), (there, true)), &[]);
+    assert!(!seen(&snapshot, &numbers, GATEWAY, Client as u8, 2_000).1);
+    let snapshot = with_gateway(&numbers, &hosts(&numbers, (gone, true), (there, true)), &[]);
+    assert!(seen(&snapshot, &numbers, GATEWAY, Client as u8, 2_000).1);
 }
 
 #[test]
-fn a_request_to_an_address_that_is_forwarded_counts_where_it_is_asked() {
-    let numbers = Numbers::default();
+fn dnat_request_counts_at_the_client() {
+    let numbers = FakeDictionary::default();
     let there = Presence::new(1_000, 0);
-    let server = super::super::Service { ip: cell(DB_IP), port: 3306, ip_protocol: 6 };
-    let asked = super::super::Service { ip: cell("10.1.0.1"), port: 13_306, ip_protocol: 6 };
+    let server = super::super::ServerAddress { ip: cell(DB_IP), port: 3306, ip_protocol: 6 };
+    let asked = super::super::ServerAddress { ip: cell("10.1.0.1"), port: 13_306, ip_protocol: 6 };
     let snapshot = hosts(&numbers, (there, true), (there, true));
     let seen_server = SeenServer { server: asked, client_pid: 11, flows: true, requests: true };
-    let web = AgentView::clone(snapshot.agent(WEB).unwrap()).seeing(&[seen_server]);
+    let web = AgentView::clone(snapshot.agent(WEB).unwrap()).with_seen_servers(&[seen_server]);
     let snapshot = snapshot.with([(WEB, Arc::new(web))]);
     let count = |snapshot: &Snapshot| {
-        [(DB, Server), (BETWEEN, Rest)]
+        [(DB, Server), (GATEWAY, Rest)]
             .map(|(agent_id, point)| seen(snapshot, &numbers, agent_id, point as u8, 2_000).1)
     };
-    let forwards = with_host_between(&numbers, &snapshot, &[Forwarding { asked, server }]);
+    let forwards = with_gateway(&numbers, &snapshot, &[Forwarding { asked, server }]);
     assert_eq!(count(&forwards), [false, false]);
-    let forwards_no_more = with_host_between(&numbers, &forwards, &[]);
+    let forwards_no_more = with_gateway(&numbers, &forwards, &[]);
     assert_eq!(count(&forwards_no_more), [true, false], "the client did not ask this server");
 }

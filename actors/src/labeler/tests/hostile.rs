@@ -1,11 +1,11 @@
-//! Columns of any length with any content: an error that names the column, or whole rows; never a panic.
+//! Arbitrary columns yield either complete rows or an error that names the column, and never a panic.
 
 use proptest::prelude::*;
 
 use super::*;
 
 fn label(table: &'static Table, rows: usize, columns: Columns) -> Result<Rows, Malformed> {
-    let numbers = Numbers::default();
+    let numbers = FakeDictionary::default();
     let snapshot = two_hosts(&numbers);
     let input = Input { snapshot: &snapshot, names: &numbers, id: ID };
     match input.label_columns(table, rows, columns) {
@@ -14,8 +14,8 @@ fn label(table: &'static Table, rows: usize, columns: Columns) -> Result<Rows, M
     }
 }
 
-/// What is said of two requests with this column.
-fn refusal(column: &str, cells: &[u64], edit: impl FnOnce(&mut Columns)) -> String {
+/// The error for a two-row request batch with this column.
+fn rejection(column: &str, cells: &[u64], edit: impl FnOnce(&mut Columns)) -> String {
     let mut columns = Columns {
         strings: vec![String::new(), "a".into()],
         addresses: vec![vec![10, 0, 0, 1]],
@@ -27,32 +27,32 @@ fn refusal(column: &str, cells: &[u64], edit: impl FnOnce(&mut Columns)) -> Stri
 }
 
 #[test]
-fn every_defect_is_named() {
+fn each_validation_error_is_specific() {
     let cases: [(&str, &[u64], &str); 8] = [
-        ("flow_id", &[1], "column flow_id has 1 cells, the batch has 2 rows"),
-        ("version_id", &[0; 3], "column version_id has 3 cells, the batch has 2 rows"),
-        ("endpoint_id", &[0, 2], "column endpoint_id holds 2, which is out of its range"),
-        ("trace_id", &[9, 0], "column trace_id holds 9, which is out of its range"),
-        ("l7_protocol", &[0, 256], "column l7_protocol holds 256, which is out of its range"),
-        ("client_port", &[65_536, 0], "column client_port holds 65536, which is out of its range"),
-        ("time", &[u64::MAX, 0], "column time holds 18446744073709551615, which is out of its range"),
-        ("server_ip", &[0, 1], "column server_ip holds 1, which is out of its range"),
+        ("flow_id", &[1], "column flow_id has 1 values, but the batch has 2 rows"),
+        ("version_id", &[0; 3], "column version_id has 3 values, but the batch has 2 rows"),
+        ("endpoint_id", &[0, 2], "column endpoint_id contains 2, which is out of range"),
+        ("trace_id", &[9, 0], "column trace_id contains 9, which is out of range"),
+        ("l7_protocol", &[0, 256], "column l7_protocol contains 256, which is out of range"),
+        ("client_port", &[65_536, 0], "column client_port contains 65536, which is out of range"),
+        ("time", &[u64::MAX, 0], "column time contains 18446744073709551615, which is out of range"),
+        ("server_ip", &[0, 1], "column server_ip contains 1, which is out of range"),
     ];
     for (column, cells, expected) in cases {
-        assert_eq!(refusal(column, cells, |_| ()), expected);
+        assert_eq!(rejection(column, cells, |_| ()), expected);
     }
     let cases = [
         (
-            refusal("flow_id", &[], |columns| columns.strings = vec!["x".into()]),
+            rejection("flow_id", &[], |columns| columns.strings = vec!["x".into()]),
             "the first string of the batch is not empty",
         ),
         (
-            refusal("flow_id", &[], |columns| columns.addresses = vec![vec![1; 5]]),
+            rejection("flow_id", &[], |columns| columns.addresses = vec![vec![1; 5]]),
             "an address of the batch has 5 bytes",
         ),
         (
-            refusal("trace_id", &[1, 1], |columns| columns.strings[1] = "x".repeat(40 << 20)),
-            "with column trace_id the texts of the rows exceed the limit of 4194304 bytes for such a batch",
+            rejection("trace_id", &[1, 1], |columns| columns.strings[1] = "x".repeat(40 << 20)),
+            "at column trace_id, the batch's strings exceed the limit of 4194304 bytes",
         ),
     ];
     for (actual, expected) in cases {
@@ -61,7 +61,7 @@ fn every_defect_is_named() {
 }
 
 #[test]
-fn a_batch_is_not_thousands_of_inserts() {
+fn batch_spanning_too_many_partitions_is_rejected() {
     let of_hours = |hours: u64| {
         let times = (0..hours).map(|hour| hour * 3_600_000_000).collect();
         let columns = Columns {
@@ -77,25 +77,26 @@ fn a_batch_is_not_thousands_of_inserts() {
 
 #[test]
 fn batches_of_another_table_are_refused() {
-    let numbers = Numbers::default();
+    let numbers = FakeDictionary::default();
     let input = Input { snapshot: &Snapshot::default(), names: &numbers, id: ID };
     let columns = Columns { message: NETWORK_MAP_1S.message, ..Columns::default() };
-    let refused = |number| input.label(&wire::seal(71, 1, number, 0, &columns)).unwrap_err().to_string();
+    let refused =
+        |number| input.label(&wire::encode_batch(71, 1, number, 0, &columns)).unwrap_err().to_string();
     assert_eq!(refused(L7_FLOW_LOG.number), "the batch's table has no message 5");
-    assert_eq!(refused(999), "there is no table with the number 999: update nodes before agents");
-    assert!(input.label(&wire::seal(71, 1, NETWORK_MAP_1S.number, 0, &columns)).is_ok());
+    assert_eq!(refused(999), "unknown table number 999: update nodes before agents");
+    assert!(input.label(&wire::encode_batch(71, 1, NETWORK_MAP_1S.number, 0, &columns)).is_ok());
 }
 
 #[test]
-fn an_agent_id_that_no_node_gave_is_refused() {
-    let numbers = Numbers::default();
+fn unassigned_agent_id_is_rejected() {
+    let numbers = FakeDictionary::default();
     let id = BatchId { agent_id: 0, seq: 1 };
     let input = Input { snapshot: &Snapshot::default(), names: &numbers, id };
     let error = input.label_columns(&APPLICATION_MAP_1S, 0, Columns::default()).unwrap_err();
-    assert_eq!(error.to_string(), "no node gave the agent id 0");
+    assert_eq!(error.to_string(), "agent ID 0 was not assigned by any node");
 }
 
-/// A column that is mostly sound: absent or of the right length, with small values; sometimes neither.
+/// A column that is usually valid (absent or the right length, with small values), but sometimes not.
 fn column() -> impl Strategy<Value = Vec<u64>> {
     let cell = prop_oneof![8 => 0..3_u64, 1 => any::<u32>().prop_map(u64::from), 1 => any::<u64>()];
     prop_oneof![

@@ -1,27 +1,27 @@
-//! Names of ends in Kubernetes: by the pod of a process, and by address.
+//! Tests of Kubernetes tagging, by a process's pod and by address.
 
 use metaflow_schema::tags::Tags;
 
 use super::{
     super::{
         resources::{ResourceKey, ResourceTags},
-        tags::{End, Finder},
+        tags::{Peer, TagResolver},
     },
     *,
 };
-use crate::place::Place;
+use crate::metadata::address_matcher::AddressMatcher;
 
 const NOW: u32 = 10_000;
 
 type Change = (ResourceKey, Option<ResourceTags>);
 
-/// A resource that is there since long; its parents are written as `kind:key`.
-fn resource(numbers: &Numbers, key: &str, parents: &[&str], places: &[&str]) -> Change {
+/// A long-lived resource. Parents are written as `kind:key`.
+fn resource(numbers: &FakeDictionary, key: &str, parents: &[&str], places: &[&str]) -> Change {
     let ids = std::iter::once(&key).chain(parents).map(|key| {
         let (kind, key) = parse(key);
         (kind, numbers.id(kind, key))
     });
-    let places = places.iter().map(|place| Place::parse(place).unwrap()).collect();
+    let places = places.iter().map(|place| AddressMatcher::parse(place).unwrap()).collect();
     let (kind, key) = parse(key);
     ((kind, key.into()), Some(ResourceTags { ids: ids.collect(), places, since: 1, until: 0 }))
 }
@@ -35,15 +35,15 @@ fn between((key, resource): Change, since: u32, until: u32) -> Change {
     (key, resource.map(|resource| ResourceTags { since, until, ..resource }))
 }
 
-/// A host with one process, its pod, and the port that it listens to on an address.
+/// A host with one process, that process's pod, and the address and port that it listens on.
 fn host(
-    numbers: &Numbers,
+    numbers: &FakeDictionary,
     name: &str,
     (pid, process, pod): (u32, &str, &str),
     (ip, port): (&str, u16),
     addresses: &[&str],
 ) -> Arc<AgentView> {
-    let uid = |uid: &str| PodOf { pod_id: numbers.id(Kind::Pod, uid), uid: uid.into() };
+    let uid = |uid: &str| PodRef { pod_id: numbers.id(Kind::Pod, uid), uid: uid.into() };
     let process = ProcessTags {
         pid,
         process_id: numbers.id(Kind::Process, process),
@@ -57,24 +57,30 @@ fn host(
             ..HostTags::default()
         },
         [process],
-        [Listening { ip: cell(ip), port, ip_protocol: 6, pid }],
+        [ListenSocket { ip: cell(ip), port, ip_protocol: 6, pid }],
         addresses.iter().map(|ip| cell(ip)).collect(),
         vec![],
     ))
 }
 
-fn find(snapshot: &Snapshot, agent_id: u32, second: u32, end: &End) -> Tags {
-    Finder::new(snapshot, agent_id, second).find(end)
+fn find(snapshot: &Snapshot, agent_id: u32, second: u32, end: &Peer) -> Tags {
+    TagResolver::new(snapshot, agent_id, second).find(end)
 }
 
-/// A server as an agent sees it at a second: `service | instance | source`.
-fn server(snapshot: &Snapshot, numbers: &Numbers, agent_id: u32, address: &str, second: u32) -> String {
-    let Place { ip, port, .. } = Place::parse(address).unwrap();
-    let server = Service { ip, port, ip_protocol: 6 };
-    named(numbers, find(snapshot, agent_id, second, &End { ip, pid: 0, is_server: true, server }))
+/// A server as seen by an agent at a given second: `service | instance | source`.
+fn server(
+    snapshot: &Snapshot,
+    numbers: &FakeDictionary,
+    agent_id: u32,
+    address: &str,
+    second: u32,
+) -> String {
+    let AddressMatcher { ip, port, .. } = AddressMatcher::parse(address).unwrap();
+    let server = ServerAddress { ip, port, ip_protocol: 6 };
+    named(numbers, find(snapshot, agent_id, second, &Peer { ip, pid: 0, is_server: true, server }))
 }
 
-fn named(numbers: &Numbers, tags: Tags) -> String {
+fn named(numbers: &FakeDictionary, tags: Tags) -> String {
     let typed = |kind, id| {
         let kind = Kind::from_number(kind).unwrap();
         format!("{}:{}", kind.name(), numbers.name(kind, id))
@@ -87,9 +93,9 @@ fn named(numbers: &Numbers, tags: Tags) -> String {
     )
 }
 
-/// The agent 71 is on the node n1 with a pod of `web` and one with the network of the host. There are n2 and
-/// pods on it without an agent, and the database of a host outside of Kubernetes.
-fn cluster(numbers: &Numbers) -> Snapshot {
+/// Agent 71 is on node n1, with a `web` pod and a host-network pod. Node n2 and its pods have no agent, and
+/// there is a database on a host outside Kubernetes.
+fn cluster(numbers: &FakeDictionary) -> Snapshot {
     let n1 = host(numbers, "n1", (7, "nginx", "web-1"), ("10.42.0.7", 80), &["10.0.0.1", "10.42.0.7"]);
     let other = host(numbers, "n3", (8, "node_exporter", "exporter-1"), ("0.0.0.0", 9100), &["10.0.0.3"]);
     let db = host(numbers, "db", (9, "postgres", ""), ("0.0.0.0", 5432), &["10.0.0.9"]);
@@ -112,23 +118,23 @@ fn cluster(numbers: &Numbers) -> Snapshot {
 }
 
 #[test]
-fn ends_in_kubernetes_have_the_names_of_their_service_and_pod() {
-    let numbers = Numbers::default();
+fn kubernetes_peers_get_service_and_pod_tags() {
+    let numbers = FakeDictionary::default();
     let snapshot = cluster(&numbers);
     for (address, expected) in [
-        // On a host with an agent, and without.
+        // On hosts with and without an agent.
         ("10.42.0.7:80", "pod_service:web | pod:web-1 | listener"),
         ("10.42.0.7:81", "pod_service:web | pod:web-1 | resource"),
         ("10.42.1.7:80", "pod_service:web | pod:web-2 | resource"),
         ("10.42.1.8:80", "pod_group:job | pod:job-1 | resource"),
-        // The service itself: virtual address, load balancer, port of every node, with an agent or without.
+        // The service itself: cluster IP, load balancer, and NodePort with or without an agent.
         ("10.96.0.10:80", "pod_service:web | pod_service:web | resource"),
         ("10.96.0.10:81", "ip: | ip: | none"),
         ("203.0.113.7:80", "pod_service:web | pod_service:web | resource"),
         ("10.0.0.1:30080", "pod_service:web | pod_service:web | resource"),
         ("10.0.0.2:30080", "pod_service:web | pod_service:web | resource"),
         ("10.0.0.9:30080", "host:db | host:db | address"),
-        // A pod with the network of its host.
+        // A host-network pod.
         ("10.0.0.3:9100", "pod_group:exporter | pod:exporter-1 | listener"),
         ("10.0.0.2:9100", "pod_cluster:c1 | pod_node:n2 | resource"),
         ("10.0.0.9:5432", "process:postgres | process:postgres | listener"),
@@ -139,16 +145,16 @@ fn ends_in_kubernetes_have_the_names_of_their_service_and_pod() {
 }
 
 #[test]
-fn a_registered_service_names_what_no_agent_and_no_cluster_knows() {
-    let numbers = Numbers::default();
+fn registered_service_tags_otherwise_unknown_peers() {
+    let numbers = FakeDictionary::default();
     let places = ["10.0.0.9:5432/6", "10.0.0.50:8080/6", "10.42.1.7:80/6"];
     let resources = [
         resource(&numbers, "service:orders", &[], &places),
-        // As files write it: a port of every protocol.
+        // As written in files: a port without a protocol.
         resource(&numbers, "lb:front", &[], &["203.0.113.9:443"]),
     ];
     let snapshot = cluster(&numbers).with_resources(resources);
-    let db = AgentView::clone(snapshot.agent(79).unwrap()).known_at(Some(cell("10.0.0.9")));
+    let db = AgentView::clone(snapshot.agent(79).unwrap()).with_display_address(Some(cell("10.0.0.9")));
     let snapshot = snapshot.with([(79, Arc::new(db))]);
     for (address, expected) in [
         ("10.0.0.50:8080", "service:orders | ip: | resource"),
@@ -160,13 +166,13 @@ fn a_registered_service_names_what_no_agent_and_no_cluster_knows() {
         assert_eq!(server(&snapshot, &numbers, 71, address, NOW), expected, "{address}");
     }
     let database = cell("10.0.0.9");
-    let server = Service { ip: database, port: 5432, ip_protocol: 6 };
-    let tags = find(&snapshot, 71, NOW, &End { ip: database, pid: 0, is_server: true, server });
+    let server = ServerAddress { ip: database, port: 5432, ip_protocol: 6 };
+    let tags = find(&snapshot, 71, NOW, &Peer { ip: database, pid: 0, is_server: true, server });
     assert_eq!((tags.l3_device_type, tags.l3_device_id), (Kind::Host as u8, numbers.id(Kind::Host, "db")));
     assert_eq!(numbers.name(Kind::Service, tags.service_id), "orders");
-    // The same process asks somebody, over whatever address.
+    // The same process as a client, from any address.
     for ip in ["10.0.0.9", "127.0.0.1"] {
-        let client = End { ip: cell(ip), pid: 9, is_server: false, server: Service::default() };
+        let client = Peer { ip: cell(ip), pid: 9, is_server: false, server: ServerAddress::default() };
         assert_eq!(
             numbers.name(Kind::Service, find(&snapshot, 79, NOW, &client).service_id),
             "orders",
@@ -176,11 +182,11 @@ fn a_registered_service_names_what_no_agent_and_no_cluster_knows() {
 }
 
 #[test]
-fn a_process_has_all_tags_of_its_pod_and_a_pod_that_is_not_known_yet_has_an_id() {
-    let numbers = Numbers::default();
+fn process_inherits_pod_tags_and_undiscovered_pod_has_an_id() {
+    let numbers = FakeDictionary::default();
     let snapshot = cluster(&numbers);
     let client = |snapshot: &Snapshot, agent_id, pid| {
-        let end = End { ip: cell("10.42.0.7"), pid, is_server: false, server: Service::default() };
+        let end = Peer { ip: cell("10.42.0.7"), pid, is_server: false, server: ServerAddress::default() };
         find(snapshot, agent_id, NOW, &end)
     };
     let tags = client(&snapshot, 71, 7);
@@ -195,24 +201,24 @@ fn a_process_has_all_tags_of_its_pod_and_a_pod_that_is_not_known_yet_has_an_id()
     for (kind, id, name) in known {
         assert_eq!(numbers.name(kind, id), name);
     }
-    // A second pod of that host, of which the cluster has not told yet: its name will come.
+    // A second pod on that host, not yet discovered. Its name will arrive later.
     let mut both = vec![];
     for (pid, pod) in [(7, "web-1"), (8, "new")] {
-        let pod = PodOf { pod_id: numbers.id(Kind::Pod, pod), uid: pod.into() };
+        let pod = PodRef { pod_id: numbers.id(Kind::Pod, pod), uid: pod.into() };
         let process_id = numbers.id(Kind::Process, "nginx");
         both.push(ProcessTags { pid, process_id, pod: Some(pod), ..ProcessTags::default() });
     }
     let n1 = Arc::new(AgentView::new(HostTags::default(), both, [], vec![], vec![]));
     let snapshot = snapshot.with([(71, Arc::clone(&n1))]);
     assert_eq!(named(&numbers, client(&snapshot, 71, 8)), "process:nginx | pod:new | process");
-    // Nobody tells of the cluster: the process has a name, the pod has none.
+    // Without Kubernetes discovery, the process has a name but the pod does not.
     let alone = Snapshot::default().with([(71, n1)]);
     assert_eq!(named(&numbers, client(&alone, 71, 8)), "process:nginx | process:nginx | process");
 }
 
 #[test]
 fn clusters_may_have_the_same_addresses() {
-    let numbers = Numbers::default();
+    let numbers = FakeDictionary::default();
     let c2 = ["pod_group:api", "pod_cluster:c2"];
     let n9 = host(&numbers, "n9", (5, "java", "api-1"), ("10.42.0.7", 80), &["10.8.0.1", "10.42.0.7"]);
     let outside = host(&numbers, "laptop", (5, "bash", ""), ("0.0.0.0", 22), &["10.7.0.1"]);
@@ -229,11 +235,11 @@ fn clusters_may_have_the_same_addresses() {
         (71, "10.96.0.10:80", "pod_service:web | pod_service:web | resource"),
         (81, "10.96.0.10:80", "pod_service:api | pod_service:api | resource"),
         (99, "10.96.0.10:80", "ip: | ip: | none"),
-        // Pods on hosts with agents: each host knows its own, another one those of its cluster.
+        // Pods on hosts with agents: each host resolves its own, and other hosts those in their cluster.
         (71, "10.42.0.7:80", "pod_service:web | pod:web-1 | listener"),
         (81, "10.42.0.7:80", "pod_group:api | pod:api-1 | listener"),
         (73, "10.42.0.7:80", "pod_service:web | pod:web-1 | listener"),
-        // Only one cluster has it.
+        // Only one cluster has this address.
         (99, "10.42.1.9:80", "pod_group:api | pod:api-3 | resource"),
         (99, "10.0.0.2:30080", "pod_service:web | pod_service:web | resource"),
     ] {
@@ -243,8 +249,8 @@ fn clusters_may_have_the_same_addresses() {
 }
 
 #[test]
-fn an_address_leads_to_the_pod_that_had_it_at_the_time() {
-    let numbers = Numbers::default();
+fn address_resolves_to_the_pod_that_had_it_at_the_time() {
+    let numbers = FakeDictionary::default();
     let pod = |key, since, until| {
         between(resource(&numbers, key, &["pod_cluster:c1"], &["10.42.0.7"]), since, until)
     };
@@ -259,7 +265,7 @@ fn an_address_leads_to_the_pod_that_had_it_at_the_time() {
     for (second, expected) in [
         (2_000, "pod:new"),
         (1_060, "pod:new"),
-        // The old one ended before the source told of the new one.
+        // The old pod ended before the provider reported the new one.
         (1_010, "pod:new"),
         (999, "pod:old"),
         (450, "pod:old"),
@@ -268,7 +274,7 @@ fn an_address_leads_to_the_pod_that_had_it_at_the_time() {
     ] {
         assert_eq!(at(&snapshot, second), expected, "{second}");
     }
-    // A row of the last minute comes when all have ended; later there is nobody.
+    // A row for the last minute arrives after all pods have ended; later rows match no pod.
     let empty = snapshot
         .with([(71, Arc::<AgentView>::default())])
         .with_resources([pod("pod:new", 1_060, 1_900), ((Kind::Pod, "old".into()), None)]);
@@ -276,9 +282,9 @@ fn an_address_leads_to_the_pod_that_had_it_at_the_time() {
 }
 
 #[test]
-fn an_end_has_the_tags_of_all_sources_that_know_its_address() {
-    let numbers = Numbers::default();
-    // The machine n1 and the network that it is in, as a cloud and a file say; a database outside of all.
+fn peer_gets_tags_from_all_matching_providers() {
+    let numbers = FakeDictionary::default();
+    // Machine n1 and its network, as reported by a cloud and a file, and an external database.
     let resources = [
         resource(&numbers, "chost:i-1", &["region:eu-1", "az:eu-1b", "vpc:shop"], &["10.0.0.1"]),
         resource(&numbers, "subnet:inner", &["region:eu-2", "az:eu-2a"], &["10.0.0.0/24"]),
@@ -293,12 +299,12 @@ fn an_end_has_the_tags_of_all_sources_that_know_its_address() {
         resource(&numbers, "service:db", &["pod_service:db", "pod_cluster:c1"], &["10.0.0.9:5432/6"]),
     ];
     let snapshot = cluster(&numbers).with_resources(resources);
-    let view = AgentView::clone(snapshot.agent(71).unwrap()).known_at(Some(cell("10.0.0.1")));
+    let view = AgentView::clone(snapshot.agent(71).unwrap()).with_display_address(Some(cell("10.0.0.1")));
     let snapshot = snapshot.with([(71, Arc::new(view))]);
     let tags = |(address, pid): (&str, u32)| {
-        let Place { ip, port, .. } = Place::parse(address).unwrap();
-        let server = Service { ip, port, ip_protocol: 6 };
-        let tags = find(&snapshot, 71, NOW, &End { ip, pid, is_server: true, server });
+        let AddressMatcher { ip, port, .. } = AddressMatcher::parse(address).unwrap();
+        let server = ServerAddress { ip, port, ip_protocol: 6 };
+        let tags = find(&snapshot, 71, NOW, &Peer { ip, pid, is_server: true, server });
         let known = [
             (Kind::Region, tags.region_id),
             (Kind::Az, tags.az_id),
@@ -312,15 +318,15 @@ fn an_end_has_the_tags_of_all_sources_that_know_its_address() {
         known.map(|(kind, id)| numbers.name(kind, id)).collect::<Vec<_>>().join(" ")
     };
     for (end, expected) in [
-        // The node: what has the address comes before what is said of the network.
+        // The node: an address match takes precedence over a network match.
         (("10.0.0.1:9999", 0), "eu-1 eu-1b i-1"),
         (("10.0.0.2:9999", 0), "eu-2 eu-2a"),
-        // A pod has the region of the machine that it runs on, also where it is known by another address.
+        // A pod has the region of its machine, even when seen at another address.
         (("10.42.0.7:80", 7), "eu-1 eu-1b i-1 web web-1 nginx"),
         (("127.0.0.1:80", 7), "eu-1 eu-1b i-1 web web-1 nginx"),
-        // Kubernetes knows the port, and another source the address.
+        // Kubernetes matches the port, and another provider the address.
         (("203.0.113.7:80", 0), "eu-1 front web"),
-        // Endpoints that were written by hand, without an agent and with one.
+        // Manually defined endpoints, without and with an agent.
         (("10.0.0.50:5432", 0), "eu-2 eu-2a db-7 billing"),
         (("10.0.0.50:22", 0), "eu-2 eu-2a db-7"),
         (("10.0.0.9:5432", 0), "eu-2 eu-2a db postgres"),
@@ -335,16 +341,16 @@ fn an_end_has_the_tags_of_all_sources_that_know_its_address() {
 
 #[test]
 fn vpcs_may_have_the_same_addresses() {
-    let numbers = Numbers::default();
-    // A host with one server, which is called like the host. Its cloud may have said which machine it is.
+    let numbers = FakeDictionary::default();
+    // A host with one server named after it, and optionally a machine ID from its cloud.
     let on = |name: &str, ip: &str, machine: &str| {
         let process_id = numbers.id(Kind::Process, name);
         let (vpc_id, chost_id) = (numbers.id(Kind::Vpc, "default"), numbers.id(Kind::Chost, machine));
         let host = HostTags { vpc_id, chost_id, ..HostTags::default() };
         let process = ProcessTags { pid: 5, process_id, ..ProcessTags::default() };
-        let listening = Listening { ip: [0; 16], port: 80, ip_protocol: 6, pid: 5 };
+        let listening = ListenSocket { ip: [0; 16], port: 80, ip_protocol: 6, pid: 5 };
         let view = AgentView::new(host, [process], [listening], vec![cell(ip)], vec![]);
-        Arc::new(view.known_at(Some(cell(ip))))
+        Arc::new(view.with_display_address(Some(cell(ip))))
     };
     let machines = [
         ("chost:i-a1", "vpc:a", "10.0.0.1"),
@@ -371,15 +377,15 @@ fn vpcs_may_have_the_same_addresses() {
     for (agent_id, address, expected) in [
         (1, "10.0.0.2:80", "chost:i-a2 | chost:i-a2 | resource"),
         (9, "10.0.0.2:80", "chost:i-b2 | chost:i-b2 | resource"),
-        // What is said of no VPC holds in each.
+        // A resource without a VPC matches in every VPC.
         (9, "10.0.0.2:8080", "service:orders | chost:i-b2 | resource"),
-        // Both hosts have an agent, or only one of the other VPC.
+        // Both hosts have an agent, or only the one in the other VPC.
         (3, "10.0.0.1:80", "process:b1 | process:b1 | listener"),
         (9, "10.0.0.3:80", "process:b3 | process:b3 | listener"),
         (1, "10.0.0.3:80", "ip: | ip: | none"),
-        // Only the other VPC has the address: they are connected.
+        // Only the other VPC has this address, so they must be peered.
         (1, "10.9.0.9:80", "process:b9 | process:b9 | listener"),
-        // Nobody knows where this host is.
+        // This host's VPC is ambiguous.
         (4, "10.0.0.2:80", "ip: | ip: | none"),
     ] {
         let found = server(&snapshot, &numbers, agent_id, address, NOW);

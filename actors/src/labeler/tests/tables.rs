@@ -1,18 +1,19 @@
-//! Every table: columns come through whole, totals are conserved, names are asked for once.
+//! For every table: columns pass through intact, totals are preserved, and tag values are resolved in one
+//! request.
 
 use metaflow_schema::{
     tables::{APPLICATION_MAP_1M, APPLICATION_MAP_1S, NETWORK_MAP_1M, NETWORK_MAP_1S},
-    texts::Texts,
+    texts::StringColumn,
 };
 
 use super::*;
 
-/// Columns of rows between a process and nginx.
+/// Labels rows for traffic between a process and nginx.
 fn label<const COLUMNS: usize>(
     table: &'static Table,
     rows: usize,
     cells: [(&str, Vec<u64>); COLUMNS],
-) -> (Rows, Numbers) {
+) -> (Rows, FakeDictionary) {
     let strings = ["", "GET", "/a", "/b", "shop", "text \u{e9}"].map(str::to_owned).to_vec();
     let addresses = vec![vec![10, 1, 0, 5], vec![10, 1, 0, 6]];
     let all = |value: u64| vec![value; rows];
@@ -26,21 +27,21 @@ fn label<const COLUMNS: usize>(
         ]));
     }
     let columns = Columns { strings, addresses, message: table.message, cells };
-    let numbers = Numbers::default();
+    let numbers = FakeDictionary::default();
     let snapshot = two_hosts(&numbers);
     let input = Input { snapshot: &snapshot, names: &numbers, id: ID };
     let labelled = input.label_columns(table, rows, columns).unwrap();
     (labelled, numbers)
 }
 
-fn texts(rows: &[&str]) -> Cells {
-    let mut texts = Texts::default();
+fn texts(rows: &[&str]) -> ColumnData {
+    let mut texts = StringColumn::default();
     rows.iter().for_each(|text| texts.push_str(text));
-    Cells::Text(texts)
+    ColumnData::Text(texts)
 }
 
 #[test]
-fn requests_keep_every_column_and_get_both_ends() {
+fn requests_keep_every_column_and_tag_both_sides() {
     let (rows, numbers) = label(
         &L7_FLOW_LOG,
         4,
@@ -57,12 +58,12 @@ fn requests_keep_every_column_and_get_both_ends() {
             ("request_length", vec![10, 20, 30, 40]),
         ],
     );
-    assert_eq!((rows.len(), *numbers.questions.borrow()), (4, 1));
-    assert_eq!(rows.column("agent_id"), Some(&Cells::U32(vec![71; 4])));
-    assert_eq!(rows.column("batch_seq"), Some(&Cells::U64(vec![9; 4])));
-    assert_eq!(rows.column("client_port"), Some(&Cells::U16(vec![1, 2, 3, 65_535])));
-    assert_eq!(rows.column("response_code"), Some(&Cells::I32(vec![200, -1, 404, 200])));
-    assert_eq!(rows.column("request_length"), Some(&Cells::U64(vec![10, 20, 30, 40])));
+    assert_eq!((rows.len(), *numbers.requests.borrow()), (4, 1));
+    assert_eq!(rows.column("agent_id"), Some(&ColumnData::U32(vec![71; 4])));
+    assert_eq!(rows.column("batch_seq"), Some(&ColumnData::U64(vec![9; 4])));
+    assert_eq!(rows.column("client_port"), Some(&ColumnData::U16(vec![1, 2, 3, 65_535])));
+    assert_eq!(rows.column("response_code"), Some(&ColumnData::I32(vec![200, -1, 404, 200])));
+    assert_eq!(rows.column("request_length"), Some(&ColumnData::U64(vec![10, 20, 30, 40])));
     assert_eq!(rows.column("request_resource"), Some(&texts(&["/a", "/b", "text \u{e9}", ""])));
     assert_eq!(rows.column("attributes"), Some(&texts(&["", "text \u{e9}", "", ""])));
     let names =
@@ -73,18 +74,18 @@ fn requests_keep_every_column_and_get_both_ends() {
     assert_eq!(methods, ["GET", "GET", "GET", ""]);
     let domains: Vec<_> = names(Kind::RequestDomain, "request_domain_id");
     assert_eq!(domains, ["shop"; 4]);
-    assert_eq!(rows.column("version_id"), Some(&Cells::U32(vec![0; 4])));
-    // Clients alternate between a known process and a plain host; the server is nginx.
+    assert_eq!(rows.column("version_id"), Some(&ColumnData::U32(vec![0; 4])));
+    // Clients alternate between a known process and a bare host; the server is nginx.
     let clients: Vec<_> = names(Kind::Process, "process_id_0");
     assert_eq!(clients, ["curl", "", "curl", ""]);
     let ips = [5, 6, 5, 6].map(|last| cell(&format!("10.1.0.{last}")));
-    assert_eq!(rows.column("ip_0"), Some(&Cells::Ip(ips.to_vec())));
+    assert_eq!(rows.column("ip_0"), Some(&ColumnData::Ip(ips.to_vec())));
     let servers: Vec<_> = names(Kind::Unit, "unit_id_1");
     assert_eq!(servers, ["nginx"; 4]);
 }
 
 #[test]
-fn flows_keep_every_figure() {
+fn flows_keep_every_metric() {
     let (rows, numbers) = label(
         &L4_FLOW_LOG,
         2,

@@ -1,34 +1,34 @@
-//! From rows to a tree of spans: pure, so that every rule has a test of a few lines.
+//! Assembles rows into a tree of spans. No I/O, so every rule can be tested in a few lines.
 //!
-//! Rows with the same sequence numbers are one request, seen from its client to its server; between requests
-//! a link is made only for a reason that holds by itself, and every span says which. What has no reason stays
-//! beside the rest: a missing link is better than a false one.
+//! Rows with the same TCP sequence numbers are observations of one request, from client to server. Requests
+//! are only linked for a reason that is sufficient on its own, and each span records that reason. Anything
+//! else becomes a separate root: a missing link is better than a false one.
 
 use std::collections::HashMap;
 
-use super::{clock::Clocks, link::Links, row::Row};
+use super::{clock::ClockOffsets, link::Links, row::Row};
 
-/// Why a span is below another one.
+/// Why a span is the child of another.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
-pub enum Reason {
-    /// The same request, seen nearer to its client.
+pub enum LinkReason {
+    /// The same request, observed closer to its client.
     TcpSequence,
-    /// The process sent it while it worked on the other, by the ids of its system calls.
+    /// The process sent it while handling the parent, according to the syscall correlation IDs.
     SystemCall,
-    /// The same, where the process works for many requests on a thread: what the thread read last, and within
-    /// the other in time. A guess.
+    /// A heuristic for threads that multiplex requests: the parent is what the thread read last, and contains
+    /// the child in time.
     EventLoop,
-    /// The sender named the other as its parent.
+    /// The sender gave the other span's ID as its parent.
     ParentSpanId,
-    /// Both carry the same span id.
+    /// Both have the same span ID.
     SpanId,
-    /// A proxy put the same X-Request-ID into both.
+    /// A proxy put the same X-Request-ID in both.
     XRequestId,
-    /// Same trace id, the server of one is the client of the other, and it lies within it in time.
+    /// Same trace ID, the parent's server is the child's client, and the parent contains the child in time.
     TraceId,
 }
 
-impl Reason {
+impl LinkReason {
     pub fn name(self) -> &'static str {
         match self {
             Self::TcpSequence => "tcp_seq",
@@ -42,23 +42,23 @@ impl Reason {
     }
 }
 
-/// A row in its place.
+/// A row and its position in the trace.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Span {
     pub row: Row,
-    /// Place of the span above, in the list of spans, and why it is above.
-    pub parent: Option<(usize, Reason)>,
-    /// Levels above.
+    /// The parent's index in the span list, and the reason for the link.
+    pub parent: Option<(usize, LinkReason)>,
+    /// Number of ancestors.
     pub depth: usize,
-    /// Microseconds since 1970 by the clock of the trace's first agent.
+    /// Unix time in microseconds, adjusted to the clock of the trace's first agent.
     pub start: u64,
     pub end: u64,
 }
 
-/// One request, from its client to its server.
+/// All observations of one request.
 #[derive(Debug)]
 pub(super) struct Request {
-    /// Places of its rows, the nearest to the client first.
+    /// Indexes of its rows, from client to server.
     pub(super) rows: Vec<usize>,
 }
 
@@ -72,17 +72,17 @@ impl Request {
     }
 }
 
-/// Spans of all rows, each tree from its root down and in the order of time.
+/// Builds spans from all rows, with each tree in depth-first order and siblings in time order.
 pub fn assemble(mut rows: Vec<Row>) -> Vec<Span> {
     rows.sort_by_cached_key(|row| (row.start_time, row.id()));
     rows.dedup_by_key(|row| row.id());
     let requests = requests(&rows);
-    let clocks = Clocks::of(&rows, &requests);
+    let clocks = ClockOffsets::estimate(&rows, &requests);
     let parents = Links::new(&rows, &requests, &clocks).parents();
     order(rows, &requests, &clocks, &parents)
 }
 
-/// Puts rows of the same request together.
+/// Groups rows by request.
 fn requests(rows: &[Row]) -> Vec<Request> {
     let mut requests: Vec<Request> = Vec::new();
     let mut whole: HashMap<(u32, u32), Vec<usize>> = HashMap::new();
@@ -105,8 +105,8 @@ fn requests(rows: &[Row]) -> Vec<Request> {
         }
         requests.push(Request { rows: members });
     }
-    by_half.values().for_each(|alike| join_ends(rows, &mut requests, alike));
-    // A row that saw one side only belongs to the request with that number on the same connection.
+    by_half.values().for_each(|alike| merge_client_and_server(rows, &mut requests, alike));
+    // A row with only one sequence number joins the request with that number on the same connection.
     for at in partial {
         let row = &rows[at];
         let half = if row.req_tcp_seq != 0 { (row.req_tcp_seq, false) } else { (row.resp_tcp_seq, true) };
@@ -131,11 +131,11 @@ fn requests(rows: &[Row]) -> Vec<Request> {
     requests
 }
 
-/// Of requests that have one number in common. Inside TLS, the first request of a connection may be read
-/// together with the end of the handshake, and the first response with what servers send after it, whose
-/// number it then has: so one number of two may be another one at the other end. Where there is one request
-/// at each end, they are the same.
-fn join_ends(rows: &[Row], requests: &mut [Request], alike: &[usize]) {
+/// Merges requests that share only one sequence number. With TLS, a connection's first request may be read
+/// together with the end of the handshake, and its first response with the server's post-handshake messages,
+/// taking on their sequence number. So one of the two numbers can differ between the sides. If each side has
+/// exactly one such request, they are the same.
+fn merge_client_and_server(rows: &[Row], requests: &mut [Request], alike: &[usize]) {
     let seen_by = |is_there: fn(&Row) -> bool| {
         let mut found = alike.iter().copied().filter(|request| {
             let views = &requests[*request].rows;
@@ -164,12 +164,12 @@ fn same_connection(a: &Row, b: &Row) -> bool {
         && a.l7_protocol == b.l7_protocol
 }
 
-/// Spans in the order in which a reader goes through the trees.
+/// Emits the spans in depth-first order.
 fn order(
     rows: Vec<Row>,
     requests: &[Request],
-    clocks: &Clocks,
-    parents: &[Option<(usize, Reason)>],
+    clocks: &ClockOffsets,
+    parents: &[Option<(usize, LinkReason)>],
 ) -> Vec<Span> {
     let start = |request: usize| clocks.start(&rows[requests[request].first()]);
     let mut below: Vec<Vec<usize>> = vec![Vec::new(); requests.len()];
@@ -184,8 +184,8 @@ fn order(
         list.sort_by_key(|request| (start(*request), *request));
     }
     let mut spans: Vec<Span> = Vec::with_capacity(rows.len());
-    // Requests to show: the span above and the reason; the next one is on top.
-    let mut open: Vec<(usize, Option<(usize, Reason)>)> =
+    // Stack of requests to emit, each with its parent span and link reason.
+    let mut open: Vec<(usize, Option<(usize, LinkReason)>)> =
         roots.iter().rev().map(|request| (*request, None)).collect();
     let mut rows: Vec<Option<Row>> = rows.into_iter().map(Some).collect();
     while let Some((request, mut parent)) = open.pop() {
@@ -194,7 +194,7 @@ fn order(
             let depth = parent.map_or(0, |(above, _)| spans[above].depth + 1);
             let (start, end) = (clocks.start(&row), clocks.end(&row));
             spans.push(Span { row, parent, depth, start, end });
-            parent = Some((spans.len() - 1, Reason::TcpSequence));
+            parent = Some((spans.len() - 1, LinkReason::TcpSequence));
         }
         let above = spans.len().saturating_sub(1);
         open.extend(
@@ -207,7 +207,7 @@ fn order(
     spans
 }
 
-/// Of spans only the trees in which one is wanted.
+/// Keeps only the trees that contain a wanted row.
 pub fn trees_with(spans: Vec<Span>, wanted: impl Fn(&Row) -> bool) -> Vec<Span> {
     let mut root = Vec::with_capacity(spans.len());
     for (at, span) in spans.iter().enumerate() {

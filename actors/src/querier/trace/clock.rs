@@ -1,26 +1,26 @@
-//! Differences between the clocks of hosts, from requests that were seen on both.
+//! Estimates clock skew between hosts from requests that were observed on both.
 //!
-//! As in NTP (RFC 5905): a request takes as long to its server as the response takes back, so the middle of
-//! what the server saw is the middle of what the client saw. The median of many requests is taken, since one
-//! may have waited in a queue.
+//! As in NTP (RFC 5905), the request and response are assumed to take equally long in transit, so the
+//! midpoints seen by the client and the server coincide. The median over many requests is used, since any one
+//! may have been queued.
 
 use std::collections::{BTreeMap, VecDeque};
 
 use super::{assemble::Request, row::Row};
 
-/// What each agent's clock is ahead of the first one's, in microseconds.
+/// How far each agent's clock is ahead of the first agent's, in microseconds.
 #[derive(Debug, Default)]
-pub(super) struct Clocks {
+pub(super) struct ClockOffsets {
     ahead: BTreeMap<u32, i64>,
 }
 
-impl Clocks {
-    pub(super) fn of(rows: &[Row], requests: &[Request]) -> Self {
+impl ClockOffsets {
+    pub(super) fn estimate(rows: &[Row], requests: &[Request]) -> Self {
         let mut seen: BTreeMap<(u32, u32), Vec<i64>> = BTreeMap::new();
         for pair in requests.iter().flat_map(|request| request.rows.windows(2)) {
             let (near, far) = (&rows[pair[0]], &rows[pair[1]]);
             if near.agent_id != far.agent_id {
-                let ahead = middle(far) - middle(near);
+                let ahead = midpoint(far) - midpoint(near);
                 seen.entry((near.agent_id, far.agent_id)).or_default().push(ahead);
                 seen.entry((far.agent_id, near.agent_id)).or_default().push(-ahead);
             }
@@ -66,8 +66,8 @@ impl Clocks {
     }
 }
 
-/// Twice the middle would be exact; half a microsecond is nothing.
-fn middle(row: &Row) -> i64 {
+/// A row's midpoint. Rounding loses half a microsecond, which is negligible.
+fn midpoint(row: &Row) -> i64 {
     let start = i64::try_from(row.start_time).unwrap_or(i64::MAX / 4);
     let end = i64::try_from(row.end_time).unwrap_or(i64::MAX / 4);
     start + (end - start).max(0) / 2

@@ -1,24 +1,24 @@
-//! What rows of a trace have in common, and the statements that find more of them.
+//! The keys that rows of a trace share, and the statements that find more rows by them.
 //!
-//! Statements are in the language that users write, so that they go through the same compiler: nothing here
-//! reaches the engine as text.
+//! Statements are written in the user query language so that they go through the same compiler; no string
+//! from here reaches ClickHouse directly.
 
 use std::collections::BTreeSet;
 
-use super::row::{COLUMNS, Row, SHARED};
+use super::row::{COLUMNS, LOOKUP_COLUMNS, Row};
 
-/// Values in one statement: of numbers with twenty digits so many stay far below the longest accepted text.
+/// Maximum values per statement. Even with twenty-digit numbers, this stays far below the query length limit.
 const VALUES_MAX: usize = 1_500;
-/// Rows that a statement may bring.
+/// Maximum rows per statement.
 pub(super) const ROWS_MAX: usize = 10_000;
-/// A longer id is not looked for.
+/// Longer IDs are not searched for.
 const ID_BYTES_MAX: usize = 256;
-/// How far clocks of hosts may differ, and how far before its first row a trace may have begun.
+/// Margin for clock skew, and for a trace that began before its first known row.
 const BEFORE_SECONDS: u64 = 5;
-/// A request above the known ones ends later than they do: as long as a slow request takes.
+/// Margin for ancestors, which end after the known rows: the duration of a slow request.
 const AFTER_SECONDS: u64 = 60;
 
-/// Whole seconds, both included, of the ends of requests.
+/// An inclusive range of request end times, in whole seconds.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Span {
     pub from: u64,
@@ -26,7 +26,7 @@ pub struct Span {
 }
 
 impl Span {
-    /// Where rows that belong to these may be.
+    /// The window that may contain rows related to these.
     pub(super) fn around(rows: &[Row]) -> Self {
         let first = rows.iter().map(|row| row.start_time).min().unwrap_or(0) / 1_000_000;
         let last = rows.iter().map(|row| row.end_time).max().unwrap_or(0) / 1_000_000;
@@ -34,7 +34,7 @@ impl Span {
     }
 }
 
-/// Values by which rows are found.
+/// The values to look up rows by.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub(super) struct Keys {
     traces: BTreeSet<String>,
@@ -59,13 +59,13 @@ impl Keys {
         self.x_requests.extend(row.x_request_ids().map(str::to_owned));
     }
 
-    /// Those by which a request is found elsewhere on its way.
-    pub(super) fn on_the_way(self) -> Self {
+    /// The keys that find other observations of a request.
+    pub(super) fn network_keys(self) -> Self {
         Self { syscalls: BTreeSet::new(), ..self }
     }
 
-    /// Those by which a process is found to have worked on something else as well.
-    pub(super) fn in_processes(self) -> Self {
+    /// The keys that find related requests in the same process.
+    pub(super) fn syscall_keys(self) -> Self {
         Self { syscalls: self.syscalls, ..Self::default() }
     }
 
@@ -78,7 +78,7 @@ impl Keys {
         self.x_requests.extend(x_requests);
     }
 
-    /// Those that `known` has not.
+    /// The keys that are not in `known`.
     pub(super) fn without(&self, known: &Self) -> Self {
         Self {
             traces: self.traces.difference(&known.traces).cloned().collect(),
@@ -89,8 +89,8 @@ impl Keys {
         }
     }
 
-    /// Whether a row is what these look for, and not only beside it.
-    pub(super) fn wants(&self, row: &Row) -> bool {
+    /// Whether a row matches these keys exactly, rather than just being returned by the query.
+    pub(super) fn matches(&self, row: &Row) -> bool {
         let Self { traces, syscalls, requests, responses, x_requests } = self;
         traces.contains(&row.trace_id)
             || row.syscalls().any(|id| syscalls.contains(&id))
@@ -99,14 +99,16 @@ impl Keys {
             || row.x_request_ids().any(|id| x_requests.contains(id))
     }
 
-    /// A statement for each so many values: any of them in any of its columns. Trace ids by themselves and
-    /// with one column more than the projection has, because an index of the table knows them.
+    /// Builds statements, in chunks, that match any value in any of its columns. Trace IDs get their own
+    /// statements, which select one column beyond the projection so that the table's index is used.
     pub(super) fn statements(&self, span: Span) -> Vec<String> {
         let Self { traces, syscalls, requests, responses, x_requests } = self;
         let texts =
             |texts: &BTreeSet<String>| texts.iter().filter_map(|text| literal(text)).collect::<Vec<_>>();
         let mut statements: Vec<String> = (texts(traces).chunks(VALUES_MAX))
-            .map(|ids| select(&COLUMNS[..=SHARED], &format!("trace_id IN ({})", ids.join(", ")), span))
+            .map(|ids| {
+                select(&COLUMNS[..=LOOKUP_COLUMNS], &format!("trace_id IN ({})", ids.join(", ")), span)
+            })
             .collect();
         let mut parts: Vec<(&[&str], Vec<String>)> = vec![
             (
@@ -134,14 +136,15 @@ impl Keys {
     }
 }
 
-/// What rows that ended in a span and for which a condition holds have in common with others. No column more,
-/// so that the table's projection serves.
+/// Selects the shared columns of the rows that match `condition` and ended in `span`. Selecting no others
+/// lets ClickHouse use the projection.
 pub(super) fn statement(condition: &str, span: Span) -> String {
-    select(&COLUMNS[..SHARED], condition, span)
+    select(&COLUMNS[..LOOKUP_COLUMNS], condition, span)
 }
 
-/// Statements for the whole of rows. They name what the table is sorted by, so that little else is read.
-pub(super) fn whole(rows: &[Row]) -> Vec<String> {
+/// Statements that fetch all columns of these rows. They filter on the table's sort key so that little else
+/// is read.
+pub(super) fn full_row_statements(rows: &[Row]) -> Vec<String> {
     let numbers = |rows: &[Row], value: fn(&Row) -> u64| {
         let values: BTreeSet<u64> = rows.iter().map(value).collect();
         values.iter().map(u64::to_string).collect::<Vec<_>>().join(", ")
@@ -149,7 +152,7 @@ pub(super) fn whole(rows: &[Row]) -> Vec<String> {
     let statement = |rows: &[Row]| {
         let (from, to) =
             (rows.iter().map(|row| row.end_time).min(), rows.iter().map(|row| row.end_time).max());
-        // The end of the last row is within a second.
+        // Round up, since the last row ends partway through a second.
         let span = Span { from: from.unwrap_or(0) / 1_000_000, to: to.unwrap_or(0) / 1_000_000 + 1 };
         let ends = numbers(rows, |row| row.end_time);
         let agents = numbers(rows, |row| u64::from(row.agent_id));
@@ -174,13 +177,14 @@ fn select(columns: &[&str], condition: &str, Span { from, to }: Span) -> String 
     )
 }
 
-/// A text in quotes. None for what no real id has: quotes that a reader might take for something else.
+/// Quotes a string. Returns `None` for characters that no real ID has and that could be misparsed, such as
+/// quotes.
 fn literal(text: &str) -> Option<String> {
     let plain = |byte: u8| (b' '..=b'~').contains(&byte) && byte != b'\'' && byte != b'\\';
     (!text.is_empty() && text.len() <= ID_BYTES_MAX && text.bytes().all(plain)).then(|| format!("'{text}'"))
 }
 
-/// Whether a text can be looked for.
+/// Whether a string can be searched for as an ID.
 pub(super) fn is_id(text: &str) -> bool {
     literal(text).is_some()
 }
@@ -212,7 +216,7 @@ mod tests {
             let Compiled::Select { sql, columns, .. } = compile(statement, &request).unwrap() else {
                 panic!()
             };
-            assert_eq!(columns.len(), SHARED + usize::from(statement.contains("trace_id IN ('")));
+            assert_eq!(columns.len(), LOOKUP_COLUMNS + usize::from(statement.contains("trace_id IN ('")));
             assert!(sql.contains("toDateTime(1700000000"), "{sql}");
         }
         assert!(statements.iter().any(|statement| statement.contains("18446744073709551615")));
@@ -220,7 +224,7 @@ mod tests {
     }
 
     #[test]
-    fn keys_are_looked_for_once() {
+    fn keys_are_searched_once() {
         let row = Row { trace_id: "a".into(), syscall_trace_id_request: 7, ..Row::default() };
         let (mut known, mut all) = (Keys::default(), Keys::default());
         known.add(&row);

@@ -1,28 +1,27 @@
-//! Which request a request was sent for.
+//! Finds each request's parent request.
 
 use std::collections::HashMap;
 
 use metaflow_schema::enums::L7Type;
 
 use super::{
-    assemble::{Reason, Request},
-    clock::Clocks,
+    assemble::{LinkReason, Request},
+    clock::ClockOffsets,
     row::Row,
 };
 
-/// Candidates that are looked at for a weak reason; a trace with more siblings at a time is not told apart by
-/// time.
+/// Maximum candidates for a weak link. With more concurrent siblings, timing cannot tell them apart.
 const CANDIDATES_MAX: usize = 4_096;
-/// Reading a clock twice, and rounding.
+/// Tolerance for separate clock reads and rounding.
 const TOLERANCE_US: u64 = 50;
 
 pub(super) struct Links<'a> {
     rows: &'a [Row],
     requests: &'a [Request],
-    clocks: &'a Clocks,
-    /// By agent and joined ids of system calls: requests that were served there.
+    clocks: &'a ClockOffsets,
+    /// The requests served, by agent and root correlation ID.
     served: HashMap<(u32, u64), Vec<usize>>,
-    /// Ids of system calls that belong together on an agent, as a forest.
+    /// Union-find forest of the syscall correlation IDs that belong together on an agent.
     joined: HashMap<(u32, u64), u64>,
     by_span: HashMap<(&'a str, &'a str), Vec<usize>>,
     by_x_request: HashMap<&'a str, Vec<usize>>,
@@ -30,7 +29,7 @@ pub(super) struct Links<'a> {
 }
 
 impl<'a> Links<'a> {
-    pub(super) fn new(rows: &'a [Row], requests: &'a [Request], clocks: &'a Clocks) -> Self {
+    pub(super) fn new(rows: &'a [Row], requests: &'a [Request], clocks: &'a ClockOffsets) -> Self {
         let mut links = Self {
             rows,
             requests,
@@ -43,13 +42,13 @@ impl<'a> Links<'a> {
         };
         links.join();
         for (at, request) in requests.iter().enumerate() {
-            links.list(at, request);
+            links.index_request(at, request);
         }
         links
     }
 
     /// The parent of each request.
-    pub(super) fn parents(&self) -> Vec<Option<(usize, Reason)>> {
+    pub(super) fn parents(&self) -> Vec<Option<(usize, LinkReason)>> {
         let mut parents = vec![None; self.requests.len()];
         for child in 0..self.requests.len() {
             let found = self.parent(child).filter(|(parent, _)| !reaches(&parents, *parent, child));
@@ -58,7 +57,7 @@ impl<'a> Links<'a> {
         parents
     }
 
-    /// The request's own response and what was sent next carry one id, so the ids of a row belong together.
+    /// Unites the two correlation IDs of each row, since a response and the next request sent share an ID.
     fn join(&mut self) {
         for row in self.rows {
             let mut ids = row.syscalls();
@@ -78,7 +77,7 @@ impl<'a> Links<'a> {
         id
     }
 
-    fn list(&mut self, at: usize, request: &Request) {
+    fn index_request(&mut self, at: usize, request: &Request) {
         for place in &request.rows {
             let row = &self.rows[*place];
             if row.is_server_process() {
@@ -98,7 +97,7 @@ impl<'a> Links<'a> {
         }
     }
 
-    fn parent(&self, child: usize) -> Option<(usize, Reason)> {
+    fn parent(&self, child: usize) -> Option<(usize, LinkReason)> {
         let of_app = |at: &usize| self.rows[self.requests[*at].last()].is_app_span();
         let first = &self.rows[self.requests[child].first()];
         if let Some(parent) = self.by_span_id(child, of_app) {
@@ -111,34 +110,35 @@ impl<'a> Links<'a> {
         let by_headers = || {
             (self.by_parent_span(child)).or_else(|| self.by_x_request(child)).or_else(|| self.by_trace(child))
         };
-        // What a program says itself is better than a guess, and worse than what its system calls show.
-        if first.is_guess() { by_headers().or_else(by_syscall) } else { by_syscall().or_else(by_headers) }
+        // Trace headers rank above the event loop heuristic, but below exact syscall correlation.
+        if first.is_heuristic() { by_headers().or_else(by_syscall) } else { by_syscall().or_else(by_headers) }
     }
 
-    /// The app's own span for the request, or for an app's span the one that it names.
-    fn by_span_id(&self, child: usize, of_app: impl Fn(&usize) -> bool) -> Option<(usize, Reason)> {
+    /// The application span with the same span ID as this request.
+    fn by_span_id(&self, child: usize, of_app: impl Fn(&usize) -> bool) -> Option<(usize, LinkReason)> {
         let row = self.row_with(child, |row| &row.span_id)?;
         if row.is_app_span() {
             return None;
         }
         let candidates = self.by_span.get(&(row.trace_id.as_str(), row.span_id.as_str()))?;
-        candidates.iter().find(|at| **at != child && of_app(at)).map(|at| (*at, Reason::SpanId))
+        candidates.iter().find(|at| **at != child && of_app(at)).map(|at| (*at, LinkReason::SpanId))
     }
 
-    fn by_parent_span(&self, child: usize) -> Option<(usize, Reason)> {
+    fn by_parent_span(&self, child: usize) -> Option<(usize, LinkReason)> {
         let row = self.row_with(child, |row| &row.parent_span_id)?;
         let candidates = self.by_span.get(&(row.trace_id.as_str(), row.parent_span_id.as_str()))?;
-        // What the network saw of the named span is nearer to an app's span than the sender's own.
+        // A network observation of the parent span is closer to an application span than the sender's own
+        // span is.
         let (apps, seen): (Vec<usize>, Vec<usize>) = (candidates.iter().copied())
             .filter(|at| *at != child)
-            .filter(|at| row.is_app_span() || self.holds(*at, child, false))
+            .filter(|at| row.is_app_span() || self.encloses(*at, child, false))
             .partition(|at| self.rows[self.requests[*at].first()].is_app_span());
-        // A proxy that passes headers on has the same span id on both sides: the inner one is the nearer.
-        self.innermost(seen.into_iter(), Reason::ParentSpanId)
-            .or_else(|| self.innermost(apps.into_iter(), Reason::ParentSpanId))
+        // A proxy that forwards headers has the same span ID on both sides; the inner request is closer.
+        self.innermost(seen.into_iter(), LinkReason::ParentSpanId)
+            .or_else(|| self.innermost(apps.into_iter(), LinkReason::ParentSpanId))
     }
 
-    fn by_syscall(&self, child: usize, first: &Row) -> Option<(usize, Reason)> {
+    fn by_syscall(&self, child: usize, first: &Row) -> Option<(usize, LinkReason)> {
         if !first.is_client_process() {
             return None;
         }
@@ -149,63 +149,71 @@ impl<'a> Links<'a> {
             let server = &self.rows[self.requests[*at].last()];
             server.pid_1 == 0 || first.pid_0 == 0 || server.pid_1 == first.pid_0
         };
-        let is_guess = first.is_guess();
+        let is_guess = first.is_heuristic();
         let candidates = lists.flatten().copied().filter(|at| *at != child).filter(same_process);
         let mut candidates: Vec<usize> = candidates
-            .filter(|at| self.holds(*at, child, is_guess))
-            .filter(|at| !is_guess || !self.contradict(*at, child))
+            .filter(|at| self.encloses(*at, child, is_guess))
+            .filter(|at| !is_guess || !self.trace_ids_differ(*at, child))
             .collect();
         candidates.sort_unstable();
         candidates.dedup();
-        // Requests that came in together on one connection share an id: a guess among them would be one too
-        // many.
+        // Requests that arrived together on one connection share an ID, and choosing among them would be a
+        // second guess.
         if is_guess && candidates.len() > 1 {
             return None;
         }
-        let reason = if is_guess { Reason::EventLoop } else { Reason::SystemCall };
+        let reason = if is_guess { LinkReason::EventLoop } else { LinkReason::SystemCall };
         self.innermost(candidates.into_iter(), reason)
     }
 
-    /// Both carry a trace id, and not the same.
-    fn contradict(&self, parent: usize, child: usize) -> bool {
+    /// Whether both have a trace ID and the IDs differ.
+    fn trace_ids_differ(&self, parent: usize, child: usize) -> bool {
         let of = |request| self.row_with(request, |row| &row.trace_id).map(|row| &row.trace_id);
         matches!((of(parent), of(child)), (Some(one), Some(other)) if one != other)
     }
 
-    fn by_x_request(&self, child: usize) -> Option<(usize, Reason)> {
+    fn by_x_request(&self, child: usize) -> Option<(usize, LinkReason)> {
         let first = &self.rows[self.requests[child].first()];
-        // The proxy passes the id on in what it asks; in a response it came from below.
+        // A proxy forwards the ID in its requests; an ID in a response came from downstream.
         let id = first.x_request_id_0.as_str();
         let candidates = self.by_x_request.get(id).filter(|_| !id.is_empty())?;
-        self.only(candidates, child, Reason::XRequestId)
+        self.unambiguous_parent(candidates, child, LinkReason::XRequestId)
     }
 
-    fn by_trace(&self, child: usize) -> Option<(usize, Reason)> {
+    fn by_trace(&self, child: usize) -> Option<(usize, LinkReason)> {
         let row = self.row_with(child, |row| &row.trace_id)?;
         let candidates = self.by_trace.get(row.trace_id.as_str())?;
-        self.only(candidates, child, Reason::TraceId)
+        self.unambiguous_parent(candidates, child, LinkReason::TraceId)
     }
 
-    /// For weak reasons: the innermost of the requests that the child's client served at the time. When two
-    /// of them were served beside each other, and not one for the other, either could be it: that is no
-    /// answer.
-    fn only(&self, candidates: &[usize], child: usize, reason: Reason) -> Option<(usize, Reason)> {
+    /// For weak links: the innermost request that the child's client was serving at the time. If two
+    /// candidates were concurrent rather than nested, the result is ambiguous and there is no link.
+    fn unambiguous_parent(
+        &self,
+        candidates: &[usize],
+        child: usize,
+        reason: LinkReason,
+    ) -> Option<(usize, LinkReason)> {
         if candidates.len() > CANDIDATES_MAX {
             return None;
         }
-        let below = |above: usize, at: usize| self.is_adjacent(above, at) && self.holds(above, at, true);
+        let below = |above: usize, at: usize| self.is_adjacent(above, at) && self.encloses(above, at, true);
         let fitting = || candidates.iter().copied().filter(|at| *at != child && below(*at, child));
         let (best, reason) = self.innermost(fitting(), reason)?;
         fitting().all(|at| at == best || below(at, best)).then_some((best, reason))
     }
 
-    /// The first row of a request that has such a value.
+    /// The first row of a request in which this value is non-empty.
     fn row_with(&self, request: usize, value: impl Fn(&Row) -> &String) -> Option<&'a Row> {
         self.requests[request].rows.iter().map(|at| &self.rows[*at]).find(|row| !value(row).is_empty())
     }
 
-    /// The one that began last.
-    fn innermost(&self, candidates: impl Iterator<Item = usize>, reason: Reason) -> Option<(usize, Reason)> {
+    /// The candidate that started last.
+    fn innermost(
+        &self,
+        candidates: impl Iterator<Item = usize>,
+        reason: LinkReason,
+    ) -> Option<(usize, LinkReason)> {
         let start = |at: usize| self.clocks.start(&self.rows[self.requests[at].last()]);
         let mut best: Option<usize> = None;
         for at in candidates {
@@ -217,11 +225,11 @@ impl<'a> Links<'a> {
         best.map(|at| (at, reason))
     }
 
-    /// Whether the child begins while the parent is served, and for a weak reason also ends in it.
-    fn holds(&self, parent: usize, child: usize, whole: bool) -> bool {
+    /// Whether the child starts while the parent is being served and, with `whole`, also ends within it.
+    fn encloses(&self, parent: usize, child: usize, whole: bool) -> bool {
         let above = &self.rows[self.requests[parent].last()];
         let below = &self.rows[self.requests[child].first()];
-        // Without a response nobody knows when the server ended.
+        // Without a response, the end time is unknown.
         let unanswered = above.l7_type == L7Type::Request as u8;
         let (start, end) = (self.clocks.start(above), self.clocks.end(above));
         let end = if unanswered { u64::MAX / 2 } else { end };
@@ -230,7 +238,7 @@ impl<'a> Links<'a> {
         start <= begin + TOLERANCE_US && begin <= end && (!whole || finish <= end)
     }
 
-    /// Whether the server of the one is the client of the other.
+    /// Whether the parent's server is the child's client.
     fn is_adjacent(&self, parent: usize, child: usize) -> bool {
         let server = &self.rows[self.requests[parent].last()];
         let client = &self.rows[self.requests[child].first()];
@@ -246,14 +254,14 @@ impl<'a> Links<'a> {
     }
 }
 
-fn push(list: &mut Vec<usize>, at: usize) {
-    if list.last() != Some(&at) {
-        list.push(at);
+fn push(index_request: &mut Vec<usize>, at: usize) {
+    if index_request.last() != Some(&at) {
+        index_request.push(at);
     }
 }
 
-/// Whether the way up from `from` comes by `to`.
-fn reaches(parents: &[Option<(usize, Reason)>], mut from: usize, to: usize) -> bool {
+/// Whether `to` is `from` or one of its ancestors.
+fn reaches(parents: &[Option<(usize, LinkReason)>], mut from: usize, to: usize) -> bool {
     loop {
         if from == to {
             return true;

@@ -1,5 +1,5 @@
-//! Names of what rows have ids of. They are asked for in one statement of their own, once the rows are known:
-//! a statement that joins each name to its rows takes the engine five times as long as the rows themselves.
+//! Resolves the tag IDs in a trace's rows. This is a separate statement, run once the rows are known, because
+//! joining the values takes ClickHouse five times as long as fetching the rows.
 
 use std::collections::{BTreeSet, HashMap};
 
@@ -7,10 +7,10 @@ use metaflow_schema::enums::Kind;
 
 use super::row::Row;
 
-/// A kind, and an id of it.
+/// A kind and an ID of that kind.
 pub(super) type NameId = (u8, u64);
 
-/// Ids whose names rows need.
+/// The IDs in these rows that need resolving.
 pub(super) fn ids(rows: &[Row]) -> Vec<NameId> {
     let ids: BTreeSet<NameId> =
         rows.iter().flat_map(|row| plain(row).into_iter().chain(typed(row))).collect();
@@ -18,8 +18,8 @@ pub(super) fn ids(rows: &[Row]) -> Vec<NameId> {
     ids.into_iter().filter(is_named).collect()
 }
 
-/// Writes names into rows; what has none stays empty.
-pub(super) fn write(rows: &mut [Row], names: &HashMap<NameId, String>) {
+/// Fills in the rows' tag values. Unresolved ones stay empty.
+pub(super) fn fill(rows: &mut [Row], names: &HashMap<NameId, String>) {
     let name = |id: NameId| names.get(&id).cloned().unwrap_or_default();
     for row in rows {
         let [instance_0, instance_1, service_0, service_1] = typed(row);
@@ -36,7 +36,7 @@ pub(super) fn write(rows: &mut [Row], names: &HashMap<NameId, String>) {
     }
 }
 
-/// The name is the address, or that of all addresses outside.
+/// Whether this kind displays as the IP address or as the internet, and so needs no lookup.
 fn is_address(kind: u8) -> bool {
     matches!(Kind::from_number(kind), Some(Kind::Ip | Kind::Internet))
 }
@@ -64,7 +64,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn each_id_is_asked_for_once_and_written_where_it_was() {
+    fn each_id_is_resolved_once_and_filled_in() {
         let row = Row {
             agent_id: 3,
             request_type_id: 7,
@@ -79,7 +79,7 @@ mod tests {
         let (agent, get, service) = ((Kind::Agent as u8, 3), (Kind::RequestType as u8, 7), (12, 9));
         assert_eq!(ids(&rows), [service, agent, get]);
         let names = [(agent, "a"), (get, "GET"), (service, "shop")];
-        write(&mut rows, &names.map(|(id, name)| (id, name.to_owned())).into());
+        fill(&mut rows, &names.map(|(id, name)| (id, name.to_owned())).into());
         let Row { agent, request_type, auto_service_0, auto_service_1, auto_instance_1, endpoint, .. } =
             &rows[1];
         assert_eq!([agent, request_type, auto_service_0], ["a", "GET", "10.0.0.1"]);

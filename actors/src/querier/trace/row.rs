@@ -1,4 +1,4 @@
-//! Rows of requests as the assembly of traces needs them: one list for what is asked and what is read.
+//! The request log row used for trace assembly. One list defines both the selected columns and the struct.
 
 use metaflow_schema::enums::{ObservationPoint, SignalSource, SyscallTraceSource};
 use serde::{Deserialize, Deserializer, Serialize};
@@ -12,13 +12,13 @@ macro_rules! row {
             $( #[serde(skip_deserializing)] pub $name: String, )+
         }
 
-        /// What a statement must select to get rows without their names.
+        /// The columns to select for a row, excluding resolved tag values.
         pub(super) const COLUMNS: &[&str] = &[$( $sql, )+];
     };
 }
 
 row! {
-    // What rows of a trace share, and where the store has them: what the projection of the table holds.
+    // The keys that a trace's rows share, and their sort key: the columns in the table's projection.
     start_time: u64 = "start_time",
     end_time: u64 = "end_time",
     agent_id: u32 = "agent_id",
@@ -37,7 +37,7 @@ row! {
     auto_service_id_1: u32 = "auto_service_id_1",
     #[serde(skip_serializing)]
     protocol_number: u8 = "l7_protocol",
-    // The rest is asked for once, when the rows are known.
+    // The rest is fetched once, after the rows are known.
     #[serde(default)]
     flow_id: u64 = "flow_id",
     #[serde(default)]
@@ -84,7 +84,7 @@ row! {
     request_resource: String = "request_resource",
     #[serde(default, deserialize_with = "text")]
     response_exception: String = "response_exception",
-    /// What has no column of its own, as JSON.
+    /// Attributes without a dedicated column, as JSON.
     #[serde(default, deserialize_with = "text")]
     attribute: String = "attribute",
     #[serde(default, skip_serializing)]
@@ -103,7 +103,7 @@ row! {
     auto_instance_type_1: u8 = "auto_instance_type_1",
     #[serde(default, skip_serializing)]
     auto_instance_id_1: u32 = "auto_instance_id_1",
-    // Names of these, see `names`.
+    // Resolved tag values; see `names`.
     ;
     request_type,
     request_domain,
@@ -115,16 +115,15 @@ row! {
     agent,
 }
 
-/// Columns that look-ups read.
-pub(super) const SHARED: usize = 14;
+/// Number of leading columns that lookups read.
+pub(super) const LOOKUP_COLUMNS: usize = 14;
 
-/// A name that is not known is null.
+/// Deserializes null, which stands for an unknown value, as an empty string.
 fn text<'de, D: Deserializer<'de>>(deserializer: D) -> Result<String, D::Error> {
     Ok(Option::<String>::deserialize(deserializer)?.unwrap_or_default())
 }
 
-/// What tells a row from all others: begin, agent, flow, observation point, sequence numbers and request
-/// number.
+/// A row's unique identifier: start time, agent, flow, observation point, sequence numbers and request ID.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash, PartialOrd, Ord)]
 pub struct RowId {
     pub(super) start_time: u64,
@@ -137,7 +136,7 @@ pub struct RowId {
 }
 
 impl RowId {
-    /// `1764010000123456-3-17-4-1000-5000-0`.
+    /// Parses an ID such as `1764010000123456-3-17-4-1000-5000-0`.
     pub fn parse(text: &str) -> Option<Self> {
         let mut parts = text.split('-');
         let mut next = || parts.next().filter(|part| part.bytes().all(|byte| byte.is_ascii_digit()));
@@ -153,7 +152,7 @@ impl RowId {
         parts.next().is_none().then_some(id)
     }
 
-    /// A condition that holds for the row, and hardly for others: of what the projection has.
+    /// A condition that matches this row and almost no others, using only columns in the projection.
     pub(super) fn condition(&self) -> String {
         let Self {
             start_time,
@@ -172,9 +171,9 @@ impl RowId {
     }
 }
 
-/// What tells a row from nearly all others, of what look-ups read.
+/// A nearly unique row key, built from the columns that lookups read.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]
-pub(super) struct Place {
+pub(super) struct LookupKey {
     times: (u64, u64),
     agent_id: u32,
     observation_point: u8,
@@ -205,8 +204,8 @@ impl Row {
         }
     }
 
-    pub(super) fn place(&self) -> Place {
-        Place {
+    pub(super) fn lookup_key(&self) -> LookupKey {
+        LookupKey {
             times: (self.start_time, self.end_time),
             agent_id: self.agent_id,
             observation_point: self.observation_point,
@@ -214,7 +213,7 @@ impl Row {
         }
     }
 
-    /// How near to the server it was seen.
+    /// Rank of the observation point, from client to server.
     pub(super) fn position(&self) -> u8 {
         match ObservationPoint::from_number(self.observation_point) {
             Some(ObservationPoint::ClientProcess) => 0,
@@ -229,7 +228,7 @@ impl Row {
         ObservationPoint::from_number(self.observation_point).map_or("rest", ObservationPoint::name)
     }
 
-    /// Sent by the program itself rather than seen on its way.
+    /// Whether the application reported this span itself.
     pub(super) fn is_app_span(&self) -> bool {
         self.signal_source == SignalSource::Otel as u8
     }
@@ -242,12 +241,12 @@ impl Row {
         self.observation_point == ObservationPoint::ServerProcess as u8
     }
 
-    /// What it says of its process's other requests is a guess.
-    pub(super) fn is_guess(&self) -> bool {
+    /// Whether its syscall correlation is heuristic.
+    pub(super) fn is_heuristic(&self) -> bool {
         self.syscall_trace_source == SyscallTraceSource::EventLoop as u8
     }
 
-    /// The ids of system calls that it took part in.
+    /// Its syscall correlation IDs.
     pub(super) fn syscalls(&self) -> impl Iterator<Item = u64> {
         [self.syscall_trace_id_request, self.syscall_trace_id_response].into_iter().filter(|id| *id != 0)
     }

@@ -1,12 +1,12 @@
-//! Assembly by small cases, and against the truth of many traces at a time.
+//! Tests of trace assembly: small cases, and many concurrent traces against ground truth.
 
-mod crowd;
+mod concurrent;
 
 use metaflow_schema::enums::{L7Type, ObservationPoint as At, SignalSource, SyscallTraceSource};
 
 use super::*;
 
-/// A request of `name`, seen at a point by an agent; times in milliseconds.
+/// Request `name` as observed by an agent at an observation point. Times are in milliseconds.
 fn row(name: &str, at: At, agent: u32, (start, end): (u64, u64), seq: (u32, u32)) -> Row {
     Row {
         request_resource: name.into(),
@@ -33,7 +33,7 @@ fn syscalls(row: Row, request: u64, response: u64) -> Row {
     Row { syscall_trace_id_request: request, syscall_trace_id_response: response, ..row }
 }
 
-/// Spans as lines: levels, name, point, reason.
+/// Checks the spans against lines of indentation, name, observation point and link reason.
 #[track_caller]
 fn check(rows: &[Row], expected: &[&str]) -> Vec<Span> {
     let spans = assemble(rows.to_vec());
@@ -43,7 +43,7 @@ fn check(rows: &[Row], expected: &[&str]) -> Vec<Span> {
         format!("{}{request_resource} {}{reason}", "  ".repeat(span.depth), span.row.observed_at())
     };
     assert_eq!(spans.iter().map(line).collect::<Vec<_>>(), expected);
-    // The order of rows says nothing.
+    // Row order must not matter.
     let mut turned = rows.to_vec();
     turned.reverse();
     assert_eq!(assemble(turned), spans);
@@ -86,7 +86,7 @@ fn a_row_without_a_response_belongs_to_its_connection_only() {
 }
 
 #[test]
-fn ends_of_tls_that_share_one_number_are_one_request() {
+fn tls_sides_sharing_one_sequence_number_are_one_request() {
     let of = |name: &str, at, time, seq, port| Row {
         client_port: port,
         ..ends(row(name, at, 1, time, seq), "c", "s")
@@ -96,7 +96,7 @@ fn ends_of_tls_that_share_one_number_are_one_request() {
     check(&[client((7, 9)), server((6, 9))], &["a c-p", "  a s-p tcp_seq"]);
     check(&[client((7, 9)), server((7, 8))], &["a c-p", "  a s-p tcp_seq"]);
     check(&[client((7, 9)), server((6, 8))], &["a c-p", "a s-p"]);
-    // On another connection, at another time, of another stream, or one of two.
+    // On another connection, at another time, on another stream, or ambiguous.
     let other = of("b", At::ServerProcess, (2, 8), (6, 9), 2);
     check(&[client((7, 9)), other], &["a c-p", "b s-p"]);
     check(&[client((7, 9)), of("b", At::ServerProcess, (10, 12), (6, 9), 1)], &["a c-p", "b s-p"]);
@@ -115,11 +115,11 @@ fn system_calls_link_what_a_process_sends_to_what_it_serves() {
     };
     check(
         &[
-            // The second call carries the id that the first one's response allocated.
+            // The second call carries the ID allocated by the first one's response.
             served("front", (10, 50), (1, 3), 1),
             sent("db", (12, 20), (1, 2), 2),
             sent("cache", (21, 30), (2, 3), 3),
-            // The same ids on another host, and the same process at another time.
+            // The same IDs on another host, and the same process at another time.
             Row { agent_id: 9, ..sent("elsewhere", (12, 20), (1, 2), 4) },
             sent("before", (5, 6), (1, 0), 5),
             served("other", (11, 60), (8, 8), 6),
@@ -137,7 +137,7 @@ fn system_calls_link_what_a_process_sends_to_what_it_serves() {
 }
 
 #[test]
-fn a_guess_is_named_as_one_and_gives_way_to_what_programs_say() {
+fn heuristic_links_are_labeled_and_yield_to_headers() {
     let guess = |row| Row { syscall_trace_source: SyscallTraceSource::EventLoop as u8, ..row };
     let served = |name: &str, time, id, seq| {
         guess(syscalls(ends(row(name, At::ServerProcess, 2, time, (seq, seq)), "u", "p"), id, id))
@@ -150,9 +150,9 @@ fn a_guess_is_named_as_one_and_gives_way_to_what_programs_say() {
         &[one.clone(), two.clone(), sent("asked", (12, 20), 2, 3)],
         &["one s-p", "two s-p", "  asked c-p event_loop"],
     );
-    // It goes on when the request is answered.
+    // The call outlasts the request.
     check(&[one.clone(), sent("asked", (12, 60), 1, 3)], &["one s-p", "asked c-p"]);
-    // Came in together.
+    // The requests arrived together.
     check(
         &[one.clone(), served("two", (11, 51), 1, 2), sent("asked", (12, 20), 1, 3)],
         &["one s-p", "two s-p", "asked c-p"],
@@ -167,7 +167,7 @@ fn a_guess_is_named_as_one_and_gives_way_to_what_programs_say() {
 }
 
 #[test]
-fn a_proxy_is_known_by_its_x_request_id() {
+fn x_request_id_links_through_a_proxy() {
     let front =
         Row { x_request_id_1: "r".into(), ..ends(row("front", At::Server, 1, (10, 50), (1, 1)), "u", "p") };
     let back = |name: &str, time, ip: &str| Row {
@@ -181,24 +181,24 @@ fn a_proxy_is_known_by_its_x_request_id() {
 }
 
 #[test]
-fn a_trace_id_links_neighbours_that_lie_within_each_other() {
+fn trace_id_links_adjacent_nested_requests() {
     let of = |name: &str, at, time, seq, from: &str, to: &str| {
         traced(ends(row(name, at, 1, time, (seq, seq)), from, to), "t", "", "")
     };
     let front = of("front", At::Server, (10, 50), 1, "u", "a");
     let back = of("back", At::Client, (20, 40), 2, "a", "b");
     check(&[front.clone(), back.clone()], &["front s", "  back c trace_id"]);
-    // Served beside each other: either could have sent it.
+    // Served concurrently, so either could have sent it.
     let beside = of("beside", At::Server, (15, 60), 3, "u", "a");
     check(&[front.clone(), beside, back.clone()], &["front s", "beside s", "back c"]);
-    // Another trace, another service.
+    // A different trace, and a different service.
     let other = Row { trace_id: "o".into(), ..front };
     check(&[other, back.clone()], &["front s", "back c"]);
     check(&[of("front", At::Server, (10, 50), 1, "u", "z"), back], &["front s", "back c"]);
 }
 
 #[test]
-fn spans_of_programs_stand_between_what_the_network_saw() {
+fn application_spans_interleave_with_network_spans() {
     let app = |name: &str, time, span: &str, parent: &str| Row {
         signal_source: SignalSource::Otel as u8,
         ..traced(row(name, At::Rest, 0, time, (0, 0)), "t", span, parent)
@@ -228,7 +228,7 @@ fn spans_of_programs_stand_between_what_the_network_saw() {
 }
 
 #[test]
-fn a_sender_may_name_its_parent() {
+fn parent_span_id_links_requests() {
     let of = |name: &str, time, seq, span: &str, parent: &str| {
         traced(row(name, At::Server, 1, time, (seq, seq)), "t", span, parent)
     };
@@ -236,7 +236,7 @@ fn a_sender_may_name_its_parent() {
         &[of("a", (10, 50), 1, "aa", ""), of("b", (12, 40), 2, "bb", "aa"), of("c", (13, 20), 3, "cc", "zz")],
         &["a s", "  b s parent_span_id", "c s"],
     );
-    // Two that name each other: one of the links is not made.
+    // Two spans that are each other's parent: one link is dropped.
     let mut circle = [of("a", (10, 50), 1, "aa", "bb"), of("b", (10, 50), 2, "bb", "aa")];
     assert_eq!(assemble(circle.to_vec()).iter().filter(|span| span.parent.is_some()).count(), 1);
     circle.reverse();
@@ -244,8 +244,8 @@ fn a_sender_may_name_its_parent() {
 }
 
 #[test]
-fn clocks_of_hosts_are_brought_together() {
-    // The second host is 500 ms ahead, the third 500 ms behind that one.
+fn clock_skew_is_corrected() {
+    // The second host is 500 ms ahead, and the third is 500 ms behind the second.
     let spans = check(
         &[
             row("a", At::Client, 1, (1_000, 1_100), (1, 1)),
@@ -261,7 +261,7 @@ fn clocks_of_hosts_are_brought_together() {
 }
 
 #[test]
-fn only_trees_that_are_asked_for_are_kept() {
+fn only_wanted_trees_are_kept() {
     let spans = assemble(vec![
         row("a", At::Client, 1, (10, 20), (1, 1)),
         row("b", At::Client, 1, (11, 20), (2, 2)),
@@ -273,12 +273,12 @@ fn only_trees_that_are_asked_for_are_kept() {
 }
 
 #[test]
-fn seeds_are_told_apart_and_nonsense_is_refused() {
+fn seeds_are_parsed_and_invalid_ones_rejected() {
     let id = row("a", At::Client, 1, (10, 20), (1, 2)).id();
     assert_eq!(Seed::parse(&format!(" {id} ")).unwrap(), Seed::Row(id));
     let trace = "0af7651916cd43dd8448eb211c80319c";
     assert_eq!(Seed::parse(trace).unwrap(), Seed::TraceId(trace.into()));
     for text in ["", "it's", "a\\b", "caf\u{e9}"] {
-        assert!(matches!(Seed::parse(text), Err(Error::NoSeed(_))), "{text}");
+        assert!(matches!(Seed::parse(text), Err(Error::InvalidTraceSeed(_))), "{text}");
     }
 }

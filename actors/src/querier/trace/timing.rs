@@ -1,22 +1,21 @@
-//! What of a span's time is its own, and how long nothing happened before it.
+//! Computes each span's self time and the idle gap before it.
 
 use super::assemble::Span;
 
-/// Microseconds.
+/// A span's timing, in microseconds.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 pub struct Timing {
-    /// The span's time in which nothing below it ran.
-    pub own: u64,
-    /// From the begin of the span above, or the end of what ran below that before, to the span's begin.
+    /// Self time: the part of the span in which none of its children ran.
+    pub self_time: u64,
+    /// Time from the parent's start, or the end of its earlier children, to this span's start.
     pub gap: u64,
 }
 
-/// Of each span.
+/// Computes the timing of each span.
 pub fn timings(spans: &[Span]) -> Vec<Timing> {
     let mut timings: Vec<Timing> =
-        spans.iter().map(|span| Timing { own: span.end - span.start, gap: 0 }).collect();
-    // Up to where the time of each span is accounted for; spans come in the order of their begin below each
-    // parent.
+        spans.iter().map(|span| Timing { self_time: span.end - span.start, gap: 0 }).collect();
+    // How far each span's time is accounted for. Each parent's children are in start order.
     let mut until: Vec<u64> = spans.iter().map(|span| span.start).collect();
     for (at, span) in spans.iter().enumerate() {
         let Some((above, _)) = span.parent else { continue };
@@ -24,7 +23,7 @@ pub fn timings(spans: &[Span]) -> Vec<Timing> {
         let begin = span.start.clamp(parent.start, parent.end).max(until[above]);
         let end = span.end.clamp(parent.start, parent.end);
         timings[at].gap = span.start.saturating_sub(until[above]);
-        timings[above].own = timings[above].own.saturating_sub(end.saturating_sub(begin));
+        timings[above].self_time = timings[above].self_time.saturating_sub(end.saturating_sub(begin));
         until[above] = until[above].max(end);
     }
     timings
@@ -32,14 +31,14 @@ pub fn timings(spans: &[Span]) -> Vec<Timing> {
 
 #[cfg(test)]
 mod tests {
-    use super::super::{Reason, Row};
+    use super::super::{LinkReason, Row};
     use super::*;
 
     #[test]
     fn time_is_counted_once() {
         let span = |parent: Option<usize>, start, end| Span {
             row: Row::default(),
-            parent: parent.map(|above| (above, Reason::SystemCall)),
+            parent: parent.map(|above| (above, LinkReason::SystemCall)),
             depth: 0,
             start,
             end,
@@ -48,11 +47,11 @@ mod tests {
             span(None, 100, 200),
             span(Some(0), 110, 130),
             span(Some(1), 110, 130),
-            // Beside the one before, and one that goes on after its parent.
+            // One that overlaps its sibling, and one that outlasts its parent.
             span(Some(0), 120, 140),
             span(Some(0), 190, 250),
         ];
-        let found: Vec<_> = timings(&spans).iter().map(|timing| (timing.own, timing.gap)).collect();
+        let found: Vec<_> = timings(&spans).iter().map(|timing| (timing.self_time, timing.gap)).collect();
         assert_eq!(found, [(60, 0), (0, 10), (20, 0), (20, 0), (60, 50)]);
     }
 }

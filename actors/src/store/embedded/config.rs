@@ -16,7 +16,7 @@ use ring::digest::{SHA256, digest};
 
 use super::{Config, Passwords, start::log_path};
 
-/// Name of the node's user.
+/// The ClickHouse user that the node connects as.
 pub const USER: &str = "metaflow";
 /// Name of the read-only user that runs users' queries.
 pub const QUERY_USER: &str = "metaflow_query";
@@ -37,22 +37,22 @@ const FIXED_SETTINGS: &[&str] = &[
     "output_format_schema",
 ];
 
-/// What the engine may use.
+/// The engine's resource limits.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Limits {
     pub memory_bytes: u64,
-    /// Merges at a time.
+    /// Concurrent merges.
     pub merges: u32,
-    /// Threads of one query.
+    /// Threads per query.
     pub query_threads: u32,
-    /// Keeps `system.query_log`.
+    /// Enables `system.query_log`.
     pub query_log: bool,
 }
 
 impl Default for Limits {
     fn default() -> Self {
-        // Two merges and two threads keep a laptop usable; 2 GiB is four times what the engine was measured
-        // to need under load.
+        // Two merges and two threads keep a laptop usable; 2 GiB is four times the engine's measured usage
+        // under load.
         Self { memory_bytes: 2 << 30, merges: 2, query_threads: 2, query_log: false }
     }
 }
@@ -66,17 +66,17 @@ fn databases() -> Vec<&'static str> {
 }
 
 pub(super) fn write(config: &Config, passwords: &Passwords) -> std::io::Result<()> {
-    let Config { executable: _, library: _, folder, limits, port: _, ready_within: _ } = config;
+    let Config { executable: _, library: _, dir, limits, port: _, startup_timeout: _ } = config;
     // The engine would create its files readable by other users.
-    for directory in ["data", "log"].map(|name| folder.join(name)) {
+    for directory in ["data", "log"].map(|name| dir.join(name)) {
         std::fs::create_dir_all(&directory)?;
         std::fs::set_permissions(&directory, Permissions::from_mode(0o700))?;
     }
-    write_private(&folder.join("config.xml"), &server(folder, limits))?;
-    write_private(&folder.join("users.xml"), &users(limits, passwords))
+    write_private(&dir.join("config.xml"), &server(dir, limits))?;
+    write_private(&dir.join("users.xml"), &users(limits, passwords))
 }
 
-/// Readable by this user alone.
+/// Writes a file that only its owner can read.
 pub(super) fn write_private(path: &Path, text: &str) -> std::io::Result<()> {
     match std::fs::remove_file(path) {
         Err(error) if error.kind() != std::io::ErrorKind::NotFound => return Err(error),
@@ -205,7 +205,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn files_are_for_this_user_alone_even_when_they_were_there_before() {
+    fn files_are_private_even_if_they_already_existed() {
         let folder = tempfile::tempdir().unwrap();
         std::fs::write(folder.path().join("users.xml"), "old").unwrap();
         let config = Config::new("".into(), "".into(), folder.path().to_owned());

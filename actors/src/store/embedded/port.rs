@@ -22,7 +22,7 @@ impl Port {
     pub(super) fn reserve(wanted: Option<u16>) -> Result<Self, Error> {
         Self::bind(wanted.unwrap_or(0)).map_err(|error| {
             Error::Setup(match wanted {
-                Some(port) => format!("port {port} cannot be had for the engine: {error}"),
+                Some(port) => format!("port {port} is not available for the engine: {error}"),
                 None => format!("failed to find a free port for the engine: {error}"),
             })
         })

@@ -1,4 +1,5 @@
-//! One start of the engine: ports, password, configuration, process, first answer.
+//! Starts the embedded engine once: picks ports, writes the password and configuration, spawns the process
+//! and waits for it to respond.
 
 use std::{
     fs::File,
@@ -18,21 +19,21 @@ use tokio::{
 use super::{Config, Passwords, config, port::Port};
 use crate::store::{Credentials, Error, Servers, damage};
 
-/// Exit code of an engine whose folder another one has.
-const FOLDER_IN_USE: i32 = 75;
+/// The engine's exit code when another engine has locked its directory.
+const DIR_IN_USE: i32 = 75;
 /// Random bytes in a password.
 const PASSWORD_BYTES: usize = 16;
 /// The environment variables that the engine inherits. Its users can read its environment.
 const INHERITED: [&str; 2] = ["LD_LIBRARY_PATH", "TZ"];
-/// The engine answers 0.2-0.5 s after its start.
-const ASK_EVERY: Duration = Duration::from_millis(20);
-/// Time between two tries to get the folder of an engine that is ending.
-const FOLDER_AGAIN_AFTER: Duration = Duration::from_millis(200);
+/// The engine responds 0.2-0.5 s after it starts.
+const POLL_INTERVAL: Duration = Duration::from_millis(20);
+/// Retry interval while waiting for an exiting engine to release the directory.
+const LOCK_RETRY_INTERVAL: Duration = Duration::from_millis(200);
 
 pub(super) struct Started {
     pub(super) child: Child,
-    /// The engine ends when this is dropped. Taken from the child, because waiting for a child closes what it
-    /// holds.
+    /// The engine exits when this is dropped. Kept outside the child, because waiting on a child closes its
+    /// stdin.
     pub(super) lifeline: Option<ChildStdin>,
     pub(super) servers: Servers,
 }
@@ -45,58 +46,58 @@ fn output_path(folder: &Path) -> PathBuf {
     folder.join("engine.out")
 }
 
-/// Starts the engine and waits for its first answer; waits for a previous engine in the folder to end.
+/// Starts the engine and waits for its first response. First waits for any previous engine in the directory
+/// to exit.
 pub(super) async fn start(config: &Config, passwords: &Passwords, port: &Port) -> Result<Started, Error> {
-    let deadline = Instant::now() + config.ready_within;
+    let deadline = Instant::now() + config.startup_timeout;
     loop {
         match attempt(config, passwords, port, deadline).await? {
             Some(started) => return Ok(started),
-            None if Instant::now() + FOLDER_AGAIN_AFTER >= deadline => {
+            None if Instant::now() + LOCK_RETRY_INTERVAL >= deadline => {
                 return Err(Error::Setup(format!(
-                    "another engine has {} and did not end within {:?}: stop the other node, or give this \
-                     one another folder",
-                    config.folder.display(),
-                    config.ready_within
+                    "another engine is using {} and did not exit within {:?}: stop the other node, or give \
+                     this one a different directory",
+                    config.dir.display(),
+                    config.startup_timeout
                 )));
             }
-            None => tokio::time::sleep(FOLDER_AGAIN_AFTER).await,
+            None => tokio::time::sleep(LOCK_RETRY_INTERVAL).await,
         }
     }
 }
 
-/// None when another engine has the folder.
+/// Returns `None` if another engine is using the directory.
 async fn attempt(
     config: &Config,
     passwords: &Passwords,
     port: &Port,
     deadline: Instant,
 ) -> Result<Option<Started>, Error> {
-    let Config { executable, library, folder, limits: _, port: _, ready_within } = config;
+    let Config { executable, library, dir, limits: _, port: _, startup_timeout } = config;
     let setup = |what: &str, error: std::io::Error| {
-        Error::Setup(format!("failed to {what} of the embedded engine in {}: {error}", folder.display()))
+        Error::Setup(format!("failed to {what} of the embedded engine in {}: {error}", dir.display()))
     };
-    // The password of a running engine must not be overwritten: its lock is tried before the files are
-    // written.
-    if folder_is_in_use(folder).map_err(|error| setup("open the lock", error))? {
+    // Check the lock before writing any files, so that a running engine's password is not overwritten.
+    if dir_is_in_use(dir).map_err(|error| setup("open the lock", error))? {
         return Ok(None);
     }
     config::write(config, passwords).map_err(|error| setup("write the configuration", error))?;
     let http_port = port.number;
-    let output = File::create(output_path(folder)).map_err(|error| setup("open the output", error))?;
-    let errors = output.try_clone().map_err(|error| setup("open the output", error))?;
+    let output = File::create(output_path(dir)).map_err(|error| setup("open the output file", error))?;
+    let errors = output.try_clone().map_err(|error| setup("open the output file", error))?;
     let mut child = Command::new(executable)
         .arg("store-engine")
         .arg("--library")
         .arg(library)
         .arg("--data")
-        .arg(folder)
+        .arg(dir)
         .args(["--http-port", &http_port.to_string()])
         .env_clear()
         .envs(INHERITED.into_iter().filter_map(|name| Some((name, std::env::var_os(name)?))))
         .stdin(Stdio::piped())
         .stdout(output)
         .stderr(errors)
-        // A Ctrl-C is for the node: it needs the engine until its last row is stored.
+        // Keep Ctrl-C away from the engine: the node needs it until the last row is stored.
         .process_group(0)
         .kill_on_drop(true)
         .spawn()
@@ -105,17 +106,17 @@ async fn attempt(
     let url = format!("http://127.0.0.1:{http_port}");
     while Instant::now() < deadline {
         if let Some(status) = child.try_wait().map_err(|error| setup("wait for the process", error))? {
-            if status.code() == Some(FOLDER_IN_USE) {
+            if status.code() == Some(DIR_IN_USE) {
                 return Ok(None);
             }
-            let output = last_lines(&output_path(folder));
-            let advice = damage::explain_definition(&folder.join("data"), &output);
+            let output = last_lines(&output_path(dir));
+            let advice = damage::explain_definition(&dir.join("data"), &output);
             let advice = advice.map(|advice| format!("{advice}; ")).unwrap_or_default();
             return Err(Error::Setup(format!(
                 "{advice}the embedded engine ended at its start ({status}): {output}"
             )));
         }
-        if answers(http_port).await {
+        if is_ready(http_port).await {
             let servers = Servers {
                 urls: vec![url],
                 user: config::USER.to_owned(),
@@ -129,15 +130,15 @@ async fn attempt(
             };
             return Ok(Some(Started { child, lifeline, servers }));
         }
-        tokio::time::sleep(ASK_EVERY).await;
+        tokio::time::sleep(POLL_INTERVAL).await;
     }
     Err(Error::Setup(format!(
-        "the embedded engine did not answer within {ready_within:?}: see {}",
-        log_path(folder).display()
+        "the embedded engine did not respond within {startup_timeout:?}: see {}",
+        log_path(dir).display()
     )))
 }
 
-fn folder_is_in_use(folder: &Path) -> std::io::Result<bool> {
+fn dir_is_in_use(folder: &Path) -> std::io::Result<bool> {
     match File::create(folder.join("engine.lock"))?.try_lock() {
         Ok(()) => Ok(false),
         Err(std::fs::TryLockError::WouldBlock) => Ok(true),
@@ -180,8 +181,8 @@ fn read_or_create(file: &Path) -> std::io::Result<String> {
     Ok(password)
 }
 
-/// True when the engine says that it is ready.
-async fn answers(port: u16) -> bool {
+/// Whether the engine reports that it is ready.
+async fn is_ready(port: u16) -> bool {
     let ask = async {
         let mut stream = TcpStream::connect(("127.0.0.1", port)).await?;
         stream.write_all(b"GET /ping HTTP/1.0\r\n\r\n").await?;

@@ -1,86 +1,87 @@
-//! Batches that other nodes may insert, too: claimed and looked up together, inserted alone.
+//! Inserts batches that other nodes may also insert. They are claimed and looked up together, but inserted
+//! individually.
 //!
-//! Each has a token made of its number, the same for all who know, so that of two inserts the store takes
-//! one; success may therefore be another's, and counts when the rows are there. Questions are asked for many
-//! at a time and some inserts run beside one another: after the death of a node all of its agents send again
-//! at once, and who waits for them is served late.
+//! Each batch's token is derived from its ID and is the same for all claimants, so ClickHouse accepts only
+//! one of two inserts. Success may therefore belong to another node, and only counts once the rows are found.
+//! Lookups are batched and several inserts run concurrently, because when a node dies all its agents resend
+//! at once and delay the batches behind them.
 
 use std::{collections::HashSet, sync::Arc};
 
 use bytes::Bytes;
 
-use super::{Inserter, REFUSALS_MAX};
-use crate::{
-    rows::BatchId,
-    store::{Error, Guard, Insert},
-    writer::{Pause, Settled, StoreAccess, block::Block, metrics::reason as metrics_reason},
-};
+use super::{Inserter, REJECTIONS_MAX};
+use crate::runtime::rows::BatchId;
+use crate::store::{Error, FenceCondition, Insert};
+use crate::writer::block::Block;
+use crate::writer::metrics::reason as metrics_reason;
+use crate::writer::{Backoff, BatchResult, StoreAccess};
 
-/// From the look-up to the beginning of the insert: much less time than the store remembers tokens.
-const BEGIN_WITHIN_SECONDS: u32 = 60;
-/// Batches that are looked up together: their inserts begin within seconds.
+/// Deadline from the lookup to the start of the insert; much shorter than ClickHouse's token retention.
+const START_DEADLINE_SECONDS: u32 = 60;
+/// Batches looked up together, few enough that their inserts start within seconds.
 const ROUND_MAX: usize = 64;
-/// Inserts that run at a time.
-const AT_ONCE: usize = 8;
+/// Concurrent inserts.
+const CONCURRENCY: usize = 8;
 
-/// One batch under way.
-struct Claimed {
+/// A claimed batch being inserted.
+struct ClaimedBatch {
     block: Arc<Block>,
     id: BatchId,
-    /// Tries whose success was nobody's: all who know count alike, so their tokens are the same.
+    /// Attempts that succeeded without storing rows. All claimants count the same way, so their tokens match.
     tries: u32,
-    /// The try whose outcome is unknown.
-    unknown: Option<String>,
-    refusals: u32,
-    refused: Option<String>,
+    /// The query ID of an attempt with an unknown outcome.
+    unresolved_query: Option<String>,
+    rejections: u32,
+    last_rejection: Option<String>,
 }
 
 impl<S: StoreAccess> Inserter<S> {
-    /// Stores blocks of one batch each, all of one partition.
-    pub(super) async fn store_claimed(&self, blocks: Vec<Block>, settled: &mut Vec<Settled>) {
-        let mut left: Vec<_> = blocks.into_iter().filter_map(Claimed::new).collect();
+    /// Stores single-batch blocks, all from the same partition.
+    pub(super) async fn store_claimed(&self, blocks: Vec<Block>, settled: &mut Vec<BatchResult>) {
+        let mut left: Vec<_> = blocks.into_iter().filter_map(ClaimedBatch::new).collect();
         let Some(partition) = left.first().map(|first| first.block.partition) else { return };
         let ids: Vec<_> = left.iter().map(|claimed| claimed.id).collect();
-        let mut pause = Pause::default();
+        let mut backoff = Backoff::default();
         while let Err(error) = self.store.claim(self.table, partition, &ids).await {
-            self.trouble(&error, "batches could not be claimed");
-            pause.wait(&self.store).await;
+            self.record_failure(&error, "failed to claim batches");
+            backoff.wait(&self.store).await;
         }
         while !left.is_empty() {
             let rest = left.split_off(left.len().min(ROUND_MAX));
             let before = left.len();
-            let is_well = match self.look_up_claimed(partition, &mut left, settled).await {
+            let succeeded = match self.look_up_claimed(partition, &mut left, settled).await {
                 Ok(begin_before) => self.insert_claimed(&mut left, begin_before, settled).await,
                 Err(error) => {
-                    self.trouble(&error, "the ledger could not be read");
+                    self.record_failure(&error, "failed to look up stored batches");
                     false
                 }
             };
-            if is_well || left.len() < before {
-                pause = Pause::default();
+            if succeeded || left.len() < before {
+                backoff = Backoff::default();
             }
-            if !is_well {
-                pause.wait(&self.store).await;
+            if !succeeded {
+                backoff.wait(&self.store).await;
             }
             left.extend(rest);
         }
     }
 
-    /// Takes out what is stored; the answer is when inserts of the others must have begun.
+    /// Removes the stored batches, and returns the deadline for starting the remaining inserts.
     async fn look_up_claimed(
         &self,
         partition: u32,
-        left: &mut Vec<Claimed>,
-        settled: &mut Vec<Settled>,
+        left: &mut Vec<ClaimedBatch>,
+        settled: &mut Vec<BatchResult>,
     ) -> Result<u32, Error> {
         for claimed in left.iter_mut() {
-            if let Some(query_id) = &claimed.unknown {
-                // It must have ended, or it could store the batch after the ledger was read.
+            if let Some(query_id) = &claimed.unresolved_query {
+                // Kill it first, or it could store the batch after the lookup.
                 self.store.kill(query_id).await?;
-                claimed.unknown = None;
+                claimed.unresolved_query = None;
             }
         }
-        let begin_before = self.store.now().await?.saturating_add(BEGIN_WITHIN_SECONDS);
+        let begin_before = self.store.now().await?.saturating_add(START_DEADLINE_SECONDS);
         let ids: Vec<_> = left.iter().map(|claimed| claimed.id).collect();
         let stored: HashSet<_> = self.store.stored_batches(self.table, partition, &ids).await?;
         self.metrics.looked_up(self.index, ids.len(), stored.len());
@@ -94,36 +95,37 @@ impl<S: StoreAccess> Inserter<S> {
         Ok(begin_before)
     }
 
-    /// Tries each once, and takes out what the store refuses for good. Says whether all went well.
+    /// Attempts each insert once and removes permanently rejected batches. Returns whether all attempts
+    /// succeeded.
     async fn insert_claimed(
         &self,
-        left: &mut Vec<Claimed>,
+        left: &mut Vec<ClaimedBatch>,
         begin_before: u32,
-        settled: &mut Vec<Settled>,
+        settled: &mut Vec<BatchResult>,
     ) -> bool {
-        let mut is_well = true;
-        for some in left.chunks_mut(AT_ONCE) {
+        let mut succeeded = true;
+        for some in left.chunks_mut(CONCURRENCY) {
             let tries = some.iter_mut().map(|claimed| self.try_claimed(claimed, begin_before));
-            is_well &= futures::future::join_all(tries).await.into_iter().all(|is_well| is_well);
+            succeeded &= futures::future::join_all(tries).await.into_iter().all(|succeeded| succeeded);
         }
-        left.retain(|Claimed { block, refusals, refused, .. }| {
-            let message = refused.as_ref().filter(|_| *refusals >= REFUSALS_MAX);
+        left.retain(|ClaimedBatch { block, rejections, last_rejection, .. }| {
+            let message = last_rejection.as_ref().filter(|_| *rejections >= REJECTIONS_MAX);
             if let Some(message) = message {
-                settled.extend(block.pieces.iter().map(|piece| self.give_up(piece, message)));
+                settled.extend(block.chunks.iter().map(|piece| self.give_up(piece, message)));
             }
             message.is_none()
         });
-        is_well
+        succeeded
     }
 
-    async fn try_claimed(&self, claimed: &mut Claimed, begin_before: u32) -> bool {
-        let Claimed { block, id, tries, .. } = claimed;
+    async fn try_claimed(&self, claimed: &mut ClaimedBatch, begin_before: u32) -> bool {
+        let ClaimedBatch { block, id, tries, .. } = claimed;
         let query_id = self.store.query_id();
         let insert = Insert {
             table: self.table,
             block: Bytes::new(),
             token: format!("batch.{}.{}.{}.{tries}", id.agent_id, id.seq, block.partition),
-            guard: Guard::Before(begin_before),
+            fence: FenceCondition::Before(begin_before),
             query_id: query_id.clone(),
         };
         let Err(error) = self.store.insert(Arc::clone(block), insert).await else {
@@ -132,23 +134,30 @@ impl<S: StoreAccess> Inserter<S> {
         };
         match &error {
             Error::Refused { message, .. } => {
-                claimed.refusals += 1;
-                claimed.refused = Some(message.clone());
+                claimed.rejections += 1;
+                claimed.last_rejection = Some(message.clone());
                 self.metrics.failed(self.index, metrics_reason::REFUSED);
             }
             Error::Unknown(_) => {
-                claimed.unknown = Some(query_id);
-                self.trouble(&error, "an insert got no answer");
+                claimed.unresolved_query = Some(query_id);
+                self.record_failure(&error, "an insert got no response");
             }
-            _ => self.trouble(&error, "an insert failed"),
+            _ => self.record_failure(&error, "an insert failed"),
         }
         false
     }
 }
 
-impl Claimed {
+impl ClaimedBatch {
     fn new(block: Block) -> Option<Self> {
-        let id = block.pieces.first()?.id;
-        Some(Self { block: Arc::new(block), id, tries: 0, unknown: None, refusals: 0, refused: None })
+        let id = block.chunks.first()?.id;
+        Some(Self {
+            block: Arc::new(block),
+            id,
+            tries: 0,
+            unresolved_query: None,
+            rejections: 0,
+            last_rejection: None,
+        })
     }
 }

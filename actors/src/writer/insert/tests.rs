@@ -1,6 +1,6 @@
-//! Every fence by itself: a store in which the worst happens that a stopped node can bring about, at the
-//! moment when one fence alone is in the way. The simulation and chaos meet these moments by chance, and most
-//! of them are covered by two fences at a time.
+//! Tests each fence in isolation, using a fake store that injects the worst that a paused node can do at a
+//! moment when only that fence prevents a duplicate. The simulation and chaos tests hit these moments only by
+//! chance, and most are covered by two fences at once.
 
 use std::{
     collections::{HashMap, VecDeque},
@@ -11,23 +11,23 @@ use std::{
 use metaflow_schema::{TABLES, tables::NETWORK_MAP_1S};
 
 use super::*;
-use crate::rows::Rows;
+use crate::runtime::rows::Rows;
 
 const ID: BatchId = BatchId { agent_id: 7, seq: 1 };
-/// As all who claimed the batch call their first insert of it.
+/// The token that every claimant uses for its first insert of the batch.
 const CLAIMERS_TOKEN: &str = "batch.7.1.0.0";
 const HOUR: Duration = Duration::from_secs(3_600);
-/// What the store has taken longer ago than this, it may take again.
-const TOKEN_MEMORY: Duration = HOUR;
+/// How long the store remembers a deduplication token.
+const TOKEN_RETENTION: Duration = HOUR;
 
-/// What happens to the next insert.
+/// A fault injected into the next insert.
 #[derive(Debug, Clone, Copy)]
-enum Mishap {
-    /// The node is stopped before it sends. Another one claims the batch and stores it.
+enum Fault {
+    /// The node is paused before it sends. Another node claims the batch and stores it.
     Late,
-    /// Another node that claimed the batch, too, is a moment faster.
+    /// Another claimant inserts the batch just before this one.
     Raced,
-    /// There is no answer, and the store goes on with it for hours.
+    /// There is no response, and the insert keeps running for hours.
     Unanswered,
 }
 
@@ -37,8 +37,8 @@ struct Insertion {
     ends: Duration,
 }
 
-/// The store, and the clock of all.
-struct Desk {
+/// A fake store with a simulated clock.
+struct FakeStore {
     begin: Instant,
     state: Mutex<State>,
 }
@@ -48,15 +48,15 @@ struct State {
     now: Duration,
     running: Vec<Insertion>,
     taken: HashMap<String, Duration>,
-    /// Times that the batch is in the store.
+    /// How many copies of the batch are stored.
     copies: u32,
     is_claimed: bool,
-    mishaps: VecDeque<Mishap>,
+    faults: VecDeque<Fault>,
     queries: u32,
 }
 
 impl State {
-    fn pass(&mut self, time: Duration) {
+    fn advance(&mut self, time: Duration) {
         self.now += time;
         let now = self.now;
         let (ended, running) =
@@ -69,7 +69,7 @@ impl State {
 
     fn take(&mut self, token: &str) {
         let before = self.taken.insert(token.to_owned(), self.now);
-        let is_known = before.is_some_and(|before| self.now - before < TOKEN_MEMORY);
+        let is_known = before.is_some_and(|before| self.now - before < TOKEN_RETENTION);
         self.copies += u32::from(!is_known);
     }
 
@@ -78,24 +78,24 @@ impl State {
     }
 
     fn insert(&mut self, insert: Insert) -> Result<usize, Error> {
-        let Insert { token, guard, query_id, .. } = insert;
-        match self.mishaps.pop_front() {
-            Some(Mishap::Late) => {
+        let Insert { token, fence, query_id, .. } = insert;
+        match self.faults.pop_front() {
+            Some(Fault::Late) => {
                 self.is_claimed = true;
                 self.take(CLAIMERS_TOKEN);
-                self.pass(2 * HOUR);
+                self.advance(2 * HOUR);
             }
-            Some(Mishap::Raced) => self.take(CLAIMERS_TOKEN),
-            Some(Mishap::Unanswered) => {
+            Some(Fault::Raced) => self.take(CLAIMERS_TOKEN),
+            Some(Fault::Unanswered) => {
                 self.running.push(Insertion { query_id, token, ends: self.now + 2 * HOUR });
                 return Err(Error::Unknown("no answer".to_owned()));
             }
             None => {}
         }
-        let is_fenced = match guard {
-            Guard::Open => false,
-            Guard::Unclaimed { .. } => self.is_claimed,
-            Guard::Before(second) => self.seconds() >= second,
+        let is_fenced = match fence {
+            FenceCondition::Unfenced => false,
+            FenceCondition::Unclaimed { .. } => self.is_claimed,
+            FenceCondition::Before(second) => self.seconds() >= second,
         };
         if is_fenced {
             return Err(Error::Fenced("fenced".to_owned()));
@@ -105,7 +105,7 @@ impl State {
     }
 }
 
-impl Desk {
+impl FakeStore {
     fn state(&self) -> MutexGuard<'_, State> {
         self.state.lock().unwrap()
     }
@@ -115,14 +115,14 @@ impl Desk {
     }
 }
 
-impl StoreAccess for Desk {
+impl StoreAccess for FakeStore {
     fn instant(&self) -> Instant {
         self.begin + self.state().now
     }
 
     async fn sleep_until(&self, moment: Instant) {
         let pause = moment.saturating_duration_since(self.instant());
-        self.state().pass(pause);
+        self.state().advance(pause);
     }
 
     fn query_id(&self) -> String {
@@ -131,7 +131,7 @@ impl StoreAccess for Desk {
         format!("metaflow-1-{}", state.queries)
     }
 
-    async fn run(&self) -> Result<String, Error> {
+    async fn run_id(&self) -> Result<String, Error> {
         Ok("1".to_owned())
     }
 
@@ -153,7 +153,7 @@ impl StoreAccess for Desk {
         Ok(self.batch_if(self.state().copies > 0))
     }
 
-    async fn note_claims(&self, _: &'static Table, _: u32, _: &[BatchId]) -> Result<(), Error> {
+    async fn write_claims(&self, _: &'static Table, _: u32, _: &[BatchId]) -> Result<(), Error> {
         self.state().is_claimed = true;
         Ok(())
     }
@@ -162,7 +162,7 @@ impl StoreAccess for Desk {
         Ok(self.state().running.iter().map(|insertion| insertion.query_id.clone()).collect())
     }
 
-    async fn end(&self, query_id: &str) -> Result<(), Error> {
+    async fn kill_async(&self, query_id: &str) -> Result<(), Error> {
         self.kill(query_id).await
     }
 
@@ -175,9 +175,9 @@ impl StoreAccess for Desk {
     }
 }
 
-/// Stores a batch, waits until whatever is under way has ended, and looks for copies; answers how long it
-/// took to store it.
-async fn check(is_uncertain: bool, others: Option<Duration>, mishaps: &[Mishap]) -> Duration {
+/// Stores a batch, waits for all running inserts to end, and checks for duplicates. Returns how long storing
+/// took.
+async fn check(is_uncertain: bool, others: Option<Duration>, faults: &[Fault]) -> Duration {
     let rows = Rows::with_columns(&NETWORK_MAP_1S, 1, []).unwrap();
     let others = others.map(|ends| {
         let query_id = "metaflow-2-1".to_owned();
@@ -185,11 +185,11 @@ async fn check(is_uncertain: bool, others: Option<Duration>, mishaps: &[Mishap])
     });
     let state = State {
         running: others.into_iter().collect(),
-        mishaps: mishaps.iter().copied().collect(),
+        faults: faults.iter().copied().collect(),
         ..State::default()
     };
     let inserter = Inserter {
-        store: Desk { begin: Instant::now(), state: Mutex::new(state) },
+        store: FakeStore { begin: Instant::now(), state: Mutex::new(state) },
         table: &NETWORK_MAP_1S,
         before_insert: Arc::new(|| Box::pin(async { Ok(()) })),
         metrics: Arc::default(),
@@ -200,42 +200,42 @@ async fn check(is_uncertain: bool, others: Option<Duration>, mishaps: &[Mishap])
     assert_eq!(settled, [(ID, Ok(()))]);
     let mut state = inserter.store.state();
     let took = state.now;
-    assert!(state.mishaps.is_empty(), "{:?} did not happen", state.mishaps);
-    state.pass(9 * HOUR);
+    assert!(state.faults.is_empty(), "{:?} did not happen", state.faults);
+    state.advance(9 * HOUR);
     assert_eq!(state.copies, 1, "copies in the store");
     took
 }
 
 #[tokio::test]
-async fn who_claims_waits_for_the_insert_that_began_before() {
+async fn claimant_waits_for_earlier_insert() {
     let took = check(true, Some(Duration::from_secs(2)), &[]).await;
     assert!(took >= Duration::from_secs(2), "{took:?}");
 }
 
 #[tokio::test]
-async fn an_insert_of_a_node_that_is_stopped_in_it_is_ended_and_not_waited_for() {
+async fn paused_nodes_insert_is_killed() {
     let took = check(true, Some(2 * HOUR), &[]).await;
     assert!(took < Duration::from_secs(10), "{took:?}");
 }
 
 #[tokio::test]
-async fn who_knows_of_no_other_is_stopped_by_the_claim() {
-    check(false, None, &[Mishap::Late]).await;
+async fn unaware_node_is_fenced_by_the_claim() {
+    check(false, None, &[Fault::Late]).await;
 }
 
 #[tokio::test]
-async fn a_claimer_that_was_stopped_after_its_look_up_inserts_nothing_when_tokens_are_forgotten() {
-    check(true, None, &[Mishap::Late]).await;
+async fn paused_claimant_is_fenced_after_tokens_expire() {
+    check(true, None, &[Fault::Late]).await;
 }
 
 #[tokio::test]
-async fn of_two_claimers_the_store_takes_one() {
-    check(true, None, &[Mishap::Raced]).await;
+async fn only_one_of_two_claimants_is_stored() {
+    check(true, None, &[Fault::Raced]).await;
 }
 
 #[tokio::test]
-async fn an_insert_without_an_answer_is_ended_before_the_next_try() {
+async fn unanswered_insert_is_killed_before_retry() {
     for is_uncertain in [false, true] {
-        check(is_uncertain, None, &[Mishap::Unanswered]).await;
+        check(is_uncertain, None, &[Fault::Unanswered]).await;
     }
 }

@@ -1,16 +1,17 @@
-//! Names, questions and records of DNS messages.
+//! Parses the names, questions and records in DNS messages.
 
 use std::borrow::Cow;
 use std::fmt::Write;
 use std::net::{Ipv4Addr, Ipv6Addr};
 
-use crate::protocol::text::CUT;
+use crate::protocol::text::ELLIPSIS;
 
-/// Longest name (RFC 1035).
+/// Maximum name length (RFC 1035).
 const NAME_MAX: usize = 255;
-/// Most compression pointers in a name. Encoders need one or two; more are a loop or an attack.
+/// Maximum number of compression pointers in a name. Encoders need one or two; more indicate a loop or an
+/// attack.
 const POINTERS_MAX: usize = 16;
-/// Most bytes shown of a TXT record.
+/// Maximum number of bytes shown from a TXT record.
 const TXT_MAX: usize = 64;
 
 #[derive(Debug, Default)]
@@ -19,7 +20,7 @@ pub(super) struct Question {
     pub(super) kind: u16,
 }
 
-/// Reads a message from a position on.
+/// A cursor into a message.
 pub(super) struct Reader<'a> {
     message: &'a [u8],
     at: usize,
@@ -30,16 +31,16 @@ impl<'a> Reader<'a> {
         Reader { message, at }
     }
 
-    /// A question of a known class.
+    /// Reads a question with a known class.
     pub(super) fn question(&mut self) -> Option<Question> {
         let name = self.name()?;
         let kind = self.word()?;
-        // The top bit of the class is used by mDNS to ask for a unicast answer.
+        // mDNS uses the top bit of the class to request a unicast response.
         let class = self.word()? & 0x7fff;
         (matches!(class, 1 | 3 | 4 | 254 | 255) && kind != 0).then_some(Question { name, kind })
     }
 
-    /// Appends a record as `TYPE=value TTL=n`. Records with settings and signatures are skipped.
+    /// Appends a record as `TYPE=value TTL=n`. Option and signature records are skipped.
     pub(super) fn record(&mut self, out: &mut String) -> Option<()> {
         self.name()?;
         let kind = self.word()?;
@@ -74,7 +75,7 @@ impl<'a> Reader<'a> {
             16 => {
                 let size = usize::from(*data.first()?).min(data.len() - 1);
                 let mut value = printable(data.get(1..=size.min(TXT_MAX))?);
-                value.extend((size > TXT_MAX).then_some(CUT));
+                value.extend((size > TXT_MAX).then_some(ELLIPSIS));
                 value
             }
             _ => return None,
@@ -82,8 +83,8 @@ impl<'a> Reader<'a> {
         (self.at <= end).then_some(value)
     }
 
-    /// Reads a compressed name, without the dot at its end. Names are compared without case, and some
-    /// resolvers mix it as a protection, so all are told in lower case.
+    /// Reads a compressed name without its trailing dot. Names are case-insensitive and some resolvers
+    /// randomize case as a security measure, so the result is lowercased.
     fn name(&mut self) -> Option<String> {
         let mut name = String::new();
         let (mut at, mut pointers) = (self.at, 0);

@@ -1,8 +1,8 @@
-//! Tests of the DNS parser with messages as bytes.
+//! DNS parser tests with raw messages.
 
 use super::*;
 
-/// A query for `name` with a flag word, record counts and raw records.
+/// Builds a query for `name` with flags, record counts and raw records.
 fn packet(flags: u16, name: &str, kind: u16, counts: [u16; 3], records: &[u8]) -> Vec<u8> {
     let mut bytes = vec![0x12, 0x34];
     bytes.extend(flags.to_be_bytes());
@@ -33,7 +33,7 @@ fn response(bytes: &[u8]) -> Response {
 }
 
 #[test]
-fn codes_tell_who_failed() {
+fn response_codes_map_to_status() {
     #[track_caller]
     fn check(name: &str, rcode: u16, status: ResponseStatus, exception: &str) {
         let outcome = response(&packet(0x8180 | rcode, name, 1, [0; 3], &[])).outcome;
@@ -67,14 +67,14 @@ fn answers_are_listed_with_type_value_and_ttl() {
     check(15, &[0, 10, 1, b'm', 0], "MX=10 m TTL=60");
     check(33, &[0, 1, 0, 2, 0, 80, 1, b's', 0], "SRV=1 2 80 s TTL=60");
     check(16, &[3, b'a', b' ', b'b'], "TXT=a?b TTL=60");
-    // A record longer than its data, and one of a type that is not shown.
+    // Records with too little data, and a record type that is not shown.
     check(1, &[10, 0], "");
     check(16, &[], "");
     check(46, &[1, 2, 3], "");
 }
 
 #[test]
-fn names_with_loops_and_cuts_are_refused() {
+fn looping_and_truncated_names_are_rejected() {
     let mut looped = packet(0x0100, "", 1, [0; 3], &[]);
     looped.splice(12..13, [0xc0, 12]);
     assert_eq!(parse(&looped), None);
@@ -85,7 +85,7 @@ fn names_with_loops_and_cuts_are_refused() {
 }
 
 #[test]
-fn a_query_tells_type_and_name() {
+fn query_has_type_and_name() {
     let Some(Message::Request(request)) = parse(&packet(0x0100, "n1.42.example", 65, [0; 3], &[])) else {
         panic!()
     };
@@ -94,11 +94,11 @@ fn a_query_tells_type_and_name() {
 }
 
 #[test]
-fn other_protocols_are_not_recognised() {
+fn other_protocols_are_not_recognized() {
     #[track_caller]
     fn check(bytes: &[u8], transport: Transport, expected: Recognition) {
-        let probe = Probe { bytes, transport, usual_port: false, last: true };
-        assert_eq!(recognise(&probe), expected);
+        let probe = DetectionInput { bytes, transport, well_known_port: false, last: true };
+        assert_eq!(recognize(&probe), expected);
     }
     check(&packet(0x0100, "a.example", 1, [0; 3], &[]), Transport::Udp, Recognition::Request);
     check(&packet(0x8180, "a.example", 1, [0; 3], &[]), Transport::Udp, Recognition::Response);

@@ -1,4 +1,4 @@
-//! Parses the head of an HTTP/1 message: the first line, the headers that are needed, and how the body ends.
+//! Parses the head of an HTTP/1 message: the start line, the relevant headers and the body framing.
 
 use std::borrow::Cow;
 
@@ -6,13 +6,15 @@ use memchr::{memchr, memchr_iter};
 use metaflow_schema::enums::ResponseStatus;
 
 use crate::protocol::long_poll::{is_event_stream, is_long_poll, is_stream, time_allowed_s};
-use crate::protocol::text::{NAME_MAX, TEXT_MAX, cut_text, endpoint, text, trim};
+use crate::protocol::text::{NAME_MAX, TEXT_MAX, endpoint, text, trim, truncated_text};
 use crate::protocol::trace::{self, Carrier, Trace};
-use crate::protocol::trace_headers::{Carried, carried};
-use crate::protocol::{Context, Envelope, Message, Outcome, Recognition, Request, Response, asked_headers};
+use crate::protocol::trace_headers::{HeaderRole, header_role};
+use crate::protocol::{
+    Context, Envelope, Message, Outcome, Recognition, Request, Response, captured_headers,
+};
 use crate::session::{Config, Text, Texts, redact};
 
-/// How a body ends.
+/// How a body is delimited.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum Framing {
     Length(u64),
@@ -20,8 +22,8 @@ pub(super) enum Framing {
     UntilClose,
 }
 
-/// Methods of RFC 9110, PATCH, and the common ones of WebDAV. They are recognised even where the first line
-/// was cut. Any other word is a method if the rest of its line is that of a request.
+/// The methods of RFC 9110, PATCH, and the common WebDAV methods. These are recognized even if the request
+/// line is truncated. Any other token counts as a method if the rest of the line is a valid request line.
 const METHODS: [&str; 18] = [
     "GET",
     "POST",
@@ -42,16 +44,16 @@ const METHODS: [&str; 18] = [
     "REPORT",
     "SEARCH",
 ];
-/// Longest method that is taken; BASELINE-CONTROL has 16 letters.
+/// Maximum method length. BASELINE-CONTROL has 16 characters.
 const METHOD_MAX: usize = 24;
-/// If the first line does not end within this length, it is recognised by its beginning.
-const RECOGNISE_MAX: usize = 512;
-/// Most trace headers of one message: one of each kind, and a repeated one.
+/// A start line longer than this is recognized by its prefix.
+const RECOGNIZE_MAX: usize = 512;
+/// Maximum number of trace headers per message: one of each kind, plus one duplicate.
 const TRACES_MAX: usize = 8;
 
-/// The headers of a message that are needed.
+/// The relevant headers of a message.
 ///
-/// They are found in one pass and not copied yet, so an incomplete head costs only the search.
+/// They are found in one pass and borrowed rather than copied, so an incomplete head costs only the scan.
 pub(super) struct Headers<'a> {
     host: &'a [u8],
     referer: &'a [u8],
@@ -59,17 +61,17 @@ pub(super) struct Headers<'a> {
     request_id: &'a [u8],
     /// The first non-empty value.
     forwarded_for: &'a [u8],
-    /// Trace headers with their ranks, and how many there are.
+    /// Trace headers with their ranks, and their count.
     traces: [(Carrier, u8, &'a [u8]); TRACES_MAX],
     trace_count: usize,
     length: Option<u64>,
     chunked: bool,
     upgrade: &'a [u8],
-    /// The client asks the server to wait.
+    /// Whether the client requests a long poll.
     wait: bool,
-    /// The body is a stream of what happens, of which the first part may come at any time.
+    /// Whether the body is an event stream, whose first part may arrive at any time.
     pub(super) streams: bool,
-    /// The headers that the configuration asks for, as attributes.
+    /// The headers selected by the configuration, as attributes.
     attributes: String,
 }
 
@@ -94,8 +96,8 @@ impl Default for Headers<'_> {
 }
 
 impl<'a> Headers<'a> {
-    /// Reads the headers after the first line. Returns their size, including the empty line at the end. None
-    /// if they are incomplete; with `last`, everything counts as complete.
+    /// Parses the headers after the start line. Returns their size including the final empty line, or `None`
+    /// if they are incomplete. With `last`, they always count as complete.
     pub(super) fn read(&mut self, rest: &'a [u8], last: bool) -> Option<usize> {
         let mut start = 0;
         for end in memchr_iter(b'\n', rest) {
@@ -109,10 +111,10 @@ impl<'a> Headers<'a> {
         last.then_some(rest.len())
     }
 
-    /// Searches for headers that the configuration names. This takes a second pass, but hardly anybody uses
-    /// it. `attribute` begins the names of attributes.
-    pub(super) fn read_own(&mut self, config: &Config, bytes: &'a [u8], attribute: &str) {
-        if !config.has_own_headers() {
+    /// Scans for headers named in the configuration. This takes a second pass, but the feature is rarely
+    /// used. `attribute` is the attribute name prefix.
+    pub(super) fn read_configured(&mut self, config: &Config, bytes: &'a [u8], attribute: &str) {
+        if !config.has_custom_headers() {
             return;
         }
         (self.request_id, self.trace_count) = (b"", 0);
@@ -120,16 +122,16 @@ impl<'a> Headers<'a> {
         for line in bytes.split(|byte| *byte == b'\n') {
             let Some(colon) = memchr(b':', line) else { continue };
             let value = trim(&line[colon + 1..]);
-            match carried(config, &line[..colon]) {
-                Some(Carried::Trace(carrier, rank)) => self.add_trace(carrier, rank, value),
-                Some(Carried::RequestId(better)) if better > rank && !value.is_empty() => {
+            match header_role(config, &line[..colon]) {
+                Some(HeaderRole::Trace(carrier, rank)) => self.add_trace(carrier, rank, value),
+                Some(HeaderRole::RequestId(better)) if better > rank && !value.is_empty() => {
                     (rank, self.request_id) = (better, value);
                 }
                 _ => {}
             }
             if let Some(at) = config.attribute_header(&line[..colon]) {
-                let value = asked_headers::value(config, value);
-                asked_headers::add(&mut self.attributes, attribute, &config.attribute_headers[at], &value);
+                let value = captured_headers::value(config, value);
+                captured_headers::add(&mut self.attributes, attribute, &config.attribute_headers[at], &value);
             }
         }
     }
@@ -138,7 +140,7 @@ impl<'a> Headers<'a> {
         self.upgrade.eq_ignore_ascii_case(b"h2c")
     }
 
-    /// How the body ends; `default` if the headers do not say it.
+    /// Returns the body framing, or `default` if the headers do not specify it.
     pub(super) fn framing(&self, default: Framing) -> Framing {
         match (self.chunked, self.length) {
             (true, _) => Framing::Chunked,
@@ -147,7 +149,7 @@ impl<'a> Headers<'a> {
         }
     }
 
-    /// The first letter rules out most headers that are not needed.
+    /// Handles one header line. Its first letter rules out most irrelevant headers.
     fn line(&mut self, first: u8, line: &'a [u8]) {
         match first {
             b'c' => {
@@ -178,7 +180,7 @@ impl<'a> Headers<'a> {
                 (_, Some(value)) if self.forwarded_for.is_empty() => self.forwarded_for = first_item(value),
                 _ => self.trace(line),
             },
-            // RFC 7240, and what clients of Nacos send.
+            // RFC 7240, and the header that Nacos clients send.
             b'p' => self.wait |= value(line, b"prefer").is_some_and(|value| value.starts_with(b"wait=")),
             b'l' => self.wait |= value(line, b"long-pulling-timeout").is_some(),
             b'a' => self.wait |= value(line, b"accept").is_some_and(is_event_stream),
@@ -200,7 +202,7 @@ impl<'a> Headers<'a> {
         }
     }
 
-    /// Ids of trace and span, if a valid `traceparent` is the only trace header.
+    /// Returns the trace and span IDs if a valid `traceparent` is the only trace header.
     fn only_w3c(&self) -> Option<(&'a [u8], &'a [u8])> {
         match self.traces.get(..self.trace_count)? {
             [(Carrier::TraceParent, _, value)] => trace::w3c_ids(value),
@@ -208,7 +210,7 @@ impl<'a> Headers<'a> {
         }
     }
 
-    fn tell_trace(&self, texts: &mut Texts) {
+    fn write_trace_context(&self, texts: &mut Texts) {
         let mut trace = Trace::default();
         for (carrier, rank, value) in &self.traces[..self.trace_count] {
             trace.add(texts, *carrier, *rank, value);
@@ -220,11 +222,11 @@ fn set<'a>(field: &mut &'a [u8], value: Option<&'a [u8]>) {
     *field = value.unwrap_or(field);
 }
 
-/// The value of a header line if its name is `name`, given in lower case.
+/// Returns a header line's value if its name is `name`, which must be lowercase.
 fn value<'a, const N: usize>(line: &'a [u8], name: &[u8; N]) -> Option<&'a [u8]> {
     let (found, rest) = line.split_first_chunk::<N>()?;
-    // The position of the colon rules out nearly every other name. The loop has no early exit, so that all
-    // bytes are compared at once.
+    // The colon's position rules out almost every other name. The loop has no early exit so that it
+    // vectorizes.
     let value = rest.strip_prefix(b":")?;
     let equal = |(byte, wanted): (&u8, &u8)| byte.to_ascii_lowercase() == *wanted;
     let is_it = found.iter().zip(name).fold(true, |all, pair| all & equal(pair));
@@ -235,7 +237,7 @@ fn first_item(list: &[u8]) -> &[u8] {
     trim(list.split(|byte| *byte == b',').next().unwrap_or_default())
 }
 
-/// The value, shortened to the longest allowed name.
+/// Truncates a value to the maximum name length.
 fn name(value: &[u8]) -> Cow<'_, [u8]> {
     if value.len() <= NAME_MAX { value.into() } else { text(value, NAME_MAX).into_bytes().into() }
 }
@@ -245,18 +247,18 @@ pub(super) fn request(
     line: &RequestLine<'_>,
     headers: &Headers<'_>,
     envelope: Envelope,
-    goes_on: bool,
+    has_more: bool,
 ) -> Message {
     let mut resource = redact::url(ctx.config, line.target, TEXT_MAX);
-    if line.is_cut() {
-        resource = cut_text(&resource, TEXT_MAX).into_bytes().into();
+    if line.is_truncated() {
+        resource = truncated_text(&resource, TEXT_MAX).into_bytes().into();
     }
     let endpoint = endpoint(&resource);
     let referer = redact::url(ctx.config, headers.referer, TEXT_MAX);
-    // Mostly there is only one such header. Its ids are copied together with the other texts.
+    // Usually this is the only trace header, so its IDs are copied together with the other strings.
     let w3c = headers.only_w3c();
     let (trace, span) = w3c.unwrap_or_default();
-    let mut texts = Texts::of_bytes([
+    let mut texts = Texts::from_bytes([
         (Text::RequestType, line.method.as_bytes()),
         (Text::RequestDomain, &name(headers.host)),
         (Text::RequestResource, &resource),
@@ -269,16 +271,16 @@ pub(super) fn request(
         (Text::ProxyClient, &name(headers.forwarded_for)),
     ]);
     if w3c.is_none() {
-        headers.tell_trace(&mut texts);
+        headers.write_trace_context(&mut texts);
     }
     texts.set(Text::Attributes, &headers.attributes);
     Message::Request(Request {
         envelope,
         version: line.version,
         texts,
-        waits: headers.wait || is_long_poll(line.method, line.target),
-        goes_on,
-        may_take_s: time_allowed_s(line.target),
+        long_poll: headers.wait || is_long_poll(line.method, line.target),
+        has_more,
+        time_limit_s: time_allowed_s(line.target),
         ..Request::default()
     })
 }
@@ -289,25 +291,25 @@ pub(super) fn response(
     headers: &Headers<'_>,
     envelope: Envelope,
     complete: bool,
-    is_head: bool,
+    is_headers_only: bool,
 ) -> Message {
     let mut texts = Texts::default();
     if !headers.request_id.is_empty() {
         texts.set_bytes(Text::RequestIdOfResponse, headers.request_id, NAME_MAX);
     }
-    headers.tell_trace(&mut texts);
+    headers.write_trace_context(&mut texts);
     texts.set(Text::Attributes, &headers.attributes);
     Message::Response(Response {
         version: line.version,
         outcome: outcome(config, line.code, line.reason),
         texts,
         complete,
-        is_head,
+        is_headers_only,
         ..Response::new(envelope)
     })
 }
 
-/// Which side is at fault, by the status code.
+/// Classifies a status code as success, client error or server error.
 fn outcome(config: &Config, code: i32, reason: &[u8]) -> Outcome {
     let status = match code {
         400..=499 => ResponseStatus::ClientError,
@@ -317,7 +319,7 @@ fn outcome(config: &Config, code: i32, reason: &[u8]) -> Outcome {
     Outcome { status, code, exception: redact::free_text(config, reason, redact::Ids::Mask, NAME_MAX) }
 }
 
-/// The first line without its line break, and its size with it.
+/// Returns the first line without its line break, and its size including the break.
 pub(super) fn line(bytes: &[u8], max: usize) -> Option<(&[u8], usize)> {
     let end = memchr(b'\n', &bytes[..bytes.len().min(max)])?;
     let line = &bytes[..end];
@@ -339,13 +341,14 @@ pub(super) struct RequestLine<'a> {
 }
 
 impl RequestLine<'_> {
-    /// Whether the line was not seen up to its end, where the version stands.
-    fn is_cut(&self) -> bool {
+    /// Whether the line was truncated before the HTTP version.
+    fn is_truncated(&self) -> bool {
         self.version.is_empty()
     }
 }
 
-/// The first word, which is a token (RFC 9110), and what follows the space after it.
+/// Splits off the first word, which must be a token (RFC 9110), and returns it with the bytes after the
+/// following space.
 fn method(bytes: &[u8]) -> Option<(&str, &[u8])> {
     let end = memchr(b' ', &bytes[..bytes.len().min(METHOD_MAX + 1)])?;
     let (word, rest) = (&bytes[..end], &bytes[end + 1..]);
@@ -357,8 +360,7 @@ fn is_token(byte: u8) -> bool {
     byte.is_ascii_alphanumeric() || b"!#$%&'*+-.^_`|~".contains(&byte)
 }
 
-/// Parses the first line of a request. A line that was cut within its target is accepted if the target is a
-/// path.
+/// Parses a request line. A line truncated within its target is accepted if the target is a path.
 pub(super) fn request_line(bytes: &[u8]) -> Option<RequestLine<'_>> {
     let (method, after) = method(bytes)?;
     let Some((line, size)) = line(after, usize::MAX) else {
@@ -382,7 +384,7 @@ pub(super) struct StatusLine<'a> {
     version: &'static str,
     pub(super) code: i32,
     reason: &'a [u8],
-    /// Size of the line; none if it is incomplete.
+    /// Size of the line, or `None` if it is incomplete.
     pub(super) size: Option<usize>,
 }
 
@@ -418,7 +420,7 @@ fn number(value: &[u8]) -> Option<u64> {
     value.iter().try_fold(0u64, |sum, byte| byte.is_ascii_digit().then(|| sum * 10 + u64::from(byte - b'0')))
 }
 
-/// Whether bytes begin an HTTP/1 message. `last` means that no more bytes of it can be had.
+/// Whether the bytes start an HTTP/1 message. `last` means that no more bytes of it are available.
 pub(super) fn begins(bytes: &[u8], last: bool) -> Recognition {
     if bytes.starts_with(b"HTTP/1.") {
         return match status_line(bytes) {
@@ -434,7 +436,7 @@ pub(super) fn begins(bytes: &[u8], last: bool) -> Recognition {
     if !is_token(*first) {
         return Recognition::No;
     }
-    let whole = bytes.len() >= RECOGNISE_MAX || last || memchr(b'\n', bytes).is_some();
+    let whole = bytes.len() >= RECOGNIZE_MAX || last || memchr(b'\n', bytes).is_some();
     let incomplete = || match method(bytes) {
         Some((method, target)) => METHODS.contains(&method) || target.starts_with(b"/"),
         None => METHODS.iter().any(|method| method.as_bytes().starts_with(bytes)),

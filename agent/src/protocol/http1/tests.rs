@@ -1,15 +1,15 @@
-//! Tests of HTTP/1 with whole conversations.
+//! HTTP/1 tests with complete exchanges.
 
 use metaflow_schema::enums::ResponseStatus;
 
-use crate::session::conversation::tests::Talker;
-use crate::session::{Config, Direction, Session, Transport};
+use crate::session::conversation::tests::TestConnection;
+use crate::session::{Config, Direction, RequestRecord, Transport};
 
 const GET: &str = "GET /a HTTP/1.1\r\nHost: h\r\n\r\n";
 const OK: &str = "HTTP/1.1 200 OK\r\nContent-Length: 3\r\n\r\nabc";
 
-fn session(request: &str, response: &str) -> Session {
-    let mut talker = Talker::tcp(80);
+fn session(request: &str, response: &str) -> RequestRecord {
+    let mut talker = TestConnection::tcp(80);
     talker.client(1, request).server(2, response).finish();
     assert_eq!(talker.sessions.len(), 1, "{:?}", talker.sessions);
     *talker.sessions.remove(0)
@@ -43,10 +43,10 @@ fn headers_become_fields() {
 }
 
 #[test]
-fn lines_end_where_they_end_and_nowhere_else() {
+fn only_real_line_breaks_end_a_line() {
     for shift in 0..16 {
         let pad = "p".repeat(shift);
-        // Besides real line breaks there are bytes that differ from them by one bit.
+        // Includes bytes that differ from a line break by one bit.
         let request = format!(
             "GET /a HTTP/1.1\r\nA: {pad}\n\u{b}\u{b}Host: no\r\nB:\u{b}Host: no\nHost: \
              h{shift}\r\nUser-Agent: u\r\n\n"
@@ -58,7 +58,7 @@ fn lines_end_where_they_end_and_nowhere_else() {
 }
 
 #[test]
-fn headers_that_an_operator_named_come_in_place_of_the_usual_ones() {
+fn configured_headers_replace_the_defaults() {
     let request = "GET / HTTP/1.1\r\nHost: h\r\nX-Request-ID: r-1\r\nX-Correlation-ID: c-1\r\nuber-trace-id: \
         aa:bb:0:1\r\n\
                    X-Trace: t-1\r\n\r\n";
@@ -67,7 +67,7 @@ fn headers_that_an_operator_named_come_in_place_of_the_usual_ones() {
         let names = |names: &[&str]| names.iter().map(|name| (*name).to_owned()).collect();
         let (trace_headers, request_id_headers) = (names(traces), names(ids));
         let config = Config { trace_headers, request_id_headers, ..Config::default() };
-        let mut talker = Talker::new(Transport::Tcp, 80, config);
+        let mut talker = TestConnection::new(Transport::Tcp, 80, config);
         talker.client(1, request).server(2, response).finish();
         let session = &talker.sessions[0];
         let ids = [session.texts.x_request_id_request(), session.texts.x_request_id_response()];
@@ -80,7 +80,7 @@ fn headers_that_an_operator_named_come_in_place_of_the_usual_ones() {
 }
 
 #[test]
-fn status_tells_who_failed() {
+fn status_codes_map_to_status() {
     #[track_caller]
     fn check(line: &str, status: ResponseStatus, exception: &str) {
         let session = session(GET, &format!("HTTP/1.1 {line}\r\nContent-Length: 0\r\n\r\n"));
@@ -93,11 +93,11 @@ fn status_tells_who_failed() {
 }
 
 #[test]
-fn responses_follow_their_requests_whatever_delimits_them() {
+fn responses_are_matched_with_any_framing() {
     // Checks the length of the first response. The second one must be found after it.
     #[track_caller]
     fn check(method: &str, response: &str, length: u64) {
-        let mut talker = Talker::tcp(80);
+        let mut talker = TestConnection::tcp(80);
         talker.client(1, format!("{method} /a HTTP/1.1\r\n\r\n{GET}"));
         talker.server(2, format!("{response}HTTP/1.1 404 Not Found\r\nContent-Length: 0\r\n\r\n")).finish();
         let codes: Vec<_> = talker.sessions.iter().map(|session| session.response_code).collect();
@@ -119,7 +119,7 @@ fn responses_follow_their_requests_whatever_delimits_them() {
 
 #[test]
 fn interim_responses_are_not_the_response() {
-    let mut talker = Talker::tcp(80);
+    let mut talker = TestConnection::tcp(80);
     talker.client(1, "PUT /a HTTP/1.1\r\nExpect: 100-continue\r\nContent-Length: 3\r\n\r\n");
     talker.server(2, "HTTP/1.1 100 Continue\r\n\r\n").client(3, "abc").server(4, OK);
     talker.check(&["PUT /a Session Normal 200 3"]);
@@ -128,26 +128,26 @@ fn interim_responses_are_not_the_response() {
 
 #[test]
 fn bodies_beyond_what_was_captured_are_skipped() {
-    let mut talker = Talker::tcp(80);
+    let mut talker = TestConnection::tcp(80);
     let head = b"HTTP/1.1 200 OK\r\nContent-Length: 5000\r\n\r\n";
-    talker.client(1, GET).say(Direction::ToClient, 2, head, 1000);
-    talker.say(Direction::ToClient, 3, b"HTTP/1.1 500 no response\r\n\r\n", 3000);
+    talker.client(1, GET).send(Direction::ToClient, 2, head, 1000);
+    talker.send(Direction::ToClient, 3, b"HTTP/1.1 500 no response\r\n\r\n", 3000);
     talker.after_gap(Direction::ToClient, 4, 1041, OK.as_bytes());
     talker.client(5, GET).server(6, OK);
     assert_eq!(talker.sessions.len(), 3, "{:?}", talker.summary());
     assert_eq!((talker.sessions[0].response_length, talker.sessions[0].end_time), (5041, 4));
-    assert_eq!(talker.conversation.take_losses().resynchronisations, 0);
+    assert_eq!(talker.parser.take_losses().resyncs, 0);
     talker.check(&["GET /a Session Normal 200 1", "  Response Normal 200 -", "GET /a Session Normal 200 1"]);
 }
 
 #[test]
 fn an_upload_has_its_response_although_most_of_it_was_not_captured() {
     let chunk = format!("4000\r\n{}\r\n", "x".repeat(0x4000));
-    let mut talker = Talker::tcp(80);
+    let mut talker = TestConnection::tcp(80);
     talker.client(1, "PUT /a HTTP/1.1\r\nTransfer-Encoding: chunked\r\n\r\n").client(2, &chunk);
-    // A piece may end in the middle of a chunk, or of its length.
+    // A segment may end in the middle of a chunk or of its size line.
     talker.client(3, &chunk.as_bytes()[..2]);
-    talker.say(Direction::ToServer, 4, &[], 100_000).client(5, "xyz\r\n0\r\n\r\n").server(6, OK);
+    talker.send(Direction::ToServer, 4, &[], 100_000).client(5, "xyz\r\n0\r\n\r\n").server(6, OK);
     talker.client(7, GET).server(8, OK);
     talker.check(&["PUT /a Session Normal 200 5", "GET /a Session Normal 200 1"]);
     let upload = 47 + chunk.len() + 2 + 100_000 + 10;
@@ -155,10 +155,10 @@ fn an_upload_has_its_response_although_most_of_it_was_not_captured() {
 }
 
 #[test]
-fn a_cut_head_still_tells_its_first_line() {
-    let mut talker = Talker::tcp(80);
-    talker.say(Direction::ToServer, 1, b"GET /a HTTP/1.1\r\nHost: h\r\nX-Lo", 400);
-    talker.say(Direction::ToClient, 2, b"HTTP/1.1 200 OK\r\nConte", 400);
+fn truncated_head_yields_its_start_line() {
+    let mut talker = TestConnection::tcp(80);
+    talker.send(Direction::ToServer, 1, b"GET /a HTTP/1.1\r\nHost: h\r\nX-Lo", 400);
+    talker.send(Direction::ToClient, 2, b"HTTP/1.1 200 OK\r\nConte", 400);
     talker.finish().check(&["GET /a Session Normal 200 1"]);
     assert_eq!(talker.sessions[0].texts.request_domain(), "h");
 }
@@ -166,21 +166,21 @@ fn a_cut_head_still_tells_its_first_line() {
 #[test]
 fn a_body_until_close_ends_with_the_flow_or_when_it_takes_too_long() {
     let response = "HTTP/1.0 200 OK\r\n\r\nabc";
-    let mut talker = Talker::tcp(80);
+    let mut talker = TestConnection::tcp(80);
     talker.client(1, GET).server(2, response).server(9, "defgh").check(&[]).finish();
     talker.check(&["GET /a Session Normal 200 1"]);
     assert_eq!((talker.sessions[0].response_length, talker.sessions[0].end_time), (27, 9));
 
-    let mut talker = Talker::tcp(80);
+    let mut talker = TestConnection::tcp(80);
     talker.client(1, GET).server(2, response);
-    talker.conversation.expire(10_000_002, &mut talker.sessions);
+    talker.parser.expire(10_000_002, &mut talker.sessions);
     talker.check(&["GET /a Session Normal 200 1"]).finish();
     assert_eq!(talker.sessions.len(), 1);
 }
 
 #[test]
-fn a_server_that_forgets_the_length_is_understood() {
-    let mut talker = Talker::tcp(80);
+fn response_without_length_is_parsed() {
+    let mut talker = TestConnection::tcp(80);
     talker.client(1, GET).server(2, "HTTP/1.1 200 OK\r\n\r\n").client(3, GET).server(4, OK);
     talker.check(&["GET /a Session Normal 200 1", "GET /a Session Normal 200 1"]);
 }
@@ -189,7 +189,7 @@ fn a_server_that_forgets_the_length_is_understood() {
 fn upgrade_and_connect_end_http() {
     #[track_caller]
     fn check(request: &str, response: &str, expected: &str) {
-        let mut talker = Talker::tcp(80);
+        let mut talker = TestConnection::tcp(80);
         talker.client(1, request).server(2, response).client(3, GET).server(4, OK).finish();
         talker.check(&[expected]);
     }
@@ -202,12 +202,12 @@ fn upgrade_and_connect_end_http() {
 }
 
 #[test]
-fn hostile_bodies_lose_the_way_and_find_it_again() {
-    let mut talker = Talker::tcp(80);
+fn parser_resyncs_after_malformed_body() {
+    let mut talker = TestConnection::tcp(80);
     talker.client(1, GET).server(2, "HTTP/1.1 200 OK\r\nTransfer-Encoding: chunked\r\n\r\nnonsense\r\n");
     talker.client(3, GET).server(4, OK);
     talker.check(&["GET /a Session Normal 200 1", "GET /a Session Normal 200 1"]);
-    assert_eq!(talker.conversation.take_losses().resynchronisations, 1);
+    assert_eq!(talker.parser.take_losses().resyncs, 1);
 }
 
 #[test]
@@ -220,17 +220,17 @@ fn other_protocols_with_methods_are_not_http() {
         "GET key\r\n",
         "POST",
     ] {
-        Talker::tcp(80).client(1, request).finish().check(&[]);
+        TestConnection::tcp(80).client(1, request).finish().check(&[]);
     }
 }
 
 #[test]
-fn any_word_is_a_method_if_its_line_is_that_of_a_request() {
+fn any_token_is_a_method_in_a_valid_request_line() {
     for method in ["PURGE", "LIST", "SUBSCRIBE", "M-SEARCH", "VERSION-CONTROL", "BAN", "purge", "X_Y.1"] {
-        let mut talker = Talker::tcp(8000);
+        let mut talker = TestConnection::tcp(8000);
         talker.client(1, format!("{method} /a HTTP/1.1\r\nHost: b\r\n\r\n")).server(2, OK);
         talker.check(&[&format!("{method} /a Session Normal 200 1")]);
-        // Also where the connection is known already.
+        // Also on a connection whose protocol is already detected.
         talker.client(3, GET).server(4, OK).client(5, format!("{method} * HTTP/1.0\r\n\r\n")).server(7, OK);
         assert_eq!(talker.summary()[2], format!("{method} * Session Normal 200 2"));
     }
@@ -241,16 +241,16 @@ fn any_word_is_a_method_if_its_line_is_that_of_a_request() {
         "he said / HTTP/1.1\r\n",
         "MAIL FROM:<a@b>\r\n",
     ] {
-        let mut talker = Talker::tcp(8000);
+        let mut talker = TestConnection::tcp(8000);
         talker.client(1, line).server(2, "250 OK\r\n").finish().check(&[]);
     }
 }
 
 #[test]
-fn headers_that_an_operator_asked_for_become_attributes() {
+fn configured_headers_become_attributes() {
     let names = ["X-Tenant", "content-type"].map(str::to_owned).to_vec();
     let config = Config { attribute_headers: names, ..Config::default() };
-    let mut talker = Talker::new(Transport::Tcp, 80, config);
+    let mut talker = TestConnection::new(Transport::Tcp, 80, config);
     let request = "GET /a HTTP/1.1\r\nx-tenant: acme\r\nX-Other: no\r\nCookie: no\r\nx-request-id: r\r\n\r\n";
     let response = "HTTP/1.1 200 OK\r\nContent-Length: 0\r\nContent-Type: text/plain\r\nX-Tenant: b\r\n\r\n";
     talker.client(1, request).server(2, response).client(3, GET).server(4, OK).finish();
@@ -261,7 +261,7 @@ fn headers_that_an_operator_asked_for_become_attributes() {
 }
 
 #[test]
-fn long_texts_say_that_they_were_cut() {
+fn long_strings_are_marked_as_truncated() {
     let long = |length: usize| "a".repeat(length);
     let head =
         format!("GET /a?page={} HTTP/1.1\r\nUser-Agent: {}\r\nHost: h\r\n\r\n", long(2_000), long(300));

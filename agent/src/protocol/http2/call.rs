@@ -1,8 +1,8 @@
-//! The open streams of a connection, and the gRPC messages in them.
+//! A connection's open streams and the gRPC messages in them.
 //!
-//! A call with one message in each direction becomes one row. When a second message comes in either
-//! direction, the call is a stream of messages, and each message gets a row of its own. The last message of
-//! the server is the exception: it ends the call and belongs to the call's row.
+//! A unary call becomes one row. Once a second message arrives in either direction, the call is streaming and
+//! each message gets its own row. The exception is the server's last message, which ends the call and belongs
+//! to the call's row.
 
 use std::collections::{BTreeMap, VecDeque};
 
@@ -11,125 +11,125 @@ use metaflow_schema::enums::L7Protocol;
 use crate::protocol::{Envelope, Message, Request, Response};
 use crate::session::{Text, Texts};
 
-/// Most streams that are followed at one time; the oldest is forgotten first. Servers commonly allow 100 to
-/// 250, but those of gRPC often any number.
-const CALLS_MAX: usize = 4_096;
+/// Maximum number of tracked streams; the oldest is evicted first. Servers commonly allow 100 to 250, but
+/// gRPC servers often have no limit.
+const STREAMS_MAX: usize = 4_096;
 /// Length of the prefix before each gRPC message: compression flag and length.
 pub(super) const PREFIX: usize = 5;
 
-/// Most streams to remember that the client has reset. What the server had sent before it learned of that
-/// comes soon.
-const GIVEN_UP_MAX: usize = 64;
+/// Maximum number of client-reset streams to remember. Frames that the server sent before it saw the reset
+/// arrive soon afterward.
+const RESET_STREAMS_MAX: usize = 64;
 
 #[derive(Default)]
-pub(super) struct Calls {
-    /// By stream. Numbers of streams rise.
-    calls: BTreeMap<u32, Call>,
-    given_up: VecDeque<u32>,
+pub(super) struct OpenStreams {
+    /// Keyed by stream ID, which increases monotonically.
+    calls: BTreeMap<u32, StreamState>,
+    reset_streams: VecDeque<u32>,
 }
 
-/// One stream.
-pub(super) struct Call {
+/// State of one stream.
+pub(super) struct StreamState {
     pub(super) stream: u32,
     pub(super) grpc: bool,
-    /// Method, host and path of a gRPC call, for the rows of its messages.
+    /// Method, host and path of a gRPC call, for its message rows.
     name: Texts,
-    pub(super) answered: bool,
-    /// Something has come behind the head of the response.
+    pub(super) has_response: bool,
+    /// Whether anything has followed the response headers.
     pub(super) has_content: bool,
-    /// Whether the client's and the server's direction has ended.
+    /// Whether the client's and the server's direction have ended.
     pub(super) ended: [bool; 2],
-    sides: [Messages; 2],
+    sides: [MessageCursor; 2],
     is_stream: bool,
-    /// Messages without a row so far: the client's first, and the server's latest.
+    /// Messages that have no row yet: the client's first and the server's latest.
     held: [Option<Envelope>; 2],
 }
 
-/// Position of a direction within its gRPC messages.
+/// A direction's position within its gRPC messages.
 #[derive(Debug, Default, Clone, Copy)]
-pub(super) struct Messages {
-    /// Whether it is known where messages begin.
-    pub(super) followed: bool,
-    /// Bytes of the current message that have not come yet.
+pub(super) struct MessageCursor {
+    /// Whether the message boundaries are known.
+    pub(super) in_sync: bool,
+    /// Remaining bytes of the current message.
     pub(super) left: u64,
-    /// The prefix that is being read.
+    /// The prefix being read.
     prefix: [u8; PREFIX],
     have: usize,
     begun: Envelope,
     count: u32,
 }
 
-impl Calls {
-    pub(super) fn find(&mut self, stream: u32) -> Option<&mut Call> {
+impl OpenStreams {
+    pub(super) fn find(&mut self, stream: u32) -> Option<&mut StreamState> {
         self.calls.get_mut(&stream)
     }
 
-    pub(super) fn begin(&mut self, stream: u32, grpc: bool) -> &mut Call {
-        if self.calls.len() >= CALLS_MAX {
+    pub(super) fn begin(&mut self, stream: u32, grpc: bool) -> &mut StreamState {
+        if self.calls.len() >= STREAMS_MAX {
             self.calls.pop_first();
         }
-        let call = Call {
+        let call = StreamState {
             stream,
             grpc,
             name: Texts::default(),
-            answered: false,
+            has_response: false,
             has_content: false,
             ended: [false; 2],
-            sides: [Messages { followed: grpc, ..Messages::default() }; 2],
+            sides: [MessageCursor { in_sync: grpc, ..MessageCursor::default() }; 2],
             is_stream: false,
             held: [None; 2],
         };
         self.calls.entry(stream).insert_entry(call).into_mut()
     }
 
-    /// The client has reset a stream.
-    pub(super) fn give_up(&mut self, stream: u32) {
-        if self.given_up.len() >= GIVEN_UP_MAX {
-            self.given_up.pop_front();
+    /// Records that the client has reset a stream.
+    pub(super) fn record_reset(&mut self, stream: u32) {
+        if self.reset_streams.len() >= RESET_STREAMS_MAX {
+            self.reset_streams.pop_front();
         }
-        self.given_up.push_back(stream);
+        self.reset_streams.push_back(stream);
     }
 
-    pub(super) fn is_given_up(&self, stream: u32) -> bool {
-        self.given_up.contains(&stream)
+    pub(super) fn was_reset(&self, stream: u32) -> bool {
+        self.reset_streams.contains(&stream)
     }
 
-    pub(super) fn end(&mut self, stream: u32) -> Option<Call> {
+    pub(super) fn end(&mut self, stream: u32) -> Option<StreamState> {
         self.calls.remove(&stream)
     }
 
-    /// See [`Call::is_talking`].
-    pub(super) fn talking(&self) -> impl Iterator<Item = u32> {
-        self.calls.values().filter(|call| call.is_talking()).map(|call| call.stream)
+    /// IDs of the streams for which [`StreamState::is_client_streaming`] holds.
+    pub(super) fn client_streaming(&self) -> impl Iterator<Item = u32> {
+        self.calls.values().filter(|call| call.is_client_streaming()).map(|call| call.stream)
     }
 
-    /// Removes the streams after `stream`, which the server will not process, and returns them.
+    /// Removes and returns the streams after `stream`, which the server will not process.
     pub(super) fn end_above(&mut self, stream: u32) -> Vec<u32> {
         self.calls.split_off(&stream.saturating_add(1)).into_keys().collect()
     }
 
-    /// After lost bytes of a direction, the boundaries of its messages are unknown.
-    pub(super) fn lose(&mut self, from_client: bool) {
+    /// Marks a direction's message boundaries as unknown after lost bytes.
+    pub(super) fn lose_sync(&mut self, from_client: bool) {
         for call in self.calls.values_mut() {
-            call.side(from_client).followed = false;
+            call.side(from_client).in_sync = false;
         }
     }
 
-    /// Whether this stream is open, and no other one is.
-    pub(super) fn is_only_one(&self, stream: u32) -> bool {
+    /// Whether this is the only open stream.
+    pub(super) fn is_only_open(&self, stream: u32) -> bool {
         self.calls.len() == 1 && self.calls.contains_key(&stream)
     }
 }
 
-impl Call {
-    /// Whether the client of a gRPC call may still send, and has got nothing. It waits for something to
-    /// happen, as one that watches for changes does.
-    pub(super) fn is_talking(&self) -> bool {
+impl StreamState {
+    /// Whether a gRPC client may still send and has received nothing yet. Such a client, like a watch, is
+    /// waiting for an event.
+    pub(super) fn is_client_streaming(&self) -> bool {
         self.grpc && !self.ended[0] && !self.has_content
     }
 
-    /// Notes that more of the response has come than its head, between these times. Returns when the response
-    /// counts as arrived, if that is news.
+    /// Records response content received between `begin` and `end`. Returns the response's arrival time if it
+    /// has changed.
     pub(super) fn content(&mut self, begin: u64, end: u64) -> Option<u64> {
         let is_first = !std::mem::replace(&mut self.has_content, true);
         if self.is_stream { Some(end) } else { is_first.then_some(begin) }
@@ -140,7 +140,7 @@ impl Call {
         self.name.set_from(&request.texts, &name);
     }
 
-    pub(super) fn side(&mut self, from_client: bool) -> &mut Messages {
+    pub(super) fn side(&mut self, from_client: bool) -> &mut MessageCursor {
         &mut self.sides[usize::from(!from_client)]
     }
 
@@ -168,24 +168,24 @@ impl Call {
         self.message(from_client, second, message, out);
     }
 
-    /// Finds the boundaries of messages again: a data frame with exactly one message shows them. `data` is
-    /// the beginning of a frame's data, which has `length` bytes.
-    pub(super) fn follow_again(&mut self, from_client: bool, data: &[u8], length: u64) {
+    /// Recovers the message boundaries from a DATA frame that holds exactly one message. `data` is the start
+    /// of the frame's data, which is `length` bytes long.
+    pub(super) fn resync(&mut self, from_client: bool, data: &[u8], length: u64) {
         if self.grpc
-            && !self.side(from_client).followed
+            && !self.side(from_client).in_sync
             && let Some([0 | 1, size @ ..]) = data.first_chunk::<PREFIX>()
             && u64::from(u32::from_be_bytes(*size)) + PREFIX as u64 == length
         {
             let side = self.side(from_client);
-            (side.followed, side.left, side.have) = (true, 0, 0);
+            (side.in_sync, side.left, side.have) = (true, 0, 0);
         }
     }
 
-    pub(super) fn is_followed(&self, from_client: bool) -> bool {
-        self.sides[usize::from(!from_client)].followed
+    pub(super) fn is_in_sync(&self, from_client: bool) -> bool {
+        self.sides[usize::from(!from_client)].in_sync
     }
 
-    /// How many bytes of the prefix are missing.
+    /// Number of prefix bytes still missing.
     pub(super) fn prefix_left(&mut self, from_client: bool) -> usize {
         PREFIX - self.side(from_client).have
     }
@@ -208,7 +208,7 @@ impl Call {
         }
     }
 
-    /// Makes the row of a single message of a stream.
+    /// Builds the row for one message of a streaming call.
     fn row(&self, from_client: bool, envelope: Envelope) -> Message {
         let texts = self.name.clone();
         if from_client {

@@ -1,13 +1,13 @@
-//! The header fields that are needed, and the request or response that a block of them describes.
+//! The relevant header fields, and the request or response that a header block describes.
 
 use metaflow_schema::enums::{L7Protocol, ResponseStatus};
 
 use super::hpack::Decoder;
 use crate::protocol::long_poll::{is_event_stream, is_long_poll, is_stream, time_allowed_s};
-use crate::protocol::text::{NAME_MAX, TEXT_MAX, endpoint, mark_cut, percent_decoded};
+use crate::protocol::text::{NAME_MAX, TEXT_MAX, endpoint, mark_truncated, percent_decoded};
 use crate::protocol::trace::{Carrier, Trace};
-use crate::protocol::trace_headers::{Carried, carried};
-use crate::protocol::{ANY_TIME, Context, Envelope, Outcome, Request, Response, asked_headers};
+use crate::protocol::trace_headers::{HeaderRole, header_role};
+use crate::protocol::{Context, Envelope, NO_TIME_LIMIT, Outcome, Request, Response, captured_headers};
 use crate::session::{Config, Text, Texts, redact};
 
 /// Name of a header field.
@@ -19,26 +19,26 @@ pub(super) enum Field {
     Host,
     Accept,
     Status,
-    /// With its place among the headers that the configuration asks for, if it does.
+    /// Includes its index among the configured attribute headers, if it is one of them.
     ContentType(Option<u8>),
     GrpcStatus,
     GrpcMessage,
     UserAgent,
     Referer,
-    /// A request id, with the rank of its header; as for traces, the highest rank counts.
+    /// A request ID and its header's rank. As with trace headers, the highest rank wins.
     RequestId(u8),
     ForwardedFor,
     Trace(Carrier, u8),
-    /// A header that the configuration asks for, by its place there.
-    Asked(u8),
+    /// A configured attribute header, by its index in the configuration.
+    Configured(u8),
     /// A known field that is not needed.
     Other,
-    /// An entry that was added to the header table before capturing began.
+    /// An entry added to the header table before capture started.
     Unknown,
 }
 
 impl Field {
-    /// Looks up a field by its name, which HTTP/2 requires to be in lower case.
+    /// Looks up a field by name, which HTTP/2 requires to be lowercase.
     pub(super) fn named(name: &[u8]) -> Field {
         match name {
             b":method" => Field::Method,
@@ -58,25 +58,25 @@ impl Field {
         }
     }
 
-    /// The same with the headers that the configuration names.
-    pub(super) fn named_by(config: &Config, name: &[u8]) -> Field {
-        let asked = || config.attribute_header(name).and_then(|at| u8::try_from(at).ok());
-        match (carried(config, name), Field::named(name)) {
-            (Some(Carried::Trace(carrier, rank)), _) => Field::Trace(carrier, rank),
-            (Some(Carried::RequestId(rank)), _) => Field::RequestId(rank),
+    /// Looks up a field by name, taking the configured headers into account.
+    pub(super) fn named_with_config(config: &Config, name: &[u8]) -> Field {
+        let configured = || config.attribute_header(name).and_then(|at| u8::try_from(at).ok());
+        match (header_role(config, name), Field::named(name)) {
+            (Some(HeaderRole::Trace(carrier, rank)), _) => Field::Trace(carrier, rank),
+            (Some(HeaderRole::RequestId(rank)), _) => Field::RequestId(rank),
             (None, Field::Trace(..) | Field::RequestId(_)) => Field::Other,
-            (None, Field::ContentType(_)) => Field::ContentType(asked()),
-            (None, Field::Other) => asked().map_or(Field::Other, Field::Asked),
+            (None, Field::ContentType(_)) => Field::ContentType(configured()),
+            (None, Field::Other) => configured().map_or(Field::Other, Field::Configured),
             (None, field) => field,
         }
     }
 
-    pub(super) fn matters(self) -> bool {
+    pub(super) fn is_relevant(self) -> bool {
         !matches!(self, Field::Other | Field::Unknown)
     }
 }
 
-/// The needed fields of a header block, as far as they are known.
+/// The relevant fields of a header block, as far as they are known.
 #[derive(Debug, Default)]
 pub(super) struct Fields {
     texts: Texts,
@@ -85,34 +85,36 @@ pub(super) struct Fields {
     pub(super) grpc_status: Option<i32>,
     grpc_message: String,
     request_id_rank: u8,
-    /// The client asks the server to wait.
-    waits: bool,
+    /// Whether the client requests a long poll.
+    long_poll: bool,
     /// Whether the path is that of a long poll with GET, and with POST. The method may come after it.
     is_long_poll: [bool; 2],
-    may_take_s: u32,
-    /// The body is a stream of what happens, of which the first part may come at any time.
+    time_limit_s: u32,
+    /// Whether the body is an event stream, whose first part may arrive at any time.
     streams: bool,
     trace: Trace,
-    /// What the configuration asks for: places there, and values.
-    asked: Vec<(u8, String)>,
-    /// The same by the names of the headers.
+    /// Configured attribute headers as `(index, value)`.
+    configured: Vec<(u8, String)>,
+    /// Configured attribute headers as `(name, value)`.
     attributes: Vec<(String, String)>,
     /// Whether some fields are unknown.
     pub(super) unknown: bool,
-    /// Whether there are fields of a request, or of a response.
+    /// Whether the block has request fields rather than response fields.
     is_request: bool,
 }
 
 impl Fields {
-    /// Reads a block and returns whether all of it could be read. Without a context, only its kind is
+    /// Decodes a block and returns whether it was fully decoded. Without a context, only its kind is
     /// determined.
     pub(super) fn read(ctx: Option<&Context<'_>>, decoder: &mut Decoder, block: &[u8]) -> (Fields, bool) {
         let mut fields = Fields::default();
         let whole = decoder.decode(block, |field, value| fields.take(ctx, field, value)).is_ok();
         fields.unknown |= !whole;
-        let asked = std::mem::take(&mut fields.asked);
-        fields.attributes =
-            asked.into_iter().map(|(at, value)| (decoder.asked_name(at).to_owned(), value)).collect();
+        let configured = std::mem::take(&mut fields.configured);
+        fields.attributes = configured
+            .into_iter()
+            .map(|(at, value)| (decoder.configured_name(at).to_owned(), value))
+            .collect();
         (fields, whole)
     }
 
@@ -124,14 +126,14 @@ impl Fields {
         self.status.is_some()
     }
 
-    /// Whether it is gRPC. If the content type is unknown, `habit` decides, which says what the connection
-    /// was used for so far.
-    pub(super) fn is_grpc(&self, habit: bool) -> bool {
-        self.grpc.unwrap_or_else(|| self.grpc_status.is_some() || (self.unknown && habit))
+    /// Whether this is gRPC. If the content type is unknown, falls back to `connection_is_grpc`: whether the
+    /// connection has carried gRPC so far.
+    pub(super) fn is_grpc(&self, connection_is_grpc: bool) -> bool {
+        self.grpc.unwrap_or_else(|| self.grpc_status.is_some() || (self.unknown && connection_is_grpc))
     }
 
-    /// Whether it is gRPC, if the block says so for certain.
-    pub(super) fn says_grpc(&self) -> Option<bool> {
+    /// Whether this is gRPC, if the block states it explicitly.
+    pub(super) fn declares_grpc(&self) -> Option<bool> {
         self.grpc
     }
 
@@ -149,7 +151,7 @@ impl Fields {
             Field::Path => {
                 // Long polls are recognized by parameter values that redaction drops.
                 self.is_long_poll = ["GET", "POST"].map(|method| is_long_poll(method, value));
-                self.may_take_s = time_allowed_s(value);
+                self.time_limit_s = time_allowed_s(value);
                 let path = if is_grpc_method(value) {
                     value.into()
                 } else {
@@ -162,21 +164,21 @@ impl Fields {
                 texts.set_bytes(Text::RequestDomain, value, NAME_MAX);
             }
             Field::Status => self.status = number(value).filter(|status| (100..600).contains(status)),
-            Field::ContentType(asked) => {
+            Field::ContentType(configured) => {
                 self.grpc = Some(value.starts_with(b"application/grpc"));
                 self.streams = is_stream(value);
-                self.asked.extend(asked.map(|at| (at, asked_headers::value(ctx.config, value))));
+                self.configured.extend(configured.map(|at| (at, captured_headers::value(ctx.config, value))));
             }
-            Field::Asked(at) => self.asked.push((at, asked_headers::value(ctx.config, value))),
+            Field::Configured(at) => self.configured.push((at, captured_headers::value(ctx.config, value))),
             Field::GrpcStatus => self.grpc_status = number(value),
             Field::GrpcMessage => {
                 self.grpc_message =
                     redact::free_text(ctx.config, &percent_decoded(value), redact::Ids::Mask, TEXT_MAX);
                 if value.len() > TEXT_MAX {
-                    mark_cut(&mut self.grpc_message, TEXT_MAX);
+                    mark_truncated(&mut self.grpc_message, TEXT_MAX);
                 }
             }
-            Field::Accept => self.waits = is_event_stream(value),
+            Field::Accept => self.long_poll = is_event_stream(value),
             Field::UserAgent => texts.set_bytes(Text::UserAgent, value, NAME_MAX),
             Field::Referer => {
                 texts.set_bytes(Text::Referer, &redact::url(ctx.config, value, TEXT_MAX), TEXT_MAX);
@@ -195,34 +197,34 @@ impl Fields {
         }
     }
 
-    /// The headers that the configuration asks for, as attributes of a request or of a response.
+    /// Formats the configured headers as request or response attributes.
     pub(super) fn attributes(&self, grpc: bool, of_request: bool) -> String {
         let begin = match (grpc, of_request) {
-            (true, true) => asked_headers::GRPC_REQUEST,
-            (true, false) => asked_headers::GRPC_RESPONSE,
-            (false, true) => asked_headers::HTTP_REQUEST,
-            (false, false) => asked_headers::HTTP_RESPONSE,
+            (true, true) => captured_headers::GRPC_REQUEST,
+            (true, false) => captured_headers::GRPC_RESPONSE,
+            (false, true) => captured_headers::HTTP_REQUEST,
+            (false, false) => captured_headers::HTTP_RESPONSE,
         };
         let mut attributes = String::new();
         for (name, value) in &self.attributes {
-            asked_headers::add(&mut attributes, begin, name, value);
+            captured_headers::add(&mut attributes, begin, name, value);
         }
         attributes
     }
 
-    /// Makes the request of a stream. For gRPC, the method is the request type and the path is the endpoint.
-    pub(super) fn request(self, grpc: bool, envelope: Envelope, goes_on: bool) -> Request {
+    /// Builds a stream's request. For gRPC, the method is the request type and the path is the endpoint.
+    pub(super) fn request(self, grpc: bool, envelope: Envelope, has_more: bool) -> Request {
         let attributes = self.attributes(grpc, true);
         let mut texts = self.texts;
         texts.set(Text::Attributes, &attributes);
         let resource = texts.request_resource().to_owned();
-        let waits = self.waits
+        let long_poll = self.long_poll
             || matches!((texts.request_type(), self.is_long_poll), ("GET", [true, _]) | ("POST", [_, true]));
-        let mut may_take_s = self.may_take_s;
+        let mut time_limit_s = self.time_limit_s;
         if grpc {
             let method = resource.rsplit('/').next().unwrap_or_default();
-            if sounds_like_stream(method) {
-                may_take_s = ANY_TIME;
+            if looks_like_streaming_method(method) {
+                time_limit_s = NO_TIME_LIMIT;
             }
             if !method.is_empty() {
                 texts.set(Text::RequestType, method);
@@ -238,15 +240,15 @@ impl Fields {
             texts,
             number: envelope.id,
             one_way: false,
-            waits,
-            goes_on,
-            may_take_s,
+            long_poll,
+            has_more,
+            time_limit_s,
         }
     }
 
     pub(super) fn response(self, grpc: bool, envelope: Envelope, complete: bool) -> Response {
         let outcome = self.outcome(grpc, complete);
-        let is_head = !complete && !self.streams;
+        let is_headers_only = !complete && !self.streams;
         let kept = [Text::TraceId, Text::SpanId, Text::ParentSpanId];
         let mut texts = Texts::default();
         if !self.texts.is_empty() {
@@ -261,15 +263,15 @@ impl Fields {
             texts,
             number: envelope.id,
             complete,
-            is_head,
+            is_headers_only,
             ..Response::new(envelope)
         }
     }
 
-    /// How a request ended. `ends` means that nothing follows that could say more.
+    /// Determines a request's outcome. `ends` means that no further information will follow.
     pub(super) fn outcome(&self, grpc: bool, ends: bool) -> Outcome {
         if let Some(code) = self.grpc_status {
-            let status = grpc_blame(code);
+            let status = classify_grpc_status(code);
             let exception =
                 if status == ResponseStatus::Normal { String::new() } else { self.grpc_message.clone() };
             return Outcome { status, code, exception };
@@ -291,8 +293,8 @@ pub(super) fn protocol(grpc: bool) -> L7Protocol {
     if grpc { L7Protocol::Grpc } else { L7Protocol::Http2 }
 }
 
-/// Which side is at fault, by OpenTelemetry's conventions for servers.
-fn grpc_blame(code: i32) -> ResponseStatus {
+/// Classifies a gRPC status code according to OpenTelemetry's conventions for servers.
+fn classify_grpc_status(code: i32) -> ResponseStatus {
     match code {
         0 => ResponseStatus::Normal,
         // Unknown, deadline exceeded, unimplemented, internal, unavailable, data loss.
@@ -302,9 +304,9 @@ fn grpc_blame(code: i32) -> ResponseStatus {
     }
 }
 
-/// Whether a gRPC method seems to answer with a stream of what happens, of which the first message may come
-/// at any time. Only its name tells, until there is a second message.
-fn sounds_like_stream(method: &str) -> bool {
+/// Whether a gRPC method appears to return an event stream, whose first message may arrive at any time. Until
+/// a second message arrives, its name is the only hint.
+fn looks_like_streaming_method(method: &str) -> bool {
     const VERBS: [&str; 7] = ["Follow", "Listen", "Observe", "Stream", "Subscribe", "Tail", "Watch"];
     let is_verb = |verb: &&str| {
         method.strip_prefix(*verb).is_some_and(|rest| !rest.starts_with(|letter: char| letter.is_lowercase()))

@@ -1,12 +1,12 @@
-//! Frames (RFC 9113, section 4): parses and validates their headers, and names error codes.
+//! HTTP/2 frames (RFC 9113, section 4): header parsing and validation, and error code names.
 
-/// Length of a frame's header.
+/// Length of a frame header.
 pub(super) const HEADER: usize = 9;
-/// The first bytes that a client sends.
+/// The client connection preface.
 pub(super) const PREFACE: &[u8; 24] = b"PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n";
-/// Where it is uncertain whether bytes are a frame, longer ones are rejected. Peers rarely raise the limit of
-/// 16 KiB.
-const CERTAIN_MAX: u32 = 1 << 20;
+/// Maximum frame length accepted while it is uncertain that the bytes are a frame. Peers rarely raise the 16
+/// KiB limit.
+const PLAUSIBLE_LENGTH_MAX: u32 = 1 << 20;
 
 pub(super) const DATA: u8 = 0;
 pub(super) const HEADERS: u8 = 1;
@@ -25,7 +25,7 @@ const END_HEADERS: u8 = 0x4;
 const PADDED: u8 = 0x8;
 const HAS_PRIORITY: u8 = 0x20;
 
-/// A frame's header.
+/// A frame header.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) struct Frame {
     pub(super) length: u32,
@@ -62,8 +62,9 @@ impl Frame {
         matches!(self.kind, DATA | HEADERS | PUSH_PROMISE) && self.flags & PADDED != 0
     }
 
-    /// Whether the standard allows such a frame. With `certain`, frames that nobody sends are rejected, too.
-    pub(super) fn is_allowed(self, from_client: bool, certain: bool) -> bool {
+    /// Whether the standard allows this frame. With `strict`, frames that do not occur in practice are
+    /// rejected too.
+    pub(super) fn is_allowed(self, from_client: bool, strict: bool) -> bool {
         let Frame { length, kind, flags, stream } = self;
         let shape = match kind {
             DATA | CONTINUATION => stream != 0,
@@ -86,11 +87,12 @@ impl Frame {
             _ => 0,
         };
         // The extensions in use are ALTSVC, ORIGIN and PRIORITY_UPDATE.
-        let usual = flags & !known == 0 && length <= CERTAIN_MAX && matches!(kind, 0..=0xa | 0xc | 0x10);
-        shape && (!certain || usual)
+        let usual =
+            flags & !known == 0 && length <= PLAUSIBLE_LENGTH_MAX && matches!(kind, 0..=0xa | 0xc | 0x10);
+        shape && (!strict || usual)
     }
 
-    /// The part of a header block in this frame, as far as it was captured. None if the padding is longer
+    /// Returns the captured part of this frame's header block fragment, or `None` if the padding is longer
     /// than the frame.
     pub(super) fn fragment(self, payload: &[u8]) -> Option<&[u8]> {
         let mut fragment = payload;
@@ -111,7 +113,7 @@ impl Frame {
     }
 }
 
-/// Whether these bytes are whole frames that peers commonly send, one after another.
+/// Whether the bytes are a sequence of complete frames of the kinds that peers commonly send.
 pub(super) fn are_frames(mut bytes: &[u8], from_client: bool) -> bool {
     while let Some(frame) = Frame::read(bytes) {
         if !frame.is_allowed(from_client, true) {
@@ -125,17 +127,17 @@ pub(super) fn are_frames(mut bytes: &[u8], from_client: bool) -> bool {
     bytes.is_empty()
 }
 
-/// The code of RST_STREAM that gRPC uses for `UNAVAILABLE`.
+/// The RST_STREAM code that gRPC uses for `UNAVAILABLE`.
 pub(super) const REFUSED_STREAM: u32 = 7;
 
-/// Whether RST_STREAM with this code only means that no more data is wanted.
-pub(super) fn is_given_up(code: u32) -> bool {
+/// Whether RST_STREAM with this code merely means that no more data is wanted.
+pub(super) fn is_cancellation(code: u32) -> bool {
     const NO_ERROR: u32 = 0;
     const CANCEL: u32 = 8;
     matches!(code, NO_ERROR | CANCEL)
 }
 
-/// The name of an error code of RST_STREAM and GOAWAY.
+/// Name of an RST_STREAM or GOAWAY error code.
 pub(super) fn error_name(code: u32) -> &'static str {
     match code {
         0 => "NO_ERROR",

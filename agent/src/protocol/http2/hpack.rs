@@ -1,8 +1,8 @@
-//! HPACK (RFC 7541): decodes header blocks, also when the beginning of the connection was not captured.
+//! HPACK (RFC 7541): decodes header blocks, even if the start of the connection was not captured.
 //!
-//! New entries are added at the front of the header table. So the indexes of entries that were seen being
-//! added are certain. Older entries are unknown, and are never guessed. If a block or a part of it is lost,
-//! the whole table becomes uncertain.
+//! New entries are inserted at the front of the header table, so the indexes of entries whose insertion was
+//! observed are reliable. Older entries are unknown and are never guessed. If any part of a block is lost,
+//! the entire table becomes unreliable.
 
 mod encoding;
 mod header_table;
@@ -11,59 +11,59 @@ mod huffman;
 use std::collections::VecDeque;
 
 use self::{
-    encoding::{FIXED, STATIC, integer, string},
+    encoding::{STATIC, STATIC_ENTRIES, integer, string},
     header_table::ReportedHeaders,
 };
 use super::field::Field;
 use crate::protocol::text::TEXT_MAX;
 use crate::session::Config;
 
-/// Size of the table until the encoder changes it.
+/// Table size until the encoder changes it.
 const TABLE_DEFAULT: usize = 4096;
-/// Most bytes kept of a table. In larger tables, the oldest entries become unknown here although the peers
+/// Maximum table size in bytes. In larger tables, the oldest entries become unknown here although the peers
 /// still have them.
 const TABLE_MAX: usize = 64 * 1024;
-/// What each entry adds to the table's size besides its texts.
+/// Per-entry overhead in the table size, in addition to name and value.
 const ENTRY_SIZE: usize = 32;
-/// Longest name that is compared.
+/// Maximum length of a name that is compared.
 const NAME_MAX: usize = 32;
-/// Most bytes that are kept of a value: one more than is shown, so that longer ones are known to be cut.
+/// Maximum bytes kept per value: one more than is displayed, so that truncation can be detected.
 const VALUE_MAX: usize = TEXT_MAX + 1;
-/// A request begins with method, scheme, authority and path, in any order. Among them only a path begins with
-/// a slash, so it is known even if its name refers to an unknown entry.
+/// A request starts with method, scheme, authority and path, in any order. Only the path starts with a slash,
+/// so it can be identified even if its name refers to an unknown entry.
 const PSEUDO_HEADERS: usize = 4;
 
-/// One direction's table.
+/// The header table for one direction.
 pub(super) struct Decoder {
     /// The entries, newest first.
     entries: VecDeque<Entry>,
     size: usize,
     size_max: usize,
-    /// Number of entries that were added since the beginning, or since the table was forgotten.
+    /// Number of entries added since the start or since the table was last reset.
     added: i64,
-    /// How many of the next fields may be the path of a request.
+    /// How many of the next fields could be a request's path.
     may_be_path: usize,
     from_client: bool,
     name: Vec<u8>,
     value: Vec<u8>,
-    /// Present if the program's own library reports the headers that it reads or writes.
+    /// Set if the program's own library reports the headers that it reads or writes.
     reported: Option<Box<ReportedHeaders>>,
-    /// Present if the configuration names headers: the configuration when the connection began.
-    own: Option<Box<Config>>,
+    /// The configuration at the start of the connection, if it names any headers.
+    header_config: Option<Box<Config>>,
 }
 
 struct Entry {
     field: Field,
-    /// The value; empty if the field is not needed, none if the value is unknown.
+    /// The value: empty if the field is irrelevant, `None` if it is unknown.
     value: Option<Box<[u8]>>,
-    /// Size of the entry, or less if its name is unknown. So entries may be kept here that the peers dropped,
-    /// but those are never referred to.
+    /// The entry's size, underestimated if its name is unknown. Entries that the peers have evicted may thus
+    /// linger here, but they are never referenced.
     size: usize,
 }
 
-/// The block ends in the middle of a field, or breaks the rules.
+/// The block is truncated mid-field or otherwise invalid.
 #[derive(Debug, PartialEq, Eq)]
-pub(super) struct Broken;
+pub(super) struct InvalidBlock;
 
 impl Default for Decoder {
     fn default() -> Self {
@@ -77,49 +77,53 @@ impl Default for Decoder {
             reported: None,
             name: Vec::new(),
             value: Vec::new(),
-            own: None,
+            header_config: None,
         }
     }
 }
 
 impl Decoder {
     pub(super) fn new(config: &Config, from_client: bool) -> Self {
-        let own = config.has_own_headers().then(|| Box::new(config.clone()));
-        Decoder { own, from_client, ..Decoder::default() }
+        let header_config = config.has_custom_headers().then(|| Box::new(config.clone()));
+        Decoder { header_config, from_client, ..Decoder::default() }
     }
 
     fn named(&self, name: &[u8]) -> Field {
-        match &self.own {
-            Some(config) => Field::named_by(config, name),
+        match &self.header_config {
+            Some(config) => Field::named_with_config(config, name),
             None => Field::named(name),
         }
     }
 
-    /// The name of [`Field::Asked`].
-    pub(super) fn asked_name(&self, at: u8) -> &str {
-        let names = self.own.as_ref().map_or(&[][..], |config| &config.attribute_headers);
+    /// The header name of a [`Field::Asked`].
+    pub(super) fn configured_name(&self, at: u8) -> &str {
+        let names = self.header_config.as_ref().map_or(&[][..], |config| &config.attribute_headers);
         names.get(usize::from(at)).map_or("", String::as_str)
     }
 
-    /// Forgets the table, because its contents are no longer certain.
-    pub(super) fn forget(&mut self) {
+    /// Resets the table because its contents are no longer reliable.
+    pub(super) fn reset(&mut self) {
         self.entries.clear();
         self.size = 0;
         self.added = 0;
         self.reported = None;
     }
 
-    /// Passes every field of a block to `take`; unknown ones without name and value. After an error the table
-    /// is forgotten.
-    pub(super) fn decode(&mut self, block: &[u8], mut take: impl FnMut(Field, &[u8])) -> Result<(), Broken> {
+    /// Passes every field of a block to `take`; unknown fields have no name or value. An error resets the
+    /// table.
+    pub(super) fn decode(
+        &mut self,
+        block: &[u8],
+        mut take: impl FnMut(Field, &[u8]),
+    ) -> Result<(), InvalidBlock> {
         let mut rest = block;
         self.may_be_path = if self.from_client { PSEUDO_HEADERS } else { 0 };
         while !rest.is_empty() {
             rest = match self.field(rest, &mut take) {
                 Some(after) => after,
                 None => {
-                    self.forget();
-                    return Err(Broken);
+                    self.reset();
+                    return Err(InvalidBlock);
                 }
             };
         }
@@ -152,7 +156,7 @@ impl Decoder {
         };
         self.value.clear();
         let may_be_path = field == Field::Unknown && self.may_be_path > 0;
-        let max = if field.matters() || may_be_path { VALUE_MAX } else { 0 };
+        let max = if field.is_relevant() || may_be_path { VALUE_MAX } else { 0 };
         let (value_length, rest) = string(rest, &mut self.value, max)?;
         if may_be_path {
             if self.value.starts_with(b"/") {
@@ -181,11 +185,11 @@ impl Decoder {
     fn indexed(&self, index: usize, take: &mut impl FnMut(Field, &[u8])) -> Option<Field> {
         let (field, value) = match index {
             0 => return None,
-            1..=FIXED => {
+            1..=STATIC_ENTRIES => {
                 let (name, value) = STATIC[index - 1];
                 (self.named(name.as_bytes()), value.as_bytes())
             }
-            _ => match self.entries.get(index - FIXED - 1) {
+            _ => match self.entries.get(index - STATIC_ENTRIES - 1) {
                 Some(Entry { field, value: Some(value), .. }) => (*field, &value[..]),
                 Some(Entry { value: None, .. }) | None => (Field::Unknown, &b""[..]),
             },
@@ -194,16 +198,18 @@ impl Decoder {
         Some(field)
     }
 
-    /// A name and its length.
+    /// Returns the name at an index, and its length.
     fn name_at(&self, index: usize) -> Option<(Field, usize)> {
         Some(match index {
             0 => return None,
-            1..=FIXED => {
+            1..=STATIC_ENTRIES => {
                 let name = STATIC[index - 1].0;
                 (self.named(name.as_bytes()), name.len())
             }
-            // The length of the name is not known any more, so it counts as 0, the least that it can be.
-            _ => (self.entries.get(index - FIXED - 1).map_or(Field::Unknown, |entry| entry.field), 0),
+            // The name's length is no longer known, so use 0 as a lower bound.
+            _ => {
+                (self.entries.get(index - STATIC_ENTRIES - 1).map_or(Field::Unknown, |entry| entry.field), 0)
+            }
         })
     }
 

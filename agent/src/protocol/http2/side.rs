@@ -2,19 +2,19 @@
 
 use metaflow_schema::enums::ResponseStatus;
 
-use super::Shared;
-use super::call::Call;
+use super::SharedState;
+use super::call::StreamState;
 use super::field::Fields;
 use super::frame::{self, Frame, HEADER, PREFACE};
 use super::hpack::Decoder;
-use crate::events::HeaderField;
+use crate::ebpf::events::HeaderField;
 use crate::protocol::stream::{Step, Stream, View};
 use crate::protocol::{Context, Envelope, Message, Outcome, Response, ResponseMore};
 use crate::session::{Config, Segment};
 
-/// Most bytes that are looked at together: a headers frame of the default maximum size.
+/// Maximum number of bytes examined at once: a HEADERS frame of the default maximum size.
 const VIEW_MAX: usize = HEADER + 16 * 1024;
-/// Of a longer header block only this much is read; servers commonly refuse more than 8 to 16 KiB.
+/// Longer header blocks are parsed only up to this length. Servers commonly reject more than 8 to 16 KiB.
 const BLOCK_MAX: usize = 32 * 1024;
 
 pub(super) struct Side {
@@ -24,35 +24,34 @@ pub(super) struct Side {
 
 struct State {
     decoder: Decoder,
-    /// The first bytes were read, so no preface can follow.
+    /// Whether the first bytes have been read, so that no preface can follow.
     begun: bool,
-    /// A valid frame was found since the stream was last lost.
-    certain: bool,
-    /// The last stream that a client began.
+    /// Whether a valid frame has been found since the parser last lost sync.
+    in_sync: bool,
+    /// The last stream that the client opened.
     last_stream: u32,
-    /// Bytes were lost since the last header block, and another block may have been among them.
-    in_doubt: bool,
+    /// Whether bytes were lost since the last header block and may have contained another one.
+    may_have_lost_headers: bool,
     block: Option<Block>,
-    data: Option<Data>,
-    /// While the captured rest of a frame is being skipped: its stream, and the captured bytes up to what was
-    /// reported.
+    data: Option<DataFrame>,
+    /// While skipping the captured rest of a frame: its stream, and the captured byte count already reported.
     tail: Option<(u32, u64)>,
 }
 
-/// A header block that is being assembled.
+/// A header block being assembled.
 struct Block {
     stream: u32,
     bytes: Vec<u8>,
     ends_stream: bool,
-    /// It belongs to a pushed request, so it only changes the header table.
+    /// Whether it belongs to a pushed request, in which case it only updates the header table.
     promise: bool,
-    /// Some of it was not captured.
-    cut: bool,
+    /// Whether part of it was not captured.
+    truncated: bool,
     envelope: Envelope,
 }
 
-/// A data frame that is being skipped.
-struct Data {
+/// A DATA frame being skipped.
+struct DataFrame {
     stream: u32,
     left: u64,
     pad: u64,
@@ -64,11 +63,11 @@ struct Data {
     begin: u64,
 }
 
-/// The data of one step.
-struct Work<'a, 'b> {
+/// Context for one parsing step.
+struct StepContext<'a, 'b> {
     ctx: &'a Context<'b>,
     from_client: bool,
-    shared: &'a mut Shared,
+    shared: &'a mut SharedState,
     out: &'a mut Vec<Message>,
 }
 
@@ -78,9 +77,9 @@ impl Side {
         let state = State {
             decoder,
             begun: false,
-            certain: false,
+            in_sync: false,
             last_stream: 0,
-            in_doubt: false,
+            may_have_lost_headers: false,
             block: None,
             data: None,
             tail: None,
@@ -88,9 +87,9 @@ impl Side {
         Self { stream: Stream::default(), state }
     }
 
-    /// Takes the header fields that the program's library reports.
-    pub(super) fn told(&mut self, stream: u32, fields: &[HeaderField<'_>], is_to_come: bool) {
-        self.state.decoder.told(stream, fields, is_to_come);
+    /// Accepts header fields reported by the program's library.
+    pub(super) fn reported(&mut self, stream: u32, fields: &[HeaderField<'_>], bytes_pending: bool) {
+        self.state.decoder.on_reported_headers(stream, fields, bytes_pending);
     }
 
     pub(super) fn segment(
@@ -98,41 +97,41 @@ impl Side {
         ctx: &Context<'_>,
         from_client: bool,
         segment: &Segment<'_>,
-        shared: &mut Shared,
+        shared: &mut SharedState,
         out: &mut Vec<Message>,
     ) {
         let Side { stream, state } = self;
-        let mut work = Work { ctx, from_client, shared, out };
+        let mut work = StepContext { ctx, from_client, shared, out };
         if stream.gap(segment) {
-            state.lose(&mut work);
+            state.lose_sync(&mut work);
         }
-        // A server may go on for long before the client speaks.
-        if !state.certain && frame::are_frames(segment.payload, from_client) {
+        // A server may keep sending for a long time before the client sends anything.
+        if !state.in_sync && frame::are_frames(segment.payload, from_client) {
             stream.resume();
         }
-        let is_heard = !stream.is_deaf();
+        let was_in_sync = !stream.is_desynchronized();
         stream.feed(segment, VIEW_MAX, |view| state.step(view, &mut work));
-        // Any lost bytes may have been headers.
-        if is_heard && stream.is_deaf() {
-            state.lose(&mut work);
+        // Any lost bytes may have contained headers.
+        if was_in_sync && stream.is_desynchronized() {
+            state.lose_sync(&mut work);
         }
     }
 }
 
 impl State {
-    fn lose(&mut self, work: &mut Work<'_, '_>) {
+    fn lose_sync(&mut self, work: &mut StepContext<'_, '_>) {
         if self.block.is_some() {
-            self.decoder.forget();
+            self.decoder.reset();
         }
-        (self.begun, self.certain, self.in_doubt) = (true, false, true);
+        (self.begun, self.in_sync, self.may_have_lost_headers) = (true, false, true);
         (self.block, self.data, self.tail) = (None, None, None);
-        work.shared.calls.lose(work.from_client);
+        work.shared.calls.lose_sync(work.from_client);
         work.out.push(Message::Lost);
     }
 
-    fn step(&mut self, view: View<'_>, work: &mut Work<'_, '_>) -> Step {
-        if let Some((stream, told)) = self.tail.take() {
-            let captured = view.captured.saturating_sub(told);
+    fn step(&mut self, view: View<'_>, work: &mut StepContext<'_, '_>) -> Step {
+        if let Some((stream, reported)) = self.tail.take() {
+            let captured = view.captured.saturating_sub(reported);
             let envelope =
                 Envelope { id: u64::from(stream), end_time: view.now, captured, ..Envelope::default() };
             let more = work.more(envelope);
@@ -150,13 +149,13 @@ impl State {
         }
         self.begun = true;
         let Some(frame) = Frame::read(view.bytes) else { return Step::More };
-        if !frame.is_allowed(work.from_client, !self.certain) {
+        if !frame.is_allowed(work.from_client, !self.in_sync) {
             return Step::Lost;
         }
         // No other frame may come between the parts of a header block.
         let continues = frame.kind == frame::CONTINUATION;
         let expected = self.block.as_ref().map(|block| block.stream);
-        if continues && self.certain && expected.is_none() {
+        if continues && self.in_sync && expected.is_none() {
             return Step::Lost;
         }
         if expected.is_some_and(|stream| !continues || stream != frame.stream) {
@@ -169,16 +168,16 @@ impl State {
             frame::GOAWAY => go_away(frame, view, work),
             _ => Step::Take(frame.size()),
         };
-        self.certain |= matches!(step, Step::Take(_));
+        self.in_sync |= matches!(step, Step::Take(_));
         step
     }
 
     fn begin(&mut self) -> Step {
-        (self.begun, self.certain) = (true, true);
+        (self.begun, self.in_sync) = (true, true);
         Step::Take(PREFACE.len() as u64)
     }
 
-    fn headers(&mut self, frame: Frame, view: View<'_>, work: &mut Work<'_, '_>) -> Step {
+    fn headers(&mut self, frame: Frame, view: View<'_>, work: &mut StepContext<'_, '_>) -> Step {
         let size = frame.size();
         let have = size.min(view.bytes.len() as u64);
         if have < size && !view.last {
@@ -200,8 +199,8 @@ impl State {
             bytes: Vec::new(),
             ends_stream: frame.ends_stream(),
             promise: frame.kind == frame::PUSH_PROMISE,
-            // The first part of the block came before the capture.
-            cut: frame.kind == frame::CONTINUATION,
+            // The first part of the block predates the capture.
+            truncated: frame.kind == frame::CONTINUATION,
             envelope: Envelope { length: 0, captured: 0, ..envelope },
         });
         block.envelope.length += envelope.length;
@@ -209,13 +208,13 @@ impl State {
         block.envelope.end_time = envelope.end_time;
         let room = BLOCK_MAX - block.bytes.len().min(BLOCK_MAX);
         let fragment = fragment.unwrap_or_else(|| {
-            block.cut = true;
+            block.truncated = true;
             &[]
         });
-        if !block.cut {
+        if !block.truncated {
             block.bytes.extend_from_slice(&fragment[..fragment.len().min(room)]);
         }
-        block.cut |= have < size || fragment.len() > room;
+        block.truncated |= have < size || fragment.len() > room;
         let stream = block.stream;
         if frame.ends_headers() {
             self.end_block(block, work);
@@ -228,26 +227,27 @@ impl State {
         Step::Take(size)
     }
 
-    fn end_block(&mut self, block: Block, work: &mut Work<'_, '_>) {
-        let Block { stream, bytes, ends_stream, promise, cut, envelope } = block;
-        if std::mem::take(&mut self.in_doubt) && (promise || !self.is_next(stream, &bytes, work)) {
-            self.decoder.forget();
+    fn end_block(&mut self, block: Block, work: &mut StepContext<'_, '_>) {
+        let Block { stream, bytes, ends_stream, promise, truncated, envelope } = block;
+        if std::mem::take(&mut self.may_have_lost_headers) && (promise || !self.is_next(stream, &bytes, work))
+        {
+            self.decoder.reset();
         }
         if work.from_client {
             self.last_stream = self.last_stream.max(stream);
         }
-        if !cut {
-            self.decoder.meet(stream, &bytes);
+        if !truncated {
+            self.decoder.match_block(stream, &bytes);
         }
         let (mut fields, _) = Fields::read(Some(work.ctx), &mut self.decoder, &bytes);
-        if cut {
+        if truncated {
             fields.unknown = true;
-            self.decoder.forget();
+            self.decoder.reset();
         }
-        if let Some(grpc) = fields.says_grpc() {
+        if let Some(grpc) = fields.declares_grpc() {
             work.shared.grpc = grpc;
         }
-        // Streams with even numbers are pushed by the server.
+        // Even-numbered streams are server pushes.
         if promise || stream % 2 == 0 {
             return;
         }
@@ -258,21 +258,21 @@ impl State {
         }
     }
 
-    /// Whether a header block after lost bytes is the one that had to come next. Then no other one was lost,
-    /// and the header table is still right.
-    fn is_next(&self, stream: u32, block: &[u8], work: &mut Work<'_, '_>) -> bool {
-        let Shared { calls, has_missed_requests, .. } = work.shared;
+    /// Whether a header block after lost bytes is the expected next one. If so, no other block was lost and
+    /// the header table is still valid.
+    fn is_next(&self, stream: u32, block: &[u8], work: &mut StepContext<'_, '_>) -> bool {
+        let SharedState { calls, has_missed_requests, .. } = work.shared;
         if work.from_client {
             // Clients number their streams 1, 3, 5, ...
             let is_next = stream == self.last_stream + 2;
             *has_missed_requests |= !is_next;
             return is_next;
         }
-        let is_answered = calls.find(stream).is_some_and(|call| call.answered);
-        !*has_missed_requests && calls.is_only_one(stream) && (is_answered || begins_with_status(block))
+        let is_answered = calls.find(stream).is_some_and(|call| call.has_response);
+        !*has_missed_requests && calls.is_only_open(stream) && (is_answered || begins_with_status(block))
     }
 
-    fn begin_data(&mut self, frame: Frame, view: View<'_>, work: &mut Work<'_, '_>) -> Step {
+    fn begin_data(&mut self, frame: Frame, view: View<'_>, work: &mut StepContext<'_, '_>) -> Step {
         let (mut used, mut left, mut pad) = (HEADER, u64::from(frame.length), 0);
         if frame.is_padded() {
             let Some(byte) = view.bytes.get(HEADER) else { return Step::More };
@@ -282,9 +282,9 @@ impl State {
             left = rest;
         }
         if let Some(call) = work.shared.calls.find(frame.stream) {
-            call.follow_again(work.from_client, &view.bytes[used..], left);
+            call.resync(work.from_client, &view.bytes[used..], left);
         }
-        self.data = Some(Data {
+        self.data = Some(DataFrame {
             stream: frame.stream,
             left,
             pad,
@@ -296,8 +296,8 @@ impl State {
         self.data(view, used, work)
     }
 
-    /// Continues a data frame, of which `used` bytes of the view were already handled.
-    fn data(&mut self, view: View<'_>, used: usize, work: &mut Work<'_, '_>) -> Step {
+    /// Continues a DATA frame, given that `used` bytes of the view have been handled.
+    fn data(&mut self, view: View<'_>, used: usize, work: &mut StepContext<'_, '_>) -> Step {
         let Some(mut data) = self.data.take() else { return Step::Take(used as u64) };
         let mut used = used as u64;
         let there = view.bytes.len() as u64;
@@ -313,7 +313,7 @@ impl State {
             }
             let from_client = work.from_client;
             let call = work.shared.calls.find(data.stream);
-            let Some(call) = call.filter(|call| call.is_followed(from_client)) else {
+            let Some(call) = call.filter(|call| call.is_in_sync(from_client)) else {
                 used += std::mem::take(&mut data.left);
                 continue;
             };
@@ -327,8 +327,8 @@ impl State {
             let wanted = (call.prefix_left(work.from_client) as u64).min(data.left);
             if there - used < wanted {
                 if view.last {
-                    // From here on the boundaries of messages are unknown.
-                    call.side(from_client).followed = false;
+                    // Message boundaries are unknown from here on.
+                    call.side(from_client).in_sync = false;
                     continue;
                 }
                 let step = if used == 0 { Step::More } else { Step::Take(used) };
@@ -350,13 +350,13 @@ impl State {
     }
 }
 
-/// Whether a header block begins with a status as responses do and trailers do not: as an entry of the static
-/// table, or as a text with a name from there.
+/// Whether a header block starts with a status, as responses do and trailers do not: either a static table
+/// entry or a literal with a static table name.
 fn begins_with_status(block: &[u8]) -> bool {
     matches!(block, [0x88..=0x8e | 0x48 | 0x18 | 0x08, ..])
 }
 
-/// Position of bytes within a view.
+/// Builds the envelope for an offset within a view.
 fn here(view: View<'_>, at: u64, stream: u32) -> Envelope {
     Envelope {
         id: u64::from(stream),
@@ -367,11 +367,11 @@ fn here(view: View<'_>, at: u64, stream: u32) -> Envelope {
     }
 }
 
-impl Work<'_, '_> {
+impl StepContext<'_, '_> {
     fn more(&mut self, envelope: Envelope) -> Message {
         if self.from_client {
             let call = self.shared.calls.find(envelope.id as u32);
-            Message::RequestMore { envelope, goes_on: call.is_some_and(|call| !call.ended[0]) }
+            Message::RequestMore { envelope, has_more: call.is_some_and(|call| !call.ended[0]) }
         } else {
             Message::ResponseMore(ResponseMore { envelope, ..ResponseMore::default() })
         }
@@ -379,16 +379,16 @@ impl Work<'_, '_> {
 
     fn request_headers(&mut self, fields: Fields, ends_stream: bool, envelope: Envelope) {
         let stream = envelope.id as u32;
-        // A second header block of a request is its trailer.
+        // A request's second header block holds its trailers.
         if let Some(call) = self.shared.calls.find(stream)
             && !call.ended[0]
             && !fields.is_request()
         {
             call.ended[0] = ends_stream;
-            self.out.push(Message::RequestMore { envelope, goes_on: !ends_stream });
+            self.out.push(Message::RequestMore { envelope, has_more: !ends_stream });
             return;
         }
-        // This is the trailer of a request that was answered before it ended.
+        // These are the trailers of a request that got its response before it ended.
         if !fields.is_request() && !fields.unknown {
             return;
         }
@@ -407,13 +407,13 @@ impl Work<'_, '_> {
             return;
         }
         let stream = envelope.id as u32;
-        if self.shared.calls.is_given_up(stream) {
+        if self.shared.calls.was_reset(stream) {
             return;
         }
         let call = self.shared.calls.find(stream);
-        let answered = call.as_ref().is_some_and(|call| call.answered);
-        // Of connections that were joined late, the content type may never be known. Then trailers tell that
-        // it is gRPC, because hardly anything else has them.
+        let answered = call.as_ref().is_some_and(|call| call.has_response);
+        // If capture started mid-connection, the content type may never be known. Trailers then indicate
+        // gRPC, because hardly anything else uses them.
         let habit = answered || call.as_ref().map_or(self.shared.grpc, |call| call.grpc);
         let grpc = fields.is_grpc(habit);
         self.shared.grpc |= answered && grpc;
@@ -433,10 +433,10 @@ impl Work<'_, '_> {
         } else {
             let response = fields.response(grpc, envelope, ends_stream);
             if let Some(call) = call {
-                (call.answered, call.has_content) = (true, !response.is_head);
+                (call.has_response, call.has_content) = (true, !response.is_headers_only);
             } else if !ends_stream {
-                // The request came before the capture.
-                self.shared.calls.begin(stream, grpc).answered = true;
+                // The request predates the capture.
+                self.shared.calls.begin(stream, grpc).has_response = true;
             }
             self.out.push(Message::Response(response));
         }
@@ -445,8 +445,8 @@ impl Work<'_, '_> {
         }
     }
 
-    fn end_data(&mut self, data: &Data, captured: u64, view: View<'_>) {
-        let Data { stream, ends_stream, length, begin, .. } = *data;
+    fn end_data(&mut self, data: &DataFrame, captured: u64, view: View<'_>) {
+        let DataFrame { stream, ends_stream, length, begin, .. } = *data;
         if stream % 2 == 0 {
             return;
         }
@@ -456,7 +456,7 @@ impl Work<'_, '_> {
             if let Some(call) = self.shared.calls.find(stream) {
                 call.ended[0] |= ends_stream;
             }
-            self.out.push(Message::RequestMore { envelope, goes_on: !ends_stream });
+            self.out.push(Message::RequestMore { envelope, has_more: !ends_stream });
             return;
         }
         let arrived = self.shared.calls.find(stream).and_then(|call| call.content(begin, view.now));
@@ -467,10 +467,10 @@ impl Work<'_, '_> {
         }
     }
 
-    /// The stream ends before its response is complete.
-    fn fail(&mut self, call: Option<&Call>, envelope: Envelope, outcome: Outcome) {
+    /// Handles a stream that ends before its response is complete.
+    fn fail(&mut self, call: Option<&StreamState>, envelope: Envelope, outcome: Outcome) {
         let message = match call {
-            Some(call) if !call.answered && !self.from_client => {
+            Some(call) if !call.has_response && !self.from_client => {
                 Message::Response(Response { outcome, ..Response::new(envelope) })
             }
             _ => Message::Failed { envelope, outcome },
@@ -479,29 +479,29 @@ impl Work<'_, '_> {
     }
 }
 
-fn reset(frame: Frame, view: View<'_>, work: &mut Work<'_, '_>) -> Step {
+fn reset(frame: Frame, view: View<'_>, work: &mut StepContext<'_, '_>) -> Step {
     let Some(code) = view.bytes.get(HEADER..).and_then(|code| code.first_chunk()) else { return Step::More };
     let code = u32::from_be_bytes(*code);
     let stream = frame.stream;
-    // An unknown call may have been forgotten in favour of others while its request is still open.
+    // An unknown call may have been evicted while its request is still pending.
     let call = work.shared.calls.end(stream);
     let grpc = call.as_ref().is_some_and(|call| call.grpc);
-    let answered = call.as_ref().is_some_and(|call| if grpc { call.has_content } else { call.answered });
+    let answered = call.as_ref().is_some_and(|call| if grpc { call.has_content } else { call.has_response });
     let status = match work.from_client {
         false => ResponseStatus::ServerError,
-        // Clients say this when their server has gone.
+        // Clients send this when their server has gone away.
         true if code == frame::REFUSED_STREAM => ResponseStatus::ServerError,
-        true if !frame::is_given_up(code) => ResponseStatus::ClientError,
-        true if call.as_ref().is_some_and(Call::is_talking) => ResponseStatus::Unknown,
-        // The client has waited long enough, as when it closes a connection of HTTP/1.
+        true if !frame::is_cancellation(code) => ResponseStatus::ClientError,
+        true if call.as_ref().is_some_and(StreamState::is_client_streaming) => ResponseStatus::Unknown,
+        // The client gave up waiting, as when it closes an HTTP/1 connection.
         true if !answered => ResponseStatus::Timeout,
-        // The status of the call had not come yet.
+        // The call's status had not arrived yet.
         true if grpc => ResponseStatus::ClientError,
-        // Clients use this to say that they need no more of the response.
+        // Clients use this to signal that they do not need the rest of the response.
         true => ResponseStatus::Unknown,
     };
     if work.from_client {
-        work.shared.calls.give_up(stream);
+        work.shared.calls.record_reset(stream);
     }
     let exception = format!("RST_STREAM {}", frame::error_name(code));
     let envelope = Envelope {
@@ -514,7 +514,7 @@ fn reset(frame: Frame, view: View<'_>, work: &mut Work<'_, '_>) -> Step {
     Step::Take(frame.size())
 }
 
-fn go_away(frame: Frame, view: View<'_>, work: &mut Work<'_, '_>) -> Step {
+fn go_away(frame: Frame, view: View<'_>, work: &mut StepContext<'_, '_>) -> Step {
     let Some([last @ .., _, _, _, _]) = view.bytes.get(HEADER..).and_then(|both| both.first_chunk::<8>())
     else {
         return Step::More;

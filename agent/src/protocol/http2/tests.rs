@@ -1,11 +1,11 @@
-//! Tests of HTTP/2 and gRPC with whole conversations.
+//! HTTP/2 and gRPC tests with complete exchanges.
 
 use metaflow_schema::enums::{L7Protocol, L7Type, ResponseStatus};
 
 use super::frame::PREFACE;
 use crate::session::Direction::{self, ToClient, ToServer};
-use crate::session::conversation::tests::Talker;
-use crate::session::{Config, Losses, Transport};
+use crate::session::conversation::tests::TestConnection;
+use crate::session::{Config, ParseLosses, Transport};
 
 mod waiting;
 
@@ -62,28 +62,28 @@ fn trailers(stream: u32, status: &str, message: &str) -> Vec<u8> {
     headers(stream, true, &[("grpc-status", status), ("grpc-message", message)])
 }
 
-fn talk(turns: &[(Direction, Vec<u8>)], size: usize) -> Talker {
-    let mut talker = Talker::tcp(40_000);
+fn run_exchange(turns: &[(Direction, Vec<u8>)], size: usize) -> TestConnection {
+    let mut talker = TestConnection::tcp(40_000);
     for (time, (direction, payload)) in turns.iter().enumerate() {
         for part in payload.chunks(size) {
-            talker.say(*direction, time as u64, part, part.len());
+            talker.send(*direction, time as u64, part, part.len());
         }
     }
     talker.finish();
     talker
 }
 
-/// Feeds the conversation whole, and in pieces of all small sizes.
+/// Feeds the exchange whole and in chunks of various small sizes.
 #[track_caller]
-fn check(turns: &[(Direction, Vec<u8>)], expected: &[&str]) -> Talker {
-    let mut whole = talk(turns, usize::MAX);
+fn check(turns: &[(Direction, Vec<u8>)], expected: &[&str]) -> TestConnection {
+    let mut whole = run_exchange(turns, usize::MAX);
     whole.check(expected);
     for size in [1, 2, 3, 5, 7, 9, 10, 13, 40] {
-        let pieces = talk(turns, size);
+        let pieces = run_exchange(turns, size);
         assert_eq!(whole.sessions, pieces.sessions, "{size}");
     }
-    let losses = whole.conversation.take_losses();
-    assert_eq!(Losses { unpaired: [0; 2], ..losses }, Losses::default());
+    let losses = whole.parser.take_losses();
+    assert_eq!(ParseLosses { unpaired: [0; 2], ..losses }, ParseLosses::default());
     whole
 }
 
@@ -126,7 +126,7 @@ fn redaction_spares_grpc_names_and_long_polls() {
     let session = |method, path| {
         let request = [start(), headers(1, true, &[(":path", path), (":method", method)])].concat();
         let response = [frame(4, 0, 0, &[]), headers(1, true, &[(":status", "200")])].concat();
-        let mut talker = Talker::new(Transport::Tcp, 80, Config::default());
+        let mut talker = TestConnection::new(Transport::Tcp, 80, Config::default());
         talker.client(0, request).server(1, response);
         talker.sessions.remove(0)
     };
@@ -138,14 +138,14 @@ fn redaction_spares_grpc_names_and_long_polls() {
 }
 
 #[test]
-fn headers_that_an_operator_named_come_in_place_of_the_usual_ones() {
+fn configured_headers_replace_the_defaults() {
     let names = |names: &[&str]| names.iter().map(|name| (*name).to_owned()).collect();
     let config = Config {
         trace_headers: names(&["X-Trace", "traceparent"]),
         request_id_headers: names(&["x-correlation-id"]),
         ..Config::default()
     };
-    let mut talker = Talker::new(Transport::Tcp, 80, config);
+    let mut talker = TestConnection::new(Transport::Tcp, 80, config);
     let fields = [
         (":method", "GET"),
         (":path", "/a"),
@@ -161,7 +161,7 @@ fn headers_that_an_operator_named_come_in_place_of_the_usual_ones() {
 }
 
 #[test]
-fn streams_pair_by_their_number() {
+fn responses_are_matched_by_stream_id() {
     let ok = |stream, ends| headers(stream, ends, &[(":status", "200")]);
     let turns = [
         (ToServer, [start(), get(1, "/a"), get(3, "/b")].concat()),
@@ -213,12 +213,12 @@ fn calls_end_with_the_status_in_their_trailer() {
 }
 
 #[test]
-fn each_message_of_a_stream_is_a_row_but_for_the_one_that_ends_it() {
+fn each_streamed_message_except_the_last_is_a_row() {
     let path = "/shop.Feed/Watch";
     let turns = [
         (ToServer, [start(), call(1, path), messages(1, true, &[30])].concat()),
         (ToClient, [frame(4, 0, 0, &[]), opens(1), messages(1, false, &[7])].concat()),
-        // One message over several frames, then two and a half messages in one frame.
+        // One message spanning several frames, then two and a half messages in one frame.
         (ToClient, [data(1, false, &[0, 0, 0]), data(1, false, &[0, 4, 1, 1])].concat()),
         (ToClient, [data(1, false, &[1, 1, 0, 0, 0, 0, 1, 9, 0, 0]), data(1, false, &[0, 0, 0])].concat()),
         (ToClient, trailers(1, "0", "")),
@@ -275,8 +275,7 @@ fn streams_that_are_reset_or_not_processed_fail() {
         (ToServer, reset(3, 8)),
         (ToClient, reset(5, 7)),
         (ToClient, frame(7, 0, 0, &[0, 0, 0, 5, 0, 0, 0, 0])),
-        // A reset of a finished stream is ignored, and so is what the server had sent before it learned of
-        // one.
+        // A reset of a finished stream is ignored, as are frames that the server sent before it saw a reset.
         (ToClient, [reset(1, 0), headers(3, true, &[(":status", "200")])].concat()),
     ];
     let talker = check(
@@ -303,13 +302,13 @@ fn reset(stream: u32, code: u8) -> Vec<u8> {
 }
 
 #[test]
-fn a_client_that_has_seen_enough_leaves_the_status_as_it_was_told() {
+fn client_cancellation_keeps_the_received_status() {
     let begins = |stream, status| headers(stream, false, &[(":status", status)]);
     let turns = [
         (ToServer, [start(), get(1, "/a"), get(3, "/b"), get(5, "/c"), call(7, "/s.S/W")].concat()),
         (ToClient, [frame(4, 0, 0, &[]), begins(1, "200"), begins(3, "404"), begins(5, "200")].concat()),
         (ToClient, [opens(7), messages(7, false, &[2]), data(1, false, b"some")].concat()),
-        // Only the third reset is an error. The status of the gRPC call never came.
+        // Only the third reset is an error. The gRPC call's status never arrived.
         (ToServer, [reset(1, 8), reset(3, 0), reset(5, 1), reset(7, 8)].concat()),
         (ToClient, data(1, true, b"late")),
     ];
@@ -329,13 +328,13 @@ fn a_client_that_has_seen_enough_leaves_the_status_as_it_was_told() {
     assert_eq!((first.end_time, first.response_length), (3, (22 + 13) as u64), "what was said of it");
 }
 
-/// Opens far more streams than are followed at one time, one after another and without time passing, so none
-/// is forgotten because of its age.
+/// Opens far more streams than can be tracked at once, sequentially and without advancing time, so that none
+/// expires.
 #[test]
-fn streams_that_are_reset_leave_room_for_others() {
+fn reset_streams_free_their_slots() {
     const STREAMS: u32 = 10_000;
     let begins = |stream| headers(stream, false, &[(":status", "200")]);
-    let end = |talker: &mut Talker, stream: u32, how: u32| match how {
+    let end = |talker: &mut TestConnection, stream: u32, how: u32| match how {
         0 => {
             talker.server(1, begins(stream)).client(1, reset(stream, 8));
             "GET /a Session Normal 200 0"
@@ -353,7 +352,7 @@ fn streams_that_are_reset_leave_room_for_others() {
             "GET /a Session ServerError 0 0"
         }
     };
-    let mut talker = Talker::tcp(40_000);
+    let mut talker = TestConnection::tcp(40_000);
     talker.client(1, start()).server(1, frame(4, 0, 0, &[]));
     for nth in 0..STREAMS {
         let stream = 2 * nth + 1;
@@ -367,20 +366,20 @@ fn streams_that_are_reset_leave_room_for_others() {
     talker.server(1, [begins(last), data(last, true, b"b")].concat());
     let refused = ["GET /c Request ServerError 0 -", "GET /d Request ServerError 0 -"];
     talker.check(&[refused[0], refused[1], "GET /b Session Normal 200 0"]);
-    assert_eq!(talker.conversation.take_losses(), Default::default());
+    assert_eq!(talker.parser.take_losses(), Default::default());
 }
 
 #[test]
-fn more_streams_at_one_time_than_are_followed_leave_room_when_they_are_reset() {
+fn excess_streams_free_their_slots_when_reset() {
     const OPEN: u32 = 4_200;
     const FOLLOWED: usize = 4_096;
     let streams = |first: u32| (first..first + OPEN).map(|nth| 2 * nth + 1);
-    let mut talker = Talker::tcp(40_000);
+    let mut talker = TestConnection::tcp(40_000);
     talker.client(1, start()).server(1, frame(4, 0, 0, &[]));
     for stream in streams(0) {
         talker.client(1, get(stream, "/a"));
     }
-    let excess = talker.conversation.take_losses().excess_requests;
+    let excess = talker.parser.take_losses().excess_requests;
     assert_eq!(
         (excess as usize, talker.sessions.len()),
         (OPEN as usize - FOLLOWED, OPEN as usize - FOLLOWED)
@@ -398,11 +397,11 @@ fn more_streams_at_one_time_than_are_followed_leave_room_when_they_are_reset() {
     }
     assert!(talker.summary().iter().all(|row| row == "GET /b Session Normal 200 0"));
     assert_eq!(talker.sessions.len(), FOLLOWED);
-    assert_eq!(talker.conversation.take_losses(), Default::default());
+    assert_eq!(talker.parser.take_losses(), Default::default());
 }
 
 #[test]
-fn a_trailer_of_a_request_that_was_answered_meanwhile_is_no_request() {
+fn request_trailers_after_the_response_are_not_a_request() {
     let upload = headers(1, false, &[(":method", "PUT"), (":path", "/a")]);
     let turns = [
         (ToServer, [start(), upload].concat()),
@@ -424,7 +423,7 @@ fn pushed_responses_are_dropped_and_their_fields_remembered() {
                 frame(5, 0x4, 1, &promise),
                 headers(2, false, &[(":status", "200")]),
                 data(2, true, b"pushed"),
-                // Status 404, and the request id of the pushed request, whose index moved when the pushed
+                // Status 404, and the pushed request's request ID, whose index shifted when the pushed
                 // response's status was added.
                 frame(1, 0x5, 1, &[0x8d, 0xbf]),
             ]
@@ -436,8 +435,8 @@ fn pushed_responses_are_dropped_and_their_fields_remembered() {
 }
 
 #[test]
-fn a_connection_that_is_joined_late_has_unknown_fields_and_no_wrong_ones() {
-    // Method and path refer to earlier entries; the second path is new, with its name.
+fn mid_connection_capture_has_unknown_but_no_wrong_fields() {
+    // Method and path refer to earlier entries; the second path is a new literal with a known name.
     let old = frame(1, 0x5, 7, &[0x82, 0x86, 0xbe, 0xbf]);
     let new = [&[0x82, 0x86][..], &[0x44, 2, b'/', b'b'], &[0xbf]].concat();
     let turns = [
@@ -450,8 +449,9 @@ fn a_connection_that_is_joined_late_has_unknown_fields_and_no_wrong_ones() {
 }
 
 #[test]
-fn a_grpc_connection_that_is_joined_late_does_not_claim_that_calls_succeed() {
-    // All that tells refers to earlier entries: in the request, the head of the answer and the trailer.
+fn mid_connection_grpc_capture_does_not_assume_success() {
+    // Every informative field refers to an earlier entry: in the request, the response headers and the
+    // trailers.
     let call = |stream: u32| {
         let (head, trailer) = (frame(1, 0x4, stream, &[0x88, 0xc0]), frame(1, 0x5, stream, &[0xbf, 0xbe]));
         let answer = [head, messages(stream, false, &[3]), trailer].concat();
@@ -462,8 +462,8 @@ fn a_grpc_connection_that_is_joined_late_does_not_claim_that_calls_succeed() {
 }
 
 #[test]
-fn a_path_is_known_by_its_slash_where_its_name_is_not() {
-    // Name and authority refer to earlier entries; a later field that begins with a slash is no path.
+fn path_with_unknown_name_is_identified_by_its_slash() {
+    // Name and authority refer to earlier entries; a later field that starts with a slash is not a path.
     let mut old = vec![0x83, 0x86, 0x7e, 4, b'/', b's', b'/', b'm', 0xbf, 0x7f, 0, 2, b'/', b'x'];
     check(&[(ToServer, frame(1, 0x5, 7, &old))], &["POST /s/m Request Unknown 0 -"]);
     old.truncate(2);
@@ -471,11 +471,11 @@ fn a_path_is_known_by_its_slash_where_its_name_is_not() {
     check(&[(ToServer, frame(1, 0x5, 7, &old))], &["POST  Request Unknown 0 -"]);
 }
 
-/// Lost bytes without a header block leave the table as it was. The next block tells: it has the number that
-/// comes next, or answers the only request.
+/// Lost bytes that contain no header block leave the table intact. The next block proves it by having the
+/// next stream ID or by responding to the only request.
 #[test]
 fn the_table_survives_lost_bytes_without_headers() {
-    let mut talker = Talker::tcp(40_000);
+    let mut talker = TestConnection::tcp(40_000);
     let added = headers(1, true, &[(":status", "200"), ("grpc-status", "5")]);
     talker.client(1, [start(), get(1, "/a")].concat()).server(2, added);
     let ping = frame(6, 0, 0, &[0; 8]).len() as u32;
@@ -486,9 +486,9 @@ fn the_table_survives_lost_bytes_without_headers() {
 
 #[test]
 fn lost_headers_make_the_table_uncertain() {
-    let mut talker = Talker::tcp(40_000);
+    let mut talker = TestConnection::tcp(40_000);
     talker.client(1, [start(), get(1, "/a")].concat()).server(2, headers(1, true, &[(":status", "200")]));
-    // Path and authority refer to earlier entries, and then again after a loss.
+    // Path and authority refer to earlier entries, before and after a loss.
     talker.client(3, frame(1, 0x5, 3, &[0x82, 0xbf])).server(4, frame(1, 0x5, 3, &[0x88]));
     talker.after_gap(ToServer, 5, 30, &frame(1, 0x5, 7, &[0x82, 0xbf]));
     talker.server(6, frame(1, 0x5, 7, &[0x88]));
@@ -497,24 +497,24 @@ fn lost_headers_make_the_table_uncertain() {
         "GET /a Session Normal 200 1",
         "GET  Session Normal 200 1",
     ]);
-    assert_eq!(talker.conversation.take_losses().resynchronisations, 1);
+    assert_eq!(talker.parser.take_losses().resyncs, 1);
 }
 
 #[test]
-fn what_was_not_captured_is_skipped() {
-    let mut talker = Talker::tcp(40_000);
+fn uncaptured_bytes_are_skipped() {
+    let mut talker = TestConnection::tcp(40_000);
     talker.client(1, [start(), get(1, "/a")].concat());
     let answer = [headers(1, false, &[(":status", "200")]), data(1, true, &[7; 9000])].concat();
-    talker.say(ToClient, 2, &answer[..100], answer.len());
+    talker.send(ToClient, 2, &answer[..100], answer.len());
     talker.client(3, get(3, "/b")).server(4, headers(3, true, &[(":status", "200")]));
     talker.check(&["GET /a Session Normal 200 1", "GET /b Session Normal 200 1"]);
     assert_eq!(talker.sessions[0].response_length, answer.len() as u64);
     assert_eq!(talker.sessions[0].captured_response_byte, 100);
-    assert_eq!(talker.conversation.take_losses(), Default::default());
+    assert_eq!(talker.parser.take_losses(), Default::default());
 }
 
 #[test]
-fn an_upgrade_from_http1_goes_on_with_its_request_as_the_first_stream() {
+fn http1_upgrade_request_becomes_the_first_stream() {
     let request = "GET /a HTTP/1.1\r\nHost: shop\r\nConnection: Upgrade, HTTP2-Settings\r\nUpgrade: h2c\r\n\
                    HTTP2-Settings: AAMAAABk\r\n\r\n";
     let switch = b"HTTP/1.1 101 Switching Protocols\r\nConnection: Upgrade\r\nUpgrade: h2c\r\n\r\n";
@@ -530,7 +530,7 @@ fn an_upgrade_from_http1_goes_on_with_its_request_as_the_first_stream() {
     let session = &talker.sessions[0];
     assert_eq!((session.protocol, session.texts.request_domain()), (L7Protocol::Http2, "shop"));
     assert_eq!((session.l7_type, session.status), (L7Type::Session, ResponseStatus::ClientError));
-    assert_eq!(talker.conversation.protocol(), L7Protocol::Http2);
+    assert_eq!(talker.parser.protocol(), L7Protocol::Http2);
     // A server that ignores the upgrade continues with HTTP/1.
     let ignored = [
         (ToServer, request.as_bytes().to_vec()),
@@ -541,7 +541,7 @@ fn an_upgrade_from_http1_goes_on_with_its_request_as_the_first_stream() {
 
 #[test]
 fn hostile_frames_are_bounded() {
-    let mut talker = Talker::tcp(40_000);
+    let mut talker = TestConnection::tcp(40_000);
     talker.client(1, start());
     // A header block that never ends.
     talker.client(2, frame(1, 0, 1, &block(&[(":path", "/a")])));
@@ -557,10 +557,10 @@ fn hostile_frames_are_bounded() {
 }
 
 #[test]
-fn headers_that_an_operator_asked_for_become_attributes() {
+fn configured_headers_become_attributes() {
     let names = ["X-Tenant", "content-type", "server"].map(str::to_owned).to_vec();
     let config = Config { attribute_headers: names, ..Config::default() };
-    let mut talker = Talker::new(Transport::Tcp, 80, config);
+    let mut talker = TestConnection::new(Transport::Tcp, 80, config);
     let tenant = ("x-tenant", "acme");
     let page = headers(1, true, &[(":method", "GET"), (":path", "/a"), tenant, ("x-other", "no")]);
     let grpc = ("content-type", "application/grpc");

@@ -1,17 +1,16 @@
-//! Parses what clients send: logins and commands. Remembers prepared statements, which later commands refer
-//! to.
+//! Parses client messages: logins and commands. Tracks prepared statements, which later commands refer to.
 
 use metaflow_schema::enums::ResponseStatus;
 
 use super::packet::{Frame, double_word, is_greeting, until_zero, word};
-use super::reply::Awaited;
+use super::reply::ExpectedReply;
 use crate::protocol::sql::{self, Dialect};
 use crate::protocol::statements::{Statement, Statements};
 use crate::protocol::text::{NAME_MAX, text};
 use crate::protocol::{Context, Request};
 use crate::session::Text;
 
-/// Capability bits of a login.
+/// Capability flags in a login.
 const CAN_DATABASE: u32 = 1 << 3;
 const CAN_COMPRESS: u32 = 1 << 5;
 const CAN_PROTOCOL_41: u32 = 1 << 9;
@@ -23,7 +22,7 @@ const CAN_ZSTD: u32 = 1 << 26;
 /// Length of the fixed part of a login: capabilities, packet size, character set, and 23 zeros.
 const LOGIN_FIXED: usize = 32;
 
-/// What later messages need to know about the client's earlier ones.
+/// Client state that later messages depend on.
 #[derive(Default)]
 pub(super) struct Commands {
     greeted: bool,
@@ -31,16 +30,16 @@ pub(super) struct Commands {
     compression: Option<bool>,
     without_markers: bool,
     database: String,
-    /// The database that the client asked for last, until the server has answered.
-    wanted: Option<String>,
-    awaited: Awaited,
-    /// Text and endpoint of a statement that is being prepared; the server has not sent its number yet.
+    /// The database that the client last requested, until the server responds.
+    pending_database: Option<String>,
+    awaited: ExpectedReply,
+    /// SQL and endpoint of a statement being prepared, whose ID the server has not sent yet.
     preparing: Option<(String, String)>,
     statements: Statements<u32>,
 }
 
 impl Commands {
-    /// Reads the greeting of a server.
+    /// Handles a server greeting. Returns whether the frame is one.
     pub(super) fn greeting(&mut self, frame: &Frame<'_>) -> bool {
         let greeting = is_greeting(frame);
         self.greeted |= greeting;
@@ -51,7 +50,7 @@ impl Commands {
         self.tls
     }
 
-    /// Whether the login switched compression on; returned once.
+    /// Whether the login enabled compression. Returned only once.
     pub(super) fn compression(&mut self) -> Option<bool> {
         self.compression.take()
     }
@@ -60,26 +59,26 @@ impl Commands {
         self.without_markers
     }
 
-    pub(super) fn awaited(&self) -> Awaited {
+    pub(super) fn awaited(&self) -> ExpectedReply {
         self.awaited
     }
 
-    /// The server has answered. A database that it refused is not used.
-    pub(super) fn answered(&mut self, status: ResponseStatus) {
+    /// Handles the server's response. A rejected database does not become current.
+    pub(super) fn on_response(&mut self, status: ResponseStatus) {
         let is_refused = matches!(status, ResponseStatus::ClientError | ResponseStatus::ServerError);
-        if let Some(database) = self.wanted.take().filter(|_| !is_refused) {
+        if let Some(database) = self.pending_database.take().filter(|_| !is_refused) {
             self.database = database;
         }
     }
 
-    /// Sets the server's number for the statement that was prepared last.
+    /// Records the server's ID for the most recently prepared statement.
     pub(super) fn prepared(&mut self, number: u32, parameters: u16) {
         if let Some((text, endpoint)) = self.preparing.take() {
             self.statements.insert(number, Statement::new(&text, &endpoint, parameters).as_ref());
         }
     }
 
-    /// The request that begins with this packet of the client; none if the packet does not begin one.
+    /// Parses the request that starts with this client packet, if any.
     pub(super) fn request(&mut self, ctx: &Context<'_>, frame: &Frame<'_>) -> Option<Request> {
         if matches!(frame.sequence, 1 | 2) && (self.greeted || is_login(frame)) {
             self.greeted = false;
@@ -88,18 +87,18 @@ impl Commands {
         if frame.sequence != 0 {
             return None;
         }
-        if frame.sealed {
+        if frame.is_deflated {
             // A packet that cannot be decompressed is most likely a query, because only statements are worth
             // compressing.
-            self.awaited = Awaited::Result;
+            self.awaited = ExpectedReply::Result;
             return Some(self.plain("COM_QUERY"));
         }
-        // If the answer to the last command was not seen, it was most likely a good one.
-        self.answered(ResponseStatus::Unknown);
+        // If the response to the last command was not captured, it most likely succeeded.
+        self.on_response(ResponseStatus::Unknown);
         let (code, rest) = frame.body.split_first()?;
         let name = name(*code)?;
         let mut request = self.plain(name);
-        self.awaited = Awaited::Result;
+        self.awaited = ExpectedReply::Result;
         match code {
             0x01 | 0x18 => request.one_way = true,
             0x19 => {
@@ -110,37 +109,37 @@ impl Commands {
                 let database = text(rest, NAME_MAX);
                 request.texts.set(Text::RequestDomain, &database);
                 request.texts.set(Text::RequestResource, &database);
-                self.wanted = Some(database);
+                self.pending_database = Some(database);
             }
             0x03 => {
                 let statement = frame.text(without_attributes(rest), sql::STATEMENT_MAX);
                 self.statement(ctx, &statement, &mut request);
             }
-            0x04 => self.awaited = Awaited::Fields,
-            0x09 => self.awaited = Awaited::Text,
+            0x04 => self.awaited = ExpectedReply::Fields,
+            0x09 => self.awaited = ExpectedReply::Text,
             0x11 => {
                 let (user, rest) = until_zero(rest);
-                // The length of what proves who it is, that, and the database.
+                // The length of the auth data, the auth data, and the database.
                 let rest = rest.split_first().and_then(|(length, rest)| rest.get(usize::from(*length)..));
                 let (database, _) = until_zero(rest.unwrap_or_default());
                 request.texts.set(Text::RequestResource, &login_text(user, database));
-                self.wanted = Some(text(database, NAME_MAX));
-                self.awaited = Awaited::Login;
+                self.pending_database = Some(text(database, NAME_MAX));
+                self.awaited = ExpectedReply::Login;
             }
             0x12 | 0x1e => {
-                request.waits = true;
-                self.awaited = Awaited::Replication;
+                request.long_poll = true;
+                self.awaited = ExpectedReply::Replication;
             }
             0x16 => {
                 self.statement(ctx, &frame.text(rest, sql::STATEMENT_MAX), &mut request);
                 let texts = &request.texts;
                 self.preparing = Some((texts.request_resource().to_owned(), texts.endpoint().to_owned()));
-                self.awaited = Awaited::Prepared;
+                self.awaited = ExpectedReply::Prepared;
             }
             0x17 => self.execute(ctx, rest, &mut request),
             0x1a | 0x1c => {
                 request.number = double_word(rest, 0).map_or(0, u64::from);
-                self.awaited = if *code == 0x1c { Awaited::Rows } else { Awaited::Result };
+                self.awaited = if *code == 0x1c { ExpectedReply::Rows } else { ExpectedReply::Result };
             }
             _ => {}
         }
@@ -157,17 +156,16 @@ impl Commands {
     fn statement(&mut self, ctx: &Context<'_>, statement: &str, request: &mut Request) {
         sql::describe(ctx.config, statement, Dialect::MySql, &mut request.texts);
         if let Some(database) = sql::used_database(statement) {
-            self.wanted = Some(text(database.as_bytes(), NAME_MAX));
+            self.pending_database = Some(text(database.as_bytes(), NAME_MAX));
         }
     }
 
-    /// The request for an execution. With redaction it shows the statement, which has no values; without, it
-    /// shows the values.
+    /// Fills in the request for an execution. With redaction it shows the statement, which has no values;
+    /// otherwise it shows the values.
     fn execute(&mut self, ctx: &Context<'_>, rest: &[u8], request: &mut Request) {
         let Some(number) = double_word(rest, 0) else { return };
         request.number = u64::from(number);
-        // Clients of MariaDB may send preparation and execution together, when they do not know the number
-        // yet.
+        // MariaDB clients may send the prepare and the execute together, before they know the statement ID.
         if let (u32::MAX, Some((text, endpoint))) = (number, &self.preparing) {
             request.texts.set(Text::Endpoint, endpoint);
             request.texts.set(Text::RequestResource, text);
@@ -210,7 +208,7 @@ impl Commands {
         self.database = text(database, NAME_MAX);
         self.compression = Some(capabilities & (CAN_COMPRESS | CAN_ZSTD) != 0);
         self.without_markers = capabilities & CAN_SKIP_MARKERS != 0;
-        self.awaited = Awaited::Login;
+        self.awaited = ExpectedReply::Login;
         let mut request = self.plain("LOGIN");
         let line = login_text(user, database);
         request.texts.set(Text::RequestResource, &line);
@@ -229,9 +227,9 @@ fn login_text(user: &[u8], database: &[u8]) -> String {
     line
 }
 
-/// Recognises a login without the greeting before it, by the zeros in its middle.
+/// Recognizes a login without the preceding greeting by its zero filler.
 pub(super) fn is_login(frame: &Frame<'_>) -> bool {
-    // Inside TLS it is the client's second packet; the first one asked for TLS.
+    // Inside TLS it is the client's second packet; the first was the TLS request.
     matches!(frame.sequence, 1 | 2)
         && word(frame.body, 0).is_some_and(|low| u32::from(low) & CAN_PROTOCOL_41 != 0)
         && frame.body.get(9..LOGIN_FIXED).is_some_and(|zeros| zeros.iter().take(19).all(|byte| *byte == 0))
@@ -240,10 +238,10 @@ pub(super) fn is_login(frame: &Frame<'_>) -> bool {
 /// Removes query attributes, which some clients send before the statement.
 fn without_attributes(bytes: &[u8]) -> &[u8] {
     match bytes {
-        // One set without attributes.
+        // One parameter set without attributes.
         [0, 1, rest @ ..] => rest,
         [1..=32, 1, rest @ ..] => {
-            // Attributes have many types, so they are not parsed: the statement begins at its verb.
+            // Attributes have many types, so instead of parsing them, look for the statement's first keyword.
             let start = (0..rest.len().min(512))
                 .find(|at| sql::begins_with_verb(&rest[*at..]) && rest[..*at].ends_with(&[0]));
             start.map_or(&[], |start| &rest[start..])
@@ -252,8 +250,8 @@ fn without_attributes(bytes: &[u8]) -> &[u8] {
     }
 }
 
-/// Whether a packet certainly comes from a client, on any port. `whole` means that nothing follows it.
-pub(super) fn is_certain(frame: &Frame<'_>, whole: bool, usual_port: bool) -> bool {
+/// Whether a packet is definitely from a client, on any port. `whole` means that nothing follows it.
+pub(super) fn is_client_packet(frame: &Frame<'_>, whole: bool, well_known_port: bool) -> bool {
     if is_login(frame) {
         return frame.body_length > LOGIN_FIXED - 1;
     }
@@ -261,10 +259,10 @@ pub(super) fn is_certain(frame: &Frame<'_>, whole: bool, usual_port: bool) -> bo
     match code {
         0x03 | 0x16 => sql::begins_with_verb(without_attributes(rest)),
         0x01 | 0x0e => frame.body_length == 1 && whole,
-        0x02 => usual_port && whole && rest.iter().all(u8::is_ascii_graphic),
-        0x17 => (usual_port || whole) && frame.body_length >= 10 && double_word(rest, 5) == Some(1),
-        0x09 | 0x1f => usual_port && frame.body_length == 1 && whole,
-        0x19 | 0x1a => usual_port && frame.body_length == 5 && whole,
+        0x02 => well_known_port && whole && rest.iter().all(u8::is_ascii_graphic),
+        0x17 => (well_known_port || whole) && frame.body_length >= 10 && double_word(rest, 5) == Some(1),
+        0x09 | 0x1f => well_known_port && frame.body_length == 1 && whole,
+        0x19 | 0x1a => well_known_port && frame.body_length == 5 && whole,
         _ => false,
     }
 }

@@ -1,4 +1,4 @@
-//! Parses packets (length, sequence number, body), and the frames of the compressed protocol around them.
+//! Parses packets (length, sequence number, body) and the compressed protocol's frames that wrap them.
 
 use miniz_oxide::inflate::core::inflate_flags::{
     TINFL_FLAG_HAS_MORE_INPUT, TINFL_FLAG_PARSE_ZLIB_HEADER, TINFL_FLAG_USING_NON_WRAPPING_OUTPUT_BUF,
@@ -8,14 +8,14 @@ use miniz_oxide::inflate::core::{DecompressorOxide, decompress};
 use crate::protocol::Recognition;
 use crate::protocol::sql::STATEMENT_MAX;
 use crate::protocol::stream::{Step, View};
-use crate::protocol::text::{cut_text, text};
+use crate::protocol::text::{text, truncated_text};
 
 const HEADER: usize = 4;
 const COMPRESSED_HEADER: usize = 7;
-/// Most bytes that are decompressed of a body: enough for a statement or an error text.
-const UNSEALED_MAX: usize = STATEMENT_MAX;
+/// Maximum number of bytes to decompress from a body; enough for a statement or an error message.
+const DECOMPRESSED_MAX: usize = STATEMENT_MAX;
 
-/// A packet, as far as it was captured.
+/// A packet, possibly only partially captured.
 #[derive(Debug, Clone, Copy)]
 pub(super) struct Frame<'a> {
     /// Sequence number, which starts at 0 for each command.
@@ -23,20 +23,20 @@ pub(super) struct Frame<'a> {
     pub(super) body: &'a [u8],
     /// Length of the whole body.
     pub(super) body_length: usize,
-    /// The body is compressed; the packets are inside ([`unseal`]).
-    pub(super) sealed: bool,
+    /// Whether the body is compressed, with the packets inside it (see [`decompress_prefix`]).
+    pub(super) is_deflated: bool,
 }
 
 impl Frame<'_> {
-    /// Makes a text of the end of the body, which is marked if the packet goes on behind it.
+    /// Converts the tail of the body to a string, marked as truncated if the packet was not fully captured.
     pub(super) fn text(&self, end: &[u8], max: usize) -> String {
-        if self.body.len() < self.body_length { cut_text(end, max) } else { text(end, max) }
+        if self.body.len() < self.body_length { truncated_text(end, max) } else { text(end, max) }
     }
 }
 
-/// Decompresses the beginning of a frame's body. Empty if it is not zlib data or damaged.
-pub(super) fn unseal(body: &[u8]) -> Vec<u8> {
-    let mut start = vec![0; UNSEALED_MAX];
+/// Decompresses the start of a frame's body. Returns nothing if it is not valid zlib data.
+pub(super) fn decompress_prefix(body: &[u8]) -> Vec<u8> {
+    let mut start = vec![0; DECOMPRESSED_MAX];
     let mut state = Box::<DecompressorOxide>::default();
     let flags =
         TINFL_FLAG_PARSE_ZLIB_HEADER | TINFL_FLAG_HAS_MORE_INPUT | TINFL_FLAG_USING_NON_WRAPPING_OUTPUT_BUF;
@@ -45,16 +45,16 @@ pub(super) fn unseal(body: &[u8]) -> Vec<u8> {
     start
 }
 
-/// Parses the first packet in the content of a frame.
+/// Parses the first packet in a frame's content.
 pub(super) fn first_packet(content: &[u8]) -> Option<Frame<'_>> {
     let body = content.get(HEADER..)?;
     let length = length_at(content, 0);
     let body = &body[..body.len().min(length)];
-    Some(Frame { sequence: content[3], body, body_length: length, sealed: false })
+    Some(Frame { sequence: content[3], body, body_length: length, is_deflated: false })
 }
 
-/// Parses the packet at the start of a view and returns its size. The first part of the body suffices if the
-/// rest cannot be had.
+/// Parses the packet at the start of a view and returns its size. A partial body is enough if the rest is
+/// unavailable.
 pub(super) fn frame<'a>(view: View<'a>, compressed: bool) -> Result<(u64, Frame<'a>), Step> {
     let bytes = view.bytes;
     let header = if compressed { COMPRESSED_HEADER } else { HEADER };
@@ -68,25 +68,25 @@ pub(super) fn frame<'a>(view: View<'a>, compressed: bool) -> Result<(u64, Frame<
     }
     let content = &bytes[header..bytes.len().min(header + length)];
     let size = (header + length) as u64;
-    let frame = Frame { sequence: bytes[3], body: content, body_length: length, sealed: false };
+    let frame = Frame { sequence: bytes[3], body: content, body_length: length, is_deflated: false };
     if !compressed {
         return Ok((size, frame));
     }
-    // Small packets share a frame. The first one tells what the frame is about.
+    // Small packets share a frame. The first one determines the frame's meaning.
     match first_packet(content) {
         Some(packet) if length_at(bytes, 4) == 0 => Ok((size, packet)),
-        _ => Ok((size, Frame { sealed: true, ..frame })),
+        _ => Ok((size, Frame { is_deflated: true, ..frame })),
     }
 }
 
-/// Whether a client's first packet is in a compressed frame; none if too little was captured.
+/// Whether a client's first packet is in a compressed frame, or `None` if too little was captured.
 pub(super) fn is_compressed(bytes: &[u8], last: bool) -> Option<bool> {
     if bytes.len() < HEADER + 1 {
         return last.then_some(false);
     }
     let length = length_at(bytes, 0);
-    // An uncompressed command is never COM_SLEEP (0), because servers refuse it. So a zero here is the length
-    // field of a frame with uncompressed content.
+    // An uncompressed command is never COM_SLEEP (0), because servers reject it. A zero here is therefore the
+    // length field of a frame with uncompressed content.
     if bytes[3] != 0 || bytes[4] != 0 {
         return Some(false);
     }
@@ -97,7 +97,7 @@ pub(super) fn is_compressed(bytes: &[u8], last: bool) -> Option<bool> {
     Some(length_at(bytes, 4) == 0 && inner + HEADER == length && bytes[COMPRESSED_HEADER + 3] == 0)
 }
 
-/// Whether a server's packet is in a compressed frame, for conversations that begin with one.
+/// Whether a server packet is in a compressed frame, for captures that start with one.
 pub(super) fn is_compressed_reply(bytes: &[u8]) -> bool {
     bytes.len() >= COMPRESSED_HEADER + HEADER
         && length_at(bytes, 4) == 0
@@ -106,7 +106,7 @@ pub(super) fn is_compressed_reply(bytes: &[u8]) -> bool {
         && bytes.len() >= COMPRESSED_HEADER + length_at(bytes, 0)
 }
 
-/// Recognises a greeting: protocol version 10, a version text, and the fields after it.
+/// Recognizes a greeting: protocol version 10, a version string and the fields after it.
 pub(super) fn is_greeting(frame: &Frame<'_>) -> bool {
     if frame.sequence != 0 || frame.body.first() != Some(&10) || frame.body_length > 512 {
         return false;
@@ -118,8 +118,8 @@ pub(super) fn is_greeting(frame: &Frame<'_>) -> bool {
         && frame.body.get(end + 13) == Some(&0)
 }
 
-/// Whether the payload is a chain of packets whose lengths and numbers fit exactly, and which ends as the
-/// rows of a result do.
+/// Whether the payload is a chain of packets with consistent lengths and sequence numbers that ends like a
+/// result set.
 pub(super) fn is_result(bytes: &[u8]) -> bool {
     let (mut rest, mut sequence, mut last) = (bytes, 1u8, 0);
     while rest.len() > HEADER {
@@ -133,7 +133,7 @@ pub(super) fn is_result(bytes: &[u8]) -> bool {
     rest.is_empty() && sequence > 3 && last == 0xfe
 }
 
-/// Whether a few first bytes could begin a command or a greeting, on any port.
+/// Whether the first few bytes could start a command or a greeting, on any port.
 pub(super) fn plausible_start(bytes: &[u8]) -> Recognition {
     let sequence = bytes.get(3).is_none_or(|byte| *byte <= 1);
     let small = bytes.get(2).is_none_or(|byte| *byte == 0);
@@ -141,7 +141,7 @@ pub(super) fn plausible_start(bytes: &[u8]) -> Recognition {
     if sequence && small && known { Recognition::More } else { Recognition::No }
 }
 
-/// Reads three bytes, little endian.
+/// Reads a three-byte little-endian integer.
 pub(super) fn length_at(bytes: &[u8], at: usize) -> usize {
     match bytes.get(at..at + 3) {
         Some(&[low, middle, high]) => usize::from(low) | usize::from(middle) << 8 | usize::from(high) << 16,
@@ -163,7 +163,7 @@ pub(super) fn integer(bytes: &[u8]) -> Option<(u64, &[u8])> {
     Some((value, &rest[size..]))
 }
 
-/// Returns the bytes up to a zero, and the bytes after it.
+/// Splits the bytes at the first NUL.
 pub(super) fn until_zero(bytes: &[u8]) -> (&[u8], &[u8]) {
     match memchr::memchr(0, bytes) {
         Some(end) => (&bytes[..end], &bytes[end + 1..]),

@@ -1,4 +1,4 @@
-//! Parses what servers send: OK, errors, result sets and prepared statements. Finds where each reply ends.
+//! Parses server messages (OK, errors, result sets and prepared statements) and finds where each reply ends.
 
 use std::collections::VecDeque;
 
@@ -7,82 +7,85 @@ use metaflow_schema::{attributes, enums::ResponseStatus};
 use super::packet::{Frame, double_word, integer, word};
 use crate::protocol::sql::{AFFECTED_ROWS, RETURNED_ROWS};
 use crate::protocol::text::TEXT_MAX;
-use crate::protocol::{Envelope, Message, Outcome, PIPELINE_KEPT, PIPELINE_MAX, Response, ResponseMore};
+use crate::protocol::{
+    Envelope, Message, Outcome, PIPELINE_MAX, PIPELINE_RETAINED_CAPACITY, Response, ResponseMore,
+};
 use crate::session::{Config, Text, redact};
 
-/// Status bits of a server.
+/// Server status flags.
 const MORE_RESULTS: u16 = 0x0008;
 const CURSOR: u16 = 0x0040;
-/// Length of the old end-of-rows packet: marker, warnings, status.
+/// Length of the legacy EOF packet: marker, warnings, status.
 const EOF_SIZE: usize = 5;
 
-/// The kind of reply that a command gets.
+/// The kind of reply that a command expects.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
-pub(super) enum Awaited {
+pub(super) enum ExpectedReply {
     #[default]
     Result,
     Prepared,
     Fields,
-    /// More rows of a statement that ran before.
+    /// More rows from a previously executed statement.
     Rows,
-    /// One packet with text.
+    /// A single packet with a string.
     Text,
     Login,
-    /// Changes of data without end, for a replica.
+    /// An endless stream of changes for a replica.
     Replication,
 }
 
-/// Position of the server within a reply.
+/// The parser's position within a reply.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
-enum Place {
+enum ReplyPosition {
     #[default]
     First,
-    /// Column definitions, and how many are left.
+    /// Column definitions, with the number remaining.
     Columns(u64),
-    /// The packet after the columns: the first row, or the old marker before the rows.
+    /// The packet after the columns: the first row, or the legacy EOF marker before the rows.
     Marker,
     Rows,
-    /// Definitions of a prepared statement's parameters and columns, and how many are left.
+    /// A prepared statement's parameter and column definitions, with the number remaining.
     Definitions(u32),
-    /// After definitions, where older servers send a marker.
+    /// After the definitions, where older servers send an EOF marker.
     Trailer,
-    /// The server has asked for a file, and the client is sending it. The answer comes afterwards.
+    /// The server has requested a file and the client is sending it. The response follows.
     File,
 }
 
 #[derive(Debug, Default)]
 pub(super) struct Reply {
-    /// The kinds of replies that are expected, the current one first.
-    awaited: VecDeque<Awaited>,
-    place: Place,
-    /// The response was reported, but not its end.
+    /// The expected reply kinds, the current one first.
+    awaited: VecDeque<ExpectedReply>,
+    position: ReplyPosition,
+    /// Whether the response has been reported but its end has not.
     open: bool,
-    /// Packets are inside compressed frames, so only the next command shows where the reply ends.
-    unclear: bool,
+    /// Whether packets are inside compressed frames, so that only the next command reveals where the reply
+    /// ends.
+    end_unknown: bool,
     next_sequence: u8,
     last_time: u64,
-    /// Rows of the current reply so far; none if it has no rows, or if not all of them are seen.
+    /// Rows in the current reply so far. `None` if it has no rows or not all of them are captured.
     returned: Option<u64>,
-    /// Rows that its statements have changed so far.
+    /// Rows affected by its statements so far.
     affected: u64,
-    /// The login switched off the markers between definitions and rows.
+    /// Whether the login disabled the EOF markers between definitions and rows.
     pub(super) without_markers: bool,
 }
 
-/// What a packet of the server means for the conversation.
+/// The effect of a server packet on the connection.
 #[derive(Default)]
-pub(super) struct Answer {
+pub(super) struct PacketResult {
     pub(super) message: Option<Message>,
-    /// Number and parameter count of a prepared statement.
+    /// ID and parameter count of a prepared statement.
     pub(super) prepared: Option<(u32, u16)>,
-    /// It is from the middle of a reply whose beginning was not seen, or not a packet at all. Its length must
-    /// not be trusted.
+    /// Whether the packet is from the middle of a reply whose start was missed, or is not a packet at all.
+    /// Its length must not be trusted.
     pub(super) is_stray: bool,
 }
 
-/// What a packet means for the current reply.
-enum Meaning {
-    /// The reply begins, and may continue in further packets.
+/// The effect of a packet on the current reply.
+enum PacketRole {
+    /// The reply starts and may continue in further packets.
     Begin {
         response: Response,
         complete: bool,
@@ -96,34 +99,34 @@ enum Meaning {
 }
 
 impl Reply {
-    /// Notes that a command with this kind of reply was sent.
-    pub(super) fn expect(&mut self, awaited: Awaited) {
+    /// Records that a command expecting this kind of reply was sent.
+    pub(super) fn expect(&mut self, awaited: ExpectedReply) {
         if self.awaited.len() >= PIPELINE_MAX {
             self.awaited.clear();
         }
         self.awaited.push_back(awaited);
     }
 
-    /// Forgets everything except the settings of the login.
+    /// Clears all state except the login's settings.
     pub(super) fn reset(&mut self) {
         *self = Reply { without_markers: self.without_markers, ..Reply::default() };
     }
 
     pub(super) fn in_login(&self) -> bool {
-        self.awaited.front() == Some(&Awaited::Login)
+        self.awaited.front() == Some(&ExpectedReply::Login)
     }
 
     pub(super) fn in_replication(&self) -> bool {
-        self.awaited.front() == Some(&Awaited::Replication)
+        self.awaited.front() == Some(&ExpectedReply::Replication)
     }
 
     /// Ends the current reply. Expected replies of other commands are kept.
     pub(super) fn end(&mut self) {
         self.awaited.pop_front();
         if self.awaited.is_empty() {
-            self.awaited.shrink_to(PIPELINE_KEPT);
+            self.awaited.shrink_to(PIPELINE_RETAINED_CAPACITY);
         }
-        (self.place, self.open, self.unclear) = (Place::First, false, false);
+        (self.position, self.open, self.end_unknown) = (ReplyPosition::First, false, false);
         (self.returned, self.affected) = (None, 0);
     }
 
@@ -131,62 +134,62 @@ impl Reply {
         self.open
     }
 
-    /// Whether the client sends nothing but a file.
+    /// Whether the client is sending a file.
     pub(super) fn awaits_file(&self) -> bool {
-        self.place == Place::File
+        self.position == ReplyPosition::File
     }
 
-    pub(super) fn is_unclear(&self) -> bool {
-        self.unclear || self.place == Place::Trailer
+    pub(super) fn is_end_unknown(&self) -> bool {
+        self.end_unknown || self.position == ReplyPosition::Trailer
     }
 
-    pub(super) fn file_has_come(&mut self) {
-        self.place = Place::First;
+    pub(super) fn file_received(&mut self) {
+        self.position = ReplyPosition::First;
     }
 
     pub(super) fn last_time(&self) -> u64 {
         self.last_time
     }
 
-    /// Reads a packet of the server.
+    /// Handles a server packet.
     pub(super) fn packet(
         &mut self,
         config: &Config,
         frame: &Frame<'_>,
         envelope: Envelope,
         compressed: bool,
-    ) -> Answer {
+    ) -> PacketResult {
         self.last_time = envelope.end_time;
-        let mut answer = Answer::default();
+        let mut answer = PacketResult::default();
         if compressed {
-            self.unclear = true;
+            self.end_unknown = true;
         }
-        // A reply begins although another one is open, so the end of that one was missed.
+        // A reply starts while another is open, so the end of that one was missed.
         if self.open && !compressed && frame.sequence == 1 && self.next_sequence != 1 {
             self.end();
         }
         self.next_sequence = frame.sequence.wrapping_add(1);
-        if self.place == Place::File {
-            self.place = Place::First;
+        if self.position == ReplyPosition::File {
+            self.position = ReplyPosition::First;
         }
-        let meaning = if self.open && self.unclear {
-            Meaning::More { complete: false, failure: None }
-        } else if self.open || self.place != Place::First {
+        let meaning = if self.open && self.end_unknown {
+            PacketRole::More { complete: false, failure: None }
+        } else if self.open || self.position != ReplyPosition::First {
             self.further(config, frame)
         } else {
             self.first(config, frame, envelope, &mut answer)
         };
-        let begun = !matches!(meaning, Meaning::Nothing);
+        let begun = !matches!(meaning, PacketRole::Nothing);
         answer.message = match meaning {
-            Meaning::Begin { mut response, complete } => {
-                response.complete = complete && !self.unclear;
+            PacketRole::Begin { mut response, complete } => {
+                response.complete = complete && !self.end_unknown;
                 self.open = !response.complete;
                 if response.complete {
                     response.texts.set(Text::Attributes, &self.rows());
                 }
                 Some(Message::Response(response))
             }
-            Meaning::More { complete, failure } => {
+            PacketRole::More { complete, failure } => {
                 self.open = !complete;
                 let attributes = if complete && failure.is_none() { self.rows() } else { String::new() };
                 Some(Message::ResponseMore(ResponseMore {
@@ -197,7 +200,7 @@ impl Reply {
                     ..ResponseMore::default()
                 }))
             }
-            Meaning::Nothing => None,
+            PacketRole::Nothing => None,
         };
         if begun && !self.open {
             self.end();
@@ -205,13 +208,13 @@ impl Reply {
         answer
     }
 
-    /// The numbers of rows of the current reply, as attributes.
+    /// Formats the current reply's row counts as attributes.
     fn rows(&self) -> String {
         let mut attributes = String::new();
         if let Some(rows) = self.returned {
             attributes::add(&mut attributes, RETURNED_ROWS, &rows.to_string());
         }
-        // Commands without rows, such as COMMIT, affect none, too.
+        // Omit zero, which commands such as COMMIT report too.
         if self.affected > 0 {
             attributes::add(&mut attributes, AFFECTED_ROWS, &self.affected.to_string());
         }
@@ -223,38 +226,38 @@ impl Reply {
         config: &Config,
         frame: &Frame<'_>,
         envelope: Envelope,
-        answer: &mut Answer,
-    ) -> Meaning {
+        answer: &mut PacketResult,
+    ) -> PacketRole {
         let mut response = Response::new(envelope);
-        let Some((marker, rest)) = frame.body.split_first().filter(|_| !frame.sealed) else {
-            // It is compressed in a way that cannot be read here, so it may be an error or not.
+        let Some((marker, rest)) = frame.body.split_first().filter(|_| !frame.is_deflated) else {
+            // The compression format cannot be decoded here, so this may or may not be an error.
             response.outcome.status = ResponseStatus::Unknown;
-            return Meaning::Begin { response, complete: !frame.sealed };
+            return PacketRole::Begin { response, complete: !frame.is_deflated };
         };
         let short = frame.body_length < 9;
         match (self.awaited.front().copied().unwrap_or_default(), marker) {
             (_, 0xff) => {
                 response.outcome = failure(config, rest);
-                Meaning::Begin { response, complete: true }
+                PacketRole::Begin { response, complete: true }
             }
-            // Authentication plug-ins exchange packets until OK or ERR.
-            (Awaited::Login, 1..=0xfe) => Meaning::Nothing,
-            (Awaited::Replication, 0) => Meaning::Begin { response, complete: true },
-            (Awaited::Prepared, 0) if frame.body_length >= 12 => {
+            // Authentication plugins exchange packets until OK or ERR.
+            (ExpectedReply::Login, 1..=0xfe) => PacketRole::Nothing,
+            (ExpectedReply::Replication, 0) => PacketRole::Begin { response, complete: true },
+            (ExpectedReply::Prepared, 0) if frame.body_length >= 12 => {
                 let number = double_word(frame.body, 1).unwrap_or_default();
                 let columns = word(frame.body, 5).unwrap_or_default();
                 let parameters = word(frame.body, 7).unwrap_or_default();
                 answer.prepared = Some((number, parameters));
                 response.number = u64::from(number);
                 let left = u32::from(columns) + u32::from(parameters);
-                self.place = Place::Definitions(left);
-                Meaning::Begin { response, complete: left == 0 }
+                self.position = ReplyPosition::Definitions(left);
+                PacketRole::Begin { response, complete: left == 0 }
             }
-            (Awaited::Rows, _) => {
+            (ExpectedReply::Rows, _) => {
                 let is_end = *marker == 0xfe && short;
-                self.place = Place::Rows;
+                self.position = ReplyPosition::Rows;
                 self.returned = Some(u64::from(!is_end));
-                Meaning::Begin { response, complete: is_end }
+                PacketRole::Begin { response, complete: is_end }
             }
             (_, 0) => {
                 let (affected, status) = ok(frame.body);
@@ -262,98 +265,103 @@ impl Reply {
                 if affected > 0 {
                     response.result = format!("affected rows: {affected}").into();
                 }
-                Meaning::Begin { response, complete: status & MORE_RESULTS == 0 }
+                PacketRole::Begin { response, complete: status & MORE_RESULTS == 0 }
             }
-            // The old marker after definitions, which were all counted already.
-            (_, 0xfe) if short && frame.sequence != 1 => Meaning::Nothing,
-            (_, 0xfe) if short => Meaning::Begin { response, complete: true },
-            (Awaited::Text | Awaited::Replication, _) => Meaning::Begin { response, complete: true },
-            (Awaited::Fields, _) => {
-                self.place = Place::Rows;
-                Meaning::Begin { response, complete: false }
+            // The legacy EOF marker after definitions that have all been counted.
+            (_, 0xfe) if short && frame.sequence != 1 => PacketRole::Nothing,
+            (_, 0xfe) if short => PacketRole::Begin { response, complete: true },
+            (ExpectedReply::Text | ExpectedReply::Replication, _) => {
+                PacketRole::Begin { response, complete: true }
+            }
+            (ExpectedReply::Fields, _) => {
+                self.position = ReplyPosition::Rows;
+                PacketRole::Begin { response, complete: false }
             }
             (_, 0xfb) => {
-                self.place = Place::File;
-                Meaning::Nothing
+                self.position = ReplyPosition::File;
+                PacketRole::Nothing
             }
-            // Further results of a command go on with the numbers of the first.
+            // Further results of a command continue the first one's sequence numbers.
             _ if frame.sequence != 1 && !self.open => {
                 answer.is_stray = true;
-                Meaning::Nothing
+                PacketRole::Nothing
             }
             _ => match integer(frame.body) {
-                // Clients that cache definitions are told whether these follow.
+                // For clients that cache definitions, a flag indicates whether they follow.
                 Some((columns, rest @ ([] | [0 | 1]))) if columns > 0 => {
-                    self.place = if rest == [0] { Place::Marker } else { Place::Columns(columns) };
+                    self.position =
+                        if rest == [0] { ReplyPosition::Marker } else { ReplyPosition::Columns(columns) };
                     self.returned = self.returned.or(Some(0));
-                    Meaning::Begin { response, complete: false }
+                    PacketRole::Begin { response, complete: false }
                 }
-                _ => Meaning::Begin { response, complete: true },
+                _ => PacketRole::Begin { response, complete: true },
             },
         }
     }
 
-    fn further(&mut self, config: &Config, frame: &Frame<'_>) -> Meaning {
-        let going = Meaning::More { complete: false, failure: None };
+    fn further(&mut self, config: &Config, frame: &Frame<'_>) -> PacketRole {
+        let going = PacketRole::More { complete: false, failure: None };
         let Some((marker, rest)) = frame.body.split_first() else { return going };
-        if *marker == 0xff && !matches!(self.place, Place::Columns(_) | Place::Definitions(_)) {
-            return Meaning::More { complete: true, failure: Some(failure(config, rest)) };
+        if *marker == 0xff
+            && !matches!(self.position, ReplyPosition::Columns(_) | ReplyPosition::Definitions(_))
+        {
+            return PacketRole::More { complete: true, failure: Some(failure(config, rest)) };
         }
         let old_marker = *marker == 0xfe && frame.body_length == EOF_SIZE;
-        match &mut self.place {
-            Place::First | Place::File => {
+        match &mut self.position {
+            ReplyPosition::First | ReplyPosition::File => {
                 // Another result of the same command.
-                let mut ignored = Answer::default();
-                self.place = Place::First;
+                let mut ignored = PacketResult::default();
+                self.position = ReplyPosition::First;
                 match self.first(config, frame, Envelope::default(), &mut ignored) {
-                    Meaning::Begin { response, complete } => {
+                    PacketRole::Begin { response, complete } => {
                         let failed = response.outcome.status != ResponseStatus::Normal;
-                        Meaning::More { complete, failure: failed.then_some(response.outcome) }
+                        PacketRole::More { complete, failure: failed.then_some(response.outcome) }
                     }
                     other => other,
                 }
             }
-            Place::Columns(left) => {
+            ReplyPosition::Columns(left) => {
                 *left -= 1;
                 if *left == 0 {
-                    self.place = Place::Marker;
+                    self.position = ReplyPosition::Marker;
                 }
                 going
             }
-            Place::Marker if old_marker => {
-                self.place = Place::Rows;
+            ReplyPosition::Marker if old_marker => {
+                self.position = ReplyPosition::Rows;
                 let is_cursor = status(frame.body) & CURSOR != 0;
-                // The client fetches the rows by further commands.
+                // The client fetches the rows with further commands.
                 self.returned = self.returned.filter(|_| !is_cursor);
-                Meaning::More { complete: is_cursor, failure: None }
+                PacketRole::More { complete: is_cursor, failure: None }
             }
-            Place::Marker | Place::Rows => {
-                self.place = Place::Rows;
+            ReplyPosition::Marker | ReplyPosition::Rows => {
+                self.position = ReplyPosition::Rows;
                 if *marker != 0xfe || frame.body_length >= 0xff_ffff {
                     self.returned = self.returned.map(|rows| rows + 1);
                     return going;
                 }
                 let more = status(frame.body) & MORE_RESULTS != 0;
                 if more {
-                    self.place = Place::First;
+                    self.position = ReplyPosition::First;
                 }
-                Meaning::More { complete: !more, failure: None }
+                PacketRole::More { complete: !more, failure: None }
             }
-            Place::Definitions(_) if old_marker => going,
-            Place::Definitions(left) => {
+            ReplyPosition::Definitions(_) if old_marker => going,
+            ReplyPosition::Definitions(left) => {
                 *left = left.saturating_sub(1);
                 let complete = *left == 0 && self.without_markers;
                 if *left == 0 {
-                    self.place = Place::Trailer;
+                    self.position = ReplyPosition::Trailer;
                 }
-                Meaning::More { complete, failure: None }
+                PacketRole::More { complete, failure: None }
             }
-            Place::Trailer => Meaning::More { complete: true, failure: None },
+            ReplyPosition::Trailer => PacketRole::More { complete: true, failure: None },
         }
     }
 }
 
-/// Affected rows and status of an OK packet.
+/// Parses the affected rows and status from an OK packet.
 fn ok(body: &[u8]) -> (u64, u16) {
     let read = || {
         let (affected, rest) = integer(body.get(1..)?)?;
@@ -363,12 +371,13 @@ fn ok(body: &[u8]) -> (u64, u16) {
     read().unwrap_or_default()
 }
 
-/// Status of the packet that ends the rows: the old marker, or an OK packet with another first byte.
+/// Parses the status from the packet that ends the rows: the legacy EOF marker, or an OK packet with a
+/// different first byte.
 fn status(body: &[u8]) -> u16 {
     if body.len() == EOF_SIZE { word(body, 3).unwrap_or_default() } else { ok(body).1 }
 }
 
-/// Number, SQL state and text of an error packet, without its first byte.
+/// Parses the error code, SQL state and message from an error packet without its first byte.
 fn failure(config: &Config, rest: &[u8]) -> Outcome {
     let code = word(rest, 0).unwrap_or_default();
     let rest = rest.get(2..).unwrap_or_default();
@@ -378,23 +387,23 @@ fn failure(config: &Config, rest: &[u8]) -> Outcome {
     };
     // SIGNAL takes any text, which applications build from data.
     let is_signal = matches!(code, 1642..=1644) || state.starts_with(b"45");
-    let message = if is_signal && config.redact { redact::GONE.as_bytes() } else { message };
+    let message = if is_signal && config.redact { redact::REDACTED.as_bytes() } else { message };
     let exception = redact::database_error(config, message, TEXT_MAX);
-    Outcome { status: blame(code, state), code: i32::from(code), exception }
+    Outcome { status: classify_error(code, state), code: i32::from(code), exception }
 }
 
-/// The status that the beginning of an error packet tells, without its first byte.
+/// Classifies an error packet from its start, without its first byte.
 pub(super) fn status_of_error(rest: &[u8]) -> ResponseStatus {
     let state = rest.get(2..).and_then(|rest| rest.strip_prefix(b"#"));
-    blame(word(rest, 0).unwrap_or_default(), state.unwrap_or_default())
+    classify_error(word(rest, 0).unwrap_or_default(), state.unwrap_or_default())
 }
 
-/// Which side is at fault: by the error's number if it says more than the SQL state, otherwise by the class
-/// of the state.
-fn blame(code: u16, state: &[u8]) -> ResponseStatus {
+/// Classifies an error as a client or server error: by its code if that is more specific than the SQL state,
+/// otherwise by the state's class.
+fn classify_error(code: u16, state: &[u8]) -> ResponseStatus {
     match code {
         // Too many connections, resource limits, shutdown, deadlock, lock wait, interrupted, read-only, out
-        // of memory and the like.
+        // of memory and similar.
         1021
         | 1037..=1041
         | 1053
@@ -414,7 +423,7 @@ fn blame(code: u16, state: &[u8]) -> ResponseStatus {
         | 1792
         | 1836
         | 3024 => ResponseStatus::ServerError,
-        // Database and table that exist or do not, rights, values that do not fit.
+        // Missing or already existing databases and tables, permissions, invalid values.
         1006..=1008 | 1044..=1052 | 1130 | 1142..=1149 | 1227 | 1364 | 1366 | 1396 | 1451 | 1452 => {
             ResponseStatus::ClientError
         }
@@ -426,8 +435,8 @@ fn blame(code: u16, state: &[u8]) -> ResponseStatus {
     }
 }
 
-/// Whether a packet looks like the start of a reply. Used on usual ports only.
-pub(super) fn is_likely(frame: &Frame<'_>) -> bool {
+/// Whether a packet looks like the start of a reply. Used only on well-known ports.
+pub(super) fn looks_like_reply(frame: &Frame<'_>) -> bool {
     match (frame.body.first(), frame.sequence) {
         (Some(0), 1 | 2) => frame.body_length >= 7,
         (Some(0xff), 0..=2) => frame.body.get(3) == Some(&b'#') || frame.sequence == 0,
@@ -441,10 +450,10 @@ mod tests {
     use super::*;
 
     #[test]
-    fn errors_are_blamed_on_who_made_them() {
+    fn errors_are_classified_as_client_or_server() {
         #[track_caller]
         fn check(code: u16, state: &str, expected: ResponseStatus) {
-            assert_eq!(blame(code, state.as_bytes()), expected);
+            assert_eq!(classify_error(code, state.as_bytes()), expected);
         }
         check(1064, "42000", ResponseStatus::ClientError);
         check(1146, "42S02", ResponseStatus::ClientError);

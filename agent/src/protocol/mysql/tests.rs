@@ -1,8 +1,8 @@
-//! Tests of MySQL with whole conversations.
+//! MySQL tests with complete exchanges.
 
 use metaflow_schema::enums::{L7Protocol, ResponseStatus};
 
-use crate::session::conversation::tests::Talker;
+use crate::session::conversation::tests::TestConnection;
 use crate::session::{Config, Direction, Transport};
 
 fn packet(sequence: u8, body: &[u8]) -> Vec<u8> {
@@ -23,30 +23,30 @@ const OK: &[u8] = &[0, 0, 0, 2, 0, 0, 0];
 const EOF: &[u8] = &[0xfe, 0, 0, 2, 0];
 const COLUMN: &[u8] = b"\x03def\0\0\0\x01?\0\x0c\x3f\0\0\0\0\0\xfd\x80\0\0\0\0";
 
-fn talker() -> Talker {
-    Talker::tcp(3306)
+fn talker() -> TestConnection {
+    TestConnection::tcp(3306)
 }
 
-/// Feeds the conversation whole, and byte by byte.
+/// Feeds the exchange whole and byte by byte.
 #[track_caller]
 fn check(turns: &[(Direction, &[u8])], expected: &[&str]) {
     let (mut whole, mut bytes) = (talker(), talker());
     for (time, (direction, payload)) in turns.iter().enumerate() {
-        whole.say(*direction, time as u64, payload, payload.len());
+        whole.send(*direction, time as u64, payload, payload.len());
         for byte in *payload {
-            bytes.say(*direction, time as u64, &[*byte], 1);
+            bytes.send(*direction, time as u64, &[*byte], 1);
         }
     }
     whole.finish().check(expected);
     bytes.finish().check(expected);
     assert_eq!(whole.sessions, bytes.sessions);
-    assert_eq!(whole.conversation.take_losses(), Default::default());
+    assert_eq!(whole.parser.take_losses(), Default::default());
 }
 
 use Direction::{ToClient, ToServer};
 
 #[test]
-fn result_sets_end_where_they_end() {
+fn end_of_result_set_is_detected() {
     let old = reply(&[&[1], COLUMN, EOF, b"\x01a", b"\x01b", EOF]);
     let new = reply(&[&[1], COLUMN, b"\x01a", &[0xfe, 0, 0, 2, 0, 0, 0]]);
     let several = reply(&[&[1], COLUMN, EOF, &[0xfe, 0, 0, 8, 0], &[1], COLUMN, EOF, b"\x01a", EOF]);
@@ -92,7 +92,7 @@ fn an_error_among_rows_is_an_error() {
 }
 
 #[test]
-fn errors_name_number_and_text_without_values() {
+fn errors_have_code_and_redacted_message() {
     let error = reply(&[b"\xff\x26\x04#23000Duplicate entry 'joe@example.com' for key 'mail'"]);
     let mut talker = talker();
     talker.client(1, query("insert into t values (1)")).server(2, &error);
@@ -105,7 +105,7 @@ fn errors_name_number_and_text_without_values() {
 }
 
 #[test]
-fn prepared_statements_are_known_by_number() {
+fn prepared_statements_are_resolved_by_id() {
     let prepare = packet(0, b"\x16select a from t where b = ? and c = 'x'");
     let prepared = reply(&[&[0, 7, 0, 0, 0, 1, 0, 1, 0, 0, 0, 0], COLUMN, EOF, COLUMN, EOF]);
     let execute = packet(0, b"\x17\x07\0\0\0\0\x01\0\0\0\0\x01\xfe\0\x06secret");
@@ -126,7 +126,7 @@ fn prepared_statements_are_known_by_number() {
             "COM_STMT_CLOSE  Request Normal 0 -",
         ],
     );
-    let mut plain = Talker::new(Transport::Tcp, 3306, Config { redact: false, ..Config::default() });
+    let mut plain = TestConnection::new(Transport::Tcp, 3306, Config { redact: false, ..Config::default() });
     plain.client(0, &prepare).server(1, &prepared).client(2, &execute).finish();
     assert_eq!(plain.sessions[1].texts.request_resource(), "secret");
     assert_eq!((plain.sessions[1].request_id, plain.sessions[1].texts.endpoint()), (7, "SELECT t"));
@@ -165,7 +165,7 @@ fn logins_and_databases() {
     );
     let mut talker = talker();
     for (direction, payload) in turns {
-        talker.say(direction, 1, payload, payload.len());
+        talker.send(direction, 1, payload, payload.len());
     }
     let domains: Vec<_> = talker.sessions.iter().map(|session| session.texts.request_domain()).collect();
     assert_eq!(domains, ["shop", "shop", "other"]);
@@ -179,7 +179,7 @@ fn after_the_switch_to_tls_nothing_is_read() {
     talker.check(&[]);
 }
 
-/// A frame of the compressed protocol with uncompressed content.
+/// A compressed-protocol frame with uncompressed content.
 fn framed(sequence: u8, inner: &[u8]) -> Vec<u8> {
     [&(inner.len() as u32).to_le_bytes()[..3], &[sequence, 0, 0, 0], inner].concat()
 }
@@ -205,8 +205,8 @@ fn compressed_conversations_pair_by_command() {
     );
 }
 
-/// A frame of the compressed protocol, compressed.
-fn sealed(sequence: u8, inner: &[u8]) -> Vec<u8> {
+/// A compressed-protocol frame with compressed content.
+fn deflated(sequence: u8, inner: &[u8]) -> Vec<u8> {
     let body = miniz_oxide::deflate::compress_to_vec_zlib(inner, 6);
     let (size, whole) = ((body.len() as u32).to_le_bytes(), (inner.len() as u32).to_le_bytes());
     [&size[..3], &[sequence], &whole[..3], &body].concat()
@@ -216,7 +216,7 @@ fn sealed(sequence: u8, inner: &[u8]) -> Vec<u8> {
 fn compressed_statements_and_errors_are_read() {
     let statement = query(&format!("select a from t where b in ({}'x')", "?,".repeat(60)));
     let error = reply(&[b"\xff\x28\x04#42000You have an error in your SQL syntax; check the manual"]);
-    let (request, response) = (sealed(0, &statement), sealed(1, &error));
+    let (request, response) = (deflated(0, &statement), deflated(1, &error));
     let first = framed(0, &query("select 1"));
     let mut talker = talker();
     talker
@@ -232,10 +232,10 @@ fn compressed_statements_and_errors_are_read() {
 }
 
 #[test]
-fn a_statement_that_was_cut_is_kept_as_far_as_it_goes() {
+fn truncated_statement_keeps_its_captured_part() {
     let statement = query(&format!("select a from t where b in ({}1)", "1,".repeat(5000)));
     let mut talker = talker();
-    talker.say(ToServer, 1, &statement[..100], statement.len());
+    talker.send(ToServer, 1, &statement[..100], statement.len());
     talker.server(2, reply(&[OK])).client(3, query("select 2")).server(4, reply(&[OK]));
     assert_eq!(talker.sessions.len(), 2, "{:?}", talker.summary());
     assert_eq!(talker.sessions[0].texts.endpoint(), "SELECT t");
@@ -254,7 +254,7 @@ fn query_attributes_are_not_part_of_the_statement() {
 }
 
 #[test]
-fn a_statement_tells_its_trace_in_a_comment() {
+fn trace_context_is_read_from_sql_comment() {
     let comment = "/*traceparent='00-0af7651916cd43dd8448eb211c80319c-b7ad6b7169203331-01'*/";
     let prepare = packet(0, format!("\x16select a from t where b = ? {comment}").as_bytes());
     let mut talker = talker();
@@ -269,7 +269,7 @@ fn a_statement_tells_its_trace_in_a_comment() {
 }
 
 #[test]
-fn what_a_replica_gets_are_no_answers() {
+fn replication_events_are_not_responses() {
     let dump = packet(0, b"\x12\x04\0\0\0\0\0\x02\0\0\0binlog.000001");
     let event = |sequence| packet(sequence, &[&[0][..], &[7; 40]].concat());
     let mut talker = talker();
@@ -278,7 +278,7 @@ fn what_a_replica_gets_are_no_answers() {
         talker.server(100 + u64::from(sequence), event(sequence));
     }
     talker.finish().check(&["COM_QUERY select ? Session Normal 0 2", "COM_BINLOG_DUMP  Session Normal 0 -"]);
-    // The position is no longer there.
+    // The binlog position no longer exists.
     let mut talker = self::talker();
     talker.client(1, query("select 1")).server(3, reply(&[OK])).client(4, dump);
     talker.server(5, reply(&[b"\xff\xd4\x04#HY000Could not find first log file name"])).finish();
@@ -301,14 +301,14 @@ fn hundreds_of_statements_keep_their_texts() {
     for (session, number) in talker.sessions[500..].iter().zip(1..) {
         assert_eq!(session.texts.request_resource(), format!("select a from t{number}"));
     }
-    // Preparation and execution at once, with the number that means the last statement.
+    // Prepare and execute together, with the ID that means "the last statement".
     talker.client(5, [packet(0, b"\x16select b from u"), execute(u32::MAX)].concat());
     talker.server(6, [reply(&[&[0, 245, 1, 0, 0, 0, 0, 0, 0, 0, 0, 0]]), reply(&[OK])].concat());
     assert_eq!(talker.summary()[1001], "COM_STMT_EXECUTE select b from u Session Normal 0 1");
 }
 
 #[test]
-fn a_database_that_was_refused_is_not_the_one_in_use() {
+fn rejected_database_does_not_become_current() {
     let missing = reply(&[b"\xff\x19\x04#42000Unknown database"]);
     let mut talker = talker();
     for (time, ask, answer) in [
@@ -327,26 +327,26 @@ fn a_database_that_was_refused_is_not_the_one_in_use() {
 }
 
 #[test]
-fn a_conversation_is_known_on_any_port_by_its_packets() {
+fn protocol_is_detected_on_any_port() {
     let rows = reply(&[&[1], COLUMN, EOF, b"\x01a", EOF]);
     let execute = packet(0, b"\x17\x07\0\0\0\0\x01\0\0\0");
-    // The login inside TLS follows the request for TLS.
+    // The login inside TLS follows the TLS request.
     let login = packet(
         2,
         &[&0x0028_8208u32.to_le_bytes()[..], &[0, 0, 0, 1, 33], &[0; 23], b"joe\0\0shop\0"].concat(),
     );
     for (direction, payload) in [(ToClient, rows.clone()), (ToServer, execute), (ToServer, login)] {
-        let mut talker = Talker::tcp(8000);
-        talker.say(direction, 1, &payload, payload.len());
-        assert_eq!(talker.conversation.protocol(), L7Protocol::MySql, "{payload:?}");
+        let mut talker = TestConnection::tcp(8000);
+        talker.send(direction, 1, &payload, payload.len());
+        assert_eq!(talker.parser.protocol(), L7Protocol::MySql, "{payload:?}");
     }
-    let mut talker = Talker::tcp(8000);
+    let mut talker = TestConnection::tcp(8000);
     talker.server(1, &rows[..rows.len() - 1]);
-    assert_eq!(talker.conversation.protocol(), L7Protocol::Unknown);
+    assert_eq!(talker.parser.protocol(), L7Protocol::Unknown);
 }
 
 #[test]
-fn answers_tell_how_many_rows_they_have_or_changed() {
+fn responses_report_returned_and_affected_rows() {
     let (select, fetched) = (query("select a from t"), &b"\x01a"[..]);
     let old = reply(&[&[1], COLUMN, EOF, fetched, fetched, EOF]);
     let new = reply(&[&[1], COLUMN, fetched, &[0xfe, 0, 0, 2, 0, 0, 0]]);
@@ -357,14 +357,14 @@ fn answers_tell_how_many_rows_they_have_or_changed() {
     for answer in [&old, &new, &none, &several, &opened, &reply(&[OK]), &reply(&[b"\0\x07\0\x02\0\0\0"])] {
         talker.client(1, &select).server(2, answer);
     }
-    // Rows, and then how many were deleted.
+    // Rows, followed by the number of deleted rows.
     let mixed = reply(&[&[1], COLUMN, EOF, fetched, &[0xfe, 0, 0, 8, 0], b"\0\x01\0\x02\0\0\0"]);
     talker.client(1, &select).server(2, &mixed);
-    // A portion of a cursor.
+    // One fetch from a cursor.
     let portion = reply(&[b"\0\0\x01a", b"\0\0\x01b", EOF]);
     talker.client(1, packet(0, b"\x1c\x07\0\0\0\x02\0\0\0")).server(2, portion);
-    // Only the beginning of a long answer was copied.
-    talker.client(1, &select).say(ToClient, 2, &old[..40], 4_000);
+    // Only the start of a long response was copied.
+    talker.client(1, &select).send(ToClient, 2, &old[..40], 4_000);
     talker.client(1, &select).server(2, &old).finish();
     let [two, one] = [2, 1].map(|rows| format!("db.response.returned_rows={rows}"));
     let zero = "db.response.returned_rows=0";
@@ -376,12 +376,12 @@ fn answers_tell_how_many_rows_they_have_or_changed() {
 }
 
 #[test]
-fn a_statement_that_goes_on_behind_what_was_seen_says_so() {
+fn truncated_statement_is_marked() {
     let statement = format!("select a from t where b in ({}'x')", "'y', ".repeat(1_000));
     let whole = query(&statement);
     for (seen, length) in [(whole.len(), whole.len()), (2_000, whole.len())] {
         let mut talker = talker();
-        talker.say(ToServer, 1, &whole[..seen], length).server(2, reply(&[OK])).finish();
+        talker.send(ToServer, 1, &whole[..seen], length).server(2, reply(&[OK])).finish();
         let shown = talker.sessions[0].texts.request_resource();
         assert!(
             shown.starts_with("select a from t where b in (?, ?") && shown.ends_with('\u{2026}'),
@@ -392,18 +392,18 @@ fn a_statement_that_goes_on_behind_what_was_seen_says_so() {
 }
 
 #[test]
-fn a_file_that_the_server_asked_for_is_part_of_the_request() {
+fn local_infile_upload_is_part_of_the_request() {
     let load = query("load data local infile 'a.csv' into table t");
     let mut talker = talker();
     talker.client(0, &load).server(1, packet(1, b"\xfba.csv"));
-    // So many packets that their numbers begin again.
+    // Enough packets for the sequence numbers to wrap.
     for number in 2..600_u32 {
         talker.client(2, packet(number as u8, b"\x03select 1\n"));
     }
     let mut pending = Vec::new();
-    talker.conversation.tell_pending(60_000_000, &mut pending);
+    talker.parser.report_pending(60_000_000, &mut pending);
     assert!(pending.is_empty(), "{pending:?}");
-    talker.client(61_000_000, packet(88, b"")).conversation.tell_pending(120_000_000, &mut pending);
+    talker.client(61_000_000, packet(88, b"")).parser.report_pending(120_000_000, &mut pending);
     assert_eq!(pending.len(), 1, "now the server has to answer");
     talker.server(121_000_000, packet(89, b"\0\x07\0\x02\0\0\0")).finish();
     talker.check(&["COM_QUERY load data local infile ? into table t Session Normal 0 121000000"]);
@@ -411,10 +411,10 @@ fn a_file_that_the_server_asked_for_is_part_of_the_request() {
 }
 
 #[test]
-fn a_statement_of_several_packets_has_its_answer() {
+fn multi_packet_statement_is_matched_with_its_response() {
     let mut talker = talker();
     let begin = [b"\xff\xff\xff\0\x03insert into t values ('", &b"x".repeat(10_000)[..]].concat();
-    talker.say(Direction::ToServer, 1, &begin, 17 << 20).server(5, packet(2, b"\0\x01\0\x02\0\0\0"));
+    talker.send(Direction::ToServer, 1, &begin, 17 << 20).server(5, packet(2, b"\0\x01\0\x02\0\0\0"));
     talker.client(6, query("select 1")).server(7, packet(1, b"\0\0\0\x02\0\0\0")).finish();
     let [insert, select] = &talker.summary()[..] else { panic!("{:?}", talker.summary()) };
     assert!(insert.ends_with("Session Normal 0 4"), "{insert}");

@@ -1,18 +1,18 @@
-//! Formats the parameter values of an execution as text.
+//! Formats the parameter values of a prepared statement execution.
 
 use super::packet::{double_word, integer, word};
-use crate::protocol::text::{NAME_MAX, TEXT_MAX, mark_cut, shorten, text};
+use crate::protocol::text::{NAME_MAX, TEXT_MAX, mark_truncated, shorten, text};
 
-/// Most parameters that are shown.
+/// Maximum number of parameters shown.
 const SHOWN_MAX: u16 = 256;
-/// Most bytes of all together.
+/// Maximum total length in bytes.
 const LINE_MAX: usize = 2 * TEXT_MAX;
 
-/// Formats the parameters as `LongLong(12) , text`. `bytes` follow the fixed part of an execution: a bitmap
-/// of NULLs, types, and values.
+/// Formats the parameters as `LongLong(12) , text`. `bytes` is what follows the fixed part of an execution:
+/// the NULL bitmap, the types and the values.
 pub(super) fn parameters(bytes: &[u8], count: u16) -> String {
     let mut line = String::new();
-    // Without new types, those of the earlier execution apply, which are not remembered.
+    // Without new types, those of the previous execution apply, and we do not keep them.
     let bitmap = usize::from(count).div_ceil(8);
     let Some((nulls, [1, rest @ ..])) = bytes.split_at_checked(bitmap) else { return line };
     let Some((types, mut values)) = rest.split_at_checked(usize::from(count) * 2) else { return line };
@@ -25,7 +25,7 @@ pub(super) fn parameters(bytes: &[u8], count: u16) -> String {
             continue;
         }
         let Some((value, rest)) = value(types[index * 2], values) else {
-            mark_cut(&mut line, LINE_MAX);
+            mark_truncated(&mut line, LINE_MAX);
             break;
         };
         line.push_str(&value);
@@ -35,7 +35,7 @@ pub(super) fn parameters(bytes: &[u8], count: u16) -> String {
         }
     }
     if count > SHOWN_MAX {
-        mark_cut(&mut line, LINE_MAX);
+        mark_truncated(&mut line, LINE_MAX);
     }
     shorten(&mut line, LINE_MAX);
     line

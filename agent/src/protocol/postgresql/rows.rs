@@ -1,4 +1,4 @@
-//! Counts the rows that statements return and change, as attributes of the response.
+//! Counts the rows that statements return and affect, for use as response attributes.
 
 use metaflow_schema::attributes;
 
@@ -8,13 +8,13 @@ use crate::protocol::sql::{AFFECTED_ROWS, RETURNED_ROWS};
 #[derive(Debug, Default)]
 pub(super) struct Statement {
     rows: u64,
-    /// It has rows, even if none was seen.
+    /// Whether the statement returns rows, even if none was captured.
     is_described: bool,
     copies_in: bool,
     copies_out: bool,
 }
 
-/// The rows of all statements of a request; none where no statement said a number.
+/// Row counts for all statements of a request; `None` if no statement reported one.
 #[derive(Debug, Default)]
 pub(super) struct Rows {
     returned: Option<u64>,
@@ -22,7 +22,7 @@ pub(super) struct Rows {
 }
 
 impl Statement {
-    /// Notes a message by its letter.
+    /// Records a message by its type byte.
     pub(super) fn message(&mut self, kind: u8) {
         match kind {
             b'D' => self.rows += 1,
@@ -35,8 +35,8 @@ impl Statement {
 }
 
 impl Rows {
-    /// Adds a statement that ended with this command tag, such as `SELECT 5` and `INSERT 0 1`. It is
-    /// `suspended` where the client fetches the rows in portions, and this was one of them.
+    /// Adds a statement that ended with this command tag, such as `SELECT 5` or `INSERT 0 1`. The tag is
+    /// `suspended` if the client fetches rows in batches and this was one of them.
     pub(super) fn add(&mut self, statement: &Statement, tag: &str) {
         let Statement { rows, is_described, copies_in, copies_out } = *statement;
         let (verb, rest) = tag.split_once(' ').unwrap_or((tag, ""));
@@ -47,7 +47,7 @@ impl Rows {
             // `CREATE TABLE AS` and `SELECT INTO` have the same tag, but return nothing.
             "SELECT" if !has_rows && number > Some(0) => (None, number),
             "SELECT" | "FETCH" => (number, None),
-            // With `RETURNING`, each row that was changed comes back.
+            // With `RETURNING`, every affected row is returned.
             "INSERT" | "UPDATE" | "DELETE" | "MERGE" => (number.filter(|_| has_rows), number),
             "COPY" => (number.filter(|_| copies_out), number.filter(|_| copies_in)),
             _ => (None, None),

@@ -1,9 +1,9 @@
-//! Tests of PostgreSQL with whole conversations.
+//! PostgreSQL tests with complete exchanges.
 
 use metaflow_schema::enums::L7Protocol;
 
 use crate::session::Direction::{self, ToClient, ToServer};
-use crate::session::conversation::tests::Talker;
+use crate::session::conversation::tests::TestConnection;
 
 fn message(kind: u8, body: impl AsRef<[u8]>) -> Vec<u8> {
     let length = (body.as_ref().len() as u32 + 4).to_be_bytes();
@@ -56,20 +56,20 @@ fn error(state: &str, text: &str) -> Vec<u8> {
     message(b'E', format!("SERROR\0VERROR\0C{state}\0M{text}\0Fscan.l\0\0"))
 }
 
-/// Feeds the conversation whole, and byte by byte.
+/// Feeds the exchange whole and byte by byte.
 #[track_caller]
-fn check(turns: &[(Direction, Vec<u8>)], expected: &[&str]) -> Talker {
-    let (mut whole, mut bytes) = (Talker::tcp(5432), Talker::tcp(5432));
+fn check(turns: &[(Direction, Vec<u8>)], expected: &[&str]) -> TestConnection {
+    let (mut whole, mut bytes) = (TestConnection::tcp(5432), TestConnection::tcp(5432));
     for (time, (direction, payload)) in turns.iter().enumerate() {
-        whole.say(*direction, time as u64, payload, payload.len());
+        whole.send(*direction, time as u64, payload, payload.len());
         for byte in payload {
-            bytes.say(*direction, time as u64, &[*byte], 1);
+            bytes.send(*direction, time as u64, &[*byte], 1);
         }
     }
     whole.finish().check(expected);
     bytes.finish().check(expected);
     assert_eq!(whole.sessions, bytes.sessions);
-    assert_eq!(whole.conversation.take_losses(), Default::default());
+    assert_eq!(whole.parser.take_losses(), Default::default());
     whole
 }
 
@@ -104,7 +104,7 @@ fn simple_queries_end_when_the_server_is_ready() {
 }
 
 #[test]
-fn errors_tell_state_and_text_without_values() {
+fn errors_have_state_and_redacted_message() {
     let talker = check(
         &[
             (ToServer, query("select 1")),
@@ -134,7 +134,7 @@ fn errors_tell_state_and_text_without_values() {
 }
 
 #[test]
-fn executions_know_their_statement() {
+fn executions_resolve_their_statement() {
     let prepare = [parse("s1", "select a from t where b = $1"), message(b'D', b"Ss1\0"), sync()].concat();
     let prepared = [message(b'1', b""), message(b't', b"\0\0"), rows(0), ready()].concat();
     let run = [bind("s1"), execute(), sync()].concat();
@@ -173,7 +173,7 @@ fn executions_know_their_statement() {
 }
 
 #[test]
-fn each_execution_of_a_pipeline_has_its_own_answer() {
+fn each_pipelined_execution_has_its_own_response() {
     let step = |table: &str| [parse("", &format!("insert into {table}")), bind(""), execute()].concat();
     let done = || [message(b'1', b""), message(b'2', b""), tag("INSERT 0 1")].concat();
     let pipeline = [step("a"), step("b"), step("c"), sync(), step("d"), sync()].concat();
@@ -200,7 +200,7 @@ fn each_execution_of_a_pipeline_has_its_own_answer() {
 #[test]
 fn a_long_batch_has_its_error_at_the_right_statement() {
     const STATEMENTS: usize = 20_000;
-    let mut talker = Talker::tcp(5432);
+    let mut talker = TestConnection::tcp(5432);
     talker.client(0, parse("add", "insert into t values ($1)"));
     for _ in 0..STATEMENTS {
         talker.client(0, [bind("add"), execute()].concat());
@@ -264,7 +264,7 @@ fn logins_passwords_and_encryption() {
     assert!(talker.sessions.iter().all(|session| session.texts.request_domain() == "shop"));
     assert_eq!(talker.sessions[0].texts.user_agent(), "psql");
     assert!(!format!("{:?}", talker.sessions).contains("secret"));
-    // Nothing is read after the switch to encryption.
+    // Nothing is parsed after the switch to encryption.
     let encrypted = [
         (ToServer, start(80_877_103, b"")),
         (ToClient, b"S".to_vec()),
@@ -278,9 +278,9 @@ fn logins_passwords_and_encryption() {
 }
 
 #[test]
-fn a_statement_tells_its_trace_in_a_comment() {
+fn trace_context_is_read_from_sql_comment() {
     let comment = "/*traceparent='00-0af7651916cd43dd8448eb211c80319c-b7ad6b7169203331-01'*/";
-    let mut talker = Talker::tcp(5432);
+    let mut talker = TestConnection::tcp(5432);
     talker.client(1, query(&format!("select 1 {comment}"))).server(2, [tag("SELECT 1"), ready()].concat());
     talker.client(3, [parse("", &format!("select 2 {comment}")), bind(""), execute(), sync()].concat());
     talker.server(4, [tag("SELECT 1"), ready()].concat()).finish();
@@ -291,8 +291,8 @@ fn a_statement_tells_its_trace_in_a_comment() {
 }
 
 #[test]
-fn a_conversation_is_joined_in_its_middle_and_after_a_loss() {
-    let mut talker = Talker::tcp(5432);
+fn parser_syncs_mid_connection_and_after_a_loss() {
+    let mut talker = TestConnection::tcp(5432);
     let reply = [rows(1), tag("SELECT 1"), ready()].concat();
     talker.server(1, &reply).client(2, query("select 1")).server(4, &reply);
     talker.check(&["  Response Normal 0 -", "QUERY select ? Session Normal 0 2"]);
@@ -303,14 +303,14 @@ fn a_conversation_is_joined_in_its_middle_and_after_a_loss() {
         talker.summary()[2..],
         ["QUERY select ? Request Unknown 0 -", "QUERY select ? Session Normal 0 1"]
     );
-    assert_eq!(talker.conversation.take_losses().resynchronisations, 1);
+    assert_eq!(talker.parser.take_losses().resyncs, 1);
 }
 
 #[test]
-fn statements_are_known_on_any_port_and_cut_ones_as_far_as_they_go() {
+fn truncated_statement_is_detected_on_any_port() {
     let statement = query(&format!("select a from t where b in ({}1)", "1,".repeat(5000)));
-    let mut talker = Talker::tcp(40_000);
-    talker.say(ToServer, 1, &statement[..100], statement.len());
+    let mut talker = TestConnection::tcp(40_000);
+    talker.send(ToServer, 1, &statement[..100], statement.len());
     talker.server(2, [tag("SELECT 0"), ready()].concat()).client(3, query("select 2"));
     talker.server(5, [tag("SELECT 1"), ready()].concat());
     assert_eq!(talker.sessions.len(), 2, "{:?}", talker.summary());
@@ -322,26 +322,26 @@ fn statements_are_known_on_any_port_and_cut_ones_as_far_as_they_go() {
     assert_eq!(talker.sessions[1].response_duration, Some(2));
 }
 
-/// What the agent sees of a long transfer: its length, and its last bytes.
-fn say_end(talker: &mut Talker, direction: Direction, time: u64, payload: &[u8]) {
+/// Sends what the agent sees of a long transfer: its length and its last bytes.
+fn send_tail(talker: &mut TestConnection, direction: Direction, time: u64, payload: &[u8]) {
     let (hidden, end) = payload.split_at(payload.len() - 256);
-    talker.say(direction, time, &[], hidden.len()).say(direction, time, end, end.len());
+    talker.send(direction, time, &[], hidden.len()).send(direction, time, end, end.len());
 }
 
 #[test]
-fn of_a_long_answer_the_last_bytes_tell_how_it_ended() {
+fn outcome_of_long_response_comes_from_its_tail() {
     let select = query("select a from t");
     let endings =
         [[tag("SELECT 5000"), ready()], [error("57014", "timeout"), ready()]].map(|end| end.concat());
-    let mut talker = Talker::tcp(5432);
+    let mut talker = TestConnection::tcp(5432);
     let mut lengths = Vec::new();
     for (turn, ending) in endings.iter().enumerate() {
         let time = turn as u64 * 100;
         let [begin, end] = [rows(3_000), [rows(2_000), ending.clone()].concat()];
         lengths.push(begin.len() + 4_000 + end.len());
         talker.client(time, &select).server(time + 1, &begin);
-        say_end(&mut talker, ToClient, time + 2, &begin[..4_000]);
-        say_end(&mut talker, ToClient, time + 9, &end);
+        send_tail(&mut talker, ToClient, time + 2, &begin[..4_000]);
+        send_tail(&mut talker, ToClient, time + 9, &end);
         talker
             .client(time + 20, query("select 1"))
             .server(time + 21, [rows(1), tag("SELECT 1"), ready()].concat());
@@ -359,38 +359,38 @@ fn of_a_long_answer_the_last_bytes_tell_how_it_ended() {
 }
 
 #[test]
-fn a_long_answer_whose_end_is_not_seen_ends_when_the_client_goes_on() {
-    let mut talker = Talker::tcp(5432);
-    talker.client(1, query("select a from t")).server(2, rows(100)).say(ToClient, 3, &[], 10_000);
+fn response_with_uncaptured_end_ends_at_next_request() {
+    let mut talker = TestConnection::tcp(5432);
+    talker.client(1, query("select a from t")).server(2, rows(100)).send(ToClient, 3, &[], 10_000);
     talker.client(4, query("select 2")).server(6, [rows(1), tag("SELECT 1"), ready()].concat());
     talker.check(&["QUERY select a from t Session Normal 0 1", "QUERY select ? Session Normal 0 2"]);
 }
 
 #[test]
-fn a_copy_to_the_server_has_its_answer_although_the_data_is_not_seen() {
+fn copy_in_is_matched_although_its_data_is_not_captured() {
     let row = message(b'd', b"1\tsome text\n");
-    let mut talker = Talker::tcp(5432);
+    let mut talker = TestConnection::tcp(5432);
     talker.client(1, query("copy t from stdin")).server(2, message(b'G', b"\0\0\0"));
-    // A piece may end in the middle of a row's header.
+    // A segment may end in the middle of a row header.
     talker.client(3, &row.repeat(100)[..row.len() * 99 + 2]);
-    say_end(&mut talker, ToServer, 4, &row.repeat(500));
-    say_end(&mut talker, ToServer, 5, &[row.repeat(500), message(b'c', b"")].concat());
+    send_tail(&mut talker, ToServer, 4, &row.repeat(500));
+    send_tail(&mut talker, ToServer, 5, &[row.repeat(500), message(b'c', b"")].concat());
     talker.server(8, [tag("COPY 1100"), ready()].concat());
     talker.client(9, query("select 2")).server(11, [rows(1), tag("SELECT 1"), ready()].concat());
     talker.check(&["QUERY copy t from stdin Session Normal 0 7", "QUERY select ? Session Normal 0 2"]);
 }
 
 #[test]
-fn what_a_replica_and_a_listener_get_are_no_answers() {
+fn replication_and_notifications_are_not_responses() {
     let change = message(b'd', [b'w'; 64]);
-    let mut talker = Talker::tcp(5432);
+    let mut talker = TestConnection::tcp(5432);
     talker.client(1, query("START_REPLICATION SLOT \"a\" 0/0")).server(2, message(b'W', b"\0\0\0"));
     for time in 3..200 {
         talker.server(time, change.repeat(20)).client(time, message(b'd', [b'r'; 34]));
     }
     talker.finish().check(&["QUERY START_REPLICATION SLOT \"a\" ?/? Session Normal 0 1"]);
 
-    let mut talker = Talker::tcp(5432);
+    let mut talker = TestConnection::tcp(5432);
     let notice = message(b'A', b"\0\0\0\x07jobs\0\0");
     talker.client(1, query("listen jobs")).server(2, [tag("LISTEN"), ready()].concat());
     talker.server(9, &notice).server(12, &notice).client(20, query("select 1"));
@@ -400,7 +400,7 @@ fn what_a_replica_and_a_listener_get_are_no_answers() {
 
 #[test]
 fn hundreds_of_statements_keep_their_texts() {
-    let mut talker = Talker::tcp(5432);
+    let mut talker = TestConnection::tcp(5432);
     for number in 0..500 {
         let prepare = [parse(&format!("s{number}"), &format!("select a from t{number}")), sync()].concat();
         talker.client(1, prepare).server(2, [message(b'1', b""), ready()].concat());
@@ -416,38 +416,38 @@ fn hundreds_of_statements_keep_their_texts() {
 }
 
 #[test]
-fn a_conversation_is_known_on_any_port_by_its_messages() {
+fn protocol_is_detected_on_any_port() {
     #[track_caller]
     fn check(direction: Direction, payload: &[u8], is_known: bool) {
-        let mut talker = Talker::tcp(8000);
-        talker.say(direction, 1, payload, payload.len());
+        let mut talker = TestConnection::tcp(8000);
+        talker.send(direction, 1, payload, payload.len());
         let expected = if is_known { L7Protocol::PostgreSql } else { L7Protocol::Unknown };
-        assert_eq!(talker.conversation.protocol(), expected);
+        assert_eq!(talker.parser.protocol(), expected);
     }
     check(ToServer, &login(), true);
     check(ToServer, &[bind("s1"), execute(), sync()].concat(), true);
     check(ToClient, &[rows(2), tag("SELECT 2"), ready()].concat(), true);
     check(ToClient, &[rows(2), tag("SELECT 2")].concat(), false);
     check(ToServer, &message(b'p', b"secret\0"), false);
-    // Kafka asks for metadata, as a client that is called "user".
+    // A Kafka metadata request from a client named "user".
     let kafka = b"\0\0\0\x17\0\x03\0\x09\0\0\0\x01\0\x04user\0\0\x01\0\0\x01\0\0";
     check(ToServer, kafka, false);
     check(ToServer, &[&kafka[..], kafka].concat(), false);
 }
 
 #[test]
-fn a_client_that_leaves_when_it_is_asked_for_a_password_has_seen_a_healthy_server() {
-    let mut talker = Talker::tcp(5432);
+fn disconnect_at_password_prompt_is_not_an_error() {
+    let mut talker = TestConnection::tcp(5432);
     talker.client(1, login()).server(2, message(b'R', b"\0\0\0\x05salt")).ended_by(ToServer, 9);
     talker.check(&["LOGIN Login username: joe db: shop Session Normal 0 1"]);
 }
 
 #[test]
-fn a_statement_that_goes_on_behind_what_was_seen_says_so() {
+fn truncated_statement_is_marked() {
     let select = format!("select a from t where b in ({}'x')", "'y', ".repeat(1_000));
     for whole in [query(&select), parse("", &select)] {
-        let mut talker = Talker::tcp(5432);
-        talker.say(ToServer, 1, &whole[..2_000], whole.len()).server(2, ready()).finish();
+        let mut talker = TestConnection::tcp(5432);
+        talker.send(ToServer, 1, &whole[..2_000], whole.len()).server(2, ready()).finish();
         let shown = talker.sessions[0].texts.request_resource();
         assert!(
             shown.starts_with("select a from t where b in (?, ?") && shown.ends_with('\u{2026}'),
@@ -458,20 +458,20 @@ fn a_statement_that_goes_on_behind_what_was_seen_says_so() {
 }
 
 #[test]
-fn a_copy_waits_for_a_client_that_thinks() {
-    let mut talker = Talker::tcp(5432);
+fn copy_is_not_pending_while_the_client_sends() {
+    let mut talker = TestConnection::tcp(5432);
     talker.client(0, query("copy t from stdin")).server(1, message(b'G', b"\0\0\x01\0\0"));
     let mut pending = Vec::new();
-    talker.client(2, message(b'd', b"x\n")).conversation.tell_pending(60_000_000, &mut pending);
+    talker.client(2, message(b'd', b"x\n")).parser.report_pending(60_000_000, &mut pending);
     assert!(pending.is_empty(), "{pending:?}");
-    talker.client(61_000_000, message(b'c', b"")).conversation.tell_pending(120_000_000, &mut pending);
+    talker.client(61_000_000, message(b'c', b"")).parser.report_pending(120_000_000, &mut pending);
     assert_eq!(pending.len(), 1, "now the server has to answer");
 }
 
 #[test]
-fn answers_tell_how_many_rows_they_have_or_changed() {
+fn responses_report_returned_and_affected_rows() {
     let copies = |kind: u8, text: &str| [message(kind, b"\0\0\x01\0\0"), tag(text)].concat();
-    let mut talker = Talker::tcp(5432);
+    let mut talker = TestConnection::tcp(5432);
     for answer in [
         [rows(7), tag("UPDATE 7")].concat(),
         tag("DELETE 3"),
@@ -483,7 +483,7 @@ fn answers_tell_how_many_rows_they_have_or_changed() {
         talker.client(1, query("select 1")).server(2, [answer, ready()].concat());
     }
     talker.client(3, query("copy t from stdin")).server(4, copies(b'G', "COPY 100")).server(5, ready());
-    // A client fetches the rows in portions.
+    // A client fetches the rows in batches.
     talker.client(6, [parse("", "select a from t"), bind(""), execute(), sync()].concat());
     let portion = [message(b'1', b""), message(b'2', b""), rows(50), message(b's', b"")].concat();
     talker.server(7, [portion, ready()].concat()).client(8, [execute(), sync()].concat());

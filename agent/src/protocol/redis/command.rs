@@ -1,31 +1,31 @@
-//! Redis commands: their names, and which of their arguments may be shown without revealing values.
+//! Redis commands: their names, and which arguments can be shown without revealing values.
 
 use super::{View, name};
-use crate::protocol::text::{CUT, TEXT_MAX, shorten};
+use crate::protocol::text::{ELLIPSIS, TEXT_MAX, shorten};
 use crate::protocol::{Envelope, Request};
 use crate::session::{Config, Text, Texts, redact};
 
-/// Most bytes that are read of an argument.
+/// Maximum number of bytes read per argument.
 pub(super) const ARGUMENT_MAX: usize = 256;
 /// The longest command name is GEORADIUSBYMEMBER_RO with 20 bytes.
 pub(super) const NAME_MAX: usize = 32;
 
-/// A command whose arguments are being read.
+/// A command whose arguments are being parsed.
 pub(super) struct Command {
     left: u64,
     count: u64,
-    shown: Shown,
+    shown: VisibleArguments,
     name: String,
     line: String,
-    waits: bool,
-    /// The next arguments are options of a command that may wait.
+    is_blocking: bool,
+    /// Whether the next arguments are options of a command that may block.
     in_options: bool,
     start: (u64, u32, u64, u64),
 }
 
-/// Which arguments are shown because they hold no user data.
+/// Which arguments are shown because they contain no user data.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-enum Shown {
+enum VisibleArguments {
     All,
     /// The command and this many arguments.
     First(u64),
@@ -36,35 +36,35 @@ impl Command {
         Command {
             left: arguments.max(1) as u64,
             count: 0,
-            shown: Shown::All,
+            shown: VisibleArguments::All,
             name: String::new(),
             line: String::new(),
-            waits: false,
+            is_blocking: false,
             in_options: false,
             start: (view.timestamp, view.tcp_seq, view.offset, view.captured),
         }
     }
 
-    /// Reads the first bytes of an argument. Returns false if it was the last one.
+    /// Handles the first bytes of an argument. Returns false if it was the last one.
     pub(super) fn argument(&mut self, config: &Config, bytes: &[u8], length: u64) -> bool {
         if self.count == 0 {
             self.name = name(bytes);
-            self.shown = if config.redact { shown(&self.name) } else { Shown::All };
+            self.shown = if config.redact { shown(&self.name) } else { VisibleArguments::All };
             self.line.push_str(&self.name);
-            self.waits = WAITING.contains(&&*self.name);
+            self.is_blocking = BLOCKING.contains(&&*self.name);
             self.in_options = matches!(&*self.name, "XREAD" | "XREADGROUP");
         } else if self.line.len() <= TEXT_MAX {
             self.line.push(' ');
             match self.shown {
-                Shown::First(count) if self.count > count => self.line.push('?'),
+                VisibleArguments::First(count) if self.count > count => self.line.push('?'),
                 _ => {
                     self.line.push_str(&redact::free_text(config, bytes, redact::Ids::Mask, ARGUMENT_MAX));
-                    self.line.extend((length > bytes.len() as u64).then_some(CUT));
+                    self.line.extend((length > bytes.len() as u64).then_some(ELLIPSIS));
                 }
             }
         }
         if self.in_options {
-            self.waits |= bytes.eq_ignore_ascii_case(b"BLOCK");
+            self.is_blocking |= bytes.eq_ignore_ascii_case(b"BLOCK");
             self.in_options = !bytes.eq_ignore_ascii_case(b"STREAMS");
         }
         self.count += 1;
@@ -72,9 +72,15 @@ impl Command {
         self.left > 0
     }
 
-    /// Makes the request. Its last piece has `size` bytes, of which `have` were captured.
+    /// Builds the request. Its last item has `size` bytes, of which `have` were captured.
     pub(super) fn finish(self, view: View<'_>, size: u64, have: u64) -> Request {
-        let Command { name, mut line, waits, start: (start_time, tcp_seq, offset, captured), .. } = self;
+        let Command {
+            name,
+            mut line,
+            is_blocking: long_poll,
+            start: (start_time, tcp_seq, offset, captured),
+            ..
+        } = self;
         shorten(&mut line, TEXT_MAX);
         let mut texts = Texts::default();
         texts.set(Text::RequestType, &name);
@@ -90,15 +96,15 @@ impl Command {
                 captured: (view.captured + have).saturating_sub(captured),
             },
             texts,
-            waits,
+            long_poll,
             ..Request::default()
         }
     }
 }
 
-/// Commands that the server answers when another client has done something, or a time is over. `XREAD` and
-/// `XREADGROUP` do so with the option `BLOCK`.
-const WAITING: [&str; 12] = [
+/// Blocking commands, which return only when another client acts or a timeout expires. `XREAD` and
+/// `XREADGROUP` block with the `BLOCK` option.
+const BLOCKING: [&str; 12] = [
     "BLMOVE",
     "BLMPOP",
     "BLPOP",
@@ -113,17 +119,18 @@ const WAITING: [&str; 12] = [
     "WAITAOF",
 ];
 
-/// Which arguments of a command are shown: all, if they are only keys, ranges and options; otherwise the key.
-fn shown(name: &str) -> Shown {
+/// Which of a command's arguments are shown: all if they are only keys, ranges and options; otherwise just
+/// the key.
+fn shown(name: &str) -> VisibleArguments {
     match name {
         "AUTH" | "HELLO" | "ACL" | "CONFIG" | "EVAL" | "EVAL_RO" | "MIGRATE" | "FUNCTION" | "PUBLISH"
-        | "SPUBLISH" | "ECHO" | "PING" | "SCRIPT" => Shown::First(0),
-        _ if READS.binary_search(&name).is_ok() => Shown::All,
-        _ => Shown::First(1),
+        | "SPUBLISH" | "ECHO" | "PING" | "SCRIPT" => VisibleArguments::First(0),
+        _ if WITHOUT_USER_DATA.binary_search(&name).is_ok() => VisibleArguments::All,
+        _ => VisibleArguments::First(1),
     }
 }
 
-/// Whether a word is a command, in any case.
+/// Whether a word is a command name, ignoring case.
 pub(super) fn is_known(word: &[u8]) -> bool {
     if word.len() > NAME_MAX || !word.first().is_some_and(u8::is_ascii_alphabetic) {
         return false;
@@ -134,14 +141,14 @@ pub(super) fn is_known(word: &[u8]) -> bool {
     upper.make_ascii_uppercase();
     let Ok(upper) = std::str::from_utf8(upper) else { return false };
     let module = upper.split_once('.').is_some_and(|(module, _)| MODULES.contains(&module));
-    module || READS.binary_search(&upper).is_ok() || OTHERS.binary_search(&upper).is_ok()
+    module || WITHOUT_USER_DATA.binary_search(&upper).is_ok() || OTHERS.binary_search(&upper).is_ok()
 }
 
 /// Prefixes of the commands that common modules add.
 const MODULES: [&str; 8] = ["BF", "CF", "CMS", "FT", "JSON", "TDIGEST", "TOPK", "TS"];
 
-/// Commands whose arguments hold no user data, sorted.
-const READS: &[&str] = &[
+/// Commands whose arguments contain no user data, sorted.
+const WITHOUT_USER_DATA: &[&str] = &[
     "ASKING",
     "BGREWRITEAOF",
     "BGSAVE",
@@ -292,7 +299,7 @@ const READS: &[&str] = &[
     "ZUNIONSTORE",
 ];
 
-/// The other commands, sorted.
+/// All other commands, sorted.
 const OTHERS: &[&str] = &[
     "ACL",
     "APPEND",
@@ -390,12 +397,12 @@ mod tests {
 
     #[test]
     fn lists_are_sorted_so_that_they_can_be_searched() {
-        assert!(READS.is_sorted() && OTHERS.is_sorted());
-        assert!(!READS.iter().any(|name| OTHERS.contains(name)));
+        assert!(WITHOUT_USER_DATA.is_sorted() && OTHERS.is_sorted());
+        assert!(!WITHOUT_USER_DATA.iter().any(|name| OTHERS.contains(name)));
     }
 
     #[test]
-    fn commands_are_known_in_any_case() {
+    fn command_names_are_case_insensitive() {
         for word in ["get", "GET", "Set", "ft.search", "zrevrange"] {
             assert!(is_known(word.as_bytes()), "{word}");
         }

@@ -1,11 +1,11 @@
-//! What errors of Redis say, and which side is at fault.
+//! Parses Redis errors and classifies them as client or server errors.
 
 use metaflow_schema::enums::ResponseStatus;
 
 use crate::protocol::{Outcome, text::NAME_MAX};
 use crate::session::{Config, redact};
 
-/// The outcome of an error reply, whose first word is the kind of error.
+/// Returns a reply's outcome. The first word of an error is its kind.
 pub(super) fn outcome(config: &Config, bytes: &[u8]) -> Outcome {
     let message = match bytes[0] {
         b'-' => &bytes[1..],
@@ -14,7 +14,7 @@ pub(super) fn outcome(config: &Config, bytes: &[u8]) -> Outcome {
     };
     let end = message.iter().position(|byte| matches!(byte, b'\r' | b'\n')).unwrap_or(message.len());
     let is_full = message.starts_with(b"ERR max number of clients");
-    let status = if is_full { ResponseStatus::ServerError } else { blame(&message[..end]) };
+    let status = if is_full { ResponseStatus::ServerError } else { classify_error(&message[..end]) };
     let exception = match status {
         // A redirection has only a slot and an address.
         ResponseStatus::Normal => redact::free_text(config, &message[..end], redact::Ids::Mask, NAME_MAX),
@@ -23,8 +23,8 @@ pub(super) fn outcome(config: &Config, bytes: &[u8]) -> Outcome {
     Outcome { status, code: 0, exception }
 }
 
-/// Which side is at fault, by the first word of an error. Seven letters of it suffice.
-pub(super) fn blame(error: &[u8]) -> ResponseStatus {
+/// Classifies an error by its first word, of which seven letters are enough.
+pub(super) fn classify_error(error: &[u8]) -> ResponseStatus {
     let word = error.split(|byte| *byte == b' ').next().unwrap_or_default();
     match &word[..word.len().min(7)] {
         b"LOADING" | b"BUSY" | b"OOM" | b"MISCONF" | b"CLUSTER" | b"MASTERD" | b"TRYAGAI" | b"NOREPLI"

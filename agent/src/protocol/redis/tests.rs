@@ -1,11 +1,11 @@
-//! Tests of Redis with whole conversations.
+//! Redis tests with complete exchanges.
 
 use metaflow_schema::enums::{L7Protocol, ResponseStatus};
 
-use crate::session::conversation::tests::Talker;
+use crate::session::conversation::tests::TestConnection;
 use crate::session::{Config, Direction, Transport};
 
-/// A command as clients send it.
+/// Encodes a command as clients send it.
 fn command(words: &[&str]) -> String {
     let mut line = format!("*{}\r\n", words.len());
     for word in words {
@@ -16,11 +16,11 @@ fn command(words: &[&str]) -> String {
 
 #[track_caller]
 fn check(requests: &str, responses: &str, expected: &[&str]) {
-    let mut talker = Talker::tcp(6379);
+    let mut talker = TestConnection::tcp(6379);
     talker.client(1, requests).server(3, responses).finish();
     talker.check(expected);
-    // The same byte by byte.
-    let mut talker = Talker::tcp(6379);
+    // Repeat byte by byte.
+    let mut talker = TestConnection::tcp(6379);
     for byte in requests.bytes() {
         talker.client(1, [byte]);
     }
@@ -31,15 +31,15 @@ fn check(requests: &str, responses: &str, expected: &[&str]) {
 }
 
 #[test]
-fn values_are_not_kept() {
+fn values_are_redacted() {
     #[track_caller]
     fn check(words: &[&str], redacted: &str) {
-        let mut talker = Talker::tcp(6379);
+        let mut talker = TestConnection::tcp(6379);
         talker.client(1, command(words)).finish();
         assert_eq!(talker.sessions[0].texts.request_resource(), redacted);
         assert_eq!(talker.sessions[0].texts.endpoint(), words[0].to_uppercase());
         let off = Config { redact: false, ..Config::default() };
-        let mut talker = Talker::new(Transport::Tcp, 6379, off);
+        let mut talker = TestConnection::new(Transport::Tcp, 6379, off);
         talker.client(1, command(words)).finish();
         let plain = words.join(" ").replacen(words[0], &words[0].to_uppercase(), 1);
         assert_eq!(talker.sessions[0].texts.request_resource(), plain);
@@ -68,7 +68,7 @@ fn pipelines_pair_in_order() {
 }
 
 #[test]
-fn version_3_values_are_walked_over() {
+fn resp3_values_are_skipped() {
     let hello = command(&["HELLO", "3"]);
     let get = command(&["GET", "a"]);
     check(
@@ -85,10 +85,10 @@ fn version_3_values_are_walked_over() {
 }
 
 #[test]
-fn errors_tell_who_failed() {
+fn errors_map_to_status() {
     #[track_caller]
     fn check(reply: &str, status: ResponseStatus, exception: &str) {
-        let mut talker = Talker::tcp(6379);
+        let mut talker = TestConnection::tcp(6379);
         talker.client(1, command(&["GET", "a"])).server(2, reply).finish();
         let session = &talker.sessions[0];
         assert_eq!((session.status, session.texts.response_exception()), (status, exception));
@@ -102,7 +102,7 @@ fn errors_tell_who_failed() {
 }
 
 #[test]
-fn the_kernel_counts_errors_as_they_are_told() {
+fn kernel_counting_classifies_errors_like_the_parser() {
     let replies = "-ERR unknown command|-WRONGTYPE bad|-NOAUTH Authentication required.|-NOSCRIPT No \
         matching script.|-EXECABORT x|\
         -BUSYGROUP Consumer Group name already exists|-BUSYKEY Target key name already exists.|-BUSY Redis \
@@ -113,15 +113,15 @@ fn the_kernel_counts_errors_as_they_are_told() {
         Failover|-NOGOODSLAVE No|-MOVED 1 a:1|-ASK 1 a:1";
     let counting = super::PROTOCOL.counting.as_ref().unwrap();
     for reply in replies.split('|') {
-        let told = super::outcome(&Config::default(), reply.as_bytes()).status;
+        let parsed = super::outcome(&Config::default(), reply.as_bytes()).status;
         let mut head = [0; 8];
         head.iter_mut().zip(reply.bytes()).for_each(|(byte, sent)| *byte = sent);
-        assert_eq!((counting.status)(head), told, "{reply}");
+        assert_eq!((counting.status)(head), parsed, "{reply}");
     }
 }
 
 #[test]
-fn published_messages_answer_nothing() {
+fn published_messages_are_not_responses() {
     let message = "*3\r\n$7\r\nmessage\r\n$1\r\nc\r\n$2\r\nhi\r\n";
     check(
         &[command(&["SUBSCRIBE", "c"]), command(&["PING"])].concat(),
@@ -130,7 +130,7 @@ fn published_messages_answer_nothing() {
     );
 }
 
-/// Version 3 says as push messages what version 2 says as arrays. Each channel is confirmed by itself.
+/// RESP3 uses push messages where RESP2 uses arrays. Each channel is confirmed separately.
 #[test]
 fn subscriptions_are_answered_by_their_first_confirmation() {
     let confirm =
@@ -166,7 +166,7 @@ fn subscriptions_are_answered_by_their_first_confirmation() {
 
 #[test]
 fn sizes_are_those_of_the_messages() {
-    let mut talker = Talker::tcp(6379);
+    let mut talker = TestConnection::tcp(6379);
     let set = command(&["SET", "k", &"v".repeat(5000)]);
     let (first, second) = set.split_at(3000);
     talker.client(1, first).client(2, second);
@@ -182,21 +182,21 @@ fn sizes_are_those_of_the_messages() {
 
 #[test]
 fn hostile_values_are_bounded() {
-    let mut talker = Talker::tcp(6379);
+    let mut talker = TestConnection::tcp(6379);
     talker.client(1, command(&["GET", "a"])).server(2, "*1\r\n".repeat(1000));
     talker.client(3, command(&["GET", "b"]));
     talker.server(4, "*999999999999999\r\n$999999999999999\r\n").finish();
     talker.check(&["GET GET a Session Normal 0 1", "GET GET b Session Normal 0 1"]);
-    assert!(talker.conversation.take_losses().resynchronisations > 0);
+    assert!(talker.parser.take_losses().resyncs > 0);
 }
 
 #[test]
-fn elsewhere_only_commands_are_certain() {
+fn only_commands_are_detected_on_other_ports() {
     #[track_caller]
     fn check(port: u16, payload: &str, expected: L7Protocol) {
-        let mut talker = Talker::tcp(port);
+        let mut talker = TestConnection::tcp(port);
         talker.client(1, payload);
-        assert_eq!(talker.conversation.protocol(), expected, "{payload}");
+        assert_eq!(talker.parser.protocol(), expected, "{payload}");
     }
     check(7000, &command(&["GET", "a"]), L7Protocol::Redis);
     check(7000, "+OK POP3 ready\r\n", L7Protocol::Unknown);
@@ -207,11 +207,11 @@ fn elsewhere_only_commands_are_certain() {
 }
 
 #[test]
-fn lines_that_others_send_too_are_commands_if_the_answer_says_so() {
-    let mut redis = Talker::tcp(6379);
+fn ambiguous_inline_commands_are_decided_by_the_response() {
+    let mut redis = TestConnection::tcp(6379);
     redis.client(1, "get a\r\n").server(2, "$-1\r\n").client(3, "ping\r\n").server(5, "+PONG\r\n");
     redis.check(&["GET GET a Session Normal 0 1", "PING PING Session Normal 0 2"]);
-    let mut memcached = Talker::tcp(6379);
+    let mut memcached = TestConnection::tcp(6379);
     memcached.client(1, "get a\r\n").server(2, "VALUE a 0 1\r\nx\r\nEND\r\n").client(3, "get a\r\n");
     memcached
         .server(4, "END\r\n")
@@ -219,16 +219,16 @@ fn lines_that_others_send_too_are_commands_if_the_answer_says_so() {
         .server(6, "STORED\r\n")
         .finish()
         .check(&[]);
-    let mut nats = Talker::tcp(6379);
+    let mut nats = TestConnection::tcp(6379);
     nats.server(1, "INFO {\"server_id\":\"a\"}\r\n").client(2, "CONNECT {}\r\nPING\r\n");
     nats.server(3, "PONG\r\n").client(4, "PUB a 1\r\nx\r\n").server(5, "+OK\r\n").finish().check(&[]);
 }
 
 #[test]
-fn commands_that_wait_have_no_response_time() {
+fn blocking_commands_have_no_response_time() {
     #[track_caller]
     fn check(words: &[&str], waits: bool) {
-        let mut talker = Talker::tcp(6379);
+        let mut talker = TestConnection::tcp(6379);
         talker.client(1, command(words)).server(8, "$-1\r\n");
         let session = &talker.sessions[0];
         let expected = if waits { (None, Some(7)) } else { (Some(7), None) };
@@ -247,18 +247,18 @@ fn commands_that_wait_have_no_response_time() {
 }
 
 #[test]
-fn what_a_replica_gets_are_no_answers() {
+fn replication_stream_is_not_parsed_as_responses() {
     let changes = command(&["SET", "k", "v"]).repeat(500);
-    let mut talker = Talker::tcp(6379);
+    let mut talker = TestConnection::tcp(6379);
     talker.client(1, command(&["REPLCONF", "capa", "psync2"])).server(2, "+OK\r\n");
     talker.client(3, command(&["PSYNC", "?", "-1"])).server(4, "\n").server(5, "\n");
     talker.server(9, format!("+FULLRESYNC 0123 0\r\n$5\r\nREDIS{changes}"));
     talker.client(10, command(&["REPLCONF", "ACK", "0"])).server(11, &changes).finish();
     talker.check(&["REPLCONF REPLCONF capa ? Session Normal 0 1", "PSYNC PSYNC ? ? Session Normal 0 -"]);
-    assert_eq!(talker.conversation.take_losses(), Default::default());
-    // The stream began before the capture.
+    assert_eq!(talker.parser.take_losses(), Default::default());
+    // The stream predates the capture.
     for ack_first in [true, false] {
-        let mut talker = Talker::tcp(6379);
+        let mut talker = TestConnection::tcp(6379);
         if !ack_first {
             talker.server(1, command(&["SET", "k", "v"]));
         }
@@ -271,26 +271,26 @@ fn what_a_replica_gets_are_no_answers() {
 }
 
 #[test]
-fn a_client_that_leaves_needs_no_answer() {
+fn quit_needs_no_response() {
     use crate::session::Direction::{ToClient, ToServer};
     let leave = [command(&["GET", "a"]), command(&["QUIT"])].concat();
     let expected = ["QUIT QUIT Request Normal 0 -", "GET GET a Session Normal 0 1"];
-    let mut talker = Talker::tcp(6379);
+    let mut talker = TestConnection::tcp(6379);
     talker.client(1, &leave).server(2, "$-1\r\n").ended_by(ToServer, 9).check(&expected);
-    let mut talker = Talker::tcp(6379);
+    let mut talker = TestConnection::tcp(6379);
     talker.client(1, &leave).server(2, "$-1\r\n+OK\r\n").ended_by(ToClient, 9).check(&expected);
 }
 
-/// A server reads what a client uploads in parts, and answers whole commands before it reads on.
+/// A server reads a client's upload in parts and responds to the complete commands before reading on.
 #[test]
-fn commands_that_were_not_seen_count_by_their_answers() {
+fn uncaptured_commands_are_counted_from_their_responses() {
     let (first, other) = (command(&["SET", "k", &"v".repeat(1_000)]), command(&["LPUSH", "k", "v"]));
     let upload = first.repeat(100);
-    let mut talker = Talker::tcp(6379);
+    let mut talker = TestConnection::tcp(6379);
     let (mut read, mut answered) = (0, 0);
     for (time, part) in (0..).zip(upload.as_bytes().chunks(16_384)) {
         let captured = if time == 2 { &part[..3_000] } else { part };
-        talker.say(Direction::ToServer, time, captured, part.len());
+        talker.send(Direction::ToServer, time, captured, part.len());
         read += part.len();
         let whole = read / first.len();
         talker.server(time, "+OK\r\n".repeat(whole - answered));

@@ -1,8 +1,8 @@
-//! Tests of conversations, each written as a list of payloads with direction and time.
+//! `ConnectionParser` tests, each written as a list of payloads with direction and time.
 
-mod broken_responses;
 mod damaged_streams;
 mod panics;
+mod truncated_responses;
 mod waiting;
 
 use metaflow_schema::{
@@ -11,35 +11,35 @@ use metaflow_schema::{
 };
 
 use super::*;
-use crate::session::Session;
+use crate::session::RequestRecord;
 
-/// A conversation that tests feed by hand. Sequence numbers follow from the lengths of the payloads.
-pub(crate) struct Talker {
-    pub(crate) conversation: Conversation,
-    pub(crate) sessions: Vec<SessionBox>,
+/// A `ConnectionParser` that tests feed manually. Sequence numbers are derived from the payload lengths.
+pub(crate) struct TestConnection {
+    pub(crate) parser: ConnectionParser,
+    pub(crate) sessions: Vec<BoxedRequestRecord>,
     next_seq: [u32; 2],
 }
 
-impl Talker {
+impl TestConnection {
     pub(crate) fn new(transport: Transport, server_port: u16, config: Config) -> Self {
-        let conversation = Conversation::new(transport, server_port, &Arc::new(config));
-        Talker { conversation, sessions: Vec::new(), next_seq: [1000, 5000] }
+        let parser = ConnectionParser::new(transport, server_port, &Arc::new(config));
+        TestConnection { parser, sessions: Vec::new(), next_seq: [1000, 5000] }
     }
 
     pub(crate) fn tcp(server_port: u16) -> Self {
-        Talker::new(Transport::Tcp, server_port, Config::default())
+        TestConnection::new(Transport::Tcp, server_port, Config::default())
     }
 
     pub(crate) fn client(&mut self, timestamp: u64, payload: impl AsRef<[u8]>) -> &mut Self {
-        self.say(Direction::ToServer, timestamp, payload.as_ref(), payload.as_ref().len())
+        self.send(Direction::ToServer, timestamp, payload.as_ref(), payload.as_ref().len())
     }
 
     pub(crate) fn server(&mut self, timestamp: u64, payload: impl AsRef<[u8]>) -> &mut Self {
-        self.say(Direction::ToClient, timestamp, payload.as_ref(), payload.as_ref().len())
+        self.send(Direction::ToClient, timestamp, payload.as_ref(), payload.as_ref().len())
     }
 
     /// Sends `length` bytes, of which only `payload` was captured.
-    pub(crate) fn say(
+    pub(crate) fn send(
         &mut self,
         direction: Direction,
         timestamp: u64,
@@ -51,11 +51,11 @@ impl Talker {
         *next = next.wrapping_add(payload_length);
         let segment =
             Segment { timestamp, direction, tcp_seq, payload, payload_length, gap: false, is_turn: false };
-        self.conversation.segment(&segment, &mut self.sessions);
+        self.parser.segment(&segment, &mut self.sessions);
         self
     }
 
-    /// Sends a payload after `missing` bytes that were not captured.
+    /// Sends a payload after a gap of `missing` uncaptured bytes.
     pub(crate) fn after_gap(
         &mut self,
         direction: Direction,
@@ -68,25 +68,25 @@ impl Talker {
         *next = tcp_seq.wrapping_add(payload_length);
         let segment =
             Segment { timestamp, direction, tcp_seq, payload, payload_length, gap: true, is_turn: false };
-        self.conversation.segment(&segment, &mut self.sessions);
+        self.parser.segment(&segment, &mut self.sessions);
         self
     }
 
     pub(crate) fn finish(&mut self) -> &mut Self {
-        self.conversation.finish(None, &mut self.sessions);
+        self.parser.finish(None, &mut self.sessions);
         self
     }
 
-    /// One side ends the connection: the one that speaks in this direction.
+    /// Closes the connection from the side that sends in direction `by`.
     pub(crate) fn ended_by(&mut self, by: Direction, time: u64) -> &mut Self {
-        self.conversation.finish(Some(Ending { by, time, is_all_seen: false }), &mut self.sessions);
+        self.parser.finish(Some(ConnectionClose { by, time, is_all_seen: false }), &mut self.sessions);
         self
     }
 
-    /// Each session so far as `type resource kind status code duration`.
+    /// Formats each request record so far as `type resource kind status code duration`.
     pub(crate) fn summary(&self) -> Vec<String> {
-        let line = |session: &SessionBox| {
-            let Session { texts, l7_type, status, response_code, .. } = &**session;
+        let line = |session: &BoxedRequestRecord| {
+            let RequestRecord { texts, l7_type, status, response_code, .. } = &**session;
             let (request_type, request_resource) = (texts.request_type(), texts.request_resource());
             let duration =
                 session.response_duration.map_or_else(|| "-".to_owned(), |value| value.to_string());
@@ -95,9 +95,9 @@ impl Talker {
         self.sessions.iter().map(line).collect()
     }
 
-    /// The attributes of each session so far as `key=value key=value`.
+    /// Formats the attributes of each request record so far as `key=value key=value`.
     pub(crate) fn attributes(&self) -> Vec<String> {
-        let of = |session: &SessionBox| {
+        let of = |session: &BoxedRequestRecord| {
             let pairs = attributes::pairs(session.texts.attributes());
             pairs.map(|(key, value)| format!("{key}={value}")).collect::<Vec<_>>()
         };
@@ -115,11 +115,11 @@ const OK: &str = "HTTP/1.1 200 OK\r\nContent-Length: 0\r\n\r\n";
 
 #[test]
 fn an_unanswered_request_times_out_and_its_late_response_stands_alone() {
-    let mut talker = Talker::tcp(80);
+    let mut talker = TestConnection::tcp(80);
     talker.client(1_000_000, "GET /a HTTP/1.1\r\n\r\n").client(2_000_000, "GET /b HTTP/1.1\r\n\r\n");
-    talker.conversation.expire(3_600_999_999, &mut talker.sessions);
+    talker.parser.expire(3_600_999_999, &mut talker.sessions);
     talker.check(&[]);
-    talker.conversation.expire(3_601_000_000, &mut talker.sessions);
+    talker.parser.expire(3_601_000_000, &mut talker.sessions);
     talker.check(&["GET /a Request Timeout 0 -"]);
     talker.server(3_601_500_000, OK).server(3_601_600_000, OK).check(&[
         "GET /a Request Timeout 0 -",
@@ -129,26 +129,26 @@ fn an_unanswered_request_times_out_and_its_late_response_stands_alone() {
 }
 
 #[test]
-fn a_slow_request_has_its_answer_however_long_it_takes() {
-    let mut talker = Talker::tcp(80);
+fn slow_request_is_matched_with_its_response() {
+    let mut talker = TestConnection::tcp(80);
     talker.client(0, "GET /report HTTP/1.1\r\n\r\n");
     for second in 0..1_800 {
-        talker.conversation.expire(second * 1_000_000, &mut talker.sessions);
+        talker.parser.expire(second * 1_000_000, &mut talker.sessions);
     }
     talker.server(1_800_000_000, OK).check(&["GET /report Session Normal 200 1800000000"]);
 }
 
-/// The requests that are told as pending at this second.
-fn pending(talker: &mut Talker, second: u64) -> Vec<String> {
+/// The requests reported as pending at this second.
+fn pending(talker: &mut TestConnection, second: u64) -> Vec<String> {
     let mut pending = Vec::new();
-    talker.conversation.tell_pending(second * 1_000_000, &mut pending);
+    talker.parser.report_pending(second * 1_000_000, &mut pending);
     assert!(pending.iter().all(|session| session.is_pending && session.end_time % 60_000_000 == 0));
     pending.iter().map(|session| session.texts.request_resource().to_owned()).collect()
 }
 
 #[test]
-fn a_request_without_a_response_is_told_at_each_full_minute_until_it_ends() {
-    let mut talker = Talker::tcp(80);
+fn pending_request_is_reported_every_minute() {
+    let mut talker = TestConnection::tcp(80);
     talker.client(49_000_000, "GET /a HTTP/1.1\r\n\r\n").client(51_000_000, "GET /b HTTP/1.1\r\n\r\n");
     assert!(pending(&mut talker, 59).is_empty());
     assert_eq!(pending(&mut talker, 61), ["/a"], "the other one has waited for 9 s");
@@ -162,8 +162,8 @@ fn a_request_without_a_response_is_told_at_each_full_minute_until_it_ends() {
 }
 
 #[test]
-fn clients_that_want_to_wait_and_responses_that_may_be_lost_are_not_pending() {
-    let mut talker = Talker::tcp(6379);
+fn blocking_calls_and_possibly_lost_responses_are_not_pending() {
+    let mut talker = TestConnection::tcp(6379);
     talker.client(0, "*3\r\n$5\r\nBLPOP\r\n$4\r\njobs\r\n$1\r\n0\r\n");
     assert!(pending(&mut talker, 60).is_empty());
 
@@ -171,7 +171,7 @@ fn clients_that_want_to_wait_and_responses_that_may_be_lost_are_not_pending() {
     // GET http://a/ as stream 1.
     let headers = b"\0\0\x06\x01\x05\0\0\0\x01\x82\x86\x84\x41\x01a";
     for is_lost in [false, true] {
-        let mut talker = Talker::tcp(80);
+        let mut talker = TestConnection::tcp(80);
         talker.client(0, [&preface[..], headers].concat()).server(1, b"\0\0\0\x04\0\0\0\0\0");
         if is_lost {
             talker.after_gap(Direction::ToClient, 2, 100, b"\0\0\0\x04\x01\0\0\0\0");
@@ -181,21 +181,21 @@ fn clients_that_want_to_wait_and_responses_that_may_be_lost_are_not_pending() {
 }
 
 #[test]
-fn a_response_that_may_be_lost_is_no_failure() {
-    let ask = "GET /a HTTP/1.1\r\n\r\n";
-    let mut talker = Talker::tcp(80);
-    talker.client(1, ask);
-    talker.conversation.doubt();
+fn possibly_lost_response_is_not_a_failure() {
+    let request_bytes = "GET /a HTTP/1.1\r\n\r\n";
+    let mut talker = TestConnection::tcp(80);
+    talker.client(1, request_bytes);
+    talker.parser.mark_uncertain();
     assert!(pending(&mut talker, 60).is_empty());
     talker.ended_by(Direction::ToServer, 9).check(&["GET /a Request Unknown 0 -"]);
 }
 
 #[test]
-fn requests_that_ask_to_wait_have_no_response_time() {
+fn long_polls_have_no_response_time() {
     const DAY: u64 = 86_400_000_000;
-    let mut talker = Talker::tcp(80);
+    let mut talker = TestConnection::tcp(80);
     talker.client(0, "GET /v1/kv/a?index=7&wait=60s HTTP/1.1\r\n\r\n");
-    talker.conversation.expire(DAY, &mut talker.sessions);
+    talker.parser.expire(DAY, &mut talker.sessions);
     talker.server(DAY, OK).client(DAY, "GET /v1/kv/a HTTP/1.1\r\n\r\n").server(DAY + 5, OK);
     talker.client(DAY + 7, "GET /b HTTP/1.1\r\nPrefer: wait=10\r\n\r\n").server(DAY + 9, OK);
     talker.check(&[
@@ -208,10 +208,10 @@ fn requests_that_ask_to_wait_have_no_response_time() {
 }
 
 #[test]
-fn a_client_that_goes_on_has_given_up_what_timed_out() {
-    let mut talker = Talker::tcp(80);
+fn new_request_abandons_timed_out_ones() {
+    let mut talker = TestConnection::tcp(80);
     talker.client(1_000_000, "GET /a HTTP/1.1\r\n\r\n");
-    talker.conversation.expire(4_000_000_000, &mut talker.sessions);
+    talker.parser.expire(4_000_000_000, &mut talker.sessions);
     talker.client(4_001_000_000, "GET /b HTTP/1.1\r\n\r\n").server(4_001_000_007, OK);
     talker.check(&["GET /a Request Timeout 0 -", "GET /b Session Normal 200 7"]);
 }
@@ -219,13 +219,13 @@ fn a_client_that_goes_on_has_given_up_what_timed_out() {
 #[test]
 fn open_requests_are_bounded_and_the_excess_is_counted() {
     const MORE: usize = 1_000;
-    let mut talker = Talker::tcp(80);
+    let mut talker = TestConnection::tcp(80);
     let requests = "GET /a HTTP/1.1\r\n\r\n".repeat(MORE);
     for request in 0..66 {
         talker.client(request, &requests);
     }
     let excess = 66 * MORE - 65_536;
-    assert_eq!(talker.conversation.take_losses().excess_requests as usize, excess);
+    assert_eq!(talker.parser.take_losses().excess_requests as usize, excess);
     assert_eq!(talker.sessions.len(), excess);
     assert!(talker.sessions.iter().all(|session| session.status == ResponseStatus::Unknown));
     talker.finish();
@@ -235,7 +235,7 @@ fn open_requests_are_bounded_and_the_excess_is_counted() {
 #[test]
 fn a_batch_of_any_length_has_its_errors_at_the_right_commands() {
     const COMMANDS: u64 = 20_000;
-    let mut talker = Talker::tcp(6379);
+    let mut talker = TestConnection::tcp(6379);
     for command in 0..COMMANDS {
         let name = if command % 7 == 0 { "INCR" } else { "LPOP" };
         talker.client(command, format!("*2\r\n$4\r\n{name}\r\n$3\r\nkey\r\n"));
@@ -255,83 +255,92 @@ fn a_batch_of_any_length_has_its_errors_at_the_right_commands() {
 
 #[test]
 fn requests_of_a_flow_that_ends_are_reported_as_unknown() {
-    Talker::tcp(80).client(1, "GET /a HTTP/1.1\r\n\r\n").finish().check(&["GET /a Request Unknown 0 -"]);
+    TestConnection::tcp(80)
+        .client(1, "GET /a HTTP/1.1\r\n\r\n")
+        .finish()
+        .check(&["GET /a Request Unknown 0 -"]);
 }
 
 #[test]
-fn a_connection_that_ends_before_the_answer_is_a_failure_of_who_ended_it() {
+fn close_before_response_is_attributed_to_the_closing_side() {
     use Direction::{ToClient, ToServer};
-    let ask = "GET /a HTTP/1.1\r\n\r\n";
-    // The client waited for so long.
-    Talker::tcp(80).client(1, ask).ended_by(ToServer, 8).check(&["GET /a Request Timeout 0 7"]);
-    let mut talker = Talker::tcp(80);
-    talker.client(1, ask).ended_by(ToClient, 8).check(&["GET /a Session ServerError 0 7"]);
+    let request_bytes = "GET /a HTTP/1.1\r\n\r\n";
+    // The duration is how long the client waited.
+    TestConnection::tcp(80)
+        .client(1, request_bytes)
+        .ended_by(ToServer, 8)
+        .check(&["GET /a Request Timeout 0 7"]);
+    let mut talker = TestConnection::tcp(80);
+    talker.client(1, request_bytes).ended_by(ToClient, 8).check(&["GET /a Session ServerError 0 7"]);
     assert_eq!(talker.sessions[0].end_time, 8);
     assert_eq!(
         talker.sessions[0].texts.response_exception(),
         "the server closed the connection without a response"
     );
-    // Whoever sends the requests is the client, whatever the flow looked like.
-    Talker::tcp(40_000).server(1, ask).ended_by(ToClient, 8).check(&["GET /a Request Timeout 0 7"]);
-    // Nothing is owed to a client that waits for something to happen, nor after the beginning of a response.
+    // The side that sends requests is the client, regardless of the flow's orientation.
+    TestConnection::tcp(40_000)
+        .server(1, request_bytes)
+        .ended_by(ToClient, 8)
+        .check(&["GET /a Request Timeout 0 7"]);
+    // A long poll is not owed a response, nor is a client whose response has started.
     let poll = "GET /v1/kv/a?index=7&wait=60s HTTP/1.1\r\n\r\n";
-    Talker::tcp(80)
+    TestConnection::tcp(80)
         .client(1, poll)
         .ended_by(ToServer, 8)
         .check(&["GET /v1/kv/a?index=?&wait=60s Request Unknown 0 -"]);
     let stream = "HTTP/1.1 200 OK\r\nTransfer-Encoding: chunked\r\n\r\n1\r\nx\r\n";
-    Talker::tcp(80)
-        .client(1, ask)
+    TestConnection::tcp(80)
+        .client(1, request_bytes)
         .server(2, stream)
         .ended_by(ToServer, 8)
         .check(&["GET /a Session Normal 200 1"]);
 }
 
 #[test]
-fn a_gap_ends_what_cannot_be_paired_any_more() {
-    let mut talker = Talker::tcp(80);
+fn gap_flushes_unmatchable_requests() {
+    let mut talker = TestConnection::tcp(80);
     talker.client(1, "GET /a HTTP/1.1\r\n\r\n");
     talker.after_gap(Direction::ToServer, 2, 100, b"GET /c HTTP/1.1\r\n\r\n");
     talker.server(3, OK).client(4, "GET /d HTTP/1.1\r\n\r\n").server(5, OK);
     talker.check(&["GET /a Request Unknown 0 -", "  Response Normal 200 -", "GET /d Session Normal 200 1"]);
-    assert_eq!(talker.conversation.take_losses().resynchronisations, 1);
+    assert_eq!(talker.parser.take_losses().resyncs, 1);
 }
 
 #[test]
 fn a_reversed_flow_is_noticed() {
-    let mut talker = Talker::tcp(40_000);
+    let mut talker = TestConnection::tcp(40_000);
     talker.server(1, "GET /a HTTP/1.1\r\n\r\n").client(4, OK).check(&["GET /a Session Normal 200 3"]);
-    assert!(talker.conversation.reversed());
+    assert!(talker.parser.reversed());
 
-    let mut talker = Talker::tcp(40_000);
+    let mut talker = TestConnection::tcp(40_000);
     talker.client(1, OK).server(2, "GET /a HTTP/1.1\r\n\r\n").client(4, OK);
     talker.check(&["  Response Normal 200 -", "GET /a Session Normal 200 2"]);
-    assert!(talker.conversation.reversed());
+    assert!(talker.parser.reversed());
 }
 
 #[test]
-fn what_no_protocol_knows_is_given_up_and_counted() {
-    let mut talker = Talker::tcp(4000);
+fn unknown_protocol_is_abandoned_and_counted() {
+    let mut talker = TestConnection::tcp(4000);
     for time in 0..12 {
-        assert!(matches!(talker.conversation.state, State::Detecting(_)), "{time}");
+        assert!(matches!(talker.parser.state, State::Detecting(_)), "{time}");
         talker
             .client(time, [0xfe; 64])
             .client(time, [0xfe; 64])
             .client(time, [0xfe; 64])
             .server(time, [0xfd; 64]);
-        if matches!(talker.conversation.state, State::Deaf) {
+        if matches!(talker.parser.state, State::Stopped) {
             break;
         }
     }
-    assert!(matches!(talker.conversation.state, State::Deaf));
-    assert_eq!(talker.conversation.take_losses().unrecognised, 1);
+    assert!(matches!(talker.parser.state, State::Stopped));
+    assert_eq!(talker.parser.take_losses().unrecognized, 1);
     talker.client(99, "GET /a HTTP/1.1\r\n\r\n").finish().check(&[]);
-    assert_eq!(talker.conversation.protocol(), L7Protocol::Unknown);
+    assert_eq!(talker.parser.protocol(), L7Protocol::Unknown);
 }
 
 #[test]
-fn a_conversation_that_begins_inside_a_body_finds_its_protocol() {
-    let mut talker = Talker::tcp(80);
+fn protocol_is_detected_when_capture_starts_mid_body() {
+    let mut talker = TestConnection::tcp(80);
     for time in 0..100 {
         talker.server(time, [b'x'; 1400]);
     }
@@ -342,14 +351,14 @@ fn a_conversation_that_begins_inside_a_body_finds_its_protocol() {
 #[test]
 fn datagrams_pair_by_id() {
     let (query, reply) = (|id| dns(id, false), |id| dns(id, true));
-    let mut talker = Talker::new(Transport::Udp, 53, Config::default());
+    let mut talker = TestConnection::new(Transport::Udp, 53, Config::default());
     talker
         .client(1, query(1))
         .client(2, query(2))
         .client(3, query(3))
         .server(9, reply(3))
         .server(10, reply(1));
-    talker.conversation.expire(15_000_003, &mut talker.sessions);
+    talker.parser.expire(15_000_003, &mut talker.sessions);
     talker.check(&["A d Session Normal 0 6", "A b Session Normal 0 9", "A c Request Timeout 0 -"]);
     talker.server(15_000_004, reply(2));
     assert_eq!(talker.summary()[3], "A c Response Normal 0 -");
@@ -362,69 +371,73 @@ fn dns(id: u8, is_answer: bool) -> Vec<u8> {
 }
 
 #[test]
-fn datagrams_become_known_however_many_unknown_ones_came_before() {
+fn protocol_is_detected_after_many_unknown_datagrams() {
     #[track_caller]
-    fn check(strange: impl Fn(&mut Talker, u64), unrecognised: u32) {
-        let mut talker = Talker::new(Transport::Udp, 4000, Config::default());
+    fn check(strange: impl Fn(&mut TestConnection, u64), unrecognized: u32) {
+        let mut talker = TestConnection::new(Transport::Udp, 4000, Config::default());
         for time in 0..1000 {
             strange(&mut talker, time);
         }
-        assert_eq!(
-            (talker.conversation.is_over(), talker.conversation.losses.unrecognised),
-            (false, unrecognised)
-        );
+        assert_eq!((talker.parser.is_over(), talker.parser.losses.unrecognized), (false, unrecognized));
         talker.client(200_000, dns(1, false)).server(200_009, dns(1, true));
         talker.check(&["A b Session Normal 0 9"]);
-        assert_eq!(talker.conversation.take_losses(), Losses::default());
+        assert_eq!(talker.parser.take_losses(), ParseLosses::default());
     }
     check(|talker, time| _ = talker.client(time, [0xfe; 64]), 0);
     check(|talker, time| _ = talker.client(time, [0xfe; 64]).server(time, [0xfd; 64]), 1);
 }
 
 #[test]
-fn a_flood_of_unknown_datagrams_is_looked_at_now_and_then() {
-    let mut talker = Talker::new(Transport::Udp, 4000, Config::default());
+fn detection_is_rate_limited_for_unknown_datagrams() {
+    let mut talker = TestConnection::new(Transport::Udp, 4000, Config::default());
     for time in 0..1000 {
         talker.client(time, [0xfe; 64]).server(time, [0xfd; 64]);
     }
-    // Shortly after the last check, even known protocols are not checked. A clock that was set back does not
+    // Shortly after the last attempt, even known protocols are not detected. A backward clock step does not
     // matter.
     talker.client(50_000, dns(1, false)).check(&[]);
     talker.client(150_000, [0xfe; 64]).client(150_001, dns(1, false)).check(&[]);
-    assert_eq!(talker.conversation.protocol(), L7Protocol::Unknown);
+    assert_eq!(talker.parser.protocol(), L7Protocol::Unknown);
     talker.client(20_000, dns(1, false)).server(20_004, dns(1, true)).check(&["A b Session Normal 0 4"]);
-    // A flow that was given up is counted once.
-    let mut talker = Talker::new(Transport::Udp, 4000, Config::default());
+    // A flow on which detection gave up is counted once.
+    let mut talker = TestConnection::new(Transport::Udp, 4000, Config::default());
     for second in 0..600 {
         talker.client(second * 1_000_000, [0xfe; 64]).server(second * 1_000_000, [0xfd; 64]);
     }
-    assert_eq!(talker.finish().conversation.take_losses().unrecognised, 1);
+    assert_eq!(talker.finish().parser.take_losses().unrecognized, 1);
 }
 
 #[test]
-fn the_header_of_a_load_balancer_is_stepped_over() {
+fn proxy_protocol_header_is_skipped() {
     let first = b"PROXY TCP4 10.0.0.9 10.0.0.1 56324 80\r\n".to_vec();
     let second = b"\r\n\r\n\0\r\nQUIT\n\x21\x11\0\x0c\x0a\0\0\x09\x0a\0\0\x01\xdc\x04\0\x50".to_vec();
     for header in [first, second] {
-        let ask = b"GET /a HTTP/1.1\r\n\r\n";
-        let mut talker = Talker::tcp(80);
-        talker.client(1, &header).client(2, ask).server(4, OK).check(&["GET /a Session Normal 200 2"]);
-        let mut talker = Talker::tcp(80);
-        talker.client(2, [&header, &ask[..]].concat()).server(4, OK).check(&["GET /a Session Normal 200 2"]);
+        let request_bytes = b"GET /a HTTP/1.1\r\n\r\n";
+        let mut talker = TestConnection::tcp(80);
+        talker
+            .client(1, &header)
+            .client(2, request_bytes)
+            .server(4, OK)
+            .check(&["GET /a Session Normal 200 2"]);
+        let mut talker = TestConnection::tcp(80);
+        talker
+            .client(2, [&header, &request_bytes[..]].concat())
+            .server(4, OK)
+            .check(&["GET /a Session Normal 200 2"]);
         assert_eq!(talker.sessions[0].req_tcp_seq, 1000 + header.len() as u32);
     }
 }
 
 #[test]
-fn a_protocol_that_never_makes_sense_is_doubted() {
-    // It begins like Redis, and goes on with something else.
-    let mut talker = Talker::tcp(6379);
+fn misdetected_protocol_is_discarded() {
+    // It starts like Redis but continues as something else.
+    let mut talker = TestConnection::tcp(6379);
     talker.server(1, "+PONG\r\n");
-    assert_eq!(talker.conversation.protocol(), L7Protocol::Redis);
+    assert_eq!(talker.parser.protocol(), L7Protocol::Redis);
     for time in 2..20 {
         talker.client(time, "hello\r\n").server(time, "welcome\r\n");
     }
-    assert_eq!(talker.conversation.protocol(), L7Protocol::Unknown);
+    assert_eq!(talker.parser.protocol(), L7Protocol::Unknown);
     talker.client(50, "GET /a HTTP/1.1\r\n\r\n").server(51, OK);
     assert_eq!(talker.summary().last().unwrap(), "GET /a Session Normal 200 1");
 }

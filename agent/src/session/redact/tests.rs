@@ -3,7 +3,7 @@
 use proptest::prelude::*;
 
 use super::*;
-use crate::session::{Transport, conversation::tests::Talker};
+use crate::session::{Transport, conversation::tests::TestConnection};
 
 const UUID: &str = "123e4567-e89b-12d3-a456-426614174000";
 const JWT: &str = "eyJhbGciOiJIUzI1NiJ9.e30.ZRrHA1JJJW8opsbCGfG_HACGpVUMN";
@@ -117,7 +117,7 @@ fn variables_are_dropped_unless_allowlisted() {
 #[test]
 fn headers_of_a_request_are_redacted() {
     let texts = |id: &str| {
-        let mut talker = Talker::new(Transport::Tcp, 80, with_patterns(&[r"acct-\d+-\w+", "Brand"]));
+        let mut talker = TestConnection::new(Transport::Tcp, 80, with_patterns(&[r"acct-\d+-\w+", "Brand"]));
         let head = format!(
             "GET /u/acct-123456-joe/{UUID}/x HTTP/1.1\r\nUser-Agent: Brand {JWT}\r\nX-Request-ID: {id}\r\n\
              Referer: http://a/b?c=d#e\r\n\r\n"

@@ -1,10 +1,9 @@
-// The programs of the tests with gRPC in Go: a service that reports the health of services, and a client that
-// asks it over one connection.
+// gRPC test programs: a health service, and a client that calls it over one connection.
 //
 // Usage: grpc serve CERTIFICATE KEY | grpc ask ADDRESS CERTIFICATE BEFORE AFTER
 //
-// With an empty CERTIFICATE they use plain text. The client makes BEFORE calls, says so, and waits for a line
-// before it makes AFTER more.
+// An empty CERTIFICATE disables TLS. The client makes BEFORE calls, prints a line, waits for a line on stdin,
+// and makes AFTER more calls.
 package main
 
 import (
@@ -46,8 +45,8 @@ func serve(certificate, key string) {
 	check(server.Serve(listener))
 }
 
-// Every third service is not known. Each call has a trace of its own: its number.
-func ask(client grpc_health_v1.HealthClient, from, to int) {
+// Every third call names an unknown service. Each call's trace ID is derived from its number.
+func callHealth(client grpc_health_v1.HealthClient, from, to int) {
 	for number := from; number < to; number++ {
 		trace := fmt.Sprintf("00-%032x-%016x-01", number+1, number+1)
 		ctx := metadata.AppendToOutgoingContext(context.Background(), "traceparent", trace)
@@ -66,7 +65,7 @@ func ask(client grpc_health_v1.HealthClient, from, to int) {
 
 func main() {
 	if os.Args[1] == "serve" {
-		// Ends with what started it.
+		// Exit when the parent closes stdin.
 		go func() {
 			io.Copy(io.Discard, os.Stdin)
 			os.Exit(0)
@@ -75,9 +74,9 @@ func main() {
 	}
 	transport := grpc.WithInsecure()
 	if os.Args[3] != "" {
-		authority, err := credentials.NewClientTLSFromFile(os.Args[3], "localhost")
+		roots, err := credentials.NewClientTLSFromFile(os.Args[3], "localhost")
 		check(err)
-		transport = grpc.WithTransportCredentials(authority)
+		transport = grpc.WithTransportCredentials(roots)
 	}
 	connection, err := grpc.Dial(os.Args[2], transport, grpc.WithBlock())
 	check(err)
@@ -86,12 +85,12 @@ func main() {
 	check(err)
 	after, err := strconv.Atoi(os.Args[5])
 	check(err)
-	ask(client, 0, before)
+	callHealth(client, 0, before)
 	fmt.Println("asked")
 	lines := bufio.NewReader(os.Stdin)
 	_, err = lines.ReadString('\n')
 	check(err)
-	ask(client, before, before+after)
+	callHealth(client, before, before+after)
 	fmt.Println("done")
 	lines.ReadString('\n')
 }

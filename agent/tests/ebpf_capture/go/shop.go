@@ -1,9 +1,8 @@
-// The programs of the tests with Go: a shop that asks a database and a store for each order, the store, and
-// customers.
+// Go test programs: a shop that queries a database and a stock service ("store") for each order, that
+// service, and clients.
 //
 // Usage: shop serve CERTIFICATE KEY STORE DSN | shop store | shop buy URL CUSTOMERS ORDERS
-//
-//	| shop crowd URL ORDERS | shop twice URL TIMES
+// | shop crowd URL ORDERS | shop twice URL TIMES
 package main
 
 import (
@@ -39,10 +38,10 @@ func listen() net.Listener {
 }
 
 func get(client *http.Client, url string) {
-	ask(context.Background(), client, url)
+	getWithContext(context.Background(), client, url)
 }
 
-func ask(ctx context.Context, client *http.Client, url string) {
+func getWithContext(ctx context.Context, client *http.Client, url string) {
 	request, err := http.NewRequestWithContext(ctx, "GET", url, nil)
 	check(err)
 	response, err := client.Do(request)
@@ -55,7 +54,7 @@ func ask(ctx context.Context, client *http.Client, url string) {
 	}
 }
 
-// A client with so many connections that none is closed.
+// Returns a client whose pool is large enough that no connection is closed.
 func pooled(connections int) *http.Client {
 	return &http.Client{Transport: &http.Transport{
 		MaxIdleConns:        connections,
@@ -64,7 +63,7 @@ func pooled(connections int) *http.Client {
 	}}
 }
 
-// Each order: two goroutines that ask the database, one that asks the store, and then a question of its own.
+// Per order, two goroutines query the database and one calls the store; then the handler runs its own query.
 func serve(certificate, key, store, dsn string) {
 	var database *sql.DB
 	if dsn != "" {
@@ -103,7 +102,7 @@ func serve(certificate, key, store, dsn string) {
 	http.HandleFunc("/ready/", func(writer http.ResponseWriter, request *http.Request) {
 		fmt.Fprint(writer, "yes")
 	})
-	// Goes on after its customer has gone, until it is freed.
+	// Keeps running after the client has canceled, until /free/ is requested.
 	free := make(chan struct{})
 	http.HandleFunc("/hold/", func(writer http.ResponseWriter, request *http.Request) {
 		writer.(http.Flusher).Flush()
@@ -116,15 +115,15 @@ func serve(certificate, key, store, dsn string) {
 	if certificate == "" {
 		check(http.Serve(listen(), nil))
 	}
-	// HTTP/1 alone, where HTTP/2 is not asked for.
+	// Disable HTTP/2 unless it was requested.
 	server := &http.Server{}
 	if os.Getenv("SHOP_HTTP2") == "" {
 		server.TLSNextProto = map[string]func(*http.Server, *tls.Conn, http.Handler){}
 	}
-	// Known since Go 1.24.
+	// Available since Go 1.24.
 	if config := reflect.ValueOf(server).Elem().FieldByName("HTTP2"); config.IsValid() {
 		config.Set(reflect.New(config.Type().Elem()))
-		config.Elem().FieldByName("MaxConcurrentStreams").SetInt(PLACES)
+		config.Elem().FieldByName("MaxConcurrentStreams").SetInt(maxStreams)
 	}
 	check(server.ServeTLS(listen(), certificate, key))
 }
@@ -148,20 +147,20 @@ func buy(url string, customers, orders int) {
 	all.Wait()
 }
 
-// Most requests that are served at the same time on an HTTP/2 connection: fewer than the agent follows, even
-// together with the waiting ones.
-const PLACES = 60
+// Maximum concurrent streams per HTTP/2 connection. Even with the queued requests, this is fewer than the
+// agent can track.
+const maxStreams = 60
 
-// Fills all places of a connection with requests that were given up, so that the orders after them wait in
-// the server. Prints a line when all are sent, and frees the places when it reads one.
+// Fills all stream slots of a connection with canceled requests, so that later orders queue in the server.
+// Prints a line once all are sent, and frees the slots after reading a line from stdin.
 func crowd(url string, orders int) {
 	client := pooled(1)
 	client.Transport.(*http.Transport).ForceAttemptHTTP2 = true
 	get(client, url+"/ready/")
 	ctx, cancel := context.WithCancel(context.Background())
 	var held, sent, bought sync.WaitGroup
-	held.Add(PLACES)
-	for place := 0; place < PLACES; place++ {
+	held.Add(maxStreams)
+	for slot := 0; slot < maxStreams; slot++ {
 		go func() {
 			request, err := http.NewRequestWithContext(ctx, "GET", url+"/hold/", nil)
 			check(err)
@@ -181,7 +180,7 @@ func crowd(url string, orders int) {
 			var once sync.Once
 			trace := &httptrace.ClientTrace{WroteRequest: func(httptrace.WroteRequestInfo) { once.Do(sent.Done) }}
 			traced := httptrace.WithClientTrace(context.Background(), trace)
-			ask(traced, client, fmt.Sprintf("%s/order/crowd_%d", url, order))
+			getWithContext(traced, client, fmt.Sprintf("%s/order/crowd_%d", url, order))
 		}()
 	}
 	sent.Wait()
@@ -191,8 +190,8 @@ func crowd(url string, orders int) {
 	bought.Wait()
 }
 
-// Sends the same request many times over one HTTP/2 connection, in two parts. After each part it prints a
-// line, and waits for one.
+// Sends the same request repeatedly over one HTTP/2 connection, in two rounds. After each round, prints a
+// line and waits for one on stdin.
 func twice(url string, times int) {
 	client := pooled(1)
 	client.Transport.(*http.Transport).ForceAttemptHTTP2 = true
@@ -207,7 +206,7 @@ func twice(url string, times int) {
 }
 
 func main() {
-	// Ends with what started it.
+	// Exit when the parent closes stdin.
 	if os.Args[1] == "serve" || os.Args[1] == "store" {
 		go func() {
 			io.Copy(io.Discard, os.Stdin)

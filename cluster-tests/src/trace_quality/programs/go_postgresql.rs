@@ -10,16 +10,16 @@ use std::{
 
 use anyhow::{Context, Result, ensure};
 
-use super::{Chain, START_DEADLINE, program};
+use super::{Chain, START_TIMEOUT, program};
 use crate::process::free_port;
 
-/// Folder in which Debian keeps the versions of PostgreSQL.
+/// Directory in which Debian installs each PostgreSQL version.
 const POSTGRESQL: &str = "/usr/lib/postgresql";
 
 impl Chain {
-    /// Adds PostgreSQL, which the program at `below` calls `asked` times per trace. This waits until the
-    /// database reports that it is ready, because it listens earlier.
-    pub fn postgresql(&mut self, below: u16, asked: usize) -> Result<u16> {
+    /// Adds PostgreSQL, which the program at `caller` calls `calls_per_trace` times per trace. Waits for
+    /// `pg_isready`, because the server listens before it is ready.
+    pub fn postgresql(&mut self, caller: u16, calls_per_trace: usize) -> Result<u16> {
         let port = free_port();
         let programs = std::fs::read_dir(POSTGRESQL)
             .ok()
@@ -40,21 +40,21 @@ impl Chain {
         let mut server = as_postgres(&programs.join("postgres"));
         server.args(["-F", "-h", "127.0.0.1", "-p", &port.to_string(), "-D"]).arg(&data).arg("-k").arg(&data);
         self.start(&mut server, port)?;
-        let deadline = Instant::now() + START_DEADLINE;
+        let deadline = Instant::now() + START_TIMEOUT;
         let mut ready = as_postgres(&programs.join("pg_isready"));
         ready.args(["-q", "-h", "127.0.0.1", "-p", &port.to_string()]);
         while !ready.status()?.success() {
             ensure!(Instant::now() < deadline, "PostgreSQL is not ready");
             std::thread::park_timeout(Duration::from_millis(20));
         }
-        self.add(port, Some(below), asked);
+        self.add(port, Some(caller), calls_per_trace);
         Ok(port)
     }
 
-    /// Adds an HTTP server in Go. It calls PostgreSQL three times, two of them at the same time.
+    /// Adds a Go HTTP server that calls PostgreSQL three times, twice concurrently.
     pub fn go(&mut self, port: u16, database: u16) -> Result<()> {
         let binary = self.folder.join("shop");
-        // Uses the distribution's Go libraries.
+        // Use the distribution's Go libraries.
         let output = Command::new("go")
             .arg("build")
             .arg("-o")
@@ -67,24 +67,24 @@ impl Chain {
         ensure!(output.status.success(), "{}", String::from_utf8_lossy(&output.stderr));
         let dsn = format!("host=127.0.0.1 port={database} user=postgres dbname=postgres sslmode=disable");
         self.start(Command::new(binary).args([port.to_string(), dsn]).args(self.tls.iter().flatten()), port)?;
-        self.look_into_last();
+        self.require_probes_in_last();
         self.add(port, None, 1);
         Ok(())
     }
 }
 
-/// The build cache of Go. It lies beside cargo's output, so that libraries are only compiled once.
+/// Go's build cache, kept next to cargo's output so that libraries are compiled only once.
 fn cache() -> Result<PathBuf> {
     Ok(current_exe()?.with_file_name("go-build"))
 }
 
-/// The user or group id of the user `postgres`.
+/// The UID or GID of the `postgres` user.
 fn id(which: &str) -> Result<u32> {
     let output = Command::new("id").args([which, "postgres"]).output()?;
-    String::from_utf8_lossy(&output.stdout).trim().parse().context("there is no user postgres")
+    String::from_utf8_lossy(&output.stdout).trim().parse().context("user postgres does not exist")
 }
 
-/// PostgreSQL refuses to run as root.
+/// Runs a program as the `postgres` user, since PostgreSQL refuses to run as root.
 fn as_postgres(program: &Path) -> Command {
     let mut command = Command::new("setpriv");
     command.args(["--reuid=postgres", "--regid=postgres", "--clear-groups"]).arg(program).current_dir("/");

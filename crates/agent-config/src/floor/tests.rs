@@ -1,7 +1,7 @@
 //! What a node can and cannot change on a host.
 
 use super::*;
-use crate::{Remote, changes};
+use crate::{RemoteConfig, changes};
 
 const HOST: &str = r#"
 capture = { interfaces = ["eth0", "eth1"] }
@@ -13,7 +13,7 @@ session = { redact_patterns = ["acct-\\d+"], attribute_headers = ["x-plan"] }
 /// The keys that change with their new values, and the refused keys.
 fn apply(remote: &str) -> (Vec<String>, Vec<String>) {
     let host = Config::parse(HOST).unwrap();
-    let (config, refused) = Remote::parse(remote).unwrap().over(&host).unwrap();
+    let (config, refused) = RemoteConfig::parse(remote).unwrap().over(&host).unwrap();
     let changes = changes(&host, &config).into_iter();
     (
         changes.map(|change| format!("{} = {}", change.key, change.new)).collect(),

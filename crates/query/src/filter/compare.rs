@@ -1,6 +1,6 @@
-//! Comparisons of one tag or number with literals.
+//! Compares a tag or number with literals.
 //!
-//! Names become sets of ids: every id of a name counts, because one name may have several.
+//! A tag value is translated to a set of IDs, because one value may have several.
 
 use std::net::{IpAddr, Ipv6Addr};
 
@@ -16,17 +16,17 @@ use crate::{
     budget::Budget,
     clock::Clock,
     condition::Operator,
-    expr::{Literal, refuse},
+    expr::{Literal, error_at},
     range::seconds,
     sql::{Sql, attribute_text, source_of},
     statement::clip,
     tag,
 };
 
-/// A longer pattern is refused: the engine compiles patterns at query time.
+/// Maximum pattern length. ClickHouse compiles patterns at query time.
 const PATTERN_BYTES_MAX: usize = 1_024;
 
-/// Stands in this relation to any of the values.
+/// A comparison that holds if any of the values matches.
 pub(crate) struct Comparison<'a> {
     pub(crate) operator: Operator,
     pub(crate) values: &'a [(Literal, &'a Expr)],
@@ -35,8 +35,7 @@ pub(crate) struct Comparison<'a> {
 }
 
 impl Comparison<'_> {
-    /// On the tag of a row. `names`: compare an enumeration by its names even where the tag itself is the
-    /// number.
+    /// Compares a row's tag. If `names` is set, an enum is compared by name even if the tag is numeric.
     pub(crate) fn on_tag(&self, value: &'static TagValue, names: bool) -> Result<Sql, Error> {
         match value {
             TagValue::Name { column, kind } => self.on_name(column, *kind),
@@ -47,12 +46,12 @@ impl Comparison<'_> {
         }
     }
 
-    /// On what a tag is read from, or on the name that was looked up for it.
+    /// Compares a tag's underlying value, or the name that was looked up for it.
     pub(crate) fn on_part(&self, value: &'static TagValue, part: Sql, names: bool) -> Result<Sql, Error> {
         match value {
             TagValue::Number { .. } => self.on_number(part),
-            TagValue::Micros { .. } => self.on_moment(&part, 1),
-            TagValue::Time => self.on_moment(&part, 1_000_000),
+            TagValue::Micros { .. } => self.on_timestamp(&part, 1),
+            TagValue::Time => self.on_timestamp(&part, 1_000_000),
             TagValue::Address { .. } => self.on_address(part),
             TagValue::Enum { values, .. } | TagValue::EnumName { values, .. } => {
                 self.on_enum(part, values, names || matches!(value, TagValue::EnumName { .. }))
@@ -79,15 +78,15 @@ impl Comparison<'_> {
                 Literal::Text(text) => match (text.trim().parse::<i64>(), text.trim().parse::<f64>()) {
                     (Ok(number), _) => Ok(Sql::Integer(i128::from(number))),
                     (_, Ok(number)) if number.is_finite() => Ok(Sql::Float(number)),
-                    _ => Err(refuse(expr, format!("{} is not a number", clip(text)))),
+                    _ => Err(error_at(expr, format!("{} is not a number", clip(text)))),
                 },
-                Literal::Day(_) | Literal::Interval(_) => Err(refuse(expr, "not a number")),
+                Literal::Day(_) | Literal::Interval(_) => Err(error_at(expr, "expected a number")),
             })
             .collect::<Result<Vec<_>, _>>()?;
         self.relation(&subject, numbers)
     }
 
-    /// By the numbers that an id is made of, so that no text is made of each row.
+    /// Compares the row ID's numeric components, which avoids formatting a string for every row.
     fn on_row_id(&self) -> Result<Sql, Error> {
         let condition = |(literal, expr): &(Literal, &Expr)| {
             let numbers: Option<Vec<u64>> = match literal {
@@ -101,8 +100,8 @@ impl Comparison<'_> {
                         pairs.map(|(part, number)| part.equals(Sql::Integer(number.into()))).collect(),
                     ))
                 }
-                _ => Err(refuse(expr, "not the id of a row")
-                    .hint("_id is compared by = and IN with texts that SELECT _id shows")),
+                _ => Err(error_at(expr, "invalid row ID")
+                    .hint("compare _id using = or IN with a string returned by SELECT _id")),
             }
         };
         Ok(Sql::any(self.values.iter().map(condition).collect::<Result<_, _>>()?))
@@ -115,35 +114,36 @@ impl Comparison<'_> {
         self.relation(&subject, self.texts())
     }
 
-    /// On a moment that is stored as a number of units, each `unit` microseconds long.
-    pub(crate) fn on_moment(&self, subject: &Sql, unit: i64) -> Result<Sql, Error> {
-        let numbers = self.moments()?.into_iter().map(|micros| match micros % unit {
+    /// Compares a timestamp stored in units of `unit` microseconds.
+    pub(crate) fn on_timestamp(&self, subject: &Sql, unit: i64) -> Result<Sql, Error> {
+        let numbers = self.timestamps()?.into_iter().map(|micros| match micros % unit {
             0 => Sql::Integer(i128::from(micros / unit)),
             _ => Sql::Float(micros as f64 / unit as f64),
         });
         self.relation(subject, numbers.collect())
     }
 
-    /// The values as microseconds since 1970.
-    fn moments(&self) -> Result<Vec<i64>, Error> {
+    /// The values as microseconds since the Unix epoch.
+    fn timestamps(&self) -> Result<Vec<i64>, Error> {
         let moment = |(literal, expr): &(Literal, &Expr)| {
             if self.operator.is_pattern() {
-                return Err(refuse(expr, "time has no pattern").hint("compare it with <, <=, >, >="));
+                return Err(error_at(expr, "timestamps cannot be matched against a pattern")
+                    .hint("compare it with <, <=, >, >="));
             }
             self.clock.micros(literal).ok_or_else(|| {
-                refuse(expr, "not a point in time")
-                    .hint("e.g. now() - 300, '2026-01-02 03:04:05', 1700000000 (seconds since 1970)")
+                error_at(expr, "invalid timestamp")
+                    .hint("e.g. now() - 300, '2026-01-02 03:04:05', 1700000000 (Unix seconds)")
             })
         };
         self.values.iter().map(moment).collect()
     }
 
-    /// The column itself is compared, not a number made of it: the engine finds its rows by time.
+    /// Compares the column directly rather than a derived number, so that ClickHouse can use its time index.
     fn on_time(&self) -> Result<Sql, Error> {
         let condition = |micros: i64| {
             let (ceil, floor) = seconds(micros);
             let time = |symbol, second: i64| {
-                // A second holds all points in time that begin with it, so `<= n` is `< n + 1`.
+                // The column has one-second resolution, so `<= n` is `< n + 1`.
                 let second = Sql::Integer(i128::from(second.clamp(0, i64::from(u32::MAX))));
                 Sql::Infix(
                     symbol,
@@ -158,7 +158,7 @@ impl Comparison<'_> {
                 _ => Sql::all(vec![time(">=", ceil), time("<", floor + 1)]),
             }
         };
-        Ok(Sql::any(self.moments()?.into_iter().map(condition).collect()))
+        Ok(Sql::any(self.timestamps()?.into_iter().map(condition).collect()))
     }
 
     fn on_address(&self, subject: Sql) -> Result<Sql, Error> {
@@ -174,7 +174,7 @@ impl Comparison<'_> {
             };
             let Some((first, last)) = range else {
                 return Err(
-                    refuse(expr, "not an IP address").hint("e.g. '10.0.0.1', '10.0.0.0/8', 'fd00::/8'")
+                    error_at(expr, "invalid IP address").hint("e.g. '10.0.0.1', '10.0.0.0/8', 'fd00::/8'")
                 );
             };
             self.budget.charge(&subject, expr)?;
@@ -200,9 +200,9 @@ impl Comparison<'_> {
             pattern if pattern.is_pattern() => self.patterns(&tag::enum_name(subject, values)),
             _ if numeric && !names => self.on_number(subject),
             Operator::Equal => {
-                // A name that the enumeration has not is one that no row has: older rows and newer names must
+                // An unknown enum name matches no rows instead of failing, so that old rows and new names do
                 // not break a dashboard.
-                let wanted = self.texts_plain();
+                let wanted = self.plain_strings();
                 let mut numbers: Vec<Sql> = values
                     .iter()
                     .filter(|value| wanted.iter().any(|name| name.eq_ignore_ascii_case(value.name)))
@@ -219,16 +219,17 @@ impl Comparison<'_> {
 
     fn on_name(&self, column: &'static str, kind: Kind) -> Result<Sql, Error> {
         let source = source_of(Some(kind));
-        let condition = Sql::all(vec![tag::is_kind(Sql::Column("kind"), kind), self.on_called(source)?]);
+        let condition =
+            Sql::all(vec![tag::is_kind(Sql::Column("kind"), kind), self.on_dictionary_name(source)?]);
         let subject = Box::new(Sql::Column(column));
         let named = Sql::InDictionary { subject, pairs: false, source, condition: Box::new(condition) };
-        // Id 0 is no id: its name is the empty text, which the dictionary does not hold.
+        // ID 0 means unset. Its name is the empty string, which is not in the dictionary.
         self.or_empty(named, Sql::Column(column).equals(Sql::Integer(0)))
     }
 
-    /// On the names in a table of names. Where several resources may have one name, all are meant by the name
-    /// alone, and one by what answers show: `localhost (10.0.0.5)`.
-    fn on_called(&self, source: &'static str) -> Result<Sql, Error> {
+    /// Compares the names in a dictionary table. If several resources share a name, the plain name matches
+    /// all of them and the display name, such as `localhost (10.0.0.5)`, matches one.
+    fn on_dictionary_name(&self, source: &'static str) -> Result<Sql, Error> {
         let by_name = self.on_text(Sql::Column("name"))?;
         if source == source_of(None) {
             return Ok(Sql::any(vec![by_name, self.on_text(Sql::Column("shown"))?]));
@@ -236,7 +237,7 @@ impl Comparison<'_> {
         Ok(by_name)
     }
 
-    /// On a text that may hold a number: as a number where it has to be less or more than one.
+    /// Compares a string that may hold a number. Ordering comparisons with a number are numeric.
     pub(crate) fn on_text_or_number(&self, value: Sql) -> Result<Sql, Error> {
         let is_ordered = !self.operator.is_pattern() && self.operator != Operator::Equal;
         let is_number = |(literal, _): &(Literal, &Expr)| match literal {
@@ -263,14 +264,14 @@ impl Comparison<'_> {
         let source = source_of(None);
         let end = Sql::Integer(i128::from(RESOURCE_KINDS_END));
         let condition =
-            Sql::all(vec![Sql::Infix("<", vec![Sql::Column("kind"), end]), self.on_called(source)?]);
+            Sql::all(vec![Sql::Infix("<", vec![Sql::Column("kind"), end]), self.on_dictionary_name(source)?]);
         let subject = Box::new(Sql::Tuple(vec![Sql::Column(kind), Sql::Column(id)]));
         let named = Sql::InDictionary { subject, pairs: true, source, condition: Box::new(condition) };
         let mut conditions = vec![named];
         let by_address = match self.operator {
             Operator::Equal => {
                 let addresses: Vec<_> = self
-                    .texts_plain()
+                    .plain_strings()
                     .iter()
                     .filter_map(|text| text.parse::<IpAddr>().ok())
                     .map(|ip| address_literal(to_v6(ip)))
@@ -286,7 +287,7 @@ impl Comparison<'_> {
         }
         let internet = tag::is_kind(Sql::Column(kind), Kind::Internet);
         match self.operator {
-            Operator::Equal if self.texts_plain().iter().any(|text| text == Kind::Internet.name()) => {
+            Operator::Equal if self.plain_strings().iter().any(|text| text == Kind::Internet.name()) => {
                 conditions.push(internet);
             }
             Operator::Equal => {}
@@ -295,10 +296,10 @@ impl Comparison<'_> {
         self.or_empty(Sql::any(conditions), Sql::Column(kind).equals(Sql::Integer(0)))
     }
 
-    /// Adds the rows without a name where the empty text stands in the relation.
+    /// Also matches rows without a name if the empty string satisfies the comparison.
     fn or_empty(&self, named: Sql, unnamed: Sql) -> Result<Sql, Error> {
         let empty = match self.operator {
-            Operator::Equal => self.texts_plain().iter().any(String::is_empty).then_some(unnamed),
+            Operator::Equal => self.plain_strings().iter().any(String::is_empty).then_some(unnamed),
             _ => Some(Sql::all(vec![unnamed, self.on_text(Sql::text(""))?])),
         };
         Ok(match empty {
@@ -322,15 +323,15 @@ impl Comparison<'_> {
 
     fn patterns(&self, subject: &Sql) -> Result<Sql, Error> {
         let mut conditions = Vec::with_capacity(self.values.len());
-        for (text, (_, expr)) in self.texts_plain().into_iter().zip(self.values) {
+        for (text, (_, expr)) in self.plain_strings().into_iter().zip(self.values) {
             if text.len() > PATTERN_BYTES_MAX {
                 let message =
-                    format!("the pattern has {} bytes, at most {PATTERN_BYTES_MAX} are accepted", text.len());
-                return Err(refuse(expr, message));
+                    format!("the pattern is {} bytes long; the limit is {PATTERN_BYTES_MAX}", text.len());
+                return Err(error_at(expr, message));
             }
             let (function, pattern) = match self.operator {
                 Operator::Like => ("like", wildcards(&text)),
-                Operator::LikeAnyCase => ("ilike", wildcards(&text)),
+                Operator::LikeIgnoreCase => ("ilike", wildcards(&text)),
                 _ => {
                     self.budget.add_regex(&text, expr);
                     ("match", text)
@@ -343,10 +344,10 @@ impl Comparison<'_> {
     }
 
     fn texts(&self) -> Vec<Sql> {
-        self.texts_plain().into_iter().map(Sql::Text).collect()
+        self.plain_strings().into_iter().map(Sql::Text).collect()
     }
 
-    fn texts_plain(&self) -> Vec<String> {
+    fn plain_strings(&self) -> Vec<String> {
         self.values
             .iter()
             .map(|(literal, _)| match literal {
@@ -354,15 +355,15 @@ impl Comparison<'_> {
                 Literal::Integer(number) => number.to_string(),
                 Literal::Float(number) => number.to_string(),
                 Literal::Day(day) => day.to_string(),
-                // No column holds a length of time as text.
+                // No column stores a duration as a string.
                 Literal::Interval(_) => String::new(),
             })
             .collect()
     }
 }
 
-/// The pattern of a `LIKE` as the engine reads it. Where it has no `%`, `*` stands for any text: people write
-/// `web*`, and so do DeepFlow's dashboards. `\*` is a star there.
+/// Converts a `LIKE` pattern to ClickHouse syntax. If it contains no `%`, `*` is a wildcard, since users and
+/// DeepFlow's dashboards write `web*`. In that case `\*` is a literal asterisk.
 fn wildcards(text: &str) -> String {
     let stars = !text.contains('%');
     let mut out = String::with_capacity(text.len() + 1);
@@ -372,7 +373,7 @@ fn wildcards(text: &str) -> String {
             '\\' => match letters.next() {
                 Some('*') if stars => out.push('*'),
                 Some(next) => out.extend(['\\', next]),
-                // The engine refuses a pattern that ends in the middle of an escape.
+                // ClickHouse rejects a pattern that ends with an incomplete escape.
                 None => out.push_str("\\\\"),
             },
             '*' if stars => out.push('%'),
@@ -426,7 +427,7 @@ mod tests {
     }
 
     #[test]
-    fn blocks_of_addresses_have_ends() {
+    fn cidr_blocks_parse_to_first_and_last_address() {
         for (text, expected) in [
             ("10.1.2.3", Some(("::ffff:10.1.2.3", "::ffff:10.1.2.3"))),
             ("10.1.2.3/8", Some(("::ffff:10.0.0.0", "::ffff:10.255.255.255"))),

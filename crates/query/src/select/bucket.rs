@@ -1,4 +1,4 @@
-//! Buckets of time: `time(time, N)`, and what those without rows hold.
+//! Time buckets: `time(time, N)`, and filling empty buckets.
 
 use metaflow_schema::Table;
 use sqlparser::ast::{Expr, Value};
@@ -7,18 +7,18 @@ use super::{Compiler, Fill};
 use crate::{
     ColumnKind, Error,
     clock::Clock,
-    expr::{Call, Literal, bare, call, constant, name, refuse},
+    expr::{Call, Literal, call, constant, error_at, name, strip_parens},
     metric::row_seconds,
     sql::Sql,
     statement::Select,
 };
 
-/// A year is longer than anything is kept; the bound keeps arithmetic exact.
+/// A year exceeds any retention period, and the bound keeps the arithmetic exact.
 const SECONDS_MAX: f64 = 366.0 * 86_400.0;
-/// Buckets that are filled in; a screen shows some thousand.
+/// Maximum number of filled buckets. A screen can only show a few thousand.
 const FILLED_MAX: i128 = 100_000;
 
-/// What ClickHouse calls buckets of some widths, in seconds.
+/// ClickHouse's fixed-width bucket functions, with their widths in seconds.
 const CLICKHOUSE_NAMES: &[(&str, f64)] = &[
     ("tostartofsecond", 1.0),
     ("tostartofminute", 60.0),
@@ -28,47 +28,48 @@ const CLICKHOUSE_NAMES: &[(&str, f64)] = &[
     ("tostartofhour", 3_600.0),
 ];
 
-/// A `time(time, width, window, fill)`.
+/// A parsed `time(time, width, window, fill)`.
 #[derive(Debug, Clone, Copy, PartialEq)]
 pub(super) struct Bucket {
     pub(super) micros: u64,
-    /// What buckets without rows hold; none leaves them out.
-    pub(super) fill: Option<Empty>,
+    /// The value for empty buckets. `None` omits them.
+    pub(super) fill: Option<FillValue>,
 }
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(super) enum Empty {
+pub(super) enum FillValue {
     Zero,
     Null,
 }
 
 impl Bucket {
-    /// The narrowest bucket from this width on that is made of whole rows of `table`: one that begins or ends
-    /// within a row's seconds would hold more than happened in it, or less.
-    pub(super) fn of_whole_rows(self, table: &Table) -> Self {
+    /// Rounds the width up to a multiple of `table`'s row interval. A bucket boundary inside a row would
+    /// over- or undercount.
+    pub(super) fn aligned_to_rows(self, table: &Table) -> Self {
         let Some(seconds) = row_seconds(table) else { return self };
         let row = u64::from(seconds) * 1_000_000;
         Self { micros: self.micros.div_ceil(row) * row, ..self }
     }
 
-    /// What the asker is told when the bucket is not as wide as asked for.
-    pub(super) fn note(self, asked: Self, table: &Table) -> Option<String> {
-        let [is, asked] = [self, asked].map(|bucket| bucket.micros as f64 / 1e6);
-        let seconds = row_seconds(table).filter(|_| is != asked)?;
+    /// A note for the client if the bucket width was adjusted.
+    pub(super) fn note(self, requested: Self, table: &Table) -> Option<String> {
+        let [is, requested] = [self, requested].map(|bucket| bucket.micros as f64 / 1e6);
+        let seconds = row_seconds(table).filter(|_| is != requested)?;
         Some(format!(
-            "buckets of time are {is} s wide and not {asked} s, because a row of {} sums up {seconds} s",
+            "time buckets are {is} s wide instead of {requested} s, because each row of {} aggregates \
+             {seconds} s",
             table.name
         ))
     }
 }
 
-/// Whether a name, in lower case, is that of a function that makes buckets.
+/// Whether the lowercase `name` is a time bucket function.
 pub(super) fn is_function(name: &str) -> bool {
     name == "time" || name == "tostartofinterval" || CLICKHOUSE_NAMES.iter().any(|(known, _)| *known == name)
 }
 
-/// The bucket that the statement has.
-pub(super) fn of(statement: &Select, clock: &Clock) -> Result<Option<Bucket>, Error> {
+/// Finds the statement's time bucket.
+pub(super) fn find_bucket(statement: &Select, clock: &Clock) -> Result<Option<Bucket>, Error> {
     let mut found = None;
     for expr in statement.items.iter().map(|item| &item.expr).chain(&statement.group) {
         let Expr::Function(function) = expr else { continue };
@@ -78,7 +79,8 @@ pub(super) fn of(statement: &Select, clock: &Clock) -> Result<Option<Bucket>, Er
         }
         let bucket = read(expr, &call, clock)?;
         if found.is_some_and(|other| other != bucket) {
-            return Err(refuse(expr, "a second kind of time buckets").hint("a statement has one"));
+            return Err(error_at(expr, "conflicting time buckets")
+                .hint("a query can only have one bucket definition"));
         }
         found = Some(bucket);
     }
@@ -86,7 +88,7 @@ pub(super) fn of(statement: &Select, clock: &Clock) -> Result<Option<Bucket>, Er
 }
 
 fn read(expr: &Expr, call: &Call<'_>, clock: &Clock) -> Result<Bucket, Error> {
-    let refused = || refuse(expr, "not a bucket of time").hint("write time(time, 60): a bucket of 60 s");
+    let refused = || error_at(expr, "invalid time bucket").hint("use time(time, 60) for 60 s buckets");
     let function = call.name.to_ascii_lowercase();
     let number = |expr| Ok::<_, Error>(constant(expr, clock)?.and_then(|literal| literal.number()));
     let known = CLICKHOUSE_NAMES.iter().find(|(name, _)| *name == function).map(|(_, seconds)| *seconds);
@@ -107,15 +109,15 @@ fn read(expr: &Expr, call: &Call<'_>, clock: &Clock) -> Result<Bucket, Error> {
     if let Some(window) = rest.first()
         && number(window)? != Some(1.0)
     {
-        return Err(refuse(window, "a window over several buckets is not supported").hint("write 1"));
+        return Err(error_at(window, "a window over several buckets is not supported").hint("write 1"));
     }
     let fill = rest.get(1).map_or(Ok(None), |fill| empty(fill, clock))?;
     Ok(Bucket { micros: (seconds * 1e6).round() as u64, fill })
 }
 
-fn empty(expr: &Expr, clock: &Clock) -> Result<Option<Empty>, Error> {
-    if matches!(bare(expr), Expr::Value(value) if value.value == Value::Null) {
-        return Ok(Some(Empty::Null));
+fn empty(expr: &Expr, clock: &Clock) -> Result<Option<FillValue>, Error> {
+    if matches!(strip_parens(expr), Expr::Value(value) if value.value == Value::Null) {
+        return Ok(Some(FillValue::Null));
     }
     let text = match constant(expr, clock)? {
         Some(Literal::Text(text)) => text,
@@ -126,14 +128,14 @@ fn empty(expr: &Expr, clock: &Clock) -> Result<Option<Empty>, Error> {
     };
     match text.to_ascii_lowercase().as_str() {
         "" | "none" => Ok(None),
-        "0" => Ok(Some(Empty::Zero)),
-        "null" => Ok(Some(Empty::Null)),
-        _ => Err(refuse(expr, "not something to fill buckets with").hint("0, null or none")),
+        "0" => Ok(Some(FillValue::Zero)),
+        "null" => Ok(Some(FillValue::Null)),
+        _ => Err(error_at(expr, "invalid fill value").hint("use 0, null or none")),
     }
 }
 
 impl Compiler<'_> {
-    /// How buckets without rows are added.
+    /// Plans how empty buckets are filled.
     pub(super) fn fill(&self, statement: &Select) -> Result<Option<Fill>, Error> {
         let (Some(empty), Some(micros)) = (self.fill_with, self.bucket_micros) else { return Ok(None) };
         let bucket = self.outputs.iter().position(|output| output.kind == ColumnKind::Time);
@@ -146,8 +148,8 @@ impl Compiler<'_> {
             (Some(lower), 0) => {
                 let (width, interval) =
                     ((micros / 1_000_000) as i64, i64::from(self.table.interval.unwrap_or(1)));
-                // Rows stand at the begin of their interval, so one that began before the bound is not in the
-                // answer.
+                // A row's timestamp is the start of its interval, so a row that starts before the bound is
+                // excluded.
                 let first = (lower + interval - 1).div_euclid(interval) * interval;
                 let end = self.range.upper.unwrap_or_else(|| i64::from(self.clock.now_seconds)) + 1;
                 Some((first.div_euclid(width) * width, end))
@@ -158,9 +160,9 @@ impl Compiler<'_> {
             && i128::from(to - from) * 1_000_000 / i128::from(micros) > FILLED_MAX
         {
             let expr = &statement.items[output].expr;
-            return Err(refuse(expr, format!("more than {FILLED_MAX} buckets"))
-                .hint("choose wider buckets or a shorter time"));
+            return Err(error_at(expr, format!("more than {FILLED_MAX} buckets"))
+                .hint("use wider buckets or a shorter time range"));
         }
-        Ok(Some(Fill { output, step, range, null: empty == Empty::Null }))
+        Ok(Some(Fill { output, step, range, null: empty == FillValue::Null }))
     }
 }

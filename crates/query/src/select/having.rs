@@ -1,23 +1,23 @@
-//! `HAVING`: conditions on groups. Metrics are compared with numbers and with one another, tags by what is
-//! shown of them.
+//! Compiles `HAVING` conditions. Metrics are compared with numbers or other metrics, and tags by their
+//! display value.
 
 use sqlparser::ast::Expr;
 
-use super::{Compiler, Output, follows};
+use super::{Compiler, Output, is_determined_by};
 use crate::{
     ColumnKind, Error,
     clock::Clock,
     condition::{self, Relation, Subjects, literals},
-    expr::refuse,
+    expr::error_at,
     filter::Comparison,
     sql::Sql,
 };
 
-/// The groups of a statement.
+/// Resolves the operands of `HAVING`.
 struct Groups<'c, 'a> {
     compiler: &'c mut Compiler<'a>,
-    /// What is grouped by. A name that is compared follows from it and is added: the engine cannot know that
-    /// it follows.
+    /// The grouping keys. A name used in a comparison is added, because ClickHouse cannot tell that the keys
+    /// determine it.
     group: &'c mut Vec<Sql>,
 }
 
@@ -28,12 +28,12 @@ impl Compiler<'_> {
 }
 
 impl Groups<'_, '_> {
-    /// What `expr` is in a group: a metric, or a tag that all its rows have in common.
+    /// Compiles `expr` for a group: a metric, or a tag that all the group's rows share.
     fn value(&mut self, expr: &Expr) -> Result<Output, Error> {
         let value = self.compiler.value(expr, true)?;
-        if !follows(&value.sql, self.group) {
-            return Err(refuse(expr, "compared, but not grouped by")
-                .hint("add it to GROUP BY, or compare it in WHERE, which chooses rows"));
+        if !is_determined_by(&value.sql, self.group) {
+            return Err(error_at(expr, "HAVING expression is not in GROUP BY")
+                .hint("add it to GROUP BY, or filter rows with WHERE instead"));
         }
         if value.looked_up && !self.group.contains(&value.sql) {
             self.group.push(value.sql.clone());
@@ -46,11 +46,12 @@ impl Groups<'_, '_> {
             return self.literals(relation, |comparison| comparison.on_number(value.sql.clone()));
         };
         if relation.operator.is_pattern() {
-            return Err(refuse(single, "a metric has no pattern").hint("compare it with a number"));
+            return Err(error_at(single, "metrics cannot be matched against a pattern")
+                .hint("compare it with a number"));
         }
         let other = self.value(single)?;
         if other.kind == ColumnKind::Tag {
-            return Err(refuse(single, "a metric is compared with a tag"));
+            return Err(error_at(single, "cannot compare a metric with a tag"));
         }
         Ok(Sql::Infix(relation.operator.symbol(), vec![value.sql.clone(), other.sql]))
     }
@@ -78,11 +79,10 @@ impl Subjects for Groups<'_, '_> {
             conditions.push(match (value.kind, value.tag) {
                 (ColumnKind::Metric, _) => self.metric(&value, relation)?,
                 (ColumnKind::Time, _) => {
-                    self.literals(relation, |comparison| comparison.on_moment(&value.sql, 1_000_000))?
+                    self.literals(relation, |comparison| comparison.on_timestamp(&value.sql, 1_000_000))?
                 }
                 (ColumnKind::Tag, Some(tag)) => {
-                    // A name is compared as it is shown; all else by what it is read from, which is grouped
-                    // by.
+                    // Names are compared by display value, and other tags by their underlying grouping key.
                     let part = if value.looked_up { value.sql.clone() } else { value.sql.keys().remove(0) };
                     self.literals(relation, |comparison| comparison.on_part(tag, part.clone(), false))?
                 }
@@ -97,7 +97,7 @@ impl Subjects for Groups<'_, '_> {
 
     fn exists(&mut self, subject: &Expr) -> Result<Sql, Error> {
         let value = self.value(subject)?;
-        // What a tag lacks is shown as an empty text or 0, what a metric lacks as null.
+        // A missing tag is an empty string or 0; a missing metric is null.
         Ok(match value.kind {
             ColumnKind::Tag => {
                 let text = Sql::Call("toString", vec![value.sql]);

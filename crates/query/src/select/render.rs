@@ -1,4 +1,4 @@
-//! The text of a planned statement.
+//! Renders a plan as SQL.
 
 use super::{Fill, Plan};
 use crate::{
@@ -6,7 +6,7 @@ use crate::{
     sql::{Layer, Sql, Writer},
 };
 
-/// Writes the whole statement.
+/// Renders the whole statement.
 pub(super) fn statement(plan: &Plan) -> String {
     let mut out = layers(plan);
     if let Some(limit) = plan.series_limit {
@@ -16,37 +16,37 @@ pub(super) fn statement(plan: &Plan) -> String {
         out = filled(plan, fill, &out);
     }
     out.order(plan, true);
-    if !cut_first(plan) {
+    if !limits_before_lookup(plan) {
         out.limit(plan.limit, plan.offset);
     }
     out.out
 }
 
-/// Whether rows are ordered and cut before they are named: where they are listed, unless they are ordered by
-/// a name.
-fn cut_first(plan: &Plan) -> bool {
+/// Whether to sort and limit before resolving names. This applies to row listings that are not ordered by a
+/// name.
+fn limits_before_lookup(plan: &Plan) -> bool {
     plan.group.is_none()
         && !plan.distinct
-        && is_named(plan)
+        && resolves_names(plan)
         && plan.order.iter().all(|order| !order.looked_up)
 }
 
-fn is_named(plan: &Plan) -> bool {
+fn resolves_names(plan: &Plan) -> bool {
     plan.outputs.iter().any(|output| output.looked_up)
         || plan.order.iter().any(|order| order.looked_up)
         || plan.group.iter().flatten().any(|part| !matches!(part, Sql::Key(_)))
 }
 
-/// All but the final order and limit.
+/// Renders everything except the final `ORDER BY` and `LIMIT`.
 fn layers(plan: &Plan) -> Writer<'_> {
-    match (&plan.group, is_named(plan)) {
+    match (&plan.group, resolves_names(plan)) {
         (_, false) => flat(plan),
         (Some(group), true) => grouped(plan, group),
         (None, true) => listed(plan),
     }
 }
 
-/// One layer: nothing has to be named.
+/// A single layer, for statements that resolve no names.
 fn flat(plan: &Plan) -> Writer<'_> {
     let mut out = Writer::new(&plan.registry, Layer::Rows);
     out.outputs(plan);
@@ -59,7 +59,7 @@ fn flat(plan: &Plan) -> Writer<'_> {
     out
 }
 
-/// Groups by ids inside; names and merges outside.
+/// The inner query groups by ID; the outer one resolves names and merges.
 fn grouped<'a>(plan: &'a Plan, group: &[Sql]) -> Writer<'a> {
     let mut inner = Writer::new(&plan.registry, Layer::Rows);
     inner.raw("SELECT ");
@@ -77,7 +77,7 @@ fn grouped<'a>(plan: &'a Plan, group: &[Sql]) -> Writer<'a> {
     out.outputs(plan);
     out.named_groups(&inner);
     out.raw(" GROUP BY ");
-    // A name follows from an id that is grouped by, which the engine cannot know: it is grouped by too.
+    // ClickHouse cannot tell that a grouped ID determines its name, so group by the name too.
     let outputs = plan.outputs.iter().map(|output| (&output.sql, output.looked_up));
     let orders = plan.order.iter().map(|order| (&order.sql, order.looked_up));
     let mut parts: Vec<&Sql> = group.iter().collect();
@@ -97,14 +97,14 @@ fn grouped<'a>(plan: &'a Plan, group: &[Sql]) -> Writer<'a> {
     out
 }
 
-/// Picks rows inside; names them outside.
+/// The inner query selects rows; the outer one resolves names.
 fn listed(plan: &Plan) -> Writer<'_> {
     let mut inner = Writer::new(&plan.registry, Layer::Rows);
-    // Fewer rows to name; the outer query drops those that have several ids of one name.
+    // Leaves fewer rows to resolve. The outer query removes the duplicates caused by names with several IDs.
     inner.raw(if plan.distinct { "SELECT DISTINCT " } else { "SELECT " });
     inner.keys();
     inner.rows(plan);
-    if cut_first(plan) {
+    if limits_before_lookup(plan) {
         inner.order(plan, false);
         inner.limit(plan.limit, plan.offset);
     }
@@ -114,7 +114,7 @@ fn listed(plan: &Plan) -> Writer<'_> {
     out
 }
 
-/// Keeps the series whose first metric reaches highest.
+/// Keeps the series with the highest peak in their first metric.
 fn series_limited<'a>(plan: &'a Plan, limit: u64, groups: Writer<'a>) -> Writer<'a> {
     let tags = series_tags(plan);
     if tags.is_empty() || plan.group.is_none() {
@@ -150,7 +150,7 @@ fn series_limited<'a>(plan: &'a Plan, limit: u64, groups: Writer<'a>) -> Writer<
     out
 }
 
-/// The selected columns that tell one series from another.
+/// The selected columns that identify a series.
 fn series_tags(plan: &Plan) -> Vec<usize> {
     let is_key = |at: &usize| {
         let output = &plan.outputs[*at];
@@ -159,7 +159,7 @@ fn series_tags(plan: &Plan) -> Vec<usize> {
     (0..plan.outputs.len()).filter(is_key).collect()
 }
 
-/// Adds the buckets of time that no row fell into, to each series.
+/// Adds the empty time buckets to each series.
 fn filled<'a>(plan: &'a Plan, fill: &Fill, series: &Writer<'a>) -> Writer<'a> {
     let mut out = Writer::new(&plan.registry, series.layer);
     out.raw("SELECT ");
@@ -167,7 +167,7 @@ fn filled<'a>(plan: &'a Plan, fill: &Fill, series: &Writer<'a>) -> Writer<'a> {
     out.raw(" FROM (");
     out.out.push_str(&series.out);
     out.raw(" ORDER BY ");
-    // The engine fills within what is ordered by before the time: within a series.
+    // ClickHouse fills separately for each value of the sort keys that precede the time, that is, per series.
     for tag in series_tags(plan) {
         out.alias('c', tag);
         out.raw(", ");
@@ -201,7 +201,7 @@ impl Writer<'_> {
         }
     }
 
-    /// An array, which cannot be null.
+    /// Whether the expression is a histogram: an array, which cannot be null.
     fn is_histogram(&self, sql: &Sql) -> bool {
         match sql {
             Sql::Aggregate(number) => self.registry.aggregates[*number].function == "histogram",
@@ -258,7 +258,7 @@ impl Writer<'_> {
         }
     }
 
-    /// `outputs`: the columns of the result have their names here.
+    /// Renders `ORDER BY`. `outputs` indicates that the result column aliases are in scope.
     fn order(&mut self, plan: &Plan, outputs: bool) {
         for (at, order) in plan.order.iter().enumerate() {
             self.raw(if at > 0 { ", " } else { " ORDER BY " });

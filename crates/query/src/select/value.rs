@@ -1,4 +1,4 @@
-//! Values of a statement: tags, buckets of time, metrics of rows, arithmetic.
+//! Compiles value expressions: tags, time buckets, per-row metrics and arithmetic.
 
 use sqlparser::ast::{BinaryOperator, Expr, UnaryOperator};
 
@@ -6,15 +6,15 @@ use super::{Compiler, Output, bucket};
 use crate::{
     ColumnKind, Error,
     attribute::{self, Attribute},
-    expr::{Call, Literal, bare, calculation, call, constant, name, refuse, start},
+    expr::{Call, Literal, arithmetic_symbol, call, constant, error_at, name, start, strip_parens},
     metric::{self, plain},
     sql::Sql,
     statement::clip,
-    tag::{self, Ends},
+    tag::{self, Sides},
 };
 
 impl Compiler<'_> {
-    /// What `expr` stands for. `aliases`: names of selected columns count, and come first.
+    /// Compiles `expr`. If `aliases` is set, selected columns can be referenced by name and take precedence.
     pub(super) fn value(&mut self, expr: &Expr, aliases: bool) -> Result<Output, Error> {
         if aliases && let Some(output) = self.selected(expr) {
             return self.copy(output, expr);
@@ -22,7 +22,7 @@ impl Compiler<'_> {
         if let Some(literal) = constant(expr, self.clock)? {
             return Ok(Output::metric(number(expr, &literal)?, ""));
         }
-        match bare(expr) {
+        match strip_parens(expr) {
             Expr::BinaryOp { left, op, right } => self.arithmetic(expr, left, op, right, aliases),
             Expr::UnaryOp { op: UnaryOperator::Minus, expr } => {
                 let value = self.value(expr, aliases)?;
@@ -31,13 +31,13 @@ impl Compiler<'_> {
             Expr::Function(function) => self.function(expr, &call(function)?, aliases),
             other => match name(other) {
                 Some(name) => self.named(other, &name),
-                None => Err(refuse(other, "not a value")
-                    .hint("accepted are tags, metric functions and arithmetic of them")),
+                None => Err(error_at(other, "expected a value")
+                    .hint("use tags, aggregate functions, or arithmetic on them")),
             },
         }
     }
 
-    /// The selected column of that alias, or written in the same way.
+    /// The selected column with this alias or an identical expression.
     pub(super) fn selected(&self, expr: &Expr) -> Option<&Output> {
         let by_name = name(expr).and_then(|text| self.names.iter().position(|name| *name == text));
         let same = || self.items.iter().position(|item| item.expr == *expr);
@@ -62,19 +62,19 @@ impl Compiler<'_> {
         }
         let Some(metric) = self.family.metric(text) else { return Err(self.unknown(expr, text)) };
         if self.grouped {
-            return Err(refuse(expr, format!("metric {} stands without a function", metric.name))
+            return Err(error_at(expr, format!("metric {} requires an aggregate function", metric.name))
                 .hint(format!("e.g. Sum({0}), Max({0})", metric.name)));
         }
-        let amount = metric::of_row(metric, self.family);
+        let amount = metric::row_value(metric, self.family);
         Ok(Output::metric(self.registry.key(amount), metric.unit))
     }
 
-    fn tag(&mut self, ends: Ends) -> Output {
-        let tag = ends.shown();
+    fn tag(&mut self, ends: Sides) -> Output {
+        let tag = ends.displayed();
         let keys: Vec<Sql> = tag::parts(&tag.value).into_iter().map(|part| self.registry.key(part)).collect();
         let looked_up = tag::is_looked_up(&tag.value);
         let kind = if tag.name == "time" { ColumnKind::Time } else { ColumnKind::Tag };
-        let sql = tag::shown_of_keys(&tag.value, &keys, &mut self.registry);
+        let sql = tag::displayed_from_keys(&tag.value, &keys, &mut self.registry);
         Output { sql, unit: String::new(), kind, looked_up, tag: Some(&tag.value), is_attribute: false }
     }
 
@@ -86,7 +86,7 @@ impl Compiler<'_> {
             }
             Attribute::OfResource(attribute) => attribute,
         };
-        let owner = attribute.shown();
+        let owner = attribute.displayed_owner();
         let kind = match owner.kind() {
             number @ Sql::Integer(_) => number,
             of_row => self.registry.key(of_row),
@@ -103,12 +103,12 @@ impl Compiler<'_> {
                     let sql = self.registry.key(bucket);
                     Ok(Output { unit: "s".to_owned(), kind: ColumnKind::Time, ..Output::tag(sql) })
                 }
-                None => Err(refuse(expr, "a bucket of time inside of another expression")
-                    .hint("select time(time, N) itself")),
+                None => Err(error_at(expr, "a time bucket cannot be nested in another expression")
+                    .hint("select time(time, N) on its own")),
             },
             ("enum", [argument]) => self.enum_name(argument),
             ("node_type", [argument]) => self.node_type(argument),
-            // There are no icons; panels that ask for one get the number of none.
+            // Icons are not supported, so panels that request one get 0 (no icon).
             ("icon_id", [argument]) => self.tag_argument(argument).map(|_| Output::tag(Sql::Integer(0))),
             ("round", [value]) => self.rounded("round", value, vec![], aliases),
             ("round", [value, digits]) => {
@@ -122,7 +122,7 @@ impl Compiler<'_> {
         }
     }
 
-    /// A metric after a function that keeps its unit.
+    /// Applies a function that preserves the metric's unit.
     fn rounded(
         &mut self,
         function: &'static str,
@@ -132,24 +132,24 @@ impl Compiler<'_> {
     ) -> Result<Output, Error> {
         let output = self.value(value, aliases)?;
         if output.kind != ColumnKind::Metric {
-            return Err(refuse(value, "a tag cannot be calculated with"));
+            return Err(error_at(value, "arithmetic is not supported on tags"));
         }
         let arguments = [output.sql].into_iter().chain(parameters).collect();
         Ok(Output::metric(Sql::Call(function, arguments), &output.unit))
     }
 
     fn enum_name(&mut self, argument: &Expr) -> Result<Output, Error> {
-        let tag = self.tag_argument(argument)?.shown();
+        let tag = self.tag_argument(argument)?.displayed();
         let text = format!("{}_str{}", tag.base.strip_suffix("_str").unwrap_or(&tag.base), tag.side);
         match tag::find(self.family, &text, start(argument))? {
             Some(ends) => Ok(self.tag(ends)),
-            // Every other tag is its own name already.
-            None => Ok(self.tag(Ends::One(tag))),
+            // All other tags already display as names.
+            None => Ok(self.tag(Sides::One(tag))),
         }
     }
 
     fn node_type(&mut self, argument: &Expr) -> Result<Output, Error> {
-        let tag = self.tag_argument(argument)?.shown();
+        let tag = self.tag_argument(argument)?.displayed();
         let Some((part, shown)) = tag::node_type(&tag.value) else {
             return Ok(Output::tag(Sql::text(tag.base.as_str())));
         };
@@ -157,18 +157,18 @@ impl Compiler<'_> {
         Ok(Output::tag(shown(key)))
     }
 
-    /// The tag that an argument names.
-    pub(super) fn tag_argument(&self, argument: &Expr) -> Result<Ends, Error> {
-        let place = start(argument);
-        let Some(text) = name(argument) else { return Err(Error::at(place, "not the name of a tag")) };
-        match tag::find(self.family, &text, place)? {
+    /// Resolves an argument as a tag.
+    pub(super) fn tag_argument(&self, argument: &Expr) -> Result<Sides, Error> {
+        let location = start(argument);
+        let Some(text) = name(argument) else { return Err(Error::at(location, "expected a tag name")) };
+        match tag::find(self.family, &text, location)? {
             Some(ends) => Ok(ends),
             None if self.family.metric(&text).is_some() => {
-                Err(Error::at(place, format!("{} is a metric, not a tag", clip(&text))))
+                Err(Error::at(location, format!("{} is a metric, not a tag", clip(&text))))
             }
-            None if attribute::find(self.family, &text, place)?.is_some() => {
-                let message = format!("{} is an attribute, which no row has itself", clip(&text));
-                Err(Error::at(place, message).hint("select it, group by it, or compare it"))
+            None if attribute::find(self.family, &text, location)?.is_some() => {
+                let message = format!("{} is an attribute and cannot be used here", clip(&text));
+                Err(Error::at(location, message).hint("attributes can be selected, grouped by or compared"))
             }
             None => Err(self.unknown(argument, &text)),
         }
@@ -182,13 +182,13 @@ impl Compiler<'_> {
         right: &Expr,
         aliases: bool,
     ) -> Result<Output, Error> {
-        let Some(symbol) = calculation(op) else {
-            return Err(refuse(expr, "not a value").hint("conditions belong into WHERE and HAVING"));
+        let Some(symbol) = arithmetic_symbol(op) else {
+            return Err(error_at(expr, "expected a value").hint("conditions belong in WHERE or HAVING"));
         };
         let (left_value, right_value) = (self.value(left, aliases)?, self.value(right, aliases)?);
         for (side, value) in [(left, &left_value), (right, &right_value)] {
             if value.kind == ColumnKind::Tag {
-                return Err(refuse(side, "a tag cannot be calculated with"));
+                return Err(error_at(side, "arithmetic is not supported on tags"));
             }
         }
         let unit = if left_value.unit == right_value.unit && matches!(symbol, "+" | "-") {
@@ -196,10 +196,10 @@ impl Compiler<'_> {
         } else {
             String::new()
         };
-        Ok(Output::metric(left_value.sql.calculated(symbol, right_value.sql), &unit))
+        Ok(Output::metric(left_value.sql.arithmetic(symbol, right_value.sql), &unit))
     }
 
-    /// The begin of a row's bucket.
+    /// The start of a row's bucket.
     pub(super) fn bucket_key(&self) -> Option<Sql> {
         let micros = i128::from(self.bucket_micros?);
         let start = |moment: Sql, width: i128| {
@@ -213,8 +213,8 @@ impl Compiler<'_> {
         Some(Sql::Infix("/", vec![bucket, Sql::Integer(1_000_000)]))
     }
 
-    /// Seconds that a group covers: its bucket, else the range asked for, else the span between its first and
-    /// last row.
+    /// The seconds that a group covers: the bucket width, else the query's time range, else the time between
+    /// its first and last row.
     pub(super) fn seconds(&mut self) -> Sql {
         if let Some(micros) = self.bucket_micros {
             return match micros % 1_000_000 {
@@ -227,7 +227,7 @@ impl Compiler<'_> {
             return Sql::Integer(i128::from(seconds));
         }
         let second = Sql::Call("toUnixTimestamp", vec![Sql::Column("time")]);
-        // Time passes also where no row meets the condition of a function.
+        // Elapsed time does not depend on the condition of an `If` function.
         let condition = self.registry.condition.take();
         let last = self.registry.aggregate(plain("max", vec![second.clone()]));
         let first = self.registry.aggregate(plain("min", vec![second]));
@@ -257,10 +257,10 @@ fn number(expr: &Expr, literal: &Literal) -> Result<Sql, Error> {
     match literal {
         Literal::Integer(number) => Ok(Sql::Integer(*number)),
         Literal::Float(number) => Ok(Sql::Float(*number)),
-        Literal::Text(_) => Err(refuse(expr, "a text is not a value")
-            .hint("names of tags and columns stand without quotes, in double quotes or in backticks")),
+        Literal::Text(_) => Err(error_at(expr, "a string literal is not allowed here")
+            .hint("write tag and column names unquoted, in double quotes or in backticks")),
         Literal::Day(_) | Literal::Interval(_) => {
-            Err(refuse(expr, "a time is not a value").hint("times are compared in WHERE"))
+            Err(error_at(expr, "a date or interval is not allowed here").hint("compare timestamps in WHERE"))
         }
     }
 }

@@ -1,17 +1,17 @@
-//! `SHOW` for attributes: which there are, and the values that one has.
+//! `SHOW` for attributes: lists their names and values.
 
 use metaflow_schema::{
     Table,
-    catalogue::{Family, TagValue},
+    catalogue::{LogicalTable, TagValue},
     ddl::RESOURCES,
     enums::Kind,
 };
 use sqlparser::tokenizer::Location;
 
-use super::{Names, TEXT_OPERATORS, bases, finish, from_dictionary};
+use super::{TEXT_OPERATORS, TagValueFilter, bases, finish, from_dictionary};
 use crate::{
     Compiled, Error, Limits, ROWS_DEFAULT,
-    attribute::{self, OfResource, SHORT},
+    attribute::{self, OfResource, SHORTHANDS},
     budget::Budget,
     clock::Clock,
     sql::{Layer, Registry, Sql, Writer, attribute_text},
@@ -19,14 +19,15 @@ use crate::{
     tag,
 };
 
-/// Attributes of rows are looked for in the rows of the last hour.
+/// Row attributes are discovered from the last hour of rows.
 const AGE_SECONDS_MAX: u32 = 3_600;
 
-/// Rows of `SHOW TAGS`: the attributes that hosts, containers and the like have at present, and those that
-/// rows had lately.
-pub(super) fn list(family: &'static Family, clock: &Clock) -> Option<(String, Limits)> {
-    let of_rows = attribute::column_of_rows(family).map(|column| of_rows(family, column, clock));
-    let statements: Vec<String> = of_resource(family).into_iter().chain(of_rows).collect();
+/// Extra rows for `SHOW TAGS`: the current attributes of hosts, containers and other resources, and recently
+/// seen row attributes.
+pub(super) fn list(family: &'static LogicalTable, clock: &Clock) -> Option<(String, Limits)> {
+    let of_rows =
+        attribute::row_attributes_column(family).map(|column| row_attributes(family, column, clock));
+    let statements: Vec<String> = resource_attributes(family).into_iter().chain(of_rows).collect();
     if statements.is_empty() {
         return None;
     }
@@ -41,14 +42,17 @@ pub(super) fn list(family: &'static Family, clock: &Clock) -> Option<(String, Li
     Some((out.out, crate::limits(ROWS_DEFAULT)))
 }
 
-/// Attributes that rows had lately.
-fn of_rows(family: &'static Family, column: &'static str, clock: &Clock) -> String {
+/// Lists recently seen row attributes.
+fn row_attributes(family: &'static LogicalTable, column: &'static str, clock: &Clock) -> String {
     let registry = Registry::default();
     let mut out = Writer::new(&registry, Layer::Rows);
     let begin = Sql::Integer(i128::from(clock.now_seconds.saturating_sub(AGE_SECONDS_MAX)));
     let begin = Sql::Call("toDateTime", vec![begin, Sql::text("UTC")]);
     out.raw("SELECT ");
-    out.sql(&Sql::Call("concat", vec![Sql::text(attribute::OF_ROW), Sql::Variable("attribute")]));
+    out.sql(&Sql::Call(
+        "concat",
+        vec![Sql::text(attribute::ROW_ATTRIBUTE_PREFIX), Sql::Variable("attribute")],
+    ));
     out.raw(" AS name, name AS client, name AS server, 'row' AS category FROM ");
     out.raw("(SELECT DISTINCT arrayJoin(mapKeys(");
     out.raw(column);
@@ -60,11 +64,12 @@ fn of_rows(family: &'static Family, column: &'static str, clock: &Clock) -> Stri
     out.out
 }
 
-/// Attributes that hosts, containers and the like have at present; none where rows are about none of them.
-fn of_resource(family: &'static Family) -> Option<String> {
+/// Lists the current attributes of hosts, containers and other resources. Returns `None` if the table
+/// references no resources.
+fn resource_attributes(family: &'static LogicalTable) -> Option<String> {
     let mut tags: Vec<(Kind, &str)> = vec![];
     for tag in bases(family) {
-        // Two tags can be of one kind: `vpc` and `l2_vpc`. The first has the attributes.
+        // Two tags can share a kind, like `vpc` and `l2_vpc`. List the attributes under the first.
         if let TagValue::Name { kind, .. } = tag.value
             && kind.has_keys()
             && tags.iter().all(|(known, _)| *known != kind)
@@ -80,8 +85,8 @@ fn of_resource(family: &'static Family) -> Option<String> {
     let names = tags.iter().map(|(_, name)| Sql::text(*name)).collect();
     let of = vec![Sql::Column("kind"), Sql::Array(kinds.clone()), Sql::Array(names), text("")];
     let mut name = vec![];
-    for short in SHORT {
-        // The others have it only where a row lacks the first.
+    for short in SHORTHANDS {
+        // The other tags are only fallbacks for rows that lack the first.
         let Some((kind, _)) = tags.iter().find(|(_, name)| *name == short.tags[0]) else { continue };
         let begins = Sql::Call("startsWith", vec![Sql::Column("attribute"), text(short.attribute)]);
         name.push(Sql::all(vec![tag::is_kind(Sql::Column("kind"), *kind), begins]));
@@ -105,37 +110,38 @@ fn of_resource(family: &'static Family) -> Option<String> {
     Some(out.out)
 }
 
-/// `SHOW TAG host.os VALUES`: values that hosts have at present. They have no ids.
-pub(super) fn values_of_resource(
+/// Lists the current values of a resource attribute, as in `SHOW TAG host.os VALUES`. They have no IDs.
+pub(super) fn resource_attribute_values(
     show: &Show,
     attribute: &OfResource,
     tag: &str,
-    family: &'static Family,
+    family: &'static LogicalTable,
     clock: &Clock,
     budget: &Budget,
 ) -> Result<Compiled, Error> {
     let value = attribute_text(&attribute.name);
-    let asked = Names::new(tag, value.clone(), family, clock, budget);
-    match asked.condition(show.filter.as_ref(), attribute.shown().is_kind())? {
+    let value_filter = TagValueFilter::new(tag, value.clone(), family, clock, budget);
+    match value_filter.condition(show.filter.as_ref(), attribute.displayed_owner().is_kind())? {
         Some(condition) => {
-            let is_there = value.clone().differs(Sql::text(""));
-            let condition = Sql::all(vec![condition, is_there]);
+            let is_set = value.clone().not_equals(Sql::text(""));
+            let condition = Sql::all(vec![condition, is_set]);
             Ok(from_dictionary(show, RESOURCES, [value.clone(), value], condition))
         }
-        None => {
-            Err(Error::at(Location::new(1, 1), format!("the values of {} depend on no other tag", clip(tag))))
-        }
+        None => Err(Error::at(
+            Location::new(1, 1),
+            format!("the values of {} cannot be filtered by other tags", clip(tag)),
+        )),
     }
 }
 
-/// The values that an attribute of rows has.
-pub(super) fn values_of_rows(
+/// Lists the values of a row attribute.
+pub(super) fn row_attribute_values(
     show: &Show,
     value: &Sql,
     table: &'static Table,
     condition: Option<Sql>,
 ) -> Compiled {
-    let exists = value.clone().differs(Sql::text(""));
+    let exists = value.clone().not_equals(Sql::text(""));
     let registry = Registry::default();
     let mut out = Writer::new(&registry, Layer::Rows);
     out.raw("SELECT ");

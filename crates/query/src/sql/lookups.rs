@@ -1,4 +1,5 @@
-//! Names and attributes of ids: where they stand in the store, and how they are joined to groups of rows.
+//! Resolves IDs to names and attributes: where they are stored in ClickHouse, and how they are joined to
+//! groups.
 
 use metaflow_schema::{
     ddl::{IDS, RESOURCES},
@@ -7,21 +8,21 @@ use metaflow_schema::{
 
 use super::{Layer, Registry, Sql, Writer};
 
-/// The table of all names that never change.
+/// The table of immutable tag values.
 const DICTIONARY: &str = "flow_tag.dictionary";
 
-/// A question about an id.
+/// A lookup of an ID's name or attribute.
 #[derive(Debug, Clone, PartialEq)]
 pub(crate) struct Lookup {
     pub(super) kind: Sql,
     pub(super) id: Sql,
-    /// None: the name.
+    /// `None` looks up the name.
     pub(super) attribute: Option<String>,
 }
 
-/// Where the names of a kind are found; none stands for all kinds of resources.
+/// The table or view with the names of a kind. `None` means all resource kinds.
 pub(crate) fn source_of(kind: Option<Kind>) -> &'static str {
-    // The table alone is read several times faster than the view.
+    // Reading the table directly is several times faster than the view.
     if kind.is_none_or(Kind::has_keys) { IDS } else { DICTIONARY }
 }
 
@@ -32,8 +33,8 @@ fn source(kind: &Sql) -> &'static str {
     }
 }
 
-/// The value of an attribute, in [`IDS`] and [`RESOURCES`]; empty where there is none. `label` and its like
-/// mean all labels: an object of JSON.
+/// An attribute's value in [`IDS`] or [`RESOURCES`], or an empty string if it is missing. A bare prefix such
+/// as `label` yields all labels as a JSON object.
 pub(crate) fn attribute_text(name: &str) -> Sql {
     const PAIR: &[&str] = &["k", "v"];
     let (call, attributes) = (Sql::Call, Sql::Column("attributes"));
@@ -48,17 +49,17 @@ pub(crate) fn attribute_text(name: &str) -> Sql {
     json_text(call("mapApply", vec![renamed, call("mapFilter", vec![is_one, attributes])]))
 }
 
-/// All attributes of a map as an object of JSON; empty where there are none.
+/// An attribute map as a JSON object, or an empty string if the map is empty.
 pub(crate) fn json_text(attributes: Sql) -> Sql {
     let call = Sql::Call;
-    // The engine writes `\/`, which nobody would look for.
+    // ClickHouse escapes `/` as `\/`, which would break searches.
     let json =
         call("replaceAll", vec![call("toJSONString", vec![attributes]), Sql::text(r"\/"), Sql::text("/")]);
     let [nothing, empty] = ["{}", ""].map(|text| Sql::Array(vec![Sql::text(text)]));
     call("transform", vec![json, nothing, empty])
 }
 
-/// Kind, id and name of these kinds and ids.
+/// A statement that returns the kind, ID and name for these (kind, ID) pairs.
 pub(crate) fn names(ids: &[(u8, u64)]) -> String {
     let registry = Registry::default();
     let mut writer = Writer::new(&registry, Layer::Rows);
@@ -74,11 +75,11 @@ pub(crate) fn names(ids: &[(u8, u64)]) -> String {
 }
 
 impl Writer<'_> {
-    /// `FROM` a subquery of groups, with what is looked up for them as `n0`, `n1`.
+    /// Writes `FROM` a subquery of groups, with their lookups joined as `n0`, `n1` and so on.
     ///
-    /// Each is a join with the names of the kind: the groups are held, the names stream past them. `dictGet`
-    /// on a dictionary that reads the table costs 30-150 us a group (measured: 16 s for 200,000 groups, this
-    /// 1 s), and layouts that are kept in memory are stale between reloads.
+    /// Each lookup is a join that keeps the groups in memory and streams the names of the kind past them.
+    /// `dictGet` on a dictionary that reads the table costs 30-150 us per group (measured: 16 s for 200,000
+    /// groups, against 1 s for the join), and in-memory layouts are stale between reloads.
     pub(crate) fn named_groups(&mut self, groups: &Writer<'_>) {
         let registry = self.registry;
         self.raw(" FROM ");
@@ -86,7 +87,7 @@ impl Writer<'_> {
             self.raw("(SELECT g.*, n.name AS ");
             self.alias('n', at);
             self.raw(" FROM ");
-            self.looked_up(lookup);
+            self.lookup_subquery(lookup);
             self.raw(" AS n RIGHT ANY JOIN ");
         }
         self.raw("(");
@@ -107,8 +108,8 @@ impl Writer<'_> {
         }
     }
 
-    /// The names, or an attribute, of all ids of a kind.
-    fn looked_up(&mut self, Lookup { kind, id: _, attribute }: &Lookup) {
+    /// Writes a subquery for the name or attribute of every ID of a kind.
+    fn lookup_subquery(&mut self, Lookup { kind, id: _, attribute }: &Lookup) {
         let source = source(kind);
         self.raw("(SELECT kind, id, ");
         match attribute {
@@ -116,7 +117,7 @@ impl Writer<'_> {
                 self.sql(&attribute_text(attribute));
                 self.raw(" AS name");
             }
-            // Two resources of one name are shown with what tells them apart.
+            // The display name disambiguates resources that share a name.
             None => self.raw(if source == IDS { "shown AS name" } else { "name" }),
         }
         self.raw(" FROM ");
@@ -135,8 +136,8 @@ impl Writer<'_> {
         self.raw(")");
     }
 
-    /// The engine reads all values of the attribute once, although that is written twice, and finds that of a
-    /// row by a hash. Kinds and ids are one number there: an id has 32 bits.
+    /// Writes a per-row attribute lookup. ClickHouse evaluates the subquery once, although it appears twice,
+    /// and finds each row's value by hash. IDs have 32 bits, so kind and ID are packed into one key.
     pub(super) fn attribute_of_row(&mut self, kind: &Sql, id: &Sql, is_kind: &Sql, value: &Sql) {
         let number = |kind: &Sql, id: &Sql| {
             Sql::Infix("+", vec![Sql::Infix("*", vec![kind.clone(), Sql::Integer(1 << 32)]), id.clone()])
@@ -159,8 +160,8 @@ impl Writer<'_> {
         self.raw(", '')");
     }
 
-    /// Attributes are compared before ids are looked up for them: in a Kubernetes that replaces its pods
-    /// often, this takes a tenth of the time of a condition on [`IDS`].
+    /// Filters on attributes before resolving IDs. In a Kubernetes cluster with high pod churn, this is ten
+    /// times faster than a condition on [`IDS`].
     pub(super) fn has_attributes(&mut self, kind: &Sql, id: &Sql, is_kind: &Sql, condition: &Sql) {
         if let Sql::Integer(_) = kind {
             self.sql(id);

@@ -1,6 +1,6 @@
 //! Columns of `flow_log.l7_flow_log` and `flow_metrics.application*`: requests and their metrics.
 
-use super::ends::{INTERFACE, POINT, PROTOCOL, SERVER_PORT};
+use super::sides::{INTERFACE, OBSERVATION_POINT, PROTOCOL, SERVER_PORT};
 use crate::{
     column::{Declared, Traffic, columns},
     enums::{Kind, L7Protocol, L7Type, ObservationPoint, ResponseStatus, SignalSource, SyscallTraceSource},
@@ -8,33 +8,33 @@ use crate::{
 
 /// One request and its response.
 pub(super) const REQUEST: &[Declared] = columns! {
-    /// first byte of the request
+    /// time of the first request byte
     4 => start_time: Micros Plain;
-    /// last byte of the response, or of the request when there was none
+    /// time of the last response byte, or of the last request byte if there was no response
     5 => time: Micros Time;
-    /// response delay in microseconds, or how long the client waited until it gave up
+    /// response latency in microseconds, or how long the client waited before giving up
     6 => response_duration: U64 Amount;
-    /// response delay where the client asked the server to wait, as in long polls; not in response_duration
+    /// latency of requests that wait by design, such as long polls; not in response_duration
     50 => waiting_duration: U64 Amount;
-    /// number of the flow on its agent
+    /// flow ID, unique per agent
     3 => flow_id: U64 Plain;
     /// agent that sent the row
     _ => agent_id: U32 Dictionary(Kind::Agent);
-    /// number of the batch that the row came with
+    /// sequence number of the row's batch
     _ => batch_seq: U64 Ledger, "DoubleDelta, LZ4";
-    /// 1: another row counts the same request, so sums leave this one out
+    /// 1 if another row counts the same request; aggregations exclude such rows
     42 => duplicate: U8 Duplicate(Traffic::Requests);
-    /// requests to the same server that this row stands for, too, because the log has a sample
+    /// number of additional requests to the same server that this row represents when sampling
     43 => left_out: U32 Plain;
-    /// place where the row was seen: at the client, at the server or between them
-    POINT => observation_point: U8 Enum(ObservationPoint::VALUES);
-    /// how the request was seen: in packets or in a process
+    /// where the row was observed: at the client, at the server or in between
+    OBSERVATION_POINT => observation_point: U8 Enum(ObservationPoint::VALUES);
+    /// how the request was captured: from packets or in a process
     10 => signal_source: U8 Enum(SignalSource::VALUES);
-    /// IANA protocol number; 0: a Unix socket
+    /// IANA protocol number; 0 for Unix sockets
     PROTOCOL => protocol: U8 Plain;
-    /// port of the client
+    /// client port
     2 => client_port: U16 Plain;
-    /// port of the server
+    /// server port
     SERVER_PORT => server_port: U16 Plain;
     /// network interface
     INTERFACE => interface_index: U32 Plain;
@@ -42,114 +42,114 @@ pub(super) const REQUEST: &[Declared] = columns! {
     7 => l7_protocol: U8 Enum(L7Protocol::VALUES);
     /// request, response or both
     8 => l7_type: U8 Enum(L7Type::VALUES);
-    /// how the request ended
+    /// response status
     9 => response_status: U8 Enum(ResponseStatus::VALUES);
     /// protocol version
     11 => version_id: U32 Dictionary(Kind::Version);
-    /// method, verb, command
+    /// method, verb or command
     12 => request_type_id: U32 Dictionary(Kind::RequestType);
-    /// host, database
+    /// host or database
     13 => request_domain_id: U32 Dictionary(Kind::RequestDomain);
-    /// normalised path, RPC method, statement shape
+    /// normalized path, RPC method or statement pattern
     15 => endpoint_id: U32 Dictionary(Kind::Endpoint);
-    /// client software
+    /// user agent
     23 => user_agent_id: U32 Dictionary(Kind::UserAgent);
-    /// target, statement, command line; redacted
+    /// request target, statement or command line (redacted)
     14 => request_resource: Text Plain;
-    /// stream, statement or transaction id
+    /// stream, statement or transaction ID
     26 => request_id: U64 Plain;
-    /// status or error code of the protocol
+    /// protocol-specific status or error code
     27 => response_code: I32 Plain;
-    /// error text; redacted
+    /// error message (redacted)
     16 => response_exception: Text Plain;
-    /// answer, e.g. of DNS
+    /// result, such as a DNS answer
     17 => response_result: Text Plain;
     /// request size in bytes
     28 => request_length: U64 Amount;
     /// response size in bytes
     29 => response_length: U64 Amount;
-    /// captured bytes of the request
+    /// request bytes captured
     30 => captured_request_byte: U32 Amount;
-    /// captured bytes of the response
+    /// response bytes captured
     31 => captured_response_byte: U32 Amount;
-    /// trace id from headers
+    /// trace ID from headers
     18 => trace_id: Text Plain;
-    /// span id from headers
+    /// span ID from headers
     19 => span_id: Text Plain;
-    /// parent span id from headers
+    /// parent span ID from headers
     20 => parent_span_id: Text Plain;
     /// X-Request-ID of the request
     21 => x_request_id_0: Text Plain;
     /// X-Request-ID of the response
     22 => x_request_id_1: Text Plain;
-    /// referer
+    /// Referer header
     24 => referer: Text Plain;
-    /// first address of X-Forwarded-For
+    /// first address in X-Forwarded-For
     25 => http_proxy_client: Text Plain;
-    /// what has no column of its own, by the names that OpenTelemetry has for it
+    /// attributes without a dedicated column, named by OpenTelemetry conventions
     51 => attributes: Map Plain;
-    /// path of the Unix socket; abstract ones begin with @
+    /// Unix socket path; abstract sockets start with @
     41 => socket_path: Text Plain;
-    /// TCP sequence number of the request; for Unix sockets a number that both ends share
+    /// TCP sequence number of the request; for Unix sockets, a number shared by both sides
     32 => req_tcp_seq: U32 Plain;
-    /// TCP sequence number of the response; for Unix sockets a number that both ends share
+    /// TCP sequence number of the response; for Unix sockets, a number shared by both sides
     33 => resp_tcp_seq: U32 Plain;
-    /// number shared with the requests of the same process that caused this one or were caused by it
+    /// correlation ID shared with this request's parent and child requests in the same process
     34 => syscall_trace_id_request: U64 Plain;
-    /// a second such number, for what a pool of threads asked for this request; else the same
+    /// second correlation ID, for child requests sent by a thread pool; otherwise equal to the first
     35 => syscall_trace_id_response: U64 Plain;
-    /// thread of the client
+    /// client thread
     36 => syscall_thread_0: U32 Plain;
-    /// thread of the server
+    /// server thread
     37 => syscall_thread_1: U32 Plain;
-    /// coroutine of the client
+    /// client coroutine
     38 => syscall_coroutine_0: U64 Plain;
-    /// coroutine of the server
+    /// server coroutine
     39 => syscall_coroutine_1: U64 Plain;
-    /// how it was found out which request caused this one
+    /// how this request was correlated with its parent
     40 => syscall_trace_source: U8 Enum(SyscallTraceSource::VALUES);
 };
 
-/// Requests, errors and delays of an interval. Delays are in microseconds.
+/// Requests, errors and latencies in an interval. Latencies are in microseconds.
 pub(super) const INTERVAL: &[Declared] = columns! {
     /// start of the interval
     2 => time: Seconds Time;
     /// agent that sent the row
     _ => agent_id: U32 Dictionary(Kind::Agent);
-    /// number of the batch that the row came with
+    /// sequence number of the row's batch
     _ => batch_seq: U64 Ledger, "DoubleDelta, LZ4";
-    /// 1: the agent of the other host counts the same traffic, so sums leave this row out
+    /// 1 if the other host's agent counts the same traffic; aggregations exclude such rows
     _ => duplicate: U8 Duplicate(Traffic::Requests);
-    /// place where the row was seen: at the client, at the server or between them
-    POINT => observation_point: U8 Enum(ObservationPoint::VALUES);
-    /// IANA protocol number; 0: a Unix socket
+    /// where the row was observed: at the client, at the server or in between
+    OBSERVATION_POINT => observation_point: U8 Enum(ObservationPoint::VALUES);
+    /// IANA protocol number; 0 for Unix sockets
     PROTOCOL => protocol: U8 Plain;
     /// application protocol
     3 => l7_protocol: U8 Enum(L7Protocol::VALUES);
-    /// port of the server
+    /// server port
     SERVER_PORT => server_port: U16 Plain;
-    /// host, database
+    /// host or database
     13 => request_domain_id: U32 Dictionary(Kind::RequestDomain);
-    /// normalised path, RPC method, statement shape
+    /// normalized path, RPC method or statement pattern
     4 => endpoint_id: U32 Dictionary(Kind::Endpoint);
     /// requests
     5 => request: U32 Amount;
     /// responses
     6 => response: U32 Amount;
-    /// errors that the client caused
+    /// client errors
     7 => client_error: U32 Amount;
-    /// errors that the server caused
+    /// server errors
     8 => server_error: U32 Amount;
-    /// requests without response in time
+    /// requests that timed out
     9 => timeout: U32 Amount;
-    /// response delay, sum
+    /// response latency, sum
     10 => rrt_sum: U64 Amount;
-    /// response delay, count
+    /// response latency, count
     11 => rrt_count: U32 Amount;
-    /// response delay, maximum
+    /// response latency, maximum
     12 => rrt_max: U32 Amount;
-    /// response delay, numbers of responses: 9835 means 98 in bucket 35, from 4 us * 2^(35/4) on
+    /// response latency histogram: 9835 means 98 in bucket 35, which starts at 4 us * 2^(35/4)
     14 => rrt_histogram: Text Amount;
-    /// requests that had waited for their response for 10 s or more at the full minute
+    /// requests in flight for 10 s or more at the minute boundary
     15 => pending: U32 Amount;
 };

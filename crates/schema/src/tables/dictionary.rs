@@ -1,18 +1,18 @@
-//! Columns of `flow_tag.dictionary`: the names of all ids.
+//! Columns of `flow_tag.dictionary`, which maps IDs to tag values.
 
 use crate::{
     column::{Declared, columns},
     enums::Kind,
 };
 
-/// The name of an id. It is written before any row that uses the id.
+/// The tag value of an ID. It is written before any row that references the ID.
 pub(super) const NAME: &[Declared] = columns! {
-    /// kind of tag
+    /// tag kind
     _ => kind: U8 Enum(Kind::VALUES);
-    /// id within the kind
+    /// ID within the kind
     _ => id: U64 Plain;
-    /// the name
+    /// tag value
     _ => name: Text Plain;
-    /// number of the ten days, counted since 1970, in which the id was used last; 0: it stays for ever
+    /// last ten-day epoch (counted from 1970) in which the ID was used; 0 means it never expires
     _ => term: U32 Plain;
 };

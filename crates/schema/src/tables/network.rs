@@ -1,7 +1,7 @@
-//! Columns of `flow_log.l4_flow_log` and `flow_metrics.network*`: flows, their packets and delays. `tx` is
-//! the direction from client to server, `rx` the other one.
+//! Columns of `flow_log.l4_flow_log` and `flow_metrics.network*`: flows with their packets and latencies.
+//! `tx` is client to server, and `rx` is server to client.
 
-use super::ends::{INTERFACE, POINT, PROTOCOL, SERVER_PORT};
+use super::sides::{INTERFACE, OBSERVATION_POINT, PROTOCOL, SERVER_PORT};
 use crate::{
     column::{Declared, Traffic, columns},
     enums::{CloseType, Kind, L7Protocol, ObservationPoint},
@@ -9,57 +9,57 @@ use crate::{
 
 /// One minute of a flow, or its end.
 pub(super) const FLOW: &[Declared] = columns! {
-    /// first packet of the interval
+    /// time of the first packet in the interval
     4 => start_time: Micros Plain;
-    /// last packet of the interval
+    /// time of the last packet in the interval
     5 => time: Micros Time;
-    /// life of the flow so far in microseconds
+    /// flow duration so far in microseconds
     6 => duration: U64 Amount;
-    /// number of the flow on its agent
+    /// flow ID, unique per agent
     3 => flow_id: U64 Plain;
     /// agent that sent the row
     _ => agent_id: U32 Dictionary(Kind::Agent);
-    /// number of the batch that the row came with
+    /// sequence number of the row's batch
     _ => batch_seq: U64 Ledger, "DoubleDelta, LZ4";
-    /// 1: another row counts the same traffic, so sums leave this one out
+    /// 1 if another row counts the same traffic; aggregations exclude such rows
     36 => duplicate: U8 Duplicate(Traffic::Flows);
-    /// place where the row was seen: at the client, at the server or between them
-    POINT => observation_point: U8 Enum(ObservationPoint::VALUES);
+    /// where the row was observed: at the client, at the server or in between
+    OBSERVATION_POINT => observation_point: U8 Enum(ObservationPoint::VALUES);
     /// IANA protocol number
     PROTOCOL => protocol: U8 Plain;
     /// application protocol
     9 => l7_protocol: U8 Enum(L7Protocol::VALUES);
-    /// port of the client
+    /// client port
     2 => client_port: U16 Plain;
-    /// port of the server
+    /// server port
     SERVER_PORT => server_port: U16 Plain;
     /// network interface
     INTERFACE => interface_index: U32 Plain;
-    /// MAC address of the client
+    /// client MAC address
     10 => mac_0: U64 Plain;
-    /// MAC address of the server
+    /// server MAC address
     11 => mac_1: U64 Plain;
     /// VLAN
     12 => vlan: U16 Plain;
     /// how the flow ended
     7 => close_type: U8 Enum(CloseType::VALUES);
-    /// 1 when the flow began in this interval
+    /// 1 if the flow started in this interval
     8 => is_new_flow: U8 Plain;
-    /// TCP flags of the client, joined by OR
+    /// bitwise OR of the client's TCP flags
     13 => tcp_flags_bit_0: U8 Plain;
-    /// TCP flags of the server, joined by OR
+    /// bitwise OR of the server's TCP flags
     14 => tcp_flags_bit_1: U8 Plain;
     /// sequence number of the SYN
     15 => syn_seq: U32 Plain;
     /// sequence number of the SYN-ACK
     16 => synack_seq: U32 Plain;
-    /// packets sent by the client since the flow began
+    /// packets sent by the client since the flow started
     23 => total_packet_tx: U64 Amount;
-    /// packets sent by the server since the flow began
+    /// packets sent by the server since the flow started
     24 => total_packet_rx: U64 Amount;
-    /// bytes sent by the client since the flow began
+    /// bytes sent by the client since the flow started
     25 => total_byte_tx: U64 Amount;
-    /// bytes sent by the server since the flow began
+    /// bytes sent by the server since the flow started
     26 => total_byte_rx: U64 Amount;
     /// requests
     28 => l7_request: U32 Amount;
@@ -69,51 +69,51 @@ pub(super) const FLOW: &[Declared] = columns! {
     30 => l7_client_error: U32 Amount;
     /// server errors
     31 => l7_server_error: U32 Amount;
-    /// requests without response in time
+    /// requests that timed out
     32 => l7_timeout: U32 Amount;
-    /// response delay, sum
+    /// response latency, sum
     33 => rrt_sum: U64 Amount;
-    /// response delay, count
+    /// response latency, count
     34 => rrt_count: U32 Amount;
-    /// response delay, maximum
+    /// response latency, maximum
     35 => rrt_max: U32 Amount;
 };
 
-/// Columns of network metrics beside tags, traffic and performance.
+/// Network metric columns other than tags, traffic and performance.
 pub(super) const INTERVAL: &[Declared] = columns! {
     /// start of the interval
     2 => time: Seconds Time;
     /// agent that sent the row
     _ => agent_id: U32 Dictionary(Kind::Agent);
-    /// number of the batch that the row came with
+    /// sequence number of the row's batch
     _ => batch_seq: U64 Ledger, "DoubleDelta, LZ4";
-    /// 1: the agent of the other host counts the same traffic, so sums leave this row out
+    /// 1 if the other host's agent counts the same traffic; aggregations exclude such rows
     _ => duplicate: U8 Duplicate(Traffic::Flows);
-    /// place where the row was seen: at the client, at the server or between them
-    POINT => observation_point: U8 Enum(ObservationPoint::VALUES);
+    /// where the row was observed: at the client, at the server or in between
+    OBSERVATION_POINT => observation_point: U8 Enum(ObservationPoint::VALUES);
     /// IANA protocol number
     PROTOCOL => protocol: U8 Plain;
     /// application protocol
     16 => l7_protocol: U8 Enum(L7Protocol::VALUES);
-    /// port of the server
+    /// server port
     SERVER_PORT => server_port: U16 Plain;
     /// network interface
     INTERFACE => interface_index: U32 Plain;
-    /// flows that began
+    /// new flows
     9 => new_flow: U32 Amount;
-    /// flows that ended
+    /// closed flows
     10 => closed_flow: U32 Amount;
-    /// flows that were active
+    /// active flows
     11 => flow_load: U32 Amount;
-    /// flows that the client reset
+    /// flows reset by the client
     13 => client_reset: U32 Amount;
-    /// flows that the server reset
+    /// flows reset by the server
     14 => server_reset: U32 Amount;
     /// connections that were never established
     15 => syn_timeout: U32 Amount;
 };
 
-/// Packets and bytes, in logs and metrics.
+/// Packet and byte counters, shared by the flow log and the metric tables.
 pub(super) const TRAFFIC: &[Declared] = columns! {
     /// packets sent by the client
     0 => packet_tx: U64 Amount;
@@ -129,7 +129,7 @@ pub(super) const TRAFFIC: &[Declared] = columns! {
     5 => l4_byte_rx: U64 Amount;
 };
 
-/// Delays in microseconds and events of TCP, in logs and metrics.
+/// TCP latencies in microseconds and event counters, shared by the flow log and the metric tables.
 pub(super) const PERFORMANCE: &[Declared] = columns! {
     /// TCP handshake time, sum
     1 => rtt_sum: U64 Amount;
@@ -171,20 +171,20 @@ pub(super) const PERFORMANCE: &[Declared] = columns! {
     19 => syn_count: U32 Amount;
     /// SYN-ACK packets
     20 => synack_count: U32 Amount;
-    /// repeated SYN packets
+    /// retransmitted SYN packets
     21 => retrans_syn: U32 Amount;
-    /// repeated SYN-ACK packets
+    /// retransmitted SYN-ACK packets
     22 => retrans_synack: U32 Amount;
-    /// retransmissions of the client
+    /// client retransmissions
     23 => retrans_tx: U32 Amount;
-    /// retransmissions of the server
+    /// server retransmissions
     24 => retrans_rx: U32 Amount;
-    /// zero windows of the client
+    /// zero windows advertised by the client
     25 => zero_win_tx: U32 Amount;
-    /// zero windows of the server
+    /// zero windows advertised by the server
     26 => zero_win_rx: U32 Amount;
-    /// segments of the client that came out of order
+    /// out-of-order segments from the client
     27 => ooo_tx: U32 Amount;
-    /// segments of the server that came out of order
+    /// out-of-order segments from the server
     28 => ooo_rx: U32 Amount;
 };

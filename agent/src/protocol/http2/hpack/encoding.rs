@@ -1,12 +1,12 @@
-//! The building blocks of header blocks (RFC 7541): integers, strings, and the static table.
+//! HPACK primitives (RFC 7541): integers, strings and the static table.
 
 use super::huffman;
 
 /// Number of entries in the static table.
-pub(super) const FIXED: usize = 61;
+pub(super) const STATIC_ENTRIES: usize = 61;
 
-/// Reads an integer whose first byte has other information in its upper bits. Values larger than any real
-/// length are refused.
+/// Reads an integer whose first byte holds other data in its upper bits. Rejects values larger than any
+/// realistic length.
 pub(super) fn integer(bytes: &[u8], prefix: u32) -> Option<(usize, &[u8])> {
     let (first, mut rest) = bytes.split_first()?;
     let mask = (1usize << prefix) - 1;
@@ -25,7 +25,8 @@ pub(super) fn integer(bytes: &[u8], prefix: u32) -> Option<(usize, &[u8])> {
     None
 }
 
-/// Reads a string and appends at most `max` bytes of it. Returns its whole length, and the bytes after it.
+/// Reads a string and appends at most `max` bytes of it to `out`. Returns its full length and the remaining
+/// bytes.
 pub(super) fn string<'a>(bytes: &'a [u8], out: &mut Vec<u8>, max: usize) -> Option<(usize, &'a [u8])> {
     let coded = bytes.first()? & 0x80 != 0;
     let (length, rest) = integer(bytes, 7)?;
@@ -37,8 +38,8 @@ pub(super) fn string<'a>(bytes: &'a [u8], out: &mut Vec<u8>, max: usize) -> Opti
     Some((length, rest))
 }
 
-/// The static table (RFC 7541, appendix A); indexes begin with 1.
-pub(super) const STATIC: [(&str, &str); FIXED] = [
+/// The static table (RFC 7541, appendix A). Indexes start at 1.
+pub(super) const STATIC: [(&str, &str); STATIC_ENTRIES] = [
     (":authority", ""),
     (":method", "GET"),
     (":method", "POST"),

@@ -1,23 +1,23 @@
-//! Fills in entries of a header table that were added before capturing began.
+//! Recovers header table entries that were added before capture started.
 //!
-//! If probes see the program's HTTP/2 library, it reports the header fields of each block as plain text. When
-//! a block refers to an unknown entry, the reported field tells its name and value.
+//! If the program's HTTP/2 library is probed, it reports each block's header fields in plaintext. When a
+//! block refers to an unknown entry, the reported field supplies its name and value.
 //!
 //! For blocks that the program reads, the bytes are seen first; for blocks that it writes, the report comes
-//! first. Blocks and reports are matched by stream number, by the number of fields, and by the names that are
-//! known anyway. Reports that match no block are not used.
+//! first. Blocks and reports are matched by stream ID, field count and the names that are already known.
+//! Unmatched reports are ignored.
 
 use std::collections::VecDeque;
 
 use super::{
     Decoder, ENTRY_SIZE, Entry, TABLE_MAX, VALUE_MAX,
-    encoding::{FIXED, STATIC, integer, string},
+    encoding::{STATIC, STATIC_ENTRIES, integer, string},
 };
-use crate::events::HeaderField;
+use crate::ebpf::events::HeaderField;
 use crate::protocol::http2::field::Field;
 
-/// Most blocks that wait for a report, and most reports that wait for a block. A library handles fewer at
-/// once, so after this many blocks no reports are expected any more.
+/// Maximum number of blocks awaiting a report, and of reports awaiting a block. A library handles fewer at
+/// once, so after this many blocks no more reports are expected.
 const WAITING_MAX: usize = 64;
 
 #[derive(Default)]
@@ -28,18 +28,18 @@ pub(super) struct ReportedHeaders {
 
 struct Block {
     stream: u32,
-    /// Number of entries that were added to the table before this block.
+    /// Number of entries added to the table before this block.
     added: i64,
     encoded: Vec<EncodedField>,
 }
 
 struct Report {
     stream: u32,
-    fields: Vec<Text>,
+    fields: Vec<ReportedField>,
 }
 
-/// A reported field. Name or value are none if they were too long to be reported.
-struct Text {
+/// A reported field. The name or value is `None` if it was too long to report.
+struct ReportedField {
     name: Option<Box<[u8]>>,
     value: Option<Box<[u8]>>,
     length: usize,
@@ -47,12 +47,12 @@ struct Text {
 
 /// How a field is encoded in a block.
 struct EncodedField {
-    /// Index of the entry with its name; 0 means none.
+    /// Index of the entry that holds its name, or 0 if there is none.
     index: usize,
-    /// Whether that entry has the value, too.
-    is_whole: bool,
+    /// Whether that entry also holds the value.
+    is_fully_indexed: bool,
     /// Whether the field is added to the table.
-    is_kept: bool,
+    is_inserted: bool,
 }
 
 #[cfg(test)]
@@ -63,15 +63,15 @@ impl ReportedHeaders {
 }
 
 impl Decoder {
-    /// Must be called for each block before it is decoded, to match it with the reports.
-    pub(in crate::protocol::http2) fn meet(&mut self, stream: u32, block: &[u8]) {
+    /// Matches a block with the reports. Must be called for each block before it is decoded.
+    pub(in crate::protocol::http2) fn match_block(&mut self, stream: u32, block: &[u8]) {
         let Some(mut reported) = self.reported.take() else { return };
         let Some(encoded) = encoded_fields(block) else { return };
         let block = Block { stream, added: self.added, encoded };
-        match reported.reports.iter().position(|report| self.fits(&block, report)) {
+        match reported.reports.iter().position(|report| self.is_match(&block, report)) {
             Some(at) => {
                 if let Some(report) = reported.reports.remove(at) {
-                    self.learn(&block, &report);
+                    self.apply_report(&block, &report);
                 }
             }
             None => reported.blocks.push_back(block),
@@ -81,27 +81,28 @@ impl Decoder {
         }
     }
 
-    /// Takes the reported fields of a block. `is_to_come` says that the block's bytes come after the report.
-    pub(in crate::protocol::http2) fn told(
+    /// Accepts the reported fields of a block. `bytes_pending` means that the block's bytes arrive after the
+    /// report.
+    pub(in crate::protocol::http2) fn on_reported_headers(
         &mut self,
         stream: u32,
         fields: &[HeaderField<'_>],
-        is_to_come: bool,
+        bytes_pending: bool,
     ) {
         let is_first = self.reported.is_none();
         let mut reported = self.reported.take().unwrap_or_default();
         let text = |text: Option<&[u8]>| text.map(Box::from);
-        let of = |field: &HeaderField<'_>| Text {
+        let of = |field: &HeaderField<'_>| ReportedField {
             name: text(field.name),
             value: text(field.value),
             length: field.length,
         };
         let report = Report { stream, fields: fields.iter().map(of).collect() };
-        if let Some(at) = reported.blocks.iter().position(|block| self.fits(block, &report)) {
+        if let Some(at) = reported.blocks.iter().position(|block| self.is_match(block, &report)) {
             if let Some(block) = reported.blocks.remove(at) {
-                self.learn(&block, &report);
+                self.apply_report(&block, &report);
             }
-        } else if is_to_come || !is_first {
+        } else if bytes_pending || !is_first {
             reported.reports.push_back(report);
         }
         if reported.reports.len() > WAITING_MAX {
@@ -110,33 +111,35 @@ impl Decoder {
         self.reported = Some(reported);
     }
 
-    fn fits(&self, block: &Block, report: &Report) -> bool {
+    fn is_match(&self, block: &Block, report: &Report) -> bool {
         let mut added = block.added;
         block.stream == report.stream
             && block.encoded.len() == report.fields.len()
             && block.encoded.iter().zip(&report.fields).all(|(encoded, text)| {
                 let known = match encoded.index {
                     0 => Field::Unknown,
-                    index @ 1..=FIXED => self.named(STATIC[index - 1].0.as_bytes()),
-                    index => self.entry(entry_of(added, index)).map_or(Field::Unknown, |entry| entry.field),
+                    index @ 1..=STATIC_ENTRIES => self.named(STATIC[index - 1].0.as_bytes()),
+                    index => {
+                        self.entry(entry_number(added, index)).map_or(Field::Unknown, |entry| entry.field)
+                    }
                 };
-                added += i64::from(encoded.is_kept);
+                added += i64::from(encoded.is_inserted);
                 known == Field::Unknown || text.name.as_ref().is_none_or(|name| self.named(name) == known)
             })
     }
 
-    /// An entry by its number: how many entries were added before it.
+    /// Looks up an entry by its absolute number: the count of entries added before it.
     fn entry(&self, number: i64) -> Option<&Entry> {
         self.entries.get(usize::try_from(self.added - 1 - number).ok()?)
     }
 
-    fn learn(&mut self, block: &Block, report: &Report) {
+    fn apply_report(&mut self, block: &Block, report: &Report) {
         let mut added = block.added;
         for (encoded, text) in block.encoded.iter().zip(&report.fields) {
-            if encoded.index > FIXED {
-                self.fill(entry_of(added, encoded.index), text, encoded.is_whole);
+            if encoded.index > STATIC_ENTRIES {
+                self.fill(entry_number(added, encoded.index), text, encoded.is_fully_indexed);
             }
-            if encoded.is_kept {
+            if encoded.is_inserted {
                 self.fill(added, text, true);
                 added += 1;
             }
@@ -144,7 +147,7 @@ impl Decoder {
         self.evict();
     }
 
-    fn fill(&mut self, number: i64, text: &Text, is_whole: bool) {
+    fn fill(&mut self, number: i64, text: &ReportedField, is_fully_indexed: bool) {
         let Some(name) = &text.name else { return };
         // Entries that the block itself will add are not in the table yet.
         let Ok(at) = usize::try_from(self.added - 1 - number) else { return };
@@ -160,8 +163,8 @@ impl Decoder {
         if entry.field == Field::Unknown {
             entry.field = field;
         }
-        if let (None, Some(value), true) = (&entry.value, &text.value, is_whole) {
-            let kept = if field.matters() { value.len().min(VALUE_MAX) } else { 0 };
+        if let (None, Some(value), true) = (&entry.value, &text.value, is_fully_indexed) {
+            let kept = if field.is_relevant() { value.len().min(VALUE_MAX) } else { 0 };
             entry.value = Some(value[..kept].into());
             self.size = self.size - entry.size + text.length + ENTRY_SIZE;
             entry.size = text.length + ENTRY_SIZE;
@@ -169,21 +172,21 @@ impl Decoder {
     }
 }
 
-/// The number of the entry that an index refers to, after `added` entries were added.
-fn entry_of(added: i64, index: usize) -> i64 {
-    added - 1 - (index - FIXED - 1) as i64
+/// Converts an index to an absolute entry number, given that `added` entries have been added.
+fn entry_number(added: i64, index: usize) -> i64 {
+    added - 1 - (index - STATIC_ENTRIES - 1) as i64
 }
 
-/// How the fields of a block are encoded; none if the block is invalid.
+/// Parses how a block's fields are encoded. Returns `None` if the block is invalid.
 fn encoded_fields(block: &[u8]) -> Option<Vec<EncodedField>> {
     let (mut rest, mut all, mut text) = (block, Vec::new(), Vec::new());
     while let Some(first) = rest.first().copied() {
-        let is_whole = first & 0x80 != 0;
+        let is_fully_indexed = first & 0x80 != 0;
         let is_size = first & 0xe0 == 0x20;
-        let is_kept = first & 0xc0 == 0x40;
+        let is_inserted = first & 0xc0 == 0x40;
         let prefix = match () {
-            () if is_whole => 7,
-            () if is_kept => 6,
+            () if is_fully_indexed => 7,
+            () if is_inserted => 6,
             () if is_size => 5,
             () => 4,
         };
@@ -192,10 +195,10 @@ fn encoded_fields(block: &[u8]) -> Option<Vec<EncodedField>> {
         if is_size {
             continue;
         }
-        for _ in usize::from(index != 0)..if is_whole { 0 } else { 2 } {
+        for _ in usize::from(index != 0)..if is_fully_indexed { 0 } else { 2 } {
             rest = string(rest, &mut text, 0)?.1;
         }
-        all.push(EncodedField { index, is_whole, is_kept });
+        all.push(EncodedField { index, is_fully_indexed, is_inserted });
     }
     Some(all)
 }

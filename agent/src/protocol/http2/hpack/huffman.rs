@@ -1,6 +1,6 @@
-//! Decodes the Huffman code of header texts in HTTP/2 (RFC 7541, appendix B).
+//! Huffman decoding for HTTP/2 header strings (RFC 7541, appendix B).
 //!
-//! The code is canonical, so the table of code lengths is sufficient.
+//! The code is canonical, so a table of code lengths is sufficient.
 
 use std::sync::LazyLock;
 
@@ -17,17 +17,17 @@ const LENGTHS: [u8; 256] = [
     21, 22, 21, 21, 23, 22, 22, 25, 25, 24, 24, 26, 23, 26, 27, 26, 26, 27, 27, 27, 27, 27, 28, 27, 27, 27,
     27, 27, 26,
 ];
-/// Length of the end-of-string code, which is all ones and never occurs in a text.
+/// Length of the end-of-string code, which is all ones and never occurs in a string.
 const END_LENGTH: usize = 30;
 
 struct Tables {
-    /// Byte and code length by the next eight bits; length 0 means that the code is longer.
+    /// Decoded byte and code length, indexed by the next eight bits. Length 0 means that the code is longer.
     short: [(u8, u8); 256],
     /// First code of each length.
     first: [u32; END_LENGTH + 1],
-    /// Position in `bytes` of the first byte for each code length; the last one is the end.
+    /// Index in `bytes` of the first byte for each code length; the last element marks the end.
     place: [usize; END_LENGTH + 2],
-    /// All bytes, sorted by the length of their code, then by value.
+    /// All bytes, sorted by code length, then by value.
     bytes: Vec<u8>,
 }
 
@@ -56,8 +56,8 @@ static TABLES: LazyLock<Tables> = LazyLock::new(|| {
     tables
 });
 
-/// Decodes a text and appends at most `max` bytes of it to `out`. Returns the length of the whole text; none
-/// if it is invalid.
+/// Decodes a string and appends at most `max` bytes of it to `out`. Returns its full length, or `None` if it
+/// is invalid.
 pub(super) fn decode(encoded: &[u8], out: &mut Vec<u8>, max: usize) -> Option<usize> {
     let tables = &*TABLES;
     let (mut bits, mut count, mut length) = (0u64, 0u32, 0usize);
@@ -114,7 +114,7 @@ mod tests {
     }
 
     #[test]
-    fn texts_of_the_standard_are_read() {
+    fn rfc_examples_are_decoded() {
         check(&[], Some(""));
         check(
             &[0xf1, 0xe3, 0xc2, 0xe5, 0xf2, 0x3a, 0x6b, 0xa0, 0xab, 0x90, 0xf4, 0xff],
@@ -127,7 +127,7 @@ mod tests {
     }
 
     #[test]
-    fn what_is_no_text_is_refused() {
+    fn invalid_encodings_are_rejected() {
         // A whole byte of padding, padding that is not ones, and the end-of-string code.
         check(&[0xa8, 0xeb, 0x10, 0x64, 0x9c, 0xbf, 0xff], None);
         check(&[0x18], None);
@@ -153,7 +153,7 @@ mod tests {
     }
 
     #[test]
-    fn no_more_is_kept_than_wanted() {
+    fn output_is_limited_to_max() {
         let mut out = Vec::new();
         assert_eq!(decode(&[0x00; 1000], &mut out, 10), Some(1600));
         assert_eq!(out.len(), 10);

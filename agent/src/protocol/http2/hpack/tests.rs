@@ -1,9 +1,9 @@
-//! Tests of HPACK: the examples of the standard, incomplete captures, and hostile input.
+//! HPACK tests: the RFC's examples, partial captures and hostile input.
 
 use super::*;
-use crate::events::HeaderField;
+use crate::ebpf::events::HeaderField;
 
-/// Decodes a block and compares its fields; fields that are not needed are shown without a value.
+/// Decodes a block and compares its fields. Irrelevant fields are shown without a value.
 #[track_caller]
 fn check(decoder: &mut Decoder, block: &[u8], expected: &str) {
     let mut found = Vec::new();
@@ -22,7 +22,7 @@ fn hex(text: &str) -> Vec<u8> {
 
 /// RFC 7541, C.3 and C.4: requests, plain and Huffman coded.
 #[test]
-fn requests_of_the_standard() {
+fn rfc_request_examples() {
     for blocks in [
         [
             "828684410f7777772e6578616d706c652e636f6d",
@@ -46,7 +46,7 @@ fn requests_of_the_standard() {
 
 /// RFC 7541, C.6: responses in a table of 256 bytes, with evictions.
 #[test]
-fn responses_of_the_standard_with_evictions() {
+fn rfc_response_examples_with_evictions() {
     let mut decoder = Decoder { size_max: 256, ..Decoder::default() };
     let first = "488264025885aec3771a4b6196d07abe941054d444a8200595040b8166e082a62d1bff6e919d29ad171863c7\
         8f0b97c8e9ae82ae43d3";
@@ -60,17 +60,17 @@ fn responses_of_the_standard_with_evictions() {
     assert_eq!((decoder.size, decoder.entries.len()), (215, 3));
 }
 
-/// A literal that is added to the table.
+/// Encodes a literal that is added to the table.
 fn add(name: &str, value: &str) -> Vec<u8> {
     let part = |text: &str| [&[text.len() as u8][..], text.as_bytes()].concat();
     [vec![0x40], part(name), part(value)].concat()
 }
 
 #[test]
-fn what_was_missed_is_unknown_and_never_something_else() {
+fn missed_entries_are_unknown_and_never_guessed() {
     let (path, agent) = (add(":path", "/orders"), add("user-agent", "curl"));
     let mut joined = Decoder::default();
-    // Two entries from before the capture: both are unknown, wherever they move to.
+    // Two entries predate the capture: both stay unknown, wherever they move.
     check(&mut joined, &[0xbe, 0xbf], "Unknown= Unknown=");
     check(&mut joined, &path, "Path=/orders");
     check(&mut joined, &[0xbe, 0xbf, 0xc0], "Path=/orders Unknown= Unknown=");
@@ -79,8 +79,8 @@ fn what_was_missed_is_unknown_and_never_something_else() {
     check(&mut joined, &[0xbe, 0xbf, 0xc0], "Unknown= Path=/orders Unknown=");
     check(&mut joined, &agent, "UserAgent=curl");
     check(&mut joined, &[0xbe, 0xbf, 0xc0, 0xc1], "UserAgent=curl Unknown= Path=/orders Unknown=");
-    // A lost block may have moved all entries.
-    joined.forget();
+    // A lost block may have shifted all entries.
+    joined.reset();
     check(&mut joined, &[0xbe, 0xbf, 0xc0], "Unknown= Unknown= Unknown=");
     check(&mut joined, &agent, "UserAgent=curl");
     check(&mut joined, &[0xbe, 0xbf], "UserAgent=curl Unknown=");
@@ -105,7 +105,7 @@ fn sizes_are_obeyed_and_bounded() {
 }
 
 #[test]
-fn what_breaks_the_rules_is_refused_and_forgets_the_table() {
+fn invalid_block_is_rejected_and_resets_the_table() {
     for broken in [
         &[0x3f][..],
         &[0x80],
@@ -130,25 +130,25 @@ fn text(name: &'static str, value: &'static str) -> HeaderField<'static> {
 }
 
 #[test]
-fn what_was_missed_is_learnt_from_what_a_library_reads_and_writes() {
-    // Path and trace are entries from before the capture; the trace is the newer one. The block also has a
-    // new trace that reuses the name and becomes an entry.
+fn missed_entries_are_recovered_from_library_reports() {
+    // The path and the trace header are entries that predate the capture; the trace header is newer. The
+    // block also has a new trace header that reuses the name and becomes an entry.
     let block: &[u8] = &[0x82, 0xbf, 0x7e, 0x01, b'2'];
     let fields = [text(":method", "GET"), text(":path", "/a"), text("traceparent", "2")];
     let known = "Method=GET Path=/a Trace(TraceParent, 4)=2";
     let after: &[u8] = &[0x82, 0xc0, 0xbe];
     // The program writes the block, so the report comes first.
     let mut writes = Decoder::default();
-    writes.told(1, &fields, true);
-    writes.meet(1, block);
+    writes.on_reported_headers(1, &fields, true);
+    writes.match_block(1, block);
     check(&mut writes, block, known);
     check(&mut writes, after, known);
-    // The program reads the block. For the first block it was not known that a report would follow.
+    // The program reads the block. For the first block, the decoder did not expect a report.
     let mut reads = Decoder::default();
     let mut read = |stream, block, fields: &[HeaderField<'_>], expected| {
-        reads.meet(stream, block);
+        reads.match_block(stream, block);
         check(&mut reads, block, expected);
-        reads.told(stream, fields, false);
+        reads.on_reported_headers(stream, fields, false);
     };
     read(1, block, &fields, "Method=GET Unknown= Unknown=");
     let second = [text(":method", "GET"), text(":path", "/a"), text("traceparent", "3")];
@@ -156,54 +156,54 @@ fn what_was_missed_is_learnt_from_what_a_library_reads_and_writes() {
     let block: &[u8] = &[0x82, 0xc0, 0x7e, 0x01, b'3'];
     read(3, block, &second, "Method=GET Unknown= Unknown=");
     read(5, &[0x82, 0xc1, 0xbe], &second, "Method=GET Path=/a Trace(TraceParent, 4)=3");
-    // The entry before was used by a block without a report.
+    // The previous entry was used by a block without a report.
     read(7, &[0xbf], &[text("traceparent", "2")], "Unknown=");
     read(9, &[0xbf], &[text("traceparent", "2")], "Trace(TraceParent, 4)=2");
     assert_eq!((reads.size, reads.entries.len()), (2 * 44 + 39 + 32, 4));
 }
 
 #[test]
-fn what_is_told_of_another_block_teaches_nothing() {
-    let told = |stream, fields: &[HeaderField<'_>]| {
+fn mismatched_reports_are_ignored() {
+    let check_ignored = |stream, fields: &[HeaderField<'_>]| {
         let mut decoder = Decoder::default();
-        decoder.told(stream, fields, true);
-        decoder.meet(1, &[0x88, 0xbe]);
+        decoder.on_reported_headers(stream, fields, true);
+        decoder.match_block(1, &[0x88, 0xbe]);
         check(&mut decoder, &[0x88, 0xbe], "Status=200 Unknown=");
         check(&mut decoder, &[0xbe], "Unknown=");
     };
     let [status, kind] = [text(":status", "200"), text("content-type", "a/b")];
-    told(3, &[status, kind]);
-    told(1, &[status, kind, kind]);
+    check_ignored(3, &[status, kind]);
+    check_ignored(1, &[status, kind, kind]);
     // A trailer.
-    told(1, &[text("grpc-status", "0"), text("grpc-message", "")]);
-    // A field that is too long to be reported.
-    told(1, &[status, HeaderField { name: None, ..kind }]);
-    told(1, &[status, HeaderField { value: None, ..kind }]);
-    // If headers of a stream were reported but not seen, later blocks of the stream are not matched with
+    check_ignored(1, &[text("grpc-status", "0"), text("grpc-message", "")]);
+    // A field too long to be reported.
+    check_ignored(1, &[status, HeaderField { name: None, ..kind }]);
+    check_ignored(1, &[status, HeaderField { value: None, ..kind }]);
+    // If a stream's headers were reported but not captured, later blocks on that stream are not matched with
     // them.
     let mut decoder = Decoder::default();
-    decoder.told(1, &[status, kind], false);
-    decoder.meet(1, &[0xbe, 0xbf]);
+    decoder.on_reported_headers(1, &[status, kind], false);
+    decoder.match_block(1, &[0xbe, 0xbf]);
     check(&mut decoder, &[0xbe, 0xbf], "Unknown= Unknown=");
 }
 
 #[test]
-fn what_waits_for_a_lesson_is_bounded() {
+fn pending_blocks_and_reports_are_bounded() {
     let mut decoder = Decoder::default();
     let waiting = |decoder: &Decoder| decoder.reported.as_ref().map(|reported| reported.waiting());
     for stream in 0..1_000 {
-        decoder.told(stream, &[text("a", "b")], true);
+        decoder.on_reported_headers(stream, &[text("a", "b")], true);
     }
     assert_eq!(waiting(&decoder), Some([0, 64]));
-    // The highest index that is allowed.
+    // The highest allowed index.
     for stream in 0..1_000 {
-        decoder.meet(stream, &[0xff, 0xc0, 0x0f]);
-        decoder.told(stream, &[text(":path", "/a")], true);
+        decoder.match_block(stream, &[0xff, 0xc0, 0x0f]);
+        decoder.on_reported_headers(stream, &[text(":path", "/a")], true);
     }
     assert!(decoder.entries.len() <= TABLE_MAX / ENTRY_SIZE && decoder.size <= decoder.size_max);
     // Blocks without a report: after this many, no reports are expected.
     for stream in 2_000..3_000 {
-        decoder.meet(stream, &[0xbe]);
+        decoder.match_block(stream, &[0xbe]);
     }
     assert_eq!(waiting(&decoder), None);
 }

@@ -1,41 +1,43 @@
-//! What must hold when bytes are missing: a request whose bytes were all there is paired with its own answer,
-//! and no request is ever paired with another one's. Only the exchange right after a gap is not required: it
-//! is not certain where it begins.
+//! Invariants under data loss: a fully captured request is matched with its own response, and no request is
+//! ever matched with another's. The only exemption is the exchange right after a gap, because its start is
+//! uncertain.
 //!
-//! The conversations have several exchanges with messages of up to 100 KB, cut into transfers at random. Some
-//! transfers are lost, and of some only the beginning was captured.
+//! Each connection has several exchanges with messages of up to 100 KB, split randomly into transfers. Some
+//! transfers are lost and some are truncated.
 
 use std::sync::Arc;
 
 use metaflow_schema::enums::L7Type;
 use proptest::prelude::*;
 
-use crate::session::{Config, Conversation, Direction, Segment, Session, SessionBox, Transport};
+use crate::session::{
+    BoxedRequestRecord, Config, ConnectionParser, Direction, RequestRecord, Segment, Transport,
+};
 
-/// Requests with their answers. Each request names its number in its text, and each answer in its code or
-/// result; some answers are long and have none.
-struct Speech {
+/// Generates requests and responses for a protocol. Each request has its number in its text, and each
+/// response in its code or result; some responses are long and have no number.
+struct ProtocolFixture {
     port: u16,
-    /// What is said before the first exchange, in turns.
+    /// The alternating messages that precede the first exchange.
     opening: fn() -> Vec<Vec<u8>>,
     request: fn(number: usize, size: usize) -> Vec<u8>,
-    answer: fn(number: usize, size: usize) -> Vec<u8>,
-    /// The number that the answer of a session has.
-    answered: fn(&Session) -> Option<usize>,
+    response: fn(number: usize, size: usize) -> Vec<u8>,
+    /// Extracts the number from a request record's response.
+    response_number: fn(&RequestRecord) -> Option<usize>,
 }
 
-const SPEECHES: [Speech; 5] = [HTTP1, HTTP2, REDIS, MYSQL, POSTGRESQL];
+const FIXTURES: [ProtocolFixture; 5] = [HTTP1, HTTP2, REDIS, MYSQL, POSTGRESQL];
 
-/// Answers with an even number are long, and the others say their number.
+/// Even-numbered responses are long; the others carry their number.
 fn is_long(number: usize) -> bool {
     number.is_multiple_of(2)
 }
 
-fn by_code(session: &Session) -> Option<usize> {
+fn by_code(session: &RequestRecord) -> Option<usize> {
     usize::try_from(session.response_code).ok()?.checked_sub(400)
 }
 
-const HTTP1: Speech = Speech {
+const HTTP1: ProtocolFixture = ProtocolFixture {
     port: 80,
     opening: Vec::new,
     request: |number, size| {
@@ -48,7 +50,7 @@ const HTTP1: Speech = Speech {
         )
         .into_bytes()
     },
-    answer: |number, size| {
+    response: |number, size| {
         let code = 400 + number;
         let body = "x".repeat(size);
         if number % 3 == 0 {
@@ -59,7 +61,7 @@ const HTTP1: Speech = Speech {
             format!("HTTP/1.1 {code} X\r\nContent-Length: {size}\r\n\r\n{body}").into_bytes()
         }
     },
-    answered: by_code,
+    response_number: by_code,
 };
 
 fn frames(stream: usize, block: &[u8], size: usize) -> Vec<u8> {
@@ -72,8 +74,8 @@ fn frames(stream: usize, block: &[u8], size: usize) -> Vec<u8> {
     [frame(1, 4, block), data, frame(0, 1, b"")].concat()
 }
 
-/// Every path and status is added to the header table, and the host refers to what was added first.
-const HTTP2: Speech = Speech {
+/// Every path and status is added to the header table, and the host refers to the first entry added.
+const HTTP2: ProtocolFixture = ProtocolFixture {
     port: 8080,
     opening: || {
         let settings = b"\0\0\x06\x04\0\0\0\0\0\0\x03\0\0\0\x64";
@@ -86,14 +88,14 @@ const HTTP2: Speech = Speech {
         // The host is added before the first path.
         frames(2 * number + 1, &[&[0x83, 0x86], host, &path].concat(), size)
     },
-    answer: |number, size| {
+    response: |number, size| {
         let status = format!("\x48\x03{}", 400 + number);
         frames(2 * number + 1, status.as_bytes(), size)
     },
-    answered: by_code,
+    response_number: by_code,
 };
 
-const REDIS: Speech = Speech {
+const REDIS: ProtocolFixture = ProtocolFixture {
     port: 6379,
     opening: Vec::new,
     request: |number, size| {
@@ -102,14 +104,14 @@ const REDIS: Speech = Speech {
         let line = format!("*3\r\n$3\r\nSET\r\n${}\r\n{key}\r\n${}\r\n{value}\r\n", key.len(), value.len());
         line.into_bytes()
     },
-    answer: |number, size| {
+    response: |number, size| {
         if is_long(number) {
             format!("${}\r\n{}\r\n", size / 5 * 5, "+OK\r\n".repeat(size / 5)).into_bytes()
         } else {
             format!("-ERR a{number}\r\n").into_bytes()
         }
     },
-    answered: |session| session.texts.response_exception().strip_prefix("ERR a")?.parse().ok(),
+    response_number: |session| session.texts.response_exception().strip_prefix("ERR a")?.parse().ok(),
 };
 
 fn packet(sequence: usize, body: &[u8]) -> Vec<u8> {
@@ -117,13 +119,13 @@ fn packet(sequence: usize, body: &[u8]) -> Vec<u8> {
     [&length[..3], &[sequence as u8], body].concat()
 }
 
-const MYSQL: Speech = Speech {
+const MYSQL: ProtocolFixture = ProtocolFixture {
     port: 3306,
     opening: Vec::new,
     request: |number, size| {
         packet(0, format!("\x03select a from id{number}z where b = '{}'", "x".repeat(size)).as_bytes())
     },
-    answer: |number, size| {
+    response: |number, size| {
         if is_long(number) {
             let column = b"\x03def\0\0\0\x01?\0\x0c\x3f\0\0\0\0\0\xfd\x80\0\0\0\0";
             let row = [&[100][..], &[b'1'; 100]].concat();
@@ -135,14 +137,14 @@ const MYSQL: Speech = Speech {
             packet(1, &[&[0xff], &(400 + number as u16).to_le_bytes()[..], b"#42000no"].concat())
         }
     },
-    answered: by_code,
+    response_number: by_code,
 };
 
 fn message(kind: u8, body: &[u8]) -> Vec<u8> {
     [&[kind][..], &(body.len() as u32 + 4).to_be_bytes(), body].concat()
 }
 
-const POSTGRESQL: Speech = Speech {
+const POSTGRESQL: ProtocolFixture = ProtocolFixture {
     port: 5432,
     opening: || {
         let login = b"\0\0\0\x15\0\x03\0\0user\0joe\0\0\0\0\0".to_vec();
@@ -155,13 +157,13 @@ const POSTGRESQL: Speech = Speech {
         let rest = [message(b'E', &[0; 5]), message(b'S', b"")].concat();
         [message(b'P', parse.as_bytes()), message(b'B', &bind), rest].concat()
     },
-    answer: |number, size| {
+    response: |number, size| {
         let row = message(b'D', &[&b"\0\x01\0\0\0\x64"[..], &[b'Z'; 100]].concat());
         let tag = format!("SELECT {}\0", 400 + number);
         let begin = [message(b'1', b""), message(b'2', b"")].concat();
         [begin, row.repeat(size / 111), message(b'C', tag.as_bytes()), message(b'Z', b"I")].concat()
     },
-    answered: |session| {
+    response_number: |session| {
         session.texts.response_result().strip_prefix("SELECT ")?.parse::<usize>().ok()?.checked_sub(400)
     },
 };
@@ -171,7 +173,7 @@ const POSTGRESQL: Speech = Speech {
 enum Fate {
     Whole,
     Lost,
-    /// Only so many bytes were captured.
+    /// Only this many bytes were captured.
     Cut(usize),
 }
 
@@ -190,23 +192,23 @@ fn transfer() -> impl Strategy<Value = Transfer> {
     (prop_oneof![1usize..100, 1usize..70_000], fate).prop_map(|(size, fate)| Transfer { size, fate })
 }
 
-/// Sizes of an exchange's request and answer. Small ones are the most.
+/// Request and response sizes for an exchange, mostly small.
 fn exchange() -> impl Strategy<Value = (usize, usize)> {
     let size = || prop_oneof![3 => 0usize..200, 1 => 0usize..100_000];
     (size(), size())
 }
 
-struct Line {
-    conversation: Conversation,
-    sessions: Vec<SessionBox>,
+struct LossyConnection {
+    conversation: ConnectionParser,
+    sessions: Vec<BoxedRequestRecord>,
     next: [u32; 2],
     gap: [bool; 2],
     time: u64,
 }
 
-impl Line {
-    /// Sends the bytes in transfers as told, and says whether all of them arrived.
-    fn say(&mut self, side: usize, mut rest: &[u8], transfers: &mut dyn Iterator<Item = Transfer>) -> bool {
+impl LossyConnection {
+    /// Sends the bytes in the given transfers and returns whether all of them were captured.
+    fn send(&mut self, side: usize, mut rest: &[u8], transfers: &mut dyn Iterator<Item = Transfer>) -> bool {
         let direction = [Direction::ToServer, Direction::ToClient][side];
         let mut is_whole = true;
         self.time += 1;
@@ -241,29 +243,29 @@ impl Line {
     }
 }
 
-/// The number in a request's text.
-fn asked(session: &Session) -> Option<usize> {
+/// Extracts the number from a request's text.
+fn request_number(session: &RequestRecord) -> Option<usize> {
     let text = session.texts.request_resource();
     text.split("id").nth(1)?.split('z').next()?.parse().ok()
 }
 
 fn check(
-    speech: &Speech,
+    fixture: &ProtocolFixture,
     groups: &[Vec<(usize, usize)>],
     transfers: Vec<Transfer>,
 ) -> Result<(), TestCaseError> {
-    let mut line = Line {
-        conversation: Conversation::new(Transport::Tcp, speech.port, &Arc::new(Config::default())),
+    let mut line = LossyConnection {
+        conversation: ConnectionParser::new(Transport::Tcp, fixture.port, &Arc::new(Config::default())),
         sessions: Vec::new(),
         next: [77, u32::MAX - 1_000],
         gap: [false; 2],
         time: 0,
     };
-    for (at, turn) in (speech.opening)().iter().enumerate() {
-        line.say(at % 2, turn, &mut std::iter::empty());
+    for (at, turn) in (fixture.opening)().iter().enumerate() {
+        line.send(at % 2, turn, &mut std::iter::empty());
     }
     let (mut number, mut transfers, mut whole) = (0, transfers.into_iter(), Vec::new());
-    // The first exchange is whole, so that the protocol is recognised.
+    // The first exchange is intact so that the protocol is detected.
     for group in [&vec![(0, 0)]].into_iter().chain(groups) {
         let mut undamaged = std::iter::empty();
         let transfers: &mut dyn Iterator<Item = Transfer> =
@@ -274,10 +276,10 @@ fn check(
             let sizes = group.iter().map(|sizes| [sizes.0, sizes.1][side]);
             numbers.clone().zip(sizes).flat_map(|(number, size)| message(number, size)).collect()
         };
-        // After a loss, a side is heard again when the other one has spoken.
+        // After a loss, a side is parsed again once its peer has sent something.
         let is_certain = line.gap == [false; 2];
-        let requests = line.say(0, &turn(speech.request, 0), transfers);
-        let answers = line.say(1, &turn(speech.answer, 1), transfers);
+        let requests = line.send(0, &turn(fixture.request, 0), transfers);
+        let answers = line.send(1, &turn(fixture.response, 1), transfers);
         if requests && answers && is_certain {
             whole.extend(numbers);
         }
@@ -287,16 +289,16 @@ fn check(
         .sessions
         .iter()
         .filter(|session| session.l7_type == L7Type::Session)
-        .map(|session| (asked(session), (speech.answered)(session)))
+        .map(|session| (request_number(session), (fixture.response_number)(session)))
         .collect();
-    for (asked, answered) in &pairs {
-        prop_assert!(asked.is_none() || answered.is_none() || asked == answered, "{pairs:?}");
+    for (asked, response_number) in &pairs {
+        prop_assert!(asked.is_none() || response_number.is_none() || asked == response_number, "{pairs:?}");
     }
     for number in whole {
         let is_it = |pair: &&(Option<usize>, Option<usize>)| {
             pair.0 == Some(number) || (pair.0.is_none() && pair.1 == Some(number))
         };
-        prop_assert_eq!(pairs.iter().filter(is_it).count(), 1, "{} of {}: {:?}", number, speech.port, pairs);
+        prop_assert_eq!(pairs.iter().filter(is_it).count(), 1, "{} of {}: {:?}", number, fixture.port, pairs);
     }
     Ok(())
 }
@@ -305,24 +307,24 @@ proptest! {
     #![proptest_config(ProptestConfig { failure_persistence: None, cases: 400, ..ProptestConfig::default() })]
 
     #[test]
-    fn whole_requests_are_paired_with_their_answers_whatever_else_is_lost(
-        which in 0..SPEECHES.len(),
+    fn intact_requests_are_matched_despite_other_losses(
+        which in 0..FIXTURES.len(),
         groups in proptest::collection::vec(proptest::collection::vec(exchange(), 1..4), 1..12),
         transfers in proptest::collection::vec(transfer(), 0..60),
     ) {
-        check(&SPEECHES[which], &groups, transfers)?;
+        check(&FIXTURES[which], &groups, transfers)?;
     }
 }
 
-/// A long call is often cut between two parts of a request, such as the arguments of a command.
+/// A long system call is often truncated between two parts of a request, such as a command's arguments.
 #[test]
-fn what_follows_requests_that_were_cut_anywhere_is_understood() {
+fn parsing_recovers_after_truncation_at_any_offset() {
     let groups = [vec![(20, 20), (20, 20)], vec![(5, 5)], vec![(5, 5), (5, 5)]];
-    for speech in SPEECHES {
-        let length = (speech.request)(1, 20).len() + (speech.request)(2, 20).len();
+    for fixture in FIXTURES {
+        let length = (fixture.request)(1, 20).len() + (fixture.request)(2, 20).len();
         for captured in 1..length {
             let cut = Transfer { size: length, fate: Fate::Cut(captured) };
-            check(&speech, &groups, vec![cut]).unwrap_or_else(|error| panic!("cut at {captured}: {error}"));
+            check(&fixture, &groups, vec![cut]).unwrap_or_else(|error| panic!("cut at {captured}: {error}"));
         }
     }
 }

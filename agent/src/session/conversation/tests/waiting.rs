@@ -1,11 +1,11 @@
-//! From when to when a request waits for its server.
+//! Tests for when a request counts as waiting for its server.
 
 use super::*;
 
 const GET: &str = "GET /a HTTP/1.1\r\n\r\n";
 const SECOND: u64 = 1_000_000;
 
-/// Heads that announce a body, of a stated length and without one.
+/// Response heads that announce a body, with and without a declared length.
 const HEADS: [&str; 3] = [
     "HTTP/1.1 200 OK\r\nContent-Length: 9\r\n\r\n",
     "HTTP/1.1 200 OK\r\nTransfer-Encoding: chunked\r\n\r\n",
@@ -13,57 +13,57 @@ const HEADS: [&str; 3] = [
 ];
 
 #[test]
-fn a_head_alone_is_no_answer() {
+fn headers_alone_are_not_a_response() {
     for head in HEADS {
-        let mut talker = Talker::tcp(80);
+        let mut talker = TestConnection::tcp(80);
         talker.client(0, GET).server(3, head);
-        talker.conversation.expire(59 * SECOND, &mut talker.sessions);
+        talker.parser.expire(59 * SECOND, &mut talker.sessions);
         assert_eq!(pending(&mut talker, 60), ["/a"], "{head}");
         talker.server(70 * SECOND, "5\r\nabcde");
         assert!(pending(&mut talker, 120).is_empty());
-        talker.conversation.expire(121 * SECOND, &mut talker.sessions);
+        talker.parser.expire(121 * SECOND, &mut talker.sessions);
         talker.check(&["GET /a Session Normal 200 70000000"]);
     }
 }
 
 #[test]
-fn a_client_that_got_only_a_head_has_given_up_unless_that_was_enough() {
+fn close_long_after_headers_only_is_a_timeout() {
     for head in HEADS {
-        let mut talker = Talker::tcp(80);
+        let mut talker = TestConnection::tcp(80);
         talker.client(0, GET).server(3, head).ended_by(Direction::ToServer, 9 * SECOND);
         talker.check(&["GET /a Request Timeout 200 9000000"]);
-        let mut talker = Talker::tcp(80);
+        let mut talker = TestConnection::tcp(80);
         talker.client(0, GET).server(3, head).ended_by(Direction::ToServer, 9);
         talker.check(&["GET /a Session Normal 200 3"]);
-        let mut talker = Talker::tcp(80);
+        let mut talker = TestConnection::tcp(80);
         talker.client(0, GET).server(3, head).ended_by(Direction::ToClient, 9 * SECOND);
         talker.check(&["GET /a Session Normal 200 3"]);
     }
 }
 
 #[test]
-fn a_stream_of_events_may_be_silent() {
-    let mut talker = Talker::tcp(80);
+fn idle_event_stream_is_not_pending() {
+    let mut talker = TestConnection::tcp(80);
     let head = "HTTP/1.1 200 OK\r\nContent-Type: text/event-stream\r\nTransfer-Encoding: chunked\r\n\r\n";
     talker.client(0, GET).server(3, head);
     assert!(pending(&mut talker, 60).is_empty());
-    talker.conversation.expire(61 * SECOND, &mut talker.sessions);
+    talker.parser.expire(61 * SECOND, &mut talker.sessions);
     talker.check(&["GET /a Session Normal 200 3"]);
 }
 
 #[test]
-fn a_request_waits_once_all_of_it_was_sent() {
+fn request_is_pending_once_fully_sent() {
     let upload = "PUT /a HTTP/1.1\r\nContent-Length: 6\r\n\r\nabc";
     let chunks = "PUT /a HTTP/1.1\r\nTransfer-Encoding: chunked\r\n\r\n3\r\nabc\r\n";
     for (begin, end) in [(upload, "def"), (chunks, "0\r\n\r\n")] {
-        let mut talker = Talker::tcp(80);
+        let mut talker = TestConnection::tcp(80);
         talker.client(0, begin);
         assert!(pending(&mut talker, 60).is_empty());
         talker.client(109 * SECOND, end);
         assert_eq!(pending(&mut talker, 120), ["/a"]);
         talker.server(121 * SECOND, OK).check(&["PUT /a Session Normal 200 121000000"]);
     }
-    let mut talker = Talker::tcp(6379);
+    let mut talker = TestConnection::tcp(6379);
     talker.client(0, "*3\r\n$3\r\nSET\r\n$1\r\na\r\n$900\r\n").client(1, "x".repeat(600));
     assert!(pending(&mut talker, 60).is_empty());
     talker.client(60 * SECOND, "x".repeat(300)).client(60 * SECOND, "\r\n");
@@ -71,8 +71,8 @@ fn a_request_waits_once_all_of_it_was_sent() {
 }
 
 #[test]
-fn a_request_may_say_how_long_it_takes() {
-    let mut talker = Talker::tcp(80);
+fn request_timeout_parameter_delays_pending() {
+    let mut talker = TestConnection::tcp(80);
     talker.client(0, "GET /a?timeout=60 HTTP/1.1\r\n\r\n");
     assert!(pending(&mut talker, 60).is_empty());
     assert_eq!(pending(&mut talker, 120), ["/a?timeout=60"]);

@@ -1,0 +1,36 @@
+//! Applies operator overrides to the labeler's snapshot and to host attributes.
+
+use std::sync::Arc;
+
+use foldhash::{HashMap, HashMapExt as _};
+use metaflow_schema::enums::Kind;
+
+use super::{Core, Error};
+use crate::labeler::NamedServices;
+use crate::metadata::address_matcher::AddressMatcher;
+use crate::metadata::dictionary::{self, Dictionary};
+use crate::metadata::overrides::Overrides;
+
+impl Core {
+    /// Applies changed overrides. Blocks on disk I/O if a name is new.
+    pub(super) fn apply_overrides(&mut self) -> Result<(), Error> {
+        let services = services(&self.overrides.load(), &self.dictionary)?;
+        self.snapshot.store(Arc::new(self.snapshot.load().with_services(services)));
+        // The others are on other nodes, or are updated when they reconnect.
+        self.agents.connected_ids().into_iter().for_each(|agent_id| self.describe(agent_id));
+        Ok(())
+    }
+}
+
+fn services(overrides: &Overrides, dictionary: &Dictionary) -> Result<NamedServices, dictionary::Error> {
+    let (mut processes, mut places) = (HashMap::new(), Vec::new());
+    for (name, service) in &overrides.services {
+        let service_id = dictionary.id(Kind::Service, name)?;
+        for process in &service.processes {
+            processes.insert(dictionary.id(Kind::Process, process)?, service_id);
+        }
+        let known = service.addresses.iter().filter_map(|address| AddressMatcher::parse(address));
+        places.extend(known.map(|place| (place, service_id)));
+    }
+    Ok(NamedServices::new(processes, places))
+}

@@ -1,0 +1,127 @@
+//! Fills the tag columns for each side of a row. Each distinct peer in a batch is looked up once, and its
+//! tags are then expanded to the rows column by column.
+
+use std::net::Ipv4Addr;
+
+use foldhash::{HashMap, HashMapExt as _};
+use metaflow_schema::{
+    ColumnData, Role, Table,
+    address::{ip_cell, ip_cell_from_bytes},
+    tables::sides::{CLIENT_IP, CLIENT_PID, PID, PROTOCOL, SERVER_IP, SERVER_PID, SERVER_PORT},
+    tags::{self, Tags},
+};
+
+use super::{
+    Malformed,
+    columns::BatchColumns,
+    snapshot::ServerAddress,
+    tags::{Peer, TagResolver},
+};
+
+/// Identifies a peer by the batch's own indexes and numbers.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Hash)]
+struct Key {
+    address: u32,
+    pid: u32,
+    /// The server's address index, for either side.
+    server: u32,
+    port: u16,
+    ip_protocol: u8,
+}
+
+/// The last second that a batch's rows cover. Agents cut a batch every few seconds, so all its rows refer to
+/// the same processes and one timestamp is enough for all lookups.
+pub(super) fn last_second(table: &Table, filled: &[ColumnData]) -> u32 {
+    let time = table.columns().iter().position(|column| column.role == Role::Time);
+    let last = match time.and_then(|at| filled.get(at)) {
+        Some(ColumnData::Micros(times)) => times.iter().max().map_or(0, |time| time / 1_000_000),
+        Some(ColumnData::U32(times)) => times.iter().max().map_or(0, |time| i64::from(*time)),
+        _ => 0,
+    };
+    match u32::try_from(last) {
+        Ok(last) if last > 0 => last.saturating_add(table.interval.unwrap_or(0)),
+        // Rows without a timestamp refer to the present.
+        _ => u32::MAX,
+    }
+}
+
+/// Appends the tag columns for one side of the rows.
+pub(super) fn resolve(
+    finder: &mut TagResolver<'_>,
+    given: &BatchColumns,
+    end: tags::RowSide,
+    out: &mut Vec<ColumnData>,
+) -> Result<(), Malformed> {
+    let addresses = given
+        .addresses()
+        .iter()
+        .map(|address| ip_cell_from_bytes(address).ok_or(Malformed::Address(address.len())))
+        .collect::<Result<Vec<_>, _>>()?;
+    let address = |at: u32| addresses.get(at as usize).copied().unwrap_or_default();
+    let find_end = |key: &Key| {
+        let Key { address: own, pid, server, port, ip_protocol } = *key;
+        let server = ServerAddress { ip: address(server), port, ip_protocol };
+        let is_server = end == tags::RowSide::Server;
+        finder.find(&Peer { ip: address(own), pid, is_server, server })
+    };
+    // The casts below are lossless: all values are within their limits.
+    match end {
+        tags::RowSide::Client | tags::RowSide::Server => {
+            let servers = given.indexes("server_ip", SERVER_IP, addresses.len())?;
+            let (ips, pids) = if end == tags::RowSide::Client {
+                (given.indexes("client_ip", CLIENT_IP, addresses.len())?, ("client_pid", CLIENT_PID))
+            } else {
+                (given.indexes("server_ip", SERVER_IP, addresses.len())?, ("server_pid", SERVER_PID))
+            };
+            let pids = given.numbers(pids.0, pids.1, u32::MAX.into())?;
+            let ports = given.numbers("server_port", SERVER_PORT, u16::MAX.into())?;
+            let protocols = given.numbers("protocol", PROTOCOL, u8::MAX.into())?;
+            let key = |row| Key {
+                address: ips.at(row) as u32,
+                pid: pids.at(row) as u32,
+                server: servers.at(row) as u32,
+                port: ports.at(row) as u16,
+                ip_protocol: protocols.at(row) as u8,
+            };
+            expand((0..given.rows).map(key), find_end, out);
+        }
+        tags::RowSide::Process => {
+            let pids = given.numbers("pid", PID, u32::MAX.into())?;
+            // Loopback resolves to the agent's own host, whose tags apply if the process is unknown.
+            let ip = ip_cell(Ipv4Addr::LOCALHOST.into());
+            let keys = (0..given.rows).map(|row| Key { pid: pids.at(row) as u32, ..Key::default() });
+            let find_process = |key: &Key| {
+                let end = Peer { ip, pid: key.pid, is_server: false, server: ServerAddress::default() };
+                let tags = finder.find(&end);
+                // Keep the PID even if the process exited before the agent reported it.
+                Tags { pid: key.pid, ..tags }
+            };
+            expand(keys, find_process, out);
+        }
+    }
+    Ok(())
+}
+
+fn expand(
+    keys: impl ExactSizeIterator<Item = Key>,
+    mut find: impl FnMut(&Key) -> Tags,
+    out: &mut Vec<ColumnData>,
+) {
+    let mut known: HashMap<Key, u32> = HashMap::new();
+    let mut distinct: Vec<Tags> = Vec::new();
+    let mut of_row: Vec<u32> = Vec::with_capacity(keys.len());
+    let mut last: Option<(Key, u32)> = None;
+    for key in keys {
+        let index = match last {
+            Some((before, index)) if before == key => index,
+            _ => *known.entry(key).or_insert_with(|| {
+                distinct.push(find(&key));
+                // Cannot overflow: there are at most as many as rows, which are bounded.
+                u32::try_from(distinct.len() - 1).unwrap_or(0)
+            }),
+        };
+        last = Some((key, index));
+        of_row.push(index);
+    }
+    Tags::spread(&distinct, &of_row, out);
+}

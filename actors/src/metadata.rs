@@ -1,0 +1,9 @@
+//! Metadata that rows refer to: the tag dictionary, resources, operator overrides, replicated settings, and
+//! the placement of agents and dictionary partitions on nodes.
+
+pub mod address_matcher;
+pub mod dictionary;
+pub mod overrides;
+pub mod placement;
+pub mod replicated_settings;
+pub mod resources;

@@ -1,0 +1,599 @@
+//! Converts flows and requests into columns: log rows as they arrive, and metrics aggregated per second and
+//! minute.
+//!
+//! No I/O: reports, timestamps and a [`HostInfo`] come in, and [`Chunk`]s for the spool go out. Rules:
+//! * A flow counts in the second of its report. A request counts in the second of its `end_time`, which is
+//!   the `time` of its row in `l7_flow_log`, so both tables agree. A request that timed out counts as both a
+//!   request and a timeout.
+//! * A request that is still waiting for its response has no log row yet. It counts as pending at each full
+//!   minute.
+//! * A request observed at several points on this host has a log row for each, but counts once in the metrics
+//!   (`deduplicate`, `interfaces`). The other rows are marked as duplicates, so that sums over the log match.
+//! * If this host applies NAT, all rows of a connection have the same real endpoints (`nat`).
+//! * An interval is flushed `Config::interval_delay` after it ends. Late data is sent as additional rows for
+//!   the same interval, so sums stay correct.
+//! * Per-minute rows are built from per-second rows, so both tables agree by construction.
+//! * Each interval has a cardinality limit. Beyond it, data is counted in rows with fewer dimensions
+//!   (`Counters::collapsed`).
+
+mod columns;
+mod deduplicate;
+mod dns_retries;
+mod held_batches;
+mod host;
+mod interfaces;
+mod log_sampling;
+mod logs;
+mod metrics;
+mod nat;
+mod pool;
+mod rollup;
+mod row_peers;
+mod seen_servers;
+#[cfg(test)]
+mod tests;
+
+use std::{sync::Arc, time::Duration};
+
+use metaflow_schema::{Table, enums::L7Type, tables};
+use metaflow_wire::Columns;
+
+pub use nat::Translation;
+pub use row_peers::{HostInfo, UnknownHost};
+pub use seen_servers::{MULTIPLE_PIDS, Server, ServerObservation};
+
+use crate::ebpf::events;
+use crate::ebpf::sockets::{ProcessRequest, RequestSums};
+use crate::network::flow::{FlowEndpoints, FlowInfo, FlowReport, Output};
+use crate::session::{BoxedRequestRecord, RequestRecord};
+
+use columns::{Builder, set_row};
+use deduplicate::{Count, Counts, Decided, Deduplicator, Part};
+use dns_retries::{DnsRetryTracker, HeldRequest};
+use held_batches::{RequestLog, Row};
+use interfaces::Interfaces;
+use log_sampling::{RowSampler, SampledOut};
+use logs::Origin;
+use metrics::{ApplicationKey, ApplicationValue, NetworkKey, NetworkValue};
+use nat::{FlowHost, NatCache};
+use pool::Interner;
+use rollup::Rollup;
+use row_peers::{PeerCache, RowPeers};
+use seen_servers::SeenServers;
+
+/// Buffering and batching limits.
+#[derive(Debug, Clone)]
+pub struct Config {
+    /// How long an interval waits for late data after it ends.
+    pub interval_delay: Duration,
+    /// A batch is cut when its oldest row reaches this age.
+    pub batch_age: Duration,
+    pub batch_rows: u32,
+    /// Maximum estimated size of a batch before compression.
+    pub batch_bytes: usize,
+    /// Maximum fully detailed keys per interval, for each logical table.
+    pub interval_keys: usize,
+    /// Maximum flows whose endpoints and processes are cached.
+    pub flows_cached_max: usize,
+    /// Whether requests are also observed in processes, so that one seen in packets may already be counted.
+    pub sees_processes: bool,
+    /// Maximum request log rows per second, beyond which the log is sampled. 0 means unlimited.
+    pub request_rows_max: u32,
+}
+
+impl Default for Config {
+    fn default() -> Self {
+        Self {
+            interval_delay: Duration::from_secs(2),
+            batch_age: Duration::from_secs(1),
+            batch_rows: 8_192,
+            // Below the message size limit even if nothing compresses.
+            batch_bytes: 3 << 20,
+            interval_keys: 10_000,
+            flows_cached_max: 100_000,
+            sees_processes: false,
+            request_rows_max: 0,
+        }
+    }
+}
+
+/// The columns of one batch, before it gets a sequence number.
+#[derive(Debug)]
+pub struct Chunk {
+    pub table: &'static Table,
+    pub rows: u32,
+    pub columns: Columns,
+}
+
+/// Emitter counters since startup.
+#[derive(Debug, Default, Clone, Copy, PartialEq, Eq)]
+pub struct Counters {
+    /// Flow log rows.
+    pub flows: u64,
+    pub sessions: u64,
+    /// Updates that went to a less detailed row because their interval had too many keys.
+    pub collapsed: u64,
+    /// Strings truncated to their column's limit.
+    pub truncated: u64,
+    /// Requests sampled out of the request log.
+    pub left_out: u64,
+    /// MetaFlow's own requests, flows and per-second flow reports, which are not reported.
+    pub own: u64,
+}
+
+/// Builds batches of rows from the output of the flow table and the probes.
+pub struct Emitter {
+    config: Config,
+    peer_cache: PeerCache,
+    translations: NatCache,
+    interfaces: Interfaces,
+    symbols: Interner,
+    flow_log: Builder,
+    request_log: RequestLog,
+    stacks: Builder,
+    files: Builder,
+    process_events: Builder,
+    devices: Builder,
+    network: Rollup<NetworkKey, NetworkValue>,
+    /// Per-second and per-minute rows.
+    network_rows: [Builder; 2],
+    application: Rollup<ApplicationKey, ApplicationValue>,
+    lookups: DnsRetryTracker,
+    deduplicator: Deduplicator,
+    limit: RowSampler,
+    seen_servers: SeenServers,
+    application_rows: [Builder; 2],
+    chunks: Vec<Chunk>,
+    counters: Counters,
+}
+
+impl Emitter {
+    pub fn new(config: Config) -> Self {
+        let keys = config.interval_keys;
+        Self {
+            peer_cache: PeerCache::new(config.flows_cached_max),
+            translations: NatCache::new(config.flows_cached_max),
+            interfaces: Interfaces::default(),
+            symbols: Interner::default(),
+            flow_log: Builder::new(&tables::L4_FLOW_LOG),
+            request_log: RequestLog::new(),
+            stacks: Builder::new(&tables::IN_PROCESS),
+            files: Builder::new(&tables::FILE_EVENT),
+            process_events: Builder::new(&tables::PROCESS_EVENT),
+            devices: Builder::new(&tables::DEVICE),
+            network: Rollup::new(keys),
+            network_rows: [&tables::NETWORK_MAP_1S, &tables::NETWORK_MAP_1M].map(Builder::new),
+            application: Rollup::new(keys),
+            lookups: DnsRetryTracker::default(),
+            deduplicator: Deduplicator::new(config.sees_processes),
+            limit: RowSampler::new(config.request_rows_max),
+            seen_servers: SeenServers::default(),
+            application_rows: [&tables::APPLICATION_MAP_1S, &tables::APPLICATION_MAP_1M].map(Builder::new),
+            chunks: Vec::new(),
+            counters: Counters::default(),
+            config,
+        }
+    }
+
+    /// Sets the maximum request log rows per second.
+    pub fn set_request_rows_max(&mut self, rows: u32) {
+        self.limit.set(rows);
+    }
+
+    /// Processes one output of the flow table or the probes. `now` is this process's clock, in microseconds.
+    pub fn accept(&mut self, output: &mut Output, now: u64, host: &dyn HostInfo) {
+        // Handle requests and logs first, because a flow's final report evicts its cached state.
+        for (mut info, mut session) in output.sessions.drain(..) {
+            let host = self.translate(&mut info, now, host);
+            let row_ends = self.peer_cache.row_ends(&info, now, &host);
+            if row_ends.is_own(&host) {
+                self.counters.own += 1;
+                continue;
+            }
+            host.add_dialed_address(&mut session.texts);
+            self.request((row_ends, info, session, Origin::Packets), now);
+        }
+        for call in output.calls.drain(..) {
+            let ProcessRequest {
+                mut info,
+                point,
+                client_pid,
+                server_pid,
+                threads,
+                coroutines,
+                correlation_ids,
+                inferred_correlation_id: _,
+                source,
+                mut session,
+                counted,
+            } = call;
+            nat::translate_docker_resolver(&mut info.endpoints, session.protocol);
+            let host = self.translate(&mut info, now, host);
+            let row_ends = RowPeers::of_process(&info, point, [client_pid, server_pid], &host);
+            let origin = Origin::Process { threads, coroutines, traces: correlation_ids, source };
+            if row_ends.is_own(&host) {
+                self.counters.own += 1;
+                continue;
+            }
+            host.add_dialed_address(&mut session.texts);
+            match counted {
+                None => self.request((row_ends, info, session, origin), now),
+                Some(exchanges) => self.counted(&row_ends, &info, session, origin, &exchanges, now),
+            }
+        }
+        // Reports that see both directions go first, so that they are the ones counted.
+        output.logs.sort_by_key(|report| !is_bidirectional(report));
+        output.seconds.sort_by_key(|report| !is_bidirectional(report));
+        for mut report in output.logs.drain(..) {
+            let host = self.translate(&mut report.info, now, host);
+            let row_ends = self.peer_cache.row_ends(&report.info, now, &host);
+            if row_ends.is_own(&host) {
+                self.counters.own += 1;
+                continue;
+            }
+            self.counters.flows += 1;
+            logs::push_flow(&mut self.flow_log, &row_ends, &report, now);
+            let is_duplicate = !self.interfaces.counts(&report.info, is_bidirectional(&report), now);
+            set_row!(self.flow_log.columns, { duplicate: is_duplicate });
+            cut_when_full(&mut self.flow_log, &self.config, &mut self.chunks);
+        }
+        for mut report in output.seconds.drain(..) {
+            let host = self.translate(&mut report.info, now, host);
+            self.accept_second(&report, now, &host);
+        }
+        self.accept_processes(output, now, host);
+        self.counters.collapsed = self.network.collapsed + self.application.collapsed;
+    }
+
+    /// Rewrites a flow to its real endpoints if this host applies NAT.
+    fn translate<'a>(&mut self, facts: &mut FlowInfo, now: u64, host: &'a dyn HostInfo) -> FlowHost<'a> {
+        let host = self.translations.apply(facts, now, host);
+        if let Some((server, real)) = host.published() {
+            self.seen_servers.publish(server, real, now);
+        }
+        if let Some((server, asked)) = host.dnat_address() {
+            self.seen_servers.add_dnat_address(server, asked, now);
+        }
+        host
+    }
+
+    /// Processes stacks, file events, process events and device rows.
+    fn accept_processes(&mut self, output: &mut Output, now: u64, host: &dyn HostInfo) {
+        let Self { stacks, files, process_events, devices, config, chunks, counters, .. } = self;
+        let mut is_own = |pid: u32| {
+            let is_own = host.is_own(pid);
+            counters.own += u64::from(is_own);
+            is_own
+        };
+        output.stacks.retain(|row| !is_own(row.pid));
+        output.files.retain(|row| !is_own(row.pid));
+        let truncated = &mut counters.truncated;
+        for row in output.stacks.drain(..) {
+            host::push_stack(stacks, &row, now, truncated);
+            cut_when_full(stacks, config, chunks);
+        }
+        for row in output.files.drain(..) {
+            host::push_file(files, &row, now, truncated);
+            cut_when_full(files, config, chunks);
+        }
+        for row in output.lifecycle_events.drain(..) {
+            host::push_process_event(process_events, &row, now, truncated);
+            cut_when_full(process_events, config, chunks);
+        }
+        for row in output.devices.drain(..) {
+            host::push_device(devices, &row, now, truncated);
+            cut_when_full(devices, config, chunks);
+        }
+    }
+
+    /// Processes a request. Some are held back until they can be classified.
+    fn request(&mut self, request: HeldRequest, now: u64) {
+        if request.2.is_pending {
+            return self.pending(&request, now);
+        }
+        self.process_due_lookups(request.2.end_time, now);
+        if let Some((row_ends, facts, session, origin)) = self.lookups.classify(request) {
+            self.session(&row_ends, &facts, session, origin, now);
+        }
+    }
+
+    /// Counts a request that is still waiting for its response.
+    fn pending(&mut self, (row_ends, facts, session, _): &HeldRequest, now: u64) {
+        self.seen_servers.record(row_ends, true, now);
+        let counts = if self.deduplicator.is_first_pending(&facts.endpoints, session, now) {
+            Counts::Here
+        } else {
+            Counts::Elsewhere
+        };
+        self.count(row_ends, session, ApplicationValue::pending(), counts);
+    }
+
+    /// Processes the held DNS lookups that are due at this traffic time.
+    fn process_due_lookups(&mut self, time: u64, now: u64) {
+        while let Some((row_ends, facts, session, origin)) = self.lookups.due(time) {
+            self.session(&row_ends, &facts, session, origin, now);
+        }
+    }
+
+    /// Writes a request log row and adds the request to the metrics.
+    fn session(
+        &mut self,
+        row_ends: &RowPeers,
+        facts: &FlowInfo,
+        session: BoxedRequestRecord,
+        origin: Origin,
+        now: u64,
+    ) {
+        self.counters.sessions += 1;
+        let value = ApplicationValue::from_session(&session);
+        let part = match session.l7_type {
+            L7Type::Response => Part::Response,
+            L7Type::Request if session.has_failed() => Part::Failed(session.sequence()),
+            L7Type::Request | L7Type::Session => Part::Request(session.sequence()),
+        };
+        let mut counts = self.deduplicate(row_ends, facts, session.l7_type == L7Type::Session, part, now);
+        let FlowEndpoints { client_port, server_port, .. } = facts.endpoints;
+        let rank = events::rank(client_port, server_port, session.sequence());
+        let left_out = self.limit.admit(now, rank, row_ends, &session);
+        if let Some(left_out) = left_out {
+            let row =
+                self.log((row_ends, facts, &session, origin), left_out, counts == Counts::Elsewhere, now);
+            if let Counts::Perhaps(waits) = &mut counts {
+                waits.row = Some(row);
+            }
+        }
+        self.count(row_ends, &session, value, counts);
+        if left_out.is_none() {
+            self.leave_out(SampledOut {
+                requests: 1,
+                since: now,
+                row_ends: *row_ends,
+                facts: *facts,
+                session,
+                origin,
+            });
+        }
+    }
+
+    /// Counts requests that have no log rows; `session` represents all of them.
+    fn counted(
+        &mut self,
+        row_ends: &RowPeers,
+        facts: &FlowInfo,
+        session: BoxedRequestRecord,
+        origin: Origin,
+        exchanges: &RequestSums,
+        now: u64,
+    ) {
+        let requests = exchanges.requests;
+        self.counters.sessions += u64::from(requests);
+        self.lookups.found(row_ends, &session);
+        let value = ApplicationValue::from_exchanges(exchanges);
+        let part = if requests > 0 { Part::Request(session.sequence()) } else { Part::Response };
+        let counts = self.deduplicate(row_ends, facts, exchanges.responses > 0, part, now);
+        self.count(row_ends, &session, value, counts);
+        if requests > 0 {
+            self.leave_out(SampledOut {
+                requests,
+                since: now,
+                row_ends: *row_ends,
+                facts: *facts,
+                session,
+                origin,
+            });
+        }
+    }
+
+    fn leave_out(&mut self, left_out: SampledOut) {
+        self.limit.sample_out(left_out);
+        self.counters.left_out = self.limit.left_out;
+    }
+
+    /// Writes a request log row that also represents `left_out` sampled-out requests.
+    fn log(
+        &mut self,
+        (row_ends, facts, session, origin): (&RowPeers, &FlowInfo, &RequestRecord, Origin),
+        left_out: u32,
+        is_duplicate: bool,
+        now: u64,
+    ) -> Row {
+        let Self { request_log: log, config, counters, .. } = self;
+        logs::push_session(&mut log.open, row_ends, facts, session, origin, now, &mut counters.truncated);
+        set_row!(log.open.columns, { left_out: left_out, duplicate: is_duplicate });
+        let row = log.added(row_ends);
+        if is_full(&log.open, config) {
+            log.cut(now);
+        }
+        row
+    }
+
+    /// Decides whether an observation counts. `is_complete` means that both request and response were seen.
+    fn deduplicate(
+        &mut self,
+        row_ends: &RowPeers,
+        facts: &FlowInfo,
+        is_complete: bool,
+        part: Part,
+        now: u64,
+    ) -> Counts {
+        self.seen_servers.record(row_ends, true, now);
+        if !row_ends.is_process_observation() && !self.interfaces.counts(facts, is_complete, now) {
+            return Counts::Elsewhere;
+        }
+        self.deduplicator.look(row_ends.point, &facts.endpoints, now, part)
+    }
+
+    /// Adds requests to the metrics, unless another observation of them counts.
+    fn count(
+        &mut self,
+        row_ends: &RowPeers,
+        session: &RequestRecord,
+        value: ApplicationValue,
+        counts: Counts,
+    ) {
+        if counts == Counts::Elsewhere {
+            return;
+        }
+        let key = ApplicationKey {
+            row_ends: *row_ends,
+            protocol: session.protocol,
+            domain: self.intern(session.texts.request_domain()),
+            endpoint: self.intern(session.texts.endpoint()),
+        };
+        let count = Count { second: second_of(session.end_time), key, value };
+        match counts {
+            Counts::Perhaps(waits) => self.deduplicator.wait(waits, count),
+            Counts::Here | Counts::Elsewhere => self.application.add(count.second, count.key, &count.value),
+        }
+    }
+
+    fn accept_second(&mut self, report: &FlowReport, now: u64, host: &dyn HostInfo) {
+        let row_ends = self.peer_cache.row_ends(&report.info, now, host);
+        let second = second_of(report.start_time);
+        let first_in_minute = self.peer_cache.first_in_minute(report.info.flow_id, second / 60);
+        if row_ends.is_own(host) {
+            self.counters.own += 1;
+        } else {
+            self.seen_servers.record(&row_ends, false, now);
+            if self.interfaces.counts(&report.info, is_bidirectional(report), now) {
+                let key = NetworkKey { row_ends, l7_protocol: report.l7_protocol };
+                self.network.add(second, key, &NetworkValue::from_report(report, first_in_minute));
+            }
+        }
+        if NetworkValue::is_closed(report.close_type) {
+            self.peer_cache.close(report.info.flow_id, now);
+        }
+    }
+
+    fn intern(&mut self, text: &str) -> Arc<str> {
+        self.symbols.intern(text, &mut self.counters.truncated)
+    }
+
+    /// Flushes the intervals that have ended by the traffic clock, and cuts the batches that are too old by
+    /// the process clock. Both times are Unix microseconds.
+    pub fn tick(&mut self, traffic_now: u64, now: u64) {
+        self.process_due_lookups(traffic_now, now);
+        self.resolve_pending(now);
+        let delay = u64::try_from(self.config.interval_delay.as_micros()).unwrap_or(u64::MAX);
+        self.flush_intervals(second_of(traffic_now.saturating_sub(delay)), now);
+        self.peer_cache.purge(now);
+        self.translations.purge(now);
+        self.interfaces.purge(now);
+        let age = u64::try_from(self.config.batch_age.as_micros()).unwrap_or(u64::MAX);
+        self.cut_opened_before(now.saturating_sub(age), now);
+        self.request_log.take(now, &mut self.chunks);
+    }
+
+    /// Counts the requests for which no better observation arrived, and marks the others' rows as duplicates.
+    /// Also writes rows for overdue sampled-out requests.
+    fn resolve_pending(&mut self, now: u64) {
+        let Self { deduplicator, application, request_log, .. } = self;
+        deduplicator.due(now, |decided| match decided {
+            Decided::Counts(count) => application.add(count.second, count.key, &count.value),
+            Decided::Elsewhere(row) => row.into_iter().for_each(|row| request_log.mark_duplicate(row)),
+        });
+        for left_out in self.limit.overdue(now) {
+            let SampledOut { requests, since, row_ends, facts, session, origin } = left_out;
+            let is_elsewhere =
+                !row_ends.is_process_observation() && !self.interfaces.counts(&facts, false, since);
+            let is_duplicate = is_elsewhere || !self.deduplicator.is_best(row_ends.point, &facts.endpoints);
+            self.log((&row_ends, &facts, &session, origin), requests - 1, is_duplicate, since);
+        }
+    }
+
+    /// Flushes everything, at shutdown or at the end of a capture file.
+    pub fn finish(&mut self, now: u64) {
+        self.process_due_lookups(u64::MAX, now);
+        self.resolve_pending(u64::MAX);
+        self.flush_intervals(u32::MAX, now);
+        self.cut_opened_before(u64::MAX, now);
+        self.request_log.take(u64::MAX, &mut self.chunks);
+    }
+
+    /// Takes the finished batches, oldest first.
+    pub fn take(&mut self) -> Vec<Chunk> {
+        std::mem::take(&mut self.chunks)
+    }
+
+    /// The servers whose traffic is observed here, if they changed since the last call.
+    pub fn take_seen_servers(&mut self, now: u64) -> Option<Vec<(Server, ServerObservation)>> {
+        self.seen_servers.take_changed(now)
+    }
+
+    pub fn counters(&self) -> Counters {
+        self.counters
+    }
+
+    /// Whether no rows are buffered in open intervals or batches.
+    pub fn is_empty(&self) -> bool {
+        self.network.is_empty()
+            && self.application.is_empty()
+            && self.lookups.is_empty()
+            && self.deduplicator.is_empty()
+            && self.flow_log.rows() == 0
+            && self.request_log.is_empty()
+            && self.limit.is_empty()
+            && self.stacks.rows() == 0
+            && self.files.rows() == 0
+            && self.process_events.rows() == 0
+            && self.devices.rows() == 0
+            && self.network_rows.iter().all(|builder| builder.rows() == 0)
+            && self.application_rows.iter().all(|builder| builder.rows() == 0)
+    }
+
+    fn flush_intervals(&mut self, until: u32, now: u64) {
+        let Self { config, network, network_rows, application, application_rows, chunks, .. } = self;
+        network.flush(until, |interval, time, keys| {
+            let builder = &mut network_rows[interval as usize];
+            for (key, value) in &keys {
+                metrics::push_network(builder, time, key, value, now);
+                cut_when_full(builder, config, chunks);
+            }
+        });
+        application.flush(until, |interval, time, keys| {
+            let builder = &mut application_rows[interval as usize];
+            for (key, value) in &keys {
+                metrics::push_application(builder, time, key, value, now);
+                cut_when_full(builder, config, chunks);
+            }
+        });
+    }
+
+    fn cut_opened_before(&mut self, limit: u64, now: u64) {
+        self.request_log.cut_opened_before(limit, now);
+        let chunks = &mut self.chunks;
+        self.flow_log.cut_opened_before(limit, chunks);
+        self.stacks.cut_opened_before(limit, chunks);
+        self.files.cut_opened_before(limit, chunks);
+        self.process_events.cut_opened_before(limit, chunks);
+        self.devices.cut_opened_before(limit, chunks);
+        for builder in &mut self.network_rows {
+            builder.cut_opened_before(limit, chunks);
+        }
+        for builder in &mut self.application_rows {
+            builder.cut_opened_before(limit, chunks);
+        }
+    }
+}
+
+fn is_full(builder: &Builder, config: &Config) -> bool {
+    builder.rows() >= config.batch_rows as usize
+        || builder.bytes() >= config.batch_bytes
+        || builder.is_near_string_limit()
+}
+
+fn cut_when_full(builder: &mut Builder, config: &Config, chunks: &mut Vec<Chunk>) {
+    if is_full(builder, config) {
+        builder.cut(chunks);
+    }
+}
+
+/// Whether packets were seen in both directions.
+fn is_bidirectional(report: &FlowReport) -> bool {
+    report.total_tx.packets > 0 && report.total_rx.packets > 0
+}
+
+/// Converts microseconds to seconds. Times after 2106 map to the last possible second.
+fn second_of(microseconds: u64) -> u32 {
+    u32::try_from(microseconds / 1_000_000).unwrap_or(u32::MAX - 120)
+}

@@ -1,0 +1,453 @@
+//! Makes each request count once in the metrics of a host, although several views of it may exist.
+//!
+//! One request can be seen in packets, in the client's process and in the server's process. The log has a row
+//! for each view, because they tell different things. The metrics count the best view: the server's process,
+//! else the client's process, else packets. Views of one request do not arrive together, so a lesser view
+//! waits a moment for a better one. The decision is made per connection: when a process's requests on a
+//! connection are understood, its packets do not count.
+//!
+//! Requests whose client gave up are the exception. The server may work on them for minutes, and only then
+//! tell of them. So they count where the end of the connection was seen, and what the server tells later does
+//! not.
+//!
+//! A request that still waits for its response counts in the view that tells it first. A server that hangs
+//! may not even have read it.
+
+use std::collections::VecDeque;
+use std::net::SocketAddr;
+
+use metaflow_schema::enums::ObservationPoint;
+use rustc_hash::{FxHashMap, FxHashSet};
+
+use super::{
+    held_batches::Row,
+    metrics::{ApplicationKey, ApplicationValue},
+};
+use crate::network::flow::FlowEndpoints;
+use crate::session::RequestRecord;
+
+/// How long a lesser view waits for a better one. Events of processes are read twice a second.
+const WAIT_US: u64 = 800_000;
+/// How long the best view of a connection is remembered.
+const KEPT_US: u64 = 60_000_000;
+const PURGE_EVERY_US: u64 = 5_000_000;
+/// How long a request that was given up is remembered, so that the server's view of it does not count.
+const GIVEN_UP_KEPT_US: u64 = 600_000_000;
+/// Most connections that are remembered, and most requests that wait. Beyond these, a request may count
+/// twice.
+const CONNECTIONS_MAX: usize = 100_000;
+const WAITING_MAX: usize = 100_000;
+
+/// The two ends of a connection, in an order that does not depend on which is the client.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]
+pub(super) struct Connection {
+    low: SocketAddr,
+    high: SocketAddr,
+    ip_protocol: u8,
+}
+
+impl Connection {
+    pub(super) fn new(ends: &FlowEndpoints) -> Self {
+        let client = SocketAddr::new(ends.client_ip, ends.client_port);
+        let server = SocketAddr::new(ends.server_ip, ends.server_port);
+        Self { low: client.min(server), high: client.max(server), ip_protocol: ends.ip_protocol }
+    }
+}
+
+/// What was seen of a request. Numbers identify it within its connection; 0 if there is none.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(super) enum Part {
+    Response,
+    /// The request, and its response unless that was not seen.
+    Request(u32),
+    /// The request, and that its response will not come.
+    Failed(u32),
+}
+
+impl Part {
+    fn number(self) -> u32 {
+        match self {
+            Self::Response => 0,
+            Self::Request(number) | Self::Failed(number) => number,
+        }
+    }
+}
+
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+pub(super) enum View {
+    /// A response without its request; another view has both.
+    Half,
+    Packets,
+    ClientProcess,
+    ServerProcess,
+}
+
+impl View {
+    fn new(point: ObservationPoint, part: Part) -> Self {
+        match point {
+            _ if part == Part::Response => Self::Half,
+            ObservationPoint::ServerProcess => Self::ServerProcess,
+            ObservationPoint::ClientProcess => Self::ClientProcess,
+            ObservationPoint::Rest
+            | ObservationPoint::Client
+            | ObservationPoint::Server
+            | ObservationPoint::Local => Self::Packets,
+        }
+    }
+}
+
+/// Where a request is counted.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(super) enum Counts {
+    /// In this view, immediately.
+    Here,
+    /// In this view, unless a better one comes in time.
+    Perhaps(Waits),
+    /// In a better view that is already known.
+    Elsewhere,
+}
+
+/// A view that waits for a better one.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(super) struct Waits {
+    due: u64,
+    connection: Connection,
+    view: View,
+    part: Part,
+    /// The view's row in the log, if it has one.
+    pub(super) row: Option<Row>,
+}
+
+/// The key and values that a request adds to an interval.
+#[derive(Debug)]
+pub(super) struct Count {
+    pub second: u32,
+    pub key: ApplicationKey,
+    pub value: ApplicationValue,
+}
+
+/// What became of a view that waited.
+#[derive(Debug)]
+pub(super) enum Decided {
+    Counts(Count),
+    /// A better view counts; this one's row is a duplicate.
+    Elsewhere(Option<Row>),
+}
+
+#[derive(Debug)]
+struct Waiting {
+    waits: Waits,
+    count: Count,
+}
+
+/// The best view of a connection.
+#[derive(Debug)]
+struct Best {
+    view: View,
+    used: u64,
+    /// The latest request that it told.
+    number: u32,
+}
+
+#[derive(Debug, Default)]
+pub(super) struct Deduplicator {
+    best: FxHashMap<Connection, Best>,
+    /// Requests that were given up and counted, with the time of it.
+    given_up: FxHashMap<(Connection, u32), u64>,
+    waiting: VecDeque<Waiting>,
+    /// Requests that were pending at the last full minute, each by connection, sequence number and id, and
+    /// that minute.
+    pending: FxHashSet<(Connection, u32, u64)>,
+    pending_at: u64,
+    purged: u64,
+    /// Whether requests are seen in processes. If not, nothing needs to wait.
+    sees_processes: bool,
+}
+
+impl Deduplicator {
+    pub(super) fn new(sees_processes: bool) -> Self {
+        Self { sees_processes, ..Self::default() }
+    }
+
+    /// Decides whether a view counts, and remembers it.
+    pub(super) fn look(
+        &mut self,
+        point: ObservationPoint,
+        ends: &FlowEndpoints,
+        now: u64,
+        part: Part,
+    ) -> Counts {
+        if !self.sees_processes {
+            return Counts::Here;
+        }
+        let view = View::new(point, part);
+        let connection = Connection::new(ends);
+        if !self.given_up.is_empty() && self.given_up.contains_key(&(connection, part.number())) {
+            return Counts::Elsewhere;
+        }
+        let remembered = self.best.len();
+        match self.best.get_mut(&connection) {
+            Some(best) => {
+                if view > View::Half {
+                    best.used = now;
+                }
+                if best.view <= view {
+                    (best.view, best.number) = (view, part.number());
+                } else if !matches!(part, Part::Failed(1..)) {
+                    return Counts::Elsewhere;
+                }
+            }
+            None if view > View::Half && remembered < CONNECTIONS_MAX => {
+                self.best.insert(connection, Best { view, used: now, number: part.number() });
+            }
+            None => {}
+        }
+        if view == View::ServerProcess || self.waiting.len() >= WAITING_MAX {
+            return Counts::Here;
+        }
+        Counts::Perhaps(Waits { due: now.saturating_add(WAIT_US), connection, view, part, row: None })
+    }
+
+    /// Whether this request waits for its response, and no other view has told so.
+    pub(super) fn is_first_pending(
+        &mut self,
+        ends: &FlowEndpoints,
+        session: &RequestRecord,
+        now: u64,
+    ) -> bool {
+        if let Some(time) = self.given_up.get_mut(&(Connection::new(ends), session.sequence())) {
+            // The client is gone. The server may tell of the request as long as it hangs.
+            *time = now;
+            return false;
+        }
+        if std::mem::replace(&mut self.pending_at, session.end_time) != session.end_time {
+            self.pending = FxHashSet::default();
+        }
+        let request = (Connection::new(ends), session.sequence(), session.request_id);
+        !self.pending.contains(&request)
+            && (self.pending.len() >= WAITING_MAX || self.pending.insert(request))
+    }
+
+    /// Whether no better view of this connection is known.
+    pub(super) fn is_best(&self, point: ObservationPoint, ends: &FlowEndpoints) -> bool {
+        let best = self.best.get(&Connection::new(ends));
+        best.is_none_or(|best| best.view <= View::new(point, Part::Request(0)))
+    }
+
+    /// Keeps a count until its waiting time is over.
+    pub(super) fn wait(&mut self, waits: Waits, count: Count) {
+        self.waiting.push_back(Waiting { waits, count });
+    }
+
+    /// Decides on views that have waited long enough: those that are still the best of their connection
+    /// count.
+    pub(super) fn due(&mut self, now: u64, mut each: impl FnMut(Decided)) {
+        while let Some(Waiting { waits, count }) =
+            self.waiting.pop_front_if(|waiting| waiting.waits.due <= now)
+        {
+            let Waits { connection, view, part, row, .. } = waits;
+            let counts = self.best.get(&connection).is_none_or(|best| match part {
+                // The better view has not told this request or a later one.
+                Part::Failed(number) if best.view > view => {
+                    best.number.wrapping_sub(number).cast_signed() < 0
+                }
+                _ => best.view <= view,
+            });
+            if let Part::Failed(number @ 1..) = part
+                && counts
+                && self.given_up.len() < WAITING_MAX
+            {
+                self.given_up.insert((connection, number), now);
+            }
+            each(if counts { Decided::Counts(count) } else { Decided::Elsewhere(row) });
+        }
+        if now >= self.purged.saturating_add(PURGE_EVERY_US) {
+            self.purged = now;
+            self.best.retain(|_, best| now.saturating_sub(best.used) < KEPT_US);
+            self.given_up.retain(|_, time| now.saturating_sub(*time) < GIVEN_UP_KEPT_US);
+        }
+    }
+
+    pub(super) fn is_empty(&self) -> bool {
+        self.waiting.is_empty()
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use std::sync::Arc;
+
+    use metaflow_schema::enums::L7Protocol;
+
+    use super::*;
+    use crate::aggregate::row_peers::RowPeers;
+
+    fn ends(client: &str, server: &str) -> FlowEndpoints {
+        let [client, server]: [SocketAddr; 2] = [client, server].map(|end| end.parse().unwrap());
+        FlowEndpoints {
+            client_ip: client.ip(),
+            server_ip: server.ip(),
+            client_port: client.port(),
+            server_port: server.port(),
+            ip_protocol: 6,
+        }
+    }
+
+    fn count(point: ObservationPoint, ends: &FlowEndpoints) -> Count {
+        let row_ends = RowPeers {
+            client_ip: ends.client_ip,
+            server_ip: ends.server_ip,
+            server_port: ends.server_port,
+            client_pid: 0,
+            server_pid: 0,
+            ip_protocol: ends.ip_protocol,
+            point,
+            interface_index: 0,
+        };
+        let (domain, endpoint) = (Arc::default(), Arc::default());
+        let key = ApplicationKey { row_ends, protocol: L7Protocol::Http1, domain, endpoint };
+        let mut value = ApplicationValue::default();
+        value.request = 1;
+        Count { second: 1, key, value }
+    }
+
+    fn counts(decided: Decided) -> Option<Count> {
+        match decided {
+            Decided::Counts(count) => Some(count),
+            Decided::Elsewhere(_) => None,
+        }
+    }
+
+    /// Enters a view of a whole request; returns true when it counts immediately.
+    fn admit(once: &mut Deduplicator, point: ObservationPoint, ends: &FlowEndpoints, now: u64) -> bool {
+        admit_part(once, point, ends, now, Part::Request(7))
+    }
+
+    fn admit_part(
+        once: &mut Deduplicator,
+        point: ObservationPoint,
+        ends: &FlowEndpoints,
+        now: u64,
+        part: Part,
+    ) -> bool {
+        match once.look(point, ends, now, part) {
+            Counts::Here => true,
+            Counts::Perhaps(waits) => {
+                once.wait(waits, count(point, ends));
+                false
+            }
+            Counts::Elsewhere => false,
+        }
+    }
+
+    #[test]
+    fn a_process_that_was_seen_only_to_answer_leaves_the_count_to_those_who_saw_both() {
+        let ends = ends("127.0.0.1:40000", "127.0.0.1:53");
+        let mut once = Deduplicator::new(true);
+        let Counts::Perhaps(half) = once.look(ObservationPoint::ServerProcess, &ends, 0, Part::Response)
+        else {
+            panic!()
+        };
+        once.wait(half, count(ObservationPoint::ServerProcess, &ends));
+        assert!(!admit(&mut once, ObservationPoint::Local, &ends, 0));
+        let mut counted = Vec::new();
+        once.due(WAIT_US, |decided| counted.extend(counts(decided).map(|count| count.key.row_ends.point)));
+        assert_eq!(counted, [ObservationPoint::Local]);
+    }
+
+    /// Enters views of one request, 50 ms apart, and returns the points at which it is counted.
+    fn counted(views: &[ObservationPoint]) -> Vec<ObservationPoint> {
+        let ends = ends("127.0.0.1:40000", "127.0.0.1:80");
+        let mut once = Deduplicator::new(true);
+        let mut counted = Vec::new();
+        let mut now = 1_000_000;
+        for point in views {
+            now += 50_000;
+            counted.extend(admit(&mut once, *point, &ends, now).then_some(*point));
+            once.due(now, |decided| counted.extend(counts(decided).map(|count| count.key.row_ends.point)));
+        }
+        once.due(now + WAIT_US, |decided| {
+            counted.extend(counts(decided).map(|count| count.key.row_ends.point))
+        });
+        assert!(once.is_empty());
+        counted
+    }
+
+    #[test]
+    fn a_request_counts_where_it_was_seen_best_whichever_view_comes_first() {
+        use ObservationPoint::{Client, ClientProcess, Local, Server, ServerProcess};
+        let check = |views: &[ObservationPoint], expected: ObservationPoint| {
+            assert_eq!(counted(views), [expected], "{views:?}");
+        };
+        check(&[Local, ServerProcess, ClientProcess], ServerProcess);
+        check(&[ServerProcess, ClientProcess, Local], ServerProcess);
+        check(&[ClientProcess, Local, ServerProcess], ServerProcess);
+        check(&[Client, ClientProcess], ClientProcess);
+        check(&[ClientProcess, Client], ClientProcess);
+        check(&[Server, ServerProcess], ServerProcess);
+        check(&[Local], Local);
+    }
+
+    /// Enters what each view saw of requests on one connection, and returns where each counts.
+    fn points(seen: &[(u64, ObservationPoint, Part)]) -> Vec<ObservationPoint> {
+        let ends = ends("127.0.0.1:40000", "127.0.0.1:80");
+        let mut once = Deduplicator::new(true);
+        let mut counted = Vec::new();
+        for (second, point, part) in seen {
+            let now = second * 1_000_000;
+            once.due(now, |decided| {
+                counted.extend(counts(decided).map(|count| count.key.row_ends.point));
+            });
+            counted.extend(admit_part(&mut once, *point, &ends, now, *part).then_some(*point));
+        }
+        once.due(u64::MAX, |decided| {
+            counted.extend(counts(decided).map(|count| count.key.row_ends.point));
+        });
+        counted
+    }
+
+    #[test]
+    fn a_request_that_the_client_gave_up_counts_at_once_and_not_again_when_the_server_is_done() {
+        use ObservationPoint::{ClientProcess, Local, ServerProcess};
+        use Part::{Failed, Request};
+        // Also where the server has told all requests so far.
+        for before in [&[][..], &[(1, ServerProcess, Request(100)), (1, ClientProcess, Request(100))]] {
+            let seen =
+                [(3, ClientProcess, Failed(300)), (8, Local, Failed(300)), (60, ServerProcess, Request(300))];
+            let mut expected = vec![ClientProcess];
+            if !before.is_empty() {
+                expected.insert(0, ServerProcess);
+            }
+            assert_eq!(points(&[before, &seen].concat()), expected);
+        }
+        // The server noticed it, too.
+        let seen = [(3, ClientProcess, Failed(300)), (3, ServerProcess, Failed(300))];
+        assert_eq!(points(&seen), [ServerProcess]);
+        assert_eq!(points(&[seen[1], seen[0]]), [ServerProcess]);
+    }
+
+    #[test]
+    fn connections_are_kept_apart_and_known_from_either_end() {
+        let mut once = Deduplicator::new(true);
+        let mut other_way = ends("127.0.0.1:80", "127.0.0.1:40000");
+        let served = ObservationPoint::ServerProcess;
+        assert!(admit(&mut once, served, &ends("127.0.0.1:40000", "127.0.0.1:80"), 0));
+        let mut counted = Vec::new();
+        for port in [40_000, 40_001] {
+            other_way.server_port = port;
+            assert!(!admit(&mut once, ObservationPoint::Local, &other_way, 0));
+        }
+        once.due(WAIT_US, |decided| {
+            counted.extend(counts(decided).map(|count| count.key.row_ends.server_port))
+        });
+        assert_eq!(counted, [40_001]);
+    }
+
+    #[test]
+    fn without_views_of_processes_nothing_waits() {
+        let ends = ends("10.0.0.1:40000", "10.0.0.2:80");
+        let mut once = Deduplicator::new(false);
+        assert!(admit(&mut once, ObservationPoint::Server, &ends, 0));
+        assert!(once.is_empty());
+    }
+}

@@ -1,0 +1,90 @@
+//! Holds batches of the request log back until duplicates among their rows are marked.
+//!
+//! The log has a row for each view of a request, and one of them counts (`deduplicate`). A better view may
+//! come a moment after a row was written. So a batch that is complete rests for that moment, and its rows can
+//! still be marked as duplicates. Nodes do the same with rows of the asking and the serving host, and hear in
+//! that moment what each of the two sees.
+
+use std::collections::VecDeque;
+
+use metaflow_schema::tables::L7_FLOW_LOG;
+
+use super::{Chunk, columns::Builder, row_peers::RowPeers};
+
+/// How long a complete batch rests: longer than a view waits for a better one.
+const REST_US: u64 = 1_000_000;
+/// The same if it has requests from other hosts, whose agents may count them. Such an agent takes up to 0.7 s
+/// to tell its node that it sees a new server, and other nodes hear of it 0.6 s later. The rest is for busy
+/// machines. Rows of metrics wait as long.
+const REST_FOR_OTHER_HOSTS_US: u64 = 3_000_000;
+
+/// Where a row is.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(super) struct Row {
+    batch: u64,
+    row: usize,
+}
+
+#[derive(Debug)]
+pub(super) struct RequestLog {
+    pub(super) open: Builder,
+    /// Number of the open batch.
+    number: u64,
+    /// How long the open batch will rest.
+    rest_us: u64,
+    /// Complete batches with the time when they can go; the oldest first.
+    resting: VecDeque<(u64, Builder)>,
+}
+
+impl RequestLog {
+    pub(super) fn new() -> Self {
+        Self { open: Builder::new(&L7_FLOW_LOG), number: 0, rest_us: REST_US, resting: VecDeque::new() }
+    }
+
+    /// Notes that a row with these ends was added to the open batch, and returns where it is.
+    pub(super) fn added(&mut self, row_ends: &RowPeers) -> Row {
+        if row_ends.may_come_from_other_host() {
+            self.rest_us = REST_FOR_OTHER_HOSTS_US;
+        }
+        Row { batch: self.number, row: self.open.rows().saturating_sub(1) }
+    }
+
+    /// Marks a row whose request another row counts. Nothing happens if it has gone.
+    pub(super) fn mark_duplicate(&mut self, Row { batch, row }: Row) {
+        let age = usize::try_from(self.number - batch).unwrap_or(usize::MAX);
+        let builder = match age {
+            0 => Some(&mut self.open),
+            age => self.resting.len().checked_sub(age).map(|at| &mut self.resting[at].1),
+        };
+        if let Some(builder) = builder {
+            builder.columns.set_in(row, "duplicate", true);
+        }
+    }
+
+    /// Completes the open batch.
+    pub(super) fn cut(&mut self, now: u64) {
+        if self.open.rows() > 0 {
+            let complete = std::mem::replace(&mut self.open, Builder::new(&L7_FLOW_LOG));
+            let rest_us = std::mem::replace(&mut self.rest_us, REST_US);
+            self.resting.push_back((now.saturating_add(rest_us), complete));
+            self.number += 1;
+        }
+    }
+
+    pub(super) fn cut_opened_before(&mut self, limit: u64, now: u64) {
+        if self.open.opened_before(limit) {
+            self.cut(now);
+        }
+    }
+
+    /// Hands out the batches that have rested.
+    pub(super) fn take(&mut self, now: u64, chunks: &mut Vec<Chunk>) {
+        while let Some((_, mut builder)) = self.resting.pop_front_if(|(due, _)| *due <= now) {
+            builder.cut(chunks);
+        }
+    }
+
+    pub(super) fn is_empty(&self) -> bool {
+        self.open.rows() == 0 && self.resting.is_empty()
+    }
+}

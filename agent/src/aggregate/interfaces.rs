@@ -1,0 +1,94 @@
+//! Counts each connection once in a host's metrics, although its packets may cross several interfaces: a
+//! container's, a bridge and the host's own. A host that forwards a connection may also see it twice on one
+//! interface, with different addresses.
+
+use rustc_hash::FxHashMap;
+
+use super::deduplicate::Connection;
+use crate::network::flow::FlowInfo;
+
+/// How long an idle connection's interface is remembered.
+const IDLE_TTL_US: u64 = 60_000_000;
+const PURGE_INTERVAL_US: u64 = 5_000_000;
+/// Maximum connections tracked. Beyond this, packets may be counted on every interface.
+const CONNECTIONS_MAX: usize = 100_000;
+
+/// An interface index, and whether the addresses are post-NAT.
+type CapturePoint = (u32, bool);
+
+/// Tracks the capture point at which each connection's packets count.
+#[derive(Debug, Default)]
+pub(super) struct Interfaces {
+    first: FxHashMap<Connection, (CapturePoint, u64)>,
+    purged: u64,
+}
+
+impl Interfaces {
+    /// Whether a flow's packets count. The first capture point to see both directions of the connection wins;
+    /// a bridge may see only one, because the other bypasses it.
+    pub(super) fn counts(&mut self, facts: &FlowInfo, is_bidirectional: bool, now: u64) -> bool {
+        let connection = Connection::new(&facts.endpoints);
+        let point = (facts.interface_index, facts.is_post_nat);
+        if let Some((first, used)) = self.first.get_mut(&connection) {
+            let is_first = *first == point;
+            if is_first {
+                *used = now;
+            }
+            return is_first;
+        }
+        if is_bidirectional && self.first.len() < CONNECTIONS_MAX {
+            self.first.insert(connection, (point, now));
+        }
+        true
+    }
+
+    pub(super) fn purge(&mut self, now: u64) {
+        if now >= self.purged.saturating_add(PURGE_INTERVAL_US) {
+            self.purged = now;
+            self.first.retain(|_, (_, used)| now.saturating_sub(*used) < IDLE_TTL_US);
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::network::flow::FlowEndpoints;
+
+    #[test]
+    fn a_connection_counts_at_one_interface_as_long_as_it_is_seen_there() {
+        let facts = |interface_index, client_port| FlowInfo {
+            endpoints: FlowEndpoints {
+                client_ip: [10, 0, 0, 1].into(),
+                server_ip: [10, 0, 0, 2].into(),
+                client_port,
+                server_port: 80,
+                ip_protocol: 6,
+            },
+            flow_id: 0,
+            interface_index,
+            client_mac: 0,
+            server_mac: 0,
+            vlan: 0,
+            first_seen: 0,
+            is_post_nat: false,
+        };
+        let mut interfaces = Interfaces::default();
+        let mut counts = |interface, port, now| {
+            interfaces.purge(now);
+            interfaces.counts(&facts(interface, port), true, now)
+        };
+        assert!(counts(3, 40_000, 0));
+        assert!(!counts(4, 40_000, 1));
+        assert!(counts(4, 40_001, 1), "another connection");
+        assert!(counts(3, 40_000, IDLE_TTL_US));
+        assert!(!counts(4, 40_000, IDLE_TTL_US + 1));
+        assert!(counts(4, 40_000, 3 * IDLE_TTL_US), "it is no longer seen there");
+        let mut interfaces = Interfaces::default();
+        assert!(interfaces.counts(&facts(3, 40_000), false, 0), "nobody sees more");
+        assert!(interfaces.counts(&facts(4, 40_000), true, 0));
+        assert!(!interfaces.counts(&facts(3, 40_000), false, 0));
+        let translated = FlowInfo { is_post_nat: true, ..facts(4, 40_000) };
+        assert!(!interfaces.counts(&translated, true, 0), "the same packets at the same interface");
+    }
+}

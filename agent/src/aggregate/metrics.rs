@@ -1,0 +1,289 @@
+//! Keys, aggregates and rows for the `network*` and `application*` tables.
+
+use std::sync::Arc;
+
+use metaflow_schema::{
+    enums::{CloseType, L7Protocol, L7Type, ResponseStatus},
+    histogram::Histogram,
+};
+
+use super::{
+    columns::{Builder, set_activity, set_row},
+    pool::KEY_TEXT_MAX,
+    rollup::{Key, Value},
+    row_peers::RowPeers,
+};
+use crate::ebpf::sockets::RequestSums;
+use crate::network::flow::{Activity, FlowReport, LatencyStats};
+use crate::session::RequestRecord;
+
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]
+pub(super) struct NetworkKey {
+    pub row_ends: RowPeers,
+    pub l7_protocol: L7Protocol,
+}
+
+impl Key for NetworkKey {
+    fn server_only(&self) -> Self {
+        Self { row_ends: self.row_ends.server_only(), ..*self }
+    }
+
+    fn collapsed(&self, level: u8) -> Self {
+        match level {
+            // There are no strings to drop, so the client is dropped first.
+            0..=2 => self.server_only(),
+            _ => Self { row_ends: self.row_ends.anonymous(), l7_protocol: L7Protocol::Unknown },
+        }
+    }
+}
+
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
+pub(super) struct NetworkValue {
+    activity: Activity,
+    new_flow: u32,
+    closed_flow: u32,
+    flow_load: u32,
+    /// Flows not yet counted in this minute.
+    flow_load_of_minute: u32,
+    client_reset: u32,
+    server_reset: u32,
+    syn_timeout: u32,
+}
+
+impl NetworkValue {
+    pub(super) fn from_report(report: &FlowReport, first_in_minute: bool) -> Self {
+        let is = |types: &[CloseType]| u32::from(types.contains(&report.close_type));
+        Self {
+            activity: report.activity,
+            new_flow: report.is_new.into(),
+            closed_flow: Self::is_closed(report.close_type).into(),
+            flow_load: 1,
+            flow_load_of_minute: first_in_minute.into(),
+            client_reset: is(&[CloseType::ClientReset, CloseType::ClientEstablishReset]),
+            server_reset: is(&[CloseType::ServerReset, CloseType::ServerEstablishReset]),
+            // Handshakes in which one side retransmitted without getting a response.
+            syn_timeout: is(&[CloseType::ClientSynRepeat, CloseType::ServerSynAckRepeat]),
+        }
+    }
+
+    pub(super) fn is_closed(close_type: CloseType) -> bool {
+        close_type != CloseType::ForcedReport
+    }
+}
+
+impl Value for NetworkValue {
+    fn merge(&mut self, other: &Self) {
+        let Self {
+            activity,
+            new_flow,
+            closed_flow,
+            flow_load,
+            flow_load_of_minute,
+            client_reset,
+            server_reset,
+            syn_timeout,
+        } = other;
+        self.activity.merge(activity);
+        let counts = [
+            (&mut self.new_flow, new_flow),
+            (&mut self.closed_flow, closed_flow),
+            (&mut self.flow_load, flow_load),
+            (&mut self.flow_load_of_minute, flow_load_of_minute),
+            (&mut self.client_reset, client_reset),
+            (&mut self.server_reset, server_reset),
+            (&mut self.syn_timeout, syn_timeout),
+        ];
+        for (sum, count) in counts {
+            *sum = sum.saturating_add(*count);
+        }
+    }
+
+    fn for_minute(&self) -> Self {
+        Self { flow_load: self.flow_load_of_minute, ..*self }
+    }
+}
+
+pub(super) fn push_network(
+    builder: &mut Builder,
+    time: u32,
+    key: &NetworkKey,
+    value: &NetworkValue,
+    now: u64,
+) {
+    builder.begin_row_at(&key.row_ends, now);
+    set_activity(&mut builder.columns, &value.activity);
+    set_row!(builder.columns, {
+        time: time,
+        new_flow: value.new_flow,
+        closed_flow: value.closed_flow,
+        flow_load: value.flow_load,
+        client_reset: value.client_reset,
+        server_reset: value.server_reset,
+        syn_timeout: value.syn_timeout,
+        l7_protocol: key.l7_protocol as u32,
+    });
+}
+
+#[derive(Debug, Clone, PartialEq, Eq, Hash)]
+pub(super) struct ApplicationKey {
+    pub row_ends: RowPeers,
+    pub protocol: L7Protocol,
+    pub domain: Arc<str>,
+    pub endpoint: Arc<str>,
+}
+
+impl Key for ApplicationKey {
+    fn server_only(&self) -> Self {
+        Self { row_ends: self.row_ends.server_only(), ..self.clone() }
+    }
+
+    fn collapsed(&self, level: u8) -> Self {
+        let row_ends = match level {
+            0 | 1 => self.row_ends,
+            2 => self.row_ends.server_only(),
+            _ => self.row_ends.anonymous(),
+        };
+        Self { row_ends, protocol: self.protocol, domain: Arc::default(), endpoint: Arc::default() }
+    }
+}
+
+#[derive(Debug, Clone, Default, PartialEq, Eq)]
+pub(super) struct ApplicationValue {
+    pub(super) request: u32,
+    pub(super) response: u32,
+    client_error: u32,
+    server_error: u32,
+    timeout: u32,
+    pending: u32,
+    rrt: LatencyStats,
+    rrt_histogram: Histogram,
+}
+
+impl ApplicationValue {
+    pub(super) fn from_session(session: &RequestRecord) -> Self {
+        let is = |status: ResponseStatus| u32::from(session.status == status);
+        let rrt = session.response_duration.map_or_else(LatencyStats::default, |duration| LatencyStats {
+            sum: duration,
+            count: 1,
+            max: u32::try_from(duration).unwrap_or(u32::MAX),
+        });
+        Self {
+            request: (session.l7_type != L7Type::Response).into(),
+            response: (session.l7_type != L7Type::Request).into(),
+            client_error: is(ResponseStatus::ClientError),
+            server_error: is(ResponseStatus::ServerError),
+            timeout: is(ResponseStatus::Timeout),
+            pending: 0,
+            rrt_histogram: histogram(&rrt),
+            rrt,
+        }
+    }
+
+    /// One request that is still waiting for its response.
+    pub(super) fn pending() -> Self {
+        Self { pending: 1, ..Self::default() }
+    }
+
+    pub(super) fn from_exchanges(exchanges: &RequestSums) -> Self {
+        let RequestSums {
+            requests,
+            responses,
+            client_errors,
+            server_errors,
+            // The eBPF programs count nanoseconds; the tables use microseconds.
+            duration_sum_ns,
+            duration_max_ns,
+        } = *exchanges;
+        let rrt = LatencyStats {
+            sum: duration_sum_ns / 1_000,
+            count: responses,
+            max: u32::try_from(duration_max_ns / 1_000).unwrap_or(u32::MAX),
+        };
+        Self {
+            request: requests,
+            response: responses,
+            client_error: client_errors,
+            server_error: server_errors,
+            timeout: 0,
+            pending: 0,
+            rrt_histogram: histogram(&rrt),
+            rrt,
+        }
+    }
+}
+
+/// Records the slowest request at its own latency and the others at their mean, since individual latencies
+/// are unknown for kernel-counted requests.
+fn histogram(rrt: &LatencyStats) -> Histogram {
+    let mut histogram = Histogram::default();
+    if let Some(others) = rrt.count.checked_sub(1) {
+        histogram.add(rrt.max.into(), 1);
+        histogram.add(rrt.sum.saturating_sub(rrt.max.into()) / u64::from(others.max(1)), others);
+    }
+    histogram
+}
+
+impl Value for ApplicationValue {
+    fn merge(&mut self, other: &Self) {
+        let Self { request, response, client_error, server_error, timeout, pending, rrt, rrt_histogram } =
+            other;
+        self.rrt.merge(rrt);
+        self.rrt_histogram.merge(rrt_histogram);
+        let counts = [
+            (&mut self.request, request),
+            (&mut self.response, response),
+            (&mut self.client_error, client_error),
+            (&mut self.server_error, server_error),
+            (&mut self.timeout, timeout),
+            (&mut self.pending, pending),
+        ];
+        for (sum, count) in counts {
+            *sum = sum.saturating_add(*count);
+        }
+    }
+
+    fn for_minute(&self) -> Self {
+        self.clone()
+    }
+}
+
+pub(super) fn push_application(
+    builder: &mut Builder,
+    time: u32,
+    key: &ApplicationKey,
+    value: &ApplicationValue,
+    now: u64,
+) {
+    builder.begin_row_at(&key.row_ends, now);
+    // Key strings were already truncated when the key was built.
+    let mut truncated = 0;
+    let endpoint = builder.pool.text(&key.endpoint, KEY_TEXT_MAX, &mut truncated);
+    let request_domain = builder.pool.text(&key.domain, KEY_TEXT_MAX, &mut truncated);
+    let ApplicationValue {
+        request,
+        response,
+        client_error,
+        server_error,
+        timeout,
+        pending,
+        rrt,
+        rrt_histogram,
+    } = value;
+    let rrt_histogram = builder.pool.text(&rrt_histogram.to_string(), usize::MAX, &mut truncated);
+    set_row!(builder.columns, {
+        time: time,
+        l7_protocol: key.protocol as u32,
+        endpoint_id: endpoint,
+        request: *request,
+        response: *response,
+        client_error: *client_error,
+        server_error: *server_error,
+        timeout: *timeout,
+        pending: *pending,
+        rrt_sum: rrt.sum,
+        rrt_count: rrt.count,
+        rrt_max: rrt.max,
+        rrt_histogram: rrt_histogram,
+        request_domain_id: request_domain,
+    });
+}

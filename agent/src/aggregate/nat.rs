@@ -1,0 +1,344 @@
+//! Connections to which this host applies NAT: Kubernetes services, published container ports and
+//! masquerading.
+//!
+//! Such a connection is observed with several address pairs: the client's socket has the address that it
+//! dialed, the server's socket the one that it listens on, and packets have both as they cross the host. This
+//! module gives every observation the same endpoints, so that a request counts once and is tagged with its
+//! real client and server. The host is queried once per flow, and the result is cached for the flow's
+//! lifetime.
+
+use std::net::{IpAddr, Ipv4Addr, SocketAddr};
+
+use metaflow_schema::{
+    attributes,
+    enums::{L7Protocol, ObservationPoint},
+};
+use rustc_hash::FxHashMap;
+
+use super::{row_peers::HostInfo, seen_servers::Server};
+use crate::network::flow::{FlowEndpoints, FlowInfo};
+use crate::session::Texts;
+
+/// The DNS resolver for Docker containers. Docker actually listens on another port at this address.
+const DOCKER_RESOLVER: (IpAddr, u16) = (IpAddr::V4(Ipv4Addr::new(127, 0, 0, 11)), 53);
+
+/// The endpoints of a translated connection, as each side's socket sees them.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub struct Translation {
+    pub at_client: FlowEndpoints,
+    pub at_server: FlowEndpoints,
+}
+
+/// How long an idle flow stays cached. A flow's final report comes a minute after its last packet.
+const IDLE_TTL_US: u64 = 180_000_000;
+const PURGE_INTERVAL_US: u64 = 5_000_000;
+
+#[derive(Debug)]
+struct CachedFlow {
+    /// The endpoints as observed. Client and server are swapped if the initial guess was wrong.
+    seen: FlowEndpoints,
+    /// Boxed to save memory, since most connections are not translated.
+    translated: Option<Box<Translated>>,
+    used: u64,
+}
+
+/// A translated connection, and how its rows describe it.
+#[derive(Debug, Clone, Copy)]
+struct Translated {
+    translation: Translation,
+    ends: FlowEndpoints,
+    point: ObservationPoint,
+    is_client_here: bool,
+}
+
+/// A cache of the NAT state of live flows.
+#[derive(Debug)]
+pub(super) struct NatCache {
+    flows: FxHashMap<u64, CachedFlow>,
+    limit: usize,
+    purged: u64,
+}
+
+/// A per-flow view of the host, which looks up processes by their own sockets' addresses.
+pub(super) struct FlowHost<'a> {
+    host: &'a dyn HostInfo,
+    translated: Option<Translated>,
+}
+
+/// Rewrites a query to Docker's resolver to the port that the client used. The translation happens in the
+/// container's network namespace, where the host cannot look it up.
+pub(super) fn translate_docker_resolver(ends: &mut FlowEndpoints, protocol: L7Protocol) {
+    if protocol == L7Protocol::Dns && ends.server_ip == DOCKER_RESOLVER.0 {
+        ends.server_port = DOCKER_RESOLVER.1;
+    }
+}
+
+impl NatCache {
+    pub(super) fn new(limit: usize) -> Self {
+        Self { flows: FxHashMap::default(), limit, purged: 0 }
+    }
+
+    /// Rewrites a flow to its real endpoints if the host applies NAT.
+    pub(super) fn apply<'a>(
+        &mut self,
+        facts: &mut FlowInfo,
+        now: u64,
+        host: &'a dyn HostInfo,
+    ) -> FlowHost<'a> {
+        let translated = self.find(facts, now, host);
+        if let Some(Translated { translation, ends, .. }) = translated {
+            facts.is_post_nat = facts.endpoints == translation.at_server;
+            facts.endpoints = ends;
+        }
+        FlowHost { host, translated }
+    }
+
+    fn find(&mut self, facts: &FlowInfo, now: u64, host: &dyn HostInfo) -> Option<Translated> {
+        let FlowInfo { flow_id, endpoints, .. } = facts;
+        if let Some(known) = self.flows.get_mut(flow_id).filter(|known| known.seen == *endpoints) {
+            known.used = now;
+            return known.translated.as_deref().copied();
+        }
+        if !host.translates() {
+            return None;
+        }
+        if self.flows.len() >= self.limit {
+            // The kernel tracks connections for a while after they close, so they can be looked up again.
+            self.flows.clear();
+        }
+        let translated = host.translation(endpoints).map(|translation| Translated::new(translation, host));
+        self.flows.insert(
+            *flow_id,
+            CachedFlow { seen: *endpoints, translated: translated.map(Box::new), used: now },
+        );
+        translated
+    }
+
+    pub(super) fn purge(&mut self, now: u64) {
+        if now >= self.purged.saturating_add(PURGE_INTERVAL_US) {
+            self.purged = now;
+            self.flows.retain(|_, known| now.saturating_sub(known.used) < IDLE_TTL_US);
+        }
+    }
+}
+
+impl Translated {
+    fn new(translation: Translation, host: &dyn HostInfo) -> Self {
+        use ObservationPoint::{Client, Local, Rest, Server};
+        let Translation { at_client, at_server } = translation;
+        let is_here = |ip: IpAddr| {
+            let ends = FlowEndpoints { client_ip: ip, server_ip: ip, ..at_client };
+            host.observation_point(&ends) == Local
+        };
+        let is_client_here = is_here(at_client.client_ip);
+        let is_server = is_here(at_server.server_ip);
+        // To other hosts, traffic that leaves with one of this host's addresses comes from this host.
+        let is_client = is_client_here || (!is_server && is_here(at_server.client_ip));
+        // Remote clients and their agents know a published port by this host's address. Both agents must
+        // report the same server, or the request would count twice. But if the server is on a third host and
+        // sees the client's own address, this host is only a gateway.
+        let is_between = !is_server && at_server.client_ip == at_client.client_ip;
+        let is_published = is_here(at_client.server_ip) && !is_client_here && !is_between;
+        let point = match (is_client, is_server) {
+            _ if is_published => Server,
+            (true, true) => Local,
+            (true, false) => Client,
+            (false, true) => Server,
+            (false, false) => Rest,
+        };
+        let server = if is_published { at_client } else { at_server };
+        let ends =
+            FlowEndpoints { server_ip: server.server_ip, server_port: server.server_port, ..at_client };
+        Self { translation, ends, point, is_client_here }
+    }
+}
+
+impl FlowHost<'_> {
+    /// The row's server, and the address that a remote client uses for it.
+    pub(super) fn dnat_address(&self) -> Option<(Server, Server)> {
+        let Translated { translation, ends, is_client_here, .. } = self.translated?;
+        let server = |ends: FlowEndpoints| {
+            let FlowEndpoints { server_ip: ip, server_port: port, ip_protocol, .. } = ends;
+            Server { ip, port, ip_protocol }
+        };
+        let (real, asked) = (server(ends), server(translation.at_client));
+        (!is_client_here && real != asked).then_some((real, asked))
+    }
+
+    /// The address on this host that clients use, and the backend that it is forwarded to.
+    pub(super) fn published(&self) -> Option<(Server, SocketAddr)> {
+        let Translated { translation: Translation { at_server, .. }, ends, .. } = self.translated?;
+        let asked = Server { ip: ends.server_ip, port: ends.server_port, ip_protocol: ends.ip_protocol };
+        let real = SocketAddr::new(at_server.server_ip, at_server.server_port);
+        (real != SocketAddr::new(asked.ip, asked.port)).then_some((asked, real))
+    }
+
+    /// Adds the address that the client dialed, such as a service's, as attributes if the row has a different
+    /// one.
+    pub(super) fn add_dialed_address(&self, texts: &mut Texts) {
+        let Some(Translated { translation: Translation { at_client, .. }, ends, .. }) = self.translated
+        else {
+            return;
+        };
+        if (at_client.server_ip, at_client.server_port) != (ends.server_ip, ends.server_port) {
+            let mut asked = String::new();
+            attributes::add(&mut asked, "server.address", &at_client.server_ip.to_string());
+            attributes::add(&mut asked, "server.port", &at_client.server_port.to_string());
+            texts.add_attributes(&asked);
+        }
+    }
+}
+
+impl HostInfo for FlowHost<'_> {
+    fn observation_point(&self, ends: &FlowEndpoints) -> ObservationPoint {
+        self.translated.map_or_else(|| self.host.observation_point(ends), |translated| translated.point)
+    }
+
+    fn pids(&self, ends: &FlowEndpoints) -> (u32, u32) {
+        match self.translated {
+            None => self.host.pids(ends),
+            Some(Translated { translation: Translation { at_client, at_server }, .. }) => {
+                (self.host.pids(&at_client).0, self.host.pids(&at_server).1)
+            }
+        }
+    }
+
+    fn is_own(&self, pid: u32) -> bool {
+        self.host.is_own(pid)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use std::cell::Cell;
+
+    use super::*;
+
+    fn ends(client: &str, server: &str) -> FlowEndpoints {
+        let [client, server]: [SocketAddr; 2] = [client, server].map(|end| end.parse().unwrap());
+        FlowEndpoints {
+            client_ip: client.ip(),
+            server_ip: server.ip(),
+            client_port: client.port(),
+            server_port: server.port(),
+            ip_protocol: 6,
+        }
+    }
+
+    fn facts(flow_id: u64, endpoints: FlowEndpoints) -> FlowInfo {
+        FlowInfo {
+            endpoints,
+            flow_id,
+            interface_index: 1,
+            client_mac: 0,
+            server_mac: 0,
+            vlan: 0,
+            first_seen: 0,
+            is_post_nat: false,
+        }
+    }
+
+    /// Host 10.0.0.1, with containers in 172.17.0.0/16 and one translated connection.
+    struct Gateway {
+        translation: Translation,
+        questions: Cell<u32>,
+    }
+
+    impl HostInfo for Gateway {
+        fn observation_point(&self, ends: &FlowEndpoints) -> ObservationPoint {
+            let is_here = |ip: IpAddr| {
+                let ip = ip.to_string();
+                ip == "10.0.0.1" || ip.starts_with("172.17.")
+            };
+            match (is_here(ends.client_ip), is_here(ends.server_ip)) {
+                (true, true) => ObservationPoint::Local,
+                (true, false) => ObservationPoint::Client,
+                (false, true) => ObservationPoint::Server,
+                (false, false) => ObservationPoint::Rest,
+            }
+        }
+        /// Sockets are found by their own view of the endpoints.
+        fn pids(&self, ends: &FlowEndpoints) -> (u32, u32) {
+            let Translation { at_client, at_server } = self.translation;
+            (u32::from(*ends == at_client), 2 * u32::from(*ends == at_server))
+        }
+        fn translates(&self) -> bool {
+            true
+        }
+        fn translation(&self, ends: &FlowEndpoints) -> Option<Translation> {
+            self.questions.set(self.questions.get() + 1);
+            let Translation { at_client, at_server } = self.translation;
+            [at_client, at_server].contains(ends).then_some(self.translation)
+        }
+    }
+
+    /// Checks how rows describe a connection with these endpoints at the client and at the server.
+    #[track_caller]
+    fn check(at_client: [&str; 2], at_server: [&str; 2], expected: [&str; 2], point: ObservationPoint) {
+        use ObservationPoint::{Client, Local};
+        let server_asked = at_client[1];
+        let [at_client, at_server] = [at_client, at_server].map(|[client, server]| ends(client, server));
+        let host = Gateway { translation: Translation { at_client, at_server }, questions: Cell::new(0) };
+        let mut translations = NatCache::new(10);
+        for (flow_id, seen) in [(1, at_client), (2, at_server), (1, at_client), (2, at_server)] {
+            let mut facts = facts(flow_id, seen);
+            let host = translations.apply(&mut facts, 0, &host);
+            assert_eq!(facts.endpoints, ends(expected[0], expected[1]));
+            assert_eq!(facts.is_post_nat, seen == at_server);
+            assert_eq!(host.observation_point(&facts.endpoints), point);
+            assert_eq!(host.pids(&facts.endpoints), (1, 2));
+            let mut texts = Texts::default();
+            host.add_dialed_address(&mut texts);
+            let asked: Vec<_> = attributes::pairs(texts.attributes()).map(|(_, value)| value).collect();
+            let is_other = at_client.server_ip != facts.endpoints.server_ip;
+            assert_eq!(asked.join(":"), if is_other { server_asked } else { "" });
+            // Remote clients only know the address that they dialed.
+            let is_client_here = matches!(point, Local | Client);
+            assert_eq!(host.dnat_address().is_some(), is_other && !is_client_here);
+        }
+        assert_eq!(host.questions.get(), 2, "one for each flow");
+    }
+
+    #[test]
+    fn all_observations_use_the_endpoints_that_other_hosts_see() {
+        use ObservationPoint::{Client, Local, Rest, Server};
+        // A container calls a service whose backend is a container on this host or on another.
+        let service = ["172.17.0.2:40000", "10.96.0.9:80"];
+        check(
+            service,
+            ["172.17.0.2:40000", "172.17.0.3:8080"],
+            ["172.17.0.2:40000", "172.17.0.3:8080"],
+            Local,
+        );
+        check(
+            service,
+            ["10.0.0.1:50000", "172.18.0.3:8080"],
+            ["172.17.0.2:40000", "172.18.0.3:8080"],
+            Client,
+        );
+        // Another host calls a published port; its agent knows no other address.
+        let published = ["10.0.0.9:40000", "10.0.0.1:8080"];
+        check(published, ["10.0.0.9:40000", "172.17.0.3:80"], published, Server);
+        // The port belongs to a container on a third host, which sees this host as its client.
+        check(published, ["10.0.0.1:50000", "172.18.0.3:80"], published, Server);
+        // The third host sees the original client, so this host is only a gateway.
+        check(published, ["10.0.0.9:40000", "172.18.0.3:80"], ["10.0.0.9:40000", "172.18.0.3:80"], Rest);
+        // A router between other hosts.
+        let passing = ["10.1.0.9:40000", "10.2.0.9:80"];
+        check(passing, ["10.1.0.9:40000", "10.3.0.9:80"], ["10.1.0.9:40000", "10.3.0.9:80"], Rest);
+    }
+
+    #[test]
+    fn reused_ports_are_looked_up_again() {
+        let service = ends("172.17.0.2:40000", "10.96.0.9:80");
+        let mut translations = NatCache::new(10);
+        for (flow_id, server) in [(1, "172.17.0.3:80"), (2, "172.17.0.4:80")] {
+            let at_server = ends("172.17.0.2:40000", server);
+            let translation = Translation { at_client: service, at_server };
+            let host = Gateway { translation, questions: Cell::new(0) };
+            let mut facts = facts(flow_id, service);
+            translations.apply(&mut facts, 0, &host);
+            assert_eq!(facts.endpoints, at_server);
+        }
+    }
+}

@@ -1,0 +1,100 @@
+//! Aggregates values by key per second and per minute, with a cardinality limit.
+
+use std::{collections::BTreeMap, hash::Hash};
+
+use rustc_hash::FxHashMap;
+
+/// Maximum seconds (and minutes) open at once. More means that traffic timestamps are jumping, and the oldest
+/// intervals are then flushed early.
+const OPEN_INTERVALS_MAX: usize = 128;
+
+/// A key that can drop dimensions when an interval has too many keys.
+pub(super) trait Key: Eq + Hash + Clone {
+    fn server_only(&self) -> Self;
+    /// Level 1 drops strings, level 2 also the client, and level 3 all but a handful of values.
+    fn collapsed(&self, level: u8) -> Self;
+}
+
+/// Sums, counts and maxima.
+pub(super) trait Value: Default + Clone {
+    fn merge(&mut self, other: &Self);
+    /// The value's contribution to the per-minute row.
+    fn for_minute(&self) -> Self;
+}
+
+/// The length of a flushed interval.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(super) enum Interval {
+    Second,
+    Minute,
+}
+
+pub(super) type Keys<K, V> = FxHashMap<K, V>;
+
+#[derive(Debug)]
+pub(super) struct Rollup<K, V> {
+    seconds: BTreeMap<u32, Keys<K, V>>,
+    minutes: BTreeMap<u32, Keys<K, V>>,
+    keys_max: usize,
+    /// Updates that went to a less detailed key.
+    pub(super) collapsed: u64,
+}
+
+impl<K: Key, V: Value> Rollup<K, V> {
+    pub(super) fn new(keys_max: usize) -> Self {
+        Self { seconds: BTreeMap::new(), minutes: BTreeMap::new(), keys_max, collapsed: 0 }
+    }
+
+    pub(super) fn add(&mut self, second: u32, key: K, value: &V) {
+        let keys = self.seconds.entry(second).or_default();
+        self.collapsed += u64::from(merge_bounded(keys, key, value, self.keys_max));
+    }
+
+    pub(super) fn is_empty(&self) -> bool {
+        self.seconds.is_empty() && self.minutes.is_empty()
+    }
+
+    /// Flushes the intervals that end at or before `until`, and the oldest ones if too many are open.
+    pub(super) fn flush(&mut self, until: u32, mut sink: impl FnMut(Interval, u32, Keys<K, V>)) {
+        while let Some((&time, _)) = self.seconds.first_key_value() {
+            if time >= until && self.seconds.len() <= OPEN_INTERVALS_MAX {
+                break;
+            }
+            let keys = self.seconds.remove(&time).unwrap_or_default();
+            let minute = self.minutes.entry(time / 60 * 60).or_default();
+            for (key, value) in &keys {
+                let collapsed = merge_bounded(minute, key.clone(), &value.for_minute(), self.keys_max);
+                self.collapsed += u64::from(collapsed);
+            }
+            sink(Interval::Second, time, keys);
+        }
+        while let Some((&time, _)) = self.minutes.first_key_value() {
+            if time.saturating_add(60) > until && self.minutes.len() <= OPEN_INTERVALS_MAX {
+                break;
+            }
+            sink(Interval::Minute, time, self.minutes.remove(&time).unwrap_or_default());
+        }
+    }
+}
+
+/// Merges a value into its key, or into a less detailed key if there are too many. Returns whether dimensions
+/// were dropped.
+fn merge_bounded<K: Key, V: Value>(keys: &mut Keys<K, V>, key: K, value: &V, keys_max: usize) -> bool {
+    if let Some(sum) = keys.get_mut(&key) {
+        sum.merge(value);
+        return false;
+    }
+    let level = u8::try_from((keys.len() / keys_max.max(1)).min(3)).unwrap_or(3);
+    if level == 0 {
+        keys.entry(key).or_default().merge(value);
+        return false;
+    }
+    for level in 1..level {
+        if let Some(sum) = keys.get_mut(&key.collapsed(level)) {
+            sum.merge(value);
+            return true;
+        }
+    }
+    keys.entry(key.collapsed(level)).or_default().merge(value);
+    true
+}

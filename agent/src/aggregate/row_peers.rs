@@ -1,0 +1,246 @@
+//! A row's peers: the addresses and processes of client and server, and the observation point.
+//!
+//! They are looked up on the host once per flow and cached for the flow's lifetime.
+
+use std::net::{IpAddr, Ipv4Addr};
+
+use metaflow_schema::enums::ObservationPoint;
+use rustc_hash::FxHashMap;
+
+use super::nat::Translation;
+use crate::network::flow::{FlowEndpoints, FlowInfo};
+use crate::session::Transport;
+
+/// What the host knows about a flow's endpoints.
+pub trait HostInfo {
+    fn observation_point(&self, ends: &FlowEndpoints) -> ObservationPoint;
+    /// The PIDs of client and server; 0 if unknown or on another host.
+    fn pids(&self, ends: &FlowEndpoints) -> (u32, u32);
+    /// Whether the process is part of MetaFlow, whose traffic is not reported.
+    fn is_own(&self, _pid: u32) -> bool {
+        false
+    }
+    /// Whether the host may currently be applying NAT.
+    fn translates(&self) -> bool {
+        false
+    }
+    /// A connection's endpoints as each socket sees them; `None` if the host does not translate them.
+    fn translation(&self, _ends: &FlowEndpoints) -> Option<Translation> {
+        None
+    }
+}
+
+/// For captures from another host, where nothing is known about the endpoints.
+#[derive(Debug, Default, Clone, Copy)]
+pub struct UnknownHost;
+
+impl HostInfo for UnknownHost {
+    fn observation_point(&self, _ends: &FlowEndpoints) -> ObservationPoint {
+        ObservationPoint::Rest
+    }
+    fn pids(&self, _ends: &FlowEndpoints) -> (u32, u32) {
+        (0, 0)
+    }
+}
+
+/// A row's client and server, which are part of the key in every table.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]
+pub(super) struct RowPeers {
+    pub client_ip: IpAddr,
+    pub server_ip: IpAddr,
+    pub server_port: u16,
+    pub client_pid: u32,
+    pub server_pid: u32,
+    pub ip_protocol: u8,
+    pub point: ObservationPoint,
+    pub interface_index: u32,
+}
+
+const UNSPECIFIED_IP: IpAddr = IpAddr::V4(Ipv4Addr::UNSPECIFIED);
+/// The address used in rows for Unix sockets, which have none and are always local.
+const UNIX_SOCKET_IP: IpAddr = IpAddr::V4(Ipv4Addr::LOCALHOST);
+
+impl RowPeers {
+    /// The peers of a request observed in a process. A missing PID is looked up on the host.
+    pub(super) fn of_process(
+        facts: &FlowInfo,
+        point: ObservationPoint,
+        [client_pid, server_pid]: [u32; 2],
+        host: &dyn HostInfo,
+    ) -> Self {
+        let ends = &facts.endpoints;
+        let mut row_ends = Self {
+            client_ip: ends.client_ip,
+            server_ip: ends.server_ip,
+            server_port: ends.server_port,
+            client_pid,
+            server_pid,
+            ip_protocol: ends.ip_protocol,
+            point,
+            interface_index: facts.interface_index,
+        };
+        if ends.ip_protocol == Transport::Unix.ip_protocol() {
+            (row_ends.client_ip, row_ends.server_ip) = (UNIX_SOCKET_IP, UNIX_SOCKET_IP);
+        } else if client_pid == 0 || server_pid == 0 {
+            let (client, server) = host.pids(ends);
+            row_ends.client_pid = if client_pid == 0 { client } else { client_pid };
+            row_ends.server_pid = if server_pid == 0 { server } else { server_pid };
+        }
+        row_ends
+    }
+
+    /// Whether the traffic was observed in a process rather than in packets.
+    pub(super) fn is_process_observation(&self) -> bool {
+        matches!(self.point, ObservationPoint::ClientProcess | ObservationPoint::ServerProcess)
+    }
+
+    /// Whether the client is not known to be on this host.
+    pub(super) fn may_come_from_other_host(&self) -> bool {
+        use ObservationPoint::{Rest, Server, ServerProcess};
+        let is_here = self.client_pid != 0 || self.client_ip.is_loopback();
+        matches!(self.point, Server | ServerProcess | Rest) && !is_here
+    }
+
+    /// Whether either side is MetaFlow itself.
+    pub(super) fn is_own(&self, host: &dyn HostInfo) -> bool {
+        host.is_own(self.client_pid) || host.is_own(self.server_pid)
+    }
+
+    /// Keeps only the server side.
+    pub(super) fn server_only(self) -> Self {
+        Self { client_ip: UNSPECIFIED_IP, client_pid: 0, ..self }
+    }
+
+    /// Keeps only the observation point and protocol, for intervals with too many keys even by server.
+    pub(super) fn anonymous(self) -> Self {
+        Self {
+            server_ip: UNSPECIFIED_IP,
+            server_port: 0,
+            server_pid: 0,
+            interface_index: 0,
+            ..self.server_only()
+        }
+    }
+}
+
+/// How long a closed flow stays cached, for requests that are reported after it.
+const CLOSED_TTL_US: u64 = 30_000_000;
+/// How long an idle flow stays cached before it is looked up again.
+const IDLE_TTL_US: u64 = 600_000_000;
+/// The host's socket tables can be a second old, so a failed process lookup is retried a few times.
+const RETRY_INTERVAL_US: u64 = 1_000_000;
+const RETRIES: u8 = 4;
+/// How often expired flows are evicted.
+const PURGE_INTERVAL_US: u64 = 5_000_000;
+
+#[derive(Debug, Clone, Copy)]
+struct CachedPeers {
+    row_ends: RowPeers,
+    used: u64,
+    resolved_at: u64,
+    retries: u8,
+    minute: u32,
+    closed: bool,
+}
+
+/// A bounded cache of the peers of live flows.
+pub(super) struct PeerCache {
+    entries: FxHashMap<u64, CachedPeers>,
+    limit: usize,
+    purged: u64,
+}
+
+impl PeerCache {
+    pub(super) fn new(limit: usize) -> Self {
+        Self { entries: FxHashMap::default(), limit, purged: 0 }
+    }
+
+    pub(super) fn row_ends(&mut self, facts: &FlowInfo, now: u64, host: &dyn HostInfo) -> RowPeers {
+        // A flow's client and server are swapped if the initial guess turns out to be wrong.
+        let entry = self.entries.get_mut(&facts.flow_id);
+        if let Some(entry) = entry.filter(|entry| is_same(&entry.row_ends, facts)) {
+            entry.used = now;
+            if entry.retries > 0 && now >= entry.resolved_at + RETRY_INTERVAL_US {
+                entry.resolved_at = now;
+                entry.retries -= 1;
+                resolve(&mut entry.row_ends, facts, host);
+                if is_resolved(&entry.row_ends) {
+                    entry.retries = 0;
+                }
+            }
+            return entry.row_ends;
+        }
+        let ends = &facts.endpoints;
+        let mut row_ends = RowPeers {
+            client_ip: ends.client_ip,
+            server_ip: ends.server_ip,
+            server_port: ends.server_port,
+            client_pid: 0,
+            server_pid: 0,
+            ip_protocol: ends.ip_protocol,
+            point: host.observation_point(ends),
+            interface_index: facts.interface_index,
+        };
+        resolve(&mut row_ends, facts, host);
+        if self.entries.len() < self.limit || self.entries.contains_key(&facts.flow_id) {
+            let retries = if is_resolved(&row_ends) { 0 } else { RETRIES };
+            let minute = self.entries.get(&facts.flow_id).map_or(u32::MAX, |entry| entry.minute);
+            let entry = CachedPeers { row_ends, used: now, resolved_at: now, retries, minute, closed: false };
+            self.entries.insert(facts.flow_id, entry);
+        }
+        row_ends
+    }
+
+    /// Whether this is the flow's first report in this minute. For uncached flows, every report counts as the
+    /// first.
+    pub(super) fn first_in_minute(&mut self, flow_id: u64, minute: u32) -> bool {
+        self.entries
+            .get_mut(&flow_id)
+            .is_none_or(|entry| std::mem::replace(&mut entry.minute, minute) != minute)
+    }
+
+    pub(super) fn close(&mut self, flow_id: u64, now: u64) {
+        if let Some(entry) = self.entries.get_mut(&flow_id) {
+            entry.closed = true;
+            entry.used = now;
+        }
+    }
+
+    pub(super) fn purge(&mut self, now: u64) {
+        if now < self.purged + PURGE_INTERVAL_US && self.entries.len() < self.limit {
+            return;
+        }
+        self.purged = now;
+        self.entries.retain(|_, entry| {
+            let kept = if entry.closed { CLOSED_TTL_US } else { IDLE_TTL_US };
+            now < entry.used + kept
+        });
+    }
+}
+
+fn is_same(row_ends: &RowPeers, facts: &FlowInfo) -> bool {
+    let ends = &facts.endpoints;
+    row_ends.server_port == ends.server_port
+        && row_ends.server_ip == ends.server_ip
+        && row_ends.client_ip == ends.client_ip
+}
+
+fn resolve(row_ends: &mut RowPeers, facts: &FlowInfo, host: &dyn HostInfo) {
+    let (client_pid, server_pid) = host.pids(&facts.endpoints);
+    // Keep a process once it is found; its socket may be gone by the next scan.
+    if client_pid != 0 {
+        row_ends.client_pid = client_pid;
+    }
+    if server_pid != 0 {
+        row_ends.server_pid = server_pid;
+    }
+}
+
+fn is_resolved(row_ends: &RowPeers) -> bool {
+    match row_ends.point {
+        ObservationPoint::Local => row_ends.client_pid != 0 && row_ends.server_pid != 0,
+        ObservationPoint::Client | ObservationPoint::ClientProcess => row_ends.client_pid != 0,
+        ObservationPoint::Server | ObservationPoint::ServerProcess => row_ends.server_pid != 0,
+        ObservationPoint::Rest => true,
+    }
+}

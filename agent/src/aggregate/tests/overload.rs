@@ -1,0 +1,90 @@
+//! Tests of request rates above the request log's limit.
+
+use super::*;
+
+/// The number of requests that the log rows represent, excluding duplicates.
+fn requests_of_log(chunks: &[Chunk]) -> u64 {
+    let log = chunks.iter().filter(|chunk| chunk.table.name == L7_FLOW_LOG.name);
+    log.map(|chunk| {
+        let [left_out, duplicate] = ["left_out", "duplicate"].map(|name| column(chunk, name));
+        let cell = |cells: &[u64], row: usize| cells.get(row).copied().unwrap_or(0);
+        let rows = (0..chunk.rows as usize).filter(|row| cell(&duplicate, *row) == 0);
+        rows.map(|row| 1 + cell(&left_out, row)).sum::<u64>()
+    })
+    .sum()
+}
+
+#[test]
+fn sampled_log_totals_match_the_metrics() {
+    let mut emitter =
+        Emitter::new(Config { sees_processes: true, request_rows_max: 100, ..Config::default() });
+    let mut chunks = Vec::new();
+    for at in 0..30_000_u64 {
+        // Each connection has one request, observed in packets first.
+        let now = BEGIN + at * 100;
+        let facts = FlowInfo {
+            endpoints: FlowEndpoints {
+                client_port: u16::try_from(at).unwrap(),
+                ..facts(at, 1, 80).endpoints
+            },
+            ..facts(at, 1, if at % 3 == 0 { 443 } else { 80 })
+        };
+        let seen = || session(now, "/", ResponseStatus::Normal, Some(100));
+        let mut output = Output { sessions: vec![(facts, seen())], ..Default::default() };
+        emitter.accept(&mut output, now, &Here);
+        let mut output =
+            Output { calls: vec![call_of(facts, ObservationPoint::ServerProcess, seen(), None)], ..output };
+        emitter.accept(&mut output, now + 50, &Here);
+        if at % 1_000 == 0 {
+            emitter.tick(now, now);
+            chunks.append(&mut emitter.take());
+        }
+    }
+    let end = BEGIN + 10_000_000;
+    (0..4).for_each(|second| emitter.tick(end, end + second * 1_000_000));
+    chunks.append(&mut emitter.take());
+    assert_eq!(totals(&chunks)["application_map.1s"].1, 30_000);
+    assert_eq!(requests_of_log(&chunks), 30_000);
+    let rows = totals(&chunks)["l7_flow_log"].0;
+    assert!(rows < 500, "{rows} rows");
+}
+
+#[test]
+fn kernel_counted_requests_are_in_the_metrics_with_one_row() {
+    let exchanges = RequestSums {
+        requests: 90,
+        responses: 89,
+        client_errors: 5,
+        server_errors: 4,
+        duration_sum_ns: 890_000,
+        duration_max_ns: 30_000,
+    };
+    let call = |counted| {
+        let session = session(BEGIN, "/", ResponseStatus::Normal, Some(100));
+        call_of(facts(1, 1, 80), ObservationPoint::ServerProcess, session, counted)
+    };
+    let mut output = Output { calls: vec![call(None), call(Some(exchanges))], ..Default::default() };
+    let (chunks, counters) = run(Config { sees_processes: true, ..Config::default() }, &mut output);
+    assert_eq!((counters.sessions, counters.left_out), (91, 90));
+    assert_eq!((of_table(&chunks, &L7_FLOW_LOG).rows, requests_of_log(&chunks)), (2, 91));
+    let application = of_table(&chunks, &APPLICATION_MAP_1S);
+    let columns = ["request", "response", "client_error", "server_error", "rrt_sum", "rrt_count", "rrt_max"];
+    let expected = [91, 90, 5, 4, 990, 90, 100];
+    assert_eq!(columns.map(|name| column(application, name)), expected.map(|figure| vec![figure]));
+    // 88 requests at the mean of 9 us, the slowest counted one at 30 us, and the reported one at 100 us.
+    let histogram = column(application, "rrt_histogram")[0] as usize;
+    assert_eq!(application.columns.strings[histogram], "8804,111,118");
+}
+
+#[test]
+fn row_represents_only_its_own_client_and_outcome() {
+    let burst = (0..1_000).map(|_| (1, ResponseStatus::Normal));
+    let requests = burst.chain([(2, ResponseStatus::Normal), (1, ResponseStatus::ServerError)]);
+    let sessions = requests
+        .map(|(client, status)| (facts(client.into(), client, 80), session(BEGIN, "/", status, Some(100))));
+    let mut output = Output { sessions: sessions.collect(), ..Output::default() };
+    let (chunks, _) = run(Config { request_rows_max: 100, ..Config::default() }, &mut output);
+    let mut last = column(of_table(&chunks, &L7_FLOW_LOG), "left_out").split_off(100);
+    last.sort_unstable();
+    assert_eq!(last, [0, 0, 899]);
+}

@@ -1,0 +1,566 @@
+//! Parses eBPF records into events. `probes` reads the records, and `sockets` interprets the events.
+
+#![expect(unsafe_code, reason = "records are read as the struct that the kernel side wrote")]
+
+pub mod host;
+
+use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr};
+
+pub use bpf_abi::{Counts, LOST_MAX, rank, source};
+use bpf_abi::{FIELD_NAME, FIELD_VALUE, FieldText, Header, flag, kind};
+pub(crate) use bpf_abi::{Rule, sampled_place};
+
+use crate::session::Transport;
+
+const AF_UNIX: u8 = 1;
+const AF_INET: u8 = 2;
+const AF_INET6: u8 = 10;
+const IPPROTO_TCP: u8 = 6;
+const IPPROTO_UDP: u8 = 17;
+
+/// The direction of data, from the process's point of view.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]
+pub enum IoDirection {
+    Out,
+    In,
+}
+
+/// A socket's two endpoints.
+///
+/// A datagram's remote endpoint may be unknown: an unspecified address with port 0. A Unix socket endpoint is
+/// identified by its kernel address, stored in the lower half of an IPv6 address, with port 0. Its peer may
+/// also be unknown.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]
+pub struct SocketEndpoints {
+    pub transport: Transport,
+    pub local: SocketAddr,
+    pub remote: SocketAddr,
+}
+
+/// Whether both endpoints are on this host, so that packets go over loopback.
+pub(crate) fn is_local(local: &SocketAddr, remote: &SocketAddr) -> bool {
+    local.ip() == remote.ip() || (local.ip().is_loopback() && remote.ip().is_loopback())
+}
+
+impl SocketEndpoints {
+    /// The endpoints as seen from the peer socket.
+    pub(crate) fn other(&self) -> Self {
+        Self { transport: self.transport, local: self.remote, remote: self.local }
+    }
+
+    /// A datagram socket may be bound to the wildcard address. With a local peer, use the peer's address
+    /// instead.
+    pub(crate) fn within_host(mut self) -> Self {
+        if self.local.ip().is_unspecified() && self.remote.ip().is_loopback() {
+            self.local.set_ip(self.remote.ip());
+        }
+        self
+    }
+}
+
+/// A process, one of its threads, and the coroutine that runs on it.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Hash)]
+pub struct Task {
+    pub pid: u32,
+    pub thread: u32,
+    /// Unique within the process; 0 if there is none.
+    pub coroutine: u64,
+}
+
+/// Bytes that a process sent or received.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub struct Data<'a> {
+    pub way: IoDirection,
+    pub task: Task,
+    /// Number of bytes transferred.
+    pub length: u32,
+    /// The leading bytes, as far as they were copied.
+    pub payload: &'a [u8],
+}
+
+/// What the kernel reports about a Unix socket with each transfer.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
+pub struct UnixSocketInfo {
+    /// Distinguishes the socket from an earlier one with the same ID; 0 if IDs are never reused.
+    pub inode: u64,
+    /// The process that listened or connected on the other side; 0 if unknown.
+    pub peer_pid: u32,
+    /// Whether this side initiated the connection; `None` if both sides have a path or neither does.
+    pub is_client: Option<bool>,
+}
+
+/// A process or socket event. Times are monotonic nanoseconds.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum Event<'a> {
+    Transfer {
+        time: u64,
+        socket: u64,
+        ends: SocketEndpoints,
+        tcp_seq: u32,
+        data: Data<'a>,
+    },
+    UnixTransfer {
+        time: u64,
+        socket: u64,
+        ends: SocketEndpoints,
+        end: UnixSocketInfo,
+        data: Data<'a>,
+    },
+    /// A Unix socket's path. The thread's next event is a transfer on that socket.
+    UnixPath {
+        socket: u64,
+        path: &'a [u8],
+    },
+    /// A Unix socket's peer has finished sending.
+    UnixEnded {
+        time: u64,
+        socket: u64,
+    },
+    /// Plaintext from a TLS session, which is identified by its address in the process.
+    Plaintext {
+        time: u64,
+        entered: u64,
+        session: u64,
+        data: Data<'a>,
+    },
+    /// Plaintext from a TLS library that does no I/O itself. Its caller has already read from the socket, or
+    /// will write to it.
+    Buffered {
+        time: u64,
+        session: u64,
+        data: Data<'a>,
+    },
+    /// A thread woke another thread in its process.
+    Woke {
+        time: u64,
+        task: Task,
+        other: u32,
+    },
+    /// A connection was established. `is_client` is true if this side initiated it.
+    Opened {
+        time: u64,
+        socket: u64,
+        ends: SocketEndpoints,
+        is_client: bool,
+    },
+    /// A thread started to connect.
+    Connecting {
+        time: u64,
+        socket: u64,
+        task: Task,
+    },
+    /// A connection ended. `closed_locally` is true if this side closed it, and false if the peer closed or
+    /// reset it.
+    Closed {
+        time: u64,
+        socket: u64,
+        closed_locally: bool,
+        /// The sequence number after the last byte that the closing side sent.
+        tcp_seq: u32,
+    },
+    /// Requests on a sampled connection that were only counted since the last reported one. `error` is the
+    /// prefix of error responses.
+    Counted {
+        time: u64,
+        socket: u64,
+        counts: Counts,
+        error: [u8; 8],
+    },
+    /// The next bytes on this socket are a message without its header.
+    Cut {
+        socket: u64,
+    },
+    /// A call that sends plaintext has started. Its completion is reported as [`Event::Plaintext`].
+    Sending {
+        time: u64,
+        task: Task,
+        session: u64,
+    },
+    /// A coroutine spawned another.
+    Spawn {
+        task: Task,
+        child: u64,
+    },
+    /// A coroutine hands off work, at an address, to another in its process. `stream` is the HTTP/2 stream
+    /// whose HEADERS frame it just read, or 0.
+    HandOver {
+        task: Task,
+        place: u64,
+        stream: u32,
+    },
+    /// A coroutine picks up the work handed off at an address. `stream` is the HTTP/2 stream that it writes
+    /// to next, or 0.
+    TakeOver {
+        task: Task,
+        place: u64,
+        stream: u32,
+    },
+    /// A stream's header fields, which an HTTP/2 library has read or is about to write ([`fields`]).
+    Fields {
+        task: Task,
+        way: IoDirection,
+        stream: u32,
+        fields: &'a [u8],
+    },
+    /// A tokio task acts on another task or on a queue.
+    TaskAction {
+        task: Task,
+        act: TaskAction,
+        other: u64,
+    },
+    ThreadExit {
+        task: Task,
+    },
+    Exec {
+        task: Task,
+    },
+}
+
+impl Event<'_> {
+    /// The event's time; `None` for in-process events, which have no timestamp.
+    pub fn time(&self) -> Option<u64> {
+        match *self {
+            Self::Transfer { time, .. }
+            | Self::UnixTransfer { time, .. }
+            | Self::UnixEnded { time, .. }
+            | Self::Plaintext { time, .. }
+            | Self::Buffered { time, .. }
+            | Self::Opened { time, .. }
+            | Self::Connecting { time, .. }
+            | Self::Woke { time, .. }
+            | Self::Closed { time, .. }
+            | Self::Counted { time, .. }
+            | Self::Sending { time, .. } => Some(time),
+            Self::UnixPath { .. }
+            | Self::Cut { .. }
+            | Self::Spawn { .. }
+            | Self::HandOver { .. }
+            | Self::TakeOver { .. }
+            | Self::Fields { .. }
+            | Self::TaskAction { .. }
+            | Self::ThreadExit { .. }
+            | Self::Exec { .. } => None,
+        }
+    }
+}
+
+/// A tokio task's action, which determines the meaning of `other` in [`Event::TaskAction`].
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum TaskAction {
+    /// Spawns another task; `other` is that task's ID.
+    Spawns,
+    /// Wakes another task for the first time.
+    Wakes,
+    /// Sends to a queue; `other` is the queue's address.
+    Sends,
+    /// Waits on a queue that a different task waited on last.
+    Waits,
+}
+
+/// A header field. A name or value that is too long for the record is `None`.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub struct HeaderField<'a> {
+    pub name: Option<&'a [u8]>,
+    pub value: Option<&'a [u8]>,
+    /// Combined length of name and value.
+    pub length: usize,
+}
+
+/// Parses the fields of [`Event::Fields`].
+pub fn fields(bytes: &[u8]) -> impl Iterator<Item = HeaderField<'_>> {
+    bytes.chunks_exact(size_of::<FieldText>()).map(|field| {
+        let (lengths, texts) = field.split_at(size_of::<[u32; 2]>());
+        let (name, value) = texts.split_at(FIELD_NAME);
+        let length =
+            |at: usize| lengths[at..].first_chunk().map_or(0, |half| u32::from_ne_bytes(*half) as usize);
+        let (name_length, value_length) = (length(0), length(4));
+        HeaderField {
+            // Every field has a name, so an empty one means that the read failed.
+            name: (1..FIELD_NAME).contains(&name_length).then(|| &name[..name_length]),
+            value: (value_length < FIELD_VALUE).then(|| &value[..value_length]),
+            length: name_length + value_length,
+        }
+    })
+}
+
+/// Why a record cannot be parsed.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
+pub enum RecordError {
+    #[error("the record is truncated")]
+    Truncated,
+    #[error("unknown record kind")]
+    UnknownKind,
+}
+
+/// Parses one record.
+pub fn read(record: &[u8]) -> Result<Event<'_>, RecordError> {
+    let (bytes, rest) =
+        record.split_first_chunk::<{ size_of::<Header>() }>().ok_or(RecordError::Truncated)?;
+    // SAFETY: there are enough bytes for a header, and any bit pattern is valid since all its fields are
+    // integers.
+    let header = unsafe { std::ptr::read_unaligned(bytes.as_ptr().cast::<Header>()) };
+    let Header {
+        time_ns: time, entered_ns: entered, socket, length, captured, pid, thread, coroutine, ..
+    } = header;
+    let tcp_seq = header.tcp_seq;
+    let task = Task { pid, thread, coroutine };
+    let data = |way| {
+        let payload = rest.get(..captured as usize).ok_or(RecordError::Truncated)?;
+        Ok(Data { way, task, length, payload: &payload[..payload.len().min(length as usize)] })
+    };
+    let transfer = |way| {
+        let (ends, data) = (ends(&header)?, data(way)?);
+        Ok(match ends.transport {
+            Transport::Unix => Event::UnixTransfer { time, socket, ends, end: unix_end(&header), data },
+            Transport::Tcp | Transport::Udp => Event::Transfer { time, socket, ends, tcp_seq, data },
+        })
+    };
+    match header.kind {
+        kind::SEND => transfer(IoDirection::Out),
+        kind::RECEIVE => transfer(IoDirection::In),
+        kind::TLS_SEND => {
+            Ok(Event::Plaintext { time, entered, session: socket, data: data(IoDirection::Out)? })
+        }
+        kind::TLS_RECEIVE => {
+            Ok(Event::Plaintext { time, entered, session: socket, data: data(IoDirection::In)? })
+        }
+        kind::BUFFERED_SEND => Ok(Event::Buffered { time, session: socket, data: data(IoDirection::Out)? }),
+        kind::BUFFERED_RECEIVE => Ok(Event::Buffered { time, session: socket, data: data(IoDirection::In)? }),
+        kind::OPENED => {
+            let is_client = header.flags & flag::CLIENT != 0;
+            Ok(Event::Opened { time, socket, ends: ends(&header)?, is_client })
+        }
+        kind::CONNECTING => Ok(Event::Connecting { time, socket, task }),
+        kind::CLOSED if header.family == AF_UNIX => Ok(Event::UnixEnded { time, socket }),
+        kind::CLOSED => {
+            let closed_locally = header.flags & flag::CLOSED_HERE != 0;
+            Ok(Event::Closed { time, socket, closed_locally, tcp_seq: header.tcp_seq })
+        }
+        kind::COUNTED => {
+            let counts = counts(rest).ok_or(RecordError::Truncated)?;
+            let error = rest.get(size_of::<Counts>()..).and_then(<[u8]>::first_chunk);
+            Ok(Event::Counted { time, socket, counts, error: *error.ok_or(RecordError::Truncated)? })
+        }
+        kind::CUT => Ok(Event::Cut { socket }),
+        kind::NAMED => Ok(Event::UnixPath { socket, path: data(IoDirection::In)?.payload }),
+        kind::TLS_SENDING => Ok(Event::Sending { time, task, session: socket }),
+        kind::SPAWN => Ok(Event::Spawn { task, child: socket }),
+        kind::HAND_OVER => Ok(Event::HandOver { task, place: socket, stream: length }),
+        kind::TAKE_OVER => Ok(Event::TakeOver { task, place: socket, stream: length }),
+        kind::FIELDS_READ | kind::FIELDS_WRITTEN => {
+            let way = if header.kind == kind::FIELDS_READ { IoDirection::In } else { IoDirection::Out };
+            let fields = rest.get(..captured as usize).ok_or(RecordError::Truncated)?;
+            Ok(Event::Fields { task, way, stream: length, fields })
+        }
+        kind::TASK_SPAWN => Ok(Event::TaskAction { task, act: TaskAction::Spawns, other: socket }),
+        kind::TASK_WAKE => Ok(Event::TaskAction { task, act: TaskAction::Wakes, other: socket }),
+        kind::TASK_SEND => Ok(Event::TaskAction { task, act: TaskAction::Sends, other: socket }),
+        kind::TASK_WAIT => Ok(Event::TaskAction { task, act: TaskAction::Waits, other: socket }),
+        kind::WAKE => Ok(Event::Woke { time, task, other: socket as u32 }),
+        kind::THREAD_EXIT => Ok(Event::ThreadExit { task }),
+        kind::EXEC => Ok(Event::Exec { task }),
+        _ => Err(RecordError::UnknownKind),
+    }
+}
+
+/// The PID of a transfer whose bytes cannot be read because it used io_uring or splice.
+pub fn indirect_sender(record: &[u8]) -> Option<u32> {
+    let flags = *record.get(std::mem::offset_of!(Header, flags))?;
+    let pid = record.get(std::mem::offset_of!(Header, pid)..)?.first_chunk()?;
+    (flags & flag::INDIRECT != 0).then(|| u32::from_ne_bytes(*pid))
+}
+
+/// Parses counts in the layout that the eBPF programs use.
+pub(crate) fn counts(bytes: &[u8]) -> Option<Counts> {
+    plain(bytes)
+}
+
+/// Reads a struct of integers.
+fn plain<T: PlainData>(bytes: &[u8]) -> Option<T> {
+    let bytes = bytes.get(..size_of::<T>())?;
+    // SAFETY: there are enough bytes, and any bit pattern is valid for this type.
+    Some(unsafe { std::ptr::read_unaligned(bytes.as_ptr().cast::<T>()) })
+}
+
+/// # Safety
+///
+/// All fields must be integers.
+unsafe trait PlainData: Copy {}
+
+// SAFETY: all its fields are integers.
+unsafe impl PlainData for Counts {}
+
+fn ends(header: &Header) -> Result<SocketEndpoints, RecordError> {
+    let Header { family, protocol, local, remote, local_port, remote_port, .. } = *header;
+    let address = |bytes: [u8; 16]| match family {
+        AF_UNIX => Ok(IpAddr::V6(Ipv6Addr::from(u128::from(number(bytes.first_chunk()))))),
+        AF_INET => {
+            let [a, b, c, d, ..] = bytes;
+            Ok(IpAddr::V4(Ipv4Addr::new(a, b, c, d)))
+        }
+        // An IPv6 socket may carry an IPv4 connection.
+        AF_INET6 => Ok(IpAddr::V6(Ipv6Addr::from(bytes)).to_canonical()),
+        _ => Err(RecordError::UnknownKind),
+    };
+    let transport = match (family, protocol) {
+        (AF_UNIX, _) => Transport::Unix,
+        (_, IPPROTO_TCP) => Transport::Tcp,
+        (_, IPPROTO_UDP) => Transport::Udp,
+        _ => return Err(RecordError::UnknownKind),
+    };
+    let ends = SocketEndpoints {
+        transport,
+        local: SocketAddr::new(address(local)?, local_port),
+        remote: SocketAddr::new(address(remote)?, remote_port),
+    };
+    Ok(ends.within_host())
+}
+
+/// The integer in one half of an address.
+fn number(half: Option<&[u8; 8]>) -> u64 {
+    half.map_or(0, |half| u64::from_ne_bytes(*half))
+}
+
+fn unix_end(header: &Header) -> UnixSocketInfo {
+    let is = |bit: u8| header.flags & bit != 0;
+    UnixSocketInfo {
+        inode: number(header.local.last_chunk()),
+        peer_pid: header.peer_pid,
+        is_client: (is(flag::CLIENT) != is(flag::SERVER)).then_some(is(flag::CLIENT)),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn header(kind: u8) -> Header {
+        let mut local = [0; 16];
+        let mut remote = [0; 16];
+        local[..4].copy_from_slice(&[127, 0, 0, 1]);
+        remote[..4].copy_from_slice(&[10, 0, 0, 9]);
+        Header {
+            time_ns: 5,
+            entered_ns: 3,
+            socket: 77,
+            coroutine: 6,
+            length: 10,
+            captured: 4,
+            pid: 1,
+            thread: 2,
+            tcp_seq: 1_000,
+            local_port: 80,
+            remote_port: 5_000,
+            kind,
+            flags: 0,
+            family: AF_INET,
+            protocol: IPPROTO_TCP,
+            peer_pid: 0,
+            local,
+            remote,
+        }
+    }
+
+    fn bytes(header: &Header, payload: &[u8]) -> Vec<u8> {
+        // SAFETY: a header has no padding (its size is asserted), so all its bytes are initialized.
+        let head = unsafe {
+            std::slice::from_raw_parts(std::ptr::from_ref(header).cast::<u8>(), size_of::<Header>())
+        };
+        [head, payload].concat()
+    }
+
+    #[test]
+    fn a_transfer_has_ends_and_payload() {
+        let record = bytes(&header(kind::SEND), b"abcdXXXX");
+        let Ok(Event::Transfer { time, socket, ends, tcp_seq, data }) = read(&record) else { panic!() };
+        assert_eq!((time, socket, tcp_seq), (5, 77, 1_000));
+        assert_eq!(
+            (ends.local.to_string(), ends.remote.to_string()),
+            ("127.0.0.1:80".into(), "10.0.0.9:5000".into())
+        );
+        let task = Task { pid: 1, thread: 2, coroutine: 6 };
+        assert_eq!(data, Data { way: IoDirection::Out, task, length: 10, payload: b"abcd" });
+    }
+
+    #[test]
+    fn mapped_address_becomes_ipv4() {
+        let mut header = header(kind::RECEIVE);
+        header.family = AF_INET6;
+        header.local = Ipv4Addr::new(127, 0, 0, 1).to_ipv6_mapped().octets();
+        header.remote = Ipv6Addr::LOCALHOST.octets();
+        let record = bytes(&header, b"abcd");
+        let Ok(Event::Transfer { ends, .. }) = read(&record) else { panic!() };
+        assert_eq!(
+            (ends.local.to_string(), ends.remote.to_string()),
+            ("127.0.0.1:80".into(), "[::1]:5000".into())
+        );
+    }
+
+    #[test]
+    fn unix_endpoint_is_its_kernel_address() {
+        let mut header = header(kind::SEND);
+        (header.family, header.protocol) = (AF_UNIX, 0);
+        (header.peer_pid, header.flags) = (9, flag::CLIENT);
+        let place = |first: u64, second: u64| {
+            let mut bytes = [0; 16];
+            bytes[..8].copy_from_slice(&first.to_ne_bytes());
+            bytes[8..].copy_from_slice(&second.to_ne_bytes());
+            bytes
+        };
+        (header.local, header.remote) = (place(0xffff_8881_0000_0040, 77), place(0x30, 0));
+        header.local_port = 0;
+        let record = bytes(&header, b"abcd");
+        let Ok(Event::UnixTransfer { socket, ends, end, data, .. }) = read(&record) else { panic!() };
+        assert_eq!((socket, ends.transport, data.payload), (77, Transport::Unix, &b"abcd"[..]));
+        assert_eq!(ends.local.ip(), IpAddr::V6(Ipv6Addr::from(0xffff_8881_0000_0040_u128)));
+        assert_eq!(ends.remote.ip(), IpAddr::V6(Ipv6Addr::from(0x30_u128)));
+        assert_eq!(end, UnixSocketInfo { inode: 77, peer_pid: 9, is_client: Some(true) });
+        header.kind = kind::CLOSED;
+        assert!(matches!(read(&bytes(&header, b"")), Ok(Event::UnixEnded { socket: 77, .. })));
+        header.kind = kind::NAMED;
+        assert_eq!(read(&bytes(&header, b"/run")), Ok(Event::UnixPath { socket: 77, path: b"/run" }));
+    }
+
+    #[test]
+    fn header_fields_are_complete_or_missing() {
+        let field = |name: &str, value: &str| {
+            let lengths = [name.len() as u32, value.len() as u32].map(u32::to_ne_bytes).concat();
+            let text = |text: &str, room: usize| {
+                let mut bytes = text.as_bytes()[..text.len().min(room)].to_vec();
+                bytes.resize(room, 0);
+                bytes
+            };
+            [lengths, text(name, FIELD_NAME), text(value, FIELD_VALUE)].concat()
+        };
+        let long = "x".repeat(200);
+        let payload = [field(":path", "/a"), field(&long, ""), field("a", &long), field("", "b")].concat();
+        let mut header = header(kind::FIELDS_WRITTEN);
+        (header.length, header.captured) = (7, payload.len() as u32);
+        let record = bytes(&header, &[&payload[..], &[9; 500]].concat());
+        let Ok(Event::Fields { way: IoDirection::Out, stream: 7, fields: bytes, .. }) = read(&record) else {
+            panic!()
+        };
+        let found: Vec<_> = fields(bytes).map(|field| (field.name, field.value, field.length)).collect();
+        let expected = [
+            (Some(&b":path"[..]), Some(&b"/a"[..]), 7),
+            (None, Some(b""), 200),
+            (Some(b"a"), None, 201),
+            (None, Some(b"b"), 1),
+        ];
+        assert_eq!(found, expected);
+    }
+
+    #[test]
+    fn invalid_records_are_rejected() {
+        let check = |change: &dyn Fn(&mut Header), expected: RecordError| {
+            let mut header = header(kind::SEND);
+            change(&mut header);
+            assert_eq!(read(&bytes(&header, b"abcd")), Err(expected));
+        };
+        check(&|header| header.kind = 99, RecordError::UnknownKind);
+        check(&|header| header.family = 3, RecordError::UnknownKind);
+        check(&|header| header.protocol = 132, RecordError::UnknownKind);
+        check(&|header| header.captured = 5, RecordError::Truncated);
+        assert_eq!(read(&[0; 40]), Err(RecordError::Truncated));
+    }
+}

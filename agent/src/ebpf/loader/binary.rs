@@ -1,0 +1,153 @@
+//! Finds probe points in an executable or library: TLS libraries (OpenSSL and compatible ones, Go's, rustls)
+//! and the Go and tokio runtimes.
+//!
+//! Only the file is read, never process memory. A misplaced probe would break the program, so anything
+//! uncertain is skipped. `mapped_files` finds the files that processes run, and `uprobes` attaches the
+//! probes.
+
+mod dwarf;
+mod elf;
+mod go;
+mod returns;
+mod rust;
+#[cfg(test)]
+mod tests;
+mod tokio;
+
+use std::io;
+
+use self::elf::Elf;
+use super::file_leases::Lease;
+use crate::observed::{MappedFile, Root};
+use crate::watchdog::catch_panic;
+
+/// Most places to probe in one file. Programs with tokio have the most, up to 1,024.
+const POINTS_MAX: usize = 2_048;
+
+/// A probe point and the eBPF program that runs there.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(super) struct ProbePoint {
+    pub(super) program: &'static str,
+    /// Offset in the file.
+    pub(super) offset: u64,
+}
+
+/// The result of analyzing a file.
+#[derive(Debug, Clone, Default, PartialEq, Eq)]
+pub(super) struct BinaryAnalysis {
+    pub(super) points: Vec<ProbePoint>,
+    /// Whether these probes capture TLS plaintext.
+    pub(super) has_tls: bool,
+    /// Offsets in Go's runtime that the eBPF programs need (`bpf_abi::go_offset`).
+    pub(super) go: Option<u64>,
+    /// Why a Go program cannot be probed.
+    pub(super) go_problem: Option<&'static str>,
+}
+
+impl BinaryAnalysis {
+    fn add(&mut self, points: impl IntoIterator<Item = ProbePoint>) -> Result<(), Error> {
+        self.points.extend(points.into_iter().take(POINTS_MAX + 1));
+        if self.points.len() > POINTS_MAX {
+            self.points = Vec::new();
+            return Err(Error::Format("it has too many places to probe"));
+        }
+        Ok(())
+    }
+
+    /// Whether the file contains functions of a C TLS library.
+    pub(super) fn has_c_library(&self) -> bool {
+        self.points.iter().any(|point| point.program == ENTRY)
+    }
+}
+
+/// The plaintext read and write functions of C TLS libraries: OpenSSL and compatible libraries, wolfSSL,
+/// GnuTLS, Mbed TLS and s2n. All take the session, a buffer and its length, and return the number of bytes
+/// read or written.
+const LIBRARIES: [[&str; 2]; 5] = [
+    ["SSL_read", "SSL_write"],
+    ["wolfSSL_read", "wolfSSL_write"],
+    ["gnutls_record_recv", "gnutls_record_send"],
+    ["mbedtls_ssl_read", "mbedtls_ssl_write"],
+    ["s2n_recv", "s2n_send"],
+];
+/// Variants of OpenSSL's functions that return the length through their last argument, each with its return
+/// probe program.
+const EXTENDED: [(&str, &str); 2] = [("SSL_read_ex", "tls_read_ex"), ("SSL_write_ex", "tls_write_ex")];
+pub(super) const ENTRY: &str = "tls_enter";
+/// The return probe programs for the read and the write function.
+const AT_RETURN: [&str; 2] = ["tls_read", "tls_write"];
+
+/// eBPF programs for C libraries.
+pub(super) const PROGRAMS: [&str; 5] = [ENTRY, AT_RETURN[0], AT_RETURN[1], EXTENDED[0].1, EXTENDED[1].1];
+pub(super) use go::PROGRAMS as GO_PROGRAMS;
+pub(super) use rust::PROGRAMS as RUST_PROGRAMS;
+pub(super) use tokio::PROGRAMS as TOKIO_PROGRAMS;
+
+#[derive(Debug, thiserror::Error)]
+pub(super) enum Error {
+    /// Another attempt may succeed.
+    #[error("failed to read the file")]
+    Io(#[source] io::Error),
+    #[error("not an executable or library for this architecture")]
+    UnsupportedFile,
+    #[error("{0}")]
+    Format(&'static str),
+}
+
+impl From<io::Error> for Error {
+    fn from(error: io::Error) -> Self {
+        match error.kind() {
+            io::ErrorKind::QuotaExceeded => Self::Format("it takes too much memory or time to parse"),
+            io::ErrorKind::UnexpectedEof => Self::Format("it is truncated"),
+            _ => Self::Io(error),
+        }
+    }
+}
+
+/// Examines a file that process `pid` has mapped. The lease keeps the file from changing.
+pub(super) fn analyze(pid: u32, mapped: &MappedFile, tls: bool) -> Result<(BinaryAnalysis, Lease), Error> {
+    let lease = Lease::take(Root::of(pid)?.open_mapped(mapped)?)?;
+    let findings = catch_panic(|| find(&Elf::open(lease.file())?, tls));
+    Ok((findings.unwrap_or(Err(Error::Format("the parser panicked")))?, lease))
+}
+
+fn find(elf: &Elf, tls: bool) -> Result<BinaryAnalysis, Error> {
+    let mut findings = BinaryAnalysis::default();
+    if go::is_go(elf) {
+        match go::find(elf, tls, &mut findings) {
+            Ok(()) => {}
+            Err(Error::Format(problem)) => findings.go_problem = Some(problem),
+            Err(error) => return Err(error),
+        }
+    }
+    let [[first, _], [second, _], [third, _], [fourth, _], [fifth, _]] = LIBRARIES;
+    let [has_rustls, has_tokio, in_c @ ..] =
+        elf.symbol_names_contain([rust::LIBRARY, tokio::POLL, first, second, third, fourth, fifth])?;
+    if tls && in_c.contains(&true) {
+        c_libraries(elf, &mut findings)?;
+    }
+    if tls && has_rustls {
+        rust::find(elf, &mut findings)?;
+    }
+    if has_tokio {
+        tokio::find(elf, &mut findings)?;
+    }
+    Ok(findings)
+}
+
+fn c_libraries(elf: &Elf, findings: &mut BinaryAnalysis) -> Result<(), Error> {
+    let names: Vec<&str> = LIBRARIES.into_iter().flatten().chain(EXTENDED.map(|(name, _)| name)).collect();
+    let found = elf.functions(&names)?;
+    for names in LIBRARIES.iter().filter(|names| names.iter().all(|name| found.contains_key(name))) {
+        let extended = EXTENDED.into_iter().filter(|_| *names == LIBRARIES[0]);
+        for (name, at_return) in names.iter().copied().zip(AT_RETURN).chain(extended) {
+            if let Some(function) = found.get(name) {
+                let points =
+                    [ENTRY, at_return].map(|program| ProbePoint { program, offset: function.offset });
+                findings.add(points)?;
+            }
+        }
+        findings.has_tls = true;
+    }
+    Ok(())
+}

@@ -1,0 +1,334 @@
+//! Reads ELF sections and functions incrementally, so that large executables need little memory.
+
+use std::collections::HashMap;
+
+use object::LittleEndian as LE;
+use object::elf::{self, CompressionHeader64, FileHeader64, ProgramHeader64, Rela64, SectionHeader64, Sym64};
+use object::pod::{Pod, from_bytes, slice_from_all_bytes};
+
+use super::Error;
+use crate::observed::{Budget, ObservedFile};
+
+/// Most bytes that are read and decompressed for one file. The largest tables are read several times.
+const BUDGET_BYTES: u64 = 12 * TABLE_MAX;
+/// Longest names of a section and of a function. No longer ones are searched for.
+const SECTION_NAME_MAX: usize = 64;
+const NAME_MAX: usize = 16 << 10;
+/// Largest function whose code is read.
+const CODE_MAX: u64 = 1 << 20;
+/// Maximum number of sections. The largest executables have a few hundred.
+const HEADERS_MAX: usize = 4_096;
+/// Maximum table size. The symbol and line tables of the largest executables take a few tens of megabytes.
+pub(super) const TABLE_MAX: u64 = 64 << 20;
+/// Bytes of symbol names to search per read.
+const NAMES_READ: u64 = 256 << 10;
+/// Symbols per read.
+const SYMBOLS_READ: u64 = 16_384;
+
+#[cfg(target_arch = "x86_64")]
+const MACHINE: u16 = elf::EM_X86_64;
+#[cfg(target_arch = "aarch64")]
+const MACHINE: u16 = elf::EM_AARCH64;
+
+/// The relocation type for addresses within the file itself.
+#[cfg(target_arch = "x86_64")]
+const RELATIVE: u32 = elf::R_X86_64_RELATIVE;
+#[cfg(target_arch = "aarch64")]
+const RELATIVE: u32 = elf::R_AARCH64_RELATIVE;
+
+pub(super) struct Elf<'file> {
+    file: &'file ObservedFile,
+    budget: Budget,
+    sections: Vec<Section>,
+    segments: Vec<Segment>,
+}
+
+#[derive(Debug, Clone)]
+pub(super) struct Section {
+    name: String,
+    kind: u32,
+    flags: u64,
+    /// Address in memory.
+    pub(super) address: u64,
+    offset: u64,
+    size: u64,
+    link: u32,
+}
+
+/// A part of the file that is mapped into memory.
+struct Segment {
+    address: u64,
+    offset: u64,
+    size: u64,
+    is_code: bool,
+}
+
+/// The code of a function.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(super) struct Function {
+    /// Offset in the file.
+    pub(super) offset: u64,
+    pub(super) size: u64,
+}
+
+impl<'file> Elf<'file> {
+    pub(super) fn open(file: &'file ObservedFile) -> Result<Self, Error> {
+        let budget = Budget::new(BUDGET_BYTES);
+        let mut elf = Self { file, budget, sections: Vec::new(), segments: Vec::new() };
+        let head = elf.read(0, file.size().min(size_of::<FileHeader64<LE>>() as u64))?;
+        let (head, _) = from_bytes::<FileHeader64<LE>>(&head).map_err(|()| Error::UnsupportedFile)?;
+        let ident = head.e_ident;
+        let is_ours = ident.magic == elf::ELFMAG
+            && ident.class == elf::ELFCLASS64
+            && ident.data == elf::ELFDATA2LSB
+            && head.e_machine.get(LE) == MACHINE;
+        if !is_ours {
+            return Err(Error::UnsupportedFile);
+        }
+        let segments: Vec<ProgramHeader64<LE>> =
+            elf.table(head.e_phoff.get(LE), u64::from(head.e_phnum.get(LE)))?;
+        elf.segments = segments
+            .iter()
+            .filter(|segment| segment.p_type.get(LE) == elf::PT_LOAD)
+            .map(|segment| Segment {
+                address: segment.p_vaddr.get(LE),
+                offset: segment.p_offset.get(LE),
+                size: segment.p_filesz.get(LE),
+                is_code: segment.p_flags.get(LE) & elf::PF_X != 0,
+            })
+            .collect();
+        let headers: Vec<SectionHeader64<LE>> =
+            elf.table(head.e_shoff.get(LE), u64::from(head.e_shnum.get(LE)))?;
+        let names = match headers.get(usize::from(head.e_shstrndx.get(LE))) {
+            Some(names) => elf.read(names.sh_offset.get(LE), names.sh_size.get(LE))?,
+            None => Vec::new(),
+        };
+        elf.sections = headers
+            .iter()
+            .map(|header| Section {
+                name: text_up_to(&names, u64::from(header.sh_name.get(LE)), SECTION_NAME_MAX).to_owned(),
+                kind: header.sh_type.get(LE),
+                flags: header.sh_flags.get(LE),
+                address: header.sh_addr.get(LE),
+                offset: header.sh_offset.get(LE),
+                size: header.sh_size.get(LE),
+                link: header.sh_link.get(LE),
+            })
+            .collect();
+        Ok(elf)
+    }
+
+    /// Fails when the file has taken too much CPU time.
+    pub(super) fn step(&self) -> Result<(), Error> {
+        Ok(self.budget.step()?)
+    }
+
+    pub(super) fn section(&self, name: &str) -> Option<&Section> {
+        self.sections.iter().find(|section| section.name == name)
+    }
+
+    /// Returns a section's contents, decompressed if necessary.
+    pub(super) fn bytes(&self, section: &Section) -> Result<Vec<u8>, Error> {
+        self.bytes_up_to(section, TABLE_MAX)
+    }
+
+    pub(super) fn bytes_up_to(&self, section: &Section, bytes_max: u64) -> Result<Vec<u8>, Error> {
+        if section.size > bytes_max {
+            return Err(Error::Format("a section is too large"));
+        }
+        let bytes = self.read(section.offset, section.size)?;
+        let (compressed, size) = if section.flags & u64::from(elf::SHF_COMPRESSED) != 0 {
+            let (head, rest) = from_bytes::<CompressionHeader64<LE>>(&bytes)
+                .map_err(|()| Error::Format("a section is too short"))?;
+            if head.ch_type.get(LE) != elf::ELFCOMPRESS_ZLIB {
+                return Err(Error::Format("a section uses a compression format other than zlib"));
+            }
+            (rest, head.ch_size.get(LE))
+        } else if let Some((size, rest)) = zdebug(section, &bytes) {
+            (rest, size)
+        } else {
+            return Ok(bytes);
+        };
+        if size > bytes_max {
+            return Err(Error::Format("a section is too large"));
+        }
+        self.budget.spend(size)?;
+        miniz_oxide::inflate::decompress_to_vec_zlib_with_limit(compressed, size as usize)
+            .map_err(|_| Error::Format("failed to decompress a section"))
+    }
+
+    /// Reads a function's code.
+    pub(super) fn code(&self, function: Function) -> Result<Vec<u8>, Error> {
+        if function.size > CODE_MAX {
+            return Err(Error::Format("a function is too large"));
+        }
+        self.read(function.offset, function.size)
+    }
+
+    /// Reads the bytes at an address, as they are at process start.
+    pub(super) fn at_address(&self, address: u64, size: u64) -> Result<Vec<u8>, Error> {
+        let offset = self
+            .segments
+            .iter()
+            .find(|segment| (segment.address..segment.address + segment.size).contains(&address))
+            .map(|segment| address - segment.address + segment.offset)
+            .ok_or(Error::Format("an address is outside the file"))?;
+        self.read(offset, size)
+    }
+
+    /// Reads a pointer. In a position-independent executable the loader fills it in, so its value may be only
+    /// in the relocation table.
+    pub(super) fn pointer(&self, address: u64) -> Result<u64, Error> {
+        let bytes = self.at_address(address, 8)?;
+        let there = bytes.first_chunk().map_or(0, |bytes| u64::from_le_bytes(*bytes));
+        if there != 0 {
+            return Ok(there);
+        }
+        for table in self.sections.iter().filter(|table| table.kind == elf::SHT_RELA) {
+            let stride = size_of::<Rela64<LE>>() as u64;
+            let count = table.size / stride;
+            for first in (0..count).step_by(SYMBOLS_READ as usize) {
+                let part: Vec<Rela64<LE>> =
+                    self.table(table.offset + first * stride, SYMBOLS_READ.min(count - first))?;
+                let is_it = |entry: &&Rela64<LE>| {
+                    entry.r_offset.get(LE) == address && entry.r_type(LE, false) == RELATIVE
+                };
+                if let Some(entry) = part.iter().find(is_it) {
+                    return Ok(entry.r_addend.get(LE).cast_unsigned());
+                }
+            }
+        }
+        Ok(0)
+    }
+
+    /// Locates the code at an address.
+    pub(super) fn function(&self, address: u64, size: u64) -> Option<Function> {
+        let segment = self.segments.iter().find(|segment| {
+            segment.is_code
+                && (segment.address..segment.address.saturating_add(segment.size)).contains(&address)
+        })?;
+        (size <= segment.address + segment.size - address)
+            .then_some(Function { offset: address - segment.address + segment.offset, size })
+    }
+
+    /// Returns which of these substrings occur in symbol names. Reads all names once, in chunks: most files
+    /// contain none of the substrings, and a large executable has tens of megabytes of names.
+    pub(super) fn symbol_names_contain<const PARTS: usize>(
+        &self,
+        parts: [&str; PARTS],
+    ) -> Result<[bool; PARTS], Error> {
+        let finders = parts.map(memchr::memmem::Finder::new);
+        let longest = parts.map(str::len).into_iter().max().unwrap_or(0) as u64;
+        let mut found = [false; PARTS];
+        for names in self.tables().filter_map(|table| self.names_of(table)) {
+            let mut at = 0;
+            while at < names.size {
+                // Chunks overlap because a name may span two of them.
+                let chunk = self.read(names.offset + at, (NAMES_READ + longest).min(names.size - at))?;
+                for (found, finder) in found.iter_mut().zip(&finders) {
+                    *found = *found || finder.find(&chunk).is_some();
+                }
+                at += NAMES_READ;
+            }
+        }
+        Ok(found)
+    }
+
+    fn tables(&self) -> impl Iterator<Item = &Section> {
+        self.sections.iter().filter(|table| matches!(table.kind, elf::SHT_SYMTAB | elf::SHT_DYNSYM))
+    }
+
+    fn names_of(&self, table: &Section) -> Option<&Section> {
+        self.sections.get(table.link as usize).filter(|names| names.size <= TABLE_MAX)
+    }
+
+    /// Looks up functions by name in the symbol tables. Finds only functions that the file itself defines.
+    pub(super) fn functions<'a>(&self, wanted: &[&'a str]) -> Result<HashMap<&'a str, Function>, Error> {
+        let mut found = HashMap::new();
+        // Most files have none of them, which a search of the string table shows quickly.
+        let is_there =
+            |names: &[u8]| wanted.iter().any(|name| memchr::memmem::find(names, name.as_bytes()).is_some());
+        self.each_symbol(is_there, |name, function| {
+            if let Some(name) = wanted.iter().find(|wanted| **wanted == name) {
+                found.entry(*name).or_insert(function);
+            }
+        })?;
+        Ok(found)
+    }
+
+    /// Calls `each` with every function and its mangled name, if any name contains `part`.
+    pub(super) fn each_function(&self, part: &str, each: impl FnMut(&str, Function)) -> Result<(), Error> {
+        let finder = memchr::memmem::Finder::new(part);
+        self.each_symbol(|names| finder.find(names).is_some(), each)
+    }
+
+    /// Calls `each` for every function in the symbol tables whose string table satisfies `is_of_interest`.
+    fn each_symbol(
+        &self,
+        is_of_interest: impl Fn(&[u8]) -> bool,
+        mut each: impl FnMut(&str, Function),
+    ) -> Result<(), Error> {
+        for table in self.tables() {
+            let Some(names) = self.names_of(table) else { continue };
+            let names = self.read(names.offset, names.size)?;
+            if !is_of_interest(&names) {
+                continue;
+            }
+            let stride = size_of::<Sym64<LE>>() as u64;
+            let count = table.size / stride;
+            for first in (0..count).step_by(SYMBOLS_READ as usize) {
+                let part: Vec<Sym64<LE>> =
+                    self.table(table.offset + first * stride, SYMBOLS_READ.min(count - first))?;
+                for symbol in part.iter().filter(|symbol| is_function(symbol)) {
+                    self.step()?;
+                    let name = string_at(&names, u64::from(symbol.st_name.get(LE)));
+                    if let Some(function) = self.function(symbol.st_value.get(LE), symbol.st_size.get(LE)) {
+                        each(name, function);
+                    }
+                }
+            }
+        }
+        Ok(())
+    }
+
+    fn table<T: Pod + Copy>(&self, offset: u64, count: u64) -> Result<Vec<T>, Error> {
+        if count > SYMBOLS_READ.max(HEADERS_MAX as u64) {
+            return Err(Error::Format("too many headers"));
+        }
+        let bytes = self.read(offset, count * size_of::<T>() as u64)?;
+        slice_from_all_bytes(&bytes)
+            .map(<[T]>::to_vec)
+            .map_err(|()| Error::Format("a table has an invalid size"))
+    }
+
+    fn read(&self, offset: u64, size: u64) -> Result<Vec<u8>, Error> {
+        if size > TABLE_MAX {
+            return Err(Error::Format("a section is too large"));
+        }
+        Ok(self.file.read(offset, size, &self.budget)?)
+    }
+}
+
+/// Whether the symbol is a function defined in this file rather than imported.
+fn is_function(symbol: &Sym64<LE>) -> bool {
+    symbol.st_info & 0xf == elf::STT_FUNC && symbol.st_shndx.get(LE) != elf::SHN_UNDEF
+}
+
+/// Parses the Go linker's older compressed section format: a magic word, the size and the data.
+fn zdebug<'a>(section: &Section, bytes: &'a [u8]) -> Option<(u64, &'a [u8])> {
+    let rest = bytes.strip_prefix(b"ZLIB").filter(|_| section.name.starts_with(".zdebug_"))?;
+    let (size, rest) = rest.split_first_chunk()?;
+    Some((u64::from_be_bytes(*size), rest))
+}
+
+/// Returns the NUL-terminated string at this offset.
+pub(super) fn string_at(bytes: &[u8], at: u64) -> &str {
+    text_up_to(bytes, at, NAME_MAX)
+}
+
+/// Empty if the text is longer than `length_max`.
+fn text_up_to(bytes: &[u8], at: u64, length_max: usize) -> &str {
+    let rest = usize::try_from(at).ok().and_then(|at| bytes.get(at..)).unwrap_or_default();
+    let end = memchr::memchr(0, &rest[..rest.len().min(length_max + 1)]).unwrap_or(0);
+    std::str::from_utf8(&rest[..end]).unwrap_or_default()
+}

@@ -1,0 +1,415 @@
+//! One process's side of a connection, or one peer of an unconnected socket: its two streams and their parser
+//! state.
+
+use std::collections::VecDeque;
+
+use metaflow_schema::enums::{L7Protocol, L7Type, ObservationPoint, SyscallTraceSource};
+
+use super::sampling::SocketSampling;
+use super::stream::{Origin, Stream};
+use super::unseen_tls::UnseenTls;
+use super::{Moment, ProcessRequest, SocketVerdict, VerdictTarget};
+use crate::ebpf::events::{IoDirection, SocketEndpoints, Task, is_local};
+use crate::network::flow::{FlowEndpoints, FlowInfo};
+use crate::protocol;
+use crate::session::{
+    BoxedRequestRecord, ConnectionClose, ConnectionParser, DetectionRetry, Direction, RequestRecord, Segment,
+    Transport,
+};
+
+/// Maximum number of tracked HTTP/2 streams per connection. Servers commonly allow 100 to 250 concurrently.
+const STREAMS_MAX: usize = 256;
+
+/// Minimum remaining body size worth skipping. Below this, updating the kernel costs more than copying the
+/// bytes.
+const SKIP_MIN: u64 = 64 << 10;
+/// Maximum number of bytes to skip at once; far below 2^32, where TCP sequence numbers wrap.
+const SKIP_MAX: u64 = 1 << 30;
+
+/// One process's side of a connection.
+pub(super) struct Socket {
+    pub(super) ends: SocketEndpoints,
+    pub(super) flow_id: u64,
+    /// Unix time in microseconds.
+    pub(super) first_seen: u64,
+    /// Time of last use, in monotonic nanoseconds.
+    pub(super) last_used_ns: u64,
+    /// Whether this side initially appeared to be the client. The parser may find otherwise; see
+    /// [`Self::is_client_now`].
+    pub(super) is_client: bool,
+    /// The process that used it last.
+    pub(super) pid: u32,
+    /// Correlation ID of the request that this socket is working on (see `sockets.rs`).
+    pub(super) correlation_id: u64,
+    /// Whether the correlation ID is heuristic, even if the process is not an event loop.
+    pub(super) is_heuristic: bool,
+    /// Whether that heuristic is below the confidence threshold for reporting (see `event_loops`).
+    pub(super) is_low_confidence: bool,
+    /// Correlation ID of the request that the connection was opened for; 0 if there is none or the connect
+    /// was not observed.
+    pub(super) opened_for: u64,
+    /// The thread that sent or read the last request.
+    pub(super) request_thread: u32,
+    /// When the last response ended (Unix time in microseconds).
+    pub(super) served_until: u64,
+    pub(super) last_way: Option<IoDirection>,
+    pub(super) has_sent: bool,
+    /// Whether it is used by coroutines that the probes can distinguish.
+    pub(super) has_coroutines: bool,
+    /// Whether the connection is encrypted, in which case the streams hold the plaintext.
+    pub(super) is_tls: bool,
+    /// Whether it was shed because it was opened while the agent exceeded its limits.
+    pub(super) is_shed: bool,
+    pub(super) unseen_tls: UnseenTls,
+    pub(super) sampling: SocketSampling,
+    /// Whether the next bytes are a MySQL packet without its header.
+    is_header_missing: bool,
+    /// Whether the kernel has a verdict for this socket.
+    pub(super) has_verdict: bool,
+    /// Whether parsing has stopped because it can yield nothing more.
+    pub(super) is_abandoned: bool,
+    /// When to retry protocol detection after it has failed.
+    pub(super) detection_retry: DetectionRetry,
+    /// Set once the socket is closed: the time until which its last bytes may still be reported (same clock
+    /// as `last_used_ns`).
+    pub(super) closed_until: Option<u64>,
+    pub(super) closed_by: Option<ClosedBy>,
+    /// HTTP/2 streams that were passed between coroutines, with their correlation IDs.
+    streams: VecDeque<(u32, u64)>,
+    /// TCP sequence numbers before which the kernel copies no payload: sent, received.
+    skips: [Option<u32>; 2],
+    sent: Stream,
+    received: Stream,
+    pub(super) parser: Option<Box<ConnectionParser>>,
+}
+
+/// The side that closed a connection.
+#[derive(Debug, Clone, Copy)]
+pub(super) struct ClosedBy {
+    /// The direction in which it sends, and the TCP sequence number after its last byte.
+    pub(super) way: IoDirection,
+    pub(super) tcp_seq: u32,
+    /// Unix time in microseconds.
+    pub(super) time_us: u64,
+}
+
+impl Socket {
+    pub(super) fn new(ends: SocketEndpoints, is_client: bool, flow_id: u64, now: Moment) -> Self {
+        Self {
+            ends,
+            flow_id,
+            first_seen: now.wall_us,
+            last_used_ns: now.monotonic_ns,
+            is_client,
+            pid: 0,
+            correlation_id: 0,
+            is_heuristic: false,
+            is_low_confidence: false,
+            opened_for: 0,
+            request_thread: 0,
+            served_until: 0,
+            last_way: None,
+            has_sent: false,
+            has_coroutines: false,
+            is_tls: false,
+            is_shed: false,
+            unseen_tls: UnseenTls::default(),
+            sampling: SocketSampling::default(),
+            is_header_missing: false,
+            has_verdict: false,
+            is_abandoned: false,
+            detection_retry: DetectionRetry::default(),
+            closed_until: None,
+            closed_by: None,
+            streams: VecDeque::new(),
+            skips: [None; 2],
+            sent: Stream::default(),
+            received: Stream::default(),
+            parser: None,
+        }
+    }
+
+    pub(super) fn set_stream(&mut self, stream: u32, correlation_id: u64) {
+        if self.streams.len() >= STREAMS_MAX {
+            self.streams.pop_front();
+        }
+        self.streams.push_back((stream, correlation_id));
+    }
+
+    /// The correlation ID of the request record's HTTP/2 stream.
+    fn stream_correlation_id(&self, session: &RequestRecord) -> Option<u64> {
+        if !matches!(session.protocol, L7Protocol::Http2 | L7Protocol::Grpc) {
+            return None;
+        }
+        let mut known = self.streams.iter().rev();
+        known
+            .find(|(stream, _)| u64::from(*stream) == session.request_id)
+            .map(|(_, correlation_id)| *correlation_id)
+    }
+
+    pub(super) fn is_client_now(&self) -> bool {
+        self.is_client != self.parser.as_ref().is_some_and(|parser| parser.reversed())
+    }
+
+    /// Whether a request is pending.
+    pub(super) fn awaits_response(&self) -> bool {
+        self.parser.as_ref().is_some_and(|parser| parser.is_open())
+    }
+
+    /// The connection as seen from its server.
+    pub(super) fn server(&self) -> SocketEndpoints {
+        if self.is_client_now() { self.ends.other() } else { self.ends }
+    }
+
+    pub(super) fn protocol(&self) -> L7Protocol {
+        self.parser.as_ref().map_or(L7Protocol::Unknown, |parser| parser.protocol())
+    }
+
+    /// Whether the kernel can count requests and responses from their first bytes alone.
+    pub(super) fn is_countable_in_kernel(&self) -> bool {
+        protocol::counting(self.protocol()).is_some()
+            && !self.parser.as_ref().is_some_and(|parser| parser.is_compressed())
+    }
+
+    /// Whether both sides of this TCP connection are on this host.
+    pub(super) fn is_within_host(&self) -> bool {
+        let SocketEndpoints { transport, local, remote } = &self.ends;
+        *transport == Transport::Tcp && is_local(local, remote)
+    }
+
+    pub(super) fn server_port(&self) -> u16 {
+        if self.is_client { self.ends.remote.port() } else { self.ends.local.port() }
+    }
+
+    /// Maps a transfer direction to the parser's direction.
+    pub(super) fn direction(&self, way: IoDirection) -> Direction {
+        let to_server = (way == IoDirection::Out) == self.is_client;
+        if to_server { Direction::ToServer } else { Direction::ToClient }
+    }
+
+    pub(super) fn stream(&mut self, way: IoDirection) -> &mut Stream {
+        match way {
+            IoDirection::Out => &mut self.sent,
+            IoDirection::In => &mut self.received,
+        }
+    }
+
+    /// How the connection was closed, if that was observed.
+    pub(super) fn ending(&mut self) -> Option<ConnectionClose> {
+        let ClosedBy { way, tcp_seq, time_us } = self.closed_by?;
+        // A TLS library may hold plaintext that its program never read.
+        let is_all_seen = !self.is_tls && self.stream(way).ends_at(tcp_seq);
+        Some(ConnectionClose { by: self.direction(way), time: time_us, is_all_seen })
+    }
+
+    /// Restarts parsing for the plaintext inside TLS, to which earlier state does not apply.
+    pub(super) fn begin_tls(&mut self) {
+        self.is_tls = true;
+        self.parser = None;
+        self.sent = Stream::default();
+        self.received = Stream::default();
+        self.last_way = None;
+    }
+
+    /// Restarts protocol detection after it has failed.
+    pub(super) fn retry_detection(&mut self) {
+        self.parser = None;
+        self.is_abandoned = false;
+        self.sent.reset_expected();
+        self.received.reset_expected();
+    }
+
+    pub(super) fn clear_skips(&mut self) {
+        self.skips = [None; 2];
+    }
+
+    /// Identifies this socket for a verdict.
+    pub(super) fn verdict_target(&self, socket: u64) -> VerdictTarget {
+        let SocketEndpoints { transport, local, remote } = self.ends;
+        match transport {
+            Transport::Tcp => VerdictTarget { socket, ports: [local.port(), remote.port()] },
+            Transport::Udp | Transport::Unix => VerdictTarget::any_ports(socket),
+        }
+    }
+
+    /// The verdict once parsing has stopped. A connection with a known protocol may switch to TLS later, so
+    /// its transfers are still reported, without payload.
+    pub(super) fn final_verdict(&self) -> SocketVerdict {
+        let protocol = self.parser.as_ref().map_or(L7Protocol::Unknown, |talk| talk.protocol());
+        if protocol == L7Protocol::Unknown { SocketVerdict::Ignore } else { SocketVerdict::NoPayload }
+    }
+
+    /// Returns a verdict that lets the kernel skip the rest of a body, if that is worthwhile. `end` is the
+    /// sequence number of the next byte.
+    pub(super) fn skip(&mut self, way: IoDirection, end: u32) -> Option<SocketVerdict> {
+        if self.is_tls || self.ends.transport != Transport::Tcp {
+            return None;
+        }
+        let direction = self.direction(way);
+        let ahead = self.parser.as_ref().map_or(0, |parser| parser.skippable_bytes(direction));
+        if ahead < SKIP_MIN {
+            return None;
+        }
+        let skip_until = &mut self.skips[usize::from(way == IoDirection::In)];
+        if skip_until.is_some_and(|skip_until| skip_until.wrapping_sub(end).cast_signed() > 0) {
+            return None;
+        }
+        *skip_until = Some(end.wrapping_add(ahead.min(SKIP_MAX) as u32));
+        let [sent, received] = self.skips;
+        Some(SocketVerdict::Skip { sent, received })
+    }
+
+    /// Prepares for a request whose header the server has already read.
+    pub(super) fn expect_missing_header(&mut self) {
+        self.is_header_missing = true;
+        self.received.reset_expected();
+    }
+
+    /// Passes bytes to the parser.
+    pub(super) fn feed(
+        &mut self,
+        part: PayloadChunk<'_>,
+        origin: Origin,
+        sessions: &mut Vec<BoxedRequestRecord>,
+    ) {
+        if part.way == IoDirection::In
+            && std::mem::take(&mut self.is_header_missing)
+            && let Some(counting) = protocol::counting(self.protocol())
+        {
+            let payload = [&*(counting.header)(part.length), part.payload].concat();
+            let part = PayloadChunk { payload: &payload, length: part.length + counting.rule.header, ..part };
+            let origin = Origin { tcp_seq: origin.tcp_seq.wrapping_sub(counting.rule.header), ..origin };
+            return self.feed(part, origin, sessions);
+        }
+        let PayloadChunk { way, time_us, payload, length, is_gap, is_turn } = part;
+        let counts = !self.is_tls && self.ends.transport != Transport::Udp;
+        if self.protocol() == L7Protocol::Http2 {
+            self.stream(way).multiplex();
+        }
+        let tcp_seq = self.stream(way).push(length, origin, counts, is_turn);
+        let direction = self.direction(way);
+        let segment = Segment {
+            timestamp: time_us,
+            direction,
+            tcp_seq,
+            payload,
+            payload_length: length,
+            gap: is_gap,
+            is_turn,
+        };
+        if let Some(parser) = &mut self.parser {
+            parser.segment(&segment, sessions);
+        }
+    }
+
+    /// Called when a response is complete. Part of the next request may have arrived already, because the
+    /// client did not wait or because its first bytes were reported before the sending system call returned.
+    /// If so, returns that request's correlation ID: an existing one or `fresh`.
+    pub(super) fn follow(&mut self, session: &RequestRecord, fresh: u64) -> Option<u64> {
+        let is_whole = session.l7_type == L7Type::Session && session.protocol == L7Protocol::Http1;
+        if self.is_client_now() || !is_whole {
+            return None;
+        }
+        let length = u32::try_from(session.request_length).ok()?;
+        let before = self.received.origin(session.req_tcp_seq)?.correlation_id;
+        let next = self.received.follow(session.req_tcp_seq.wrapping_add(length), before, fresh)?;
+        self.correlation_id = next;
+        self.last_way = Some(IoDirection::In);
+        Some(next)
+    }
+
+    /// Resumes after requests and responses that the kernel counted without reporting them.
+    pub(super) fn resume_after_gap(&mut self, sessions: &mut Vec<BoxedRequestRecord>) {
+        self.sent.reset_expected();
+        self.received.reset_expected();
+        if let Some(parser) = &mut self.parser {
+            parser.resume_after_gap(sessions);
+        }
+    }
+
+    /// Annotates a request record with its observation point, processes and threads.
+    pub(super) fn call(
+        &self,
+        mut session: BoxedRequestRecord,
+        peer_pid: u32,
+        is_loop: bool,
+    ) -> ProcessRequest {
+        let is_client = self.is_client_now();
+        let (requests, responses) =
+            if is_client { (&self.sent, &self.received) } else { (&self.received, &self.sent) };
+        let origin = |stream: &Stream, number: u32, is_there: bool| {
+            is_there.then(|| stream.origin(number)).flatten().unwrap_or_default()
+        };
+        let request = origin(requests, session.req_tcp_seq, session.l7_type != L7Type::Response);
+        let response = origin(responses, session.resp_tcp_seq, session.l7_type != L7Type::Request);
+        session.req_tcp_seq = request.tcp_seq;
+        session.resp_tcp_seq = response.tcp_seq;
+        let SocketEndpoints { transport, local, remote } = self.ends;
+        let (client, server) = if is_client { (local, remote) } else { (remote, local) };
+        let info = FlowInfo {
+            endpoints: FlowEndpoints {
+                client_ip: client.ip(),
+                server_ip: server.ip(),
+                client_port: client.port(),
+                server_port: server.port(),
+                ip_protocol: transport.ip_protocol(),
+            },
+            flow_id: self.flow_id,
+            interface_index: 0,
+            client_mac: 0,
+            server_mac: 0,
+            vlan: 0,
+            first_seen: self.first_seen,
+            is_post_nat: false,
+        };
+        let (point, client_pid, server_pid) = if is_client {
+            (ObservationPoint::ClientProcess, self.pid, peer_pid)
+        } else {
+            (ObservationPoint::ServerProcess, peer_pid, self.pid)
+        };
+        // On a connection shared by several requests, the response may have arrived while the socket was
+        // working on another.
+        let correlation_id =
+            if request.correlation_id == 0 { response.correlation_id } else { request.correlation_id };
+        let inferred_correlation_id = self.stream_correlation_id(&session).unwrap_or(correlation_id);
+        let correlation_ids = [if request.is_low_confidence { 0 } else { inferred_correlation_id }; 2];
+        let source = match correlation_ids {
+            [0, 0] => SyscallTraceSource::None,
+            _ if request.is_heuristic => SyscallTraceSource::EventLoop,
+            // Distinguishable coroutines need no heuristics.
+            _ if request.task.coroutine != 0 => SyscallTraceSource::Coroutine,
+            _ if is_loop => SyscallTraceSource::EventLoop,
+            _ => SyscallTraceSource::Thread,
+        };
+        ProcessRequest {
+            info,
+            point,
+            client_pid,
+            server_pid,
+            threads: [request, response].map(|origin| origin.task.thread),
+            coroutines: [request, response].map(|origin| coroutine(origin.task)),
+            correlation_ids,
+            inferred_correlation_id,
+            source,
+            session,
+            counted: None,
+        }
+    }
+}
+
+/// Returns a host-unique coroutine ID. Process IDs have at most 22 bits.
+fn coroutine(Task { pid, thread: _, coroutine }: Task) -> u64 {
+    const BITS: u32 = 42;
+    if coroutine == 0 { 0 } else { u64::from(pid) << BITS | coroutine & ((1 << BITS) - 1) }
+}
+
+/// Bytes to pass to the parser.
+pub(super) struct PayloadChunk<'a> {
+    pub(super) way: IoDirection,
+    pub(super) time_us: u64,
+    pub(super) payload: &'a [u8],
+    pub(super) length: u32,
+    pub(super) is_gap: bool,
+    /// Whether the previous data came from the peer.
+    pub(super) is_turn: bool,
+}

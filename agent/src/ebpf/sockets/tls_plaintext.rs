@@ -1,0 +1,210 @@
+//! Finds the socket that a TLS session's plaintext belongs to, and puts the plaintext in order.
+//!
+//! A TLS library call is reported when it returns. If one coroutine sends and another receives, the response
+//! may be reported before the call that sent the request has returned, so data received in the meantime is
+//! held until then. A session's first plaintext may have arrived with the handshake, which another coroutine
+//! performed; it is held until the session's socket is known.
+
+use rustc_hash::FxHashMap;
+
+use super::{Key, Moment, ProcessRequest, SocketVerdict, Sockets};
+use crate::ebpf::events::{Data, IoDirection, Task};
+
+/// Maximum number of sessions with held plaintext.
+const SESSIONS_MAX: usize = 4_096;
+/// Maximum number of held chunks per session; more than one burst from a fast peer.
+const WAITING_MAX: usize = 64;
+/// A session accepts no more plaintext once it holds this many bytes.
+const WAITING_BYTES_MAX: usize = 128 << 10;
+/// Plaintext is flushed after this long regardless, because a sending call may block until the peer reads.
+const HOLD_TIMEOUT_NS: u64 = 500_000_000;
+/// Maximum number of sessions whose socket is tracked.
+const SESSION_SOCKETS_MAX: usize = 65_536;
+
+/// Identifies a TLS session by its process and its address in that process.
+pub(super) type TlsSessionId = (u32, u64);
+
+#[derive(Debug, Default)]
+pub(super) struct TlsPlaintext {
+    sockets: FxHashMap<TlsSessionId, u64>,
+    held: FxHashMap<TlsSessionId, HeldPlaintext>,
+}
+
+#[derive(Debug)]
+pub(super) struct HeldPlaintext {
+    since: u64,
+    /// Whether a sending call is in progress.
+    is_sending: bool,
+    pub(super) waiting: Vec<PlaintextChunk>,
+}
+
+impl HeldPlaintext {
+    fn has_capacity(&self) -> bool {
+        let bytes: usize = self.waiting.iter().map(|waiting| waiting.payload.len()).sum();
+        self.waiting.len() < WAITING_MAX && bytes < WAITING_BYTES_MAX
+    }
+}
+
+/// A held chunk of plaintext.
+#[derive(Debug)]
+pub(super) struct PlaintextChunk {
+    /// `None` if the socket is not known yet.
+    pub(super) key: Option<Key>,
+    pub(super) now: Moment,
+    pub(super) tcp_seq: u32,
+    pub(super) way: IoDirection,
+    pub(super) task: Task,
+    pub(super) length: u32,
+    pub(super) payload: Box<[u8]>,
+}
+
+impl PlaintextChunk {
+    pub(super) fn data(&self) -> Data<'_> {
+        let Self { way, task, length, ref payload, .. } = *self;
+        Data { way, task, length, payload }
+    }
+}
+
+impl TlsPlaintext {
+    /// Returns a session's held plaintext if it has capacity for more.
+    pub(super) fn reserve(&mut self, session_id: TlsSessionId, now: u64) -> Option<&mut HeldPlaintext> {
+        if self.held.len() >= SESSIONS_MAX && !self.held.contains_key(&session_id) {
+            return None;
+        }
+        let held = self.held.entry(session_id).or_insert_with(|| HeldPlaintext {
+            since: now,
+            is_sending: false,
+            waiting: Vec::new(),
+        });
+        held.has_capacity().then_some(held)
+    }
+
+    fn is_sending(&self, session_id: TlsSessionId) -> bool {
+        self.held.get(&session_id).is_some_and(|held| held.is_sending && held.has_capacity())
+    }
+
+    pub(super) fn take(&mut self, session_id: TlsSessionId) -> Vec<PlaintextChunk> {
+        self.held.remove(&session_id).map_or_else(Vec::new, |held| held.waiting)
+    }
+
+    pub(super) fn socket(&self, session_id: TlsSessionId) -> Option<u64> {
+        self.sockets.get(&session_id).copied()
+    }
+
+    pub(super) fn set_socket(&mut self, session_id: TlsSessionId, socket: u64) {
+        if self.sockets.len() >= SESSION_SOCKETS_MAX && !self.sockets.contains_key(&session_id) {
+            self.sockets.clear();
+        }
+        self.sockets.insert(session_id, socket);
+    }
+}
+
+impl Sockets {
+    /// Handles the start of a sending call.
+    pub(super) fn sending(&mut self, time: u64, session: u64, task: Task) {
+        if let Some(held) = self.plain.reserve((task.pid, session), time) {
+            held.is_sending = true;
+        }
+    }
+
+    pub(super) fn on_plaintext(
+        &mut self,
+        time: u64,
+        entered: u64,
+        session: u64,
+        data: &Data<'_>,
+        out: &mut Vec<ProcessRequest>,
+    ) {
+        // Timestamp sent data at the start of the call, because the peer may respond before the call returns.
+        let now = self.moment(if data.way == IoDirection::Out { entered } else { time });
+        let thread = self.threads.at(data.task);
+        let carrier = thread.carrier(entered, time, data.way);
+        let last = thread.last().copied();
+        let session_id = (data.task.pid, session);
+        // A later session with a different socket may reuse the same memory address.
+        let is_open = |socket: &u64| {
+            let known = self.sockets.get(&Key { socket: *socket, peer: None });
+            known.is_some_and(|socket| socket.closed_until.is_none())
+        };
+        let known = self.plain.socket(session_id).filter(is_open);
+        let socket = carrier.map(|touch| touch.socket).or(known).or_else(|| last.map(|touch| touch.socket));
+        let tcp_seq = carrier.or(last).map_or(0, |touch| touch.tcp_seq);
+        let key = socket.map(|socket| Key { socket, peer: None });
+        let key = key.filter(|key| self.sockets.contains_key(key));
+        // Record this even if the plaintext is held: this coroutine's next actions may be for the requests in
+        // it, and whatever another coroutine reads meanwhile comes after it.
+        if let Some(key) = key {
+            self.threads.at(data.task).plaintext_socket = key.socket;
+            if known != Some(key.socket) {
+                self.plain.set_socket(session_id, key.socket);
+            }
+        }
+        let is_early = data.way == IoDirection::In && self.plain.is_sending(session_id);
+        if key.is_none() || is_early {
+            let Data { way, task, length, payload } = *data;
+            match self.plain.reserve(session_id, time) {
+                Some(held) => held.waiting.push(PlaintextChunk {
+                    key,
+                    now,
+                    tcp_seq,
+                    way,
+                    task,
+                    length,
+                    payload: payload.into(),
+                }),
+                None => self.counters.unattributed += 1,
+            }
+            return;
+        }
+        let Some(key) = key else { return };
+        self.mark_tls(key);
+        // Plaintext held for the socket comes first, and plaintext held for the end of this call comes after
+        // it. Received plaintext gets here only if too much was held, all of which precedes it.
+        let (before, after): (Vec<_>, Vec<_>) = self
+            .plain
+            .take(session_id)
+            .into_iter()
+            .partition(|waiting| waiting.key.is_none() || data.way == IoDirection::In);
+        for waiting in before {
+            self.threads.at(waiting.task).plaintext_socket = key.socket;
+            self.assign_deferred_streams(key, waiting.task);
+            self.handle_payload(key, waiting.now, waiting.tcp_seq, false, &waiting.data(), out);
+        }
+        self.handle_payload(key, now, tcp_seq, false, data, out);
+        self.flush_plaintext(after, out);
+    }
+
+    /// Flushes plaintext that has been held too long.
+    pub(super) fn flush_overdue_plaintext(&mut self, now_ns: u64, out: &mut Vec<ProcessRequest>) {
+        let is_overdue = |held: &HeldPlaintext| held.since.saturating_add(HOLD_TIMEOUT_NS) <= now_ns;
+        let session_ids: Vec<TlsSessionId> = self
+            .plain
+            .held
+            .iter()
+            .filter(|(_, held)| is_overdue(held))
+            .map(|(session_id, _)| *session_id)
+            .collect();
+        for session_id in session_ids {
+            let waiting = self.plain.take(session_id);
+            self.flush_plaintext(waiting, out);
+        }
+    }
+
+    fn flush_plaintext(&mut self, waiting: Vec<PlaintextChunk>, out: &mut Vec<ProcessRequest>) {
+        for waiting in waiting {
+            match waiting.key.filter(|key| self.sockets.contains_key(key)) {
+                Some(key) => {
+                    self.mark_tls(key);
+                    self.handle_payload(key, waiting.now, waiting.tcp_seq, false, &waiting.data(), out);
+                }
+                None => self.counters.unattributed += 1,
+            }
+        }
+    }
+
+    fn mark_tls(&mut self, key: Key) {
+        let Some(socket) = self.sockets.get_mut(&key).filter(|socket| !socket.is_tls) else { return };
+        socket.begin_tls();
+        self.set_verdict(key, SocketVerdict::NoPayload);
+    }
+}

@@ -1,0 +1,408 @@
+//! Determines a tokio task's correlation ID when requests pass from task to task before being sent.
+//!
+//! A task that reads a request gets its correlation ID. The ID applies to whatever that task sends, and to
+//! whatever is sent by the tasks that it spawns meanwhile. But many clients (tonic, redis, reqwest) put their
+//! requests in a queue, from which another task takes them and sends them over a shared connection, sometimes
+//! through further queues and tasks.
+//!
+//! All these queues are FIFO, and the probes see what is enqueued. The writing task therefore gets the oldest
+//! entry of all queues that feed it: those that it waits on, those of the tasks that wake it, and so on. If
+//! these queues hold several entries, the link is marked as heuristic, because two nearly simultaneous
+//! entries may have been enqueued in the opposite order.
+//!
+//! A task without a correlation ID, such as a timer, may also enqueue something. This counts as an entry
+//! without a request, so that the next entry still matches. Entries that were canceled in flight, or were in
+//! flight when the probes were attached, would shift all later ones, so entries that are left over many times
+//! in a row are removed.
+
+use std::collections::VecDeque;
+
+use metaflow_schema::enums::{L7Protocol, ObservationPoint};
+use rustc_hash::FxHashSet;
+
+use super::threads::RecentMap;
+use super::{Key, ProcessRequest, Sockets};
+use crate::ebpf::events::{Task, TaskAction};
+
+/// Maximum number of work sources per task or queue.
+const SOURCES_MAX: usize = 16;
+/// Maximum number of tasks and queues to visit when searching for a task's work.
+const VISITED_MAX: usize = 64;
+/// Maximum number of entries per queue.
+const QUEUE_ENTRIES_MAX: usize = 4_096;
+/// Maximum number of pending requests.
+const OPEN_MAX: usize = 65_536;
+/// Entries left over after this many consecutive dequeues are orphaned and get removed.
+const ORPHAN_DEQUEUES: u32 = 64;
+
+/// A source of work within a process.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]
+enum Node {
+    Task(u64),
+    Queue(u64),
+}
+
+/// A queue entry. `correlation_id` is 0 if it belongs to no request.
+#[derive(Debug, Clone, Copy)]
+struct QueueEntry {
+    order: u64,
+    correlation_id: u64,
+    /// The task that enqueued it if that task had no known work source at the time, otherwise 0. If a source
+    /// is found later, the entry is void.
+    unknown: u64,
+}
+
+/// How many entries were left over after a task's recent dequeues.
+#[derive(Debug, Clone, Copy, Default)]
+struct Leftovers {
+    dequeues: u32,
+    least: usize,
+}
+
+#[derive(Debug, Default)]
+pub(super) struct Tasks {
+    sources: RecentMap<(u32, Node), VecDeque<Node>>,
+    queues: RecentMap<(u32, u64), VecDeque<QueueEntry>>,
+    /// The task that last waited on each queue. Tasks wait on timers in the same way, but nothing is ever
+    /// enqueued there.
+    consumers: RecentMap<(u32, u64), u64>,
+    leftovers: RecentMap<(u32, u64), Leftovers>,
+    open: FxHashSet<u64>,
+    order: u64,
+}
+
+/// The correlation ID found for a sending task.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+struct Attribution {
+    correlation_id: u64,
+    is_heuristic: bool,
+}
+
+impl Tasks {
+    pub(super) fn on_request(&mut self, correlation_id: u64) {
+        if self.open.len() >= OPEN_MAX {
+            self.open.clear();
+        }
+        self.open.insert(correlation_id);
+    }
+
+    pub(super) fn on_request_done(&mut self, correlation_id: u64) {
+        self.open.remove(&correlation_id);
+    }
+
+    /// Whether the task takes its work from a queue.
+    fn consumes_queue(&mut self, Task { pid, coroutine, .. }: Task) -> bool {
+        let sources = self.sources.touch(&(pid, Node::Task(coroutine)));
+        sources.is_some_and(|sources| sources.iter().any(|node| matches!(node, Node::Queue(_))))
+    }
+
+    pub(super) fn has_sources(&mut self, Task { pid, coroutine, .. }: Task) -> bool {
+        coroutine != 0 && self.sources.touch(&(pid, Node::Task(coroutine))).is_some()
+    }
+
+    fn source(&mut self, pid: u32, of: Node, source: Node) {
+        let sources = self.sources.at((pid, of));
+        sources.retain(|known| *known != source);
+        sources.push_back(source);
+        if sources.len() <= SOURCES_MAX {
+            return;
+        }
+        // Per-request tasks also wake others and would fill the list. Only queues and their consumers matter.
+        let known = Vec::from_iter(sources.iter().copied());
+        let matters = |node: &Node| match node {
+            Node::Queue(_) => true,
+            Node::Task(_) => {
+                let behind = self.sources.get(&(pid, *node)).into_iter().flatten();
+                behind.into_iter().any(|node| matches!(node, Node::Queue(_)))
+            }
+        };
+        let least = known.iter().position(|node| !matters(node)).unwrap_or(0);
+        self.sources.at((pid, of)).remove(least);
+    }
+
+    fn wakes(&mut self, Task { pid, coroutine, .. }: Task, other: u64) {
+        self.source(pid, Node::Task(other), Node::Task(coroutine));
+    }
+
+    fn waits(&mut self, Task { pid, coroutine, .. }: Task, queue: u64) {
+        *self.consumers.at((pid, queue)) = coroutine;
+        if self.queues.get(&(pid, queue)).is_some() {
+            self.source(pid, Node::Task(coroutine), Node::Queue(queue));
+        }
+    }
+
+    /// Records an enqueue. `work` is the task's correlation ID, or `None` if it is found through the task's
+    /// own sources.
+    fn sends(&mut self, Task { pid, coroutine, .. }: Task, queue: u64, work: Option<u64>) {
+        if self.queues.get(&(pid, queue)).is_none()
+            && let Some(consumer) = self.consumers.get(&(pid, queue)).copied()
+        {
+            self.source(pid, Node::Task(consumer), Node::Queue(queue));
+        }
+        let left = self.queues.at((pid, queue));
+        match work {
+            Some(correlation_id) => {
+                if left.len() >= QUEUE_ENTRIES_MAX {
+                    left.clear();
+                }
+                self.order += 1;
+                let unknown = if correlation_id == 0 { coroutine } else { 0 };
+                left.push_back(QueueEntry { order: self.order, correlation_id, unknown });
+            }
+            None => self.source(pid, Node::Queue(queue), Node::Task(coroutine)),
+        }
+    }
+
+    /// Returns the non-empty queues that feed a task.
+    fn queues_of(&mut self, Task { pid, coroutine, .. }: Task) -> Vec<u64> {
+        let Self { sources, queues, consumers, open, .. } = self;
+        let (mut nodes, mut at, mut found) = (vec![Node::Task(coroutine)], 0, Vec::new());
+        while let Some(node) = nodes.get(at).copied() {
+            at += 1;
+            for source in sources.touch(&(pid, node)).into_iter().flatten() {
+                let is_taken = match (source, node) {
+                    (Node::Queue(queue), Node::Task(task)) => consumers.touch(&(pid, *queue)) == Some(&task),
+                    _ => true,
+                };
+                if is_taken && nodes.len() < VISITED_MAX && !nodes.contains(source) {
+                    nodes.push(*source);
+                }
+            }
+            let Node::Queue(queue) = node else { continue };
+            let is_void = |left: &QueueEntry| match left.unknown {
+                0 => !open.contains(&left.correlation_id),
+                task => sources.get(&(pid, Node::Task(task))).is_some(),
+            };
+            let left = queues.at((pid, queue));
+            while left.front().is_some_and(is_void) {
+                left.pop_front();
+            }
+            if !left.is_empty() {
+                found.push(queue);
+            }
+        }
+        found
+    }
+
+    /// Removes the oldest entry from these queues.
+    fn pop(&mut self, pid: u32, queues: &[u64]) -> Option<u64> {
+        let first = |queue: &u64| self.queues.get(&(pid, *queue))?.front().map(|left| left.order);
+        let (_, queue) = queues.iter().filter_map(|queue| Some((first(queue)?, *queue))).min()?;
+        self.queues.at((pid, queue)).pop_front().map(|left| left.correlation_id)
+    }
+
+    /// Finds a sending task's correlation ID. With `one_by_one`, each write is one queue entry. Otherwise
+    /// several entries may be sent together, and the ID is unknown if there is more than one.
+    fn take(&mut self, task: Task, one_by_one: bool) -> Attribution {
+        let queues = self.queues_of(task);
+        let count = |tasks: &Self| {
+            let left = queues.iter().filter_map(|queue| tasks.queues.get(&(task.pid, *queue)));
+            left.map(VecDeque::len).sum::<usize>()
+        };
+        let all = count(self);
+        if all > 1 && !one_by_one {
+            queues.iter().for_each(|queue| self.queues.at((task.pid, *queue)).clear());
+            return Attribution { correlation_id: 0, is_heuristic: true };
+        }
+        let correlation_id = self.pop(task.pid, &queues).unwrap_or(0);
+        let left = count(self);
+        let leftovers = self.leftovers.at((task.pid, task.coroutine));
+        leftovers.least = if leftovers.dequeues == 0 { left } else { leftovers.least.min(left) };
+        leftovers.dequeues += 1;
+        if leftovers.dequeues == ORPHAN_DEQUEUES {
+            let Leftovers { least, .. } = std::mem::take(leftovers);
+            for _ in 0..least {
+                self.pop(task.pid, &queues);
+            }
+        }
+        Attribution { correlation_id, is_heuristic: all > 1 }
+    }
+}
+
+impl Sockets {
+    pub(super) fn act(&mut self, task: Task, act: TaskAction, other: u64) {
+        let worker = self.threads.at(task);
+        let serves = worker.served_socket != 0;
+        match act {
+            TaskAction::Spawns => {
+                let correlation_id = worker.unspawned_streams.pop_front().unwrap_or(worker.correlation_id);
+                if correlation_id != 0 {
+                    let child = self.threads.at(Task { coroutine: other, ..task });
+                    child.correlation_id = correlation_id;
+                    child.inherits = true;
+                }
+            }
+            // A task that serves a request also wakes the tasks that it passes work to, but the queues are
+            // better evidence.
+            TaskAction::Wakes => {
+                let woken = self.threads.at(Task { coroutine: other, ..task }).served_socket;
+                if !serves && woken == 0 {
+                    self.tasks.wakes(task, other);
+                }
+            }
+            TaskAction::Waits => self.tasks.waits(task, other),
+            TaskAction::Sends => {
+                let (correlation_id, inherits) = (worker.correlation_id, worker.inherits);
+                let is_open = self.tasks.open.contains(&correlation_id);
+                let work = if serves || (inherits && !self.tasks.consumes_queue(task)) {
+                    Some(if is_open { correlation_id } else { 0 })
+                } else if self.tasks.has_sources(task) {
+                    None
+                } else {
+                    Some(0)
+                };
+                self.tasks.sends(task, other, work);
+            }
+        }
+    }
+
+    /// Handles a coroutine reading a request from a connection that it serves.
+    pub(super) fn on_coroutine_request(&mut self, key: Key, task: Task, begins: bool, is_stream: bool) {
+        let Some(socket) = self.sockets.get_mut(&key) else { return };
+        socket.is_heuristic = false;
+        if task.coroutine == 0 {
+            return;
+        }
+        let worker = self.threads.at(task);
+        worker.serves_concurrently |=
+            worker.correlation_id != 0 && worker.served_socket != 0 && worker.served_socket != key.socket;
+        worker.served_socket = key.socket;
+        if begins {
+            if is_stream {
+                worker.begin_stream(socket.correlation_id);
+            }
+            self.tasks.on_request(socket.correlation_id);
+        }
+    }
+
+    /// Sets the correlation ID for data that a coroutine sends to a server. `begins` is whether a new request
+    /// starts.
+    pub(super) fn on_coroutine_send(&mut self, key: Key, task: Task, begins: bool) {
+        let Some(socket) = self.sockets.get_mut(&key) else { return };
+        let worker = self.threads.at(task);
+        let is_multiplexed = socket.protocol() == L7Protocol::Http2;
+        let sends_itself = worker.served_socket != 0
+            || if worker.inherits {
+                !is_multiplexed && !self.tasks.consumes_queue(task)
+            } else {
+                !self.tasks.has_sources(task)
+            };
+        if sends_itself {
+            socket.correlation_id = if worker.inherits && !self.tasks.open.contains(&worker.correlation_id) {
+                0
+            } else {
+                worker.correlation_id
+            };
+            socket.is_heuristic = worker.serves_concurrently;
+        } else if begins {
+            let one_by_one = is_multiplexed || socket.protocol() == L7Protocol::Http1;
+            let Attribution { correlation_id, is_heuristic } = self.tasks.take(task, one_by_one);
+            socket.correlation_id = correlation_id;
+            socket.is_heuristic = is_heuristic;
+        }
+    }
+
+    /// Retires a completed request, which can cause no further requests.
+    pub(super) fn retire_request(&mut self, call: &ProcessRequest) {
+        if call.point == ObservationPoint::ServerProcess {
+            self.tasks.on_request_done(call.correlation_ids[0]);
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn task(coroutine: u64) -> Task {
+        Task { pid: 1, thread: 1, coroutine }
+    }
+
+    #[test]
+    fn work_is_found_over_queues_and_tasks() {
+        let [first, second, elsewhere] = [100, 101, 102];
+        let (worker, dispatcher, writer, other) = (task(20), task(21), task(22), task(23));
+        let mut tasks = Tasks::default();
+        (1..=3).for_each(|correlation_id| tasks.on_request(correlation_id));
+        tasks.waits(worker, first);
+        tasks.sends(task(1), first, Some(1));
+        // What one task forwards to the next belongs to the same request.
+        tasks.sends(worker, second, None);
+        tasks.waits(dispatcher, second);
+        tasks.wakes(dispatcher, writer.coroutine);
+        tasks.waits(other, elsewhere);
+        tasks.sends(task(2), elsewhere, Some(2));
+        assert_eq!(tasks.take(writer, true), Attribution { correlation_id: 1, is_heuristic: false });
+        assert_eq!(tasks.take(writer, true), Attribution { correlation_id: 0, is_heuristic: false });
+        tasks.sends(task(3), first, Some(3));
+        tasks.sends(task(1), first, Some(1));
+        assert_eq!(tasks.take(writer, true), Attribution { correlation_id: 3, is_heuristic: true });
+        // Requests that have completed in the meantime are skipped.
+        tasks.sends(task(3), first, Some(3));
+        tasks.on_request_done(1);
+        assert_eq!(tasks.take(writer, true), Attribution { correlation_id: 3, is_heuristic: false });
+        assert_eq!(tasks.take(other, true), Attribution { correlation_id: 2, is_heuristic: false });
+        // Short-lived tasks wake the writer.
+        (1_000..2_000).for_each(|number| tasks.wakes(task(number), writer.coroutine));
+        tasks.sends(task(3), first, Some(3));
+        assert_eq!(tasks.take(writer, true), Attribution { correlation_id: 3, is_heuristic: false });
+    }
+
+    #[test]
+    fn batched_write_is_unlinked() {
+        let mut tasks = Tasks::default();
+        (1..=3).for_each(|correlation_id| tasks.on_request(correlation_id));
+        tasks.waits(task(20), 100);
+        tasks.sends(task(1), 100, Some(1));
+        tasks.sends(task(2), 100, Some(2));
+        assert_eq!(tasks.take(task(20), false), Attribution { correlation_id: 0, is_heuristic: true });
+        tasks.sends(task(3), 100, Some(3));
+        assert_eq!(tasks.take(task(20), false), Attribution { correlation_id: 3, is_heuristic: false });
+    }
+
+    #[test]
+    fn state_is_bounded() {
+        let mut tasks = Tasks::default();
+        for number in 1..=200_000 {
+            tasks.on_request(number);
+            tasks.sends(task(number), 100, Some(number));
+            tasks.wakes(task(number), 20);
+        }
+        assert!(tasks.open.len() <= OPEN_MAX && tasks.queues.at((1, 100)).len() <= QUEUE_ENTRIES_MAX);
+        assert_eq!(tasks.sources.at((1, Node::Task(20))).len(), SOURCES_MAX);
+    }
+
+    #[test]
+    fn canceled_entry_does_not_shift_later_ones_forever() {
+        let mut tasks = Tasks::default();
+        (1..=300).for_each(|correlation_id| tasks.on_request(correlation_id));
+        tasks.waits(task(20), 100);
+        tasks.sends(task(1), 100, Some(1));
+        let mut shifted = 0;
+        for correlation_id in 2..=300 {
+            tasks.sends(task(correlation_id), 100, Some(correlation_id));
+            let taken = tasks.take(task(20), true);
+            assert!(taken.correlation_id == correlation_id || taken.is_heuristic);
+            shifted += u64::from(taken.correlation_id != correlation_id);
+        }
+        assert_eq!(shifted, u64::from(ORPHAN_DEQUEUES));
+    }
+
+    #[test]
+    fn forwarding_task_adds_no_entries_of_its_own() {
+        let mut tasks = Tasks::default();
+        tasks.on_request(1);
+        // The probes are attached while an entry is in flight.
+        tasks.sends(task(20), 101, Some(0));
+        tasks.waits(task(21), 101);
+        tasks.sends(task(1), 100, Some(1));
+        tasks.waits(task(20), 100);
+        tasks.sends(task(20), 101, None);
+        assert_eq!(tasks.take(task(21), true), Attribution { correlation_id: 1, is_heuristic: false });
+        // A timer's entry does count.
+        tasks.sends(task(30), 100, Some(0));
+        tasks.sends(task(1), 100, Some(1));
+        assert_eq!(tasks.take(task(21), true), Attribution { correlation_id: 0, is_heuristic: true });
+        assert_eq!(tasks.take(task(21), true), Attribution { correlation_id: 1, is_heuristic: false });
+    }
+}

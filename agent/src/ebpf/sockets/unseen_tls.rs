@@ -1,0 +1,107 @@
+//! Counts TLS connections whose plaintext no probe reports, because the program's TLS library is unsupported
+//! or has no symbols.
+//!
+//! The processes are reported so that operators know what is missing. A connection that fails during the
+//! handshake is not counted. One that sends no request after the handshake is counted, because the server's
+//! session tickets look like a response.
+
+use rustc_hash::FxHashMap;
+
+use super::{Key, Sockets};
+use crate::ebpf::events::IoDirection;
+
+/// Direction changes until a request has its response: ClientHello, ServerHello, the end of the handshake
+/// with the request, and the response.
+const TURNS: u8 = 4;
+/// Grace period for a probe to report plaintext. A library is found within a second, and its plaintext comes
+/// with the next call.
+const GRACE_PERIOD_US: u64 = 3_000_000;
+/// Maximum number of processes waiting to be reported.
+const PROCESSES_MAX: usize = 64;
+
+/// Progress of the exchange on an encrypted connection.
+#[derive(Debug, Default)]
+pub(super) struct UnseenTls {
+    way: Option<IoDirection>,
+    turns: u8,
+    is_counted: bool,
+}
+
+impl UnseenTls {
+    /// Records an encrypted transfer.
+    pub(super) fn transfer(&mut self, way: IoDirection) {
+        if self.way.replace(way) != Some(way) {
+            self.turns = self.turns.saturating_add(1);
+        }
+    }
+
+    /// Whether a connection of this age should be counted.
+    pub(super) fn is_due(&self, age_us: u64) -> bool {
+        !self.is_counted && self.turns >= TURNS && age_us >= GRACE_PERIOD_US
+    }
+}
+
+impl Sockets {
+    /// Counts a connection once if its plaintext was not observed.
+    pub(super) fn count_unseen_tls(&mut self, key: Key) {
+        let Some(socket) = self.sockets.get_mut(&key) else { return };
+        let unseen = &mut socket.unseen_tls;
+        if !self.config.tls || !socket.is_tls || socket.parser.is_some() || unseen.is_counted {
+            return;
+        }
+        if unseen.turns < TURNS {
+            return;
+        }
+        unseen.is_counted = true;
+        self.counters.unseen_tls += 1;
+        if self.unseen_tls.len() < PROCESSES_MAX || self.unseen_tls.contains_key(&socket.pid) {
+            *self.unseen_tls.entry(socket.pid).or_default() += 1;
+        }
+    }
+
+    /// Returns the processes found to have unobserved TLS since the last call, with their connection counts.
+    pub fn take_unseen_tls(&mut self) -> FxHashMap<u32, u64> {
+        std::mem::take(&mut self.unseen_tls)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::ebpf::sockets::tests::{GET, Host};
+
+    const HELLO: &[u8] = &[0x16, 3, 1, 0, 5, 1, 2, 3, 4, 5];
+    const RECORD: &[u8] = &[0x17, 3, 3, 0, 5];
+
+    fn talk(host: &mut Host, socket: u64, turns: usize) {
+        host.open(socket);
+        for turn in 0..turns {
+            let way = if turn % 2 == 0 { IoDirection::Out } else { IoDirection::In };
+            host.transfer(socket, 70, way, if turn == 0 { HELLO } else { RECORD });
+            host.transfer(socket, 70, way, RECORD);
+        }
+    }
+
+    #[test]
+    fn unobserved_tls_connection_is_counted_once_with_its_process() {
+        let mut host = Host::new();
+        talk(&mut host, 1, 4);
+        // This peer disconnects before responding.
+        talk(&mut host, 2, 3);
+        talk(&mut host, 3, 4);
+        host.plain(0xa, 70, IoDirection::Out, host.now(), GET);
+        let count = |host: &Host| host.sockets.counters().unseen_tls;
+        host.tick(1_000);
+        assert_eq!(count(&host), 0, "its library may be found yet");
+        host.tick(5_000);
+        host.tick(7_000);
+        assert_eq!((count(&host), host.sockets.take_unseen_tls()), (1, FxHashMap::from_iter([(7, 1)])));
+        // A connection that closes within the grace period is counted on close.
+        talk(&mut host, 4, 4);
+        host.close(4);
+        host.close(1);
+        host.tick(8_000);
+        assert_eq!((count(&host), host.sockets.take_unseen_tls()), (2, FxHashMap::from_iter([(7, 1)])));
+        assert!(host.sockets.take_unseen_tls().is_empty());
+    }
+}

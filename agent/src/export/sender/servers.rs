@@ -1,0 +1,227 @@
+//! Chooses the next server to connect to and the backoff before connecting. Does no I/O: the time and a
+//! random number are passed in.
+//!
+//! Servers advertised by a node come first, then the configured ones. When a connection fails or is lost, the
+//! next server in the list is tried. The backoff grows only after each full pass through the list, so one
+//! dead server among many costs no more than one attempt.
+
+use std::{
+    collections::BTreeMap,
+    time::{Duration, Instant},
+};
+
+use super::Config;
+
+/// Why a connection ended.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum ConnectionOutcome {
+    /// The agent is assigned to another node.
+    Reassigned,
+    /// The connection failed or was closed after the Welcome.
+    Lost,
+    /// The node sent nothing for too long after the Welcome.
+    IdleTimeout,
+    Unreachable,
+    /// The connection was accepted but the Welcome timed out: the server is overloaded, and each attempt
+    /// makes it worse.
+    WelcomeTimedOut,
+}
+
+/// The servers in order of preference, and the current one.
+#[derive(Debug)]
+pub struct Servers {
+    configured: Vec<String>,
+    pub(super) list: Vec<String>,
+    pub(super) at: usize,
+    /// Number of servers in the list that a node advertised. Only these are a reason to move; the configured
+    /// order is not.
+    advertised: usize,
+    /// Unreachable servers, each with the end of its cooldown and its failure count.
+    cooldowns: BTreeMap<String, (Instant, u32)>,
+    /// Failed attempts since the last Welcome.
+    failures: u32,
+    /// How many of those attempts ended in a Welcome timeout.
+    late: u32,
+    /// When a node last went silent, and how many have done so in a row.
+    silent: Option<(Instant, u32)>,
+    /// Window over which agents spread their reconnects after losing their node; see [`Servers::spread`].
+    spread: Duration,
+}
+
+/// Cooldown for an unreachable server, doubling up to [`COOLDOWN_MAX`]. Other agents may be able to reach it,
+/// so nodes keep advertising it.
+const COOLDOWN_MIN: Duration = Duration::from_secs(10);
+const COOLDOWN_MAX: Duration = Duration::from_secs(600);
+
+/// Backoff when successive servers are overloaded, doubling up to [`OVERLOAD_BACKOFF_MAX`]. Otherwise, with a
+/// hundred thousand reconnecting agents, a few servers would spend their time on connections that are
+/// abandoned before being served.
+const OVERLOAD_BACKOFF_MIN: Duration = Duration::from_secs(1);
+const OVERLOAD_BACKOFF_MAX: Duration = Duration::from_secs(30);
+/// The Welcome timeout grows up to this multiple, also to ease overload: a waiting agent keeps its place in
+/// the queue and costs the server nothing.
+const WELCOME_TIMEOUT_FACTOR_MAX: u32 = 16;
+
+/// Nodes that go silent within this time of each other are assumed to share a cause.
+const SILENCE_WINDOW: Duration = Duration::from_secs(60);
+/// The idle timeout grows up to this multiple. An agent whose node died still has a new one within 10 s.
+const IDLE_TIMEOUT_FACTOR_MAX: u32 = 3;
+
+/// Maximum reconnect window that a node can request. Agents that lose their node must reconnect within
+/// seconds.
+const SPREAD_MAX: Duration = Duration::from_secs(5);
+
+/// Maximum number of servers that a node may advertise.
+const SERVERS_MAX: usize = 16;
+/// Maximum number of servers whose failures are tracked; enough for several lists.
+const COOLDOWNS_MAX: usize = 256;
+
+impl Servers {
+    pub fn new(configured: Vec<String>) -> Self {
+        Self {
+            list: configured.clone(),
+            configured,
+            at: 0,
+            advertised: 0,
+            cooldowns: BTreeMap::new(),
+            failures: 0,
+            late: 0,
+            silent: None,
+            spread: Duration::ZERO,
+        }
+    }
+
+    pub fn current(&self) -> Option<String> {
+        self.list.get(self.at).cloned()
+    }
+
+    /// Whether a node advertised the current server. Also true if no node has advertised any.
+    pub fn is_advertised(&self) -> bool {
+        self.advertised == 0 || self.at < self.advertised
+    }
+
+    /// Adopts a node's server list in its order. The configured servers stay at the end as a last resort.
+    pub fn set_advertised(&mut self, current: &str, advertised: &[String]) {
+        let mut list: Vec<String> = Vec::new();
+        let mut add = |servers: &[String]| {
+            for server in servers {
+                if !server.is_empty() && !list.contains(server) {
+                    list.push(server.clone());
+                }
+            }
+            list.len()
+        };
+        self.advertised = add(&advertised[..advertised.len().min(SERVERS_MAX)]);
+        add(&self.configured);
+        // The nodes know the current server by another address. Keep it as a last resort too.
+        self.at = list.iter().position(|server| server == current).unwrap_or_else(|| {
+            list.push(current.to_owned());
+            list.len() - 1
+        });
+        self.list = list;
+    }
+
+    /// Sets the window, in milliseconds, over which agents spread their reconnects after losing their node.
+    /// Nodes with more agents request a longer window to avoid overloading the other nodes.
+    pub fn spread(&mut self, milliseconds: u32) {
+        self.spread = Duration::from_millis(milliseconds.into()).min(SPREAD_MAX);
+    }
+
+    /// Chooses the next server and returns the delay before connecting.
+    pub fn next(&mut self, ended: ConnectionOutcome, now: Instant, config: &Config, random: u64) -> Duration {
+        match ended {
+            ConnectionOutcome::Reassigned => {
+                (self.at, self.failures, self.late) = (self.preferred_server(now).unwrap_or(0), 0, 0);
+                Duration::ZERO
+            }
+            ConnectionOutcome::Lost | ConnectionOutcome::IdleTimeout => {
+                if ended == ConnectionOutcome::IdleTimeout {
+                    self.silent = Some((now, self.silences(now) + 1));
+                }
+                self.fail(now, true);
+                (self.failures, self.late) = (0, 0);
+                let spread = u64::try_from(self.spread.as_micros()).unwrap_or(u64::MAX).max(1);
+                // Use different bits of the random number than the backoff does.
+                let late = Duration::from_micros((random >> 20) % spread);
+                late + backoff(0, config.backoff_min, config.backoff_max, random)
+            }
+            ConnectionOutcome::Unreachable | ConnectionOutcome::WelcomeTimedOut => {
+                self.fail(now, false);
+                self.failures = self.failures.saturating_add(1);
+                if ended == ConnectionOutcome::WelcomeTimedOut {
+                    self.late = self.late.saturating_add(1);
+                    // A single server may just be hung, so try the next one immediately.
+                    if self.late > 1 {
+                        return backoff(self.late - 2, OVERLOAD_BACKOFF_MIN, OVERLOAD_BACKOFF_MAX, random);
+                    }
+                }
+                let rounds = self.failures / u32::try_from(self.list.len()).unwrap_or(u32::MAX).max(1);
+                backoff(rounds, config.backoff_min, config.backoff_max, random)
+            }
+        }
+    }
+
+    /// Returns the idle timeout for the next node, given the base timeout `base_timeout`. If successive nodes
+    /// go silent, they are all overloaded, and agents switching between them make it worse.
+    pub fn idle_timeout(&self, now: Instant, base_timeout: Duration) -> Duration {
+        base_timeout * (1 + self.silences(now)).min(IDLE_TIMEOUT_FACTOR_MAX)
+    }
+
+    /// Returns the Welcome timeout for the next server, given the base timeout `limit`.
+    pub fn welcome_timeout(&self, limit: Duration) -> Duration {
+        limit * 2_u32.saturating_pow(self.late.saturating_sub(1)).min(WELCOME_TIMEOUT_FACTOR_MAX)
+    }
+
+    fn silences(&self, now: Instant) -> u32 {
+        let counts = |(at, _): &(Instant, u32)| now.saturating_duration_since(*at) < SILENCE_WINDOW;
+        self.silent.filter(counts).map_or(0, |(_, silences)| silences)
+    }
+
+    /// Whether the agent is assigned to a different server that it may try now.
+    pub fn should_move(&self, now: Instant) -> bool {
+        self.preferred_server(now).is_some()
+    }
+
+    /// Returns the server to move to: the first one that a node advertised. If the current server was not
+    /// advertised, any advertised one is better, because the current one serves this agent only until it
+    /// finds another.
+    fn preferred_server(&self, now: Instant) -> Option<usize> {
+        let wanted = if self.at < self.advertised { self.at.min(1) } else { self.advertised };
+        let is_cooling_down =
+            |server: &String| self.cooldowns.get(server).is_some_and(|(until, _)| now < *until);
+        self.list[..wanted].iter().position(|server| !is_cooling_down(server))
+    }
+
+    /// Advances to the next server after a failure, wrapping around. `was_connected` is whether the failed
+    /// server had been serving this agent.
+    pub(super) fn fail(&mut self, now: Instant, was_connected: bool) {
+        if let Some(server) = self.list.get(self.at) {
+            let times = match self.cooldowns.get(server) {
+                // Consecutive failed attempts, as during a node restart, count as one failure.
+                Some((until, times)) if !was_connected => times + u32::from(now >= *until),
+                _ => 0,
+            };
+            let pause = COOLDOWN_MIN.saturating_mul(1 << times.min(16)).min(COOLDOWN_MAX);
+            if self.cooldowns.len() >= COOLDOWNS_MAX {
+                // The map is full, so evict the server whose cooldown ends first.
+                let first = self
+                    .cooldowns
+                    .iter()
+                    .min_by_key(|(_, (until, _))| *until)
+                    .map(|(server, _)| server.clone());
+                first.and_then(|server| self.cooldowns.remove(&server));
+            }
+            self.cooldowns.insert(server.clone(), (now + pause, times));
+        }
+        self.at = (self.at + 1) % self.list.len().max(1);
+    }
+}
+
+/// Exponential backoff from `min` to `max`, jittered within its upper half so that agents do not all
+/// reconnect at once.
+pub(super) fn backoff(failures: u32, min: Duration, max: Duration, random: u64) -> Duration {
+    let full = min.saturating_mul(1 << failures.min(16)).min(max);
+    let half = full / 2;
+    let spread = u64::try_from(half.as_nanos()).unwrap_or(u64::MAX).max(1);
+    half + Duration::from_nanos(random % spread)
+}

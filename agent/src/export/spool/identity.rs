@@ -1,0 +1,80 @@
+//! Small files beside the spool, each replaced as a whole: the generation, the agent's id, and the node's
+//! proof for this id.
+
+use std::{
+    fs::{self, File},
+    io::{self, Write as _},
+    path::Path,
+};
+
+/// Generations count seconds since this Unix time, 2024-01-01T00:00:00Z.
+const GENERATION_EPOCH: u64 = 1_704_067_200;
+
+/// The generation of a spool created at `now`, in microseconds since the Unix epoch.
+pub fn generation_at(now: u64) -> u32 {
+    u32::try_from((now / 1_000_000).saturating_sub(GENERATION_EPOCH)).unwrap_or(u32::MAX).max(1)
+}
+
+/// Reads a number from a file, or `None` if the file is missing or corrupt.
+pub(super) fn read_number(path: &Path) -> io::Result<Option<u32>> {
+    match fs::read_to_string(path) {
+        Ok(text) => Ok(parse_number(&text)),
+        Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(None),
+        Err(error) if error.kind() == io::ErrorKind::InvalidData => Ok(None),
+        Err(error) => Err(error),
+    }
+}
+
+/// Reads the numbers in a file, skipping corrupt ones.
+pub(super) fn read_numbers(path: &Path) -> io::Result<Vec<u32>> {
+    match fs::read(path) {
+        Ok(bytes) => Ok(String::from_utf8_lossy(&bytes).lines().filter_map(parse_number).collect()),
+        Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(Vec::new()),
+        Err(error) => Err(error),
+    }
+}
+
+fn parse_number(text: &str) -> Option<u32> {
+    let (number, crc) = text.trim_end().split_once(' ')?;
+    (u32::from_str_radix(crc, 16).ok()? == crc32fast::hash(number.as_bytes())).then(|| number.parse().ok())?
+}
+
+/// Atomically replaces the number in a file.
+pub(super) fn write_number(path: &Path, number: u32) -> io::Result<()> {
+    write_numbers(path, &[number])
+}
+
+/// Atomically replaces a file with several numbers, one per line.
+pub(super) fn write_numbers(path: &Path, numbers: &[u32]) -> io::Result<()> {
+    let line = |number: &u32| {
+        let number = number.to_string();
+        format!("{number} {:08x}\n", crc32fast::hash(number.as_bytes()))
+    };
+    write(path, numbers.iter().map(line).collect::<String>().as_bytes())
+}
+
+/// Reads the node's proof for the agent ID, or nothing if the file is missing. Nodes detect a corrupt proof.
+pub(super) fn read_proof(path: &Path) -> io::Result<Vec<u8>> {
+    match fs::read(path) {
+        Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(Vec::new()),
+        read => read,
+    }
+}
+
+pub(super) fn write_proof(path: &Path, proof: &[u8]) -> io::Result<()> {
+    write(path, proof)
+}
+
+pub(super) fn write(path: &Path, content: &[u8]) -> io::Result<()> {
+    let next = path.with_extension("next");
+    let mut file = File::create(&next)?;
+    file.write_all(content)?;
+    file.sync_all()?;
+    fs::rename(&next, path)?;
+    sync_directory(path)
+}
+
+/// Makes a created or renamed file durable.
+pub(super) fn sync_directory(path: &Path) -> io::Result<()> {
+    path.parent().map_or(Ok(()), |directory| File::open(directory)?.sync_all())
+}

@@ -1,0 +1,5 @@
+//! What the agent reads from its host: the inventory of processes, sockets and containers, and device
+//! counters.
+
+pub mod devices;
+pub mod inventory;

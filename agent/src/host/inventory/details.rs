@@ -1,0 +1,163 @@
+//! Reads one process's details from /proc.
+
+use std::sync::atomic::{AtomicU64, Ordering};
+
+use metaflow_schema::texts::shorten;
+use metaflow_wire::Process;
+
+use super::{
+    containers::{self, Owner, lxc},
+    process::{self, CgroupInfo, Stat},
+    program_name::{self, Command, Name, java_files},
+};
+use crate::{
+    clock,
+    observed::{self, Root, proc},
+};
+
+/// Maximum length of a reported name.
+const NAME_MAX: usize = 64;
+/// Maximum size of a file that is read.
+const TEXT_MAX: u64 = 1 << 20;
+/// Maximum size of a Java argument file.
+const ARGUMENTS_MAX: u64 = 64 << 10;
+/// Most generations of parents that are searched for a name.
+const PARENTS_MAX: u32 = 8;
+/// Clock ticks per second in /proc, which is the same on every supported architecture.
+const TICKS_PER_SECOND: u64 = 100;
+
+/// Reads a running process's details.
+pub(crate) fn process(pid: u32) -> Option<Process> {
+    Some(read(pid, &read_stat(pid)?))
+}
+
+pub(super) fn read_stat(pid: u32) -> Option<Stat> {
+    process::parse_stat(&read_text(pid, "stat")?)
+}
+
+pub(super) fn read_arguments(pid: u32) -> Vec<String> {
+    process::arguments(&proc::bytes(pid, "cmdline", TEXT_MAX).unwrap_or_default())
+}
+
+pub(super) fn read(pid: u32, stat: &Stat) -> Process {
+    read_with_parents(pid, stat, PARENTS_MAX)
+}
+
+fn read_with_parents(pid: u32, stat: &Stat, parents: u32) -> Process {
+    let arguments = read_arguments(pid);
+    let CgroupInfo { mut unit, guest, mut container_id, pod_uid } =
+        read_text(pid, "cgroup").map(|text| process::parse_cgroup(&text)).unwrap_or_default();
+    if !guest.is_empty() {
+        if container_id.is_empty() {
+            container_id = lxc::id(&guest);
+        }
+        if !unit.is_empty() {
+            // Qualify the unit, since other guests may also have an `nginx.service`.
+            unit = format!("{}/{unit}", lxc::name(&guest, pid));
+        }
+    } else if container_id.is_empty() {
+        container_id = containers::id_of(pid).unwrap_or_default();
+    }
+    let owner =
+        if container_id.is_empty() { Owner::default() } else { containers::owner(&container_id, pid) };
+    let status = read_text(pid, "status").unwrap_or_default();
+    Process {
+        pid,
+        start_ticks: stat.start_ticks,
+        started: started(host_started(), stat.start_ticks),
+        name: read_name(pid, &stat.comm, &arguments, &status, owner.name, parents),
+        unit: if unit.is_empty() { owner.service.unwrap_or_default() } else { unit },
+        container_id,
+        user_id: process::parse_user_id(&status).unwrap_or(0),
+        pod_uid,
+    }
+}
+
+/// Determines a process's name, consulting other sources if its command line is not enough.
+fn read_name(
+    pid: u32,
+    comm: &str,
+    arguments: &[String],
+    status: &str,
+    owner: Option<String>,
+    parents: u32,
+) -> String {
+    let link = |pid: u32, name| {
+        proc::link(pid, name)
+            .map(|path| path.to_string_lossy().trim_end_matches(" (deleted)").to_owned())
+            .unwrap_or_default()
+    };
+    let (file, folder) = observed::run(pid, move || (link(pid, "exe"), link(pid, "cwd"))).unwrap_or_default();
+    let read = |path: &str| {
+        // The PID may belong to a more privileged process by now.
+        let root = Root::of(pid).ok().filter(|_| read_arguments(pid) == arguments)?;
+        root.read_text(path, ARGUMENTS_MAX)
+    };
+    let arguments = java_files::expand(arguments, &folder, read);
+    let command = Command { comm, arguments: &arguments, file: &file, dir: &folder };
+    let mut name = match program_name::name(&command) {
+        Name::Distinctive(name) => name,
+        Name::Generic(name) => match owner {
+            Some(owner) => format!("{owner}/{name}"),
+            None => name,
+        },
+        Name::FromParent(name) => process::parse_parent(status)
+            // An orphan's parent is now a supervisor, which is a different program.
+            .filter(|parent| parents > 0 && !file.is_empty() && link(*parent, "exe") == file)
+            .and_then(|parent| Some(read_with_parents(parent, &read_stat(parent)?, parents - 1)))
+            .map_or(name, |parent| parent.name),
+    };
+    shorten(&mut name, NAME_MAX);
+    name
+}
+
+/// A process's start time, in Unix seconds.
+pub(super) fn started(host_started: u64, start_ticks: u64) -> u64 {
+    host_started + start_ticks / TICKS_PER_SECOND
+}
+
+/// The host's boot time, in Unix seconds. It only changes if the wall clock is adjusted. Jitter of a second
+/// from reading two clocks in turn is suppressed, since every change would be sent to the nodes.
+pub(super) fn host_started() -> u64 {
+    static KNOWN: AtomicU64 = AtomicU64::new(0);
+    let (known, now) = (KNOWN.load(Ordering::Relaxed), clock::boot_time());
+    if known.abs_diff(now) <= 1 {
+        return known;
+    }
+    KNOWN.store(now, Ordering::Relaxed);
+    now
+}
+
+pub(super) fn read_text(pid: u32, file: &'static str) -> Option<String> {
+    proc::text(pid, file, TEXT_MAX)
+}
+
+#[cfg(test)]
+mod tests {
+    use std::{
+        io::{BufRead as _, BufReader},
+        process::{Command, Stdio},
+    };
+
+    #[test]
+    fn name_includes_directory_and_helpers_inherit_it() {
+        const PROGRAM: &str = "import multiprocessing, os, sys\n\
+            def work(): print(os.getpid(), flush=True); sys.stdin.read()\n\
+            if __name__ == '__main__':\n\
+            \x20   helper = multiprocessing.get_context('spawn').Process(target=work)\n\
+            \x20   helper.start(); sys.stdin.read(); helper.kill(); helper.join()\n";
+        let folder = tempfile::tempdir().unwrap();
+        let shop = folder.path().join("shop");
+        std::fs::create_dir(&shop).unwrap();
+        std::fs::write(shop.join("app.py"), PROGRAM).unwrap();
+        let mut command = Command::new("/usr/bin/python3");
+        command.arg("app.py").current_dir(&shop).stdin(Stdio::piped()).stdout(Stdio::piped());
+        let mut child = command.spawn().unwrap();
+        let output = child.stdout.take().unwrap();
+        let helper = BufReader::new(output).lines().next().unwrap().unwrap().parse().unwrap();
+        let names = [child.id(), helper].map(|pid| super::process(pid).unwrap().name);
+        drop(child.stdin.take());
+        child.wait().unwrap();
+        assert_eq!(names, ["shop/app.py", "shop/app.py"]);
+    }
+}

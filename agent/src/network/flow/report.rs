@@ -1,0 +1,134 @@
+//! Flow table output: a flow's metadata and its activity in an interval.
+//!
+//! The other `flow` modules compute the values, and `aggregate` sends them.
+
+use std::net::IpAddr;
+
+use metaflow_schema::enums::{CloseType, L7Protocol};
+
+use crate::ebpf::host_events::{FileRow, LifecycleRow};
+use crate::ebpf::sockets::ProcessRequest;
+use crate::host::devices::DeviceRow;
+use crate::profiling;
+use crate::session::BoxedRequestRecord;
+
+/// The endpoints of a flow. The server is the side that accepted the connection.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]
+pub struct FlowEndpoints {
+    pub client_ip: IpAddr,
+    pub server_ip: IpAddr,
+    pub client_port: u16,
+    pub server_port: u16,
+    /// IANA protocol number.
+    pub ip_protocol: u8,
+}
+
+/// Flow metadata that does not change.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub struct FlowInfo {
+    pub endpoints: FlowEndpoints,
+    /// Unique since the agent started.
+    pub flow_id: u64,
+    pub interface_index: u32,
+    pub client_mac: u64,
+    pub server_mac: u64,
+    /// 0 if there is no VLAN tag.
+    pub vlan: u16,
+    /// Time of the first packet (Unix time in microseconds).
+    pub first_seen: u64,
+    /// Whether the packets have passed through the host's NAT. The same packets are also captured before NAT.
+    pub is_post_nat: bool,
+}
+
+/// Sum, count and maximum of latency samples, in microseconds.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
+pub struct LatencyStats {
+    pub sum: u64,
+    pub count: u32,
+    pub max: u32,
+}
+
+/// Counters for one direction.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
+pub struct Traffic {
+    pub packets: u64,
+    /// Bytes on the wire, link header included.
+    pub bytes: u64,
+    /// Transport payload bytes.
+    pub l4_bytes: u64,
+    /// Retransmitted data, SYN, SYN-ACK or FIN packets.
+    pub retransmissions: u32,
+    pub zero_windows: u32,
+    pub out_of_order: u32,
+    /// OR of the TCP flag bytes.
+    pub tcp_flags: u8,
+}
+
+/// A flow's activity in an interval. `tx` is client to server.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
+pub struct Activity {
+    pub tx: Traffic,
+    pub rx: Traffic,
+    /// Duration of the TCP handshake, from the SYN to the ACK of the SYN-ACK. It is the sum of the client's
+    /// part (SYN-ACK to ACK) and the server's part (SYN to SYN-ACK).
+    pub rtt: LatencyStats,
+    pub rtt_client: LatencyStats,
+    pub rtt_server: LatencyStats,
+    /// System response time: from the client's data packet to the server's ACK without data. Not measured if
+    /// either was retransmitted.
+    pub srt: LatencyStats,
+    /// Application response time: last request packet to first response packet (DNS and UDP alike).
+    pub art: LatencyStats,
+    /// Client idle time: last response packet to the next request packet.
+    pub cit: LatencyStats,
+    pub syn: u32,
+    pub synack: u32,
+    pub retrans_syn: u32,
+    pub retrans_synack: u32,
+    pub l7_request: u32,
+    pub l7_response: u32,
+    pub l7_client_error: u32,
+    pub l7_server_error: u32,
+    pub l7_timeout: u32,
+    pub l7_rrt: LatencyStats,
+}
+
+/// Report for one flow and interval.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub struct FlowReport {
+    pub info: FlowInfo,
+    /// Unix time in microseconds. Per-second reports use the bounds of the second; flow log reports use the
+    /// times of the first and last packet in the interval.
+    pub start_time: u64,
+    pub end_time: u64,
+    pub activity: Activity,
+    /// Traffic since the flow began.
+    pub total_tx: Traffic,
+    pub total_rx: Traffic,
+    pub l7_protocol: L7Protocol,
+    pub syn_seq: u32,
+    pub synack_seq: u32,
+    /// Whether the flow began in this interval.
+    pub is_new: bool,
+    /// How the flow closed in this interval; `ForcedReport` while it is still active.
+    pub close_type: CloseType,
+}
+
+/// Output of one flow table call. The caller drains it.
+#[derive(Debug, Default)]
+pub struct Output {
+    /// One report per flow and second in which it was active, opened or closed. Feeds the metrics.
+    pub seconds: Vec<FlowReport>,
+    /// One report per flow when it closes and after each minute in which it was active. Feeds `l4_flow_log`.
+    pub logs: Vec<FlowReport>,
+    /// Completed requests and their flows.
+    pub sessions: Vec<(FlowInfo, BoxedRequestRecord)>,
+    /// Completed requests observed in processes. Not filled by the flow table.
+    pub calls: Vec<ProcessRequest>,
+    /// Stack samples, slow file operations and process lifecycle events. Not filled by the flow table.
+    pub stacks: Vec<profiling::Row>,
+    pub files: Vec<FileRow>,
+    pub lifecycle_events: Vec<LifecycleRow>,
+    /// Disk and network interface activity. Not filled by the flow table.
+    pub devices: Vec<DeviceRow>,
+}

@@ -1,0 +1,235 @@
+//! Aggregates stack samples by process over periods of a few seconds.
+//!
+//! Each stack is folded into one string: the thread, then its functions from outermost to innermost. An
+//! on-CPU sample counts as one clock tick. A wait counts for its full duration; one still in progress is
+//! counted up to the end of each period. Does no I/O except for symbolization, which goes through
+//! [`Symbolizer`]. The numbers of stacks and waits are bounded, and the excess is counted.
+
+mod elf;
+mod kernel;
+mod maps;
+mod symbols;
+#[cfg(test)]
+mod tests;
+
+use std::sync::Arc;
+
+use rustc_hash::FxHashMap;
+
+pub use symbols::Symbols;
+
+use crate::ebpf::events::host::{Stack, ThreadState};
+
+/// Maximum number of distinct stacks per period.
+const STACKS_MAX: usize = 16_384;
+/// Most bytes of their folded texts, which is as much as the stacks of real programs take.
+const STACKS_BYTES_MAX: usize = 32 << 20;
+/// Maximum number of concurrently waiting threads.
+const WAITS_MAX: usize = 32_768;
+/// Kernel functions with these prefixes run the agent's own eBPF programs, so they are omitted.
+const OWN_FRAMES: [&str; 4] =
+    ["[k] bpf_prog_", "[k] bpf_trace_run", "[k] __bpf_trace_", "[k] bpf_trampoline_"];
+/// Placeholder for an unmapped address.
+const UNKNOWN: &str = "[unknown]";
+/// Maximum size of a folded stack in bytes. Longer stacks lose their outermost frames.
+pub const FOLDED_MAX: usize = 16 << 10;
+
+/// Resolves addresses to function names.
+pub trait Symbolizer {
+    /// Resolves a user-space address. `is_call` is true for a return address.
+    fn user(&mut self, pid: u32, space: u64, address: u64, is_call: bool) -> Arc<str>;
+    fn kernel(&mut self, address: u64, is_call: bool) -> Arc<str>;
+}
+
+/// Time that a process spent in one stack.
+#[derive(Debug, Clone, PartialEq)]
+pub struct Row {
+    pub pid: u32,
+    /// Process name.
+    pub process: Arc<str>,
+    pub state: ThreadState,
+    pub folded: Arc<str>,
+    /// Microseconds.
+    pub value: u64,
+    /// Start and end of the period (Unix time in microseconds).
+    pub start: u64,
+    pub end: u64,
+}
+
+/// A stack as the kernel reports it.
+#[derive(Debug, Clone, PartialEq, Eq, Hash)]
+struct RawStack {
+    space: u64,
+    thread_name: String,
+    kernel: Vec<u64>,
+    user: Vec<u64>,
+}
+
+#[derive(Debug, Clone, PartialEq, Eq, Hash)]
+struct Key {
+    pid: u32,
+    state: ThreadState,
+    folded: Arc<str>,
+}
+
+#[derive(Debug)]
+struct Wait {
+    since: u64,
+    weight: f64,
+    key: Key,
+}
+
+/// Aggregated samples for the current period.
+#[derive(Debug)]
+pub struct Profile {
+    /// Nanoseconds between two ticks.
+    tick: u64,
+    folded: FxHashMap<RawStack, Arc<str>>,
+    folded_bytes: usize,
+    /// Nanoseconds.
+    sums: FxHashMap<Key, f64>,
+    waits: FxHashMap<u32, Wait>,
+    /// Samples dropped because a limit was reached.
+    excess: u64,
+}
+
+impl Profile {
+    /// `frequency` is in samples per second.
+    pub fn new(frequency: u32) -> Self {
+        Self {
+            tick: 1_000_000_000 / u64::from(frequency.max(1)),
+            folded: FxHashMap::default(),
+            folded_bytes: 0,
+            sums: FxHashMap::default(),
+            waits: FxHashMap::default(),
+            excess: 0,
+        }
+    }
+
+    pub fn stack(&mut self, stack: Stack, names: &mut dyn Symbolizer) {
+        let Stack { time, state, pid, thread, thread_name, space, weight, kernel, user } = stack;
+        let raw = RawStack { space, thread_name, kernel, user };
+        let folded = match self.folded.get(&raw) {
+            Some(folded) => Arc::clone(folded),
+            None if self.folded.len() >= STACKS_MAX || self.folded_bytes >= STACKS_BYTES_MAX => {
+                self.excess += 1;
+                return;
+            }
+            None => {
+                let folded: Arc<str> = fold(pid, &raw, names).into();
+                self.folded_bytes += folded.len();
+                self.folded.insert(raw, Arc::clone(&folded));
+                folded
+            }
+        };
+        let key = Key { pid, state, folded };
+        match state {
+            ThreadState::OnCpu => *self.sums.entry(key).or_default() += self.tick as f64,
+            // A thread that waits again must have run in between, even if that was not reported.
+            ThreadState::OffCpu if self.waits.len() < WAITS_MAX || self.waits.contains_key(&thread) => {
+                self.waits.insert(thread, Wait { since: time, weight, key });
+            }
+            ThreadState::OffCpu => self.excess += 1,
+        }
+    }
+
+    /// Records that a thread has stopped waiting.
+    pub fn wake(&mut self, thread: u32, time: u64) {
+        if let Some(wait) = self.waits.remove(&thread) {
+            let Wait { since, weight, key } = wait;
+            *self.sums.entry(key).or_default() += time.saturating_sub(since) as f64 * weight;
+        }
+    }
+
+    /// Call after records were lost, when it is no longer known which threads are waiting.
+    pub fn clear_waits(&mut self) {
+        self.waits.clear();
+    }
+
+    /// Returns the number of samples dropped since the last call.
+    pub fn take_excess(&mut self) -> u64 {
+        std::mem::take(&mut self.excess)
+    }
+
+    /// Ends the period at `now` (nanoseconds on the records' clock) and returns its rows. `thread_exists`
+    /// checks whether a process's thread still exists, and `process` returns a process's name.
+    pub fn take(
+        &mut self,
+        now: u64,
+        [start, end]: [u64; 2],
+        thread_exists: impl Fn(u32, u32) -> bool,
+        mut process: impl FnMut(u32) -> Arc<str>,
+    ) -> Vec<Row> {
+        self.folded_bytes = 0;
+        let Self { waits, sums, folded, .. } = self;
+        waits.retain(|thread, wait| thread_exists(wait.key.pid, *thread));
+        for wait in waits.values_mut() {
+            let lasted = now.saturating_sub(wait.since);
+            *sums.entry(wait.key.clone()).or_default() += lasted as f64 * wait.weight;
+            wait.since = now;
+        }
+        // Some symbols may resolve only in the next period.
+        folded.clear();
+        let mut rows: Vec<Row> = sums
+            .drain()
+            .map(|(Key { pid, state, folded }, nanoseconds)| {
+                // The conversion saturates.
+                let value = (nanoseconds / 1_000.0).round() as u64;
+                Row { pid, process: process(pid), state, folded, value, start, end }
+            })
+            .filter(|row| row.value > 0)
+            .collect();
+        rows.sort_by(|a, b| (a.pid, a.state, &a.folded).cmp(&(b.pid, b.state, &b.folded)));
+        rows
+    }
+}
+
+/// Folds a stack into `[t] thread;outermost;...;innermost;[k] outermost kernel frame;...`.
+fn fold(pid: u32, raw: &RawStack, names: &mut dyn Symbolizer) -> String {
+    let mut frames: Vec<Arc<str>> = Vec::with_capacity(raw.kernel.len() + raw.user.len());
+    // Only the innermost address is the instruction pointer. All others are return addresses.
+    let kernel = raw.kernel.iter().enumerate().map(|(at, address)| names.kernel(*address, at > 0));
+    frames.extend(kernel.skip_while(|name| OWN_FRAMES.iter().any(|own| name.starts_with(own))));
+    for (at, address) in raw.user.iter().enumerate() {
+        let name = names.user(pid, raw.space, *address, at > 0);
+        // A function without a frame pointer used that register for something else, so all further addresses
+        // are invalid.
+        if at > 0 && *name == *UNKNOWN {
+            break;
+        }
+        frames.push(name);
+    }
+    let mut folded = format!("[t] {}", raw.thread_name.replace(';', ":"));
+    let mut remaining = FOLDED_MAX - folded.len();
+    let fit = frames.iter().take_while(|frame| {
+        let fits = remaining > frame.len() + "[...];".len();
+        remaining = remaining.saturating_sub(frame.len() + 1);
+        fits
+    });
+    let fit = fit.count();
+    if fit < frames.len() {
+        folded.push_str(";[...]");
+    }
+    for frame in frames[..fit].iter().rev() {
+        folded.push(';');
+        folded.push_str(frame);
+    }
+    folded
+}
+
+/// Returns the probability of reporting a wait, as a fraction of 2^32, aiming at about `budget` reports per
+/// second. `taken` is the number reported in the last second at probability `before`.
+pub fn off_cpu_rate(before: u32, taken: u64, budget: u32) -> u32 {
+    let taken = taken.max(1) as f64;
+    let budget = f64::from(budget.max(1));
+    let next = if taken > budget {
+        f64::from(before) * budget / taken
+    } else if taken < budget / 2.0 {
+        // Increase gradually, because one quiet second means little.
+        f64::from(before) * 2.0
+    } else {
+        return before;
+    };
+    // The conversion saturates. At probability 0, nothing would ever be reported again.
+    (next as u32).max(1 << 16)
+}

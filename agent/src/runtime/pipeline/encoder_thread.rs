@@ -1,0 +1,192 @@
+//! The encoder thread: encodes reports into batches, assigns sequence numbers and writes them to the spool.
+
+use std::{
+    net::SocketAddr,
+    sync::{
+        Arc,
+        atomic::{AtomicBool, Ordering},
+        mpsc::{Receiver, RecvTimeoutError},
+    },
+    time::{Duration, Instant},
+};
+
+use metaflow_wire::{BATCH_BYTES_MAX, COLUMNS_BYTES_MAX, encode_batch};
+use tokio::sync::watch;
+
+use super::OutputChunk;
+use crate::aggregate::{self, Chunk, Emitter};
+use crate::export::sender::SharedSpool;
+use crate::export::spool::generation_at;
+use crate::host::inventory::{Conntrack, Host, SeenServers};
+use crate::metrics::{Metrics, reason};
+use crate::network::flow::{FlowInfo, Output};
+use crate::remote_config::ConfigWatch;
+use crate::watchdog;
+
+#[derive(Debug, Clone)]
+pub struct Settings {
+    pub emit: aggregate::Config,
+    pub flush_interval: Duration,
+    /// A replay blocks while the spool exceeds this size, so that it does not evict its own oldest batches.
+    pub spool_bytes_wait: Option<u64>,
+    pub clock: fn() -> u64,
+    /// Settings that nodes can change at runtime; `None` for a replay.
+    pub running: Option<ConfigWatch>,
+    /// Addresses of the nodes that the agent connects to.
+    pub nodes: watch::Receiver<Vec<SocketAddr>>,
+}
+
+/// How often a blocked replay checks for space in the spool.
+const SPACE_POLL_INTERVAL: Duration = Duration::from_millis(20);
+
+/// State of the encoder thread.
+pub struct BatchEncoder {
+    settings: Settings,
+    emitter: Emitter,
+    spool: SharedSpool,
+    host: watch::Receiver<Arc<Host>>,
+    /// `None` for a replay, whose connections belong to another host.
+    conntrack: Option<Conntrack>,
+    seen_servers: watch::Sender<SeenServers>,
+    metrics: Arc<Metrics>,
+    flushed: Instant,
+    is_failing: bool,
+    dropped_request_rows: u64,
+}
+
+impl BatchEncoder {
+    pub fn new(
+        settings: Settings,
+        spool: SharedSpool,
+        host: watch::Receiver<Arc<Host>>,
+        seen_servers: watch::Sender<SeenServers>,
+        metrics: Arc<Metrics>,
+    ) -> Self {
+        let emitter = Emitter::new(settings.emit.clone());
+        let conntrack = settings.running.as_ref().map(|_| Conntrack::default());
+        Self {
+            settings,
+            emitter,
+            spool,
+            host,
+            conntrack,
+            seen_servers,
+            metrics,
+            flushed: Instant::now(),
+            is_failing: false,
+            dropped_request_rows: 0,
+        }
+    }
+
+    /// Runs until the queue is closed, then encodes and persists the remaining rows. Once `hurry` is set, it
+    /// stops waiting for space in the spool.
+    pub fn run(mut self, queue: &Receiver<OutputChunk>, hurry: &AtomicBool) {
+        loop {
+            let has_batches = self.spool.lock().stats().waiting_batches > 0;
+            let output_chunk = watchdog::idle(|| {
+                if has_batches {
+                    queue.recv_timeout(self.settings.flush_interval.saturating_sub(self.flushed.elapsed()))
+                } else {
+                    queue.recv().map_err(|_| RecvTimeoutError::Disconnected)
+                }
+            });
+            match output_chunk {
+                Ok(output_chunk) => self.take(output_chunk),
+                Err(RecvTimeoutError::Timeout) => {}
+                Err(RecvTimeoutError::Disconnected) => break,
+            }
+            self.store();
+            if self.flushed.elapsed() >= self.settings.flush_interval {
+                self.flush();
+                self.wait_for_spool_space(hurry);
+            }
+        }
+        self.emitter.finish((self.settings.clock)());
+        self.store();
+        self.flush();
+    }
+
+    fn take(&mut self, output_chunk: OutputChunk) {
+        let OutputChunk { mut output, traffic_now, end } = output_chunk;
+        let now = (self.settings.clock)();
+        if let Some(running) = &mut self.settings.running
+            && running.has_changed().unwrap_or(false)
+        {
+            self.emitter.set_request_rows_max(running.borrow_and_update().guard.request_rows_max);
+        }
+        drop_node_traffic(&mut output, &self.settings.nodes.borrow());
+        // The host inventory is held for one chunk, a fraction of a millisecond.
+        let host = Arc::clone(&self.host.borrow());
+        match &mut self.conntrack {
+            Some(conntrack) => self.emitter.accept(&mut output, now, &conntrack.wrap(&host)),
+            None => self.emitter.accept(&mut output, now, host.as_ref()),
+        }
+        if end {
+            self.emitter.finish(now);
+        } else {
+            self.emitter.tick(traffic_now, now);
+        }
+        if let Some(servers) = self.emitter.take_seen_servers(now) {
+            self.seen_servers.send_replace(servers.into());
+        }
+    }
+
+    /// Appends the emitter's finished batches to the spool, which assigns their sequence numbers.
+    fn store(&mut self) {
+        for chunk in self.emitter.take() {
+            let Chunk { table, rows, columns } = chunk;
+            let batch = encode_batch(0, 0, table.number, rows, &columns);
+            // This is the wire format's limit; the emitter's own limits are far lower.
+            if batch.payload.len() > BATCH_BYTES_MAX || batch.uncompressed_bytes as usize > COLUMNS_BYTES_MAX
+            {
+                self.metrics.record_loss(reason::BATCH_TOO_LARGE, rows.into());
+                continue;
+            }
+            self.metrics.add_rows(table.name, rows.into());
+            Metrics::add(&self.metrics.batches_sealed, 1);
+            let generation_now = generation_at((self.settings.clock)());
+            // If no sequence number is available for the batch, the spool counts the loss.
+            self.spool.lock().append(batch, generation_now);
+        }
+        let counters = self.emitter.counters();
+        self.metrics.flows.store(counters.flows, Ordering::Relaxed);
+        self.metrics.sessions.store(counters.sessions, Ordering::Relaxed);
+        self.metrics.record_loss(reason::REQUEST_ROWS, counters.left_out - self.dropped_request_rows);
+        self.dropped_request_rows = counters.left_out;
+    }
+
+    fn flush(&mut self) {
+        self.flushed = Instant::now();
+        match self.spool.flush() {
+            Ok(()) if self.is_failing => {
+                self.is_failing = false;
+                tracing::info!("spool is writable again");
+            }
+            Ok(()) => {}
+            // Log once, not five times a second.
+            Err(error) if !self.is_failing => {
+                self.is_failing = true;
+                tracing::error!(%error, "failed to write the spool: buffering batches in memory");
+                self.metrics.record_error(&format!("failed to write the spool: {error}"));
+            }
+            Err(_) => {}
+        }
+    }
+
+    fn wait_for_spool_space(&mut self, hurry: &AtomicBool) {
+        let Some(limit) = self.settings.spool_bytes_wait else { return };
+        while self.spool.lock().stats().disk_bytes > limit && !hurry.load(Ordering::Relaxed) {
+            watchdog::idle(|| std::thread::park_timeout(SPACE_POLL_INTERVAL));
+        }
+    }
+}
+
+/// Drops packet data for connections to nodes. Otherwise they would be recognized as the agent's own only
+/// after the next scan of the host's sockets.
+fn drop_node_traffic(output: &mut Output, nodes: &[SocketAddr]) {
+    let is_other =
+        |facts: &FlowInfo| !nodes.contains(&(facts.endpoints.server_ip, facts.endpoints.server_port).into());
+    output.sessions.retain(|(facts, _)| is_other(facts));
+    output.logs.retain(|report| is_other(&report.info));
+    output.seconds.retain(|report| is_other(&report.info));
+}

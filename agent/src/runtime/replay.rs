@@ -1,0 +1,129 @@
+//! Replays capture files through the same pipeline as live traffic and waits until everything is committed.
+
+use std::{
+    path::PathBuf,
+    sync::{
+        Arc,
+        atomic::{AtomicBool, Ordering},
+    },
+    time::Duration,
+};
+
+use anyhow::{Context as _, bail};
+use tokio::sync::watch;
+use tokio_util::sync::CancellationToken;
+
+use super::{Process, StartOptions, Status, join, replay_dir};
+use crate::config::Config;
+use crate::host::inventory::{Host, SeenServers, Snapshot, machine_id};
+use crate::network::capture::{FileSource, Replay as FileReplay, ReplayAt};
+use crate::network::flow;
+use crate::remote_config::Control;
+use crate::runtime::pipeline::{Feed, Overflow, capture};
+use crate::{aggregate, clock};
+
+/// Replay options.
+#[derive(Debug, Clone)]
+pub struct Replay {
+    pub files: Vec<PathBuf>,
+    /// How many times to replay all files.
+    pub times: u32,
+    /// Speed as a multiple of the original; `None` for as fast as possible.
+    pub pace: Option<f64>,
+    /// Whether to shift packet timestamps to the present.
+    pub at_now: bool,
+    /// How long to wait without any batch being committed.
+    pub timeout: Duration,
+    pub data_dir: Option<PathBuf>,
+    pub machine_id: Option<String>,
+}
+
+/// Returns once everything is committed. The inner error reports anything that was not.
+pub async fn replay(
+    mut config: Config,
+    replay: Replay,
+    stop: CancellationToken,
+) -> anyhow::Result<(Status, anyhow::Result<()>)> {
+    // Two spools are two agents, so they need different machine IDs.
+    let machine =
+        replay.machine_id.clone().unwrap_or_else(|| format!("{}-replay", machine_id(&config.machine_id)));
+    config.data_dir = replay.data_dir.clone().unwrap_or_else(|| replay_dir(&config));
+    let (_facts, facts) = watch::channel(Arc::new(Snapshot::default()));
+    let (_host, host) = watch::channel(Arc::new(Host::default()));
+    let start = StartOptions {
+        seen_servers: watch::channel(SeenServers::default()).0,
+        machine_id: machine,
+        emit: aggregate::Config::default(),
+        spool_bytes_wait: Some(config.spool.bytes_max.0 / 4 * 3),
+        facts,
+        host,
+        enforce_limits: false,
+    };
+    // Settings from nodes apply to hosts. A replay uses only the configuration file.
+    let control = Control::open(config.clone());
+    let mut process = Process::start(config, control, start)?;
+    let read = read_files(&process, &replay, &stop).await?;
+    if stop.is_cancelled() {
+        process.hurry.store(true, Ordering::Relaxed);
+    }
+    process.flush_to_disk().await?;
+    let is_committed = process.drain(replay.timeout, true, &stop).await;
+    let status = process.shutdown().await?;
+    let result = read.and_then(|()| {
+        if !is_committed {
+            bail!("{} batches were not committed and remain in the spool", status.batches_pending);
+        }
+        if status.losses.total() > 0 {
+            bail!("rows were lost: {}", serde_json::to_string(&status.losses)?);
+        }
+        Ok(())
+    });
+    Ok((status, result))
+}
+
+/// Runs the capture thread over all files. The inner error identifies a corrupt file.
+async fn read_files(
+    process: &Process,
+    replay: &Replay,
+    stop: &CancellationToken,
+) -> anyhow::Result<anyhow::Result<()>> {
+    let config = flow::Config {
+        flows_max: process.config.capture.flows_max,
+        session: Arc::new(process.config.session.clone()),
+        ..flow::Config::default()
+    };
+    let mut feed = Feed::new(
+        config,
+        process.queue()?,
+        Overflow::Wait,
+        Arc::clone(&process.metrics),
+        Arc::clone(&process.shedding),
+    );
+    let work = replay.clone();
+    let halt = Arc::new(AtomicBool::new(false));
+    let halted = Arc::clone(&halt);
+    let thread = std::thread::Builder::new()
+        .name("capture".to_owned())
+        .spawn(move || replay_all(&work, &mut feed, &halted))
+        .context("failed to start the capture thread")?;
+    let mut reading = std::pin::pin!(join(thread, "capture"));
+    tokio::select! {
+        read = &mut reading => return read,
+        () = stop.cancelled() => {}
+    }
+    halt.store(true, Ordering::Relaxed);
+    process.hurry.store(true, Ordering::Relaxed);
+    reading.await
+}
+
+/// A corrupt file ends the replay. Data before the corruption is kept.
+fn replay_all(replay: &Replay, feed: &mut Feed, halt: &AtomicBool) -> anyhow::Result<()> {
+    for _ in 0..replay.times {
+        for path in &replay.files {
+            let at = if replay.at_now { ReplayAt::Time(clock::now()) } else { ReplayAt::Recorded };
+            let mut source = FileSource::open(path, FileReplay { at, speed: replay.pace })?;
+            capture(&mut source, feed, None, halt)?;
+        }
+    }
+    Ok(())
+}

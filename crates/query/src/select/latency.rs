@@ -1,0 +1,72 @@
+//! Percentiles and Apdex. In metric tables they are computed from histograms, so they reflect individual
+//! requests rather than per-row averages.
+
+use metaflow_schema::metrics::Source;
+use sqlparser::ast::Expr;
+
+use super::{Compiler, Output};
+use crate::{
+    Error,
+    expr::error_at,
+    metric::{Histogram, Samples, TableMetric, plain, positive},
+    sql::{Aggregate, Sql},
+};
+
+impl Compiler<'_> {
+    pub(super) fn percentile(&mut self, metric: TableMetric, level: f64) -> Sql {
+        let parameters = vec![Sql::Float(level)];
+        let Some(Histogram { latencies, counts, all }) = metric.histogram() else {
+            let weighted = matches!(metric.metric.source, Source::Latency { .. });
+            let quantile = if weighted { "quantileTDigestWeighted" } else { "quantileExact" };
+            return self.sampled(quantile, "quantileExact", parameters, metric);
+        };
+        let quantile = self.registry.aggregate(Aggregate {
+            function: "quantileExactWeighted",
+            combinators: "ArrayOrNullIf",
+            parameters,
+            arguments: vec![latencies, counts, positive(all)],
+        });
+        // A bucket's midpoint may exceed the slowest request.
+        let maximum = metric.maximum(&mut self.registry);
+        Sql::Call("least", [quantile].into_iter().chain(maximum).collect())
+    }
+
+    /// The share of requests within the threshold, plus half of those within four times the threshold.
+    pub(super) fn apdex(
+        &mut self,
+        argument: &Expr,
+        metric: TableMetric,
+        threshold: f64,
+    ) -> Result<Output, Error> {
+        let limits = [threshold, 4.0 * threshold].map(Sql::Float);
+        let counts = match (metric.histogram(), metric.samples(&mut self.registry)) {
+            (Some(Histogram { latencies, counts, all }), _) => {
+                let [satisfied, tolerated] = limits.map(|limit| {
+                    let is_below = Sql::Infix("<=", vec![Sql::Variable("d"), limit]);
+                    let count = Sql::Call("if", vec![is_below, Sql::Variable("n"), Sql::Integer(0)]);
+                    let each = Sql::Lambda(&["d", "n"], Box::new(count));
+                    Sql::Call("arraySum", vec![each, latencies.clone(), counts.clone()])
+                });
+                [satisfied, tolerated, all].map(|count| plain("sum", vec![count]))
+            }
+            (None, Samples::Rows { value, keep, .. }) => {
+                let [satisfied, tolerated] = limits
+                    .map(|limit| Sql::all(vec![keep.clone(), Sql::Infix("<=", vec![value.clone(), limit])]));
+                [satisfied, tolerated, keep].map(|condition| Aggregate {
+                    function: "count",
+                    combinators: "If",
+                    parameters: vec![],
+                    arguments: vec![condition],
+                })
+            }
+            (None, Samples::Intervals { .. }) => {
+                return Err(error_at(argument, format!("{} is not a latency metric", metric.metric.name))
+                    .hint("Apdex requires a latency metric"));
+            }
+        };
+        let [satisfied, tolerated, all] = counts.map(|count| self.registry.aggregate(count));
+        // `tolerated` includes `satisfied`, so this counts requests between the limits as half.
+        let halves = Sql::Infix("/", vec![Sql::Infix("+", vec![satisfied, tolerated]), Sql::Integer(2)]);
+        Ok(Output::metric(halves.divided_by(all), ""))
+    }
+}

@@ -1,0 +1,174 @@
+//! The gRPC server, where agents identify themselves (`Sync`) and send rows (`Ingest`).
+//!
+//! It limits connections, streams per connection and per agent, and message size. Messages wait at the socket
+//! until the memory budget has capacity for them (`message_memory`). On shutdown, streams accept nothing new
+//! and end once their batches are acknowledged.
+
+mod caller;
+mod connection;
+mod deadline;
+pub(crate) mod fleet;
+mod ingest;
+mod message_memory;
+pub(crate) mod nodes;
+mod proofs;
+mod secret;
+mod sessions;
+mod stalled;
+mod sync;
+
+use std::sync::Arc;
+
+use futures::stream::BoxStream;
+use metaflow_actors::controller::Controller;
+use metaflow_actors::controller::groups::Registry;
+use metaflow_actors::ingester::Ingester;
+use metaflow_actors::metadata::dictionary::Dictionary;
+use metaflow_actors::runtime::memory::Memory;
+use metaflow_wire::{
+    Batch, MESSAGE_BYTES_MAX, SyncRequest,
+    agent_service_server::{AgentService, AgentServiceServer},
+    fleet_service_server::FleetServiceServer,
+    node_service_server::NodeServiceServer,
+};
+use tokio::net::TcpListener;
+use tokio_util::{sync::CancellationToken, task::AbortOnDropHandle};
+use tonic::{Request, Response, Status, Streaming, service::Routes};
+
+use crate::api::connections::ListenerSettings;
+use crate::auth::tokens::{AuthError, Grant, Scope, SharedTokens};
+use crate::cluster::fleet::Fleet;
+use crate::server::PlacementWatch;
+use crate::telemetry::metrics::Ingest;
+use caller::Caller;
+pub(crate) use ingest::Streams;
+use message_memory::{Gated, MessagePermit};
+pub(crate) use proofs::Proofs;
+pub(crate) use secret::{FromNode, Purpose, Secret};
+pub(crate) use sessions::{AgentSample, Churn, Sessions};
+
+/// State shared by all agent streams.
+pub(crate) struct AgentContext {
+    pub(crate) controller: Controller,
+    pub(crate) dictionary: Dictionary,
+    pub(crate) ingester: Ingester,
+    pub(crate) memory: Memory,
+    pub(crate) metrics: Ingest,
+    pub(crate) stop: ShutdownPhases,
+    pub(crate) streams: Arc<Streams>,
+    pub(crate) sessions: Sessions,
+    pub(crate) guides: PlacementWatch,
+    pub(crate) registry: Registry,
+    pub(crate) proofs: Proofs,
+    /// Agents must present a token with the `ingest` scope. If `None`, any client that can connect is
+    /// accepted.
+    pub(crate) tokens: Option<SharedTokens>,
+}
+
+/// The two phases of shutdown.
+#[derive(Debug, Clone, Default)]
+pub(crate) struct ShutdownPhases {
+    /// Stops accepting new work.
+    pub(crate) accepting: CancellationToken,
+    /// Ends the streams after flushing pending acknowledgments.
+    pub(crate) serving: CancellationToken,
+}
+
+/// Serves until `stop.serving` is canceled, then waits for all streams to end.
+pub(crate) async fn serve(
+    listener: TcpListener,
+    agents: AgentContext,
+    fleet: Fleet,
+    nodes: nodes::PeerService,
+    settings: ListenerSettings,
+    secret: Option<Secret>,
+) {
+    let stop = agents.stop.serving.clone();
+    let _credit = AbortOnDropHandle::new(tokio::spawn(
+        Arc::clone(&agents.streams).distribute_credit(agents.ingester.clone()),
+    ));
+    connection::serve(listener, routes(agents, fleet, nodes), settings, secret, stop).await;
+}
+
+/// The routes of all gRPC services.
+fn routes(agents: AgentContext, fleet: Fleet, nodes: nodes::PeerService) -> Routes {
+    let fleet = fleet::Service { fleet, stop: agents.stop.serving.clone() };
+    let fleet = FleetServiceServer::new(fleet)
+        .max_decoding_message_size(MESSAGE_BYTES_MAX)
+        .max_encoding_message_size(MESSAGE_BYTES_MAX);
+    let nodes = NodeServiceServer::new(nodes)
+        .max_decoding_message_size(MESSAGE_BYTES_MAX)
+        .max_encoding_message_size(MESSAGE_BYTES_MAX);
+    let intake = agents.memory.intake.clone();
+    let agents = AgentServiceServer::new(Service(Arc::new(agents)))
+        .max_decoding_message_size(MESSAGE_BYTES_MAX)
+        .max_encoding_message_size(MESSAGE_BYTES_MAX);
+    Routes::new(Gated::new(agents, intake)).add_service(nodes).add_service(fleet).prepare()
+}
+
+struct Service(Arc<AgentContext>);
+
+#[tonic::async_trait]
+impl AgentService for Service {
+    type SyncStream = sync::ResponseStream;
+    type IngestStream = ingest::AckStream;
+
+    async fn sync(
+        &self,
+        request: Request<Streaming<SyncRequest>>,
+    ) -> Result<Response<Self::SyncStream>, Status> {
+        let grant = self.0.authorize(&request)?;
+        let (admitted, caller) = (admitted(&request)?, Caller::from_request(&request)?);
+        let answers = sync::responses(Arc::clone(&self.0), request.into_inner(), admitted, caller);
+        Ok(Response::new(until_revoked(answers, grant)))
+    }
+
+    async fn ingest(
+        &self,
+        request: Request<Streaming<Batch>>,
+    ) -> Result<Response<Self::IngestStream>, Status> {
+        let grant = self.0.authorize(&request)?;
+        let (admitted, caller) = (admitted(&request)?, Caller::from_request(&request)?);
+        let answers = ingest::outcomes(Arc::clone(&self.0), request.into_inner(), admitted, caller);
+        Ok(Response::new(until_revoked(answers, grant)))
+    }
+}
+
+/// Ends a call when its token is revoked. The stream of answers also reads the requests, so both stop.
+fn until_revoked<T: 'static>(
+    answers: BoxStream<'static, Result<T, Status>>,
+    grant: Option<Grant>,
+) -> BoxStream<'static, Result<T, Status>> {
+    let Some(grant) = grant else { return answers };
+    Box::pin(grant.limit(answers, || {
+        Status::unauthenticated("the agent's token was revoked: write a valid one into its token_file")
+    }))
+}
+
+fn admitted<T>(request: &Request<T>) -> Result<MessagePermit, Status> {
+    let admitted = request.extensions().get().cloned();
+    admitted.ok_or_else(|| Status::internal("the stream bypassed admission control"))
+}
+
+impl AgentContext {
+    /// Authorizes an agent to open a stream.
+    fn authorize<T>(&self, request: &Request<T>) -> Result<Option<Grant>, Status> {
+        if self.stop.accepting.is_cancelled() {
+            return Err(Status::unavailable("the node is stopping"));
+        }
+        let Some(tokens) = &self.tokens else { return Ok(None) };
+        let presented = request.metadata().get("authorization").map(|value| value.as_encoded_bytes());
+        tokens.authorize(presented, Scope::Ingest).map(Some).map_err(|refusal| {
+            self.metrics.reject(refusal.name());
+            let what = match refusal {
+                AuthError::NoToken => "the agent sent no token",
+                AuthError::UnknownToken => "the agent's token is unknown",
+                AuthError::Scope => "the agent's token does not have the scope ingest",
+            };
+            Status::unauthenticated(format!(
+                "{what}: create one with `metaflow ctl token create --scope ingest`, save it to a file, and \
+                 set token_file in the agent's configuration"
+            ))
+        })
+    }
+}

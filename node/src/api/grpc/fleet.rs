@@ -1,0 +1,78 @@
+//! Node-to-node RPCs about agents: replicated settings, agent lists and observed requests.
+
+use std::pin::Pin;
+
+use futures::{Stream, StreamExt as _};
+use metaflow_wire::{
+    CompareDocumentsRequest, CompareDocumentsResponse, HostsRequest, HostsResponse, ListAgentsRequest,
+    ListAgentsResponse, ObserveRequest, ObserveResponse, TellDocumentsRequest, TellDocumentsResponse,
+    fleet_service_server::FleetService,
+};
+use tokio_stream::wrappers::ReceiverStream;
+use tokio_util::sync::CancellationToken;
+use tonic::{Request, Response, Status};
+
+use super::FromNode;
+use crate::cluster::fleet::{AGENTS_PER_MESSAGE, Fleet};
+use crate::cluster::live_requests::Filter;
+
+/// The fleet service for other nodes.
+pub(crate) struct Service {
+    pub(crate) fleet: Fleet,
+    /// Ends long-lived streams.
+    pub(crate) stop: CancellationToken,
+}
+
+type ResponseStream<T> = Pin<Box<dyn Stream<Item = Result<T, Status>> + Send>>;
+
+#[tonic::async_trait]
+impl FleetService for Service {
+    type ListAgentsStream = ResponseStream<ListAgentsResponse>;
+    type ObserveStream = ResponseStream<ObserveResponse>;
+
+    async fn compare_documents(
+        &self,
+        request: Request<CompareDocumentsRequest>,
+    ) -> Result<Response<CompareDocumentsResponse>, Status> {
+        FromNode::require(&request)?;
+        Ok(Response::new(self.fleet.compared(&request.into_inner().digests)))
+    }
+
+    async fn tell_documents(
+        &self,
+        request: Request<TellDocumentsRequest>,
+    ) -> Result<Response<TellDocumentsResponse>, Status> {
+        FromNode::require(&request)?;
+        self.fleet.told(request.into_inner().documents).await?;
+        Ok(Response::new(TellDocumentsResponse {}))
+    }
+
+    async fn list_agents(
+        &self,
+        request: Request<ListAgentsRequest>,
+    ) -> Result<Response<Self::ListAgentsStream>, Status> {
+        FromNode::require(&request)?;
+        let agents = self.fleet.local_agents().await?;
+        let parts: Vec<_> = agents
+            .chunks(AGENTS_PER_MESSAGE)
+            .map(|agents| Ok(ListAgentsResponse { agents: agents.to_vec() }))
+            .collect();
+        Ok(Response::new(Box::pin(futures::stream::iter(parts))))
+    }
+
+    async fn hosts(&self, request: Request<HostsRequest>) -> Result<Response<HostsResponse>, Status> {
+        FromNode::require(&request)?;
+        Ok(Response::new(self.fleet.own_hosts(request.into_inner()).await?))
+    }
+
+    async fn observe(
+        &self,
+        request: Request<ObserveRequest>,
+    ) -> Result<Response<Self::ObserveStream>, Status> {
+        FromNode::require(&request)?;
+        let calls = self.fleet.local_requests(Filter::from_wire(request.into_inner()))?;
+        let stop = self.stop.clone().cancelled_owned();
+        let calls = ReceiverStream::new(calls).map(Ok).take_until(stop);
+        Ok(Response::new(Box::pin(calls)))
+    }
+}

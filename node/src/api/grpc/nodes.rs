@@ -1,0 +1,116 @@
+//! Node-to-node RPCs: ID allocation for tag values that this node owns, dictionary partition sync, and
+//! forwarded operator requests.
+//!
+//! Message size and the number of values and entries per call are limited. Malformed input is rejected or
+//! counted, and has no effect.
+
+use axum::Router;
+use metaflow_actors::metadata::dictionary::{self, Dictionary, Unnamed};
+use metaflow_wire::{
+    CompareRequest, CompareResponse, DictionaryEntry, ForwardRequest, ForwardResponse, InspectRequest,
+    InspectResponse, LearnRequest, LearnResponse, NameIdsRequest, NameIdsResponse, PingRequest, PingResponse,
+    node_service_server::NodeService,
+};
+use tonic::{Request, Response, Status};
+
+use super::FromNode;
+use crate::api::http;
+use crate::diagnostics::{self, Arguments, InspectError, Topic};
+use crate::server::NodeHandle;
+
+/// The node service for other nodes.
+pub(crate) struct PeerService {
+    pub(crate) dictionary: Dictionary,
+    /// The rest of the node's state, or `None` if only a dictionary is served.
+    pub(crate) node_state: Option<NodeHandle>,
+    /// This node's HTTP routes.
+    pub(crate) http_routes: Router,
+}
+
+#[tonic::async_trait]
+impl NodeService for PeerService {
+    async fn name_ids(&self, request: Request<NameIdsRequest>) -> Result<Response<NameIdsResponse>, Status> {
+        FromNode::require(&request)?;
+        let request = request.into_inner();
+        self.run_blocking(move |dictionary| name_ids(dictionary, &request)).await.map(Response::new)
+    }
+
+    async fn compare(&self, request: Request<CompareRequest>) -> Result<Response<CompareResponse>, Status> {
+        FromNode::require(&request)?;
+        let request = request.into_inner();
+        self.run_blocking(move |dictionary| dictionary.compare(&request).map_err(unavailable))
+            .await
+            .map(Response::new)
+    }
+
+    async fn learn(&self, request: Request<LearnRequest>) -> Result<Response<LearnResponse>, Status> {
+        FromNode::require(&request)?;
+        let LearnRequest { entries } = request.into_inner();
+        self.run_blocking(move |dictionary| learn(dictionary, entries)).await?;
+        Ok(Response::new(LearnResponse {}))
+    }
+
+    async fn inspect(&self, request: Request<InspectRequest>) -> Result<Response<InspectResponse>, Status> {
+        FromNode::require(&request)?;
+        let InspectRequest { topic, arguments } = request.into_inner();
+        let node_state = self
+            .node_state
+            .as_ref()
+            .ok_or_else(|| Status::unavailable("this node does not support inspection"))?;
+        let topic =
+            Topic::from_name(&topic).ok_or_else(|| Status::unimplemented("unknown inspection topic"))?;
+        let arguments = Arguments::new(arguments);
+        let answer =
+            diagnostics::answer(node_state, topic, &arguments).await.map_err(|failure| match failure {
+                InspectError::Invalid(reason) => Status::invalid_argument(reason),
+                InspectError::Unavailable(reason) => Status::unavailable(reason),
+            })?;
+        let json = serde_json::to_vec(&answer).map_err(|error| Status::internal(error.to_string()))?;
+        Ok(Response::new(InspectResponse { json }))
+    }
+
+    async fn ping(&self, request: Request<PingRequest>) -> Result<Response<PingResponse>, Status> {
+        FromNode::require(&request)?;
+        let node_id = self.node_state.as_ref().map_or(0, |node_state| node_state.config().node_id);
+        Ok(Response::new(PingResponse { node_id: node_id.into() }))
+    }
+
+    async fn forward(&self, request: Request<ForwardRequest>) -> Result<Response<ForwardResponse>, Status> {
+        FromNode::require(&request)?;
+        let answer = http::handle_forwarded(self.http_routes.clone(), request.into_inner()).await;
+        answer.map(Response::new).map_err(Status::out_of_range)
+    }
+}
+
+impl PeerService {
+    /// Runs blocking disk work on the blocking pool.
+    async fn run_blocking<T: Send + 'static>(
+        &self,
+        work: impl FnOnce(&Dictionary) -> Result<T, Status> + Send + 'static,
+    ) -> Result<T, Status> {
+        let dictionary = self.dictionary.clone();
+        tokio::task::spawn_blocking(move || work(&dictionary))
+            .await
+            .map_err(|error| Status::internal(error.to_string()))?
+    }
+}
+
+#[expect(clippy::needless_pass_by_value, reason = "for map_err")]
+fn unavailable(error: dictionary::Error) -> Status {
+    Status::unavailable(error.to_string())
+}
+
+fn name_ids(dictionary: &Dictionary, request: &NameIdsRequest) -> Result<NameIdsResponse, Status> {
+    dictionary.name(request).map_err(|unnamed| match unnamed {
+        Unnamed::Many | Unnamed::Kind => Status::invalid_argument(unnamed.to_string()),
+        Unnamed::Dictionary(error) => unavailable(error),
+    })
+}
+
+fn learn(dictionary: &Dictionary, entries: Vec<DictionaryEntry>) -> Result<(), Status> {
+    let learned = dictionary.take(entries).map_err(unavailable)?;
+    if learned.conflicts > 0 || learned.malformed > 0 {
+        tracing::warn!(?learned, "another node sent conflicting or malformed dictionary entries");
+    }
+    Ok(())
+}

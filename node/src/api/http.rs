@@ -1,0 +1,125 @@
+//! The HTTP server: SQL queries, the node's own metrics and health checks.
+//!
+//! It limits connections, body size, the time to receive headers and body, and the size of unread responses
+//! (`response_budget`). The querier limits queries. A client disconnect cancels its query, because the
+//! connection's future is dropped.
+
+mod api;
+mod authorization;
+mod cluster;
+mod connection;
+mod cross_site;
+mod endpoints;
+mod fleet;
+mod forward;
+mod in_progress;
+mod inspect;
+mod member;
+mod observe;
+mod overview;
+mod profile;
+mod response_budget;
+mod tags;
+mod trace;
+mod ui;
+
+use std::{sync::Arc, time::Duration};
+
+use axum::{
+    Router,
+    extract::{DefaultBodyLimit, State},
+    http::{StatusCode, header},
+    middleware,
+    response::{IntoResponse, Response},
+    routing::{get, post},
+};
+use metaflow_actors::runtime::memory::Budget;
+
+use crate::server::NodeHandle;
+use crate::telemetry::metrics::Metrics;
+
+pub(crate) use authorization::Authorizer;
+pub(crate) use connection::serve;
+pub(crate) use cross_site::AllowedHosts;
+pub(crate) use forward::{HEADER as MEMBER_HEADER, handle_forwarded};
+
+/// Queries are limited to 64 KiB, and form encoding can triple that.
+const BODY_BYTES_MAX: usize = 3 * metaflow_query::QUERY_BYTES_MAX + 4096;
+/// Timeout for a client to send its announced request.
+const RECEIVE_TIMEOUT: Duration = Duration::from_secs(10);
+
+/// State shared by all handlers.
+#[derive(Clone)]
+pub(crate) struct Services {
+    pub(crate) node_state: NodeHandle,
+    pub(crate) metrics: Arc<Metrics>,
+    pub(crate) guard: Authorizer,
+}
+
+/// All routes, with authorization.
+pub(crate) fn router(services: Services) -> Router {
+    local_routes(services.clone())
+        .layer(middleware::from_fn_with_state(services.clone(), forward::to_member))
+        .layer(middleware::from_fn_with_state(
+            Budget::new(response_budget::BYTES_MAX),
+            response_budget::limit_memory,
+        ))
+        .layer(middleware::from_fn(in_progress::protect))
+        .layer(middleware::from_fn_with_state(services, authorization::check))
+}
+
+/// This node's routes without authorization or forwarding.
+pub(crate) fn local_routes(services: Services) -> Router {
+    Router::new()
+        .merge(ui::routes())
+        .route("/v1/query", get(api::query_get).post(api::query_post))
+        .route("/v1/query/", get(api::query_get).post(api::query_post))
+        .route("/v1/agents", get(api::agents))
+        .route("/v1/cluster/members", get(api::members))
+        .route("/v1/cluster/members/{node}", get(member::show).delete(member::remove))
+        .route("/v1/cluster/members/{node}/drain", post(member::drain))
+        .route("/v1/forget/{node_id}/{generation}", post(member::forget))
+        .route("/v1/cluster/status", get(overview::overview))
+        .route("/v1/cluster/reachability", get(cluster::reachability))
+        .route("/v1/reachability", get(cluster::local_reachability))
+        .route("/v1/status", get(api::status))
+        .merge(inspect::routes())
+        .merge(fleet::routes())
+        .merge(tags::routes())
+        .merge(observe::routes())
+        .merge(trace::routes())
+        .merge(profile::routes())
+        .route("/metrics", get(metrics))
+        .route("/health/live", get(|| async { "alive\n" }))
+        .route("/health/ready", get(ready))
+        .fallback(not_found)
+        .layer(DefaultBodyLimit::max(BODY_BYTES_MAX))
+        .with_state(services)
+}
+
+async fn not_found() -> Response {
+    let text = "not found: the UI is at /, and /v1/ lists the API endpoints\n";
+    (StatusCode::NOT_FOUND, text).into_response()
+}
+
+async fn ready(State(services): State<Services>) -> Response {
+    let health = services.node_state.health().await;
+    if health.is_ready() {
+        return "ready\n".into_response();
+    }
+    let reasons = health.problems.join("\n");
+    (StatusCode::SERVICE_UNAVAILABLE, format!("not ready\n{reasons}\n")).into_response()
+}
+
+async fn metrics(State(services): State<Services>) -> Response {
+    match services.metrics.encode() {
+        Ok(text) => {
+            let content_type = "application/openmetrics-text; version=1.0.0; charset=utf-8";
+            ([(header::CONTENT_TYPE, content_type)], text).into_response()
+        }
+        Err(error) => {
+            tracing::error!(%error, "failed to encode metrics");
+            StatusCode::INTERNAL_SERVER_ERROR.into_response()
+        }
+    }
+}

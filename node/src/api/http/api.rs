@@ -1,0 +1,206 @@
+//! The JSON API: DeepFlow-compatible SQL queries, agents and status.
+//!
+//! A response's `OPT_STATUS` is SUCCESS or an error code that matches the HTTP status. On failure,
+//! `DESCRIPTION` gives the error's position and a hint. On success, it holds notes on how to interpret the
+//! result.
+
+use std::{sync::Arc, time::Instant};
+
+use axum::{
+    body::Bytes,
+    extract::{
+        Form, FromRequest, Query, Request, State,
+        rejection::{BytesRejection, FormRejection},
+    },
+    http::{StatusCode, header},
+    response::{IntoResponse, Response},
+};
+use metaflow_actors::querier::{self, QueryResult};
+use metaflow_query::ColumnKind;
+use serde::{Deserialize, Serialize};
+use serde_json::value::RawValue;
+
+use super::{RECEIVE_TIMEOUT, Services};
+use crate::clock;
+use crate::telemetry::metrics::QueryOutcome;
+
+/// A query request. Extra fields sent by other systems' clients are ignored.
+#[derive(Debug, Default, Deserialize)]
+pub(super) struct QueryRequest {
+    #[serde(default)]
+    db: String,
+    #[serde(default)]
+    sql: String,
+    /// IANA time zone for dates in the query. Empty means UTC.
+    #[serde(default)]
+    timezone: String,
+}
+
+#[derive(Serialize)]
+#[serde(rename_all = "UPPERCASE")]
+struct Envelope<'a> {
+    opt_status: &'static str,
+    description: &'a str,
+    #[serde(rename = "result")]
+    result: Option<ResultSet<'a>>,
+}
+
+#[derive(Serialize)]
+struct ResultSet<'a> {
+    columns: Vec<&'a str>,
+    values: &'a RawValue,
+    schemas: Vec<ColumnSchema<'a>>,
+}
+
+/// Metadata for a result column.
+#[derive(Serialize)]
+struct ColumnSchema<'a> {
+    /// 0 for a tag, 1 for a metric.
+    r#type: u8,
+    label_type: &'static str,
+    value_type: &'a str,
+    unit: &'a str,
+    /// Always empty. Another system's clients expect this field.
+    pre_as: &'static str,
+}
+
+pub(super) async fn query_get(State(services): State<Services>, params: Query<QueryRequest>) -> Response {
+    answer(&services, params.0).await
+}
+
+pub(super) async fn query_post(State(services): State<Services>, request: Request) -> Response {
+    let params = match tokio::time::timeout(RECEIVE_TIMEOUT, read(request)).await {
+        Ok(Ok(params)) => params,
+        Ok(Err(refused)) => {
+            services.metrics.refused_request();
+            return refused;
+        }
+        Err(_) => {
+            services.metrics.refused_request();
+            return failure(
+                StatusCode::REQUEST_TIMEOUT,
+                "INVALID_PARAMETERS",
+                "timed out reading the request body",
+            );
+        }
+    };
+    answer(&services, params).await
+}
+
+/// Parses the request body as a form or a JSON object.
+async fn read(request: Request) -> std::result::Result<QueryRequest, Response> {
+    let refuse = |text: &str| failure(StatusCode::BAD_REQUEST, "INVALID_PARAMETERS", text);
+    let content_type = request.headers().get(header::CONTENT_TYPE).and_then(|value| value.to_str().ok());
+    if content_type.is_some_and(|value| value.starts_with("application/json")) {
+        let body = Bytes::from_request(request, &()).await.map_err(too_large)?;
+        return serde_json::from_slice(&body)
+            .map_err(|error| refuse(&format!("expected a body like {{\"db\":..., \"sql\":...}}: {error}")));
+    }
+    match Form::<QueryRequest>::from_request(request, &()).await {
+        Ok(Form(params)) => Ok(params),
+        Err(FormRejection::InvalidFormContentType(_)) => {
+            Err(refuse("send a form: curl -d db=flow_metrics --data-urlencode 'sql=SHOW TABLES' ..."))
+        }
+        Err(FormRejection::BytesRejection(rejection)) => Err(too_large(rejection)),
+        Err(rejection) => Err(refuse(&format!("invalid form: {}", rejection.body_text()))),
+    }
+}
+
+fn too_large(rejection: BytesRejection) -> Response {
+    failure(rejection.status(), "INVALID_PARAMETERS", "the body is too large or was truncated")
+}
+
+async fn answer(services: &Services, params: QueryRequest) -> Response {
+    if params.sql.trim().is_empty() {
+        services.metrics.refused_request();
+        return failure(StatusCode::BAD_REQUEST, "INVALID_PARAMETERS", "the parameter sql is missing");
+    }
+    let started = Instant::now();
+    let request = metaflow_query::Request {
+        database: Some(params.db.as_str()).filter(|name| !name.is_empty()),
+        now_seconds: clock::seconds(),
+        timezone: Some(params.timezone.as_str()).filter(|name| !name.is_empty()),
+    };
+    let Some(querier) = services.node_state.querier() else {
+        return failure(StatusCode::SERVICE_UNAVAILABLE, "SERVER_ERROR", "the node is starting");
+    };
+    let result = querier.query_with(&params.sql, &request).await;
+    let (outcome, response) = match result {
+        Ok(answer) => (QueryOutcome::Answered, success(&answer)),
+        Err(error) => refused(&error),
+    };
+    services.metrics.query(outcome, started.elapsed());
+    response
+}
+
+fn success(answer: &QueryResult) -> Response {
+    let columns = answer.columns.iter().map(|column| column.name.as_str()).collect();
+    let schemas = answer
+        .columns
+        .iter()
+        .map(|column| ColumnSchema {
+            r#type: u8::from(column.kind == ColumnKind::Metric),
+            label_type: match column.kind {
+                ColumnKind::Tag => "tag",
+                ColumnKind::Time => "time",
+                ColumnKind::Metric => "metric",
+            },
+            value_type: &column.value_type,
+            unit: &column.unit,
+            pre_as: "",
+        })
+        .collect();
+    let result = ResultSet { columns, values: &answer.rows, schemas };
+    let description = &answer.notes.join("; ");
+    json(StatusCode::OK, &Envelope { opt_status: "SUCCESS", description, result: Some(result) })
+}
+
+pub(super) fn refused(error: &querier::Error) -> (QueryOutcome, Response) {
+    use querier::Error;
+    let (outcome, status, name) = match error {
+        Error::Refused(_) | Error::InvalidTraceSeed(_) => {
+            (QueryOutcome::Refused, StatusCode::BAD_REQUEST, "INVALID_PARAMETERS")
+        }
+        Error::TooLarge(_) => {
+            (QueryOutcome::TooLarge, StatusCode::UNPROCESSABLE_ENTITY, "INVALID_PARAMETERS")
+        }
+        Error::Busy { .. } => (QueryOutcome::Busy, StatusCode::SERVICE_UNAVAILABLE, "SERVER_ERROR"),
+        Error::TimedOut(_) => (QueryOutcome::TimedOut, StatusCode::GATEWAY_TIMEOUT, "SERVER_ERROR"),
+        Error::Unavailable(_) => (QueryOutcome::Failed, StatusCode::SERVICE_UNAVAILABLE, "SERVER_ERROR"),
+        Error::Store(_) => (QueryOutcome::Failed, StatusCode::INTERNAL_SERVER_ERROR, "SERVER_ERROR"),
+    };
+    if outcome == QueryOutcome::Failed {
+        tracing::warn!(%error, "query failed");
+    }
+    (outcome, failure(status, name, &error.to_string()))
+}
+
+pub(super) fn failure(status: StatusCode, name: &'static str, description: &str) -> Response {
+    json(status, &Envelope { opt_status: name, description, result: None })
+}
+
+pub(super) fn json(status: StatusCode, value: &impl Serialize) -> Response {
+    match serde_json::to_vec(value) {
+        Ok(body) => (status, [(header::CONTENT_TYPE, "application/json")], body).into_response(),
+        Err(error) => {
+            tracing::error!(%error, "failed to serialize response as JSON");
+            StatusCode::INTERNAL_SERVER_ERROR.into_response()
+        }
+    }
+}
+
+pub(super) async fn agents(State(services): State<Services>) -> Response {
+    match services.node_state.agents().await {
+        Ok(agents) => json(StatusCode::OK, &agents),
+        Err(reason) => failure(StatusCode::SERVICE_UNAVAILABLE, "SERVER_ERROR", &reason),
+    }
+}
+
+pub(super) async fn members(State(services): State<Services>) -> Response {
+    let view = Arc::clone(&services.node_state.membership().view().borrow());
+    json(StatusCode::OK, &view.report(Instant::now()))
+}
+
+pub(super) async fn status(State(services): State<Services>) -> Response {
+    json(StatusCode::OK, &services.node_state.status().await)
+}

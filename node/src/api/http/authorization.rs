@@ -1,0 +1,170 @@
+//! Authorization middleware for all HTTP routes.
+//!
+//! Every node rejects cross-site requests (`cross_site`). Tokens are required if there is a tokens file; a
+//! node without one listens on loopback or has `insecure = true`. Anything not known to be read-only requires
+//! the broadest scope, so that a new endpoint is never open by mistake.
+
+use axum::{
+    body::{Body, HttpBody as _},
+    extract::{Request, State},
+    http::{HeaderValue, Method, StatusCode, header},
+    middleware::Next,
+    response::Response,
+};
+
+use super::{
+    Services, api,
+    cross_site::{self, AllowedHosts},
+};
+use crate::auth::tokens::{AuthError, Grant, Scope, SharedTokens};
+
+/// The state used to authorize requests.
+#[derive(Debug, Clone)]
+pub(crate) struct Authorizer {
+    /// `None` if no token is required.
+    tokens: Option<SharedTokens>,
+    allowed_hosts: AllowedHosts,
+}
+
+impl Authorizer {
+    pub(crate) fn new(tokens: Option<SharedTokens>, allowed_hosts: AllowedHosts) -> Self {
+        Self { tokens, allowed_hosts }
+    }
+
+    fn check(&self, request: &Request) -> Result<Option<Grant>, Denied> {
+        let headers = request.headers();
+        self.allowed_hosts.check(headers).map_err(Denied::Site)?;
+        let Some(scope) = required_scope(request.method(), request.uri().path()) else { return Ok(None) };
+        let authorization = headers.get(header::AUTHORIZATION).map(HeaderValue::as_bytes);
+        let grant = self.tokens.as_ref().map(|tokens| tokens.authorize(authorization, scope)).transpose();
+        let grant = grant.map_err(|refusal| Denied::Token(refusal, scope))?;
+        if scope == Scope::Admin {
+            cross_site::check_mutation(headers).map_err(Denied::Site)?;
+        }
+        Ok(grant)
+    }
+}
+
+/// Why a request was denied.
+enum Denied {
+    Site(cross_site::CrossSiteError),
+    Token(AuthError, Scope),
+}
+
+/// POST endpoints that are read-only.
+const READ_ONLY_POSTS: [&str; 4] = ["/v1/query", "/v1/query/", super::trace::PATH, super::profile::PATH];
+
+/// The scope that a request requires. `None` for health checks and the UI, which contains no data.
+pub(super) fn required_scope(method: &Method, path: &str) -> Option<Scope> {
+    let is_get = matches!(*method, Method::GET | Method::HEAD);
+    if is_get && (super::ui::is_public(path) || path.starts_with("/health/")) {
+        return None;
+    }
+    if is_get || (*method == Method::POST && READ_ONLY_POSTS.contains(&path)) {
+        return Some(Scope::Read);
+    }
+    Some(Scope::Admin)
+}
+
+/// Middleware that passes a request on or denies it.
+pub(super) async fn check(State(services): State<Services>, request: Request, next: Next) -> Response {
+    match services.guard.check(&request) {
+        Ok(None) => next.run(request).await,
+        Ok(Some(grant)) => next.run(request).await.map(|body| until_revoked(body, grant)),
+        Err(refused) => {
+            services.metrics.unauthorized(refused.name());
+            refused.to_response()
+        }
+    }
+}
+
+/// Aborts a streamed response when its token is revoked. A body of known length is complete already.
+fn until_revoked(body: Body, grant: Grant) -> Body {
+    if body.size_hint().exact().is_some() {
+        return body;
+    }
+    Body::from_stream(grant.limit(body.into_data_stream(), || axum::Error::new("the token was revoked")))
+}
+
+impl Denied {
+    /// The reason as a metric label.
+    fn name(&self) -> &'static str {
+        match self {
+            Self::Site(cross_site::CrossSiteError::Host(_)) => "host",
+            Self::Site(cross_site::CrossSiteError::Origin(_)) => "origin",
+            Self::Site(cross_site::CrossSiteError::ContentType) => "content_type",
+            Self::Token(refusal, _) => refusal.name(),
+        }
+    }
+
+    fn to_response(&self) -> Response {
+        match self {
+            Self::Site(refusal @ cross_site::CrossSiteError::ContentType) => {
+                api::failure(StatusCode::UNSUPPORTED_MEDIA_TYPE, "INVALID_PARAMETERS", &refusal.to_string())
+            }
+            Self::Site(refusal) => api::failure(StatusCode::FORBIDDEN, "FORBIDDEN", &refusal.to_string()),
+            Self::Token(refusal, scope) => token_error_response(*refusal, *scope),
+        }
+    }
+}
+
+fn token_error_response(refusal: AuthError, scope: Scope) -> Response {
+    let scope = scope.name();
+    let (status, name, text) = match refusal {
+        AuthError::NoToken => (
+            StatusCode::UNAUTHORIZED,
+            "UNAUTHORIZED",
+            format!(
+                "a token with the scope {scope} is required: send Authorization: Bearer TOKEN (metaflow ctl: \
+                 METAFLOW_TOKEN or --token)"
+            ),
+        ),
+        AuthError::UnknownToken => (
+            StatusCode::UNAUTHORIZED,
+            "UNAUTHORIZED",
+            format!("the token is unknown; one with the scope {scope} is required"),
+        ),
+        AuthError::Scope => {
+            (StatusCode::FORBIDDEN, "FORBIDDEN", format!("the token does not have the scope {scope}"))
+        }
+    };
+    let mut response = api::failure(status, name, &text);
+    if status == StatusCode::UNAUTHORIZED {
+        response.headers_mut().insert(header::WWW_AUTHENTICATE, HeaderValue::from_static("Bearer"));
+    }
+    response
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn reads_need_read_scope_and_everything_else_admin() {
+        for (method, path, expected) in [
+            (Method::GET, "/health/live", None),
+            (Method::GET, "/health/ready", None),
+            (Method::GET, "/", None),
+            (Method::GET, "/service/nginx", None),
+            (Method::GET, "/services/", None),
+            (Method::POST, "/services", Some(Scope::Admin)),
+            (Method::GET, "/metrics", Some(Scope::Read)),
+            (Method::GET, "/v1/query", Some(Scope::Read)),
+            (Method::POST, "/v1/query/", Some(Scope::Read)),
+            (Method::POST, "/v1/profile/ProfileTracing", Some(Scope::Read)),
+            (Method::HEAD, "/v1/status", Some(Scope::Read)),
+            (Method::GET, "/healthy", Some(Scope::Read)),
+            (Method::GET, "//health/live", Some(Scope::Read)),
+            (Method::POST, "/health/live", Some(Scope::Admin)),
+            (Method::POST, "/v1/anything", Some(Scope::Admin)),
+            (Method::POST, "/v1/agent-groups", Some(Scope::Admin)),
+            (Method::GET, "/v1/agent-groups", Some(Scope::Read)),
+            (Method::GET, "/v1/observe", Some(Scope::Read)),
+            (Method::PUT, "/v1/query", Some(Scope::Admin)),
+            (Method::DELETE, "/metrics", Some(Scope::Admin)),
+            (Method::OPTIONS, "/v1/query", Some(Scope::Admin)),
+        ] {
+            assert_eq!(required_scope(&method, path), expected, "{method} {path}");
+        }
+    }
+}

@@ -1,0 +1,108 @@
+//! Cluster-wide information that the serving node gathers from all nodes.
+
+use std::{sync::Arc, time::Duration};
+
+use axum::{extract::State, http::StatusCode, response::Response};
+use futures::future::join_all;
+use metaflow_wire::ForwardRequest;
+use serde::{Deserialize, Serialize};
+
+use super::{Services, api::json, forward::forward_request};
+use crate::cluster::membership::Member;
+
+/// Timeout for a node to ping all others and respond.
+const REACHABILITY_TIMEOUT: Duration = Duration::from_secs(6);
+
+/// One node's connectivity to the others.
+#[derive(Debug, Serialize, Deserialize)]
+struct Reachability {
+    node_id: u16,
+    name: String,
+    /// Why the node did not report.
+    error: Option<String>,
+    reaches: Vec<PingResult>,
+}
+
+/// Whether a node is reachable over gRPC, and its latency.
+#[derive(Debug, Serialize, Deserialize)]
+struct PingResult {
+    node_id: u16,
+    name: String,
+    milliseconds: Option<f64>,
+    error: Option<String>,
+}
+
+/// This node's connectivity.
+pub(super) async fn local_reachability(State(services): State<Services>) -> Response {
+    json(StatusCode::OK, &local_row(&services).await)
+}
+
+/// The connectivity of every known node, as reported by that node.
+pub(super) async fn reachability(State(services): State<Services>) -> Response {
+    let view = Arc::clone(&services.node_state.membership().view().borrow());
+    let rows = view
+        .members
+        .iter()
+        .filter(|member| member.state_name() != "left")
+        .map(|member| row(&services, member));
+    json(StatusCode::OK, &join_all(rows).await)
+}
+
+async fn row(services: &Services, member: &Member) -> Reachability {
+    if member.node_id == services.node_state.config().node_id {
+        return local_row(services).await;
+    }
+    match get_from_member(services, member, "/v1/reachability", REACHABILITY_TIMEOUT).await {
+        Ok(row) => row,
+        Err(error) => Reachability {
+            node_id: member.node_id,
+            name: member.metadata.name.clone(),
+            error: Some(error),
+            reaches: vec![],
+        },
+    }
+}
+
+async fn local_row(services: &Services) -> Reachability {
+    let view = Arc::clone(&services.node_state.membership().view().borrow());
+    let own = services.node_state.config().node_id;
+    let others = view.members.iter().filter(|member| member.node_id != own && member.state_name() != "left");
+    let reaches = join_all(others.map(async |member| {
+        let reached = reach(services, member).await;
+        let (milliseconds, error) = match reached {
+            Ok(time) => (Some(time.as_secs_f64() * 1e3), None),
+            Err(error) => (None, Some(error)),
+        };
+        PingResult { node_id: member.node_id, name: member.metadata.name.clone(), milliseconds, error }
+    }))
+    .await;
+    let name = view.member(own).map(|own| own.metadata.name.clone()).unwrap_or_default();
+    Reachability { node_id: own, name, error: None, reaches }
+}
+
+async fn reach(services: &Services, member: &Member) -> Result<Duration, String> {
+    let running = services.node_state.started()?;
+    let address = member.metadata.grpc.ok_or("it has not advertised a gRPC address")?;
+    running.peers.ping(member.node_id, address).await
+}
+
+/// Sends a GET request to another node and parses the response.
+pub(super) async fn get_from_member<T: for<'a> Deserialize<'a>>(
+    services: &Services,
+    member: &Member,
+    path: &str,
+    timeout: Duration,
+) -> Result<T, String> {
+    let request = ForwardRequest { method: "GET".to_owned(), path: path.to_owned(), ..Default::default() };
+    let answer = forward_request(services, member, request, timeout).await?.0;
+    let name = &member.metadata.name;
+    if answer.status != 200 {
+        return Err(format!(
+            "node {name} returned {}: {}",
+            answer.status,
+            String::from_utf8_lossy(&answer.body)
+        ));
+    }
+    serde_json::from_slice(&answer.body)
+        .map_err(|error| format!("node {name} returned an invalid response: {error}"))
+}

@@ -1,0 +1,182 @@
+//! Endpoints to show, drain and remove a cluster member.
+//!
+//! The path identifies the node by ID or name. Requests about another node are forwarded to it.
+
+use std::{
+    sync::Arc,
+    time::{Duration, Instant},
+};
+
+use axum::{
+    extract::{Path, Query, State},
+    http::StatusCode,
+    response::{IntoResponse, Response},
+};
+use futures::future::join_all;
+use metaflow_wire::ForwardRequest;
+use serde::{Deserialize, Serialize};
+
+use super::{
+    Services,
+    api::{failure, json},
+    forward::{find, forward_request},
+};
+use crate::cluster::membership::{self, Member};
+use crate::server;
+
+/// Timeout for a node to return its plan or start the operation.
+const RESPONSE_TIMEOUT: Duration = Duration::from_secs(10);
+
+/// Options for a drain or removal.
+#[derive(Debug, Deserialize)]
+pub(super) struct MemberOptions {
+    /// Only report what would be done.
+    #[serde(default)]
+    dry_run: bool,
+    /// Proceed even if it is unsafe.
+    #[serde(default)]
+    force: bool,
+}
+
+pub(super) async fn show(State(services): State<Services>, Path(name): Path<String>) -> Response {
+    match find(&services, &name) {
+        Ok(member) => json(StatusCode::OK, &member.report(Instant::now())),
+        Err(refused) => refused,
+    }
+}
+
+/// Drains and stops a node. Responds with the plan while the drain continues in the background.
+pub(super) async fn drain(
+    State(services): State<Services>,
+    Path(name): Path<String>,
+    Query(options): Query<MemberOptions>,
+) -> Response {
+    let member = match find(&services, &name) {
+        Ok(member) => member,
+        Err(refused) => return refused,
+    };
+    if member.node_id == services.node_state.config().node_id {
+        return drain_self(&services, options).await;
+    }
+    if member.metadata.state == membership::State::Drained {
+        return json(StatusCode::OK, &server::plan_for_departed(&member));
+    }
+    if !member.live {
+        let (name, word) = (&member.metadata.name, member.state_name());
+        let text = format!(
+            "node {name} is {word} and cannot be drained: its WAL is stored when it restarts; if it is gone \
+             for good, run `metaflow ctl member remove {name}`"
+        );
+        return failure(StatusCode::CONFLICT, "UNSAFE", &text);
+    }
+    let MemberOptions { dry_run, force } = options;
+    let request = ForwardRequest {
+        method: "POST".to_owned(),
+        path: format!("/v1/cluster/members/{}/drain?dry_run={dry_run}&force={force}", member.node_id),
+        ..Default::default()
+    };
+    match forward_request(&services, &member, request, RESPONSE_TIMEOUT).await {
+        Ok(answer) => answer.into_response(),
+        Err(reason) => failure(StatusCode::BAD_GATEWAY, "SERVER_ERROR", &reason),
+    }
+}
+
+async fn drain_self(services: &Services, MemberOptions { dry_run, force }: MemberOptions) -> Response {
+    let Some(standing) = services.node_state.local_status().await else {
+        return failure(StatusCode::SERVICE_UNAVAILABLE, "SERVER_ERROR", "the node is starting");
+    };
+    let view = Arc::clone(&services.node_state.membership().view().borrow());
+    let name = view.member(view.own).map(|own| own.metadata.name.clone()).unwrap_or_default();
+    let plan = match tokio::task::spawn_blocking(move || server::plan(&view, standing)).await {
+        Ok(plan) => plan,
+        Err(error) => {
+            return failure(StatusCode::INTERNAL_SERVER_ERROR, "SERVER_ERROR", &error.to_string());
+        }
+    };
+    if dry_run {
+        return json(StatusCode::OK, &plan);
+    }
+    if !plan.risks.is_empty() && !force {
+        let risks = plan.risks.join("; ");
+        let text = format!("draining {name} is not safe: {risks}; use --force to proceed anyway");
+        return failure(StatusCode::CONFLICT, "UNSAFE", &text);
+    }
+    services.node_state.drain();
+    json(StatusCode::ACCEPTED, &plan)
+}
+
+/// The nodes that removed the dead node, and those that could not be notified.
+#[derive(Debug, Serialize)]
+struct Removed {
+    node_id: u16,
+    name: String,
+    told: Vec<String>,
+    failed: Vec<String>,
+    /// The nodes that a dry run would notify.
+    would_tell: Vec<String>,
+}
+
+/// Removes a dead node from every live node's view. It rejoins if it comes back.
+pub(super) async fn remove(
+    State(services): State<Services>,
+    Path(name): Path<String>,
+    Query(options): Query<MemberOptions>,
+) -> Response {
+    let member = match find(&services, &name) {
+        Ok(member) => member,
+        Err(refused) => return refused,
+    };
+    let name = &member.metadata.name;
+    if member.live {
+        let word = member.state_name();
+        let text =
+            format!("node {name} is {word}, not dead; drain it with `metaflow ctl member drain {name}`");
+        return failure(StatusCode::CONFLICT, "UNSAFE", &text);
+    }
+    let view = Arc::clone(&services.node_state.membership().view().borrow());
+    let own = services.node_state.config().node_id;
+    let (told, failed, would_tell) = (vec![], vec![], vec![]);
+    let mut removed = Removed { node_id: member.node_id, name: name.clone(), told, failed, would_tell };
+    if options.dry_run {
+        removed.would_tell = view.live().map(|other| other.metadata.name.clone()).collect();
+        return json(StatusCode::OK, &removed);
+    }
+    services.node_state.membership().forget(member.node_id, member.generation);
+    let others: Vec<&Member> = view.live().filter(|other| other.node_id != own).collect();
+    let answers = join_all(others.iter().map(|other| send_forget(&services, other, &member))).await;
+    removed.told.extend(view.member(own).map(|own| own.metadata.name.clone()));
+    for (other, answer) in others.iter().zip(answers) {
+        match answer {
+            Ok(()) => removed.told.push(other.metadata.name.clone()),
+            Err(reason) => removed.failed.push(reason),
+        }
+    }
+    json(StatusCode::OK, &removed)
+}
+
+async fn send_forget(services: &Services, other: &Member, dead: &Member) -> Result<(), String> {
+    let request = ForwardRequest {
+        method: "POST".to_owned(),
+        path: format!("/v1/forget/{}/{}", dead.node_id, dead.generation),
+        ..Default::default()
+    };
+    let answer = forward_request(services, other, request, RESPONSE_TIMEOUT).await?.0;
+    if answer.status == 204 {
+        return Ok(());
+    }
+    Err(format!("node {} returned {}", other.metadata.name, answer.status))
+}
+
+/// Removes a dead node from this node's view only.
+pub(super) async fn forget(
+    State(services): State<Services>,
+    Path((node_id, generation)): Path<(u16, u64)>,
+) -> StatusCode {
+    let membership = services.node_state.membership();
+    let is_known = membership.view().borrow().member(node_id).is_some();
+    if is_known && !membership.forget(node_id, generation) {
+        StatusCode::CONFLICT
+    } else {
+        StatusCode::NO_CONTENT
+    }
+}

@@ -1,0 +1,200 @@
+//! The cluster overview: each node's own status, combined with what placement and gossip know about it.
+
+use std::{
+    collections::{BTreeMap, HashMap},
+    sync::Arc,
+    time::Duration,
+};
+
+use axum::{extract::State, http::StatusCode, response::Response};
+use futures::future::join_all;
+use metaflow_actors::metadata::dictionary::NodeId;
+use serde::Serialize;
+use serde_json::{Map, Value};
+
+use super::{Services, api::json, cluster::get_from_member};
+use crate::cluster::membership::{Member, State as Life, View};
+
+/// Timeout for a node's status. Slower nodes are shown with gossip data only.
+const STATUS_TIMEOUT: Duration = Duration::from_secs(2);
+/// Tolerated clock skew. Gossip latency looks like a lagging clock.
+const SKEW_MS_MAX: i64 = 2_000;
+
+#[derive(Debug, Serialize)]
+struct Overview {
+    cluster: String,
+    /// The node that served the request.
+    node_id: u16,
+    nodes_ready: usize,
+    agents: u64,
+    /// The highest weighted agent count of any ready node, relative to the mean.
+    max_over_mean: Option<f64>,
+    problems: Vec<String>,
+    nodes: Vec<NodeSummary>,
+}
+
+#[derive(Debug, Serialize)]
+struct NodeSummary {
+    node_id: u16,
+    name: String,
+    state: &'static str,
+    zone: String,
+    region: String,
+    weight: u8,
+    version: String,
+    agents: u64,
+    /// The number of agents expected from placement.
+    agents_expected: Option<f64>,
+    wal_bytes: u64,
+    store_lag_ms: u64,
+    skew_ms: Option<i64>,
+    /// The node's own status, or `None` if it did not respond.
+    own: Option<Map<String, Value>>,
+}
+
+pub(super) async fn overview(State(services): State<Services>) -> Response {
+    let view = Arc::clone(&services.node_state.membership().view().borrow());
+    let answers = join_all(view.members.iter().map(|member| status_of(&services, member))).await;
+    let mut problems: BTreeMap<String, Vec<&str>> = BTreeMap::new();
+    let mut nodes = Vec::new();
+    for (member, answer) in view.members.iter().zip(answers) {
+        let name = member.metadata.name.as_str();
+        let own = match answer {
+            Ok(own) => Some(own),
+            // The live nodes already report that it is dead.
+            Err(_) if !member.live => None,
+            Err(error) => {
+                problems.entry(error).or_default();
+                None
+            }
+        };
+        let reported = own.iter().filter_map(|own| own.get("problems")?.as_array()).flatten();
+        for problem in reported.filter_map(Value::as_str) {
+            problems.entry(problem.to_owned()).or_default().push(name);
+        }
+        if let Some(skew) = member.skew_ms.filter(|skew| member.live && skew.abs() > SKEW_MS_MAX) {
+            let direction = if skew > 0 { "ahead of" } else { "behind" };
+            let seconds = skew.unsigned_abs() as f64 / 1e3;
+            problems.insert(
+                format!("the clock of {name} is {seconds:.1} s {direction} that of the queried node"),
+                vec![],
+            );
+        }
+        nodes.push(node(member, own));
+    }
+    if let Ok(running) = services.node_state.started() {
+        fill_expected_agents(&mut nodes, &view, &running.placements.borrow());
+    }
+    let overview = Overview {
+        cluster: view.cluster.clone(),
+        node_id: view.own,
+        nodes_ready: nodes.iter().filter(|node| node.state == Life::Ready.name()).count(),
+        agents: nodes.iter().map(|node| node.agents).sum(),
+        max_over_mean: max_over_mean(&nodes),
+        problems: problems.into_iter().map(|(problem, by)| format_problem(problem, &by)).collect(),
+        nodes,
+    };
+    json(StatusCode::OK, &overview)
+}
+
+/// Formats a problem with the nodes that report it.
+fn format_problem(problem: String, by: &[&str]) -> String {
+    if by.is_empty() { problem } else { format!("{}: {problem}", by.join(", ")) }
+}
+
+async fn status_of(services: &Services, member: &Member) -> Result<Map<String, Value>, String> {
+    if member.node_id != services.node_state.config().node_id {
+        return get_from_member(services, member, "/v1/status", STATUS_TIMEOUT).await;
+    }
+    match serde_json::to_value(services.node_state.status().await) {
+        Ok(Value::Object(own)) => Ok(own),
+        _ => Err("failed to serialize the status".to_owned()),
+    }
+}
+
+fn node(member: &Member, own: Option<Map<String, Value>>) -> NodeSummary {
+    let reported = |field: &str| own.as_ref()?.get(field)?.as_u64();
+    let facts = &member.metadata;
+    NodeSummary {
+        node_id: member.node_id,
+        name: facts.name.clone(),
+        state: member.state_name(),
+        zone: facts.zone.clone(),
+        region: facts.region.clone(),
+        weight: facts.weight,
+        version: facts.version.clone(),
+        // A dead node's last gossiped count is stale.
+        agents: if member.live { reported("agents").unwrap_or(facts.load.agents) } else { 0 },
+        agents_expected: None,
+        wal_bytes: reported("wal_bytes").unwrap_or(facts.load.wal_bytes),
+        store_lag_ms: facts.load.store_lag_ms,
+        skew_ms: member.skew_ms,
+        own,
+    }
+}
+
+/// Fills in the number of agents that placement assigns to each node.
+fn fill_expected_agents(
+    nodes: &mut [NodeSummary],
+    view: &View,
+    placement: &crate::server::PlacementSnapshot,
+) {
+    let mut by_region: HashMap<String, u64> = HashMap::new();
+    for node in nodes.iter() {
+        *by_region.entry(node.region.clone()).or_default() += node.agents;
+    }
+    let Some(expected) = placement.expected_agents(&by_region) else {
+        let alone = nodes.iter_mut().find(|node| node.node_id == view.own);
+        return alone.into_iter().for_each(|own| own.agents_expected = Some(own.agents as f64));
+    };
+    for node in nodes {
+        let share = NodeId::new(node.node_id).and_then(|node| expected.get(&node));
+        node.agents_expected = Some(share.copied().unwrap_or(0.0));
+    }
+}
+
+fn max_over_mean(nodes: &[NodeSummary]) -> Option<f64> {
+    let ready = || nodes.iter().filter(|node| node.state == Life::Ready.name());
+    let agents: u64 = ready().map(|node| node.agents).sum();
+    let weight: f64 = ready().map(|node| f64::from(node.weight)).sum();
+    let mean = agents as f64 / weight;
+    let most = ready().map(|node| node.agents as f64 / f64::from(node.weight)).fold(0.0, f64::max);
+    (mean > 0.0).then(|| most / mean)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn node(node_id: u16, state: &'static str, weight: u8, agents: u64) -> NodeSummary {
+        NodeSummary {
+            node_id,
+            name: format!("n{node_id}"),
+            state,
+            zone: String::new(),
+            region: String::new(),
+            weight,
+            version: String::new(),
+            agents,
+            agents_expected: None,
+            wal_bytes: 0,
+            store_lag_ms: 0,
+            skew_ms: None,
+            own: None,
+        }
+    }
+
+    #[test]
+    fn max_over_mean_is_weighted() {
+        let nodes = [node(1, "ready", 1, 120), node(2, "ready", 2, 180), node(3, "draining", 1, 1000)];
+        assert_eq!(max_over_mean(&nodes), Some(1.2));
+        assert_eq!(max_over_mean(&nodes[2..]), None);
+        assert_eq!(max_over_mean(&[node(1, "ready", 1, 0)]), None);
+    }
+
+    #[test]
+    fn shared_problem_is_listed_once() {
+        assert_eq!(format_problem("node 3 is dead".to_owned(), &["n1", "n2"]), "n1, n2: node 3 is dead");
+        assert_eq!(format_problem("it".to_owned(), &[]), "it");
+    }
+}

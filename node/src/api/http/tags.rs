@@ -1,0 +1,51 @@
+//! Endpoints for static host tags and services.
+
+use axum::{
+    Router,
+    extract::{State, rejection::JsonRejection},
+    http::StatusCode,
+    response::Response,
+    routing::get,
+};
+use metaflow_actors::metadata::overrides::{Change, OverrideError, Overrides};
+use serde_json::json;
+
+use super::{
+    Services,
+    api::{failure, json as answer},
+};
+
+pub(super) fn routes() -> Router<Services> {
+    Router::new().route("/v1/tags", get(all).post(change))
+}
+
+fn starting() -> Response {
+    failure(StatusCode::SERVICE_UNAVAILABLE, "SERVER_ERROR", "the node is starting")
+}
+
+async fn all(State(services): State<Services>) -> Response {
+    let Some(fleet) = services.node_state.fleet() else { return starting() };
+    answer(StatusCode::OK, &fleet.registry.documents().read(Overrides::from_settings))
+}
+
+async fn change(
+    State(services): State<Services>,
+    request: Result<axum::Json<Change>, JsonRejection>,
+) -> Response {
+    let Some(fleet) = services.node_state.fleet() else { return starting() };
+    let change = match request {
+        Ok(request) => request.0,
+        Err(rejection) => return failure(rejection.status(), "INVALID_PARAMETERS", &rejection.body_text()),
+    };
+    match fleet.change_overrides(change).await {
+        Ok(missing) => answer(StatusCode::OK, &json!({ "missing": missing })),
+        Err(refusal) => {
+            let (status, name) = match &refusal {
+                OverrideError::Invalid(_) => (StatusCode::BAD_REQUEST, "INVALID_PARAMETERS"),
+                OverrideError::Unknown(_) => (StatusCode::NOT_FOUND, "NOT_FOUND"),
+                OverrideError::Documents(_) => (StatusCode::SERVICE_UNAVAILABLE, "SERVER_ERROR"),
+            };
+            failure(status, name, &refusal.to_string())
+        }
+    }
+}

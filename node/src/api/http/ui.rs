@@ -1,0 +1,129 @@
+//! Serves the UI, which `build.rs` embeds in the binary from the sources in `ui/`.
+//!
+//! Every UI route returns the same document, and its script does the routing. No token is required, because
+//! the UI contains no data. It may only load resources from this node.
+
+use std::{
+    hash::{DefaultHasher, Hash, Hasher},
+    io::Read,
+    sync::LazyLock,
+};
+
+use axum::{
+    Router,
+    extract::Request,
+    http::{HeaderMap, StatusCode, header},
+    response::{Html, IntoResponse, Response},
+    routing::get,
+};
+use flate2::read::GzDecoder;
+
+use super::{Services, endpoints};
+
+/// Each file's path and gzipped content. Brotli is slightly smaller, but browsers only accept it over HTTPS.
+static FILES: &[(&str, &[u8])] = include!(concat!(env!("OUT_DIR"), "/page_files.rs"));
+
+/// The first path segments of the UI's routes, as in `ui/src/pages.ts`.
+const PAGES: [&str; 8] =
+    ["services", "map", "service", "requests", "trace", "profiles", "console", "cluster"];
+
+const DOCUMENT: &str = "/index.html";
+const ENDPOINTS: &str = "/v1/";
+
+const CSP: &str = "default-src 'self'; base-uri 'none'; form-action 'self'; frame-ancestors 'none'; \
+                      object-src 'none'";
+
+/// The document's ETag, so that browsers only reload it when it changes.
+static DOCUMENT_ETAG: LazyLock<String> = LazyLock::new(|| {
+    let mut hasher = DefaultHasher::new();
+    find(DOCUMENT).hash(&mut hasher);
+    format!("\"{:016x}\"", hasher.finish())
+});
+
+pub(super) fn routes() -> Router<Services> {
+    let router = Router::new().route("/", get(document)).route(ENDPOINTS, get(list));
+    if !is_embedded() {
+        return router;
+    }
+    let router = PAGES.iter().fold(router, |router, page| {
+        router
+            .route(&format!("/{page}"), get(document))
+            .route(&format!("/{page}/{{*subject}}"), get(document))
+    });
+    let files = FILES.iter().filter(|(address, _)| *address != DOCUMENT);
+    files.fold(router, |router, (address, _)| router.route(address, get(file)))
+}
+
+pub(super) fn is_embedded() -> bool {
+    find(DOCUMENT).is_some()
+}
+
+/// Whether a path belongs to the UI, which needs no authorization.
+pub(super) fn is_public(path: &str) -> bool {
+    let first = path.trim_start_matches('/').split('/').next().unwrap_or_default();
+    path == "/" || path == ENDPOINTS || PAGES.contains(&first) || find(path).is_some()
+}
+
+fn find(address: &str) -> Option<&'static [u8]> {
+    FILES.iter().find(|(known, _)| *known == address).map(|(_, content)| *content)
+}
+
+async fn list() -> Html<String> {
+    Html(endpoints::list())
+}
+
+async fn document(headers: HeaderMap) -> Response {
+    let Some(content) = find(DOCUMENT) else { return list().await.into_response() };
+    let response_headers = [
+        (header::ETAG, DOCUMENT_ETAG.as_str()),
+        (header::CACHE_CONTROL, "no-cache"),
+        (header::CONTENT_SECURITY_POLICY, CSP),
+        (header::REFERRER_POLICY, "same-origin"),
+    ];
+    if headers.get(header::IF_NONE_MATCH).is_some_and(|tag| tag.as_bytes() == DOCUMENT_ETAG.as_bytes()) {
+        return (StatusCode::NOT_MODIFIED, response_headers).into_response();
+    }
+    (response_headers, encoded_response(DOCUMENT, content, &headers)).into_response()
+}
+
+/// Serves a static file. Asset names contain a content hash, so browsers can cache them indefinitely.
+async fn file(request: Request) -> Response {
+    let path = request.uri().path();
+    let Some(content) = find(path) else { return StatusCode::NOT_FOUND.into_response() };
+    let is_named_by_content = path.starts_with("/assets/");
+    let cache_control =
+        if is_named_by_content { "public, max-age=31536000, immutable" } else { "max-age=3600" };
+    ([(header::CACHE_CONTROL, cache_control)], encoded_response(path, content, request.headers()))
+        .into_response()
+}
+
+/// Serves the content gzipped, or decompressed for the rare client that does not accept gzip.
+fn encoded_response(path: &str, content: &'static [u8], headers: &HeaderMap) -> Response {
+    let response_headers = [
+        (header::CONTENT_TYPE, content_type(path)),
+        (header::X_CONTENT_TYPE_OPTIONS, "nosniff"),
+        (header::VARY, "accept-encoding"),
+    ];
+    let accepted = headers.get(header::ACCEPT_ENCODING).and_then(|value| value.to_str().ok());
+    if accepted.is_some_and(|accepted| accepted.contains("gzip")) {
+        return (response_headers, [(header::CONTENT_ENCODING, "gzip")], content).into_response();
+    }
+    let mut plain = Vec::new();
+    match GzDecoder::new(content).read_to_end(&mut plain) {
+        Ok(_) => (response_headers, plain).into_response(),
+        Err(error) => {
+            tracing::error!(%error, path, "failed to decompress an embedded file");
+            StatusCode::INTERNAL_SERVER_ERROR.into_response()
+        }
+    }
+}
+
+fn content_type(path: &str) -> &'static str {
+    match path.rsplit('.').next() {
+        Some("html") => "text/html; charset=utf-8",
+        Some("js") => "text/javascript; charset=utf-8",
+        Some("css") => "text/css; charset=utf-8",
+        Some("svg") => "image/svg+xml",
+        _ => "application/octet-stream",
+    }
+}

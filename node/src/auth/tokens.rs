@@ -1,0 +1,350 @@
+//! Tokens: who may ask what over HTTP, and which agents may send rows.
+//!
+//! The file holds names, scopes and digests. A token itself is shown once, when it is made; it is never
+//! stored or logged. The file is read again when it changes, so taking a token away is deleting its lines.
+//! That also ends the streams that were opened with it.
+
+use std::{
+    fs,
+    io::Write as _,
+    os::unix::fs::OpenOptionsExt as _,
+    path::{Path, PathBuf},
+    sync::Arc,
+    task::Poll,
+    time::Duration,
+};
+
+use anyhow::{Context as _, bail, ensure};
+use futures::{Stream, StreamExt as _};
+use metaflow_tls::{Error, Reloading};
+use serde::Deserialize;
+use tokio::sync::watch;
+
+use crate::auth::secrets::{self, Digest};
+
+/// Maximum tokens per file, since every request is compared against all of them.
+const TOKENS_MAX: usize = 1000;
+const NAME_BYTES_MAX: usize = 64;
+/// Makes tokens recognizable to people and secret scanners.
+const PREFIX: &str = "mf_";
+/// How often the watcher asks for the current tokens. `Reloading` decides when the file is read.
+const WATCH_INTERVAL: Duration = Duration::from_secs(1);
+
+/// What a token grants access to.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Deserialize, clap::ValueEnum)]
+#[serde(rename_all = "lowercase")]
+pub(crate) enum Scope {
+    /// Send rows, as agents do.
+    Ingest,
+    /// Run queries and read metrics.
+    Read,
+    /// Full access, including changes.
+    Admin,
+}
+
+impl Scope {
+    pub(crate) fn name(self) -> &'static str {
+        match self {
+            Self::Ingest => "ingest",
+            Self::Read => "read",
+            Self::Admin => "admin",
+        }
+    }
+}
+
+/// Tokens shared by the HTTP and gRPC servers. Reloaded when the file changes.
+#[derive(Debug, Clone)]
+pub(crate) struct SharedTokens(watch::Receiver<Arc<Tokens>>);
+
+impl SharedTokens {
+    /// Follows the file in one task, so that open streams need no timers. It ends with the last clone.
+    pub(crate) fn watch(file: Reloading<Tokens>) -> Self {
+        let (sender, receiver) = watch::channel(file.get());
+        tokio::spawn(async move {
+            while tokio::time::timeout(WATCH_INTERVAL, sender.closed()).await.is_err() {
+                let current = file.get();
+                sender.send_if_modified(|last| !Arc::ptr_eq(&std::mem::replace(last, current), last));
+            }
+        });
+        Self(receiver)
+    }
+
+    /// Checks an `Authorization` header for a scope.
+    pub(crate) fn authorize(&self, authorization: Option<&[u8]>, scope: Scope) -> Result<Grant, AuthError> {
+        let digest = self.0.borrow().check(authorization, scope)?;
+        Ok(Grant { tokens: self.clone(), digest, scope })
+    }
+}
+
+/// A token that was accepted for a scope.
+#[derive(Debug)]
+pub(crate) struct Grant {
+    tokens: SharedTokens,
+    digest: Digest,
+    scope: Scope,
+}
+
+impl Grant {
+    /// Ends a stream with an error as soon as the token is revoked.
+    pub(crate) fn limit<T, E, S>(self, stream: S, error: fn() -> E) -> impl Stream<Item = Result<T, E>>
+    where
+        S: Stream<Item = Result<T, E>> + Unpin,
+    {
+        let mut open = Some((stream, Box::pin(self.revoked())));
+        futures::stream::poll_fn(move |ctx| {
+            let Some((stream, revoked)) = &mut open else { return Poll::Ready(None) };
+            if revoked.as_mut().poll(ctx).is_pending() {
+                return stream.poll_next_unpin(ctx);
+            }
+            open = None;
+            Poll::Ready(Some(Err(error())))
+        })
+    }
+
+    /// Resolves when the token is deleted or loses the scope.
+    async fn revoked(mut self) {
+        // The watcher only ends with the runtime, and then no token is valid either.
+        self.tokens.0.wait_for(|tokens| tokens.allows(&self.digest, self.scope).is_err()).await.ok();
+    }
+}
+
+/// The parsed tokens file.
+#[derive(Debug)]
+pub(crate) struct Tokens {
+    tokens: Vec<Token>,
+}
+
+#[derive(Debug)]
+struct Token {
+    name: String,
+    scopes: Vec<Scope>,
+    digest: Digest,
+}
+
+/// Why a request failed authorization.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(crate) enum AuthError {
+    NoToken,
+    UnknownToken,
+    Scope,
+}
+
+impl AuthError {
+    /// The metric label value.
+    pub(crate) fn name(self) -> &'static str {
+        match self {
+            Self::NoToken => "no_token",
+            Self::UnknownToken => "unknown_token",
+            Self::Scope => "scope",
+        }
+    }
+}
+
+#[derive(Deserialize)]
+#[serde(deny_unknown_fields)]
+struct File {
+    #[serde(default)]
+    token: Vec<Entry>,
+}
+
+#[derive(Deserialize)]
+#[serde(deny_unknown_fields)]
+struct Entry {
+    name: String,
+    scopes: Vec<Scope>,
+    sha256: String,
+}
+
+impl Tokens {
+    /// Loads `http.tokens_file` and reloads it whenever it changes.
+    pub(crate) fn load(file: PathBuf) -> Result<Reloading<Self>, Error> {
+        let path = file.clone();
+        Reloading::load(vec![file], move |contents| {
+            let content = contents.first().map(Vec::as_slice).unwrap_or_default();
+            let failed = |reason: String| Error::Content { path: path.clone(), reason };
+            let text = std::str::from_utf8(content).map_err(|error| failed(error.to_string()))?;
+            Self::parse(text).map_err(|error| failed(format!("{error:#}")))
+        })
+    }
+
+    fn parse(text: &str) -> anyhow::Result<Self> {
+        // The parser's full error quotes the line, which may contain a digest or a token pasted by mistake.
+        let file: File = toml::from_str(text)
+            .map_err(|error| anyhow::anyhow!("not a list of tokens: {}", error.message()))?;
+        ensure!(file.token.len() <= TOKENS_MAX, "more than {TOKENS_MAX} tokens");
+        let mut tokens: Vec<Token> = Vec::new();
+        for Entry { name, scopes, sha256 } in file.token {
+            check_name(&name)?;
+            ensure!(!tokens.iter().any(|token| token.name == name), "two tokens are named {name}");
+            ensure!(!scopes.is_empty(), "token {name} has no scope");
+            let digest = Digest::from_hex(&sha256)
+                .with_context(|| format!("sha256 of token {name} is not 64 hexadecimal digits"))?;
+            tokens.push(Token { name, scopes, digest });
+        }
+        Ok(Self { tokens })
+    }
+
+    /// Checks that the `Authorization` header grants `scope`.
+    fn check(&self, authorization: Option<&[u8]>, scope: Scope) -> Result<Digest, AuthError> {
+        let presented = authorization.and_then(bearer).ok_or(AuthError::NoToken)?;
+        let presented = Digest::of(presented);
+        self.allows(&presented, scope).map(|()| presented)
+    }
+
+    fn allows(&self, presented: &Digest, scope: Scope) -> Result<(), AuthError> {
+        // Compare against every token so that timing does not reveal which one matched.
+        let mut found = None;
+        for token in &self.tokens {
+            if token.digest.equals(presented) {
+                found = Some(token);
+            }
+        }
+        let scopes = &found.ok_or(AuthError::UnknownToken)?.scopes;
+        if scopes.contains(&scope) || scopes.contains(&Scope::Admin) { Ok(()) } else { Err(AuthError::Scope) }
+    }
+}
+
+/// Extracts the token from `Bearer TOKEN`.
+fn bearer(authorization: &[u8]) -> Option<&[u8]> {
+    let (scheme, token) = authorization.split_at_checked("Bearer ".len())?;
+    scheme.eq_ignore_ascii_case(b"Bearer ").then(|| token.trim_ascii())
+}
+
+fn check_name(name: &str) -> anyhow::Result<()> {
+    let is_name = !name.is_empty()
+        && name.len() <= NAME_BYTES_MAX
+        && name.bytes().all(|byte| byte.is_ascii_alphanumeric() || b"._-@".contains(&byte));
+    ensure!(is_name, "a token name must be 1 to {NAME_BYTES_MAX} letters, digits or ._-@");
+    Ok(())
+}
+
+/// Generates a token and adds its digest to the file, creating the file if needed. Returns the only copy of
+/// the token.
+pub(crate) fn create(file: &Path, name: &str, scopes: &[Scope]) -> anyhow::Result<String> {
+    check_name(name)?;
+    ensure!(!scopes.is_empty(), "a token needs at least one scope");
+    let text = match fs::read_to_string(file) {
+        Ok(text) => text,
+        Err(error) if error.kind() == std::io::ErrorKind::NotFound => {
+            "# Tokens for users, programs and agents, created by `metaflow ctl token create`. To revoke one, \
+             delete its lines.\n"
+                .to_owned()
+        }
+        Err(error) => return Err(error).with_context(|| format!("failed to read {}", file.display())),
+    };
+    let tokens = Tokens::parse(&text).with_context(|| format!("in {}", file.display()))?;
+    if tokens.tokens.iter().any(|token| token.name == name) {
+        bail!("{} already has a token named {name}: choose another name or delete its lines", file.display());
+    }
+    let secret = secrets::generate().context("failed to get random bytes from the system")?;
+    let token = format!("{PREFIX}{secret}");
+    let names: Vec<String> = scopes.iter().map(|scope| format!("\"{}\"", scope.name())).collect();
+    let digest = Digest::of(token.as_bytes()).to_hex();
+    let text = format!(
+        "{}\n\n[[token]]\nname = \"{name}\"\nscopes = [{}]\nsha256 = \"{digest}\"\n",
+        text.trim_end(),
+        names.join(", ")
+    );
+    write(file, &text).with_context(|| format!("failed to write {}", file.display()))?;
+    Ok(token)
+}
+
+/// Replaces the file atomically, since a node may read it at any time. Preserves the owner and permissions of
+/// an existing file.
+fn write(file: &Path, text: &str) -> std::io::Result<()> {
+    let mut name = file.file_name().unwrap_or_default().to_owned();
+    name.push(".new");
+    let new = file.with_file_name(name);
+    let mut out = fs::OpenOptions::new().write(true).create(true).truncate(true).mode(0o600).open(&new)?;
+    if let Ok(metadata) = fs::metadata(file) {
+        use std::os::unix::fs::MetadataExt as _;
+        out.set_permissions(metadata.permissions())?;
+        std::os::unix::fs::fchown(&out, Some(metadata.uid()), Some(metadata.gid()))?;
+    }
+    out.write_all(text.as_bytes())?;
+    out.sync_all()?;
+    fs::rename(&new, file)
+}
+
+#[cfg(test)]
+mod tests {
+    use std::os::unix::fs::PermissionsExt as _;
+
+    use super::*;
+
+    fn check(tokens: &Tokens, authorization: &str, scope: Scope) -> Result<(), AuthError> {
+        tokens.check(Some(authorization.as_bytes()), scope).map(drop)
+    }
+
+    #[test]
+    fn token_grants_its_scopes_and_admin_grants_all() {
+        let folder = tempfile::tempdir().unwrap();
+        let file = folder.path().join("tokens.toml");
+        let read = create(&file, "grafana", &[Scope::Read]).unwrap();
+        let both = create(&file, "tool", &[Scope::Read, Scope::Ingest]).unwrap();
+        let admin = create(&file, "me@home", &[Scope::Admin]).unwrap();
+        let tokens = Tokens::load(file).unwrap().get();
+        let mut allowed = Vec::new();
+        for token in [&read, &both, &admin] {
+            for scope in [Scope::Ingest, Scope::Read, Scope::Admin] {
+                allowed.push(check(&tokens, &format!("Bearer {token}"), scope).is_ok());
+            }
+        }
+        assert_eq!(allowed, [false, true, false, true, true, false, true, true, true]);
+        assert_eq!(check(&tokens, &format!("bearer  {read} "), Scope::Read), Ok(()));
+        assert_eq!(check(&tokens, &format!("Bearer {read}"), Scope::Admin), Err(AuthError::Scope));
+        for wrong in ["Bearer ", "Bearer mf_1", &format!("Bearer {read}0"), "Bearer \u{0}ü"] {
+            assert_eq!(check(&tokens, wrong, Scope::Read), Err(AuthError::UnknownToken), "{wrong}");
+        }
+        for none in ["", "Bear", "Basic dTpw", &read] {
+            assert_eq!(check(&tokens, none, Scope::Read), Err(AuthError::NoToken), "{none}");
+        }
+        assert_eq!(tokens.check(None, Scope::Read).map(drop), Err(AuthError::NoToken));
+    }
+
+    #[test]
+    fn file_is_private_and_contains_no_token() {
+        let folder = tempfile::tempdir().unwrap();
+        let file = folder.path().join("tokens.toml");
+        let token = create(&file, "grafana", &[Scope::Read]).unwrap();
+        let secret = token.strip_prefix(PREFIX).unwrap();
+        assert!(!fs::read_to_string(&file).unwrap().contains(secret));
+        assert_eq!(fs::metadata(&file).unwrap().permissions().mode() & 0o777, 0o600);
+        fs::set_permissions(&file, fs::Permissions::from_mode(0o640)).unwrap();
+        assert_ne!(create(&file, "other", &[Scope::Read]).unwrap(), token);
+        assert_eq!(fs::metadata(&file).unwrap().permissions().mode() & 0o777, 0o640);
+        let again = create(&file, "grafana", &[Scope::Admin]).unwrap_err();
+        assert!(again.to_string().contains("grafana"), "{again}");
+        assert!(create(&file, "a \"b\"", &[Scope::Read]).is_err());
+        assert_eq!(fs::read_dir(folder.path()).unwrap().count(), 1);
+    }
+
+    #[test]
+    fn deleted_token_is_rejected_after_reload() {
+        let folder = tempfile::tempdir().unwrap();
+        let file = folder.path().join("tokens.toml");
+        let token = format!("Bearer {}", create(&file, "a", &[Scope::Read]).unwrap());
+        let tokens = Tokens::load(file.clone()).unwrap();
+        assert_eq!(check(&tokens.get(), &token, Scope::Read), Ok(()));
+        fs::write(&file, "").unwrap();
+        tokens.reload();
+        assert_eq!(check(&tokens.get(), &token, Scope::Read), Err(AuthError::UnknownToken));
+    }
+
+    #[test]
+    fn invalid_files_are_rejected_without_leaking_contents() {
+        let good = "0".repeat(64);
+        for (text, part) in [
+            ("mf_secret", "not a list of tokens"),
+            ("[[token]]\nname = 'a'\nscopes = ['read']\ntoken = 'mf_secret'", "token"),
+            ("[[token]]\nname = 'a'\nscopes = ['read']\nsha256 = 'mf_secret'", "64"),
+            (&format!("[[token]]\nname = 'a'\nscopes = []\nsha256 = '{good}'"), "no scope"),
+            (&format!("[[token]]\nname = 'a'\nscopes = ['all']\nsha256 = '{good}'"), "all"),
+            (&format!("[[token]]\nname = ''\nscopes = ['read']\nsha256 = '{good}'"), "name"),
+            (&format!("[[token]]\nname = 'a'\nscopes = ['read']\nsha256 = '{good}'\n").repeat(2), "named a"),
+        ] {
+            let error = format!("{:#}", Tokens::parse(text).unwrap_err());
+            assert!(error.contains(part) && !error.contains("secret"), "{text}: {error}");
+        }
+    }
+}

@@ -1,0 +1,186 @@
+//! `metaflow ctl`: calls a running node's HTTP API and prints the response.
+//!
+//! Each group of subcommands has a module with its clap definition and a `run` function. They share
+//! `arguments` (common options), `output` (formatting) and `client` (the HTTP client).
+
+mod agent;
+mod arguments;
+mod balance;
+mod cert;
+mod client;
+mod debug;
+mod dict;
+mod doctor;
+mod events;
+mod ingest;
+mod member;
+mod node_responses;
+pub(crate) mod observe;
+mod output;
+mod profile;
+mod query;
+mod shard;
+mod status;
+mod table;
+mod tag;
+mod token;
+mod top;
+mod trace;
+mod wal;
+
+use std::io::{self, Write as _};
+
+use clap::{Args, Subcommand};
+
+use crate::cli::{DEGRADED, UNREACHABLE, UNSAFE, USAGE};
+
+use client::{Client, ConnectionOptions, QueryResult};
+
+/// Connection options and the subcommand.
+#[derive(Debug, Args)]
+pub(crate) struct Arguments {
+    #[command(flatten)]
+    access: ConnectionOptions,
+    #[command(subcommand)]
+    verb: CtlCommand,
+}
+
+#[derive(Debug, Subcommand)]
+enum CtlCommand {
+    /// Show a one-screen summary of cluster health.
+    Status(status::Arguments),
+    /// List, drain or remove cluster nodes.
+    Member {
+        #[command(subcommand)]
+        verb: member::MemberCommand,
+    },
+    /// List agents and manage their configuration.
+    Agent {
+        #[command(subcommand)]
+        verb: agent::AgentCommand,
+    },
+    /// Explain which node serves an agent.
+    Shard {
+        #[command(subcommand)]
+        verb: shard::ShardCommand,
+    },
+    /// Show how evenly the load is distributed, and what would move if a node left or joined.
+    Balance(balance::Arguments),
+    /// Tag hosts, and name addresses, ports and processes.
+    Tag {
+        #[command(subcommand)]
+        verb: tag::TagCommand,
+    },
+    /// Look up and verify tag values and their IDs.
+    Dict {
+        #[command(subcommand)]
+        verb: dict::DictCommand,
+    },
+    /// Show the write-ahead log backlog.
+    Wal {
+        #[command(subcommand)]
+        verb: wal::WalCommand,
+    },
+    /// Locate a batch of rows.
+    Ingest {
+        #[command(subcommand)]
+        verb: ingest::IngestCommand,
+    },
+    /// Check every node, its machine and its store, and suggest fixes.
+    Doctor(doctor::Arguments),
+    /// Show recent cluster events.
+    Events(events::Arguments),
+    /// Collect data for troubleshooting.
+    Debug {
+        #[command(subcommand)]
+        verb: debug::DebugCommand,
+    },
+    /// Run a SQL query.
+    Query(query::Arguments),
+    /// Show a trace as a tree, with each span's duration and how it was linked to its parent.
+    Trace(trace::Arguments),
+    /// Show where processes spend their time, by function.
+    Profile(profile::Arguments),
+    /// Show live request rate, errors, latency and callers for each service.
+    Top(top::Arguments),
+    /// Create TLS certificates. Does not need a running node.
+    Cert {
+        #[command(subcommand)]
+        verb: cert::CertCommand,
+    },
+    /// Manage tokens for users, programs and agents. Does not need a running node.
+    Token {
+        #[command(subcommand)]
+        verb: token::TokenCommand,
+    },
+}
+
+/// Runs the subcommand.
+pub(crate) async fn run(Arguments { access, verb }: Arguments) -> Result<(), Failure> {
+    let client = || Client::new(&access);
+    match verb {
+        CtlCommand::Status(arguments) => status::run(&client()?, arguments).await,
+        CtlCommand::Member { verb } => member::run(&client()?, verb).await,
+        CtlCommand::Agent { verb } => agent::run(&client()?, verb).await,
+        CtlCommand::Shard { verb } => shard::run(&client()?, verb).await,
+        CtlCommand::Balance(arguments) => balance::run(&client()?, arguments).await,
+        CtlCommand::Tag { verb } => tag::run(&client()?, verb).await,
+        CtlCommand::Dict { verb } => dict::run(&client()?, verb).await,
+        CtlCommand::Wal { verb } => wal::run(&client()?, verb).await,
+        CtlCommand::Ingest { verb } => ingest::run(&client()?, verb).await,
+        CtlCommand::Doctor(arguments) => doctor::run(&client()?, arguments).await,
+        CtlCommand::Events(arguments) => events::run(&client()?, arguments).await,
+        CtlCommand::Debug { verb } => debug::run(&client()?, verb).await,
+        CtlCommand::Query(arguments) => query::run(&client()?, arguments).await,
+        CtlCommand::Trace(arguments) => trace::run(&client()?, arguments).await,
+        CtlCommand::Profile(arguments) => profile::run(&client()?, arguments).await,
+        CtlCommand::Top(arguments) => top::run(&client()?, arguments).await,
+        CtlCommand::Cert { verb } => cert::run(verb),
+        CtlCommand::Token { verb } => token::run(verb),
+    }
+}
+
+/// Why a command failed.
+#[derive(Debug, thiserror::Error)]
+pub(crate) enum Failure {
+    #[error("{0}")]
+    Usage(String),
+    #[error("{0}")]
+    Unreachable(String),
+    #[error("{0}")]
+    Degraded(String),
+    #[error("{0}")]
+    Unsafe(String),
+}
+
+impl Failure {
+    /// The exit code of the process.
+    pub(crate) fn code(&self) -> u8 {
+        match self {
+            Self::Usage(_) => USAGE,
+            Self::Unreachable(_) => UNREACHABLE,
+            Self::Degraded(_) => DEGRADED,
+            Self::Unsafe(_) => UNSAFE,
+        }
+    }
+}
+
+/// Prints the result of a subcommand that needs no node.
+fn print_local_result(result: anyhow::Result<String>) -> Result<(), Failure> {
+    print(&result.map_err(|error| Failure::Usage(format!("{error:#}")))?)
+}
+
+/// Writes to standard output. A closed pipe (`| head`) is not an error.
+pub(crate) fn print(text: &str) -> Result<(), Failure> {
+    let mut out = metaflow_terminal::Stdout;
+    printed(out.write_all(text.as_bytes()).and_then(|()| out.flush()))
+}
+
+fn printed(result: io::Result<()>) -> Result<(), Failure> {
+    match result {
+        Err(error) if error.kind() != io::ErrorKind::BrokenPipe => {
+            Err(Failure::Usage(format!("failed to write to standard output: {error}")))
+        }
+        _ => Ok(()),
+    }
+}

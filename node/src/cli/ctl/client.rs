@@ -1,0 +1,359 @@
+//! The CLI's HTTP client.
+
+use std::{ops::ControlFlow, path::PathBuf, time::Duration};
+
+use axum::{
+    body::{Body, Bytes, to_bytes},
+    http::{HeaderValue, Method, Request, StatusCode, Uri, header},
+};
+use futures::StreamExt as _;
+use hyper::client::conn::http1;
+use hyper_util::rt::TokioIo;
+use metaflow_tls::{ClientFiles, HTTP_1};
+use serde::{Deserialize, Serialize, de::DeserializeOwned};
+use serde_json::Value;
+use tokio::{
+    io::{AsyncRead, AsyncWrite},
+    net::TcpStream,
+};
+
+use super::Failure;
+
+/// Longer than the longest query timeout that a node allows.
+const TIMEOUT: Duration = Duration::from_secs(120);
+const CONNECT_TIMEOUT: Duration = Duration::from_secs(5);
+/// Maximum response size. Nodes send less, but something else may be listening on the address.
+const RESPONSE_BYTES_MAX: usize = 1 << 30;
+/// Maximum line length in a streamed response.
+const LINE_BYTES_MAX: usize = 4 << 20;
+
+/// Help heading that separates these options from the subcommand's own.
+const HEADING: &str = "Connection";
+
+/// The node to connect to, and how to authenticate.
+#[derive(Debug, clap::Args)]
+pub(super) struct ConnectionOptions {
+    /// The node's HTTP URL.
+    #[arg(long, global = true, help_heading = HEADING, env = "METAFLOW_URL")]
+    #[arg(default_value = "http://127.0.0.1:20416")]
+    url: String,
+    /// Token for a node that has a tokens file. Prefer the environment variable, because other users can see
+    /// command-line arguments.
+    #[arg(long, global = true, help_heading = HEADING, env = "METAFLOW_TOKEN", hide_env_values = true)]
+    token: Option<String>,
+    /// Forward the request to this node, by ID or name.
+    #[arg(long, global = true, help_heading = HEADING, env = "METAFLOW_MEMBER", value_name = "NODE")]
+    member: Option<String>,
+    /// CA certificate (PEM) used to verify the node. Required for https://.
+    #[arg(long, global = true, help_heading = HEADING, env = "METAFLOW_CA", value_name = "FILE")]
+    ca: Option<PathBuf>,
+    /// Allow sending the token to another machine without TLS.
+    #[arg(long, global = true, help_heading = HEADING)]
+    insecure: bool,
+}
+
+/// A client for a node's HTTP API.
+#[derive(Debug)]
+pub(super) struct Client {
+    base: String,
+    host: String,
+    port: u16,
+    tls: Option<metaflow_tls::Client>,
+    token: Option<HeaderValue>,
+    member: Option<HeaderValue>,
+}
+
+/// The result of a SQL query.
+#[derive(Debug, Default, Deserialize)]
+pub(super) struct QueryResult {
+    pub(super) columns: Vec<String>,
+    pub(super) values: Vec<Vec<Value>>,
+    /// A note on how to interpret the result, or empty.
+    #[serde(skip)]
+    pub(super) note: String,
+}
+
+#[derive(Deserialize)]
+#[serde(rename_all = "UPPERCASE")]
+struct Envelope {
+    opt_status: String,
+    description: String,
+    #[serde(rename = "result")]
+    result: Option<QueryResult>,
+}
+
+trait Stream: AsyncRead + AsyncWrite + Unpin + Send {}
+impl<T: AsyncRead + AsyncWrite + Unpin + Send> Stream for T {}
+
+impl Client {
+    pub(super) fn new(access: &ConnectionOptions) -> Result<Self, Failure> {
+        let ConnectionOptions { url, token, member, ca, insecure } = access;
+        let base = if url.contains("://") { url.to_owned() } else { format!("http://{url}") };
+        let base = base.trim_end_matches('/').to_owned();
+        let wrong = || Failure::Usage(format!("{url:?} is not a valid URL; use e.g. http://127.0.0.1:20416"));
+        let uri: Uri = base.parse().map_err(|_| wrong())?;
+        let is_encrypted = match uri.scheme_str() {
+            Some("http") => false,
+            Some("https") => true,
+            _ => return Err(wrong()),
+        };
+        let host = uri.host().filter(|host| !host.is_empty()).ok_or_else(wrong)?.to_owned();
+        let port = uri.port_u16().unwrap_or(if is_encrypted { 443 } else { 80 });
+        let tls = match (is_encrypted, ca) {
+            (false, _) => None,
+            (true, None) => {
+                return Err(Failure::Usage(
+                    "https:// requires --ca FILE (METAFLOW_CA), the CA that issued the node's certificate"
+                        .to_owned(),
+                ));
+            }
+            (true, Some(ca)) => {
+                let files = ClientFiles { authority: ca.clone(), identity: None };
+                let failed = |error| Failure::Usage(format!("{:#}", anyhow::Error::from(error)));
+                Some(metaflow_tls::Client::load(files, HTTP_1).map_err(failed)?)
+            }
+        };
+        if token.is_some() && !is_encrypted && !*insecure && !metaflow_tls::is_local(&host) {
+            return Err(Failure::Usage(format!(
+                "refusing to send the token to {base} without TLS; use https:// or pass --insecure"
+            )));
+        }
+        let token = token.as_ref().map(|token| {
+            let mut value = HeaderValue::from_str(&format!("Bearer {}", token.trim()))
+                .map_err(|_| Failure::Usage("the token contains invalid characters".to_owned()))?;
+            value.set_sensitive(true);
+            Ok(value)
+        });
+        let member = member.as_ref().map(|member| {
+            HeaderValue::from_str(member)
+                .map_err(|_| Failure::Usage(format!("{member:?} is not a valid node name")))
+        });
+        Ok(Self { base, host, port, tls, token: token.transpose()?, member: member.transpose()? })
+    }
+
+    /// Runs a SQL query.
+    pub(super) async fn query(&self, sql: &str, database: Option<&str>) -> Result<QueryResult, Failure> {
+        self.query_in_timezone(sql, database, None).await
+    }
+
+    /// Runs a SQL query in the given time zone.
+    pub(super) async fn query_in_timezone(
+        &self,
+        sql: &str,
+        database: Option<&str>,
+        timezone: Option<&str>,
+    ) -> Result<QueryResult, Failure> {
+        let (db, timezone) = (database.unwrap_or_default(), timezone.unwrap_or_default());
+        let payload = serde_json::json!({ "db": db, "sql": sql, "timezone": timezone });
+        let (status, body) = self.request(Method::POST, "/v1/query/", payload.to_string()).await?;
+        let envelope: Envelope = serde_json::from_slice(&body).map_err(|_| {
+            Failure::Degraded(format!(
+                "{} returned {status} but does not appear to be a MetaFlow node",
+                self.base
+            ))
+        })?;
+        match envelope.result {
+            Some(answer) if envelope.opt_status == "SUCCESS" => {
+                Ok(QueryResult { note: envelope.description, ..answer })
+            }
+            _ => Err(failure(status, envelope.description)),
+        }
+    }
+
+    /// Sends a GET request and parses the JSON response.
+    pub(super) async fn get<T: DeserializeOwned>(&self, path: &str) -> Result<T, Failure> {
+        self.send(Method::GET, path, None::<&()>).await
+    }
+
+    /// Sends a request (POST, PUT, DELETE) with an optional JSON body. Use `()` for an empty response.
+    pub(super) async fn send<T: DeserializeOwned>(
+        &self,
+        method: Method,
+        path: &str,
+        body: Option<&impl Serialize>,
+    ) -> Result<T, Failure> {
+        let body = match body.map(serde_json::to_string) {
+            Some(Err(error)) => {
+                return Err(Failure::Usage(format!("failed to serialize the request for {path}: {error}")));
+            }
+            Some(Ok(body)) => body,
+            None => String::new(),
+        };
+        let (status, answer) = self.request(method, path, body).await?;
+        let answer: &[u8] = if answer.is_empty() { b"null" } else { &answer };
+        if let Ok(value) = serde_json::from_slice(answer)
+            && status.is_success()
+        {
+            return Ok(value);
+        }
+        match serde_json::from_slice::<Envelope>(answer) {
+            Ok(envelope) => Err(failure(status, envelope.description)),
+            Err(_) => {
+                Err(Failure::Degraded(format!("{}{path} returned {status} without valid JSON", self.base)))
+            }
+        }
+    }
+
+    /// Sends one request on a new connection. The body, if any, is JSON.
+    async fn request(
+        &self,
+        method: Method,
+        path: &str,
+        body: String,
+    ) -> Result<(StatusCode, Bytes), Failure> {
+        let request = self.build_request(method, path, body)?;
+        let stream = self.open().await?;
+        tokio::time::timeout(TIMEOUT, round_trip(stream, request))
+            .await
+            .map_err(|_| self.unreachable("request timed out"))?
+            .map_err(|error| self.unreachable(&format!("{error:#}")))
+    }
+
+    /// Reads a streamed response line by line until it ends or `take` returns `Break`.
+    pub(super) async fn lines(
+        &self,
+        path: &str,
+        mut take: impl FnMut(&str) -> Result<ControlFlow<()>, Failure>,
+    ) -> Result<(), Failure> {
+        let broken = |error: &dyn std::fmt::Display| self.unreachable(&error.to_string());
+        let request = self.build_request(Method::GET, path, String::new())?;
+        let (mut sender, connection) =
+            http1::handshake(TokioIo::new(self.open().await?)).await.map_err(|error| broken(&error))?;
+        // This task ends when the sender and the response are dropped.
+        tokio::spawn(connection);
+        let response = sender.send_request(request).await.map_err(|error| broken(&error))?;
+        let status = response.status();
+        let body = Body::new(response.into_body());
+        if !status.is_success() {
+            let body = to_bytes(body, RESPONSE_BYTES_MAX).await.map_err(|error| broken(&error))?;
+            return Err(match serde_json::from_slice::<Envelope>(&body) {
+                Ok(envelope) => failure(status, envelope.description),
+                Err(_) => Failure::Degraded(format!("{}{path} returned {status}", self.base)),
+            });
+        }
+        let mut parts = body.into_data_stream();
+        let mut text = Vec::new();
+        while let Some(part) = parts.next().await {
+            text.extend_from_slice(&part.map_err(|error| broken(&error))?);
+            while let Some(end) = text.iter().position(|byte| *byte == b'\n') {
+                let line: Vec<u8> = text.drain(..=end).collect();
+                if take(String::from_utf8_lossy(&line[..end]).as_ref())?.is_break() {
+                    return Ok(());
+                }
+            }
+            if text.len() > LINE_BYTES_MAX {
+                return Err(Failure::Degraded(format!("{}{path} sent a line that is too long", self.base)));
+            }
+        }
+        Err(Failure::Degraded("the node closed the stream".to_owned()))
+    }
+
+    fn build_request(&self, method: Method, path: &str, body: String) -> Result<Request<Body>, Failure> {
+        let mut request = Request::builder().method(method.clone()).uri(format!("{}{path}", self.base));
+        request = request.header(header::HOST, format!("{}:{}", self.host, self.port));
+        if let Some(token) = &self.token {
+            request = request.header(header::AUTHORIZATION, token);
+        }
+        if let Some(member) = &self.member {
+            request = request.header(crate::api::http::MEMBER_HEADER, member);
+        }
+        // Nodes require this header on mutating requests, even without a body.
+        if method != Method::GET {
+            request = request.header(header::CONTENT_TYPE, "application/json");
+        }
+        request
+            .body(Body::from(body))
+            .map_err(|error| Failure::Usage(format!("{}{path} is not a valid URL: {error}", self.base)))
+    }
+
+    async fn open(&self) -> Result<Box<dyn Stream>, Failure> {
+        tokio::time::timeout(CONNECT_TIMEOUT, self.connect())
+            .await
+            .map_err(|_| self.unreachable("connection timed out"))?
+            .map_err(|error| self.unreachable(&format!("{:#}", anyhow::Error::from(error))))
+    }
+
+    async fn connect(&self) -> Result<Box<dyn Stream>, metaflow_tls::Error> {
+        match &self.tls {
+            Some(tls) => Ok(Box::new(tls.connect(&self.host, self.port).await?)),
+            None => {
+                let host = self.host.trim_start_matches('[').trim_end_matches(']');
+                let stream =
+                    TcpStream::connect((host, self.port)).await.map_err(metaflow_tls::Error::Connect)?;
+                Ok(Box::new(stream))
+            }
+        }
+    }
+
+    fn unreachable(&self, cause: &str) -> Failure {
+        Failure::Unreachable(format!(
+            "cannot reach a node at {}: {cause}; check that it is running and that --url (METAFLOW_URL) is \
+             correct",
+            self.base
+        ))
+    }
+}
+
+/// Maps an error status to a failure: 409 means unsafe, and other 4xx statuses mean invalid usage.
+fn failure(status: StatusCode, description: String) -> Failure {
+    match status {
+        StatusCode::CONFLICT => Failure::Unsafe(description),
+        _ if status.is_client_error() => Failure::Usage(description),
+        _ => Failure::Degraded(description),
+    }
+}
+
+async fn round_trip(stream: Box<dyn Stream>, request: Request<Body>) -> anyhow::Result<(StatusCode, Bytes)> {
+    let (mut sender, connection) = http1::handshake(TokioIo::new(stream)).await?;
+    let asking = async {
+        let response = sender.send_request(request).await?;
+        let status = response.status();
+        anyhow::Ok((status, to_bytes(Body::new(response.into_body()), RESPONSE_BYTES_MAX).await?))
+    };
+    tokio::pin!(connection, asking);
+    // The connection must be polled until the response is complete. If it closes first, the request fails.
+    tokio::select! {
+        biased;
+        answer = &mut asking => answer,
+        ended = &mut connection => {
+            ended?;
+            asking.await
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn invalid_urls_and_unsafe_tokens_are_rejected() {
+        let check = |url: &str, token: Option<&str>, insecure, part: Option<&str>| {
+            let token = token.map(str::to_owned);
+            let made = Client::new(&ConnectionOptions {
+                url: url.to_owned(),
+                token,
+                member: None,
+                ca: None,
+                insecure,
+            });
+            match (made, part) {
+                (Ok(client), None) => {
+                    assert!(!format!("{client:?}").contains("mf_1"));
+                }
+                (Err(error), Some(part)) => assert!(error.to_string().contains(part), "{url}: {error}"),
+                (made, _) => panic!("{url}: {made:?}"),
+            }
+        };
+        check("127.0.0.1:20416", Some("mf_1"), false, None);
+        check("http://[::1]:20416/", Some("mf_1"), false, None);
+        check("http://10.0.0.1:20416", None, false, None);
+        check("http://10.0.0.1:20416", Some("mf_1"), true, None);
+        check("http://10.0.0.1:20416", Some("mf_1"), false, Some("without TLS"));
+        check("https://10.0.0.1:20416", Some("mf_1"), false, Some("--ca"));
+        check("http://127.0.0.1", Some("mf\n1"), false, Some("token"));
+        check("ftp://127.0.0.1", None, false, Some("not a valid URL"));
+        check("http://", None, false, Some("not a valid URL"));
+        check("a b", None, false, Some("not a valid URL"));
+    }
+}

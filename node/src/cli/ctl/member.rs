@@ -1,0 +1,188 @@
+//! `metaflow ctl member`: lists the cluster's nodes as seen by the target node, and drains or removes nodes.
+
+mod drain;
+mod reachability;
+
+use axum::http::Method;
+use clap::{Args, Subcommand};
+use serde::Deserialize;
+use serde_json::Value;
+
+use super::{
+    Client, Failure,
+    arguments::{DryRun, Output, View, Wait},
+    output::{Column, Format, Object, column, list, one, text},
+};
+
+const COLUMNS: [Column; 17] = [
+    column("NODE", "node_id"),
+    column("NAME", "name"),
+    column("STATE", "state"),
+    column("ZONE", "zone"),
+    column("REGION", "region"),
+    column("WEIGHT", "weight"),
+    column("AGENTS", "agents"),
+    column("WAL", "wal_bytes").bytes(),
+    column("STORE LAG", "store_lag_ms").milliseconds(),
+    column("CLOCK", "skew_ms").milliseconds(),
+    column("READY FOR", "ready_seconds").seconds(),
+    column("FLAPS", "flaps"),
+    column("VERSION", "version").wide(),
+    column("GRPC", "grpc").wide(),
+    column("HTTP", "http").wide(),
+    column("GOSSIP", "gossip").wide(),
+    column("GENERATION", "generation").wide(),
+];
+
+#[derive(Debug, Subcommand)]
+pub(super) enum MemberCommand {
+    /// List all nodes.
+    List {
+        #[command(flatten)]
+        view: View,
+    },
+    /// Show the details of one node.
+    Show {
+        /// Node ID or name.
+        node: String,
+        #[command(flatten)]
+        view: View,
+    },
+    /// Move a node's agents to other nodes, store its rows and stop it. Exits with 4 if that would be unsafe.
+    Drain(Drain),
+    /// Remove a dead node from every node's member list. It rejoins if it comes back.
+    Remove {
+        /// Node ID or name.
+        node: String,
+        #[command(flatten)]
+        dry_run: DryRun,
+        #[command(flatten)]
+        output: Output,
+    },
+    /// Show gRPC connectivity and latency between nodes. Rows are sources and columns are targets.
+    Reachability {
+        #[command(flatten)]
+        view: View,
+    },
+}
+
+#[derive(Debug, Args)]
+pub(super) struct Drain {
+    /// Node ID or name.
+    node: String,
+    /// Drain even if it is unsafe.
+    #[arg(long)]
+    force: bool,
+    #[command(flatten)]
+    dry_run: DryRun,
+    #[command(flatten)]
+    wait: Wait,
+    #[command(flatten)]
+    output: Output,
+}
+
+#[derive(Deserialize)]
+struct MembersResponse {
+    members: Vec<Object>,
+}
+
+pub(super) async fn run(client: &Client, verb: MemberCommand) -> Result<(), Failure> {
+    match verb {
+        MemberCommand::List { view } => {
+            view.run(async |format| {
+                let answer: MembersResponse = client.get("/v1/cluster/members").await?;
+                list(&answer.members, &COLUMNS, format)
+            })
+            .await
+        }
+        MemberCommand::Show { node, view } => {
+            view.run(async |format| one(&show(client, &node).await?, format)).await
+        }
+        MemberCommand::Drain(arguments) => drain::run(client, arguments).await,
+        MemberCommand::Remove { node, dry_run, output } => remove(client, &node, dry_run, output).await,
+        MemberCommand::Reachability { view } => {
+            view.run(async |format| reachability::fetch(client, format).await).await
+        }
+    }
+}
+
+async fn show(client: &Client, node: &str) -> Result<Object, Failure> {
+    client.get(&format!("/v1/cluster/members/{}", segment(node)?)).await
+}
+
+async fn remove(client: &Client, node: &str, dry_run: DryRun, output: Output) -> Result<(), Failure> {
+    let path = format!("/v1/cluster/members/{}?dry_run={}", segment(node)?, dry_run.dry_run);
+    let removed: Object = client.send(Method::DELETE, &path, None::<&()>).await?;
+    super::print(&removal(&removed, dry_run.dry_run, output.format)?)?;
+    let failed = string_list(&removed, "failed");
+    if failed.is_empty() {
+        return Ok(());
+    }
+    Err(Failure::Degraded(format!("failed to notify some nodes: {}", failed.join("; "))))
+}
+
+fn removal(removed: &Object, is_dry: bool, format: Format) -> Result<String, Failure> {
+    if !matches!(format, Format::Table | Format::Wide) {
+        return one(removed, format);
+    }
+    let name = removed.get("name").map(text).unwrap_or_default();
+    let (is, told) = if is_dry { ("would be", "would_tell") } else { ("is", "told") };
+    Ok(format!("{name} {is} removed from the member list of {}\n", string_list(removed, told).join(", ")))
+}
+
+/// A list of strings from a response.
+fn string_list(object: &Object, field: &str) -> Vec<String> {
+    object.get(field).and_then(Value::as_array).into_iter().flatten().map(text).collect()
+}
+
+/// Checks that a node name is usable as a URL path segment.
+fn segment(node: &str) -> Result<&str, Failure> {
+    let is_name = !node.is_empty() && node.chars().all(|c| c.is_ascii_alphanumeric() || "._-".contains(c));
+    is_name.then_some(node).ok_or_else(|| {
+        Failure::Usage(format!(
+            "{node:?} cannot be used in a URL; use the node ID (`metaflow ctl member list`)"
+        ))
+    })
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::cli::ctl::output::format_table;
+
+    #[test]
+    fn table_tolerates_missing_fields() {
+        let answer = r#"{"members":[
+            {"node_id":1,"name":"n1","state":"ready","gossip":"a:1","version":"x"},{"node_id":2}]}"#;
+        let answer: MembersResponse = serde_json::from_str(answer).unwrap();
+        let table = format_table(&answer.members, &COLUMNS, Format::Wide);
+        let lines: Vec<&str> = table.lines().collect();
+        assert!(lines[0].starts_with("NODE  NAME  STATE  ZONE"), "{table}");
+        assert!(lines[1].starts_with("1     n1    ready") && lines[1].ends_with("a:1"), "{table}");
+        assert_eq!(lines[2], "2");
+    }
+
+    #[test]
+    fn dry_run_describes_the_removal() {
+        let removed = |text: &str| serde_json::from_str::<Object>(text).unwrap();
+        let done = removed(r#"{"name":"n3","told":["n1","n2"],"failed":[],"would_tell":[]}"#);
+        assert_eq!(
+            removal(&done, false, Format::Table).unwrap(),
+            "n3 is removed from the member list of n1, n2\n"
+        );
+        let dry = removed(r#"{"name":"n3","told":[],"failed":[],"would_tell":["n1"]}"#);
+        assert_eq!(
+            removal(&dry, true, Format::Table).unwrap(),
+            "n3 would be removed from the member list of n1\n"
+        );
+        assert!(removal(&dry, true, Format::Csv).unwrap().starts_with("failed,name,told,would_tell\r\n"));
+    }
+
+    #[test]
+    fn names_unsafe_in_urls_are_rejected() {
+        for name in ["", "a/b", "a?x", "..%2f", "a b", "\u{e9}"] {
+            assert_eq!(segment(name).unwrap_err().code(), 1, "{name:?}");
+        }
+        assert_eq!(segment("n-1.eu_2").unwrap(), "n-1.eu_2");
+    }
+}

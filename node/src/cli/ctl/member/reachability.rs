@@ -1,0 +1,126 @@
+//! `metaflow ctl member reachability`: a connectivity matrix of the nodes.
+
+use serde_json::Value;
+
+use crate::cli::ctl::arguments::Rendered;
+use crate::cli::ctl::output::{Format, Object, csv_line, document, text};
+use crate::cli::ctl::{Client, Failure, table};
+
+/// Shown in a cell in place of the error, which would make the table too wide. Errors are listed below the
+/// table.
+const CELL_ERROR: &str = "no";
+
+pub(super) async fn fetch(client: &Client, format: Format) -> Result<Rendered, Failure> {
+    let rows: Vec<Object> = client.get("/v1/cluster/reachability").await?;
+    let (cells, problems) = matrix(&rows);
+    let text = match format {
+        Format::Json | Format::Yaml => document(&rows, format)?,
+        Format::Csv => pairs(&rows),
+        Format::Table | Format::Wide => table::aligned(&cells[0], &cells[1..]),
+    };
+    Ok(Rendered { text, problem: (!problems.is_empty()).then(|| problems.join("\n  ")) })
+}
+
+/// CSV output with one line per pair of nodes. An unresponsive node gets one line with the reason.
+fn pairs(rows: &[Object]) -> String {
+    let mut out = csv_line(["from", "to", "milliseconds", "error"].map(str::to_owned).into_iter());
+    for row in rows {
+        let from = field(row, "name");
+        let why = field(row, "error");
+        if !why.is_empty() {
+            out += &csv_line([from.clone(), String::new(), String::new(), why].into_iter());
+        }
+        for other in targets(row) {
+            let milliseconds = other.get("milliseconds").and_then(Value::as_f64);
+            let milliseconds = milliseconds.map_or_else(String::new, |figure| format!("{figure:.3}"));
+            let cells = [from.clone(), field(&other, "name"), milliseconds, field(&other, "error")];
+            out += &csv_line(cells.into_iter());
+        }
+    }
+    out
+}
+
+fn field(object: &Object, name: &str) -> String {
+    object.get(name).map(text).unwrap_or_default()
+}
+
+fn targets(row: &Object) -> Vec<Object> {
+    let reaches = row.get("reaches").and_then(Value::as_array).into_iter().flatten();
+    reaches.filter_map(|reached| reached.as_object().cloned()).collect()
+}
+
+/// The table with its header, and a list of problems.
+fn matrix(rows: &[Object]) -> (Vec<Vec<String>>, Vec<String>) {
+    let mut columns: Vec<(u64, String)> = Vec::new();
+    let number = |object: &Object| object.get("node_id").and_then(Value::as_u64).unwrap_or(0);
+    for object in rows.iter().cloned().chain(rows.iter().flat_map(targets)) {
+        let column = (number(&object), field(&object, "name"));
+        if !columns.contains(&column) {
+            columns.push(column);
+        }
+    }
+    columns.sort();
+    let header = ["FROM".to_owned()].into_iter().chain(columns.iter().map(|(_, name)| name.clone()));
+    let mut cells = vec![header.collect()];
+    let mut problems = Vec::new();
+    for row in rows {
+        let from = field(row, "name");
+        let why = field(row, "error");
+        if !why.is_empty() {
+            // The reason may already contain the node's name.
+            let is_named = why.starts_with(&format!("node {from} "));
+            problems.push(if is_named { why } else { format!("{from}: {why}") });
+        }
+        let others = targets(row);
+        let cell = |(node_id, to): &(u64, String)| {
+            let Some(other) = others.iter().find(|other| number(other) == *node_id) else {
+                return if *node_id == number(row) { "-" } else { "?" }.to_owned();
+            };
+            match other.get("milliseconds").and_then(Value::as_f64) {
+                Some(milliseconds) => format!("{milliseconds:.1} ms"),
+                None => {
+                    problems.push(format!("{from} cannot reach {to}: {}", field(other, "error")));
+                    CELL_ERROR.to_owned()
+                }
+            }
+        };
+        cells.push([from.clone()].into_iter().chain(columns.iter().map(cell).collect::<Vec<_>>()).collect());
+    }
+    (cells, problems)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn cells_show_latency_or_unreachable() {
+        let rows = r#"[
+            {"node_id":1,"name":"n1","error":null,"reaches":[
+                {"node_id":2,"name":"n2","milliseconds":1.24,"error":null},
+                {"node_id":3,"name":"n3","milliseconds":null,"error":"connection refused"}]},
+            {"node_id":2,"name":"n2","error":"no answer in time","reaches":[]},
+            {"node_id":3,"name":"n3","error":"node n3 is dead","reaches":[]}
+        ]"#;
+        let rows = serde_json::from_str::<Vec<Object>>(rows).unwrap();
+        let (cells, problems) = matrix(&rows);
+        assert_eq!(
+            cells,
+            [
+                vec!["FROM", "n1", "n2", "n3"],
+                vec!["n1", "-", "1.2 ms", "no"],
+                vec!["n2", "?", "-", "?"],
+                vec!["n3", "?", "?", "-"],
+            ]
+        );
+        assert_eq!(
+            problems,
+            ["n1 cannot reach n3: connection refused", "n2: no answer in time", "node n3 is dead"]
+        );
+        assert_eq!(
+            pairs(&rows),
+            "from,to,milliseconds,error\r\nn1,n2,1.240,\r\nn1,n3,,connection refused\r\nn2,,,no answer in \
+             time\r\nn3,,,node n3 is dead\r\n"
+        );
+    }
+}

@@ -1,0 +1,191 @@
+//! `metaflow ctl profile`: shows where processes spend their time, by function.
+
+use std::time::Duration;
+
+use axum::http::Method;
+use clap::{Args, ValueEnum};
+use serde_json::{Value, json};
+
+use super::{
+    Client, Failure,
+    arguments::Output,
+    output::{Format, csv_line, document, text},
+    print, table,
+};
+use crate::clock;
+
+#[derive(Debug, Args)]
+pub(super) struct Arguments {
+    /// Process name. Default: all processes combined.
+    process: Option<String>,
+    /// Whether to show on-CPU or off-CPU time.
+    #[arg(long, value_enum, default_value = "on-cpu")]
+    event: Event,
+    /// How far back to look.
+    #[arg(long, default_value = "15m", value_name = "DURATION", value_parser = humantime::parse_duration)]
+    since: Duration,
+    /// An additional SQL condition, e.g. "host = 'web-1' AND pid = 17".
+    #[arg(long = "where", value_name = "CONDITION", default_value = "")]
+    filter: String,
+    /// Print folded stacks with their time in microseconds, as input for flame graph tools.
+    #[arg(long)]
+    folded: bool,
+    /// Number of functions to list, ordered by self time.
+    #[arg(long, default_value_t = 30, value_name = "N")]
+    top: usize,
+    #[command(flatten)]
+    output: Output,
+}
+
+#[derive(Debug, Clone, Copy, ValueEnum)]
+enum Event {
+    OnCpu,
+    OffCpu,
+}
+
+impl Event {
+    fn name(self) -> &'static str {
+        match self {
+            Self::OnCpu => "on-cpu",
+            Self::OffCpu => "off-cpu",
+        }
+    }
+}
+
+const HEADER: [&str; 5] = ["self", "self%", "total", "total%", "function"];
+const CSV_FIELDS: [&str; 3] = ["self_us", "total_us", "function"];
+
+pub(super) async fn run(client: &Client, arguments: Arguments) -> Result<(), Failure> {
+    let Arguments { process, event, since, filter, folded, top, output: Output { format } } = arguments;
+    let now = u64::from(clock::seconds());
+    let request = json!({
+        "app_service": process.as_deref().unwrap_or(""),
+        "profile_event_type": event.name(),
+        "tag_filter": filter,
+        "time_start": now.saturating_sub(since.as_secs()),
+        "time_end": now + 1,
+    });
+    let response: Value = client.send(Method::POST, "/v1/profile/ProfileTracing", Some(&request)).await?;
+    let data = &response["DATA"];
+    let total = number(&data["node_values"]["values"][0][3]);
+    if total == 0 {
+        let subject = process.unwrap_or_else(|| "any process".to_owned());
+        return Err(Failure::Degraded(format!(
+            "no {} samples for {subject} in the last {}; `metaflow ctl query \"SHOW TAG app_service VALUES \
+             FROM in_process\"` lists the processes, and the agent's [profile] section controls what is \
+             sampled",
+            event.name(),
+            humantime::format_duration(since)
+        )));
+    }
+    if folded {
+        return print(&lines(data));
+    }
+    let functions = functions(data, top);
+    print(&match format {
+        Format::Json | Format::Yaml => document(data, format)?,
+        Format::Csv => csv(functions),
+        Format::Table | Format::Wide => table::aligned(&HEADER, &rows(functions, total)),
+    })
+}
+
+/// Self time and total time in microseconds, and the function name.
+type Function = (u64, u64, String);
+
+/// The functions with the highest self time.
+fn functions(data: &Value, top: usize) -> Vec<Function> {
+    let names = data["functions"].as_array().map_or(&[][..], Vec::as_slice);
+    let values = data["function_values"]["values"].as_array().map_or(&[][..], Vec::as_slice);
+    let mut functions: Vec<Function> = names
+        .iter()
+        .zip(values)
+        .skip(1)
+        .map(|(name, values)| (number(&values[0]), number(&values[1]), text(name)))
+        .collect();
+    functions.sort_by(|a, b| (b.0, b.1, &a.2).cmp(&(a.0, a.1, &b.2)));
+    functions.truncate(top);
+    functions
+}
+
+fn rows(functions: Vec<Function>, total: u64) -> Vec<Vec<String>> {
+    let percent = |time: u64| format!("{:.1}", time as f64 * 100.0 / total as f64);
+    let row = |(own, all, name)| vec![time(own), percent(own), time(all), percent(all), name];
+    functions.into_iter().map(row).collect()
+}
+
+fn csv(functions: Vec<Function>) -> String {
+    let header = csv_line(CSV_FIELDS.map(str::to_owned).into_iter());
+    let line = |(own, all, name): Function| csv_line([own.to_string(), all.to_string(), name].into_iter());
+    header + &functions.into_iter().map(line).collect::<String>()
+}
+
+/// Folded stacks: one line per stack with the self time of its leaf function.
+fn lines(data: &Value) -> String {
+    let names = data["functions"].as_array().map_or(&[][..], Vec::as_slice);
+    let nodes = data["node_values"]["values"].as_array().map_or(&[][..], Vec::as_slice);
+    // Parents precede their children, so the parent's path is already known.
+    let mut paths: Vec<String> = Vec::with_capacity(nodes.len());
+    let mut out = String::new();
+    for node in nodes {
+        let name = names.get(number(&node[0]) as usize).map(text).unwrap_or_default();
+        let above = node[1].as_i64().and_then(|at| paths.get(usize::try_from(at).ok()?));
+        let path = above.map_or_else(|| name.clone(), |above| format!("{above};{name}"));
+        let own = number(&node[2]);
+        if own > 0 {
+            out.push_str(&format!("{path} {own}\n"));
+        }
+        paths.push(path);
+    }
+    out
+}
+
+fn number(value: &Value) -> u64 {
+    value.as_u64().unwrap_or(0)
+}
+
+/// Formats microseconds with a suitable unit.
+fn time(us: u64) -> String {
+    match us {
+        0..1_000_000 => format!("{}ms", us / 1_000),
+        _ => format!("{}.{:02}s", us / 1_000_000, us % 1_000_000 / 10_000),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn data() -> Value {
+        json!({
+            "functions": ["app", "main", "work", "idle"],
+            "function_values": {
+                "values": [[0, 4_000_000], [0, 4_000_000], [3_000_000, 3_000_000], [1_000_000, 1_000_000]]
+            },
+            "node_values": {
+                "values": [
+                    [0, -1, 0, 4_000_000],
+                    [1, 0, 0, 4_000_000],
+                    [2, 1, 3_000_000, 3_000_000],
+                    [3, 1, 1_000_000, 1_000_000],
+                ]
+            },
+        })
+    }
+
+    #[test]
+    fn functions_are_sorted_by_self_time() {
+        let functions = functions(&data(), 2);
+        assert_eq!(
+            rows(functions.clone(), 4_000_000),
+            [["3.00s", "75.0", "3.00s", "75.0", "work"], ["1.00s", "25.0", "1.00s", "25.0", "idle"]]
+        );
+        let lines = "self_us,total_us,function\r\n3000000,3000000,work\r\n1000000,1000000,idle\r\n";
+        assert_eq!(csv(functions), lines);
+    }
+
+    #[test]
+    fn stacks_are_printed_in_folded_format() {
+        assert_eq!(lines(&data()), "app;main;work 3000000\napp;main;idle 1000000\n");
+        assert_eq!(lines(&json!({})), "");
+    }
+}

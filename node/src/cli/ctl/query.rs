@@ -1,0 +1,113 @@
+//! `metaflow ctl query`: runs a SQL query and prints the result.
+
+use std::{env, fs};
+
+use clap::Args;
+use serde_json::Value;
+
+use super::{
+    Client, Failure, QueryResult,
+    arguments::View,
+    output::{Format, csv_line, document, text},
+    table,
+};
+
+#[derive(Debug, Args)]
+pub(super) struct Arguments {
+    /// The SQL query, in quotes. See docs/sql.md for the syntax.
+    sql: String,
+    /// Database: flow_metrics, flow_log, profile, event or flow_tag. Default: the one that contains the
+    /// table.
+    #[arg(long)]
+    db: Option<String>,
+    /// Time zone for dates in the query, e.g. Europe/Berlin. Default: this machine's time zone.
+    #[arg(long, value_name = "ZONE")]
+    timezone: Option<String>,
+    #[command(flatten)]
+    view: View,
+}
+
+pub(super) async fn run(
+    client: &Client,
+    Arguments { sql, db, timezone, view }: Arguments,
+) -> Result<(), Failure> {
+    let timezone = timezone.or_else(local_timezone);
+    view.run(async |format| {
+        let answer = client.query_in_timezone(&sql, db.as_deref(), timezone.as_deref()).await?;
+        let QueryResult { columns, values, note } = answer;
+        if !note.is_empty() {
+            metaflow_terminal::eprintln(&format_args!("note: {note}"));
+        }
+        render(&columns, &values, format)
+    })
+    .await
+}
+
+/// The name of the local time zone, if it can be determined: this process's, or else the machine's.
+fn local_timezone() -> Option<String> {
+    let machine = || fs::read_link("/etc/localtime").ok()?.into_os_string().into_string().ok();
+    zone_name(&env::var("TZ").ok().or_else(machine)?)
+}
+
+/// Extracts the zone name from a `TZ` value or a zoneinfo path.
+fn zone_name(text: &str) -> Option<String> {
+    let path = text.trim_start_matches(':');
+    let name = path.split_once("zoneinfo/").map_or(path, |(_, name)| name);
+    metaflow_query::is_timezone(name).then(|| name.to_owned())
+}
+
+/// Formats a query result.
+fn render(columns: &[String], rows: &[Vec<Value>], format: Format) -> Result<String, Failure> {
+    match format {
+        Format::Table | Format::Wide => {
+            let texts: Vec<Vec<String>> = rows.iter().map(|row| row.iter().map(text).collect()).collect();
+            Ok(table::aligned(columns, &texts))
+        }
+        Format::Csv => {
+            let mut out = csv_line(columns.iter().cloned());
+            for row in rows {
+                out.push_str(&csv_line(row.iter().map(text)));
+            }
+            Ok(out)
+        }
+        // Rows stay arrays, because duplicate column names would collide in an object. The output is a single
+        // line, since results may be large.
+        Format::Json => Ok(format!("{}\n", serde_json::json!({ "columns": columns, "values": rows }))),
+        Format::Yaml => document(&serde_json::json!({ "columns": columns, "values": rows }), format),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn zone_names_are_extracted() {
+        for (text, expected) in [
+            ("Europe/Berlin", Some("Europe/Berlin")),
+            (":Asia/Tokyo", Some("Asia/Tokyo")),
+            ("/usr/share/zoneinfo/America/New_York", Some("America/New_York")),
+            ("../usr/share/zoneinfo/Etc/UTC", Some("Etc/UTC")),
+            // With a custom rule or no value, the node uses UTC.
+            ("CET-1CEST,M3.5.0,M10.5.0/3", None),
+            ("", None),
+        ] {
+            assert_eq!(zone_name(text).as_deref(), expected, "{text:?}");
+        }
+    }
+
+    #[test]
+    fn results_are_printed_in_every_format() {
+        let columns = ["name".to_owned(), "requests".to_owned()];
+        let rows =
+            [vec![Value::from("a, \"b\""), Value::from(u64::MAX)], vec![Value::Null, Value::from(1.5)]];
+        let check = |format, expected: &str| assert_eq!(render(&columns, &rows, format).unwrap(), expected);
+        check(Format::Csv, "name,requests\r\n\"a, \"\"b\"\"\",18446744073709551615\r\n,1.5\r\n");
+        check(
+            Format::Json,
+            "{\"columns\":[\"name\",\"requests\"],\"values\":[[\"a, \
+             \\\"b\\\"\",18446744073709551615],[null,1.5]]}\n",
+        );
+        check(Format::Table, "name    requests\na, \"b\"  18446744073709551615\n        1.5\n");
+    }
+}

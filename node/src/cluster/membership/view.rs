@@ -1,0 +1,262 @@
+//! One node's snapshot of the cluster.
+
+use std::{net::SocketAddr, time::Instant};
+
+use metaflow_actors::metadata::dictionary::NodeId;
+use metaflow_actors::metadata::placement;
+use metaflow_actors::metadata::placement::view::held_back_for;
+use serde::Serialize;
+
+use super::{Load, NodeMetadata, State};
+
+/// All known members, sorted by node ID. Two nodes that have received the same metadata have the same members
+/// in their views. Only local observations (`live`, `ready_since`, `flaps`) may differ.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct View {
+    pub cluster: String,
+    /// The node that this view belongs to.
+    pub own: u16,
+    pub members: Vec<Member>,
+    /// Node IDs in use by two running nodes, a configuration error that the operator must fix.
+    pub duplicates: Vec<Duplicate>,
+}
+
+/// A node in the cluster.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct Member {
+    pub node_id: u16,
+    /// Its gossip address.
+    pub gossip: SocketAddr,
+    /// Increases each time its gossip starts.
+    pub generation: u64,
+    pub metadata: NodeMetadata,
+    /// Whether it has sent a heartbeat recently. Always true for the local node.
+    pub live: bool,
+    /// Since when it has been continuously live and ready, by this node's clock.
+    pub ready_since: Option<Instant>,
+    /// How many times in the last ten minutes it restarted or disappeared without leaving.
+    pub flaps: u32,
+    /// How far its wall clock was ahead of ours in its recent messages. Gossip takes up to a second to
+    /// arrive, so clocks always look slightly behind.
+    pub skew_ms: Option<i64>,
+}
+
+/// A node ID in use by two running nodes.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize)]
+pub struct Duplicate {
+    pub node_id: u16,
+    pub addresses: Vec<SocketAddr>,
+}
+
+impl View {
+    /// Whether another running node has this node's ID. If so, this node must not allocate IDs, because they
+    /// would collide.
+    pub fn own_id_is_shared(&self) -> bool {
+        self.duplicates.iter().any(|duplicate| duplicate.node_id == self.own)
+    }
+
+    pub fn member(&self, node_id: u16) -> Option<&Member> {
+        let index = self.members.binary_search_by_key(&node_id, |member| member.node_id).ok()?;
+        Some(&self.members[index])
+    }
+
+    /// Finds a member by ID or name.
+    pub fn find(&self, text: &str) -> Option<&Member> {
+        let number = text.parse().ok().and_then(|node_id| self.member(node_id));
+        number.or_else(|| self.members.iter().find(|member| member.metadata.name == text))
+    }
+
+    pub fn live(&self) -> impl Iterator<Item = &Member> {
+        self.members.iter().filter(|member| member.live)
+    }
+
+    /// The input for placement: the live members.
+    pub fn placement(&self) -> placement::View {
+        let members = self.live().filter_map(|member| {
+            let NodeMetadata { zone, region, weight, state, eligible, .. } = &member.metadata;
+            Some(placement::Member {
+                node_id: NodeId::new(member.node_id)?,
+                state: match state {
+                    State::Starting => placement::State::Starting,
+                    State::Ready => placement::State::Ready,
+                    State::Draining => placement::State::Draining,
+                    State::Drained => placement::State::Drained,
+                },
+                eligible: *eligible,
+                region: region.clone(),
+                zone: zone.clone(),
+                weight: *weight,
+            })
+        });
+        placement::View { members: members.collect() }
+    }
+
+    pub(crate) fn report(&self, now: Instant) -> Report<'_> {
+        let members = self.members.iter().map(|member| member.report(now)).collect();
+        Report { cluster: &self.cluster, node_id: self.own, members, duplicates: &self.duplicates }
+    }
+}
+
+impl Member {
+    /// The member's state for display. A member that is not live is `left` if it was drained, and `dead`
+    /// otherwise.
+    pub(crate) fn state_name(&self) -> &'static str {
+        match (self.live, self.metadata.state) {
+            (true, state) => state.name(),
+            (false, State::Drained) => "left",
+            (false, _) => "dead",
+        }
+    }
+
+    /// Why the member is not assigned load, or `None` if it is.
+    pub(crate) fn ineligible_reason(&self, now: Instant) -> Option<String> {
+        let Self { live, metadata, ready_since, flaps, .. } = self;
+        Some(match (*live, metadata.state) {
+            (true, State::Ready) if metadata.eligible => return None,
+            (true, State::Ready) => match ready_since {
+                Some(since) => format!(
+                    "it has been ready for {} s{}: it becomes eligible after {} s",
+                    now.saturating_duration_since(*since).as_secs(),
+                    if *flaps == 0 { String::new() } else { format!(", with {flaps} recent flaps") },
+                    held_back_for(*flaps).as_secs()
+                ),
+                None => "it has not been ready for long enough".to_owned(),
+            },
+            (true, State::Starting) => "it is starting".to_owned(),
+            (true, State::Draining | State::Drained) => {
+                format!("it is {}, so it accepts nothing new", metadata.state.name())
+            }
+            (false, State::Drained) => "it has left".to_owned(),
+            (false, _) => "it is dead: no recent heartbeat".to_owned(),
+        })
+    }
+
+    pub(crate) fn report(&self, now: Instant) -> MemberReport<'_> {
+        let idle = self.ineligible_reason(now);
+        let Self { node_id, gossip, generation, metadata, live: _, ready_since, flaps, skew_ms } = self;
+        let NodeMetadata {
+            name,
+            zone,
+            region,
+            weight,
+            grpc,
+            http,
+            state: _,
+            eligible: _,
+            start: _,
+            protocol,
+            version,
+            load,
+            clock_ms: _,
+        } = metadata;
+        MemberReport {
+            node_id: *node_id,
+            name,
+            state: self.state_name(),
+            zone,
+            region,
+            weight: *weight,
+            eligible: idle.is_none(),
+            eligible_reason: idle,
+            ready_seconds: ready_since.map(|since| now.saturating_duration_since(since).as_secs()),
+            flaps: *flaps,
+            version,
+            protocol: *protocol,
+            gossip: Some(*gossip).filter(|gossip| gossip.port() != 0),
+            grpc: *grpc,
+            http: *http,
+            generation: *generation,
+            load: *load,
+            skew_ms: *skew_ms,
+        }
+    }
+}
+
+/// The view as JSON.
+#[derive(Debug, Serialize)]
+pub(crate) struct Report<'a> {
+    cluster: &'a str,
+    node_id: u16,
+    members: Vec<MemberReport<'a>>,
+    duplicates: &'a [Duplicate],
+}
+
+#[derive(Debug, Serialize)]
+pub(crate) struct MemberReport<'a> {
+    node_id: u16,
+    name: &'a str,
+    state: &'static str,
+    zone: &'a str,
+    region: &'a str,
+    weight: u8,
+    /// Whether it is assigned load.
+    eligible: bool,
+    /// Why it is not assigned load.
+    eligible_reason: Option<String>,
+    ready_seconds: Option<u64>,
+    flaps: u32,
+    version: &'a str,
+    protocol: (u32, u32),
+    /// `None` if the node is standalone and does not gossip.
+    gossip: Option<SocketAddr>,
+    grpc: Option<SocketAddr>,
+    http: Option<SocketAddr>,
+    generation: u64,
+    #[serde(flatten)]
+    load: Load,
+    skew_ms: Option<i64>,
+}
+
+#[cfg(test)]
+mod tests {
+    use std::{net::Ipv4Addr, time::Duration};
+
+    use serde_json::{Value, json};
+
+    use super::*;
+
+    #[test]
+    fn report_explains_ineligible_members() {
+        let now = Instant::now();
+        let ready = Member {
+            node_id: 3,
+            gossip: SocketAddr::from((Ipv4Addr::LOCALHOST, 20030)),
+            generation: 1,
+            metadata: NodeMetadata { state: State::Ready, eligible: true, ..NodeMetadata::default() },
+            live: true,
+            ready_since: Some(now),
+            flaps: 1,
+            skew_ms: None,
+        };
+        let report = |member: &Member| {
+            serde_json::to_value(member.report(now + Duration::from_secs(4))).unwrap_or_default()
+        };
+        let check = |change: fn(&mut Member), part: &str| {
+            let mut member = ready.clone();
+            change(&mut member);
+            let report = report(&member);
+            assert_eq!(report["eligible"], part.is_empty(), "{report}");
+            assert!(report["eligible_reason"].as_str().unwrap_or_default().contains(part), "{report}");
+        };
+        assert_eq!(report(&ready)["eligible_reason"], Value::Null);
+        check(|_| {}, "");
+        check(
+            |member| member.metadata.eligible = false,
+            "ready for 4 s, with 1 recent flaps: it becomes eligible after 10 s",
+        );
+        check(|member| (member.metadata.eligible, member.ready_since) = (false, None), "long enough");
+        check(
+            |member| (member.metadata.eligible, member.flaps) = (false, 0),
+            "ready for 4 s: it becomes eligible after 5 s",
+        );
+        check(|member| member.metadata.state = State::Starting, "starting");
+        check(|member| member.metadata.state = State::Draining, "nothing new");
+        // A dead node's last reported state is irrelevant.
+        check(|member| member.live = false, "dead");
+        check(|member| (member.live, member.metadata.state) = (false, State::Drained), "has left");
+
+        assert_eq!(report(&ready)["gossip"], json!("127.0.0.1:20030"));
+        let alone = Member { gossip: SocketAddr::from((Ipv4Addr::UNSPECIFIED, 0)), ..ready.clone() };
+        assert_eq!(report(&alone)["gossip"], Value::Null, "a cluster of one does not gossip");
+    }
+}

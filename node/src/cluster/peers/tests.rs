@@ -1,0 +1,164 @@
+//! Nodes that name things together, over real connections.
+
+use std::{collections::BTreeSet, path::Path};
+
+use metaflow_actors::local_state::Disk;
+use metaflow_actors::metadata::dictionary::{Config, Digest};
+use metaflow_wire::node_service_server::NodeServiceServer;
+use tokio::{net::TcpSocket, sync::watch, task::JoinHandle};
+use tokio_stream::wrappers::TcpListenerStream;
+
+use super::*;
+use crate::api::grpc::FromNode;
+use crate::api::grpc::nodes::PeerService;
+
+/// A node's dictionary, its service, and its way to the others.
+struct Member {
+    dictionary: Dictionary,
+    tasks: Vec<JoinHandle<()>>,
+    guides: watch::Sender<Arc<PlacementSnapshot>>,
+}
+
+impl Member {
+    fn start(folder: &Path, node: u16, secret: Option<Secret>) -> Self {
+        let own = NodeId::new(node).unwrap();
+        let disk = Disk::open(folder).unwrap();
+        let dictionary = Dictionary::open(disk, Config::new(own), &HashMap::new()).unwrap();
+        let (guides, receiver) = watch::channel(Arc::default());
+        // Who is busy names as well as who is not.
+        let peers = Peers::new(own, receiver, secret, None).patient();
+        dictionary.set_owners(Arc::new(peers.clone()));
+        let tasks = vec![tokio::spawn(peers.keep_alike(dictionary.clone()))];
+        Self { dictionary, tasks, guides }
+    }
+
+    fn serve(&mut self, socket: TcpSocket) {
+        let listener = socket.listen(64).unwrap();
+        let nodes = PeerService {
+            dictionary: self.dictionary.clone(),
+            node_state: None,
+            http_routes: axum::Router::new(),
+        };
+        let nodes = NodeServiceServer::with_interceptor(nodes, FromNode::assume);
+        let serving = tonic::transport::Server::builder()
+            .add_service(nodes)
+            .serve_with_incoming(TcpListenerStream::new(listener));
+        self.tasks.push(tokio::spawn(async move { serving.await.unwrap() }));
+    }
+
+    async fn ids(&self, names: &[String]) -> Vec<u32> {
+        let (dictionary, names) = (self.dictionary.clone(), names.to_vec());
+        let asking = tokio::task::spawn_blocking(move || {
+            let wanted: Vec<_> = names.iter().map(|name| (Kind::Endpoint, name.as_str())).collect();
+            dictionary.ids(&wanted).unwrap()
+        });
+        asking.await.unwrap()
+    }
+
+    fn digests(&self) -> Vec<Digest> {
+        PartitionId::all().map(|partition| self.dictionary.digest(partition)).collect()
+    }
+}
+
+impl Drop for Member {
+    fn drop(&mut self) {
+        self.tasks.iter().for_each(JoinHandle::abort);
+    }
+}
+
+/// Two members that know each other, and their sockets: nobody listens yet, and nobody else can.
+fn two(folders: [&Path; 2], secrets: [Option<Secret>; 2]) -> ([Member; 2], [TcpSocket; 2]) {
+    let sockets = [(); 2].map(|()| {
+        let socket = TcpSocket::new_v4().unwrap();
+        socket.bind("127.0.0.1:0".parse().unwrap()).unwrap();
+        socket
+    });
+    let [first, second] = secrets;
+    let members = [Member::start(folders[0], 1, first), Member::start(folders[1], 2, second)];
+    let address = |at: usize| sockets[at].local_addr().unwrap();
+    let guide = PlacementSnapshot::of(&[
+        (NodeId::new(1).unwrap(), address(0)),
+        (NodeId::new(2).unwrap(), address(1)),
+    ]);
+    let guide = Arc::new(guide);
+    for member in &members {
+        member.guides.send_replace(Arc::clone(&guide));
+    }
+    (members, sockets)
+}
+
+async fn until(what: &str, condition: impl Fn() -> bool) {
+    let waiting = async {
+        while !condition() {
+            tokio::time::sleep(Duration::from_millis(10)).await;
+        }
+    };
+    tokio::time::timeout(Duration::from_secs(30), waiting)
+        .await
+        .unwrap_or_else(|_| panic!("waited for {what}"));
+}
+
+fn names(range: std::ops::Range<usize>) -> Vec<String> {
+    range.map(|number| format!("/path/{number}")).collect()
+}
+
+fn nodes_of(ids: &[u32]) -> BTreeSet<u32> {
+    ids.iter().map(|id| id >> 22).collect()
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_name_gets_one_id_from_its_owner_whichever_node_meets_it_first() {
+    let folders = [tempfile::tempdir().unwrap(), tempfile::tempdir().unwrap()];
+    let ([mut one, mut two], [first, second]) = two([folders[0].path(), folders[1].path()], [None, None]);
+    one.serve(first);
+    two.serve(second);
+    let names = names(0..400);
+    let (here, there) = tokio::join!(one.ids(&names), two.ids(&names));
+    assert_eq!(here, there);
+    assert_eq!(nodes_of(&here), [1, 2].into(), "both own some");
+    assert!(one.dictionary.stats().iter().chain(&two.dictionary.stats()).all(|stats| stats.aliases == 0));
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn names_that_were_given_apart_become_one_when_the_nodes_meet() {
+    let folders = [tempfile::tempdir().unwrap(), tempfile::tempdir().unwrap()];
+    let ([mut one, mut two], [first, second]) = two([folders[0].path(), folders[1].path()], [None, None]);
+    let (some, others) = (names(0..300), names(200..500));
+    let (here, there) = tokio::join!(one.ids(&some), two.ids(&others));
+    assert_eq!((nodes_of(&here), nodes_of(&there)), ([1].into(), [2].into()), "labelling goes on alone");
+    one.serve(first);
+    two.serve(second);
+    until("both nodes to know the same", || one.digests() == two.digests()).await;
+    let all = names(0..500);
+    assert_eq!(one.ids(&all).await, two.ids(&all).await);
+    let aliases = |member: &Member| member.dictionary.stats()[0].aliases;
+    assert_eq!((aliases(&one), aliases(&two)), (100, 100), "for what both had named");
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_server_that_does_not_know_the_secret_is_told_nothing_and_names_nothing() {
+    let folders = [tempfile::tempdir().unwrap(), tempfile::tempdir().unwrap()];
+    let secrets = [None, Some(Secret::of(&["1"]))];
+    let ([mut one, two], [first, _second]) = two([folders[0].path(), folders[1].path()], secrets);
+    one.serve(first);
+    assert_eq!(nodes_of(&two.ids(&names(0..100)).await), [2].into());
+    assert!(one.dictionary.stats().is_empty(), "nothing was named or learnt for it");
+}
+
+#[tokio::test]
+async fn a_comparison_is_broken_off_when_a_node_is_lost_and_not_when_one_comes() {
+    let [one, two, three] = [1, 2, 3].map(|node| NodeId::new(node).unwrap());
+    let guide = |nodes: &[NodeId]| {
+        let address = |node: &NodeId| (*node, SocketAddr::from(([127, 0, 0, 1], node.get())));
+        Arc::new(PlacementSnapshot::of(&nodes.iter().map(address).collect::<Vec<_>>()))
+    };
+    let (guides, receiver) = watch::channel(guide(&[one, two]));
+    let peers = Peers::new(one, receiver, None, None);
+    let known = HashSet::from([one, two]);
+    let mut losing = std::pin::pin!(peers.loses_one_of(&known));
+    assert!(futures::poll!(losing.as_mut()).is_pending());
+    guides.send_replace(guide(&[one, two, three]));
+    assert!(futures::poll!(losing.as_mut()).is_pending());
+    guides.send_replace(guide(&[one, three]));
+    assert!(futures::poll!(losing.as_mut()).is_ready());
+}

@@ -1,0 +1,320 @@
+//! Cluster introspection for operators, through any node: why an agent is connected to its node, where a
+//! batch is, whether the dictionaries agree, whether a machine has problems, and what happened recently.
+//!
+//! A [`Topic`] is something that a node can report about itself. The serving node handles the topic locally,
+//! queries the others over `NodeService` with a timeout, and merges the responses. Nodes that did not respond
+//! are listed with the reason. Responses are JSON, as returned by the HTTP API, and `ctl` prints them. Access
+//! is controlled by `http/authorization` and the cluster secret.
+
+mod agent;
+mod balance;
+mod batch;
+mod dictionary;
+mod dictionary_check;
+mod doctor;
+mod log;
+mod shard;
+mod wal;
+
+use std::{collections::BTreeMap, time::Duration};
+
+use futures::future::join_all;
+use metaflow_actors::metadata::dictionary::NodeId;
+use metaflow_actors::store::Store;
+use serde_json::{Value, json};
+
+use crate::cluster::membership::Member;
+use crate::server::NodeHandle;
+
+pub(crate) use balance::balance;
+pub(crate) use batch::trace;
+pub(crate) use dictionary::{lookup, resolve};
+pub(crate) use dictionary_check::verify;
+pub(crate) use shard::explain;
+
+/// Timeout for another node's response. It may have to read its whole dictionary or query ClickHouse.
+const RESPONSE_TIMEOUT: Duration = Duration::from_secs(20);
+/// Timeout for a small ClickHouse query. If ClickHouse hangs, the node still responds with its local state.
+const STORE_TIMEOUT: Duration = Duration::from_secs(4);
+/// Maximum length of an argument.
+const ARGUMENT_BYTES_MAX: usize = 4_096;
+
+/// What a node can report about itself. The names are part of the node-to-node protocol.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(crate) enum Topic {
+    /// Whether an agent is known and connected.
+    Agent,
+    /// The state of a batch.
+    Batch,
+    /// Number of tag values by kind.
+    DictionaryStats,
+    /// Digests of all partitions, for comparison between nodes.
+    DictionaryDigests,
+    /// The IDs of a tag value.
+    DictionaryName,
+    /// The tag value of an ID.
+    DictionaryId,
+    /// A comparison of the dictionary with ClickHouse.
+    DictionaryStore,
+    Doctor,
+    Events,
+    Logs,
+    Metrics,
+    Settings,
+    Wal,
+}
+
+impl Topic {
+    const ALL: [Self; 13] = [
+        Self::Agent,
+        Self::Batch,
+        Self::DictionaryStats,
+        Self::DictionaryDigests,
+        Self::DictionaryName,
+        Self::DictionaryId,
+        Self::DictionaryStore,
+        Self::Doctor,
+        Self::Events,
+        Self::Logs,
+        Self::Metrics,
+        Self::Settings,
+        Self::Wal,
+    ];
+
+    const fn name(self) -> &'static str {
+        match self {
+            Self::Agent => "agent",
+            Self::Batch => "batch",
+            Self::DictionaryStats => "dictionary_stats",
+            Self::DictionaryDigests => "dictionary_digests",
+            Self::DictionaryName => "dictionary_name",
+            Self::DictionaryId => "dictionary_id",
+            Self::DictionaryStore => "dictionary_store",
+            Self::Doctor => "doctor",
+            Self::Events => "events",
+            Self::Logs => "logs",
+            Self::Metrics => "metrics",
+            Self::Settings => "settings",
+            Self::Wal => "wal",
+        }
+    }
+
+    pub(crate) fn from_name(name: &str) -> Option<Self> {
+        Self::ALL.into_iter().find(|topic| topic.name() == name)
+    }
+}
+
+/// Why an inspection request failed.
+#[derive(Debug, thiserror::Error)]
+pub(crate) enum InspectError {
+    /// The request is invalid.
+    #[error("{0}")]
+    Invalid(String),
+    /// The node or ClickHouse is currently unavailable.
+    #[error("{0}")]
+    Unavailable(String),
+}
+
+impl From<String> for InspectError {
+    fn from(reason: String) -> Self {
+        Self::Unavailable(reason)
+    }
+}
+
+type InspectResult = Result<Value, InspectError>;
+
+/// The arguments of a request. Empty values count as missing.
+#[derive(Debug, Clone, Default)]
+pub(crate) struct Arguments(BTreeMap<String, String>);
+
+impl Arguments {
+    pub(crate) fn new(arguments: impl IntoIterator<Item = (String, String)>) -> Self {
+        Self(arguments.into_iter().filter(|(_, value)| !value.is_empty()).collect())
+    }
+
+    pub(crate) fn with(mut self, name: &str, value: impl ToString) -> Self {
+        self.0.insert(name.to_owned(), value.to_string());
+        self
+    }
+
+    pub(crate) fn get(&self, name: &str) -> Option<&str> {
+        self.0.get(name).map(String::as_str)
+    }
+
+    /// A required string argument.
+    fn text(&self, name: &str) -> Result<&str, InspectError> {
+        let text = self
+            .get(name)
+            .ok_or_else(|| InspectError::Invalid(format!("the parameter {name} is missing")))?;
+        if text.len() > ARGUMENT_BYTES_MAX {
+            return Err(InspectError::Invalid(format!("{name} is longer than {ARGUMENT_BYTES_MAX} bytes")));
+        }
+        Ok(text)
+    }
+
+    /// An optional numeric argument.
+    fn number<T: std::str::FromStr>(&self, name: &str, default: T) -> Result<T, InspectError> {
+        let Some(text) = self.get(name) else { return Ok(default) };
+        text.parse().map_err(|_| InspectError::Invalid(format!("{name} = {text:?} is not a valid number")))
+    }
+}
+
+/// Handles a topic for this node.
+pub(crate) async fn answer(node_state: &NodeHandle, topic: Topic, arguments: &Arguments) -> InspectResult {
+    match topic {
+        Topic::Agent => agent::agent(node_state, arguments).await,
+        Topic::Batch => batch::batch(node_state, arguments).await,
+        Topic::DictionaryStats => dictionary::stats(node_state),
+        Topic::DictionaryDigests => dictionary_check::digests(node_state),
+        Topic::DictionaryName => dictionary::name(node_state, arguments).await,
+        Topic::DictionaryId => dictionary::id(node_state, arguments).await,
+        Topic::DictionaryStore => dictionary_check::store(node_state, arguments).await,
+        Topic::Doctor => doctor::run_checks(node_state).await,
+        Topic::Events => log::events(node_state, arguments),
+        Topic::Logs => log::lines(arguments),
+        Topic::Metrics => Ok(Value::String(node_state.metrics_text()?)),
+        Topic::Settings => Ok(log::settings(node_state)),
+        Topic::Wal => wal::status(node_state).await,
+    }
+}
+
+/// A node's response, or the reason why there is none.
+pub(crate) struct NodeResponse {
+    pub(crate) node_id: u16,
+    pub(crate) name: String,
+    /// Whether this node has recently received gossip from it.
+    pub(crate) is_live: bool,
+    pub(crate) answer: Result<Value, String>,
+}
+
+impl NodeResponse {
+    fn json(self) -> Value {
+        let Self { node_id, name, is_live: _, answer } = self;
+        match answer {
+            Ok(answer) => json!({ "node_id": node_id, "name": name, "answer": answer }),
+            Err(reason) => json!({ "node_id": node_id, "name": name, "unanswered": reason }),
+        }
+    }
+}
+
+/// The nodes that did not respond, as JSON for merged responses.
+fn unresponsive_nodes(responses: &[NodeResponse]) -> Vec<Value> {
+    let silent = responses.iter().filter_map(|response| Some((response, response.answer.as_ref().err()?)));
+    silent
+        .map(|(response, reason)| {
+            json!({ "node_id": response.node_id, "name": response.name, "reason": reason })
+        })
+        .collect()
+}
+
+/// The responses of all nodes, or of one if the `server` argument is set.
+pub(crate) async fn query_cluster(
+    node_state: &NodeHandle,
+    topic: Topic,
+    arguments: &Arguments,
+) -> InspectResult {
+    let mut responses = gather(node_state, topic, arguments).await?;
+    if topic == Topic::Doctor {
+        responses.iter_mut().for_each(doctor::fail_if_unresponsive);
+    }
+    let nodes: Vec<Value> = responses.into_iter().map(NodeResponse::json).collect();
+    Ok(json!({ "nodes": nodes }))
+}
+
+/// Queries this node and all others. The result is sorted by node ID.
+async fn gather(
+    node_state: &NodeHandle,
+    topic: Topic,
+    arguments: &Arguments,
+) -> Result<Vec<NodeResponse>, InspectError> {
+    let view = node_state.membership().view().borrow().clone();
+    let wanted = arguments.get("node");
+    let is_wanted = |member: &&Member| {
+        wanted.is_none_or(|node| member.metadata.name == node || member.node_id.to_string() == node)
+    };
+    // Nodes that have left are no longer part of the cluster.
+    let members: Vec<_> =
+        view.members.iter().filter(is_wanted).filter(|member| member.state_name() != "left").collect();
+    if members.is_empty() {
+        let names: Vec<_> = view.members.iter().map(|member| member.metadata.name.as_str()).collect();
+        return Err(InspectError::Invalid(format!(
+            "unknown node {:?}; the nodes are {}",
+            wanted.unwrap_or_default(),
+            names.join(", ")
+        )));
+    }
+    let requests = members.into_iter().map(async |member| {
+        let answer = if member.node_id == view.own {
+            let answering = tokio::time::timeout(RESPONSE_TIMEOUT, answer(node_state, topic, arguments));
+            let late = || format!("timed out after {} s", RESPONSE_TIMEOUT.as_secs());
+            match answering.await {
+                Ok(Ok(answer)) => Ok(answer),
+                // A request that is invalid on one node is invalid on all.
+                Ok(Err(invalid @ InspectError::Invalid(_))) => return Err(invalid),
+                Ok(Err(failure)) => Err(failure.to_string()),
+                Err(_) => Err(late()),
+            }
+        } else {
+            query_member(node_state, member, topic, arguments).await
+        };
+        let Member { node_id, live, metadata, .. } = member;
+        Ok(NodeResponse { node_id: *node_id, name: metadata.name.clone(), is_live: *live, answer })
+    });
+    join_all(requests).await.into_iter().collect()
+}
+
+/// Queries another node.
+async fn query_member(
+    node_state: &NodeHandle,
+    member: &Member,
+    topic: Topic,
+    arguments: &Arguments,
+) -> Result<Value, String> {
+    if !member.live {
+        return Err("it is dead: no recent heartbeat".to_owned());
+    }
+    let address = member.metadata.grpc.ok_or("it has not advertised a gRPC address")?;
+    let peers = &node_state.started()?.peers;
+    peers.inspect(address, topic.name(), &arguments.0, RESPONSE_TIMEOUT).await
+}
+
+/// Runs a small query on this node's ClickHouse.
+async fn query_store(store: &Store, sql: &str) -> Result<Vec<Vec<String>>, String> {
+    match tokio::time::timeout(STORE_TIMEOUT, store.rows(sql)).await {
+        Ok(rows) => rows.map_err(|error| error.to_string()),
+        Err(_) => Err(format!("the ClickHouse query timed out after {} s", STORE_TIMEOUT.as_secs())),
+    }
+}
+
+/// A node's display name.
+fn node_name(node_state: &NodeHandle, node: NodeId) -> String {
+    let view = node_state.membership().view().borrow().clone();
+    view.member(node.get())
+        .map_or_else(|| format!("node {}", node.get()), |member| member.metadata.name.clone())
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn topics_have_one_name_each() {
+        for topic in Topic::ALL {
+            assert_eq!(Topic::from_name(topic.name()), Some(topic));
+        }
+        assert_eq!(Topic::from_name("shadow"), None);
+    }
+
+    #[test]
+    fn errors_name_missing_or_invalid_arguments() {
+        let arguments =
+            Arguments::new([("a", "1"), ("b", ""), ("c", "x")].map(|(n, v)| (n.to_owned(), v.to_owned())));
+        assert_eq!(arguments.text("a").unwrap(), "1");
+        assert!(arguments.text("b").unwrap_err().to_string().contains("parameter b"));
+        assert_eq!(arguments.number("a", 7_u32).unwrap(), 1);
+        assert_eq!(arguments.number("b", 7_u32).unwrap(), 7);
+        assert!(arguments.number("c", 7_u32).unwrap_err().to_string().contains("c = \"x\""));
+        let long = Arguments::default().with("a", "x".repeat(ARGUMENT_BYTES_MAX + 1));
+        assert!(long.text("a").is_err());
+    }
+}

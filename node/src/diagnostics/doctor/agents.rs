@@ -1,0 +1,92 @@
+//! Checks on the agents connected to this node.
+
+use std::{collections::BTreeMap, time::Duration};
+
+use metaflow_actors::controller::{AgentSummary, Assignee, ProviderState};
+
+use super::{Check, rules};
+use crate::clock;
+use crate::cluster::fleet::{clones, format_hosts};
+use crate::server::NodeHandle;
+
+/// A node that hangs must not delay the other checks for long.
+const LIST_TIMEOUT: Duration = Duration::from_secs(1);
+
+/// Checks for hosts that share a machine ID.
+pub(super) async fn machine_ids(node_state: &NodeHandle) -> Option<Check> {
+    let running = node_state.started().ok()?;
+    // They have different agent IDs, so they are usually on different nodes.
+    let gathered = running.fleet.agents_with_timeout(LIST_TIMEOUT).await.ok()?;
+    Some(rules::machine_ids(&clones(&gathered.agents)))
+}
+
+/// Agents with a stuck thread, and those that restarted after a failure.
+pub(super) async fn faults(node_state: &NodeHandle) -> Option<Check> {
+    /// An agent that has been gone for longer has been removed, or has moved to another node.
+    const SILENCE_MAX: Duration = Duration::from_secs(600);
+    let mut agents = node_state.started().ok()?.controller.agents().await.ok()?;
+    agents.retain(|agent| {
+        !agent.fault.is_empty() && agent.last_seen_ago.is_some_and(|time| time < SILENCE_MAX)
+    });
+    let hosts: Vec<String> = agents.iter().map(|agent| agent.host.clone()).collect();
+    Some(rules::agent_faults(&format_hosts(&hosts), &agents.first()?.fault))
+}
+
+/// Agents that have lost rows to damaged spool files since they started.
+pub(super) async fn spools(node_state: &NodeHandle) -> Option<Check> {
+    let agents = node_state.started().ok()?.controller.agents().await.ok()?;
+    let (mut hosts, mut rows) = (Vec::new(), 0u64);
+    for agent in &agents {
+        for (_, lost) in agent.losses.iter().filter(|loss| loss.0 == "spool_corrupt") {
+            hosts.push(agent.host.clone());
+            rows = rows.saturating_add(*lost);
+        }
+    }
+    (rows > 0).then(|| {
+        Check::warn(
+            "agent spools",
+            format!("{} lost {rows} rows in damaged or deleted spool files", format_hosts(&hosts)),
+            "check the disk of the agent's data_dir, and exclude it from cleanup jobs; the rows cannot be \
+             recovered, and the count resets when the agent restarts",
+        )
+    })
+}
+
+/// Checks the discovery providers that this node is responsible for.
+pub(super) async fn sources(node_state: &NodeHandle) -> Option<Vec<Check>> {
+    let running = node_state.started().ok()?;
+    let sources = running.controller.sources().await.ok()?;
+    let agents = running.controller.agents().await.ok()?;
+    let mut checks = missing_sources(&agents, &sources);
+    checks.extend(sources.into_iter().filter_map(|source| {
+        let (agent_id, since) = match source.assignee {
+            Assignee::OtherNode(_) => return None,
+            Assignee::Nobody => return Some(rules::source(&source.name, source.resources, None)),
+            Assignee::Agent(agent_id, since) => (agent_id, since),
+        };
+        let agent = agents.iter().find(|agent| agent.agent_id == agent_id)?;
+        let error = agent.failing_sources.get(&source.name);
+        let watcher = rules::ProviderWatcher {
+            host: &agent.host,
+            minutes: since.map(|since| clock::seconds().saturating_sub(since) / 60),
+            error: error.map_or("", String::as_str),
+        };
+        Some(rules::source(&source.name, source.resources, Some(watcher)))
+    }));
+    (!checks.is_empty()).then_some(checks)
+}
+
+/// Discovery providers that agents are configured with but have never reached.
+fn missing_sources(agents: &[AgentSummary], sources: &[ProviderState]) -> Vec<Check> {
+    let mut missing: BTreeMap<&str, (Vec<String>, &str)> = BTreeMap::new();
+    for agent in agents {
+        let failing = agent.failing_sources.iter();
+        for (name, error) in failing.filter(|(name, _)| sources.iter().all(|source| source.name != **name)) {
+            missing.entry(name).or_insert((Vec::new(), error)).0.push(agent.host.clone());
+        }
+    }
+    missing
+        .into_iter()
+        .map(|(name, (hosts, error))| rules::missing_source(name, &format_hosts(&hosts), error))
+        .collect()
+}

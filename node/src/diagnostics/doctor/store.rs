@@ -1,0 +1,150 @@
+//! Checks on ClickHouse, its tables and the node's internal state.
+
+use std::collections::{BTreeSet, HashMap};
+
+use metaflow_actors::store::{Store, embedded};
+use metaflow_schema::{TABLES, ddl};
+
+use super::{Check, rules};
+use crate::cli::store::{NO_SANDBOX, NO_SANDBOX_ADVICE};
+use crate::config;
+use crate::diagnostics::{STORE_TIMEOUT, query_store};
+use crate::server::NodeHandle;
+
+/// Checks that ClickHouse responds and that its tables can store each batch exactly once.
+pub(super) async fn store(node_state: &NodeHandle) -> Vec<Check> {
+    let mut checks = Vec::new();
+    let advice = match &node_state.config().store {
+        config::Store::Embedded { library } => {
+            checks.push(engine(library.as_deref()));
+            checks.push(sandbox());
+            "embedded ClickHouse restarts automatically; if it does not, read its log under data_dir/store"
+        }
+        config::Store::Server { .. } => {
+            "check that the servers in store.urls are running and reachable from this machine"
+        }
+    };
+    let running = match node_state.started() {
+        Ok(running) => running,
+        Err(stage) => {
+            checks.push(Check::fail("store", stage, "wait, or check the node's log output"));
+            return checks;
+        }
+    };
+    match query_store(&running.store, "SELECT version()").await {
+        Ok(rows) => {
+            let version = rows.first().and_then(|row| row.first()).map_or("?", String::as_str);
+            checks.push(Check::ok("store", format!("ClickHouse {version} is responding")));
+        }
+        Err(error) => {
+            checks.push(Check::fail("store", format!("ClickHouse is not responding: {error}"), advice));
+            return checks;
+        }
+    }
+    let cluster = match &node_state.config().store {
+        config::Store::Server { cluster, .. } => cluster.as_deref(),
+        config::Store::Embedded { .. } => None,
+    };
+    let databases: BTreeSet<String> = TABLES.iter().map(|table| format!("'{}'", table.database)).collect();
+    let databases = databases.into_iter().collect::<Vec<_>>().join(", ");
+    let sql =
+        format!("SELECT database, name, engine_full FROM system.tables WHERE database IN ({databases})");
+    match query_store(&running.store, &sql).await {
+        Ok(rows) => {
+            let engines: HashMap<(&str, &str), &str> = rows
+                .iter()
+                .filter_map(|row| match row.as_slice() {
+                    [database, name, engine] => Some(((database.as_str(), name.as_str()), engine.as_str())),
+                    _ => None,
+                })
+                .collect();
+            let results = TABLES.iter().map(|table| {
+                let name = ddl::insert_target(table, cluster);
+                rules::table(table, engines.get(&(table.database, name.as_str())).copied())
+            });
+            checks.extend(rules::tables(results.collect()));
+        }
+        Err(error) => {
+            let found = format!("failed to list the tables in ClickHouse: {error}");
+            checks.push(Check::fail("table", found, "grant store.user read access to system.tables"));
+        }
+    }
+    checks.extend(broken_parts(&running.store).await);
+    checks
+}
+
+async fn broken_parts(store: &Store) -> Vec<Check> {
+    const NAME: &str = "store parts";
+    let unknown = |reason: String| {
+        let advice = "give store.user the right to read system.detached_parts";
+        vec![Check::warn(NAME, format!("failed to check for damaged parts: {reason}"), advice)]
+    };
+    match tokio::time::timeout(STORE_TIMEOUT, store.broken_parts()).await {
+        Ok(Ok(tables)) if tables.is_empty() => vec![Check::ok(NAME, "no damaged parts were found")],
+        Ok(Ok(tables)) => {
+            tables.into_iter().map(|table| Check::fail(NAME, table.loss, table.advice)).collect()
+        }
+        Ok(Err(error)) => unknown(error.to_string()),
+        Err(timeout) => unknown(timeout.to_string()),
+    }
+}
+
+fn sandbox() -> Check {
+    if crate::server::engine::sandbox::is_supported() {
+        return Check::ok("engine sandbox", "Landlock confines the engine to its own files");
+    }
+    Check::warn("engine sandbox", NO_SANDBOX, NO_SANDBOX_ADVICE)
+}
+
+fn engine(library: Option<&std::path::Path>) -> Check {
+    match embedded::find_library(library) {
+        Ok(path) => Check::ok("engine", format!("{}", path.display())),
+        Err(error) => Check::fail(
+            "engine",
+            format!("running, but would fail to restart: {error}"),
+            "restore libchdb.so next to the program or at the path in store.library",
+        ),
+    }
+}
+
+/// Checks the state reported by the node's components.
+pub(super) fn state(node_state: &NodeHandle) -> Vec<Check> {
+    let Ok(running) = node_state.started() else { return vec![] };
+    let wal = running.ingester.wal();
+    let mut checks = vec![match () {
+        () if wal.is_failing() => Check::fail(
+            "write-ahead log",
+            "writes are failing: the node accepts no data from agents",
+            "free space on the disk of data_dir; the node then resumes automatically",
+        ),
+        () if wal.is_disk_nearly_full() => Check::fail(
+            "write-ahead log",
+            "the disk is nearly full: the node accepts no data from agents",
+            "free space on the disk of data_dir, or lower wal.keep_free; the node then resumes automatically",
+        ),
+        () if wal.available_bytes() == 0 => Check::warn(
+            "write-ahead log",
+            "full: agents buffer their rows until ClickHouse catches up",
+            "find out why ClickHouse is slow (metaflow ctl wal status), or raise wal.size_max",
+        ),
+        () => Check::ok("write-ahead log", "writable and has free space"),
+    }];
+    if running.dictionary.conflicts() > 0 {
+        checks.push(Check::fail(
+            "dictionary",
+            format!("{} entries from other nodes conflict with this node's", running.dictionary.conflicts()),
+            "two nodes had the same node_id: give each a unique one, and run metaflow ctl dict verify",
+        ));
+    }
+    for stats in running.dictionary.stats() {
+        if stats.used_fraction() >= 0.5 {
+            checks.push(Check::warn(
+                "dictionary",
+                format!("{:.0} % of the {} IDs are used", stats.used_fraction() * 100.0, stats.kind.name()),
+                "plan a new node_id for this node: existing tag values stay valid, and new ones get IDs from \
+                 a fresh range",
+            ));
+        }
+    }
+    checks
+}

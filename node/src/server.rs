@@ -1,0 +1,258 @@
+//! Node startup and shutdown.
+//!
+//! Startup order: data directory, local database, sockets, embedded ClickHouse, tables, dictionary, WAL
+//! replay. HTTP is served as soon as the sockets are open, so that a health probe can see what startup is
+//! waiting for.
+//!
+//! On shutdown, a clustered node first notifies the others and keeps serving its agents while they move. It
+//! then stops accepting rows, flushes the accepted ones to ClickHouse within a deadline, and stops the
+//! embedded engine last. Nothing depends on a clean shutdown: kill -9 at any time loses no acknowledged row.
+
+mod actor_metrics;
+mod agent_placement;
+pub(crate) mod allocator;
+mod change_events;
+mod credentials;
+mod data_dir;
+mod drain;
+pub(crate) mod engine;
+mod handle;
+pub(crate) mod in_process;
+mod load;
+mod loss_counts;
+pub(crate) mod open_files;
+mod pipeline;
+mod resources;
+mod signals;
+mod start;
+
+use std::{net::SocketAddr, sync::Arc, time::Duration};
+
+use anyhow::Context as _;
+use tokio::{
+    net::{TcpListener, TcpSocket},
+    task::JoinHandle,
+    time::Instant,
+};
+use tokio_util::sync::CancellationToken;
+
+use crate::Environment;
+use crate::api::connections::ListenerSettings;
+use crate::api::grpc::Secret;
+use crate::api::http;
+use crate::auth::tokens::SharedTokens;
+use crate::cluster::membership::{self, Membership, State};
+use crate::config::Config;
+use crate::telemetry::metrics::{Listener, Metrics, ReadFn, Reading};
+
+pub(crate) use agent_placement::{PlacementSnapshot, PlacementWatch};
+use credentials::Credentials;
+use data_dir::DataDir;
+pub(crate) use drain::{plan, plan_for_departed};
+pub(crate) use handle::{NodeHandle, Running};
+pub(crate) use signals::Signals;
+use start::StartedNode;
+
+/// Handing over agents and the dictionary each get this fraction (1/3) of the shutdown timeout. The rest is
+/// for rows.
+const HAND_OVER_SHARE: u32 = 3;
+/// The shutdown cause for a drain command.
+const DRAIN: &str = "drain";
+/// How long the node keeps serving HTTP after a drain, so that the waiting command sees it finish.
+const DRAIN_LINGER: Duration = Duration::from_secs(1);
+const HTTP_SHUTDOWN_TIMEOUT: Duration = Duration::from_secs(2);
+
+/// The listen backlog, capped by net.core.somaxconn. Thousands of agents connect at once when their node
+/// fails.
+const BACKLOG: u32 = 16_384;
+
+/// Runs a node until a signal stops it.
+pub(crate) async fn run(config: Config, environment: Environment) -> anyhow::Result<()> {
+    let mut signals = Signals::listen(environment.stop)?;
+    let files = open_files::raise_limit();
+    let Credentials { http: http_tls, grpc: grpc_tls, tokens, secret } = Credentials::load(&config)?;
+    let folder = DataDir::acquire(&config.data_dir)?;
+    let http_listener = bind("http.listen", config.http.listen)?;
+    let grpc_listener = bind("grpc.listen", config.grpc.listen)?;
+    let (http_address, grpc_address) = (http_listener.local_addr()?, grpc_listener.local_addr()?);
+
+    let membership = Arc::new(join(&config, &folder, secret.clone(), grpc_address, http_address).await?);
+    let (node_state, metrics) = create_state(&config, &membership, grpc_tls.clone());
+    let watching = tokio::spawn(change_events::watch(node_state.clone()));
+    let stop_http = CancellationToken::new();
+    let guard = guard(&config, tokens.clone(), http_tls.clone());
+    let services = http::Services { node_state: node_state.clone(), metrics: Arc::clone(&metrics), guard };
+    let scheme = if http_tls.is_some() { "https" } else { "http" };
+    let door = ListenerSettings {
+        listener: Listener::Http,
+        tls: http_tls,
+        connections_max: config.http.connections_max.get(),
+        metrics: metrics.connections(),
+    };
+    let routes = http::local_routes(services.clone());
+    let http = tokio::spawn(http::serve(http_listener, http::router(services), door, stop_http.clone()));
+    let door = ListenerSettings {
+        listener: Listener::Grpc,
+        tls: grpc_tls,
+        connections_max: open_files::connections(config.grpc.connections_max.get(), files),
+        metrics: metrics.connections(),
+    };
+    let tokens = credentials::agent_tokens(&config, tokens);
+    let server = start::GrpcServer { listener: grpc_listener, door, routes, tokens, secret };
+    let starting =
+        start::start(&config, &folder, &node_state, metrics.ingest(), &membership, server, environment.route);
+    let started = tokio::select! {
+        started = starting => started,
+        signal = signals.next() => {
+            tracing::info!(signal, "node stopped during startup");
+            membership.leave().await;
+            return Ok(());
+        }
+    };
+    let started = started?;
+    membership.set_state(State::Ready);
+    let load = tokio::spawn(load::report_load(node_state.clone(), Arc::clone(&membership)));
+    log_ready(&config, scheme, http_address, grpc_address);
+    let cause = tokio::select! {
+        signal = signals.next() => signal,
+        () = node_state.drain_requested() => DRAIN,
+    };
+    tracing::info!(cause, "stopping");
+    tokio::select! {
+        () = stop(cause, &config, &node_state, &membership, started, load) => {}
+        signal = signals.next() => tracing::warn!(signal, "received a second signal; exiting immediately"),
+    }
+    watching.abort();
+    if cause == DRAIN {
+        tokio::time::sleep(DRAIN_LINGER).await;
+    }
+    stop_http.cancel();
+    // Remaining requests have either been answered or failed when ClickHouse stopped. Slow clients must not
+    // delay the exit.
+    if tokio::time::timeout(HTTP_SHUTDOWN_TIMEOUT, http).await.is_err() {
+        tracing::warn!("closing HTTP connections that are still open at shutdown");
+    }
+    tracing::info!("stopped");
+    Ok(())
+}
+
+/// Builds the HTTP authorizer.
+fn guard(
+    config: &Config,
+    tokens: Option<SharedTokens>,
+    tls: Option<metaflow_tls::Server>,
+) -> http::Authorizer {
+    let own_name = config.cluster.display_name(config.node_id);
+    http::Authorizer::new(tokens, http::AllowedHosts::new(config.http.names.clone(), own_name, tls))
+}
+
+fn log_ready(config: &Config, scheme: &str, http: SocketAddr, grpc: SocketAddr) {
+    tracing::info!(
+        version = env!("CARGO_PKG_VERSION"),
+        node_id = config.node_id,
+        http = %format_args!("{scheme}://{http}"),
+        %grpc,
+        data_dir = %config.data_dir.display(),
+        "the node is ready"
+    );
+}
+
+/// Hands over the agents and dictionary, flushes the rows and stops all components. Takes at most the
+/// configured timeout, plus a few seconds for the components to stop.
+async fn stop(
+    cause: &str,
+    config: &Config,
+    node_state: &NodeHandle,
+    membership: &Membership,
+    mut started: StartedNode,
+    load: JoinHandle<()>,
+) {
+    let deadline = Instant::now() + config.stop_within;
+    node_state.stopping(cause);
+    membership.set_state(State::Draining);
+    if let Ok(running) = node_state.started() {
+        drain::wait_for_agents_to_leave(running, membership, config.stop_within / HAND_OVER_SHARE).await;
+        let names = running.peers.hand_over(&running.dictionary);
+        if tokio::time::timeout(config.stop_within / HAND_OVER_SHARE, names).await.is_err() {
+            tracing::warn!(
+                "timed out handing over the dictionary: other nodes only have the tag values in ClickHouse"
+            );
+        }
+    }
+    let is_empty = started.flush(deadline.saturating_duration_since(Instant::now())).await;
+    load.abort();
+    if let Some(work) = node_state.workload() {
+        membership.set_load(work.load(0));
+    }
+    if is_empty {
+        // Embedded ClickHouse takes a few seconds to stop, but the node's work is already done.
+        membership.set_state(State::Drained);
+    }
+    started.shutdown().await;
+    membership.leave().await;
+}
+
+/// Reads the actors' metrics and the node certificate's expiry.
+fn readings(node_state: &NodeHandle, tls: Option<metaflow_tls::Server>) -> ReadFn {
+    let read = node_state.readings();
+    Box::new(move || {
+        let mut readings = read();
+        if let Some(tls) = &tls {
+            let help = "Expiry time of the node's certificate, in Unix seconds";
+            readings.push(Reading::gauge(
+                "tls_certificate_end_seconds",
+                help,
+                tls.certificate_expiry() as f64,
+            ));
+        }
+        readings
+    })
+}
+
+/// Creates the node state shared with the APIs, and its metrics.
+fn create_state(
+    config: &Config,
+    membership: &Arc<Membership>,
+    tls: Option<metaflow_tls::Server>,
+) -> (NodeHandle, Arc<Metrics>) {
+    let node_state = NodeHandle::new(config.clone(), Arc::clone(membership));
+    let metrics = Arc::new(Metrics::new(readings(&node_state, tls)));
+    node_state.metrics(Arc::clone(&metrics));
+    node_state.record_event("starting");
+    (node_state, metrics)
+}
+
+/// Joins the cluster in the starting state.
+async fn join(
+    config: &Config,
+    folder: &DataDir,
+    secret: Option<Secret>,
+    grpc: SocketAddr,
+    http: SocketAddr,
+) -> anyhow::Result<Membership> {
+    let cluster = &config.cluster;
+    let member = membership::Config {
+        cluster: cluster.name.clone(),
+        node_id: config.node_id,
+        metadata: cluster.node_metadata(config.node_id, grpc, http),
+        seeds: cluster.seeds.clone(),
+        interval: cluster.gossip_interval,
+        phi_threshold: cluster.phi_threshold,
+        generation_file: folder.gossip_generation(),
+    };
+    let membership = Membership::start(member, cluster.transport(secret)).await?;
+    Ok(membership)
+}
+
+fn bind(setting: &str, address: SocketAddr) -> anyhow::Result<TcpListener> {
+    listen(address)
+        .with_context(|| format!("failed to listen on {setting} = {address}; is another node running?"))
+}
+
+fn listen(address: SocketAddr) -> std::io::Result<TcpListener> {
+    let socket = if address.is_ipv4() { TcpSocket::new_v4() } else { TcpSocket::new_v6() }?;
+    // Lets a restarted node rebind its port while old connections are still closing.
+    socket.set_reuseaddr(true)?;
+    socket.bind(address)?;
+    socket.listen(BACKLOG)
+}

@@ -1,0 +1,98 @@
+//! The data directory. Created if missing, and locked so that only one node can use it.
+
+use std::{
+    fs::{self, File, OpenOptions, TryLockError},
+    io::{Read as _, Write as _},
+    os::unix::fs::DirBuilderExt as _,
+    path::{Path, PathBuf},
+};
+
+use anyhow::{Context as _, bail};
+
+/// A locked data directory. The lock is released on drop.
+#[derive(Debug)]
+pub(super) struct DataDir {
+    path: PathBuf,
+    /// The kernel releases this lock however the process exits.
+    _lock: File,
+}
+
+impl DataDir {
+    /// Creates and locks the directory. Only the owner may read it, since it reveals which hosts talk to each
+    /// other.
+    pub(super) fn acquire(path: &Path) -> anyhow::Result<Self> {
+        fs::DirBuilder::new()
+            .recursive(true)
+            .mode(0o700)
+            .create(path)
+            .with_context(|| format!("failed to create data_dir {}", path.display()))?;
+        let lock_path = path.join("node.lock");
+        let mut lock = OpenOptions::new()
+            .read(true)
+            .write(true)
+            .create(true)
+            .truncate(false)
+            .open(&lock_path)
+            .with_context(|| format!("failed to open {}", lock_path.display()))?;
+        match lock.try_lock() {
+            Ok(()) => {}
+            Err(TryLockError::WouldBlock) => {
+                let mut holder = String::new();
+                // The file contains the PID of the lock holder. It is informational, so read errors are
+                // ignored.
+                let holder = match lock.read_to_string(&mut holder) {
+                    Ok(_) if !holder.trim().is_empty() => format!("process {}", holder.trim()),
+                    _ => "another process".to_owned(),
+                };
+                bail!("data_dir {} is in use by {holder}: only one node may use it", path.display());
+            }
+            Err(TryLockError::Error(error)) => {
+                return Err(error).with_context(|| format!("failed to lock {}", lock_path.display()));
+            }
+        }
+        lock.set_len(0)
+            .and_then(|()| writeln!(lock, "{}", std::process::id()))
+            .with_context(|| format!("failed to write {}", lock_path.display()))?;
+        Ok(Self { path: path.to_owned(), _lock: lock })
+    }
+
+    /// Directory of the node's local database.
+    pub(super) fn database(&self) -> PathBuf {
+        self.path.join("state")
+    }
+
+    /// File that stores this node's latest gossip generation.
+    pub(super) fn gossip_generation(&self) -> PathBuf {
+        self.path.join("gossip-generation")
+    }
+
+    /// Directory of the embedded engine.
+    pub(super) fn engine(&self) -> PathBuf {
+        self.path.join("store")
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn lock_error_names_the_holder() {
+        let folder = tempfile::tempdir().unwrap();
+        let path = folder.path().join("deep/data");
+        let first = DataDir::acquire(&path).unwrap();
+        let error = DataDir::acquire(&path).unwrap_err().to_string();
+        assert!(error.contains(&format!("in use by process {}", std::process::id())), "{error}");
+        drop(first);
+        DataDir::acquire(&path).unwrap();
+    }
+
+    #[test]
+    fn creation_error_names_the_directory() {
+        let folder = tempfile::tempdir().unwrap();
+        let file = folder.path().join("file");
+        fs::write(&file, "").unwrap();
+        let error = DataDir::acquire(&file.join("data")).unwrap_err().to_string();
+        assert!(error.contains(&file.display().to_string()), "{error}");
+    }
+}

@@ -1,0 +1,109 @@
+//! Periodically gossips this node's load and whether it is eligible for more work.
+
+use std::{collections::VecDeque, sync::Arc, time::Duration};
+
+use metaflow_actors::metadata::placement::view::is_eligible;
+use tokio::time::Instant;
+
+use super::NodeHandle;
+use crate::cluster::membership::{Load, Membership, View};
+
+/// Deliberately not a multiple of the gossip interval. The clock reading is published with the load and waits
+/// for the next gossip round. This interval varies the wait, and the shortest wait gives the most accurate
+/// reading.
+const TICK: Duration = Duration::from_millis(1_006);
+/// Ticks between load reports. Every report goes to every node, so they must be infrequent.
+const LOAD_TICKS: u64 = 5;
+/// Samples kept to estimate the age of the oldest pending batch; covers five minutes.
+const SAMPLES_MAX: usize = 60;
+
+/// Publishes load reports until the task is aborted.
+pub(super) async fn report_load(parts: NodeHandle, membership: Arc<Membership>) {
+    let mut lag = LagEstimator::default();
+    let mut ticks = tokio::time::interval(TICK);
+    for tick in 0_u64.. {
+        let now = ticks.tick().await;
+        let ready_for = ready_for(&membership.view().borrow(), now);
+        let crashes = u32::try_from(membership.crashes()).unwrap_or(u32::MAX);
+        membership.set_eligible(ready_for.is_some_and(|ready_for| is_eligible(ready_for, crashes)));
+        let work = parts.workload().filter(|_| tick.is_multiple_of(LOAD_TICKS));
+        if let Some(work) = work {
+            let store_lag_ms = u64::try_from(lag.update(now, work.accepted, work.waiting).as_millis());
+            membership.set_load(work.load(store_lag_ms.unwrap_or(u64::MAX)));
+        }
+    }
+}
+
+/// How long this node has been ready.
+fn ready_for(view: &View, now: Instant) -> Option<Duration> {
+    let since = view.member(view.own)?.ready_since?;
+    Some(now.into_std().saturating_duration_since(since))
+}
+
+/// The node's current workload.
+pub(super) struct Workload {
+    pub(super) agents: u64,
+    pub(super) wal_bytes: u64,
+    /// Batches accepted since startup.
+    pub(super) accepted: u64,
+    /// Batches waiting to be stored, including those from previous runs.
+    pub(super) waiting: u64,
+}
+
+impl Workload {
+    pub(super) fn load(&self, store_lag_ms: u64) -> Load {
+        Load { agents: self.agents, wal_bytes: self.wal_bytes, store_lag_ms }
+    }
+}
+
+/// Estimates how long batches wait to be stored. Batches complete in roughly FIFO order, so the oldest
+/// pending batch arrived when the accepted count equaled the current completed count.
+#[derive(Debug, Default)]
+struct LagEstimator {
+    samples: VecDeque<(Instant, u64)>,
+}
+
+impl LagEstimator {
+    fn update(&mut self, now: Instant, accepted: u64, waiting: u64) -> Duration {
+        if self.samples.len() == SAMPLES_MAX {
+            self.samples.pop_front();
+        }
+        self.samples.push_back((now, accepted));
+        if waiting == 0 {
+            return Duration::ZERO;
+        }
+        let done = accepted.saturating_sub(waiting);
+        let came =
+            self.samples.iter().rfind(|(_, accepted)| *accepted <= done).or_else(|| self.samples.front());
+        came.map_or(Duration::ZERO, |(came, _)| now.duration_since(*came))
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn the_lag_is_the_age_of_the_oldest_waiting_batch() {
+        let begin = Instant::now();
+        let mut lag = LagEstimator::default();
+        // Columns: seconds, accepted, waiting, expected.
+        let story = [
+            (0, 10, 0, 0),
+            (5, 20, 2, 5),
+            (10, 30, 20, 10),
+            (15, 30, 20, 15),
+            (20, 40, 20, 15),
+            (25, 40, 0, 0),
+            (30, 40, 90, 30),
+        ];
+        for (seconds, accepted, waiting, expected) in story {
+            let now = begin + Duration::from_secs(seconds);
+            assert_eq!(lag.update(now, accepted, waiting), Duration::from_secs(expected), "at {seconds}");
+        }
+        for second in 31..1000 {
+            lag.update(begin + Duration::from_secs(second), 40, 90);
+        }
+        assert_eq!(lag.samples.len(), SAMPLES_MAX);
+    }
+}

@@ -1,0 +1,256 @@
+//! The node's startup and shutdown sequences.
+
+use std::{path::Path, sync::Arc, time::Duration};
+
+use anyhow::Context as _;
+use metaflow_actors::local_state::Disk;
+use metaflow_actors::metadata::dictionary::NodeId;
+use metaflow_actors::querier::{self, Querier};
+use metaflow_actors::runtime::memory::Memory;
+use metaflow_actors::store::{self, Credentials, Servers, Store, embedded};
+use tokio::{net::TcpListener, task::JoinHandle};
+
+use super::{DataDir, NodeHandle, Running, agent_placement, pipeline::Pipeline};
+use crate::Route;
+use crate::api::connections::ListenerSettings;
+use crate::api::grpc::{self, ShutdownPhases};
+use crate::auth::tokens::SharedTokens;
+use crate::cluster::fleet::Fleet;
+use crate::cluster::membership::Membership;
+use crate::cluster::peers::Peers;
+use crate::config::{self, Config};
+use crate::telemetry::metrics::Ingest;
+
+/// Time for agents to read their final acknowledgments.
+const STREAM_SHUTDOWN_TIMEOUT: Duration = Duration::from_secs(2);
+/// Time for the actors to stop after the flush has completed or timed out.
+const ACTOR_SHUTDOWN_TIMEOUT: Duration = Duration::from_secs(5);
+
+/// Retry interval for an unresponsive ClickHouse server.
+pub(super) const STORE_RETRY_INTERVAL: Duration = Duration::from_secs(1);
+
+/// A running node.
+pub(super) struct StartedNode {
+    engine: Option<embedded::Engine>,
+    pipeline: Pipeline,
+    grpc: JoinHandle<()>,
+    /// Tasks that watch the cluster view.
+    watchers: Vec<JoinHandle<()>>,
+    stop: ShutdownPhases,
+}
+
+/// Inputs for the gRPC server that serves agents and other nodes.
+pub(super) struct GrpcServer {
+    pub(super) listener: TcpListener,
+    pub(super) door: ListenerSettings,
+    /// This node's HTTP routes, for requests forwarded by other nodes.
+    pub(super) routes: axum::Router,
+    /// The tokens that agents must present; see [`grpc::AgentContext`].
+    pub(super) tokens: Option<SharedTokens>,
+    pub(super) secret: Option<grpc::Secret>,
+}
+
+/// Runs startup until the node accepts rows and serves queries.
+pub(super) async fn start(
+    config: &Config,
+    folder: &DataDir,
+    parts: &NodeHandle,
+    metrics: &Ingest,
+    membership: &Membership,
+    server: GrpcServer,
+    route: Route,
+) -> anyhow::Result<StartedNode> {
+    let GrpcServer { listener, door, routes: http_routes, tokens, secret } = server;
+    parts.stage("opening the local database");
+    let database = folder.database();
+    let memory = config.memory.split();
+    let disk = tokio::task::spawn_blocking(move || Disk::open_with_memory_limit(&database, memory.database))
+        .await??;
+    parts.stage("starting the store");
+    let (engine, store) = open_store(config, folder).await?;
+    parts.stage("creating ClickHouse tables");
+    create_tables(config, parts, &store).await?;
+    parts.stage("opening the dictionary and WAL");
+    let rows = Memory::new(memory.rows);
+    let pipeline = Pipeline::start(config, disk, store.clone(), rows.clone()).await?;
+    let stop = ShutdownPhases::default();
+    let (guides, guide) = agent_placement::follow(membership.view(), pipeline.dictionary.clone());
+    let own = NodeId::new(config.node_id).context("node_id is out of range")?;
+    let peers = Peers::new(own, guides.clone(), secret.clone(), config.tls.peers()?).over(route);
+    pipeline.dictionary.set_owners(Arc::new(peers.clone()));
+    let fleet = build_fleet(own, &pipeline, &peers, parts);
+    let names = tokio::spawn(peers.clone().keep_alike(pipeline.dictionary.clone()));
+    let documents = tokio::spawn(fleet.clone().keep_alike());
+    let hosts = tokio::spawn(fleet.clone().follow_hosts());
+    let rollouts = tokio::spawn(fleet.clone().watch_rollouts());
+    let agents = grpc::AgentContext {
+        controller: pipeline.controller.clone(),
+        dictionary: pipeline.dictionary.clone(),
+        ingester: pipeline.ingester.clone(),
+        memory: rows.clone(),
+        metrics: metrics.clone(),
+        stop: stop.clone(),
+        streams: Arc::default(),
+        sessions: grpc::Sessions::default(),
+        guides,
+        registry: pipeline.registry.clone(),
+        proofs: grpc::Proofs::new(secret.clone()),
+        tokens,
+    };
+    let querier = Querier::start(&pipeline.supervisor, store.clone(), querier_config(&config.query));
+    let querier = querier.await.context("failed to start the querier")?;
+    parts.running(Running {
+        supervisor: pipeline.supervisor.clone(),
+        querier,
+        store,
+        memory_bytes: memory.total,
+        memory: rows,
+        controller: pipeline.controller.clone(),
+        dictionary: pipeline.dictionary.clone(),
+        ingester: pipeline.ingester.clone(),
+        labeler: Arc::clone(&pipeline.labeler),
+        writer: Arc::clone(&pipeline.writer),
+        streams: Arc::clone(&agents.streams),
+        sessions: agents.sessions.clone(),
+        placements: agents.guides.clone(),
+        peers,
+        fleet: fleet.clone(),
+    });
+    let nodes = grpc::nodes::PeerService {
+        dictionary: pipeline.dictionary.clone(),
+        node_state: Some(parts.clone()),
+        http_routes,
+    };
+    let grpc = tokio::spawn(grpc::serve(listener, agents, fleet, nodes, door, secret));
+    let watchers = vec![guide, names, documents, hosts, rollouts];
+    Ok(StartedNode { engine, pipeline, grpc, watchers, stop })
+}
+
+fn build_fleet(own: NodeId, pipeline: &Pipeline, peers: &Peers, parts: &NodeHandle) -> Fleet {
+    Fleet {
+        own,
+        registry: pipeline.registry.clone(),
+        controller: pipeline.controller.clone(),
+        dictionary: pipeline.dictionary.clone(),
+        tap: Arc::clone(&pipeline.tap),
+        peers: peers.clone(),
+        events: parts.events().clone(),
+    }
+}
+
+fn querier_config(query: &config::Query) -> querier::Config {
+    let config::Query { running_max, waiting_max, timeout, memory } = query;
+    querier::Config {
+        running_max: running_max.get(),
+        waiting_max: *waiting_max,
+        timeout: *timeout,
+        memory_bytes: memory.0,
+    }
+}
+
+async fn open_store(config: &Config, folder: &DataDir) -> anyhow::Result<(Option<embedded::Engine>, Store)> {
+    match &config.store {
+        config::Store::Embedded { library } => {
+            let library = embedded::find_library(library.as_deref())?;
+            let program = std::env::current_exe().context("failed to locate the current executable")?;
+            let engine = embedded::Config::new(program, library, folder.engine());
+            let engine =
+                embedded::Engine::start(engine).await.context("failed to start the embedded engine")?;
+            crate::cli::store::warn_without_sandbox();
+            let store = Store::embedded(&engine, config.node_id.into());
+            Ok((Some(engine), store))
+        }
+        config::Store::Server {
+            urls,
+            authority: _,
+            cluster,
+            user,
+            password,
+            password_file,
+            query_user,
+            query_password_file,
+        } => {
+            let password = match password {
+                Some(password) => password.expose().to_owned(),
+                None => read_password("store.password_file", password_file.as_deref()).await?,
+            };
+            let query_password =
+                read_password("store.query_password_file", query_password_file.as_deref()).await?;
+            let reader = query_user.clone().map(|user| Credentials { user, password: query_password });
+            let compress = config::any_remote(urls);
+            let (urls, user, cluster) = (urls.clone(), user.clone(), cluster.clone());
+            let servers = Servers { urls, user, password, reader, cluster, compress };
+            let tls = config::store_tls(&config.store)?;
+            Ok((None, Store::servers_with_tls(tls.as_ref(), servers, config.node_id.into())))
+        }
+    }
+}
+
+/// Without a file, the password is empty.
+async fn read_password(setting: &str, file: Option<&Path>) -> anyhow::Result<String> {
+    let Some(file) = file else { return Ok(String::new()) };
+    let text = tokio::fs::read_to_string(file).await;
+    Ok(text.with_context(|| format!("failed to read {setting} {}", file.display()))?.trim_end().to_owned())
+}
+
+async fn log_broken_parts(store: &Store) {
+    match store.broken_parts().await {
+        Ok(tables) => {
+            for store::BrokenParts { loss, advice } in tables {
+                tracing::error!(loss, advice, "the store has damaged parts");
+            }
+        }
+        Err(error) => tracing::warn!(%error, "failed to check the store for damaged parts"),
+    }
+}
+
+/// Creates the tables. If an external server is down or unreachable, retries and reports it through the
+/// health check.
+async fn create_tables(config: &Config, parts: &NodeHandle, store: &Store) -> anyhow::Result<()> {
+    let may_come_later = matches!(config.store, config::Store::Server { .. });
+    loop {
+        match store.migrate().await {
+            Ok(_) => {
+                log_broken_parts(store).await;
+                return Ok(());
+            }
+            Err(error @ (store::Error::Unknown(_) | store::Error::Transient { .. })) if may_come_later => {
+                parts.stage(
+                    "creating ClickHouse tables: the server is not responding or returns errors, see \
+                     the log output",
+                );
+                tracing::warn!(%error, "failed to create ClickHouse tables, retrying");
+                tokio::time::sleep(STORE_RETRY_INTERVAL).await;
+            }
+            Err(error) => return Err(error).context("failed to create ClickHouse tables"),
+        }
+    }
+}
+
+impl StartedNode {
+    /// Flushes accepted batches to ClickHouse and closes all streams. Gives up after `timeout`, since the
+    /// rest is safe in the WAL. Returns whether the WAL is empty.
+    pub(super) async fn flush(&mut self, timeout: Duration) -> bool {
+        self.stop.accepting.cancel();
+        let is_empty = self.pipeline.flush(timeout).await;
+        self.stop.serving.cancel();
+        let grpc_end = self.grpc.abort_handle();
+        if tokio::time::timeout(STREAM_SHUTDOWN_TIMEOUT, &mut self.grpc).await.is_err() {
+            // Some agents are not reading responses. They will resend whatever was not acknowledged.
+            grpc_end.abort();
+        }
+        is_empty
+    }
+
+    /// Stops everything in pipeline order.
+    pub(super) async fn shutdown(self) {
+        let Self { engine, pipeline, grpc: _, watchers, stop: _ } = self;
+        for follower in watchers {
+            follower.abort();
+        }
+        pipeline.stop(ACTOR_SHUTDOWN_TIMEOUT).await;
+        if let Some(engine) = engine {
+            engine.stop().await;
+        }
+    }
+}

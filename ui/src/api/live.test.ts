@@ -1,0 +1,50 @@
+import { expect, test } from "vitest";
+
+import { liveFilter, liveRequest, liveStatement, type Call } from "./live";
+
+const call: Call = {
+  time: 7_000_300,
+  from: "nginx",
+  to: "shop.py",
+  client: "[::1]:4000",
+  server: "127.0.0.1:80",
+  protocol: "HTTP",
+  request_type: "GET",
+  request_domain: "shop",
+  endpoint: "/cart",
+  resource: "/cart?a=1",
+  status: "server error",
+  code: 500,
+  exception: "",
+  duration_us: 300,
+  trace_id: "",
+  req_tcp_seq: 9,
+  request_id: 0,
+};
+
+test.each([
+  ["", true],
+  ["SHOP", true],
+  ["nginx endpoint=/cart code>=500", true],
+  ["client=shop.py", false],
+  ["-nginx", false],
+  ["server!~shop", false],
+  ["ip=::1 port=80", true],
+  ["duration<100", false],
+])("a live request passes the filter %o: %s", (filter, expected) =>
+  expect(liveFilter(filter).fits(call)).toBe(expected),
+);
+
+test("unsupported terms are reported and ignored", () => {
+  const { fits, ignored } = liveFilter("shop host=web-1");
+  expect(ignored).toEqual(["host=web-1"]);
+  expect(fits(call)).toBe(true);
+});
+
+test("live IDs resolve to a row query, and other IDs do not", () => {
+  const { id, start } = liveRequest(call);
+  expect(start).toBe(7_000_000);
+  expect(liveStatement(id)).toContain("client_port = 4000 AND req_tcp_seq = 9 AND request_id = 0");
+  expect(liveStatement("1798082143036607-4194305-17-3-1-2-0")).toBeUndefined();
+  expect(liveStatement("live-1-2-3-4 OR 1")).toBeUndefined();
+});

@@ -1,0 +1,27 @@
+/** Explanations and remedies for the agent's data loss counters. The reasons are in agent/src/metrics.rs. */
+
+const LOSSES: Record<string, string> = {
+  spool_full:
+    "Rows dropped because no node accepted them in time. Restore the nodes or raise spool.bytes_max.",
+  disk_full: "Rows dropped because the host's disk was full. Free up space in data_dir.",
+  spool_corrupt: "Rows in damaged or deleted spool files. Check the host's disk and cleanup jobs.",
+  emit_backlog: "Rows produced faster than the agent could write them. Raise guard.cpu_percent_max.",
+  rejected: "Rows permanently rejected by a node. See the node's log for the reason.",
+  batch_too_large: "Rows that were too large to send.",
+  shed_packets: "Packets shed to stay within the agent's resource limits. Raise the limits in [guard].",
+  kernel_drops: "Packets that arrived faster than the agent could read them. Raise capture.ring.",
+  connection_ends: "Connection close events that the kernel could not report.",
+  shortened_transfers: "Large transfers truncated because they arrived too fast. Raise ebpf.ring.",
+  event_drops: "Requests that arrived faster than the agent could read them. Raise ebpf.ring.",
+  unseen_transfers: "Transfers whose payload cannot be read, such as sendfile calls. This is not data loss.",
+  unseen_tls: "TLS connections that use an unsupported library. Their packets are still counted.",
+  unseen_go_programs: "Go programs that cannot be instrumented. The agent's log lists them.",
+  io_uring_submissions: "io_uring operations that cannot be distinguished on this kernel.",
+  host_event_drops:
+    "Stack samples and process events dropped for lack of buffer space. Profiles have fewer samples.",
+  request_rows: "Requests not logged because of guard.request_rows_max. Metrics still count them.",
+  excess_sockets: "Traffic on sockets beyond the ebpf.sockets_max limit.",
+};
+
+/** Describes a loss reason, ignoring the detail that nodes append after a colon. */
+export const describeLoss = (reason: string) => LOSSES[reason.split(":")[0]!] ?? reason;

@@ -1,0 +1,130 @@
+/** Service map queries, and the selection of what to draw. */
+
+import type { Time } from "../state/url";
+import type { QueryResult, Row } from "./client";
+import { known, number, stateOf, text, type State } from "./services";
+import { REQUESTS, where } from "./statement";
+
+/** Available groupings, finest first. Groupings without data are not offered. */
+export const GROUPS: Group[] = [
+  { key: "service", tag: "auto_service", name: "Services" },
+  { key: "unit", tag: "unit", name: "Units" },
+  { key: "namespace", tag: "pod_ns", name: "Namespaces" },
+  { key: "host", tag: "host", name: "Hosts" },
+  { key: "cluster", tag: "pod_cluster", name: "Clusters" },
+  { key: "zone", tag: "az", name: "Zones" },
+  { key: "region", tag: "region", name: "Regions" },
+];
+
+export interface Group {
+  /** Value of the URL parameter. */
+  key: string;
+  tag: string;
+  name: string;
+}
+
+/** Resolves a grouping: one of GROUPS, or an attribute such as `k8s.label.team`. */
+export const groupByKey = (key: string): Group | undefined =>
+  GROUPS.find((group) => group.key === key) ??
+  (key.includes(".") ? { key, tag: key, name: `Values of ${key}` } : undefined);
+
+/** Label for rows without a value, such as hosts without an agent or services outside any namespace. */
+export const UNNAMED = "(none)";
+
+/** The map becomes unreadable beyond this many boxes. */
+export const BOXES_MAX = 150;
+/** Up to this many services are shown ungrouped by default. */
+const UNGROUPED_MAX = 100;
+const CALLS_MAX = 3_000;
+
+export interface Box {
+  name: string;
+  /** Inbound requests per second, or outbound if there are none. */
+  rate: number;
+  errors: number;
+  state: State;
+}
+
+export interface Call {
+  client: string;
+  server: string;
+  rate: number;
+  errors: number;
+  state: State;
+  /** Mean latency in microseconds. */
+  delay: number | null;
+}
+
+export interface Graph {
+  boxes: Box[];
+  calls: Call[];
+  /** Total number of boxes, including those not drawn. */
+  all: number;
+  notes: string[];
+}
+
+export const countStatement = (time: Time, filter: string) =>
+  `SELECT ${GROUPS.map(({ key, tag }) => `Uniq(${tag}) AS ${key}`).join(", ")}
+FROM application ${where(time, filter)}`;
+
+/** The finest grouping that yields several boxes and still fits on a screen. */
+export function defaultGroup(counts: Row | undefined): Group {
+  const fits = ({ key }: Group) => number(counts, key) > 1 && number(counts, key) <= UNGROUPED_MAX;
+  return number(counts, "service") <= UNGROUPED_MAX ? GROUPS[0]! : (GROUPS.find(fits) ?? GROUPS[0]!);
+}
+
+/** Groupings that have data, plus the current one. */
+export const availableGroups = (counts: Row | undefined, shown: Group) =>
+  GROUPS.filter((group) => group === shown || group.key === "service" || number(counts, group.key) > 0);
+
+/** Lists the available labels, tags and other attributes. */
+export const ATTRIBUTES = "SHOW TAGS FROM application_map";
+export const attributes = (rows: Row[]) =>
+  rows.map((row) => text(row, "name")).filter((name) => name.includes("."));
+
+export const callsStatement = ({ tag }: Group, time: Time, filter: string) =>
+  `SELECT \`${tag}_0\` AS client, \`${tag}_1\` AS server, ${REQUESTS},
+  Sum(error) AS errors, Sum(server_error) AS server_errors, Sum(timeout) AS timeouts, Avg(rrt) AS delay
+FROM application_map ${where(time, filter)}
+GROUP BY client, server ORDER BY requests DESC LIMIT ${CALLS_MAX}`;
+
+/**
+ * Builds the graph from the busiest calls, up to the box limit. `onlyErrors` keeps only calls with errors.
+ */
+export function buildGraph({ rows, notes }: QueryResult, onlyErrors: boolean): Graph {
+  const calls = rows.map(call).filter(({ errors }) => !onlyErrors || errors > 0);
+  const all = new Set(calls.flatMap(({ client, server }) => [client, server])).size;
+  const drawn = new Set<string>();
+  for (const { client, server } of calls) {
+    const more = Number(!drawn.has(client)) + Number(client !== server && !drawn.has(server));
+    if (drawn.size + more <= BOXES_MAX) drawn.add(client).add(server);
+  }
+  const shown = calls.filter(({ client, server }) => drawn.has(client) && drawn.has(server));
+  return { boxes: [...drawn].map((name) => box(name, shown)), calls: shown, all, notes };
+}
+
+function call(row: Row): Call {
+  const share = (count: number) => count / Math.max(number(row, "requests"), 1);
+  const errors = share(number(row, "errors") + number(row, "timeouts"));
+  const serverErrors = share(number(row, "server_errors") + number(row, "timeouts"));
+  return {
+    client: text(row, "client") || UNNAMED,
+    server: text(row, "server") || UNNAMED,
+    rate: number(row, "rate"),
+    errors,
+    state: stateOf(errors, serverErrors),
+    delay: known(row, "delay"),
+  };
+}
+
+const RANKS: State[] = ["fine", "errors", "failing"];
+
+function box(name: string, calls: Call[]): Box {
+  const served = calls.filter(({ server }) => server === name);
+  const counted = served.length ? served : calls.filter(({ client }) => client === name);
+  const rate = counted.reduce((sum, call) => sum + call.rate, 0);
+  const errors = served.reduce((sum, call) => sum + call.errors * call.rate, 0) / (rate || 1);
+  // Use the worst state among significant callers, so that one minor caller does not color the service.
+  const worst = served.filter((call) => call.rate >= rate / 20).map(({ state }) => RANKS.indexOf(state));
+  return { name, rate, errors, state: RANKS[Math.max(0, ...worst)]! };
+}

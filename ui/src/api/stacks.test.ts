@@ -1,0 +1,79 @@
+import { expect, test } from "vitest";
+
+import { timeSeries, earlier, frames, functions, matchedShare, type Tree } from "./stacks";
+
+/** One CPU second, in microseconds. */
+const S = 1e6;
+
+/** app calls work (60 s) and idle (40 s); work calls read (20 s). */
+const tree = (name = "idle", scale = S): Tree => ({
+  functions: ["app", "work", name, "[k] read"],
+  nodes: [
+    [0, -1, 0, 100 * scale],
+    [1, 0, 40 * scale, 60 * scale],
+    [2, 0, 40 * scale, 40 * scale],
+    [3, 1, 20 * scale, 20 * scale],
+  ],
+  times: [
+    [0, 100 * scale],
+    [40 * scale, 60 * scale],
+    [40 * scale, 40 * scale],
+    [20 * scale, 20 * scale],
+  ],
+  isTruncated: false,
+});
+
+test("callees are placed below their callers, sorted by name", () => {
+  const rows = frames(tree());
+  expect(rows.map((row) => row.map(({ name, from, to }) => [name, from / S, to / S]))).toEqual([
+    [["app", 0, 100]],
+    [
+      ["idle", 0, 40],
+      ["work", 40, 100],
+    ],
+    [["[k] read", 40, 60]],
+  ]);
+  expect(rows[2]![0]!.color).toBe("--flame-kernel");
+});
+
+test("frame IDs are stable when other functions change", () => {
+  const id = (tree: Tree) => frames(tree)[2]![0]!.id;
+  expect(id(tree("other"))).toBe(id(tree()));
+  const ids = frames(tree()).flatMap((row) => row.map(({ id }) => id));
+  expect(new Set(ids).size).toBe(4);
+});
+
+test("colors and the table show changes from the baseline", () => {
+  const rows = frames(tree(), tree("other"));
+  expect(rows[1]!.map(({ color }) => color)).toEqual(["--flame-more-3", "--flame-same"]);
+  const change = functions(tree(), tree("other")).map(({ name, change }) => [name, change]);
+  expect(change).toContainEqual(["idle", 0.4]);
+  expect(change).toContainEqual(["other", -0.4]);
+});
+
+test("sampling noise is not reported as a change", () => {
+  const few = S / 1000;
+  const rows = frames(tree("idle", few), tree("other", few));
+  expect(rows[1]!.map(({ color }) => color)).toEqual(["--flame-same", "--flame-same"]);
+  expect(functions(tree("idle", few), tree("other", few)).every(({ change }) => change === 0)).toBe(true);
+});
+
+test("nested matches are counted once", () => {
+  const rows = frames(tree());
+  expect(matchedShare(rows, ({ name }) => name !== "app" && name !== "idle")).toBe(0.6);
+  expect(matchedShare(rows, () => false)).toBe(0);
+});
+
+test.each([
+  ["same", { from: 100, to: 200 }],
+  ["1m", { from: 140, to: 240 }],
+  ["10-20", { from: 10, to: 20 }],
+  ["nonsense", undefined],
+])("parses the baseline from the URL: %s", (text, expected) =>
+  expect(earlier({ from: 200, to: 300 }, text)).toEqual(expected),
+);
+
+test("partial buckets are dropped", () => {
+  const rows = [90, 100, 110].map((t) => ({ t, spent: 5_000_000 }));
+  expect(timeSeries(rows, { from: 95, to: 115 })).toEqual({ times: [100], values: [0.5] });
+});

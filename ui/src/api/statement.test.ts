@@ -1,0 +1,37 @@
+import { expect, test } from "vitest";
+
+import { bucketSeconds, where, withRates, withRatesByTime } from "./statement";
+
+test("WHERE combines the time range, the filter and extra conditions", () => {
+  expect(where({ last: 900 }, "host=a", "x = 1")).toBe("WHERE time > now() - 900 AND host = 'a' AND x = 1");
+  expect(where({ from: 10.5, to: 20.5 })).toBe("WHERE time >= 10 AND time <= 21");
+});
+
+test("buckets have round widths, and never exceed the requested count", () => {
+  expect(bucketSeconds({ last: 900 }, 30)).toBe(30);
+  expect(bucketSeconds({ last: 3_600 }, 100)).toBe(60);
+  expect(bucketSeconds({ last: 30 }, 100)).toBe(1);
+});
+
+test("a rate's window starts at the first request but is at least a minute", () => {
+  const rate = (first: number) => {
+    const rows = [
+      { requests: 1200, first },
+      { requests: 0, first: 990 },
+    ];
+    return withRates({ columns: [], rows, notes: [] }, { from: 0, to: 1000 }).rows[0]?.rate;
+  };
+  expect(rate(0)).toBe(1.2);
+  expect(rate(880)).toBe(10);
+  expect(rate(999)).toBe(20);
+});
+
+test("partial buckets are prorated", () => {
+  const rows = [100, 110, 120, 130].map((t) => ({ t, requests: 10 }));
+  const cut = withRatesByTime({ columns: [], rows, notes: [] }, { from: 105, to: 131 });
+  expect(cut.rows.map((row) => [row.t, row.rate])).toEqual([
+    [100, 2],
+    [110, 1],
+    [120, 1],
+  ]);
+});

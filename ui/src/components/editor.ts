@@ -1,0 +1,168 @@
+/**
+ * CodeMirror-based SQL editor. It lives in a shadow root because it injects styles, which the node's Content
+ * Security Policy forbids in the document.
+ */
+
+import {
+  acceptCompletion,
+  autocompletion,
+  closeBrackets,
+  type CompletionContext,
+} from "@codemirror/autocomplete";
+import { defaultKeymap, history, historyKeymap } from "@codemirror/commands";
+import { SQLDialect } from "@codemirror/lang-sql";
+import { HighlightStyle, LanguageSupport, syntaxHighlighting } from "@codemirror/language";
+import { EditorState, StateEffect, StateField } from "@codemirror/state";
+import {
+  Decoration,
+  drawSelection,
+  EditorView,
+  keymap,
+  placeholder,
+  type DecorationSet,
+} from "@codemirror/view";
+import { tags } from "@lezer/highlight";
+
+import { names } from "../api/catalog";
+import { completionSite, quoteIdentifier } from "../api/completion";
+
+export interface Editor {
+  readonly text: string;
+  setText(text: string): void;
+  /** Underlines the word at a 1-based position. Line 0 clears the underline. */
+  mark(line: number, column: number): void;
+  focus(): void;
+  destroy(): void;
+}
+
+const dialect = SQLDialect.define({
+  keywords:
+    "select distinct from where group by having order limit slimit offset and or not in like ilike regexp " +
+    "between as asc desc show tables tags tag metrics functions values interval all is null exist",
+  backslashEscapes: true,
+  identifierQuotes: '`"',
+});
+
+const colors = HighlightStyle.define([
+  { tag: tags.keyword, color: "var(--accent)" },
+  { tag: tags.string, color: "var(--good)" },
+  { tag: tags.number, color: "var(--series-2)" },
+  { tag: tags.comment, color: "var(--quiet)" },
+]);
+
+const theme = EditorView.theme({
+  "&": { color: "var(--text)", backgroundColor: "transparent", fontSize: "13px" },
+  "&.cm-focused": { outline: "none" },
+  ".cm-scroller": { fontFamily: 'ui-monospace, "SF Mono", Menlo, Consolas, "DejaVu Sans Mono", monospace' },
+  ".cm-content": { padding: "12px 0", minHeight: "92px", caretColor: "var(--text)" },
+  ".cm-line": { padding: "0 14px" },
+  ".cm-cursor": { borderLeftColor: "var(--text)" },
+  "&.cm-focused > .cm-scroller > .cm-selectionLayer .cm-selectionBackground, .cm-selectionBackground": {
+    background: "var(--accent-ground)",
+  },
+  ".cm-placeholder": { color: "var(--quiet)" },
+  ".cm-wrong": { textDecoration: "underline wavy var(--bad) 1.5px", textUnderlineOffset: "4px" },
+  ".cm-tooltip": {
+    border: "1px solid var(--line-strong)",
+    borderRadius: "7px",
+    background: "var(--surface)",
+    boxShadow: "0 4px 16px #0002",
+    overflow: "hidden",
+  },
+  ".cm-tooltip.cm-tooltip-autocomplete > ul > li": { padding: "3px 10px" },
+  ".cm-tooltip.cm-tooltip-autocomplete > ul > li[aria-selected]": {
+    background: "var(--accent-ground)",
+    color: "var(--text)",
+  },
+  ".cm-completionMatchedText": { textDecoration: "none", fontWeight: "650" },
+  ".cm-completionDetail": { color: "var(--quiet)", fontStyle: "normal" },
+});
+
+const setErrorMark = StateEffect.define<{ from: number; to: number } | undefined>();
+
+/** Marks the error position until the text changes. */
+const errorMark = StateField.define<DecorationSet>({
+  create: () => Decoration.none,
+  update(marks, transaction) {
+    for (const effect of transaction.effects) {
+      if (!effect.is(setErrorMark)) continue;
+      const { value } = effect;
+      return value
+        ? Decoration.set(Decoration.mark({ class: "cm-wrong" }).range(value.from, value.to))
+        : Decoration.none;
+    }
+    return transaction.docChanged ? Decoration.none : marks;
+  },
+  provide: (field) => EditorView.decorations.from(field),
+});
+
+async function complete(context: CompletionContext) {
+  const found = completionSite(context.state.doc.toString(), context.pos);
+  if (!found) return null;
+  const { from, target } = found;
+  // With no prefix typed, show long lists only on explicit request.
+  const isShort = target.kind !== "columns" && target.kind !== "tags";
+  if (from === context.pos && !isShort && !context.explicit) return null;
+  const listed = await names(target).catch(() => []);
+  const options = listed.map(({ name, kind, about }) => ({
+    label: name,
+    // The leading space separates the detail from the label for screen readers.
+    detail: ` ${about.length > 70 ? `${about.slice(0, 69)}…` : about}`,
+    apply:
+      kind === "function"
+        ? `${name}(`
+        : kind === "value"
+          ? name.replace(/[\\']/g, "\\$&")
+          : quoteIdentifier(name),
+    boost: kind === "keyword" ? -1 : 0,
+  }));
+  return { from, options, validFor: target.kind === "values" ? undefined : /^[\w.]*$/ };
+}
+
+/** Creates an editor. Ctrl+Enter calls `run`. */
+export function createEditor(host: HTMLElement, text: string, run: () => void): Editor {
+  const root = host.shadowRoot ?? host.attachShadow({ mode: "open" });
+  const start = () => (run(), true);
+  const view = new EditorView({
+    root,
+    parent: root,
+    state: EditorState.create({
+      doc: text,
+      extensions: [
+        keymap.of([
+          { key: "Mod-Enter", run: start },
+          { key: "Tab", run: acceptCompletion },
+          ...defaultKeymap,
+          ...historyKeymap,
+        ]),
+        history(),
+        drawSelection(),
+        closeBrackets(),
+        autocompletion({ override: [complete], icons: false }),
+        new LanguageSupport(dialect.language),
+        syntaxHighlighting(colors),
+        EditorView.lineWrapping,
+        EditorView.contentAttributes.of({ "aria-label": "SQL", spellcheck: "false" }),
+        placeholder("SELECT …"),
+        theme,
+        errorMark,
+      ],
+    }),
+  });
+  return {
+    get text() {
+      return view.state.doc.toString();
+    },
+    setText: (text) => view.dispatch({ changes: { from: 0, to: view.state.doc.length, insert: text } }),
+    mark(line, column) {
+      const { doc } = view.state;
+      if (line < 1 || line > doc.lines) return view.dispatch({ effects: setErrorMark.of(undefined) });
+      const { from, to, text } = doc.line(line);
+      const begin = Math.min(from + column - 1, Math.max(to - 1, from));
+      const word = /^(?:\w+|.)/.exec(text.slice(begin - from))?.[0].length ?? 0;
+      view.dispatch({ effects: setErrorMark.of(word ? { from: begin, to: begin + word } : undefined) });
+    },
+    focus: () => view.focus(),
+    destroy: () => view.destroy(),
+  };
+}
