@@ -50,7 +50,7 @@ enum Command {
     /// Show which features work on this host
     Capabilities,
     /// List the resources found by Kubernetes and other discovery providers, as JSON lines
-    Sources {
+    Discovery {
         /// Keep running and print changes
         #[arg(long, short)]
         follow: bool,
@@ -73,7 +73,7 @@ struct ReplayOptions {
     at: ReplayTimestamps,
     /// Fail if nothing is stored for this many seconds
     #[arg(long, value_name = "SECONDS", default_value_t = 60)]
-    patience: u64,
+    timeout: u64,
 }
 
 #[derive(Debug, Clone, Copy, ValueEnum)]
@@ -140,22 +140,22 @@ async fn serve(
     });
     let (status, result) = match command {
         Some(Command::Replay(replay)) => {
-            let ReplayOptions { files, times, pace, at, patience } = replay;
+            let ReplayOptions { files, times, pace, at, timeout } = replay;
             let replay = Replay {
                 files,
                 times,
                 pace,
                 at_now: matches!(at, ReplayTimestamps::Now),
-                timeout: Duration::from_secs(patience),
+                timeout: Duration::from_secs(timeout),
                 data_dir: options.data_dir,
                 machine_id: options.machine_id,
             };
             runtime::replay(config, replay, stop).await?
         }
-        Some(Command::Sources { follow }) => {
+        Some(Command::Discovery { follow }) => {
             let mut out = terminal::Stdout;
             return tokio::select! {
-                printed = discovery::print(&mut out, &config.sources, follow) => printed,
+                printed = discovery::print(&mut out, &config.discovery, follow) => printed,
                 () = stop.cancelled() => Ok(()),
             };
         }

@@ -60,7 +60,7 @@ pub mod reason {
     /// Stack samples, file events and process events lost because the kernel's buffer was full or they
     /// exceeded the agent's limits.
     pub const HOST_EVENT_DROPS: &str = "host_event_drops";
-    /// Requests beyond `guard.request_rows_max`. They count in metrics but get no row in the request log.
+    /// Requests beyond `limits.request_rows_max`. They count in metrics but get no row in the request log.
     pub const REQUEST_ROWS: &str = "request_rows";
     /// Events from sockets beyond `ebpf.sockets_max`.
     pub const EXCESS_SOCKETS: &str = "excess_sockets";

@@ -198,9 +198,9 @@ mod tests {
         assert_eq!(running.borrow().capture, file.capture);
         assert_eq!(control.status().pending, ["capture.flows_max"]);
 
-        control.apply(8, "[guard]\ncpu_max = 1");
+        control.apply(8, "[limits]\ncpu_max = 1");
         assert_eq!(control.status().version, 7, "a rejected configuration is not applied");
-        assert!(control.status().problem.contains("guard.cpu_max"), "{:?}", control.status());
+        assert!(control.status().problem.contains("limits.cpu_max"), "{:?}", control.status());
 
         let mut again = Control::open(file.clone());
         let started = again.running();

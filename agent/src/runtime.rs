@@ -288,7 +288,7 @@ fn sender_config(config: &Config) -> anyhow::Result<sender::Config> {
 /// A replay runs no discovery providers, because its traffic is from other hosts.
 fn sources(is_host: bool, config: &Config, metrics: &Arc<Metrics>) -> DiscoveryProviders {
     if is_host {
-        DiscoveryProviders::find(&config.sources, Arc::clone(metrics))
+        DiscoveryProviders::find(&config.discovery, Arc::clone(metrics))
     } else {
         DiscoveryProviders::none()
     }
@@ -347,7 +347,7 @@ async fn limiter(
         count_contained_faults(&metrics, &mut skipped_calls);
         let config = Arc::clone(&settings.borrow_and_update());
         if enforce_limits {
-            watchdog::set_memory_limit(config.guard.memory_max.0);
+            watchdog::set_memory_limit(config.limits.memory_max.0);
         }
         let mut usage = meter.measure(&config.data_dir);
         // The eBPF programs run in other processes but count toward the agent's usage.
@@ -395,9 +395,9 @@ fn count_contained_faults(metrics: &Metrics, counted: &mut u64) {
 fn limits(config: &Config) -> ResourceLimits {
     ResourceLimits {
         enabled: config.enabled,
-        cpu_percent: config.guard.cpu_percent_max,
-        memory_bytes: config.guard.memory_max.0,
-        disk_free_bytes: config.guard.disk_free_min.0,
+        cpu_percent: config.limits.cpu_percent_max,
+        memory_bytes: config.limits.memory_max.0,
+        disk_free_bytes: config.limits.disk_free_min.0,
     }
 }
 

@@ -171,7 +171,7 @@ impl State {
         if memory_headroom() == 0 {
             let (used, limit) =
                 (limiter::memory().resident >> 20, MEMORY_LIMIT.load(Ordering::Relaxed) >> 20);
-            fail(format!("it used {used} MiB, more than guard.memory_max allows ({limit} MiB)"));
+            fail(format!("it used {used} MiB, more than limits.memory_max allows ({limit} MiB)"));
         }
         if stopping_since.is_some_and(|since| since.elapsed() >= SHUTDOWN_TIMEOUT) {
             fail(format!("it did not shut down within {SHUTDOWN_TIMEOUT:?}"));

@@ -29,7 +29,7 @@ impl Agent {
         let config = format!(
             "servers = []\nmachine_id = \"ceilings\"\ndata_dir = {:?}\n[capture]\ninterfaces = \
              [{interface:?}]\n[ebpf]\nenabled = {ebpf:?}\n\
-             [profile]\non_cpu = false\n[events]\nprocesses = false\n[guard]\ncpu_percent_max = \
+             [profile]\non_cpu = false\n[events]\nprocesses = false\n[limits]\ncpu_percent_max = \
              {CPU_LIMIT_PERCENT}\ndisk_free_min = \"1 MiB\"\n",
             folder.join("data")
         );

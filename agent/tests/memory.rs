@@ -51,7 +51,7 @@ fn until(what: &str, mut condition: impl FnMut() -> bool) {
 fn agent(folder: &Path) -> Program {
     let config = format!(
         "servers = []\nmachine_id = \"memory\"\ndata_dir = {:?}\n[ebpf]\nenabled = \"required\"\n\
-         [guard]\ncpu_percent_max = 1000\ndisk_free_min = \"1 MiB\"\n",
+         [limits]\ncpu_percent_max = 1000\ndisk_free_min = \"1 MiB\"\n",
         folder.join("data")
     );
     let (file, log) = (folder.join("agent.toml"), folder.join("agent.log"));

@@ -241,7 +241,7 @@ async fn push(
     text: &mut String,
 ) -> Result<()> {
     let file = folder.join("agents.toml");
-    std::fs::write(&file, "[guard]\ncpu_percent_max = 50\n")?;
+    std::fs::write(&file, "[limits]\ncpu_percent_max = 50\n")?;
     let before = processes.count().versions;
     let begin = Instant::now();
     let command = async {
@@ -283,7 +283,7 @@ async fn encryption(text: &mut String) -> Result<()> {
     ctl(&["cert", "bootstrap", "--node", "n1,127.0.0.1", "--agents", "--directory"], &[&certificates])
         .await?;
     let encrypted = format!(
-        "[tls]\ncertificate = {0:?}\nkey = {1:?}\nclient_authority = {2:?}\n",
+        "[tls]\ncertificate = {0:?}\nkey = {1:?}\nclient_ca = {2:?}\n",
         certificates.join("n1.crt"),
         certificates.join("n1.key"),
         certificates.join("ca.crt")

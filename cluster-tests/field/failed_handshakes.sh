@@ -17,4 +17,4 @@ actual() {
         GROUP BY request_domain, response_status, response_exception"
 }
 
-expected() { echo 'localhost,server error,the client broke off the handshake: unknown authority,10'; }
+expected() { echo 'localhost,server error,the client aborted the handshake: unknown CA,10'; }

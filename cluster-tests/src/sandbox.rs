@@ -199,7 +199,7 @@ impl Sandbox {
         let Some(folder) = &self.tls else { return Ok(None) };
         let file = |name: &str| folder.join(name);
         let identity = Some(Identity { certificate: file("agent.crt"), key: file("agent.key") });
-        Ok(Some(Client::load(ClientFiles { authority: file("ca.crt"), identity }, HTTP_2)?))
+        Ok(Some(Client::load(ClientFiles { ca: file("ca.crt"), identity }, HTTP_2)?))
     }
 
     /// Starts agents that send until everything is committed. If a node fails, an agent tries the next.
@@ -305,14 +305,14 @@ impl Configuration<'_> {
         if let Some(tls) = tls {
             let file = |name: &str| tls.join(name);
             encryption = format!(
-                "[tls]\ncertificate = {:?}\nkey = {:?}\nclient_authority = {:?}\n",
+                "[tls]\ncertificate = {:?}\nkey = {:?}\nclient_ca = {:?}\n",
                 file(&format!("n{node_id}.crt")),
                 file(&format!("n{node_id}.key")),
                 file("ca.crt")
             );
         }
         let text = format!(
-            "node_id = {node_id}\ndata_dir = {:?}\nstop_within = \"10s\"\nmemory.budget = \
+            "node_id = {node_id}\ndata_dir = {:?}\nshutdown_timeout = \"10s\"\nmemory.budget = \
              \"{BUDGET_MIB}MiB\"\n[http]\nlisten = \"{http}\"\n[grpc]\nlisten = \"{grpc}\"\n{store}\n\
              [cluster]\nlisten = \"{listen}\"\nadvertise = \"{advertise}\"\nseeds = [{}]\nsecret_file = \
              {secret:?}\n{encryption}",

@@ -205,7 +205,7 @@ print_query_hints() {
     cat <<END
 Open $url in a browser, or query from another terminal:
 
-  $CARGO_TARGET_DIR/debug/metaflow ctl --url $url query "$sql"
+  $CARGO_TARGET_DIR/debug/metaflow query --url $url "$sql"
   curl -d db=flow_metrics --data-urlencode "sql=$sql" $url/v1/query/
 
 END
@@ -219,7 +219,7 @@ show_refreshed() {
     while (($1 == 0 || SECONDS < end)); do
         alive
         # An empty table is not an error.
-        metaflow_ctl top --seconds 10 --once >"$DEMO/table" 2>&1 || true
+        metaflow top --seconds 10 --once >"$DEMO/table" 2>&1 || true
         if [ -t 1 ]; then
             printf '\033[H%s\n\n%s\n\n(Ctrl-C stops the demo)\033[J\n' \
                 "$how" "$(sed 's/$/\x1b[K/' "$DEMO/table")"
@@ -236,7 +236,7 @@ show_once() {
     while :; do
         alive
         missing=""
-        metaflow_ctl top --seconds 10 --once >"$DEMO/table" 2>"$DEMO/log/ctl" ||
+        metaflow top --seconds 10 --once >"$DEMO/table" 2>"$DEMO/log/ctl" ||
             missing=" a response from the node"
         for protocol in "${DEMO_EXPECTED[@]}"; do
             grep -qE "^[A-Za-z].* +$protocol +[0-9.]*[1-9]" "$DEMO/table" || missing+=" $protocol"
@@ -252,7 +252,7 @@ show_once() {
     cat "$DEMO/table"
 }
 
-metaflow_ctl() { "$CARGO_TARGET_DIR/debug/metaflow" ctl --url "http://127.0.0.1:$HTTP_PORT" "$@"; }
+metaflow() { "$CARGO_TARGET_DIR/debug/metaflow" "$@" --url "http://127.0.0.1:$HTTP_PORT"; }
 
 # Starts all processes and stops them when this shell exits.
 demo_start() {

@@ -52,7 +52,7 @@ wait_for_port() {
 # --- helpers for test cases ---
 
 # ask SQL: prints the query result as CSV, without the header.
-ask() { metaflow_ctl query -o csv "$1" | tail -n +2 | tr -d '\r"'; }
+ask() { metaflow query -o csv "$1" | tail -n +2 | tr -d '\r"'; }
 
 # serve PORT: runs server.py in the background until the test run ends.
 serve() {
@@ -88,7 +88,7 @@ links() {
     ask "SELECT _id, request_resource FROM l7_flow_log WHERE server_port = $1
         AND Enum(observation_point) = 's-p' LIMIT 50" |
         while IFS=, read -r id path; do
-            works=$(metaflow_ctl trace "$id" -o csv | grep -o '/work/[0-9]*' | sort -u | xargs)
+            works=$(metaflow trace "$id" -o csv | grep -o '/work/[0-9]*' | sort -u | xargs)
             case $works in
                 "/work/${path##*/}") echo right ;;
                 "") echo alone ;;

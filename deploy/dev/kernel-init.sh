@@ -52,7 +52,7 @@ cat >/etc/agent.toml <<'END'
 servers = ["127.0.0.1:9"]
 [ebpf]
 enabled = "required"
-[guard]
+[limits]
 disk_free_min = "1 MiB"
 cpu_percent_max = 2000
 END

@@ -65,7 +65,7 @@ apply_example() {
 
 # The secrets that deploy/kubernetes/README.md describes. Exports the token for `metaflow ctl`.
 create_tokens() {
-    local create=(metaflow_ctl token create --file "$DEMO/tokens.toml")
+    local create=("$CARGO_TARGET_DIR/debug/metaflow" ctl token create --file "$DEMO/tokens.toml")
     "${create[@]}" --name agents --scope ingest >"$DEMO/agent-token"
     METAFLOW_TOKEN=$("${create[@]}" --name admin --scope admin)
     export METAFLOW_TOKEN

@@ -60,7 +60,7 @@ data:
     insecure = true
     token_file = "/etc/metaflow-token/token"
 
-    [sources]
+    [discovery]
     cluster_name = "kubernetes"
 ---
 apiVersion: apps/v1

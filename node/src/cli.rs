@@ -39,10 +39,10 @@ pub struct Cli {
 enum CliCommand {
     /// Run a node, which ingests rows from agents, stores them and serves queries.
     Node(NodeArguments),
-    /// Inspect or manage a running node.
+    #[command(flatten)]
+    Client(ctl::ClientCommand),
+    /// Administer a cluster: members, agents, tags, tokens and certificates.
     Ctl(ctl::Arguments),
-    /// Stream live requests from the whole cluster.
-    Observe(ctl::observe::Arguments),
     /// Run a local ClickHouse server for trying out a cluster.
     Store(store::Arguments),
     /// Print a shell completion script.
@@ -69,7 +69,7 @@ pub fn run(cli: Cli) -> ExitCode {
     let result = match cli.verb {
         CliCommand::Node(arguments) => run_node(arguments),
         CliCommand::Ctl(arguments) => return ExitCode::from(run_client(ctl::run(arguments))),
-        CliCommand::Observe(arguments) => return ExitCode::from(run_client(ctl::observe::run(arguments))),
+        CliCommand::Client(command) => return ExitCode::from(run_client(command.run())),
         CliCommand::Store(arguments) => run_store(arguments),
         CliCommand::Completion(arguments) => manual::completion(&arguments, Cli::command()),
         CliCommand::Man(arguments) => manual::man(&arguments, Cli::command()),

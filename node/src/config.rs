@@ -42,7 +42,7 @@ pub struct Config {
     /// How long shutdown waits for accepted rows to be stored. Any remaining rows stay in the write-ahead
     /// log.
     #[serde(with = "humantime_serde")]
-    pub stop_within: Duration,
+    pub shutdown_timeout: Duration,
     /// Allow unencrypted, unauthenticated sockets on non-loopback addresses.
     pub insecure: bool,
     pub log: Log,
@@ -100,7 +100,7 @@ pub struct Http {
     pub tokens_file: Option<PathBuf>,
     /// Host names under which this node is reached through DNS or a reverse proxy. Requests for other names
     /// are rejected to prevent DNS rebinding.
-    pub names: Vec<String>,
+    pub allowed_hosts: Vec<String>,
     /// Connections at one time. At the limit, a new connection replaces the one that was idle longest.
     pub connections_max: NonZeroUsize,
 }
@@ -157,7 +157,7 @@ pub enum Store {
         urls: Vec<String>,
         /// CA certificates (PEM) used to verify the servers. Required for https URLs.
         #[serde(default)]
-        authority: Option<PathBuf>,
+        ca: Option<PathBuf>,
         /// Name of the servers' ClickHouse cluster. If set, tables are replicated and distributed across its
         /// shards.
         #[serde(default)]
@@ -203,7 +203,7 @@ impl Default for Config {
         Self {
             node_id: 1,
             data_dir: PathBuf::from("/var/lib/metaflow"),
-            stop_within: Duration::from_secs(30),
+            shutdown_timeout: Duration::from_secs(30),
             insecure: false,
             log: Log::default(),
             tls: Tls::default(),
@@ -255,7 +255,12 @@ impl Default for Grpc {
 
 impl Default for Http {
     fn default() -> Self {
-        Self { listen: loopback(20416), tokens_file: None, names: vec![], connections_max: non_zero(512) }
+        Self {
+            listen: loopback(20416),
+            tokens_file: None,
+            allowed_hosts: vec![],
+            connections_max: non_zero(512),
+        }
     }
 }
 
@@ -308,7 +313,7 @@ fn check(config: &Config) -> anyhow::Result<()> {
     let Config {
         node_id,
         data_dir,
-        stop_within,
+        shutdown_timeout,
         insecure,
         log: _,
         tls: _,
@@ -324,16 +329,19 @@ fn check(config: &Config) -> anyhow::Result<()> {
     ensure!((1..=1023).contains(node_id), "node_id = {node_id}: must be 1 to 1023");
     ensure!(!data_dir.as_os_str().is_empty(), "data_dir must not be empty");
     ensure!(
-        *stop_within >= Duration::from_secs(1),
-        "stop_within must be at least 1s to allow flushing on shutdown"
+        *shutdown_timeout >= Duration::from_secs(1),
+        "shutdown_timeout must be at least 1s to allow flushing on shutdown"
     );
     ensure!(
         grpc.listen.port() == 0 || grpc.listen != http.listen,
         "grpc.listen and http.listen are both {}",
         http.listen
     );
-    for name in &http.names {
-        ensure!(is_host_name(name), "http.names: {name:?} must be a host name without scheme or port");
+    for name in &http.allowed_hosts {
+        ensure!(
+            is_host_name(name),
+            "http.allowed_hosts: {name:?} must be a host name without scheme or port"
+        );
     }
     cluster.check()?;
     tls::check(config)?;
@@ -360,27 +368,19 @@ fn is_host_name(name: &str) -> bool {
 }
 
 fn check_store(store: &Store, insecure: bool) -> anyhow::Result<()> {
-    let Store::Server {
-        urls,
-        authority,
-        cluster,
-        user,
-        password,
-        password_file,
-        query_user,
-        query_password_file,
-    } = store
+    let Store::Server { urls, ca, cluster, user, password, password_file, query_user, query_password_file } =
+        store
     else {
         return Ok(());
     };
     ensure!(!urls.is_empty(), "store.urls is empty: add the HTTP URL of a ClickHouse server");
-    let scheme = if authority.is_some() { "https" } else { "http" };
+    let scheme = if ca.is_some() { "https" } else { "http" };
     for url in urls {
         let parsed: reqwest::Url =
             url.parse().with_context(|| format!("store.urls: {url:?} is not a valid URL"))?;
         ensure!(
             parsed.scheme() == scheme,
-            "store.urls: {url:?} must start with {scheme}://; use https:// if and only if store.authority is \
+            "store.urls: {url:?} must start with {scheme}://; use https:// if and only if store.ca is \
              set"
         );
         ensure!(
@@ -390,9 +390,9 @@ fn check_store(store: &Store, insecure: bool) -> anyhow::Result<()> {
         );
     }
     ensure!(
-        insecure || authority.is_some() || !any_remote(urls),
+        insecure || ca.is_some() || !any_remote(urls),
         "store.urls: rows and the password would be sent to another machine unencrypted: use https:// and \
-         set store.authority, or set insecure = true"
+         set store.ca, or set insecure = true"
     );
     let is_name = |name: &String| {
         !name.is_empty() && name.bytes().all(|byte| byte.is_ascii_alphanumeric() || b"_-".contains(&byte))

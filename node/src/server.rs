@@ -143,7 +143,7 @@ fn guard(
     tls: Option<metaflow_tls::Server>,
 ) -> http::Authorizer {
     let own_name = config.cluster.display_name(config.node_id);
-    http::Authorizer::new(tokens, http::AllowedHosts::new(config.http.names.clone(), own_name, tls))
+    http::Authorizer::new(tokens, http::AllowedHosts::new(config.http.allowed_hosts.clone(), own_name, tls))
 }
 
 fn log_ready(config: &Config, scheme: &str, http: SocketAddr, grpc: SocketAddr) {
@@ -167,13 +167,13 @@ async fn stop(
     mut started: StartedNode,
     load: JoinHandle<()>,
 ) {
-    let deadline = Instant::now() + config.stop_within;
+    let deadline = Instant::now() + config.shutdown_timeout;
     node_state.stopping(cause);
     membership.set_state(State::Draining);
     if let Ok(running) = node_state.started() {
-        drain::wait_for_agents_to_leave(running, membership, config.stop_within / HAND_OVER_SHARE).await;
+        drain::wait_for_agents_to_leave(running, membership, config.shutdown_timeout / HAND_OVER_SHARE).await;
         let names = running.peers.hand_over(&running.dictionary);
-        if tokio::time::timeout(config.stop_within / HAND_OVER_SHARE, names).await.is_err() {
+        if tokio::time::timeout(config.shutdown_timeout / HAND_OVER_SHARE, names).await.is_err() {
             tracing::warn!(
                 "timed out handing over the dictionary: other nodes only have the tag values in ClickHouse"
             );
@@ -200,7 +200,7 @@ fn readings(node_state: &NodeHandle, tls: Option<metaflow_tls::Server>) -> ReadF
         if let Some(tls) = &tls {
             let help = "Expiry time of the node's certificate, in Unix seconds";
             readings.push(Reading::gauge(
-                "tls_certificate_end_seconds",
+                "tls_certificate_expiry_seconds",
                 help,
                 tls.certificate_expiry() as f64,
             ));

@@ -136,7 +136,7 @@ impl Cloud {
             let Self { name, server, .. } = self;
             format!(
                 "failed to query the {name} metadata service at {server} (disable with \
-                 sources.metadata_service = false)"
+                 discovery.metadata_service = false)"
             )
         })
     }

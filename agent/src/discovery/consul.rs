@@ -31,7 +31,7 @@ const MAX_CONCURRENT_REQUESTS: usize = 8;
 /// Consul's own service, which is present in every catalog.
 const CONSUL_SERVICE: &str = "consul";
 const NO_PERMISSION: &str =
-    "no services are visible: the token in sources.consul_token_file needs permission to read them";
+    "no services are visible: the token in discovery.consul_token_file needs permission to read them";
 /// Response header with the index of the latest change that the response reflects.
 const INDEX_HEADER: &str = "x-consul-index";
 
@@ -162,8 +162,8 @@ impl Consul {
     async fn token(&self) -> anyhow::Result<String> {
         let Some(path) = &self.token_file else { return Ok(String::new()) };
         let token = tokio::fs::read_to_string(path).await;
-        let token =
-            token.with_context(|| format!("failed to read sources.consul_token_file {}", path.display()))?;
+        let token = token
+            .with_context(|| format!("failed to read discovery.consul_token_file {}", path.display()))?;
         Ok(token.trim().to_owned())
     }
 

@@ -1,5 +1,5 @@
 //! File-based discovery: reads resources from a JSON file that any script, inventory or cloud tool can write.
-//! See docs/sources.md.
+//! See docs/discovery.md.
 
 use std::{
     convert::Infallible,

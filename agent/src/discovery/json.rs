@@ -1,5 +1,5 @@
-//! The JSON representation of resources, printed by `metaflow-agent sources` and accepted in discovery files.
-//! See docs/sources.md.
+//! The JSON representation of resources, printed by `metaflow-agent discovery` and accepted in discovery
+//! files. See docs/discovery.md.
 
 use std::{collections::BTreeMap, net::IpAddr};
 

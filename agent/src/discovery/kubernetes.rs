@@ -63,7 +63,7 @@ impl ApiAccess {
         let mut config = match &self.kubeconfig {
             Some(path) => {
                 let file = Kubeconfig::read_from(path)
-                    .with_context(|| format!("failed to read sources.kubeconfig {}", path.display()))?;
+                    .with_context(|| format!("failed to read discovery.kubeconfig {}", path.display()))?;
                 Config::from_custom_kubeconfig(file, &KubeConfigOptions::default()).await?
             }
             None => Config::incluster()?,

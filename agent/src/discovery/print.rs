@@ -1,4 +1,4 @@
-//! `metaflow-agent sources`: prints what this agent's discovery providers would report to a node.
+//! `metaflow-agent discovery`: prints what this agent's discovery providers would report to a node.
 
 use std::{io::Write, sync::Arc, time::Duration};
 

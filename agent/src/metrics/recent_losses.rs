@@ -21,7 +21,7 @@ const LOSS_MESSAGES: [(&str, &str); 10] = [
     (reason::KERNEL_DROPS, "packets were lost because the agent could not keep up: increase capture.ring"),
     (
         reason::EMIT_BACKLOG,
-        "rows were lost because the agent could not write them fast enough: increase guard.cpu_percent_max",
+        "rows were lost because the agent could not write them fast enough: increase limits.cpu_percent_max",
     ),
     (reason::SPOOL_FULL, "rows were lost because no node accepted them in time: increase spool.bytes_max"),
     (reason::DISK_FULL, "rows were lost because the disk was full: free up space under data_dir"),

@@ -22,7 +22,7 @@ const SMALL_BYTES: u64 = 1 << 20;
 /// The bytes and the CPU time of the current thread that a parser may still use.
 ///
 /// Exceeding it is [`io::ErrorKind::QuotaExceeded`] and would happen again. [`io::ErrorKind::OutOfMemory`]
-/// means that the agent is too close to `guard.memory_max` at the moment.
+/// means that the agent is too close to `limits.memory_max` at the moment.
 #[derive(Debug)]
 pub(crate) struct Budget {
     bytes_max: u64,

@@ -203,7 +203,7 @@ impl Handshake {
         };
         let who = if from_client { "client" } else { "server" };
         let why = reason.map_or_else(String::new, |reason| format!(": {}", alert_name(reason)));
-        let outcome = (status, reason.unwrap_or_default(), format!("the {who} broke off the handshake{why}"));
+        let outcome = (status, reason.unwrap_or_default(), format!("the {who} aborted the handshake{why}"));
         self.end(outcome, at, out);
     }
 
@@ -256,7 +256,7 @@ fn alert_name(reason: u8) -> Cow<'static, str> {
         44 => "revoked certificate",
         45 => "expired certificate",
         46 => "certificate not accepted",
-        48 => "unknown authority",
+        48 => "unknown CA",
         49 => "access denied",
         70 => "unsupported version of TLS",
         71 => "ciphers too weak",

@@ -407,7 +407,7 @@ impl EbpfWorker {
     fn sample(&mut self) {
         // The other hook modes report every request.
         let is_possible = self.probes.as_ref().is_some_and(|probes| probes.step() == HookMode::SocketLayer);
-        let rows_max = if is_possible { self.running.borrow().guard.request_rows_max } else { 0 };
+        let rows_max = if is_possible { self.running.borrow().limits.request_rows_max } else { 0 };
         let Some(time) = self.pace.due(Instant::now(), self.sockets.reported_percent(rows_max)) else {
             return;
         };

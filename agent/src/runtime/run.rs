@@ -156,7 +156,7 @@ async fn wake_on_updates(
 fn emit_config(config: &Config, sees_processes: bool) -> aggregate::Config {
     aggregate::Config {
         sees_processes,
-        request_rows_max: config.guard.request_rows_max,
+        request_rows_max: config.limits.request_rows_max,
         ..aggregate::Config::default()
     }
 }

@@ -67,7 +67,7 @@ fn failures_end_the_process_and_repeated_ones_lead_to_safe_mode() {
     assert!(report.starts_with("restarted after a failure: the eBPF thread panicked at agent/"), "{report}");
     assert!(!report.contains("secret"));
     assert_eq!(run("memory", directory.path()), Some(1));
-    assert!(last().unwrap().contains("guard.memory_max"));
+    assert!(last().unwrap().contains("limits.memory_max"));
     assert_eq!((run("safe mode", directory.path()), last()), (Some(0), None));
 }
 

@@ -56,7 +56,7 @@ async fn read_head(stream: &mut (impl AsyncRead + Unpin), into: &mut Vec<u8>) ->
 #[expect(clippy::print_stdout, reason = "the test that began this program reads it")]
 async fn serve(certificate: &str, key: &str) {
     let identity = Identity { certificate: certificate.into(), key: key.into() };
-    let server = Server::load(ServerFiles { identity, client_authority: None }, HTTP).unwrap();
+    let server = Server::load(ServerFiles { identity, client_ca: None }, HTTP).unwrap();
     let listener = tokio::net::TcpListener::bind("127.0.0.1:0").await.unwrap();
     println!("port {}", listener.local_addr().unwrap().port());
     loop {
@@ -81,8 +81,8 @@ async fn send_response(stream: &mut (impl AsyncWrite + Unpin)) {
     stream.flush().await.unwrap();
 }
 
-async fn send_requests(authority: &str, port: u16) {
-    let client = Client::load(ClientFiles { authority: authority.into(), identity: None }, HTTP).unwrap();
+async fn send_requests(ca: &str, port: u16) {
+    let client = Client::load(ClientFiles { ca: ca.into(), identity: None }, HTTP).unwrap();
     let mut stream = client.connect("localhost", port).await.unwrap();
     let mut response = Vec::new();
     for number in 0..REQUESTS {

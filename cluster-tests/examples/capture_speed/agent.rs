@@ -94,7 +94,7 @@ impl Agent {
         fs::remove_dir_all(folder).ok();
         fs::create_dir_all(folder)?;
         let configuration = format!(
-            "servers = [\"{server}\"]\ndata_dir = \"{}\"\n[guard]\ncpu_percent_max = 1000\n{}",
+            "servers = [\"{server}\"]\ndata_dir = \"{}\"\n[limits]\ncpu_percent_max = 1000\n{}",
             folder.join("data").display(),
             mode.configuration()
         );

@@ -117,7 +117,7 @@ pub async fn work(arguments: &[String]) -> Result<()> {
     if !tls.is_empty() {
         let file = |name: &str| Path::new(tls).join(name);
         let identity = Identity { certificate: file("agent.crt"), key: file("agent.key") };
-        let files = ClientFiles { authority: file("ca.crt"), identity: Some(identity) };
+        let files = ClientFiles { ca: file("ca.crt"), identity: Some(identity) };
         config.sender.tls = Some(Client::load(files, HTTP_2)?);
     }
     let capacity = connections_max();

@@ -34,7 +34,8 @@ fn ca_directory(index: usize) -> &'static str {
 
 async fn metaflow(arguments: &[&str]) -> Result<Output> {
     let program = binary("metaflow");
-    Ok(Command::new(program).arg("ctl").args(arguments).kill_on_drop(true).output().await?)
+    let group = (arguments.first() != Some(&"query")).then_some("ctl");
+    Ok(Command::new(program).args(group).args(arguments).kill_on_drop(true).output().await?)
 }
 
 async fn bootstrap(directory: &Path, nodes: &[&str]) -> Result<()> {
@@ -60,7 +61,7 @@ impl<'a> Cluster<'a> {
             let (node_id, tls) = (u16::try_from(index + 1)?, folder.join(ca_directory(index)));
             let configuration = format!(
                 "{}\n[cluster]\nlisten = \"127.0.0.1:{port}\"\nseeds = [{seeds}]\nsecret_file = {:?}\n\
-                 [tls]\ncertificate = {:?}\nkey = {:?}\nclient_authority = {:?}\n",
+                 [tls]\ncertificate = {:?}\nkey = {:?}\nclient_ca = {:?}\n",
                 store.node_configuration(),
                 folder.join("secret"),
                 tls.join(format!("n{node_id}.crt")),
@@ -111,7 +112,7 @@ impl<'a> Cluster<'a> {
     async fn send(&self) -> Result<()> {
         let file = |name: &str| self.folder.join("tls").join(name);
         let identity = Identity { certificate: file("agent.crt"), key: file("agent.key") };
-        let files = ClientFiles { authority: file("ca.crt"), identity: Some(identity) };
+        let files = ClientFiles { ca: file("ca.crt"), identity: Some(identity) };
         let tls = Client::load(files, HTTP_2)?;
         let now = std::time::UNIX_EPOCH.elapsed()?.as_secs();
         for (index, batches) in BATCHES.into_iter().enumerate() {

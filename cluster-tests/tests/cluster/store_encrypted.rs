@@ -38,7 +38,7 @@ async fn authority(folder: &Path) -> Result<()> {
 async fn start_tls_proxy(certificates: &Path, target: String) -> Result<u16> {
     let file = |name: &str| certificates.join(name);
     let identity = Identity { certificate: file("store.crt"), key: file("store.key") };
-    let tls = Server::load(ServerFiles { identity, client_authority: None }, HTTP_1)?;
+    let tls = Server::load(ServerFiles { identity, client_ca: None }, HTTP_1)?;
     let listener = TcpListener::bind("127.0.0.1:0").await?;
     let port = listener.local_addr()?.port();
     tokio::spawn(async move {
@@ -67,7 +67,7 @@ async fn rows_are_only_sent_to_a_trusted_server() -> Result<()> {
     let url = format!("https://127.0.0.1:{}", start_tls_proxy(&known, server.address()).await?);
     let configuration = |authority: &Path| {
         let lines = server.node_configuration_through(&url);
-        format!("{lines}authority = {:?}\n", authority.join("ca.crt"))
+        format!("{lines}ca = {:?}\n", authority.join("ca.crt"))
     };
 
     let mut stranger = Node::configure(&path("stranger"), &configuration(&other))?;

@@ -42,7 +42,7 @@ const RULES: &[(&str, Rule)] = &[
     ("insecure", Rule::Local),
     ("token_file", Rule::Local),
     ("tls", Rule::Local),
-    ("sources", Rule::Local),
+    ("discovery", Rule::Local),
     // The log is the host's record of what nodes changed.
     ("log", Rule::Local),
     ("enabled", Rule::OnlyTo("false")),
@@ -79,10 +79,10 @@ const RULES: &[(&str, Rule)] = &[
     ("session.remote_headers", Rule::Local),
     ("spool.bytes_max", Rule::AtMost),
     ("spool.flush_interval", Rule::AtLeast),
-    ("guard.cpu_percent_max", Rule::AtMost),
-    ("guard.memory_max", Rule::AtMost),
-    ("guard.disk_free_min", Rule::AtLeast),
-    ("guard.request_rows_max", Rule::AtMostOrUnlimited),
+    ("limits.cpu_percent_max", Rule::AtMost),
+    ("limits.memory_max", Rule::AtMost),
+    ("limits.disk_free_min", Rule::AtLeast),
+    ("limits.request_rows_max", Rule::AtMostOrUnlimited),
 ];
 
 /// A remote setting that the host does not allow.

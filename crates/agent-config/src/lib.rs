@@ -3,6 +3,7 @@
 //! This is a separate crate because both binaries need it: the agent to load its configuration, and the node
 //! to reject settings that agents could not use. `actors` decides which agent gets which settings.
 
+mod discovery;
 mod ebpf;
 mod floor;
 mod patterns;
@@ -10,7 +11,6 @@ mod profile_and_events;
 mod remote;
 mod session;
 mod size;
-mod sources;
 #[cfg(test)]
 mod tests;
 mod tls;
@@ -25,6 +25,7 @@ use std::{
 use anyhow::{Context as _, ensure};
 use serde::{Deserialize, Serialize};
 
+pub use discovery::{LOCAL_CONSUL, Registry, Sources};
 pub use ebpf::{Ebpf, Enabled};
 pub use floor::Refused;
 pub use patterns::Patterns;
@@ -32,7 +33,6 @@ pub use profile_and_events::{Events, Profile};
 pub use remote::{Change, HOT, RemoteConfig, RemoteConfigError, TOML_BYTES_MAX, apply_hot, changes};
 pub use session::{Session, is_credential_name};
 pub use size::Size;
-pub use sources::{LOCAL_CONSUL, Registry, Sources};
 pub use tls::Tls;
 
 /// Labels, region and zone are limited because nodes keep them in memory for every agent.
@@ -57,7 +57,7 @@ pub struct Config {
     pub data_dir: PathBuf,
     /// If `false`, the agent captures nothing but still sends its buffered rows.
     pub enabled: bool,
-    /// Allow unencrypted connections to nodes on other hosts when `tls.authority` is not set.
+    /// Allow unencrypted connections to nodes on other hosts when `tls.ca` is not set.
     pub insecure: bool,
     /// File with the token to present to nodes that use token authentication and do not require client
     /// certificates.
@@ -68,9 +68,9 @@ pub struct Config {
     pub profile: Profile,
     pub events: Events,
     pub session: Session,
-    pub sources: Sources,
+    pub discovery: Sources,
     pub spool: Spool,
-    pub guard: ResourceLimits,
+    pub limits: ResourceLimits,
     pub log: Log,
 }
 
@@ -148,9 +148,9 @@ impl Default for Config {
             profile: Profile::default(),
             events: Events::default(),
             session: Session::default(),
-            sources: Sources::default(),
+            discovery: Sources::default(),
             spool: Spool::default(),
-            guard: ResourceLimits::default(),
+            limits: ResourceLimits::default(),
             log: Log::default(),
         }
     }
@@ -161,7 +161,7 @@ impl Default for Capture {
         Self {
             interfaces: Vec::new(),
             // The nodes' gRPC, HTTP and gossip ports, and ClickHouse's HTTP and TCP ports.
-            excluded_ports: vec![20030, 20035, 20416, 8123, 9000],
+            excluded_ports: vec![20037, 20035, 20416, 8123, 9000],
             snaplen: Size(2 << 10),
             ring: Size(16 << 20),
             flows_max: 65_536,
@@ -210,8 +210,8 @@ impl Config {
         for server in &self.servers {
             ensure!(port_of(server).is_some(), "server {server:?} is not host:port");
             ensure!(
-                self.insecure || self.tls.authority.is_some() || is_local(server),
-                "server {server:?} is on another host and tls.authority is not set: set it (`metaflow ctl \
+                self.insecure || self.tls.ca.is_some() || is_local(server),
+                "server {server:?} is on another host and tls.ca is not set: set it (`metaflow ctl \
                  cert bootstrap` creates certificates), or set insecure = true to connect without TLS"
             );
         }
@@ -221,7 +221,7 @@ impl Config {
         for (key, text) in [
             ("region", &self.region),
             ("zone", &self.zone),
-            ("sources.cluster_name", &self.sources.cluster_name),
+            ("discovery.cluster_name", &self.discovery.cluster_name),
         ]
         .into_iter()
         .chain(labels)
@@ -242,14 +242,14 @@ impl Config {
         self.session.check()?;
         self.profile.check()?;
         self.events.check()?;
-        self.sources.check()?;
+        self.discovery.check()?;
         ensure!(
             self.spool.bytes_max.0 >= 8 << 20,
             "spool.bytes_max must be at least 8 MiB, twice the maximum batch size"
         );
         ensure!(!self.spool.flush_interval.is_zero(), "spool.flush_interval must be greater than 0");
-        ensure!(self.guard.cpu_percent_max > 0, "guard.cpu_percent_max must be greater than 0");
-        ensure!(self.guard.memory_max.0 >= 64 << 20, "guard.memory_max must be at least 64 MiB");
+        ensure!(self.limits.cpu_percent_max > 0, "limits.cpu_percent_max must be greater than 0");
+        ensure!(self.limits.memory_max.0 >= 64 << 20, "limits.memory_max must be at least 64 MiB");
         Ok(())
     }
 

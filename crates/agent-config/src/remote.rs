@@ -13,7 +13,7 @@ use crate::{Config, Refused, floor};
 /// Keys and sections that are hot-reloaded. All others require a restart.
 pub const HOT: [&str; 8] = [
     "enabled",
-    "guard",
+    "limits",
     "session",
     "profile",
     "events",
@@ -121,7 +121,7 @@ impl RemoteConfig {
         self.table.to_string()
     }
 
-    /// One line per key, e.g. `guard.cpu_percent_max = 50`.
+    /// One line per key, e.g. `limits.cpu_percent_max = 50`.
     pub fn lines(&self) -> Vec<String> {
         values(&self.table).into_iter().map(|(key, value)| format!("{key} = {value}")).collect()
     }
@@ -218,11 +218,11 @@ mod tests {
         check("session.remote_headers = []", &["session.remote_headers", "locally on each host"]);
         // Serde also reads a struct from an array, which names no keys.
         check("session = [false]", &["session"]);
-        check("watch = 1", &["watch", "unknown field", "`guard`"]);
-        check("[guard]\ncpu_max = 1", &["guard.cpu_max", "unknown field", "`cpu_percent_max`"]);
-        check("[guard]\ncpu_percent_max = \"all\"", &["guard.cpu_percent_max", "u32"]);
-        check("[guard]\nmemory_max = \"1 lot\"", &["guard.memory_max", "\"64 MiB\""]);
-        check("[guard]\nmemory_max = \"1 MiB\"", &["guard.memory_max", "at least 64 MiB"]);
+        check("watch = 1", &["watch", "unknown field", "`limits`"]);
+        check("[limits]\ncpu_max = 1", &["limits.cpu_max", "unknown field", "`cpu_percent_max`"]);
+        check("[limits]\ncpu_percent_max = \"all\"", &["limits.cpu_percent_max", "u32"]);
+        check("[limits]\nmemory_max = \"1 lot\"", &["limits.memory_max", "\"64 MiB\""]);
+        check("[limits]\nmemory_max = \"1 MiB\"", &["limits.memory_max", "at least 64 MiB"]);
         check("[session]\ntrace_headers = [\"a b\"]", &["session.trace_headers", "x-trace-id"]);
         check("[log]\nformat = \"xml\"", &["log.format", "`text`", "`json`"]);
         check(&format!("# {}", "x".repeat(TOML_BYTES_MAX)), &["larger"]);
@@ -231,20 +231,20 @@ mod tests {
     #[test]
     fn child_overrides_parent_and_file_supplies_unset_keys() {
         let parent =
-            RemoteConfig::parse("enabled = false\n[guard]\ncpu_percent_max = 50\nmemory_max = \"128 MiB\"")
+            RemoteConfig::parse("enabled = false\n[limits]\ncpu_percent_max = 50\nmemory_max = \"128 MiB\"")
                 .unwrap();
-        let child = RemoteConfig::parse("[guard]\ncpu_percent_max = 20").unwrap();
-        let file = Config::parse("machine_id = \"m\"\n[guard]\ndisk_free_min = \"1 GiB\"").unwrap();
+        let child = RemoteConfig::parse("[limits]\ncpu_percent_max = 20").unwrap();
+        let file = Config::parse("machine_id = \"m\"\n[limits]\ndisk_free_min = \"1 GiB\"").unwrap();
         let config = parent.with(&child).over(&file).unwrap().0;
         assert_eq!((config.enabled, config.machine_id.as_str()), (false, "m"));
-        let guard = &config.guard;
+        let limits = &config.limits;
         assert_eq!(
-            (guard.cpu_percent_max, guard.memory_max.0, guard.disk_free_min.0),
+            (limits.cpu_percent_max, limits.memory_max.0, limits.disk_free_min.0),
             (20, 128 << 20, 1 << 30)
         );
         let again = RemoteConfig::parse(&parent.with(&child).to_toml()).unwrap();
         assert_eq!(again, parent.with(&child));
-        assert_eq!(child.lines(), ["guard.cpu_percent_max = 20"]);
+        assert_eq!(child.lines(), ["limits.cpu_percent_max = 20"]);
         assert!(
             RemoteConfig::is_off(&parent.with(&child).to_toml()) && !RemoteConfig::is_off(&child.to_toml())
         );
@@ -255,12 +255,12 @@ mod tests {
     #[test]
     fn hot_keys_are_applied_and_others_reported_as_pending() {
         let running = Config::default();
-        let text = "enabled = false\n[guard]\ncpu_percent_max = 20\n[session]\nrequest_id_headers = \
+        let text = "enabled = false\n[limits]\ncpu_percent_max = 20\n[session]\nrequest_id_headers = \
             [\"x-correlation-id\"]\n[capture]\nflows_max = 9\n\
                     [ebpf]\ntls = false\nonly_ports = [80]\nexcluded_processes = [\"curl\"]";
         let wanted = RemoteConfig::parse(text).unwrap().over(&running).unwrap().0;
         let (next, pending) = apply_hot(&running, &wanted);
-        assert_eq!((next.enabled, next.guard.cpu_percent_max), (false, 20));
+        assert_eq!((next.enabled, next.limits.cpu_percent_max), (false, 20));
         assert_eq!(next.capture, running.capture);
         assert_eq!(next.session.request_id_headers, ["x-correlation-id"]);
         assert_eq!((&next.ebpf.only_ports[..], next.ebpf.tls), (&[80][..], true));

@@ -62,21 +62,21 @@ fn invalid_values_are_rejected_with_their_key() {
     check("servers = [\"http://node:1\"]", "host:port");
     check("servers = [\"10.0.0.1:1\"]", "insecure = true");
     check("servers = [\"node.example:1\"]\ninsecure = false", "insecure = true");
-    check("[tls]\ncertificate = \"/a\"\nauthority = \"/b\"", "tls.key");
-    check("[tls]\ncertificate = \"/a\"\nkey = \"/b\"", "tls.authority");
+    check("[tls]\ncertificate = \"/a\"\nca = \"/b\"", "tls.key");
+    check("[tls]\ncertificate = \"/a\"\nkey = \"/b\"", "tls.ca");
     check("[spool]\nbytes_max = \"1 MiB\"", "spool.bytes_max");
     check("[capture]\nsnaplen = \"20 B\"", "capture.snaplen");
     check("[capture]\nsnaplen = \"65537 B\"", "capture.snaplen");
     check("[capture]\nsnaplen = \"1 lot\"", "size");
-    check("[guard]\nmemory_max = \"1 MiB\"", "guard.memory_max");
+    check("[limits]\nmemory_max = \"1 MiB\"", "limits.memory_max");
     check("[log]\nformat = \"xml\"", "xml");
-    check("[sources]\nzookeeper = [\"nowhere\"]", "sources.zookeeper: \"nowhere\" is not host:port");
-    check("[sources]\nconsul = [\"a:1,b\"]", "sources.consul: \"a:1,b\" is not host:port");
-    check("[sources]\nnacos = [\"ftp://a:1\"]", "sources.nacos: \"ftp://a:1\" is not host:port");
-    check("[sources]\nnacos = [\"a:1/public\"]", "all namespaces are read");
-    check("[sources]\nzookeeper = [\"https://a:1\"]", "TLS is not supported");
-    check("[sources.tls]\ncertificate = \"/a\"", "sources.tls.key");
-    check("[sources]\netcd = [\"a:2379\"]", "use e.g. \"a:2379/services\"");
+    check("[discovery]\nzookeeper = [\"nowhere\"]", "discovery.zookeeper: \"nowhere\" is not host:port");
+    check("[discovery]\nconsul = [\"a:1,b\"]", "discovery.consul: \"a:1,b\" is not host:port");
+    check("[discovery]\nnacos = [\"ftp://a:1\"]", "discovery.nacos: \"ftp://a:1\" is not host:port");
+    check("[discovery]\nnacos = [\"a:1/public\"]", "all namespaces are read");
+    check("[discovery]\nzookeeper = [\"https://a:1\"]", "TLS is not supported");
+    check("[discovery.tls]\ncertificate = \"/a\"", "discovery.tls.key");
+    check("[discovery]\netcd = [\"a:2379\"]", "use e.g. \"a:2379/services\"");
     check("[session]\ntrace_headers = [\"trace id\"]", "session.trace_headers: \"trace id\"");
     check("[session]\ntrace_headers = [\"\"]", "such as \"x-trace-id\"");
     check(&format!("[session]\nrequest_id_headers = [\"{}\"]", "x".repeat(33)), "1 to 32 characters");
@@ -116,7 +116,7 @@ fn registry_address_parses_servers_scheme_and_path() {
 fn remote_servers_require_a_ca_or_insecure() {
     for text in [
         "servers = [\"10.0.0.1:1\"]\ninsecure = true",
-        "servers = [\"node.example:1\"]\n[tls]\nauthority = \"/a\"",
+        "servers = [\"node.example:1\"]\n[tls]\nca = \"/a\"",
         "servers = [\"localhost:1\", \"[::1]:1\", \"127.0.0.2:1\"]",
     ] {
         Config::parse(text).unwrap();
@@ -128,7 +128,7 @@ fn commented_out_sample_settings_are_valid() {
     let all: String =
         SAMPLE.lines().map(|line| line.strip_prefix("#= ").unwrap_or(line).to_owned() + "\n").collect();
     let config = Config::parse(&all).unwrap();
-    assert!(config.tls.authority.is_some() && config.tls.certificate.is_some() && config.tls.key.is_some());
+    assert!(config.tls.ca.is_some() && config.tls.certificate.is_some() && config.tls.key.is_some());
     // The error names the missing file.
     assert!(config.tls.client().unwrap_err().to_string().contains("/etc/metaflow/tls/ca.crt"));
 }

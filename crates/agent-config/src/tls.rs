@@ -1,4 +1,5 @@
-//! The `[tls]` and `[sources.tls]` sections: certificates for connections to nodes and to service registries.
+//! The `[tls]` and `[discovery.tls]` sections: certificates for connections to nodes and to service
+//! registries.
 
 use std::path::PathBuf;
 
@@ -11,7 +12,7 @@ use serde::{Deserialize, Serialize};
 #[serde(default, deny_unknown_fields)]
 pub struct Tls {
     /// CA certificates used to verify nodes. If unset, connections are unencrypted.
-    pub authority: Option<PathBuf>,
+    pub ca: Option<PathBuf>,
     /// The agent's client certificate, for nodes that require one.
     pub certificate: Option<PathBuf>,
     /// Private key of the certificate.
@@ -20,31 +21,30 @@ pub struct Tls {
 
 impl Tls {
     pub(super) fn check(&self) -> anyhow::Result<()> {
-        let Self { authority, certificate, key } = self;
+        let Self { ca, certificate, key } = self;
         ensure!(certificate.is_some() == key.is_some(), "tls.certificate and tls.key must be set together");
         ensure!(
-            authority.is_some() || certificate.is_none(),
-            "tls.certificate requires tls.authority, the CA that issued the nodes' certificates"
+            ca.is_some() || certificate.is_none(),
+            "tls.certificate requires tls.ca, the CA that issued the nodes' certificates"
         );
         Ok(())
     }
 
     /// Loads the TLS client for connections to nodes. Returns `None` if TLS is disabled.
     pub fn client(&self) -> Result<Option<Client>, metaflow_tls::Error> {
-        let Some(authority) = self.authority.clone() else { return Ok(None) };
-        Client::load(ClientFiles { authority, identity: self.identity() }, HTTP_2).map(Some)
+        let Some(ca) = self.ca.clone() else { return Ok(None) };
+        Client::load(ClientFiles { ca, identity: self.identity() }, HTTP_2).map(Some)
     }
 
     /// Loads the TLS client for a service registry. Falls back to the system's CA certificates.
     pub fn registry_client(&self) -> anyhow::Result<Client> {
-        let authority = self.authority.clone().or_else(metaflow_tls::system_ca_bundle);
-        let authority =
-            authority.context("sources.tls.authority is not set and no system CA certificates were found")?;
-        Ok(Client::load(ClientFiles { authority, identity: self.identity() }, HTTP_1)?)
+        let ca = self.ca.clone().or_else(metaflow_tls::system_ca_bundle);
+        let ca = ca.context("discovery.tls.ca is not set and no system CA certificates were found")?;
+        Ok(Client::load(ClientFiles { ca, identity: self.identity() }, HTTP_1)?)
     }
 
     fn identity(&self) -> Option<Identity> {
-        let Self { authority: _, certificate, key } = self.clone();
+        let Self { ca: _, certificate, key } = self.clone();
         certificate.zip(key).map(|(certificate, key)| Identity { certificate, key })
     }
 }

@@ -28,7 +28,7 @@ pub type ClientStream = tokio_rustls::client::TlsStream<TcpStream>;
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct ClientFiles {
     /// CA certificates used to verify servers.
-    pub authority: PathBuf,
+    pub ca: PathBuf,
     /// The client certificate, for servers that require one.
     pub identity: Option<Identity>,
 }
@@ -42,7 +42,7 @@ pub struct Client {
 #[derive(Debug)]
 struct LoadedConfig {
     config: Arc<ClientConfig>,
-    authority: PathBuf,
+    ca: PathBuf,
     /// When the last CA certificate expires, in Unix seconds.
     ca_expiry: u64,
 }
@@ -50,8 +50,8 @@ struct LoadedConfig {
 impl Client {
     /// Loads the files. `protocol` is the ALPN protocol, e.g. [`HTTP_2`](crate::HTTP_2).
     pub fn load(files: ClientFiles, protocol: &'static [u8]) -> Result<Self, Error> {
-        let ClientFiles { authority, identity } = files.clone();
-        let mut paths = vec![authority];
+        let ClientFiles { ca, identity } = files.clone();
+        let mut paths = vec![ca];
         paths.extend(identity.into_iter().flat_map(|Identity { certificate, key }| [certificate, key]));
         let loaded = Reloading::load(paths, move |contents| build(&files, protocol, contents))?;
         Ok(Self { loaded: Arc::new(loaded) })
@@ -68,7 +68,7 @@ impl Client {
         let name = ServerName::try_from(host.to_owned()).map_err(|_| Error::Name(host.to_owned()))?;
         let loaded = self.loaded.get();
         if loaded.ca_expiry < validity::now() {
-            return Err(Error::CaExpired { path: loaded.authority.clone() });
+            return Err(Error::CaExpired { path: loaded.ca.clone() });
         }
         let stream = TcpStream::connect((host, port)).await.map_err(Error::Connect)?;
         // Send small messages immediately, since the peer is waiting for them.
@@ -112,14 +112,14 @@ impl tower_service::Service<Uri> for Connector {
 }
 
 fn build(files: &ClientFiles, protocol: &'static [u8], contents: &[Vec<u8>]) -> Result<LoadedConfig, Error> {
-    let ClientFiles { authority, identity } = files;
+    let ClientFiles { ca, identity } = files;
     let [authority_content, own @ ..] = contents else {
-        return Err(Error::NoCertificate { path: authority.clone() });
+        return Err(Error::NoCertificate { path: ca.clone() });
     };
-    let (store, ca_expiry) = pem::ca_certificates(authority, authority_content)?;
+    let (store, ca_expiry) = pem::ca_certificates(ca, authority_content)?;
     let builder = ClientConfig::builder_with_provider(provider())
         .with_protocol_versions(&[&rustls::version::TLS13])
-        .map_err(|error| Error::Authority { path: authority.clone(), reason: error.to_string() })?
+        .map_err(|error| Error::Authority { path: ca.clone(), reason: error.to_string() })?
         .with_root_certificates(store);
     let mut config = match (identity, own) {
         (Some(Identity { certificate, key }), [certificate_content, key_content]) => builder
@@ -131,5 +131,5 @@ fn build(files: &ClientFiles, protocol: &'static [u8], contents: &[Vec<u8>]) -> 
         _ => builder.with_no_client_auth(),
     };
     config.alpn_protocols = vec![protocol.to_vec()];
-    Ok(LoadedConfig { config: Arc::new(config), authority: authority.clone(), ca_expiry })
+    Ok(LoadedConfig { config: Arc::new(config), ca: ca.clone(), ca_expiry })
 }

@@ -64,7 +64,7 @@ impl AcceptError {
         match self {
             Self::PlainText(_) => "plain_text",
             Self::Silent => "silent",
-            Self::CaExpired => "authority_ended",
+            Self::CaExpired => "ca_expired",
             Self::TimedOut => "handshake_timeout",
             Self::Handshake(_) => "handshake",
         }

@@ -35,7 +35,7 @@ pub type ServerStream = tokio_rustls::server::TlsStream<TcpStream>;
 pub struct ServerFiles {
     pub identity: Identity,
     /// CA certificates used to verify clients. If unset, clients need no certificate.
-    pub client_authority: Option<PathBuf>,
+    pub client_ca: Option<PathBuf>,
 }
 
 /// Performs the TLS handshake on accepted connections. Clones share the configuration.
@@ -57,9 +57,9 @@ struct LoadedConfig {
 impl Server {
     /// Loads the files. `protocol` is the ALPN protocol, e.g. [`HTTP_2`](crate::HTTP_2).
     pub fn load(files: ServerFiles, protocol: &'static [u8]) -> Result<Self, Error> {
-        let ServerFiles { identity, client_authority } = files.clone();
+        let ServerFiles { identity, client_ca } = files.clone();
         let mut paths = vec![identity.certificate, identity.key];
-        paths.extend(client_authority);
+        paths.extend(client_ca);
         let loaded = Reloading::load(paths, move |contents| build(&files, protocol, contents))?;
         Ok(Self { loaded: Arc::new(loaded), handshake_timeout: HANDSHAKE_TIMEOUT })
     }
@@ -138,8 +138,8 @@ pub async fn close_gracefully(mut stream: TcpStream) {
 }
 
 fn build(files: &ServerFiles, protocol: &'static [u8], contents: &[Vec<u8>]) -> Result<LoadedConfig, Error> {
-    let ServerFiles { identity, client_authority } = files;
-    let [certificate, key, authority @ ..] = contents else {
+    let ServerFiles { identity, client_ca } = files;
+    let [certificate, key, ca @ ..] = contents else {
         return Err(Error::NoCertificate { path: identity.certificate.clone() });
     };
     let failed =
@@ -148,7 +148,7 @@ fn build(files: &ServerFiles, protocol: &'static [u8], contents: &[Vec<u8>]) -> 
         .with_protocol_versions(&[&rustls::version::TLS13])
         .map_err(failed)?;
     let mut client_ca_expiry = u64::MAX;
-    let builder = match (client_authority, authority) {
+    let builder = match (client_ca, ca) {
         (Some(path), [content]) => {
             let (store, end) = pem::ca_certificates(path, content)?;
             client_ca_expiry = end;

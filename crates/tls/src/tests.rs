@@ -37,7 +37,7 @@ impl TestCa {
         params.is_ca = IsCa::Ca(BasicConstraints::Unconstrained);
         let key = KeyPair::generate().unwrap();
         // Each CA needs a unique name, because issuers are looked up by name.
-        params.distinguished_name.push(DnType::CommonName, format!("authority {:?}", key.public_key_raw()));
+        params.distinguished_name.push(DnType::CommonName, format!("ca {:?}", key.public_key_raw()));
         let directory = TempDir::new().unwrap();
         fs::write(directory.path().join("ca.crt"), params.self_signed(&key).unwrap().pem()).unwrap();
         Self { directory, issuer: Issuer::new(params, key) }
@@ -47,7 +47,7 @@ impl TestCa {
         self.directory.path().join(name)
     }
 
-    fn authority(&self) -> PathBuf {
+    fn ca(&self) -> PathBuf {
         self.path("ca.crt")
     }
 
@@ -64,12 +64,12 @@ impl TestCa {
         identity
     }
 
-    fn server(&self, identity: Identity, client_authority: Option<PathBuf>) -> Server {
-        Server::load(ServerFiles { identity, client_authority }, HTTP_2).unwrap()
+    fn server(&self, identity: Identity, client_ca: Option<PathBuf>) -> Server {
+        Server::load(ServerFiles { identity, client_ca }, HTTP_2).unwrap()
     }
 
     fn client(&self, identity: Option<Identity>) -> Client {
-        Client::load(ClientFiles { authority: self.authority(), identity }, HTTP_2).unwrap()
+        Client::load(ClientFiles { ca: self.ca(), identity }, HTTP_2).unwrap()
     }
 }
 
@@ -115,10 +115,9 @@ async fn attempt(server: &Server, client: &Client) -> Outcome {
 
 #[tokio::test]
 async fn mutual_tls_succeeds_and_second_handshake_resumes() {
-    let authority = TestCa::new(30);
-    let server = authority
-        .server(authority.issue("node", &["127.0.0.1", "n1.example"], 30), Some(authority.authority()));
-    let client = authority.client(Some(authority.issue("agent", &["agent"], 30)));
+    let ca = TestCa::new(30);
+    let server = ca.server(ca.issue("node", &["127.0.0.1", "n1.example"], 30), Some(ca.ca()));
+    let client = ca.client(Some(ca.issue("agent", &["agent"], 30)));
     let first = attempt(&server, &client).await;
     assert_eq!((first.server, first.client), (Ok(HandshakeKind::Full), Ok(())));
     let second = attempt(&server, &client).await;
@@ -127,12 +126,12 @@ async fn mutual_tls_succeeds_and_second_handshake_resumes() {
 
 #[tokio::test]
 async fn reload_invalidates_session_tickets() {
-    let authority = TestCa::new(30);
-    let server = authority.server(authority.issue("node", &["127.0.0.1"], 30), Some(authority.authority()));
-    let client = authority.client(Some(authority.issue("agent", &["agent"], 30)));
+    let ca = TestCa::new(30);
+    let server = ca.server(ca.issue("node", &["127.0.0.1"], 30), Some(ca.ca()));
+    let client = ca.client(Some(ca.issue("agent", &["agent"], 30)));
     attempt(&server, &client).await.client.unwrap();
     let other = TestCa::new(30);
-    fs::copy(other.authority(), authority.authority()).unwrap();
+    fs::copy(other.ca(), ca.ca()).unwrap();
     server.reload();
     let refused = attempt(&server, &client).await;
     assert!(refused.server.unwrap_err().contains("certificate"));
@@ -141,36 +140,36 @@ async fn reload_invalidates_session_tickets() {
 
 #[tokio::test]
 async fn bad_certificates_are_rejected_with_a_reason() {
-    let (authority, other, expired) = (TestCa::new(30), TestCa::new(30), TestCa::new(-1));
-    let node = || authority.issue("node", &["127.0.0.1"], 30);
+    let (ca, other, expired) = (TestCa::new(30), TestCa::new(30), TestCa::new(-1));
+    let node = || ca.issue("node", &["127.0.0.1"], 30);
     let agent = |from: &TestCa, days| Some(from.issue("agent", &["agent"], days));
     let check = async |server: Server, client: Client, part: &str| {
         let Outcome { server, client } = attempt(&server, &client).await;
         let (server, client) = (server.unwrap_err(), client.unwrap_err());
         assert!(server.contains(part) || client.contains(part), "{part}: {server} / {client}");
     };
-    let mutual = || authority.server(node(), Some(authority.authority()));
-    check(mutual(), authority.client(None), "peer sent no certificates").await;
-    check(mutual(), authority.client(agent(&other, 30)), "UnknownIssuer").await;
-    check(mutual(), authority.client(agent(&authority, -1)), "expired").await;
-    check(mutual(), other.client(agent(&authority, 30)), "UnknownIssuer").await;
-    let elsewhere = authority.server(authority.issue("node", &["n2.example"], 30), None);
-    check(elsewhere, authority.client(None), "not valid for name").await;
-    let old = authority.server(authority.issue("node", &["127.0.0.1"], -1), None);
-    check(old, authority.client(None), "expired").await;
+    let mutual = || ca.server(node(), Some(ca.ca()));
+    check(mutual(), ca.client(None), "peer sent no certificates").await;
+    check(mutual(), ca.client(agent(&other, 30)), "UnknownIssuer").await;
+    check(mutual(), ca.client(agent(&ca, -1)), "expired").await;
+    check(mutual(), other.client(agent(&ca, 30)), "UnknownIssuer").await;
+    let elsewhere = ca.server(ca.issue("node", &["n2.example"], 30), None);
+    check(elsewhere, ca.client(None), "not valid for name").await;
+    let old = ca.server(ca.issue("node", &["127.0.0.1"], -1), None);
+    check(old, ca.client(None), "expired").await;
     // A certificate may outlive its CA.
     let asking = expired.client(None).connect("127.0.0.1", 1).await.unwrap_err();
     assert!(chain(&asking).ends_with("ca.crt has expired"), "{asking}");
-    let asked = authority.server(node(), Some(expired.authority()));
-    let refused = attempt(&asked, &authority.client(agent(&expired, 30))).await;
+    let asked = ca.server(node(), Some(expired.ca()));
+    let refused = attempt(&asked, &ca.client(agent(&expired, 30))).await;
     assert!(refused.server.unwrap_err().contains("has expired"));
     assert!(refused.client.is_err());
 }
 
 #[tokio::test]
 async fn plaintext_and_silent_clients_are_distinguished() {
-    let authority = TestCa::new(30);
-    let server = authority.server(authority.issue("node", &["127.0.0.1"], 30), None);
+    let ca = TestCa::new(30);
+    let server = ca.server(ca.issue("node", &["127.0.0.1"], 30), None);
     let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
     let address = listener.local_addr().unwrap();
     let reason = async |bytes: &[u8]| {
@@ -187,8 +186,8 @@ async fn plaintext_and_silent_clients_are_distinguished() {
 
 #[tokio::test]
 async fn idle_client_times_out() {
-    let authority = TestCa::new(30);
-    let mut server = authority.server(authority.issue("node", &["127.0.0.1"], 30), None);
+    let ca = TestCa::new(30);
+    let mut server = ca.server(ca.issue("node", &["127.0.0.1"], 30), None);
     server.handshake_timeout = std::time::Duration::from_millis(10);
     let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
     let _client = TcpStream::connect(listener.local_addr().unwrap()).await.unwrap();
@@ -198,36 +197,36 @@ async fn idle_client_times_out() {
 
 #[tokio::test]
 async fn renewed_certificate_is_loaded_and_broken_one_is_ignored() {
-    let authority = TestCa::new(30);
-    let server = authority.server(authority.issue("node", &["n2.example"], 30), None);
-    let client = authority.client(None);
+    let ca = TestCa::new(30);
+    let server = ca.server(ca.issue("node", &["n2.example"], 30), None);
+    let client = ca.client(None);
     attempt(&server, &client).await.client.unwrap_err();
-    authority.issue("node", &["127.0.0.1"], 30);
+    ca.issue("node", &["127.0.0.1"], 30);
     server.reload();
     attempt(&server, &client).await.client.unwrap();
-    fs::write(authority.path("node.key"), "half of a fi").unwrap();
+    fs::write(ca.path("node.key"), "half of a fi").unwrap();
     server.reload();
-    attempt(&server, &authority.client(None)).await.client.unwrap();
+    attempt(&server, &ca.client(None)).await.client.unwrap();
 }
 
 #[test]
 fn errors_name_the_file_and_never_print_keys() {
-    let authority = TestCa::new(30);
-    let good = authority.issue("node", &["127.0.0.1"], 30);
-    let other = authority.issue("other", &["127.0.0.1"], 30);
-    let load = |certificate: &Path, key: &Path, client_authority: Option<&Path>| {
+    let ca = TestCa::new(30);
+    let good = ca.issue("node", &["127.0.0.1"], 30);
+    let other = ca.issue("other", &["127.0.0.1"], 30);
+    let load = |certificate: &Path, key: &Path, client_ca: Option<&Path>| {
         let identity = Identity { certificate: certificate.to_owned(), key: key.to_owned() };
-        let files = ServerFiles { identity, client_authority: client_authority.map(Path::to_owned) };
+        let files = ServerFiles { identity, client_ca: client_ca.map(Path::to_owned) };
         chain(&Server::load(files, HTTP_2).unwrap_err())
     };
-    let missing = authority.path("missing.crt");
+    let missing = ca.path("missing.crt");
     assert!(load(&missing, &good.key, None).contains("missing.crt"));
     assert!(load(&good.key, &good.key, None).contains("node.key contains no certificate"));
     assert!(load(&good.certificate, &good.certificate, None).contains("no private key"));
     let text = load(&good.certificate, &other.key, None);
     assert!(text.contains("node.crt cannot be used with") && text.contains("other.key"), "{text}");
     assert!(load(&good.certificate, &good.key, Some(&good.key)).contains("node.key contains no certificate"));
-    let broken = authority.path("broken.key");
+    let broken = ca.path("broken.key");
     fs::write(&broken, "-----BEGIN PRIVATE KEY-----\nSECRETSECRET\n-----END PRIVATE KEY-----\n").unwrap();
     assert!(!load(&good.certificate, &broken, None).contains("SECRET"));
 }
@@ -244,8 +243,8 @@ fn only_this_machine_is_local() {
 
 #[test]
 fn server_matches_its_certificate_names() {
-    let authority = TestCa::new(90);
-    let server = authority.server(authority.issue("node", &["n1", "*.metaflow.example"], 90), None);
+    let ca = TestCa::new(90);
+    let server = ca.server(ca.issue("node", &["n1", "*.metaflow.example"], 90), None);
     for name in ["n1", "N1", "a.metaflow.example"] {
         assert!(server.is_valid_for(name), "{name}");
     }

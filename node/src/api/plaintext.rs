@@ -4,7 +4,7 @@
 use tokio::{io::AsyncWriteExt as _, net::TcpStream};
 
 const GRPC_MESSAGE: &[u8] =
-    b"this node requires TLS: set tls.authority (and tls.certificate, tls.key) in the configuration of the \
+    b"this node requires TLS: set tls.ca (and tls.certificate, tls.key) in the configuration of the \
         agent";
 
 /// Responds to an HTTP/1 client and closes the connection.

@@ -1,4 +1,5 @@
-//! `metaflow ctl`: calls a running node's HTTP API and prints the response.
+//! The commands that call a running node's HTTP API: the everyday ones at the top level, and cluster
+//! administration under `metaflow ctl`.
 //!
 //! Each group of subcommands has a module with its clap definition and a `run` function. They share
 //! `arguments` (common options), `output` (formatting) and `client` (the HTTP client).
@@ -15,7 +16,7 @@ mod events;
 mod ingest;
 mod member;
 mod node_responses;
-pub(crate) mod observe;
+mod observe;
 mod output;
 mod profile;
 mod query;
@@ -36,7 +37,46 @@ use crate::cli::{DEGRADED, UNREACHABLE, UNSAFE, USAGE};
 
 use client::{Client, ConnectionOptions, QueryResult};
 
-/// Connection options and the subcommand.
+/// Top-level commands that read data from a node.
+#[derive(Debug, Subcommand)]
+pub(crate) enum ClientCommand {
+    /// Show live request rate, errors, latency and callers for each service.
+    Top(WithConnection<top::Arguments>),
+    /// Run a SQL query.
+    Query(WithConnection<query::Arguments>),
+    /// Show a trace as a tree, with each span's duration and how it was linked to its parent.
+    Trace(WithConnection<trace::Arguments>),
+    /// Show where processes spend their time, by function.
+    Profile(WithConnection<profile::Arguments>),
+    /// Stream live requests from the whole cluster.
+    Observe(observe::Arguments),
+    /// Check every node, its machine and its store, and suggest fixes.
+    Doctor(WithConnection<doctor::Arguments>),
+}
+
+/// A command's own arguments together with the connection options.
+#[derive(Debug, Args)]
+pub(crate) struct WithConnection<T: Args> {
+    #[command(flatten)]
+    arguments: T,
+    #[command(flatten)]
+    access: ConnectionOptions,
+}
+
+impl ClientCommand {
+    pub(crate) async fn run(self) -> Result<(), Failure> {
+        match self {
+            Self::Top(command) => top::run(&Client::new(&command.access)?, command.arguments).await,
+            Self::Query(command) => query::run(&Client::new(&command.access)?, command.arguments).await,
+            Self::Trace(command) => trace::run(&Client::new(&command.access)?, command.arguments).await,
+            Self::Profile(command) => profile::run(&Client::new(&command.access)?, command.arguments).await,
+            Self::Observe(arguments) => observe::run(arguments).await,
+            Self::Doctor(command) => doctor::run(&Client::new(&command.access)?, command.arguments).await,
+        }
+    }
+}
+
+/// Connection options and the subcommand of `metaflow ctl`.
 #[derive(Debug, Args)]
 pub(crate) struct Arguments {
     #[command(flatten)]
@@ -86,8 +126,6 @@ enum CtlCommand {
         #[command(subcommand)]
         verb: ingest::IngestCommand,
     },
-    /// Check every node, its machine and its store, and suggest fixes.
-    Doctor(doctor::Arguments),
     /// Show recent cluster events.
     Events(events::Arguments),
     /// Collect data for troubleshooting.
@@ -95,14 +133,6 @@ enum CtlCommand {
         #[command(subcommand)]
         verb: debug::DebugCommand,
     },
-    /// Run a SQL query.
-    Query(query::Arguments),
-    /// Show a trace as a tree, with each span's duration and how it was linked to its parent.
-    Trace(trace::Arguments),
-    /// Show where processes spend their time, by function.
-    Profile(profile::Arguments),
-    /// Show live request rate, errors, latency and callers for each service.
-    Top(top::Arguments),
     /// Create TLS certificates. Does not need a running node.
     Cert {
         #[command(subcommand)]
@@ -128,13 +158,8 @@ pub(crate) async fn run(Arguments { access, verb }: Arguments) -> Result<(), Fai
         CtlCommand::Dict { verb } => dict::run(&client()?, verb).await,
         CtlCommand::Wal { verb } => wal::run(&client()?, verb).await,
         CtlCommand::Ingest { verb } => ingest::run(&client()?, verb).await,
-        CtlCommand::Doctor(arguments) => doctor::run(&client()?, arguments).await,
         CtlCommand::Events(arguments) => events::run(&client()?, arguments).await,
         CtlCommand::Debug { verb } => debug::run(&client()?, verb).await,
-        CtlCommand::Query(arguments) => query::run(&client()?, arguments).await,
-        CtlCommand::Trace(arguments) => trace::run(&client()?, arguments).await,
-        CtlCommand::Profile(arguments) => profile::run(&client()?, arguments).await,
-        CtlCommand::Top(arguments) => top::run(&client()?, arguments).await,
         CtlCommand::Cert { verb } => cert::run(verb),
         CtlCommand::Token { verb } => token::run(verb),
     }

@@ -20,7 +20,7 @@ pub struct Tls {
     /// Private key of the certificate.
     pub key: Option<PathBuf>,
     /// CA certificates used to verify agents and other nodes.
-    pub client_authority: Option<PathBuf>,
+    pub client_ca: Option<PathBuf>,
 }
 
 impl Tls {
@@ -31,7 +31,7 @@ impl Tls {
 
     /// The TLS server for gRPC, or `None` if TLS is disabled.
     pub(crate) fn grpc(&self) -> anyhow::Result<Option<Server>> {
-        self.server(self.client_authority.clone(), HTTP_2)
+        self.server(self.client_ca.clone(), HTTP_2)
     }
 
     /// The TLS server for HTTP. Clients authenticate with tokens, so they need no certificate.
@@ -39,41 +39,37 @@ impl Tls {
         self.server(None, HTTP_1)
     }
 
-    fn server(
-        &self,
-        client_authority: Option<PathBuf>,
-        protocol: &'static [u8],
-    ) -> anyhow::Result<Option<Server>> {
+    fn server(&self, client_ca: Option<PathBuf>, protocol: &'static [u8]) -> anyhow::Result<Option<Server>> {
         let Some(identity) = self.identity() else { return Ok(None) };
-        let server = Server::load(ServerFiles { identity, client_authority }, protocol);
+        let server = Server::load(ServerFiles { identity, client_ca }, protocol);
         server.context("invalid [tls] configuration").map(Some)
     }
 
     /// The TLS client for connections to other nodes, or `None` if TLS is disabled. Create it once per
     /// process, because it caches session tickets.
     pub(crate) fn peers(&self) -> anyhow::Result<Option<Client>> {
-        let (Some(identity), Some(authority)) = (self.identity(), self.client_authority.clone()) else {
+        let (Some(identity), Some(ca)) = (self.identity(), self.client_ca.clone()) else {
             return Ok(None);
         };
-        let client = Client::load(ClientFiles { authority, identity: Some(identity) }, HTTP_2);
+        let client = Client::load(ClientFiles { ca, identity: Some(identity) }, HTTP_2);
         client.context("invalid [tls] configuration").map(Some)
     }
 }
 
 /// The TLS client for ClickHouse servers, or `None` if TLS is disabled.
 pub(crate) fn store(store: &Store) -> anyhow::Result<Option<Client>> {
-    let Store::Server { authority: Some(authority), .. } = store else { return Ok(None) };
-    let client = Client::load(ClientFiles { authority: authority.clone(), identity: None }, HTTP_1);
-    client.context("invalid store.authority").map(Some)
+    let Store::Server { ca: Some(ca), .. } = store else { return Ok(None) };
+    let client = Client::load(ClientFiles { ca: ca.clone(), identity: None }, HTTP_1);
+    client.context("invalid store.ca").map(Some)
 }
 
 /// Rejects listeners that would let outsiders read traffic or run queries.
 pub(super) fn check(config: &Config) -> anyhow::Result<()> {
-    let Tls { certificate, key, client_authority } = &config.tls;
+    let Tls { certificate, key, client_ca } = &config.tls;
     ensure!(certificate.is_some() == key.is_some(), "tls.certificate and tls.key must be set together");
     ensure!(
-        client_authority.is_none() || certificate.is_some(),
-        "tls.client_authority requires tls.certificate and tls.key"
+        client_ca.is_none() || certificate.is_some(),
+        "tls.client_ca requires tls.certificate and tls.key"
     );
     ensure!(
         !config.cluster.is_multi_node() || config.cluster.secret_file.is_some(),

@@ -78,17 +78,21 @@ impl Running {
         add("ingest_batches", "Row batches accepted", batches_accepted);
         add("ingest_rows", "Rows accepted", rows_accepted);
         add("ingest_bytes", "Compressed bytes of accepted rows", bytes_accepted);
-        add("ingest_batches_known", "Duplicate batches received", duplicates);
+        add("ingest_batches_duplicate", "Duplicate batches received", duplicates);
         add("ingest_batches_committed", "Batches committed to ClickHouse", committed);
         add("ingest_batches_malformed", "Batches rejected for an invalid envelope", batches_rejected);
         add("ingest_rows_malformed", "Rows in batches rejected for an invalid envelope", rows_rejected);
-        add("ingest_batches_refused_later", "Batches rejected by the labeler or ClickHouse", rejected_later);
+        add(
+            "ingest_batches_rejected_after_wal",
+            "Batches rejected by the labeler or ClickHouse",
+            rejected_later,
+        );
         add("ingest_acks_unsent", "Acknowledgments that could not be sent", acks_unsent);
         let help = "Pending batches that are only on disk, not in memory";
         out.push(Reading::gauge("wal_batches_on_disk", help, get(waiting) as f64));
         for (reason, counter) in ingester::metrics::DROP_REASONS.iter().zip(batches_dropped) {
             let reading = Reading::counter(
-                "ingest_batches_not_taken",
+                "ingest_batches_throttled",
                 "Batches that were not accepted and must be resent, by reason",
                 get(counter),
             );
@@ -171,7 +175,7 @@ impl Running {
     fn read_dictionary(&self, out: &mut Vec<Reading>) {
         let stats = self.dictionary.stats();
         for kind in &stats {
-            let reading = Reading::gauge("dictionary_names", "Known tag values, by kind", kind.names as f64);
+            let reading = Reading::gauge("dictionary_values", "Known tag values, by kind", kind.names as f64);
             out.push(reading.label("kind", kind.kind.name()));
         }
         for kind in &stats {
@@ -196,13 +200,13 @@ impl Running {
         );
         out.push(conflicts);
         let left_out = Reading::counter(
-            "attributes_left_out",
+            "attributes_dropped",
             "Host and container attributes dropped for exceeding length or count limits",
             self.controller.resources().dropped_attributes(),
         );
         out.push(left_out);
         let lost = Reading::counter(
-            "resources_left_out",
+            "resources_dropped",
             "Updates of pods, services and other resources that were invalid, over the limit or could not be \
              stored",
             self.controller.resources().dropped_updates(),

@@ -40,7 +40,7 @@ impl Credentials {
 
 /// The tokens that agents must present. None are required if agents use client certificates.
 pub(super) fn agent_tokens(config: &Config, tokens: Option<SharedTokens>) -> Option<SharedTokens> {
-    tokens.filter(|_| config.tls.client_authority.is_none())
+    tokens.filter(|_| config.tls.client_ca.is_none())
 }
 
 /// Validates the credentials for outgoing connections, so that errors surface at startup rather than on first
@@ -81,8 +81,8 @@ fn warn_if_exposed(config: &Config) {
                  network",
             );
         }
-    } else if tls.client_authority.is_none() && http.tokens_file.is_none() {
-        let what = "accepts rows from any client: set tls.client_authority or http.tokens_file";
+    } else if tls.client_ca.is_none() && http.tokens_file.is_none() {
+        let what = "accepts rows from any client: set tls.client_ca or http.tokens_file";
         warn("grpc.listen", grpc.listen, what);
     }
     if http.tokens_file.is_none() {
@@ -92,7 +92,7 @@ fn warn_if_exposed(config: &Config) {
             "anyone who can connect can run queries, because http.tokens_file is not set",
         );
     }
-    if let config::Store::Server { urls, authority: None, .. } = store
+    if let config::Store::Server { urls, ca: None, .. } = store
         && config::any_remote(urls)
     {
         tracing::warn!(

@@ -162,7 +162,7 @@ async fn open_store(config: &Config, folder: &DataDir) -> anyhow::Result<(Option
         }
         config::Store::Server {
             urls,
-            authority: _,
+            ca: _,
             cluster,
             user,
             password,

@@ -39,7 +39,7 @@ impl AgentTotals {
             }
             let help = "Traffic that connected agents saw but did not parse since they started, by protocol \
                  and reason";
-            Reading::gauge("agents_unread", help, *sum as f64)
+            Reading::gauge("agents_unparsed", help, *sum as f64)
                 .label("protocol", protocol)
                 .label("reason", reason)
         };

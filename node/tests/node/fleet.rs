@@ -117,7 +117,7 @@ async fn refusals_and_spool_damage_reach_the_operator_and_escape_sequences_do_no
     }
     let agents: serde_json::Value = serde_json::from_str(&list("json").await).unwrap();
     assert_eq!(agents[0]["config_error"], "session.redact \x1b[2J\u{9b}2J\u{202e}");
-    let (_, out, _) = metaflow(&node, &["ctl", "doctor"]).await;
+    let (_, out, _) = metaflow(&node, &["doctor"]).await;
     assert!(out.contains("web-1-host lost 42 rows"), "{out}");
     assert_eq!(node.terminate().await, Some(0));
 }
@@ -169,13 +169,16 @@ async fn check_config(
     };
     done("group set web --hostname web-*").await;
     let file = folder.join("web.toml");
-    std::fs::write(&file, "[guard]\ncpu_percent = 20\n").unwrap();
+    std::fs::write(&file, "[limits]\ncpu_percent = 20\n").unwrap();
     let set = format!("config set web -f {}", file.display());
     let (code, _, error) = ctl(&set).await;
-    assert!(code == 1 && error.contains("guard.cpu_percent") && error.contains("cpu_percent_max"), "{error}");
-    std::fs::write(&file, "[guard]\ncpu_percent_max = 20\n").unwrap();
+    assert!(
+        code == 1 && error.contains("limits.cpu_percent") && error.contains("cpu_percent_max"),
+        "{error}"
+    );
+    std::fs::write(&file, "[limits]\ncpu_percent_max = 20\n").unwrap();
     let dry = done(&format!("{set} --dry-run")).await;
-    assert!(dry.contains("+ guard.cpu_percent_max = 20") && dry.contains("1 agent would get"), "{dry}");
+    assert!(dry.contains("+ limits.cpu_percent_max = 20") && dry.contains("1 agent would get"), "{dry}");
     assert_eq!(*web.borrow(), "");
     let note = ["--note", "for the weekend", "--wait"];
     let arguments: Vec<&str> =
@@ -185,7 +188,7 @@ async fn check_config(
     got(web, "cpu_percent_max = 20").await;
     assert_eq!(*db.borrow(), "", "another group's settings");
 
-    std::fs::write(&file, "[guard]\ncpu_percent_max = 30\n").unwrap();
+    std::fs::write(&file, "[limits]\ncpu_percent_max = 30\n").unwrap();
     done(&format!("{set} --rollout 100%")).await;
     got(web, "cpu_percent_max = 30").await;
     done("config rollback web --wait").await;

@@ -153,8 +153,7 @@ async fn check_commands(node: &Node) {
         (&["query", "SHOW TABLES", "--url", "http://127.0.0.1:1"], 2, "cannot reach a node"),
     ] {
         let output = tokio::process::Command::new(program())
-            .arg("ctl")
-            .args(arguments)
+            .args(crate::test_node::command_line(arguments))
             .env("METAFLOW_URL", &node.url)
             .output()
             .await

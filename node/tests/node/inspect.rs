@@ -140,7 +140,7 @@ async fn check_dead_peer(node: &Node, folder: &Path) {
     let bundle = folder.join("bundle-without-n1.tar.gz").display().to_string();
     for (arguments, code, part) in [
         (&["doctor"][..], 3, "n1    fail    node"),
-        (&["doctor", "--troubles"], 3, "n1: node: restart it"),
+        (&["doctor", "--problems"], 3, "n1: node: restart it"),
         (&["member", "show", "n1"], 0, "it is dead"),
         (&["member", "drain", "n1", "--dry-run"], 4, "member remove n1"),
         (&["member", "drain", "n1", "--force"], 4, "member remove n1"),

@@ -68,7 +68,7 @@ impl SecuredNode {
         let text = std::fs::read_to_string(&file).unwrap();
         let text = text.replace("[http]\n", &format!("[http]\ntokens_file = {tokens:?}\n"));
         let text = format!(
-            "{text}[tls]\ncertificate = {:?}\nkey = {:?}\nclient_authority = {:?}\n",
+            "{text}[tls]\ncertificate = {:?}\nkey = {:?}\nclient_ca = {:?}\n",
             tls.join("n1.crt"),
             tls.join("n1.key"),
             tls.join("ca.crt")
@@ -105,7 +105,7 @@ impl SecuredNode {
         let folder = self.folder.join(folder);
         let identity = identity
             .then(|| Identity { certificate: folder.join("agent.crt"), key: folder.join("agent.key") });
-        Client::load(ClientFiles { authority: folder.join("ca.crt"), identity }, protocol).unwrap()
+        Client::load(ClientFiles { ca: folder.join("ca.crt"), identity }, protocol).unwrap()
     }
 
     async fn try_get(&self, path: &str, token: Option<&str>) -> Option<String> {
@@ -177,7 +177,7 @@ async fn clients_need_a_certificate_and_a_token() {
 
     let metrics = node.try_get("/metrics", Some(&node.read)).await.unwrap();
     for name in [
-        "metaflow_tls_certificate_end_seconds",
+        "metaflow_tls_certificate_expiry_seconds",
         "http_requests_unauthorized_total{reason=\"no_token\"}",
         "http_requests_unauthorized_total{reason=\"unknown_token\"}",
         "http_requests_unauthorized_total{reason=\"scope\"}",
@@ -232,7 +232,7 @@ async fn check_commands(node: &SecuredNode) {
         (format!("http://127.0.0.1:{}", node.http_port), format!("https://127.0.0.1:{}", node.http_port));
     let (ca, other) = (node.folder.join("tls/ca.crt"), node.folder.join("other/ca.crt"));
     let (ca, other) = (ca.to_str().unwrap(), other.to_str().unwrap());
-    let query = &["ctl", "query", "SHOW TABLES"];
+    let query = &["query", "SHOW TABLES"];
     for (arguments, code, part) in [
         (&["--url", &https, "--ca", ca, "--token", &node.read][..], 0, "l7_flow_log"),
         (&["--url", &https, "--ca", ca], 1, "scope read"),
@@ -350,8 +350,8 @@ async fn cross_site_requests_are_rejected() {
     for (method, path, head, status, part) in [
         ("GET", query, &[][..], 200, "l7_flow_log"),
         ("GET", query, &[("host", "metaflow.example")], 200, "l7_flow_log"),
-        ("GET", query, &[("host", "evil.example")], 403, "http.names"),
-        ("GET", "/health/live", &[("host", "evil.example")], 403, "http.names"),
+        ("GET", query, &[("host", "evil.example")], 403, "http.allowed_hosts"),
+        ("GET", "/health/live", &[("host", "evil.example")], 403, "http.allowed_hosts"),
         ("POST", query, &[("origin", "http://evil.example")], 403, "cross-site request"),
         (
             "GET",

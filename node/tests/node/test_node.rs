@@ -196,10 +196,10 @@ impl Node {
         text.lines().filter(|line| line.contains(name)).collect::<Vec<_>>().join("\n")
     }
 
-    /// Runs `metaflow ctl`. Returns its exit code and output.
+    /// Runs a client command against this node. Returns its exit code and output.
     pub(crate) async fn ctl(&self, arguments: &[&str]) -> (Option<i32>, String) {
         let command =
-            Command::new(program()).arg("ctl").args(arguments).env("METAFLOW_URL", &self.url).output();
+            Command::new(program()).args(command_line(arguments)).env("METAFLOW_URL", &self.url).output();
         let output = command.await.unwrap();
         let text = [output.stdout, output.stderr].concat();
         (output.status.code(), String::from_utf8_lossy(&text).into_owned())
@@ -324,4 +324,10 @@ pub(crate) fn requests(agent_id: u32, seq: u64, rows: u32, second: u64) -> Batch
         ]),
     };
     encode_batch(agent_id, seq, L7_FLOW_LOG.number, rows, &columns)
+}
+
+/// The arguments of `metaflow` for a client command, with `ctl` in front of the administrative ones.
+pub(crate) fn command_line<'a>(arguments: &[&'a str]) -> Vec<&'a str> {
+    let is_top_level = matches!(arguments, ["top" | "query" | "trace" | "profile" | "doctor", ..]);
+    (!is_top_level).then_some("ctl").into_iter().chain(arguments.iter().copied()).collect()
 }

@@ -5,10 +5,10 @@ const LOSSES: Record<string, string> = {
     "Rows dropped because no node accepted them in time. Restore the nodes or raise spool.bytes_max.",
   disk_full: "Rows dropped because the host's disk was full. Free up space in data_dir.",
   spool_corrupt: "Rows in damaged or deleted spool files. Check the host's disk and cleanup jobs.",
-  emit_backlog: "Rows produced faster than the agent could write them. Raise guard.cpu_percent_max.",
+  emit_backlog: "Rows produced faster than the agent could write them. Raise limits.cpu_percent_max.",
   rejected: "Rows permanently rejected by a node. See the node's log for the reason.",
   batch_too_large: "Rows that were too large to send.",
-  shed_packets: "Packets shed to stay within the agent's resource limits. Raise the limits in [guard].",
+  shed_packets: "Packets shed to stay within the agent's resource limits. Raise the limits in [limits].",
   kernel_drops: "Packets that arrived faster than the agent could read them. Raise capture.ring.",
   connection_ends: "Connection close events that the kernel could not report.",
   shortened_transfers: "Large transfers truncated because they arrived too fast. Raise ebpf.ring.",
@@ -19,7 +19,7 @@ const LOSSES: Record<string, string> = {
   io_uring_submissions: "io_uring operations that cannot be distinguished on this kernel.",
   host_event_drops:
     "Stack samples and process events dropped for lack of buffer space. Profiles have fewer samples.",
-  request_rows: "Requests not logged because of guard.request_rows_max. Metrics still count them.",
+  request_rows: "Requests not logged because of limits.request_rows_max. Metrics still count them.",
   excess_sockets: "Traffic on sockets beyond the ebpf.sockets_max limit.",
 };
 

@@ -200,10 +200,10 @@ mod tests {
         check(
             |at, sample| {
                 if at == 3 {
-                    (sample.is_applied, sample.rejected) = (false, Some("guard.cpu: unknown".to_owned()));
+                    (sample.is_applied, sample.rejected) = (false, Some("limits.cpu: unknown".to_owned()));
                 }
             },
-            Some("1 of 10 agents rejected it: guard.cpu"),
+            Some("1 of 10 agents rejected it: limits.cpu"),
         );
     }
 

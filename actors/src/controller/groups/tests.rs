@@ -75,8 +75,8 @@ fn children_inherit_and_override_and_equal_configs_share_a_version() {
     let rig = Fixture::new();
     rig.group("web", "", hosts(&["web-*"]));
     assert_eq!(rig.wanted(&who("web-1")).config.version, 0, "nothing is set");
-    rig.set("default", "[guard]\ncpu_percent_max = 50\nmemory_max = \"128 MiB\"", None);
-    rig.set("web", "[guard]\ncpu_percent_max = 20", None);
+    rig.set("default", "[limits]\ncpu_percent_max = 50\nmemory_max = \"128 MiB\"", None);
+    rig.set("web", "[limits]\ncpu_percent_max = 20", None);
     let (web, other) = (rig.wanted(&who("web-1")), rig.wanted(&who("db-1")));
     assert_eq!((web.version.as_str(), other.version.as_str()), ("web@1", "default@1"));
     assert!(web.config.toml.contains("cpu_percent_max = 20") && web.config.toml.contains("128 MiB"));
@@ -84,7 +84,7 @@ fn children_inherit_and_override_and_equal_configs_share_a_version() {
     assert_ne!(web.config.version, other.config.version);
     assert!(web.config.version < 1 << 48, "short in a heartbeat");
     // Equivalent settings yield the same configuration, so nothing is sent to agents.
-    rig.set("web", "# why\n[guard]\ncpu_percent_max   =   20", None);
+    rig.set("web", "# why\n[limits]\ncpu_percent_max   =   20", None);
     let again = rig.wanted(&who("web-1"));
     assert_eq!((again.config.version, again.version.as_str()), (web.config.version, "web@2"));
 }
@@ -94,11 +94,11 @@ fn rollout_can_be_promoted_rolled_back_and_stopped() {
     let rig = Fixture::new();
     let agents: Vec<AgentIdentity> = (0..200).map(|at| who(&format!("h{at}"))).collect();
     let with = |text: &str| agents.iter().filter(|who| rig.wanted(who).config.toml.contains(text)).count();
-    rig.set("default", "[guard]\ncpu_percent_max = 50", None);
-    let plan = rig.set("default", "[guard]\ncpu_percent_max = 20", Some(Share(1_000)));
+    rig.set("default", "[limits]\ncpu_percent_max = 50", None);
+    let plan = rig.set("default", "[limits]\ncpu_percent_max = 20", Some(Share(1_000)));
     assert_eq!(
         plan.summary,
-        ["default@2 for 10%", "- guard.cpu_percent_max = 50", "+ guard.cpu_percent_max = 20"]
+        ["default@2 for 10%", "- limits.cpu_percent_max = 50", "+ limits.cpu_percent_max = 20"]
     );
     let first = with("max = 20");
     assert!((5..40).contains(&first) && with("max = 50") == 200 - first, "{first}");
@@ -113,7 +113,7 @@ fn rollout_can_be_promoted_rolled_back_and_stopped() {
     assert!(rig.refused(&Change::Rollback { group: "default".to_owned(), to: None }).contains("before 1"));
 
     // Once stopped, the rollout's agents revert and it cannot be promoted.
-    rig.set("default", "[guard]\ncpu_percent_max = 10", Some(Share(5_000)));
+    rig.set("default", "[limits]\ncpu_percent_max = 10", Some(Share(5_000)));
     assert!(with("max = 10") > 0);
     let stop =
         |version| Change::Stop { group: "default".to_owned(), version, reason: "they shed".to_owned() };
@@ -171,7 +171,7 @@ fn invalid_changes_are_rejected_without_effect() {
         (Change::DeleteGroup { name: "a".to_owned() }, &["child groups (b)"]),
         (Change::DeleteGroup { name: ROOT.to_owned() }, &["cannot be deleted"]),
         (set("gone", "", None), &["no group"]),
-        (set("a", "[guard]\ncpu = 1", None), &["guard.cpu", "cpu_percent_max"]),
+        (set("a", "[limits]\ncpu = 1", None), &["limits.cpu", "cpu_percent_max"]),
         (set("a", "servers = []", None), &["servers", "locally on each host"]),
         (Change::Promote { group: "a".to_owned(), share: None }, &["no rollout"]),
         (Change::Rollback { group: "a".to_owned(), to: Some(9) }, &["no version 9", "[1]"]),
@@ -191,9 +191,9 @@ fn invalid_changes_are_rejected_without_effect() {
 #[test]
 fn group_keeps_recent_and_current_versions() {
     let rig = Fixture::new();
-    rig.set("default", "[guard]\ncpu_percent_max = 1", None);
+    rig.set("default", "[limits]\ncpu_percent_max = 1", None);
     for percent in 2..30 {
-        rig.set("default", &format!("[guard]\ncpu_percent_max = {percent}"), Some(Share(1)));
+        rig.set("default", &format!("[limits]\ncpu_percent_max = {percent}"), Some(Share(1)));
     }
     let group = Arc::clone(rig.registry.groups().group(ROOT).unwrap());
     let numbers: Vec<u64> = group.versions.iter().map(|version| version.number).collect();

@@ -196,7 +196,7 @@ fn decode_response(mut response: &[u8], xid: i32) -> anyhow::Result<Option<&[u8]
     match response.try_get_i32()? {
         0 => Ok(Some(response)),
         NO_NODE => Ok(None),
-        NO_AUTH => bail!("permission denied: check sources.zookeeper_login_file"),
+        NO_AUTH => bail!("permission denied: check discovery.zookeeper_login_file"),
         AUTH_FAILED => bail!("authentication failed"),
         error => bail!("ZooKeeper error {error}"),
     }

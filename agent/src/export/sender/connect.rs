@@ -17,7 +17,7 @@ use crate::config::is_local;
 pub(super) async fn connect(config: &Config, server: &str) -> anyhow::Result<Channel> {
     ensure!(
         config.tls.is_some() || config.insecure || is_local(server),
-        "TLS is required for non-loopback server {server}: set tls.authority, or set insecure = true to send \
+        "TLS is required for non-loopback server {server}: set tls.ca, or set insecure = true to send \
          this host's data in plaintext"
     );
     let scheme = if config.tls.is_some() { "https" } else { "http" };

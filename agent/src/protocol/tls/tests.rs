@@ -57,23 +57,23 @@ fn aborted_handshake_is_attributed_to_the_other_side() {
         assert_eq!(talker.sessions[0].texts.response_exception(), exception);
         assert_eq!(talker.sessions[0].texts.endpoint(), "TLS handshake");
     };
-    let unknown = "the client broke off the handshake: unknown authority";
+    let unknown = "the client aborted the handshake: unknown CA";
     for server in [TLS_1_2, TLS_1_3] {
         check(&[server, &[(ALERT, 2, &[2, 48])]], "ServerError 48 2000", unknown);
     }
-    let secret = "the client broke off the handshake";
+    let secret = "the client aborted the handshake";
     for length in [19, 35] {
         check(&[TLS_1_3, &[KEYS, (DATA, length, ENCRYPTED)]], "ServerError 0 2000", secret);
     }
     // Node.js disconnects without an alert.
     check(&[TLS_1_3], "ServerError 0 1000", secret);
-    let version = "the server broke off the handshake: unsupported version of TLS";
+    let version = "the server aborted the handshake: unsupported version of TLS";
     check(&[&[(ALERT, 2, &[2, 70])]], "ClientError 70 1000", version);
-    let own = "the server broke off the handshake: internal error";
+    let own = "the server aborted the handshake: internal error";
     check(&[&[(ALERT, 2, &[2, 80])]], "ServerError 80 1000", own);
     // A server that requires a client certificate sends its alert after the client has finished.
     let done: &[Record<'_>] = &[(HANDSHAKE, 102, &[16]), KEYS, (HANDSHAKE, 40, ENCRYPTED)];
-    let missing = "the server broke off the handshake: certificate required";
+    let missing = "the server aborted the handshake: certificate required";
     check(&[TLS_1_2, done, &[(ALERT, 2, &[2, 116])]], "ClientError 116 3000", missing);
 }
 

@@ -112,7 +112,7 @@ impl BatchEncoder {
         if let Some(running) = &mut self.settings.running
             && running.has_changed().unwrap_or(false)
         {
-            self.emitter.set_request_rows_max(running.borrow_and_update().guard.request_rows_max);
+            self.emitter.set_request_rows_max(running.borrow_and_update().limits.request_rows_max);
         }
         drop_node_traffic(&mut output, &self.settings.nodes.borrow());
         // The host inventory is held for one chunk, a fraction of a millisecond.

@@ -30,13 +30,13 @@ pub(crate) struct AllowedHosts {
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub(super) enum CrossSiteError {
     #[error(
-        "host name {0:?} is not allowed: add it to http.names in the node's configuration, or use the node's \
-         IP address"
+        "host name {0:?} is not allowed: add it to http.allowed_hosts in the node's configuration, or use \
+         the node's IP address"
     )]
     Host(String),
     #[error(
         "cross-site request from {0} rejected; if that is a reverse proxy in front of this node, add its \
-         name to http.names in the node's configuration"
+         name to http.allowed_hosts in the node's configuration"
     )]
     Origin(String),
     #[error(
@@ -168,7 +168,7 @@ mod tests {
         let two = names.check(&headers(&[("host", "127.0.0.1"), ("host", "evil.example")]));
         assert!(matches!(two, Err(CrossSiteError::Host(_))));
         let refused = names.check(&headers(&[("host", "evil.example")])).unwrap_err().to_string();
-        assert!(refused.contains("evil.example") && refused.contains("http.names"), "{refused}");
+        assert!(refused.contains("evil.example") && refused.contains("http.allowed_hosts"), "{refused}");
     }
 
     #[test]

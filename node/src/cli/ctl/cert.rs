@@ -211,12 +211,12 @@ fn report(directory: &Path, leaves: &[Leaf]) -> String {
             text += &format!(
                 "Node {name}: copy {crt}, {key} and {ca} to the node, make them readable only by its user, \
                  and add to node.toml:\n\n  [tls]\n  certificate = \"/etc/metaflow/tls/{name}.crt\"\n  key = \
-                 \"/etc/metaflow/tls/{name}.key\"\n  client_authority = \"/etc/metaflow/tls/ca.crt\"\n\n"
+                 \"/etc/metaflow/tls/{name}.key\"\n  client_ca = \"/etc/metaflow/tls/ca.crt\"\n\n"
             );
         } else {
             text += &format!(
                 "Agents: copy {crt}, {key} and {ca} to each host, make them readable only by the agent's \
-                 user, and add to agent.toml:\n\n  [tls]\n  authority = \"/etc/metaflow/tls/ca.crt\"\n  \
+                 user, and add to agent.toml:\n\n  [tls]\n  ca = \"/etc/metaflow/tls/ca.crt\"\n  \
                  certificate = \"/etc/metaflow/tls/{name}.crt\"\n  key = \"/etc/metaflow/tls/{name}.key\"\n\n"
             );
         }
@@ -252,9 +252,9 @@ mod tests {
     /// Attempts a handshake from `client` to `server` on 127.0.0.1.
     async fn handshake(server: &str, client: &str, directory: &Path) -> Result<(), String> {
         let ca = path(directory, "ca", "crt");
-        let files = ServerFiles { identity: identity(directory, server), client_authority: Some(ca.clone()) };
+        let files = ServerFiles { identity: identity(directory, server), client_ca: Some(ca.clone()) };
         let server = Server::load(files, HTTP_2).unwrap();
-        let files = ClientFiles { authority: ca, identity: Some(identity(directory, client)) };
+        let files = ClientFiles { ca, identity: Some(identity(directory, client)) };
         let client = Client::load(files, HTTP_2).unwrap();
         let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
         let port = listener.local_addr().unwrap().port();

@@ -108,7 +108,7 @@ impl Client {
                 ));
             }
             (true, Some(ca)) => {
-                let files = ClientFiles { authority: ca.clone(), identity: None };
+                let files = ClientFiles { ca: ca.clone(), identity: None };
                 let failed = |error| Failure::Usage(format!("{:#}", anyhow::Error::from(error)));
                 Some(metaflow_tls::Client::load(files, HTTP_1).map_err(failed)?)
             }

@@ -1,4 +1,4 @@
-//! `metaflow ctl doctor`: diagnoses problems with the nodes, their machines and their stores, and suggests
+//! `metaflow doctor`: diagnoses problems with the nodes, their machines and their stores, and suggests
 //! fixes.
 
 use clap::Args;
@@ -15,27 +15,27 @@ const COLUMNS: [Column; 4] =
     [column("NODE", "node"), column("HEALTH", "health"), column("CHECK", "check"), column("FOUND", "found")];
 
 #[derive(Debug, Args)]
-pub(super) struct Arguments {
+pub(crate) struct Arguments {
     /// Only check this node, by name or ID.
     #[arg(long)]
     node: Option<String>,
     /// Only show problems.
     #[arg(long)]
-    troubles: bool,
+    problems: bool,
     #[command(flatten)]
     view: View,
 }
 
 /// Prints the results of all checks. Exits with 3 if a check failed or a node did not respond.
 pub(super) async fn run(client: &Client, arguments: Arguments) -> Result<(), Failure> {
-    let Arguments { node, troubles, view } = arguments;
+    let Arguments { node, problems, view } = arguments;
     view.run(async |format| {
-        render(&fetch(client, "/v1/doctor", &[("node", node.clone())]).await?, troubles, format)
+        render(&fetch(client, "/v1/doctor", &[("node", node.clone())]).await?, problems, format)
     })
     .await
 }
 
-fn render(response: &Value, troubles: bool, format: Format) -> Result<Rendered, Failure> {
+fn render(response: &Value, problems: bool, format: Format) -> Result<Rendered, Failure> {
     let NodeResponses { responses, problem } = nodes(response);
     let mut checks: Vec<Object> = Vec::new();
     for answer in &responses {
@@ -46,7 +46,7 @@ fn render(response: &Value, troubles: bool, format: Format) -> Result<Rendered, 
     }
     let count = |health: &str| checks.iter().filter(|check| field(check, "health") == health).count();
     let (warned, failed) = (count("warn"), count("fail"));
-    checks.retain(|check| !troubles || field(check, "health") != "ok");
+    checks.retain(|check| !problems || field(check, "health") != "ok");
     let failed = match failed {
         0 => None,
         1 => Some("1 check failed".to_owned()),

@@ -1,4 +1,4 @@
-//! `metaflow ctl profile`: shows where processes spend their time, by function.
+//! `metaflow profile`: shows where processes spend their time, by function.
 
 use std::time::Duration;
 
@@ -15,7 +15,7 @@ use super::{
 use crate::clock;
 
 #[derive(Debug, Args)]
-pub(super) struct Arguments {
+pub(crate) struct Arguments {
     /// Process name. Default: all processes combined.
     process: Option<String>,
     /// Whether to show on-CPU or off-CPU time.
@@ -71,7 +71,7 @@ pub(super) async fn run(client: &Client, arguments: Arguments) -> Result<(), Fai
     if total == 0 {
         let subject = process.unwrap_or_else(|| "any process".to_owned());
         return Err(Failure::Degraded(format!(
-            "no {} samples for {subject} in the last {}; `metaflow ctl query \"SHOW TAG app_service VALUES \
+            "no {} samples for {subject} in the last {}; `metaflow query \"SHOW TAG app_service VALUES \
              FROM in_process\"` lists the processes, and the agent's [profile] section controls what is \
              sampled",
             event.name(),

@@ -1,4 +1,4 @@
-//! `metaflow ctl query`: runs a SQL query and prints the result.
+//! `metaflow query`: runs a SQL query and prints the result.
 
 use std::{env, fs};
 
@@ -13,7 +13,7 @@ use super::{
 };
 
 #[derive(Debug, Args)]
-pub(super) struct Arguments {
+pub(crate) struct Arguments {
     /// The SQL query, in quotes. See docs/sql.md for the syntax.
     sql: String,
     /// Database: flow_metrics, flow_log, profile, event or flow_tag. Default: the one that contains the

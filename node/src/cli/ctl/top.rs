@@ -1,4 +1,4 @@
-//! `metaflow ctl top`: a live view of the services that are handling requests.
+//! `metaflow top`: a live view of the services that are handling requests.
 //!
 //! Each refresh runs five queries: rates and errors from the metrics, latencies from the request log (where
 //! percentiles are exact), callers from the service map, pending requests, and, from the flows, services
@@ -18,7 +18,7 @@ use serde_json::Value;
 use super::{Client, Failure, QueryResult, arguments::repeat, print, table};
 
 #[derive(Debug, Args)]
-pub(super) struct Arguments {
+pub(crate) struct Arguments {
     /// Print the table once and exit. Exits with 3 if no named service had requests.
     #[arg(long)]
     once: bool,

@@ -1,4 +1,4 @@
-//! `metaflow ctl trace`: shows a trace as a tree, with each span's duration and how it was linked to its
+//! `metaflow trace`: shows a trace as a tree, with each span's duration and how it was linked to its
 //! parent.
 
 use std::time::Duration;
@@ -16,7 +16,7 @@ use super::{
 use crate::clock;
 
 #[derive(Debug, Args)]
-pub(super) struct Arguments {
+pub(crate) struct Arguments {
     /// A trace ID, or the ID of one of its rows as shown by -o wide.
     id: String,
     /// How far back to search for the end of the trace.

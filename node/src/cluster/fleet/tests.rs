@@ -148,8 +148,8 @@ async fn changes_replicate_and_converge_after_a_partition() {
     // have.
     connect_members(&nodes, &[0]);
     connect_members(&nodes, &[1, 2]);
-    nodes[0].set("[guard]\ncpu_percent_max = 10").await;
-    nodes[1].set("[guard]\ncpu_percent_max = 20").await;
+    nodes[0].set("[limits]\ncpu_percent_max = 10").await;
+    nodes[1].set("[limits]\ncpu_percent_max = 20").await;
     let make = |name: &str| Change::Group {
         name: name.to_owned(),
         parent: String::new(),
@@ -238,7 +238,7 @@ async fn rollout_stops_on_every_node_when_agents_shed_load() {
     let watching: Vec<_> =
         nodes.iter().map(|node| tokio::spawn(node.fleet.clone().watch_rollouts())).collect();
     let group = ROOT.to_owned();
-    let settings = "[guard]\ncpu_percent_max = 1".to_owned();
+    let settings = "[limits]\ncpu_percent_max = 1".to_owned();
     let share = Some(Share(5_000));
     let change = Change::Set { group, settings, share, note: String::new() };
     nodes[1].fleet.change(change, false).await.unwrap();

@@ -87,7 +87,7 @@ pub(super) fn certificates(node_state: &NodeHandle) -> Vec<Check> {
         Ok(Some(tls)) => {
             let mut checks = vec![rules::certificate("tls.certificate", tls.certificate_expiry(), now)];
             let authority = tls.client_ca_expiry();
-            checks.extend(authority.map(|end| rules::certificate("tls.client_authority", end, now)));
+            checks.extend(authority.map(|end| rules::certificate("tls.client_ca", end, now)));
             checks
         }
         Ok(None) => {

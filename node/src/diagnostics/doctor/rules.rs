@@ -185,7 +185,7 @@ pub(super) fn agent_faults(hosts: &str, fault: &str) -> Check {
 /// The check for a discovery provider that no agent has ever reached.
 pub(super) fn missing_source(kind: &str, hosts: &str, error: &str) -> Check {
     let advice =
-        "see [sources] in agent.toml on those hosts, and docs/sources.md for the required permissions";
+        "see [discovery] in agent.toml on those hosts, and docs/discovery.md for the required permissions";
     Check::warn("source", format!("no metadata from {kind} on {hosts}: {error}"), advice)
 }
 

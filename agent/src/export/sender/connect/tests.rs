@@ -105,15 +105,14 @@ async fn connections_are_encrypted_and_the_second_one_resumes_the_session() {
     let directory = tempfile::tempdir().unwrap();
     let directory = directory.path();
     certificates(directory, &["node", "agent"]);
-    let authority = directory.join("ca.crt");
-    let files =
-        ServerFiles { identity: identity(directory, "node"), client_authority: Some(authority.clone()) };
+    let ca = directory.join("ca.crt");
+    let files = ServerFiles { identity: identity(directory, "node"), client_ca: Some(ca.clone()) };
     let peer: Arc<TestNode> = TestNode::new(NodeBehavior::Commit);
     let (behind, _task) = peer.serve().await;
     let (server, mut handshakes) = tls_proxy(Server::load(files, HTTP_2).unwrap(), behind.clone()).await;
 
     let mut config = Config::new(vec![]);
-    let files = ClientFiles { authority: authority.clone(), identity: Some(identity(directory, "agent")) };
+    let files = ClientFiles { ca: ca.clone(), identity: Some(identity(directory, "agent")) };
     config.tls = Some(Client::load(files, HTTP_2).unwrap());
     for expected in ["Some(Full)", "Some(Resumed)"] {
         hello(&config, &server).await.unwrap();
@@ -122,7 +121,7 @@ async fn connections_are_encrypted_and_the_second_one_resumes_the_session() {
     // A plaintext server, and a client without a certificate.
     let error = hello(&config, &behind).await.unwrap_err();
     assert!(format!("{error:#}").contains("TLS handshake failed"), "{error:#}");
-    config.tls = Some(Client::load(ClientFiles { authority, identity: None }, HTTP_2).unwrap());
+    config.tls = Some(Client::load(ClientFiles { ca, identity: None }, HTTP_2).unwrap());
     let error = hello(&config, &server).await.unwrap_err();
     assert!(format!("{error:?}").contains("CertificateRequired"), "{error:?}");
 }

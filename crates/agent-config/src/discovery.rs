@@ -1,4 +1,4 @@
-//! The `[sources]` section: service discovery providers, which supply metadata that is not available on the
+//! The `[discovery]` section: service discovery providers, which supply metadata that is not available on the
 //! host.
 
 use std::path::PathBuf;
@@ -114,7 +114,7 @@ impl Sources {
         for region in aws_regions {
             let is_region = region.contains('-')
                 && region.bytes().all(|byte| byte.is_ascii_alphanumeric() || byte == b'-');
-            ensure!(is_region, "sources.aws_regions: {region:?} is not a region name such as eu-central-1");
+            ensure!(is_region, "discovery.aws_regions: {region:?} is not a region name such as eu-central-1");
         }
         for (key, settings) in
             [("consul", consul), ("zookeeper", zookeeper), ("etcd", etcd), ("nacos", nacos)]
@@ -123,7 +123,7 @@ impl Sources {
         }
         ensure!(
             tls.certificate.is_some() == tls.key.is_some(),
-            "sources.tls.certificate and sources.tls.key must be set together"
+            "discovery.tls.certificate and discovery.tls.key must be set together"
         );
         Ok(())
     }
@@ -133,20 +133,20 @@ fn check_registry(key: &str, setting: &str) -> anyhow::Result<()> {
     let Registry { is_encrypted, servers, path } = Registry::new(setting);
     ensure!(
         servers.iter().all(|server| port_of(server).is_some()),
-        "sources.{key}: {setting:?} is not host:port or a comma-separated list of host:port"
+        "discovery.{key}: {setting:?} is not host:port or a comma-separated list of host:port"
     );
     ensure!(
         key != "zookeeper" || !is_encrypted,
-        "sources.zookeeper: {setting:?} uses https://, but TLS is not supported for ZooKeeper"
+        "discovery.zookeeper: {setting:?} uses https://, but TLS is not supported for ZooKeeper"
     );
     ensure!(
         key != "etcd" || !path.is_empty(),
-        "sources.etcd: {setting:?} is missing the key prefix of the services: use e.g. \"{}/services\"",
+        "discovery.etcd: {setting:?} is missing the key prefix of the services: use e.g. \"{}/services\"",
         setting.trim_end_matches('/')
     );
     ensure!(
         key != "nacos" || path.is_empty(),
-        "sources.nacos: {setting:?} must not have a path: all namespaces are read"
+        "discovery.nacos: {setting:?} must not have a path: all namespaces are read"
     );
     Ok(())
 }
