@@ -174,7 +174,7 @@ fn millions_of_empty_strings_are_rejected_before_allocation() {
     for rows in [1, BATCH_ROWS_MAX] {
         let (result, peak) = measure_decode(&batch(&L7_FLOW_LOG, rows, &message));
         let error = result.unwrap_err().to_string();
-        assert!(error.contains(&format!("more strings are listed than {rows} rows")), "{error}");
+        assert!(error.contains(&format!("more strings than {rows} rows")), "{error}");
         assert!(peak < COLUMNS_BYTES_MAX + DECOMPRESSOR_BYTES, "{peak} bytes");
     }
 }

@@ -71,7 +71,9 @@ fn survives(options: &[String]) {
     fs::write(path("agent.toml"), config).unwrap();
     let mut command = Command::new("setpriv");
     command.args(options).args([env!("CARGO_BIN_EXE_metaflow-agent"), "--config"]).arg(path("agent.toml"));
-    command.env("RUST_LOG", "info,metaflow_agent::probes=debug").stderr(File::create(path("log")).unwrap());
+    command
+        .env("RUST_LOG", "info,metaflow_agent::ebpf::loader=debug")
+        .stderr(File::create(path("log")).unwrap());
     let mut agent = Program(command.spawn().unwrap());
     // A new copy of a TLS library shows that files are still examined after the crafted one.
     let library = "import ssl, shutil, ctypes, sys\n\
@@ -88,7 +90,7 @@ fn survives(options: &[String]) {
     let _user_of_tls = Program(command.spawn().unwrap());
     wait_until("a new library is not probed", &path("log"), || {
         let log = fs::read_to_string(path("log")).unwrap();
-        log.lines().any(|line| line.contains("file is probed") && line.contains("libssl-copy.so"))
+        log.lines().any(|line| line.contains("attached probes to file") && line.contains("libssl-copy.so"))
     });
     let status = fs::read_to_string(format!("/proc/{}/status", agent.0.id())).unwrap();
     let peak = status.lines().find_map(|line| line.strip_prefix("VmHWM:")?.split_whitespace().next());

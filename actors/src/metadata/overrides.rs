@@ -88,7 +88,8 @@ impl Overrides {
 
     /// Returns a host's static tags as attributes.
     pub fn attributes(&self, name: &str, machine_id: &str) -> Vec<(String, String)> {
-        let keys = [name, metaflow_wire::host_machine_id(machine_id), machine_id];
+        let mut keys = vec![name, metaflow_wire::host_machine_id(machine_id), machine_id];
+        keys.dedup();
         let tags = keys.into_iter().filter_map(|host| self.hosts.get(host));
         tags.flatten().map(|(name, value)| (format!("{PREFIX}{name}"), value.clone())).collect()
     }

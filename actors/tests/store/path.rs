@@ -183,7 +183,8 @@ async fn wal_buffers_more_than_fits_in_memory_and_every_batch_is_stored() {
     let (reply, mut answers) = ingester::acks();
     kit::signal(Signal::STOP, process);
     for seq in 0..BATCHES {
-        run.send(batch(seq, false), &reply).await;
+        // From several agents, because one may use only its share of the WAL.
+        run.send(wire::Batch { agent_id: 7 + (seq % 4) as u32, ..batch(seq, false) }, &reply).await;
     }
     wait_for(&mut answers, BATCHES, |acks| acks.received.count()).await;
     let waiting = || run.ingester.metrics().waiting.load(Relaxed);

@@ -447,8 +447,9 @@ mod tests {
             symbols.spaces.get_mut(&(pid, space)).unwrap().bytes[2] = bytes;
             symbols.grow(bytes);
         }
-        let is_named =
-            |symbols: &mut Symbols, space| symbols.user(pid, space, address, false).ends_with("own_pid");
+        let is_named = |symbols: &mut Symbols, space| {
+            symbols.user(pid, space, address, false).ends_with("innermost_pid")
+        };
         assert!(is_named(&mut symbols, 1) && !is_named(&mut symbols, 2));
         symbols.tick(EMPTIED_MS);
         assert!(is_named(&mut symbols, 2));

@@ -32,7 +32,7 @@ pub enum RemoteConfigError {
     Size,
     #[error("the configuration is not valid TOML: {0}")]
     Syntax(String),
-    #[error("{0} can only be set on each host alone, in its agent.toml")]
+    #[error("{0} can only be set locally on each host, in agent.toml")]
     Local(String),
     #[error("{key}: {reason}")]
     Key { key: String, reason: String },

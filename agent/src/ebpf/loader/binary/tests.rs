@@ -60,7 +60,7 @@ fn a_go_function_table_has_no_more_entries_than_bytes() {
     build[24..32].copy_from_slice(&(HEADER_BYTES + data.len() as u64).to_le_bytes());
     let data = [&data[..], b"\xff Go buildinf:\x08\x02", &[0; 16], b"\x06go1.20", &[0; 32]].concat();
     with_elf(&data, &[section(64, SHT_PROGBITS, 0, 64), build], |elf| {
-        assert_eq!(find(elf, true).unwrap().go_problem, Some("the functions of Go's runtime have no names"));
+        assert_eq!(find(elf, true).unwrap().go_problem, Some("no symbols for the Go runtime"));
     });
 }
 
