@@ -1,15 +1,15 @@
 CREATE TABLE IF NOT EXISTS profile.`in_process`
 (
-    `start_time` DateTime64(6, 'UTC') COMMENT 'start of the period that the row sums up' CODEC(T64, LZ4),
+    `start_time` DateTime64(6, 'UTC') COMMENT 'start of the period that the row covers' CODEC(T64, LZ4),
     `time` DateTime64(6, 'UTC') COMMENT 'end of the period' CODEC(T64, LZ4),
     `agent_id` UInt32 COMMENT 'agent that sent the row' CODEC(T64, ZSTD(1)),
-    `batch_seq` UInt64 COMMENT 'number of the batch that the row came with' CODEC(DoubleDelta, LZ4),
-    `app_service_id` UInt32 COMMENT 'process, by its command or script' CODEC(T64, ZSTD(1)),
-    `profile_event_type` String COMMENT 'on-cpu: computing; off-cpu: waiting' CODEC(ZSTD(1)),
-    `profile_language_type` String COMMENT 'how it was measured' CODEC(ZSTD(1)),
+    `batch_seq` UInt64 COMMENT 'sequence number of the row\'s batch' CODEC(DoubleDelta, LZ4),
+    `app_service_id` UInt32 COMMENT 'process, identified by its command or script' CODEC(T64, ZSTD(1)),
+    `profile_event_type` String COMMENT 'on-cpu (running) or off-cpu (blocked)' CODEC(ZSTD(1)),
+    `profile_language_type` String COMMENT 'profiling method' CODEC(ZSTD(1)),
     `profile_value_unit` String COMMENT 'unit of profile_value' CODEC(ZSTD(1)),
-    `profile_location_str` String COMMENT 'thread (`[t]`), then functions, outermost first, joined by `;`: `[k]` kernel, `[file]` no symbols' CODEC(ZSTD(1)),
-    `profile_value` UInt64 COMMENT 'time in this stack, microseconds' CODEC(T64, ZSTD(1)),
+    `profile_location_str` String COMMENT 'thread (`[t]`), then frames from the root, joined by `;`; `[k]` kernel, `[file]` no symbols' CODEC(ZSTD(1)),
+    `profile_value` UInt64 COMMENT 'time spent in this stack in microseconds' CODEC(T64, ZSTD(1)),
     `ip` IPv6 COMMENT 'IP address' CODEC(ZSTD(1)),
     `region_id` UInt32 COMMENT 'region' CODEC(T64, ZSTD(1)),
     `az_id` UInt32 COMMENT 'availability zone' CODEC(T64, ZSTD(1)),
@@ -30,16 +30,16 @@ CREATE TABLE IF NOT EXISTS profile.`in_process`
     `lb_id` UInt32 COMMENT 'load balancer' CODEC(T64, ZSTD(1)),
     `natgw_id` UInt32 COMMENT 'NAT gateway' CODEC(T64, ZSTD(1)),
     `l2_vpc_id` UInt32 COMMENT 'VPC of the network interface' CODEC(T64, ZSTD(1)),
-    `service_id` UInt32 COMMENT 'service that an operator or a registry gave a name' CODEC(T64, ZSTD(1)),
-    `process_id` UInt32 COMMENT 'process, by its command or script' CODEC(T64, ZSTD(1)),
-    `pid` UInt32 COMMENT 'process number on its host' CODEC(T64, ZSTD(1)),
+    `service_id` UInt32 COMMENT 'service named by an operator or a service registry' CODEC(T64, ZSTD(1)),
+    `process_id` UInt32 COMMENT 'process, identified by its command or script' CODEC(T64, ZSTD(1)),
+    `pid` UInt32 COMMENT 'process ID on its host' CODEC(T64, ZSTD(1)),
     `container_id` UInt32 COMMENT 'container' CODEC(T64, ZSTD(1)),
-    `unit_id` UInt32 COMMENT 'systemd unit, or a service of Compose or Swarm' CODEC(T64, ZSTD(1)),
-    `auto_instance_type` UInt8 COMMENT 'kind of the instance' CODEC(T64, LZ4),
-    `auto_instance_id` UInt32 COMMENT 'the first that is known of: pod, process, node, device, internet, address' CODEC(T64, ZSTD(1)),
-    `auto_service_type` UInt8 COMMENT 'kind of the service' CODEC(T64, LZ4),
-    `auto_service_id` UInt32 COMMENT 'first of: service by hand, pod service, workload, unit, process, service, device, internet, address' CODEC(T64, ZSTD(1)),
-    `tag_source` UInt8 COMMENT 'how the tags were found' CODEC(T64, LZ4),
+    `unit_id` UInt32 COMMENT 'systemd unit, or Compose or Swarm service' CODEC(T64, ZSTD(1)),
+    `auto_instance_type` UInt8 COMMENT 'instance kind' CODEC(T64, LZ4),
+    `auto_instance_id` UInt32 COMMENT 'first known of: pod, process, node, device, internet, address' CODEC(T64, ZSTD(1)),
+    `auto_service_type` UInt8 COMMENT 'service kind' CODEC(T64, LZ4),
+    `auto_service_id` UInt32 COMMENT 'first of: static service, pod service, workload, unit, process, service, device, internet, address' CODEC(T64, ZSTD(1)),
+    `tag_source` UInt8 COMMENT 'how the tags were resolved' CODEC(T64, LZ4),
     INDEX by_time `time` TYPE minmax GRANULARITY 1
 )
 ENGINE = MergeTree
@@ -47,4 +47,4 @@ PARTITION BY toStartOfDay(time)
 ORDER BY (app_service_id, profile_event_type, time)
 TTL toDateTime(time) + INTERVAL 3 DAY
 SETTINGS non_replicated_deduplication_window = 10000, ttl_only_drop_parts = 1, index_granularity = 8192, fsync_after_insert = 1, fsync_part_directory = 1
-COMMENT 'Profiles: time that a process spent in a stack of functions, every few seconds.';
+COMMENT 'Profiles: time that a process spent in each call stack, reported every few seconds.';

@@ -1,16 +1,16 @@
 CREATE TABLE IF NOT EXISTS event.`file_event`
 (
-    `start_time` DateTime64(6, 'UTC') COMMENT 'when it began' CODEC(T64, LZ4),
-    `time` DateTime64(6, 'UTC') COMMENT 'when it returned' CODEC(T64, LZ4),
+    `start_time` DateTime64(6, 'UTC') COMMENT 'start of the operation' CODEC(T64, LZ4),
+    `time` DateTime64(6, 'UTC') COMMENT 'end of the operation' CODEC(T64, LZ4),
     `agent_id` UInt32 COMMENT 'agent that sent the row' CODEC(T64, ZSTD(1)),
-    `batch_seq` UInt64 COMMENT 'number of the batch that the row came with' CODEC(DoubleDelta, LZ4),
+    `batch_seq` UInt64 COMMENT 'sequence number of the row\'s batch' CODEC(DoubleDelta, LZ4),
     `event_type` String COMMENT 'read, write or sync' CODEC(ZSTD(1)),
-    `process_kname` String COMMENT 'name of the thread in the kernel' CODEC(ZSTD(1)),
-    `syscall_thread` UInt32 COMMENT 'thread that waited' CODEC(T64, ZSTD(1)),
-    `file_dir` String COMMENT 'directory, as the process sees it' CODEC(ZSTD(1)),
-    `file_name` String COMMENT 'name of the file' CODEC(ZSTD(1)),
-    `bytes` UInt64 COMMENT 'bytes that were read or written' CODEC(T64, ZSTD(1)),
-    `duration` UInt64 COMMENT 'how long it took, microseconds' CODEC(T64, ZSTD(1)),
+    `process_kname` String COMMENT 'kernel name of the thread' CODEC(ZSTD(1)),
+    `syscall_thread` UInt32 COMMENT 'thread that was blocked' CODEC(T64, ZSTD(1)),
+    `file_dir` String COMMENT 'directory, as seen by the process' CODEC(ZSTD(1)),
+    `file_name` String COMMENT 'file name' CODEC(ZSTD(1)),
+    `bytes` UInt64 COMMENT 'bytes read or written' CODEC(T64, ZSTD(1)),
+    `duration` UInt64 COMMENT 'duration in microseconds' CODEC(T64, ZSTD(1)),
     `ip` IPv6 COMMENT 'IP address' CODEC(ZSTD(1)),
     `region_id` UInt32 COMMENT 'region' CODEC(T64, ZSTD(1)),
     `az_id` UInt32 COMMENT 'availability zone' CODEC(T64, ZSTD(1)),
@@ -31,16 +31,16 @@ CREATE TABLE IF NOT EXISTS event.`file_event`
     `lb_id` UInt32 COMMENT 'load balancer' CODEC(T64, ZSTD(1)),
     `natgw_id` UInt32 COMMENT 'NAT gateway' CODEC(T64, ZSTD(1)),
     `l2_vpc_id` UInt32 COMMENT 'VPC of the network interface' CODEC(T64, ZSTD(1)),
-    `service_id` UInt32 COMMENT 'service that an operator or a registry gave a name' CODEC(T64, ZSTD(1)),
-    `process_id` UInt32 COMMENT 'process, by its command or script' CODEC(T64, ZSTD(1)),
-    `pid` UInt32 COMMENT 'process number on its host' CODEC(T64, ZSTD(1)),
+    `service_id` UInt32 COMMENT 'service named by an operator or a service registry' CODEC(T64, ZSTD(1)),
+    `process_id` UInt32 COMMENT 'process, identified by its command or script' CODEC(T64, ZSTD(1)),
+    `pid` UInt32 COMMENT 'process ID on its host' CODEC(T64, ZSTD(1)),
     `container_id` UInt32 COMMENT 'container' CODEC(T64, ZSTD(1)),
-    `unit_id` UInt32 COMMENT 'systemd unit, or a service of Compose or Swarm' CODEC(T64, ZSTD(1)),
-    `auto_instance_type` UInt8 COMMENT 'kind of the instance' CODEC(T64, LZ4),
-    `auto_instance_id` UInt32 COMMENT 'the first that is known of: pod, process, node, device, internet, address' CODEC(T64, ZSTD(1)),
-    `auto_service_type` UInt8 COMMENT 'kind of the service' CODEC(T64, LZ4),
-    `auto_service_id` UInt32 COMMENT 'first of: service by hand, pod service, workload, unit, process, service, device, internet, address' CODEC(T64, ZSTD(1)),
-    `tag_source` UInt8 COMMENT 'how the tags were found' CODEC(T64, LZ4),
+    `unit_id` UInt32 COMMENT 'systemd unit, or Compose or Swarm service' CODEC(T64, ZSTD(1)),
+    `auto_instance_type` UInt8 COMMENT 'instance kind' CODEC(T64, LZ4),
+    `auto_instance_id` UInt32 COMMENT 'first known of: pod, process, node, device, internet, address' CODEC(T64, ZSTD(1)),
+    `auto_service_type` UInt8 COMMENT 'service kind' CODEC(T64, LZ4),
+    `auto_service_id` UInt32 COMMENT 'first of: static service, pod service, workload, unit, process, service, device, internet, address' CODEC(T64, ZSTD(1)),
+    `tag_source` UInt8 COMMENT 'how the tags were resolved' CODEC(T64, LZ4),
     INDEX by_time `time` TYPE minmax GRANULARITY 1
 )
 ENGINE = MergeTree
@@ -48,4 +48,4 @@ PARTITION BY toStartOfDay(time)
 ORDER BY (auto_service_type, auto_service_id, time)
 TTL toDateTime(time) + INTERVAL 7 DAY
 SETTINGS non_replicated_deduplication_window = 10000, ttl_only_drop_parts = 1, index_granularity = 8192, fsync_after_insert = 1, fsync_part_directory = 1
-COMMENT 'Files: a row for each slow read, write or sync.';
+COMMENT 'File events: one row per slow read, write or sync.';

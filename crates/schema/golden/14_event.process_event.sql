@@ -1,18 +1,18 @@
 CREATE TABLE IF NOT EXISTS event.`process_event`
 (
-    `time` DateTime64(6, 'UTC') COMMENT 'when it happened' CODEC(T64, LZ4),
+    `time` DateTime64(6, 'UTC') COMMENT 'time of the event' CODEC(T64, LZ4),
     `agent_id` UInt32 COMMENT 'agent that sent the row' CODEC(T64, ZSTD(1)),
-    `batch_seq` UInt64 COMMENT 'number of the batch that the row came with' CODEC(DoubleDelta, LZ4),
+    `batch_seq` UInt64 COMMENT 'sequence number of the row\'s batch' CODEC(DoubleDelta, LZ4),
     `event_type` String COMMENT 'start, exec, signal, oom or exit' CODEC(ZSTD(1)),
-    `process_kname` String COMMENT 'name of the process in the kernel' CODEC(ZSTD(1)),
-    `parent_pid` UInt32 COMMENT 'parent of the process' CODEC(T64, ZSTD(1)),
-    `executable` String COMMENT 'program of an exec' CODEC(ZSTD(1)),
-    `exit_code` Int32 COMMENT 'exit code; 0 where a signal ended it' CODEC(T64, ZSTD(1)),
-    `signal` UInt8 COMMENT 'number of the signal that was sent, or that ended the process' CODEC(T64, LZ4),
-    `signal_name` String COMMENT 'name of the signal' CODEC(ZSTD(1)),
+    `process_kname` String COMMENT 'kernel name of the process' CODEC(ZSTD(1)),
+    `parent_pid` UInt32 COMMENT 'parent process ID' CODEC(T64, ZSTD(1)),
+    `executable` String COMMENT 'executable of an exec event' CODEC(ZSTD(1)),
+    `exit_code` Int32 COMMENT 'exit code; 0 if the process was killed by a signal' CODEC(T64, ZSTD(1)),
+    `signal` UInt8 COMMENT 'number of the signal that was sent or that killed the process' CODEC(T64, LZ4),
+    `signal_name` String COMMENT 'signal name' CODEC(ZSTD(1)),
     `sender_pid` UInt32 COMMENT 'process that sent the signal' CODEC(T64, ZSTD(1)),
-    `sender_kname` String COMMENT 'name of the sender in the kernel' CODEC(ZSTD(1)),
-    `duration` UInt64 COMMENT 'life of the process at its exit, microseconds' CODEC(T64, ZSTD(1)),
+    `sender_kname` String COMMENT 'kernel name of the sender' CODEC(ZSTD(1)),
+    `duration` UInt64 COMMENT 'process lifetime at exit in microseconds' CODEC(T64, ZSTD(1)),
     `ip` IPv6 COMMENT 'IP address' CODEC(ZSTD(1)),
     `region_id` UInt32 COMMENT 'region' CODEC(T64, ZSTD(1)),
     `az_id` UInt32 COMMENT 'availability zone' CODEC(T64, ZSTD(1)),
@@ -33,16 +33,16 @@ CREATE TABLE IF NOT EXISTS event.`process_event`
     `lb_id` UInt32 COMMENT 'load balancer' CODEC(T64, ZSTD(1)),
     `natgw_id` UInt32 COMMENT 'NAT gateway' CODEC(T64, ZSTD(1)),
     `l2_vpc_id` UInt32 COMMENT 'VPC of the network interface' CODEC(T64, ZSTD(1)),
-    `service_id` UInt32 COMMENT 'service that an operator or a registry gave a name' CODEC(T64, ZSTD(1)),
-    `process_id` UInt32 COMMENT 'process, by its command or script' CODEC(T64, ZSTD(1)),
-    `pid` UInt32 COMMENT 'process number on its host' CODEC(T64, ZSTD(1)),
+    `service_id` UInt32 COMMENT 'service named by an operator or a service registry' CODEC(T64, ZSTD(1)),
+    `process_id` UInt32 COMMENT 'process, identified by its command or script' CODEC(T64, ZSTD(1)),
+    `pid` UInt32 COMMENT 'process ID on its host' CODEC(T64, ZSTD(1)),
     `container_id` UInt32 COMMENT 'container' CODEC(T64, ZSTD(1)),
-    `unit_id` UInt32 COMMENT 'systemd unit, or a service of Compose or Swarm' CODEC(T64, ZSTD(1)),
-    `auto_instance_type` UInt8 COMMENT 'kind of the instance' CODEC(T64, LZ4),
-    `auto_instance_id` UInt32 COMMENT 'the first that is known of: pod, process, node, device, internet, address' CODEC(T64, ZSTD(1)),
-    `auto_service_type` UInt8 COMMENT 'kind of the service' CODEC(T64, LZ4),
-    `auto_service_id` UInt32 COMMENT 'first of: service by hand, pod service, workload, unit, process, service, device, internet, address' CODEC(T64, ZSTD(1)),
-    `tag_source` UInt8 COMMENT 'how the tags were found' CODEC(T64, LZ4),
+    `unit_id` UInt32 COMMENT 'systemd unit, or Compose or Swarm service' CODEC(T64, ZSTD(1)),
+    `auto_instance_type` UInt8 COMMENT 'instance kind' CODEC(T64, LZ4),
+    `auto_instance_id` UInt32 COMMENT 'first known of: pod, process, node, device, internet, address' CODEC(T64, ZSTD(1)),
+    `auto_service_type` UInt8 COMMENT 'service kind' CODEC(T64, LZ4),
+    `auto_service_id` UInt32 COMMENT 'first of: static service, pod service, workload, unit, process, service, device, internet, address' CODEC(T64, ZSTD(1)),
+    `tag_source` UInt8 COMMENT 'how the tags were resolved' CODEC(T64, LZ4),
     INDEX by_time `time` TYPE minmax GRANULARITY 1
 )
 ENGINE = MergeTree
@@ -50,4 +50,4 @@ PARTITION BY toStartOfDay(time)
 ORDER BY (auto_service_type, auto_service_id, time)
 TTL toDateTime(time) + INTERVAL 7 DAY
 SETTINGS non_replicated_deduplication_window = 10000, ttl_only_drop_parts = 1, index_granularity = 8192, fsync_after_insert = 1, fsync_part_directory = 1
-COMMENT 'Processes: a row for each start, program, deadly signal, lack of memory and exit.';
+COMMENT 'Process events: one row per start, exec, fatal signal, out-of-memory event and exit.';

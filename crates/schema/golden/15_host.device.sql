@@ -1,17 +1,17 @@
 CREATE TABLE IF NOT EXISTS host.`device`
 (
-    `time` DateTime64(6, 'UTC') COMMENT 'end of the period that the row sums up' CODEC(T64, LZ4),
+    `time` DateTime64(6, 'UTC') COMMENT 'end of the period that the row covers' CODEC(T64, LZ4),
     `agent_id` UInt32 COMMENT 'agent that sent the row' CODEC(T64, ZSTD(1)),
-    `batch_seq` UInt64 COMMENT 'number of the batch that the row came with' CODEC(DoubleDelta, LZ4),
+    `batch_seq` UInt64 COMMENT 'sequence number of the row\'s batch' CODEC(DoubleDelta, LZ4),
     `device_type` String COMMENT 'disk or interface' CODEC(ZSTD(1)),
-    `device` String COMMENT 'name of the device in the kernel' CODEC(ZSTD(1)),
-    `period` UInt64 COMMENT 'length of the period, microseconds' CODEC(T64, ZSTD(1)),
+    `device` String COMMENT 'kernel device name' CODEC(ZSTD(1)),
+    `period` UInt64 COMMENT 'length of the period in microseconds' CODEC(T64, ZSTD(1)),
     `byte_in` UInt64 COMMENT 'bytes read from the disk or received by the interface' CODEC(T64, ZSTD(1)),
     `byte_out` UInt64 COMMENT 'bytes written to the disk or sent by the interface' CODEC(T64, ZSTD(1)),
     `operation_in` UInt64 COMMENT 'reads, or packets received' CODEC(T64, ZSTD(1)),
     `operation_out` UInt64 COMMENT 'writes, or packets sent' CODEC(T64, ZSTD(1)),
-    `fault` UInt64 COMMENT 'packets that were damaged or dropped; 0 for disks' CODEC(T64, ZSTD(1)),
-    `busy` UInt64 COMMENT 'time in which the disk had work, microseconds; 0 for interfaces' CODEC(T64, ZSTD(1)),
+    `fault` UInt64 COMMENT 'packets with errors or dropped; 0 for disks' CODEC(T64, ZSTD(1)),
+    `busy` UInt64 COMMENT 'disk busy time in microseconds; 0 for interfaces' CODEC(T64, ZSTD(1)),
     `ip` IPv6 COMMENT 'IP address' CODEC(ZSTD(1)),
     `region_id` UInt32 COMMENT 'region' CODEC(T64, ZSTD(1)),
     `az_id` UInt32 COMMENT 'availability zone' CODEC(T64, ZSTD(1)),
@@ -32,16 +32,16 @@ CREATE TABLE IF NOT EXISTS host.`device`
     `lb_id` UInt32 COMMENT 'load balancer' CODEC(T64, ZSTD(1)),
     `natgw_id` UInt32 COMMENT 'NAT gateway' CODEC(T64, ZSTD(1)),
     `l2_vpc_id` UInt32 COMMENT 'VPC of the network interface' CODEC(T64, ZSTD(1)),
-    `service_id` UInt32 COMMENT 'service that an operator or a registry gave a name' CODEC(T64, ZSTD(1)),
-    `process_id` UInt32 COMMENT 'process, by its command or script' CODEC(T64, ZSTD(1)),
-    `pid` UInt32 COMMENT 'process number on its host' CODEC(T64, ZSTD(1)),
+    `service_id` UInt32 COMMENT 'service named by an operator or a service registry' CODEC(T64, ZSTD(1)),
+    `process_id` UInt32 COMMENT 'process, identified by its command or script' CODEC(T64, ZSTD(1)),
+    `pid` UInt32 COMMENT 'process ID on its host' CODEC(T64, ZSTD(1)),
     `container_id` UInt32 COMMENT 'container' CODEC(T64, ZSTD(1)),
-    `unit_id` UInt32 COMMENT 'systemd unit, or a service of Compose or Swarm' CODEC(T64, ZSTD(1)),
-    `auto_instance_type` UInt8 COMMENT 'kind of the instance' CODEC(T64, LZ4),
-    `auto_instance_id` UInt32 COMMENT 'the first that is known of: pod, process, node, device, internet, address' CODEC(T64, ZSTD(1)),
-    `auto_service_type` UInt8 COMMENT 'kind of the service' CODEC(T64, LZ4),
-    `auto_service_id` UInt32 COMMENT 'first of: service by hand, pod service, workload, unit, process, service, device, internet, address' CODEC(T64, ZSTD(1)),
-    `tag_source` UInt8 COMMENT 'how the tags were found' CODEC(T64, LZ4),
+    `unit_id` UInt32 COMMENT 'systemd unit, or Compose or Swarm service' CODEC(T64, ZSTD(1)),
+    `auto_instance_type` UInt8 COMMENT 'instance kind' CODEC(T64, LZ4),
+    `auto_instance_id` UInt32 COMMENT 'first known of: pod, process, node, device, internet, address' CODEC(T64, ZSTD(1)),
+    `auto_service_type` UInt8 COMMENT 'service kind' CODEC(T64, LZ4),
+    `auto_service_id` UInt32 COMMENT 'first of: static service, pod service, workload, unit, process, service, device, internet, address' CODEC(T64, ZSTD(1)),
+    `tag_source` UInt8 COMMENT 'how the tags were resolved' CODEC(T64, LZ4),
     INDEX by_time `time` TYPE minmax GRANULARITY 1
 )
 ENGINE = MergeTree
@@ -49,4 +49,4 @@ PARTITION BY toStartOfDay(time)
 ORDER BY (host_id, device, time)
 TTL toDateTime(time) + INTERVAL 7 DAY
 SETTINGS non_replicated_deduplication_window = 10000, ttl_only_drop_parts = 1, index_granularity = 8192, fsync_after_insert = 1, fsync_part_directory = 1
-COMMENT 'Disks and network interfaces: what each did, every ten seconds.';
+COMMENT 'Disk and network interface activity, reported every ten seconds.';

@@ -9,4 +9,4 @@ CREATE TABLE IF NOT EXISTS flow_tag.claims
 ENGINE = ReplacingMergeTree
 ORDER BY (table, partition, agent_id, batch_seq)
 TTL time + INTERVAL 30 DAY
-COMMENT 'Batches that may be in the logs of two nodes';
+COMMENT 'Batches that may be in the WALs of two nodes';

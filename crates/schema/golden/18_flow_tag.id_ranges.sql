@@ -7,4 +7,4 @@ CREATE TABLE IF NOT EXISTS flow_tag.id_ranges
 )
 ENGINE = MergeTree
 ORDER BY (node, number)
-COMMENT 'Ranges of ids that a life of a node has for itself';
+COMMENT 'ID ranges reserved by each incarnation of a node';

@@ -16,4 +16,4 @@ CREATE TABLE IF NOT EXISTS flow_tag.resources
 )
 ENGINE = ReplacingMergeTree(version)
 ORDER BY (kind, key)
-COMMENT 'Present name and attributes of hosts, containers and the like';
+COMMENT 'Current name and attributes of hosts, containers and other resources';

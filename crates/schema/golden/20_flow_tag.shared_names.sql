@@ -7,4 +7,4 @@ CREATE TABLE IF NOT EXISTS flow_tag.shared_names
 )
 ENGINE = ReplacingMergeTree
 ORDER BY (kind, name)
-COMMENT 'Names that more than one host, container or the like has';
+COMMENT 'Names shared by several hosts, containers or other resources';
