@@ -18,6 +18,21 @@ check() {
     fi
 }
 
+# Checks dependencies against the RustSec advisory database. Only a failure to download the database counts as
+# a skip, so that offline hosts can still lint; any other error fails the check.
+check_advisories() {
+    local name="security advisories" output status=0
+    if command -v cargo-deny >/dev/null; then
+        output=$(GIT_TERMINAL_PROMPT=0 timeout 20 cargo-deny fetch db 2>&1) || status=$?
+        # 124 is the exit status of `timeout`: a firewall may drop packets instead of refusing them.
+        if [ $status = 124 ] || { [ $status != 0 ] && [[ $output == *"failed to fetch advisory"* ]]; }; then
+            say "$name: skipped, the advisory database is not reachable"
+            return
+        fi
+    fi
+    check cargo-deny "$name" cargo deny --locked --log-level error check advisories
+}
+
 verb_lint() {
     cd "$ROOT"
     setup_rocksdb
@@ -26,6 +41,7 @@ verb_lint() {
     check rustfmt "format of the eBPF programs" cargo fmt --manifest-path bpf/probes/Cargo.toml --check
     check cargo-deny "licenses, sources, layering" \
         cargo deny --locked --log-level error check bans licenses sources
+    check_advisories
     check cargo-shear "unused dependencies" cargo shear
     check typos "spelling" typos
     # The excluded rules do not apply: the scripts share variables and run under `set -e`.
