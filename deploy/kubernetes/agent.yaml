@@ -1,10 +1,10 @@
-# An agent on each machine of the cluster. README.md says how to use this file.
+# Runs an agent on every Kubernetes node. See README.md.
 apiVersion: v1
 kind: Namespace
 metadata:
   name: metaflow
   labels:
-    # The agent looks at the whole machine.
+    # The agent needs the host's network and PID namespaces.
     pod-security.kubernetes.io/enforce: privileged
 ---
 apiVersion: v1
@@ -13,7 +13,7 @@ metadata:
   name: metaflow-agent
   namespace: metaflow
 ---
-# What the agent reads to name things. It never asks for secrets, and changes nothing.
+# Read-only access for service discovery. It does not include Secrets.
 apiVersion: rbac.authorization.k8s.io/v1
 kind: ClusterRole
 metadata:
@@ -56,7 +56,7 @@ metadata:
 data:
   agent.toml: |
     servers = ["metaflow.metaflow:20035"]
-    # Rows go to the node in plain text. README.md says how to encrypt them.
+    # Traffic to the node is not encrypted. See README.md to enable TLS.
     insecure = true
     token_file = "/etc/metaflow-token/token"
 
@@ -79,7 +79,7 @@ spec:
     spec:
       serviceAccountName: metaflow-agent
       priorityClassName: system-node-critical
-      # The traffic and the processes of the machine, not those of this pod.
+      # Observe the host's traffic and processes rather than the pod's.
       hostNetwork: true
       hostPID: true
       dnsPolicy: ClusterFirstWithHostNet
@@ -96,11 +96,11 @@ spec:
             appArmorProfile: {type: Unconfined}
             capabilities:
               drop: [ALL]
-              # deploy/systemd/metaflow-agent.service says what each is for.
+              # deploy/systemd/metaflow-agent.service explains each capability.
               add: [NET_RAW, NET_ADMIN, SYS_PTRACE, DAC_READ_SEARCH, BPF, PERFMON, LEASE]
           resources:
             requests: {cpu: 100m, memory: 128Mi}
-            # The agent looks at less before it has 512 MiB.
+            # A backstop: by default, the agent sheds load from 410 MiB and exits above 512 MiB.
             limits: {memory: 1Gi}
           volumeMounts:
             - {name: config, mountPath: /etc/metaflow}
@@ -113,7 +113,7 @@ spec:
           configMap: {name: metaflow-agent}
         - name: token
           secret: {secretName: metaflow-agent-token, defaultMode: 0400}
-        # The agent's key, and with it its ID, outlives the pod. So do rows that are not sent yet.
+        # Keeps the agent's key (and thus its ID) and its spool across pod restarts.
         - name: data
           hostPath: {path: /var/lib/metaflow-agent, type: DirectoryOrCreate}
         - name: machine-id

@@ -1,4 +1,4 @@
-# One node for a small cluster, with its store inside. README.md says how to use this file.
+# Runs a single MetaFlow node with embedded ClickHouse, for a small cluster. See README.md.
 apiVersion: v1
 kind: Service
 metadata:
@@ -16,7 +16,7 @@ metadata:
   namespace: metaflow
 data:
   node.toml: |
-    # Agents reach the node in plain text; README.md says how to encrypt that. The HTTP port only listens on
+    # Traffic from agents is not encrypted; see README.md to enable TLS. The HTTP port listens only on
     # loopback, for `kubectl port-forward`.
     insecure = true
 
@@ -41,7 +41,7 @@ spec:
       labels: {app: metaflow}
     spec:
       automountServiceAccountToken: false
-      # The node stores what it has accepted before it ends.
+      # Allows time to drain the WAL on shutdown.
       terminationGracePeriodSeconds: 120
       securityContext: {runAsNonRoot: true, runAsUser: 10001, fsGroup: 10001}
       containers:
