@@ -111,6 +111,8 @@ const OPENS_OWN_FILES: &[&str] = &[
     "agent/src/host/inventory/identity.rs",
     "agent/src/host/inventory/ipvs.rs",
     "agent/src/ebpf/loader/uprobe_multi.rs",
+    "agent/src/runtime/capabilities.rs",
+    "agent/src/runtime/limiter/usage.rs",
     "agent/src/runtime/status.rs",
 ];
 
@@ -139,6 +141,11 @@ impl Source {
     /// The numbered lines without comments, up to the test module.
     fn code_without_tests(&self) -> impl Iterator<Item = (usize, &str)> {
         self.code().take_while(|(_, line)| line.trim() != "#[cfg(test)]")
+    }
+
+    /// The live tap is the one part of the labeler that streams to other tasks.
+    fn is_pure(&self) -> bool {
+        self.starts_with_any(PURE) && !self.is_test() && self.path != "actors/src/labeler/tap.rs"
     }
 
     fn starts_with_any(&self, prefixes: &[&str]) -> bool {
@@ -288,7 +295,7 @@ fn external_crates_are_confined_to_their_wrappers() {
 #[test]
 fn pure_code_does_no_io() {
     let mut violations = Vec::new();
-    for source in files(".rs").iter().filter(|source| source.starts_with_any(PURE) && !source.is_test()) {
+    for source in files(".rs").iter().filter(|source| source.is_pure()) {
         for (number, line) in source.code_without_tests() {
             for word in IMPURE.iter().filter(|word| line.contains(**word)) {
                 violations.push(format!("{}:{number}: {word}", source.path));

@@ -216,7 +216,7 @@ async fn create_tables(config: &Config, parts: &NodeHandle, store: &Store) -> an
             }
             Err(error @ (store::Error::Unknown(_) | store::Error::Transient { .. })) if may_come_later => {
                 parts.stage(
-                    "creating ClickHouse tables: the server is not responding or returns errors, see \
+                    "creating tables: ClickHouse is not responding or returns errors, see \
                      the log output",
                 );
                 tracing::warn!(%error, "failed to create ClickHouse tables, retrying");

@@ -92,7 +92,7 @@ async fn local_routes(node: &Node) {
         ("/health/ready", 200, "ready"),
         ("/v1/status", 200, "\"ready\":true"),
         ("/v1/agents", 200, "[]"),
-        ("/nothing", 404, "nothing"),
+        ("/nothing", 404, "not found"),
     ] {
         let answer = node.http.get(format!("{}{path}", node.url)).send().await.unwrap();
         assert_eq!(answer.status(), status, "{path}");

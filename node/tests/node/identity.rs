@@ -172,7 +172,7 @@ async fn assert_reported(node: &Node, first: &Agent, second: &Agent) {
     let (first, second) = (first.welcome.agent_id, second.welcome.agent_id);
     for command in [&["agent", "list"][..], &["doctor"]] {
         let (_, text) = node.ctl(command).await;
-        let warning = format!("web-1 (agent {first}) and web-2 (agent {second}) have the same machine id");
+        let warning = format!("web-1 (agent {first}) and web-2 (agent {second}) have the same machine ID");
         assert!(text.contains(&warning) && text.contains("systemd-machine-id-setup"), "{text}");
     }
 }

@@ -255,7 +255,7 @@ async fn check_agents(node: &Node, agent_id: u32) {
 async fn check_batches(node: &Node, agent_id: u32) {
     for (batch, is_stored, part) in [
         (seq(1, 1).to_string(), true, "stored: 7 rows in flow_log.l7_flow_log"),
-        ("1:2".to_owned(), false, "refused by n1 and lost: checksum"),
+        ("1:2".to_owned(), false, "rejected by n1 and lost: payload checksum"),
         ("1:3".to_owned(), false, "not in any node's WAL or in a table"),
     ] {
         let trace = node.page(&format!("/v1/ingest/trace?agent={agent_id}&seq={batch}")).await.body;

@@ -105,7 +105,7 @@ async fn doctor_names_each_source_that_fails() {
     agent.answers.message().await.unwrap();
     let (_, doctor) = node.ctl(&["doctor"]).await;
     for part in [
-        "kubernetes/c1: machine-1-host has told nothing yet: forbidden",
+        "kubernetes/c1: machine-1-host has reported nothing yet: forbidden",
         "10.0.0.7:8500 on machine-1-host: connection refused",
     ] {
         assert!(doctor.contains(part), "{doctor}");
@@ -118,7 +118,7 @@ async fn the_fault_of_an_agent_shows_in_the_agent_list_and_in_doctor() {
     let node = Node::start(folder.path()).await;
     let mut agent = Agent::connect(&node, "machine-1").await;
     agent.wait_for_assignment().await;
-    let fault = "the facts thread is stuck";
+    let fault = "the inventory thread is stuck";
     agent.send(Body::Heartbeat(Heartbeat { fault: fault.to_owned(), ..Heartbeat::default() })).await;
     // A response shows that the node has read the heartbeat.
     agent.answers.message().await.unwrap();
@@ -165,7 +165,7 @@ async fn rows_are_labeled_with_resources_reported_by_one_agent() {
     let rows = node.sql("flow_log", names).await.body["result"]["values"].take();
     assert_eq!(rows, serde_json::json!([["shop-7", "web", "web", 1]]));
     let (_, doctor) = node.ctl(&["doctor"]).await;
-    assert!(doctor.contains("kubernetes/c1: 2 resources, told by machine-1-host"), "{doctor}");
+    assert!(doctor.contains("kubernetes/c1: 2 resources, reported by machine-1-host"), "{doctor}");
 
     // The agent's host dies silently, and the other agent takes over within seconds. Names are kept, even
     // across a restart.
