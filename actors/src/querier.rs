@@ -91,6 +91,10 @@ impl QueryBackend for Store {
             store::Error::Transient { code, message } | store::Error::Refused { code, message } => {
                 BackendError::Refused { code, message }
             }
+            // After a timeout only the outcome of an insert is unknown.
+            store::Error::Unknown(message) if message.starts_with("Code: 159.") => {
+                BackendError::Refused { code: 159, message }
+            }
             store::Error::Setup(message) | store::Error::Unknown(message) => {
                 BackendError::Unavailable(message)
             }

@@ -1,6 +1,8 @@
 //! What the embedded engine refuses: everything without a password, and the rest of the machine with one.
 
-use std::{os::unix::process::CommandExt as _, path::Path, process::Command};
+use std::{
+    collections::HashSet, io::Write as _, os::unix::process::CommandExt as _, path::Path, process::Command,
+};
 
 use metaflow_actors::store::{Store, embedded::Engine};
 
@@ -42,17 +44,34 @@ async fn without_a_password_nothing_is_answered() {
         assert!(!response.status().is_success(), "{case}: {response:?}");
         assert!(!response.headers().contains_key("access-control-allow-origin"), "{case}: {response:?}");
     }
-    assert_eq!(listening_sockets(kit::process(&engine).await), 1);
+    assert_eq!(listening_ports(kit::process(&engine).await), 1);
     engine.stop().await;
 }
 
-fn listening_sockets(process: u32) -> usize {
+#[tokio::test]
+async fn clients_without_a_password_can_neither_crash_nor_starve_the_engine() {
+    let directory = tempfile::tempdir().unwrap();
+    let (engine, store) = kit::engine(directory.path()).await;
+    let (process, url) = (kit::process(&engine).await, url(&engine));
+    let connect = || std::net::TcpStream::connect(&url["http://".len()..]).unwrap();
+    for head in ["P", "POST / HTTP/1.1\r\n", "GET /ping HTTP/1.1\r\n", "POST / HTTP/1.1\r\na: b"].repeat(10) {
+        connect().write_all(head.as_bytes()).unwrap();
+    }
+    let _idle: Vec<_> = (0..600).map(|_| connect()).collect();
+    assert_eq!(store.rows("SELECT sleep(0.5)").await.unwrap(), [["0"]]);
+    assert_eq!(kit::process(&engine).await, process);
+    engine.stop().await;
+}
+
+fn listening_ports(process: u32) -> usize {
     let files = std::fs::read_dir(format!("/proc/{process}/fd")).unwrap();
     let open: Vec<_> = files.filter_map(|file| std::fs::read_link(file.ok()?.path()).ok()).collect();
     let tables = ["tcp", "tcp6"].map(|name| std::fs::read_to_string(format!("/proc/net/{name}")));
     let sockets = tables.iter().flatten().flat_map(|table| table.lines());
     let sockets = sockets.map(|line| line.split_whitespace().collect::<Vec<_>>());
-    sockets.filter(|it| it[3] == "0A" && open.contains(&format!("socket:[{}]", it[9]).into())).count()
+    let listening =
+        sockets.filter(|it| it[3] == "0A" && open.contains(&format!("socket:[{}]", it[9]).into()));
+    listening.map(|it| it[1]).collect::<HashSet<_>>().len()
 }
 
 #[tokio::test]
@@ -63,7 +82,7 @@ async fn as_root_another_user_can_neither_query_the_engine_nor_take_its_port() {
     let mut curl = Command::new("curl");
     let output =
         curl.args(["-si", "--noproxy", "*", "-d", &sql, &url(&engine)]).uid(NOBODY).output().unwrap();
-    assert!(output.stdout.starts_with(b"HTTP/1.1 404"), "{output:?}");
+    assert!(output.stdout.starts_with(b"HTTP/1.1 403"), "{output:?}");
 
     // The supervisor runs on this thread, so the engine stays dead until the test awaits something.
     let (process, address) = (kit::process(&engine).await, url(&engine)["http://".len()..].parse().unwrap());

@@ -9,18 +9,22 @@ use std::cell::{Cell, RefCell};
 
 use sqlparser::{ast::Expr, tokenizer::Location};
 
-use crate::{Error, Regexes, expr, sql::Sql};
+use crate::{Error, Regexes, expr, regexes, sql::Sql};
 
 /// Nodes that one statement may copy: about 6 MB. A statement that fits [`SQL_BYTES_MAX`] needs fewer.
 const NODES_MAX: usize = 100_000;
 /// Longest generated statement: ClickHouse's default `max_query_size`, less room for a `FORMAT` clause.
 pub(crate) const SQL_BYTES_MAX: usize = (256 << 10) - 64;
+/// RE2 instructions of all patterns together. ClickHouse compiles patterns without checking for timeouts or
+/// cancellation, and needs a fraction of a second for this many.
+const REGEX_SIZE_MAX: usize = 200_000;
 const HINT: &str = "use fewer aliases, shorter lists or smaller expressions, or split the query";
 
 /// What the statement being compiled has used so far.
 #[derive(Debug, Default)]
 pub(crate) struct Budget {
     nodes: Cell<usize>,
+    regex_size: Cell<usize>,
     regexes: RefCell<Regexes>,
 }
 
@@ -37,9 +41,15 @@ impl Budget {
         Err(expr::error_at(cause, message).hint(HINT))
     }
 
-    /// Records a regular expression that the engine will have to compile.
-    pub(crate) fn add_regex(&self, pattern: &str, literal: &Expr) {
+    /// Charges and records a regular expression that the engine will have to compile.
+    pub(crate) fn add_regex(&self, pattern: &str, literal: &Expr) -> Result<(), Error> {
+        self.regex_size.set(self.regex_size.get().saturating_add(regexes::compiled_size(pattern)));
+        if self.regex_size.get() > REGEX_SIZE_MAX {
+            let error = expr::error_at(literal, "the query's regular expressions are too large in total");
+            return Err(error.hint("use fewer patterns, Unicode classes or counted repetitions"));
+        }
         self.regexes.borrow_mut().add(pattern, expr::start(literal));
+        Ok(())
     }
 
     pub(crate) fn into_regexes(self) -> Regexes {

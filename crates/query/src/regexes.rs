@@ -50,3 +50,46 @@ impl Regexes {
         }
     }
 }
+
+/// Estimates from above how many instructions RE2 compiles a pattern to.
+pub(crate) fn compiled_size(pattern: &str) -> usize {
+    /// A class such as `\pL` is a large UTF-8 automaton.
+    const UNICODE_CLASS_SIZE: usize = 1_500;
+    /// RE2 rejects counts whose product exceeds this.
+    const REPETITION_MAX: usize = 1_000;
+    /// Every pattern has a fixed cost, which also limits their number.
+    const SIZE_MIN: usize = 1_000;
+    let classes = pattern.matches(r"\p").count() + pattern.matches(r"\P").count();
+    let counts = pattern.split('{').skip(1).filter_map(|rest| {
+        rest.split_once('}')?.0.split(',').filter_map(|count| count.parse::<usize>().ok()).max()
+    });
+    // Counts multiply only if they are nested, which takes a group.
+    let copies = if pattern.contains(')') {
+        counts.fold(1, |product: usize, count| product.saturating_mul(count.max(1)))
+    } else {
+        counts.max().unwrap_or(1)
+    };
+    SIZE_MIN + (pattern.len() + classes * UNICODE_CLASS_SIZE) * copies.clamp(1, REPETITION_MAX)
+}
+
+#[cfg(test)]
+mod tests {
+    use crate::{Request, compile};
+
+    #[test]
+    fn patterns_share_one_budget() {
+        let check = |pattern: &str, count: usize, is_accepted: bool| {
+            let conditions: Vec<_> = (0..count).map(|n| format!("endpoint REGEXP '{pattern}{n}'")).collect();
+            let sql = format!("SELECT endpoint FROM l7_flow_log WHERE {}", conditions.join(" OR "));
+            let request = Request { database: None, now_seconds: 1_700_000_000, timezone: None };
+            let error = compile(&sql, &request).err().map(|error| error.to_string());
+            assert_eq!(error.is_none(), is_accepted, "{count} times {pattern}: {error:?}");
+            assert!(error.is_none_or(|error| error.contains("too large in total")));
+        };
+        check("^/users/[0-9a-f]{8}-[0-9a-f]{4}-[0-9a-f]{4}-[0-9a-f]{4}-[0-9a-f]{12}", 30, true);
+        check(r"\\pL+", 30, true);
+        check(r"\\pL{300}", 1, false);
+        check(r"(\\pL{10}){10}", 2, false);
+        check("a{1000}", 30, false);
+    }
+}

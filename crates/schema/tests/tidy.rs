@@ -90,6 +90,7 @@ const UNSAFE: &[&str] = &[
     "agent/src/network/capture/ring.rs",
     "agent/src/runtime/heap.rs",
     "agent/src/runtime/scheduling.rs",
+    "node/src/server/engine/front.rs",
     "node/src/server/engine/library.rs",
     "node/src/cluster/membership/loopback.rs",
 ];

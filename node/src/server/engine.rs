@@ -5,6 +5,8 @@
 //! configuration, chooses ports, users and limits, and restarts the engine after a crash.
 
 // The explicit path lets the tests in `actors` include this file from another directory.
+#[path = "engine/front.rs"]
+mod front;
 #[path = "engine/library.rs"]
 mod library;
 #[path = "engine/sandbox.rs"]
@@ -76,6 +78,7 @@ pub(crate) fn run(arguments: Arguments) -> anyhow::Result<u8> {
         "/proc/self/fd/0".to_owned(),
     ];
     let library = library::load(&library)?;
+    front::start(&data, http_port).with_context(|| format!("failed to listen on port {http_port}"))?;
     if sandbox::is_supported() {
         sandbox::enter(&data, http_port).context("failed to sandbox the engine")?;
     }

@@ -1,9 +1,10 @@
 //! The engine's configuration files: limits, log, and its users.
 //!
 //! The engine logs in to itself as `default` from 127.0.0.1, so that user can have neither a password nor a
-//! narrower network. It is kept off the socket instead: HTTP is the only listener, and its only query handler
-//! matches requests that name one of our two users. The writer manages MetaFlow's databases, and the reader
-//! runs users' queries. What grants cannot forbid is left to the sandbox of the engine's process.
+//! narrower network. It is kept off the socket instead: HTTP is the only listener, connections reach it only
+//! from other addresses and with a password (the engine's `front`), and its only query handler matches
+//! requests that name one of our two users. The writer manages MetaFlow's databases, and the reader runs
+//! users' queries. What grants cannot forbid is left to the sandbox of the engine's process.
 
 use std::{
     fs::Permissions,
@@ -24,6 +25,9 @@ pub const QUERY_USER: &str = "metaflow_query";
 /// What the node's user may do in MetaFlow's databases.
 const WRITER_GRANTS: &str = "SELECT, INSERT, ALTER TABLE, CREATE DATABASE, CREATE TABLE, CREATE VIEW, \
     CREATE DICTIONARY, DROP TABLE, DROP VIEW, DROP DICTIONARY, TRUNCATE, OPTIMIZE, dictGet";
+
+/// Half of the engine's limit, so that abandoned queries that are still ending cannot block inserts.
+const QUERIES_MAX: u32 = 50;
 
 /// Settings that no user may change: they enable CORS, or name a file or URL that needs no grant.
 const FIXED_SETTINGS: &[&str] = &[
@@ -151,7 +155,11 @@ fn users(limits: &Limits, passwords: &Passwords) -> String {
 <profiles>
 <default><log_queries>0</log_queries></default>
 <node><log_queries>{}</log_queries><max_threads>{}</max_threads><constraints>{fixed}</constraints></node>
-<query><profile>node</profile><readonly>2</readonly></query>
+<query>
+<profile>node</profile>
+<readonly>2</readonly>
+<max_concurrent_queries_for_user>{QUERIES_MAX}</max_concurrent_queries_for_user>
+</query>
 </profiles>
 <quotas><default/></quotas>
 <users>
@@ -163,7 +171,7 @@ fn users(limits: &Limits, passwords: &Passwords) -> String {
 </default>
 <{USER}>
 <password_sha256_hex>{writer}</password_sha256_hex>
-<networks><ip>127.0.0.1</ip></networks>
+<networks><ip>127.0.0.0/8</ip></networks>
 <profile>node</profile>
 <grants>
 {write}
@@ -176,7 +184,7 @@ fn users(limits: &Limits, passwords: &Passwords) -> String {
 </{USER}>
 <{QUERY_USER}>
 <password_sha256_hex>{reader}</password_sha256_hex>
-<networks><ip>127.0.0.1</ip></networks>
+<networks><ip>127.0.0.0/8</ip></networks>
 <profile>query</profile>
 <grants>{read}</grants>
 </{QUERY_USER}>

@@ -333,7 +333,7 @@ impl Comparison<'_> {
                 Operator::Like => ("like", wildcards(&text)),
                 Operator::LikeIgnoreCase => ("ilike", wildcards(&text)),
                 _ => {
-                    self.budget.add_regex(&text, expr);
+                    self.budget.add_regex(&text, expr)?;
                     ("match", text)
                 }
             };

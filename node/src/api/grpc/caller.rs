@@ -13,6 +13,7 @@ use std::{
 use tokio::sync::watch;
 use tonic::{Request, Status};
 
+use super::message_memory::ConnectionLock;
 use crate::api::connections::{Rank, Slot};
 
 /// How long a connection's first rows wait for the host inventory needed to label them. Agents send it
@@ -26,6 +27,9 @@ pub(super) struct Caller {
     /// Whether the agent has sent its host inventory.
     has_inventory: Arc<watch::Sender<bool>>,
     slot: Slot,
+    /// Separate, so that a batch that waits for memory does not delay the control stream.
+    pub(super) batch_lock: ConnectionLock,
+    pub(super) control_lock: ConnectionLock,
 }
 
 impl Caller {

@@ -5,6 +5,10 @@
 //! would exhaust memory before any budget was checked. This layer sits in front of it and reads the lengths.
 //! A waiting message stays with the sender, because HTTP/2 flow control lets a stream send only one window
 //! ahead. Memory is bounded by the budgets in [`AdmissionPolicy`] plus one window per stream.
+//!
+//! A sender can announce a message and then stall. So messages that have not arrived in full hold at most
+//! half of a budget, one per connection at a time, and must keep arriving while others wait. Small messages
+//! arrive in one frame and never queue behind them.
 
 use std::{
     ops::ControlFlow,
@@ -18,9 +22,14 @@ use hyper::body::{Body as HttpBody, Bytes, Frame};
 use metaflow_actors::ingester;
 use metaflow_actors::runtime::memory::{Budget, Permit};
 use metaflow_wire::MESSAGE_BYTES_MAX;
-use tokio::time::{Instant, Sleep, sleep_until};
+use tokio::{
+    sync::OwnedMutexGuard,
+    time::{Instant, Sleep, sleep_until},
+};
 use tonic::{Status, body::Body, codegen::http::Request, server::NamedService};
 use tower_service::Service;
+
+use super::caller::Caller;
 
 #[cfg(test)]
 mod tests;
@@ -29,7 +38,7 @@ mod tests;
 const PREFIX_BYTES: usize = 5;
 /// Streams slower than this may lose their memory reservation.
 const BYTES_PER_SECOND_MIN: usize = 64 << 10;
-const SLOW_SENDER_GRACE: Duration = Duration::from_secs(10);
+const SLOW_SENDER_GRACE: Duration = Duration::from_secs(3);
 /// Control messages up to this size, such as heartbeats and Hello, need no permit.
 const CONTROL_BYTES_FREE: usize = 4 << 10;
 /// Worst-case memory per wire byte: an empty inventory process is two bytes on the wire, but far more in a
@@ -41,27 +50,55 @@ const CONTROL_BUDGET: usize = 64 << 20;
 const INGEST: &str = "/metaflow.v1.AgentService/Ingest";
 
 /// The budget and cost function for a stream's messages.
-#[derive(Debug, Clone)]
+#[derive(Debug)]
 struct AdmissionPolicy {
     budget: Budget,
+    /// The part of `budget` that incomplete messages may hold.
+    incomplete: Budget,
     /// The memory needed for a message of a given length.
     cost: fn(usize) -> usize,
     grace: Duration,
 }
 
+/// Lets one stream of a connection at a time hold memory for an incomplete message.
+pub(super) type ConnectionLock = Arc<tokio::sync::Mutex<()>>;
+
+/// What a message holds while it is still arriving.
+struct Arrival {
+    _lock: OwnedMutexGuard<()>,
+    _share: Permit,
+    /// When the sender counts as slow. Every byte that arrives postpones it.
+    deadline: Instant,
+    timer: Pin<Box<Sleep>>,
+}
+
+type Admission = (Permit, Option<Box<Arrival>>);
+
 impl AdmissionPolicy {
-    async fn admit(self, length: usize) -> Permit {
+    fn new(budget: Budget, cost: fn(usize) -> usize, grace: Duration) -> Arc<Self> {
+        Arc::new(Self { incomplete: Budget::new(budget.capacity() / 2), budget, cost, grace })
+    }
+
+    /// `lock` is given if the message has not arrived in full.
+    async fn admit(self: Arc<Self>, length: usize, lock: Option<ConnectionLock>) -> Admission {
         let cost = (self.cost)(length);
         // An oversized message is rejected by its length alone and needs no permit.
         if cost == 0 || length > MESSAGE_BYTES_MAX {
-            return Permit::default();
+            return (Permit::default(), None);
         }
-        self.budget.acquire(cost).await
+        let Some(lock) = lock else { return (self.budget.acquire(cost).await, None) };
+        let lock = lock.lock_owned().await;
+        let share = self.incomplete.acquire(cost).await;
+        let permit = self.budget.acquire(share.bytes()).await;
+        let deadline = Instant::now() + self.grace;
+        let timer = Box::pin(sleep_until(deadline));
+        (permit, Some(Box::new(Arrival { _lock: lock, _share: share, deadline, timer })))
     }
 
-    /// Whether the budget is low enough that a message may have to wait.
+    /// Whether memory is low enough that a message may have to wait.
     fn is_contended(&self) -> bool {
-        self.budget.available() < (self.cost)(MESSAGE_BYTES_MAX).min(self.budget.capacity())
+        let largest = (self.cost)(MESSAGE_BYTES_MAX).min(self.incomplete.capacity());
+        self.budget.available() < largest || self.incomplete.available() == 0
     }
 }
 
@@ -90,19 +127,15 @@ impl MessagePermit {
 #[derive(Debug, Clone)]
 pub(super) struct Gated<S> {
     service: S,
-    batches: AdmissionPolicy,
-    control: AdmissionPolicy,
+    batches: Arc<AdmissionPolicy>,
+    control: Arc<AdmissionPolicy>,
 }
 
 impl<S> Gated<S> {
     /// `intake` is the budget for batches on their way to the WAL.
     pub(super) fn new(service: S, intake: Budget) -> Self {
-        let batches = AdmissionPolicy { budget: intake, cost: ingester::intake, grace: SLOW_SENDER_GRACE };
-        let control = AdmissionPolicy {
-            budget: Budget::new(CONTROL_BUDGET),
-            cost: control_cost,
-            grace: SLOW_SENDER_GRACE,
-        };
+        let batches = AdmissionPolicy::new(intake, ingester::intake, SLOW_SENDER_GRACE);
+        let control = AdmissionPolicy::new(Budget::new(CONTROL_BUDGET), control_cost, SLOW_SENDER_GRACE);
         Self { service, batches, control }
     }
 }
@@ -122,10 +155,15 @@ impl<S: Service<Request<Body>>> Service<Request<Body>> for Gated<S> {
 
     fn call(&mut self, request: Request<Body>) -> S::Future {
         let (mut head, body) = request.into_parts();
-        let policy = if head.uri.path() == INGEST { &self.batches } else { &self.control };
+        let Caller { batch_lock, control_lock, .. } = head.extensions.get().cloned().unwrap_or_default();
+        let (policy, lock) = if head.uri.path() == INGEST {
+            (&self.batches, batch_lock)
+        } else {
+            (&self.control, control_lock)
+        };
         let admitted = MessagePermit::default();
         head.extensions.insert(admitted.clone());
-        let gate = Gate::new(body, policy.clone(), admitted);
+        let gate = Gate::new(body, Arc::clone(policy), lock, admitted);
         self.service.call(Request::from_parts(head, Body::new(gate)))
     }
 }
@@ -136,7 +174,8 @@ type NextFrame = Option<Result<Frame<Bytes>, Status>>;
 /// A request body that forwards each message once memory is reserved for it.
 struct Gate {
     body: Body,
-    policy: AdmissionPolicy,
+    policy: Arc<AdmissionPolicy>,
+    lock: ConnectionLock,
     admitted: MessagePermit,
     /// Received bytes that have not been forwarded yet.
     buffered: Bytes,
@@ -146,7 +185,7 @@ struct Gate {
 enum Stage {
     /// The next message's prefix, and how many of its bytes have arrived.
     Prefix([u8; PREFIX_BYTES], usize),
-    Waiting([u8; PREFIX_BYTES], usize, Pin<Box<dyn Future<Output = Permit> + Send>>),
+    Waiting([u8; PREFIX_BYTES], usize, Pin<Box<dyn Future<Output = Admission> + Send>>),
     Message(InFlight),
 }
 
@@ -154,8 +193,8 @@ enum Stage {
 struct InFlight {
     remaining: usize,
     permit: Permit,
-    /// Detects a slow sender. `None` if the message holds no memory that others could wait for.
-    timer: Option<Pin<Box<Sleep>>>,
+    /// `None` if the message is complete or holds no memory.
+    arrival: Option<Box<Arrival>>,
 }
 
 impl Stage {
@@ -163,8 +202,8 @@ impl Stage {
 }
 
 impl Gate {
-    fn new(body: Body, policy: AdmissionPolicy, admitted: MessagePermit) -> Self {
-        Self { body, policy, admitted, buffered: Bytes::new(), stage: Stage::NEXT }
+    fn new(body: Body, policy: Arc<AdmissionPolicy>, lock: ConnectionLock, admitted: MessagePermit) -> Self {
+        Self { body, policy, lock, admitted, buffered: Bytes::new(), stage: Stage::NEXT }
     }
 
     /// Fills `buffered`. Breaks on anything other than a data frame.
@@ -187,17 +226,19 @@ impl Gate {
 
     /// Resolves when the current message has timed out.
     fn poll_timeout(&mut self, ctx: &mut Context<'_>) -> Poll<Status> {
-        let Stage::Message(InFlight { timer: Some(timer), .. }) = &mut self.stage else {
+        let Stage::Message(InFlight { arrival: Some(arrival), .. }) = &mut self.stage else {
             return Poll::Pending;
         };
         loop {
-            ready!(timer.as_mut().poll(ctx));
-            if self.policy.is_contended() {
+            ready!(arrival.timer.as_mut().poll(ctx));
+            let now = Instant::now();
+            if now >= arrival.deadline && self.policy.is_contended() {
                 return Poll::Ready(Status::deadline_exceeded(
                     "a message arrived too slowly while other streams were waiting for memory",
                 ));
             }
-            timer.as_mut().reset(Instant::now() + self.policy.grace);
+            let next = if now < arrival.deadline { arrival.deadline } else { now + self.policy.grace };
+            arrival.timer.as_mut().reset(next);
         }
     }
 
@@ -205,15 +246,18 @@ impl Gate {
     fn reserve(&self, head: [u8; PREFIX_BYTES]) -> Stage {
         let [_, length @ ..] = head;
         let length = usize::try_from(u32::from_be_bytes(length)).unwrap_or(usize::MAX);
-        Stage::Waiting(head, length, Box::pin(self.policy.clone().admit(length)))
+        let lock = (self.buffered.len() < length).then(|| Arc::clone(&self.lock));
+        Stage::Waiting(head, length, Box::pin(Arc::clone(&self.policy).admit(length, lock)))
     }
 
     /// Forwards the prefix and starts on the body once memory is reserved.
-    fn admit(&mut self, head: [u8; PREFIX_BYTES], length: usize, permit: Permit) -> Frame<Bytes> {
-        let holds_memory = permit.bytes() > 0;
-        let time = self.policy.grace + Duration::from_secs((length / BYTES_PER_SECOND_MIN) as u64);
-        let timer = holds_memory.then(|| Box::pin(sleep_until(Instant::now() + time)));
-        self.stage = Stage::Message(InFlight { remaining: length, permit, timer });
+    fn admit(
+        &mut self,
+        head: [u8; PREFIX_BYTES],
+        length: usize,
+        (permit, arrival): Admission,
+    ) -> Frame<Bytes> {
+        self.stage = Stage::Message(InFlight { remaining: length, permit, arrival });
         self.end_message();
         Frame::data(Bytes::copy_from_slice(&head))
     }
@@ -236,8 +280,8 @@ impl HttpBody for Gate {
             match &mut gate.stage {
                 Stage::Waiting(head, length, reservation) => {
                     let (head, length) = (*head, *length);
-                    let permit = ready!(reservation.as_mut().poll(ctx));
-                    return Poll::Ready(Some(Ok(gate.admit(head, length, permit))));
+                    let admission = ready!(reservation.as_mut().poll(ctx));
+                    return Poll::Ready(Some(Ok(gate.admit(head, length, admission))));
                 }
                 Stage::Prefix(..) | Stage::Message(_) if gate.buffered.is_empty() => {
                     match gate.poll_more(ctx) {
@@ -258,6 +302,13 @@ impl HttpBody for Gate {
                 Stage::Message(message) => {
                     let chunk = gate.buffered.split_to(gate.buffered.len().min(message.remaining));
                     message.remaining -= chunk.len();
+                    if let Some(arrival) = &mut message.arrival {
+                        // Capped, so that a burst does not buy a long stall.
+                        let earned =
+                            Duration::from_secs_f64(chunk.len() as f64 / BYTES_PER_SECOND_MIN as f64);
+                        arrival.deadline =
+                            (arrival.deadline + earned).min(Instant::now() + gate.policy.grace);
+                    }
                     gate.end_message();
                     return Poll::Ready(Some(Ok(Frame::data(chunk))));
                 }

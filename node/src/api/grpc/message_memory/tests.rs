@@ -16,17 +16,17 @@ fn message(length: usize) -> Vec<u8> {
     bytes
 }
 
-fn policy(budget: usize) -> AdmissionPolicy {
-    AdmissionPolicy { budget: Budget::new(budget), cost: ingester::intake, grace: Duration::from_millis(50) }
+fn policy(budget: usize) -> Arc<AdmissionPolicy> {
+    AdmissionPolicy::new(Budget::new(budget), ingester::intake, Duration::from_millis(50))
 }
 
 /// A body of these frames, which never ends unless `whole` is set.
-fn gate(frames: Vec<Vec<u8>>, whole: bool, policy: &AdmissionPolicy) -> (Gate, MessagePermit) {
+fn gate(frames: Vec<Vec<u8>>, whole: bool, policy: &Arc<AdmissionPolicy>) -> (Gate, MessagePermit) {
     let frames = stream::iter(frames.into_iter().map(Ok::<_, Infallible>));
     let frames = if whole { frames.boxed() } else { frames.chain(stream::pending()).boxed() };
     let admitted = MessagePermit::default();
     let body = Body::new(axum::body::Body::from_stream(frames));
-    (Gate::new(body, policy.clone(), admitted.clone()), admitted)
+    (Gate::new(body, Arc::clone(policy), ConnectionLock::default(), admitted.clone()), admitted)
 }
 
 async fn next(gate: &mut Gate) -> Option<Result<Vec<u8>, Status>> {
@@ -97,6 +97,24 @@ async fn slow_sender_times_out_only_under_contention() {
     let _others = terms.budget.acquire(15 * MIB).await;
     let status = tokio::time::timeout(Duration::from_secs(30), &mut pass).await.expect("it ends");
     assert_eq!(status.code(), tonic::Code::DeadlineExceeded);
+}
+
+#[tokio::test]
+async fn stalled_senders_do_not_block_complete_messages_or_other_connections() {
+    let announce = || vec![message(MIB)[..PREFIX_BYTES].to_vec()];
+    for (is_one_connection, victim) in [(false, vec![message(1_000)]), (true, announce())] {
+        let (policy, lock) = (policy(16 * MIB), ConnectionLock::default());
+        let mut stalled: Vec<_> = (0..32).map(|_| gate(announce(), false, &policy).0).collect();
+        for gate in &mut stalled {
+            if is_one_connection {
+                gate.lock = Arc::clone(&lock);
+            }
+            next(gate).now_or_never();
+        }
+        let (mut victim, _) = gate(victim, false, &policy);
+        let admitted = tokio::task::unconstrained(next(&mut victim)).now_or_never();
+        assert!(admitted.is_some(), "one connection: {is_one_connection}");
+    }
 }
 
 #[tokio::test]
