@@ -10,8 +10,7 @@ use std::io::Write;
 use std::sync::Arc;
 use std::time::Instant;
 
-use metaflow_agent::protocol::parser_only::ParserOnly;
-use metaflow_agent::session::{Config, ConnectionParser, Direction, Segment, Transport};
+use metaflow_protocols::{Config, ConnectionParser, Direction, ParserOnly, Segment, Transport};
 use metaflow_schema::enums::L7Protocol;
 
 const ROUNDS: usize = 500;

@@ -45,7 +45,7 @@ pub use seen_servers::{MULTIPLE_PIDS, Server, ServerObservation};
 use crate::ebpf::events;
 use crate::ebpf::sockets::{ProcessRequest, RequestSums};
 use crate::network::flow::{FlowEndpoints, FlowInfo, FlowReport, Output};
-use crate::session::{BoxedRequestRecord, RequestRecord};
+use metaflow_protocols::{BoxedRequestRecord, RequestRecord};
 
 use columns::{Builder, set_row};
 use deduplicate::{Count, Counts, Decided, Deduplicator, Part};

@@ -3,16 +3,15 @@
 //! A row passes through the modules in this order:
 //!
 //! ```text
-//! capture -> packet -> flow -> session (protocol/*) -> emit -> spool -> sender
+//! capture -> packet -> flow -> metaflow_protocols ---> emit -> spool -> sender
 //!                               host inventory ------> Sync ----^
 //! ```
 //!
-//! The resource limiter monitors all stages. `packet`, `flow`, `session`, `protocol` and `aggregate` do no
+//! The resource limiter monitors all stages. `packet`, `flow`, `metaflow_protocols` and `aggregate` do no
 //! I/O: they take bytes and timestamps and return records.
 
 pub mod aggregate;
 pub mod clock;
-pub mod discovery;
 pub mod ebpf;
 pub mod export;
 pub mod host;
@@ -20,10 +19,8 @@ pub mod metrics;
 pub mod network;
 mod observed;
 pub mod profiling;
-pub mod protocol;
 pub mod remote_config;
 pub mod runtime;
-pub mod session;
 pub mod watchdog;
 
 pub use metaflow_agent_config as config;

@@ -5,7 +5,6 @@ use std::{io::Write as _, path::PathBuf, process::ExitCode, time::Duration};
 use anyhow::Context as _;
 use clap::{Args, Parser, Subcommand, ValueEnum};
 use metaflow_agent::config::{Config, Log, LogFormat};
-use metaflow_agent::discovery;
 use metaflow_agent::runtime::{self, Replay, Status, capabilities, heap, scheduling};
 use metaflow_agent::watchdog::Watchdog;
 use metaflow_terminal as terminal;
@@ -155,7 +154,7 @@ async fn serve(
         Some(Command::Sources { follow }) => {
             let mut out = terminal::Stdout;
             return tokio::select! {
-                printed = discovery::print(&mut out, &config.sources, follow) => printed,
+                printed = metaflow_discovery::print(&mut out, &config.sources, follow) => printed,
                 () = stop.cancelled() => Ok(()),
             };
         }

@@ -3,16 +3,15 @@
 mod recent_losses;
 
 use std::{
-    borrow::Cow,
-    collections::{BTreeMap, HashMap},
+    collections::BTreeMap,
     sync::{
-        Mutex, PoisonError,
+        Arc, Mutex, PoisonError,
         atomic::{AtomicU32, AtomicU64, Ordering},
     },
-    time::{Duration, Instant},
 };
 
-use metaflow_wire::Loss;
+use metaflow_protocols::UnparsedTraffic;
+use metaflow_wire::{Loss, Unread};
 use serde::Serialize;
 
 pub(crate) use self::recent_losses::RecentLosses;
@@ -112,100 +111,6 @@ impl Losses {
     }
 }
 
-/// Traffic that was observed but could not be parsed or was excluded by configuration, by protocol, reason
-/// and program. Unlike [`Losses`], it never became rows.
-#[derive(Debug, Clone, Default, PartialEq, Eq)]
-pub struct UnparsedTraffic(BTreeMap<(Cow<'static, str>, Cow<'static, str>, String), u64>);
-
-/// Maximum number of entries. Each protocol has a few reasons, and each program with unreadable TLS has one
-/// entry.
-const UNPARSED_ENTRIES_MAX: usize = 256;
-
-/// Reasons for unparsed traffic.
-pub mod unread {
-    /// A request whose response was not captured, with no evidence that none was sent.
-    pub const NO_RESPONSE: &str = "request without response";
-    pub const NO_REQUEST: &str = "response without request";
-    /// A parser lost sync because bytes were missing or malformed. Parsing resumed afterward.
-    pub const LOST_SYNC: &str = "gap in a connection";
-    /// A connection had more pending requests than are tracked, so some have no response.
-    pub const EXCESS_REQUESTS: &str = "too many open requests on a connection";
-    /// A connection or port pair with an unrecognized protocol.
-    pub const UNKNOWN_PROTOCOL: &str = "connection with an unknown protocol";
-    pub const UNREADABLE_TLS: &str = "connection of a program whose TLS cannot be read";
-    pub const INDIRECT: &str = "transfer through io_uring or splice";
-    pub const EXCLUDED_PORTS: &str = "server at a port of capture.excluded_ports";
-    pub const EXCLUDED_PROCESSES: &str = "process left out by ebpf.excluded_processes";
-    /// The kernel cannot report the traffic of busy host-local servers, and their packets are not captured.
-    pub const NO_COUNTERS: &str = "second of a busy local server without tcp_diag";
-    /// A process blocked a read of its files, or its user had used up their share of the agent's time.
-    pub const BLOCKED_READS: &str = "read from a process that blocks the agent";
-}
-
-impl UnparsedTraffic {
-    pub fn add(
-        &mut self,
-        protocol: impl Into<Cow<'static, str>>,
-        reason: impl Into<Cow<'static, str>>,
-        program: &str,
-        count: u64,
-    ) {
-        if count == 0 {
-            return;
-        }
-        let mut key = (protocol.into(), reason.into(), program.to_owned());
-        if self.0.len() >= UNPARSED_ENTRIES_MAX && !self.0.contains_key(&key) {
-            key = ("".into(), "other".into(), String::new());
-        }
-        *self.0.entry(key).or_default() += count;
-    }
-
-    pub fn get(&self, protocol: &str, reason: &str) -> u64 {
-        let entries = self.0.iter().filter(|((one, other, _), _)| one == protocol && other == reason);
-        entries.map(|(_, count)| count).sum()
-    }
-
-    pub fn merge(&mut self, other: Self) {
-        for ((protocol, reason, program), count) in other.0 {
-            self.add(protocol, reason, &program, count);
-        }
-    }
-
-    pub fn to_wire(&self) -> Vec<metaflow_wire::Unread> {
-        let entries = self.0.iter().map(|((protocol, reason, program), count)| metaflow_wire::Unread {
-            protocol: protocol.to_string(),
-            reason: reason.to_string(),
-            program: program.clone(),
-            count: *count,
-        });
-        entries.collect()
-    }
-}
-
-/// Serializes keys as strings such as `HTTP: response without request`.
-impl Serialize for UnparsedTraffic {
-    fn serialize<S: serde::Serializer>(&self, serializer: S) -> Result<S::Ok, S::Error> {
-        let named = self
-            .to_wire()
-            .into_iter()
-            .map(|unread| (metaflow_wire::describe_unparsed(&unread), unread.count));
-        serializer.collect_map(named)
-    }
-}
-
-/// Status of a discovery provider since the agent started.
-#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize)]
-pub struct DiscoveryProviderStatus {
-    /// Current number of resources.
-    pub resources: u64,
-    /// Number of resource updates: additions, changes and deletions.
-    pub told: u64,
-    /// The last error, or empty if it has never failed.
-    pub last_error: String,
-    #[serde(skip)]
-    failed_at: Option<Instant>,
-}
-
 /// Counters shared between threads.
 #[derive(Debug, Default)]
 pub struct Metrics {
@@ -229,11 +134,10 @@ pub struct Metrics {
     pub ebpf_percent: AtomicU32,
     /// Load shedding level, 0 to 3.
     pub shedding: AtomicU32,
+    pub discovery: Arc<metaflow_discovery::Metrics>,
     rows: Mutex<BTreeMap<&'static str, u64>>,
     losses: Mutex<Losses>,
     unread: Mutex<UnparsedTraffic>,
-    /// Keyed by discovery provider name.
-    sources: Mutex<BTreeMap<String, DiscoveryProviderStatus>>,
     /// Describes data lost in the last minute and the remedy; empty if nothing was lost.
     recent_loss: Mutex<&'static str>,
     /// The last error, and whether it has yet to be reported to the node.
@@ -242,12 +146,12 @@ pub struct Metrics {
 
 /// Maximum length of an error message sent to nodes.
 const ERROR_BYTES_MAX: usize = 200;
-/// A failing discovery provider is always retried within this time.
-const PROVIDER_FAILURE_TTL: Duration = Duration::from_secs(120);
 
 impl Metrics {
     /// Records the last error, so that operators can see it from a node.
     pub fn record_error(&self, error: &str) {
+        // This error supersedes an earlier one from a discovery provider.
+        self.discovery.take_last_error();
         let end = (0..=ERROR_BYTES_MAX.min(error.len())).rev().find(|end| error.is_char_boundary(*end));
         let text = error[..end.unwrap_or(0)].to_owned();
         *self.last_error.lock().unwrap_or_else(PoisonError::into_inner) = (text, true);
@@ -255,6 +159,9 @@ impl Metrics {
 
     /// Returns the last error if it has not been reported to the node yet; otherwise an empty string.
     pub fn take_unreported_error(&self) -> String {
+        if let Some(error) = self.discovery.take_last_error() {
+            self.record_error(&error);
+        }
         let mut error = self.last_error.lock().unwrap_or_else(PoisonError::into_inner);
         if std::mem::take(&mut error.1) { error.0.clone() } else { String::new() }
     }
@@ -283,59 +190,20 @@ impl Metrics {
 
     /// Adds to the unparsed traffic counters. Free if `unread` is empty.
     pub fn record_unparsed(&self, unread: UnparsedTraffic) {
-        if !unread.0.is_empty() {
+        if !unread.is_empty() {
             self.unread.lock().unwrap_or_else(PoisonError::into_inner).merge(unread);
         }
     }
 
-    pub fn unread(&self) -> UnparsedTraffic {
-        self.unread.lock().unwrap_or_else(PoisonError::into_inner).clone()
-    }
-
-    pub fn record_provider_updates(&self, source: &str, resources: u64, told: u64) {
-        let mut sources = self.sources.lock().unwrap_or_else(PoisonError::into_inner);
-        let status = sources.entry(source.to_owned()).or_default();
-        status.resources = resources;
-        status.told += told;
-    }
-
-    /// Records a discovery provider's error. Returns whether it differs from the previous one.
-    pub fn record_provider_error(&self, source: &str, error: &str) -> bool {
-        self.record_error(&format!("{source}: {error}"));
-        let mut sources = self.sources.lock().unwrap_or_else(PoisonError::into_inner);
-        let status = sources.entry(source.to_owned()).or_default();
-        status.failed_at = Some(Instant::now());
-        let is_new = status.last_error != error;
-        error.clone_into(&mut status.last_error);
-        is_new
-    }
-
-    /// Records that a discovery provider has recovered.
-    pub fn record_provider_recovery(&self, source: &str) {
-        let mut sources = self.sources.lock().unwrap_or_else(PoisonError::into_inner);
-        if let Some(status) = sources.get_mut(source) {
-            status.failed_at = None;
-        }
-    }
-
-    /// Removes the placeholder entry of a provider that was unreachable at first and is now tracked under its
-    /// real name.
-    pub fn remove_provider_placeholder(&self, setting: &str) {
-        self.sources.lock().unwrap_or_else(PoisonError::into_inner).remove(setting);
-    }
-
-    /// Returns the currently failing discovery providers and their errors.
-    pub fn failing_providers(&self) -> HashMap<String, String> {
-        let sources = self.sources.lock().unwrap_or_else(PoisonError::into_inner);
-        let fails = |status: &DiscoveryProviderStatus| {
-            status.failed_at.is_some_and(|at| at.elapsed() < PROVIDER_FAILURE_TTL)
-        };
-        let failing = sources.iter().filter(|(_, status)| fails(status));
-        failing.map(|(source, status)| (source.clone(), status.last_error.clone())).collect()
-    }
-
-    pub fn sources(&self) -> BTreeMap<String, DiscoveryProviderStatus> {
-        self.sources.lock().unwrap_or_else(PoisonError::into_inner).clone()
+    pub fn unread(&self) -> Vec<Unread> {
+        let unparsed = self.unread.lock().unwrap_or_else(PoisonError::into_inner);
+        let entries = unparsed.entries().map(|(protocol, reason, program, count)| Unread {
+            protocol: protocol.to_owned(),
+            reason: reason.to_owned(),
+            program: program.to_owned(),
+            count,
+        });
+        entries.collect()
     }
 
     pub fn add_rows(&self, table: &'static str, rows: u64) {

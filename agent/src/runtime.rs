@@ -47,11 +47,10 @@ pub use run::run;
 pub use status::Status;
 
 use crate::config::Config;
-use crate::discovery::DiscoveryProviders;
 use crate::export::sender::{self, Sender, SharedSpool, State};
 use crate::export::spool::{self, Spool, generation_at};
 use crate::host::inventory::{Host, Identity, SeenServers, Snapshot};
-use crate::metrics::{Metrics, UnparsedTraffic, reason, unread};
+use crate::metrics::{Metrics, reason};
 use crate::remote_config::{ConfigWatch, Control};
 use crate::runtime::limiter::{
     ResourceLimiter, ResourceLimits, Shedding, SheddingLevel, USAGE_CHECK_INTERVAL, UsageMeter,
@@ -59,6 +58,8 @@ use crate::runtime::limiter::{
 };
 use crate::runtime::pipeline::{BatchEncoder, CHUNK_QUEUE_CAPACITY, OutputChunk, Settings};
 use crate::{aggregate, clock, observed, watchdog};
+use metaflow_discovery::DiscoveryProviders;
+use metaflow_protocols::{UnparsedTraffic, unread};
 
 /// Marker file in `data_dir` that exists from startup until a clean shutdown.
 const RUNNING_MARKER: &str = "running";
@@ -288,7 +289,7 @@ fn sender_config(config: &Config) -> anyhow::Result<sender::Config> {
 /// A replay runs no discovery providers, because its traffic is from other hosts.
 fn sources(is_host: bool, config: &Config, metrics: &Arc<Metrics>) -> DiscoveryProviders {
     if is_host {
-        DiscoveryProviders::find(&config.sources, Arc::clone(metrics))
+        DiscoveryProviders::find(&config.sources, Arc::clone(&metrics.discovery))
     } else {
         DiscoveryProviders::none()
     }

@@ -31,9 +31,9 @@ use tokio::signal::unix::{Signal, SignalKind, signal};
 use tokio_util::sync::CancellationToken;
 
 use self::last_failure::LastFailure;
-pub(crate) use self::panics::{catch_panic, take_caught_panics};
 pub(crate) use self::threads::{ThreadState, beat, idle, watch};
 use crate::runtime::limiter::{self, Memory};
+pub(crate) use metaflow_protocols::{catch_panic, take_caught_panics};
 
 const CHECK_INTERVAL: Duration = Duration::from_millis(200);
 /// A thread without progress is reported after the first time, and ends the agent after the second. That one

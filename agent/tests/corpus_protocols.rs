@@ -14,10 +14,11 @@ mod properties;
 #[path = "corpus_protocols/recognition.rs"]
 mod recognition;
 
-use metaflow_agent::session::{Config, RequestRecord};
+use metaflow_protocols::{Config, RequestRecord};
 use metaflow_schema::enums::{L7Protocol, L7Type, ResponseStatus};
-use replay::{debug_field, expected_lines, replay};
 use serde_json::Value;
+
+use replay::{debug_field, expected_lines, replay};
 
 fn plain() -> Config {
     Config { redact: false, ..Config::default() }

@@ -8,7 +8,7 @@ use std::task::{Context, Poll};
 use anyhow::{Context as _, Result};
 use h2::{client, server};
 use http::{Request, Response};
-use metaflow_agent::session::{Config, ConnectionParser, Direction, RequestRecord, Segment, Transport};
+use metaflow_protocols::{Config, ConnectionParser, Direction, RequestRecord, Segment, Transport};
 use metaflow_schema::enums::ResponseStatus;
 use tokio::io::{AsyncRead, AsyncWrite, DuplexStream, ReadBuf};
 

@@ -16,6 +16,7 @@
 use std::collections::VecDeque;
 use std::net::SocketAddr;
 
+use metaflow_protocols::RequestRecord;
 use metaflow_schema::enums::ObservationPoint;
 use rustc_hash::{FxHashMap, FxHashSet};
 
@@ -24,7 +25,6 @@ use super::{
     metrics::{ApplicationKey, ApplicationValue},
 };
 use crate::network::flow::FlowEndpoints;
-use crate::session::RequestRecord;
 
 /// How long a lesser view waits for a better one. Events of processes are read twice a second.
 const WAIT_US: u64 = 800_000;

@@ -12,12 +12,12 @@ use std::collections::VecDeque;
 use std::hash::BuildHasher as _;
 use std::net::IpAddr;
 
+use metaflow_protocols::{BoxedRequestRecord, RequestRecord, Text};
 use metaflow_schema::enums::{L7Protocol, L7Type, ObservationPoint, ResponseStatus};
 use rustc_hash::{FxBuildHasher, FxHashMap};
 
 use super::{logs::Origin, row_peers::RowPeers};
 use crate::network::flow::FlowInfo;
-use crate::session::{BoxedRequestRecord, RequestRecord, Text};
 
 /// How long after a miss a successful lookup still excuses it.
 const WAIT_US: u64 = 3_000_000;

@@ -11,12 +11,12 @@
 
 use std::net::IpAddr;
 
+use metaflow_protocols::{BoxedRequestRecord, RequestRecord};
 use metaflow_schema::enums::{L7Type, ObservationPoint, ResponseStatus};
 use rustc_hash::FxHashMap;
 
 use super::{logs::Origin, row_peers::RowPeers};
 use crate::network::flow::FlowInfo;
-use crate::session::{BoxedRequestRecord, RequestRecord};
 
 /// The denominator of sampling rates.
 const RATE_SCALE: u64 = 1 << 32;

@@ -1,5 +1,6 @@
 //! Rows for `l4_flow_log` and `l7_flow_log`.
 
+use metaflow_protocols::RequestRecord;
 use metaflow_schema::{
     attributes,
     enums::{SignalSource, SyscallTraceSource},
@@ -11,7 +12,6 @@ use super::{
     row_peers::RowPeers,
 };
 use crate::network::flow::{FlowInfo, FlowReport};
-use crate::session::RequestRecord;
 
 /// Maximum length of a statement, request target or error message.
 const LONG_TEXT_MAX: usize = 4_096;

@@ -2,6 +2,7 @@
 
 use std::sync::Arc;
 
+use metaflow_protocols::RequestRecord;
 use metaflow_schema::{
     enums::{CloseType, L7Protocol, L7Type, ResponseStatus},
     histogram::Histogram,
@@ -15,7 +16,6 @@ use super::{
 };
 use crate::ebpf::sockets::RequestSums;
 use crate::network::flow::{Activity, FlowReport, LatencyStats};
-use crate::session::RequestRecord;
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]
 pub(super) struct NetworkKey {

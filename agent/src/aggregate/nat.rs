@@ -9,6 +9,7 @@
 
 use std::net::{IpAddr, Ipv4Addr, SocketAddr};
 
+use metaflow_protocols::Texts;
 use metaflow_schema::{
     attributes,
     enums::{L7Protocol, ObservationPoint},
@@ -17,7 +18,6 @@ use rustc_hash::FxHashMap;
 
 use super::{row_peers::HostInfo, seen_servers::Server};
 use crate::network::flow::{FlowEndpoints, FlowInfo};
-use crate::session::Texts;
 
 /// The DNS resolver for Docker containers. Docker actually listens on another port at this address.
 const DOCKER_RESOLVER: (IpAddr, u16) = (IpAddr::V4(Ipv4Addr::new(127, 0, 0, 11)), 53);

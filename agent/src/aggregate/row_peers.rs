@@ -4,12 +4,12 @@
 
 use std::net::{IpAddr, Ipv4Addr};
 
+use metaflow_protocols::Transport;
 use metaflow_schema::enums::ObservationPoint;
 use rustc_hash::FxHashMap;
 
 use super::nat::Translation;
 use crate::network::flow::{FlowEndpoints, FlowInfo};
-use crate::session::Transport;
 
 /// What the host knows about a flow's endpoints.
 pub trait HostInfo {

@@ -5,6 +5,7 @@ mod overload;
 
 use std::collections::BTreeMap;
 
+use metaflow_protocols::{BoxedRequestRecord, RequestRecord, Text, Texts};
 use metaflow_schema::enums::{
     CloseType, L7Protocol, L7Type, ObservationPoint, ResponseStatus, SyscallTraceSource,
 };
@@ -13,7 +14,6 @@ use proptest::prelude::*;
 
 use super::*;
 use crate::network::flow::{Activity, FlowEndpoints, FlowInfo, LatencyStats, Traffic};
-use crate::session::{BoxedRequestRecord, RequestRecord, Text, Texts};
 
 const BEGIN: u64 = 1_700_000_000_000_000;
 

@@ -6,11 +6,11 @@ pub mod host;
 
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr};
 
+pub(crate) use bpf_abi::sampled_place;
 pub use bpf_abi::{Counts, LOST_MAX, rank, source};
 use bpf_abi::{FIELD_NAME, FIELD_VALUE, FieldText, Header, flag, kind};
-pub(crate) use bpf_abi::{Rule, sampled_place};
 
-use crate::session::Transport;
+use metaflow_protocols::{HeaderField, Transport};
 
 const AF_UNIX: u8 = 1;
 const AF_INET: u8 = 2;
@@ -255,15 +255,6 @@ pub enum TaskAction {
     Sends,
     /// Waits on a queue that a different task waited on last.
     Waits,
-}
-
-/// A header field. A name or value that is too long for the record is `None`.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub struct HeaderField<'a> {
-    pub name: Option<&'a [u8]>,
-    pub value: Option<&'a [u8]>,
-    /// Combined length of name and value.
-    pub length: usize,
 }
 
 /// Parses the fields of [`Event::Fields`].

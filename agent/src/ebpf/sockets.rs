@@ -74,9 +74,9 @@ use self::tls_plaintext::TlsPlaintext;
 use self::tokio_tasks::Tasks;
 use self::unix::Unix;
 use crate::ebpf::events::{Data, Event, IoDirection, SocketEndpoints};
-use crate::metrics::UnparsedTraffic;
 use crate::network::flow::FlowInfo;
-use crate::session::{self, BoxedRequestRecord, ConnectionParser, Transport, proxy_header};
+use metaflow_protocols::UnparsedTraffic;
+use metaflow_protocols::{BoxedRequestRecord, ConnectionParser, Transport, proxy_header};
 
 /// Set in socket flow IDs so that they never collide with those from packet capture.
 const FLOW_BIT: u64 = 1 << 63;
@@ -89,7 +89,7 @@ const SWEEP_INTERVAL_NS: u64 = 1_000_000_000;
 pub struct Config {
     /// Maximum number of tracked sockets.
     pub sockets_max: usize,
-    pub session: Arc<session::Config>,
+    pub session: Arc<metaflow_protocols::Config>,
     /// Whether the probes can report plaintext from TLS libraries.
     pub tls: bool,
     /// Correlation IDs start after this value. No other agent may have used IDs from here on.
@@ -440,7 +440,7 @@ impl Sockets {
         let header = if socket.last_way.is_none() { proxy_header(data.payload) } else { 0 };
         let begins_tls = !socket.is_tls
             && socket.last_way.is_none()
-            && session::is_tls(data.payload.get(header..).unwrap_or_default());
+            && metaflow_protocols::is_tls(data.payload.get(header..).unwrap_or_default());
         if begins_tls {
             socket.begin_tls();
         }

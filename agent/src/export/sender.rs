@@ -35,11 +35,11 @@ use tokio_util::sync::CancellationToken;
 pub use servers::{ConnectionOutcome, Servers};
 pub use session::{LinkTimeout, Session};
 
-use crate::discovery::DiscoveryProviders;
 use crate::export::spool::Spool;
 use crate::host::inventory::Snapshot;
 use crate::metrics::Metrics;
 use crate::remote_config::Control;
+use metaflow_discovery::DiscoveryProviders;
 
 /// Pause between attempts while a node finds out whether another process with this key is still alive.
 const KEY_RETRY_INTERVAL: Duration = Duration::from_millis(500);

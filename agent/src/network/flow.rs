@@ -28,6 +28,7 @@ mod tests;
 use std::collections::HashMap;
 use std::sync::Arc;
 
+use metaflow_protocols::UnparsedTraffic;
 use metaflow_schema::enums::{CloseType, L7Protocol};
 
 use self::clock::second_of;
@@ -36,9 +37,7 @@ use self::key::{Key, KeyedHash, PortSet};
 use self::payload::SharedParseState;
 use self::stream::ReorderBudget;
 use self::timers::Timers;
-use crate::metrics::UnparsedTraffic;
 use crate::network::packet::{Packet, TIMESTAMP_MAX, Transport, flags};
-use crate::session;
 
 pub use self::report::{Activity, FlowEndpoints, FlowInfo, FlowReport, LatencyStats, Output, Traffic};
 pub use self::state::Timeouts;
@@ -59,7 +58,7 @@ pub struct Config {
     pub reorder_bytes_max: usize,
     /// Whether to parse requests from the payload.
     pub sessions: bool,
-    pub session: Arc<session::Config>,
+    pub session: Arc<metaflow_protocols::Config>,
 }
 
 impl Default for Config {
@@ -198,7 +197,7 @@ impl FlowTable {
     }
 
     /// Updates the request parsing configuration.
-    pub fn set_session_config(&mut self, session: Arc<session::Config>) {
+    pub fn set_session_config(&mut self, session: Arc<metaflow_protocols::Config>) {
         let flows = self.slots.iter_mut().filter_map(|slot| slot.flow.as_mut());
         for reader in flows.filter_map(|flow| flow.reader.as_mut()) {
             reader.set_session_config(&session);

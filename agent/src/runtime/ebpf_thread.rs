@@ -18,6 +18,7 @@ use std::{
 };
 
 use anyhow::Context as _;
+use metaflow_protocols::{UnparsedTraffic, unread};
 use metaflow_schema::enums::{L7Protocol, ObservationPoint};
 use rustc_hash::FxHashMap;
 use tokio::sync::watch;
@@ -30,7 +31,7 @@ use crate::ebpf::loader::{
 };
 use crate::ebpf::sockets::{self, SamplingTimer, Sockets, merge_calls};
 use crate::host::inventory::{OWN_PROGRAMS, ShortLivedProcesses, Snapshot, is_listed};
-use crate::metrics::{Metrics, UnparsedTraffic, reason, unread};
+use crate::metrics::{Metrics, reason};
 use crate::network::capture::LocalConnections;
 use crate::network::flow::Output;
 use crate::remote_config::ConfigWatch;
@@ -59,7 +60,7 @@ pub(super) struct EbpfThread {
     probes: Option<Probes>,
     settings: Settings,
     config: Ebpf,
-    session: crate::session::Config,
+    session: metaflow_protocols::Config,
 }
 
 impl EbpfThread {
@@ -159,7 +160,7 @@ struct EbpfWorker {
     probes: Option<Probes>,
     settings: Settings,
     config: Ebpf,
-    session: crate::session::Config,
+    session: metaflow_protocols::Config,
     sockets: Sockets,
     inventory: watch::Receiver<Arc<Snapshot>>,
     short_lived: Arc<ShortLivedProcesses>,

@@ -3,8 +3,10 @@
 
 use std::{collections::HashSet, sync::Arc};
 
+use metaflow_protocols::{UnparsedTraffic, unread};
+
 use crate::host::inventory::{OWN_PROGRAMS, Snapshot};
-use crate::metrics::{Metrics, UnparsedTraffic, unread};
+use crate::metrics::Metrics;
 
 pub(super) struct ExcludedServers {
     excluded_ports: Vec<u16>,
@@ -53,7 +55,7 @@ mod tests {
         let mut excluded = ExcludedServers::new(vec![9_000], Arc::clone(&metrics));
         excluded.update(&snapshot);
         excluded.update(&snapshot);
-        let reported = metrics.unread().to_wire();
+        let reported = metrics.unread();
         assert_eq!(reported.len(), 1);
         assert_eq!((reported[0].program.as_str(), reported[0].count), ("php-fpm", 1));
     }

@@ -3,11 +3,13 @@
 use std::{collections::BTreeMap, fs, path::Path, sync::atomic::Ordering};
 
 use anyhow::Context as _;
+use metaflow_discovery::DiscoveryProviderStatus;
+use metaflow_wire::describe_unparsed;
 use serde::Serialize;
 
 use crate::export::sender::State;
 use crate::export::spool::Spool;
-use crate::metrics::{DiscoveryProviderStatus, Losses, Metrics, UnparsedTraffic};
+use crate::metrics::{Losses, Metrics};
 use crate::runtime::limiter::SheddingLevel;
 
 #[derive(Debug, Clone, PartialEq, Serialize)]
@@ -36,7 +38,7 @@ pub struct Status {
     /// A stuck thread, or why the previous run failed. Empty if neither applies.
     pub fault: String,
     /// Traffic that was not parsed or was excluded by configuration, by protocol and reason.
-    pub unread: UnparsedTraffic,
+    pub unread: BTreeMap<String, u64>,
     /// Discovery providers that this agent runs or has run.
     pub sources: BTreeMap<String, DiscoveryProviderStatus>,
     pub batches_sealed: u64,
@@ -73,8 +75,8 @@ impl Status {
             losses,
             losing: metrics.recent_loss(),
             fault: crate::watchdog::problem(),
-            unread: metrics.unread(),
-            sources: metrics.sources(),
+            unread: metrics.unread().iter().map(|entry| (describe_unparsed(entry), entry.count)).collect(),
+            sources: metrics.discovery.sources(),
             batches_sealed: metrics.batches_sealed.load(Ordering::Relaxed),
             batches_committed: stats.committed_batches,
             rows_committed: stats.committed_rows,

@@ -3,7 +3,7 @@
 
 use std::sync::{Arc, LazyLock};
 
-use metaflow_agent::session::{
+use metaflow_protocols::{
     Config, ConnectionParser, Direction, ParseLosses, RequestRecord, Segment, Text, Transport,
 };
 use proptest::prelude::*;

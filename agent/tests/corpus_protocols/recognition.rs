@@ -3,7 +3,7 @@
 use std::collections::HashMap;
 use std::sync::Arc;
 
-use metaflow_agent::session::{Config, ConnectionParser, Direction, Segment};
+use metaflow_protocols::{Config, ConnectionParser, Direction, Segment};
 use metaflow_schema::enums::L7Protocol;
 
 use super::replay::{Payload, captures, payloads};

@@ -4,7 +4,7 @@ use std::collections::HashMap;
 use std::path::PathBuf;
 use std::sync::Arc;
 
-use metaflow_agent::session::{Config, ConnectionParser, Direction, RequestRecord, Segment, Transport};
+use metaflow_protocols::{Config, ConnectionParser, Direction, RequestRecord, Segment, Transport};
 use metaflow_schema::enums::ResponseStatus;
 
 fn corpus(path: &str) -> PathBuf {

@@ -11,7 +11,7 @@ use metaflow_agent::ebpf::sockets::ProcessRequest;
 use metaflow_agent::network::capture::{LiveConfig, LiveSource, Source};
 use metaflow_agent::network::flow::{self, FlowTable, Output};
 use metaflow_agent::network::packet::decode;
-use metaflow_agent::session::RequestRecord;
+use metaflow_protocols::RequestRecord;
 use metaflow_schema::enums::ObservationPoint;
 
 use super::watch::{Watch, steps};

@@ -12,10 +12,10 @@ use std::{
 
 use anyhow::{Context, Result, ensure};
 use metaflow_actors::querier::trace::Row as TraceRow;
+use metaflow_agent::clock;
 use metaflow_agent::ebpf::events;
 use metaflow_agent::ebpf::loader::{Probes, Settings};
 use metaflow_agent::ebpf::sockets::{Config, ProcessRequest, Sockets};
-use metaflow_agent::{clock, session};
 use metaflow_schema::enums::{ObservationPoint, SignalSource};
 
 use super::{Chain, verdict::belongs_to_trace};
@@ -57,7 +57,7 @@ impl Observer {
             std::thread::park_timeout(POLL_INTERVAL);
         }
         // The requests contain the trace numbers, so they must not be redacted.
-        let session = session::Config { redact: false, ..session::Config::default() };
+        let session = metaflow_protocols::Config { redact: false, ..metaflow_protocols::Config::default() };
         let mut sockets = Sockets::new(Config {
             sockets_max: 65_536,
             session: Arc::new(session),

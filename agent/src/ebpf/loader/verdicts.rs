@@ -8,9 +8,9 @@ use aya::{
 use bpf_abi::{Rule, Sampled, end, sampled_place, skips, verdict};
 
 use super::{Probes, maps::take_map};
+use crate::clock;
 use crate::ebpf::events::{self, Counts, Event};
 use crate::ebpf::sockets::{SocketVerdict, VerdictTarget};
-use crate::{clock, protocol};
 
 /// Size of the kernel's map entry for a socket, in words.
 pub(super) const WISH_WORDS: usize = size_of::<bpf_abi::Wish>() / size_of::<u32>();
@@ -55,7 +55,7 @@ impl Probes {
         let mut sampled = [0; SAMPLED_WORDS];
         match verdict {
             SocketVerdict::Sample { protocol, is_client, is_pair } => {
-                let rule = protocol::counting(protocol).map(|counting| counting.rule);
+                let rule = metaflow_protocols::counting(protocol).map(|counting| counting.rule);
                 sampled[END] = u32::from(protocol as u8) << end::PROTOCOL_SHIFT
                     | bit(rule.is_some_and(|rule| rule.interim != Rule::NONE), end::HAS_INTERIM)
                     | bit(rule.is_some_and(|rule| rule.countable != Rule::ALL), end::READS_REQUESTS)
@@ -155,7 +155,7 @@ impl Probes {
 /// Installs the kernel's request counting rules for each protocol.
 pub(super) fn set_rules(ebpf: &mut Ebpf) -> Result<(), String> {
     let mut rules: Array<MapData, [u32; size_of::<Rule>() / size_of::<u32>()]> = take_map(ebpf, "RULES")?;
-    for (number, rule) in protocol::rules() {
+    for (number, rule) in metaflow_protocols::rules() {
         let Rule { header, countable, outcome, error: [from, to], interim: [first, last] } = rule;
         let rule = [header, countable, outcome, u32::from_ne_bytes([from, to, first, last])];
         rules.set(u32::from(number as u8), rule, 0).map_err(|error| format!("map RULES: {error}"))?;

@@ -1,10 +1,10 @@
 //! Tracks the correlation ID of each thread and socket as data is sent and received.
 
+use metaflow_protocols::RequestRecord;
 use metaflow_schema::enums::{L7Protocol, L7Type, ObservationPoint};
 
 use super::{Key, ProcessRequest, Sockets, next_correlation_id};
 use crate::ebpf::events::{IoDirection, Task};
-use crate::session::RequestRecord;
 
 impl Sockets {
     /// Updates the correlation IDs of a socket and a thread before the bytes are parsed.

@@ -1,10 +1,12 @@
 //! Links requests when one coroutine works on behalf of another, and when requests follow one another on a
 //! connection.
 
+use metaflow_protocols::HeaderField;
+
 use super::socket::Socket;
 use super::threads::DEFERRED_STREAMS_MAX;
 use super::{Key, Sockets, next_correlation_id};
-use crate::ebpf::events::{self, HeaderField, IoDirection, Task};
+use crate::ebpf::events::{self, IoDirection, Task};
 
 impl Sockets {
     /// Handles a coroutine handing off its work to another. Each stream that a client opens is a request with

@@ -2,7 +2,7 @@
 //!
 //! On an unconnected socket, the kernel reports a received datagram before it fills in the sender's address.
 //! The response has an address, though, and query and response share a transaction ID
-//! (`protocol::transaction_id`). A received query is therefore held until its socket responds, and a received
+//! (`transaction_id`). A received query is therefore held until its socket responds, and a received
 //! response is attributed to the peer that was queried. Datagrams that match several peers, or none in time,
 //! are dropped here; packet capture still sees them.
 //!
@@ -12,13 +12,13 @@
 use std::collections::VecDeque;
 use std::net::SocketAddr;
 
+use metaflow_protocols::transaction_id;
 use metaflow_schema::enums::L7Protocol;
 use rustc_hash::FxHashMap;
 
 use super::socket::Socket;
 use super::{Key, ProcessRequest, SocketVerdict, Sockets, VerdictTarget};
 use crate::ebpf::events::{Data, IoDirection, SocketEndpoints, Task};
-use crate::protocol::transaction_id;
 
 /// Maximum number of held datagrams and of pending queries per socket, and maximum number of sockets.
 const PER_SOCKET_MAX: usize = 64;
@@ -254,7 +254,7 @@ mod tests {
         payload: &[u8],
     ) -> Vec<(VerdictTarget, SocketVerdict)> {
         let ends = SocketEndpoints {
-            transport: crate::session::Transport::Udp,
+            transport: metaflow_protocols::Transport::Udp,
             local: "10.0.0.2:4000".parse().unwrap(),
             remote: "10.0.0.1:53".parse().unwrap(),
         };

@@ -1,10 +1,10 @@
 //! Removes closed and idle sockets, and expires timed-out requests on the others.
 
+use metaflow_protocols::{Transport, UnparsedTraffic};
+
 use super::socket::ClosedBy;
 use super::{CLOSED_LINGER_NS, Key, ProcessRequest, SocketVerdict, Sockets, unix};
 use crate::ebpf::events::{IoDirection, Task};
-use crate::metrics::UnparsedTraffic;
-use crate::session::Transport;
 
 /// A socket idle for this long is assumed closed, because its close event may have been lost.
 const IDLE_TCP_NS: u64 = 3_600_000_000_000;

@@ -4,12 +4,11 @@
 //! A source is a server port or, for TLS, a process, rather than a connection. This also covers a
 //! connection's first transfers, which occur before the agent has seen it.
 
+use metaflow_protocols::Transport;
 use rustc_hash::FxHashMap;
 
 use super::{Key, Sockets};
 use crate::ebpf::events::source;
-use crate::protocol;
-use crate::session::Transport;
 
 /// Maximum number of sources, matching the capacity of the kernel's map. All others are copied in full.
 const SOURCES_MAX: usize = 4_096;
@@ -58,7 +57,7 @@ impl Sockets {
     /// Updates a socket's sources once its protocol has been detected.
     pub(super) fn update_copy_limits(&mut self, key: Key) {
         let Some(socket) = self.sockets.get(&key) else { return };
-        let is_brief = protocol::skips_response_bodies(socket.protocol());
+        let is_brief = metaflow_protocols::skips_response_bodies(socket.protocol());
         if socket.is_tls {
             let is_server = !socket.is_client_now();
             self.brief.update(source::plain_text(socket.pid, is_server), is_brief);

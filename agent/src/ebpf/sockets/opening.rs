@@ -2,10 +2,11 @@
 
 use std::sync::Arc;
 
+use metaflow_protocols::Config;
+
 use super::socket::Socket;
 use super::{FLOW_BIT, Key, Moment, Sockets};
 use crate::ebpf::events::{IoDirection, SocketEndpoints};
-use crate::session::Config;
 
 /// Datagram peers may use a quarter of the capacity. Their number is unbounded, and they must not crowd out
 /// connections.

@@ -11,6 +11,7 @@
 
 use std::time::{Duration, Instant};
 
+use metaflow_protocols::{BoxedRequestRecord, RequestRecord, Transport};
 use metaflow_schema::enums::{L7Protocol, ResponseStatus};
 use rustc_hash::{FxHashMap, FxHashSet};
 
@@ -18,8 +19,6 @@ use super::socket::Socket;
 use super::{Key, ProcessRequest, SocketVerdict, Sockets};
 use crate::ebpf::events::{Counts, SocketEndpoints, sampled_place};
 use crate::network::flow::{Activity, LatencyStats};
-use crate::protocol;
-use crate::session::{BoxedRequestRecord, RequestRecord, Transport};
 
 /// Sampling starts at this percentage of the row limit and stops at the limit. The hysteresis prevents
 /// flapping.
@@ -456,7 +455,7 @@ impl Sockets {
 impl Socket {
     fn reported_since(&mut self, sampling: &Sampling) -> Option<u32> {
         let has_pipelines =
-            protocol::counting(self.protocol()).is_some_and(|known| known.supports_pipelining);
+            metaflow_protocols::counting(self.protocol()).is_some_and(|known| known.supports_pipelining);
         self.sampling.since(sampling.epoch, sampling.has_lost, has_pipelines)
     }
 }
@@ -465,7 +464,7 @@ impl Socket {
 fn exchanges(counts: Counts, error: [u8; 8], protocol: L7Protocol) -> RequestSums {
     let Counts { requests, responses, errors, duration_sum_ns, duration_max_ns } = counts;
     let errors = u32::try_from(errors).unwrap_or(u32::MAX);
-    let status = protocol::counting(protocol).map(|counting| (counting.status)(error));
+    let status = metaflow_protocols::counting(protocol).map(|counting| (counting.status)(error));
     let of = |at_fault| if status == Some(at_fault) { errors } else { 0 };
     let [client_errors, server_errors] = [ResponseStatus::ClientError, ResponseStatus::ServerError].map(of);
     RequestSums { requests, responses, client_errors, server_errors, duration_sum_ns, duration_max_ns }

@@ -3,6 +3,10 @@
 
 use std::collections::VecDeque;
 
+use metaflow_protocols::{
+    BoxedRequestRecord, ConnectionClose, ConnectionParser, DetectionRetry, Direction, RequestRecord, Segment,
+    Transport,
+};
 use metaflow_schema::enums::{L7Protocol, L7Type, ObservationPoint, SyscallTraceSource};
 
 use super::sampling::SocketSampling;
@@ -11,11 +15,6 @@ use super::unseen_tls::UnseenTls;
 use super::{Moment, ProcessRequest, SocketVerdict, VerdictTarget};
 use crate::ebpf::events::{IoDirection, SocketEndpoints, Task, is_local};
 use crate::network::flow::{FlowEndpoints, FlowInfo};
-use crate::protocol;
-use crate::session::{
-    BoxedRequestRecord, ConnectionClose, ConnectionParser, DetectionRetry, Direction, RequestRecord, Segment,
-    Transport,
-};
 
 /// Maximum number of tracked HTTP/2 streams per connection. Servers commonly allow 100 to 250 concurrently.
 const STREAMS_MAX: usize = 256;
@@ -167,7 +166,7 @@ impl Socket {
 
     /// Whether the kernel can count requests and responses from their first bytes alone.
     pub(super) fn is_countable_in_kernel(&self) -> bool {
-        protocol::counting(self.protocol()).is_some()
+        metaflow_protocols::counting(self.protocol()).is_some()
             && !self.parser.as_ref().is_some_and(|parser| parser.is_compressed())
     }
 
@@ -274,7 +273,7 @@ impl Socket {
     ) {
         if part.way == IoDirection::In
             && std::mem::take(&mut self.is_header_missing)
-            && let Some(counting) = protocol::counting(self.protocol())
+            && let Some(counting) = metaflow_protocols::counting(self.protocol())
         {
             let payload = [&*(counting.header)(part.length), part.payload].concat();
             let part = PayloadChunk { payload: &payload, length: part.length + counting.rule.header, ..part };

@@ -76,7 +76,7 @@ mod tests {
     use super::*;
     use crate::ebpf::events::SocketEndpoints;
     use crate::ebpf::sockets::Moment;
-    use crate::session::Transport;
+    use metaflow_protocols::Transport;
 
     #[test]
     fn lookup_is_correct_regardless_of_cached_slot() {

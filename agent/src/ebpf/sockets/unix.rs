@@ -10,12 +10,12 @@
 
 use std::collections::VecDeque;
 
+use metaflow_protocols::{BoxedRequestRecord, Text};
 use rustc_hash::FxHashMap;
 
 use super::socket::ClosedBy;
 use super::{Key, ProcessRequest, Sockets};
 use crate::ebpf::events::{Data, IoDirection, SocketEndpoints, UnixSocketInfo};
-use crate::session::{BoxedRequestRecord, Text};
 
 /// A socket idle for this long is assumed closed. If it is used again, it counts as new.
 pub(super) const IDLE_NS: u64 = 60_000_000_000;

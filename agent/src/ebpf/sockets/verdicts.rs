@@ -1,10 +1,10 @@
 //! Issues the verdicts that let the kernel skip copying or reporting a socket's data.
 
+use metaflow_protocols::Transport;
 use metaflow_schema::enums::L7Protocol;
 
 use super::sampling::{Sampling, SocketSampling};
 use super::{Key, SocketVerdict, Sockets};
-use crate::session::Transport;
 
 impl Sockets {
     /// Stops copying the payload of a socket that can yield nothing more.

@@ -12,6 +12,7 @@ use std::{
 };
 
 use anyhow::{Context as _, bail};
+use metaflow_discovery::ProviderWatchers;
 use metaflow_wire::{
     Batch, FailingSources, Heartbeat, IngestAck, MESSAGE_BYTES_MAX, SyncRequest, SyncResponse, UNKNOWN_AGENT,
     Welcome, agent_service_client::AgentServiceClient, sync_request, sync_response,
@@ -32,7 +33,6 @@ use super::{
     connect::{authorization, authorized_request, connect},
     random,
 };
-use crate::discovery::ProviderWatchers;
 use crate::host::inventory::Snapshot;
 use crate::remote_config::ConfigStatus;
 
@@ -333,11 +333,11 @@ impl Sender {
         let unread =
             if link.unparsed_sent_at.is_none_or(|message| message.elapsed() >= UNPARSED_REPORT_INTERVAL) {
                 link.unparsed_sent_at = Some(Instant::now());
-                self.metrics.unread().to_wire()
+                self.metrics.unread()
             } else {
                 Vec::new()
             };
-        let errors = self.metrics.failing_providers();
+        let errors = self.metrics.discovery.failing_providers();
         let is_new = link.failing_providers_sent.as_ref() != Some(&errors);
         let failing_sources = is_new.then(|| {
             link.failing_providers_sent = Some(errors.clone());

@@ -543,14 +543,20 @@ fn longer_heartbeat_interval_extends_the_idle_timeout() {
 async fn late_discovery_provider_is_advertised_and_run() {
     let peer = TestNode::new(NodeBehavior::Commit);
     let (server, _task) = peer.serve().await;
-    let (found, sources) = watch::channel(crate::discovery::Discovered::default());
-    let fixture =
-        Fixture::start_with_sources(vec![server], TEST_TIMEOUT, DiscoveryProviders::from_channel(sources));
+    let directory = TempDir::new().unwrap();
+    let path = directory.path().join("hosts.json");
+    let config = crate::config::Sources {
+        metadata_service: false,
+        kubernetes: false,
+        consul: Vec::new(),
+        files: vec![path.clone()],
+        ..Default::default()
+    };
+    let providers = DiscoveryProviders::find(&config, Arc::default());
+    let fixture = Fixture::start_with_sources(vec![server], TEST_TIMEOUT, providers);
     until("first connection", || peer.see(|seen| seen.hellos == 1)).await;
-    found.send_modify(|found| {
-        found.sources.insert("fake".to_owned(), Arc::<crate::discovery::tests::Fake>::default());
-    });
-    until("what the source has", || peer.see(|seen| !seen.resources.is_empty())).await;
-    assert_eq!(peer.see(|seen| (seen.hellos, seen.resources[0].source.clone())), (2, "fake".to_owned()));
+    std::fs::write(path, r#"{ "source": "late", "resources": [{ "kind": "chost", "key": "a" }] }"#).unwrap();
+    until("the provider's resources", || peer.see(|seen| !seen.resources.is_empty())).await;
+    assert_eq!(peer.see(|seen| (seen.hellos, seen.resources[0].source.clone())), (2, "file/late".to_owned()));
     fixture.end().await;
 }

@@ -11,6 +11,7 @@ use std::{
     os::fd::OwnedFd,
 };
 
+use metaflow_protocols::Transport;
 use metaflow_schema::enums::ObservationPoint;
 use rustix::{
     io::Errno,
@@ -28,7 +29,6 @@ use super::{
 };
 use crate::aggregate::{HostInfo, Translation};
 use crate::network::flow::FlowEndpoints;
-use crate::session::Transport;
 
 /// IPCTNL_MSG_CT_GET and IPCTNL_MSG_CT_NEW of NFNL_SUBSYS_CTNETLINK
 const CT_GET: u16 = 0x101;

@@ -17,10 +17,10 @@ mod common;
 mod interpreters;
 pub(super) mod java_files;
 
+use metaflow_protocols::redact::{Ids, is_secret};
+
 use common::{is_common, is_layout};
 use interpreters::Interpreter;
-
-use crate::session::redact::{Ids, is_secret};
 
 /// What /proc reports about a process's program.
 #[derive(Debug, Clone, Copy)]

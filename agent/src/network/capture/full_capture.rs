@@ -6,8 +6,6 @@
 
 use metaflow_schema::enums::L7Protocol;
 
-use crate::protocol;
-
 /// Maximum ports per direction, since the packet filter compares them one by one.
 const PORTS_MAX: usize = 32;
 
@@ -23,7 +21,7 @@ impl FullCapturePorts {
     /// Starts with the well-known ports of all protocols.
     pub(super) fn with_well_known_ports() -> Self {
         let mut all = Self::default();
-        for (protocol, port) in protocol::well_known_tcp_ports() {
+        for (protocol, port) in metaflow_protocols::well_known_tcp_ports() {
             all.add_server(port, protocol);
         }
         all
@@ -32,7 +30,7 @@ impl FullCapturePorts {
     /// Records that the server on this port uses the protocol. Returns whether anything changed.
     pub(super) fn add_server(&mut self, port: u16, protocol: L7Protocol) -> bool {
         let mut is_new = add(&mut self.to, port);
-        if !protocol::skips_response_bodies(protocol) {
+        if !metaflow_protocols::skips_response_bodies(protocol) {
             is_new |= add(&mut self.from, port);
         }
         is_new

@@ -1,6 +1,7 @@
 //! A flow table entry: the flow's metadata, its current one-second and one-minute intervals, and their
 //! reports.
 
+use metaflow_protocols::{CONNECTION_TIMEOUT_US, ConnectionClose, DetectionRetry, Direction};
 use metaflow_schema::enums::{CloseType, L7Protocol};
 
 use super::clock::second_of;
@@ -11,8 +12,6 @@ use super::report::{Activity, FlowEndpoints, FlowInfo, FlowReport, Output, Traff
 use super::sequence::Sequence;
 use super::state::{State, Timeouts};
 use crate::network::packet::{Packet, Transport, flags};
-use crate::protocol::CONNECTION_TIMEOUT_US;
-use crate::session::{ConnectionClose, DetectionRetry, Direction};
 
 /// Only privileged programs can listen below this port.
 const WELL_KNOWN_END: u16 = 1024;

@@ -2,6 +2,8 @@
 //!
 //! See `capture/kernel_counters.rs` for why and when packets are counted instead of captured.
 
+use metaflow_protocols::Direction;
+
 use super::entry::Flow;
 use super::payload::SharedParseState;
 use super::report::{Activity, Output};
@@ -9,7 +11,6 @@ use super::sequence::Sequence;
 use super::{FlowTable, Key};
 use crate::network::capture::{Served, SocketTraffic};
 use crate::network::packet::flags::{ACK, FIN};
-use crate::session::Direction;
 
 impl FlowTable {
     /// Adds the traffic that the kernel counted up to `timestamp` (Unix time in microseconds).

@@ -1,9 +1,10 @@
 //! Per-connection latency measurements: handshake, server stack and application response times, and client
 //! idle time.
 
+use metaflow_protocols::Direction;
+
 use super::report::{Activity, LatencyStats};
 use super::sequence::ahead;
-use crate::session::Direction;
 
 impl LatencyStats {
     /// Adds one sample.

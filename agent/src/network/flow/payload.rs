@@ -3,6 +3,10 @@
 
 use std::sync::Arc;
 
+use metaflow_protocols::{
+    BoxedRequestRecord, ConnectionParser, Direction, RequestRecord, Segment, Transport, UnparsedTraffic,
+    begins_tls,
+};
 use metaflow_schema::enums::{L7Protocol, L7Type, ResponseStatus};
 use rustc_hash::FxHashSet;
 
@@ -10,13 +14,8 @@ use super::entry::Flow;
 use super::report::{Activity, FlowInfo};
 use super::stream::{PayloadChunk, ReorderBudget, Stream};
 use super::{Counters, Output};
-use crate::metrics::UnparsedTraffic;
 use crate::network::packet::flags::{ACK, RST, SYN};
 use crate::network::packet::{Packet, Tcp};
-use crate::protocol::begins_tls;
-use crate::session::{
-    self, BoxedRequestRecord, ConnectionParser, Direction, RequestRecord, Segment, Transport,
-};
 
 /// A client may half-close and still wait for the response. After this much idle time, assume that it has
 /// given up.
@@ -24,7 +23,7 @@ const HALF_CLOSED_TIMEOUT_US: u64 = 5_000_000;
 
 /// Payload parsing state shared by all flows in a table.
 pub(super) struct SharedParseState {
-    pub(super) config: Arc<session::Config>,
+    pub(super) config: Arc<metaflow_protocols::Config>,
     pub(super) budget: ReorderBudget,
     /// Request records found in the current packet; empty between packets.
     pub(super) sessions: Vec<BoxedRequestRecord>,
@@ -62,7 +61,7 @@ pub(super) struct PayloadReader {
 }
 
 impl PayloadReader {
-    pub(super) fn set_session_config(&mut self, config: &Arc<session::Config>) {
+    pub(super) fn set_session_config(&mut self, config: &Arc<metaflow_protocols::Config>) {
         self.conversation.set_config(config);
     }
 
@@ -101,7 +100,7 @@ impl Flow {
         {
             return false;
         }
-        if self.reader.is_none() && session::is_tls(packet.payload) {
+        if self.reader.is_none() && metaflow_protocols::is_tls(packet.payload) {
             self.l7_protocol = L7Protocol::Tls;
             // If the server's packets are not captured, every handshake would appear to have no response.
             if self.synack_seq.is_none() && begins_tls(packet.payload) {
@@ -199,7 +198,7 @@ impl Flow {
         if self.l7_protocol != L7Protocol::Tls {
             losses.add_to(&mut shared.unparsed, self.l7_protocol);
         }
-        let session::ParseLosses { excess_requests, resyncs, unrecognized, unpaired: _ } = losses;
+        let metaflow_protocols::ParseLosses { excess_requests, resyncs, unrecognized, unpaired: _ } = losses;
         counters.excess_requests += u64::from(excess_requests);
         counters.resyncs += u64::from(resyncs);
         counters.unrecognized += u64::from(unrecognized);

@@ -4,13 +4,13 @@
 
 use std::net::IpAddr;
 
+use metaflow_protocols::BoxedRequestRecord;
 use metaflow_schema::enums::{CloseType, L7Protocol};
 
 use crate::ebpf::host_events::{FileRow, LifecycleRow};
 use crate::ebpf::sockets::ProcessRequest;
 use crate::host::devices::DeviceRow;
 use crate::profiling;
-use crate::session::BoxedRequestRecord;
 
 /// The endpoints of a flow. The server is the side that accepted the connection.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]

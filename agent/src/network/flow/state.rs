@@ -1,9 +1,9 @@
 //! Connection states, their idle timeouts, and the close types reported for them.
 
+use metaflow_protocols::Direction;
 use metaflow_schema::enums::CloseType;
 
 use crate::network::packet::flags::{ACK, FIN, RST, SYN};
-use crate::session::Direction;
 
 /// Connection state of a flow.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -175,7 +175,7 @@ impl State {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::session::Direction::{ToClient, ToServer};
+    use metaflow_protocols::Direction::{ToClient, ToServer};
 
     fn check(packets: &[(Direction, u8)], expected: CloseType) {
         let (direction, tcp_flags) = packets[0];

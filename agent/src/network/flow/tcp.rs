@@ -1,5 +1,6 @@
 //! Updates a flow's state, counters, latencies and retransmissions from one TCP or UDP packet.
 
+use metaflow_protocols::{ConnectionClose, Direction};
 use metaflow_schema::enums::CloseType;
 
 use super::entry::Flow;
@@ -9,7 +10,6 @@ use super::sequence::{REORDER_US, Verdict, ahead};
 use super::state::State;
 use crate::network::packet::flags::{ACK, FIN, RST, SYN};
 use crate::network::packet::{Packet, Tcp};
-use crate::session::{ConnectionClose, Direction};
 
 /// A SYN that arrives more than this long after a flow's first packet starts a new connection.
 const LATE_SYN_US: u64 = 1_000_000;

@@ -9,8 +9,10 @@ use std::{
     time::Duration,
 };
 
+use metaflow_protocols::{UnparsedTraffic, unread};
+
 use super::{OUTPUT_CHUNK_ROWS, OutputChunk, rows};
-use crate::metrics::{Metrics, UnparsedTraffic, reason, unread};
+use crate::metrics::{Metrics, reason};
 use crate::network::capture::{self, Progress, SocketTraffic, Source, Statistics};
 use crate::network::flow::{self, FlowTable, Output, Traffic};
 use crate::network::packet::{Fragments, Frame, Packet, Skips};

@@ -3,12 +3,12 @@
 use std::net::{Ipv6Addr, SocketAddr};
 use std::sync::Arc;
 
+use metaflow_protocols::Transport;
 use metaflow_schema::enums::{ObservationPoint, ResponseStatus};
 
 use super::super::{Config, Sockets};
 use super::*;
 use crate::ebpf::events::{Event, Task};
-use crate::session::Transport;
 
 const GET: &[u8] = b"GET /a HTTP/1.1\r\nHost: h\r\n\r\n";
 const OK: &[u8] = b"HTTP/1.1 200 OK\r\nContent-Length: 2\r\n\r\nok";

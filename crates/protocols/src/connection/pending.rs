@@ -1,0 +1,486 @@
+//! Holds pending requests until their responses arrive, then builds request records.
+
+use std::collections::VecDeque;
+use std::mem::{replace, take};
+
+use metaflow_schema::enums::{L7Protocol, L7Type, ResponseStatus};
+
+use super::open_request::{ConnectionClose, OpenRequest, RequestTemplates, ResponseProgress, StoredRequest};
+use crate::parser::{
+    Envelope, Message, Outcome, PIPELINE_MAX, PIPELINE_RETAINED_CAPACITY, Pairing, Protocol, Request,
+    Response, ResponseMore,
+};
+use crate::{BoxedRequestRecord, RequestRecord, Text, Texts};
+
+/// Maximum number of pending requests per flow that are stored in full. This is the overall limit for
+/// protocols that match by ID; in-order protocols allow up to [`PIPELINE_MAX`].
+const FULL_REQUESTS_MAX: usize = 4_096;
+const MINUTE_US: u64 = 60_000_000;
+/// Responses that take longer (downloads, event streams) are reported with what has been seen so far.
+const RESPONSE_AGE_MAX_US: u64 = 10_000_000;
+
+#[derive(Debug)]
+pub(super) struct PendingRequests {
+    protocol: L7Protocol,
+    pairing: Pairing,
+    timeout_us: u64,
+    entries: VecDeque<Entry>,
+    templates: RequestTemplates,
+    /// The earliest time at which an entry can time out.
+    due: u64,
+    /// The last minute for which pending requests were reported (Unix time in microseconds).
+    minute: u64,
+    /// Requests reported early because too many were pending.
+    pub(super) excess: u32,
+    /// Number of times the parser lost sync.
+    pub(super) losses: u32,
+    /// Requests without a captured response, and responses without a captured request.
+    pub(super) unpaired: [u32; 2],
+}
+
+#[derive(Debug)]
+enum Entry {
+    Open(OpenRequest),
+    /// Placeholder for this many requests already reported without a response. In in-order protocols, each
+    /// still consumes one response.
+    Tombstones(u32),
+}
+
+impl PendingRequests {
+    pub(super) fn new(protocol: L7Protocol, pairing: Pairing, timeout_us: u64) -> Self {
+        PendingRequests {
+            protocol,
+            pairing,
+            timeout_us,
+            entries: VecDeque::new(),
+            templates: RequestTemplates::default(),
+            due: u64::MAX,
+            minute: 0,
+            excess: 0,
+            losses: 0,
+            unpaired: [0; 2],
+        }
+    }
+
+    /// Processes a message and appends the request records that it completes. Only the strings are moved out,
+    /// because moving the whole message of a few hundred bytes would cost more.
+    pub(super) fn message(&mut self, message: &mut Message, out: &mut Vec<BoxedRequestRecord>) {
+        match message {
+            Message::Request(request) => self.request(request, out),
+            Message::Response(response) => self.response(response, out),
+            Message::RequestMore { envelope, has_more } => self.request_more(envelope, *has_more),
+            Message::ResponseMore(more) => self.response_more(more, out),
+            Message::Failed { envelope, outcome } => self.failed(envelope, outcome, out),
+            Message::Withdrawn => {
+                self.entries.pop_back();
+            }
+            Message::Lost => self.lost(out),
+        }
+    }
+
+    pub(super) fn is_open(&self) -> bool {
+        self.entries.iter().any(|entry| matches!(entry, Entry::Open(_)))
+    }
+
+    /// Reports timed-out requests and responses that do not end.
+    pub(super) fn expire(&mut self, now_us: u64, out: &mut Vec<BoxedRequestRecord>) {
+        if now_us < self.due {
+            return;
+        }
+        self.due = u64::MAX;
+        let by_order = self.pairing == Pairing::Order;
+        for entry in take(&mut self.entries) {
+            match entry {
+                Entry::Open(open) if open.due <= now_us => {
+                    let is_answered = open.progress != ResponseProgress::Nothing;
+                    let status = match open.is_uncertain {
+                        true => ResponseStatus::Unknown,
+                        false => ResponseStatus::Timeout,
+                    };
+                    out.push(open.close(status));
+                    if by_order && !is_answered {
+                        self.push_tombstones(1);
+                    }
+                }
+                Entry::Open(open) => {
+                    self.due = self.due.min(open.due);
+                    self.entries.push_back(Entry::Open(open));
+                }
+                Entry::Tombstones(count) => self.push_tombstones(count),
+            }
+        }
+    }
+
+    /// After each full minute, appends copies of the requests that were pending at that moment. Otherwise a
+    /// hung server would be invisible until its clients gave up. Only the first requests of a long batch are
+    /// reported, because each takes memory.
+    pub(super) fn report_pending(&mut self, now_us: u64, out: &mut Vec<BoxedRequestRecord>) {
+        let minute = now_us - now_us % MINUTE_US;
+        if replace(&mut self.minute, minute) == minute {
+            return;
+        }
+        for entry in self.entries.iter().take(FULL_REQUESTS_MAX) {
+            if let Entry::Open(open) = entry {
+                out.extend(open.pending(minute));
+            }
+        }
+    }
+
+    /// Reports all pending requests, because no more information about them will arrive.
+    pub(super) fn flush(&mut self, out: &mut Vec<BoxedRequestRecord>) {
+        self.end(None, out);
+    }
+
+    /// Reports all pending requests, taking into account how the connection closed, if known.
+    pub(super) fn end(&mut self, ending: Option<ConnectionClose>, out: &mut Vec<BoxedRequestRecord>) {
+        for entry in self.entries.drain(..) {
+            let Entry::Open(open) = entry else { continue };
+            self.unpaired[0] += u32::from(open.progress == ResponseProgress::Nothing);
+            out.push(match ending {
+                Some(ending) => open.on_connection_close(ending),
+                None => open.close(ResponseStatus::Unknown),
+            });
+        }
+        self.due = u64::MAX;
+    }
+
+    /// Marks the responses in progress as truncated.
+    pub(super) fn mark_truncated(&mut self) {
+        for entry in &mut self.entries {
+            if let Entry::Open(open) = entry {
+                open.mark_truncated();
+            }
+        }
+    }
+
+    /// Records that the pending requests' responses may have been lost.
+    pub(super) fn mark_uncertain(&mut self) {
+        for entry in &mut self.entries {
+            if let Entry::Open(open) = entry {
+                open.is_uncertain = true;
+            }
+        }
+    }
+
+    /// Handles lost bytes by reporting the requests that can no longer be matched reliably. Protocols with
+    /// IDs are unaffected.
+    fn lost(&mut self, out: &mut Vec<BoxedRequestRecord>) {
+        self.losses = self.losses.saturating_add(1);
+        if self.pairing == Pairing::Order {
+            self.flush(out);
+        }
+        self.mark_uncertain();
+    }
+
+    fn request(&mut self, request: &mut Request, out: &mut Vec<BoxedRequestRecord>) {
+        let Request { one_way, long_poll, has_more, time_limit_s, .. } = *request;
+        let id = request.envelope.id;
+        let limit = if long_poll { u64::MAX } else { self.timeout_us };
+        let due = request.envelope.start_time.saturating_add(limit);
+        let mut session = record_from_request(self.protocol, request);
+        if one_way {
+            session.status = ResponseStatus::Normal;
+            out.push(session);
+            return;
+        }
+        // A client that sends a new request after a timeout is no longer waiting for the missing response.
+        if self.entries.iter().all(|entry| matches!(entry, Entry::Tombstones(_))) {
+            self.entries.clear();
+        }
+        let by_order = self.pairing == Pairing::Order;
+        if self.entries.len() >= if by_order { PIPELINE_MAX } else { FULL_REQUESTS_MAX } {
+            self.excess = self.excess.saturating_add(1);
+            out.push(session);
+            if by_order {
+                self.push_tombstones(1);
+            }
+            return;
+        }
+        self.due = self.due.min(due);
+        let request = if self.entries.len() < FULL_REQUESTS_MAX {
+            StoredRequest::Full(session)
+        } else {
+            StoredRequest::CompactRequest(self.templates.compact(&session))
+        };
+        let progress = ResponseProgress::Nothing;
+        let open = OpenRequest {
+            id,
+            due,
+            progress,
+            has_more,
+            long_poll,
+            time_limit_s,
+            is_uncertain: false,
+            request,
+        };
+        self.entries.push_back(Entry::Open(open));
+    }
+
+    /// Switches to another protocol, whose first stream is the pending request.
+    pub(super) fn switch_protocol(&mut self, protocol: &Protocol) {
+        (self.protocol, self.pairing, self.timeout_us) =
+            (protocol.number, protocol.pairing, protocol.timeout_us);
+        self.entries.retain(|entry| matches!(entry, Entry::Open(_)));
+        for entry in &mut self.entries {
+            if let Entry::Open(open) = entry {
+                open.id = 1;
+                let session = open.session();
+                (session.protocol, session.request_id) = (protocol.number, 1);
+            }
+        }
+    }
+
+    fn failed(&mut self, envelope: &Envelope, outcome: &Outcome, out: &mut Vec<BoxedRequestRecord>) {
+        let is_answered = self.find(envelope.id, false).is_none();
+        let Some((at, open)) = self.find(envelope.id, is_answered) else { return };
+        open.fail(envelope.end_time, outcome);
+        self.take(at, out);
+    }
+
+    fn response(&mut self, response: &mut Response, out: &mut Vec<BoxedRequestRecord>) {
+        if response.one_way {
+            out.push(record_from_response(self.protocol, response));
+            return;
+        }
+        if self.pairing == Pairing::Order
+            && matches!(self.front(), Some(open) if open.progress != ResponseProgress::Nothing)
+        {
+            self.take(0, out);
+        }
+        match self.find(response.envelope.id, false) {
+            Some((at, open)) => {
+                let complete = response.complete;
+                let arrived = response.envelope.start_time;
+                open.progress =
+                    if response.is_headers_only { ResponseProgress::Head } else { ResponseProgress::Begun };
+                // A server that hangs after the headers should be reported, unless it is allowed to wait.
+                if !open.is_owed() {
+                    open.due = arrived.saturating_add(RESPONSE_AGE_MAX_US);
+                }
+                let due = open.due;
+                answer(open.session(), response);
+                open.arrived(arrived);
+                self.due = self.due.min(due);
+                if complete {
+                    self.take(at, out);
+                }
+            }
+            None => {
+                self.consume_tombstone();
+                self.unpaired[1] += 1;
+                out.push(record_from_response(self.protocol, response));
+            }
+        }
+    }
+
+    fn request_more(&mut self, more: &Envelope, has_more: bool) {
+        let open = match self.pairing {
+            Pairing::Order => match self.entries.back_mut() {
+                Some(Entry::Open(open)) => Some(open),
+                _ => None,
+            },
+            Pairing::Id => {
+                let is_answered = self.find(more.id, false).is_none();
+                self.find(more.id, is_answered).map(|(_, open)| open)
+            }
+        };
+        if let Some(open) = open {
+            open.has_more = has_more;
+            let session = open.session();
+            session.request_length = session.request_length.saturating_add(more.length);
+            session.captured_request_byte = add(session.captured_request_byte, more.captured);
+            session.end_time = session.end_time.max(more.end_time);
+        }
+    }
+
+    fn response_more(&mut self, more: &mut ResponseMore, out: &mut Vec<BoxedRequestRecord>) {
+        let ResponseMore { envelope, complete, failure, result, attributes, arrived } = more;
+        let Some((at, open)) = self.find(envelope.id, true) else { return };
+        let mut due = u64::MAX;
+        if let Some(arrived) = arrived {
+            open.arrived(*arrived);
+            if open.progress == ResponseProgress::Head {
+                open.progress = ResponseProgress::Begun;
+                due = arrived.saturating_add(RESPONSE_AGE_MAX_US);
+                open.due = due;
+            }
+        }
+        let session = open.session();
+        session.response_length = session.response_length.saturating_add(envelope.length);
+        session.captured_response_byte = add(session.captured_response_byte, envelope.captured);
+        session.end_time = session.end_time.max(envelope.end_time);
+        if let Some(outcome) = failure {
+            session.set_outcome(outcome);
+        }
+        if !result.is_empty() {
+            session.texts.set(Text::Result, result);
+        }
+        if !attributes.is_empty() {
+            session.texts.add_attributes(attributes);
+        }
+        self.due = self.due.min(due);
+        if *complete {
+            self.take(at, out);
+        }
+    }
+
+    /// Finds the request that a response belongs to or, with `answered`, the one whose response is in
+    /// progress.
+    fn find(&mut self, id: u64, answered: bool) -> Option<(usize, &mut OpenRequest)> {
+        let by_order = self.pairing == Pairing::Order;
+        let candidates = if by_order { 1 } else { self.entries.len() };
+        (self.entries.iter_mut().enumerate().take(candidates)).find_map(|(at, entry)| match entry {
+            Entry::Open(open) => {
+                let is_it =
+                    (open.progress != ResponseProgress::Nothing) == answered && (by_order || open.id == id);
+                is_it.then_some((at, open))
+            }
+            Entry::Tombstones(_) => None,
+        })
+    }
+
+    fn front(&self) -> Option<&OpenRequest> {
+        match self.entries.front() {
+            Some(Entry::Open(open)) => Some(open),
+            _ => None,
+        }
+    }
+
+    fn take(&mut self, at: usize, out: &mut Vec<BoxedRequestRecord>) {
+        if let Some(Entry::Open(open)) = self.entries.remove(at) {
+            out.push(open.into_session());
+        }
+        if self.entries.is_empty() {
+            self.entries.shrink_to(PIPELINE_RETAINED_CAPACITY);
+            self.due = u64::MAX;
+        }
+    }
+
+    fn push_tombstones(&mut self, count: u32) {
+        match self.entries.back_mut() {
+            Some(Entry::Tombstones(before)) => *before = before.saturating_add(count),
+            _ => self.entries.push_back(Entry::Tombstones(count)),
+        }
+    }
+
+    fn consume_tombstone(&mut self) {
+        if let Some(Entry::Tombstones(count)) = self.entries.front_mut() {
+            *count -= 1;
+            if *count == 0 {
+                self.entries.pop_front();
+            }
+        }
+    }
+}
+
+impl RequestRecord {
+    /// Creates an empty request record.
+    pub fn empty(protocol: L7Protocol) -> BoxedRequestRecord {
+        record_from_request(protocol, &mut Request::default())
+    }
+
+    pub(super) fn set_outcome(&mut self, outcome: &Outcome) {
+        self.status = outcome.status;
+        self.response_code = outcome.code;
+        self.texts.set(Text::Exception, &outcome.exception);
+    }
+}
+
+fn record_from_request(protocol: L7Protocol, request: &mut Request) -> BoxedRequestRecord {
+    let Request {
+        envelope,
+        protocol: own,
+        version,
+        texts,
+        number,
+        one_way: _,
+        long_poll: _,
+        has_more: _,
+        time_limit_s: _,
+    } = request;
+    Box::new(RequestRecord {
+        protocol: own.unwrap_or(protocol),
+        l7_type: L7Type::Request,
+        start_time: envelope.start_time,
+        end_time: envelope.end_time,
+        response_duration: None,
+        waiting_duration: None,
+        version,
+        request_id: *number,
+        status: ResponseStatus::Unknown,
+        response_code: 0,
+        texts: take(texts),
+        request_length: envelope.length,
+        response_length: 0,
+        captured_request_byte: add(0, envelope.captured),
+        captured_response_byte: 0,
+        req_tcp_seq: envelope.tcp_seq,
+        resp_tcp_seq: 0,
+        is_pending: false,
+    })
+}
+
+/// Builds the record of a response whose request was not captured.
+fn record_from_response(protocol: L7Protocol, response: &mut Response) -> BoxedRequestRecord {
+    let mut session = record_from_request(protocol, &mut Request::default());
+    session.start_time = response.envelope.start_time;
+    answer(&mut session, response);
+    if !response.implies_request {
+        session.l7_type = L7Type::Response;
+    }
+    session
+}
+
+fn answer(session: &mut RequestRecord, response: &mut Response) {
+    let Response {
+        envelope,
+        protocol,
+        version,
+        outcome,
+        result,
+        texts,
+        number,
+        complete: _,
+        is_headers_only: _,
+        one_way: _,
+        implies_request: _,
+    } = response;
+    session.protocol = protocol.unwrap_or(session.protocol);
+    session.l7_type = L7Type::Session;
+    session.end_time = session.end_time.max(envelope.end_time);
+    if session.version.is_empty() {
+        session.version = version;
+    }
+    session.set_outcome(outcome);
+    if !result.is_empty() {
+        session.texts.set(Text::Result, result);
+    }
+    if !texts.is_empty() {
+        merge_response_strings(&mut session.texts, texts);
+    }
+    if *number != 0 {
+        session.request_id = *number;
+    }
+    session.response_length = envelope.length;
+    session.captured_response_byte = add(0, envelope.captured);
+    session.resp_tcp_seq = envelope.tcp_seq;
+}
+
+/// Copies request details from the response where the request itself lacks them.
+fn merge_response_strings(texts: &mut Texts, response: &Texts) {
+    texts.set_from(response, &[Text::RequestIdOfResponse]);
+    if !response.attributes().is_empty() {
+        texts.add_attributes(response.attributes());
+    }
+    if texts.trace_id().is_empty() {
+        texts.set_from(response, &[Text::TraceId, Text::SpanId, Text::ParentSpanId]);
+    }
+    if texts.request_type().is_empty() {
+        let request = [Text::RequestType, Text::RequestDomain, Text::RequestResource, Text::Endpoint];
+        texts.set_from(response, &request);
+    }
+}
+
+fn add(count: u32, more: u64) -> u32 {
+    count.saturating_add(u32::try_from(more).unwrap_or(u32::MAX))
+}

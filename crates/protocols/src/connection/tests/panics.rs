@@ -1,0 +1,47 @@
+//! A panic in a parser costs only its connection.
+
+use super::*;
+
+struct Panicking;
+
+impl Parser for Panicking {
+    fn parse(&mut self, _: &Context<'_>, _: &Segment<'_>, _: &mut Vec<Message>) -> Progress {
+        panic!("parse")
+    }
+
+    fn on_reported_headers(&mut self, _: Direction, _: u32, _: &[HeaderField<'_>], _: bool) {
+        panic!("told")
+    }
+
+    fn finish(&mut self, _: &Context<'_>, _: &mut Vec<Message>) {
+        panic!("finish")
+    }
+}
+
+#[test]
+fn a_parser_that_panics_ends_its_conversation_and_is_counted() {
+    const REQUEST: &str = "GET / HTTP/1.1\r\nHost: a\r\n\r\n";
+    let calls: [fn(&mut TestConnection); 4] = [
+        |talker| _ = talker.client(2, REQUEST),
+        |talker| talker.parser.on_reported_headers(Direction::ToServer, 1, &[], false),
+        |talker| talker.parser.resume_after_gap(&mut Vec::new()),
+        |talker| talker.parser.finish(None, &mut Vec::new()),
+    ];
+    for call in calls {
+        let mut talker = TestConnection::tcp(80);
+        talker.client(1, REQUEST);
+        let State::Parsing(talk) = &mut talker.parser.state else { panic!("HTTP is not detected") };
+        talk.parser = Box::new(Panicking);
+        call(&mut talker);
+        assert!(talker.parser.is_over());
+        assert_eq!(crate::take_caught_panics(), 1);
+    }
+    let mut other = TestConnection::tcp(80);
+    other.client(1, REQUEST).server(2, "HTTP/1.1 204 No Content\r\n\r\n");
+    assert_eq!(other.sessions.len(), 1);
+}
+
+#[test]
+fn a_payload_of_nothing_but_proxy_headers_does_not_overflow_the_stack() {
+    assert!(TestConnection::tcp(80).client(1, "PROXY \r\n".repeat(100_000)).sessions.is_empty());
+}

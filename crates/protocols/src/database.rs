@@ -1,0 +1,7 @@
+//! Database protocols, and the SQL statement handling that they share.
+
+pub(crate) mod mysql;
+pub(crate) mod postgresql;
+pub(crate) mod redis;
+pub(crate) mod sql;
+mod statements;

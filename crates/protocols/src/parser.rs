@@ -1,0 +1,359 @@
+//! The supported application protocols and the interface that each parser implements.
+//!
+//! To add a protocol, create a file here, add a line to [`PROTOCOLS`], and assign it a number in `L7Protocol`
+//! (`crates/schema/src/enums.rs`). A parser receives the payloads of one flow, which may be truncated, start
+//! mid-connection, or be hostile. It emits the [`Message`]s that it finds and keeps bounded state. Parsers do
+//! no I/O; `session` handles flows, timeouts and matching responses to requests.
+
+pub(crate) mod parser_only;
+pub(crate) mod stream;
+pub(crate) mod text;
+pub(crate) mod trace;
+
+use std::borrow::Cow;
+
+use metaflow_schema::enums::{L7Protocol, ResponseStatus};
+
+use crate::{Config, Direction, Rule, Segment, Texts, Transport, catch_panic};
+
+/// All protocols, with those that are cheapest and most reliable to detect first.
+pub(crate) static PROTOCOLS: &[&Protocol] = &[
+    &crate::http::http1::PROTOCOL,
+    &crate::http::http2::PROTOCOL,
+    &crate::database::redis::PROTOCOL,
+    &crate::database::mysql::PROTOCOL,
+    &crate::database::postgresql::PROTOCOL,
+    &crate::network::dns::PROTOCOL,
+    &crate::network::tls::PROTOCOL,
+];
+
+/// What `session` needs to know about a protocol.
+pub(crate) struct Protocol {
+    pub(crate) number: L7Protocol,
+    pub(crate) transports: &'static [Transport],
+    /// Well-known server ports, on which weaker evidence is enough to detect the protocol.
+    pub(crate) ports: &'static [u16],
+    pub(crate) pairing: Pairing,
+    /// Request timeout in microseconds. [`CONNECTION_TIMEOUT_US`] except for datagrams, where a timeout is
+    /// the only sign of loss.
+    pub(crate) timeout_us: u64,
+    /// Whether a long transfer from the server contains the start of one response and nothing else of
+    /// interest. If so, only its first bytes are copied.
+    pub(crate) skips_response_bodies: bool,
+    /// How the kernel can count its requests. If `None`, the kernel reports every request.
+    pub(crate) counting: Option<Counting>,
+    pub(crate) recognize: fn(&DetectionInput<'_>) -> Recognition,
+    pub(crate) parser: fn(&Context<'_>) -> Box<dyn Parser>,
+}
+
+/// How the kernel counts requests instead of reporting them when only a sample is wanted
+/// (`sockets/sampling.rs`). Only for protocols whose clients wait for a response before sending the next
+/// request.
+pub struct Counting {
+    pub rule: Rule,
+    /// Maps the first bytes of a response's outcome to its status.
+    pub status: fn([u8; 8]) -> ResponseStatus,
+    /// Builds the header of a request with this content length.
+    pub header: fn(u32) -> Vec<u8>,
+    /// Whether clients pipeline requests and then wait for all responses. The kernel counts a pipeline as one
+    /// request.
+    pub supports_pipelining: bool,
+}
+
+/// See [`Protocol::counting`].
+pub fn counting(protocol: L7Protocol) -> Option<&'static Counting> {
+    PROTOCOLS.iter().find(|known| known.number == protocol)?.counting.as_ref()
+}
+
+/// The counting rules of all protocols that have one.
+pub fn rules() -> impl Iterator<Item = (L7Protocol, Rule)> {
+    PROTOCOLS.iter().filter_map(|known| Some((known.number, known.counting.as_ref()?.rule)))
+}
+
+/// Request timeout on a live connection. Reporting queries and schema changes can take many minutes. A client
+/// that gives up closes the connection, so this limit matters only for hosts that vanish.
+pub const CONNECTION_TIMEOUT_US: u64 = 3_600_000_000;
+
+/// Maximum number of requests that a client can send before reading the first response (pipelines, batches).
+/// Requests beyond this are not matched. If the connection breaks, each of them immediately becomes a request
+/// record of half a KiB.
+pub(crate) const PIPELINE_MAX: usize = 65_536;
+/// Capacity retained once all pipelined requests have their responses.
+pub(crate) const PIPELINE_RETAINED_CAPACITY: usize = 16;
+
+/// How responses are matched to requests.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(crate) enum Pairing {
+    /// In request order.
+    Order,
+    /// By [`Envelope::id`].
+    Id,
+}
+
+/// See [`Protocol::skips_response_bodies`].
+pub fn skips_response_bodies(protocol: L7Protocol) -> bool {
+    PROTOCOLS.iter().any(|known| known.number == protocol && known.skips_response_bodies)
+}
+
+/// Whether a connection carries concurrent requests on independent streams.
+pub fn is_multiplexed(protocol: L7Protocol) -> bool {
+    matches!(protocol, L7Protocol::Http2 | L7Protocol::Grpc)
+}
+
+/// The well-known ports of the TCP protocols.
+pub fn well_known_tcp_ports() -> impl Iterator<Item = (L7Protocol, u16)> {
+    let of_tcp = PROTOCOLS.iter().filter(|protocol| protocol.transports == [Transport::Tcp]);
+    of_tcp.flat_map(|protocol| protocol.ports.iter().map(|port| (protocol.number, *port)))
+}
+
+/// Whether this payload starts a client's TLS handshake.
+pub fn begins_tls(payload: &[u8]) -> bool {
+    catch_panic(|| crate::network::tls::is_hello(payload)).unwrap_or(false)
+}
+
+/// Returns an ID that a datagram shares with its response and almost no other datagram, if the protocol has
+/// one.
+pub fn transaction_id(payload: &[u8]) -> Option<u64> {
+    catch_panic(|| crate::network::dns::transaction_id(payload))?
+}
+
+/// Input to protocol detection: a flow's first payload in one direction, or a later one if nothing has been
+/// detected yet.
+#[derive(Debug, Clone, Copy)]
+pub(crate) struct DetectionInput<'a> {
+    pub(crate) bytes: &'a [u8],
+    pub(crate) transport: Transport,
+    /// Whether the server port is one of the protocol's well-known ports.
+    pub(crate) well_known_port: bool,
+    /// Whether no more bytes of this message are available, so the detector must decide now.
+    pub(crate) last: bool,
+}
+
+/// The result of checking a payload against a protocol.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(crate) enum Recognition {
+    No,
+    /// More bytes are needed to decide.
+    More,
+    /// Matches this protocol and was sent by the client.
+    Request,
+    /// Matches this protocol and was sent by the server.
+    Response,
+}
+
+/// The flow properties and configuration that parsers need.
+#[derive(Debug, Clone, Copy)]
+pub(crate) struct Context<'a> {
+    pub(crate) config: &'a Config,
+    pub(crate) transport: Transport,
+    pub(crate) server_port: u16,
+}
+
+/// How parsing continues after a segment.
+#[derive(Clone, Copy)]
+pub(crate) enum Progress {
+    Continue,
+    /// The rest of the flow cannot be parsed, for example because it is encrypted.
+    Done,
+    /// The flow switches to another protocol, starting with the last `rest` bytes of the segment. The pending
+    /// request becomes that protocol's first request.
+    SwitchProtocol {
+        protocol: &'static Protocol,
+        rest: u64,
+    },
+}
+
+/// A header field reported by a program's own library. A name or value that was too long to capture is
+/// `None`.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub struct HeaderField<'a> {
+    pub name: Option<&'a [u8]>,
+    pub value: Option<&'a [u8]>,
+    /// Combined length of name and value.
+    pub length: usize,
+}
+
+/// A per-flow parser: bytes in, messages out.
+pub(crate) trait Parser: Send {
+    fn parse(&mut self, ctx: &Context<'_>, segment: &Segment<'_>, out: &mut Vec<Message>) -> Progress;
+
+    /// Number of upcoming bytes in a direction that the parser will skip regardless of content, so they need
+    /// not be copied.
+    fn skippable_bytes(&self, _direction: Direction) -> u64 {
+        0
+    }
+
+    /// Whether the entire connection is compressed, not just bodies.
+    fn is_compressed(&self) -> bool {
+        false
+    }
+
+    /// Whether a request is partially received. Only implemented for protocols whose clients pipeline
+    /// requests.
+    fn is_mid_request(&self) -> bool {
+        false
+    }
+
+    /// Whether the parser can detect the end of the current response. If so, and the connection closes first,
+    /// the response was truncated.
+    fn sees_end_of_response(&self) -> bool {
+        false
+    }
+
+    /// Resumes after entire requests and responses were not captured. Returns true if the parser keeps state
+    /// that later requests need, such as prepared statements; otherwise it is replaced by a new parser.
+    fn resume_after_gap(&mut self) -> bool {
+        false
+    }
+
+    /// Accepts header fields reported by the program's own library. `is_to_come` means that the bytes of
+    /// these headers have not been seen yet.
+    fn on_reported_headers(
+        &mut self,
+        _direction: Direction,
+        _stream: u32,
+        _fields: &[HeaderField<'_>],
+        _is_to_come: bool,
+    ) {
+    }
+
+    /// Flushes incomplete messages when the flow closes or is no longer parsed.
+    fn finish(&mut self, ctx: &Context<'_>, out: &mut Vec<Message>);
+}
+
+/// A message emitted by a parser.
+// Messages are consumed immediately, one at a time, so boxing would cost more than the padding of the small
+// variants.
+#[derive(Debug, PartialEq)]
+pub(crate) enum Message {
+    Request(Request),
+    Response(Response),
+    /// A continuation of a previously emitted request. `has_more` is true if still more follows.
+    RequestMore {
+        envelope: Envelope,
+        has_more: bool,
+    },
+    /// A continuation of a response that was emitted as incomplete.
+    ResponseMore(ResponseMore),
+    /// A request will get no response, or its response will not complete. If a response has started, its code
+    /// is kept, and so is its status unless this outcome has a known one.
+    Failed {
+        envelope: Envelope,
+        outcome: Outcome,
+    },
+    /// The pending request turned out not to be one, so it is not reported.
+    Withdrawn,
+    /// Bytes were missing or invalid, so pending requests can no longer be matched reliably.
+    Lost,
+}
+
+/// Timing, position and size of a message or of its continuation.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
+pub(crate) struct Envelope {
+    /// ID that matches responses to requests in protocols with [`Pairing::Id`].
+    pub(crate) id: u64,
+    pub(crate) start_time: u64,
+    pub(crate) end_time: u64,
+    pub(crate) tcp_seq: u32,
+    /// The length declared by the protocol, or else the observed length.
+    pub(crate) length: u64,
+    pub(crate) captured: u64,
+}
+
+/// A parsed request.
+#[derive(Debug, Default, PartialEq)]
+pub(crate) struct Request {
+    pub(crate) envelope: Envelope,
+    /// The protocol, if it differs from the connection's.
+    pub(crate) protocol: Option<L7Protocol>,
+    pub(crate) version: &'static str,
+    pub(crate) texts: Texts,
+    /// The row's `request_id`.
+    pub(crate) number: u64,
+    /// Whether no response is expected.
+    pub(crate) one_way: bool,
+    /// Whether this is a long poll: the server should respond only when an event occurs or a timeout expires.
+    pub(crate) long_poll: bool,
+    /// Whether more of the request follows, so that it is not yet awaiting its response.
+    pub(crate) has_more: bool,
+    /// How many seconds the request allows the server to take, or [`NO_TIME_LIMIT`] for no limit. Taking
+    /// longer is the server's fault.
+    pub(crate) time_limit_s: u32,
+}
+
+/// See [`Request::time_limit_s`].
+pub(crate) const NO_TIME_LIMIT: u32 = u32::MAX;
+
+/// How a request ended.
+#[derive(Debug, Clone, PartialEq)]
+pub(crate) struct Outcome {
+    pub(crate) status: ResponseStatus,
+    pub(crate) code: i32,
+    pub(crate) exception: String,
+}
+
+/// A parsed response.
+#[derive(Debug, PartialEq)]
+pub(crate) struct Response {
+    pub(crate) envelope: Envelope,
+    /// The protocol, if it differs from the connection's.
+    pub(crate) protocol: Option<L7Protocol>,
+    pub(crate) version: &'static str,
+    pub(crate) outcome: Outcome,
+    pub(crate) result: Cow<'static, str>,
+    /// The response's request ID and trace context. May also include strings that describe its request, which
+    /// are used if the request lacks them.
+    pub(crate) texts: Texts,
+    /// Statement ID or similar; 0 keeps the request's number.
+    pub(crate) number: u64,
+    /// Whether the entire response was seen. If not, a [`Message::ResponseMore`] follows.
+    pub(crate) complete: bool,
+    /// Whether only the headers have arrived and none of the requested content. The client is considered
+    /// waiting until [`ResponseMore::arrived`] is set.
+    pub(crate) is_headers_only: bool,
+    /// Whether this is a subsequent message of a stream rather than a response to a request.
+    pub(crate) one_way: bool,
+    /// Whether it responds to a request that was not captured but must be counted.
+    pub(crate) implies_request: bool,
+}
+
+/// A continuation of a response that was emitted as incomplete.
+#[derive(Debug, Default, PartialEq)]
+pub(crate) struct ResponseMore {
+    pub(crate) envelope: Envelope,
+    pub(crate) complete: bool,
+    pub(crate) failure: Option<Outcome>,
+    /// Replaces the response's result if not empty.
+    pub(crate) result: String,
+    /// Additional attributes of the response; see [`Text::Attributes`](crate::Text::Attributes).
+    pub(crate) attributes: String,
+    /// The response's arrival time, if not that of its first byte: the first content after the headers, or
+    /// the end of a stream.
+    pub(crate) arrived: Option<u64>,
+}
+
+impl ResponseMore {
+    /// Marks the end of a response, with no further details.
+    pub(crate) fn end(envelope: Envelope) -> Message {
+        Message::ResponseMore(ResponseMore { envelope, complete: true, ..ResponseMore::default() })
+    }
+}
+
+impl Response {
+    /// A complete, successful response with no further details.
+    pub(crate) fn new(envelope: Envelope) -> Self {
+        Response {
+            envelope,
+            protocol: None,
+            version: "",
+            outcome: Outcome { status: ResponseStatus::Normal, code: 0, exception: String::new() },
+            result: Cow::Borrowed(""),
+            texts: Texts::default(),
+            number: 0,
+            complete: true,
+            is_headers_only: false,
+            one_way: false,
+            implies_request: false,
+        }
+    }
+}

@@ -1,0 +1,154 @@
+//! What redaction removes and what it keeps.
+
+use proptest::prelude::*;
+
+use super::*;
+use crate::{Transport, connection::tests::TestConnection};
+
+const UUID: &str = "123e4567-e89b-12d3-a456-426614174000";
+const JWT: &str = "eyJhbGciOiJIUzI1NiJ9.e30.ZRrHA1JJJW8opsbCGfG_HACGpVUMN";
+
+#[track_caller]
+fn check_url(input: &str, expected: &str) {
+    assert_eq!(String::from_utf8_lossy(&url(&Config::default(), input.as_bytes(), 1024)), expected);
+    let off = Config { redact: false, ..Config::default() };
+    assert_eq!(url(&off, input.as_bytes(), 1024), input.as_bytes());
+}
+
+fn with_patterns(patterns: &[&str]) -> Config {
+    let patterns: Vec<String> = patterns.iter().map(ToString::to_string).collect();
+    Config { redact_patterns: patterns.try_into().unwrap(), ..Config::default() }
+}
+
+#[test]
+fn parameter_values_are_dropped_unless_allowlisted() {
+    check_url("/a?pw=1&page=2&user[pass]=x&p%61ssword=y&e=", "/a?pw=?&page=2&user[pass]=?&p%61ssword=?&e=");
+    check_url("/a?Sort=name%2Cdesc&watch", "/a?Sort=name%2Cdesc&watch");
+    check_url("/a?hunter2&{\"pw\":\"a=b\"}&joe@example.com=1", "/a??&?&?");
+    check_url("/a?page=1;password=x", "/a?page=?");
+    check_url("/a?page=%2Fb%3Ftoken%3Dx&sort=a%253Db", "/a?page=?&sort=?");
+    check_url(&format!("/a?page={JWT}&offset={UUID}"), &format!("/a?page=?&offset={UUID}"));
+    check_url("/cart;jsessionid=1A2B;page=1/x?q=2", "/cart;jsessionid=*;page=1/x?q=?");
+    check_url("/login/pw=x/next", "/login/pw=*/next");
+    check_url("https://joe:p@w@shop/cb#access_token=x", "https://*@shop/cb#?");
+    check_url("/a?page=1#x&page=2", "/a?page=1#?");
+    assert_eq!(&*url(&Config::default(), b"/a?b=123456789", 12), "/a?b=?\u{2026}".as_bytes());
+}
+
+#[test]
+fn tokens_in_paths_are_masked_and_names_are_not() {
+    for secret in [
+        UUID,
+        JWT,
+        "9f86d081884c7d65",
+        "bot110201543:AAHdqTcvCH1vGWJxfSeofSAs0K5PALDsaw",
+        "kQzXwbTrNcLpVmHaGsDjYfRe",
+        "hvs.CAESIJ7kq2LmZx0TbW9vRr",
+        "c3x9q2-5b1e0d7fa4c8e6b2",
+        "joe@example.com",
+        "joe%40example.com",
+        "4111-1111-1111-1111",
+        "next%3Fpw%3Dx",
+    ] {
+        check_url(&format!("/a/{secret}/b"), "/a/*/b");
+    }
+    for path in [
+        "/apis/rbac.authorization.k8s.io/v1beta1/validatingwebhookconfigurations",
+        "/GetUserByIdV2Request/XMLHttpRequestHandler/kubernetes-healthchecks",
+        "/orders/1701689136165/report_2024-01-02.csv",
+        "/@scope/lodash@4.17.21/jquery-3.6.0.min.js",
+        "/wiki/%E4%B8%AD%E6%96%87%E7%BB%B4%E5%9F%BA",
+        "*",
+    ] {
+        check_url(path, path);
+    }
+}
+
+#[test]
+fn database_errors_end_before_their_first_value() {
+    for (message, expected) in [
+        ("syntax to use near 'IDENTIFED BY 'pw'' at line 1", "syntax to use near ?"),
+        ("Duplicate entry 'it's pw' for key 'name'", "Duplicate entry ?"),
+        ("Table 'shop.t' doesn't exist", "Table ? doesn't exist"),
+        ("Can't create table `a`", "Can't create table ?"),
+        (
+            "invalid input syntax for type integer: \"{\"a\":\"pw\"}\"",
+            "invalid input syntax for type integer: ?",
+        ),
+        ("Syntaxfehler bei \u{bb}pw\u{ab}", "Syntaxfehler bei ?"),
+        ("ERR unknown command `HELLO`, with args beginning with: `pw`", "ERR unknown command ?"),
+        ("value 123456 is out of range", "value ? is out of range"),
+        ("no account for joe@example.com", "no account for ?"),
+        ("bad value hunter2", "bad value ?"),
+        ("deadlock detected", "deadlock detected"),
+    ] {
+        assert_eq!(database_error(&Config::default(), message.as_bytes(), 1024), expected);
+    }
+    assert_eq!(database_error(&Config::default(), b"near 'select 1, 2, 3, 4'", 16), "near ?\u{2026}");
+}
+
+#[test]
+fn free_text_loses_values_and_tokens() {
+    let browser = "Mozilla/5.0 (Macintosh; Intel Mac OS X 10_15_7) AppleWebKit/537.36 Chrome/120.0.6099.109";
+    for (input, expected) in [
+        (browser, browser),
+        ("user:42:profile", "user:42:profile"),
+        ("session:abc", "session:?"),
+        (&format!("cart:{UUID}:items"), "cart:?:items"),
+        ("app/1.0 (key=a;b) page=2", "app/1.0 (key=? page=2"),
+        ("Authorization: Bearer abc", "Authorization: ? ?"),
+        ("bad password: abc for joe@example.com", "bad password: ? for ?"),
+        ("GET https://joe:pw@shop/a?b=c failed", "GET https://*@shop/a?b=? failed"),
+        ("can't parse {\"pw\": \"a b\"}", "can't parse {?"),
+        ("card 4111 1111 1111 1111 declined", "card ? declined"),
+    ] {
+        assert_eq!(free_text(&Config::default(), input.as_bytes(), Ids::Mask, 1024), expected);
+    }
+}
+
+#[test]
+fn variables_are_dropped_unless_allowlisted() {
+    let allowlist = ["DB".to_owned()];
+    assert_eq!(variable(&allowlist, "PW", "x"), "?");
+    assert_eq!(variable(&allowlist, "DB", "shop"), "shop");
+    assert_eq!(variable(&allowlist, "DB", "postgres://shop:x@db/shop"), "postgres://*@db/shop");
+}
+
+#[test]
+fn headers_of_a_request_are_redacted() {
+    let texts = |id: &str| {
+        let mut talker = TestConnection::new(Transport::Tcp, 80, with_patterns(&[r"acct-\d+-\w+", "Brand"]));
+        let head = format!(
+            "GET /u/acct-123456-joe/{UUID}/x HTTP/1.1\r\nUser-Agent: Brand {JWT}\r\nX-Request-ID: {id}\r\n\
+             Referer: http://a/b?c=d#e\r\n\r\n"
+        );
+        talker.client(0, head).server(1, "HTTP/1.1 400 Brand pw=x\r\nContent-Length: 0\r\n\r\n");
+        talker.sessions[0].texts.clone()
+    };
+    let kept = texts(UUID);
+    assert_eq!((kept.request_resource(), kept.endpoint()), ("/u/*/*/x", "/u/*/*/x"));
+    assert_eq!((kept.user_agent(), kept.referer()), ("* ?", "http://a/b?c=?#?"));
+    assert_eq!((kept.x_request_id_request(), kept.response_exception()), (UUID, "* pw=?"));
+    let ids = [JWT, JWT, "Bearer x"].map(|id| texts(id).x_request_id_request().to_owned());
+    assert!(ids.iter().all(|id| id.starts_with("redacted-")) && ids[0] == ids[1] && ids[0] != ids[2]);
+}
+
+#[test]
+fn patterns_do_not_hide_matches_from_each_other_and_are_bounded() {
+    let masked = |sources: &[&str], text: &str| patterns(&with_patterns(sources), text.as_bytes()).unwrap();
+    assert_eq!(masked(&["acct", r"acct-\d+"], "a acct-12 b"), b"a * b");
+    assert_eq!(masked(&["a"], &"a.".repeat(100)), format!("{}*", "*.".repeat(16)).as_bytes());
+}
+
+proptest! {
+    #[test]
+    fn no_input_panics_or_exceeds_the_limit(
+        input in r#"([a-cn-tA-C2-4:/?#;=&@%. '"é-]|://|page|Bearer ){0,60}"#,
+        max in 8usize..80,
+    ) {
+        let config = with_patterns(&["a.", "b+"]);
+        prop_assert!(url(&config, input.as_bytes(), max).len() <= max);
+        prop_assert!(free_text(&config, input.as_bytes(), Ids::Mask, max).len() <= max);
+        prop_assert!(database_error(&config, input.as_bytes(), max).len() <= max);
+    }
+}
