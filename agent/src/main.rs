@@ -113,6 +113,7 @@ fn start(cli: Cli) -> anyhow::Result<()> {
         return capabilities::print(&mut terminal::Stdout, &config);
     }
     init_logging(&config.log)?;
+    metaflow_protocols::Registry::builtin().install()?;
     let data_dir = matches!(command, None | Some(Command::Run)).then(|| config.data_dir.clone());
     let watchdog = Watchdog::start(data_dir).context("failed to start the watchdog")?;
     let runtime = tokio::runtime::Builder::new_multi_thread()

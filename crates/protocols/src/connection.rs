@@ -13,8 +13,8 @@ pub use self::detect::{DetectionRetry, proxy_header};
 pub use self::open_request::ConnectionClose;
 use self::pending::PendingRequests;
 use super::{BoxedRequestRecord, Config, Direction, Segment, Transport, catch_panic, redact};
-use crate::HeaderField;
-use crate::parser::{Context, Message, PROTOCOLS, Parser, Progress, Protocol};
+use crate::{HeaderField, Registry};
+use crate::parser::{Context, Message, Parser, Progress, Protocol};
 use crate::{UnparsedTraffic, unread};
 
 /// Parsing losses since the last call to [`ConnectionParser::take_losses`].
@@ -254,7 +254,7 @@ impl ConnectionParser {
             let ctx =
                 Context { config: &this.config, transport: this.transport, server_port: this.server_port };
             if let State::Parsing(parsing) = &mut this.state
-                && let Some(protocol) = PROTOCOLS.iter().find(|protocol| protocol.number == this.protocol)
+                && let Some(protocol) = Registry::installed().get(this.protocol)
             {
                 parsing.parser.finish(&ctx, &mut parsing.messages);
                 parsing.pair(&this.config, out);

@@ -4,7 +4,8 @@
 //! responses with requests. Each pair becomes a [`RequestRecord`]. The crate does no I/O: the caller tracks
 //! connections and supplies their bytes and timestamps.
 //!
-//! The parsers are in `http`, `database` and `network`; `parser` defines the interface that they implement.
+//! The parsers are in `http`, `database` and `network`; `parser` defines the interface that they implement,
+//! and the [`Registry`] lists them.
 
 mod connection;
 mod database;
@@ -13,6 +14,7 @@ mod network;
 mod panics;
 mod parser;
 pub mod redact;
+mod registry;
 mod texts;
 mod unparsed;
 
@@ -24,10 +26,9 @@ pub use connection::{ConnectionClose, ConnectionParser, DetectionRetry, ParseLos
 pub use panics::{catch_panic, is_catching_panics, take_caught_panics};
 pub use parser::parser_only::ParserOnly;
 pub use parser::text::percent_decoded;
-pub use parser::{
-    CONNECTION_TIMEOUT_US, Counting, HeaderField, begins_tls, counting, is_multiplexed, rules,
-    skips_response_bodies, transaction_id, well_known_tcp_ports,
-};
+pub use network::{begins_tls, transaction_id};
+pub use parser::{CONNECTION_TIMEOUT_US, Counting, HeaderField};
+pub use registry::{Registry, RegistryError, counting, is_multiplexed, rules, skips_response_bodies, well_known_tcp_ports};
 pub use texts::{Text, Texts};
 pub use unparsed::{UnparsedTraffic, unread};
 

@@ -1,11 +1,11 @@
-//! The supported application protocols and the interface that each parser implements.
+//! The interface that each protocol implements, and the building blocks that parsers share.
 //!
-//! To add a protocol, create a file here, add a line to [`PROTOCOLS`], and assign it a number in `L7Protocol`
-//! (`crates/schema/src/enums.rs`). A parser receives the payloads of one flow, which may be truncated, start
-//! mid-connection, or be hostile. It emits the [`Message`]s that it finds and keeps bounded state. Parsers do
-//! no I/O; `session` handles flows, timeouts and matching responses to requests.
+//! A parser receives the payloads of one flow, which may be truncated, start mid-connection, or be hostile. It
+//! emits the [`Message`]s that it finds and keeps bounded state. `connection` handles detection, timeouts and
+//! matching responses to requests.
 
 pub(crate) mod parser_only;
+pub(crate) mod reader;
 pub(crate) mod stream;
 pub(crate) mod text;
 pub(crate) mod trace;
@@ -14,26 +14,20 @@ use std::borrow::Cow;
 
 use metaflow_schema::enums::{L7Protocol, ResponseStatus};
 
-use crate::{Config, Direction, Rule, Segment, Texts, Transport, catch_panic};
+use crate::{Config, Direction, Rule, Segment, Texts, Transport};
 
-/// All protocols, with those that are cheapest and most reliable to detect first.
-pub(crate) static PROTOCOLS: &[&Protocol] = &[
-    &crate::http::http1::PROTOCOL,
-    &crate::http::http2::PROTOCOL,
-    &crate::database::redis::PROTOCOL,
-    &crate::database::mysql::PROTOCOL,
-    &crate::database::postgresql::PROTOCOL,
-    &crate::network::dns::PROTOCOL,
-    &crate::network::tls::PROTOCOL,
-];
-
-/// What `session` needs to know about a protocol.
+/// An entry in the [`Registry`](crate::Registry): how to detect a protocol, parse it and match its messages.
 pub(crate) struct Protocol {
     pub(crate) number: L7Protocol,
+    /// Other protocols that the parser reports, such as gRPC on an HTTP/2 connection.
+    pub(crate) variants: &'static [L7Protocol],
     pub(crate) transports: &'static [Transport],
     /// Well-known server ports, on which weaker evidence is enough to detect the protocol.
     pub(crate) ports: &'static [u16],
     pub(crate) pairing: Pairing,
+    /// Whether a connection carries concurrent requests on independent streams, so that consecutive reads or
+    /// writes may belong to different requests.
+    pub(crate) is_multiplexed: bool,
     /// Request timeout in microseconds. [`CONNECTION_TIMEOUT_US`] except for datagrams, where a timeout is
     /// the only sign of loss.
     pub(crate) timeout_us: u64,
@@ -42,12 +36,12 @@ pub(crate) struct Protocol {
     pub(crate) skips_response_bodies: bool,
     /// How the kernel can count its requests. If `None`, the kernel reports every request.
     pub(crate) counting: Option<Counting>,
-    pub(crate) recognize: fn(&DetectionInput<'_>) -> Recognition,
-    pub(crate) parser: fn(&Context<'_>) -> Box<dyn Parser>,
+    pub(crate) recognize: &'static (dyn Fn(&DetectionInput<'_>) -> Recognition + Sync),
+    pub(crate) parser: &'static (dyn Fn(&Context<'_>) -> Box<dyn Parser> + Sync),
 }
 
-/// How the kernel counts requests instead of reporting them when only a sample is wanted
-/// (`sockets/sampling.rs`). Only for protocols whose clients wait for a response before sending the next
+/// How the kernel counts requests instead of reporting them when only a sample is wanted.
+/// Only for protocols whose clients wait for a response before sending the next
 /// request.
 pub struct Counting {
     pub rule: Rule,
@@ -58,16 +52,6 @@ pub struct Counting {
     /// Whether clients pipeline requests and then wait for all responses. The kernel counts a pipeline as one
     /// request.
     pub supports_pipelining: bool,
-}
-
-/// See [`Protocol::counting`].
-pub fn counting(protocol: L7Protocol) -> Option<&'static Counting> {
-    PROTOCOLS.iter().find(|known| known.number == protocol)?.counting.as_ref()
-}
-
-/// The counting rules of all protocols that have one.
-pub fn rules() -> impl Iterator<Item = (L7Protocol, Rule)> {
-    PROTOCOLS.iter().filter_map(|known| Some((known.number, known.counting.as_ref()?.rule)))
 }
 
 /// Request timeout on a live connection. Reporting queries and schema changes can take many minutes. A client
@@ -88,33 +72,6 @@ pub(crate) enum Pairing {
     Order,
     /// By [`Envelope::id`].
     Id,
-}
-
-/// See [`Protocol::skips_response_bodies`].
-pub fn skips_response_bodies(protocol: L7Protocol) -> bool {
-    PROTOCOLS.iter().any(|known| known.number == protocol && known.skips_response_bodies)
-}
-
-/// Whether a connection carries concurrent requests on independent streams.
-pub fn is_multiplexed(protocol: L7Protocol) -> bool {
-    matches!(protocol, L7Protocol::Http2 | L7Protocol::Grpc)
-}
-
-/// The well-known ports of the TCP protocols.
-pub fn well_known_tcp_ports() -> impl Iterator<Item = (L7Protocol, u16)> {
-    let of_tcp = PROTOCOLS.iter().filter(|protocol| protocol.transports == [Transport::Tcp]);
-    of_tcp.flat_map(|protocol| protocol.ports.iter().map(|port| (protocol.number, *port)))
-}
-
-/// Whether this payload starts a client's TLS handshake.
-pub fn begins_tls(payload: &[u8]) -> bool {
-    catch_panic(|| crate::network::tls::is_hello(payload)).unwrap_or(false)
-}
-
-/// Returns an ID that a datagram shares with its response and almost no other datagram, if the protocol has
-/// one.
-pub fn transaction_id(payload: &[u8]) -> Option<u64> {
-    catch_panic(|| crate::network::dns::transaction_id(payload))?
 }
 
 /// Input to protocol detection: a flow's first payload in one direction, or a later one if nothing has been

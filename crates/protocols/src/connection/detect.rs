@@ -5,10 +5,8 @@
 //! is retried on connections after a while ([`Detector::for_retry`]), because the first attempt may have
 //! landed in a long transfer.
 
-use metaflow_schema::enums::L7Protocol;
-
-use crate::parser::{DetectionInput, PROTOCOLS, Protocol, Recognition};
-use crate::{Direction, Segment, Transport};
+use crate::parser::{DetectionInput, Protocol, Recognition};
+use crate::{Direction, Registry, Segment, Transport};
 
 /// Maximum number of payload bytes to check, and to buffer while they are inconclusive.
 const PROBE_MAX: usize = 1024;
@@ -212,8 +210,7 @@ fn recognize(
 ) -> (Recognition, Option<&'static Protocol>) {
     let mut result = (Recognition::No, None);
     for well_known_port in [true, false] {
-        for protocol in PROTOCOLS.iter().copied() {
-            debug_assert_ne!(protocol.number, L7Protocol::Unknown);
+        for protocol in Registry::installed().protocols() {
             let usual = server_port.is_some_and(|port| protocol.ports.contains(&port));
             if usual != well_known_port || !protocol.transports.contains(&probe.transport) {
                 continue;

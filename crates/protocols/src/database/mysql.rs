@@ -22,9 +22,11 @@ use crate::{Direction, Rule, Segment, Transport};
 
 pub(crate) static PROTOCOL: Protocol = Protocol {
     number: L7Protocol::MySql,
+    variants: &[],
     transports: &[Transport::Tcp],
     ports: &[3306, 3307, 6033, 33060],
     pairing: Pairing::Order,
+    is_multiplexed: false,
     timeout_us: crate::parser::CONNECTION_TIMEOUT_US,
     skips_response_bodies: false,
     counting: Some(Counting {
@@ -41,8 +43,8 @@ pub(crate) static PROTOCOL: Protocol = Protocol {
         header: |length| length.to_le_bytes().to_vec(),
         supports_pipelining: false,
     }),
-    recognize,
-    parser: |_| Box::new(MySql::default()),
+    recognize: &recognize,
+    parser: &|_| Box::new(MySql::default()),
 };
 
 /// Maximum number of bytes examined at once: a statement and its header.

@@ -25,14 +25,16 @@ use crate::{Direction, Segment, Transport};
 
 pub(crate) static PROTOCOL: Protocol = Protocol {
     number: L7Protocol::PostgreSql,
+    variants: &[],
     transports: &[Transport::Tcp],
     ports: &[5432, 5433, 6432, 26257],
     pairing: Pairing::Order,
+    is_multiplexed: false,
     timeout_us: crate::parser::CONNECTION_TIMEOUT_US,
     skips_response_bodies: false,
     counting: None,
-    recognize,
-    parser: |_| Box::new(PostgreSql::default()),
+    recognize: &recognize,
+    parser: &|_| Box::new(PostgreSql::default()),
 };
 
 /// Maximum number of bytes examined at once: a statement with its names and header.

@@ -22,9 +22,11 @@ use crate::{Config, Direction, Rule, Segment, Transport};
 
 pub(crate) static PROTOCOL: Protocol = Protocol {
     number: L7Protocol::Redis,
+    variants: &[],
     transports: &[Transport::Tcp],
     ports: &[6379, 6380, 26379],
     pairing: Pairing::Order,
+    is_multiplexed: false,
     timeout_us: crate::parser::CONNECTION_TIMEOUT_US,
     skips_response_bodies: false,
     counting: Some(Counting {
@@ -33,8 +35,8 @@ pub(crate) static PROTOCOL: Protocol = Protocol {
         header: |_| Vec::new(),
         supports_pipelining: true,
     }),
-    recognize,
-    parser: |_| Box::new(Redis::default()),
+    recognize: &recognize,
+    parser: &|_| Box::new(Redis::default()),
 };
 
 /// Maximum number of bytes examined at once: the displayed part of an argument, or the line of a simple

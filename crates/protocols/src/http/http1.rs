@@ -19,9 +19,11 @@ use crate::{Direction, Rule, Segment, Transport};
 
 pub(crate) static PROTOCOL: Protocol = Protocol {
     number: L7Protocol::Http1,
+    variants: &[],
     transports: &[Transport::Tcp],
     ports: &[80, 8080, 8000],
     pairing: Pairing::Order,
+    is_multiplexed: false,
     timeout_us: crate::parser::CONNECTION_TIMEOUT_US,
     skips_response_bodies: true,
     counting: Some(Counting {
@@ -33,8 +35,8 @@ pub(crate) static PROTOCOL: Protocol = Protocol {
         header: |_| Vec::new(),
         supports_pipelining: false,
     }),
-    recognize: |probe: &DetectionInput<'_>| head::begins(probe.bytes, probe.last),
-    parser: |_| Box::new(Http1::default()),
+    recognize: &|probe: &DetectionInput<'_>| head::begins(probe.bytes, probe.last),
+    parser: &|_| Box::new(Http1::default()),
 };
 
 /// Longer heads are parsed only up to this length. Common servers reject more than 8 to 32 KiB.

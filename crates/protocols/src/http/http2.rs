@@ -25,14 +25,16 @@ use crate::{Direction, HeaderField, Segment, Transport};
 
 pub(crate) static PROTOCOL: Protocol = Protocol {
     number: L7Protocol::Http2,
+    variants: &[L7Protocol::Grpc],
     transports: &[Transport::Tcp],
     ports: &[],
     pairing: Pairing::Id,
+    is_multiplexed: true,
     timeout_us: crate::parser::CONNECTION_TIMEOUT_US,
     skips_response_bodies: false,
     counting: None,
-    recognize,
-    parser: |ctx: &Context<'_>| {
+    recognize: &recognize,
+    parser: &|ctx: &Context<'_>| {
         let [requests, responses] = [true, false].map(|from_client| Side::new(ctx.config, from_client));
         Box::new(Http2 { requests, responses, shared: SharedState::default() })
     },

@@ -18,14 +18,16 @@ use crate::{Config, Direction, Segment, Text, Texts, Transport};
 
 pub(crate) static PROTOCOL: Protocol = Protocol {
     number: L7Protocol::Dns,
+    variants: &[],
     transports: &[Transport::Udp, Transport::Tcp],
     ports: &[53, MULTICAST_PORT],
     pairing: Pairing::Id,
+    is_multiplexed: false,
     timeout_us: 15_000_000,
     skips_response_bodies: false,
     counting: None,
-    recognize,
-    parser: |_| Box::new(Dns::default()),
+    recognize: &recognize,
+    parser: &|_| Box::new(Dns::default()),
 };
 
 const HEADER: usize = 12;

@@ -20,14 +20,16 @@ use crate::{Direction, Segment, Text, Transport};
 
 pub(crate) static PROTOCOL: Protocol = Protocol {
     number: L7Protocol::Tls,
+    variants: &[],
     transports: &[Transport::Tcp],
     ports: &[],
     pairing: Pairing::Order,
+    is_multiplexed: false,
     timeout_us: crate::parser::CONNECTION_TIMEOUT_US,
     skips_response_bodies: false,
     counting: None,
-    recognize,
-    parser: |_| Box::new(Tls::default()),
+    recognize: &recognize,
+    parser: &|_| Box::new(Tls::default()),
 };
 
 /// Maximum number of bytes examined at once: a ClientHello, which exceeds one packet if it has post-quantum

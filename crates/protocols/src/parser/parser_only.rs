@@ -5,8 +5,8 @@ use std::sync::Arc;
 
 use metaflow_schema::enums::L7Protocol;
 
-use super::{Context, Message, PROTOCOLS, Parser};
-use crate::{Config, Segment, Transport};
+use super::{Context, Message, Parser};
+use crate::{Config, Registry, Segment, Transport};
 
 /// The parser for one flow.
 pub struct ParserOnly {
@@ -25,7 +25,7 @@ impl ParserOnly {
         server_port: u16,
         config: &Arc<Config>,
     ) -> Option<Self> {
-        let protocol = PROTOCOLS.iter().find(|known| known.number == protocol)?;
+        let protocol = Registry::installed().get(protocol)?;
         let parser = (protocol.parser)(&Context { config, transport, server_port });
         Some(ParserOnly { parser, config: Arc::clone(config), transport, server_port, messages: Vec::new() })
     }
