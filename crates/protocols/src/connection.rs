@@ -13,8 +13,8 @@ pub use self::detect::{DetectionRetry, proxy_header};
 pub use self::open_request::ConnectionClose;
 use self::pending::PendingRequests;
 use super::{BoxedRequestRecord, Config, Direction, Segment, Transport, catch_panic, redact};
-use crate::{HeaderField, Registry};
 use crate::parser::{Context, Message, Parser, Progress, Protocol};
+use crate::{HeaderField, Registry};
 use crate::{UnparsedTraffic, unread};
 
 /// Parsing losses since the last call to [`ConnectionParser::take_losses`].

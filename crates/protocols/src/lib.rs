@@ -23,12 +23,14 @@ pub use metaflow_agent_config::Session as Config;
 use metaflow_schema::enums::{L7Protocol, L7Type, ResponseStatus};
 
 pub use connection::{ConnectionClose, ConnectionParser, DetectionRetry, ParseLosses, proxy_header};
+pub use network::{begins_tls, transaction_id};
 pub use panics::{catch_panic, is_catching_panics, take_caught_panics};
 pub use parser::parser_only::ParserOnly;
 pub use parser::text::percent_decoded;
-pub use network::{begins_tls, transaction_id};
 pub use parser::{CONNECTION_TIMEOUT_US, Counting, HeaderField};
-pub use registry::{Registry, RegistryError, counting, is_multiplexed, rules, skips_response_bodies, well_known_tcp_ports};
+pub use registry::{
+    Registry, RegistryError, counting, is_multiplexed, rules, skips_response_bodies, well_known_tcp_ports,
+};
 pub use texts::{Text, Texts};
 pub use unparsed::{UnparsedTraffic, unread};
 

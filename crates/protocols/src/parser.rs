@@ -1,8 +1,8 @@
 //! The interface that each protocol implements, and the building blocks that parsers share.
 //!
-//! A parser receives the payloads of one flow, which may be truncated, start mid-connection, or be hostile. It
-//! emits the [`Message`]s that it finds and keeps bounded state. `connection` handles detection, timeouts and
-//! matching responses to requests.
+//! A parser receives the payloads of one flow, which may be truncated, start mid-connection, or be hostile.
+//! It emits the [`Message`]s that it finds and keeps bounded state. `connection` handles detection, timeouts
+//! and matching responses to requests.
 
 pub(crate) mod parser_only;
 pub(crate) mod reader;

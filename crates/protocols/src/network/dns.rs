@@ -7,7 +7,8 @@ mod record;
 
 use metaflow_schema::enums::{L7Protocol, ResponseStatus};
 
-use self::record::{Question, Reader, type_name};
+use self::record::{Question, RecordReader, type_name};
+use crate::parser::reader::Reader;
 use crate::parser::stream::{Step, Stream};
 use crate::parser::text::{TEXT_MAX, mark_truncated, name_endpoint, shorten};
 use crate::parser::{
@@ -117,27 +118,27 @@ struct Header {
 
 impl Header {
     fn read(bytes: &[u8]) -> Option<Self> {
-        let bytes = bytes.first_chunk::<HEADER>()?;
-        let word = |at: usize| u16::from_be_bytes([bytes[at], bytes[at + 1]]);
+        let mut reader = Reader::new(bytes);
+        let (id, flags) = (reader.u16_be()?, reader.array::<2>()?);
         let header = Header {
-            id: word(0),
-            response: bytes[2] & 0x80 != 0,
-            opcode: (bytes[2] >> 3) & 0xf,
-            rcode: bytes[3] & 0xf,
-            questions: word(4),
-            answers: word(6),
-            authorities: word(8),
-            additional: word(10),
+            id,
+            response: flags[0] & 0x80 != 0,
+            opcode: (flags[0] >> 3) & 0xf,
+            rcode: flags[1] & 0xf,
+            questions: reader.u16_be()?,
+            answers: reader.u16_be()?,
+            authorities: reader.u16_be()?,
+            additional: reader.u16_be()?,
         };
         // Opcodes above 6 (DSO) are unassigned, and the bit next to the AD bit must be zero.
-        (header.opcode <= 6 && header.opcode != 3 && bytes[3] & 0x40 == 0).then_some(header)
+        (header.opcode <= 6 && header.opcode != 3 && flags[1] & 0x40 == 0).then_some(header)
     }
 }
 
 /// Parses one message without its length prefix. Returns `None` if it is not DNS.
 fn message(ctx: &Context<'_>, bytes: &[u8], envelope: Envelope) -> Option<Message> {
     let header = Header::read(bytes)?;
-    let mut reader = Reader::new(bytes, HEADER);
+    let mut reader = RecordReader::new(bytes, HEADER);
     let question = if header.questions > 0 { reader.question() } else { None };
     if question.is_none() && (header.questions > 0 || !header.response) {
         return None;
@@ -172,7 +173,7 @@ fn message(ctx: &Context<'_>, bytes: &[u8], envelope: Envelope) -> Option<Messag
 }
 
 /// Formats records as `A=10.0.0.1 TTL=60; NS=ns.example.com TTL=60`.
-fn records(reader: &mut Reader<'_>, count: u16) -> String {
+fn records(reader: &mut RecordReader<'_>, count: u16) -> String {
     let mut result = String::new();
     for listed in 0..count {
         if listed == RECORDS_MAX || result.len() > TEXT_MAX || reader.record(&mut result).is_none() {
@@ -226,7 +227,7 @@ fn recognize(probe: &DetectionInput<'_>) -> Recognition {
         && header.answers <= 4096
         && header.authorities <= 1024
         && (header.response || (header.answers == 0 && header.rcode == 0) || header.opcode != 0);
-    let Some(question) = Reader::new(bytes, HEADER).question().filter(|_| counts) else {
+    let Some(question) = RecordReader::new(bytes, HEADER).question().filter(|_| counts) else {
         return Recognition::No;
     };
     if !probe.well_known_port && question.name.is_empty() {

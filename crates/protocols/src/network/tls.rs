@@ -10,6 +10,7 @@ use std::borrow::Cow;
 
 use metaflow_schema::enums::{L7Protocol, ResponseStatus};
 
+use crate::parser::reader::Reader;
 use crate::parser::stream::{Step, Stream, View};
 use crate::parser::text::{NAME_MAX, text};
 use crate::parser::{
@@ -227,27 +228,17 @@ impl Handshake {
 
 /// Extracts the server name (SNI) from a ClientHello, if present.
 fn server_name(hello: &[u8]) -> Option<String> {
-    // Type, length, version and random bytes.
-    let (_session, rest) = length_prefixed(hello.get(38..)?, 1)?;
-    let (_ciphers, rest) = length_prefixed(rest, 2)?;
-    let (_compressions, rest) = length_prefixed(rest, 1)?;
-    let (mut extensions, _) = length_prefixed(rest, 2)?;
+    // Skip the type, length, version and random bytes.
+    let mut hello = Reader::at(hello, 38);
+    let (_session, _ciphers, _compressions) =
+        (hello.prefixed_u8()?, hello.prefixed_u16_be()?, hello.prefixed_u8()?);
+    let mut extensions = Reader::new(hello.prefixed_u16_be()?);
     loop {
-        let (kind, rest) = extensions.split_first_chunk::<2>()?;
-        let (extension, rest) = length_prefixed(rest, 2)?;
-        if kind == &[0, 0] {
-            let (names, _) = length_prefixed(extension, 2)?;
-            let (name, _) = length_prefixed(names.strip_prefix(&[0])?, 2)?;
-            return Some(text(name, NAME_MAX));
+        if let (0, extension) = (extensions.u16_be()?, extensions.prefixed_u16_be()?) {
+            let names = Reader::new(extension).prefixed_u16_be()?;
+            return Some(text(Reader::new(names.strip_prefix(&[0])?).prefixed_u16_be()?, NAME_MAX));
         }
-        extensions = rest;
     }
-}
-
-/// Splits off a field with a one- or two-byte length prefix.
-fn length_prefixed(bytes: &[u8], length_size: usize) -> Option<(&[u8], &[u8])> {
-    let (length, rest) = bytes.split_at_checked(length_size)?;
-    rest.split_at_checked(length.iter().fold(0, |sum, byte| sum << 8 | usize::from(*byte)))
 }
 
 fn alert_name(reason: u8) -> Cow<'static, str> {

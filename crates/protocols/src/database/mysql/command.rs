@@ -2,11 +2,12 @@
 
 use metaflow_schema::enums::ResponseStatus;
 
-use super::packet::{Frame, double_word, is_greeting, until_zero, word};
+use super::packet::{Frame, is_greeting};
 use super::reply::ExpectedReply;
 use crate::Text;
 use crate::database::sql::{self, Dialect};
 use crate::database::statements::{Statement, Statements};
+use crate::parser::reader::Reader;
 use crate::parser::text::{NAME_MAX, text};
 use crate::parser::{Context, Request};
 
@@ -118,10 +119,9 @@ impl Commands {
             0x04 => self.awaited = ExpectedReply::Fields,
             0x09 => self.awaited = ExpectedReply::Text,
             0x11 => {
-                let (user, rest) = until_zero(rest);
-                // The length of the auth data, the auth data, and the database.
-                let rest = rest.split_first().and_then(|(length, rest)| rest.get(usize::from(*length)..));
-                let (database, _) = until_zero(rest.unwrap_or_default());
+                let mut reader = Reader::new(rest);
+                let user = reader.c_string();
+                let database = reader.prefixed_u8().map(|_auth_data| reader.c_string()).unwrap_or_default();
                 request.texts.set(Text::RequestResource, &login_text(user, database));
                 self.pending_database = Some(text(database, NAME_MAX));
                 self.awaited = ExpectedReply::Login;
@@ -138,7 +138,7 @@ impl Commands {
             }
             0x17 => self.execute(ctx, rest, &mut request),
             0x1a | 0x1c => {
-                request.number = double_word(rest, 0).map_or(0, u64::from);
+                request.number = Reader::new(rest).u32_le().map_or(0, u64::from);
                 self.awaited = if *code == 0x1c { ExpectedReply::Rows } else { ExpectedReply::Result };
             }
             _ => {}
@@ -163,7 +163,7 @@ impl Commands {
     /// Fills in the request for an execution. With redaction it shows the statement, which has no values;
     /// otherwise it shows the values.
     fn execute(&mut self, ctx: &Context<'_>, rest: &[u8], request: &mut Request) {
-        let Some(number) = double_word(rest, 0) else { return };
+        let Some(number) = Reader::new(rest).u32_le() else { return };
         request.number = u64::from(number);
         // MariaDB clients may send the prepare and the execute together, before they know the statement ID.
         if let (u32::MAX, Some((text, endpoint))) = (number, &self.preparing) {
@@ -182,14 +182,14 @@ impl Commands {
     }
 
     fn close(&mut self, rest: &[u8], request: &mut Request) {
-        if let Some(number) = double_word(rest, 0) {
+        if let Some(number) = Reader::new(rest).u32_le() {
             request.number = u64::from(number);
             self.statements.remove(&number);
         }
     }
 
     fn login(&mut self, frame: &Frame<'_>) -> Option<Request> {
-        let capabilities = double_word(frame.body, 0)?;
+        let capabilities = Reader::new(frame.body).u32_le()?;
         if capabilities & CAN_TLS != 0 && frame.body_length == LOGIN_FIXED {
             self.tls = true;
             return Some(Request::default());
@@ -197,14 +197,11 @@ impl Commands {
         if capabilities & CAN_PROTOCOL_41 == 0 {
             return None;
         }
-        let (user, rest) = until_zero(frame.body.get(LOGIN_FIXED..)?);
-        let rest = if capabilities & (CAN_LONG_LOGIN | CAN_SECURE_LOGIN) != 0 {
-            let (length, rest) = rest.split_first()?;
-            rest.get(usize::from(*length)..)?
-        } else {
-            until_zero(rest).1
-        };
-        let database = if capabilities & CAN_DATABASE != 0 { until_zero(rest).0 } else { &[] };
+        let mut reader = Reader::new(frame.body.get(LOGIN_FIXED..)?);
+        let user = reader.c_string();
+        let has_length = capabilities & (CAN_LONG_LOGIN | CAN_SECURE_LOGIN) != 0;
+        let _auth_data = if has_length { reader.prefixed_u8()? } else { reader.c_string() };
+        let database = if capabilities & CAN_DATABASE != 0 { reader.c_string() } else { &[] };
         self.database = text(database, NAME_MAX);
         self.compression = Some(capabilities & (CAN_COMPRESS | CAN_ZSTD) != 0);
         self.without_markers = capabilities & CAN_SKIP_MARKERS != 0;
@@ -231,7 +228,7 @@ fn login_text(user: &[u8], database: &[u8]) -> String {
 pub(super) fn is_login(frame: &Frame<'_>) -> bool {
     // Inside TLS it is the client's second packet; the first was the TLS request.
     matches!(frame.sequence, 1 | 2)
-        && word(frame.body, 0).is_some_and(|low| u32::from(low) & CAN_PROTOCOL_41 != 0)
+        && Reader::new(frame.body).u16_le().is_some_and(|low| u32::from(low) & CAN_PROTOCOL_41 != 0)
         && frame.body.get(9..LOGIN_FIXED).is_some_and(|zeros| zeros.iter().take(19).all(|byte| *byte == 0))
 }
 
@@ -260,7 +257,9 @@ pub(super) fn is_client_packet(frame: &Frame<'_>, whole: bool, well_known_port: 
         0x03 | 0x16 => sql::begins_with_verb(without_attributes(rest)),
         0x01 | 0x0e => frame.body_length == 1 && whole,
         0x02 => well_known_port && whole && rest.iter().all(u8::is_ascii_graphic),
-        0x17 => (well_known_port || whole) && frame.body_length >= 10 && double_word(rest, 5) == Some(1),
+        0x17 => {
+            (well_known_port || whole) && frame.body_length >= 10 && Reader::at(rest, 5).u32_le() == Some(1)
+        }
         0x09 | 0x1f => well_known_port && frame.body_length == 1 && whole,
         0x19 | 0x1a => well_known_port && frame.body_length == 5 && whole,
         _ => false,

@@ -7,6 +7,7 @@ use miniz_oxide::inflate::core::{DecompressorOxide, decompress};
 
 use crate::database::sql::STATEMENT_MAX;
 use crate::parser::Recognition;
+use crate::parser::reader::Reader;
 use crate::parser::stream::{Step, View};
 use crate::parser::text::{text, truncated_text};
 
@@ -143,38 +144,16 @@ pub(super) fn plausible_start(bytes: &[u8]) -> Recognition {
 
 /// Reads a three-byte little-endian integer.
 pub(super) fn length_at(bytes: &[u8], at: usize) -> usize {
-    match bytes.get(at..at + 3) {
-        Some(&[low, middle, high]) => usize::from(low) | usize::from(middle) << 8 | usize::from(high) << 16,
-        _ => 0,
+    Reader::at(bytes, at).u24_le().unwrap_or_default() as usize
+}
+
+/// Reads a length-encoded integer.
+pub(super) fn integer(reader: &mut Reader<'_>) -> Option<u64> {
+    match reader.u8()? {
+        value @ 0..=0xfa => Some(value.into()),
+        0xfc => reader.u16_le().map(u64::from),
+        0xfd => reader.u24_le().map(u64::from),
+        0xfe => reader.array().map(u64::from_le_bytes),
+        _ => None,
     }
-}
-
-/// Reads a length-encoded integer. Returns it and the bytes after it.
-pub(super) fn integer(bytes: &[u8]) -> Option<(u64, &[u8])> {
-    let (first, rest) = bytes.split_first()?;
-    let size = match first {
-        0..=0xfa => return Some((u64::from(*first), rest)),
-        0xfc => 2,
-        0xfd => 3,
-        0xfe => 8,
-        _ => return None,
-    };
-    let value = rest.get(..size)?.iter().rev().fold(0, |sum, byte| sum << 8 | u64::from(*byte));
-    Some((value, &rest[size..]))
-}
-
-/// Splits the bytes at the first NUL.
-pub(super) fn until_zero(bytes: &[u8]) -> (&[u8], &[u8]) {
-    match memchr::memchr(0, bytes) {
-        Some(end) => (&bytes[..end], &bytes[end + 1..]),
-        None => (bytes, &[]),
-    }
-}
-
-pub(super) fn word(bytes: &[u8], at: usize) -> Option<u16> {
-    Some(u16::from_le_bytes(*bytes.get(at..)?.first_chunk()?))
-}
-
-pub(super) fn double_word(bytes: &[u8], at: usize) -> Option<u32> {
-    Some(u32::from_le_bytes(*bytes.get(at..)?.first_chunk()?))
 }

@@ -4,8 +4,9 @@ use std::collections::VecDeque;
 
 use metaflow_schema::{attributes, enums::ResponseStatus};
 
-use super::packet::{Frame, double_word, integer, word};
+use super::packet::{Frame, integer};
 use crate::database::sql::{AFFECTED_ROWS, RETURNED_ROWS};
+use crate::parser::reader::Reader;
 use crate::parser::text::TEXT_MAX;
 use crate::parser::{
     Envelope, Message, Outcome, PIPELINE_MAX, PIPELINE_RETAINED_CAPACITY, Response, ResponseMore,
@@ -244,9 +245,9 @@ impl Reply {
             (ExpectedReply::Login, 1..=0xfe) => PacketRole::Nothing,
             (ExpectedReply::Replication, 0) => PacketRole::Begin { response, complete: true },
             (ExpectedReply::Prepared, 0) if frame.body_length >= 12 => {
-                let number = double_word(frame.body, 1).unwrap_or_default();
-                let columns = word(frame.body, 5).unwrap_or_default();
-                let parameters = word(frame.body, 7).unwrap_or_default();
+                let number = Reader::at(frame.body, 1).u32_le().unwrap_or_default();
+                let columns = Reader::at(frame.body, 5).u16_le().unwrap_or_default();
+                let parameters = Reader::at(frame.body, 7).u16_le().unwrap_or_default();
                 answer.prepared = Some((number, parameters));
                 response.number = u64::from(number);
                 let left = u32::from(columns) + u32::from(parameters);
@@ -286,7 +287,7 @@ impl Reply {
                 answer.is_stray = true;
                 PacketRole::Nothing
             }
-            _ => match integer(frame.body) {
+            _ => match column_count(frame.body) {
                 // For clients that cache definitions, a flag indicates whether they follow.
                 Some((columns, rest @ ([] | [0 | 1]))) if columns > 0 => {
                     self.position =
@@ -361,25 +362,30 @@ impl Reply {
     }
 }
 
+/// Parses the first packet of a result set. Returns the number of columns and the bytes after it.
+fn column_count(body: &[u8]) -> Option<(u64, &[u8])> {
+    let mut reader = Reader::new(body);
+    Some((integer(&mut reader)?, reader.rest()))
+}
+
 /// Parses the affected rows and status from an OK packet.
 fn ok(body: &[u8]) -> (u64, u16) {
-    let read = || {
-        let (affected, rest) = integer(body.get(1..)?)?;
-        let (_, rest) = integer(rest)?;
-        Some((affected, word(rest, 0).unwrap_or_default()))
+    let mut reader = Reader::at(body, 1);
+    let (Some(affected), Some(_last_insert_id)) = (integer(&mut reader), integer(&mut reader)) else {
+        return (0, 0);
     };
-    read().unwrap_or_default()
+    (affected, reader.u16_le().unwrap_or_default())
 }
 
 /// Parses the status from the packet that ends the rows: the legacy EOF marker, or an OK packet with a
 /// different first byte.
 fn status(body: &[u8]) -> u16 {
-    if body.len() == EOF_SIZE { word(body, 3).unwrap_or_default() } else { ok(body).1 }
+    if body.len() == EOF_SIZE { Reader::at(body, 3).u16_le().unwrap_or_default() } else { ok(body).1 }
 }
 
 /// Parses the error code, SQL state and message from an error packet without its first byte.
 fn failure(config: &Config, rest: &[u8]) -> Outcome {
-    let code = word(rest, 0).unwrap_or_default();
+    let code = Reader::new(rest).u16_le().unwrap_or_default();
     let rest = rest.get(2..).unwrap_or_default();
     let (state, message) = match rest {
         [b'#', state @ ..] if state.len() >= 5 => state.split_at(5),
@@ -395,7 +401,7 @@ fn failure(config: &Config, rest: &[u8]) -> Outcome {
 /// Classifies an error packet from its start, without its first byte.
 pub(super) fn status_of_error(rest: &[u8]) -> ResponseStatus {
     let state = rest.get(2..).and_then(|rest| rest.strip_prefix(b"#"));
-    classify_error(word(rest, 0).unwrap_or_default(), state.unwrap_or_default())
+    classify_error(Reader::new(rest).u16_le().unwrap_or_default(), state.unwrap_or_default())
 }
 
 /// Classifies an error as a client or server error: by its code if that is more specific than the SQL state,

@@ -1,6 +1,7 @@
 //! Formats the parameter values of a prepared statement execution.
 
-use super::packet::{double_word, integer, word};
+use super::packet::integer;
+use crate::parser::reader::Reader;
 use crate::parser::text::{NAME_MAX, TEXT_MAX, mark_truncated, shorten, text};
 
 /// Maximum number of parameters shown.
@@ -15,7 +16,8 @@ pub(super) fn parameters(bytes: &[u8], count: u16) -> String {
     // Without new types, those of the previous execution apply, and we do not keep them.
     let bitmap = usize::from(count).div_ceil(8);
     let Some((nulls, [1, rest @ ..])) = bytes.split_at_checked(bitmap) else { return line };
-    let Some((types, mut values)) = rest.split_at_checked(usize::from(count) * 2) else { return line };
+    let mut values = Reader::new(rest);
+    let Some(types) = values.bytes(usize::from(count) * 2) else { return line };
     for index in 0..usize::from(count.min(SHOWN_MAX)) {
         if index > 0 {
             line.push_str(" , ");
@@ -24,12 +26,11 @@ pub(super) fn parameters(bytes: &[u8], count: u16) -> String {
             line.push_str("NULL");
             continue;
         }
-        let Some((value, rest)) = value(types[index * 2], values) else {
+        let Some(value) = value(types[index * 2], &mut values) else {
             mark_truncated(&mut line, LINE_MAX);
             break;
         };
         line.push_str(&value);
-        values = rest;
         if line.len() > LINE_MAX {
             break;
         }
@@ -41,41 +42,29 @@ pub(super) fn parameters(bytes: &[u8], count: u16) -> String {
     line
 }
 
-fn value(kind: u8, bytes: &[u8]) -> Option<(String, &[u8])> {
-    let fixed = |size: usize| bytes.split_at_checked(size);
+fn value(kind: u8, reader: &mut Reader<'_>) -> Option<String> {
     Some(match kind {
-        0x01 => {
-            let (value, rest) = fixed(1)?;
-            (format!("Tiny({})", value[0] as i8), rest)
-        }
-        0x02 | 0x0d => (format!("Short({})", word(bytes, 0)? as i16), fixed(2)?.1),
-        0x03 | 0x09 => (format!("Long({})", double_word(bytes, 0)? as i32), fixed(4)?.1),
-        0x04 => (format!("Float({})", f32::from_bits(double_word(bytes, 0)?)), fixed(4)?.1),
-        0x05 => (format!("Double({})", f64::from_le_bytes(*bytes.first_chunk()?)), fixed(8)?.1),
-        0x08 => (format!("LongLong({})", i64::from_le_bytes(*bytes.first_chunk()?)), fixed(8)?.1),
-        0x06 => ("NULL".to_owned(), bytes),
-        0x07 | 0x0a | 0x0c => {
-            let (size, rest) = bytes.split_first()?;
-            let (value, rest) = rest.split_at_checked(usize::from(*size))?;
-            (date(value), rest)
-        }
-        0x0b => {
-            let (size, rest) = bytes.split_first()?;
-            ("Time".to_owned(), rest.get(usize::from(*size)..)?)
-        }
+        0x01 => format!("Tiny({})", reader.u8()? as i8),
+        0x02 | 0x0d => format!("Short({})", reader.u16_le()? as i16),
+        0x03 | 0x09 => format!("Long({})", reader.u32_le()? as i32),
+        0x04 => format!("Float({})", f32::from_le_bytes(reader.array()?)),
+        0x05 => format!("Double({})", f64::from_le_bytes(reader.array()?)),
+        0x08 => format!("LongLong({})", i64::from_le_bytes(reader.array()?)),
+        0x06 => "NULL".to_owned(),
+        0x07 | 0x0a | 0x0c => date(Reader::new(reader.prefixed_u8()?)),
+        0x0b => reader.prefixed_u8().map(|_| "Time".to_owned())?,
         _ => {
-            let (size, rest) = integer(bytes)?;
-            let (value, rest) = rest.split_at_checked(usize::try_from(size).ok()?)?;
-            (text(value, NAME_MAX), rest)
+            let size = usize::try_from(integer(reader)?).ok()?;
+            text(reader.bytes(size)?, NAME_MAX)
         }
     })
 }
 
-fn date(bytes: &[u8]) -> String {
-    let (Some(year), Some([month, day])) = (word(bytes, 0), bytes.get(2..4)) else {
+fn date(mut reader: Reader<'_>) -> String {
+    let (Some(year), Some([month, day])) = (reader.u16_le(), reader.array()) else {
         return "0000-00-00".to_owned();
     };
-    match bytes.get(4..7) {
+    match reader.array() {
         Some([hour, minute, second]) => {
             format!("{year:04}-{month:02}-{day:02} {hour:02}:{minute:02}:{second:02}")
         }

@@ -4,10 +4,11 @@
 use std::collections::VecDeque;
 use std::sync::Arc;
 
-use super::message::{CANCEL, Frame, GSSENC_REQUEST, SSL_REQUEST, until_zero};
+use super::message::{CANCEL, Frame, GSSENC_REQUEST, SSL_REQUEST};
 use super::reply::ExpectedReply;
 use crate::database::sql::{self, Dialect};
 use crate::database::statements::{Statement, Statements};
+use crate::parser::reader::Reader;
 use crate::parser::text::{NAME_MAX, text};
 use crate::parser::{Context, Envelope, Request};
 use crate::{Text, Texts};
@@ -107,8 +108,7 @@ impl Commands {
             b'D' => self.step("DESCRIBE", 2, b'n', envelope),
             b'C' => {
                 if let [b'S', name @ ..] = frame.body {
-                    let (name, _) = until_zero(name);
-                    self.statements.remove(name);
+                    self.statements.remove(Reader::new(name).c_string());
                 }
                 self.step("CLOSE", 1, b'3', envelope)
             }
@@ -136,11 +136,9 @@ impl Commands {
             _ => {}
         }
         let (mut user, mut database, mut program) = (&b""[..], &b""[..], &b""[..]);
-        let mut rest = frame.body.get(4..).unwrap_or_default();
-        while !rest.is_empty() {
-            let (name, after) = until_zero(rest);
-            let (value, after) = until_zero(after);
-            rest = after;
+        let mut reader = Reader::at(frame.body, 4);
+        while !reader.rest().is_empty() {
+            let (name, value) = (reader.c_string(), reader.c_string());
             match name {
                 b"user" => user = value,
                 b"database" => database = value,
@@ -180,9 +178,10 @@ impl Commands {
             _ => None,
         };
         self.step("PARSE", 4, b'1', envelope);
-        let (name, rest) = until_zero(frame.body);
+        let mut reader = Reader::new(frame.body);
+        let name = reader.c_string();
         let Some(Group { request, .. }) = &mut self.group else { return ClientMessage::Group };
-        describe(ctx, &frame.text(rest, sql::STATEMENT_MAX), request);
+        describe(ctx, &frame.text(reader.rest(), sql::STATEMENT_MAX), request);
         let statement = Statement::new(request.texts.request_resource(), request.texts.endpoint(), 0);
         if name.len() <= NAME_MAX {
             self.statements.insert(name.to_vec(), statement.as_ref());
@@ -194,8 +193,8 @@ impl Commands {
     }
 
     fn bind(&mut self, frame: &Frame<'_>, envelope: Envelope) -> ClientMessage {
-        let (portal, rest) = until_zero(frame.body);
-        let (name, _) = until_zero(rest);
+        let mut reader = Reader::new(frame.body);
+        let (portal, name) = (reader.c_string(), reader.c_string());
         let statement = self.statements.get(name).cloned();
         self.portals.retain(|(known, _)| known != portal);
         if self.portals.len() >= PORTALS_MAX {
@@ -208,7 +207,7 @@ impl Commands {
     fn execute(&mut self, frame: &Frame<'_>, envelope: Envelope) -> ClientMessage {
         self.step("EXECUTE", 5, b'C', envelope);
         let Some(Group { mut request, .. }) = self.group.take() else { return ClientMessage::Group };
-        let (name, _) = until_zero(frame.body);
+        let name = Reader::new(frame.body).c_string();
         let portal = self.portals.iter().rev().find(|(portal, _)| portal == name);
         if let Some((_, Some(statement))) = portal
             && request.texts.request_resource().is_empty()
@@ -227,24 +226,23 @@ fn describe(ctx: &Context<'_>, statement: &str, request: &mut Request) {
 /// Whether a message is definitely from a client. With `well_known_port`, weaker evidence is enough.
 pub(super) fn is_client_message(frame: &Frame<'_>, well_known_port: bool) -> bool {
     let whole = frame.body.len() == frame.body_length;
+    let mut reader = Reader::new(frame.body);
     match frame.kind {
         b'Q' => {
-            let (statement, rest) = until_zero(frame.body);
-            let ends = if whole { frame.body.last() == Some(&0) && rest.is_empty() } else { rest.is_empty() };
+            let statement = reader.c_string();
+            let ends = reader.rest().is_empty() && (!whole || frame.body.last() == Some(&0));
             let readable =
                 || statement.iter().take(32).all(|byte| !byte.is_ascii_control() || *byte >= b'\t');
             ends && (sql::begins_with_verb(statement) || (well_known_port && readable()))
         }
         b'P' => {
-            let (name, rest) = until_zero(frame.body);
-            let (statement, _) = until_zero(rest);
+            let (name, statement) = (reader.c_string(), reader.c_string());
             name.len() < 64 && (sql::begins_with_verb(statement) || (well_known_port && statement.is_empty()))
         }
         // The portal and statement names, followed by small format counts.
         b'B' => {
-            let (_, rest) = until_zero(frame.body);
-            let (_, rest) = until_zero(rest);
-            well_known_port && rest.first() == Some(&0)
+            let (_portal, _statement) = (reader.c_string(), reader.c_string());
+            well_known_port && reader.u8() == Some(0)
         }
         b'X' => well_known_port,
         _ => false,

@@ -2,6 +2,7 @@
 //! byte.
 
 use crate::database::sql::{self, STATEMENT_MAX};
+use crate::parser::reader::Reader;
 use crate::parser::stream::{Step, View};
 use crate::parser::text::{NAME_MAX, text, truncated_text};
 
@@ -35,13 +36,13 @@ pub(super) struct Frame<'a> {
 impl Frame<'_> {
     /// Returns the NUL-terminated string, marked as truncated if the captured body ends first.
     pub(super) fn text(&self, bytes: &[u8], max: usize) -> String {
-        let (found, _) = until_zero(bytes);
+        let found = Reader::new(bytes).c_string();
         let is_cut = found.len() == bytes.len() && self.body.len() < self.body_length;
         if is_cut { truncated_text(found, max) } else { text(found, max) }
     }
 
     pub(super) fn code(&self) -> u32 {
-        double_word(self.body).unwrap_or_default()
+        Reader::new(self.body).u32_be().unwrap_or_default()
     }
 }
 
@@ -58,7 +59,7 @@ pub(super) fn frame(view: View<'_>, from_client: bool) -> Result<Frame<'_>, Step
     if bytes.get(1).is_some_and(|byte| *byte > 0x40) {
         return Err(Step::Lost);
     }
-    let length = double_word(bytes.get(1..).unwrap_or_default()).ok_or_else(more)? as usize;
+    let length = Reader::at(bytes, 1).u32_be().ok_or_else(more)? as usize;
     if !(4..=LENGTH_MAX).contains(&length) || !is_valid_length(kind, length, from_client) {
         return Err(Step::Lost);
     }
@@ -75,11 +76,11 @@ pub(super) fn frame(view: View<'_>, from_client: bool) -> Result<Frame<'_>, Step
 fn start(view: View<'_>) -> Result<Frame<'_>, Step> {
     let bytes = view.bytes;
     let more = || if view.last { Step::Lost } else { Step::More };
-    let length = double_word(bytes).ok_or_else(more)? as usize;
+    let length = Reader::new(bytes).u32_be().ok_or_else(more)? as usize;
     if !(8..=START_MAX).contains(&length) {
         return Err(Step::Lost);
     }
-    let code = double_word(bytes.get(4..).unwrap_or_default()).ok_or_else(more)?;
+    let code = Reader::at(bytes, 4).u32_be().ok_or_else(more)?;
     let known = match code {
         CANCEL => length == 16,
         SSL_REQUEST | GSSENC_REQUEST => length == 8,
@@ -152,7 +153,7 @@ pub(super) fn may_be_statement(bytes: &[u8]) -> bool {
 pub(super) fn is_chain(bytes: &[u8], from_client: bool) -> bool {
     let (mut rest, mut count, mut last) = (bytes, 0, 0);
     while let [kind, after @ ..] = rest {
-        let Some(length) = double_word(after).map(|length| length as usize) else { return false };
+        let Some(length) = Reader::new(after).u32_be().map(|length| length as usize) else { return false };
         let is_message = wanted(*kind, from_client).is_some()
             && length >= 4
             && is_valid_length(*kind, length, from_client);
@@ -171,17 +172,4 @@ pub(super) fn find_response_end(bytes: &[u8]) -> Option<usize> {
     }
     let begins = |at: &usize| matches!(bytes[*at], b'C' | b'E') && is_chain(&bytes[*at..], false);
     Some((0..ready).find(begins).unwrap_or(ready))
-}
-
-/// Reads a four-byte big-endian integer.
-pub(super) fn double_word(bytes: &[u8]) -> Option<u32> {
-    Some(u32::from_be_bytes(*bytes.first_chunk()?))
-}
-
-/// Splits the bytes at the first NUL.
-pub(super) fn until_zero(bytes: &[u8]) -> (&[u8], &[u8]) {
-    match memchr::memchr(0, bytes) {
-        Some(end) => (&bytes[..end], &bytes[end + 1..]),
-        None => (bytes, &[]),
-    }
 }

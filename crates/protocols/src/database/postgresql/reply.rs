@@ -4,9 +4,10 @@ use std::collections::VecDeque;
 
 use metaflow_schema::enums::ResponseStatus;
 
-use super::message::{Frame, until_zero};
+use super::message::Frame;
 use super::rows::{Rows, Statement};
 use super::{Envelope, Message, ResponseMore, View};
+use crate::parser::reader::Reader;
 use crate::parser::text::{ELLIPSIS, NAME_MAX, TEXT_MAX, shorten, text};
 use crate::parser::{Outcome, PIPELINE_MAX, PIPELINE_RETAINED_CAPACITY, Response};
 use crate::{Config, Text, redact};
@@ -128,7 +129,7 @@ impl Replies {
                     _ => {}
                 }
             }
-            b'C' => self.tag(&text(until_zero(frame.body).0, NAME_MAX), &mut current),
+            b'C' => self.tag(&text(Reader::new(frame.body).c_string(), NAME_MAX), &mut current),
             b'I' => self.tag("", &mut current),
             b's' => self.tag("suspended", &mut current),
             kind => self.step(kind, &mut current),
@@ -278,12 +279,12 @@ fn unknown(exception: &str) -> Outcome {
 }
 
 /// Parses the SQL state and message from an error's fields.
-fn failure(config: &Config, mut fields: &[u8]) -> Outcome {
+fn failure(config: &Config, fields: &[u8]) -> Outcome {
     let (mut state, mut message) = (&b""[..], &b""[..]);
     let mut is_raised = false;
-    while let [field @ (b'A'..=b'z'), rest @ ..] = fields {
-        let (value, rest) = until_zero(rest);
-        fields = rest;
+    let mut reader = Reader::new(fields);
+    while let Some(field @ b'A'..=b'z') = reader.u8() {
+        let value = reader.c_string();
         match field {
             b'C' => state = value,
             b'M' => message = value,

@@ -1,5 +1,7 @@
 //! HTTP/2 frames (RFC 9113, section 4): header parsing and validation, and error code names.
 
+use crate::parser::reader::Reader;
+
 /// Length of a frame header.
 pub(super) const HEADER: usize = 9;
 /// The client connection preface.
@@ -36,13 +38,9 @@ pub(super) struct Frame {
 
 impl Frame {
     pub(super) fn read(bytes: &[u8]) -> Option<Frame> {
-        let [high, middle, low, kind, flags, stream @ ..] = bytes.first_chunk::<HEADER>()?;
-        Some(Frame {
-            length: u32::from_be_bytes([0, *high, *middle, *low]),
-            kind: *kind,
-            flags: *flags,
-            stream: u32::from_be_bytes(*stream) & 0x7fff_ffff,
-        })
+        let mut reader = Reader::new(bytes);
+        let (length, [kind, flags]) = (reader.u24_be()?, reader.array()?);
+        Some(Frame { length, kind, flags, stream: reader.u32_be()? & 0x7fff_ffff })
     }
 
     /// Length of header and payload.
@@ -95,18 +93,14 @@ impl Frame {
     /// Returns the captured part of this frame's header block fragment, or `None` if the padding is longer
     /// than the frame.
     pub(super) fn fragment(self, payload: &[u8]) -> Option<&[u8]> {
-        let mut fragment = payload;
-        let mut pad = 0;
-        if self.is_padded() {
-            let (first, rest) = fragment.split_first()?;
-            (pad, fragment) = (usize::from(*first), rest);
-        }
+        let mut reader = Reader::new(payload);
+        let pad = if self.is_padded() { usize::from(reader.u8()?) } else { 0 };
         let skipped = match self.kind {
             HEADERS if self.flags & HAS_PRIORITY != 0 => 5,
             PUSH_PROMISE => 4,
             _ => 0,
         };
-        fragment = fragment.get(skipped..)?;
+        let fragment = reader.rest().get(skipped..)?;
         // Padding is at the end, so it may be the part that was not captured.
         let missing = (self.length as usize).saturating_sub(payload.len());
         fragment.get(..fragment.len().checked_sub(pad.saturating_sub(missing))?)

@@ -4,6 +4,7 @@ use std::borrow::Cow;
 use std::fmt::Write;
 use std::net::{Ipv4Addr, Ipv6Addr};
 
+use crate::parser::reader::Reader;
 use crate::parser::text::ELLIPSIS;
 
 /// Maximum name length (RFC 1035).
@@ -20,114 +21,91 @@ pub(super) struct Question {
     pub(super) kind: u16,
 }
 
-/// A cursor into a message.
-pub(super) struct Reader<'a> {
+/// Reads the questions and records of a message.
+pub(super) struct RecordReader<'a> {
+    /// The whole message, which compressed names point into.
     message: &'a [u8],
-    at: usize,
+    reader: Reader<'a>,
 }
 
-impl<'a> Reader<'a> {
+impl<'a> RecordReader<'a> {
     pub(super) fn new(message: &'a [u8], at: usize) -> Self {
-        Reader { message, at }
+        Self { message, reader: Reader::at(message, at) }
     }
 
     /// Reads a question with a known class.
     pub(super) fn question(&mut self) -> Option<Question> {
         let name = self.name()?;
-        let kind = self.word()?;
+        let kind = self.reader.u16_be()?;
         // mDNS uses the top bit of the class to request a unicast response.
-        let class = self.word()? & 0x7fff;
+        let class = self.reader.u16_be()? & 0x7fff;
         (matches!(class, 1 | 3 | 4 | 254 | 255) && kind != 0).then_some(Question { name, kind })
     }
 
     /// Appends a record as `TYPE=value TTL=n`. Option and signature records are skipped.
     pub(super) fn record(&mut self, out: &mut String) -> Option<()> {
         self.name()?;
-        let kind = self.word()?;
-        self.word()?;
-        let ttl = (u32::from(self.word()?) << 16) | u32::from(self.word()?);
-        let size = usize::from(self.word()?);
-        let start = self.at;
-        let end = start.checked_add(size).filter(|end| *end <= self.message.len())?;
-        if let Some(value) = self.value(kind, end) {
+        let (kind, _class, ttl) = (self.reader.u16_be()?, self.reader.u16_be()?, self.reader.u32_be()?);
+        let data = Self { message: self.message, reader: Reader::new(self.reader.prefixed_u16_be()?) };
+        if let Some(value) = data.value(kind) {
             let separator = if out.is_empty() { "" } else { "; " };
             // Writing to a string cannot fail.
             write!(out, "{separator}{}={value} TTL={ttl}", type_name(kind)).ok()?;
         }
-        self.at = end;
         Some(())
     }
 
-    fn value(&mut self, kind: u16, end: usize) -> Option<String> {
-        let data = &self.message[self.at..end];
-        let value = match kind {
-            1 => Ipv4Addr::from(*data.first_chunk::<4>()?).to_string(),
-            28 => Ipv6Addr::from(*data.first_chunk::<16>()?).to_string(),
+    /// Formats the data of a record.
+    fn value(mut self, kind: u16) -> Option<String> {
+        let data = &mut self.reader;
+        Some(match kind {
+            1 => Ipv4Addr::from(data.array::<4>()?).to_string(),
+            28 => Ipv6Addr::from(data.array::<16>()?).to_string(),
             2 | 5 | 6 | 12 | 39 => self.name()?,
-            15 => {
-                let preference = self.word()?;
-                format!("{preference} {}", self.name()?)
-            }
-            33 => {
-                let (priority, weight, port) = (self.word()?, self.word()?, self.word()?);
-                format!("{priority} {weight} {port} {}", self.name()?)
-            }
+            15 => format!("{} {}", data.u16_be()?, self.name()?),
+            33 => format!("{} {} {} {}", data.u16_be()?, data.u16_be()?, data.u16_be()?, self.name()?),
             16 => {
-                let size = usize::from(*data.first()?).min(data.len() - 1);
-                let mut value = printable(data.get(1..=size.min(TXT_MAX))?);
+                let size = usize::from(data.u8()?).min(data.rest().len());
+                let mut value = printable(data.bytes(size.min(TXT_MAX))?);
                 value.extend((size > TXT_MAX).then_some(ELLIPSIS));
                 value
             }
             _ => return None,
-        };
-        (self.at <= end).then_some(value)
+        })
     }
 
     /// Reads a compressed name without its trailing dot. Names are case-insensitive and some resolvers
     /// randomize case as a security measure, so the result is lowercased.
     fn name(&mut self) -> Option<String> {
         let mut name = String::new();
-        let (mut at, mut pointers) = (self.at, 0);
-        loop {
-            let size = usize::from(*self.message.get(at)?);
-            match size {
+        let (mut labels, mut pointers) = (self.reader, 0);
+        while name.len() <= NAME_MAX && pointers <= POINTERS_MAX {
+            match labels.u8()? {
                 0 => {
                     if pointers == 0 {
-                        self.at = at + 1;
+                        self.reader = labels;
                     }
                     name.make_ascii_lowercase();
                     return Some(name);
                 }
-                1..=63 => {
+                size @ 1..=63 => {
                     if !name.is_empty() {
                         name.push('.');
                     }
-                    push_printable(&mut name, self.message.get(at + 1..at + 1 + size)?);
-                    at += 1 + size;
-                    if name.len() > NAME_MAX {
-                        return None;
-                    }
+                    push_printable(&mut name, labels.bytes(size.into())?);
                 }
-                192..=255 => {
-                    let low = usize::from(*self.message.get(at + 1)?);
+                high @ 192..=255 => {
+                    let offset = u16::from_be_bytes([high & 0x3f, labels.u8()?]);
                     if pointers == 0 {
-                        self.at = at + 2;
+                        self.reader = labels;
                     }
                     pointers += 1;
-                    if pointers > POINTERS_MAX {
-                        return None;
-                    }
-                    at = ((size & 0x3f) << 8) | low;
+                    labels = Reader::at(self.message, offset.into());
                 }
                 _ => return None,
             }
         }
-    }
-
-    fn word(&mut self) -> Option<u16> {
-        let word = self.message.get(self.at..)?.first_chunk::<2>()?;
-        self.at += 2;
-        Some(u16::from_be_bytes(*word))
+        None
     }
 }
 
