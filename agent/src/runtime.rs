@@ -279,7 +279,7 @@ async fn wait_for_next_generation(generation: u32) {
 /// Builds the configuration for connecting to nodes.
 fn sender_config(config: &Config) -> anyhow::Result<sender::Config> {
     Ok(sender::Config {
-        tls: config.tls.client()?,
+        tls: sender::tls_client(&config.tls)?,
         insecure: config.insecure,
         token_file: config.token_file.clone(),
         ..sender::Config::new(config.servers.clone())

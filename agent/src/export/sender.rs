@@ -32,6 +32,7 @@ use metaflow_wire::Hello;
 use tokio::sync::{Notify, watch};
 use tokio_util::sync::CancellationToken;
 
+pub(crate) use connect::tls_client;
 pub use servers::{ConnectionOutcome, Servers};
 pub use session::{LinkTimeout, Session};
 

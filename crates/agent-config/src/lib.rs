@@ -17,7 +17,7 @@ mod tls;
 
 use std::{
     collections::BTreeMap,
-    net::ToSocketAddrs as _,
+    net::{SocketAddr, ToSocketAddrs as _},
     path::{Path, PathBuf},
     time::Duration,
 };
@@ -270,7 +270,8 @@ fn port_of(server: &str) -> Option<u16> {
     (is_name || (host.starts_with('[') && server.to_socket_addrs().is_ok())).then(|| port.parse().ok())?
 }
 
-/// Whether `host:port` is on this host.
+/// Whether `host:port` is on this host. Names other than `localhost` could resolve to any machine.
 pub fn is_local(server: &str) -> bool {
-    server.rsplit_once(':').is_some_and(|(host, _)| metaflow_tls::is_local(host))
+    server.rsplit_once(':').is_some_and(|(host, _)| host.eq_ignore_ascii_case("localhost"))
+        || server.parse::<SocketAddr>().is_ok_and(|address| address.ip().to_canonical().is_loopback())
 }

@@ -129,8 +129,6 @@ fn commented_out_sample_settings_are_valid() {
         SAMPLE.lines().map(|line| line.strip_prefix("#= ").unwrap_or(line).to_owned() + "\n").collect();
     let config = Config::parse(&all).unwrap();
     assert!(config.tls.authority.is_some() && config.tls.certificate.is_some() && config.tls.key.is_some());
-    // The error names the missing file.
-    assert!(config.tls.client().unwrap_err().to_string().contains("/etc/metaflow/tls/ca.crt"));
 }
 
 #[test]

@@ -2,8 +2,7 @@
 
 use std::path::PathBuf;
 
-use anyhow::{Context as _, ensure};
-use metaflow_tls::{Client, ClientFiles, HTTP_1, HTTP_2, Identity};
+use anyhow::ensure;
 use serde::{Deserialize, Serialize};
 
 /// PEM files, reloaded when they change.
@@ -27,24 +26,5 @@ impl Tls {
             "tls.certificate requires tls.authority, the CA that issued the nodes' certificates"
         );
         Ok(())
-    }
-
-    /// Loads the TLS client for connections to nodes. Returns `None` if TLS is disabled.
-    pub fn client(&self) -> Result<Option<Client>, metaflow_tls::Error> {
-        let Some(authority) = self.authority.clone() else { return Ok(None) };
-        Client::load(ClientFiles { authority, identity: self.identity() }, HTTP_2).map(Some)
-    }
-
-    /// Loads the TLS client for a service registry. Falls back to the system's CA certificates.
-    pub fn registry_client(&self) -> anyhow::Result<Client> {
-        let authority = self.authority.clone().or_else(metaflow_tls::system_ca_bundle);
-        let authority =
-            authority.context("sources.tls.authority is not set and no system CA certificates were found")?;
-        Ok(Client::load(ClientFiles { authority, identity: self.identity() }, HTTP_1)?)
-    }
-
-    fn identity(&self) -> Option<Identity> {
-        let Self { authority: _, certificate, key } = self.clone();
-        certificate.zip(key).map(|(certificate, key)| Identity { certificate, key })
     }
 }

@@ -5,7 +5,7 @@ use std::time::Duration;
 use anyhow::{Context as _, anyhow, ensure};
 use hyper_util::{client::legacy::Client as Hyper, rt::TokioExecutor};
 use metaflow_agent_config::{Registry, Tls};
-use metaflow_tls::Connector;
+use metaflow_tls::{ClientFiles, Connector, HTTP_1, Identity};
 use reqwest::{Body, Client, RequestBuilder, Response, StatusCode, header::HeaderMap};
 use serde::de::DeserializeOwned;
 use tokio::time::timeout;
@@ -22,11 +22,21 @@ pub(super) struct Servers {
     servers: Vec<String>,
 }
 
+/// Loads the TLS client for a service registry. Falls back to the system's CA certificates.
+fn tls_client(tls: &Tls) -> anyhow::Result<metaflow_tls::Client> {
+    let Tls { authority, certificate, key } = tls.clone();
+    let authority = authority
+        .or_else(metaflow_tls::system_ca_bundle)
+        .context("sources.tls.authority is not set and no system CA certificates were found")?;
+    let identity = certificate.zip(key).map(|(certificate, key)| Identity { certificate, key });
+    Ok(metaflow_tls::Client::load(ClientFiles { authority, identity }, HTTP_1)?)
+}
+
 impl Servers {
     pub(super) fn new(registry: &Registry<'_>, tls: &Tls) -> anyhow::Result<Self> {
         let client = Client::builder().timeout(RESPONSE_TIMEOUT).build()?;
         let (scheme, encrypted) = if registry.is_encrypted {
-            let connector = tls.registry_client()?.connector();
+            let connector = tls_client(tls)?.connector();
             ("https", Some(Hyper::builder(TokioExecutor::new()).build(connector)))
         } else {
             ("http", None)

@@ -4,6 +4,7 @@
 mod tests;
 
 use anyhow::{Context as _, anyhow, ensure};
+use metaflow_tls::{Client, ClientFiles, HTTP_2, Identity};
 use tonic::{
     Request,
     metadata::{Ascii, MetadataValue},
@@ -11,7 +12,14 @@ use tonic::{
 };
 
 use super::Config;
-use crate::config::is_local;
+use crate::config::{Tls, is_local};
+
+/// Loads the TLS client for connections to nodes. Returns `None` if TLS is disabled.
+pub(crate) fn tls_client(tls: &Tls) -> Result<Option<Client>, metaflow_tls::Error> {
+    let Tls { authority, certificate, key } = tls.clone();
+    let identity = certificate.zip(key).map(|(certificate, key)| Identity { certificate, key });
+    authority.map(|authority| Client::load(ClientFiles { authority, identity }, HTTP_2)).transpose()
+}
 
 /// Connects to `host:port`, which comes from the configuration or from a node.
 pub(super) async fn connect(config: &Config, server: &str) -> anyhow::Result<Channel> {

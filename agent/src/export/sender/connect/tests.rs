@@ -126,3 +126,9 @@ async fn connections_are_encrypted_and_the_second_one_resumes_the_session() {
     let error = hello(&config, &server).await.unwrap_err();
     assert!(format!("{error:?}").contains("CertificateRequired"), "{error:?}");
 }
+
+#[test]
+fn missing_authority_file_is_named_in_the_error() {
+    let tls = crate::config::Tls { authority: Some("/missing/ca.crt".into()), ..Default::default() };
+    assert!(super::tls_client(&tls).unwrap_err().to_string().contains("/missing/ca.crt"));
+}
