@@ -14,8 +14,7 @@ pub use self::open_request::ConnectionClose;
 use self::pending::PendingRequests;
 use super::{BoxedRequestRecord, Config, Direction, Segment, Transport, catch_panic, redact};
 use crate::parser::{Context, Message, Parser, Progress, Protocol};
-use crate::{HeaderField, Registry};
-use crate::{UnparsedTraffic, unread};
+use crate::{HeaderField, Registry, UnparsedTraffic, unread};
 
 /// Parsing losses since the last call to [`ConnectionParser::take_losses`].
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]

@@ -8,10 +8,37 @@ use metaflow_protocols::{
 };
 use proptest::prelude::*;
 
-use super::replay::payloads;
+use crate::replay::{Payload, payloads};
 
-/// Sample connections from captures, each as its server port and its turns.
-static REAL: LazyLock<Vec<(u16, Vec<Turn>)>> = LazyLock::new(|| {
+/// Connections from our own captures, and handwritten ones for cases that the clients do not produce.
+static RECORDED: LazyLock<Vec<Connection>> = LazyLock::new(|| {
+    let captures = [
+        "dns",
+        "dns_tcp",
+        "http1",
+        "http2",
+        "mysql",
+        "mysql_compressed",
+        "mysql_prepared",
+        "postgresql",
+        "postgresql_prepared",
+        "redis",
+        "tls",
+    ];
+    let handmade = [
+        (80, handmade_http()),
+        (6379, handmade_redis()),
+        (8080, handmade_http2()),
+        (5432, handmade_postgresql()),
+    ];
+    let recorded = captures.iter().flat_map(|name| connections(&format!("testdata/{name}.pcap")));
+    recorded
+        .chain(handmade.map(|(port, turns)| Connection { transport: Transport::Tcp, port, turns }))
+        .collect()
+});
+
+/// The first connection of some third-party captures.
+static CORPUS: LazyLock<Vec<Connection>> = LazyLock::new(|| {
     let captures = [
         "dns/dns.pcap",
         "dns/nxdomain.pcap",
@@ -32,13 +59,16 @@ static REAL: LazyLock<Vec<(u16, Vec<Turn>)>> = LazyLock::new(|| {
         "postgre/prepare_stat.pcap",
         "postgre/error.pcap",
     ];
-    let mut found: Vec<(u16, Vec<Turn>)> = captures.iter().map(|capture| conversation(capture)).collect();
-    found.push((80, handmade_http()));
-    found.push((6379, handmade_redis()));
-    found.push((8080, handmade_http2()));
-    found.push((5432, handmade_postgresql()));
-    found
+    captures.iter().map(|capture| connections(capture).remove(0)).collect()
 });
+
+#[derive(Debug, Clone)]
+struct Connection {
+    transport: Transport,
+    /// The server's port.
+    port: u16,
+    turns: Vec<Turn>,
+}
 
 /// What one side sends before the other responds.
 #[derive(Debug, Clone)]
@@ -47,22 +77,25 @@ struct Turn {
     bytes: Vec<u8>,
 }
 
-/// The first connection in a capture.
-fn conversation(capture: &str) -> (u16, Vec<Turn>) {
-    let mut payloads = payloads(capture);
-    let (client, server) = (payloads[0].source, payloads[0].destination);
-    payloads.retain(|payload| {
-        [payload.source, payload.destination].iter().all(|end| [client, server].contains(end))
-    });
-    let mut turns: Vec<Turn> = Vec::new();
-    for payload in payloads.into_iter().filter(|payload| !payload.bytes.is_empty()) {
-        let direction = if payload.source == client { Direction::ToServer } else { Direction::ToClient };
-        match turns.last_mut() {
-            Some(turn) if turn.direction == direction => turn.bytes.extend(payload.bytes),
-            _ => turns.push(Turn { direction, bytes: payload.bytes }),
+/// The connections in a capture, in order of their first packet.
+fn connections(capture: &str) -> Vec<Connection> {
+    let mut rest = payloads(capture);
+    let mut found = Vec::new();
+    while let Some(&Payload { source: client, destination: server, transport, .. }) = rest.first() {
+        let is_own = |payload: &mut Payload| {
+            [payload.source, payload.destination].iter().all(|end| [client, server].contains(end))
+        };
+        let mut turns: Vec<Turn> = Vec::new();
+        for payload in rest.extract_if(.., is_own).filter(|payload| !payload.bytes.is_empty()) {
+            let direction = if payload.source == client { Direction::ToServer } else { Direction::ToClient };
+            match turns.last_mut() {
+                Some(turn) if turn.direction == direction => turn.bytes.extend(payload.bytes),
+                _ => turns.push(Turn { direction, bytes: payload.bytes }),
+            }
         }
+        found.push(Connection { transport, port: server.1, turns });
     }
-    (server.1, turns)
+    found
 }
 
 fn turns(texts: &[&str]) -> Vec<Turn> {
@@ -139,7 +172,7 @@ struct Cutter<'a> {
 
 const WHOLE: Cutter<'static> = Cutter { cuts: &[], snap: usize::MAX, lost_every: 0 };
 
-fn speak(
+fn parse(
     transport: Transport,
     port: u16,
     turns: &[Turn],
@@ -263,6 +296,51 @@ fn any_turns() -> impl Strategy<Value = Vec<Turn>> {
     proptest::collection::vec(turn, 1..8)
 }
 
+/// One of the connections, with some bytes overwritten.
+fn damaged(connections: &'static [Connection]) -> impl Strategy<Value = Connection> {
+    let damage = proptest::collection::vec(any::<(prop::sample::Index, prop::sample::Index, u8)>(), 1..12);
+    (prop::sample::select(connections), damage).prop_map(|(mut connection, damage)| {
+        for (turn, offset, byte) in damage {
+            let bytes = &mut turn.get_mut(&mut connection.turns).bytes;
+            let offset = offset.index(bytes.len());
+            // Corrupting the start of a message does the most harm.
+            bytes[if byte % 2 == 0 { offset } else { offset % 16 }] = byte;
+        }
+        connection
+    })
+}
+
+/// The fields of a [`Cutter`] that truncates and loses segments.
+fn lossy_capture() -> impl Strategy<Value = (Vec<usize>, usize, usize)> {
+    (segment_sizes(), 20usize..3000, 0usize..20)
+}
+
+/// One of the connections that can be split anywhere. That excludes datagrams, and TLS, which is only
+/// detected if the record header and the handshake type arrive in one segment.
+fn stream(connections: &[Connection]) -> impl Strategy<Value = Connection> {
+    let is_stream = |connection: &&Connection| {
+        connection.transport == Transport::Tcp && !metaflow_protocols::begins_tls(&connection.turns[0].bytes)
+    };
+    prop::sample::select(connections.iter().filter(is_stream).cloned().collect::<Vec<_>>())
+}
+
+fn segment_sizes() -> impl Strategy<Value = Vec<usize>> {
+    prop_oneof![proptest::collection::vec(1usize..40, 1..40), proptest::collection::vec(1usize..3000, 1..40)]
+}
+
+fn check_survival(connection: &Connection, cutter: &Cutter<'_>) -> Result<(), TestCaseError> {
+    let Connection { transport, port, turns } = connection;
+    check_bounds(turns, &parse(*transport, *port, turns, cutter).0)
+}
+
+fn check_segmentation(connection: &Connection, cuts: &[usize]) -> Result<(), TestCaseError> {
+    let Connection { transport, port, turns } = connection;
+    let whole = parse(*transport, *port, turns, &WHOLE);
+    prop_assert!(!whole.0.is_empty());
+    prop_assert_eq!(whole, parse(*transport, *port, turns, &Cutter { cuts, ..WHOLE }));
+    Ok(())
+}
+
 proptest! {
     #![proptest_config(ProptestConfig { failure_persistence: None, ..ProptestConfig::default() })]
 
@@ -275,45 +353,33 @@ proptest! {
         snap in 1usize..200,
         lost_every in 0usize..20,
     ) {
-        let (sessions, _) = speak(transport, port, &turns, &Cutter { cuts: &cuts, snap, lost_every });
+        let (sessions, _) = parse(transport, port, &turns, &Cutter { cuts: &cuts, snap, lost_every });
         check_bounds(&turns, &sessions)?;
     }
 
     #[test]
-    fn damaged_conversations_are_survived(
-        which in 0usize..REAL.len(),
-        damage in proptest::collection::vec(
-            (any::<prop::sample::Index>(), any::<prop::sample::Index>(), any::<u8>()),
-            1..12,
-        ),
-        cuts in proptest::collection::vec(1usize..3000, 1..8),
-        snap in 20usize..3000,
-        lost_every in 0usize..20,
+    fn damaged_connections_are_survived(
+        connection in damaged(&RECORDED),
+        (cuts, snap, lost_every) in lossy_capture(),
     ) {
-        let (port, mut turns) = REAL[which].clone();
-        for (turn, place, byte) in damage {
-            let turn = turn.index(turns.len());
-            let bytes = &mut turns[turn].bytes;
-            let place = place.index(bytes.len());
-            // Corrupting the start of a message does the most harm.
-            let place = if byte % 2 == 0 { place } else { place % 16 % bytes.len() };
-            bytes[place] = byte;
-        }
-        let (sessions, _) = speak(Transport::Tcp, port, &turns, &Cutter { cuts: &cuts, snap, lost_every });
-        check_bounds(&turns, &sessions)?;
+        check_survival(&connection, &Cutter { cuts: &cuts, snap, lost_every })?;
     }
 
     #[test]
-    fn segmentation_changes_nothing(
-        which in 0usize..REAL.len(),
-        cuts in prop_oneof![
-            proptest::collection::vec(1usize..40, 1..40),
-            proptest::collection::vec(1usize..3000, 1..40),
-        ],
+    fn damaged_corpus_connections_are_survived(
+        connection in damaged(&CORPUS),
+        (cuts, snap, lost_every) in lossy_capture(),
     ) {
-        let (port, turns) = &REAL[which];
-        let whole = speak(Transport::Tcp, *port, turns, &WHOLE);
-        prop_assert!(!whole.0.is_empty());
-        prop_assert_eq!(whole, speak(Transport::Tcp, *port, turns, &Cutter { cuts: &cuts, ..WHOLE }));
+        check_survival(&connection, &Cutter { cuts: &cuts, snap, lost_every })?;
+    }
+
+    #[test]
+    fn segmentation_changes_nothing(connection in stream(&RECORDED), cuts in segment_sizes()) {
+        check_segmentation(&connection, &cuts)?;
+    }
+
+    #[test]
+    fn segmentation_of_corpus_changes_nothing(connection in stream(&CORPUS), cuts in segment_sizes()) {
+        check_segmentation(&connection, &cuts)?;
     }
 }

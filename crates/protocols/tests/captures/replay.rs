@@ -7,13 +7,18 @@ use std::sync::Arc;
 use metaflow_protocols::{Config, ConnectionParser, Direction, RequestRecord, Segment, Transport};
 use metaflow_schema::enums::ResponseStatus;
 
-fn corpus(path: &str) -> PathBuf {
+/// Locates one of our own captures, which start with `testdata/`, or a file of the corpus.
+fn locate(path: &str) -> PathBuf {
+    let package = PathBuf::from(env!("CARGO_MANIFEST_DIR"));
+    if path.starts_with("testdata/") {
+        return package.join(path);
+    }
     let root = std::env::var_os("METAFLOW_CORPUS")
-        .map_or_else(|| PathBuf::from(env!("CARGO_MANIFEST_DIR")).join("../../shared/corpus"), PathBuf::from);
+        .map_or_else(|| package.join("../../../shared/corpus"), PathBuf::from);
     let path = root.join("packets").join(path);
     assert!(
         path.exists(),
-        "{} is missing: set METAFLOW_CORPUS to the folder of the captures",
+        "{} is missing: set METAFLOW_CORPUS to the directory with the captures",
         path.display()
     );
     path
@@ -21,7 +26,7 @@ fn corpus(path: &str) -> PathBuf {
 
 /// The capture files in a corpus directory.
 pub(crate) fn captures(folder: &str) -> Vec<String> {
-    let entries = std::fs::read_dir(corpus(folder)).expect("the folder is readable");
+    let entries = std::fs::read_dir(locate(folder)).expect("the folder is readable");
     let names = entries.filter_map(|entry| entry.ok()?.file_name().into_string().ok());
     let mut found: Vec<_> =
         names.filter(|name| name.ends_with(".pcap")).map(|name| format!("{folder}/{name}")).collect();
@@ -44,12 +49,12 @@ pub(crate) struct Payload {
 
 /// Reads the payloads from a capture of Ethernet frames with IPv4.
 pub(crate) fn payloads(capture: &str) -> Vec<Payload> {
-    let file = std::fs::read(corpus(capture)).expect("the capture is readable");
+    let file = std::fs::read(locate(capture)).expect("the capture is readable");
     // The second format has 8 extra bytes before each frame.
     let header = match file.get(..4) {
         Some([0xd4, 0xc3, 0xb2, 0xa1]) => 16,
         Some([0x34, 0xcd, 0xb2, 0xa1]) => 24,
-        _ => panic!("{capture} is no pcap file of a small-endian machine"),
+        _ => panic!("{capture} is not a little-endian pcap file"),
     };
     let word = |at: usize| u32::from_le_bytes(*file[at..].first_chunk().expect("a whole header"));
     let mut found = Vec::new();
@@ -129,7 +134,7 @@ pub(crate) fn replay(capture: &str, config: Config) -> Vec<RequestRecord> {
 }
 
 pub(crate) fn expected_lines(name: &str) -> Vec<String> {
-    let text = std::fs::read_to_string(corpus(&format!("{name}.result"))).expect("the results are text");
+    let text = std::fs::read_to_string(locate(&format!("{name}.result"))).expect("the results are text");
     text.lines().filter(|line| !line.is_empty()).map(str::to_owned).collect()
 }
 

@@ -5,20 +5,13 @@
 //! Redaction is off, because the published results are not redacted. Where a field differs on purpose, a
 //! comment explains why.
 
-#[path = "corpus_protocols/replay.rs"]
-mod replay;
-
-#[path = "corpus_protocols/properties.rs"]
-mod properties;
-
-#[path = "corpus_protocols/recognition.rs"]
 mod recognition;
 
 use metaflow_protocols::{Config, RequestRecord};
 use metaflow_schema::enums::{L7Protocol, L7Type, ResponseStatus};
 use serde_json::Value;
 
-use replay::{debug_field, expected_lines, replay};
+use crate::replay::{self, debug_field, expected_lines, replay};
 
 fn plain() -> Config {
     Config { redact: false, ..Config::default() }

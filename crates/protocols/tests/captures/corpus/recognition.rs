@@ -6,7 +6,7 @@ use std::sync::Arc;
 use metaflow_protocols::{Config, ConnectionParser, Direction, Segment};
 use metaflow_schema::enums::L7Protocol;
 
-use super::replay::{Payload, captures, payloads};
+use crate::replay::{Payload, captures, payloads};
 
 /// Corpus directories of protocols that the agent does not support.
 const UNSUPPORTED_PROTOCOLS: [&str; 14] = [
