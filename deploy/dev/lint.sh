@@ -24,6 +24,7 @@ verb_lint() {
     FAILED_CHECKS=()
     check rustfmt "format" cargo fmt --all --check
     check rustfmt "format of the eBPF programs" cargo fmt --manifest-path bpf/probes/Cargo.toml --check
+    check rustfmt "format of the fuzz targets" cargo fmt --manifest-path fuzz/Cargo.toml --check
     check cargo-deny "licenses, sources, layering" \
         cargo deny --locked --log-level error check bans licenses sources
     check cargo-shear "unused dependencies" cargo shear
@@ -31,7 +32,7 @@ verb_lint() {
     # The excluded rules do not apply: the scripts share variables and run under `set -e`.
     check shellcheck "shell scripts" \
         shellcheck --exclude SC2034,SC2153,SC2154,SC2164 dev .ci/run deploy/dev/*.sh \
-        cluster-tests/field/*.sh
+        cluster-tests/field/*.sh crates/protocols/testdata/record.sh
     check cargo-clippy "clippy" cargo clippy --locked --workspace --all-targets --quiet -- -D warnings
     if [ ${#FAILED_CHECKS[@]} -gt 0 ]; then
         local IFS=,

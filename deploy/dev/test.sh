@@ -2,7 +2,7 @@
 # ./dev test runs the checks that every change must pass; ./dev test all adds the slow ones. Sourced by ./dev.
 
 test_usage="usage: ./dev test [all] [--times]
-  all      everything: all kernels and Go versions, documentation, long simulations and chaos tests
+  all      everything: all kernels and Go versions, documentation, fuzzing, long simulations and chaos
   --times  write the durations of the steps and slowest tests to bench/test_times.txt"
 
 # Conditional steps and the files that they depend on. A step first runs in `./dev test all`; once it has
@@ -120,6 +120,7 @@ verb_test() {
         timed "field tests" verb_field
         # Run in a separate process, because both steps clean up when their shell exits.
         timed "Kubernetes" "$ROOT/dev" kubernetes
+        timed "fuzzing" verb_fuzz
         timed "documentation" verb_doc
         run_step ebpf check_ebpf_object
         run_step other-target check_other_target

@@ -117,8 +117,8 @@ const OPENS_OWN_FILES: &[&str] = &[
     "agent/src/runtime/status.rs",
 ];
 
-/// Workspace manifests. The eBPF programs have their own workspace.
-const ROOTS: &[&str] = &["Cargo.toml", "bpf/probes/Cargo.toml"];
+/// Workspace manifests. The eBPF programs and the fuzz targets have their own workspaces.
+const ROOTS: &[&str] = &["Cargo.toml", "bpf/probes/Cargo.toml", "fuzz/Cargo.toml"];
 
 struct Source {
     /// Path relative to the workspace root, with forward slashes.

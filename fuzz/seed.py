@@ -1,0 +1,65 @@
+"""Writes the seed inputs of a fuzz target: seed.py TARGET DIRECTORY.
+
+Seeds are derived from the test data of the crates, so that they keep up with it. Inputs that once made a
+target fail are in regressions/TARGET/.
+"""
+
+import struct
+import sys
+from pathlib import Path
+
+CRATES = Path(__file__).resolve().parent.parent / "crates"
+
+
+def connections(capture):
+    """Converts each connection in a capture (Ethernet, IPv4) to the format described in src/lib.rs."""
+    data, offset, inputs = capture.read_bytes(), 24, {}
+    while offset < len(data):
+        (length,) = struct.unpack_from("<I", data, offset + 8)
+        ip = data[offset + 16 + 14 : offset + 16 + length]
+        offset += 16 + length
+        is_udp, transport = ip[9] == 17, ip[(ip[0] & 15) * 4 :]
+        source, destination = struct.unpack_from(">HH", transport)
+        payload = transport[8 if is_udp else (transport[12] >> 4) * 4 :]
+        if payload:
+            # The server has the lower port.
+            seed = inputs.setdefault(max(source, destination), bytearray([is_udp]))
+            seed += b"@@" + bytes([source < destination]) + payload
+    return inputs.values()
+
+
+def queries():
+    for golden in sorted(CRATES.glob("query/golden/*.sql")):
+        yield from (line[4:] for line in golden.read_bytes().splitlines() if line.startswith(b"--> "))
+
+
+def batches():
+    """Two rows of the request log; see crates/wire/src/columns.rs."""
+
+    def field(number, content):
+        return bytes([number << 3 | 2, len(content)]) + content
+
+    lists = field(1, b"") + field(1, b"GET") + field(2, bytes([10, 0, 0, 1]))
+    yield bytes([2, 2]) + lists + field(4, field(13, b"\x01\x00") + field(1, field(3, b"\x50\x50")))
+
+
+def seeds(target):
+    if target == "sql":
+        return queries()
+    if target == "batch":
+        return batches()
+    captures = sorted(CRATES.glob(f"protocols/testdata/{target}*.pcap"))
+    return [seed for capture in captures for seed in connections(capture)]
+
+
+def main(target, directory):
+    inputs = list(seeds(target))
+    if not inputs:
+        sys.exit(f"no seeds for {target}: add a capture to crates/protocols/testdata")
+    Path(directory).mkdir(parents=True, exist_ok=True)
+    for number, seed in enumerate(inputs):
+        Path(directory, f"seed-{number}").write_bytes(seed)
+
+
+if __name__ == "__main__":
+    main(*sys.argv[1:])

@@ -1,0 +1,12 @@
+//! Fuzzes the SQL compiler. Both the statement and the error message must be produced without a panic.
+
+#![no_main]
+
+use metaflow_query::{Request, compile};
+
+libfuzzer_sys::fuzz_target!(|input: &[u8]| {
+    let request = Request { database: None, now_seconds: 1_700_000_000, timezone: Some("Europe/Berlin") };
+    if let Err(error) = compile(&String::from_utf8_lossy(input), &request) {
+        assert!(!error.to_string().is_empty());
+    }
+});
