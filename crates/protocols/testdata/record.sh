@@ -119,7 +119,7 @@ record_postgresql() {
     wait_until psql -c 'CREATE TABLE items (id INT, name TEXT)'
     capture postgresql 5432 psql -c "INSERT INTO items VALUES (1, 'apple'), (2, 'pear')" \
         -c 'SELECT name FROM items WHERE id > 0' -c 'SELECT name FROM missing'
-    echo -n 'SELECT name FROM items WHERE id = :id' >statement.sql
+    echo 'SELECT name FROM items WHERE id = :id' >statement.sql
     capture postgresql_prepared 5432 pgbench --no-vacuum --protocol prepared --transactions 2 \
         --define id=1 --file statement.sql
 }

@@ -210,6 +210,8 @@ fn parse(
     }
     conversation.expire(u64::MAX, &mut sessions);
     conversation.finish(None, &mut sessions);
+    // ConnectionParser contains panics, so they would not fail the test otherwise.
+    assert_eq!(metaflow_protocols::take_caught_panics(), 0, "a parser panicked");
     (sessions.into_iter().map(|session| *session).collect(), conversation.take_losses())
 }
 

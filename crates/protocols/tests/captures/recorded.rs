@@ -11,7 +11,7 @@ use crate::replay::{replay, status};
 fn check(capture: &str, protocol: L7Protocol, expected: &[&str]) -> Vec<RequestRecord> {
     let records = replay(&format!("testdata/{capture}.pcap"), Config::default());
     let summary = |record: &RequestRecord| {
-        let (kind, resource) = (record.texts.request_type(), record.texts.request_resource());
+        let (kind, resource) = (record.texts.request_type(), record.texts.request_resource().trim_end());
         format!("{kind} | {resource} | {} {}", status(record.status), record.response_code)
     };
     assert_eq!(records.iter().map(summary).collect::<Vec<_>>(), expected, "{capture}");

@@ -129,6 +129,7 @@ pub(crate) fn replay(capture: &str, config: Config) -> Vec<RequestRecord> {
         conversation.finish(None, &mut sessions);
         assert!(!conversation.reversed(), "{capture}");
     }
+    assert_eq!(metaflow_protocols::take_caught_panics(), 0, "a parser panicked");
     sessions.sort_by_key(|session| session.start_time);
     sessions.into_iter().map(|session| *session).collect()
 }
