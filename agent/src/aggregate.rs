@@ -43,8 +43,9 @@ pub use row_peers::{HostInfo, UnknownHost};
 pub use seen_servers::{MULTIPLE_PIDS, Server, ServerObservation};
 
 use crate::ebpf::events;
-use crate::ebpf::sockets::{ProcessRequest, RequestSums};
-use crate::network::flow::{FlowEndpoints, FlowInfo, FlowReport, Output};
+use crate::ebpf::request::{ProcessRequest, RequestSums};
+use crate::endpoints::FlowEndpoints;
+use crate::network::flow::{FlowInfo, FlowReport, Output};
 use metaflow_protocols::{BoxedRequestRecord, RequestRecord};
 
 use columns::{Builder, set_row};

@@ -13,6 +13,7 @@
 pub mod aggregate;
 pub mod clock;
 pub mod ebpf;
+pub mod endpoints;
 pub mod export;
 pub mod host;
 pub mod metrics;

@@ -40,8 +40,8 @@ use std::process::Command;
 use std::time::{Duration, Instant};
 
 use metaflow_agent::ebpf::loader::{self, Settings};
-use metaflow_agent::ebpf::sockets::ProcessRequest;
-use metaflow_agent::network::flow::FlowEndpoints;
+use metaflow_agent::ebpf::request::ProcessRequest;
+use metaflow_agent::endpoints::FlowEndpoints;
 use metaflow_schema::enums::ObservationPoint;
 use port::free_port;
 use watch::{TestProcess, Watch};

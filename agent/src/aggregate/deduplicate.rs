@@ -24,7 +24,7 @@ use super::{
     held_batches::Row,
     metrics::{ApplicationKey, ApplicationValue},
 };
-use crate::network::flow::FlowEndpoints;
+use crate::endpoints::FlowEndpoints;
 
 /// How long a lesser view waits for a better one. Events of processes are read twice a second.
 const WAIT_US: u64 = 800_000;

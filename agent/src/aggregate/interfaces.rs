@@ -53,7 +53,7 @@ impl Interfaces {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::network::flow::FlowEndpoints;
+    use crate::endpoints::FlowEndpoints;
 
     #[test]
     fn a_connection_counts_at_one_interface_as_long_as_it_is_seen_there() {

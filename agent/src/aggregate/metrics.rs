@@ -14,7 +14,7 @@ use super::{
     rollup::{Key, Value},
     row_peers::RowPeers,
 };
-use crate::ebpf::sockets::RequestSums;
+use crate::ebpf::request::RequestSums;
 use crate::network::flow::{Activity, FlowReport, LatencyStats};
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]

@@ -17,7 +17,8 @@ use metaflow_schema::{
 use rustc_hash::FxHashMap;
 
 use super::{row_peers::HostInfo, seen_servers::Server};
-use crate::network::flow::{FlowEndpoints, FlowInfo};
+use crate::endpoints::FlowEndpoints;
+use crate::network::flow::FlowInfo;
 
 /// The DNS resolver for Docker containers. Docker actually listens on another port at this address.
 const DOCKER_RESOLVER: (IpAddr, u16) = (IpAddr::V4(Ipv4Addr::new(127, 0, 0, 11)), 53);

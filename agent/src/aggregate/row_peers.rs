@@ -9,7 +9,8 @@ use metaflow_schema::enums::ObservationPoint;
 use rustc_hash::FxHashMap;
 
 use super::nat::Translation;
-use crate::network::flow::{FlowEndpoints, FlowInfo};
+use crate::endpoints::FlowEndpoints;
+use crate::network::flow::FlowInfo;
 
 /// What the host knows about a flow's endpoints.
 pub trait HostInfo {

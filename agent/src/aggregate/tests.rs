@@ -13,7 +13,8 @@ use metaflow_schema::tables::{APPLICATION_MAP_1M, APPLICATION_MAP_1S, L7_FLOW_LO
 use proptest::prelude::*;
 
 use super::*;
-use crate::network::flow::{Activity, FlowEndpoints, FlowInfo, LatencyStats, Traffic};
+use crate::endpoints::FlowEndpoints;
+use crate::network::flow::{Activity, FlowInfo, LatencyStats, Traffic};
 
 const BEGIN: u64 = 1_700_000_000_000_000;
 

@@ -37,11 +37,6 @@ pub struct SocketEndpoints {
     pub remote: SocketAddr,
 }
 
-/// Whether both endpoints are on this host, so that packets go over loopback.
-pub(crate) fn is_local(local: &SocketAddr, remote: &SocketAddr) -> bool {
-    local.ip() == remote.ip() || (local.ip().is_loopback() && remote.ip().is_loopback())
-}
-
 impl SocketEndpoints {
     /// The endpoints as seen from the peer socket.
     pub(crate) fn other(&self) -> Self {

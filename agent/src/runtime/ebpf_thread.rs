@@ -29,7 +29,8 @@ use crate::ebpf::events::{self, Event};
 use crate::ebpf::loader::{
     Capability, HookMode, Losses, OtherAgent, Probes, RECORDS_MAX, RunTimeMeter, Settings, Verdict,
 };
-use crate::ebpf::sockets::{self, SamplingTimer, Sockets, merge_calls};
+use crate::ebpf::overload::{SamplingTimer, merge_calls};
+use crate::ebpf::sockets::{self, Sockets};
 use crate::host::inventory::{OWN_PROGRAMS, ShortLivedProcesses, Snapshot, is_listed};
 use crate::metrics::{Metrics, reason};
 use crate::network::capture::LocalConnections;
@@ -387,7 +388,7 @@ impl EbpfWorker {
         for pid in sockets.take_thread_pools() {
             probes.watch_thread_pool(pid);
         }
-        for (source, is_brief) in sockets.take_brief_sources() {
+        for (source, is_brief) in sockets.overload().take_brief_sources() {
             probes.set_brief(source, is_brief);
         }
         for pid in began {
@@ -412,17 +413,17 @@ impl EbpfWorker {
         let Some(time) = self.pace.due(Instant::now(), self.sockets.reported_percent(rows_max)) else {
             return;
         };
-        self.sockets.update_cpu_bound_servers(time, cpu_time);
+        self.sockets.overload().update_cpu_bound_servers(time, cpu_time);
         if let Some(probes) = self.probes.as_mut().filter(|_| is_possible) {
             probes.set_sample_rate(self.sockets.sample(rows_max, time));
         }
-        let busy_ports = self.sockets.busy_ports(time);
+        let busy_ports = self.sockets.overload().busy_ports(time);
         self.host_local.lock().unwrap_or_else(PoisonError::into_inner).busy_ports = busy_ports.to_vec();
     }
 
     /// Passes on the request counts of host-local flows whose packets are skipped.
     fn report_served(&mut self) {
-        let served = self.sockets.take_served();
+        let served = self.sockets.overload().take_served();
         if !served.is_empty() {
             self.host_local.lock().unwrap_or_else(PoisonError::into_inner).add(served);
         }
@@ -531,7 +532,7 @@ impl EbpfWorker {
             self.flushed_at = Instant::now();
             return;
         }
-        if let Some(share) = self.sockets.rows_share() {
+        if let Some(share) = self.sockets.overload().rows_share() {
             merge_calls(&mut self.output.calls, share);
         }
         let chunk = self.take_chunk();

@@ -6,7 +6,7 @@ use std::path::{Path, PathBuf};
 use std::process::Command;
 
 use metaflow_agent::ebpf::loader::Settings;
-use metaflow_agent::ebpf::sockets::ProcessRequest;
+use metaflow_agent::ebpf::request::ProcessRequest;
 use metaflow_schema::enums::{L7Protocol, ObservationPoint};
 
 use super::port::free_port;

@@ -3,7 +3,7 @@
 use std::path::Path;
 use std::process::Command;
 
-use metaflow_agent::ebpf::sockets::ProcessRequest;
+use metaflow_agent::ebpf::request::ProcessRequest;
 use metaflow_schema::enums::{L7Protocol, ObservationPoint, ResponseStatus};
 
 use super::go::{build, large_ring_settings};

@@ -7,7 +7,7 @@ use std::time::{Duration, Instant};
 
 use metaflow_agent::ebpf::loader::host::{EventSettings, HostProbes, ProfileSettings};
 use metaflow_agent::ebpf::loader::{HookMode, Probes, Settings, Verdict, VerifierStats};
-use metaflow_agent::ebpf::sockets::ProcessRequest;
+use metaflow_agent::ebpf::request::ProcessRequest;
 use metaflow_agent::network::capture::{LiveConfig, LiveSource, Source};
 use metaflow_agent::network::flow::{self, FlowTable, Output};
 use metaflow_agent::network::packet::decode;

@@ -1,7 +1,7 @@
 //! Large transfers in a single system call: pipelined commands, long headers and web pages.
 
 use metaflow_agent::ebpf::loader::Settings;
-use metaflow_agent::ebpf::sockets::ProcessRequest;
+use metaflow_agent::ebpf::request::ProcessRequest;
 use metaflow_schema::attributes;
 use metaflow_schema::enums::{L7Type, ObservationPoint, ResponseStatus};
 

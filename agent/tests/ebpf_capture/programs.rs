@@ -7,7 +7,7 @@
 use std::collections::BTreeMap;
 
 use metaflow_agent::ebpf::loader::{HookMode, Settings};
-use metaflow_agent::ebpf::sockets::ProcessRequest;
+use metaflow_agent::ebpf::request::ProcessRequest;
 use metaflow_schema::enums::{L7Type, ObservationPoint, ResponseStatus};
 
 use super::watch::{Watch, steps};

@@ -8,8 +8,8 @@ use std::time::{Duration, Instant};
 
 use metaflow_agent::clock;
 use metaflow_agent::ebpf::loader::{HookMode, Settings};
-use metaflow_agent::ebpf::sockets::ProcessRequest;
-use metaflow_agent::ebpf::sockets::RequestSums;
+use metaflow_agent::ebpf::request::ProcessRequest;
+use metaflow_agent::ebpf::request::RequestSums;
 use metaflow_agent::network::capture::{LiveConfig, LiveSource, Source};
 use metaflow_agent::network::flow::{Activity, Config, FlowReport, FlowTable, Output};
 use metaflow_agent::network::packet::decode;

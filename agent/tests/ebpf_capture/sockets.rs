@@ -3,7 +3,7 @@
 use std::process::Command;
 
 use metaflow_agent::ebpf::loader::{HookMode, Settings};
-use metaflow_agent::ebpf::sockets::ProcessRequest;
+use metaflow_agent::ebpf::request::ProcessRequest;
 use metaflow_schema::enums::{L7Protocol, L7Type, ObservationPoint};
 
 use super::PAIR;

@@ -13,7 +13,9 @@ use std::time::{Duration, Instant};
 use metaflow_agent::clock;
 use metaflow_agent::ebpf::events;
 use metaflow_agent::ebpf::loader::{HookMode, Losses, Probes, Settings, Verdict, VerifierStats};
-use metaflow_agent::ebpf::sockets::{Config, ProcessRequest, SocketVerdict, Sockets};
+use metaflow_agent::ebpf::request::ProcessRequest;
+use metaflow_agent::ebpf::sockets::{Config, Sockets};
+use metaflow_agent::ebpf::verdict::SocketVerdict;
 use metaflow_agent::network::capture::LocalConnections;
 use rustix::process::{Pid, Signal, kill_process_group};
 
@@ -123,7 +125,7 @@ impl Watch {
         sockets.tick(taken.seen_until, calls);
         self.unseen_tls.extend(sockets.take_unseen_tls().into_keys());
         meanwhile();
-        for (source, is_brief) in sockets.take_brief_sources() {
+        for (source, is_brief) in sockets.overload().take_brief_sources() {
             probes.set_brief(source, is_brief);
         }
         for (target, verdict) in sockets.take_verdicts() {
@@ -147,8 +149,8 @@ impl Watch {
     /// Publishes the state that the packet capture thread needs.
     pub(crate) fn publish(&mut self, within_host: &Mutex<LocalConnections>, time: Duration) {
         let mut within_host = within_host.lock().unwrap();
-        within_host.busy_ports = self.sockets.busy_ports(time).to_vec();
-        within_host.add(self.sockets.take_served());
+        within_host.busy_ports = self.sockets.overload().busy_ports(time).to_vec();
+        within_host.add(self.sockets.overload().take_served());
     }
 
     /// Runs a command to completion and returns its output.

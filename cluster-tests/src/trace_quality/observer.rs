@@ -15,7 +15,8 @@ use metaflow_actors::querier::trace::Row as TraceRow;
 use metaflow_agent::clock;
 use metaflow_agent::ebpf::events;
 use metaflow_agent::ebpf::loader::{Probes, Settings};
-use metaflow_agent::ebpf::sockets::{Config, ProcessRequest, Sockets};
+use metaflow_agent::ebpf::request::ProcessRequest;
+use metaflow_agent::ebpf::sockets::{Config, Sockets};
 use metaflow_schema::enums::{ObservationPoint, SignalSource};
 
 use super::{Chain, verdict::belongs_to_trace};

@@ -29,7 +29,8 @@ pub use parser::parser_only::ParserOnly;
 pub use parser::text::percent_decoded;
 pub use parser::{CONNECTION_TIMEOUT_US, Counting, HeaderField};
 pub use registry::{
-    Registry, RegistryError, counting, is_multiplexed, rules, skips_response_bodies, well_known_tcp_ports,
+    Registry, RegistryError, counting, has_provisional_errors, is_multiplexed, is_sequential, rules,
+    skips_response_bodies, well_known_tcp_ports,
 };
 pub use texts::{Text, Texts};
 pub use unparsed::{UnparsedTraffic, unread};

@@ -28,6 +28,11 @@ pub(crate) struct Protocol {
     /// Whether a connection carries concurrent requests on independent streams, so that consecutive reads or
     /// writes may belong to different requests.
     pub(crate) is_multiplexed: bool,
+    /// Whether a client's consecutive writes are taken as one request, and the next request starts right
+    /// after `request_length` bytes. Otherwise each write starts one or more requests.
+    pub(crate) is_sequential: bool,
+    /// Whether an error response may turn out to be normal, depending on the client's next request.
+    pub(crate) has_provisional_errors: bool,
     /// Request timeout in microseconds. [`CONNECTION_TIMEOUT_US`] except for datagrams, where a timeout is
     /// the only sign of loss.
     pub(crate) timeout_us: u64,

@@ -97,6 +97,16 @@ pub fn is_multiplexed(protocol: L7Protocol) -> bool {
     Registry::installed().get(protocol).is_some_and(|protocol| protocol.is_multiplexed)
 }
 
+/// Whether a client's consecutive writes are taken as one request.
+pub fn is_sequential(protocol: L7Protocol) -> bool {
+    Registry::installed().get(protocol).is_some_and(|protocol| protocol.is_sequential)
+}
+
+/// Whether an error response may turn out to be normal, depending on the client's next request.
+pub fn has_provisional_errors(protocol: L7Protocol) -> bool {
+    Registry::installed().get(protocol).is_some_and(|protocol| protocol.has_provisional_errors)
+}
+
 /// Whether only the first bytes of a long transfer from the server need to be copied.
 pub fn skips_response_bodies(protocol: L7Protocol) -> bool {
     Registry::installed().get(protocol).is_some_and(|protocol| protocol.skips_response_bodies)

@@ -10,7 +10,7 @@ use bpf_abi::{Rule, Sampled, end, sampled_place, skips, verdict};
 use super::{Probes, maps::take_map};
 use crate::clock;
 use crate::ebpf::events::{self, Counts, Event};
-use crate::ebpf::sockets::{SocketVerdict, VerdictTarget};
+use crate::ebpf::verdict::{SocketVerdict, VerdictTarget};
 
 /// Size of the kernel's map entry for a socket, in words.
 pub(super) const WISH_WORDS: usize = size_of::<bpf_abi::Wish>() / size_of::<u32>();

@@ -2,9 +2,9 @@
 //!
 //! On an unconnected socket, the kernel reports a received datagram before it fills in the sender's address.
 //! The response has an address, though, and query and response share a transaction ID
-//! (`transaction_id`). A received query is therefore held until its socket responds, and a received
-//! response is attributed to the peer that was queried. Datagrams that match several peers, or none in time,
-//! are dropped here; packet capture still sees them.
+//! (`metaflow_protocols::transaction_id`). A received query is therefore held until its socket responds, and
+//! a received response is attributed to the peer that was queried. Datagrams that match several peers, or
+//! none in time, are dropped here; packet capture still sees them.
 //!
 //! The kernel temporarily ignores sockets that carry no known protocol, because a flood on one of them would
 //! crowd out the records of others.
@@ -17,8 +17,10 @@ use metaflow_schema::enums::L7Protocol;
 use rustc_hash::FxHashMap;
 
 use super::socket::Socket;
-use super::{Key, ProcessRequest, SocketVerdict, Sockets, VerdictTarget};
+use super::{Key, Sockets};
 use crate::ebpf::events::{Data, IoDirection, SocketEndpoints, Task};
+use crate::ebpf::request::ProcessRequest;
+use crate::ebpf::verdict::{SocketVerdict, VerdictTarget, Verdicts};
 
 /// Maximum number of held datagrams and of pending queries per socket, and maximum number of sockets.
 const PER_SOCKET_MAX: usize = 64;
@@ -110,7 +112,7 @@ impl Datagrams {
     }
 
     /// Removes idle sockets and clears the kernel's verdict on those that it ignores.
-    pub(super) fn sweep(&mut self, now: u64, out: &mut Vec<(VerdictTarget, SocketVerdict)>) {
+    pub(super) fn sweep(&mut self, now: u64, out: &mut Verdicts) {
         self.0.retain(|socket, entry| {
             let is_kept = now.saturating_sub(entry.used) < TIMEOUT_NS;
             if !is_kept && entry.unknown >= UNKNOWN_MAX {
@@ -246,13 +248,7 @@ mod tests {
         assert!(datagrams.0.is_empty());
     }
 
-    fn carry(
-        sockets: &mut Sockets,
-        time: u64,
-        socket: u64,
-        count: u32,
-        payload: &[u8],
-    ) -> Vec<(VerdictTarget, SocketVerdict)> {
+    fn carry(sockets: &mut Sockets, time: u64, socket: u64, count: u32, payload: &[u8]) -> Verdicts {
         let ends = SocketEndpoints {
             transport: metaflow_protocols::Transport::Udp,
             local: "10.0.0.2:4000".parse().unwrap(),

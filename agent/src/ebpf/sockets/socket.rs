@@ -1,23 +1,22 @@
 //! One process's side of a connection, or one peer of an unconnected socket: its two streams and their parser
 //! state.
 
-use std::collections::VecDeque;
-
 use metaflow_protocols::{
     BoxedRequestRecord, ConnectionClose, ConnectionParser, DetectionRetry, Direction, RequestRecord, Segment,
-    Transport,
+    Transport, is_multiplexed, is_sequential,
 };
-use metaflow_schema::enums::{L7Protocol, L7Type, ObservationPoint, SyscallTraceSource};
+use metaflow_schema::enums::{L7Protocol, L7Type, ObservationPoint};
 
-use super::sampling::SocketSampling;
+use super::Moment;
 use super::stream::{Origin, Stream};
-use super::unseen_tls::UnseenTls;
-use super::{Moment, ProcessRequest, SocketVerdict, VerdictTarget};
-use crate::ebpf::events::{IoDirection, SocketEndpoints, Task, is_local};
-use crate::network::flow::{FlowEndpoints, FlowInfo};
-
-/// Maximum number of tracked HTTP/2 streams per connection. Servers commonly allow 100 to 250 concurrently.
-const STREAMS_MAX: usize = 256;
+use super::tls::UnseenTls;
+use crate::ebpf::correlation::{Connection, RequestLinks, SocketLinks};
+use crate::ebpf::events::{IoDirection, SocketEndpoints, Task};
+use crate::ebpf::overload::{SocketLoad, SocketSampling};
+use crate::ebpf::request::ProcessRequest;
+use crate::ebpf::verdict::{SocketVerdict, VerdictTarget};
+use crate::endpoints::FlowEndpoints;
+use crate::network::flow::FlowInfo;
 
 /// Minimum remaining body size worth skipping. Below this, updating the kernel costs more than copying the
 /// bytes.
@@ -38,30 +37,15 @@ pub(super) struct Socket {
     pub(super) is_client: bool,
     /// The process that used it last.
     pub(super) pid: u32,
-    /// Correlation ID of the request that this socket is working on (see `sockets.rs`).
-    pub(super) correlation_id: u64,
-    /// Whether the correlation ID is heuristic, even if the process is not an event loop.
-    pub(super) is_heuristic: bool,
-    /// Whether that heuristic is below the confidence threshold for reporting (see `event_loops`).
-    pub(super) is_low_confidence: bool,
-    /// Correlation ID of the request that the connection was opened for; 0 if there is none or the connect
-    /// was not observed.
-    pub(super) opened_for: u64,
-    /// The thread that sent or read the last request.
-    pub(super) request_thread: u32,
-    /// When the last response ended (Unix time in microseconds).
-    pub(super) served_until: u64,
+    pub(super) links: SocketLinks,
     pub(super) last_way: Option<IoDirection>,
-    pub(super) has_sent: bool,
-    /// Whether it is used by coroutines that the probes can distinguish.
-    pub(super) has_coroutines: bool,
     /// Whether the connection is encrypted, in which case the streams hold the plaintext.
     pub(super) is_tls: bool,
     /// Whether it was shed because it was opened while the agent exceeded its limits.
     pub(super) is_shed: bool,
     pub(super) unseen_tls: UnseenTls,
     pub(super) sampling: SocketSampling,
-    /// Whether the next bytes are a MySQL packet without its header.
+    /// Whether the next bytes are a request without its header.
     is_header_missing: bool,
     /// Whether the kernel has a verdict for this socket.
     pub(super) has_verdict: bool,
@@ -73,8 +57,6 @@ pub(super) struct Socket {
     /// as `last_used_ns`).
     pub(super) closed_until: Option<u64>,
     pub(super) closed_by: Option<ClosedBy>,
-    /// HTTP/2 streams that were passed between coroutines, with their correlation IDs.
-    streams: VecDeque<(u32, u64)>,
     /// TCP sequence numbers before which the kernel copies no payload: sent, received.
     skips: [Option<u32>; 2],
     sent: Stream,
@@ -101,15 +83,8 @@ impl Socket {
             last_used_ns: now.monotonic_ns,
             is_client,
             pid: 0,
-            correlation_id: 0,
-            is_heuristic: false,
-            is_low_confidence: false,
-            opened_for: 0,
-            request_thread: 0,
-            served_until: 0,
+            links: SocketLinks::default(),
             last_way: None,
-            has_sent: false,
-            has_coroutines: false,
             is_tls: false,
             is_shed: false,
             unseen_tls: UnseenTls::default(),
@@ -120,7 +95,6 @@ impl Socket {
             detection_retry: DetectionRetry::default(),
             closed_until: None,
             closed_by: None,
-            streams: VecDeque::new(),
             skips: [None; 2],
             sent: Stream::default(),
             received: Stream::default(),
@@ -128,22 +102,27 @@ impl Socket {
         }
     }
 
-    pub(super) fn set_stream(&mut self, stream: u32, correlation_id: u64) {
-        if self.streams.len() >= STREAMS_MAX {
-            self.streams.pop_front();
-        }
-        self.streams.push_back((stream, correlation_id));
+    /// The correlator's view of this socket, whose kernel address is `id`.
+    pub(super) fn connection(&mut self, id: u64) -> Connection<'_> {
+        let (is_client, protocol) = (self.is_client_now(), self.protocol());
+        Connection { id, pid: self.pid, is_client, protocol, links: &mut self.links }
     }
 
-    /// The correlation ID of the request record's HTTP/2 stream.
-    fn stream_correlation_id(&self, session: &RequestRecord) -> Option<u64> {
-        if !matches!(session.protocol, L7Protocol::Http2 | L7Protocol::Grpc) {
-            return None;
+    /// Overload handling's view of this socket, whose kernel address is `id`.
+    pub(super) fn load(&mut self, id: u64) -> SocketLoad<'_> {
+        SocketLoad {
+            id,
+            flow_id: self.flow_id,
+            pid: self.pid,
+            protocol: self.protocol(),
+            is_client: self.is_client_now(),
+            is_tls: self.is_tls,
+            is_compressed: self.parser.as_ref().is_some_and(|parser| parser.is_compressed()),
+            is_closed: self.closed_until.is_some(),
+            last_used_ns: self.last_used_ns,
+            ends: &self.ends,
+            sampling: &mut self.sampling,
         }
-        let mut known = self.streams.iter().rev();
-        known
-            .find(|(stream, _)| u64::from(*stream) == session.request_id)
-            .map(|(_, correlation_id)| *correlation_id)
     }
 
     pub(super) fn is_client_now(&self) -> bool {
@@ -155,25 +134,8 @@ impl Socket {
         self.parser.as_ref().is_some_and(|parser| parser.is_open())
     }
 
-    /// The connection as seen from its server.
-    pub(super) fn server(&self) -> SocketEndpoints {
-        if self.is_client_now() { self.ends.other() } else { self.ends }
-    }
-
     pub(super) fn protocol(&self) -> L7Protocol {
         self.parser.as_ref().map_or(L7Protocol::Unknown, |parser| parser.protocol())
-    }
-
-    /// Whether the kernel can count requests and responses from their first bytes alone.
-    pub(super) fn is_countable_in_kernel(&self) -> bool {
-        metaflow_protocols::counting(self.protocol()).is_some()
-            && !self.parser.as_ref().is_some_and(|parser| parser.is_compressed())
-    }
-
-    /// Whether both sides of this TCP connection are on this host.
-    pub(super) fn is_within_host(&self) -> bool {
-        let SocketEndpoints { transport, local, remote } = &self.ends;
-        *transport == Transport::Tcp && is_local(local, remote)
     }
 
     pub(super) fn server_port(&self) -> u16 {
@@ -224,18 +186,13 @@ impl Socket {
 
     /// Identifies this socket for a verdict.
     pub(super) fn verdict_target(&self, socket: u64) -> VerdictTarget {
-        let SocketEndpoints { transport, local, remote } = self.ends;
-        match transport {
-            Transport::Tcp => VerdictTarget { socket, ports: [local.port(), remote.port()] },
-            Transport::Udp | Transport::Unix => VerdictTarget::any_ports(socket),
-        }
+        VerdictTarget::new(socket, &self.ends)
     }
 
     /// The verdict once parsing has stopped. A connection with a known protocol may switch to TLS later, so
     /// its transfers are still reported, without payload.
     pub(super) fn final_verdict(&self) -> SocketVerdict {
-        let protocol = self.parser.as_ref().map_or(L7Protocol::Unknown, |talk| talk.protocol());
-        if protocol == L7Protocol::Unknown { SocketVerdict::Ignore } else { SocketVerdict::NoPayload }
+        if self.protocol() == L7Protocol::Unknown { SocketVerdict::Ignore } else { SocketVerdict::NoPayload }
     }
 
     /// Returns a verdict that lets the kernel skip the rest of a body, if that is worthwhile. `end` is the
@@ -282,7 +239,7 @@ impl Socket {
         }
         let PayloadChunk { way, time_us, payload, length, is_gap, is_turn } = part;
         let counts = !self.is_tls && self.ends.transport != Transport::Udp;
-        if self.protocol() == L7Protocol::Http2 {
+        if is_multiplexed(self.protocol()) {
             self.stream(way).multiplex();
         }
         let tcp_seq = self.stream(way).push(length, origin, counts, is_turn);
@@ -305,14 +262,13 @@ impl Socket {
     /// client did not wait or because its first bytes were reported before the sending system call returned.
     /// If so, returns that request's correlation ID: an existing one or `fresh`.
     pub(super) fn follow(&mut self, session: &RequestRecord, fresh: u64) -> Option<u64> {
-        let is_whole = session.l7_type == L7Type::Session && session.protocol == L7Protocol::Http1;
+        let is_whole = session.l7_type == L7Type::Session && is_sequential(session.protocol);
         if self.is_client_now() || !is_whole {
             return None;
         }
         let length = u32::try_from(session.request_length).ok()?;
-        let before = self.received.origin(session.req_tcp_seq)?.correlation_id;
+        let before = self.received.origin(session.req_tcp_seq)?.link.correlation_id;
         let next = self.received.follow(session.req_tcp_seq.wrapping_add(length), before, fresh)?;
-        self.correlation_id = next;
         self.last_way = Some(IoDirection::In);
         Some(next)
     }
@@ -327,11 +283,11 @@ impl Socket {
     }
 
     /// Annotates a request record with its observation point, processes and threads.
-    pub(super) fn call(
+    pub(super) fn request(
         &self,
         mut session: BoxedRequestRecord,
         peer_pid: u32,
-        is_loop: bool,
+        is_event_loop: bool,
     ) -> ProcessRequest {
         let is_client = self.is_client_now();
         let (requests, responses) =
@@ -366,20 +322,8 @@ impl Socket {
         } else {
             (ObservationPoint::ServerProcess, peer_pid, self.pid)
         };
-        // On a connection shared by several requests, the response may have arrived while the socket was
-        // working on another.
-        let correlation_id =
-            if request.correlation_id == 0 { response.correlation_id } else { request.correlation_id };
-        let inferred_correlation_id = self.stream_correlation_id(&session).unwrap_or(correlation_id);
-        let correlation_ids = [if request.is_low_confidence { 0 } else { inferred_correlation_id }; 2];
-        let source = match correlation_ids {
-            [0, 0] => SyscallTraceSource::None,
-            _ if request.is_heuristic => SyscallTraceSource::EventLoop,
-            // Distinguishable coroutines need no heuristics.
-            _ if request.task.coroutine != 0 => SyscallTraceSource::Coroutine,
-            _ if is_loop => SyscallTraceSource::EventLoop,
-            _ => SyscallTraceSource::Thread,
-        };
+        let RequestLinks { correlation_ids, inferred_correlation_id, source } =
+            self.links.resolve(&session, request.task, [request.link, response.link], is_event_loop);
         ProcessRequest {
             info,
             point,

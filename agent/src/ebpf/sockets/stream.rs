@@ -2,6 +2,7 @@
 
 use std::collections::VecDeque;
 
+use crate::ebpf::correlation::Link;
 use crate::ebpf::events::Task;
 
 /// Maximum number of tracked system calls. Consecutive calls from one thread count as one.
@@ -15,11 +16,7 @@ const MARK_LENGTH_MAX: u32 = 1 << 30;
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 pub(super) struct Origin {
     pub(super) task: Task,
-    pub(super) correlation_id: u64,
-    /// Whether the correlation ID is heuristic, even if the process is not an event loop.
-    pub(super) is_heuristic: bool,
-    /// Whether that heuristic is below the confidence threshold for reporting.
-    pub(super) is_low_confidence: bool,
+    pub(super) link: Link,
     pub(super) tcp_seq: u32,
 }
 
@@ -88,9 +85,7 @@ impl Stream {
                 !is_turn
             };
             if last.origin.task == origin.task
-                && last.origin.correlation_id == origin.correlation_id
-                && last.origin.is_heuristic == origin.is_heuristic
-                && last.origin.is_low_confidence == origin.is_low_confidence
+                && last.origin.link == origin.link
                 && last.seq_advances == seq_advances
                 && follows
                 && last.start.wrapping_add(last.length) == start
@@ -130,10 +125,10 @@ impl Stream {
             self.marks.insert(at, rest);
         }
         let rest = self.marks.range_mut(at..);
-        for mark in rest.filter(|mark| mark.origin.correlation_id == before) {
-            mark.origin.correlation_id = fresh;
+        for mark in rest.filter(|mark| mark.origin.link.correlation_id == before) {
+            mark.origin.link.correlation_id = fresh;
         }
-        self.marks.back().map(|mark| mark.origin.correlation_id)
+        self.marks.back().map(|mark| mark.origin.link.correlation_id)
     }
 
     /// Returns the system call that carried a byte.

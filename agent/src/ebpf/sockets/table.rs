@@ -5,6 +5,8 @@ use rustc_hash::FxHashMap;
 
 use super::Key;
 use super::socket::Socket;
+use crate::ebpf::correlation::{Connection, Link};
+use crate::ebpf::overload::{SocketLoad, SocketTable};
 
 #[derive(Default)]
 pub(super) struct Table {
@@ -14,6 +16,8 @@ pub(super) struct Table {
     free: Vec<usize>,
     /// The most recently used slot. It may hold a different socket by now, so its key is checked.
     last: usize,
+    /// Number of entries that are peers of datagram sockets.
+    datagram_peers: usize,
 }
 
 impl Table {
@@ -27,6 +31,10 @@ impl Table {
         self.sockets.get_mut(self.last)?.as_mut().map(|(_, socket)| socket)
     }
 
+    pub(super) fn connection(&mut self, key: Key) -> Option<Connection<'_>> {
+        Some(self.get_mut(&key)?.connection(key.socket))
+    }
+
     pub(super) fn contains_key(&self, key: &Key) -> bool {
         self.slot(key).is_some()
     }
@@ -37,13 +45,15 @@ impl Table {
             Some(free) => *free = Some((key, socket)),
             None => self.sockets.push(Some((key, socket))),
         }
-        self.slots.insert(key, slot);
+        let is_new = self.slots.insert(key, slot).is_none();
+        self.datagram_peers += usize::from(is_new && key.peer.is_some());
         self.last = slot;
     }
 
     pub(super) fn remove(&mut self, key: &Key) -> Option<Socket> {
         let slot = self.slots.remove(key)?;
         self.free.push(slot);
+        self.datagram_peers -= usize::from(key.peer.is_some());
         self.sockets.get_mut(slot)?.take().map(|(_, socket)| socket)
     }
 
@@ -63,11 +73,29 @@ impl Table {
         self.sockets.iter_mut().flatten().map(|(key, socket)| (*key, socket))
     }
 
+    pub(super) fn datagram_peers(&self) -> usize {
+        self.datagram_peers
+    }
+
+    /// The links of the requests that a process is serving.
+    pub(super) fn pending_requests(&self, pid: u32) -> impl Iterator<Item = Link> {
+        let sockets = self.sockets.iter().flatten().map(|(_, socket)| socket);
+        sockets
+            .filter(move |socket| socket.pid == pid && socket.awaits_response() && !socket.is_client_now())
+            .map(|socket| socket.links.current())
+    }
+
     fn slot(&self, key: &Key) -> Option<usize> {
         match self.sockets.get(self.last) {
             Some(Some((known, _))) if known == key => Some(self.last),
             _ => self.slots.get(key).copied(),
         }
+    }
+}
+
+impl SocketTable for Table {
+    fn loads(&mut self) -> impl Iterator<Item = SocketLoad<'_>> {
+        self.iter_mut().map(|(key, socket)| socket.load(key.socket))
     }
 }
 

@@ -14,8 +14,9 @@ use metaflow_protocols::{BoxedRequestRecord, Text};
 use rustc_hash::FxHashMap;
 
 use super::socket::ClosedBy;
-use super::{Key, ProcessRequest, Sockets};
+use super::{Key, Sockets};
 use crate::ebpf::events::{Data, IoDirection, SocketEndpoints, UnixSocketInfo};
+use crate::ebpf::request::ProcessRequest;
 
 /// A socket idle for this long is assumed closed. If it is used again, it counts as new.
 pub(super) const IDLE_NS: u64 = 60_000_000_000;
@@ -228,7 +229,7 @@ impl Sockets {
                 let closed_at = self.moment(due.saturating_sub(ENDED_LINGER_NS)).wall_us;
                 if let Some(known) = self.sockets.get_mut(&key) {
                     known.closed_by = Some(ClosedBy { way: by, time_us: closed_at, tcp_seq: 0 });
-                    self.threads.clear_request_socket(known.request_thread, socket);
+                    self.correlator.on_closed(socket, Some(&known.links));
                 }
                 self.end(key, out);
             }

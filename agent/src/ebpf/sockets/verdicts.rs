@@ -3,8 +3,8 @@
 use metaflow_protocols::Transport;
 use metaflow_schema::enums::L7Protocol;
 
-use super::sampling::{Sampling, SocketSampling};
-use super::{Key, SocketVerdict, Sockets};
+use super::{Key, Sockets};
+use crate::ebpf::verdict::SocketVerdict;
 
 impl Sockets {
     /// Stops copying the payload of a socket that can yield nothing more.
@@ -39,11 +39,9 @@ impl Sockets {
     /// Resends all verdicts after the kernel has lost them.
     pub fn resend_verdicts(&mut self) {
         self.datagrams.repeat_verdicts();
-        self.brief.resend_all();
-        self.sampling = Sampling::default();
+        self.overload.on_reload(&mut self.sockets);
         for (key, socket) in self.sockets.iter_mut() {
             socket.clear_skips();
-            socket.sampling = SocketSampling::default();
             let verdict = if socket.is_tls {
                 if self.config.tls { SocketVerdict::NoPayload } else { SocketVerdict::Ignore }
             } else if socket.is_abandoned {

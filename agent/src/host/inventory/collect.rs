@@ -487,7 +487,7 @@ mod tests {
 
     use super::*;
     use crate::aggregate::HostInfo as _;
-    use crate::network::flow::FlowEndpoints;
+    use crate::endpoints::FlowEndpoints;
 
     #[test]
     fn its_own_listener_and_connections_are_found() {

@@ -28,7 +28,7 @@ use super::{
     netlink::{ERROR, FAMILY_V4, FAMILY_V6, REQUEST, attributes, message, messages, open, to_ip},
 };
 use crate::aggregate::{HostInfo, Translation};
-use crate::network::flow::FlowEndpoints;
+use crate::endpoints::FlowEndpoints;
 
 /// IPCTNL_MSG_CT_GET and IPCTNL_MSG_CT_NEW of NFNL_SUBSYS_CTNETLINK
 const CT_GET: u16 = 0x101;

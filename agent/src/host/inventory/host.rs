@@ -6,7 +6,7 @@ use metaflow_schema::enums::ObservationPoint;
 use rustc_hash::{FxHashMap, FxHashSet};
 
 use crate::aggregate::HostInfo;
-use crate::network::flow::FlowEndpoints;
+use crate::endpoints::FlowEndpoints;
 
 /// A socket of a process on this host.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]

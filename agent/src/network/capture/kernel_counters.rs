@@ -12,7 +12,7 @@ use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use metaflow_schema::enums::L7Protocol;
 use rustc_hash::{FxHashMap, FxHashSet};
 
-use crate::ebpf::events::is_local;
+use crate::endpoints::is_local;
 use crate::host::inventory::{Subscription, TcpSocketStats, all_tcp_stats, tcp_stats_for};
 use crate::network::flow::{Activity, Traffic};
 use crate::network::packet::{Packet, Tcp, TcpOptions, Transport, flags};

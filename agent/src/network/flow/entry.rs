@@ -8,9 +8,10 @@ use super::clock::second_of;
 use super::key::{Key, PortSet};
 use super::latency::LatencyTracker;
 use super::payload::PayloadReader;
-use super::report::{Activity, FlowEndpoints, FlowInfo, FlowReport, Output, Traffic};
+use super::report::{Activity, FlowInfo, FlowReport, Output, Traffic};
 use super::sequence::Sequence;
 use super::state::{State, Timeouts};
+use crate::endpoints::FlowEndpoints;
 use crate::network::packet::{Packet, Transport, flags};
 
 /// Only privileged programs can listen below this port.

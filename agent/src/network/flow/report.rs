@@ -2,26 +2,14 @@
 //!
 //! The other `flow` modules compute the values, and `aggregate` sends them.
 
-use std::net::IpAddr;
-
 use metaflow_protocols::BoxedRequestRecord;
 use metaflow_schema::enums::{CloseType, L7Protocol};
 
 use crate::ebpf::host_events::{FileRow, LifecycleRow};
-use crate::ebpf::sockets::ProcessRequest;
+use crate::ebpf::request::ProcessRequest;
+use crate::endpoints::FlowEndpoints;
 use crate::host::devices::DeviceRow;
 use crate::profiling;
-
-/// The endpoints of a flow. The server is the side that accepted the connection.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]
-pub struct FlowEndpoints {
-    pub client_ip: IpAddr,
-    pub server_ip: IpAddr,
-    pub client_port: u16,
-    pub server_port: u16,
-    /// IANA protocol number.
-    pub ip_protocol: u8,
-}
 
 /// Flow metadata that does not change.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]

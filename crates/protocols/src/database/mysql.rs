@@ -27,6 +27,8 @@ pub(crate) static PROTOCOL: Protocol = Protocol {
     ports: &[3306, 3307, 6033, 33060],
     pairing: Pairing::Order,
     is_multiplexed: false,
+    is_sequential: false,
+    has_provisional_errors: false,
     timeout_us: crate::parser::CONNECTION_TIMEOUT_US,
     skips_response_bodies: false,
     counting: Some(Counting {

@@ -30,6 +30,8 @@ pub(crate) static PROTOCOL: Protocol = Protocol {
     ports: &[5432, 5433, 6432, 26257],
     pairing: Pairing::Order,
     is_multiplexed: false,
+    is_sequential: false,
+    has_provisional_errors: false,
     timeout_us: crate::parser::CONNECTION_TIMEOUT_US,
     skips_response_bodies: false,
     counting: None,

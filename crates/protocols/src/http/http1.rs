@@ -24,6 +24,8 @@ pub(crate) static PROTOCOL: Protocol = Protocol {
     ports: &[80, 8080, 8000],
     pairing: Pairing::Order,
     is_multiplexed: false,
+    is_sequential: true,
+    has_provisional_errors: false,
     timeout_us: crate::parser::CONNECTION_TIMEOUT_US,
     skips_response_bodies: true,
     counting: Some(Counting {

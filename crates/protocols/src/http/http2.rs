@@ -30,6 +30,8 @@ pub(crate) static PROTOCOL: Protocol = Protocol {
     ports: &[],
     pairing: Pairing::Id,
     is_multiplexed: true,
+    is_sequential: false,
+    has_provisional_errors: false,
     timeout_us: crate::parser::CONNECTION_TIMEOUT_US,
     skips_response_bodies: false,
     counting: None,

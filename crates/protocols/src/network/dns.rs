@@ -24,6 +24,8 @@ pub(crate) static PROTOCOL: Protocol = Protocol {
     ports: &[53, MULTICAST_PORT],
     pairing: Pairing::Id,
     is_multiplexed: false,
+    is_sequential: false,
+    has_provisional_errors: true,
     timeout_us: 15_000_000,
     skips_response_bodies: false,
     counting: None,

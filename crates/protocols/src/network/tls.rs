@@ -26,6 +26,8 @@ pub(crate) static PROTOCOL: Protocol = Protocol {
     ports: &[],
     pairing: Pairing::Order,
     is_multiplexed: false,
+    is_sequential: false,
+    has_provisional_errors: false,
     timeout_us: crate::parser::CONNECTION_TIMEOUT_US,
     skips_response_bodies: false,
     counting: None,

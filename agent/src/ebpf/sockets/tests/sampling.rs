@@ -4,6 +4,8 @@ use std::time::{Duration, Instant};
 
 use super::*;
 use crate::ebpf::events::{Counts, sampled_place};
+use crate::ebpf::overload::{SamplingTimer, merge_calls};
+use crate::ebpf::request::RequestSums;
 
 /// Requests per second on each connection.
 const REQUESTS_PER_S: usize = 100;
@@ -81,7 +83,7 @@ fn cpu_bound_server_is_sampled_without_overload() {
     let mut look = |host: &mut Host, percent| {
         let time = SECOND / 10;
         used += time * percent / 100;
-        host.sockets.update_cpu_bound_servers(time, |_| Some(used));
+        host.sockets.overload().update_cpu_bound_servers(time, |_| Some(used));
         let share = host.sockets.sample(10_000, time);
         second(host);
         (share, verdicts(host))
@@ -95,7 +97,7 @@ fn cpu_bound_server_is_sampled_without_overload() {
     assert_eq!(sampled, [(1, sample(true)), (101, sample(false))]);
     let reported = (u64::from(share) * 2 * REQUESTS_PER_S as u64) >> 32;
     assert!((3..=7).contains(&reported), "at most a 128th part of a tenth of a second's rows: {reported}");
-    assert_eq!(host.sockets.rows_share(), None, "what is told has a row");
+    assert_eq!(host.sockets.overload().rows_share(), None, "what is told has a row");
     let (share, sampled) = look(&mut host, 75);
     assert!(share != 0 && sampled.is_empty(), "sampled, it has some time left");
     // Its clients may pause for less than three seconds.
@@ -126,7 +128,7 @@ fn overload_does_not_raise_the_rate_for_a_cpu_bound_server() {
         let (mut host, mut used, time) = (busy(), Duration::ZERO, SECOND / 10);
         for _ in 0..2 {
             used += time * percent / 100;
-            host.sockets.update_cpu_bound_servers(time, |_| Some(used));
+            host.sockets.overload().update_cpu_bound_servers(time, |_| Some(used));
             second(&mut host);
         }
         host.sockets.sample(1_000, time)
@@ -422,42 +424,42 @@ fn slow_requests_are_not_merged_with_fast_ones() {
 #[test]
 fn overload_of_any_protocol_limits_rows() {
     let mut host = busy();
-    assert_eq!(host.sockets.rows_share(), None);
+    assert_eq!(host.sockets.overload().rows_share(), None);
     host.sockets.sample(100, SECOND);
-    assert!(host.sockets.rows_share().is_some());
+    assert!(host.sockets.overload().rows_share().is_some());
     // Pipelines are not sampled, but they also cause overload.
     for _ in 0..REQUESTS_PER_S {
         host.transfer(105, 50, IoDirection::In, &[GET, GET].concat());
         host.transfer(105, 50, IoDirection::Out, &[OK, OK].concat());
     }
     host.sockets.sample(100, SECOND);
-    assert!(host.sockets.rows_share().is_some());
+    assert!(host.sockets.overload().rows_share().is_some());
     for _ in 0..2 {
         host.sockets.sample(1_000, SECOND);
     }
-    assert_eq!(host.sockets.rows_share(), None);
+    assert_eq!(host.sockets.overload().rows_share(), None);
 }
 
 #[test]
 fn packets_of_busy_host_local_server_are_skipped() {
     let mut host = busy();
     let served = |host: &mut Host| {
-        let served = host.sockets.take_served().into_values();
+        let served = host.sockets.overload().take_served().into_values();
         served.map(|served| served.activity.l7_request).sum::<u32>()
     };
-    assert!(host.sockets.busy_ports(SECOND).is_empty(), "none has 500 requests in a second");
+    assert!(host.sockets.overload().busy_ports(SECOND).is_empty(), "none has 500 requests in a second");
     second(&mut host);
-    assert_eq!(host.sockets.busy_ports(SECOND / 4), [805], "the others have half as many");
+    assert_eq!(host.sockets.overload().busy_ports(SECOND / 4), [805], "the others have half as many");
     assert_eq!(served(&mut host), 0, "packets have told of them");
     second(&mut host);
     assert_eq!(served(&mut host), 2 * REQUESTS_PER_S as u32);
-    assert_eq!(host.sockets.busy_ports(SECOND), [805], "it takes more to begin than to go on");
+    assert_eq!(host.sockets.overload().busy_ports(SECOND), [805], "it takes more to begin than to go on");
     second(&mut host);
-    assert!(host.sockets.busy_ports(5 * SECOND).is_empty());
+    assert!(host.sockets.overload().busy_ports(5 * SECOND).is_empty());
     served(&mut host);
     second(&mut host);
     assert_eq!(served(&mut host), 0);
     // Two more ports get as many requests, but no server process is observed there, so their packets are
     // needed.
-    assert_eq!(host.sockets.busy_ports(SECOND / 8), [801, 803, 805]);
+    assert_eq!(host.sockets.overload().busy_ports(SECOND / 8), [801, 803, 805]);
 }

@@ -1,24 +1,25 @@
 //! Makes the kernel report only a sample of requests and count the rest, in two cases: requests exceed the
 //! row limit (overload), or a CPU-bound server cannot spare the time that reporting takes.
 //!
-//! Only connections that no other request depends on are sampled: HTTP/1, Redis and MySQL with sequential
-//! requests, in processes that are pure clients or pure servers. In a process that is both, any request may
+//! Only connections that no other request depends on are sampled: those whose protocol the kernel can
+//! count, in processes that are pure clients or pure servers. In a process that is both, any request may
 //! cause another, so all are reported. Counted requests are attributed like the last reported request on
 //! their connection, so totals are exact and the split by endpoint follows the sample.
 //!
-//! Redis clients pipeline requests. If they wait for all responses before continuing, the kernel counts
+//! Some clients pipeline requests. If they wait for all responses before continuing, the kernel counts
 //! pipelines, and that count is multiplied by the average length of the reported ones.
 
 use std::time::{Duration, Instant};
 
-use metaflow_protocols::{BoxedRequestRecord, RequestRecord, Transport};
+use metaflow_protocols::{BoxedRequestRecord, Transport};
 use metaflow_schema::enums::{L7Protocol, ResponseStatus};
 use rustc_hash::{FxHashMap, FxHashSet};
 
-use super::socket::Socket;
-use super::{Key, ProcessRequest, SocketVerdict, Sockets};
+use super::cpu_bound_servers::CpuBoundServers;
+use super::{Evaluation, SocketLoad, SocketTable};
 use crate::ebpf::events::{Counts, SocketEndpoints, sampled_place};
-use crate::network::flow::{Activity, LatencyStats};
+use crate::ebpf::request::RequestSums;
+use crate::ebpf::verdict::{SocketVerdict, VerdictTarget, Verdicts};
 
 /// Sampling starts at this percentage of the row limit and stops at the limit. The hysteresis prevents
 /// flapping.
@@ -42,42 +43,30 @@ const SAMPLE_DIVISOR: u64 = 8;
 /// from the next ones.
 const CPU_BOUND_SAMPLE_DIVISOR: u64 = 128;
 
-/// Counts and outcomes of requests that were not reported individually.
-#[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
-pub struct RequestSums {
-    pub requests: u32,
-    pub responses: u32,
-    pub client_errors: u32,
-    pub server_errors: u32,
-    /// Time from the first byte of a request to the first byte of its response.
-    pub duration_sum_ns: u64,
-    pub duration_max_ns: u64,
-}
-
 #[derive(Debug, Default)]
 pub(super) struct Sampling {
     /// Reported and counted requests since the last evaluation.
-    pub(super) reported: u64,
+    reported: u64,
     counted: u64,
     /// Fraction of 2^32 of requests that are reported; 0 if no connection is sampled.
     share: u32,
     /// Whether requests exceed the row limit.
     is_overloaded: bool,
     /// Number of evaluations so far. A socket's counts from before the last one are stale.
-    pub(super) epoch: u32,
+    epoch: u32,
     /// Processes that are sampled because they are pure servers.
     serving: FxHashSet<u32>,
     /// Sampled servers whose host-local clients count the errors.
-    pairs: FxHashMap<SocketEndpoints, Key>,
+    pairs: FxHashMap<SocketEndpoints, u64>,
     /// Fraction of 2^32 of requests that get a row; `None` for all.
-    rows: Option<u32>,
+    pub(super) rows: Option<u32>,
     /// Whether the kernel has dropped records since the last evaluation because its buffer was full.
     pub(super) has_lost: bool,
 }
 
 /// Per-socket sampling state.
 #[derive(Debug, Default)]
-pub(super) struct SocketSampling {
+pub(crate) struct SocketSampling {
     /// The verdict installed in the kernel while the socket is sampled.
     verdict: Option<SocketVerdict>,
     /// The evaluation that the following counts start from: reported requests, and client turns (the client
@@ -114,7 +103,29 @@ struct Roles {
     /// The server sides of connections with a known protocol.
     servers: FxHashSet<SocketEndpoints>,
     /// The subset of `servers` whose process is CPU-bound and a pure server.
-    saturated: FxHashMap<SocketEndpoints, u32>,
+    cpu_bound: FxHashMap<SocketEndpoints, u32>,
+}
+
+impl Roles {
+    fn new(sockets: &mut impl SocketTable, cpu_bound: &CpuBoundServers, now_ns: u64) -> Self {
+        let mut roles = Self::default();
+        let since = now_ns.saturating_sub(ROLE_TTL_NS);
+        let is_active =
+            |socket: &SocketLoad<'_>| socket.last_used_ns >= since && socket.protocol != L7Protocol::Unknown;
+        for socket in sockets.loads().filter(is_active) {
+            if socket.is_client {
+                roles.client_pids.insert(socket.pid);
+            } else {
+                roles.serving.insert(socket.pid);
+                roles.servers.insert(*socket.ends);
+                if cpu_bound.contains(socket.pid) {
+                    roles.cpu_bound.insert(*socket.ends, socket.pid);
+                }
+            }
+        }
+        roles.cpu_bound.retain(|_, pid| !roles.client_pids.contains(pid));
+        roles
+    }
 }
 
 /// Decides when to evaluate the request rate.
@@ -152,19 +163,24 @@ impl SamplingTimer {
 }
 
 impl SocketSampling {
-    pub(super) fn is_on(&self) -> bool {
+    pub(crate) fn is_on(&self) -> bool {
         self.verdict.is_some()
     }
 
+    /// The last reported request, which the counted ones most likely resemble.
+    pub(crate) fn last_request(&self) -> Option<&BoxedRequestRecord> {
+        self.last.as_ref()
+    }
+
     /// Records a client turn. `is_open` is whether some of its requests are still pending.
-    pub(super) fn client_turns(&mut self, epoch: u32, is_open: bool) {
+    fn client_turns(&mut self, epoch: u32, is_open: bool) {
         self.begin(epoch);
         self.client_turns = self.client_turns.saturating_add(1);
         self.overlapping_turns = self.overlapping_turns.saturating_add(is_open.into());
         self.pipeline.client_turns();
     }
 
-    pub(super) fn reported(&mut self, epoch: u32, sessions: &[BoxedRequestRecord]) {
+    fn reported(&mut self, epoch: u32, sessions: &[BoxedRequestRecord]) {
         self.begin(epoch);
         self.long_polls |= sessions.iter().any(|session| session.waiting_duration.is_some());
         self.reported = self.reported.saturating_add(sessions.len() as u32);
@@ -181,7 +197,7 @@ impl SocketSampling {
     }
 
     /// Returns the requests reported since an evaluation, or `None` if the request count cannot be derived
-    /// from the client's turns. `supports_pipelining` is whether the protocol supports pipelining.
+    /// from the client's turns. `has_pipelines` is whether the protocol supports pipelining.
     fn since(&mut self, epoch: u32, has_lost: bool, has_pipelines: bool) -> Option<u32> {
         self.begin(epoch);
         // If records were lost, a client turn or a response may have been missed.
@@ -217,7 +233,7 @@ impl Pipeline {
     }
 
     /// Converts a connection's pipeline counts into request counts.
-    fn exchanges(&self, turns: RequestSums) -> RequestSums {
+    fn to_requests(&self, turns: RequestSums) -> RequestSums {
         if !self.is_seen || self.requests <= self.turns {
             return turns;
         }
@@ -235,254 +251,196 @@ impl Pipeline {
     }
 }
 
-impl Sockets {
-    /// Requests reported since the last evaluation, as a percentage of the per-second budget. An evaluation's
-    /// cost grows with the number of sockets, so more sockets raise the budget.
-    pub fn reported_percent(&self, rows_max: u32) -> u64 {
+impl Sampling {
+    /// An evaluation's cost grows with the number of sockets, so more sockets raise the budget.
+    pub(super) fn reported_percent(&self, rows_max: u32, sockets: usize) -> u64 {
         // A CPU-bound server may have new connections that are not sampled yet, so evaluate sooner.
-        let is_of_saturated = self.sampling.share != 0 && !self.sampling.is_overloaded;
-        let wanted = if is_of_saturated { rows_max / 4 } else { rows_max };
-        let bound = u64::from(wanted) + self.sockets.len() as u64;
-        if rows_max == 0 { 0 } else { self.sampling.reported * 100 / bound }
+        let is_for_cpu_bound = self.share != 0 && !self.is_overloaded;
+        let wanted = if is_for_cpu_bound { rows_max / 4 } else { rows_max };
+        let bound = u64::from(wanted) + sockets as u64;
+        if rows_max == 0 { 0 } else { self.reported * 100 / bound }
     }
 
-    /// Decides which connections to sample. Call when [`SamplingTimer`] is due, with the row limit per second
-    /// (0 for unlimited) and the duration over which the requests since the last evaluation arrived. Returns
-    /// the fraction of 2^32 of requests that the kernel should report on sampled connections, or 0 if none is
-    /// sampled.
-    pub fn sample(&mut self, rows_max: u32, time: Duration) -> u32 {
-        let [reported, counted] =
-            [&mut self.sampling.reported, &mut self.sampling.counted].map(std::mem::take);
+    /// See [`Sockets::sample`](crate::ebpf::sockets::Sockets::sample).
+    pub(super) fn evaluate(
+        &mut self,
+        Evaluation { rows_max, time, now_ns }: Evaluation,
+        cpu_bound: &CpuBoundServers,
+        sockets: &mut impl SocketTable,
+        verdicts: &mut Verdicts,
+    ) -> u32 {
+        let [reported, counted] = [&mut self.reported, &mut self.counted].map(std::mem::take);
         let all = reported + counted;
         let milliseconds = u64::try_from(time.as_millis()).unwrap_or(u64::MAX);
         let wanted = u64::from(rows_max).saturating_mul(milliseconds) / 1_000;
-        let bound = if self.sampling.is_overloaded { wanted } else { wanted * BEGIN_PERCENT / 100 };
-        self.sampling.is_overloaded = rows_max != 0 && all > bound;
-        self.sampling.rows = None;
-        if rows_max == 0 || !self.sampling.is_overloaded && self.saturated.is_empty() {
-            self.sampling.share = self.end_sampling();
+        let bound = if self.is_overloaded { wanted } else { wanted * BEGIN_PERCENT / 100 };
+        self.is_overloaded = rows_max != 0 && all > bound;
+        self.rows = None;
+        if rows_max == 0 || !self.is_overloaded && cpu_bound.is_empty() {
+            self.share = self.end_sampling(sockets, verdicts);
         } else {
             let rows = u64::from(u32::try_from(wanted).unwrap_or(u32::MAX)) << 32;
-            self.sampling.share = if let Some(sampled) = self.choose(time) {
+            let roles = Roles::new(sockets, cpu_bound, now_ns);
+            self.share = if let Some(sampled) = self.choose(roles, time, sockets, verdicts) {
                 let others = reported.saturating_sub(sampled);
-                let is_calm = self.saturated.is_empty();
+                let is_calm = cpu_bound.is_empty();
                 let part = rows / if is_calm { SAMPLE_DIVISOR } else { CPU_BOUND_SAMPLE_DIVISOR };
                 // Sampled connections get at least half of the budget, however much the others use.
                 let share = part.saturating_sub(others << 32).max(part / 2);
                 u32::try_from(share / (all - others).max(1)).unwrap_or(ALL).max(1)
             } else {
-                self.end_sampling()
+                self.end_sampling(sockets, verdicts)
             };
-            if self.sampling.is_overloaded {
-                self.sampling.rows = u32::try_from(rows / all).ok();
+            if self.is_overloaded {
+                self.rows = u32::try_from(rows / all).ok();
             }
         }
-        self.sampling.has_lost = false;
-        self.sampling.epoch = self.sampling.epoch.wrapping_add(1);
-        self.sampling.share
-    }
-
-    /// The fraction of 2^32 of requests that get a row, for [`super::merge_calls`]; `None` for all.
-    pub fn rows_share(&self) -> Option<u32> {
-        self.sampling.rows
+        self.has_lost = false;
+        self.epoch = self.epoch.wrapping_add(1);
+        self.share
     }
 
     /// Ends sampling in two steps: first every request is reported, along with the counts that precede it; at
     /// the next evaluation the connections are released.
-    fn end_sampling(&mut self) -> u32 {
-        if !matches!(self.sampling.share, 0 | ALL) {
+    fn end_sampling(&mut self, sockets: &mut impl SocketTable, verdicts: &mut Verdicts) -> u32 {
+        if !matches!(self.share, 0 | ALL) {
             return ALL;
         }
-        if self.sampling.share == ALL {
-            self.stop_sampling(|_| true);
+        if self.share == ALL {
+            stop_sampling(sockets.loads(), verdicts);
         }
         0
     }
 
-    fn stop_sampling(&mut self, predicate: impl Fn(&Socket) -> bool) {
-        for (key, socket) in self.sockets.iter_mut().filter(|(_, socket)| predicate(socket)) {
-            if std::mem::take(&mut socket.sampling).is_on() {
-                self.verdicts.push((socket.verdict_target(key.socket), SocketVerdict::ReportAll));
-            }
-        }
-    }
-
     /// Decides for each connection whether to sample it. Returns the number of requests that the sampled ones
     /// reported, or `None` if there are no such connections.
-    fn choose(&mut self, time: Duration) -> Option<u64> {
-        let Roles { client_pids, serving, servers, saturated } = self.roles();
+    fn choose(
+        &mut self,
+        roles: Roles,
+        time: Duration,
+        sockets: &mut impl SocketTable,
+        verdicts: &mut Verdicts,
+    ) -> Option<u64> {
+        let Roles { client_pids, serving, servers, cpu_bound } = roles;
         // Two sockets may map to the same slot in the kernel's table. One that is already sampled keeps it.
         let mut slots: FxHashMap<u32, u64> = FxHashMap::default();
         let mut clients: FxHashMap<SocketEndpoints, u64> = FxHashMap::default();
-        for (key, socket) in self.sockets.iter_mut() {
-            let reported = socket.reported_since(&self.sampling);
-            let is_client = socket.is_client_now();
+        for mut socket in sockets.loads() {
+            let reported = self.reported_since(&mut socket);
+            let is_client = socket.is_client;
             let has_other_role = if is_client { &serving } else { &client_pids }.contains(&socket.pid);
-            let fits = (self.sampling.is_overloaded || saturated.contains_key(&socket.server()))
-                && socket.is_countable_in_kernel()
+            let fits = (self.is_overloaded || cpu_bound.contains_key(&socket.server()))
+                && metaflow_protocols::counting(socket.protocol).is_some()
+                && !socket.is_compressed
                 && socket.ends.transport == Transport::Tcp
                 && !socket.is_tls
                 && !socket.sampling.long_polls
-                && socket.closed_until.is_none()
+                && !socket.is_closed
                 && !has_other_role
                 && reported.is_some_and(|reported| socket.sampling.is_busy(reported, time));
             if !fits {
                 continue;
             }
-            let holder = slots.entry(sampled_place(key.socket)).or_insert(key.socket);
+            let holder = slots.entry(sampled_place(socket.id)).or_insert(socket.id);
             if socket.sampling.is_on() {
-                *holder = key.socket;
+                *holder = socket.id;
             }
             if is_client {
-                clients.insert(socket.ends, key.socket);
+                clients.insert(*socket.ends, socket.id);
             }
         }
         let is_sampled = |socket: u64| slots.get(&sampled_place(socket)) == Some(&socket);
-        self.sampling.serving.clear();
-        self.sampling.pairs.clear();
+        self.serving.clear();
+        self.pairs.clear();
         let mut sampled = None;
-        for (key, socket) in self.sockets.iter_mut() {
-            let is_client = socket.is_client_now();
-            let verdict = is_sampled(key.socket).then(|| {
+        for mut socket in sockets.loads() {
+            let is_client = socket.is_client;
+            let verdict = is_sampled(socket.id).then(|| {
                 let is_pair = if is_client {
                     servers.contains(&socket.server())
                 } else {
                     clients.get(&socket.ends.other()).is_some_and(|client| is_sampled(*client))
                 };
-                SocketVerdict::Sample { protocol: socket.protocol(), is_client, is_pair }
+                SocketVerdict::Sample { protocol: socket.protocol, is_client, is_pair }
             });
             if let Some(SocketVerdict::Sample { is_pair, .. }) = verdict {
-                let reported = socket.reported_since(&self.sampling).unwrap_or(0);
+                let reported = self.reported_since(&mut socket).unwrap_or(0);
                 *sampled.get_or_insert(0) += u64::from(reported);
                 if !is_client {
-                    self.sampling.serving.insert(socket.pid);
+                    self.serving.insert(socket.pid);
                     if is_pair {
-                        self.sampling.pairs.insert(socket.ends, key);
+                        self.pairs.insert(*socket.ends, socket.id);
                     }
                 }
             }
             if verdict != socket.sampling.verdict {
                 socket.sampling.verdict = verdict;
-                self.verdicts
-                    .push((socket.verdict_target(key.socket), verdict.unwrap_or(SocketVerdict::ReportAll)));
+                verdicts.push((
+                    VerdictTarget::new(socket.id, socket.ends),
+                    verdict.unwrap_or(SocketVerdict::ReportAll),
+                ));
             }
         }
         sampled
     }
 
-    fn roles(&mut self) -> Roles {
-        let mut roles = Roles::default();
-        let since = self.latest_ns.saturating_sub(ROLE_TTL_NS);
-        let talking = |(_, socket): &(Key, &mut Socket)| {
-            socket.last_used_ns >= since && socket.protocol() != L7Protocol::Unknown
-        };
-        for (_, socket) in self.sockets.iter_mut().filter(talking) {
-            if socket.is_client_now() {
-                roles.client_pids.insert(socket.pid);
-            } else {
-                roles.serving.insert(socket.pid);
-                roles.servers.insert(socket.ends);
-                if self.saturated.contains(socket.pid) {
-                    roles.saturated.insert(socket.ends, socket.pid);
-                }
-            }
-        }
-        roles.saturated.retain(|_, pid| !roles.client_pids.contains(pid));
-        roles
+    fn reported_since(&self, socket: &mut SocketLoad<'_>) -> Option<u32> {
+        let has_pipelines =
+            metaflow_protocols::counting(socket.protocol).is_some_and(|known| known.supports_pipelining);
+        socket.sampling.since(self.epoch, self.has_lost, has_pipelines)
     }
 
     /// Stops sampling a process that opens a connection, because its outgoing requests may be caused by those
     /// that it serves.
-    pub(super) fn on_connect(&mut self, pid: u32) {
-        if self.sampling.serving.remove(&pid) {
-            self.stop_sampling(|socket| socket.pid == pid);
+    pub(super) fn on_connect(&mut self, pid: u32, sockets: &mut impl SocketTable, verdicts: &mut Verdicts) {
+        if self.serving.remove(&pid) {
+            stop_sampling(sockets.loads().filter(|socket| socket.pid == pid), verdicts);
         }
     }
 
-    /// Processes the kernel's counts for a connection.
-    pub(super) fn counted(
+    pub(super) fn on_client_turn(&self, socket: &mut SocketSampling, is_open: bool) {
+        socket.client_turns(self.epoch, is_open);
+    }
+
+    pub(super) fn on_reported(&mut self, socket: &mut SocketSampling, records: &[BoxedRequestRecord]) {
+        self.reported += records.len() as u64;
+        socket.reported(self.epoch, records);
+    }
+
+    /// Converts the kernel's counts for a connection; `socket` is `None` if it is no longer tracked.
+    pub(super) fn on_counts(
         &mut self,
-        time: u64,
-        socket: u64,
+        socket: Option<&SocketLoad<'_>>,
         counts: Counts,
         error: [u8; 8],
-        out: &mut Vec<ProcessRequest>,
-    ) {
-        // Nothing was counted, and a reported request may still be pending.
-        if counts == Counts::default() {
-            return;
-        }
-        let key = Key { socket, peer: None };
-        let Some(known) = self.sockets.get_mut(&key) else {
-            self.sampling.counted += u64::from(counts.requests);
-            return;
+    ) -> RequestSums {
+        let sums = match socket {
+            Some(socket) => socket.sampling.pipeline.to_requests(to_sums(counts, error, socket.protocol)),
+            None => RequestSums { requests: counts.requests, ..RequestSums::default() },
         };
-        let exchanges = known.sampling.pipeline.exchanges(exchanges(counts, error, known.protocol()));
-        self.sampling.counted += u64::from(exchanges.requests);
-        let server = self.sampling.pairs.get(&known.ends.other()).copied();
-        known.resume_after_gap(&mut self.sessions);
-        self.emit_requests(key, out);
-        self.count_like_last(time, key, exchanges, out);
-        let RequestSums { client_errors, server_errors, .. } = exchanges;
-        if let Some(server) = server.filter(|_| client_errors + server_errors != 0) {
-            let errors = RequestSums { client_errors, server_errors, ..RequestSums::default() };
-            self.count_like_last(time, server, errors, out);
-        }
+        self.counted += u64::from(sums.requests);
+        sums
     }
 
-    /// Emits the counted requests as a copy of the last reported one, which they most likely resemble.
-    fn count_like_last(
-        &mut self,
-        time: u64,
-        key: Key,
-        exchanges: RequestSums,
-        out: &mut Vec<ProcessRequest>,
-    ) {
-        self.record_served(key, exchanges.requests as usize, |activity| {
-            activity.merge(&to_activity(&exchanges))
-        });
-        let now_us = self.moment(time).wall_us;
-        let Some(known) = self.sockets.get(&key) else { return };
-        let last = known.sampling.last.clone();
-        let mut session = last.unwrap_or_else(|| RequestRecord::empty(known.protocol()));
-        (session.start_time, session.end_time) = (now_us, now_us);
-        (session.req_tcp_seq, session.resp_tcp_seq) = (0, 0);
-        let call = known.call(session, self.peer_pid(key, known.ends), false);
-        out.push(ProcessRequest { counted: Some(exchanges), ..call });
+    pub(super) fn paired_server(&self, client: &SocketEndpoints) -> Option<u64> {
+        self.pairs.get(&client.other()).copied()
     }
 }
 
-impl Socket {
-    fn reported_since(&mut self, sampling: &Sampling) -> Option<u32> {
-        let has_pipelines =
-            metaflow_protocols::counting(self.protocol()).is_some_and(|known| known.supports_pipelining);
-        self.sampling.since(sampling.epoch, sampling.has_lost, has_pipelines)
+fn stop_sampling<'a>(sockets: impl Iterator<Item = SocketLoad<'a>>, verdicts: &mut Verdicts) {
+    for socket in sockets {
+        if std::mem::take(socket.sampling).is_on() {
+            verdicts.push((VerdictTarget::new(socket.id, socket.ends), SocketVerdict::ReportAll));
+        }
     }
 }
 
 /// Converts the kernel's counts, classifying errors as client or server errors.
-fn exchanges(counts: Counts, error: [u8; 8], protocol: L7Protocol) -> RequestSums {
+fn to_sums(counts: Counts, error: [u8; 8], protocol: L7Protocol) -> RequestSums {
     let Counts { requests, responses, errors, duration_sum_ns, duration_max_ns } = counts;
     let errors = u32::try_from(errors).unwrap_or(u32::MAX);
     let status = metaflow_protocols::counting(protocol).map(|counting| (counting.status)(error));
     let of = |at_fault| if status == Some(at_fault) { errors } else { 0 };
     let [client_errors, server_errors] = [ResponseStatus::ClientError, ResponseStatus::ServerError].map(of);
     RequestSums { requests, responses, client_errors, server_errors, duration_sum_ns, duration_max_ns }
-}
-
-fn to_activity(exchanges: &RequestSums) -> Activity {
-    let RequestSums { requests, responses, client_errors, server_errors, duration_sum_ns, duration_max_ns } =
-        *exchanges;
-    Activity {
-        l7_request: requests,
-        l7_response: responses,
-        l7_client_error: client_errors,
-        l7_server_error: server_errors,
-        l7_rrt: LatencyStats {
-            sum: duration_sum_ns / 1_000,
-            count: responses,
-            max: u32::try_from(duration_max_ns / 1_000).unwrap_or(u32::MAX),
-        },
-        ..Activity::default()
-    }
 }

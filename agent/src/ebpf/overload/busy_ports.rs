@@ -5,9 +5,11 @@
 use std::net::SocketAddr;
 use std::time::Duration;
 
+use metaflow_protocols::Transport;
 use rustc_hash::FxHashMap;
 
-use super::{Key, Sockets};
+use super::SocketLoad;
+use crate::endpoints::is_local;
 use crate::network::capture::{LocalConnections, Served, ServedRequests};
 use crate::network::flow::Activity;
 
@@ -26,7 +28,7 @@ pub(super) struct BusyPorts {
 }
 
 impl BusyPorts {
-    fn update(&mut self, time: Duration) -> &[u16] {
+    pub(super) fn update(&mut self, time: Duration) -> &[u16] {
         let milliseconds = u64::try_from(time.as_millis()).unwrap_or(u64::MAX).max(1);
         let is_busy = |(port, requests): &(u16, u32)| {
             let bound = if self.ports.contains(port) { CALM_REQUESTS_PER_S } else { BUSY_REQUESTS_PER_S };
@@ -39,38 +41,28 @@ impl BusyPorts {
         self.ports.sort_unstable();
         &self.ports
     }
-}
 
-impl Sockets {
-    /// Returns the server ports whose host-local packets can be skipped because process probes report every
-    /// request. `time` is the time since the last call.
-    pub fn busy_ports(&mut self, time: Duration) -> &[u16] {
-        self.busy.update(time)
+    pub(super) fn take_served(&mut self) -> ServedRequests {
+        self.served.drain().map(|(_, served)| served).collect()
     }
 
-    /// Returns the requests to busy ports since the last call.
-    pub fn take_served(&mut self) -> ServedRequests {
-        self.busy.served.drain().map(|(_, served)| served).collect()
-    }
-
-    /// Records this many incoming requests on a connection.
-    pub(super) fn record_served(&mut self, key: Key, requests: usize, add: impl FnOnce(&mut Activity)) {
-        let Some(socket) = self.sockets.get(&key) else { return };
-        if socket.is_client_now() {
+    /// Records this many requests on a server's socket. If its port is busy, `add` adds them to the flow.
+    pub(super) fn record_served(
+        &mut self,
+        socket: &SocketLoad<'_>,
+        requests: u32,
+        add: impl FnOnce(&mut Activity),
+    ) {
+        let ends = socket.ends;
+        if ends.transport != Transport::Tcp || !is_local(&ends.local, &ends.remote) {
             return;
         }
-        let requests = u32::try_from(requests).unwrap_or(u32::MAX);
-        self.saturated.record_served(socket.pid, requests);
-        if !socket.is_within_host() {
-            return;
-        }
-        let port = socket.ends.local.port();
-        let known = self.busy.requests.entry(port).or_default();
-        *known = known.saturating_add(requests);
-        if self.busy.ports.contains(&port) {
-            let (_, served) = self.busy.served.entry(socket.flow_id).or_insert_with(|| {
-                let served = Served { protocol: socket.protocol(), activity: Activity::default() };
-                ([socket.ends.local, socket.ends.remote], served)
+        let count = self.requests.entry(ends.local.port()).or_default();
+        *count = count.saturating_add(requests);
+        if self.ports.contains(&ends.local.port()) {
+            let (_, served) = self.served.entry(socket.flow_id).or_insert_with(|| {
+                let served = Served { protocol: socket.protocol, activity: Activity::default() };
+                ([ends.local, ends.remote], served)
             });
             add(&mut served.activity);
         }

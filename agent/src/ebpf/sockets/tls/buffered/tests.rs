@@ -6,9 +6,9 @@ use std::sync::Arc;
 use metaflow_protocols::Transport;
 use metaflow_schema::enums::ObservationPoint;
 
-use super::super::{Config, Sockets};
 use super::*;
 use crate::ebpf::events::{Event, SocketEndpoints};
+use crate::ebpf::sockets::Config;
 
 const HELLO: &[u8] = &[0x16, 3, 1, 0, 4, 1, 2, 3, 4];
 const RECORD: &[u8] = &[0x17, 3, 3, 0, 4, 1, 2, 3, 4];

@@ -1,15 +1,15 @@
 //! Merges similar requests into one counted entry when there are too many for a row each. This happens as
 //! early as possible, so that later stages cost the same for many requests as for one.
 
+use metaflow_protocols::has_provisional_errors;
 use metaflow_schema::{
-    enums::{L7Protocol, L7Type, ResponseStatus},
+    enums::{L7Type, ResponseStatus},
     histogram::bucket,
 };
 use rustc_hash::FxHashMap;
 
-use super::ProcessRequest;
-use super::RequestSums;
 use crate::ebpf::events::rank;
+use crate::ebpf::request::{ProcessRequest, RequestSums};
 
 /// Merges the requests that get no row of their own. `share` is the fraction of 2^32 that keeps a row.
 pub fn merge_calls(calls: &mut Vec<ProcessRequest>, share: u32) {
@@ -18,18 +18,18 @@ pub fn merge_calls(calls: &mut Vec<ProcessRequest>, share: u32) {
     let mut last: FxHashMap<(u64, ResponseStatus, u8), usize> = FxHashMap::default();
     let mut kept = 0;
     for at in 0..calls.len() {
-        if let Some(exchanges) = request_counts(&calls[at], share) {
+        if let Some(sums) = request_counts(&calls[at], share) {
             let ProcessRequest { info, session, .. } = &calls[at];
-            let alike = (info.flow_id, session.status, bucket(exchanges.duration_max_ns / 1_000));
+            let alike = (info.flow_id, session.status, bucket(sums.duration_max_ns / 1_000));
             let before = last.insert(alike, kept);
             if let Some(before) = before.filter(|before| same_metrics_row(&calls[*before], &calls[at])) {
                 if let Some(sum) = &mut calls[before].counted {
-                    add(sum, &exchanges);
+                    add(sum, &sums);
                 }
                 last.insert(alike, before);
                 continue;
             }
-            calls[at].counted = Some(exchanges);
+            calls[at].counted = Some(sums);
         }
         calls.swap(kept, at);
         kept += 1;
@@ -40,8 +40,8 @@ pub fn merge_calls(calls: &mut Vec<ProcessRequest>, share: u32) {
 /// Returns the counts for one request, unless it keeps its row.
 fn request_counts(call: &ProcessRequest, share: u32) -> Option<RequestSums> {
     let ProcessRequest { info, session, counted, .. } = call;
-    // Whether NXDOMAIN is an error is decided later, per request.
-    let is_decided = session.protocol != L7Protocol::Dns || session.status == ResponseStatus::Normal;
+    // Whether a provisional error stands is decided later, per request.
+    let is_decided = session.status == ResponseStatus::Normal || !has_provisional_errors(session.protocol);
     let is_whole =
         session.l7_type == L7Type::Session && session.status != ResponseStatus::Timeout && is_decided;
     let has_row = rank(info.endpoints.client_port, info.endpoints.server_port, session.sequence()) <= share;

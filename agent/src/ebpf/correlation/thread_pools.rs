@@ -22,14 +22,26 @@
 use metaflow_schema::enums::ObservationPoint;
 use rustc_hash::{FxHashMap, FxHashSet};
 
-use super::threads::{RecentMap, Thread};
-use super::{ProcessRequest, Sockets, next_correlation_id};
+use super::next_correlation_id;
+use super::threads::{Thread, Threads};
 use crate::ebpf::events::Task;
+use crate::ebpf::recent_map::RecentMap;
+use crate::ebpf::request::ProcessRequest;
 
 /// Maximum number of tracked processes.
 const PROCESSES_MAX: usize = 16_384;
 /// After a job that no handler waited for, a process is assumed to have more of them for this long.
 const UNAWAITED_NS: u64 = 5_000_000_000;
+
+/// One thread waking another in the same process. Times are monotonic nanoseconds.
+#[derive(Debug, Clone, Copy)]
+pub(crate) struct Wakeup {
+    pub(crate) time: u64,
+    pub(crate) waker: Task,
+    pub(crate) woken: Task,
+    /// When the woken thread last used a socket, or 0 if it has not.
+    pub(crate) woken_transfer_at: u64,
+}
 
 /// Tracks the processes that serve requests, those with a thread pool, and the jobs in these pools.
 #[derive(Debug, Default)]
@@ -193,39 +205,32 @@ impl ThreadPools {
         self.serving.remove(&pid);
         self.pools.remove(&pid);
     }
-}
 
-impl Sockets {
-    /// Returns the processes for which the kernel should start reporting thread wakeups.
-    pub fn take_thread_pools(&mut self) -> Vec<u32> {
-        std::mem::take(&mut self.thread_pools.new)
+    /// Returns the processes found to have a pool since the last call.
+    pub(super) fn take_new(&mut self) -> Vec<u32> {
+        std::mem::take(&mut self.new)
     }
 
-    /// Handles one thread waking another in the same process.
-    pub(super) fn on_wakeup(&mut self, now: u64, waker: Task, other: u32) {
-        let woken = Task { thread: other, ..waker };
-        // For each thread: the request that it is handling, and when it was last active.
-        let [(of_waker, _), (of_woken, asleep_since)] = [waker, woken].map(|task| {
-            let thread = self.threads.at(task);
-            let awake_at = std::mem::replace(&mut thread.pool.awake_at, now);
-            let transfer_at = thread.last().map_or(0, |transfer| transfer.time);
-            ((thread.request_socket != 0).then_some(thread.correlation_id), awake_at.max(transfer_at))
+    pub(super) fn on_wakeup(&mut self, wakeup: Wakeup, threads: &mut Threads, last_id: &mut u64) {
+        let Wakeup { time, waker, woken, woken_transfer_at } = wakeup;
+        // For each thread: the request that it is handling, and when it last took part in a wakeup.
+        let [(of_waker, _), (of_woken, awake_at)] = [waker, woken].map(|task| {
+            let thread = threads.at(task);
+            let awake_at = std::mem::replace(&mut thread.pool.awake_at, time);
+            ((thread.request_socket != 0).then_some(thread.correlation_id), awake_at)
         });
         match (of_waker, of_woken) {
             // A worker in the middle of a call was waiting for a lock.
-            (Some(_), None) if self.threads.at(woken).pool.is_waiting => {}
+            (Some(_), None) if threads.at(woken).pool.is_waiting => {}
             (Some(correlation_id), None) => {
-                self.thread_pools.assign_job(
-                    correlation_id,
-                    &mut self.threads.at(woken).pool,
-                    &mut self.correlation_id,
-                );
+                self.assign_job(correlation_id, &mut threads.at(woken).pool, last_id);
             }
             (None, Some(correlation_id)) => {
-                let worker = &mut self.threads.at(waker).pool;
-                self.thread_pools.requests.at(correlation_id).has_waited = true;
+                let worker = &mut threads.at(waker).pool;
+                self.requests.at(correlation_id).has_waited = true;
+                let asleep_since = awake_at.max(woken_transfer_at);
                 if worker.job != 0 && !worker.is_waiting && asleep_since <= worker.call_at {
-                    self.thread_pools.deliver(correlation_id, worker);
+                    self.deliver(correlation_id, worker);
                 }
             }
             (Some(_), Some(_)) | (None, None) => {}

@@ -5,8 +5,6 @@ use std::time::Duration;
 
 use rustc_hash::{FxHashMap, FxHashSet};
 
-use super::Sockets;
-
 /// At this many requests per second, reporting all of them takes more than half a percent of a CPU: up to 30
 /// µs each on a server that does a lot of other work in between (`bench/capture.txt`, flask).
 const REQUESTS_PER_S_MIN: u64 = 200;
@@ -42,7 +40,7 @@ impl CpuBoundServers {
         self.processes.is_empty()
     }
 
-    fn update(&mut self, time: Duration, cpu_time: impl Fn(u32) -> Option<Duration>) {
+    pub(super) fn update(&mut self, time: Duration, cpu_time: impl Fn(u32) -> Option<Duration>) {
         let milliseconds = u64::try_from(time.as_millis()).unwrap_or(u64::MAX);
         let many =
             |(_, requests): &(u32, u32)| u64::from(*requests) * 1_000 >= REQUESTS_PER_S_MIN * milliseconds;
@@ -61,13 +59,5 @@ impl CpuBoundServers {
         };
         self.processes = now.iter().filter_map(at_limit).collect();
         self.cpu_time = now;
-    }
-}
-
-impl Sockets {
-    /// Updates the set of CPU-bound servers. Call before [`Self::sample`]. `time` is the time since the last
-    /// call, and `cpu_time` returns a process's total CPU time.
-    pub fn update_cpu_bound_servers(&mut self, time: Duration, cpu_time: impl Fn(u32) -> Option<Duration>) {
-        self.saturated.update(time, cpu_time);
     }
 }

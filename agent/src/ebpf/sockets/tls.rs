@@ -5,10 +5,20 @@
 //! held until then. A session's first plaintext may have arrived with the handshake, which another coroutine
 //! performed; it is held until the session's socket is known.
 
+mod buffered;
+mod thread_io;
+mod unseen;
+
 use rustc_hash::FxHashMap;
 
-use super::{Key, Moment, ProcessRequest, SocketVerdict, Sockets};
+pub(super) use self::thread_io::SocketTransfer;
+use self::thread_io::ThreadIo;
+pub(super) use self::unseen::UnseenTls;
+use super::{Key, Moment, Sockets};
 use crate::ebpf::events::{Data, IoDirection, Task};
+use crate::ebpf::recent_map::{RecentMap, Worker};
+use crate::ebpf::request::ProcessRequest;
+use crate::ebpf::verdict::SocketVerdict;
 
 /// Maximum number of sessions with held plaintext.
 const SESSIONS_MAX: usize = 4_096;
@@ -25,17 +35,20 @@ const SESSION_SOCKETS_MAX: usize = 65_536;
 pub(super) type TlsSessionId = (u32, u64);
 
 #[derive(Debug, Default)]
-pub(super) struct TlsPlaintext {
+pub(super) struct TlsSessions {
     sockets: FxHashMap<TlsSessionId, u64>,
     held: FxHashMap<TlsSessionId, HeldPlaintext>,
+    threads: RecentMap<Worker, ThreadIo>,
+    /// Connections with unobserved plaintext by process, not yet collected.
+    unseen: FxHashMap<u32, u64>,
 }
 
 #[derive(Debug)]
-pub(super) struct HeldPlaintext {
+struct HeldPlaintext {
     since: u64,
     /// Whether a sending call is in progress.
     is_sending: bool,
-    pub(super) waiting: Vec<PlaintextChunk>,
+    waiting: Vec<PlaintextChunk>,
 }
 
 impl HeldPlaintext {
@@ -47,27 +60,35 @@ impl HeldPlaintext {
 
 /// A held chunk of plaintext.
 #[derive(Debug)]
-pub(super) struct PlaintextChunk {
+struct PlaintextChunk {
     /// `None` if the socket is not known yet.
-    pub(super) key: Option<Key>,
-    pub(super) now: Moment,
-    pub(super) tcp_seq: u32,
-    pub(super) way: IoDirection,
-    pub(super) task: Task,
-    pub(super) length: u32,
-    pub(super) payload: Box<[u8]>,
+    key: Option<Key>,
+    now: Moment,
+    tcp_seq: u32,
+    way: IoDirection,
+    task: Task,
+    length: u32,
+    payload: Box<[u8]>,
 }
 
 impl PlaintextChunk {
-    pub(super) fn data(&self) -> Data<'_> {
+    fn data(&self) -> Data<'_> {
         let Self { way, task, length, ref payload, .. } = *self;
         Data { way, task, length, payload }
     }
 }
 
-impl TlsPlaintext {
+impl TlsSessions {
+    pub(super) fn thread(&mut self, task: Task) -> &mut ThreadIo {
+        self.threads.at(Worker::of(task))
+    }
+
+    pub(super) fn remove_thread(&mut self, thread: u32) {
+        self.threads.remove(&Worker::Thread(thread));
+    }
+
     /// Returns a session's held plaintext if it has capacity for more.
-    pub(super) fn reserve(&mut self, session_id: TlsSessionId, now: u64) -> Option<&mut HeldPlaintext> {
+    fn reserve(&mut self, session_id: TlsSessionId, now: u64) -> Option<&mut HeldPlaintext> {
         if self.held.len() >= SESSIONS_MAX && !self.held.contains_key(&session_id) {
             return None;
         }
@@ -83,7 +104,7 @@ impl TlsPlaintext {
         self.held.get(&session_id).is_some_and(|held| held.is_sending && held.has_capacity())
     }
 
-    pub(super) fn take(&mut self, session_id: TlsSessionId) -> Vec<PlaintextChunk> {
+    fn take(&mut self, session_id: TlsSessionId) -> Vec<PlaintextChunk> {
         self.held.remove(&session_id).map_or_else(Vec::new, |held| held.waiting)
     }
 
@@ -91,7 +112,7 @@ impl TlsPlaintext {
         self.sockets.get(&session_id).copied()
     }
 
-    pub(super) fn set_socket(&mut self, session_id: TlsSessionId, socket: u64) {
+    fn set_socket(&mut self, session_id: TlsSessionId, socket: u64) {
         if self.sockets.len() >= SESSION_SOCKETS_MAX && !self.sockets.contains_key(&session_id) {
             self.sockets.clear();
         }
@@ -102,7 +123,7 @@ impl TlsPlaintext {
 impl Sockets {
     /// Handles the start of a sending call.
     pub(super) fn sending(&mut self, time: u64, session: u64, task: Task) {
-        if let Some(held) = self.plain.reserve((task.pid, session), time) {
+        if let Some(held) = self.tls.reserve((task.pid, session), time) {
             held.is_sending = true;
         }
     }
@@ -117,7 +138,7 @@ impl Sockets {
     ) {
         // Timestamp sent data at the start of the call, because the peer may respond before the call returns.
         let now = self.moment(if data.way == IoDirection::Out { entered } else { time });
-        let thread = self.threads.at(data.task);
+        let thread = self.tls.thread(data.task);
         let carrier = thread.carrier(entered, time, data.way);
         let last = thread.last().copied();
         let session_id = (data.task.pid, session);
@@ -126,23 +147,26 @@ impl Sockets {
             let known = self.sockets.get(&Key { socket: *socket, peer: None });
             known.is_some_and(|socket| socket.closed_until.is_none())
         };
-        let known = self.plain.socket(session_id).filter(is_open);
-        let socket = carrier.map(|touch| touch.socket).or(known).or_else(|| last.map(|touch| touch.socket));
-        let tcp_seq = carrier.or(last).map_or(0, |touch| touch.tcp_seq);
+        let known = self.tls.socket(session_id).filter(is_open);
+        let socket = carrier
+            .map(|transfer| transfer.socket)
+            .or(known)
+            .or_else(|| last.map(|transfer| transfer.socket));
+        let tcp_seq = carrier.or(last).map_or(0, |transfer| transfer.tcp_seq);
         let key = socket.map(|socket| Key { socket, peer: None });
         let key = key.filter(|key| self.sockets.contains_key(key));
         // Record this even if the plaintext is held: this coroutine's next actions may be for the requests in
         // it, and whatever another coroutine reads meanwhile comes after it.
         if let Some(key) = key {
-            self.threads.at(data.task).plaintext_socket = key.socket;
+            self.tls.thread(data.task).plaintext_socket = key.socket;
             if known != Some(key.socket) {
-                self.plain.set_socket(session_id, key.socket);
+                self.tls.set_socket(session_id, key.socket);
             }
         }
-        let is_early = data.way == IoDirection::In && self.plain.is_sending(session_id);
+        let is_early = data.way == IoDirection::In && self.tls.is_sending(session_id);
         if key.is_none() || is_early {
             let Data { way, task, length, payload } = *data;
-            match self.plain.reserve(session_id, time) {
+            match self.tls.reserve(session_id, time) {
                 Some(held) => held.waiting.push(PlaintextChunk {
                     key,
                     now,
@@ -161,13 +185,15 @@ impl Sockets {
         // Plaintext held for the socket comes first, and plaintext held for the end of this call comes after
         // it. Received plaintext gets here only if too much was held, all of which precedes it.
         let (before, after): (Vec<_>, Vec<_>) = self
-            .plain
+            .tls
             .take(session_id)
             .into_iter()
             .partition(|waiting| waiting.key.is_none() || data.way == IoDirection::In);
         for waiting in before {
-            self.threads.at(waiting.task).plaintext_socket = key.socket;
-            self.assign_deferred_streams(key, waiting.task);
+            self.tls.thread(waiting.task).plaintext_socket = key.socket;
+            if let Some(socket) = self.sockets.get_mut(&key) {
+                self.correlator.assign_deferred_streams(waiting.task, &mut socket.connection(key.socket));
+            }
             self.handle_payload(key, waiting.now, waiting.tcp_seq, false, &waiting.data(), out);
         }
         self.handle_payload(key, now, tcp_seq, false, data, out);
@@ -178,14 +204,14 @@ impl Sockets {
     pub(super) fn flush_overdue_plaintext(&mut self, now_ns: u64, out: &mut Vec<ProcessRequest>) {
         let is_overdue = |held: &HeldPlaintext| held.since.saturating_add(HOLD_TIMEOUT_NS) <= now_ns;
         let session_ids: Vec<TlsSessionId> = self
-            .plain
+            .tls
             .held
             .iter()
             .filter(|(_, held)| is_overdue(held))
             .map(|(session_id, _)| *session_id)
             .collect();
         for session_id in session_ids {
-            let waiting = self.plain.take(session_id);
+            let waiting = self.tls.take(session_id);
             self.flush_plaintext(waiting, out);
         }
     }

@@ -21,16 +21,14 @@
 
 use std::collections::VecDeque;
 
-use metaflow_schema::enums::{L7Protocol, ObservationPoint};
+use metaflow_schema::enums::ObservationPoint;
 use rustc_hash::FxHashMap;
 
-use super::socket::Socket;
+use super::links::SocketLinks;
 use super::threads::Thread;
-use super::{Key, ProcessRequest, Sockets};
-use crate::ebpf::events::{IoDirection, Task};
+use crate::ebpf::events::Task;
+use crate::ebpf::request::ProcessRequest;
 
-/// Maximum number of tracked connection attempts.
-const CONNECTING_MAX: usize = 16_384;
 /// Maximum number of tracked processes.
 const LOOPS_MAX: usize = 16_384;
 /// Maximum number of pending requests per process.
@@ -39,11 +37,58 @@ const OPEN_MAX: usize = 4_096;
 const CONFIDENCE_THRESHOLD: u8 = 4;
 const CONFIDENCE_MAX: u8 = 8 * CONFIDENCE_THRESHOLD;
 
-/// A connection being established: its process and the correlation ID that it is for (0 if none).
+/// Evidence that a process serves several requests on one thread.
 #[derive(Debug, Clone, Copy)]
-pub(super) struct Connecting {
-    pub(super) pid: u32,
-    pub(super) correlation_id: u64,
+pub(crate) enum Evidence {
+    /// A request arrived before the response to an earlier one was complete.
+    Overlap { pid: u32 },
+    /// This thread read several requests at once.
+    BatchedReads(Task),
+    /// A request and its response were handled by different threads.
+    ThreadChange { pid: u32 },
+}
+
+impl Evidence {
+    pub(crate) fn pid(self) -> u32 {
+        match self {
+            Self::Overlap { pid } | Self::ThreadChange { pid } | Self::BatchedReads(Task { pid, .. }) => pid,
+        }
+    }
+}
+
+/// The processes that serve several requests on one thread.
+#[derive(Debug, Default)]
+pub(super) struct EventLoops(FxHashMap<u32, EventLoop>);
+
+impl EventLoops {
+    pub(super) fn contains(&self, pid: u32) -> bool {
+        self.0.contains_key(&pid)
+    }
+
+    pub(super) fn of_process(&mut self, pid: u32) -> Option<&mut EventLoop> {
+        self.0.get_mut(&pid)
+    }
+
+    /// The event loop that a task runs in. Distinguishable coroutines need no heuristics.
+    pub(super) fn of_task(&mut self, task: Task) -> Option<&mut EventLoop> {
+        self.of_process(task.pid).filter(|_| task.coroutine == 0)
+    }
+
+    /// Marks a process as an event loop. Its `pending` requests are read only if it was not one before.
+    pub(super) fn insert(&mut self, pid: u32, pending: impl Iterator<Item = u64>) -> &mut EventLoop {
+        if self.0.len() >= LOOPS_MAX && !self.contains(pid) {
+            self.0.clear();
+        }
+        self.0.entry(pid).or_insert_with(|| {
+            let mut event_loop = EventLoop::default();
+            pending.for_each(|correlation_id| event_loop.on_request(correlation_id));
+            event_loop
+        })
+    }
+
+    pub(super) fn remove(&mut self, pid: u32) {
+        self.0.remove(&pid);
+    }
 }
 
 /// State of one event loop process.
@@ -71,6 +116,11 @@ impl EventLoop {
         }
     }
 
+    /// Records that the process moves work between threads.
+    pub(super) fn on_thread_change(&mut self) {
+        self.moving.get_or_insert_default();
+    }
+
     /// Records that a request got its response or never will.
     pub(super) fn on_request_done(&mut self, correlation_id: u64) {
         self.open.remove(&correlation_id);
@@ -81,7 +131,7 @@ impl EventLoop {
 
     /// Returns the request that a thread continues with when it starts something. Completed requests are
     /// skipped, because each would shift all later ones by one.
-    fn next(&mut self, thread: &mut Thread) -> u64 {
+    pub(super) fn next(&mut self, thread: &mut Thread) -> u64 {
         let Self { open, moving, .. } = self;
         let ready = moving.as_mut().unwrap_or(&mut thread.next);
         let next =
@@ -91,7 +141,7 @@ impl EventLoop {
     }
 
     /// Sets a thread's correlation ID when it sends to a server. `begins` is whether a new request starts.
-    pub(super) fn choose(&mut self, thread: &mut Thread, socket: &mut Socket, begins: bool) {
+    pub(super) fn choose(&mut self, thread: &mut Thread, socket: &mut SocketLinks, begins: bool) {
         if !begins {
             return;
         }
@@ -99,9 +149,9 @@ impl EventLoop {
         // data.
         let begun_for = if socket.has_sent { 0 } else { std::mem::take(&mut socket.opened_for) };
         thread.correlation_id = if begun_for == 0 { self.next(thread) } else { begun_for };
-        socket.correlation_id = thread.correlation_id;
-        socket.is_low_confidence = self.open.len() > 1 && self.confidence < CONFIDENCE_THRESHOLD;
-        if let Some(has_downstream) = self.open.get_mut(&socket.correlation_id) {
+        socket.link.correlation_id = thread.correlation_id;
+        socket.link.is_low_confidence = self.open.len() > 1 && self.confidence < CONFIDENCE_THRESHOLD;
+        if let Some(has_downstream) = self.open.get_mut(&socket.link.correlation_id) {
             *has_downstream = true;
         }
     }
@@ -127,82 +177,6 @@ impl EventLoop {
             && self.open.contains_key(&correlation_id)
         {
             ready.push_back(correlation_id);
-        }
-    }
-}
-
-impl Sockets {
-    /// Records the correlation ID of a new connection, which is that of its thread.
-    pub(super) fn connecting(&mut self, socket: u64, task: Task) {
-        let thread = self.threads.at(task);
-        thread.has_written = true;
-        let correlation_id = match self.loops.get_mut(&task.pid).filter(|_| task.coroutine == 0) {
-            Some(known) => known.next(thread),
-            None => thread.correlation_id,
-        };
-        if self.connecting.len() >= CONNECTING_MAX {
-            self.connecting.clear();
-        }
-        self.connecting.insert(socket, Connecting { pid: task.pid, correlation_id });
-    }
-
-    /// Handles a change of direction on a socket, and checks whether it shows that the process serves several
-    /// requests on one thread.
-    pub(super) fn on_turn(&mut self, key: Key, task: Task, way: IoDirection) {
-        // Distinguishable coroutines need no heuristics.
-        if task.coroutine != 0 {
-            return;
-        }
-        let Some(socket) = self.sockets.get_mut(&key) else { return };
-        if socket.protocol() == L7Protocol::Unknown || key.peer.is_some() {
-            return;
-        }
-        let is_client = socket.is_client_now();
-        if is_client == (way == IoDirection::Out) {
-            socket.request_thread = task.thread;
-            let thread = self.threads.at(task);
-            let on_request =
-                if is_client { 0 } else { std::mem::replace(&mut thread.request_socket, key.socket) };
-            if on_request != 0 && on_request != key.socket {
-                self.mark_event_loop(task.pid, false);
-            }
-        } else {
-            let asker = socket.request_thread;
-            self.threads.clear_request_socket(asker, key.socket);
-            if asker != 0 && asker != task.thread {
-                self.mark_event_loop(task.pid, true);
-            }
-        }
-    }
-
-    /// Marks a process as an event loop if one of its threads has read several requests at once.
-    pub(super) fn detect_batched_reads(&mut self, task: Task) {
-        let several = self.threads.at(task).next.len() > 1;
-        if several && task.coroutine == 0 && !self.loops.contains_key(&task.pid) {
-            self.mark_event_loop(task.pid, false);
-            let Self { loops, threads, .. } = self;
-            let traces = threads.at(task).next.iter();
-            traces.for_each(|correlation_id| loops.entry(task.pid).or_default().on_request(*correlation_id));
-        }
-    }
-
-    /// Marks a process as an event loop. `moves` is whether its work moves between threads.
-    pub(super) fn mark_event_loop(&mut self, pid: u32, moves: bool) {
-        if self.loops.len() >= LOOPS_MAX && !self.loops.contains_key(&pid) {
-            self.loops.clear();
-        }
-        let known = self.loops.entry(pid).or_insert_with(|| {
-            let mut known = EventLoop::default();
-            for (_, socket) in self.sockets.iter_mut() {
-                let is_open = socket.parser.as_ref().is_some_and(|conversation| conversation.is_open());
-                if socket.pid == pid && is_open && !socket.is_client_now() {
-                    known.on_request(socket.correlation_id);
-                }
-            }
-            known
-        });
-        if moves {
-            known.moving.get_or_insert_default();
         }
     }
 }

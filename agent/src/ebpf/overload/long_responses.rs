@@ -7,7 +7,7 @@
 use metaflow_protocols::Transport;
 use rustc_hash::FxHashMap;
 
-use super::{Key, Sockets};
+use super::SocketLoad;
 use crate::ebpf::events::source;
 
 /// Maximum number of sources, matching the capacity of the kernel's map. All others are copied in full.
@@ -23,7 +23,7 @@ pub(super) struct BriefSources {
 }
 
 impl BriefSources {
-    fn update(&mut self, source: u64, is_brief: bool) {
+    fn set(&mut self, source: u64, is_brief: bool) {
         let known = self.known.get(&source).copied();
         if known == Some(false) || known == Some(is_brief) {
             return;
@@ -51,25 +51,20 @@ impl BriefSources {
     pub(super) fn resend_all(&mut self) {
         self.changed = self.known.iter().filter(|(_, is_brief)| **is_brief).map(|(s, b)| (*s, *b)).collect();
     }
-}
 
-impl Sockets {
     /// Updates a socket's sources once its protocol has been detected.
-    pub(super) fn update_copy_limits(&mut self, key: Key) {
-        let Some(socket) = self.sockets.get(&key) else { return };
-        let is_brief = metaflow_protocols::skips_response_bodies(socket.protocol());
+    pub(super) fn update(&mut self, socket: &SocketLoad<'_>) {
+        let is_brief = metaflow_protocols::skips_response_bodies(socket.protocol);
         if socket.is_tls {
-            let is_server = !socket.is_client_now();
-            self.brief.update(source::plain_text(socket.pid, is_server), is_brief);
+            self.set(source::plain_text(socket.pid, !socket.is_client), is_brief);
             // Requests are never shortened, because they may have long headers or statements.
-            self.brief.update(source::plain_text(socket.pid, !is_server), false);
+            self.set(source::plain_text(socket.pid, socket.is_client), false);
         } else if socket.ends.transport == Transport::Tcp {
-            self.brief.update(source::port(socket.server().local.port()), is_brief);
+            self.set(source::port(socket.server().local.port()), is_brief);
         }
     }
 
-    /// Returns the sources (see [`source`]) whose copy limit has changed since the last call.
-    pub fn take_brief_sources(&mut self) -> Vec<(u64, bool)> {
-        std::mem::take(&mut self.brief.changed)
+    pub(super) fn take_changed(&mut self) -> Vec<(u64, bool)> {
+        std::mem::take(&mut self.changed)
     }
 }

@@ -17,12 +17,13 @@
 
 use std::collections::VecDeque;
 
-use metaflow_schema::enums::{L7Protocol, ObservationPoint};
+use metaflow_protocols::{is_multiplexed, is_sequential};
 use rustc_hash::FxHashSet;
 
-use super::threads::RecentMap;
-use super::{Key, ProcessRequest, Sockets};
+use super::links::Connection;
+use super::threads::{Thread, Threads};
 use crate::ebpf::events::{Task, TaskAction};
+use crate::ebpf::recent_map::RecentMap;
 
 /// Maximum number of work sources per task or queue.
 const SOURCES_MAX: usize = 16;
@@ -79,7 +80,7 @@ struct Attribution {
 }
 
 impl Tasks {
-    pub(super) fn on_request(&mut self, correlation_id: u64) {
+    fn on_request(&mut self, correlation_id: u64) {
         if self.open.len() >= OPEN_MAX {
             self.open.clear();
         }
@@ -217,17 +218,15 @@ impl Tasks {
         }
         Attribution { correlation_id, is_heuristic: all > 1 }
     }
-}
 
-impl Sockets {
-    pub(super) fn act(&mut self, task: Task, act: TaskAction, other: u64) {
-        let worker = self.threads.at(task);
+    pub(super) fn on_action(&mut self, threads: &mut Threads, task: Task, act: TaskAction, other: u64) {
+        let worker = threads.at(task);
         let serves = worker.served_socket != 0;
         match act {
             TaskAction::Spawns => {
                 let correlation_id = worker.unspawned_streams.pop_front().unwrap_or(worker.correlation_id);
                 if correlation_id != 0 {
-                    let child = self.threads.at(Task { coroutine: other, ..task });
+                    let child = threads.at(Task { coroutine: other, ..task });
                     child.correlation_id = correlation_id;
                     child.inherits = true;
                 }
@@ -235,77 +234,68 @@ impl Sockets {
             // A task that serves a request also wakes the tasks that it passes work to, but the queues are
             // better evidence.
             TaskAction::Wakes => {
-                let woken = self.threads.at(Task { coroutine: other, ..task }).served_socket;
+                let woken = threads.at(Task { coroutine: other, ..task }).served_socket;
                 if !serves && woken == 0 {
-                    self.tasks.wakes(task, other);
+                    self.wakes(task, other);
                 }
             }
-            TaskAction::Waits => self.tasks.waits(task, other),
+            TaskAction::Waits => self.waits(task, other),
             TaskAction::Sends => {
                 let (correlation_id, inherits) = (worker.correlation_id, worker.inherits);
-                let is_open = self.tasks.open.contains(&correlation_id);
-                let work = if serves || (inherits && !self.tasks.consumes_queue(task)) {
+                let is_open = self.open.contains(&correlation_id);
+                let work = if serves || (inherits && !self.consumes_queue(task)) {
                     Some(if is_open { correlation_id } else { 0 })
-                } else if self.tasks.has_sources(task) {
+                } else if self.has_sources(task) {
                     None
                 } else {
                     Some(0)
                 };
-                self.tasks.sends(task, other, work);
+                self.sends(task, other, work);
             }
         }
     }
 
-    /// Handles a coroutine reading a request from a connection that it serves.
-    pub(super) fn on_coroutine_request(&mut self, key: Key, task: Task, begins: bool, is_stream: bool) {
-        let Some(socket) = self.sockets.get_mut(&key) else { return };
-        socket.is_heuristic = false;
-        if task.coroutine == 0 {
-            return;
-        }
-        let worker = self.threads.at(task);
+    /// Handles a coroutine reading from a connection that it serves. `begins` is whether a new request
+    /// starts, and `is_stream` whether that request is one of several concurrent streams.
+    pub(super) fn on_receive(
+        &mut self,
+        worker: &mut Thread,
+        socket: &Connection<'_>,
+        begins: bool,
+        is_stream: bool,
+    ) {
         worker.serves_concurrently |=
-            worker.correlation_id != 0 && worker.served_socket != 0 && worker.served_socket != key.socket;
-        worker.served_socket = key.socket;
+            worker.correlation_id != 0 && worker.served_socket != 0 && worker.served_socket != socket.id;
+        worker.served_socket = socket.id;
         if begins {
+            let correlation_id = socket.links.link.correlation_id;
             if is_stream {
-                worker.begin_stream(socket.correlation_id);
+                worker.begin_stream(correlation_id);
             }
-            self.tasks.on_request(socket.correlation_id);
+            self.on_request(correlation_id);
         }
     }
 
     /// Sets the correlation ID for data that a coroutine sends to a server. `begins` is whether a new request
     /// starts.
-    pub(super) fn on_coroutine_send(&mut self, key: Key, task: Task, begins: bool) {
-        let Some(socket) = self.sockets.get_mut(&key) else { return };
-        let worker = self.threads.at(task);
-        let is_multiplexed = socket.protocol() == L7Protocol::Http2;
+    pub(super) fn on_send(&mut self, task: Task, worker: &Thread, socket: &mut Connection<'_>, begins: bool) {
+        let has_streams = is_multiplexed(socket.protocol);
         let sends_itself = worker.served_socket != 0
             || if worker.inherits {
-                !is_multiplexed && !self.tasks.consumes_queue(task)
+                !has_streams && !self.consumes_queue(task)
             } else {
-                !self.tasks.has_sources(task)
+                !self.has_sources(task)
             };
+        let link = &mut socket.links.link;
         if sends_itself {
-            socket.correlation_id = if worker.inherits && !self.tasks.open.contains(&worker.correlation_id) {
-                0
-            } else {
-                worker.correlation_id
-            };
-            socket.is_heuristic = worker.serves_concurrently;
+            let is_stale = worker.inherits && !self.open.contains(&worker.correlation_id);
+            link.correlation_id = if is_stale { 0 } else { worker.correlation_id };
+            link.is_heuristic = worker.serves_concurrently;
         } else if begins {
-            let one_by_one = is_multiplexed || socket.protocol() == L7Protocol::Http1;
-            let Attribution { correlation_id, is_heuristic } = self.tasks.take(task, one_by_one);
-            socket.correlation_id = correlation_id;
-            socket.is_heuristic = is_heuristic;
-        }
-    }
-
-    /// Retires a completed request, which can cause no further requests.
-    pub(super) fn retire_request(&mut self, call: &ProcessRequest) {
-        if call.point == ObservationPoint::ServerProcess {
-            self.tasks.on_request_done(call.correlation_ids[0]);
+            let one_by_one = has_streams || is_sequential(socket.protocol);
+            let Attribution { correlation_id, is_heuristic } = self.take(task, one_by_one);
+            link.correlation_id = correlation_id;
+            link.is_heuristic = is_heuristic;
         }
     }
 }

@@ -7,8 +7,8 @@
 
 use rustc_hash::FxHashMap;
 
-use super::{Key, Sockets};
 use crate::ebpf::events::IoDirection;
+use crate::ebpf::sockets::{Key, Sockets};
 
 /// Direction changes until a request has its response: ClientHello, ServerHello, the end of the handshake
 /// with the request, and the response.
@@ -21,7 +21,7 @@ const PROCESSES_MAX: usize = 64;
 
 /// Progress of the exchange on an encrypted connection.
 #[derive(Debug, Default)]
-pub(super) struct UnseenTls {
+pub(crate) struct UnseenTls {
     way: Option<IoDirection>,
     turns: u8,
     is_counted: bool,
@@ -29,21 +29,21 @@ pub(super) struct UnseenTls {
 
 impl UnseenTls {
     /// Records an encrypted transfer.
-    pub(super) fn transfer(&mut self, way: IoDirection) {
+    pub(crate) fn transfer(&mut self, way: IoDirection) {
         if self.way.replace(way) != Some(way) {
             self.turns = self.turns.saturating_add(1);
         }
     }
 
     /// Whether a connection of this age should be counted.
-    pub(super) fn is_due(&self, age_us: u64) -> bool {
+    pub(crate) fn is_due(&self, age_us: u64) -> bool {
         !self.is_counted && self.turns >= TURNS && age_us >= GRACE_PERIOD_US
     }
 }
 
 impl Sockets {
     /// Counts a connection once if its plaintext was not observed.
-    pub(super) fn count_unseen_tls(&mut self, key: Key) {
+    pub(in crate::ebpf::sockets) fn count_unseen_tls(&mut self, key: Key) {
         let Some(socket) = self.sockets.get_mut(&key) else { return };
         let unseen = &mut socket.unseen_tls;
         if !self.config.tls || !socket.is_tls || socket.parser.is_some() || unseen.is_counted {
@@ -54,14 +54,14 @@ impl Sockets {
         }
         unseen.is_counted = true;
         self.counters.unseen_tls += 1;
-        if self.unseen_tls.len() < PROCESSES_MAX || self.unseen_tls.contains_key(&socket.pid) {
-            *self.unseen_tls.entry(socket.pid).or_default() += 1;
+        if self.tls.unseen.len() < PROCESSES_MAX || self.tls.unseen.contains_key(&socket.pid) {
+            *self.tls.unseen.entry(socket.pid).or_default() += 1;
         }
     }
 
     /// Returns the processes found to have unobserved TLS since the last call, with their connection counts.
     pub fn take_unseen_tls(&mut self) -> FxHashMap<u32, u64> {
-        std::mem::take(&mut self.unseen_tls)
+        std::mem::take(&mut self.tls.unseen)
     }
 }
 

@@ -1,0 +1,104 @@
+//! The correlator's per-socket state, and how it becomes a request's correlation IDs.
+
+use std::collections::VecDeque;
+
+use metaflow_protocols::{RequestRecord, is_multiplexed};
+use metaflow_schema::enums::{L7Protocol, SyscallTraceSource};
+
+use crate::ebpf::events::Task;
+
+/// Maximum number of tracked streams per connection. Servers commonly allow 100 to 250 concurrently.
+const STREAMS_MAX: usize = 256;
+
+/// What the correlator sees of a socket.
+pub(crate) struct Connection<'a> {
+    /// The socket's kernel address.
+    pub(crate) id: u64,
+    /// The process that used it last.
+    pub(crate) pid: u32,
+    pub(crate) is_client: bool,
+    pub(crate) protocol: L7Protocol,
+    pub(crate) links: &'a mut SocketLinks,
+}
+
+/// The incoming request to which some bytes are attributed.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
+pub(crate) struct Link {
+    /// 0 if there is none.
+    pub(crate) correlation_id: u64,
+    /// Whether the correlation ID is heuristic, even if the process is not an event loop.
+    pub(super) is_heuristic: bool,
+    /// Whether that heuristic is below the confidence threshold for reporting (see `event_loops`).
+    pub(super) is_low_confidence: bool,
+}
+
+/// Per-socket state. It is stored with the socket to save a lookup, but only the correlator changes it.
+#[derive(Debug, Default)]
+pub(crate) struct SocketLinks {
+    /// The request that this socket is working on.
+    pub(super) link: Link,
+    /// Correlation ID of the request that the connection was opened for; 0 if there is none or the connect
+    /// was not observed.
+    pub(super) opened_for: u64,
+    /// The thread that sent or read the last request.
+    pub(super) request_thread: u32,
+    /// When the last response ended (Unix time in microseconds).
+    pub(super) served_until: u64,
+    pub(super) has_sent: bool,
+    /// Whether it is used by coroutines that the probes can distinguish.
+    pub(super) has_coroutines: bool,
+    /// Streams that were passed between coroutines, with their correlation IDs.
+    streams: VecDeque<(u32, u64)>,
+}
+
+/// The correlation fields of a [`ProcessRequest`](crate::ebpf::request::ProcessRequest).
+pub(crate) struct RequestLinks {
+    pub(crate) correlation_ids: [u64; 2],
+    pub(crate) inferred_correlation_id: u64,
+    pub(crate) source: SyscallTraceSource,
+}
+
+impl SocketLinks {
+    /// The request that this socket is working on.
+    pub(crate) fn current(&self) -> Link {
+        self.link
+    }
+
+    /// Combines the links of a request's and its response's first bytes. `task` handled the request.
+    pub(crate) fn resolve(
+        &self,
+        record: &RequestRecord,
+        task: Task,
+        [request, response]: [Link; 2],
+        is_event_loop: bool,
+    ) -> RequestLinks {
+        // On a connection shared by several requests, the response may have arrived while the socket was
+        // working on another.
+        let correlation_id =
+            if request.correlation_id == 0 { response.correlation_id } else { request.correlation_id };
+        let inferred_correlation_id = self.stream_correlation_id(record).unwrap_or(correlation_id);
+        let correlation_ids = [if request.is_low_confidence { 0 } else { inferred_correlation_id }; 2];
+        let source = match correlation_ids {
+            [0, 0] => SyscallTraceSource::None,
+            _ if request.is_heuristic => SyscallTraceSource::EventLoop,
+            // Distinguishable coroutines need no heuristics.
+            _ if task.coroutine != 0 => SyscallTraceSource::Coroutine,
+            _ if is_event_loop => SyscallTraceSource::EventLoop,
+            _ => SyscallTraceSource::Thread,
+        };
+        RequestLinks { correlation_ids, inferred_correlation_id, source }
+    }
+
+    pub(super) fn set_stream(&mut self, stream: u32, correlation_id: u64) {
+        if self.streams.len() >= STREAMS_MAX {
+            self.streams.pop_front();
+        }
+        self.streams.push_back((stream, correlation_id));
+    }
+
+    fn stream_correlation_id(&self, record: &RequestRecord) -> Option<u64> {
+        let mut newest_first = self.streams.iter().rev();
+        let (_, correlation_id) = newest_first.find(|(stream, _)| u64::from(*stream) == record.request_id)?;
+        is_multiplexed(record.protocol).then_some(*correlation_id)
+    }
+}

@@ -1,0 +1,106 @@
+//! Per-thread and per-coroutine state: the request that each is working on.
+
+use std::collections::VecDeque;
+
+use super::thread_pools::PoolThread;
+use crate::ebpf::events::Task;
+use crate::ebpf::recent_map::{RecentMap, Worker};
+
+/// Maximum number of streams waiting for their connection to be identified.
+pub(super) const DEFERRED_STREAMS_MAX: usize = 64;
+
+/// Maximum number of streams waiting for a task to be spawned. For servers that spawn none, the queue would
+/// otherwise grow without bound.
+const UNSPAWNED_STREAMS_MAX: usize = 256;
+
+#[derive(Debug, Default)]
+pub(super) struct Thread {
+    /// Correlation ID of the most recent incoming request that is still pending, or 0 if none.
+    pub(super) correlation_id: u64,
+    /// The requests for which it has read data since its last write, in order. It continues with each in
+    /// turn.
+    pub(super) next: VecDeque<u64>,
+    pub(super) has_written: bool,
+    /// The socket with an incoming request whose response has not started, or 0 if none.
+    pub(super) request_socket: u64,
+    pub(super) pool: PoolThread,
+    /// Streams whose connection is not known yet, with their correlation IDs.
+    pub(super) deferred_streams: Vec<(u32, u64)>,
+    /// For a coroutine, the socket of its last incoming request; 0 if it serves none.
+    pub(super) served_socket: u64,
+    /// Whether it received a request on a second socket before responding to the first.
+    pub(super) serves_concurrently: bool,
+    /// Whether it inherited its correlation ID from the task that spawned it.
+    pub(super) inherits: bool,
+    /// Streams whose headers it has read and for which it will spawn tasks.
+    pub(super) unspawned_streams: VecDeque<u64>,
+}
+
+impl Thread {
+    /// Records a read.
+    pub(super) fn on_read(&mut self) {
+        if std::mem::take(&mut self.has_written) {
+            self.next.clear();
+        }
+    }
+
+    /// Records that it has read a request, or a downstream response for that request.
+    pub(super) fn has_read(&mut self, correlation_id: u64) {
+        if self.next.len() < UNSPAWNED_STREAMS_MAX {
+            self.next.push_back(correlation_id);
+        }
+    }
+
+    pub(super) fn begin_stream(&mut self, correlation_id: u64) {
+        if self.unspawned_streams.len() >= UNSPAWNED_STREAMS_MAX {
+            self.unspawned_streams.pop_front();
+        }
+        self.unspawned_streams.push_back(correlation_id);
+    }
+}
+
+#[derive(Debug, Default)]
+pub(super) struct Threads {
+    workers: RecentMap<Worker, Thread>,
+    /// Correlation IDs that a coroutine has left for another, keyed by process and address.
+    handovers: RecentMap<(u32, u64), u64>,
+}
+
+impl Threads {
+    pub(super) fn at(&mut self, task: Task) -> &mut Thread {
+        self.workers.at(Worker::of(task))
+    }
+
+    /// Records that a request that a thread read from a socket is getting its response, or never will.
+    pub(super) fn clear_request_socket(&mut self, thread: u32, socket: u64) {
+        let worker = Worker::Thread(thread);
+        if self.workers.get(&worker).is_some_and(|thread| thread.request_socket == socket) {
+            self.workers.at(worker).request_socket = 0;
+        }
+    }
+
+    pub(super) fn remove(&mut self, task: Task) {
+        self.workers.remove(&Worker::Thread(task.thread));
+    }
+
+    /// Makes a new coroutine inherit its creator's correlation ID.
+    pub(super) fn spawn(&mut self, task: Task, child: u64) {
+        let correlation_id = self.workers.get(&Worker::of(task)).map_or(0, |parent| parent.correlation_id);
+        // Most coroutines are not spawned for a request and need no entry.
+        if correlation_id != 0 {
+            self.at(Task { coroutine: child, ..task }).correlation_id = correlation_id;
+        }
+    }
+
+    pub(super) fn hand_over(&mut self, task: Task, address: u64) {
+        let correlation_id = self.workers.get(&Worker::of(task)).map_or(0, |worker| worker.correlation_id);
+        *self.handovers.at((task.pid, address)) = correlation_id;
+    }
+
+    /// Replaces a coroutine's correlation ID with the one that was handed over.
+    pub(super) fn take_over(&mut self, task: Task, address: u64) -> u64 {
+        let correlation_id = self.handovers.get(&(task.pid, address)).copied().unwrap_or(0);
+        self.at(task).correlation_id = correlation_id;
+        correlation_id
+    }
+}
