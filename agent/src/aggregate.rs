@@ -21,6 +21,7 @@ mod deduplicate;
 mod dns_retries;
 mod held_batches;
 mod host;
+mod input;
 mod interfaces;
 mod log_sampling;
 mod logs;
@@ -38,6 +39,7 @@ use std::{sync::Arc, time::Duration};
 use metaflow_schema::{Table, enums::L7Type, tables};
 use metaflow_wire::Columns;
 
+pub use input::Input;
 pub use nat::Translation;
 pub use row_peers::{HostInfo, UnknownHost};
 pub use seen_servers::{MULTIPLE_PIDS, Server, ServerObservation};
@@ -45,7 +47,7 @@ pub use seen_servers::{MULTIPLE_PIDS, Server, ServerObservation};
 use crate::ebpf::events;
 use crate::ebpf::request::{ProcessRequest, RequestSums};
 use crate::endpoints::FlowEndpoints;
-use crate::network::flow::{FlowInfo, FlowReport, Output};
+use crate::network::flow::{FlowInfo, FlowReport};
 use metaflow_protocols::{BoxedRequestRecord, RequestRecord};
 
 use columns::{Builder, set_row};
@@ -181,10 +183,10 @@ impl Emitter {
         self.limit.set(rows);
     }
 
-    /// Processes one output of the flow table or the probes. `now` is this process's clock, in microseconds.
-    pub fn accept(&mut self, output: &mut Output, now: u64, host: &dyn HostInfo) {
+    /// Processes and drains one input. `now` is this process's clock, in microseconds.
+    pub fn accept(&mut self, input: &mut Input, now: u64, host: &dyn HostInfo) {
         // Handle requests and logs first, because a flow's final report evicts its cached state.
-        for (mut info, mut session) in output.sessions.drain(..) {
+        for (mut info, mut session) in input.sessions.drain(..) {
             let host = self.translate(&mut info, now, host);
             let row_ends = self.peer_cache.row_ends(&info, now, &host);
             if row_ends.is_own(&host) {
@@ -194,7 +196,7 @@ impl Emitter {
             host.add_dialed_address(&mut session.texts);
             self.request((row_ends, info, session, Origin::Packets), now);
         }
-        for call in output.calls.drain(..) {
+        for call in input.calls.drain(..) {
             let ProcessRequest {
                 mut info,
                 point,
@@ -223,9 +225,9 @@ impl Emitter {
             }
         }
         // Reports that see both directions go first, so that they are the ones counted.
-        output.logs.sort_by_key(|report| !is_bidirectional(report));
-        output.seconds.sort_by_key(|report| !is_bidirectional(report));
-        for mut report in output.logs.drain(..) {
+        input.logs.sort_by_key(|report| !is_bidirectional(report));
+        input.seconds.sort_by_key(|report| !is_bidirectional(report));
+        for mut report in input.logs.drain(..) {
             let host = self.translate(&mut report.info, now, host);
             let row_ends = self.peer_cache.row_ends(&report.info, now, &host);
             if row_ends.is_own(&host) {
@@ -238,11 +240,11 @@ impl Emitter {
             set_row!(self.flow_log.columns, { duplicate: is_duplicate });
             cut_when_full(&mut self.flow_log, &self.config, &mut self.chunks);
         }
-        for mut report in output.seconds.drain(..) {
+        for mut report in input.seconds.drain(..) {
             let host = self.translate(&mut report.info, now, host);
             self.accept_second(&report, now, &host);
         }
-        self.accept_processes(output, now, host);
+        self.accept_processes(input, now, host);
         self.counters.collapsed = self.network.collapsed + self.application.collapsed;
     }
 
@@ -259,29 +261,29 @@ impl Emitter {
     }
 
     /// Processes stacks, file events, process events and device rows.
-    fn accept_processes(&mut self, output: &mut Output, now: u64, host: &dyn HostInfo) {
+    fn accept_processes(&mut self, input: &mut Input, now: u64, host: &dyn HostInfo) {
         let Self { stacks, files, process_events, devices, config, chunks, counters, .. } = self;
         let mut is_own = |pid: u32| {
             let is_own = host.is_own(pid);
             counters.own += u64::from(is_own);
             is_own
         };
-        output.stacks.retain(|row| !is_own(row.pid));
-        output.files.retain(|row| !is_own(row.pid));
+        input.stacks.retain(|row| !is_own(row.pid));
+        input.files.retain(|row| !is_own(row.pid));
         let truncated = &mut counters.truncated;
-        for row in output.stacks.drain(..) {
+        for row in input.stacks.drain(..) {
             host::push_stack(stacks, &row, now, truncated);
             cut_when_full(stacks, config, chunks);
         }
-        for row in output.files.drain(..) {
+        for row in input.files.drain(..) {
             host::push_file(files, &row, now, truncated);
             cut_when_full(files, config, chunks);
         }
-        for row in output.lifecycle_events.drain(..) {
+        for row in input.lifecycle_events.drain(..) {
             host::push_process_event(process_events, &row, now, truncated);
             cut_when_full(process_events, config, chunks);
         }
-        for row in output.devices.drain(..) {
+        for row in input.devices.drain(..) {
             host::push_device(devices, &row, now, truncated);
             cut_when_full(devices, config, chunks);
         }

@@ -144,11 +144,11 @@ fn a_request_to_a_virtual_address_counts_once_at_its_real_server_as_root() {
     server.expect_line("listens");
     let mut source = LiveSource::open(LiveConfig::default()).unwrap();
     client.go();
-    let mut output = capture(&mut source);
+    let mut input = aggregate::Input::from(capture(&mut source));
 
     let mut emitter = Emitter::new(aggregate::Config::default());
     let (mut conntrack, host) = (Conntrack::default(), Host::default());
-    emitter.accept(&mut output, clock::now(), &conntrack.wrap(&host));
+    emitter.accept(&mut input, clock::now(), &conntrack.wrap(&host));
     emitter.finish(clock::now());
     let chunks = emitter.take();
     assert_eq!(column(&chunks, "application_map.1s", "request").iter().sum::<u64>(), REQUESTS as u64);

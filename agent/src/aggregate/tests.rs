@@ -144,9 +144,9 @@ fn totals(chunks: &[Chunk]) -> Totals {
     totals
 }
 
-fn run(config: Config, output: &mut Output) -> (Vec<Chunk>, Counters) {
+fn run(config: Config, input: &mut Input) -> (Vec<Chunk>, Counters) {
     let mut emitter = Emitter::new(config);
-    emitter.accept(output, BEGIN, &UnknownHost);
+    emitter.accept(input, BEGIN, &UnknownHost);
     emitter.finish(BEGIN);
     assert!(emitter.is_empty());
     (emitter.take(), emitter.counters())
@@ -165,19 +165,19 @@ proptest! {
         keys in 1usize..20,
         rows in 1u32..10,
     ) {
-        let mut output = Output::default();
+        let mut input = Input::default();
         for (client, second, endpoint, duration) in &sessions {
             let time = BEGIN + second * 1_000_000;
             let made = session(time, &format!("/{endpoint}"), ResponseStatus::Normal, *duration);
-            output.sessions.push((facts(1, *client, 80), made));
+            input.sessions.push((facts(1, *client, 80), made));
         }
         for (flow, second, bytes) in &seconds {
             let facts = facts(*flow, u8::try_from(*flow).unwrap(), 80);
-            output.seconds.push(report(facts, *second, *bytes, CloseType::ForcedReport));
-            output.logs.push(report(facts, *second, *bytes, CloseType::ForcedReport));
+            input.seconds.push(report(facts, *second, *bytes, CloseType::ForcedReport));
+            input.logs.push(report(facts, *second, *bytes, CloseType::ForcedReport));
         }
         let config = Config { interval_keys: keys, batch_rows: rows, ..Config::default() };
-        let (chunks, counters) = run(config, &mut output);
+        let (chunks, counters) = run(config, &mut input);
         let totals = totals(&chunks);
 
         let durations: u64 = sessions.iter().filter_map(|(.., duration)| *duration).sum();
@@ -222,8 +222,8 @@ fn an_interval_waits_for_late_data_and_later_rows_still_go_out() {
     let mut emitter = Emitter::new(Config { batch_age: Duration::ZERO, ..Config::default() });
     let send = |emitter: &mut Emitter, offset: u64, now: u64| {
         let made = session(BEGIN + offset, "/", ResponseStatus::Normal, Some(100));
-        let mut output = Output { sessions: vec![(facts(1, 1, 80), made)], ..Default::default() };
-        emitter.accept(&mut output, BEGIN + now, &UnknownHost);
+        let mut input = Input { sessions: vec![(facts(1, 1, 80), made)], ..Default::default() };
+        emitter.accept(&mut input, BEGIN + now, &UnknownHost);
     };
     let rows_1s = |emitter: &mut Emitter, now: u64| {
         emitter.tick(BEGIN + now, BEGIN + now);
@@ -242,16 +242,16 @@ fn an_interval_waits_for_late_data_and_later_rows_still_go_out() {
 
 #[test]
 fn errors_and_timeouts_are_counted_with_their_requests() {
-    let mut output = Output::default();
+    let mut input = Input::default();
     for (status, duration) in [
         (ResponseStatus::Normal, Some(1)),
         (ResponseStatus::ClientError, Some(2)),
         (ResponseStatus::ServerError, Some(3)),
         (ResponseStatus::Timeout, None),
     ] {
-        output.sessions.push((facts(1, 1, 80), session(BEGIN, "/", status, duration)));
+        input.sessions.push((facts(1, 1, 80), session(BEGIN, "/", status, duration)));
     }
-    let (chunks, _) = run(Config::default(), &mut output);
+    let (chunks, _) = run(Config::default(), &mut input);
     let chunk = of_table(&chunks, &APPLICATION_MAP_1S);
     let columns =
         ["request", "response", "client_error", "server_error", "timeout", "rrt_sum", "rrt_count", "rrt_max"];
@@ -270,8 +270,8 @@ fn pending_request_counts_once_a_minute_and_has_no_row() {
         let calls =
             [ClientProcess, ServerProcess].map(|point| call_of(facts(2, 1, 80), point, waits.clone(), None));
         let sessions = vec![(facts(1, 1, 80), waits)];
-        let mut output = Output { sessions, calls: calls.into(), ..Default::default() };
-        emitter.accept(&mut output, now, &UnknownHost);
+        let mut input = Input { sessions, calls: calls.into(), ..Default::default() };
+        emitter.accept(&mut input, now, &UnknownHost);
     }
     emitter.finish(BEGIN + 61_000_000);
     let chunks = emitter.take();
@@ -292,7 +292,7 @@ fn request_stops_pending_after_client_timeout() {
         let mut request = session(now, "/", status, None);
         request.is_pending = is_pending;
         let calls = vec![call_of(facts(2, 1, 80), point, request, None)];
-        emitter.accept(&mut Output { calls, ..Default::default() }, now, &UnknownHost);
+        emitter.accept(&mut Input { calls, ..Default::default() }, now, &UnknownHost);
         emitter.tick(now + 2_000_000, now + 2_000_000);
     };
     tell(0, ServerProcess, ResponseStatus::Unknown, true);
@@ -310,13 +310,13 @@ fn request_stops_pending_after_client_timeout() {
 
 #[test]
 fn minute_histogram_merges_its_seconds() {
-    let mut output = Output::default();
+    let mut input = Input::default();
     for at in 0..100 {
         let duration = if at % 50 == 0 { 1_000_000 } else { 20_000 };
         let made = session(BEGIN + at * 100_000, "/", ResponseStatus::Normal, Some(duration));
-        output.sessions.push((facts(1, 1, 80), made));
+        input.sessions.push((facts(1, 1, 80), made));
     }
-    let (chunks, _) = run(Config::default(), &mut output);
+    let (chunks, _) = run(Config::default(), &mut input);
     let chunk = of_table(&chunks, &APPLICATION_MAP_1M);
     let histogram = column(chunk, "rrt_histogram")[0] as usize;
     assert_eq!(chunk.columns.strings[histogram], "9849,271");
@@ -324,13 +324,13 @@ fn minute_histogram_merges_its_seconds() {
 
 #[test]
 fn too_many_keys_lose_details_and_not_counts() {
-    let mut output = Output::default();
+    let mut input = Input::default();
     for endpoint in 0..1_000 {
         let client = u8::try_from(endpoint % 200).unwrap();
         let made = session(BEGIN, &format!("/{endpoint}"), ResponseStatus::Normal, Some(1));
-        output.sessions.push((facts(1 + endpoint, client, 80), made));
+        input.sessions.push((facts(1 + endpoint, client, 80), made));
     }
-    let (chunks, counters) = run(Config { interval_keys: 50, ..Config::default() }, &mut output);
+    let (chunks, counters) = run(Config { interval_keys: 50, ..Config::default() }, &mut input);
     let (rows, requests, ..) = totals(&chunks)["application_map.1s"];
     assert_eq!(requests, 1_000);
     assert!(rows <= 151, "{rows} rows");
@@ -349,10 +349,10 @@ impl HostInfo for Here {
 
 #[test]
 fn rows_carry_point_and_process() {
-    let mut output = Output::default();
-    output.logs.push(report(facts(1, 1, 80), 0, 100, CloseType::Finish));
+    let mut input = Input::default();
+    input.logs.push(report(facts(1, 1, 80), 0, 100, CloseType::Finish));
     let mut emitter = Emitter::new(Config::default());
-    emitter.accept(&mut output, BEGIN, &Here);
+    emitter.accept(&mut input, BEGIN, &Here);
     emitter.finish(BEGIN);
     let chunks = emitter.take();
     assert_eq!(column(&chunks[0], "server_pid"), [77]);
@@ -363,10 +363,10 @@ fn rows_carry_point_and_process() {
 
 #[test]
 fn long_strings_are_truncated_marked_and_counted() {
-    let mut output = Output::default();
+    let mut input = Input::default();
     let endpoint = "ä".repeat(300);
-    output.sessions.push((facts(1, 1, 80), session(BEGIN, &endpoint, ResponseStatus::Normal, Some(1))));
-    let (chunks, counters) = run(Config::default(), &mut output);
+    input.sessions.push((facts(1, 1, 80), session(BEGIN, &endpoint, ResponseStatus::Normal, Some(1))));
+    let (chunks, counters) = run(Config::default(), &mut input);
     let cut = format!("{}\u{2026}", "ä".repeat(126));
     for table in [&L7_FLOW_LOG, &APPLICATION_MAP_1S] {
         assert!(of_table(&chunks, table).columns.strings.contains(&cut), "{}", table.name);
@@ -382,8 +382,8 @@ fn attributes_column_is_omitted_when_unused() {
             session.texts.add_attributes(attributes);
             (facts(1, 1, 80), session)
         };
-        let mut output = Output { sessions: attributes.iter().map(of).collect(), ..Output::default() };
-        let (chunks, _) = run(Config::default(), &mut output);
+        let mut input = Input { sessions: attributes.iter().map(of).collect(), ..Input::default() };
+        let (chunks, _) = run(Config::default(), &mut input);
         let log = of_table(&chunks, &L7_FLOW_LOG);
         let text = |at: u64| log.columns.strings[at as usize].clone();
         column(log, "attributes").into_iter().map(text).collect::<Vec<_>>()
@@ -394,12 +394,12 @@ fn attributes_column_is_omitted_when_unused() {
 
 #[test]
 fn batches_with_shared_long_strings_stay_within_node_limits() {
-    let mut output = Output::default();
+    let mut input = Input::default();
     let statement = "x".repeat(4_000);
     for at in 0..2_000 {
-        output.sessions.push((facts(at, 1, 80), session(BEGIN, &statement, ResponseStatus::Normal, Some(1))));
+        input.sessions.push((facts(at, 1, 80), session(BEGIN, &statement, ResponseStatus::Normal, Some(1))));
     }
-    let (chunks, _) = run(Config::default(), &mut output);
+    let (chunks, _) = run(Config::default(), &mut input);
     let log: Vec<_> = chunks.iter().filter(|chunk| chunk.table.name == L7_FLOW_LOG.name).collect();
     assert_eq!(log.iter().map(|chunk| chunk.rows).sum::<u32>(), 2_000);
     for chunk in log {
@@ -428,15 +428,15 @@ impl HostInfo for OwnServer {
 
 #[test]
 fn traffic_of_metaflow_itself_is_not_reported() {
-    let mut output = Output::default();
+    let mut input = Input::default();
     for (flow_id, port) in [(1, 8123), (2, 80)] {
         let facts = facts(flow_id, 1, port);
-        output.sessions.push((facts, session(BEGIN, "/", ResponseStatus::Normal, Some(5))));
-        output.logs.push(report(facts, 0, 100, CloseType::Finish));
-        output.seconds.push(report(facts, 0, 100, CloseType::Finish));
+        input.sessions.push((facts, session(BEGIN, "/", ResponseStatus::Normal, Some(5))));
+        input.logs.push(report(facts, 0, 100, CloseType::Finish));
+        input.seconds.push(report(facts, 0, 100, CloseType::Finish));
     }
     let mut emitter = Emitter::new(Config::default());
-    emitter.accept(&mut output, BEGIN, &OwnServer);
+    emitter.accept(&mut input, BEGIN, &OwnServer);
     let counters = emitter.counters();
     assert_eq!((counters.own, counters.sessions, counters.flows), (3, 1, 1));
     emitter.finish(BEGIN);
@@ -448,7 +448,7 @@ fn traffic_of_metaflow_itself_is_not_reported() {
 #[test]
 fn stacks_and_host_events_become_rows() {
     let mut emitter = Emitter::new(Config::default());
-    let mut output = Output {
+    let mut input = Input {
         stacks: vec![crate::profiling::Row {
             pid: 7,
             process: "app".into(),
@@ -478,9 +478,9 @@ fn stacks_and_host_events_become_rows() {
             lived: 3,
             ..Default::default()
         }],
-        ..Output::default()
+        ..Input::default()
     };
-    emitter.accept(&mut output, BEGIN, &UnknownHost);
+    emitter.accept(&mut input, BEGIN, &UnknownHost);
     assert!(!emitter.is_empty());
     emitter.finish(BEGIN);
     let chunks = emitter.take();
@@ -516,8 +516,8 @@ fn unix_socket_rows_are_local_with_both_pids_and_the_path() {
         call_of(FlowInfo { endpoints, ..facts(1, 1, 80) }, point, session, None)
     };
     let calls = vec![call(ObservationPoint::ClientProcess), call(ObservationPoint::ServerProcess)];
-    let mut output = Output { calls, ..Default::default() };
-    let (chunks, _) = run(Config { sees_processes: true, ..Config::default() }, &mut output);
+    let mut input = Input { calls, ..Default::default() };
+    let (chunks, _) = run(Config { sees_processes: true, ..Config::default() }, &mut input);
     let log = of_table(&chunks, &L7_FLOW_LOG);
     assert_eq!((column(log, "client_pid"), column(log, "server_pid")), (vec![3, 3], vec![4, 4]));
     assert!(column(log, "protocol").is_empty() && column(log, "server_port").is_empty());

@@ -24,17 +24,18 @@ use rustc_hash::FxHashMap;
 use tokio::sync::watch;
 
 use super::Process;
+use crate::aggregate::Input;
 use crate::config::{Config, Ebpf, Enabled};
 use crate::ebpf::events::{self, Event};
 use crate::ebpf::loader::{
     Capability, HookMode, Losses, OtherAgent, Probes, RECORDS_MAX, RunTimeMeter, Settings, Verdict,
 };
 use crate::ebpf::overload::{SamplingTimer, merge_calls};
+use crate::ebpf::request::ProcessRequest;
 use crate::ebpf::sockets::{self, Sockets};
 use crate::host::inventory::{OWN_PROGRAMS, ShortLivedProcesses, Snapshot, is_listed};
 use crate::metrics::{Metrics, reason};
 use crate::network::capture::LocalConnections;
-use crate::network::flow::Output;
 use crate::remote_config::ConfigWatch;
 use crate::runtime::limiter::{Shedding, SheddingLevel, cpu_time};
 use crate::runtime::pipeline::{OUTPUT_CHUNK_ROWS, OutputChunk};
@@ -130,7 +131,7 @@ impl EbpfThread {
             running,
             verdicts: FxHashMap::default(),
             queue: process.queue()?,
-            output: Output::default(),
+            requests: Vec::new(),
             metrics: Arc::clone(&process.metrics),
             shedding: Arc::clone(&process.shedding),
             level: SheddingLevel::Normal,
@@ -170,7 +171,8 @@ struct EbpfWorker {
     /// The process verdicts currently installed in the eBPF programs.
     verdicts: FxHashMap<u32, Verdict>,
     queue: SyncSender<OutputChunk>,
-    output: Output,
+    /// Requests that have not been sent to the encoder thread yet.
+    requests: Vec<ProcessRequest>,
     metrics: Arc<Metrics>,
     shedding: Arc<Shedding>,
     /// The shedding level at the last check.
@@ -213,7 +215,7 @@ impl EbpfWorker {
             self.wait();
         }
         self.read();
-        self.sockets.finish(&mut self.output.calls);
+        self.sockets.finish(&mut self.requests);
         self.final_flush();
     }
 
@@ -236,7 +238,7 @@ impl EbpfWorker {
             self.metrics.ebpf_percent.store(0, Ordering::Relaxed);
             self.run_time = RunTimeMeter::default();
         }
-        self.sockets.set_shedding(level >= SheddingLevel::NoRequests, &mut self.output.calls);
+        self.sockets.set_shedding(level >= SheddingLevel::NoRequests, &mut self.requests);
         let may_probe = level < SheddingLevel::Sample;
         match &mut self.probes {
             Some(probes) if !may_probe && !probes.is_paused() => {
@@ -262,7 +264,7 @@ impl EbpfWorker {
     /// Unloading discards the kernel's socket verdicts, so all sockets are closed.
     fn unload(&mut self) {
         self.probes = None;
-        self.sockets.finish(&mut self.output.calls);
+        self.sockets.finish(&mut self.requests);
     }
 
     /// Applies changed settings immediately. The port filters and the listed-only flag are program constants,
@@ -332,7 +334,7 @@ impl EbpfWorker {
             if self.is_full() {
                 break;
             }
-            let known = self.output.calls.len();
+            let known = self.requests.len();
             records += self.read_chunk();
             self.track_short_lived(known);
             if !self.is_full() {
@@ -342,7 +344,7 @@ impl EbpfWorker {
     }
 
     fn is_full(&self) -> bool {
-        self.output.calls.len() >= OUTPUT_CHUNK_ROWS
+        self.requests.len() >= OUTPUT_CHUNK_ROWS
     }
 
     /// Whether executables or libraries are awaiting analysis.
@@ -356,7 +358,7 @@ impl EbpfWorker {
 
     fn read_chunk(&mut self) -> usize {
         let now_ms = self.now_ms();
-        let Self { probes: Some(probes), sockets, output, metrics, indirect, .. } = self else { return 0 };
+        let Self { probes: Some(probes), sockets, requests, metrics, indirect, .. } = self else { return 0 };
         let mut began = Vec::new();
         let taken = probes.poll(&mut |record| {
             if let Some(pid) = events::indirect_sender(record) {
@@ -364,11 +366,11 @@ impl EbpfWorker {
             }
             match events::read(record) {
                 Ok(Event::Exec { task }) => began.push(task.pid),
-                Ok(event) => sockets.event(&event, &mut output.calls),
+                Ok(event) => sockets.event(&event, requests),
                 // Packet capture also sees this traffic.
                 Err(error) => tracing::trace!(%error, "failed to decode record"),
             }
-            if output.calls.len() < OUTPUT_CHUNK_ROWS {
+            if requests.len() < OUTPUT_CHUNK_ROWS {
                 ControlFlow::Continue(())
             } else {
                 ControlFlow::Break(())
@@ -379,10 +381,10 @@ impl EbpfWorker {
             // All records from before the loss have been read.
             sockets.on_lost_records(&probes.take_lost());
         }
-        sockets.tick(taken.seen_until, &mut output.calls);
+        sockets.tick(taken.seen_until, requests);
         for (target, verdict) in sockets.take_verdicts() {
             if let Some(event) = probes.set_socket_verdict(target, verdict) {
-                sockets.event(&event, &mut output.calls);
+                sockets.event(&event, requests);
             }
         }
         for pid in sockets.take_thread_pools() {
@@ -516,7 +518,7 @@ impl EbpfWorker {
     fn track_short_lived(&self, from: usize) {
         let inventory = Arc::clone(&self.inventory.borrow());
         let mut last = 0;
-        for call in self.output.calls.iter().skip(from) {
+        for call in self.requests.iter().skip(from) {
             let is_client = call.point == ObservationPoint::ClientProcess;
             let pid = if is_client { call.client_pid } else { call.server_pid };
             if pid != last && pid != 0 && !inventory.processes.contains_key(&pid) {
@@ -528,17 +530,17 @@ impl EbpfWorker {
 
     /// Sends all buffered requests, or keeps them if the queue is full.
     fn flush(&mut self) {
-        if self.output.calls.is_empty() {
+        if self.requests.is_empty() {
             self.flushed_at = Instant::now();
             return;
         }
         if let Some(share) = self.sockets.overload().rows_share() {
-            merge_calls(&mut self.output.calls, share);
+            merge_calls(&mut self.requests, share);
         }
         let chunk = self.take_chunk();
         match self.queue.try_send(chunk) {
             Ok(()) => self.flushed_at = Instant::now(),
-            Err(TrySendError::Full(chunk)) => self.output = chunk.output,
+            Err(TrySendError::Full(chunk)) => self.requests = chunk.output.calls,
             Err(TrySendError::Disconnected(_)) => self.is_closed = true,
         }
     }
@@ -551,8 +553,8 @@ impl EbpfWorker {
 
     fn take_chunk(&mut self) -> OutputChunk {
         // Preallocate the same capacity to avoid repeated growth.
-        let next = Output { calls: Vec::with_capacity(self.output.calls.len()), ..Output::default() };
-        let output = std::mem::replace(&mut self.output, next);
+        let next = Vec::with_capacity(self.requests.len());
+        let output = Input { calls: std::mem::replace(&mut self.requests, next), ..Input::default() };
         OutputChunk { output, traffic_now: clock::now(), end: false }
     }
 }

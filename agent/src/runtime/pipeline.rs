@@ -12,31 +12,19 @@ mod encoder_thread;
 pub use capture_thread::{Feed, Overflow, capture};
 pub use encoder_thread::{BatchEncoder, Settings};
 
-use crate::network::flow::Output;
+use crate::aggregate::Input;
 
 /// Capacity of the queue between the threads, in chunks.
 pub const CHUNK_QUEUE_CAPACITY: usize = 8;
 /// A chunk is sent once it has this many rows.
 pub const OUTPUT_CHUNK_ROWS: usize = 1_024;
 
-/// A chunk of output that the capture thread sends to the encoder thread.
+/// A chunk of output that a capture, eBPF or profile thread sends to the encoder thread.
 #[derive(Debug)]
 pub struct OutputChunk {
-    pub output: Output,
+    pub output: Input,
     /// Time of the latest packet (Unix time in microseconds).
     pub traffic_now: u64,
     /// Whether a capture file has ended, in which case its intervals are encoded immediately.
     pub end: bool,
-}
-
-fn rows(output: &Output) -> usize {
-    let Output { seconds, logs, sessions, calls, stacks, files, lifecycle_events, devices } = output;
-    seconds.len()
-        + logs.len()
-        + sessions.len()
-        + calls.len()
-        + stacks.len()
-        + files.len()
-        + lifecycle_events.len()
-        + devices.len()
 }

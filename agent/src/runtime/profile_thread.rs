@@ -22,6 +22,7 @@ use rustc_hash::FxHashMap;
 use tokio::sync::watch;
 
 use super::Process;
+use crate::aggregate::Input;
 use crate::config::{Config, Enabled, Events, Profile as ProfileConfig};
 use crate::ebpf::events::host::{self as records, Event, Transition};
 use crate::ebpf::host_events::HostEventRows;
@@ -30,7 +31,6 @@ use crate::ebpf::loader::{Capability, Verdict};
 use crate::host::devices::Devices;
 use crate::host::inventory::{ShortLivedProcesses, Snapshot, is_listed};
 use crate::metrics::{Metrics, reason};
-use crate::network::flow::Output;
 use crate::observed::proc;
 use crate::profiling::{self, Profile, Symbols};
 use crate::remote_config::ConfigWatch;
@@ -76,7 +76,7 @@ pub(super) fn spawn(
         host_events_failed: false,
         config: Config::default(),
         is_fresh: true,
-        output: Output::default(),
+        output: Input::default(),
         queue: process.queue()?,
         metrics: Arc::clone(&process.metrics),
         shedding: Arc::clone(&process.shedding),
@@ -138,7 +138,7 @@ struct ProfileWorker {
     config: Config,
     /// Whether the settings have yet to be read.
     is_fresh: bool,
-    output: Output,
+    output: Input,
     queue: SyncSender<OutputChunk>,
     metrics: Arc<Metrics>,
     shedding: Arc<Shedding>,
@@ -165,7 +165,7 @@ impl ProfileWorker {
                 self.read_devices();
             }
             self.end_period(false);
-            if self.flushed_at.elapsed() >= FLUSH_INTERVAL || rows(&self.output) >= OUTPUT_CHUNK_ROWS {
+            if self.flushed_at.elapsed() >= FLUSH_INTERVAL || self.output.rows() >= OUTPUT_CHUNK_ROWS {
                 self.flush();
             }
             self.wait();
@@ -376,7 +376,7 @@ impl ProfileWorker {
     fn flush(&mut self) {
         self.flushed_at = Instant::now();
         let output = std::mem::take(&mut self.output);
-        let count = rows(&output);
+        let count = output.rows();
         if count == 0 {
             return;
         }
@@ -387,10 +387,6 @@ impl ProfileWorker {
             Err(TrySendError::Disconnected(_)) => self.is_closed = true,
         }
     }
-}
-
-fn rows(output: &Output) -> usize {
-    output.stacks.len() + output.files.len() + output.lifecycle_events.len() + output.devices.len()
 }
 
 fn open_stacks(config: &ProfileConfig) -> Option<StackSampler> {

@@ -27,10 +27,10 @@ fn search_domain_misses_are_not_errors() {
         for ticks in [false, true] {
             let mut emitter = Emitter::new(Config::default());
             for (name, kind, at_ms, status) in lookups {
-                let mut output = Output::default();
-                output.sessions.push((facts(*at_ms, 1, 53), lookup(name, kind, *at_ms, *status)));
+                let mut input = Input::default();
+                input.sessions.push((facts(*at_ms, 1, 53), lookup(name, kind, *at_ms, *status)));
                 let now = BEGIN + at_ms * 1_000;
-                emitter.accept(&mut output, now, &UnknownHost);
+                emitter.accept(&mut input, now, &UnknownHost);
                 if ticks {
                     emitter.tick(now, now);
                 }
@@ -87,7 +87,7 @@ fn container_lookup_counts_once_despite_docker_port_translation() {
         call_of(facts, point, lookup("cart", "A", 0, ResponseStatus::Normal), None)
     });
     let mut emitter = Emitter::new(Config { sees_processes: true, ..Config::default() });
-    emitter.accept(&mut Output { calls: calls.into(), ..Default::default() }, BEGIN, &UnknownHost);
+    emitter.accept(&mut Input { calls: calls.into(), ..Default::default() }, BEGIN, &UnknownHost);
     emitter.finish(BEGIN);
     let chunks = emitter.take();
     let metrics = of_table(&chunks, &APPLICATION_MAP_1S);

@@ -30,11 +30,11 @@ fn sampled_log_totals_match_the_metrics() {
             ..facts(at, 1, if at % 3 == 0 { 443 } else { 80 })
         };
         let seen = || session(now, "/", ResponseStatus::Normal, Some(100));
-        let mut output = Output { sessions: vec![(facts, seen())], ..Default::default() };
-        emitter.accept(&mut output, now, &Here);
-        let mut output =
-            Output { calls: vec![call_of(facts, ObservationPoint::ServerProcess, seen(), None)], ..output };
-        emitter.accept(&mut output, now + 50, &Here);
+        let mut input = Input { sessions: vec![(facts, seen())], ..Default::default() };
+        emitter.accept(&mut input, now, &Here);
+        let mut input =
+            Input { calls: vec![call_of(facts, ObservationPoint::ServerProcess, seen(), None)], ..input };
+        emitter.accept(&mut input, now + 50, &Here);
         if at % 1_000 == 0 {
             emitter.tick(now, now);
             chunks.append(&mut emitter.take());
@@ -63,8 +63,8 @@ fn kernel_counted_requests_are_in_the_metrics_with_one_row() {
         let session = session(BEGIN, "/", ResponseStatus::Normal, Some(100));
         call_of(facts(1, 1, 80), ObservationPoint::ServerProcess, session, counted)
     };
-    let mut output = Output { calls: vec![call(None), call(Some(exchanges))], ..Default::default() };
-    let (chunks, counters) = run(Config { sees_processes: true, ..Config::default() }, &mut output);
+    let mut input = Input { calls: vec![call(None), call(Some(exchanges))], ..Default::default() };
+    let (chunks, counters) = run(Config { sees_processes: true, ..Config::default() }, &mut input);
     assert_eq!((counters.sessions, counters.left_out), (91, 90));
     assert_eq!((of_table(&chunks, &L7_FLOW_LOG).rows, requests_of_log(&chunks)), (2, 91));
     let application = of_table(&chunks, &APPLICATION_MAP_1S);
@@ -82,8 +82,8 @@ fn row_represents_only_its_own_client_and_outcome() {
     let requests = burst.chain([(2, ResponseStatus::Normal), (1, ResponseStatus::ServerError)]);
     let sessions = requests
         .map(|(client, status)| (facts(client.into(), client, 80), session(BEGIN, "/", status, Some(100))));
-    let mut output = Output { sessions: sessions.collect(), ..Output::default() };
-    let (chunks, _) = run(Config { request_rows_max: 100, ..Config::default() }, &mut output);
+    let mut input = Input { sessions: sessions.collect(), ..Input::default() };
+    let (chunks, _) = run(Config { request_rows_max: 100, ..Config::default() }, &mut input);
     let mut last = column(of_table(&chunks, &L7_FLOW_LOG), "left_out").split_off(100);
     last.sort_unstable();
     assert_eq!(last, [0, 0, 899]);

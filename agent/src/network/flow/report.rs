@@ -5,11 +5,7 @@
 use metaflow_protocols::BoxedRequestRecord;
 use metaflow_schema::enums::{CloseType, L7Protocol};
 
-use crate::ebpf::host_events::{FileRow, LifecycleRow};
-use crate::ebpf::request::ProcessRequest;
 use crate::endpoints::FlowEndpoints;
-use crate::host::devices::DeviceRow;
-use crate::profiling;
 
 /// Flow metadata that does not change.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -111,12 +107,11 @@ pub struct Output {
     pub logs: Vec<FlowReport>,
     /// Completed requests and their flows.
     pub sessions: Vec<(FlowInfo, BoxedRequestRecord)>,
-    /// Completed requests observed in processes. Not filled by the flow table.
-    pub calls: Vec<ProcessRequest>,
-    /// Stack samples, slow file operations and process lifecycle events. Not filled by the flow table.
-    pub stacks: Vec<profiling::Row>,
-    pub files: Vec<FileRow>,
-    pub lifecycle_events: Vec<LifecycleRow>,
-    /// Disk and network interface activity. Not filled by the flow table.
-    pub devices: Vec<DeviceRow>,
+}
+
+impl Output {
+    pub fn rows(&self) -> usize {
+        let Self { seconds, logs, sessions } = self;
+        seconds.len() + logs.len() + sessions.len()
+    }
 }

@@ -11,7 +11,7 @@ use std::{
 
 use metaflow_protocols::{UnparsedTraffic, unread};
 
-use super::{OUTPUT_CHUNK_ROWS, OutputChunk, rows};
+use super::{OUTPUT_CHUNK_ROWS, OutputChunk};
 use crate::metrics::{Metrics, reason};
 use crate::network::capture::{self, Progress, SocketTraffic, Source, Statistics};
 use crate::network::flow::{self, FlowTable, Output, Traffic};
@@ -126,7 +126,7 @@ impl Feed {
         }
         self.traffic_now = self.traffic_now.max(packet.timestamp);
         self.table.packet(&packet, &mut self.output);
-        if rows(&self.output) >= OUTPUT_CHUNK_ROWS {
+        if self.output.rows() >= OUTPUT_CHUNK_ROWS {
             self.flush(false);
         }
     }
@@ -172,7 +172,7 @@ impl Feed {
         self.flushed_at = self.traffic_now;
         // Preallocate based on this chunk's size to avoid repeated growth.
         let next = Output { sessions: Vec::with_capacity(self.output.sessions.len()), ..Output::default() };
-        let output = std::mem::replace(&mut self.output, next);
+        let output = std::mem::replace(&mut self.output, next).into();
         let chunk = OutputChunk { output, traffic_now: self.traffic_now, end };
         let refused = match self.overflow {
             Overflow::Wait => self.queue.send(chunk).err().map(|error| (error.0, true)),
@@ -184,7 +184,7 @@ impl Feed {
         };
         if let Some((chunk, is_closed)) = refused {
             self.is_closed |= is_closed;
-            self.metrics.record_loss(reason::EMIT_BACKLOG, rows(&chunk.output) as u64);
+            self.metrics.record_loss(reason::EMIT_BACKLOG, chunk.output.rows() as u64);
         }
     }
 

@@ -14,12 +14,12 @@ use metaflow_wire::{BATCH_BYTES_MAX, COLUMNS_BYTES_MAX, encode_batch};
 use tokio::sync::watch;
 
 use super::OutputChunk;
-use crate::aggregate::{self, Chunk, Emitter};
+use crate::aggregate::{self, Chunk, Emitter, Input};
 use crate::export::sender::SharedSpool;
 use crate::export::spool::generation_at;
 use crate::host::inventory::{Conntrack, Host, SeenServers};
 use crate::metrics::{Metrics, reason};
-use crate::network::flow::{FlowInfo, Output};
+use crate::network::flow::FlowInfo;
 use crate::remote_config::ConfigWatch;
 use crate::watchdog;
 
@@ -183,7 +183,7 @@ impl BatchEncoder {
 
 /// Drops packet data for connections to nodes. Otherwise they would be recognized as the agent's own only
 /// after the next scan of the host's sockets.
-fn drop_node_traffic(output: &mut Output, nodes: &[SocketAddr]) {
+fn drop_node_traffic(output: &mut Input, nodes: &[SocketAddr]) {
     let is_other =
         |facts: &FlowInfo| !nodes.contains(&(facts.endpoints.server_ip, facts.endpoints.server_port).into());
     output.sessions.retain(|(facts, _)| is_other(facts));
