@@ -40,13 +40,12 @@ use metaflow_schema::{Table, enums::L7Type, tables};
 use metaflow_wire::Columns;
 
 pub use input::Input;
-pub use nat::Translation;
-pub use row_peers::{HostInfo, UnknownHost};
-pub use seen_servers::{MULTIPLE_PIDS, Server, ServerObservation};
 
 use crate::ebpf::events;
 use crate::ebpf::request::{ProcessRequest, RequestSums};
 use crate::endpoints::FlowEndpoints;
+use crate::host::lookup::HostInfo;
+use crate::host::servers::{Server, ServerObservation};
 use crate::network::flow::{FlowInfo, FlowReport};
 use metaflow_protocols::{BoxedRequestRecord, RequestRecord};
 

@@ -3,3 +3,5 @@
 
 pub mod devices;
 pub mod inventory;
+pub mod lookup;
+pub mod servers;

@@ -1,14 +1,15 @@
 //! The MetaFlow agent: observes a host's requests and flows and sends them to the nodes in columnar batches.
 //!
-//! A row passes through the modules in this order:
+//! Rows flow through the modules from left to right:
 //!
 //! ```text
-//! capture -> packet -> flow -> metaflow_protocols ---> emit -> spool -> sender
-//!                               host inventory ------> Sync ----^
+//! network (packets) --.
+//! ebpf (sockets) -----+--> aggregate --> export (spool, sender)
+//! profiling, host ----'
 //! ```
 //!
-//! The resource limiter monitors all stages. `packet`, `flow`, `metaflow_protocols` and `aggregate` do no
-//! I/O: they take bytes and timestamps and return records.
+//! `runtime` runs these stages on their threads and limits their resources. Modules import each other in one
+//! direction only; `crates/schema/tests/tidy/layers.rs` declares the order.
 
 pub mod aggregate;
 pub mod clock;

@@ -11,6 +11,7 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::thread::park_timeout;
 use std::time::{Duration, Instant};
 
+use metaflow_agent::ebpf::loader::Loopback;
 use metaflow_agent::network::capture::{Error, LiveConfig, LiveSource};
 
 /// CPU limit in percent of one CPU. An idle agent uses less than 1 %.
@@ -105,7 +106,7 @@ fn agent_keeps_its_cpu_limit_under_ebpf_load_as_root() {
 #[test]
 fn agent_sheds_load_until_below_its_cpu_limit() {
     let config = LiveConfig { interfaces: vec!["lo".to_owned()], ..LiveConfig::default() };
-    if let Err(Error::Socket { source, .. }) = LiveSource::open(config)
+    if let Err(Error::Socket { source, .. }) = LiveSource::open::<Loopback>(config)
         && source.kind() == std::io::ErrorKind::PermissionDenied
     {
         eprintln!("skipped: no CAP_NET_RAW");

@@ -6,6 +6,7 @@ use std::net::{TcpListener, TcpStream};
 use std::process::Command;
 use std::time::{Duration, Instant};
 
+use metaflow_agent::ebpf::loader::Loopback;
 use metaflow_agent::network::capture::{Error, LiveConfig, LiveSource, Source};
 use metaflow_agent::network::flow::{Config, FlowTable, Output};
 use metaflow_agent::network::packet::{Frame, decode};
@@ -18,7 +19,7 @@ const EBPF_MODES: [bool; 2] = [true, false];
 
 /// Opens a capture source, or returns `None` without the required privileges.
 fn open(test: &str, config: LiveConfig) -> Option<LiveSource> {
-    match LiveSource::open(config) {
+    match LiveSource::open::<Loopback>(config) {
         Ok(source) => Some(source),
         Err(Error::Socket { source, .. }) if source.kind() == std::io::ErrorKind::PermissionDenied => {
             eprintln!("skipped {test}: no CAP_NET_RAW");

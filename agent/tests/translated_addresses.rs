@@ -11,6 +11,7 @@ use std::{
 
 use metaflow_agent::aggregate::{self, Emitter};
 use metaflow_agent::clock;
+use metaflow_agent::ebpf::loader::Loopback;
 use metaflow_agent::host::inventory::{Conntrack, Host};
 use metaflow_agent::network::capture::{LiveConfig, LiveSource, Source as _};
 use metaflow_agent::network::flow::{Config, FlowTable, Output};
@@ -142,7 +143,7 @@ fn a_request_to_a_virtual_address_counts_once_at_its_real_server_as_root() {
     let (mut client, mut server) = (Peer::start(CLIENT, 1), Peer::start(SERVER, 2));
     server.go();
     server.expect_line("listens");
-    let mut source = LiveSource::open(LiveConfig::default()).unwrap();
+    let mut source = LiveSource::open::<Loopback>(LiveConfig::default()).unwrap();
     client.go();
     let mut input = aggregate::Input::from(capture(&mut source));
 

@@ -16,19 +16,13 @@ use metaflow_schema::{
 };
 use rustc_hash::FxHashMap;
 
-use super::{row_peers::HostInfo, seen_servers::Server};
 use crate::endpoints::FlowEndpoints;
+use crate::host::lookup::{HostInfo, Translation};
+use crate::host::servers::Server;
 use crate::network::flow::FlowInfo;
 
 /// The DNS resolver for Docker containers. Docker actually listens on another port at this address.
 const DOCKER_RESOLVER: (IpAddr, u16) = (IpAddr::V4(Ipv4Addr::new(127, 0, 0, 11)), 53);
-
-/// The endpoints of a translated connection, as each side's socket sees them.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub struct Translation {
-    pub at_client: FlowEndpoints,
-    pub at_server: FlowEndpoints,
-}
 
 /// How long an idle flow stays cached. A flow's final report comes a minute after its last packet.
 const IDLE_TTL_US: u64 = 180_000_000;

@@ -5,15 +5,13 @@
 //! what was actually observed: an agent that cannot parse a connection (because of TLS, for example) does not
 //! claim its requests.
 
-use std::{
-    collections::hash_map::Entry,
-    net::{IpAddr, SocketAddr},
-};
+use std::{collections::hash_map::Entry, net::SocketAddr};
 
 use metaflow_schema::enums::ObservationPoint;
 use rustc_hash::FxHashMap;
 
 use super::row_peers::RowPeers;
+use crate::host::servers::{MULTIPLE_PIDS, Server, ServerObservation};
 
 /// Maximum servers tracked. Requests to further servers count twice if their hosts also have agents.
 const SERVERS_MAX: usize = 1_024;
@@ -27,29 +25,6 @@ const BACKEND_TTL_US: u64 = 10_000_000;
 const REPORT_INTERVAL_US: u64 = 1_000_000;
 /// Maximum DNAT addresses remembered per server.
 const DNAT_ADDRESSES_MAX: usize = 8;
-
-/// A server's address as its clients use it.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, Hash, PartialOrd, Ord)]
-pub struct Server {
-    pub ip: IpAddr,
-    pub port: u16,
-    pub ip_protocol: u8,
-}
-
-/// What the agent observes of a server's traffic.
-#[derive(Debug, Clone, Default, PartialEq, Eq)]
-pub struct ServerObservation {
-    /// The local process that calls the server; 0 if unknown, or [`MULTIPLE_PIDS`] if there are several.
-    pub client_pid: u32,
-    /// Whether its packets are observed.
-    pub flows: bool,
-    /// Whether its requests are observed and parsed.
-    pub requests: bool,
-    /// The backend that this host forwards the server's connections to, if any.
-    pub forwarded_to: Option<SocketAddr>,
-    /// The addresses that remote clients use instead, which this host forwards to the server.
-    pub dnat_addresses: Vec<Server>,
-}
 
 #[derive(Debug)]
 struct TrackedServer {
@@ -186,9 +161,6 @@ impl ServerObservation {
         (self.client_pid, self.flows, self.requests) != before
     }
 }
-
-/// The PID that stands for multiple processes.
-pub const MULTIPLE_PIDS: u32 = u32::MAX;
 
 #[cfg(test)]
 mod tests {

@@ -14,6 +14,7 @@ use proptest::prelude::*;
 
 use super::*;
 use crate::endpoints::FlowEndpoints;
+use crate::host::lookup::UnknownHost;
 use crate::network::flow::{Activity, FlowInfo, LatencyStats, Traffic};
 
 const BEGIN: u64 = 1_700_000_000_000_000;

@@ -9,6 +9,7 @@ mod filter;
 mod full_capture;
 mod kernel_counters;
 mod live;
+mod loopback;
 mod pcap;
 mod pcapng;
 mod ring;
@@ -18,11 +19,13 @@ use std::time::Duration;
 
 use metaflow_schema::enums::L7Protocol;
 
+use crate::network::flow::SocketTraffic;
 use crate::network::packet::Frame;
 
 pub use file::{FileSource, Replay, ReplayAt};
-pub use kernel_counters::{LocalConnections, Served, ServedRequests, SocketTraffic};
+pub use kernel_counters::{LocalConnections, ServedRequests};
 pub use live::{LiveConfig, LiveSource};
+pub use loopback::LoopbackCapture;
 
 /// A source of frames.
 pub trait Source {

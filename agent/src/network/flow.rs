@@ -39,6 +39,7 @@ use self::stream::ReorderBudget;
 use self::timers::Timers;
 use crate::network::packet::{Packet, TIMESTAMP_MAX, Transport, flags};
 
+pub use self::kernel_counters::{Served, SocketTraffic};
 pub use self::report::{Activity, FlowInfo, FlowReport, LatencyStats, Output, Traffic};
 pub use self::state::Timeouts;
 

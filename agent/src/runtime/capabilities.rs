@@ -10,7 +10,7 @@ use crate::config::{Config, Enabled};
 use crate::ebpf::loader::host::{EventSettings, HostProbes, ProfileSettings};
 use crate::ebpf::loader::{Capability, Loopback, OtherAgent, Probes, Settings};
 use crate::host::inventory::{Collector, Identity, all_tcp_stats, check_translations, machine_id};
-use crate::network::capture::{LiveConfig, LiveSource};
+use crate::network::capture::{LiveConfig, LiveSource, LoopbackCapture as _};
 use crate::runtime::limiter::free_bytes;
 
 /// Tests each feature and prints the result.
@@ -36,7 +36,7 @@ pub fn print(out: &mut dyn Write, config: &Config) -> anyhow::Result<()> {
 }
 
 fn packet_capture() -> String {
-    match LiveSource::open(LiveConfig::default()) {
+    match LiveSource::open::<Loopback>(LiveConfig::default()) {
         Ok(_) => "yes".to_owned(),
         Err(error) => format!("no ({:#}): run as root or grant CAP_NET_RAW", anyhow::Error::from(error)),
     }

@@ -18,6 +18,7 @@ use super::excluded_ports::ExcludedServers;
 use super::profile_thread;
 use super::{Process, StartOptions, Status, initial_level, join};
 use crate::config::{Config, Enabled};
+use crate::ebpf::loader::Loopback;
 use crate::export::sender::State;
 use crate::host::inventory::{
     self, Collector, Host, RecentlyEnded, SeenServers, ShortLivedProcesses, Snapshot, machine_id,
@@ -187,7 +188,7 @@ fn open_first_source(control: &mut Control) -> anyhow::Result<LiveSource> {
 }
 
 fn open_source(config: &Config) -> anyhow::Result<LiveSource> {
-    LiveSource::open(LiveConfig {
+    LiveSource::open::<Loopback>(LiveConfig {
         interfaces: config.capture.interfaces.clone(),
         snap_length: u32::try_from(config.capture.snaplen.0).unwrap_or(u32::MAX),
         ring_bytes: u32::try_from(config.capture.ring.0).unwrap_or(u32::MAX),

@@ -6,7 +6,7 @@ use std::process::{Command, Stdio};
 use std::time::{Duration, Instant};
 
 use metaflow_agent::ebpf::loader::host::{EventSettings, HostProbes, ProfileSettings};
-use metaflow_agent::ebpf::loader::{HookMode, Probes, Settings, Verdict, VerifierStats};
+use metaflow_agent::ebpf::loader::{HookMode, Loopback, Probes, Settings, Verdict, VerifierStats};
 use metaflow_agent::ebpf::request::ProcessRequest;
 use metaflow_agent::network::capture::{LiveConfig, LiveSource, Source};
 use metaflow_agent::network::flow::{self, FlowTable, Output};
@@ -82,7 +82,7 @@ fn check(step: HookMode) -> Vec<Row> {
     let mut watch = Watch::start(Settings { first_hook_mode: step, tls: false, ..Settings::default() });
     assert_eq!(watch.step(), step);
     let config = LiveConfig { interfaces: vec!["lo".to_owned()], ..LiveConfig::default() };
-    let mut packets = LiveSource::open(config).unwrap();
+    let mut packets = LiveSource::open::<Loopback>(config).unwrap();
     let port: u16 = watch.python(PAIR, &["127.0.0.1", &REQUESTS.to_string()]).trim().parse().unwrap();
     let calls = watch.calls_until(port, 2 * REQUESTS);
     let expected = from_packets(&mut packets, port);

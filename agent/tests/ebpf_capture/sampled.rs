@@ -7,7 +7,7 @@ use std::process::Command;
 use std::time::{Duration, Instant};
 
 use metaflow_agent::clock;
-use metaflow_agent::ebpf::loader::{HookMode, Settings};
+use metaflow_agent::ebpf::loader::{HookMode, Loopback, Settings};
 use metaflow_agent::ebpf::request::ProcessRequest;
 use metaflow_agent::ebpf::request::RequestSums;
 use metaflow_agent::network::capture::{LiveConfig, LiveSource, Source};
@@ -367,7 +367,7 @@ fn check_packets(script: &str, ebpf: bool) {
     if !has_socket_tracepoints() {
         return;
     }
-    let source = LiveSource::open(LiveConfig { ebpf, ..LiveConfig::default() }).unwrap();
+    let source = LiveSource::open::<Loopback>(LiveConfig { ebpf, ..LiveConfig::default() }).unwrap();
     let within_host = source.local_connections();
     let table = FlowTable::new(Config::default());
     let (mut watch, mut program, port) = serve(script, true);

@@ -16,6 +16,7 @@ use super::ring::Ring;
 use super::tracepoints::{Link, find};
 use super::{OBJECT, constants, explain};
 use crate::clock;
+use crate::network::capture::LoopbackCapture;
 use crate::network::packet;
 
 const INTERFACE: &str = "lo";
@@ -39,12 +40,15 @@ pub struct Loopback {
 impl Loopback {
     /// Maximum number of bytes that the program can copy from a frame.
     pub const SNAP_LENGTH_MAX: u32 = HUGE as u32;
+}
 
-    /// Starts capturing. Copies at most `snap_length` bytes per frame and skips frames from or to
-    /// `excluded_ports`.
-    pub fn open(excluded_ports: &[u16], snap_length: u32, ring_bytes: u32) -> Result<Self, String> {
+impl LoopbackCapture for Loopback {
+    fn open(excluded_ports: &[u16], snap_length: u32, ring_bytes: u32) -> Result<Self, String> {
+        if snap_length > Self::SNAP_LENGTH_MAX {
+            return Err(format!("the program copies at most {HUGE} bytes per frame"));
+        }
         let mut constants = [0; constant::COUNT];
-        constants[constant::PAYLOAD_MAX] = snap_length.min(Self::SNAP_LENGTH_MAX);
+        constants[constant::PAYLOAD_MAX] = snap_length;
         let excluded = constants::port_set(excluded_ports);
         // The kernel only accepts powers of two.
         let ring_bytes = 1 << ring_bytes.max(RING_MIN).ilog2();
@@ -71,16 +75,14 @@ impl Loopback {
         Ok(loopback)
     }
 
-    /// Skips host-local TCP packets from and to these ports.
-    pub fn skip_ports(&mut self, ports: &[u16]) -> Result<(), String> {
+    fn skip_ports(&mut self, ports: &[u16]) -> Result<(), String> {
         let mut all = [0; BUSY_PORTS_MAX];
         // The list is zero-terminated.
         all.iter_mut().take(BUSY_PORTS_MAX - 1).zip(ports).for_each(|(place, port)| *place = *port);
         self.busy_ports.set(0, all, 0).map_err(|error| explain(&error))
     }
 
-    /// Captures packets from and to these ports in full.
-    pub fn capture_in_full(&mut self, from: &[u16], to: &[u16]) -> Result<(), String> {
+    fn capture_in_full(&mut self, from: &[u16], to: &[u16]) -> Result<(), String> {
         for (first, ports) in [(0, from), (PORT_WORDS, to)] {
             for (at, word) in constants::port_set(ports).iter().enumerate().filter(|(_, word)| **word != 0) {
                 self.whole_ports.set((first + at) as u32, *word, 0).map_err(|error| explain(&error))?;
@@ -89,7 +91,7 @@ impl Loopback {
         Ok(())
     }
 
-    pub fn listen(&mut self, listens: bool) -> Result<(), String> {
+    fn listen(&mut self, listens: bool) -> Result<(), String> {
         self.link = None;
         if listens {
             let program = &mut self.program;
@@ -103,13 +105,11 @@ impl Loopback {
         Ok(())
     }
 
-    /// Call before each wait. Returns a descriptor that becomes readable when many frames are pending.
-    pub fn prepare(&mut self) -> RawFd {
+    fn prepare(&mut self) -> RawFd {
         self.ring.prepare()
     }
 
-    /// Passes pending frames to `each`, up to a limit, and returns their count.
-    pub fn frames(&mut self, each: &mut dyn FnMut(&packet::Frame<'_>)) -> usize {
+    fn frames(&mut self, each: &mut dyn FnMut(&packet::Frame<'_>)) -> usize {
         let offset_us = clock::wall_minus_monotonic_us();
         for taken in 0..FRAMES_MAX {
             let Some(record) = self.ring.next() else { return taken };
@@ -120,8 +120,7 @@ impl Loopback {
         FRAMES_MAX
     }
 
-    /// Frames dropped since startup because the ring buffer was full.
-    pub fn dropped(&self) -> u64 {
+    fn dropped(&self) -> u64 {
         sum(&self.counters, counter::DROPPED)
     }
 }

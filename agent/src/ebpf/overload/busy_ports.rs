@@ -10,8 +10,8 @@ use rustc_hash::FxHashMap;
 
 use super::SocketLoad;
 use crate::endpoints::is_local;
-use crate::network::capture::{LocalConnections, Served, ServedRequests};
-use crate::network::flow::Activity;
+use crate::network::capture::{LocalConnections, ServedRequests};
+use crate::network::flow::{Activity, Served};
 
 /// Requests per second at which a port becomes busy, and below which it stops being busy.
 const BUSY_REQUESTS_PER_S: u64 = 500;

@@ -12,7 +12,7 @@ use crate::ebpf::verdict::SocketVerdict;
 /// Set in socket flow IDs so that they never collide with those from packet capture.
 const FLOW_BIT: u64 = 1 << 63;
 /// How long a closed socket is kept, because another CPU may report its last bytes after the close.
-const CLOSED_LINGER_NS: u64 = 200_000_000;
+pub(super) const CLOSED_LINGER_NS: u64 = 200_000_000;
 /// Datagram peers may use a quarter of the capacity. Their number is unbounded, and they must not crowd out
 /// connections.
 const UDP_CAPACITY_DIVISOR: usize = 4;

@@ -1,6 +1,6 @@
 //! The path of a transfer: finds its socket, parses its payload and emits the requests that it completes.
 
-use metaflow_protocols::{ConnectionParser, RequestRecord, Transport, proxy_header};
+use metaflow_protocols::{ConnectionParser, RequestRecord, Transport, is_multiplexed, proxy_header};
 
 use super::socket::PayloadChunk;
 use super::stream::Origin;

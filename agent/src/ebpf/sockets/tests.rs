@@ -518,7 +518,7 @@ fn datagram_peers_do_not_crowd_out_connections() {
         host.event(Event::Transfer { time: host.now, socket: 1, ends, tcp_seq: 0, data });
     }
     assert_eq!(host.sockets.len(), 25);
-    host.sockets.tick(Some(host.now + expiry::IDLE_UDP_NS + 1), &mut host.calls);
+    host.sockets.tick(Some(host.now + lifecycle::IDLE_UDP_NS + 1), &mut host.calls);
     assert!(host.sockets.is_empty());
     assert_eq!(host.sockets.sockets.datagram_peers(), 0);
 }

@@ -486,8 +486,8 @@ mod tests {
     use rustix::time::{ClockId, clock_gettime};
 
     use super::*;
-    use crate::aggregate::HostInfo as _;
     use crate::endpoints::FlowEndpoints;
+    use crate::host::lookup::HostInfo as _;
 
     #[test]
     fn its_own_listener_and_connections_are_found() {

@@ -27,8 +27,8 @@ use super::{
     ipvs::LoadBalancer,
     netlink::{ERROR, FAMILY_V4, FAMILY_V6, REQUEST, attributes, message, messages, open, to_ip},
 };
-use crate::aggregate::{HostInfo, Translation};
 use crate::endpoints::FlowEndpoints;
+use crate::host::lookup::{HostInfo, Translation};
 
 /// IPCTNL_MSG_CT_GET and IPCTNL_MSG_CT_NEW of NFNL_SUBSYS_CTNETLINK
 const CT_GET: u16 = 0x101;

@@ -5,8 +5,8 @@ use std::net::{IpAddr, SocketAddr};
 use metaflow_schema::enums::ObservationPoint;
 use rustc_hash::{FxHashMap, FxHashSet};
 
-use crate::aggregate::HostInfo;
 use crate::endpoints::FlowEndpoints;
+use crate::host::lookup::HostInfo;
 
 /// A socket of a process on this host.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]

@@ -9,7 +9,7 @@ use std::{
 use metaflow_wire as wire;
 
 use super::containers::ContainerMap;
-use crate::aggregate::{MULTIPLE_PIDS, Server, ServerObservation};
+use crate::host::servers::{MULTIPLE_PIDS, Server, ServerObservation};
 
 /// A listening socket: address (unspecified means all), port, IANA protocol number and PID.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash, PartialOrd, Ord)]

@@ -9,16 +9,13 @@ use std::io;
 use std::net::SocketAddr;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
-use metaflow_schema::enums::L7Protocol;
 use rustc_hash::{FxHashMap, FxHashSet};
 
 use crate::endpoints::is_local;
 use crate::host::inventory::{Subscription, TcpSocketStats, all_tcp_stats, tcp_stats_for};
-use crate::network::flow::{Activity, Traffic};
-use crate::network::packet::{Packet, Tcp, TcpOptions, Transport, flags};
+use crate::network::flow::{Served, SocketTraffic, Traffic};
+use crate::network::packet::flags;
 
-/// Loopback's interface index: Linux creates it first in each network namespace.
-const LOOPBACK: u32 = 1;
 /// Per-packet header sizes: Ethernet (also used on loopback), TCP, and the TCP timestamp option.
 const ETHERNET: u64 = 14;
 const TCP: u64 = 20;
@@ -31,54 +28,6 @@ const DUMP_EVERY: u32 = 10;
 /// How many full dumps a connection may be missing from before it is dropped. The kernel's close notification
 /// can arrive slightly later.
 const MISSED_MAX: u32 = 2;
-
-/// What one side of a connection sent since the last report.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub struct SocketTraffic {
-    pub source: SocketAddr,
-    pub destination: SocketAddr,
-    pub traffic: Traffic,
-    /// Whether the source is the server; `None` if both ports or neither are busy ports.
-    pub is_server: Option<bool>,
-    /// The requests that it served, if the source is the server.
-    pub served: Option<Served>,
-    /// Whether the connection is closed.
-    pub is_closed: bool,
-}
-
-impl SocketTraffic {
-    /// An empty packet with this side's addresses, for code that expects packets.
-    pub fn packet(&self, timestamp: u64) -> Packet<'static> {
-        Packet {
-            timestamp,
-            interface_index: LOOPBACK,
-            vlan: 0,
-            source_mac: 0,
-            destination_mac: 0,
-            source: self.source.ip(),
-            destination: self.destination.ip(),
-            transport: Transport::Tcp(Tcp {
-                source_port: self.source.port(),
-                destination_port: self.destination.port(),
-                seq: 0,
-                ack: 0,
-                flags: flags::ACK,
-                window: 0,
-                options: TcpOptions::default(),
-            }),
-            payload: &[],
-            payload_length: 0,
-            wire_length: 0,
-        }
-    }
-}
-
-/// The requests served on one connection. Only the request counters in `activity` are set.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub struct Served {
-    pub protocol: L7Protocol,
-    pub activity: Activity,
-}
 
 /// Served requests, by server and client address.
 pub type ServedRequests = FxHashMap<[SocketAddr; 2], Served>;

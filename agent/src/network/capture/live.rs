@@ -14,11 +14,11 @@ use metaflow_schema::enums::L7Protocol;
 
 use super::filter::{DROP_ALL, Instruction, program};
 use super::full_capture::FullCapturePorts;
-use super::kernel_counters::{BusyPortCounter, LocalConnections, SocketTraffic};
+use super::kernel_counters::{BusyPortCounter, LocalConnections};
 use super::ring::{self, Ring, Size};
-use super::{Error, Progress, Source, Statistics, block};
-use crate::ebpf::loader::Loopback;
+use super::{Error, LoopbackCapture, Progress, Source, Statistics, block};
 use crate::host::inventory::{Subscription, links_up};
+use crate::network::flow::SocketTraffic;
 use crate::network::packet::Frame;
 
 /// Interval between interface scans. If the kernel sends link notifications, a change triggers a scan
@@ -64,12 +64,16 @@ impl Default for LiveConfig {
     }
 }
 
+/// [`LoopbackCapture::open`] of some implementation.
+type OpenLoopback = fn(&[u16], u32, u32) -> Result<Box<dyn LoopbackCapture>, String>;
+
 /// Captures from network interfaces.
 pub struct LiveSource {
     config: LiveConfig,
     taps: Vec<Tap>,
     /// The eBPF program on loopback, which replaces a ring there.
-    loopback: Option<Loopback>,
+    loopback: Option<Box<dyn LoopbackCapture>>,
+    open_loopback: OpenLoopback,
     /// A socket for looking up interface indexes.
     names: Socket,
     /// Kernel notifications of interface changes.
@@ -95,7 +99,8 @@ struct Tap {
 
 impl LiveSource {
     /// Opens the rings. Waits for named interfaces that do not exist yet, but fails on missing privileges.
-    pub fn open(config: LiveConfig) -> Result<Self, Error> {
+    /// `L` captures loopback if the configuration and the kernel allow it.
+    pub fn open<L: LoopbackCapture + 'static>(config: LiveConfig) -> Result<Self, Error> {
         let names = Socket::new(Domain::UNIX, Type::DGRAM, None).map_err(|source| Error::Wait { source })?;
         let mut source = Self {
             // Without notifications, new interfaces are found up to a second late.
@@ -103,6 +108,9 @@ impl LiveSource {
             config,
             taps: Vec::new(),
             loopback: None,
+            open_loopback: |ports, snap_length, ring_bytes| {
+                Ok(Box::new(L::open(ports, snap_length, ring_bytes)?))
+            },
             names,
             is_shared: false,
             last_scan: None,
@@ -145,10 +153,10 @@ impl LiveSource {
     /// Attaches the eBPF program to loopback. Returns false if that is not possible and a ring is needed.
     fn open_program(&mut self, interface: u32) -> bool {
         let LiveConfig { snap_length, excluded_ports, ebpf, .. } = &self.config;
-        if !*ebpf || *snap_length > Loopback::SNAP_LENGTH_MAX {
+        if !*ebpf {
             return false;
         }
-        let opened = Loopback::open(excluded_ports, *snap_length, self.ring_bytes(interface));
+        let opened = (self.open_loopback)(excluded_ports, *snap_length, self.ring_bytes(interface));
         let FullCapturePorts { from, to } = &self.whole;
         let told = opened.and_then(|mut loopback| {
             loopback.skip_ports(&self.busy_ports)?;
@@ -264,7 +272,7 @@ impl Source for LiveSource {
         {
             self.scan_interfaces()?;
         }
-        let wakeups = self.loopback.as_mut().map(Loopback::prepare);
+        let wakeups = self.loopback.as_mut().map(|loopback| loopback.prepare());
         let rings = self.taps.iter().map(|tap| &tap.ring);
         ring::wait(rings, wakeups, wait).map_err(|source| Error::Wait { source })?;
         Ok(if self.drain(each) { Progress::Frames } else { Progress::Idle })
@@ -312,7 +320,8 @@ impl Source for LiveSource {
         }
         self.statistics.lost_closes = self.counting.lost_closes();
         self.statistics.uncounted = self.counting.uncounted();
-        let dropped = self.statistics.dropped + self.loopback.as_ref().map_or(0, Loopback::dropped);
+        let dropped =
+            self.statistics.dropped + self.loopback.as_ref().map_or(0, |loopback| loopback.dropped());
         Statistics { dropped, ..self.statistics }
     }
 }

@@ -2,15 +2,69 @@
 //!
 //! See `capture/kernel_counters.rs` for why and when packets are counted instead of captured.
 
+use std::net::SocketAddr;
+
 use metaflow_protocols::Direction;
+use metaflow_schema::enums::L7Protocol;
 
 use super::entry::Flow;
 use super::payload::SharedParseState;
-use super::report::{Activity, Output};
+use super::report::{Activity, Output, Traffic};
 use super::sequence::Sequence;
 use super::{FlowTable, Key};
-use crate::network::capture::{Served, SocketTraffic};
 use crate::network::packet::flags::{ACK, FIN};
+use crate::network::packet::{Packet, Tcp, TcpOptions, Transport};
+
+/// Loopback's interface index: Linux creates it first in each network namespace.
+const LOOPBACK: u32 = 1;
+
+/// What one side of a connection sent since the last report.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub struct SocketTraffic {
+    pub source: SocketAddr,
+    pub destination: SocketAddr,
+    pub traffic: Traffic,
+    /// Whether the source is the server; `None` if both ports or neither are busy ports.
+    pub is_server: Option<bool>,
+    /// The requests that it served, if the source is the server.
+    pub served: Option<Served>,
+    /// Whether the connection is closed.
+    pub is_closed: bool,
+}
+
+impl SocketTraffic {
+    /// An empty packet with this side's addresses, for code that expects packets.
+    pub fn packet(&self, timestamp: u64) -> Packet<'static> {
+        Packet {
+            timestamp,
+            interface_index: LOOPBACK,
+            vlan: 0,
+            source_mac: 0,
+            destination_mac: 0,
+            source: self.source.ip(),
+            destination: self.destination.ip(),
+            transport: Transport::Tcp(Tcp {
+                source_port: self.source.port(),
+                destination_port: self.destination.port(),
+                seq: 0,
+                ack: 0,
+                flags: ACK,
+                window: 0,
+                options: TcpOptions::default(),
+            }),
+            payload: &[],
+            payload_length: 0,
+            wire_length: 0,
+        }
+    }
+}
+
+/// The requests served on one connection. Only the request counters in `activity` are set.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub struct Served {
+    pub protocol: L7Protocol,
+    pub activity: Activity,
+}
 
 impl FlowTable {
     /// Adds the traffic that the kernel counted up to `timestamp` (Unix time in microseconds).

@@ -9,7 +9,6 @@ use std::net::{IpAddr, Ipv4Addr};
 use metaflow_schema::enums::{CloseType, L7Protocol};
 
 use super::*;
-use crate::network::capture::{Served, SocketTraffic};
 use crate::network::packet::flags::{ACK, FIN, PSH, RST, SYN};
 use crate::network::packet::{Tcp, TcpOptions};
 

@@ -13,8 +13,8 @@ use metaflow_protocols::{UnparsedTraffic, unread};
 
 use super::{OUTPUT_CHUNK_ROWS, OutputChunk};
 use crate::metrics::{Metrics, reason};
-use crate::network::capture::{self, Progress, SocketTraffic, Source, Statistics};
-use crate::network::flow::{self, FlowTable, Output, Traffic};
+use crate::network::capture::{self, Progress, Source, Statistics};
+use crate::network::flow::{self, FlowTable, Output, SocketTraffic, Traffic};
 use crate::network::packet::{Fragments, Frame, Packet, Skips};
 use crate::remote_config::ConfigWatch;
 use crate::runtime::limiter::{Shedding, SheddingLevel};

@@ -12,7 +12,7 @@ fn socket_with_unknown_protocol_is_ignored() {
     }
     assert_eq!(host.sockets.take_verdicts(), [(Host::target(1), SocketVerdict::Ignore)]);
     host.close(1);
-    host.sockets.tick(Some(host.now + CLOSED_LINGER_NS), &mut host.calls);
+    host.sockets.tick(Some(host.now + lifecycle::CLOSED_LINGER_NS), &mut host.calls);
     assert_eq!(host.sockets.take_verdicts(), [(Host::target(1), SocketVerdict::Clear)]);
     assert!(host.sockets.is_empty());
 }

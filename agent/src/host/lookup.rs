@@ -1,0 +1,44 @@
+//! The interface through which aggregation attributes a flow to processes and resolves NAT.
+
+use metaflow_schema::enums::ObservationPoint;
+
+use crate::endpoints::FlowEndpoints;
+
+/// What the host knows about a flow's endpoints.
+pub trait HostInfo {
+    fn observation_point(&self, ends: &FlowEndpoints) -> ObservationPoint;
+    /// The PIDs of client and server; 0 if unknown or on another host.
+    fn pids(&self, ends: &FlowEndpoints) -> (u32, u32);
+    /// Whether the process is part of MetaFlow, whose traffic is not reported.
+    fn is_own(&self, _pid: u32) -> bool {
+        false
+    }
+    /// Whether the host may currently be applying NAT.
+    fn translates(&self) -> bool {
+        false
+    }
+    /// A connection's endpoints as each socket sees them; `None` if the host does not translate them.
+    fn translation(&self, _ends: &FlowEndpoints) -> Option<Translation> {
+        None
+    }
+}
+
+/// For captures from another host, where nothing is known about the endpoints.
+#[derive(Debug, Default, Clone, Copy)]
+pub struct UnknownHost;
+
+impl HostInfo for UnknownHost {
+    fn observation_point(&self, _ends: &FlowEndpoints) -> ObservationPoint {
+        ObservationPoint::Rest
+    }
+    fn pids(&self, _ends: &FlowEndpoints) -> (u32, u32) {
+        (0, 0)
+    }
+}
+
+/// The endpoints of a translated connection, as each side's socket sees them.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub struct Translation {
+    pub at_client: FlowEndpoints,
+    pub at_server: FlowEndpoints,
+}
