@@ -55,7 +55,7 @@ use crate::runtime::rows::{Accepted, BatchId, Labeled, Outcome, Report, Rows};
 use crate::runtime::supervisor::{Mailbox, Supervisor};
 use crate::writer;
 pub use forwardings::Forwarding;
-pub use label::{Error, IdResolver, Input, Malformed};
+pub use label::{Error, Input, Malformed};
 pub use named_services::NamedServices;
 pub use presence::Presence;
 pub use resources::{ResourceKey, ResourceTags};

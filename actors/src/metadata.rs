@@ -3,6 +3,7 @@
 
 pub mod address_matcher;
 pub mod dictionary;
+pub mod ids;
 pub mod overrides;
 pub mod placement;
 pub mod replicated_settings;

@@ -6,7 +6,8 @@
 use std::sync::{Mutex, MutexGuard, PoisonError};
 
 use metaflow_actors::ingester;
-use metaflow_actors::labeler::{Error, IdResolver, Input, Snapshot};
+use metaflow_actors::labeler::{Error, Input, Snapshot};
+use metaflow_actors::metadata::ids::IdResolver;
 use metaflow_actors::runtime::rows::BatchId;
 use metaflow_schema::{
     Table,

@@ -11,8 +11,9 @@ use metaflow_schema::{enums::Kind, tables::APPLICATION_MAP_1S};
 use prost::Message as _;
 
 use super::{inventory::*, *};
-use crate::labeler::{IdResolver, Input, Presence};
+use crate::labeler::{Input, Presence};
 use crate::metadata::dictionary::NodeId;
+use crate::metadata::ids::IdResolver;
 use crate::runtime::rows::BatchId;
 
 fn process(pid: u32, name: &str) -> wire::Process {

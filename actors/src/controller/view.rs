@@ -14,8 +14,9 @@ use super::{
     metadata,
 };
 use crate::labeler::{
-    AgentView, HostTags, IdResolver, ListenSocket, PodRef, Presence, ProcessTags, Subnet, service_of_unit,
+    AgentView, HostTags, ListenSocket, PodRef, Presence, ProcessTags, Subnet, service_of_unit,
 };
+use crate::metadata::ids::IdResolver;
 
 /// Builds an agent's view. `around` holds the host's parent resources, such as its region and zone.
 pub(super) fn build<N: IdResolver>(

@@ -7,7 +7,8 @@
 use metaflow_schema::{Column, ColumnData, Role, Type, column::Field, enums::Kind, texts::StringColumn};
 use metaflow_wire::{Columns, from_zigzag};
 
-use super::{Error, IdResolver, Malformed};
+use super::{Error, Malformed};
+use crate::metadata::ids::IdResolver;
 
 /// The latest Unix time, in microseconds, that the partition key can represent.
 const MICROS_MAX: u64 = (u32::MAX as u64) * 1_000_000;

@@ -5,20 +5,8 @@ use metaflow_schema::{ColumnData, Role, Rows, Table, enums::Kind, rows::SchemaMi
 use metaflow_wire as wire;
 
 use super::{columns::BatchColumns, duplicates, sides, snapshot::Snapshot, tags::TagResolver};
+use crate::metadata::ids::IdResolver;
 use crate::runtime::rows::BatchId;
-
-/// Resolves tag values to IDs.
-pub trait IdResolver {
-    type Error;
-
-    /// Returns one ID per value, in order, with 0 for the empty string. The IDs are durable when this
-    /// returns.
-    fn ids(&self, wanted: &[(Kind, &str)]) -> Result<Vec<u32>, Self::Error>;
-
-    /// Whether some node may have assigned this ID. Rows carry the agent ID that the agent claims, and an
-    /// unassigned one would never resolve.
-    fn may_exist(&self, kind: Kind, id: u32) -> bool;
-}
 
 /// Why a batch is invalid. This is the sender's fault, and the batch will never be stored.
 #[derive(Debug, PartialEq, Eq, thiserror::Error)]

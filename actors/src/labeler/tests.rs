@@ -17,6 +17,7 @@ use metaflow_schema::{
 use metaflow_wire::{self as wire, Columns, zigzag};
 
 use super::*;
+use crate::metadata::ids::IdResolver;
 use crate::runtime::rows::BatchId;
 
 pub(super) const ID: BatchId = BatchId { agent_id: 71, seq: 9 };

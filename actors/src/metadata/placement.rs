@@ -30,7 +30,7 @@ pub use hash::{entry_hash, partition_of, shard_of, string_hash};
 use ring::{Pool, Ring, Slot};
 pub use view::{Member, State, View};
 
-use crate::metadata::dictionary::NodeId;
+use crate::metadata::ids::NodeId;
 
 /// Agent shards per region. With 100,000 agents a shard has six, so load is balanced without moving
 /// individual agents.

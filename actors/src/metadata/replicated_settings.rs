@@ -14,7 +14,7 @@ use std::{
 use tokio::sync::watch;
 
 use crate::local_state::{self, Changes, ColumnFamily, Disk, Durability};
-use crate::metadata::dictionary::NodeId;
+use crate::metadata::ids::NodeId;
 use crate::metadata::placement::string_hash;
 
 /// Allows an assignment for each of 100,000 agents, and as many settings again.

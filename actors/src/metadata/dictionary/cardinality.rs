@@ -22,7 +22,7 @@ use std::{
 use metaflow_schema::enums::Kind;
 
 use super::{Dictionary, Error, OTHER, is_limited, truncated};
-use crate::labeler::IdResolver;
+use crate::metadata::ids::IdResolver;
 
 /// New values allowed per agent per hour. Even a newly added host rarely has this many.
 const NEW_VALUES_PER_HOUR: u32 = 1_000;

@@ -3,7 +3,7 @@
 
 use std::time::Duration;
 
-use crate::metadata::dictionary::NodeId;
+use crate::metadata::ids::NodeId;
 
 /// Weights are capped at this, so a node has at most this multiple of the smallest share. The number of
 /// virtual nodes grows with the weight.
