@@ -4,6 +4,9 @@
 //! The tests live in this crate because it builds in seconds. Clippy checks function length, and `deny.toml`
 //! restricts dependencies between crates.
 
+#[path = "tidy/layers.rs"]
+mod layers;
+
 use std::fs;
 use std::path::{Path, PathBuf};
 
@@ -64,6 +67,8 @@ const PURE: &[&str] = &[
     "crates/protocols/src/",
     "agent/src/network/flow",
     "agent/src/network/packet",
+    "agent/src/ebpf/correlation",
+    "agent/src/ebpf/overload",
     "agent/src/ebpf/sockets",
     "agent/src/ebpf/events",
     "actors/src/labeler/",
@@ -139,9 +144,21 @@ impl Source {
         self.text.lines().enumerate().map(|(index, line)| (index + 1, line.split("//").next().unwrap_or("")))
     }
 
-    /// The numbered lines without comments, up to the test module.
+    /// The numbered lines without comments and without `#[cfg(test)]` items. As formatted by rustfmt, an item
+    /// ends on a line with the indentation of its attribute.
     fn code_without_tests(&self) -> impl Iterator<Item = (usize, &str)> {
-        self.code().take_while(|(_, line)| line.trim() != "#[cfg(test)]")
+        let mut test_item = None;
+        self.code().filter(move |(_, line)| {
+            let indentation = line.len() - line.trim_start().len();
+            if let Some(expected) = test_item {
+                if indentation == expected && line.trim_end().ends_with([';', '}', ',']) {
+                    test_item = None;
+                }
+                return false;
+            }
+            test_item = (line.trim() == "#[cfg(test)]").then_some(indentation);
+            test_item.is_none()
+        })
     }
 
     fn starts_with_any(&self, prefixes: &[&str]) -> bool {
@@ -440,4 +457,21 @@ fn crate_use_is_matched_by_path_not_substring() {
     for (line, expected) in cases {
         assert_eq!(uses_crate(line, "sample"), expected, "{line}");
     }
+}
+
+#[test]
+fn only_test_items_are_exempt_from_purity_checks() {
+    let text = [
+        "#[cfg(test)]",
+        "mod tests;",
+        "use a;",
+        "impl A {",
+        " #[cfg(test)]",
+        " fn b() {",
+        "  c();",
+        " }",
+        "}",
+    ];
+    let source = Source { path: String::new(), text: text.join("\n") };
+    assert_eq!(source.code_without_tests().map(|(number, _)| number).collect::<Vec<_>>(), [3, 4, 9]);
 }

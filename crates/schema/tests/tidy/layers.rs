@@ -1,0 +1,162 @@
+//! Checks that sibling modules import each other in one direction. Test code is exempt.
+
+use super::{Source, check, files};
+
+/// Directories and their modules, lowest first. A module may import only those that precede it.
+const LAYERS: &[(&str, &[&str])] = &[
+    (
+        "agent/src",
+        &[
+            "clock",
+            "endpoints",
+            "metrics",
+            "remote_config",
+            "host",
+            "network",
+            "ebpf",
+            "profiling",
+            "aggregate",
+            "export",
+            "runtime",
+        ],
+    ),
+    (
+        "agent/src/ebpf",
+        &[
+            "events",
+            "recent_map",
+            "request",
+            "verdict",
+            "correlation",
+            "overload",
+            "sockets",
+            "host_events",
+            "loader",
+        ],
+    ),
+    ("agent/src/network", &["packet", "flow", "capture"]),
+    (
+        "actors/src",
+        &[
+            "runtime",
+            "local_state",
+            "metadata",
+            "store",
+            "writer",
+            "labeler",
+            "ingester",
+            "querier",
+            "controller",
+        ],
+    ),
+    (
+        "actors/src/metadata",
+        &[
+            "ids",
+            "address_matcher",
+            "placement",
+            "dictionary",
+            "replicated_settings",
+            "resources",
+            "overrides",
+        ],
+    ),
+];
+
+/// The module path of a file or directory below `src`.
+fn module_path(path: &str) -> Vec<&str> {
+    path.trim_end_matches(".rs").split('/').skip_while(|part| *part != "src").skip(1).collect()
+}
+
+/// Consumes a path or `use` tree from the start of `text`, and appends the absolute paths that it names.
+fn read_tree<'a>(text: &mut &'a str, mut path: Vec<&'a str>, paths: &mut Vec<Vec<&'a str>>) {
+    loop {
+        *text = text.trim_start();
+        if text.starts_with('{') {
+            while let Some(rest) = text.strip_prefix(['{', ',']) {
+                *text = rest;
+                read_tree(text, path.clone(), paths);
+                // Skips `*` and `as name`.
+                *text = text.trim_start_matches(|c| !",}".contains(c));
+            }
+            *text = text.strip_prefix('}').unwrap_or(text);
+            return;
+        }
+        let rest = text.trim_start_matches(is_identifier);
+        match &text[..text.len() - rest.len()] {
+            "crate" => path.clear(),
+            "super" => drop(path.pop()),
+            name => path.push(name),
+        }
+        *text = rest.strip_prefix("::").unwrap_or(rest);
+        if !rest.starts_with("::") {
+            return paths.push(path);
+        }
+    }
+}
+
+fn is_identifier(c: char) -> bool {
+    c.is_alphanumeric() || c == '_'
+}
+
+/// The absolute forms of the `crate::` and `super::` paths in a module's code.
+fn imports<'a>(module: &[&'a str], code: &'a str) -> Vec<Vec<&'a str>> {
+    let mut paths = Vec::new();
+    for (at, _) in code.match_indices("crate::").chain(code.match_indices("super::")) {
+        if !code[..at].ends_with(|c| is_identifier(c) || c == ':') {
+            read_tree(&mut &code[at..], module.to_vec(), &mut paths);
+        }
+    }
+    paths
+}
+
+fn violations(directory: &str, order: &[&str], source: &Source) -> Vec<String> {
+    let (parent, module) = (module_path(directory), module_path(&source.path));
+    let own = module[parent.len()];
+    let Some(rank) = order.iter().position(|name| *name == own) else {
+        let is_root = matches!(own, "lib" | "main");
+        return Vec::from_iter((!is_root).then(|| format!("{}: add {own} to LAYERS", source.path)));
+    };
+    let code = source.code_without_tests().map(|(_, line)| line).collect::<Vec<_>>().join("\n");
+    imports(&module, &code)
+        .iter()
+        .filter_map(|path| path.strip_prefix(parent.as_slice())?.first())
+        .filter(|sibling| order[rank + 1..].contains(sibling))
+        .map(|sibling| format!("{}: {own} imports {sibling}", source.path))
+        .collect()
+}
+
+#[test]
+fn sibling_modules_import_in_one_direction() {
+    let sources = files(".rs");
+    let mut found = Vec::new();
+    for (directory, order) in LAYERS {
+        for name in *order {
+            if !sources.iter().any(|source| source.path == format!("{directory}/{name}.rs")) {
+                found.push(format!("{directory}: remove {name} from LAYERS"));
+            }
+        }
+        let prefix = format!("{directory}/");
+        for source in sources.iter().filter(|source| source.path.starts_with(&prefix) && !source.is_test()) {
+            found.extend(violations(directory, order, source));
+        }
+    }
+    check("move the shared type to the lower module, or let the lower module define a trait", &found);
+}
+
+#[test]
+fn upward_imports_are_found_in_every_form() {
+    let cases = [
+        ("use crate::high::A;", 1),
+        ("use crate::{low::{self, A as B}, middle::*,\n    high::{C, D}};", 2),
+        ("fn f() { super::super::high::g(); }", 1),
+        ("#[cfg(test)]\nmod tests;\nuse crate::high;", 1),
+        ("#[cfg(test)]\nuse crate::high;", 0),
+        ("use crate::low::high; // crate::high", 0),
+        ("use super::high;\nuse other_crate::high;", 0),
+    ];
+    for (text, expected) in cases {
+        let source = Source { path: "a/src/middle/part.rs".to_owned(), text: text.to_owned() };
+        assert_eq!(violations("a/src", &["low", "middle", "high"], &source).len(), expected, "{text}");
+    }
+}
