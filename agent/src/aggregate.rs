@@ -17,6 +17,7 @@
 //!   (`Counters::collapsed`).
 
 mod columns;
+mod config;
 mod deduplicate;
 mod dns_retries;
 mod held_batches;
@@ -34,11 +35,12 @@ mod seen_servers;
 #[cfg(test)]
 mod tests;
 
-use std::{sync::Arc, time::Duration};
+use std::sync::Arc;
 
 use metaflow_schema::{Table, enums::L7Type, tables};
 use metaflow_wire::Columns;
 
+pub use config::Config;
 pub use input::Input;
 
 use crate::ebpf::events;
@@ -62,42 +64,6 @@ use pool::Interner;
 use rollup::Rollup;
 use row_peers::{PeerCache, RowPeers};
 use seen_servers::SeenServers;
-
-/// Buffering and batching limits.
-#[derive(Debug, Clone)]
-pub struct Config {
-    /// How long an interval waits for late data after it ends.
-    pub interval_delay: Duration,
-    /// A batch is cut when its oldest row reaches this age.
-    pub batch_age: Duration,
-    pub batch_rows: u32,
-    /// Maximum estimated size of a batch before compression.
-    pub batch_bytes: usize,
-    /// Maximum fully detailed keys per interval, for each logical table.
-    pub interval_keys: usize,
-    /// Maximum flows whose endpoints and processes are cached.
-    pub flows_cached_max: usize,
-    /// Whether requests are also observed in processes, so that one seen in packets may already be counted.
-    pub sees_processes: bool,
-    /// Maximum request log rows per second, beyond which the log is sampled. 0 means unlimited.
-    pub request_rows_max: u32,
-}
-
-impl Default for Config {
-    fn default() -> Self {
-        Self {
-            interval_delay: Duration::from_secs(2),
-            batch_age: Duration::from_secs(1),
-            batch_rows: 8_192,
-            // Below the message size limit even if nothing compresses.
-            batch_bytes: 3 << 20,
-            interval_keys: 10_000,
-            flows_cached_max: 100_000,
-            sees_processes: false,
-            request_rows_max: 0,
-        }
-    }
-}
 
 /// The columns of one batch, before it gets a sequence number.
 #[derive(Debug)]

@@ -340,7 +340,7 @@ fn files_of_observed_processes_are_opened_in_one_place() {
         }
         let is_restricted =
             source.starts_with_any(SEES_PROCESSES) && !source.starts_with_any(OPENS_OWN_FILES);
-        for (number, line) in source.code().take_while(|(_, line)| !line.ends_with("mod tests {")) {
+        for (number, line) in source.code_without_tests() {
             let is_of_process = line.contains("/proc/{") || line.contains("\"/proc\"");
             if is_of_process || (is_restricted && opens_variable_path(line)) {
                 violations.push(format!("{}:{number}", source.path));

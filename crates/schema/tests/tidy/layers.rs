@@ -11,6 +11,8 @@ const LAYERS: &[(&str, &[&str])] = &[
             "endpoints",
             "metrics",
             "remote_config",
+            "watchdog",
+            "observed",
             "host",
             "network",
             "ebpf",
