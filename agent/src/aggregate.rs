@@ -20,18 +20,12 @@ mod columns;
 mod config;
 mod deduplicate;
 mod dns_retries;
-mod held_batches;
 mod host;
 mod input;
-mod interfaces;
-mod log_sampling;
 mod logs;
 mod metrics;
-mod nat;
 mod pool;
-mod rollup;
 mod row_peers;
-mod seen_servers;
 #[cfg(test)]
 mod tests;
 
@@ -52,18 +46,18 @@ use crate::network::flow::{FlowInfo, FlowReport};
 use metaflow_protocols::{BoxedRequestRecord, RequestRecord};
 
 use columns::{Builder, set_row};
+use deduplicate::held_batches::{RequestLog, Row};
+use deduplicate::interfaces::Interfaces;
+use deduplicate::seen_servers::SeenServers;
 use deduplicate::{Count, Counts, Decided, Deduplicator, Part};
 use dns_retries::{DnsRetryTracker, HeldRequest};
-use held_batches::{RequestLog, Row};
-use interfaces::Interfaces;
-use log_sampling::{RowSampler, SampledOut};
 use logs::Origin;
+use logs::log_sampling::{RowSampler, SampledOut};
+use metrics::rollup::Rollup;
 use metrics::{ApplicationKey, ApplicationValue, NetworkKey, NetworkValue};
-use nat::{FlowHost, NatCache};
 use pool::Interner;
-use rollup::Rollup;
+use row_peers::nat::{FlowHost, NatCache};
 use row_peers::{PeerCache, RowPeers};
-use seen_servers::SeenServers;
 
 /// The columns of one batch, before it gets a sequence number.
 #[derive(Debug)]
@@ -175,7 +169,7 @@ impl Emitter {
                 mut session,
                 counted,
             } = call;
-            nat::translate_docker_resolver(&mut info.endpoints, session.protocol);
+            row_peers::nat::translate_docker_resolver(&mut info.endpoints, session.protocol);
             let host = self.translate(&mut info, now, host);
             let row_ends = RowPeers::of_process(&info, point, [client_pid, server_pid], &host);
             let origin = Origin::Process { threads, coroutines, traces: correlation_ids, source };

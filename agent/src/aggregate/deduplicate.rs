@@ -13,6 +13,10 @@
 //! A request that still waits for its response counts in the view that tells it first. A server that hangs
 //! may not even have read it.
 
+pub(super) mod held_batches;
+pub(super) mod interfaces;
+pub(super) mod seen_servers;
+
 use std::collections::VecDeque;
 use std::net::SocketAddr;
 
@@ -20,11 +24,9 @@ use metaflow_protocols::RequestRecord;
 use metaflow_schema::enums::ObservationPoint;
 use rustc_hash::{FxHashMap, FxHashSet};
 
-use super::{
-    held_batches::Row,
-    metrics::{ApplicationKey, ApplicationValue},
-};
+use super::metrics::{ApplicationKey, ApplicationValue};
 use crate::endpoints::FlowEndpoints;
+use held_batches::Row;
 
 /// How long a lesser view waits for a better one. Events of processes are read twice a second.
 const WAIT_US: u64 = 800_000;

@@ -1,5 +1,7 @@
 //! Rows for `l4_flow_log` and `l7_flow_log`.
 
+pub(super) mod log_sampling;
+
 use metaflow_protocols::RequestRecord;
 use metaflow_schema::{
     attributes,

@@ -1,5 +1,7 @@
 //! Keys, aggregates and rows for the `network*` and `application*` tables.
 
+pub(super) mod rollup;
+
 use std::sync::Arc;
 
 use metaflow_protocols::RequestRecord;
@@ -8,14 +10,12 @@ use metaflow_schema::{
     histogram::Histogram,
 };
 
-use super::{
-    columns::{Builder, set_activity, set_row},
-    pool::KEY_TEXT_MAX,
-    rollup::{Key, Value},
-    row_peers::RowPeers,
-};
+use super::columns::{Builder, set_activity, set_row};
+use super::pool::KEY_TEXT_MAX;
+use super::row_peers::RowPeers;
 use crate::ebpf::request::RequestSums;
 use crate::network::flow::{Activity, FlowReport, LatencyStats};
+use rollup::{Key, Value};
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]
 pub(super) struct NetworkKey {

@@ -2,6 +2,8 @@
 //!
 //! They are looked up on the host once per flow and cached for the flow's lifetime.
 
+pub(super) mod nat;
+
 use std::net::{IpAddr, Ipv4Addr};
 
 use metaflow_protocols::Transport;

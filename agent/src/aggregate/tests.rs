@@ -4,6 +4,7 @@ mod dns;
 mod overload;
 
 use std::collections::BTreeMap;
+use std::time::Duration;
 
 use metaflow_protocols::{BoxedRequestRecord, RequestRecord, Text, Texts};
 use metaflow_schema::enums::{

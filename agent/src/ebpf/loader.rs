@@ -5,24 +5,18 @@
 //! tried first ([`HookMode`]). All programs are held by this process's file descriptors, so the kernel
 //! removes them however the process exits. The records are interpreted in `events` and `sockets`.
 
-mod binary;
 mod btf;
 mod capability;
 mod constants;
 mod costs;
-mod file_leases;
 pub mod host;
 mod loopback;
-mod mapped_files;
 mod maps;
 mod other_agents;
-mod probed_file;
 mod ring;
 mod tracepoints;
-mod uprobe_multi;
 mod uprobes;
 mod verdicts;
-mod worker_threads;
 
 use std::ops::ControlFlow;
 use std::path::Path;

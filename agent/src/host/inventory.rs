@@ -6,32 +6,25 @@
 //! here.
 
 mod collect;
-mod conntrack;
 mod containers;
-mod details;
 mod ended;
 mod host;
 mod identity;
-mod inherited_ports;
-mod ipvs;
-mod namespaces;
 mod netlink;
 mod process;
-mod program_name;
-mod short_lived;
 mod snapshot;
 mod sockets;
 
 pub use collect::Collector;
 pub(crate) use collect::OWN_PROGRAMS;
-pub use conntrack::Conntrack;
-pub(crate) use conntrack::check as check_translations;
-pub(crate) use details::process;
 pub use ended::RecentlyEnded;
 pub use host::{Host, Socket};
 pub use identity::{Identity, machine_id};
+pub use netlink::conntrack::Conntrack;
+pub(crate) use netlink::conntrack::check as check_translations;
 pub(crate) use netlink::{Subscription, TcpSocketStats, all_tcp_stats, links_up, tcp_stats_for};
-pub use short_lived::ShortLivedProcesses;
+pub(crate) use process::details::process;
+pub use process::short_lived::ShortLivedProcesses;
 pub use snapshot::{Listener, SeenServers, Snapshot};
 
 /// Whether a configured process list includes this name. `app.py` matches every `app.py`, and `shop/app.py`

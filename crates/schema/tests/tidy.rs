@@ -117,8 +117,8 @@ const SEES_PROCESSES: &[&str] = &[
 /// Files of that code that open the agent's or the host's own files by a path in a variable.
 const OPENS_OWN_FILES: &[&str] = &[
     "agent/src/host/inventory/identity.rs",
-    "agent/src/host/inventory/ipvs.rs",
-    "agent/src/ebpf/loader/uprobe_multi.rs",
+    "agent/src/host/inventory/netlink/ipvs.rs",
+    "agent/src/ebpf/loader/uprobes/uprobe_multi.rs",
     "agent/src/runtime/status.rs",
 ];
 

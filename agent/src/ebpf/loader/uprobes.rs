@@ -1,21 +1,28 @@
 //! Manages uprobes in executables and libraries: scans for new files incrementally, probes each file once,
 //! and detaches the probes when no process runs the file anymore.
 
+mod binary;
+mod file_leases;
+mod mapped_files;
+mod probed_file;
+mod uprobe_multi;
+mod worker_threads;
+
 use std::collections::{BTreeMap, HashMap, HashSet};
 use std::path::Path;
 
 use aya::Ebpf;
 use aya::maps::{HashMap as KernelMap, MapData};
 
-use super::binary::{self, BinaryAnalysis};
 use super::costs::VerifierStats;
-use super::mapped_files::{self, FileKey, LoadedBinary};
-use super::probed_file::{PendingDetach, ProbeLinks, ProbedFile, attach};
-use super::uprobe_multi::Programs;
-use super::worker_threads::{AnalyzedFile, WorkerThreads, detach};
 use super::{Settings, explain};
 use crate::host::inventory::{self, OWN_PROGRAMS, is_listed};
 use crate::observed::proc;
+use binary::BinaryAnalysis;
+use mapped_files::{FileKey, LoadedBinary};
+use probed_file::{PendingDetach, ProbeLinks, ProbedFile, attach};
+use uprobe_multi::Programs;
+use worker_threads::{AnalyzedFile, WorkerThreads, detach};
 
 /// Processes to scan per step, which takes at most a millisecond.
 const PROCESSES_PER_STEP: usize = 8;

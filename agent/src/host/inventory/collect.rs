@@ -15,15 +15,11 @@ use std::{
 use metaflow_wire::{Interface, Process};
 use rustc_hash::{FxHashMap, FxHashSet};
 
-use super::{
-    Host, Listener, Snapshot, Socket,
-    containers::Containers,
-    details,
-    inherited_ports::{self, InheritedPorts},
-    namespaces, netlink,
-    process::Stat,
-    sockets::{self, Entry},
-};
+use super::containers::Containers;
+use super::process::{Stat, details};
+use super::sockets::inherited_ports::{self, InheritedPorts};
+use super::sockets::{self, Entry, namespaces};
+use super::{Host, Listener, Snapshot, Socket, netlink};
 use crate::{
     observed::{self, proc},
     watchdog,

@@ -28,7 +28,8 @@ use serde::Deserialize;
 
 pub(super) use owner::{Owner, owner};
 
-use super::{details, process};
+use super::process;
+use super::process::details;
 use crate::observed::proc;
 
 /// Maximum size of a configuration file. Most are about ten thousand bytes.

@@ -1,5 +1,8 @@
 //! Queries interfaces, addresses and sockets over netlink. Message encoding and parsing do no I/O.
 
+pub(super) mod conntrack;
+pub(super) mod ipvs;
+
 use std::{
     collections::BTreeMap,
     fs, io,

@@ -1,6 +1,10 @@
 //! Parses the files in /proc/PID: command line, user, and the container or service of a process.
 //! Pure code.
 
+pub(super) mod details;
+pub(super) mod program_name;
+pub(super) mod short_lived;
+
 /// The kernel thread flag in /proc/PID/stat.
 const PF_KTHREAD: u64 = 0x0020_0000;
 

@@ -1,5 +1,8 @@
 //! Entries of the kernel's socket tables, and the parser for /proc/net/{tcp,udp}{,6}. No I/O.
 
+pub(super) mod inherited_ports;
+pub(super) mod namespaces;
+
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr};
 
 const TCP_ESTABLISHED: u8 = 1;

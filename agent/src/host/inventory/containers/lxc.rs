@@ -11,7 +11,7 @@ use std::{
 use metaflow_wire::Container;
 
 use super::{BYTES_MAX, NAME_BYTES_MAX, ancestor, boot_id, labels};
-use crate::host::inventory::details;
+use crate::host::inventory::process::details;
 use crate::observed::Root;
 
 const TITLE: &str = "[lxc monitor] ";

@@ -9,7 +9,7 @@ use std::{
 use metaflow_wire::Container;
 
 use super::{describe, lxc};
-use crate::host::inventory::program_name::project_name;
+use crate::host::inventory::process::program_name::project_name;
 
 /// Official language and OS images, which reveal nothing about what runs in them.
 #[rustfmt::skip]

@@ -7,13 +7,14 @@
 use rustc_hash::FxHashMap;
 
 /// Processes that listen on behalf of others.
-pub(super) const LAUNCHERS: [&str; 5] = ["PM2", "inetd", "supervisord", "systemd", "xinetd"];
+pub(in crate::host::inventory) const LAUNCHERS: [&str; 5] =
+    ["PM2", "inetd", "supervisord", "systemd", "xinetd"];
 /// Maximum ports tracked.
 const PORTS_MAX: usize = 4_096;
 
 /// The process that serves each inherited port, by protocol and port.
 #[derive(Debug, Default)]
-pub(super) struct InheritedPorts(FxHashMap<(u8, u16), PortOwner>);
+pub(in crate::host::inventory) struct InheritedPorts(FxHashMap<(u8, u16), PortOwner>);
 
 #[derive(Debug)]
 struct PortOwner {
@@ -25,7 +26,7 @@ impl InheritedPorts {
     /// Records a process that holds the listener or one of its connections. If there are several, the first
     /// is kept while it runs, because every change is sent to the nodes. `start_of` returns a running
     /// process's start time.
-    pub(super) fn record(
+    pub(in crate::host::inventory) fn record(
         &mut self,
         port: (u8, u16),
         pid: u32,
@@ -40,11 +41,11 @@ impl InheritedPorts {
 
     /// Drops processes whose PID has been reused. Exited ones are kept, since there is no successor yet and
     /// nodes still know their names.
-    pub(super) fn remove_reused(&mut self, start_of: impl Fn(u32) -> Option<u64>) {
+    pub(in crate::host::inventory) fn remove_reused(&mut self, start_of: impl Fn(u32) -> Option<u64>) {
         self.0.retain(|_, heir| start_of(heir.pid).is_none_or(|start_ticks| start_ticks == heir.start_ticks));
     }
 
-    pub(super) fn owner(&self, ip_protocol: u8, port: u16) -> Option<u32> {
+    pub(in crate::host::inventory) fn owner(&self, ip_protocol: u8, port: u16) -> Option<u32> {
         self.0.get(&(ip_protocol, port)).map(|heir| heir.pid)
     }
 }

@@ -9,7 +9,9 @@ use std::collections::VecDeque;
 
 use metaflow_schema::tables::L7_FLOW_LOG;
 
-use super::{Chunk, columns::Builder, row_peers::RowPeers};
+use crate::aggregate::Chunk;
+use crate::aggregate::columns::Builder;
+use crate::aggregate::row_peers::RowPeers;
 
 /// How long a complete batch rests: longer than a view waits for a better one.
 const REST_US: u64 = 1_000_000;
@@ -20,14 +22,14 @@ const REST_FOR_OTHER_HOSTS_US: u64 = 3_000_000;
 
 /// Where a row is.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(super) struct Row {
+pub(in crate::aggregate) struct Row {
     batch: u64,
     row: usize,
 }
 
 #[derive(Debug)]
-pub(super) struct RequestLog {
-    pub(super) open: Builder,
+pub(in crate::aggregate) struct RequestLog {
+    pub(in crate::aggregate) open: Builder,
     /// Number of the open batch.
     number: u64,
     /// How long the open batch will rest.
@@ -37,12 +39,12 @@ pub(super) struct RequestLog {
 }
 
 impl RequestLog {
-    pub(super) fn new() -> Self {
+    pub(in crate::aggregate) fn new() -> Self {
         Self { open: Builder::new(&L7_FLOW_LOG), number: 0, rest_us: REST_US, resting: VecDeque::new() }
     }
 
     /// Notes that a row with these ends was added to the open batch, and returns where it is.
-    pub(super) fn added(&mut self, row_ends: &RowPeers) -> Row {
+    pub(in crate::aggregate) fn added(&mut self, row_ends: &RowPeers) -> Row {
         if row_ends.may_come_from_other_host() {
             self.rest_us = REST_FOR_OTHER_HOSTS_US;
         }
@@ -50,7 +52,7 @@ impl RequestLog {
     }
 
     /// Marks a row whose request another row counts. Nothing happens if it has gone.
-    pub(super) fn mark_duplicate(&mut self, Row { batch, row }: Row) {
+    pub(in crate::aggregate) fn mark_duplicate(&mut self, Row { batch, row }: Row) {
         let age = usize::try_from(self.number - batch).unwrap_or(usize::MAX);
         let builder = match age {
             0 => Some(&mut self.open),
@@ -62,7 +64,7 @@ impl RequestLog {
     }
 
     /// Completes the open batch.
-    pub(super) fn cut(&mut self, now: u64) {
+    pub(in crate::aggregate) fn cut(&mut self, now: u64) {
         if self.open.rows() > 0 {
             let complete = std::mem::replace(&mut self.open, Builder::new(&L7_FLOW_LOG));
             let rest_us = std::mem::replace(&mut self.rest_us, REST_US);
@@ -71,20 +73,20 @@ impl RequestLog {
         }
     }
 
-    pub(super) fn cut_opened_before(&mut self, limit: u64, now: u64) {
+    pub(in crate::aggregate) fn cut_opened_before(&mut self, limit: u64, now: u64) {
         if self.open.opened_before(limit) {
             self.cut(now);
         }
     }
 
     /// Hands out the batches that have rested.
-    pub(super) fn take(&mut self, now: u64, chunks: &mut Vec<Chunk>) {
+    pub(in crate::aggregate) fn take(&mut self, now: u64, chunks: &mut Vec<Chunk>) {
         while let Some((_, mut builder)) = self.resting.pop_front_if(|(due, _)| *due <= now) {
             builder.cut(chunks);
         }
     }
 
-    pub(super) fn is_empty(&self) -> bool {
+    pub(in crate::aggregate) fn is_empty(&self) -> bool {
         self.open.rows() == 0 && self.resting.is_empty()
     }
 }

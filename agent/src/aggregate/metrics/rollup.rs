@@ -9,14 +9,14 @@ use rustc_hash::FxHashMap;
 const OPEN_INTERVALS_MAX: usize = 128;
 
 /// A key that can drop dimensions when an interval has too many keys.
-pub(super) trait Key: Eq + Hash + Clone {
+pub(in crate::aggregate) trait Key: Eq + Hash + Clone {
     fn server_only(&self) -> Self;
     /// Level 1 drops strings, level 2 also the client, and level 3 all but a handful of values.
     fn collapsed(&self, level: u8) -> Self;
 }
 
 /// Sums, counts and maxima.
-pub(super) trait Value: Default + Clone {
+pub(in crate::aggregate) trait Value: Default + Clone {
     fn merge(&mut self, other: &Self);
     /// The value's contribution to the per-minute row.
     fn for_minute(&self) -> Self;
@@ -24,38 +24,42 @@ pub(super) trait Value: Default + Clone {
 
 /// The length of a flushed interval.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(super) enum Interval {
+pub(in crate::aggregate) enum Interval {
     Second,
     Minute,
 }
 
-pub(super) type Keys<K, V> = FxHashMap<K, V>;
+pub(in crate::aggregate) type Keys<K, V> = FxHashMap<K, V>;
 
 #[derive(Debug)]
-pub(super) struct Rollup<K, V> {
+pub(in crate::aggregate) struct Rollup<K, V> {
     seconds: BTreeMap<u32, Keys<K, V>>,
     minutes: BTreeMap<u32, Keys<K, V>>,
     keys_max: usize,
     /// Updates that went to a less detailed key.
-    pub(super) collapsed: u64,
+    pub(in crate::aggregate) collapsed: u64,
 }
 
 impl<K: Key, V: Value> Rollup<K, V> {
-    pub(super) fn new(keys_max: usize) -> Self {
+    pub(in crate::aggregate) fn new(keys_max: usize) -> Self {
         Self { seconds: BTreeMap::new(), minutes: BTreeMap::new(), keys_max, collapsed: 0 }
     }
 
-    pub(super) fn add(&mut self, second: u32, key: K, value: &V) {
+    pub(in crate::aggregate) fn add(&mut self, second: u32, key: K, value: &V) {
         let keys = self.seconds.entry(second).or_default();
         self.collapsed += u64::from(merge_bounded(keys, key, value, self.keys_max));
     }
 
-    pub(super) fn is_empty(&self) -> bool {
+    pub(in crate::aggregate) fn is_empty(&self) -> bool {
         self.seconds.is_empty() && self.minutes.is_empty()
     }
 
     /// Flushes the intervals that end at or before `until`, and the oldest ones if too many are open.
-    pub(super) fn flush(&mut self, until: u32, mut sink: impl FnMut(Interval, u32, Keys<K, V>)) {
+    pub(in crate::aggregate) fn flush(
+        &mut self,
+        until: u32,
+        mut sink: impl FnMut(Interval, u32, Keys<K, V>),
+    ) {
         while let Some((&time, _)) = self.seconds.first_key_value() {
             if time >= until && self.seconds.len() <= OPEN_INTERVALS_MAX {
                 break;

@@ -19,9 +19,9 @@ use aya::Ebpf;
 
 use super::binary::{self, BinaryAnalysis};
 use super::file_leases::Lease;
-use super::tracepoints::Link;
+use super::has_cookies;
 use super::uprobe_multi::{Programs, Target};
-use super::uprobes::has_cookies;
+use crate::ebpf::loader::tracepoints::Link;
 
 pub(super) struct ProbedFile {
     pub(super) name: PathBuf,

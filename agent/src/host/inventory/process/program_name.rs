@@ -15,7 +15,7 @@
 
 mod common;
 mod interpreters;
-pub(super) mod java_files;
+pub(in crate::host::inventory) mod java_files;
 
 use metaflow_protocols::redact::{Ids, is_secret};
 
@@ -24,7 +24,7 @@ use interpreters::Interpreter;
 
 /// What /proc reports about a process's program.
 #[derive(Debug, Clone, Copy)]
-pub(super) struct Command<'a> {
+pub(in crate::host::inventory) struct Command<'a> {
     /// At most 15 bytes; the program can change it.
     pub comm: &'a str,
     /// Programs can replace these with a single string, their title.
@@ -36,7 +36,7 @@ pub(super) struct Command<'a> {
 }
 
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub(super) enum Name {
+pub(in crate::host::inventory) enum Name {
     Distinctive(String),
     /// A generic name, with no directory to distinguish it.
     Generic(String),
@@ -60,7 +60,7 @@ const LAUNCHERS: [(&str, &str); 2] =
     [("org.apache.catalina.startup.", "tomcat"), ("org.springframework.boot.loader.", "spring-boot")];
 
 /// Derives a process's name.
-pub(super) fn name(command: &Command<'_>) -> Name {
+pub(in crate::host::inventory) fn name(command: &Command<'_>) -> Name {
     let Command { comm, arguments, file, dir } = *command;
     let words: Vec<&str> = match arguments {
         // Parse a title like a command line: `node /srv/shop/app.js`.
@@ -236,7 +236,7 @@ fn in_project(what: &str, dir: &str) -> Name {
 
 /// The part of a path that identifies the project: `shop` for `/srv/shop/releases/42/src`, and `shop/api` for
 /// `/srv/shop/api`, since other projects may also have an `api` directory.
-pub(super) fn project_name(dir: &str, what: &str) -> Option<String> {
+pub(in crate::host::inventory) fn project_name(dir: &str, what: &str) -> Option<String> {
     let stem = what.split('.').next().unwrap_or(what);
     let mut parts: Vec<&str> = Vec::new();
     for part in dir.rsplit('/').filter(|part| !is_layout(part) && *part != stem) {

@@ -4,14 +4,15 @@ use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr};
 
 use metaflow_wire::{Address, Interface};
 
-use super::{snapshot::octets, sockets::Entry};
+use super::Entry;
+use crate::host::inventory::snapshot::octets;
 use crate::observed::proc;
 
 /// Maximum size of a table. A container's is a few hundred bytes.
 const TEXT_MAX: u64 = 64 << 10;
 
 /// The addresses in a process's network namespace, except loopback and link-local ones.
-pub(super) fn addresses(process: &str) -> Vec<IpAddr> {
+pub(in crate::host::inventory) fn addresses(process: &str) -> Vec<IpAddr> {
     let read = |table: &str| proc::net_text(process, table, TEXT_MAX).unwrap_or_default();
     let mut found: Vec<_> = v4(&read("fib_trie")).chain(v6(&read("if_inet6"))).collect();
     found.sort_unstable();
@@ -21,7 +22,10 @@ pub(super) fn addresses(process: &str) -> Vec<IpAddr> {
 
 /// Expands wildcard listeners to one per address of their namespace, because other namespaces use the same
 /// ports.
-pub(super) fn expand_wildcard_listeners(entries: &mut Vec<(u8, Entry)>, addresses: &[IpAddr]) {
+pub(in crate::host::inventory) fn expand_wildcard_listeners(
+    entries: &mut Vec<(u8, Entry)>,
+    addresses: &[IpAddr],
+) {
     let each = |(ip_protocol, entry)| {
         at_each_address(entry, addresses).into_iter().map(move |entry| (ip_protocol, entry))
     };
@@ -46,7 +50,7 @@ fn at_each_address(entry: Entry, addresses: &[IpAddr]) -> Vec<Entry> {
 
 /// Presents the addresses as an interface of the host. They have full-length prefixes, because their subnet
 /// is not the host's.
-pub(super) fn interface(addresses: &[IpAddr]) -> Interface {
+pub(in crate::host::inventory) fn interface(addresses: &[IpAddr]) -> Interface {
     let address =
         |ip: &IpAddr| Address { ip: octets(*ip), prefix_length: if ip.is_ipv4() { 32 } else { 128 } };
     Interface {

@@ -21,8 +21,8 @@ use aya::programs::uprobe::{UProbeAttachLocation, UProbeAttachPoint, UProbeScope
 use aya_obj::generated::{BPF_F_UPROBE_MULTI_RETURN, bpf_attach_type, bpf_attr, bpf_cmd, bpf_prog_type};
 use aya_obj::{Object, ProgramSection};
 
-use super::tracepoints::{Link, find};
-use super::{OBJECT, explain};
+use crate::ebpf::loader::tracepoints::{Link, find};
+use crate::ebpf::loader::{OBJECT, explain};
 
 /// Target for the support check: this process's own executable and an offset that is never executed.
 const TEST_TARGET: (&str, u64) = ("/proc/self/exe", 0);

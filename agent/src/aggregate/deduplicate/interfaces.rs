@@ -4,7 +4,7 @@
 
 use rustc_hash::FxHashMap;
 
-use super::deduplicate::Connection;
+use super::Connection;
 use crate::network::flow::FlowInfo;
 
 /// How long an idle connection's interface is remembered.
@@ -18,7 +18,7 @@ type CapturePoint = (u32, bool);
 
 /// Tracks the capture point at which each connection's packets count.
 #[derive(Debug, Default)]
-pub(super) struct Interfaces {
+pub(in crate::aggregate) struct Interfaces {
     first: FxHashMap<Connection, (CapturePoint, u64)>,
     purged: u64,
 }
@@ -26,7 +26,12 @@ pub(super) struct Interfaces {
 impl Interfaces {
     /// Whether a flow's packets count. The first capture point to see both directions of the connection wins;
     /// a bridge may see only one, because the other bypasses it.
-    pub(super) fn counts(&mut self, facts: &FlowInfo, is_bidirectional: bool, now: u64) -> bool {
+    pub(in crate::aggregate) fn counts(
+        &mut self,
+        facts: &FlowInfo,
+        is_bidirectional: bool,
+        now: u64,
+    ) -> bool {
         let connection = Connection::new(&facts.endpoints);
         let point = (facts.interface_index, facts.is_post_nat);
         if let Some((first, used)) = self.first.get_mut(&connection) {
@@ -42,7 +47,7 @@ impl Interfaces {
         true
     }
 
-    pub(super) fn purge(&mut self, now: u64) {
+    pub(in crate::aggregate) fn purge(&mut self, now: u64) {
         if now >= self.purged.saturating_add(PURGE_INTERVAL_US) {
             self.purged = now;
             self.first.retain(|_, (_, used)| now.saturating_sub(*used) < IDLE_TTL_US);

@@ -22,12 +22,10 @@ use rustix::{
     },
 };
 
-use super::{
-    Host,
-    ipvs::LoadBalancer,
-    netlink::{ERROR, FAMILY_V4, FAMILY_V6, REQUEST, attributes, message, messages, open, to_ip},
-};
+use super::ipvs::LoadBalancer;
+use super::{ERROR, FAMILY_V4, FAMILY_V6, REQUEST, attributes, message, messages, open, to_ip};
 use crate::endpoints::FlowEndpoints;
+use crate::host::inventory::Host;
 use crate::host::lookup::{HostInfo, Translation};
 
 /// IPCTNL_MSG_CT_GET and IPCTNL_MSG_CT_NEW of NFNL_SUBSYS_CTNETLINK
@@ -50,7 +48,7 @@ const NFGENMSG_BYTES: usize = 4;
 const COUNT: &str = "/proc/sys/net/netfilter/nf_conntrack_count";
 
 /// The source and destination of packets in one direction.
-pub(super) type Tuple = [SocketAddr; 2];
+pub(in crate::host::inventory) type Tuple = [SocketAddr; 2];
 
 /// A client for the kernel's connection tracking.
 #[derive(Debug, Default)]

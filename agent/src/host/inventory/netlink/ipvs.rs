@@ -20,7 +20,7 @@ const TEXT_MAX: u64 = 1 << 20;
 
 /// The cached IPVS state.
 #[derive(Debug, Default)]
-pub(super) struct LoadBalancer {
+pub(in crate::host::inventory) struct LoadBalancer {
     services: Services,
     refreshed_at: Option<Instant>,
     /// Keyed by protocol and tuple, both as the client sends packets and as the server receives them.
@@ -39,7 +39,7 @@ struct Services {
 impl LoadBalancer {
     /// Whether IPVS is currently doing NAT. Also lets the next lookup find connections opened since the last
     /// call.
-    pub(super) fn is_in_use(&mut self) -> bool {
+    pub(in crate::host::inventory) fn is_in_use(&mut self) -> bool {
         if self.refreshed_at.is_none_or(|refreshed_at| refreshed_at.elapsed() >= SERVICES_REFRESH_INTERVAL) {
             self.refreshed_at = Some(Instant::now());
             self.services = services(&read(SERVICES));
@@ -49,7 +49,7 @@ impl LoadBalancer {
     }
 
     /// A connection's original and reply tuples.
-    pub(super) fn tuples(&mut self, ip_protocol: u8, way: Tuple) -> Option<[Tuple; 2]> {
+    pub(in crate::host::inventory) fn tuples(&mut self, ip_protocol: u8, way: Tuple) -> Option<[Tuple; 2]> {
         let Services { asked, servers } = &self.services;
         if !asked.contains(&way[1]) && !servers.contains(&way[1]) {
             return None;

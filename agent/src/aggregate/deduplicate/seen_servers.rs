@@ -10,7 +10,7 @@ use std::{collections::hash_map::Entry, net::SocketAddr};
 use metaflow_schema::enums::ObservationPoint;
 use rustc_hash::FxHashMap;
 
-use super::row_peers::RowPeers;
+use crate::aggregate::row_peers::RowPeers;
 use crate::host::servers::{MULTIPLE_PIDS, Server, ServerObservation};
 
 /// Maximum servers tracked. Requests to further servers count twice if their hosts also have agents.
@@ -37,7 +37,7 @@ struct TrackedServer {
 }
 
 #[derive(Debug, Default)]
-pub(super) struct SeenServers {
+pub(in crate::aggregate) struct SeenServers {
     servers: FxHashMap<Server, TrackedServer>,
     purged: u64,
     has_changed: bool,
@@ -48,7 +48,7 @@ pub(super) struct SeenServers {
 
 impl SeenServers {
     /// Records traffic with a server. Traffic between other hosts is ignored.
-    pub(super) fn record(&mut self, row_ends: &RowPeers, is_request: bool, now: u64) {
+    pub(in crate::aggregate) fn record(&mut self, row_ends: &RowPeers, is_request: bool, now: u64) {
         use ObservationPoint::{Client, ClientProcess, Local, Rest, Server as AtServer, ServerProcess};
         let (client_pid, is_client) = match row_ends.point {
             Client | ClientProcess => (row_ends.client_pid, true),
@@ -74,7 +74,7 @@ impl SeenServers {
 
     /// Records a published port, whose connections this host forwards to a backend. Whatever is observed for
     /// the port also applies to the backend, which may be on another host and see this one as its client.
-    pub(super) fn publish(&mut self, server: Server, real: SocketAddr, now: u64) {
+    pub(in crate::aggregate) fn publish(&mut self, server: Server, real: SocketAddr, now: u64) {
         self.add(server, ServerObservation::default(), now);
         let behind = Server { ip: real.ip(), port: real.port(), ..server };
         self.add(behind, ServerObservation::default(), now);
@@ -91,7 +91,7 @@ impl SeenServers {
     }
 
     /// Records that remote clients reach a server at another address, the only one that their agents know.
-    pub(super) fn add_dnat_address(&mut self, server: Server, asked: Server, now: u64) {
+    pub(in crate::aggregate) fn add_dnat_address(&mut self, server: Server, asked: Server, now: u64) {
         self.add(server, ServerObservation::default(), now);
         if let Some(TrackedServer { seen: ServerObservation { dnat_addresses, .. }, .. }) =
             self.servers.get_mut(&server)
@@ -120,7 +120,10 @@ impl SeenServers {
     }
 
     /// All recently observed servers, if they changed since the last report and a report is due.
-    pub(super) fn take_changed(&mut self, now: u64) -> Option<Vec<(Server, ServerObservation)>> {
+    pub(in crate::aggregate) fn take_changed(
+        &mut self,
+        now: u64,
+    ) -> Option<Vec<(Server, ServerObservation)>> {
         if now >= self.purged.saturating_add(PURGE_INTERVAL_US) {
             self.purged = now;
             let before = self.servers.len();

@@ -48,33 +48,33 @@ struct Translated {
 
 /// A cache of the NAT state of live flows.
 #[derive(Debug)]
-pub(super) struct NatCache {
+pub(in crate::aggregate) struct NatCache {
     flows: FxHashMap<u64, CachedFlow>,
     limit: usize,
     purged: u64,
 }
 
 /// A per-flow view of the host, which looks up processes by their own sockets' addresses.
-pub(super) struct FlowHost<'a> {
+pub(in crate::aggregate) struct FlowHost<'a> {
     host: &'a dyn HostInfo,
     translated: Option<Translated>,
 }
 
 /// Rewrites a query to Docker's resolver to the port that the client used. The translation happens in the
 /// container's network namespace, where the host cannot look it up.
-pub(super) fn translate_docker_resolver(ends: &mut FlowEndpoints, protocol: L7Protocol) {
+pub(in crate::aggregate) fn translate_docker_resolver(ends: &mut FlowEndpoints, protocol: L7Protocol) {
     if protocol == L7Protocol::Dns && ends.server_ip == DOCKER_RESOLVER.0 {
         ends.server_port = DOCKER_RESOLVER.1;
     }
 }
 
 impl NatCache {
-    pub(super) fn new(limit: usize) -> Self {
+    pub(in crate::aggregate) fn new(limit: usize) -> Self {
         Self { flows: FxHashMap::default(), limit, purged: 0 }
     }
 
     /// Rewrites a flow to its real endpoints if the host applies NAT.
-    pub(super) fn apply<'a>(
+    pub(in crate::aggregate) fn apply<'a>(
         &mut self,
         facts: &mut FlowInfo,
         now: u64,
@@ -109,7 +109,7 @@ impl NatCache {
         translated
     }
 
-    pub(super) fn purge(&mut self, now: u64) {
+    pub(in crate::aggregate) fn purge(&mut self, now: u64) {
         if now >= self.purged.saturating_add(PURGE_INTERVAL_US) {
             self.purged = now;
             self.flows.retain(|_, known| now.saturating_sub(known.used) < IDLE_TTL_US);
@@ -150,7 +150,7 @@ impl Translated {
 
 impl FlowHost<'_> {
     /// The row's server, and the address that a remote client uses for it.
-    pub(super) fn dnat_address(&self) -> Option<(Server, Server)> {
+    pub(in crate::aggregate) fn dnat_address(&self) -> Option<(Server, Server)> {
         let Translated { translation, ends, is_client_here, .. } = self.translated?;
         let server = |ends: FlowEndpoints| {
             let FlowEndpoints { server_ip: ip, server_port: port, ip_protocol, .. } = ends;
@@ -161,7 +161,7 @@ impl FlowHost<'_> {
     }
 
     /// The address on this host that clients use, and the backend that it is forwarded to.
-    pub(super) fn published(&self) -> Option<(Server, SocketAddr)> {
+    pub(in crate::aggregate) fn published(&self) -> Option<(Server, SocketAddr)> {
         let Translated { translation: Translation { at_server, .. }, ends, .. } = self.translated?;
         let asked = Server { ip: ends.server_ip, port: ends.server_port, ip_protocol: ends.ip_protocol };
         let real = SocketAddr::new(at_server.server_ip, at_server.server_port);
@@ -170,7 +170,7 @@ impl FlowHost<'_> {
 
     /// Adds the address that the client dialed, such as a service's, as attributes if the row has a different
     /// one.
-    pub(super) fn add_dialed_address(&self, texts: &mut Texts) {
+    pub(in crate::aggregate) fn add_dialed_address(&self, texts: &mut Texts) {
         let Some(Translated { translation: Translation { at_client, .. }, ends, .. }) = self.translated
         else {
             return;

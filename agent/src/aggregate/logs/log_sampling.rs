@@ -15,7 +15,8 @@ use metaflow_protocols::{BoxedRequestRecord, RequestRecord};
 use metaflow_schema::enums::{L7Type, ObservationPoint, ResponseStatus};
 use rustc_hash::FxHashMap;
 
-use super::{logs::Origin, row_peers::RowPeers};
+use super::Origin;
+use crate::aggregate::row_peers::RowPeers;
 use crate::network::flow::FlowInfo;
 
 /// The denominator of sampling rates.
@@ -51,7 +52,7 @@ impl Group {
 
 /// One group's sampled-out requests.
 #[derive(Debug)]
-pub(super) struct SampledOut {
+pub(in crate::aggregate) struct SampledOut {
     pub requests: u32,
     pub since: u64,
     /// The most recent of these requests.
@@ -62,7 +63,7 @@ pub(super) struct SampledOut {
 }
 
 #[derive(Debug)]
-pub(super) struct RowSampler {
+pub(in crate::aggregate) struct RowSampler {
     /// 0 means unlimited.
     rows_max: u32,
     second: u64,
@@ -72,13 +73,13 @@ pub(super) struct RowSampler {
     /// The sampling rate for this second.
     rate: u64,
     /// Requests sampled out since startup.
-    pub(super) left_out: u64,
+    pub(in crate::aggregate) left_out: u64,
     /// The requests sampled out since each group's last row.
     waiting: FxHashMap<Group, SampledOut>,
 }
 
 impl RowSampler {
-    pub(super) fn new(rows_max: u32) -> Self {
+    pub(in crate::aggregate) fn new(rows_max: u32) -> Self {
         Self {
             rows_max,
             second: 0,
@@ -90,13 +91,13 @@ impl RowSampler {
         }
     }
 
-    pub(super) fn set(&mut self, rows_max: u32) {
+    pub(in crate::aggregate) fn set(&mut self, rows_max: u32) {
         self.rows_max = rows_max;
     }
 
     /// Decides whether a request gets a row and, if so, returns how many sampled-out requests it represents.
     /// `now` is in microseconds, and `rank` is the request's sampling rank.
-    pub(super) fn admit(
+    pub(in crate::aggregate) fn admit(
         &mut self,
         now: u64,
         rank: u32,
@@ -111,7 +112,7 @@ impl RowSampler {
     }
 
     /// Records sampled-out requests.
-    pub(super) fn sample_out(&mut self, mut left_out: SampledOut) {
+    pub(in crate::aggregate) fn sample_out(&mut self, mut left_out: SampledOut) {
         self.left_out += u64::from(left_out.requests);
         let [narrow, wide] = Group::both(&left_out.row_ends, &left_out.session);
         let has_capacity =
@@ -127,12 +128,12 @@ impl RowSampler {
     }
 
     /// Removes and returns the groups that have waited too long for their next row.
-    pub(super) fn overdue(&mut self, now: u64) -> Vec<SampledOut> {
+    pub(in crate::aggregate) fn overdue(&mut self, now: u64) -> Vec<SampledOut> {
         let is_overdue = |_: &Group, left_out: &mut SampledOut| left_out.since.saturating_add(WAIT_US) <= now;
         self.waiting.extract_if(is_overdue).map(|(_, left_out)| left_out).collect()
     }
 
-    pub(super) fn is_empty(&self) -> bool {
+    pub(in crate::aggregate) fn is_empty(&self) -> bool {
         self.waiting.is_empty()
     }
 

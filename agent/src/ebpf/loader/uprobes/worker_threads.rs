@@ -10,7 +10,7 @@ use super::binary::{self, BinaryAnalysis, Error};
 use super::file_leases::Lease;
 use super::mapped_files::FileKey;
 use super::probed_file::PendingDetach;
-use super::tracepoints::Link;
+use crate::ebpf::loader::tracepoints::Link;
 use crate::observed::MappedFile;
 use crate::watchdog;
 

@@ -5,11 +5,9 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use metaflow_schema::texts::shorten;
 use metaflow_wire::Process;
 
-use super::{
-    containers::{self, Owner, lxc},
-    process::{self, CgroupInfo, Stat},
-    program_name::{self, Command, Name, java_files},
-};
+use super::program_name::{self, Command, Name, java_files};
+use super::{self as process, CgroupInfo, Stat};
+use crate::host::inventory::containers::{self, Owner, lxc};
 use crate::{
     clock,
     observed::{self, Root, proc},
@@ -31,15 +29,15 @@ pub(crate) fn process(pid: u32) -> Option<Process> {
     Some(read(pid, &read_stat(pid)?))
 }
 
-pub(super) fn read_stat(pid: u32) -> Option<Stat> {
+pub(in crate::host::inventory) fn read_stat(pid: u32) -> Option<Stat> {
     process::parse_stat(&read_text(pid, "stat")?)
 }
 
-pub(super) fn read_arguments(pid: u32) -> Vec<String> {
+pub(in crate::host::inventory) fn read_arguments(pid: u32) -> Vec<String> {
     process::arguments(&proc::bytes(pid, "cmdline", TEXT_MAX).unwrap_or_default())
 }
 
-pub(super) fn read(pid: u32, stat: &Stat) -> Process {
+pub(in crate::host::inventory) fn read(pid: u32, stat: &Stat) -> Process {
     read_with_parents(pid, stat, PARENTS_MAX)
 }
 
@@ -112,13 +110,13 @@ fn read_name(
 }
 
 /// A process's start time, in Unix seconds.
-pub(super) fn started(host_started: u64, start_ticks: u64) -> u64 {
+pub(in crate::host::inventory) fn started(host_started: u64, start_ticks: u64) -> u64 {
     host_started + start_ticks / TICKS_PER_SECOND
 }
 
 /// The host's boot time, in Unix seconds. It only changes if the wall clock is adjusted. Jitter of a second
 /// from reading two clocks in turn is suppressed, since every change would be sent to the nodes.
-pub(super) fn host_started() -> u64 {
+pub(in crate::host::inventory) fn host_started() -> u64 {
     static KNOWN: AtomicU64 = AtomicU64::new(0);
     let (known, now) = (KNOWN.load(Ordering::Relaxed), clock::boot_time());
     if known.abs_diff(now) <= 1 {
@@ -128,7 +126,7 @@ pub(super) fn host_started() -> u64 {
     now
 }
 
-pub(super) fn read_text(pid: u32, file: &'static str) -> Option<String> {
+pub(in crate::host::inventory) fn read_text(pid: u32, file: &'static str) -> Option<String> {
     proc::text(pid, file, TEXT_MAX)
 }
 

@@ -14,8 +14,8 @@ use std::{
 use metaflow_wire::Process;
 use rustc_hash::FxHashMap;
 
-use super::Snapshot;
 use crate::clock;
+use crate::host::inventory::Snapshot;
 
 /// Maximum cached process names; the most recent are kept.
 const NAMES_MAX: usize = 4_096;
