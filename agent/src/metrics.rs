@@ -1,6 +1,7 @@
 //! The agent's own counters, reported in heartbeats and in the status file.
 
 mod recent_losses;
+pub mod usage;
 
 use std::{
     collections::BTreeMap,

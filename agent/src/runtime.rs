@@ -50,11 +50,11 @@ use crate::config::Config;
 use crate::export::sender::{self, Sender, SharedSpool, State};
 use crate::export::spool::{self, Spool, generation_at};
 use crate::host::inventory::{Host, Identity, SeenServers, Snapshot};
+use crate::metrics::usage::UsageMeter;
 use crate::metrics::{Metrics, reason};
 use crate::remote_config::{ConfigWatch, Control};
 use crate::runtime::limiter::{
-    ResourceLimiter, ResourceLimits, Shedding, SheddingLevel, USAGE_CHECK_INTERVAL, UsageMeter,
-    has_disk_space,
+    ResourceLimiter, ResourceLimits, Shedding, SheddingLevel, USAGE_CHECK_INTERVAL, has_disk_space,
 };
 use crate::runtime::pipeline::{BatchEncoder, CHUNK_QUEUE_CAPACITY, OutputChunk, Settings};
 use crate::{aggregate, clock, observed, watchdog};

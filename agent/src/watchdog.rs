@@ -32,7 +32,7 @@ use tokio_util::sync::CancellationToken;
 
 use self::last_failure::LastFailure;
 pub(crate) use self::threads::{ThreadState, beat, idle, watch};
-use crate::runtime::limiter::{self, Memory};
+use crate::metrics::usage::{self, Memory};
 pub(crate) use metaflow_protocols::{catch_panic, take_caught_panics};
 
 const CHECK_INTERVAL: Duration = Duration::from_millis(200);
@@ -122,7 +122,7 @@ pub(crate) fn set_memory_limit(bytes: u64) {
 
 /// Bytes that the agent can allocate before the watchdog ends it.
 pub(crate) fn memory_headroom() -> u64 {
-    headroom(limiter::memory(), MEMORY_LIMIT.load(Ordering::Relaxed))
+    headroom(usage::memory(), MEMORY_LIMIT.load(Ordering::Relaxed))
 }
 
 /// The rings shared with the kernel are as large after a restart as before. They count for at most half of
@@ -169,8 +169,7 @@ impl State {
 
     fn check(&self, stopping_since: Option<Instant>) {
         if memory_headroom() == 0 {
-            let (used, limit) =
-                (limiter::memory().resident >> 20, MEMORY_LIMIT.load(Ordering::Relaxed) >> 20);
+            let (used, limit) = (usage::memory().resident >> 20, MEMORY_LIMIT.load(Ordering::Relaxed) >> 20);
             fail(format!("it used {used} MiB, more than guard.memory_max allows ({limit} MiB)"));
         }
         if stopping_since.is_some_and(|since| since.elapsed() >= SHUTDOWN_TIMEOUT) {

@@ -10,8 +10,8 @@ use crate::config::{Config, Enabled};
 use crate::ebpf::loader::host::{EventSettings, HostProbes, ProfileSettings};
 use crate::ebpf::loader::{Capability, Loopback, OtherAgent, Probes, Settings};
 use crate::host::inventory::{Collector, Identity, all_tcp_stats, check_translations, machine_id};
+use crate::metrics::usage::free_bytes;
 use crate::network::capture::{LiveConfig, LiveSource, LoopbackCapture as _};
-use crate::runtime::limiter::free_bytes;
 
 /// Tests each feature and prints the result.
 pub fn print(out: &mut dyn Write, config: &Config) -> anyhow::Result<()> {

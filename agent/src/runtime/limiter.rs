@@ -5,15 +5,13 @@
 //! entire capture. Once usage has stayed well below the limits, it recovers one level at a time. A nearly
 //! full disk only stops the spool from growing. Measurements are scheduled in `process`.
 
-mod usage;
-
 use std::{
     sync::atomic::{AtomicU8, Ordering},
     time::Duration,
 };
 
-pub(crate) use usage::{Memory, memory, parse_cpu_time};
-pub use usage::{Usage, UsageMeter, cpu_time, free_bytes};
+use crate::metrics::usage::{Usage, parse_cpu_time};
+use crate::observed::proc;
 
 /// Load shedding level. Each level includes the previous ones.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
@@ -135,6 +133,11 @@ impl ResourceLimiter {
 /// Whether the disk has enough free space for the spool to grow.
 pub fn has_disk_space(usage: &Usage, limits: &ResourceLimits) -> bool {
     usage.disk_free_bytes.is_none_or(|free| free >= limits.disk_free_bytes)
+}
+
+/// Total CPU time of a process, or `None` if it has exited.
+pub fn cpu_time(pid: u32) -> Option<Duration> {
+    parse_cpu_time(&proc::text(pid, "stat", 4_096)?)
 }
 
 #[cfg(test)]

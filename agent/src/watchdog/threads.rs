@@ -13,7 +13,7 @@ use std::{
     time::Duration,
 };
 
-use crate::runtime::limiter;
+use crate::metrics::usage;
 
 /// Healthy threads have a heartbeat every second, so `/proc` is not read before this many checks without one.
 const GRACE_CHECKS: u32 = 10;
@@ -98,7 +98,7 @@ impl ThreadState {
     pub(crate) fn of(thread_id: i32) -> Option<Self> {
         let stat = std::fs::read_to_string(format!("/proc/self/task/{thread_id}/stat")).ok()?;
         let is_blocked = !stat.rsplit_once(") ")?.1.starts_with('R');
-        Some(Self { is_blocked, cpu_time: limiter::parse_cpu_time(&stat)? })
+        Some(Self { is_blocked, cpu_time: usage::parse_cpu_time(&stat)? })
     }
 }
 

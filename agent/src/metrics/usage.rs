@@ -1,12 +1,10 @@
-//! Measures the resource usage of this and other processes from `/proc`.
+//! Measures the resource usage of this process from `/proc`.
 
 use std::{
     fs,
     path::Path,
     time::{Duration, Instant},
 };
-
-use crate::observed::proc;
 
 /// The memory of this process, in bytes.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
@@ -54,11 +52,7 @@ impl UsageMeter {
     }
 }
 
-/// Total CPU time of a process, or `None` if it has exited.
-pub fn cpu_time(pid: u32) -> Option<Duration> {
-    parse_cpu_time(&proc::text(pid, "stat", 4_096)?)
-}
-
+/// The total CPU time in a `stat` file.
 pub(crate) fn parse_cpu_time(stat: &str) -> Option<Duration> {
     let ticks = cpu_ticks(stat)?;
     Some(Duration::from_millis(ticks * 1_000 / rustix::param::clock_ticks_per_second().max(1)))
