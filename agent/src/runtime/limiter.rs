@@ -3,7 +3,7 @@
 //! [`ResourceLimiter`] derives the load shedding level from usage measurements. While a limit is exceeded, it
 //! escalates one level at a time: first it sheds requests on new connections, then most flows, then the
 //! entire capture. Once usage has stayed well below the limits, it recovers one level at a time. A nearly
-//! full disk only stops the spool from growing. Measurements are scheduled in `process`.
+//! full disk only stops the spool from growing. Measurements are scheduled in `runtime`.
 
 use std::{
     sync::atomic::{AtomicU8, Ordering},

@@ -373,8 +373,7 @@ fn programs_print_through_the_terminal_crate() {
     let mut violations = Vec::new();
     for source in files(".rs").iter().filter(|source| source.starts_with_any(&programs) && !source.is_test())
     {
-        // Unlike `code_without_tests`, this reads on after `#[cfg(test)] mod tests;`.
-        for (number, line) in source.code().take_while(|(_, line)| *line != "mod tests {") {
+        for (number, line) in source.code_without_tests() {
             // clap's `use_stderr` only tells which stream its own message is for.
             let line = line.replace("use_stderr()", "");
             if streams.iter().any(|stream| line.contains(stream)) {

@@ -13,10 +13,9 @@ use metaflow_schema::enums::{L7Protocol, ResponseStatus};
 use self::command::Command;
 use self::error::{classify_error, outcome};
 use crate::parser::stream::{Step, Stream, View};
-use crate::parser::text::{NAME_MAX, text};
 use crate::parser::{
     Context, Counting, DetectionInput, Envelope, Message, Pairing, Parser, Progress, Protocol, Recognition,
-    Request, Response, ResponseMore,
+    Request, Response, ResponseMore, text::NAME_MAX, text::text,
 };
 use crate::{Config, Direction, Rule, Segment, Transport};
 
