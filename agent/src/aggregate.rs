@@ -17,85 +17,47 @@
 //!   (`Counters::collapsed`).
 
 mod columns;
+mod config;
 mod deduplicate;
 mod dns_retries;
-mod held_batches;
 mod host;
-mod interfaces;
-mod log_sampling;
+mod input;
 mod logs;
 mod metrics;
-mod nat;
 mod pool;
-mod rollup;
 mod row_peers;
-mod seen_servers;
 #[cfg(test)]
 mod tests;
 
-use std::{sync::Arc, time::Duration};
+use std::sync::Arc;
 
 use metaflow_schema::{Table, enums::L7Type, tables};
 use metaflow_wire::Columns;
 
-pub use nat::Translation;
-pub use row_peers::{HostInfo, UnknownHost};
-pub use seen_servers::{MULTIPLE_PIDS, Server, ServerObservation};
+pub use config::Config;
+pub use input::Input;
 
 use crate::ebpf::events;
-use crate::ebpf::sockets::{ProcessRequest, RequestSums};
-use crate::network::flow::{FlowEndpoints, FlowInfo, FlowReport, Output};
-use crate::session::{BoxedRequestRecord, RequestRecord};
+use crate::ebpf::request::{ProcessRequest, RequestSums};
+use crate::endpoints::FlowEndpoints;
+use crate::host::lookup::HostInfo;
+use crate::host::servers::{Server, ServerObservation};
+use crate::network::flow::{FlowInfo, FlowReport};
+use metaflow_protocols::{BoxedRequestRecord, RequestRecord};
 
 use columns::{Builder, set_row};
+use deduplicate::held_batches::{RequestLog, Row};
+use deduplicate::interfaces::Interfaces;
+use deduplicate::seen_servers::SeenServers;
 use deduplicate::{Count, Counts, Decided, Deduplicator, Part};
 use dns_retries::{DnsRetryTracker, HeldRequest};
-use held_batches::{RequestLog, Row};
-use interfaces::Interfaces;
-use log_sampling::{RowSampler, SampledOut};
 use logs::Origin;
+use logs::log_sampling::{RowSampler, SampledOut};
+use metrics::rollup::Rollup;
 use metrics::{ApplicationKey, ApplicationValue, NetworkKey, NetworkValue};
-use nat::{FlowHost, NatCache};
 use pool::Interner;
-use rollup::Rollup;
+use row_peers::nat::{FlowHost, NatCache};
 use row_peers::{PeerCache, RowPeers};
-use seen_servers::SeenServers;
-
-/// Buffering and batching limits.
-#[derive(Debug, Clone)]
-pub struct Config {
-    /// How long an interval waits for late data after it ends.
-    pub interval_delay: Duration,
-    /// A batch is cut when its oldest row reaches this age.
-    pub batch_age: Duration,
-    pub batch_rows: u32,
-    /// Maximum estimated size of a batch before compression.
-    pub batch_bytes: usize,
-    /// Maximum fully detailed keys per interval, for each logical table.
-    pub interval_keys: usize,
-    /// Maximum flows whose endpoints and processes are cached.
-    pub flows_cached_max: usize,
-    /// Whether requests are also observed in processes, so that one seen in packets may already be counted.
-    pub sees_processes: bool,
-    /// Maximum request log rows per second, beyond which the log is sampled. 0 means unlimited.
-    pub request_rows_max: u32,
-}
-
-impl Default for Config {
-    fn default() -> Self {
-        Self {
-            interval_delay: Duration::from_secs(2),
-            batch_age: Duration::from_secs(1),
-            batch_rows: 8_192,
-            // Below the message size limit even if nothing compresses.
-            batch_bytes: 3 << 20,
-            interval_keys: 10_000,
-            flows_cached_max: 100_000,
-            sees_processes: false,
-            request_rows_max: 0,
-        }
-    }
-}
 
 /// The columns of one batch, before it gets a sequence number.
 #[derive(Debug)]
@@ -180,10 +142,10 @@ impl Emitter {
         self.limit.set(rows);
     }
 
-    /// Processes one output of the flow table or the probes. `now` is this process's clock, in microseconds.
-    pub fn accept(&mut self, output: &mut Output, now: u64, host: &dyn HostInfo) {
+    /// Processes and drains one input. `now` is this process's clock, in microseconds.
+    pub fn accept(&mut self, input: &mut Input, now: u64, host: &dyn HostInfo) {
         // Handle requests and logs first, because a flow's final report evicts its cached state.
-        for (mut info, mut session) in output.sessions.drain(..) {
+        for (mut info, mut session) in input.sessions.drain(..) {
             let host = self.translate(&mut info, now, host);
             let row_ends = self.peer_cache.row_ends(&info, now, &host);
             if row_ends.is_own(&host) {
@@ -193,7 +155,7 @@ impl Emitter {
             host.add_dialed_address(&mut session.texts);
             self.request((row_ends, info, session, Origin::Packets), now);
         }
-        for call in output.calls.drain(..) {
+        for call in input.calls.drain(..) {
             let ProcessRequest {
                 mut info,
                 point,
@@ -207,7 +169,7 @@ impl Emitter {
                 mut session,
                 counted,
             } = call;
-            nat::translate_docker_resolver(&mut info.endpoints, session.protocol);
+            row_peers::nat::translate_docker_resolver(&mut info.endpoints, session.protocol);
             let host = self.translate(&mut info, now, host);
             let row_ends = RowPeers::of_process(&info, point, [client_pid, server_pid], &host);
             let origin = Origin::Process { threads, coroutines, traces: correlation_ids, source };
@@ -222,9 +184,9 @@ impl Emitter {
             }
         }
         // Reports that see both directions go first, so that they are the ones counted.
-        output.logs.sort_by_key(|report| !is_bidirectional(report));
-        output.seconds.sort_by_key(|report| !is_bidirectional(report));
-        for mut report in output.logs.drain(..) {
+        input.logs.sort_by_key(|report| !is_bidirectional(report));
+        input.seconds.sort_by_key(|report| !is_bidirectional(report));
+        for mut report in input.logs.drain(..) {
             let host = self.translate(&mut report.info, now, host);
             let row_ends = self.peer_cache.row_ends(&report.info, now, &host);
             if row_ends.is_own(&host) {
@@ -237,11 +199,11 @@ impl Emitter {
             set_row!(self.flow_log.columns, { duplicate: is_duplicate });
             cut_when_full(&mut self.flow_log, &self.config, &mut self.chunks);
         }
-        for mut report in output.seconds.drain(..) {
+        for mut report in input.seconds.drain(..) {
             let host = self.translate(&mut report.info, now, host);
             self.accept_second(&report, now, &host);
         }
-        self.accept_processes(output, now, host);
+        self.accept_processes(input, now, host);
         self.counters.collapsed = self.network.collapsed + self.application.collapsed;
     }
 
@@ -258,29 +220,29 @@ impl Emitter {
     }
 
     /// Processes stacks, file events, process events and device rows.
-    fn accept_processes(&mut self, output: &mut Output, now: u64, host: &dyn HostInfo) {
+    fn accept_processes(&mut self, input: &mut Input, now: u64, host: &dyn HostInfo) {
         let Self { stacks, files, process_events, devices, config, chunks, counters, .. } = self;
         let mut is_own = |pid: u32| {
             let is_own = host.is_own(pid);
             counters.own += u64::from(is_own);
             is_own
         };
-        output.stacks.retain(|row| !is_own(row.pid));
-        output.files.retain(|row| !is_own(row.pid));
+        input.stacks.retain(|row| !is_own(row.pid));
+        input.files.retain(|row| !is_own(row.pid));
         let truncated = &mut counters.truncated;
-        for row in output.stacks.drain(..) {
+        for row in input.stacks.drain(..) {
             host::push_stack(stacks, &row, now, truncated);
             cut_when_full(stacks, config, chunks);
         }
-        for row in output.files.drain(..) {
+        for row in input.files.drain(..) {
             host::push_file(files, &row, now, truncated);
             cut_when_full(files, config, chunks);
         }
-        for row in output.lifecycle_events.drain(..) {
+        for row in input.lifecycle_events.drain(..) {
             host::push_process_event(process_events, &row, now, truncated);
             cut_when_full(process_events, config, chunks);
         }
-        for row in output.devices.drain(..) {
+        for row in input.devices.drain(..) {
             host::push_device(devices, &row, now, truncated);
             cut_when_full(devices, config, chunks);
         }

@@ -1,29 +1,28 @@
 //! The MetaFlow agent: observes a host's requests and flows and sends them to the nodes in columnar batches.
 //!
-//! A row passes through the modules in this order:
+//! Rows flow through the modules from left to right:
 //!
 //! ```text
-//! capture -> packet -> flow -> session (protocol/*) -> emit -> spool -> sender
-//!                               host inventory ------> Sync ----^
+//! network (packets) --.
+//! ebpf (sockets) -----+--> aggregate --> export (spool, sender)
+//! profiling, host ----'
 //! ```
 //!
-//! The resource limiter monitors all stages. `packet`, `flow`, `session`, `protocol` and `aggregate` do no
-//! I/O: they take bytes and timestamps and return records.
+//! `runtime` runs these stages on their threads and limits their resources. Modules import each other in one
+//! direction only; `crates/schema/tests/tidy/layers.rs` declares the order.
 
 pub mod aggregate;
 pub mod clock;
-pub mod discovery;
 pub mod ebpf;
+pub mod endpoints;
 pub mod export;
 pub mod host;
 pub mod metrics;
 pub mod network;
 mod observed;
 pub mod profiling;
-pub mod protocol;
 pub mod remote_config;
 pub mod runtime;
-pub mod session;
 pub mod watchdog;
 
 pub use metaflow_agent_config as config;

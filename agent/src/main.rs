@@ -5,7 +5,6 @@ use std::{io::Write as _, path::PathBuf, process::ExitCode, time::Duration};
 use anyhow::Context as _;
 use clap::{Args, Parser, Subcommand, ValueEnum};
 use metaflow_agent::config::{Config, Log, LogFormat};
-use metaflow_agent::discovery;
 use metaflow_agent::runtime::{self, Replay, Status, capabilities, heap, scheduling};
 use metaflow_agent::watchdog::Watchdog;
 use metaflow_terminal as terminal;
@@ -114,6 +113,7 @@ fn start(cli: Cli) -> anyhow::Result<()> {
         return capabilities::print(&mut terminal::Stdout, &config);
     }
     init_logging(&config.log)?;
+    metaflow_protocols::Registry::builtin().install()?;
     let data_dir = matches!(command, None | Some(Command::Run)).then(|| config.data_dir.clone());
     let watchdog = Watchdog::start(data_dir).context("failed to start the watchdog")?;
     let runtime = tokio::runtime::Builder::new_multi_thread()
@@ -155,7 +155,7 @@ async fn serve(
         Some(Command::Discovery { follow }) => {
             let mut out = terminal::Stdout;
             return tokio::select! {
-                printed = discovery::print(&mut out, &config.discovery, follow) => printed,
+                printed = metaflow_discovery::print(&mut out, &config.discovery, follow) => printed,
                 () = stop.cancelled() => Ok(()),
             };
         }

@@ -47,18 +47,19 @@ pub use run::run;
 pub use status::Status;
 
 use crate::config::Config;
-use crate::discovery::DiscoveryProviders;
 use crate::export::sender::{self, Sender, SharedSpool, State};
 use crate::export::spool::{self, Spool, generation_at};
 use crate::host::inventory::{Host, Identity, SeenServers, Snapshot};
-use crate::metrics::{Metrics, UnparsedTraffic, reason, unread};
+use crate::metrics::usage::UsageMeter;
+use crate::metrics::{Metrics, reason};
 use crate::remote_config::{ConfigWatch, Control};
 use crate::runtime::limiter::{
-    ResourceLimiter, ResourceLimits, Shedding, SheddingLevel, USAGE_CHECK_INTERVAL, UsageMeter,
-    has_disk_space,
+    ResourceLimiter, ResourceLimits, Shedding, SheddingLevel, USAGE_CHECK_INTERVAL, has_disk_space,
 };
 use crate::runtime::pipeline::{BatchEncoder, CHUNK_QUEUE_CAPACITY, OutputChunk, Settings};
 use crate::{aggregate, clock, observed, watchdog};
+use metaflow_discovery::DiscoveryProviders;
+use metaflow_protocols::{UnparsedTraffic, unread};
 
 /// Marker file in `data_dir` that exists from startup until a clean shutdown.
 const RUNNING_MARKER: &str = "running";
@@ -278,7 +279,7 @@ async fn wait_for_next_generation(generation: u32) {
 /// Builds the configuration for connecting to nodes.
 fn sender_config(config: &Config) -> anyhow::Result<sender::Config> {
     Ok(sender::Config {
-        tls: config.tls.client()?,
+        tls: sender::tls_client(&config.tls)?,
         insecure: config.insecure,
         token_file: config.token_file.clone(),
         ..sender::Config::new(config.servers.clone())
@@ -288,7 +289,7 @@ fn sender_config(config: &Config) -> anyhow::Result<sender::Config> {
 /// A replay runs no discovery providers, because its traffic is from other hosts.
 fn sources(is_host: bool, config: &Config, metrics: &Arc<Metrics>) -> DiscoveryProviders {
     if is_host {
-        DiscoveryProviders::find(&config.discovery, Arc::clone(metrics))
+        DiscoveryProviders::find(&config.discovery, Arc::clone(&metrics.discovery))
     } else {
         DiscoveryProviders::none()
     }

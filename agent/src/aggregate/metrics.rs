@@ -1,21 +1,21 @@
 //! Keys, aggregates and rows for the `network*` and `application*` tables.
 
+pub(super) mod rollup;
+
 use std::sync::Arc;
 
+use metaflow_protocols::RequestRecord;
 use metaflow_schema::{
     enums::{CloseType, L7Protocol, L7Type, ResponseStatus},
     histogram::Histogram,
 };
 
-use super::{
-    columns::{Builder, set_activity, set_row},
-    pool::KEY_TEXT_MAX,
-    rollup::{Key, Value},
-    row_peers::RowPeers,
-};
-use crate::ebpf::sockets::RequestSums;
+use super::columns::{Builder, set_activity, set_row};
+use super::pool::KEY_TEXT_MAX;
+use super::row_peers::RowPeers;
+use crate::ebpf::request::RequestSums;
 use crate::network::flow::{Activity, FlowReport, LatencyStats};
-use crate::session::RequestRecord;
+use rollup::{Key, Value};
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]
 pub(super) struct NetworkKey {

@@ -32,14 +32,15 @@ use metaflow_wire::Hello;
 use tokio::sync::{Notify, watch};
 use tokio_util::sync::CancellationToken;
 
+pub(crate) use connect::tls_client;
 pub use servers::{ConnectionOutcome, Servers};
 pub use session::{LinkTimeout, Session};
 
-use crate::discovery::DiscoveryProviders;
 use crate::export::spool::Spool;
 use crate::host::inventory::Snapshot;
 use crate::metrics::Metrics;
 use crate::remote_config::Control;
+use metaflow_discovery::DiscoveryProviders;
 
 /// Pause between attempts while a node finds out whether another process with this key is still alive.
 const KEY_RETRY_INTERVAL: Duration = Duration::from_millis(500);

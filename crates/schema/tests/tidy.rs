@@ -4,6 +4,9 @@
 //! The tests live in this crate because it builds in seconds. Clippy checks function length, and `deny.toml`
 //! restricts dependencies between crates.
 
+#[path = "tidy/layers.rs"]
+mod layers;
+
 use std::fs;
 use std::path::{Path, PathBuf};
 
@@ -43,12 +46,16 @@ const IMPORTS: &[(&str, &[&str], bool)] = &[
     ("aya", &["agent/src/ebpf/loader"], false),
     ("aya_obj", &["agent/src/ebpf/loader"], false),
     ("aya_ebpf", &["bpf/probes/"], false),
-    ("kube", &["agent/src/discovery/kubernetes"], false),
-    ("k8s_openapi", &["agent/src/discovery/kubernetes"], false),
-    ("reqsign_aws_v4", &["agent/src/discovery/aws"], false),
-    ("reqsign_core", &["agent/src/discovery/aws"], false),
-    ("roxmltree", &["agent/src/discovery/aws"], false),
-    ("bpf_abi", &["bpf/probes/", "agent/src/ebpf/loader", "agent/src/ebpf/events"], false),
+    ("kube", &["crates/discovery/src/kubernetes"], false),
+    ("k8s_openapi", &["crates/discovery/src/kubernetes"], false),
+    ("reqsign_aws_v4", &["crates/discovery/src/aws"], false),
+    ("reqsign_core", &["crates/discovery/src/aws"], false),
+    ("roxmltree", &["crates/discovery/src/aws"], false),
+    (
+        "bpf_abi",
+        &["bpf/probes/", "crates/protocols/src/lib.rs", "agent/src/ebpf/loader", "agent/src/ebpf/events"],
+        false,
+    ),
     ("axum", &["node/", "cluster-tests/"], false),
     ("clap", &["node/src/", "actors/examples/", "agent/src/main.rs", "chaos/src/"], false),
 ];
@@ -57,10 +64,11 @@ const IMPORTS: &[(&str, &[&str], bool)] = &[
 const PURE: &[&str] = &[
     "crates/query/src/",
     "crates/schema/src/",
-    "agent/src/protocol",
-    "agent/src/session",
+    "crates/protocols/src/",
     "agent/src/network/flow",
     "agent/src/network/packet",
+    "agent/src/ebpf/correlation",
+    "agent/src/ebpf/overload",
     "agent/src/ebpf/sockets",
     "agent/src/ebpf/events",
     "actors/src/labeler/",
@@ -110,15 +118,13 @@ const SEES_PROCESSES: &[&str] = &[
 /// Files of that code that open the agent's or the host's own files by a path in a variable.
 const OPENS_OWN_FILES: &[&str] = &[
     "agent/src/host/inventory/identity.rs",
-    "agent/src/host/inventory/ipvs.rs",
-    "agent/src/ebpf/loader/uprobe_multi.rs",
-    "agent/src/runtime/capabilities.rs",
-    "agent/src/runtime/limiter/usage.rs",
+    "agent/src/host/inventory/netlink/ipvs.rs",
+    "agent/src/ebpf/loader/uprobes/uprobe_multi.rs",
     "agent/src/runtime/status.rs",
 ];
 
-/// Workspace manifests. The eBPF programs have their own workspace.
-const ROOTS: &[&str] = &["Cargo.toml", "bpf/probes/Cargo.toml"];
+/// Workspace manifests. The eBPF programs and the fuzz targets have their own workspaces.
+const ROOTS: &[&str] = &["Cargo.toml", "bpf/probes/Cargo.toml", "fuzz/Cargo.toml"];
 
 struct Source {
     /// Path relative to the workspace root, with forward slashes.
@@ -139,9 +145,21 @@ impl Source {
         self.text.lines().enumerate().map(|(index, line)| (index + 1, line.split("//").next().unwrap_or("")))
     }
 
-    /// The numbered lines without comments, up to the test module.
+    /// The numbered lines without comments and without `#[cfg(test)]` items. As formatted by rustfmt, an item
+    /// ends on a line with the indentation of its attribute.
     fn code_without_tests(&self) -> impl Iterator<Item = (usize, &str)> {
-        self.code().take_while(|(_, line)| line.trim() != "#[cfg(test)]")
+        let mut test_item = None;
+        self.code().filter(move |(_, line)| {
+            let indentation = line.len() - line.trim_start().len();
+            if let Some(expected) = test_item {
+                if indentation == expected && line.trim_end().ends_with([';', '}', ',']) {
+                    test_item = None;
+                }
+                return false;
+            }
+            test_item = (line.trim() == "#[cfg(test)]").then_some(indentation);
+            test_item.is_none()
+        })
     }
 
     /// The live tap is the one part of the labeler that streams to other tasks.
@@ -328,7 +346,7 @@ fn files_of_observed_processes_are_opened_in_one_place() {
         }
         let is_restricted =
             source.starts_with_any(SEES_PROCESSES) && !source.starts_with_any(OPENS_OWN_FILES);
-        for (number, line) in source.code().take_while(|(_, line)| !line.ends_with("mod tests {")) {
+        for (number, line) in source.code_without_tests() {
             let is_of_process = line.contains("/proc/{") || line.contains("\"/proc\"");
             if is_of_process || (is_restricted && opens_variable_path(line)) {
                 violations.push(format!("{}:{number}", source.path));
@@ -361,8 +379,7 @@ fn programs_print_through_the_terminal_crate() {
     let mut violations = Vec::new();
     for source in files(".rs").iter().filter(|source| source.starts_with_any(&programs) && !source.is_test())
     {
-        // Unlike `code_without_tests`, this reads on after `#[cfg(test)] mod tests;`.
-        for (number, line) in source.code().take_while(|(_, line)| *line != "mod tests {") {
+        for (number, line) in source.code_without_tests() {
             // clap's `use_stderr` only tells which stream its own message is for.
             let line = line.replace("use_stderr()", "");
             if streams.iter().any(|stream| line.contains(stream)) {
@@ -445,4 +462,21 @@ fn crate_use_is_matched_by_path_not_substring() {
     for (line, expected) in cases {
         assert_eq!(uses_crate(line, "sample"), expected, "{line}");
     }
+}
+
+#[test]
+fn only_test_items_are_exempt_from_purity_checks() {
+    let text = [
+        "#[cfg(test)]",
+        "mod tests;",
+        "use a;",
+        "impl A {",
+        " #[cfg(test)]",
+        " fn b() {",
+        "  c();",
+        " }",
+        "}",
+    ];
+    let source = Source { path: String::new(), text: text.join("\n") };
+    assert_eq!(source.code_without_tests().map(|(number, _)| number).collect::<Vec<_>>(), [3, 4, 9]);
 }

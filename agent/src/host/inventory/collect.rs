@@ -15,15 +15,11 @@ use std::{
 use metaflow_wire::{Interface, Process};
 use rustc_hash::{FxHashMap, FxHashSet};
 
-use super::{
-    Host, Listener, Snapshot, Socket,
-    containers::Containers,
-    details,
-    inherited_ports::{self, InheritedPorts},
-    namespaces, netlink,
-    process::Stat,
-    sockets::{self, Entry},
-};
+use super::containers::Containers;
+use super::process::{Stat, details};
+use super::sockets::inherited_ports::{self, InheritedPorts};
+use super::sockets::{self, Entry, namespaces};
+use super::{Host, Listener, Snapshot, Socket, netlink};
 use crate::{
     observed::{self, proc},
     watchdog,
@@ -486,8 +482,8 @@ mod tests {
     use rustix::time::{ClockId, clock_gettime};
 
     use super::*;
-    use crate::aggregate::HostInfo as _;
-    use crate::network::flow::FlowEndpoints;
+    use crate::endpoints::FlowEndpoints;
+    use crate::host::lookup::HostInfo as _;
 
     #[test]
     fn its_own_listener_and_connections_are_found() {

@@ -2,26 +2,10 @@
 //!
 //! The other `flow` modules compute the values, and `aggregate` sends them.
 
-use std::net::IpAddr;
-
+use metaflow_protocols::BoxedRequestRecord;
 use metaflow_schema::enums::{CloseType, L7Protocol};
 
-use crate::ebpf::host_events::{FileRow, LifecycleRow};
-use crate::ebpf::sockets::ProcessRequest;
-use crate::host::devices::DeviceRow;
-use crate::profiling;
-use crate::session::BoxedRequestRecord;
-
-/// The endpoints of a flow. The server is the side that accepted the connection.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]
-pub struct FlowEndpoints {
-    pub client_ip: IpAddr,
-    pub server_ip: IpAddr,
-    pub client_port: u16,
-    pub server_port: u16,
-    /// IANA protocol number.
-    pub ip_protocol: u8,
-}
+use crate::endpoints::FlowEndpoints;
 
 /// Flow metadata that does not change.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -123,12 +107,11 @@ pub struct Output {
     pub logs: Vec<FlowReport>,
     /// Completed requests and their flows.
     pub sessions: Vec<(FlowInfo, BoxedRequestRecord)>,
-    /// Completed requests observed in processes. Not filled by the flow table.
-    pub calls: Vec<ProcessRequest>,
-    /// Stack samples, slow file operations and process lifecycle events. Not filled by the flow table.
-    pub stacks: Vec<profiling::Row>,
-    pub files: Vec<FileRow>,
-    pub lifecycle_events: Vec<LifecycleRow>,
-    /// Disk and network interface activity. Not filled by the flow table.
-    pub devices: Vec<DeviceRow>,
+}
+
+impl Output {
+    pub fn rows(&self) -> usize {
+        let Self { seconds, logs, sessions } = self;
+        seconds.len() + logs.len() + sessions.len()
+    }
 }

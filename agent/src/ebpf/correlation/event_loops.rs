@@ -1,0 +1,182 @@
+//! Detects processes that serve several requests on one thread: event loops (nginx, Node.js) and coroutines
+//! that the probes cannot distinguish (tokio without symbols).
+//!
+//! There are three signs: a thread receives a request on a second connection before responding to the first,
+//! the response is sent by a different thread than the one that read the request, or responses on one
+//! connection overlap. From then on, until the process exits or calls exec, its links are heuristic.
+//!
+//! Heuristic links are reported only above a confidence threshold. While only one request is pending, it must
+//! be the cause. While several are, the process must have shown that it acts immediately on what it reads:
+//! when it responds to a request, its last read must have been for that request. Programs that wait for
+//! timers, files or other threads in between fail this test, and their outgoing requests stay unlinked.
+//!
+//! * An outgoing request is linked to whatever its thread last read before sending it.
+//! * The first request on a new connection is linked to whatever the thread last read before it started
+//!   connecting. A proxy connects as soon as it has read a request, and writes once the connection is
+//!   established.
+//! * If several requests and responses were read before anything was written, the process is assumed to act
+//!   on each of them once, in order.
+//! * If work moves between threads, the thread is no guide. The process is then assumed to act on its
+//!   requests in the order in which it read them.
+
+use std::collections::VecDeque;
+
+use metaflow_schema::enums::ObservationPoint;
+use rustc_hash::FxHashMap;
+
+use super::links::SocketLinks;
+use super::threads::Thread;
+use crate::ebpf::events::Task;
+use crate::ebpf::request::ProcessRequest;
+
+/// Maximum number of tracked processes.
+const LOOPS_MAX: usize = 16_384;
+/// Maximum number of pending requests per process.
+const OPEN_MAX: usize = 4_096;
+/// Confirmations needed before heuristic links are reported. A contradiction subtracts the same amount.
+const CONFIDENCE_THRESHOLD: u8 = 4;
+const CONFIDENCE_MAX: u8 = 8 * CONFIDENCE_THRESHOLD;
+
+/// Evidence that a process serves several requests on one thread.
+#[derive(Debug, Clone, Copy)]
+pub(crate) enum Evidence {
+    /// A request arrived before the response to an earlier one was complete.
+    Overlap { pid: u32 },
+    /// This thread read several requests at once.
+    BatchedReads(Task),
+    /// A request and its response were handled by different threads.
+    ThreadChange { pid: u32 },
+}
+
+impl Evidence {
+    pub(crate) fn pid(self) -> u32 {
+        match self {
+            Self::Overlap { pid } | Self::ThreadChange { pid } | Self::BatchedReads(Task { pid, .. }) => pid,
+        }
+    }
+}
+
+/// The processes that serve several requests on one thread.
+#[derive(Debug, Default)]
+pub(super) struct EventLoops(FxHashMap<u32, EventLoop>);
+
+impl EventLoops {
+    pub(super) fn contains(&self, pid: u32) -> bool {
+        self.0.contains_key(&pid)
+    }
+
+    pub(super) fn of_process(&mut self, pid: u32) -> Option<&mut EventLoop> {
+        self.0.get_mut(&pid)
+    }
+
+    /// The event loop that a task runs in. Distinguishable coroutines need no heuristics.
+    pub(super) fn of_task(&mut self, task: Task) -> Option<&mut EventLoop> {
+        self.of_process(task.pid).filter(|_| task.coroutine == 0)
+    }
+
+    /// Marks a process as an event loop. Its `pending` requests are read only if it was not one before.
+    pub(super) fn insert(&mut self, pid: u32, pending: impl Iterator<Item = u64>) -> &mut EventLoop {
+        if self.0.len() >= LOOPS_MAX && !self.contains(pid) {
+            self.0.clear();
+        }
+        self.0.entry(pid).or_insert_with(|| {
+            let mut event_loop = EventLoop::default();
+            pending.for_each(|correlation_id| event_loop.on_request(correlation_id));
+            event_loop
+        })
+    }
+
+    pub(super) fn remove(&mut self, pid: u32) {
+        self.0.remove(&pid);
+    }
+}
+
+/// State of one event loop process.
+#[derive(Debug, Default)]
+pub(super) struct EventLoop {
+    /// Pending requests, and whether each has caused outgoing requests.
+    open: FxHashMap<u64, bool>,
+    /// Recent accuracy of the heuristic: confirmations minus the more heavily weighted contradictions.
+    confidence: u8,
+    /// Set once work has been seen to move between threads: the pending requests in the order in which they
+    /// became ready, by having the request or a downstream response read.
+    moving: Option<VecDeque<u64>>,
+}
+
+impl EventLoop {
+    /// Records an incoming request.
+    pub(super) fn on_request(&mut self, correlation_id: u64) {
+        if self.open.len() >= OPEN_MAX {
+            self.open.clear();
+            self.moving.iter_mut().for_each(VecDeque::clear);
+        }
+        self.open.insert(correlation_id, false);
+        if let Some(ready) = &mut self.moving {
+            ready.push_back(correlation_id);
+        }
+    }
+
+    /// Records that the process moves work between threads.
+    pub(super) fn on_thread_change(&mut self) {
+        self.moving.get_or_insert_default();
+    }
+
+    /// Records that a request got its response or never will.
+    pub(super) fn on_request_done(&mut self, correlation_id: u64) {
+        self.open.remove(&correlation_id);
+        if let Some(ready) = &mut self.moving {
+            ready.retain(|known| *known != correlation_id);
+        }
+    }
+
+    /// Returns the request that a thread continues with when it starts something. Completed requests are
+    /// skipped, because each would shift all later ones by one.
+    pub(super) fn next(&mut self, thread: &mut Thread) -> u64 {
+        let Self { open, moving, .. } = self;
+        let ready = moving.as_mut().unwrap_or(&mut thread.next);
+        let next =
+            std::iter::from_fn(|| ready.pop_front()).find(|correlation_id| open.contains_key(correlation_id));
+        thread.correlation_id = next.unwrap_or(thread.correlation_id);
+        thread.correlation_id
+    }
+
+    /// Sets a thread's correlation ID when it sends to a server. `begins` is whether a new request starts.
+    pub(super) fn choose(&mut self, thread: &mut Thread, socket: &mut SocketLinks, begins: bool) {
+        if !begins {
+            return;
+        }
+        // The first write happens once the connection is established, by which time the thread has read other
+        // data.
+        let begun_for = if socket.has_sent { 0 } else { std::mem::take(&mut socket.opened_for) };
+        thread.correlation_id = if begun_for == 0 { self.next(thread) } else { begun_for };
+        socket.link.correlation_id = thread.correlation_id;
+        socket.link.is_low_confidence = self.open.len() > 1 && self.confidence < CONFIDENCE_THRESHOLD;
+        if let Some(has_downstream) = self.open.get_mut(&socket.link.correlation_id) {
+            *has_downstream = true;
+        }
+    }
+
+    /// Scores the heuristic when the process starts responding to a request. `last_read` is the request for
+    /// which the thread last read something. If the two differ, the process does not act immediately on what
+    /// it reads.
+    pub(super) fn on_response_start(&mut self, correlation_id: u64, last_read: u64) {
+        let first = self.moving.as_ref().map(|ready| ready.front().copied().unwrap_or(0));
+        if first.unwrap_or(last_read) != correlation_id {
+            self.confidence = self.confidence.saturating_sub(CONFIDENCE_THRESHOLD);
+        } else if self.open.get(&correlation_id) == Some(&true) {
+            self.confidence = CONFIDENCE_MAX.min(self.confidence + 1);
+        }
+    }
+
+    /// Handles the completion of an incoming request or of a downstream request that it caused.
+    pub(super) fn on_completed(&mut self, call: &ProcessRequest) {
+        let correlation_id = call.inferred_correlation_id;
+        if call.point == ObservationPoint::ServerProcess {
+            self.on_request_done(correlation_id);
+        } else if let Some(ready) = &mut self.moving
+            && self.open.contains_key(&correlation_id)
+        {
+            ready.push_back(correlation_id);
+        }
+    }
+}

@@ -1,0 +1,176 @@
+//! Replays capture files through the parsers, and reads the published results.
+
+use std::collections::HashMap;
+use std::path::PathBuf;
+use std::sync::Arc;
+
+use metaflow_protocols::{Config, ConnectionParser, Direction, RequestRecord, Segment, Transport};
+use metaflow_schema::enums::ResponseStatus;
+
+/// Locates one of our own captures, which start with `testdata/`, or a file of the corpus.
+fn locate(path: &str) -> PathBuf {
+    let package = PathBuf::from(env!("CARGO_MANIFEST_DIR"));
+    if path.starts_with("testdata/") {
+        return package.join(path);
+    }
+    let root = std::env::var_os("METAFLOW_CORPUS")
+        .map_or_else(|| package.join("../../../shared/corpus"), PathBuf::from);
+    let path = root.join("packets").join(path);
+    assert!(
+        path.exists(),
+        "{} is missing: set METAFLOW_CORPUS to the directory with the captures",
+        path.display()
+    );
+    path
+}
+
+/// The capture files in a corpus directory.
+pub(crate) fn captures(folder: &str) -> Vec<String> {
+    let entries = std::fs::read_dir(locate(folder)).expect("the folder is readable");
+    let names = entries.filter_map(|entry| entry.ok()?.file_name().into_string().ok());
+    let mut found: Vec<_> =
+        names.filter(|name| name.ends_with(".pcap")).map(|name| format!("{folder}/{name}")).collect();
+    found.sort();
+    found
+}
+
+/// Address and port.
+type Endpoint = (u32, u16);
+
+/// Payload of one packet of a capture.
+pub(crate) struct Payload {
+    pub(crate) timestamp: u64,
+    pub(crate) transport: Transport,
+    pub(crate) source: Endpoint,
+    pub(crate) destination: Endpoint,
+    pub(crate) tcp_seq: u32,
+    pub(crate) bytes: Vec<u8>,
+}
+
+/// Reads the payloads from a capture of Ethernet frames with IPv4.
+pub(crate) fn payloads(capture: &str) -> Vec<Payload> {
+    let file = std::fs::read(locate(capture)).expect("the capture is readable");
+    // The second format has 8 extra bytes before each frame.
+    let header = match file.get(..4) {
+        Some([0xd4, 0xc3, 0xb2, 0xa1]) => 16,
+        Some([0x34, 0xcd, 0xb2, 0xa1]) => 24,
+        _ => panic!("{capture} is not a little-endian pcap file"),
+    };
+    let word = |at: usize| u32::from_le_bytes(*file[at..].first_chunk().expect("a whole header"));
+    let mut found = Vec::new();
+    let mut at = 24;
+    while at < file.len() {
+        let timestamp = u64::from(word(at)) * 1_000_000 + u64::from(word(at + 4));
+        let end = at + header + word(at + 8) as usize;
+        found.extend(payload(timestamp, &file[at + header..end]));
+        at = end;
+    }
+    found
+}
+
+fn payload(timestamp: u64, frame: &[u8]) -> Option<Payload> {
+    let mut at = 12;
+    while frame.get(at..at + 2)? == [0x81, 0] {
+        at += 4;
+    }
+    if frame.get(at..at + 2)? != [8, 0] {
+        return None;
+    }
+    let ip = frame.get(at + 2..)?;
+    let header = usize::from(*ip.first()? & 0xf) * 4;
+    let total = usize::from(u16::from_be_bytes([*ip.get(2)?, *ip.get(3)?]));
+    let segment = ip.get(header..total.min(ip.len()))?;
+    let address = |at: usize| Some(u32::from_be_bytes(*ip.get(at..)?.first_chunk()?));
+    let word = |at: usize| Some(u16::from_be_bytes(*segment.get(at..)?.first_chunk()?));
+    let (transport, size) = match ip.get(9)? {
+        6 => (Transport::Tcp, usize::from(*segment.get(12)? >> 4) * 4),
+        17 => (Transport::Udp, 8),
+        _ => return None,
+    };
+    let tcp_seq = match transport {
+        Transport::Tcp => u32::from_be_bytes(*segment.get(4..)?.first_chunk()?),
+        Transport::Udp | Transport::Unix => 0,
+    };
+    Some(Payload {
+        timestamp,
+        transport,
+        source: (address(12)?, word(0)?),
+        destination: (address(16)?, word(2)?),
+        tcp_seq,
+        bytes: segment.get(size..)?.to_vec(),
+    })
+}
+
+/// All sessions in a capture, ordered by start time. A flow's server is the destination of its first packet.
+pub(crate) fn replay(capture: &str, config: Config) -> Vec<RequestRecord> {
+    let config = Arc::new(config);
+    let mut flows: HashMap<[Endpoint; 2], (ConnectionParser, Endpoint)> = HashMap::new();
+    let mut sessions = Vec::new();
+    for payload in payloads(capture) {
+        let mut ends = [payload.source, payload.destination];
+        ends.sort_unstable();
+        let (conversation, server) = flows.entry(ends).or_insert_with(|| {
+            (ConnectionParser::new(payload.transport, payload.destination.1, &config), payload.destination)
+        });
+        let direction =
+            if payload.destination == *server { Direction::ToServer } else { Direction::ToClient };
+        let segment = Segment {
+            timestamp: payload.timestamp,
+            direction,
+            tcp_seq: payload.tcp_seq,
+            payload: &payload.bytes,
+            payload_length: payload.bytes.len() as u32,
+            gap: false,
+            is_turn: false,
+        };
+        conversation.segment(&segment, &mut sessions);
+    }
+    for (conversation, _) in flows.values_mut() {
+        conversation.finish(None, &mut sessions);
+        assert!(!conversation.reversed(), "{capture}");
+    }
+    assert_eq!(metaflow_protocols::take_caught_panics(), 0, "a parser panicked");
+    sessions.sort_by_key(|session| session.start_time);
+    sessions.into_iter().map(|session| *session).collect()
+}
+
+pub(crate) fn expected_lines(name: &str) -> Vec<String> {
+    let text = std::fs::read_to_string(locate(&format!("{name}.result"))).expect("the results are text");
+    text.lines().filter(|line| !line.is_empty()).map(str::to_owned).collect()
+}
+
+/// The JSON part of a line.
+pub(crate) fn json(line: &str) -> serde_json::Value {
+    let end = line.rfind('}').expect("an object") + 1;
+    serde_json::from_str(&line[..end]).expect("JSON")
+}
+
+/// Extracts a field from Rust `Debug` output: its first quoted string, or the bare word. Empty for `None` and
+/// `[]`.
+pub(crate) fn debug_field(line: &str, name: &str) -> String {
+    let start =
+        line.find(&format!(" {name}: ")).unwrap_or_else(|| panic!("no {name} in {line}")) + name.len() + 3;
+    let value = &line[start..];
+    let plain = value.split([',', ' ', '}']).next().unwrap_or_default();
+    let compound = ["Some(", "Prio", "\""].iter().any(|start| value.starts_with(start));
+    if !compound {
+        return plain.replace("None", "");
+    }
+    let inner = value.strip_prefix("Some(").unwrap_or(value);
+    if inner.starts_with(|first: char| first.is_ascii_digit()) {
+        return inner.split(')').next().unwrap_or_default().to_owned();
+    }
+    let end = value.find("\", ").or_else(|| value.find("\" }")).map_or(value.len(), |end| end + 1);
+    let end = value.find("([])").map_or(end, |empty| empty.min(end));
+    value[..end.min(value.len())].split('"').nth(1).unwrap_or_default().to_owned()
+}
+
+pub(crate) fn status(status: ResponseStatus) -> &'static str {
+    match status {
+        ResponseStatus::Normal => "ok",
+        ResponseStatus::ClientError => "client_error",
+        ResponseStatus::ServerError => "server_error",
+        ResponseStatus::Timeout => "timeout",
+        ResponseStatus::Unknown => "unknown",
+    }
+}
