@@ -159,11 +159,11 @@ impl ConnectionParser {
         server_port: u16,
         config: &Arc<Config>,
     ) -> Self {
-        let mut conversation = Self::new(transport, server_port, config);
+        let mut connection = Self::new(transport, server_port, config);
         if retry.is_retry() {
-            conversation.state = State::Detecting(Box::new(Detector::for_retry()));
+            connection.state = State::Detecting(Box::new(Detector::for_retry()));
         }
-        conversation
+        connection
     }
 
     /// Parses new payload and appends the request records that it completes.
@@ -328,31 +328,31 @@ impl ConnectionParser {
     }
 
     fn parsing(&mut self, segment: &Segment<'_>, out: &mut Vec<BoxedRequestRecord>) {
-        let State::Parsing(talk) = &mut self.state else { return };
+        let State::Parsing(parsing) = &mut self.state else { return };
         let direction = if self.reversed { segment.direction.opposite() } else { segment.direction };
         let before = self.last_direction.replace(direction);
         self.is_two_way |= before.is_some_and(|before| before != direction);
         let is_turn = before != Some(direction) || !self.is_two_way;
         let ctx = Context { config: &self.config, transport: self.transport, server_port: self.server_port };
         let segment_of_parser = Segment { direction, is_turn, ..*segment };
-        let progress = talk.parser.parse(&ctx, &segment_of_parser, &mut talk.messages);
-        talk.pair(&self.config, out);
+        let progress = parsing.parser.parse(&ctx, &segment_of_parser, &mut parsing.messages);
+        parsing.pair(&self.config, out);
         match progress {
-            Progress::Continue if talk.suspect_segments >= SUSPECT_SEGMENTS_MAX => {
-                talk.pending.flush(out);
-                talk.count(&mut self.losses);
+            Progress::Continue if parsing.suspect_segments >= SUSPECT_SEGMENTS_MAX => {
+                parsing.pending.flush(out);
+                parsing.count(&mut self.losses);
                 (self.protocol, self.reversed) = (L7Protocol::Unknown, false);
                 self.state = State::Detecting(Box::new(Detector::for_retry()));
             }
             Progress::Continue => {}
             Progress::Done => {
-                talk.pending.flush(out);
-                talk.count(&mut self.losses);
+                parsing.pending.flush(out);
+                parsing.count(&mut self.losses);
                 self.state = State::Stopped;
             }
             Progress::SwitchProtocol { protocol, rest } => {
-                talk.pending.switch_protocol(protocol);
-                talk.parser = (protocol.parser)(&ctx);
+                parsing.pending.switch_protocol(protocol);
+                parsing.parser = (protocol.parser)(&ctx);
                 self.protocol = protocol.number;
                 if let Some(segment) = segment_tail(segment, rest) {
                     self.parsing(&segment, out);

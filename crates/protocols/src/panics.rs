@@ -19,7 +19,10 @@ pub fn catch_panic<T>(parse: impl FnOnce() -> T) -> Option<T> {
     let was_catching = IS_CATCHING.replace(true);
     let result = panic::catch_unwind(AssertUnwindSafe(parse));
     IS_CATCHING.set(was_catching);
-    if result.is_err() {
+    if let Err(_payload) = &result {
+        // Unit tests must not pass because a panic was contained.
+        #[cfg(test)]
+        assert!(_payload.is::<crate::connection::tests::DeliberatePanic>(), "a parser panicked");
         CAUGHT.fetch_add(1, Ordering::Relaxed);
     }
     result.ok()

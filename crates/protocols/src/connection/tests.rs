@@ -113,6 +113,9 @@ impl TestConnection {
 
 const OK: &str = "HTTP/1.1 200 OK\r\nContent-Length: 0\r\n\r\n";
 
+/// The only panic payload that `catch_panic` contains in unit tests.
+pub(crate) struct DeliberatePanic;
+
 #[test]
 fn an_unanswered_request_times_out_and_its_late_response_stands_alone() {
     let mut talker = TestConnection::tcp(80);

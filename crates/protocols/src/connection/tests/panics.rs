@@ -6,34 +6,34 @@ struct Panicking;
 
 impl Parser for Panicking {
     fn parse(&mut self, _: &Context<'_>, _: &Segment<'_>, _: &mut Vec<Message>) -> Progress {
-        panic!("parse")
+        std::panic::panic_any(DeliberatePanic)
     }
 
     fn on_reported_headers(&mut self, _: Direction, _: u32, _: &[HeaderField<'_>], _: bool) {
-        panic!("told")
+        std::panic::panic_any(DeliberatePanic)
     }
 
     fn finish(&mut self, _: &Context<'_>, _: &mut Vec<Message>) {
-        panic!("finish")
+        std::panic::panic_any(DeliberatePanic)
     }
 }
 
 #[test]
-fn a_parser_that_panics_ends_its_conversation_and_is_counted() {
+fn parser_panic_stops_its_connection_and_is_counted() {
     const REQUEST: &str = "GET / HTTP/1.1\r\nHost: a\r\n\r\n";
     let calls: [fn(&mut TestConnection); 4] = [
-        |talker| _ = talker.client(2, REQUEST),
-        |talker| talker.parser.on_reported_headers(Direction::ToServer, 1, &[], false),
-        |talker| talker.parser.resume_after_gap(&mut Vec::new()),
-        |talker| talker.parser.finish(None, &mut Vec::new()),
+        |connection| _ = connection.client(2, REQUEST),
+        |connection| connection.parser.on_reported_headers(Direction::ToServer, 1, &[], false),
+        |connection| connection.parser.resume_after_gap(&mut Vec::new()),
+        |connection| connection.parser.finish(None, &mut Vec::new()),
     ];
     for call in calls {
-        let mut talker = TestConnection::tcp(80);
-        talker.client(1, REQUEST);
-        let State::Parsing(talk) = &mut talker.parser.state else { panic!("HTTP is not detected") };
-        talk.parser = Box::new(Panicking);
-        call(&mut talker);
-        assert!(talker.parser.is_over());
+        let mut connection = TestConnection::tcp(80);
+        connection.client(1, REQUEST);
+        let State::Parsing(parsing) = &mut connection.parser.state else { panic!("HTTP is not detected") };
+        parsing.parser = Box::new(Panicking);
+        call(&mut connection);
+        assert!(connection.parser.is_over());
         assert_eq!(crate::take_caught_panics(), 1);
     }
     let mut other = TestConnection::tcp(80);
