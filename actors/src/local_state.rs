@@ -58,9 +58,6 @@ pub enum ColumnFamily {
     Settings,
 }
 
-/// Column families from earlier releases, which are dropped on open.
-const RETIRED: &[&str] = &["committed"];
-
 impl ColumnFamily {
     const ALL: [Self; 6] =
         [Self::Wal, Self::NameToId, Self::IdToName, Self::Inventory, Self::Meta, Self::Settings];
@@ -322,13 +319,7 @@ fn open(path: &Path, memory_bytes: usize) -> Result<DB, rocksdb::Error> {
     options.set_max_background_jobs(2);
     options.set_keep_log_file_num(2);
     options.set_max_total_wal_size(256 << 20);
-    // Listing fails if there is no database yet; it is created below.
-    let present = DB::list_cf(&options, path).unwrap_or_default();
-    let retired: Vec<_> = present.iter().filter(|name| RETIRED.contains(&name.as_str())).collect();
-    let to_drop = retired.iter().map(|name| ColumnFamilyDescriptor::new(*name, Options::default()));
-    let db = DB::open_cf_descriptors(&options, path, families.into_iter().chain(to_drop))?;
-    retired.into_iter().try_for_each(|name| db.drop_cf(name))?;
-    Ok(db)
+    DB::open_cf_descriptors(&options, path, families)
 }
 
 /// Describes the column families that this release does not know; `None` for a database from this or an
@@ -336,8 +327,8 @@ fn open(path: &Path, memory_bytes: usize) -> Result<DB, rocksdb::Error> {
 fn unknown_families(path: &Path) -> Option<String> {
     // Listing fails if there is no database yet; it is created later.
     let names = DB::list_cf(&Options::default(), path).ok()?;
-    let known = || ColumnFamily::ALL.map(ColumnFamily::name).into_iter().chain(RETIRED.iter().copied());
-    let is_known = |name: &String| name == "default" || known().any(|known| known == name);
+    let known = ColumnFamily::ALL.map(ColumnFamily::name);
+    let is_known = |name: &String| name == "default" || known.contains(&name.as_str());
     let unknown: Vec<_> = names.into_iter().filter(|name| !is_known(name)).collect();
     (!unknown.is_empty()).then(|| format!("with {}", unknown.join(", ")))
 }
@@ -463,19 +454,6 @@ mod tests {
         drop(DB::open_cf(&options, folder.path(), names).unwrap());
         let error = open_error(folder.path());
         assert!(error.contains("with rollouts"), "{error}");
-    }
-
-    #[test]
-    fn retired_column_families_are_dropped() {
-        let folder = tempfile::tempdir().unwrap();
-        let names = ColumnFamily::ALL.map(ColumnFamily::name).into_iter().chain(["default", RETIRED[0]]);
-        let mut options = Options::default();
-        options.create_if_missing(true);
-        options.create_missing_column_families(true);
-        drop(DB::open_cf(&options, folder.path(), names).unwrap());
-        drop(Disk::open(folder.path()).unwrap());
-        let left = DB::list_cf(&options, folder.path()).unwrap();
-        assert!(!left.contains(&RETIRED[0].to_owned()), "{left:?}");
     }
 
     #[test]

@@ -26,13 +26,15 @@ fn fixtures_dir() -> PathBuf {
     Path::new(env!("CARGO_MANIFEST_DIR")).join("fixtures")
 }
 
-/// The paths of all fixtures, sorted by name.
+/// The paths of all fixtures, sorted by name. There are none before the first release.
 pub fn all() -> Result<Vec<PathBuf>> {
+    if !fixtures_dir().exists() {
+        return Ok(Vec::new());
+    }
     let mut archives: Vec<PathBuf> =
         std::fs::read_dir(fixtures_dir())?.map(|entry| Ok(entry?.path())).collect::<Result<_>>()?;
     archives.retain(|path| path.extension().is_some_and(|ending| ending == "gz"));
     archives.sort();
-    ensure!(!archives.is_empty(), "no fixtures in {}", fixtures_dir().display());
     Ok(archives)
 }
 

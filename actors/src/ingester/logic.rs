@@ -6,7 +6,7 @@ use std::{
     sync::{Arc, atomic::Ordering::Relaxed},
 };
 
-use metaflow_schema::{Table, tables::RETIRED};
+use metaflow_schema::Table;
 use metaflow_wire as wire;
 use tokio::time::Instant;
 
@@ -122,10 +122,6 @@ impl Core {
     /// Accepts, throttles or rejects a batch.
     pub fn batch(&mut self, batch: wire::Batch, mut permit: Permit, reply: AckSender) {
         let id = BatchId { agent_id: batch.agent_id, seq: batch.seq };
-        if RETIRED.contains(&batch.table) {
-            self.ack(&reply, Ack::Committed(id.seq));
-            return;
-        }
         if let Err(reason) = check(&batch) {
             self.metrics.rejected(u64::from(batch.rows));
             self.in_flight.reject(id, &reason);

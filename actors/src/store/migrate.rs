@@ -1,9 +1,8 @@
 //! Migrates ClickHouse to the catalog: creates this release's databases, tables, columns, indexes and
 //! projections, and the tag dictionary.
 //!
-//! Never drops a column, and only alters a type from an earlier release that is known to convert losslessly
-//! ([`ddl::is_outdated`]). Other differences are only reported, since what the data is worth is for the
-//! operator to judge.
+//! Never drops a column or alters its type. Such differences are only reported, since what the data is worth
+//! is for the operator to judge.
 //!
 //! In a ClickHouse cluster, each statement applies to all servers. A server that is down catches up when it
 //! returns.
@@ -19,8 +18,6 @@ use super::{Credentials, Error, client::Client, quoted};
 pub struct Migration {
     /// Columns that were added, as `database.table.column`.
     pub added: Vec<String>,
-    /// Columns from an earlier release whose type was changed.
-    pub changed: Vec<String>,
     /// Descriptions of the columns whose type does not match the catalog.
     pub mismatched: Vec<String>,
 }
@@ -30,7 +27,6 @@ pub(super) async fn migrate(client: &Client) -> Result<Migration, Error> {
     let cluster = client.cluster();
     let cluster = cluster.as_deref();
     check_layout(client, cluster).await?;
-    rename_resources(client, cluster).await?;
     for statement in ddl::statements(cluster) {
         client
             .execute(&with_credentials(&statement, &user, &password), &ddl_timeout_settings(cluster))
@@ -41,13 +37,11 @@ pub(super) async fn migrate(client: &Client) -> Result<Migration, Error> {
         let name = ddl::insert_target(table, cluster);
         migrate_columns(client, cluster, (table, &name), &mut migration).await?;
         migrate_indexes(client, cluster, (table, &name)).await?;
-        sync_inserts(client, cluster, (table, &name)).await?;
         if name != table.name {
             // The distributed table has the same columns, so any differences were already reported.
             migrate_columns(client, cluster, (table, table.name), &mut Migration::default()).await?;
         }
     }
-    drop_old_projection(client, cluster).await?;
     Ok(migration)
 }
 
@@ -81,32 +75,7 @@ async fn check_layout(client: &Client, cluster: Option<&str>) -> Result<(), Erro
     )))
 }
 
-/// Renames a column that a view reads, in databases created before the first release.
-async fn rename_resources(client: &Client, cluster: Option<&str>) -> Result<(), Error> {
-    let (table, on) = (ddl::SHARED_NAMES, ddl::on_cluster(cluster));
-    let sql = format!(
-        "SELECT 1 FROM system.columns WHERE concat(database, '.', table) = '{table}' AND name = 'things'"
-    );
-    if client.rows(&sql, super::INTERNAL_RESPONSE_BYTES_MAX).await?.is_empty() {
-        return Ok(());
-    }
-    client
-        .execute(
-            &format!("ALTER TABLE {table}{on} RENAME COLUMN things TO resources"),
-            &ddl_timeout_settings(cluster),
-        )
-        .await
-}
-
-/// Drops a pre-release projection that lacks a column needed for traces.
-async fn drop_old_projection(client: &Client, cluster: Option<&str>) -> Result<(), Error> {
-    let (database, name) = (L7_FLOW_LOG.database, ddl::insert_target(&L7_FLOW_LOG, cluster));
-    let on = ddl::on_cluster(cluster);
-    let sql = format!("ALTER TABLE {database}.`{name}`{on} DROP PROJECTION IF EXISTS by_time_shared");
-    client.execute(&sql, &ddl_timeout_settings(cluster)).await
-}
-
-/// Adds a table's missing columns and alters outdated ones.
+/// Adds a table's missing columns and reports those of another type.
 async fn migrate_columns(
     client: &Client,
     cluster: Option<&str>,
@@ -134,21 +103,6 @@ async fn migrate_columns(
                 tracing::info!(column = full_name, "added a column");
                 migration.added.push(full_name);
             }
-            Some(kind) if ddl::is_outdated(column, kind) => {
-                let declared = ddl::declare_column(column);
-                let sql = format!("ALTER TABLE {database}.`{name}`{on} MODIFY COLUMN {declared}");
-                // Parts are rewritten in the background, and converted on read until then.
-                let mut settings = ddl_timeout_settings(cluster);
-                settings.push(("alter_sync", "0".to_owned()));
-                client.execute(&sql, &settings).await?;
-                tracing::info!(
-                    column = full_name,
-                    from = kind,
-                    to = column.cells.clickhouse(),
-                    "changed a column's type"
-                );
-                migration.changed.push(full_name);
-            }
             Some(kind) if *kind != column.cells.clickhouse().replace('\'', "\"") => {
                 let difference = format!(
                     "{full_name} is {kind} in ClickHouse, but {} in this release",
@@ -164,24 +118,6 @@ async fn migrate_columns(
         }
     }
     Ok(())
-}
-
-/// Enables fsync after inserts on tables from earlier releases, which lacked it.
-async fn sync_inserts(
-    client: &Client,
-    cluster: Option<&str>,
-    (table, name): (&Table, &str),
-) -> Result<(), Error> {
-    let (database, on) = (table.database, ddl::on_cluster(cluster));
-    let sql = format!(
-        "SELECT 1 FROM system.tables WHERE database = '{database}' AND name = '{name}' \
-         AND position(engine_full, 'fsync_after_insert') = 0"
-    );
-    if client.rows(&sql, super::INTERNAL_RESPONSE_BYTES_MAX).await?.is_empty() {
-        return Ok(());
-    }
-    let sql = format!("ALTER TABLE {database}.`{name}`{on} MODIFY SETTING {}", ddl::FSYNC_SETTINGS);
-    client.execute(&sql, &ddl_timeout_settings(cluster)).await
 }
 
 async fn migrate_indexes(

@@ -3,7 +3,7 @@
 
 use bytes::Bytes;
 use metaflow_actors::store::{Error, FenceCondition, Insert, Migration, Store, embedded::Engine};
-use metaflow_schema::{Rows, TABLES, tables::NETWORK_MAP_1S, tags::INTERNET_EPC};
+use metaflow_schema::{Rows, TABLES, tables::NETWORK_MAP_1S};
 
 use crate::kit::{self, NEW_YEAR};
 
@@ -97,32 +97,14 @@ async fn columns_of_a_newer_release_are_added() {
 }
 
 #[tokio::test]
-async fn signed_vpc_ids_of_an_earlier_release_are_migrated() {
+async fn migrating_a_current_schema_changes_nothing() {
     let folder = tempfile::tempdir().unwrap();
     let (engine, store) = kit::engine(folder.path()).await;
-    let table = "flow_metrics.`network_map.1s`";
-    store.rows(&format!("ALTER TABLE {table} MODIFY COLUMN l3_epc_id_0 Int32")).await.unwrap();
-    // Values as the earlier release stored them: the first VPC of nodes 511, 512 and 1023, and the internet.
-    let ids = [511_u32, 512, 1_023].map(|node| node << 22 | 1);
-    let signed = [ids[0].cast_signed(), ids[1].cast_signed(), ids[2].cast_signed(), -2];
-    for id in signed {
-        let sql = format!("INSERT INTO {table} (time, l3_epc_id_0) VALUES ({NEW_YEAR}, {id})");
-        store.rows(&sql).await.unwrap();
-    }
-    let migration = store.migrate().await.unwrap();
-    assert_eq!(migration.changed, ["flow_metrics.network_map.1s.l3_epc_id_0"]);
-    assert!(migration.mismatched.is_empty(), "{migration:?}");
-    let read = async || {
-        let rows =
-            store.rows(&format!("SELECT l3_epc_id_0 FROM {table} ORDER BY l3_epc_id_0")).await.unwrap();
-        rows.into_iter().map(|row| row[0].parse().unwrap()).collect::<Vec<u32>>()
-    };
-    assert_eq!(read().await, [ids[0], ids[1], INTERNET_EPC.min(ids[2]), INTERNET_EPC.max(ids[2])]);
-    // A node that has not been upgraded yet still writes the old column type.
-    let late = format!("INSERT INTO {table} (time, l3_epc_id_0) SELECT {NEW_YEAR}, toInt32({})", signed[1]);
-    store.rows(&late).await.unwrap();
-    assert_eq!(read().await[1..3], [ids[1], ids[1]]);
-    assert_eq!(store.migrate().await.unwrap(), Migration::default(), "once is enough");
+    let sql = format!("INSERT INTO flow_log.l7_flow_log (time) VALUES (toDateTime({NEW_YEAR}))");
+    store.rows(&sql).await.unwrap();
+    assert_eq!(store.migrate().await.unwrap(), Migration::default());
+    let mutations = store.rows("SELECT command FROM system.mutations").await.unwrap();
+    assert!(mutations.is_empty(), "{mutations:?}");
     engine.stop().await;
 }
 

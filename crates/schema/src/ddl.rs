@@ -5,7 +5,7 @@
 //! ranges are replicated to every server, so that joins and checks stay local.
 
 use crate::{
-    column::{Column, Type},
+    column::Column,
     tables::{DICTIONARY, Index, Partition, Projection, TABLES, Table},
 };
 
@@ -186,13 +186,6 @@ fn create_distributed_table(table: &Table, cluster: &str) -> Option<String> {
     })
 }
 
-/// Whether a column's stored type is from an earlier release and must be migrated. The values are unchanged.
-///
-/// VPC IDs used to be signed, so those allocated by nodes numbered 512 and above were displayed as negative.
-pub fn is_outdated(column: &Column, stored: &str) -> bool {
-    stored == "Int32" && column.cells == Type::U32 && column.name.starts_with("l3_epc_id")
-}
-
 /// A column definition for `CREATE TABLE` and `ALTER TABLE`.
 pub fn declare_column(column: &Column) -> String {
     format!(
@@ -215,7 +208,7 @@ pub fn declare_projection(Projection { name, columns, order_by }: &Projection) -
 }
 
 /// Table settings that make acknowledged inserts survive a power loss. Inserts take about a third longer.
-pub const FSYNC_SETTINGS: &str = "fsync_after_insert = 1, fsync_part_directory = 1";
+const FSYNC_SETTINGS: &str = "fsync_after_insert = 1, fsync_part_directory = 1";
 
 /// The DDL for the table that rows are inserted into.
 fn create_table(table: &Table, cluster: Option<&str>) -> String {

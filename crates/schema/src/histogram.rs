@@ -18,7 +18,7 @@ const BUCKETS_PER_DOUBLING: f64 = 4.0;
 
 /// SQL for a row's latencies in microseconds: the midpoint of each bucket.
 ///
-/// Rows from earlier releases have no histogram, so their average represents all their requests. It is
+/// If a row has no histogram, its average represents all its requests. The average is
 /// rounded to 5%, because ClickHouse keeps every distinct latency in memory.
 pub(crate) const LATENCIES: &str = "if(rrt_histogram = '', [exp2(round(8 * log2(rrt_sum / rrt_count)) / 8)], \
      arrayMap(n -> 4 * exp2((toUInt64OrZero(n) % 100 + 0.5) / 4), splitByChar(',', rrt_histogram)))";

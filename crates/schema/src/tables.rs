@@ -377,10 +377,6 @@ pub static APPLICATION_MAP_1M: Table = per_minute(
     "Request metrics by client and service, per minute.",
 );
 
-/// Numbers of the per-service metric tables that older agents still send. The client and service tables
-/// contain the same data, so dropping these batches loses nothing.
-pub const RETIRED: [u32; 4] = [3, 4, 7, 8];
-
 /// All tables.
 pub static TABLES: [&Table; 11] = [
     &L4_FLOW_LOG,

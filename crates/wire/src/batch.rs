@@ -154,7 +154,7 @@ mod tests {
     }
 
     #[test]
-    fn batches_of_the_previous_release_are_read() {
+    fn only_supported_versions_are_read() {
         let batch = Batch { protocol_version: PROTOCOL_VERSION_OLDEST, ..sample_batch() };
         assert_eq!(decode_batch(&batch, MESSAGE, FIELDS).unwrap(), columns());
         for version in [0, PROTOCOL_VERSION + 1] {

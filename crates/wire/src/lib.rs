@@ -24,14 +24,10 @@ mod generated {
 pub use generated::*;
 
 /// This release's protocol version. It is incremented when messages change meaning, so that each side knows
-/// what its peer supports:
-///
-/// 1. Identity, host inventory, heartbeats, and batches with two acknowledgments.
-/// 2. Agents keep their ID across nodes and learn which nodes they are assigned to; resent batches are
-///    flagged.
-pub const PROTOCOL_VERSION: u32 = 2;
+/// what its peer supports.
+pub const PROTOCOL_VERSION: u32 = 1;
 
-/// The oldest version that nodes of this release accept: that of the previous release.
+/// The oldest version that nodes of this release accept: that of the previous release, if there is one.
 pub const PROTOCOL_VERSION_OLDEST: u32 = 1;
 
 /// Whether nodes of this release support agents with this protocol version.

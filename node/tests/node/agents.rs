@@ -87,12 +87,9 @@ async fn agent_keeps_id_from_another_node_with_valid_proof() {
     assert_eq!((issuer.terminate().await, node.terminate().await), (Some(0), Some(0)));
 }
 
-/// Adjacent releases are compatible. Nodes are upgraded first, so agents of the previous release connect to
-/// new nodes.
-const PREVIOUS_VERSION: u32 = PROTOCOL_VERSION - 1;
-
+/// Nodes are upgraded first, so agents of the previous release connect to new nodes.
 #[tokio::test]
-async fn an_agent_of_the_previous_release_is_served_in_its_own_version() {
+async fn agents_are_served_in_their_own_version_if_it_is_supported() {
     let folder = tempfile::tempdir().unwrap();
     let node = Node::start(folder.path()).await;
     let hello = |protocol_version| {
@@ -107,13 +104,13 @@ async fn an_agent_of_the_previous_release_is_served_in_its_own_version() {
         SyncRequest { body: Some(sync_request::Body::Hello(hello)) }
     };
     let (sender, requests_of_agent) = mpsc::channel(4);
-    sender.send(hello(PREVIOUS_VERSION)).await.unwrap();
+    sender.send(hello(PROTOCOL_VERSION_OLDEST)).await.unwrap();
     let mut client = node.agent().await;
     let mut answers = client.sync(ReceiverStream::new(requests_of_agent)).await.unwrap().into_inner();
     let Some(sync_response::Body::Welcome(welcome)) = answers.message().await.unwrap().unwrap().body else {
         panic!("no Welcome")
     };
-    assert_eq!(welcome.protocol_version, PREVIOUS_VERSION);
+    assert_eq!(welcome.protocol_version, PROTOCOL_VERSION_OLDEST);
     let beat = SyncRequest { body: Some(sync_request::Body::Heartbeat(Heartbeat::default())) };
     sender.send(beat).await.unwrap();
     loop {
@@ -127,7 +124,7 @@ async fn an_agent_of_the_previous_release_is_served_in_its_own_version() {
     let (batches, queue) = mpsc::channel(4);
     let mut acks = client.ingest(ReceiverStream::new(queue)).await.unwrap().into_inner();
     let mut batch = requests(welcome.agent_id, seq(1, 1), 3, now());
-    batch.protocol_version = PREVIOUS_VERSION;
+    batch.protocol_version = PROTOCOL_VERSION_OLDEST;
     batches.send(batch).await.unwrap();
     acks_until(&mut acks, |ack| covers(&ack.committed, seq(1, 1))).await;
 
