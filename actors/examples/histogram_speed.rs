@@ -76,13 +76,8 @@ async fn measure(store: &Store, pid: &str, table: &'static Table) -> Result<[f64
     for block in 0..BLOCKS {
         let mut rows: Option<Rows> = None;
         for seq in block * BATCHES_PER_BLOCK..(block + 1) * BATCHES_PER_BLOCK {
-            let batch = encode_batch(
-                agent_id,
-                seq,
-                table.number,
-                ROWS_PER_BATCH,
-                &columns(table, seq, now / HOUR * HOUR),
-            );
+            let batch =
+                encode_batch(agent_id, seq, table, ROWS_PER_BATCH, &columns(table, seq, now / HOUR * HOUR));
             wire_bytes += batch.payload.len();
             let id = BatchId { agent_id, seq };
             let more = Input { snapshot: &snapshot, names: &names, id }.label(&batch)?;
@@ -196,7 +191,7 @@ fn columns(table: &Table, seq: u64, time: u64) -> Columns {
         ("rrt_histogram", histograms),
     ]);
     let addresses = (0..150).map(|host| vec![10, 0, 0, host]).collect();
-    Columns { strings, addresses, message: table.message, cells }
+    Columns { strings, addresses, elements: vec![], cells }
 }
 
 /// The agent's CPU time in nanoseconds, per request and per row for serializing its histogram.

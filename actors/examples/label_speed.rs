@@ -39,7 +39,7 @@ fn main() -> anyhow::Result<()> {
     // The first ID of a kind on node 1 is [`AGENT_ID`].
     dictionary.id(Kind::Agent, "agent")?;
     let snapshot = host(&dictionary)?;
-    let batch = wire::encode_batch(AGENT_ID, 1, L7_FLOW_LOG.number, ROWS, &columns());
+    let batch = wire::encode_batch(AGENT_ID, 1, &L7_FLOW_LOG, ROWS, &columns());
     let payload = batch.payload.len();
     let message = batch.encode_to_vec();
     let input = |snapshot| Input { snapshot, names: &dictionary, id: BatchId { agent_id: AGENT_ID, seq: 1 } };
@@ -47,7 +47,7 @@ fn main() -> anyhow::Result<()> {
 
     let open = || -> anyhow::Result<Columns> {
         let batch = wire::Batch::decode(message.as_slice())?;
-        Ok(wire::decode_batch(&batch, L7_FLOW_LOG.message, &L7_FLOW_LOG.fields())?)
+        Ok(wire::decode_batch(&batch, &L7_FLOW_LOG)?)
     };
     let label = |snapshot| -> anyhow::Result<Rows> {
         Ok(input(snapshot).label_columns(&L7_FLOW_LOG, ROWS as usize, open()?)?)
@@ -237,7 +237,7 @@ fn columns() -> Columns {
         ("http_proxy_client", strings.column(random, 200, |at| format!("192.0.2.{}", at % 250))),
         ("socket_path", strings.column(random, 1, |_| String::new())),
         ("request_id", random.column(1 << 16)),
-        ("response_code", (0..ROWS).map(|_| zigzag(200 + random.below(4).cast_signed() * 100)).collect()),
+        ("response_code", (0..ROWS).map(|_| zigzag(200 + i64::from(random.below(4)) * 100)).collect()),
         ("request_length", random.column(2_000)),
         ("response_length", random.column(60_000)),
         ("captured_request_byte", random.column(2_000)),
@@ -253,5 +253,5 @@ fn columns() -> Columns {
         ("syscall_trace_source", random.column(4)),
     ]);
     let addresses = (0..=255).map(|last| vec![10, 0, 0, last]).collect();
-    Columns { strings: strings.0, addresses, message: L7_FLOW_LOG.message, cells }
+    Columns { strings: strings.0, addresses, elements: vec![], cells }
 }

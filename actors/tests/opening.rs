@@ -10,6 +10,7 @@ use metaflow_actors::labeler::{Error, IdResolver, Input, Snapshot};
 use metaflow_actors::runtime::rows::BatchId;
 use metaflow_schema::{
     Table,
+    column::{BatchField, Encoding},
     enums::Kind,
     tables::{APPLICATION_MAP_1M, L4_FLOW_LOG, L7_FLOW_LOG, NETWORK_MAP_1S},
 };
@@ -34,7 +35,7 @@ fn measure_decode(batch: &Batch) -> (Result<(), MalformedBatch>, usize) {
     let before = MEMORY.current_usage();
     MEMORY.reset_peak_usage();
     let table = Table::from_number(batch.table).expect("a table of the catalogue");
-    let result = decode_batch(batch, table.message, &table.fields());
+    let result = decode_batch(batch, table);
     let peak = MEMORY.peak_usage().saturating_sub(before);
     (result.map(drop), peak)
 }
@@ -56,6 +57,15 @@ fn field(number: usize, content: &[u8]) -> Vec<u8> {
     out
 }
 
+/// Encodes a column from its packed cells and elements.
+fn column(declared: BatchField, cells: &[u8], elements: &[u8]) -> Vec<u8> {
+    let mut header = Vec::new();
+    for number in [1 << 3, declared.field.into(), 2 << 3, declared.encoding as usize] {
+        varint(number, &mut header);
+    }
+    field(3, &[header, field(3, cells), field(4, elements)].concat())
+}
+
 fn batch(table: &Table, rows: u32, message: &[u8]) -> Batch {
     let payload = zstd::bulk::compress(message, 1).expect("zstd compresses any bytes");
     Batch {
@@ -69,7 +79,6 @@ fn batch(table: &Table, rows: u32, message: &[u8]) -> Batch {
     }
 }
 
-/// One table for each message type.
 const TABLES: [&Table; 4] = [&L4_FLOW_LOG, &L7_FLOW_LOG, &NETWORK_MAP_1S, &APPLICATION_MAP_1M];
 
 /// A message fragment that is larger in memory than on the wire.
@@ -83,39 +92,24 @@ enum Bomb {
         count: usize,
         bytes: usize,
     },
-    /// One-byte integers in a packed column, either of the rows or of the nested message with this field
-    /// number.
-    Packed {
-        nested: Option<usize>,
-        column: usize,
-        cells: usize,
-    },
-    /// Like `Packed`, but each integer is a separate field.
-    Single {
-        nested: Option<usize>,
-        column: usize,
+    /// One-byte integers in the column in this slot, as both its cells and, for a map, its elements.
+    Column {
+        slot: usize,
         cells: usize,
     },
     Noise(Vec<u8>),
 }
 
 impl Bomb {
-    fn write(&self, rows_field: usize, out: &mut Vec<u8>) {
-        let nest = |nested: &Option<usize>, content: Vec<u8>| {
-            let content = nested.map_or_else(|| content.clone(), |number| field(number, &content));
-            field(rows_field, &content)
-        };
+    fn write(&self, table: &Table, out: &mut Vec<u8>) {
         match self {
             Self::Strings { count, bytes } => out.extend(field(1, &vec![b'x'; *bytes]).repeat(*count)),
             Self::Addresses { count, bytes } => out.extend(field(2, &vec![7; *bytes]).repeat(*count)),
-            Self::Packed { nested, column, cells } => {
-                out.extend(nest(nested, field(*column, &vec![1; *cells])));
-            }
-            Self::Single { nested, column, cells } => {
-                let mut cell = Vec::new();
-                varint(column << 3, &mut cell);
-                cell.push(1);
-                out.extend(nest(nested, cell.repeat(*cells)));
+            Self::Column { slot, cells } => {
+                if let Some(declared) = table.batch_field(slot % table.slots()) {
+                    let elements = if declared.encoding == Encoding::Map { *cells } else { 0 };
+                    out.extend(column(declared, &vec![1; *cells], &vec![1; elements]));
+                }
             }
             Self::Noise(bytes) => out.extend(bytes),
         }
@@ -124,17 +118,10 @@ impl Bomb {
 
 fn bombs() -> impl Strategy<Value = Vec<Bomb>> {
     let count = prop_oneof![0..20_usize, 900..3_000_usize, Just(400_000_usize)];
-    let nested = prop_oneof![Just(None), Just(Some(1_usize)), Just(Some(12)), Just(Some(27))];
-    let column = 1..40_usize;
     let bomb = prop_oneof![
         (count.clone(), 0..9_usize).prop_map(|(count, bytes)| Bomb::Strings { count, bytes }),
         (count.clone(), 0..17_usize).prop_map(|(count, bytes)| Bomb::Addresses { count, bytes }),
-        (nested.clone(), column.clone(), count.clone()).prop_map(|(nested, column, cells)| Bomb::Packed {
-            nested,
-            column,
-            cells
-        }),
-        (nested, column, count).prop_map(|(nested, column, cells)| Bomb::Single { nested, column, cells }),
+        (0..100_usize, count).prop_map(|(slot, cells)| Bomb::Column { slot, cells }),
         proptest::collection::vec(any::<u8>(), 0..40).prop_map(Bomb::Noise),
     ];
     proptest::collection::vec(bomb, 1..60)
@@ -153,7 +140,7 @@ proptest! {
         let table = TABLES[table];
         let mut message = Vec::new();
         for bomb in &bombs {
-            bomb.write(table.message.into(), &mut message);
+            bomb.write(table, &mut message);
         }
         message.truncate(COLUMNS_BYTES_MAX);
         let batch = batch(table, rows, &message);
@@ -174,7 +161,7 @@ fn millions_of_empty_strings_are_rejected_before_allocation() {
     for rows in [1, BATCH_ROWS_MAX] {
         let (result, peak) = measure_decode(&batch(&L7_FLOW_LOG, rows, &message));
         let error = result.unwrap_err().to_string();
-        assert!(error.contains(&format!("more strings are listed than {rows} rows")), "{error}");
+        assert!(error.contains(&format!("more strings than {rows} rows")), "{error}");
         assert!(peak < COLUMNS_BYTES_MAX + DECOMPRESSOR_BYTES, "{peak} bytes");
     }
 }
@@ -182,17 +169,14 @@ fn millions_of_empty_strings_are_rejected_before_allocation() {
 #[test]
 fn a_column_is_no_longer_than_the_batch() {
     let _alone = lock_allocator();
-    let ends = |cells: usize| field(1, &field(2, &vec![1; cells]));
-    for (rows, expected) in [(3, None), (2, Some("field 258 has more values than the batch's 2 rows"))] {
+    for (rows, expected) in [(3, None), (2, Some("column server_ip has more values than the batch's 2 rows"))]
+    {
         for table in TABLES {
-            let result = measure_decode(&batch(table, rows, &field(table.message.into(), &ends(3)))).0;
+            let message = column(table.find_batch_field("server_ip").unwrap().1, &[1; 3], &[]);
+            let result = measure_decode(&batch(table, rows, &message)).0;
             assert_eq!(result.err().map(|error| error.to_string()).as_deref(), expected, "{}", table.name);
         }
     }
-    // A column split across several fields.
-    let pieces = field(4, &field(2, &[1, 1])).repeat(2);
-    measure_decode(&batch(&L7_FLOW_LOG, 4, &pieces)).0.unwrap();
-    measure_decode(&batch(&L7_FLOW_LOG, 3, &pieces)).0.unwrap_err();
 }
 
 #[test]
@@ -203,14 +187,14 @@ fn batch_with_all_distinct_strings_and_addresses_is_decoded() {
     let columns = Columns {
         strings: std::iter::once(String::new()).chain((0..15 * rows).map(|n| n.to_string())).collect(),
         addresses: (0..2 * rows).map(|n| n.to_be_bytes().to_vec()).collect(),
-        message: L7_FLOW_LOG.message,
+        elements: vec![],
         cells: L7_FLOW_LOG.cells([
             ("version_id", texts(0)),
             ("request_type_id", texts(1)),
             ("http_proxy_client", texts(14)),
         ]),
     };
-    let batch = encode_batch(1, 1, L7_FLOW_LOG.number, rows, &columns);
+    let batch = encode_batch(1, 1, &L7_FLOW_LOG, rows, &columns);
     let (result, peak) = measure_decode(&batch);
     result.unwrap();
     assert!(peak <= ingester::cost(&batch) + DECOMPRESSOR_BYTES, "{peak} of {}", ingester::cost(&batch));
@@ -248,7 +232,6 @@ fn batch_with_shared_string(rows: u32, text_bytes: usize, columns: usize) -> Bat
     let texts = |column: usize| if column < columns { vec![1; rows as usize] } else { vec![] };
     let message = Columns {
         strings: vec![String::new(), "x".repeat(text_bytes)],
-        message: L7_FLOW_LOG.message,
         cells: L7_FLOW_LOG.cells([
             ("request_resource", texts(0)),
             ("response_result", texts(1)),
@@ -259,7 +242,7 @@ fn batch_with_shared_string(rows: u32, text_bytes: usize, columns: usize) -> Bat
         ]),
         ..Columns::default()
     };
-    encode_batch(1, 1, L7_FLOW_LOG.number, rows, &message)
+    encode_batch(1, 1, &L7_FLOW_LOG, rows, &message)
 }
 
 proptest! {
@@ -291,4 +274,26 @@ fn shared_strings_cannot_bypass_the_limit() {
     let error = result.unwrap_err();
     assert!(error.contains("request_resource") && error.contains("the limit of "), "{error}");
     assert!(peak < 4 << 20, "{peak} bytes");
+}
+
+#[test]
+fn maps_take_no_more_memory_than_their_batch_was_admitted_with() {
+    let _alone = lock_allocator();
+    let map = |string: u64, entries: usize| {
+        let columns = Columns {
+            strings: vec![String::new(), "x".repeat(1_000)],
+            cells: L7_FLOW_LOG.cells([("attributes", vec![entries as u64])]),
+            elements: L7_FLOW_LOG.cells([("attributes", vec![string; 2 * entries])]),
+            ..Columns::default()
+        };
+        encode_batch(1, 1, &L7_FLOW_LOG, 1, &columns)
+    };
+    let understated = Batch { elements: 2, ..map(0, 500_000) };
+    for (batch, error) in [(map(0, 500_000), ""), (understated, "header declares"), (map(1, 50_000), "limit")]
+    {
+        let (result, peak) = measure_encode(&batch);
+        assert!(peak <= ingester::cost(&batch) + DECOMPRESSOR_BYTES, "{peak} bytes: {result:?}");
+        assert!(result.is_ok() == error.is_empty(), "{result:?}");
+        assert!(result.err().unwrap_or_default().contains(error), "{error}");
+    }
 }

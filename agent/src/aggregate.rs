@@ -22,11 +22,11 @@ mod dns_retries;
 mod held_batches;
 mod host;
 mod interfaces;
+mod interner;
 mod log_sampling;
 mod logs;
 mod metrics;
 mod nat;
-mod pool;
 mod rollup;
 mod row_peers;
 mod seen_servers;
@@ -36,7 +36,7 @@ mod tests;
 use std::{sync::Arc, time::Duration};
 
 use metaflow_schema::{Table, enums::L7Type, tables};
-use metaflow_wire::Columns;
+use metaflow_wire::{Columns, set_row};
 
 pub use nat::Translation;
 pub use row_peers::{HostInfo, UnknownHost};
@@ -47,16 +47,16 @@ use crate::ebpf::sockets::{ProcessRequest, RequestSums};
 use crate::network::flow::{FlowEndpoints, FlowInfo, FlowReport, Output};
 use crate::session::{BoxedRequestRecord, RequestRecord};
 
-use columns::{Builder, set_row};
+use columns::Builder;
 use deduplicate::{Count, Counts, Decided, Deduplicator, Part};
 use dns_retries::{DnsRetryTracker, HeldRequest};
 use held_batches::{RequestLog, Row};
 use interfaces::Interfaces;
+use interner::Interner;
 use log_sampling::{RowSampler, SampledOut};
 use logs::Origin;
 use metrics::{ApplicationKey, ApplicationValue, NetworkKey, NetworkValue};
 use nat::{FlowHost, NatCache};
-use pool::Interner;
 use rollup::Rollup;
 use row_peers::{PeerCache, RowPeers};
 use seen_servers::SeenServers;
@@ -128,21 +128,21 @@ pub struct Emitter {
     translations: NatCache,
     interfaces: Interfaces,
     symbols: Interner,
-    flow_log: Builder,
+    flow_log: Builder<columns::Flows>,
     request_log: RequestLog,
-    stacks: Builder,
-    files: Builder,
-    process_events: Builder,
-    devices: Builder,
+    stacks: Builder<columns::Stacks>,
+    files: Builder<columns::Files>,
+    process_events: Builder<columns::ProcessEvents>,
+    devices: Builder<columns::Devices>,
     network: Rollup<NetworkKey, NetworkValue>,
     /// Per-second and per-minute rows.
-    network_rows: [Builder; 2],
+    network_rows: [Builder<columns::Network>; 2],
     application: Rollup<ApplicationKey, ApplicationValue>,
     lookups: DnsRetryTracker,
     deduplicator: Deduplicator,
     limit: RowSampler,
     seen_servers: SeenServers,
-    application_rows: [Builder; 2],
+    application_rows: [Builder<columns::Application>; 2],
     chunks: Vec<Chunk>,
     counters: Counters,
 }
@@ -235,7 +235,7 @@ impl Emitter {
             logs::push_flow(&mut self.flow_log, &row_ends, &report, now);
             let is_duplicate = !self.interfaces.counts(&report.info, is_bidirectional(&report), now);
             set_row!(self.flow_log.columns, { duplicate: is_duplicate });
-            cut_when_full(&mut self.flow_log, &self.config, &mut self.chunks);
+            self.flow_log.cut_when_full(&self.config, &mut self.chunks);
         }
         for mut report in output.seconds.drain(..) {
             let host = self.translate(&mut report.info, now, host);
@@ -270,19 +270,19 @@ impl Emitter {
         let truncated = &mut counters.truncated;
         for row in output.stacks.drain(..) {
             host::push_stack(stacks, &row, now, truncated);
-            cut_when_full(stacks, config, chunks);
+            stacks.cut_when_full(config, chunks);
         }
         for row in output.files.drain(..) {
             host::push_file(files, &row, now, truncated);
-            cut_when_full(files, config, chunks);
+            files.cut_when_full(config, chunks);
         }
         for row in output.lifecycle_events.drain(..) {
             host::push_process_event(process_events, &row, now, truncated);
-            cut_when_full(process_events, config, chunks);
+            process_events.cut_when_full(config, chunks);
         }
         for row in output.devices.drain(..) {
             host::push_device(devices, &row, now, truncated);
-            cut_when_full(devices, config, chunks);
+            devices.cut_when_full(config, chunks);
         }
     }
 
@@ -401,7 +401,7 @@ impl Emitter {
         logs::push_session(&mut log.open, row_ends, facts, session, origin, now, &mut counters.truncated);
         set_row!(log.open.columns, { left_out: left_out, duplicate: is_duplicate });
         let row = log.added(row_ends);
-        if is_full(&log.open, config) {
+        if log.open.is_full(config) {
             log.cut(now);
         }
         row
@@ -547,14 +547,14 @@ impl Emitter {
             let builder = &mut network_rows[interval as usize];
             for (key, value) in &keys {
                 metrics::push_network(builder, time, key, value, now);
-                cut_when_full(builder, config, chunks);
+                builder.cut_when_full(config, chunks);
             }
         });
         application.flush(until, |interval, time, keys| {
             let builder = &mut application_rows[interval as usize];
             for (key, value) in &keys {
                 metrics::push_application(builder, time, key, value, now);
-                cut_when_full(builder, config, chunks);
+                builder.cut_when_full(config, chunks);
             }
         });
     }
@@ -573,18 +573,6 @@ impl Emitter {
         for builder in &mut self.application_rows {
             builder.cut_opened_before(limit, chunks);
         }
-    }
-}
-
-fn is_full(builder: &Builder, config: &Config) -> bool {
-    builder.rows() >= config.batch_rows as usize
-        || builder.bytes() >= config.batch_bytes
-        || builder.is_near_string_limit()
-}
-
-fn cut_when_full(builder: &mut Builder, config: &Config, chunks: &mut Vec<Chunk>) {
-    if is_full(builder, config) {
-        builder.cut(chunks);
     }
 }
 

@@ -199,7 +199,7 @@ async fn check_labeling(nodes: &[Node], hosts: u32, text: &mut String) -> Result
         for (part, servers) in addresses.chunks(BATCH_ROWS).enumerate() {
             let (url, rows) = (node.grpc_url(), servers.len() as u32);
             let columns = requests_to(servers, metaflow_agent::clock::now());
-            let batch = move |agent_id, seq| encode_batch(agent_id, seq, L7_FLOW_LOG.number, rows, &columns);
+            let batch = move |agent_id, seq| encode_batch(agent_id, seq, &L7_FLOW_LOG, rows, &columns);
             clients.spawn(async move { deliver(&url, &format!("client-{at}-{part}"), batch).await });
         }
         clients.join_all().await.into_iter().collect::<Result<Vec<_>>>()?;
@@ -221,7 +221,7 @@ fn requests_to(servers: &[Vec<u8>], time: u64) -> Columns {
     Columns {
         addresses: servers.to_vec(),
         strings: vec![String::new()],
-        message: L7_FLOW_LOG.message,
+        elements: vec![],
         cells: L7_FLOW_LOG.cells([
             ("server_ip", (0..servers.len() as u64).collect()),
             ("server_port", all(8_080)),

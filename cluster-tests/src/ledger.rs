@@ -244,7 +244,7 @@ pub fn request_batch_of(agent_id: u32, seq: u64, rows: u32, second: u64, shop: &
     let columns = Columns {
         addresses: (0..220_u8).map(|host| vec![10, 0, host / 200, host % 200]).collect(),
         strings,
-        message: L7_FLOW_LOG.message,
+        elements: vec![],
         cells: L7_FLOW_LOG.cells([
             ("client_ip", each(&|row| pick(row, 1, 200))),
             ("server_ip", each(&|row| 200 + pick(row, 2, 20))),
@@ -270,7 +270,7 @@ pub fn request_batch_of(agent_id: u32, seq: u64, rows: u32, second: u64, shop: &
             ("resp_tcp_seq", each(&|row| pick(row, 11, 1 << 32))),
         ]),
     };
-    encode_batch(agent_id, seq, L7_FLOW_LOG.number, rows, &columns)
+    encode_batch(agent_id, seq, &L7_FLOW_LOG, rows, &columns)
 }
 
 /// Mixes the bits of a number (the splitmix64 finalizer).

@@ -121,7 +121,7 @@ pub fn batch(agent_id: u32, seq: u64, trace_id: &str, services: u32, start: u64)
         );
         push(server, query, (begin + 30, begin + 140), 10_000 + number, ((0, 0), 0), (2, 3), false);
     }
-    encode_batch(agent_id, seq, L7_FLOW_LOG.number, made.len() as u32, &columns(&made, trace_id, start))
+    encode_batch(agent_id, seq, &L7_FLOW_LOG, made.len() as u32, &columns(&made, trace_id, start))
 }
 
 fn columns(made: &[SyntheticRow], trace_id: &str, start: u64) -> Columns {
@@ -135,7 +135,7 @@ fn columns(made: &[SyntheticRow], trace_id: &str, start: u64) -> Columns {
     Columns {
         addresses: (0..4_u8).map(|host| vec![10, 9, 0, host + 1]).collect(),
         strings,
-        message: L7_FLOW_LOG.message,
+        elements: vec![],
         cells: L7_FLOW_LOG.cells([
             ("client_ip", each(&|row| row.ends.0.into())),
             ("server_ip", each(&|row| row.ends.1.into())),

@@ -127,7 +127,7 @@ fn hello(machine: &str) -> wire::Hello {
 fn tag_of_server(snapshot: &Snapshot, names: &Dictionary, agent_id: u32, tag: &str) -> u32 {
     let columns = wire::Columns {
         addresses: vec![vec![10, 0, 0, 1]],
-        message: APPLICATION_MAP_1S.message,
+        elements: vec![],
         cells: APPLICATION_MAP_1S.cells([("server_port", vec![80]), ("protocol", vec![6])]),
         ..Default::default()
     };

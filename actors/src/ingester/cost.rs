@@ -22,14 +22,13 @@ pub fn intake(message_bytes: usize) -> usize {
 pub fn cost(batch: &wire::Batch) -> usize {
     let row_bytes = Table::from_number(batch.table).map_or(0, row_bytes);
     let rows = batch.rows.min(wire::BATCH_ROWS_MAX);
-    let columns = batch.uncompressed_bytes.min(wire::COLUMNS_BYTES_MAX as u32);
-    let lists = wire::list_bytes_max(rows, columns);
+    let lists = wire::list_bytes_max(batch);
     // Never less than the size of the columns.
-    let texts = wire::text_bytes_max(rows, columns);
+    let texts = wire::text_bytes_max(batch);
     (batch.payload.len() + 2 * texts + lists + 2 * rows as usize * row_bytes).max(COST_MIN)
 }
 
-/// Bytes per row, excluding strings, which count toward the batch's own size.
+/// Bytes per row, excluding strings and elements, which count toward the batch's own size.
 fn row_bytes(table: &Table) -> usize {
     table.columns().iter().map(|column| column.cells.width()).sum()
 }

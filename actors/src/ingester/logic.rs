@@ -227,18 +227,7 @@ impl Core {
 
 /// Validates what can be checked without decompressing; the labeler checks the rest.
 fn check(batch: &wire::Batch) -> Result<(), String> {
-    if !wire::is_supported_version(batch.protocol_version) {
-        return Err(wire::MalformedBatch::Version(batch.protocol_version).to_string());
-    }
-    if batch.payload.len() > wire::BATCH_BYTES_MAX {
-        return Err(wire::MalformedBatch::PayloadSize(batch.payload.len()).to_string());
-    }
-    if batch.rows > wire::BATCH_ROWS_MAX {
-        return Err(wire::MalformedBatch::Rows(batch.rows).to_string());
-    }
-    if batch.uncompressed_bytes as usize > wire::COLUMNS_BYTES_MAX {
-        return Err(wire::MalformedBatch::UncompressedSize(batch.uncompressed_bytes).to_string());
-    }
+    wire::check_header(batch).map_err(|error| error.to_string())?;
     if Table::from_number(batch.table).is_none() {
         return Err(Malformed::Table(batch.table).to_string());
     }

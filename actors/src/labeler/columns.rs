@@ -4,20 +4,28 @@
 //! A column is either absent (all rows have the default) or has one cell per row. Checks run over whole
 //! columns so that the compiler can vectorize them.
 
-use metaflow_schema::{Column, ColumnData, Role, Type, column::Field, enums::Kind, texts::StringColumn};
-use metaflow_wire::{Columns, from_zigzag};
+use std::cell::Cell;
+
+use metaflow_schema::{
+    Column, ColumnData, Role, Type,
+    address::ip_cell_from_bytes,
+    column::{Field, Offsets},
+    enums::Kind,
+    texts::StringColumn,
+};
+use metaflow_wire::{BATCH_ELEMENTS_MAX, Columns, from_zigzag};
 
 use super::{Error, IdResolver, Malformed};
 
-/// The latest Unix time, in microseconds, that the partition key can represent.
-const MICROS_MAX: u64 = (u32::MAX as u64) * 1_000_000;
+/// The latest Unix time that the partition key can represent.
+const SECONDS_MAX: u64 = u32::MAX as u64;
 
 /// A decoded batch, read column by column.
 pub(super) struct BatchColumns {
     pub(super) rows: usize,
     columns: Columns,
     /// Remaining budget for expanded strings, since many rows can reference the same string.
-    text_bytes: usize,
+    text_bytes: Cell<usize>,
     text_bytes_max: usize,
 }
 
@@ -35,12 +43,20 @@ impl BatchColumns {
     pub(super) fn new(rows: usize, columns: Columns, text_bytes_max: usize) -> Result<Self, Malformed> {
         match columns.strings.first() {
             Some(first) if !first.is_empty() => Err(Malformed::FirstString),
-            _ => Ok(Self { rows, columns, text_bytes: text_bytes_max, text_bytes_max }),
+            _ => Ok(Self { rows, columns, text_bytes: Cell::new(text_bytes_max), text_bytes_max }),
         }
     }
 
     pub(super) fn addresses(&self) -> &[Vec<u8>] {
         &self.columns.addresses
+    }
+
+    /// The batch's addresses in their stored form.
+    pub(super) fn ips(&self) -> Result<Vec<[u8; 16]>, Malformed> {
+        let addresses = self.addresses().iter();
+        addresses
+            .map(|address| ip_cell_from_bytes(address).ok_or(Malformed::Address(address.len())))
+            .collect()
     }
 
     /// A column's raw values, checked against `limit`.
@@ -50,15 +66,16 @@ impl BatchColumns {
         field: Field,
         limit: u64,
     ) -> Result<Numbers<'_>, Malformed> {
-        let found = self.columns.cells.iter().find(|(known, _)| *known == field);
-        let cells = found.map_or(&[][..], |(_, cells)| cells);
+        let cells = self.raw(name, field)?;
+        check_range(name, cells.0, limit).map(|()| cells)
+    }
+
+    fn raw(&self, name: &'static str, field: Field) -> Result<Numbers<'_>, Malformed> {
+        let cells = self.columns.cells_of(field);
         if !cells.is_empty() && cells.len() != self.rows {
             return Err(Malformed::Length { column: name, cells: cells.len(), rows: self.rows });
         }
-        match cells.iter().copied().max() {
-            Some(value) if value > limit => Err(Malformed::Value { column: name, value }),
-            _ => Ok(Numbers(cells)),
-        }
+        Ok(Numbers(cells))
     }
 
     /// A column of indexes into a list of length `entries`. Index 0 is the default and always valid.
@@ -72,55 +89,89 @@ impl BatchColumns {
     }
 
     /// The data for one of the table's columns.
-    pub(super) fn cells(&mut self, column: &'static Column) -> Result<ColumnData, Malformed> {
-        let limit = match column.cells {
-            Type::U8 => u8::MAX.into(),
-            Type::U16 => u16::MAX.into(),
-            Type::U32 | Type::I32 | Type::Seconds => u32::MAX.into(),
-            Type::Micros => MICROS_MAX,
-            Type::U64 => u64::MAX,
-            Type::Text | Type::Map => return self.texts(column).map(ColumnData::Text),
-            // Addresses are sent as indexes, and only tags contain them.
-            Type::Ip => return Ok(ColumnData::defaults(column.cells, self.rows)),
-        };
-        let numbers = self.numbers(&column.name, column.field.unwrap_or_default(), limit)?;
-        // The casts are lossless: all values are within the limit.
-        Ok(match column.cells {
-            Type::U8 => ColumnData::U8(self.mapped(numbers, |cell| cell as u8)),
-            Type::U16 => ColumnData::U16(self.mapped(numbers, |cell| cell as u16)),
-            Type::U32 | Type::Seconds => ColumnData::U32(self.mapped(numbers, |cell| cell as u32)),
-            Type::I32 => ColumnData::I32(self.mapped(numbers, |cell| from_zigzag(cell).unwrap_or(0))),
-            Type::Micros => ColumnData::Micros(self.mapped(numbers, u64::cast_signed)),
-            _ => ColumnData::U64(self.mapped(numbers, |cell| cell)),
-        })
+    pub(super) fn cells(&self, column: &'static Column, field: Field) -> Result<ColumnData, Malformed> {
+        let name = column.name.as_str();
+        let Numbers(cells) = self.raw(name, field)?;
+        let elements = self.columns.elements_of(field);
+        if cells.is_empty() && elements.is_empty() {
+            return Ok(ColumnData::defaults(column.cells, self.rows));
+        }
+        self.convert(name, column.cells, cells, elements)
     }
 
-    fn mapped<T: Default + Clone>(&self, numbers: Numbers<'_>, map: impl Fn(u64) -> T) -> Vec<T> {
-        if numbers.0.is_empty() {
-            return vec![T::default(); self.rows];
-        }
-        numbers.0.iter().map(|cell| map(*cell)).collect()
+    fn convert(
+        &self,
+        name: &'static str,
+        to: Type,
+        cells: &[u64],
+        elements: &[u64],
+    ) -> Result<ColumnData, Malformed> {
+        let within = |limit: u64| check_range(name, cells, limit).map(|()| cells.iter().copied());
+        let times = |per_second: u64| {
+            within(SECONDS_MAX * per_second)
+                .map(|times| ColumnData::I64(times.map(u64::cast_signed).collect()))
+        };
+        let array = |element: Type| -> Result<ColumnData, Malformed> {
+            let offsets = offsets(name, cells, elements, to)?;
+            Ok(ColumnData::Array(offsets, Box::new(self.convert(name, element, elements, &[])?)))
+        };
+        // The casts are lossless: all values are within the limit.
+        Ok(match to {
+            Type::U8 => ColumnData::U8(within(u8::MAX.into())?.map(|cell| cell as u8).collect()),
+            Type::U16 => ColumnData::U16(within(u16::MAX.into())?.map(|cell| cell as u16).collect()),
+            Type::U32 | Type::Seconds => {
+                ColumnData::U32(within(u32::MAX.into())?.map(|cell| cell as u32).collect())
+            }
+            Type::U64 => ColumnData::U64(cells.to_vec()),
+            Type::I32 => {
+                ColumnData::I32(within(u32::MAX.into())?.map(|cell| from_zigzag(cell) as i32).collect())
+            }
+            Type::I64 => ColumnData::I64(cells.iter().copied().map(from_zigzag).collect()),
+            Type::F64 => ColumnData::F64(cells.iter().copied().map(f64::from_bits).collect()),
+            Type::Millis => times(1_000)?,
+            Type::Micros => times(1_000_000)?,
+            Type::Nanos => times(1_000_000_000)?,
+            Type::Ip => {
+                let ips = self.ips()?;
+                let indexes = within(ips.len().saturating_sub(1) as u64)?;
+                ColumnData::Ip(indexes.map(|at| ips.get(at as usize).copied().unwrap_or_default()).collect())
+            }
+            Type::Text | Type::LowCardinality => {
+                ColumnData::Text(self.texts(name, within(self.string_index_max())?)?)
+            }
+            Type::U64Array => array(Type::U64)?,
+            Type::I64Array => array(Type::I64)?,
+            Type::F64Array => array(Type::F64)?,
+            Type::TextArray => array(Type::Text)?,
+            Type::Map | Type::LowCardinalityMap => {
+                let offsets = offsets(name, cells, elements, to)?;
+                check_range(name, elements, self.string_index_max())?;
+                let part = |first| self.texts(name, elements.iter().copied().skip(first).step_by(2));
+                ColumnData::Map(offsets, Box::new([part(0)?, part(1)?]))
+            }
+        })
     }
 
     fn string(&self, index: u64) -> &str {
         self.columns.strings.get(index as usize).map_or("", String::as_str)
     }
 
-    fn texts(&mut self, column: &'static Column) -> Result<StringColumn, Malformed> {
-        let Numbers(indexes) =
-            self.indexes(&column.name, column.field.unwrap_or_default(), self.columns.strings.len())?;
-        if indexes.is_empty() {
-            return Ok(StringColumn::empty(self.rows));
-        }
-        let bytes: usize = indexes.iter().map(|index| self.string(*index).len()).sum();
-        let Some(left) = self.text_bytes.checked_sub(bytes) else {
-            return Err(Malformed::StringBytes { column: &column.name, limit: self.text_bytes_max });
+    fn string_index_max(&self) -> u64 {
+        self.columns.strings.len().saturating_sub(1) as u64
+    }
+
+    fn texts(
+        &self,
+        column: &'static str,
+        indexes: impl ExactSizeIterator<Item = u64> + Clone,
+    ) -> Result<StringColumn, Malformed> {
+        let bytes: usize = indexes.clone().map(|index| self.string(index).len()).sum();
+        let Some(left) = self.text_bytes.get().checked_sub(bytes) else {
+            return Err(Malformed::StringBytes { column, limit: self.text_bytes_max });
         };
-        let mut texts = StringColumn::with_capacity(self.rows, bytes);
-        for index in indexes {
-            texts.push_str(self.string(*index));
-        }
-        self.text_bytes = left;
+        self.text_bytes.set(left);
+        let mut texts = StringColumn::with_capacity(indexes.len(), bytes);
+        indexes.for_each(|index| texts.push_str(self.string(index)));
         Ok(texts)
     }
 
@@ -161,4 +212,23 @@ impl BatchColumns {
         };
         Ok(places.into_iter().map(of_column).collect())
     }
+}
+
+fn check_range(column: &'static str, values: &[u64], limit: u64) -> Result<(), Malformed> {
+    match values.iter().copied().max() {
+        Some(value) if value > limit => Err(Malformed::Value { column, value }),
+        _ => Ok(()),
+    }
+}
+
+/// The offsets of an array or map column, whose lengths must add up to its elements.
+fn offsets(column: &'static str, lengths: &[u64], elements: &[u64], to: Type) -> Result<Offsets, Malformed> {
+    // This keeps the sum from overflowing.
+    check_range(column, lengths, BATCH_ELEMENTS_MAX.into())?;
+    let offsets = Offsets::from_lengths(lengths.iter().copied());
+    let expected = offsets.entries() * to.encoding().elements_per_entry();
+    if elements.len() != expected {
+        return Err(Malformed::Elements { column, elements: elements.len(), expected });
+    }
+    Ok(offsets)
 }

@@ -57,7 +57,6 @@ pub(super) fn mark(
     let time = table.columns().iter().find(|column| column.role == Role::Time);
     let times = given.numbers("time", time.and_then(|time| time.field).unwrap_or_default(), u64::MAX)?;
     let seconds = table.interval.unwrap_or(1).max(1);
-    let ticks = if table.interval.is_some() { 1 } else { 1_000_000 };
     let address =
         |at: u32| addresses.get(at as usize).and_then(|ip| ip_cell_from_bytes(ip)).unwrap_or_default();
     let counted_elsewhere = |key: &Key| {
@@ -80,7 +79,8 @@ pub(super) fn mark(
             _ => counted_elsewhere(&key),
         };
         last = Some((key, elsewhere));
-        let second = u32::try_from(times.at(row) / ticks).unwrap_or(u32::MAX);
+        let second = time.map_or(0, |time| time.seconds(times.at(row).cast_signed()));
+        let second = u32::try_from(second).unwrap_or(u32::MAX);
         u8::from(marked.at(row) == 1 || elsewhere.has(second, seconds))
     });
     Ok(ColumnData::U8(marks.collect()))

@@ -29,6 +29,8 @@ pub enum Malformed {
     Agent(u32),
     #[error("column {column} has {cells} values, but the batch has {rows} rows")]
     Length { column: &'static str, cells: usize, rows: usize },
+    #[error("column {column} has {elements} elements, but its lengths require {expected}")]
+    Elements { column: &'static str, elements: usize, expected: usize },
     #[error("column {column} contains {value}, which is out of range")]
     Value { column: &'static str, value: u64 },
     #[error("at column {column}, the batch's strings exceed the limit of {limit} bytes")]
@@ -70,8 +72,8 @@ impl<N: IdResolver> Input<'_, N> {
     /// Decodes a batch and fills every column of its table.
     pub fn label(&self, batch: &wire::Batch) -> Result<Rows, Error<N::Error>> {
         let table = Table::from_number(batch.table).ok_or(Malformed::Table(batch.table))?;
-        let columns = wire::decode_batch(batch, table.message, &table.fields()).map_err(Malformed::Batch)?;
-        let text_bytes_max = wire::text_bytes_max(batch.rows, batch.uncompressed_bytes);
+        let columns = wire::decode_batch(batch, table).map_err(Malformed::Batch)?;
+        let text_bytes_max = wire::text_bytes_max(batch);
         self.fill(table, BatchColumns::new(batch.rows as usize, columns, text_bytes_max)?)
     }
 
@@ -85,7 +87,7 @@ impl<N: IdResolver> Input<'_, N> {
         self.fill(table, BatchColumns::new(rows, columns, wire::TEXT_BYTES_MAX)?)
     }
 
-    fn fill(&self, table: &'static Table, mut given: BatchColumns) -> Result<Rows, Error<N::Error>> {
+    fn fill(&self, table: &'static Table, given: BatchColumns) -> Result<Rows, Error<N::Error>> {
         let BatchId { agent_id, seq } = self.id;
         if !self.names.may_exist(Kind::Agent, agent_id) {
             return Err(Malformed::Agent(agent_id).into());
@@ -100,14 +102,26 @@ impl<N: IdResolver> Input<'_, N> {
         let own: usize = table.parts.iter().map(|(part, _)| part.len()).sum();
         for column in &columns[..own] {
             filled.push(match (column.field, column.role) {
-                (None, Role::Ledger) => ColumnData::U64(vec![seq; rows]),
+                (_, Role::Ledger) => ColumnData::U64(vec![seq; rows]),
                 (_, Role::Duplicate(traffic)) => {
                     duplicates::mark(self.snapshot, agent_id, &given, table, traffic)?
                 }
                 // `agent_id` comes from the batch header, not from a column.
-                (None, _) => ColumnData::U32(vec![agent_id; rows]),
+                (None, Role::Dictionary(Kind::Agent)) => ColumnData::U32(vec![agent_id; rows]),
                 (Some(_), Role::Dictionary(_)) => ColumnData::U32(ids.next().unwrap_or_default()),
-                (Some(_), _) => given.cells(column)?,
+                (None, Role::Dictionary(_)) => ColumnData::defaults(column.cells, rows),
+                (
+                    field,
+                    Role::Time
+                    | Role::Plain
+                    | Role::Address
+                    | Role::Enum(_)
+                    | Role::TypedDictionary
+                    | Role::Amount,
+                ) => match field {
+                    Some(field) => given.cells(column, field)?,
+                    None => ColumnData::defaults(column.cells, rows),
+                },
             });
         }
         let mut finder = TagResolver::new(self.snapshot, agent_id, sides::last_second(table, &filled));

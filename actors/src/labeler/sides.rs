@@ -6,7 +6,7 @@ use std::net::Ipv4Addr;
 use foldhash::{HashMap, HashMapExt as _};
 use metaflow_schema::{
     ColumnData, Role, Table,
-    address::{ip_cell, ip_cell_from_bytes},
+    address::ip_cell,
     tables::sides::{CLIENT_IP, CLIENT_PID, PID, PROTOCOL, SERVER_IP, SERVER_PID, SERVER_PORT},
     tags::{self, Tags},
 };
@@ -32,12 +32,10 @@ struct Key {
 /// The last second that a batch's rows cover. Agents cut a batch every few seconds, so all its rows refer to
 /// the same processes and one timestamp is enough for all lookups.
 pub(super) fn last_second(table: &Table, filled: &[ColumnData]) -> u32 {
-    let time = table.columns().iter().position(|column| column.role == Role::Time);
-    let last = match time.and_then(|at| filled.get(at)) {
-        Some(ColumnData::Micros(times)) => times.iter().max().map_or(0, |time| time / 1_000_000),
-        Some(ColumnData::U32(times)) => times.iter().max().map_or(0, |time| i64::from(*time)),
-        _ => 0,
-    };
+    let time = table.columns().iter().zip(filled).find(|(column, _)| column.role == Role::Time);
+    let last = time.map_or(0, |(column, times)| {
+        column.seconds((0..times.len()).map(|row| times.number(row)).max().unwrap_or(0))
+    });
     match u32::try_from(last) {
         Ok(last) if last > 0 => last.saturating_add(table.interval.unwrap_or(0)),
         // Rows without a timestamp refer to the present.
@@ -52,11 +50,7 @@ pub(super) fn resolve(
     end: tags::RowSide,
     out: &mut Vec<ColumnData>,
 ) -> Result<(), Malformed> {
-    let addresses = given
-        .addresses()
-        .iter()
-        .map(|address| ip_cell_from_bytes(address).ok_or(Malformed::Address(address.len())))
-        .collect::<Result<Vec<_>, _>>()?;
+    let addresses = given.ips()?;
     let address = |at: u32| addresses.get(at as usize).copied().unwrap_or_default();
     let find_end = |key: &Key| {
         let Key { address: own, pid, server, port, ip_protocol } = *key;

@@ -42,8 +42,7 @@ pub struct TappedRequest {
     pub resource: String,
     pub exception: String,
     pub trace_id: String,
-    /// Encoded as in [`metaflow_schema::attributes`].
-    pub attributes: String,
+    pub attributes: Vec<(String, String)>,
     pub req_tcp_seq: u32,
     pub request_id: u64,
 }
@@ -201,8 +200,11 @@ fn call(agent_id: u32, rows: &Rows, row: usize) -> TappedRequest {
         exception: text("response_exception"),
         trace_id: text("trace_id"),
         attributes: match rows.column("attributes") {
-            Some(ColumnData::Text(texts)) => texts.text(row).to_owned(),
-            _ => String::new(),
+            Some(ColumnData::Map(offsets, parts)) => {
+                let entry = |at| parts.each_ref().map(|part| part.text(at).to_owned()).into();
+                offsets.range(row).map(entry).collect()
+            }
+            _ => Vec::new(),
         },
         req_tcp_seq: number(rows, "req_tcp_seq", row),
         request_id: number(rows, "request_id", row),
@@ -235,7 +237,7 @@ mod tests {
         let columns = metaflow_wire::Columns {
             strings: vec![String::new(), "\u{e9}".repeat(1_000)],
             addresses: vec![vec![10, 0, 0, 1]],
-            message: L7_FLOW_LOG.message,
+            elements: vec![],
             cells: L7_FLOW_LOG.cells([
                 ("observation_point", column(&point)),
                 ("response_status", column(&|row| 3 * (row % 2))),

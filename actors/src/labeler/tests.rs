@@ -162,7 +162,7 @@ fn server_tags(
     let columns = Columns {
         strings: vec![],
         addresses: vec![octets],
-        message: APPLICATION_MAP_1S.message,
+        elements: vec![],
         cells: APPLICATION_MAP_1S.cells([
             ("server_port", vec![port.into()]),
             ("server_pid", vec![pid.into()]),

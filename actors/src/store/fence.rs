@@ -104,7 +104,7 @@ pub(super) fn insert_sql(insert: &Insert, cluster: Option<&str>) -> String {
         let comma = if index == 0 { "" } else { "," };
         // Writing to a `String` cannot fail.
         let _infallible = write!(columns, "{comma}`{}`", column.name);
-        let kind = column.cells.clickhouse().replace('\'', "\\'");
+        let kind = column.cells.inserted_as().clickhouse().replace('\'', "\\'");
         let _infallible = write!(structure, "{comma}`{}` {kind}", column.name);
     }
     format!(

@@ -2,21 +2,21 @@
 
 use bytes::Bytes;
 use metaflow_actors::store::{FenceCondition, Insert, Store};
-use metaflow_schema::{ColumnData, Rows, attributes, tables::L7_FLOW_LOG, texts::StringColumn};
+use metaflow_schema::{ColumnData, Rows, column::Offsets, tables::L7_FLOW_LOG, texts::StringColumn};
 
 use crate::kit::{self, NEW_YEAR, query_result};
 
 /// Stores one request for each set of attributes.
 async fn put(store: &Store, requests: &[&[(&str, &str)]]) {
-    let mut all = StringColumn::default();
-    for request in requests {
-        let mut text = String::new();
-        request.iter().for_each(|(key, value)| assert!(attributes::add(&mut text, key, value)));
-        all.push_str(&text);
+    let mut parts = <[StringColumn; 2]>::default();
+    for (key, value) in requests.iter().copied().flatten() {
+        parts[0].push_str(key);
+        parts[1].push_str(value);
     }
+    let offsets = Offsets::from_lengths(requests.iter().map(|request| request.len() as u64));
+    let attributes = ColumnData::Map(offsets, Box::new(parts));
     let time = i64::from(NEW_YEAR) * 1_000_000 - 5;
-    let columns =
-        [("time", ColumnData::Micros(vec![time; requests.len()])), ("attributes", ColumnData::Text(all))];
+    let columns = [("time", ColumnData::I64(vec![time; requests.len()])), ("attributes", attributes)];
     let rows = Rows::with_columns(&L7_FLOW_LOG, requests.len(), columns).unwrap();
     let block = Bytes::from(rows.encode_native());
     let token = format!("attributes.{}", requests.len());

@@ -18,3 +18,4 @@ mod proxy;
 mod ranges;
 mod refusals;
 mod resources;
+mod types;

@@ -18,7 +18,7 @@ async fn requests(budget: &Budget, seq: u64, rows: usize, resource: &str) -> Lab
     let mut resources = StringColumn::default();
     (0..rows).for_each(|_| resources.push_str(resource));
     let columns = [
-        ("time", ColumnData::Micros(vec![i64::from(NEW_YEAR) * 1_000_000; rows])),
+        ("time", ColumnData::I64(vec![i64::from(NEW_YEAR) * 1_000_000; rows])),
         ("agent_id", ColumnData::U32(vec![7; rows])),
         ("batch_seq", ColumnData::U64(vec![seq; rows])),
         ("request_resource", ColumnData::Text(resources)),

@@ -1,134 +1,38 @@
-//! Builds one columnar batch. Rows are set column by column, and all-default columns are dropped at the end.
+//! An open batch for each table, and the columns that several tables share.
 
-use metaflow_schema::{Table, column::Field};
-use metaflow_wire::{Columns, zigzag};
+use metaflow_schema::{Table, tables};
+use metaflow_wire::{BatchBuilder, Layout, layout, set_row};
 
-use super::{Chunk, pool::Pool, row_peers::RowPeers};
+use super::{Chunk, Config, row_peers::RowPeers};
 use crate::network::flow::Activity;
 
-/// Maximum string bytes in a row, with every string at its limit.
-const ROW_TEXT_BYTES_MAX: usize = 64 << 10;
-/// Upper estimate of an encoded number's size, averaged over a row's columns.
-const CELL_BYTES: usize = 5;
-
-/// Sets columns of the current row by name.
-macro_rules! set_row {
-    ($columns:expr, { $($name:ident: $value:expr),+ $(,)? }) => {
-        $( let cell = $value; $columns.set(stringify!($name), cell); )+
-    };
-}
-pub(super) use set_row;
-
-/// A value that a column can hold.
-pub(super) trait Cell {
-    fn number(self) -> u64;
-}
-
-macro_rules! cells {
-    ($($unsigned:ty),+) => { $( impl Cell for $unsigned { fn number(self) -> u64 { self.into() } } )+ };
-}
-cells!(u64, u32, u16, u8, bool);
-
-impl Cell for i32 {
-    fn number(self) -> u64 {
-        zigzag(self)
-    }
-}
-
-/// The columns of the rows built so far.
-#[derive(Debug)]
-pub(super) struct ColumnBuffers {
-    table: &'static Table,
-    columns: Vec<(&'static str, Field, Vec<u64>)>,
-    /// Index of the column that is likely to be set next, since rows usually set their columns in the same
-    /// order.
-    next: usize,
-    rows: usize,
-}
-
-impl ColumnBuffers {
-    fn new(table: &'static Table) -> Self {
-        Self { table, columns: Vec::new(), next: 0, rows: 0 }
-    }
-
-    /// Sets a column of the current row. Earlier rows that did not set it get the default value.
-    pub(super) fn set(&mut self, name: &'static str, cell: impl Cell) {
-        let is_next = self.columns.get(self.next).is_some_and(|(next, ..)| std::ptr::eq(*next, name));
-        let at = if is_next { self.next } else { self.find(name) };
-        self.next = at + 1;
-        let (_, _, cells) = &mut self.columns[at];
-        cells.resize(self.rows - 1, 0);
-        cells.push(cell.number());
-    }
-
-    /// Sets a column of an earlier row.
-    pub(super) fn set_in(&mut self, row: usize, name: &'static str, cell: impl Cell) {
-        let at = self.find(name);
-        let (_, _, cells) = &mut self.columns[at];
-        if cells.len() <= row {
-            cells.resize(row + 1, 0);
-        }
-        cells[row] = cell.number();
-    }
-
-    fn find(&mut self, name: &'static str) -> usize {
-        self.columns.iter().position(|(known, ..)| *known == name).unwrap_or_else(|| {
-            let field = self.table.field(name);
-            debug_assert!(field.is_some(), "{} has no column {name}", self.table.name);
-            // Field 0 does not exist, so nodes ignore it.
-            self.columns.push((name, field.unwrap_or(0), Vec::with_capacity(self.rows)));
-            self.columns.len() - 1
-        })
-    }
-
-    /// Returns the columns, omitting all-default ones as the wire format does.
-    fn finish(self) -> Vec<(Field, Vec<u64>)> {
-        let rows = self.rows;
-        let filled = self.columns.into_iter().filter(|(_, _, cells)| cells.iter().any(|cell| *cell != 0));
-        filled
-            .map(|(_, field, mut cells)| {
-                cells.resize(rows, 0);
-                (field, cells)
-            })
-            .collect()
-    }
-}
+layout!(pub(super) Flows = tables::L4_FLOW_LOG);
+layout!(pub(super) Requests = tables::L7_FLOW_LOG);
+layout!(pub(super) Stacks = tables::IN_PROCESS);
+layout!(pub(super) Files = tables::FILE_EVENT);
+layout!(pub(super) ProcessEvents = tables::PROCESS_EVENT);
+layout!(pub(super) Devices = tables::DEVICE);
+layout!(pub(super) Network = tables::NETWORK_MAP_1S);
+layout!(pub(super) Application = tables::APPLICATION_MAP_1S);
 
 /// A batch being built.
 #[derive(Debug)]
-pub(super) struct Builder {
-    pub(super) columns: ColumnBuffers,
-    pub(super) pool: Pool,
-    row_bytes: usize,
-    has_interface: bool,
+pub(super) struct Builder<L> {
+    table: &'static Table,
+    pub(super) columns: BatchBuilder<L>,
     /// When the first row was added, in microseconds.
     opened: u64,
 }
 
-impl Builder {
+impl<L: Layout> Builder<L> {
+    /// `table` is that of the layout, or its per-minute variant.
     pub(super) fn new(table: &'static Table) -> Self {
-        Self {
-            columns: ColumnBuffers::new(table),
-            pool: Pool::default(),
-            row_bytes: table.fields().len() * CELL_BYTES,
-            has_interface: table.field("interface_index").is_some(),
-            opened: 0,
-        }
+        assert_eq!(table.family, L::TABLE.family, "the table must have the layout's columns");
+        Self { table, columns: BatchBuilder::default(), opened: 0 }
     }
 
     pub(super) fn rows(&self) -> usize {
-        self.columns.rows
-    }
-
-    /// Upper estimate of the encoded size.
-    pub(super) fn bytes(&self) -> usize {
-        self.rows() * self.row_bytes + self.pool.bytes()
-    }
-
-    /// Whether another row could exceed the string bytes that nodes accept for this many rows.
-    pub(super) fn is_near_string_limit(&self) -> bool {
-        let rows = u32::try_from(self.rows()).unwrap_or(u32::MAX);
-        self.pool.shared_bytes() + ROW_TEXT_BYTES_MAX > metaflow_wire::shared_text_bytes_max(rows)
+        self.columns.rows()
     }
 
     /// Starts a row without client and server. The caller sets its columns.
@@ -136,24 +40,32 @@ impl Builder {
         if self.rows() == 0 {
             self.opened = now;
         }
-        self.columns.rows += 1;
-        self.columns.next = 0;
+        self.columns.begin_row();
     }
 
     /// Starts a row with its client and server. The caller sets the other columns.
     pub(super) fn begin_row_at(&mut self, row_ends: &RowPeers, now: u64) {
         self.begin_row(now);
         set_row!(self.columns, {
-            client_ip: self.pool.address(row_ends.client_ip),
+            client_ip: row_ends.client_ip,
             client_pid: row_ends.client_pid,
-            server_ip: self.pool.address(row_ends.server_ip),
+            server_ip: row_ends.server_ip,
             server_port: row_ends.server_port,
             server_pid: row_ends.server_pid,
             protocol: row_ends.ip_protocol,
             observation_point: row_ends.point as u32,
         });
-        if self.has_interface {
-            set_row!(self.columns, { interface_index: row_ends.interface_index });
+    }
+
+    pub(super) fn is_full(&self, config: &Config) -> bool {
+        self.rows() >= config.batch_rows as usize
+            || self.columns.bytes() >= config.batch_bytes
+            || self.columns.is_near_limit()
+    }
+
+    pub(super) fn cut_when_full(&mut self, config: &Config, chunks: &mut Vec<Chunk>) {
+        if self.is_full(config) {
+            self.cut(chunks);
         }
     }
 
@@ -169,20 +81,19 @@ impl Builder {
     }
 
     pub(super) fn cut(&mut self, chunks: &mut Vec<Chunk>) {
-        let table = self.columns.table;
         let rows = u32::try_from(self.rows()).unwrap_or(u32::MAX);
-        if rows == 0 {
-            return;
+        if rows > 0 {
+            chunks.push(Chunk {
+                table: self.table,
+                rows,
+                columns: std::mem::take(&mut self.columns).finish(),
+            });
         }
-        let Self { columns, pool, .. } = std::mem::replace(self, Self::new(table));
-        let (strings, addresses) = pool.into_tables();
-        let columns = Columns { strings, addresses, message: table.message, cells: columns.finish() };
-        chunks.push(Chunk { table, rows, columns });
     }
 }
 
 /// Sets a row's traffic, latency and TCP event columns.
-pub(super) fn set_activity(columns: &mut ColumnBuffers, activity: &Activity) {
+pub(super) fn set_activity<L: Layout>(columns: &mut BatchBuilder<L>, activity: &Activity) {
     // Request counters have their own columns in the `application` tables.
     let Activity {
         tx,

@@ -8,8 +8,13 @@
 use std::collections::VecDeque;
 
 use metaflow_schema::tables::L7_FLOW_LOG;
+use metaflow_wire::column_name;
 
-use super::{Chunk, columns::Builder, row_peers::RowPeers};
+use super::{
+    Chunk,
+    columns::{Builder, Requests},
+    row_peers::RowPeers,
+};
 
 /// How long a complete batch rests: longer than a view waits for a better one.
 const REST_US: u64 = 1_000_000;
@@ -27,13 +32,13 @@ pub(super) struct Row {
 
 #[derive(Debug)]
 pub(super) struct RequestLog {
-    pub(super) open: Builder,
+    pub(super) open: Builder<Requests>,
     /// Number of the open batch.
     number: u64,
     /// How long the open batch will rest.
     rest_us: u64,
     /// Complete batches with the time when they can go; the oldest first.
-    resting: VecDeque<(u64, Builder)>,
+    resting: VecDeque<(u64, Builder<Requests>)>,
 }
 
 impl RequestLog {
@@ -57,7 +62,7 @@ impl RequestLog {
             age => self.resting.len().checked_sub(age).map(|at| &mut self.resting[at].1),
         };
         if let Some(builder) = builder {
-            builder.columns.set_in(row, "duplicate", true);
+            builder.columns.set_at(row, column_name!(duplicate), true);
         }
     }
 

@@ -1,8 +1,10 @@
 //! Rows for the per-process tables `in_process`, `file_event` and `process_event`, and for `device`.
 
+use metaflow_wire::set_row;
+
 use super::{
-    columns::{Builder, set_row},
-    pool::KEY_TEXT_MAX,
+    columns::{Builder, Devices, Files, ProcessEvents, Stacks},
+    interner::{KEY_TEXT_MAX, shortened},
 };
 use crate::ebpf::events::host::ThreadState;
 use crate::ebpf::host_events::{FileRow, LifecycleRow, signal_name};
@@ -15,10 +17,10 @@ const PATH_MAX: usize = 4_096;
 const LANGUAGE: &str = "eBPF";
 const UNIT: &str = "microseconds";
 
-pub(super) fn push_stack(builder: &mut Builder, row: &profiling::Row, now: u64, truncated: &mut u64) {
+pub(super) fn push_stack(builder: &mut Builder<Stacks>, row: &profiling::Row, now: u64, truncated: &mut u64) {
     builder.begin_row(now);
     let profiling::Row { pid, process, state, folded, value, start, end } = row;
-    let mut text = |value: &str, bytes_max: usize| builder.pool.text(value, bytes_max, truncated);
+    let mut text = |value, bytes_max| shortened(value, bytes_max, truncated);
     let event_type = match state {
         ThreadState::OnCpu => "on-cpu",
         ThreadState::OffCpu => "off-cpu",
@@ -36,10 +38,10 @@ pub(super) fn push_stack(builder: &mut Builder, row: &profiling::Row, now: u64, 
     });
 }
 
-pub(super) fn push_file(builder: &mut Builder, row: &FileRow, now: u64, truncated: &mut u64) {
+pub(super) fn push_file(builder: &mut Builder<Files>, row: &FileRow, now: u64, truncated: &mut u64) {
     builder.begin_row(now);
     let FileRow { start, end, pid, thread, thread_name, event_type, directory, file, bytes, duration } = row;
-    let mut text = |value: &str, bytes_max: usize| builder.pool.text(value, bytes_max, truncated);
+    let mut text = |value, bytes_max| shortened(value, bytes_max, truncated);
     set_row!(builder.columns, {
         pid: *pid,
         start_time: *start,
@@ -54,7 +56,12 @@ pub(super) fn push_file(builder: &mut Builder, row: &FileRow, now: u64, truncate
     });
 }
 
-pub(super) fn push_process_event(builder: &mut Builder, row: &LifecycleRow, now: u64, truncated: &mut u64) {
+pub(super) fn push_process_event(
+    builder: &mut Builder<ProcessEvents>,
+    row: &LifecycleRow,
+    now: u64,
+    truncated: &mut u64,
+) {
     builder.begin_row(now);
     let LifecycleRow {
         time,
@@ -69,7 +76,7 @@ pub(super) fn push_process_event(builder: &mut Builder, row: &LifecycleRow, now:
         sender_name,
         lived,
     } = row;
-    let mut text = |value: &str, bytes_max: usize| builder.pool.text(value, bytes_max, truncated);
+    let mut text = |value, bytes_max| shortened(value, bytes_max, truncated);
     set_row!(builder.columns, {
         pid: *pid,
         time: *time,
@@ -86,14 +93,14 @@ pub(super) fn push_process_event(builder: &mut Builder, row: &LifecycleRow, now:
     });
 }
 
-pub(super) fn push_device(builder: &mut Builder, row: &DeviceRow, now: u64, truncated: &mut u64) {
+pub(super) fn push_device(builder: &mut Builder<Devices>, row: &DeviceRow, now: u64, truncated: &mut u64) {
     builder.begin_row(now);
     let DeviceRow { time, period, device_type, device, delta } = row;
     let Counters { byte_in, byte_out, operation_in, operation_out, fault, busy } = delta;
     set_row!(builder.columns, {
         time: *time,
-        device_type: builder.pool.text(device_type, KEY_TEXT_MAX, truncated),
-        device: builder.pool.text(device, KEY_TEXT_MAX, truncated),
+        device_type: shortened(device_type, KEY_TEXT_MAX, truncated),
+        device: shortened(device, KEY_TEXT_MAX, truncated),
         period: *period,
         byte_in: *byte_in,
         byte_out: *byte_out,

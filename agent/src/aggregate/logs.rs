@@ -4,10 +4,11 @@ use metaflow_schema::{
     attributes,
     enums::{SignalSource, SyscallTraceSource},
 };
+use metaflow_wire::{Map, set_row};
 
 use super::{
-    columns::{Builder, set_activity, set_row},
-    pool::KEY_TEXT_MAX,
+    columns::{Builder, Flows, Requests, set_activity},
+    interner::{KEY_TEXT_MAX, shortened},
     row_peers::RowPeers,
 };
 use crate::network::flow::{FlowInfo, FlowReport};
@@ -18,7 +19,7 @@ const LONG_TEXT_MAX: usize = 4_096;
 /// Maximum length of a trace or request ID: twice the longest known format.
 const ID_TEXT_MAX: usize = 128;
 
-pub(super) fn push_flow(builder: &mut Builder, row_ends: &RowPeers, report: &FlowReport, now: u64) {
+pub(super) fn push_flow(builder: &mut Builder<Flows>, row_ends: &RowPeers, report: &FlowReport, now: u64) {
     builder.begin_row_at(row_ends, now);
     let FlowReport {
         info,
@@ -46,6 +47,7 @@ pub(super) fn push_flow(builder: &mut Builder, row_ends: &RowPeers, report: &Flo
     set_activity(&mut builder.columns, activity);
     set_row!(builder.columns, {
         client_port: endpoints.client_port,
+        interface_index: row_ends.interface_index,
         flow_id: *flow_id,
         start_time: *start_time,
         time: *end_time,
@@ -100,7 +102,7 @@ impl Origin {
 }
 
 pub(super) fn push_session(
-    builder: &mut Builder,
+    builder: &mut Builder<Requests>,
     row_ends: &RowPeers,
     facts: &FlowInfo,
     session: &RequestRecord,
@@ -130,9 +132,9 @@ pub(super) fn push_session(
         resp_tcp_seq,
         is_pending: _,
     } = session;
-    let mut text = |value: &str, bytes_max: usize| builder.pool.text(value, bytes_max, truncated);
+    let mut text = |value, bytes_max| shortened(value, bytes_max, truncated);
     set_row!(builder.columns, {
-        client_port: facts.endpoints.client_port,
+        client_port: facts.endpoints.client_port, interface_index: row_ends.interface_index,
         flow_id: facts.flow_id,
         start_time: *start_time,
         time: *end_time,
@@ -158,7 +160,7 @@ pub(super) fn push_session(
         referer: text(texts.referer(), LONG_TEXT_MAX),
         http_proxy_client: text(texts.http_proxy_client(), KEY_TEXT_MAX),
         socket_path: text(texts.socket_path(), KEY_TEXT_MAX),
-        attributes: text(texts.attributes(), attributes::BYTES_MAX),
+        attributes: Map(attributes::pairs(texts.attributes())),
         request_id: *request_id,
         response_code: *response_code,
         request_length: *request_length, response_length: *response_length,

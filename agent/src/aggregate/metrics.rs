@@ -6,10 +6,10 @@ use metaflow_schema::{
     enums::{CloseType, L7Protocol, L7Type, ResponseStatus},
     histogram::Histogram,
 };
+use metaflow_wire::set_row;
 
 use super::{
-    columns::{Builder, set_activity, set_row},
-    pool::KEY_TEXT_MAX,
+    columns::{Application, Builder, Network, set_activity},
     rollup::{Key, Value},
     row_peers::RowPeers,
 };
@@ -104,7 +104,7 @@ impl Value for NetworkValue {
 }
 
 pub(super) fn push_network(
-    builder: &mut Builder,
+    builder: &mut Builder<Network>,
     time: u32,
     key: &NetworkKey,
     value: &NetworkValue,
@@ -114,6 +114,7 @@ pub(super) fn push_network(
     set_activity(&mut builder.columns, &value.activity);
     set_row!(builder.columns, {
         time: time,
+        interface_index: key.row_ends.interface_index,
         new_flow: value.new_flow,
         closed_flow: value.closed_flow,
         flow_load: value.flow_load,
@@ -248,17 +249,13 @@ impl Value for ApplicationValue {
 }
 
 pub(super) fn push_application(
-    builder: &mut Builder,
+    builder: &mut Builder<Application>,
     time: u32,
     key: &ApplicationKey,
     value: &ApplicationValue,
     now: u64,
 ) {
     builder.begin_row_at(&key.row_ends, now);
-    // Key strings were already truncated when the key was built.
-    let mut truncated = 0;
-    let endpoint = builder.pool.text(&key.endpoint, KEY_TEXT_MAX, &mut truncated);
-    let request_domain = builder.pool.text(&key.domain, KEY_TEXT_MAX, &mut truncated);
     let ApplicationValue {
         request,
         response,
@@ -269,11 +266,10 @@ pub(super) fn push_application(
         rrt,
         rrt_histogram,
     } = value;
-    let rrt_histogram = builder.pool.text(&rrt_histogram.to_string(), usize::MAX, &mut truncated);
     set_row!(builder.columns, {
         time: time,
         l7_protocol: key.protocol as u32,
-        endpoint_id: endpoint,
+        endpoint_id: &*key.endpoint,
         request: *request,
         response: *response,
         client_error: *client_error,
@@ -283,7 +279,7 @@ pub(super) fn push_application(
         rrt_sum: rrt.sum,
         rrt_count: rrt.count,
         rrt_max: rrt.max,
-        rrt_histogram: rrt_histogram,
-        request_domain_id: request_domain,
+        rrt_histogram: rrt_histogram.to_string(),
+        request_domain_id: &*key.domain,
     });
 }

@@ -384,11 +384,12 @@ fn attributes_column_is_omitted_when_unused() {
         let mut output = Output { sessions: attributes.iter().map(of).collect(), ..Output::default() };
         let (chunks, _) = run(Config::default(), &mut output);
         let log = of_table(&chunks, &L7_FLOW_LOG);
-        let text = |at: u64| log.columns.strings[at as usize].clone();
-        column(log, "attributes").into_iter().map(text).collect::<Vec<_>>()
+        let elements = log.columns.elements_of(L7_FLOW_LOG.field("attributes").unwrap());
+        let strings = elements.iter().map(|at| log.columns.strings[*at as usize].clone());
+        (column(log, "attributes"), strings.collect::<Vec<_>>().join(" "))
     };
-    assert_eq!(requests(&["", "a\0x\0", ""]), ["", "a\0x\0", ""]);
-    assert!(requests(&["", ""]).is_empty(), "there is no column");
+    assert_eq!(requests(&["", "a\0x\0b\0y\0", ""]), (vec![0, 2, 0], "a x b y".to_owned()));
+    assert!(requests(&["", ""]).0.is_empty(), "there is no column");
 }
 
 #[test]
@@ -520,7 +521,7 @@ fn unix_socket_rows_are_local_with_both_pids_and_the_path() {
     let log = of_table(&chunks, &L7_FLOW_LOG);
     assert_eq!((column(log, "client_pid"), column(log, "server_pid")), (vec![3, 3], vec![4, 4]));
     assert!(column(log, "protocol").is_empty() && column(log, "server_port").is_empty());
-    assert_eq!(log.columns.addresses, [vec![127, 0, 0, 1]]);
+    assert_eq!(log.columns.addresses, [vec![0; 16], vec![127, 0, 0, 1]]);
     let paths = column(log, "socket_path").into_iter().map(|at| &*log.columns.strings[at as usize]);
     assert_eq!(paths.collect::<Vec<_>>(), ["/run/web.sock"; 2]);
     // The request is observed on both sides but counts once.

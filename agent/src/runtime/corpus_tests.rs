@@ -36,8 +36,8 @@ fn sum(peer: &TestNode, table: &Table, columns: &[&str]) -> u64 {
     let fields: Vec<_> = columns.iter().map(|name| table.field(name).unwrap()).collect();
     peer.see(|seen| {
         let batches = seen.batches.iter().filter(|batch| batch.table == table.number);
-        let cells = batches.flat_map(|batch| decode_batch(batch, table.message, &fields).unwrap().cells);
-        cells.flat_map(|(_, cells)| cells).sum()
+        let cells = batches.flat_map(|batch| decode_batch(batch, table).unwrap().cells);
+        cells.filter(|(field, _)| fields.contains(field)).flat_map(|(_, cells)| cells).sum()
     })
 }
 

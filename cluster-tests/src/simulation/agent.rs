@@ -158,7 +158,6 @@ fn batch(batch_id: u64, rows: u32, second: u64, random: &mut Random) -> Batch {
     let endpoint = (0..rows).map(|row| 2 + u64::from(row % 2)).collect();
     let columns = Columns {
         strings,
-        message: L7_FLOW_LOG.message,
         cells: L7_FLOW_LOG.cells([
             ("flow_id", all(batch_id)),
             ("start_time", all(second * 1_000_000)),
@@ -169,5 +168,5 @@ fn batch(batch_id: u64, rows: u32, second: u64, random: &mut Random) -> Batch {
         ]),
         ..Columns::default()
     };
-    encode_batch(0, 0, L7_FLOW_LOG.number, rows, &columns)
+    encode_batch(0, 0, &L7_FLOW_LOG, rows, &columns)
 }

@@ -1,10 +1,8 @@
 //! Row attributes: key-value pairs for data without a dedicated column, such as the number of rows that a
 //! statement returned. Keys follow OpenTelemetry's semantic conventions.
 //!
-//! Until they are written to ClickHouse, a row's attributes are packed into one string. Rows without
-//! attributes therefore cost nothing, and batches store identical sets once.
-
-use crate::texts::write_text;
+//! While a request is parsed, its attributes are packed into one string, so that requests without attributes
+//! cost nothing. Batches and ClickHouse store them as a map.
 
 /// Terminates each key and value. Agents replace this character in all captured strings.
 const TERMINATOR: char = '\0';
@@ -35,18 +33,6 @@ pub fn pairs(attributes: &str) -> impl Iterator<Item = (&str, &str)> {
     std::iter::from_fn(move || Some((parts.next()?, parts.next()?)))
 }
 
-/// Encodes the attributes of all rows in ClickHouse's Native format: each row's end offset, then all keys,
-/// then all values.
-pub(crate) fn encode<'a, Rows: Iterator<Item = &'a str>>(rows: impl Fn() -> Rows, out: &mut Vec<u8>) {
-    let mut end = 0_u64;
-    for row in rows() {
-        end += pairs(row).count() as u64;
-        out.extend_from_slice(&end.to_le_bytes());
-    }
-    rows().flat_map(pairs).for_each(|(key, _)| write_text(key, out));
-    rows().flat_map(pairs).for_each(|(_, value)| write_text(value, out));
-}
-
 #[cfg(test)]
 mod tests {
     use super::*;
@@ -73,14 +59,5 @@ mod tests {
         let mut text = String::new();
         let added = (0..BYTES_MAX).filter(|at| add(&mut text, &format!("key{at}"), &"x".repeat(100))).count();
         assert!(text.len() <= BYTES_MAX && added == pairs(&text).count() && added > 70, "{added}");
-    }
-
-    #[test]
-    fn encodes_one_map_per_row() {
-        let rows = ["a\0x\0b\0y\0", "", "a\0z\0"];
-        let mut out = Vec::new();
-        encode(|| rows.into_iter(), &mut out);
-        let ends: Vec<u8> = [2_u64, 2, 3].iter().flat_map(|end| end.to_le_bytes()).collect();
-        assert_eq!(out, [&ends[..], b"\x01a\x01b\x01a", b"\x01x\x01y\x01z"].concat());
     }
 }

@@ -291,18 +291,29 @@ fn push_tags(column: &Column, table: &Table, tags: &mut Vec<Tag>) {
                 push("end_time", TagValue::Micros { column: own() });
             }
         }
-        Role::Plain if column.cells == Type::Text => push(stem, TagValue::Text { column: own() }),
-        // Individual attributes are addressed by key, as in `attribute.db.namespace`.
-        Role::Plain if column.cells == Type::Map => push("attribute", TagValue::Map { column: own() }),
-        Role::Plain if column.cells == Type::Micros => {
-            push(stem, TagValue::Micros { column: own() });
-        }
-        Role::Plain => {
-            push(stem, TagValue::Number { column: own() });
-            if stem == "l3_epc_id" {
-                push("is_internet", TagValue::Internet { epc: own() });
+        Role::Plain => match column.cells {
+            Type::Text | Type::LowCardinality => push(stem, TagValue::Text { column: own() }),
+            // Individual attributes are addressed by key, as in `attribute.db.namespace`.
+            Type::Map | Type::LowCardinalityMap => push("attribute", TagValue::Map { column: own() }),
+            Type::Micros => push(stem, TagValue::Micros { column: own() }),
+            Type::Ip => push(stem, TagValue::Address { column: own() }),
+            Type::U8
+            | Type::U16
+            | Type::U32
+            | Type::U64
+            | Type::I32
+            | Type::I64
+            | Type::F64
+            | Type::Seconds => {
+                push(stem, TagValue::Number { column: own() });
+                if stem == "l3_epc_id" {
+                    push("is_internet", TagValue::Internet { epc: own() });
+                }
             }
-        }
+            // The query language has no such values.
+            Type::Millis | Type::Nanos => {}
+            Type::U64Array | Type::I64Array | Type::F64Array | Type::TextArray => {}
+        },
         Role::Address => push(stem, TagValue::Address { column: own() }),
         Role::Enum(values) => {
             push(stem, TagValue::Enum { column: own(), values });

@@ -6,7 +6,7 @@
 
 use crate::{
     column::Column,
-    tables::{DICTIONARY, Index, Partition, Projection, TABLES, Table},
+    tables::{Engine, Index, Partition, Projection, Replication, TABLES, Table},
 };
 
 /// How many `insert_deduplication_token` values a table remembers. At 50 inserts per second, a retried insert
@@ -118,17 +118,17 @@ pub fn statements(cluster: Option<&str>) -> Vec<String> {
     let mut statements: Vec<_> =
         databases.iter().map(|database| format!("CREATE DATABASE IF NOT EXISTS {database}{on}")).collect();
     statements.extend(TABLES.iter().map(|table| create_table(table, cluster)));
-    let claims = engine("ReplacingMergeTree", CLAIMS, cluster, Replication::Everywhere);
-    let ranges = engine("MergeTree", ID_RANGES, cluster, Replication::Everywhere);
+    let claims = engine(Engine::ReplacingMergeTree, CLAIMS, cluster, Replication::Everywhere);
+    let ranges = engine(Engine::MergeTree, ID_RANGES, cluster, Replication::Everywhere);
     statements.push(format!("CREATE TABLE IF NOT EXISTS {CLAIMS}{on}{CLAIMS_COLUMNS}{claims}{CLAIMS_ORDER}"));
     statements.push(format!(
         "CREATE TABLE IF NOT EXISTS {ID_RANGES}{on}{ID_RANGES_COLUMNS}{ranges}{ID_RANGES_ORDER}"
     ));
-    let resources = engine("ReplacingMergeTree(version)", RESOURCES, cluster, Replication::Everywhere);
+    let resources = engine(Engine::VersionedReplacingMergeTree, RESOURCES, cluster, Replication::Everywhere);
     statements.push(format!(
         "CREATE TABLE IF NOT EXISTS {RESOURCES}{on}{RESOURCES_COLUMNS}{resources}{RESOURCES_ORDER}"
     ));
-    let shared = engine("ReplacingMergeTree", SHARED_NAMES, cluster, Replication::Everywhere);
+    let shared = engine(Engine::ReplacingMergeTree, SHARED_NAMES, cluster, Replication::Everywhere);
     statements.push(format!(
         "CREATE TABLE IF NOT EXISTS {SHARED_NAMES}{on}{SHARED_NAMES_COLUMNS}{shared}{SHARED_NAMES_ORDER}"
     ));
@@ -138,23 +138,19 @@ pub fn statements(cluster: Option<&str>) -> Vec<String> {
     statements
 }
 
-/// Which servers in a cluster hold a replica of a row.
-#[derive(Clone, Copy)]
-enum Replication {
-    /// The servers of one shard.
-    InShard,
-    Everywhere,
-}
-
 /// A table's `ENGINE` clause. Each server expands `{shard}` and `{replica}` from its own configuration.
-fn engine(kind: &str, table: &str, cluster: Option<&str>, replication: Replication) -> String {
-    let Some(cluster) = cluster else { return format!("ENGINE = {kind}") };
+fn engine(engine: Engine, table: &str, cluster: Option<&str>, replication: Replication) -> String {
+    // The version column follows the replication arguments, if there are any.
+    let (kind, arguments, version) = match engine {
+        Engine::MergeTree => ("MergeTree", "", ""),
+        Engine::ReplacingMergeTree => ("ReplacingMergeTree", "", ""),
+        Engine::VersionedReplacingMergeTree => ("ReplacingMergeTree", "(version)", ", version"),
+    };
+    let Some(cluster) = cluster else { return format!("ENGINE = {kind}{arguments}") };
     let (shard, replica) = match replication {
         Replication::InShard => ("{shard}", "{replica}"),
         Replication::Everywhere => ("all", "{shard}-{replica}"),
     };
-    // In a replicated engine, the version column follows the replication arguments.
-    let (kind, version) = kind.strip_suffix("(version)").map_or((kind, ""), |kind| (kind, ", version"));
     format!("ENGINE = Replicated{kind}('/clickhouse/tables/{cluster}/{shard}/{table}', '{replica}'{version})")
 }
 
@@ -171,7 +167,7 @@ pub fn insert_target(table: &Table, cluster: Option<&str>) -> String {
 
 /// Whether the table is sharded in a cluster.
 fn is_sharded(table: &Table) -> bool {
-    !std::ptr::eq(table, &DICTIONARY)
+    table.replication == Replication::InShard
 }
 
 /// The DDL for the distributed table, if the table is sharded.
@@ -211,18 +207,14 @@ pub fn declare_projection(Projection { name, columns, order_by }: &Projection) -
 const FSYNC_SETTINGS: &str = "fsync_after_insert = 1, fsync_part_directory = 1";
 
 /// The DDL for the table that rows are inserted into.
-fn create_table(table: &Table, cluster: Option<&str>) -> String {
+pub fn create_table(table: &Table, cluster: Option<&str>) -> String {
     let mut columns: Vec<_> =
         table.columns().iter().map(|column| format!("    {}", declare_column(column))).collect();
     columns.extend(table.indexes.iter().map(|index| format!("    {}", declare_index(index))));
     columns
         .extend(table.projections.iter().map(|projection| format!("    {}", declare_projection(projection))));
     let name = format!("{}.{}", table.database, table.name);
-    let engine = if is_sharded(table) {
-        engine("MergeTree", &name, cluster, Replication::InShard)
-    } else {
-        engine("ReplacingMergeTree", &name, cluster, Replication::Everywhere)
-    };
+    let engine = engine(table.engine, &name, cluster, table.replication);
     let window = if cluster.is_some() { "replicated" } else { "non_replicated" };
     let partition = match table.partition {
         Partition::Hour => "\nPARTITION BY toStartOfHour(time)",

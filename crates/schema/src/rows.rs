@@ -1,8 +1,9 @@
 //! A columnar block of rows for one table. The labeler creates it, and the writer inserts it into ClickHouse.
 
 use crate::{
-    column::{Column, ColumnData, Role, write_block_header},
+    column::{ColumnData, Role},
     tables::Table,
+    texts::{write_text, write_varint},
 };
 
 /// Rows of a table. All the table's columns are present and have the same length.
@@ -92,22 +93,15 @@ impl Rows {
 
     /// A column's data, if the table has that column.
     pub fn column(&self, name: &str) -> Option<&ColumnData> {
-        self.find(|column| column.name == name)
-    }
-
-    fn find(&self, is_wanted: impl Fn(&Column) -> bool) -> Option<&ColumnData> {
-        let at = self.table.columns().iter().position(is_wanted)?;
+        let at = self.table.columns().iter().position(|column| column.name == name)?;
         self.cells.get(at)
     }
 
-    /// The time of each row in seconds since 1970, or 0 if the table has none.
+    /// The timestamp of each row in Unix seconds, or 0 if the table has none.
     pub fn seconds(&self) -> impl Iterator<Item = i64> {
-        let times = self.find(|column| column.role == Role::Time);
-        (0..self.len()).map(move |row| match times {
-            Some(ColumnData::Micros(times)) => times[row] / 1_000_000,
-            Some(ColumnData::U32(times)) => times[row].into(),
-            _ => 0,
-        })
+        let times =
+            self.table.columns().iter().zip(&self.cells).find(|(column, _)| column.role == Role::Time);
+        (0..self.len()).map(move |row| times.map_or(0, |(column, times)| column.seconds(times.number(row))))
     }
 
     /// The partition of each row, based on its timestamp.
@@ -143,9 +137,12 @@ impl Rows {
     pub fn encode_native(&self) -> Vec<u8> {
         const HEADER_BYTES: usize = 48;
         let mut out = Vec::with_capacity(self.bytes() + self.cells.len() * HEADER_BYTES);
-        write_block_header(self.cells.len(), self.len(), &mut out);
+        write_varint(self.cells.len() as u64, &mut out);
+        write_varint(self.len() as u64, &mut out);
         for (column, cells) in self.table.columns().iter().zip(&self.cells) {
-            cells.encode(column, &mut out);
+            write_text(&column.name, &mut out);
+            write_text(column.cells.inserted_as().clickhouse(), &mut out);
+            cells.encode(&mut out);
         }
         out
     }

@@ -10,10 +10,10 @@ mod network;
 mod process;
 pub mod sides;
 
-use std::sync::LazyLock;
+use std::sync::{PoisonError, RwLock};
 
 use crate::{
-    column::{Column, Declared, Field},
+    column::{BatchField, Column, Declared, Field},
     metrics::{self, Metric},
     tags::{self, RowSide},
 };
@@ -35,6 +35,24 @@ impl Partition {
             Self::None => 0,
         }
     }
+}
+
+/// A ClickHouse table engine. In a cluster, its replicated variant is used.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum Engine {
+    MergeTree,
+    /// Merges keep only the last row inserted for each sort key.
+    ReplacingMergeTree,
+    /// Merges keep only the row with the highest value in the column `version` for each sort key.
+    VersionedReplacingMergeTree,
+}
+
+/// Which servers in a ClickHouse cluster hold a replica of a row.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum Replication {
+    /// The servers of one shard.
+    InShard,
+    Everywhere,
 }
 
 /// A ClickHouse data-skipping index, which lets queries skip blocks that cannot match.
@@ -104,8 +122,8 @@ pub struct Table {
     pub doc: &'static str,
     /// The table's number in batches, never reused. 0 if agents send no rows for it.
     pub number: u32,
-    /// The field of the batch's `Columns` message that contains the rows.
-    pub message: Field,
+    pub engine: Engine,
+    pub replication: Replication,
     pub partition: Partition,
     pub ttl_days: Option<u32>,
     /// Sort key. It starts with the service, so that equal IDs are adjacent and compress well, and ends with
@@ -123,19 +141,88 @@ pub struct Table {
 impl Table {
     /// All columns, including tags, in storage order.
     pub fn columns(&self) -> &'static [Column] {
-        static COLUMNS: LazyLock<Vec<Vec<Column>>> =
-            LazyLock::new(|| TABLES.iter().map(|table| table.all_columns()).collect());
-        let known =
-            TABLES.iter().position(|table| table.database == self.database && table.name == self.name);
-        known.map_or(&[], |at| &COLUMNS[at])
+        /// Has one entry per declared table, by database and name.
+        static CACHE: RwLock<Vec<([&str; 2], &[Column])>> = RwLock::new(Vec::new());
+        let key = [self.name, self.database];
+        let find = |cache: &[([&str; 2], &'static [Column])]| {
+            cache.iter().find(|(known, _)| *known == key).map(|(_, columns)| *columns)
+        };
+        if let Some(columns) = find(&CACHE.read().unwrap_or_else(PoisonError::into_inner)) {
+            return columns;
+        }
+        let mut cache = CACHE.write().unwrap_or_else(PoisonError::into_inner);
+        find(&cache).unwrap_or_else(|| {
+            let columns = &*self.all_columns().leak();
+            cache.push((key, columns));
+            columns
+        })
     }
 
-    /// The batch field of a column, or of a client or server property (`client_ip`, `server_pid`, `pid`,
-    /// ...).
+    /// The number of slots; see [`Self::batch_field`].
+    pub const fn slots(&self) -> usize {
+        let (mut slots, mut part, mut end) = (0, 0, 0);
+        while part < self.parts.len() {
+            slots += self.parts[part].0.len();
+            part += 1;
+        }
+        while end < self.ends.len() {
+            slots += sides::of(self.ends[end].0).len();
+            end += 1;
+        }
+        slots
+    }
+
+    /// The field in a slot, or `None` if that column is not sent in batches. Slots number the declared
+    /// columns, and then the client and server properties (`client_ip`, `server_pid`, `pid`, ...).
+    pub const fn batch_field(&self, mut slot: usize) -> Option<BatchField> {
+        let (mut part, mut end) = (0, 0);
+        while part < self.parts.len() {
+            let (columns, first) = self.parts[part];
+            if slot < columns.len() {
+                let column = &columns[slot];
+                let Some(field) = column.field else { return None };
+                return Some(BatchField {
+                    name: column.name,
+                    field: first + field,
+                    encoding: column.encoding(),
+                });
+            }
+            slot -= columns.len();
+            part += 1;
+        }
+        while end < self.ends.len() {
+            let fields = sides::of(self.ends[end].0);
+            if slot < fields.len() {
+                return Some(fields[slot]);
+            }
+            slot -= fields.len();
+            end += 1;
+        }
+        None
+    }
+
+    /// Finds a field and its slot by name.
+    pub const fn find_batch_field(&self, name: &str) -> Option<(usize, BatchField)> {
+        let (mut slot, slots) = (0, self.slots());
+        while slot < slots {
+            if let Some(found) = self.batch_field(slot)
+                && is_same(found.name, name)
+            {
+                return Some((slot, found));
+            }
+            slot += 1;
+        }
+        None
+    }
+
+    /// All fields that a batch for this table may contain.
+    pub fn batch_fields(&self) -> impl Iterator<Item = BatchField> {
+        (0..self.slots()).filter_map(|slot| self.batch_field(slot))
+    }
+
+    /// The number of the batch field with this name.
     pub fn field(&self, name: &str) -> Option<Field> {
-        let of_ends = self.ends.iter().flat_map(|(end, _)| sides::of(*end));
-        let found = of_ends.copied().find(|(known, _)| *known == name).map(|(_, field)| field);
-        found.or_else(|| self.columns().iter().find(|column| column.name == name)?.field)
+        self.find_batch_field(name).map(|(_, found)| found.field)
     }
 
     /// Maps column names to fields, for building batches manually.
@@ -153,12 +240,6 @@ impl Table {
         columns.into_iter().map(|(name, cells)| (field(name), cells)).collect()
     }
 
-    /// All fields that a batch for this table may contain.
-    pub fn fields(&self) -> Vec<Field> {
-        let of_ends = self.ends.iter().flat_map(|(end, _)| sides::of(*end)).map(|(_, field)| *field);
-        self.columns().iter().filter_map(|column| column.field).chain(of_ends).collect()
-    }
-
     fn all_columns(&self) -> Vec<Column> {
         let own = self
             .parts
@@ -171,6 +252,16 @@ impl Table {
     pub fn from_number(number: u32) -> Option<&'static Self> {
         TABLES.into_iter().find(|table| table.number == number && number != 0)
     }
+}
+
+/// String equality for constant evaluation.
+const fn is_same(left: &str, right: &str) -> bool {
+    let (left, right) = (left.as_bytes(), right.as_bytes());
+    let mut at = 0;
+    while at < left.len() && at < right.len() && left[at] == right[at] {
+        at += 1;
+    }
+    at == left.len() && at == right.len()
 }
 
 const CLIENT_AND_SERVER: &[(RowSide, &str)] = &[(RowSide::Client, "_0"), (RowSide::Server, "_1")];
@@ -196,7 +287,8 @@ pub static L4_FLOW_LOG: Table = Table {
     interval: None,
     doc: "Flows: one row per flow per minute, and one when it closes.",
     number: 1,
-    message: 3,
+    engine: Engine::MergeTree,
+    replication: Replication::InShard,
     partition: Partition::Hour,
     ttl_days: Some(3),
     order_by: LOG_ORDER,
@@ -216,7 +308,8 @@ pub static L7_FLOW_LOG: Table = Table {
     interval: None,
     doc: "Requests: one row per request and its response.",
     number: 2,
-    message: 4,
+    engine: Engine::MergeTree,
+    replication: Replication::InShard,
     partition: Partition::Hour,
     ttl_days: Some(3),
     order_by: LOG_ORDER,
@@ -236,7 +329,8 @@ pub static IN_PROCESS: Table = Table {
     interval: None,
     doc: "Profiles: time that a process spent in each call stack, reported every few seconds.",
     number: 11,
-    message: 7,
+    engine: Engine::MergeTree,
+    replication: Replication::InShard,
     partition: Partition::Day,
     ttl_days: Some(3),
     order_by: &["app_service_id", "profile_event_type", "time"],
@@ -256,7 +350,8 @@ pub static FILE_EVENT: Table = Table {
     interval: None,
     doc: "File events: one row per slow read, write or sync.",
     number: 12,
-    message: 8,
+    engine: Engine::MergeTree,
+    replication: Replication::InShard,
     partition: Partition::Day,
     ttl_days: Some(7),
     order_by: EVENT_ORDER,
@@ -276,7 +371,8 @@ pub static PROCESS_EVENT: Table = Table {
     interval: None,
     doc: "Process events: one row per start, exec, fatal signal, out-of-memory event and exit.",
     number: 13,
-    message: 9,
+    engine: Engine::MergeTree,
+    replication: Replication::InShard,
     partition: Partition::Day,
     ttl_days: Some(7),
     order_by: EVENT_ORDER,
@@ -296,7 +392,8 @@ pub static DEVICE: Table = Table {
     interval: None,
     doc: "Disk and network interface activity, reported every ten seconds.",
     number: 14,
-    message: 10,
+    engine: Engine::MergeTree,
+    replication: Replication::InShard,
     partition: Partition::Day,
     ttl_days: Some(7),
     order_by: &["host_id", "device", "time"],
@@ -316,7 +413,8 @@ pub static DICTIONARY: Table = Table {
     interval: None,
     doc: "Tag values: one row per ID.",
     number: 0,
-    message: 0,
+    engine: Engine::ReplacingMergeTree,
+    replication: Replication::Everywhere,
     partition: Partition::None,
     ttl_days: None,
     order_by: &["kind", "id"],
@@ -337,7 +435,8 @@ const NETWORK_MAP: Table = Table {
     interval: Some(1),
     doc: "Network metrics by client and service, per second.",
     number: 5,
-    message: 5,
+    engine: Engine::MergeTree,
+    replication: Replication::InShard,
     partition: Partition::Hour,
     ttl_days: Some(1),
     order_by: MAP_ORDER,
@@ -353,7 +452,6 @@ const APPLICATION_MAP: Table = Table {
     server_only_view: Some(("application", "Request metrics by service")),
     doc: "Request metrics by client and service, per second.",
     number: 9,
-    message: 6,
     parts: &[(application::INTERVAL, 0)],
     metrics: metrics::APPLICATION,
     ..NETWORK_MAP

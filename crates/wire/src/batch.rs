@@ -5,12 +5,12 @@
 
 use std::cell::RefCell;
 
+use metaflow_schema::{Table, column::Encoding};
 use zstd::bulk::{Compressor, Decompressor};
 
 use crate::{
-    BATCH_BYTES_MAX, BATCH_ROWS_MAX, Batch, COLUMNS_BYTES_MAX, PROTOCOL_VERSION, PROTOCOL_VERSION_OLDEST,
-    columns::{Columns, Field},
-    is_supported_version,
+    BATCH_BYTES_MAX, BATCH_ELEMENTS_MAX, BATCH_ROWS_MAX, Batch, COLUMNS_BYTES_MAX, PROTOCOL_VERSION,
+    PROTOCOL_VERSION_OLDEST, columns::Columns, is_supported_version,
 };
 
 /// On our column data, zstd level 1 is within 8% of level 3's size at half the CPU time.
@@ -36,6 +36,8 @@ pub enum MalformedBatch {
     PayloadSize(usize),
     #[error("{0} rows exceed the limit of {BATCH_ROWS_MAX}")]
     Rows(u32),
+    #[error("{0} array and map elements exceed the limit of {BATCH_ELEMENTS_MAX}")]
+    Elements(u32),
     #[error("uncompressed size of {0} bytes exceeds the limit of {COLUMNS_BYTES_MAX}")]
     UncompressedSize(u32),
     #[error("payload checksum is {actual:#010x}, expected {expected:#010x}")]
@@ -46,10 +48,14 @@ pub enum MalformedBatch {
     Encoding(String),
     #[error("the batch lists more {what} than {rows} rows can reference")]
     Entries { what: &'static str, rows: u32 },
-    #[error("field {field} has more values than the batch's {rows} rows")]
-    Cells { field: Field, rows: u32 },
-    #[error("the batch's table has no message {0}")]
-    Message(u32),
+    #[error("column {column} has more values than the batch's {rows} rows")]
+    Cells { column: &'static str, rows: u32 },
+    #[error("at column {column}, the batch has more than the {elements} elements that its header declares")]
+    UndeclaredElements { column: &'static str, elements: u32 },
+    #[error("column {column} has encoding {found}, but must be encoded as {expected:?}")]
+    ColumnEncoding { column: &'static str, found: u64, expected: Encoding },
+    #[error("column {0} occurs twice")]
+    RepeatedColumn(&'static str),
 }
 
 impl MalformedBatch {
@@ -64,15 +70,21 @@ pub fn seq(generation: u32, counter: u32) -> u64 {
 }
 
 /// Encodes columns as a batch for the wire and the spool.
-pub fn encode_batch(agent_id: u32, seq: u64, table: u32, rows: u32, columns: &Columns) -> Batch {
-    let plain = columns.encode();
+///
+/// # Panics
+///
+/// If a column does not belong to the table.
+pub fn encode_batch(agent_id: u32, seq: u64, table: &Table, rows: u32, columns: &Columns) -> Batch {
+    let plain = columns.encode(table);
+    let elements: usize = columns.elements.iter().map(|(_, elements)| elements.len()).sum();
     let payload = compress(&plain);
     Batch {
         protocol_version: PROTOCOL_VERSION,
         agent_id,
         seq,
-        table,
+        table: table.number,
         rows,
+        elements: u32::try_from(elements).unwrap_or(u32::MAX),
         uncompressed_bytes: u32::try_from(plain.len()).unwrap_or(u32::MAX),
         crc: crc32fast::hash(&payload),
         payload: payload.into(),
@@ -88,8 +100,8 @@ fn decompress(payload: &[u8], bytes_max: usize) -> Option<Vec<u8>> {
     DECOMPRESSOR.with_borrow_mut(|decompressor| decompressor.decompress(payload, bytes_max)).ok()
 }
 
-/// Decodes an untrusted batch. `message` and `fields` come from its table.
-pub fn decode_batch(batch: &Batch, message: Field, fields: &[Field]) -> Result<Columns, MalformedBatch> {
+/// Validates what can be checked without reading the payload.
+pub fn check_header(batch: &Batch) -> Result<(), MalformedBatch> {
     if !is_supported_version(batch.protocol_version) {
         return Err(MalformedBatch::Version(batch.protocol_version));
     }
@@ -99,9 +111,18 @@ pub fn decode_batch(batch: &Batch, message: Field, fields: &[Field]) -> Result<C
     if batch.rows > BATCH_ROWS_MAX {
         return Err(MalformedBatch::Rows(batch.rows));
     }
+    if batch.elements > BATCH_ELEMENTS_MAX {
+        return Err(MalformedBatch::Elements(batch.elements));
+    }
     if batch.uncompressed_bytes as usize > COLUMNS_BYTES_MAX {
         return Err(MalformedBatch::UncompressedSize(batch.uncompressed_bytes));
     }
+    Ok(())
+}
+
+/// Decodes an untrusted batch of this table.
+pub fn decode_batch(batch: &Batch, table: &Table) -> Result<Columns, MalformedBatch> {
+    check_header(batch)?;
     let actual = crc32fast::hash(&batch.payload);
     if actual != batch.crc {
         return Err(MalformedBatch::Checksum { expected: batch.crc, actual });
@@ -109,57 +130,102 @@ pub fn decode_batch(batch: &Batch, message: Field, fields: &[Field]) -> Result<C
     let plain = decompress(&batch.payload, batch.uncompressed_bytes as usize)
         .filter(|plain| plain.len() == batch.uncompressed_bytes as usize)
         .ok_or(MalformedBatch::Compression(batch.uncompressed_bytes))?;
-    Columns::decode(&plain, batch.rows, message, fields)
+    Columns::decode(&plain, batch, table)
 }
 
 #[cfg(test)]
 mod tests {
+    use metaflow_schema::{columns, tables::DEVICE};
+
     use super::*;
     use crate::{from_zigzag, zigzag};
 
-    /// A table's message and fields: a plain column, one in a nested message, and a signed one.
-    const MESSAGE: Field = 4;
-    const FIELDS: &[Field] = &[13, 1 << 8 | 3, 27];
+    const TABLE: Table = Table {
+        parts: &[(
+            columns! {
+                /// a string
+                13 => name: Text Plain;
+                /// a signed number
+                27 => code: I64 Plain;
+                /// a float
+                300 => value: F64 Plain;
+                /// an array
+                4 => bounds: F64Array Plain;
+                /// a map
+                5 => labels: Map Plain;
+            },
+            0,
+        )],
+        ..DEVICE
+    };
+
+    /// `TABLE` as another release might declare it.
+    const OTHER: Table = Table {
+        parts: &[(
+            columns! {
+                /// the same
+                13 => name: LowCardinality Plain;
+            },
+            0,
+        )],
+        ..DEVICE
+    };
 
     fn columns() -> Columns {
         Columns {
             strings: vec![String::new(), "GET".into()],
             addresses: vec![vec![10, 0, 0, 1]],
-            message: MESSAGE,
-            cells: vec![
-                (13, vec![1, 0]),
-                (27, vec![zigzag(-1), zigzag(i32::MIN)]),
-                (1 << 8 | 3, vec![80, u64::MAX]),
-            ],
+            cells: TABLE.cells([
+                ("name", vec![1, 0]),
+                ("code", vec![zigzag(-1), zigzag(i64::MIN)]),
+                ("value", vec![1.5_f64.to_bits(), u64::MAX]),
+                ("bounds", vec![0, 1]),
+                ("labels", vec![1, 0]),
+            ]),
+            elements: TABLE.cells([("bounds", vec![0.5_f64.to_bits()]), ("labels", vec![1, 0])]),
         }
     }
 
     fn sample_batch() -> Batch {
-        encode_batch(7, seq(3, 9), 2, 2, &columns())
+        encode_batch(7, seq(3, 9), &TABLE, 2, &columns())
     }
 
     #[test]
     fn batch_round_trips() {
         let batch = sample_batch();
-        assert_eq!(decode_batch(&batch, MESSAGE, FIELDS).unwrap(), columns());
-        assert_eq!(batch.seq, (3 << 32) + 9);
-        let signed = [zigzag(-1), zigzag(i32::MIN), zigzag(i32::MAX), u64::MAX].map(from_zigzag);
-        assert_eq!(signed, [Some(-1), Some(i32::MIN), Some(i32::MAX), None]);
+        assert_eq!(decode_batch(&batch, &TABLE).unwrap(), columns());
+        assert_eq!((batch.seq, batch.elements), ((3 << 32) + 9, 3));
+        let signed = [0, -1, i64::MIN, i64::MAX];
+        assert_eq!(signed.map(zigzag).map(from_zigzag), signed);
     }
 
     #[test]
     fn unknown_columns_are_skipped() {
-        let opened = decode_batch(&sample_batch(), MESSAGE, &[13]).unwrap();
-        assert_eq!(opened.cells, [(13, vec![1, 0])]);
+        let decoded = decode_batch(&sample_batch(), &OTHER).unwrap();
+        assert_eq!((decoded.cells, decoded.elements), (vec![(13, vec![1, 0])], vec![]));
+    }
+
+    #[test]
+    fn invalid_columns_are_rejected_by_name() {
+        let error = |table: &Table, cells, elements| {
+            let batch = encode_batch(7, 1, table, 1, &Columns { cells, elements, ..Columns::default() });
+            decode_batch(&batch, &TABLE).unwrap_err().to_string()
+        };
+        let one = |field| (field, vec![1]);
+        assert_eq!(
+            error(&DEVICE, vec![one(5)], vec![]),
+            "column labels has encoding 1, but must be encoded as Map"
+        );
+        assert_eq!(error(&TABLE, vec![one(13), one(13)], vec![]), "column name occurs twice");
+        assert!(error(&TABLE, vec![one(27)], vec![one(27)]).contains("column code"));
     }
 
     #[test]
     fn only_supported_versions_are_read() {
         let batch = Batch { protocol_version: PROTOCOL_VERSION_OLDEST, ..sample_batch() };
-        assert_eq!(decode_batch(&batch, MESSAGE, FIELDS).unwrap(), columns());
+        assert_eq!(decode_batch(&batch, &TABLE).unwrap(), columns());
         for version in [0, PROTOCOL_VERSION + 1] {
-            let refused =
-                decode_batch(&Batch { protocol_version: version, ..sample_batch() }, MESSAGE, FIELDS);
+            let refused = decode_batch(&Batch { protocol_version: version, ..sample_batch() }, &TABLE);
             assert!(refused.unwrap_err().to_string().contains("update nodes before agents"));
         }
     }
@@ -169,22 +235,25 @@ mod tests {
         let change = |edit: fn(&mut Batch)| {
             let mut batch = sample_batch();
             edit(&mut batch);
-            decode_batch(&batch, MESSAGE, FIELDS).unwrap_err().to_string()
+            decode_batch(&batch, &TABLE).unwrap_err().to_string()
         };
         assert!(change(|batch| batch.protocol_version = 9).contains("version 9"));
         assert!(change(|batch| batch.rows = u32::MAX).contains("rows"));
-        assert!(change(|batch| batch.rows = 1).contains("field 13 has more values"));
+        assert!(change(|batch| batch.rows = 1).contains("column name has more values"));
+        assert!(change(|batch| batch.elements = u32::MAX).contains("elements exceed the limit"));
+        assert!(
+            change(|batch| batch.elements = 2).contains("labels, the batch has more than the 2 elements")
+        );
         assert!(change(|batch| batch.uncompressed_bytes = u32::MAX).contains("uncompressed"));
         assert!(change(|batch| batch.uncompressed_bytes += 1).contains("zstd"));
         assert!(change(|batch| batch.crc ^= 1).contains("checksum"));
         assert!(change(|batch| batch.payload = vec![0; BATCH_BYTES_MAX + 1].into()).contains("limit"));
-        assert!(decode_batch(&sample_batch(), 5, FIELDS).unwrap_err().to_string().contains("no message 4"));
     }
 
     #[test]
     fn excess_strings_are_rejected() {
         let columns = Columns { strings: vec![String::new(); 2_000], ..columns() };
-        let refused = decode_batch(&encode_batch(7, 1, 2, 2, &columns), MESSAGE, FIELDS).unwrap_err();
+        let refused = decode_batch(&encode_batch(7, 1, &TABLE, 2, &columns), &TABLE).unwrap_err();
         assert_eq!(refused, MalformedBatch::Entries { what: "strings", rows: 2 });
     }
 }

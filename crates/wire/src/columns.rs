@@ -1,32 +1,40 @@
-//! The payload of a batch: one table's columns, hand-encoded as Protocol Buffers so that a new table needs no
-//! new message type.
+//! The payload of a batch: one table's columns, hand-encoded as Protocol Buffers so that decoding can check
+//! every size before allocating. An empty string takes 2 bytes on the wire but 24 in memory, and a number 1
+//! byte but 8.
 //!
 //! ```text
-//! Columns {
-//!   repeated string strings = 1; repeated bytes addresses = 2; TABLE rows = (message of the table);
-//! }
-//! TABLE   { repeated (packed) number column = (field of the column); ENDS ends = 1; ... }
+//! Columns { repeated string strings = 1; repeated bytes addresses = 2; repeated Column columns = 3; }
+//! Column  { uint32 field = 1; uint32 encoding = 2; bytes cells = 3; bytes elements = 4; }
 //! ```
 //!
-//! The catalog (`crates/schema`) defines each table's message and fields. A column holds one number per row,
-//! or is omitted if all rows have the default. Strings and addresses are listed once and referenced by index;
-//! string 0 is empty. Signed numbers are zigzag-encoded.
+//! The catalog (`crates/schema`) defines each column's field and [`Encoding`]. A column has one cell per row,
+//! or is omitted if all cells are 0. Cells and elements are packed varints, except that floats are 8 bytes,
+//! little-endian.
 //!
-//! Unknown fields are skipped, so newer agents may send more. All sizes are checked before allocating,
-//! because an empty string takes 2 bytes on the wire but 24 in memory, and a number 1 byte but 8.
+//! | encoding | cell |
+//! |---|---|
+//! | unsigned, timestamp | the value |
+//! | signed | the value, zigzag-encoded |
+//! | float | the value's bits |
+//! | string, address | an index into the batch's list; string 0 is empty |
+//! | array | its length; the elements of all rows are encoded like cells |
+//! | map | its length; the elements are string indexes, alternating between key and value |
+//!
+//! Unknown columns are skipped, so newer producers may send more. A known column with another encoding is
+//! rejected, because its values would be misread.
 
+use metaflow_schema::{
+    Table,
+    column::{BatchField, Encoding, Field},
+};
 use prost::encoding::{
     DecodeContext, WireType, decode_key, decode_varint, encode_key, encode_varint, skip_field,
 };
 
 use crate::{
-    MalformedBatch,
-    limits::{ADDRESSES_PER_ROW, STRINGS_PER_ROW, entries_max},
+    Batch, MalformedBatch,
+    limits::{addresses_max, strings_max},
 };
-
-/// A column's field number. The low byte is the field; the high byte is 0, or the number of the nested
-/// message that contains it.
-pub type Field = u16;
 
 /// The columns of one table, with lengths and indexes not yet validated.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
@@ -35,27 +43,44 @@ pub struct Columns {
     pub strings: Vec<String>,
     /// 4 or 16 bytes each.
     pub addresses: Vec<Vec<u8>>,
-    /// The field number of the table's message.
-    pub message: Field,
     pub cells: Vec<(Field, Vec<u64>)>,
+    /// The elements of array and map columns.
+    pub elements: Vec<(Field, Vec<u64>)>,
 }
 
 const STRINGS: u32 = 1;
 const ADDRESSES: u32 = 2;
+const COLUMNS: u32 = 3;
+
+const FIELD: u32 = 1;
+const ENCODING: u32 = 2;
+const CELLS: u32 = 3;
+const ELEMENTS: u32 = 4;
 
 /// Zigzag-encodes a signed number, so that small negative numbers also take few bytes.
-pub const fn zigzag(value: i32) -> u64 {
-    ((value << 1) ^ (value >> 31)).cast_unsigned() as u64
+#[inline]
+pub const fn zigzag(value: i64) -> u64 {
+    ((value << 1) ^ (value >> 63)).cast_unsigned()
 }
 
-/// The inverse of [`zigzag`]. Returns `None` if the value exceeds 32 bits.
-pub fn from_zigzag(value: u64) -> Option<i32> {
-    let value = u32::try_from(value).ok()?;
-    Some((value >> 1).cast_signed() ^ -(value & 1).cast_signed())
+/// The inverse of [`zigzag`].
+#[inline]
+pub const fn from_zigzag(value: u64) -> i64 {
+    (value >> 1).cast_signed() ^ -(value & 1).cast_signed()
 }
 
 impl Columns {
-    pub(crate) fn encode(&self) -> Vec<u8> {
+    /// A column's cells, or none if it is omitted.
+    pub fn cells_of(&self, field: Field) -> &[u64] {
+        find(&self.cells, field)
+    }
+
+    /// The elements of an array or map column.
+    pub fn elements_of(&self, field: Field) -> &[u64] {
+        find(&self.elements, field)
+    }
+
+    pub(crate) fn encode(&self, table: &Table) -> Vec<u8> {
         let mut out = Vec::new();
         for text in &self.strings {
             put_bytes(STRINGS, text.as_bytes(), &mut out);
@@ -63,115 +88,166 @@ impl Columns {
         for address in &self.addresses {
             put_bytes(ADDRESSES, address, &mut out);
         }
-        let mut message = Vec::new();
-        // Nested messages with their fields.
-        let mut inner: Vec<(u32, Vec<u8>)> = Vec::new();
-        let mut packed = Vec::new();
+        let declared: Vec<_> = table.batch_fields().collect();
+        let (mut column, mut packed) = (Vec::new(), Vec::new());
         for (field, cells) in self.cells.iter().filter(|(_, cells)| !cells.is_empty()) {
-            packed.clear();
-            cells.iter().for_each(|cell| encode_varint(*cell, &mut packed));
-            let (within, field) = (u32::from(field >> 8), u32::from(field & 0xff));
-            let into = if within == 0 {
-                &mut message
-            } else {
-                let at = inner.iter().position(|(known, _)| *known == within).unwrap_or_else(|| {
-                    inner.push((within, Vec::new()));
-                    inner.len() - 1
-                });
-                &mut inner[at].1
-            };
-            put_bytes(field, &packed, into);
-        }
-        for (within, bytes) in &inner {
-            put_bytes(*within, bytes, &mut message);
-        }
-        if self.message != 0 {
-            put_bytes(self.message.into(), &message, &mut out);
+            let found = declared.iter().find(|declared| declared.field == *field);
+            let encoding = found.expect("columns are encoded with the table they were built for").encoding;
+            column.clear();
+            for (number, value) in [(FIELD, u64::from(*field)), (ENCODING, encoding as u64)] {
+                encode_key(number, WireType::Varint, &mut column);
+                encode_varint(value, &mut column);
+            }
+            let parts = [(CELLS, cells.as_slice()), (ELEMENTS, self.elements_of(*field))];
+            for ((number, values), packing) in parts.into_iter().zip(Packing::of(encoding)) {
+                if !values.is_empty() {
+                    packed.clear();
+                    packing.encode(values, &mut packed);
+                    put_bytes(number, &packed, &mut column);
+                }
+            }
+            put_bytes(COLUMNS, &column, &mut out);
         }
         out
     }
 
-    /// The inverse of `encode`. Skips fields that are not in `fields`.
-    pub(crate) fn decode(
-        bytes: &[u8],
-        rows: u32,
-        table_message: Field,
-        fields: &[Field],
-    ) -> Result<Self, MalformedBatch> {
-        let [strings, addresses] = count_entries(bytes, rows)?;
+    /// The inverse of `encode`. Allocates no more than the header of `batch` allows.
+    pub(crate) fn decode(bytes: &[u8], batch: &Batch, table: &Table) -> Result<Self, MalformedBatch> {
+        let [strings, addresses] = count_entries(bytes, batch)?;
         let mut columns = Self {
             strings: Vec::with_capacity(strings),
             addresses: Vec::with_capacity(addresses),
-            message: table_message,
-            cells: Vec::new(),
+            ..Self::default()
         };
+        let declared: Vec<_> = table.batch_fields().collect();
         each_field(bytes, |number, value| {
             match (number, value) {
                 (STRINGS, Value::Bytes(text)) => {
                     let text = std::str::from_utf8(text).map_err(MalformedBatch::encoding)?;
                     columns.strings.push(text.to_owned());
                 }
-                (ADDRESSES, Value::Bytes(address)) => {
-                    columns.addresses.push(address.to_owned());
-                }
-                (message, Value::Bytes(rows_of)) if message == u32::from(table_message) => {
-                    columns.decode_rows(rows_of, rows, fields)?;
-                }
-                (message, _) => return Err(MalformedBatch::Message(message)),
+                (ADDRESSES, Value::Bytes(address)) => columns.addresses.push(address.to_owned()),
+                (COLUMNS, Value::Bytes(column)) => columns.decode_column(column, batch, &declared)?,
+                _ => return Err(MalformedBatch::encoding(format_args!("unexpected field {number}"))),
             }
             Ok(())
         })?;
         Ok(columns)
     }
 
-    fn decode_rows(&mut self, message: &[u8], rows: u32, fields: &[Field]) -> Result<(), MalformedBatch> {
-        let find = |within: u32, number: u32| {
-            fields.iter().copied().find(|field| u32::from(*field) == (within << 8 | number) && number < 0x100)
-        };
+    fn decode_column(
+        &mut self,
+        message: &[u8],
+        batch: &Batch,
+        declared: &[BatchField],
+    ) -> Result<(), MalformedBatch> {
+        let (mut field, mut found, mut cells, mut elements) = (0, 0, &[][..], &[][..]);
         each_field(message, |number, value| {
-            if let Some(field) = find(0, number) {
-                return self.push(field, value, rows);
+            match (number, value) {
+                (FIELD, Value::Number(number)) => field = number,
+                (ENCODING, Value::Number(number)) => found = number,
+                (CELLS, Value::Bytes(bytes)) => cells = bytes,
+                (ELEMENTS, Value::Bytes(bytes)) => elements = bytes,
+                _ => {}
             }
-            match value {
-                Value::Bytes(inner) if fields.iter().any(|field| u32::from(field >> 8) == number) => {
-                    each_field(inner, |inner, value| match find(number, inner) {
-                        Some(field) => self.push(field, value, rows),
-                        None => Ok(()),
-                    })
-                }
-                // A column added by a later release.
-                _ => Ok(()),
-            }
-        })
-    }
-
-    /// Appends a single number or a packed list to a field's values.
-    fn push(&mut self, field: Field, value: Value<'_>, rows: u32) -> Result<(), MalformedBatch> {
-        let at = self.cells.iter().position(|(known, _)| *known == field).unwrap_or_else(|| {
-            self.cells.push((field, Vec::new()));
-            self.cells.len() - 1
-        });
-        let cells = &mut self.cells[at].1;
-        let mut packed = match value {
-            Value::Number(number) => {
-                cells.push(number);
-                &[][..]
-            }
-            Value::Bytes(packed) => packed,
+            Ok(())
+        })?;
+        let Some(&BatchField { name: column, field, encoding }) =
+            declared.iter().find(|declared| u64::from(declared.field) == field)
+        else {
+            // A column added by a later release.
+            return Ok(());
         };
-        cells.reserve_exact(packed.len().min(rows as usize));
-        while !packed.is_empty() && cells.len() <= rows as usize {
-            cells.push(decode_varint(&mut packed).map_err(MalformedBatch::encoding)?);
+        if found != encoding as u64 || (encoding.elements_per_entry() == 0 && !elements.is_empty()) {
+            return Err(MalformedBatch::ColumnEncoding { column, found, expected: encoding });
         }
-        if cells.len() > rows as usize {
-            return Err(MalformedBatch::Cells { field, rows });
+        if self.cells.iter().any(|(known, _)| *known == field) {
+            return Err(MalformedBatch::RepeatedColumn(column));
+        }
+        let [cell_packing, element_packing] = Packing::of(encoding);
+        let too_many = MalformedBatch::Cells { column, rows: batch.rows };
+        self.cells.push((field, cell_packing.decode(cells, batch.rows as usize, too_many)?));
+        if !elements.is_empty() {
+            let decoded: usize = self.elements.iter().map(|(_, elements)| elements.len()).sum();
+            let too_many = MalformedBatch::UndeclaredElements { column, elements: batch.elements };
+            let left = batch.elements as usize - decoded;
+            self.elements.push((field, element_packing.decode(elements, left, too_many)?));
         }
         Ok(())
     }
 }
 
+fn find(columns: &[(Field, Vec<u64>)], field: Field) -> &[u64] {
+    columns.iter().find(|(known, _)| *known == field).map_or(&[], |(_, values)| values)
+}
+
+/// How a list of numbers is written.
+#[derive(Clone, Copy)]
+enum Packing {
+    Varint,
+    /// For floats, most of which would take 9 or 10 bytes as varints.
+    Fixed64,
+}
+
+impl Packing {
+    /// The packing of a column's cells and of its elements.
+    fn of(encoding: Encoding) -> [Self; 2] {
+        match encoding {
+            Encoding::Float => [Self::Fixed64, Self::Varint],
+            Encoding::FloatArray => [Self::Varint, Self::Fixed64],
+            Encoding::Unsigned | Encoding::Signed | Encoding::Address | Encoding::Text => [Self::Varint; 2],
+            Encoding::Seconds | Encoding::Millis | Encoding::Micros | Encoding::Nanos => [Self::Varint; 2],
+            Encoding::UnsignedArray | Encoding::SignedArray | Encoding::TextArray | Encoding::Map => {
+                [Self::Varint; 2]
+            }
+        }
+    }
+
+    fn encode(self, values: &[u64], out: &mut Vec<u8>) {
+        match self {
+            Self::Varint => values.iter().for_each(|value| encode_varint(*value, out)),
+            Self::Fixed64 => out.extend(values.iter().flat_map(|value| value.to_le_bytes())),
+        }
+    }
+
+    /// Returns `too_many` without allocating if there are more than `count_max` values.
+    fn decode(
+        self,
+        mut packed: &[u8],
+        count_max: usize,
+        too_many: MalformedBatch,
+    ) -> Result<Vec<u64>, MalformedBatch> {
+        let count = match self {
+            // Only the last byte of a varint has its high bit clear.
+            Self::Varint => packed.iter().filter(|byte| **byte < 0x80).count(),
+            Self::Fixed64 => packed.len() / 8,
+        };
+        if count > count_max {
+            return Err(too_many);
+        }
+        let mut values = Vec::with_capacity(count);
+        match self {
+            Self::Varint if count == packed.len() => {
+                values.extend(packed.iter().map(|byte| u64::from(*byte)))
+            }
+            Self::Varint => {
+                while !packed.is_empty() {
+                    values.push(decode_varint(&mut packed).map_err(MalformedBatch::encoding)?);
+                }
+            }
+            Self::Fixed64 => {
+                let (floats, []) = packed.as_chunks() else {
+                    return Err(MalformedBatch::encoding("truncated float"));
+                };
+                values.extend(floats.iter().copied().map(u64::from_le_bytes));
+            }
+        }
+        Ok(values)
+    }
+}
+
 /// Counts the listed strings and addresses, and rejects more than the rows can reference.
-fn count_entries(bytes: &[u8], rows: u32) -> Result<[usize; 2], MalformedBatch> {
+fn count_entries(bytes: &[u8], batch: &Batch) -> Result<[usize; 2], MalformedBatch> {
     let mut listed = [0; 2];
     each_field(bytes, |number, _| {
         match number {
@@ -181,11 +257,11 @@ fn count_entries(bytes: &[u8], rows: u32) -> Result<[usize; 2], MalformedBatch> 
         }
         Ok(())
     })?;
-    for (what, listed, per_row) in
-        [("strings", listed[0], STRINGS_PER_ROW), ("addresses", listed[1], ADDRESSES_PER_ROW)]
+    for (what, listed, limit) in
+        [("strings", listed[0], strings_max(batch)), ("addresses", listed[1], addresses_max(batch))]
     {
-        if listed > entries_max(rows, per_row) {
-            return Err(MalformedBatch::Entries { what, rows });
+        if listed > limit {
+            return Err(MalformedBatch::Entries { what, rows: batch.rows });
         }
     }
     Ok(listed)

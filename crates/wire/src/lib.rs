@@ -1,15 +1,18 @@
 //! The wire protocol between agents and nodes: messages and their limits.
 //!
-//! The messages are generated from `proto/metaflow.proto`. This crate adds batch encoding and decoding, and
-//! the limits that both sides enforce. The meaning of the columns is defined in `metaflow-schema`.
+//! The messages are generated from `proto/metaflow.proto`. This crate adds batch building, encoding and
+//! decoding, and the limits that both sides enforce. The meaning of the columns is defined in
+//! `metaflow-schema`.
 
 mod batch;
+mod builder;
 mod codec;
 mod columns;
 mod limits;
 
-pub use batch::{MalformedBatch, decode_batch, encode_batch, seq};
-pub use columns::{Columns, Field, from_zigzag, zigzag};
+pub use batch::{MalformedBatch, check_header, decode_batch, encode_batch, seq};
+pub use builder::{Array, BatchBuilder, ColumnName, Element, Layout, Map, Value};
+pub use columns::{Columns, from_zigzag, zigzag};
 pub use limits::{list_bytes_max, shared_text_bytes_max, text_bytes_max};
 
 #[allow(
@@ -72,6 +75,9 @@ pub const TEXT_BYTES_MAX: usize = 4 << 20;
 
 /// Maximum number of rows per batch.
 pub const BATCH_ROWS_MAX: u32 = 100_000;
+
+/// Maximum number of array and map elements per batch. A map entry counts as two.
+pub const BATCH_ELEMENTS_MAX: u32 = 1 << 20;
 
 /// Maximum gRPC message size on both sides: a full batch plus its envelope.
 pub const MESSAGE_BYTES_MAX: usize = BATCH_BYTES_MAX + 64 * 1024;

@@ -1,11 +1,11 @@
 //! Upper bounds on the memory of a decoded batch, so that a node can reserve it before decoding.
 
-use crate::TEXT_BYTES_MAX;
+use crate::{BATCH_ELEMENTS_MAX, BATCH_ROWS_MAX, Batch, COLUMNS_BYTES_MAX, TEXT_BYTES_MAX};
 
 /// Maximum number of string columns in a table.
-pub(crate) const STRINGS_PER_ROW: usize = 17;
+const STRINGS_PER_ROW: usize = 17;
 /// Client and server.
-pub(crate) const ADDRESSES_PER_ROW: usize = 2;
+const ADDRESSES_PER_ROW: usize = 2;
 /// Bytes of shared strings, such as hosts and user agents, in a typical request.
 const SHARED_TEXT_BYTES_PER_ROW: usize = 512;
 /// Minimum allowance, because a few rows may share long strings.
@@ -16,17 +16,19 @@ const SPARE_ENTRIES: usize = 1_024;
 const ENTRY_BYTES: usize = size_of::<String>();
 /// Size of the smallest encoded entry: a key and a zero length.
 const ENTRY_BYTES_MIN: usize = 2;
+/// Memory for an array or map element: once as decoded, once in the rows, and once in the inserted block.
+const ELEMENT_BYTES: usize = 3 * size_of::<u64>();
 
-/// Maximum memory for a decoded batch's lists, excluding the entries' contents.
-pub fn list_bytes_max(rows: u32, uncompressed_bytes: u32) -> usize {
-    let entries = entries_max(rows, STRINGS_PER_ROW) + entries_max(rows, ADDRESSES_PER_ROW);
-    entries.min(uncompressed_bytes as usize / ENTRY_BYTES_MIN) * ENTRY_BYTES
+/// Maximum memory for a batch's string and address lists, excluding their contents, and for its elements.
+pub fn list_bytes_max(batch: &Batch) -> usize {
+    let entries = strings_max(batch) + addresses_max(batch);
+    entries.min(column_bytes(batch) / ENTRY_BYTES_MIN) * ENTRY_BYTES + elements(batch) * ELEMENT_BYTES
 }
 
 /// Maximum total size of a batch's strings once each row has its own copy.
-pub fn text_bytes_max(rows: u32, uncompressed_bytes: u32) -> usize {
-    let listed = uncompressed_bytes as usize;
-    listed + shared_text_bytes_max(rows).min(listed.saturating_mul(rows as usize * STRINGS_PER_ROW))
+pub fn text_bytes_max(batch: &Batch) -> usize {
+    let listed = column_bytes(batch);
+    listed + shared_text_bytes_max(batch.rows).min(listed.saturating_mul(string_references(batch)))
 }
 
 /// How many bytes a batch's strings may grow by when shared strings are copied into each row, as ClickHouse
@@ -36,6 +38,44 @@ pub fn shared_text_bytes_max(rows: u32) -> usize {
     (rows as usize * SHARED_TEXT_BYTES_PER_ROW).clamp(SHARED_TEXT_BYTES_MIN, TEXT_BYTES_MAX)
 }
 
-pub(crate) fn entries_max(rows: u32, per_row: usize) -> usize {
-    SPARE_ENTRIES + rows as usize * per_row
+pub(crate) fn strings_max(batch: &Batch) -> usize {
+    SPARE_ENTRIES + string_references(batch)
+}
+
+pub(crate) fn addresses_max(batch: &Batch) -> usize {
+    SPARE_ENTRIES + rows(batch) * ADDRESSES_PER_ROW
+}
+
+fn string_references(batch: &Batch) -> usize {
+    rows(batch) * STRINGS_PER_ROW + elements(batch)
+}
+
+// Memory is reserved before the header is validated, so these are clamped.
+
+fn rows(batch: &Batch) -> usize {
+    batch.rows.min(BATCH_ROWS_MAX) as usize
+}
+
+fn elements(batch: &Batch) -> usize {
+    batch.elements.min(BATCH_ELEMENTS_MAX) as usize
+}
+
+fn column_bytes(batch: &Batch) -> usize {
+    (batch.uncompressed_bytes as usize).min(COLUMNS_BYTES_MAX)
+}
+
+#[cfg(test)]
+mod tests {
+    use metaflow_schema::{TABLES, column::Encoding};
+
+    use super::*;
+
+    #[test]
+    fn list_limits_cover_every_table() {
+        for table in TABLES {
+            let count = |encoding| table.batch_fields().filter(|field| field.encoding == encoding).count();
+            assert!(count(Encoding::Text) <= STRINGS_PER_ROW, "{}", table.name);
+            assert!(count(Encoding::Address) <= ADDRESSES_PER_ROW, "{}", table.name);
+        }
+    }
 }

@@ -13,10 +13,7 @@ use std::{
 use metaflow_actors::labeler::tap::{self, Observer};
 use metaflow_actors::metadata::dictionary::{Dictionary, NodeId};
 use metaflow_actors::metadata::resources::Resources;
-use metaflow_schema::{
-    attributes,
-    enums::{Kind, L7Protocol, ObservationPoint, ResponseStatus},
-};
+use metaflow_schema::enums::{Kind, L7Protocol, ObservationPoint, ResponseStatus};
 use metaflow_wire::{Call, ObserveRequest, ObserveResponse};
 use serde::{Deserialize, Serialize};
 use tokio::sync::mpsc;
@@ -312,9 +309,7 @@ impl NameResolver {
             resource: call.resource.clone(),
             exception: call.exception.clone(),
             trace_id: call.trace_id.clone(),
-            attributes: (attributes::pairs(&call.attributes))
-                .map(|(key, value)| (key.to_owned(), value.to_owned()))
-                .collect(),
+            attributes: call.attributes.iter().cloned().collect(),
             req_tcp_seq: call.req_tcp_seq,
             request_id: call.request_id,
         }

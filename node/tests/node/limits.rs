@@ -45,8 +45,8 @@ async fn rows_outside_the_retention_are_refused_and_reported_by_agent() {
     let seconds = [now() - 4 * DAY, now() - 2 * DAY, now(), now() + 300, now() + 900];
     let cells = L7_FLOW_LOG.cells([("time", seconds.map(|second| second * 1_000_000).to_vec())]);
     let (strings, addresses) = (vec![String::new()], vec![vec![10, 0, 0, 1]]);
-    let columns = Columns { strings, addresses, message: L7_FLOW_LOG.message, cells };
-    sender.send(encode_batch(agent_id, seq(1, 2), L7_FLOW_LOG.number, 5, &columns)).await.unwrap();
+    let columns = Columns { strings, addresses, elements: vec![], cells };
+    sender.send(encode_batch(agent_id, seq(1, 2), &L7_FLOW_LOG, 5, &columns)).await.unwrap();
     acks_until(&mut acks, |ack| covers(&ack.committed, seq(1, 2))).await;
     assert_eq!(node.sql("flow_log", "SELECT Count(row) FROM l7_flow_log").await.rows(), [[3]]);
 

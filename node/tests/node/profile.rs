@@ -19,8 +19,8 @@ pub(crate) fn batch<const COLUMNS: usize>(
 ) -> Batch {
     let rows = cells[0].1.len() as u32;
     let strings = std::iter::once("").chain(texts.iter().copied()).map(str::to_owned).collect();
-    let columns = Columns { strings, addresses: vec![], message: table.message, cells: table.cells(cells) };
-    encode_batch(agent_id, seq(1, counter), table.number, rows, &columns)
+    let columns = Columns { strings, addresses: vec![], elements: vec![], cells: table.cells(cells) };
+    encode_batch(agent_id, seq(1, counter), table, rows, &columns)
 }
 
 /// Stacks with 3 s and 1 s on CPU and 5 s off CPU in `shop`, and 1 s in another process.

@@ -306,7 +306,7 @@ pub(crate) fn requests(agent_id: u32, seq: u64, rows: u32, second: u64) -> Batch
     let columns = Columns {
         strings: ["", "GET", "shop.example", "/cart"].map(str::to_owned).to_vec(),
         addresses: vec![vec![10, 0, 0, 1], vec![10, 0, 0, 2]],
-        message: L7_FLOW_LOG.message,
+        elements: vec![],
         cells: L7_FLOW_LOG.cells([
             ("server_ip", all(1)),
             ("server_port", all(80)),
@@ -323,5 +323,5 @@ pub(crate) fn requests(agent_id: u32, seq: u64, rows: u32, second: u64) -> Batch
             ("response_code", all(zigzag(200))),
         ]),
     };
-    encode_batch(agent_id, seq, L7_FLOW_LOG.number, rows, &columns)
+    encode_batch(agent_id, seq, &L7_FLOW_LOG, rows, &columns)
 }

@@ -48,7 +48,7 @@ async fn late_rows_keep_their_process_name_across_restart() {
 
     let process = |snapshot: &Snapshot, second: u64| {
         let columns = wire::Columns {
-            message: APPLICATION_MAP_1S.message,
+            elements: vec![],
             cells: APPLICATION_MAP_1S.cells([("time", vec![second]), ("server_pid", vec![PID.into()])]),
             ..Default::default()
         };

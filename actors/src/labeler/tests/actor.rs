@@ -12,11 +12,11 @@ use crate::runtime::memory::Budget;
 fn accepted(budget: &Budget, id: BatchId, edit: fn(&mut wire::Batch)) -> Accepted {
     let columns = Columns {
         strings: vec![String::new(), "/pay".into()],
-        message: APPLICATION_MAP_1S.message,
+        elements: vec![],
         cells: APPLICATION_MAP_1S.cells([("endpoint_id", vec![1, 1]), ("request", vec![2, 3])]),
         ..Default::default()
     };
-    let mut batch = wire::encode_batch(id.agent_id, id.seq, APPLICATION_MAP_1S.number, 2, &columns);
+    let mut batch = wire::encode_batch(id.agent_id, id.seq, &APPLICATION_MAP_1S, 2, &columns);
     edit(&mut batch);
     Accepted { id, batch, maybe_duplicate: true, permit: budget.try_acquire(1_000).unwrap() }
 }

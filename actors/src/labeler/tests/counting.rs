@@ -52,7 +52,7 @@ fn seen_in(
     let columns = Columns {
         strings: vec![],
         addresses: vec![octets(WEB_IP), octets(DB_IP)],
-        message: table.message,
+        elements: vec![],
         cells: table.cells([
             ("time", vec![second]),
             ("observation_point", vec![point.into()]),

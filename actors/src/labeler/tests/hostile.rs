@@ -19,7 +19,7 @@ fn rejection(column: &str, cells: &[u64], edit: impl FnOnce(&mut Columns)) -> St
     let mut columns = Columns {
         strings: vec![String::new(), "a".into()],
         addresses: vec![vec![10, 0, 0, 1]],
-        message: L7_FLOW_LOG.message,
+        elements: vec![],
         cells: L7_FLOW_LOG.cells([(column, cells.to_vec())]),
     };
     edit(&mut columns);
@@ -64,11 +64,7 @@ fn each_validation_error_is_specific() {
 fn batch_spanning_too_many_partitions_is_rejected() {
     let of_hours = |hours: u64| {
         let times = (0..hours).map(|hour| hour * 3_600_000_000).collect();
-        let columns = Columns {
-            message: L7_FLOW_LOG.message,
-            cells: L7_FLOW_LOG.cells([("time", times)]),
-            ..Columns::default()
-        };
+        let columns = Columns { cells: L7_FLOW_LOG.cells([("time", times)]), ..Columns::default() };
         label(&L7_FLOW_LOG, usize::try_from(hours).unwrap(), columns).map(|rows| rows.len())
     };
     assert_eq!(of_hours(100), Ok(100));
@@ -76,15 +72,26 @@ fn batch_spanning_too_many_partitions_is_rejected() {
 }
 
 #[test]
-fn batches_of_another_table_are_refused() {
+fn batches_of_unknown_tables_are_rejected() {
     let numbers = FakeDictionary::default();
     let input = Input { snapshot: &Snapshot::default(), names: &numbers, id: ID };
-    let columns = Columns { message: NETWORK_MAP_1S.message, ..Columns::default() };
-    let refused =
-        |number| input.label(&wire::encode_batch(71, 1, number, 0, &columns)).unwrap_err().to_string();
-    assert_eq!(refused(L7_FLOW_LOG.number), "the batch's table has no message 5");
-    assert_eq!(refused(999), "unknown table number 999: update nodes before agents");
-    assert!(input.label(&wire::encode_batch(71, 1, NETWORK_MAP_1S.number, 0, &columns)).is_ok());
+    let batch = wire::encode_batch(71, 1, &NETWORK_MAP_1S, 0, &Columns::default());
+    assert!(input.label(&batch).is_ok());
+    let error = input.label(&wire::Batch { table: 999, ..batch }).unwrap_err();
+    assert_eq!(error.to_string(), "unknown table number 999: update nodes before agents");
+}
+
+#[test]
+fn map_lengths_and_elements_must_agree() {
+    let check = |lengths: &[u64], elements: &[u64], expected: &str| {
+        let elements = L7_FLOW_LOG.cells([("attributes", elements.to_vec())]);
+        let error = rejection("attributes", lengths, |columns| columns.elements = elements);
+        assert_eq!(error, format!("column attributes {expected}"));
+    };
+    check(&[1, 0], &[1], "has 1 elements, but its lengths require 2");
+    check(&[], &[1, 1], "has 2 elements, but its lengths require 0");
+    check(&[u64::MAX, 2], &[1, 1], "contains 18446744073709551615, which is out of range");
+    check(&[1, 0], &[1, 2], "contains 2, which is out of range");
 }
 
 #[test]
@@ -116,10 +123,10 @@ proptest! {
         strings in prop::collection::vec("[a-c]{0,2}", 0..4),
         addresses in prop::collection::vec(prop::collection::vec(any::<u8>(), 4..5), 0..4),
     ) {
-        let fields = table.fields();
+        let fields = table.batch_fields().map(|declared| declared.field).collect::<Vec<_>>();
         prop_assume!(!fields.is_empty());
         let cells = columns.into_iter().map(|(at, cells)| (*at.get(&fields), cells)).collect();
-        let columns = Columns { strings, addresses, message: table.message, cells };
+        let columns = Columns { strings, addresses, elements: vec![], cells };
         if let Ok(rows) = label(table, 3, columns) {
             prop_assert_eq!(rows.len(), 3);
             prop_assert!(!rows.encode_native().is_empty());

@@ -26,7 +26,7 @@ fn label<const COLUMNS: usize>(
             ("client_pid", client(&|row| if row % 2 == 0 { 14 } else { 0 })),
         ]));
     }
-    let columns = Columns { strings, addresses, message: table.message, cells };
+    let columns = Columns { strings, addresses, elements: vec![], cells };
     let numbers = FakeDictionary::default();
     let snapshot = two_hosts(&numbers);
     let input = Input { snapshot: &snapshot, names: &numbers, id: ID };

@@ -79,7 +79,7 @@ impl Fixture {
 }
 
 fn batch(rows: u32) -> Batch {
-    metaflow_wire::encode_batch(0, 0, L7_FLOW_LOG.number, rows, &metaflow_wire::Columns::default())
+    metaflow_wire::encode_batch(0, 0, &L7_FLOW_LOG, rows, &metaflow_wire::Columns::default())
 }
 
 #[tokio::test]

@@ -7,7 +7,7 @@ use metaflow_wire::{BATCH_BYTES_MAX, Batch, PROTOCOL_VERSION};
 const SEGMENT_MAGIC: &[u8; 8] = b"MFSPOOL\x01";
 const RECORD_MAGIC: &[u8; 4] = b"MFR\x01";
 pub(super) const SEGMENT_HEADER: usize = 24;
-pub(super) const RECORD_HEADER: usize = 40;
+pub(super) const RECORD_HEADER: usize = 44;
 pub(super) const MARK: usize = 16;
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -44,6 +44,7 @@ pub(super) struct RecordHeader {
     pub uncompressed_bytes: u32,
     pub payload_crc: u32,
     pub payload_bytes: u32,
+    pub elements: u32,
 }
 
 impl RecordHeader {
@@ -68,6 +69,7 @@ pub(super) fn encode_record(batch: &Batch, buffer: &mut Vec<u8>) {
         crc,
         payload,
         resent: _,
+        elements,
     } = batch;
     let begin = buffer.len();
     buffer.extend_from_slice(RECORD_MAGIC);
@@ -78,6 +80,7 @@ pub(super) fn encode_record(batch: &Batch, buffer: &mut Vec<u8>) {
     buffer.extend_from_slice(&uncompressed_bytes.to_le_bytes());
     buffer.extend_from_slice(&crc.to_le_bytes());
     buffer.extend_from_slice(&u32::try_from(payload.len()).unwrap_or(u32::MAX).to_le_bytes());
+    buffer.extend_from_slice(&elements.to_le_bytes());
     let header_crc = crc32fast::hash(&buffer[begin..]);
     buffer.extend_from_slice(&header_crc.to_le_bytes());
     buffer.extend_from_slice(payload);
@@ -85,7 +88,7 @@ pub(super) fn encode_record(batch: &Batch, buffer: &mut Vec<u8>) {
 
 pub(super) fn decode_record_header(bytes: &[u8]) -> Option<RecordHeader> {
     let bytes = bytes.first_chunk::<RECORD_HEADER>()?;
-    if &bytes[..4] != RECORD_MAGIC || read_u32(bytes, 36)? != crc32fast::hash(&bytes[..36]) {
+    if &bytes[..4] != RECORD_MAGIC || read_u32(bytes, 40)? != crc32fast::hash(&bytes[..40]) {
         return None;
     }
     let header = RecordHeader {
@@ -96,6 +99,7 @@ pub(super) fn decode_record_header(bytes: &[u8]) -> Option<RecordHeader> {
         uncompressed_bytes: read_u32(bytes, 24)?,
         payload_crc: read_u32(bytes, 28)?,
         payload_bytes: read_u32(bytes, 32)?,
+        elements: read_u32(bytes, 36)?,
     };
     (header.payload_bytes as usize <= BATCH_BYTES_MAX).then_some(header)
 }
@@ -114,6 +118,7 @@ pub(super) fn decode_record(bytes: Bytes) -> Option<Batch> {
         crc: header.payload_crc,
         payload,
         resent: false,
+        elements: header.elements,
     })
 }
 

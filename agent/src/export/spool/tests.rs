@@ -20,6 +20,7 @@ fn batch(mark: u32, bytes: usize) -> Batch {
         seq: 0,
         table: L7_FLOW_LOG.number,
         rows: 10,
+        elements: 6,
         uncompressed_bytes: 9,
         crc: crc32fast::hash(&payload),
         payload,

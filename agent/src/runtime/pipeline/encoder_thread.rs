@@ -135,7 +135,7 @@ impl BatchEncoder {
     fn store(&mut self) {
         for chunk in self.emitter.take() {
             let Chunk { table, rows, columns } = chunk;
-            let batch = encode_batch(0, 0, table.number, rows, &columns);
+            let batch = encode_batch(0, 0, table, rows, &columns);
             // This is the wire format's limit; the emitter's own limits are far lower.
             if batch.payload.len() > BATCH_BYTES_MAX || batch.uncompressed_bytes as usize > COLUMNS_BYTES_MAX
             {

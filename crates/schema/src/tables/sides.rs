@@ -1,7 +1,7 @@
 //! Batch fields that describe each row's client and server. The labeler resolves all tags from them.
 
 use crate::{
-    column::{Field, SIDES},
+    column::{BatchField, Encoding, Field, SIDES},
     tags::RowSide,
 };
 
@@ -21,15 +21,24 @@ pub const INTERFACE: Field = SIDES + 8;
 pub const PID: Field = 1;
 
 /// The named fields that describe one side.
-pub(super) const fn of(end: RowSide) -> &'static [(&'static str, Field)] {
+pub(super) const fn of(end: RowSide) -> &'static [BatchField] {
+    const fn address(name: &'static str, field: Field) -> BatchField {
+        BatchField { name, field, encoding: Encoding::Address }
+    }
+    const fn number(name: &'static str, field: Field) -> BatchField {
+        BatchField { name, field, encoding: Encoding::Unsigned }
+    }
+    const CLIENT: &[BatchField] = &[address("client_ip", CLIENT_IP), number("client_pid", CLIENT_PID)];
+    const SERVER: &[BatchField] = &[
+        address("server_ip", SERVER_IP),
+        number("server_pid", SERVER_PID),
+        number("server_port", SERVER_PORT),
+        number("protocol", PROTOCOL),
+    ];
+    const PROCESS: &[BatchField] = &[number("pid", PID)];
     match end {
-        RowSide::Client => &[("client_ip", CLIENT_IP), ("client_pid", CLIENT_PID)],
-        RowSide::Server => &[
-            ("server_ip", SERVER_IP),
-            ("server_pid", SERVER_PID),
-            ("server_port", SERVER_PORT),
-            ("protocol", PROTOCOL),
-        ],
-        RowSide::Process => &[("pid", PID)],
+        RowSide::Client => CLIENT,
+        RowSide::Server => SERVER,
+        RowSide::Process => PROCESS,
     }
 }

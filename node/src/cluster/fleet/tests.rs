@@ -272,7 +272,7 @@ fn requests(names: &Dictionary) -> Rows {
     let columns = Columns {
         addresses: vec![vec![10, 0, 0, 1]],
         strings: vec![String::new()],
-        message: L7_FLOW_LOG.message,
+        elements: vec![],
         cells: L7_FLOW_LOG.cells([
             ("server_port", vec![6379; 3]),
             ("server_pid", vec![5, 0, 5]),

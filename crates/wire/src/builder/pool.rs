@@ -1,29 +1,16 @@
-//! Stores each distinct string and address in a batch once; rows refer to them by index. Interval keys intern
-//! their strings similarly.
+//! Stores each distinct string and address in a batch once; rows refer to them by index.
 
-use std::{borrow::Cow, collections::hash_map::Entry, net::IpAddr, sync::Arc};
+use std::{collections::hash_map::Entry, net::IpAddr};
 
-use metaflow_schema::texts;
-use rustc_hash::{FxHashMap, FxHashSet};
+use rustc_hash::FxHashMap;
 
-/// Maximum string length in a key column. Longer strings are useless for grouping and would let a client
-/// exhaust memory.
-pub(super) const KEY_TEXT_MAX: usize = 256;
 /// Size of the cache of recent strings, which avoids hashing because consecutive rows mostly repeat them.
 /// Must be a power of two.
 const RECENT: usize = 64;
-/// Maximum interned strings; the set is cleared when it is full.
-const SYMBOLS_MAX: usize = 65_536;
-
-/// Truncates a string, and counts it if it was too long.
-fn shortened<'a>(text: &'a str, bytes_max: usize, truncated: &mut u64) -> Cow<'a, str> {
-    *truncated += u64::from(text.len() > bytes_max);
-    texts::shortened(text, bytes_max)
-}
 
 /// The deduplicated strings and addresses of one batch.
 #[derive(Debug)]
-pub(super) struct Pool {
+pub struct Pool {
     strings: Vec<String>,
     string_indexes: FxHashMap<String, u32>,
     /// Indexes of recently used strings, by [`recent_slot`].
@@ -43,7 +30,8 @@ impl Default for Pool {
             strings: vec![String::new()],
             string_indexes: FxHashMap::default(),
             recent: [0; RECENT],
-            addresses: Vec::new(),
+            // Likewise, rows without an address get the unspecified one.
+            addresses: vec![vec![0; 16]],
             address_indexes: FxHashMap::default(),
             bytes: 0,
             shared_bytes: 0,
@@ -52,11 +40,11 @@ impl Default for Pool {
 }
 
 impl Pool {
-    pub(super) fn text(&mut self, text: &str, bytes_max: usize, truncated: &mut u64) -> u32 {
+    #[inline]
+    pub(super) fn text(&mut self, text: &str) -> u32 {
         if text.is_empty() {
             return 0;
         }
-        let text = &*shortened(text, bytes_max, truncated);
         let slot = recent_slot(text);
         let recent = self.recent[slot];
         // ClickHouse stores the string in every row, so each use counts.
@@ -70,6 +58,7 @@ impl Pool {
         index
     }
 
+    #[inline]
     fn intern(&mut self, text: &str) -> u32 {
         if let Some(index) = self.string_indexes.get(text) {
             self.shared_bytes += text.len();
@@ -83,6 +72,7 @@ impl Pool {
         index
     }
 
+    #[inline]
     pub(super) fn address(&mut self, address: IpAddr) -> u32 {
         match self.address_indexes.entry(address.to_canonical()) {
             Entry::Occupied(entry) => *entry.get(),
@@ -98,10 +88,12 @@ impl Pool {
         }
     }
 
+    #[inline]
     pub(super) fn bytes(&self) -> usize {
         self.bytes
     }
 
+    #[inline]
     pub(super) fn shared_bytes(&self) -> usize {
         self.shared_bytes
     }
@@ -112,30 +104,9 @@ impl Pool {
 }
 
 /// A cheap hash of the string's length and three of its bytes.
+#[inline]
 fn recent_slot(text: &str) -> usize {
     let byte = |at: usize| text.as_bytes().get(at).map_or(0, |byte| usize::from(*byte));
     let last = byte(text.len().saturating_sub(1));
     (text.len() ^ (byte(0) << 1) ^ (byte(text.len() / 2) << 2) ^ (last << 3)) % RECENT
-}
-
-/// Interns the strings in interval keys.
-#[derive(Debug, Default)]
-pub(super) struct Interner {
-    known: FxHashSet<Arc<str>>,
-}
-
-impl Interner {
-    /// Returns the interned string, and counts it if it was truncated.
-    pub(super) fn intern(&mut self, text: &str, truncated: &mut u64) -> Arc<str> {
-        let text = &*shortened(text, KEY_TEXT_MAX, truncated);
-        if let Some(symbol) = self.known.get(text) {
-            return Arc::clone(symbol);
-        }
-        if self.known.len() >= SYMBOLS_MAX {
-            self.known.clear();
-        }
-        let symbol: Arc<str> = text.into();
-        self.known.insert(Arc::clone(&symbol));
-        symbol
-    }
 }
