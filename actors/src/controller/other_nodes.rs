@@ -42,11 +42,7 @@ impl OtherHost {
         resources: &Resources,
     ) -> Result<Vec<Self>, dictionary::Error> {
         let mut found = Vec::with_capacity(hosts.len());
-        // A node of the previous release only tells the name.
-        let key = |host: &'_ wire::Host| {
-            if host.machine_id.is_empty() { host.name.clone() } else { host.machine_id.clone() }
-        };
-        let keys: Vec<String> = hosts.iter().map(key).collect();
+        let keys: Vec<String> = hosts.iter().map(|host| host.machine_id.clone()).collect();
         let is_new = |key: &str| dictionary.lookup(Kind::Host, key).is_none();
         let told = hosts.iter().zip(&keys).filter(|(host, key)| host.host_id != 0 && is_new(key));
         let told = told.map(|(host, key)| Entry { kind: Kind::Host, id: host.host_id, name: key.clone() });

@@ -272,7 +272,7 @@ async fn remote_host_keeps_its_id() {
         host_id,
         ..Default::default()
     };
-    // A node running the previous release sends no ID.
+    // A host without an ID gets one from this node.
     let told = vec![host("told", host_id), host("not told", 0)];
     controller.merge_hosts(NodeId::new(9).unwrap(), Some(told)).await.unwrap();
     assert_eq!(names.lookup(Kind::Host, "told"), Some(host_id));

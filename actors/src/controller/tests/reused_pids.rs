@@ -23,7 +23,7 @@ fn process_is_kept_after_pid_reuse() {
     let edits = facts.apply(delta(3, started_process("nginx", 5_000))).unwrap();
     assert_eq!(edits, [Edit::Earlier(PID, 1_000), Edit::Process(PID)]);
     assert_eq!((facts.running(), names(&facts)), (1, vec!["java".to_owned(), "nginx".to_owned()]));
-    // Agents running the previous release do not report process start times.
+    // The start time may be unknown.
     let old = wire::Process { started: 0, ..started_process("redis", 6_000) };
     assert_eq!(facts.apply(delta(4, old)), Ok(vec![Edit::Process(PID)]));
 

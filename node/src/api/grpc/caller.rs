@@ -1,9 +1,8 @@
 //! The identity of the agent on a connection.
 //!
 //! An agent sends Hello on its `Sync` stream and rows on `Ingest` over the same connection. The identity
-//! established by Hello therefore covers its rows, and agents of earlier releases need not send anything
-//! more. A machine may have several agent IDs that all resolve to it in the dictionary, so this stores the
-//! machine ID.
+//! established by Hello therefore covers its rows. A machine may have several agent IDs that all resolve to
+//! it in the dictionary, so this stores the machine ID.
 
 use std::{
     sync::{Arc, OnceLock},

@@ -82,7 +82,6 @@ pub(super) enum AgentCommand {
 struct AgentsResponse {
     agents: Vec<Object>,
     missing: Vec<MissingNode>,
-    /// Not sent by nodes of the previous release.
     #[serde(default)]
     warnings: Vec<String>,
 }
