@@ -26,7 +26,9 @@ fn label<const COLUMNS: usize>(
             ("client_pid", client(&|row| if row % 2 == 0 { 14 } else { 0 })),
         ]));
     }
-    let columns = Columns { strings, addresses, elements: vec![], cells };
+    // Tables with attributes get a single entry.
+    let elements = table.field("attributes").map(|field| (field, vec![4, 5])).into_iter().collect();
+    let columns = Columns { strings, addresses, cells, elements };
     let numbers = FakeDictionary::default();
     let snapshot = two_hosts(&numbers);
     let input = Input { snapshot: &snapshot, names: &numbers, id: ID };
@@ -53,7 +55,7 @@ fn requests_keep_every_column_and_tag_both_sides() {
             ("endpoint_id", vec![2, 3, 2, 2]),
             ("request_domain_id", vec![4; 4]),
             ("request_resource", vec![2, 3, 5, 0]),
-            ("attributes", vec![0, 5, 0, 0]),
+            ("attributes", vec![0, 1, 0, 0]),
             ("response_code", vec![200, -1, 404, 200].into_iter().map(zigzag).collect()),
             ("request_length", vec![10, 20, 30, 40]),
         ],
@@ -65,7 +67,9 @@ fn requests_keep_every_column_and_tag_both_sides() {
     assert_eq!(rows.column("response_code"), Some(&ColumnData::I32(vec![200, -1, 404, 200])));
     assert_eq!(rows.column("request_length"), Some(&ColumnData::U64(vec![10, 20, 30, 40])));
     assert_eq!(rows.column("request_resource"), Some(&texts(&["/a", "/b", "text \u{e9}", ""])));
-    assert_eq!(rows.column("attributes"), Some(&texts(&["", "text \u{e9}", "", ""])));
+    let Some(ColumnData::Map(offsets, parts)) = rows.column("attributes") else { panic!("no map") };
+    assert_eq!([0, 1, 2, 3].map(|row| offsets.range(row).len()), [0, 1, 0, 0]);
+    assert_eq!(parts.each_ref().map(|part| part.text(0)), ["shop", "text \u{e9}"]);
     let names =
         |kind, column: &str| (0..4).map(|row| numbers.name(kind, number(&rows, column, row))).collect();
     let endpoints: Vec<_> = names(Kind::Endpoint, "endpoint_id");
