@@ -128,7 +128,7 @@ fn hello(machine: &str) -> wire::Hello {
 fn tag_of_server(snapshot: &Snapshot, names: &Dictionary, agent_id: u32, tag: &str) -> u32 {
     let columns = wire::Columns {
         addresses: vec![vec![10, 0, 0, 1]],
-        message: APPLICATION_MAP_1S.message,
+        elements: vec![],
         cells: APPLICATION_MAP_1S.cells([("server_port", vec![80]), ("protocol", vec![6])]),
         ..Default::default()
     };
@@ -273,7 +273,7 @@ async fn remote_host_keeps_its_id() {
         host_id,
         ..Default::default()
     };
-    // A node running the previous release sends no ID.
+    // A host without an ID gets one from this node.
     let told = vec![host("told", host_id), host("not told", 0)];
     controller.merge_hosts(NodeId::new(9).unwrap(), Some(told)).await.unwrap();
     assert_eq!(names.lookup(Kind::Host, "told"), Some(host_id));

@@ -6,7 +6,7 @@ use std::{
     sync::{Arc, atomic::Ordering::Relaxed},
 };
 
-use metaflow_schema::{Table, tables::RETIRED};
+use metaflow_schema::Table;
 use metaflow_wire as wire;
 use tokio::time::Instant;
 
@@ -122,10 +122,6 @@ impl Core {
     /// Accepts, throttles or rejects a batch.
     pub fn batch(&mut self, batch: wire::Batch, mut permit: Permit, reply: AckSender) {
         let id = BatchId { agent_id: batch.agent_id, seq: batch.seq };
-        if RETIRED.contains(&batch.table) {
-            self.ack(&reply, Ack::Committed(id.seq));
-            return;
-        }
         if let Err(reason) = check(&batch) {
             self.metrics.rejected(u64::from(batch.rows));
             self.in_flight.reject(id, &reason);
@@ -231,18 +227,7 @@ impl Core {
 
 /// Validates what can be checked without decompressing; the labeler checks the rest.
 fn check(batch: &wire::Batch) -> Result<(), String> {
-    if !wire::is_supported_version(batch.protocol_version) {
-        return Err(wire::MalformedBatch::Version(batch.protocol_version).to_string());
-    }
-    if batch.payload.len() > wire::BATCH_BYTES_MAX {
-        return Err(wire::MalformedBatch::PayloadSize(batch.payload.len()).to_string());
-    }
-    if batch.rows > wire::BATCH_ROWS_MAX {
-        return Err(wire::MalformedBatch::Rows(batch.rows).to_string());
-    }
-    if batch.uncompressed_bytes as usize > wire::COLUMNS_BYTES_MAX {
-        return Err(wire::MalformedBatch::UncompressedSize(batch.uncompressed_bytes).to_string());
-    }
+    wire::check_header(batch).map_err(|error| error.to_string())?;
     if Table::from_number(batch.table).is_none() {
         return Err(Malformed::Table(batch.table).to_string());
     }

@@ -23,7 +23,7 @@ fn process_is_kept_after_pid_reuse() {
     let edits = facts.apply(delta(3, started_process("nginx", 5_000))).unwrap();
     assert_eq!(edits, [Edit::Earlier(PID, 1_000), Edit::Process(PID)]);
     assert_eq!((facts.running(), names(&facts)), (1, vec!["java".to_owned(), "nginx".to_owned()]));
-    // Agents running the previous release do not report process start times.
+    // The start time may be unknown.
     let old = wire::Process { started: 0, ..started_process("redis", 6_000) };
     assert_eq!(facts.apply(delta(4, old)), Ok(vec![Edit::Process(PID)]));
 
@@ -48,7 +48,7 @@ async fn late_rows_keep_their_process_name_across_restart() {
 
     let process = |snapshot: &Snapshot, second: u64| {
         let columns = wire::Columns {
-            message: APPLICATION_MAP_1S.message,
+            elements: vec![],
             cells: APPLICATION_MAP_1S.cells([("time", vec![second]), ("server_pid", vec![PID.into()])]),
             ..Default::default()
         };

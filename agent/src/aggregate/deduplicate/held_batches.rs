@@ -8,9 +8,10 @@
 use std::collections::VecDeque;
 
 use metaflow_schema::tables::L7_FLOW_LOG;
+use metaflow_wire::column_name;
 
 use crate::aggregate::Chunk;
-use crate::aggregate::columns::Builder;
+use crate::aggregate::columns::{Builder, Requests};
 use crate::aggregate::row_peers::RowPeers;
 
 /// How long a complete batch rests: longer than a view waits for a better one.
@@ -29,13 +30,13 @@ pub(in crate::aggregate) struct Row {
 
 #[derive(Debug)]
 pub(in crate::aggregate) struct RequestLog {
-    pub(in crate::aggregate) open: Builder,
+    pub(in crate::aggregate) open: Builder<Requests>,
     /// Number of the open batch.
     number: u64,
     /// How long the open batch will rest.
     rest_us: u64,
     /// Complete batches with the time when they can go; the oldest first.
-    resting: VecDeque<(u64, Builder)>,
+    resting: VecDeque<(u64, Builder<Requests>)>,
 }
 
 impl RequestLog {
@@ -59,7 +60,7 @@ impl RequestLog {
             age => self.resting.len().checked_sub(age).map(|at| &mut self.resting[at].1),
         };
         if let Some(builder) = builder {
-            builder.columns.set_in(row, "duplicate", true);
+            builder.columns.set_at(row, column_name!(duplicate), true);
         }
     }
 
