@@ -11,7 +11,7 @@ SELECT n0 AS c0, sum(a0) AS c1 FROM (SELECT g.*, n.name AS n0 FROM (SELECT kind,
 SELECT n0 AS c0, k1 AS c1 FROM (SELECT g.*, n.name AS n0 FROM (SELECT kind, id, name FROM flow_tag.dictionary WHERE kind = 42) AS n RIGHT ANY JOIN (SELECT endpoint_id AS k0, response_duration AS k1 FROM flow_log.`l7_flow_log`) AS g ON n.id = g.k0) ORDER BY c1 DESC, c0 LIMIT 10;
 
 --> SELECT pod_1, count() FROM l7_flow_log GROUP BY pod_1 ORDER BY 3
--- refused: no selected column has the number 3 (line 1, column 64); numbers of columns go from 1 to 2
+-- refused: column position 3 is out of range (line 1, column 64); positions range from 1 to 2
 
 --> SELECT count() FROM l7_flow_log WHERE request_resource LIKE '%*%' AND pod_1 LIKE 'my_web*'
 -- Metric count() []
@@ -48,7 +48,7 @@ SELECT DISTINCT n0 AS c0, k1 AS c1 FROM (SELECT g.*, n.name AS n0 FROM (SELECT k
 SELECT DISTINCT response_code AS c0 FROM flow_log.`l7_flow_log` ORDER BY c0 LIMIT 10000;
 
 --> SELECT DISTINCT response_code FROM l7_flow_log ORDER BY pod_1
--- refused: ordered by what is not selected (line 1, column 57); select it: with DISTINCT, SLIMIT or filled buckets, only selected columns order
+-- refused: ORDER BY expression is not selected (line 1, column 57); add it to SELECT: with DISTINCT, SLIMIT or filled buckets, only selected columns can be used in ORDER BY
 
 --> SELECT pod_1, count() AS c FROM l7_flow_log GROUP BY pod_1 HAVING pod_1 LIKE 'web%' OR c > 10
 -- Tag pod_1 []
@@ -70,7 +70,7 @@ SELECT k0 AS c0, sum(a0) AS c1 FROM (SELECT g.*, n.name AS n0 FROM (SELECT kind,
 SELECT if((startsWith(toString(ip_1), '::ffff:') AND isIPv4String(substring(toString(ip_1), 8))), substring(toString(ip_1), 8), toString(ip_1)) AS c0, transform(response_status, [0, 2, 3, 4, 5], ['normal', 'timeout', 'server error', 'client error', 'unknown'], toString(response_status)) AS c1, count() AS c2 FROM flow_log.`l7_flow_log` WHERE (duplicate = 0) GROUP BY ip_1, response_status HAVING (((ip_1 >= toIPv6('::ffff:10.0.0.0')) AND (ip_1 <= toIPv6('::ffff:10.255.255.255'))) AND NOT (response_status = 0)) LIMIT 10000;
 
 --> SELECT pod_1, count() FROM l7_flow_log GROUP BY pod_1 HAVING pod_0 = 'a'
--- refused: compared, but not grouped by (line 1, column 62); add it to GROUP BY, or compare it in WHERE, which chooses rows
+-- refused: HAVING expression is not in GROUP BY (line 1, column 62); add it to GROUP BY, or filter rows with WHERE instead
 
 --> SELECT "pod_1" AS "my pod", count() FROM "l7_flow_log" GROUP BY "my pod" HAVING "my pod" = "web"
 -- Tag my pod []
@@ -79,7 +79,7 @@ SELECT if((startsWith(toString(ip_1), '::ffff:') AND isIPv4String(substring(toSt
 SELECT n0 AS c0, sum(a0) AS c1 FROM (SELECT g.*, n.name AS n0 FROM (SELECT kind, id, shown AS name FROM flow_tag.ids WHERE kind = 11) AS n RIGHT ANY JOIN (SELECT pod_id_1 AS k0, count() AS a0 FROM flow_log.`l7_flow_log` WHERE (duplicate = 0) GROUP BY k0) AS g ON n.id = g.k0) GROUP BY c0 HAVING (n0 = 'web') LIMIT 10000;
 
 --> SELECT count() FROM l7_flow_log WHERE pod_0 = "pod_1"
--- refused: not a value (line 1, column 47); put texts in single quotes; a tag is compared with values, not with other tags
+-- refused: expected a literal value (line 1, column 47); put strings in single quotes; a tag can only be compared with values, not with other tags
 
 --> SELECT countIf(response_code >= 500) / count() AS share, avgIf(rrt, pod_1 = 'a') FROM l7_flow_log
 -- Metric share []
@@ -92,7 +92,7 @@ SELECT (countIf((response_code >= 500)) / nullIf(count(), 0)) AS c0, (sumIf(resp
 -- Metric sumIf(request, pod = 'a') [requests]
 -- Metric maxIf(request, pod = 'a') [requests]
 -- at most 10000 rows
--- note: the latest minute is missing; time > now() - 3600 has all up to now
+-- note: the current minute is not included; add time > now() - 3600 to get the latest data
 SELECT multiIf((k0 = 255), if((startsWith(toString(k2), '::ffff:') AND isIPv4String(substring(toString(k2), 8))), substring(toString(k2), 8), toString(k2)), (k0 = 254), 'internet', n0) AS c0, sum(a0) AS c1, arrayReduce('maxOrNull', tupleElement(sumMappedArraysIfMerge(a1), 2)) AS c2 FROM (SELECT g.*, n.name AS n0 FROM (SELECT kind, id, shown AS name FROM flow_tag.ids WHERE kind < 40) AS n RIGHT ANY JOIN (SELECT auto_service_type_1 AS k0, auto_service_id_1 AS k1, if((auto_service_type_1 = 255), ip_1, toIPv6('::')) AS k2, sumIf(request, pod_id_1 IN (SELECT id FROM flow_tag.ids WHERE ((kind = 11) AND ((name = 'a') OR (shown = 'a'))))) AS a0, sumMappedArraysIfState([intDiv(toUnixTimestamp(time), 60)], [request], pod_id_1 IN (SELECT id FROM flow_tag.ids WHERE ((kind = 11) AND ((name = 'a') OR (shown = 'a'))))) AS a1 FROM flow_metrics.`application_map.1m` WHERE (duplicate = 0) GROUP BY k0, k1, k2) AS g ON n.kind = g.k0 AND n.id = g.k1) GROUP BY c0 LIMIT 10000;
 
 --> SELECT quantile(0.9)(rrt), median(rrt), topK(3)(pod_1), round(avg(rrt), 2) FROM l7_flow_log
@@ -114,7 +114,7 @@ SELECT count() AS c0 FROM flow_log.`l7_flow_log` WHERE ((((response_duration / 1
 SELECT count() AS c0 FROM flow_log.`l7_flow_log` WHERE ((((ip_0 >= toIPv6('::ffff:10.0.0.1')) AND (ip_0 <= toIPv6('::ffff:10.0.0.9'))) OR ((ip_1 >= toIPv6('::ffff:10.0.0.1')) AND (ip_1 <= toIPv6('::ffff:10.0.0.9')))) AND (duplicate = 0)) LIMIT 10000;
 
 --> SELECT count() FROM l7_flow_log WHERE lower(pod_1) = 'a'
--- refused: lower is not accepted in WHERE (line 1, column 39); compare the tag or metric itself, e.g. time >= '2026-01-02', pod ILIKE 'web%'; what is counted of groups belongs into HAVING
+-- refused: lower is not supported in WHERE (line 1, column 39); compare the tag or metric directly, e.g. time >= '2026-01-02', pod ILIKE 'web%'; conditions on aggregates belong in HAVING
 
 --> SHOW TAG pod VALUES FROM application WHERE pod ILIKE 'web%' AND pod NOT IN ('web', 'Web')
 -- Tag value []

@@ -8,7 +8,7 @@ SELECT multiIf((k0 = 255), if((startsWith(toString(k2), '::ffff:') AND isIPv4Str
 --> SELECT Sum(byte) FROM network
 -- Metric Sum(byte) [bytes]
 -- at most 10000 rows
--- note: the latest minute is missing; time > now() - 3600 has all up to now
+-- note: the current minute is not included; add time > now() - 3600 to get the latest data
 SELECT sum((byte_tx + byte_rx)) AS c0 FROM flow_metrics.`network_map.1m` WHERE (duplicate = 0) LIMIT 10000;
 
 --> select Sum(byte)/Time_interval as sum_byte, time(time, 120) as time_120 from l4_flow_log group by time_120 having Sum(byte)>=0 limit 10 offset 20
@@ -79,7 +79,7 @@ SELECT c0, c1 FROM (SELECT n0 AS c0, sum(a0) AS c1 FROM (SELECT g.*, n.name AS n
 -- Tag auto_service_type_1 []
 -- Metric Sum(byte) [bytes]
 -- at most 10000 rows
--- note: the latest minute is missing; time > now() - 3600 has all up to now
+-- note: the current minute is not included; add time > now() - 3600 to get the latest data
 SELECT transform(k0, [255, 254, 1, 2, 3, 4, 5, 6, 7, 8, 9, 10, 11, 12, 13, 14, 15, 16, 17, 18, 19, 20, 40, 41, 42, 43, 44, 45, 46], ['ip', 'internet', 'region', 'az', 'host', 'chost', 'vpc', 'subnet', 'pod_cluster', 'pod_node', 'pod_ns', 'pod_group', 'pod', 'pod_service', 'process', 'container', 'unit', 'agent', 'service', 'pod_ingress', 'lb', 'natgw', 'request_type', 'request_domain', 'endpoint', 'version', 'user_agent', 'response_exception', 'interface'], toString(k0)) AS c0, k1 AS c1, k0 AS c2, sum(a0) AS c3 FROM (SELECT g.*, n.name AS n0 FROM (SELECT kind, id, shown AS name FROM flow_tag.ids WHERE kind < 40) AS n RIGHT ANY JOIN (SELECT auto_service_type_1 AS k0, (l3_epc_id_0 = 4294967294) AS k1, auto_service_id_1 AS k2, if((auto_service_type_1 = 255), ip_1, toIPv6('::')) AS k3, sum((byte_tx + byte_rx)) AS a0 FROM flow_metrics.`network_map.1m` WHERE (duplicate = 0) GROUP BY k0, k1, k2, k3) AS g ON n.kind = g.k0 AND n.id = g.k2) GROUP BY multiIf((k0 = 255), if((startsWith(toString(k3), '::ffff:') AND isIPv4String(substring(toString(k3), 8))), substring(toString(k3), 8), toString(k3)), (k0 = 254), 'internet', n0), c2, c1 LIMIT 10000;
 
 --> SELECT time(time, 60, 1, 0) AS t, auto_service_1, Sum(request) AS r FROM application WHERE time >= 1699999600 AND time <= 1700000000 GROUP BY t, auto_service_1 ORDER BY t DESC LIMIT 100
@@ -133,14 +133,14 @@ SELECT c0, c1, c2, c3 FROM (SELECT (intDiv(toUnixTimestamp(time), 10) * 10) AS c
 -- Metric PercentileIf(rrt, 0.5, l7_protocol = 20) [us]
 -- Metric Avg(rrt) [us]
 -- at most 10000 rows
--- note: the latest minute is missing; time > now() - 3600 has all up to now
+-- note: the current minute is not included; add time > now() - 3600 to get the latest data
 SELECT multiIf((k0 = 255), if((startsWith(toString(k2), '::ffff:') AND isIPv4String(substring(toString(k2), 8))), substring(toString(k2), 8), toString(k2)), (k0 = 254), 'internet', n0) AS c0, least(quantileExactWeightedArrayOrNullIfMerge(0.99)(a0), max(a1)) AS c1, (((sum(a2) + sum(a3)) / 2) / nullIf(sum(a4), 0)) AS c2, least(quantileExactWeightedArrayOrNullIfMerge(0.5)(a5), max(a6)) AS c3, (sum(a7) / nullIf(sum(a4), 0)) AS c4 FROM (SELECT g.*, n.name AS n0 FROM (SELECT kind, id, shown AS name FROM flow_tag.ids WHERE kind < 40) AS n RIGHT ANY JOIN (SELECT auto_service_type_1 AS k0, auto_service_id_1 AS k1, if((auto_service_type_1 = 255), ip_1, toIPv6('::')) AS k2, quantileExactWeightedArrayOrNullIfState(0.99)((if(rrt_histogram = '', [exp2(round(8 * log2(rrt_sum / rrt_count)) / 8)], arrayMap(n -> 4 * exp2((toUInt64OrZero(n) % 100 + 0.5) / 4), splitByChar(',', rrt_histogram)))), (if(rrt_histogram = '', [toUInt64(rrt_count)], arrayMap(n -> intDiv(toUInt64OrZero(n), 100), splitByChar(',', rrt_histogram)))), (rrt_count > 0)) AS a0, maxOrNullIf(rrt_max, (rrt_count > 0)) AS a1, sum(arraySum((d, n) -> if((d <= 500.0), n, 0), (if(rrt_histogram = '', [exp2(round(8 * log2(rrt_sum / rrt_count)) / 8)], arrayMap(n -> 4 * exp2((toUInt64OrZero(n) % 100 + 0.5) / 4), splitByChar(',', rrt_histogram)))), (if(rrt_histogram = '', [toUInt64(rrt_count)], arrayMap(n -> intDiv(toUInt64OrZero(n), 100), splitByChar(',', rrt_histogram)))))) AS a2, sum(arraySum((d, n) -> if((d <= 2000.0), n, 0), (if(rrt_histogram = '', [exp2(round(8 * log2(rrt_sum / rrt_count)) / 8)], arrayMap(n -> 4 * exp2((toUInt64OrZero(n) % 100 + 0.5) / 4), splitByChar(',', rrt_histogram)))), (if(rrt_histogram = '', [toUInt64(rrt_count)], arrayMap(n -> intDiv(toUInt64OrZero(n), 100), splitByChar(',', rrt_histogram)))))) AS a3, sum(rrt_count) AS a4, quantileExactWeightedArrayOrNullIfState(0.5)((if(rrt_histogram = '', [exp2(round(8 * log2(rrt_sum / rrt_count)) / 8)], arrayMap(n -> 4 * exp2((toUInt64OrZero(n) % 100 + 0.5) / 4), splitByChar(',', rrt_histogram)))), (if(rrt_histogram = '', [toUInt64(rrt_count)], arrayMap(n -> intDiv(toUInt64OrZero(n), 100), splitByChar(',', rrt_histogram)))), ((rrt_count > 0) AND (l7_protocol = 20))) AS a5, maxOrNullIf(rrt_max, ((rrt_count > 0) AND (l7_protocol = 20))) AS a6, sum(rrt_sum) AS a7 FROM flow_metrics.`application_map.1m` WHERE (duplicate = 0) GROUP BY k0, k1, k2) AS g ON n.kind = g.k0 AND n.id = g.k1) GROUP BY c0 LIMIT 10000;
 
 --> SELECT Percentile(rtt, 0.99), Apdex(rtt, 500) FROM network
 -- Metric Percentile(rtt, 0.99) [us]
 -- Metric Apdex(rtt, 500) []
 -- at most 10000 rows
--- note: the latest minute is missing; time > now() - 3600 has all up to now
+-- note: the current minute is not included; add time > now() - 3600 to get the latest data
 SELECT quantileTDigestWeightedOrNullIf(0.99)((rtt_sum / rtt_count), rtt_count, (rtt_count > 0)) AS c0, (((countIf(((rtt_count > 0) AND ((rtt_sum / rtt_count) <= 500.0))) + countIf(((rtt_count > 0) AND ((rtt_sum / rtt_count) <= 2000.0)))) / 2) / nullIf(countIf((rtt_count > 0)), 0)) AS c1 FROM flow_metrics.`network_map.1m` WHERE (duplicate = 0) LIMIT 10000;
 
 --> SELECT host.os, tag.team_0, Sum(request) FROM application_map GROUP BY host.os, tag.team_0 HAVING host.os LIKE 'Debian%' ORDER BY host.os
@@ -148,7 +148,7 @@ SELECT quantileTDigestWeightedOrNullIf(0.99)((rtt_sum / rtt_count), rtt_count, (
 -- Tag tag.team_0 []
 -- Metric Sum(request) [requests]
 -- at most 10000 rows
--- note: the latest minute is missing; time > now() - 3600 has all up to now
+-- note: the current minute is not included; add time > now() - 3600 to get the latest data
 SELECT n0 AS c0, n1 AS c1, sum(a0) AS c2 FROM (SELECT g.*, n.name AS n1 FROM (SELECT kind, id, arrayElement(attributes, 'tag.team') AS name FROM flow_tag.ids WHERE kind = 3) AS n RIGHT ANY JOIN (SELECT g.*, n.name AS n0 FROM (SELECT kind, id, arrayElement(attributes, 'os') AS name FROM flow_tag.ids WHERE kind = 3) AS n RIGHT ANY JOIN (SELECT host_id_1 AS k0, host_id_0 AS k1, sum(request) AS a0 FROM flow_metrics.`application_map.1m` WHERE (duplicate = 0) GROUP BY k0, k1) AS g ON n.id = g.k0) AS g ON n.id = g.k1) GROUP BY c0, c1 HAVING like(toString(n0), 'Debian%') ORDER BY toFloat64OrNull(c0), c0 LIMIT 10000;
 
 --> SELECT start_time, container.image FROM l7_flow_log WHERE time > now() - 60 LIMIT 5
@@ -160,7 +160,7 @@ SELECT k0 AS c0, n0 AS c1 FROM (SELECT g.*, n.name AS n0 FROM (SELECT kind, id, 
 --> SELECT Uniq(auto_instance) AS instances FROM application
 -- Metric instances []
 -- at most 10000 rows
--- note: the latest minute is missing; time > now() - 3600 has all up to now
+-- note: the current minute is not included; add time > now() - 3600 to get the latest data
 SELECT uniqIf(auto_instance_type_1, auto_instance_id_1, if((auto_instance_type_1 = 255), ip_1, toIPv6('::')), host_id_1, (auto_instance_type_1 != 0)) AS c0 FROM flow_metrics.`application_map.1m` WHERE (duplicate = 0) LIMIT 10000;
 
 --> SELECT k8s.label.app_0, k8s.label.app, Sum(request) FROM application_map GROUP BY k8s.label.app_0, k8s.label.app HAVING k8s.label.app != ''
@@ -168,7 +168,7 @@ SELECT uniqIf(auto_instance_type_1, auto_instance_id_1, if((auto_instance_type_1
 -- Tag k8s.label.app []
 -- Metric Sum(request) [requests]
 -- at most 10000 rows
--- note: the latest minute is missing; time > now() - 3600 has all up to now
+-- note: the current minute is not included; add time > now() - 3600 to get the latest data
 SELECT n0 AS c0, n1 AS c1, sum(a0) AS c2 FROM (SELECT g.*, n.name AS n1 FROM (SELECT kind, id, arrayElement(attributes, 'label.app') AS name FROM flow_tag.ids WHERE kind < 40) AS n RIGHT ANY JOIN (SELECT g.*, n.name AS n0 FROM (SELECT kind, id, arrayElement(attributes, 'label.app') AS name FROM flow_tag.ids WHERE kind < 40) AS n RIGHT ANY JOIN (SELECT multiIf((pod_id_0 != 0), 11, (pod_group_id_0 != 0), 10, 12) AS k0, multiIf((pod_id_0 != 0), pod_id_0, (pod_group_id_0 != 0), pod_group_id_0, pod_service_id_0) AS k1, multiIf((pod_id_1 != 0), 11, (pod_group_id_1 != 0), 10, 12) AS k2, multiIf((pod_id_1 != 0), pod_id_1, (pod_group_id_1 != 0), pod_group_id_1, pod_service_id_1) AS k3, sum(request) AS a0 FROM flow_metrics.`application_map.1m` WHERE (duplicate = 0) GROUP BY k0, k1, k2, k3) AS g ON n.kind = g.k0 AND n.id = g.k1) AS g ON n.kind = g.k2 AND n.id = g.k3) GROUP BY c0, c1 HAVING NOT (toString(n1) = '') LIMIT 10000;
 
 --> SELECT cloud.tag.team, pod_ns.label.owner FROM l7_flow_log LIMIT 5
@@ -181,7 +181,7 @@ SELECT n0 AS c0, n1 AS c1 FROM (SELECT g.*, n.name AS n1 FROM (SELECT kind, id, 
 -- Tag k8s.label []
 -- Metric Sum(request) [requests]
 -- at most 10000 rows
--- note: the latest minute is missing; time > now() - 3600 has all up to now
+-- note: the current minute is not included; add time > now() - 3600 to get the latest data
 SELECT n0 AS c0, sum(a0) AS c1 FROM (SELECT g.*, n.name AS n0 FROM (SELECT kind, id, transform(replaceAll(toJSONString(mapApply((k, v) -> (substring(k, 7), v), mapFilter((k, v) -> startsWith(k, 'label.'), attributes))), '\\/', '/'), ['{}'], ['']) AS name FROM flow_tag.ids WHERE kind < 40) AS n RIGHT ANY JOIN (SELECT multiIf((pod_id_1 != 0), 11, (pod_group_id_1 != 0), 10, 12) AS k0, multiIf((pod_id_1 != 0), pod_id_1, (pod_group_id_1 != 0), pod_group_id_1, pod_service_id_1) AS k1, sum(request) AS a0 FROM flow_metrics.`application_map.1m` WHERE ((host_id_1 IN (SELECT id FROM flow_tag.dictionary WHERE (kind = 3) AND (kind, name) IN (SELECT kind, key FROM flow_tag.resources FINAL WHERE (kind = 3) AND like(transform(replaceAll(toJSONString(mapApply((k, v) -> (substring(k, 5), v), mapFilter((k, v) -> startsWith(k, 'tag.'), attributes))), '\\/', '/'), ['{}'], ['']), '%shop%'))) OR (NOT (host_id_1 IN (SELECT id FROM flow_tag.dictionary WHERE (kind = 3) AND (kind, name) IN (SELECT kind, key FROM flow_tag.resources FINAL WHERE (kind = 3) AND (transform(replaceAll(toJSONString(mapApply((k, v) -> (substring(k, 5), v), mapFilter((k, v) -> startsWith(k, 'tag.'), attributes))), '\\/', '/'), ['{}'], ['']) != '')))) AND like('', '%shop%'))) AND (duplicate = 0)) GROUP BY k0, k1) AS g ON n.kind = g.k0 AND n.id = g.k1) GROUP BY c0 LIMIT 10000;
 
 --> SELECT `pod_ns_1` AS `pod_ns`, `unit_1` AS `unit`, `container.image_1` AS `container.image`, `k8s.label_1` AS `k8s.label`, `tag_1` AS `tag`, Sum(request) AS requests FROM application_map WHERE auto_service_1 = 'web' GROUP BY ALL ORDER BY requests DESC LIMIT 200
@@ -192,7 +192,7 @@ SELECT n0 AS c0, sum(a0) AS c1 FROM (SELECT g.*, n.name AS n0 FROM (SELECT kind,
 -- Tag tag []
 -- Metric requests [requests]
 -- at most 200 rows
--- note: the latest minute is missing; time > now() - 3600 has all up to now
+-- note: the current minute is not included; add time > now() - 3600 to get the latest data
 SELECT n0 AS c0, n1 AS c1, n2 AS c2, n3 AS c3, n4 AS c4, sum(a0) AS c5 FROM (SELECT g.*, n.name AS n4 FROM (SELECT kind, id, transform(replaceAll(toJSONString(mapApply((k, v) -> (substring(k, 5), v), mapFilter((k, v) -> startsWith(k, 'tag.'), attributes))), '\\/', '/'), ['{}'], ['']) AS name FROM flow_tag.ids WHERE kind = 3) AS n RIGHT ANY JOIN (SELECT g.*, n.name AS n3 FROM (SELECT kind, id, transform(replaceAll(toJSONString(mapApply((k, v) -> (substring(k, 7), v), mapFilter((k, v) -> startsWith(k, 'label.'), attributes))), '\\/', '/'), ['{}'], ['']) AS name FROM flow_tag.ids WHERE kind < 40) AS n RIGHT ANY JOIN (SELECT g.*, n.name AS n2 FROM (SELECT kind, id, arrayElement(attributes, 'image') AS name FROM flow_tag.ids WHERE kind = 14) AS n RIGHT ANY JOIN (SELECT g.*, n.name AS n1 FROM (SELECT kind, id, name FROM flow_tag.dictionary WHERE kind = 15) AS n RIGHT ANY JOIN (SELECT g.*, n.name AS n0 FROM (SELECT kind, id, shown AS name FROM flow_tag.ids WHERE kind = 9) AS n RIGHT ANY JOIN (SELECT pod_ns_id_1 AS k0, unit_id_1 AS k1, container_id_1 AS k2, multiIf((pod_id_1 != 0), 11, (pod_group_id_1 != 0), 10, 12) AS k3, multiIf((pod_id_1 != 0), pod_id_1, (pod_group_id_1 != 0), pod_group_id_1, pod_service_id_1) AS k4, host_id_1 AS k5, sum(request) AS a0 FROM flow_metrics.`application_map.1m` WHERE ((auto_service_type_1, auto_service_id_1) IN (SELECT kind, id FROM flow_tag.ids WHERE ((kind < 40) AND ((name = 'web') OR (shown = 'web')))) AND (duplicate = 0)) GROUP BY k0, k1, k2, k3, k4, k5) AS g ON n.id = g.k0) AS g ON n.id = g.k1) AS g ON n.id = g.k2) AS g ON n.kind = g.k3 AND n.id = g.k4) AS g ON n.id = g.k5) GROUP BY c0, c1, c2, c3, c4 ORDER BY c5 DESC LIMIT 200;
 
 --> SELECT TopK(k8s.label.app, 3), Uniq(host.os_1), Any(k8s.container.name) FROM application_map
@@ -200,7 +200,7 @@ SELECT n0 AS c0, n1 AS c1, n2 AS c2, n3 AS c3, n4 AS c4, sum(a0) AS c5 FROM (SEL
 -- Metric Uniq(host.os_1) []
 -- Tag Any(k8s.container.name) []
 -- at most 10000 rows
--- note: the latest minute is missing; time > now() - 3600 has all up to now
+-- note: the current minute is not included; add time > now() - 3600 to get the latest data
 SELECT arrayStringConcat(arrayMap((x) -> toString(tupleElement(x, 1)), topKIf(3)(tuple(transform(((multiIf((pod_id_1 != 0), 11, (pod_group_id_1 != 0), 10, 12) * 4294967296) + multiIf((pod_id_1 != 0), pod_id_1, (pod_group_id_1 != 0), pod_group_id_1, pod_service_id_1)), tupleElement((SELECT tuple(groupArray(k), groupArray(v)) FROM (SELECT ((kind * 4294967296) + id) AS k, arrayElement(attributes, 'label.app') AS v FROM flow_tag.ids WHERE kind IN (11, 10, 12) AND v != '')), 1), tupleElement((SELECT tuple(groupArray(k), groupArray(v)) FROM (SELECT ((kind * 4294967296) + id) AS k, arrayElement(attributes, 'label.app') AS v FROM flow_tag.ids WHERE kind IN (11, 10, 12) AND v != '')), 2), '')), (transform(((multiIf((pod_id_1 != 0), 11, (pod_group_id_1 != 0), 10, 12) * 4294967296) + multiIf((pod_id_1 != 0), pod_id_1, (pod_group_id_1 != 0), pod_group_id_1, pod_service_id_1)), tupleElement((SELECT tuple(groupArray(k), groupArray(v)) FROM (SELECT ((kind * 4294967296) + id) AS k, arrayElement(attributes, 'label.app') AS v FROM flow_tag.ids WHERE kind IN (11, 10, 12) AND v != '')), 1), tupleElement((SELECT tuple(groupArray(k), groupArray(v)) FROM (SELECT ((kind * 4294967296) + id) AS k, arrayElement(attributes, 'label.app') AS v FROM flow_tag.ids WHERE kind IN (11, 10, 12) AND v != '')), 2), '') != ''))), ',') AS c0, uniqIf(transform(((3 * 4294967296) + host_id_1), tupleElement((SELECT tuple(groupArray(k), groupArray(v)) FROM (SELECT ((kind * 4294967296) + id) AS k, arrayElement(attributes, 'os') AS v FROM flow_tag.ids WHERE (kind = 3) AND v != '')), 1), tupleElement((SELECT tuple(groupArray(k), groupArray(v)) FROM (SELECT ((kind * 4294967296) + id) AS k, arrayElement(attributes, 'os') AS v FROM flow_tag.ids WHERE (kind = 3) AND v != '')), 2), ''), (transform(((3 * 4294967296) + host_id_1), tupleElement((SELECT tuple(groupArray(k), groupArray(v)) FROM (SELECT ((kind * 4294967296) + id) AS k, arrayElement(attributes, 'os') AS v FROM flow_tag.ids WHERE (kind = 3) AND v != '')), 1), tupleElement((SELECT tuple(groupArray(k), groupArray(v)) FROM (SELECT ((kind * 4294967296) + id) AS k, arrayElement(attributes, 'os') AS v FROM flow_tag.ids WHERE (kind = 3) AND v != '')), 2), '') != '')) AS c1, tupleElement(anyIf(tuple(transform(((14 * 4294967296) + container_id_1), tupleElement((SELECT tuple(groupArray(k), groupArray(v)) FROM (SELECT ((kind * 4294967296) + id) AS k, arrayElement(attributes, 'label.io.kubernetes.container.name') AS v FROM flow_tag.ids WHERE (kind = 14) AND v != '')), 1), tupleElement((SELECT tuple(groupArray(k), groupArray(v)) FROM (SELECT ((kind * 4294967296) + id) AS k, arrayElement(attributes, 'label.io.kubernetes.container.name') AS v FROM flow_tag.ids WHERE (kind = 14) AND v != '')), 2), '')), (transform(((14 * 4294967296) + container_id_1), tupleElement((SELECT tuple(groupArray(k), groupArray(v)) FROM (SELECT ((kind * 4294967296) + id) AS k, arrayElement(attributes, 'label.io.kubernetes.container.name') AS v FROM flow_tag.ids WHERE (kind = 14) AND v != '')), 1), tupleElement((SELECT tuple(groupArray(k), groupArray(v)) FROM (SELECT ((kind * 4294967296) + id) AS k, arrayElement(attributes, 'label.io.kubernetes.container.name') AS v FROM flow_tag.ids WHERE (kind = 14) AND v != '')), 2), '') != '')), 1) AS c2 FROM flow_metrics.`application_map.1m` WHERE (duplicate = 0) LIMIT 10000;
 
 --> SELECT k8s.pod.uid_0, k8s.container.name_1, Sum(request) FROM application_map GROUP BY 1, 2
@@ -208,7 +208,7 @@ SELECT arrayStringConcat(arrayMap((x) -> toString(tupleElement(x, 1)), topKIf(3)
 -- Tag k8s.container.name_1 []
 -- Metric Sum(request) [requests]
 -- at most 10000 rows
--- note: the latest minute is missing; time > now() - 3600 has all up to now
+-- note: the current minute is not included; add time > now() - 3600 to get the latest data
 SELECT n0 AS c0, n1 AS c1, sum(a0) AS c2 FROM (SELECT g.*, n.name AS n1 FROM (SELECT kind, id, arrayElement(attributes, 'label.io.kubernetes.container.name') AS name FROM flow_tag.ids WHERE kind = 14) AS n RIGHT ANY JOIN (SELECT g.*, n.name AS n0 FROM (SELECT kind, id, arrayElement(attributes, 'uid') AS name FROM flow_tag.ids WHERE kind = 11) AS n RIGHT ANY JOIN (SELECT pod_id_0 AS k0, container_id_1 AS k1, sum(request) AS a0 FROM flow_metrics.`application_map.1m` WHERE (duplicate = 0) GROUP BY k0, k1) AS g ON n.id = g.k0) AS g ON n.id = g.k1) GROUP BY c0, c1 LIMIT 10000;
 
 --> SELECT attribute.db.response.returned_rows, attribute, endpoint FROM l7_flow_log WHERE time > now() - 60 LIMIT 5

@@ -8,16 +8,16 @@
 
 --> SHOW TABLES
 -- name | database | datasources | description
--- l4_flow_log | flow_log | l4_flow_log | Flows: a row for each minute of a flow and for its end
--- l7_flow_log | flow_log | l7_flow_log | Requests: a row for each request with its response
--- network | flow_metrics | network.1s,network.1m | Network metrics of each service
--- network_map | flow_metrics | network_map.1s,network_map.1m | Network metrics of each client and service
--- application | flow_metrics | application.1s,application.1m | Request metrics of each service
--- application_map | flow_metrics | application_map.1s,application_map.1m | Request metrics of each client and service
--- in_process | profile | in_process | Profiles: time that a process spent in a stack of functions, every few seconds
--- file_event | event | file_event | Files: a row for each slow read, write or sync
--- process_event | event | process_event | Processes: a row for each start, program, deadly signal, lack of memory and exit
--- device | host | device | Disks and network interfaces: what each did, every ten seconds
+-- l4_flow_log | flow_log | l4_flow_log | Flows: one row per flow per minute, and one when it closes
+-- l7_flow_log | flow_log | l7_flow_log | Requests: one row per request and its response
+-- network | flow_metrics | network.1s,network.1m | Network metrics by service
+-- network_map | flow_metrics | network_map.1s,network_map.1m | Network metrics by client and service
+-- application | flow_metrics | application.1s,application.1m | Request metrics by service
+-- application_map | flow_metrics | application_map.1s,application_map.1m | Request metrics by client and service
+-- in_process | profile | in_process | Profiles: time that a process spent in each call stack, reported every few seconds
+-- file_event | event | file_event | File events: one row per slow read, write or sync
+-- process_event | event | process_event | Process events: one row per start, exec, fatal signal, out-of-memory event and exit
+-- device | host | device | Disk and network interface activity, reported every ten seconds
 
 --> SHOW TAG pod VALUES FROM application
 -- Tag value []
@@ -46,34 +46,34 @@ SELECT min(k0) AS c0, n0 AS c1 FROM (SELECT g.*, n.name AS n0 FROM (SELECT kind,
 --> SHOW TAG tap_side VALUES FROM l7_flow_log
 -- value | display_name | description
 -- 0 | rest | neither client nor server is known to be on this host
--- 1 | c | network interface of the client
--- 2 | s | network interface of the server
--- 3 | c-p | process of the client
--- 4 | s-p | process of the server
--- 5 | local | both ends are on this host (loopback)
+-- 1 | c | client's network interface
+-- 2 | s | server's network interface
+-- 3 | c-p | client process
+-- 4 | s-p | server process
+-- 5 | local | client and server are both on this host (loopback)
 
 --> SHOW METRICS FUNCTIONS
 -- name | arguments | description
 -- Sum | metric | total
--- Avg | metric | amounts: total by second; delays and quotients: weighted mean
+-- Avg | metric | per-second rate for counters; weighted mean for latencies and ratios
 -- AAvg | metric | arithmetic mean of the samples
--- Max | metric | largest sample; of delays the true maximum
+-- Max | metric | largest sample; for latencies, the true maximum
 -- Min | metric | smallest sample
 -- Stddev | metric | standard deviation of the samples
--- Spread | metric | largest less smallest
--- Rspread | metric | largest by smallest
--- Percentile | metric, level | quantile of the samples, level 0 to 1
+-- Spread | metric | maximum minus minimum
+-- Rspread | metric | maximum divided by minimum
+-- Percentile | metric, level | quantile of the samples, with level from 0 to 1
 -- Median | metric | Percentile(metric, 0.5)
--- Apdex | delay, threshold | satisfied share of requests, 0 to 1
+-- Apdex | latency, threshold | Apdex score: share of satisfied requests, from 0 to 1
 -- Last | metric | latest sample
 -- Histogram | metric, bins | array of (lower, upper, height) of the samples
--- PerSecond | value | value by second
--- Percentage | value, value | hundred times the first by the second
+-- PerSecond | value | value per second
+-- Percentage | value, value | first value as a percentage of the second
 -- Count | row | number of rows
--- Uniq | tag, ... | number of different values, estimated
--- UniqExact | tag, ... | number of different values
--- TopK | tag, ..., number | most frequent values, joined by commas
--- Any | tag, ... | some value
+-- Uniq | tag, ... | approximate number of distinct values
+-- UniqExact | tag, ... | exact number of distinct values
+-- TopK | tag, ..., number | most frequent values, comma-separated
+-- Any | tag, ... | an arbitrary value
 
 --> SHOW TAG ip VALUES FROM l7_flow_log WHERE response_duration > 1980
 -- Tag value []
@@ -124,7 +124,7 @@ SELECT min(arrayElement(attributes, 'label.app.kubernetes.io/name')) AS c0, arra
 
 --> SHOW TAGS FROM l7_flow_log LIMIT 1
 -- name | client_name | server_name | display_name | type | category | operators | description
--- start_time | start_time | start_time | start_time | int | row | =,!=,<,<=,>,>=,in,not in | first byte of the request
+-- start_time | start_time | start_time | start_time | int | row | =,!=,<,<=,>,>=,in,not in | time of the first request byte
 SELECT name, client, server, name, 'string', category, '=,!=,in,not in,like,not like,regexp,not regexp', '' FROM (SELECT DISTINCT multiIf(((kind = 3) AND startsWith(attribute, 'tag.')), concat('', attribute), ((kind = 11) AND startsWith(attribute, 'label.')), concat('k8s.', attribute), ((kind = 11) AND startsWith(attribute, 'annotation.')), concat('k8s.', attribute), ((kind = 11) AND startsWith(attribute, 'env.')), concat('k8s.', attribute), ((kind = 4) AND startsWith(attribute, 'tag.')), concat('cloud.', attribute), concat(transform(kind, [1, 2, 3, 4, 5, 6, 7, 8, 9, 10, 11, 12, 18, 19, 20, 17, 14], ['region', 'az', 'host', 'chost', 'vpc', 'subnet', 'pod_cluster', 'pod_node', 'pod_ns', 'pod_group', 'pod', 'pod_service', 'pod_ingress', 'lb', 'natgw', 'service', 'container'], ''), '.', attribute)) AS name, concat(name, '_0') AS client, concat(name, '_1') AS server, 'end' AS category FROM (SELECT kind, arrayJoin(mapKeys(attributes)) AS attribute FROM flow_tag.resources FINAL WHERE kind IN (1, 2, 3, 4, 5, 6, 7, 8, 9, 10, 11, 12, 18, 19, 20, 17, 14)) UNION ALL SELECT concat('attribute.', attribute) AS name, name AS client, name AS server, 'row' AS category FROM (SELECT DISTINCT arrayJoin(mapKeys(attributes)) AS attribute FROM flow_log.`l7_flow_log` WHERE (time >= toDateTime(1699996400, 'UTC')))) ORDER BY name LIMIT 10000;
 
 --> SHOW TAG attribute.db.namespace VALUES FROM l7_flow_log WHERE attribute.db.namespace ILIKE '%1%' AND time > now() - 300 LIMIT 5

@@ -41,7 +41,7 @@ SELECT count() AS c0 FROM flow_log.`l7_flow_log` WHERE ((host_id_1 IN (SELECT id
 --> SELECT Count(row) FROM application WHERE host = 'localhost (10.0.0.5)' AND "host.name" != 'x'
 -- Metric Count(row) []
 -- at most 10000 rows
--- note: the latest minute is missing; time > now() - 3600 has all up to now
+-- note: the current minute is not included; add time > now() - 3600 to get the latest data
 SELECT count() AS c0 FROM flow_metrics.`application_map.1m` WHERE ((host_id_1 IN (SELECT id FROM flow_tag.ids WHERE ((kind = 3) AND ((name = 'localhost (10.0.0.5)') OR (shown = 'localhost (10.0.0.5)')))) AND NOT (host_id_1 IN (SELECT id FROM flow_tag.ids WHERE ((kind = 3) AND ((name = 'x') OR (shown = 'x')))))) AND (duplicate = 0)) LIMIT 10000;
 
 --> SELECT Count(row) FROM l7_flow_log WHERE `k8s.label.app_1` IN ('web', 'shop') AND k8s.env.STAGE != 'test' AND exist(`k8s.annotation.example.org/owner_0`) AND cloud.tag.team LIKE 'a%'
