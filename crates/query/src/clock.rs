@@ -14,7 +14,9 @@ use sqlparser::{
     tokenizer::Location,
 };
 
-use crate::{Error, Request, expr::Literal, statement::clip};
+use crate::sql::statement::clip;
+use crate::sql::syntax::Literal;
+use crate::{Error, Request};
 
 /// Numbers below this are Unix seconds. The threshold is the year 5138 in seconds and March 1973 in
 /// milliseconds, so no realistic timestamp is ambiguous.

@@ -8,27 +8,16 @@
 //!
 //! Execution and result formats are in `actors::querier`.
 
-mod attribute;
-mod budget;
 mod clock;
-mod condition;
 mod error;
-mod expr;
-mod filter;
-mod metric;
-mod range;
-mod regexes;
-mod select;
-mod show;
+mod plan;
+mod render;
 mod sql;
-mod statement;
-mod tag;
-mod tokens;
 
-use budget::Budget;
 use clock::Clock;
 pub use error::Error;
-pub use regexes::Regexes;
+use plan::budget::Budget;
+pub use render::regexes::Regexes;
 
 /// Maximum query length. The longest query in a real dashboard is a tenth of this.
 pub const QUERY_BYTES_MAX: usize = 64 * 1024;
@@ -118,7 +107,7 @@ impl Limits {
 
 /// Compiles one statement.
 pub fn compile(sql: &str, request: &Request<'_>) -> Result<Compiled, Error> {
-    compiled(sql, request).map_err(|error| match tokens::unquoted_name_at(sql, &error) {
+    compiled(sql, request).map_err(|error| match sql::tokens::unquoted_name_at(sql, &error) {
         Some(name) => error.hint(format!("quote names that contain - with backticks: `{name}`")),
         None => error,
     })
@@ -127,12 +116,14 @@ pub fn compile(sql: &str, request: &Request<'_>) -> Result<Compiled, Error> {
 fn compiled(sql: &str, request: &Request<'_>) -> Result<Compiled, Error> {
     let clock = Clock::new(request)?;
     let budget = Budget::default();
-    let mut compiled = match statement::parse(sql)? {
-        statement::Statement::Select(statement) => select::compile(&statement, request, &clock, &budget),
-        statement::Statement::Show(statement) => show::compile(&statement, request, &clock, &budget),
+    let mut compiled = match sql::statement::parse(sql)? {
+        sql::statement::Statement::Select(statement) => plan::compile(&statement, request, &clock, &budget),
+        sql::statement::Statement::Show(statement) => {
+            sql::show::compile(&statement, request, &clock, &budget)
+        }
     }?;
     if let Compiled::Select { sql, regexes, .. } = &mut compiled {
-        budget::check_length(sql)?;
+        plan::budget::check_length(sql)?;
         *regexes = budget.into_regexes();
     }
     if let (Compiled::Select { notes, .. }, Some(zone)) = (&mut compiled, clock.used_zone()) {
@@ -155,7 +146,7 @@ pub fn compile_names(ids: &[(u8, u64)]) -> Compiled {
     // A name may appear twice until parts are merged.
     let limits = limits(ROWS_MAX);
     let columns = names.map(column).to_vec();
-    Compiled::Select { sql: sql::names(ids), columns, limits, notes: vec![], regexes: Regexes::default() }
+    Compiled::Select { sql: render::names(ids), columns, limits, notes: vec![], regexes: Regexes::default() }
 }
 
 fn limits(rows: u64) -> Limits {

@@ -1,13 +1,11 @@
 //! Renders a plan as SQL.
 
-use super::{Fill, Plan};
-use crate::{
-    ColumnKind,
-    sql::{Layer, Sql, Writer},
-};
+use crate::ColumnKind;
+use crate::plan::{Fill, Plan};
+use crate::render::{Layer, Sql, Writer};
 
 /// Renders the whole statement.
-pub(super) fn statement(plan: &Plan) -> String {
+pub(crate) fn statement(plan: &Plan) -> String {
     let mut out = layers(plan);
     if let Some(limit) = plan.series_limit {
         out = series_limited(plan, limit, out);

@@ -4,17 +4,14 @@ use metaflow_schema::catalogue::TagValue;
 use sqlparser::ast::Expr;
 
 use super::{Compiler, Output};
-use crate::{
-    Error,
-    attribute::{self, Attribute},
-    error::nearest,
-    expr::{Call, call, constant, error_at, name, start},
-    filter,
-    metric::{Samples, TableMetric, per_second, plain},
-    sql::{Aggregate, Sql},
-    statement::clip,
-    tag,
-};
+use crate::Error;
+use crate::error::nearest;
+use crate::plan::attribute::{self, Attribute};
+use crate::plan::metric::{Samples, TableMetric, per_second, plain};
+use crate::plan::{filter, tag};
+use crate::render::{Aggregate, Sql};
+use crate::sql::statement::clip;
+use crate::sql::syntax::{Call, call, constant, error_at, name, start};
 
 /// A function as listed by `SHOW METRICS FUNCTIONS`.
 #[derive(Debug)]

@@ -6,14 +6,12 @@ use metaflow_schema::{
 };
 use sqlparser::ast::{BinaryOperator, Expr};
 
-use crate::{
-    Error, Request,
-    clock::Clock,
-    condition::literal,
-    error::nearest,
-    expr::{Literal, chain, constant, name, strip_parens},
-    statement::{Name, clip},
-};
+use crate::clock::Clock;
+use crate::error::nearest;
+use crate::sql::predicate::literal;
+use crate::sql::statement::{Name, clip};
+use crate::sql::syntax::{Literal, chain, constant, name, strip_parens};
+use crate::{Error, Request};
 
 /// Unless the bucket width requires seconds, queries that start longer ago than this read the much smaller
 /// per-minute table.

@@ -6,12 +6,10 @@ use metaflow_schema::{
 };
 use sqlparser::tokenizer::Location;
 
-use crate::{
-    Error,
-    error::nearest,
-    sql::{Registry, Sql, json_text},
-    statement::clip,
-};
+use crate::Error;
+use crate::error::nearest;
+use crate::render::{Registry, Sql, json_text};
+use crate::sql::statement::clip;
 
 /// A resolved tag name: a single tag, or its client and server variants.
 #[derive(Debug, Clone, Copy)]

@@ -4,14 +4,12 @@
 use sqlparser::ast::Expr;
 
 use super::{Compiler, Output, is_determined_by};
-use crate::{
-    ColumnKind, Error,
-    clock::Clock,
-    condition::{self, Relation, Subjects, literals},
-    expr::error_at,
-    filter::Comparison,
-    sql::Sql,
-};
+use crate::clock::Clock;
+use crate::plan::filter::Comparison;
+use crate::render::Sql;
+use crate::sql::predicate::{self as condition, Relation, Subjects, literals};
+use crate::sql::syntax::error_at;
+use crate::{ColumnKind, Error};
 
 /// Resolves the operands of `HAVING`.
 struct Groups<'c, 'a> {

@@ -9,15 +9,13 @@ use metaflow_schema::{
 use sqlparser::tokenizer::Location;
 
 use super::{TEXT_OPERATORS, TagValueFilter, bases, finish, from_dictionary};
-use crate::{
-    Compiled, Error, Limits, ROWS_DEFAULT,
-    attribute::{self, OfResource, SHORTHANDS},
-    budget::Budget,
-    clock::Clock,
-    sql::{Layer, Registry, Sql, Writer, attribute_text},
-    statement::{Show, clip},
-    tag,
-};
+use crate::clock::Clock;
+use crate::plan::attribute::{self, OfResource, SHORTHANDS};
+use crate::plan::budget::Budget;
+use crate::plan::tag;
+use crate::render::{Layer, Registry, Sql, Writer, attribute_text};
+use crate::sql::statement::{Show, clip};
+use crate::{Compiled, Error, Limits, ROWS_DEFAULT};
 
 /// Row attributes are discovered from the last hour of rows.
 const AGE_SECONDS_MAX: u32 = 3_600;

@@ -5,12 +5,10 @@ use metaflow_schema::metrics::Source;
 use sqlparser::ast::Expr;
 
 use super::{Compiler, Output};
-use crate::{
-    Error,
-    expr::error_at,
-    metric::{Histogram, Samples, TableMetric, plain, positive},
-    sql::{Aggregate, Sql},
-};
+use crate::Error;
+use crate::plan::metric::{Histogram, Samples, TableMetric, plain, positive};
+use crate::render::{Aggregate, Sql};
+use crate::sql::syntax::error_at;
 
 impl Compiler<'_> {
     pub(super) fn percentile(&mut self, metric: TableMetric, level: f64) -> Sql {

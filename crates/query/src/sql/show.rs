@@ -11,20 +11,18 @@ use metaflow_schema::{
 };
 use sqlparser::ast::Expr;
 
-use crate::{
-    ColumnKind, Compiled, Error, ROWS_DEFAULT, Request, ResultColumn, Value,
-    attribute::{self, Attribute},
-    budget::Budget,
-    clock::Clock,
-    condition::{self, Relation, Subjects, literals},
-    expr::check,
-    filter::{self, Comparison},
-    range,
-    select::FUNCTIONS,
-    sql::{Layer, Registry, Sql, Writer, source_of},
-    statement::{Name, Show, ShowTarget},
-    tag::{self, Sides},
-};
+use crate::clock::Clock;
+use crate::plan::FUNCTIONS;
+use crate::plan::attribute::{self, Attribute};
+use crate::plan::budget::Budget;
+use crate::plan::filter::{self, Comparison};
+use crate::plan::range;
+use crate::plan::tag::{self, Sides};
+use crate::render::{Layer, Registry, Sql, Writer, source_of};
+use crate::sql::predicate::{self as condition, Relation, Subjects, literals};
+use crate::sql::statement::{Name, Show, ShowTarget};
+use crate::sql::syntax::check;
+use crate::{ColumnKind, Compiled, Error, ROWS_DEFAULT, Request, ResultColumn, Value};
 
 /// The operators supported on strings.
 const TEXT_OPERATORS: &str = "=,!=,in,not in,like,not like,regexp,not regexp";
@@ -39,7 +37,7 @@ pub(crate) fn compile(
     if let Some(filter) = filter {
         check(filter)?;
         if !matches!(what, ShowTarget::TagValues { .. }) {
-            return Err(crate::expr::error_at(filter, "WHERE is only supported in SHOW TAG x VALUES"));
+            return Err(crate::sql::syntax::error_at(filter, "WHERE is only supported in SHOW TAG x VALUES"));
         }
     }
     match what {
@@ -311,7 +309,7 @@ impl Subjects for TagValueFilter<'_> {
     }
 
     fn compare(&mut self, subject: &Expr, relations: &[Relation<'_>]) -> Result<Sql, Error> {
-        if !crate::expr::name(subject).is_some_and(|name| name == self.tag || name == "display_name") {
+        if !crate::sql::syntax::name(subject).is_some_and(|name| name == self.tag || name == "display_name") {
             self.has_other_tags = true;
             return Ok(Sql::Integer(1));
         }

@@ -11,7 +11,7 @@ use metaflow_schema::{
     metrics::{COMPUTED, Metric, Source},
 };
 
-use crate::sql::{Aggregate, Registry, Sql};
+use crate::render::{Aggregate, Registry, Sql};
 
 /// The inputs to functions such as `Max` and `Percentile`.
 pub(crate) enum Samples {

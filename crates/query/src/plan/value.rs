@@ -3,15 +3,15 @@
 use sqlparser::ast::{BinaryOperator, Expr, UnaryOperator};
 
 use super::{Compiler, Output, bucket};
-use crate::{
-    ColumnKind, Error,
-    attribute::{self, Attribute},
-    expr::{Call, Literal, arithmetic_symbol, call, constant, error_at, name, start, strip_parens},
-    metric::{self, plain},
-    sql::Sql,
-    statement::clip,
-    tag::{self, Sides},
+use crate::plan::attribute::{self, Attribute};
+use crate::plan::metric::{self, plain};
+use crate::plan::tag::{self, Sides};
+use crate::render::Sql;
+use crate::sql::statement::clip;
+use crate::sql::syntax::{
+    Call, Literal, arithmetic_symbol, call, constant, error_at, name, start, strip_parens,
 };
+use crate::{ColumnKind, Error};
 
 impl Compiler<'_> {
     /// Compiles `expr`. If `aliases` is set, selected columns can be referenced by name and take precedence.

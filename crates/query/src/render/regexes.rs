@@ -6,10 +6,8 @@
 
 use sqlparser::tokenizer::Location;
 
-use crate::{
-    Error,
-    sql::{Layer, Registry, Sql, Writer},
-};
+use crate::Error;
+use crate::render::{Layer, Registry, Sql, Writer};
 
 /// The distinct regular expressions of a statement, each with the position of its first use.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]

@@ -6,11 +6,9 @@ use metaflow_schema::{
 };
 use sqlparser::tokenizer::Location;
 
-use crate::{
-    Error,
-    sql::{Sql, attribute_text},
-    tag::{self, Sides},
-};
+use crate::Error;
+use crate::plan::tag::{self, Sides};
+use crate::render::{Sql, attribute_text};
 
 /// Prefix of row attributes.
 pub(crate) const ROW_ATTRIBUTE_PREFIX: &str = "attribute.";

@@ -4,14 +4,12 @@ use metaflow_schema::Table;
 use sqlparser::ast::{Expr, Value};
 
 use super::{Compiler, Fill};
-use crate::{
-    ColumnKind, Error,
-    clock::Clock,
-    expr::{Call, Literal, call, constant, error_at, name, strip_parens},
-    metric::row_seconds,
-    sql::Sql,
-    statement::Select,
-};
+use crate::clock::Clock;
+use crate::plan::metric::row_seconds;
+use crate::render::Sql;
+use crate::sql::statement::Select;
+use crate::sql::syntax::{Call, Literal, call, constant, error_at, name, strip_parens};
+use crate::{ColumnKind, Error};
 
 /// A year exceeds any retention period, and the bound keeps the arithmetic exact.
 const SECONDS_MAX: f64 = 366.0 * 86_400.0;

@@ -11,10 +11,8 @@ use sqlparser::{
     tokenizer::{Location, Span, Token, TokenWithSpan, Word},
 };
 
-use crate::{
-    Error, QUERY_BYTES_MAX, ROWS_MAX,
-    tokens::{self, Language},
-};
+use crate::sql::tokens::{self, Language};
+use crate::{Error, QUERY_BYTES_MAX, ROWS_MAX};
 
 /// Maximum nesting of parentheses, calls and operators. In debug builds the parser needs up to 90 KiB of
 /// stack per level, and a thread has 2 MiB. This allows seven nested groups of conditions.

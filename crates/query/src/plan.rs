@@ -7,10 +7,15 @@
 //! Resolving names per group rather than per row is about 2.5 times cheaper.
 
 mod aggregate;
+pub(crate) mod attribute;
 mod bucket;
+pub(crate) mod budget;
+pub(crate) mod filter;
 mod having;
 mod latency;
-mod render;
+pub(crate) mod metric;
+pub(crate) mod range;
+pub(crate) mod tag;
 mod value;
 
 use sqlparser::ast::{Expr, Value};
@@ -22,16 +27,13 @@ use metaflow_schema::{
     catalogue::{LogicalTable, TagValue},
 };
 
-use crate::{
-    ColumnKind, Compiled, Error, ROWS_DEFAULT, Regexes, Request, ResultColumn,
-    budget::Budget,
-    clock::Clock,
-    expr::{check, error_at, start, strip_parens},
-    filter,
-    range::{self, Range},
-    sql::{Registry, Sql},
-    statement::{Item, Select},
-};
+use crate::clock::Clock;
+use crate::plan::budget::Budget;
+use crate::plan::range::Range;
+use crate::render::{Registry, Sql};
+use crate::sql::statement::{Item, Select};
+use crate::sql::syntax::{check, error_at, start, strip_parens};
+use crate::{ColumnKind, Compiled, Error, ROWS_DEFAULT, Regexes, Request, ResultColumn};
 
 /// The column that marks rows whose traffic is already counted by another row.
 const DUPLICATE: &str = "duplicate";
@@ -152,7 +154,7 @@ pub(crate) fn compile(
         .zip(compiler.names)
         .map(|(output, name)| ResultColumn { name, unit: output.unit.clone(), kind: output.kind })
         .collect();
-    let (sql, limits) = (render::statement(&plan), crate::limits(limit));
+    let (sql, limits) = (crate::render::select::statement(&plan), crate::limits(limit));
     Ok(Compiled::Select { sql, columns, limits, notes, regexes: Regexes::default() })
 }
 
@@ -323,7 +325,7 @@ impl<'a> Compiler<'a> {
     }
 
     fn unknown(&self, expr: &Expr, name: &str) -> Error {
-        crate::tag::unknown(self.family, name, start(expr))
+        crate::plan::tag::unknown(self.family, name, start(expr))
     }
 }
 

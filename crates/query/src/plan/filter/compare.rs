@@ -10,18 +10,16 @@ use metaflow_schema::{
 };
 use sqlparser::ast::Expr;
 
-use crate::{
-    Error,
-    attribute::Owner,
-    budget::Budget,
-    clock::Clock,
-    condition::Operator,
-    expr::{Literal, error_at},
-    range::seconds,
-    sql::{Sql, attribute_text, source_of},
-    statement::clip,
-    tag,
-};
+use crate::Error;
+use crate::clock::Clock;
+use crate::plan::attribute::Owner;
+use crate::plan::budget::Budget;
+use crate::plan::range::seconds;
+use crate::plan::tag;
+use crate::render::{Sql, attribute_text, source_of};
+use crate::sql::predicate::Operator;
+use crate::sql::statement::clip;
+use crate::sql::syntax::{Literal, error_at};
 
 /// Maximum pattern length. ClickHouse compiles patterns at query time.
 const PATTERN_BYTES_MAX: usize = 1_024;

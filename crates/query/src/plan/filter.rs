@@ -7,17 +7,17 @@ mod compare;
 use metaflow_schema::catalogue::{LogicalTable, Tag, TagValue};
 use sqlparser::ast::Expr;
 
-use crate::{
-    Error,
-    attribute::{self, Attribute, OfResource},
-    budget::Budget,
-    clock::Clock,
-    condition::{self, Relation, Subjects, literals},
-    expr::{self, Literal, arithmetic_symbol, call, constant, error_at, name, start, strip_parens},
-    metric,
-    sql::Sql,
-    statement::{Item, clip},
-    tag::{self, Sides},
+use crate::Error;
+use crate::clock::Clock;
+use crate::plan::attribute::{self, Attribute, OfResource};
+use crate::plan::budget::Budget;
+use crate::plan::metric;
+use crate::plan::tag::{self, Sides};
+use crate::render::Sql;
+use crate::sql::predicate::{self as condition, Relation, Subjects, literals};
+use crate::sql::statement::{Item, clip};
+use crate::sql::syntax::{
+    self as expr, Literal, arithmetic_symbol, call, constant, error_at, name, start, strip_parens,
 };
 
 pub(crate) use compare::Comparison;

@@ -12,11 +12,9 @@ use sqlparser::{
     tokenizer::Location,
 };
 
-use crate::{
-    Error,
-    clock::{self, Clock, Interval},
-    statement::clip,
-};
+use crate::Error;
+use crate::clock::{self, Clock, Interval};
+use crate::sql::statement::clip;
 
 /// Fallback position for nodes without a span.
 const QUERY_START: Location = Location { line: 1, column: 1 };
@@ -372,10 +370,8 @@ mod tests {
     use sqlparser::parser::Parser;
 
     use super::*;
-    use crate::{
-        Request,
-        tokens::{self, Language},
-    };
+    use crate::Request;
+    use crate::sql::tokens::{self, Language};
 
     fn parsed(text: &str) -> Expr {
         let tokens = tokens::read(text).unwrap();

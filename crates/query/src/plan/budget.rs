@@ -9,7 +9,9 @@ use std::cell::{Cell, RefCell};
 
 use sqlparser::{ast::Expr, tokenizer::Location};
 
-use crate::{Error, Regexes, expr, sql::Sql};
+use crate::render::Sql;
+use crate::sql::syntax as expr;
+use crate::{Error, Regexes};
 
 /// Nodes that one statement may copy: about 6 MB. A statement that fits [`SQL_BYTES_MAX`] needs fewer.
 const NODES_MAX: usize = 100_000;

@@ -1,20 +1,18 @@
 //! The predicate syntax shared by `WHERE` and `HAVING`, from `AND` down to a single comparison.
 //!
-//! Only the operands differ: [`crate::filter`] handles rows and `select::having` handles groups. Negated
+//! Only the operands differ: [`crate::plan::filter`] handles rows and `select::having` handles groups. Negated
 //! operators compile to `NOT` around the positive form, so `pod != 'x'` keeps the rows where neither side is
 //! x.
 
 use metaflow_schema::catalogue::{LogicalTable, Lookup};
 use sqlparser::ast::{BinaryOperator, Expr, Ident, UnaryOperator};
 
-use crate::{
-    Error,
-    clock::Clock,
-    expr::{Call, Literal, call, chain, constant, error_at, name, strip_parens},
-    range::mirrored,
-    sql::Sql,
-    statement::clip,
-};
+use crate::Error;
+use crate::clock::Clock;
+use crate::plan::range::mirrored;
+use crate::render::Sql;
+use crate::sql::statement::clip;
+use crate::sql::syntax::{Call, Literal, call, chain, constant, error_at, name, strip_parens};
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum Operator {

@@ -1,0 +1,476 @@
+//! A minimal AST for ClickHouse SQL, and its renderer.
+//!
+//! Function, operator and column names are `&'static str`, so they come from this crate or the catalog and
+//! never from a user. User input can only appear in [`Sql::Text`], which is escaped.
+
+mod lookups;
+pub(crate) mod regexes;
+pub(crate) mod select;
+
+use std::fmt::Write as _;
+
+use metaflow_schema::Table;
+
+use crate::plan::budget::SQL_BYTES_MAX;
+use lookups::Lookup;
+pub(crate) use lookups::{attribute_text, json_text, names, source_of};
+
+/// An expression.
+#[derive(Debug, Clone, PartialEq)]
+pub(crate) enum Sql {
+    /// A column from the catalog.
+    Column(&'static str),
+    /// The expression of a computed column in the catalog.
+    Computed(&'static str),
+    /// A grouping key, by its index in [`Registry`].
+    Key(usize),
+    /// An aggregate, by its index in [`Registry`].
+    Aggregate(usize),
+    /// A value looked up by ID and joined to the groups. Created by [`Registry::lookup`].
+    Lookup(Box<Lookup>),
+    /// A lambda parameter, or a column alias defined by the statement itself.
+    Variable(&'static str),
+    Text(String),
+    Integer(i128),
+    Float(f64),
+    Call(&'static str, Vec<Sql>),
+    /// Operands joined by one operator.
+    Infix(&'static str, Vec<Sql>),
+    Not(Box<Sql>),
+    In(Box<Sql>, Vec<Sql>),
+    /// `subject IN (SELECT ... FROM source WHERE condition)`, over IDs or (kind, ID) pairs.
+    InDictionary {
+        subject: Box<Sql>,
+        pairs: bool,
+        /// See [`source_of`].
+        source: &'static str,
+        condition: Box<Sql>,
+    },
+    /// An attribute of the resource identified by `kind` and `id`, evaluated per row.
+    AttributeOfRow {
+        kind: Box<Sql>,
+        id: Box<Sql>,
+        /// A condition that selects the resource's possible kinds.
+        is_kind: Box<Sql>,
+        /// The expression to evaluate on the attributes.
+        value: Box<Sql>,
+    },
+    /// Whether the attributes of the resource identified by `kind` and `id` satisfy a condition.
+    HasAttributes {
+        kind: Box<Sql>,
+        id: Box<Sql>,
+        /// A condition that selects the resource's possible kinds.
+        is_kind: Box<Sql>,
+        condition: Box<Sql>,
+    },
+    Tuple(Vec<Sql>),
+    Array(Vec<Sql>),
+    Lambda(&'static [&'static str], Box<Sql>),
+}
+
+/// An aggregate function over rows.
+#[derive(Debug, Clone, PartialEq)]
+pub(crate) struct Aggregate {
+    pub(crate) function: &'static str,
+    /// Combinator suffixes, such as `If` or `OrNullIf`.
+    pub(crate) combinators: &'static str,
+    pub(crate) parameters: Vec<Sql>,
+    pub(crate) arguments: Vec<Sql>,
+}
+
+/// The keys, aggregates and lookups shared by a statement's expressions.
+#[derive(Debug, Default)]
+pub(crate) struct Registry {
+    pub(crate) keys: Vec<Sql>,
+    pub(crate) aggregates: Vec<Aggregate>,
+    lookups: Vec<Lookup>,
+    /// A row filter applied to aggregates registered from now on. `None` means all rows.
+    pub(crate) condition: Option<Sql>,
+}
+
+impl Registry {
+    pub(crate) fn key(&mut self, expression: Sql) -> Sql {
+        Sql::Key(position(&mut self.keys, expression))
+    }
+
+    /// Registers a lookup of a resource's name or attribute. `kind` and `id` must be keys or constants.
+    pub(crate) fn lookup(&mut self, kind: Sql, id: Sql, attribute: Option<String>) -> Sql {
+        let lookup = Lookup { kind, id, attribute };
+        position(&mut self.lookups, lookup.clone());
+        Sql::Lookup(Box::new(lookup))
+    }
+
+    pub(crate) fn aggregate(&mut self, mut aggregate: Aggregate) -> Sql {
+        if let Some(condition) = self.condition.clone() {
+            // If the aggregate already has a condition, it is the last argument.
+            let own = if aggregate.combinators.is_empty() { None } else { aggregate.arguments.pop() };
+            if own.is_none() {
+                aggregate.combinators = "If";
+            }
+            aggregate.arguments.push(Sql::all(own.into_iter().chain([condition]).collect()));
+        }
+        Sql::Aggregate(position(&mut self.aggregates, aggregate))
+    }
+}
+
+fn position<T: PartialEq>(entries: &mut Vec<T>, entry: T) -> usize {
+    entries.iter().position(|known| *known == entry).unwrap_or_else(|| {
+        entries.push(entry);
+        entries.len() - 1
+    })
+}
+
+/// The query layer, which determines how keys and aggregates are rendered.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(crate) enum Layer {
+    /// Selects directly from a table.
+    Rows,
+    /// Selects from a subquery that exposes keys as `k0` and partial aggregates as `a0`.
+    Outer,
+}
+
+impl Sql {
+    pub(crate) fn text(text: impl Into<String>) -> Self {
+        Self::Text(text.into())
+    }
+
+    pub(crate) fn equals(self, other: Self) -> Self {
+        Self::Infix("=", vec![self, other])
+    }
+
+    pub(crate) fn not_equals(self, other: Self) -> Self {
+        Self::Infix("!=", vec![self, other])
+    }
+
+    /// `self / other`, or null if `other` is 0.
+    pub(crate) fn divided_by(self, other: Self) -> Self {
+        let never_zero = match other {
+            Self::Integer(number) => number != 0,
+            Self::Float(number) => number != 0.0,
+            _ => false,
+        };
+        if never_zero {
+            return Self::Infix("/", vec![self, other]);
+        }
+        Self::Infix("/", vec![self, Self::Call("nullIf", vec![other, Self::Integer(0)])])
+    }
+
+    /// `self symbol other`, or null on division by zero.
+    pub(crate) fn arithmetic(self, symbol: &'static str, other: Self) -> Self {
+        match symbol {
+            "/" => self.divided_by(other),
+            "%" => Self::Infix("%", vec![self, Self::Call("nullIf", vec![other, Self::Integer(0)])]),
+            _ => Self::Infix(symbol, vec![self, other]),
+        }
+    }
+
+    pub(crate) fn element(self, number: i128) -> Self {
+        Self::Call("tupleElement", vec![self, Self::Integer(number)])
+    }
+
+    /// The conjunction of the operands; true if there are none.
+    pub(crate) fn all(mut operands: Vec<Self>) -> Self {
+        match operands.len() {
+            0 => Self::Integer(1),
+            1 => operands.remove(0),
+            _ => Self::Infix("AND", operands),
+        }
+    }
+
+    /// The disjunction of the operands; false if there are none.
+    pub(crate) fn any(mut operands: Vec<Self>) -> Self {
+        match operands.len() {
+            0 => Self::Integer(0),
+            1 => operands.remove(0),
+            _ => Self::Infix("OR", operands),
+        }
+    }
+
+    pub(crate) fn negated(self, negated: bool) -> Self {
+        if negated { Self::Not(Box::new(self)) } else { self }
+    }
+
+    /// The grouping keys that this expression references.
+    pub(crate) fn keys(&self) -> Vec<Self> {
+        let mut keys = vec![];
+        self.walk(&mut |part| {
+            if matches!(part, Self::Key(_)) && !keys.contains(part) {
+                keys.push(part.clone());
+            }
+        });
+        keys
+    }
+
+    pub(crate) fn has_aggregate(&self) -> bool {
+        let mut found = false;
+        self.walk(&mut |part| found |= matches!(part, Self::Aggregate(_)));
+        found
+    }
+
+    /// The memory of the tree in nodes. A string counts as the nodes that would fit into its bytes.
+    pub(crate) fn weight(&self) -> usize {
+        let sum = |parts: &[Self]| parts.iter().map(Self::weight).sum::<usize>();
+        let string = |text: &str| text.len() / size_of::<Self>();
+        1 + match self {
+            Self::Call(_, parts) | Self::Infix(_, parts) | Self::Tuple(parts) | Self::Array(parts) => {
+                sum(parts)
+            }
+            Self::Lookup(lookup) => {
+                lookup.kind.weight() + lookup.id.weight() + lookup.attribute.as_deref().map_or(0, string)
+            }
+            Self::Not(inner) | Self::Lambda(_, inner) => inner.weight(),
+            Self::In(subject, list) => subject.weight() + sum(list),
+            Self::InDictionary { subject, condition, .. } => subject.weight() + condition.weight(),
+            Self::HasAttributes { kind, id, is_kind, condition: last }
+            | Self::AttributeOfRow { kind, id, is_kind, value: last } => {
+                kind.weight() + id.weight() + is_kind.weight() + last.weight()
+            }
+            Self::Text(text) => string(text),
+            Self::Column(_)
+            | Self::Computed(_)
+            | Self::Key(_)
+            | Self::Aggregate(_)
+            | Self::Variable(_)
+            | Self::Integer(_)
+            | Self::Float(_) => 0,
+        }
+    }
+
+    /// Calls `visit` on this node and all its descendants.
+    pub(crate) fn walk(&self, visit: &mut impl FnMut(&Self)) {
+        visit(self);
+        match self {
+            Self::Call(_, parts) | Self::Infix(_, parts) | Self::Tuple(parts) | Self::Array(parts) => {
+                parts.iter().for_each(|part| part.walk(visit));
+            }
+            Self::Lookup(lookup) => {
+                lookup.kind.walk(visit);
+                lookup.id.walk(visit);
+            }
+            Self::Not(inner) | Self::Lambda(_, inner) => inner.walk(visit),
+            Self::In(subject, list) => {
+                subject.walk(visit);
+                list.iter().for_each(|part| part.walk(visit));
+            }
+            Self::InDictionary { subject, .. } => subject.walk(visit),
+            Self::HasAttributes { kind, id, .. } | Self::AttributeOfRow { kind, id, .. } => {
+                kind.walk(visit);
+                id.walk(visit);
+            }
+            Self::Column(_)
+            | Self::Computed(_)
+            | Self::Key(_)
+            | Self::Aggregate(_)
+            | Self::Variable(_)
+            | Self::Text(_)
+            | Self::Integer(_)
+            | Self::Float(_) => {}
+        }
+    }
+}
+
+/// Renders SQL.
+pub(crate) struct Writer<'a> {
+    pub(crate) registry: &'a Registry,
+    pub(crate) layer: Layer,
+    pub(crate) out: String,
+}
+
+impl<'a> Writer<'a> {
+    pub(crate) fn new(registry: &'a Registry, layer: Layer) -> Self {
+        Self { registry, layer, out: String::with_capacity(1024) }
+    }
+
+    pub(crate) fn raw(&mut self, text: &'static str) {
+        self.out.push_str(text);
+    }
+
+    /// Writes an alias such as `k0`, `a1` or `c2`.
+    pub(crate) fn alias(&mut self, prefix: char, number: usize) {
+        write!(self.out, "{prefix}{number}").expect("writing to a string cannot fail");
+    }
+
+    pub(crate) fn number(&mut self, number: impl std::fmt::Display) {
+        write!(self.out, "{number}").expect("writing to a string cannot fail");
+    }
+
+    pub(crate) fn table(&mut self, table: &'static Table) {
+        self.raw(table.database);
+        self.raw(".`");
+        self.raw(table.name);
+        self.raw("`");
+    }
+
+    pub(crate) fn list(&mut self, parts: &[Sql]) {
+        for (at, part) in parts.iter().enumerate() {
+            if at > 0 {
+                self.raw(", ");
+            }
+            self.sql(part);
+        }
+    }
+
+    pub(crate) fn sql(&mut self, sql: &Sql) {
+        // Keys and aggregates are written out at each use, so the text can be far larger than the tree. The
+        // statement is refused for its length afterwards.
+        if self.out.len() > SQL_BYTES_MAX {
+            return;
+        }
+        match sql {
+            Sql::Column(name) | Sql::Variable(name) => self.raw(name),
+            Sql::Computed(expression) => {
+                self.raw("(");
+                self.raw(expression);
+                self.raw(")");
+            }
+            Sql::Key(number) => match self.layer {
+                Layer::Outer => self.alias('k', *number),
+                Layer::Rows => self.sql(&self.registry.keys[*number]),
+            },
+            Sql::Aggregate(number) => self.aggregate(*number),
+            Sql::Lookup(lookup) => self.lookup(lookup),
+            Sql::Text(text) => self.literal(text),
+            Sql::Integer(number) => self.number(number),
+            // `{:?}` keeps the decimal point or exponent, so that ClickHouse parses it as a float.
+            Sql::Float(number) => self.number(format_args!("{number:?}")),
+            Sql::Call(function, arguments) => {
+                self.raw(function);
+                self.bracketed("(", arguments, ")");
+            }
+            Sql::Infix(operator, operands) => self.infix(operator, operands),
+            Sql::Not(inner) if matches!(**inner, Sql::Infix(..)) => {
+                self.raw("NOT ");
+                self.sql(inner);
+            }
+            Sql::Not(inner) => {
+                self.raw("NOT (");
+                self.sql(inner);
+                self.raw(")");
+            }
+            Sql::In(subject, list) => {
+                self.sql(subject);
+                self.bracketed(" IN (", list, ")");
+            }
+            Sql::InDictionary { subject, pairs, source, condition } => {
+                self.sql(subject);
+                self.raw(if *pairs { " IN (SELECT kind, id FROM " } else { " IN (SELECT id FROM " });
+                self.raw(source);
+                self.raw(" WHERE ");
+                self.sql(condition);
+                self.raw(")");
+            }
+            Sql::AttributeOfRow { kind, id, is_kind, value } => {
+                self.attribute_of_row(kind, id, is_kind, value);
+            }
+            Sql::HasAttributes { kind, id, is_kind, condition } => {
+                self.has_attributes(kind, id, is_kind, condition)
+            }
+            Sql::Tuple(parts) => self.bracketed("(", parts, ")"),
+            Sql::Array(parts) => self.bracketed("[", parts, "]"),
+            Sql::Lambda(variables, body) => {
+                self.raw("(");
+                for (at, variable) in variables.iter().enumerate() {
+                    self.raw(if at > 0 { ", " } else { "" });
+                    self.raw(variable);
+                }
+                self.raw(") -> ");
+                self.sql(body);
+            }
+        }
+    }
+
+    /// Writes a partial aggregate for the outer query to merge: a sum, a maximum or an intermediate state.
+    pub(crate) fn partial(&mut self, number: usize) {
+        let aggregate = &self.registry.aggregates[number];
+        let suffix = if stateless_merge_function(aggregate).is_some() { "" } else { "State" };
+        self.aggregate_call(aggregate, suffix);
+    }
+
+    fn aggregate(&mut self, number: usize) {
+        let aggregate = &self.registry.aggregates[number];
+        if self.layer == Layer::Rows {
+            return self.aggregate_call(aggregate, "");
+        }
+        match stateless_merge_function(aggregate) {
+            Some(function) => self.raw(function),
+            None => {
+                self.raw(aggregate.function);
+                self.raw(aggregate.combinators);
+                self.raw("Merge");
+                if !aggregate.parameters.is_empty() {
+                    self.bracketed("(", &aggregate.parameters, ")");
+                }
+            }
+        }
+        self.raw("(");
+        self.alias('a', number);
+        self.raw(")");
+    }
+
+    fn aggregate_call(&mut self, aggregate: &Aggregate, suffix: &'static str) {
+        self.raw(aggregate.function);
+        self.raw(aggregate.combinators);
+        self.raw(suffix);
+        if !aggregate.parameters.is_empty() {
+            self.bracketed("(", &aggregate.parameters, ")");
+        }
+        self.bracketed("(", &aggregate.arguments, ")");
+    }
+
+    fn infix(&mut self, operator: &'static str, operands: &[Sql]) {
+        self.raw("(");
+        for (at, operand) in operands.iter().enumerate() {
+            if at > 0 {
+                self.raw(" ");
+                self.raw(operator);
+                self.raw(" ");
+            }
+            self.sql(operand);
+        }
+        self.raw(")");
+    }
+
+    fn bracketed(&mut self, open: &'static str, parts: &[Sql], close: &'static str) {
+        self.raw(open);
+        self.list(parts);
+        self.raw(close);
+    }
+
+    /// Writes a string literal. `?` is also escaped, because clients treat it as a bind placeholder.
+    fn literal(&mut self, text: &str) {
+        self.out.push('\'');
+        for letter in text.chars() {
+            match letter {
+                '\\' => self.out.push_str("\\\\"),
+                '\'' => self.out.push_str("\\'"),
+                '?' => self.out.push_str("\\x3F"),
+                '\0' => self.out.push_str("\\0"),
+                letter => self.out.push(letter),
+            }
+        }
+        self.out.push('\'');
+    }
+}
+
+/// The function that merges partial results of `aggregate`, if no intermediate state is needed.
+fn stateless_merge_function(aggregate: &Aggregate) -> Option<&'static str> {
+    match aggregate.function {
+        "sum" | "count" => Some("sum"),
+        "max" => Some("max"),
+        "min" => Some("min"),
+        _ => None,
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn literals_cannot_end_early() {
+        let registry = Registry::default();
+        let mut writer = Writer::new(&registry, Layer::Rows);
+        writer.sql(&Sql::text("a'b\\'c?\0d"));
+        assert_eq!(writer.out, r"'a\'b\\\'c\x3F\0d'");
+    }
+}
