@@ -13,7 +13,7 @@ use metaflow_actors::metadata::dictionary::{self, Dictionary, NodeId};
 use metaflow_actors::runtime::rows::{BatchId, Rows};
 use metaflow_actors::store::embedded::{Config, Engine, find_library};
 use metaflow_actors::store::{FenceCondition, Insert, Store};
-use metaflow_query::{Compiled, Request, compile};
+use metaflow_query::{Compiled, Request, Statement, compile};
 use metaflow_schema::{
     Table,
     enums::Kind,
@@ -126,7 +126,7 @@ async fn measure(store: &Store, pid: &str, table: &'static Table) -> Result<[f64
 async fn query_cpu(store: &Store, pid: &str, table: &Table, metric: &str) -> Result<f64> {
     let sql = format!("SELECT {metric} FROM `{}`", table.name);
     let request = Request { database: Some("flow_metrics"), now_seconds: 0, timezone: None };
-    let Ok(Compiled::Select { sql, .. }) = compile(&sql, &request) else {
+    let Ok(Compiled::Select(Statement { sql, .. })) = compile(&sql, &request) else {
         bail!("not a SELECT query: {sql}")
     };
     store.query(&sql, &[], 1 << 20).await?;

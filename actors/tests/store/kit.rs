@@ -11,7 +11,7 @@ use metaflow_actors::runtime::memory::Budget;
 use metaflow_actors::runtime::rows::{BatchId, Labeled, Outcome, Report, Rows};
 use metaflow_actors::store::Store;
 use metaflow_actors::store::embedded::{Config, Engine, Limits, find_library};
-use metaflow_query::{Compiled, Request, compile};
+use metaflow_query::{Compiled, Request, Statement, compile};
 use metaflow_schema::{ColumnData, Table, tables::NETWORK_MAP_1S};
 use rustix::process::{Pid, Signal, kill_process};
 use tokio::sync::mpsc;
@@ -102,7 +102,8 @@ pub(crate) async fn rows_per_batch(store: &Store, table: &Table) -> BTreeMap<u64
 pub(crate) async fn query_result(store: &Store, query: &str) -> Vec<Vec<String>> {
     let request = Request { database: None, now_seconds: NEW_YEAR, timezone: None };
     let sql = match compile(query, &request).unwrap_or_else(|error| panic!("{query}: {error}")) {
-        Compiled::Select { sql, .. } | Compiled::Catalog { more: Some((sql, _)), .. } => sql,
+        Compiled::Select(Statement { sql, .. })
+        | Compiled::Catalog { more: Some(Statement { sql, .. }), .. } => sql,
         Compiled::Catalog { .. } => panic!("{query} asks no store"),
     };
     let mut rows = store.rows(&sql).await.unwrap_or_else(|error| panic!("{query}: {error}"));

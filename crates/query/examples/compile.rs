@@ -2,7 +2,7 @@
 
 use std::io::Read as _;
 
-use metaflow_query::{Compiled, Request, compile};
+use metaflow_query::{Compiled, Request, Statement, compile};
 
 fn main() -> std::io::Result<()> {
     let mut text = String::new();
@@ -11,7 +11,7 @@ fn main() -> std::io::Result<()> {
     for line in text.lines().filter(|line| !line.trim().is_empty()) {
         let compiled = compile(line, &Request { database: None, now_seconds: 1_700_000_000, timezone: None });
         out.push_str(&match compiled {
-            Ok(Compiled::Select { sql, .. }) => format!("-- {line}\n{sql};\n"),
+            Ok(Compiled::Select(Statement { sql, .. })) => format!("-- {line}\n{sql};\n"),
             Ok(Compiled::Catalog { rows, .. }) => {
                 format!("-- {line}\n-- {} rows from the catalog\n", rows.len())
             }

@@ -1,28 +1,33 @@
 //! Query errors, with a message, a position and a hint.
 
-use sqlparser::tokenizer::{Location, Span};
+/// A 1-based position in the query text. Columns count characters.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub struct Position {
+    pub line: u64,
+    pub column: u64,
+}
+
+impl Position {
+    /// For what does not come from query text, or from any particular part of it.
+    pub const NONE: Self = Self { line: 0, column: 0 };
+}
 
 /// Why a query was rejected.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Error {
     pub message: String,
-    /// 1-based.
-    pub line: u64,
-    /// 1-based, in characters.
-    pub column: u64,
+    pub position: Position,
     /// How to fix the query. Empty if there is nothing to add to the message.
     pub hint: String,
 }
 
 impl Error {
-    pub(crate) fn at(location: Location, message: impl Into<String>) -> Self {
-        // The parser reports position 0 for nodes without a span, but positions are 1-based.
-        let (line, column) = (location.line.max(1), location.column.max(1));
-        Self { message: message.into(), line, column, hint: String::new() }
+    pub(crate) fn new(message: impl Into<String>) -> Self {
+        Self::at(Position::NONE, message)
     }
 
-    pub(crate) fn span(span: Span, message: impl Into<String>) -> Self {
-        Self::at(span.start, message)
+    pub(crate) fn at(position: impl Into<Position>, message: impl Into<String>) -> Self {
+        Self { message: message.into(), position: position.into(), hint: String::new() }
     }
 
     pub(crate) fn hint(mut self, hint: impl Into<String>) -> Self {
@@ -33,7 +38,10 @@ impl Error {
 
 impl std::fmt::Display for Error {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        write!(f, "{} (line {}, column {})", self.message, self.line, self.column)?;
+        f.write_str(&self.message)?;
+        if self.position != Position::NONE {
+            write!(f, " (line {}, column {})", self.position.line, self.position.column)?;
+        }
         if !self.hint.is_empty() {
             write!(f, "; {}", self.hint)?;
         }
@@ -42,6 +50,16 @@ impl std::fmt::Display for Error {
 }
 
 impl std::error::Error for Error {}
+
+/// Truncates a possibly long string for use in a message.
+pub(crate) fn clip(text: &str) -> String {
+    const CHARS_MAX: usize = 80;
+    let mut clipped: String = text.chars().take(CHARS_MAX).collect();
+    if clipped.len() < text.len() {
+        clipped.push_str("...");
+    }
+    clipped
+}
 
 /// A hint that suggests the known name closest to `name`, or `otherwise` if none is close.
 pub(crate) fn nearest<'a>(name: &str, known: impl Iterator<Item = &'a str>, otherwise: &str) -> String {

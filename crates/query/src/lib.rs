@@ -1,29 +1,35 @@
-//! The SQL compiler: translates a user's query to a ClickHouse statement, or to a result served from the
-//! catalog.
+//! The query core: compiles a typed [`Selection`] to a ClickHouse statement.
 //!
-//! The crate is pure: no clock and no I/O. User input never reaches ClickHouse verbatim. It is tokenized,
-//! parsed by a small clause grammar ([`statement`]), resolved against the catalog, and rendered from our own
-//! AST ([`sql`]), in which all identifiers are ours and user input appears only in escaped literals. Anything
-//! unknown is rejected with its name and position.
+//! ```text
+//! SQL text --sql--> Selection --plan--> Plan --render--> Statement
+//!                       ^
+//! traces, profiles, top-'
+//! ```
 //!
-//! Execution and result formats are in `actors::querier`.
+//! The crate is pure: no clock and no I/O. User input never reaches ClickHouse verbatim: names are resolved
+//! against the catalog, and the statement is rendered from our own AST, in which all identifiers are ours and
+//! user input appears only in escaped literals.
+//!
+//! Execution and result decoding are in `actors::querier`.
 
 mod clock;
 mod error;
 mod plan;
 mod render;
+pub mod selection;
 mod sql;
 
 use clock::Clock;
-pub use error::Error;
-use plan::budget::Budget;
-pub use render::regexes::Regexes;
+pub use error::{Error, Position};
+pub use render::Regexes;
+pub use selection::Selection;
+pub use sql::compile;
 
 /// Maximum query length. The longest query in a real dashboard is a tenth of this.
 pub const QUERY_BYTES_MAX: usize = 64 * 1024;
 /// Row limit for queries without `LIMIT`.
 pub const ROWS_DEFAULT: u64 = 10_000;
-/// Maximum `LIMIT`. Results are held in memory.
+/// Maximum `LIMIT`.
 pub const ROWS_MAX: u64 = 1_000_000;
 
 /// Inputs to compilation other than the query itself.
@@ -37,22 +43,30 @@ pub struct Request<'a> {
     pub timezone: Option<&'a str>,
 }
 
-/// A compiled query.
+/// A compiled SQL query.
 #[derive(Debug, Clone, PartialEq)]
 pub enum Compiled {
-    /// A ClickHouse statement. `columns` describes its result columns by position.
-    Select {
-        sql: String,
+    Select(Statement),
+    /// A `SHOW` result served from the catalog. The rows of `more` are appended.
+    Catalog {
         columns: Vec<ResultColumn>,
-        limits: Limits,
-        /// Notes that the client needs to interpret the result, such as an adjusted bucket width or the time
-        /// zone used.
-        notes: Vec<String>,
-        /// To be validated before the statement runs.
-        regexes: Regexes,
+        rows: Vec<Vec<Value>>,
+        more: Option<Statement>,
     },
-    /// A `SHOW` result served from the catalog. `more` is a ClickHouse statement whose rows are appended.
-    Catalog { columns: Vec<ResultColumn>, rows: Vec<Vec<Value>>, more: Option<(String, Limits)> },
+}
+
+/// A ClickHouse statement that is ready to run.
+#[derive(Debug, Clone, PartialEq)]
+pub struct Statement {
+    pub sql: String,
+    /// The result columns, by position.
+    pub columns: Vec<ResultColumn>,
+    pub limits: Limits,
+    /// Notes that the client needs to interpret the result, such as an adjusted bucket width or the time zone
+    /// used.
+    pub notes: Vec<String>,
+    /// To be validated before the statement runs.
+    pub regexes: Regexes,
 }
 
 /// A column of a query result.
@@ -105,31 +119,26 @@ impl Limits {
     }
 }
 
-/// Compiles one statement.
-pub fn compile(sql: &str, request: &Request<'_>) -> Result<Compiled, Error> {
-    compiled(sql, request).map_err(|error| match sql::tokens::unquoted_name_at(sql, &error) {
-        Some(name) => error.hint(format!("quote names that contain - with backticks: `{name}`")),
-        None => error,
-    })
+impl Statement {
+    fn new(sql: String, columns: Vec<ResultColumn>, rows: u64) -> Self {
+        let limits = Limits { rows, execution_seconds: 30, memory_bytes: 4 << 30, readonly: true };
+        Self { sql, columns, limits, notes: vec![], regexes: Regexes::default() }
+    }
+
+    /// Reports the time zone if the statement depends on it.
+    fn with_zone_note(mut self, clock: &Clock) -> Self {
+        let note = |zone| format!("dates without an offset are interpreted in time zone {zone}");
+        self.notes.extend(clock.used_zone().map(note));
+        self
+    }
 }
 
-fn compiled(sql: &str, request: &Request<'_>) -> Result<Compiled, Error> {
-    let clock = Clock::new(request)?;
-    let budget = Budget::default();
-    let mut compiled = match sql::statement::parse(sql)? {
-        sql::statement::Statement::Select(statement) => plan::compile(&statement, request, &clock, &budget),
-        sql::statement::Statement::Show(statement) => {
-            sql::show::compile(&statement, request, &clock, &budget)
-        }
-    }?;
-    if let Compiled::Select { sql, regexes, .. } = &mut compiled {
-        plan::budget::check_length(sql)?;
-        *regexes = budget.into_regexes();
+impl ResultColumn {
+    fn tags(names: &[&str]) -> Vec<Self> {
+        let column =
+            |name: &&str| Self { name: (*name).to_owned(), unit: String::new(), kind: ColumnKind::Tag };
+        names.iter().map(column).collect()
     }
-    if let (Compiled::Select { notes, .. }, Some(zone)) = (&mut compiled, clock.used_zone()) {
-        notes.push(format!("dates without an offset are interpreted in time zone {zone}"));
-    }
-    Ok(compiled)
 }
 
 /// Whether `name` is valid for [`Request::timezone`].
@@ -139,16 +148,7 @@ pub fn is_timezone(name: &str) -> bool {
 
 /// Builds a statement that returns the kind, ID and name for each of `ids`. Useful for resolving many columns
 /// at once, since each name that a statement joins itself costs ClickHouse as much as this whole lookup.
-pub fn compile_names(ids: &[(u8, u64)]) -> Compiled {
-    let names = ["kind", "id", "name"];
-    let column =
-        |name: &str| ResultColumn { name: name.to_owned(), unit: String::new(), kind: ColumnKind::Tag };
-    // A name may appear twice until parts are merged.
-    let limits = limits(ROWS_MAX);
-    let columns = names.map(column).to_vec();
-    Compiled::Select { sql: render::names(ids), columns, limits, notes: vec![], regexes: Regexes::default() }
-}
-
-fn limits(rows: u64) -> Limits {
-    Limits { rows, execution_seconds: 30, memory_bytes: 4 << 30, readonly: true }
+pub fn compile_names(ids: &[(u8, u64)]) -> Statement {
+    // A name may appear twice until parts are merged, so the result can have more rows than `ids`.
+    Statement::new(render::names(ids), ResultColumn::tags(&["kind", "id", "name"]), ROWS_MAX)
 }

@@ -1,4 +1,4 @@
-//! Compiles `SELECT` to a ClickHouse statement.
+//! The planner: resolves a [`Selection`] against the catalog and turns it into a [`Plan`] for rendering.
 //!
 //! Rows are grouped by ID, and names are resolved on the groups. A query that selects a name has two layers:
 //! the inner one groups rows by ID and keeps partial aggregates, and the outer one resolves the IDs and
@@ -7,33 +7,31 @@
 //! Resolving names per group rather than per row is about 2.5 times cheaper.
 
 mod aggregate;
-pub(crate) mod attribute;
+mod attribute;
 mod bucket;
-pub(crate) mod budget;
-pub(crate) mod filter;
-mod having;
-mod latency;
-pub(crate) mod metric;
+mod budget;
+mod filter;
+pub(crate) mod listing;
+mod metric;
 pub(crate) mod range;
-pub(crate) mod tag;
+mod tag;
 mod value;
 
-use sqlparser::ast::{Expr, Value};
+use metaflow_schema::{Table, catalogue::LogicalTable};
 
-pub(crate) use aggregate::FUNCTIONS;
+use budget::Budget;
+use filter::Subjects as _;
+use range::Range;
 
-use metaflow_schema::{
-    Table,
-    catalogue::{LogicalTable, TagValue},
+use crate::{
+    ColumnKind, Error, ROWS_MAX, Request, ResultColumn, Statement,
+    clock::Clock,
+    render::{
+        Registry, Sql,
+        select::{self, Ordering, Output, Plan},
+    },
+    selection::{Column, Order, Predicate, Selection},
 };
-
-use crate::clock::Clock;
-use crate::plan::budget::Budget;
-use crate::plan::range::Range;
-use crate::render::{Registry, Sql};
-use crate::sql::statement::{Item, Select};
-use crate::sql::syntax::{check, error_at, start, strip_parens};
-use crate::{ColumnKind, Compiled, Error, ROWS_DEFAULT, Regexes, Request, ResultColumn};
 
 /// The column that marks rows whose traffic is already counted by another row.
 const DUPLICATE: &str = "duplicate";
@@ -41,186 +39,114 @@ const DUPLICATE: &str = "duplicate";
 const OBSERVATION_COLUMNS: [&str; 5] =
     [DUPLICATE, "observation_point", "agent_id", "interface_index", "batch_seq"];
 
-/// A compiled expression from `SELECT`, `GROUP BY`, `ORDER BY` or `HAVING`.
-#[derive(Debug, Clone, PartialEq)]
-pub(crate) struct Output {
-    pub(crate) sql: Sql,
-    pub(crate) unit: String,
-    pub(crate) kind: ColumnKind,
-    /// Whether it needs a dictionary lookup.
-    pub(crate) looked_up: bool,
-    /// The underlying tag, or `None` for metrics and for combinations of tags.
-    pub(crate) tag: Option<&'static TagValue>,
-    /// Attributes are strings that may hold numbers, which then sort numerically.
-    pub(crate) is_attribute: bool,
-}
-
-/// State for compiling one statement.
-pub(crate) struct Compiler<'a> {
-    items: &'a [Item],
+/// State for planning one selection.
+struct Planner<'a> {
+    selection: &'a Selection,
     family: &'static LogicalTable,
     table: &'static Table,
     range: Range,
     bucket_micros: Option<u64>,
-    fill_with: Option<bucket::FillValue>,
     clock: &'a Clock,
     budget: &'a Budget,
     registry: Registry,
-    /// Whether the statement aggregates rows rather than listing them.
+    /// Whether the selection aggregates rows rather than listing them.
     grouped: bool,
-    /// The select list, once compiled.
+    /// The result columns planned so far.
     outputs: Vec<Output>,
-    names: Vec<String>,
 }
 
-/// Everything needed to render the statement.
-pub(crate) struct Plan {
-    pub(crate) distinct: bool,
-    pub(crate) table: &'static Table,
-    pub(crate) registry: Registry,
-    pub(crate) outputs: Vec<Output>,
-    pub(crate) filter: Option<Sql>,
-    /// The grouping keys, or `None` if rows are listed.
-    pub(crate) group: Option<Vec<Sql>>,
-    pub(crate) having: Option<Sql>,
-    pub(crate) fill: Option<Fill>,
-    /// Maximum number of series. A series is a set of groups that differ only in time.
-    pub(crate) series_limit: Option<u64>,
-    pub(crate) order: Vec<Ordering>,
-    pub(crate) limit: u64,
-    pub(crate) offset: u64,
-}
-
-/// How to fill empty time buckets.
-pub(crate) struct Fill {
-    /// Index of the bucket column in the select list.
-    pub(crate) output: usize,
-    pub(crate) step: Sql,
-    /// The first bucket and the exclusive end. If `None`, fills between the first and last non-empty buckets.
-    pub(crate) range: Option<(i64, i64)>,
-    /// Fill with null instead of 0.
-    pub(crate) null: bool,
-}
-
-pub(crate) struct Ordering {
-    pub(crate) sql: Sql,
-    /// Its index in the select list, if selected.
-    pub(crate) output: Option<usize>,
-    pub(crate) looked_up: bool,
-    /// Sort by numeric value first.
-    pub(crate) by_number: bool,
-    pub(crate) descending: bool,
+impl Selection {
+    /// Checks the selection against the catalog and renders it as a ClickHouse statement.
+    pub fn compile(&self, request: &Request<'_>) -> Result<Statement, Error> {
+        let clock = Clock::new(request)?;
+        compile(self, request, &clock).map(|statement| statement.with_zone_note(&clock))
+    }
 }
 
 pub(crate) fn compile(
-    statement: &Select,
+    selection: &Selection,
     request: &Request<'_>,
     clock: &Clock,
-    budget: &Budget,
-) -> Result<Compiled, Error> {
-    for expr in expressions(statement) {
-        check(expr)?;
+) -> Result<Statement, Error> {
+    let Selection { columns, group_by, having, limit, .. } = selection;
+    if columns.is_empty() {
+        return Err(Error::new("no columns are selected"));
     }
-    let source = range::source(&statement.table, request)?;
-    let range = range::bounds(statement.filter.as_ref(), clock)?;
-    let requested = bucket::find_bucket(statement, clock)?;
-    let table = source.table(range, requested.map(|bucket| bucket.micros), clock.now_seconds);
-    let bucket = requested.map(|bucket| bucket.aligned_to_rows(table));
-    let wider = bucket.zip(requested).and_then(|(bucket, requested)| bucket.note(requested, table));
-    let notes = wider.into_iter().chain(source.note(range, requested.is_some(), table)).collect();
-    let grouped = !statement.group.is_empty()
-        || statement.group_all
-        || statement.having.is_some()
-        || statement.items.iter().any(|item| aggregate::contains_aggregate(&item.expr));
-    let mut compiler = Compiler {
-        items: &statement.items,
+    if *limit > ROWS_MAX {
+        return Err(
+            Error::new(format!("the limit {limit} is too large")).hint(format!("the maximum is {ROWS_MAX}"))
+        );
+    }
+    let source = range::source(&selection.table, request)?;
+    let in_range = range::predicates(selection.range);
+    let filters: Vec<&Predicate> = in_range.iter().chain(&selection.filter).collect();
+    let range = range::bounds(filters.iter().copied(), clock);
+    let width = selection.step.map(bucket::width_micros).transpose()?;
+    let table = source.table(range, width, clock.now_seconds);
+    let (bucket_micros, widened) = width.map(|width| bucket::align_to_rows(width, table)).unzip();
+    let budget = Budget::default();
+    let planner = Planner {
+        selection,
         family: source.family,
         table,
         range,
-        bucket_micros: bucket.map(|bucket| bucket.micros),
-        fill_with: bucket.and_then(|bucket| bucket.fill),
+        bucket_micros,
         clock,
-        budget,
+        budget: &budget,
         registry: Registry::default(),
-        grouped,
+        grouped: !group_by.is_empty()
+            || having.is_some()
+            || columns.iter().any(|column| column.value.is_aggregated()),
         outputs: vec![],
-        names: statement.items.iter().map(name_of).collect(),
     };
-    let plan = compiler.plan(statement)?;
-    let limit = plan.limit;
-    let columns = plan
-        .outputs
-        .iter()
-        .zip(compiler.names)
-        .map(|(output, name)| ResultColumn { name, unit: output.unit.clone(), kind: output.kind })
+    let plan = planner.plan(&filters)?;
+    let columns = (columns.iter().zip(&plan.outputs))
+        .map(|(column, output)| ResultColumn {
+            name: column.name.clone(),
+            unit: output.unit.clone(),
+            kind: output.kind,
+        })
         .collect();
-    let (sql, limits) = (crate::render::select::statement(&plan), crate::limits(limit));
-    Ok(Compiled::Select { sql, columns, limits, notes, regexes: Regexes::default() })
+    let notes = widened.flatten().into_iter().chain(source.note(range, width.is_some(), table)).collect();
+    Ok(Statement { notes, ..budget.finish(select::statement(&plan), columns, plan.limit)? })
 }
 
-fn expressions(statement: &Select) -> impl Iterator<Item = &Expr> {
-    let Select {
-        distinct: _,
-        items,
-        table: _,
-        filter,
-        group,
-        group_all: _,
-        having,
-        order,
-        series_limit: _,
-        limit: _,
-        offset: _,
-    } = statement;
-    items
-        .iter()
-        .map(|item| &item.expr)
-        .chain(filter)
-        .chain(group)
-        .chain(having)
-        .chain(order.iter().map(|(expr, _)| expr))
-}
-
-/// A column's name: its alias, or the expression as written.
-fn name_of(item: &Item) -> String {
-    item.alias.clone().unwrap_or_else(|| item.expr.to_string().replace(['`', '"'], ""))
-}
-
-impl<'a> Compiler<'a> {
-    fn plan(&mut self, statement: &Select) -> Result<Plan, Error> {
-        let scope = self.scope();
-        let filter = statement.filter.as_ref().map(|expr| filter::condition(expr, &scope)).transpose()?;
-        for item in self.items {
-            let output = self.value(&item.expr, false)?;
+impl<'a> Planner<'a> {
+    fn plan(mut self, filters: &[&Predicate]) -> Result<Plan, Error> {
+        let Selection { distinct, series_limit, limit, offset, .. } = *self.selection;
+        let conditions =
+            filters.iter().map(|filter| self.scope().condition(filter)).collect::<Result<Vec<_>, _>>()?;
+        let filter = (!conditions.is_empty()).then(|| Sql::all(conditions));
+        for column in &self.selection.columns {
+            let output = self.value(&column.value)?;
             self.outputs.push(output);
         }
-        let mut group = if self.grouped { Some(self.groups(statement)?) } else { None };
-        let having = match (&statement.having, &mut group) {
-            (Some(expr), Some(group)) => Some(self.having(expr, group)?),
+        let mut group = if self.grouped { Some(self.groups()?) } else { None };
+        let having = match (&self.selection.having, &mut group) {
+            (Some(predicate), Some(group)) => Some(self.having(predicate, group)?),
             _ => None,
         };
-        let mut order = Vec::with_capacity(statement.order.len());
-        for (expr, descending) in &statement.order {
-            order.push(self.ordering(expr, *descending, group.as_deref())?);
-        }
+        let fill = self.fill()?;
+        // These run at a stage where only the result columns remain.
+        let must_be_selected = fill.is_some() || series_limit.is_some() || distinct;
+        let order = (self.selection.order_by.iter())
+            .map(|order| self.ordering(order, group.as_deref(), must_be_selected))
+            .collect::<Result<_, _>>()?;
         let filter = self.exclude_duplicates(filter, having.as_ref());
-        let fill = self.fill(statement)?;
-        if fill.is_some() || statement.series_limit.is_some() || statement.distinct {
-            self.check_order_is_selected(statement)?;
-        }
+        let Self { table, registry, outputs, .. } = self;
         Ok(Plan {
-            distinct: statement.distinct,
-            table: self.table,
-            registry: std::mem::take(&mut self.registry),
-            outputs: self.outputs.clone(),
+            distinct,
+            table,
+            registry,
+            outputs,
             filter,
             group,
             having,
             fill,
-            series_limit: statement.series_limit,
+            series_limit,
             order,
-            limit: statement.limit.unwrap_or(ROWS_DEFAULT),
-            offset: statement.offset,
+            limit,
+            offset,
         })
     }
 
@@ -245,42 +171,23 @@ impl<'a> Compiler<'a> {
 
     /// The name resolution context for row filters.
     fn scope(&self) -> filter::Scope<'a> {
-        filter::Scope { family: self.family, items: self.items, clock: self.clock, budget: self.budget }
-    }
-
-    /// Compiles a `GROUP BY` or `ORDER BY` term, where `2` means the second selected column.
-    fn column(&mut self, expr: &Expr) -> Result<Output, Error> {
-        match self.position(expr)? {
-            Some(at) => self.copy(&self.outputs[at], expr),
-            None => self.value(expr, true),
+        filter::Scope {
+            family: self.family,
+            columns: &self.selection.columns,
+            clock: self.clock,
+            budget: self.budget,
         }
     }
 
-    /// Resolves a column position in `GROUP BY` or `ORDER BY`.
-    fn position(&self, expr: &Expr) -> Result<Option<usize>, Error> {
-        let Expr::Value(value) = strip_parens(expr) else { return Ok(None) };
-        let Value::Number(digits, _) = &value.value else { return Ok(None) };
-        let count = self.outputs.len();
-        match digits.parse::<usize>() {
-            Ok(number) if (1..=count).contains(&number) => Ok(Some(number - 1)),
-            _ => Err(error_at(expr, format!("column position {digits} is out of range"))
-                .hint(format!("positions range from 1 to {count}"))),
-        }
-    }
-
-    /// Compiles `GROUP BY` and checks that it determines every non-aggregate selected column.
-    fn groups(&mut self, statement: &Select) -> Result<Vec<Sql>, Error> {
+    /// Compiles the group keys and checks that they determine every non-aggregate result column.
+    fn groups(&mut self) -> Result<Vec<Sql>, Error> {
         let mut group: Vec<Sql> = vec![];
-        let selected =
-            statement.items.iter().map(|item| &item.expr).filter(|expr| !aggregate::contains_aggregate(expr));
-        let exprs: Vec<&Expr> =
-            if statement.group_all { selected.collect() } else { statement.group.iter().collect() };
-        for expr in exprs {
-            let output = self.column(expr)?;
+        for expr in &self.selection.group_by {
+            let output = self.value(expr)?;
             if output.sql.has_aggregate()
                 || (output.kind == ColumnKind::Metric && output.sql.keys().is_empty())
             {
-                return Err(error_at(expr, "only tags can be used in GROUP BY")
+                return Err(Error::at(expr.position, "only tags can be used in GROUP BY")
                     .hint(format!("SHOW TAGS FROM {} lists them", self.family.name)));
             }
             // A key determines its display value; only looked-up names can merge groups.
@@ -291,41 +198,34 @@ impl<'a> Compiler<'a> {
                 }
             }
         }
-        for (item, output) in self.items.iter().zip(&self.outputs) {
+        for (Column { name, value }, output) in self.selection.columns.iter().zip(&self.outputs) {
             if !is_determined_by(&output.sql, &group) {
-                let name = name_of(item);
-                return Err(error_at(&item.expr, format!("{name} is selected but not in GROUP BY"))
+                return Err(Error::at(value.position, format!("{name} is selected but not in GROUP BY"))
                     .hint(format!("add it to GROUP BY, or use Any({name})")));
             }
         }
         Ok(group)
     }
 
-    fn ordering(&mut self, expr: &Expr, descending: bool, group: Option<&[Sql]>) -> Result<Ordering, Error> {
-        let value = self.column(expr)?;
+    fn ordering(
+        &mut self,
+        order: &Order,
+        group: Option<&[Sql]>,
+        must_be_selected: bool,
+    ) -> Result<Ordering, Error> {
+        let (value, at) = (self.value(&order.value)?, order.value.position);
         if group.is_some_and(|group| !is_determined_by(&value.sql, group)) {
-            return Err(error_at(expr, "ORDER BY expression is not in GROUP BY").hint("add it to GROUP BY"));
+            return Err(Error::at(at, "ORDER BY expression is not in GROUP BY").hint("add it to GROUP BY"));
         }
         let output = self.outputs.iter().position(|output| output.sql == value.sql);
-        let (looked_up, by_number) = (value.looked_up, value.is_attribute);
-        Ok(Ordering { sql: value.sql, output, looked_up, by_number, descending })
-    }
-
-    /// `SLIMIT`, bucket filling and `DISTINCT` run at a stage where only the selected columns remain.
-    fn check_order_is_selected(&self, statement: &Select) -> Result<(), Error> {
-        for (expr, _) in &statement.order {
-            if self.position(expr)?.is_none() && self.selected(expr).is_none() {
-                return Err(error_at(expr, "ORDER BY expression is not selected").hint(
-                    "add it to SELECT: with DISTINCT, SLIMIT or filled buckets, only selected columns can be \
-                     used in ORDER BY",
-                ));
-            }
+        if must_be_selected && output.is_none() {
+            return Err(Error::at(at, "ORDER BY expression is not selected").hint(
+                "add it to SELECT: with DISTINCT, SLIMIT or filled buckets, only selected columns can be \
+                 used in ORDER BY",
+            ));
         }
-        Ok(())
-    }
-
-    fn unknown(&self, expr: &Expr, name: &str) -> Error {
-        crate::plan::tag::unknown(self.family, name, start(expr))
+        let (looked_up, by_number) = (value.looked_up, value.is_attribute);
+        Ok(Ordering { sql: value.sql, output, looked_up, by_number, descending: order.descending })
     }
 }
 

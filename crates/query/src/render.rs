@@ -1,19 +1,23 @@
-//! A minimal AST for ClickHouse SQL, and its renderer.
+//! ClickHouse SQL: a minimal AST, and the only code that renders it as text.
 //!
 //! Function, operator and column names are `&'static str`, so they come from this crate or the catalog and
 //! never from a user. User input can only appear in [`Sql::Text`], which is escaped.
 
+pub(crate) mod listing;
 mod lookups;
-pub(crate) mod regexes;
+mod regexes;
 pub(crate) mod select;
 
 use std::fmt::Write as _;
 
 use metaflow_schema::Table;
 
-use crate::plan::budget::SQL_BYTES_MAX;
 use lookups::Lookup;
 pub(crate) use lookups::{attribute_text, json_text, names, source_of};
+pub use regexes::Regexes;
+
+/// Maximum statement length: ClickHouse's default `max_query_size`, less space for a `FORMAT` clause.
+pub(crate) const SQL_BYTES_MAX: usize = (256 << 10) - 64;
 
 /// An expression.
 #[derive(Debug, Clone, PartialEq)]
@@ -122,7 +126,7 @@ fn position<T: PartialEq>(entries: &mut Vec<T>, entry: T) -> usize {
 
 /// The query layer, which determines how keys and aggregates are rendered.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(crate) enum Layer {
+enum Layer {
     /// Selects directly from a table.
     Rows,
     /// Selects from a subquery that exposes keys as `k0` and partial aggregates as `a0`.
@@ -184,10 +188,6 @@ impl Sql {
             1 => operands.remove(0),
             _ => Self::Infix("OR", operands),
         }
-    }
-
-    pub(crate) fn negated(self, negated: bool) -> Self {
-        if negated { Self::Not(Box::new(self)) } else { self }
     }
 
     /// The grouping keys that this expression references.
@@ -270,38 +270,38 @@ impl Sql {
 }
 
 /// Renders SQL.
-pub(crate) struct Writer<'a> {
-    pub(crate) registry: &'a Registry,
-    pub(crate) layer: Layer,
-    pub(crate) out: String,
+struct Writer<'a> {
+    registry: &'a Registry,
+    layer: Layer,
+    out: String,
 }
 
 impl<'a> Writer<'a> {
-    pub(crate) fn new(registry: &'a Registry, layer: Layer) -> Self {
+    fn new(registry: &'a Registry, layer: Layer) -> Self {
         Self { registry, layer, out: String::with_capacity(1024) }
     }
 
-    pub(crate) fn raw(&mut self, text: &'static str) {
+    fn raw(&mut self, text: &'static str) {
         self.out.push_str(text);
     }
 
     /// Writes an alias such as `k0`, `a1` or `c2`.
-    pub(crate) fn alias(&mut self, prefix: char, number: usize) {
+    fn alias(&mut self, prefix: char, number: usize) {
         write!(self.out, "{prefix}{number}").expect("writing to a string cannot fail");
     }
 
-    pub(crate) fn number(&mut self, number: impl std::fmt::Display) {
+    fn number(&mut self, number: impl std::fmt::Display) {
         write!(self.out, "{number}").expect("writing to a string cannot fail");
     }
 
-    pub(crate) fn table(&mut self, table: &'static Table) {
+    fn table(&mut self, table: &'static Table) {
         self.raw(table.database);
         self.raw(".`");
         self.raw(table.name);
         self.raw("`");
     }
 
-    pub(crate) fn list(&mut self, parts: &[Sql]) {
+    fn list(&mut self, parts: &[Sql]) {
         for (at, part) in parts.iter().enumerate() {
             if at > 0 {
                 self.raw(", ");
@@ -310,9 +310,9 @@ impl<'a> Writer<'a> {
         }
     }
 
-    pub(crate) fn sql(&mut self, sql: &Sql) {
+    fn sql(&mut self, sql: &Sql) {
         // Keys and aggregates are written out at each use, so the text can be far larger than the tree. The
-        // statement is refused for its length afterwards.
+        // statement is rejected for its length afterwards.
         if self.out.len() > SQL_BYTES_MAX {
             return;
         }
@@ -380,7 +380,7 @@ impl<'a> Writer<'a> {
     }
 
     /// Writes a partial aggregate for the outer query to merge: a sum, a maximum or an intermediate state.
-    pub(crate) fn partial(&mut self, number: usize) {
+    fn partial(&mut self, number: usize) {
         let aggregate = &self.registry.aggregates[number];
         let suffix = if stateless_merge_function(aggregate).is_some() { "" } else { "State" };
         self.aggregate_call(aggregate, suffix);

@@ -7,7 +7,7 @@
 
 use std::{fmt::Write as _, fs, path::Path};
 
-use metaflow_query::{Compiled, Request, Value, compile};
+use metaflow_query::{Compiled, Request, Statement, Value, compile};
 
 #[test]
 fn output_matches_golden_files() {
@@ -40,7 +40,7 @@ fn regenerate(golden: &str) -> String {
         writeln!(out, "{separator}--> {line}").unwrap();
         let request = Request { database: None, now_seconds: 1_700_000_000, timezone: Some("Europe/Berlin") };
         match compile(line, &request) {
-            Ok(Compiled::Select { sql, columns, limits, notes, regexes: _ }) => {
+            Ok(Compiled::Select(Statement { sql, columns, limits, notes, regexes: _ })) => {
                 for column in columns {
                     writeln!(out, "-- {:?} {} [{}]", column.kind, column.name, column.unit).unwrap();
                 }
@@ -63,7 +63,7 @@ fn regenerate(golden: &str) -> String {
                         .collect();
                     writeln!(out, "-- {}", cells.join(" | ")).unwrap();
                 }
-                if let Some((sql, _)) = more {
+                if let Some(Statement { sql, .. }) = more {
                     writeln!(out, "{sql};").unwrap();
                 }
             }

@@ -4,7 +4,7 @@
 
 use std::{collections::HashSet, sync::LazyLock};
 
-use metaflow_query::{Compiled, Request, compile};
+use metaflow_query::{Compiled, Request, Statement, compile};
 use metaflow_schema::TABLES;
 use proptest::prelude::*;
 
@@ -94,7 +94,7 @@ const FRAGMENTS: &[&str] = &[
 
 fn compiled(text: &str) -> Option<String> {
     match compile(text, &Request { database: None, now_seconds: 1_700_000_000, timezone: None }) {
-        Ok(Compiled::Select { sql, .. }) => Some(sql),
+        Ok(Compiled::Select(Statement { sql, .. })) => Some(sql),
         Ok(Compiled::Catalog { .. }) | Err(_) => None,
     }
 }

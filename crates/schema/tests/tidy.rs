@@ -27,7 +27,7 @@ const IMPORTS: &[(&str, &[&str], bool)] = &[
     ("chitchat", &["node/src/"], true),
     ("libloading", &["node/src/"], true),
     ("consistent_hash", &["actors/src/metadata/placement/"], true),
-    ("sqlparser", &["crates/query/"], false),
+    ("sqlparser", &["crates/query/src/sql"], false),
     ("rustls", &["crates/tls/"], false),
     (
         "rcgen",

@@ -4,11 +4,12 @@ use metaflow_schema::{
     catalogue::{LogicalTable, TAG_ALIASES, TagValue},
     enums::Kind,
 };
-use sqlparser::tokenizer::Location;
 
-use crate::Error;
-use crate::plan::tag::{self, Sides};
-use crate::render::{Sql, attribute_text};
+use super::tag::{self, Sides};
+use crate::{
+    Error, Position,
+    render::{Sql, attribute_text},
+};
 
 /// Prefix of row attributes.
 pub(crate) const ROW_ATTRIBUTE_PREFIX: &str = "attribute.";
@@ -64,7 +65,7 @@ pub(crate) struct Owner(Vec<(Kind, &'static str)>);
 pub(crate) fn find(
     family: &'static LogicalTable,
     text: &str,
-    location: Location,
+    position: Position,
 ) -> Result<Option<Attribute>, Error> {
     if let Some(key) = text.strip_prefix(ROW_ATTRIBUTE_PREFIX).filter(|key| !key.is_empty())
         && let Some(column) = row_attributes_column(family)
@@ -73,7 +74,7 @@ pub(crate) fn find(
         let value = Sql::Call("arrayElement", vec![Sql::Column(column), Sql::text(key.to_ascii_lowercase())]);
         return Ok(Some(Attribute::OfRow(value)));
     }
-    let found = find_resource_attribute(family, text, location)?;
+    let found = find_resource_attribute(family, text, position)?;
     Ok(found.map(Attribute::OfResource))
 }
 
@@ -88,7 +89,7 @@ pub(crate) fn row_attributes_column(family: &'static LogicalTable) -> Option<&'s
 fn find_resource_attribute(
     family: &'static LogicalTable,
     text: &str,
-    location: Location,
+    position: Position,
 ) -> Result<Option<OfResource>, Error> {
     let (without_side, side) = split_side(text);
     for short in SHORTHANDS {
@@ -96,11 +97,11 @@ fn find_resource_attribute(
         // `k8s.label` alone means all labels.
         let is_all = short.attribute.strip_suffix('.') == Some(name);
         if is_all || name.strip_prefix(short.attribute).is_some_and(|name| !name.is_empty()) {
-            return resolve(family, short.tags, side, name, location);
+            return resolve(family, short.tags, side, name, position);
         }
     }
     if let Some((_, tag, name)) = ALIASES.iter().find(|(alias, ..)| *alias == without_side) {
-        return resolve(family, &[tag], side, name, location);
+        return resolve(family, &[tag], side, name, position);
     }
     // In OpenTelemetry, a pod is `k8s.pod.name` and its label is `k8s.pod.label.x`.
     let aliased = TAG_ALIASES.iter().find_map(|(alias, tag)| {
@@ -112,9 +113,9 @@ fn find_resource_attribute(
         let found = match split_side(tag) {
             (_, "") => {
                 let (name, side) = split_side(name);
-                resolve(family, &[tag], side, name, location)?
+                resolve(family, &[tag], side, name, position)?
             }
-            (tag, side) => resolve(family, &[tag], side, name, location)?,
+            (tag, side) => resolve(family, &[tag], side, name, position)?,
         };
         if found.is_some() {
             return Ok(found);
@@ -129,11 +130,11 @@ fn resolve(
     tags: &[&str],
     side: &str,
     name: &str,
-    location: Location,
+    position: Position,
 ) -> Result<Option<OfResource>, Error> {
     let mut owners: Vec<Owner> = vec![];
     for tag in tags {
-        let found = match tag::find(family, &format!("{tag}{side}"), location)? {
+        let found = match tag::find(family, &format!("{tag}{side}"), position)? {
             Some(Sides::One(tag)) => vec![tag],
             Some(Sides::Either(client, server)) => vec![client, server],
             None => continue,

@@ -4,14 +4,13 @@ use metaflow_schema::{
     Table,
     catalogue::{self, LogicalTable},
 };
-use sqlparser::ast::{BinaryOperator, Expr};
 
-use crate::clock::Clock;
-use crate::error::nearest;
-use crate::sql::predicate::literal;
-use crate::sql::statement::{Name, clip};
-use crate::sql::syntax::{Literal, chain, constant, name, strip_parens};
-use crate::{Error, Request};
+use crate::{
+    Error, Request,
+    clock::Clock,
+    error::{clip, nearest},
+    selection::{Expr, ExprKind, Literal, Name, Operator, Predicate, Relation, TimeRange, field},
+};
 
 /// Unless the bucket width requires seconds, queries that start longer ago than this read the much smaller
 /// per-minute table.
@@ -24,53 +23,30 @@ pub(crate) struct Range {
     pub(crate) upper: Option<i64>,
 }
 
-/// Extracts the bounds that apply to every row, from the filter's top-level `AND` terms.
-pub(crate) fn bounds(filter: Option<&Expr>, clock: &Clock) -> Result<Range, Error> {
+/// The range as conditions on `time`.
+pub(crate) fn predicates(TimeRange { from, to }: TimeRange) -> Vec<Predicate> {
+    let ends = [(Operator::GreaterEqual, from), (Operator::LessEqual, to)];
+    ends.into_iter().filter_map(|(operator, second)| Some(field("time").compare(operator, second?))).collect()
+}
+
+/// Extracts the bounds that apply to every row, from the filters' top-level `AND` terms.
+pub(crate) fn bounds<'a>(filters: impl IntoIterator<Item = &'a Predicate>, clock: &Clock) -> Range {
     let mut range = Range::default();
-    let Some(filter) = filter else { return Ok(range) };
-    let mut open: Vec<&Expr> = vec![filter];
-    while let Some(expr) = open.pop() {
-        match strip_parens(expr) {
-            all @ Expr::BinaryOp { op: BinaryOperator::And, .. } => {
-                open.extend(chain(all, &BinaryOperator::And))
-            }
-            Expr::BinaryOp { left, op, right } if is_time(left) => {
-                if let Some(literal) = literal(right, clock)? {
-                    range.narrow(op, &literal, clock);
-                }
-            }
-            Expr::BinaryOp { left, op, right } if is_time(right) => {
-                if let (Some(literal), Some(op)) = (constant(left, clock)?, mirrored(op)) {
-                    range.narrow(&op, &literal, clock);
-                }
-            }
-            Expr::Between { expr, low, high, negated: false } if is_time(expr) => {
-                if let (Some(low), Some(high)) = (literal(low, clock)?, literal(high, clock)?) {
-                    range.narrow(&BinaryOperator::GtEq, &low, clock);
-                    range.narrow(&BinaryOperator::LtEq, &high, clock);
+    let mut open: Vec<&Predicate> = filters.into_iter().collect();
+    while let Some(predicate) = open.pop() {
+        match predicate {
+            Predicate::All(terms) => open.extend(terms),
+            Predicate::Compare(Expr { kind: ExprKind::Field(name), .. }, relations) if name == "time" => {
+                for Relation { operator, values } in relations {
+                    if let [Expr { kind: ExprKind::Literal(literal), .. }] = values.as_slice() {
+                        range.narrow(*operator, literal, clock);
+                    }
                 }
             }
             _ => {}
         }
     }
-    Ok(range)
-}
-
-fn is_time(expr: &Expr) -> bool {
-    name(expr).is_some_and(|name| name == "time")
-}
-
-/// The equivalent operator with its operands swapped.
-pub(crate) fn mirrored(op: &BinaryOperator) -> Option<BinaryOperator> {
-    Some(match op {
-        BinaryOperator::Eq => BinaryOperator::Eq,
-        BinaryOperator::NotEq => BinaryOperator::NotEq,
-        BinaryOperator::Lt => BinaryOperator::Gt,
-        BinaryOperator::LtEq => BinaryOperator::GtEq,
-        BinaryOperator::Gt => BinaryOperator::Lt,
-        BinaryOperator::GtEq => BinaryOperator::LtEq,
-        _ => return None,
-    })
+    range
 }
 
 /// Rounds a timestamp in microseconds up and down to whole seconds.
@@ -83,14 +59,14 @@ pub(crate) fn seconds(micros: i64) -> (i64, i64) {
 }
 
 impl Range {
-    fn narrow(&mut self, op: &BinaryOperator, literal: &Literal, clock: &Clock) {
+    fn narrow(&mut self, operator: Operator, literal: &Literal, clock: &Clock) {
         let Some((ceil, floor)) = clock.micros(literal).map(seconds) else { return };
-        let (lower, upper) = match op {
-            BinaryOperator::Gt => (Some(floor + 1), None),
-            BinaryOperator::GtEq => (Some(ceil), None),
-            BinaryOperator::Lt => (None, Some(ceil - 1)),
-            BinaryOperator::LtEq => (None, Some(floor)),
-            BinaryOperator::Eq => (Some(ceil), Some(floor)),
+        let (lower, upper) = match operator {
+            Operator::Greater => (Some(floor + 1), None),
+            Operator::GreaterEqual => (Some(ceil), None),
+            Operator::Less => (None, Some(ceil - 1)),
+            Operator::LessEqual => (None, Some(floor)),
+            Operator::Equal => (Some(ceil), Some(floor)),
             _ => return,
         };
         if let Some(lower) = lower {
@@ -137,13 +113,13 @@ pub(crate) fn source(table: &Name, request: &Request<'_>) -> Result<Source, Erro
         Some(source) => {
             let message =
                 format!("unknown table {} in database {}", clip(text), clip(database.unwrap_or_default()));
-            Err(Error::span(table.span, message)
+            Err(Error::at(table.position, message)
                 .hint(format!("it is in database {}", source.family.database)))
         }
         None => {
             let names = catalogue::logical_tables().iter().map(|family| family.name);
             let hint = nearest(text, names, "SHOW TABLES lists the tables");
-            Err(Error::span(table.span, format!("unknown table {}", clip(&table.text))).hint(hint))
+            Err(Error::at(table.position, format!("unknown table {}", clip(&table.text))).hint(hint))
         }
     }
 }
@@ -200,7 +176,7 @@ mod tests {
         lower: Option<i64>,
         bucket_seconds: Option<u64>,
     ) -> String {
-        let name = Name { text: text.to_owned(), span: sqlparser::tokenizer::Span::empty() };
+        let name = Name::from(text);
         match source(&name, &Request { database, now_seconds: 100_000, timezone: None }) {
             Ok(source) => {
                 let range = Range { lower, upper: None };
@@ -246,7 +222,7 @@ mod tests {
             (
                 "l7_flow_log",
                 "flow_metrics",
-                "unknown table l7_flow_log in database flow_metrics (line 1, column 1); it is in database \
+                "unknown table l7_flow_log in database flow_metrics; it is in database \
                  flow_log",
             ),
         ] {

@@ -4,12 +4,12 @@ use metaflow_schema::{
     catalogue::{LogicalTable, Lookup, ROW_ID, Tag, TagValue},
     enums::{EnumValue, Kind},
 };
-use sqlparser::tokenizer::Location;
 
-use crate::Error;
-use crate::error::nearest;
-use crate::render::{Registry, Sql, json_text};
-use crate::sql::statement::clip;
+use crate::{
+    Error, Position,
+    error::{clip, nearest},
+    render::{Registry, Sql, json_text},
+};
 
 /// A resolved tag name: a single tag, or its client and server variants.
 #[derive(Debug, Clone, Copy)]
@@ -31,7 +31,7 @@ impl Sides {
 pub(crate) fn find(
     family: &'static LogicalTable,
     name: &str,
-    location: Location,
+    position: Position,
 ) -> Result<Option<Sides>, Error> {
     match family.tag(name) {
         Lookup::One(tag) => Ok(Some(Sides::One(tag))),
@@ -39,13 +39,13 @@ pub(crate) fn find(
         Lookup::Unknown => Ok(None),
         Lookup::ClientOfOneSided => {
             let message = format!("{} has no {}: it only describes the server side", family.name, clip(name));
-            Err(Error::at(location, message).hint(format!("{}_map has both sides", family.name)))
+            Err(Error::at(position, message).hint(format!("{}_map has both sides", family.name)))
         }
     }
 }
 
 /// The error for a name that is neither a tag nor a metric.
-pub(crate) fn unknown(family: &LogicalTable, name: &str, location: Location) -> Error {
+pub(crate) fn unknown(family: &LogicalTable, name: &str, position: Position) -> Error {
     let names = family
         .tags
         .iter()
@@ -54,7 +54,7 @@ pub(crate) fn unknown(family: &LogicalTable, name: &str, location: Location) -> 
     let otherwise =
         format!("SHOW TAGS FROM {0} and SHOW METRICS FROM {0} list the available names", family.name);
     let hint = nearest(name, names, &otherwise);
-    Error::at(location, format!("{} has no tag or metric {}", family.name, clip(name))).hint(hint)
+    Error::at(position, format!("{} has no tag or metric {}", family.name, clip(name))).hint(hint)
 }
 
 /// The grouping keys for this tag.

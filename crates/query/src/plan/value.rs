@@ -1,76 +1,75 @@
 //! Compiles value expressions: tags, time buckets, per-row metrics and arithmetic.
 
-use sqlparser::ast::{BinaryOperator, Expr, UnaryOperator};
-
-use super::{Compiler, Output, bucket};
-use crate::plan::attribute::{self, Attribute};
-use crate::plan::metric::{self, plain};
-use crate::plan::tag::{self, Sides};
-use crate::render::Sql;
-use crate::sql::statement::clip;
-use crate::sql::syntax::{
-    Call, Literal, arithmetic_symbol, call, constant, error_at, name, start, strip_parens,
+use super::{
+    Planner,
+    attribute::{self, Attribute},
+    metric::{self, per_second, plain},
+    tag::{self, Sides},
 };
-use crate::{ColumnKind, Error};
+use crate::{
+    ColumnKind, Error, Position,
+    error::clip,
+    render::{Sql, select::Output},
+    selection::{Arithmetic, Expr, ExprKind, Literal, Name, Scalar},
+};
 
-impl Compiler<'_> {
-    /// Compiles `expr`. If `aliases` is set, selected columns can be referenced by name and take precedence.
-    pub(super) fn value(&mut self, expr: &Expr, aliases: bool) -> Result<Output, Error> {
-        if aliases && let Some(output) = self.selected(expr) {
-            return self.copy(output, expr);
-        }
-        if let Some(literal) = constant(expr, self.clock)? {
-            return Ok(Output::metric(number(expr, &literal)?, ""));
-        }
-        match strip_parens(expr) {
-            Expr::BinaryOp { left, op, right } => self.arithmetic(expr, left, op, right, aliases),
-            Expr::UnaryOp { op: UnaryOperator::Minus, expr } => {
-                let value = self.value(expr, aliases)?;
+impl Planner<'_> {
+    pub(super) fn value(&mut self, expr: &Expr) -> Result<Output, Error> {
+        let at = expr.position;
+        match &expr.kind {
+            ExprKind::Literal(literal) => Ok(Output::metric(number(literal, at)?, "")),
+            ExprKind::Field(name) => self.field(name, at),
+            ExprKind::Column(index) => {
+                let output = self.outputs.get(*index).ok_or_else(|| unknown_column(*index, at))?;
+                self.budget.charge(&output.sql, at)?;
+                Ok(output.clone())
+            }
+            ExprKind::Bucket => {
+                let bucket =
+                    self.bucket_key().ok_or_else(|| Error::at(at, "a time bucket requires a step"))?;
+                let sql = self.registry.key(bucket);
+                Ok(Output { unit: "s".to_owned(), kind: ColumnKind::Time, ..Output::tag(sql) })
+            }
+            ExprKind::Seconds => Ok(Output::metric(self.seconds(), "s")),
+            ExprKind::EnumName(tag) => self.enum_name(tag),
+            ExprKind::NodeType(tag) => self.node_type(tag),
+            ExprKind::IconId(tag) => self.tag_argument(tag).map(|_| Output::tag(Sql::Integer(0))),
+            ExprKind::Negate(value) => {
+                let value = self.value(value)?;
                 Ok(Output::metric(Sql::Call("negate", vec![value.sql]), &value.unit))
             }
-            Expr::Function(function) => self.function(expr, &call(function)?, aliases),
-            other => match name(other) {
-                Some(name) => self.named(other, &name),
-                None => Err(error_at(other, "expected a value")
-                    .hint("use tags, aggregate functions, or arithmetic on them")),
-            },
+            ExprKind::Arithmetic(left, operator, right) => self.arithmetic(left, *operator, right),
+            ExprKind::Scalar(function, value) => self.scalar(*function, value),
+            ExprKind::PerSecond(value) => {
+                let value = self.value(value)?;
+                Ok(Output::metric(value.sql.divided_by(self.seconds()), &per_second(&value.unit)))
+            }
+            ExprKind::Percentage(part, whole) => {
+                let share = self.value(part)?.sql.divided_by(self.value(whole)?.sql);
+                Ok(Output::metric(Sql::Infix("*", vec![share, Sql::Integer(100)]), "%"))
+            }
+            ExprKind::Aggregate(function, filter) => self.aggregate(function, filter.as_deref(), at),
         }
     }
 
-    /// The selected column with this alias or an identical expression.
-    pub(super) fn selected(&self, expr: &Expr) -> Option<&Output> {
-        let by_name = name(expr).and_then(|text| self.names.iter().position(|name| *name == text));
-        let same = || self.items.iter().position(|item| item.expr == *expr);
-        by_name.or_else(same).and_then(|at| self.outputs.get(at))
-    }
-
-    /// Copies the selected column that `reference` refers to.
-    pub(super) fn copy(&self, output: &Output, reference: &Expr) -> Result<Output, Error> {
-        self.budget.charge(&output.sql, reference)?;
-        Ok(output.clone())
-    }
-
-    fn named(&mut self, expr: &Expr, text: &str) -> Result<Output, Error> {
-        if text.eq_ignore_ascii_case("time_interval") {
-            return Ok(Output::metric(self.seconds(), "s"));
+    fn field(&mut self, name: &str, at: Position) -> Result<Output, Error> {
+        if let Some(sides) = tag::find(self.family, name, at)? {
+            return Ok(self.tag(sides));
         }
-        if let Some(ends) = tag::find(self.family, text, start(expr))? {
-            return Ok(self.tag(ends));
-        }
-        if let Some(attribute) = attribute::find(self.family, text, start(expr))? {
+        if let Some(attribute) = attribute::find(self.family, name, at)? {
             return Ok(self.attribute(&attribute));
         }
-        let Some(metric) = self.family.metric(text) else { return Err(self.unknown(expr, text)) };
+        let metric = self.family.metric(name).ok_or_else(|| tag::unknown(self.family, name, at))?;
         if self.grouped {
-            return Err(error_at(expr, format!("metric {} requires an aggregate function", metric.name))
+            return Err(Error::at(at, format!("metric {} requires an aggregate function", metric.name))
                 .hint(format!("e.g. Sum({0}), Max({0})", metric.name)));
         }
-        let amount = metric::row_value(metric, self.family);
-        Ok(Output::metric(self.registry.key(amount), metric.unit))
+        let value = metric::row_value(metric, self.family);
+        Ok(Output::metric(self.registry.key(value), metric.unit))
     }
 
-    fn tag(&mut self, ends: Sides) -> Output {
-        let tag = ends.displayed();
+    fn tag(&mut self, sides: Sides) -> Output {
+        let tag = sides.displayed();
         let keys: Vec<Sql> = tag::parts(&tag.value).into_iter().map(|part| self.registry.key(part)).collect();
         let looked_up = tag::is_looked_up(&tag.value);
         let kind = if tag.name == "time" { ColumnKind::Time } else { ColumnKind::Tag };
@@ -96,59 +95,35 @@ impl Compiler<'_> {
         Output { looked_up: true, is_attribute: true, ..Output::tag(sql) }
     }
 
-    fn function(&mut self, expr: &Expr, call: &Call<'_>, aliases: bool) -> Result<Output, Error> {
-        match (call.name.to_ascii_lowercase().as_str(), call.arguments.as_slice()) {
-            (name, _) if bucket::is_function(name) => match self.bucket_key() {
-                Some(bucket) => {
-                    let sql = self.registry.key(bucket);
-                    Ok(Output { unit: "s".to_owned(), kind: ColumnKind::Time, ..Output::tag(sql) })
-                }
-                None => Err(error_at(expr, "a time bucket cannot be nested in another expression")
-                    .hint("select time(time, N) on its own")),
-            },
-            ("enum", [argument]) => self.enum_name(argument),
-            ("node_type", [argument]) => self.node_type(argument),
-            // Icons are not supported, so panels that request one get 0 (no icon).
-            ("icon_id", [argument]) => self.tag_argument(argument).map(|_| Output::tag(Sql::Integer(0))),
-            ("round", [value]) => self.rounded("round", value, vec![], aliases),
-            ("round", [value, digits]) => {
-                let digits = self.parameter(digits)?.clamp(-30.0, 30.0) as i128;
-                self.rounded("round", value, vec![Sql::Integer(digits)], aliases)
-            }
-            ("floor", [value]) => self.rounded("floor", value, vec![], aliases),
-            ("ceil", [value]) => self.rounded("ceil", value, vec![], aliases),
-            ("abs", [value]) => self.rounded("abs", value, vec![], aliases),
-            _ => self.aggregate(call, aliases),
-        }
-    }
-
-    /// Applies a function that preserves the metric's unit.
-    fn rounded(
-        &mut self,
-        function: &'static str,
-        value: &Expr,
-        parameters: Vec<Sql>,
-        aliases: bool,
-    ) -> Result<Output, Error> {
-        let output = self.value(value, aliases)?;
+    fn scalar(&mut self, function: Scalar, value: &Expr) -> Result<Output, Error> {
+        let output = self.value(value)?;
         if output.kind != ColumnKind::Metric {
-            return Err(error_at(value, "arithmetic is not supported on tags"));
+            return Err(Error::at(value.position, "arithmetic is not supported on tags"));
         }
-        let arguments = [output.sql].into_iter().chain(parameters).collect();
+        let (function, digits) = match function {
+            Scalar::Round { digits } => {
+                ("round", digits.map(|digits| Sql::Integer(digits.clamp(-30, 30).into())))
+            }
+            Scalar::Floor => ("floor", None),
+            Scalar::Ceil => ("ceil", None),
+            Scalar::Abs => ("abs", None),
+        };
+        let arguments = [output.sql].into_iter().chain(digits).collect();
         Ok(Output::metric(Sql::Call(function, arguments), &output.unit))
     }
 
     fn enum_name(&mut self, argument: &Expr) -> Result<Output, Error> {
-        let tag = self.tag_argument(argument)?.displayed();
+        let name = argument.as_field().ok_or_else(|| Error::at(argument.position, "expected a tag name"))?;
+        let tag = self.tag_argument(&name)?.displayed();
         let text = format!("{}_str{}", tag.base.strip_suffix("_str").unwrap_or(&tag.base), tag.side);
-        match tag::find(self.family, &text, start(argument))? {
-            Some(ends) => Ok(self.tag(ends)),
+        match tag::find(self.family, &text, name.position)? {
+            Some(sides) => Ok(self.tag(sides)),
             // All other tags already display as names.
             None => Ok(self.tag(Sides::One(tag))),
         }
     }
 
-    fn node_type(&mut self, argument: &Expr) -> Result<Output, Error> {
+    fn node_type(&mut self, argument: &Name) -> Result<Output, Error> {
         let tag = self.tag_argument(argument)?.displayed();
         let Some((part, shown)) = tag::node_type(&tag.value) else {
             return Ok(Output::tag(Sql::text(tag.base.as_str())));
@@ -158,49 +133,39 @@ impl Compiler<'_> {
     }
 
     /// Resolves an argument as a tag.
-    pub(super) fn tag_argument(&self, argument: &Expr) -> Result<Sides, Error> {
-        let location = start(argument);
-        let Some(text) = name(argument) else { return Err(Error::at(location, "expected a tag name")) };
-        match tag::find(self.family, &text, location)? {
-            Some(ends) => Ok(ends),
-            None if self.family.metric(&text).is_some() => {
-                Err(Error::at(location, format!("{} is a metric, not a tag", clip(&text))))
+    pub(super) fn tag_argument(&self, Name { text, position }: &Name) -> Result<Sides, Error> {
+        match tag::find(self.family, text, *position)? {
+            Some(sides) => Ok(sides),
+            None if self.family.metric(text).is_some() => {
+                Err(Error::at(*position, format!("{} is a metric, not a tag", clip(text))))
             }
-            None if attribute::find(self.family, &text, location)?.is_some() => {
-                let message = format!("{} is an attribute and cannot be used here", clip(&text));
-                Err(Error::at(location, message).hint("attributes can be selected, grouped by or compared"))
+            None if attribute::find(self.family, text, *position)?.is_some() => {
+                let message = format!("{} is an attribute and cannot be used here", clip(text));
+                Err(Error::at(*position, message).hint("attributes can be selected, grouped by or compared"))
             }
-            None => Err(self.unknown(argument, &text)),
+            None => Err(tag::unknown(self.family, text, *position)),
         }
     }
 
-    fn arithmetic(
-        &mut self,
-        expr: &Expr,
-        left: &Expr,
-        op: &BinaryOperator,
-        right: &Expr,
-        aliases: bool,
-    ) -> Result<Output, Error> {
-        let Some(symbol) = arithmetic_symbol(op) else {
-            return Err(error_at(expr, "expected a value").hint("conditions belong in WHERE or HAVING"));
-        };
-        let (left_value, right_value) = (self.value(left, aliases)?, self.value(right, aliases)?);
+    fn arithmetic(&mut self, left: &Expr, operator: Arithmetic, right: &Expr) -> Result<Output, Error> {
+        let (left_value, right_value) = (self.value(left)?, self.value(right)?);
         for (side, value) in [(left, &left_value), (right, &right_value)] {
             if value.kind == ColumnKind::Tag {
-                return Err(error_at(side, "arithmetic is not supported on tags"));
+                return Err(Error::at(side.position, "arithmetic is not supported on tags"));
             }
         }
-        let unit = if left_value.unit == right_value.unit && matches!(symbol, "+" | "-") {
+        let unit = if left_value.unit == right_value.unit
+            && matches!(operator, Arithmetic::Add | Arithmetic::Subtract)
+        {
             left_value.unit
         } else {
             String::new()
         };
-        Ok(Output::metric(left_value.sql.arithmetic(symbol, right_value.sql), &unit))
+        Ok(Output::metric(left_value.sql.arithmetic(symbol(operator), right_value.sql), &unit))
     }
 
     /// The start of a row's bucket.
-    pub(super) fn bucket_key(&self) -> Option<Sql> {
+    fn bucket_key(&self) -> Option<Sql> {
         let micros = i128::from(self.bucket_micros?);
         let start = |moment: Sql, width: i128| {
             Sql::Infix("*", vec![Sql::Call("intDiv", vec![moment, Sql::Integer(width)]), Sql::Integer(width)])
@@ -253,14 +218,27 @@ impl Output {
     }
 }
 
-fn number(expr: &Expr, literal: &Literal) -> Result<Sql, Error> {
+pub(super) fn number(literal: &Literal, at: Position) -> Result<Sql, Error> {
     match literal {
         Literal::Integer(number) => Ok(Sql::Integer(*number)),
-        Literal::Float(number) => Ok(Sql::Float(*number)),
-        Literal::Text(_) => Err(error_at(expr, "a string literal is not allowed here")
+        Literal::Float(number) if number.is_finite() => Ok(Sql::Float(*number)),
+        Literal::Float(_) => Err(Error::at(at, "expected a finite number")),
+        Literal::Text(_) => Err(Error::at(at, "a string literal is not allowed here")
             .hint("write tag and column names unquoted, in double quotes or in backticks")),
-        Literal::Day(_) | Literal::Interval(_) => {
-            Err(error_at(expr, "a date or interval is not allowed here").hint("compare timestamps in WHERE"))
-        }
+    }
+}
+
+pub(super) fn unknown_column(index: usize, at: Position) -> Error {
+    Error::at(at, format!("the column with index {index} cannot be referenced here"))
+}
+
+/// The operator in ClickHouse's syntax.
+pub(super) const fn symbol(operator: Arithmetic) -> &'static str {
+    match operator {
+        Arithmetic::Add => "+",
+        Arithmetic::Subtract => "-",
+        Arithmetic::Multiply => "*",
+        Arithmetic::Divide => "/",
+        Arithmetic::Modulo => "%",
     }
 }

@@ -80,7 +80,7 @@ impl Writer<'_> {
     /// Each lookup is a join that keeps the groups in memory and streams the names of the kind past them.
     /// `dictGet` on a dictionary that reads the table costs 30-150 us per group (measured: 16 s for 200,000
     /// groups, against 1 s for the join), and in-memory layouts are stale between reloads.
-    pub(crate) fn named_groups(&mut self, groups: &Writer<'_>) {
+    pub(super) fn named_groups(&mut self, groups: &Writer<'_>) {
         let registry = self.registry;
         self.raw(" FROM ");
         for (at, lookup) in registry.lookups.iter().enumerate().rev() {

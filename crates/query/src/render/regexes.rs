@@ -4,14 +4,12 @@
 //! reaches the condition. So patterns are tested by a statement of their own, and the engine's error is
 //! mapped back to a position in the user's text.
 
-use sqlparser::tokenizer::Location;
-
-use crate::Error;
-use crate::render::{Layer, Registry, Sql, Writer};
+use super::{Layer, Registry, Sql, Writer};
+use crate::{Error, Position};
 
 /// The distinct regular expressions of a statement, each with the position of its first use.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
-pub struct Regexes(Vec<(String, Location)>);
+pub struct Regexes(Vec<(String, Position)>);
 
 impl Regexes {
     /// A statement that fails if one of the patterns is invalid. None if there are no patterns.
@@ -42,7 +40,7 @@ impl Regexes {
         Some(error.hint("patterns use RE2 syntax: https://github.com/google/re2/wiki/Syntax"))
     }
 
-    pub(crate) fn add(&mut self, pattern: &str, position: Location) {
+    pub(crate) fn add(&mut self, pattern: &str, position: Position) {
         if self.0.iter().all(|(known, _)| known != pattern) {
             self.0.push((pattern.to_owned(), position));
         }

@@ -1,8 +1,62 @@
 //! Renders a plan as SQL.
 
+use metaflow_schema::{Table, catalogue::TagValue};
+
+use super::{Layer, Registry, Sql, Writer};
 use crate::ColumnKind;
-use crate::plan::{Fill, Plan};
-use crate::render::{Layer, Sql, Writer};
+
+/// Everything needed to render the statement.
+pub(crate) struct Plan {
+    pub(crate) distinct: bool,
+    pub(crate) table: &'static Table,
+    pub(crate) registry: Registry,
+    pub(crate) outputs: Vec<Output>,
+    pub(crate) filter: Option<Sql>,
+    /// The grouping keys, or `None` if rows are listed.
+    pub(crate) group: Option<Vec<Sql>>,
+    pub(crate) having: Option<Sql>,
+    pub(crate) fill: Option<Fill>,
+    /// Maximum number of series. A series is a set of groups that differ only in time.
+    pub(crate) series_limit: Option<u64>,
+    pub(crate) order: Vec<Ordering>,
+    pub(crate) limit: u64,
+    pub(crate) offset: u64,
+}
+
+/// How to fill empty time buckets.
+pub(crate) struct Fill {
+    /// Index of the bucket column in the select list.
+    pub(crate) output: usize,
+    pub(crate) step: Sql,
+    /// The first bucket and the exclusive end. If `None`, fills between the first and last non-empty buckets.
+    pub(crate) range: Option<(i64, i64)>,
+    /// Fill with null instead of 0.
+    pub(crate) null: bool,
+}
+
+pub(crate) struct Ordering {
+    pub(crate) sql: Sql,
+    /// Its index in the select list, if selected.
+    pub(crate) output: Option<usize>,
+    pub(crate) looked_up: bool,
+    /// Sort by numeric value first.
+    pub(crate) by_number: bool,
+    pub(crate) descending: bool,
+}
+
+/// A compiled expression.
+#[derive(Debug, Clone, PartialEq)]
+pub(crate) struct Output {
+    pub(crate) sql: Sql,
+    pub(crate) unit: String,
+    pub(crate) kind: ColumnKind,
+    /// Whether it needs a dictionary lookup.
+    pub(crate) looked_up: bool,
+    /// The underlying tag, or `None` for metrics and for combinations of tags.
+    pub(crate) tag: Option<&'static TagValue>,
+    /// Attributes are strings that may hold numbers, which then sort numerically.
+    pub(crate) is_attribute: bool,
+}
 
 /// Renders the whole statement.
 pub(crate) fn statement(plan: &Plan) -> String {
@@ -48,7 +102,7 @@ fn layers(plan: &Plan) -> Writer<'_> {
 fn flat(plan: &Plan) -> Writer<'_> {
     let mut out = Writer::new(&plan.registry, Layer::Rows);
     out.outputs(plan);
-    out.rows(plan);
+    out.rows(plan.table, plan.filter.as_ref());
     if let Some(group) = plan.group.as_deref().filter(|group| !group.is_empty()) {
         out.raw(" GROUP BY ");
         out.list(group);
@@ -61,14 +115,14 @@ fn flat(plan: &Plan) -> Writer<'_> {
 fn grouped<'a>(plan: &'a Plan, group: &[Sql]) -> Writer<'a> {
     let mut inner = Writer::new(&plan.registry, Layer::Rows);
     inner.raw("SELECT ");
-    inner.keys();
+    inner.keys(&plan.registry.keys);
     for number in 0..plan.registry.aggregates.len() {
         inner.raw(", ");
         inner.partial(number);
         inner.raw(" AS ");
         inner.alias('a', number);
     }
-    inner.rows(plan);
+    inner.rows(plan.table, plan.filter.as_ref());
     inner.raw(" GROUP BY ");
     inner.key_aliases();
     let mut out = Writer::new(&plan.registry, Layer::Outer);
@@ -100,8 +154,8 @@ fn listed(plan: &Plan) -> Writer<'_> {
     let mut inner = Writer::new(&plan.registry, Layer::Rows);
     // Leaves fewer rows to resolve. The outer query removes the duplicates caused by names with several IDs.
     inner.raw(if plan.distinct { "SELECT DISTINCT " } else { "SELECT " });
-    inner.keys();
-    inner.rows(plan);
+    inner.keys(&plan.registry.keys);
+    inner.rows(plan.table, plan.filter.as_ref());
     if limits_before_lookup(plan) {
         inner.order(plan, false);
         inner.limit(plan.limit, plan.offset);
@@ -217,8 +271,7 @@ impl Writer<'_> {
         }
     }
 
-    fn keys(&mut self) {
-        let keys = &self.registry.keys;
+    pub(super) fn keys(&mut self, keys: &[Sql]) {
         for (at, key) in keys.iter().enumerate() {
             self.raw(if at > 0 { ", " } else { "" });
             self.sql(key);
@@ -240,10 +293,10 @@ impl Writer<'_> {
         self.raw(")");
     }
 
-    fn rows(&mut self, plan: &Plan) {
+    pub(super) fn rows(&mut self, table: &'static Table, filter: Option<&Sql>) {
         self.raw(" FROM ");
-        self.table(plan.table);
-        if let Some(filter) = &plan.filter {
+        self.table(table);
+        if let Some(filter) = filter {
             self.raw(" WHERE ");
             self.sql(filter);
         }
@@ -277,7 +330,7 @@ impl Writer<'_> {
         }
     }
 
-    pub(crate) fn limit(&mut self, limit: u64, offset: u64) {
+    pub(super) fn limit(&mut self, limit: u64, offset: u64) {
         self.raw(" LIMIT ");
         self.number(limit);
         if offset > 0 {

@@ -11,8 +11,8 @@ use sqlparser::{
     tokenizer::{Location, Span, Token, TokenWithSpan, Word},
 };
 
-use crate::sql::tokens::{self, Language};
-use crate::{Error, QUERY_BYTES_MAX, ROWS_MAX};
+use super::tokens::{self, Language};
+use crate::{Error, QUERY_BYTES_MAX, ROWS_MAX, error::clip, selection::Name};
 
 /// Maximum nesting of parentheses, calls and operators. In debug builds the parser needs up to 90 KiB of
 /// stack per level, and a thread has 2 MiB. This allows seven nested groups of conditions.
@@ -26,52 +26,45 @@ const LIST_MAX: usize = 128;
 const OFFSET_MAX: u64 = 10_000_000;
 
 #[derive(Debug)]
-pub(crate) enum Statement {
+pub(super) enum Statement {
     Select(Box<Select>),
     Show(Box<Show>),
 }
 
 #[derive(Debug)]
-pub(crate) struct Select {
+pub(super) struct Select {
     /// `SELECT DISTINCT`.
-    pub(crate) distinct: bool,
-    pub(crate) items: Vec<Item>,
-    pub(crate) table: Name,
-    pub(crate) filter: Option<Expr>,
-    pub(crate) group: Vec<Expr>,
+    pub(super) distinct: bool,
+    pub(super) items: Vec<Item>,
+    pub(super) table: Name,
+    pub(super) filter: Option<Expr>,
+    pub(super) group: Vec<Expr>,
     /// `GROUP BY ALL`: groups by every selected column that has no aggregate.
-    pub(crate) group_all: bool,
-    pub(crate) having: Option<Expr>,
+    pub(super) group_all: bool,
+    pub(super) having: Option<Expr>,
     /// Each expression, and whether its order is descending.
-    pub(crate) order: Vec<(Expr, bool)>,
-    pub(crate) series_limit: Option<u64>,
-    pub(crate) limit: Option<u64>,
-    pub(crate) offset: u64,
+    pub(super) order: Vec<(Expr, bool)>,
+    pub(super) series_limit: Option<u64>,
+    pub(super) limit: Option<u64>,
+    pub(super) offset: u64,
 }
 
 #[derive(Debug)]
-pub(crate) struct Item {
-    pub(crate) expr: Expr,
-    pub(crate) alias: Option<String>,
-}
-
-/// A name and its position in the query.
-#[derive(Debug, Clone)]
-pub(crate) struct Name {
-    pub(crate) text: String,
-    pub(crate) span: Span,
+pub(super) struct Item {
+    pub(super) expr: Expr,
+    pub(super) alias: Option<String>,
 }
 
 #[derive(Debug)]
-pub(crate) struct Show {
-    pub(crate) what: ShowTarget,
-    pub(crate) filter: Option<Expr>,
-    pub(crate) limit: Option<u64>,
-    pub(crate) offset: u64,
+pub(super) struct Show {
+    pub(super) what: ShowTarget,
+    pub(super) filter: Option<Expr>,
+    pub(super) limit: Option<u64>,
+    pub(super) offset: u64,
 }
 
 #[derive(Debug)]
-pub(crate) enum ShowTarget {
+pub(super) enum ShowTarget {
     Databases,
     Tables,
     Tags {
@@ -90,7 +83,22 @@ pub(crate) enum ShowTarget {
 }
 
 /// Parses one statement.
-pub(crate) fn parse(text: &str) -> Result<Statement, Error> {
+pub(super) fn parse(text: &str) -> Result<Statement, Error> {
+    clauses(text)?.statement()
+}
+
+/// Parses one expression.
+pub(super) fn parse_expr(text: &str) -> Result<Expr, Error> {
+    let mut clauses = clauses(text)?;
+    let expr = clauses.expr()?;
+    match clauses.parser.peek_token_ref().token {
+        Token::EOF => Ok(expr),
+        _ => Err(clauses.unexpected("the end of the condition")),
+    }
+}
+
+/// Tokenizes `text` and applies the size limits.
+fn clauses(text: &str) -> Result<Clauses<'static>, Error> {
     let start = Location::new(1, 1);
     if text.len() > QUERY_BYTES_MAX {
         let message = format!("the query is {} bytes long; the limit is {QUERY_BYTES_MAX}", text.len());
@@ -102,14 +110,14 @@ pub(crate) fn parse(text: &str) -> Result<Statement, Error> {
         words += usize::from(is_word(&token.token));
         if words > WORDS_MAX {
             let message = format!("the query has more than {WORDS_MAX} names and operators");
-            return Err(Error::span(token.span, message).hint("use IN with a list of values"));
+            return Err(Error::at(token.span, message).hint("use IN with a list of values"));
         }
     }
     // Lets errors point at the end of the query.
     let end = tokens.last().map_or(start, |token| token.span.end);
     tokens.push(TokenWithSpan::new(Token::EOF, Span::new(end, end)));
     let parser = Parser::new(&Language).with_recursion_limit(DEPTH_MAX).with_tokens_with_locations(tokens);
-    Clauses { parser }.statement()
+    Ok(Clauses { parser })
 }
 
 fn is_word(token: &Token) -> bool {
@@ -234,7 +242,7 @@ impl Clauses<'_> {
         match token.token {
             Token::Word(word) => Ok(word.value),
             Token::SingleQuotedString(text) => Ok(text),
-            other => Err(Error::span(token.span, format!("expected an alias, found {other}"))),
+            other => Err(Error::at(token.span, format!("expected an alias, found {other}"))),
         }
     }
 
@@ -242,7 +250,7 @@ impl Clauses<'_> {
         self.expect(Keyword::FROM, "FROM")?;
         let table = self.name("a table name")?;
         match &self.parser.peek_token_ref().token {
-            Token::LParen => Err(Error::span(table.span, format!("{} is not a table", table.text))
+            Token::LParen => Err(Error::at(table.position, format!("{} is not a table", table.text))
                 .hint("table functions are not supported; SHOW TABLES lists the tables")),
             Token::Comma => Err(self.unexpected("a single table").hint("a query can only read one table")),
             _ => Ok(table),
@@ -254,7 +262,10 @@ impl Clauses<'_> {
         if self.parser.peek_keyword(Keyword::FROM) {
             return self.from();
         }
-        Ok(Name { text: "flow_log.l7_flow_log".to_owned(), span: self.parser.peek_token_ref().span })
+        Ok(Name {
+            text: "flow_log.l7_flow_log".to_owned(),
+            position: self.parser.peek_token_ref().span.into(),
+        })
     }
 
     /// Parses a possibly qualified name: `a`, `a.b`, `` `a.b` ``, `application.1s`.
@@ -263,7 +274,7 @@ impl Clauses<'_> {
         let Token::Word(Word { value, .. }) = token.token else {
             return Err(expected(what, &token));
         };
-        let mut name = Name { text: value, span: token.span };
+        let mut name = Name { text: value, position: token.span.into() };
         loop {
             match self.parser.peek_token_ref().token.clone() {
                 Token::Period => {
@@ -318,7 +329,7 @@ impl Clauses<'_> {
         if limit > ROWS_MAX || offset > OFFSET_MAX {
             let message = format!("LIMIT {limit} OFFSET {offset} is too large");
             let hint = format!("the maximum is LIMIT {ROWS_MAX} OFFSET {OFFSET_MAX}");
-            return Err(Error::span(location, message).hint(hint));
+            return Err(Error::at(location, message).hint(hint));
         }
         Ok((Some(limit), offset))
     }
@@ -343,7 +354,7 @@ impl Clauses<'_> {
         while self.parser.consume_token(&Token::Comma) {
             if entries.len() == LIST_MAX {
                 let location = self.parser.peek_token_ref().span;
-                return Err(Error::span(location, format!("more than {LIST_MAX} {what}")));
+                return Err(Error::at(location, format!("more than {LIST_MAX} {what}")));
             }
             entries.push(one(self)?);
         }
@@ -383,17 +394,7 @@ fn expected(what: &str, token: &TokenWithSpan) -> Error {
         Token::EOF => "the end of the query".to_owned(),
         token => clip(&token.to_string()),
     };
-    Error::span(token.span, format!("expected {what}, found {found}"))
-}
-
-/// Truncates a possibly long string for use in a message.
-pub(crate) fn clip(text: &str) -> String {
-    const CHARS_MAX: usize = 80;
-    let mut clipped: String = text.chars().take(CHARS_MAX).collect();
-    if clipped.len() < text.len() {
-        clipped.push_str("...");
-    }
-    clipped
+    Error::at(token.span, format!("expected {what}, found {found}"))
 }
 
 /// Converts a parser error, extracting the position from its message.

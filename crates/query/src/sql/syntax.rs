@@ -12,9 +12,8 @@ use sqlparser::{
     tokenizer::Location,
 };
 
-use crate::Error;
-use crate::clock::{self, Clock, Interval};
-use crate::sql::statement::clip;
+use super::calendar::{self, Interval};
+use crate::{Error, Position, clock::Clock, error::clip, selection::Literal};
 
 /// Fallback position for nodes without a span.
 const QUERY_START: Location = Location { line: 1, column: 1 };
@@ -23,7 +22,7 @@ const DEPTH_MAX: usize = 48;
 
 /// A value known at compile time.
 #[derive(Debug, Clone, PartialEq)]
-pub(crate) enum Literal {
+pub(super) enum Constant {
     Integer(i128),
     Float(f64),
     Text(String),
@@ -32,20 +31,20 @@ pub(crate) enum Literal {
 }
 
 /// A function call with its arguments.
-pub(crate) struct Call<'a> {
-    pub(crate) name: &'a str,
-    pub(crate) arguments: Vec<&'a Expr>,
-    pub(crate) location: Location,
+pub(super) struct Call<'a> {
+    pub(super) name: &'a str,
+    pub(super) arguments: Vec<&'a Expr>,
+    pub(super) location: Location,
 }
 
 /// Rejects unsupported syntax and excessive nesting.
-pub(crate) fn check(expr: &Expr) -> Result<(), Error> {
+pub(super) fn check(expr: &Expr) -> Result<(), Error> {
     let start = start(expr);
     let mut open = vec![(expr, 0_usize)];
     while let Some((expr, depth)) = open.pop() {
         if depth > DEPTH_MAX {
             let message = format!("nested more than {DEPTH_MAX} levels deep");
-            return Err(Error::at(location(expr).unwrap_or(start), message));
+            return Err(Error::at(location(expr).map_or(start, Position::from), message));
         }
         let below = depth + 1;
         match expr {
@@ -76,8 +75,8 @@ pub(crate) fn check(expr: &Expr) -> Result<(), Error> {
                 open.extend(call(function)?.arguments.into_iter().map(|argument| (argument, below)));
             }
             other => {
-                let place = location(other).unwrap_or(start);
-                return Err(Error::at(place, format!("{} is not supported", describe(other))).hint(
+                let position = location(other).map_or(start, Position::from);
+                return Err(Error::at(position, format!("{} is not supported", describe(other))).hint(
                     "use names, literals, arithmetic, comparisons and the functions listed by SHOW METRICS \
                      FUNCTIONS",
                 ));
@@ -132,37 +131,25 @@ fn location(expr: &Expr) -> Option<Location> {
 }
 
 /// The start of an expression, or of the query if the expression has no span.
-pub(crate) fn start(expr: &Expr) -> Location {
-    location(expr).unwrap_or(QUERY_START)
+pub(super) fn start(expr: &Expr) -> Position {
+    location(expr).unwrap_or(QUERY_START).into()
 }
 
 /// An error located at the start of `expr`.
-pub(crate) fn error_at(expr: &Expr, message: impl Into<String>) -> Error {
+pub(super) fn error_at(expr: &Expr, message: impl Into<String>) -> Error {
     Error::at(start(expr), message)
 }
 
 /// Strips parentheses.
-pub(crate) fn strip_parens(mut expr: &Expr) -> &Expr {
+pub(super) fn strip_parens(mut expr: &Expr) -> &Expr {
     while let Expr::Nested(inner) = expr {
         expr = inner;
     }
     expr
 }
 
-/// The ClickHouse symbol for an arithmetic operator, or `None` for other operators.
-pub(crate) fn arithmetic_symbol(op: &BinaryOperator) -> Option<&'static str> {
-    Some(match op {
-        BinaryOperator::Plus => "+",
-        BinaryOperator::Minus => "-",
-        BinaryOperator::Multiply => "*",
-        BinaryOperator::Divide => "/",
-        BinaryOperator::Modulo => "%",
-        _ => return None,
-    })
-}
-
 /// The identifier in `expr`, with its parts joined by dots.
-pub(crate) fn name(expr: &Expr) -> Option<String> {
+pub(super) fn name(expr: &Expr) -> Option<String> {
     match strip_parens(expr) {
         Expr::Identifier(ident) => Some(ident.value.clone()),
         Expr::CompoundIdentifier(idents) => {
@@ -173,7 +160,7 @@ pub(crate) fn name(expr: &Expr) -> Option<String> {
 }
 
 /// The operands of a chain of `op`, in order.
-pub(crate) fn chain<'a>(expr: &'a Expr, op: &BinaryOperator) -> Vec<&'a Expr> {
+pub(super) fn chain<'a>(expr: &'a Expr, op: &BinaryOperator) -> Vec<&'a Expr> {
     let mut operands = vec![];
     let mut rest = expr;
     while let Expr::BinaryOp { left, op: own, right } = rest {
@@ -190,7 +177,7 @@ pub(crate) fn chain<'a>(expr: &'a Expr, op: &BinaryOperator) -> Vec<&'a Expr> {
 
 /// Normalizes a function expression to a plain call. ClickHouse's alternative forms are rewritten: `f(*)` to
 /// `f()`, `count(DISTINCT x)` to `UniqExact(x)`, and `f(parameter)(x)` to `f(x, parameter)`.
-pub(crate) fn call(function: &Function) -> Result<Call<'_>, Error> {
+pub(super) fn call(function: &Function) -> Result<Call<'_>, Error> {
     let Function { name, uses_odbc_syntax, parameters, args, within_group, filter, null_treatment, over } =
         function;
     let [ObjectNamePart::Identifier(ident)] = name.0.as_slice() else {
@@ -248,23 +235,23 @@ pub(crate) fn call(function: &Function) -> Result<Call<'_>, Error> {
 }
 
 /// Evaluates `expr` if it consists only of literals, arithmetic and time functions such as `now()`.
-pub(crate) fn constant(expr: &Expr, clock: &Clock) -> Result<Option<Literal>, Error> {
+pub(super) fn constant(expr: &Expr, clock: &Clock) -> Result<Option<Constant>, Error> {
     Ok(Some(match strip_parens(expr) {
         Expr::Value(value) => literal(value)?,
         Expr::UnaryOp { op: UnaryOperator::Minus, expr: inner } => match constant(inner, clock)? {
-            Some(Literal::Integer(number)) => Literal::Integer(-number),
-            Some(Literal::Float(number)) => Literal::Float(-number),
+            Some(Constant::Integer(number)) => Constant::Integer(-number),
+            Some(Constant::Float(number)) => Constant::Float(-number),
             _ => return Ok(None),
         },
         Expr::UnaryOp { op: UnaryOperator::Plus, expr: inner } => return constant(inner, clock),
-        Expr::Function(function) if clock::is_function(call(function)?.name) => {
+        Expr::Function(function) if calendar::is_function(call(function)?.name) => {
             return time_function(&call(function)?, clock);
         }
         Expr::Interval(interval) => {
             let number = constant(&interval.value, clock)?;
             let interval = number.zip(interval.leading_field.as_ref());
             match interval.and_then(|(number, unit)| Interval::new(&number, unit)) {
-                Some(interval) => Literal::Interval(interval),
+                Some(interval) => Constant::Interval(interval),
                 None => {
                     return Err(error_at(expr, "invalid interval")
                         .hint("use an integer and a unit from seconds to years, e.g. INTERVAL 5 MINUTE"));
@@ -286,7 +273,7 @@ pub(crate) fn constant(expr: &Expr, clock: &Clock) -> Result<Option<Literal>, Er
 }
 
 /// Evaluates a time function. Returns `None` if an argument is not constant.
-fn time_function(call: &Call<'_>, clock: &Clock) -> Result<Option<Literal>, Error> {
+fn time_function(call: &Call<'_>, clock: &Clock) -> Result<Option<Constant>, Error> {
     let mut arguments = Vec::with_capacity(call.arguments.len());
     for argument in &call.arguments {
         let Some(value) = constant(argument, clock)? else { return Ok(None) };
@@ -299,33 +286,33 @@ fn time_function(call: &Call<'_>, clock: &Clock) -> Result<Option<Literal>, Erro
     }
 }
 
-fn literal(value: &ValueWithSpan) -> Result<Literal, Error> {
-    let refused = |what: &str| Err(Error::span(value.span, what.to_owned()));
+fn literal(value: &ValueWithSpan) -> Result<Constant, Error> {
+    let refused = |what: &str| Err(Error::at(value.span, what.to_owned()));
     match &value.value {
         Value::Number(digits, _) => {
             // 30 digits is far below the range of i128, so sums of literals cannot overflow.
             if let Some(number) = digits.parse::<i128>().ok().filter(|_| digits.len() <= 30) {
-                return Ok(Literal::Integer(number));
+                return Ok(Constant::Integer(number));
             }
             match digits.parse::<f64>() {
-                Ok(number) if number.is_finite() => Ok(Literal::Float(number)),
+                Ok(number) if number.is_finite() => Ok(Constant::Float(number)),
                 _ => refused("the number is too large"),
             }
         }
-        Value::SingleQuotedString(text) => Ok(Literal::Text(text.clone())),
-        Value::Boolean(truth) => Ok(Literal::Integer(i128::from(*truth))),
-        Value::Null => Ok(Literal::Text(String::new())),
+        Value::SingleQuotedString(text) => Ok(Constant::Text(text.clone())),
+        Value::Boolean(truth) => Ok(Constant::Integer(i128::from(*truth))),
+        Value::Null => Ok(Constant::Text(String::new())),
         _ => refused("only numbers and quoted strings are supported as literals"),
     }
 }
 
 fn arithmetic(
     expr: &Expr,
-    left: &Literal,
+    left: &Constant,
     op: &BinaryOperator,
-    right: &Literal,
-) -> Result<Option<Literal>, Error> {
-    if let (Literal::Integer(left), Literal::Integer(right)) = (left, right) {
+    right: &Constant,
+) -> Result<Option<Constant>, Error> {
+    if let (Constant::Integer(left), Constant::Integer(right)) = (left, right) {
         let exact = match op {
             BinaryOperator::Plus => left.checked_add(*right),
             BinaryOperator::Minus => left.checked_sub(*right),
@@ -335,7 +322,7 @@ fn arithmetic(
             _ => None,
         };
         if let Some(exact) = exact {
-            return Ok(Some(Literal::Integer(exact)));
+            return Ok(Some(Constant::Integer(exact)));
         }
     }
     let (Some(left), Some(right)) = (left.number(), right.number()) else { return Ok(None) };
@@ -348,15 +335,26 @@ fn arithmetic(
         _ => return Ok(None),
     };
     if result.is_finite() {
-        Ok(Some(Literal::Float(result)))
+        Ok(Some(Constant::Float(result)))
     } else {
         Err(error_at(expr, "the result is not a finite number"))
     }
 }
 
-impl Literal {
+impl Constant {
+    /// Converts to a selection's literal. A date becomes its ISO 8601 string; an interval has no equivalent.
+    pub(super) fn into_literal(self) -> Option<Literal> {
+        match self {
+            Self::Integer(number) => Some(Literal::Integer(number)),
+            Self::Float(number) => Some(Literal::Float(number)),
+            Self::Text(text) => Some(Literal::Text(text)),
+            Self::Day(day) => Some(Literal::Text(day.to_string())),
+            Self::Interval(_) => None,
+        }
+    }
+
     /// The numeric value, or `None` for strings and dates.
-    pub(crate) fn number(&self) -> Option<f64> {
+    pub(super) fn number(&self) -> Option<f64> {
         match self {
             Self::Integer(number) => Some(*number as f64),
             Self::Float(number) => Some(*number),
@@ -378,7 +376,7 @@ mod tests {
         Parser::new(&Language).with_tokens_with_locations(tokens).parse_expr().unwrap()
     }
 
-    fn value(text: &str) -> Result<Option<Literal>, Error> {
+    fn value(text: &str) -> Result<Option<Constant>, Error> {
         let request = Request { database: None, now_seconds: 1_000, timezone: None };
         constant(&parsed(text), &Clock::new(&request).unwrap())
     }
@@ -386,17 +384,17 @@ mod tests {
     #[test]
     fn constants_are_computed() {
         for (text, expected) in [
-            ("100+1", Literal::Integer(101)),
-            ("now() - 300", Literal::Integer(700)),
-            ("-(2 * 3)", Literal::Integer(-6)),
-            ("1/2", Literal::Float(0.5)),
-            ("'a'", Literal::Text("a".to_owned())),
-            ("now() - INTERVAL 10 MINUTE", Literal::Integer(400)),
-            ("INTERVAL 1 HOUR + now()", Literal::Integer(4_600)),
-            ("toDateTime('1970-01-02 00:00:10')", Literal::Integer(86_410)),
-            ("toDateTime('1970-01-02', 'Asia/Tokyo')", Literal::Integer(54_000)),
-            ("today() + INTERVAL 1 MONTH", Literal::Integer(31 * 86_400)),
-            ("toUnixTimestamp(today() + 2)", Literal::Integer(2 * 86_400)),
+            ("100+1", Constant::Integer(101)),
+            ("now() - 300", Constant::Integer(700)),
+            ("-(2 * 3)", Constant::Integer(-6)),
+            ("1/2", Constant::Float(0.5)),
+            ("'a'", Constant::Text("a".to_owned())),
+            ("now() - INTERVAL 10 MINUTE", Constant::Integer(400)),
+            ("INTERVAL 1 HOUR + now()", Constant::Integer(4_600)),
+            ("toDateTime('1970-01-02 00:00:10')", Constant::Integer(86_410)),
+            ("toDateTime('1970-01-02', 'Asia/Tokyo')", Constant::Integer(54_000)),
+            ("today() + INTERVAL 1 MONTH", Constant::Integer(31 * 86_400)),
+            ("toUnixTimestamp(today() + 2)", Constant::Integer(2 * 86_400)),
         ] {
             assert_eq!(value(text).unwrap(), Some(expected), "{text}");
         }

@@ -11,7 +11,7 @@ use crate::Error;
 
 /// ClickHouse's expression syntax, with Unicode identifiers.
 #[derive(Debug)]
-pub(crate) struct Language;
+pub(super) struct Language;
 
 impl Dialect for Language {
     fn dialect(&self) -> TypeId {
@@ -36,7 +36,7 @@ impl Dialect for Language {
 }
 
 /// Tokenizes a query. Strings and identifiers are unquoted and unescaped.
-pub(crate) fn read(text: &str) -> Result<Vec<TokenWithSpan>, Error> {
+pub(super) fn read(text: &str) -> Result<Vec<TokenWithSpan>, Error> {
     let mut tokens = Tokenizer::new(&Language, text)
         // The tokenizer would drop the backslash of `'\d+'`, which ClickHouse keeps.
         .with_unescape(false)
@@ -56,12 +56,12 @@ pub(crate) fn read(text: &str) -> Result<Vec<TokenWithSpan>, Error> {
 
 /// Finds the unquoted name at an error's position, such as `k8s.label.my-app`, whose `-` was parsed as a
 /// minus.
-pub(crate) fn unquoted_name_at(text: &str, error: &Error) -> Option<String> {
+pub(super) fn unquoted_name_at(text: &str, error: &Error) -> Option<String> {
     let tokens = read(text).ok()?;
     let is_part = |token: &TokenWithSpan| {
         matches!(token.token, Token::Word(Word { quote_style: None, .. }) | Token::Period | Token::Minus)
     };
-    let location = Location { line: error.line, column: error.column };
+    let location = Location { line: error.position.line, column: error.position.column };
     let name = tokens.split(|token| !is_part(token)).find(|name| match name {
         [first, .., last] => (first.span.start..=last.span.end).contains(&location),
         _ => false,

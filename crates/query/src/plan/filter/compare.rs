@@ -8,31 +8,43 @@ use metaflow_schema::{
     catalogue::TagValue,
     enums::{EnumValue, Kind, RESOURCE_KINDS_END},
 };
-use sqlparser::ast::Expr;
 
-use crate::Error;
-use crate::clock::Clock;
-use crate::plan::attribute::Owner;
-use crate::plan::budget::Budget;
-use crate::plan::range::seconds;
-use crate::plan::tag;
-use crate::render::{Sql, attribute_text, source_of};
-use crate::sql::predicate::Operator;
-use crate::sql::statement::clip;
-use crate::sql::syntax::{Literal, error_at};
+use crate::{
+    Error, Position,
+    clock::Clock,
+    error::clip,
+    plan::{attribute::Owner, budget::Budget, range::seconds, tag},
+    render::{Sql, attribute_text, source_of},
+    selection::{Expr, ExprKind, Literal, Operator, Relation},
+};
 
 /// Maximum pattern length. ClickHouse compiles patterns at query time.
 const PATTERN_BYTES_MAX: usize = 1_024;
 
 /// A comparison that holds if any of the values matches.
 pub(crate) struct Comparison<'a> {
-    pub(crate) operator: Operator,
-    pub(crate) values: &'a [(Literal, &'a Expr)],
-    pub(crate) clock: &'a Clock,
-    pub(crate) budget: &'a Budget,
+    operator: Operator,
+    values: Vec<(&'a Literal, Position)>,
+    clock: &'a Clock,
+    budget: &'a Budget,
 }
 
-impl Comparison<'_> {
+impl<'a> Comparison<'a> {
+    /// Fails unless all values are literals.
+    pub(crate) fn new(relation: &'a Relation, clock: &'a Clock, budget: &'a Budget) -> Result<Self, Error> {
+        let literal = |Expr { kind, position }: &'a Expr| match kind {
+            ExprKind::Literal(Literal::Float(number)) if !number.is_finite() => {
+                Err(Error::at(*position, "expected a finite number"))
+            }
+            ExprKind::Literal(literal) => Ok((literal, *position)),
+            _ => Err(Error::at(*position, "expected a literal value").hint(
+                "put strings in single quotes; a tag can only be compared with values, not with other tags",
+            )),
+        };
+        let values = relation.values.iter().map(literal).collect::<Result<_, _>>()?;
+        Ok(Self { operator: relation.operator, values, clock, budget })
+    }
+
     /// Compares a row's tag. If `names` is set, an enum is compared by name even if the tag is numeric.
     pub(crate) fn on_tag(&self, value: &'static TagValue, names: bool) -> Result<Sql, Error> {
         match value {
@@ -70,15 +82,14 @@ impl Comparison<'_> {
         let numbers = self
             .values
             .iter()
-            .map(|(literal, expr)| match literal {
+            .map(|(literal, at)| match literal {
                 Literal::Integer(number) => Ok(Sql::Integer(*number)),
                 Literal::Float(number) => Ok(Sql::Float(*number)),
                 Literal::Text(text) => match (text.trim().parse::<i64>(), text.trim().parse::<f64>()) {
                     (Ok(number), _) => Ok(Sql::Integer(i128::from(number))),
                     (_, Ok(number)) if number.is_finite() => Ok(Sql::Float(number)),
-                    _ => Err(error_at(expr, format!("{} is not a number", clip(text)))),
+                    _ => Err(Error::at(*at, format!("{} is not a number", clip(text)))),
                 },
-                Literal::Day(_) | Literal::Interval(_) => Err(error_at(expr, "expected a number")),
             })
             .collect::<Result<Vec<_>, _>>()?;
         self.relation(&subject, numbers)
@@ -86,7 +97,7 @@ impl Comparison<'_> {
 
     /// Compares the row ID's numeric components, which avoids formatting a string for every row.
     fn on_row_id(&self) -> Result<Sql, Error> {
-        let condition = |(literal, expr): &(Literal, &Expr)| {
+        let condition = |(literal, at): &(&Literal, Position)| {
             let numbers: Option<Vec<u64>> = match literal {
                 Literal::Text(text) => text.split('-').map(|part| part.parse().ok()).collect(),
                 _ => None,
@@ -98,7 +109,7 @@ impl Comparison<'_> {
                         pairs.map(|(part, number)| part.equals(Sql::Integer(number.into()))).collect(),
                     ))
                 }
-                _ => Err(error_at(expr, "invalid row ID")
+                _ => Err(Error::at(*at, "invalid row ID")
                     .hint("compare _id using = or IN with a string returned by SELECT _id")),
             }
         };
@@ -123,13 +134,13 @@ impl Comparison<'_> {
 
     /// The values as microseconds since the Unix epoch.
     fn timestamps(&self) -> Result<Vec<i64>, Error> {
-        let moment = |(literal, expr): &(Literal, &Expr)| {
+        let moment = |(literal, at): &(&Literal, Position)| {
             if self.operator.is_pattern() {
-                return Err(error_at(expr, "timestamps cannot be matched against a pattern")
+                return Err(Error::at(*at, "timestamps cannot be matched against a pattern")
                     .hint("compare it with <, <=, >, >="));
             }
             self.clock.micros(literal).ok_or_else(|| {
-                error_at(expr, "invalid timestamp")
+                Error::at(*at, "invalid timestamp")
                     .hint("e.g. now() - 300, '2026-01-02 03:04:05', 1700000000 (Unix seconds)")
             })
         };
@@ -140,11 +151,11 @@ impl Comparison<'_> {
     fn on_time(&self) -> Result<Sql, Error> {
         let condition = |micros: i64| {
             let (ceil, floor) = seconds(micros);
-            let time = |symbol, second: i64| {
+            let time = |operator, second: i64| {
                 // The column has one-second resolution, so `<= n` is `< n + 1`.
                 let second = Sql::Integer(i128::from(second.clamp(0, i64::from(u32::MAX))));
                 Sql::Infix(
-                    symbol,
+                    operator,
                     vec![Sql::Column("time"), Sql::Call("toDateTime", vec![second, Sql::text("UTC")])],
                 )
             };
@@ -165,25 +176,26 @@ impl Comparison<'_> {
         }
         let mut conditions = Vec::with_capacity(self.values.len());
         let mut equal = vec![];
-        for (literal, expr) in self.values {
+        for (literal, at) in &self.values {
             let range = match literal {
                 Literal::Text(text) => network(text),
                 _ => None,
             };
             let Some((first, last)) = range else {
                 return Err(
-                    error_at(expr, "invalid IP address").hint("e.g. '10.0.0.1', '10.0.0.0/8', 'fd00::/8'")
+                    Error::at(*at, "invalid IP address").hint("e.g. '10.0.0.1', '10.0.0.0/8', 'fd00::/8'")
                 );
             };
-            self.budget.charge(&subject, expr)?;
-            let bound = |symbol, address| Sql::Infix(symbol, vec![subject.clone(), address_literal(address)]);
+            self.budget.charge(&subject, *at)?;
+            let bound =
+                |operator, address| Sql::Infix(operator, vec![subject.clone(), address_literal(address)]);
             match self.operator {
                 Operator::Equal if first == last => equal.push(address_literal(first)),
                 Operator::Equal => conditions.push(Sql::all(vec![bound(">=", first), bound("<=", last)])),
                 Operator::Less | Operator::GreaterEqual => {
-                    conditions.push(bound(self.operator.symbol(), first));
+                    conditions.push(bound(symbol(self.operator), first));
                 }
-                _ => conditions.push(bound(self.operator.symbol(), last)),
+                _ => conditions.push(bound(symbol(self.operator), last)),
             }
         }
         if !equal.is_empty() {
@@ -193,7 +205,7 @@ impl Comparison<'_> {
     }
 
     fn on_enum(&self, subject: Sql, values: &'static [EnumValue], names: bool) -> Result<Sql, Error> {
-        let numeric = self.values.iter().all(|(literal, _)| literal.number().is_some());
+        let numeric = self.values.iter().all(|(literal, _)| literal.is_number());
         match self.operator {
             pattern if pattern.is_pattern() => self.patterns(&tag::enum_name(subject, values)),
             _ if numeric && !names => self.on_number(subject),
@@ -209,7 +221,7 @@ impl Comparison<'_> {
                 numbers.extend(
                     wanted.iter().filter_map(|name| name.parse::<u8>().ok()).map(|n| Sql::Integer(n.into())),
                 );
-                if numbers.is_empty() { Ok(Sql::Integer(0)) } else { self.relation(&subject, numbers) }
+                self.relation(&subject, numbers)
             }
             _ => self.relation(&tag::enum_name(subject, values), self.texts()),
         }
@@ -238,9 +250,9 @@ impl Comparison<'_> {
     /// Compares a string that may hold a number. Ordering comparisons with a number are numeric.
     pub(crate) fn on_text_or_number(&self, value: Sql) -> Result<Sql, Error> {
         let is_ordered = !self.operator.is_pattern() && self.operator != Operator::Equal;
-        let is_number = |(literal, _): &(Literal, &Expr)| match literal {
+        let is_number = |(literal, _): &(&Literal, Position)| match literal {
             Literal::Text(text) => text.trim().parse::<f64>().is_ok(),
-            _ => literal.number().is_some(),
+            _ => literal.is_number(),
         };
         if is_ordered && self.values.iter().all(is_number) {
             return self.on_number(Sql::Call("toFloat64OrNull", vec![value]));
@@ -309,33 +321,33 @@ impl Comparison<'_> {
     fn relation(&self, subject: &Sql, values: Vec<Sql>) -> Result<Sql, Error> {
         let is_list = self.operator == Operator::Equal && values.len() > 1;
         let copies = if is_list { 1 } else { values.len() };
-        for (_, expr) in self.values.iter().cycle().take(copies) {
-            self.budget.charge(subject, expr)?;
+        for (_, at) in self.values.iter().cycle().take(copies) {
+            self.budget.charge(subject, *at)?;
         }
         if is_list {
             return Ok(Sql::In(Box::new(subject.clone()), values));
         }
-        let compare = |value| Sql::Infix(self.operator.symbol(), vec![subject.clone(), value]);
+        let compare = |value| Sql::Infix(symbol(self.operator), vec![subject.clone(), value]);
         Ok(Sql::any(values.into_iter().map(compare).collect()))
     }
 
     fn patterns(&self, subject: &Sql) -> Result<Sql, Error> {
         let mut conditions = Vec::with_capacity(self.values.len());
-        for (text, (_, expr)) in self.plain_strings().into_iter().zip(self.values) {
+        for (text, (_, at)) in self.plain_strings().into_iter().zip(&self.values) {
             if text.len() > PATTERN_BYTES_MAX {
                 let message =
                     format!("the pattern is {} bytes long; the limit is {PATTERN_BYTES_MAX}", text.len());
-                return Err(error_at(expr, message));
+                return Err(Error::at(*at, message));
             }
             let (function, pattern) = match self.operator {
                 Operator::Like => ("like", wildcards(&text)),
                 Operator::LikeIgnoreCase => ("ilike", wildcards(&text)),
                 _ => {
-                    self.budget.add_regex(&text, expr);
+                    self.budget.add_regex(&text, *at);
                     ("match", text)
                 }
             };
-            self.budget.charge(subject, expr)?;
+            self.budget.charge(subject, *at)?;
             conditions.push(Sql::Call(function, vec![subject.clone(), Sql::Text(pattern)]));
         }
         Ok(Sql::any(conditions))
@@ -352,11 +364,22 @@ impl Comparison<'_> {
                 Literal::Text(text) => text.clone(),
                 Literal::Integer(number) => number.to_string(),
                 Literal::Float(number) => number.to_string(),
-                Literal::Day(day) => day.to_string(),
-                // No column stores a duration as a string.
-                Literal::Interval(_) => String::new(),
             })
             .collect()
+    }
+}
+
+/// The operator in ClickHouse's syntax.
+pub(super) const fn symbol(operator: Operator) -> &'static str {
+    match operator {
+        Operator::Equal => "=",
+        Operator::Less => "<",
+        Operator::LessEqual => "<=",
+        Operator::Greater => ">",
+        Operator::GreaterEqual => ">=",
+        Operator::Like => "LIKE",
+        Operator::LikeIgnoreCase => "ILIKE",
+        Operator::Match => "REGEXP",
     }
 }
 

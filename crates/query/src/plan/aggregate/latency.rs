@@ -2,15 +2,17 @@
 //! requests rather than per-row averages.
 
 use metaflow_schema::metrics::Source;
-use sqlparser::ast::Expr;
 
-use super::{Compiler, Output};
-use crate::Error;
-use crate::plan::metric::{Histogram, Samples, TableMetric, plain, positive};
-use crate::render::{Aggregate, Sql};
-use crate::sql::syntax::error_at;
+use crate::{
+    Error, Position,
+    plan::{
+        Planner,
+        metric::{Histogram, Samples, TableMetric, plain, positive},
+    },
+    render::{Aggregate, Sql, select::Output},
+};
 
-impl Compiler<'_> {
+impl Planner<'_> {
     pub(super) fn percentile(&mut self, metric: TableMetric, level: f64) -> Sql {
         let parameters = vec![Sql::Float(level)];
         let Some(Histogram { latencies, counts, all }) = metric.histogram() else {
@@ -32,7 +34,7 @@ impl Compiler<'_> {
     /// The share of requests within the threshold, plus half of those within four times the threshold.
     pub(super) fn apdex(
         &mut self,
-        argument: &Expr,
+        position: Position,
         metric: TableMetric,
         threshold: f64,
     ) -> Result<Output, Error> {
@@ -58,7 +60,7 @@ impl Compiler<'_> {
                 })
             }
             (None, Samples::Intervals { .. }) => {
-                return Err(error_at(argument, format!("{} is not a latency metric", metric.metric.name))
+                return Err(Error::at(position, format!("{} is not a latency metric", metric.metric.name))
                     .hint("Apdex requires a latency metric"));
             }
         };

@@ -1,36 +1,38 @@
 //! Compiles `HAVING` conditions. Metrics are compared with numbers or other metrics, and tags by their
 //! display value.
 
-use sqlparser::ast::Expr;
-
-use super::{Compiler, Output, is_determined_by};
-use crate::clock::Clock;
-use crate::plan::filter::Comparison;
-use crate::render::Sql;
-use crate::sql::predicate::{self as condition, Relation, Subjects, literals};
-use crate::sql::syntax::error_at;
-use crate::{ColumnKind, Error};
+use super::{Comparison, Subjects, compare::symbol};
+use crate::{
+    ColumnKind, Error,
+    plan::{Planner, is_determined_by},
+    render::{Sql, select::Output},
+    selection::{Expr, Predicate, Relation},
+};
 
 /// Resolves the operands of `HAVING`.
 struct Groups<'c, 'a> {
-    compiler: &'c mut Compiler<'a>,
+    planner: &'c mut Planner<'a>,
     /// The grouping keys. A name used in a comparison is added, because ClickHouse cannot tell that the keys
     /// determine it.
     group: &'c mut Vec<Sql>,
 }
 
-impl Compiler<'_> {
-    pub(super) fn having(&mut self, expr: &Expr, group: &mut Vec<Sql>) -> Result<Sql, Error> {
-        condition::condition(expr, &mut Groups { compiler: self, group })
+impl Planner<'_> {
+    pub(in crate::plan) fn having(
+        &mut self,
+        predicate: &Predicate,
+        group: &mut Vec<Sql>,
+    ) -> Result<Sql, Error> {
+        Groups { planner: self, group }.condition(predicate)
     }
 }
 
 impl Groups<'_, '_> {
     /// Compiles `expr` for a group: a metric, or a tag that all the group's rows share.
     fn value(&mut self, expr: &Expr) -> Result<Output, Error> {
-        let value = self.compiler.value(expr, true)?;
+        let value = self.planner.value(expr)?;
         if !is_determined_by(&value.sql, self.group) {
-            return Err(error_at(expr, "HAVING expression is not in GROUP BY")
+            return Err(Error::at(expr.position, "HAVING expression is not in GROUP BY")
                 .hint("add it to GROUP BY, or filter rows with WHERE instead"));
         }
         if value.looked_up && !self.group.contains(&value.sql) {
@@ -39,38 +41,32 @@ impl Groups<'_, '_> {
         Ok(value)
     }
 
-    fn metric(&mut self, value: &Output, relation: &Relation<'_>) -> Result<Sql, Error> {
+    fn metric(&mut self, value: &Output, relation: &Relation) -> Result<Sql, Error> {
         let [single] = relation.values.as_slice() else {
             return self.literals(relation, |comparison| comparison.on_number(value.sql.clone()));
         };
         if relation.operator.is_pattern() {
-            return Err(error_at(single, "metrics cannot be matched against a pattern")
+            return Err(Error::at(single.position, "metrics cannot be matched against a pattern")
                 .hint("compare it with a number"));
         }
         let other = self.value(single)?;
         if other.kind == ColumnKind::Tag {
-            return Err(error_at(single, "cannot compare a metric with a tag"));
+            return Err(Error::at(single.position, "cannot compare a metric with a tag"));
         }
-        Ok(Sql::Infix(relation.operator.symbol(), vec![value.sql.clone(), other.sql]))
+        Ok(Sql::Infix(symbol(relation.operator), vec![value.sql.clone(), other.sql]))
     }
 
     fn literals(
         &self,
-        relation: &Relation<'_>,
+        relation: &Relation,
         compare: impl Fn(&Comparison<'_>) -> Result<Sql, Error>,
     ) -> Result<Sql, Error> {
-        let Compiler { clock, budget, .. } = *self.compiler;
-        let values = literals(&relation.values, self.compiler.family, clock)?;
-        compare(&Comparison { operator: relation.operator, values: &values, clock, budget })
+        compare(&Comparison::new(relation, self.planner.clock, self.planner.budget)?)
     }
 }
 
 impl Subjects for Groups<'_, '_> {
-    fn clock(&self) -> &Clock {
-        self.compiler.clock
-    }
-
-    fn compare(&mut self, subject: &Expr, relations: &[Relation<'_>]) -> Result<Sql, Error> {
+    fn compare(&mut self, subject: &Expr, relations: &[Relation]) -> Result<Sql, Error> {
         let value = self.value(subject)?;
         let mut conditions = Vec::with_capacity(relations.len());
         for relation in relations {

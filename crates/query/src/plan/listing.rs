@@ -1,0 +1,232 @@
+//! Plans the statements that list a tag's values and a table's attributes.
+
+use metaflow_schema::{
+    Table,
+    catalogue::{LogicalTable, Tag, TagValue},
+    ddl::RESOURCES,
+    enums::{EnumValue, Kind},
+};
+
+use super::{
+    attribute::{self, Attribute, SHORTHANDS},
+    budget::Budget,
+    filter::{Comparison, Scope, Subjects},
+    range::{self, Source},
+    tag::{self, Sides},
+};
+use crate::{
+    Error, ROWS_DEFAULT, ResultColumn, Statement,
+    clock::Clock,
+    error::clip,
+    render::{
+        Registry, Sql, attribute_text,
+        listing::{self, Side},
+        source_of,
+    },
+    selection::{Expr, ExprKind, Name, Predicate, Relation},
+};
+
+pub(crate) use listing::Page;
+
+/// Row attributes are discovered from the last hour of rows.
+const AGE_SECONDS_MAX: u32 = 3_600;
+
+/// A query for the values of a tag or attribute.
+pub(crate) struct TagValues<'a> {
+    pub(crate) source: &'a Source,
+    pub(crate) tag: &'a Name,
+    pub(crate) filter: Option<&'a Predicate>,
+    pub(crate) page: Page,
+    pub(crate) clock: &'a Clock,
+}
+
+impl TagValues<'_> {
+    /// The values, if they are known without reading any data.
+    pub(crate) fn enum_values(&self) -> Option<&'static [EnumValue]> {
+        let sides = tag::find(self.source.family, &self.tag.text, self.tag.position).ok()??;
+        match (&sides.displayed().value, self.filter) {
+            (TagValue::Enum { values, .. } | TagValue::EnumName { values, .. }, None) => Some(values),
+            _ => None,
+        }
+    }
+
+    /// Values come from the dictionary, or from the rows if the filter references other tags or the tag has
+    /// no dictionary kind.
+    pub(crate) fn compile(&self) -> Result<Statement, Error> {
+        let (family, Name { text, position }) = (self.source.family, self.tag);
+        let budget = Budget::default();
+        let sql = match tag::find(family, text, *position)? {
+            Some(sides) => self.of_tag(sides, &budget)?,
+            None => match attribute::find(family, text, *position)? {
+                Some(attribute) => self.of_attribute(attribute, &budget)?,
+                None => return Err(tag::unknown(family, text, *position)),
+            },
+        };
+        budget.finish(sql, ResultColumn::tags(&["value", "display_name"]), self.page.limit)
+    }
+
+    fn of_tag(&self, sides: Sides, budget: &Budget) -> Result<String, Error> {
+        let tag = sides.displayed();
+        if let TagValue::Name { kind, .. } = tag.value {
+            let (name, of_kind) = (Sql::Column("name"), tag::is_kind(Sql::Column("kind"), kind));
+            if let Some(condition) = self.value_condition(&name, of_kind, budget)? {
+                let columns = [Sql::Column("id"), name];
+                return Ok(listing::dictionary_values(source_of(Some(kind)), columns, &condition, self.page));
+            }
+        }
+        let (table, condition) = self.rows(budget)?;
+        let mut registry = Registry::default();
+        let keys: Vec<Sql> = tag::parts(&tag.value).into_iter().map(|part| registry.key(part)).collect();
+        let shown = tag::displayed_from_keys(&tag.value, &keys, &mut registry);
+        let columns = match &tag.value {
+            TagValue::TypedName { .. } => [keys[1].clone(), shown],
+            TagValue::Name { .. } | TagValue::EnumName { .. } => [keys[0].clone(), shown],
+            TagValue::Enum { values, .. } => [keys[0].clone(), tag::enum_name(keys[0].clone(), values)],
+            _ => [shown.clone(), Sql::Call("toString", vec![shown])],
+        };
+        let side = |tag: &'static Tag| Side {
+            keys: tag::parts(&tag.value),
+            condition: Sql::all(condition.iter().cloned().chain([tag::exists(&tag.value)]).collect()),
+        };
+        let sides = match sides {
+            Sides::One(tag) => vec![side(tag)],
+            Sides::Either(client, server) => vec![side(client), side(server)],
+        };
+        Ok(listing::row_values(&registry, columns, table, &sides, self.page))
+    }
+
+    fn of_attribute(&self, attribute: Attribute, budget: &Budget) -> Result<String, Error> {
+        let is_set = |value: &Sql| value.clone().not_equals(Sql::text(""));
+        match attribute {
+            Attribute::OfRow(value) => {
+                let (table, condition) = self.rows(budget)?;
+                let condition = Sql::all(condition.into_iter().chain([is_set(&value)]).collect());
+                Ok(listing::row_attribute_values(&value, table, &condition, self.page))
+            }
+            Attribute::OfResource(attribute) => {
+                let (value, of_kind) =
+                    (attribute_text(&attribute.name), attribute.displayed_owner().is_kind());
+                let Some(condition) = self.value_condition(&value, of_kind, budget)? else {
+                    let message =
+                        format!("the values of {} cannot be filtered by other tags", clip(&self.tag.text));
+                    return Err(Error::at(self.tag.position, message));
+                };
+                let condition = Sql::all(vec![condition, is_set(&value)]);
+                // Attribute values have no IDs.
+                Ok(listing::dictionary_values(RESOURCES, [value.clone(), value], &condition, self.page))
+            }
+        }
+    }
+
+    /// The table to read, and the filter as a condition on its rows.
+    fn rows(&self, budget: &Budget) -> Result<(&'static Table, Option<Sql>), Error> {
+        let mut scope = Scope { family: self.source.family, columns: &[], clock: self.clock, budget };
+        let condition = self.filter.map(|filter| scope.condition(filter)).transpose()?;
+        let range = range::bounds(self.filter, self.clock);
+        Ok((self.source.table(range, None, self.clock.now_seconds), condition))
+    }
+
+    /// The filter as a condition on `value`, combined with `of_kind`. Returns `None` if the filter references
+    /// other tags.
+    fn value_condition(&self, value: &Sql, of_kind: Sql, budget: &Budget) -> Result<Option<Sql>, Error> {
+        let Some(filter) = self.filter else { return Ok(Some(of_kind)) };
+        let mut values = ValueFilter { query: self, value, budget, has_other_tags: false };
+        // With other tags involved, errors are reported by the row filter, which can resolve all tags.
+        let condition = values.condition(filter);
+        if values.has_other_tags {
+            return Ok(None);
+        }
+        Ok(Some(Sql::all(vec![of_kind, condition?])))
+    }
+}
+
+/// Compiles a filter on the values of a single tag.
+struct ValueFilter<'a> {
+    query: &'a TagValues<'a>,
+    value: &'a Sql,
+    budget: &'a Budget,
+    has_other_tags: bool,
+}
+
+impl Subjects for ValueFilter<'_> {
+    fn compare(&mut self, subject: &Expr, relations: &[Relation]) -> Result<Sql, Error> {
+        if !matches!(&subject.kind, ExprKind::Field(name) if *name == self.query.tag.text || name == "display_name")
+        {
+            self.has_other_tags = true;
+            return Ok(Sql::Integer(1));
+        }
+        let condition =
+            |relation| Comparison::new(relation, self.query.clock, self.budget)?.on_text(self.value.clone());
+        Ok(Sql::all(relations.iter().map(condition).collect::<Result<_, _>>()?))
+    }
+
+    fn exists(&mut self, _: &Expr) -> Result<Sql, Error> {
+        self.has_other_tags = true;
+        Ok(Sql::Integer(1))
+    }
+}
+
+/// One tag per base name, ignoring the side suffix.
+pub(crate) fn bases(family: &'static LogicalTable) -> impl Iterator<Item = &'static Tag> {
+    family.tags.iter().filter(|tag| tag.side != "_1" || !family.two_sided)
+}
+
+/// Extra rows for `SHOW TAGS`: the current attributes of hosts, containers and other resources, and recently
+/// seen row attributes.
+pub(crate) fn attributes(
+    family: &'static LogicalTable,
+    columns: Vec<ResultColumn>,
+    operators: &str,
+    clock: &Clock,
+) -> Option<Statement> {
+    let of_rows =
+        attribute::row_attributes_column(family).map(|column| row_attributes(family, column, clock));
+    let statements: Vec<String> = resource_attributes(family).into_iter().chain(of_rows).collect();
+    let sql = (!statements.is_empty()).then(|| listing::attributes(&statements, operators, ROWS_DEFAULT))?;
+    Some(Statement::new(sql, columns, ROWS_DEFAULT))
+}
+
+fn row_attributes(family: &'static LogicalTable, column: &'static str, clock: &Clock) -> String {
+    let begin = Sql::Integer(i128::from(clock.now_seconds.saturating_sub(AGE_SECONDS_MAX)));
+    let begin = Sql::Call("toDateTime", vec![begin, Sql::text("UTC")]);
+    let name =
+        Sql::Call("concat", vec![Sql::text(attribute::ROW_ATTRIBUTE_PREFIX), Sql::Variable("attribute")]);
+    listing::row_attributes(
+        &name,
+        family.tables[0],
+        column,
+        &Sql::Infix(">=", vec![Sql::Column("time"), begin]),
+    )
+}
+
+/// Lists the current attributes of hosts, containers and other resources. Returns `None` if the table
+/// references no resources.
+fn resource_attributes(family: &'static LogicalTable) -> Option<String> {
+    let mut tags: Vec<(Kind, &str)> = vec![];
+    for tag in bases(family) {
+        // Two tags can share a kind, like `vpc` and `l2_vpc`. List the attributes under the first.
+        if let TagValue::Name { kind, .. } = tag.value
+            && kind.has_keys()
+            && tags.iter().all(|(known, _)| *known != kind)
+        {
+            tags.push((kind, &tag.base));
+        }
+    }
+    if tags.is_empty() {
+        return None;
+    }
+    let text = Sql::text;
+    let kinds: Vec<Sql> = tags.iter().map(|(kind, _)| Sql::Integer(*kind as u8 as i128)).collect();
+    let names = tags.iter().map(|(_, name)| Sql::text(*name)).collect();
+    let of = vec![Sql::Column("kind"), Sql::Array(kinds.clone()), Sql::Array(names), text("")];
+    let mut name = vec![];
+    for short in SHORTHANDS {
+        // The other tags are only fallbacks for rows that lack the first.
+        let Some((kind, _)) = tags.iter().find(|(_, name)| *name == short.tags[0]) else { continue };
+        let begins = Sql::Call("startsWith", vec![Sql::Column("attribute"), text(short.attribute)]);
+        name.push(Sql::all(vec![tag::is_kind(Sql::Column("kind"), *kind), begins]));
+        name.push(Sql::Call("concat", vec![text(short.prefix), Sql::Column("attribute")]));
+    }
+    name.push(Sql::Call("concat", vec![Sql::Call("transform", of), text("."), Sql::Column("attribute")]));
+    Some(listing::resource_attributes(&Sql::Call("multiIf", name), kinds, family.two_sided))
+}

@@ -1,0 +1,176 @@
+//! [`Selection`]: a typed description of a query, independent of any query language.
+//!
+//! Front ends and Rust callers build one, and [`Selection::compile`] turns it into a ClickHouse statement.
+//! Building never fails. Names and types are checked during compilation, so every caller gets the same
+//! checks.
+
+mod expr;
+mod predicate;
+
+use std::time::Duration;
+
+pub use expr::{Aggregate, Arithmetic, Expr, ExprKind, Literal, Name, Scalar, field};
+pub use predicate::{Operator, Predicate, Relation};
+
+use crate::ROWS_DEFAULT;
+
+/// A query over one table. It aggregates if it has group keys, aggregates or `having`, and otherwise lists
+/// rows.
+///
+/// ```
+/// use metaflow_query::{
+///     Request,
+///     selection::{Aggregate, Selection, TimeRange, field},
+/// };
+///
+/// let requests = Aggregate::Sum("request".into());
+/// let busiest = Selection::new("application")
+///     .range(TimeRange::since(1_699_999_700))
+///     .filter(field("pod_ns").equals("shop"))
+///     .group_by([field("auto_service")])
+///     .select([requests.clone()])
+///     .order_by_descending(requests)
+///     .limit(10);
+/// let request = Request { database: None, now_seconds: 1_700_000_000, timezone: None };
+/// assert_eq!(busiest.compile(&request)?.columns.len(), 2);
+/// # Ok::<(), metaflow_query::Error>(())
+/// ```
+#[derive(Debug, Clone)]
+pub struct Selection {
+    /// A logical table, such as `application`, optionally with an interval: `application.1s`. Without one,
+    /// the interval is chosen from the time range and the step.
+    pub table: Name,
+    /// Comparisons of `time` among the top-level `AND` terms of `filter` narrow the range further.
+    pub range: TimeRange,
+    pub filter: Option<Predicate>,
+    pub columns: Vec<Column>,
+    pub distinct: bool,
+    pub group_by: Vec<Expr>,
+    /// Defines the time buckets that [`ExprKind::Bucket`] refers to.
+    pub step: Option<Step>,
+    /// A filter on groups.
+    pub having: Option<Predicate>,
+    pub order_by: Vec<Order>,
+    /// Maximum number of series. A series is a set of groups that differ only in time.
+    pub series_limit: Option<u64>,
+    pub limit: u64,
+    pub offset: u64,
+}
+
+/// An inclusive range of Unix seconds. `None` leaves that end open.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
+pub struct TimeRange {
+    pub from: Option<u64>,
+    pub to: Option<u64>,
+}
+
+/// A result column.
+#[derive(Debug, Clone)]
+pub struct Column {
+    pub name: String,
+    pub value: Expr,
+}
+
+/// The width of time buckets. It is rounded up to a multiple of the table's row interval.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub struct Step {
+    pub width: Duration,
+    /// The value for empty buckets. `None` omits them.
+    pub fill: Option<Fill>,
+}
+
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum Fill {
+    Zero,
+    Null,
+}
+
+/// A sort key.
+#[derive(Debug, Clone)]
+pub struct Order {
+    pub value: Expr,
+    pub descending: bool,
+}
+
+impl Selection {
+    pub fn new(table: impl Into<Name>) -> Self {
+        Self {
+            table: table.into(),
+            range: TimeRange::default(),
+            filter: None,
+            columns: vec![],
+            distinct: false,
+            group_by: vec![],
+            step: None,
+            having: None,
+            order_by: vec![],
+            series_limit: None,
+            limit: ROWS_DEFAULT,
+            offset: 0,
+        }
+    }
+
+    pub fn range(self, range: TimeRange) -> Self {
+        Self { range, ..self }
+    }
+
+    /// Adds a condition that rows must satisfy, in addition to any earlier ones.
+    pub fn filter(self, predicate: Predicate) -> Self {
+        Self { filter: Some(predicate.after(self.filter)), ..self }
+    }
+
+    /// Appends result columns. A field's column is named after the field; other columns have no name.
+    pub fn select(mut self, values: impl IntoIterator<Item = impl Into<Expr>>) -> Self {
+        self.columns.extend(values.into_iter().map(Into::into).map(|value: Expr| Column {
+            name: value.as_field().map_or_else(String::new, |field| field.text),
+            value,
+        }));
+        self
+    }
+
+    /// Groups by these keys, and appends them to the result columns.
+    pub fn group_by(mut self, keys: impl IntoIterator<Item = Expr>) -> Self {
+        let keys: Vec<Expr> = keys.into_iter().collect();
+        self.group_by.extend(keys.clone());
+        self.select(keys)
+    }
+
+    /// Groups by time bucket, and appends the bucket's start to the result columns.
+    pub fn step(self, step: Step) -> Self {
+        Self { step: Some(step), ..self }.group_by([ExprKind::Bucket.into()])
+    }
+
+    /// Adds a condition that groups must satisfy, in addition to any earlier ones.
+    pub fn having(self, predicate: Predicate) -> Self {
+        Self { having: Some(predicate.after(self.having)), ..self }
+    }
+
+    pub fn order_by(mut self, value: impl Into<Expr>) -> Self {
+        self.order_by.push(Order { value: value.into(), descending: false });
+        self
+    }
+
+    pub fn order_by_descending(mut self, value: impl Into<Expr>) -> Self {
+        self.order_by.push(Order { value: value.into(), descending: true });
+        self
+    }
+
+    pub fn limit(self, limit: u64) -> Self {
+        Self { limit, ..self }
+    }
+}
+
+impl TimeRange {
+    pub fn between(from: u64, to: u64) -> Self {
+        Self { from: Some(from), to: Some(to) }
+    }
+
+    pub fn since(from: u64) -> Self {
+        Self { from: Some(from), to: None }
+    }
+}
+
+impl Step {
+    /// A year exceeds any retention period, and the bound keeps the arithmetic exact.
+    pub const WIDTH_MAX: Duration = Duration::from_secs(366 * 86_400);
+}

@@ -1,0 +1,114 @@
+//! Selections built in Rust compile to the same statements as their SQL equivalents, with the same checks.
+
+#![allow(clippy::unwrap_used, reason = "a test fails by panicking")]
+
+use std::time::Duration;
+
+use metaflow_query::{
+    Compiled, Request, compile,
+    selection::{
+        Aggregate, Expr, ExprKind, Fill, Literal, Operator, Predicate, Selection, Step, TimeRange, field,
+    },
+};
+
+const REQUEST: Request<'static> = Request { database: None, now_seconds: 1_700_000_000, timezone: None };
+
+fn check(selection: &Selection, sql: &str) {
+    let Compiled::Select(expected) = compile(sql, &REQUEST).unwrap() else { panic!("{sql}") };
+    let built = selection.compile(&REQUEST).unwrap();
+    assert_eq!((built.sql, built.limits, built.notes), (expected.sql, expected.limits, expected.notes));
+}
+
+fn requests() -> Selection {
+    Selection::new("l7_flow_log").select([Aggregate::Count])
+}
+
+#[test]
+fn groups_are_filtered_ordered_and_limited() {
+    let sum = Expr::from(Aggregate::Sum("request".into()));
+    let selection = Selection::new("application")
+        .range(TimeRange::since(1_699_999_700))
+        .filter(field("pod").is_in(["a", "it's"]))
+        .group_by([field("auto_service"), field("l7_protocol").enum_name()])
+        .select([sum.clone(), Aggregate::Avg("rrt".into()).filter(field("pod").equals("a").negated())])
+        .having(sum.clone().compare(Operator::Greater, 5))
+        .order_by_descending(sum)
+        .limit(10);
+    check(
+        &selection,
+        "SELECT auto_service, Enum(l7_protocol), Sum(request) AS n, avgIf(rrt, pod != 'a') FROM application \
+         WHERE time >= 1699999700 AND pod IN ('a', 'it''s') GROUP BY 1, 2 HAVING n > 5 ORDER BY n DESC LIMIT \
+         10",
+    );
+}
+
+#[test]
+fn range_and_step_choose_the_table_and_fill_buckets() {
+    for (from, seconds) in [(1_699_999_400, 10), (1_699_999_400, 60), (1_699_800_000, 10)] {
+        let selection = Selection::new("application")
+            .range(TimeRange::between(from, 1_700_000_000))
+            .step(Step { width: Duration::from_secs(seconds), fill: Some(Fill::Null) })
+            .select([Aggregate::Quantile { metric: "rrt".into(), level: 0.95 }])
+            .order_by(ExprKind::Bucket);
+        let sql = format!(
+            "SELECT time(time, {seconds}, 1, null) AS t, Percentile(rrt, 95) FROM application \
+             WHERE time >= {from} AND time <= 1700000000 GROUP BY t ORDER BY t"
+        );
+        check(&selection, &sql);
+    }
+}
+
+#[test]
+fn an_empty_list_matches_nothing() {
+    for tag in ["pod", "ip", "trace_id", "server_port", "l7_protocol", "time", "auto_service", "host.os"] {
+        let sql = requests().filter(field(tag).is_in([""; 0])).compile(&REQUEST).unwrap().sql;
+        assert!(!sql.contains("IN ()"), "{sql}");
+    }
+    let nothing = requests().filter(field("trace_id").is_in([""; 0]));
+    check(&nothing, "SELECT count() FROM l7_flow_log WHERE 0");
+}
+
+#[test]
+fn a_sql_filter_cannot_escape_the_other_conditions() {
+    let base = || requests().filter(field("server_port").equals(80));
+    check(
+        &base().sql_filter("pid = 7 OR pid = 8", &REQUEST).unwrap(),
+        "SELECT count() FROM l7_flow_log WHERE server_port = 80 AND (pid = 7 OR pid = 8)",
+    );
+    for condition in ["1) OR (1", "1 GROUP BY pod", "pid IN (SELECT 1)", &"(".repeat(30_000)] {
+        assert!(base().sql_filter(condition, &REQUEST).is_err(), "{condition}");
+    }
+}
+
+#[test]
+fn regexes_are_collected_for_validation() {
+    let selection = requests().filter(field("pod").compare(Operator::Match, "a("));
+    assert!(selection.compile(&REQUEST).unwrap().regexes.probe().unwrap().contains("'a('"));
+}
+
+#[test]
+fn invalid_selections_are_rejected_without_a_position() {
+    let log = || Selection::new("l7_flow_log");
+    let step = |width| log().step(Step { width, fill: None });
+    let own_column = Predicate::Exists(ExprKind::Column(0).into());
+    for (selection, message) in [
+        (Selection::new("nothing").select([Aggregate::Count]), "unknown table nothing"),
+        (log(), "no columns are selected"),
+        (log().select([field("1; DROP TABLE x")]), "has no tag or metric"),
+        (requests().limit(u64::MAX), "is too large"),
+        (step(Duration::ZERO), "invalid step"),
+        (step(Duration::MAX), "invalid step"),
+        (log().select([ExprKind::Bucket]), "requires a step"),
+        (log().select([ExprKind::Column(0)]), "cannot be referenced"),
+        (log().select([ExprKind::Column(0)]).filter(own_column), "cannot be referenced"),
+        (log().select([Literal::Float(f64::NAN)]), "finite"),
+        (requests().filter(field("rrt").equals(f64::INFINITY)), "finite"),
+        (log().select([Aggregate::Any(vec![])]), "at least one tag"),
+        (log().select([Aggregate::Quantile { metric: "rrt".into(), level: f64::NAN }]), "invalid quantile"),
+        (log().select([Aggregate::Histogram { metric: "rrt".into(), bins: 0 }]), "invalid number of bins"),
+        (requests().filter(field("trace_id").is_in(vec!["x".repeat(100); 3_000])), "too complex"),
+    ] {
+        let error = selection.compile(&REQUEST).unwrap_err().to_string();
+        assert!(error.contains(message) && !error.contains("(line"), "{message}: {error}");
+    }
+}
