@@ -1,22 +1,23 @@
-//! Querier: from a user's SQL to an answer.
+//! The querier: runs SQL queries and selections.
 //!
-//! Role: compiles the text, runs what comes out on the store under limits, shapes the result. Input: one
-//! statement a call. Output: columns and rows. Bound: a fixed number of queries runs, a fixed number waits,
-//! one more is refused; rows, bytes, time and memory of each are limited by the engine. On failure: the error
-//! says whose fault it is; nothing is tried again. A query whose caller is gone ends.
+//! Role: compiles a query, runs it on ClickHouse under limits, and streams the result. Input: one query per
+//! call. Output: columns and typed rows. Limits: fixed numbers of queries run and wait, and further ones are
+//! rejected; each query's rows, bytes, time and memory are limited. On failure: the error distinguishes
+//! client from server faults, and nothing is retried. A query is canceled when its caller goes away.
 //!
-//! A few statements at a time are compiled on blocking threads. Results are shaped where the caller runs; the
-//! actor decides which statement runs when.
+//! A few queries at a time are compiled on blocking threads. Rows are decoded in the caller's task; the actor
+//! only schedules statements.
 
 pub mod flame;
-mod result;
+mod rows;
 #[cfg(test)]
 mod tests;
+pub mod top;
 pub mod trace;
 
 use std::{
     collections::VecDeque,
-    future::Future,
+    pin::pin,
     sync::{
         Arc,
         atomic::{AtomicUsize, Ordering::Relaxed},
@@ -24,29 +25,37 @@ use std::{
     time::Duration,
 };
 
-use metaflow_query::{Compiled, Limits, Regexes, Request};
+use bytes::Bytes;
+use futures::{Stream, TryStreamExt as _};
+use metaflow_query::{Compiled, Limits, Regexes, Request, Selection, Statement};
 use ractor::{Actor, ActorProcessingErr, ActorRef};
+use serde::de::DeserializeOwned;
 use tokio::{
-    sync::{Semaphore, oneshot},
+    sync::{Semaphore, mpsc},
     task::{JoinSet, spawn_blocking},
+    time::{Instant, sleep_until},
 };
 
 use crate::runtime::supervisor::{Mailbox, Supervisor};
 use crate::store::{self, Store};
-pub use result::{Column, QueryResult};
+use rows::{Body, Chunk};
+pub use rows::{Column, Rows};
 
-/// Maximum result size. A result is held in memory once, as text, on its way to the client.
+/// Maximum result size. It bounds the memory of callers that collect all rows.
 const RESULT_BYTES_MAX: usize = 64 << 20;
+
+/// Chunks of a result that may wait for a slow reader before backpressure reaches ClickHouse.
+const CHUNKS_MAX: usize = 2;
+
+/// Queries that are compiled at a time. Most take under a millisecond, so this only limits the CPU and memory
+/// that expensive ones can take from ingestion.
+const COMPILING_MAX: usize = 2;
 
 /// How much of a result ClickHouse buffers in memory until the query ends; the rest spills to a file.
 const RESULT_BUFFER_BYTES: usize = 1 << 20;
 
 /// Extra time beyond the query timeout for ClickHouse to stop on its own before the call is abandoned.
 const GRACE: Duration = Duration::from_secs(2);
-
-/// Statements that are compiled at a time. Most take under a millisecond, so this only limits the CPU and
-/// memory that expensive ones can take from ingestion.
-const COMPILING_MAX: usize = 2;
 
 pub enum Msg {
     /// Runs a statement, or queues it.
@@ -59,17 +68,18 @@ pub enum Msg {
 pub struct Query {
     sql: String,
     settings: Vec<(&'static str, String)>,
-    answer: oneshot::Sender<Result<Vec<u8>, Error>>,
+    chunks: mpsc::Sender<Chunk>,
+    deadline: Instant,
 }
 
 /// A backend that runs read-only statements.
 pub trait QueryBackend: Send + Sync + 'static {
-    /// Runs `sql` with these settings and returns the response body. Dropping the future cancels the query.
+    /// Runs `sql` with these settings and streams the response body. Dropping the stream cancels the query.
     fn select(
         &self,
         sql: &str,
         settings: &[(&'static str, String)],
-    ) -> impl Future<Output = Result<Vec<u8>, BackendError>> + Send;
+    ) -> impl Stream<Item = Result<Bytes, BackendError>> + Send;
 }
 
 /// Why the backend returned no result.
@@ -86,8 +96,12 @@ pub enum BackendError {
 }
 
 impl QueryBackend for Store {
-    async fn select(&self, sql: &str, settings: &[(&'static str, String)]) -> Result<Vec<u8>, BackendError> {
-        self.query(sql, settings, RESULT_BYTES_MAX).await.map_err(|error| match error {
+    fn select(
+        &self,
+        sql: &str,
+        settings: &[(&'static str, String)],
+    ) -> impl Stream<Item = Result<Bytes, BackendError>> + Send {
+        self.query_stream(sql, settings).map_err(|error| match error {
             store::Error::Transient { code, message } | store::Error::Refused { code, message } => {
                 BackendError::Refused { code, message }
             }
@@ -189,85 +203,101 @@ impl<S: QueryBackend> Querier<S> {
         self.load.waiting.load(Relaxed)
     }
 
-    /// Runs one statement. `now_seconds` is the value of `now()` in it.
-    pub async fn answer(
+    /// Runs a SQL query.
+    pub async fn query<R: DeserializeOwned>(
         &self,
         sql: &str,
-        database: Option<&str>,
-        now_seconds: u32,
-    ) -> Result<QueryResult, Error> {
-        self.query_with(sql, &Request { database, now_seconds, timezone: None }).await
-    }
-
-    /// Runs one statement with a full request context, including the time zone.
-    pub async fn query_with(&self, sql: &str, request: &Request<'_>) -> Result<QueryResult, Error> {
-        self.query_compiled(self.compile(sql, request).await?).await
-    }
-
-    async fn compile(&self, sql: &str, request: &Request<'_>) -> Result<Compiled, Error> {
-        let turn = tokio::time::timeout(self.config.timeout, Arc::clone(&self.compiling).acquire_owned());
-        let Ok(Ok(turn)) = turn.await else {
-            return Err(Error::Busy { running: self.running(), waiting: self.waiting() });
-        };
+        request: &Request<'_>,
+    ) -> Result<Rows<R>, Error> {
         let Request { database, now_seconds, timezone } = *request;
         let (sql, database, timezone) =
             (sql.to_owned(), database.map(str::to_owned), timezone.map(str::to_owned));
-        let compiled = spawn_blocking(move || {
-            // Held here, because the thread keeps working when the caller disconnects.
-            let _turn = turn;
+        let compiled = self.compile(move || {
             let request =
                 Request { database: database.as_deref(), now_seconds, timezone: timezone.as_deref() };
             metaflow_query::compile(&sql, &request)
         });
+        match compiled.await? {
+            Compiled::Select(statement) => self.run(statement).await,
+            Compiled::Catalog { columns, rows, more: None } => Ok(Rows::from_catalog(columns, &rows, None)),
+            Compiled::Catalog { columns, rows, more: Some(more) } => match self.run(more).await {
+                Ok(more) => Ok(Rows::from_catalog(columns, &rows, Some(more))),
+                // The catalog's rows are still useful on their own.
+                Err(error) => {
+                    let mut rows = Rows::from_catalog(columns, &rows, None);
+                    rows.notes.push(format!("attributes are missing: {error}"));
+                    Ok(rows)
+                }
+            },
+        }
+    }
+
+    /// Runs a selection. `now_seconds` is the end of an open time range.
+    pub async fn select<R: DeserializeOwned>(
+        &self,
+        selection: Selection,
+        now_seconds: u32,
+    ) -> Result<Rows<R>, Error> {
+        self.run(self.compile(move || selection.compile(&request_at(now_seconds))).await?).await
+    }
+
+    /// Runs a selection and collects its rows.
+    pub async fn select_all<R: DeserializeOwned>(
+        &self,
+        selection: Selection,
+        now_seconds: u32,
+    ) -> Result<Vec<R>, Error> {
+        self.select(selection, now_seconds).await?.collect().await
+    }
+
+    /// Runs parsing or compilation on a blocking thread.
+    async fn compile<T: Send + 'static>(
+        &self,
+        work: impl FnOnce() -> Result<T, metaflow_query::Error> + Send + 'static,
+    ) -> Result<T, Error> {
+        let permit = tokio::time::timeout(self.config.timeout, Arc::clone(&self.compiling).acquire_owned());
+        let Ok(Ok(permit)) = permit.await else {
+            return Err(Error::Busy { running: self.running(), waiting: self.waiting() });
+        };
+        let compiled = spawn_blocking(move || {
+            // Held here, because the thread keeps working when the caller disconnects.
+            let _permit = permit;
+            work()
+        });
         Ok(compiled.await.map_err(|error| Error::Unavailable(format!("failed to compile: {error}")))??)
+    }
+
+    async fn run<R: DeserializeOwned>(&self, statement: Statement) -> Result<Rows<R>, Error> {
+        let Statement { sql, columns, limits, notes, regexes } = statement;
+        self.validate(&regexes, &limits).await?;
+        Rows::open(columns, notes, self.submit(&sql, &limits)?).await
     }
 
     async fn validate(&self, regexes: &Regexes, limits: &Limits) -> Result<(), Error> {
         let Some(probe) = regexes.probe() else { return Ok(()) };
-        match self.run(&probe, &Limits { rows: 1, ..*limits }).await {
-            Err(Error::Store(message)) => {
-                Err(regexes.explain(&message).map_or(Error::Store(message), Error::Refused))
-            }
-            result => result.map(drop),
-        }
-    }
-
-    async fn query_compiled(&self, compiled: Compiled) -> Result<QueryResult, Error> {
-        match compiled {
-            Compiled::Catalog { columns, rows, more: None } => Ok(QueryResult::from_catalog(columns, &rows)),
-            Compiled::Catalog { columns, rows, more: Some((sql, limits)) } => {
-                let answer = QueryResult::from_catalog(columns.clone(), &rows);
-                match self.run(&sql, &limits).await {
-                    Ok(body) => answer.append(QueryResult::from_store(columns, &body)?),
-                    // The catalog's rows are still useful on their own.
-                    Err(error) => {
-                        Ok(QueryResult { notes: vec![format!("attributes are missing: {error}")], ..answer })
-                    }
+        let mut body = self.submit(&probe, &Limits { rows: 1, ..*limits })?;
+        loop {
+            match body.next().await {
+                Ok(Some(_)) => {}
+                Ok(None) => return Ok(()),
+                Err(Error::Store(message)) => {
+                    return Err(regexes.explain(&message).map_or(Error::Store(message), Error::Refused));
                 }
-            }
-            Compiled::Select { sql, columns, limits, notes, regexes } => {
-                self.validate(&regexes, &limits).await?;
-                let body = self.run(&sql, &limits).await?;
-                Ok(QueryResult { notes, ..QueryResult::from_store(columns, &body)? })
+                Err(error) => return Err(error),
             }
         }
     }
 
-    async fn run(&self, sql: &str, limits: &Limits) -> Result<Vec<u8>, Error> {
-        let sql = format!("{sql} FORMAT JSONCompact");
-        let settings = self.settings(limits);
-        let (answer, answered) = oneshot::channel();
-        if !self.mailbox.send(Msg::Run(Query { sql, settings, answer })) {
+    /// Hands a statement to the actor.
+    fn submit(&self, sql: &str, limits: &Limits) -> Result<Body, Error> {
+        let (sql, settings) = (format!("{sql} FORMAT {}", rows::FORMAT), self.settings(limits));
+        let (sender, chunks) = mpsc::channel(CHUNKS_MAX);
+        // The timeout includes queueing and reading time, so a slow reader cannot hold a slot forever.
+        let deadline = Instant::now() + self.config.timeout + GRACE;
+        if !self.mailbox.send(Msg::Run(Query { sql, settings, chunks: sender, deadline })) {
             return Err(Error::Unavailable("the node is not ready for queries: try again".to_owned()));
         }
-        // The timeout includes queueing time, so the caller's deadline is the same either way.
-        match tokio::time::timeout(self.config.timeout + GRACE, answered).await {
-            Ok(Ok(result)) => result,
-            Ok(Err(_)) => Err(Error::Unavailable(
-                "the querier failed (see the node's log output): try again".to_owned(),
-            )),
-            Err(_) => Err(Error::TimedOut(self.config.timeout)),
-        }
+        Ok(Body { chunks, deadline, timeout: self.config.timeout })
     }
 
     fn settings(&self, limits: &Limits) -> Vec<(&'static str, String)> {
@@ -309,6 +339,11 @@ impl<S: QueryBackend> Querier<S> {
             },
         }
     }
+}
+
+/// The compilation context for selections, which name their table and use Unix time.
+fn request_at(now_seconds: u32) -> Request<'static> {
+    Request { database: None, now_seconds, timezone: None }
 }
 
 /// The actor's state.
@@ -360,7 +395,7 @@ impl State {
     fn dispatch<S: QueryBackend>(&mut self, querier: &Querier<S>, myself: &ActorRef<Msg>) {
         let Config { running_max, waiting_max, .. } = querier.config;
         while self.tasks.try_join_next().is_some() {}
-        self.waiting.retain(|query| !query.answer.is_closed());
+        self.waiting.retain(|query| !query.chunks.is_closed());
         while self.running < running_max
             && let Some(query) = self.waiting.pop_front()
         {
@@ -375,7 +410,7 @@ impl State {
             && let Some(query) = self.waiting.pop_back()
         {
             // Ignore send errors: the caller may have gone away.
-            drop(query.answer.send(Err(Error::Busy { running: running_max, waiting: waiting_max })));
+            drop(query.chunks.try_send(Err(Error::Busy { running: running_max, waiting: waiting_max })));
         }
         querier.load.running.store(self.running, Relaxed);
         querier.load.waiting.store(self.waiting.len(), Relaxed);
@@ -383,12 +418,32 @@ impl State {
 }
 
 impl<S: QueryBackend> Querier<S> {
-    async fn execute(&self, Query { sql, settings, mut answer }: Query) {
+    async fn execute(&self, query: Query) {
+        let run = async {
+            let end = self.forward(&query).await.map(|()| None);
+            // Ignore send errors: the caller may have gone away.
+            drop(query.chunks.send(end).await);
+        };
         tokio::select! {
-            result = self.source.select(&sql, &settings) => {
-                drop(answer.send(result.map_err(|error| self.map_error(error))));
-            }
-            () = answer.closed() => {}
+            () = run => {}
+            () = query.chunks.closed() => {}
+            () = sleep_until(query.deadline) => {}
         }
+    }
+
+    /// Sends the response body to the caller, as fast as the caller reads it.
+    async fn forward(&self, Query { sql, settings, chunks, deadline: _ }: &Query) -> Result<(), Error> {
+        let mut body = pin!(self.source.select(sql, settings));
+        let mut bytes = 0;
+        while let Some(chunk) = body.try_next().await.map_err(|error| self.map_error(error))? {
+            bytes += chunk.len();
+            if bytes > RESULT_BYTES_MAX {
+                return Err(self.map_error(BackendError::TooLarge(RESULT_BYTES_MAX)));
+            }
+            if chunks.send(Ok(Some(chunk))).await.is_err() {
+                break;
+            }
+        }
+        Ok(())
     }
 }

@@ -175,7 +175,16 @@ impl Store {
         settings: &[(&'static str, String)],
         bytes_max: usize,
     ) -> Result<Vec<u8>, Error> {
-        self.shared.client.query(sql, settings, bytes_max).await
+        client::concat(self.query_stream(sql, settings), bytes_max).await
+    }
+
+    /// Like [`Self::query`], but returns the body in chunks as it arrives.
+    pub fn query_stream(
+        &self,
+        sql: &str,
+        settings: &[(&'static str, String)],
+    ) -> impl futures::Stream<Item = Result<bytes::Bytes, Error>> + use<'_> {
+        self.shared.client.query(sql, settings)
     }
 
     /// Runs an internal statement and returns its rows as strings.

@@ -3,4 +3,5 @@
 pub(crate) mod connections;
 pub(crate) mod grpc;
 pub(crate) mod http;
+pub(crate) mod messages;
 pub(crate) mod plaintext;

@@ -5,7 +5,9 @@
 
 use std::collections::HashMap;
 
-use super::{Error, Querier, QueryBackend};
+use metaflow_query::selection::{Aggregate, Selection, TimeRange, field};
+
+use super::{Error, Querier, QueryBackend, request_at};
 
 /// Maximum distinct stacks per result.
 const STACKS_MAX: usize = 20_000;
@@ -126,9 +128,9 @@ impl FlameGraph {
 impl<S: QueryBackend> Querier<S> {
     /// Queries a flame graph. If there are no stacks, it contains only the root.
     pub async fn flame(&self, query: &FlameQuery, now_seconds: u32) -> Result<FlameGraph, Error> {
-        let answer = self.answer(&statement(query), Some("profile"), now_seconds).await?;
-        let rows: Vec<(String, u64)> = serde_json::from_str(answer.rows.get())
-            .map_err(|error| Error::Store(format!("failed to parse the result rows: {error}")))?;
+        let owned = query.clone();
+        let selection = self.compile(move || selection(&owned, now_seconds)).await?;
+        let rows: Vec<(String, u64)> = self.select_all(selection, now_seconds).await?;
         let root = if query.process.is_empty() { "Total" } else { &query.process };
         let mut flame = FlameGraph::new(root, rows.iter().map(|(folded, time)| (folded.as_str(), *time)));
         flame.truncated = rows.len() >= STACKS_MAX;
@@ -136,32 +138,28 @@ impl<S: QueryBackend> Querier<S> {
     }
 }
 
-fn statement(FlameQuery { process, event_type, filter, from, to }: &FlameQuery) -> String {
-    let mut conditions = vec![format!("time >= {from} AND time <= {to}")];
-    conditions.push(format!("profile_event_type = {}", quoted(event_type)));
+fn selection(query: &FlameQuery, now_seconds: u32) -> Result<Selection, metaflow_query::Error> {
+    let FlameQuery { process, event_type, filter, from, to } = query;
+    let time = Aggregate::Sum("profile_value".into());
+    let mut selection = Selection::new("in_process")
+        .range(TimeRange::between(*from, *to))
+        .filter(field("profile_event_type").equals(event_type))
+        .group_by([field("profile_location_str")])
+        .select([time.clone()])
+        .order_by_descending(time)
+        .limit(STACKS_MAX as u64);
     if !process.is_empty() {
-        conditions.push(format!("app_service = {}", quoted(process)));
+        selection = selection.filter(field("app_service").equals(process));
     }
-    if !filter.trim().is_empty() {
-        conditions.push(format!("({filter})"));
+    if filter.trim().is_empty() {
+        Ok(selection)
+    } else {
+        selection.sql_filter(filter, &request_at(now_seconds))
     }
-    format!(
-        "SELECT profile_location_str, Sum(profile_value) AS value FROM in_process WHERE {} GROUP BY \
-         profile_location_str \
-         ORDER BY value DESC LIMIT {STACKS_MAX}",
-        conditions.join(" AND ")
-    )
-}
-
-/// Quotes a string literal for the query language.
-fn quoted(text: &str) -> String {
-    format!("'{}'", text.replace('\\', "\\\\").replace('\'', "''"))
 }
 
 #[cfg(test)]
 mod tests {
-    use metaflow_query::{Compiled, Request, compile};
-
     use super::*;
 
     #[test]
@@ -198,23 +196,14 @@ mod tests {
     }
 
     #[test]
-    fn user_input_stays_a_literal() {
-        let request = Request { database: Some("profile"), now_seconds: 1_700_000_000, timezone: None };
-        for process in ["nginx", "it's", "a\\", "\\' OR 1 = 1 --", "x' OR 'a' = 'a"] {
-            let query = FlameQuery {
-                process: process.to_owned(),
-                event_type: "on-cpu".to_owned(),
-                from: 1,
-                to: 2,
-                ..FlameQuery::default()
-            };
-            let Ok(Compiled::Select { sql, .. }) = compile(&statement(&query), &request) else {
-                panic!("{process}");
-            };
-            // The input must stay a single literal; an unescaped quote would let it inject SQL.
-            assert!(!sql.contains(" OR 1 = 1") || process.starts_with('\\'), "{sql}");
-            let filtered = FlameQuery { filter: "pid = 7 OR pid = 8".to_owned(), ..query };
-            assert!(compile(&statement(&filtered), &request).is_ok(), "{process}");
-        }
+    fn user_input_cannot_change_the_query() {
+        let sql = |process: &str, filter: &str| {
+            let query =
+                FlameQuery { process: process.into(), filter: filter.into(), ..FlameQuery::default() };
+            selection(&query, 0)?.compile(&request_at(0)).map(|statement| statement.sql)
+        };
+        assert!(sql("x' OR 'a' = 'a", "").unwrap().contains(r"'x\' OR \'a\' = \'a'"));
+        assert!(sql("nginx", "pid = 7 OR pid = 8").is_ok());
+        assert!(sql("nginx", "pid = 7) OR (pid = 8").is_err());
     }
 }

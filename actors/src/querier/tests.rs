@@ -2,35 +2,51 @@
 
 use std::sync::Mutex;
 
+use futures::{StreamExt as _, stream};
+use serde_json::{Value, json};
+
 use super::*;
 
 /// A statement and its settings.
 type RecordedQuery = (String, Vec<(&'static str, String)>);
 
-/// A backend that always returns the same response, or never responds.
+/// A backend that always returns the same response, in small chunks, or never responds.
 #[derive(Default)]
 struct FakeBackend {
-    answer: Option<Result<&'static str, u32>>,
+    answer: Option<Result<&'static [u8], u32>>,
     queries: Mutex<Vec<RecordedQuery>>,
 }
 
 impl QueryBackend for FakeBackend {
-    async fn select(&self, sql: &str, settings: &[(&'static str, String)]) -> Result<Vec<u8>, BackendError> {
+    fn select(
+        &self,
+        sql: &str,
+        settings: &[(&'static str, String)],
+    ) -> impl Stream<Item = Result<Bytes, BackendError>> + Send {
         self.queries.lock().unwrap().push((sql.to_owned(), settings.to_vec()));
         match self.answer {
-            Some(Ok(body)) => Ok(body.as_bytes().to_vec()),
-            Some(Err(code)) => Err(BackendError::Refused { code, message: format!("code {code}") }),
-            None => std::future::pending().await,
+            Some(Ok(body)) => stream::iter(body.chunks(3)).map(|chunk| Ok(Bytes::from_static(chunk))).boxed(),
+            Some(Err(code)) => {
+                stream::iter([Err(BackendError::Refused { code, message: format!("code {code}") })]).boxed()
+            }
+            None => stream::pending().boxed(),
         }
     }
 }
 
+impl Querier<FakeBackend> {
+    async fn all_rows(&self, sql: &str) -> Result<Vec<Value>, Error> {
+        self.query(sql, &NOW).await?.collect().await
+    }
+}
+
+const NOW: Request<'static> = Request { database: None, now_seconds: 1_700_000_000, timezone: None };
 const SQL: &str =
     "SELECT auto_service_1, Sum(request) AS requests FROM application_map GROUP BY auto_service_1";
-const BODY: &str = r#"{"meta":[{"name":"c0","type":"String"},{"name":"c1","type":"UInt64"}],
-    "data":[["nginx",18446744073709551615],[null,0]],"rows":2,"statistics":{}}"#;
+const BODY: &[u8] = b"[\"c0\", \"c1\"]\n[\"String\", \"UInt64\"]\n\
+    [\"caf\xc3\xa9\", 18446744073709551615]\n[\"\xff\", 0]\n[null, 0]\n";
 
-async fn querier(answer: Option<Result<&'static str, u32>>) -> Querier<FakeBackend> {
+async fn querier(answer: Option<Result<&'static [u8], u32>>) -> Querier<FakeBackend> {
     let config =
         Config { running_max: 1, waiting_max: 1, timeout: Duration::from_secs(5), memory_bytes: 1 << 30 };
     let supervisor = Supervisor::start().await.unwrap();
@@ -38,23 +54,53 @@ async fn querier(answer: Option<Result<&'static str, u32>>) -> Querier<FakeBacke
 }
 
 #[tokio::test]
-async fn result_keeps_rows_and_uses_query_column_names() {
+async fn rows_are_typed_and_use_the_query_column_names() {
     let querier = querier(Some(Ok(BODY))).await;
-    let answer = querier.answer(SQL, Some("flow_metrics"), 1_700_000_000).await.unwrap();
-    let names: Vec<_> = answer.columns.iter().map(|column| column.name.as_str()).collect();
+    let mut rows = querier.query::<(Option<String>, u64)>(SQL, &NOW).await.unwrap();
+    let names: Vec<_> = rows.columns.iter().map(|column| column.name.as_str()).collect();
     assert_eq!(names, ["auto_service_1", "requests"]);
-    assert_eq!(answer.columns[1].value_type, "UInt64");
-    assert_eq!(answer.rows.get(), r#"[["nginx",18446744073709551615],[null,0]]"#);
-    assert_eq!(answer.row_count, 2);
+    assert_eq!(rows.columns[1].value_type, "UInt64");
+    let expected = [(Some("caf\u{e9}".to_owned()), u64::MAX), (Some("\u{fffd}".to_owned()), 0), (None, 0)];
+    assert_eq!(rows.collect().await.unwrap(), expected);
+    let mismatch = querier.query::<(u64, u64)>(SQL, &NOW).await.unwrap().next().await;
+    assert!(matches!(mismatch, Err(Error::Store(_))), "{mismatch:?}");
+}
+
+#[tokio::test]
+async fn an_unread_result_holds_its_slot_until_it_is_dropped_or_times_out() {
+    let mut querier = querier(Some(Ok(BODY))).await;
+    let mut first = querier.query::<Value>(SQL, &NOW).await.unwrap();
+    assert!(first.next().await.unwrap().is_some());
+    assert_eq!(querier.running(), 1, "a row arrives while the statement is still running");
+    drop(first);
+    let patient = querier.clone();
+    querier.config.timeout = Duration::from_millis(200);
+    let mut unread = querier.query::<Value>(SQL, &NOW).await.unwrap();
+    assert_eq!(patient.all_rows(SQL).await.unwrap().len(), 3);
+    let rest = unread.collect().await;
+    assert!(matches!(rest, Err(Error::TimedOut(_))), "{rest:?}");
+}
+
+#[tokio::test]
+async fn a_result_is_an_error_if_the_actor_fails_partway() {
+    let querier = querier(Some(Ok(BODY))).await;
+    let mut rows = querier.query::<Value>(SQL, &NOW).await.unwrap();
+    querier.mailbox().kill_actor();
+    // The statement cannot finish while its result is unread, so only the restart frees its slot.
+    while querier.all_rows(SQL).await.is_err() {
+        tokio::task::yield_now().await;
+    }
+    let rest = rows.collect().await;
+    assert!(matches!(rest, Err(Error::Unavailable(_))), "{rest:?}");
 }
 
 #[tokio::test]
 async fn every_statement_runs_under_limits() {
     let querier = querier(Some(Ok(BODY))).await;
-    querier.answer(SQL, None, 1_700_000_000).await.unwrap();
+    querier.all_rows(SQL).await.unwrap();
     let queries = querier.source.queries.lock().unwrap();
     let (sql, settings) = &queries[0];
-    assert!(sql.ends_with(" FORMAT JSONCompact") && !sql.contains("Sum(request)"), "{sql}");
+    assert!(sql.ends_with(rows::FORMAT) && !sql.contains("Sum(request)"), "{sql}");
     let get = |name| settings.iter().find(|setting| setting.0 == name).map(|setting| setting.1.as_str());
     assert_eq!(get("readonly"), Some("2"));
     assert_eq!(get("max_execution_time"), Some("5"));
@@ -65,23 +111,27 @@ async fn every_statement_runs_under_limits() {
 #[tokio::test]
 async fn show_does_not_query_clickhouse() {
     let querier = querier(None).await;
-    let answer = querier.answer("SHOW TABLES", None, 1_700_000_000).await.unwrap();
-    assert!(answer.rows.get().contains("l7_flow_log"));
+    let answer = querier.all_rows("SHOW TABLES").await.unwrap();
+    assert!(answer.iter().any(|row| row[0] == "l7_flow_log"));
     assert!(querier.source.queries.lock().unwrap().is_empty());
 }
 
 #[tokio::test]
 async fn show_tags_includes_resource_attributes() {
-    let body = r#"{"meta":[{"type":"String"},{"type":"String"},{"type":"String"},{"type":"String"},
-        {"type":"String"},{"type":"String"},{"type":"String"},{"type":"String"}],
-        "data":[["host.os","host.os_0","host.os_1","host.os","string","end","=",""]],"rows":1}"#;
-    let answer = async |known| {
-        let querier = querier(Some(known)).await;
-        querier.answer("SHOW TAGS FROM application_map", None, 1_700_000_000).await.unwrap()
+    let body = br#"[]
+        ["String", "String", "String", "String", "String", "String", "String", "String"]
+        ["host.os", "host.os_0", "host.os_1", "host.os", "string", "end", "=", ""]
+"#;
+    let tags = async |response| {
+        let querier = querier(Some(response)).await;
+        let mut rows = querier.query::<Value>("SHOW TAGS FROM application_map", &NOW).await.unwrap();
+        let names: Vec<Value> = rows.collect().await.unwrap().iter().map(|row| row[0].clone()).collect();
+        (names, rows.notes.len())
     };
-    let (all, alone) = (answer(Ok(body)).await, answer(Err(60)).await);
-    assert!(all.rows.get().contains(r#"["host","host_0""#) && all.rows.get().contains(r#"["host.os","#));
-    assert_eq!((all.row_count, all.notes.len(), alone.notes.len()), (alone.row_count + 1, 0, 1));
+    let (mut catalog, notes) = tags(Err(60)).await;
+    assert!(catalog.contains(&json!("host")) && notes == 1);
+    catalog.push(json!("host.os"));
+    assert_eq!(tags(Ok(body)).await, (catalog, 0));
 }
 
 #[tokio::test]
@@ -90,7 +140,7 @@ async fn rejected_queries_never_reach_clickhouse() {
     for sql in
         ["SELECT * FROM url('http://x')", "DROP TABLE l7_flow_log", "", "SELECT nonsense FROM application"]
     {
-        let error = querier.answer(sql, None, 1_700_000_000).await.unwrap_err();
+        let error = querier.all_rows(sql).await.unwrap_err();
         assert!(matches!(error, Error::Refused(_)), "{sql}: {error}");
     }
     assert!(querier.source.queries.lock().unwrap().is_empty());
@@ -98,17 +148,19 @@ async fn rejected_queries_never_reach_clickhouse() {
 
 #[tokio::test]
 async fn backend_errors_are_classified() {
-    type Case = (Result<&'static str, u32>, fn(&Error) -> bool);
-    let cases: [Case; 6] = [
+    type Case = (Result<&'static [u8], u32>, fn(&Error) -> bool);
+    let cases: [Case; 8] = [
         (Err(159), |error| matches!(error, Error::TimedOut(_))),
         (Err(396), |error| matches!(error, Error::TooLarge(_))),
         (Err(241), |error| matches!(error, Error::TooLarge(_))),
         (Err(279), |error| matches!(error, Error::Unavailable(_))),
         (Err(47), |error| matches!(error, Error::Store(_))),
-        (Ok("Code: 1. half a result"), |error| matches!(error, Error::Store(_))),
+        (Ok(b"Code: 1. half a result"), |error| matches!(error, Error::Store(_))),
+        (Ok(b""), |error| matches!(error, Error::Store(_))),
+        (Ok(&BODY[..BODY.len() - 1]), |error| matches!(error, Error::Store(_))),
     ];
     for (answer, expected) in cases {
-        let error = querier(Some(answer)).await.answer(SQL, None, 1_700_000_000).await.unwrap_err();
+        let error = querier(Some(answer)).await.all_rows(SQL).await.unwrap_err();
         assert!(expected(&error), "{answer:?}: {error:?}");
     }
 }
@@ -118,7 +170,7 @@ async fn queue_overflow_is_rejected_and_cancellation_frees_a_slot() {
     let querier = querier(None).await;
     let ask = || {
         let querier = querier.clone();
-        tokio::spawn(async move { querier.answer(SQL, None, 1_700_000_000).await })
+        tokio::spawn(async move { querier.all_rows(SQL).await })
     };
     let until = async |what: &str, condition: &dyn Fn() -> bool| {
         let waiting = async {
@@ -132,7 +184,7 @@ async fn queue_overflow_is_rejected_and_cancellation_frees_a_slot() {
     until("one runs", &|| querier.running() == 1).await;
     let _waiting = ask();
     until("one waits", &|| querier.waiting() == 1).await;
-    let error = querier.answer(SQL, None, 1_700_000_000).await.unwrap_err();
+    let error = querier.all_rows(SQL).await.unwrap_err();
     assert!(matches!(error, Error::Busy { running: 1, waiting: 1 }), "{error}");
     assert_eq!(querier.source.queries.lock().unwrap().len(), 1, "the second waits");
 
@@ -144,7 +196,7 @@ async fn queue_overflow_is_rejected_and_cancellation_frees_a_slot() {
 #[tokio::test]
 async fn running_query_fails_with_the_actor_and_the_next_succeeds() {
     let querier = querier(None).await;
-    let asking = querier.answer(SQL, None, 1_700_000_000);
+    let asking = querier.all_rows(SQL);
     let breaking = async {
         while querier.running() == 0 {
             tokio::task::yield_now().await;
@@ -154,7 +206,7 @@ async fn running_query_fails_with_the_actor_and_the_next_succeeds() {
     let (answer, ()) = tokio::join!(asking, breaking);
     assert!(matches!(answer, Err(Error::Unavailable(_))), "{answer:?}");
     let again = async {
-        while querier.answer("SHOW TABLES", None, 1_700_000_000).await.is_err() {}
+        while querier.all_rows("SHOW TABLES").await.is_err() {}
         while !querier.mailbox().send(Msg::Finished) {
             tokio::task::yield_now().await;
         }
@@ -163,12 +215,12 @@ async fn running_query_fails_with_the_actor_and_the_next_succeeds() {
 }
 
 #[tokio::test]
-async fn compilation_waits_for_a_turn_and_gives_up_after_the_timeout() {
+async fn compilation_waits_for_a_permit_and_gives_up_after_the_timeout() {
     let mut querier = querier(None).await;
     querier.config.timeout = Duration::from_millis(20);
-    let turns = querier.compiling.acquire_many(COMPILING_MAX as u32).await.unwrap();
-    let refused = querier.answer("SHOW TABLES", None, 0).await;
-    assert!(matches!(refused, Err(Error::Busy { .. })), "{refused:?}");
-    drop(turns);
-    querier.answer("SHOW TABLES", None, 0).await.unwrap();
+    let permits = querier.compiling.acquire_many(COMPILING_MAX as u32).await.unwrap();
+    let rejected = querier.all_rows("SHOW TABLES").await;
+    assert!(matches!(rejected, Err(Error::Busy { .. })), "{rejected:?}");
+    drop(permits);
+    querier.all_rows("SHOW TABLES").await.unwrap();
 }

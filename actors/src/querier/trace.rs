@@ -23,9 +23,9 @@ pub use row::{Row, RowId};
 pub use timing::{Timing, timings};
 
 use futures::future::try_join_all;
-use serde::de::DeserializeOwned;
+use metaflow_query::Selection;
 
-use super::{Error, Querier, QueryBackend, QueryResult};
+use super::{Error, Querier, QueryBackend};
 use keys::{Keys, ROWS_MAX};
 
 /// Maximum lookup rounds; each goes one process upstream and downstream. Requests with a trace ID need only
@@ -77,10 +77,10 @@ impl<S: QueryBackend> Querier<S> {
     pub async fn trace(&self, seed: &Seed, span: TimeSpan, now_seconds: u32) -> Result<Trace, Error> {
         let mut found = RowSet::default();
         let first = match seed {
-            Seed::TraceId(id) => Keys::of_trace(id).statements(span),
+            Seed::TraceId(id) => Keys::of_trace(id).selections(span),
             Seed::Row(id) => {
                 let from = id.start_time / 1_000_000;
-                vec![keys::statement(&id.condition(), TimeSpan { from, to: from + ROW_SECONDS_MAX })]
+                vec![keys::lookup(id.predicate(), TimeSpan { from, to: from + ROW_SECONDS_MAX })]
             }
         };
         self.look_up(first, now_seconds, &mut found, |_| true).await?;
@@ -94,8 +94,8 @@ impl<S: QueryBackend> Querier<S> {
                 let mut keys = Keys::default();
                 found.rows.iter().for_each(|row| keys.add(row));
                 let keys = part(keys).without(&known);
-                let statements = keys.statements(TimeSpan::around(&found.rows));
-                self.look_up(statements, now_seconds, &mut found, |row| keys.matches(row)).await?;
+                let selections = keys.selections(TimeSpan::around(&found.rows));
+                self.look_up(selections, now_seconds, &mut found, |row| keys.matches(row)).await?;
                 known.merge(keys);
             }
             grew = found.rows.len() > before;
@@ -113,15 +113,16 @@ impl<S: QueryBackend> Querier<S> {
     /// Fetches all columns of the rows found, and resolves their tag values.
     async fn fetch_full_rows(&self, known: &RowSet, now: u32) -> Result<Vec<Row>, Error> {
         let mut whole = RowSet::default();
-        self.look_up(keys::full_row_statements(&known.rows), now, &mut whole, |row| {
+        self.look_up(keys::full_rows(&known.rows), now, &mut whole, |row| {
             known.seen.contains(&row.lookup_key())
         })
         .await?;
         let mut found = HashMap::new();
         for ids in names::ids(&whole.rows).chunks(NAMES_MAX) {
-            let answer = self.query_compiled(metaflow_query::compile_names(ids)).await?;
-            let names: Vec<(u8, u64, String)> = rows_of(&answer)?;
-            found.extend(names.into_iter().map(|(kind, id, name)| ((kind, id), name)));
+            let mut names = self.run::<(u8, u64, String)>(metaflow_query::compile_names(ids)).await?;
+            while let Some((kind, id, name)) = names.next().await? {
+                found.insert((kind, id), name);
+            }
         }
         names::fill(&mut whole.rows, &found);
         Ok(whole.rows)
@@ -129,24 +130,19 @@ impl<S: QueryBackend> Querier<S> {
 
     async fn look_up(
         &self,
-        statements: Vec<String>,
+        selections: Vec<Selection>,
         now: u32,
         found: &mut RowSet,
         wanted: impl Fn(&Row) -> bool,
     ) -> Result<(), Error> {
-        for statements in statements.chunks(STATEMENTS_MAX) {
-            let asked = statements.iter().map(|statement| self.answer(statement, Some("flow_log"), now));
-            for answer in try_join_all(asked).await? {
-                found.add(rows_of(&answer)?, &wanted);
+        for selections in selections.chunks(STATEMENTS_MAX) {
+            let queries = selections.iter().map(|selection| self.select_all(selection.clone(), now));
+            for rows in try_join_all(queries).await? {
+                found.add(rows, &wanted);
             }
         }
         Ok(())
     }
-}
-
-fn rows_of<R: DeserializeOwned>(answer: &QueryResult) -> Result<Vec<R>, Error> {
-    serde_json::from_str(answer.rows.get())
-        .map_err(|error| Error::Store(format!("failed to parse the result rows: {error}")))
 }
 
 /// A deduplicated set of rows.

@@ -6,7 +6,9 @@ use std::{
     time::Duration,
 };
 
+use bytes::Bytes;
 use clickhouse::{Client as Http, Compression, error::Error as HttpError};
+use futures::{Stream, TryStreamExt as _, stream};
 use hyper_util::{client::legacy::Client as Hyper, rt::TokioExecutor};
 use tokio::sync::watch;
 
@@ -140,17 +142,16 @@ impl Client {
         settings: &[(&'static str, String)],
         bytes_max: usize,
     ) -> Result<Vec<u8>, Error> {
-        tokio::time::timeout(QUERY_TIMEOUT, self.fetch(self.http(), sql, settings, bytes_max))
+        tokio::time::timeout(QUERY_TIMEOUT, concat(self.fetch(&self.http(), sql, settings), bytes_max))
             .await
             .unwrap_or_else(|_| Err(Error::Unknown(format!("timed out after {QUERY_TIMEOUT:?}"))))
     }
 
-    pub(super) async fn query(
+    pub(super) fn query(
         &self,
         sql: &str,
         settings: &[(&'static str, String)],
-        bytes_max: usize,
-    ) -> Result<Vec<u8>, Error> {
+    ) -> impl Stream<Item = Result<Bytes, Error>> + use<'_> {
         let mut all = vec![
             ("readonly", "2".to_owned()),
             // Do not leave the query running if the caller goes away.
@@ -158,28 +159,23 @@ impl Client {
         ];
         all.extend_from_slice(settings);
         let Credentials { user, password } = self.reader();
-        self.fetch(self.http().with_user(user).with_password(password), sql, &all, bytes_max).await
+        self.fetch(&self.http().with_user(user).with_password(password), sql, &all)
     }
 
-    async fn fetch(
+    fn fetch(
         &self,
-        http: Http,
+        http: &Http,
         sql: &str,
         settings: &[(&'static str, String)],
-        bytes_max: usize,
-    ) -> Result<Vec<u8>, Error> {
+    ) -> impl Stream<Item = Result<Bytes, Error>> + use<'_> {
         let query = settings
             .iter()
             .fold(http.query_raw(sql), |query, (name, value)| query.with_setting(*name, value));
-        let mut cursor = query.fetch_bytes("TabSeparated").map_err(|error| self.classify(error))?;
-        let mut body = Vec::new();
-        while let Some(chunk) = cursor.next().await.map_err(|error| self.classify(error))? {
-            if body.len() + chunk.len() > bytes_max {
-                return Err(Error::TooLarge(bytes_max));
-            }
-            body.extend_from_slice(&chunk);
-        }
-        Ok(body)
+        let chunks = stream::try_unfold(query.fetch_bytes("TabSeparated"), |cursor| async {
+            let mut cursor = cursor?;
+            Ok(cursor.next().await?.map(|chunk| (chunk, Ok(cursor))))
+        });
+        chunks.map_err(|error| self.classify(error))
     }
 
     fn classify(&self, error: HttpError) -> Error {
@@ -198,6 +194,21 @@ impl Client {
             other => Error::Unknown(other.to_string()),
         }
     }
+}
+
+/// Reads a response body of up to `bytes_max`.
+pub(super) async fn concat(
+    chunks: impl Stream<Item = Result<Bytes, Error>>,
+    bytes_max: usize,
+) -> Result<Vec<u8>, Error> {
+    let (mut chunks, mut body) = (std::pin::pin!(chunks), Vec::new());
+    while let Some(chunk) = chunks.try_next().await? {
+        if body.len() + chunk.len() > bytes_max {
+            return Err(Error::TooLarge(bytes_max));
+        }
+        body.extend_from_slice(&chunk);
+    }
+    Ok(body)
 }
 
 /// Removes TabSeparated backslash escapes from a value.

@@ -20,6 +20,7 @@ mod overview;
 mod profile;
 mod response_budget;
 mod tags;
+mod top;
 mod trace;
 mod ui;
 
@@ -89,6 +90,7 @@ pub(crate) fn local_routes(services: Services) -> Router {
         .merge(observe::routes())
         .merge(trace::routes())
         .merge(profile::routes())
+        .merge(top::routes())
         .route("/metrics", get(metrics))
         .route("/health/live", get(|| async { "alive\n" }))
         .route("/health/ready", get(ready))

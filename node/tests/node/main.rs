@@ -14,6 +14,7 @@ mod inspect;
 mod lifecycle;
 mod limits;
 mod profile;
+mod queries;
 mod secure;
 mod sources;
 mod test_node;

@@ -1,13 +1,13 @@
-//! The keys that rows of a trace share, and the statements that find more rows by them.
-//!
-//! Statements are written in the user query language so that they go through the same compiler; no string
-//! from here reaches ClickHouse directly.
+//! The keys that rows of a trace share, and the selections that find more rows by them.
 
 use std::collections::BTreeSet;
 
-use super::row::{COLUMNS, LOOKUP_COLUMNS, Row};
+use metaflow_query::selection::{Literal, Predicate, Selection, TimeRange, field};
 
-/// Maximum values per statement. Even with twenty-digit numbers, this stays far below the query length limit.
+use super::row::{LOOKUP_COLUMNS, Row, columns};
+
+/// Maximum values per statement. Even with twenty-digit numbers, this stays far below the statement length
+/// limit.
 const VALUES_MAX: usize = 1_500;
 /// Maximum rows per statement.
 pub(super) const ROWS_MAX: usize = 10_000;
@@ -99,104 +99,90 @@ impl Keys {
             || row.x_request_ids().any(|id| x_requests.contains(id))
     }
 
-    /// Builds statements, in chunks, that match any value in any of its columns. Trace IDs get their own
-    /// statements, which select one column beyond the projection so that the table's index is used.
-    pub(super) fn statements(&self, span: Span) -> Vec<String> {
+    /// Builds selections, in chunks, that match any value in any of its columns. Trace IDs get their own
+    /// selections, which read one column beyond the projection so that the table's index is used.
+    pub(super) fn selections(&self, span: Span) -> Vec<Selection> {
         let Self { traces, syscalls, requests, responses, x_requests } = self;
-        let texts =
-            |texts: &BTreeSet<String>| texts.iter().filter_map(|text| literal(text)).collect::<Vec<_>>();
-        let mut statements: Vec<String> = (texts(traces).chunks(VALUES_MAX))
-            .map(|ids| {
-                select(&COLUMNS[..=LOOKUP_COLUMNS], &format!("trace_id IN ({})", ids.join(", ")), span)
-            })
+        let ids =
+            |ids: &BTreeSet<String>| ids.iter().filter(|id| is_id(id)).map(Literal::from).collect::<Vec<_>>();
+        let mut selections: Vec<Selection> = (ids(traces).chunks(VALUES_MAX))
+            .map(|ids| select(LOOKUP_COLUMNS + 1, field("trace_id").is_in(ids.iter().cloned()), span))
             .collect();
-        let mut parts: Vec<(&[&str], Vec<String>)> = vec![
+        let mut parts: [(&[&str], Vec<Literal>); 4] = [
             (
                 &["syscall_trace_id_request", "syscall_trace_id_response"],
-                syscalls.iter().map(u64::to_string).collect(),
+                syscalls.iter().copied().map(Literal::from).collect(),
             ),
-            (&["req_tcp_seq"], requests.iter().map(u32::to_string).collect()),
-            (&["resp_tcp_seq"], responses.iter().map(u32::to_string).collect()),
-            (&["x_request_id_0", "x_request_id_1"], texts(x_requests)),
+            (&["req_tcp_seq"], requests.iter().copied().map(Literal::from).collect()),
+            (&["resp_tcp_seq"], responses.iter().copied().map(Literal::from).collect()),
+            (&["x_request_id_0", "x_request_id_1"], ids(x_requests)),
         ];
         while parts.iter().any(|(_, values)| !values.is_empty()) {
-            let mut room = VALUES_MAX;
-            let mut conditions: Vec<String> = Vec::new();
+            let mut capacity = VALUES_MAX;
+            let mut predicates = Vec::new();
             for (columns, values) in &mut parts {
-                let taken: Vec<String> = values.drain(..values.len().min(room / columns.len())).collect();
-                room -= taken.len() * columns.len();
+                let taken: Vec<Literal> =
+                    values.drain(..values.len().min(capacity / columns.len())).collect();
+                capacity -= taken.len() * columns.len();
                 if !taken.is_empty() {
-                    let list = taken.join(", ");
-                    conditions.extend(columns.iter().map(|column| format!("{column} IN ({list})")));
+                    predicates
+                        .extend(columns.iter().map(|column| field(*column).is_in(taken.iter().cloned())));
                 }
             }
-            statements.push(statement(&conditions.join(" OR "), span));
+            selections.push(lookup(Predicate::Any(predicates), span));
         }
-        statements
+        selections
     }
 }
 
-/// Selects the shared columns of the rows that match `condition` and ended in `span`. Selecting no others
+/// Selects the shared columns of the rows that match `predicate` and ended in `span`. Selecting no others
 /// lets ClickHouse use the projection.
-pub(super) fn statement(condition: &str, span: Span) -> String {
-    select(&COLUMNS[..LOOKUP_COLUMNS], condition, span)
+pub(super) fn lookup(predicate: Predicate, span: Span) -> Selection {
+    select(LOOKUP_COLUMNS, predicate, span)
 }
 
-/// Statements that fetch all columns of these rows. They filter on the table's sort key so that little else
-/// is read.
-pub(super) fn full_row_statements(rows: &[Row]) -> Vec<String> {
-    let numbers = |rows: &[Row], value: fn(&Row) -> u64| {
-        let values: BTreeSet<u64> = rows.iter().map(value).collect();
-        values.iter().map(u64::to_string).collect::<Vec<_>>().join(", ")
-    };
-    let statement = |rows: &[Row]| {
-        let (from, to) =
-            (rows.iter().map(|row| row.end_time).min(), rows.iter().map(|row| row.end_time).max());
+/// Selects all columns of these rows. Filters on the table's sort key so that little else is read.
+pub(super) fn full_rows(rows: &[Row]) -> Vec<Selection> {
+    let selection = |rows: &[Row]| {
+        let ends = || rows.iter().map(|row| row.end_time / 1_000_000);
         // Round up, since the last row ends partway through a second.
-        let span = Span { from: from.unwrap_or(0) / 1_000_000, to: to.unwrap_or(0) / 1_000_000 + 1 };
-        let ends = numbers(rows, |row| row.end_time);
-        let agents = numbers(rows, |row| u64::from(row.agent_id));
-        let kinds = numbers(rows, |row| u64::from(row.auto_service_type_1));
-        let services = numbers(rows, |row| u64::from(row.auto_service_id_1));
-        let protocols = numbers(rows, |row| u64::from(row.protocol_number));
-        let condition = format!(
-            "auto_service_type_1 IN ({kinds}) AND auto_service_id_1 IN ({services}) AND l7_protocol IN \
-             ({protocols}) AND \
-             end_time IN ({ends}) AND agent_id IN ({agents})"
-        );
-        select(COLUMNS, &condition, span)
+        let span = Span { from: ends().min().unwrap_or(0), to: ends().max().unwrap_or(0) + 1 };
+        let among = |column: &str, value: fn(&Row) -> u64| {
+            field(column).is_in(rows.iter().map(value).collect::<BTreeSet<_>>())
+        };
+        let predicate = Predicate::All(vec![
+            among("auto_service_type_1", |row| row.auto_service_type_1.into()),
+            among("auto_service_id_1", |row| row.auto_service_id_1.into()),
+            among("l7_protocol", |row| row.protocol_number.into()),
+            among("end_time", |row| row.end_time),
+            among("agent_id", |row| row.agent_id.into()),
+        ]);
+        select(usize::MAX, predicate, span)
     };
-    rows.chunks(VALUES_MAX).map(statement).collect()
+    rows.chunks(VALUES_MAX).map(selection).collect()
 }
 
-fn select(columns: &[&str], condition: &str, Span { from, to }: Span) -> String {
-    let columns = columns.join(", ");
-    format!(
-        "SELECT {columns} FROM l7_flow_log WHERE time >= {from} AND time <= {to} AND ({condition}) LIMIT \
-         {ROWS_MAX}"
-    )
+/// Selects up to `count` leading columns of [`Row`].
+fn select(count: usize, predicate: Predicate, Span { from, to }: Span) -> Selection {
+    Selection::new("l7_flow_log")
+        .range(TimeRange::between(from, to))
+        .filter(predicate)
+        .select(columns().into_iter().take(count))
+        .limit(ROWS_MAX as u64)
 }
 
-/// Quotes a string. Returns `None` for characters that no real ID has and that could be misparsed, such as
-/// quotes.
-fn literal(text: &str) -> Option<String> {
-    let plain = |byte: u8| (b' '..=b'~').contains(&byte) && byte != b'\'' && byte != b'\\';
-    (!text.is_empty() && text.len() <= ID_BYTES_MAX && text.bytes().all(plain)).then(|| format!("'{text}'"))
-}
-
-/// Whether a string can be searched for as an ID.
+/// Whether a string can be searched for as an ID. No real ID has quotes, backslashes or control characters.
 pub(super) fn is_id(text: &str) -> bool {
-    literal(text).is_some()
+    let plain = |byte: u8| (b' '..=b'~').contains(&byte) && byte != b'\'' && byte != b'\\';
+    !text.is_empty() && text.len() <= ID_BYTES_MAX && text.bytes().all(plain)
 }
 
 #[cfg(test)]
 mod tests {
-    use metaflow_query::{Compiled, Request, compile};
-
     use super::*;
 
     #[test]
-    fn every_statement_compiles_and_holds_its_values() {
+    fn every_selection_compiles_and_holds_its_values() {
         let mut keys = Keys::of_trace("0af7651916cd43dd8448eb211c80319c");
         for nth in 0..4_000_u32 {
             keys.add(&Row {
@@ -209,18 +195,17 @@ mod tests {
         }
         keys.x_requests.insert("it's".to_owned());
         keys.x_requests.insert("a\\".to_owned());
-        let statements = keys.statements(Span { from: 1_700_000_000, to: 1_700_000_100 });
-        assert_eq!(statements.len(), 1 + (2 * 4_000 + 4_000 + 3_999 + 2 * 4_000_usize).div_ceil(VALUES_MAX));
-        let request = Request { database: Some("flow_log"), now_seconds: 1_700_000_000, timezone: None };
-        for statement in &statements {
-            let Compiled::Select { sql, columns, .. } = compile(statement, &request).unwrap() else {
-                panic!()
-            };
-            assert_eq!(columns.len(), LOOKUP_COLUMNS + usize::from(statement.contains("trace_id IN ('")));
+        let selections = keys.selections(Span { from: 1_700_000_000, to: 1_700_000_100 });
+        assert_eq!(selections.len(), 1 + (2 * 4_000 + 4_000 + 3_999 + 2 * 4_000_usize).div_ceil(VALUES_MAX));
+        let mut all = String::new();
+        for selection in selections {
+            let statement = selection.compile(&crate::querier::request_at(1_700_000_000)).unwrap();
+            let sql = statement.sql;
+            assert_eq!(statement.columns.len(), LOOKUP_COLUMNS + usize::from(sql.contains("trace_id = '")));
             assert!(sql.contains("toDateTime(1700000000"), "{sql}");
+            all.push_str(&sql);
         }
-        assert!(statements.iter().any(|statement| statement.contains("18446744073709551615")));
-        assert!(!statements.iter().any(|statement| statement.contains("it's") || statement.contains('\\')));
+        assert!(all.contains("18446744073709551615") && !all.contains('\\'));
     }
 
     #[test]
@@ -232,6 +217,6 @@ mod tests {
         assert_eq!(all.without(&known), Keys::default());
         all.add(&Row { syscall_trace_id_response: 8, ..row });
         assert_eq!(all.without(&known).syscalls, BTreeSet::from([8]));
-        assert!(Keys::default().statements(Span { from: 0, to: 1 }).is_empty());
+        assert!(Keys::default().selections(Span { from: 0, to: 1 }).is_empty());
     }
 }

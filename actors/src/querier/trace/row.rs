@@ -1,10 +1,11 @@
 //! The request log row used for trace assembly. One list defines both the selected columns and the struct.
 
+use metaflow_query::selection::{Expr, Predicate, field};
 use metaflow_schema::enums::{ObservationPoint, SignalSource, SyscallTraceSource};
 use serde::{Deserialize, Deserializer, Serialize};
 
 macro_rules! row {
-    ($( $(#[$meta:meta])* $field:ident: $type:ty = $sql:literal, )+ ; $( $name:ident, )+) => {
+    ($( $(#[$meta:meta])* $field:ident: $type:ty = $column:expr, )+ ; $( $name:ident, )+) => {
         /// One row of `l7_flow_log`.
         #[derive(Debug, Clone, Default, PartialEq, Eq, Deserialize, Serialize)]
         pub struct Row {
@@ -13,96 +14,98 @@ macro_rules! row {
         }
 
         /// The columns to select for a row, excluding resolved tag values.
-        pub(super) const COLUMNS: &[&str] = &[$( $sql, )+];
+        pub(super) fn columns() -> Vec<Expr> {
+            vec![$( $column, )+]
+        }
     };
 }
 
 row! {
     // The keys that a trace's rows share, and their sort key: the columns in the table's projection.
-    start_time: u64 = "start_time",
-    end_time: u64 = "end_time",
-    agent_id: u32 = "agent_id",
-    observation_point: u8 = "observation_point",
-    req_tcp_seq: u32 = "req_tcp_seq",
-    resp_tcp_seq: u32 = "resp_tcp_seq",
-    syscall_trace_id_request: u64 = "syscall_trace_id_request",
-    syscall_trace_id_response: u64 = "syscall_trace_id_response",
+    start_time: u64 = field("start_time"),
+    end_time: u64 = field("end_time"),
+    agent_id: u32 = field("agent_id"),
+    observation_point: u8 = field("observation_point"),
+    req_tcp_seq: u32 = field("req_tcp_seq"),
+    resp_tcp_seq: u32 = field("resp_tcp_seq"),
+    syscall_trace_id_request: u64 = field("syscall_trace_id_request"),
+    syscall_trace_id_response: u64 = field("syscall_trace_id_response"),
     #[serde(deserialize_with = "text")]
-    trace_id: String = "trace_id",
+    trace_id: String = field("trace_id"),
     #[serde(deserialize_with = "text")]
-    x_request_id_0: String = "x_request_id_0",
+    x_request_id_0: String = field("x_request_id_0"),
     #[serde(deserialize_with = "text")]
-    x_request_id_1: String = "x_request_id_1",
-    auto_service_type_1: u8 = "auto_service_type_1",
-    auto_service_id_1: u32 = "auto_service_id_1",
+    x_request_id_1: String = field("x_request_id_1"),
+    auto_service_type_1: u8 = field("auto_service_type_1"),
+    auto_service_id_1: u32 = field("auto_service_id_1"),
     #[serde(skip_serializing)]
-    protocol_number: u8 = "l7_protocol",
+    protocol_number: u8 = field("l7_protocol"),
     // The rest is fetched once, after the rows are known.
     #[serde(default)]
-    flow_id: u64 = "flow_id",
+    flow_id: u64 = field("flow_id"),
     #[serde(default)]
-    request_id: u64 = "request_id",
+    request_id: u64 = field("request_id"),
     #[serde(default)]
-    signal_source: u8 = "signal_source",
+    signal_source: u8 = field("signal_source"),
     #[serde(default)]
-    syscall_thread_0: u32 = "syscall_thread_0",
+    syscall_thread_0: u32 = field("syscall_thread_0"),
     #[serde(default)]
-    syscall_thread_1: u32 = "syscall_thread_1",
+    syscall_thread_1: u32 = field("syscall_thread_1"),
     #[serde(default)]
-    syscall_coroutine_0: u64 = "syscall_coroutine_0",
+    syscall_coroutine_0: u64 = field("syscall_coroutine_0"),
     #[serde(default)]
-    syscall_coroutine_1: u64 = "syscall_coroutine_1",
+    syscall_coroutine_1: u64 = field("syscall_coroutine_1"),
     #[serde(default)]
-    syscall_trace_source: u8 = "syscall_trace_source",
+    syscall_trace_source: u8 = field("syscall_trace_source"),
     #[serde(default)]
-    l7_type: u8 = "l7_type",
+    l7_type: u8 = field("l7_type"),
     #[serde(default)]
-    response_status: u8 = "response_status",
+    response_status: u8 = field("response_status"),
     #[serde(default)]
-    response_code: i32 = "response_code",
+    response_code: i32 = field("response_code"),
     #[serde(default)]
-    client_port: u16 = "client_port",
+    client_port: u16 = field("client_port"),
     #[serde(default)]
-    server_port: u16 = "server_port",
+    server_port: u16 = field("server_port"),
     #[serde(default)]
-    pid_0: u32 = "pid_0",
+    pid_0: u32 = field("pid_0"),
     #[serde(default)]
-    pid_1: u32 = "pid_1",
+    pid_1: u32 = field("pid_1"),
     #[serde(default)]
-    auto_service_id_0: u32 = "auto_service_id_0",
+    auto_service_id_0: u32 = field("auto_service_id_0"),
     #[serde(default, deserialize_with = "text")]
-    ip_0: String = "ip_0",
+    ip_0: String = field("ip_0"),
     #[serde(default, deserialize_with = "text")]
-    ip_1: String = "ip_1",
+    ip_1: String = field("ip_1"),
     #[serde(default, deserialize_with = "text")]
-    span_id: String = "span_id",
+    span_id: String = field("span_id"),
     #[serde(default, deserialize_with = "text")]
-    parent_span_id: String = "parent_span_id",
+    parent_span_id: String = field("parent_span_id"),
     #[serde(default, deserialize_with = "text")]
-    l7_protocol: String = "Enum(l7_protocol)",
+    l7_protocol: String = field("l7_protocol").enum_name(),
     #[serde(default, deserialize_with = "text")]
-    request_resource: String = "request_resource",
+    request_resource: String = field("request_resource"),
     #[serde(default, deserialize_with = "text")]
-    response_exception: String = "response_exception",
+    response_exception: String = field("response_exception"),
     /// Attributes without a dedicated column, as JSON.
     #[serde(default, deserialize_with = "text")]
-    attribute: String = "attribute",
+    attribute: String = field("attribute"),
     #[serde(default, skip_serializing)]
-    request_type_id: u64 = "request_type_id",
+    request_type_id: u64 = field("request_type_id"),
     #[serde(default, skip_serializing)]
-    request_domain_id: u64 = "request_domain_id",
+    request_domain_id: u64 = field("request_domain_id"),
     #[serde(default, skip_serializing)]
-    endpoint_id: u64 = "endpoint_id",
+    endpoint_id: u64 = field("endpoint_id"),
     #[serde(default, skip_serializing)]
-    auto_service_type_0: u8 = "auto_service_type_0",
+    auto_service_type_0: u8 = field("auto_service_type_0"),
     #[serde(default, skip_serializing)]
-    auto_instance_type_0: u8 = "auto_instance_type_0",
+    auto_instance_type_0: u8 = field("auto_instance_type_0"),
     #[serde(default, skip_serializing)]
-    auto_instance_id_0: u32 = "auto_instance_id_0",
+    auto_instance_id_0: u32 = field("auto_instance_id_0"),
     #[serde(default, skip_serializing)]
-    auto_instance_type_1: u8 = "auto_instance_type_1",
+    auto_instance_type_1: u8 = field("auto_instance_type_1"),
     #[serde(default, skip_serializing)]
-    auto_instance_id_1: u32 = "auto_instance_id_1",
+    auto_instance_id_1: u32 = field("auto_instance_id_1"),
     // Resolved tag values; see `names`.
     ;
     request_type,
@@ -153,7 +156,7 @@ impl RowId {
     }
 
     /// A condition that matches this row and almost no others, using only columns in the projection.
-    pub(super) fn condition(&self) -> String {
+    pub(super) fn predicate(&self) -> Predicate {
         let Self {
             start_time,
             agent_id,
@@ -163,11 +166,13 @@ impl RowId {
             resp_tcp_seq,
             request_id: _,
         } = self;
-        format!(
-            "start_time = {start_time} AND agent_id = {agent_id} AND observation_point = {observation_point} \
-             AND req_tcp_seq = \
-             {req_tcp_seq} AND resp_tcp_seq = {resp_tcp_seq}"
-        )
+        Predicate::All(vec![
+            field("start_time").equals(*start_time),
+            field("agent_id").equals(*agent_id),
+            field("observation_point").equals(*observation_point),
+            field("req_tcp_seq").equals(*req_tcp_seq),
+            field("resp_tcp_seq").equals(*resp_tcp_seq),
+        ])
     }
 }
 

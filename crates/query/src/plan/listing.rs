@@ -150,8 +150,8 @@ struct ValueFilter<'a> {
 
 impl Subjects for ValueFilter<'_> {
     fn compare(&mut self, subject: &Expr, relations: &[Relation]) -> Result<Sql, Error> {
-        if !matches!(&subject.kind, ExprKind::Field(name) if *name == self.query.tag.text || name == "display_name")
-        {
+        let is_value = |name: &str| name == self.query.tag.text || name == "display_name";
+        if !matches!(&subject.kind, ExprKind::Field(name) if is_value(name)) {
             self.has_other_tags = true;
             return Ok(Sql::Integer(1));
         }

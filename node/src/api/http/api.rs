@@ -15,26 +15,18 @@ use axum::{
     http::{StatusCode, header},
     response::{IntoResponse, Response},
 };
-use metaflow_actors::querier::{self, QueryResult};
+use metaflow_actors::{
+    querier::{self, Querier, Rows},
+    store::Store,
+};
 use metaflow_query::ColumnKind;
-use serde::{Deserialize, Serialize};
+use serde::Serialize;
 use serde_json::value::RawValue;
 
 use super::{RECEIVE_TIMEOUT, Services};
+use crate::api::messages::QueryRequest;
 use crate::clock;
 use crate::telemetry::metrics::QueryOutcome;
-
-/// A query request. Extra fields sent by other systems' clients are ignored.
-#[derive(Debug, Default, Deserialize)]
-pub(super) struct QueryRequest {
-    #[serde(default)]
-    db: String,
-    #[serde(default)]
-    sql: String,
-    /// IANA time zone for dates in the query. Empty means UTC.
-    #[serde(default)]
-    timezone: String,
-}
 
 #[derive(Serialize)]
 #[serde(rename_all = "UPPERCASE")]
@@ -48,7 +40,7 @@ struct Envelope<'a> {
 #[derive(Serialize)]
 struct ResultSet<'a> {
     columns: Vec<&'a str>,
-    values: &'a RawValue,
+    values: &'a [Box<RawValue>],
     schemas: Vec<ColumnSchema<'a>>,
 }
 
@@ -115,27 +107,46 @@ async fn answer(services: &Services, params: QueryRequest) -> Response {
         services.metrics.refused_request();
         return failure(StatusCode::BAD_REQUEST, "INVALID_PARAMETERS", "the parameter sql is missing");
     }
-    let started = Instant::now();
     let request = metaflow_query::Request {
         database: Some(params.db.as_str()).filter(|name| !name.is_empty()),
         now_seconds: clock::seconds(),
         timezone: Some(params.timezone.as_str()).filter(|name| !name.is_empty()),
     };
-    let Some(querier) = services.node_state.querier() else {
-        return failure(StatusCode::SERVICE_UNAVAILABLE, "SERVER_ERROR", "the node is starting");
-    };
-    let result = querier.query_with(&params.sql, &request).await;
-    let (outcome, response) = match result {
-        Ok(answer) => (QueryOutcome::Answered, success(&answer)),
-        Err(error) => refused(&error),
-    };
-    services.metrics.query(outcome, started.elapsed());
-    response
+    let respond = |querier| respond(querier, &params.sql, &request);
+    with_querier(services, respond).await.unwrap_or_else(|response| response)
 }
 
-fn success(answer: &QueryResult) -> Response {
-    let columns = answer.columns.iter().map(|column| column.name.as_str()).collect();
-    let schemas = answer
+/// Runs a query, records its outcome and latency, and converts an error to a response.
+pub(super) async fn with_querier<'a, T, F: Future<Output = Result<T, querier::Error>>>(
+    services: &'a Services,
+    query: impl FnOnce(&'a Querier<Store>) -> F,
+) -> Result<T, Response> {
+    let started = Instant::now();
+    let Some(querier) = services.node_state.querier() else {
+        return Err(failure(StatusCode::SERVICE_UNAVAILABLE, "SERVER_ERROR", "the node is starting"));
+    };
+    let (outcome, result) = match query(querier).await {
+        Ok(value) => (QueryOutcome::Answered, Ok(value)),
+        Err(error) => {
+            let (outcome, response) = refused(&error);
+            (outcome, Err(response))
+        }
+    };
+    services.metrics.query(outcome, started.elapsed());
+    result
+}
+
+/// Collects all rows before responding, because the status precedes them. Rows are not decoded, so numbers
+/// reach the client exactly as ClickHouse wrote them.
+async fn respond(
+    querier: &Querier<Store>,
+    sql: &str,
+    request: &metaflow_query::Request<'_>,
+) -> Result<Response, querier::Error> {
+    let mut rows: Rows<Box<RawValue>> = querier.query(sql, request).await?;
+    let values = &rows.collect().await?;
+    let columns = rows.columns.iter().map(|column| column.name.as_str()).collect();
+    let schemas = rows
         .columns
         .iter()
         .map(|column| ColumnSchema {
@@ -150,12 +161,12 @@ fn success(answer: &QueryResult) -> Response {
             pre_as: "",
         })
         .collect();
-    let result = ResultSet { columns, values: &answer.rows, schemas };
-    let description = &answer.notes.join("; ");
-    json(StatusCode::OK, &Envelope { opt_status: "SUCCESS", description, result: Some(result) })
+    let result = ResultSet { columns, values, schemas };
+    let description = &rows.notes.join("; ");
+    Ok(json(StatusCode::OK, &Envelope { opt_status: "SUCCESS", description, result: Some(result) }))
 }
 
-pub(super) fn refused(error: &querier::Error) -> (QueryOutcome, Response) {
+fn refused(error: &querier::Error) -> (QueryOutcome, Response) {
     use querier::Error;
     let (outcome, status, name) = match error {
         Error::Refused(_) | Error::InvalidTraceSeed(_) => {

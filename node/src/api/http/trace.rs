@@ -2,7 +2,7 @@
 
 mod tempo;
 
-use std::{collections::BTreeMap, time::Instant};
+use std::collections::BTreeMap;
 
 use axum::{
     Json, Router,
@@ -13,33 +13,19 @@ use axum::{
 };
 use metaflow_actors::querier::trace::{Row, Seed, Span, TimeSpan, Timing, Trace, timings};
 use serde::Deserialize;
-use serde_json::{Value, json};
 
 use super::{Services, api};
+use crate::api::messages::{ServiceTime, Success, TraceRequest, TraceSpan, TraceTree};
 use crate::clock;
-use crate::telemetry::metrics::QueryOutcome;
 
 /// By default, search traces that ended in the last hour.
 const LOOK_BACK_SECONDS: u64 = 3_600;
 
 /// A read-only POST endpoint.
-pub(super) const PATH: &str = "/v1/stats/querier/L7FlowTracing";
+pub(super) const PATH: &str = TraceRequest::PATH;
 
 pub(super) fn routes() -> Router<Services> {
     Router::new().route(PATH, post(flow_tracing)).route("/api/traces/{id}", get(by_trace_id))
-}
-
-/// A trace request. Extra fields sent by other systems' clients are ignored.
-#[derive(Debug, Default, Deserialize)]
-struct TraceRequest {
-    /// A row ID.
-    #[serde(rename = "_id", default)]
-    row: String,
-    #[serde(default)]
-    trace_id: String,
-    /// Unix seconds.
-    time_start: Option<u64>,
-    time_end: Option<u64>,
 }
 
 #[derive(Debug, Deserialize)]
@@ -52,7 +38,7 @@ async fn flow_tracing(
     State(services): State<Services>,
     request: Result<Json<TraceRequest>, JsonRejection>,
 ) -> Response {
-    let TraceRequest { row, trace_id, time_start, time_end } = match request {
+    let TraceRequest { id, trace_id, time_start, time_end } = match request {
         Ok(Json(request)) => request,
         Err(rejection) => {
             services.metrics.refused_request();
@@ -64,9 +50,9 @@ async fn flow_tracing(
             return api::failure(rejection.status(), "INVALID_PARAMETERS", &text);
         }
     };
-    let id = if row.is_empty() { &trace_id } else { &row };
+    let id = if id.is_empty() { &trace_id } else { &id };
     match find(&services, id, time_start, time_end).await {
-        Ok((_, trace)) => api::json(StatusCode::OK, &deepflow(&trace)),
+        Ok((_, trace)) => api::json(StatusCode::OK, &Success::new(deepflow(&trace))),
         Err(response) => response,
     }
 }
@@ -87,7 +73,7 @@ async fn by_trace_id(
             let body = tempo::Traces::new(&seed, &trace).protobuf();
             (StatusCode::OK, [(header::CONTENT_TYPE, tempo::PROTOBUF)], body).into_response()
         }
-        Ok((seed, trace)) => api::json(StatusCode::OK, &tempo::Traces::new(&seed, &trace).json()),
+        Ok((seed, trace)) => api::json(StatusCode::OK, &tempo::Traces::new(&seed, &trace)),
         Err(response) => response,
     }
 }
@@ -110,30 +96,19 @@ async fn find(
     from: Option<u64>,
     to: Option<u64>,
 ) -> Result<(Seed, Trace), Response> {
-    let started = Instant::now();
-    let Some(querier) = services.node_state.querier() else {
-        return Err(api::failure(StatusCode::SERVICE_UNAVAILABLE, "SERVER_ERROR", "the node is starting"));
-    };
     let now = clock::seconds();
     let to = to.unwrap_or_else(|| u64::from(now) + 1);
     let from = from.unwrap_or_else(|| to.saturating_sub(LOOK_BACK_SECONDS));
-    let found = match Seed::parse(id) {
-        Ok(seed) => querier.trace(&seed, TimeSpan { from, to }, now).await.map(|trace| (seed, trace)),
-        Err(error) => Err(error),
-    };
-    let (outcome, result) = match found {
-        Ok(found) => (QueryOutcome::Answered, Ok(found)),
-        Err(error) => {
-            let (outcome, response) = api::refused(&error);
-            (outcome, Err(response))
-        }
-    };
-    services.metrics.query(outcome, started.elapsed());
-    result
+    api::with_querier(services, |querier| async move {
+        let seed = Seed::parse(id)?;
+        let trace = querier.trace(&seed, TimeSpan { from, to }, now).await?;
+        Ok((seed, trace))
+    })
+    .await
 }
 
-/// DeepFlow's L7FlowTracing response format. `reason`, `gap` and the trace-level fields are our extensions.
-fn deepflow(trace: &Trace) -> Value {
+/// Converts to DeepFlow's L7FlowTracing response format.
+fn deepflow(trace: &Trace) -> TraceTree<&Row> {
     let timings = timings(&trace.spans);
     let mut children: Vec<Vec<usize>> = vec![Vec::new(); trace.spans.len()];
     for (at, span) in trace.spans.iter().enumerate() {
@@ -141,7 +116,7 @@ fn deepflow(trace: &Trace) -> Value {
             children[above].push(at);
         }
     }
-    let tracing: Vec<Value> = (trace.spans.iter().zip(&timings).zip(&children).enumerate())
+    let tracing = (trace.spans.iter().zip(&timings).zip(children).enumerate())
         .map(|(at, ((span, timing), children))| deepflow_span(at, span, *timing, children))
         .collect();
     let mut services: BTreeMap<&str, u64> = BTreeMap::new();
@@ -149,42 +124,33 @@ fn deepflow(trace: &Trace) -> Value {
         *services.entry(service(&span.row)).or_default() += timing.self_time;
     }
     let total: u64 = services.values().sum::<u64>().max(1);
-    let services: Vec<Value> = services
-        .iter()
-        .map(|(name, own)| {
-            let ratio = format!("{:.2}", *own as f64 * 100.0 / total as f64);
-            json!({ "service_uid": name, "service_uname": name, "duration": own, "duration_ratio": ratio })
-        })
-        .collect();
-    json!({
-        "OPT_STATUS": "SUCCESS",
-        "DESCRIPTION": "",
-        "DATA": { "services": services, "tracing": tracing, "rounds": trace.rounds, "cut": trace.truncated },
-    })
+    let services = services.into_iter().map(|(name, duration)| ServiceTime {
+        service_uid: name.to_owned(),
+        service_uname: name.to_owned(),
+        duration,
+        duration_ratio: format!("{:.2}", duration as f64 * 100.0 / total as f64),
+    });
+    TraceTree { services: services.collect(), tracing, rounds: trace.rounds, truncated: trace.truncated }
 }
 
-fn deepflow_span(at: usize, span: &Span, timing: Timing, children: &[usize]) -> Value {
+fn deepflow_span(id: usize, span: &Span, timing: Timing, children: Vec<usize>) -> TraceSpan<&Row> {
     let Span { row, parent, depth, start, end } = span;
-    let mut value = serde_json::to_value(row).unwrap_or_default();
-    let more = json!({
-        "id": at,
-        "parent_id": parent.map_or(-1, |(above, _)| above as i64),
-        "reason": parent.map(|(_, reason)| reason.name()),
-        "childs": children,
-        "level": depth,
-        "_id": row.id().to_string(),
-        "tap_side": row.observed_at(),
-        "start_time_us": start,
-        "end_time_us": end,
-        "duration": end - start,
-        "selftime": timing.self_time,
-        "gap": timing.gap,
-        "service_uname": service(row),
-    });
-    if let (Value::Object(value), Value::Object(more)) = (&mut value, more) {
-        value.extend(more);
+    TraceSpan {
+        id,
+        parent_id: parent.map_or(-1, |(parent, _)| parent as i64),
+        reason: parent.map(|(_, reason)| reason.name().to_owned()),
+        children,
+        level: *depth,
+        row_id: row.id().to_string(),
+        tap_side: row.observed_at().to_owned(),
+        start_time_us: *start,
+        end_time_us: *end,
+        duration: end - start,
+        self_time: timing.self_time,
+        gap: timing.gap,
+        service_uname: service(row).to_owned(),
+        row,
     }
-    value
 }
 
 /// The service that a span belongs to: the client if it was observed there, otherwise the server.

@@ -132,20 +132,12 @@ impl Client {
     }
 
     /// Runs a SQL query.
-    pub(super) async fn query(&self, sql: &str, database: Option<&str>) -> Result<QueryResult, Failure> {
-        self.query_in_timezone(sql, database, None).await
-    }
-
-    /// Runs a SQL query in the given time zone.
-    pub(super) async fn query_in_timezone(
+    pub(super) async fn query(
         &self,
-        sql: &str,
-        database: Option<&str>,
-        timezone: Option<&str>,
+        request: &crate::api::messages::QueryRequest,
     ) -> Result<QueryResult, Failure> {
-        let (db, timezone) = (database.unwrap_or_default(), timezone.unwrap_or_default());
-        let payload = serde_json::json!({ "db": db, "sql": sql, "timezone": timezone });
-        let (status, body) = self.request(Method::POST, "/v1/query/", payload.to_string()).await?;
+        let payload = serde_json::to_string(request).expect("strings serialize to JSON");
+        let (status, body) = self.request(Method::POST, "/v1/query/", payload).await?;
         let envelope: Envelope = serde_json::from_slice(&body).map_err(|_| {
             Failure::Degraded(format!(
                 "{} returned {status} but does not appear to be a MetaFlow node",

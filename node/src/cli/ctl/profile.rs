@@ -4,14 +4,14 @@ use std::time::Duration;
 
 use axum::http::Method;
 use clap::{Args, ValueEnum};
-use serde_json::{Value, json};
 
 use super::{
     Client, Failure,
     arguments::Output,
-    output::{Format, csv_line, document, text},
+    output::{Format, csv_line, document},
     print, table,
 };
+use crate::api::messages::{Profile, ProfileRequest, Success};
 use crate::clock;
 
 #[derive(Debug, Args)]
@@ -58,16 +58,16 @@ const CSV_FIELDS: [&str; 3] = ["self_us", "total_us", "function"];
 pub(super) async fn run(client: &Client, arguments: Arguments) -> Result<(), Failure> {
     let Arguments { process, event, since, filter, folded, top, output: Output { format } } = arguments;
     let now = u64::from(clock::seconds());
-    let request = json!({
-        "app_service": process.as_deref().unwrap_or(""),
-        "profile_event_type": event.name(),
-        "tag_filter": filter,
-        "time_start": now.saturating_sub(since.as_secs()),
-        "time_end": now + 1,
-    });
-    let response: Value = client.send(Method::POST, "/v1/profile/ProfileTracing", Some(&request)).await?;
-    let data = &response["DATA"];
-    let total = number(&data["node_values"]["values"][0][3]);
+    let request = ProfileRequest {
+        app_service: process.clone().unwrap_or_default(),
+        profile_event_type: event.name().to_owned(),
+        tag_filter: filter,
+        time_start: Some(now.saturating_sub(since.as_secs())),
+        time_end: Some(now + 1),
+    };
+    let response: Success<Profile> = client.send(Method::POST, ProfileRequest::PATH, Some(&request)).await?;
+    let data = &response.data;
+    let total = data.node_values.values.first().map_or(0, |(.., total)| *total);
     if total == 0 {
         let subject = process.unwrap_or_else(|| "any process".to_owned());
         return Err(Failure::Degraded(format!(
@@ -93,14 +93,10 @@ pub(super) async fn run(client: &Client, arguments: Arguments) -> Result<(), Fai
 type Function = (u64, u64, String);
 
 /// The functions with the highest self time.
-fn functions(data: &Value, top: usize) -> Vec<Function> {
-    let names = data["functions"].as_array().map_or(&[][..], Vec::as_slice);
-    let values = data["function_values"]["values"].as_array().map_or(&[][..], Vec::as_slice);
-    let mut functions: Vec<Function> = names
-        .iter()
-        .zip(values)
+fn functions(data: &Profile, top: usize) -> Vec<Function> {
+    let mut functions: Vec<Function> = (data.functions.iter().zip(&data.function_values.values))
         .skip(1)
-        .map(|(name, values)| (number(&values[0]), number(&values[1]), text(name)))
+        .map(|(name, (self_time, total))| (*self_time, *total, name.clone()))
         .collect();
     functions.sort_by(|a, b| (b.0, b.1, &a.2).cmp(&(a.0, a.1, &b.2)));
     functions.truncate(top);
@@ -120,27 +116,21 @@ fn csv(functions: Vec<Function>) -> String {
 }
 
 /// Folded stacks: one line per stack with the self time of its leaf function.
-fn lines(data: &Value) -> String {
-    let names = data["functions"].as_array().map_or(&[][..], Vec::as_slice);
-    let nodes = data["node_values"]["values"].as_array().map_or(&[][..], Vec::as_slice);
+fn lines(data: &Profile) -> String {
+    let nodes = &data.node_values.values;
     // Parents precede their children, so the parent's path is already known.
     let mut paths: Vec<String> = Vec::with_capacity(nodes.len());
     let mut out = String::new();
-    for node in nodes {
-        let name = names.get(number(&node[0]) as usize).map(text).unwrap_or_default();
-        let above = node[1].as_i64().and_then(|at| paths.get(usize::try_from(at).ok()?));
-        let path = above.map_or_else(|| name.clone(), |above| format!("{above};{name}"));
-        let own = number(&node[2]);
+    for &(function, parent, own, _) in nodes {
+        let name = data.functions.get(function).cloned().unwrap_or_default();
+        let parent = usize::try_from(parent).ok().and_then(|at| paths.get(at));
+        let path = parent.map_or_else(|| name.clone(), |parent| format!("{parent};{name}"));
         if own > 0 {
             out.push_str(&format!("{path} {own}\n"));
         }
         paths.push(path);
     }
     out
-}
-
-fn number(value: &Value) -> u64 {
-    value.as_u64().unwrap_or(0)
 }
 
 /// Formats microseconds with a suitable unit.
@@ -154,22 +144,17 @@ fn time(us: u64) -> String {
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::api::messages::Table;
 
-    fn data() -> Value {
-        json!({
-            "functions": ["app", "main", "work", "idle"],
-            "function_values": {
-                "values": [[0, 4_000_000], [0, 4_000_000], [3_000_000, 3_000_000], [1_000_000, 1_000_000]]
-            },
-            "node_values": {
-                "values": [
-                    [0, -1, 0, 4_000_000],
-                    [1, 0, 0, 4_000_000],
-                    [2, 1, 3_000_000, 3_000_000],
-                    [3, 1, 1_000_000, 1_000_000],
-                ]
-            },
-        })
+    fn data() -> Profile {
+        let times = [(0, 4_000_000), (0, 4_000_000), (3_000_000, 3_000_000), (1_000_000, 1_000_000)];
+        let nodes = times.into_iter().zip([-1, 0, 1, 1]).enumerate();
+        Profile {
+            functions: ["app", "main", "work", "idle"].map(str::to_owned).into(),
+            function_values: Table::new(&[], times.into_iter()),
+            node_values: Table::new(&[], nodes.map(|(at, ((own, total), parent))| (at, parent, own, total))),
+            ..Profile::default()
+        }
     }
 
     #[test]
@@ -186,6 +171,6 @@ mod tests {
     #[test]
     fn stacks_are_printed_in_folded_format() {
         assert_eq!(lines(&data()), "app;main;work 3000000\napp;main;idle 1000000\n");
-        assert_eq!(lines(&json!({})), "");
+        assert_eq!(lines(&Profile::default()), "");
     }
 }

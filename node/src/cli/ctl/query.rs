@@ -3,6 +3,7 @@
 use std::{env, fs};
 
 use clap::Args;
+use serde::Serialize;
 use serde_json::Value;
 
 use super::{
@@ -11,6 +12,7 @@ use super::{
     output::{Format, csv_line, document, text},
     table,
 };
+use crate::api::messages::QueryRequest;
 
 #[derive(Debug, Args)]
 pub(super) struct Arguments {
@@ -31,10 +33,10 @@ pub(super) async fn run(
     client: &Client,
     Arguments { sql, db, timezone, view }: Arguments,
 ) -> Result<(), Failure> {
-    let timezone = timezone.or_else(local_timezone);
+    let timezone = timezone.or_else(local_timezone).unwrap_or_default();
+    let request = QueryRequest { db: db.unwrap_or_default(), sql, timezone };
     view.run(async |format| {
-        let answer = client.query_in_timezone(&sql, db.as_deref(), timezone.as_deref()).await?;
-        let QueryResult { columns, values, note } = answer;
+        let QueryResult { columns, values, note } = client.query(&request).await?;
         if !note.is_empty() {
             metaflow_terminal::eprintln(&format_args!("note: {note}"));
         }
@@ -56,6 +58,13 @@ fn zone_name(text: &str) -> Option<String> {
     metaflow_query::is_timezone(name).then(|| name.to_owned())
 }
 
+/// A query result as JSON or YAML.
+#[derive(Serialize)]
+struct Document<'a> {
+    columns: &'a [String],
+    values: &'a [Vec<Value>],
+}
+
 /// Formats a query result.
 fn render(columns: &[String], rows: &[Vec<Value>], format: Format) -> Result<String, Failure> {
     match format {
@@ -72,8 +81,11 @@ fn render(columns: &[String], rows: &[Vec<Value>], format: Format) -> Result<Str
         }
         // Rows stay arrays, because duplicate column names would collide in an object. The output is a single
         // line, since results may be large.
-        Format::Json => Ok(format!("{}\n", serde_json::json!({ "columns": columns, "values": rows }))),
-        Format::Yaml => document(&serde_json::json!({ "columns": columns, "values": rows }), format),
+        Format::Json => {
+            let line = serde_json::to_string(&Document { columns, values: rows });
+            Ok(line.expect("JSON values serialize to JSON") + "\n")
+        }
+        Format::Yaml => document(&Document { columns, values: rows }, format),
     }
 }
 

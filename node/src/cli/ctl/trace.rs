@@ -5,14 +5,15 @@ use std::time::Duration;
 
 use axum::http::Method;
 use clap::Args;
-use serde_json::{Value, json};
+use serde::{Deserialize, Serialize};
 
 use super::{
     Client, Failure,
     arguments::Output,
-    output::{Format, csv_line, document, text},
+    output::{Format, csv_line, document},
     print, table,
 };
+use crate::api::messages::{Success, TraceRequest, TraceSpan, TraceTree};
 use crate::clock;
 
 #[derive(Debug, Args)]
@@ -26,89 +27,99 @@ pub(super) struct Arguments {
     output: Output,
 }
 
+/// The columns of a span's row that the table shows.
+#[derive(Debug, Default, Serialize, Deserialize)]
+struct Row {
+    l7_protocol: String,
+    request_type: String,
+    request_resource: String,
+    response_status: usize,
+    response_code: i32,
+    /// Kept for JSON and YAML output.
+    #[serde(flatten)]
+    other_columns: serde_json::Map<String, serde_json::Value>,
+}
+
 const HEADER: [&str; 9] = ["start", "duration", "self", "gap", "span", "point", "service", "link", "status"];
 
 pub(super) async fn run(client: &Client, arguments: Arguments) -> Result<(), Failure> {
     let Arguments { id, since, output: Output { format } } = arguments;
     let now = u64::from(clock::seconds());
-    let request = json!({
-        "_id": id,
-        "time_start": now.saturating_sub(since.as_secs()),
-        "time_end": now + 1,
-    });
-    let response: Value =
-        client.send(Method::POST, "/v1/stats/querier/L7FlowTracing", Some(&request)).await?;
-    let data = &response["DATA"];
-    let spans = data["tracing"].as_array().map_or(&[][..], Vec::as_slice);
-    if spans.is_empty() {
+    let request = TraceRequest {
+        id: id.clone(),
+        trace_id: String::new(),
+        time_start: Some(now.saturating_sub(since.as_secs())),
+        time_end: Some(now + 1),
+    };
+    let response: Success<TraceTree<Row>> =
+        client.send(Method::POST, TraceRequest::PATH, Some(&request)).await?;
+    let trace = &response.data;
+    let Some(first) = trace.tracing.first() else {
         let since = humantime::format_duration(since);
         return Err(Failure::Degraded(format!(
             "no trace {id} found in the last {since}; use --since to look further back"
         )));
-    }
+    };
+    let start = first.start_time_us;
     match format {
-        Format::Json | Format::Yaml => print(&document(data, format)?),
+        Format::Json | Format::Yaml => print(&document(trace, format)?),
         Format::Csv => {
-            let rows =
-                spans.iter().flat_map(|span| csv_line(cells(span, spans, false).into_iter()).into_bytes());
-            let body: Vec<u8> = rows.collect();
-            let header = csv_line(HEADER.iter().map(ToString::to_string));
-            print(&format!("{header}{}", String::from_utf8_lossy(&body)))
+            let rows = trace.tracing.iter().map(|span| csv_line(cells(span, start, false).into_iter()));
+            print(&(csv_line(HEADER.iter().map(ToString::to_string)) + &rows.collect::<String>()))
         }
-        Format::Table => print(&tree(data, spans, false)),
-        Format::Wide => print(&tree(data, spans, true)),
+        Format::Table => print(&tree(trace, start, false)),
+        Format::Wide => print(&tree(trace, start, true)),
     }
 }
 
-fn tree(data: &Value, spans: &[Value], wide: bool) -> String {
+/// `start` is when the first span started.
+fn tree(trace: &TraceTree<Row>, start: u64, wide: bool) -> String {
     let mut header: Vec<&str> = HEADER.to_vec();
     if wide {
         header.push("row");
     }
-    let rows: Vec<Vec<String>> = spans.iter().map(|span| cells(span, spans, wide)).collect();
-    let first = number(&spans[0], "start_time_us");
-    let last = spans.iter().map(|span| number(span, "end_time_us")).max().unwrap_or(first);
-    let cut = if data["cut"] == true { "; there may be more" } else { "" };
+    let rows: Vec<Vec<String>> = trace.tracing.iter().map(|span| cells(span, start, wide)).collect();
+    let end = trace.tracing.iter().map(|span| span.end_time_us).max().unwrap_or(start);
+    let truncated = if trace.truncated { "; there may be more" } else { "" };
     format!(
-        "{}\n{} spans in {}, {} lookup rounds{cut}\n",
+        "{}\n{} spans in {}, {} lookup rounds{truncated}\n",
         table::aligned(&header, &rows),
-        spans.len(),
-        time(last.saturating_sub(first)),
-        data["rounds"],
+        rows.len(),
+        time(end.saturating_sub(start)),
+        trace.rounds,
     )
 }
 
-fn cells(span: &Value, spans: &[Value], wide: bool) -> Vec<String> {
-    let level = number(span, "level") as usize;
-    let [protocol, kind, resource] =
-        ["l7_protocol", "request_type", "request_resource"].map(|field| text(&span[field]));
+fn cells(span: &TraceSpan<Row>, start: u64, wide: bool) -> Vec<String> {
+    let Row {
+        l7_protocol: protocol,
+        request_type: kind,
+        request_resource: resource,
+        response_code: code,
+        ..
+    } = &span.row;
     // Some resources, such as SQL statements, already start with the request type.
-    let kind = if resource.starts_with(&kind) { String::new() } else { kind };
+    let kind = if resource.starts_with(kind) { "" } else { kind };
     let name =
         [protocol, kind, resource].into_iter().filter(|part| !part.is_empty()).collect::<Vec<_>>().join(" ");
     let name: String = name.chars().take(80).collect();
     let status = ["normal", "", "timeout", "server error", "client error", "unknown"];
-    let status = status.get(number(span, "response_status") as usize).copied().unwrap_or_default();
-    let code = number(span, "response_code");
+    let status = status.get(span.row.response_status).copied().unwrap_or_default();
     let mut cells = vec![
-        time(number(span, "start_time_us").saturating_sub(number(&spans[0], "start_time_us"))),
-        time(number(span, "duration")),
-        time(number(span, "selftime")),
-        time(number(span, "gap")),
-        format!("{}{name}", "  ".repeat(level)),
-        text(&span["tap_side"]),
-        text(&span["service_uname"]),
-        text(&span["reason"]),
-        if code == 0 { status.to_owned() } else { format!("{status} {code}") },
+        time(span.start_time_us.saturating_sub(start)),
+        time(span.duration),
+        time(span.self_time),
+        time(span.gap),
+        format!("{}{name}", "  ".repeat(span.level)),
+        span.tap_side.clone(),
+        span.service_uname.clone(),
+        span.reason.clone().unwrap_or_default(),
+        if *code == 0 { status.to_owned() } else { format!("{status} {code}") },
     ];
     if wide {
-        cells.push(text(&span["_id"]));
+        cells.push(span.row_id.clone());
     }
     cells
-}
-
-fn number(span: &Value, field: &str) -> u64 {
-    span[field].as_u64().unwrap_or(0)
 }
 
 /// Formats microseconds with a suitable unit.
@@ -126,18 +137,29 @@ mod tests {
 
     #[test]
     fn tree_shows_durations_and_links() {
-        let span = |level: u64, name: &str, start: u64, duration: u64, reason: Value| {
-            json!({
-                "level": level, "l7_protocol": "HTTP", "request_type": "GET", "request_resource": name,
-                "start_time_us": start, "end_time_us": start + duration, "duration": duration,
-                "selftime": 7, "gap": 1_500,
-                "tap_side": "s", "service_uname": "shop", "reason": reason,
-                "response_status": 3, "response_code": 500,
-            })
+        let span = |level, name: &str, start, duration, reason: Option<&str>| TraceSpan {
+            level,
+            start_time_us: start,
+            end_time_us: start + duration,
+            duration,
+            self_time: 7,
+            gap: 1_500,
+            tap_side: "s".into(),
+            service_uname: "shop".into(),
+            reason: reason.map(str::to_owned),
+            row: Row {
+                l7_protocol: "HTTP".into(),
+                request_type: "GET".into(),
+                request_resource: name.into(),
+                response_status: 3,
+                response_code: 500,
+                ..Row::default()
+            },
+            ..TraceSpan::default()
         };
-        let spans = [
-            span(0, "/a", 5_000_000, 2_000_000, Value::Null),
-            span(1, "GET b", 5_000_999, 1_000, "syscall".into()),
+        let tracing = vec![
+            span(0, "/a", 5_000_000, 2_000_000, None),
+            span(1, "GET b", 5_000_999, 1_000, Some("syscall")),
         ];
         let expected = "\
 start duration self gap span point service link status
@@ -146,7 +168,8 @@ start duration self gap span point service link status
 
 2 spans in 2.000s, 3 lookup rounds
 ";
-        let shown = tree(&json!({ "rounds": 3, "cut": false }), &spans, false);
+        let shown =
+            tree(&TraceTree { services: vec![], tracing, rounds: 3, truncated: false }, 5_000_000, false);
         assert_eq!(
             shown.split_whitespace().collect::<Vec<_>>(),
             expected.split_whitespace().collect::<Vec<_>>()

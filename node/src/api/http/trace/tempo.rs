@@ -1,7 +1,7 @@
 //! Traces in Tempo's response format: OTLP as protobuf or JSON.
 //!
 //! The messages are the subset of `opentelemetry.proto.trace.v1` that we populate, with the protocol's field
-//! numbers.
+//! numbers. Their JSON encoding is OTLP's: IDs in hexadecimal and 64-bit integers as strings.
 
 use std::{
     collections::BTreeMap,
@@ -10,20 +10,21 @@ use std::{
 
 use metaflow_actors::querier::trace::{Row, Seed, Span, Trace};
 use prost::Message;
-use serde_json::{Value, json};
+use serde::{Serialize, Serializer};
 
 use super::service;
 
 pub(super) const PROTOBUF: &str = "application/protobuf";
 
 /// Spans grouped by service.
-#[derive(Clone, PartialEq, Message)]
+#[derive(Clone, PartialEq, Message, Serialize)]
 pub(super) struct Traces {
     #[prost(message, repeated, tag = "1")]
     batches: Vec<ResourceSpans>,
 }
 
-#[derive(Clone, PartialEq, Message)]
+#[derive(Clone, PartialEq, Message, Serialize)]
+#[serde(rename_all = "camelCase")]
 struct ResourceSpans {
     #[prost(message, optional, tag = "1")]
     resource: Option<Resource>,
@@ -31,13 +32,13 @@ struct ResourceSpans {
     scope_spans: Vec<ScopeSpans>,
 }
 
-#[derive(Clone, PartialEq, Message)]
+#[derive(Clone, PartialEq, Message, Serialize)]
 struct Resource {
     #[prost(message, repeated, tag = "1")]
     attributes: Vec<Attribute>,
 }
 
-#[derive(Clone, PartialEq, Message)]
+#[derive(Clone, PartialEq, Message, Serialize)]
 struct ScopeSpans {
     #[prost(message, optional, tag = "1")]
     scope: Option<Scope>,
@@ -45,27 +46,33 @@ struct ScopeSpans {
     spans: Vec<OtlpSpan>,
 }
 
-#[derive(Clone, PartialEq, Message)]
+#[derive(Clone, PartialEq, Message, Serialize)]
 struct Scope {
     #[prost(string, tag = "1")]
     name: String,
 }
 
-#[derive(Clone, PartialEq, Message)]
+#[derive(Clone, PartialEq, Message, Serialize)]
+#[serde(rename_all = "camelCase")]
 struct OtlpSpan {
     #[prost(bytes = "vec", tag = "1")]
+    #[serde(serialize_with = "hex")]
     trace_id: Vec<u8>,
     #[prost(bytes = "vec", tag = "2")]
+    #[serde(serialize_with = "hex")]
     span_id: Vec<u8>,
     #[prost(bytes = "vec", tag = "4")]
+    #[serde(serialize_with = "hex")]
     parent_span_id: Vec<u8>,
     #[prost(string, tag = "5")]
     name: String,
     #[prost(int32, tag = "6")]
     kind: i32,
     #[prost(fixed64, tag = "7")]
+    #[serde(serialize_with = "decimal")]
     start_time_unix_nano: u64,
     #[prost(fixed64, tag = "8")]
+    #[serde(serialize_with = "decimal")]
     end_time_unix_nano: u64,
     #[prost(message, repeated, tag = "9")]
     attributes: Vec<Attribute>,
@@ -73,7 +80,7 @@ struct OtlpSpan {
     status: Option<Status>,
 }
 
-#[derive(Clone, PartialEq, Message)]
+#[derive(Clone, PartialEq, Message, Serialize)]
 struct Status {
     #[prost(string, tag = "2")]
     message: String,
@@ -81,7 +88,7 @@ struct Status {
     code: i32,
 }
 
-#[derive(Clone, PartialEq, Message)]
+#[derive(Clone, PartialEq, Message, Serialize)]
 struct Attribute {
     #[prost(string, tag = "1")]
     key: String,
@@ -89,17 +96,20 @@ struct Attribute {
     value: Option<AnyValue>,
 }
 
-#[derive(Clone, PartialEq, Message)]
+#[derive(Clone, PartialEq, Message, Serialize)]
+#[serde(transparent)]
 struct AnyValue {
     #[prost(oneof = "AttributeValue", tags = "1, 3")]
     value: Option<AttributeValue>,
 }
 
-#[derive(Clone, PartialEq, prost::Oneof)]
+#[derive(Clone, PartialEq, prost::Oneof, Serialize)]
 enum AttributeValue {
     #[prost(string, tag = "1")]
+    #[serde(rename = "stringValue")]
     Text(String),
     #[prost(int64, tag = "3")]
+    #[serde(rename = "intValue", serialize_with = "decimal")]
     Number(i64),
 }
 
@@ -120,23 +130,6 @@ impl Traces {
 
     pub(super) fn protobuf(&self) -> Vec<u8> {
         self.encode_to_vec()
-    }
-
-    pub(super) fn json(&self) -> Value {
-        let batches: Vec<Value> = (self.batches.iter())
-            .map(|ResourceSpans { resource, scope_spans }| {
-                let attributes = resource.as_ref().map_or(&[][..], |resource| &resource.attributes);
-                let scopes: Vec<Value> = (scope_spans.iter())
-                    .map(|ScopeSpans { scope, spans }| {
-                        let name = scope.as_ref().map_or("", |scope| &scope.name);
-                        let spans: Vec<Value> = spans.iter().map(OtlpSpan::json).collect();
-                        json!({ "scope": { "name": name }, "spans": spans })
-                    })
-                    .collect();
-                json!({ "resource": { "attributes": list(attributes) }, "scopeSpans": scopes })
-            })
-            .collect();
-        json!({ "batches": batches })
     }
 }
 
@@ -180,22 +173,6 @@ impl OtlpSpan {
             status: Some(Status { message: row.response_exception.clone(), code }),
         }
     }
-
-    /// OTLP's JSON encoding: IDs in hexadecimal and 64-bit integers as strings.
-    fn json(&self) -> Value {
-        let status = self.status.clone().unwrap_or_default();
-        json!({
-            "traceId": hex(&self.trace_id),
-            "spanId": hex(&self.span_id),
-            "parentSpanId": hex(&self.parent_span_id),
-            "name": self.name,
-            "kind": self.kind,
-            "startTimeUnixNano": self.start_time_unix_nano.to_string(),
-            "endTimeUnixNano": self.end_time_unix_nano.to_string(),
-            "attributes": list(&self.attributes),
-            "status": { "code": status.code, "message": status.message },
-        })
-    }
 }
 
 impl Attribute {
@@ -212,21 +189,12 @@ impl Attribute {
     }
 }
 
-fn list(attributes: &[Attribute]) -> Vec<Value> {
-    (attributes.iter())
-        .map(|Attribute { key, value }| {
-            let value = match value.as_ref().and_then(|value| value.value.as_ref()) {
-                Some(AttributeValue::Text(text)) => json!({ "stringValue": text }),
-                Some(AttributeValue::Number(number)) => json!({ "intValue": number.to_string() }),
-                None => json!({}),
-            };
-            json!({ "key": key, "value": value })
-        })
-        .collect()
+fn hex<S: Serializer>(bytes: &[u8], serializer: S) -> Result<S::Ok, S::Error> {
+    serializer.serialize_str(&bytes.iter().map(|byte| format!("{byte:02x}")).collect::<String>())
 }
 
-fn hex(bytes: &[u8]) -> String {
-    bytes.iter().map(|byte| format!("{byte:02x}")).collect()
+fn decimal<S: Serializer>(number: &impl std::fmt::Display, serializer: S) -> Result<S::Ok, S::Error> {
+    serializer.collect_str(number)
 }
 
 /// The requested trace ID, or a hash of it if it is not a valid OpenTelemetry ID.
@@ -251,6 +219,7 @@ fn digest(value: &impl Hash) -> u64 {
 #[cfg(test)]
 mod tests {
     use metaflow_actors::querier::trace::{LinkReason, RowId};
+    use serde_json::json;
 
     use super::*;
 
@@ -264,10 +233,11 @@ mod tests {
         let seed = Seed::TraceId("0af7651916cd43dd8448eb211c80319c".into());
         let traces = Traces::new(&seed, &Trace { spans, rounds: 1, truncated: false });
         let read = Traces::decode(traces.protobuf().as_slice()).unwrap();
-        assert_eq!(read.json(), traces.json());
-        let span = &traces.json()["batches"][0]["scopeSpans"][0]["spans"][1];
+        assert_eq!(json!(read), json!(traces));
+        let span = &json!(traces)["batches"][0]["scopeSpans"][0]["spans"][1];
         assert_eq!(span["traceId"], "0af7651916cd43dd8448eb211c80319c");
         assert_eq!((span["name"].as_str(), span["endTimeUnixNano"].as_str()), (Some("GET /a"), Some("7000")));
+        assert_eq!(span["attributes"][5], json!({ "key": "server.port", "value": { "intValue": "80" } }));
         assert_eq!(span["attributes"][8]["key"], "http.request.header.x-tenant");
         assert_eq!(span["attributes"][8]["value"]["stringValue"], "acme");
         assert_eq!(span["attributes"][9]["value"]["stringValue"], "event_loop");

@@ -1,0 +1,189 @@
+//! Recent statistics of the services that are handling requests.
+//!
+//! Joins five selections: rates and errors from the metrics, latencies from the request log (where
+//! percentiles are exact), callers from the service map, pending requests, and, from the flows, services
+//! whose traffic is encrypted and cannot be parsed.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use metaflow_query::selection::{Aggregate, Expr, Operator, Selection, TimeRange, field};
+use serde::{Deserialize, Serialize};
+
+use super::{Error, Querier, QueryBackend};
+
+/// Pending requests are counted at each minute boundary, and those rows arrive a little later.
+const PENDING_SECONDS: u32 = 70;
+
+/// The protocol of flows whose requests cannot be parsed.
+const ENCRYPTED_PROTOCOL: &str = "TLS";
+
+/// Statistics for one service and protocol.
+#[derive(Debug, Clone, Default, PartialEq, Serialize, Deserialize)]
+pub struct ServiceStats {
+    /// The service's name or address. Empty if unknown.
+    pub service: String,
+    pub protocol: String,
+    pub requests: u64,
+    /// Includes timeouts.
+    pub errors: u64,
+    /// Requests that have been in flight for a while.
+    pub pending: u64,
+    pub p50_us: Option<f64>,
+    pub p95_us: Option<f64>,
+    pub callers: BTreeSet<String>,
+    /// The service has encrypted connections, and none of its requests can be parsed.
+    pub is_unparsed: bool,
+}
+
+/// A selection's rows: service, protocol, and the remaining columns.
+type Rates = Vec<(String, String, u64, u64, u64)>;
+type Latencies = Vec<(String, String, Option<f64>, Option<f64>)>;
+type Callers = Vec<(String, String, String, u64)>;
+type Pending = Vec<(String, String, u64)>;
+
+impl ServiceStats {
+    /// Whether the service has a name rather than just an address.
+    pub fn is_named(&self) -> bool {
+        is_name(&self.service)
+    }
+}
+
+impl<S: QueryBackend> Querier<S> {
+    /// The services that were active in the last `seconds`, busiest first.
+    pub async fn top(&self, seconds: u32, now_seconds: u32) -> Result<Vec<ServiceStats>, Error> {
+        let [rates, latencies, callers, pending, encrypted] = selections(seconds, now_seconds);
+        let (rates, latencies, callers, pending, encrypted) = tokio::try_join!(
+            self.select_all(rates, now_seconds),
+            self.select_all(latencies, now_seconds),
+            self.select_all(callers, now_seconds),
+            self.select_all(pending, now_seconds),
+            self.select_all(encrypted, now_seconds),
+        )?;
+        Ok(join(rates, latencies, callers, pending, encrypted))
+    }
+}
+
+fn selections(seconds: u32, now: u32) -> [Selection; 5] {
+    let protocol = || field("l7_protocol").enum_name();
+    let by_service = |table: &str, seconds: u32| {
+        Selection::new(table)
+            .range(TimeRange::since(u64::from(now.saturating_sub(seconds)) + 1))
+            .group_by([field("auto_service_1"), protocol()])
+    };
+    let sum = |metric: &str| Aggregate::Sum(metric.into());
+    let latency = |level| Aggregate::Quantile { metric: "rrt".into(), level };
+    let pending = Expr::from(Aggregate::Max("pending".into()));
+    [
+        by_service("application_map.1s", seconds).select(["request", "error", "timeout"].map(sum)),
+        by_service("l7_flow_log", seconds).select([0.5, 0.95].map(latency)),
+        by_service("application_map.1s", seconds)
+            .group_by([field("auto_service_0")])
+            .select([sum("request")]),
+        by_service("application_map.1s", seconds.max(PENDING_SECONDS))
+            .select([pending.clone()])
+            .having(pending.compare(Operator::Greater, 0)),
+        by_service("network_map.1s", seconds)
+            .filter(protocol().equals(ENCRYPTED_PROTOCOL))
+            .group_by([field("auto_service_0")])
+            .select([sum("byte")]),
+    ]
+}
+
+fn join(
+    rates: Rates,
+    latencies: Latencies,
+    callers: Callers,
+    pending: Pending,
+    encrypted: Callers,
+) -> Vec<ServiceStats> {
+    let mut services: BTreeMap<(String, String), ServiceStats> = BTreeMap::new();
+    for (service, protocol, requests, errors, timeouts) in rates {
+        let stats = services.entry((service, protocol)).or_default();
+        (stats.requests, stats.errors) = (requests, errors.saturating_add(timeouts));
+    }
+    for (service, protocol, p50, p95) in latencies {
+        services.entry((service, protocol)).and_modify(|stats| (stats.p50_us, stats.p95_us) = (p50, p95));
+    }
+    for (service, protocol, caller, _) in callers {
+        services.entry((service, protocol)).and_modify(|stats| stats.callers.extend([caller]));
+    }
+    // Pending requests may be all that a hung service has.
+    for (service, protocol, pending) in pending {
+        services.entry((service, protocol)).or_default().pending = pending;
+    }
+    let parsed: BTreeSet<String> = services.keys().map(|(service, _)| service.clone()).collect();
+    for (service, protocol, caller, _) in encrypted {
+        if is_name(&service) && !parsed.contains(&service) {
+            let stats = services.entry((service, protocol)).or_default();
+            stats.is_unparsed = true;
+            stats.callers.insert(caller);
+        }
+    }
+    let mut active: Vec<ServiceStats> = (services.into_iter())
+        .filter(|(_, stats)| stats.requests > 0 || stats.pending > 0 || stats.is_unparsed)
+        .map(|((service, protocol), mut stats)| {
+            stats.callers.remove("");
+            ServiceStats { service, protocol, ..stats }
+        })
+        .collect();
+    active.sort_by_key(|stats| std::cmp::Reverse(stats.requests));
+    active
+}
+
+fn is_name(service: &str) -> bool {
+    !service.is_empty() && service.parse::<std::net::IpAddr>().is_err()
+}
+
+#[cfg(test)]
+mod tests {
+    use serde_json::{from_value, json};
+
+    use super::*;
+
+    #[test]
+    fn results_are_joined_sorted_and_without_idle_services() {
+        let services = join(
+            from_value(json!([
+                ["redis", "Redis", 30, 0, 0],
+                ["web", "HTTP", 120, 4, 2],
+                ["idle", "HTTP", 0, 0, 0]
+            ]))
+            .unwrap(),
+            from_value(json!([["web", "HTTP", 250, 2500.5], ["unseen", "HTTP", 1, null]])).unwrap(),
+            from_value(json!([["web", "HTTP", "curl", 5], ["redis", "Redis", "", 5]])).unwrap(),
+            from_value(json!([["web", "HTTP", 12], ["hung", "MySQL", 7]])).unwrap(),
+            from_value(json!([["shop", "TLS", "curl", 9], ["web", "TLS", "a", 9], ["::1", "TLS", "a", 9]]))
+                .unwrap(),
+        );
+        let named = |service: &str, protocol: &str| ServiceStats {
+            service: service.into(),
+            protocol: protocol.into(),
+            ..ServiceStats::default()
+        };
+        let callers = || BTreeSet::from(["curl".to_owned()]);
+        let (p50_us, p95_us) = (Some(250.0), Some(2500.5));
+        let expected = [
+            ServiceStats {
+                requests: 120,
+                errors: 6,
+                pending: 12,
+                p50_us,
+                p95_us,
+                callers: callers(),
+                ..named("web", "HTTP")
+            },
+            ServiceStats { requests: 30, ..named("redis", "Redis") },
+            ServiceStats { pending: 7, ..named("hung", "MySQL") },
+            ServiceStats { is_unparsed: true, callers: callers(), ..named("shop", "TLS") },
+        ];
+        assert_eq!(services, expected);
+    }
+
+    #[test]
+    fn each_request_is_counted_once() {
+        for selection in selections(60, 1_700_000_000) {
+            let sql = selection.compile(&crate::querier::request_at(1_700_000_000)).unwrap().sql;
+            assert!(sql.contains("duplicate = 0"), "{sql}");
+        }
+    }
+}

@@ -1,0 +1,36 @@
+//! The endpoint behind `metaflow ctl top`: recent statistics of the active services.
+
+use axum::{
+    Router,
+    extract::{Query, State, rejection::QueryRejection},
+    http::StatusCode,
+    response::Response,
+    routing::get,
+};
+
+use super::{Services, api};
+use crate::api::messages::{TopRequest, TopResponse};
+use crate::clock;
+
+pub(super) fn routes() -> Router<Services> {
+    Router::new().route(TopRequest::PATH, get(top))
+}
+
+async fn top(
+    State(services): State<Services>,
+    request: Result<Query<TopRequest>, QueryRejection>,
+) -> Response {
+    let seconds = match request {
+        Ok(Query(TopRequest { seconds })) if (1..=TopRequest::SECONDS_MAX).contains(&seconds) => seconds,
+        _ => {
+            services.metrics.refused_request();
+            let text =
+                format!("the parameter seconds must be an integer from 1 to {}", TopRequest::SECONDS_MAX);
+            return api::failure(StatusCode::BAD_REQUEST, "INVALID_PARAMETERS", &text);
+        }
+    };
+    match api::with_querier(&services, |querier| querier.top(seconds, clock::seconds())).await {
+        Ok(services) => api::json(StatusCode::OK, &TopResponse { seconds, services }),
+        Err(response) => response,
+    }
+}

@@ -1,0 +1,42 @@
+//! The endpoints and commands that are built on selections: top and traces.
+
+use metaflow_schema::tables::APPLICATION_MAP_1S;
+
+use crate::agents::now;
+use crate::profile::batch;
+use crate::test_node::{Node, acks_until, covers, requests};
+
+#[tokio::test]
+async fn top_and_traces_show_ingested_requests() {
+    let directory = tempfile::tempdir().unwrap();
+    let node = Node::start(directory.path()).await;
+    let (agent_id, sender, mut acks) = node.ingest("machine-1").await;
+    let second = now() - 1;
+    let cells =
+        [("time", vec![second]), ("l7_protocol", vec![20]), ("request", vec![50]), ("timeout", vec![5])];
+    let metrics = batch(agent_id, 1, &APPLICATION_MAP_1S, &[], cells);
+    let log = requests(agent_id, metrics.seq + 1, 1, second);
+    for batch in [metrics, log] {
+        let seq = batch.seq;
+        sender.send(batch).await.unwrap();
+        acks_until(&mut acks, |ack| covers(&ack.committed, seq)).await;
+    }
+
+    let top = node.page("/v1/top?seconds=600").await;
+    let service = &top.body["services"][0];
+    assert!(service["protocol"] == "HTTP" && service["requests"] == 50 && service["errors"] == 5, "{top:?}");
+    for seconds in ["0", "3601", "soon"] {
+        assert_eq!(node.page(&format!("/v1/top?seconds={seconds}")).await.status, 400, "{seconds}");
+    }
+    let (_, table) = node.ctl(&["top", "--once", "--seconds", "600"]).await;
+    assert!(table.contains("10.0% (5)"), "{table}");
+
+    let row_id = format!("{}-{agent_id}-0-2-0-0-0", second * 1_000_000);
+    let (code, tree) = node.ctl(&["trace", &row_id]).await;
+    assert!(code == Some(0) && tree.contains("HTTP GET") && tree.contains("normal 200"), "{tree}");
+    let (_, json) = node.ctl(&["trace", &row_id, "-o", "json"]).await;
+    assert!(json.contains(r#""request_domain": "shop.example""#), "{json}");
+    let tempo = node.page(&format!("/api/traces/{row_id}")).await;
+    assert_eq!(tempo.body["batches"][0]["scopeSpans"][0]["spans"][0]["name"], "GET /cart", "{tempo:?}");
+    assert_eq!(node.terminate().await, Some(0));
+}
