@@ -1,0 +1,235 @@
+//! The planner: resolves a [`Selection`] against the catalog and turns it into a [`Plan`] for rendering.
+//!
+//! Rows are grouped by ID, and names are resolved on the groups. A query that selects a name has two layers:
+//! the inner one groups rows by ID and keeps partial aggregates, and the outer one resolves the IDs and
+//! merges groups with the same name. The merge is needed because a name can have several IDs if two nodes
+//! allocated one concurrently. Every aggregate is mergeable, as a sum, a maximum or an intermediate state.
+//! Resolving names per group rather than per row is about 2.5 times cheaper.
+
+mod aggregate;
+mod attribute;
+mod bucket;
+mod budget;
+mod filter;
+pub(crate) mod listing;
+mod metric;
+pub(crate) mod range;
+mod tag;
+mod value;
+
+use metaflow_schema::{Table, catalogue::LogicalTable};
+
+use budget::Budget;
+use filter::Subjects as _;
+use range::Range;
+
+use crate::{
+    ColumnKind, Error, ROWS_MAX, Request, ResultColumn, Statement,
+    clock::Clock,
+    render::{
+        Registry, Sql,
+        select::{self, Ordering, Output, Plan},
+    },
+    selection::{Column, Order, Predicate, Selection},
+};
+
+/// The column that marks rows whose traffic is already counted by another row.
+const DUPLICATE: &str = "duplicate";
+/// Columns that identify the observation point.
+const OBSERVATION_COLUMNS: [&str; 5] =
+    [DUPLICATE, "observation_point", "agent_id", "interface_index", "batch_seq"];
+
+/// State for planning one selection.
+struct Planner<'a> {
+    selection: &'a Selection,
+    family: &'static LogicalTable,
+    table: &'static Table,
+    range: Range,
+    bucket_micros: Option<u64>,
+    clock: &'a Clock,
+    budget: &'a Budget,
+    registry: Registry,
+    /// Whether the selection aggregates rows rather than listing them.
+    grouped: bool,
+    /// The result columns planned so far.
+    outputs: Vec<Output>,
+}
+
+impl Selection {
+    /// Checks the selection against the catalog and renders it as a ClickHouse statement.
+    pub fn compile(&self, request: &Request<'_>) -> Result<Statement, Error> {
+        let clock = Clock::new(request)?;
+        compile(self, request, &clock).map(|statement| statement.with_zone_note(&clock))
+    }
+}
+
+pub(crate) fn compile(
+    selection: &Selection,
+    request: &Request<'_>,
+    clock: &Clock,
+) -> Result<Statement, Error> {
+    let Selection { columns, group_by, having, limit, .. } = selection;
+    if columns.is_empty() {
+        return Err(Error::new("no columns are selected"));
+    }
+    if *limit > ROWS_MAX {
+        return Err(
+            Error::new(format!("the limit {limit} is too large")).hint(format!("the maximum is {ROWS_MAX}"))
+        );
+    }
+    let source = range::source(&selection.table, request)?;
+    let in_range = range::predicates(selection.range);
+    let filters: Vec<&Predicate> = in_range.iter().chain(&selection.filter).collect();
+    let range = range::bounds(filters.iter().copied(), clock);
+    let width = selection.step.map(bucket::width_micros).transpose()?;
+    let table = source.table(range, width, clock.now_seconds);
+    let (bucket_micros, widened) = width.map(|width| bucket::align_to_rows(width, table)).unzip();
+    let budget = Budget::default();
+    let planner = Planner {
+        selection,
+        family: source.family,
+        table,
+        range,
+        bucket_micros,
+        clock,
+        budget: &budget,
+        registry: Registry::default(),
+        grouped: !group_by.is_empty()
+            || having.is_some()
+            || columns.iter().any(|column| column.value.is_aggregated()),
+        outputs: vec![],
+    };
+    let plan = planner.plan(&filters)?;
+    let columns = (columns.iter().zip(&plan.outputs))
+        .map(|(column, output)| ResultColumn {
+            name: column.name.clone(),
+            unit: output.unit.clone(),
+            kind: output.kind,
+        })
+        .collect();
+    let notes = widened.flatten().into_iter().chain(source.note(range, width.is_some(), table)).collect();
+    Ok(Statement { notes, ..budget.finish(select::statement(&plan), columns, plan.limit)? })
+}
+
+impl<'a> Planner<'a> {
+    fn plan(mut self, filters: &[&Predicate]) -> Result<Plan, Error> {
+        let Selection { distinct, series_limit, limit, offset, .. } = *self.selection;
+        let conditions =
+            filters.iter().map(|filter| self.scope().condition(filter)).collect::<Result<Vec<_>, _>>()?;
+        let filter = (!conditions.is_empty()).then(|| Sql::all(conditions));
+        for column in &self.selection.columns {
+            let output = self.value(&column.value)?;
+            self.outputs.push(output);
+        }
+        let mut group = if self.grouped { Some(self.groups()?) } else { None };
+        let having = match (&self.selection.having, &mut group) {
+            (Some(predicate), Some(group)) => Some(self.having(predicate, group)?),
+            _ => None,
+        };
+        let fill = self.fill()?;
+        // These run at a stage where only the result columns remain.
+        let must_be_selected = fill.is_some() || series_limit.is_some() || distinct;
+        let order = (self.selection.order_by.iter())
+            .map(|order| self.ordering(order, group.as_deref(), must_be_selected))
+            .collect::<Result<_, _>>()?;
+        let filter = self.exclude_duplicates(filter, having.as_ref());
+        let Self { table, registry, outputs, .. } = self;
+        Ok(Plan {
+            distinct,
+            table,
+            registry,
+            outputs,
+            filter,
+            group,
+            having,
+            fill,
+            series_limit,
+            order,
+            limit,
+            offset,
+        })
+    }
+
+    /// Excludes duplicate rows from aggregations. A query that references the observation point is about what
+    /// was seen there, so it gets all rows.
+    fn exclude_duplicates(&self, filter: Option<Sql>, having: Option<&Sql>) -> Option<Sql> {
+        let is_marked = self.table.columns().iter().any(|column| column.name == DUPLICATE);
+        let Registry { keys, aggregates, .. } = &self.registry;
+        let arguments = aggregates.iter().flat_map(|aggregate| &aggregate.arguments);
+        let mut uses_observation_point = false;
+        for sql in keys.iter().chain(arguments).chain(&filter).chain(having) {
+            sql.walk(&mut |part| {
+                uses_observation_point |=
+                    matches!(part, Sql::Column(name) if OBSERVATION_COLUMNS.contains(name));
+            });
+        }
+        if !self.grouped || !is_marked || uses_observation_point {
+            return filter;
+        }
+        Some(Sql::all(filter.into_iter().chain([Sql::Column(DUPLICATE).equals(Sql::Integer(0))]).collect()))
+    }
+
+    /// The name resolution context for row filters.
+    fn scope(&self) -> filter::Scope<'a> {
+        filter::Scope {
+            family: self.family,
+            columns: &self.selection.columns,
+            clock: self.clock,
+            budget: self.budget,
+        }
+    }
+
+    /// Compiles the group keys and checks that they determine every non-aggregate result column.
+    fn groups(&mut self) -> Result<Vec<Sql>, Error> {
+        let mut group: Vec<Sql> = vec![];
+        for expr in &self.selection.group_by {
+            let output = self.value(expr)?;
+            if output.sql.has_aggregate()
+                || (output.kind == ColumnKind::Metric && output.sql.keys().is_empty())
+            {
+                return Err(Error::at(expr.position, "only tags can be used in GROUP BY")
+                    .hint(format!("SHOW TAGS FROM {} lists them", self.family.name)));
+            }
+            // A key determines its display value; only looked-up names can merge groups.
+            let parts = if output.looked_up { vec![output.sql] } else { output.sql.keys() };
+            for part in parts {
+                if !group.contains(&part) {
+                    group.push(part);
+                }
+            }
+        }
+        for (Column { name, value }, output) in self.selection.columns.iter().zip(&self.outputs) {
+            if !is_determined_by(&output.sql, &group) {
+                return Err(Error::at(value.position, format!("{name} is selected but not in GROUP BY"))
+                    .hint(format!("add it to GROUP BY, or use Any({name})")));
+            }
+        }
+        Ok(group)
+    }
+
+    fn ordering(
+        &mut self,
+        order: &Order,
+        group: Option<&[Sql]>,
+        must_be_selected: bool,
+    ) -> Result<Ordering, Error> {
+        let (value, at) = (self.value(&order.value)?, order.value.position);
+        if group.is_some_and(|group| !is_determined_by(&value.sql, group)) {
+            return Err(Error::at(at, "ORDER BY expression is not in GROUP BY").hint("add it to GROUP BY"));
+        }
+        let output = self.outputs.iter().position(|output| output.sql == value.sql);
+        if must_be_selected && output.is_none() {
+            return Err(Error::at(at, "ORDER BY expression is not selected").hint(
+                "add it to SELECT: with DISTINCT, SLIMIT or filled buckets, only selected columns can be \
+                 used in ORDER BY",
+            ));
+        }
+        let (looked_up, by_number) = (value.looked_up, value.is_attribute);
+        Ok(Ordering { sql: value.sql, output, looked_up, by_number, descending: order.descending })
+    }
+}
+
+/// Whether an expression consists only of aggregates and grouping keys.
+fn is_determined_by(sql: &Sql, group: &[Sql]) -> bool {
+    group.contains(sql) || sql.keys().iter().all(|key| group.contains(key))
+}

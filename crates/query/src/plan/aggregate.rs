@@ -1,0 +1,324 @@
+//! Aggregate functions.
+
+mod latency;
+
+use metaflow_schema::catalogue::TagValue;
+
+use super::{
+    Planner,
+    attribute::{self, Attribute},
+    filter::Subjects as _,
+    metric::{Samples, TableMetric, per_second, plain},
+    tag,
+};
+use crate::{
+    Error, Position,
+    error::clip,
+    render::{Aggregate, Sql, select::Output},
+    selection::{Aggregate as Function, Name, Predicate},
+};
+
+/// A function argument that is a tag or attribute rather than a metric.
+#[derive(Clone)]
+enum Dimension {
+    Tag(&'static TagValue),
+    /// The value of an attribute.
+    Attribute(Sql),
+}
+
+impl Dimension {
+    fn parts(&self) -> Vec<Sql> {
+        match self {
+            Self::Tag(value) => tag::parts(value),
+            Self::Attribute(value) => vec![value.clone()],
+        }
+    }
+
+    fn exists(&self) -> Sql {
+        match self {
+            Self::Tag(value) => tag::exists(value),
+            Self::Attribute(value) => value.clone().not_equals(Sql::text("")),
+        }
+    }
+
+    fn display(&self, parts: &[Sql]) -> Sql {
+        match self {
+            Self::Tag(value) => tag::displayed(value, parts),
+            Self::Attribute(_) => parts[0].clone(),
+        }
+    }
+}
+
+impl Planner<'_> {
+    pub(super) fn aggregate(
+        &mut self,
+        function: &Function,
+        filter: Option<&Predicate>,
+        at: Position,
+    ) -> Result<Output, Error> {
+        self.registry.condition = filter.map(|filter| self.scope().condition(filter)).transpose()?;
+        let output = self.function(function, at);
+        self.registry.condition = None;
+        output
+    }
+
+    fn function(&mut self, function: &Function, at: Position) -> Result<Output, Error> {
+        if let Some(output) = self.aggregate_non_metric(function) {
+            return Ok(output);
+        }
+        match function {
+            Function::Count => Ok(Output::metric(self.registry.aggregate(plain("count", vec![])), "")),
+            Function::Sum(name) => {
+                let metric = self.metric(name)?;
+                Ok(Output::metric(self.sum(metric, at)?, metric.metric.unit))
+            }
+            Function::Avg(name) => self.average(self.metric(name)?, at),
+            Function::Mean(name) => {
+                self.measure(name, |this, metric| this.sampled("avg", "", vec![], metric))
+            }
+            Function::Max(name) => self.measure(name, Self::maximum),
+            Function::Min(name) => self.measure(name, Self::minimum),
+            Function::Stddev(name) => {
+                self.measure(name, |this, metric| this.sampled("stddevPop", "", vec![], metric))
+            }
+            Function::Spread(name) => self.measure(name, |this, metric| {
+                Sql::Infix("-", vec![this.maximum(metric), this.minimum(metric)])
+            }),
+            Function::RelativeSpread(name) => {
+                let metric = self.metric(name)?;
+                Ok(Output::metric(self.maximum(metric).divided_by(self.minimum(metric)), ""))
+            }
+            Function::Last(name) => self.measure(name, Self::last),
+            Function::Quantile { metric, level } if (0.0..=1.0).contains(level) => {
+                self.measure(metric, |this, metric| this.percentile(metric, *level))
+            }
+            Function::Quantile { .. } => {
+                Err(Error::at(at, "invalid quantile level").hint("from 0 to 1, e.g. 0.95"))
+            }
+            Function::Apdex { metric, threshold } if (4.0 * threshold).is_finite() => {
+                self.apdex(metric.position, self.metric(metric)?, *threshold)
+            }
+            Function::Apdex { .. } => {
+                Err(Error::at(at, "invalid Apdex threshold").hint("use a finite number"))
+            }
+            Function::Histogram { metric, bins } => {
+                let (metric, bins) = (self.metric(metric)?, size(*bins, "bins", at)?);
+                Ok(Output::metric(self.sampled("histogram", "histogram", vec![bins], metric), ""))
+            }
+            Function::Distinct { tags, .. } | Function::TopK { tags, .. } | Function::Any(tags)
+                if tags.is_empty() =>
+            {
+                Err(Error::at(at, "the aggregate requires at least one tag"))
+            }
+            Function::Distinct { tags, exact } => {
+                self.distinct(if *exact { "uniqExact" } else { "uniq" }, tags)
+            }
+            Function::TopK { tags, count } => self.most_frequent(tags, size(*count, "values", at)?),
+            Function::Any(tags) => self.any_value(tags),
+        }
+    }
+
+    /// Aggregates numbers and timestamps that are not metrics, as in `max(time)` or
+    /// `avg(attribute.db.response.returned_rows)`. Returns `None` for anything else.
+    fn aggregate_non_metric(&mut self, function: &Function) -> Option<Output> {
+        let (function, name, is_extreme) = match function {
+            Function::Max(name) => ("max", name, true),
+            Function::Min(name) => ("min", name, true),
+            Function::Sum(name) => ("sum", name, false),
+            Function::Avg(name) => ("avg", name, false),
+            _ => return None,
+        };
+        let dimension = self.dimension(name).ok()?;
+        let unit = match &dimension {
+            Dimension::Tag(TagValue::Time) if is_extreme => "s",
+            Dimension::Tag(TagValue::Micros { .. }) if is_extreme => "us",
+            Dimension::Tag(TagValue::Number { .. }) if is_extreme => "",
+            Dimension::Tag(_) => return None,
+            Dimension::Attribute(_) => "",
+        };
+        let arguments = match dimension {
+            Dimension::Tag(value) => vec![tag::parts(value).remove(0), tag::exists(value)],
+            Dimension::Attribute(value) => {
+                let number = |name, value| Sql::Call(name, vec![value]);
+                let is_number = number("isNotNull", number("toFloat64OrNull", value.clone()));
+                vec![number("toFloat64OrZero", value), is_number]
+            }
+        };
+        let numbers = Aggregate { function, combinators: "OrNullIf", parameters: vec![], arguments };
+        Some(Output::metric(self.registry.aggregate(numbers), unit))
+    }
+
+    fn dimension(&self, name: &Name) -> Result<Dimension, Error> {
+        if tag::find(self.family, &name.text, name.position)?.is_none()
+            && let Some(attribute) = attribute::find(self.family, &name.text, name.position)?
+        {
+            return Ok(Dimension::Attribute(match attribute {
+                Attribute::OfRow(value) => value,
+                Attribute::OfResource(attribute) => attribute.displayed_owner().value(&attribute.name),
+            }));
+        }
+        Ok(Dimension::Tag(&self.tag_argument(name)?.displayed().value))
+    }
+
+    fn metric(&self, name: &Name) -> Result<TableMetric, Error> {
+        if let Some(metric) = self.family.metric(&name.text) {
+            return Ok(TableMetric { metric, family: self.family, table: self.table });
+        }
+        self.tag_argument(name)?;
+        Err(Error::at(name.position, format!("{} is a tag, not a metric", clip(&name.text)))
+            .hint(format!("SHOW METRICS FROM {} lists the metrics", self.family.name)))
+    }
+
+    /// Applies an aggregate that preserves the metric's unit.
+    fn measure(
+        &mut self,
+        name: &Name,
+        aggregate: impl FnOnce(&mut Self, TableMetric) -> Sql,
+    ) -> Result<Output, Error> {
+        let metric = self.metric(name)?;
+        Ok(Output::metric(aggregate(self, metric), metric.metric.unit))
+    }
+
+    fn sum(&mut self, metric: TableMetric, at: Position) -> Result<Sql, Error> {
+        let name = metric.metric.name;
+        metric.sum(&mut self.registry).ok_or_else(|| {
+            Error::at(at, format!("{name} is a ratio and cannot be summed")).hint(format!("use Avg({name})"))
+        })
+    }
+
+    fn average(&mut self, metric: TableMetric, at: Position) -> Result<Output, Error> {
+        if let Some(mean) = metric.mean(&mut self.registry) {
+            return Ok(Output::metric(mean, metric.metric.unit));
+        }
+        let seconds = self.seconds();
+        Ok(Output::metric(self.sum(metric, at)?.divided_by(seconds), &per_second(metric.metric.unit)))
+    }
+
+    fn maximum(&mut self, metric: TableMetric) -> Sql {
+        metric.maximum(&mut self.registry).unwrap_or_else(|| self.sampled("max", "", vec![], metric))
+    }
+
+    fn minimum(&mut self, metric: TableMetric) -> Sql {
+        self.sampled("min", "", vec![], metric)
+    }
+
+    /// Applies `function` to a metric's samples. `reduced` is its name for arrays, if different.
+    fn sampled(
+        &mut self,
+        function: &'static str,
+        reduced: &'static str,
+        parameters: Vec<Sql>,
+        metric: TableMetric,
+    ) -> Sql {
+        match metric.samples(&mut self.registry) {
+            Samples::Rows { value, keep, weight } => {
+                let weight = weight.filter(|_| function.ends_with("Weighted"));
+                let arguments = [Some(value), weight, Some(keep)].into_iter().flatten().collect();
+                // An empty histogram is an empty array, never null.
+                let combinators = if function == "histogram" { "If" } else { "OrNullIf" };
+                self.registry.aggregate(Aggregate { function, combinators, parameters, arguments })
+            }
+            Samples::Intervals { values } => {
+                let name = if reduced.is_empty() { function } else { reduced };
+                let or_null = if name == "histogram" { "" } else { "OrNull" };
+                let parameters = match parameters.first() {
+                    Some(Sql::Float(level)) => format!("({level:?})"),
+                    Some(Sql::Integer(number)) => format!("({number})"),
+                    _ => String::new(),
+                };
+                Sql::Call("arrayReduce", vec![Sql::Text(format!("{name}{or_null}{parameters}")), values])
+            }
+        }
+    }
+
+    fn last(&mut self, metric: TableMetric) -> Sql {
+        match metric.samples(&mut self.registry) {
+            Samples::Rows { value, keep, .. } => self.registry.aggregate(Aggregate {
+                function: "argMax",
+                combinators: "OrNullIf",
+                parameters: vec![],
+                arguments: vec![value, Sql::Column("time"), keep],
+            }),
+            Samples::Intervals { values } => Sql::Call("arrayElement", vec![values, Sql::Integer(-1)]),
+        }
+    }
+
+    fn distinct(&mut self, function: &'static str, tags: &[Name]) -> Result<Output, Error> {
+        let (parts, exists, _) = self.tags(tags)?;
+        let mut arguments: Vec<Sql> = parts.into_iter().flatten().collect();
+        for tag in tags {
+            if let Dimension::Tag(value) = self.dimension(tag)? {
+                arguments.extend(tag::host(value));
+            }
+        }
+        arguments.push(exists);
+        let uniq = Aggregate { function, combinators: "If", parameters: vec![], arguments };
+        Ok(Output::metric(self.registry.aggregate(uniq), ""))
+    }
+
+    fn any_value(&mut self, tags: &[Name]) -> Result<Output, Error> {
+        let (parts, exists, display) = self.tags(tags)?;
+        let value = Sql::Call("tuple", parts.into_iter().flatten().collect());
+        let any = Aggregate {
+            function: "any",
+            combinators: "If",
+            parameters: vec![],
+            arguments: vec![value, exists],
+        };
+        let any = self.registry.aggregate(any);
+        Ok(Output::tag(display(&any)))
+    }
+
+    fn most_frequent(&mut self, tags: &[Name], count: Sql) -> Result<Output, Error> {
+        let (parts, exists, display) = self.tags(tags)?;
+        let value = Sql::Call("tuple", parts.into_iter().flatten().collect());
+        let top = Aggregate {
+            function: "topK",
+            combinators: "If",
+            parameters: vec![count],
+            arguments: vec![value, exists],
+        };
+        let top = self.registry.aggregate(top);
+        let one = Sql::Call("toString", vec![display(&Sql::Variable("x"))]);
+        let texts = Sql::Call("arrayMap", vec![Sql::Lambda(&["x"], Box::new(one)), top]);
+        Ok(Output::tag(Sql::Call("arrayStringConcat", vec![texts, Sql::text(",")])))
+    }
+
+    /// Resolves tag arguments. Returns each tag's parts, a condition that a row has at least one of the tags,
+    /// and a function that formats a tuple of all parts.
+    #[expect(clippy::type_complexity, reason = "only used by three adjacent functions")]
+    fn tags(&self, arguments: &[Name]) -> Result<(Vec<Vec<Sql>>, Sql, impl Fn(&Sql) -> Sql + use<>), Error> {
+        let mut values = vec![];
+        for argument in arguments {
+            values.push(self.dimension(argument)?);
+        }
+        let parts: Vec<Vec<Sql>> = values.iter().map(Dimension::parts).collect();
+        let exists = Sql::any(values.iter().map(Dimension::exists).collect());
+        let widths: Vec<usize> = parts.iter().map(Vec::len).collect();
+        let display = move |tuple: &Sql| {
+            let mut at = 0;
+            let mut texts = vec![];
+            for (value, width) in values.iter().zip(&widths) {
+                let own: Vec<Sql> =
+                    (0..*width).map(|part| tuple.clone().element((at + part) as i128 + 1)).collect();
+                texts.push(value.display(&own));
+                at += width;
+            }
+            if texts.len() == 1 {
+                return texts.remove(0);
+            }
+            let texts = texts.into_iter().map(|text| Sql::Call("toString", vec![text])).collect();
+            Sql::Call("arrayStringConcat", vec![Sql::Array(texts), Sql::text(" ")])
+        };
+        Ok((parts, exists, display))
+    }
+}
+
+/// Validates a number of bins or values.
+fn size(count: u32, what: &str, at: Position) -> Result<Sql, Error> {
+    if (1..=Function::SIZE_MAX).contains(&count) {
+        return Ok(Sql::Integer(count.into()));
+    }
+    Err(Error::at(at, format!("invalid number of {what}"))
+        .hint(format!("use an integer up to {}", Function::SIZE_MAX)))
+}

@@ -1,0 +1,224 @@
+//! Resolves attribute names to their storage: row attributes, and resource attributes such as pod labels.
+
+use metaflow_schema::{
+    catalogue::{LogicalTable, TAG_ALIASES, TagValue},
+    enums::Kind,
+};
+
+use super::tag::{self, Sides};
+use crate::{
+    Error, Position,
+    render::{Sql, attribute_text},
+};
+
+/// Prefix of row attributes.
+pub(crate) const ROW_ATTRIBUTE_PREFIX: &str = "attribute.";
+
+/// A class of attributes that queries can reference without naming the owning tag.
+pub(crate) struct Shorthand {
+    /// Prefix of the stored attribute names.
+    pub(crate) attribute: &'static str,
+    /// Additional prefix used in queries.
+    pub(crate) prefix: &'static str,
+    /// The tags that can own the attribute. The first one that is set on a row is used.
+    pub(crate) tags: &'static [&'static str],
+}
+
+/// A row without a pod may still have a workload, or a service whose address was the destination.
+const KUBERNETES_TAGS: &[&str] = &["pod", "pod_group", "pod_service"];
+
+pub(crate) const SHORTHANDS: &[Shorthand] = &[
+    // Static tags.
+    Shorthand { attribute: "tag.", prefix: "", tags: &["host"] },
+    Shorthand { attribute: "label.", prefix: "k8s.", tags: KUBERNETES_TAGS },
+    Shorthand { attribute: "annotation.", prefix: "k8s.", tags: KUBERNETES_TAGS },
+    Shorthand { attribute: "env.", prefix: "k8s.", tags: KUBERNETES_TAGS },
+    Shorthand { attribute: "tag.", prefix: "cloud.", tags: &["chost", "lb", "natgw"] },
+];
+
+/// OpenTelemetry attribute names, with the owning tag.
+const ALIASES: &[(&str, &str, &str)] =
+    &[("k8s.container.name", "container", "label.io.kubernetes.container.name")];
+
+#[derive(Debug, Clone)]
+pub(crate) enum Attribute {
+    /// A row attribute such as `attribute.db.namespace`. Its value is empty on rows that lack it.
+    OfRow(Sql),
+    /// A resource attribute such as `host.os` or `k8s.label.app`.
+    OfResource(OfResource),
+}
+
+/// An attribute of a resource that rows refer to.
+#[derive(Debug, Clone)]
+pub(crate) struct OfResource {
+    pub(crate) name: String,
+    /// The attribute's owners. On two-sided rows with no side specified: the client's, then the server's.
+    pub(crate) owners: Vec<Owner>,
+}
+
+/// The candidate resources on one side of a row, by kind and column. The first one that is set is used.
+#[derive(Debug, Clone)]
+pub(crate) struct Owner(Vec<(Kind, &'static str)>);
+
+/// Resolves an attribute name, or returns `None` if it is not one. The side suffix may follow the tag or, as
+/// with other tags, the whole name: `host_0.os`, `host.os_0`.
+pub(crate) fn find(
+    family: &'static LogicalTable,
+    text: &str,
+    position: Position,
+) -> Result<Option<Attribute>, Error> {
+    if let Some(key) = text.strip_prefix(ROW_ATTRIBUTE_PREFIX).filter(|key| !key.is_empty())
+        && let Some(column) = row_attributes_column(family)
+    {
+        // Keys are stored in lower case; header names are case-insensitive.
+        let value = Sql::Call("arrayElement", vec![Sql::Column(column), Sql::text(key.to_ascii_lowercase())]);
+        return Ok(Some(Attribute::OfRow(value)));
+    }
+    let found = find_resource_attribute(family, text, position)?;
+    Ok(found.map(Attribute::OfResource))
+}
+
+/// The column that holds row attributes, if the table has one.
+pub(crate) fn row_attributes_column(family: &'static LogicalTable) -> Option<&'static str> {
+    family.tags.iter().find_map(|tag| match &tag.value {
+        TagValue::Map { column } => Some(column.as_str()),
+        _ => None,
+    })
+}
+
+fn find_resource_attribute(
+    family: &'static LogicalTable,
+    text: &str,
+    position: Position,
+) -> Result<Option<OfResource>, Error> {
+    let (without_side, side) = split_side(text);
+    for short in SHORTHANDS {
+        let Some(name) = without_side.strip_prefix(short.prefix) else { continue };
+        // `k8s.label` alone means all labels.
+        let is_all = short.attribute.strip_suffix('.') == Some(name);
+        if is_all || name.strip_prefix(short.attribute).is_some_and(|name| !name.is_empty()) {
+            return resolve(family, short.tags, side, name, position);
+        }
+    }
+    if let Some((_, tag, name)) = ALIASES.iter().find(|(alias, ..)| *alias == without_side) {
+        return resolve(family, &[tag], side, name, position);
+    }
+    // In OpenTelemetry, a pod is `k8s.pod.name` and its label is `k8s.pod.label.x`.
+    let aliased = TAG_ALIASES.iter().find_map(|(alias, tag)| {
+        let name = text.strip_prefix(alias.strip_suffix("name")?)?;
+        Some((*tag, name))
+    });
+    // OpenTelemetry's `service.name` is `auto_service`, but `service.tags` refers to the `service` tag.
+    for (tag, name) in aliased.into_iter().chain(text.split_once('.')).filter(|(_, name)| !name.is_empty()) {
+        let found = match split_side(tag) {
+            (_, "") => {
+                let (name, side) = split_side(name);
+                resolve(family, &[tag], side, name, position)?
+            }
+            (tag, side) => resolve(family, &[tag], side, name, position)?,
+        };
+        if found.is_some() {
+            return Ok(found);
+        }
+    }
+    Ok(None)
+}
+
+/// Resolves the attribute on these tags. Returns `None` if the table has none of them.
+fn resolve(
+    family: &'static LogicalTable,
+    tags: &[&str],
+    side: &str,
+    name: &str,
+    position: Position,
+) -> Result<Option<OfResource>, Error> {
+    let mut owners: Vec<Owner> = vec![];
+    for tag in tags {
+        let found = match tag::find(family, &format!("{tag}{side}"), position)? {
+            Some(Sides::One(tag)) => vec![tag],
+            Some(Sides::Either(client, server)) => vec![client, server],
+            None => continue,
+        };
+        owners.resize_with(found.len(), || Owner(vec![]));
+        for (owner, tag) in owners.iter_mut().zip(found) {
+            match &tag.value {
+                TagValue::Name { kind, column } if kind.has_keys() => owner.0.push((*kind, column)),
+                _ => return Ok(None),
+            }
+        }
+    }
+    Ok((!owners.is_empty()).then(|| OfResource { name: name.to_owned(), owners }))
+}
+
+fn split_side(text: &str) -> (&str, &str) {
+    match text.strip_suffix("_0").or_else(|| text.strip_suffix("_1")) {
+        Some(name) => text.split_at(name.len()),
+        None => (text, ""),
+    }
+}
+
+impl OfResource {
+    /// The owner whose attribute is displayed. As with tags, the server side is the default.
+    pub(crate) fn displayed_owner(&self) -> &Owner {
+        self.owners.last().expect("an attribute has an owner")
+    }
+}
+
+impl Owner {
+    /// The kind of the effective resource. A constant if it is the same for all rows.
+    pub(crate) fn kind(&self) -> Sql {
+        self.first(|kind, _| number(kind))
+    }
+
+    /// The ID of the effective resource, or 0 if the row has none.
+    pub(crate) fn id(&self) -> Sql {
+        self.first(|_, column| Sql::Column(column))
+    }
+
+    /// A condition that the resource has the attribute.
+    pub(crate) fn has(&self, attribute: &str) -> Sql {
+        self.having(attribute_text(attribute).not_equals(Sql::text("")))
+    }
+
+    /// The attribute's value for each row, or an empty string if it is missing.
+    pub(crate) fn value(&self, attribute: &str) -> Sql {
+        let [kind, id, is_kind, value] =
+            [self.kind(), self.id(), self.is_kind(), attribute_text(attribute)].map(Box::new);
+        Sql::AttributeOfRow { kind, id, is_kind, value }
+    }
+
+    /// A condition that the resource's attributes satisfy `condition`.
+    pub(crate) fn having(&self, condition: Sql) -> Sql {
+        let [kind, id, is_kind, condition] =
+            [self.kind(), self.id(), self.is_kind(), condition].map(Box::new);
+        Sql::HasAttributes { kind, id, is_kind, condition }
+    }
+
+    /// A condition that a dictionary row has one of these resource kinds.
+    pub(crate) fn is_kind(&self) -> Sql {
+        match self.0.as_slice() {
+            [(kind, _)] => tag::is_kind(Sql::Column("kind"), *kind),
+            several => Sql::In(
+                Box::new(Sql::Column("kind")),
+                several.iter().map(|(kind, _)| number(*kind)).collect(),
+            ),
+        }
+    }
+
+    fn first(&self, part: impl Fn(Kind, &'static str) -> Sql) -> Sql {
+        let Some(((kind, column), before)) = self.0.split_last() else { return Sql::Integer(0) };
+        if before.is_empty() {
+            return part(*kind, column);
+        }
+        let choices = before.iter().flat_map(|(kind, column)| [is_set(column), part(*kind, column)]);
+        Sql::Call("multiIf", choices.chain([part(*kind, column)]).collect())
+    }
+}
+
+fn is_set(column: &'static str) -> Sql {
+    Sql::Column(column).not_equals(Sql::Integer(0))
+}
+
+fn number(kind: Kind) -> Sql {
+    Sql::Integer(kind as u8 as i128)
+}

@@ -1,0 +1,59 @@
+//! Limits on what one statement may expand to.
+//!
+//! A front end bounds its input, but column references and value lists multiply: each reference copies its
+//! expression, and each list entry copies the compared expression. Every such copy is charged to one budget
+//! per statement, so time and memory are bounded however the expansions nest. References that are expanded
+//! during rendering are bounded by [`SQL_BYTES_MAX`].
+
+use std::cell::{Cell, RefCell};
+
+use crate::{
+    Error, Position, Regexes, ResultColumn, Statement,
+    render::{SQL_BYTES_MAX, Sql},
+};
+
+/// Nodes that one statement may copy: about 6 MB. A statement that fits [`SQL_BYTES_MAX`] needs fewer.
+const NODES_MAX: usize = 100_000;
+const HINT: &str = "use fewer aliases, shorter lists or smaller expressions, or split the query";
+
+/// What the statement being compiled has used so far.
+#[derive(Debug, Default)]
+pub(crate) struct Budget {
+    nodes: Cell<usize>,
+    regexes: RefCell<Regexes>,
+}
+
+impl Budget {
+    /// Charges one copy of `sql`. `cause` is the part of the query that needs it.
+    pub(crate) fn charge(&self, sql: &Sql, cause: Position) -> Result<(), Error> {
+        self.nodes.set(self.nodes.get().saturating_add(sql.weight()));
+        if self.nodes.get() <= NODES_MAX {
+            return Ok(());
+        }
+        let message = format!(
+            "the query is too complex: its aliases and lists expand to more than {NODES_MAX} expression nodes"
+        );
+        Err(Error::at(cause, message).hint(HINT))
+    }
+
+    /// Records a regular expression that ClickHouse will have to compile.
+    pub(crate) fn add_regex(&self, pattern: &str, position: Position) {
+        self.regexes.borrow_mut().add(pattern, position);
+    }
+
+    /// Completes the statement, or rejects it if it is too long for ClickHouse. Such a statement is also
+    /// truncated, because rendering stops at the limit.
+    pub(crate) fn finish(
+        &self,
+        sql: String,
+        columns: Vec<ResultColumn>,
+        rows: u64,
+    ) -> Result<Statement, Error> {
+        if sql.len() > SQL_BYTES_MAX {
+            return Err(
+                Error::new("the query is too complex: it expands to more than 256 KiB of SQL").hint(HINT)
+            );
+        }
+        Ok(Statement { regexes: self.regexes.take(), ..Statement::new(sql, columns, rows) })
+    }
+}

@@ -1,0 +1,103 @@
+//! Compiles `HAVING` conditions. Metrics are compared with numbers or other metrics, and tags by their
+//! display value.
+
+use super::{Comparison, Subjects, compare::symbol};
+use crate::{
+    ColumnKind, Error,
+    plan::{Planner, is_determined_by},
+    render::{Sql, select::Output},
+    selection::{Expr, Predicate, Relation},
+};
+
+/// Resolves the operands of `HAVING`.
+struct Groups<'c, 'a> {
+    planner: &'c mut Planner<'a>,
+    /// The grouping keys. A name used in a comparison is added, because ClickHouse cannot tell that the keys
+    /// determine it.
+    group: &'c mut Vec<Sql>,
+}
+
+impl Planner<'_> {
+    pub(in crate::plan) fn having(
+        &mut self,
+        predicate: &Predicate,
+        group: &mut Vec<Sql>,
+    ) -> Result<Sql, Error> {
+        Groups { planner: self, group }.condition(predicate)
+    }
+}
+
+impl Groups<'_, '_> {
+    /// Compiles `expr` for a group: a metric, or a tag that all the group's rows share.
+    fn value(&mut self, expr: &Expr) -> Result<Output, Error> {
+        let value = self.planner.value(expr)?;
+        if !is_determined_by(&value.sql, self.group) {
+            return Err(Error::at(expr.position, "HAVING expression is not in GROUP BY")
+                .hint("add it to GROUP BY, or filter rows with WHERE instead"));
+        }
+        if value.looked_up && !self.group.contains(&value.sql) {
+            self.group.push(value.sql.clone());
+        }
+        Ok(value)
+    }
+
+    fn metric(&mut self, value: &Output, relation: &Relation) -> Result<Sql, Error> {
+        let [single] = relation.values.as_slice() else {
+            return self.literals(relation, |comparison| comparison.on_number(value.sql.clone()));
+        };
+        if relation.operator.is_pattern() {
+            return Err(Error::at(single.position, "metrics cannot be matched against a pattern")
+                .hint("compare it with a number"));
+        }
+        let other = self.value(single)?;
+        if other.kind == ColumnKind::Tag {
+            return Err(Error::at(single.position, "cannot compare a metric with a tag"));
+        }
+        Ok(Sql::Infix(symbol(relation.operator), vec![value.sql.clone(), other.sql]))
+    }
+
+    fn literals(
+        &self,
+        relation: &Relation,
+        compare: impl Fn(&Comparison<'_>) -> Result<Sql, Error>,
+    ) -> Result<Sql, Error> {
+        compare(&Comparison::new(relation, self.planner.clock, self.planner.budget)?)
+    }
+}
+
+impl Subjects for Groups<'_, '_> {
+    fn compare(&mut self, subject: &Expr, relations: &[Relation]) -> Result<Sql, Error> {
+        let value = self.value(subject)?;
+        let mut conditions = Vec::with_capacity(relations.len());
+        for relation in relations {
+            conditions.push(match (value.kind, value.tag) {
+                (ColumnKind::Metric, _) => self.metric(&value, relation)?,
+                (ColumnKind::Time, _) => {
+                    self.literals(relation, |comparison| comparison.on_timestamp(&value.sql, 1_000_000))?
+                }
+                (ColumnKind::Tag, Some(tag)) => {
+                    // Names are compared by display value, and other tags by their underlying grouping key.
+                    let part = if value.looked_up { value.sql.clone() } else { value.sql.keys().remove(0) };
+                    self.literals(relation, |comparison| comparison.on_part(tag, part.clone(), false))?
+                }
+                (ColumnKind::Tag, None) => {
+                    let text = Sql::Call("toString", vec![value.sql.clone()]);
+                    self.literals(relation, |comparison| comparison.on_text_or_number(text.clone()))?
+                }
+            });
+        }
+        Ok(Sql::all(conditions))
+    }
+
+    fn exists(&mut self, subject: &Expr) -> Result<Sql, Error> {
+        let value = self.value(subject)?;
+        // A missing tag is an empty string or 0; a missing metric is null.
+        Ok(match value.kind {
+            ColumnKind::Tag => {
+                let text = Sql::Call("toString", vec![value.sql]);
+                Sql::Not(Box::new(Sql::In(Box::new(text), vec![Sql::text(""), Sql::text("0")])))
+            }
+            ColumnKind::Metric | ColumnKind::Time => Sql::Call("isNotNull", vec![value.sql]),
+        })
+    }
+}

@@ -1,0 +1,241 @@
+//! How each kind of metric is summed, sampled and displayed.
+//!
+//! Counters and ratios are sampled per interval: all rows of an interval form one sample, because the number
+//! of rows depends on how many tags the interval was split by. Latencies are sampled per row: in log tables a
+//! row is one request, and in metric tables it is the average over a second or minute, weighted by its count.
+//! If rows have histograms, percentiles are computed over the individual requests.
+
+use metaflow_schema::{
+    Table,
+    catalogue::LogicalTable,
+    metrics::{COMPUTED, Metric, Source},
+};
+
+use crate::render::{Aggregate, Registry, Sql};
+
+/// The inputs to functions such as `Max` and `Percentile`.
+pub(crate) enum Samples {
+    /// One value per row that satisfies `keep`.
+    Rows { value: Sql, keep: Sql, weight: Option<Sql> },
+    /// An array with one value per interval.
+    Intervals { values: Sql },
+}
+
+/// The latency histogram of one row.
+pub(crate) struct Histogram {
+    /// An array of distinct latencies.
+    pub(crate) latencies: Sql,
+    /// An array with the request count for each latency.
+    pub(crate) counts: Sql,
+    /// The total number of requests with a latency.
+    pub(crate) all: Sql,
+}
+
+/// A metric bound to a table.
+#[derive(Clone, Copy)]
+pub(crate) struct TableMetric {
+    pub(crate) metric: &'static Metric,
+    pub(crate) family: &'static LogicalTable,
+    pub(crate) table: &'static Table,
+}
+
+impl TableMetric {
+    /// The sum over rows, or `None` for ratios, which are not additive.
+    pub(crate) fn sum(self, registry: &mut Registry) -> Option<Sql> {
+        let value = match self.metric.source {
+            Source::Counter(columns) => self.columns(columns),
+            Source::Latency { prefix } => self.part(prefix, "_sum"),
+            Source::SingleLatency { column } => self.column(column),
+            Source::Rows => return Some(registry.aggregate(plain("count", vec![]))),
+            Source::Ratio { .. } => return None,
+        };
+        Some(registry.aggregate(plain("sum", vec![value])))
+    }
+
+    /// The weighted mean, or null if there are no samples. Returns `None` for counters, whose mean is a rate
+    /// over time.
+    pub(crate) fn mean(self, registry: &mut Registry) -> Option<Sql> {
+        let mut sum = |value| registry.aggregate(plain("sum", vec![value]));
+        Some(match self.metric.source {
+            Source::Counter(_) | Source::Rows => return None,
+            Source::Latency { prefix } => {
+                let total = sum(self.part(prefix, "_sum"));
+                total.divided_by(sum(self.part(prefix, "_count")))
+            }
+            Source::SingleLatency { column } => {
+                let total = sum(self.column(column));
+                let rows = Aggregate {
+                    function: "count",
+                    combinators: "If",
+                    parameters: vec![],
+                    arguments: vec![positive(self.column(column))],
+                };
+                total.divided_by(registry.aggregate(rows))
+            }
+            Source::Ratio { numerator, denominator, percentage } => {
+                let total = sum(self.columns(numerator));
+                clamped(total.divided_by(sum(self.columns(denominator))), percentage)
+            }
+        })
+    }
+
+    /// The stored maximum, or `None` if it is simply the largest sample.
+    pub(crate) fn maximum(self, registry: &mut Registry) -> Option<Sql> {
+        let Source::Latency { prefix } = self.metric.source else { return None };
+        let keep = positive(self.part(prefix, "_count"));
+        Some(registry.aggregate(Aggregate {
+            function: "max",
+            combinators: "OrNullIf",
+            parameters: vec![],
+            arguments: vec![self.part(prefix, "_max"), keep],
+        }))
+    }
+
+    pub(crate) fn samples(self, registry: &mut Registry) -> Samples {
+        match self.metric.source {
+            Source::Latency { prefix } => {
+                let count = self.part(prefix, "_count");
+                Samples::Rows {
+                    value: Sql::Infix("/", vec![self.part(prefix, "_sum"), count.clone()]),
+                    keep: positive(count.clone()),
+                    weight: Some(count),
+                }
+            }
+            Source::SingleLatency { column } => {
+                let value = self.column(column);
+                Samples::Rows { keep: positive(value.clone()), value, weight: None }
+            }
+            Source::Counter(columns) => Samples::Intervals {
+                values: self.by_interval(vec![self.columns(columns)], registry).element(2),
+            },
+            Source::Rows => {
+                let one = Sql::Call("toUInt64", vec![Sql::Integer(1)]);
+                Samples::Intervals { values: self.by_interval(vec![one], registry).element(2) }
+            }
+            Source::Ratio { numerator, denominator, percentage } => {
+                let both = vec![self.columns(numerator), self.columns(denominator)];
+                let sums = self.by_interval(both, registry);
+                let quotient = Sql::Infix("/", vec![Sql::Variable("n"), Sql::Variable("d")]);
+                let quotients = Sql::Call(
+                    "arrayMap",
+                    vec![
+                        Sql::Lambda(&["n", "d"], Box::new(clamped(quotient, percentage))),
+                        sums.clone().element(2),
+                        sums.clone().element(3),
+                    ],
+                );
+                // The ratio is undefined for intervals with a zero denominator.
+                let keep = Sql::Infix(">", vec![Sql::Variable("d"), Sql::Integer(0)]);
+                let values = Sql::Call(
+                    "arrayFilter",
+                    vec![Sql::Lambda(&["q", "d"], Box::new(keep)), quotients, sums.element(3)],
+                );
+                Samples::Intervals { values }
+            }
+        }
+    }
+
+    /// The per-row histogram, or `None` if only averages are stored.
+    pub(crate) fn histogram(self) -> Option<Histogram> {
+        let Source::Latency { prefix } = self.metric.source else { return None };
+        let part = |suffix| computed(self.family, &format!("{prefix}_{suffix}"));
+        let (latencies, counts) = (part("delays")?, part("counts")?);
+        Some(Histogram { latencies, counts, all: self.part(prefix, "_count") })
+    }
+
+    /// `(intervals, sums, ...)`, ordered by interval.
+    fn by_interval(self, values: Vec<Sql>, registry: &mut Registry) -> Sql {
+        let second = Sql::Call("toUnixTimestamp", vec![Sql::Column("time")]);
+        let interval = match sample_seconds(self.table) {
+            1 => second,
+            seconds => Sql::Call("intDiv", vec![second, Sql::Integer(i128::from(seconds))]),
+        };
+        let mut arguments = vec![Sql::Array(vec![interval])];
+        arguments.extend(values.into_iter().map(|value| Sql::Array(vec![value])));
+        registry.aggregate(plain("sumMappedArrays", arguments))
+    }
+
+    fn part(self, prefix: &str, suffix: &str) -> Sql {
+        stored(self.family, &format!("{prefix}{suffix}"))
+    }
+
+    fn column(self, column: &str) -> Sql {
+        stored(self.family, column)
+    }
+
+    fn columns(self, columns: &[&str]) -> Sql {
+        sum_of_columns(columns, self.family)
+    }
+}
+
+/// Seconds per counter sample: the table's interval, or one minute for flows, which are reported every
+/// minute.
+pub(crate) fn sample_seconds(table: &Table) -> u32 {
+    table.interval.unwrap_or(if table.name == "l4_flow_log" { 60 } else { 1 })
+}
+
+/// Seconds that one row aggregates; a narrower time bucket would overcount. `None` if each row is a single
+/// event.
+pub(crate) fn row_seconds(table: &Table) -> Option<u32> {
+    // Log tables have no interval, but the agent reports these two every minute and every ten seconds.
+    let of_log = [("l4_flow_log", 60), ("device", 10)].into_iter().find(|(name, _)| *name == table.name);
+    table.interval.or_else(|| of_log.map(|(_, seconds)| seconds))
+}
+
+/// The metric's value for a single row.
+pub(crate) fn row_value(metric: &'static Metric, family: &'static LogicalTable) -> Sql {
+    match metric.source {
+        Source::Counter(columns) => sum_of_columns(columns, family),
+        Source::Latency { prefix } => {
+            let part = |suffix: &str| stored(family, &format!("{prefix}{suffix}"));
+            part("_sum").divided_by(part("_count"))
+        }
+        Source::SingleLatency { column } => stored(family, column),
+        Source::Ratio { numerator, denominator, percentage } => clamped(
+            sum_of_columns(numerator, family).divided_by(sum_of_columns(denominator, family)),
+            percentage,
+        ),
+        Source::Rows => Sql::Integer(1),
+    }
+}
+
+/// The unit of a counter's per-second rate.
+pub(crate) fn per_second(unit: &str) -> String {
+    if unit.is_empty() { "1/s".to_owned() } else { format!("{unit}/s") }
+}
+
+fn sum_of_columns(columns: &[&str], family: &'static LogicalTable) -> Sql {
+    let mut parts: Vec<Sql> = columns.iter().map(|column| stored(family, column)).collect();
+    if parts.len() == 1 { parts.remove(0) } else { Sql::Infix("+", parts) }
+}
+
+/// A stored or computed column of the logical table.
+fn stored(family: &'static LogicalTable, name: &str) -> Sql {
+    computed(family, name)
+        .or_else(|| family.metric_column(name).map(Sql::Column))
+        // A catalog test checks that every metric's columns exist. NULL keeps a missing one visible and
+        // harmless.
+        .unwrap_or(Sql::Computed("NULL"))
+}
+
+fn computed(family: &'static LogicalTable, name: &str) -> Option<Sql> {
+    let found = COMPUTED.iter().find(|(computed, of, _)| *computed == name && *of == family.name);
+    found.map(|(_, _, expression)| Sql::Computed(expression))
+}
+
+pub(crate) fn plain(function: &'static str, arguments: Vec<Sql>) -> Aggregate {
+    Aggregate { function, combinators: "", parameters: vec![], arguments }
+}
+
+pub(crate) fn positive(value: Sql) -> Sql {
+    Sql::Infix(">", vec![value, Sql::Integer(0)])
+}
+
+fn clamped(quotient: Sql, percentage: bool) -> Sql {
+    if !percentage {
+        return quotient;
+    }
+    // `least` would ignore nulls, and a ratio with a zero denominator must stay null.
+    let above = Sql::Infix(">", vec![quotient.clone(), Sql::Integer(1)]);
+    Sql::Call("if", vec![above, Sql::Integer(1), quotient])
+}

@@ -1,0 +1,252 @@
+//! A query's time range: the bounds set by its filter, the table that serves it, and the seconds it covers.
+
+use metaflow_schema::{
+    Table,
+    catalogue::{self, LogicalTable},
+};
+
+use crate::{
+    Error, Request,
+    clock::Clock,
+    error::{clip, nearest},
+    selection::{Expr, ExprKind, Literal, Name, Operator, Predicate, Relation, TimeRange, field},
+};
+
+/// Unless the bucket width requires seconds, queries that start longer ago than this read the much smaller
+/// per-minute table.
+const SECONDS_TABLE_AGE_MAX: i64 = 3_600;
+
+/// An inclusive range of whole seconds.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
+pub(crate) struct Range {
+    pub(crate) lower: Option<i64>,
+    pub(crate) upper: Option<i64>,
+}
+
+/// The range as conditions on `time`.
+pub(crate) fn predicates(TimeRange { from, to }: TimeRange) -> Vec<Predicate> {
+    let ends = [(Operator::GreaterEqual, from), (Operator::LessEqual, to)];
+    ends.into_iter().filter_map(|(operator, second)| Some(field("time").compare(operator, second?))).collect()
+}
+
+/// Extracts the bounds that apply to every row, from the filters' top-level `AND` terms.
+pub(crate) fn bounds<'a>(filters: impl IntoIterator<Item = &'a Predicate>, clock: &Clock) -> Range {
+    let mut range = Range::default();
+    let mut open: Vec<&Predicate> = filters.into_iter().collect();
+    while let Some(predicate) = open.pop() {
+        match predicate {
+            Predicate::All(terms) => open.extend(terms),
+            Predicate::Compare(Expr { kind: ExprKind::Field(name), .. }, relations) if name == "time" => {
+                for Relation { operator, values } in relations {
+                    if let [Expr { kind: ExprKind::Literal(literal), .. }] = values.as_slice() {
+                        range.narrow(*operator, literal, clock);
+                    }
+                }
+            }
+            _ => {}
+        }
+    }
+    range
+}
+
+/// Rounds a timestamp in microseconds up and down to whole seconds.
+pub(crate) fn seconds(micros: i64) -> (i64, i64) {
+    // Seconds are stored in 32 bits, so larger bounds can be clamped.
+    let clamp = |second: i64| second.clamp(0, i64::from(u32::MAX));
+    let floor = micros.div_euclid(1_000_000);
+    let ceil = floor + i64::from(micros.rem_euclid(1_000_000) != 0);
+    (clamp(ceil), clamp(floor))
+}
+
+impl Range {
+    fn narrow(&mut self, operator: Operator, literal: &Literal, clock: &Clock) {
+        let Some((ceil, floor)) = clock.micros(literal).map(seconds) else { return };
+        let (lower, upper) = match operator {
+            Operator::Greater => (Some(floor + 1), None),
+            Operator::GreaterEqual => (Some(ceil), None),
+            Operator::Less => (None, Some(ceil - 1)),
+            Operator::LessEqual => (None, Some(floor)),
+            Operator::Equal => (Some(ceil), Some(floor)),
+            _ => return,
+        };
+        if let Some(lower) = lower {
+            self.lower = Some(self.lower.map_or(lower, |known| known.max(lower)));
+        }
+        if let Some(upper) = upper {
+            self.upper = Some(self.upper.map_or(upper, |known| known.min(upper)));
+        }
+    }
+
+    /// Seconds covered so far by the rows in the range, each `interval` seconds long. `None` without a lower
+    /// bound.
+    pub(crate) fn covered(&self, interval: u32, now: u32) -> Option<i64> {
+        let (interval, now) = (i64::from(interval), i64::from(now));
+        let rows_before = |second: i64| second.div_euclid(interval) * interval;
+        // A row's timestamp is the start of its interval, and the last interval may be incomplete.
+        let begin = rows_before(self.lower? + interval - 1);
+        let end = (rows_before(self.upper.unwrap_or(now)) + interval).min(now + 1);
+        Some((end - begin).max(1))
+    }
+}
+
+/// A table reference, resolved except for the interval.
+pub(crate) struct Source {
+    pub(crate) family: &'static LogicalTable,
+    /// Set if the name includes an interval.
+    table: Option<&'static Table>,
+}
+
+/// Resolves a table name.
+pub(crate) fn source(table: &Name, request: &Request<'_>) -> Result<Source, Error> {
+    let mut text = table.text.as_str();
+    // `flow_tag` holds the tag values of all tables, so it does not narrow the choice.
+    let mut database = request.database.filter(|database| !database.is_empty() && *database != "flow_tag");
+    for family in catalogue::logical_tables() {
+        if let Some(rest) = text.strip_prefix(family.database).and_then(|rest| rest.strip_prefix('.')) {
+            (text, database) = (rest, Some(family.database));
+            break;
+        }
+    }
+    let found = resolve(text);
+    match found {
+        Some(source) if database.is_none_or(|database| database == source.family.database) => Ok(source),
+        Some(source) => {
+            let message =
+                format!("unknown table {} in database {}", clip(text), clip(database.unwrap_or_default()));
+            Err(Error::at(table.position, message)
+                .hint(format!("it is in database {}", source.family.database)))
+        }
+        None => {
+            let names = catalogue::logical_tables().iter().map(|family| family.name);
+            let hint = nearest(text, names, "SHOW TABLES lists the tables");
+            Err(Error::at(table.position, format!("unknown table {}", clip(&table.text))).hint(hint))
+        }
+    }
+}
+
+fn resolve(text: &str) -> Option<Source> {
+    if let Some(family) = catalogue::family(text) {
+        return Some(Source { family, table: None });
+    }
+    let (base, interval) = text.rsplit_once('.')?;
+    let family = catalogue::family(base)?;
+    // `application.1s` is served from `application_map.1s`.
+    let table = family
+        .tables
+        .iter()
+        .find(|table| table.name.rsplit_once('.').is_some_and(|(_, own)| own == interval))?;
+    Some(Source { family, table: Some(table) })
+}
+
+impl Source {
+    /// A note for queries without a time range: the per-minute table only has completed minutes.
+    pub(crate) fn note(&self, range: Range, has_buckets: bool, table: &Table) -> Option<String> {
+        let is_chosen = self.table.is_none() && table.interval == Some(60);
+        (is_chosen && !has_buckets && range == Range::default()).then(|| {
+            "the current minute is not included; add time > now() - 3600 to get the latest data".to_owned()
+        })
+    }
+
+    /// Picks the table to read: the one named explicitly, otherwise the per-minute table unless seconds are
+    /// needed. A bucket that is not a whole number of minutes needs the per-second table for as long as its
+    /// retention allows. Without a bucket, that table is used for recent ranges.
+    pub(crate) fn table(&self, range: Range, bucket_micros: Option<u64>, now: u32) -> &'static Table {
+        if let Some(table) = self.table {
+            return table;
+        }
+        let of = |interval| self.family.tables.iter().find(|table| table.interval == Some(interval)).copied();
+        let (Some(seconds), Some(minutes)) = (of(1), of(60)) else { return self.family.tables[0] };
+        let age_max = match bucket_micros {
+            Some(micros) if micros % 60_000_000 == 0 => return minutes,
+            Some(_) => i64::from(seconds.ttl_days.unwrap_or(u32::MAX)) * 86_400,
+            None => SECONDS_TABLE_AGE_MAX,
+        };
+        let has_all = range.lower.is_some_and(|lower| lower >= i64::from(now) - age_max);
+        if has_all { seconds } else { minutes }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn table_of(
+        text: &str,
+        database: Option<&str>,
+        lower: Option<i64>,
+        bucket_seconds: Option<u64>,
+    ) -> String {
+        let name = Name::from(text);
+        match source(&name, &Request { database, now_seconds: 100_000, timezone: None }) {
+            Ok(source) => {
+                let range = Range { lower, upper: None };
+                source
+                    .table(range, bucket_seconds.map(|seconds| seconds * 1_000_000), 100_000)
+                    .name
+                    .to_owned()
+            }
+            Err(error) => error.to_string(),
+        }
+    }
+
+    #[test]
+    fn table_choice_depends_on_bucket_and_age() {
+        for (text, lower, bucket, expected) in [
+            ("application", Some(99_700), None, "application_map.1s"),
+            ("application", Some(99_700), Some(10), "application_map.1s"),
+            ("application", Some(99_700), Some(120), "application_map.1m"),
+            ("application", Some(96_400), None, "application_map.1s"),
+            ("application", Some(96_399), None, "application_map.1m"),
+            // Sub-minute buckets over several hours.
+            ("application", Some(92_800), Some(10), "application_map.1s"),
+            ("application", Some(92_800), Some(90), "application_map.1s"),
+            ("application", Some(92_800), Some(60), "application_map.1m"),
+            ("application", Some(13_599), Some(10), "application_map.1m"),
+            ("application", None, Some(1), "application_map.1m"),
+            ("application.1s", None, Some(60), "application_map.1s"),
+            ("flow_metrics.application.1m", Some(99_700), None, "application_map.1m"),
+            ("vtap_app_edge_port.1s", None, None, "application_map.1s"),
+            ("vtap_flow_port", Some(99_999), None, "network_map.1s"),
+            ("l7_flow_log", None, Some(60), "l7_flow_log"),
+        ] {
+            assert_eq!(table_of(text, None, lower, bucket), expected, "{text} {lower:?} {bucket:?}");
+        }
+    }
+
+    #[test]
+    fn a_table_of_another_database_is_refused() {
+        for (text, database, expected) in [
+            ("l7_flow_log", "flow_log", "l7_flow_log"),
+            ("l7_flow_log", "flow_tag", "l7_flow_log"),
+            ("flow_log.l7_flow_log", "flow_metrics", "l7_flow_log"),
+            (
+                "l7_flow_log",
+                "flow_metrics",
+                "unknown table l7_flow_log in database flow_metrics; it is in database \
+                 flow_log",
+            ),
+        ] {
+            assert_eq!(table_of(text, Some(database), None, None), expected, "{text} in {database}");
+        }
+    }
+
+    #[test]
+    fn a_range_covers_whole_intervals() {
+        for (lower, upper, interval, expected) in [
+            (Some(60), Some(180), 60, Some(180)),
+            (Some(61), Some(180), 60, Some(120)),
+            (Some(701), None, 1, Some(300)),
+            // The last minute is incomplete, and no row is in the future.
+            (Some(900), None, 60, Some(101)),
+            (Some(901), Some(5_000), 1, Some(100)),
+            (Some(900), Some(100), 1, Some(1)),
+            (None, Some(100), 1, None),
+        ] {
+            assert_eq!(
+                Range { lower, upper }.covered(interval, 1_000),
+                expected,
+                "{lower:?} {upper:?} {interval}"
+            );
+        }
+    }
+}
