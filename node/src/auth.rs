@@ -1,4 +1,5 @@
 //! Credentials: API tokens and secrets.
 
+pub(crate) mod cluster_secret;
 pub(crate) mod secrets;
 pub(crate) mod tokens;

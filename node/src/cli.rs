@@ -6,6 +6,7 @@
 //! * 3: the node responded, but something is missing, unhealthy or incomplete
 //! * 4: refused as unsafe
 
+mod allocator;
 pub(crate) mod ctl;
 mod manual;
 pub(crate) mod store;
@@ -15,7 +16,7 @@ use std::{path::PathBuf, process::ExitCode};
 use anyhow::Context as _;
 use clap::{Args, CommandFactory as _, Parser, Subcommand};
 
-use crate::server::{allocator, engine};
+use crate::server::engine;
 use crate::{Environment, config, server};
 
 /// Invalid usage or configuration, or the command failed.

@@ -1,6 +1,10 @@
 //! Cluster membership and the calls between nodes.
 
+pub(crate) mod agent_sessions;
+pub(crate) mod client;
+pub(crate) mod drain;
 pub(crate) mod fleet;
 pub(crate) mod live_requests;
 pub mod membership;
 pub(crate) mod peers;
+pub(crate) mod placement;

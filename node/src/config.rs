@@ -22,6 +22,9 @@ use anyhow::{Context as _, bail, ensure};
 use serde::Deserialize;
 
 pub use cluster::Cluster;
+#[cfg(test)]
+pub(crate) use cluster::LABEL_BYTES_MAX;
+pub(crate) use cluster::{WEIGHTS, is_label};
 pub use memory::Memory;
 pub use size::Size;
 pub use tls::Tls;

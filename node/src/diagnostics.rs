@@ -14,22 +14,35 @@ mod dictionary_check;
 mod doctor;
 mod log;
 mod shard;
+mod status;
 mod wal;
 
-use std::{collections::BTreeMap, time::Duration};
+use std::{collections::BTreeMap, sync::Arc, time::Duration};
 
 use futures::future::join_all;
-use metaflow_actors::metadata::dictionary::NodeId;
+use metaflow_actors::controller::Controller;
+use metaflow_actors::ingester::Ingester;
+use metaflow_actors::metadata::dictionary::Dictionary;
+use metaflow_actors::runtime::memory::Memory;
 use metaflow_actors::store::Store;
+use metaflow_actors::{labeler, writer};
 use serde_json::{Value, json};
 
+use crate::cluster::agent_sessions::Sessions;
+use crate::cluster::client::ClusterClient;
+use crate::cluster::drain::LocalStatus;
+use crate::cluster::fleet::Fleet;
 use crate::cluster::membership::Member;
-use crate::server::NodeHandle;
+use crate::config::Config;
+use crate::lifecycle::{Deferred, Lifecycle};
+use crate::telemetry::events::Events;
+use crate::telemetry::metrics::Metrics;
 
 pub(crate) use balance::balance;
 pub(crate) use batch::trace;
 pub(crate) use dictionary::{lookup, resolve};
 pub(crate) use dictionary_check::verify;
+pub(crate) use doctor::{NO_SANDBOX, NO_SANDBOX_ADVICE};
 pub(crate) use shard::explain;
 
 /// Timeout for another node's response. It may have to read its whole dictionary or query ClickHouse.
@@ -38,6 +51,38 @@ const RESPONSE_TIMEOUT: Duration = Duration::from_secs(20);
 const STORE_TIMEOUT: Duration = Duration::from_secs(4);
 /// Maximum length of an argument.
 const ARGUMENT_BYTES_MAX: usize = 4_096;
+
+/// What a node inspects about itself. This module passes each report only the parts that it reads.
+pub(crate) struct Diagnostics {
+    pub(crate) config: Config,
+    pub(crate) cluster: ClusterClient,
+    pub(crate) events: Events,
+    pub(crate) metrics: Arc<Metrics>,
+    pub(crate) lifecycle: Arc<Lifecycle>,
+    /// Whether the kernel can confine the embedded engine.
+    pub(crate) has_sandbox: bool,
+    pub(crate) components: Deferred<Components>,
+}
+
+/// The inspected components that only exist after startup.
+pub(crate) struct Components {
+    pub(crate) store: Store,
+    pub(crate) controller: Controller,
+    pub(crate) dictionary: Dictionary,
+    pub(crate) pipeline: Pipeline,
+    pub(crate) fleet: Fleet,
+    pub(crate) sessions: Sessions,
+    /// Returns the number of open ingest streams.
+    pub(crate) open_streams: Box<dyn Fn() -> u64 + Send + Sync>,
+}
+
+/// The stages that a batch passes through.
+pub(crate) struct Pipeline {
+    pub(crate) ingester: Ingester,
+    pub(crate) labeler: Arc<labeler::Counters>,
+    pub(crate) writer: Arc<writer::Metrics>,
+    pub(crate) memory: Memory,
+}
 
 /// What a node can report about itself. The names are part of the node-to-node protocol.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -159,22 +204,57 @@ impl Arguments {
     }
 }
 
-/// Handles a topic for this node.
-pub(crate) async fn answer(node_state: &NodeHandle, topic: Topic, arguments: &Arguments) -> InspectResult {
-    match topic {
-        Topic::Agent => agent::agent(node_state, arguments).await,
-        Topic::Batch => batch::batch(node_state, arguments).await,
-        Topic::DictionaryStats => dictionary::stats(node_state),
-        Topic::DictionaryDigests => dictionary_check::digests(node_state),
-        Topic::DictionaryName => dictionary::name(node_state, arguments).await,
-        Topic::DictionaryId => dictionary::id(node_state, arguments).await,
-        Topic::DictionaryStore => dictionary_check::store(node_state, arguments).await,
-        Topic::Doctor => doctor::run_checks(node_state).await,
-        Topic::Events => log::events(node_state, arguments),
-        Topic::Logs => log::lines(arguments),
-        Topic::Metrics => Ok(Value::String(node_state.metrics_text()?)),
-        Topic::Settings => Ok(log::settings(node_state)),
-        Topic::Wal => wal::status(node_state).await,
+impl Diagnostics {
+    /// Handles a topic for this node.
+    pub(crate) async fn answer(&self, topic: Topic, arguments: &Arguments) -> InspectResult {
+        let Self { config, cluster, events, metrics, lifecycle: _, has_sandbox, components } = self;
+        let running = components.require();
+        match topic {
+            Topic::Agent => {
+                let Components { controller, sessions, pipeline, .. } = running?;
+                agent::agent(controller, sessions, &pipeline.labeler, arguments).await
+            }
+            Topic::Batch => {
+                let Components { pipeline, store, .. } = running?;
+                batch::batch(pipeline, store, arguments).await
+            }
+            Topic::DictionaryStats => Ok(dictionary::stats(&running?.dictionary)),
+            Topic::DictionaryDigests => Ok(dictionary_check::digests(&running?.dictionary)),
+            Topic::DictionaryName => dictionary::name(&running?.dictionary, arguments).await,
+            Topic::DictionaryId => {
+                let Components { dictionary, store, .. } = running?;
+                dictionary::id(dictionary, store, arguments).await
+            }
+            Topic::DictionaryStore => {
+                let Components { dictionary, store, .. } = running?;
+                dictionary_check::store(dictionary, store, arguments).await
+            }
+            Topic::Doctor => Ok(doctor::run_checks(config, &cluster.membership, *has_sandbox, running).await),
+            Topic::Events => log::events(events, config.node_id, arguments),
+            Topic::Logs => log::lines(arguments),
+            Topic::Metrics => Ok(Value::String(metrics.encode().map_err(|error| error.to_string())?)),
+            Topic::Settings => Ok(log::settings(config)),
+            Topic::Wal => Ok(wal::status(&running?.pipeline).await),
+        }
+    }
+
+    /// Why the node is not ready. Empty if it is.
+    pub(crate) async fn problems(&self) -> Vec<String> {
+        status::problems(&self.lifecycle, self.components.get()).await
+    }
+
+    pub(crate) async fn status(&self) -> status::Status {
+        status::status(&self.lifecycle, &self.cluster.view(), self.components.get()).await
+    }
+
+    /// The agents that this node knows.
+    pub(crate) async fn agents(&self) -> Result<Vec<status::Agent>, String> {
+        status::agents(&self.components.get().ok_or("the node is starting")?.controller).await
+    }
+
+    /// Local input for a drain plan; `None` until startup is complete.
+    pub(crate) async fn drain_status(&self) -> Option<LocalStatus> {
+        Some(status::for_drain(self.components.get()?).await)
     }
 }
 
@@ -209,11 +289,11 @@ fn unresponsive_nodes(responses: &[NodeResponse]) -> Vec<Value> {
 
 /// The responses of all nodes, or of one if the `server` argument is set.
 pub(crate) async fn query_cluster(
-    node_state: &NodeHandle,
+    diagnostics: &Diagnostics,
     topic: Topic,
     arguments: &Arguments,
 ) -> InspectResult {
-    let mut responses = gather(node_state, topic, arguments).await?;
+    let mut responses = gather(diagnostics, topic, arguments).await?;
     if topic == Topic::Doctor {
         responses.iter_mut().for_each(doctor::fail_if_unresponsive);
     }
@@ -223,11 +303,11 @@ pub(crate) async fn query_cluster(
 
 /// Queries this node and all others. The result is sorted by node ID.
 async fn gather(
-    node_state: &NodeHandle,
+    diagnostics: &Diagnostics,
     topic: Topic,
     arguments: &Arguments,
 ) -> Result<Vec<NodeResponse>, InspectError> {
-    let view = node_state.membership().view().borrow().clone();
+    let view = diagnostics.cluster.view();
     let wanted = arguments.get("node");
     let is_wanted = |member: &&Member| {
         wanted.is_none_or(|node| member.metadata.name == node || member.node_id.to_string() == node)
@@ -245,7 +325,7 @@ async fn gather(
     }
     let requests = members.into_iter().map(async |member| {
         let answer = if member.node_id == view.own {
-            let answering = tokio::time::timeout(RESPONSE_TIMEOUT, answer(node_state, topic, arguments));
+            let answering = tokio::time::timeout(RESPONSE_TIMEOUT, diagnostics.answer(topic, arguments));
             let late = || format!("timed out after {} s", RESPONSE_TIMEOUT.as_secs());
             match answering.await {
                 Ok(Ok(answer)) => Ok(answer),
@@ -255,7 +335,7 @@ async fn gather(
                 Err(_) => Err(late()),
             }
         } else {
-            query_member(node_state, member, topic, arguments).await
+            query_member(&diagnostics.cluster, member, topic, arguments).await
         };
         let Member { node_id, live, metadata, .. } = member;
         Ok(NodeResponse { node_id: *node_id, name: metadata.name.clone(), is_live: *live, answer })
@@ -265,7 +345,7 @@ async fn gather(
 
 /// Queries another node.
 async fn query_member(
-    node_state: &NodeHandle,
+    cluster: &ClusterClient,
     member: &Member,
     topic: Topic,
     arguments: &Arguments,
@@ -274,7 +354,7 @@ async fn query_member(
         return Err("it is dead: no recent heartbeat".to_owned());
     }
     let address = member.metadata.grpc.ok_or("it has not advertised a gRPC address")?;
-    let peers = &node_state.started()?.peers;
+    let peers = cluster.peers.require()?;
     peers.inspect(address, topic.name(), &arguments.0, RESPONSE_TIMEOUT).await
 }
 
@@ -284,13 +364,6 @@ async fn query_store(store: &Store, sql: &str) -> Result<Vec<Vec<String>>, Strin
         Ok(rows) => rows.map_err(|error| error.to_string()),
         Err(_) => Err(format!("the ClickHouse query timed out after {} s", STORE_TIMEOUT.as_secs())),
     }
-}
-
-/// A node's display name.
-fn node_name(node_state: &NodeHandle, node: NodeId) -> String {
-    let view = node_state.membership().view().borrow().clone();
-    view.member(node.get())
-        .map_or_else(|| format!("node {}", node.get()), |member| member.metadata.name.clone())
 }
 
 #[cfg(test)]

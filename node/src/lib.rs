@@ -1,9 +1,14 @@
 //! The node process: configuration, sockets, startup and shutdown, and the CLI that talks to a node.
 //!
 //! It connects the actors in `metaflow-actors` to the outside world: agents use gRPC, and users and
-//! dashboards use HTTP. It contains no data processing logic. Suggested reading order: `cli` dispatches
-//! subcommands, `server` starts and stops everything, `grpc` and `http` are the servers, and `ctl` is the
-//! client.
+//! dashboards use HTTP. It contains no data processing logic. Each module imports only those after it:
+//!
+//! - `cli` dispatches subcommands and is the HTTP API's client.
+//! - `server` starts and stops everything, and hands each consumer the components that it needs.
+//! - `api` has the gRPC and HTTP servers.
+//! - `diagnostics` inspects this node and gathers the results of the others.
+//! - `cluster` has membership, placement and the calls between nodes.
+//! - `auth`, `telemetry`, `config`, `lifecycle` and `clock` are the foundation.
 
 mod api;
 mod auth;
@@ -12,7 +17,9 @@ mod clock;
 pub mod cluster;
 pub mod config;
 mod diagnostics;
+mod lifecycle;
 mod server;
 mod telemetry;
 
-pub use server::in_process::{Environment, Route};
+pub use cluster::peers::Route;
+pub use server::in_process::Environment;

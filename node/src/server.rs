@@ -9,22 +9,18 @@
 //! embedded engine last. Nothing depends on a clean shutdown: kill -9 at any time loses no acknowledged row.
 
 mod actor_metrics;
-mod agent_placement;
-pub(crate) mod allocator;
 mod change_events;
 mod credentials;
 mod data_dir;
-mod drain;
 pub(crate) mod engine;
-mod handle;
 pub(crate) mod in_process;
 mod load;
-mod loss_counts;
 pub(crate) mod open_files;
 mod pipeline;
 mod resources;
 mod signals;
 mod start;
+mod wiring;
 
 use std::{net::SocketAddr, sync::Arc, time::Duration};
 
@@ -38,20 +34,19 @@ use tokio_util::sync::CancellationToken;
 
 use crate::Environment;
 use crate::api::connections::ListenerSettings;
-use crate::api::grpc::Secret;
 use crate::api::http;
+use crate::auth::cluster_secret::Secret;
 use crate::auth::tokens::SharedTokens;
-use crate::cluster::membership::{self, Membership, State};
+use crate::cluster::membership::{self, Membership, NodeMetadata, State, Transport};
 use crate::config::Config;
-use crate::telemetry::metrics::{Listener, Metrics, ReadFn, Reading};
+use crate::diagnostics::{NO_SANDBOX, NO_SANDBOX_ADVICE};
+use crate::telemetry::metrics::Listener;
 
-pub(crate) use agent_placement::{PlacementSnapshot, PlacementWatch};
 use credentials::Credentials;
 use data_dir::DataDir;
-pub(crate) use drain::{plan, plan_for_departed};
-pub(crate) use handle::{NodeHandle, Running};
 pub(crate) use signals::Signals;
 use start::StartedNode;
+use wiring::Wiring;
 
 /// Handing over agents and the dictionary each get this fraction (1/3) of the shutdown timeout. The rest is
 /// for rows.
@@ -77,17 +72,18 @@ pub(crate) async fn run(config: Config, environment: Environment) -> anyhow::Res
     let (http_address, grpc_address) = (http_listener.local_addr()?, grpc_listener.local_addr()?);
 
     let membership = Arc::new(join(&config, &folder, secret.clone(), grpc_address, http_address).await?);
-    let (node_state, metrics) = create_state(&config, &membership, grpc_tls.clone());
-    let watching = tokio::spawn(change_events::watch(node_state.clone()));
-    let stop_http = CancellationToken::new();
     let guard = guard(&config, tokens.clone(), http_tls.clone());
-    let services = http::Services { node_state: node_state.clone(), metrics: Arc::clone(&metrics), guard };
+    let wiring = Wiring::new(&config, &membership, guard, grpc_tls.clone());
+    wiring.record_event("starting");
+    let watching = wiring.watch_changes();
+    let stop_http = CancellationToken::new();
+    let services = wiring.http.clone();
     let scheme = if http_tls.is_some() { "https" } else { "http" };
     let door = ListenerSettings {
         listener: Listener::Http,
         tls: http_tls,
         connections_max: config.http.connections_max.get(),
-        metrics: metrics.connections(),
+        metrics: wiring.http.metrics.connections(),
     };
     let routes = http::local_routes(services.clone());
     let http = tokio::spawn(http::serve(http_listener, http::router(services), door, stop_http.clone()));
@@ -95,12 +91,11 @@ pub(crate) async fn run(config: Config, environment: Environment) -> anyhow::Res
         listener: Listener::Grpc,
         tls: grpc_tls,
         connections_max: open_files::connections(config.grpc.connections_max.get(), files),
-        metrics: metrics.connections(),
+        metrics: wiring.http.metrics.connections(),
     };
     let tokens = credentials::agent_tokens(&config, tokens);
     let server = start::GrpcServer { listener: grpc_listener, door, routes, tokens, secret };
-    let starting =
-        start::start(&config, &folder, &node_state, metrics.ingest(), &membership, server, environment.route);
+    let starting = start::start(&config, &folder, &wiring, &membership, server, environment.route);
     let started = tokio::select! {
         started = starting => started,
         signal = signals.next() => {
@@ -111,15 +106,15 @@ pub(crate) async fn run(config: Config, environment: Environment) -> anyhow::Res
     };
     let started = started?;
     membership.set_state(State::Ready);
-    let load = tokio::spawn(load::report_load(node_state.clone(), Arc::clone(&membership)));
+    let load = started.report_load(Arc::clone(&membership));
     log_ready(&config, scheme, http_address, grpc_address);
     let cause = tokio::select! {
         signal = signals.next() => signal,
-        () = node_state.drain_requested() => DRAIN,
+        () = wiring.http.lifecycle.drain_requested() => DRAIN,
     };
     tracing::info!(cause, "stopping");
     tokio::select! {
-        () = stop(cause, &config, &node_state, &membership, started, load) => {}
+        () = stop(cause, &config, &wiring, &membership, started, load) => {}
         signal = signals.next() => tracing::warn!(signal, "received a second signal; exiting immediately"),
     }
     watching.abort();
@@ -162,28 +157,19 @@ fn log_ready(config: &Config, scheme: &str, http: SocketAddr, grpc: SocketAddr) 
 async fn stop(
     cause: &str,
     config: &Config,
-    node_state: &NodeHandle,
+    wiring: &Wiring,
     membership: &Membership,
     mut started: StartedNode,
     load: JoinHandle<()>,
 ) {
     let deadline = Instant::now() + config.stop_within;
-    node_state.stopping(cause);
+    wiring.http.lifecycle.set_stopping();
+    wiring.record_event(format!("stopping: {cause}"));
     membership.set_state(State::Draining);
-    if let Ok(running) = node_state.started() {
-        drain::wait_for_agents_to_leave(running, membership, config.stop_within / HAND_OVER_SHARE).await;
-        let names = running.peers.hand_over(&running.dictionary);
-        if tokio::time::timeout(config.stop_within / HAND_OVER_SHARE, names).await.is_err() {
-            tracing::warn!(
-                "timed out handing over the dictionary: other nodes only have the tag values in ClickHouse"
-            );
-        }
-    }
+    started.hand_over(membership, config.stop_within / HAND_OVER_SHARE).await;
     let is_empty = started.flush(deadline.saturating_duration_since(Instant::now())).await;
     load.abort();
-    if let Some(work) = node_state.workload() {
-        membership.set_load(work.load(0));
-    }
+    membership.set_load(started.workload().load(0));
     if is_empty {
         // Embedded ClickHouse takes a few seconds to stop, but the node's work is already done.
         membership.set_state(State::Drained);
@@ -192,34 +178,10 @@ async fn stop(
     membership.leave().await;
 }
 
-/// Reads the actors' metrics and the node certificate's expiry.
-fn readings(node_state: &NodeHandle, tls: Option<metaflow_tls::Server>) -> ReadFn {
-    let read = node_state.readings();
-    Box::new(move || {
-        let mut readings = read();
-        if let Some(tls) = &tls {
-            let help = "Expiry time of the node's certificate, in Unix seconds";
-            readings.push(Reading::gauge(
-                "tls_certificate_end_seconds",
-                help,
-                tls.certificate_expiry() as f64,
-            ));
-        }
-        readings
-    })
-}
-
-/// Creates the node state shared with the APIs, and its metrics.
-fn create_state(
-    config: &Config,
-    membership: &Arc<Membership>,
-    tls: Option<metaflow_tls::Server>,
-) -> (NodeHandle, Arc<Metrics>) {
-    let node_state = NodeHandle::new(config.clone(), Arc::clone(membership));
-    let metrics = Arc::new(Metrics::new(readings(&node_state, tls)));
-    node_state.metrics(Arc::clone(&metrics));
-    node_state.record_event("starting");
-    (node_state, metrics)
+pub(crate) fn warn_without_sandbox() {
+    if !engine::sandbox::is_supported() {
+        tracing::warn!(advice = NO_SANDBOX_ADVICE, "{NO_SANDBOX}");
+    }
 }
 
 /// Joins the cluster in the starting state.
@@ -234,14 +196,20 @@ async fn join(
     let member = membership::Config {
         cluster: cluster.name.clone(),
         node_id: config.node_id,
-        metadata: cluster.node_metadata(config.node_id, grpc, http),
+        metadata: NodeMetadata::from_config(cluster, config.node_id, grpc, http),
         seeds: cluster.seeds.clone(),
         interval: cluster.gossip_interval,
         phi_threshold: cluster.phi_threshold,
         generation_file: folder.gossip_generation(),
     };
-    let membership = Membership::start(member, cluster.transport(secret)).await?;
-    Ok(membership)
+    let transport = match secret {
+        Some(secret) if cluster.is_multi_node() => {
+            Transport::Udp { listen: cluster.listen, advertise: cluster.advertise, secret }
+        }
+        // The configuration is invalid if it has seeds and no secret.
+        _ => Transport::Standalone,
+    };
+    Membership::start(member, transport).await
 }
 
 fn bind(setting: &str, address: SocketAddr) -> anyhow::Result<TcpListener> {

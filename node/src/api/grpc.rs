@@ -12,8 +12,6 @@ mod ingest;
 mod message_memory;
 pub(crate) mod nodes;
 mod proofs;
-mod secret;
-mod sessions;
 mod stalled;
 mod sync;
 
@@ -36,16 +34,16 @@ use tokio_util::{sync::CancellationToken, task::AbortOnDropHandle};
 use tonic::{Request, Response, Status, Streaming, service::Routes};
 
 use crate::api::connections::ListenerSettings;
+use crate::auth::cluster_secret::Secret;
 use crate::auth::tokens::{AuthError, Grant, Scope, SharedTokens};
+use crate::cluster::agent_sessions::Sessions;
 use crate::cluster::fleet::Fleet;
-use crate::server::PlacementWatch;
+use crate::cluster::placement::PlacementWatch;
 use crate::telemetry::metrics::Ingest;
 use caller::Caller;
 pub(crate) use ingest::Streams;
 use message_memory::{Gated, MessagePermit};
 pub(crate) use proofs::Proofs;
-pub(crate) use secret::{FromNode, Purpose, Secret};
-pub(crate) use sessions::{AgentSample, Churn, Sessions};
 
 /// State shared by all agent streams.
 pub(crate) struct AgentContext {

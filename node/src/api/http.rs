@@ -19,6 +19,7 @@ mod observe;
 mod overview;
 mod profile;
 mod response_budget;
+mod state;
 mod tags;
 mod trace;
 mod ui;
@@ -35,31 +36,24 @@ use axum::{
 };
 use metaflow_actors::runtime::memory::Budget;
 
-use crate::server::NodeHandle;
+use crate::diagnostics::Diagnostics;
 use crate::telemetry::metrics::Metrics;
 
 pub(crate) use authorization::Authorizer;
 pub(crate) use connection::serve;
 pub(crate) use cross_site::AllowedHosts;
 pub(crate) use forward::{HEADER as MEMBER_HEADER, handle_forwarded};
+pub(crate) use state::Services;
 
 /// Queries are limited to 64 KiB, and form encoding can triple that.
 const BODY_BYTES_MAX: usize = 3 * metaflow_query::QUERY_BYTES_MAX + 4096;
 /// Timeout for a client to send its announced request.
 const RECEIVE_TIMEOUT: Duration = Duration::from_secs(10);
 
-/// State shared by all handlers.
-#[derive(Clone)]
-pub(crate) struct Services {
-    pub(crate) node_state: NodeHandle,
-    pub(crate) metrics: Arc<Metrics>,
-    pub(crate) guard: Authorizer,
-}
-
 /// All routes, with authorization.
 pub(crate) fn router(services: Services) -> Router {
     local_routes(services.clone())
-        .layer(middleware::from_fn_with_state(services.clone(), forward::to_member))
+        .layer(middleware::from_fn_with_state(services.cluster.clone(), forward::to_member))
         .layer(middleware::from_fn_with_state(
             Budget::new(response_budget::BYTES_MAX),
             response_budget::limit_memory,
@@ -102,17 +96,17 @@ async fn not_found() -> Response {
     (StatusCode::NOT_FOUND, text).into_response()
 }
 
-async fn ready(State(services): State<Services>) -> Response {
-    let health = services.node_state.health().await;
-    if health.is_ready() {
+async fn ready(State(diagnostics): State<Arc<Diagnostics>>) -> Response {
+    let problems = diagnostics.problems().await;
+    if problems.is_empty() {
         return "ready\n".into_response();
     }
-    let reasons = health.problems.join("\n");
+    let reasons = problems.join("\n");
     (StatusCode::SERVICE_UNAVAILABLE, format!("not ready\n{reasons}\n")).into_response()
 }
 
-async fn metrics(State(services): State<Services>) -> Response {
-    match services.metrics.encode() {
+async fn metrics(State(metrics): State<Arc<Metrics>>) -> Response {
+    match metrics.encode() {
         Ok(text) => {
             let content_type = "application/openmetrics-text; version=1.0.0; charset=utf-8";
             ([(header::CONTENT_TYPE, content_type)], text).into_response()

@@ -11,7 +11,7 @@ use metaflow_actors::store::embedded;
 use tokio_util::sync::CancellationToken;
 
 use crate::cli::ctl;
-use crate::server::Signals;
+use crate::server::{Signals, warn_without_sandbox};
 
 #[derive(Debug, clap::Args)]
 pub(crate) struct Arguments {
@@ -44,18 +44,6 @@ pub(crate) async fn run(Arguments { data, port, library }: Arguments) -> anyhow:
     signals.next().await;
     engine.stop().await;
     Ok(())
-}
-
-/// What it means that the embedded engine runs without its sandbox.
-pub(crate) const NO_SANDBOX: &str = "Landlock is not available, so anyone with a password of the embedded \
-    ClickHouse can read files and run programs as this user";
-pub(crate) const NO_SANDBOX_ADVICE: &str =
-    "use Linux 5.19 or later with Landlock enabled (lsm=landlock,...), and allow its system calls";
-
-pub(crate) fn warn_without_sandbox() {
-    if !crate::server::engine::sandbox::is_supported() {
-        tracing::warn!(advice = NO_SANDBOX_ADVICE, "{NO_SANDBOX}");
-    }
 }
 
 /// The `server.toml` snippet for nodes that use this server.

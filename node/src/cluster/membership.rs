@@ -48,7 +48,7 @@ use tokio::{
 };
 use tokio_util::sync::CancellationToken;
 
-use crate::api::grpc::Secret;
+use crate::auth::cluster_secret::Secret;
 use crate::clock;
 use crate::telemetry::metrics::Reading;
 use gossip::{Wire, lock};

@@ -33,9 +33,8 @@ use tonic::{
     transport::{Channel, Endpoint},
 };
 
-use crate::api::grpc::Secret;
-use crate::server::{PlacementSnapshot, PlacementWatch};
-use crate::{Environment, Route};
+use crate::auth::cluster_secret::Secret;
+use crate::cluster::placement::{PlacementSnapshot, PlacementWatch};
 use connector::Connector;
 
 /// Time for an owner to answer; labelling waits for it.
@@ -67,6 +66,9 @@ const GLANCE_AGAIN: Duration = Duration::from_millis(200);
 pub(crate) type Way = Channel;
 pub(crate) type Client = NodeServiceClient<Way>;
 type FleetClient = FleetServiceClient<Way>;
+
+/// Maps a node's advertised address to the address to actually connect to.
+pub type Route = Arc<dyn Fn(SocketAddr) -> SocketAddr + Send + Sync>;
 
 /// The other nodes; clones share connections.
 #[derive(Clone)]
@@ -100,13 +102,18 @@ impl Peers {
             guides,
             secret,
             tls,
-            route: Environment::default().route,
+            route: Arc::new(|address| address),
             runtime: tokio::runtime::Handle::current(),
             ask_within: ASK_WITHIN,
             links: Mutex::default(),
             silent: Mutex::default(),
         };
         Self { inner: Arc::new(inner) }
+    }
+
+    /// The current placement.
+    pub(crate) fn placement(&self) -> Arc<PlacementSnapshot> {
+        Arc::clone(&self.inner.guides.borrow())
     }
 
     /// The same over other ways; to be called before the first use.

@@ -3,16 +3,19 @@
 use std::{net::SocketAddr, path::PathBuf, time::Duration};
 
 use anyhow::ensure;
+use metaflow_actors::metadata::placement::view::WEIGHT_MAX;
 use serde::Deserialize;
 
 use super::loopback;
-use crate::api::grpc::Secret;
-use crate::cluster::membership::member::{LABEL_BYTES_MAX, WEIGHTS, is_label};
-use crate::cluster::membership::{NodeMetadata, Transport};
 
 /// Valid gossip intervals. Shorter ones are too expensive, and longer ones detect failures too late.
 const INTERVALS: std::ops::RangeInclusive<Duration> = Duration::from_millis(50)..=Duration::from_secs(10);
 const SEEDS_MAX: usize = 64;
+/// Maximum length of a node's name, zone or region.
+pub(crate) const LABEL_BYTES_MAX: usize = 64;
+
+/// Valid relative weights.
+pub(crate) const WEIGHTS: std::ops::RangeInclusive<u8> = 1..=WEIGHT_MAX;
 
 /// The cluster that this node belongs to.
 #[derive(Debug, Clone, PartialEq, Deserialize)]
@@ -114,40 +117,13 @@ impl Cluster {
         Ok(())
     }
 
-    /// The gossip transport.
-    pub(crate) fn transport(&self, secret: Option<Secret>) -> Transport {
-        match secret {
-            Some(secret) if self.is_multi_node() => {
-                Transport::Udp { listen: self.listen, advertise: self.advertise, secret }
-            }
-            // The configuration is invalid if it has seeds and no secret.
-            _ => Transport::Standalone,
-        }
-    }
-
     /// This node's display name.
     pub(crate) fn display_name(&self, node_id: u16) -> String {
         self.node_name.clone().unwrap_or_else(|| format!("n{node_id}"))
     }
+}
 
-    /// The metadata that this node advertises. `grpc` and `http` are its listen addresses.
-    pub(crate) fn node_metadata(&self, node_id: u16, grpc: SocketAddr, http: SocketAddr) -> NodeMetadata {
-        let ip = self.advertise.unwrap_or(self.listen).ip();
-        // For a wildcard listen address, advertise the gossip socket's IP.
-        let advertised = |address: SocketAddr| {
-            let ip = if address.ip().is_unspecified() { ip } else { address.ip() };
-            Some(SocketAddr::new(ip, address.port()))
-        };
-        NodeMetadata {
-            name: self.display_name(node_id),
-            zone: self.zone.clone(),
-            region: self.region.clone(),
-            weight: self.weight,
-            grpc: advertised(grpc),
-            http: advertised(http),
-            protocol: (metaflow_wire::PROTOCOL_VERSION_OLDEST, metaflow_wire::PROTOCOL_VERSION),
-            version: env!("CARGO_PKG_VERSION").to_owned(),
-            ..NodeMetadata::default()
-        }
-    }
+/// Whether a name is safe to use in tables, metric labels and log lines.
+pub(crate) fn is_label(text: &str) -> bool {
+    text.len() <= LABEL_BYTES_MAX && text.chars().all(|c| c.is_alphanumeric() || "._-+:/".contains(c))
 }

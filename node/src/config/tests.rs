@@ -1,6 +1,7 @@
 //! Configuration tests: the sample file matches the defaults, and errors for unsafe values name the key.
 
 use super::*;
+use crate::cluster::membership::NodeMetadata;
 
 const SAMPLE: &str = include_str!("../../../deploy/node.toml");
 
@@ -85,7 +86,7 @@ fn errors_name_the_unknown_or_unsafe_key() {
 fn wildcard_listener_advertises_the_gossip_ip() {
     let config = parse("cluster.listen = '0.0.0.0:20037'\ncluster.advertise = '10.0.0.7:20037'").unwrap();
     let (everywhere, one) = ("0.0.0.0:20035".parse().unwrap(), "10.1.1.1:20416".parse().unwrap());
-    let facts = config.cluster.node_metadata(7, everywhere, one);
+    let facts = NodeMetadata::from_config(&config.cluster, 7, everywhere, one);
     assert_eq!(facts.grpc, Some("10.0.0.7:20035".parse().unwrap()));
     assert_eq!(facts.http, Some(one));
     assert_eq!(facts.name, "n7");

@@ -2,31 +2,36 @@
 
 use std::collections::BTreeMap;
 
+use metaflow_actors::controller::Controller;
+use metaflow_actors::labeler;
 use metaflow_wire::host_machine_id;
 use serde_json::{Value, json};
 
 use super::{Arguments, InspectError, InspectResult, NodeResponse};
-use crate::server::NodeHandle;
+use crate::cluster::agent_sessions::Sessions;
 
 /// Maximum number of agents listed per name. Several hosts may share a name.
 const SAME_NAME_MAX: usize = 20;
 
 /// The agents with this ID, host name or machine ID, and their connections.
-pub(super) async fn agent(node_state: &NodeHandle, arguments: &Arguments) -> InspectResult {
+pub(super) async fn agent(
+    controller: &Controller,
+    sessions: &Sessions,
+    labeler: &labeler::Counters,
+    arguments: &Arguments,
+) -> InspectResult {
     let wanted = arguments.text("agent")?;
-    let running = node_state.started()?;
-    let agents =
-        running.controller.agents().await.map_err(|error| InspectError::Unavailable(error.to_string()))?;
+    let agents = controller.agents().await.map_err(|error| InspectError::Unavailable(error.to_string()))?;
     let id = wanted.parse::<u32>().ok();
     let found = agents.into_iter().filter(|agent| {
         let names = [&*agent.host, &agent.machine_id, host_machine_id(&agent.machine_id)];
         id.map_or_else(|| names.contains(&wanted), |id| agent.agent_id == id)
     });
-    let out_of_range = running.labeler.out_of_range.by_agent();
+    let out_of_range = labeler.out_of_range.by_agent();
     let agents: Vec<_> = found
         .take(SAME_NAME_MAX)
         .map(|agent| {
-            let session = running.sessions.get(agent.agent_id);
+            let session = sessions.get(agent.agent_id);
             let connected = session.as_ref().map(|session| session.since.elapsed().as_secs());
             let losses: serde_json::Map<_, _> =
                 agent.losses.iter().map(|(reason, rows)| (reason.clone(), (*rows).into())).collect();

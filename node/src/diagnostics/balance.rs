@@ -1,6 +1,8 @@
 //! Reports how evenly the load is distributed, and what would move if a node left or joined. It only computes
 //! placements and changes nothing.
 
+use std::sync::Arc;
+
 use metaflow_actors::metadata::dictionary::NodeId;
 use metaflow_actors::metadata::placement::view::WEIGHT_MAX;
 use metaflow_actors::metadata::placement::{
@@ -10,7 +12,6 @@ use serde::Serialize;
 
 use super::{Arguments, InspectError, InspectResult};
 use crate::cluster::membership;
-use crate::server::NodeHandle;
 
 /// The change to simulate.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -77,8 +78,7 @@ struct Moves {
 /// The current distribution and the one after a simulated change. The `without` argument removes nodes (by
 /// name or ID). `with` adds a node of that weight in the given `zone` and `region`, which default to those of
 /// the serving node.
-pub(crate) async fn balance(node_state: &NodeHandle, arguments: &Arguments) -> InspectResult {
-    let view = node_state.membership().view().borrow().clone();
+pub(crate) async fn balance(view: Arc<membership::View>, arguments: &Arguments) -> InspectResult {
     let change = change(&view, arguments)?;
     let work = move || {
         let now = view.placement();

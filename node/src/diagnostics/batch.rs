@@ -8,10 +8,9 @@ use metaflow_schema::{TABLES, Table, tables::Partition};
 use serde_json::{Map, Value, json};
 
 use super::{
-    Arguments, InspectError, InspectResult, NodeResponse, Topic, agent, gather, query_store,
-    unresponsive_nodes,
+    Arguments, Diagnostics, InspectError, InspectResult, NodeResponse, Pipeline, Topic, agent, gather,
+    query_store, unresponsive_nodes,
 };
-use crate::server::{NodeHandle, Running};
 
 /// Parses the `agent` and `seq` arguments. `seq` is a number, or `GENERATION:COUNTER` in the agent's spool.
 fn batch_id(arguments: &Arguments) -> Result<BatchId, InspectError> {
@@ -37,24 +36,23 @@ fn seq(arguments: &Arguments) -> Result<u64, InspectError> {
 }
 
 /// This node's view of a batch. ClickHouse is only queried if the `store` argument is set.
-pub(super) async fn batch(node_state: &NodeHandle, arguments: &Arguments) -> InspectResult {
+pub(super) async fn batch(pipeline: &Pipeline, store: &Store, arguments: &Arguments) -> InspectResult {
     let id = batch_id(arguments)?;
-    let running = node_state.started()?;
-    let found = running.ingester.find(id).await.ok_or_else(|| "the node is stopping".to_owned())?;
+    let found = pipeline.ingester.find(id).await.ok_or_else(|| "the node is stopping".to_owned())?;
     let (state, age, reason) = match found {
         BatchStatus::Unknown => ("unknown", None, None),
         BatchStatus::Logging(age) => ("logging", Some(age), None),
-        BatchStatus::Logged(age) => (stage(running, id), Some(age), None),
+        BatchStatus::Logged(age) => (stage(pipeline, id), Some(age), None),
         BatchStatus::Rejected(reason) => ("refused", None, Some(reason)),
     };
-    let table = running.writer.stages.stage(id).and_then(|stage| match stage {
+    let table = pipeline.writer.stages.stage(id).and_then(|stage| match stage {
         Stage::Labeling => None,
         Stage::Collecting(table) | Stage::Inserting(table) => {
             Some(format!("{}.{}", table.database, table.name))
         }
     });
     let (stored, store_error) = if arguments.get("store").is_some() {
-        match stored(&running.store, id).await {
+        match stored(store, id).await {
             Ok(stored) => (stored, None),
             Err(error) => (Map::new(), Some(error)),
         }
@@ -72,9 +70,9 @@ pub(super) async fn batch(node_state: &NodeHandle, arguments: &Arguments) -> Ins
 }
 
 /// The processing stage of a batch that is in the WAL.
-fn stage(running: &Running, id: BatchId) -> &'static str {
+fn stage(pipeline: &Pipeline, id: BatchId) -> &'static str {
     // Check the writer first, because the labeler may still list the batch.
-    match running.writer.stages.stage(id).or_else(|| running.labeler.stages.stage(id)) {
+    match pipeline.writer.stages.stage(id).or_else(|| pipeline.labeler.stages.stage(id)) {
         None => "logged",
         Some(Stage::Labeling) => "labelling",
         Some(Stage::Collecting(_)) => "collecting",
@@ -108,17 +106,17 @@ fn count_sql(table: &Table, BatchId { agent_id, seq }: BatchId) -> String {
 }
 
 /// Queries every node for the batch. The agent may be given by ID, host name or machine ID.
-pub(crate) async fn trace(node_state: &NodeHandle, arguments: &Arguments) -> InspectResult {
+pub(crate) async fn trace(diagnostics: &Diagnostics, arguments: &Arguments) -> InspectResult {
     let seq = seq(arguments)?;
     let wanted = arguments.text("agent")?;
-    let agents = gather(node_state, Topic::Agent, &Arguments::default().with("agent", wanted)).await?;
+    let agents = gather(diagnostics, Topic::Agent, &Arguments::default().with("agent", wanted)).await?;
     let id = BatchId { agent_id: agent::resolve_agent_id(wanted, &agents)?, seq };
     let arguments = &arguments.clone().with("agent", id.agent_id);
-    let mut responses = gather(node_state, Topic::Batch, arguments).await?;
+    let mut responses = gather(diagnostics, Topic::Batch, arguments).await?;
     // All nodes share one store, so only one needs to query it.
-    let own = responses.iter_mut().find(|response| response.node_id == node_state.config().node_id);
+    let own = responses.iter_mut().find(|response| response.node_id == diagnostics.cluster.own_id());
     if let Some(own) = own {
-        let asked = batch(node_state, &arguments.clone().with("store", "yes")).await;
+        let asked = diagnostics.answer(Topic::Batch, &arguments.clone().with("store", "yes")).await;
         own.answer = asked.map_err(|failure| failure.to_string());
     }
     let agent = latest(&agents);

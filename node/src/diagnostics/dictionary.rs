@@ -2,13 +2,13 @@
 
 use metaflow_actors::metadata::dictionary::{Dictionary, NodeId};
 use metaflow_actors::metadata::placement::partition_of;
+use metaflow_actors::store::Store;
 use metaflow_schema::{enums::Kind, tables::DICTIONARY};
 use serde_json::{Value, json};
 
 use super::{
-    Arguments, InspectError, InspectResult, Topic, gather, node_name, query_store, unresponsive_nodes,
+    Arguments, Diagnostics, InspectError, InspectResult, Topic, gather, query_store, unresponsive_nodes,
 };
-use crate::server::NodeHandle;
 
 /// Once this share of an ID range is used, the operator should plan a new node ID.
 const WARN_SHARE: f64 = 0.5;
@@ -23,8 +23,7 @@ pub(super) fn kind(arguments: &Arguments) -> Result<Kind, InspectError> {
 }
 
 /// Number of tag values by kind.
-pub(super) fn stats(node_state: &NodeHandle) -> InspectResult {
-    let dictionary = &node_state.started()?.dictionary;
+pub(super) fn stats(dictionary: &Dictionary) -> Value {
     let kinds: Vec<Value> = dictionary
         .stats()
         .into_iter()
@@ -40,17 +39,17 @@ pub(super) fn stats(node_state: &NodeHandle) -> InspectResult {
             })
         })
         .collect();
-    Ok(json!({
+    json!({
         "kinds": kinds,
         "pending": dictionary.pending(),
         "conflicts": dictionary.conflicts(),
-    }))
+    })
 }
 
 /// This node's IDs for a tag value, the canonical one first.
-pub(super) async fn name(node_state: &NodeHandle, arguments: &Arguments) -> InspectResult {
+pub(super) async fn name(dictionary: &Dictionary, arguments: &Arguments) -> InspectResult {
     let (kind, name) = (kind(arguments)?, arguments.text("name")?.to_owned());
-    let dictionary = node_state.started()?.dictionary.clone();
+    let dictionary = dictionary.clone();
     let ids = blocking(move || dictionary.ids_of(kind, &name).map_err(|error| error.to_string())).await?;
     let ids: Vec<Value> = ids
         .into_iter()
@@ -62,17 +61,16 @@ pub(super) async fn name(node_state: &NodeHandle, arguments: &Arguments) -> Insp
 }
 
 /// An ID's tag value on this node and in ClickHouse.
-pub(super) async fn id(node_state: &NodeHandle, arguments: &Arguments) -> InspectResult {
+pub(super) async fn id(dictionary: &Dictionary, store: &Store, arguments: &Arguments) -> InspectResult {
     let (kind, id) = (kind(arguments)?, arguments.number("id", 0_u32)?);
-    let running = node_state.started()?;
-    let dictionary = running.dictionary.clone();
-    let name = blocking(move || dictionary.resolve(kind, id).map_err(|error| error.to_string())).await?;
-    let canonical = name.as_ref().and_then(|name| running.dictionary.lookup(kind, name));
+    let resolver = dictionary.clone();
+    let name = blocking(move || resolver.resolve(kind, id).map_err(|error| error.to_string())).await?;
+    let canonical = name.as_ref().and_then(|name| dictionary.lookup(kind, name));
     let sql = format!(
         "SELECT DISTINCT hex(name) FROM {}.`{}` WHERE kind = {} AND id = {id} LIMIT 10",
         DICTIONARY.database, DICTIONARY.name, kind as u8
     );
-    let stored = query_store(&running.store, &sql)
+    let stored = query_store(store, &sql)
         .await
         .map(|rows| rows.iter().filter_map(|row| from_hex(row.first()?)).collect::<Vec<String>>());
     let (stored, store_error) = match stored {
@@ -83,19 +81,19 @@ pub(super) async fn id(node_state: &NodeHandle, arguments: &Arguments) -> Inspec
 }
 
 /// A tag value's partition, the nodes that hold it, and each node's IDs for it.
-pub(crate) async fn lookup(node_state: &NodeHandle, arguments: &Arguments) -> InspectResult {
+pub(crate) async fn lookup(diagnostics: &Diagnostics, arguments: &Arguments) -> InspectResult {
     let (kind, name) = (kind(arguments)?, arguments.text("name")?);
     let partition = Dictionary::partition(kind, name);
-    let guide = node_state.started()?.placements.borrow().clone();
+    let guide = diagnostics.cluster.peers.require()?.placement();
     let owners = guide.placement().map(|placement| placement.owners(partition));
-    let own = NodeId::new(node_state.config().node_id);
+    let own = NodeId::new(diagnostics.cluster.own_id());
     let owner = owners.map_or(own, |owners| owners.owner());
     let replicas: Vec<String> = owners
         .into_iter()
         .flat_map(|owners| owners.replicas())
-        .map(|node| node_name(node_state, node))
+        .map(|node| diagnostics.cluster.node_name(node))
         .collect();
-    let responses = gather(node_state, Topic::DictionaryName, arguments).await?;
+    let responses = gather(diagnostics, Topic::DictionaryName, arguments).await?;
     let mut canonical: Option<u64> = None;
     let nodes: Vec<Value> = responses
         .iter()
@@ -112,7 +110,7 @@ pub(crate) async fn lookup(node_state: &NodeHandle, arguments: &Arguments) -> In
         "kind": kind.name(),
         "name": name,
         "partition": partition.get(),
-        "owner": owner.map(|owner| node_name(node_state, owner)),
+        "owner": owner.map(|owner| diagnostics.cluster.node_name(owner)),
         "replicas": replicas,
         "canonical_id": canonical,
         "nodes": nodes,
@@ -121,11 +119,11 @@ pub(crate) async fn lookup(node_state: &NodeHandle, arguments: &Arguments) -> In
 }
 
 /// The node that allocated an ID, and its tag value on every node and in ClickHouse.
-pub(crate) async fn resolve(node_state: &NodeHandle, arguments: &Arguments) -> InspectResult {
+pub(crate) async fn resolve(diagnostics: &Diagnostics, arguments: &Arguments) -> InspectResult {
     let kind = kind(arguments)?;
     arguments.text("id")?;
     let id = arguments.number("id", 0_u32)?;
-    let responses = gather(node_state, Topic::DictionaryId, arguments).await?;
+    let responses = gather(diagnostics, Topic::DictionaryId, arguments).await?;
     let mut names: Vec<String> = Vec::new();
     let nodes: Vec<Value> = responses
         .iter()
@@ -151,7 +149,7 @@ pub(crate) async fn resolve(node_state: &NodeHandle, arguments: &Arguments) -> I
     Ok(json!({
         "kind": kind.name(),
         "id": id,
-        "given_by": NodeId::of(id).map(|node| node_name(node_state, node)),
+        "given_by": NodeId::of(id).map(|node| diagnostics.cluster.node_name(node)),
         "names": names,
         "partition": partition,
         "nodes": nodes,

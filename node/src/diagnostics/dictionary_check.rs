@@ -11,7 +11,7 @@
 
 use std::collections::{BTreeMap, HashMap};
 
-use metaflow_actors::metadata::dictionary::{Digest, NodeId};
+use metaflow_actors::metadata::dictionary::{Dictionary, Digest, NodeId};
 use metaflow_actors::metadata::placement::{PARTITIONS, PartitionId};
 use metaflow_actors::store::Store;
 use metaflow_schema::{
@@ -23,11 +23,11 @@ use serde::Serialize;
 use serde_json::{Value, json};
 
 use super::{
-    Arguments, InspectError, InspectResult, Topic,
+    Arguments, Diagnostics, InspectError, InspectResult, Topic,
     dictionary::{blocking, from_hex},
-    gather, node_name, unresponsive_nodes,
+    gather, unresponsive_nodes,
 };
-use crate::server::{NodeHandle, PlacementSnapshot};
+use crate::cluster::placement::PlacementSnapshot;
 
 /// Number of entries compared per step, a few megabytes in total.
 const PAGE_ENTRIES: usize = 20_000;
@@ -38,15 +38,14 @@ const HOURS_MAX: u32 = 24 * 30;
 const LISTED_MAX: usize = 10;
 
 /// Each partition's digest: the entry count and a hexadecimal hash.
-pub(super) fn digests(node_state: &NodeHandle) -> InspectResult {
-    let dictionary = &node_state.started()?.dictionary;
+pub(super) fn digests(dictionary: &Dictionary) -> Value {
     let digests: Vec<_> = PartitionId::all()
         .map(|partition| {
             let Digest { entries, hash } = dictionary.digest(partition);
             (entries, format!("{hash:016x}"))
         })
         .collect();
-    Ok(json!({ "partitions": digests }))
+    json!({ "partitions": digests })
 }
 
 /// Findings of one kind.
@@ -117,16 +116,15 @@ impl Comparison {
 }
 
 /// Compares this node's dictionary with ClickHouse, and checks the IDs in recent rows.
-pub(super) async fn store(node_state: &NodeHandle, arguments: &Arguments) -> InspectResult {
+pub(super) async fn store(dictionary: &Dictionary, store: &Store, arguments: &Arguments) -> InspectResult {
     let hours = arguments.number("hours", HOURS_DEFAULT)?;
     if !(1..=HOURS_MAX).contains(&hours) {
         return Err(InspectError::Invalid(format!("hours = {hours}: must be 1 to {HOURS_MAX}")));
     }
-    let running = node_state.started()?;
     let mut compared = Comparison::default();
     let mut after = (0, 0);
     loop {
-        let dictionary = running.dictionary.clone();
+        let dictionary = dictionary.clone();
         let entries = blocking(move || {
             dictionary.entries_after(after, PAGE_ENTRIES).map_err(|error| error.to_string())
         })
@@ -135,17 +133,17 @@ pub(super) async fn store(node_state: &NodeHandle, arguments: &Arguments) -> Ins
             Some((entry, _)) if entries.len() == PAGE_ENTRIES => (entry.kind as u8, entry.id),
             _ => (u8::MAX, u32::MAX),
         };
-        compared.page(&entries, rows(&running.store, after, upto).await?);
+        compared.page(&entries, rows(store, after, upto).await?);
         if upto == (u8::MAX, u32::MAX) {
             break;
         }
         after = upto;
     }
-    let unresolved = unresolved(&running.store, hours).await?;
+    let unresolved = unresolved(store, hours).await?;
     let is_fine = compared.two_names.count == 0 && compared.missing.count == 0 && unresolved.count == 0;
     Ok(json!({
-        "is_fine": is_fine && running.dictionary.conflicts() == 0,
-        "conflicts": running.dictionary.conflicts(),
+        "is_fine": is_fine && dictionary.conflicts() == 0,
+        "conflicts": dictionary.conflicts(),
         "compared": compared,
         "hours": hours,
         "unresolved": unresolved,
@@ -202,7 +200,7 @@ async fn unresolved(store: &Store, hours: u32) -> Result<Findings, InspectError>
 /// A query for the IDs in all dictionary-encoded columns that the dictionary does not contain.
 fn unresolved_sql(table: &Table, hours: u32) -> Option<String> {
     let seconds = u64::from(hours) * 3600;
-    let node_state: Vec<String> = table
+    let selects: Vec<String> = table
         .columns()
         .iter()
         .filter_map(|column| match column.role {
@@ -215,21 +213,21 @@ fn unresolved_sql(table: &Table, hours: u32) -> Option<String> {
         })
         .collect();
     let (database, dictionary) = (DICTIONARY.database, DICTIONARY.name);
-    (!node_state.is_empty()).then(|| {
+    (!selects.is_empty()).then(|| {
         format!(
             "SELECT DISTINCT kind, id FROM ({}) WHERE id != 0 AND (kind, id) NOT IN (SELECT kind, id FROM \
              {database}.`{dictionary}`) \
              ORDER BY kind, id LIMIT 1000",
-            node_state.join(" UNION ALL ")
+            selects.join(" UNION ALL ")
         )
     })
 }
 
 /// Compares all nodes with each other and with ClickHouse.
-pub(crate) async fn verify(node_state: &NodeHandle, arguments: &Arguments) -> InspectResult {
-    let digests = gather(node_state, Topic::DictionaryDigests, &Arguments::default()).await?;
-    let stores = gather(node_state, Topic::DictionaryStore, arguments).await?;
-    let guide = node_state.started()?.placements.borrow().clone();
+pub(crate) async fn verify(diagnostics: &Diagnostics, arguments: &Arguments) -> InspectResult {
+    let digests = gather(diagnostics, Topic::DictionaryDigests, &Arguments::default()).await?;
+    let stores = gather(diagnostics, Topic::DictionaryStore, arguments).await?;
+    let guide = diagnostics.cluster.peers.require()?.placement();
     let known: BTreeMap<u16, Vec<Value>> = digests
         .iter()
         .filter_map(|response| {
@@ -237,7 +235,7 @@ pub(crate) async fn verify(node_state: &NodeHandle, arguments: &Arguments) -> In
             Some((response.node_id, partitions))
         })
         .collect();
-    let differing = differing(&guide, &known, |node| node_name(node_state, node));
+    let differing = differing(&guide, &known, |node| diagnostics.cluster.node_name(node));
     let mut nodes = Vec::new();
     let mut is_fine = differing.count == 0;
     for response in &stores {

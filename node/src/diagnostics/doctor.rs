@@ -14,8 +14,15 @@ mod timestamps;
 use serde::Serialize;
 use serde_json::{Value, json};
 
-use super::{InspectResult, NodeResponse};
-use crate::server::NodeHandle;
+use super::{Components, NodeResponse};
+use crate::cluster::membership::Membership;
+use crate::config::Config;
+
+/// What it means that the embedded engine runs without its sandbox.
+pub(crate) const NO_SANDBOX: &str = "Landlock is not available, so anyone with a password of the embedded \
+    ClickHouse can read files and run programs as this user";
+pub(crate) const NO_SANDBOX_ADVICE: &str =
+    "use Linux 5.19 or later with Landlock enabled (lsm=landlock,...), and allow its system calls";
 
 /// The outcome of a check.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize)]
@@ -52,22 +59,31 @@ impl Check {
     }
 }
 
-/// Runs all checks.
-pub(super) async fn run_checks(node_state: &NodeHandle) -> InspectResult {
-    let mut checks = network::sockets(node_state).await;
-    checks.extend(network::gossip(node_state));
-    checks.extend(network::peers(node_state));
-    checks.extend(host::disk(node_state).await);
-    checks.push(host::files(node_state));
-    checks.extend(host::certificates(node_state));
-    checks.extend(store::store(node_state).await);
-    checks.extend(store::state(node_state));
-    checks.extend(timestamps::refused_rows(node_state).await);
-    checks.extend(agents::machine_ids(node_state).await);
-    checks.extend(agents::faults(node_state).await);
-    checks.extend(agents::spools(node_state).await);
-    checks.extend(agents::sources(node_state).await.unwrap_or_default());
-    Ok(findings(&checks))
+/// Runs all checks. Until startup is complete, `running` names the current stage.
+pub(super) async fn run_checks(
+    config: &Config,
+    membership: &Membership,
+    has_sandbox: bool,
+    running: Result<&Components, String>,
+) -> Value {
+    let mut checks = network::sockets(membership).await;
+    checks.extend(network::gossip(&config.cluster, membership));
+    checks.extend(network::peers(membership));
+    checks.extend(host::disk(config).await);
+    checks.push(host::files(config));
+    checks.extend(host::certificates(config));
+    checks.extend(
+        store::store(&config.store, has_sandbox, running.clone().map(|running| &running.store)).await,
+    );
+    if let Ok(Components { controller, dictionary, pipeline, fleet, .. }) = running {
+        checks.extend(store::state(&pipeline.ingester, dictionary));
+        checks.push(timestamps::refused_rows(&pipeline.labeler, controller).await);
+        checks.extend(agents::machine_ids(fleet).await);
+        checks.extend(agents::faults(controller).await);
+        checks.extend(agents::spools(controller).await);
+        checks.extend(agents::sources(controller).await.unwrap_or_default());
+    }
+    findings(&checks)
 }
 
 /// Converts a node's missing response to a failed check.

@@ -3,7 +3,7 @@
 use serde_json::{Value, json};
 
 use super::{Arguments, InspectError, InspectResult};
-use crate::server::NodeHandle;
+use crate::config::Config;
 use crate::telemetry::{events, logging};
 
 /// Maximum number of events per response.
@@ -12,7 +12,7 @@ const LINES_MAX: usize = 2_000;
 
 /// The most recent events. `after` is a cursor: the previous response's `next`, with an event number for each
 /// node, such as `1:17,2:55`.
-pub(super) fn events(node_state: &NodeHandle, arguments: &Arguments) -> InspectResult {
+pub(super) fn events(recent: &events::Events, own: u16, arguments: &Arguments) -> InspectResult {
     let kind = match arguments.get("kind") {
         None => None,
         Some(name) => Some(events::Kind::from_name(name).ok_or_else(|| {
@@ -21,9 +21,8 @@ pub(super) fn events(node_state: &NodeHandle, arguments: &Arguments) -> InspectR
         })?),
     };
     let events_max = arguments.number("limit", EVENTS_MAX)?.min(EVENTS_MAX);
-    let own = node_state.config().node_id;
     let after = arguments.get("after").map_or(Ok(0), |after| parse_cursor(after, own))?;
-    let (events, next) = node_state.events().after(after, kind, events_max);
+    let (events, next) = recent.after(after, kind, events_max);
     Ok(json!({ "events": events, "next": next }))
 }
 
@@ -49,12 +48,12 @@ pub(super) fn lines(arguments: &Arguments) -> InspectResult {
 
 /// The node's settings without secrets. Passwords appear as `(hidden)`, and keys and tokens only by file
 /// name.
-pub(super) fn settings(node_state: &NodeHandle) -> Value {
+pub(super) fn settings(config: &Config) -> Value {
     json!({
         "version": env!("CARGO_PKG_VERSION"),
         "disk_format": metaflow_actors::local_state::FORMAT,
         "protocol": [metaflow_wire::PROTOCOL_VERSION_OLDEST, metaflow_wire::PROTOCOL_VERSION],
-        "configuration": format!("{:#?}", node_state.config()),
+        "configuration": format!("{:#?}", config),
     })
 }
 

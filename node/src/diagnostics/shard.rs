@@ -7,9 +7,11 @@ use metaflow_actors::metadata::placement::view::State;
 use metaflow_actors::metadata::placement::{Candidate, Load, Placement, ShardId, Verdict, shard_of};
 use serde_json::{Map, Value, json};
 
-use super::{Arguments, InspectError, InspectResult, NodeResponse, Topic, agent, gather, unresponsive_nodes};
+use super::{
+    Arguments, Diagnostics, InspectError, InspectResult, NodeResponse, Topic, agent, gather,
+    unresponsive_nodes,
+};
 use crate::cluster::membership::{Member, View};
-use crate::server::NodeHandle;
 
 /// What all nodes know about an agent.
 #[derive(Debug, Default, PartialEq, Eq)]
@@ -25,13 +27,12 @@ struct AgentInfo {
 }
 
 /// Explains the placement of an agent, given by ID, host name or machine ID.
-pub(crate) async fn explain(node_state: &NodeHandle, arguments: &Arguments) -> InspectResult {
+pub(crate) async fn explain(diagnostics: &Diagnostics, arguments: &Arguments) -> InspectResult {
     let wanted = arguments.text("agent")?.to_owned();
-    let responses = gather(node_state, Topic::Agent, &Arguments::default().with("agent", &wanted)).await?;
+    let responses = gather(diagnostics, Topic::Agent, &Arguments::default().with("agent", &wanted)).await?;
     let subject = subject(&wanted, &responses)?;
-    let running = node_state.started()?;
-    let guide = running.placements.borrow().clone();
-    let view = node_state.membership().view().borrow().clone();
+    let guide = diagnostics.cluster.peers.require()?.placement();
+    let view = diagnostics.cluster.view();
     let region = if subject.region.is_empty() { guide.region().to_owned() } else { subject.region.clone() };
     let shard = shard_of(subject.agent_id);
     // A standalone node has no placement, so compute one for the explanation.

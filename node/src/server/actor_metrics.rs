@@ -1,14 +1,37 @@
 //! Reads the actors' metrics for `/metrics`.
 
+use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering::Relaxed};
 
-use metaflow_actors::{ingester, writer};
+use metaflow_actors::controller::Controller;
+use metaflow_actors::metadata::dictionary::Dictionary;
+use metaflow_actors::querier::Querier;
+use metaflow_actors::runtime::{memory::Memory, supervisor::Supervisor};
+use metaflow_actors::store::Store;
+use metaflow_actors::{ingester, labeler, writer};
 use metaflow_schema::TABLES;
 
-use super::Running;
+use crate::api::grpc::Streams;
+use crate::cluster::agent_sessions::Sessions;
 use crate::telemetry::metrics::Reading;
 
-impl Running {
+/// The components whose counters are exported.
+pub(super) struct ActorMetrics {
+    pub(super) supervisor: Supervisor,
+    pub(super) querier: Querier<Store>,
+    /// Memory limit for the whole process.
+    pub(super) memory_bytes: usize,
+    pub(super) memory: Memory,
+    pub(super) controller: Controller,
+    pub(super) dictionary: Dictionary,
+    pub(super) ingester: ingester::Ingester,
+    pub(super) labeler: Arc<labeler::Counters>,
+    pub(super) writer: Arc<writer::Metrics>,
+    pub(super) streams: Arc<Streams>,
+    pub(super) sessions: Sessions,
+}
+
+impl ActorMetrics {
     /// Appends all metrics. Readings with the same name must be adjacent.
     pub(super) fn read(&self, out: &mut Vec<Reading>) {
         let used = self.memory.used();

@@ -7,17 +7,31 @@
 
 use std::{
     collections::{BTreeMap, HashMap},
+    sync::Arc,
     time::{Duration, Instant},
 };
 
-use super::NodeHandle;
-use crate::api::grpc::{AgentSample, Churn};
-use crate::cluster::membership::View;
-use crate::telemetry::events::Kind;
+use metaflow_actors::ingester::Ingester;
+use metaflow_actors::metadata::dictionary::{Dictionary, KindStats};
+use metaflow_actors::store::Store;
+
+use crate::cluster::agent_sessions::{AgentSample, Churn, Sessions};
+use crate::cluster::membership::{Membership, View};
+use crate::lifecycle::Deferred;
+use crate::telemetry::events::{Events, Kind};
+use crate::telemetry::metrics::Metrics;
 
 const TICK: Duration = Duration::from_secs(1);
 /// Minimum time between reports of rejections for the same reason.
 const REFUSAL_REPORT_INTERVAL: Duration = Duration::from_secs(10);
+
+/// The watched components that only exist after startup.
+pub(super) struct Watched {
+    pub(super) ingester: Ingester,
+    pub(super) sessions: Sessions,
+    pub(super) dictionary: Dictionary,
+    pub(super) store: Store,
+}
 
 /// The observed state at one moment.
 #[derive(Debug, Clone, Default)]
@@ -156,16 +170,41 @@ impl Snapshot {
 }
 
 /// Watches for changes until the task is aborted.
-pub(super) async fn watch(node_state: NodeHandle) {
+pub(super) async fn watch(
+    membership: Arc<Membership>,
+    metrics: Arc<Metrics>,
+    watched: Deferred<Watched>,
+    events: Events,
+) {
     let mut detector = ChangeDetector::default();
     let mut ticks = tokio::time::interval(TICK);
     ticks.set_missed_tick_behavior(tokio::time::MissedTickBehavior::Delay);
     loop {
         ticks.tick().await;
-        let snapshot = node_state.snapshot().await;
-        for DetectedChange { kind, subject, text } in detector.step(Instant::now(), snapshot) {
-            node_state.events().record(kind, subject, text);
+        let mut snapshot = Snapshot::from_view(&membership.view().borrow());
+        snapshot.refused = metrics.refusals().counts();
+        if let Some(watched) = watched.get() {
+            watched.observe(&mut snapshot).await;
         }
+        for DetectedChange { kind, subject, text } in detector.step(Instant::now(), snapshot) {
+            events.record(kind, subject, text);
+        }
+    }
+}
+
+impl Watched {
+    async fn observe(&self, snapshot: &mut Snapshot) {
+        let wal = self.ingester.wal();
+        snapshot.wal = match () {
+            () if wal.is_failing() => WalState::Failing,
+            () if wal.available_bytes() == 0 => WalState::Full,
+            () => WalState::Open,
+        };
+        snapshot.churn = self.sessions.take_churn();
+        let kinds = self.dictionary.stats().into_iter();
+        let is_half = |stats: &KindStats| stats.used_fraction() >= 0.5;
+        snapshot.half_used = kinds.filter(is_half).map(|stats| stats.kind.name()).collect();
+        snapshot.store_responds = Some(self.store.ping().await);
     }
 }
 

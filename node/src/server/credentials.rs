@@ -6,7 +6,7 @@ use std::net::SocketAddr;
 use anyhow::Context as _;
 use metaflow_tls::Server;
 
-use crate::api::grpc;
+use crate::auth::cluster_secret::Secret;
 use crate::auth::tokens::{SharedTokens, Tokens};
 use crate::clock;
 use crate::config::{self, Config};
@@ -19,7 +19,7 @@ pub(super) struct Credentials {
     pub(super) http: Option<Server>,
     pub(super) grpc: Option<Server>,
     pub(super) tokens: Option<SharedTokens>,
-    pub(super) secret: Option<grpc::Secret>,
+    pub(super) secret: Option<Secret>,
 }
 
 impl Credentials {
@@ -29,7 +29,7 @@ impl Credentials {
         let tokens = config.http.tokens_file.clone().map(Tokens::load).transpose();
         let tokens =
             tokens.context("invalid http.tokens_file in the configuration")?.map(SharedTokens::watch);
-        let secret = config.cluster.secret_file.clone().map(grpc::Secret::load).transpose();
+        let secret = config.cluster.secret_file.clone().map(Secret::load).transpose();
         let secret = secret.context("invalid cluster.secret_file in the configuration")?;
         check_client_credentials(config)?;
         warn_if_exposed(config);

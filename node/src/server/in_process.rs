@@ -1,14 +1,12 @@
 //! Runs a node inside another program's process. Tests use this to run a whole cluster with faults injected
 //! between the nodes.
 
-use std::{net::SocketAddr, sync::Arc};
+use std::sync::Arc;
 
 use tokio_util::sync::CancellationToken;
 
+use crate::cluster::peers::Route;
 use crate::{config::Config, server};
-
-/// Maps a node's advertised address to the address to actually connect to.
-pub type Route = Arc<dyn Fn(SocketAddr) -> SocketAddr + Send + Sync>;
 
 #[derive(Clone)]
 pub struct Environment {

@@ -1,11 +1,13 @@
 //! Periodically gossips this node's load and whether it is eligible for more work.
 
+use std::sync::atomic::Ordering::Relaxed;
 use std::{collections::VecDeque, sync::Arc, time::Duration};
 
+use metaflow_actors::ingester::Ingester;
 use metaflow_actors::metadata::placement::view::is_eligible;
 use tokio::time::Instant;
 
-use super::NodeHandle;
+use crate::cluster::agent_sessions::Sessions;
 use crate::cluster::membership::{Load, Membership, View};
 
 /// Deliberately not a multiple of the gossip interval. The clock reading is published with the load and waits
@@ -18,7 +20,7 @@ const LOAD_TICKS: u64 = 5;
 const SAMPLES_MAX: usize = 60;
 
 /// Publishes load reports until the task is aborted.
-pub(super) async fn report_load(parts: NodeHandle, membership: Arc<Membership>) {
+pub(super) async fn report_load(ingester: Ingester, sessions: Sessions, membership: Arc<Membership>) {
     let mut lag = LagEstimator::default();
     let mut ticks = tokio::time::interval(TICK);
     for tick in 0_u64.. {
@@ -26,8 +28,8 @@ pub(super) async fn report_load(parts: NodeHandle, membership: Arc<Membership>) 
         let ready_for = ready_for(&membership.view().borrow(), now);
         let crashes = u32::try_from(membership.crashes()).unwrap_or(u32::MAX);
         membership.set_eligible(ready_for.is_some_and(|ready_for| is_eligible(ready_for, crashes)));
-        let work = parts.workload().filter(|_| tick.is_multiple_of(LOAD_TICKS));
-        if let Some(work) = work {
+        if tick.is_multiple_of(LOAD_TICKS) {
+            let work = Workload::measure(&ingester, &sessions);
             let store_lag_ms = u64::try_from(lag.update(now, work.accepted, work.waiting).as_millis());
             membership.set_load(work.load(store_lag_ms.unwrap_or(u64::MAX)));
         }
@@ -51,6 +53,16 @@ pub(super) struct Workload {
 }
 
 impl Workload {
+    pub(super) fn measure(ingester: &Ingester, sessions: &Sessions) -> Self {
+        let wal = ingester.wal().metrics();
+        Self {
+            agents: sessions.count(),
+            wal_bytes: wal.bytes.load(Relaxed),
+            accepted: ingester.metrics().batches_accepted.load(Relaxed),
+            waiting: wal.batches.load(Relaxed),
+        }
+    }
+
     pub(super) fn load(&self, store_lag_ms: u64) -> Load {
         Load { agents: self.agents, wal_bytes: self.wal_bytes, store_lag_ms }
     }

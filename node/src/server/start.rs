@@ -10,16 +10,20 @@ use metaflow_actors::runtime::memory::Memory;
 use metaflow_actors::store::{self, Credentials, Servers, Store, embedded};
 use tokio::{net::TcpListener, task::JoinHandle};
 
-use super::{DataDir, NodeHandle, Running, agent_placement, pipeline::Pipeline};
-use crate::Route;
+use super::pipeline::Pipeline;
+use super::{DataDir, Wiring, load};
 use crate::api::connections::ListenerSettings;
 use crate::api::grpc::{self, ShutdownPhases};
+use crate::auth::cluster_secret::Secret;
 use crate::auth::tokens::SharedTokens;
+use crate::cluster::agent_sessions::Sessions;
 use crate::cluster::fleet::Fleet;
 use crate::cluster::membership::Membership;
-use crate::cluster::peers::Peers;
+use crate::cluster::peers::{Peers, Route};
+use crate::cluster::{drain, placement};
 use crate::config::{self, Config};
-use crate::telemetry::metrics::Ingest;
+use crate::lifecycle::Lifecycle;
+use crate::telemetry::events::Events;
 
 /// Time for agents to read their final acknowledgments.
 const STREAM_SHUTDOWN_TIMEOUT: Duration = Duration::from_secs(2);
@@ -37,6 +41,9 @@ pub(super) struct StartedNode {
     /// Tasks that watch the cluster view.
     watchers: Vec<JoinHandle<()>>,
     stop: ShutdownPhases,
+    peers: Peers,
+    sessions: Sessions,
+    streams: Arc<grpc::Streams>,
 }
 
 /// Inputs for the gRPC server that serves agents and other nodes.
@@ -47,38 +54,38 @@ pub(super) struct GrpcServer {
     pub(super) routes: axum::Router,
     /// The tokens that agents must present; see [`grpc::AgentContext`].
     pub(super) tokens: Option<SharedTokens>,
-    pub(super) secret: Option<grpc::Secret>,
+    pub(super) secret: Option<Secret>,
 }
 
 /// Runs startup until the node accepts rows and serves queries.
 pub(super) async fn start(
     config: &Config,
     folder: &DataDir,
-    parts: &NodeHandle,
-    metrics: &Ingest,
+    wiring: &Wiring,
     membership: &Membership,
     server: GrpcServer,
     route: Route,
 ) -> anyhow::Result<StartedNode> {
     let GrpcServer { listener, door, routes: http_routes, tokens, secret } = server;
-    parts.stage("opening the local database");
+    let lifecycle = &wiring.http.lifecycle;
+    lifecycle.set_stage("opening the local database");
     let database = folder.database();
     let memory = config.memory.split();
     let disk = tokio::task::spawn_blocking(move || Disk::open_with_memory_limit(&database, memory.database))
         .await??;
-    parts.stage("starting the store");
+    lifecycle.set_stage("starting the store");
     let (engine, store) = open_store(config, folder).await?;
-    parts.stage("creating ClickHouse tables");
-    create_tables(config, parts, &store).await?;
-    parts.stage("opening the dictionary and WAL");
+    lifecycle.set_stage("creating ClickHouse tables");
+    create_tables(config, lifecycle, &store).await?;
+    lifecycle.set_stage("opening the dictionary and WAL");
     let rows = Memory::new(memory.rows);
     let pipeline = Pipeline::start(config, disk, store.clone(), rows.clone()).await?;
     let stop = ShutdownPhases::default();
-    let (guides, guide) = agent_placement::follow(membership.view(), pipeline.dictionary.clone());
+    let (guides, guide) = placement::follow(membership.view(), pipeline.dictionary.clone());
     let own = NodeId::new(config.node_id).context("node_id is out of range")?;
     let peers = Peers::new(own, guides.clone(), secret.clone(), config.tls.peers()?).over(route);
     pipeline.dictionary.set_owners(Arc::new(peers.clone()));
-    let fleet = build_fleet(own, &pipeline, &peers, parts);
+    let fleet = build_fleet(own, &pipeline, &peers, &wiring.events);
     let names = tokio::spawn(peers.clone().keep_alike(pipeline.dictionary.clone()));
     let documents = tokio::spawn(fleet.clone().keep_alike());
     let hosts = tokio::spawn(fleet.clone().follow_hosts());
@@ -87,11 +94,11 @@ pub(super) async fn start(
         controller: pipeline.controller.clone(),
         dictionary: pipeline.dictionary.clone(),
         ingester: pipeline.ingester.clone(),
-        memory: rows.clone(),
-        metrics: metrics.clone(),
+        memory: rows,
+        metrics: wiring.http.metrics.ingest().clone(),
         stop: stop.clone(),
         streams: Arc::default(),
-        sessions: grpc::Sessions::default(),
+        sessions: Sessions::default(),
         guides,
         registry: pipeline.registry.clone(),
         proofs: grpc::Proofs::new(secret.clone()),
@@ -99,34 +106,19 @@ pub(super) async fn start(
     };
     let querier = Querier::start(&pipeline.supervisor, store.clone(), querier_config(&config.query));
     let querier = querier.await.context("failed to start the querier")?;
-    parts.running(Running {
-        supervisor: pipeline.supervisor.clone(),
-        querier,
-        store,
-        memory_bytes: memory.total,
-        memory: rows,
-        controller: pipeline.controller.clone(),
-        dictionary: pipeline.dictionary.clone(),
-        ingester: pipeline.ingester.clone(),
-        labeler: Arc::clone(&pipeline.labeler),
-        writer: Arc::clone(&pipeline.writer),
-        streams: Arc::clone(&agents.streams),
-        sessions: agents.sessions.clone(),
-        placements: agents.guides.clone(),
-        peers,
-        fleet: fleet.clone(),
-    });
+    wiring.connect(&pipeline, &agents, &fleet, querier, store, memory.total);
+    let (sessions, streams) = (agents.sessions.clone(), Arc::clone(&agents.streams));
     let nodes = grpc::nodes::PeerService {
         dictionary: pipeline.dictionary.clone(),
-        node_state: Some(parts.clone()),
+        diagnostics: Some(Arc::clone(&wiring.http.diagnostics)),
         http_routes,
     };
     let grpc = tokio::spawn(grpc::serve(listener, agents, fleet, nodes, door, secret));
     let watchers = vec![guide, names, documents, hosts, rollouts];
-    Ok(StartedNode { engine, pipeline, grpc, watchers, stop })
+    Ok(StartedNode { engine, pipeline, grpc, watchers, stop, peers, sessions, streams })
 }
 
-fn build_fleet(own: NodeId, pipeline: &Pipeline, peers: &Peers, parts: &NodeHandle) -> Fleet {
+fn build_fleet(own: NodeId, pipeline: &Pipeline, peers: &Peers, events: &Events) -> Fleet {
     Fleet {
         own,
         registry: pipeline.registry.clone(),
@@ -134,7 +126,7 @@ fn build_fleet(own: NodeId, pipeline: &Pipeline, peers: &Peers, parts: &NodeHand
         dictionary: pipeline.dictionary.clone(),
         tap: Arc::clone(&pipeline.tap),
         peers: peers.clone(),
-        events: parts.events().clone(),
+        events: events.clone(),
     }
 }
 
@@ -156,7 +148,7 @@ async fn open_store(config: &Config, folder: &DataDir) -> anyhow::Result<(Option
             let engine = embedded::Config::new(program, library, folder.engine());
             let engine =
                 embedded::Engine::start(engine).await.context("failed to start the embedded engine")?;
-            crate::cli::store::warn_without_sandbox();
+            super::warn_without_sandbox();
             let store = Store::embedded(&engine, config.node_id.into());
             Ok((Some(engine), store))
         }
@@ -206,7 +198,7 @@ async fn log_broken_parts(store: &Store) {
 
 /// Creates the tables. If an external server is down or unreachable, retries and reports it through the
 /// health check.
-async fn create_tables(config: &Config, parts: &NodeHandle, store: &Store) -> anyhow::Result<()> {
+async fn create_tables(config: &Config, lifecycle: &Lifecycle, store: &Store) -> anyhow::Result<()> {
     let may_come_later = matches!(config.store, config::Store::Server { .. });
     loop {
         match store.migrate().await {
@@ -215,7 +207,7 @@ async fn create_tables(config: &Config, parts: &NodeHandle, store: &Store) -> an
                 return Ok(());
             }
             Err(error @ (store::Error::Unknown(_) | store::Error::Transient { .. })) if may_come_later => {
-                parts.stage(
+                lifecycle.set_stage(
                     "creating ClickHouse tables: the server is not responding or returns errors, see \
                      the log output",
                 );
@@ -228,6 +220,26 @@ async fn create_tables(config: &Config, parts: &NodeHandle, store: &Store) -> an
 }
 
 impl StartedNode {
+    /// Starts the task that gossips the node's load.
+    pub(super) fn report_load(&self, membership: Arc<Membership>) -> JoinHandle<()> {
+        tokio::spawn(load::report_load(self.pipeline.ingester.clone(), self.sessions.clone(), membership))
+    }
+
+    pub(super) fn workload(&self) -> load::Workload {
+        load::Workload::measure(&self.pipeline.ingester, &self.sessions)
+    }
+
+    /// Hands the agents and then the dictionary over to other nodes. Each step takes at most `timeout`.
+    pub(super) async fn hand_over(&self, membership: &Membership, timeout: Duration) {
+        let (sessions, streams) = (&self.sessions, &self.streams);
+        drain::wait_for_agents_to_leave(|| sessions.count().max(streams.open()), membership, timeout).await;
+        if tokio::time::timeout(timeout, self.peers.hand_over(&self.pipeline.dictionary)).await.is_err() {
+            tracing::warn!(
+                "timed out handing over the dictionary: other nodes only have the tag values in ClickHouse"
+            );
+        }
+    }
+
     /// Flushes accepted batches to ClickHouse and closes all streams. Gives up after `timeout`, since the
     /// rest is safe in the WAL. Returns whether the WAL is empty.
     pub(super) async fn flush(&mut self, timeout: Duration) -> bool {
@@ -244,7 +256,7 @@ impl StartedNode {
 
     /// Stops everything in pipeline order.
     pub(super) async fn shutdown(self) {
-        let Self { engine, pipeline, grpc: _, watchers, stop: _ } = self;
+        let Self { engine, pipeline, watchers, .. } = self;
         for follower in watchers {
             follower.abort();
         }

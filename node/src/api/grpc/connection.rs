@@ -23,13 +23,11 @@ use tonic::{
 };
 use tower_service::Service as _;
 
-use super::{
-    FromNode, Secret,
-    caller::Caller,
-    deadline, secret,
-    stalled::{self, TrackedBody},
-};
+use super::caller::Caller;
+use super::deadline;
+use super::stalled::{self, TrackedBody};
 use crate::api::connections::{self, ListenerSettings, Rank, Slot, Stream};
+use crate::auth::cluster_secret::{self, FromNode, Secret};
 
 /// Length of the HTTP/2 client connection preface (RFC 9113, 3.4).
 const PREFACE_BYTES: usize = 24;
@@ -79,7 +77,7 @@ async fn serve_one(
         tracing::debug!("gRPC connection closed before the client sent its preface");
         return;
     };
-    if let Some(secret) = secret.filter(|_| preface == *secret::PREFACE) {
+    if let Some(secret) = secret.filter(|_| preface == *cluster_secret::PREFACE) {
         // Boxed, so that the connections of agents do not pay for the state of a handshake.
         return Box::pin(serve_node(tokio::io::join(reader, writer), slot, routes, secret, stop)).await;
     }

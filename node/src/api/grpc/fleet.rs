@@ -12,7 +12,7 @@ use tokio_stream::wrappers::ReceiverStream;
 use tokio_util::sync::CancellationToken;
 use tonic::{Request, Response, Status};
 
-use super::FromNode;
+use crate::auth::cluster_secret::FromNode;
 use crate::cluster::fleet::{AGENTS_PER_MESSAGE, Fleet};
 use crate::cluster::live_requests::Filter;
 

@@ -4,6 +4,8 @@
 //! Message size and the number of values and entries per call are limited. Malformed input is rejected or
 //! counted, and has no effect.
 
+use std::sync::Arc;
+
 use axum::Router;
 use metaflow_actors::metadata::dictionary::{self, Dictionary, Unnamed};
 use metaflow_wire::{
@@ -13,16 +15,15 @@ use metaflow_wire::{
 };
 use tonic::{Request, Response, Status};
 
-use super::FromNode;
 use crate::api::http;
-use crate::diagnostics::{self, Arguments, InspectError, Topic};
-use crate::server::NodeHandle;
+use crate::auth::cluster_secret::FromNode;
+use crate::diagnostics::{Arguments, Diagnostics, InspectError, Topic};
 
 /// The node service for other nodes.
 pub(crate) struct PeerService {
     pub(crate) dictionary: Dictionary,
-    /// The rest of the node's state, or `None` if only a dictionary is served.
-    pub(crate) node_state: Option<NodeHandle>,
+    /// `None` if only a dictionary is served.
+    pub(crate) diagnostics: Option<Arc<Diagnostics>>,
     /// This node's HTTP routes.
     pub(crate) http_routes: Router,
 }
@@ -53,25 +54,24 @@ impl NodeService for PeerService {
     async fn inspect(&self, request: Request<InspectRequest>) -> Result<Response<InspectResponse>, Status> {
         FromNode::require(&request)?;
         let InspectRequest { topic, arguments } = request.into_inner();
-        let node_state = self
-            .node_state
+        let diagnostics = self
+            .diagnostics
             .as_ref()
             .ok_or_else(|| Status::unavailable("this node does not support inspection"))?;
         let topic =
             Topic::from_name(&topic).ok_or_else(|| Status::unimplemented("unknown inspection topic"))?;
         let arguments = Arguments::new(arguments);
-        let answer =
-            diagnostics::answer(node_state, topic, &arguments).await.map_err(|failure| match failure {
-                InspectError::Invalid(reason) => Status::invalid_argument(reason),
-                InspectError::Unavailable(reason) => Status::unavailable(reason),
-            })?;
+        let answer = diagnostics.answer(topic, &arguments).await.map_err(|failure| match failure {
+            InspectError::Invalid(reason) => Status::invalid_argument(reason),
+            InspectError::Unavailable(reason) => Status::unavailable(reason),
+        })?;
         let json = serde_json::to_vec(&answer).map_err(|error| Status::internal(error.to_string()))?;
         Ok(Response::new(InspectResponse { json }))
     }
 
     async fn ping(&self, request: Request<PingRequest>) -> Result<Response<PingResponse>, Status> {
         FromNode::require(&request)?;
-        let node_id = self.node_state.as_ref().map_or(0, |node_state| node_state.config().node_id);
+        let node_id = self.diagnostics.as_ref().map_or(0, |diagnostics| diagnostics.config.node_id);
         Ok(Response::new(PingResponse { node_id: node_id.into() }))
     }
 

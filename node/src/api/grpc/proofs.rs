@@ -13,7 +13,7 @@ use metaflow_actors::controller::HelloRequest;
 use metaflow_wire::{AGENT_KEY_BYTES, FINGERPRINT_DIGITS, Hello, Welcome};
 use tonic::Status;
 
-use super::{Purpose, Secret};
+use crate::auth::cluster_secret::{Purpose, Secret};
 use crate::auth::secrets::Digest;
 
 /// Leaves room for the fingerprint in a dictionary entry.

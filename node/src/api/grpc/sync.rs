@@ -18,13 +18,10 @@ use tokio::{
 };
 use tonic::{Status, Streaming};
 
-use super::{
-    AgentContext, MessagePermit,
-    caller::Caller,
-    proofs,
-    sessions::{HeartbeatOutcome, SessionGuard, Verdict},
-};
-use crate::server::{PlacementSnapshot, PlacementWatch};
+use super::caller::Caller;
+use super::{AgentContext, MessagePermit, proofs};
+use crate::cluster::agent_sessions::{HeartbeatOutcome, SessionGuard, Verdict};
+use crate::cluster::placement::{PlacementSnapshot, PlacementWatch};
 use crate::telemetry::agent_totals::AgentContribution;
 
 /// Timeout for the first message.

@@ -22,6 +22,8 @@ use serde_json::value::RawValue;
 
 use super::{RECEIVE_TIMEOUT, Services};
 use crate::clock;
+use crate::cluster::client::ClusterClient;
+use crate::diagnostics::Diagnostics;
 use crate::telemetry::metrics::QueryOutcome;
 
 /// A query request. Extra fields sent by other systems' clients are ignored.
@@ -121,7 +123,7 @@ async fn answer(services: &Services, params: QueryRequest) -> Response {
         now_seconds: clock::seconds(),
         timezone: Some(params.timezone.as_str()).filter(|name| !name.is_empty()),
     };
-    let Some(querier) = services.node_state.querier() else {
+    let Some(querier) = services.querier.get() else {
         return failure(StatusCode::SERVICE_UNAVAILABLE, "SERVER_ERROR", "the node is starting");
     };
     let result = querier.query_with(&params.sql, &request).await;
@@ -189,18 +191,18 @@ pub(super) fn json(status: StatusCode, value: &impl Serialize) -> Response {
     }
 }
 
-pub(super) async fn agents(State(services): State<Services>) -> Response {
-    match services.node_state.agents().await {
+pub(super) async fn agents(State(diagnostics): State<Arc<Diagnostics>>) -> Response {
+    match diagnostics.agents().await {
         Ok(agents) => json(StatusCode::OK, &agents),
         Err(reason) => failure(StatusCode::SERVICE_UNAVAILABLE, "SERVER_ERROR", &reason),
     }
 }
 
-pub(super) async fn members(State(services): State<Services>) -> Response {
-    let view = Arc::clone(&services.node_state.membership().view().borrow());
+pub(super) async fn members(State(cluster): State<ClusterClient>) -> Response {
+    let view = cluster.view();
     json(StatusCode::OK, &view.report(Instant::now()))
 }
 
-pub(super) async fn status(State(services): State<Services>) -> Response {
-    json(StatusCode::OK, &services.node_state.status().await)
+pub(super) async fn status(State(diagnostics): State<Arc<Diagnostics>>) -> Response {
+    json(StatusCode::OK, &diagnostics.status().await)
 }

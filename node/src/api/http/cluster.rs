@@ -1,13 +1,14 @@
 //! Cluster-wide information that the serving node gathers from all nodes.
 
-use std::{sync::Arc, time::Duration};
+use std::time::Duration;
 
 use axum::{extract::State, http::StatusCode, response::Response};
 use futures::future::join_all;
 use metaflow_wire::ForwardRequest;
 use serde::{Deserialize, Serialize};
 
-use super::{Services, api::json, forward::forward_request};
+use super::{api::json, forward::forward_request};
+use crate::cluster::client::ClusterClient;
 use crate::cluster::membership::Member;
 
 /// Timeout for a node to ping all others and respond.
@@ -33,26 +34,26 @@ struct PingResult {
 }
 
 /// This node's connectivity.
-pub(super) async fn local_reachability(State(services): State<Services>) -> Response {
-    json(StatusCode::OK, &local_row(&services).await)
+pub(super) async fn local_reachability(State(cluster): State<ClusterClient>) -> Response {
+    json(StatusCode::OK, &local_row(&cluster).await)
 }
 
 /// The connectivity of every known node, as reported by that node.
-pub(super) async fn reachability(State(services): State<Services>) -> Response {
-    let view = Arc::clone(&services.node_state.membership().view().borrow());
+pub(super) async fn reachability(State(cluster): State<ClusterClient>) -> Response {
+    let view = cluster.view();
     let rows = view
         .members
         .iter()
         .filter(|member| member.state_name() != "left")
-        .map(|member| row(&services, member));
+        .map(|member| row(&cluster, member));
     json(StatusCode::OK, &join_all(rows).await)
 }
 
-async fn row(services: &Services, member: &Member) -> Reachability {
-    if member.node_id == services.node_state.config().node_id {
-        return local_row(services).await;
+async fn row(cluster: &ClusterClient, member: &Member) -> Reachability {
+    if member.node_id == cluster.own_id() {
+        return local_row(cluster).await;
     }
-    match get_from_member(services, member, "/v1/reachability", REACHABILITY_TIMEOUT).await {
+    match get_from_member(cluster, member, "/v1/reachability", REACHABILITY_TIMEOUT).await {
         Ok(row) => row,
         Err(error) => Reachability {
             node_id: member.node_id,
@@ -63,12 +64,12 @@ async fn row(services: &Services, member: &Member) -> Reachability {
     }
 }
 
-async fn local_row(services: &Services) -> Reachability {
-    let view = Arc::clone(&services.node_state.membership().view().borrow());
-    let own = services.node_state.config().node_id;
+async fn local_row(cluster: &ClusterClient) -> Reachability {
+    let view = cluster.view();
+    let own = cluster.own_id();
     let others = view.members.iter().filter(|member| member.node_id != own && member.state_name() != "left");
     let reaches = join_all(others.map(async |member| {
-        let reached = reach(services, member).await;
+        let reached = reach(cluster, member).await;
         let (milliseconds, error) = match reached {
             Ok(time) => (Some(time.as_secs_f64() * 1e3), None),
             Err(error) => (None, Some(error)),
@@ -80,21 +81,21 @@ async fn local_row(services: &Services) -> Reachability {
     Reachability { node_id: own, name, error: None, reaches }
 }
 
-async fn reach(services: &Services, member: &Member) -> Result<Duration, String> {
-    let running = services.node_state.started()?;
+async fn reach(cluster: &ClusterClient, member: &Member) -> Result<Duration, String> {
+    let peers = cluster.peers.require()?;
     let address = member.metadata.grpc.ok_or("it has not advertised a gRPC address")?;
-    running.peers.ping(member.node_id, address).await
+    peers.ping(member.node_id, address).await
 }
 
 /// Sends a GET request to another node and parses the response.
 pub(super) async fn get_from_member<T: for<'a> Deserialize<'a>>(
-    services: &Services,
+    cluster: &ClusterClient,
     member: &Member,
     path: &str,
     timeout: Duration,
 ) -> Result<T, String> {
     let request = ForwardRequest { method: "GET".to_owned(), path: path.to_owned(), ..Default::default() };
-    let answer = forward_request(services, member, request, timeout).await?.0;
+    let answer = forward_request(cluster, member, request, timeout).await?.0;
     let name = &member.metadata.name;
     if answer.status != 200 {
         return Err(format!(

@@ -14,6 +14,7 @@ use super::{
     Services,
     api::{failure, json},
 };
+use crate::cluster::client::ClusterClient;
 use crate::cluster::fleet::{Agent, CLONES_ADVICE, Fleet, MissingNode, clones};
 
 pub(super) fn routes() -> Router<Services> {
@@ -79,10 +80,6 @@ pub(super) struct ChangeRequest {
     dry_run: bool,
 }
 
-fn starting() -> Response {
-    failure(StatusCode::SERVICE_UNAVAILABLE, "SERVER_ERROR", "the node is starting")
-}
-
 /// An agent and the name of its node.
 #[derive(Serialize)]
 struct AgentWithNode {
@@ -91,8 +88,8 @@ struct AgentWithNode {
     node: String,
 }
 
-fn with_node_names(services: &Services, agents: impl Iterator<Item = Agent>) -> Vec<AgentWithNode> {
-    let view = services.node_state.membership().view().borrow().clone();
+fn with_node_names(cluster: &ClusterClient, agents: impl Iterator<Item = Agent>) -> Vec<AgentWithNode> {
+    let view = cluster.view();
     let name = |node_id: u16| {
         view.member(node_id).map_or_else(|| node_id.to_string(), |member| member.metadata.name.clone())
     };
@@ -106,14 +103,13 @@ async fn gather(fleet: &Fleet) -> Result<crate::cluster::fleet::ClusterAgents, R
         .map_err(|status| failure(StatusCode::SERVICE_UNAVAILABLE, "SERVER_ERROR", status.message()))
 }
 
-async fn agents(State(services): State<Services>, filter: Query<Filter>) -> Response {
-    let Some(fleet) = services.node_state.fleet() else { return starting() };
+async fn agents(fleet: Fleet, State(cluster): State<ClusterClient>, filter: Query<Filter>) -> Response {
     let groups = fleet.registry.groups();
     let Filter { group, region, status } = filter.0;
     if let Some(name) = group.as_deref().filter(|name| groups.group(name).is_none()) {
         return failure(StatusCode::NOT_FOUND, "NOT_FOUND", &format!("unknown group {name:?}"));
     }
-    match gather(fleet).await {
+    match gather(&fleet).await {
         Ok(gathered) => {
             let is_selected = |agent: &Agent| {
                 group.as_deref().is_none_or(|group| groups.is_within(&agent.group, group))
@@ -124,19 +120,18 @@ async fn agents(State(services): State<Services>, filter: Query<Filter>) -> Resp
             };
             let clones = clones(&gathered.agents).into_iter();
             let warnings = clones.map(|clones| format!("{clones}: {CLONES_ADVICE}")).collect();
-            let agents = with_node_names(&services, gathered.agents.into_iter().filter(is_selected));
+            let agents = with_node_names(&cluster, gathered.agents.into_iter().filter(is_selected));
             json(StatusCode::OK, &AgentsResponse { agents, missing: gathered.missing, warnings })
         }
         Err(refused) => refused,
     }
 }
 
-async fn agent(State(services): State<Services>, Path(name): Path<String>) -> Response {
-    let Some(fleet) = services.node_state.fleet() else { return starting() };
-    match gather(fleet).await {
+async fn agent(fleet: Fleet, State(cluster): State<ClusterClient>, Path(name): Path<String>) -> Response {
+    match gather(&fleet).await {
         Ok(gathered) => {
             let agents = with_node_names(
-                &services,
+                &cluster,
                 gathered.agents.into_iter().filter(|agent| agent.matches_name(&name)),
             );
             if agents.is_empty() {
@@ -176,29 +171,27 @@ fn shown(fleet: &Fleet, name: &str, group: &Group, agents: &[Agent]) -> GroupSum
     }
 }
 
-async fn groups(State(services): State<Services>) -> Response {
-    let Some(fleet) = services.node_state.fleet() else { return starting() };
-    match gather(fleet).await {
+async fn groups(fleet: Fleet) -> Response {
+    match gather(&fleet).await {
         Ok(gathered) => {
             let groups = fleet.registry.groups();
             let all: Vec<GroupSummary> =
-                groups.iter().map(|(name, group)| shown(fleet, name, group, &gathered.agents)).collect();
+                groups.iter().map(|(name, group)| shown(&fleet, name, group, &gathered.agents)).collect();
             json(StatusCode::OK, &serde_json::json!({ "groups": all, "missing": gathered.missing }))
         }
         Err(refused) => refused,
     }
 }
 
-async fn group(State(services): State<Services>, Path(name): Path<String>) -> Response {
-    let Some(fleet) = services.node_state.fleet() else { return starting() };
+async fn group(fleet: Fleet, Path(name): Path<String>) -> Response {
     let groups = fleet.registry.groups();
     let Some(group) = groups.group(&name) else {
         return failure(StatusCode::NOT_FOUND, "NOT_FOUND", &format!("unknown group {name:?}"));
     };
-    match gather(fleet).await {
+    match gather(&fleet).await {
         Ok(gathered) => {
             let detail = GroupDetail {
-                shown: shown(fleet, &name, group, &gathered.agents),
+                shown: shown(&fleet, &name, group, &gathered.agents),
                 versions: group.versions.clone(),
                 effective: groups.settings(&name).to_toml(),
                 missing: gathered.missing,
@@ -209,11 +202,7 @@ async fn group(State(services): State<Services>, Path(name): Path<String>) -> Re
     }
 }
 
-async fn change(
-    State(services): State<Services>,
-    request: Result<axum::Json<ChangeRequest>, JsonRejection>,
-) -> Response {
-    let Some(fleet) = services.node_state.fleet() else { return starting() };
+async fn change(fleet: Fleet, request: Result<axum::Json<ChangeRequest>, JsonRejection>) -> Response {
     let ChangeRequest { change, dry_run } = match request {
         Ok(request) => request.0,
         Err(rejection) => return failure(rejection.status(), "INVALID_PARAMETERS", &rejection.body_text()),

@@ -4,7 +4,7 @@
 //! request and response must each fit in one gRPC message. Streams are not forwarded; request them from their
 //! node directly.
 
-use std::{sync::Arc, time::Duration};
+use std::time::Duration;
 
 use axum::{
     Router,
@@ -17,7 +17,8 @@ use axum::{
 use metaflow_wire::{ForwardRequest, ForwardResponse, MESSAGE_BYTES_MAX};
 use tower_service::Service as _;
 
-use super::{BODY_BYTES_MAX, Services, api};
+use super::{BODY_BYTES_MAX, api};
+use crate::cluster::client::ClusterClient;
 use crate::cluster::membership::Member;
 
 pub(crate) const HEADER: &str = "metaflow-node";
@@ -27,14 +28,18 @@ const FORWARD_TIMEOUT: Duration = Duration::from_secs(120);
 const ENVELOPE_BYTES: usize = 4096;
 
 /// Middleware that forwards requests meant for another node.
-pub(super) async fn to_member(State(services): State<Services>, request: Request, next: Next) -> Response {
+pub(super) async fn to_member(
+    State(cluster): State<ClusterClient>,
+    request: Request,
+    next: Next,
+) -> Response {
     let Some(name) = request.headers().get(HEADER) else { return next.run(request).await };
     let name = String::from_utf8_lossy(name.as_bytes()).into_owned();
-    let member = match find(&services, &name) {
+    let member = match find(&cluster, &name) {
         Ok(member) => member,
         Err(refused) => return refused,
     };
-    if member.node_id == services.node_state.config().node_id {
+    if member.node_id == cluster.own_id() {
         return next.run(request).await;
     }
     let (parts, body) = request.into_parts();
@@ -48,7 +53,7 @@ pub(super) async fn to_member(State(services): State<Services>, request: Request
         content_type: content_type.unwrap_or_default().to_owned(),
         body: body.into(),
     };
-    match forward_request(&services, &member, request, FORWARD_TIMEOUT).await {
+    match forward_request(&cluster, &member, request, FORWARD_TIMEOUT).await {
         Ok(answer) => answer.into_response(),
         Err(reason) => error_response(StatusCode::BAD_GATEWAY, &reason),
     }
@@ -56,8 +61,8 @@ pub(super) async fn to_member(State(services): State<Services>, request: Request
 
 /// Finds the member named in a path or header.
 #[expect(clippy::result_large_err, reason = "the error is the response, built once per request")]
-pub(super) fn find(services: &Services, name: &str) -> Result<Member, Response> {
-    let view = Arc::clone(&services.node_state.membership().view().borrow());
+pub(super) fn find(cluster: &ClusterClient, name: &str) -> Result<Member, Response> {
+    let view = cluster.view();
     view.find(name).cloned().ok_or_else(|| {
         let known: Vec<&str> = view.members.iter().map(|member| member.metadata.name.as_str()).collect();
         error_response(
@@ -69,19 +74,19 @@ pub(super) fn find(services: &Services, name: &str) -> Result<Member, Response> 
 
 /// Forwards a request to another node. Errors name that node.
 pub(super) async fn forward_request(
-    services: &Services,
+    cluster: &ClusterClient,
     member: &Member,
     request: ForwardRequest,
     timeout: Duration,
 ) -> Result<Forwarded, String> {
     let name = &member.metadata.name;
-    let running = services.node_state.started()?;
+    let peers = cluster.peers.require()?;
     let address =
         member.metadata.grpc.ok_or_else(|| format!("node {name} has not advertised a gRPC address"))?;
     if !member.live {
         return Err(format!("node {name} is {}", member.state_name()));
     }
-    let answer = running.peers.forward(address, request, timeout).await;
+    let answer = peers.forward(address, request, timeout).await;
     answer.map(Forwarded).map_err(|reason| format!("node {name} ({address}) did not respond: {reason}"))
 }
 

@@ -1,5 +1,7 @@
 //! Operator endpoints for inspecting the cluster through any node. See [`crate::diagnostics`].
 
+use std::sync::Arc;
+
 use axum::{
     Router,
     extract::{Query, State, rejection::QueryRejection},
@@ -10,7 +12,7 @@ use axum::{
 use serde_json::Value;
 
 use super::{Services, api};
-use crate::diagnostics::{self, Arguments, InspectError, Topic};
+use crate::diagnostics::{self, Arguments, Diagnostics, InspectError, Topic};
 
 type QueryParams = Result<Query<Vec<(String, String)>>, QueryRejection>;
 
@@ -30,60 +32,47 @@ pub(super) fn routes() -> Router<Services> {
     let router = Router::new()
         .route(
             "/v1/balance",
-            get(async |State(services): State<Services>, params: QueryParams| {
-                respond(params, async |arguments| {
-                    diagnostics::balance(&services.node_state, &arguments).await
-                })
-                .await
+            get(async |State(node): State<Arc<Diagnostics>>, params: QueryParams| {
+                respond(params, async |arguments| diagnostics::balance(node.cluster.view(), &arguments).await)
+                    .await
             }),
         )
         .route(
             "/v1/dictionary/lookup",
-            get(async |State(services): State<Services>, params: QueryParams| {
-                respond(params, async |arguments| diagnostics::lookup(&services.node_state, &arguments).await)
-                    .await
+            get(async |State(node): State<Arc<Diagnostics>>, params: QueryParams| {
+                respond(params, async |arguments| diagnostics::lookup(&node, &arguments).await).await
             }),
         )
         .route(
             "/v1/dictionary/resolve",
-            get(async |State(services): State<Services>, params: QueryParams| {
-                respond(params, async |arguments| {
-                    diagnostics::resolve(&services.node_state, &arguments).await
-                })
-                .await
+            get(async |State(node): State<Arc<Diagnostics>>, params: QueryParams| {
+                respond(params, async |arguments| diagnostics::resolve(&node, &arguments).await).await
             }),
         )
         .route(
             "/v1/dictionary/verify",
-            get(async |State(services): State<Services>, params: QueryParams| {
-                respond(params, async |arguments| diagnostics::verify(&services.node_state, &arguments).await)
-                    .await
+            get(async |State(node): State<Arc<Diagnostics>>, params: QueryParams| {
+                respond(params, async |arguments| diagnostics::verify(&node, &arguments).await).await
             }),
         )
         .route(
             "/v1/ingest/trace",
-            get(async |State(services): State<Services>, params: QueryParams| {
-                respond(params, async |arguments| diagnostics::trace(&services.node_state, &arguments).await)
-                    .await
+            get(async |State(node): State<Arc<Diagnostics>>, params: QueryParams| {
+                respond(params, async |arguments| diagnostics::trace(&node, &arguments).await).await
             }),
         )
         .route(
             "/v1/shard",
-            get(async |State(services): State<Services>, params: QueryParams| {
-                respond(params, async |arguments| {
-                    diagnostics::explain(&services.node_state, &arguments).await
-                })
-                .await
+            get(async |State(node): State<Arc<Diagnostics>>, params: QueryParams| {
+                respond(params, async |arguments| diagnostics::explain(&node, &arguments).await).await
             }),
         );
     PER_NODE_ENDPOINTS.into_iter().fold(router, |router, (path, topic)| {
         router.route(
             path,
-            get(async move |State(services): State<Services>, params: QueryParams| {
-                respond(params, async |arguments| {
-                    diagnostics::query_cluster(&services.node_state, topic, &arguments).await
-                })
-                .await
+            get(async move |State(node): State<Arc<Diagnostics>>, params: QueryParams| {
+                respond(params, async |arguments| diagnostics::query_cluster(&node, topic, &arguments).await)
+                    .await
             }),
         )
     })

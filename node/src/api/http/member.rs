@@ -17,12 +17,14 @@ use metaflow_wire::ForwardRequest;
 use serde::{Deserialize, Serialize};
 
 use super::{
-    Services,
     api::{failure, json},
     forward::{find, forward_request},
 };
+use crate::cluster::client::ClusterClient;
+use crate::cluster::drain;
 use crate::cluster::membership::{self, Member};
-use crate::server;
+use crate::diagnostics::Diagnostics;
+use crate::lifecycle::Lifecycle;
 
 /// Timeout for a node to return its plan or start the operation.
 const RESPONSE_TIMEOUT: Duration = Duration::from_secs(10);
@@ -38,8 +40,8 @@ pub(super) struct MemberOptions {
     force: bool,
 }
 
-pub(super) async fn show(State(services): State<Services>, Path(name): Path<String>) -> Response {
-    match find(&services, &name) {
+pub(super) async fn show(State(cluster): State<ClusterClient>, Path(name): Path<String>) -> Response {
+    match find(&cluster, &name) {
         Ok(member) => json(StatusCode::OK, &member.report(Instant::now())),
         Err(refused) => refused,
     }
@@ -47,19 +49,21 @@ pub(super) async fn show(State(services): State<Services>, Path(name): Path<Stri
 
 /// Drains and stops a node. Responds with the plan while the drain continues in the background.
 pub(super) async fn drain(
-    State(services): State<Services>,
+    State(cluster): State<ClusterClient>,
+    State(diagnostics): State<Arc<Diagnostics>>,
+    State(lifecycle): State<Arc<Lifecycle>>,
     Path(name): Path<String>,
     Query(options): Query<MemberOptions>,
 ) -> Response {
-    let member = match find(&services, &name) {
+    let member = match find(&cluster, &name) {
         Ok(member) => member,
         Err(refused) => return refused,
     };
-    if member.node_id == services.node_state.config().node_id {
-        return drain_self(&services, options).await;
+    if member.node_id == cluster.own_id() {
+        return drain_self(&diagnostics, &lifecycle, options).await;
     }
     if member.metadata.state == membership::State::Drained {
-        return json(StatusCode::OK, &server::plan_for_departed(&member));
+        return json(StatusCode::OK, &drain::plan_for_departed(&member));
     }
     if !member.live {
         let (name, word) = (&member.metadata.name, member.state_name());
@@ -75,19 +79,23 @@ pub(super) async fn drain(
         path: format!("/v1/cluster/members/{}/drain?dry_run={dry_run}&force={force}", member.node_id),
         ..Default::default()
     };
-    match forward_request(&services, &member, request, RESPONSE_TIMEOUT).await {
+    match forward_request(&cluster, &member, request, RESPONSE_TIMEOUT).await {
         Ok(answer) => answer.into_response(),
         Err(reason) => failure(StatusCode::BAD_GATEWAY, "SERVER_ERROR", &reason),
     }
 }
 
-async fn drain_self(services: &Services, MemberOptions { dry_run, force }: MemberOptions) -> Response {
-    let Some(standing) = services.node_state.local_status().await else {
+async fn drain_self(
+    diagnostics: &Diagnostics,
+    lifecycle: &Lifecycle,
+    MemberOptions { dry_run, force }: MemberOptions,
+) -> Response {
+    let Some(standing) = diagnostics.drain_status().await else {
         return failure(StatusCode::SERVICE_UNAVAILABLE, "SERVER_ERROR", "the node is starting");
     };
-    let view = Arc::clone(&services.node_state.membership().view().borrow());
+    let view = diagnostics.cluster.view();
     let name = view.member(view.own).map(|own| own.metadata.name.clone()).unwrap_or_default();
-    let plan = match tokio::task::spawn_blocking(move || server::plan(&view, standing)).await {
+    let plan = match tokio::task::spawn_blocking(move || drain::plan(&view, standing)).await {
         Ok(plan) => plan,
         Err(error) => {
             return failure(StatusCode::INTERNAL_SERVER_ERROR, "SERVER_ERROR", &error.to_string());
@@ -101,7 +109,7 @@ async fn drain_self(services: &Services, MemberOptions { dry_run, force }: Membe
         let text = format!("draining {name} is not safe: {risks}; use --force to proceed anyway");
         return failure(StatusCode::CONFLICT, "UNSAFE", &text);
     }
-    services.node_state.drain();
+    lifecycle.request_drain();
     json(StatusCode::ACCEPTED, &plan)
 }
 
@@ -118,11 +126,11 @@ struct Removed {
 
 /// Removes a dead node from every live node's view. It rejoins if it comes back.
 pub(super) async fn remove(
-    State(services): State<Services>,
+    State(cluster): State<ClusterClient>,
     Path(name): Path<String>,
     Query(options): Query<MemberOptions>,
 ) -> Response {
-    let member = match find(&services, &name) {
+    let member = match find(&cluster, &name) {
         Ok(member) => member,
         Err(refused) => return refused,
     };
@@ -133,17 +141,17 @@ pub(super) async fn remove(
             format!("node {name} is {word}, not dead; drain it with `metaflow ctl member drain {name}`");
         return failure(StatusCode::CONFLICT, "UNSAFE", &text);
     }
-    let view = Arc::clone(&services.node_state.membership().view().borrow());
-    let own = services.node_state.config().node_id;
+    let view = cluster.view();
+    let own = cluster.own_id();
     let (told, failed, would_tell) = (vec![], vec![], vec![]);
     let mut removed = Removed { node_id: member.node_id, name: name.clone(), told, failed, would_tell };
     if options.dry_run {
         removed.would_tell = view.live().map(|other| other.metadata.name.clone()).collect();
         return json(StatusCode::OK, &removed);
     }
-    services.node_state.membership().forget(member.node_id, member.generation);
+    cluster.membership.forget(member.node_id, member.generation);
     let others: Vec<&Member> = view.live().filter(|other| other.node_id != own).collect();
-    let answers = join_all(others.iter().map(|other| send_forget(&services, other, &member))).await;
+    let answers = join_all(others.iter().map(|other| send_forget(&cluster, other, &member))).await;
     removed.told.extend(view.member(own).map(|own| own.metadata.name.clone()));
     for (other, answer) in others.iter().zip(answers) {
         match answer {
@@ -154,13 +162,13 @@ pub(super) async fn remove(
     json(StatusCode::OK, &removed)
 }
 
-async fn send_forget(services: &Services, other: &Member, dead: &Member) -> Result<(), String> {
+async fn send_forget(cluster: &ClusterClient, other: &Member, dead: &Member) -> Result<(), String> {
     let request = ForwardRequest {
         method: "POST".to_owned(),
         path: format!("/v1/forget/{}/{}", dead.node_id, dead.generation),
         ..Default::default()
     };
-    let answer = forward_request(services, other, request, RESPONSE_TIMEOUT).await?.0;
+    let answer = forward_request(cluster, other, request, RESPONSE_TIMEOUT).await?.0;
     if answer.status == 204 {
         return Ok(());
     }
@@ -169,10 +177,10 @@ async fn send_forget(services: &Services, other: &Member, dead: &Member) -> Resu
 
 /// Removes a dead node from this node's view only.
 pub(super) async fn forget(
-    State(services): State<Services>,
+    State(cluster): State<ClusterClient>,
     Path((node_id, generation)): Path<(u16, u64)>,
 ) -> StatusCode {
-    let membership = services.node_state.membership();
+    let membership = cluster.membership;
     let is_known = membership.view().borrow().member(node_id).is_some();
     if is_known && !membership.forget(node_id, generation) {
         StatusCode::CONFLICT

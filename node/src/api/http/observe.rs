@@ -5,7 +5,7 @@ use std::{convert::Infallible, time::Duration};
 use axum::{
     Router,
     body::{Body, Bytes},
-    extract::{Query, State},
+    extract::Query,
     http::{StatusCode, header},
     response::{IntoResponse, Response},
     routing::get,
@@ -14,6 +14,7 @@ use serde::Serialize;
 use tokio::sync::mpsc;
 
 use super::{Services, api::failure};
+use crate::cluster::fleet::Fleet;
 use crate::cluster::live_requests::{Filter, LiveUpdate, RequestLine};
 
 /// Interval of keepalive lines on an idle stream, which also detect disconnected clients.
@@ -40,10 +41,7 @@ enum Notice<'a> {
     Alive {},
 }
 
-async fn observe(State(services): State<Services>, filter: Query<Filter>) -> Response {
-    let Some(fleet) = services.node_state.fleet() else {
-        return failure(StatusCode::SERVICE_UNAVAILABLE, "SERVER_ERROR", "the node is starting");
-    };
+async fn observe(fleet: Fleet, filter: Query<Filter>) -> Response {
     match fleet.calls(filter.0) {
         Ok(parts) => {
             let content_type = [(header::CONTENT_TYPE, "application/x-ndjson")];

@@ -12,8 +12,11 @@ use metaflow_actors::metadata::dictionary::NodeId;
 use serde::Serialize;
 use serde_json::{Map, Value};
 
-use super::{Services, api::json, cluster::get_from_member};
+use super::{api::json, cluster::get_from_member};
+use crate::cluster::client::ClusterClient;
 use crate::cluster::membership::{Member, State as Life, View};
+use crate::cluster::placement::PlacementSnapshot;
+use crate::diagnostics::Diagnostics;
 
 /// Timeout for a node's status. Slower nodes are shown with gossip data only.
 const STATUS_TIMEOUT: Duration = Duration::from_secs(2);
@@ -52,9 +55,12 @@ struct NodeSummary {
     own: Option<Map<String, Value>>,
 }
 
-pub(super) async fn overview(State(services): State<Services>) -> Response {
-    let view = Arc::clone(&services.node_state.membership().view().borrow());
-    let answers = join_all(view.members.iter().map(|member| status_of(&services, member))).await;
+pub(super) async fn overview(
+    State(cluster): State<ClusterClient>,
+    State(diagnostics): State<Arc<Diagnostics>>,
+) -> Response {
+    let view = cluster.view();
+    let answers = join_all(view.members.iter().map(|member| status_of(&cluster, &diagnostics, member))).await;
     let mut problems: BTreeMap<String, Vec<&str>> = BTreeMap::new();
     let mut nodes = Vec::new();
     for (member, answer) in view.members.iter().zip(answers) {
@@ -82,8 +88,8 @@ pub(super) async fn overview(State(services): State<Services>) -> Response {
         }
         nodes.push(node(member, own));
     }
-    if let Ok(running) = services.node_state.started() {
-        fill_expected_agents(&mut nodes, &view, &running.placements.borrow());
+    if let Some(peers) = cluster.peers.get() {
+        fill_expected_agents(&mut nodes, &view, &peers.placement());
     }
     let overview = Overview {
         cluster: view.cluster.clone(),
@@ -102,11 +108,15 @@ fn format_problem(problem: String, by: &[&str]) -> String {
     if by.is_empty() { problem } else { format!("{}: {problem}", by.join(", ")) }
 }
 
-async fn status_of(services: &Services, member: &Member) -> Result<Map<String, Value>, String> {
-    if member.node_id != services.node_state.config().node_id {
-        return get_from_member(services, member, "/v1/status", STATUS_TIMEOUT).await;
+async fn status_of(
+    cluster: &ClusterClient,
+    diagnostics: &Diagnostics,
+    member: &Member,
+) -> Result<Map<String, Value>, String> {
+    if member.node_id != cluster.own_id() {
+        return get_from_member(cluster, member, "/v1/status", STATUS_TIMEOUT).await;
     }
-    match serde_json::to_value(services.node_state.status().await) {
+    match serde_json::to_value(diagnostics.status().await) {
         Ok(Value::Object(own)) => Ok(own),
         _ => Err("failed to serialize the status".to_owned()),
     }
@@ -134,11 +144,7 @@ fn node(member: &Member, own: Option<Map<String, Value>>) -> NodeSummary {
 }
 
 /// Fills in the number of agents that placement assigns to each node.
-fn fill_expected_agents(
-    nodes: &mut [NodeSummary],
-    view: &View,
-    placement: &crate::server::PlacementSnapshot,
-) {
+fn fill_expected_agents(nodes: &mut [NodeSummary], view: &View, placement: &PlacementSnapshot) {
     let mut by_region: HashMap<String, u64> = HashMap::new();
     for node in nodes.iter() {
         *by_region.entry(node.region.clone()).or_default() += node.agents;

@@ -76,7 +76,7 @@ async fn folded(State(services): State<Services>, Query(request): Query<ProfileR
 async fn find(services: &Services, request: ProfileRequest) -> Result<FlameGraph, Response> {
     let started = Instant::now();
     let ProfileRequest { app_service, profile_event_type, tag_filter, time_start, time_end } = request;
-    let Some(querier) = services.node_state.querier() else {
+    let Some(querier) = services.querier.get() else {
         return Err(api::failure(StatusCode::SERVICE_UNAVAILABLE, "SERVER_ERROR", "the node is starting"));
     };
     let now = clock::seconds();

@@ -1,12 +1,6 @@
 //! Endpoints for static host tags and services.
 
-use axum::{
-    Router,
-    extract::{State, rejection::JsonRejection},
-    http::StatusCode,
-    response::Response,
-    routing::get,
-};
+use axum::{Router, extract::rejection::JsonRejection, http::StatusCode, response::Response, routing::get};
 use metaflow_actors::metadata::overrides::{Change, OverrideError, Overrides};
 use serde_json::json;
 
@@ -14,25 +8,17 @@ use super::{
     Services,
     api::{failure, json as answer},
 };
+use crate::cluster::fleet::Fleet;
 
 pub(super) fn routes() -> Router<Services> {
     Router::new().route("/v1/tags", get(all).post(change))
 }
 
-fn starting() -> Response {
-    failure(StatusCode::SERVICE_UNAVAILABLE, "SERVER_ERROR", "the node is starting")
-}
-
-async fn all(State(services): State<Services>) -> Response {
-    let Some(fleet) = services.node_state.fleet() else { return starting() };
+async fn all(fleet: Fleet) -> Response {
     answer(StatusCode::OK, &fleet.registry.documents().read(Overrides::from_settings))
 }
 
-async fn change(
-    State(services): State<Services>,
-    request: Result<axum::Json<Change>, JsonRejection>,
-) -> Response {
-    let Some(fleet) = services.node_state.fleet() else { return starting() };
+async fn change(fleet: Fleet, request: Result<axum::Json<Change>, JsonRejection>) -> Response {
     let change = match request {
         Ok(request) => request.0,
         Err(rejection) => return failure(rejection.status(), "INVALID_PARAMETERS", &rejection.body_text()),

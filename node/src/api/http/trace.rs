@@ -111,7 +111,7 @@ async fn find(
     to: Option<u64>,
 ) -> Result<(Seed, Trace), Response> {
     let started = Instant::now();
-    let Some(querier) = services.node_state.querier() else {
+    let Some(querier) = services.querier.get() else {
         return Err(api::failure(StatusCode::SERVICE_UNAVAILABLE, "SERVER_ERROR", "the node is starting"));
     };
     let now = clock::seconds();

@@ -20,10 +20,10 @@ use tokio_stream::wrappers::TcpListenerStream;
 use tokio_util::sync::CancellationToken;
 
 use super::*;
-use crate::api::grpc::FromNode;
 use crate::api::grpc::fleet::Service;
+use crate::auth::cluster_secret::FromNode;
 use crate::cluster::live_requests::{Filter, LiveUpdate};
-use crate::server::PlacementSnapshot;
+use crate::cluster::placement::PlacementSnapshot;
 
 struct Member {
     fleet: Fleet,

@@ -15,7 +15,7 @@ use std::{
 
 use anyhow::Context as _;
 
-use crate::api::grpc::{Purpose, Secret};
+use crate::auth::cluster_secret::{Purpose, Secret};
 
 /// Largest payload of a UDP datagram, and so the largest message of the gossip library.
 pub(super) const DATAGRAM_BYTES_MAX: usize = 65_507;

@@ -26,7 +26,7 @@ use super::{
     stats::{Stats, add, raise},
     timing::Timing,
 };
-use crate::api::grpc::Secret;
+use crate::auth::cluster_secret::Secret;
 
 /// Loopback delivery is immediate, so if nothing arrives within this time, the library dropped the datagram.
 const LOOPBACK_TIMEOUT: Duration = Duration::from_millis(100);

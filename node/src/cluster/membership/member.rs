@@ -4,15 +4,12 @@
 
 use std::net::SocketAddr;
 
-use metaflow_actors::metadata::placement::view::WEIGHT_MAX;
 use serde::Serialize;
+
+use crate::config::{self, WEIGHTS, is_label};
 
 /// Valid node IDs.
 pub(super) const NODE_IDS: std::ops::RangeInclusive<u16> = 1..=1023;
-/// Maximum length of a node's name, zone or region.
-pub(crate) const LABEL_BYTES_MAX: usize = 64;
-/// Valid relative weights.
-pub(crate) const WEIGHTS: std::ops::RangeInclusive<u8> = 1..=WEIGHT_MAX;
 
 /// A node's lifecycle state.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Hash, Serialize)]
@@ -117,6 +114,32 @@ pub(super) const KEYS: [&str; 15] = [
 ];
 
 impl NodeMetadata {
+    /// The metadata that this node advertises. `grpc` and `http` are its listen addresses.
+    pub(crate) fn from_config(
+        cluster: &config::Cluster,
+        node_id: u16,
+        grpc: SocketAddr,
+        http: SocketAddr,
+    ) -> Self {
+        let ip = cluster.advertise.unwrap_or(cluster.listen).ip();
+        // For a wildcard listen address, advertise the gossip socket's IP.
+        let advertised = |address: SocketAddr| {
+            let ip = if address.ip().is_unspecified() { ip } else { address.ip() };
+            Some(SocketAddr::new(ip, address.port()))
+        };
+        Self {
+            name: cluster.display_name(node_id),
+            zone: cluster.zone.clone(),
+            region: cluster.region.clone(),
+            weight: cluster.weight,
+            grpc: advertised(grpc),
+            http: advertised(http),
+            protocol: (metaflow_wire::PROTOCOL_VERSION_OLDEST, metaflow_wire::PROTOCOL_VERSION),
+            version: env!("CARGO_PKG_VERSION").to_owned(),
+            ..Self::default()
+        }
+    }
+
     /// The key-value pairs in the order of [`KEYS`].
     pub(super) fn key_values(&self) -> Vec<(String, String)> {
         let Self {
@@ -197,11 +220,6 @@ impl NodeMetadata {
     }
 }
 
-/// Whether a name is safe to use in tables, metric labels and log lines.
-pub(crate) fn is_label(text: &str) -> bool {
-    text.len() <= LABEL_BYTES_MAX && text.chars().all(|c| c.is_alphanumeric() || "._-+:/".contains(c))
-}
-
 fn label(value: &str) -> Option<String> {
     is_label(value).then(|| value.to_owned())
 }
@@ -220,6 +238,7 @@ pub(super) fn node_id(text: &str) -> Option<u16> {
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::config::LABEL_BYTES_MAX;
 
     fn metadata() -> NodeMetadata {
         NodeMetadata {

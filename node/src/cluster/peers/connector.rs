@@ -13,7 +13,7 @@ use metaflow_tls::{ClientStream, SharedKeyStream};
 use tokio::net::TcpStream;
 use tokio_util::either::Either;
 
-use crate::api::grpc::Secret;
+use crate::auth::cluster_secret::Secret;
 
 type Stream = TokioIo<SharedKeyStream<Either<TcpStream, ClientStream>>>;
 

@@ -9,8 +9,8 @@ use tokio::{net::TcpSocket, sync::watch, task::JoinHandle};
 use tokio_stream::wrappers::TcpListenerStream;
 
 use super::*;
-use crate::api::grpc::FromNode;
 use crate::api::grpc::nodes::PeerService;
+use crate::auth::cluster_secret::FromNode;
 
 /// A node's dictionary, its service, and its way to the others.
 struct Member {
@@ -36,7 +36,7 @@ impl Member {
         let listener = socket.listen(64).unwrap();
         let nodes = PeerService {
             dictionary: self.dictionary.clone(),
-            node_state: None,
+            diagnostics: None,
             http_routes: axum::Router::new(),
         };
         let nodes = NodeServiceServer::with_interceptor(nodes, FromNode::assume);

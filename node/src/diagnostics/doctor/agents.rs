@@ -2,29 +2,27 @@
 
 use std::{collections::BTreeMap, time::Duration};
 
-use metaflow_actors::controller::{AgentSummary, Assignee, ProviderState};
+use metaflow_actors::controller::{AgentSummary, Assignee, Controller, ProviderState};
 
 use super::{Check, rules};
 use crate::clock;
-use crate::cluster::fleet::{clones, format_hosts};
-use crate::server::NodeHandle;
+use crate::cluster::fleet::{Fleet, clones, format_hosts};
 
 /// A node that hangs must not delay the other checks for long.
 const LIST_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// Checks for hosts that share a machine ID.
-pub(super) async fn machine_ids(node_state: &NodeHandle) -> Option<Check> {
-    let running = node_state.started().ok()?;
+pub(super) async fn machine_ids(fleet: &Fleet) -> Option<Check> {
     // They have different agent IDs, so they are usually on different nodes.
-    let gathered = running.fleet.agents_with_timeout(LIST_TIMEOUT).await.ok()?;
+    let gathered = fleet.agents_with_timeout(LIST_TIMEOUT).await.ok()?;
     Some(rules::machine_ids(&clones(&gathered.agents)))
 }
 
 /// Agents with a stuck thread, and those that restarted after a failure.
-pub(super) async fn faults(node_state: &NodeHandle) -> Option<Check> {
+pub(super) async fn faults(controller: &Controller) -> Option<Check> {
     /// An agent that has been gone for longer has been removed, or has moved to another node.
     const SILENCE_MAX: Duration = Duration::from_secs(600);
-    let mut agents = node_state.started().ok()?.controller.agents().await.ok()?;
+    let mut agents = controller.agents().await.ok()?;
     agents.retain(|agent| {
         !agent.fault.is_empty() && agent.last_seen_ago.is_some_and(|time| time < SILENCE_MAX)
     });
@@ -33,8 +31,8 @@ pub(super) async fn faults(node_state: &NodeHandle) -> Option<Check> {
 }
 
 /// Agents that have lost rows to damaged spool files since they started.
-pub(super) async fn spools(node_state: &NodeHandle) -> Option<Check> {
-    let agents = node_state.started().ok()?.controller.agents().await.ok()?;
+pub(super) async fn spools(controller: &Controller) -> Option<Check> {
+    let agents = controller.agents().await.ok()?;
     let (mut hosts, mut rows) = (Vec::new(), 0u64);
     for agent in &agents {
         for (_, lost) in agent.losses.iter().filter(|loss| loss.0 == "spool_corrupt") {
@@ -53,10 +51,9 @@ pub(super) async fn spools(node_state: &NodeHandle) -> Option<Check> {
 }
 
 /// Checks the discovery providers that this node is responsible for.
-pub(super) async fn sources(node_state: &NodeHandle) -> Option<Vec<Check>> {
-    let running = node_state.started().ok()?;
-    let sources = running.controller.sources().await.ok()?;
-    let agents = running.controller.agents().await.ok()?;
+pub(super) async fn sources(controller: &Controller) -> Option<Vec<Check>> {
+    let sources = controller.sources().await.ok()?;
+    let agents = controller.agents().await.ok()?;
     let mut checks = missing_sources(&agents, &sources);
     checks.extend(sources.into_iter().filter_map(|source| {
         let (agent_id, since) = match source.assignee {

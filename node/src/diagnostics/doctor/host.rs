@@ -10,14 +10,15 @@ use std::{
 use rustix::process::{Resource, getrlimit};
 
 use super::{Check, rules};
-use crate::{clock, config, server::NodeHandle};
+use crate::clock;
+use crate::config::{self, Config};
 
 /// Number of synced writes from which the median is taken.
 const SYNCS: usize = 5;
 
 /// Checks the free space and sync latency of the data directory's disk.
-pub(super) async fn disk(node_state: &NodeHandle) -> Vec<Check> {
-    let (directory, wanted) = (node_state.config().data_dir.clone(), node_state.config().wal.size_max.0);
+pub(super) async fn disk(config: &Config) -> Vec<Check> {
+    let (directory, wanted) = (config.data_dir.clone(), config.wal.size_max.0);
     let measuring = tokio::task::spawn_blocking(move || {
         let space = match rustix::fs::statvfs(&directory) {
             Ok(stat) => {
@@ -66,17 +67,15 @@ fn sync_median(directory: &Path) -> std::io::Result<Duration> {
 }
 
 /// Compares the number of open files with its limit.
-pub(super) fn files(node_state: &NodeHandle) -> Check {
+pub(super) fn files(config: &Config) -> Check {
     let limit = getrlimit(Resource::Nofile).current.unwrap_or(u64::MAX);
     let open = std::fs::read_dir("/proc/self/fd").map_or(0, |files| files.count() as u64);
-    let config = node_state.config();
     let connections = config.grpc.connections_max.get() + config.http.connections_max.get();
     rules::files(limit, open, connections as u64)
 }
 
 /// Checks when the node's certificate and the client CA expire.
-pub(super) fn certificates(node_state: &NodeHandle) -> Vec<Check> {
-    let config = node_state.config();
+pub(super) fn certificates(config: &Config) -> Vec<Check> {
     let now = u64::from(clock::seconds());
     match config.tls.grpc() {
         Err(error) => {

@@ -8,14 +8,15 @@ use std::{
 use rustix::net::sockopt;
 
 use super::{Check, rules};
-use crate::server::NodeHandle;
+use crate::cluster::membership::Membership;
+use crate::config;
 
 /// Short, because the sockets are local.
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// Checks that the node's sockets accept connections at their advertised addresses.
-pub(super) async fn sockets(node_state: &NodeHandle) -> Vec<Check> {
-    let view = node_state.membership().view().borrow().clone();
+pub(super) async fn sockets(membership: &Membership) -> Vec<Check> {
+    let view = membership.view().borrow().clone();
     let Some(own) = view.member(view.own) else { return vec![] };
     let mut checks = Vec::new();
     for (setting, address) in [("grpc.listen", own.metadata.grpc), ("http.listen", own.metadata.http)] {
@@ -40,16 +41,16 @@ fn unreachable_socket(setting: &str, address: SocketAddr, cause: &str) -> Check 
 }
 
 /// Checks the gossip socket.
-pub(super) fn gossip(node_state: &NodeHandle) -> Vec<Check> {
-    if node_state.config().cluster.seeds.is_empty() {
+pub(super) fn gossip(config: &config::Cluster, membership: &Membership) -> Vec<Check> {
+    if config.seeds.is_empty() {
         return vec![Check::ok("gossip socket", "not needed: the node is standalone")];
     }
     let mut checks = Vec::new();
     if let Some(bytes) = number("/proc/sys/net/core/rmem_default") {
         checks.push(rules::udp_buffer(bytes));
     }
-    let listen = node_state.config().cluster.listen;
-    let port = if listen.port() == 0 { node_state.membership().address().port() } else { listen.port() };
+    let listen = config.listen;
+    let port = if listen.port() == 0 { membership.address().port() } else { listen.port() };
     let dropped = ["/proc/net/udp", "/proc/net/udp6"]
         .iter()
         .filter_map(|path| std::fs::read_to_string(path).ok())
@@ -72,9 +73,9 @@ fn dropped(table: &str, port: u16) -> Option<u64> {
 }
 
 /// Checks the MTU, clock skew and protocol version for each other node.
-pub(super) fn peers(node_state: &NodeHandle) -> Vec<Check> {
-    let view = node_state.membership().view().borrow().clone();
-    let largest = node_state.membership().largest_datagram().unwrap_or(0);
+pub(super) fn peers(membership: &Membership) -> Vec<Check> {
+    let view = membership.view().borrow().clone();
+    let largest = membership.largest_datagram().unwrap_or(0);
     let mut checks = Vec::new();
     for member in view.live().filter(|member| member.node_id != view.own) {
         let name = &member.metadata.name;

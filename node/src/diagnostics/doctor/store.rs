@@ -2,36 +2,40 @@
 
 use std::collections::{BTreeSet, HashMap};
 
+use metaflow_actors::ingester::Ingester;
+use metaflow_actors::metadata::dictionary::Dictionary;
 use metaflow_actors::store::{Store, embedded};
 use metaflow_schema::{TABLES, ddl};
 
-use super::{Check, rules};
-use crate::cli::store::{NO_SANDBOX, NO_SANDBOX_ADVICE};
+use super::{Check, NO_SANDBOX, NO_SANDBOX_ADVICE, rules};
 use crate::config;
 use crate::diagnostics::{STORE_TIMEOUT, query_store};
-use crate::server::NodeHandle;
 
 /// Checks that ClickHouse responds and that its tables can store each batch exactly once.
-pub(super) async fn store(node_state: &NodeHandle) -> Vec<Check> {
+pub(super) async fn store(
+    config: &config::Store,
+    has_sandbox: bool,
+    store: Result<&Store, String>,
+) -> Vec<Check> {
     let mut checks = Vec::new();
-    let advice = match &node_state.config().store {
+    let advice = match config {
         config::Store::Embedded { library } => {
             checks.push(engine(library.as_deref()));
-            checks.push(sandbox());
+            checks.push(sandbox(has_sandbox));
             "embedded ClickHouse restarts automatically; if it does not, read its log under data_dir/store"
         }
         config::Store::Server { .. } => {
             "check that the servers in store.urls are running and reachable from this machine"
         }
     };
-    let running = match node_state.started() {
-        Ok(running) => running,
+    let store = match store {
+        Ok(store) => store,
         Err(stage) => {
             checks.push(Check::fail("store", stage, "wait, or check the node's log output"));
             return checks;
         }
     };
-    match query_store(&running.store, "SELECT version()").await {
+    match query_store(store, "SELECT version()").await {
         Ok(rows) => {
             let version = rows.first().and_then(|row| row.first()).map_or("?", String::as_str);
             checks.push(Check::ok("store", format!("ClickHouse {version} is responding")));
@@ -41,7 +45,7 @@ pub(super) async fn store(node_state: &NodeHandle) -> Vec<Check> {
             return checks;
         }
     }
-    let cluster = match &node_state.config().store {
+    let cluster = match config {
         config::Store::Server { cluster, .. } => cluster.as_deref(),
         config::Store::Embedded { .. } => None,
     };
@@ -49,7 +53,7 @@ pub(super) async fn store(node_state: &NodeHandle) -> Vec<Check> {
     let databases = databases.into_iter().collect::<Vec<_>>().join(", ");
     let sql =
         format!("SELECT database, name, engine_full FROM system.tables WHERE database IN ({databases})");
-    match query_store(&running.store, &sql).await {
+    match query_store(store, &sql).await {
         Ok(rows) => {
             let engines: HashMap<(&str, &str), &str> = rows
                 .iter()
@@ -69,7 +73,7 @@ pub(super) async fn store(node_state: &NodeHandle) -> Vec<Check> {
             checks.push(Check::fail("table", found, "grant store.user read access to system.tables"));
         }
     }
-    checks.extend(broken_parts(&running.store).await);
+    checks.extend(broken_parts(store).await);
     checks
 }
 
@@ -89,8 +93,8 @@ async fn broken_parts(store: &Store) -> Vec<Check> {
     }
 }
 
-fn sandbox() -> Check {
-    if crate::server::engine::sandbox::is_supported() {
+fn sandbox(is_supported: bool) -> Check {
+    if is_supported {
         return Check::ok("engine sandbox", "Landlock confines the engine to its own files");
     }
     Check::warn("engine sandbox", NO_SANDBOX, NO_SANDBOX_ADVICE)
@@ -108,9 +112,8 @@ fn engine(library: Option<&std::path::Path>) -> Check {
 }
 
 /// Checks the state reported by the node's components.
-pub(super) fn state(node_state: &NodeHandle) -> Vec<Check> {
-    let Ok(running) = node_state.started() else { return vec![] };
-    let wal = running.ingester.wal();
+pub(super) fn state(ingester: &Ingester, dictionary: &Dictionary) -> Vec<Check> {
+    let wal = ingester.wal();
     let mut checks = vec![match () {
         () if wal.is_failing() => Check::fail(
             "write-ahead log",
@@ -129,14 +132,14 @@ pub(super) fn state(node_state: &NodeHandle) -> Vec<Check> {
         ),
         () => Check::ok("write-ahead log", "writable and has free space"),
     }];
-    if running.dictionary.conflicts() > 0 {
+    if dictionary.conflicts() > 0 {
         checks.push(Check::fail(
             "dictionary",
-            format!("{} entries from other nodes conflict with this node's", running.dictionary.conflicts()),
+            format!("{} entries from other nodes conflict with this node's", dictionary.conflicts()),
             "two nodes had the same node_id: give each a unique one, and run metaflow ctl dict verify",
         ));
     }
-    for stats in running.dictionary.stats() {
+    for stats in dictionary.stats() {
         if stats.used_fraction() >= 0.5 {
             checks.push(Check::warn(
                 "dictionary",

@@ -2,8 +2,11 @@
 
 use std::cmp::Reverse;
 
+use metaflow_actors::controller::Controller;
+use metaflow_actors::labeler;
+
 use super::Check;
-use crate::{clock, server::NodeHandle};
+use crate::clock;
 
 const NAME: &str = "row timestamps";
 /// A refusal is reported for this long, so that the warning ends some time after a clock is corrected.
@@ -11,15 +14,14 @@ const RECENT_SECONDS: u32 = 3_600;
 /// If the node's own clock is wrong, every agent is affected.
 const AGENTS_NAMED_MAX: usize = 10;
 
-pub(super) async fn refused_rows(parts: &NodeHandle) -> Option<Check> {
-    let running = parts.started().ok()?;
-    let mut refused: Vec<_> = running.labeler.out_of_range.by_agent().into_iter().collect();
+pub(super) async fn refused_rows(labeler: &labeler::Counters, controller: &Controller) -> Check {
+    let mut refused: Vec<_> = labeler.out_of_range.by_agent().into_iter().collect();
     refused.retain(|(_, counts)| clock::seconds().saturating_sub(counts.last_seconds) <= RECENT_SECONDS);
     if refused.is_empty() {
-        return Some(Check::ok(NAME, "no row was refused for its timestamp in the last hour"));
+        return Check::ok(NAME, "no row was refused for its timestamp in the last hour");
     }
     refused.sort_by_key(|(_, counts)| Reverse(counts.rows()));
-    let agents = running.controller.agents().await.unwrap_or_default();
+    let agents = controller.agents().await.unwrap_or_default();
     let named = refused.iter().take(AGENTS_NAMED_MAX).map(|(id, counts)| {
         let host = agents.iter().find(|agent| agent.agent_id == *id).map_or("unknown", |agent| &agent.host);
         format!("{host} (agent {id}): {counts}")
@@ -28,5 +30,5 @@ pub(super) async fn refused_rows(parts: &NodeHandle) -> Option<Check> {
         format!("refused rows of {} agent(s): {}", refused.len(), named.collect::<Vec<_>>().join("; "));
     let advice = "synchronize the clocks of these hosts and this node; expired rows are expected after an \
                   outage longer than the retention, or from a replay without --at now";
-    Some(Check::warn(NAME, found, advice))
+    Check::warn(NAME, found, advice)
 }

@@ -10,7 +10,6 @@ use metaflow_actors::metadata::placement::{self, PartitionId, Placement, ShardId
 use serde::Serialize;
 use tokio::time::Instant;
 
-use super::Running;
 use crate::cluster::membership::{Member, Membership, State, View};
 
 /// How often to check the number of remaining agents.
@@ -160,13 +159,17 @@ fn moves(view: &View) -> Vec<Move> {
 
 /// Waits up to `timeout` for all agents to disconnect. Agents move on their own once notified. Returns
 /// immediately if there is no other ready node to move to.
-pub(super) async fn wait_for_agents_to_leave(running: &Running, membership: &Membership, timeout: Duration) {
+pub(crate) async fn wait_for_agents_to_leave(
+    connected: impl Fn() -> u64,
+    membership: &Membership,
+    timeout: Duration,
+) {
     if others_ready(&membership.view().borrow()).is_empty() {
         return;
     }
     let deadline = Instant::now() + timeout;
     loop {
-        let left = running.sessions.count().max(running.streams.open());
+        let left = connected();
         if left == 0 {
             return tracing::info!("all agents have moved to other nodes");
         }

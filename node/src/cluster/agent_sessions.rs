@@ -104,7 +104,7 @@ impl AgentSample {
 
 /// Whether a process may use an identity.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(super) enum Verdict {
+pub(crate) enum Verdict {
     Admit,
     /// Another process had the identity a moment ago. It is not known yet whether that one is still alive.
     Retry,
@@ -113,7 +113,7 @@ pub(super) enum Verdict {
 
 impl Sessions {
     /// Decides on a Hello, before it changes anything.
-    pub(super) fn screen(&self, identity: &str, instance: u64, now: Instant) -> Verdict {
+    pub(crate) fn screen(&self, identity: &str, instance: u64, now: Instant) -> Verdict {
         let open = &mut *self.lock();
         let Some(session) = open.ids.get(identity).and_then(|id| open.agents.get_mut(id)) else {
             return Verdict::Admit;
@@ -145,7 +145,7 @@ impl Sessions {
     }
 
     /// Registers an agent's stream until the returned guard is dropped.
-    pub(super) fn register(
+    pub(crate) fn register(
         &self,
         agent_id: u32,
         region: &str,
@@ -201,7 +201,7 @@ impl Sessions {
 
 /// The outcome of a heartbeat.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(super) enum HeartbeatOutcome {
+pub(crate) enum HeartbeatOutcome {
     Healthy,
     /// Another host was already using this agent ID and still is.
     IsClone,
@@ -214,7 +214,7 @@ pub(super) enum HeartbeatOutcome {
 
 /// An agent's registered stream.
 #[derive(Debug)]
-pub(super) struct SessionGuard {
+pub(crate) struct SessionGuard {
     sessions: Sessions,
     agent_id: u32,
     number: u64,
@@ -222,7 +222,7 @@ pub(super) struct SessionGuard {
 
 impl SessionGuard {
     /// Records a heartbeat.
-    pub(super) fn heartbeat(&self, now: Instant) -> HeartbeatOutcome {
+    pub(crate) fn heartbeat(&self, now: Instant) -> HeartbeatOutcome {
         let mut open = self.sessions.lock();
         let Some(session) = open.agents.get_mut(&self.agent_id) else { return HeartbeatOutcome::Healthy };
         let Some(at) = session.streams.iter().position(|stream| stream.number == self.number) else {

@@ -122,7 +122,7 @@ impl PlacementInputs {
 }
 
 /// Tracks the view until membership ends or the task is aborted.
-pub(super) fn follow(
+pub(crate) fn follow(
     mut views: watch::Receiver<Arc<View>>,
     dictionary: Dictionary,
 ) -> (PlacementWatch, JoinHandle<()>) {

@@ -16,7 +16,7 @@ use tokio::io::{AsyncRead, AsyncWrite, AsyncWriteExt as _};
 use tonic::{Request, Status};
 
 /// The first bytes of a connection between nodes. As long as the HTTP/2 preface.
-pub(super) const PREFACE: &[u8; 24] = b"METAFLOW NODE TLS v1\r\n\r\n";
+pub(crate) const PREFACE: &[u8; 24] = b"METAFLOW NODE TLS v1\r\n\r\n";
 /// A shorter secret could be guessed.
 const BYTES_MIN: usize = 32;
 /// Allows for the current secret and previous or upcoming ones.
@@ -50,7 +50,7 @@ pub(crate) struct FromNode;
 
 impl FromNode {
     /// Rejects a request without the mark.
-    pub(super) fn require<T>(request: &Request<T>) -> Result<(), Status> {
+    pub(crate) fn require<T>(request: &Request<T>) -> Result<(), Status> {
         request.extensions().get::<Self>().map(drop).ok_or_else(|| {
             Status::unauthenticated(
                 "only nodes of this cluster may call this: set the same cluster.secret_file on every node",
@@ -106,7 +106,7 @@ impl Secret {
     }
 
     /// Authenticates a connection that began with [`PREFACE`], in both directions.
-    pub(super) async fn accept<S>(&self, stream: S) -> io::Result<(SharedKeyStream<S>, PeerKey)>
+    pub(crate) async fn accept<S>(&self, stream: S) -> io::Result<(SharedKeyStream<S>, PeerKey)>
     where
         S: AsyncRead + AsyncWrite + Unpin,
     {
@@ -114,7 +114,7 @@ impl Secret {
     }
 
     /// Resolves when the secret that a peer authenticated with has been removed from the file.
-    pub(super) async fn retired(&self, key: &PeerKey) {
+    pub(crate) async fn retired(&self, key: &PeerKey) {
         while self.keys.get().connections.accepts(key) {
             tokio::time::sleep(RECHECK_INTERVAL).await;
         }

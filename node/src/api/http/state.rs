@@ -1,0 +1,56 @@
+//! The router's state, and the extractors with which each handler takes its part of it.
+
+use std::sync::Arc;
+
+use axum::{
+    extract::{FromRef, FromRequestParts},
+    http::{StatusCode, request::Parts},
+    response::Response,
+};
+use metaflow_actors::{querier::Querier, store::Store};
+
+use super::{Authorizer, api::failure};
+use crate::cluster::client::ClusterClient;
+use crate::cluster::fleet::Fleet;
+use crate::diagnostics::Diagnostics;
+use crate::lifecycle::{Deferred, Lifecycle};
+use crate::telemetry::metrics::Metrics;
+
+#[derive(Clone)]
+pub(crate) struct Services {
+    pub(crate) cluster: ClusterClient,
+    pub(crate) diagnostics: Arc<Diagnostics>,
+    pub(crate) fleet: Deferred<Fleet>,
+    pub(crate) querier: Deferred<Querier<Store>>,
+    pub(crate) lifecycle: Arc<Lifecycle>,
+    pub(crate) metrics: Arc<Metrics>,
+    pub(crate) guard: Authorizer,
+}
+
+/// Lets handlers extract these fields with `State`.
+macro_rules! substates {
+    ($($field:ident: $type:ty),*) => {$(
+        impl FromRef<Services> for $type {
+            fn from_ref(services: &Services) -> Self {
+                services.$field.clone()
+            }
+        }
+    )*};
+}
+
+substates!(
+    cluster: ClusterClient,
+    diagnostics: Arc<Diagnostics>,
+    lifecycle: Arc<Lifecycle>,
+    metrics: Arc<Metrics>
+);
+
+/// Responds with 503 until startup is complete.
+impl FromRequestParts<Services> for Fleet {
+    type Rejection = Response;
+
+    async fn from_request_parts(_: &mut Parts, services: &Services) -> Result<Self, Response> {
+        let starting = || failure(StatusCode::SERVICE_UNAVAILABLE, "SERVER_ERROR", "the node is starting");
+        services.fleet.get().cloned().ok_or_else(starting)
+    }
+}

@@ -1,0 +1,183 @@
+//! This node's health and status: whether it accepts rows, and what it has lost or rejected.
+
+use std::sync::atomic::{AtomicU64, Ordering::Relaxed};
+
+use metaflow_actors::controller::{AgentSummary, Controller};
+use metaflow_actors::runtime::memory::Memory;
+use serde::Serialize;
+
+use super::{Components, Pipeline};
+use crate::cluster::drain::LocalStatus;
+use crate::cluster::membership::{Member, View};
+use crate::lifecycle::Lifecycle;
+
+/// One row of the agent list.
+#[derive(Debug, Serialize)]
+pub(crate) struct Agent {
+    agent_id: u32,
+    host: String,
+    machine_id: String,
+    version: String,
+    /// Seconds since the agent was last seen; `None` if not seen since the node started.
+    silent_seconds: Option<u64>,
+    spool_bytes: u64,
+    memory_bytes: u64,
+    cpu_percent: u32,
+    lost_rows: u64,
+    processes: usize,
+    listeners: usize,
+    kernel: String,
+}
+
+impl From<AgentSummary> for Agent {
+    fn from(summary: AgentSummary) -> Self {
+        Self {
+            agent_id: summary.agent_id,
+            host: summary.host,
+            machine_id: summary.machine_id,
+            version: summary.version,
+            silent_seconds: summary.last_seen_ago.map(|silent| silent.as_secs()),
+            spool_bytes: summary.spool_bytes,
+            memory_bytes: summary.memory_bytes,
+            cpu_percent: summary.cpu_percent,
+            lost_rows: summary.losses.iter().map(|(_, rows)| rows).sum(),
+            processes: summary.processes,
+            listeners: summary.listeners,
+            kernel: summary.kernel_release,
+        }
+    }
+}
+
+/// Summary of the node's status.
+#[derive(Debug, Serialize)]
+pub(crate) struct Status {
+    version: &'static str,
+    node_id: u16,
+    ready: bool,
+    problems: Vec<String>,
+    uptime_seconds: u64,
+    memory_used_bytes: usize,
+    memory_budget_bytes: usize,
+    wal_bytes: u64,
+    wal_batches: u64,
+    rows_accepted: u64,
+    agent_streams: u64,
+    cluster: String,
+    members_live: usize,
+    members_dead: usize,
+    #[serde(flatten)]
+    counts: Counts,
+}
+
+/// Totals since the node started. Agent values are totals since each agent started.
+#[derive(Debug, Default, Serialize)]
+pub(crate) struct Counts {
+    /// Number of agents with a control stream.
+    agents: u64,
+    /// Rows that agents had to drop.
+    rows_lost_by_agents: u64,
+    /// Rows that were malformed, or that ClickHouse rejected because of their content.
+    rows_refused: u64,
+    /// Duplicate batches, which were stored only once.
+    batches_repeated: u64,
+    /// Batches throttled because the WAL was full or failing. Agents resend them.
+    batches_put_off: u64,
+    /// Inserts that failed and were retried.
+    inserts_failed: u64,
+}
+
+/// Why the node is not ready. Empty if it is.
+pub(super) async fn problems(lifecycle: &Lifecycle, running: Option<&Components>) -> Vec<String> {
+    let mut problems = Vec::new();
+    match running {
+        None => problems.push(format!("still starting: {}", lifecycle.stage())),
+        Some(Components { store, pipeline, .. }) => {
+            if !store.ping().await {
+                problems.push("ClickHouse is not responding".to_owned());
+            }
+            if pipeline.ingester.wal().is_failing() {
+                problems.push("cannot write to the WAL: not accepting rows (is the disk full?)".to_owned());
+            } else if pipeline.ingester.wal().is_disk_nearly_full() {
+                problems.push("the disk of data_dir is nearly full: not accepting rows".to_owned());
+            }
+        }
+    }
+    if lifecycle.is_stopping() {
+        problems.push("the node is stopping".to_owned());
+    }
+    problems
+}
+
+pub(super) async fn status(lifecycle: &Lifecycle, view: &View, running: Option<&Components>) -> Status {
+    let mut problems = problems(lifecycle, running).await;
+    let counts = match running {
+        Some(running) => counts(running).await,
+        None => Counts::default(),
+    };
+    let dead: Vec<&Member> = view.members.iter().filter(|member| member.state_name() == "dead").collect();
+    let ready = problems.is_empty();
+
+    problems.extend(dead.iter().map(|member| {
+        format!("node {} ({}, {}) is dead", member.node_id, member.metadata.name, member.gossip)
+    }));
+    problems.extend(view.duplicates.iter().map(|duplicate| {
+        format!("two running nodes use node_id {}: {:?}", duplicate.node_id, duplicate.addresses)
+    }));
+    let memory = running.map(|running| &running.pipeline.memory);
+    let wal = running.map(|running| running.pipeline.ingester.wal().metrics());
+    Status {
+        version: env!("CARGO_PKG_VERSION"),
+        node_id: view.own,
+        ready,
+        problems,
+        uptime_seconds: lifecycle.uptime().as_secs(),
+        memory_used_bytes: memory.map_or(0, Memory::used),
+        memory_budget_bytes: memory.map_or(0, Memory::capacity),
+        wal_bytes: wal.map_or(0, |wal| wal.bytes.load(Relaxed)),
+        wal_batches: wal.map_or(0, |wal| wal.batches.load(Relaxed)),
+        rows_accepted: running
+            .map_or(0, |running| running.pipeline.ingester.metrics().rows_accepted.load(Relaxed)),
+        agent_streams: running.map_or(0, |running| (running.open_streams)()),
+        cluster: view.cluster.clone(),
+        members_live: view.live().count(),
+        members_dead: dead.len(),
+        counts,
+    }
+}
+
+pub(super) async fn agents(controller: &Controller) -> Result<Vec<Agent>, String> {
+    let agents = controller.agents().await.map_err(|error| error.to_string())?;
+    Ok(agents.into_iter().map(Agent::from).collect())
+}
+
+pub(super) async fn for_drain(Components { store, pipeline, sessions, .. }: &Components) -> LocalStatus {
+    let wal = pipeline.ingester.wal().metrics();
+    LocalStatus {
+        agents: sessions.count(),
+        wal_bytes: wal.bytes.load(Relaxed),
+        wal_batches: wal.batches.load(Relaxed),
+        store_reachable: store.ping().await,
+    }
+}
+
+async fn counts(Components { controller, sessions, pipeline, .. }: &Components) -> Counts {
+    let agents = controller.agents().await.unwrap_or_default();
+    let lost = agents.iter().flat_map(|agent| &agent.losses).map(|(_, rows)| rows).sum();
+    Counts { agents: sessions.count(), rows_lost_by_agents: lost, ..node_counts(pipeline) }
+}
+
+fn node_counts(pipeline: &Pipeline) -> Counts {
+    let get = |counter: &AtomicU64| counter.load(Relaxed);
+    let ingest = pipeline.ingester.metrics();
+    let tables = || pipeline.writer.tables.iter();
+    Counts {
+        rows_refused: get(&ingest.rows_rejected)
+            + get(&pipeline.labeler.rejected_rows)
+            + tables().map(|table| get(&table.rows_rejected)).sum::<u64>(),
+        batches_repeated: get(&ingest.duplicates)
+            + tables().map(|table| get(&table.batches_found_stored)).sum::<u64>(),
+        batches_put_off: ingest.batches_dropped.iter().map(get).sum(),
+        inserts_failed: tables().flat_map(|table| &table.failures).map(get).sum(),
+        ..Counts::default()
+    }
+}
