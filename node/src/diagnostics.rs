@@ -3,7 +3,7 @@
 //!
 //! A [`Topic`] is something that a node can report about itself. The serving node handles the topic locally,
 //! queries the others over `NodeService` with a timeout, and merges the responses. Nodes that did not respond
-//! are listed with the reason. Responses are JSON, as returned by the HTTP API, and `ctl` prints them. Access
+//! are listed with the reason. The response types are in `metaflow_api`, and travel between nodes as JSON. Access
 //! is controlled by `http/authorization` and the cluster secret.
 
 mod agent;
@@ -26,7 +26,10 @@ use metaflow_actors::metadata::dictionary::Dictionary;
 use metaflow_actors::runtime::memory::Memory;
 use metaflow_actors::store::Store;
 use metaflow_actors::{labeler, writer};
-use serde_json::{Value, json};
+use metaflow_api::cluster::{KnownAgent, Status};
+use metaflow_api::{NodeResult, PerNode, Unresponsive};
+use serde::{Serialize, de::DeserializeOwned};
+use serde_json::Value;
 
 use crate::cluster::agent_sessions::Sessions;
 use crate::cluster::client::ClusterClient;
@@ -42,7 +45,7 @@ pub(crate) use balance::balance;
 pub(crate) use batch::trace;
 pub(crate) use dictionary::{lookup, resolve};
 pub(crate) use dictionary_check::verify;
-pub(crate) use doctor::{NO_SANDBOX, NO_SANDBOX_ADVICE};
+pub(crate) use doctor::{NO_SANDBOX, NO_SANDBOX_ADVICE, check_cluster};
 pub(crate) use shard::explain;
 
 /// Timeout for another node's response. It may have to read its whole dictionary or query ClickHouse.
@@ -166,7 +169,7 @@ impl From<String> for InspectError {
     }
 }
 
-type InspectResult = Result<Value, InspectError>;
+pub(crate) type InspectResult<T> = Result<T, InspectError>;
 
 /// The arguments of a request. Empty values count as missing.
 #[derive(Debug, Clone, Default)]
@@ -206,35 +209,37 @@ impl Arguments {
 
 impl Diagnostics {
     /// Handles a topic for this node.
-    pub(crate) async fn answer(&self, topic: Topic, arguments: &Arguments) -> InspectResult {
+    pub(crate) async fn answer(&self, topic: Topic, arguments: &Arguments) -> InspectResult<Value> {
         let Self { config, cluster, events, metrics, lifecycle: _, has_sandbox, components } = self;
         let running = components.require();
         match topic {
             Topic::Agent => {
                 let Components { controller, sessions, pipeline, .. } = running?;
-                agent::agent(controller, sessions, &pipeline.labeler, arguments).await
+                to_json(agent::agent(controller, sessions, &pipeline.labeler, arguments).await?)
             }
             Topic::Batch => {
                 let Components { pipeline, store, .. } = running?;
-                batch::batch(pipeline, store, arguments).await
+                to_json(batch::batch(pipeline, store, arguments).await?)
             }
-            Topic::DictionaryStats => Ok(dictionary::stats(&running?.dictionary)),
-            Topic::DictionaryDigests => Ok(dictionary_check::digests(&running?.dictionary)),
-            Topic::DictionaryName => dictionary::name(&running?.dictionary, arguments).await,
+            Topic::DictionaryStats => to_json(dictionary::stats(&running?.dictionary)),
+            Topic::DictionaryDigests => to_json(dictionary_check::digests(&running?.dictionary)),
+            Topic::DictionaryName => to_json(dictionary::name(&running?.dictionary, arguments).await?),
             Topic::DictionaryId => {
                 let Components { dictionary, store, .. } = running?;
-                dictionary::id(dictionary, store, arguments).await
+                to_json(dictionary::id(dictionary, store, arguments).await?)
             }
             Topic::DictionaryStore => {
                 let Components { dictionary, store, .. } = running?;
-                dictionary_check::store(dictionary, store, arguments).await
+                to_json(dictionary_check::store(dictionary, store, arguments).await?)
             }
-            Topic::Doctor => Ok(doctor::run_checks(config, &cluster.membership, *has_sandbox, running).await),
-            Topic::Events => log::events(events, config.node_id, arguments),
-            Topic::Logs => log::lines(arguments),
-            Topic::Metrics => Ok(Value::String(metrics.encode().map_err(|error| error.to_string())?)),
-            Topic::Settings => Ok(log::settings(config)),
-            Topic::Wal => Ok(wal::status(&running?.pipeline).await),
+            Topic::Doctor => {
+                to_json(doctor::run_checks(config, &cluster.membership, *has_sandbox, running).await)
+            }
+            Topic::Events => to_json(log::events(events, config.node_id, arguments)?),
+            Topic::Logs => to_json(log::lines(arguments)?),
+            Topic::Metrics => to_json(metrics.encode().map_err(|error| error.to_string())?),
+            Topic::Settings => to_json(log::settings(config)),
+            Topic::Wal => to_json(wal::status(&running?.pipeline).await),
         }
     }
 
@@ -243,12 +248,12 @@ impl Diagnostics {
         status::problems(&self.lifecycle, self.components.get()).await
     }
 
-    pub(crate) async fn status(&self) -> status::Status {
+    pub(crate) async fn status(&self) -> Status {
         status::status(&self.lifecycle, &self.cluster.view(), self.components.get()).await
     }
 
     /// The agents that this node knows.
-    pub(crate) async fn agents(&self) -> Result<Vec<status::Agent>, String> {
+    pub(crate) async fn agents(&self) -> Result<Vec<KnownAgent>, String> {
         status::agents(&self.components.get().ok_or("the node is starting")?.controller).await
     }
 
@@ -259,54 +264,56 @@ impl Diagnostics {
 }
 
 /// A node's response, or the reason why there is none.
-pub(crate) struct NodeResponse {
-    pub(crate) node_id: u16,
-    pub(crate) name: String,
+struct NodeResponse<T> {
+    node_id: u16,
+    name: String,
     /// Whether this node has recently received gossip from it.
-    pub(crate) is_live: bool,
-    pub(crate) answer: Result<Value, String>,
+    is_live: bool,
+    answer: Result<T, String>,
 }
 
-impl NodeResponse {
-    fn json(self) -> Value {
-        let Self { node_id, name, is_live: _, answer } = self;
-        match answer {
-            Ok(answer) => json!({ "node_id": node_id, "name": name, "answer": answer }),
-            Err(reason) => json!({ "node_id": node_id, "name": name, "unanswered": reason }),
-        }
-    }
+fn to_json(report: impl Serialize) -> InspectResult<Value> {
+    serde_json::to_value(report).map_err(|error| InspectError::Unavailable(error.to_string()))
 }
 
-/// The nodes that did not respond, as JSON for merged responses.
-fn unresponsive_nodes(responses: &[NodeResponse]) -> Vec<Value> {
-    let silent = responses.iter().filter_map(|response| Some((response, response.answer.as_ref().err()?)));
-    silent
-        .map(|(response, reason)| {
-            json!({ "node_id": response.node_id, "name": response.name, "reason": reason })
-        })
-        .collect()
+/// The ID, name and response of each node that responded.
+fn responded<T>(responses: &[NodeResponse<T>]) -> impl Iterator<Item = (u16, String, &T)> {
+    responses.iter().filter_map(|node| Some((node.node_id, node.name.clone(), node.answer.as_ref().ok()?)))
 }
 
-/// The responses of all nodes, or of one if the `server` argument is set.
-pub(crate) async fn query_cluster(
+fn unresponsive_nodes<T>(responses: &[NodeResponse<T>]) -> Vec<Unresponsive> {
+    let failed = responses.iter().filter_map(|node| {
+        let reason = node.answer.as_ref().err()?.clone();
+        Some(Unresponsive { node_id: node.node_id, name: node.name.clone(), reason })
+    });
+    failed.collect()
+}
+
+fn per_node<T>(responses: Vec<NodeResponse<T>>) -> PerNode<T> {
+    let nodes = responses.into_iter().map(|NodeResponse { node_id, name, is_live: _, answer }| NodeResult {
+        node_id,
+        name,
+        unanswered: answer.as_ref().err().cloned(),
+        answer: answer.ok(),
+    });
+    PerNode { nodes: nodes.collect() }
+}
+
+/// The responses of all nodes, or of one if the `node` argument is set.
+pub(crate) async fn query_cluster<T: DeserializeOwned>(
     diagnostics: &Diagnostics,
     topic: Topic,
     arguments: &Arguments,
-) -> InspectResult {
-    let mut responses = gather(diagnostics, topic, arguments).await?;
-    if topic == Topic::Doctor {
-        responses.iter_mut().for_each(doctor::fail_if_unresponsive);
-    }
-    let nodes: Vec<Value> = responses.into_iter().map(NodeResponse::json).collect();
-    Ok(json!({ "nodes": nodes }))
+) -> InspectResult<PerNode<T>> {
+    Ok(per_node(gather(diagnostics, topic, arguments).await?))
 }
 
 /// Queries this node and all others. The result is sorted by node ID.
-async fn gather(
+async fn gather<T: DeserializeOwned>(
     diagnostics: &Diagnostics,
     topic: Topic,
     arguments: &Arguments,
-) -> Result<Vec<NodeResponse>, InspectError> {
+) -> InspectResult<Vec<NodeResponse<T>>> {
     let view = diagnostics.cluster.view();
     let wanted = arguments.get("node");
     let is_wanted = |member: &&Member| {
@@ -337,6 +344,9 @@ async fn gather(
         } else {
             query_member(&diagnostics.cluster, member, topic, arguments).await
         };
+        let answer = answer.and_then(|json| {
+            serde_json::from_value(json).map_err(|error| format!("its response is invalid: {error}"))
+        });
         let Member { node_id, live, metadata, .. } = member;
         Ok(NodeResponse { node_id: *node_id, name: metadata.name.clone(), is_live: *live, answer })
     });

@@ -35,6 +35,7 @@ use axum::{
     routing::{get, post},
 };
 use metaflow_actors::runtime::memory::Budget;
+use metaflow_api::endpoints as v1;
 
 use crate::diagnostics::Diagnostics;
 use crate::telemetry::metrics::Metrics;
@@ -68,15 +69,16 @@ pub(crate) fn local_routes(services: Services) -> Router {
         .merge(ui::routes())
         .route("/v1/query", get(api::query_get).post(api::query_post))
         .route("/v1/query/", get(api::query_get).post(api::query_post))
-        .route("/v1/agents", get(api::agents))
-        .route("/v1/cluster/members", get(api::members))
-        .route("/v1/cluster/members/{node}", get(member::show).delete(member::remove))
-        .route("/v1/cluster/members/{node}/drain", post(member::drain))
+        .route(v1::AGENTS.path, get(api::agents))
+        .route(v1::MEMBERS.path, get(api::members))
+        .route(v1::MEMBER.path, get(member::show).delete(member::remove))
+        .route(v1::DRAIN.path, post(member::drain))
         .route("/v1/forget/{node_id}/{generation}", post(member::forget))
-        .route("/v1/cluster/status", get(overview::overview))
-        .route("/v1/cluster/reachability", get(cluster::reachability))
-        .route("/v1/reachability", get(cluster::local_reachability))
-        .route("/v1/status", get(api::status))
+        .route(v1::CLUSTER_STATUS.path, get(overview::overview))
+        .route(v1::CLUSTER_REACHABILITY.path, get(cluster::reachability))
+        .route(v1::REACHABILITY.path, get(cluster::local_reachability))
+        .route(v1::STATUS.path, get(api::status))
+        .route("/v1/openapi.json", get(async || axum::Json(metaflow_api::openapi())))
         .merge(inspect::routes())
         .merge(fleet::routes())
         .merge(tags::routes())

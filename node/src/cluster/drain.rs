@@ -7,43 +7,13 @@ use std::{collections::BTreeMap, time::Duration};
 
 use metaflow_actors::metadata::dictionary::NodeId;
 use metaflow_actors::metadata::placement::{self, PartitionId, Placement, ShardId};
-use serde::Serialize;
+use metaflow_api::cluster::{DrainPlan, Move};
 use tokio::time::Instant;
 
 use crate::cluster::membership::{Member, Membership, State, View};
 
 /// How often to check the number of remaining agents.
 const POLL_INTERVAL: Duration = Duration::from_millis(50);
-
-/// The effects of draining a node.
-#[derive(Debug, Default, PartialEq, Serialize)]
-pub(crate) struct Plan {
-    node_id: u16,
-    name: String,
-    /// Number of connected agents.
-    agents: u64,
-    wal_bytes: u64,
-    wal_batches: u64,
-    /// What each remaining node takes over.
-    moves: Vec<Move>,
-    /// Reasons why draining would be unsafe.
-    pub(crate) risks: Vec<String>,
-    /// Further information for the operator.
-    notes: Vec<String>,
-}
-
-/// What one node would take over.
-#[derive(Debug, PartialEq, Serialize)]
-struct Move {
-    node_id: u16,
-    name: String,
-    /// Number of shards, across all regions.
-    shards: usize,
-    /// Number of dictionary partitions that it would own.
-    partitions: usize,
-    /// Number of partitions for which it would become a new replica.
-    copies: usize,
-}
 
 /// Planning input that is only available locally.
 #[derive(Debug, Clone, Copy)]
@@ -56,10 +26,10 @@ pub(crate) struct LocalStatus {
 
 /// Computes the effects of draining the node that owns `view`. Takes a few milliseconds, since placement is
 /// computed twice.
-pub(crate) fn plan(view: &View, status: LocalStatus) -> Plan {
+pub(crate) fn plan(view: &View, status: LocalStatus) -> DrainPlan {
     let LocalStatus { agents, wal_bytes, wal_batches, .. } = status;
     let name = view.member(view.own).map(|own| own.metadata.name.clone()).unwrap_or_default();
-    Plan {
+    DrainPlan {
         node_id: view.own,
         name,
         agents,
@@ -72,9 +42,9 @@ pub(crate) fn plan(view: &View, status: LocalStatus) -> Plan {
 }
 
 /// The plan for a node that has already left: empty except for a note.
-pub(crate) fn plan_for_departed(member: &Member) -> Plan {
+pub(crate) fn plan_for_departed(member: &Member) -> DrainPlan {
     let (node_id, name) = (member.node_id, member.metadata.name.clone());
-    Plan { node_id, name, notes: vec!["it has already left".to_owned()], ..Plan::default() }
+    DrainPlan { node_id, name, notes: vec!["it has already left".to_owned()], ..DrainPlan::default() }
 }
 
 /// Members that would continue to serve.

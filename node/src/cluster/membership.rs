@@ -58,7 +58,8 @@ use timing::Timing;
 
 pub use gossip::Network;
 pub use member::{Load, NodeMetadata, State};
-pub use view::{Duplicate, Member, View};
+pub use metaflow_api::cluster::Duplicate;
+pub use view::{Member, View};
 
 /// Gossip intervals that a leaving node waits for its final message to spread.
 const LEAVE_INTERVALS: u32 = 3;

@@ -4,8 +4,8 @@ use std::collections::BTreeMap;
 
 use metaflow_actors::controller::Controller;
 use metaflow_actors::labeler;
+use metaflow_api::ingest::{AgentRecord, RowsOutOfRange};
 use metaflow_wire::host_machine_id;
-use serde_json::{Value, json};
 
 use super::{Arguments, InspectError, InspectResult, NodeResponse};
 use crate::cluster::agent_sessions::Sessions;
@@ -13,13 +13,16 @@ use crate::cluster::agent_sessions::Sessions;
 /// Maximum number of agents listed per name. Several hosts may share a name.
 const SAME_NAME_MAX: usize = 20;
 
+/// The matching agents that a node knows.
+pub(super) type AgentResponse = NodeResponse<Vec<AgentRecord>>;
+
 /// The agents with this ID, host name or machine ID, and their connections.
 pub(super) async fn agent(
     controller: &Controller,
     sessions: &Sessions,
     labeler: &labeler::Counters,
     arguments: &Arguments,
-) -> InspectResult {
+) -> InspectResult<Vec<AgentRecord>> {
     let wanted = arguments.text("agent")?;
     let agents = controller.agents().await.map_err(|error| InspectError::Unavailable(error.to_string()))?;
     let id = wanted.parse::<u32>().ok();
@@ -28,47 +31,45 @@ pub(super) async fn agent(
         id.map_or_else(|| names.contains(&wanted), |id| agent.agent_id == id)
     });
     let out_of_range = labeler.out_of_range.by_agent();
-    let agents: Vec<_> = found
+    let agents = found
         .take(SAME_NAME_MAX)
         .map(|agent| {
             let session = sessions.get(agent.agent_id);
             let connected = session.as_ref().map(|session| session.since.elapsed().as_secs());
-            let losses: serde_json::Map<_, _> =
-                agent.losses.iter().map(|(reason, rows)| (reason.clone(), (*rows).into())).collect();
-            json!({
-                "agent_id": agent.agent_id,
-                "host": agent.host,
-                "machine_id": agent.machine_id,
-                "version": agent.version,
-                "connected_seconds": connected,
-                "region": session.map(|session| session.region),
-                "silent_seconds": agent.last_seen_ago.map(|silent| silent.as_secs()),
-                "spool_bytes": agent.spool_bytes,
-                "losses": losses,
-                "rows_out_of_range": out_of_range.get(&agent.agent_id),
-            })
+            AgentRecord {
+                agent_id: agent.agent_id,
+                host: agent.host,
+                machine_id: agent.machine_id,
+                version: agent.version,
+                connected_seconds: connected,
+                region: session.map(|session| session.region.into()),
+                silent_seconds: agent.last_seen_ago.map(|silent| silent.as_secs()),
+                spool_bytes: agent.spool_bytes,
+                losses: agent.losses.iter().map(|(reason, rows)| (reason.clone(), *rows)).collect(),
+                rows_out_of_range: out_of_range.get(&agent.agent_id).map(|rows| RowsOutOfRange {
+                    expired: rows.expired,
+                    future: rows.future,
+                    last_seconds: rows.last_seconds,
+                }),
+            }
         })
         .collect();
-    Ok(json!({ "agents": agents }))
+    Ok(agents)
 }
 
 /// Each node's record of an agent, with the node's ID.
-pub(super) fn agent_records(responses: &[NodeResponse]) -> impl Iterator<Item = (u16, &Value)> {
+pub(super) fn agent_records(responses: &[AgentResponse]) -> impl Iterator<Item = (u16, &AgentRecord)> {
     responses.iter().flat_map(|response| {
-        let agents = response.answer.iter().filter_map(|answer| answer["agents"].as_array()).flatten();
+        let agents = response.answer.iter().flatten();
         agents.map(|agent| (response.node_id, agent))
     })
 }
 
 /// Resolves an operator's reference to an agent ID. If the name is ambiguous, the error lists the candidates.
 /// A numeric ID is accepted even if no node knows it.
-pub(super) fn resolve_agent_id(wanted: &str, responses: &[NodeResponse]) -> Result<u32, InspectError> {
-    let text = |agent: &Value, name: &str| agent[name].as_str().unwrap_or_default().to_owned();
-    let found: BTreeMap<u32, (String, String)> = agent_records(responses)
-        .filter_map(|(_, agent)| {
-            let id = u32::try_from(agent["agent_id"].as_u64()?).ok()?;
-            Some((id, (text(agent, "host"), text(agent, "machine_id"))))
-        })
+pub(super) fn resolve_agent_id(wanted: &str, responses: &[AgentResponse]) -> Result<u32, InspectError> {
+    let found: BTreeMap<u32, _> = agent_records(responses)
+        .map(|(_, agent)| (agent.agent_id, (&agent.host, &agent.machine_id)))
         .collect();
     if found.len() > 1 {
         let found: Vec<String> = found
@@ -91,19 +92,21 @@ pub(super) fn resolve_agent_id(wanted: &str, responses: &[NodeResponse]) -> Resu
 
 #[cfg(test)]
 mod tests {
+    use serde_json::{Value, from_value, json};
+
     use super::*;
 
     #[test]
     fn agent_resolves_by_id_or_unique_name() {
         let response = |node_id: u16, agents: Value| {
-            let answer = Ok(json!({ "agents": agents }));
+            let answer = Ok(from_value(agents).unwrap());
             NodeResponse { node_id, name: format!("n{node_id}"), is_live: true, answer }
         };
         let web = |id: u32, machine: &str| json!({ "agent_id": id, "host": "web", "machine_id": machine });
         let both = [response(1, json!([web(7, "m7")])), response(2, json!([web(7, "m7")]))];
         assert_eq!(resolve_agent_id("web", &both).unwrap(), 7);
         assert_eq!(resolve_agent_id("9", &[response(1, json!([]))]).unwrap(), 9);
-        let check = |responses: &[NodeResponse], part: &str| {
+        let check = |responses: &[AgentResponse], part: &str| {
             let failure = resolve_agent_id("web", responses).unwrap_err();
             assert!(
                 matches!(failure, InspectError::Invalid(_)) && failure.to_string().contains(part),

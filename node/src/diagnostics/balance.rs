@@ -8,7 +8,7 @@ use metaflow_actors::metadata::placement::view::WEIGHT_MAX;
 use metaflow_actors::metadata::placement::{
     Load, Member, PARTITIONS, PartitionId, Placement, SHARDS, ShardId, State, View,
 };
-use serde::Serialize;
+use metaflow_api::placement::{Balance, Distribution, Moves, NodeLoad};
 
 use super::{Arguments, InspectError, InspectResult};
 use crate::cluster::membership;
@@ -27,71 +27,23 @@ enum Change {
     },
 }
 
-/// The distribution of load across the nodes.
-#[derive(Debug, PartialEq, Serialize)]
-struct Distribution {
-    nodes: Vec<NodeLoad>,
-    /// The weighted load of the busiest node relative to the mean. At most 1.05 for a region's shards.
-    shards_max_to_mean: f64,
-    partitions_max_to_mean: f64,
-    /// The same ratio for connected agents, or `None` if there are none.
-    agents_max_to_mean: Option<f64>,
-}
-
-#[derive(Debug, PartialEq, Serialize)]
-struct NodeLoad {
-    node_id: u16,
-    name: String,
-    region: String,
-    zone: String,
-    weight: u8,
-    state: &'static str,
-    /// Number of shards in its region for which it is the primary.
-    shards: u16,
-    /// Maximum number of shards that it may have.
-    bound: u16,
-    /// Its share of the region's shards, from 0 to 1.
-    share: f64,
-    /// The share expected from its weight.
-    expected_share: f64,
-    /// Number of dictionary partitions that it owns.
-    partitions: u16,
-    /// Number of connected agents, and the number expected from its share.
-    agents: u64,
-    agents_expected: f64,
-}
-
-/// What a change would move.
-#[derive(Debug, PartialEq, Serialize)]
-struct Moves {
-    /// Number of shards, across all regions, whose primary would change.
-    shards: u64,
-    shards_of: u64,
-    share: f64,
-    /// The minimum share that must move to rebalance the load.
-    share_min: f64,
-    partitions: u16,
-    /// Approximate number of agents that would move.
-    agents: u64,
-}
-
 /// The current distribution and the one after a simulated change. The `without` argument removes nodes (by
 /// name or ID). `with` adds a node of that weight in the given `zone` and `region`, which default to those of
 /// the serving node.
-pub(crate) async fn balance(view: Arc<membership::View>, arguments: &Arguments) -> InspectResult {
+pub(crate) async fn balance(view: Arc<membership::View>, arguments: &Arguments) -> InspectResult<Balance> {
     let change = change(&view, arguments)?;
     let work = move || {
         let now = view.placement();
         let placement = Placement::new(&now);
         let spread = spread(&view, &now, &placement);
         if change == Change::None {
-            return serde_json::json!({ "now": spread });
+            return Balance { now: spread, then: None, moves: None };
         }
         let then = changed(&now, &change);
         let next = Placement::new(&then);
         let moves = moves(&now, &placement, &then, &next, &spread);
         let then = self::spread(&view, &then, &next);
-        serde_json::json!({ "now": spread, "then": then, "moves": moves })
+        Balance { now: spread, then: Some(then), moves: Some(moves) }
     };
     // This takes a few milliseconds per region, and longer with many nodes.
     tokio::task::spawn_blocking(work).await.map_err(|error| InspectError::Unavailable(error.to_string()))
@@ -179,9 +131,9 @@ fn spread(view: &membership::View, placed: &View, placement: &Placement) -> Dist
                 zone: member.zone.clone(),
                 weight: member.weight,
                 state: if is_working || member.state != State::Ready {
-                    member.state.name()
+                    member.state.name().to_owned()
                 } else {
-                    "held back"
+                    "held back".to_owned()
                 },
                 shards: load.map_or(0, |load| load.first),
                 bound: load.map_or(0, |load| load.capacity),

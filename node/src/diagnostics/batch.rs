@@ -1,15 +1,17 @@
 //! Locates a batch on its way from the agent's spool to its table.
 
+use std::collections::BTreeMap;
+
 use metaflow_actors::ingester::BatchStatus;
 use metaflow_actors::runtime::batch_stages::Stage;
 use metaflow_actors::runtime::rows::BatchId;
 use metaflow_actors::store::Store;
+use metaflow_api::ingest::{AgentRecord, BatchState, BatchTrace, NodeBatch};
 use metaflow_schema::{TABLES, Table, tables::Partition};
-use serde_json::{Map, Value, json};
 
 use super::{
-    Arguments, Diagnostics, InspectError, InspectResult, NodeResponse, Pipeline, Topic, agent, gather,
-    query_store, unresponsive_nodes,
+    Arguments, Components, Diagnostics, InspectError, InspectResult, Pipeline, Topic, agent, gather,
+    query_store, responded, unresponsive_nodes,
 };
 
 /// Parses the `agent` and `seq` arguments. `seq` is a number, or `GENERATION:COUNTER` in the agent's spool.
@@ -36,7 +38,11 @@ fn seq(arguments: &Arguments) -> Result<u64, InspectError> {
 }
 
 /// This node's view of a batch. ClickHouse is only queried if the `store` argument is set.
-pub(super) async fn batch(pipeline: &Pipeline, store: &Store, arguments: &Arguments) -> InspectResult {
+pub(super) async fn batch(
+    pipeline: &Pipeline,
+    store: &Store,
+    arguments: &Arguments,
+) -> InspectResult<BatchState> {
     let id = batch_id(arguments)?;
     let found = pipeline.ingester.find(id).await.ok_or_else(|| "the node is stopping".to_owned())?;
     let (state, age, reason) = match found {
@@ -54,19 +60,19 @@ pub(super) async fn batch(pipeline: &Pipeline, store: &Store, arguments: &Argume
     let (stored, store_error) = if arguments.get("store").is_some() {
         match stored(store, id).await {
             Ok(stored) => (stored, None),
-            Err(error) => (Map::new(), Some(error)),
+            Err(error) => (BTreeMap::new(), Some(error)),
         }
     } else {
-        (Map::new(), None)
+        (BTreeMap::new(), None)
     };
-    Ok(json!({
-        "state": state,
-        "age_seconds": age.map(|age| age.as_secs_f64()),
-        "reason": reason,
-        "table": table,
-        "stored": stored,
-        "store_error": store_error,
-    }))
+    Ok(BatchState {
+        state: state.to_owned(),
+        age_seconds: age.map(|age| age.as_secs_f64()),
+        reason,
+        table,
+        stored,
+        store_error,
+    })
 }
 
 /// The processing stage of a batch that is in the WAL.
@@ -81,17 +87,17 @@ fn stage(pipeline: &Pipeline, id: BatchId) -> &'static str {
 }
 
 /// The batch's row count in each table.
-async fn stored(store: &Store, id: BatchId) -> Result<Map<String, Value>, String> {
+async fn stored(store: &Store, id: BatchId) -> Result<BTreeMap<String, u64>, String> {
     let tables = || TABLES.into_iter().filter(|table| table.partition != Partition::None);
     let sql = tables().map(|table| count_sql(table, id)).collect::<Vec<_>>().join(" UNION ALL ");
     let rows = query_store(store, &sql).await?;
-    let mut stored = Map::new();
+    let mut stored = BTreeMap::new();
     for row in rows {
         if let [table, count] = row.as_slice()
             && let Ok(count) = count.parse::<u64>()
             && count > 0
         {
-            stored.insert(table.clone(), count.into());
+            stored.insert(table.clone(), count);
         }
     }
     Ok(stored)
@@ -106,61 +112,51 @@ fn count_sql(table: &Table, BatchId { agent_id, seq }: BatchId) -> String {
 }
 
 /// Queries every node for the batch. The agent may be given by ID, host name or machine ID.
-pub(crate) async fn trace(diagnostics: &Diagnostics, arguments: &Arguments) -> InspectResult {
+pub(crate) async fn trace(diagnostics: &Diagnostics, arguments: &Arguments) -> InspectResult<BatchTrace> {
     let seq = seq(arguments)?;
     let wanted = arguments.text("agent")?;
     let agents = gather(diagnostics, Topic::Agent, &Arguments::default().with("agent", wanted)).await?;
     let id = BatchId { agent_id: agent::resolve_agent_id(wanted, &agents)?, seq };
     let arguments = &arguments.clone().with("agent", id.agent_id);
-    let mut responses = gather(diagnostics, Topic::Batch, arguments).await?;
+    let mut responses = gather::<BatchState>(diagnostics, Topic::Batch, arguments).await?;
     // All nodes share one store, so only one needs to query it.
     let own = responses.iter_mut().find(|response| response.node_id == diagnostics.cluster.own_id());
     if let Some(own) = own {
-        let asked = diagnostics.answer(Topic::Batch, &arguments.clone().with("store", "yes")).await;
-        own.answer = asked.map_err(|failure| failure.to_string());
+        let Components { pipeline, store, .. } = diagnostics.components.require()?;
+        let state = batch(pipeline, store, &arguments.clone().with("store", "yes")).await;
+        own.answer = state.map_err(|failure| failure.to_string());
     }
     let agent = latest(&agents);
-    let nodes: Vec<Value> = responses
-        .iter()
-        .filter_map(|response| {
-            let mut node = response.answer.as_ref().ok()?.as_object()?.clone();
-            node.insert("node_id".to_owned(), response.node_id.into());
-            node.insert("name".to_owned(), response.name.clone().into());
-            Some(node.into())
-        })
+    let nodes: Vec<NodeBatch> = responded(&responses)
+        .map(|(node_id, name, batch)| NodeBatch { node_id, name, batch: batch.clone() })
         .collect();
     let silent = unresponsive_nodes(&responses);
-    Ok(json!({
-        "agent_id": id.agent_id,
-        "seq": id.seq,
-        "generation": id.seq >> 32,
-        "counter": id.seq & u64::from(u32::MAX),
-        "conclusion": conclusion(&nodes, agent.as_ref(), silent.len()),
-        "is_stored": is_stored(&nodes),
-        "nodes": nodes,
-        "agent": agent,
-        "unanswered": silent,
-    }))
+    Ok(BatchTrace {
+        agent_id: id.agent_id,
+        seq: id.seq,
+        generation: id.seq >> 32,
+        counter: id.seq & u64::from(u32::MAX),
+        conclusion: conclusion(&nodes, agent.as_ref(), silent.len()),
+        is_stored: nodes.iter().any(|node| !node.batch.stored.is_empty()),
+        nodes,
+        agent,
+        unanswered: silent,
+    })
 }
 
 /// The agent's state from the node with the most recent contact.
-fn latest(responses: &[NodeResponse]) -> Option<Value> {
-    let known = responses.iter().filter_map(|response| response.answer.as_ref().ok()?["agents"].get(0));
-    known.min_by_key(|agent| agent["silent_seconds"].as_u64().unwrap_or(u64::MAX)).cloned()
-}
-
-fn is_stored(nodes: &[Value]) -> bool {
-    nodes.iter().any(|node| node["stored"].as_object().is_some_and(|stored| !stored.is_empty()))
+fn latest(responses: &[agent::AgentResponse]) -> Option<AgentRecord> {
+    let known = agent::agent_records(responses).map(|(_, agent)| agent);
+    known.min_by_key(|agent| agent.silent_seconds.unwrap_or(u64::MAX)).cloned()
 }
 
 /// A one-sentence summary of where the batch is.
-fn conclusion(nodes: &[Value], agent: Option<&Value>, silent: usize) -> String {
-    let in_state = |state: &str| nodes.iter().find(|node| node["state"] == state);
-    let name = |node: &Value| node["name"].as_str().unwrap_or_default().to_owned();
-    let age = |node: &Value| format!("{:.1} s", node["age_seconds"].as_f64().unwrap_or(0.0));
-    let table = |node: &Value| node["table"].as_str().unwrap_or("its table").to_owned();
+fn conclusion(nodes: &[NodeBatch], agent: Option<&AgentRecord>, silent: usize) -> String {
+    let in_state = |state: &str| nodes.iter().find(|node| node.batch.state == state);
+    let age = |node: &NodeBatch| format!("{:.1} s", node.batch.age_seconds.unwrap_or(0.0));
+    let table = |node: &NodeBatch| node.batch.table.as_deref().unwrap_or("its table").to_owned();
     let stored = nodes.iter().find_map(|node| {
-        let stored = node["stored"].as_object().filter(|stored| !stored.is_empty())?;
+        let stored = Some(&node.batch.stored).filter(|stored| !stored.is_empty())?;
         let tables: Vec<_> = stored.iter().map(|(table, rows)| format!("{rows} rows in {table}")).collect();
         Some(tables.join(", "))
     });
@@ -169,7 +165,7 @@ fn conclusion(nodes: &[Value], agent: Option<&Value>, silent: usize) -> String {
             .iter()
             .find_map(|state| in_state(state));
         let again = again.map_or_else(String::new, |node| {
-            format!("; {} also has it in its WAL and will not insert it again", name(node))
+            format!("; {} also has it in its WAL and will not insert it again", node.name)
         });
         return format!("stored: {stored}{again}");
     }
@@ -177,7 +173,7 @@ fn conclusion(nodes: &[Value], agent: Option<&Value>, silent: usize) -> String {
         [("inserting", "being inserted into"), ("collecting", "labeled and waiting to be batched for")]
     {
         if let Some(node) = in_state(state) {
-            return format!("in the WAL of {} for {}, {what} {}", name(node), age(node), table(node));
+            return format!("in the WAL of {} for {}, {what} {}", node.name, age(node), table(node));
         }
     }
     for (state, what) in [
@@ -186,12 +182,12 @@ fn conclusion(nodes: &[Value], agent: Option<&Value>, silent: usize) -> String {
         ("logging", "being written to disk"),
     ] {
         if let Some(node) = in_state(state) {
-            return format!("in the WAL of {} for {}, {what}", name(node), age(node));
+            return format!("in the WAL of {} for {}, {what}", node.name, age(node));
         }
     }
     if let Some(node) = in_state("refused") {
-        let reason = node["reason"].as_str().unwrap_or_default();
-        return format!("rejected by {} and lost: {reason}", name(node));
+        let reason = node.batch.reason.as_deref().unwrap_or_default();
+        return format!("rejected by {} and lost: {reason}", node.name);
     }
     let silent = match silent {
         0 => String::new(),
@@ -201,7 +197,7 @@ fn conclusion(nodes: &[Value], agent: Option<&Value>, silent: usize) -> String {
     let agent = match agent {
         None => "no node knows the agent".to_owned(),
         Some(agent) => {
-            let losses = agent["losses"].as_object().filter(|losses| !losses.is_empty());
+            let losses = Some(&agent.losses).filter(|losses| !losses.is_empty());
             let losses = losses.map_or_else(
                 || "it reports no loss".to_owned(),
                 |losses| {
@@ -210,7 +206,7 @@ fn conclusion(nodes: &[Value], agent: Option<&Value>, silent: usize) -> String {
                     format!("it reports lost rows: {}", losses.join(", "))
                 },
             );
-            format!("the agent's spool holds {} bytes, and {losses}", agent["spool_bytes"])
+            format!("the agent's spool holds {} bytes, and {losses}", agent.spool_bytes)
         }
     };
     format!(
@@ -221,6 +217,8 @@ fn conclusion(nodes: &[Value], agent: Option<&Value>, silent: usize) -> String {
 
 #[cfg(test)]
 mod tests {
+    use serde_json::{Value, from_value, json};
+
     use super::*;
 
     #[test]
@@ -243,7 +241,9 @@ mod tests {
             })
         };
         let check = |nodes: &[Value], agent: Option<&Value>, silent, expected: &str| {
-            let text = conclusion(nodes, agent, silent);
+            let nodes: Vec<NodeBatch> = from_value(nodes.into()).unwrap();
+            let agent: Option<AgentRecord> = agent.map(|agent| from_value(agent.clone()).unwrap());
+            let text = conclusion(&nodes, agent.as_ref(), silent);
             assert!(text.contains(expected), "{text}");
         };
         check(

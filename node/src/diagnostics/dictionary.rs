@@ -3,15 +3,28 @@
 use metaflow_actors::metadata::dictionary::{Dictionary, NodeId};
 use metaflow_actors::metadata::placement::partition_of;
 use metaflow_actors::store::Store;
+use metaflow_api::dictionary::{
+    DictionaryStats, KindStats, Lookup, NodeLookup, NodeResolution, Resolution, TagId,
+};
 use metaflow_schema::{enums::Kind, tables::DICTIONARY};
-use serde_json::{Value, json};
+use serde::{Deserialize, Serialize};
 
 use super::{
-    Arguments, Diagnostics, InspectError, InspectResult, Topic, gather, query_store, unresponsive_nodes,
+    Arguments, Diagnostics, InspectError, InspectResult, Topic, gather, query_store, responded,
+    unresponsive_nodes,
 };
 
 /// Once this share of an ID range is used, the operator should plan a new node ID.
 const WARN_SHARE: f64 = 0.5;
+
+/// What one node and its ClickHouse know about an ID.
+#[derive(Serialize, Deserialize)]
+pub(super) struct IdState {
+    name: Option<String>,
+    canonical_id: Option<u32>,
+    stored_names: Vec<String>,
+    store_error: Option<String>,
+}
 
 pub(super) fn kind(arguments: &Arguments) -> Result<Kind, InspectError> {
     let name = arguments.text("kind")?;
@@ -23,45 +36,41 @@ pub(super) fn kind(arguments: &Arguments) -> Result<Kind, InspectError> {
 }
 
 /// Number of tag values by kind.
-pub(super) fn stats(dictionary: &Dictionary) -> Value {
-    let kinds: Vec<Value> = dictionary
+pub(super) fn stats(dictionary: &Dictionary) -> DictionaryStats {
+    let kinds = dictionary
         .stats()
         .into_iter()
-        .map(|stats| {
-            json!({
-                "kind": stats.kind.name(),
-                "names": stats.names,
-                "aliases": stats.aliases,
-                "highest_id": stats.highest_id,
-                "used_share": stats.used_fraction(),
-                "is_half_used": stats.used_fraction() >= WARN_SHARE,
-                "overflowed": stats.overflowed,
-            })
+        .map(|stats| KindStats {
+            kind: stats.kind.name().to_owned(),
+            names: stats.names,
+            aliases: stats.aliases,
+            highest_id: stats.highest_id,
+            used_share: stats.used_fraction(),
+            is_half_used: stats.used_fraction() >= WARN_SHARE,
+            overflowed: stats.overflowed,
         })
         .collect();
-    json!({
-        "kinds": kinds,
-        "pending": dictionary.pending(),
-        "conflicts": dictionary.conflicts(),
-    })
+    DictionaryStats { kinds, pending: dictionary.pending(), conflicts: dictionary.conflicts() }
 }
 
 /// This node's IDs for a tag value, the canonical one first.
-pub(super) async fn name(dictionary: &Dictionary, arguments: &Arguments) -> InspectResult {
+pub(super) async fn name(dictionary: &Dictionary, arguments: &Arguments) -> InspectResult<Vec<TagId>> {
     let (kind, name) = (kind(arguments)?, arguments.text("name")?.to_owned());
     let dictionary = dictionary.clone();
     let ids = blocking(move || dictionary.ids_of(kind, &name).map_err(|error| error.to_string())).await?;
-    let ids: Vec<Value> = ids
+    let ids = ids
         .into_iter()
-        .map(|(id, is_stored)| {
-            json!({ "id": id, "given_by": NodeId::of(id).map(NodeId::get), "is_stored": is_stored })
-        })
+        .map(|(id, is_stored)| TagId { id, given_by: NodeId::of(id).map(NodeId::get), is_stored })
         .collect();
-    Ok(json!({ "ids": ids }))
+    Ok(ids)
 }
 
 /// An ID's tag value on this node and in ClickHouse.
-pub(super) async fn id(dictionary: &Dictionary, store: &Store, arguments: &Arguments) -> InspectResult {
+pub(super) async fn id(
+    dictionary: &Dictionary,
+    store: &Store,
+    arguments: &Arguments,
+) -> InspectResult<IdState> {
     let (kind, id) = (kind(arguments)?, arguments.number("id", 0_u32)?);
     let resolver = dictionary.clone();
     let name = blocking(move || resolver.resolve(kind, id).map_err(|error| error.to_string())).await?;
@@ -77,11 +86,11 @@ pub(super) async fn id(dictionary: &Dictionary, store: &Store, arguments: &Argum
         Ok(names) => (names, None),
         Err(error) => (vec![], Some(error)),
     };
-    Ok(json!({ "name": name, "canonical_id": canonical, "stored_names": stored, "store_error": store_error }))
+    Ok(IdState { name, canonical_id: canonical, stored_names: stored, store_error })
 }
 
 /// A tag value's partition, the nodes that hold it, and each node's IDs for it.
-pub(crate) async fn lookup(diagnostics: &Diagnostics, arguments: &Arguments) -> InspectResult {
+pub(crate) async fn lookup(diagnostics: &Diagnostics, arguments: &Arguments) -> InspectResult<Lookup> {
     let (kind, name) = (kind(arguments)?, arguments.text("name")?);
     let partition = Dictionary::partition(kind, name);
     let guide = diagnostics.cluster.peers.require()?.placement();
@@ -93,68 +102,60 @@ pub(crate) async fn lookup(diagnostics: &Diagnostics, arguments: &Arguments) -> 
         .flat_map(|owners| owners.replicas())
         .map(|node| diagnostics.cluster.node_name(node))
         .collect();
-    let responses = gather(diagnostics, Topic::DictionaryName, arguments).await?;
-    let mut canonical: Option<u64> = None;
-    let nodes: Vec<Value> = responses
-        .iter()
-        .filter_map(|response| {
-            let ids = response.answer.as_ref().ok()?["ids"].as_array()?.clone();
-            let first = ids.first().and_then(|id| id["id"].as_u64());
-            canonical = canonical.into_iter().chain(first).min();
-            let holds = NodeId::new(response.node_id)
+    let responses = gather::<Vec<TagId>>(diagnostics, Topic::DictionaryName, arguments).await?;
+    let nodes: Vec<NodeLookup> = responded(&responses)
+        .map(|(node_id, name, ids)| {
+            let holds = NodeId::new(node_id)
                 .is_some_and(|node| owners.is_none_or(|owners| owners.iter().any(|holder| holder == node)));
-            Some(json!({ "node_id": response.node_id, "name": response.name, "holds": holds, "ids": ids }))
+            NodeLookup { node_id, name, holds, ids: ids.clone() }
         })
         .collect();
-    Ok(json!({
-        "kind": kind.name(),
-        "name": name,
-        "partition": partition.get(),
-        "owner": owner.map(|owner| diagnostics.cluster.node_name(owner)),
-        "replicas": replicas,
-        "canonical_id": canonical,
-        "nodes": nodes,
-        "unanswered": unresponsive_nodes(&responses),
-    }))
+    let canonical = nodes.iter().filter_map(|node| Some(node.ids.first()?.id)).min();
+    Ok(Lookup {
+        kind: kind.name().to_owned(),
+        name: name.to_owned(),
+        partition: partition.get(),
+        owner: owner.map(|owner| diagnostics.cluster.node_name(owner)),
+        replicas,
+        canonical_id: canonical,
+        nodes,
+        unanswered: unresponsive_nodes(&responses),
+    })
 }
 
 /// The node that allocated an ID, and its tag value on every node and in ClickHouse.
-pub(crate) async fn resolve(diagnostics: &Diagnostics, arguments: &Arguments) -> InspectResult {
+pub(crate) async fn resolve(diagnostics: &Diagnostics, arguments: &Arguments) -> InspectResult<Resolution> {
     let kind = kind(arguments)?;
     arguments.text("id")?;
     let id = arguments.number("id", 0_u32)?;
-    let responses = gather(diagnostics, Topic::DictionaryId, arguments).await?;
+    let responses = gather::<IdState>(diagnostics, Topic::DictionaryId, arguments).await?;
     let mut names: Vec<String> = Vec::new();
-    let nodes: Vec<Value> = responses
-        .iter()
-        .filter_map(|response| {
-            let answer = response.answer.as_ref().ok()?;
-            let stored = answer["stored_names"].as_array().into_iter().flatten();
-            for name in stored.chain([&answer["name"]]).filter_map(Value::as_str) {
-                if !names.iter().any(|known| known == name) {
-                    names.push(name.to_owned());
-                }
+    let mut nodes = Vec::new();
+    for (node_id, name, state) in responded(&responses) {
+        for name in state.stored_names.iter().chain(&state.name) {
+            if !names.contains(name) {
+                names.push(name.clone());
             }
-            Some(json!({
-                "node_id": response.node_id,
-                "name": response.name,
-                "is_known": !answer["name"].is_null(),
-                "is_stored": answer["stored_names"].as_array().is_some_and(|names| !names.is_empty()),
-                "canonical_id": answer["canonical_id"],
-                "store_error": answer["store_error"],
-            }))
-        })
-        .collect();
+        }
+        nodes.push(NodeResolution {
+            node_id,
+            name,
+            is_known: state.name.is_some(),
+            is_stored: !state.stored_names.is_empty(),
+            canonical_id: state.canonical_id,
+            store_error: state.store_error.clone(),
+        });
+    }
     let partition = names.first().map(|name| partition_of(kind, name).get());
-    Ok(json!({
-        "kind": kind.name(),
-        "id": id,
-        "given_by": NodeId::of(id).map(|node| diagnostics.cluster.node_name(node)),
-        "names": names,
-        "partition": partition,
-        "nodes": nodes,
-        "unanswered": unresponsive_nodes(&responses),
-    }))
+    Ok(Resolution {
+        kind: kind.name().to_owned(),
+        id,
+        given_by: NodeId::of(id).map(|node| diagnostics.cluster.node_name(node)),
+        names,
+        partition,
+        nodes,
+        unanswered: unresponsive_nodes(&responses),
+    })
 }
 
 /// Runs blocking disk work on the blocking pool.

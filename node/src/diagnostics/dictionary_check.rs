@@ -14,18 +14,17 @@ use std::collections::{BTreeMap, HashMap};
 use metaflow_actors::metadata::dictionary::{Dictionary, Digest, NodeId};
 use metaflow_actors::metadata::placement::{PARTITIONS, PartitionId};
 use metaflow_actors::store::Store;
+use metaflow_api::dictionary::{Comparison, Findings, NodeVerification, StoreVerification, Verification};
 use metaflow_schema::{
     Role, TABLES, Table,
     enums::Kind,
     tables::{DICTIONARY, Partition},
 };
-use serde::Serialize;
-use serde_json::{Value, json};
 
 use super::{
     Arguments, Diagnostics, InspectError, InspectResult, Topic,
     dictionary::{blocking, from_hex},
-    gather, unresponsive_nodes,
+    gather, responded, unresponsive_nodes,
 };
 use crate::cluster::placement::PlacementSnapshot;
 
@@ -34,89 +33,60 @@ const PAGE_ENTRIES: usize = 20_000;
 /// Default number of hours of rows whose IDs are checked.
 const HOURS_DEFAULT: u32 = 1;
 const HOURS_MAX: u32 = 24 * 30;
-/// Number of examples listed per kind of finding. The rest are only counted.
-const LISTED_MAX: usize = 10;
 
-/// Each partition's digest: the entry count and a hexadecimal hash.
-pub(super) fn digests(dictionary: &Dictionary) -> Value {
-    let digests: Vec<_> = PartitionId::all()
+/// Each partition's entry count and hash.
+type Digests = Vec<(u32, u64)>;
+
+pub(super) fn digests(dictionary: &Dictionary) -> Digests {
+    PartitionId::all()
         .map(|partition| {
             let Digest { entries, hash } = dictionary.digest(partition);
-            (entries, format!("{hash:016x}"))
+            (entries, hash)
         })
-        .collect();
-    json!({ "partitions": digests })
-}
-
-/// Findings of one kind.
-#[derive(Debug, Default, Serialize)]
-struct Findings {
-    count: u64,
-    /// A sample of the findings.
-    examples: Vec<String>,
-}
-
-impl Findings {
-    fn add(&mut self, example: impl FnOnce() -> String) {
-        self.count += 1;
-        if self.examples.len() < LISTED_MAX {
-            self.examples.push(example());
-        }
-    }
-}
-
-/// The result of comparing a node's dictionary with ClickHouse.
-#[derive(Debug, Default, Serialize)]
-struct Comparison {
-    entries: u64,
-    /// Entries that are still being written to ClickHouse.
-    pending: u64,
-    /// D1: IDs with two values in ClickHouse, or with a different value on this node.
-    two_names: Findings,
-    /// D3: values that are missing although ClickHouse acknowledged them.
-    missing: Findings,
-    /// Entries from other nodes, or from before this node lost its disk. These are not errors.
-    unknown_here: u64,
+        .collect()
 }
 
 /// Stored entries: each ID's alphabetically first and last value, which should be equal.
 type StoredEntries = HashMap<(u8, u32), (String, String)>;
 
-impl Comparison {
-    /// Compares a range of entries with the same range in ClickHouse.
-    fn page(
-        &mut self,
-        entries: &[(metaflow_actors::metadata::dictionary::Entry, bool)],
-        mut stored: StoredEntries,
-    ) {
-        for (entry, is_stored) in entries {
-            self.entries += 1;
-            let key = (entry.kind as u8, entry.id);
-            let shown = || format!("{} {}", entry.kind.name(), entry.id);
-            match stored.remove(&key) {
-                Some((first, last)) if first != last => {
-                    self.two_names.add(|| format!("{}: {first:?} and {last:?} in ClickHouse", shown()));
-                }
-                Some((first, _)) if first != entry.name => {
-                    self.two_names
-                        .add(|| format!("{}: {:?} here, {first:?} in ClickHouse", shown(), entry.name));
-                }
-                Some(_) => {}
-                None if *is_stored => self.missing.add(|| format!("{}: {:?}", shown(), entry.name)),
-                None => self.pending += 1,
+/// Compares a range of entries with the same range in ClickHouse.
+fn compare_page(
+    compared: &mut Comparison,
+    entries: &[(metaflow_actors::metadata::dictionary::Entry, bool)],
+    mut stored: StoredEntries,
+) {
+    for (entry, is_stored) in entries {
+        compared.entries += 1;
+        let key = (entry.kind as u8, entry.id);
+        let shown = || format!("{} {}", entry.kind.name(), entry.id);
+        match stored.remove(&key) {
+            Some((first, last)) if first != last => {
+                compared.two_names.add(|| format!("{}: {first:?} and {last:?} in ClickHouse", shown()));
             }
+            Some((first, _)) if first != entry.name => {
+                compared
+                    .two_names
+                    .add(|| format!("{}: {:?} here, {first:?} in ClickHouse", shown(), entry.name));
+            }
+            Some(_) => {}
+            None if *is_stored => compared.missing.add(|| format!("{}: {:?}", shown(), entry.name)),
+            None => compared.pending += 1,
         }
-        for ((kind, id), (first, last)) in stored {
-            self.unknown_here += 1;
-            if first != last {
-                self.two_names.add(|| format!("kind {kind}, ID {id}: {first:?} and {last:?} in ClickHouse"));
-            }
+    }
+    for ((kind, id), (first, last)) in stored {
+        compared.unknown_here += 1;
+        if first != last {
+            compared.two_names.add(|| format!("kind {kind}, ID {id}: {first:?} and {last:?} in ClickHouse"));
         }
     }
 }
 
 /// Compares this node's dictionary with ClickHouse, and checks the IDs in recent rows.
-pub(super) async fn store(dictionary: &Dictionary, store: &Store, arguments: &Arguments) -> InspectResult {
+pub(super) async fn store(
+    dictionary: &Dictionary,
+    store: &Store,
+    arguments: &Arguments,
+) -> InspectResult<StoreVerification> {
     let hours = arguments.number("hours", HOURS_DEFAULT)?;
     if !(1..=HOURS_MAX).contains(&hours) {
         return Err(InspectError::Invalid(format!("hours = {hours}: must be 1 to {HOURS_MAX}")));
@@ -133,7 +103,7 @@ pub(super) async fn store(dictionary: &Dictionary, store: &Store, arguments: &Ar
             Some((entry, _)) if entries.len() == PAGE_ENTRIES => (entry.kind as u8, entry.id),
             _ => (u8::MAX, u32::MAX),
         };
-        compared.page(&entries, rows(store, after, upto).await?);
+        compare_page(&mut compared, &entries, rows(store, after, upto).await?);
         if upto == (u8::MAX, u32::MAX) {
             break;
         }
@@ -141,13 +111,13 @@ pub(super) async fn store(dictionary: &Dictionary, store: &Store, arguments: &Ar
     }
     let unresolved = unresolved(store, hours).await?;
     let is_fine = compared.two_names.count == 0 && compared.missing.count == 0 && unresolved.count == 0;
-    Ok(json!({
-        "is_fine": is_fine && dictionary.conflicts() == 0,
-        "conflicts": dictionary.conflicts(),
-        "compared": compared,
-        "hours": hours,
-        "unresolved": unresolved,
-    }))
+    Ok(StoreVerification {
+        is_fine: is_fine && dictionary.conflicts() == 0,
+        conflicts: dictionary.conflicts(),
+        compared,
+        hours,
+        unresolved,
+    })
 }
 
 /// The stored entries after `after` and up to `upto`, ordered by kind and ID.
@@ -224,57 +194,47 @@ fn unresolved_sql(table: &Table, hours: u32) -> Option<String> {
 }
 
 /// Compares all nodes with each other and with ClickHouse.
-pub(crate) async fn verify(diagnostics: &Diagnostics, arguments: &Arguments) -> InspectResult {
-    let digests = gather(diagnostics, Topic::DictionaryDigests, &Arguments::default()).await?;
-    let stores = gather(diagnostics, Topic::DictionaryStore, arguments).await?;
+pub(crate) async fn verify(diagnostics: &Diagnostics, arguments: &Arguments) -> InspectResult<Verification> {
+    let digests = gather::<Digests>(diagnostics, Topic::DictionaryDigests, &Arguments::default()).await?;
+    let stores = gather::<StoreVerification>(diagnostics, Topic::DictionaryStore, arguments).await?;
     let guide = diagnostics.cluster.peers.require()?.placement();
-    let known: BTreeMap<u16, Vec<Value>> = digests
-        .iter()
-        .filter_map(|response| {
-            let partitions = response.answer.as_ref().ok()?["partitions"].as_array()?.clone();
-            Some((response.node_id, partitions))
-        })
-        .collect();
+    let known = responded(&digests).map(|(node_id, _, digests)| (node_id, digests.clone())).collect();
     let differing = differing(&guide, &known, |node| diagnostics.cluster.node_name(node));
-    let mut nodes = Vec::new();
-    let mut is_fine = differing.count == 0;
-    for response in &stores {
-        if let Ok(answer) = &response.answer {
-            is_fine &= answer["is_fine"] == true;
-            nodes.push(json!({ "node_id": response.node_id, "name": response.name, "store": answer }));
-        }
-    }
+    let nodes: Vec<_> = responded(&stores)
+        .map(|(node_id, name, store)| NodeVerification { node_id, name, store: store.clone() })
+        .collect();
+    let is_fine = differing.count == 0 && nodes.iter().all(|node| node.store.is_fine);
     let mut silent = unresponsive_nodes(&digests);
     silent.extend(
         unresponsive_nodes(&stores).into_iter().filter(|node| !silent.contains(node)).collect::<Vec<_>>(),
     );
-    Ok(json!({
-        "is_fine": is_fine && silent.is_empty(),
-        "partitions": PARTITIONS,
-        "differing": differing,
-        "nodes": nodes,
-        "unanswered": silent,
-    }))
+    Ok(Verification {
+        is_fine: is_fine && silent.is_empty(),
+        partitions: PARTITIONS,
+        differing,
+        nodes,
+        unanswered: silent,
+    })
 }
 
 /// Partitions whose replicas have different entries. This is normal for a second or two while new values are
 /// being allocated.
 fn differing(
     guide: &PlacementSnapshot,
-    known: &BTreeMap<u16, Vec<Value>>,
+    known: &BTreeMap<u16, Digests>,
     name: impl Fn(NodeId) -> String,
 ) -> Findings {
     let mut findings = Findings::default();
     let Some(placement) = guide.placement() else { return findings };
     for partition in PartitionId::all() {
-        let replicas: Vec<(NodeId, &Value)> = placement
+        let replicas: Vec<(NodeId, &(u32, u64))> = placement
             .owners(partition)
             .iter()
             .filter_map(|node| Some((node, known.get(&node.get())?.get(partition.index())?)))
             .collect();
         if replicas.windows(2).any(|pair| pair[0].1 != pair[1].1) {
             findings.add(|| {
-                let each = replicas.iter().map(|(node, digest)| format!("{} {}", name(*node), digest[0]));
+                let each = replicas.iter().map(|(node, digest)| format!("{} {}", name(*node), digest.0));
                 format!("partition {}: entries {}", partition.get(), each.collect::<Vec<_>>().join(", "))
             });
         }
@@ -304,7 +264,7 @@ mod tests {
             ((kind, 9), ("p".to_owned(), "q".to_owned())),
         ];
         let mut compared = Comparison::default();
-        compared.page(&entries, stored.into());
+        compare_page(&mut compared, &entries, stored.into());
         assert_eq!((compared.entries, compared.pending, compared.unknown_here), (4, 1, 1));
         assert_eq!(compared.missing.examples, ["process 3: \"c\""]);
         assert_eq!(compared.two_names.count, 2);
@@ -316,9 +276,9 @@ mod tests {
         let address = |port| std::net::SocketAddr::from(([127, 0, 0, 1], port));
         let id = |number| NodeId::new(number).unwrap();
         let guide = PlacementSnapshot::of(&[(id(1), address(1)), (id(2), address(2))]);
-        let same = vec![json!([3, "ab"]); PARTITIONS.into()];
+        let same = vec![(3, 0xab); PARTITIONS.into()];
         let mut other = same.clone();
-        other[7] = json!([4, "cd"]);
+        other[7] = (4, 0xcd);
         let name = |node: NodeId| format!("n{}", node.get());
         let alike = [(1, same.clone()), (2, same.clone())].into();
         assert_eq!(differing(&guide, &alike, name).count, 0);

@@ -11,10 +11,10 @@ mod rules;
 mod store;
 mod timestamps;
 
-use serde::Serialize;
-use serde_json::{Value, json};
+use metaflow_api::PerNode;
+use metaflow_api::diagnostics::{Check, DoctorReport, Health};
 
-use super::{Components, NodeResponse};
+use super::{Arguments, Components, Diagnostics, InspectResult, Topic, gather, per_node};
 use crate::cluster::membership::Membership;
 use crate::config::Config;
 
@@ -24,48 +24,13 @@ pub(crate) const NO_SANDBOX: &str = "Landlock is not available, so anyone with a
 pub(crate) const NO_SANDBOX_ADVICE: &str =
     "use Linux 5.19 or later with Landlock enabled (lsm=landlock,...), and allow its system calls";
 
-/// The outcome of a check.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize)]
-#[serde(rename_all = "lowercase")]
-enum Health {
-    Ok,
-    /// Works now, but will cause problems later.
-    Warn,
-    Fail,
-}
-
-/// The result of one check.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize)]
-struct Check {
-    check: &'static str,
-    health: Health,
-    /// What was measured, and what it means.
-    found: String,
-    /// How to fix it, or empty if there is nothing to do.
-    advice: String,
-}
-
-impl Check {
-    fn ok(check: &'static str, found: impl Into<String>) -> Self {
-        Self { check, health: Health::Ok, found: found.into(), advice: String::new() }
-    }
-
-    fn warn(check: &'static str, found: impl Into<String>, advice: impl Into<String>) -> Self {
-        Self { check, health: Health::Warn, found: found.into(), advice: advice.into() }
-    }
-
-    fn fail(check: &'static str, found: impl Into<String>, advice: impl Into<String>) -> Self {
-        Self { check, health: Health::Fail, found: found.into(), advice: advice.into() }
-    }
-}
-
 /// Runs all checks. Until startup is complete, `running` names the current stage.
 pub(super) async fn run_checks(
     config: &Config,
     membership: &Membership,
     has_sandbox: bool,
     running: Result<&Components, String>,
-) -> Value {
+) -> DoctorReport {
     let mut checks = network::sockets(membership).await;
     checks.extend(network::gossip(&config.cluster, membership));
     checks.extend(network::peers(membership));
@@ -83,17 +48,25 @@ pub(super) async fn run_checks(
         checks.extend(agents::spools(controller).await);
         checks.extend(agents::sources(controller).await.unwrap_or_default());
     }
-    findings(&checks)
+    findings(checks)
 }
 
-/// Converts a node's missing response to a failed check.
-pub(super) fn fail_if_unresponsive(response: &mut NodeResponse) {
-    if let Err(reason) = &response.answer {
-        response.answer = Ok(findings(&[rules::unresponsive_node(&response.name, response.is_live, reason)]));
+/// Runs the checks on every node. A missing response is a failed check.
+pub(crate) async fn check_cluster(
+    diagnostics: &Diagnostics,
+    arguments: &Arguments,
+) -> InspectResult<PerNode<DoctorReport>> {
+    let mut responses = gather(diagnostics, Topic::Doctor, arguments).await?;
+    for response in &mut responses {
+        if let Err(reason) = &response.answer {
+            response.answer =
+                Ok(findings(vec![rules::unresponsive_node(&response.name, response.is_live, reason)]));
+        }
     }
+    Ok(per_node(responses))
 }
 
-fn findings(checks: &[Check]) -> Value {
+fn findings(checks: Vec<Check>) -> DoctorReport {
     let worst = checks.iter().map(|check| check.health).max().unwrap_or(Health::Ok);
-    json!({ "health": worst, "checks": checks })
+    DoctorReport { health: worst, checks }
 }

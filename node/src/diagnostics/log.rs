@@ -1,6 +1,6 @@
 //! Recent events, recent log output and the node's settings.
 
-use serde_json::{Value, json};
+use metaflow_api::diagnostics::{EventPage, LogLines, Settings};
 
 use super::{Arguments, InspectError, InspectResult};
 use crate::config::Config;
@@ -12,7 +12,7 @@ const LINES_MAX: usize = 2_000;
 
 /// The most recent events. `after` is a cursor: the previous response's `next`, with an event number for each
 /// node, such as `1:17,2:55`.
-pub(super) fn events(recent: &events::Events, own: u16, arguments: &Arguments) -> InspectResult {
+pub(super) fn events(recent: &events::Events, own: u16, arguments: &Arguments) -> InspectResult<EventPage> {
     let kind = match arguments.get("kind") {
         None => None,
         Some(name) => Some(events::Kind::from_name(name).ok_or_else(|| {
@@ -23,7 +23,7 @@ pub(super) fn events(recent: &events::Events, own: u16, arguments: &Arguments) -
     let events_max = arguments.number("limit", EVENTS_MAX)?.min(EVENTS_MAX);
     let after = arguments.get("after").map_or(Ok(0), |after| parse_cursor(after, own))?;
     let (events, next) = recent.after(after, kind, events_max);
-    Ok(json!({ "events": events, "next": next }))
+    Ok(EventPage { events, next })
 }
 
 fn parse_cursor(text: &str, own: u16) -> Result<u64, InspectError> {
@@ -41,20 +41,20 @@ fn parse_cursor(text: &str, own: u16) -> Result<u64, InspectError> {
 }
 
 /// The most recent lines of log output.
-pub(super) fn lines(arguments: &Arguments) -> InspectResult {
+pub(super) fn lines(arguments: &Arguments) -> InspectResult<LogLines> {
     let lines_max = arguments.number("limit", LINES_MAX)?.min(LINES_MAX);
-    Ok(json!({ "lines": logging::recent_lines(lines_max) }))
+    Ok(LogLines { lines: logging::recent_lines(lines_max) })
 }
 
 /// The node's settings without secrets. Passwords appear as `(hidden)`, and keys and tokens only by file
 /// name.
-pub(super) fn settings(config: &Config) -> Value {
-    json!({
-        "version": env!("CARGO_PKG_VERSION"),
-        "disk_format": metaflow_actors::local_state::FORMAT,
-        "protocol": [metaflow_wire::PROTOCOL_VERSION_OLDEST, metaflow_wire::PROTOCOL_VERSION],
-        "configuration": format!("{:#?}", config),
-    })
+pub(super) fn settings(config: &Config) -> Settings {
+    Settings {
+        version: env!("CARGO_PKG_VERSION").to_owned(),
+        disk_format: metaflow_actors::local_state::FORMAT,
+        protocol: [metaflow_wire::PROTOCOL_VERSION_OLDEST, metaflow_wire::PROTOCOL_VERSION],
+        configuration: format!("{:#?}", config),
+    }
 }
 
 #[cfg(test)]

@@ -5,12 +5,9 @@ use std::time::Instant;
 
 use metaflow_actors::metadata::placement::view::State;
 use metaflow_actors::metadata::placement::{Candidate, Load, Placement, ShardId, Verdict, shard_of};
-use serde_json::{Map, Value, json};
+use metaflow_api::placement::{ShardCandidate, ShardExplanation};
 
-use super::{
-    Arguments, Diagnostics, InspectError, InspectResult, NodeResponse, Topic, agent, gather,
-    unresponsive_nodes,
-};
+use super::{Arguments, Diagnostics, InspectError, InspectResult, Topic, agent, gather, unresponsive_nodes};
 use crate::cluster::membership::{Member, View};
 
 /// What all nodes know about an agent.
@@ -27,7 +24,10 @@ struct AgentInfo {
 }
 
 /// Explains the placement of an agent, given by ID, host name or machine ID.
-pub(crate) async fn explain(diagnostics: &Diagnostics, arguments: &Arguments) -> InspectResult {
+pub(crate) async fn explain(
+    diagnostics: &Diagnostics,
+    arguments: &Arguments,
+) -> InspectResult<ShardExplanation> {
     let wanted = arguments.text("agent")?.to_owned();
     let responses = gather(diagnostics, Topic::Agent, &Arguments::default().with("agent", &wanted)).await?;
     let subject = subject(&wanted, &responses)?;
@@ -41,31 +41,30 @@ pub(crate) async fn explain(diagnostics: &Diagnostics, arguments: &Arguments) ->
     let candidates =
         placement.map_or_else(Vec::new, |placement| candidates(placement, &view, &subject, &region, shard));
     let in_region = placement.is_none_or(|placement| placement.explain(&region, shard).in_region);
-    Ok(json!({
-        "agent_id": subject.agent_id,
-        "host": subject.host,
-        "shard": shard.get(),
-        "region": region,
-        "region_is_served": in_region,
-        "connected_to": subject.connected.iter().map(|(node, _)| name(&view, *node)).collect::<Vec<_>>(),
-        "conclusion": conclusion(&candidates, &subject, &view),
-        "candidates": candidates,
-        "unanswered": unresponsive_nodes(&responses),
-    }))
+    Ok(ShardExplanation {
+        agent_id: subject.agent_id,
+        host: subject.host.clone(),
+        shard: shard.get(),
+        region,
+        region_is_served: in_region,
+        connected_to: subject.connected.iter().map(|(node, _)| name(&view, *node)).collect::<Vec<_>>(),
+        conclusion: conclusion(&candidates, &subject, &view),
+        candidates,
+        unanswered: unresponsive_nodes(&responses),
+    })
 }
 
 /// Merges the nodes' responses.
-fn subject(wanted: &str, responses: &[NodeResponse]) -> Result<AgentInfo, InspectError> {
+fn subject(wanted: &str, responses: &[agent::AgentResponse]) -> Result<AgentInfo, InspectError> {
     // Placement only needs the agent ID, so this works even if no node knows the agent.
     let mut subject =
         AgentInfo { agent_id: agent::resolve_agent_id(wanted, responses)?, ..AgentInfo::default() };
     for (node_id, agent) in agent::agent_records(responses) {
-        let text = |name: &str| agent[name].as_str().unwrap_or_default().to_owned();
-        subject.host = text("host");
-        subject.known.push((node_id, agent["silent_seconds"].as_u64()));
-        if let Some(since) = agent["connected_seconds"].as_u64() {
+        subject.host = agent.host.clone();
+        subject.known.push((node_id, agent.silent_seconds));
+        if let Some(since) = agent.connected_seconds {
             subject.connected.push((node_id, since));
-            subject.region = text("region");
+            subject.region = agent.region.clone().unwrap_or_default();
         }
     }
     Ok(subject)
@@ -77,28 +76,32 @@ fn candidates(
     subject: &AgentInfo,
     region: &str,
     shard: ShardId,
-) -> Vec<Value> {
+) -> Vec<ShardCandidate> {
     let loads = placement.shard_loads(region);
     let row = |candidate: &Candidate| {
         let id = candidate.node_id.get();
         let member = view.member(id);
         let load = loads.iter().find(|load| load.node_id == candidate.node_id);
-        let mut row = Map::new();
-        let mut put = |name: &str, value: Value| row.insert(name.to_owned(), value);
-        put("node_id", id.into());
-        put("name", name(view, id).into());
-        put("zone", member.map_or("", |member| &member.metadata.zone).into());
-        put("region", member.map_or("", |member| &member.metadata.region).into());
-        put("verdict", verdict_name(candidate.verdict).into());
-        put("why", verdict_reason(candidate.verdict, load, member).into());
-        put("shards", load.map(|load| load.first).into());
-        put("bound", load.map(|load| load.capacity).into());
-        let find =
-            |list: &[(u16, u64)]| list.iter().find(|(node, _)| *node == id).map(|(_, seconds)| *seconds);
-        put("connected_seconds", find(&subject.connected).into());
-        let silent = subject.known.iter().find(|(node, _)| *node == id).and_then(|(_, silent)| *silent);
-        put("silent_seconds", silent.into());
-        Value::Object(row)
+        ShardCandidate {
+            node_id: id,
+            name: name(view, id),
+            zone: member.map(|member| member.metadata.zone.clone()).unwrap_or_default(),
+            region: member.map(|member| member.metadata.region.clone()).unwrap_or_default(),
+            verdict: verdict_name(candidate.verdict).to_owned(),
+            why: verdict_reason(candidate.verdict, load, member),
+            shards: load.map(|load| load.first),
+            bound: load.map(|load| load.capacity),
+            connected_seconds: subject
+                .connected
+                .iter()
+                .find(|(node, _)| *node == id)
+                .map(|(_, seconds)| *seconds),
+            silent_seconds: subject
+                .known
+                .iter()
+                .find(|(node, _)| *node == id)
+                .and_then(|(_, silent)| *silent),
+        }
     };
     placement.explain(region, shard).candidates.iter().map(row).collect()
 }
@@ -140,23 +143,23 @@ fn verdict_reason(verdict: Verdict, load: Option<&Load>, member: Option<&Member>
 }
 
 /// A one-sentence summary of whether the agent is connected to the right node.
-fn conclusion(candidates: &[Value], subject: &AgentInfo, view: &View) -> String {
-    let primary = candidates.iter().find(|candidate| candidate["verdict"] == "primary");
-    let current = candidates.iter().find(|candidate| !candidate["connected_seconds"].is_null());
+fn conclusion(candidates: &[ShardCandidate], subject: &AgentInfo, view: &View) -> String {
+    let primary = candidates.iter().find(|candidate| candidate.verdict == "primary");
+    let current = candidates.iter().find(|candidate| candidate.connected_seconds.is_some());
     let is_at = |node: &str| format!("it is connected to {node}");
     match (primary, current) {
         _ if subject.known.is_empty() => {
             "no node knows this agent; this is where it would be served".to_owned()
         }
         (None, _) => "no node is ready: agents stay where they are".to_owned(),
-        (Some(primary), Some(current)) if primary["node_id"] == current["node_id"] => {
-            format!("{}, where it belongs", is_at(text(primary, "name")))
+        (Some(primary), Some(current)) if primary.node_id == current.node_id => {
+            format!("{}, where it belongs", is_at(&primary.name))
         }
         (Some(primary), Some(current)) => format!(
             "{} ({}) and was redirected to {}: it will move within seconds unless it cannot reach that node",
-            is_at(text(current, "name")),
-            text(current, "verdict"),
-            text(primary, "name")
+            is_at(&current.name),
+            current.verdict,
+            primary.name
         ),
         (Some(primary), None) => {
             let last = subject.known.iter().filter_map(|(node, silent)| Some((silent.as_ref()?, node))).min();
@@ -166,14 +169,10 @@ fn conclusion(candidates: &[Value], subject: &AgentInfo, view: &View) -> String 
             );
             format!(
                 "it is not connected to any responding node; it {last_seen} and is assigned to {}",
-                text(primary, "name")
+                primary.name
             )
         }
     }
-}
-
-fn text<'a>(value: &'a Value, field: &str) -> &'a str {
-    value[field].as_str().unwrap_or_default()
 }
 
 fn name(view: &View, node: u16) -> String {
@@ -182,10 +181,13 @@ fn name(view: &View, node: u16) -> String {
 
 #[cfg(test)]
 mod tests {
-    use super::*;
+    use serde_json::{Value, from_value, json};
 
-    fn answered(node_id: u16, agents: Value) -> NodeResponse {
-        let answer = Ok(json!({ "agents": agents }));
+    use super::*;
+    use crate::diagnostics::NodeResponse;
+
+    fn answered(node_id: u16, agents: Value) -> agent::AgentResponse {
+        let answer = Ok(from_value(agents).unwrap());
         NodeResponse { node_id, name: format!("n{node_id}"), is_live: true, answer }
     }
 
@@ -212,14 +214,15 @@ mod tests {
     #[test]
     fn conclusion_compares_actual_and_assigned_node() {
         let view = View { cluster: String::new(), own: 1, members: vec![], duplicates: vec![] };
-        let candidate = |node_id: u16, verdict: &str, connected: Option<u64>| {
-            json!({
-                "node_id": node_id, "name": format!("n{node_id}"),
-                "verdict": verdict, "connected_seconds": connected,
-            })
+        let candidate = |node_id: u16, verdict: &str, connected: Option<u64>| ShardCandidate {
+            node_id,
+            name: format!("n{node_id}"),
+            verdict: verdict.to_owned(),
+            connected_seconds: connected,
+            ..ShardCandidate::default()
         };
         let known = AgentInfo { known: vec![(1, Some(3))], ..AgentInfo::default() };
-        let check = |candidates: &[Value], subject: &AgentInfo, part: &str| {
+        let check = |candidates: &[ShardCandidate], subject: &AgentInfo, part: &str| {
             let text = conclusion(candidates, subject, &view);
             assert!(text.contains(part), "{text}");
         };

@@ -4,87 +4,12 @@ use std::sync::atomic::{AtomicU64, Ordering::Relaxed};
 
 use metaflow_actors::controller::{AgentSummary, Controller};
 use metaflow_actors::runtime::memory::Memory;
-use serde::Serialize;
+use metaflow_api::cluster::{Counts, KnownAgent, Status};
 
 use super::{Components, Pipeline};
 use crate::cluster::drain::LocalStatus;
 use crate::cluster::membership::{Member, View};
 use crate::lifecycle::Lifecycle;
-
-/// One row of the agent list.
-#[derive(Debug, Serialize)]
-pub(crate) struct Agent {
-    agent_id: u32,
-    host: String,
-    machine_id: String,
-    version: String,
-    /// Seconds since the agent was last seen; `None` if not seen since the node started.
-    silent_seconds: Option<u64>,
-    spool_bytes: u64,
-    memory_bytes: u64,
-    cpu_percent: u32,
-    lost_rows: u64,
-    processes: usize,
-    listeners: usize,
-    kernel: String,
-}
-
-impl From<AgentSummary> for Agent {
-    fn from(summary: AgentSummary) -> Self {
-        Self {
-            agent_id: summary.agent_id,
-            host: summary.host,
-            machine_id: summary.machine_id,
-            version: summary.version,
-            silent_seconds: summary.last_seen_ago.map(|silent| silent.as_secs()),
-            spool_bytes: summary.spool_bytes,
-            memory_bytes: summary.memory_bytes,
-            cpu_percent: summary.cpu_percent,
-            lost_rows: summary.losses.iter().map(|(_, rows)| rows).sum(),
-            processes: summary.processes,
-            listeners: summary.listeners,
-            kernel: summary.kernel_release,
-        }
-    }
-}
-
-/// Summary of the node's status.
-#[derive(Debug, Serialize)]
-pub(crate) struct Status {
-    version: &'static str,
-    node_id: u16,
-    ready: bool,
-    problems: Vec<String>,
-    uptime_seconds: u64,
-    memory_used_bytes: usize,
-    memory_budget_bytes: usize,
-    wal_bytes: u64,
-    wal_batches: u64,
-    rows_accepted: u64,
-    agent_streams: u64,
-    cluster: String,
-    members_live: usize,
-    members_dead: usize,
-    #[serde(flatten)]
-    counts: Counts,
-}
-
-/// Totals since the node started. Agent values are totals since each agent started.
-#[derive(Debug, Default, Serialize)]
-pub(crate) struct Counts {
-    /// Number of agents with a control stream.
-    agents: u64,
-    /// Rows that agents had to drop.
-    rows_lost_by_agents: u64,
-    /// Rows that were malformed, or that ClickHouse rejected because of their content.
-    rows_refused: u64,
-    /// Duplicate batches, which were stored only once.
-    batches_repeated: u64,
-    /// Batches throttled because the WAL was full or failing. Agents resend them.
-    batches_put_off: u64,
-    /// Inserts that failed and were retried.
-    inserts_failed: u64,
-}
 
 /// Why the node is not ready. Empty if it is.
 pub(super) async fn problems(lifecycle: &Lifecycle, running: Option<&Components>) -> Vec<String> {
@@ -126,7 +51,7 @@ pub(super) async fn status(lifecycle: &Lifecycle, view: &View, running: Option<&
     let memory = running.map(|running| &running.pipeline.memory);
     let wal = running.map(|running| running.pipeline.ingester.wal().metrics());
     Status {
-        version: env!("CARGO_PKG_VERSION"),
+        version: env!("CARGO_PKG_VERSION").to_owned(),
         node_id: view.own,
         ready,
         problems,
@@ -145,9 +70,9 @@ pub(super) async fn status(lifecycle: &Lifecycle, view: &View, running: Option<&
     }
 }
 
-pub(super) async fn agents(controller: &Controller) -> Result<Vec<Agent>, String> {
+pub(super) async fn agents(controller: &Controller) -> Result<Vec<KnownAgent>, String> {
     let agents = controller.agents().await.map_err(|error| error.to_string())?;
-    Ok(agents.into_iter().map(Agent::from).collect())
+    Ok(agents.into_iter().map(known_agent).collect())
 }
 
 pub(super) async fn for_drain(Components { store, pipeline, sessions, .. }: &Components) -> LocalStatus {
@@ -179,5 +104,22 @@ fn node_counts(pipeline: &Pipeline) -> Counts {
         batches_put_off: ingest.batches_dropped.iter().map(get).sum(),
         inserts_failed: tables().flat_map(|table| &table.failures).map(get).sum(),
         ..Counts::default()
+    }
+}
+
+fn known_agent(summary: AgentSummary) -> KnownAgent {
+    KnownAgent {
+        agent_id: summary.agent_id,
+        host: summary.host,
+        machine_id: summary.machine_id,
+        version: summary.version,
+        silent_seconds: summary.last_seen_ago.map(|silent| silent.as_secs()),
+        spool_bytes: summary.spool_bytes,
+        memory_bytes: summary.memory_bytes,
+        cpu_percent: summary.cpu_percent,
+        lost_rows: summary.losses.iter().map(|(_, rows)| rows).sum(),
+        processes: summary.processes,
+        listeners: summary.listeners,
+        kernel: summary.kernel_release,
     }
 }

@@ -2,11 +2,11 @@
 
 use std::sync::atomic::Ordering::Relaxed;
 
-use serde_json::{Value, json};
+use metaflow_api::ingest::WalStatus;
 
 use super::Pipeline;
 
-pub(super) async fn status(pipeline: &Pipeline) -> Value {
+pub(super) async fn status(pipeline: &Pipeline) -> WalStatus {
     let wal = pipeline.ingester.wal();
     let metrics = wal.metrics();
     let oldest = pipeline.ingester.oldest_age().await;
@@ -17,21 +17,21 @@ pub(super) async fn status(pipeline: &Pipeline) -> Value {
         () if wal.available_bytes() == 0 => "full",
         () => "open",
     };
-    json!({
-        "state": state,
-        "batches": metrics.batches.load(Relaxed),
-        "bytes": metrics.bytes.load(Relaxed),
-        "bytes_max": wal.bytes_max(),
-        "oldest_seconds": oldest.map(|age| age.as_secs_f64()),
-        "credit_bytes": pipeline.ingester.credit(),
-        "memory_bytes": pipeline.memory.used(),
-        "memory_bytes_max": pipeline.memory.capacity(),
-        "labelling": pipeline.labeler.stages.len(),
-        "writing": pipeline.writer.stages.len(),
-        "accepted": counters.batches_accepted.load(Relaxed),
-        "committed": counters.committed.load(Relaxed),
-        "syncs": metrics.syncs.load(Relaxed),
-        "write_errors": metrics.write_errors.load(Relaxed),
-        "damaged": metrics.corrupt.load(Relaxed),
-    })
+    WalStatus {
+        state: state.to_owned(),
+        batches: metrics.batches.load(Relaxed),
+        bytes: metrics.bytes.load(Relaxed),
+        bytes_max: wal.bytes_max(),
+        oldest_seconds: oldest.map(|age| age.as_secs_f64()),
+        credit_bytes: pipeline.ingester.credit(),
+        memory_bytes: pipeline.memory.used(),
+        memory_bytes_max: pipeline.memory.capacity(),
+        labeling: pipeline.labeler.stages.len(),
+        writing: pipeline.writer.stages.len(),
+        accepted: counters.batches_accepted.load(Relaxed),
+        committed: counters.committed.load(Relaxed),
+        syncs: metrics.syncs.load(Relaxed),
+        write_errors: metrics.write_errors.load(Relaxed),
+        damaged: metrics.corrupt.load(Relaxed),
+    }
 }

@@ -10,7 +10,7 @@ use std::{
     sync::{Arc, Mutex, PoisonError},
 };
 
-use serde::Serialize;
+pub(crate) use metaflow_api::diagnostics::{Event, EventKind as Kind};
 
 use crate::clock;
 
@@ -18,73 +18,6 @@ use crate::clock;
 const EVENTS_MAX: usize = 2_048;
 /// Maximum length of the subject and message. Longer ones are truncated.
 const TEXT_CHARS_MAX: usize = 400;
-
-/// The topic of an event.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize)]
-#[serde(rename_all = "lowercase")]
-pub(crate) enum Kind {
-    /// This node started or is stopping.
-    Node,
-    /// Another node joined, died or changed state.
-    Member,
-    /// A node is being drained.
-    Drain,
-    /// A connection, request or batch was rejected.
-    Refusal,
-    Store,
-    Wal,
-    /// Agents connected or disconnected.
-    Agent,
-    /// Agent configuration changed.
-    Config,
-    /// Tag values and their IDs.
-    Dictionary,
-}
-
-impl Kind {
-    pub(crate) const ALL: [Self; 9] = [
-        Self::Node,
-        Self::Member,
-        Self::Drain,
-        Self::Refusal,
-        Self::Store,
-        Self::Wal,
-        Self::Agent,
-        Self::Config,
-        Self::Dictionary,
-    ];
-
-    pub(crate) const fn name(self) -> &'static str {
-        match self {
-            Self::Node => "node",
-            Self::Member => "member",
-            Self::Drain => "drain",
-            Self::Refusal => "refusal",
-            Self::Store => "store",
-            Self::Wal => "wal",
-            Self::Agent => "agent",
-            Self::Config => "config",
-            Self::Dictionary => "dictionary",
-        }
-    }
-
-    pub(crate) fn from_name(name: &str) -> Option<Self> {
-        Self::ALL.into_iter().find(|kind| kind.name() == name)
-    }
-}
-
-/// A recorded event.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize)]
-pub(crate) struct Event {
-    /// Sequence number, starting at 1 on each process start.
-    pub(crate) number: u64,
-    /// Unix time in milliseconds.
-    pub(crate) time_ms: u64,
-    pub(crate) kind: Kind,
-    /// The node, agent or table that the event is about.
-    pub(crate) subject: String,
-    pub(crate) text: String,
-}
 
 /// The node's events. Clones share the same list.
 #[derive(Debug, Clone, Default)]

@@ -8,6 +8,21 @@ use tokio::{
 use crate::test_node::{Node, program};
 
 #[tokio::test]
+async fn documented_endpoints_are_served() {
+    let directory = tempfile::tempdir().unwrap();
+    let node = Node::start(directory.path()).await;
+    let openapi = node.page("/v1/openapi.json").await.body;
+    for (path, operations) in openapi["paths"].as_object().unwrap() {
+        let mut params = operations["get"]["parameters"].as_array().into_iter().flatten();
+        let needs_params = params.any(|param| param["in"] == "query" && param["required"] == true);
+        if operations["get"].is_object() {
+            let response = node.page(&path.replace("{node}", "1")).await;
+            assert_eq!(response.status, if needs_params { 400 } else { 200 }, "{path}: {response:?}");
+        }
+    }
+}
+
+#[tokio::test]
 async fn endpoints_respond_and_invalid_requests_get_clear_errors() {
     let folder = tempfile::tempdir().unwrap();
     let node = Node::start(folder.path()).await;

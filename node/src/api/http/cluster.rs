@@ -4,8 +4,10 @@ use std::time::Duration;
 
 use axum::{extract::State, http::StatusCode, response::Response};
 use futures::future::join_all;
+use metaflow_api::cluster::{PingResult, Reachability};
+use metaflow_api::endpoints::REACHABILITY;
 use metaflow_wire::ForwardRequest;
-use serde::{Deserialize, Serialize};
+use serde::Deserialize;
 
 use super::{api::json, forward::forward_request};
 use crate::cluster::client::ClusterClient;
@@ -13,25 +15,6 @@ use crate::cluster::membership::Member;
 
 /// Timeout for a node to ping all others and respond.
 const REACHABILITY_TIMEOUT: Duration = Duration::from_secs(6);
-
-/// One node's connectivity to the others.
-#[derive(Debug, Serialize, Deserialize)]
-struct Reachability {
-    node_id: u16,
-    name: String,
-    /// Why the node did not report.
-    error: Option<String>,
-    reaches: Vec<PingResult>,
-}
-
-/// Whether a node is reachable over gRPC, and its latency.
-#[derive(Debug, Serialize, Deserialize)]
-struct PingResult {
-    node_id: u16,
-    name: String,
-    milliseconds: Option<f64>,
-    error: Option<String>,
-}
 
 /// This node's connectivity.
 pub(super) async fn local_reachability(State(cluster): State<ClusterClient>) -> Response {
@@ -53,7 +36,7 @@ async fn row(cluster: &ClusterClient, member: &Member) -> Reachability {
     if member.node_id == cluster.own_id() {
         return local_row(cluster).await;
     }
-    match get_from_member(cluster, member, "/v1/reachability", REACHABILITY_TIMEOUT).await {
+    match get_from_member(cluster, member, REACHABILITY.path, REACHABILITY_TIMEOUT).await {
         Ok(row) => row,
         Err(error) => Reachability {
             node_id: member.node_id,

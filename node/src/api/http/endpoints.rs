@@ -26,6 +26,7 @@ const ENDPOINTS: &[(&str, &str)] = &[
         "a profile as folded stacks for flame graph tools; <code>profile_event_type</code>, \
          <code>start</code>, <code>end</code>",
     ),
+    ("/v1/openapi.json", "the OpenAPI description of the cluster and diagnostics endpoints"),
     ("/v1/agents", "agents known to this node"),
     ("/v1/cluster/agents", "all agents in the cluster"),
     ("/v1/agent-groups", "agent groups and their settings"),

@@ -43,6 +43,12 @@ struct AgentsResponse {
     warnings: Vec<String>,
 }
 
+#[derive(Serialize)]
+struct GroupsResponse {
+    groups: Vec<GroupSummary>,
+    missing: Vec<MissingNode>,
+}
+
 /// A group and the configuration state of its agents.
 #[derive(Serialize)]
 struct GroupSummary {
@@ -177,7 +183,7 @@ async fn groups(fleet: Fleet) -> Response {
             let groups = fleet.registry.groups();
             let all: Vec<GroupSummary> =
                 groups.iter().map(|(name, group)| shown(&fleet, name, group, &gathered.agents)).collect();
-            json(StatusCode::OK, &serde_json::json!({ "groups": all, "missing": gathered.missing }))
+            json(StatusCode::OK, &GroupsResponse { groups: all, missing: gathered.missing })
         }
         Err(refused) => refused,
     }

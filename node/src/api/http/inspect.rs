@@ -6,94 +6,81 @@ use axum::{
     Router,
     extract::{Query, State, rejection::QueryRejection},
     http::StatusCode,
-    response::{IntoResponse as _, Response},
+    response::Response,
     routing::get,
 };
-use serde_json::Value;
+use metaflow_api::{Endpoint, PerNode, endpoints as v1, query_pairs};
+use serde::{Serialize, de::DeserializeOwned};
 
 use super::{Services, api};
-use crate::diagnostics::{self, Arguments, Diagnostics, InspectError, Topic};
+use crate::diagnostics::{self, Arguments, Diagnostics, InspectError, InspectResult, Topic};
 
-type QueryParams = Result<Query<Vec<(String, String)>>, QueryRejection>;
-
-/// Endpoints that return each node's own response. `?node=NAME` selects one node.
-const PER_NODE_ENDPOINTS: [(&str, Topic); 7] = [
-    ("/v1/dictionary/stats", Topic::DictionaryStats),
-    ("/v1/doctor", Topic::Doctor),
-    ("/v1/events", Topic::Events),
-    ("/v1/logs", Topic::Logs),
-    ("/v1/metrics", Topic::Metrics),
-    ("/v1/settings", Topic::Settings),
-    ("/v1/wal", Topic::Wal),
-];
-
-/// The inspection routes.
 pub(super) fn routes() -> Router<Services> {
-    let router = Router::new()
-        .route(
-            "/v1/balance",
-            get(async |State(node): State<Arc<Diagnostics>>, params: QueryParams| {
-                respond(params, async |arguments| diagnostics::balance(node.cluster.view(), &arguments).await)
-                    .await
-            }),
-        )
-        .route(
-            "/v1/dictionary/lookup",
-            get(async |State(node): State<Arc<Diagnostics>>, params: QueryParams| {
-                respond(params, async |arguments| diagnostics::lookup(&node, &arguments).await).await
-            }),
-        )
-        .route(
-            "/v1/dictionary/resolve",
-            get(async |State(node): State<Arc<Diagnostics>>, params: QueryParams| {
-                respond(params, async |arguments| diagnostics::resolve(&node, &arguments).await).await
-            }),
-        )
-        .route(
-            "/v1/dictionary/verify",
-            get(async |State(node): State<Arc<Diagnostics>>, params: QueryParams| {
-                respond(params, async |arguments| diagnostics::verify(&node, &arguments).await).await
-            }),
-        )
-        .route(
-            "/v1/ingest/trace",
-            get(async |State(node): State<Arc<Diagnostics>>, params: QueryParams| {
-                respond(params, async |arguments| diagnostics::trace(&node, &arguments).await).await
-            }),
-        )
-        .route(
-            "/v1/shard",
-            get(async |State(node): State<Arc<Diagnostics>>, params: QueryParams| {
-                respond(params, async |arguments| diagnostics::explain(&node, &arguments).await).await
-            }),
-        );
-    PER_NODE_ENDPOINTS.into_iter().fold(router, |router, (path, topic)| {
-        router.route(
-            path,
-            get(async move |State(node): State<Arc<Diagnostics>>, params: QueryParams| {
-                respond(params, async |arguments| diagnostics::query_cluster(&node, topic, &arguments).await)
-                    .await
-            }),
-        )
+    [
+        route(&v1::BALANCE, |node, arguments| async move {
+            diagnostics::balance(node.cluster.view(), &arguments).await
+        }),
+        route(&v1::SHARD, |node, arguments| async move { diagnostics::explain(&node, &arguments).await }),
+        route(&v1::BATCH_TRACE, |node, arguments| async move { diagnostics::trace(&node, &arguments).await }),
+        route(&v1::DICTIONARY_LOOKUP, |node, arguments| async move {
+            diagnostics::lookup(&node, &arguments).await
+        }),
+        route(&v1::DICTIONARY_RESOLVE, |node, arguments| async move {
+            diagnostics::resolve(&node, &arguments).await
+        }),
+        route(&v1::DICTIONARY_VERIFY, |node, arguments| async move {
+            diagnostics::verify(&node, &arguments).await
+        }),
+        route(
+            &v1::DOCTOR,
+            |node, arguments| async move { diagnostics::check_cluster(&node, &arguments).await },
+        ),
+        per_node(&v1::DICTIONARY_STATS, Topic::DictionaryStats),
+        per_node(&v1::EVENTS, Topic::Events),
+        per_node(&v1::LOGS, Topic::Logs),
+        per_node(&v1::METRICS, Topic::Metrics),
+        per_node(&v1::SETTINGS, Topic::Settings),
+        per_node(&v1::WAL, Topic::Wal),
+    ]
+    .into_iter()
+    .fold(Router::new(), Router::merge)
+}
+
+/// An endpoint that returns each node's own response.
+fn per_node<P, T>(endpoint: &Endpoint<P, PerNode<T>>, topic: Topic) -> Router<Services>
+where
+    P: Serialize + DeserializeOwned + Send + 'static,
+    T: Serialize + DeserializeOwned + Send + 'static,
+{
+    route(endpoint, move |node, arguments| async move {
+        diagnostics::query_cluster(&node, topic, &arguments).await
     })
 }
 
-async fn respond(
-    params: QueryParams,
-    handler: impl AsyncFnOnce(Arguments) -> Result<Value, InspectError>,
-) -> Response {
-    let arguments = match params {
-        Ok(Query(arguments)) => Arguments::new(arguments),
-        Err(rejection) => {
-            return api::failure(StatusCode::BAD_REQUEST, "INVALID_PARAMETERS", &rejection.body_text());
-        }
+/// Routes an endpoint to a report with the endpoint's response type.
+fn route<P, R, F>(
+    endpoint: &Endpoint<P, R>,
+    report: impl Fn(Arc<Diagnostics>, Arguments) -> F + Copy + Send + Sync + 'static,
+) -> Router<Services>
+where
+    P: Serialize + DeserializeOwned + Send + 'static,
+    R: Serialize + 'static,
+    F: Future<Output = InspectResult<R>> + Send + 'static,
+{
+    let handler = move |State(node): State<Arc<Diagnostics>>, params: Result<Query<P>, QueryRejection>| async move {
+        let arguments = match params {
+            Ok(Query(params)) => Arguments::new(query_pairs(&params)),
+            Err(rejection) => return failure(InspectError::Invalid(rejection.body_text())),
+        };
+        report(node, arguments).await.map_or_else(failure, |response| api::json(StatusCode::OK, &response))
     };
-    match handler(arguments).await {
-        Ok(value) => axum::Json(value).into_response(),
-        Err(InspectError::Invalid(reason)) => {
-            api::failure(StatusCode::BAD_REQUEST, "INVALID_PARAMETERS", &reason)
-        }
-        Err(InspectError::Unavailable(reason)) => {
+    Router::new().route(endpoint.path, get(handler))
+}
+
+fn failure(error: InspectError) -> Response {
+    match error {
+        InspectError::Invalid(reason) => api::failure(StatusCode::BAD_REQUEST, "INVALID_PARAMETERS", &reason),
+        InspectError::Unavailable(reason) => {
             api::failure(StatusCode::SERVICE_UNAVAILABLE, "SERVER_ERROR", &reason)
         }
     }

@@ -13,8 +13,8 @@ use axum::{
     response::{IntoResponse, Response},
 };
 use futures::future::join_all;
+use metaflow_api::cluster::{MemberOptions, Removed};
 use metaflow_wire::ForwardRequest;
-use serde::{Deserialize, Serialize};
 
 use super::{
     api::{failure, json},
@@ -28,17 +28,6 @@ use crate::lifecycle::Lifecycle;
 
 /// Timeout for a node to return its plan or start the operation.
 const RESPONSE_TIMEOUT: Duration = Duration::from_secs(10);
-
-/// Options for a drain or removal.
-#[derive(Debug, Deserialize)]
-pub(super) struct MemberOptions {
-    /// Only report what would be done.
-    #[serde(default)]
-    dry_run: bool,
-    /// Proceed even if it is unsafe.
-    #[serde(default)]
-    force: bool,
-}
 
 pub(super) async fn show(State(cluster): State<ClusterClient>, Path(name): Path<String>) -> Response {
     match find(&cluster, &name) {
@@ -111,17 +100,6 @@ async fn drain_self(
     }
     lifecycle.request_drain();
     json(StatusCode::ACCEPTED, &plan)
-}
-
-/// The nodes that removed the dead node, and those that could not be notified.
-#[derive(Debug, Serialize)]
-struct Removed {
-    node_id: u16,
-    name: String,
-    told: Vec<String>,
-    failed: Vec<String>,
-    /// The nodes that a dry run would notify.
-    would_tell: Vec<String>,
 }
 
 /// Removes a dead node from every live node's view. It rejoins if it comes back.

@@ -9,8 +9,8 @@ use std::{
 use axum::{extract::State, http::StatusCode, response::Response};
 use futures::future::join_all;
 use metaflow_actors::metadata::dictionary::NodeId;
-use serde::Serialize;
-use serde_json::{Map, Value};
+use metaflow_api::cluster::{NodeSummary, Overview, Status};
+use metaflow_api::endpoints::STATUS;
 
 use super::{api::json, cluster::get_from_member};
 use crate::cluster::client::ClusterClient;
@@ -22,38 +22,6 @@ use crate::diagnostics::Diagnostics;
 const STATUS_TIMEOUT: Duration = Duration::from_secs(2);
 /// Tolerated clock skew. Gossip latency looks like a lagging clock.
 const SKEW_MS_MAX: i64 = 2_000;
-
-#[derive(Debug, Serialize)]
-struct Overview {
-    cluster: String,
-    /// The node that served the request.
-    node_id: u16,
-    nodes_ready: usize,
-    agents: u64,
-    /// The highest weighted agent count of any ready node, relative to the mean.
-    max_over_mean: Option<f64>,
-    problems: Vec<String>,
-    nodes: Vec<NodeSummary>,
-}
-
-#[derive(Debug, Serialize)]
-struct NodeSummary {
-    node_id: u16,
-    name: String,
-    state: &'static str,
-    zone: String,
-    region: String,
-    weight: u8,
-    version: String,
-    agents: u64,
-    /// The number of agents expected from placement.
-    agents_expected: Option<f64>,
-    wal_bytes: u64,
-    store_lag_ms: u64,
-    skew_ms: Option<i64>,
-    /// The node's own status, or `None` if it did not respond.
-    own: Option<Map<String, Value>>,
-}
 
 pub(super) async fn overview(
     State(cluster): State<ClusterClient>,
@@ -74,9 +42,8 @@ pub(super) async fn overview(
                 None
             }
         };
-        let reported = own.iter().filter_map(|own| own.get("problems")?.as_array()).flatten();
-        for problem in reported.filter_map(Value::as_str) {
-            problems.entry(problem.to_owned()).or_default().push(name);
+        for problem in own.iter().flat_map(|own| &own.problems) {
+            problems.entry(problem.clone()).or_default().push(name);
         }
         if let Some(skew) = member.skew_ms.filter(|skew| member.live && skew.abs() > SKEW_MS_MAX) {
             let direction = if skew > 0 { "ahead of" } else { "behind" };
@@ -112,32 +79,32 @@ async fn status_of(
     cluster: &ClusterClient,
     diagnostics: &Diagnostics,
     member: &Member,
-) -> Result<Map<String, Value>, String> {
+) -> Result<Status, String> {
     if member.node_id != cluster.own_id() {
-        return get_from_member(cluster, member, "/v1/status", STATUS_TIMEOUT).await;
+        return get_from_member(cluster, member, STATUS.path, STATUS_TIMEOUT).await;
     }
-    match serde_json::to_value(diagnostics.status().await) {
-        Ok(Value::Object(own)) => Ok(own),
-        _ => Err("failed to serialize the status".to_owned()),
-    }
+    Ok(diagnostics.status().await)
 }
 
-fn node(member: &Member, own: Option<Map<String, Value>>) -> NodeSummary {
-    let reported = |field: &str| own.as_ref()?.get(field)?.as_u64();
-    let facts = &member.metadata;
+fn node(member: &Member, own: Option<Status>) -> NodeSummary {
+    let metadata = &member.metadata;
     NodeSummary {
         node_id: member.node_id,
-        name: facts.name.clone(),
-        state: member.state_name(),
-        zone: facts.zone.clone(),
-        region: facts.region.clone(),
-        weight: facts.weight,
-        version: facts.version.clone(),
+        name: metadata.name.clone(),
+        state: member.state_name().to_owned(),
+        zone: metadata.zone.clone(),
+        region: metadata.region.clone(),
+        weight: metadata.weight,
+        version: metadata.version.clone(),
         // A dead node's last gossiped count is stale.
-        agents: if member.live { reported("agents").unwrap_or(facts.load.agents) } else { 0 },
+        agents: if member.live {
+            own.as_ref().map_or(metadata.load.agents, |own| own.counts.agents)
+        } else {
+            0
+        },
         agents_expected: None,
-        wal_bytes: reported("wal_bytes").unwrap_or(facts.load.wal_bytes),
-        store_lag_ms: facts.load.store_lag_ms,
+        wal_bytes: own.as_ref().map_or(metadata.load.wal_bytes, |own| own.wal_bytes),
+        store_lag_ms: metadata.load.store_lag_ms,
         skew_ms: member.skew_ms,
         own,
     }
@@ -173,21 +140,7 @@ mod tests {
     use super::*;
 
     fn node(node_id: u16, state: &'static str, weight: u8, agents: u64) -> NodeSummary {
-        NodeSummary {
-            node_id,
-            name: format!("n{node_id}"),
-            state,
-            zone: String::new(),
-            region: String::new(),
-            weight,
-            version: String::new(),
-            agents,
-            agents_expected: None,
-            wal_bytes: 0,
-            store_lag_ms: 0,
-            skew_ms: None,
-            own: None,
-        }
+        NodeSummary { node_id, state: state.to_owned(), weight, agents, ..NodeSummary::default() }
     }
 
     #[test]

@@ -2,13 +2,19 @@
 
 use axum::{Router, extract::rejection::JsonRejection, http::StatusCode, response::Response, routing::get};
 use metaflow_actors::metadata::overrides::{Change, OverrideError, Overrides};
-use serde_json::json;
+use serde::Serialize;
 
 use super::{
     Services,
     api::{failure, json as answer},
 };
-use crate::cluster::fleet::Fleet;
+use crate::cluster::fleet::{Fleet, MissingNode};
+
+#[derive(Serialize)]
+struct ChangeResponse {
+    /// Nodes that will receive the change later.
+    missing: Vec<MissingNode>,
+}
 
 pub(super) fn routes() -> Router<Services> {
     Router::new().route("/v1/tags", get(all).post(change))
@@ -24,7 +30,7 @@ async fn change(fleet: Fleet, request: Result<axum::Json<Change>, JsonRejection>
         Err(rejection) => return failure(rejection.status(), "INVALID_PARAMETERS", &rejection.body_text()),
     };
     match fleet.change_overrides(change).await {
-        Ok(missing) => answer(StatusCode::OK, &json!({ "missing": missing })),
+        Ok(missing) => answer(StatusCode::OK, &ChangeResponse { missing }),
         Err(refusal) => {
             let (status, name) = match &refusal {
                 OverrideError::Invalid(_) => (StatusCode::BAD_REQUEST, "INVALID_PARAMETERS"),

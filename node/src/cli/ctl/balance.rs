@@ -4,13 +4,14 @@
 use std::fmt::Write as _;
 
 use clap::Args;
-use serde_json::Value;
+use metaflow_api::endpoints as v1;
+use metaflow_api::placement::{Balance, BalanceParams, Distribution};
 
 use super::{
     Client, Failure,
     arguments::{Rendered, View},
-    node_responses::{fetch, objects, percent},
-    output::{Column, Format, Object, column, document, format_table, list},
+    node_responses::{percent, row},
+    output::{Column, Format, Object, column, document, format_table, list, objects},
 };
 
 const COLUMNS: [Column; 12] = [
@@ -48,65 +49,51 @@ pub(super) struct Arguments {
 
 pub(super) async fn run(client: &Client, arguments: Arguments) -> Result<(), Failure> {
     let Arguments { without, with, region, zone, view } = arguments;
-    view.run(async |format| {
-        let parameters = [
-            ("without", without.clone()),
-            ("with", with.map(|weight| weight.to_string())),
-            ("region", region.clone()),
-            ("zone", zone.clone()),
-        ];
-        render(&fetch(client, "/v1/balance", &parameters).await?, format)
-    })
-    .await
+    let params = BalanceParams { without, with, region, zone };
+    view.run(async |format| render(&client.call(&v1::BALANCE, &params).await?, format)).await
 }
 
-fn render(response: &Value, format: Format) -> Result<Rendered, Failure> {
+fn render(response: &Balance, format: Format) -> Result<Rendered, Failure> {
     match format {
         Format::Table | Format::Wide => {
-            let mut text = spread(&response["now"], format);
-            if response["then"].is_object() {
-                let moves = &response["moves"];
+            let mut text = spread(&response.now, format);
+            if let (Some(then), Some(moves)) = (&response.then, &response.moves) {
                 // Writing to a String never fails.
                 let _infallible = write!(
                     text,
                     "\nwould move: {} of {} shards ({}; {} at least), {} partitions, about {} agents\n\n{}",
-                    moves["shards"],
-                    moves["shards_of"],
-                    percent(&moves["share"]),
-                    percent(&moves["share_min"]),
-                    moves["partitions"],
-                    moves["agents"],
-                    spread(&response["then"], format)
+                    moves.shards,
+                    moves.shards_of,
+                    percent(moves.share),
+                    percent(moves.share_min),
+                    moves.partitions,
+                    moves.agents,
+                    spread(then, format)
                 );
             }
             Ok(text.into())
         }
-        Format::Csv => Ok(list(&objects(&response["now"]["nodes"]), &COLUMNS, format)?.into()),
+        Format::Csv => Ok(list(&objects(&response.now.nodes), &COLUMNS, format)?.into()),
         Format::Json | Format::Yaml => Ok(document(response, format)?.into()),
     }
 }
 
-fn spread(spread: &Value, format: Format) -> String {
-    let nodes: Vec<Object> = objects(&spread["nodes"])
-        .into_iter()
-        .map(|mut node| {
-            for share in ["share", "expected_share"] {
-                let shown = node.get(share).map_or_else(String::new, percent);
-                node.insert(share.to_owned(), shown.into());
-            }
-            let agents = node.get("agents_expected").and_then(Value::as_f64).unwrap_or(0.0);
-            node.insert("agents_expected".to_owned(), format!("{agents:.0}").into());
-            node
+fn spread(spread: &Distribution, format: Format) -> String {
+    let nodes: Vec<Object> = spread
+        .nodes
+        .iter()
+        .map(|node| {
+            let (share, expected) = (percent(node.share), percent(node.expected_share));
+            let agents = format!("{:.0}", node.agents_expected);
+            row(node, [("share", &share), ("expected_share", &expected), ("agents_expected", &agents)])
         })
         .collect();
-    let ratio =
-        |name: &str| spread[name].as_f64().map_or_else(|| "-".to_owned(), |ratio| format!("{ratio:.3}"));
     format!(
-        "{}max/mean: shards {}, partitions {}, agents {}\n",
+        "{}max/mean: shards {:.3}, partitions {:.3}, agents {}\n",
         format_table(&nodes, &COLUMNS, format),
-        ratio("shards_max_to_mean"),
-        ratio("partitions_max_to_mean"),
-        ratio("agents_max_to_mean")
+        spread.shards_max_to_mean,
+        spread.partitions_max_to_mean,
+        spread.agents_max_to_mean.map_or_else(|| "-".to_owned(), |ratio| format!("{ratio:.3}"))
     )
 }
 
@@ -115,6 +102,7 @@ mod tests {
     use serde_json::json;
 
     use super::*;
+    use crate::cli::ctl::node_responses::typed;
     use crate::cli::ctl::output::duplicate_headers;
 
     #[test]
@@ -133,7 +121,7 @@ mod tests {
             "partitions": 300, "agents": 2,
         });
         let response = json!({ "now": spread(0.505), "then": spread(1.0), "moves": moves });
-        let text = render(&response, Format::Table).unwrap().text;
+        let text = render(&typed(&response), Format::Table).unwrap().text;
         assert!(
             text.contains("50.5 %") && text.contains("100.0 %") && text.contains("shards 1.010"),
             "{text}"
@@ -144,6 +132,11 @@ mod tests {
         );
         assert!(text.contains("agents -"), "{text}");
         assert_eq!(duplicate_headers(&COLUMNS), [""; 0]);
-        assert!(!render(&json!({ "now": spread(1.0) }), Format::Table).unwrap().text.contains("would move"));
+        assert!(
+            !render(&typed(&json!({ "now": spread(1.0) })), Format::Table)
+                .unwrap()
+                .text
+                .contains("would move")
+        );
     }
 }

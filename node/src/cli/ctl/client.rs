@@ -9,6 +9,7 @@ use axum::{
 use futures::StreamExt as _;
 use hyper::client::conn::http1;
 use hyper_util::rt::TokioIo;
+use metaflow_api::{Endpoint, query_pairs};
 use metaflow_tls::{ClientFiles, HTTP_1};
 use serde::{Deserialize, Serialize, de::DeserializeOwned};
 use serde_json::Value;
@@ -160,6 +161,31 @@ impl Client {
         }
     }
 
+    /// Calls an endpoint.
+    pub(super) async fn call<P: Serialize, R: DeserializeOwned>(
+        &self,
+        endpoint: &Endpoint<P, R>,
+        params: &P,
+    ) -> Result<R, Failure> {
+        self.call_member(endpoint, "", params).await
+    }
+
+    /// Calls an endpoint whose path names a node.
+    pub(super) async fn call_member<P: Serialize, R: DeserializeOwned>(
+        &self,
+        endpoint: &Endpoint<P, R>,
+        node: &str,
+        params: &P,
+    ) -> Result<R, Failure> {
+        let method = match endpoint.method {
+            metaflow_api::Method::Get => Method::GET,
+            metaflow_api::Method::Post => Method::POST,
+            metaflow_api::Method::Delete => Method::DELETE,
+        };
+        let path = endpoint.path.replace("{node}", node) + &query_string(params);
+        self.send(method, &path, None::<&()>).await
+    }
+
     /// Sends a GET request and parses the JSON response.
     pub(super) async fn get<T: DeserializeOwned>(&self, path: &str) -> Result<T, Failure> {
         self.send(Method::GET, path, None::<&()>).await
@@ -294,6 +320,14 @@ impl Client {
     }
 }
 
+/// The encoded parameters with a leading `?`, or an empty string if none is set.
+fn query_string(params: &impl Serialize) -> String {
+    // The base URL is irrelevant, because only the query string is used.
+    let url = reqwest::Url::parse_with_params("http://node/", query_pairs(params));
+    let query = url.as_ref().ok().and_then(reqwest::Url::query).filter(|query| !query.is_empty());
+    query.map_or_else(String::new, |query| format!("?{query}"))
+}
+
 /// Maps an error status to a failure: 409 means unsafe, and other 4xx statuses mean invalid usage.
 fn failure(status: StatusCode, description: String) -> Failure {
     match status {
@@ -324,7 +358,17 @@ async fn round_trip(stream: Box<dyn Stream>, request: Request<Body>) -> anyhow::
 
 #[cfg(test)]
 mod tests {
+    use metaflow_api::diagnostics::EventFilter;
+
     use super::*;
+
+    #[test]
+    fn parameters_are_encoded_and_unset_ones_omitted() {
+        let filter =
+            EventFilter { node: Some("a b&c/é".to_owned()), limit: Some(7), ..EventFilter::default() };
+        assert_eq!(query_string(&filter), "?limit=7&node=a+b%26c%2F%C3%A9");
+        assert_eq!(query_string(&EventFilter::default()), "");
+    }
 
     #[test]
     fn invalid_urls_and_unsafe_tokens_are_rejected() {

@@ -9,29 +9,26 @@ use std::{
 
 use clap::Subcommand;
 use flate2::{Compression, write::GzEncoder};
+use metaflow_api::PerNode;
+use metaflow_api::diagnostics::{LogFilter, LogLines, NodeFilter};
+use metaflow_api::endpoints as v1;
+use serde::Deserialize as _;
 use serde_json::Value;
 
-use super::{Client, Failure, node_responses, print};
+use super::{Client, Failure, node_responses::unresponsive_nodes, print};
 use crate::clock;
 
 /// Endpoints whose responses are added to the bundle unchanged.
 const JSON_ENDPOINTS: [(&str, &str); 9] = [
-    ("status.json", "/v1/status"),
-    ("members.json", "/v1/cluster/members"),
-    ("agents.json", "/v1/agents"),
-    ("balance.json", "/v1/balance"),
-    ("wal.json", "/v1/wal"),
-    ("dictionary.json", "/v1/dictionary/stats"),
-    ("doctor.json", "/v1/doctor"),
-    ("events.json", "/v1/events"),
-    ("settings.json", "/v1/settings"),
-];
-/// Endpoints that yield one text file per node. The third value is the field that holds the text, or `None`
-/// for the whole response.
-const TEXT_ENDPOINTS: [(&str, &str, Option<&str>); 3] = [
-    ("metrics.txt", "/v1/metrics", None),
-    ("log.txt", "/v1/logs", Some("lines")),
-    ("configuration.txt", "/v1/settings", Some("configuration")),
+    ("status.json", v1::STATUS.path),
+    ("members.json", v1::MEMBERS.path),
+    ("agents.json", v1::AGENTS.path),
+    ("balance.json", v1::BALANCE.path),
+    ("wal.json", v1::WAL.path),
+    ("dictionary.json", v1::DICTIONARY_STATS.path),
+    ("doctor.json", v1::DOCTOR.path),
+    ("events.json", v1::EVENTS.path),
+    ("settings.json", v1::SETTINGS.path),
 ];
 
 #[derive(Debug, Subcommand)]
@@ -66,8 +63,8 @@ async fn collect(client: &Client) -> Result<(Vec<(String, String)>, Vec<String>)
     for (name, path) in JSON_ENDPOINTS {
         match client.get::<Value>(path).await {
             Ok(response) => {
-                if let Some(problem) = node_responses::nodes(&response).problem {
-                    missing.add(&problem, name);
+                if let Ok(nodes) = PerNode::<Value>::deserialize(&response) {
+                    missing.add_unresponsive(&nodes, name);
                 }
                 files.push((name.to_owned(), format!("{response:#}\n")));
             }
@@ -75,17 +72,12 @@ async fn collect(client: &Client) -> Result<(Vec<(String, String)>, Vec<String>)
             Err(failure) => missing.add(&failure.to_string(), name),
         }
     }
-    for (name, path, field) in TEXT_ENDPOINTS {
-        match client.get::<Value>(path).await {
-            Ok(response) => {
-                if let Some(problem) = node_responses::nodes(&response).problem {
-                    missing.add(&problem, name);
-                }
-                files.extend(texts(&response, name, field));
-            }
-            Err(failure) => missing.add(&failure.to_string(), name),
-        }
-    }
+    let metrics = client.call(&v1::METRICS, &NodeFilter::default()).await;
+    files.extend(texts("metrics.txt", metrics, &mut missing, |metrics| metrics));
+    let logs = client.call(&v1::LOGS, &LogFilter::default()).await;
+    files.extend(texts("log.txt", logs, &mut missing, log_text));
+    let settings = client.call(&v1::SETTINGS, &NodeFilter::default()).await;
+    files.extend(texts("configuration.txt", settings, &mut missing, |settings| settings.configuration));
     Ok((files, missing.messages()))
 }
 
@@ -101,28 +93,38 @@ impl Missing {
         }
     }
 
+    fn add_unresponsive<T>(&mut self, nodes: &PerNode<T>, file: &'static str) {
+        if let Some(problem) = unresponsive_nodes(&nodes.unresponsive()) {
+            self.add(&problem, file);
+        }
+    }
+
     fn messages(self) -> Vec<String> {
         self.0.into_iter().map(|(why, files)| format!("{why} (missing in {})", files.join(", "))).collect()
     }
 }
 
-/// One file for each node that responded.
-fn texts(response: &Value, name: &str, field: Option<&str>) -> Vec<(String, String)> {
-    let nodes = response["nodes"].as_array().into_iter().flatten();
-    let named = nodes.filter_map(|node| {
-        let answer = node.get("answer")?;
-        let value = field.map_or(answer, |field| &answer[field]);
-        let text = match value {
-            Value::String(text) => text.clone(),
-            Value::Array(lines) => {
-                lines.iter().filter_map(Value::as_str).map(|line| format!("{line}\n")).collect()
-            }
-            other => format!("{other}\n"),
-        };
-        // Use the node's ID, because its name may contain a slash.
-        Some((format!("node-{}/{name}", node["node_id"]), text))
-    });
-    named.collect()
+/// One text file for each node that responded.
+fn texts<T>(
+    name: &'static str,
+    response: Result<PerNode<T>, Failure>,
+    missing: &mut Missing,
+    text: fn(T) -> String,
+) -> Vec<(String, String)> {
+    let Ok(response) = response.inspect_err(|failure| missing.add(&failure.to_string(), name)) else {
+        return Vec::new();
+    };
+    missing.add_unresponsive(&response, name);
+    // Use the node's ID, because its name may contain a slash.
+    let files = response
+        .nodes
+        .into_iter()
+        .filter_map(|node| Some((format!("node-{}/{name}", node.node_id), text(node.answer?))));
+    files.collect()
+}
+
+fn log_text(log: LogLines) -> String {
+    log.lines.into_iter().map(|line| line + "\n").collect()
 }
 
 fn cause(error: &std::io::Error) -> String {
@@ -162,6 +164,7 @@ mod tests {
     use serde_json::json;
 
     use super::*;
+    use crate::cli::ctl::node_responses::typed;
 
     #[test]
     fn each_missing_reason_is_reported_once() {
@@ -185,7 +188,7 @@ mod tests {
             { "node_id": 1, "name": "n1", "answer": { "lines": ["one", "two"] } },
             { "node_id": 2, "name": "n2", "unanswered": "it is dead" },
         ]});
-        let files = texts(&response, "log.txt", Some("lines"));
+        let files = texts("log.txt", Ok(typed(&response)), &mut Missing::default(), log_text);
         write(&path, &files, &["n2 is dead".to_owned()], 7).unwrap();
         let mut archive = tar::Archive::new(flate2::read::GzDecoder::new(File::open(&path).unwrap()));
         let mut found = Vec::new();

@@ -1,13 +1,18 @@
 //! `metaflow ctl dict`: looks up and verifies tag values and their IDs.
 
 use clap::Subcommand;
-use serde_json::Value;
+use metaflow_api::PerNode;
+use metaflow_api::diagnostics::NodeFilter;
+use metaflow_api::dictionary::{
+    DictionaryStats, Lookup, LookupParams, Resolution, ResolveParams, Verification, VerifyParams,
+};
+use metaflow_api::endpoints as v1;
 
 use super::{
     Client, Failure,
     arguments::{Rendered, View},
-    node_responses::{NodeResponses, fetch, nodes, objects, percent, text, unresponsive_nodes},
-    output::{Column, Format, Object, column, document, format_table, list, text as cell},
+    node_responses::{percent, row, unresponsive_nodes},
+    output::{Column, Format, Object, column, document, format_table, list, objects},
 };
 
 const STATS_COLUMNS: [Column; 7] = [
@@ -74,54 +79,41 @@ pub(super) enum DictCommand {
 pub(super) async fn run(client: &Client, verb: DictCommand) -> Result<(), Failure> {
     match verb {
         DictCommand::Stats { view } => {
-            view.run(async |format| stats(&fetch(client, "/v1/dictionary/stats", &[]).await?, format)).await
+            let params = NodeFilter::default();
+            view.run(async |format| stats(&client.call(&v1::DICTIONARY_STATS, &params).await?, format)).await
         }
         DictCommand::Lookup { kind, name, view } => {
-            view.run(async |format| {
-                let parameters = [("kind", Some(kind.clone())), ("name", Some(name.clone()))];
-                lookup(&fetch(client, "/v1/dictionary/lookup", &parameters).await?, format)
-            })
-            .await
+            let params = LookupParams { kind, name };
+            view.run(async |format| lookup(&client.call(&v1::DICTIONARY_LOOKUP, &params).await?, format))
+                .await
         }
         DictCommand::Resolve { kind, id, view } => {
-            view.run(async |format| {
-                let parameters = [("kind", Some(kind.clone())), ("id", Some(id.to_string()))];
-                resolve(&fetch(client, "/v1/dictionary/resolve", &parameters).await?, format)
-            })
-            .await
+            let params = ResolveParams { kind, id };
+            view.run(async |format| resolve(&client.call(&v1::DICTIONARY_RESOLVE, &params).await?, format))
+                .await
         }
         DictCommand::Verify { hours, view } => {
-            view.run(async |format| {
-                verify(
-                    &fetch(client, "/v1/dictionary/verify", &[("hours", Some(hours.to_string()))]).await?,
-                    format,
-                )
-            })
-            .await
+            let params = VerifyParams { hours: Some(hours) };
+            view.run(async |format| verify(&client.call(&v1::DICTIONARY_VERIFY, &params).await?, format))
+                .await
         }
     }
 }
 
-fn stats(response: &Value, format: Format) -> Result<Rendered, Failure> {
-    let NodeResponses { responses, problem } = nodes(response);
+fn stats(response: &PerNode<DictionaryStats>, format: Format) -> Result<Rendered, Failure> {
+    let problem = unresponsive_nodes(&response.unresponsive());
     let mut rows: Vec<Object> = Vec::new();
     let mut notes = String::new();
-    for answer in &responses {
-        for mut kind in objects(answer.get("kinds").unwrap_or(&Value::Null)) {
-            kind.insert("node".to_owned(), answer.get("node").cloned().unwrap_or_default());
-            kind.insert(
-                "used".to_owned(),
-                percent(&kind.get("used_share").cloned().unwrap_or_default()).into(),
-            );
-            if kind.get("is_half_used") == Some(&Value::Bool(true)) {
+    for (node, stats) in response.responses() {
+        for kind in &stats.kinds {
+            let used = percent(kind.used_share);
+            if kind.is_half_used {
                 notes += &format!(
-                    "warning: {} has used {} of its {} IDs: plan a new node_id for it\n",
-                    cell(&kind["node"]),
-                    cell(&kind["used"]),
-                    kind.get("kind").map_or_else(String::new, cell)
+                    "warning: {node} has used {used} of its {} IDs: plan a new node_id for it\n",
+                    kind.kind
                 );
             }
-            rows.push(kind);
+            rows.push(row(kind, [("node", node), ("used", &used)]));
         }
     }
     let text = match format {
@@ -132,78 +124,77 @@ fn stats(response: &Value, format: Format) -> Result<Rendered, Failure> {
     Ok(Rendered { text, problem })
 }
 
-fn lookup(response: &Value, format: Format) -> Result<Rendered, Failure> {
-    let problem = unresponsive_nodes(response).or_else(|| {
-        response["canonical_id"].is_null().then(|| "none of the responding nodes knows this name".to_owned())
+fn lookup(response: &Lookup, format: Format) -> Result<Rendered, Failure> {
+    let problem = unresponsive_nodes(&response.unanswered).or_else(|| {
+        response.canonical_id.is_none().then(|| "none of the responding nodes knows this name".to_owned())
     });
     if matches!(format, Format::Json | Format::Yaml) {
         return Ok(Rendered { text: document(response, format)?, problem });
     }
-    let rows: Vec<Object> = objects(&response["nodes"])
-        .into_iter()
-        .map(|mut node| {
-            let ids = objects(&node.remove("ids").unwrap_or_default());
-            let known: Vec<String> = ids.iter().filter_map(|id| id.get("id").map(cell)).collect();
-            let stored = ids.iter().filter(|id| id.get("is_stored") == Some(&Value::Bool(true))).count();
-            node.insert("known".to_owned(), known.join(",").into());
-            node.insert("stored".to_owned(), format!("{stored} of {}", ids.len()).into());
-            node
+    let rows: Vec<Object> = response
+        .nodes
+        .iter()
+        .map(|node| {
+            let known: Vec<String> = node.ids.iter().map(|id| id.id.to_string()).collect();
+            let stored =
+                format!("{} of {}", node.ids.iter().filter(|id| id.is_stored).count(), node.ids.len());
+            let mut row = row(node, [("known", &known.join(",")), ("stored", &stored)]);
+            row.remove("ids");
+            row
         })
         .collect();
     if format == Format::Csv {
         return Ok(Rendered { text: list(&rows, &LOOKUP_COLUMNS, format)?, problem });
     }
-    let describe = |value: &Value, word: &str| match value {
-        Value::Null => format!("no {word}"),
-        Value::Array(none) if none.is_empty() => format!("no {word}"),
-        value => format!("{word} {}", cell(value)),
+    let replicas = match response.replicas.as_slice() {
+        [] => "no replicas".to_owned(),
+        replicas => format!("replicas {}", replicas.join(",")),
     };
     let text = format!(
         "{} {:?}: {}, partition {} on {}, {}\n\n{}",
-        text(response, "kind"),
-        text(response, "name"),
-        describe(&response["canonical_id"], "id"),
-        response["partition"],
-        response["owner"].as_str().unwrap_or("no node"),
-        describe(&response["replicas"], "replicas"),
+        response.kind,
+        response.name,
+        response.canonical_id.map_or_else(|| "no id".to_owned(), |id| format!("id {id}")),
+        response.partition,
+        response.owner.as_deref().unwrap_or("no node"),
+        replicas,
         format_table(&rows, &LOOKUP_COLUMNS, format)
     );
     Ok(Rendered { text, problem })
 }
 
-fn resolve(response: &Value, format: Format) -> Result<Rendered, Failure> {
-    let names = response["names"].as_array().map_or(0, Vec::len);
-    let problem = unresponsive_nodes(response).or_else(|| match names {
+fn resolve(response: &Resolution, format: Format) -> Result<Rendered, Failure> {
+    let names = response.names.len();
+    let problem = unresponsive_nodes(&response.unanswered).or_else(|| match names {
         0 => Some("this ID is unknown to the responding nodes and to ClickHouse".to_owned()),
         1 => None,
         _ => {
             Some("the ID has several names, which must never happen: run metaflow ctl dict verify".to_owned())
         }
     });
-    let nodes = objects(&response["nodes"]);
+    let nodes = objects(&response.nodes);
     match format {
         Format::Json | Format::Yaml => return Ok(Rendered { text: document(response, format)?, problem }),
         Format::Csv => return Ok(Rendered { text: list(&nodes, &RESOLVE_COLUMNS, format)?, problem }),
         Format::Table | Format::Wide => {}
     }
-    let names: Vec<String> =
-        response["names"].as_array().into_iter().flatten().map(|name| format!("{:?}", cell(name))).collect();
+    let names: Vec<String> = response.names.iter().map(|name| format!("{name:?}")).collect();
     let text = format!(
         "{} {}: {}, allocated by {}\n\n{}",
-        text(response, "kind"),
-        response["id"],
+        response.kind,
+        response.id,
         if names.is_empty() { "no name".to_owned() } else { names.join(" and ") },
-        response["given_by"].as_str().unwrap_or("no node"),
+        response.given_by.as_deref().unwrap_or("no node"),
         format_table(&nodes, &RESOLVE_COLUMNS, format)
     );
     Ok(Rendered { text, problem })
 }
 
-fn verify(response: &Value, format: Format) -> Result<Rendered, Failure> {
-    let differs = (response["is_fine"] != true)
+fn verify(response: &Verification, format: Format) -> Result<Rendered, Failure> {
+    let differs = (!response.is_fine)
         .then(|| "the dictionary is inconsistent between the nodes and ClickHouse".to_owned());
-    let problem = unresponsive_nodes(response).or(differs);
-    let nodes = objects(&response["nodes"]);
+    let problem = unresponsive_nodes(&response.unanswered).or(differs);
+    let nodes = objects(&response.nodes);
     match format {
         Format::Json | Format::Yaml => return Ok(Rendered { text: document(response, format)?, problem }),
         Format::Csv => return Ok(Rendered { text: list(&nodes, &VERIFY_COLUMNS, format)?, problem }),
@@ -212,17 +203,17 @@ fn verify(response: &Value, format: Format) -> Result<Rendered, Failure> {
     let mut text = format_table(&nodes, &VERIFY_COLUMNS, format);
     text += &format!(
         "{} of {} partitions differ between replicas\n",
-        response["differing"]["count"], response["partitions"]
+        response.differing.count, response.partitions
     );
-    let mut findings = vec![("replicas differ", &response["differing"])];
-    for node in response["nodes"].as_array().into_iter().flatten() {
-        findings.push(("two names", &node["store"]["compared"]["two_names"]));
-        findings.push(("not in ClickHouse", &node["store"]["compared"]["missing"]));
-        findings.push(("no name", &node["store"]["unresolved"]));
+    let mut findings = vec![("replicas differ", &response.differing)];
+    for node in &response.nodes {
+        findings.push(("two names", &node.store.compared.two_names));
+        findings.push(("not in ClickHouse", &node.store.compared.missing));
+        findings.push(("no name", &node.store.unresolved));
     }
     for (what, found) in findings {
-        for example in found["examples"].as_array().into_iter().flatten() {
-            text += &format!("{what}: {}\n", cell(example));
+        for example in &found.examples {
+            text += &format!("{what}: {example}\n");
         }
     }
     Ok(Rendered { text, problem })
@@ -233,6 +224,7 @@ mod tests {
     use serde_json::json;
 
     use super::*;
+    use crate::cli::ctl::node_responses::typed;
 
     #[test]
     fn warns_about_half_used_ranges() {
@@ -246,7 +238,7 @@ mod tests {
             { "name": "n1", "answer": { "kinds": [kind(0.6)] } },
             { "name": "n2", "answer": { "kinds": [kind(0.1)] } },
         ]});
-        let text = stats(&response, Format::Table).unwrap().text;
+        let text = stats(&typed(&response), Format::Table).unwrap().text;
         assert!(text.contains("warning: n1 has used 60.0 % of its pod IDs"), "{text}");
         assert_eq!((text.lines().count(), text.matches("warning").count()), (4, 1), "{text}");
     }
@@ -262,26 +254,28 @@ mod tests {
             ] }],
             "unanswered": [],
         });
-        let Rendered { text, problem } = lookup(&response, Format::Table).unwrap();
+        let Rendered { text, problem } = lookup(&typed(&response), Format::Table).unwrap();
         assert!(text.starts_with("host \"web\": id 5, partition 9 on n1, replicas n2,n3\n"), "{text}");
         assert!(text.contains("5,8") && text.contains("1 of 2") && problem.is_none(), "{text}");
-        let csv = lookup(&response, Format::Csv).unwrap().text;
-        assert_eq!(csv, "holds,known,name,stored\r\ntrue,\"5,8\",n1,1 of 2\r\n");
+        let csv = lookup(&typed(&response), Format::Csv).unwrap().text;
+        assert_eq!(csv, "holds,known,name,node_id,stored\r\ntrue,\"5,8\",n1,0,1 of 2\r\n");
         let unknown = json!({
             "kind": "host", "name": "web", "partition": 9, "owner": "n1", "replicas": [], "nodes": [],
         });
-        let text = lookup(&unknown, Format::Table).unwrap().text;
+        let text = lookup(&typed(&unknown), Format::Table).unwrap().text;
         assert!(text.starts_with("host \"web\": no id, partition 9 on n1, no replicas\n"), "{text}");
-        assert!(lookup(&json!({}), Format::Table).unwrap().problem.unwrap().contains("knows this name"));
+        assert!(
+            lookup(&typed(&json!({})), Format::Table).unwrap().problem.unwrap().contains("knows this name")
+        );
 
         let response = json!({
             "kind": "host", "id": 5, "names": ["web"], "given_by": "n1",
             "nodes": [{ "name": "n1", "is_known": true }],
         });
-        let shown = resolve(&response, Format::Table).unwrap();
+        let shown = resolve(&typed(&response), Format::Table).unwrap();
         assert!(shown.text.starts_with("host 5: \"web\", allocated by n1\n") && shown.problem.is_none());
         assert!(
-            resolve(&json!({ "names": ["a", "b"] }), Format::Json)
+            resolve(&typed(&json!({ "names": ["a", "b"] })), Format::Json)
                 .unwrap()
                 .problem
                 .unwrap()
@@ -304,7 +298,7 @@ mod tests {
             "differing": { "count": 1, "examples": ["partition 3"] },
             "nodes": [{ "name": "n1", "store": store }], "unanswered": [],
         });
-        let Rendered { text, problem } = verify(&response, Format::Table).unwrap();
+        let Rendered { text, problem } = verify(&typed(&response), Format::Table).unwrap();
         assert!(text.contains("1 of 1024 partitions differ") && text.contains("two names: host 5"), "{text}");
         assert!(text.contains("replicas differ: partition 3") && problem.is_some(), "{text}");
     }

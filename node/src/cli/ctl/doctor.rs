@@ -2,13 +2,15 @@
 //! fixes.
 
 use clap::Args;
-use serde_json::Value;
+use metaflow_api::PerNode;
+use metaflow_api::diagnostics::{DoctorReport, Health, NodeFilter};
+use metaflow_api::endpoints as v1;
 
 use super::{
     Client, Failure,
     arguments::{Rendered, View},
-    node_responses::{NodeResponses, fetch, nodes, objects},
-    output::{Column, Format, Object, column, document, format_table, list},
+    node_responses::{row, unresponsive_nodes},
+    output::{Column, Format, column, document, format_table, list},
 };
 
 const COLUMNS: [Column; 4] =
@@ -29,24 +31,19 @@ pub(super) struct Arguments {
 /// Prints the results of all checks. Exits with 3 if a check failed or a node did not respond.
 pub(super) async fn run(client: &Client, arguments: Arguments) -> Result<(), Failure> {
     let Arguments { node, troubles, view } = arguments;
-    view.run(async |format| {
-        render(&fetch(client, "/v1/doctor", &[("node", node.clone())]).await?, troubles, format)
-    })
-    .await
+    let filter = NodeFilter { node };
+    view.run(async |format| render(&client.call(&v1::DOCTOR, &filter).await?, troubles, format)).await
 }
 
-fn render(response: &Value, troubles: bool, format: Format) -> Result<Rendered, Failure> {
-    let NodeResponses { responses, problem } = nodes(response);
-    let mut checks: Vec<Object> = Vec::new();
-    for answer in &responses {
-        for mut check in objects(answer.get("checks").unwrap_or(&Value::Null)) {
-            check.insert("node".to_owned(), answer.get("node").cloned().unwrap_or_default());
-            checks.push(check);
-        }
-    }
-    let count = |health: &str| checks.iter().filter(|check| field(check, "health") == health).count();
-    let (warned, failed) = (count("warn"), count("fail"));
-    checks.retain(|check| !troubles || field(check, "health") != "ok");
+fn render(response: &PerNode<DoctorReport>, troubles: bool, format: Format) -> Result<Rendered, Failure> {
+    let checks = || {
+        response.responses().flat_map(|(node, report)| report.checks.iter().map(move |check| (node, check)))
+    };
+    let count = |health| checks().filter(|(_, check)| check.health == health).count();
+    let (warned, failed) = (count(Health::Warn), count(Health::Fail));
+    let shown = checks().filter(|(_, check)| !troubles || check.health != Health::Ok);
+    let rows: Vec<_> = shown.map(|(node, check)| row(check, [("node", node)])).collect();
+    let problem = unresponsive_nodes(&response.unresponsive());
     let failed = match failed {
         0 => None,
         1 => Some("1 check failed".to_owned()),
@@ -55,39 +52,29 @@ fn render(response: &Value, troubles: bool, format: Format) -> Result<Rendered, 
     let problem = problem.into_iter().chain(failed).reduce(|a, b| format!("{b}; {a}"));
     let text = match format {
         Format::Table | Format::Wide => {
-            let unhealthy = checks.iter().filter(|check| field(check, "health") != "ok");
-            let advice: String = unhealthy
-                .map(|check| {
-                    format!(
-                        "{}: {}: {}\n",
-                        field(check, "node"),
-                        field(check, "check"),
-                        field(check, "advice")
-                    )
-                })
+            let advice: String = checks()
+                .filter(|(_, check)| check.health != Health::Ok)
+                .map(|(node, check)| format!("{node}: {}: {}\n", check.check, check.advice))
                 .collect();
             let advice = if advice.is_empty() {
                 advice
             } else {
                 format!("\nWhat to do (warnings: {warned}):\n{advice}")
             };
-            format_table(&checks, &COLUMNS, format) + &advice
+            format_table(&rows, &COLUMNS, format) + &advice
         }
-        Format::Csv => list(&checks, &COLUMNS, format)?,
+        Format::Csv => list(&rows, &COLUMNS, format)?,
         Format::Json | Format::Yaml => document(response, format)?,
     };
     Ok(Rendered { text, problem })
 }
 
-fn field<'a>(check: &'a Object, name: &str) -> &'a str {
-    check.get(name).and_then(Value::as_str).unwrap_or_default()
-}
-
 #[cfg(test)]
 mod tests {
-    use serde_json::json;
+    use serde_json::{Value, json};
 
     use super::*;
+    use crate::cli::ctl::node_responses::typed;
 
     fn response(health: &str) -> Value {
         let checks = json!([
@@ -99,12 +86,12 @@ mod tests {
 
     #[test]
     fn problems_come_with_advice() {
-        let Rendered { text, problem } = render(&response("fail"), false, Format::Table).unwrap();
+        let Rendered { text, problem } = render(&typed(&response("fail")), false, Format::Table).unwrap();
         assert!(text.contains("n1    ok      store       it answers"), "{text}");
         assert!(text.ends_with("n1: disk space: make room\n"), "{text}");
         assert_eq!(problem.as_deref(), Some("1 check failed"));
-        let Rendered { text, problem } = render(&response("warn"), true, Format::Table).unwrap();
+        let Rendered { text, problem } = render(&typed(&response("warn")), true, Format::Table).unwrap();
         assert!(!text.contains("it answers") && problem.is_none(), "a warning is no failure: {text}");
-        assert!(!render(&response("ok"), false, Format::Table).unwrap().text.contains("What to do"));
+        assert!(!render(&typed(&response("ok")), false, Format::Table).unwrap().text.contains("What to do"));
     }
 }

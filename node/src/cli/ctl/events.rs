@@ -3,11 +3,14 @@
 use std::time::{Duration, UNIX_EPOCH};
 
 use clap::Args;
+use metaflow_api::PerNode;
+use metaflow_api::diagnostics::{EventFilter, EventPage};
+use metaflow_api::endpoints as v1;
 use serde_json::Value;
 
 use super::{
     Client, Failure,
-    node_responses::{NodeResponses, fetch, nodes, objects},
+    node_responses::{row, unresponsive_nodes},
     output::{Column, Format, Object, column, csv_with_fields, document, list},
     print, table,
 };
@@ -47,25 +50,21 @@ pub(super) struct Arguments {
 
 pub(super) async fn run(client: &Client, arguments: Arguments) -> Result<(), Failure> {
     let Arguments { follow, kind, node, limit, format } = arguments;
-    let mut after: Option<String> = None;
+    let mut filter = EventFilter { node, kind, limit: Some(limit), after: None };
     loop {
-        let parameters = [
-            ("kind", kind.clone()),
-            ("node", node.clone()),
-            ("limit", Some(limit.to_string())),
-            ("after", after.clone()),
-        ];
-        match fetch(client, "/v1/events", &parameters).await {
+        match client.call(&v1::EVENTS, &filter).await {
             Ok(response) => {
-                let NodeResponses { problem, .. } = nodes(&response);
-                print(&render(&response, after.is_none(), format)?)?;
+                let problem = unresponsive_nodes(&response.unresponsive());
+                print(&render(&response, filter.after.is_none(), format)?)?;
                 if !follow {
                     return problem.map_or(Ok(()), |problem| Err(Failure::Degraded(problem)));
                 }
-                after = Some(next(&response, after.as_deref()));
+                filter.after = Some(next(&response, filter.after.as_deref()));
             }
             // The node may just be restarting, so keep retrying.
-            Err(failure @ (Failure::Unreachable(_) | Failure::Degraded(_))) if follow && after.is_some() => {
+            Err(failure @ (Failure::Unreachable(_) | Failure::Degraded(_)))
+                if follow && filter.after.is_some() =>
+            {
                 print_error(&failure);
             }
             Err(failure) => return Err(failure),
@@ -78,22 +77,20 @@ pub(super) async fn run(client: &Client, arguments: Arguments) -> Result<(), Fai
 }
 
 /// The events of all nodes, sorted by time. Clock skew may reorder events that are close together.
-fn merged(response: &Value) -> Vec<Object> {
-    let mut events = Vec::new();
-    for answer in nodes(response).responses {
-        for mut event in objects(answer.get("events").unwrap_or(&Value::Null)) {
-            let milliseconds = event.get("time_ms").and_then(Value::as_u64).unwrap_or(0);
-            let time = UNIX_EPOCH + Duration::from_millis(milliseconds);
-            event.insert("time".to_owned(), humantime::format_rfc3339_millis(time).to_string().into());
-            event.insert("node".to_owned(), answer.get("node").cloned().unwrap_or_default());
-            events.push(event);
-        }
-    }
-    events.sort_by_key(|event| event.get("time_ms").and_then(Value::as_u64));
-    events
+fn merged(response: &PerNode<EventPage>) -> Vec<Object> {
+    let mut events: Vec<_> = response
+        .responses()
+        .flat_map(|(node, page)| page.events.iter().map(move |event| (node, event)))
+        .collect();
+    events.sort_by_key(|(_, event)| event.time_ms);
+    let rows = events.into_iter().map(|(node, event)| {
+        let time = humantime::format_rfc3339_millis(UNIX_EPOCH + Duration::from_millis(event.time_ms));
+        row(event, [("time", &time.to_string()), ("node", node)])
+    });
+    rows.collect()
 }
 
-fn render(response: &Value, is_first: bool, format: Format) -> Result<String, Failure> {
+fn render(response: &PerNode<EventPage>, is_first: bool, format: Format) -> Result<String, Failure> {
     let events = merged(response);
     match format {
         Format::Table | Format::Wide if is_first => list(&events, &COLUMNS, format),
@@ -116,20 +113,18 @@ fn line(event: &Object) -> String {
 }
 
 /// The `after` cursor for the next request: each node's last event number.
-fn next(response: &Value, before: Option<&str>) -> String {
+fn next(response: &PerNode<EventPage>, before: Option<&str>) -> String {
     let mut numbers: Vec<(String, String)> = before
         .into_iter()
         .flat_map(|before| before.split(','))
         .filter_map(|part| part.split_once(':'))
         .map(|(node, number)| (node.to_owned(), number.to_owned()))
         .collect();
-    for node in response["nodes"].as_array().into_iter().flatten() {
-        let (id, number) = (node["node_id"].to_string(), &node["answer"]["next"]);
-        if number.is_null() {
-            continue;
-        }
+    for node in &response.nodes {
+        let Some(page) = &node.answer else { continue };
+        let id = node.node_id.to_string();
         numbers.retain(|(known, _)| *known != id);
-        numbers.push((id, number.to_string()));
+        numbers.push((id, page.next.to_string()));
     }
     numbers.iter().map(|(node, number)| format!("{node}:{number}")).collect::<Vec<_>>().join(",")
 }
@@ -139,6 +134,7 @@ mod tests {
     use serde_json::json;
 
     use super::*;
+    use crate::cli::ctl::node_responses::typed;
 
     fn response() -> Value {
         let event = |time: u64, subject: &str| {
@@ -156,14 +152,14 @@ mod tests {
 
     #[test]
     fn events_from_all_nodes_are_sorted_by_time() {
-        let table = render(&response(), true, Format::Table).unwrap();
+        let table = render(&typed(&response()), true, Format::Table).unwrap();
         let lines: Vec<&str> = table.lines().collect();
         assert!(lines[0].starts_with("TIME") && lines.len() == 4, "{table}");
         assert!(lines[1].starts_with("1970-01-01T00:00:01.000Z  n2    member  n1"), "{table}");
         assert!(lines[3].contains("n3       is there"), "{table}");
-        assert_eq!(render(&response(), false, Format::Table).unwrap().lines().count(), 3);
-        assert_eq!(render(&response(), false, Format::Json).unwrap().lines().count(), 3);
-        let csv = |page: &Value, is_first| render(page, is_first, Format::Csv).unwrap();
+        assert_eq!(render(&typed(&response()), false, Format::Table).unwrap().lines().count(), 3);
+        assert_eq!(render(&typed(&response()), false, Format::Json).unwrap().lines().count(), 3);
+        let csv = |page: &Value, is_first| render(&typed(page), is_first, Format::Csv).unwrap();
         let first = csv(&response(), true);
         let begin = "time,time_ms,node,kind,subject,text\r\n\
             1970-01-01T00:00:01.000Z,1000,n2,member,n1,is there\r\n";
@@ -174,7 +170,7 @@ mod tests {
 
     #[test]
     fn cursor_is_kept_for_unresponsive_nodes() {
-        assert_eq!(next(&response(), None), "1:4,2:9");
-        assert_eq!(next(&response(), Some("1:1,3:7")), "3:7,1:4,2:9");
+        assert_eq!(next(&typed(&response()), None), "1:4,2:9");
+        assert_eq!(next(&typed(&response()), Some("1:1,3:7")), "3:7,1:4,2:9");
     }
 }

@@ -1,13 +1,14 @@
 //! `metaflow ctl ingest`: locates a batch in the ingest pipeline.
 
 use clap::Subcommand;
-use serde_json::Value;
+use metaflow_api::endpoints as v1;
+use metaflow_api::ingest::{BatchParams, BatchTrace};
 
 use super::{
     Client, Failure,
     arguments::{Rendered, View},
-    node_responses::{fetch, objects, text, unresponsive_nodes},
-    output::{Column, Format, Object, column, document, format_table, list, text as cell},
+    node_responses::{row, unresponsive_nodes},
+    output::{Column, Format, Object, column, document, format_table, list},
 };
 
 const COLUMNS: [Column; 6] = [
@@ -35,42 +36,35 @@ pub(super) enum IngestCommand {
 
 pub(super) async fn run(client: &Client, verb: IngestCommand) -> Result<(), Failure> {
     let IngestCommand::Trace { agent, seq, view } = verb;
-    view.run(async |format| {
-        let parameters = [("agent", Some(agent.clone())), ("seq", Some(seq.clone()))];
-        render(&fetch(client, "/v1/ingest/trace", &parameters).await?, format)
-    })
-    .await
+    let params = BatchParams { agent, seq };
+    view.run(async |format| render(&client.call(&v1::BATCH_TRACE, &params).await?, format)).await
 }
 
-fn render(response: &Value, format: Format) -> Result<Rendered, Failure> {
-    let problem = if response["is_stored"] == true {
+fn render(response: &BatchTrace, format: Format) -> Result<Rendered, Failure> {
+    let problem = if response.is_stored {
         None
     } else {
-        let silent = unresponsive_nodes(response).map_or_else(String::new, |silent| format!("; {silent}"));
+        let silent =
+            unresponsive_nodes(&response.unanswered).map_or_else(String::new, |silent| format!("; {silent}"));
         Some(format!("the batch is not stored{silent}"))
     };
-    let nodes: Vec<Object> = objects(&response["nodes"])
-        .into_iter()
-        .map(|mut node| {
-            let stored = node.get("stored").and_then(Value::as_object);
-            let rows = stored.map_or_else(String::new, |stored| {
-                stored
-                    .iter()
-                    .map(|(table, rows)| format!("{table} {}", cell(rows)))
-                    .collect::<Vec<_>>()
-                    .join(", ")
-            });
-            node.insert("rows".to_owned(), rows.into());
-            node
+    let nodes: Vec<Object> = response
+        .nodes
+        .iter()
+        .map(|node| {
+            let stored: Vec<_> =
+                node.batch.stored.iter().map(|(table, rows)| format!("{table} {rows}")).collect();
+            row(node, [("rows", &stored.join(", "))])
         })
         .collect();
     let text = match format {
         Format::Table | Format::Wide => format!(
             "agent {}, batch {}:{}\n{}\n\n{}",
-            format!("{} {}", response["agent_id"], text(&response["agent"], "host")).trim_end(),
-            response["generation"],
-            response["counter"],
-            text(response, "conclusion"),
+            format!("{} {}", response.agent_id, response.agent.as_ref().map_or("", |agent| &agent.host))
+                .trim_end(),
+            response.generation,
+            response.counter,
+            response.conclusion,
             format_table(&nodes, &COLUMNS, format)
         ),
         Format::Csv => list(&nodes, &COLUMNS, format)?,
@@ -84,6 +78,7 @@ mod tests {
     use serde_json::json;
 
     use super::*;
+    use crate::cli::ctl::node_responses::typed;
 
     #[test]
     fn conclusion_precedes_per_node_details() {
@@ -92,13 +87,13 @@ mod tests {
             "nodes": [{ "name": "n1", "state": "committed", "stored": { "flow_log.l7_flow_log": 7 } }],
             "unanswered": [],
         });
-        let Rendered { text, problem } = render(&response, Format::Table).unwrap();
+        let Rendered { text, problem } = render(&typed(&response), Format::Table).unwrap();
         assert!(text.starts_with("agent 7, batch 1:2\nstored: 7 rows\n\nNODE"), "{text}");
         assert!(text.contains("flow_log.l7_flow_log 7") && problem.is_none(), "{text}");
         let mut named = response;
         named["agent"] = json!({ "host": "web" });
-        assert!(render(&named, Format::Table).unwrap().text.starts_with("agent 7 web, batch 1:2\n"));
+        assert!(render(&typed(&named), Format::Table).unwrap().text.starts_with("agent 7 web, batch 1:2\n"));
         let missing = json!({ "is_stored": false, "unanswered": [{ "name": "n2", "reason": "slow" }] });
-        assert!(render(&missing, Format::Json).unwrap().problem.unwrap().contains("n2: slow"));
+        assert!(render(&typed(&missing), Format::Json).unwrap().problem.unwrap().contains("n2: slow"));
     }
 }

@@ -3,15 +3,15 @@
 mod drain;
 mod reachability;
 
-use axum::http::Method;
 use clap::{Args, Subcommand};
-use serde::Deserialize;
-use serde_json::Value;
+use metaflow_api::NoParams;
+use metaflow_api::cluster::{MemberOptions, MemberReport, Removed};
+use metaflow_api::endpoints as v1;
 
 use super::{
     Client, Failure,
     arguments::{DryRun, Output, View, Wait},
-    output::{Column, Format, Object, column, list, one, text},
+    output::{Column, Format, column, list, object, objects, one},
 };
 
 const COLUMNS: [Column; 17] = [
@@ -81,22 +81,17 @@ pub(super) struct Drain {
     output: Output,
 }
 
-#[derive(Deserialize)]
-struct MembersResponse {
-    members: Vec<Object>,
-}
-
 pub(super) async fn run(client: &Client, verb: MemberCommand) -> Result<(), Failure> {
     match verb {
         MemberCommand::List { view } => {
             view.run(async |format| {
-                let answer: MembersResponse = client.get("/v1/cluster/members").await?;
-                list(&answer.members, &COLUMNS, format)
+                let response = client.call(&v1::MEMBERS, &NoParams {}).await?;
+                list(&objects(&response.members), &COLUMNS, format)
             })
             .await
         }
         MemberCommand::Show { node, view } => {
-            view.run(async |format| one(&show(client, &node).await?, format)).await
+            view.run(async |format| one(&object(&show(client, &node).await?), format)).await
         }
         MemberCommand::Drain(arguments) => drain::run(client, arguments).await,
         MemberCommand::Remove { node, dry_run, output } => remove(client, &node, dry_run, output).await,
@@ -106,33 +101,28 @@ pub(super) async fn run(client: &Client, verb: MemberCommand) -> Result<(), Fail
     }
 }
 
-async fn show(client: &Client, node: &str) -> Result<Object, Failure> {
-    client.get(&format!("/v1/cluster/members/{}", segment(node)?)).await
+async fn show(client: &Client, node: &str) -> Result<MemberReport, Failure> {
+    client.call_member(&v1::MEMBER, segment(node)?, &NoParams {}).await
 }
 
 async fn remove(client: &Client, node: &str, dry_run: DryRun, output: Output) -> Result<(), Failure> {
-    let path = format!("/v1/cluster/members/{}?dry_run={}", segment(node)?, dry_run.dry_run);
-    let removed: Object = client.send(Method::DELETE, &path, None::<&()>).await?;
+    let options = MemberOptions { dry_run: dry_run.dry_run, force: false };
+    let removed = client.call_member(&v1::REMOVE_MEMBER, segment(node)?, &options).await?;
     super::print(&removal(&removed, dry_run.dry_run, output.format)?)?;
-    let failed = string_list(&removed, "failed");
+    let failed = removed.failed;
     if failed.is_empty() {
         return Ok(());
     }
     Err(Failure::Degraded(format!("failed to notify some nodes: {}", failed.join("; "))))
 }
 
-fn removal(removed: &Object, is_dry: bool, format: Format) -> Result<String, Failure> {
+fn removal(removed: &Removed, is_dry: bool, format: Format) -> Result<String, Failure> {
     if !matches!(format, Format::Table | Format::Wide) {
-        return one(removed, format);
+        return one(&object(removed), format);
     }
-    let name = removed.get("name").map(text).unwrap_or_default();
-    let (is, told) = if is_dry { ("would be", "would_tell") } else { ("is", "told") };
-    Ok(format!("{name} {is} removed from the member list of {}\n", string_list(removed, told).join(", ")))
-}
-
-/// A list of strings from a response.
-fn string_list(object: &Object, field: &str) -> Vec<String> {
-    object.get(field).and_then(Value::as_array).into_iter().flatten().map(text).collect()
+    let name = &removed.name;
+    let (is, told) = if is_dry { ("would be", &removed.would_tell) } else { ("is", &removed.told) };
+    Ok(format!("{name} {is} removed from the member list of {}\n", told.join(", ")))
 }
 
 /// Checks that a node name is usable as a URL path segment.
@@ -148,14 +138,14 @@ fn segment(node: &str) -> Result<&str, Failure> {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::cli::ctl::output::format_table;
+    use crate::cli::ctl::output::{Object, format_table};
 
     #[test]
     fn table_tolerates_missing_fields() {
-        let answer = r#"{"members":[
-            {"node_id":1,"name":"n1","state":"ready","gossip":"a:1","version":"x"},{"node_id":2}]}"#;
-        let answer: MembersResponse = serde_json::from_str(answer).unwrap();
-        let table = format_table(&answer.members, &COLUMNS, Format::Wide);
+        let answer = r#"[
+            {"node_id":1,"name":"n1","state":"ready","gossip":"a:1","version":"x"},{"node_id":2}]"#;
+        let answer: Vec<Object> = serde_json::from_str(answer).unwrap();
+        let table = format_table(&answer, &COLUMNS, Format::Wide);
         let lines: Vec<&str> = table.lines().collect();
         assert!(lines[0].starts_with("NODE  NAME  STATE  ZONE"), "{table}");
         assert!(lines[1].starts_with("1     n1    ready") && lines[1].ends_with("a:1"), "{table}");
@@ -164,7 +154,7 @@ mod tests {
 
     #[test]
     fn dry_run_describes_the_removal() {
-        let removed = |text: &str| serde_json::from_str::<Object>(text).unwrap();
+        let removed = |text: &str| serde_json::from_str::<Removed>(text).unwrap();
         let done = removed(r#"{"name":"n3","told":["n1","n2"],"failed":[],"would_tell":[]}"#);
         assert_eq!(
             removal(&done, false, Format::Table).unwrap(),
@@ -175,7 +165,9 @@ mod tests {
             removal(&dry, true, Format::Table).unwrap(),
             "n3 would be removed from the member list of n1\n"
         );
-        assert!(removal(&dry, true, Format::Csv).unwrap().starts_with("failed,name,told,would_tell\r\n"));
+        assert!(
+            removal(&dry, true, Format::Csv).unwrap().starts_with("failed,name,node_id,told,would_tell\r\n")
+        );
     }
 
     #[test]

@@ -87,6 +87,18 @@ impl Column {
     }
 }
 
+/// The fields of a response struct.
+pub(super) fn object(data: &impl serde::Serialize) -> Object {
+    match serde_json::to_value(data) {
+        Ok(Value::Object(fields)) => fields,
+        _ => unreachable!("response types are structs with string keys"),
+    }
+}
+
+pub(super) fn objects(items: &[impl serde::Serialize]) -> Vec<Object> {
+    items.iter().map(object).collect()
+}
+
 /// Formats a list of objects, one per line.
 pub(super) fn list(objects: &[Object], columns: &[Column], format: Format) -> Result<String, Failure> {
     match format {
@@ -255,14 +267,14 @@ mod tests {
         column("NAMES", "names").wide(),
     ];
 
-    fn objects() -> Vec<Object> {
+    fn sample() -> Vec<Object> {
         let text = r#"[{"node_id":1,"load":{"wal_bytes":1536},"up":90061,"names":["a","b"]},
             {"node_id":2,"note":"yes, \"no\""}]"#;
         serde_json::from_str(text).unwrap()
     }
 
     fn check(format: Format, expected: &str) {
-        assert_eq!(list(&objects(), &COLUMNS, format).unwrap(), expected);
+        assert_eq!(list(&sample(), &COLUMNS, format).unwrap(), expected);
     }
 
     #[test]
@@ -273,8 +285,8 @@ mod tests {
             Format::Csv,
             "load.wal_bytes,names,node_id,up,note\r\n1536,\"a,b\",1,90061,\r\n,,2,,\"yes, \"\"no\"\"\"\r\n",
         );
-        let json = list(&objects(), &COLUMNS, Format::Json).unwrap();
-        assert_eq!(serde_json::from_str::<Vec<Object>>(&json).unwrap(), objects());
+        let json = list(&sample(), &COLUMNS, Format::Json).unwrap();
+        assert_eq!(serde_json::from_str::<Vec<Object>>(&json).unwrap(), sample());
         check(
             Format::Yaml,
             "---\n- load:\n    wal_bytes: 1536\n  names:\n  - a\n  - b\n  node_id: 1\n  up: 90061\n- \
@@ -286,9 +298,9 @@ mod tests {
 
     #[test]
     fn single_object_has_one_line_per_field() {
-        let table = one(&objects()[0], Format::Table).unwrap();
+        let table = one(&sample()[0], Format::Table).unwrap();
         assert!(table.contains("load.wal_bytes  1536\n"), "{table}");
-        assert!(one(&objects()[1], Format::Json).unwrap().contains("\"node_id\": 2"));
+        assert!(one(&sample()[1], Format::Json).unwrap().contains("\"node_id\": 2"));
     }
 
     #[test]

@@ -1,14 +1,15 @@
 //! `metaflow ctl shard`: explains which node serves an agent.
 
 use clap::Subcommand;
+use metaflow_api::endpoints as v1;
+use metaflow_api::placement::{ShardExplanation, ShardParams};
 use metaflow_terminal::escape_line;
-use serde_json::Value;
 
 use super::{
     Client, Failure,
     arguments::{Rendered, View},
-    node_responses::{fetch, objects, text, unresponsive_nodes},
-    output::{Column, Format, column, document, format_table},
+    node_responses::unresponsive_nodes,
+    output::{Column, Format, column, document, format_table, list, objects},
 };
 
 const COLUMNS: [Column; 10] = [
@@ -38,37 +39,34 @@ pub(super) enum ShardCommand {
 
 pub(super) async fn run(client: &Client, verb: ShardCommand) -> Result<(), Failure> {
     let ShardCommand::Explain { agent, view } = verb;
-    view.run(async |format| {
-        let response = fetch(client, "/v1/shard", &[("agent", Some(agent.clone()))]).await?;
-        render(&response, format)
-    })
-    .await
+    let params = ShardParams { agent };
+    view.run(async |format| render(&client.call(&v1::SHARD, &params).await?, format)).await
 }
 
-fn render(response: &Value, format: Format) -> Result<Rendered, Failure> {
-    let problem = unresponsive_nodes(response);
+fn render(response: &ShardExplanation, format: Format) -> Result<Rendered, Failure> {
+    let problem = unresponsive_nodes(&response.unanswered);
     let text = match format {
         Format::Table | Format::Wide => {
-            let region = match (text(response, "region"), response["region_is_served"].as_bool()) {
+            let region = match (response.region.as_str(), response.region_is_served) {
                 ("", _) => "no region".to_owned(),
-                (region, Some(false)) => {
+                (region, false) => {
                     format!("region {region}, which has no ready node, so any region may serve it")
                 }
                 (region, _) => format!("region {region}"),
             };
-            let host = Some(text(response, "host")).filter(|host| !host.is_empty());
+            let host = Some(&response.host).filter(|host| !host.is_empty());
             let host = host.map_or_else(String::new, |host| format!(" {host}"));
             format!(
                 "agent {}{}: shard {}, {}\n{}\n\n{}",
-                response["agent_id"],
+                response.agent_id,
                 escape_line(&host),
-                response["shard"],
+                response.shard,
                 escape_line(&region),
-                escape_line(text(response, "conclusion")),
-                format_table(&objects(&response["candidates"]), &COLUMNS, format)
+                escape_line(&response.conclusion),
+                format_table(&objects(&response.candidates), &COLUMNS, format)
             )
         }
-        Format::Csv => super::output::list(&objects(&response["candidates"]), &COLUMNS, format)?,
+        Format::Csv => list(&objects(&response.candidates), &COLUMNS, format)?,
         Format::Json | Format::Yaml => document(response, format)?,
     };
     Ok(Rendered { text, problem })
@@ -79,6 +77,7 @@ mod tests {
     use serde_json::json;
 
     use super::*;
+    use crate::cli::ctl::node_responses::typed;
 
     #[test]
     fn candidates_follow_the_conclusion_in_preference_order() {
@@ -91,12 +90,15 @@ mod tests {
             ],
             "unanswered": [{ "name": "n3", "reason": "it is dead" }],
         });
-        let Rendered { text, problem } = render(&response, Format::Table).unwrap();
+        let Rendered { text, problem } = render(&typed(&response), Format::Table).unwrap();
         let lines: Vec<&str> = text.lines().collect();
         assert_eq!(lines[0], "agent 7 web: shard 12, region eu");
         assert!(lines[1].ends_with("where it belongs") && lines[3].starts_with("NODE  VERDICT"), "{text}");
         assert!(lines[4].starts_with("n2    full") && lines[5].contains("1m1s"), "{text}");
         assert!(problem.unwrap().contains("n3: it is dead"));
-        assert!(!text.contains("BOUND") && render(&response, Format::Wide).unwrap().text.contains("BOUND"));
+        assert!(
+            !text.contains("BOUND")
+                && render(&typed(&response), Format::Wide).unwrap().text.contains("BOUND")
+        );
     }
 }

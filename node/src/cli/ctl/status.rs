@@ -1,12 +1,14 @@
 //! `metaflow ctl status`: a one-screen summary of cluster health.
 
 use clap::Args;
-use serde_json::Value;
+use metaflow_api::NoParams;
+use metaflow_api::cluster::Overview;
+use metaflow_api::endpoints as v1;
 
 use super::{
     Client, Failure,
     arguments::{Rendered, View},
-    output::{Column, Format, Object, column, document, format_table, list, text},
+    output::{Column, Format, column, document, format_table, list, objects},
 };
 
 const COLUMNS: [Column; 21] = [
@@ -41,37 +43,26 @@ pub(super) struct Arguments {
 
 /// Prints the cluster's status. Exits with 3 if there are problems.
 pub(super) async fn run(client: &Client, Arguments { view }: Arguments) -> Result<(), Failure> {
-    view.run(async |format| show(&client.get("/v1/cluster/status").await?, format)).await
+    view.run(async |format| show(&client.call(&v1::CLUSTER_STATUS, &NoParams {}).await?, format)).await
 }
 
-fn show(status: &Object, format: Format) -> Result<Rendered, Failure> {
-    let problems: Vec<String> = array(status, "problems").map(text).collect();
-    let nodes: Vec<Object> = array(status, "nodes").filter_map(|node| node.as_object().cloned()).collect();
+fn show(status: &Overview, format: Format) -> Result<Rendered, Failure> {
+    let (problems, nodes) = (&status.problems, objects(&status.nodes));
     let text = match format {
         Format::Json | Format::Yaml => document(status, format)?,
         Format::Csv => list(&nodes, &COLUMNS, format)?,
-        Format::Table | Format::Wide => {
-            summary_line(status, nodes.len()) + &format_table(&nodes, &COLUMNS, format)
-        }
+        Format::Table | Format::Wide => summary_line(status) + &format_table(&nodes, &COLUMNS, format),
     };
     // One problem per line.
     Ok(Rendered { text, problem: (!problems.is_empty()).then(|| problems.join("\n  ")) })
 }
 
-fn array<'a>(object: &'a Object, field: &str) -> impl Iterator<Item = &'a Value> {
-    object.get(field).and_then(Value::as_array).into_iter().flatten()
-}
-
-fn summary_line(status: &Object, nodes: usize) -> String {
-    let field = |name: &str| status.get(name).map(text).unwrap_or_default();
-    let max_to_mean = status.get("max_over_mean").and_then(Value::as_f64);
-    let max_to_mean = max_to_mean.map_or_else(|| "-".to_owned(), |max_to_mean| format!("{max_to_mean:.2}"));
-    let agents = field("agents");
-    let noun = if agents == "1" { "agent" } else { "agents" };
+fn summary_line(Overview { cluster, nodes_ready, agents, max_over_mean, nodes, .. }: &Overview) -> String {
+    let max_to_mean = max_over_mean.map_or_else(|| "-".to_owned(), |ratio| format!("{ratio:.2}"));
+    let noun = if *agents == 1 { "agent" } else { "agents" };
     format!(
-        "cluster {}: {} of {nodes} nodes ready, {agents} {noun}, max/mean {max_to_mean}\n\n",
-        field("cluster"),
-        field("nodes_ready")
+        "cluster {cluster}: {nodes_ready} of {} nodes ready, {agents} {noun}, max/mean {max_to_mean}\n\n",
+        nodes.len()
     )
 }
 
@@ -86,14 +77,14 @@ mod tests {
             {"name":"n1","state":"ready","agents":7,"agents_expected":6.8,"wal_bytes":2048,
                 "store_lag_ms":3,"own":{"rows_refused":5}},
             {"name":"n2","state":"dead","agents":0,"own":null}]}"#;
-        let status: Object = serde_json::from_str(status).unwrap();
+        let status: Overview = serde_json::from_str(status).unwrap();
         let Rendered { text, problem } = show(&status, Format::Table).unwrap();
         assert!(
             text.starts_with("cluster c: 1 of 2 nodes ready, 7 agents, max/mean 1.00\n\nNODE  STATE"),
             "{text}"
         );
         let line: Vec<&str> = text.lines().nth(3).unwrap().split_whitespace().collect();
-        assert_eq!(line, ["n1", "ready", "7", "7", "2", "KiB", "3", "ms", "5"]);
+        assert_eq!(line, ["n1", "ready", "7", "7", "2", "KiB", "3", "ms", "0", "5", "0"]);
         assert_eq!(problem.as_deref(), Some("n1: node 2 is dead"));
         assert!(show(&status, Format::Yaml).unwrap().text.contains("max_over_mean"));
     }

@@ -1,12 +1,15 @@
 //! `metaflow ctl wal`: shows the backlog in each node's write-ahead log.
 
 use clap::Subcommand;
-use serde_json::Value;
+use metaflow_api::PerNode;
+use metaflow_api::diagnostics::NodeFilter;
+use metaflow_api::endpoints as v1;
+use metaflow_api::ingest::WalStatus;
 
 use super::{
     Client, Failure,
     arguments::{Rendered, View},
-    node_responses::{NodeResponses, fetch, nodes},
+    node_responses::{row, unresponsive_nodes},
     output::{Column, Format, column, document, list},
 };
 
@@ -43,23 +46,24 @@ pub(super) enum WalCommand {
 
 pub(super) async fn run(client: &Client, verb: WalCommand) -> Result<(), Failure> {
     let WalCommand::Status { node, view } = verb;
-    view.run(async |format| render(&fetch(client, "/v1/wal", &[("node", node.clone())]).await?, format)).await
+    let filter = NodeFilter { node };
+    view.run(async |format| render(&client.call(&v1::WAL, &filter).await?, format)).await
 }
 
-fn render(response: &Value, format: Format) -> Result<Rendered, Failure> {
-    let NodeResponses { responses, problem } = nodes(response);
-    let closed: Vec<String> = responses
-        .iter()
-        .filter(|answer| answer.get("state").is_some_and(|state| state != "open"))
-        .map(|answer| format!("the WAL of {} is {}", answer["node"].as_str().unwrap_or("?"), answer["state"]))
+fn render(response: &PerNode<WalStatus>, format: Format) -> Result<Rendered, Failure> {
+    let rows: Vec<_> = response.responses().map(|(node, wal)| row(wal, [("node", node)])).collect();
+    let closed: Vec<String> = response
+        .responses()
+        .filter(|(_, wal)| wal.state != "open")
+        .map(|(node, wal)| format!("the WAL of {node} is {:?}", wal.state))
         .collect();
-    let problem = problem
+    let problem = unresponsive_nodes(&response.unresponsive())
         .into_iter()
         .chain((!closed.is_empty()).then(|| closed.join("; ")))
         .reduce(|a, b| a + "; " + &b);
     let text = match format {
         Format::Json | Format::Yaml => document(response, format)?,
-        _ => list(&responses, &COLUMNS, format)?,
+        _ => list(&rows, &COLUMNS, format)?,
     };
     Ok(Rendered { text, problem })
 }
@@ -69,6 +73,7 @@ mod tests {
     use serde_json::json;
 
     use super::*;
+    use crate::cli::ctl::node_responses::typed;
     use crate::cli::ctl::output::duplicate_headers;
 
     #[test]
@@ -77,12 +82,16 @@ mod tests {
             let answer = json!({ "state": state, "batches": 2, "bytes": 2048, "oldest_seconds": 61.0 });
             json!({ "nodes": [{ "name": "n1", "answer": answer }] })
         };
-        let Rendered { text, problem } = render(&response("open"), Format::Table).unwrap();
+        let Rendered { text, problem } = render(&typed(&response("open")), Format::Table).unwrap();
         assert!(text.contains("n1    open   2        2 KiB") && text.contains("1m1s"), "{text}");
         assert_eq!(problem, None);
         assert_eq!(duplicate_headers(&COLUMNS), [""; 0]);
         assert!(
-            render(&response("full"), Format::Table).unwrap().problem.unwrap().contains("n1 is \"full\"")
+            render(&typed(&response("full")), Format::Table)
+                .unwrap()
+                .problem
+                .unwrap()
+                .contains("n1 is \"full\"")
         );
     }
 }

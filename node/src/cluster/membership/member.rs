@@ -4,6 +4,7 @@
 
 use std::net::SocketAddr;
 
+pub use metaflow_api::cluster::Load;
 use serde::Serialize;
 
 use crate::config::{self, WEIGHTS, is_label};
@@ -36,16 +37,6 @@ impl State {
             Self::Drained => "drained",
         }
     }
-}
-
-/// A node's current load.
-#[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize)]
-pub struct Load {
-    pub agents: u64,
-    /// Bytes in the write-ahead log.
-    pub wal_bytes: u64,
-    /// Age of the oldest batch waiting to be stored.
-    pub store_lag_ms: u64,
 }
 
 /// The metadata that a node advertises.

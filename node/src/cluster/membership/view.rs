@@ -5,9 +5,9 @@ use std::{net::SocketAddr, time::Instant};
 use metaflow_actors::metadata::dictionary::NodeId;
 use metaflow_actors::metadata::placement;
 use metaflow_actors::metadata::placement::view::held_back_for;
-use serde::Serialize;
+use metaflow_api::cluster::{Duplicate, MemberReport, Members};
 
-use super::{Load, NodeMetadata, State};
+use super::{NodeMetadata, State};
 
 /// All known members, sorted by node ID. Two nodes that have received the same metadata have the same members
 /// in their views. Only local observations (`live`, `ready_since`, `flaps`) may differ.
@@ -39,13 +39,6 @@ pub struct Member {
     /// How far its wall clock was ahead of ours in its recent messages. Gossip takes up to a second to
     /// arrive, so clocks always look slightly behind.
     pub skew_ms: Option<i64>,
-}
-
-/// A node ID in use by two running nodes.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize)]
-pub struct Duplicate {
-    pub node_id: u16,
-    pub addresses: Vec<SocketAddr>,
 }
 
 impl View {
@@ -91,9 +84,14 @@ impl View {
         placement::View { members: members.collect() }
     }
 
-    pub(crate) fn report(&self, now: Instant) -> Report<'_> {
+    pub(crate) fn report(&self, now: Instant) -> Members {
         let members = self.members.iter().map(|member| member.report(now)).collect();
-        Report { cluster: &self.cluster, node_id: self.own, members, duplicates: &self.duplicates }
+        Members {
+            cluster: self.cluster.clone(),
+            node_id: self.own,
+            members,
+            duplicates: self.duplicates.clone(),
+        }
     }
 }
 
@@ -131,7 +129,7 @@ impl Member {
         })
     }
 
-    pub(crate) fn report(&self, now: Instant) -> MemberReport<'_> {
+    pub(crate) fn report(&self, now: Instant) -> MemberReport {
         let idle = self.ineligible_reason(now);
         let Self { node_id, gossip, generation, metadata, live: _, ready_since, flaps, skew_ms } = self;
         let NodeMetadata {
@@ -151,17 +149,17 @@ impl Member {
         } = metadata;
         MemberReport {
             node_id: *node_id,
-            name,
-            state: self.state_name(),
-            zone,
-            region,
+            name: name.clone(),
+            state: self.state_name().to_owned(),
+            zone: zone.clone(),
+            region: region.clone(),
             weight: *weight,
             eligible: idle.is_none(),
             eligible_reason: idle,
             ready_seconds: ready_since.map(|since| now.saturating_duration_since(since).as_secs()),
             flaps: *flaps,
-            version,
-            protocol: *protocol,
+            version: version.clone(),
+            protocol: (*protocol).into(),
             gossip: Some(*gossip).filter(|gossip| gossip.port() != 0),
             grpc: *grpc,
             http: *http,
@@ -170,41 +168,6 @@ impl Member {
             skew_ms: *skew_ms,
         }
     }
-}
-
-/// The view as JSON.
-#[derive(Debug, Serialize)]
-pub(crate) struct Report<'a> {
-    cluster: &'a str,
-    node_id: u16,
-    members: Vec<MemberReport<'a>>,
-    duplicates: &'a [Duplicate],
-}
-
-#[derive(Debug, Serialize)]
-pub(crate) struct MemberReport<'a> {
-    node_id: u16,
-    name: &'a str,
-    state: &'static str,
-    zone: &'a str,
-    region: &'a str,
-    weight: u8,
-    /// Whether it is assigned load.
-    eligible: bool,
-    /// Why it is not assigned load.
-    eligible_reason: Option<String>,
-    ready_seconds: Option<u64>,
-    flaps: u32,
-    version: &'a str,
-    protocol: (u32, u32),
-    /// `None` if the node is standalone and does not gossip.
-    gossip: Option<SocketAddr>,
-    grpc: Option<SocketAddr>,
-    http: Option<SocketAddr>,
-    generation: u64,
-    #[serde(flatten)]
-    load: Load,
-    skew_ms: Option<i64>,
 }
 
 #[cfg(test)]

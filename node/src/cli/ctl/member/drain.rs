@@ -1,13 +1,11 @@
 //! `metaflow ctl member drain`: moves a node's agents and rows elsewhere, then stops it.
 
-use axum::http::Method;
-use serde_json::Value;
+use metaflow_api::cluster::{DrainPlan, Load, MemberOptions};
+use metaflow_api::endpoints as v1;
 
-use super::{Drain, segment, show, string_list};
+use super::{Drain, segment, show};
 use crate::cli::ctl::arguments::Progress;
-use crate::cli::ctl::output::{
-    Column, Format, Object, column, csv_with_fields, document, format_table, text,
-};
+use crate::cli::ctl::output::{Column, Format, column, csv_with_fields, document, format_table, objects};
 use crate::cli::ctl::{Client, Failure, print};
 
 const MOVES: [Column; 4] = [
@@ -20,12 +18,12 @@ const MOVES: [Column; 4] = [
 pub(super) async fn run(client: &Client, arguments: Drain) -> Result<(), Failure> {
     let Drain { node, force, dry_run, wait, output } = arguments;
     let is_dry = dry_run.dry_run;
-    let path = format!("/v1/cluster/members/{}/drain?dry_run={is_dry}&force={force}", segment(&node)?);
-    let plan: Object = client.send(Method::POST, &path, None::<&()>).await?;
-    let risks = string_list(&plan, "risks");
+    let options = MemberOptions { dry_run: is_dry, force };
+    let plan = client.call_member(&v1::DRAIN, segment(&node)?, &options).await?;
+    let risks = &plan.risks;
     // The refusal already lists the risks, so do not print them twice.
     let refused = is_dry && !force && !risks.is_empty();
-    print(&render(&plan, is_dry, if refused { &[] } else { &risks }, output.format)?)?;
+    print(&render(&plan, is_dry, if refused { &[] } else { risks }, output.format)?)?;
     if refused {
         return Err(Failure::Unsafe(format!(
             "not safe: {}; use --force to proceed anyway",
@@ -41,28 +39,23 @@ pub(super) async fn run(client: &Client, arguments: Drain) -> Result<(), Failure
 /// Checks the drain's progress.
 async fn poll_progress(client: &Client, node: &str) -> Result<Progress, Failure> {
     let member = show(client, node).await?;
-    let number = |field: &str| member.get(field).and_then(Value::as_u64).unwrap_or(0);
-    let state = member.get("state").map(text).unwrap_or_default();
+    let (Load { agents, wal_bytes, .. }, state) = (member.load, member.state);
     match state.as_str() {
-        "drained" | "left" if number("wal_bytes") == 0 => Ok(Progress::Done),
+        "drained" | "left" if wal_bytes == 0 => Ok(Progress::Done),
         "left" => Err(Failure::Degraded(format!(
-            "{node} stopped with {} unstored bytes in its WAL: restart it to store them",
-            number("wal_bytes")
+            "{node} stopped with {wal_bytes} unstored bytes in its WAL: restart it to store them"
         ))),
         "dead" => Err(Failure::Degraded(format!("{node} died before the drain finished"))),
         _ => Ok(Progress::Unfinished(format!(
-            "it is {state}, with {} agents and {} bytes in its WAL",
-            number("agents"),
-            number("wal_bytes")
+            "it is {state}, with {agents} agents and {wal_bytes} bytes in its WAL"
         ))),
     }
 }
 
 /// Renders the plan. Tables show the moves and accepted risks, JSON and YAML the whole plan, and CSV which
 /// node takes over what.
-fn render(plan: &Object, is_dry: bool, risks: &[String], format: Format) -> Result<String, Failure> {
-    let moves = plan.get("moves").and_then(Value::as_array).into_iter().flatten();
-    let moves: Vec<Object> = moves.filter_map(|to| to.as_object().cloned()).collect();
+fn render(plan: &DrainPlan, is_dry: bool, risks: &[String], format: Format) -> Result<String, Failure> {
+    let moves = objects(&plan.moves);
     match format {
         Format::Json | Format::Yaml => return document(plan, format),
         Format::Csv => {
@@ -70,18 +63,15 @@ fn render(plan: &Object, is_dry: bool, risks: &[String], format: Format) -> Resu
         }
         Format::Table | Format::Wide => {}
     }
-    let field = |name: &str| plan.get(name).map(text).unwrap_or_default();
-    let (name, will) = (field("name"), if is_dry { "would" } else { "will" });
+    let (name, will) = (&plan.name, if is_dry { "would" } else { "will" });
     let mut out = format!(
         "{name}: {} agents {will} move, {} batches ({} bytes) {will} be stored\n",
-        field("agents"),
-        field("wal_batches"),
-        field("wal_bytes")
+        plan.agents, plan.wal_batches, plan.wal_bytes
     );
     if !moves.is_empty() {
         out += &format_table(&moves, &MOVES, format);
     }
-    for note in string_list(plan, "notes") {
+    for note in &plan.notes {
         out += &format!("note: {note}\n");
     }
     for risk in risks {
@@ -96,7 +86,7 @@ mod tests {
 
     #[test]
     fn plan_has_a_table_only_if_there_are_moves() {
-        let plan = |moves: &str| -> Object {
+        let plan = |moves: &str| -> DrainPlan {
             let plan = format!(
                 r#"{{"name":"n1","agents":3,"wal_batches":1,"wal_bytes":9,"moves":[{moves}],
                     "notes":["so"],"risks":["the last"]}}"#

@@ -1,9 +1,13 @@
 //! `metaflow ctl member reachability`: a connectivity matrix of the nodes.
 
-use serde_json::Value;
+use std::collections::BTreeSet;
+
+use metaflow_api::NoParams;
+use metaflow_api::cluster::Reachability;
+use metaflow_api::endpoints as v1;
 
 use crate::cli::ctl::arguments::Rendered;
-use crate::cli::ctl::output::{Format, Object, csv_line, document, text};
+use crate::cli::ctl::output::{Format, csv_line, document};
 use crate::cli::ctl::{Client, Failure, table};
 
 /// Shown in a cell in place of the error, which would make the table too wide. Errors are listed below the
@@ -11,7 +15,7 @@ use crate::cli::ctl::{Client, Failure, table};
 const CELL_ERROR: &str = "no";
 
 pub(super) async fn fetch(client: &Client, format: Format) -> Result<Rendered, Failure> {
-    let rows: Vec<Object> = client.get("/v1/cluster/reachability").await?;
+    let rows = client.call(&v1::CLUSTER_REACHABILITY, &NoParams {}).await?;
     let (cells, problems) = matrix(&rows);
     let text = match format {
         Format::Json | Format::Yaml => document(&rows, format)?,
@@ -22,64 +26,48 @@ pub(super) async fn fetch(client: &Client, format: Format) -> Result<Rendered, F
 }
 
 /// CSV output with one line per pair of nodes. An unresponsive node gets one line with the reason.
-fn pairs(rows: &[Object]) -> String {
+fn pairs(rows: &[Reachability]) -> String {
     let mut out = csv_line(["from", "to", "milliseconds", "error"].map(str::to_owned).into_iter());
     for row in rows {
-        let from = field(row, "name");
-        let why = field(row, "error");
-        if !why.is_empty() {
+        let from = &row.name;
+        if let Some(why) = row.error.clone() {
             out += &csv_line([from.clone(), String::new(), String::new(), why].into_iter());
         }
-        for other in targets(row) {
-            let milliseconds = other.get("milliseconds").and_then(Value::as_f64);
-            let milliseconds = milliseconds.map_or_else(String::new, |figure| format!("{figure:.3}"));
-            let cells = [from.clone(), field(&other, "name"), milliseconds, field(&other, "error")];
+        for other in &row.reaches {
+            let milliseconds = other.milliseconds.map_or_else(String::new, |figure| format!("{figure:.3}"));
+            let cells =
+                [from.clone(), other.name.clone(), milliseconds, other.error.clone().unwrap_or_default()];
             out += &csv_line(cells.into_iter());
         }
     }
     out
 }
 
-fn field(object: &Object, name: &str) -> String {
-    object.get(name).map(text).unwrap_or_default()
-}
-
-fn targets(row: &Object) -> Vec<Object> {
-    let reaches = row.get("reaches").and_then(Value::as_array).into_iter().flatten();
-    reaches.filter_map(|reached| reached.as_object().cloned()).collect()
-}
-
 /// The table with its header, and a list of problems.
-fn matrix(rows: &[Object]) -> (Vec<Vec<String>>, Vec<String>) {
-    let mut columns: Vec<(u64, String)> = Vec::new();
-    let number = |object: &Object| object.get("node_id").and_then(Value::as_u64).unwrap_or(0);
-    for object in rows.iter().cloned().chain(rows.iter().flat_map(targets)) {
-        let column = (number(&object), field(&object, "name"));
-        if !columns.contains(&column) {
-            columns.push(column);
-        }
-    }
-    columns.sort();
-    let header = ["FROM".to_owned()].into_iter().chain(columns.iter().map(|(_, name)| name.clone()));
+fn matrix(rows: &[Reachability]) -> (Vec<Vec<String>>, Vec<String>) {
+    let targets = rows.iter().flat_map(|row| &row.reaches).map(|to| (to.node_id, &to.name));
+    let columns: BTreeSet<_> = rows.iter().map(|row| (row.node_id, &row.name)).chain(targets).collect();
+    let header = ["FROM".to_owned()].into_iter().chain(columns.iter().map(|(_, name)| (*name).clone()));
     let mut cells = vec![header.collect()];
     let mut problems = Vec::new();
     for row in rows {
-        let from = field(row, "name");
-        let why = field(row, "error");
-        if !why.is_empty() {
+        let from = &row.name;
+        if let Some(why) = row.error.clone() {
             // The reason may already contain the node's name.
             let is_named = why.starts_with(&format!("node {from} "));
             problems.push(if is_named { why } else { format!("{from}: {why}") });
         }
-        let others = targets(row);
-        let cell = |(node_id, to): &(u64, String)| {
-            let Some(other) = others.iter().find(|other| number(other) == *node_id) else {
-                return if *node_id == number(row) { "-" } else { "?" }.to_owned();
+        let cell = |(node_id, to): &(u16, &String)| {
+            let Some(other) = row.reaches.iter().find(|other| other.node_id == *node_id) else {
+                return if *node_id == row.node_id { "-" } else { "?" }.to_owned();
             };
-            match other.get("milliseconds").and_then(Value::as_f64) {
+            match other.milliseconds {
                 Some(milliseconds) => format!("{milliseconds:.1} ms"),
                 None => {
-                    problems.push(format!("{from} cannot reach {to}: {}", field(other, "error")));
+                    problems.push(format!(
+                        "{from} cannot reach {to}: {}",
+                        other.error.as_deref().unwrap_or_default()
+                    ));
                     CELL_ERROR.to_owned()
                 }
             }
@@ -102,7 +90,7 @@ mod tests {
             {"node_id":2,"name":"n2","error":"no answer in time","reaches":[]},
             {"node_id":3,"name":"n3","error":"node n3 is dead","reaches":[]}
         ]"#;
-        let rows = serde_json::from_str::<Vec<Object>>(rows).unwrap();
+        let rows = serde_json::from_str::<Vec<Reachability>>(rows).unwrap();
         let (cells, problems) = matrix(&rows);
         assert_eq!(
             cells,

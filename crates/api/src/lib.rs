@@ -1,0 +1,108 @@
+//! The node's HTTP API as types, shared by the node and its clients.
+//!
+//! [`endpoints`] ties each path to its parameters and response, and [`openapi()`] is derived from that list.
+//! Missing response fields take their default, so that adjacent releases can read each other's responses.
+//! This crate has no server or client. The query, agent group, tag and live request endpoints are not
+//! described here.
+
+pub mod cluster;
+pub mod diagnostics;
+pub mod dictionary;
+pub mod endpoints;
+pub mod ingest;
+mod openapi;
+pub mod placement;
+
+use std::marker::PhantomData;
+
+use serde::{Deserialize, Serialize};
+use serde_json::Value;
+use utoipa::{IntoParams, ToSchema};
+
+pub use openapi::openapi;
+
+/// An operation with the query parameters `P` and the JSON response `R`.
+#[derive(Debug)]
+pub struct Endpoint<P, R> {
+    pub method: Method,
+    /// `{node}` stands for a node's ID or name.
+    pub path: &'static str,
+    types: PhantomData<fn(P) -> R>,
+}
+
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum Method {
+    Get,
+    Post,
+    Delete,
+}
+
+#[derive(Debug, Clone, Default, Serialize, Deserialize, IntoParams)]
+pub struct NoParams {}
+
+/// The body of an error response.
+#[derive(Debug, Clone, Default, PartialEq, Serialize, Deserialize, ToSchema)]
+#[serde(rename_all = "UPPERCASE")]
+pub struct ErrorResponse {
+    /// A code that matches the HTTP status, such as `INVALID_PARAMETERS`.
+    pub opt_status: String,
+    pub description: String,
+}
+
+/// A node that did not respond.
+#[derive(Debug, Clone, Default, PartialEq, Serialize, Deserialize, ToSchema)]
+#[serde(default)]
+pub struct Unresponsive {
+    pub node_id: u16,
+    pub name: String,
+    pub reason: String,
+}
+
+/// Each node's own response, sorted by node ID.
+#[derive(Debug, Clone, PartialEq, Serialize, Deserialize, ToSchema)]
+pub struct PerNode<T> {
+    #[schema(inline)]
+    pub nodes: Vec<NodeResult<T>>,
+}
+
+/// A node's response, or the reason why there is none.
+#[derive(Debug, Clone, PartialEq, Serialize, Deserialize, ToSchema)]
+pub struct NodeResult<T> {
+    #[serde(default)]
+    pub node_id: u16,
+    pub name: String,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    #[schema(inline)]
+    pub answer: Option<T>,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub unanswered: Option<String>,
+}
+
+impl<T> PerNode<T> {
+    /// The name and response of each node that responded.
+    pub fn responses(&self) -> impl Iterator<Item = (&str, &T)> {
+        self.nodes.iter().filter_map(|node| Some((node.name.as_str(), node.answer.as_ref()?)))
+    }
+
+    pub fn unresponsive(&self) -> Vec<Unresponsive> {
+        let failed = self.nodes.iter().filter_map(|node| {
+            Some(Unresponsive {
+                node_id: node.node_id,
+                name: node.name.clone(),
+                reason: node.unanswered.clone()?,
+            })
+        });
+        failed.collect()
+    }
+}
+
+/// The names and values of an endpoint's parameters, without those that are unset.
+pub fn query_pairs(params: &impl Serialize) -> Vec<(String, String)> {
+    let Ok(Value::Object(fields)) = serde_json::to_value(params) else { return Vec::new() };
+    let pairs = fields.into_iter().filter_map(|(name, value)| match value {
+        Value::Null => None,
+        Value::String(text) => Some((name, text)),
+        other => Some((name, other.to_string())),
+    });
+    pairs.collect()
+}
