@@ -18,6 +18,7 @@ mod node_responses;
 pub(crate) mod observe;
 mod output;
 mod profile;
+mod progress;
 mod query;
 mod shard;
 mod status;

@@ -3,9 +3,10 @@
 use std::time::Duration;
 
 use clap::Args;
+use metaflow_terminal::escape_line;
 use tokio::time::Instant;
 
-use super::{Failure, output::Format, print, printed};
+use super::{Failure, output::Format, print, printed, progress};
 
 /// Polling interval for `--wait`.
 const POLL_INTERVAL: Duration = Duration::from_millis(200);
@@ -115,8 +116,10 @@ impl Wait {
             return Ok(());
         }
         let deadline = Instant::now() + self.timeout;
+        let spinner = progress::spinner();
         loop {
             let Progress::Unfinished(missing) = poll().await? else { return Ok(()) };
+            spinner.set_message(escape_line(&format!("{what}: {missing}")).into_owned());
             if Instant::now() >= deadline {
                 let timeout = humantime::format_duration(self.timeout);
                 return Err(Failure::Degraded(format!(

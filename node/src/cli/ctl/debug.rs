@@ -15,7 +15,7 @@ use metaflow_api::endpoints as v1;
 use serde::Deserialize as _;
 use serde_json::Value;
 
-use super::{Client, Failure, node_responses::unresponsive_nodes, print};
+use super::{Client, Failure, node_responses::unresponsive_nodes, print, progress};
 use crate::clock;
 
 /// Endpoints whose responses are added to the bundle unchanged.
@@ -60,7 +60,9 @@ pub(super) async fn run(client: &Client, verb: DebugCommand) -> Result<(), Failu
 async fn collect(client: &Client) -> Result<(Vec<(String, String)>, Vec<String>), Failure> {
     let mut files = Vec::new();
     let mut missing = Missing::default();
+    let bar = progress::bar(JSON_ENDPOINTS.len() + 1);
     for (name, path) in JSON_ENDPOINTS {
+        bar.set_message(name);
         match client.get::<Value>(path).await {
             Ok(response) => {
                 if let Ok(nodes) = PerNode::<Value>::deserialize(&response) {
@@ -71,7 +73,9 @@ async fn collect(client: &Client) -> Result<(Vec<(String, String)>, Vec<String>)
             Err(failure @ (Failure::Unreachable(_) | Failure::Usage(_))) => return Err(failure),
             Err(failure) => missing.add(&failure.to_string(), name),
         }
+        bar.inc(1);
     }
+    bar.set_message("metrics, logs and configuration");
     let metrics = client.call(&v1::METRICS, &NodeFilter::default()).await;
     files.extend(texts("metrics.txt", metrics, &mut missing, |metrics| metrics));
     let logs = client.call(&v1::LOGS, &LogFilter::default()).await;
