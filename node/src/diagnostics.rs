@@ -3,8 +3,8 @@
 //!
 //! A [`Topic`] is something that a node can report about itself. The serving node handles the topic locally,
 //! queries the others over `NodeService` with a timeout, and merges the responses. Nodes that did not respond
-//! are listed with the reason. The response types are in `metaflow_api`, and travel between nodes as JSON. Access
-//! is controlled by `http/authorization` and the cluster secret.
+//! are listed with the reason. The response types are in `metaflow_api`, and travel between nodes as JSON.
+//! Access is controlled by `http/authorization` and the cluster secret.
 
 mod agent;
 mod balance;

@@ -15,6 +15,8 @@ use serde::{Serialize, de::DeserializeOwned};
 use super::{Services, api};
 use crate::diagnostics::{self, Arguments, Diagnostics, InspectError, InspectResult, Topic};
 
+type Params<P> = Result<Query<P>, QueryRejection>;
+
 pub(super) fn routes() -> Router<Services> {
     [
         route(&v1::BALANCE, |node, arguments| async move {
@@ -67,7 +69,7 @@ where
     R: Serialize + 'static,
     F: Future<Output = InspectResult<R>> + Send + 'static,
 {
-    let handler = move |State(node): State<Arc<Diagnostics>>, params: Result<Query<P>, QueryRejection>| async move {
+    let handler = move |State(node): State<Arc<Diagnostics>>, params: Params<P>| async move {
         let arguments = match params {
             Ok(Query(params)) => Arguments::new(query_pairs(&params)),
             Err(rejection) => return failure(InspectError::Invalid(rejection.body_text())),
