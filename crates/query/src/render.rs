@@ -15,6 +15,7 @@ use metaflow_schema::Table;
 use lookups::Lookup;
 pub(crate) use lookups::{attribute_text, json_text, names, source_of};
 pub use regexes::Regexes;
+pub(crate) use regexes::compiled_size;
 
 /// Maximum statement length: ClickHouse's default `max_query_size`, less space for a `FORMAT` clause.
 pub(crate) const SQL_BYTES_MAX: usize = (256 << 10) - 64;

@@ -19,6 +19,7 @@ mod node_responses;
 mod observe;
 mod output;
 mod profile;
+mod progress;
 mod query;
 mod shard;
 mod status;

@@ -9,17 +9,21 @@ use std::cell::{Cell, RefCell};
 
 use crate::{
     Error, Position, Regexes, ResultColumn, Statement,
-    render::{SQL_BYTES_MAX, Sql},
+    render::{SQL_BYTES_MAX, Sql, compiled_size},
 };
 
 /// Nodes that one statement may copy: about 6 MB. A statement that fits [`SQL_BYTES_MAX`] needs fewer.
 const NODES_MAX: usize = 100_000;
+/// RE2 instructions of all patterns together. ClickHouse compiles patterns without checking for timeouts or
+/// cancellation, and needs a fraction of a second for this many.
+const REGEX_SIZE_MAX: usize = 200_000;
 const HINT: &str = "use fewer aliases, shorter lists or smaller expressions, or split the query";
 
 /// What the statement being compiled has used so far.
 #[derive(Debug, Default)]
 pub(crate) struct Budget {
     nodes: Cell<usize>,
+    regex_size: Cell<usize>,
     regexes: RefCell<Regexes>,
 }
 
@@ -36,9 +40,15 @@ impl Budget {
         Err(Error::at(cause, message).hint(HINT))
     }
 
-    /// Records a regular expression that ClickHouse will have to compile.
-    pub(crate) fn add_regex(&self, pattern: &str, position: Position) {
+    /// Charges and records a regular expression that ClickHouse will have to compile.
+    pub(crate) fn add_regex(&self, pattern: &str, position: Position) -> Result<(), Error> {
+        self.regex_size.set(self.regex_size.get().saturating_add(compiled_size(pattern)));
+        if self.regex_size.get() > REGEX_SIZE_MAX {
+            let error = Error::at(position, "the regular expressions are too large in total");
+            return Err(error.hint("use fewer patterns, Unicode classes or counted repetitions"));
+        }
         self.regexes.borrow_mut().add(pattern, position);
+        Ok(())
     }
 
     /// Completes the statement, or rejects it if it is too long for ClickHouse. Such a statement is also

@@ -26,6 +26,8 @@ use serde_json::value::RawValue;
 use super::{RECEIVE_TIMEOUT, Services};
 use crate::api::messages::QueryRequest;
 use crate::clock;
+use crate::cluster::client::ClusterClient;
+use crate::diagnostics::Diagnostics;
 use crate::telemetry::metrics::QueryOutcome;
 
 #[derive(Serialize)]
@@ -122,7 +124,7 @@ pub(super) async fn with_querier<'a, T, F: Future<Output = Result<T, querier::Er
     query: impl FnOnce(&'a Querier<Store>) -> F,
 ) -> Result<T, Response> {
     let started = Instant::now();
-    let Some(querier) = services.node_state.querier() else {
+    let Some(querier) = services.querier.get() else {
         return Err(failure(StatusCode::SERVICE_UNAVAILABLE, "SERVER_ERROR", "the node is starting"));
     };
     let (outcome, result) = match query(querier).await {
@@ -200,18 +202,18 @@ pub(super) fn json(status: StatusCode, value: &impl Serialize) -> Response {
     }
 }
 
-pub(super) async fn agents(State(services): State<Services>) -> Response {
-    match services.node_state.agents().await {
+pub(super) async fn agents(State(diagnostics): State<Arc<Diagnostics>>) -> Response {
+    match diagnostics.agents().await {
         Ok(agents) => json(StatusCode::OK, &agents),
         Err(reason) => failure(StatusCode::SERVICE_UNAVAILABLE, "SERVER_ERROR", &reason),
     }
 }
 
-pub(super) async fn members(State(services): State<Services>) -> Response {
-    let view = Arc::clone(&services.node_state.membership().view().borrow());
+pub(super) async fn members(State(cluster): State<ClusterClient>) -> Response {
+    let view = cluster.view();
     json(StatusCode::OK, &view.report(Instant::now()))
 }
 
-pub(super) async fn status(State(services): State<Services>) -> Response {
-    json(StatusCode::OK, &services.node_state.status().await)
+pub(super) async fn status(State(diagnostics): State<Arc<Diagnostics>>) -> Response {
+    json(StatusCode::OK, &diagnostics.status().await)
 }

@@ -1,4 +1,4 @@
-//! The endpoint behind `metaflow ctl top`: recent statistics of the active services.
+//! The endpoint behind `metaflow top`: recent statistics of the active services.
 
 use axum::{
     Router,

@@ -1,4 +1,4 @@
-//! `metaflow ctl top`: a live view of the services that are handling requests.
+//! `metaflow top`: a live view of the services that are handling requests.
 
 use std::{collections::BTreeSet, time::Duration};
 
