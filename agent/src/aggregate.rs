@@ -22,9 +22,9 @@ mod deduplicate;
 mod dns_retries;
 mod host;
 mod input;
+mod interner;
 mod logs;
 mod metrics;
-mod interner;
 mod row_peers;
 #[cfg(test)]
 mod tests;
@@ -51,11 +51,11 @@ use deduplicate::interfaces::Interfaces;
 use deduplicate::seen_servers::SeenServers;
 use deduplicate::{Count, Counts, Decided, Deduplicator, Part};
 use dns_retries::{DnsRetryTracker, HeldRequest};
+use interner::Interner;
 use logs::Origin;
 use logs::log_sampling::{RowSampler, SampledOut};
 use metrics::rollup::Rollup;
 use metrics::{ApplicationKey, ApplicationValue, NetworkKey, NetworkValue};
-use interner::Interner;
 use row_peers::nat::{FlowHost, NatCache};
 use row_peers::{PeerCache, RowPeers};
 

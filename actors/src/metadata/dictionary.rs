@@ -327,7 +327,7 @@ impl Dictionary {
     /// others. Does not block.
     pub fn may_exist(&self, kind: Kind, id: u32) -> bool {
         let (node, counter) = (id >> COUNTER_BITS, id & COUNTER_MAX);
-        let is_own = node == u32::from(self.inner.config.node_id.0) && self.inner.holds(counter);
+        let is_own = node == u32::from(self.inner.config.node_id.get()) && self.inner.holds(counter);
         let allocated = self.inner.shard(kind).allocated.load(Ordering::Acquire);
         node != 0 && counter != 0 && (!is_own || u64::from(counter) <= allocated)
     }

@@ -57,6 +57,10 @@ impl Store {
 /// Explains the output of an embedded engine that could not load a table or database definition below `data`.
 /// None if it failed for another reason.
 pub(super) fn explain_definition(data: &Path, output: &str) -> Option<String> {
+    // ClickHouse also names the definition when a file in the table's directory is at fault.
+    if output.contains("format_version.txt") {
+        return Some("the format_version.txt named below is damaged: write 1 into it".to_owned());
+    }
     let mut words = output.split_whitespace().map(|word| word.trim_end_matches(['.', ',', ':', ')']));
     let file = data.join(words.find(|word| word.ends_with(".sql") && !word.ends_with("/start.sql"))?);
     let name = file.file_stem()?;

@@ -10,6 +10,8 @@ mod port;
 mod start;
 
 use std::{
+    fs::Permissions,
+    os::unix::fs::PermissionsExt as _,
     path::{Path, PathBuf},
     time::Duration,
 };
@@ -80,7 +82,9 @@ impl Engine {
     /// Starts the engine and waits until it responds.
     pub async fn start(config: Config) -> Result<Self, Error> {
         let dir = &config.dir;
+        // Private, or any user could hold the lock file and keep the engine from starting.
         std::fs::create_dir_all(dir)
+            .and_then(|()| std::fs::set_permissions(dir, Permissions::from_mode(0o700)))
             .map_err(|error| Error::Setup(format!("failed to create {}: {error}", dir.display())))?;
         let passwords = Passwords {
             writer: start::password(&password_file(dir))?,

@@ -24,12 +24,12 @@ pub(super) struct Servers {
 
 /// Loads the TLS client for a service registry. Falls back to the system's CA certificates.
 fn tls_client(tls: &Tls) -> anyhow::Result<metaflow_tls::Client> {
-    let Tls { authority, certificate, key } = tls.clone();
-    let authority = authority
+    let Tls { ca, certificate, key } = tls.clone();
+    let ca = ca
         .or_else(metaflow_tls::system_ca_bundle)
         .context("discovery.tls.ca is not set and no system CA certificates were found")?;
     let identity = certificate.zip(key).map(|(certificate, key)| Identity { certificate, key });
-    Ok(metaflow_tls::Client::load(ClientFiles { ca: authority, identity }, HTTP_1)?)
+    Ok(metaflow_tls::Client::load(ClientFiles { ca, identity }, HTTP_1)?)
 }
 
 impl Servers {

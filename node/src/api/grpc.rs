@@ -117,8 +117,8 @@ impl AgentService for Service {
     ) -> Result<Response<Self::SyncStream>, Status> {
         let grant = self.0.authorize(&request)?;
         let (admitted, caller) = (admitted(&request)?, Caller::from_request(&request)?);
-        let answers = sync::responses(Arc::clone(&self.0), request.into_inner(), admitted, caller);
-        Ok(Response::new(until_revoked(answers, grant)))
+        let answers = sync::responses(Arc::clone(&self.0), request.into_inner(), admitted, caller.clone());
+        Ok(Response::new(until_revoked(answers, grant, caller)))
     }
 
     async fn ingest(
@@ -127,8 +127,8 @@ impl AgentService for Service {
     ) -> Result<Response<Self::IngestStream>, Status> {
         let grant = self.0.authorize(&request)?;
         let (admitted, caller) = (admitted(&request)?, Caller::from_request(&request)?);
-        let answers = ingest::outcomes(Arc::clone(&self.0), request.into_inner(), admitted, caller);
-        Ok(Response::new(until_revoked(answers, grant)))
+        let answers = ingest::outcomes(Arc::clone(&self.0), request.into_inner(), admitted, caller.clone());
+        Ok(Response::new(until_revoked(answers, grant, caller)))
     }
 }
 
@@ -136,9 +136,11 @@ impl AgentService for Service {
 fn until_revoked<T: 'static>(
     answers: BoxStream<'static, Result<T, Status>>,
     grant: Option<Grant>,
+    caller: Caller,
 ) -> BoxStream<'static, Result<T, Status>> {
     let Some(grant) = grant else { return answers };
-    Box::pin(grant.limit(answers, || {
+    Box::pin(grant.limit(answers, move || {
+        caller.set_authorized(false);
         Status::unauthenticated("the agent's token was revoked: write a valid one into its token_file")
     }))
 }

@@ -86,7 +86,7 @@ pub(crate) struct Grant {
 
 impl Grant {
     /// Ends a stream with an error as soon as the token is revoked.
-    pub(crate) fn limit<T, E, S>(self, stream: S, error: fn() -> E) -> impl Stream<Item = Result<T, E>>
+    pub(crate) fn limit<T, E, S>(self, stream: S, error: impl Fn() -> E) -> impl Stream<Item = Result<T, E>>
     where
         S: Stream<Item = Result<T, E>> + Unpin,
     {

@@ -27,7 +27,7 @@ use tonic::{Code, Request, Status, Streaming, transport::Channel};
 use crate::{
     agents::now,
     secure::token,
-    test_node::{Node, Store, TEST_TIMEOUT, acks_until, covers, free_port, requests},
+    test_node::{Node, Store, TEST_TIMEOUT, acks_until, configure_with, covers, free_port, requests},
 };
 
 const SECRET: &str = "what the nodes of one cluster share, and nobody else";
@@ -203,7 +203,19 @@ async fn an_impostor_with_a_known_machine_id_cannot_write_as_its_victim_or_displ
     // The victim's full identity is visible to everybody who can query, and is of no use either.
     let machine_id = rows[1][0].as_str().unwrap().to_owned();
     let hello = Hello { machine_id, agent_id: victim_id, ..hello("web-2", 2, 3) };
-    assert_ne!(Agent::connect(&node, hello, "").await.unwrap().welcome.agent_id, victim_id);
+    assert_eq!(Agent::connect(&node, hello, "").await.unwrap_err().code(), Code::InvalidArgument);
+}
+
+#[tokio::test]
+async fn a_rejected_hello_registers_no_agent() {
+    let directory = tempfile::tempdir().unwrap();
+    let node = Node::start(directory.path()).await;
+    let mut agent = Agent::connect(&node, hello("web-1", 1, 1), "").await.unwrap();
+    let second = SyncRequest { body: Some(Body::Hello(hello("web-2", 2, 2))) };
+    let responses = agent.client.sync(tokio_stream::once(second)).await.unwrap().into_inner();
+    assert_eq!(drain(responses).await.unwrap_err().code(), Code::FailedPrecondition);
+    let agents = node.http.get(format!("{}/v1/agents", node.url)).send().await.unwrap().text().await.unwrap();
+    assert!(agents.contains("web-1") && !agents.contains("web-2"), "{agents}");
 }
 
 #[tokio::test]
@@ -239,7 +251,10 @@ async fn revoking_a_token_ends_its_streams_and_no_others() {
     let without = std::fs::read(&file).unwrap();
     let (ingest, read) = (token(&file, "agents", "ingest").await, token(&file, "reader", "read").await);
     // The first line belongs to the `[http]` section.
-    let node = Node::start_with(directory.path(), "", &format!("tokens_file = {file:?}\n")).await;
+    let (config, url, grpc) = configure_with(directory.path(), "", &format!("tokens_file = {file:?}\n"));
+    let text = std::fs::read_to_string(&config).unwrap().replace("[grpc]\n", "[grpc]\nconnections_max = 2\n");
+    std::fs::write(&config, text).unwrap();
+    let node = Node::start_configured(directory.path(), (config, url, grpc), "/health/ready").await;
     let bystander = Agent::connect(&node, hello("web-1", 1, 1), &kept).await.unwrap();
     let mut agent = Agent::connect(&node, hello("web-2", 2, 2), &ingest).await.unwrap();
     let (batches, queue) = mpsc::channel(1);
@@ -257,5 +272,7 @@ async fn revoking_a_token_ends_its_streams_and_no_others() {
         assert!(status.code() == Code::Unauthenticated && status.message().contains("revoked"), "{status}");
     }
     assert!(!observed.unwrap_err().is_timeout());
+    // The revoked agent keeps its socket open, but no longer keeps a valid agent out.
+    timeout(TEST_TIMEOUT, Agent::connect(&node, hello("web-3", 3, 3), &kept)).await.unwrap().unwrap();
     assert!(!bystander.control.is_finished());
 }

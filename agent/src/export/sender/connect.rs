@@ -16,9 +16,9 @@ use crate::config::{Tls, is_local};
 
 /// Loads the TLS client for connections to nodes. Returns `None` if TLS is disabled.
 pub(crate) fn tls_client(tls: &Tls) -> Result<Option<Client>, metaflow_tls::Error> {
-    let Tls { authority, certificate, key } = tls.clone();
+    let Tls { ca, certificate, key } = tls.clone();
     let identity = certificate.zip(key).map(|(certificate, key)| Identity { certificate, key });
-    authority.map(|authority| Client::load(ClientFiles { ca: authority, identity }, HTTP_2)).transpose()
+    ca.map(|ca| Client::load(ClientFiles { ca, identity }, HTTP_2)).transpose()
 }
 
 /// Connects to `host:port`, which comes from the configuration or from a node.

@@ -59,10 +59,9 @@ impl Client {
         endpoint: Option<String>,
         credentials: impl ProvideCredential<Credential = Credential>,
     ) -> anyhow::Result<Self> {
-        let authority = metaflow_tls::system_ca_bundle();
-        let authority = authority.context("no system CA bundle found: install ca-certificates")?;
-        let http =
-            Http { tls: metaflow_tls::Client::load(ClientFiles { ca: authority, identity: None }, HTTP_1)? };
+        let ca = metaflow_tls::system_ca_bundle();
+        let ca = ca.context("no system CA bundle found: install ca-certificates")?;
+        let http = Http { tls: metaflow_tls::Client::load(ClientFiles { ca, identity: None }, HTTP_1)? };
         let context = Context::new().with_env(OsEnv).with_file_read(Files).with_crypto(Ring);
         let context = context.with_http_send(http.clone());
         let signer = Signer::new(context, credentials, RequestSigner::new("sts", region));

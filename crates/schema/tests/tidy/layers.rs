@@ -5,6 +5,21 @@ use super::{Source, check, files};
 /// Directories and their modules, lowest first. A module may import only those that precede it.
 const LAYERS: &[(&str, &[&str])] = &[
     (
+        "node/src",
+        &[
+            "clock",
+            "config",
+            "lifecycle",
+            "telemetry",
+            "auth",
+            "cluster",
+            "diagnostics",
+            "api",
+            "server",
+            "cli",
+        ],
+    ),
+    (
         "agent/src",
         &[
             "clock",

@@ -42,16 +42,20 @@ impl Caller {
         caller.ok_or_else(|| Status::internal("the stream has no associated connection"))
     }
 
-    /// Binds the connection to an accepted agent for the rest of its lifetime.
+    /// Binds the connection to one agent for the rest of its lifetime.
     pub(super) fn bind(&self, machine_id: &str) -> Result<(), Status> {
         let known = self.machine_id.get_or_init(|| machine_id.into());
         if **known == *machine_id {
-            self.slot.set(Rank::Peer);
             return Ok(());
         }
         Err(Status::failed_precondition(
             "another agent already sent Hello on this connection: each agent needs its own connection",
         ))
+    }
+
+    /// Only connections of authorized agents are exempt from eviction at the connection limit.
+    pub(super) fn set_authorized(&self, is_authorized: bool) {
+        self.slot.set(if is_authorized { Rank::Peer } else { Rank::Idle });
     }
 
     /// Records that the host inventory has arrived.

@@ -53,9 +53,10 @@ pub(super) fn identify(hello: &mut Hello) -> Result<(), Status> {
             "the Hello has no agent key of {AGENT_KEY_BYTES} bytes: upgrade the agent"
         )));
     }
-    if !(1..=MACHINE_ID_BYTES_MAX).contains(&hello.machine_id.len()) {
+    if !(1..=MACHINE_ID_BYTES_MAX).contains(&hello.machine_id.len()) || hello.machine_id.contains('~') {
         return Err(Status::invalid_argument(format!(
-            "the machine ID must have 1 to {MACHINE_ID_BYTES_MAX} bytes: set machine_id in agent.toml"
+            "the machine ID must have 1 to {MACHINE_ID_BYTES_MAX} bytes and no `~`: set machine_id in \
+             agent.toml"
         )));
     }
     let digest = Digest::of(&[&key, hello.machine_id.as_bytes()].concat()).to_hex();
@@ -88,8 +89,9 @@ mod tests {
         assert_eq!(metaflow_wire::host_machine_id(&victim), "m");
         assert_eq!(identity("m", &[1; 32]).unwrap(), victim);
         assert_ne!(identity("m", &[2; 32]).unwrap(), victim);
-        assert_ne!(identity(&victim, &[2; 32]).unwrap(), victim);
-        for (machine_id, key) in [(&*victim, &[][..]), ("", &[1; 32]), (&"m".repeat(201), &[1; 32])] {
+        for (machine_id, key) in
+            [("m", &[][..]), (&*victim, &[2; 32]), ("", &[1; 32]), (&"m".repeat(201), &[1; 32])]
+        {
             assert_eq!(identity(machine_id, key).unwrap_err().code(), tonic::Code::InvalidArgument);
         }
     }

@@ -215,10 +215,12 @@ async fn handle_hello(
     placement: &PlacementSnapshot,
 ) -> Result<(Connection, VecDeque<Body>), Status> {
     let machine_id = hello.machine_id.clone();
+    // Before the controller sees it, so that a rejected Hello registers no agent.
+    caller.bind(&machine_id)?;
     let introduction = agents.proofs.check(hello);
     let Admission { mut welcome, connection: number } =
         agents.controller.hello(introduction).await.map_err(status)?;
-    caller.bind(&machine_id)?;
+    caller.set_authorized(true);
     let agent_id = welcome.agent_id;
     agents.proofs.sign(&mut welcome, &machine_id);
     welcome.servers = placement.servers(agent_id, region);
