@@ -3,7 +3,8 @@
 
 use std::net::IpAddr;
 
-use metaflow_actors::labeler::{IdResolver, Input, Snapshot};
+use metaflow_actors::labeler::{Input, Snapshot};
+use metaflow_actors::metadata::ids::IdResolver;
 use metaflow_actors::store::{FenceCondition, Insert};
 use metaflow_schema::{
     Partition, Rows, Table,

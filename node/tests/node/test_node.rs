@@ -108,7 +108,7 @@ pub(crate) fn configure(dir: &Path) -> (PathBuf, String, String) {
 }
 
 /// Like `configure`, with extra lines before and after the sections.
-fn configure_with(dir: &Path, before: &str, after: &str) -> (PathBuf, String, String) {
+pub(crate) fn configure_with(dir: &Path, before: &str, after: &str) -> (PathBuf, String, String) {
     let (http, grpc) = (format!("127.0.0.1:{}", free_port()), format!("127.0.0.1:{}", free_port()));
     let file = dir.join("node.toml");
     let data = dir.join("data");
