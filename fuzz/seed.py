@@ -39,8 +39,13 @@ def batches():
     def field(number, content):
         return bytes([number << 3 | 2, len(content)]) + content
 
+    def column(number, encoding, cells, elements=b""):
+        return field(3, bytes([1 << 3, number, 2 << 3, encoding]) + field(3, cells) + field(4, elements))
+
     lists = field(1, b"") + field(1, b"GET") + field(2, bytes([10, 0, 0, 1]))
-    yield bytes([2, 2]) + lists + field(4, field(13, b"\x01\x00") + field(1, field(3, b"\x50\x50")))
+    port, method = column(2, 1, b"\x50\x50"), column(12, 9, b"\x01\x00")
+    attributes = column(51, 14, b"\x01\x00", b"\x01\x01")
+    yield bytes([2, 2, 2]) + lists + port + method + attributes
 
 
 def seeds(target):
