@@ -19,7 +19,7 @@ libfuzzer_sys::fuzz_target!(|input: &[u8]| {
         payload: payload.into(),
         ..Batch::default()
     };
-    if let Ok(columns) = decode_batch(&batch, table.message, &table.fields()) {
+    if let Ok(columns) = decode_batch(&batch, table) {
         assert!(columns.strings.iter().map(String::len).sum::<usize>() <= plain.len());
     }
 });

@@ -26,8 +26,10 @@ fn label<const COLUMNS: usize>(
             ("client_pid", client(&|row| if row % 2 == 0 { 14 } else { 0 })),
         ]));
     }
-    // Tables with attributes get a single entry.
-    let elements = table.field("attributes").map(|field| (field, vec![4, 5])).into_iter().collect();
+    // Every map entry is the same.
+    let lengths = cells.iter().filter(|(field, _)| Some(*field) == table.field("attributes"));
+    let entries = |lengths: &[u64]| [4, 5].repeat(lengths.iter().sum::<u64>() as usize);
+    let elements = lengths.map(|(field, lengths)| (*field, entries(lengths))).collect();
     let columns = Columns { strings, addresses, cells, elements };
     let numbers = FakeDictionary::default();
     let snapshot = two_hosts(&numbers);
