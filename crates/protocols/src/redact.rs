@@ -129,6 +129,14 @@ fn fields(config: &Config, texts: &mut Texts) {
     if let Some(masked) = masked(config, texts.user_agent().as_bytes(), Ids::Mask) {
         texts.set_bytes(Text::UserAgent, &masked, TEXT_MAX);
     }
+    if shape::has_password(texts.request_domain().as_bytes()) {
+        let host = texts.request_domain().rsplit('@').next().unwrap_or_default().to_owned();
+        texts.set(Text::RequestDomain, &host);
+    }
+    let client = texts.http_proxy_client();
+    if !client.is_empty() && !shape::is_addresses(client.as_bytes()) {
+        texts.set(Text::ProxyClient, REDACTED);
+    }
     for field in [Text::RequestIdOfRequest, Text::RequestIdOfResponse] {
         let id = texts.get(field).as_bytes();
         if !id.is_empty() && (masked(config, id, Ids::Keep).is_some() || patterns(config, id).is_some()) {
@@ -219,16 +227,19 @@ impl<'a> Edit<'a> {
         let mut at = start;
         let slash = self.find(start..path_end, |byte| byte == b'/');
         if bytes[slash..path_end].starts_with(b"//") && bytes[start..slash].ends_with(b":") {
-            at = self.find(slash + 2..path_end, |byte| byte == b'/');
-            if let Some(user) = memchr::memrchr(b'@', &bytes[slash + 2..at]) {
-                self.replace(slash + 2..slash + 2 + user, MARK);
-            }
+            let host = self.user_info(slash + 2..path_end);
+            at = self.find(host..path_end, |byte| byte == b'/');
         }
         while at < path_end {
+            if bytes[start..at].ends_with(b"//") {
+                at = self.user_info(at..path_end);
+            }
             let segment_end = self.find(at..path_end, |byte| byte == b'/');
             // Parameters can be part of the path: `/cart;jsessionid=1`, `/token=1`.
             let name_end = self.find(at..segment_end, |byte| byte == b';' || byte == b'=');
-            if bytes[name_end..segment_end].starts_with(b"=") {
+            if shape::has_password(&bytes[at..segment_end]) {
+                self.replace(at..segment_end, MARK);
+            } else if bytes[name_end..segment_end].starts_with(b"=") {
                 self.parameters(at..segment_end, b';', MARK);
             } else {
                 if is_secret(&bytes[at..name_end], Ids::Mask) {
@@ -241,6 +252,13 @@ impl<'a> Edit<'a> {
         let fragment = self.find(path_end..end, |byte| byte == b'#');
         self.parameters(path_end + 1..fragment, b'&', REDACTED);
         self.replace(fragment + 1..end, REDACTED);
+    }
+
+    /// Masks the user information at the start of the range, and returns its end.
+    fn user_info(&mut self, range: Range<usize>) -> usize {
+        let end = range.start + shape::user_info_length(&self.bytes[range.clone()]).unwrap_or(0);
+        self.replace(range.start..end, MARK);
+        end
     }
 
     fn parameters(&mut self, Range { start: mut at, end }: Range<usize>, separator: u8, mark: &str) {
@@ -286,12 +304,17 @@ impl<'a> Edit<'a> {
             let has_secret_value = match next {
                 b'=' => !self.config.is_allowed_parameter(word),
                 b':' => is_credential_name(word),
-                b' ' => shape::is_auth_scheme(word),
+                b' ' => shape::is_auth_scheme(&bytes[..at], word),
                 _ => false,
             };
             if has_secret_value && end >= self.done {
                 let start = self.find(end + 1..bytes.len(), |byte| next == b'=' || !is_blank(byte));
                 self.replace(start..self.find(start..bytes.len(), is_blank), REDACTED);
+            } else if next == b':' {
+                let host = self.find(end + 1..bytes.len(), |byte| is_blank(byte) || b":@".contains(&byte));
+                if bytes.get(host) == Some(&b'@') {
+                    self.replace(end + 1..host, REDACTED);
+                }
             }
             at = end + 1;
         }

@@ -116,8 +116,16 @@ pub(crate) fn redact(statement: &str, dialect: Dialect) -> String {
     let (mut kept, mut at) = (0, 0);
     // The last word or literal before the current token.
     let mut previous = (Token::Blank, &bytes[..0]);
+    // Length of the output after the first string that has a backslash before a quote.
+    let mut certain = None;
     while at < bytes.len() {
         let (mut token, mut end) = token(bytes, at, dialect);
+        if let Some(certain) = certain
+            && is_inside_out(bytes, at..end, dialect, token, previous.0)
+        {
+            out.truncate(certain);
+            return out;
+        }
         match token {
             Token::Text if has_unclear_end(bytes, at..end, dialect, previous.0) => end = bytes.len(),
             // A password in the wrong quotes is a syntax error, but still a password.
@@ -132,6 +140,9 @@ pub(crate) fn redact(statement: &str, dialect: Dialect) -> String {
                 out.push_str(&statement[kept..at]);
                 out.push('?');
                 kept = end;
+                if certain.is_none() && bytes[at..end].windows(2).any(|pair| pair == [b'\\', bytes[at]]) {
+                    certain = Some(out.len());
+                }
             }
             Token::Comment => {
                 out.push_str(&statement[kept..at]);
@@ -147,6 +158,19 @@ pub(crate) fn redact(statement: &str, dialect: Dialect) -> String {
     }
     out.push_str(&statement[kept..]);
     out
+}
+
+/// Whether this token suggests that the end of an earlier string was guessed wrong, so that the contents of
+/// strings have been taken for code since.
+fn is_inside_out(bytes: &[u8], range: Range<usize>, dialect: Dialect, token: Token, previous: Token) -> bool {
+    match (token, bytes[range.start]) {
+        (Token::Other, b'\\') => true,
+        (Token::Text, b'\'' | b'"') => {
+            text_end(bytes, range.start, dialect).is_none()
+                || has_unclear_end(bytes, range, dialect, previous)
+        }
+        _ => false,
+    }
 }
 
 /// Whether the server may see another end of this string than [`text_end`] does. It depends on settings such
@@ -340,36 +364,44 @@ impl Token {
             b'`' if !postgresql => Token::Quoted,
             b'#' if !postgresql => Token::Comment,
             b'-' if next == Some(&b'-')
-                && (postgresql || bytes.get(at + 2).is_none_or(u8::is_ascii_whitespace)) =>
+                && (postgresql
+                    || bytes.get(at + 2).is_none_or(|byte| *byte == b' ' || byte.is_ascii_control())) =>
             {
                 Token::Comment
             }
             b'/' if next == Some(&b'*') => Token::Comment,
             b'0'..=b'9' => Token::Number,
-            b'.' if next.is_some_and(u8::is_ascii_digit) && (at == 0 || !is_word(bytes[at - 1])) => {
+            b'.' if next.is_some_and(u8::is_ascii_digit) && (at == 0 || !is_word(bytes[at - 1], dialect)) => {
                 Token::Number
             }
-            byte if is_word(byte) => Token::Word,
+            byte if is_word(byte, dialect) => Token::Word,
             byte if byte.is_ascii_whitespace() => Token::Blank,
             _ => Token::Other,
         }
     }
 }
 
-fn is_word(byte: u8) -> bool {
-    byte.is_ascii_alphanumeric() || matches!(byte, b'_' | b'$' | b'@') || byte >= 0x80
+/// `@` starts a variable in MySQL, and is an operator in PostgreSQL.
+fn is_word(byte: u8, dialect: Dialect) -> bool {
+    byte.is_ascii_alphanumeric()
+        || matches!(byte, b'_' | b'$' | 0x80..)
+        || (byte == b'@' && dialect == Dialect::MySql)
 }
 
 /// Returns the token that starts at `at`, and its end. A truncated token ends with the statement.
 fn token(bytes: &[u8], at: usize, dialect: Dialect) -> (Token, usize) {
-    let run = |accept: fn(u8) -> bool| at + bytes[at..].iter().take_while(|byte| accept(**byte)).count();
+    let rest = bytes[at + 1..].iter();
     let find = |from: usize, byte: u8| {
         memchr::memchr(byte, &bytes[from..]).map_or(bytes.len(), |end| from + end + 1)
     };
     let token = Token::of(bytes, at, dialect);
     let end = match token {
-        Token::Word => run(is_word),
-        Token::Blank => run(|byte| byte.is_ascii_whitespace()),
+        // A parameter, such as `$1`.
+        Token::Word if bytes[at] == b'$' && dialect == Dialect::PostgreSql => {
+            at + 1 + rest.take_while(|byte| byte.is_ascii_digit()).count()
+        }
+        Token::Word => at + 1 + rest.take_while(|byte| is_word(**byte, dialect)).count(),
+        Token::Blank => at + 1 + rest.take_while(|byte| byte.is_ascii_whitespace()).count(),
         Token::Number => number_end(bytes, at),
         Token::Quoted => find(at + 1, bytes[at]),
         Token::Text if bytes[at] == b'$' => {
@@ -377,10 +409,11 @@ fn token(bytes: &[u8], at: usize, dialect: Dialect) -> (Token, usize) {
             let from = at + tag.len();
             memchr::memmem::find(&bytes[from..], tag).map_or(bytes.len(), |end| from + end + tag.len())
         }
-        Token::Text => text_end(bytes, at, dialect),
+        Token::Text => text_end(bytes, at, dialect).unwrap_or(bytes.len()),
         Token::Comment if bytes[at] == b'/' && dialect == Dialect::PostgreSql => nested_end(bytes, at),
-        Token::Comment if bytes[at] == b'/' => {
-            memchr::memmem::find(&bytes[at..], b"*/").map_or(bytes.len(), |end| at + end + 2)
+        Token::Comment if bytes[at] == b'/' => mysql_comment_end(bytes, at),
+        Token::Comment if dialect == Dialect::PostgreSql => {
+            memchr::memchr2(b'\n', b'\r', &bytes[at..]).map_or(bytes.len(), |end| at + end + 1)
         }
         Token::Comment => find(at, b'\n'),
         Token::Other => at + 1,
@@ -402,16 +435,25 @@ fn number_end(bytes: &[u8], at: usize) -> usize {
     end
 }
 
-/// Returns the `$$` or `$tag$` that opens a string. `$1` is a parameter, and within a word `$` is an ordinary
-/// character.
+/// Returns the `$$` or `$tag$` that opens a string. `$1` is a parameter.
 fn dollar_tag(bytes: &[u8], at: usize) -> Option<&[u8]> {
-    if at > 0 && is_word(bytes[at - 1]) {
-        return None;
-    }
     let rest = &bytes[at + 1..];
-    let length = rest.iter().take_while(|byte| is_word(**byte) && **byte != b'$').count();
+    let length =
+        rest.iter().take_while(|byte| is_word(**byte, Dialect::PostgreSql) && **byte != b'$').count();
     let named = rest.first().is_none_or(|byte| !byte.is_ascii_digit());
     (named && rest.get(length) == Some(&b'$')).then(|| &bytes[at..at + length + 2])
+}
+
+/// Finds the end of a `/* */` comment. `/*!` and `/*M!` hold code that runs depending on the server's
+/// version, so a string or comment in them can hide the end.
+fn mysql_comment_end(bytes: &[u8], at: usize) -> usize {
+    let rest = &bytes[at + 2..];
+    let Some(length) = memchr::memmem::find(rest, b"*/") else { return bytes.len() };
+    let is_code = rest.starts_with(b"!") || rest.starts_with(b"M!");
+    if is_code && rest[..length].iter().any(|byte| b"'\"`#-/".contains(byte)) {
+        return bytes.len();
+    }
+    at + length + 4
 }
 
 /// Finds the end of a comment that may contain nested comments.
@@ -429,128 +471,22 @@ fn nested_end(bytes: &[u8], at: usize) -> usize {
 }
 
 /// Finds the end of a string, which may contain doubled quotes and, in some dialects, backslash escapes.
-fn text_end(bytes: &[u8], at: usize, dialect: Dialect) -> usize {
+fn text_end(bytes: &[u8], at: usize, dialect: Dialect) -> Option<usize> {
     let quote = bytes[at];
-    let prefixed = || at > 0 && matches!(bytes[at - 1], b'e' | b'E') && (at == 1 || !is_word(bytes[at - 2]));
+    let prefixed =
+        || at > 0 && matches!(bytes[at - 1], b'e' | b'E') && (at == 1 || !is_word(bytes[at - 2], dialect));
     let escapes = dialect == Dialect::MySql || prefixed();
     let mut end = at + 1;
     while let Some(byte) = bytes.get(end) {
         match byte {
             b'\\' if escapes => end += 2,
             byte if *byte == quote && bytes.get(end + 1) == Some(&quote) => end += 2,
-            byte if *byte == quote => return end + 1,
+            byte if *byte == quote => return Some(end + 1),
             _ => end += 1,
         }
     }
-    bytes.len()
+    None
 }
 
 #[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn literals_and_comments_are_removed() {
-        #[track_caller]
-        fn check(statement: &str, expected: &str) {
-            assert_eq!(redact(statement, Dialect::MySql), expected);
-        }
-        check("select * from t where id=1", "select * from t where id=?");
-        check("a = 'it''s' AND b = \"x\\\"y\" AND c=0xFF", "a = ? AND b = ? AND c=?");
-        check("VALUES (1.5e-3,-2,.5,NULL,x'ff')", "VALUES (?,-?,?,NULL,x?)");
-        check("select `a1`.b2, t3.c from d4.e5", "select `a1`.b2, t3.c from d4.e5");
-        check("select @@version limit 1", "select @@version limit ?");
-        check("/* secret */ select 1 -- secret\n, 2 # secret", "select ? , ? ");
-        check("select 'cut", "select ?");
-        check("select caf\u{e9} '\u{e9}'", "select caf\u{e9} ?");
-        check("1-1", "?-?");
-        check(r"VALUES ('O\'Brien', 'a\\', 'secret')", "VALUES (?, ?, ?)");
-        // With NO_BACKSLASH_ESCAPES, the first string ends after the backslash.
-        check(r"VALUES ('C:\', 'secret', 'D:\', '$ecret')", "VALUES (?");
-    }
-
-    #[test]
-    fn postgresql_quoting_and_comments_are_handled() {
-        #[track_caller]
-        fn check(statement: &str, expected: &str) {
-            assert_eq!(redact(statement, Dialect::PostgreSql), expected);
-        }
-        check(
-            "select \"a b\" from t where c = 'x' and d = $1",
-            "select \"a b\" from t where c = ? and d = $1",
-        );
-        // A backslash is an ordinary character, except after an E.
-        check("select 'a\\', 'secret'", "select ?, ?");
-        check("select E'a\\', secret', 1", "select E?, ?");
-        check("select type'a\\', 'secret'", "select type?, ?");
-        check("do $$ secret 'x' $$, $f$ it's $$ secret $f$ from a$b$c", "do ?, ? from a$b$c");
-        check("select $1::int, $$cut", "select $1::int, ?");
-        check("select a #> '{b}' /* x /* y */ secret */ --secret", "select a #> ? ");
-        check(r#"alter role "joe" password "secret""#, r#"alter role "joe" password ?"#);
-        check("select E'a'\n'b\\', secret', 1", "select E?\n?");
-        check(r"select 'it\'s secret', 1", "select ?");
-        check(r"a like 'x' escape '\' and b = 'secret'", "a like ? escape ? and b = ?");
-        check("select \"cut", "select \"cut");
-        let names = endpoint("select 1 from \"S\".\"orders\" o", Dialect::PostgreSql);
-        assert_eq!(names, "SELECT S.orders");
-        assert_eq!(endpoint("copy orders (a) from stdin", Dialect::PostgreSql), "COPY orders");
-        assert_eq!(endpoint("copy (select a from t) to stdout", Dialect::PostgreSql), "COPY");
-    }
-
-    #[test]
-    fn endpoints_name_verb_and_table() {
-        #[track_caller]
-        fn check(statement: &str, expected: &str) {
-            assert_eq!(endpoint(statement, Dialect::MySql), expected);
-        }
-        check("SELECT * FROM `controller` WHERE ip <> ?", "SELECT controller");
-        check("select a from(select b from inner_t) x", "SELECT inner_t");
-        check("/* hint */ (select x from `db`.`t`)", "SELECT db.t");
-        check("insert ignore into t(a) values (1)", "INSERT t");
-        check("INSERT INTO `controller` (`cpu_num`) VALUES (?)", "INSERT controller");
-        check("update low_priority t set x=1", "UPDATE t");
-        check("delete from test_table  where id=1", "DELETE test_table");
-        check("drop table if exists test_table_2", "DROP test_table_2");
-        check("truncate table a", "TRUNCATE a");
-        check("truncate a", "TRUNCATE a");
-        check("ALTER TABLE test_table ADD x int", "ALTER test_table");
-        check("create table if not exists logs_20240102 (a int)", "CREATE logs_*");
-        check("with x as (select 1 from a) select * from x", "WITH a");
-        check("call proc(1)", "CALL proc");
-        check("select @@version_comment limit 1", "SELECT");
-        check("select sleep(100)", "SELECT");
-        check("create database x", "CREATE");
-        check("commit", "COMMIT");
-        check("", "");
-        check("hello world", "");
-    }
-
-    #[test]
-    fn comments_carry_trace_contexts() {
-        #[track_caller]
-        fn check(statement: &str, trace_id: &str, span_id: &str) {
-            let mut texts = Texts::default();
-            trace(statement, Dialect::MySql, &mut texts);
-            assert_eq!((texts.trace_id(), texts.span_id()), (trace_id, span_id), "{statement}");
-        }
-        let (trace_id, span_id) = ("0af7651916cd43dd8448eb211c80319c", "b7ad6b7169203331");
-        let pair = format!("traceparent='00-{trace_id}-{span_id}-01'");
-        check(&format!("select 1 /*{pair}*/"), trace_id, span_id);
-        check(&format!("/* a='b', {pair} ,tracestate='x%3Dy'*/ select 1"), trace_id, span_id);
-        check(&format!("select /* first */ 1 /*db_driver='x',{pair}*/;"), trace_id, span_id);
-        check("select 1 /*sw8='1-YWI%3D-ZGVm-6-x'*/", "ab", "def-6");
-        check("select 1 /*b3=aa-bb*/", "aa", "bb");
-        // No comment, a truncated comment, a string that looks like a comment, and a comment without a valid
-        // trace.
-        check(&format!("select '{pair}'"), "", "");
-        check(&format!("select 1 /*{pair}"), "", "");
-        check(&format!("select \"/*{pair}*/\""), "", "");
-        check("select 1 /*traceparent='%', =,b3,*/ /**/ /*/", "", "");
-    }
-
-    #[test]
-    fn database_is_extracted_from_use() {
-        assert_eq!(used_database("use `test`").as_deref(), Some("test"));
-        assert_eq!(used_database("select 1"), None);
-    }
-}
+mod tests;

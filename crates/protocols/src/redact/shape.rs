@@ -25,19 +25,45 @@ pub enum Ids {
     Keep,
 }
 
-/// Whether a word or path segment is, or contains, a token, an email address or a card number.
+/// Whether a word or path segment is, or contains, a token, a password, JSON, an email address or a card
+/// number.
 pub fn is_secret(word: &[u8], ids: Ids) -> bool {
     // Most are too short for any of these: `a@b.io`.
     if word.len() < 6 {
         return false;
     }
-    let is_secret = |word: &[u8]| is_email(word) || has_card(word) || is_token(word, ids);
+    let is_secret = |word: &[u8]| {
+        has_password(word) || word.contains(&b'"') || is_email(word) || has_card(word) || is_token(word, ids)
+    };
     if !word.contains(&b'%') {
         return is_secret(word);
     }
-    // An encoded URL can have parameters.
-    let word = percent_decoded(word);
+    // An encoded URL can have parameters, and is encoded again when it is passed on.
+    let once = percent_decoded(word);
+    let word = percent_decoded(&once);
     word.contains(&b'=') || is_secret(&word)
+}
+
+/// Whether it has the form `user:password@host`.
+pub(super) fn has_password(bytes: &[u8]) -> bool {
+    memchr::memrchr(b'@', bytes).is_some_and(|at| bytes[..at].contains(&b':'))
+}
+
+/// Length of the user information in what follows the `//` of a URL, if there is any.
+pub(super) fn user_info_length(bytes: &[u8]) -> Option<usize> {
+    let authority = &bytes[..memchr::memchr(b'/', bytes).unwrap_or(bytes.len())];
+    memchr::memrchr(b'@', authority).or_else(|| {
+        // What is not a port is the start of a password with an unescaped delimiter.
+        let port = authority.get(memchr::memchr(b':', authority)? + 1)?;
+        (authority[0] != b'[' && !port.is_ascii_digit())
+            .then(|| memchr::memrchr(b'@', bytes).unwrap_or(authority.len()))
+    })
+}
+
+/// Whether it looks like a list of IP addresses, with or without ports.
+pub(super) fn is_addresses(bytes: &[u8]) -> bool {
+    bytes.iter().all(|byte| byte.is_ascii_hexdigit() || b".:[], ".contains(byte))
+        && memchr::memchr2(b'.', b':', bytes).is_some()
 }
 
 pub(super) fn is_word(byte: u8) -> bool {
@@ -57,18 +83,22 @@ pub(super) fn is_plain_value(value: &[u8]) -> bool {
     (is_flat(value) || is_flat(&percent_decoded(value))) && !is_secret(value, Ids::Keep)
 }
 
-/// Whether credentials follow this word, as in an `Authorization` header.
-pub(super) fn is_auth_scheme(word: &[u8]) -> bool {
-    word.eq_ignore_ascii_case(b"basic") || word.eq_ignore_ascii_case(b"bearer")
+/// Whether credentials follow this word, as in an `Authorization` header. `before` is the preceding text.
+pub(super) fn is_auth_scheme(before: &[u8], word: &[u8]) -> bool {
+    let header = before.strip_suffix(b" ").unwrap_or(before).last_chunk::<14>();
+    header.is_some_and(|header| header.eq_ignore_ascii_case(b"authorization:"))
+        || word.eq_ignore_ascii_case(b"basic")
+        || word.eq_ignore_ascii_case(b"bearer")
 }
 
-/// Length of the card number at the start. Its digits may be grouped by single spaces or hyphens.
+/// Length of the card number at the start. Its digits may be grouped by single spaces (`+`) or hyphens.
 pub(super) fn card_length(bytes: &[u8]) -> Option<usize> {
     if bytes.len() < *CARD_DIGITS.start() || !(b'2'..=b'6').contains(&bytes[0]) {
         return None;
     }
     let is_digit = |at: usize| bytes.get(at).is_some_and(u8::is_ascii_digit);
-    let is_part = |at: &usize| is_digit(*at) || (matches!(bytes[*at], b' ' | b'-') && is_digit(at + 1));
+    let is_part =
+        |at: &usize| is_digit(*at) || (matches!(bytes[*at], b' ' | b'-' | b'+') && is_digit(at + 1));
     let length = (0..bytes.len().min(2 * CARD_DIGITS.end())).take_while(is_part).count();
     let digits = || bytes[..length].iter().rev().filter(|byte| byte.is_ascii_digit());
     let luhn = digits().enumerate().map(|(place, byte)| {

@@ -49,6 +49,10 @@ fn tokens_in_paths_are_masked_and_names_are_not() {
         "joe%40example.com",
         "4111-1111-1111-1111",
         "next%3Fpw%3Dx",
+        "next%253Fpw%253Dx",
+        "4111+1111+1111+1111",
+        "{\"pw\":\"x\"}",
+        "%7B%22pw%22:1%7D",
     ] {
         check_url(&format!("/a/{secret}/b"), "/a/*/b");
     }
@@ -62,6 +66,24 @@ fn tokens_in_paths_are_masked_and_names_are_not() {
     ] {
         check_url(path, path);
     }
+}
+
+#[test]
+fn passwords_in_urls_are_masked_in_any_position() {
+    check_url("/proxy/http://joe:pw@db/x", "/proxy/http://*@db/x");
+    check_url("/proxy/postgres%3A%2F%2Fjoe%3Apw%40db%2Fx", "/proxy/*");
+    check_url("//joe:pw@host/x", "//*@host/x");
+    check_url("http://joe:p/w@host/x", "http://*@host/x");
+    check_url("http://joe:p#w@host/x", "http://*#?");
+    check_url("joe:p;w@host:443", "*");
+    check_url("http://host:80/@scope/x", "http://host:80/@scope/x");
+    check_url("http://[::1]/@scope/x", "http://[::1]/@scope/x");
+
+    let mut talker = TestConnection::new(Transport::Tcp, 80, Config::default());
+    talker.client(0, "GET / HTTP/1.1\r\nHost: joe:pw@h\r\nX-Forwarded-For: token=x\r\n\r\n");
+    talker.server(1, "HTTP/1.1 200 OK\r\nContent-Length: 0\r\n\r\n");
+    let texts = &talker.sessions[0].texts;
+    assert_eq!((texts.request_domain(), texts.http_proxy_client()), ("h", "?"));
 }
 
 #[test]
@@ -97,6 +119,8 @@ fn free_text_loses_values_and_tokens() {
         (&format!("cart:{UUID}:items"), "cart:?:items"),
         ("app/1.0 (key=a;b) page=2", "app/1.0 (key=? page=2"),
         ("Authorization: Bearer abc", "Authorization: ? ?"),
+        ("a Authorization: Token abc", "a Authorization: ? ?"),
+        ("a joe:pw@db", "a joe:?@db"),
         ("bad password: abc for joe@example.com", "bad password: ? for ?"),
         ("GET https://joe:pw@shop/a?b=c failed", "GET https://*@shop/a?b=? failed"),
         ("can't parse {\"pw\": \"a b\"}", "can't parse {?"),

@@ -391,8 +391,9 @@ fn failure(config: &Config, rest: &[u8]) -> Outcome {
         [b'#', state @ ..] if state.len() >= 5 => state.split_at(5),
         _ => (&[][..], rest),
     };
-    // SIGNAL takes any text, which applications build from data.
-    let is_signal = matches!(code, 1642..=1644) || state.starts_with(b"45");
+    // SIGNAL takes any text, which applications build from data. It can also set a code of its own.
+    let is_server_code = matches!(code, 1000..=1641 | 1645..=4999 | 6000..=6999);
+    let is_signal = !is_server_code || state.starts_with(b"45");
     let message = if is_signal && config.redact { redact::REDACTED.as_bytes() } else { message };
     let exception = redact::database_error(config, message, TEXT_MAX);
     Outcome { status: classify_error(code, state), code: i32::from(code), exception }

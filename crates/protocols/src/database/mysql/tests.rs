@@ -102,6 +102,9 @@ fn errors_have_code_and_redacted_message() {
     let signal = reply(&[b"\xff\x6c\x06#45000wrong password sesame"]);
     talker.client(3, query("call login()")).server(4, &signal);
     assert_eq!(talker.sessions[1].texts.response_exception(), "?");
+    let own_code = reply(&[b"\xff\x89\x13#23000wrong password sesame"]);
+    talker.client(5, query("call login()")).server(6, &own_code);
+    assert_eq!(talker.sessions[2].texts.response_exception(), "?");
 }
 
 #[test]

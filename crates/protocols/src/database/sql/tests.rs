@@ -1,0 +1,125 @@
+//! Tests of SQL redaction and summaries.
+
+use super::*;
+
+#[test]
+fn literals_and_comments_are_removed() {
+    #[track_caller]
+    fn check(statement: &str, expected: &str) {
+        assert_eq!(redact(statement, Dialect::MySql), expected);
+    }
+    check("select * from t where id=1", "select * from t where id=?");
+    check("a = 'it''s' AND b = \"x\\\"y\" AND c=0xFF", "a = ? AND b = ? AND c=?");
+    check("VALUES (1.5e-3,-2,.5,NULL,x'ff')", "VALUES (?,-?,?,NULL,x?)");
+    check("select `a1`.b2, t3.c from d4.e5", "select `a1`.b2, t3.c from d4.e5");
+    check("select @@version limit 1", "select @@version limit ?");
+    check("/* secret */ select 1 -- secret\n, 2 # secret", "select ? , ? ");
+    check("select 'cut", "select ?");
+    check("select caf\u{e9} '\u{e9}'", "select caf\u{e9} ?");
+    check("1-1", "?-?");
+    check(r"VALUES ('O\'Brien', 'a\\', 'secret')", "VALUES (?, ?, ?)");
+    // With NO_BACKSLASH_ESCAPES, the first string ends after the backslash.
+    check(r"VALUES ('C:\', 'secret', 'D:\', '$ecret')", "VALUES (?");
+}
+
+#[test]
+fn postgresql_quoting_and_comments_are_handled() {
+    #[track_caller]
+    fn check(statement: &str, expected: &str) {
+        assert_eq!(redact(statement, Dialect::PostgreSql), expected);
+    }
+    check("select \"a b\" from t where c = 'x' and d = $1", "select \"a b\" from t where c = ? and d = $1");
+    // A backslash is an ordinary character, except after an E.
+    check("select 'a\\', 'secret'", "select ?, ?");
+    check("select E'a\\', secret', 1", "select E?, ?");
+    check("select type'a\\', 'secret'", "select type?, ?");
+    check("do $$ secret 'x' $$, $f$ it's $$ secret $f$ from a$b$c", "do ?, ? from a$b$c");
+    check("select $1::int, $$cut", "select $1::int, ?");
+    check("select a #> '{b}' /* x /* y */ secret */ --secret", "select a #> ? ");
+    check(r#"alter role "joe" password "secret""#, r#"alter role "joe" password ?"#);
+    check("select E'a'\n'b\\', secret', 1", "select E?\n?");
+    check(r"select 'it\'s secret', 1", "select ?");
+    check(r"a like 'x' escape '\' and b = 'secret'", "a like ? escape ? and b = ?");
+    check("select \"cut", "select \"cut");
+    let names = endpoint("select 1 from \"S\".\"orders\" o", Dialect::PostgreSql);
+    assert_eq!(names, "SELECT S.orders");
+    assert_eq!(endpoint("copy orders (a) from stdin", Dialect::PostgreSql), "COPY orders");
+    assert_eq!(endpoint("copy (select a from t) to stdout", Dialect::PostgreSql), "COPY");
+}
+
+#[test]
+fn endpoints_name_verb_and_table() {
+    #[track_caller]
+    fn check(statement: &str, expected: &str) {
+        assert_eq!(endpoint(statement, Dialect::MySql), expected);
+    }
+    check("SELECT * FROM `controller` WHERE ip <> ?", "SELECT controller");
+    check("select a from(select b from inner_t) x", "SELECT inner_t");
+    check("/* hint */ (select x from `db`.`t`)", "SELECT db.t");
+    check("insert ignore into t(a) values (1)", "INSERT t");
+    check("INSERT INTO `controller` (`cpu_num`) VALUES (?)", "INSERT controller");
+    check("update low_priority t set x=1", "UPDATE t");
+    check("delete from test_table  where id=1", "DELETE test_table");
+    check("drop table if exists test_table_2", "DROP test_table_2");
+    check("truncate table a", "TRUNCATE a");
+    check("truncate a", "TRUNCATE a");
+    check("ALTER TABLE test_table ADD x int", "ALTER test_table");
+    check("create table if not exists logs_20240102 (a int)", "CREATE logs_*");
+    check("with x as (select 1 from a) select * from x", "WITH a");
+    check("call proc(1)", "CALL proc");
+    check("select @@version_comment limit 1", "SELECT");
+    check("select sleep(100)", "SELECT");
+    check("create database x", "CREATE");
+    check("commit", "COMMIT");
+    check("", "");
+    check("hello world", "");
+}
+
+#[test]
+fn comments_carry_trace_contexts() {
+    #[track_caller]
+    fn check(statement: &str, trace_id: &str, span_id: &str) {
+        let mut texts = Texts::default();
+        trace(statement, Dialect::MySql, &mut texts);
+        assert_eq!((texts.trace_id(), texts.span_id()), (trace_id, span_id), "{statement}");
+    }
+    let (trace_id, span_id) = ("0af7651916cd43dd8448eb211c80319c", "b7ad6b7169203331");
+    let pair = format!("traceparent='00-{trace_id}-{span_id}-01'");
+    check(&format!("select 1 /*{pair}*/"), trace_id, span_id);
+    check(&format!("/* a='b', {pair} ,tracestate='x%3Dy'*/ select 1"), trace_id, span_id);
+    check(&format!("select /* first */ 1 /*db_driver='x',{pair}*/;"), trace_id, span_id);
+    check("select 1 /*sw8='1-YWI%3D-ZGVm-6-x'*/", "ab", "def-6");
+    check("select 1 /*b3=aa-bb*/", "aa", "bb");
+    // No comment, a truncated comment, a string that looks like a comment, and a comment without a valid
+    // trace.
+    check(&format!("select '{pair}'"), "", "");
+    check(&format!("select 1 /*{pair}"), "", "");
+    check(&format!("select \"/*{pair}*/\""), "", "");
+    check("select 1 /*traceparent='%', =,b3,*/ /**/ /*/", "", "");
+}
+
+#[test]
+fn database_is_extracted_from_use() {
+    assert_eq!(used_database("use `test`").as_deref(), Some("test"));
+    assert_eq!(used_database("select 1"), None);
+}
+
+#[test]
+fn strings_and_comments_end_where_the_server_ends_them() {
+    use Dialect::{MySql, PostgreSql};
+    for (dialect, statement, expected) in [
+        (PostgreSql, "to_tsvector('a')@@$$secret$$", "to_tsvector(?)@@?"),
+        (PostgreSql, "a<@$${secret}$$", "a<@?"),
+        (PostgreSql, r"a@@E'\'secret', 1", "a@@E?, ?"),
+        (PostgreSql, "select 1 -- c\r, 'a\nsecret'", "select ? , ?"),
+        (PostgreSql, "1$$secret$$, $$a$$$b$secret$b$, $1$$secret$$", "??, ??, $1?"),
+        (MySql, "select /*/ it's */ 'secret'", "select ?"),
+        (MySql, "select 1 /*!50000 ,'a*/secret' */", "select ? "),
+        (MySql, "select /*!40001 SQL_NO_CACHE */ a", "select a"),
+        (MySql, "select 1 --\x01 it's\n, 'secret'", "select ? , ?"),
+        (MySql, r"select 'C:\'as p,'secret'", "select ?"),
+        (MySql, r"select 'C:\'as p,'secret','D:\'as q,'secret'", "select ?"),
+    ] {
+        assert_eq!(redact(statement, dialect), expected, "{statement}");
+    }
+}
