@@ -248,6 +248,10 @@ impl Config {
             "spool.bytes_max must be at least 8 MiB, twice the maximum batch size"
         );
         ensure!(!self.spool.flush_interval.is_zero(), "spool.flush_interval must be greater than 0");
+        ensure!(
+            self.spool.flush_interval <= Duration::from_secs(60),
+            "spool.flush_interval must be at most 1m, because rows are sent only after they are flushed"
+        );
         ensure!(self.limits.cpu_percent_max > 0, "limits.cpu_percent_max must be greater than 0");
         ensure!(self.limits.memory_max.0 >= 64 << 20, "limits.memory_max must be at least 64 MiB");
         Ok(())

@@ -105,3 +105,10 @@ fn lists_are_combined_and_allowed_settings_apply_beside_refused_ones() {
     assert_eq!(changed, expected);
     assert_eq!(refused, ["session.query_allowlist", "session.redact"]);
 }
+
+#[test]
+fn a_node_cannot_stop_delivery_with_the_flush_interval() {
+    let remote = RemoteConfig::parse(r#"spool.flush_interval = "500years""#);
+    let error = remote.and_then(|remote| remote.over(&Config::default())).unwrap_err();
+    assert!(format!("{error:#}").contains("at most 1m"), "{error:#}");
+}
