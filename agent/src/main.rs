@@ -5,6 +5,7 @@ use std::{io::Write as _, path::PathBuf, process::ExitCode, time::Duration};
 use anyhow::Context as _;
 use clap::{Args, Parser, Subcommand, ValueEnum};
 use metaflow_agent::config::{Config, Log, LogFormat};
+use metaflow_agent::export::spool::prepare_data_dir;
 use metaflow_agent::runtime::{self, Replay, Status, capabilities, heap, scheduling};
 use metaflow_agent::watchdog::Watchdog;
 use metaflow_terminal as terminal;
@@ -115,6 +116,9 @@ fn start(cli: Cli) -> anyhow::Result<()> {
     init_logging(&config.log)?;
     metaflow_protocols::Registry::builtin().install()?;
     let data_dir = matches!(command, None | Some(Command::Run)).then(|| config.data_dir.clone());
+    if let Some(path) = &data_dir {
+        prepare_data_dir(path).with_context(|| format!("cannot use data_dir {}", path.display()))?;
+    }
     let watchdog = Watchdog::start(data_dir).context("failed to start the watchdog")?;
     let runtime = tokio::runtime::Builder::new_multi_thread()
         .worker_threads(1)

@@ -45,6 +45,7 @@ use std::{
 use metaflow_wire::{Batch, Welcome, seq};
 
 pub use identity::generation_at;
+pub use private::prepare_data_dir;
 
 use crate::metrics::{Losses, reason};
 use index::{Entry, Index};
@@ -171,7 +172,7 @@ impl Spool {
         let path = config.data_dir.clone();
         let directory = path.join("spool");
         let io_error = |source| OpenError::Io { path: path.clone(), source };
-        private::prepare(&path).map_err(io_error)?;
+        prepare_data_dir(&path).map_err(io_error)?;
         let lock = File::create(path.join("lock")).map_err(io_error)?;
         match lock.try_lock() {
             Ok(()) => {}

@@ -55,8 +55,37 @@ fn an_existing_directory_becomes_private_unless_it_is_shared() {
     drop(open(&directory));
     assert_eq!([data_dir, spool, &segment].map(mode), [0o700, 0o700, 0o600]);
 
+    set_mode(data_dir, 0o1777);
+    assert!(refusal(data_dir).contains("is writable by other users"));
+    assert_eq!(mode(data_dir), 0o777);
+
     fs::create_dir(data_dir.join("postgresql")).unwrap();
     set_mode(data_dir, 0o755);
-    drop(open(&directory));
-    assert_eq!([data_dir, spool].map(mode), [0o755, 0o700]);
+    assert!(refusal(data_dir).contains("postgresql is not one of the agent's directories"));
+    assert_eq!(mode(data_dir), 0o755);
+}
+
+fn refusal(data_dir: &Path) -> String {
+    match Spool::open(Config::new(data_dir.to_owned(), 1 << 20), 1) {
+        Err(OpenError::Io { source, .. }) => source.to_string(),
+        _ => panic!("{} was not refused", data_dir.display()),
+    }
+}
+
+#[test]
+fn what_belongs_to_another_user_is_refused_as_root() {
+    let give_away = |path: &Path| std::os::unix::fs::lchown(path, Some(65_534), None).unwrap();
+    for name in ["", "agent-key", "spool"] {
+        let (directory, ..) = filled(1);
+        give_away(&directory.path().join(name));
+        assert!(refusal(directory.path()).contains("belongs to another user"), "{name}");
+    }
+    let [directory, victim] = [(); 2].map(|()| tempfile::tempdir().unwrap());
+    let link = directory.path().join(pending::DIRECTORY);
+    std::os::unix::fs::symlink(victim.path(), &link).unwrap();
+    give_away(&link);
+    for data_dir in [directory.path(), &link, &link.join("")] {
+        assert!(refusal(data_dir).contains("spool-pending"), "{}", data_dir.display());
+    }
+    assert_eq!(fs::read_dir(victim.path()).unwrap().count(), 0);
 }
