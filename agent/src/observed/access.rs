@@ -42,10 +42,15 @@ pub(super) enum User {
 
 impl User {
     pub(super) fn of(pid: u32) -> io::Result<Self> {
+        let read_auxv = || proc::bytes(pid, "auxv", 4_096).unwrap_or_default();
+        let auxv = read_auxv();
         let status = proc::text(pid, "status", STATUS_BYTES_MAX).ok_or(io::ErrorKind::NotFound)?;
-        let auxv = proc::bytes(pid, "auxv", 4_096).unwrap_or_default();
         // Capabilities in another user namespace do not apply to the host's files.
         let has_host_capabilities = proc::namespace(pid, "user") == proc::own_namespace("user");
+        // After an exec between the reads, they describe different programs.
+        if read_auxv() != auxv {
+            return Ok(Self::Unknown);
+        }
         Ok(Self::parse(&status, &auxv, has_host_capabilities).unwrap_or(Self::Unknown))
     }
 
@@ -60,6 +65,9 @@ impl User {
             ids.next().filter(|first| ids.all(|id| id == *first))
         };
         let (uid, gid) = (only("Uid:")?, only("Gid:")?);
+        if uid == 0 && euid != 0 {
+            return None;
+        }
         let capabilities = u64::from_str_radix(field(status, "CapEff:").trim(), 16).ok()?;
         if uid == 0 && has_host_capabilities && capabilities & READS_EVERYTHING != 0 {
             return Some(Self::Superuser);

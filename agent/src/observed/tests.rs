@@ -186,6 +186,9 @@ fn a_set_user_id_program_does_not_lend_its_privileges_to_whoever_started_it() {
         assert_eq!(User::parse(&status("0 0 0 0"), &auxv(1_000), true), None);
         assert_eq!(User::parse(&status("1000 0 0 0"), &auxv(0), true), None);
     }
+    // The status of a set-user-ID program, with the auxiliary vector of the user's next program.
+    let mixed = [11u64, 1_000, 12, 1_000, 13, 0, 14, 0].map(u64::to_le_bytes).concat();
+    assert_eq!(User::parse(&status("0 0 0 0"), &mixed, true), None);
     let in_namespace = User::parse(&status("0 0 0 0"), &wide(0), false);
     assert_eq!(in_namespace, Some(User::Regular { uid: 0, groups: vec![4, 0] }));
 }

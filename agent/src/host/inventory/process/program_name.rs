@@ -86,14 +86,13 @@ pub(in crate::host::inventory) fn name(command: &Command<'_>) -> Name {
 }
 
 /// The name of what an interpreter runs.
-fn script(interpreter: &Interpreter, program: &str, words: &[&str], dir: &str) -> Name {
+fn script<'a>(mut interpreter: &Interpreter, mut program: &'a str, mut words: &[&'a str], dir: &str) -> Name {
     let mut runs = interpreter.find_program(words);
     while let Some((what, arguments)) = runs {
         let file = base_name(what);
         if let Some(next) = Interpreter::of(without_suffix(file)) {
-            return script(next, file, arguments, dir);
-        }
-        if !LOADERS.contains(&file) {
+            (interpreter, program, words) = (next, file, arguments);
+        } else if !LOADERS.contains(&file) {
             break;
         }
         runs = interpreter.find_program(arguments);

@@ -193,7 +193,7 @@ impl Interpreter {
     }
 
     fn read<'a>(&self, word: &'a str) -> Next<'a> {
-        if self.inline.contains(&word) {
+        if self.inline.contains(&word.split_once('=').map_or(word, |(option, _)| option)) {
             return Next::Inline;
         }
         if self.with_value.contains(&word) {

@@ -213,10 +213,16 @@ fn arguments_that_may_be_secrets_do_not_become_names() {
         ("/srv/shop", "node --unknown hunter2 billing.js", "billing.js"),
         ("/srv/shop", "node --inspect billing hunter2", "node"),
         ("/srv/shop", "npx --otp hunter2 publish", "npx"),
+        ("/srv/shop", "node --eval=x hunter2", "node"),
         ("/srv/shop", "bash -s hunter2", "bash"),
         ("/srv/shop", "php -- hunter2", "php"),
         ("/srv/shop", "python3 PW=hunter2", "python3"),
         ("/srv/shop", "java kQzXwbTrNcLpVmHaGsDjYfRe", "java"),
         ("/srv/shop", "deno run https://example.com/a.ts?key=hunter2", "deno"),
     ]);
+}
+
+#[test]
+fn a_long_chain_of_interpreters_does_not_overflow_the_stack() {
+    check("sh", "/bin/sh", "/", &format!("{}billing.sh", "sh ".repeat(100_000)), "billing.sh");
 }
