@@ -33,7 +33,7 @@ use crate::ebpf::loader::{
 use crate::ebpf::overload::{SamplingTimer, merge_calls};
 use crate::ebpf::request::ProcessRequest;
 use crate::ebpf::sockets::{self, Sockets};
-use crate::host::inventory::{ShortLivedProcesses, Snapshot, is_listed, is_own};
+use crate::host::inventory::{OWN_PROGRAMS, ShortLivedProcesses, Snapshot, is_listed};
 use crate::metrics::{Metrics, reason};
 use crate::network::capture::LocalConnections;
 use crate::remote_config::ConfigWatch;
@@ -486,13 +486,13 @@ impl EbpfWorker {
         let Self { probes: Some(probes), verdicts, config, metrics, .. } = self else { return };
         for (pid, process) in &inventory.processes {
             let name = process.name.as_str();
-            let verdict = if is_own(process) || is_listed(&config.excluded_processes, name) {
+            let verdict = if OWN_PROGRAMS.contains(&name) || is_listed(&config.excluded_processes, name) {
                 Some(Verdict::Ignore)
             } else {
                 is_listed(&config.only_processes, name).then_some(Verdict::Listed)
             };
             if verdicts.get(pid).copied() != verdict {
-                if verdict == Some(Verdict::Ignore) && !is_own(process) {
+                if verdict == Some(Verdict::Ignore) && !OWN_PROGRAMS.contains(&name) {
                     let mut unread = UnparsedTraffic::default();
                     unread.add("", unread::EXCLUDED_PROCESSES, name, 1);
                     metrics.record_unparsed(unread);

@@ -5,7 +5,7 @@ use std::{collections::HashSet, sync::Arc};
 
 use metaflow_protocols::{UnparsedTraffic, unread};
 
-use crate::host::inventory::{Snapshot, is_own};
+use crate::host::inventory::{OWN_PROGRAMS, Snapshot};
 use crate::metrics::Metrics;
 
 pub(super) struct ExcludedServers {
@@ -25,9 +25,8 @@ impl ExcludedServers {
         let present: HashSet<_> = servers.filter(|(_, port)| self.excluded_ports.contains(port)).collect();
         let mut unread = UnparsedTraffic::default();
         for (pid, _) in present.difference(&self.counted) {
-            let process = snapshot.processes.get(pid);
-            if !process.is_some_and(is_own) {
-                let name = process.map_or("", |process| process.name.as_str());
+            let name = snapshot.processes.get(pid).map_or("", |process| process.name.as_str());
+            if !OWN_PROGRAMS.contains(&name) {
                 unread.add("", unread::EXCLUDED_PORTS, name, 1);
             }
         }

@@ -29,7 +29,7 @@ use crate::ebpf::host_events::HostEventRows;
 use crate::ebpf::loader::host::{self as probes, EventSettings, HostProbes, ProfileSettings};
 use crate::ebpf::loader::{Capability, Verdict};
 use crate::host::devices::Devices;
-use crate::host::inventory::{ShortLivedProcesses, Snapshot, is_listed, is_own};
+use crate::host::inventory::{ShortLivedProcesses, Snapshot, is_listed};
 use crate::metrics::{Metrics, reason};
 use crate::observed::proc;
 use crate::profiling::{self, Profile, Symbols};
@@ -49,6 +49,8 @@ const REFRESH_INTERVAL: Duration = Duration::from_secs(1);
 const DEVICES_INTERVAL: Duration = Duration::from_secs(10);
 /// How long rows may wait before they are flushed.
 const FLUSH_INTERVAL: Duration = Duration::from_millis(200);
+/// MetaFlow's own programs.
+const OWN_PROGRAMS: [&str; 2] = ["metaflow", "metaflow-agent"];
 
 /// Whether no other agent observes this host.
 pub(super) fn is_only_agent() -> bool {
@@ -463,7 +465,7 @@ impl SentVerdicts {
     ) {
         for (pid, process) in &inventory.processes {
             let name = process.name.as_str();
-            let verdict = if is_own(process) || is_listed(excluded, name) {
+            let verdict = if OWN_PROGRAMS.contains(&name) || is_listed(excluded, name) {
                 Some(Verdict::Ignore)
             } else {
                 is_listed(only, name).then_some(Verdict::Listed)

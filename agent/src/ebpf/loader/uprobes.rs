@@ -16,7 +16,7 @@ use aya::maps::{HashMap as KernelMap, MapData};
 
 use super::costs::VerifierStats;
 use super::{Settings, explain};
-use crate::host::inventory::{self, OWN_PROGRAMS, is_listed, is_own_user};
+use crate::host::inventory::{self, OWN_PROGRAMS, is_listed};
 use crate::observed::proc;
 use binary::BinaryAnalysis;
 use mapped_files::{FileKey, LoadedBinary};
@@ -315,8 +315,7 @@ impl Uprobes {
 
     fn analyze(&mut self, mapped: LoadedBinary, pid: u32) {
         // MetaFlow's own programs are not reported, so they need no probes.
-        let has_own_user = || inventory::process(pid).is_none_or(|process| is_own_user(process.user_id));
-        if self.files.contains_key(&mapped.key) || (mapped.is_named(&OWN_PROGRAMS) && has_own_user()) {
+        if self.files.contains_key(&mapped.key) || mapped.is_named(&OWN_PROGRAMS) {
             return;
         }
         if self.files.len() >= FILES_MAX {

@@ -57,6 +57,9 @@ const SETTLED_EVERY: u32 = 5;
 /// The set of kernel threads is cleared every Nth scan, because their PIDs can be reused.
 const KERNEL_THREADS_EVERY: u32 = 60;
 
+/// Names of MetaFlow's own programs: the node (which also runs the engine) and the agent.
+pub(crate) const OWN_PROGRAMS: [&str; 2] = ["metaflow", "metaflow-agent"];
+
 const TCP: u8 = 6;
 const UDP: u8 = 17;
 const TABLES: [(&str, u8); 4] = [("tcp", TCP), ("tcp6", TCP), ("udp", UDP), ("udp6", UDP)];
@@ -164,7 +167,11 @@ impl Collector {
         listeners.sort_unstable();
         listeners.dedup();
         listeners.truncate(LISTENERS_MAX);
-        let own = self.known.iter().filter(|(_, known)| super::is_own(&known.process)).map(|(pid, _)| *pid);
+        let own = self
+            .known
+            .iter()
+            .filter(|(_, known)| OWN_PROGRAMS.contains(&known.process.name.as_str()))
+            .map(|(pid, _)| *pid);
         let mut contained: Vec<IpAddr> =
             self.others.values().flat_map(|other| &other.addresses).copied().collect();
         contained.sort_unstable();
