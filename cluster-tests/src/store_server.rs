@@ -46,7 +46,9 @@ impl StoreServer {
         let folder = folder.canonicalize()?;
         std::fs::write(folder.join("config.xml"), server_configuration(&folder))?;
         std::fs::write(folder.join("users.xml"), users())?;
-        std::fs::write(folder.join("password"), format!("{PASSWORD}\n"))?;
+        for name in ["password", "query-password"] {
+            std::fs::write(folder.join(name), format!("{PASSWORD}\n"))?;
+        }
         Ok(Self { folder, place, reached_at, http_port: free_port(), child: None })
     }
 
@@ -122,7 +124,10 @@ impl StoreServer {
     /// Runs a statement as the operator and returns the lines of the result.
     pub async fn sql(&self, statement: impl Into<String>) -> Result<Vec<String>> {
         let client = reqwest::Client::builder().no_proxy().build()?;
-        let request = client.post(format!("http://{}", self.address())).basic_auth(USER, Some(PASSWORD));
+        let request = client
+            .post(format!("http://{}", self.address()))
+            .header("X-ClickHouse-User", USER)
+            .header("X-ClickHouse-Key", PASSWORD);
         let response = request.body(statement.into()).send().await?;
         let (status, text) = (response.status(), response.text().await?);
         ensure!(status.is_success(), "the server returned an error: {text}");
@@ -155,6 +160,7 @@ fn server_configuration(folder: &Path) -> String {
         "<clickhouse>
 <users_config>{folder}/users.xml</users_config>
 <logger><level>warning</level><log>{folder}/log/engine.log</log><size>10M</size><count>1</count></logger>
+<listen_reuse_port>1</listen_reuse_port>
 <max_server_memory_usage>1073741824</max_server_memory_usage>
 <mark_cache_size>67108864</mark_cache_size>
 <background_pool_size>2</background_pool_size>
@@ -180,7 +186,7 @@ fn users() -> String {
 <users>
 <default><password></password><networks><ip>127.0.0.1</ip></networks>
 <profile>default</profile><quota>default</quota></default>
-<{USER}><password>{password}</password><networks><ip>127.0.0.1</ip></networks>
+<{USER}><password>{password}</password><networks><ip>127.0.0.0/8</ip></networks>
 <profile>default</profile><quota>default</quota></{USER}>
 </users>
 </clickhouse>

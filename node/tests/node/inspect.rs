@@ -105,7 +105,7 @@ async fn any_node_locates_agents_batches_and_tag_values() {
     store.signal_engine(Signal::STOP);
     sender.send(requests(agent_id, seq(1, 4), 2, now())).await.unwrap();
     let path = format!("/v1/ingest/trace?agent={agent_id}&seq=1:4");
-    let part = "in the log of n1 since";
+    let part = "in the WAL of n1 for";
     let trace = poll_until(&two, &path, |page| page["nodes"][0]["state"] == "inserting").await;
     assert!(trace["conclusion"].as_str().unwrap().contains(part), "{trace}");
     let wal =
