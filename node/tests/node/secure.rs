@@ -342,7 +342,7 @@ async fn agent_needs_an_ingest_token_if_tokens_are_configured() {
 async fn cross_site_requests_are_rejected() {
     let folder = tempfile::tempdir().unwrap();
     // The first line belongs to the `[http]` section.
-    let node = Node::start_with(folder.path(), "", "names = [\"metaflow.example\"]\n").await;
+    let node = Node::start_with(folder.path(), "", "allowed_hosts = [\"metaflow.example\"]\n").await;
     let own = node.url.trim_start_matches("http://").to_owned();
     let query = "/v1/query/?sql=SHOW%20TABLES";
     let drain = "/v1/cluster/members/n1/drain?dry_run=true";
