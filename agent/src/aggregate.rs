@@ -385,7 +385,7 @@ impl Emitter {
         self.deduplicator.look(row_ends.point, &facts.endpoints, now, part)
     }
 
-    /// Adds requests to the metrics, unless another observation of them counts.
+    /// Adds requests to the metrics, unless they are counted at another observation point.
     fn count(
         &mut self,
         row_ends: &RowPeers,
@@ -446,8 +446,8 @@ impl Emitter {
         self.request_log.take(now, &mut self.chunks);
     }
 
-    /// Counts the requests for which no better observation arrived, and marks the others' rows as duplicates.
-    /// Also writes rows for overdue sampled-out requests.
+    /// Counts the requests for which no better observation arrived, and marks the rows of the rest as
+    /// duplicates. Also writes rows for overdue sampled-out requests.
     fn resolve_pending(&mut self, now: u64) {
         let Self { deduplicator, application, request_log, .. } = self;
         deduplicator.due(now, |decided| match decided {

@@ -1,7 +1,7 @@
-//! Ends the agent when it cannot work any more, so that its supervisor restarts it.
+//! Terminates the agent when it can no longer work, so that its supervisor restarts it.
 //!
-//! The watchdog is a thread of its own that shares no runtime with the others, and never waits for the log or
-//! the disk. It exits the process when
+//! The watchdog runs on a dedicated thread, shares no runtime, and never blocks on logging or disk I/O. It
+//! exits the process when
 //!
 //! * a thread or task panics outside of [`catch_panic`],
 //! * a thread stops making progress (`threads`),
@@ -36,8 +36,8 @@ use crate::metrics::usage::{self, Memory};
 pub(crate) use metaflow_protocols::{catch_panic, take_caught_panics};
 
 const CHECK_INTERVAL: Duration = Duration::from_millis(200);
-/// A thread without progress is reported after the first time, and ends the agent after the second. That one
-/// is long, because a restart does not help with a disk that is merely slow.
+/// A stalled thread is reported after `STALL_WARNING` and terminates the agent after `STALL_TIMEOUT`. The
+/// timeout is long because a restart does not help with a disk that is merely slow.
 const STALL_WARNING: Duration = Duration::from_secs(15);
 const STALL_TIMEOUT: Duration = Duration::from_secs(120);
 /// Less than the 20 s after which the shipped systemd unit and DaemonSet send SIGKILL.
@@ -102,7 +102,7 @@ impl Watchdog {
     }
 }
 
-/// Makes the watchdog end the agent. The first reason counts.
+/// Makes the watchdog terminate the agent. Only the first reason is kept.
 pub(crate) fn fail(reason: String) {
     FAILURE.set(reason).ok();
 }
@@ -125,8 +125,8 @@ pub(crate) fn memory_headroom() -> u64 {
     headroom(usage::memory(), MEMORY_LIMIT.load(Ordering::Relaxed))
 }
 
-/// The rings shared with the kernel are as large after a restart as before. They count for at most half of
-/// the limit, so that oversized rings cause load shedding and not a crash loop.
+/// A restart does not shrink the ring buffers shared with the kernel. They count for at most half of the
+/// limit, so that oversized rings cause load shedding rather than a crash loop.
 fn headroom(memory: Memory, limit: u64) -> u64 {
     let heap = memory.resident.saturating_sub(memory.shared);
     limit.saturating_sub(heap + memory.shared.min(limit / 2))
@@ -195,7 +195,7 @@ impl State {
         let file = self.failure_file.clone();
         let (done, recorded) = sync_channel::<()>(0);
         let also_done = done.clone();
-        // Either the disk or the log may be what is stuck.
+        // Either the disk or logging may be blocked.
         in_background(move || {
             let failure = LastFailure { count, reason: reason.to_owned() };
             if let Some(Err(error)) = file.map(|file| failure.write(&file)) {

@@ -31,7 +31,7 @@ const WAL_SHARE: u64 = 7;
 /// Tracks a node's batches from receipt until they are stored.
 pub struct Core {
     in_flight: InFlight,
-    /// Streams whose batches the log had no room for, with their agents.
+    /// Streams whose batches did not fit in the WAL, with their agents.
     throttled: Vec<(u32, AckSender)>,
     batches_per_agent_max: usize,
     wal: Wal,

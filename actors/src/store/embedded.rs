@@ -1,9 +1,9 @@
-//! The embedded engine: a child process that serves ClickHouse on the loopback interface, and the task that
-//! keeps it running.
+//! Embedded ClickHouse (the engine): a child process that listens on loopback, and the task that supervises
+//! it.
 //!
-//! The child ends when its standard input closes, so it never outlives this process. Each start has a new
-//! port, unless [`Config::port`] says otherwise; the passwords stay in the engine's folder. Leaves out: what
-//! is asked of the engine (`store::Store`) and the library call itself (node's `store-engine` verb).
+//! The child exits when its standard input closes, so it never outlives this process. Each start uses a new
+//! port unless [`Config::port`] is set; the passwords persist in the engine's directory. Queries are in
+//! `store::Store`, and the library call is in the node's `store-engine` subcommand.
 
 mod config;
 mod port;
@@ -127,7 +127,7 @@ pub fn password_file(dir: &Path) -> PathBuf {
     dir.join("password")
 }
 
-/// The same for the read-only user, as `store.query_password_file` reads it.
+/// The read-only user's password file, suitable for `store.query_password_file`.
 pub fn query_password_file(dir: &Path) -> PathBuf {
     dir.join("query-password")
 }
@@ -141,7 +141,7 @@ struct Passwords {
 struct Supervisor {
     config: Config,
     passwords: Passwords,
-    /// The port that `servers` names.
+    /// The port published in `servers`.
     port: Port,
     servers: watch::Sender<Servers>,
     process: watch::Sender<Option<u32>>,
@@ -153,7 +153,7 @@ impl Supervisor {
         let new_port = self.config.port.is_none().then(|| Port::reserve(None)).transpose()?;
         let port = new_port.as_ref().unwrap_or(&self.port);
         let Started { child, lifeline, servers } = start::start(&self.config, &self.passwords, port).await?;
-        // Publish the run ID first, so that nobody reaches the new engine under the old ID.
+        // Publish the run ID first, so that no client reaches the new engine under the old ID.
         self.process.send_replace(child.id());
         self.servers.send_replace(servers);
         if let Some(port) = new_port {

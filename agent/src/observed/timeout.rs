@@ -26,7 +26,7 @@ use crate::watchdog::{self, ThreadState};
 /// How often a waiting thread checks whether its helper is blocked.
 const SAMPLE_INTERVAL: Duration = Duration::from_millis(10);
 const CALL_TIMEOUT: Duration = Duration::from_secs(1);
-/// A user may take this much of a thread's time at once, and one part in [`TIME_SHARE`] in the long run.
+/// Each user's burst budget of thread time. The sustained rate is 1/[`TIME_SHARE`].
 const ALLOWANCE: Duration = Duration::from_secs(5);
 const TIME_SHARE: u32 = 10;
 /// Large reads are charged at about the speed of reading and parsing them.

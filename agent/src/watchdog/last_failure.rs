@@ -1,4 +1,4 @@
-//! The file that tells the next run why the watchdog ended this one.
+//! Persists the reason why the watchdog terminated the agent, for the next run to report.
 
 use std::{
     fmt, fs,
@@ -7,14 +7,14 @@ use std::{
     path::Path,
 };
 
-/// In `data_dir`.
+/// File name within `data_dir`.
 pub(super) const FILE: &str = "last-failure";
-/// One failure may be an accident. The second in a row probably has a cause that is still there.
+/// Consecutive failures that trigger safe mode. One may be transient; two suggest a persistent cause.
 const SAFE_MODE_AFTER: u32 = 2;
 
 #[derive(Debug)]
 pub(super) struct LastFailure {
-    /// Failures in a row.
+    /// Consecutive failures.
     pub(super) count: u32,
     pub(super) reason: String,
 }

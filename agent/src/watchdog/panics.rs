@@ -14,7 +14,7 @@ pub(super) fn set_hook() {
         let location = info.location().map(ToString::to_string).unwrap_or_default();
         if metaflow_protocols::is_catching_panics() {
             let count = SEEN.fetch_add(1, Ordering::Relaxed) + 1;
-            // The sender of the input decides how often this happens, and must not be able to flood the log.
+            // Rate-limit the message, because untrusted input can trigger this at will.
             if count.is_power_of_two() {
                 tracing::error!(location, count, "a parser panicked and its input is skipped: this is a bug");
             }

@@ -1,8 +1,9 @@
 //! Finds threads that have stopped making progress.
 //!
-//! A stall is the time since a thread's last heartbeat in which it was blocked or used a CPU. Time in which
-//! it waited for a CPU does not count, so an overloaded host causes none. Blocked time is counted in checks
-//! and not by the clock, so SIGSTOP, a frozen cgroup or a suspend, which pause the checks too, cause none.
+//! A stall is the time that a thread has spent blocked or running since its last heartbeat. Time spent
+//! waiting for a CPU is excluded, so an overloaded host causes no stalls. Blocked time is measured in checks
+//! rather than clock time, so SIGSTOP, a frozen cgroup or a suspend, which also pause the checks, cause none
+//! either.
 
 use std::{
     cell::RefCell,

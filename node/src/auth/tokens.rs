@@ -1,8 +1,8 @@
-//! Tokens: who may ask what over HTTP, and which agents may send rows.
+//! Bearer tokens that authorize HTTP requests and agent ingestion.
 //!
-//! The file holds names, scopes and digests. A token itself is shown once, when it is made; it is never
-//! stored or logged. The file is read again when it changes, so taking a token away is deleting its lines.
-//! That also ends the streams that were opened with it.
+//! The file holds names, scopes and digests. A token is shown once, on creation, and is never stored or
+//! logged. The file is reloaded when it changes, so deleting a token's lines revokes it and closes the
+//! streams that were opened with it.
 
 use std::{
     fs,
@@ -27,7 +27,7 @@ const TOKENS_MAX: usize = 1000;
 const NAME_BYTES_MAX: usize = 64;
 /// Makes tokens recognizable to people and secret scanners.
 const PREFIX: &str = "mf_";
-/// How often the watcher asks for the current tokens. `Reloading` decides when the file is read.
+/// How often the watcher polls the tokens. `Reloading` decides when the file is read.
 const WATCH_INTERVAL: Duration = Duration::from_secs(1);
 
 /// What a token grants access to.
@@ -57,7 +57,8 @@ impl Scope {
 pub(crate) struct SharedTokens(watch::Receiver<Arc<Tokens>>);
 
 impl SharedTokens {
-    /// Follows the file in one task, so that open streams need no timers. It ends with the last clone.
+    /// Watches the file in one task, so that open streams need no timers. The task exits when the last clone
+    /// is dropped.
     pub(crate) fn watch(file: Reloading<Tokens>) -> Self {
         let (sender, receiver) = watch::channel(file.get());
         tokio::spawn(async move {

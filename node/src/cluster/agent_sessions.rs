@@ -1,13 +1,12 @@
-//! Which agents are connected to this node now, how many came and went since somebody looked, and which of
-//! them are clones.
+//! Tracks the agents connected to this node and recent connects and disconnects, and detects clones.
 //!
-//! An agent has one control stream at a time. Two processes that are alive side by side with the same key run
-//! on hosts with a copied disk. The one that is connected keeps its identity, and the other one is told to
-//! generate a new key. It is not admitted until then, so it cannot overwrite what is known of the first host.
+//! An agent has one control stream at a time. Two live processes with the same key indicate a cloned disk.
+//! The connected one keeps its identity, and the other must generate a new key. It is rejected until then, so
+//! it cannot overwrite the first host's inventory.
 //!
-//! Clones of a running process, and those that connect in the same moment, are admitted and only recognized
-//! by their heartbeats. When such a clone has gone, the other one says Hello again, because the controller
-//! knows the host that did so last.
+//! Clones of a running process, and clones that connect simultaneously, are admitted and only detected by
+//! their heartbeats. When such a clone disconnects, the remaining agent sends Hello again, because the
+//! controller keeps the host from the most recent Hello.
 
 use std::{
     collections::HashMap,
@@ -112,7 +111,7 @@ pub(crate) enum Verdict {
 }
 
 impl Sessions {
-    /// Decides on a Hello, before it changes anything.
+    /// Decides whether to admit a Hello, before it takes effect.
     pub(crate) fn screen(&self, identity: &str, instance: u64, now: Instant) -> Verdict {
         let open = &mut *self.lock();
         let Some(session) = open.ids.get(identity).and_then(|id| open.agents.get_mut(id)) else {

@@ -1,15 +1,15 @@
-//! Membership of the cluster: each node tells all others about itself by gossip over UDP, and sees the others
-//! as a [`View`].
+//! Cluster membership: each node advertises its metadata by gossip over UDP, and sees the others as a
+//! [`View`].
 //!
-//! The view is only a hint. It may contain nodes that are gone, or miss some that are there, so nothing may
-//! rely on it for correctness. Without seeds, a node is alone and opens no socket.
+//! The view is only a hint. It may include dead nodes or miss live ones, so correctness must not depend on
+//! it. Without seeds, a node is standalone and opens no socket.
 //!
-//! Gossip has its own thread. On a shared one, an overloaded node would answer late. The others would take it
-//! for dead and take over its agents, in addition to their own.
+//! Gossip runs on a dedicated thread. Otherwise an overloaded node would respond late, and the others would
+//! declare it dead and take over its agents on top of their own.
 //!
-//! Reading order: `member` is what a node tells about itself, `known_members` turns the state of gossip into
-//! a view, `sessions` keeps gossip running, `authentication` verifies datagrams before the library gets them,
-//! and `gossip` is the only file that uses the library.
+//! Reading order: `member` is a node's advertised metadata, `known_members` turns gossip state into a view,
+//! `sessions` keeps gossip running, `authentication` verifies datagrams before the library gets them, and
+//! `gossip` is the only file that uses the library.
 //!
 //! Gossip is authenticated with the cluster secret, but not encrypted.
 

@@ -1,4 +1,4 @@
-//! This node's view of an agent, and resolving an operator's reference to an agent.
+//! Reports this node's view of an agent, and resolves an operator's reference to an agent ID.
 
 use std::collections::BTreeMap;
 

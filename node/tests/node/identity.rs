@@ -147,7 +147,7 @@ impl Agent {
         Ok(Self { client, welcome, control, _heartbeats: stop.drop_guard() })
     }
 
-    /// Retries while the node asks for that.
+    /// Retries as long as the node requests a retry.
     async fn connect_with_retries(node: &Node, hello: Hello) -> Result<Self, Status> {
         let mut result = Err(Status::aborted(""));
         until("a verdict", async || {
@@ -231,7 +231,7 @@ async fn a_clone_gets_a_new_id_and_the_original_keeps_its_own_across_reconnects_
     assert_reported(&node, &original, &clone).await;
     assert!(!original.control.is_finished(), "the original stays connected");
 
-    // A clone of the running process cannot be told from a reconnect at first.
+    // At first, a clone of the running process is indistinguishable from a reconnect.
     let twin = Agent::connect(&node, hello("web-3", 1, 1), "").await.unwrap();
     assert_eq!(twin.welcome.agent_id, original_id);
     for (agent, code) in [(twin, Code::AlreadyExists), (original, Code::Aborted)] {

@@ -229,7 +229,7 @@ async fn provider_is_assigned_to_lowest_connected_agent() {
         (vec![], vec!["aws/1".into(), SOURCE.into()], vec![])
     );
 
-    // An agent of another node comes before it.
+    // An agent on another node takes precedence over the first agent.
     let host = wire::Host { agent_id: 1, since: 1, sources: vec![SOURCE.to_owned()], ..Default::default() };
     let other = NodeId::new(2).unwrap();
     controller.merge_hosts(other, Some(vec![host.clone()])).await.unwrap();

@@ -37,7 +37,7 @@ const BYTES_MAX: u64 = 1 << 20;
 /// Maximum labels sent per container, and maximum label size.
 const LABELS_MAX: usize = 48;
 const LABEL_BYTES_MAX: usize = 512;
-/// Longest ID, name or image of a container. Any user can start a process that looks like a runtime.
+/// Maximum length of a container's ID, name or image, since any user can imitate a runtime.
 const NAME_BYTES_MAX: usize = 512;
 /// Maximum ancestors of a process that are inspected.
 const PARENTS_MAX: usize = 32;

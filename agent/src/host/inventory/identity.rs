@@ -26,12 +26,12 @@ impl Identity {
     }
 }
 
-/// The configured identity, else the machine id of systemd or D-Bus, else an id made from the host's name.
+/// The configured identity, else the systemd or D-Bus machine ID, else an ID derived from the hostname.
 ///
-/// Clones of a host have the same one, and nothing else on a host tells them apart for certain: the serial
-/// number of the board is copied or missing on some virtual machines and shared by containers; addresses,
-/// network cards and the boot id change. So nodes identify an agent by this ID together with a random key in
-/// its data directory, and tell it to generate a new key if that was copied, too (`Spool::replace_key`).
+/// Cloned hosts share this ID, and nothing else distinguishes them reliably: the board's serial number is
+/// copied or missing on some VMs and shared by containers, while addresses, NICs and the boot ID change.
+/// Nodes therefore identify an agent by this ID plus a random key in its data directory, and make it generate
+/// a new key if that was copied too (`Spool::replace_key`).
 pub fn machine_id(configured: &str) -> String {
     if !configured.is_empty() {
         return configured.to_owned();

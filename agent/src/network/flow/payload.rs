@@ -32,7 +32,7 @@ pub(super) struct SharedParseState {
     pub(super) detected: DetectedProtocols,
 }
 
-/// Detected protocols by server port, and those not yet collected.
+/// Detected protocols by server port, and the detections that have not been collected yet.
 #[derive(Default)]
 pub(super) struct DetectedProtocols {
     known: FxHashSet<(u16, L7Protocol)>,
@@ -65,7 +65,7 @@ impl PayloadReader {
         self.conversation.set_config(config);
     }
 
-    /// Whether exactly the payload before this sequence number has been read.
+    /// Whether this is the next expected sequence number.
     pub(super) fn is_next(&self, direction: Direction, seq: u32) -> bool {
         match direction {
             Direction::ToServer => self.client.is_next(seq),

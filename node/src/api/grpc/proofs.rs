@@ -1,13 +1,13 @@
 //! Agent identity: binds an agent to its key, and its numeric ID to that identity.
 //!
-//! A token or certificate only admits an agent. Who it is follows from its machine ID and a random key that
-//! it generated: `<machine ID>~<fingerprint>`. Every node computes the same identity without shared state,
-//! and everything behind this file knows the agent and its host by that string only. The same machine ID
-//! with another key is therefore another agent. Nodes do not store the key.
+//! A token or certificate only admits an agent. Its identity is derived from its machine ID and a random key
+//! that it generated: `<machine ID>~<fingerprint>`. Every node computes the same identity without shared
+//! state, and all downstream code identifies the agent and its host by that string alone. The same machine ID
+//! with a different key is therefore a different agent. Nodes do not store the key.
 //!
 //! The numeric ID is too short to be derived. The node that assigns it signs it together with the identity,
-//! so that other nodes can accept it before their dictionaries have it. A node without a cluster secret is
-//! alone and accepts no such proof.
+//! so that other nodes can accept it before it reaches their dictionaries. A node without a cluster secret is
+//! standalone and accepts no such proof.
 
 use metaflow_actors::controller::HelloRequest;
 use metaflow_wire::{AGENT_KEY_BYTES, FINGERPRINT_DIGITS, Hello, Welcome};
@@ -27,7 +27,7 @@ impl Proofs {
         Self(secret)
     }
 
-    /// Looks whether the id that an agent says it has was given to it. Call [`identify`] first.
+    /// Verifies that the ID an agent claims was assigned to it. Call [`identify`] first.
     pub(super) fn check(&self, mut hello: Hello) -> HelloRequest {
         let proof = std::mem::take(&mut hello.agent_id_proof);
         let signed = signed_message(hello.agent_id, &hello.machine_id);

@@ -27,7 +27,7 @@ const PEERS_MAX: usize = 4_096;
 /// Messages that are kept for retransmission. Enough to greet all seeds at once.
 const RECENT_MAX: usize = 128;
 
-/// Kinds of datagrams. A message that leaves no room for header and tag is split into a head and a tail.
+/// Datagram kinds. A message too large to fit with the header and tag is split into a head and a tail.
 const WHOLE: u8 = 0;
 const HEAD: u8 = 1;
 const TAIL: u8 = 2;
@@ -156,8 +156,8 @@ impl Authenticator {
         self.receivers.insert(address, id);
     }
 
-    /// Sends a challenged message again, once. The challenge names it by its sequence number, because a node
-    /// may answer from another address than the one it was reached at.
+    /// Retransmits a challenged message, once. The challenge identifies it by sequence number, because a node
+    /// may respond from a different address than it was contacted at.
     fn retransmit(&mut self, receiver: u64, challenged: &[u8]) -> Action {
         let position = self.recent.iter().position(|(sequence, ..)| sequence.to_be_bytes() == challenged);
         let Some((_, to, message)) = position.and_then(|at| self.recent.remove(at)) else {

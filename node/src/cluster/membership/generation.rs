@@ -1,8 +1,8 @@
 //! The generation of this node's gossip, and the number of recent crashes.
 //!
-//! The generation grows with each start of gossip, so that others can tell a new start from an old one. Both
-//! numbers are kept in the data folder, because a wall clock can be set back and a process forgets. The
-//! generation is at least the current time in seconds, so it also grows if the disk is new or restored.
+//! The generation increases each time gossip starts, so that peers can distinguish incarnations. Both numbers
+//! are persisted in the data directory, because they must survive restarts and clock resets. The generation
+//! is at least the current time in seconds, so it also increases if the disk is new or restored.
 
 use std::{
     fs::{self, File},
