@@ -1,31 +1,45 @@
 # shellcheck shell=bash
 # Long-running jobs: benchmarks, simulations, chaos tests and Go version tests. Sourced by ./dev.
 
-# Benchmarks are the examples named *_speed and *_comparison. They print figures that are comparable across
-# machines (ratios, CPU time), which are saved to bench/NAME.txt with the CPU model and commit. A source line
+# Micro-benchmarks are the divan targets in benches/. Benchmarks that start processes are the examples named
+# *_speed and *_comparison. The output is saved to bench/NAME.txt with the CPU model and commit. A source line
 # that starts with `// bench:` overrides the file name.
 verb_bench() {
-    verb_build
-    verb_engine
+    setup_rust
+    setup_rocksdb
     cd "$ROOT"
-    cargo build --release --locked --workspace --examples ||
-        fail "the build" "see the compiler output above"
     mkdir -p bench
-    local file name result part=${1:-}
+    local file name result run part=${1:-} has_examples=0
     shift || true
-    for file in */examples/*_{speed,comparison}.rs crates/*/examples/*_{speed,comparison}.rs; do
+    for file in {.,crates}/*/benches/*.rs {.,crates}/*/examples/*_{speed,comparison}.rs; do
         name=$(basename "$file" .rs)
         if [ ! -e "$file" ] || [[ "$name" != *"$part"* ]]; then continue; fi
+        if [[ "$file" = */benches/* ]]; then
+            run=(cargo bench --locked --workspace --quiet --bench "$name")
+            "${run[@]}" --no-run || fail "the build" "see the compiler output above"
+            run+=(--)
+        else
+            [ $has_examples = 1 ] || build_examples
+            has_examples=1
+            run=("$CARGO_TARGET_DIR/release/examples/$name")
+        fi
         say "$name"
         if [ "$name" = traces_comparison ]; then setup_packages "${TRACES_PACKAGES[@]}"; fi
         result=$(sed -n 's|^// bench: ||p' "$file")
         {
             printf '%s, commit %s\n\n' "$(describe_processor)" \
                 "$(git rev-parse --short HEAD 2>/dev/null || echo unknown)"
-            "$CARGO_TARGET_DIR/release/examples/$name" "$@"
+            "${run[@]}" "$@"
         } | tee "bench/${result:-$name.txt}" || fail "$name" "see the output above"
     done
     say "results are in bench/"
+}
+
+# Builds the examples and the programs that they start.
+build_examples() {
+    verb_build
+    verb_engine
+    cargo build --release --locked --workspace --examples || fail "the build" "see the compiler output above"
 }
 
 # Simulates a cluster with seeded faults. The tests run 500 seeds; run 10,000 before merging a change to

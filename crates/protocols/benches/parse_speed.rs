@@ -1,22 +1,18 @@
-//! Benchmark: nanoseconds per request and response for each protocol. It measures
+//! Benchmark: requests per second for each protocol, through the parser alone and with request/response
+//! pairing as in the agent. The goal for the HTTP/1 parser alone is 2 million (500 ns per request).
 //!
-//! * the parser alone, which has a target time;
-//! * the parser plus request/response pairing, as in the agent.
-//!
-//! Pass a protocol name to measure only that one. The traffic is generated here, so that only the parsers are
-//! measured. The best of several rounds is reported, because other programs can disturb a round.
+//! The traffic is generated here, so that only the parsers are measured.
+#![expect(clippy::unwrap_used, reason = "a benchmark fails by panicking")]
 
-use std::io::Write;
+use std::fmt;
 use std::sync::Arc;
-use std::time::Instant;
 
+use divan::Bencher;
 use metaflow_protocols::{Config, ConnectionParser, Direction, ParserOnly, Segment, Transport};
 use metaflow_schema::enums::L7Protocol;
 
-const ROUNDS: usize = 500;
+/// Requests per connection.
 const REQUESTS: u32 = 500;
-/// Target for the HTTP/1 parser alone, in nanoseconds per request.
-const TARGET_NS: u128 = 500;
 
 const HTTP_REQUEST: &[u8] =
     b"GET /api/v1/users/42/orders?page=2&size=50 HTTP/1.1\r\nHost: shop.example.com\r\n\
@@ -63,6 +59,12 @@ struct Case {
     response: Vec<u8>,
 }
 
+impl fmt::Display for Case {
+    fn fmt(&self, formatter: &mut fmt::Formatter<'_>) -> fmt::Result {
+        formatter.write_str(self.name)
+    }
+}
+
 fn cases() -> [Case; 7] {
     let case = |name, protocol, port, request: &[u8], response: &[u8]| {
         let transport = if port == 53 { Transport::Udp } else { Transport::Tcp };
@@ -87,62 +89,58 @@ fn mysql(first: u8, bodies: &[&[u8]]) -> Vec<u8> {
     (first..).zip(bodies).flat_map(packet).collect()
 }
 
-fn main() -> std::io::Result<()> {
+fn main() {
+    divan::main();
+}
+
+/// From bytes to messages.
+#[divan::bench(args = cases(), sample_count = 500)]
+fn parser_alone(bencher: Bencher, case: &Case) {
     let config = Arc::new(Config::default());
-    let mut out = std::io::stdout().lock();
-    let wanted = std::env::args().nth(1);
-    writeln!(out, "ns per request   parser alone   with pairing")?;
-    for case in cases().iter().filter(|case| wanted.as_deref().is_none_or(|name| name == case.name)) {
-        let alone = best(|| parse(case, &config));
-        let paired = best(|| pair(case, &config));
-        writeln!(out, "{:<12}   {alone:>12}   {paired:>12}", case.name)?;
-    }
-    writeln!(out, "target: HTTP/1 {TARGET_NS}, parser alone")
-}
-
-fn best(round: impl Fn() -> u128) -> u128 {
-    (0..ROUNDS).map(|_| round()).min().unwrap_or_default()
-}
-
-/// Nanoseconds per request from bytes to messages.
-fn parse(case: &Case, config: &Arc<Config>) -> u128 {
-    let Some(mut parser) = ParserOnly::new(case.protocol, case.transport, case.port, config) else {
-        return 0;
-    };
-    let mut messages = 0;
-    let nanoseconds = round(case, |segment| messages += parser.segment(segment));
-    assert!(messages >= 2 * REQUESTS as usize, "{}", case.name);
-    nanoseconds
-}
-
-/// Nanoseconds per request from bytes to sessions.
-fn pair(case: &Case, config: &Arc<Config>) -> u128 {
-    let mut conversation = ConnectionParser::new(case.transport, case.port, config);
-    // Drain sessions as they are produced, as the flow table does.
-    let mut sessions = Vec::with_capacity(4);
-    let mut paired = 0;
-    let nanoseconds = round(case, |segment| {
-        conversation.segment(segment, &mut sessions);
-        paired += sessions.iter().filter(|session| session.response_duration == Some(5)).count();
-        sessions.clear();
+    let parser = || ParserOnly::new(case.protocol, case.transport, case.port, &config).unwrap();
+    bencher.counter(REQUESTS).with_inputs(parser).bench_local_refs(|parser| {
+        let mut messages = 0;
+        exchange(case, |segment| messages += parser.segment(segment));
+        assert!(messages >= 2 * REQUESTS as usize, "{case}");
     });
-    assert_eq!(paired, REQUESTS as usize, "{}", case.name);
-    nanoseconds
 }
 
-/// Nanoseconds that `take` spends on one request and its response.
-fn round(case: &Case, mut take: impl FnMut(&Segment<'_>)) -> u128 {
-    let segment = |timestamp, direction, payload: &[u8], tcp_seq, take: &mut dyn FnMut(&Segment<'_>)| {
-        let payload_length = payload.len() as u32;
-        take(&Segment { timestamp, direction, tcp_seq, payload, payload_length, gap: false, is_turn: false });
-    };
-    let start = Instant::now();
+/// From bytes to request records.
+#[divan::bench(args = cases(), sample_count = 500)]
+fn with_pairing(bencher: Bencher, case: &Case) {
+    let config = Arc::new(Config::default());
+    let parser = || ConnectionParser::new(case.transport, case.port, &config);
+    let mut records = Vec::with_capacity(4);
+    bencher.counter(REQUESTS).with_inputs(parser).bench_local_refs(|parser| {
+        let mut paired = 0;
+        exchange(case, |segment| {
+            parser.segment(segment, &mut records);
+            paired += records.iter().filter(|record| record.response_duration == Some(5)).count();
+            // Drain records as they are produced, as the flow table does.
+            records.clear();
+        });
+        assert_eq!(paired, REQUESTS as usize, "{case}");
+    });
+}
+
+/// Passes the requests and responses of one connection to `take`.
+fn exchange(case: &Case, mut take: impl FnMut(&Segment<'_>)) {
     for request in 0..REQUESTS {
+        let mut segment = |timestamp, direction, payload: &[u8]| {
+            let payload_length = payload.len() as u32;
+            let tcp_seq = request * payload_length;
+            take(&Segment {
+                timestamp,
+                direction,
+                tcp_seq,
+                payload,
+                payload_length,
+                gap: false,
+                is_turn: false,
+            });
+        };
         let time = u64::from(request) * 10;
-        let (request_seq, response_seq) =
-            (request * case.request.len() as u32, request * case.response.len() as u32);
-        segment(time, Direction::ToServer, &case.request, request_seq, &mut take);
-        segment(time + 5, Direction::ToClient, &case.response, response_seq, &mut take);
+        segment(time, Direction::ToServer, &case.request);
+        segment(time + 5, Direction::ToClient, &case.response);
     }
-    start.elapsed().as_nanos() / u128::from(REQUESTS)
 }

@@ -1,18 +1,14 @@
-//! Measures a node's CPU cost per row, from the wire format to the bytes sent to ClickHouse.
-//!
-//! ```text
-//! cargo run --release --example label_speed
-//! ```
+//! Benchmark: a node's rows per second on one core, from the wire format to the bytes sent to ClickHouse. The
+//! goal for `wire_to_native` is 300,000.
 //!
 //! Batches of `flow_log.l7_flow_log` with every wire column filled are decompressed and decoded, labeled
-//! using a real dictionary and the inventory of a host with 1,000 processes, and encoded as Native. They are
-//! labeled a second time with cloud and registry resources for the same addresses. Single-threaded and
-//! measured in CPU time, so other load on the machine does not matter.
-#![expect(clippy::print_stdout, reason = "prints its result")]
+//! using a real dictionary and the inventory of a host with 1,000 processes, and encoded as Native. Each
+//! benchmark includes the steps before it.
+#![expect(clippy::unwrap_used, reason = "a benchmark fails by panicking")]
 
-use std::{collections::HashMap, hint::black_box, sync::Arc};
+use std::{collections::HashMap, sync::Arc};
 
-use anyhow::Context;
+use divan::Bencher;
 use metaflow_actors::labeler::{
     AgentView, HostTags, Input, ListenSocket, ProcessTags, ResourceTags, Snapshot, Subnet,
 };
@@ -27,76 +23,71 @@ use prost::Message;
 /// Rows per batch, the size at which an agent cuts batches.
 const ROWS: u32 = 8_192;
 const AGENT_ID: u32 = 1 << 22 | 1;
-/// CPU time per measurement, long enough that clock resolution does not matter.
-const MEASURE_NS: u64 = 2_000_000_000;
-/// Throughput target for the node, in rows per second per core.
-const TARGET_ROWS_PER_SEC: u64 = 300_000;
 
-fn main() -> anyhow::Result<()> {
-    let folder = tempfile::tempdir()?;
-    let config = dictionary::Config::new(NodeId::new(1).context("1 is a valid node ID")?);
-    let dictionary = Dictionary::open(Disk::open(folder.path())?, config, &HashMap::new())?;
-    // The first ID of a kind on node 1 is [`AGENT_ID`].
-    dictionary.id(Kind::Agent, "agent")?;
-    let snapshot = host(&dictionary)?;
-    let batch = wire::encode_batch(AGENT_ID, 1, &L7_FLOW_LOG, ROWS, &columns());
-    let payload = batch.payload.len();
-    let message = batch.encode_to_vec();
-    let input = |snapshot| Input { snapshot, names: &dictionary, id: BatchId { agent_id: AGENT_ID, seq: 1 } };
-    let in_cloud = cloud(&dictionary, &snapshot)?;
-
-    let open = || -> anyhow::Result<Columns> {
-        let batch = wire::Batch::decode(message.as_slice())?;
-        Ok(wire::decode_batch(&batch, &L7_FLOW_LOG)?)
-    };
-    let label = |snapshot| -> anyhow::Result<Rows> {
-        Ok(input(snapshot).label_columns(&L7_FLOW_LOG, ROWS as usize, open()?)?)
-    };
-    let encode = || -> anyhow::Result<Vec<u8>> { Ok(label(&snapshot)?.encode_native()) };
-    let native = encode()?.len();
-    println!(
-        "{} columns, {} bytes per row on the wire, {} bytes per row as Native",
-        L7_FLOW_LOG.columns().len(),
-        payload / ROWS as usize,
-        native / ROWS as usize
-    );
-    let decoded = measure(|| open().map(|columns| drop(black_box(columns))))?;
-    let labeled = measure(|| label(&snapshot).map(|rows| drop(black_box(rows))))?;
-    let with_sources = measure(|| label(&in_cloud).map(|rows| drop(black_box(rows))))?;
-    let encoded = measure(|| encode().map(|bytes| drop(black_box(bytes))))?;
-    println!("decompress and decode  {decoded:>6} ns per row");
-    println!("label                  {:>6} ns per row", labeled.saturating_sub(decoded));
-    println!("label, with discovery  {:>6} ns per row", with_sources.saturating_sub(decoded));
-    println!("encode                 {:>6} ns per row", encoded.saturating_sub(labeled));
-    let rate = 1_000_000_000 / encoded.max(1);
-    println!(
-        "wire to Native         {encoded:>6} ns per row: {rate} rows/s per core, target {TARGET_ROWS_PER_SEC}"
-    );
-    Ok(())
+fn main() {
+    divan::main();
 }
 
-/// Returns CPU nanoseconds per row.
-fn measure(mut batch: impl FnMut() -> anyhow::Result<()>) -> anyhow::Result<u64> {
-    batch()?;
-    let start = cpu_ns()?;
-    let mut rows = 0;
-    loop {
-        batch()?;
-        rows += u64::from(ROWS);
-        let spent = cpu_ns()? - start;
-        if spent >= MEASURE_NS {
-            return Ok(spent / rows);
-        }
+#[divan::bench(min_time = 2)]
+fn decode(bencher: Bencher) {
+    measure(bencher, &Workload::new(), Workload::decode);
+}
+
+#[divan::bench(min_time = 2)]
+fn label(bencher: Bencher) {
+    measure(bencher, &Workload::new(), Workload::label);
+}
+
+/// Labels with cloud and registry resources for the same addresses.
+#[divan::bench(min_time = 2)]
+fn label_with_discovery(bencher: Bencher) {
+    let mut workload = Workload::new();
+    workload.snapshot = cloud(&workload.dictionary, &workload.snapshot).unwrap();
+    measure(bencher, &workload, Workload::label);
+}
+
+#[divan::bench(min_time = 2)]
+fn wire_to_native(bencher: Bencher) {
+    measure(bencher, &Workload::new(), |workload| workload.label().encode_native());
+}
+
+fn measure<T>(bencher: Bencher, workload: &Workload, step: impl Fn(&Workload) -> T) {
+    // The first batch fills the dictionary.
+    step(workload);
+    // Freeing the result is part of the cost.
+    bencher.counter(ROWS).bench_local(|| drop(divan::black_box(step(workload))));
+}
+
+struct Workload {
+    dictionary: Dictionary,
+    snapshot: Snapshot,
+    /// An encoded batch.
+    message: Vec<u8>,
+    _directory: tempfile::TempDir,
+}
+
+impl Workload {
+    fn new() -> Self {
+        let directory = tempfile::tempdir().unwrap();
+        let config = dictionary::Config::new(NodeId::new(1).unwrap());
+        let dictionary =
+            Dictionary::open(Disk::open(directory.path()).unwrap(), config, &HashMap::new()).unwrap();
+        // The first ID of a kind on node 1 is [`AGENT_ID`].
+        dictionary.id(Kind::Agent, "agent").unwrap();
+        let snapshot = host(&dictionary).unwrap();
+        let message = wire::encode_batch(AGENT_ID, 1, &L7_FLOW_LOG, ROWS, &columns()).encode_to_vec();
+        Self { dictionary, snapshot, message, _directory: directory }
     }
-}
 
-/// CPU time of this thread.
-fn cpu_ns() -> anyhow::Result<u64> {
-    let text = std::fs::read_to_string("/proc/thread-self/schedstat").context("failed to read CPU time")?;
-    text.split(' ')
-        .next()
-        .and_then(|first| first.parse().ok())
-        .context("no CPU time in /proc/thread-self/schedstat")
+    fn decode(&self) -> Columns {
+        wire::decode_batch(&wire::Batch::decode(self.message.as_slice()).unwrap(), &L7_FLOW_LOG).unwrap()
+    }
+
+    fn label(&self) -> Rows {
+        let id = BatchId { agent_id: AGENT_ID, seq: 1 };
+        let input = Input { snapshot: &self.snapshot, names: &self.dictionary, id };
+        input.label_columns(&L7_FLOW_LOG, ROWS as usize, self.decode()).unwrap()
+    }
 }
 
 /// A host with 1,000 processes, 50 of which are listening.

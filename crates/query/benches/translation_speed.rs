@@ -1,10 +1,10 @@
 //! Benchmarks query compilation. Statements are compiled round-robin many times, so CPU caches are warm as on
 //! a busy node.
 //!
-//! `cargo run --release -p metaflow-query --example translation_speed [file of statements]`
+//! `METAFLOW_BENCH_STATEMENTS` may name a file with other statements, one per line.
+#![expect(clippy::unwrap_used, reason = "a benchmark fails by panicking")]
 
-use std::{hint::black_box, time::Instant};
-
+use divan::Bencher;
 use metaflow_query::{Request, compile};
 
 /// Typical dashboard and ad hoc queries.
@@ -23,38 +23,22 @@ select TopK(ip_0, pod_0, 10), Uniq(pod) from l4_flow_log where ip_0 = '10.0.0.0/
 SHOW TAG host VALUES FROM network WHERE host LIKE 'web*' LIMIT 20
 SHOW TAGS FROM l7_flow_log
 ";
-const ROUNDS: usize = 2_000;
 
-fn main() -> std::io::Result<()> {
-    let text = match std::env::args().nth(1) {
-        Some(path) => std::fs::read_to_string(path)?,
+fn main() {
+    divan::main();
+}
+
+/// Each sample is one statement, so the median is that of all statements.
+#[divan::bench(sample_count = 14_000, sample_size = 1)]
+fn translate(bencher: Bencher) {
+    let text = match std::env::var_os("METAFLOW_BENCH_STATEMENTS") {
+        Some(path) => std::fs::read_to_string(path).unwrap(),
         None => STATEMENTS.to_owned(),
     };
-    let statements: Vec<&str> = text.lines().filter(|line| !line.trim().is_empty()).collect();
     let request = Request { database: None, now_seconds: 1_700_000_000, timezone: None };
-    let mut micros = Vec::with_capacity(statements.len() * ROUNDS);
-    let mut refused = 0;
-    for statement in statements.iter().cycle().take(statements.len() * ROUNDS) {
-        let start = Instant::now();
-        let result = black_box(compile(black_box(statement), &request));
-        let took = start.elapsed().as_secs_f64() * 1e6;
-        if result.is_ok() {
-            micros.push(took);
-        } else {
-            refused += 1;
-        }
-    }
-    micros.sort_by(f64::total_cmp);
-    let quantile = |level: f64| micros.get((micros.len() as f64 * level) as usize).copied().unwrap_or(0.0);
-    let line = format!(
-        "translation: p50 {:.1} us, p99 {:.1} us, max {:.1} us ({} statements, {} translations, {} \
-         refused)\n",
-        quantile(0.5),
-        quantile(0.99),
-        micros.last().copied().unwrap_or(0.0),
-        statements.len(),
-        micros.len(),
-        refused / ROUNDS,
-    );
-    std::io::Write::write_all(&mut std::io::stdout(), line.as_bytes())
+    let mut statements = text.lines().filter(|line| !line.trim().is_empty()).cycle();
+    bencher
+        .counter(1_u32)
+        .with_inputs(|| statements.next().unwrap())
+        .bench_local_values(|statement| compile(statement, &request).unwrap());
 }
