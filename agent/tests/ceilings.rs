@@ -1,5 +1,4 @@
-//! Checks that the whole agent stays within its resource limits under real loopback traffic. Needs
-//! CAP_NET_RAW.
+//! Checks that the whole agent stays within its resource limits under real loopback traffic. Needs root.
 #![expect(clippy::unwrap_used, reason = "a test fails by panicking")]
 
 use std::fs::{self, File};
@@ -10,9 +9,6 @@ use std::process::{Child, Command, Stdio};
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::thread::park_timeout;
 use std::time::{Duration, Instant};
-
-use metaflow_agent::ebpf::loader::Loopback;
-use metaflow_agent::network::capture::{Error, LiveConfig, LiveSource};
 
 /// CPU limit in percent of one CPU. An idle agent uses less than 1 %.
 const CPU_LIMIT_PERCENT: u32 = 4;
@@ -93,10 +89,7 @@ fn ask(stop: &AtomicBool) {
 
 #[test]
 fn agent_keeps_its_cpu_limit_under_ebpf_load_as_root() {
-    if !rustix::process::geteuid().is_root() {
-        eprintln!("skipped: not root");
-        return;
-    }
+    assert!(rustix::process::geteuid().is_root(), "this test needs root");
     let folder = tempfile::tempdir().unwrap();
     let log = folder.path().join("log");
     // This interface does not exist, so no packets are captured.
@@ -104,14 +97,8 @@ fn agent_keeps_its_cpu_limit_under_ebpf_load_as_root() {
 }
 
 #[test]
-fn agent_sheds_load_until_below_its_cpu_limit() {
-    let config = LiveConfig { interfaces: vec!["lo".to_owned()], ..LiveConfig::default() };
-    if let Err(Error::Socket { source, .. }) = LiveSource::open::<Loopback>(config)
-        && source.kind() == std::io::ErrorKind::PermissionDenied
-    {
-        eprintln!("skipped: no CAP_NET_RAW");
-        return;
-    }
+fn agent_sheds_load_until_below_its_cpu_limit_as_root() {
+    assert!(rustix::process::geteuid().is_root(), "this test needs root");
     let folder = tempfile::tempdir().unwrap();
     let log = folder.path().join("log");
     assert_sheds_load(&Agent::start(folder.path(), &log, "lo", "off"), &log, udp_load);

@@ -201,13 +201,7 @@ impl Drop for MemoryCgroup {
 
 #[test]
 fn oom_kill_is_reported_as_root() {
-    let cgroup = match MemoryCgroup::new() {
-        Ok(cgroup) => cgroup,
-        Err(problem) => {
-            eprintln!("no cgroup of memory can be made here, so this is not tried: {problem}");
-            return;
-        }
-    };
+    let cgroup = MemoryCgroup::new().expect("this test needs a writable memory cgroup");
     let mut witness = EventCollector::start(&LIFECYCLE_EVENTS);
     let eat = format!(
         "echo $$ > {}/cgroup.procs; exec /usr/bin/python3 -c 'held = bytearray(1 << 28)'",

@@ -1,4 +1,4 @@
-//! Tests of packet capture on the loopback interface, with real connections. They need CAP_NET_RAW.
+//! Tests of packet capture on the loopback interface, with real connections. They need root.
 #![expect(clippy::unwrap_used, reason = "a test fails by panicking")]
 
 use std::io::{Read, Write};
@@ -7,7 +7,7 @@ use std::process::Command;
 use std::time::{Duration, Instant};
 
 use metaflow_agent::ebpf::loader::Loopback;
-use metaflow_agent::network::capture::{Error, LiveConfig, LiveSource, Source};
+use metaflow_agent::network::capture::{LiveConfig, LiveSource, Source};
 use metaflow_agent::network::flow::{Config, FlowTable, Output};
 use metaflow_agent::network::packet::{Frame, decode};
 use metaflow_schema::enums::CloseType;
@@ -17,16 +17,9 @@ const RESPONSE: &[u8] = b"HTTP/1.1 204 No Content\r\n\r\n";
 /// Loopback capture with and without eBPF. On kernels without support for it, both use a packet socket.
 const EBPF_MODES: [bool; 2] = [true, false];
 
-/// Opens a capture source, or returns `None` without the required privileges.
-fn open(test: &str, config: LiveConfig) -> Option<LiveSource> {
-    match LiveSource::open::<Loopback>(config) {
-        Ok(source) => Some(source),
-        Err(Error::Socket { source, .. }) if source.kind() == std::io::ErrorKind::PermissionDenied => {
-            eprintln!("skipped {test}: no CAP_NET_RAW");
-            None
-        }
-        Err(error) => panic!("{error:?}"),
-    }
+fn open(config: LiveConfig) -> LiveSource {
+    assert!(rustix::process::geteuid().is_root(), "this test needs root");
+    LiveSource::open::<Loopback>(config).unwrap()
 }
 
 /// Sends one request and response over a new connection. Returns the server's port.
@@ -87,24 +80,24 @@ fn check_one_exchange(source: &mut LiveSource) {
 }
 
 #[test]
-fn a_connection_on_loopback_is_seen_once() {
+fn a_connection_on_loopback_is_seen_once_as_root() {
     for ebpf in EBPF_MODES {
         let interfaces = vec!["lo".to_owned(), "absent0".to_owned()];
         let config = LiveConfig { interfaces, ebpf, ..LiveConfig::default() };
-        let Some(mut source) = open("a_connection_on_loopback_is_seen_once", config) else { return };
+        let mut source = open(config);
         assert_eq!(source.interfaces().collect::<Vec<_>>(), ["lo"]);
         check_one_exchange(&mut source);
     }
 }
 
 #[test]
-fn all_interfaces_include_loopback() {
-    let Some(mut source) = open("all_interfaces_include_loopback", LiveConfig::default()) else { return };
+fn all_interfaces_include_loopback_as_root() {
+    let mut source = open(LiveConfig::default());
     check_one_exchange(&mut source);
 }
 
 #[test]
-fn excluded_ports_stay_in_the_kernel() {
+fn excluded_ports_stay_in_the_kernel_as_root() {
     EBPF_MODES.into_iter().for_each(check_excluded_ports);
 }
 
@@ -112,7 +105,7 @@ fn check_excluded_ports(ebpf: bool) {
     let [own, other] = [0, 0].map(|_| TcpListener::bind("127.0.0.1:0").unwrap());
     let excluded = own.local_addr().unwrap().port();
     let config = LiveConfig { excluded_ports: vec![9, excluded], ebpf, ..LiveConfig::default() };
-    let Some(mut source) = open("excluded_ports_stay_in_the_kernel", config) else { return };
+    let mut source = open(config);
     exchange(&own);
     // The same port on IPv6, if the host has it.
     if let Ok(own) = TcpListener::bind(("::1", excluded)) {
@@ -125,13 +118,13 @@ fn check_excluded_ports(ebpf: bool) {
 }
 
 #[test]
-fn nothing_is_captured_while_paused() {
+fn nothing_is_captured_while_paused_as_root() {
     EBPF_MODES.into_iter().for_each(check_pause);
 }
 
 fn check_pause(ebpf: bool) {
     let config = LiveConfig { interfaces: vec!["lo".to_owned()], ebpf, ..LiveConfig::default() };
-    let Some(mut source) = open("nothing_is_captured_while_paused", config) else { return };
+    let mut source = open(config);
     let [unseen, seen] = [0, 0].map(|_| TcpListener::bind("127.0.0.1:0").unwrap());
     source.pause().unwrap();
     let port = exchange(&unseen);
@@ -143,13 +136,11 @@ fn check_pause(ebpf: bool) {
 /// Once a port is recognized as a web server, its requests are captured in full, but only the start of its
 /// responses.
 #[test]
-fn long_requests_to_known_servers_are_captured_whole() {
+fn long_requests_to_known_servers_are_captured_whole_as_root() {
     const LENGTH: usize = 10_000;
     for ebpf in EBPF_MODES {
         let config = LiveConfig { interfaces: vec!["lo".to_owned()], ebpf, ..LiveConfig::default() };
-        let Some(mut source) = open("long_requests_to_known_servers_are_captured_whole", config) else {
-            return;
-        };
+        let mut source = open(config);
         let listener = TcpListener::bind("127.0.0.1:0").unwrap();
         let port = exchange(&listener);
         let mut table = FlowTable::new(Config::default());
@@ -182,7 +173,7 @@ fn long_requests_to_known_servers_are_captured_whole() {
 
 /// Sends more large packets in 50 ms than the kernel can buffer, so the agent must be woken in time.
 #[test]
-fn burst_on_loopback_is_captured_without_loss() {
+fn burst_on_loopback_is_captured_without_loss_as_root() {
     const BYTES: usize = 256 << 20;
     for ebpf in EBPF_MODES {
         let config = LiveConfig {
@@ -191,7 +182,7 @@ fn burst_on_loopback_is_captured_without_loss() {
             ring_bytes: 2 << 20,
             ..LiveConfig::default()
         };
-        let Some(mut source) = open("burst_on_loopback_is_captured_without_loss", config) else { return };
+        let mut source = open(config);
         let listener = TcpListener::bind("127.0.0.1:0").unwrap();
         let port = listener.local_addr().unwrap().port();
         let sender = std::thread::spawn(move || {
@@ -225,10 +216,9 @@ fn in_a_namespace(test: &str) -> bool {
     if std::env::var_os(CHILD_ENV).is_some() {
         return true;
     }
-    if !run("unshare", &["--net", "ip", "link", "add", "mf0", "type", "veth", "peer", "name", "mf1"]) {
-        eprintln!("skipped {test}: no right to make a network namespace, or no `ip`");
-        return false;
-    }
+    let has_veth =
+        run("unshare", &["--net", "ip", "link", "add", "mf0", "type", "veth", "peer", "name", "mf1"]);
+    assert!(has_veth, "this test needs root, network namespaces, veth devices and iproute2");
     let program = std::env::current_exe().unwrap();
     assert!(run("unshare", &["--net", program.to_str().unwrap(), "--exact", test, "--nocapture"]));
     false
@@ -258,14 +248,14 @@ fn wait_for(source: &mut LiveSource, names: &[&str]) {
 }
 
 #[test]
-fn named_interfaces_may_come_and_go() {
-    const TEST: &str = "named_interfaces_may_come_and_go";
+fn named_interfaces_may_come_and_go_as_root() {
+    const TEST: &str = "named_interfaces_may_come_and_go_as_root";
     if !in_a_namespace(TEST) {
         return;
     }
     ip("link set lo up");
     let interfaces = vec!["lo".to_owned(), "mf0".to_owned()];
-    let mut source = open(TEST, LiveConfig { interfaces, ..LiveConfig::default() }).unwrap();
+    let mut source = open(LiveConfig { interfaces, ..LiveConfig::default() });
     for _ in 0..2 {
         wait_for(&mut source, &["lo"]);
         ip("link add mf0 type veth peer name mf1");
@@ -279,12 +269,12 @@ fn named_interfaces_may_come_and_go() {
 }
 
 #[test]
-fn many_interfaces_have_one_ring_together() {
-    const TEST: &str = "many_interfaces_have_one_ring_together";
+fn many_interfaces_have_one_ring_together_as_root() {
+    const TEST: &str = "many_interfaces_have_one_ring_together_as_root";
     if !in_a_namespace(TEST) {
         return;
     }
-    let mut source = open(TEST, LiveConfig::default()).unwrap();
+    let mut source = open(LiveConfig::default());
     ip("link set lo up");
     wait_for(&mut source, &["lo"]);
     check_one_exchange(&mut source);

@@ -126,10 +126,7 @@ fn column(chunks: &[aggregate::Chunk], table: &str, name: &str) -> Vec<u64> {
 #[test]
 fn a_request_to_a_virtual_address_counts_once_at_its_real_server_as_root() {
     const TEST: &str = "a_request_to_a_virtual_address_counts_once_at_its_real_server_as_root";
-    if !rustix::process::geteuid().is_root() {
-        eprintln!("skipped {TEST}: not root");
-        return;
-    }
+    assert!(rustix::process::geteuid().is_root(), "this test needs root");
     if std::env::var_os(CHILD_ENV).is_none() {
         let program = std::env::current_exe().unwrap();
         let mut again = Command::new("unshare");

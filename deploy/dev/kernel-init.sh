@@ -63,8 +63,10 @@ if python3 -c '
 import sys
 sys.exit(b"\0btf_trace_sock_send_length\0" not in open("/sys/kernel/btf/vmlinux", "rb").read())'; then
     STEP="socket tracepoints"
+    SKIP=
 else
     STEP="system call exit"
+    SKIP="--skip socket_layer --skip sampled::"
     step="eBPF, socket tracepoints (sock_send_length, sock_recv_length)"
     check "the unavailable capture method is reported with a reason" \
         has "$step: no (this kernel has no tracepoint sock_send_length)" /tmp/capabilities
@@ -139,9 +141,10 @@ import json, sys
 sys.exit(json.load(open("/tmp/three.out"))["sessions"] < 60)'
 
 echo "--- tests"
+[ -z "$SKIP" ] || echo "skipped: the tests that need socket tracepoints"
 export METAFLOW_TEST_PROGRAMS=/usr/bin
-# shellcheck disable=SC2046 # one filter per word
-ebpf-capture --test-threads=1 $(cat /etc/tests)
+# shellcheck disable=SC2046,SC2086 # one argument per word
+ebpf-capture --test-threads=1 $SKIP $(cat /etc/tests)
 check "request capture tests" test $? = 0
 host-events --test-threads=1
 check "profiling, file I/O and process tests" test $? = 0

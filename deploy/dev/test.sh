@@ -50,8 +50,15 @@ run_step_if_changed() {
     fi
 }
 
-# Excludes tests that cannot run here. Tests that replay third-party captures, which are not in the
-# repository, have `corpus` in their name or file name. Tests that require root have `as_root`.
+# Whether tests can create a cgroup (v1 or v2) with a memory limit.
+has_memory_cgroup() {
+    [ -w /sys/fs/cgroup/memory ] ||
+        { [ -w /sys/fs/cgroup ] && grep -qsw memory /sys/fs/cgroup/cgroup.subtree_control; }
+}
+
+# Excludes the tests whose prerequisites are missing here, which would otherwise fail; nextest reports them as
+# skipped. Tests that replay third-party captures, which are not in the repository, have `corpus` in their
+# name or file name. Tests that require root have `as_root`.
 test_filter() {
     local filter='all()'
     if [ ! -d "$METAFLOW_CORPUS" ]; then
@@ -62,18 +69,26 @@ test_filter() {
         say "not root: skipping the 'as_root' tests" >&2
         filter="($filter) and not test(as_root)"
     fi
+    if ! grep -qs btf_trace_sock_send_length /sys/kernel/btf/vmlinux; then
+        say "no socket tracepoints in this kernel: skipping the 'sampled' and 'socket_layer' tests" >&2
+        filter="($filter) and not (binary(ebpf_capture) & (test(/^sampled::/) | test(socket_layer)))"
+    fi
+    if ! has_memory_cgroup; then
+        say "no writable memory cgroup: skipping the 'oom_kill' test" >&2
+        filter="($filter) and not (binary(host_events) & test(oom_kill))"
+    fi
     echo "$filter"
 }
 
 # run_tests PROFILE: runs a profile from .config/nextest.toml.
 run_tests() {
-    # Fix the property test seed so that only a code change can cause a failure. Override it for different
-    # inputs; plain cargo uses a random seed.
-    export PROPTEST_RNG_SEED=${PROPTEST_RNG_SEED:-1}
+    export PROPTEST_RNG_SEED=${PROPTEST_RNG_SEED:-$SRANDOM}
+    local repeat="PROPTEST_RNG_SEED=$PROPTEST_RNG_SEED"
+    say "property tests use seed $PROPTEST_RNG_SEED; to repeat their inputs, set $repeat"
     export METAFLOW_CORPUS=${METAFLOW_CORPUS:-$ROOT/../shared/corpus}
     if [ "$1" = all ]; then export METAFLOW_TEST_ALL=1; fi
     cargo nextest run --locked --workspace --profile "$1" -E "$(test_filter)" ||
-        fail "tests" "see the failures above; to run one: cargo nextest run NAME"
+        fail "tests" "see the failures above; to run one: $repeat cargo nextest run NAME"
 }
 
 setup_tests() {

@@ -17,7 +17,7 @@ use metaflow_schema::enums::{CloseType, L7Type, ObservationPoint, ResponseStatus
 use socket2::{Domain, Socket, Type};
 
 use super::in_a_namespace;
-use super::watch::{TestProcess, Watch, has_socket_tracepoints};
+use super::watch::{TestProcess, Watch, require_socket_tracepoints};
 
 /// An HTTP server, and a client in a separate process that sends as many requests as stdin specifies. Every
 /// fifth path does not exist, every eighth request fails, and every seventh response is preceded by "100
@@ -221,9 +221,7 @@ fn check(script: &str, is_server_seen: bool) -> Vec<ProcessRequest> {
 /// Error counts may be off by the fraction `error`. Returns the calls.
 #[track_caller]
 fn check_each(script: &str, is_server_seen: bool, sent: [u32; 2], error: f64) -> Vec<ProcessRequest> {
-    if !has_socket_tracepoints() {
-        return Vec::new();
-    }
+    require_socket_tracepoints();
     let (mut watch, mut program, port) = serve(script, is_server_seen);
     let points = [ObservationPoint::ClientProcess, ObservationPoint::ServerProcess];
     let points = &points[..1 + usize::from(is_server_seen)];
@@ -364,9 +362,7 @@ fn packets_of_busy_servers_within_the_host_are_counted_in_the_kernel_as_root() {
 }
 
 fn check_packets(script: &str, ebpf: bool) {
-    if !has_socket_tracepoints() {
-        return;
-    }
+    require_socket_tracepoints();
     let source = LiveSource::open::<Loopback>(LiveConfig { ebpf, ..LiveConfig::default() }).unwrap();
     let within_host = source.local_connections();
     let table = FlowTable::new(Config::default());

@@ -10,7 +10,7 @@ use metaflow_agent::ebpf::request::ProcessRequest;
 use metaflow_schema::enums::{L7Protocol, ObservationPoint};
 
 use super::port::free_port;
-use super::watch::{TestProcess, Watch, has_socket_tracepoints};
+use super::watch::{TestProcess, Watch, require_socket_tracepoints};
 
 /// A thread-per-connection HTTP server on a Unix socket. Each request increments a Redis key over another
 /// Unix socket.
@@ -203,9 +203,8 @@ fn check_pair(first_hook_mode: HookMode) {
 
 #[test]
 fn unix_sockets_are_captured_at_the_socket_layer_as_root() {
-    if has_socket_tracepoints() {
-        check_pair(HookMode::SocketLayer);
-    }
+    require_socket_tracepoints();
+    check_pair(HookMode::SocketLayer);
 }
 
 #[test]

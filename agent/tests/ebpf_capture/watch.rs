@@ -28,6 +28,12 @@ pub(crate) fn has_socket_tracepoints() -> bool {
     memchr::memmem::find(&types, b"\0btf_trace_sock_send_length\0").is_some()
 }
 
+/// Callers must be in `sampled` or have `socket_layer` in their name, so that older kernels skip them.
+#[track_caller]
+pub(crate) fn require_socket_tracepoints() {
+    assert!(has_socket_tracepoints(), "this test needs a kernel with the tracepoint sock_send_length");
+}
+
 /// Whether the kernel supports multi-uprobe links, which attach a program at many offsets with one
 /// descriptor.
 pub(crate) fn has_uprobe_multi() -> bool {

@@ -529,9 +529,7 @@ mod tests {
             for line in sys.stdin:\n\
             \x20   server = socket.create_server(('', int(line)))\n\
             \x20   print(line, flush=True)\n";
-        if !rustix::process::geteuid().is_root() {
-            return;
-        }
+        assert!(rustix::process::geteuid().is_root(), "this test needs root");
         let mut command = Command::new("unshare");
         command.args(["--net", "/usr/bin/python3", "-c", PROGRAM]);
         let mut child = command.stdin(Stdio::piped()).stdout(Stdio::piped()).spawn().unwrap();
