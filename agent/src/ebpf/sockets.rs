@@ -4,6 +4,9 @@
 //! Does no I/O: it takes timestamped events and returns requests. The protocol parsers are shared with packet
 //! capture.
 //!
+//! `lifecycle` decides which sockets are tracked, and `pipeline` turns their payload into requests.
+//! `datagrams`, `unix` and `tls` supply what the kernel does not report for these kinds of traffic.
+//!
 //! For TLS, the library probe reports plaintext and the address of the TLS session. The plaintext belongs to
 //! the socket that the same thread used during that call. If the thread used none because the data was
 //! already buffered, it belongs to the session's last socket (`tls`).
@@ -11,7 +14,7 @@
 mod datagrams;
 mod http2_frames;
 mod lifecycle;
-mod payload;
+mod pipeline;
 mod socket;
 mod stream;
 mod table;
@@ -19,25 +22,24 @@ mod table;
 mod tests;
 mod tls;
 mod unix;
-mod verdicts;
 
-use std::collections::VecDeque;
 use std::net::SocketAddr;
 use std::sync::Arc;
 use std::time::Duration;
 
-use metaflow_protocols::{BoxedRequestRecord, Transport, UnparsedTraffic};
+use metaflow_protocols::{Transport, UnparsedTraffic, proxy_header, transaction_id};
+use metaflow_schema::enums::L7Protocol;
 use rustc_hash::{FxHashMap, FxHashSet};
 
 use self::datagrams::Datagrams;
-use self::table::Table;
-use self::tls::TlsSessions;
-use self::unix::Unix;
-use crate::ebpf::correlation::{Correlator, Wakeup};
-use crate::ebpf::events::{self, Event, IoDirection, LOST_MAX, SocketEndpoints, Task};
+use self::lifecycle::Lifecycle;
+use self::pipeline::Pipeline;
+use self::tls::{SocketTransfer, TlsSessions};
+use crate::ebpf::correlation::Wakeup;
+use crate::ebpf::events::{self, Data, Event, IoDirection, LOST_MAX, SocketEndpoints, Task, UnixSocketInfo};
 use crate::ebpf::overload::{Evaluation, Overload};
 use crate::ebpf::request::ProcessRequest;
-use crate::ebpf::verdict::Verdicts;
+use crate::ebpf::verdict::{SocketVerdict, Verdicts};
 
 /// How often to check for timed-out requests and idle sockets.
 const SWEEP_INTERVAL_NS: u64 = 1_000_000_000;
@@ -89,82 +91,54 @@ impl Key {
     }
 }
 
-/// Tracks all sockets on a host.
+/// Tracks all sockets on a host, and routes each event to the parts that handle it.
 pub struct Sockets {
-    config: Config,
-    sockets: Table,
-    /// The process that owns each side of a connection.
-    owners: FxHashMap<SocketEndpoints, u32>,
-    correlator: Correlator,
-    overload: Overload,
+    pipeline: Pipeline,
+    lifecycle: Lifecycle,
     datagrams: Datagrams,
-    unix: Unix,
     tls: TlsSessions,
-    /// Listening ports.
-    servers: FxHashSet<u16>,
-    /// Closed sockets with their removal times.
-    closed: VecDeque<(u64, Key)>,
-    /// Wall clock minus monotonic clock, in microseconds.
-    clock_offset_us: i64,
+    /// The verdict on encrypted connections, whose transfers matter only if probes report their plaintext.
+    tls_verdict: SocketVerdict,
     swept_ns: u64,
-    /// The latest event timestamp.
-    latest_ns: u64,
-    flows: u64,
-    verdicts: Verdicts,
-    /// Parser output that has not been emitted yet.
-    records: Vec<BoxedRequestRecord>,
-    counters: Counters,
-    /// Unparsed traffic that has not been collected yet.
-    unparsed: UnparsedTraffic,
-    /// Processes with a new socket, not yet collected.
-    new_socket_pids: Vec<u32>,
+    /// Transfers preceded by missed bytes.
+    gaps: u64,
+    /// Transfers on reset connections that are not tracked.
+    unattributed: u64,
 }
 
 impl Sockets {
     pub fn new(config: Config) -> Self {
         Self {
-            sockets: Table::default(),
-            owners: FxHashMap::default(),
-            correlator: Correlator::new(config.correlation_id_base),
-            overload: Overload::default(),
+            lifecycle: Lifecycle::new(&config),
             datagrams: Datagrams::default(),
-            unix: Unix::new(config.correlation_id_base),
             tls: TlsSessions::default(),
-            servers: FxHashSet::default(),
-            closed: VecDeque::new(),
-            clock_offset_us: 0,
+            tls_verdict: if config.tls { SocketVerdict::NoPayload } else { SocketVerdict::Ignore },
             swept_ns: 0,
-            latest_ns: 0,
-            flows: 0,
-            verdicts: Vec::new(),
-            records: Vec::new(),
-            counters: Counters::default(),
-            unparsed: UnparsedTraffic::default(),
-            new_socket_pids: Vec::new(),
-            config,
+            gaps: 0,
+            unattributed: 0,
+            pipeline: Pipeline::new(config),
         }
     }
 
     /// Sets the wall clock's offset from the monotonic clock.
     pub fn set_clock(&mut self, offset_us: i64) {
-        self.clock_offset_us = offset_us;
+        self.pipeline.set_clock(offset_us);
     }
 
     /// Updates the parsing and redaction settings.
     pub fn set_session_config(&mut self, session: Arc<metaflow_protocols::Config>) {
-        let parsers = self.sockets.iter_mut().filter_map(|(_, socket)| socket.parser.as_mut());
-        parsers.for_each(|parser| parser.set_config(&session));
-        self.config.session = session;
+        self.pipeline.set_session_config(session);
     }
 
     /// Registers a listening port.
     pub fn add_server_port(&mut self, port: u16) {
-        self.servers.insert(port);
+        self.lifecycle.servers.insert(port);
     }
 
     /// Processes one event and appends the requests that it completes.
     pub fn event(&mut self, event: &Event<'_>, out: &mut Vec<ProcessRequest>) {
-        self.latest_ns = self.latest_ns.max(event.time().unwrap_or(0));
+        let pipeline = &mut self.pipeline;
+        pipeline.latest_ns = pipeline.latest_ns.max(event.time().unwrap_or(0));
         match *event {
             Event::Transfer { time, socket, ends, tcp_seq: _, data } if ends.transport == Transport::Udp => {
                 self.datagram(time, socket, ends, &data, out);
@@ -175,39 +149,43 @@ impl Sockets {
             Event::UnixTransfer { time, socket, ends, end, data } => {
                 self.unix_transfer(time, socket, ends, end, &data, out);
             }
-            Event::UnixPath { socket, path } => self.unix.named(socket, path),
-            Event::UnixEnded { time, socket } => self.unix.ended(time, socket),
+            Event::UnixPath { socket, path } => pipeline.unix.named(socket, path),
+            Event::UnixEnded { time, socket } => pipeline.unix.ended(time, socket),
             Event::Plaintext { time, entered, session, data } => {
-                self.on_plaintext(time, entered, session, &data, out)
+                self.tls.on_plaintext(pipeline, time, entered, session, &data, out)
             }
-            Event::Buffered { time, session, data } => self.buffered(time, session, &data, out),
+            Event::Buffered { time, session, data } => self.tls.buffered(pipeline, time, session, &data, out),
             Event::Opened { time, socket, ends, is_client } => {
-                self.on_opened(time, socket, ends, is_client, out)
+                self.lifecycle.on_opened(pipeline, time, socket, ends, is_client, out)
             }
             Event::Connecting { time: _, socket, task } => {
-                self.overload.on_connect(task.pid, &mut self.sockets, &mut self.verdicts);
-                self.correlator.on_connecting(socket, task);
+                pipeline.overload.on_connect(task.pid, &mut pipeline.sockets, &mut pipeline.verdicts);
+                pipeline.correlator.on_connecting(socket, task);
             }
             Event::Closed { time, socket, closed_locally, tcp_seq } => {
                 let way = if closed_locally { IoDirection::Out } else { IoDirection::In };
-                self.close(time, socket, way, tcp_seq);
+                self.lifecycle.close(pipeline, time, socket, way, tcp_seq);
             }
-            Event::Counted { time, socket, counts, error } => self.counted(time, socket, counts, error, out),
+            Event::Counted { time, socket, counts, error } => {
+                pipeline.counted(time, socket, counts, error, out)
+            }
             Event::Cut { socket } => {
-                if let Some(known) = self.sockets.get_mut(&Key { socket, peer: None }) {
+                if let Some(known) = pipeline.sockets.get_mut(&Key { socket, peer: None }) {
                     known.expect_missing_header();
                 }
             }
-            Event::Sending { time, task, session } => self.sending(time, session, task),
-            Event::Spawn { task, child } => self.correlator.on_spawn(task, child),
-            Event::TaskAction { task, act, other } => self.correlator.on_task_action(task, act, other),
+            Event::Sending { time, task, session } => self.tls.sending(time, session, task),
+            Event::Spawn { task, child } => pipeline.correlator.on_spawn(task, child),
+            Event::TaskAction { task, act, other } => pipeline.correlator.on_task_action(task, act, other),
             Event::HandOver { task, place, stream } => {
-                let socket = self.last_socket(task).and_then(|key| self.sockets.connection(key));
-                self.correlator.on_hand_over(task, place, stream, socket);
+                let socket =
+                    last_socket(&mut self.tls, task).and_then(|key| pipeline.sockets.connection(key));
+                pipeline.correlator.on_hand_over(task, place, stream, socket);
             }
             Event::TakeOver { task, place, stream } => {
-                let socket = self.last_socket(task).and_then(|key| self.sockets.connection(key));
-                self.correlator.on_take_over(task, place, stream, socket);
+                let socket =
+                    last_socket(&mut self.tls, task).and_then(|key| pipeline.sockets.connection(key));
+                pipeline.correlator.on_take_over(task, place, stream, socket);
             }
             Event::Fields { task, way, stream, fields } => {
                 self.on_reported_headers(task, way, stream, fields)
@@ -215,8 +193,8 @@ impl Sockets {
             Event::Woke { time, task, other } => self.on_wakeup(time, task, Task { thread: other, ..task }),
             Event::ThreadExit { task } => self.on_thread_exit(task),
             Event::Exec { task } => {
-                self.correlator.on_exec(task.pid);
-                self.overload.on_program_end(task.pid);
+                pipeline.correlator.on_exec(task.pid);
+                pipeline.overload.on_program_end(task.pid);
             }
         }
     }
@@ -228,7 +206,7 @@ impl Sockets {
         if lost.is_empty() {
             return;
         }
-        self.overload.on_lost_records();
+        self.pipeline.overload.on_lost_records();
         let sockets: FxHashSet<u64> = lost
             .iter()
             .filter_map(|[number, pid]| match pid {
@@ -238,7 +216,7 @@ impl Sockets {
             .collect();
         // The kernel tracks no more than this, so any socket may be affected.
         let is_any = lost.len() >= LOST_MAX as usize;
-        for (key, socket) in self.sockets.iter_mut() {
+        for (key, socket) in self.pipeline.sockets.iter_mut() {
             if let Some(parser) = &mut socket.parser
                 && (is_any || sockets.contains(&key.socket))
             {
@@ -252,45 +230,39 @@ impl Sockets {
     /// pending: the clock then stays at the latest event, so that a lagging agent does not time out requests
     /// whose responses are still queued.
     pub fn tick(&mut self, seen_until: Option<u64>, out: &mut Vec<ProcessRequest>) {
-        let now_ns = seen_until.unwrap_or(self.latest_ns);
-        while let Some((due, key)) = self.closed.front().copied().filter(|(due, _)| *due <= now_ns) {
-            self.closed.pop_front();
-            // The address may have been reused for a new socket.
-            if self.sockets.get(&key).is_some_and(|socket| socket.closed_until == Some(due)) {
-                self.end(key, out);
-            }
-        }
-        self.end_unix(now_ns, out);
-        self.flush_overdue_plaintext(now_ns, out);
+        let now_ns = seen_until.unwrap_or(self.pipeline.latest_ns);
+        self.lifecycle.remove_closed(&mut self.pipeline, now_ns, out);
+        self.tls.flush_overdue_plaintext(&mut self.pipeline, now_ns, out);
         if now_ns < self.swept_ns.saturating_add(SWEEP_INTERVAL_NS) {
             return;
         }
         self.swept_ns = now_ns;
-        self.sweep(now_ns, out);
+        self.datagrams.sweep(now_ns, &mut self.pipeline.verdicts);
+        self.lifecycle.sweep(&mut self.pipeline, now_ns, out);
     }
 
     /// Returns the new kernel verdicts since the last call.
     pub fn take_verdicts(&mut self) -> Verdicts {
-        std::mem::take(&mut self.verdicts)
+        std::mem::take(&mut self.pipeline.verdicts)
     }
 
     /// Returns the processes that used a new socket since the last call.
     pub fn take_new_socket_pids(&mut self) -> Vec<u32> {
-        std::mem::take(&mut self.new_socket_pids)
+        std::mem::take(&mut self.lifecycle.new_socket_pids)
     }
 
     /// Returns the processes for which the kernel should start reporting thread wakeups.
     pub fn take_thread_pools(&mut self) -> Vec<u32> {
-        self.correlator.take_thread_pools()
+        self.pipeline.correlator.take_thread_pools()
     }
 
     pub fn overload(&mut self) -> &mut Overload {
-        &mut self.overload
+        &mut self.pipeline.overload
     }
 
     /// Requests reported since the last call of [`Self::sample`], as a percentage of the per-second budget.
     pub fn reported_percent(&self, rows_max: u32) -> u64 {
-        self.overload.reported_percent(rows_max, self.sockets.len())
+        self.pipeline.overload.reported_percent(rows_max, self.pipeline.sockets.len())
     }
 
     /// Decides which connections to sample. Call when the `SamplingTimer` is due, with the row limit per
@@ -298,35 +270,186 @@ impl Sockets {
     /// the fraction of 2^32 of requests that the kernel should report on sampled connections, or 0 if none is
     /// sampled.
     pub fn sample(&mut self, rows_max: u32, time: Duration) -> u32 {
-        let evaluation = Evaluation { rows_max, time, now_ns: self.latest_ns };
-        self.overload.sample(evaluation, &mut self.sockets, &mut self.verdicts)
+        let evaluation = Evaluation { rows_max, time, now_ns: self.pipeline.latest_ns };
+        self.pipeline.overload.sample(evaluation, &mut self.pipeline.sockets, &mut self.pipeline.verdicts)
     }
 
     pub fn counters(&self) -> Counters {
-        self.counters
+        Counters {
+            excess: self.lifecycle.excess,
+            unattributed: self.unattributed + self.tls.unattributed,
+            gaps: self.gaps,
+            unseen_tls: self.lifecycle.unseen_tls.total,
+            shed: self.lifecycle.shed,
+        }
     }
 
     pub fn len(&self) -> usize {
-        self.sockets.len()
+        self.pipeline.sockets.len()
     }
 
     pub fn is_empty(&self) -> bool {
-        self.sockets.is_empty()
+        self.pipeline.sockets.is_empty()
     }
 
-    fn moment(&self, monotonic_ns: u64) -> Moment {
-        let wall_us = (monotonic_ns / 1_000).saturating_add_signed(self.clock_offset_us);
-        Moment { monotonic_ns, wall_us }
+    /// Returns the unparsed traffic since the last call.
+    pub fn take_unparsed(&mut self) -> UnparsedTraffic {
+        self.pipeline.take_unparsed()
     }
 
-    /// The connection that a task used last.
-    fn last_socket(&mut self, task: Task) -> Option<Key> {
-        Some(Key { socket: self.tls.thread(task).last_socket()?, peer: None })
+    /// Returns the processes found to have unobserved TLS since the last call, with their connection counts.
+    pub fn take_unseen_tls(&mut self) -> FxHashMap<u32, u64> {
+        std::mem::take(&mut self.lifecycle.unseen_tls.by_process)
+    }
+
+    /// Resends all verdicts after the kernel has lost them.
+    pub fn resend_verdicts(&mut self) {
+        self.datagrams.repeat_verdicts();
+        self.pipeline.overload.on_reload(&mut self.pipeline.sockets);
+        for (key, socket) in self.pipeline.sockets.iter_mut() {
+            socket.resend_verdict(key.socket, self.tls_verdict, &mut self.pipeline.verdicts);
+        }
+    }
+
+    /// Enables or disables shedding of new sockets. Disabling it resumes reporting for the sockets that were
+    /// shed.
+    pub fn set_shedding(&mut self, is_shedding: bool, out: &mut Vec<ProcessRequest>) {
+        self.lifecycle.set_shedding(&mut self.pipeline, is_shedding, out);
+    }
+
+    /// Closes all sockets after the probes have been unloaded.
+    pub fn finish(&mut self, out: &mut Vec<ProcessRequest>) {
+        self.lifecycle.finish(&mut self.pipeline, out);
+    }
+
+    /// Processes a datagram whose sender may be unknown.
+    fn datagram(
+        &mut self,
+        time: u64,
+        socket: u64,
+        mut ends: SocketEndpoints,
+        data: &Data<'_>,
+        out: &mut Vec<ProcessRequest>,
+    ) {
+        if data.way == IoDirection::Out {
+            if let Some(held) = self.datagrams.sent(time, socket, ends.remote, data.payload) {
+                self.transfer(held.time, Key::new(socket, &ends), ends, 0, &held.data(), out);
+            }
+        } else if ends.remote.port() == 0 {
+            let Some(remote) = self.datagrams.received(time, socket, data) else {
+                let is_known = transaction_id(data.payload).is_some();
+                self.datagrams.record(time, socket, is_known, &mut self.pipeline.verdicts);
+                return;
+            };
+            ends = SocketEndpoints { remote, ..ends }.within_host();
+        }
+        let key = Key::new(socket, &ends);
+        self.transfer(time, key, ends, 0, data, out);
+        let is_known =
+            self.pipeline.sockets.get(&key).is_none_or(|socket| socket.protocol() != L7Protocol::Unknown);
+        self.datagrams.record(time, socket, is_known, &mut self.pipeline.verdicts);
+    }
+
+    fn unix_transfer(
+        &mut self,
+        time: u64,
+        socket: u64,
+        ends: SocketEndpoints,
+        reported: UnixSocketInfo,
+        data: &Data<'_>,
+        out: &mut Vec<ProcessRequest>,
+    ) {
+        let key = Key { socket, peer: None };
+        let Some(ends) = self.lifecycle.admit_unix(&mut self.pipeline, time, socket, ends, reported, out)
+        else {
+            return;
+        };
+        let number = self.pipeline.unix.count(time, socket, data.way, data.length);
+        let is_client = reported.is_client.unwrap_or(data.way == IoDirection::Out);
+        self.handle_transfer(time, key, ends, number, Some(is_client), data, out);
+        if !self.pipeline.sockets.contains_key(&key) {
+            self.pipeline.unix.remove(socket);
+        }
+    }
+
+    fn transfer(
+        &mut self,
+        time: u64,
+        key: Key,
+        ends: SocketEndpoints,
+        tcp_seq: u32,
+        data: &Data<'_>,
+        out: &mut Vec<ProcessRequest>,
+    ) {
+        // The peer may reset the connection before this system call returns, and a reset socket has no port.
+        let is_reset = ends.transport == Transport::Tcp && ends.local.port() == 0;
+        let ends = match is_reset.then(|| self.pipeline.sockets.get(&key).map(|known| known.ends)) {
+            None => ends,
+            Some(Some(known)) => known,
+            Some(None) => {
+                self.unattributed += 1;
+                return;
+            }
+        };
+        self.handle_transfer(time, key, ends, tcp_seq, None, data, out);
+    }
+
+    /// `is_client` is whether this side opened the connection, if the kernel knows.
+    #[expect(clippy::too_many_arguments, reason = "all of them describe one transfer")]
+    fn handle_transfer(
+        &mut self,
+        time: u64,
+        key: Key,
+        ends: SocketEndpoints,
+        tcp_seq: u32,
+        is_client: Option<bool>,
+        data: &Data<'_>,
+        out: &mut Vec<ProcessRequest>,
+    ) {
+        let now = self.pipeline.moment(time);
+        let is_out = data.way == IoDirection::Out;
+        let transfer = SocketTransfer { time, socket: key.socket, is_out, tcp_seq, length: data.length };
+        self.tls.thread(data.task).record(transfer);
+        if !self.lifecycle.admit(&mut self.pipeline, now, key, ends, is_client, data, out) {
+            return;
+        }
+        let Some(socket) = self.pipeline.sockets.get_mut(&key) else { return };
+        if socket.is_shed {
+            return;
+        }
+        let header = if socket.last_way.is_none() { proxy_header(data.payload) } else { 0 };
+        let begins_tls = !socket.is_tls
+            && socket.last_way.is_none()
+            && metaflow_protocols::is_tls(data.payload.get(header..).unwrap_or_default());
+        if begins_tls {
+            socket.begin_tls();
+        }
+        if socket.is_tls {
+            socket.unseen_tls.transfer(data.way);
+            if begins_tls {
+                socket.set_verdict(key.socket, self.tls_verdict, &mut self.pipeline.verdicts);
+            }
+            if is_out {
+                self.tls.send_buffered(&mut self.pipeline, key, data.task, tcp_seq, out);
+            }
+            return;
+        }
+        let is_gap = ends.transport == Transport::Tcp && socket.stream(data.way).is_gap(tcp_seq, data.length);
+        self.gaps += u64::from(is_gap);
+        if header > 0 && header == data.length as usize {
+            // The connection's own data starts with the next transfer.
+            return;
+        }
+        self.pipeline.handle_payload(key, now, tcp_seq, is_gap, data, out);
     }
 
     /// Forwards header fields that a task has read or is about to write.
     fn on_reported_headers(&mut self, task: Task, way: IoDirection, stream: u32, fields: &[u8]) {
-        let Some(socket) = self.last_socket(task).and_then(|key| self.sockets.get_mut(&key)) else { return };
+        let Some(socket) =
+            last_socket(&mut self.tls, task).and_then(|key| self.pipeline.sockets.get_mut(&key))
+        else {
+            return;
+        };
         let direction = socket.direction(way);
         if let Some(parser) = &mut socket.parser {
             let fields: Vec<_> = events::fields(fields).collect();
@@ -336,14 +459,19 @@ impl Sockets {
 
     fn on_wakeup(&mut self, time: u64, waker: Task, woken: Task) {
         let woken_transfer_at = self.tls.thread(woken).last().map_or(0, |transfer| transfer.time);
-        self.correlator.on_wakeup(Wakeup { time, waker, woken, woken_transfer_at });
+        self.pipeline.correlator.on_wakeup(Wakeup { time, waker, woken, woken_transfer_at });
     }
 
     fn on_thread_exit(&mut self, task: Task) {
         self.tls.remove_thread(task.thread);
-        self.correlator.on_thread_exit(task);
+        self.pipeline.correlator.on_thread_exit(task);
         if task.thread == task.pid {
-            self.overload.on_program_end(task.pid);
+            self.pipeline.overload.on_program_end(task.pid);
         }
     }
+}
+
+/// The connection that a task used last.
+fn last_socket(tls: &mut TlsSessions, task: Task) -> Option<Key> {
+    Some(Key { socket: tls.thread(task).last_socket()?, peer: None })
 }

@@ -13,13 +13,9 @@ use std::collections::VecDeque;
 use std::net::SocketAddr;
 
 use metaflow_protocols::transaction_id;
-use metaflow_schema::enums::L7Protocol;
 use rustc_hash::FxHashMap;
 
-use super::socket::Socket;
-use super::{Key, Sockets};
-use crate::ebpf::events::{Data, IoDirection, SocketEndpoints, Task};
-use crate::ebpf::request::ProcessRequest;
+use crate::ebpf::events::{Data, IoDirection, Task};
 use crate::ebpf::verdict::{SocketVerdict, VerdictTarget, Verdicts};
 
 /// Maximum number of held datagrams and of pending queries per socket, and maximum number of sockets.
@@ -35,10 +31,16 @@ const UNKNOWN_MAX: u32 = 64;
 #[derive(Debug)]
 pub(super) struct HeldDatagram {
     pub(super) time: u64,
-    pub(super) task: Task,
-    pub(super) length: u32,
-    pub(super) payload: Vec<u8>,
+    task: Task,
+    length: u32,
+    payload: Vec<u8>,
     transaction: u64,
+}
+
+impl HeldDatagram {
+    pub(super) fn data(&self) -> Data<'_> {
+        Data { way: IoDirection::In, task: self.task, length: self.length, payload: &self.payload }
+    }
 }
 
 #[derive(Debug)]
@@ -98,17 +100,19 @@ impl Datagrams {
         held
     }
 
-    /// Counts datagrams with no known protocol. Returns true when the socket reaches the limit.
-    fn reaches_unknown_limit(&mut self, time: u64, socket: u64, is_known: bool) -> bool {
+    /// Counts datagrams with no known protocol. At the limit, the kernel is told to ignore the socket.
+    pub(super) fn record(&mut self, time: u64, socket: u64, is_known: bool, out: &mut Verdicts) {
         if is_known {
             if let Some(entry) = self.0.get_mut(&socket) {
                 entry.unknown = 0;
             }
-            return false;
+            return;
         }
-        let Some(entry) = self.entry(time, socket) else { return false };
+        let Some(entry) = self.entry(time, socket) else { return };
         entry.unknown = entry.unknown.saturating_add(1);
-        entry.unknown == UNKNOWN_MAX
+        if entry.unknown == UNKNOWN_MAX {
+            out.push((VerdictTarget::any_ports(socket), SocketVerdict::Ignore));
+        }
     }
 
     /// Removes idle sockets and clears the kernel's verdict on those that it ignores.
@@ -139,46 +143,6 @@ impl Datagrams {
     }
 }
 
-impl Sockets {
-    /// Processes a datagram whose sender may be unknown.
-    pub(super) fn datagram(
-        &mut self,
-        time: u64,
-        socket: u64,
-        mut ends: SocketEndpoints,
-        data: &Data<'_>,
-        out: &mut Vec<ProcessRequest>,
-    ) {
-        if data.way == IoDirection::Out {
-            if let Some(held) = self.datagrams.sent(time, socket, ends.remote, data.payload) {
-                let data = Data {
-                    way: IoDirection::In,
-                    task: held.task,
-                    length: held.length,
-                    payload: &held.payload,
-                };
-                self.transfer(held.time, Key::new(socket, &ends), ends, 0, &data, out);
-            }
-        } else if ends.remote.port() == 0 {
-            let Some(remote) = self.datagrams.received(time, socket, data) else {
-                self.record_datagram(time, socket, transaction_id(data.payload).is_some());
-                return;
-            };
-            ends = SocketEndpoints { remote, ..ends }.within_host();
-        }
-        let key = Key::new(socket, &ends);
-        self.transfer(time, key, ends, 0, data, out);
-        let is_known = |socket: &Socket| socket.protocol() != L7Protocol::Unknown;
-        self.record_datagram(time, socket, self.sockets.get(&key).is_none_or(is_known));
-    }
-
-    fn record_datagram(&mut self, time: u64, socket: u64, is_known: bool) {
-        if self.datagrams.reaches_unknown_limit(time, socket, is_known) {
-            self.verdicts.push((VerdictTarget::any_ports(socket), SocketVerdict::Ignore));
-        }
-    }
-}
-
 /// Removes and returns the matching item if there is exactly one.
 fn remove_unique<T>(queue: &mut VecDeque<T>, fits: impl Fn(&T) -> bool) -> Option<T> {
     let mut found = queue.iter().enumerate().filter(|(_, item)| fits(item)).map(|(at, _)| at);
@@ -195,9 +159,9 @@ fn push<T>(queue: &mut VecDeque<T>, item: T) {
 
 #[cfg(test)]
 mod tests {
-    use super::super::Config;
+    use super::super::{Config, Sockets};
     use super::*;
-    use crate::ebpf::events::Event;
+    use crate::ebpf::events::{Event, SocketEndpoints};
 
     fn message(id: u8, is_answer: bool, name: u8) -> Vec<u8> {
         let flags = if is_answer { 0x81 } else { 1 };

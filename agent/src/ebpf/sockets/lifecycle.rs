@@ -1,11 +1,15 @@
-//! Adds sockets within the capacity limit, removes closed and idle ones, and expires timed-out requests on
-//! the others.
+//! Decides which sockets are tracked: adds them within the capacity limit, and removes closed and idle ones.
 
-use metaflow_protocols::{Transport, UnparsedTraffic};
+use std::collections::VecDeque;
 
+use metaflow_protocols::Transport;
+use rustc_hash::FxHashSet;
+
+use super::pipeline::Pipeline;
 use super::socket::{ClosedBy, Socket};
-use super::{Key, Moment, Sockets, unix};
-use crate::ebpf::events::{IoDirection, SocketEndpoints};
+use super::tls::UnseenTlsCounts;
+use super::{Config, Key, Moment, unix};
+use crate::ebpf::events::{Data, IoDirection, SocketEndpoints, UnixSocketInfo};
 use crate::ebpf::request::ProcessRequest;
 use crate::ebpf::verdict::SocketVerdict;
 
@@ -19,11 +23,36 @@ const UDP_CAPACITY_DIVISOR: usize = 4;
 /// A socket idle for this long is assumed closed, because its close event may have been lost.
 const IDLE_TCP_NS: u64 = 3_600_000_000_000;
 pub(super) const IDLE_UDP_NS: u64 = 30_000_000_000;
+/// Maximum number of uncollected processes with new sockets.
+const NEW_SOCKET_PIDS_MAX: usize = 256;
 
-impl Sockets {
+#[derive(Default)]
+pub(super) struct Lifecycle {
+    sockets_max: usize,
+    has_tls_probes: bool,
+    /// Listening ports.
+    pub(super) servers: FxHashSet<u16>,
+    /// Closed sockets with their removal times.
+    closed: VecDeque<(u64, Key)>,
+    flows: u64,
+    /// Processes with a new socket, not yet collected.
+    pub(super) new_socket_pids: Vec<u32>,
+    pub(super) unseen_tls: UnseenTlsCounts,
+    /// Events from sockets beyond the tracking limit.
+    pub(super) excess: u64,
+    /// Sockets shed because the agent exceeded its limits.
+    pub(super) shed: u64,
+}
+
+impl Lifecycle {
+    pub(super) fn new(config: &Config) -> Self {
+        Self { sockets_max: config.sockets_max, has_tls_probes: config.tls, ..Self::default() }
+    }
+
     /// Handles an established connection.
     pub(super) fn on_opened(
         &mut self,
+        pipeline: &mut Pipeline,
         time: u64,
         socket: u64,
         ends: SocketEndpoints,
@@ -31,40 +60,117 @@ impl Sockets {
         out: &mut Vec<ProcessRequest>,
     ) {
         let key = Key::new(socket, &ends);
-        self.end(key, out);
-        self.open(key, ends, is_client, self.moment(time));
-        let links = self.sockets.get_mut(&key).map(|known| &mut known.links);
-        if let Some(pid) = self.correlator.on_opened(socket, links) {
+        self.end(pipeline, key, out);
+        self.open(pipeline, key, ends, is_client, pipeline.moment(time));
+        let links = pipeline.sockets.get_mut(&key).map(|known| &mut known.links);
+        if let Some(pid) = pipeline.correlator.on_opened(socket, links) {
             // The server may respond before the client's first system call is reported as finished.
-            self.owners.insert(ends, pid);
+            pipeline.owners.insert(ends, pid);
         }
         if !is_client {
             self.servers.insert(ends.local.port());
         }
     }
 
+    /// Records the use of a socket, which is added if it is new. Returns false if the table is full.
+    /// `is_client` is whether this side opened the connection, if the kernel knows.
+    #[expect(clippy::too_many_arguments, reason = "all of them describe one transfer")]
+    pub(super) fn admit(
+        &mut self,
+        pipeline: &mut Pipeline,
+        now: Moment,
+        key: Key,
+        ends: SocketEndpoints,
+        is_client: Option<bool>,
+        data: &Data<'_>,
+        out: &mut Vec<ProcessRequest>,
+    ) -> bool {
+        let known = pipeline.sockets.get_mut(&key).map(|known| known.ends == ends);
+        if known == Some(false) {
+            self.end(pipeline, key, out);
+        }
+        if known != Some(true) {
+            let is_client = is_client.unwrap_or_else(|| self.is_client(&ends, data.way));
+            if !self.open(pipeline, key, ends, is_client, now) {
+                self.excess += 1;
+                return false;
+            }
+            if is_client {
+                pipeline.overload.on_connect(data.task.pid, &mut pipeline.sockets, &mut pipeline.verdicts);
+            }
+        }
+        let Some(socket) = pipeline.sockets.get_mut(&key) else { return false };
+        socket.last_used_ns = now.monotonic_ns;
+        if socket.pid != data.task.pid {
+            socket.pid = data.task.pid;
+            pipeline.owners.insert(ends, data.task.pid);
+            if self.new_socket_pids.len() < NEW_SOCKET_PIDS_MAX && !self.new_socket_pids.contains(&socket.pid)
+            {
+                self.new_socket_pids.push(socket.pid);
+            }
+        }
+        true
+    }
+
+    /// Returns the endpoints of a Unix socket, which is registered if it is new, or `None` without capacity.
+    pub(super) fn admit_unix(
+        &mut self,
+        pipeline: &mut Pipeline,
+        time: u64,
+        socket: u64,
+        ends: SocketEndpoints,
+        reported: UnixSocketInfo,
+        out: &mut Vec<ProcessRequest>,
+    ) -> Option<SocketEndpoints> {
+        if let Some(known) = pipeline.unix.endpoints(socket, &ends, &reported) {
+            return Some(known);
+        }
+        self.end(pipeline, Key { socket, peer: None }, out);
+        for gone in pipeline.unix.outdated(socket, &ends).into_iter().flatten() {
+            self.end(pipeline, Key { socket: gone, peer: None }, out);
+        }
+        if pipeline.unix.is_full(self.sockets_max) {
+            for idle in pipeline.unix.evictable(time) {
+                self.end(pipeline, Key { socket: idle, peer: None }, out);
+            }
+        }
+        if pipeline.unix.is_full(self.sockets_max) {
+            self.excess += 1;
+            return None;
+        }
+        pipeline.unix.begin(socket, ends, reported);
+        Some(ends)
+    }
+
     /// Adds a socket. Returns false if the table is full.
-    pub(super) fn open(&mut self, key: Key, ends: SocketEndpoints, is_client: bool, now: Moment) -> bool {
-        let sockets_max = self.config.sockets_max;
-        if self.sockets.len() >= sockets_max
-            || (key.peer.is_some() && self.sockets.datagram_peers() >= sockets_max / UDP_CAPACITY_DIVISOR)
+    fn open(
+        &mut self,
+        pipeline: &mut Pipeline,
+        key: Key,
+        ends: SocketEndpoints,
+        is_client: bool,
+        now: Moment,
+    ) -> bool {
+        let sockets_max = self.sockets_max;
+        if pipeline.sockets.len() >= sockets_max
+            || (key.peer.is_some() && pipeline.sockets.datagram_peers() >= sockets_max / UDP_CAPACITY_DIVISOR)
         {
             return false;
         }
         self.flows += 1;
         let mut socket = Socket::new(ends, is_client, FLOW_BIT | self.flows, now);
         // A shed socket stays in the table so that its reporting can be reenabled in the kernel afterward.
-        socket.is_shed = self.overload.is_shedding();
-        self.sockets.insert(key, socket);
-        if self.overload.is_shedding() {
-            self.counters.shed += 1;
-            self.set_verdict(key, SocketVerdict::Ignore);
+        socket.is_shed = pipeline.overload.is_shedding();
+        if socket.is_shed {
+            self.shed += 1;
+            socket.set_verdict(key.socket, SocketVerdict::Ignore, &mut pipeline.verdicts);
         }
+        pipeline.sockets.insert(key, socket);
         true
     }
 
     /// Guesses whether this side is the client when the connection setup was not observed.
-    pub(super) fn is_client(&self, ends: &SocketEndpoints, way: IoDirection) -> bool {
+    fn is_client(&self, ends: &SocketEndpoints, way: IoDirection) -> bool {
         /// Only privileged programs listen below the first port, and Linux's ephemeral range starts at the
         /// second.
         const BOUNDS: [u16; 2] = [1_024, 32_768];
@@ -82,71 +188,95 @@ impl Sockets {
         way == IoDirection::Out
     }
 
-    /// Enables or disables shedding of new sockets. Disabling it resumes reporting for the sockets that were
-    /// shed.
-    pub fn set_shedding(&mut self, is_shedding: bool, out: &mut Vec<ProcessRequest>) {
-        if self.overload.set_shedding(is_shedding) {
-            let shed: Vec<Key> =
-                self.sockets.iter_mut().filter(|(_, socket)| socket.is_shed).map(|(key, _)| key).collect();
+    pub(super) fn set_shedding(
+        &mut self,
+        pipeline: &mut Pipeline,
+        is_shedding: bool,
+        out: &mut Vec<ProcessRequest>,
+    ) {
+        if pipeline.overload.set_shedding(is_shedding) {
+            let shed: Vec<Key> = pipeline
+                .sockets
+                .iter_mut()
+                .filter(|(_, socket)| socket.is_shed)
+                .map(|(key, _)| key)
+                .collect();
             for key in shed {
-                self.end(key, out);
+                self.end(pipeline, key, out);
             }
         }
     }
 
-    /// Closes all sockets after the probes have been unloaded.
-    pub fn finish(&mut self, out: &mut Vec<ProcessRequest>) {
-        let all: Vec<Key> = self.sockets.keys().copied().collect();
+    pub(super) fn finish(&mut self, pipeline: &mut Pipeline, out: &mut Vec<ProcessRequest>) {
+        let all: Vec<Key> = pipeline.sockets.keys().copied().collect();
         for key in all {
-            self.end(key, out);
+            self.end(pipeline, key, out);
         }
     }
 
     /// Handles a connection close by the side that sends in direction `way` and whose data ends at `tcp_seq`.
-    pub(super) fn close(&mut self, time: u64, socket: u64, way: IoDirection, tcp_seq: u32) {
+    pub(super) fn close(
+        &mut self,
+        pipeline: &mut Pipeline,
+        time: u64,
+        socket: u64,
+        way: IoDirection,
+        tcp_seq: u32,
+    ) {
         let key = Key { socket, peer: None };
-        self.correlator.on_closed(socket, self.sockets.get(&key).map(|known| &known.links));
-        let time_us = self.moment(time).wall_us;
-        let Some(known) = self.sockets.get_mut(&key) else { return };
+        pipeline.correlator.on_closed(socket, pipeline.sockets.get(&key).map(|known| &known.links));
+        let time_us = pipeline.moment(time).wall_us;
+        let Some(known) = pipeline.sockets.get_mut(&key) else { return };
         let until = time.saturating_add(CLOSED_LINGER_NS);
         known.closed_until = Some(until);
         known.closed_by = Some(ClosedBy { way, time_us, tcp_seq });
         self.closed.push_back((until, key));
     }
 
+    /// Removes the closed sockets whose last bytes can no longer be reported.
+    pub(super) fn remove_closed(
+        &mut self,
+        pipeline: &mut Pipeline,
+        now_ns: u64,
+        out: &mut Vec<ProcessRequest>,
+    ) {
+        while let Some((due, key)) = self.closed.front().copied().filter(|(due, _)| *due <= now_ns) {
+            self.closed.pop_front();
+            // The address may have been reused for a new socket.
+            if pipeline.sockets.get(&key).is_some_and(|socket| socket.closed_until == Some(due)) {
+                self.end(pipeline, key, out);
+            }
+        }
+        while let Some((socket, time, way)) = pipeline.unix.next_ended(now_ns) {
+            let key = Key { socket, peer: None };
+            let time_us = pipeline.moment(time).wall_us;
+            if let Some(known) = pipeline.sockets.get_mut(&key) {
+                known.closed_by = Some(ClosedBy { way, time_us, tcp_seq: 0 });
+                pipeline.correlator.on_closed(socket, Some(&known.links));
+            }
+            self.end(pipeline, key, out);
+        }
+    }
+
     /// Removes a socket and emits its pending requests.
-    pub(super) fn end(&mut self, key: Key, out: &mut Vec<ProcessRequest>) {
-        self.count_unseen_tls(key);
-        let Some(socket) = self.sockets.get_mut(&key) else { return };
-        let ending = socket.ending();
-        if let Some(parser) = &mut socket.parser {
-            parser.finish(ending, &mut self.records);
-            parser.take_losses().add_to(&mut self.unparsed, parser.protocol());
-        }
-        self.emit_requests(key, out);
-        if let Some(mut socket) = self.sockets.remove(&key) {
-            self.correlator.on_removed(&socket.connection(key.socket));
-            let was_named = self.unix.remove(key.socket);
-            if socket.sampling.is_on() {
-                self.verdicts.push((socket.verdict_target(key.socket), SocketVerdict::ReportAll));
-            }
-            if socket.has_verdict || was_named {
-                self.verdicts.push((socket.verdict_target(key.socket), SocketVerdict::Clear));
-            }
-            self.owners.remove(&socket.ends);
+    fn end(&mut self, pipeline: &mut Pipeline, key: Key, out: &mut Vec<ProcessRequest>) {
+        self.count_unseen_tls(pipeline, key);
+        pipeline.remove(key, out);
+    }
+
+    fn count_unseen_tls(&mut self, pipeline: &mut Pipeline, key: Key) {
+        if self.has_tls_probes
+            && let Some(socket) = pipeline.sockets.get_mut(&key)
+        {
+            self.unseen_tls.count(socket);
         }
     }
 
-    /// Returns the unparsed traffic since the last call.
-    pub fn take_unparsed(&mut self) -> UnparsedTraffic {
-        std::mem::take(&mut self.unparsed)
-    }
-
-    pub(super) fn sweep(&mut self, now_ns: u64, out: &mut Vec<ProcessRequest>) {
-        self.datagrams.sweep(now_ns, &mut self.verdicts);
-        let now_us = self.moment(now_ns).wall_us;
+    /// Removes idle sockets and runs the timers of the others.
+    pub(super) fn sweep(&mut self, pipeline: &mut Pipeline, now_ns: u64, out: &mut Vec<ProcessRequest>) {
+        let now_us = pipeline.moment(now_ns).wall_us;
         let [mut over, mut waiting, mut unseen, mut again] = [const { Vec::new() }; 4];
-        for (key, socket) in self.sockets.iter_mut() {
+        for (key, socket) in pipeline.sockets.iter_mut() {
             let idle_timeout = match socket.ends.transport {
                 Transport::Tcp => IDLE_TCP_NS,
                 Transport::Udp => IDLE_UDP_NS,
@@ -164,36 +294,19 @@ impl Sockets {
             }
         }
         for key in unseen {
-            self.count_unseen_tls(key);
+            self.count_unseen_tls(pipeline, key);
         }
         for key in again {
-            self.retry_detection(key);
-        }
-        for key in waiting {
-            self.report_pending(key, now_us, out);
-            if let Some(parser) = self.sockets.get_mut(&key).and_then(|socket| socket.parser.as_mut()) {
-                parser.expire(now_us, &mut self.records);
-                parser.take_losses().add_to(&mut self.unparsed, parser.protocol());
-                self.emit_requests(key, out);
+            if let Some(socket) = pipeline.sockets.get_mut(&key) {
+                socket.retry_detection(key.socket, &mut pipeline.verdicts);
             }
         }
+        for key in waiting {
+            pipeline.expire(key, now_us, out);
+        }
         for key in over {
-            self.end(key, out);
+            self.end(pipeline, key, out);
         }
-    }
-
-    /// Reports requests that are still pending. They are counted only once they complete.
-    fn report_pending(&mut self, key: Key, now_us: u64, out: &mut Vec<ProcessRequest>) {
-        let Some(socket) = self.sockets.get_mut(&key) else { return };
-        let Some(parser) = &mut socket.parser else { return };
-        let mut pending = Vec::new();
-        parser.report_pending(now_us, &mut pending);
-        if pending.is_empty() {
-            return;
-        }
-        let Some(socket) = self.sockets.get(&key) else { return };
-        let peer_pid = self.peer_pid(key, socket.ends);
-        out.extend(pending.into_iter().map(|session| socket.request(session, peer_pid, false)));
     }
 }
 

@@ -14,7 +14,7 @@ use crate::ebpf::correlation::{Connection, RequestLinks, SocketLinks};
 use crate::ebpf::events::{IoDirection, SocketEndpoints, Task};
 use crate::ebpf::overload::{SocketLoad, SocketSampling};
 use crate::ebpf::request::ProcessRequest;
-use crate::ebpf::verdict::{SocketVerdict, VerdictTarget};
+use crate::ebpf::verdict::{SocketVerdict, VerdictTarget, Verdicts};
 use crate::endpoints::FlowEndpoints;
 use crate::network::flow::FlowInfo;
 
@@ -172,16 +172,41 @@ impl Socket {
         self.last_way = None;
     }
 
-    /// Restarts protocol detection after it has failed.
-    pub(super) fn retry_detection(&mut self) {
+    /// Restarts protocol detection after it has failed, and reenables kernel reporting.
+    pub(super) fn retry_detection(&mut self, id: u64, out: &mut Verdicts) {
+        self.has_verdict = false;
+        out.push((self.verdict_target(id), SocketVerdict::Clear));
         self.parser = None;
         self.is_abandoned = false;
         self.sent.reset_expected();
         self.received.reset_expected();
     }
 
-    pub(super) fn clear_skips(&mut self) {
+    /// Stops copying the payload, because it can yield nothing more.
+    pub(super) fn abandon(&mut self, id: u64, now_us: u64, out: &mut Verdicts) {
+        if self.is_abandoned || self.is_tls || self.ends.transport == Transport::Udp {
+            return;
+        }
+        self.is_abandoned = true;
+        if self.protocol() == L7Protocol::Unknown {
+            self.detection_retry.schedule(now_us);
+        }
+        self.set_verdict(id, self.final_verdict(), out);
+    }
+
+    pub(super) fn set_verdict(&mut self, id: u64, verdict: SocketVerdict, out: &mut Verdicts) {
+        self.has_verdict = true;
+        out.push((self.verdict_target(id), verdict));
+    }
+
+    /// Resends the verdict after the kernel has lost it. `for_tls` is the one for encrypted connections.
+    pub(super) fn resend_verdict(&mut self, id: u64, for_tls: SocketVerdict, out: &mut Verdicts) {
         self.skips = [None; 2];
+        if self.is_tls {
+            out.push((self.verdict_target(id), for_tls));
+        } else if self.is_abandoned {
+            out.push((self.verdict_target(id), self.final_verdict()));
+        }
     }
 
     /// Identifies this socket for a verdict.
@@ -191,7 +216,7 @@ impl Socket {
 
     /// The verdict once parsing has stopped. A connection with a known protocol may switch to TLS later, so
     /// its transfers are still reported, without payload.
-    pub(super) fn final_verdict(&self) -> SocketVerdict {
+    fn final_verdict(&self) -> SocketVerdict {
         if self.protocol() == L7Protocol::Unknown { SocketVerdict::Ignore } else { SocketVerdict::NoPayload }
     }
 

@@ -11,7 +11,6 @@ mod verdicts;
 use metaflow_schema::enums::{L7Protocol, L7Type, ObservationPoint, ResponseStatus, SyscallTraceSource};
 
 use super::*;
-use crate::ebpf::events::Data;
 use crate::ebpf::verdict::{SocketVerdict, VerdictTarget};
 
 pub(super) const GET: &[u8] = b"GET /a HTTP/1.1\r\nHost: h\r\n\r\n";
@@ -520,5 +519,5 @@ fn datagram_peers_do_not_crowd_out_connections() {
     assert_eq!(host.sockets.len(), 25);
     host.sockets.tick(Some(host.now + lifecycle::IDLE_UDP_NS + 1), &mut host.calls);
     assert!(host.sockets.is_empty());
-    assert_eq!(host.sockets.sockets.datagram_peers(), 0);
+    assert_eq!(host.sockets.pipeline.sockets.datagram_peers(), 0);
 }

@@ -4,8 +4,12 @@
 //! may be reported before the call that sent the request has returned, so data received in the meantime is
 //! held until then. A session's first plaintext may have arrived with the handshake, which another coroutine
 //! performed; it is held until the session's socket is known.
+//!
+//! Some libraries (rustls) do no I/O themselves: their callers read from the socket before the call and write
+//! to it afterward.
 
-mod buffered;
+#[cfg(test)]
+mod tests;
 mod thread_io;
 mod unseen;
 
@@ -13,8 +17,9 @@ use rustc_hash::FxHashMap;
 
 pub(super) use self::thread_io::SocketTransfer;
 use self::thread_io::ThreadIo;
-pub(super) use self::unseen::UnseenTls;
-use super::{Key, Moment, Sockets};
+pub(super) use self::unseen::{UnseenTls, UnseenTlsCounts};
+use super::pipeline::Pipeline;
+use super::{Key, Moment};
 use crate::ebpf::events::{Data, IoDirection, Task};
 use crate::ebpf::recent_map::{RecentMap, Worker};
 use crate::ebpf::request::ProcessRequest;
@@ -30,6 +35,8 @@ const WAITING_BYTES_MAX: usize = 128 << 10;
 const HOLD_TIMEOUT_NS: u64 = 500_000_000;
 /// Maximum number of sessions whose socket is tracked.
 const SESSION_SOCKETS_MAX: usize = 65_536;
+/// Maximum number of TLS sessions in which one thread may have unsent plaintext.
+const SENDING_MAX: usize = 4;
 
 /// Identifies a TLS session by its process and its address in that process.
 pub(super) type TlsSessionId = (u32, u64);
@@ -39,8 +46,8 @@ pub(super) struct TlsSessions {
     sockets: FxHashMap<TlsSessionId, u64>,
     held: FxHashMap<TlsSessionId, HeldPlaintext>,
     threads: RecentMap<Worker, ThreadIo>,
-    /// Connections with unobserved plaintext by process, not yet collected.
-    unseen: FxHashMap<u32, u64>,
+    /// Chunks of plaintext whose socket was not found.
+    pub(super) unattributed: u64,
 }
 
 #[derive(Debug)]
@@ -118,18 +125,17 @@ impl TlsSessions {
         }
         self.sockets.insert(session_id, socket);
     }
-}
 
-impl Sockets {
     /// Handles the start of a sending call.
     pub(super) fn sending(&mut self, time: u64, session: u64, task: Task) {
-        if let Some(held) = self.tls.reserve((task.pid, session), time) {
+        if let Some(held) = self.reserve((task.pid, session), time) {
             held.is_sending = true;
         }
     }
 
     pub(super) fn on_plaintext(
         &mut self,
+        pipeline: &mut Pipeline,
         time: u64,
         entered: u64,
         session: u64,
@@ -137,36 +143,36 @@ impl Sockets {
         out: &mut Vec<ProcessRequest>,
     ) {
         // Timestamp sent data at the start of the call, because the peer may respond before the call returns.
-        let now = self.moment(if data.way == IoDirection::Out { entered } else { time });
-        let thread = self.tls.thread(data.task);
+        let now = pipeline.moment(if data.way == IoDirection::Out { entered } else { time });
+        let thread = self.thread(data.task);
         let carrier = thread.carrier(entered, time, data.way);
         let last = thread.last().copied();
         let session_id = (data.task.pid, session);
         // A later session with a different socket may reuse the same memory address.
         let is_open = |socket: &u64| {
-            let known = self.sockets.get(&Key { socket: *socket, peer: None });
+            let known = pipeline.sockets.get(&Key { socket: *socket, peer: None });
             known.is_some_and(|socket| socket.closed_until.is_none())
         };
-        let known = self.tls.socket(session_id).filter(is_open);
+        let known = self.socket(session_id).filter(is_open);
         let socket = carrier
             .map(|transfer| transfer.socket)
             .or(known)
             .or_else(|| last.map(|transfer| transfer.socket));
         let tcp_seq = carrier.or(last).map_or(0, |transfer| transfer.tcp_seq);
         let key = socket.map(|socket| Key { socket, peer: None });
-        let key = key.filter(|key| self.sockets.contains_key(key));
+        let key = key.filter(|key| pipeline.sockets.contains_key(key));
         // Record this even if the plaintext is held: this coroutine's next actions may be for the requests in
         // it, and whatever another coroutine reads meanwhile comes after it.
         if let Some(key) = key {
-            self.tls.thread(data.task).plaintext_socket = key.socket;
+            self.thread(data.task).plaintext_socket = key.socket;
             if known != Some(key.socket) {
-                self.tls.set_socket(session_id, key.socket);
+                self.set_socket(session_id, key.socket);
             }
         }
-        let is_early = data.way == IoDirection::In && self.tls.is_sending(session_id);
+        let is_early = data.way == IoDirection::In && self.is_sending(session_id);
         if key.is_none() || is_early {
             let Data { way, task, length, payload } = *data;
-            match self.tls.reserve(session_id, time) {
+            match self.reserve(session_id, time) {
                 Some(held) => held.waiting.push(PlaintextChunk {
                     key,
                     now,
@@ -176,61 +182,172 @@ impl Sockets {
                     length,
                     payload: payload.into(),
                 }),
-                None => self.counters.unattributed += 1,
+                None => self.unattributed += 1,
             }
             return;
         }
         let Some(key) = key else { return };
-        self.mark_tls(key);
+        mark_tls(pipeline, key);
         // Plaintext held for the socket comes first, and plaintext held for the end of this call comes after
         // it. Received plaintext gets here only if too much was held, all of which precedes it.
         let (before, after): (Vec<_>, Vec<_>) = self
-            .tls
             .take(session_id)
             .into_iter()
             .partition(|waiting| waiting.key.is_none() || data.way == IoDirection::In);
         for waiting in before {
-            self.tls.thread(waiting.task).plaintext_socket = key.socket;
-            if let Some(socket) = self.sockets.get_mut(&key) {
-                self.correlator.assign_deferred_streams(waiting.task, &mut socket.connection(key.socket));
+            self.thread(waiting.task).plaintext_socket = key.socket;
+            if let Some(socket) = pipeline.sockets.get_mut(&key) {
+                pipeline.correlator.assign_deferred_streams(waiting.task, &mut socket.connection(key.socket));
             }
-            self.handle_payload(key, waiting.now, waiting.tcp_seq, false, &waiting.data(), out);
+            pipeline.handle_payload(key, waiting.now, waiting.tcp_seq, false, &waiting.data(), out);
         }
-        self.handle_payload(key, now, tcp_seq, false, data, out);
-        self.flush_plaintext(after, out);
+        pipeline.handle_payload(key, now, tcp_seq, false, data, out);
+        self.flush_plaintext(pipeline, after, out);
     }
 
     /// Flushes plaintext that has been held too long.
-    pub(super) fn flush_overdue_plaintext(&mut self, now_ns: u64, out: &mut Vec<ProcessRequest>) {
+    pub(super) fn flush_overdue_plaintext(
+        &mut self,
+        pipeline: &mut Pipeline,
+        now_ns: u64,
+        out: &mut Vec<ProcessRequest>,
+    ) {
         let is_overdue = |held: &HeldPlaintext| held.since.saturating_add(HOLD_TIMEOUT_NS) <= now_ns;
         let session_ids: Vec<TlsSessionId> = self
-            .tls
             .held
             .iter()
             .filter(|(_, held)| is_overdue(held))
             .map(|(session_id, _)| *session_id)
             .collect();
         for session_id in session_ids {
-            let waiting = self.tls.take(session_id);
-            self.flush_plaintext(waiting, out);
+            let waiting = self.take(session_id);
+            self.flush_plaintext(pipeline, waiting, out);
         }
     }
 
-    fn flush_plaintext(&mut self, waiting: Vec<PlaintextChunk>, out: &mut Vec<ProcessRequest>) {
+    fn flush_plaintext(
+        &mut self,
+        pipeline: &mut Pipeline,
+        waiting: Vec<PlaintextChunk>,
+        out: &mut Vec<ProcessRequest>,
+    ) {
         for waiting in waiting {
-            match waiting.key.filter(|key| self.sockets.contains_key(key)) {
+            match waiting.key.filter(|key| pipeline.sockets.contains_key(key)) {
                 Some(key) => {
-                    self.mark_tls(key);
-                    self.handle_payload(key, waiting.now, waiting.tcp_seq, false, &waiting.data(), out);
+                    mark_tls(pipeline, key);
+                    pipeline.handle_payload(key, waiting.now, waiting.tcp_seq, false, &waiting.data(), out);
                 }
-                None => self.counters.unattributed += 1,
+                None => self.unattributed += 1,
             }
         }
     }
 
-    fn mark_tls(&mut self, key: Key) {
-        let Some(socket) = self.sockets.get_mut(&key).filter(|socket| !socket.is_tls) else { return };
-        socket.begin_tls();
-        self.set_verdict(key, SocketVerdict::NoPayload);
+    /// Handles plaintext from a library that does no I/O itself. Received plaintext belongs to the socket
+    /// that its thread last read from. Outgoing plaintext is held until its thread writes to a TLS socket,
+    /// which is usually the next thing it does. Once a session's socket is known, it never changes.
+    pub(super) fn buffered(
+        &mut self,
+        pipeline: &mut Pipeline,
+        time: u64,
+        session: u64,
+        data: &Data<'_>,
+        out: &mut Vec<ProcessRequest>,
+    ) {
+        let session_id = (data.task.pid, session);
+        let known = self.session_socket(pipeline, session_id);
+        if data.way == IoDirection::Out {
+            let thread = self.thread(data.task);
+            if !thread.sending.contains(&session_id) {
+                if thread.sending.len() >= SENDING_MAX {
+                    thread.sending.remove(0);
+                }
+                thread.sending.push(session_id);
+            }
+            self.hold_plaintext(pipeline, session_id, known, time, data);
+            return;
+        }
+        // The first request may arrive together with the end of the handshake, after which the server writes
+        // session tickets before reading the request. So use the last read, not the last transfer.
+        let last = self.thread(data.task).last_read().copied();
+        let key = known.or_else(|| last.map(|transfer| Key { socket: transfer.socket, peer: None }));
+        let key = key.filter(|key| pipeline.sockets.get(key).is_some_and(|socket| socket.is_tls));
+        let Some(key) = key else {
+            self.unattributed += 1;
+            return;
+        };
+        self.set_socket(session_id, key.socket);
+        let tcp_seq =
+            last.filter(|transfer| transfer.socket == key.socket).map_or(0, |transfer| transfer.tcp_seq);
+        pipeline.handle_payload(key, pipeline.moment(time), tcp_seq, false, data, out);
     }
+
+    /// Returns a session's socket if it is still open. A later session may reuse the same memory address.
+    fn session_socket(&self, pipeline: &Pipeline, session_id: TlsSessionId) -> Option<Key> {
+        let key = Key { socket: self.socket(session_id)?, peer: None };
+        pipeline
+            .sockets
+            .get(&key)
+            .is_some_and(|socket| socket.is_tls && socket.closed_until.is_none())
+            .then_some(key)
+    }
+
+    fn hold_plaintext(
+        &mut self,
+        pipeline: &Pipeline,
+        session_id: TlsSessionId,
+        key: Option<Key>,
+        time: u64,
+        data: &Data<'_>,
+    ) {
+        let now = pipeline.moment(time);
+        let Data { way, task, length, payload } = *data;
+        match self.reserve(session_id, time) {
+            Some(held) => {
+                held.waiting.push(PlaintextChunk {
+                    key,
+                    now,
+                    tcp_seq: 0,
+                    way,
+                    task,
+                    length,
+                    payload: payload.into(),
+                });
+            }
+            None => self.unattributed += 1,
+        }
+    }
+
+    /// Handles a write to a TLS socket: assigns the held plaintext of the thread's sessions to it, except for
+    /// sessions that belong to another socket.
+    pub(super) fn send_buffered(
+        &mut self,
+        pipeline: &mut Pipeline,
+        key: Key,
+        task: Task,
+        tcp_seq: u32,
+        out: &mut Vec<ProcessRequest>,
+    ) {
+        let sending = std::mem::take(&mut self.thread(task).sending);
+        let (here, elsewhere): (Vec<TlsSessionId>, Vec<TlsSessionId>) =
+            sending.into_iter().partition(|session_id| {
+                self.session_socket(pipeline, *session_id).is_none_or(|known| known == key)
+            });
+        self.thread(task).sending = elsewhere;
+        for session_id in here {
+            let waiting = self.take(session_id);
+            // Plaintext that was held too long has already been flushed or dropped.
+            if !waiting.is_empty() {
+                self.set_socket(session_id, key.socket);
+            }
+            for waiting in waiting {
+                pipeline.handle_payload(key, waiting.now, tcp_seq, false, &waiting.data(), out);
+            }
+        }
+    }
+}
+
+fn mark_tls(pipeline: &mut Pipeline, key: Key) {
+    let Some(socket) = pipeline.sockets.get_mut(&key).filter(|socket| !socket.is_tls) else { return };
+    socket.begin_tls();
+    socket.set_verdict(key.socket, SocketVerdict::NoPayload, &mut pipeline.verdicts);
 }

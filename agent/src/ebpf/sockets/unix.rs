@@ -13,10 +13,7 @@ use std::collections::VecDeque;
 use metaflow_protocols::{BoxedRequestRecord, Text};
 use rustc_hash::FxHashMap;
 
-use super::socket::ClosedBy;
-use super::{Key, Sockets};
-use crate::ebpf::events::{Data, IoDirection, SocketEndpoints, UnixSocketInfo};
-use crate::ebpf::request::ProcessRequest;
+use crate::ebpf::events::{IoDirection, SocketEndpoints, UnixSocketInfo};
 
 /// A socket idle for this long is assumed closed. If it is used again, it counts as new.
 pub(super) const IDLE_NS: u64 = 60_000_000_000;
@@ -121,7 +118,7 @@ impl Unix {
     }
 
     /// Counts a transfer's bytes and returns the sequence number of the first.
-    fn count(&mut self, time: u64, socket: u64, way: IoDirection, length: u32) -> u32 {
+    pub(super) fn count(&mut self, time: u64, socket: u64, way: IoDirection, length: u32) -> u32 {
         let Some(end) = self.known.get_mut(&socket) else { return 0 };
         (end.used, end.ended) = (time, None);
         let seen = &mut end.seen[usize::from(way == IoDirection::In)];
@@ -136,7 +133,7 @@ impl Unix {
 
     /// Returns the sockets that must be gone because their addresses have been reused: one with this socket's
     /// address, and one at the peer's address that was paired with a different socket.
-    fn outdated(&self, socket: u64, ends: &SocketEndpoints) -> [Option<u64>; 2] {
+    pub(super) fn outdated(&self, socket: u64, ends: &SocketEndpoints) -> [Option<u64>; 2] {
         let own = self.by_address.get(ends).copied().filter(|other| *other != socket);
         let peer = self.by_address.get(&mirrored(ends)).copied().filter(|other| {
             self.known.get(other).is_some_and(|end| end.peer.is_some_and(|peer| peer != socket))
@@ -144,7 +141,7 @@ impl Unix {
         [own, peer]
     }
 
-    fn begin(&mut self, socket: u64, ends: SocketEndpoints, reported: UnixSocketInfo) {
+    pub(super) fn begin(&mut self, socket: u64, ends: SocketEndpoints, reported: UnixSocketInfo) {
         let peer = self.by_address.get(&mirrored(&ends)).copied();
         let first = match peer.and_then(|peer| self.known.get_mut(&peer)) {
             Some(other) => {
@@ -162,76 +159,39 @@ impl Unix {
         self.known.insert(socket, end);
     }
 
-    /// Returns the sockets that have been idle since this time.
-    fn idle_since(&self, since: u64) -> Vec<u64> {
+    /// The endpoints of a tracked socket, unless its address now belongs to another one.
+    pub(super) fn endpoints(
+        &self,
+        socket: u64,
+        ends: &SocketEndpoints,
+        reported: &UnixSocketInfo,
+    ) -> Option<SocketEndpoints> {
+        let end = self.known.get(&socket)?;
+        let is_same_peer = end.ends == *ends || ends.remote.ip().is_unspecified();
+        (end.reported.inode == reported.inode && is_same_peer).then_some(end.ends)
+    }
+
+    pub(super) fn is_full(&self, sockets_max: usize) -> bool {
+        self.known.len() >= sockets_max / CAPACITY_DIVISOR
+    }
+
+    /// Returns the idle sockets to evict from a full table, or none if that was done recently.
+    pub(super) fn evictable(&mut self, time: u64) -> Vec<u64> {
+        if time < self.cleared.saturating_add(IDLE_WHEN_FULL_NS) {
+            return Vec::new();
+        }
+        self.cleared = time;
+        let since = time.saturating_sub(IDLE_WHEN_FULL_NS);
         self.known.iter().filter(|(_, end)| end.used < since).map(|(socket, _)| *socket).collect()
     }
-}
 
-impl Sockets {
-    pub(super) fn unix_transfer(
-        &mut self,
-        time: u64,
-        socket: u64,
-        ends: SocketEndpoints,
-        reported: UnixSocketInfo,
-        data: &Data<'_>,
-        out: &mut Vec<ProcessRequest>,
-    ) {
-        let key = Key { socket, peer: None };
-        let known = self.unix.known.get(&socket);
-        let known = known.filter(|end| {
-            let is_same_peer = end.ends == ends || ends.remote.ip().is_unspecified();
-            end.reported.inode == reported.inode && is_same_peer
-        });
-        let ends = match known {
-            Some(end) => end.ends,
-            None => {
-                self.end(key, out);
-                for gone in self.unix.outdated(socket, &ends).into_iter().flatten() {
-                    self.end(Key { socket: gone, peer: None }, out);
-                }
-                if !self.has_unix_capacity(time, out) {
-                    self.counters.excess += 1;
-                    return;
-                }
-                self.unix.begin(socket, ends, reported);
-                ends
-            }
-        };
-        let number = self.unix.count(time, socket, data.way, data.length);
-        let is_client = reported.is_client.unwrap_or(data.way == IoDirection::Out);
-        self.handle_transfer(time, key, ends, number, Some(is_client), data, out);
-        if !self.sockets.contains_key(&key) {
-            self.unix.remove(socket);
-        }
-    }
-
-    fn has_unix_capacity(&mut self, time: u64, out: &mut Vec<ProcessRequest>) -> bool {
-        let capacity = self.config.sockets_max / CAPACITY_DIVISOR;
-        if self.unix.known.len() >= capacity && time >= self.unix.cleared.saturating_add(IDLE_WHEN_FULL_NS) {
-            self.unix.cleared = time;
-            for socket in self.unix.idle_since(time.saturating_sub(IDLE_WHEN_FULL_NS)) {
-                self.end(Key { socket, peer: None }, out);
-            }
-        }
-        self.unix.known.len() < capacity
-    }
-
-    /// Removes the sockets whose streams have ended.
-    pub(super) fn end_unix(&mut self, now_ns: u64, out: &mut Vec<ProcessRequest>) {
-        while let Some((due, socket, by)) =
-            self.unix.ended.front().copied().filter(|(due, ..)| *due <= now_ns)
-        {
-            self.unix.ended.pop_front();
-            if self.unix.known.get(&socket).is_some_and(|end| end.ended == Some(due)) {
-                let key = Key { socket, peer: None };
-                let closed_at = self.moment(due.saturating_sub(ENDED_LINGER_NS)).wall_us;
-                if let Some(known) = self.sockets.get_mut(&key) {
-                    known.closed_by = Some(ClosedBy { way: by, time_us: closed_at, tcp_seq: 0 });
-                    self.correlator.on_closed(socket, Some(&known.links));
-                }
-                self.end(key, out);
+    /// Returns the next socket that is due for removal, the time at which its stream ended, and the direction
+    /// in which the closing side sends.
+    pub(super) fn next_ended(&mut self, now_ns: u64) -> Option<(u64, u64, IoDirection)> {
+        loop {
+            let (due, socket, by) = self.ended.pop_front_if(|(due, ..)| *due <= now_ns)?;
+            if self.known.get(&socket).is_some_and(|end| end.ended == Some(due)) {
+                return Some((socket, due.saturating_sub(ENDED_LINGER_NS), by));
             }
         }
     }

@@ -8,7 +8,7 @@
 use rustc_hash::FxHashMap;
 
 use crate::ebpf::events::IoDirection;
-use crate::ebpf::sockets::{Key, Sockets};
+use crate::ebpf::sockets::socket::Socket;
 
 /// Direction changes until a request has its response: ClientHello, ServerHello, the end of the handshake
 /// with the request, and the response.
@@ -41,27 +41,26 @@ impl UnseenTls {
     }
 }
 
-impl Sockets {
+/// Connections with unobserved plaintext.
+#[derive(Debug, Default)]
+pub(crate) struct UnseenTlsCounts {
+    pub(crate) total: u64,
+    /// Not yet collected.
+    pub(crate) by_process: FxHashMap<u32, u64>,
+}
+
+impl UnseenTlsCounts {
     /// Counts a connection once if its plaintext was not observed.
-    pub(in crate::ebpf::sockets) fn count_unseen_tls(&mut self, key: Key) {
-        let Some(socket) = self.sockets.get_mut(&key) else { return };
+    pub(in crate::ebpf::sockets) fn count(&mut self, socket: &mut Socket) {
         let unseen = &mut socket.unseen_tls;
-        if !self.config.tls || !socket.is_tls || socket.parser.is_some() || unseen.is_counted {
-            return;
-        }
-        if unseen.turns < TURNS {
+        if !socket.is_tls || socket.parser.is_some() || unseen.is_counted || unseen.turns < TURNS {
             return;
         }
         unseen.is_counted = true;
-        self.counters.unseen_tls += 1;
-        if self.tls.unseen.len() < PROCESSES_MAX || self.tls.unseen.contains_key(&socket.pid) {
-            *self.tls.unseen.entry(socket.pid).or_default() += 1;
+        self.total += 1;
+        if self.by_process.len() < PROCESSES_MAX || self.by_process.contains_key(&socket.pid) {
+            *self.by_process.entry(socket.pid).or_default() += 1;
         }
-    }
-
-    /// Returns the processes found to have unobserved TLS since the last call, with their connection counts.
-    pub fn take_unseen_tls(&mut self) -> FxHashMap<u32, u64> {
-        std::mem::take(&mut self.tls.unseen)
     }
 }
 

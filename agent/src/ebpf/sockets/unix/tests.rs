@@ -8,7 +8,8 @@ use metaflow_schema::enums::{ObservationPoint, ResponseStatus};
 
 use super::super::{Config, Sockets};
 use super::*;
-use crate::ebpf::events::{Event, Task};
+use crate::ebpf::events::{Data, Event, Task};
+use crate::ebpf::request::ProcessRequest;
 
 const GET: &[u8] = b"GET /a HTTP/1.1\r\nHost: h\r\n\r\n";
 const OK: &[u8] = b"HTTP/1.1 200 OK\r\nContent-Length: 2\r\n\r\nok";
@@ -113,7 +114,7 @@ fn ended_stream_is_removed_unless_transfers_follow() {
     host.ended(1);
     host.pass(ENDED_LINGER_NS);
     assert!(host.sockets.is_empty());
-    assert!(host.sockets.unix.known.is_empty() && host.sockets.unix.by_address.is_empty());
+    assert!(host.sockets.pipeline.unix.known.is_empty() && host.sockets.pipeline.unix.by_address.is_empty());
     assert_eq!(host.sockets.take_verdicts().len(), 2, "the kernel forgets both");
 }
 

@@ -8,7 +8,7 @@ use metaflow_schema::enums::ObservationPoint;
 
 use super::*;
 use crate::ebpf::events::{Event, SocketEndpoints};
-use crate::ebpf::sockets::Config;
+use crate::ebpf::sockets::{Config, Sockets};
 
 const HELLO: &[u8] = &[0x16, 3, 1, 0, 4, 1, 2, 3, 4];
 const RECORD: &[u8] = &[0x17, 3, 3, 0, 4, 1, 2, 3, 4];
@@ -120,5 +120,7 @@ fn plaintext_without_socket_io_is_unattributed() {
     assert_eq!(host.sockets.counters().unattributed, 2);
     // Dropped plaintext is not matched with a much later write.
     host.transfer(OUTBOUND, IoDirection::Out, RECORD);
-    assert!(host.sockets.session_socket((7, 0xb)).is_none() && host.calls.is_empty());
+    assert!(
+        host.sockets.tls.session_socket(&host.sockets.pipeline, (7, 0xb)).is_none() && host.calls.is_empty()
+    );
 }

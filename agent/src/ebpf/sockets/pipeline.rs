@@ -1,112 +1,82 @@
-//! The path of a transfer: finds its socket, parses its payload and emits the requests that it completes.
+//! Turns the payload of tracked sockets into requests: parses it, informs `correlation` and `overload`, and
+//! emits the requests that it completes.
 
-use metaflow_protocols::{ConnectionParser, RequestRecord, Transport, is_multiplexed, proxy_header};
+use std::sync::Arc;
+
+use metaflow_protocols::{
+    BoxedRequestRecord, ConnectionParser, RequestRecord, Transport, UnparsedTraffic, is_multiplexed,
+};
+use rustc_hash::FxHashMap;
 
 use super::socket::PayloadChunk;
 use super::stream::Origin;
-use super::tls::SocketTransfer;
-use super::{Config, Key, Moment, Sockets, http2_frames};
+use super::table::Table;
+use super::unix::Unix;
+use super::{Config, Key, Moment, http2_frames};
 use crate::ebpf::correlation::{Correlator, Evidence, Transfer};
 use crate::ebpf::events::{Counts, Data, IoDirection, SocketEndpoints};
+use crate::ebpf::overload::Overload;
 use crate::ebpf::request::{ProcessRequest, RequestSums};
-use crate::ebpf::verdict::SocketVerdict;
+use crate::ebpf::verdict::{SocketVerdict, Verdicts};
 
-/// Maximum number of uncollected processes with new sockets.
-const NEW_SOCKET_PIDS_MAX: usize = 256;
+/// The tracked sockets and what their requests are built from.
+pub(super) struct Pipeline {
+    pub(super) sockets: Table,
+    /// The process that owns each side of a connection.
+    pub(super) owners: FxHashMap<SocketEndpoints, u32>,
+    pub(super) unix: Unix,
+    pub(super) correlator: Correlator,
+    pub(super) overload: Overload,
+    /// Verdicts that have not been collected yet.
+    pub(super) verdicts: Verdicts,
+    /// The latest event timestamp.
+    pub(super) latest_ns: u64,
+    /// Wall clock minus monotonic clock, in microseconds.
+    clock_offset_us: i64,
+    session: Arc<metaflow_protocols::Config>,
+    /// Parser output that has not been emitted yet.
+    records: Vec<BoxedRequestRecord>,
+    /// Unparsed traffic that has not been collected yet.
+    unparsed: UnparsedTraffic,
+}
 
-impl Sockets {
-    pub(super) fn transfer(
-        &mut self,
-        time: u64,
-        key: Key,
-        ends: SocketEndpoints,
-        tcp_seq: u32,
-        data: &Data<'_>,
-        out: &mut Vec<ProcessRequest>,
-    ) {
-        // The peer may reset the connection before this system call returns, and a reset socket has no port.
-        let is_reset = ends.transport == Transport::Tcp && ends.local.port() == 0;
-        let ends = match is_reset.then(|| self.sockets.get(&key).map(|known| known.ends)) {
-            None => ends,
-            Some(Some(known)) => known,
-            Some(None) => {
-                self.counters.unattributed += 1;
-                return;
-            }
-        };
-        self.handle_transfer(time, key, ends, tcp_seq, None, data, out);
+impl Pipeline {
+    pub(super) fn new(config: Config) -> Self {
+        Self {
+            sockets: Table::default(),
+            owners: FxHashMap::default(),
+            unix: Unix::new(config.correlation_id_base),
+            correlator: Correlator::new(config.correlation_id_base),
+            overload: Overload::default(),
+            verdicts: Vec::new(),
+            latest_ns: 0,
+            clock_offset_us: 0,
+            session: config.session,
+            records: Vec::new(),
+            unparsed: UnparsedTraffic::default(),
+        }
     }
 
-    /// `is_client` is whether this side opened the connection, if the kernel knows.
-    #[expect(clippy::too_many_arguments, reason = "all of them describe one transfer")]
-    pub(super) fn handle_transfer(
-        &mut self,
-        time: u64,
-        key: Key,
-        ends: SocketEndpoints,
-        tcp_seq: u32,
-        is_client: Option<bool>,
-        data: &Data<'_>,
-        out: &mut Vec<ProcessRequest>,
-    ) {
-        let now = self.moment(time);
-        let is_out = data.way == IoDirection::Out;
-        let transfer = SocketTransfer { time, socket: key.socket, is_out, tcp_seq, length: data.length };
-        self.tls.thread(data.task).record(transfer);
-        let known = self.sockets.get_mut(&key).map(|known| known.ends == ends);
-        if known == Some(false) {
-            self.end(key, out);
-        }
-        if known != Some(true) {
-            let is_client = is_client.unwrap_or_else(|| self.is_client(&ends, data.way));
-            if !self.open(key, ends, is_client, now) {
-                self.counters.excess += 1;
-                return;
-            }
-            if is_client {
-                self.overload.on_connect(data.task.pid, &mut self.sockets, &mut self.verdicts);
-            }
-        }
-        let Some(socket) = self.sockets.get_mut(&key) else { return };
-        socket.last_used_ns = time;
-        if socket.pid != data.task.pid {
-            socket.pid = data.task.pid;
-            self.owners.insert(ends, data.task.pid);
-            if self.new_socket_pids.len() < NEW_SOCKET_PIDS_MAX && !self.new_socket_pids.contains(&socket.pid)
-            {
-                self.new_socket_pids.push(socket.pid);
-            }
-        }
-        if socket.is_shed {
-            return;
-        }
-        let header = if socket.last_way.is_none() { proxy_header(data.payload) } else { 0 };
-        let begins_tls = !socket.is_tls
-            && socket.last_way.is_none()
-            && metaflow_protocols::is_tls(data.payload.get(header..).unwrap_or_default());
-        if begins_tls {
-            socket.begin_tls();
-        }
-        if socket.is_tls {
-            socket.unseen_tls.transfer(data.way);
-            if begins_tls {
-                self.set_verdict(
-                    key,
-                    if self.config.tls { SocketVerdict::NoPayload } else { SocketVerdict::Ignore },
-                );
-            }
-            if is_out {
-                self.send_buffered(key, data.task, tcp_seq, out);
-            }
-            return;
-        }
-        let is_gap = ends.transport == Transport::Tcp && socket.stream(data.way).is_gap(tcp_seq, data.length);
-        self.counters.gaps += u64::from(is_gap);
-        if header > 0 && header == data.length as usize {
-            // The connection's own data starts with the next transfer.
-            return;
-        }
-        self.handle_payload(key, now, tcp_seq, is_gap, data, out);
+    /// Sets the wall clock's offset from the monotonic clock.
+    pub(super) fn set_clock(&mut self, offset_us: i64) {
+        self.clock_offset_us = offset_us;
+    }
+
+    pub(super) fn moment(&self, monotonic_ns: u64) -> Moment {
+        let wall_us = (monotonic_ns / 1_000).saturating_add_signed(self.clock_offset_us);
+        Moment { monotonic_ns, wall_us }
+    }
+
+    /// Updates the parsing and redaction settings.
+    pub(super) fn set_session_config(&mut self, session: Arc<metaflow_protocols::Config>) {
+        let parsers = self.sockets.iter_mut().filter_map(|(_, socket)| socket.parser.as_mut());
+        parsers.for_each(|parser| parser.set_config(&session));
+        self.session = session;
+    }
+
+    /// Returns the unparsed traffic since the last call.
+    pub(super) fn take_unparsed(&mut self) -> UnparsedTraffic {
+        std::mem::take(&mut self.unparsed)
     }
 
     /// Passes bytes to the parser. Multiplexed data is first split where requests start.
@@ -121,14 +91,13 @@ impl Sockets {
     ) {
         let Some(socket) = self.sockets.get_mut(&key) else { return };
         if socket.parser.is_none() {
-            let Config { session, .. } = &self.config;
             let transport = socket.ends.transport.for_parsers();
             let port = self.unix.well_known_port(key.socket).unwrap_or_else(|| socket.server_port());
             socket.parser = Some(Box::new(ConnectionParser::with_retry(
                 socket.detection_retry,
                 transport,
                 port,
-                session,
+                &self.session,
             )));
         }
         let is_request = socket.is_client_now() == (data.way == IoDirection::Out);
@@ -187,10 +156,14 @@ impl Sockets {
         let next = if way == IoDirection::Out { self.pipelined_request(key) } else { None };
         self.emit_requests(key, out);
         self.correlator.on_completed(transfer, next.unwrap_or(0), &out[first..]);
+        if !is_over && skip.is_none() {
+            return;
+        }
+        let Some(socket) = self.sockets.get_mut(&key) else { return };
         if is_over {
-            self.abandon(key, now.wall_us);
+            socket.abandon(key.socket, now.wall_us, &mut self.verdicts);
         } else if let Some(skip) = skip {
-            self.set_verdict(key, skip);
+            socket.set_verdict(key.socket, skip, &mut self.verdicts);
         }
     }
 
@@ -210,7 +183,7 @@ impl Sockets {
     }
 
     /// Converts the parser's request records into `ProcessRequest`s.
-    pub(super) fn emit_requests(&mut self, key: Key, out: &mut Vec<ProcessRequest>) {
+    fn emit_requests(&mut self, key: Key, out: &mut Vec<ProcessRequest>) {
         if self.records.is_empty() {
             return;
         }
@@ -271,8 +244,54 @@ impl Sockets {
         out.push(ProcessRequest { counted: Some(sums), ..request });
     }
 
+    /// Reports a socket's pending requests and emits those that have timed out.
+    pub(super) fn expire(&mut self, key: Key, now_us: u64, out: &mut Vec<ProcessRequest>) {
+        self.report_pending(key, now_us, out);
+        if let Some(parser) = self.sockets.get_mut(&key).and_then(|socket| socket.parser.as_mut()) {
+            parser.expire(now_us, &mut self.records);
+            parser.take_losses().add_to(&mut self.unparsed, parser.protocol());
+            self.emit_requests(key, out);
+        }
+    }
+
+    /// Reports requests that are still pending. They are counted only once they complete.
+    fn report_pending(&mut self, key: Key, now_us: u64, out: &mut Vec<ProcessRequest>) {
+        let Some(socket) = self.sockets.get_mut(&key) else { return };
+        let Some(parser) = &mut socket.parser else { return };
+        let mut pending = Vec::new();
+        parser.report_pending(now_us, &mut pending);
+        if pending.is_empty() {
+            return;
+        }
+        let Some(socket) = self.sockets.get(&key) else { return };
+        let peer_pid = self.peer_pid(key, socket.ends);
+        out.extend(pending.into_iter().map(|session| socket.request(session, peer_pid, false)));
+    }
+
+    /// Removes a socket and emits its pending requests.
+    pub(super) fn remove(&mut self, key: Key, out: &mut Vec<ProcessRequest>) {
+        let Some(socket) = self.sockets.get_mut(&key) else { return };
+        let ending = socket.ending();
+        if let Some(parser) = &mut socket.parser {
+            parser.finish(ending, &mut self.records);
+            parser.take_losses().add_to(&mut self.unparsed, parser.protocol());
+        }
+        self.emit_requests(key, out);
+        if let Some(mut socket) = self.sockets.remove(&key) {
+            self.correlator.on_removed(&socket.connection(key.socket));
+            let was_named = self.unix.remove(key.socket);
+            if socket.sampling.is_on() {
+                self.verdicts.push((socket.verdict_target(key.socket), SocketVerdict::ReportAll));
+            }
+            if socket.has_verdict || was_named {
+                self.verdicts.push((socket.verdict_target(key.socket), SocketVerdict::Clear));
+            }
+            self.owners.remove(&socket.ends);
+        }
+    }
+
     /// The peer process, if it is on this host.
-    pub(super) fn peer_pid(&self, key: Key, ends: SocketEndpoints) -> u32 {
+    fn peer_pid(&self, key: Key, ends: SocketEndpoints) -> u32 {
         self.owners.get(&ends.other()).copied().unwrap_or_else(|| self.unix.peer_pid(key.socket))
     }
 }
