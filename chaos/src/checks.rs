@@ -112,7 +112,11 @@ impl Observer {
         for answer in nodes {
             let (store, name) = (&answer["store"], &answer["name"]);
             let compared = &store["compared"];
-            ensure!(compared["two_names"]["count"] == 0, "I1: {name} reports {}", compared["two_names"]);
+            ensure!(
+                compared["ambiguous_ids"]["count"] == 0,
+                "I1: {name} reports {}",
+                compared["ambiguous_ids"]
+            );
             ensure!(
                 store["conflicts"] == 0,
                 "I1: {name} received a conflicting tag value for an ID: {store}"
@@ -158,7 +162,7 @@ pub async fn check_end(nodes: &[Node], ledgers: &Ledgers<'_>) -> Result<()> {
     }
     wait_for("tag values to agree", SETTLE_TIMEOUT, async || {
         let page = observer.page(0, "/v1/dictionary/verify?hours=24").await?;
-        ensure!(page["is_fine"] == true, "I1, I2, I3: {page}");
+        ensure!(page["is_consistent"] == true, "I1, I2, I3: {page}");
         anyhow::Ok(())
     })
     .await?;
@@ -282,7 +286,7 @@ async fn check_ids(observer: &Observer, ledgers: &Ledgers<'_>) -> Result<()> {
         let page =
             observer.page(0, &format!("/v1/dictionary/lookup?kind=request_domain&name={name}")).await?;
         let nodes = page["nodes"].as_array().context("no nodes")?;
-        ensure!(page["unanswered"].as_array().is_some_and(Vec::is_empty), "{page}");
+        ensure!(page["unresponsive"].as_array().is_some_and(Vec::is_empty), "{page}");
         let ids = |node: &Value| -> Vec<u64> {
             node["ids"].as_array().into_iter().flatten().filter_map(|id| id["id"].as_u64()).collect()
         };

@@ -3,5 +3,4 @@
 pub(crate) mod connections;
 pub(crate) mod grpc;
 pub(crate) mod http;
-pub(crate) mod messages;
 pub(crate) mod plaintext;

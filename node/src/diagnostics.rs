@@ -293,8 +293,8 @@ fn per_node<T>(responses: Vec<NodeResponse<T>>) -> PerNode<T> {
     let nodes = responses.into_iter().map(|NodeResponse { node_id, name, is_live: _, answer }| NodeResult {
         node_id,
         name,
-        unanswered: answer.as_ref().err().cloned(),
-        answer: answer.ok(),
+        error: answer.as_ref().err().cloned(),
+        response: answer.ok(),
     });
     PerNode { nodes: nodes.collect() }
 }

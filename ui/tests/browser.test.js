@@ -320,7 +320,9 @@ test("a trace with thousands of spans is virtualized and keyboard-navigable", as
   });
   // Parents precede their children, as in real responses.
   const tracing = Array.from({ length: 5_000 }, (_, at) => span(at));
-  await page.route("**/L7FlowTracing", (route) => route.fulfill({ json: { DATA: { tracing, cut: true } } }));
+  await page.route("**/L7FlowTracing", (route) =>
+    route.fulfill({ json: { DATA: { tracing, truncated: true } } }),
+  );
   await page.goto(`${url}/trace/${"ab".repeat(16)}`);
   await page.getByText("may be incomplete").waitFor();
   assert.ok((await page.locator("[role=row]").count()) < 150);

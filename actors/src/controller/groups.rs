@@ -25,8 +25,9 @@ use std::{
 use metaflow_agent_config::RemoteConfig;
 use metaflow_wire as wire;
 
-pub use change::{Change, GroupError, Plan, Scope, plan};
-pub use model::{AgentIdentity, Assignment, Group, MatchRules, ROOT, Rollout, Share, Version};
+pub use change::{GroupError, Plan, plan};
+pub use metaflow_api::groups::{Change, MatchRules, Rollout, Scope, Share, Version};
+pub use model::{AgentIdentity, Assignment, Group, ROOT};
 pub use registry::Registry;
 pub use rollout::{RolloutMonitor, Sample, Verdict};
 
@@ -138,7 +139,7 @@ impl Groups {
         if let Some((name, _)) = assigned.and_then(|name| self.groups.get_key_value(name)) {
             return name;
         }
-        let meets = |name: &&String| self.groups.get(*name).is_some_and(|group| group.matches.matches(who));
+        let meets = |name: &&String| self.groups.get(*name).is_some_and(|group| who.matches(&group.matches));
         self.order.iter().find(meets).map_or(ROOT, String::as_str)
     }
 
@@ -150,8 +151,10 @@ impl Groups {
         let mut mask = 0_u64;
         let mut version = String::new();
         for (at, link) in chain.iter().enumerate() {
-            let trial =
-                link.trial.as_ref().filter(|(_, share, _)| share.includes(&link.name, &who.machine_id));
+            let trial = link
+                .trial
+                .as_ref()
+                .filter(|(_, share, _)| model::is_in_share(*share, &link.name, &who.machine_id));
             if let Some((number, _, _)) = trial {
                 mask |= 1 << at;
                 rollouts.push((Arc::clone(&link.name), *number));

@@ -6,7 +6,7 @@ use metaflow_schema::enums::Kind;
 use metaflow_wire as wire;
 
 use super::inventory::Inventory;
-use crate::metadata::overrides::Overrides;
+use crate::metadata::overrides::{self, Overrides};
 use crate::metadata::resources::{DiscoveryInfo, Resource};
 
 /// Maximum containers accepted per message; a host has a few hundred.
@@ -28,7 +28,8 @@ pub(super) fn host(hello: wire::Hello, facts: &Inventory, by_hand: &Overrides) -
     ];
     let known = known.into_iter().map(|(name, value)| (name.to_owned(), value));
     let labels = labels.into_iter().map(|(name, value)| (format!("label.{name}"), value));
-    let attributes = known.chain(labels).chain(by_hand.attributes(&hostname, &machine_id)).collect();
+    let attributes =
+        known.chain(labels).chain(overrides::attributes(by_hand, &hostname, &machine_id)).collect();
     Resource {
         kind: Kind::Host,
         key: machine_id.clone(),

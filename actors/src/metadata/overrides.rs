@@ -3,9 +3,7 @@
 //! Each tagged host and each service is a replicated setting, so every node has all of them. The controller
 //! merges the tags into the host inventory and passes the services to the labeler. This module does no I/O.
 
-use std::collections::BTreeMap;
-
-use serde::{Deserialize, Serialize};
+pub use metaflow_api::tags::{Change, Overrides, Service};
 
 use crate::metadata::address_matcher::AddressMatcher;
 use crate::metadata::replicated_settings::{self, SettingsMap, Write};
@@ -22,44 +20,6 @@ const ENTRIES_MAX: usize = 32;
 /// Maximum number of services; each side of a request is matched against all of their addresses.
 const SERVICES_MAX: usize = 1_000;
 
-pub type Tags = BTreeMap<String, String>;
-
-/// A service definition. A client or server belongs to the service if it matches any entry.
-#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
-#[serde(default)]
-pub struct Service {
-    /// For example `10.0.0.9`, `10.0.0.9:5432`, `10.0.0.0/8` or `:5432`.
-    pub addresses: Vec<String>,
-    /// Process names.
-    pub processes: Vec<String>,
-}
-
-/// All overrides.
-#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Overrides {
-    /// Static tags, keyed by host name or machine ID.
-    pub hosts: BTreeMap<String, Tags>,
-    pub services: BTreeMap<String, Service>,
-}
-
-#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-#[serde(rename_all = "snake_case")]
-pub enum Change {
-    /// Sets tags on a host. Tags without a value are removed.
-    Host {
-        name: String,
-        tags: BTreeMap<String, Option<String>>,
-    },
-    /// Creates or replaces a service.
-    Service {
-        name: String,
-        service: Service,
-    },
-    RemoveService {
-        name: String,
-    },
-}
-
 #[derive(Debug, thiserror::Error)]
 pub enum OverrideError {
     #[error("{0}")]
@@ -70,34 +30,31 @@ pub enum OverrideError {
     Documents(#[from] replicated_settings::Error),
 }
 
-impl Overrides {
-    pub fn from_settings(kept: &SettingsMap) -> Self {
-        let mut all = Self::default();
-        for (key, document) in kept {
-            // Skip entries that cannot be parsed; a newer release may have written them.
-            let Some(body) = &document.body else { continue };
-            if let Some(name) = key.strip_prefix(HOST_KEY_PREFIX) {
-                all.hosts.extend(serde_json::from_str(body).ok().map(|tags| (name.to_owned(), tags)));
-            } else if let Some(name) = key.strip_prefix(SERVICE_KEY_PREFIX) {
-                all.services
-                    .extend(serde_json::from_str(body).ok().map(|service| (name.to_owned(), service)));
-            }
+pub fn from_settings(kept: &SettingsMap) -> Overrides {
+    let mut all = Overrides::default();
+    for (key, document) in kept {
+        // Skip entries that cannot be parsed; a newer release may have written them.
+        let Some(body) = &document.body else { continue };
+        if let Some(name) = key.strip_prefix(HOST_KEY_PREFIX) {
+            all.hosts.extend(serde_json::from_str(body).ok().map(|tags| (name.to_owned(), tags)));
+        } else if let Some(name) = key.strip_prefix(SERVICE_KEY_PREFIX) {
+            all.services.extend(serde_json::from_str(body).ok().map(|service| (name.to_owned(), service)));
         }
-        all
     }
+    all
+}
 
-    /// Returns a host's static tags as attributes.
-    pub fn attributes(&self, name: &str, machine_id: &str) -> Vec<(String, String)> {
-        let mut keys = vec![name, metaflow_wire::host_machine_id(machine_id), machine_id];
-        keys.dedup();
-        let tags = keys.into_iter().filter_map(|host| self.hosts.get(host));
-        tags.flatten().map(|(name, value)| (format!("{PREFIX}{name}"), value.clone())).collect()
-    }
+/// Returns a host's static tags as attributes.
+pub fn attributes(all: &Overrides, name: &str, machine_id: &str) -> Vec<(String, String)> {
+    let mut keys = vec![name, metaflow_wire::host_machine_id(machine_id), machine_id];
+    keys.dedup();
+    let tags = keys.into_iter().filter_map(|host| all.hosts.get(host));
+    tags.flatten().map(|(name, value)| (format!("{PREFIX}{name}"), value.clone())).collect()
 }
 
 /// Validates a change and returns the writes that apply it.
 pub fn plan(kept: &SettingsMap, change: &Change) -> Result<Vec<Write>, OverrideError> {
-    let known = Overrides::from_settings(kept);
+    let known = from_settings(kept);
     let (key, body) = match change {
         Change::Host { name, tags } => {
             validate_string(name, "host name")?;
@@ -177,7 +134,7 @@ mod tests {
                 kept.insert(key.clone(), ReplicatedSetting { key, stamp, body });
             }
         }
-        Ok(Overrides::from_settings(&kept))
+        Ok(from_settings(&kept))
     }
 
     fn host(name: &str, tags: &[(&str, Option<&str>)]) -> Change {
@@ -194,7 +151,7 @@ mod tests {
     fn host_tags_accumulate_until_removed() {
         let first = host("web", &[("team", Some("shop")), ("tier", Some("front"))]);
         let all = after(&[first.clone(), host("web", &[("tier", None), ("cost", Some("7"))])]).unwrap();
-        let tags = |host, machine_id| all.attributes(host, machine_id);
+        let tags = |host, machine_id| attributes(&all, host, machine_id);
         assert_eq!(tags("web", "m1"), [("tag.cost".into(), "7".into()), ("tag.team".into(), "shop".into())]);
         assert_eq!((tags("x", "web").len(), tags("x", "m1").len()), (2, 0));
         let none = after(&[first, host("web", &[("team", None), ("tier", None)])]).unwrap();

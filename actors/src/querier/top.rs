@@ -6,8 +6,8 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
+use metaflow_api::query::ServiceStats;
 use metaflow_query::selection::{Aggregate, Expr, Operator, Selection, TimeRange, field};
-use serde::{Deserialize, Serialize};
 
 use super::{Error, Querier, QueryBackend};
 
@@ -17,36 +17,11 @@ const PENDING_SECONDS: u32 = 70;
 /// The protocol of flows whose requests cannot be parsed.
 const ENCRYPTED_PROTOCOL: &str = "TLS";
 
-/// Statistics for one service and protocol.
-#[derive(Debug, Clone, Default, PartialEq, Serialize, Deserialize)]
-pub struct ServiceStats {
-    /// The service's name or address. Empty if unknown.
-    pub service: String,
-    pub protocol: String,
-    pub requests: u64,
-    /// Includes timeouts.
-    pub errors: u64,
-    /// Requests that have been in flight for a while.
-    pub pending: u64,
-    pub p50_us: Option<f64>,
-    pub p95_us: Option<f64>,
-    pub callers: BTreeSet<String>,
-    /// The service has encrypted connections, and none of its requests can be parsed.
-    pub is_unparsed: bool,
-}
-
 /// A selection's rows: service, protocol, and the remaining columns.
 type Rates = Vec<(String, String, u64, u64, u64)>;
 type Latencies = Vec<(String, String, Option<f64>, Option<f64>)>;
 type Callers = Vec<(String, String, String, u64)>;
 type Pending = Vec<(String, String, u64)>;
-
-impl ServiceStats {
-    /// Whether the service has a name rather than just an address.
-    pub fn is_named(&self) -> bool {
-        is_name(&self.service)
-    }
-}
 
 impl<S: QueryBackend> Querier<S> {
     /// The services that were active in the last `seconds`, busiest first.
@@ -130,7 +105,8 @@ fn join(
     active
 }
 
-fn is_name(service: &str) -> bool {
+/// Whether a service has a name rather than just an address.
+pub fn is_name(service: &str) -> bool {
     !service.is_empty() && service.parse::<std::net::IpAddr>().is_err()
 }
 

@@ -29,7 +29,7 @@ impl Sandbox {
             let status = status?;
             let nodes = status["nodes"].as_array().context("nodes")?;
             for node in nodes {
-                let own = &node["own"];
+                let own = &node["status"];
                 ensure!(own["memory_used_bytes"] == 0 && own["wal_bytes"] == 0, "{node}");
             }
             ensure!(nodes.len() == self.members.len(), "{status}");

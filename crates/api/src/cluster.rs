@@ -40,7 +40,7 @@ pub struct Counts {
     /// Duplicate batches, which were stored only once.
     pub batches_repeated: u64,
     /// Batches throttled because the WAL was full or failing. Agents resend them.
-    pub batches_put_off: u64,
+    pub batches_throttled: u64,
     /// Inserts that failed and were retried.
     pub inserts_failed: u64,
 }
@@ -162,10 +162,10 @@ pub struct Move {
 pub struct Removed {
     pub node_id: u16,
     pub name: String,
-    pub told: Vec<String>,
+    pub notified: Vec<String>,
     pub failed: Vec<String>,
     /// The nodes that a dry run would notify.
-    pub would_tell: Vec<String>,
+    pub would_notify: Vec<String>,
 }
 
 /// Options for a drain or removal.
@@ -232,5 +232,5 @@ pub struct NodeSummary {
     pub store_lag_ms: u64,
     pub skew_ms: Option<i64>,
     /// The node's own status, or `None` if it did not respond.
-    pub own: Option<Status>,
+    pub status: Option<Status>,
 }

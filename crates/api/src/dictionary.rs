@@ -49,7 +49,7 @@ pub struct Lookup {
     pub replicas: Vec<String>,
     pub canonical_id: Option<u32>,
     pub nodes: Vec<NodeLookup>,
-    pub unanswered: Vec<Unresponsive>,
+    pub unresponsive: Vec<Unresponsive>,
 }
 
 #[derive(Debug, Clone, Default, PartialEq, Serialize, Deserialize, ToSchema)]
@@ -68,7 +68,7 @@ pub struct NodeLookup {
 pub struct TagId {
     pub id: u32,
     /// The node that allocated the ID.
-    pub given_by: Option<u16>,
+    pub assigned_by: Option<u16>,
     pub is_stored: bool,
 }
 
@@ -85,12 +85,12 @@ pub struct Resolution {
     pub kind: String,
     pub id: u32,
     /// The node that allocated the ID.
-    pub given_by: Option<String>,
+    pub assigned_by: Option<String>,
     /// More than one value means that the dictionary is corrupt.
     pub names: Vec<String>,
     pub partition: Option<u16>,
     pub nodes: Vec<NodeResolution>,
-    pub unanswered: Vec<Unresponsive>,
+    pub unresponsive: Vec<Unresponsive>,
 }
 
 #[derive(Debug, Clone, Default, PartialEq, Serialize, Deserialize, ToSchema)]
@@ -113,12 +113,12 @@ pub struct VerifyParams {
 #[derive(Debug, Clone, Default, PartialEq, Serialize, Deserialize, ToSchema)]
 #[serde(default)]
 pub struct Verification {
-    pub is_fine: bool,
+    pub is_consistent: bool,
     pub partitions: u16,
     /// Partitions whose replicas have different entries.
     pub differing: Findings,
     pub nodes: Vec<NodeVerification>,
-    pub unanswered: Vec<Unresponsive>,
+    pub unresponsive: Vec<Unresponsive>,
 }
 
 #[derive(Debug, Clone, Default, PartialEq, Serialize, Deserialize, ToSchema)]
@@ -132,7 +132,7 @@ pub struct NodeVerification {
 #[derive(Debug, Clone, Default, PartialEq, Serialize, Deserialize, ToSchema)]
 #[serde(default)]
 pub struct StoreVerification {
-    pub is_fine: bool,
+    pub is_consistent: bool,
     pub conflicts: u64,
     pub compared: Comparison,
     pub hours: u32,
@@ -157,11 +157,11 @@ pub struct Comparison {
     /// Entries that are still being written to ClickHouse.
     pub pending: u64,
     /// IDs with two values in ClickHouse, or with a different value on this node.
-    pub two_names: Findings,
+    pub ambiguous_ids: Findings,
     /// Values that are missing although ClickHouse acknowledged them.
     pub missing: Findings,
     /// Entries from other nodes, or from before this node lost its disk. These are not errors.
-    pub unknown_here: u64,
+    pub unknown_locally: u64,
 }
 
 impl Findings {

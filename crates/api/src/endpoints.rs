@@ -2,6 +2,9 @@
 
 use std::marker::PhantomData;
 
+use serde_json::Value;
+
+use crate::agents::{AgentFilter, AgentsResponse};
 use crate::cluster::{
     DrainPlan, KnownAgent, MemberOptions, MemberReport, Members, Overview, Reachability, Removed, Status,
 };
@@ -9,10 +12,17 @@ use crate::diagnostics::{DoctorReport, EventFilter, EventPage, LogFilter, LogLin
 use crate::dictionary::{
     DictionaryStats, Lookup, LookupParams, Resolution, ResolveParams, Verification, VerifyParams,
 };
+use crate::groups::{ChangeRequest, ChangeResult, GroupDetail, GroupsResponse};
 use crate::ingest::{BatchParams, BatchTrace, WalStatus};
+use crate::live::{LiveFilter, LiveLine};
 use crate::openapi::Document;
 use crate::placement::{Balance, BalanceParams, ShardExplanation, ShardParams};
-use crate::{Endpoint, Method, NoParams, PerNode};
+use crate::query::{
+    Profile, ProfileRequest, QueryRequest, QueryResponse, ResultRow, SpanRow, Success, TopRequest,
+    TopResponse, TraceRequest, TraceTree,
+};
+use crate::tags::{self, Overrides};
+use crate::{Body, Endpoint, Lines, Method, NoContent, NoParams, PerNode, Text};
 
 /// Declares a constant for each endpoint, so that none can be missing from the OpenAPI document.
 macro_rules! endpoints {
@@ -30,6 +40,36 @@ macro_rules! endpoints {
 }
 
 endpoints! {
+    /// Runs a SQL query. The body can also be a form.
+    QUERY: Post "/v1/query/", Body<QueryRequest> => QueryResponse<ResultRow>;
+    /// Runs a SQL query that is given in the URL.
+    QUERY_BY_URL: Get "/v1/query/", QueryRequest => QueryResponse<ResultRow>;
+    /// The span tree of a trace.
+    TRACE: Post "/v1/stats/querier/L7FlowTracing", Body<TraceRequest> => Success<TraceTree<SpanRow>>;
+    /// A flame graph as a call tree.
+    PROFILE: Post "/v1/profile/ProfileTracing", Body<ProfileRequest> => Success<Profile>;
+    /// A flame graph as folded stacks.
+    FOLDED_STACKS: Get "/v1/profile/folded", ProfileRequest => Text;
+    /// Request rates, errors and latencies of the active services.
+    TOP: Get "/v1/top", TopRequest => TopResponse;
+    /// Streams live requests from the whole cluster until the client disconnects.
+    OBSERVE: Get "/v1/observe", LiveFilter => Lines<LiveLine>;
+    /// All agents in the cluster.
+    CLUSTER_AGENTS: Get "/v1/cluster/agents", AgentFilter => AgentsResponse;
+    /// The agents that have an ID, machine ID or host name.
+    CLUSTER_AGENT: Get "/v1/cluster/agents/{agent}", NoParams => AgentsResponse;
+    /// All agent groups and the configuration state of their agents.
+    GROUPS: Get "/v1/agent-groups", NoParams => GroupsResponse;
+    /// One agent group with its versions and effective settings.
+    GROUP: Get "/v1/agent-groups/{group}", NoParams => GroupDetail;
+    /// Changes agent groups. Responds with 409 if the change is unsafe.
+    CHANGE_GROUPS: Post "/v1/agent-groups", Body<ChangeRequest> => ChangeResult;
+    /// Static host tags and services.
+    TAGS: Get "/v1/tags", NoParams => Overrides;
+    /// Changes a host's tags or a service.
+    CHANGE_TAGS: Post "/v1/tags", Body<tags::Change> => tags::ChangeResponse;
+    /// This document.
+    OPENAPI: Get "/v1/openapi.json", NoParams => Value;
     /// This node's status.
     STATUS: Get "/v1/status", NoParams => Status;
     /// The agents that this node knows.
@@ -46,6 +86,8 @@ endpoints! {
     MEMBER: Get "/v1/cluster/members/{node}", NoParams => MemberReport;
     /// Removes a dead node from every node's member list.
     REMOVE_MEMBER: Delete "/v1/cluster/members/{node}", MemberOptions => Removed;
+    /// Removes a dead node from this node's member list only. Nodes call this on each other.
+    FORGET_MEMBER: Post "/v1/forget/{node_id}/{generation}", NoParams => NoContent;
     /// Drains and stops a node. Responds with 202 while the drain continues, and with 409 if it is unsafe.
     DRAIN: Post "/v1/cluster/members/{node}/drain", MemberOptions => DrainPlan;
     /// Why an agent is assigned to its node.

@@ -22,7 +22,6 @@ pub struct WalStatus {
     pub memory_bytes: usize,
     pub memory_bytes_max: usize,
     /// Batches in the labeler.
-    #[serde(rename = "labelling")]
     pub labeling: usize,
     /// Batches in the writer.
     pub writing: usize,
@@ -54,7 +53,7 @@ pub struct BatchTrace {
     pub nodes: Vec<NodeBatch>,
     /// From the node with the most recent contact.
     pub agent: Option<AgentRecord>,
-    pub unanswered: Vec<Unresponsive>,
+    pub unresponsive: Vec<Unresponsive>,
 }
 
 #[derive(Debug, Clone, Default, PartialEq, Serialize, Deserialize, ToSchema)]
@@ -70,7 +69,7 @@ pub struct NodeBatch {
 #[derive(Debug, Clone, Default, PartialEq, Serialize, Deserialize, ToSchema)]
 #[serde(default)]
 pub struct BatchState {
-    /// `unknown`, `logging`, `logged`, `labelling`, `collecting`, `inserting` or `refused`.
+    /// `unknown`, `logging`, `logged`, `labeling`, `collecting`, `inserting` or `refused`.
     pub state: String,
     pub age_seconds: Option<f64>,
     /// Why the batch was rejected.

@@ -2,16 +2,20 @@
 //!
 //! [`endpoints`] ties each path to its parameters and response, and [`openapi()`] is derived from that list.
 //! Missing response fields take their default, so that adjacent releases can read each other's responses.
-//! This crate has no server or client. The query, agent group, tag and live request endpoints are not
-//! described here.
+//! This crate has no server or client.
 
+pub mod agents;
 pub mod cluster;
 pub mod diagnostics;
 pub mod dictionary;
 pub mod endpoints;
+pub mod groups;
 pub mod ingest;
+pub mod live;
 mod openapi;
 pub mod placement;
+pub mod query;
+pub mod tags;
 
 use std::marker::PhantomData;
 
@@ -21,11 +25,12 @@ use utoipa::{IntoParams, ToSchema};
 
 pub use openapi::openapi;
 
-/// An operation with the query parameters `P` and the JSON response `R`.
+/// An operation. `P` is its query parameters or a [`Body`]; `R` is its JSON response, [`Lines`], [`Text`] or
+/// [`NoContent`].
 #[derive(Debug)]
 pub struct Endpoint<P, R> {
     pub method: Method,
-    /// `{node}` stands for a node's ID or name.
+    /// A segment in braces is a path parameter.
     pub path: &'static str,
     types: PhantomData<fn(P) -> R>,
 }
@@ -39,6 +44,22 @@ pub enum Method {
 
 #[derive(Debug, Clone, Default, Serialize, Deserialize, IntoParams)]
 pub struct NoParams {}
+
+/// A JSON request body.
+#[derive(Debug)]
+pub struct Body<T>(PhantomData<T>);
+
+/// A streamed response with one JSON value per line.
+#[derive(Debug)]
+pub struct Lines<T>(PhantomData<T>);
+
+/// A plain text response.
+#[derive(Debug)]
+pub enum Text {}
+
+/// An empty response.
+#[derive(Debug)]
+pub enum NoContent {}
 
 /// The body of an error response.
 #[derive(Debug, Clone, Default, PartialEq, Serialize, Deserialize, ToSchema)]
@@ -73,24 +94,20 @@ pub struct NodeResult<T> {
     pub name: String,
     #[serde(skip_serializing_if = "Option::is_none")]
     #[schema(inline)]
-    pub answer: Option<T>,
+    pub response: Option<T>,
     #[serde(skip_serializing_if = "Option::is_none")]
-    pub unanswered: Option<String>,
+    pub error: Option<String>,
 }
 
 impl<T> PerNode<T> {
     /// The name and response of each node that responded.
     pub fn responses(&self) -> impl Iterator<Item = (&str, &T)> {
-        self.nodes.iter().filter_map(|node| Some((node.name.as_str(), node.answer.as_ref()?)))
+        self.nodes.iter().filter_map(|node| Some((node.name.as_str(), node.response.as_ref()?)))
     }
 
     pub fn unresponsive(&self) -> Vec<Unresponsive> {
         let failed = self.nodes.iter().filter_map(|node| {
-            Some(Unresponsive {
-                node_id: node.node_id,
-                name: node.name.clone(),
-                reason: node.unanswered.clone()?,
-            })
+            Some(Unresponsive { node_id: node.node_id, name: node.name.clone(), reason: node.error.clone()? })
         });
         failed.collect()
     }

@@ -1,6 +1,7 @@
 //! Builds the OpenAPI document from the list of endpoints.
 
 use utoipa::openapi::path::{OperationBuilder, ParameterBuilder, ParameterIn};
+use utoipa::openapi::request_body::RequestBodyBuilder;
 use utoipa::openapi::security::{Http, HttpAuthScheme, SecurityRequirement, SecurityScheme};
 use utoipa::openapi::{
     ComponentsBuilder, Content, HttpMethod, Info, OpenApi, Paths, Ref, RefOr, Required, Response,
@@ -8,12 +9,16 @@ use utoipa::openapi::{
 };
 use utoipa::{IntoParams, PartialSchema, ToSchema};
 
-use crate::{Endpoint, ErrorResponse, Method, endpoints};
+use crate::{Body, Endpoint, ErrorResponse, Lines, Method, NoContent, Text, endpoints};
+
+const JSON: &str = "application/json";
+
+type Schemas = Vec<(String, RefOr<Schema>)>;
 
 #[derive(Default)]
 pub(crate) struct Document {
     paths: Paths,
-    schemas: Vec<(String, RefOr<Schema>)>,
+    schemas: Schemas,
 }
 
 /// The OpenAPI description of all [`endpoints`].
@@ -31,28 +36,72 @@ pub fn openapi() -> OpenApi {
     openapi
 }
 
+/// What a client sends to an endpoint.
+pub(crate) trait Input {
+    fn describe(operation: OperationBuilder, schemas: &mut Schemas) -> OperationBuilder;
+}
+
+impl<P: IntoParams> Input for P {
+    fn describe(operation: OperationBuilder, _: &mut Schemas) -> OperationBuilder {
+        operation.parameters(Some(P::into_params(|| Some(ParameterIn::Query))))
+    }
+}
+
+impl<T: ToSchema> Input for Body<T> {
+    fn describe(operation: OperationBuilder, schemas: &mut Schemas) -> OperationBuilder {
+        T::schemas(schemas);
+        let body = RequestBodyBuilder::new().content(JSON, Content::new(Some(T::schema())));
+        operation.request_body(Some(body.required(Some(Required::True)).build()))
+    }
+}
+
+/// What an endpoint returns on success.
+pub(crate) trait Output {
+    fn describe(schemas: &mut Schemas) -> Response;
+}
+
+impl<R: ToSchema> Output for R {
+    fn describe(schemas: &mut Schemas) -> Response {
+        R::schemas(schemas);
+        response("Success", JSON, R::schema())
+    }
+}
+
+impl<T: ToSchema> Output for Lines<T> {
+    fn describe(schemas: &mut Schemas) -> Response {
+        T::schemas(schemas);
+        response("One value per line", "application/x-ndjson", T::schema())
+    }
+}
+
+impl Output for Text {
+    fn describe(_: &mut Schemas) -> Response {
+        response("Success", "text/plain", String::schema())
+    }
+}
+
+impl Output for NoContent {
+    fn describe(_: &mut Schemas) -> Response {
+        Response::new("Success")
+    }
+}
+
 impl Document {
-    pub(crate) fn add<P: IntoParams, R: ToSchema>(
-        &mut self,
-        endpoint: &Endpoint<P, R>,
-        name: &str,
-        summary: &str,
-    ) {
-        R::schemas(&mut self.schemas);
-        let mut operation = OperationBuilder::new()
+    pub(crate) fn add<P: Input, R: Output>(&mut self, endpoint: &Endpoint<P, R>, name: &str, summary: &str) {
+        let failure = response("Failure", JSON, Ref::from_schema_name(ErrorResponse::name()).into());
+        let mut operation = P::describe(OperationBuilder::new(), &mut self.schemas)
             .operation_id(Some(name.to_lowercase()))
             .summary(Some(summary.trim()))
-            .parameters(Some(P::into_params(|| Some(ParameterIn::Query))))
-            .response("2XX", json("Success", R::schema()))
-            .response("default", json("Failure", Ref::from_schema_name(ErrorResponse::name()).into()));
-        if endpoint.path.contains("{node}") {
-            let node = ParameterBuilder::new()
-                .name("node")
+            .response("2XX", R::describe(&mut self.schemas))
+            .response("default", failure);
+        for name in endpoint.path.split('/').filter_map(|part| part.strip_prefix('{')?.strip_suffix('}')) {
+            let parameter = ParameterBuilder::new()
+                .name(name)
                 .parameter_in(ParameterIn::Path)
                 .required(Required::True)
-                .description(Some("Node ID or name."))
+                .description((name == "node").then_some("Node ID or name."))
                 .schema(Some(String::schema()));
-            operation = operation.parameter(node);
+            operation = operation.parameter(parameter);
         }
         let method = match endpoint.method {
             Method::Get => HttpMethod::Get,
@@ -63,11 +112,8 @@ impl Document {
     }
 }
 
-fn json(description: &str, schema: RefOr<Schema>) -> Response {
-    ResponseBuilder::new()
-        .description(description)
-        .content("application/json", Content::new(Some(schema)))
-        .build()
+fn response(description: &str, content_type: &str, schema: RefOr<Schema>) -> Response {
+    ResponseBuilder::new().description(description).content(content_type, Content::new(Some(schema))).build()
 }
 
 #[cfg(test)]
@@ -83,6 +129,24 @@ mod tests {
             let pointer = rest.split('"').next().unwrap();
             assert!(document.pointer(pointer).is_some(), "{pointer}");
         }
+    }
+
+    #[test]
+    fn different_types_have_different_schema_names() {
+        let mut document = Document::default();
+        endpoints::describe(&mut document);
+        for (name, schema) in &document.schemas {
+            assert!(document.schemas.iter().all(|other| other.0 != *name || other.1 == *schema), "{name}");
+        }
+    }
+
+    #[test]
+    fn request_bodies_and_streams_are_described() {
+        let paths = &serde_json::to_value(openapi()).unwrap()["paths"];
+        assert!(paths["/v1/agent-groups"]["post"]["requestBody"].to_string().contains("dry_run"));
+        assert!(paths["/v1/observe"]["get"]["responses"]["2XX"].to_string().contains("x-ndjson"));
+        let trace = paths["/v1/stats/querier/L7FlowTracing"]["post"]["responses"].to_string();
+        assert!(trace.contains("selftime") && trace.contains("request_resource"), "{trace}");
     }
 
     #[test]

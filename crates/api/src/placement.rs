@@ -25,7 +25,7 @@ pub struct ShardExplanation {
     pub conclusion: String,
     /// In order of preference.
     pub candidates: Vec<ShardCandidate>,
-    pub unanswered: Vec<Unresponsive>,
+    pub unresponsive: Vec<Unresponsive>,
 }
 
 /// A node, and why it does or does not serve a shard.
@@ -38,7 +38,7 @@ pub struct ShardCandidate {
     pub region: String,
     /// `primary`, `fallback`, `last resort`, or why the node is skipped.
     pub verdict: String,
-    pub why: String,
+    pub reason: String,
     /// Number of shards for which it is the primary, and the limit.
     pub shards: Option<u16>,
     pub bound: Option<u16>,

@@ -359,6 +359,19 @@ fn files_of_observed_processes_are_opened_in_one_place() {
 }
 
 #[test]
+fn handlers_return_typed_responses() {
+    let mut violations = Vec::new();
+    for source in files(".rs").iter().filter(|source| source.path.starts_with("node/src/api")) {
+        for (number, line) in source.code_without_tests() {
+            if !source.is_test() && line.contains("json!") {
+                violations.push(format!("{}:{number}", source.path));
+            }
+        }
+    }
+    check("declare a struct in crates/api instead of using `json!`", &violations);
+}
+
+#[test]
 fn actors_use_no_listeners_or_command_line() {
     let mut violations = Vec::new();
     for source in

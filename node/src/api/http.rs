@@ -51,6 +51,8 @@ pub(crate) use state::Services;
 const BODY_BYTES_MAX: usize = 3 * metaflow_query::QUERY_BYTES_MAX + 4096;
 /// Timeout for a client to send its announced request.
 const RECEIVE_TIMEOUT: Duration = Duration::from_secs(10);
+/// The query endpoint without its trailing slash.
+const QUERY_ALIAS: &str = "/v1/query";
 
 /// All routes, with authorization.
 pub(crate) fn router(services: Services) -> Router {
@@ -66,20 +68,24 @@ pub(crate) fn router(services: Services) -> Router {
 
 /// This node's routes without authorization or forwarding.
 pub(crate) fn local_routes(services: Services) -> Router {
+    routes().with_state(services)
+}
+
+fn routes() -> Router<Services> {
     Router::new()
         .merge(ui::routes())
-        .route("/v1/query", get(api::query_get).post(api::query_post))
-        .route("/v1/query/", get(api::query_get).post(api::query_post))
+        .route(QUERY_ALIAS, get(api::query_get).post(api::query_post))
+        .route(v1::QUERY.path, get(api::query_get).post(api::query_post))
         .route(v1::AGENTS.path, get(api::agents))
         .route(v1::MEMBERS.path, get(api::members))
         .route(v1::MEMBER.path, get(member::show).delete(member::remove))
         .route(v1::DRAIN.path, post(member::drain))
-        .route("/v1/forget/{node_id}/{generation}", post(member::forget))
+        .route(v1::FORGET_MEMBER.path, post(member::forget))
         .route(v1::CLUSTER_STATUS.path, get(overview::overview))
         .route(v1::CLUSTER_REACHABILITY.path, get(cluster::reachability))
         .route(v1::REACHABILITY.path, get(cluster::local_reachability))
         .route(v1::STATUS.path, get(api::status))
-        .route("/v1/openapi.json", get(async || axum::Json(metaflow_api::openapi())))
+        .route(v1::OPENAPI.path, get(async || axum::Json(metaflow_api::openapi())))
         .merge(inspect::routes())
         .merge(fleet::routes())
         .merge(tags::routes())
@@ -92,7 +98,6 @@ pub(crate) fn local_routes(services: Services) -> Router {
         .route("/health/ready", get(ready))
         .fallback(not_found)
         .layer(DefaultBodyLimit::max(BODY_BYTES_MAX))
-        .with_state(services)
 }
 
 async fn not_found() -> Response {
@@ -119,5 +124,23 @@ async fn metrics(State(metrics): State<Arc<Metrics>>) -> Response {
             tracing::error!(%error, "failed to encode metrics");
             StatusCode::INTERNAL_SERVER_ERROR.into_response()
         }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use std::collections::BTreeSet;
+
+    use super::*;
+
+    #[test]
+    fn routes_and_openapi_have_the_same_paths() {
+        // A router lists its paths only in its debug output.
+        let router = format!("{:?}", routes());
+        // `/v1/` is the HTML index.
+        let is_endpoint = |path: &&str| path.starts_with("/v1/") && !["/v1/", QUERY_ALIAS].contains(path);
+        let routed: BTreeSet<&str> = router.split('"').filter(is_endpoint).collect();
+        let document = metaflow_api::openapi();
+        assert_eq!(routed, document.paths.paths.keys().map(String::as_str).collect());
     }
 }

@@ -7,6 +7,7 @@
 mod agent;
 mod arguments;
 mod balance;
+mod calls;
 mod cert;
 mod client;
 mod debug;

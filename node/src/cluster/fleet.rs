@@ -21,15 +21,16 @@ use metaflow_actors::controller::groups::{Change, GroupError, Groups, Registry};
 use metaflow_actors::labeler::tap::Tap;
 use metaflow_actors::metadata::dictionary::{Dictionary, NodeId};
 use metaflow_actors::metadata::overrides;
+use metaflow_api::agents::{Agent, MissingNode};
+use metaflow_api::groups::ChangeResult;
 use metaflow_wire::{AgentState, ListAgentsRequest};
-use serde::Serialize;
 use tonic::Status;
 
 use crate::clock;
 use crate::cluster::peers::Peers;
 use crate::telemetry::events::{self, Events};
 
-pub(crate) use agent::Agent;
+pub(crate) use agent::matches_name;
 pub(crate) use clones::{ADVICE as CLONES_ADVICE, clones, format_hosts};
 
 /// Number of agents per message. Each takes a few hundred bytes.
@@ -49,31 +50,10 @@ pub(crate) struct Fleet {
     pub(crate) events: Events,
 }
 
-/// A node that did not respond.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize)]
-pub(crate) struct MissingNode {
-    pub(crate) node_id: u16,
-    pub(crate) address: SocketAddr,
-    pub(crate) reason: String,
-}
-
 /// The agents of all nodes, sorted by ID, and the nodes that did not respond.
-#[derive(Debug, Serialize)]
+#[derive(Debug)]
 pub(crate) struct ClusterAgents {
     pub(crate) agents: Vec<Agent>,
-    pub(crate) missing: Vec<MissingNode>,
-}
-
-/// The result of a change.
-#[derive(Debug, Serialize)]
-pub(crate) struct ChangeResult {
-    pub(crate) says: Vec<String>,
-    /// The group whose agents are affected.
-    pub(crate) group: Option<String>,
-    /// Number of agents whose configuration changes.
-    pub(crate) agents: usize,
-    pub(crate) is_done: bool,
-    /// Nodes that could not be reached. They and their agents receive the change later.
     pub(crate) missing: Vec<MissingNode>,
 }
 
@@ -155,7 +135,7 @@ impl Fleet {
             missing.extend(gathered.missing.into_iter().filter(|_| is_dry_run));
             affected(&gathered.agents, &before, &after)
         });
-        Ok(ChangeResult { says: plan.summary, group: plan.group, agents, is_done: !is_dry_run, missing })
+        Ok(ChangeResult { summary: plan.summary, group: plan.group, agents, is_done: !is_dry_run, missing })
     }
 }
 
@@ -176,6 +156,7 @@ impl Fleet {
 }
 
 fn affected(agents: &[Agent], before: &Groups, after: &Groups) -> usize {
-    let version = |groups: &Groups, agent: &Agent| groups.desired_config(&agent.identity()).config.version;
+    let version =
+        |groups: &Groups, agent: &Agent| groups.desired_config(&agent::identity(agent)).config.version;
     agents.iter().filter(|agent| version(before, agent) != version(after, agent)).count()
 }

@@ -5,7 +5,7 @@
 //! in time are dropped and counted.
 
 use std::{
-    collections::{BTreeMap, HashMap},
+    collections::HashMap,
     net::{IpAddr, Ipv6Addr, SocketAddr},
     time::Duration,
 };
@@ -13,9 +13,9 @@ use std::{
 use metaflow_actors::labeler::tap::{self, Observer};
 use metaflow_actors::metadata::dictionary::{Dictionary, NodeId};
 use metaflow_actors::metadata::resources::Resources;
+use metaflow_api::live::{LiveFilter, ObservedRequest};
 use metaflow_schema::enums::{Kind, L7Protocol, ObservationPoint, ResponseStatus};
 use metaflow_wire::{Call, ObserveRequest, ObserveResponse};
-use serde::{Deserialize, Serialize};
 use tokio::sync::mpsc;
 use tonic::Status;
 
@@ -28,21 +28,6 @@ const NAMES_MAX: usize = 50_000;
 const CHANNEL_CAPACITY: usize = 64;
 /// Interval between attempts to reconnect to a node.
 const RETRY_INTERVAL: Duration = Duration::from_secs(2);
-
-/// Selects requests. All given conditions must match.
-#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
-#[serde(default, deny_unknown_fields)]
-pub(crate) struct Filter {
-    /// Name or address of the server.
-    pub(crate) to: Option<String>,
-    /// Name or address of the client.
-    pub(crate) from: Option<String>,
-    pub(crate) protocol: Option<String>,
-    /// ok, error, timeout, or a status name.
-    pub(crate) status: Option<String>,
-    /// The agent ID.
-    pub(crate) agent: Option<u32>,
-}
 
 /// A message in the merged stream.
 #[derive(Debug)]
@@ -60,76 +45,73 @@ pub(crate) enum LiveUpdate {
     },
 }
 
-impl Filter {
-    /// The conditions that can be checked without resolving names. The error for an invalid value lists the
-    /// valid ones.
-    pub(crate) fn tap_filter(&self) -> Result<tap::TapFilter, String> {
-        let protocols = self.protocol.as_deref().map(|wanted| {
-            let is_selected = |protocol: &&L7Protocol| {
-                let name = protocol.name().to_lowercase();
-                name == wanted.to_lowercase()
-                    || (wanted.eq_ignore_ascii_case("http") && name.starts_with("http"))
-            };
-            let found: Vec<u8> =
-                L7Protocol::ALL.iter().filter(is_selected).map(|protocol| *protocol as u8).collect();
-            let known =
-                || L7Protocol::ALL.iter().map(|protocol| protocol.name()).collect::<Vec<_>>().join(", ");
-            if found.is_empty() {
-                Err(format!("unknown protocol {wanted:?}; valid protocols: {}", known()))
-            } else {
-                Ok(found)
-            }
-        });
-        let statuses = self.status.as_deref().map(|wanted| match wanted.to_lowercase().as_str() {
-            "ok" => Ok(vec![ResponseStatus::Normal as u8]),
-            "error" => {
-                Ok([ResponseStatus::ClientError, ResponseStatus::ServerError, ResponseStatus::Timeout]
-                    .map(|status| status as u8)
-                    .to_vec())
-            }
-            name => {
-                let wanted = name.replace(['_', '-'], " ");
-                let found = ResponseStatus::ALL.iter().find(|status| status.name() == wanted);
-                let known =
-                    || ResponseStatus::ALL.iter().map(|status| status.name()).collect::<Vec<_>>().join(", ");
-                found
-                    .map(|status| vec![*status as u8])
-                    .ok_or_else(|| format!("unknown status {name:?}; valid statuses: ok, error, {}", known()))
-            }
-        });
-        Ok(tap::TapFilter {
-            agent_id: self.agent,
-            protocols: protocols.transpose()?,
-            statuses: statuses.transpose()?,
-        })
-    }
-
-    /// Checks the conditions that need resolved names.
-    fn matches_names(&self, call: &Call) -> bool {
-        let is = |wanted: &Option<String>, service: &str, address: &str| {
-            wanted.as_deref().is_none_or(|wanted| {
-                service.eq_ignore_ascii_case(wanted)
-                    || address.rsplit_once(':').is_some_and(|(ip, _)| ip == wanted)
-            })
+/// The conditions that can be checked without resolving names. The error for an invalid value lists the
+/// valid ones.
+fn tap_filter(filter: &LiveFilter) -> Result<tap::TapFilter, String> {
+    let protocols = filter.protocol.as_deref().map(|wanted| {
+        let is_selected = |protocol: &&L7Protocol| {
+            let name = protocol.name().to_lowercase();
+            name == wanted.to_lowercase() || (wanted.eq_ignore_ascii_case("http") && name.starts_with("http"))
         };
-        is(&self.to, &call.server, &call.server_address) && is(&self.from, &call.client, &call.client_address)
-    }
+        let found: Vec<u8> =
+            L7Protocol::ALL.iter().filter(is_selected).map(|protocol| *protocol as u8).collect();
+        let known = || L7Protocol::ALL.iter().map(|protocol| protocol.name()).collect::<Vec<_>>().join(", ");
+        if found.is_empty() {
+            Err(format!("unknown protocol {wanted:?}; valid protocols: {}", known()))
+        } else {
+            Ok(found)
+        }
+    });
+    let statuses = filter.status.as_deref().map(|wanted| match wanted.to_lowercase().as_str() {
+        "ok" => Ok(vec![ResponseStatus::Normal as u8]),
+        "error" => Ok([ResponseStatus::ClientError, ResponseStatus::ServerError, ResponseStatus::Timeout]
+            .map(|status| status as u8)
+            .to_vec()),
+        name => {
+            let wanted = name.replace(['_', '-'], " ");
+            let found = ResponseStatus::ALL.iter().find(|status| status.name() == wanted);
+            let known =
+                || ResponseStatus::ALL.iter().map(|status| status.name()).collect::<Vec<_>>().join(", ");
+            found
+                .map(|status| vec![*status as u8])
+                .ok_or_else(|| format!("unknown status {name:?}; valid statuses: ok, error, {}", known()))
+        }
+    });
+    Ok(tap::TapFilter {
+        agent_id: filter.agent,
+        protocols: protocols.transpose()?,
+        statuses: statuses.transpose()?,
+    })
+}
 
-    pub(crate) fn to_wire(&self) -> ObserveRequest {
-        let Self { to, from, protocol, status, agent } = self.clone();
-        ObserveRequest { to, from, protocol, status, agent }
-    }
+/// Checks the conditions that need resolved names.
+fn matches_names(filter: &LiveFilter, call: &Call) -> bool {
+    let is = |wanted: &Option<String>, service: &str, address: &str| {
+        wanted.as_deref().is_none_or(|wanted| {
+            service.eq_ignore_ascii_case(wanted)
+                || address.rsplit_once(':').is_some_and(|(ip, _)| ip == wanted)
+        })
+    };
+    is(&filter.to, &call.server, &call.server_address) && is(&filter.from, &call.client, &call.client_address)
+}
 
-    pub(crate) fn from_wire(request: ObserveRequest) -> Self {
-        let ObserveRequest { to, from, protocol, status, agent } = request;
-        Self { to, from, protocol, status, agent }
-    }
+pub(crate) fn filter_to_wire(filter: &LiveFilter) -> ObserveRequest {
+    let LiveFilter { to, from, protocol, status, agent } = filter.clone();
+    ObserveRequest { to, from, protocol, status, agent }
+}
+
+pub(crate) fn filter_from_wire(request: ObserveRequest) -> LiveFilter {
+    let ObserveRequest { to, from, protocol, status, agent } = request;
+    LiveFilter { to, from, protocol, status, agent }
 }
 
 impl Fleet {
     /// Streams this node's requests until the receiver is dropped.
-    pub(crate) fn local_requests(&self, filter: Filter) -> Result<mpsc::Receiver<ObserveResponse>, Status> {
-        let tap_filter = filter.tap_filter().map_err(Status::invalid_argument)?;
+    pub(crate) fn local_requests(
+        &self,
+        filter: LiveFilter,
+    ) -> Result<mpsc::Receiver<ObserveResponse>, Status> {
+        let tap_filter = tap_filter(&filter).map_err(Status::invalid_argument)?;
         let observer = self.tap.observe(tap_filter).ok_or_else(|| {
             Status::resource_exhausted(format!(
                 "this node already has the maximum of {} observers",
@@ -147,7 +129,7 @@ impl Fleet {
     }
 
     /// Streams the requests of all nodes, including those that join later, until the receiver is dropped.
-    pub(crate) fn calls(&self, filter: Filter) -> Result<mpsc::Receiver<LiveUpdate>, Status> {
+    pub(crate) fn calls(&self, filter: LiveFilter) -> Result<mpsc::Receiver<LiveUpdate>, Status> {
         let mut own = self.local_requests(filter.clone())?;
         let (sender, updates) = mpsc::channel(CHANNEL_CAPACITY);
         let (node, forward) = (self.own, sender.clone());
@@ -169,7 +151,7 @@ impl Fleet {
 }
 
 /// Runs one forwarding task for each other node.
-async fn follow_peers(peers: Peers, filter: Filter, sender: mpsc::Sender<LiveUpdate>) {
+async fn follow_peers(peers: Peers, filter: LiveFilter, sender: mpsc::Sender<LiveUpdate>) {
     let mut tasks: HashMap<SocketAddr, tokio::task::JoinHandle<()>> = HashMap::new();
     let mut ticker = tokio::time::interval(RETRY_INTERVAL);
     loop {
@@ -199,12 +181,12 @@ async fn follow_peer(
     peers: Peers,
     node: NodeId,
     address: SocketAddr,
-    filter: Filter,
+    filter: LiveFilter,
     sender: mpsc::Sender<LiveUpdate>,
 ) {
     let listen = async {
         let mut client = peers.fleet_of_its_own(address)?;
-        let mut stream = client.observe(filter.to_wire()).await?.into_inner();
+        let mut stream = client.observe(filter_to_wire(&filter)).await?.into_inner();
         while let Some(ObserveResponse { calls, dropped }) = stream.message().await? {
             if sender.send(LiveUpdate::Calls { node, calls, dropped }).await.is_err() {
                 return Ok(());
@@ -222,7 +204,7 @@ async fn follow_peer(
 /// Resolves names in this node's requests, and sends those that match the filter.
 async fn resolve_and_send(
     mut observer: Observer,
-    filter: Filter,
+    filter: LiveFilter,
     mut resolver: NameResolver,
     sender: mpsc::Sender<ObserveResponse>,
 ) {
@@ -240,7 +222,7 @@ async fn resolve_and_send(
         });
         let Ok((back, calls)) = naming.await else { return };
         resolver = back;
-        let calls: Vec<Call> = calls.into_iter().filter(|call| filter.matches_names(call)).collect();
+        let calls: Vec<Call> = calls.into_iter().filter(|call| matches_names(&filter, call)).collect();
         if (!calls.is_empty() || dropped > 0)
             && sender.send(ObserveResponse { calls, dropped }).await.is_err()
         {
@@ -320,61 +302,35 @@ fn address(ip: [u8; 16]) -> IpAddr {
     Ipv6Addr::from(ip).to_canonical()
 }
 
-/// A request as one line of JSON.
-#[derive(Debug, Serialize)]
-pub(crate) struct RequestLine {
-    /// Unix time in microseconds.
-    time: u64,
-    node_id: u16,
-    agent_id: u32,
-    from: String,
-    to: String,
-    client: String,
-    server: String,
-    observation_point: &'static str,
-    protocol: &'static str,
-    request_type: String,
-    request_domain: String,
-    endpoint: String,
-    resource: String,
-    status: &'static str,
-    code: i32,
-    exception: String,
-    duration_us: u64,
-    trace_id: String,
-    attributes: BTreeMap<String, String>,
-    /// Together with the addresses, these identify a request across all its observations.
-    req_tcp_seq: u32,
-    request_id: u64,
-}
-
-impl RequestLine {
-    pub(crate) fn new(node: NodeId, call: Call) -> Self {
-        let number = |value: u32| u8::try_from(value).unwrap_or(u8::MAX);
-        Self {
-            time: call.time,
-            node_id: node.get(),
-            agent_id: call.agent_id,
-            from: call.client,
-            to: call.server,
-            client: call.client_address,
-            server: call.server_address,
-            observation_point: ObservationPoint::from_number(number(call.observation_point))
-                .map_or("", |point| point.name()),
-            protocol: L7Protocol::from_number(number(call.l7_protocol))
-                .map_or("", |protocol| protocol.name()),
-            request_type: call.request_type,
-            request_domain: call.request_domain,
-            endpoint: call.endpoint,
-            resource: call.resource,
-            status: ResponseStatus::from_number(number(call.status)).map_or("", |status| status.name()),
-            code: call.code,
-            exception: call.exception,
-            duration_us: call.duration_us,
-            trace_id: call.trace_id,
-            attributes: call.attributes.into_iter().collect(),
-            req_tcp_seq: call.req_tcp_seq,
-            request_id: call.request_id,
-        }
+pub(crate) fn observed_request(node: NodeId, call: Call) -> ObservedRequest {
+    let number = |value: u32| u8::try_from(value).unwrap_or(u8::MAX);
+    ObservedRequest {
+        time: call.time,
+        node_id: node.get(),
+        agent_id: call.agent_id,
+        from: call.client,
+        to: call.server,
+        client: call.client_address,
+        server: call.server_address,
+        observation_point: ObservationPoint::from_number(number(call.observation_point))
+            .map_or("", |point| point.name())
+            .to_owned(),
+        protocol: L7Protocol::from_number(number(call.l7_protocol))
+            .map_or("", |protocol| protocol.name())
+            .to_owned(),
+        request_type: call.request_type,
+        request_domain: call.request_domain,
+        endpoint: call.endpoint,
+        resource: call.resource,
+        status: ResponseStatus::from_number(number(call.status))
+            .map_or("", |status| status.name())
+            .to_owned(),
+        code: call.code,
+        exception: call.exception,
+        duration_us: call.duration_us,
+        trace_id: call.trace_id,
+        attributes: call.attributes.into_iter().collect(),
+        req_tcp_seq: call.req_tcp_seq,
+        request_id: call.request_id,
     }
 }

@@ -80,7 +80,7 @@ fn stage(pipeline: &Pipeline, id: BatchId) -> &'static str {
     // Check the writer first, because the labeler may still list the batch.
     match pipeline.writer.stages.stage(id).or_else(|| pipeline.labeler.stages.stage(id)) {
         None => "logged",
-        Some(Stage::Labeling) => "labelling",
+        Some(Stage::Labeling) => "labeling",
         Some(Stage::Collecting(_)) => "collecting",
         Some(Stage::Inserting(_)) => "inserting",
     }
@@ -140,7 +140,7 @@ pub(crate) async fn trace(diagnostics: &Diagnostics, arguments: &Arguments) -> I
         is_stored: nodes.iter().any(|node| !node.batch.stored.is_empty()),
         nodes,
         agent,
-        unanswered: silent,
+        unresponsive: silent,
     })
 }
 
@@ -161,7 +161,7 @@ fn conclusion(nodes: &[NodeBatch], agent: Option<&AgentRecord>, silent: usize) -
         Some(tables.join(", "))
     });
     if let Some(stored) = stored {
-        let again = ["inserting", "collecting", "labelling", "logged", "logging"]
+        let again = ["inserting", "collecting", "labeling", "logged", "logging"]
             .iter()
             .find_map(|state| in_state(state));
         let again = again.map_or_else(String::new, |node| {
@@ -177,7 +177,7 @@ fn conclusion(nodes: &[NodeBatch], agent: Option<&AgentRecord>, silent: usize) -
         }
     }
     for (state, what) in [
-        ("labelling", "being labeled"),
+        ("labeling", "being labeled"),
         ("logged", "waiting to be labeled"),
         ("logging", "being written to disk"),
     ] {
@@ -253,7 +253,7 @@ mod tests {
             "WAL of n2 for 1.5 s, being inserted into flow_log.l7_flow_log",
         );
         check(&[node("collecting")], None, 0, "waiting to be batched");
-        check(&[node("labelling")], None, 0, "being labeled");
+        check(&[node("labeling")], None, 0, "being labeled");
         check(&[node("logged")], None, 0, "waiting to be labeled");
         check(&[node("logging")], None, 0, "being written");
         check(&[node("refused")], None, 0, "rejected by n2 and lost: checksum");

@@ -60,7 +60,7 @@ pub(super) async fn name(dictionary: &Dictionary, arguments: &Arguments) -> Insp
     let ids = blocking(move || dictionary.ids_of(kind, &name).map_err(|error| error.to_string())).await?;
     let ids = ids
         .into_iter()
-        .map(|(id, is_stored)| TagId { id, given_by: NodeId::of(id).map(NodeId::get), is_stored })
+        .map(|(id, is_stored)| TagId { id, assigned_by: NodeId::of(id).map(NodeId::get), is_stored })
         .collect();
     Ok(ids)
 }
@@ -119,7 +119,7 @@ pub(crate) async fn lookup(diagnostics: &Diagnostics, arguments: &Arguments) -> 
         replicas,
         canonical_id: canonical,
         nodes,
-        unanswered: unresponsive_nodes(&responses),
+        unresponsive: unresponsive_nodes(&responses),
     })
 }
 
@@ -150,11 +150,11 @@ pub(crate) async fn resolve(diagnostics: &Diagnostics, arguments: &Arguments) ->
     Ok(Resolution {
         kind: kind.name().to_owned(),
         id,
-        given_by: NodeId::of(id).map(|node| diagnostics.cluster.node_name(node)),
+        assigned_by: NodeId::of(id).map(|node| diagnostics.cluster.node_name(node)),
         names,
         partition,
         nodes,
-        unanswered: unresponsive_nodes(&responses),
+        unresponsive: unresponsive_nodes(&responses),
     })
 }
 

@@ -61,11 +61,11 @@ fn compare_page(
         let shown = || format!("{} {}", entry.kind.name(), entry.id);
         match stored.remove(&key) {
             Some((first, last)) if first != last => {
-                compared.two_names.add(|| format!("{}: {first:?} and {last:?} in ClickHouse", shown()));
+                compared.ambiguous_ids.add(|| format!("{}: {first:?} and {last:?} in ClickHouse", shown()));
             }
             Some((first, _)) if first != entry.name => {
                 compared
-                    .two_names
+                    .ambiguous_ids
                     .add(|| format!("{}: {:?} here, {first:?} in ClickHouse", shown(), entry.name));
             }
             Some(_) => {}
@@ -74,9 +74,11 @@ fn compare_page(
         }
     }
     for ((kind, id), (first, last)) in stored {
-        compared.unknown_here += 1;
+        compared.unknown_locally += 1;
         if first != last {
-            compared.two_names.add(|| format!("kind {kind}, ID {id}: {first:?} and {last:?} in ClickHouse"));
+            compared
+                .ambiguous_ids
+                .add(|| format!("kind {kind}, ID {id}: {first:?} and {last:?} in ClickHouse"));
         }
     }
 }
@@ -110,9 +112,10 @@ pub(super) async fn store(
         after = upto;
     }
     let unresolved = unresolved(store, hours).await?;
-    let is_fine = compared.two_names.count == 0 && compared.missing.count == 0 && unresolved.count == 0;
+    let is_consistent =
+        compared.ambiguous_ids.count == 0 && compared.missing.count == 0 && unresolved.count == 0;
     Ok(StoreVerification {
-        is_fine: is_fine && dictionary.conflicts() == 0,
+        is_consistent: is_consistent && dictionary.conflicts() == 0,
         conflicts: dictionary.conflicts(),
         compared,
         hours,
@@ -203,17 +206,17 @@ pub(crate) async fn verify(diagnostics: &Diagnostics, arguments: &Arguments) -> 
     let nodes: Vec<_> = responded(&stores)
         .map(|(node_id, name, store)| NodeVerification { node_id, name, store: store.clone() })
         .collect();
-    let is_fine = differing.count == 0 && nodes.iter().all(|node| node.store.is_fine);
+    let is_consistent = differing.count == 0 && nodes.iter().all(|node| node.store.is_consistent);
     let mut silent = unresponsive_nodes(&digests);
     silent.extend(
         unresponsive_nodes(&stores).into_iter().filter(|node| !silent.contains(node)).collect::<Vec<_>>(),
     );
     Ok(Verification {
-        is_fine: is_fine && silent.is_empty(),
+        is_consistent: is_consistent && silent.is_empty(),
         partitions: PARTITIONS,
         differing,
         nodes,
-        unanswered: silent,
+        unresponsive: silent,
     })
 }
 
@@ -265,10 +268,10 @@ mod tests {
         ];
         let mut compared = Comparison::default();
         compare_page(&mut compared, &entries, stored.into());
-        assert_eq!((compared.entries, compared.pending, compared.unknown_here), (4, 1, 1));
+        assert_eq!((compared.entries, compared.pending, compared.unknown_locally), (4, 1, 1));
         assert_eq!(compared.missing.examples, ["process 3: \"c\""]);
-        assert_eq!(compared.two_names.count, 2);
-        assert!(compared.two_names.examples[0].contains("\"b\" here, \"x\" in ClickHouse"));
+        assert_eq!(compared.ambiguous_ids.count, 2);
+        assert!(compared.ambiguous_ids.examples[0].contains("\"b\" here, \"x\" in ClickHouse"));
     }
 
     #[test]

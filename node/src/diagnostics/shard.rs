@@ -50,7 +50,7 @@ pub(crate) async fn explain(
         connected_to: subject.connected.iter().map(|(node, _)| name(&view, *node)).collect::<Vec<_>>(),
         conclusion: conclusion(&candidates, &subject, &view),
         candidates,
-        unanswered: unresponsive_nodes(&responses),
+        unresponsive: unresponsive_nodes(&responses),
     })
 }
 
@@ -88,7 +88,7 @@ fn candidates(
             zone: member.map(|member| member.metadata.zone.clone()).unwrap_or_default(),
             region: member.map(|member| member.metadata.region.clone()).unwrap_or_default(),
             verdict: verdict_name(candidate.verdict).to_owned(),
-            why: verdict_reason(candidate.verdict, load, member),
+            reason: verdict_reason(candidate.verdict, load, member),
             shards: load.map(|load| load.first),
             bound: load.map(|load| load.capacity),
             connected_seconds: subject

@@ -101,7 +101,7 @@ fn node_counts(pipeline: &Pipeline) -> Counts {
             + tables().map(|table| get(&table.rows_rejected)).sum::<u64>(),
         batches_repeated: get(&ingest.duplicates)
             + tables().map(|table| get(&table.batches_found_stored)).sum::<u64>(),
-        batches_put_off: ingest.batches_dropped.iter().map(get).sum(),
+        batches_throttled: ingest.batches_dropped.iter().map(get).sum(),
         inserts_failed: tables().flat_map(|table| &table.failures).map(get).sum(),
         ..Counts::default()
     }

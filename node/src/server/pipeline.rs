@@ -10,7 +10,7 @@ use metaflow_actors::labeler::tap::Tap;
 use metaflow_actors::labeler::{self, Labeler};
 use metaflow_actors::local_state::Disk;
 use metaflow_actors::metadata::dictionary::{self, Dictionary, IdSource, Name, NodeId};
-use metaflow_actors::metadata::overrides::Overrides;
+use metaflow_actors::metadata::overrides::{self, Overrides};
 use metaflow_actors::metadata::replicated_settings::ReplicatedSettings;
 use metaflow_actors::runtime::memory::Memory;
 use metaflow_actors::runtime::rows::Accepted;
@@ -94,7 +94,7 @@ impl Pipeline {
         let resources = resources::store_news(controller.resources().clone(), store.clone());
         // Must run before any row is labeled.
         let reader = resources::Reader::start(controller.clone(), store.clone()).await;
-        let overrides = registry.documents().read(Overrides::from_settings);
+        let overrides = registry.documents().read(overrides::from_settings);
         controller.set_overrides(overrides.clone()).await.context("failed to apply service overrides")?;
         let by_hand = watch_overrides(controller.clone(), registry.documents().clone(), overrides);
         let forgetting = run_gc_loop(dictionary.clone(), store.clone());
@@ -315,7 +315,7 @@ async fn watch_overrides(controller: Controller, documents: ReplicatedSettings, 
     // Also pick up changes made before subscribing.
     changes.mark_changed();
     while changes.changed().await.is_ok() {
-        let all = documents.read(Overrides::from_settings);
+        let all = documents.read(overrides::from_settings);
         if overrides == all {
             continue;
         }

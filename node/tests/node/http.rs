@@ -15,8 +15,12 @@ async fn documented_endpoints_are_served() {
     for (path, operations) in openapi["paths"].as_object().unwrap() {
         let mut params = operations["get"]["parameters"].as_array().into_iter().flatten();
         let needs_params = params.any(|param| param["in"] == "query" && param["required"] == true);
-        if operations["get"].is_object() {
-            let response = node.page(&path.replace("{node}", "1")).await;
+        if operations["get"]["responses"]["2XX"]["content"]["application/json"].is_object() {
+            let response = node.page(&path.replace("{node}", "1").replace("{group}", "default")).await;
+            if path.contains("{agent}") {
+                assert_eq!(response.body["OPT_STATUS"], "NOT_FOUND", "{path}: {response:?}");
+                continue;
+            }
             assert_eq!(response.status, if needs_params { 400 } else { 200 }, "{path}: {response:?}");
         }
     }

@@ -108,11 +108,12 @@ async fn any_node_locates_agents_batches_and_tag_values() {
     let part = "in the WAL of n1 for";
     let trace = poll_until(&two, &path, |page| page["nodes"][0]["state"] == "inserting").await;
     assert!(trace["conclusion"].as_str().unwrap().contains(part), "{trace}");
-    let wal =
-        poll_until(&two, "/v1/wal", |page| page["nodes"][0]["answer"]["oldest_seconds"].as_f64() > Some(0.5))
-            .await;
+    let wal = poll_until(&two, "/v1/wal", |page| {
+        page["nodes"][0]["response"]["oldest_seconds"].as_f64() > Some(0.5)
+    })
+    .await;
     assert_eq!(
-        (&wal["nodes"][0]["answer"]["batches"], &wal["nodes"][0]["answer"]["writing"]),
+        (&wal["nodes"][0]["response"]["batches"], &wal["nodes"][0]["response"]["writing"]),
         (&1.into(), &1.into())
     );
     store.signal_engine(Signal::CONT);
@@ -124,8 +125,8 @@ async fn any_node_locates_agents_batches_and_tag_values() {
     check_commands(&two, agent_id, folders[0].path()).await;
 
     drop(one);
-    let silent = poll_until(&two, "/v1/wal", |page| page["nodes"][0]["unanswered"].is_string()).await;
-    assert_eq!(silent["nodes"][1]["answer"]["state"], "open", "the others answer all the same: {silent}");
+    let silent = poll_until(&two, "/v1/wal", |page| page["nodes"][0]["error"].is_string()).await;
+    assert_eq!(silent["nodes"][1]["response"]["state"], "open", "the others answer all the same: {silent}");
     let trace = two.page(&format!("/v1/ingest/trace?agent={agent_id}&seq=9:9")).await.body;
     assert!(trace["conclusion"].as_str().unwrap().contains("one node did not respond"), "{trace}");
     let (code, text) = two.ctl(&["wal", "status"]).await;
@@ -264,10 +265,10 @@ async fn check_batches(node: &Node, agent_id: u32) {
     }
     let wal = node.page("/v1/wal").await.body;
     for at in 0..2 {
-        assert_eq!(wal["nodes"][at]["answer"]["state"], "open", "{wal}");
-        assert_eq!(wal["nodes"][at]["answer"]["batches"], 0, "{wal}");
+        assert_eq!(wal["nodes"][at]["response"]["state"], "open", "{wal}");
+        assert_eq!(wal["nodes"][at]["response"]["batches"], 0, "{wal}");
     }
-    assert_eq!(wal["nodes"][0]["answer"]["committed"], 1, "{wal}");
+    assert_eq!(wal["nodes"][0]["response"]["committed"], 1, "{wal}");
 }
 
 async fn names(node: &Node, other: &Node) {
@@ -281,17 +282,20 @@ async fn names(node: &Node, other: &Node) {
     let id = found["canonical_id"].as_u64().unwrap();
     let resolved = node.page(&format!("/v1/dictionary/resolve?kind=agent&id={id}")).await.body;
     assert_eq!(resolved["names"], serde_json::json!([IDENTITY]), "{resolved}");
-    let fine = poll_until(node, "/v1/dictionary/verify", |page| page["is_fine"] == true).await;
+    let fine = poll_until(node, "/v1/dictionary/verify", |page| page["is_consistent"] == true).await;
     assert!(fine["nodes"][0]["store"]["compared"]["entries"].as_u64() > Some(2), "{fine}");
     let stats = node.page("/v1/dictionary/stats").await.body;
-    assert!(stats["nodes"][0]["answer"]["kinds"].as_array().is_some_and(|kinds| kinds.len() > 2), "{stats}");
+    assert!(
+        stats["nodes"][0]["response"]["kinds"].as_array().is_some_and(|kinds| kinds.len() > 2),
+        "{stats}"
+    );
     assert_eq!(other.metric("metaflow_dictionary_aliases{kind=\"agent\"}").await, 0.0);
 }
 
 async fn check_hosts(node: &Node) {
     let doctor = node.page("/v1/doctor").await.body;
     for at in 0..2 {
-        let checks = doctor["nodes"][at]["answer"]["checks"].as_array().unwrap();
+        let checks = doctor["nodes"][at]["response"]["checks"].as_array().unwrap();
         for name in
             ["socket", "gossip socket", "mtu", "clock", "disk space", "disk sync", "file limit", "store"]
         {
@@ -302,11 +306,11 @@ async fn check_hosts(node: &Node) {
     }
     let settings = node.page("/v1/settings").await.body;
     assert!(
-        settings["nodes"][0]["answer"]["configuration"].as_str().unwrap().contains("node_id: 1"),
+        settings["nodes"][0]["response"]["configuration"].as_str().unwrap().contains("node_id: 1"),
         "{settings}"
     );
     let logs = node.page("/v1/logs?node=n1").await.body;
-    let lines = logs["nodes"][0]["answer"]["lines"].to_string();
+    let lines = logs["nodes"][0]["response"]["lines"].to_string();
     assert!(
         lines.contains("the node is ready") && logs["nodes"].as_array().map(Vec::len) == Some(1),
         "{logs}"
@@ -314,7 +318,7 @@ async fn check_hosts(node: &Node) {
 }
 
 async fn check_events(node: &Node, other: &Node) {
-    let of = |page: &Value, at: usize| page["nodes"][at]["answer"]["events"].to_string();
+    let of = |page: &Value, at: usize| page["nodes"][at]["response"]["events"].to_string();
     poll_until(node, "/v1/events", |page| {
         of(page, 1).contains("node 1 joined")
             && of(page, 0).contains("connected")
@@ -322,11 +326,11 @@ async fn check_events(node: &Node, other: &Node) {
     })
     .await;
     let page = node.page("/v1/events").await.body;
-    let next = |at: usize| page["nodes"][at]["answer"]["next"].as_u64().unwrap();
+    let next = |at: usize| page["nodes"][at]["response"]["next"].as_u64().unwrap();
     let (_, _sync, _answers) = connect(other, "machine-2").await;
     let path = format!("/v1/events?kind=agent&after=1:{},2:{}", next(0), next(1));
     let page = poll_until(node, &path, |page| of(page, 0).contains("connected")).await;
-    assert_eq!(page["nodes"][0]["answer"]["events"][0]["kind"], "agent", "{page}");
+    assert_eq!(page["nodes"][0]["response"]["events"][0]["kind"], "agent", "{page}");
 }
 
 async fn check_invalid_requests(node: &Node) {

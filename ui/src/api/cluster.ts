@@ -16,7 +16,7 @@ export interface ClusterNode {
   wal_bytes: number;
   store_lag_ms: number;
   /** Self-reported statistics; null if the node did not respond. */
-  own: {
+  status: {
     rows_accepted: number;
     rows_refused: number;
     rows_lost_by_agents: number;
@@ -101,7 +101,7 @@ export interface GroupDetail extends Group {
 
 /** Per-node responses to a cluster-wide request. */
 interface PerNode<T> {
-  nodes: { node_id: number; name: string; answer?: T }[];
+  nodes: { node_id: number; name: string; response?: T }[];
 }
 
 interface Check {
@@ -151,8 +151,8 @@ export async function agents(
     if (!isNarrow) return { tooMany: count, agents: [], missing: [], warnings: [] };
   }
   const query = new URLSearchParams(Object.entries({ group, status }).filter(([, value]) => value));
-  const answer = await get<Agents>(`/v1/cluster/agents?${query}`, signal);
-  return { ...answer, tooMany: 0, agents: answer.agents.filter((agent) => matchesAgent(agent, text)) };
+  const response = await get<Agents>(`/v1/cluster/agents?${query}`, signal);
+  return { ...response, tooMany: 0, agents: response.agents.filter((agent) => matchesAgent(agent, text)) };
 }
 
 /** Looks up agents by ID, machine ID or host name. Returns an empty list if none match. */
@@ -179,8 +179,8 @@ const ORDER = { fail: 0, warn: 1, ok: 2 };
 /** Deduplicates findings across nodes and sorts them by severity. */
 export function merged({ nodes }: PerNode<{ checks: Check[] }>): Finding[] {
   const known = new Map<string, Finding>();
-  for (const { name, answer } of nodes) {
-    for (const check of answer?.checks ?? []) {
+  for (const { name, response } of nodes) {
+    for (const check of response?.checks ?? []) {
       // Key on the advice, because the measured values differ between nodes.
       const key =
         check.health === "ok" ? `${name}/${check.check}/${check.found}` : check.check + check.advice;
@@ -199,8 +199,8 @@ export async function events(kind: string, signal: AbortSignal): Promise<Event[]
 
 /** Merges events from all nodes, newest first. */
 export function latest({ nodes }: PerNode<{ events: Omit<Event, "node">[] }>): Event[] {
-  const all = nodes.flatMap(({ name, answer }) =>
-    (answer?.events ?? []).map((event) => ({ ...event, node: name })),
+  const all = nodes.flatMap(({ name, response }) =>
+    (response?.events ?? []).map((event) => ({ ...event, node: name })),
   );
   return all.toSorted((a, b) => b.time_ms - a.time_ms);
 }

@@ -28,7 +28,7 @@ export interface Call {
 
 /** A control line in the stream. */
 export interface Note {
-  dropped?: { node_id: number; calls: number };
+  dropped?: { node_id: number; requests: number };
   missing?: { node_id: number; address: string; reason: string };
   alive?: object;
 }

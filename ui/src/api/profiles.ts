@@ -60,7 +60,7 @@ interface ProfileResponse {
     functions: string[];
     function_values: { values: [number, number][] };
     node_values: { values: [number, number, number, number][] };
-    cut: boolean;
+    truncated: boolean;
   };
 }
 
@@ -81,6 +81,6 @@ export async function tree(
     functions: [name, ...data.functions.slice(1)],
     nodes: data.node_values.values,
     times: data.function_values.values,
-    isTruncated: data.cut,
+    isTruncated: data.truncated,
   };
 }

@@ -28,7 +28,7 @@ export class Tail {
   /** Handles one line of the stream. */
   #take(line: string, fits: (call: Call) => boolean) {
     const { dropped, missing, alive, ...rest } = JSON.parse(line) as Partial<Call> & Note;
-    if (dropped) this.note = `${dropped.calls} requests arrived too fast to display. Narrow the filter.`;
+    if (dropped) this.note = `${dropped.requests} requests arrived too fast to display. Narrow the filter.`;
     if (missing)
       this.note = `Node ${missing.node_id} (${missing.address}) is unavailable: ${missing.reason}.`;
     if (dropped || missing || alive) return;

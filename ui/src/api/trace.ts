@@ -49,7 +49,7 @@ export interface Trace {
 /** Trace endpoint and its response. */
 export const PATH = "/v1/stats/querier/L7FlowTracing";
 export interface QueryResult {
-  DATA: { tracing: Row[]; cut: boolean };
+  DATA: { tracing: Row[]; truncated: boolean };
 }
 
 /** Looks up a trace by its ID or by the ID of any of its rows. A row ID includes its own timestamp. */
@@ -61,7 +61,7 @@ export const traceRequest = (id: string, { from, to }: { from: number; to: numbe
 
 export const trace = ({ DATA }: QueryResult): Trace => ({
   hops: DATA.tracing.map(hop),
-  isTruncated: DATA.cut,
+  isTruncated: DATA.truncated,
 });
 
 const OBSERVATION_POINTS: Record<string, string> = {

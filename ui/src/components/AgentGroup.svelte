@@ -64,17 +64,17 @@
       {/if}
       <div class="actions">
         {#if rollout && !rollout.stopped}
-          <GroupChange name="Roll out to all" change={{ verb: "promote", group: name, share: null }} />
+          <GroupChange name="Roll out to all" change={{ action: "promote", group: name, share: null }} />
         {/if}
         {#if rollout || current > 1}
           <GroupChange
             name={rollout ? "Abort rollout" : "Roll back"}
-            change={{ verb: "rollback", group: name, to: null }}
+            change={{ action: "rollback", group: name, to: null }}
           />
         {/if}
         <GroupChange
           name={is_off ? "Resume capturing" : "Stop capturing"}
-          change={{ verb: "switch", on: is_off, scope: { group: name } }}
+          change={{ action: "switch", on: is_off, scope: { group: name } }}
         />
       </div>
     </Panel>

@@ -11,7 +11,7 @@
   let { name, change }: Props = $props();
 
   interface ChangePlan {
-    says: string[];
+    summary: string[];
     agents: number;
   }
 
@@ -48,7 +48,7 @@
 <dialog bind:this={dialog} aria-label={name}>
   <h2>{name}</h2>
   {#if plan}
-    <pre>{plan.says.join("\n")}</pre>
+    <pre>{plan.summary.join("\n")}</pre>
     <p>{plan.agents} {plan.agents === 1 ? "agent" : "agents"} will be reconfigured.</p>
   {:else if !failure}
     <p class="quiet">Previewing the change …</p>

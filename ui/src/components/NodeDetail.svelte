@@ -10,7 +10,7 @@
   let { name }: { name: string } = $props();
 
   interface ApiResponse<T> {
-    nodes: { answer?: T; unanswered?: string }[];
+    nodes: { response?: T; error?: string }[];
   }
   const request = <T,>(path: string, signal: AbortSignal) =>
     get<ApiResponse<T>>(`${path}node=${encodeURIComponent(name)}`, signal).then(({ nodes }) => nodes[0]);
@@ -30,16 +30,16 @@
   <Panel title="Logs for {name}" about="newest first">
     <ResourceView of={log}>
       {#snippet children(node)}
-        {#if node?.answer}<pre>{node.answer.lines.toReversed().join("\n")}</pre>
-        {:else}{@render silent(node?.unanswered)}{/if}
+        {#if node?.response}<pre>{node.response.lines.toReversed().join("\n")}</pre>
+        {:else}{@render silent(node?.error)}{/if}
       {/snippet}
     </ResourceView>
   </Panel>
   <Panel title="Configuration" about="secrets omitted">
     <ResourceView of={settings}>
       {#snippet children(node)}
-        {#if node?.answer}<pre>{node.answer.configuration}</pre>
-        {:else}{@render silent(node?.unanswered)}{/if}
+        {#if node?.response}<pre>{node.response.configuration}</pre>
+        {:else}{@render silent(node?.error)}{/if}
       {/snippet}
     </ResourceView>
   </Panel>

@@ -14,8 +14,8 @@
 
   const found = createResource((signal) => overview(signal));
 
-  const memory = ({ own }: ClusterNode) => own && own.memory_used_bytes / own.memory_budget_bytes;
-  const lost = ({ own }: ClusterNode) => own && own.rows_lost_by_agents + own.rows_refused;
+  const memory = ({ status }: ClusterNode) => status && status.memory_used_bytes / status.memory_budget_bytes;
+  const lost = ({ status }: ClusterNode) => status && status.rows_lost_by_agents + status.rows_refused;
 
   const columns: Column<ClusterNode>[] = [
     { key: "name", name: "Node", by: ({ name }) => name },
@@ -48,7 +48,7 @@
       name: "Rows",
       title: "Since the node started",
       class: "number",
-      by: ({ own }) => own?.rows_accepted,
+      by: ({ status }) => status?.rows_accepted,
     },
     {
       key: "lost",
@@ -57,7 +57,7 @@
       class: "number",
       by: lost,
     },
-    { key: "up", name: "Uptime", class: "number roomy", by: ({ own }) => own?.uptime_seconds },
+    { key: "up", name: "Uptime", class: "number roomy", by: ({ status }) => status?.uptime_seconds },
     { key: "version", name: "Version", class: "roomy", by: ({ version }) => version },
   ];
 </script>
@@ -91,15 +91,15 @@
           <td class="number roomy">{percent(memory(node))}</td>
           <td class="number roomy">{bytes(node.wal_bytes)}</td>
           <td class="number roomy">{duration(node.store_lag_ms * 1000)}</td>
-          <td class="number">{amount(node.own?.rows_accepted)}</td>
+          <td class="number">{amount(node.status?.rows_accepted)}</td>
           <td class={["number", { bad: lost(node) }]}>
-            {#if node.own?.rows_lost_by_agents}
+            {#if node.status?.rows_lost_by_agents}
               <a class="bad" href={view.link("/cluster/agents", { sort: "-lost" })}>{amount(lost(node))}</a>
             {:else}
               {amount(lost(node))}
             {/if}
           </td>
-          <td class="number roomy">{node.own ? longDuration(node.own.uptime_seconds) : DASH}</td>
+          <td class="number roomy">{node.status ? longDuration(node.status.uptime_seconds) : DASH}</td>
           <td class="roomy quiet">{node.version}</td>
         {/snippet}
       </Table>

@@ -2,11 +2,11 @@
 //! the fix.
 
 use metaflow_agent_config::{Config, RemoteConfig, RemoteConfigError};
-use serde::{Deserialize, Serialize};
+use metaflow_api::groups::{Change, MatchRules, Rollout, Scope, Share, Version};
 
 use super::{
     GROUPS_MAX, Groups, ROOT,
-    model::{AGENT_KEY, Assignment, GROUP_KEY, Group, MatchRules, Rollout, Share, VERSIONS_MAX, Version},
+    model::{AGENT_KEY, Assignment, GROUP_KEY, Group, VERSIONS_MAX},
 };
 use crate::metadata::replicated_settings::{self, Write};
 
@@ -15,62 +15,6 @@ const AGENTS_MAX: usize = 10_000;
 const NAME_BYTES_MAX: usize = 64;
 const NOTE_BYTES_MAX: usize = 256;
 const RULES_MAX: usize = 100;
-
-#[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
-#[serde(tag = "verb", rename_all = "snake_case", deny_unknown_fields)]
-pub enum Change {
-    /// Creates a group, or changes its parent and rules.
-    Group {
-        name: String,
-        parent: String,
-        matches: MatchRules,
-    },
-    DeleteGroup {
-        name: String,
-    },
-    /// Assigns agents, by machine ID. Without a group, the rules apply again.
-    Assign {
-        agents: Vec<String>,
-        group: Option<String>,
-    },
-    /// Creates a new version of a group's settings, for a share of its agents or for all.
-    Set {
-        group: String,
-        settings: String,
-        share: Option<Share>,
-        note: String,
-    },
-    /// Makes the rollout's version current, or extends the rollout to a larger share.
-    Promote {
-        group: String,
-        share: Option<Share>,
-    },
-    /// Ends the rollout. If there is none, reverts to the previous version or to the given one.
-    Rollback {
-        group: String,
-        to: Option<u64>,
-    },
-    /// The kill switch.
-    Switch {
-        on: bool,
-        scope: Scope,
-    },
-    /// Halts a failing rollout; its agents revert to the current version.
-    Stop {
-        group: String,
-        version: u64,
-        reason: String,
-    },
-}
-
-#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-#[serde(rename_all = "snake_case")]
-pub enum Scope {
-    All,
-    Group(String),
-    /// One agent, by machine ID.
-    Agent(String),
-}
 
 /// The effects of a change.
 #[derive(Debug, Clone, Default, PartialEq)]

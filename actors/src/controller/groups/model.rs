@@ -2,6 +2,7 @@
 
 use std::collections::BTreeMap;
 
+use metaflow_api::groups::{MatchRules, Rollout, Share, Version};
 use serde::{Deserialize, Serialize, de::DeserializeOwned};
 
 use crate::metadata::placement::string_hash;
@@ -42,90 +43,10 @@ impl Group {
     }
 }
 
-#[derive(Debug, Clone, Default, PartialEq, Serialize, Deserialize)]
-#[serde(default)]
-pub struct Version {
-    pub number: u64,
-    /// The TOML as submitted.
-    pub settings: String,
-    /// Unix time in seconds.
-    pub at: u32,
-    pub note: String,
-}
-
-#[derive(Debug, Clone, Default, PartialEq, Serialize, Deserialize)]
-#[serde(default)]
-pub struct Rollout {
-    pub version: u64,
-    pub share: Share,
-    pub at: u32,
-    /// Why the rollout was stopped, if it was. Its agents are back on the current version.
-    pub stopped: Option<String>,
-}
-
-/// A share of agents, in hundredths of a percent.
-#[derive(Debug, Clone, Copy, Default, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
-#[serde(transparent)]
-pub struct Share(pub u16);
-
-impl Share {
-    pub const ALL: Self = Self(10_000);
-
-    /// Whether an agent is in this share of the group. Selection is deterministic, and a larger share
-    /// includes every smaller one.
-    pub fn includes(self, group: &str, machine_id: &str) -> bool {
-        let place = string_hash(string_hash(0, group), machine_id) % u64::from(Self::ALL.0);
-        place < u64::from(self.0)
-    }
-}
-
-impl std::str::FromStr for Share {
-    type Err = String;
-
-    /// Parses a percentage such as `10%` or `0.5%`.
-    fn from_str(text: &str) -> Result<Self, String> {
-        let wrong =
-            || format!("{text:?} is not a valid share of agents: expected a percentage such as 10% or 0.5%");
-        let percent: f64 = text.trim().trim_end_matches('%').trim().parse().map_err(|_| wrong())?;
-        let is_share = (0.01..=100.0).contains(&percent);
-        if is_share { Ok(Self((percent * 100.0).round() as u16)) } else { Err(wrong()) }
-    }
-}
-
-impl std::fmt::Display for Share {
-    fn fmt(&self, formatter: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        write!(formatter, "{}%", f64::from(self.0) / 100.0)
-    }
-}
-
-/// A group's matching rules. An agent must match one entry of every rule. A group without rules only has
-/// assigned agents.
-#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
-#[serde(default, deny_unknown_fields)]
-pub struct MatchRules {
-    /// Glob patterns: `*` matches any string and `?` any character.
-    pub hostname: Vec<String>,
-    pub region: Vec<String>,
-    pub zone: Vec<String>,
-    /// All labels must match.
-    pub labels: BTreeMap<String, String>,
-}
-
-impl MatchRules {
-    pub fn is_empty(&self) -> bool {
-        let Self { hostname, region, zone, labels } = self;
-        hostname.is_empty() && region.is_empty() && zone.is_empty() && labels.is_empty()
-    }
-
-    pub fn matches(&self, who: &AgentIdentity) -> bool {
-        let Self { hostname, region, zone, labels } = self;
-        let one_of = |wanted: &[String], is: &str| wanted.is_empty() || wanted.iter().any(|one| one == is);
-        !self.is_empty()
-            && (hostname.is_empty() || hostname.iter().any(|glob| glob_matches(&who.hostname, glob)))
-            && one_of(region, &who.region)
-            && one_of(zone, &who.zone)
-            && labels.iter().all(|(name, value)| who.labels.get(name) == Some(value))
-    }
+/// Whether an agent is in a share of its group. Selection is deterministic, and a larger share includes every
+/// smaller one.
+pub(super) fn is_in_share(share: Share, group: &str, machine_id: &str) -> bool {
+    string_hash(string_hash(0, group), machine_id) % u64::from(Share::ALL.0) < u64::from(share.0)
 }
 
 /// An operator's overrides for one agent.
@@ -150,6 +71,18 @@ pub struct AgentIdentity {
     pub region: String,
     pub zone: String,
     pub labels: BTreeMap<String, String>,
+}
+
+impl AgentIdentity {
+    pub(super) fn matches(&self, rules: &MatchRules) -> bool {
+        let MatchRules { hostname, region, zone, labels } = rules;
+        let one_of = |wanted: &[String], is: &str| wanted.is_empty() || wanted.iter().any(|one| one == is);
+        !rules.is_empty()
+            && (hostname.is_empty() || hostname.iter().any(|glob| glob_matches(&self.hostname, glob)))
+            && one_of(region, &self.region)
+            && one_of(zone, &self.zone)
+            && labels.iter().all(|(name, value)| self.labels.get(name) == Some(value))
+    }
 }
 
 impl From<&metaflow_wire::Hello> for AgentIdentity {
@@ -228,16 +161,17 @@ mod tests {
     #[test]
     fn shares_are_nested_and_proportional() {
         let agents: Vec<String> = (0..10_000).map(|at| format!("machine-{at}")).collect();
-        let of = |share: Share| agents.iter().filter(|agent| share.includes("web", agent)).count();
+        let of = |share: Share| agents.iter().filter(|agent| is_in_share(share, "web", agent)).count();
         assert!((900..1_100).contains(&of(Share(1_000))), "{}", of(Share(1_000)));
         assert_eq!(of(Share::ALL), agents.len());
         assert!(
-            agents
-                .iter()
-                .all(|agent| !Share(100).includes("web", agent) || Share(1_000).includes("web", agent))
+            agents.iter().all(
+                |agent| !is_in_share(Share(100), "web", agent) || is_in_share(Share(1_000), "web", agent)
+            )
         );
-        let others =
-            |agent: &&String| Share(1_000).includes("web", agent) != Share(1_000).includes("db", agent);
+        let others = |agent: &&String| {
+            is_in_share(Share(1_000), "web", agent) != is_in_share(Share(1_000), "db", agent)
+        };
         assert!(agents.iter().filter(others).count() > 1_000, "each group picks different agents");
     }
 }

@@ -14,7 +14,7 @@ use tonic::{Request, Response, Status};
 
 use crate::auth::cluster_secret::FromNode;
 use crate::cluster::fleet::{AGENTS_PER_MESSAGE, Fleet};
-use crate::cluster::live_requests::Filter;
+use crate::cluster::live_requests::filter_from_wire;
 
 /// The fleet service for other nodes.
 pub(crate) struct Service {
@@ -70,7 +70,7 @@ impl FleetService for Service {
         request: Request<ObserveRequest>,
     ) -> Result<Response<Self::ObserveStream>, Status> {
         FromNode::require(&request)?;
-        let calls = self.fleet.local_requests(Filter::from_wire(request.into_inner()))?;
+        let calls = self.fleet.local_requests(filter_from_wire(request.into_inner()))?;
         let stop = self.stop.clone().cancelled_owned();
         let calls = ReceiverStream::new(calls).map(Ok).take_until(stop);
         Ok(Response::new(Box::pin(calls)))

@@ -19,44 +19,17 @@ use metaflow_actors::{
     querier::{self, Querier, Rows},
     store::Store,
 };
+use metaflow_api::ErrorResponse;
+use metaflow_api::query::{ColumnSchema, QueryRequest, QueryResponse, ResultSet};
 use metaflow_query::ColumnKind;
 use serde::Serialize;
 use serde_json::value::RawValue;
 
 use super::{RECEIVE_TIMEOUT, Services};
-use crate::api::messages::QueryRequest;
 use crate::clock;
 use crate::cluster::client::ClusterClient;
 use crate::diagnostics::Diagnostics;
 use crate::telemetry::metrics::QueryOutcome;
-
-#[derive(Serialize)]
-#[serde(rename_all = "UPPERCASE")]
-struct Envelope<'a> {
-    opt_status: &'static str,
-    description: &'a str,
-    #[serde(rename = "result")]
-    result: Option<ResultSet<'a>>,
-}
-
-#[derive(Serialize)]
-struct ResultSet<'a> {
-    columns: Vec<&'a str>,
-    values: &'a [Box<RawValue>],
-    schemas: Vec<ColumnSchema<'a>>,
-}
-
-/// Metadata for a result column.
-#[derive(Serialize)]
-struct ColumnSchema<'a> {
-    /// 0 for a tag, 1 for a metric.
-    r#type: u8,
-    label_type: &'static str,
-    value_type: &'a str,
-    unit: &'a str,
-    /// Always empty. Another system's clients expect this field.
-    pre_as: &'static str,
-}
 
 pub(super) async fn query_get(State(services): State<Services>, params: Query<QueryRequest>) -> Response {
     answer(&services, params.0).await
@@ -146,8 +119,8 @@ async fn respond(
     request: &metaflow_query::Request<'_>,
 ) -> Result<Response, querier::Error> {
     let mut rows: Rows<Box<RawValue>> = querier.query(sql, request).await?;
-    let values = &rows.collect().await?;
-    let columns = rows.columns.iter().map(|column| column.name.as_str()).collect();
+    let values = rows.collect().await?;
+    let columns = rows.columns.iter().map(|column| column.name.clone()).collect();
     let schemas = rows
         .columns
         .iter()
@@ -157,15 +130,16 @@ async fn respond(
                 ColumnKind::Tag => "tag",
                 ColumnKind::Time => "time",
                 ColumnKind::Metric => "metric",
-            },
-            value_type: &column.value_type,
-            unit: &column.unit,
-            pre_as: "",
+            }
+            .to_owned(),
+            value_type: column.value_type.to_string(),
+            unit: column.unit.to_string(),
+            pre_as: String::new(),
         })
         .collect();
     let result = ResultSet { columns, values, schemas };
-    let description = &rows.notes.join("; ");
-    Ok(json(StatusCode::OK, &Envelope { opt_status: "SUCCESS", description, result: Some(result) }))
+    let description = rows.notes.join("; ");
+    Ok(json(StatusCode::OK, &QueryResponse { opt_status: "SUCCESS".to_owned(), description, result }))
 }
 
 fn refused(error: &querier::Error) -> (QueryOutcome, Response) {
@@ -189,7 +163,7 @@ fn refused(error: &querier::Error) -> (QueryOutcome, Response) {
 }
 
 pub(super) fn failure(status: StatusCode, name: &'static str, description: &str) -> Response {
-    json(status, &Envelope { opt_status: name, description, result: None })
+    json(status, &ErrorResponse { opt_status: name.to_owned(), description: description.to_owned() })
 }
 
 pub(super) fn json(status: StatusCode, value: &impl Serialize) -> Response {

@@ -11,6 +11,7 @@ use axum::{
     middleware::Next,
     response::Response,
 };
+use metaflow_api::endpoints as v1;
 
 use super::{
     Services, api,
@@ -52,7 +53,7 @@ enum Denied {
 }
 
 /// POST endpoints that are read-only.
-const READ_ONLY_POSTS: [&str; 4] = ["/v1/query", "/v1/query/", super::trace::PATH, super::profile::PATH];
+const READ_ONLY_POSTS: [&str; 4] = [super::QUERY_ALIAS, v1::QUERY.path, v1::TRACE.path, v1::PROFILE.path];
 
 /// The scope that a request requires. `None` for health checks and the UI, which contains no data.
 pub(super) fn required_scope(method: &Method, path: &str) -> Option<Scope> {

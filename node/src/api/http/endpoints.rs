@@ -27,7 +27,7 @@ const ENDPOINTS: &[(&str, &str)] = &[
          <code>start</code>, <code>end</code>",
     ),
     ("/v1/top?seconds=60", "request rates, errors and latencies of the active services"),
-    ("/v1/openapi.json", "the OpenAPI description of the cluster and diagnostics endpoints"),
+    ("/v1/openapi.json", "the OpenAPI description of this API"),
     ("/v1/agents", "agents known to this node"),
     ("/v1/cluster/agents", "all agents in the cluster"),
     ("/v1/agent-groups", "agent groups and their settings"),

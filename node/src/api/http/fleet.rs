@@ -5,93 +5,27 @@ use axum::{
     extract::{Path, Query, State, rejection::JsonRejection},
     http::StatusCode,
     response::Response,
-    routing::get,
+    routing::{get, post},
 };
-use metaflow_actors::controller::groups::{Change, Group, GroupError, MatchRules, Rollout, Version};
-use serde::{Deserialize, Serialize};
+use metaflow_actors::controller::groups::{Group, GroupError};
+use metaflow_api::agents::{Agent, AgentFilter, AgentWithNode, AgentsResponse};
+use metaflow_api::endpoints as v1;
+use metaflow_api::groups::{ChangeRequest, GroupDetail, GroupSummary, GroupsResponse};
 
 use super::{
     Services,
     api::{failure, json},
 };
 use crate::cluster::client::ClusterClient;
-use crate::cluster::fleet::{Agent, CLONES_ADVICE, Fleet, MissingNode, clones};
+use crate::cluster::fleet::{CLONES_ADVICE, Fleet, clones, matches_name};
 
 pub(super) fn routes() -> Router<Services> {
     Router::new()
-        .route("/v1/cluster/agents", get(agents))
-        .route("/v1/cluster/agents/{name}", get(agent))
-        .route("/v1/agent-groups", get(groups).post(change))
-        .route("/v1/agent-groups/{name}", get(group))
-}
-
-/// Selects agents. All given fields must match.
-#[derive(Debug, Default, Deserialize)]
-#[serde(default, deny_unknown_fields)]
-struct Filter {
-    /// Includes subgroups.
-    group: Option<String>,
-    region: Option<String>,
-    status: Option<String>,
-}
-
-#[derive(Serialize)]
-struct AgentsResponse {
-    agents: Vec<AgentWithNode>,
-    missing: Vec<MissingNode>,
-    /// Problems with the cluster's agents, and how to fix them.
-    warnings: Vec<String>,
-}
-
-#[derive(Serialize)]
-struct GroupsResponse {
-    groups: Vec<GroupSummary>,
-    missing: Vec<MissingNode>,
-}
-
-/// A group and the configuration state of its agents.
-#[derive(Serialize)]
-struct GroupSummary {
-    name: String,
-    parent: String,
-    matches: MatchRules,
-    is_off: bool,
-    current: u64,
-    rollout: Option<Rollout>,
-    /// The number of agents in the group and its subgroups, followed by counts per configuration state.
-    agents: usize,
-    applied: usize,
-    waiting: usize,
-    restart: usize,
-    refused: usize,
-    silent: usize,
-}
-
-/// A group with all its details.
-#[derive(Serialize)]
-struct GroupDetail {
-    #[serde(flatten)]
-    shown: GroupSummary,
-    versions: Vec<Version>,
-    /// The settings as TOML, including those inherited from parent groups.
-    effective: String,
-    missing: Vec<MissingNode>,
-}
-
-#[derive(Debug, Deserialize)]
-#[serde(deny_unknown_fields)]
-pub(super) struct ChangeRequest {
-    change: Change,
-    #[serde(default)]
-    dry_run: bool,
-}
-
-/// An agent and the name of its node.
-#[derive(Serialize)]
-struct AgentWithNode {
-    #[serde(flatten)]
-    agent: Agent,
-    node: String,
+        .route(v1::CLUSTER_AGENTS.path, get(agents))
+        .route(v1::CLUSTER_AGENT.path, get(agent))
+        .route(v1::GROUPS.path, get(groups))
+        .route(v1::CHANGE_GROUPS.path, post(change))
+        .route(v1::GROUP.path, get(group))
 }
 
 fn with_node_names(cluster: &ClusterClient, agents: impl Iterator<Item = Agent>) -> Vec<AgentWithNode> {
@@ -109,9 +43,9 @@ async fn gather(fleet: &Fleet) -> Result<crate::cluster::fleet::ClusterAgents, R
         .map_err(|status| failure(StatusCode::SERVICE_UNAVAILABLE, "SERVER_ERROR", status.message()))
 }
 
-async fn agents(fleet: Fleet, State(cluster): State<ClusterClient>, filter: Query<Filter>) -> Response {
+async fn agents(fleet: Fleet, State(cluster): State<ClusterClient>, filter: Query<AgentFilter>) -> Response {
     let groups = fleet.registry.groups();
-    let Filter { group, region, status } = filter.0;
+    let AgentFilter { group, region, status } = filter.0;
     if let Some(name) = group.as_deref().filter(|name| groups.group(name).is_none()) {
         return failure(StatusCode::NOT_FOUND, "NOT_FOUND", &format!("unknown group {name:?}"));
     }
@@ -138,7 +72,7 @@ async fn agent(fleet: Fleet, State(cluster): State<ClusterClient>, Path(name): P
         Ok(gathered) => {
             let agents = with_node_names(
                 &cluster,
-                gathered.agents.into_iter().filter(|agent| agent.matches_name(&name)),
+                gathered.agents.into_iter().filter(|agent| matches_name(agent, &name)),
             );
             if agents.is_empty() {
                 let text = format!("no node knows an agent with the ID, machine ID or host name {name:?}");
@@ -150,7 +84,7 @@ async fn agent(fleet: Fleet, State(cluster): State<ClusterClient>, Path(name): P
     }
 }
 
-fn shown(fleet: &Fleet, name: &str, group: &Group, agents: &[Agent]) -> GroupSummary {
+fn summarize(fleet: &Fleet, name: &str, group: &Group, agents: &[Agent]) -> GroupSummary {
     let groups = fleet.registry.groups();
     let members: Vec<&Agent> = agents.iter().filter(|agent| groups.is_within(&agent.group, name)).collect();
     let alive = |state: &str| {
@@ -182,7 +116,7 @@ async fn groups(fleet: Fleet) -> Response {
         Ok(gathered) => {
             let groups = fleet.registry.groups();
             let all: Vec<GroupSummary> =
-                groups.iter().map(|(name, group)| shown(&fleet, name, group, &gathered.agents)).collect();
+                groups.iter().map(|(name, group)| summarize(&fleet, name, group, &gathered.agents)).collect();
             json(StatusCode::OK, &GroupsResponse { groups: all, missing: gathered.missing })
         }
         Err(refused) => refused,
@@ -197,7 +131,7 @@ async fn group(fleet: Fleet, Path(name): Path<String>) -> Response {
     match gather(&fleet).await {
         Ok(gathered) => {
             let detail = GroupDetail {
-                shown: shown(&fleet, &name, group, &gathered.agents),
+                summary: summarize(&fleet, &name, group, &gathered.agents),
                 versions: group.versions.clone(),
                 effective: groups.settings(&name).to_toml(),
                 missing: gathered.missing,

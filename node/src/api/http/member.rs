@@ -121,19 +121,19 @@ pub(super) async fn remove(
     }
     let view = cluster.view();
     let own = cluster.own_id();
-    let (told, failed, would_tell) = (vec![], vec![], vec![]);
-    let mut removed = Removed { node_id: member.node_id, name: name.clone(), told, failed, would_tell };
+    let (notified, failed, would_notify) = (vec![], vec![], vec![]);
+    let mut removed = Removed { node_id: member.node_id, name: name.clone(), notified, failed, would_notify };
     if options.dry_run {
-        removed.would_tell = view.live().map(|other| other.metadata.name.clone()).collect();
+        removed.would_notify = view.live().map(|other| other.metadata.name.clone()).collect();
         return json(StatusCode::OK, &removed);
     }
     cluster.membership.forget(member.node_id, member.generation);
     let others: Vec<&Member> = view.live().filter(|other| other.node_id != own).collect();
     let answers = join_all(others.iter().map(|other| send_forget(&cluster, other, &member))).await;
-    removed.told.extend(view.member(own).map(|own| own.metadata.name.clone()));
+    removed.notified.extend(view.member(own).map(|own| own.metadata.name.clone()));
     for (other, answer) in others.iter().zip(answers) {
         match answer {
-            Ok(()) => removed.told.push(other.metadata.name.clone()),
+            Ok(()) => removed.notified.push(other.metadata.name.clone()),
             Err(reason) => removed.failed.push(reason),
         }
     }

@@ -10,38 +10,22 @@ use axum::{
     response::{IntoResponse, Response},
     routing::get,
 };
-use serde::Serialize;
+use metaflow_api::endpoints as v1;
+use metaflow_api::live::{LiveFilter, LiveLine, Notice};
 use tokio::sync::mpsc;
 
 use super::{Services, api::failure};
 use crate::cluster::fleet::Fleet;
-use crate::cluster::live_requests::{Filter, LiveUpdate, RequestLine};
+use crate::cluster::live_requests::{LiveUpdate, observed_request};
 
 /// Interval of keepalive lines on an idle stream, which also detect disconnected clients.
 const KEEPALIVE_INTERVAL: Duration = Duration::from_secs(5);
 
 pub(super) fn routes() -> Router<Services> {
-    Router::new().route("/v1/observe", get(observe))
+    Router::new().route(v1::OBSERVE.path, get(observe))
 }
 
-/// A line that is not a request.
-#[derive(Serialize)]
-#[serde(rename_all = "snake_case")]
-enum Notice<'a> {
-    /// Requests dropped because they arrived faster than they were read.
-    Dropped {
-        node_id: u16,
-        calls: u64,
-    },
-    Missing {
-        node_id: u16,
-        address: String,
-        reason: &'a str,
-    },
-    Alive {},
-}
-
-async fn observe(fleet: Fleet, filter: Query<Filter>) -> Response {
+async fn observe(fleet: Fleet, filter: Query<LiveFilter>) -> Response {
     match fleet.calls(filter.0) {
         Ok(parts) => {
             let content_type = [(header::CONTENT_TYPE, "application/x-ndjson")];
@@ -58,18 +42,19 @@ fn lines(parts: mpsc::Receiver<LiveUpdate>) -> impl futures::Stream<Item = Resul
     futures::stream::unfold(parts, async |mut parts| {
         let mut text = Vec::new();
         match tokio::time::timeout(KEEPALIVE_INTERVAL, parts.recv()).await {
-            Err(_) => line(&mut text, &Notice::Alive {}),
+            Err(_) => line(&mut text, &LiveLine::Notice(Notice::Alive {})),
             Ok(Some(LiveUpdate::Calls { node, calls, dropped })) => {
                 for call in calls {
-                    line(&mut text, &RequestLine::new(node, call));
+                    line(&mut text, &LiveLine::Request(Box::new(observed_request(node, call))));
                 }
                 if dropped > 0 {
-                    line(&mut text, &Notice::Dropped { node_id: node.get(), calls: dropped });
+                    let notice = Notice::Dropped { node_id: node.get(), requests: dropped };
+                    line(&mut text, &LiveLine::Notice(notice));
                 }
             }
             Ok(Some(LiveUpdate::Missing { node, address, reason })) => {
                 let address = address.to_string();
-                line(&mut text, &Notice::Missing { node_id: node.get(), address, reason: &reason });
+                line(&mut text, &LiveLine::Notice(Notice::Missing { node_id: node.get(), address, reason }));
             }
             Ok(None) => return None,
         }
@@ -77,7 +62,7 @@ fn lines(parts: mpsc::Receiver<LiveUpdate>) -> impl futures::Stream<Item = Resul
     })
 }
 
-fn line(text: &mut Vec<u8>, value: &impl Serialize) {
+fn line(text: &mut Vec<u8>, value: &LiveLine) {
     match serde_json::to_writer(&mut *text, value) {
         Ok(()) => text.push(b'\n'),
         Err(error) => tracing::error!(%error, "failed to serialize an observed request as JSON"),

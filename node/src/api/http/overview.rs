@@ -106,7 +106,7 @@ fn node(member: &Member, own: Option<Status>) -> NodeSummary {
         wal_bytes: own.as_ref().map_or(metadata.load.wal_bytes, |own| own.wal_bytes),
         store_lag_ms: metadata.load.store_lag_ms,
         skew_ms: member.skew_ms,
-        own,
+        status: own,
     }
 }
 

@@ -8,20 +8,18 @@ use axum::{
     routing::{get, post},
 };
 use metaflow_actors::querier::flame::{FlameGraph, FlameQuery, FunctionTime};
+use metaflow_api::endpoints as v1;
+use metaflow_api::query::{Profile, ProfileRequest, Success, Table};
 
 use super::{Services, api};
-use crate::api::messages::{Profile, ProfileRequest, Success, Table};
 use crate::clock;
 
 /// The default time range.
 const LOOK_BACK_SECONDS: u64 = 900;
 const DEFAULT_EVENT_TYPE: &str = "on-cpu";
 
-/// A read-only POST endpoint.
-pub(super) const PATH: &str = ProfileRequest::PATH;
-
 pub(super) fn routes() -> Router<Services> {
-    Router::new().route(PATH, post(tracing)).route("/v1/profile/folded", get(folded))
+    Router::new().route(v1::PROFILE.path, post(tracing)).route(v1::FOLDED_STACKS.path, get(folded))
 }
 
 async fn tracing(

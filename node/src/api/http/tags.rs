@@ -1,27 +1,28 @@
 //! Endpoints for static host tags and services.
 
-use axum::{Router, extract::rejection::JsonRejection, http::StatusCode, response::Response, routing::get};
-use metaflow_actors::metadata::overrides::{Change, OverrideError, Overrides};
-use serde::Serialize;
+use axum::{
+    Router,
+    extract::rejection::JsonRejection,
+    http::StatusCode,
+    response::Response,
+    routing::{get, post},
+};
+use metaflow_actors::metadata::overrides::{self, OverrideError};
+use metaflow_api::endpoints as v1;
+use metaflow_api::tags::{Change, ChangeResponse};
 
 use super::{
     Services,
-    api::{failure, json as answer},
+    api::{failure, json},
 };
-use crate::cluster::fleet::{Fleet, MissingNode};
-
-#[derive(Serialize)]
-struct ChangeResponse {
-    /// Nodes that will receive the change later.
-    missing: Vec<MissingNode>,
-}
+use crate::cluster::fleet::Fleet;
 
 pub(super) fn routes() -> Router<Services> {
-    Router::new().route("/v1/tags", get(all).post(change))
+    Router::new().route(v1::TAGS.path, get(all)).route(v1::CHANGE_TAGS.path, post(change))
 }
 
 async fn all(fleet: Fleet) -> Response {
-    answer(StatusCode::OK, &fleet.registry.documents().read(Overrides::from_settings))
+    json(StatusCode::OK, &fleet.registry.documents().read(overrides::from_settings))
 }
 
 async fn change(fleet: Fleet, request: Result<axum::Json<Change>, JsonRejection>) -> Response {
@@ -30,7 +31,7 @@ async fn change(fleet: Fleet, request: Result<axum::Json<Change>, JsonRejection>
         Err(rejection) => return failure(rejection.status(), "INVALID_PARAMETERS", &rejection.body_text()),
     };
     match fleet.change_overrides(change).await {
-        Ok(missing) => answer(StatusCode::OK, &ChangeResponse { missing }),
+        Ok(missing) => json(StatusCode::OK, &ChangeResponse { missing }),
         Err(refusal) => {
             let (status, name) = match &refusal {
                 OverrideError::Invalid(_) => (StatusCode::BAD_REQUEST, "INVALID_PARAMETERS"),

@@ -7,13 +7,14 @@ use axum::{
     response::Response,
     routing::get,
 };
+use metaflow_api::endpoints as v1;
+use metaflow_api::query::{TopRequest, TopResponse};
 
 use super::{Services, api};
-use crate::api::messages::{TopRequest, TopResponse};
 use crate::clock;
 
 pub(super) fn routes() -> Router<Services> {
-    Router::new().route(TopRequest::PATH, get(top))
+    Router::new().route(v1::TOP.path, get(top))
 }
 
 async fn top(

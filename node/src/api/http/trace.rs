@@ -12,20 +12,18 @@ use axum::{
     routing::{get, post},
 };
 use metaflow_actors::querier::trace::{Row, Seed, Span, TimeSpan, Timing, Trace, timings};
+use metaflow_api::endpoints as v1;
+use metaflow_api::query::{ServiceTime, Success, TraceRequest, TraceSpan, TraceTree};
 use serde::Deserialize;
 
 use super::{Services, api};
-use crate::api::messages::{ServiceTime, Success, TraceRequest, TraceSpan, TraceTree};
 use crate::clock;
 
 /// By default, search traces that ended in the last hour.
 const LOOK_BACK_SECONDS: u64 = 3_600;
 
-/// A read-only POST endpoint.
-pub(super) const PATH: &str = TraceRequest::PATH;
-
 pub(super) fn routes() -> Router<Services> {
-    Router::new().route(PATH, post(flow_tracing)).route("/api/traces/{id}", get(by_trace_id))
+    Router::new().route(v1::TRACE.path, post(flow_tracing)).route("/api/traces/{id}", get(by_trace_id))
 }
 
 #[derive(Debug, Deserialize)]

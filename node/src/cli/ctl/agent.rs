@@ -4,12 +4,13 @@ mod change;
 mod groups;
 
 use clap::Subcommand;
-use serde::Deserialize;
+use metaflow_api::agents::{AgentFilter, AgentsResponse, MissingNode};
+use metaflow_api::endpoints as v1;
 
 use super::{
     Client, Failure,
     arguments::{Rendered, View},
-    output::{Column, Format, Object, column, list, one},
+    output::{Column, Format, column, list, object, objects, one},
 };
 
 const COLUMNS: [Column; 21] = [
@@ -77,28 +78,11 @@ pub(super) enum AgentCommand {
     Enable(change::Switch),
 }
 
-/// A response aggregated from all nodes, with the nodes that did not respond.
-#[derive(Debug, Deserialize)]
-struct AgentsResponse {
-    agents: Vec<Object>,
-    missing: Vec<MissingNode>,
-    #[serde(default)]
-    warnings: Vec<String>,
-}
-
-#[derive(Debug, Deserialize)]
-struct MissingNode {
-    node_id: u16,
-    address: String,
-    reason: String,
-}
-
 pub(super) async fn run(client: &Client, verb: AgentCommand) -> Result<(), Failure> {
     match verb {
         AgentCommand::List { group, region, status, view } => {
-            let filters = [("group", group), ("region", region), ("status", status)];
-            let path = path("/v1/cluster/agents", &filters)?;
-            view.run(async |format| agents(client, &path, format).await).await
+            let filter = AgentFilter { group, region, status };
+            view.run(async |format| agents(client, &filter, format).await).await
         }
         AgentCommand::Show { agent, view } => {
             view.run(async |format| show(client, &agent, format).await).await
@@ -111,15 +95,16 @@ pub(super) async fn run(client: &Client, verb: AgentCommand) -> Result<(), Failu
     }
 }
 
-async fn agents(client: &Client, path: &str, format: Format) -> Result<Rendered, Failure> {
-    let answer: AgentsResponse = client.get(path).await?;
-    Ok(Rendered { text: render_list(&answer, format)?, problem: describe_missing(&answer.missing) })
+async fn agents(client: &Client, filter: &AgentFilter, format: Format) -> Result<Rendered, Failure> {
+    let response = client.call(&v1::CLUSTER_AGENTS, filter).await?;
+    Ok(Rendered { text: render_list(&response, format)?, problem: describe_missing(&response.missing) })
 }
 
 fn render_list(
     AgentsResponse { agents, missing: _, warnings }: &AgentsResponse,
     format: Format,
 ) -> Result<String, Failure> {
+    let agents = &objects(agents);
     if !matches!(format, Format::Table | Format::Wide) {
         return list(agents, &COLUMNS, format);
     }
@@ -134,24 +119,24 @@ async fn show(client: &Client, agent: &str, format: Format) -> Result<Rendered, 
     let AgentsResponse { agents, missing, warnings: _ } = find(client, agent).await?;
     let mut text = String::new();
     for agent in &agents {
-        text.push_str(&one(agent, format)?);
+        text.push_str(&one(&object(agent), format)?);
     }
     Ok(Rendered { text, problem: describe_missing(&missing) })
 }
 
 async fn find(client: &Client, agent: &str) -> Result<AgentsResponse, Failure> {
-    client.get(&format!("/v1/cluster/agents/{}", encoded(agent)?)).await
+    client.get_named(&v1::CLUSTER_AGENT, agent).await
 }
 
 /// Whether any agent has this host name, machine ID or agent ID.
 pub(super) async fn is_known(client: &Client, agent: &str) -> bool {
-    find(client, agent).await.is_ok_and(|answer| !answer.agents.is_empty())
+    find(client, agent).await.is_ok_and(|response| !response.agents.is_empty())
 }
 
 /// The machine ID of the single matching agent.
 async fn machine_id(client: &Client, agent: &str) -> Result<String, Failure> {
     let agents = find(client, agent).await?.agents;
-    let ids: Vec<&str> = agents.iter().filter_map(|agent| agent.get("machine_id")?.as_str()).collect();
+    let ids: Vec<&str> = agents.iter().map(|found| found.agent.machine_id.as_str()).collect();
     match ids.as_slice() {
         [id] => Ok((*id).to_owned()),
         ids => Err(Failure::Usage(format!(
@@ -172,60 +157,28 @@ fn describe_missing(missing: &[MissingNode]) -> Option<String> {
     (!nodes.is_empty()).then(|| format!("incomplete result: {}", nodes.join("; ")))
 }
 
-/// Appends the parameters that have a value as a query string.
-pub(super) fn path(path: &str, parameters: &[(&str, Option<String>)]) -> Result<String, Failure> {
-    let mut text = path.to_owned();
-    for (name, value) in parameters {
-        if let Some(value) = value {
-            let separator = if text.contains('?') { '&' } else { '?' };
-            text.push_str(&format!("{separator}{name}={}", encoded(value)?));
-        }
-    }
-    Ok(text)
-}
-
-/// Percent-encodes all characters with a special meaning in URLs.
-fn encoded(text: &str) -> Result<String, Failure> {
-    if text.is_empty() {
-        return Err(Failure::Usage("the name must not be empty".to_owned()));
-    }
-    let is_plain = |byte: &u8| byte.is_ascii_alphanumeric() || b"-_.~:".contains(byte);
-    Ok(text
-        .bytes()
-        .map(|byte| if is_plain(&byte) { char::from(byte).to_string() } else { format!("%{byte:02X}") })
-        .collect())
-}
-
 #[cfg(test)]
 mod tests {
     use super::*;
 
     #[test]
-    fn names_are_encoded_and_unset_filters_omitted() {
-        let filters =
-            [("group", Some("a b&c".to_owned())), ("region", None), ("status", Some("ok".to_owned()))];
-        assert_eq!(path("/p", &filters).unwrap(), "/p?group=a%20b%26c&status=ok");
-        assert_eq!(encoded("é/..").unwrap(), "%C3%A9%2F..");
-        assert!(encoded("").is_err());
-    }
-
-    #[test]
     fn warnings_appear_only_below_tables() {
-        let answer = AgentsResponse {
+        let response = AgentsResponse {
             agents: vec![],
             missing: vec![],
             warnings: vec!["a and b are clones".to_owned()],
         };
-        assert!(render_list(&answer, Format::Table).unwrap().ends_with("\nwarning: a and b are clones\n"));
-        assert!(!render_list(&answer, Format::Csv).unwrap().contains("clones"));
+        assert!(render_list(&response, Format::Table).unwrap().ends_with("\nwarning: a and b are clones\n"));
+        assert!(!render_list(&response, Format::Csv).unwrap().contains("clones"));
     }
 
     #[test]
     fn unresponsive_node_is_reported() {
-        let missing = [MissingNode { node_id: 2, address: "a:1".to_owned(), reason: "no answer".to_owned() }];
+        let missing =
+            [MissingNode { node_id: 2, address: ([10, 0, 0, 2], 1).into(), reason: "no answer".to_owned() }];
         assert_eq!(
             describe_missing(&missing).unwrap(),
-            "incomplete result: node 2 (a:1) did not respond: no answer"
+            "incomplete result: node 2 (10.0.0.2:1) did not respond: no answer"
         );
         assert_eq!(describe_missing(&[]), None);
     }

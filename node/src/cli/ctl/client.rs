@@ -135,7 +135,7 @@ impl Client {
     /// Runs a SQL query.
     pub(super) async fn query(
         &self,
-        request: &crate::api::messages::QueryRequest,
+        request: &metaflow_api::query::QueryRequest,
     ) -> Result<QueryResult, Failure> {
         let payload = serde_json::to_string(request).expect("strings serialize to JSON");
         let (status, body) = self.request(Method::POST, "/v1/query/", payload).await?;
@@ -313,7 +313,7 @@ impl Client {
 }
 
 /// The encoded parameters with a leading `?`, or an empty string if none is set.
-fn query_string(params: &impl Serialize) -> String {
+pub(super) fn query_string(params: &impl Serialize) -> String {
     // The base URL is irrelevant, because only the query string is used.
     let url = reqwest::Url::parse_with_params("http://node/", query_pairs(params));
     let query = url.as_ref().ok().and_then(reqwest::Url::query).filter(|query| !query.is_empty());

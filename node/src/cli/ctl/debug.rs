@@ -123,7 +123,7 @@ fn texts<T>(
     let files = response
         .nodes
         .into_iter()
-        .filter_map(|node| Some((format!("node-{}/{name}", node.node_id), text(node.answer?))));
+        .filter_map(|node| Some((format!("node-{}/{name}", node.node_id), text(node.response?))));
     files.collect()
 }
 
@@ -189,8 +189,8 @@ mod tests {
         let folder = tempfile::tempdir().unwrap();
         let path = folder.path().join("bundle.tar.gz");
         let response = json!({ "nodes": [
-            { "node_id": 1, "name": "n1", "answer": { "lines": ["one", "two"] } },
-            { "node_id": 2, "name": "n2", "unanswered": "it is dead" },
+            { "node_id": 1, "name": "n1", "response": { "lines": ["one", "two"] } },
+            { "node_id": 2, "name": "n2", "error": "it is dead" },
         ]});
         let files = texts("log.txt", Ok(typed(&response)), &mut Missing::default(), log_text);
         write(&path, &files, &["n2 is dead".to_owned()], 7).unwrap();

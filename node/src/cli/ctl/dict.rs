@@ -36,7 +36,7 @@ const VERIFY_COLUMNS: [Column; 7] = [
     column("NODE", "name"),
     column("ENTRIES", "store.compared.entries"),
     column("PENDING", "store.compared.pending"),
-    column("AMBIGUOUS IDS", "store.compared.two_names.count"),
+    column("AMBIGUOUS IDS", "store.compared.ambiguous_ids.count"),
     column("NOT STORED", "store.compared.missing.count"),
     column("UNRESOLVED IDS", "store.unresolved.count"),
     column("CONFLICTS", "store.conflicts"),
@@ -125,7 +125,7 @@ fn stats(response: &PerNode<DictionaryStats>, format: Format) -> Result<Rendered
 }
 
 fn lookup(response: &Lookup, format: Format) -> Result<Rendered, Failure> {
-    let problem = unresponsive_nodes(&response.unanswered).or_else(|| {
+    let problem = unresponsive_nodes(&response.unresponsive).or_else(|| {
         response.canonical_id.is_none().then(|| "none of the responding nodes knows this name".to_owned())
     });
     if matches!(format, Format::Json | Format::Yaml) {
@@ -165,7 +165,7 @@ fn lookup(response: &Lookup, format: Format) -> Result<Rendered, Failure> {
 
 fn resolve(response: &Resolution, format: Format) -> Result<Rendered, Failure> {
     let names = response.names.len();
-    let problem = unresponsive_nodes(&response.unanswered).or_else(|| match names {
+    let problem = unresponsive_nodes(&response.unresponsive).or_else(|| match names {
         0 => Some("this ID is unknown to the responding nodes and to ClickHouse".to_owned()),
         1 => None,
         _ => {
@@ -184,16 +184,16 @@ fn resolve(response: &Resolution, format: Format) -> Result<Rendered, Failure> {
         response.kind,
         response.id,
         if names.is_empty() { "no name".to_owned() } else { names.join(" and ") },
-        response.given_by.as_deref().unwrap_or("no node"),
+        response.assigned_by.as_deref().unwrap_or("no node"),
         format_table(&nodes, &RESOLVE_COLUMNS, format)
     );
     Ok(Rendered { text, problem })
 }
 
 fn verify(response: &Verification, format: Format) -> Result<Rendered, Failure> {
-    let differs = (!response.is_fine)
+    let differs = (!response.is_consistent)
         .then(|| "the dictionary is inconsistent between the nodes and ClickHouse".to_owned());
-    let problem = unresponsive_nodes(&response.unanswered).or(differs);
+    let problem = unresponsive_nodes(&response.unresponsive).or(differs);
     let nodes = objects(&response.nodes);
     match format {
         Format::Json | Format::Yaml => return Ok(Rendered { text: document(response, format)?, problem }),
@@ -207,7 +207,7 @@ fn verify(response: &Verification, format: Format) -> Result<Rendered, Failure> 
     );
     let mut findings = vec![("replicas differ", &response.differing)];
     for node in &response.nodes {
-        findings.push(("two names", &node.store.compared.two_names));
+        findings.push(("ambiguous IDs", &node.store.compared.ambiguous_ids));
         findings.push(("not in ClickHouse", &node.store.compared.missing));
         findings.push(("no name", &node.store.unresolved));
     }
@@ -235,8 +235,8 @@ mod tests {
             })
         };
         let response = json!({ "nodes": [
-            { "name": "n1", "answer": { "kinds": [kind(0.6)] } },
-            { "name": "n2", "answer": { "kinds": [kind(0.1)] } },
+            { "name": "n1", "response": { "kinds": [kind(0.6)] } },
+            { "name": "n2", "response": { "kinds": [kind(0.1)] } },
         ]});
         let text = stats(&typed(&response), Format::Table).unwrap().text;
         assert!(text.contains("warning: n1 has used 60.0 % of its pod IDs"), "{text}");
@@ -252,7 +252,7 @@ mod tests {
                 { "id": 5, "is_stored": true },
                 { "id": 8, "is_stored": false },
             ] }],
-            "unanswered": [],
+            "unresponsive": [],
         });
         let Rendered { text, problem } = lookup(&typed(&response), Format::Table).unwrap();
         assert!(text.starts_with("host \"web\": id 5, partition 9 on n1, replicas n2,n3\n"), "{text}");
@@ -269,7 +269,7 @@ mod tests {
         );
 
         let response = json!({
-            "kind": "host", "id": 5, "names": ["web"], "given_by": "n1",
+            "kind": "host", "id": 5, "names": ["web"], "assigned_by": "n1",
             "nodes": [{ "name": "n1", "is_known": true }],
         });
         let shown = resolve(&typed(&response), Format::Table).unwrap();
@@ -288,18 +288,21 @@ mod tests {
         let store = json!({
             "compared": {
                 "entries": 7, "pending": 0,
-                "two_names": { "count": 1, "examples": ["host 5: \"a\" here"] },
+                "ambiguous_ids": { "count": 1, "examples": ["host 5: \"a\" here"] },
                 "missing": { "count": 0, "examples": [] },
             },
             "unresolved": { "count": 0, "examples": [] }, "conflicts": 0,
         });
         let response = json!({
-            "is_fine": false, "partitions": 1024,
+            "is_consistent": false, "partitions": 1024,
             "differing": { "count": 1, "examples": ["partition 3"] },
-            "nodes": [{ "name": "n1", "store": store }], "unanswered": [],
+            "nodes": [{ "name": "n1", "store": store }], "unresponsive": [],
         });
         let Rendered { text, problem } = verify(&typed(&response), Format::Table).unwrap();
-        assert!(text.contains("1 of 1024 partitions differ") && text.contains("two names: host 5"), "{text}");
+        assert!(
+            text.contains("1 of 1024 partitions differ") && text.contains("ambiguous IDs: host 5"),
+            "{text}"
+        );
         assert!(text.contains("replicas differ: partition 3") && problem.is_some(), "{text}");
     }
 }

@@ -81,7 +81,7 @@ mod tests {
             { "check": "store", "health": "ok", "found": "it answers", "advice": "" },
             { "check": "disk space", "health": health, "found": "1 MiB is free", "advice": "make room" },
         ]);
-        json!({ "nodes": [{ "name": "n1", "answer": { "checks": checks } }] })
+        json!({ "nodes": [{ "name": "n1", "response": { "checks": checks } }] })
     }
 
     #[test]

@@ -121,7 +121,7 @@ fn next(response: &PerNode<EventPage>, before: Option<&str>) -> String {
         .map(|(node, number)| (node.to_owned(), number.to_owned()))
         .collect();
     for node in &response.nodes {
-        let Some(page) = &node.answer else { continue };
+        let Some(page) = &node.response else { continue };
         let id = node.node_id.to_string();
         numbers.retain(|(known, _)| *known != id);
         numbers.push((id, page.next.to_string()));
@@ -142,11 +142,11 @@ mod tests {
             json!({ "time_ms": time, "kind": kind, "subject": subject, "text": text })
         };
         json!({ "nodes": [
-            { "node_id": 1, "name": "n1", "answer": { "events": [event(3_000, "n2")], "next": 4 } },
-            { "node_id": 2, "name": "n2", "answer": {
+            { "node_id": 1, "name": "n1", "response": { "events": [event(3_000, "n2")], "next": 4 } },
+            { "node_id": 2, "name": "n2", "response": {
                 "events": [event(1_000, "n1"), event(5_000, "n3")], "next": 9,
             } },
-            { "node_id": 3, "name": "n3", "unanswered": "it is dead" },
+            { "node_id": 3, "name": "n3", "error": "it is dead" },
         ]})
     }
 

@@ -44,8 +44,8 @@ fn render(response: &BatchTrace, format: Format) -> Result<Rendered, Failure> {
     let problem = if response.is_stored {
         None
     } else {
-        let silent =
-            unresponsive_nodes(&response.unanswered).map_or_else(String::new, |silent| format!("; {silent}"));
+        let silent = unresponsive_nodes(&response.unresponsive)
+            .map_or_else(String::new, |silent| format!("; {silent}"));
         Some(format!("the batch is not stored{silent}"))
     };
     let nodes: Vec<Object> = response
@@ -85,7 +85,7 @@ mod tests {
         let response = json!({
             "agent_id": 7, "generation": 1, "counter": 2, "conclusion": "stored: 7 rows", "is_stored": true,
             "nodes": [{ "name": "n1", "state": "committed", "stored": { "flow_log.l7_flow_log": 7 } }],
-            "unanswered": [],
+            "unresponsive": [],
         });
         let Rendered { text, problem } = render(&typed(&response), Format::Table).unwrap();
         assert!(text.starts_with("agent 7, batch 1:2\nstored: 7 rows\n\nNODE"), "{text}");
@@ -93,7 +93,7 @@ mod tests {
         let mut named = response;
         named["agent"] = json!({ "host": "web" });
         assert!(render(&typed(&named), Format::Table).unwrap().text.starts_with("agent 7 web, batch 1:2\n"));
-        let missing = json!({ "is_stored": false, "unanswered": [{ "name": "n2", "reason": "slow" }] });
+        let missing = json!({ "is_stored": false, "unresponsive": [{ "name": "n2", "reason": "slow" }] });
         assert!(render(&typed(&missing), Format::Json).unwrap().problem.unwrap().contains("n2: slow"));
     }
 }

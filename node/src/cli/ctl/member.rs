@@ -121,8 +121,8 @@ fn removal(removed: &Removed, is_dry: bool, format: Format) -> Result<String, Fa
         return one(&object(removed), format);
     }
     let name = &removed.name;
-    let (is, told) = if is_dry { ("would be", &removed.would_tell) } else { ("is", &removed.told) };
-    Ok(format!("{name} {is} removed from the member list of {}\n", told.join(", ")))
+    let (is, notified) = if is_dry { ("would be", &removed.would_notify) } else { ("is", &removed.notified) };
+    Ok(format!("{name} {is} removed from the member list of {}\n", notified.join(", ")))
 }
 
 /// Checks that a node name is usable as a URL path segment.
@@ -155,18 +155,20 @@ mod tests {
     #[test]
     fn dry_run_describes_the_removal() {
         let removed = |text: &str| serde_json::from_str::<Removed>(text).unwrap();
-        let done = removed(r#"{"name":"n3","told":["n1","n2"],"failed":[],"would_tell":[]}"#);
+        let done = removed(r#"{"name":"n3","notified":["n1","n2"],"failed":[],"would_notify":[]}"#);
         assert_eq!(
             removal(&done, false, Format::Table).unwrap(),
             "n3 is removed from the member list of n1, n2\n"
         );
-        let dry = removed(r#"{"name":"n3","told":[],"failed":[],"would_tell":["n1"]}"#);
+        let dry = removed(r#"{"name":"n3","notified":[],"failed":[],"would_notify":["n1"]}"#);
         assert_eq!(
             removal(&dry, true, Format::Table).unwrap(),
             "n3 would be removed from the member list of n1\n"
         );
         assert!(
-            removal(&dry, true, Format::Csv).unwrap().starts_with("failed,name,node_id,told,would_tell\r\n")
+            removal(&dry, true, Format::Csv)
+                .unwrap()
+                .starts_with("failed,name,node_id,notified,would_notify\r\n")
         );
     }
 

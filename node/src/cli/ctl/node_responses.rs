@@ -40,8 +40,8 @@ mod tests {
     #[test]
     fn unresponsive_nodes_are_reported() {
         let response: PerNode<u8> = typed(&json!({ "nodes": [
-            { "name": "n1", "answer": 1 },
-            { "name": "n2", "unanswered": "it is dead" },
+            { "name": "n1", "response": 1 },
+            { "name": "n2", "error": "it is dead" },
         ]}));
         assert_eq!(response.responses().collect::<Vec<_>>(), [("n1", &1)]);
         let problem = unresponsive_nodes(&response.unresponsive());

@@ -7,9 +7,10 @@ use std::{
 };
 
 use clap::{Args, ValueEnum};
-use serde::Deserialize;
+use metaflow_api::endpoints as v1;
+use metaflow_api::live::{LiveFilter, Notice, ObservedRequest};
 
-use super::{Client, ConnectionOptions, Failure, agent::path, print, table::sanitize};
+use super::{Client, ConnectionOptions, Failure, client::query_string, print, table::sanitize};
 
 /// Without `--follow`, the command exits after this many requests or this much time.
 const DEFAULT_COUNT: usize = 20;
@@ -51,36 +52,6 @@ enum Output {
     Json,
 }
 
-/// A control message in the stream. Unknown fields from newer nodes are ignored.
-#[derive(Debug, Deserialize)]
-#[serde(rename_all = "snake_case")]
-enum Notice {
-    Dropped { node_id: u16, calls: u64 },
-    Missing { node_id: u16, address: String, reason: String },
-    Alive {},
-}
-
-#[derive(Debug, Default, Deserialize)]
-#[serde(default)]
-struct ObservedRequest {
-    time: u64,
-    from: String,
-    to: String,
-    protocol: String,
-    request_type: String,
-    request_domain: String,
-    endpoint: String,
-    resource: String,
-    status: String,
-    code: i32,
-    exception: String,
-    duration_us: u64,
-    client: String,
-    server: String,
-    req_tcp_seq: u32,
-    request_id: u64,
-}
-
 /// Recently printed requests. The client, the server and the network between them may all observe the same
 /// request.
 #[derive(Debug, Default)]
@@ -115,14 +86,7 @@ impl SeenRequests {
 pub(crate) async fn run(arguments: Arguments) -> Result<(), Failure> {
     let Arguments { access, follow, to, from, protocol, status, agent, output } = arguments;
     let client = Client::new(&access)?;
-    let filters = [
-        ("to", to),
-        ("from", from),
-        ("protocol", protocol),
-        ("status", status),
-        ("agent", agent.map(|agent| agent.to_string())),
-    ];
-    let path = path("/v1/observe", &filters)?;
+    let path = v1::OBSERVE.path.to_owned() + &query_string(&LiveFilter { to, from, protocol, status, agent });
     let mut left = if follow { usize::MAX } else { DEFAULT_COUNT };
     let mut seen = SeenRequests::default();
     let reading = client.lines(&path, |line| {
@@ -154,8 +118,8 @@ pub(crate) async fn run(arguments: Arguments) -> Result<(), Failure> {
 
 fn format_notice(note: &Notice) -> String {
     match note {
-        Notice::Dropped { node_id, calls } => {
-            format!("# {calls} requests of node {node_id} were dropped because the rate is too high\n")
+        Notice::Dropped { node_id, requests } => {
+            format!("# {requests} requests of node {node_id} were dropped because the rate is too high\n")
         }
         Notice::Missing { node_id, address, reason } => {
             sanitize(&format!("# cannot stream from node {node_id} ({address}): {reason}")) + "\n"
@@ -232,7 +196,7 @@ mod tests {
         assert!(is_new(r#"{"client":"a:1","server":"b:80","req_tcp_seq":9}"#));
         let unnumbered = r#"{"client":"a:1","server":"b:80"}"#;
         assert!(is_new(unnumbered) && is_new(unnumbered), "nothing tells that they are one");
-        let note = serde_json::from_str(r#"{"dropped":{"node_id":2,"calls":7}}"#).unwrap();
+        let note = serde_json::from_str(r#"{"dropped":{"node_id":2,"requests":7}}"#).unwrap();
         assert!(format_notice(&note).contains("7 requests of node 2"));
     }
 }

@@ -2,8 +2,9 @@
 
 use std::time::Duration;
 
-use axum::http::Method;
 use clap::{Args, ValueEnum};
+use metaflow_api::endpoints as v1;
+use metaflow_api::query::{Profile, ProfileRequest};
 
 use super::{
     Client, Failure,
@@ -11,7 +12,6 @@ use super::{
     output::{Format, csv_line, document},
     print, table,
 };
-use crate::api::messages::{Profile, ProfileRequest, Success};
 use crate::clock;
 
 #[derive(Debug, Args)]
@@ -65,7 +65,7 @@ pub(super) async fn run(client: &Client, arguments: Arguments) -> Result<(), Fai
         time_start: Some(now.saturating_sub(since.as_secs())),
         time_end: Some(now + 1),
     };
-    let response: Success<Profile> = client.send(Method::POST, ProfileRequest::PATH, Some(&request)).await?;
+    let response = client.post(&v1::PROFILE, &request).await?;
     let data = &response.data;
     let total = data.node_values.values.first().map_or(0, |(.., total)| *total);
     if total == 0 {
@@ -144,7 +144,7 @@ fn time(us: u64) -> String {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::api::messages::Table;
+    use metaflow_api::query::Table;
 
     fn data() -> Profile {
         let times = [(0, 4_000_000), (0, 4_000_000), (3_000_000, 3_000_000), (1_000_000, 1_000_000)];

@@ -3,6 +3,7 @@
 use std::{env, fs};
 
 use clap::Args;
+use metaflow_api::query::QueryRequest;
 use serde::Serialize;
 use serde_json::Value;
 
@@ -12,7 +13,6 @@ use super::{
     output::{Format, csv_line, document, text},
     table,
 };
-use crate::api::messages::QueryRequest;
 
 #[derive(Debug, Args)]
 pub(crate) struct Arguments {

@@ -15,7 +15,7 @@ use super::{
 const COLUMNS: [Column; 10] = [
     column("NODE", "name"),
     column("VERDICT", "verdict"),
-    column("REASON", "why"),
+    column("REASON", "reason"),
     column("CONNECTED", "connected_seconds").seconds(),
     column("LAST SEEN", "silent_seconds").seconds(),
     column("ZONE", "zone"),
@@ -44,7 +44,7 @@ pub(super) async fn run(client: &Client, verb: ShardCommand) -> Result<(), Failu
 }
 
 fn render(response: &ShardExplanation, format: Format) -> Result<Rendered, Failure> {
-    let problem = unresponsive_nodes(&response.unanswered);
+    let problem = unresponsive_nodes(&response.unresponsive);
     let text = match format {
         Format::Table | Format::Wide => {
             let region = match (response.region.as_str(), response.region_is_served) {
@@ -85,10 +85,10 @@ mod tests {
             "agent_id": 7, "host": "web", "shard": 12, "region": "eu", "region_is_served": true,
             "conclusion": "it is connected to n1, where it belongs",
             "candidates": [
-                { "name": "n2", "verdict": "full", "why": "has 5 shards and may have 5", "shards": 5 },
-                { "name": "n1", "verdict": "primary", "why": "serves the agent", "connected_seconds": 61 },
+                { "name": "n2", "verdict": "full", "reason": "has 5 shards and may have 5", "shards": 5 },
+                { "name": "n1", "verdict": "primary", "reason": "serves the agent", "connected_seconds": 61 },
             ],
-            "unanswered": [{ "name": "n3", "reason": "it is dead" }],
+            "unresponsive": [{ "name": "n3", "reason": "it is dead" }],
         });
         let Rendered { text, problem } = render(&typed(&response), Format::Table).unwrap();
         let lines: Vec<&str> = text.lines().collect();

@@ -19,19 +19,19 @@ const COLUMNS: [Column; 21] = [
     column("EXPECTED", "agents_expected").whole(),
     column("WAL", "wal_bytes").bytes(),
     column("STORE LAG", "store_lag_ms").milliseconds(),
-    column("LOST ROWS", "own.rows_lost_by_agents"),
-    column("REFUSED", "own.rows_refused"),
-    column("REPEATED", "own.batches_repeated"),
+    column("LOST ROWS", "status.rows_lost_by_agents"),
+    column("REFUSED", "status.rows_refused"),
+    column("REPEATED", "status.batches_repeated"),
     column("CLOCK", "skew_ms").milliseconds(),
     column("ID", "node_id").wide(),
     column("REGION", "region").wide(),
     column("WEIGHT", "weight").wide(),
-    column("ROWS", "own.rows_accepted").wide(),
-    column("THROTTLED", "own.batches_put_off").wide(),
-    column("FAILED INSERTS", "own.inserts_failed").wide(),
-    column("MEMORY", "own.memory_used_bytes").bytes().wide(),
-    column("BUDGET", "own.memory_budget_bytes").bytes().wide(),
-    column("UP", "own.uptime_seconds").seconds().wide(),
+    column("ROWS", "status.rows_accepted").wide(),
+    column("THROTTLED", "status.batches_throttled").wide(),
+    column("FAILED INSERTS", "status.inserts_failed").wide(),
+    column("MEMORY", "status.memory_used_bytes").bytes().wide(),
+    column("BUDGET", "status.memory_budget_bytes").bytes().wide(),
+    column("UP", "status.uptime_seconds").seconds().wide(),
     column("VERSION", "version").wide(),
 ];
 
@@ -75,8 +75,8 @@ mod tests {
         let status = r#"{"cluster":"c","nodes_ready":1,"agents":7,"max_over_mean":1.0,
             "problems":["n1: node 2 is dead"],"nodes":[
             {"name":"n1","state":"ready","agents":7,"agents_expected":6.8,"wal_bytes":2048,
-                "store_lag_ms":3,"own":{"rows_refused":5}},
-            {"name":"n2","state":"dead","agents":0,"own":null}]}"#;
+                "store_lag_ms":3,"status":{"rows_refused":5}},
+            {"name":"n2","state":"dead","agents":0,"status":null}]}"#;
         let status: Overview = serde_json::from_str(status).unwrap();
         let Rendered { text, problem } = show(&status, Format::Table).unwrap();
         assert!(

@@ -2,10 +2,9 @@
 
 use std::collections::BTreeMap;
 
-use axum::http::Method;
 use clap::Subcommand;
-use metaflow_actors::metadata::overrides::{Change, Overrides, Service};
-use serde::Deserialize;
+use metaflow_api::tags::{Change, ChangeResponse, Overrides, Service};
+use metaflow_api::{NoParams, endpoints as v1};
 use serde_json::json;
 
 use super::{
@@ -15,7 +14,8 @@ use super::{
     print,
 };
 
-const COLUMNS: [Column; 3] = [column("TYPE", "what"), column("NAME", "name"), column("DEFINITION", "says")];
+const COLUMNS: [Column; 3] =
+    [column("TYPE", "type"), column("NAME", "name"), column("DEFINITION", "definition")];
 
 #[derive(Debug, Subcommand)]
 pub(super) enum TagCommand {
@@ -47,19 +47,12 @@ pub(super) enum TagCommand {
     RemoveService { name: String },
 }
 
-/// The response to a change.
-#[derive(Debug, Deserialize)]
-struct ChangeResponse {
-    /// Nodes that could not be reached and will receive the change later.
-    missing: Vec<Object>,
-}
-
 pub(super) async fn run(client: &Client, verb: TagCommand) -> Result<(), Failure> {
     let change = match verb {
         TagCommand::List { view } => {
             return view
                 .run(async |format| {
-                    let all: Overrides = client.get("/v1/tags").await?;
+                    let all = client.call(&v1::TAGS, &NoParams {}).await?;
                     if matches!(format, Format::Json | Format::Yaml) {
                         return document(&all, format);
                     }
@@ -73,7 +66,7 @@ pub(super) async fn run(client: &Client, verb: TagCommand) -> Result<(), Failure
         }
         TagCommand::RemoveService { name } => Change::RemoveService { name },
     };
-    let ChangeResponse { missing } = client.send(Method::POST, "/v1/tags", Some(&change)).await?;
+    let ChangeResponse { missing } = client.post(&v1::CHANGE_TAGS, &change).await?;
     let mut text = "done\n".to_owned();
     if !missing.is_empty() {
         text.push_str(&format!(
@@ -91,7 +84,7 @@ pub(super) async fn run(client: &Client, verb: TagCommand) -> Result<(), Failure
 
 fn rows(Overrides { hosts, services }: Overrides) -> Vec<Object> {
     let row = |what: &str, name: &str, definition: String| {
-        let row = json!({ "what": what, "name": name, "says": definition });
+        let row = json!({ "type": what, "name": name, "definition": definition });
         row.as_object().cloned().unwrap_or_default()
     };
     let pairs = |tags: &BTreeMap<String, String>| -> Vec<String> {

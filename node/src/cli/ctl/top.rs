@@ -3,10 +3,11 @@
 use std::{collections::BTreeSet, time::Duration};
 
 use clap::Args;
-use metaflow_actors::querier::top::ServiceStats;
+use metaflow_actors::querier::top::is_name;
+use metaflow_api::endpoints as v1;
+use metaflow_api::query::{ServiceStats, TopRequest, TopResponse};
 
 use super::{Client, Failure, arguments::repeat, print, table};
-use crate::api::messages::{TopRequest, TopResponse};
 
 #[derive(Debug, Args)]
 pub(crate) struct Arguments {
@@ -31,13 +32,13 @@ const CALLERS_NAMED: usize = 3;
 /// Prints the table, once or repeatedly.
 pub(super) async fn run(client: &Client, arguments: Arguments) -> Result<(), Failure> {
     let Arguments { once, interval, seconds } = arguments;
-    let path = format!("{}?seconds={seconds}", TopRequest::PATH);
+    let request = TopRequest { seconds };
     if !once {
-        return repeat(interval, async || Ok(render(&client.get(&path).await?, true))).await;
+        return repeat(interval, async || Ok(render(&client.call(&v1::TOP, &request).await?, true))).await;
     }
-    let top: TopResponse = client.get(&path).await?;
+    let top = client.call(&v1::TOP, &request).await?;
     print(&render(&top, false))?;
-    if top.services.iter().any(|service| service.is_named() && service.requests > 0) {
+    if top.services.iter().any(|service| is_name(&service.service) && service.requests > 0) {
         return Ok(());
     }
     Err(Failure::Degraded(format!("no named service had requests in the last {seconds} s")))

@@ -3,9 +3,9 @@
 
 use std::time::Duration;
 
-use axum::http::Method;
 use clap::Args;
-use serde::{Deserialize, Serialize};
+use metaflow_api::endpoints as v1;
+use metaflow_api::query::{SpanRow, TraceRequest, TraceSpan, TraceTree};
 
 use super::{
     Client, Failure,
@@ -13,7 +13,6 @@ use super::{
     output::{Format, csv_line, document},
     print, table,
 };
-use crate::api::messages::{Success, TraceRequest, TraceSpan, TraceTree};
 use crate::clock;
 
 #[derive(Debug, Args)]
@@ -27,19 +26,6 @@ pub(crate) struct Arguments {
     output: Output,
 }
 
-/// The columns of a span's row that the table shows.
-#[derive(Debug, Default, Serialize, Deserialize)]
-struct Row {
-    l7_protocol: String,
-    request_type: String,
-    request_resource: String,
-    response_status: usize,
-    response_code: i32,
-    /// Kept for JSON and YAML output.
-    #[serde(flatten)]
-    other_columns: serde_json::Map<String, serde_json::Value>,
-}
-
 const HEADER: [&str; 9] = ["start", "duration", "self", "gap", "span", "point", "service", "link", "status"];
 
 pub(super) async fn run(client: &Client, arguments: Arguments) -> Result<(), Failure> {
@@ -51,8 +37,7 @@ pub(super) async fn run(client: &Client, arguments: Arguments) -> Result<(), Fai
         time_start: Some(now.saturating_sub(since.as_secs())),
         time_end: Some(now + 1),
     };
-    let response: Success<TraceTree<Row>> =
-        client.send(Method::POST, TraceRequest::PATH, Some(&request)).await?;
+    let response = client.post(&v1::TRACE, &request).await?;
     let trace = &response.data;
     let Some(first) = trace.tracing.first() else {
         let since = humantime::format_duration(since);
@@ -73,7 +58,7 @@ pub(super) async fn run(client: &Client, arguments: Arguments) -> Result<(), Fai
 }
 
 /// `start` is when the first span started.
-fn tree(trace: &TraceTree<Row>, start: u64, wide: bool) -> String {
+fn tree(trace: &TraceTree<SpanRow>, start: u64, wide: bool) -> String {
     let mut header: Vec<&str> = HEADER.to_vec();
     if wide {
         header.push("row");
@@ -90,8 +75,8 @@ fn tree(trace: &TraceTree<Row>, start: u64, wide: bool) -> String {
     )
 }
 
-fn cells(span: &TraceSpan<Row>, start: u64, wide: bool) -> Vec<String> {
-    let Row {
+fn cells(span: &TraceSpan<SpanRow>, start: u64, wide: bool) -> Vec<String> {
+    let SpanRow {
         l7_protocol: protocol,
         request_type: kind,
         request_resource: resource,
@@ -147,13 +132,13 @@ mod tests {
             tap_side: "s".into(),
             service_uname: "shop".into(),
             reason: reason.map(str::to_owned),
-            row: Row {
+            row: SpanRow {
                 l7_protocol: "HTTP".into(),
                 request_type: "GET".into(),
                 request_resource: name.into(),
                 response_status: 3,
                 response_code: 500,
-                ..Row::default()
+                ..SpanRow::default()
             },
             ..TraceSpan::default()
         };

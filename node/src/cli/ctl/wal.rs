@@ -25,7 +25,7 @@ const COLUMNS: [Column; 15] = [
     column("MEMORY LIMIT", "memory_bytes_max").bytes(),
     column("ACCEPTED", "accepted"),
     column("COMMITTED", "committed"),
-    column("LABELING", "labelling").wide(),
+    column("LABELING", "labeling").wide(),
     column("WRITING", "writing").wide(),
     column("SYNCS", "syncs").wide(),
     column("WRITE ERRORS", "write_errors").wide(),
@@ -80,7 +80,7 @@ mod tests {
     fn full_wal_is_reported() {
         let response = |state: &str| {
             let answer = json!({ "state": state, "batches": 2, "bytes": 2048, "oldest_seconds": 61.0 });
-            json!({ "nodes": [{ "name": "n1", "answer": answer }] })
+            json!({ "nodes": [{ "name": "n1", "response": answer }] })
         };
         let Rendered { text, problem } = render(&typed(&response("open")), Format::Table).unwrap();
         assert!(text.contains("n1    open   2        2 KiB") && text.contains("1m1s"), "{text}");

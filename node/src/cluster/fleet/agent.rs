@@ -1,14 +1,14 @@
 //! An agent's state as shown to operators.
 
-use std::collections::{BTreeMap, HashMap};
+use std::collections::HashMap;
 
 use metaflow_actors::controller::AgentSummary;
 use metaflow_actors::controller::groups::{AgentIdentity, Groups};
 use metaflow_actors::metadata::dictionary::NodeId;
+use metaflow_api::agents::Agent;
 use metaflow_wire::{
     AgentState, FailingSources, Heartbeat, Hello, Loss, Unread, describe_unparsed, host_machine_id,
 };
-use serde::Serialize;
 
 /// Agents send a heartbeat every second. One that is silent for this long has exited or cannot reach any
 /// node.
@@ -16,124 +16,80 @@ const SILENT_AFTER_MS: u64 = 10_000;
 /// The resource limiter's highest shedding level, at which the agent captures nothing.
 const SHEDDING_STOPPED: u32 = 3;
 
-#[derive(Debug, Clone, PartialEq, Serialize)]
-pub(crate) struct Agent {
-    pub(crate) agent_id: u32,
-    pub(crate) host: String,
-    pub(crate) machine_id: String,
-    /// ok, losing, faulty, shedding, stopped, disabled or silent.
-    pub(crate) status: &'static str,
-    pub(crate) version: String,
-    /// The node that most recently received a message from the agent.
-    pub(crate) node_id: u16,
-    pub(crate) group: String,
-    pub(crate) region: String,
-    pub(crate) zone: String,
-    pub(crate) labels: BTreeMap<String, String>,
-    /// The agent's desired configuration, e.g. `web@4`.
-    pub(crate) config: String,
-    /// applied, waiting, refused, or restart if some settings require a restart.
-    pub(crate) config_state: &'static str,
-    pub(crate) config_pending: Vec<String>,
-    pub(crate) config_error: String,
-    /// `None` if no node has had contact with the agent since it started.
-    pub(crate) silent_seconds: Option<u64>,
-    /// Percent of one core.
-    pub(crate) cpu_percent: u32,
-    pub(crate) memory_bytes: u64,
-    pub(crate) spool_bytes: u64,
-    pub(crate) shedding: u32,
-    pub(crate) lost_rows: u64,
-    pub(crate) losses: BTreeMap<String, u64>,
-    /// Traffic that the agent saw but did not parse.
-    pub(crate) unread: BTreeMap<String, u64>,
-    /// Its fault or what it loses, as long as that lasts; otherwise its latest error.
-    pub(crate) last_error: String,
-    pub(crate) processes: u32,
-    pub(crate) listeners: u32,
-    pub(crate) connections: u64,
-    pub(crate) kernel: String,
-    pub(crate) architecture: String,
-    /// The rollouts that include this agent, as group and version.
-    pub(crate) rollouts: Vec<(String, u64)>,
+fn from_wire(node: NodeId, state: AgentState, groups: &Groups) -> Agent {
+    let hello = state.hello.unwrap_or_default();
+    let heartbeat = state.heartbeat.unwrap_or_default();
+    let identity = AgentIdentity::from(&hello);
+    let wanted = groups.desired_config(&identity);
+    let is_silent = state.silent_ms.is_none_or(|silent| silent >= SILENT_AFTER_MS);
+    let status = match heartbeat.shedding {
+        _ if is_silent => "silent",
+        SHEDDING_STOPPED.. if wanted.is_off => "disabled",
+        SHEDDING_STOPPED.. => "stopped",
+        1.. => "shedding",
+        0 if !heartbeat.fault.is_empty() => "faulty",
+        0 if !heartbeat.losing.is_empty() => "losing",
+        0 => "ok",
+    };
+    let is_applied = heartbeat.config_version == wanted.config.version;
+    let config_state =
+        match (is_applied, heartbeat.config_error.is_empty(), heartbeat.config_pending.is_empty()) {
+            (true, _, _) if heartbeat.config_is_limited => "refused",
+            (true, _, true) => "applied",
+            (true, _, false) => "restart",
+            (false, false, _) => "refused",
+            (false, true, _) => "waiting",
+        };
+    Agent {
+        agent_id: state.agent_id,
+        host: hello.hostname,
+        machine_id: hello.machine_id,
+        status: status.to_owned(),
+        version: hello.agent_version,
+        node_id: node.get(),
+        group: wanted.group.to_string(),
+        region: hello.region,
+        zone: hello.zone,
+        labels: identity.labels,
+        config: wanted.version,
+        config_state: config_state.to_owned(),
+        config_pending: heartbeat.config_pending,
+        config_error: heartbeat.config_error,
+        silent_seconds: state.silent_ms.map(|silent| silent / 1_000),
+        cpu_percent: heartbeat.cpu_percent,
+        memory_bytes: heartbeat.memory_bytes,
+        spool_bytes: heartbeat.spool_bytes,
+        shedding: heartbeat.shedding,
+        lost_rows: heartbeat.losses.iter().map(|loss| loss.rows).sum(),
+        losses: heartbeat.losses.into_iter().map(|loss| (loss.reason, loss.rows)).collect(),
+        unparsed: heartbeat.unread.iter().map(|unread| (describe_unparsed(unread), unread.count)).collect(),
+        last_error: [heartbeat.fault, heartbeat.losing]
+            .into_iter()
+            .find(|text| !text.is_empty())
+            .unwrap_or(heartbeat.last_error),
+        processes: state.processes,
+        listeners: state.listeners,
+        connections: state.connections,
+        kernel: hello.kernel_release,
+        architecture: hello.architecture,
+        rollouts: wanted.rollouts.iter().map(|(group, version)| (group.to_string(), *version)).collect(),
+    }
 }
 
-impl Agent {
-    fn new(node: NodeId, state: AgentState, groups: &Groups) -> Self {
-        let hello = state.hello.unwrap_or_default();
-        let heartbeat = state.heartbeat.unwrap_or_default();
-        let identity = AgentIdentity::from(&hello);
-        let wanted = groups.desired_config(&identity);
-        let is_silent = state.silent_ms.is_none_or(|silent| silent >= SILENT_AFTER_MS);
-        let status = match heartbeat.shedding {
-            _ if is_silent => "silent",
-            SHEDDING_STOPPED.. if wanted.is_off => "disabled",
-            SHEDDING_STOPPED.. => "stopped",
-            1.. => "shedding",
-            0 if !heartbeat.fault.is_empty() => "faulty",
-            0 if !heartbeat.losing.is_empty() => "losing",
-            0 => "ok",
-        };
-        let is_applied = heartbeat.config_version == wanted.config.version;
-        let config_state =
-            match (is_applied, heartbeat.config_error.is_empty(), heartbeat.config_pending.is_empty()) {
-                (true, _, _) if heartbeat.config_is_limited => "refused",
-                (true, _, true) => "applied",
-                (true, _, false) => "restart",
-                (false, false, _) => "refused",
-                (false, true, _) => "waiting",
-            };
-        Self {
-            agent_id: state.agent_id,
-            host: hello.hostname,
-            machine_id: hello.machine_id,
-            status,
-            version: hello.agent_version,
-            node_id: node.get(),
-            group: wanted.group.to_string(),
-            region: hello.region,
-            zone: hello.zone,
-            labels: identity.labels,
-            config: wanted.version,
-            config_state,
-            config_pending: heartbeat.config_pending,
-            config_error: heartbeat.config_error,
-            silent_seconds: state.silent_ms.map(|silent| silent / 1_000),
-            cpu_percent: heartbeat.cpu_percent,
-            memory_bytes: heartbeat.memory_bytes,
-            spool_bytes: heartbeat.spool_bytes,
-            shedding: heartbeat.shedding,
-            lost_rows: heartbeat.losses.iter().map(|loss| loss.rows).sum(),
-            losses: heartbeat.losses.into_iter().map(|loss| (loss.reason, loss.rows)).collect(),
-            unread: heartbeat.unread.iter().map(|unread| (describe_unparsed(unread), unread.count)).collect(),
-            last_error: [heartbeat.fault, heartbeat.losing]
-                .into_iter()
-                .find(|text| !text.is_empty())
-                .unwrap_or(heartbeat.last_error),
-            processes: state.processes,
-            listeners: state.listeners,
-            connections: state.connections,
-            kernel: hello.kernel_release,
-            architecture: hello.architecture,
-            rollouts: wanted.rollouts.iter().map(|(group, version)| (group.to_string(), *version)).collect(),
-        }
+pub(super) fn identity(agent: &Agent) -> AgentIdentity {
+    AgentIdentity {
+        machine_id: agent.machine_id.clone(),
+        hostname: agent.host.clone(),
+        region: agent.region.clone(),
+        zone: agent.zone.clone(),
+        labels: agent.labels.clone(),
     }
+}
 
-    pub(crate) fn identity(&self) -> AgentIdentity {
-        AgentIdentity {
-            machine_id: self.machine_id.clone(),
-            hostname: self.host.clone(),
-            region: self.region.clone(),
-            zone: self.zone.clone(),
-            labels: self.labels.clone(),
-        }
-    }
-
-    /// Whether `name` is this agent's ID, machine ID or host name.
-    pub(crate) fn matches_name(&self, name: &str) -> bool {
-        [&*self.machine_id, host_machine_id(&self.machine_id), &self.host].contains(&name)
-            || name.parse() == Ok(self.agent_id)
-    }
+/// Whether `name` is the agent's ID, machine ID or host name.
+pub(crate) fn matches_name(agent: &Agent, name: &str) -> bool {
+    [&*agent.machine_id, host_machine_id(&agent.machine_id), &agent.host].contains(&name)
+        || name.parse() == Ok(agent.agent_id)
 }
 
 /// Merges all nodes' lists by agent ID. The node with the most recent contact wins.
@@ -149,7 +105,7 @@ pub(super) fn merged(reported: impl Iterator<Item = (NodeId, AgentState)>, group
         }
     }
     let mut agents: Vec<Agent> =
-        latest.into_values().map(|(node, state)| Agent::new(node, state, groups)).collect();
+        latest.into_values().map(|(node, state)| from_wire(node, state, groups)).collect();
     agents.sort_unstable_by_key(|agent| agent.agent_id);
     agents
 }

@@ -66,7 +66,7 @@ fn samples(agents: &[Agent], group: &str, version: u64, is_within: impl Fn(&Agen
             // An agent disabled by an operator or by the new version itself drops everything, which does not
             // indicate a problem.
             let is_off = agent.status == "disabled";
-            let is_applied = !is_off && matches!(agent.config_state, "applied" | "restart");
+            let is_applied = !is_off && matches!(agent.config_state.as_str(), "applied" | "restart");
             let rejected = (agent.config_state == "refused").then(|| agent.config_error.clone());
             Sample {
                 agent_id: agent.agent_id,

@@ -9,6 +9,7 @@ use metaflow_actors::local_state::Disk;
 use metaflow_actors::metadata::dictionary::Config;
 use metaflow_actors::runtime::rows::{BatchId, Rows};
 use metaflow_actors::runtime::supervisor::Supervisor;
+use metaflow_api::live::LiveFilter;
 use metaflow_schema::{enums::Kind, tables::L7_FLOW_LOG};
 use metaflow_wire::{Columns, Heartbeat, Hello, PROTOCOL_VERSION, fleet_service_server::FleetServiceServer};
 use tokio::{
@@ -22,7 +23,7 @@ use tokio_util::sync::CancellationToken;
 use super::*;
 use crate::api::grpc::fleet::Service;
 use crate::auth::cluster_secret::FromNode;
-use crate::cluster::live_requests::{Filter, LiveUpdate};
+use crate::cluster::live_requests::{LiveUpdate, filter_to_wire};
 use crate::cluster::placement::PlacementSnapshot;
 
 struct Member {
@@ -183,7 +184,7 @@ async fn node_without_the_secret_cannot_read_or_write() {
     assert!(nodes[0].fleet.agents().await.unwrap().missing[0].reason.contains("secret"));
     let mut client = nodes[0].fleet.peers.fleet(nodes[1].address).unwrap();
     let code = |status: Status| status.code();
-    let observed = client.observe(Filter::default().to_wire()).await.map(drop).map_err(code);
+    let observed = client.observe(filter_to_wire(&LiveFilter::default())).await.map(drop).map_err(code);
     let compared = client.compare_documents(metaflow_wire::CompareDocumentsRequest::default()).await;
     let refused = Err(tonic::Code::Unauthenticated);
     assert_eq!((observed, compared.map(drop).map_err(code)), (refused, refused));
@@ -205,7 +206,7 @@ async fn any_node_lists_all_agents_and_reports_unresponsive_nodes() {
     let gathered = nodes[0].fleet.agents().await.unwrap();
     let seen: Vec<_> = gathered.agents.iter().map(|agent| (agent.agent_id, agent.node_id)).collect();
     assert_eq!(seen, BTreeMap::from([(first, 2), (second, 2)]).into_iter().collect::<Vec<_>>());
-    assert!(gathered.agents.iter().all(|agent| (agent.status, agent.config_state) == ("ok", "applied")));
+    assert!(gathered.agents.iter().all(|agent| agent.status == "ok" && agent.config_state == "applied"));
 
     // A dry run reports the affected agents and changes nothing.
     let off = Change::Switch { on: false, scope: Scope::Agent("machine-2".to_owned()) };
@@ -214,7 +215,8 @@ async fn any_node_lists_all_agents_and_reports_unresponsive_nodes() {
     assert!(!nodes[1].group_of("machine-2").contains("enabled"));
     assert_eq!(nodes[0].fleet.change(off, false).await.unwrap().agents, 1);
     let agents = nodes[1].fleet.agents().await.unwrap().agents;
-    let states: Vec<_> = agents.iter().map(|agent| (agent.machine_id.as_str(), agent.config_state)).collect();
+    let states: Vec<_> =
+        agents.iter().map(|agent| (agent.machine_id.as_str(), agent.config_state.as_str())).collect();
     assert!(
         states.contains(&("machine-2", "waiting")) && states.contains(&("machine-1", "applied")),
         "{states:?}"
@@ -300,10 +302,14 @@ async fn observer_gets_labeled_requests_from_all_nodes_and_drops_are_counted() {
     let show = || nodes[1].fleet.tap.publish(7, &rows);
     assert!(!nodes[1].fleet.tap.is_open());
     show();
-    let wrong = nodes[0].fleet.calls(Filter { protocol: Some("htp".to_owned()), ..Filter::default() });
+    let wrong =
+        nodes[0].fleet.calls(LiveFilter { protocol: Some("htp".to_owned()), ..LiveFilter::default() });
     assert!(wrong.unwrap_err().message().contains("HTTP"));
-    let filter =
-        Filter { to: Some("Redis".to_owned()), status: Some("error".to_owned()), ..Filter::default() };
+    let filter = LiveFilter {
+        to: Some("Redis".to_owned()),
+        status: Some("error".to_owned()),
+        ..LiveFilter::default()
+    };
     let mut parts = nodes[0].fleet.calls(filter).unwrap();
     until("an open tap", async || nodes[1].fleet.tap.is_open()).await;
     show();

@@ -2,12 +2,12 @@
 
 use std::{collections::BTreeMap, io::Read as _, path::PathBuf};
 
-use axum::http::Method;
 use clap::{Args, Subcommand};
-use metaflow_actors::controller::groups::{Change, MatchRules, ROOT, Scope, Share};
-use serde::{Deserialize, Serialize};
+use metaflow_actors::controller::groups::ROOT;
+use metaflow_api::endpoints as v1;
+use metaflow_api::groups::{Change, ChangeRequest, ChangeResult, MatchRules, Scope, Share};
 
-use super::{MissingNode, describe_missing, groups, machine_id};
+use super::{describe_missing, groups, machine_id};
 use crate::cli::ctl::arguments::{DryRun, Progress, View, Wait};
 use crate::cli::ctl::{Client, Failure, print};
 
@@ -133,19 +133,6 @@ struct Target {
     all: bool,
 }
 
-#[derive(Serialize)]
-struct ChangeRequest<'a> {
-    change: &'a Change,
-    dry_run: bool,
-}
-
-#[derive(Debug, Deserialize)]
-struct ChangeResponse {
-    says: Vec<String>,
-    agents: usize,
-    missing: Vec<MissingNode>,
-}
-
 pub(super) async fn config(client: &Client, verb: ConfigCommand) -> Result<(), Failure> {
     let (group, change, dry_run, wait) = match verb {
         ConfigCommand::Show { group, view } => {
@@ -203,10 +190,7 @@ pub(super) async fn switch(client: &Client, arguments: Switch, on: bool) -> Resu
         Some(agent) => {
             wait.until("the change", async || {
                 let agents = super::find(client, agent).await?.agents;
-                let has_it = |agent: &super::Object| {
-                    agent.get("config_state").and_then(|state| state.as_str()) != Some("waiting")
-                };
-                Ok(if agents.iter().all(has_it) {
+                Ok(if agents.iter().all(|found| found.agent.config_state != "waiting") {
                     Progress::Done
                 } else {
                     Progress::Unfinished(format!("{agent} has not applied the change yet"))
@@ -222,16 +206,18 @@ async fn wait_for_group(client: &Client, group: &str, dry_run: &DryRun, wait: &W
     if dry_run.dry_run {
         return Ok(());
     }
-    wait.until("the configuration", async || groups::group_state(client, group).await?.progress()).await
+    wait.until("the configuration", async || {
+        groups::progress(&client.get_named(&v1::GROUP, group).await?.summary)
+    })
+    .await
 }
 
 /// Sends a change and prints the result. Unresponsive nodes are not an error, because they receive the change
 /// later.
 async fn apply(client: &Client, change: &Change, dry_run: &DryRun) -> Result<(), Failure> {
-    let request = ChangeRequest { change, dry_run: dry_run.dry_run };
-    let ChangeResponse { says, agents, missing } =
-        client.send(Method::POST, "/v1/agent-groups", Some(&request)).await?;
-    let mut text = says.join("\n");
+    let request = ChangeRequest { change: change.clone(), dry_run: dry_run.dry_run };
+    let ChangeResult { summary, agents, missing, .. } = client.post(&v1::CHANGE_GROUPS, &request).await?;
+    let mut text = summary.join("\n");
     let (noun, gets) = if agents == 1 { ("agent", "gets") } else { ("agents", "get") };
     let word = if dry_run.dry_run { "would get" } else { gets };
     text.push_str(&format!("\n{agents} {noun} {word} a new configuration\n"));

@@ -2,13 +2,13 @@
 
 use std::time::{Duration, UNIX_EPOCH};
 
-use metaflow_actors::controller::groups::Share;
-use serde::Deserialize;
+use metaflow_api::groups::{GroupSummary, GroupsResponse, Rollout, Share};
+use metaflow_api::{NoParams, endpoints as v1};
 use serde_json::Value;
 
-use super::{MissingNode, describe_missing, encoded};
+use super::describe_missing;
 use crate::cli::ctl::arguments::{Progress, Rendered};
-use crate::cli::ctl::output::{self, Column, Format, Object, column, document, fields, list};
+use crate::cli::ctl::output::{self, Column, Format, column, document, fields, list, object, objects};
 use crate::cli::ctl::{Client, Failure};
 
 const COLUMNS: [Column; 13] = [
@@ -27,35 +27,13 @@ const COLUMNS: [Column; 13] = [
     column("RULES", "matches").wide(),
 ];
 
-#[derive(Debug, Deserialize)]
-struct GroupsResponse {
-    groups: Vec<Object>,
-    missing: Vec<MissingNode>,
-}
-
-/// The state of a group's agents, for `--wait`.
-#[derive(Debug, Deserialize)]
-pub(super) struct GroupState {
-    rollout: Option<Rollout>,
-    agents: usize,
-    waiting: usize,
-    refused: usize,
-    restart: usize,
-}
-
-#[derive(Debug, Deserialize)]
-struct Rollout {
-    version: u64,
-    stopped: Option<String>,
-}
-
 pub(super) async fn all(client: &Client, format: Format) -> Result<Rendered, Failure> {
-    let GroupsResponse { groups, missing } = client.get("/v1/agent-groups").await?;
-    Ok(Rendered { text: list(&groups, &COLUMNS, format)?, problem: describe_missing(&missing) })
+    let GroupsResponse { groups, missing } = client.call(&v1::GROUPS, &NoParams {}).await?;
+    Ok(Rendered { text: list(&objects(&groups), &COLUMNS, format)?, problem: describe_missing(&missing) })
 }
 
 pub(super) async fn one(client: &Client, name: &str, format: Format) -> Result<String, Failure> {
-    let mut group: Object = client.get(&path(name)?).await?;
+    let mut group = object(&client.get_named(&v1::GROUP, name).await?);
     if matches!(format, Format::Json | Format::Yaml) {
         return document(&group, format);
     }
@@ -94,39 +72,27 @@ fn time(seconds: u64) -> String {
     humantime::format_rfc3339_seconds(UNIX_EPOCH + Duration::from_secs(seconds)).to_string()
 }
 
-pub(super) async fn group_state(client: &Client, name: &str) -> Result<GroupState, Failure> {
-    client.get(&path(name)?).await
-}
-
-impl GroupState {
-    /// Silent agents are not waited for. They receive the change when they reconnect.
-    pub(super) fn progress(&self) -> Result<Progress, Failure> {
-        let Self { rollout, agents, waiting, refused, restart } = self;
-        if let Some(Rollout { version, stopped: Some(reason) }) = rollout {
-            return Err(Failure::Degraded(format!("the rollout of version {version} was stopped: {reason}")));
-        }
-        if *refused > 0 {
+/// Silent agents are not waited for. They receive the change when they reconnect.
+pub(super) fn progress(group: &GroupSummary) -> Result<Progress, Failure> {
+    let GroupSummary { rollout, agents, waiting, refused, restart, .. } = group;
+    if let Some(Rollout { version, stopped: Some(reason), .. }) = rollout {
+        return Err(Failure::Degraded(format!("the rollout of version {version} was stopped: {reason}")));
+    }
+    if *refused > 0 {
+        return Err(Failure::Degraded(format!(
+            "{refused} of {agents} agents rejected it; see metaflow ctl agent list --status refused -o \
+             wide"
+        )));
+    }
+    Ok(match (waiting, restart) {
+        (0, 0) => Progress::Done,
+        (0, restart) => {
             return Err(Failure::Degraded(format!(
-                "{refused} of {agents} agents rejected it; see metaflow ctl agent list --status refused -o \
-                 wide"
+                "{restart} of {agents} agents need a restart to apply all of it"
             )));
         }
-        Ok(match (waiting, restart) {
-            (0, 0) => Progress::Done,
-            (0, restart) => {
-                return Err(Failure::Degraded(format!(
-                    "{restart} of {agents} agents need a restart to apply all of it"
-                )));
-            }
-            (waiting, _) => {
-                Progress::Unfinished(format!("{waiting} of {agents} agents have not applied it yet"))
-            }
-        })
-    }
-}
-
-fn path(name: &str) -> Result<String, Failure> {
-    Ok(format!("/v1/agent-groups/{}", encoded(name)?))
+        (waiting, _) => Progress::Unfinished(format!("{waiting} of {agents} agents have not applied it yet")),
+    })
 }
 
 #[cfg(test)]
@@ -135,7 +101,7 @@ mod tests {
 
     #[test]
     fn wait_ends_on_completion_or_failure() {
-        let group_state = |text: &str| serde_json::from_str::<GroupState>(text).unwrap().progress();
+        let group_state = |text: &str| progress(&serde_json::from_str(text).unwrap());
         let of = |waiting, refused, restart| {
             group_state(&format!(
                 r#"{{"rollout":null,"agents":9,"waiting":{waiting},

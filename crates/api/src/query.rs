@@ -1,0 +1,242 @@
+//! Requests and responses of the query, trace, profile and top endpoints.
+//!
+//! Except for top, the formats are DeepFlow's. Extra request fields sent by its clients are ignored.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use serde::{Deserialize, Serialize};
+use serde_json::Value;
+use utoipa::openapi::ObjectBuilder;
+use utoipa::{IntoParams, PartialSchema, ToSchema};
+
+/// A SQL query.
+#[derive(Debug, Default, Serialize, Deserialize, IntoParams, ToSchema)]
+#[serde(default)]
+pub struct QueryRequest {
+    pub db: String,
+    #[param(required = true)]
+    pub sql: String,
+    /// IANA time zone for dates in the query. Empty means UTC.
+    pub timezone: String,
+}
+
+/// A successful query. `R` is a row: an array with one value per column.
+#[derive(Debug, Serialize, Deserialize, ToSchema)]
+pub struct QueryResponse<R> {
+    /// Always `SUCCESS`.
+    #[serde(rename = "OPT_STATUS")]
+    pub opt_status: String,
+    /// Notes on how to interpret the result.
+    #[serde(rename = "DESCRIPTION")]
+    pub description: String,
+    #[schema(inline)]
+    pub result: ResultSet<R>,
+}
+
+#[derive(Debug, Serialize, Deserialize, ToSchema)]
+pub struct ResultSet<R> {
+    pub columns: Vec<String>,
+    #[schema(inline)]
+    pub values: Vec<R>,
+    pub schemas: Vec<ColumnSchema>,
+}
+
+/// A decoded row of a query result.
+#[derive(Debug, Serialize, Deserialize, ToSchema)]
+pub struct ResultRow(pub Vec<Value>);
+
+/// Metadata for a result column.
+#[derive(Debug, Clone, Default, PartialEq, Serialize, Deserialize, ToSchema)]
+#[serde(default)]
+pub struct ColumnSchema {
+    /// 0 for a tag, 1 for a metric.
+    pub r#type: u8,
+    pub label_type: String,
+    pub value_type: String,
+    pub unit: String,
+    /// Always empty. Another system's clients expect this field.
+    pub pre_as: String,
+}
+
+/// The envelope of a successful trace or profile response.
+#[derive(Debug, Serialize, Deserialize, ToSchema)]
+#[serde(rename_all = "UPPERCASE")]
+pub struct Success<T> {
+    pub opt_status: String,
+    pub description: String,
+    #[schema(inline)]
+    pub data: T,
+}
+
+#[derive(Debug, Default, Serialize, Deserialize, ToSchema)]
+#[serde(default)]
+pub struct TraceRequest {
+    /// A row ID or a trace ID. Takes precedence over `trace_id`.
+    #[serde(rename = "_id")]
+    pub id: String,
+    pub trace_id: String,
+    /// Unix seconds.
+    pub time_start: Option<u64>,
+    pub time_end: Option<u64>,
+}
+
+/// A span tree. `R` holds the columns of a span's row. `rounds` and `truncated` are our extensions.
+#[derive(Debug, Serialize, Deserialize, ToSchema)]
+pub struct TraceTree<R> {
+    pub services: Vec<ServiceTime>,
+    /// Each span follows its parent.
+    #[schema(inline)]
+    pub tracing: Vec<TraceSpan<R>>,
+    /// Number of lookup rounds that found new rows.
+    pub rounds: usize,
+    /// Whether a limit was hit, so that spans may be missing.
+    pub truncated: bool,
+}
+
+/// The self time of all spans of a service.
+#[derive(Debug, Serialize, Deserialize, ToSchema)]
+pub struct ServiceTime {
+    pub service_uid: String,
+    pub service_uname: String,
+    pub duration: u64,
+    /// A percentage with two decimals.
+    pub duration_ratio: String,
+}
+
+/// Times are in microseconds. `reason` and `gap` are our extensions.
+#[derive(Debug, Default, Serialize, Deserialize, ToSchema)]
+pub struct TraceSpan<R> {
+    /// The span's index in the tree.
+    pub id: usize,
+    /// -1 for a root.
+    pub parent_id: i64,
+    /// How the span was linked to its parent.
+    pub reason: Option<String>,
+    #[serde(rename = "childs")]
+    pub children: Vec<usize>,
+    pub level: usize,
+    #[serde(rename = "_id")]
+    pub row_id: String,
+    pub tap_side: String,
+    pub start_time_us: u64,
+    pub end_time_us: u64,
+    pub duration: u64,
+    #[serde(rename = "selftime")]
+    pub self_time: u64,
+    pub gap: u64,
+    pub service_uname: String,
+    #[serde(flatten)]
+    #[schema(inline)]
+    pub row: R,
+}
+
+/// The columns of a span's row in `l7_flow_log`.
+#[derive(Debug, Default, Serialize, Deserialize, ToSchema)]
+pub struct SpanRow {
+    pub l7_protocol: String,
+    pub request_type: String,
+    pub request_resource: String,
+    pub response_status: usize,
+    pub response_code: i32,
+    /// All other columns.
+    #[serde(flatten)]
+    pub other_columns: BTreeMap<String, Value>,
+}
+
+#[derive(Debug, Default, Serialize, Deserialize, IntoParams, ToSchema)]
+#[serde(default)]
+pub struct ProfileRequest {
+    /// The process name, or empty for all processes.
+    pub app_service: String,
+    pub profile_event_type: String,
+    /// An additional SQL condition on tags.
+    pub tag_filter: String,
+    /// Unix seconds.
+    #[serde(alias = "start")]
+    pub time_start: Option<u64>,
+    #[serde(alias = "end")]
+    pub time_end: Option<u64>,
+}
+
+/// A call tree. Times are in microseconds. `truncated` is our extension.
+#[derive(Debug, Default, Serialize, Deserialize, ToSchema)]
+pub struct Profile {
+    pub functions: Vec<String>,
+    pub function_types: Vec<String>,
+    /// Self time and total time of each function.
+    #[schema(schema_with = integer_table)]
+    pub function_values: Table<(u64, u64)>,
+    /// Function index, parent node (-1 for the root), self time and total time. Parents come first.
+    #[schema(schema_with = integer_table)]
+    pub node_values: Table<(usize, i64, u64, u64)>,
+    /// Whether stacks were dropped because of the limit.
+    pub truncated: bool,
+}
+
+#[derive(Debug, Default, Serialize, Deserialize)]
+pub struct Table<R> {
+    pub columns: Vec<String>,
+    pub values: Vec<R>,
+}
+
+/// The schema of a [`Table`] whose rows are tuples of integers.
+fn integer_table() -> ObjectBuilder {
+    ObjectBuilder::new()
+        .property("columns", Vec::<String>::schema())
+        .property("values", Vec::<Vec<i64>>::schema())
+}
+
+#[derive(Debug, Serialize, Deserialize, IntoParams)]
+#[serde(default)]
+pub struct TopRequest {
+    /// The time window.
+    pub seconds: u32,
+}
+
+#[derive(Debug, Serialize, Deserialize, ToSchema)]
+pub struct TopResponse {
+    pub seconds: u32,
+    /// Busiest first.
+    pub services: Vec<ServiceStats>,
+}
+
+/// Statistics for one service and protocol.
+#[derive(Debug, Clone, Default, PartialEq, Serialize, Deserialize, ToSchema)]
+pub struct ServiceStats {
+    /// The service's name or address. Empty if unknown.
+    pub service: String,
+    pub protocol: String,
+    pub requests: u64,
+    /// Includes timeouts.
+    pub errors: u64,
+    /// Requests that have been in flight for a while.
+    pub pending: u64,
+    pub p50_us: Option<f64>,
+    pub p95_us: Option<f64>,
+    pub callers: BTreeSet<String>,
+    /// The service has encrypted connections, and none of its requests can be parsed.
+    pub is_unparsed: bool,
+}
+
+impl<T> Success<T> {
+    pub fn new(data: T) -> Self {
+        Self { opt_status: "SUCCESS".to_owned(), description: String::new(), data }
+    }
+}
+
+impl<R> Table<R> {
+    pub fn new(columns: &[&str], values: impl Iterator<Item = R>) -> Self {
+        Self { columns: columns.iter().map(ToString::to_string).collect(), values: values.collect() }
+    }
+}
+
+impl TopRequest {
+    /// Longer windows would scan too much of the request log on every refresh.
+    pub const SECONDS_MAX: u32 = 3_600;
+}
+
+impl Default for TopRequest {
+    fn default() -> Self {
+        Self { seconds: 60 }
+    }
+}
