@@ -5,6 +5,7 @@
 //! * [`Root`] resolves a path inside the root directory of the process, with the permissions of its user, and
 //!   opens regular files only. Files are read and never mapped, so truncating one is just a read error.
 //! * [`Budget`] limits the total bytes and CPU time that parsing one file takes.
+//! * [`elf`] parses executables and libraries within a budget.
 //! * [`proc`] reads `/proc/PID`.
 //! * Calls that a process can block run on a helper thread, with a timeout (`timeout`).
 //!
@@ -12,6 +13,7 @@
 
 mod access;
 mod budget;
+pub(crate) mod elf;
 mod file;
 pub(crate) mod proc;
 mod resolve;

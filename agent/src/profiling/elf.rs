@@ -4,22 +4,14 @@
 //! The file stays open, so symbols can be resolved after its process has exited. Only the required parts are
 //! read, because some executables are a gigabyte in size. A malformed file yields no names.
 
-use std::{
-    io,
-    ops::Range,
-    path::{Path, PathBuf},
-};
+use std::path::{Path, PathBuf};
 
-use object::{
-    Endianness, ReadCache, ReadCacheOps, ReadRef,
-    elf::{
-        ELF_NOTE_GNU, FileHeader32, FileHeader64, NT_GNU_BUILD_ID, PT_LOAD, SHT_DYNSYM, SHT_NOTE, SHT_SYMTAB,
-        STT_FUNC, STT_GNU_IFUNC,
-    },
-    read::elf::{FileHeader, ProgramHeader as _, SectionHeader as _, SectionTable, Sym as _},
-};
+use object::elf::{SHT_DYNSYM, SHT_SYMTAB};
 
-use crate::observed::{Budget, ObservedFile, Root};
+use crate::observed::{
+    Budget, ObservedFile, Root,
+    elf::{Elf, Segment},
+};
 
 /// Most bytes to read of a file and its separate symbols together.
 pub(super) const BUDGET_BYTES: u64 = 64 << 20;
@@ -35,8 +27,7 @@ const DEBUG_DIRECTORY: &str = "usr/lib/debug/.build-id";
 /// The functions of one file.
 #[derive(Debug)]
 pub(super) struct Functions {
-    /// The mapped segments: offset, length, address.
-    segments: Vec<(u64, u64, u64)>,
+    segments: Vec<Segment>,
     symbols: Vec<Symbol>,
     /// The file containing the string table, and the table's offset.
     names: Option<(ObservedFile, u64)>,
@@ -52,7 +43,7 @@ struct Symbol {
 
 /// The data parsed from one ELF file.
 struct ParsedElf {
-    segments: Vec<(u64, u64, u64)>,
+    segments: Vec<Segment>,
     symbols: Vec<Symbol>,
     names_at: u64,
     /// Whether the file has a full symbol table rather than only dynamic symbols.
@@ -88,11 +79,9 @@ impl Functions {
     /// Returns the mangled name of the function at this file offset.
     pub(super) fn name(&self, offset: u64) -> Option<String> {
         let (names, names_at) = self.names.as_ref()?;
-        let address = self.segments.iter().find_map(|(start, bytes, address)| {
-            offset
-                .checked_sub(*start)
-                .filter(|within| within < bytes)
-                .map(|within| address.wrapping_add(within))
+        let address = self.segments.iter().find_map(|segment| {
+            let within = offset.checked_sub(segment.offset).filter(|within| *within < segment.size)?;
+            Some(segment.address.wrapping_add(within))
         })?;
         let after = self.symbols.partition_point(|symbol| symbol.address <= address);
         let symbol = self.symbols.get(after.checked_sub(1)?)?;
@@ -113,135 +102,29 @@ impl Functions {
     }
 }
 
-/// The file for [`ReadCache`].
-struct Reader<'a> {
-    file: &'a ObservedFile,
-    budget: &'a Budget,
-    position: u64,
-}
-
-impl ReadCacheOps for Reader<'_> {
-    fn len(&mut self) -> Result<u64, ()> {
-        Ok(self.file.size())
-    }
-
-    fn seek(&mut self, position: u64) -> Result<u64, ()> {
-        self.position = position;
-        Ok(position)
-    }
-
-    fn read(&mut self, buffer: &mut [u8]) -> Result<usize, ()> {
-        self.read_exact(buffer).map(|()| buffer.len())
-    }
-
-    fn read_exact(&mut self, buffer: &mut [u8]) -> Result<(), ()> {
-        // In chunks, so that a large table is not in memory twice.
-        let read = |chunk: &mut [u8]| -> io::Result<()> {
-            chunk.copy_from_slice(&self.file.read(self.position, chunk.len() as u64, self.budget)?);
-            self.position += chunk.len() as u64;
-            Ok(())
-        };
-        buffer.chunks_mut(1 << 20).try_for_each(read).map_err(drop)
-    }
-}
-
-/// [`ReadCache`] allocates whatever size the file asks for before it reads, so the budget is checked first.
-#[derive(Clone, Copy)]
-struct Cache<'a>(&'a ReadCache<Reader<'a>>, &'a Budget);
-
-impl<'a> ReadRef<'a> for Cache<'a> {
-    fn len(self) -> Result<u64, ()> {
-        self.0.len()
-    }
-
-    fn read_bytes_at(self, offset: u64, size: u64) -> Result<&'a [u8], ()> {
-        self.1.check(size).map_err(drop)?;
-        self.0.read_bytes_at(offset, size)
-    }
-
-    fn read_bytes_at_until(self, range: Range<u64>, delimiter: u8) -> Result<&'a [u8], ()> {
-        self.0.read_bytes_at_until(range, delimiter)
-    }
-}
-
 fn read(file: &ObservedFile, budget: &Budget) -> Option<ParsedElf> {
-    let cache = ReadCache::new(Reader { file, budget, position: 0 });
-    let cache = Cache(&cache, budget);
-    match *cache.read_bytes_at(0, 5).ok()? {
-        [0x7f, b'E', b'L', b'F', 1] => read_as::<FileHeader32<Endianness>>(cache),
-        [0x7f, b'E', b'L', b'F', 2] => read_as::<FileHeader64<Endianness>>(cache),
-        _ => None,
-    }
-}
-
-fn read_as<Elf: FileHeader<Endian = Endianness>>(cache: Cache<'_>) -> Option<ParsedElf> {
-    let header = Elf::parse(cache).ok()?;
-    let endian = header.endian().ok()?;
-    let segments = header.program_headers(endian, cache).ok()?.iter();
-    let segments = segments
-        .filter(|segment| segment.p_type(endian) == PT_LOAD)
-        .take(SEGMENTS_MAX)
-        .map(|segment| {
-            let place = (segment.p_offset(endian), segment.p_filesz(endian), segment.p_vaddr(endian));
-            (place.0.into(), place.1.into(), place.2.into())
-        })
-        .collect();
-    let sections = header.sections(endian, cache).ok()?;
-    let full = symbols(&sections, endian, cache, SHT_SYMTAB);
-    let is_full = full.as_ref().is_some_and(|(symbols, _)| !symbols.is_empty());
-    let found = if is_full { full } else { symbols(&sections, endian, cache, SHT_DYNSYM) };
-    let (symbols, names_at) = found.unwrap_or_default();
-    let build_id = build_id::<Elf>(&sections, endian, cache).unwrap_or_default();
-    Some(ParsedElf { segments, symbols, names_at, is_full, build_id })
+    let elf = Elf::open_any(file, budget).ok()?;
+    let segments = elf.segments().iter().take(SEGMENTS_MAX).copied().collect();
+    let full = symbols(&elf, budget, SHT_SYMTAB).filter(|(symbols, _)| !symbols.is_empty());
+    let is_full = full.is_some();
+    let (symbols, names_at) = full.or_else(|| symbols(&elf, budget, SHT_DYNSYM)).unwrap_or_default();
+    Some(ParsedElf { segments, symbols, names_at, is_full, build_id: elf.build_id().unwrap_or_default() })
 }
 
 /// Returns a symbol table's functions and the file offset of its string table.
-fn symbols<'a, Elf: FileHeader<Endian = Endianness>>(
-    sections: &SectionTable<'a, Elf, Cache<'a>>,
-    endian: Endianness,
-    cache: Cache<'a>,
-    kind: u32,
-) -> Option<(Vec<Symbol>, u64)> {
-    let section = sections.iter().find(|section| section.sh_type(endian) == kind)?;
-    let bytes: u64 = section.sh_size(endian).into();
-    if bytes > TABLE_BYTES_MAX {
-        return None;
-    }
-    let table = sections.symbols(endian, cache, kind).ok()?;
-    let names = sections.section(table.string_section()).ok()?;
-    let functions = table.iter().filter_map(|symbol| {
-        let is_function = matches!(symbol.st_type(), STT_FUNC | STT_GNU_IFUNC);
-        let address: u64 = symbol.st_value(endian).into();
-        if !is_function || address == 0 {
-            return None;
+fn symbols(elf: &Elf, budget: &Budget, kind: u32) -> Option<(Vec<Symbol>, u64)> {
+    let (table, names) = elf.symbol_table(kind).filter(|(table, _)| table.size <= TABLE_BYTES_MAX)?;
+    // The table is read in chunks, but its functions are all kept.
+    budget.check(table.size).ok()?;
+    let mut symbols = Vec::new();
+    elf.symbols(table, |symbol| {
+        if symbol.address != 0 {
+            let size = u32::try_from(symbol.size).unwrap_or(u32::MAX);
+            symbols.push(Symbol { address: symbol.address, size, name: symbol.name });
         }
-        let size: u64 = symbol.st_size(endian).into();
-        Some(Symbol { address, size: u32::try_from(size).unwrap_or(u32::MAX), name: symbol.st_name(endian) })
-    });
-    Some((functions.collect(), names.sh_offset(endian).into()))
-}
-
-fn build_id<'a, Elf: FileHeader<Endian = Endianness>>(
-    sections: &SectionTable<'a, Elf, Cache<'a>>,
-    endian: Endianness,
-    cache: Cache<'a>,
-) -> Option<Vec<u8>> {
-    /// Notes are typically a few dozen bytes.
-    const NOTES_BYTES_MAX: u64 = 64 << 10;
-    sections
-        .iter()
-        .filter(|section| {
-            section.sh_type(endian) == SHT_NOTE && section.sh_size(endian).into() < NOTES_BYTES_MAX
-        })
-        .find_map(|section| {
-            let mut notes = section.notes(endian, cache).ok()??;
-            while let Ok(Some(note)) = notes.next() {
-                if note.name() == ELF_NOTE_GNU && note.n_type(endian) == NT_GNU_BUILD_ID {
-                    return Some(note.desc().to_vec());
-                }
-            }
-            None
-        })
+    })
+    .ok()?;
+    Some((symbols, names.offset))
 }
 
 /// Path of the separate debug symbol file for this build ID, relative to the root directory.
@@ -286,11 +169,10 @@ mod tests {
         let functions = open(std::env::current_exe().unwrap()).unwrap();
         assert!(functions.symbols.len() > 1_000);
         let known = functions.symbols.iter().find_map(|symbol| {
-            let segment = functions
-                .segments
-                .iter()
-                .find(|(_, bytes, address)| symbol.address >= *address && symbol.address < address + bytes)?;
-            let offset = symbol.address - segment.2 + segment.0;
+            let segment = functions.segments.iter().find(|segment| {
+                (segment.address..segment.address + segment.size).contains(&symbol.address)
+            })?;
+            let offset = symbol.address - segment.address + segment.offset;
             functions.name(offset).filter(|name| name.contains("known_by_its_name"))
         });
         assert!(known.is_some());

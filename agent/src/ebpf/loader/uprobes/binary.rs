@@ -6,7 +6,6 @@
 //! probes.
 
 mod dwarf;
-mod elf;
 mod go;
 mod returns;
 mod rust;
@@ -14,13 +13,14 @@ mod rust;
 mod tests;
 mod tokio;
 
-use std::io;
-
-use self::elf::Elf;
 use super::file_leases::Lease;
-use crate::observed::{MappedFile, Root};
+pub(super) use crate::observed::elf::Error;
+use crate::observed::elf::{Elf, TABLE_MAX};
+use crate::observed::{Budget, MappedFile, Root};
 use crate::watchdog::catch_panic;
 
+/// Most bytes that are read and decompressed for one file. The largest tables are read several times.
+const BUDGET_BYTES: u64 = 12 * TABLE_MAX;
 /// Most places to probe in one file. Programs with tokio have the most, up to 1,024.
 const POINTS_MAX: usize = 2_048;
 
@@ -83,31 +83,10 @@ pub(super) use go::PROGRAMS as GO_PROGRAMS;
 pub(super) use rust::PROGRAMS as RUST_PROGRAMS;
 pub(super) use tokio::PROGRAMS as TOKIO_PROGRAMS;
 
-#[derive(Debug, thiserror::Error)]
-pub(super) enum Error {
-    /// Another attempt may succeed.
-    #[error("failed to read the file")]
-    Io(#[source] io::Error),
-    #[error("not an executable or library for this architecture")]
-    UnsupportedFile,
-    #[error("{0}")]
-    Format(&'static str),
-}
-
-impl From<io::Error> for Error {
-    fn from(error: io::Error) -> Self {
-        match error.kind() {
-            io::ErrorKind::QuotaExceeded => Self::Format("it takes too much memory or time to parse"),
-            io::ErrorKind::UnexpectedEof => Self::Format("it is truncated"),
-            _ => Self::Io(error),
-        }
-    }
-}
-
 /// Examines a file that process `pid` has mapped. The lease keeps the file from changing.
 pub(super) fn analyze(pid: u32, mapped: &MappedFile, tls: bool) -> Result<(BinaryAnalysis, Lease), Error> {
     let lease = Lease::take(Root::of(pid)?.open_mapped(mapped)?)?;
-    let findings = catch_panic(|| find(&Elf::open(lease.file())?, tls));
+    let findings = catch_panic(|| find(&Elf::open(lease.file(), &Budget::new(BUDGET_BYTES))?, tls));
     Ok((findings.unwrap_or(Err(Error::Format("the parser panicked")))?, lease))
 }
 

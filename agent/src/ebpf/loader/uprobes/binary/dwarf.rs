@@ -3,7 +3,7 @@
 use gimli::{DebuggingInformationEntry, EndianSlice, LittleEndian, constants};
 
 use super::Error;
-use super::elf::{Elf, TABLE_MAX};
+use crate::observed::elf::{Elf, TABLE_MAX};
 
 type Slice<'a> = EndianSlice<'a, LittleEndian>;
 type Dwarf<'a> = gimli::Dwarf<Slice<'a>>;

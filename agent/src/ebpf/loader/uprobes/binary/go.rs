@@ -14,8 +14,8 @@ use std::collections::HashMap;
 use bpf_abi::go_offset;
 
 use self::function_table::FunctionTable;
-use super::elf::{Elf, Function};
 use super::{BinaryAnalysis, Error, ProbePoint, dwarf, returns};
+use crate::observed::elf::{Elf, Function};
 
 /// The section in which a Go program stores its version.
 const BUILD: &str = ".go.buildinfo";

@@ -4,8 +4,8 @@
 //! A program that lacks these symbols, because it was stripped or link-time optimization inlined the
 //! functions, cannot be probed.
 
-use super::elf::Elf;
 use super::{BinaryAnalysis, Error, ProbePoint};
+use crate::observed::elf::Elf;
 
 /// The library's name as it appears in its symbols. `*` stands for it below.
 pub(super) const LIBRARY: &str = "rustls";

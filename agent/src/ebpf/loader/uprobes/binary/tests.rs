@@ -22,7 +22,7 @@ fn with_elf(data: &[u8], sections: &[Vec<u8>], check: impl FnOnce(&Elf)) {
     let names = section(0, SHT_STRTAB, 0, data.len());
     std::fs::write(&file, [&header, data, &names, &sections.concat()].concat()).unwrap();
     let file = Root::of(std::process::id()).unwrap().open(&file).unwrap();
-    check(&Elf::open(&file).unwrap());
+    check(&Elf::open(&file, &Budget::new(BUDGET_BYTES)).unwrap());
 }
 
 #[test]

@@ -6,8 +6,8 @@
 
 use std::collections::HashSet;
 
-use super::elf::Elf;
 use super::{BinaryAnalysis, Error, ProbePoint};
+use crate::observed::elf::Elf;
 
 /// Fragments of a function's name, and the eBPF program that runs on entry.
 const FUNCTIONS: [(&[&str], &str); 6] = [

@@ -4,8 +4,8 @@
 //! where it must be searched for.
 
 use super::super::Error;
-use super::super::elf::{Elf, string_at};
 use super::number;
+use crate::observed::elf::{Elf, string_at};
 
 /// The second name was used for position-independent executables until 1.25.
 const SECTIONS: [&str; 2] = [".gopclntab", ".data.rel.ro.gopclntab"];

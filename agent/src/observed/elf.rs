@@ -1,16 +1,16 @@
 //! Reads ELF sections and functions incrementally, so that large executables need little memory.
 
-use std::collections::HashMap;
+use std::{collections::HashMap, io};
 
 use object::LittleEndian as LE;
-use object::elf::{self, CompressionHeader64, FileHeader64, ProgramHeader64, Rela64, SectionHeader64, Sym64};
+use object::elf::{self, CompressionHeader64, FileHeader32, FileHeader64, Rela64, Sym32, Sym64};
 use object::pod::{Pod, from_bytes, slice_from_all_bytes};
+use object::read::elf::{FileHeader, NoteIterator, ProgramHeader as _, SectionHeader as _, Sym};
 
-use super::Error;
-use crate::observed::{Budget, ObservedFile};
+use super::{Budget, ObservedFile};
 
-/// Most bytes that are read and decompressed for one file. The largest tables are read several times.
-const BUDGET_BYTES: u64 = 12 * TABLE_MAX;
+/// Notes are typically a few dozen bytes.
+const NOTES_BYTES_MAX: u64 = 64 << 10;
 /// Longest names of a section and of a function. No longer ones are searched for.
 const SECTION_NAME_MAX: usize = 64;
 const NAME_MAX: usize = 16 << 10;
@@ -19,7 +19,7 @@ const CODE_MAX: u64 = 1 << 20;
 /// Maximum number of sections. The largest executables have a few hundred.
 const HEADERS_MAX: usize = 4_096;
 /// Maximum table size. The symbol and line tables of the largest executables take a few tens of megabytes.
-pub(super) const TABLE_MAX: u64 = 64 << 20;
+pub(crate) const TABLE_MAX: u64 = 64 << 20;
 /// Bytes of symbol names to search per read.
 const NAMES_READ: u64 = 256 << 10;
 /// Symbols per read.
@@ -36,103 +36,216 @@ const RELATIVE: u32 = elf::R_X86_64_RELATIVE;
 #[cfg(target_arch = "aarch64")]
 const RELATIVE: u32 = elf::R_AARCH64_RELATIVE;
 
-pub(super) struct Elf<'file> {
+#[derive(Debug, thiserror::Error)]
+pub(crate) enum Error {
+    /// Another attempt may succeed.
+    #[error("failed to read the file")]
+    Io(#[source] io::Error),
+    #[error("not an executable or library for this architecture")]
+    UnsupportedFile,
+    #[error("{0}")]
+    Format(&'static str),
+}
+
+impl From<io::Error> for Error {
+    fn from(error: io::Error) -> Self {
+        match error.kind() {
+            io::ErrorKind::QuotaExceeded => Self::Format("it takes too much memory or time to parse"),
+            io::ErrorKind::UnexpectedEof => Self::Format("it is truncated"),
+            _ => Self::Io(error),
+        }
+    }
+}
+
+pub(crate) struct Elf<'file> {
     file: &'file ObservedFile,
-    budget: Budget,
+    budget: &'file Budget,
+    is_64: bool,
     sections: Vec<Section>,
     segments: Vec<Segment>,
 }
 
 #[derive(Debug, Clone)]
-pub(super) struct Section {
+pub(crate) struct Section {
     name: String,
     kind: u32,
     flags: u64,
     /// Address in memory.
-    pub(super) address: u64,
-    offset: u64,
-    size: u64,
+    pub(crate) address: u64,
+    pub(crate) offset: u64,
+    pub(crate) size: u64,
+    align: u64,
     link: u32,
 }
 
 /// A part of the file that is mapped into memory.
-struct Segment {
-    address: u64,
-    offset: u64,
-    size: u64,
+#[derive(Debug, Clone, Copy)]
+pub(crate) struct Segment {
+    pub(crate) address: u64,
+    pub(crate) offset: u64,
+    pub(crate) size: u64,
     is_code: bool,
+}
+
+/// A function in a symbol table.
+pub(crate) struct Symbol {
+    pub(crate) address: u64,
+    pub(crate) size: u64,
+    /// Offset of the name in the string table.
+    pub(crate) name: u32,
+    /// Whether the file defines the function itself, as opposed to importing or selecting it at load time.
+    is_defined: bool,
 }
 
 /// The code of a function.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(super) struct Function {
+pub(crate) struct Function {
     /// Offset in the file.
-    pub(super) offset: u64,
-    pub(super) size: u64,
+    pub(crate) offset: u64,
+    pub(crate) size: u64,
 }
 
 impl<'file> Elf<'file> {
-    pub(super) fn open(file: &'file ObservedFile) -> Result<Self, Error> {
-        let budget = Budget::new(BUDGET_BYTES);
-        let mut elf = Self { file, budget, sections: Vec::new(), segments: Vec::new() };
-        let head = elf.read(0, file.size().min(size_of::<FileHeader64<LE>>() as u64))?;
-        let (head, _) = from_bytes::<FileHeader64<LE>>(&head).map_err(|()| Error::UnsupportedFile)?;
-        let ident = head.e_ident;
-        let is_ours = ident.magic == elf::ELFMAG
-            && ident.class == elf::ELFCLASS64
-            && ident.data == elf::ELFDATA2LSB
-            && head.e_machine.get(LE) == MACHINE;
-        if !is_ours {
+    /// Opens a file that was built for the agent's architecture.
+    pub(crate) fn open(file: &'file ObservedFile, budget: &'file Budget) -> Result<Self, Error> {
+        Self::parse::<FileHeader64<LE>>(file, budget, Some(MACHINE))
+    }
+
+    /// Also opens 32-bit programs, which can be profiled but not probed.
+    pub(crate) fn open_any(file: &'file ObservedFile, budget: &'file Budget) -> Result<Self, Error> {
+        match Self::parse::<FileHeader64<LE>>(file, budget, None) {
+            Err(Error::UnsupportedFile) => Self::parse::<FileHeader32<LE>>(file, budget, None),
+            result => result,
+        }
+    }
+
+    fn parse<Header: FileHeader<Endian = LE>>(
+        file: &'file ObservedFile,
+        budget: &'file Budget,
+        machine: Option<u16>,
+    ) -> Result<Self, Error> {
+        let is_64 = Header::is_type_64_sized();
+        let mut elf = Self { file, budget, is_64, sections: Vec::new(), segments: Vec::new() };
+        let head = elf.read(0, file.size().min(size_of::<Header>() as u64))?;
+        let (head, _) = from_bytes::<Header>(&head).map_err(|()| Error::UnsupportedFile)?;
+        let is_supported = head.e_ident().magic == elf::ELFMAG
+            && head.e_ident().class == if is_64 { elf::ELFCLASS64 } else { elf::ELFCLASS32 }
+            && head.is_little_endian()
+            && machine.is_none_or(|machine| head.e_machine(LE) == machine);
+        if !is_supported {
             return Err(Error::UnsupportedFile);
         }
-        let segments: Vec<ProgramHeader64<LE>> =
-            elf.table(head.e_phoff.get(LE), u64::from(head.e_phnum.get(LE)))?;
+        let segments: Vec<Header::ProgramHeader> =
+            elf.table(head.e_phoff(LE).into(), head.e_phnum(LE).into())?;
         elf.segments = segments
             .iter()
-            .filter(|segment| segment.p_type.get(LE) == elf::PT_LOAD)
+            .filter(|segment| segment.p_type(LE) == elf::PT_LOAD)
             .map(|segment| Segment {
-                address: segment.p_vaddr.get(LE),
-                offset: segment.p_offset.get(LE),
-                size: segment.p_filesz.get(LE),
-                is_code: segment.p_flags.get(LE) & elf::PF_X != 0,
+                address: segment.p_vaddr(LE).into(),
+                offset: segment.p_offset(LE).into(),
+                size: segment.p_filesz(LE).into(),
+                is_code: segment.p_flags(LE) & elf::PF_X != 0,
             })
             .collect();
-        let headers: Vec<SectionHeader64<LE>> =
-            elf.table(head.e_shoff.get(LE), u64::from(head.e_shnum.get(LE)))?;
-        let names = match headers.get(usize::from(head.e_shstrndx.get(LE))) {
-            Some(names) => elf.read(names.sh_offset.get(LE), names.sh_size.get(LE))?,
+        let (offset, count): (u64, u64) = (head.e_shoff(LE).into(), head.e_shnum(LE).into());
+        // A table with a count of zero has more sections than the field can hold.
+        if offset != 0 && count == 0 {
+            return Err(Error::Format("too many headers"));
+        }
+        let headers: Vec<Header::SectionHeader> = elf.table(offset, count)?;
+        let names = match headers.get(usize::from(head.e_shstrndx(LE))) {
+            Some(names) => elf.read(names.sh_offset(LE).into(), names.sh_size(LE).into())?,
             None => Vec::new(),
         };
         elf.sections = headers
             .iter()
             .map(|header| Section {
-                name: text_up_to(&names, u64::from(header.sh_name.get(LE)), SECTION_NAME_MAX).to_owned(),
-                kind: header.sh_type.get(LE),
-                flags: header.sh_flags.get(LE),
-                address: header.sh_addr.get(LE),
-                offset: header.sh_offset.get(LE),
-                size: header.sh_size.get(LE),
-                link: header.sh_link.get(LE),
+                name: text_up_to(&names, header.sh_name(LE).into(), SECTION_NAME_MAX).to_owned(),
+                kind: header.sh_type(LE),
+                flags: header.sh_flags(LE).into(),
+                address: header.sh_addr(LE).into(),
+                offset: header.sh_offset(LE).into(),
+                size: header.sh_size(LE).into(),
+                align: header.sh_addralign(LE).into(),
+                link: header.sh_link(LE),
             })
             .collect();
         Ok(elf)
     }
 
+    pub(crate) fn segments(&self) -> &[Segment] {
+        &self.segments
+    }
+
+    /// The GNU build ID, which identifies the file's separate debug symbols.
+    pub(crate) fn build_id(&self) -> Option<Vec<u8>> {
+        let is_note = |section: &&Section| section.kind == elf::SHT_NOTE && section.size < NOTES_BYTES_MAX;
+        self.sections.iter().filter(is_note).find_map(|section| {
+            let bytes = self.read(section.offset, section.size).ok()?;
+            // Notes have the same layout in 32-bit files.
+            let notes = NoteIterator::<FileHeader64<LE>>::new(LE, section.align, &bytes).ok()?;
+            notes
+                .map_while(Result::ok)
+                .find(|note| note.name() == elf::ELF_NOTE_GNU && note.n_type(LE) == elf::NT_GNU_BUILD_ID)
+                .map(|note| note.desc().to_vec())
+        })
+    }
+
+    /// The first symbol table of this type (`SHT_SYMTAB` or `SHT_DYNSYM`) and its string table.
+    pub(crate) fn symbol_table(&self, kind: u32) -> Option<(&Section, &Section)> {
+        let table = self.tables().find(|table| table.kind == kind)?;
+        Some((table, self.sections.get(table.link as usize)?))
+    }
+
+    /// Calls `each` for every function in a symbol table.
+    pub(crate) fn symbols(&self, table: &Section, each: impl FnMut(Symbol)) -> Result<(), Error> {
+        if self.is_64 {
+            self.symbols_as::<Sym64<LE>>(table, each)
+        } else {
+            self.symbols_as::<Sym32<LE>>(table, each)
+        }
+    }
+
+    fn symbols_as<Entry: Sym<Endian = LE>>(
+        &self,
+        table: &Section,
+        mut each: impl FnMut(Symbol),
+    ) -> Result<(), Error> {
+        let stride = size_of::<Entry>() as u64;
+        let count = table.size / stride;
+        for first in (0..count).step_by(SYMBOLS_READ as usize) {
+            let part: Vec<Entry> =
+                self.table(table.offset + first * stride, SYMBOLS_READ.min(count - first))?;
+            for entry in
+                part.iter().filter(|entry| matches!(entry.st_type(), elf::STT_FUNC | elf::STT_GNU_IFUNC))
+            {
+                self.step()?;
+                each(Symbol {
+                    address: entry.st_value(LE).into(),
+                    size: entry.st_size(LE).into(),
+                    name: entry.st_name(LE),
+                    is_defined: entry.st_type() == elf::STT_FUNC && !entry.is_undefined(LE),
+                });
+            }
+        }
+        Ok(())
+    }
+
     /// Fails when the file has taken too much CPU time.
-    pub(super) fn step(&self) -> Result<(), Error> {
+    pub(crate) fn step(&self) -> Result<(), Error> {
         Ok(self.budget.step()?)
     }
 
-    pub(super) fn section(&self, name: &str) -> Option<&Section> {
+    pub(crate) fn section(&self, name: &str) -> Option<&Section> {
         self.sections.iter().find(|section| section.name == name)
     }
 
     /// Returns a section's contents, decompressed if necessary.
-    pub(super) fn bytes(&self, section: &Section) -> Result<Vec<u8>, Error> {
+    pub(crate) fn bytes(&self, section: &Section) -> Result<Vec<u8>, Error> {
         self.bytes_up_to(section, TABLE_MAX)
     }
 
-    pub(super) fn bytes_up_to(&self, section: &Section, bytes_max: u64) -> Result<Vec<u8>, Error> {
+    pub(crate) fn bytes_up_to(&self, section: &Section, bytes_max: u64) -> Result<Vec<u8>, Error> {
         if section.size > bytes_max {
             return Err(Error::Format("a section is too large"));
         }
@@ -158,7 +271,7 @@ impl<'file> Elf<'file> {
     }
 
     /// Reads a function's code.
-    pub(super) fn code(&self, function: Function) -> Result<Vec<u8>, Error> {
+    pub(crate) fn code(&self, function: Function) -> Result<Vec<u8>, Error> {
         if function.size > CODE_MAX {
             return Err(Error::Format("a function is too large"));
         }
@@ -166,7 +279,7 @@ impl<'file> Elf<'file> {
     }
 
     /// Reads the bytes at an address, as they are at process start.
-    pub(super) fn at_address(&self, address: u64, size: u64) -> Result<Vec<u8>, Error> {
+    pub(crate) fn at_address(&self, address: u64, size: u64) -> Result<Vec<u8>, Error> {
         let offset = self
             .segments
             .iter()
@@ -178,7 +291,7 @@ impl<'file> Elf<'file> {
 
     /// Reads a pointer. In a position-independent executable the loader fills it in, so its value may be only
     /// in the relocation table.
-    pub(super) fn pointer(&self, address: u64) -> Result<u64, Error> {
+    pub(crate) fn pointer(&self, address: u64) -> Result<u64, Error> {
         let bytes = self.at_address(address, 8)?;
         let there = bytes.first_chunk().map_or(0, |bytes| u64::from_le_bytes(*bytes));
         if there != 0 {
@@ -202,7 +315,7 @@ impl<'file> Elf<'file> {
     }
 
     /// Locates the code at an address.
-    pub(super) fn function(&self, address: u64, size: u64) -> Option<Function> {
+    pub(crate) fn function(&self, address: u64, size: u64) -> Option<Function> {
         let segment = self.segments.iter().find(|segment| {
             segment.is_code
                 && (segment.address..segment.address.saturating_add(segment.size)).contains(&address)
@@ -213,7 +326,7 @@ impl<'file> Elf<'file> {
 
     /// Returns which of these substrings occur in symbol names. Reads all names once, in chunks: most files
     /// contain none of the substrings, and a large executable has tens of megabytes of names.
-    pub(super) fn symbol_names_contain<const PARTS: usize>(
+    pub(crate) fn symbol_names_contain<const PARTS: usize>(
         &self,
         parts: [&str; PARTS],
     ) -> Result<[bool; PARTS], Error> {
@@ -243,7 +356,7 @@ impl<'file> Elf<'file> {
     }
 
     /// Looks up functions by name in the symbol tables. Finds only functions that the file itself defines.
-    pub(super) fn functions<'a>(&self, wanted: &[&'a str]) -> Result<HashMap<&'a str, Function>, Error> {
+    pub(crate) fn functions<'a>(&self, wanted: &[&'a str]) -> Result<HashMap<&'a str, Function>, Error> {
         let mut found = HashMap::new();
         // Most files have none of them, which a search of the string table shows quickly.
         let is_there =
@@ -257,7 +370,7 @@ impl<'file> Elf<'file> {
     }
 
     /// Calls `each` with every function and its mangled name, if any name contains `part`.
-    pub(super) fn each_function(&self, part: &str, each: impl FnMut(&str, Function)) -> Result<(), Error> {
+    pub(crate) fn each_function(&self, part: &str, each: impl FnMut(&str, Function)) -> Result<(), Error> {
         let finder = memchr::memmem::Finder::new(part);
         self.each_symbol(|names| finder.find(names).is_some(), each)
     }
@@ -274,19 +387,13 @@ impl<'file> Elf<'file> {
             if !is_of_interest(&names) {
                 continue;
             }
-            let stride = size_of::<Sym64<LE>>() as u64;
-            let count = table.size / stride;
-            for first in (0..count).step_by(SYMBOLS_READ as usize) {
-                let part: Vec<Sym64<LE>> =
-                    self.table(table.offset + first * stride, SYMBOLS_READ.min(count - first))?;
-                for symbol in part.iter().filter(|symbol| is_function(symbol)) {
-                    self.step()?;
-                    let name = string_at(&names, u64::from(symbol.st_name.get(LE)));
-                    if let Some(function) = self.function(symbol.st_value.get(LE), symbol.st_size.get(LE)) {
-                        each(name, function);
-                    }
+            self.symbols(table, |symbol| {
+                if symbol.is_defined
+                    && let Some(function) = self.function(symbol.address, symbol.size)
+                {
+                    each(string_at(&names, symbol.name.into()), function);
                 }
-            }
+            })?;
         }
         Ok(())
     }
@@ -305,13 +412,8 @@ impl<'file> Elf<'file> {
         if size > TABLE_MAX {
             return Err(Error::Format("a section is too large"));
         }
-        Ok(self.file.read(offset, size, &self.budget)?)
+        Ok(self.file.read(offset, size, self.budget)?)
     }
-}
-
-/// Whether the symbol is a function defined in this file rather than imported.
-fn is_function(symbol: &Sym64<LE>) -> bool {
-    symbol.st_info & 0xf == elf::STT_FUNC && symbol.st_shndx.get(LE) != elf::SHN_UNDEF
 }
 
 /// Parses the Go linker's older compressed section format: a magic word, the size and the data.
@@ -322,7 +424,7 @@ fn zdebug<'a>(section: &Section, bytes: &'a [u8]) -> Option<(u64, &'a [u8])> {
 }
 
 /// Returns the NUL-terminated string at this offset.
-pub(super) fn string_at(bytes: &[u8], at: u64) -> &str {
+pub(crate) fn string_at(bytes: &[u8], at: u64) -> &str {
     text_up_to(bytes, at, NAME_MAX)
 }
 
