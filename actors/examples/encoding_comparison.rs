@@ -81,7 +81,7 @@ async fn main() -> Result<ExitCode> {
     let engine = Engine::start(Config::new(program, find_library(None)?, folder.path().to_owned())).await?;
     let servers = engine.servers().borrow().clone();
     let pid = engine.process().borrow().context("the embedded engine is not running")?;
-    let bench = Bench { http: reqwest::Client::builder().no_proxy().build()?, servers, pid };
+    let bench = Bench { http: metaflow_tls::http::builder().no_proxy().build()?, servers, pid };
     bench.prepare().await?;
     let mut all = Vec::new();
     for encoding in &ENCODINGS {

@@ -1,5 +1,6 @@
 //! What all actors share: supervision, the memory budget, and the messages that carry batches between them.
 
+pub mod backoff;
 pub mod batch_stages;
 pub mod memory;
 pub mod rows;

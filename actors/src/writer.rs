@@ -19,6 +19,7 @@ use futures::FutureExt as _;
 use metaflow_schema::{TABLES, Table};
 use tokio::{sync::mpsc, task::JoinHandle};
 
+use crate::runtime::backoff::Backoff;
 use crate::runtime::rows::{Labeled, Outcome, Report};
 use crate::store::Store;
 use batcher::Batcher;
@@ -26,10 +27,6 @@ pub use block::Block;
 use insert::Inserter;
 pub use metrics::Metrics;
 pub use store_access::StoreAccess;
-
-/// Initial retry backoff.
-const BACKOFF_MIN: Duration = Duration::from_millis(100);
-const BACKOFF_MAX: Duration = Duration::from_secs(5);
 
 /// Writer configuration, mainly when to flush a block.
 #[derive(Debug, Clone)]
@@ -140,7 +137,7 @@ async fn kill_own_inserts(store: &Store) {
     let mut pause = Backoff::default();
     while let Err(error) = store.kill_own_inserts().await {
         tracing::warn!(%error, "the writer is waiting for ClickHouse");
-        tokio::time::sleep(pause.next()).await;
+        tokio::time::sleep(pause.next_delay()).await;
     }
 }
 
@@ -219,25 +216,9 @@ impl TableWriter {
     }
 }
 
-/// Exponential backoff.
-#[derive(Debug)]
-struct Backoff(Duration);
-
-impl Default for Backoff {
-    fn default() -> Self {
-        Self(BACKOFF_MIN)
-    }
-}
-
 impl Backoff {
-    fn next(&mut self) -> Duration {
-        let pause = self.0;
-        self.0 = (self.0 * 2).min(BACKOFF_MAX);
-        pause
-    }
-
     async fn wait(&mut self, time: &impl StoreAccess) {
-        time.sleep_until(time.instant() + self.next()).await;
+        time.sleep_until(time.instant() + self.next_delay()).await;
     }
 }
 

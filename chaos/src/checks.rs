@@ -43,7 +43,7 @@ impl Observer {
     pub fn new(nodes: &[Node], timeout: Duration) -> Result<Self> {
         // Use a new connection for each request, because an old one may be stuck after a network cut.
         let http =
-            reqwest::Client::builder().timeout(timeout).no_proxy().pool_max_idle_per_host(0).build()?;
+            metaflow_tls::http::builder().timeout(timeout).no_proxy().pool_max_idle_per_host(0).build()?;
         Ok(Self { http, urls: nodes.iter().map(Node::http_url).collect() })
     }
 

@@ -55,7 +55,7 @@ async fn main() -> Result<()> {
 }
 
 async fn measure(node: &Node, query: Value) -> Result<(String, Vec<Value>)> {
-    let http = reqwest::Client::builder().no_proxy().build()?;
+    let http = metaflow_tls::http::builder().no_proxy().build()?;
     let url = format!("{}/v1/stats/querier/L7FlowTracing", node.http_url());
     let (mut times, mut spans, mut rounds) = (Vec::new(), Vec::new(), Value::Null);
     for _ in 0..=ATTEMPTS {

@@ -48,7 +48,8 @@ impl Cluster {
         for node in &cluster.nodes {
             wait_for("a node to see all others", STARTUP_TIMEOUT, async || {
                 let url = format!("{}/v1/cluster/members", node.http_url());
-                let text = reqwest::get(url).await?.text().await?;
+                let text =
+                    metaflow_tls::http::builder().no_proxy().build()?.get(url).send().await?.text().await?;
                 ensure!(text.matches("\"state\":\"ready\"").count() == usize::from(count), "{text}");
                 anyhow::Ok(())
             })

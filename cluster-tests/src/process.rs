@@ -107,7 +107,7 @@ impl Node {
             folder.join("data").display()
         );
         std::fs::write(folder.join("node.toml"), text)?;
-        let http = reqwest::Client::builder().timeout(Duration::from_secs(30)).no_proxy().build()?;
+        let http = metaflow_tls::http::builder().timeout(Duration::from_secs(30)).no_proxy().build()?;
         Ok(Self { folder: folder.to_owned(), place, http_port, grpc_port, child: None, http, program: None })
     }
 

@@ -104,7 +104,7 @@ impl StoreServer {
     pub async fn ready(&self) -> Result<()> {
         let url = format!("http://{}/ping", self.reached_at);
         wait_for("the server to respond", START_TIMEOUT, async || {
-            let response = reqwest::get(&url).await?;
+            let response = metaflow_tls::http::builder().no_proxy().build()?.get(&url).send().await?;
             ensure!(response.status().is_success(), "{}", response.status());
             anyhow::Ok(())
         })
@@ -123,7 +123,7 @@ impl StoreServer {
 
     /// Runs a statement as the operator and returns the lines of the result.
     pub async fn sql(&self, statement: impl Into<String>) -> Result<Vec<String>> {
-        let client = reqwest::Client::builder().no_proxy().build()?;
+        let client = metaflow_tls::http::builder().no_proxy().build()?;
         let request = client
             .post(format!("http://{}", self.address()))
             .header("X-ClickHouse-User", USER)

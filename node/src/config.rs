@@ -5,7 +5,6 @@
 
 mod cluster;
 mod memory;
-mod size;
 #[cfg(test)]
 mod tests;
 mod tls;
@@ -26,7 +25,7 @@ pub use cluster::Cluster;
 pub(crate) use cluster::LABEL_BYTES_MAX;
 pub(crate) use cluster::{WEIGHTS, is_label};
 pub use memory::Memory;
-pub use size::Size;
+pub use metaflow_agent_config::Size;
 pub use tls::Tls;
 pub(crate) use tls::{is_local, store as store_tls};
 

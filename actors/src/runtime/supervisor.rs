@@ -22,9 +22,8 @@ use ractor::{
     SupervisionEvent, rpc::CallResult,
 };
 
-/// Initial restart backoff for an actor that failed soon after starting.
-const RESTART_BACKOFF_MIN: Duration = Duration::from_millis(100);
-const RESTART_BACKOFF_MAX: Duration = Duration::from_secs(5);
+use crate::runtime::backoff::Backoff;
+
 /// An actor that ran for this long is restarted immediately.
 const STABLE_AFTER: Duration = Duration::from_secs(10);
 
@@ -123,7 +122,8 @@ struct Child {
     after_failure: Box<dyn Fn() + Send + Sync>,
     running: Option<ActorId>,
     started: Instant,
-    backoff: Duration,
+    /// `None` until the first failure, which is restarted immediately.
+    backoff: Option<Box<Backoff>>,
 }
 
 enum Msg {
@@ -164,7 +164,7 @@ impl Supervisor {
             after_failure: Box::new(after_failure),
             running: None,
             started: Instant::now(),
-            backoff: Duration::ZERO,
+            backoff: None,
         };
         match self.actor.call(|reply| Msg::Start(child, reply), None).await {
             Ok(CallResult::Success(started)) => Ok(started?),
@@ -258,7 +258,7 @@ impl State {
         self.failures.fetch_add(1, Ordering::Relaxed);
         tracing::error!(actor = child.name, cause, "an actor failed, restarting it");
         if child.started.elapsed() >= STABLE_AFTER {
-            child.backoff = Duration::ZERO;
+            child.backoff = None;
         }
         child.schedule_restart(index, myself);
     }
@@ -285,8 +285,9 @@ impl State {
 impl Child {
     /// Schedules a restart: immediately at first, then with increasing backoff.
     fn schedule_restart(&mut self, index: usize, supervisor: &ActorRef<Msg>) {
-        supervisor.send_after(self.backoff, move || Msg::Restart(index));
-        self.backoff = (self.backoff * 2).clamp(RESTART_BACKOFF_MIN, RESTART_BACKOFF_MAX);
+        let delay = self.backoff.as_deref_mut().map_or(Duration::ZERO, Backoff::next_delay);
+        supervisor.send_after(delay, move || Msg::Restart(index));
+        self.backoff.get_or_insert_default();
     }
 }
 

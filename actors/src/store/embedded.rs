@@ -24,6 +24,7 @@ use tokio::{
 };
 
 use super::{Error, Servers};
+use crate::runtime::backoff::Backoff;
 
 pub use config::{Limits, QUERY_USER, USER};
 use port::Port;
@@ -32,10 +33,7 @@ use start::Started;
 /// The library version in the default path.
 pub const ENGINE_VERSION: &str = "26.7.3-stable.1";
 
-/// Initial restart backoff after a crash; doubles with each crash in quick succession.
-const RESTART_BACKOFF_MIN: Duration = Duration::from_millis(100);
-const RESTART_BACKOFF_MAX: Duration = Duration::from_secs(5);
-/// The backoff resets once the engine has run for this long.
+/// The restart backoff resets once the engine has run for this long.
 const STABLE_AFTER: Duration = Duration::from_secs(30);
 /// The engine closes its tables in about a second. After this timeout it is killed, which loses no data.
 const STOP_TIMEOUT: Duration = Duration::from_secs(15);
@@ -168,7 +166,7 @@ impl Supervisor {
         mut lifeline: Option<ChildStdin>,
         mut stopped: oneshot::Receiver<()>,
     ) {
-        let mut wait = RESTART_BACKOFF_MIN;
+        let mut backoff = Backoff::default();
         loop {
             let started_at = Instant::now();
             tokio::select! {
@@ -181,14 +179,13 @@ impl Supervisor {
             }
             self.process.send_replace(None);
             if started_at.elapsed() > STABLE_AFTER {
-                wait = RESTART_BACKOFF_MIN;
+                backoff = Backoff::default();
             }
             (child, lifeline) = loop {
                 tokio::select! {
                     _ = &mut stopped => return,
-                    () = tokio::time::sleep(wait) => {}
+                    () = tokio::time::sleep(backoff.next_delay()) => {}
                 }
-                wait = (wait * 2).min(RESTART_BACKOFF_MAX);
                 tokio::select! {
                     _ = &mut stopped => return,
                     started = self.restart() => match started {

@@ -19,7 +19,7 @@ fn url(engine: &Engine) -> String {
 async fn without_a_password_nothing_is_answered() {
     let folder = tempfile::tempdir().unwrap();
     let (engine, _store) = kit::engine(folder.path()).await;
-    let (http, url) = (reqwest::Client::builder().no_proxy().build().unwrap(), url(&engine));
+    let (http, url) = (metaflow_tls::http::builder().no_proxy().build().unwrap(), url(&engine));
     let post = |query: &str| http.post(format!("{url}/?add_http_cors_header=1&{query}")).body("SELECT 1");
     let named = |user, query| post(query).header("X-ClickHouse-User", user);
     let mut requests = vec![

@@ -10,6 +10,7 @@ use std::{
 };
 
 use anyhow::{Context as _, bail};
+use indicatif::{ProgressBar, ProgressStyle};
 use tokio::sync::watch;
 use tokio_util::sync::CancellationToken;
 
@@ -21,6 +22,9 @@ use crate::network::flow;
 use crate::remote_config::Control;
 use crate::runtime::pipeline::{Feed, Overflow, capture};
 use crate::{aggregate, clock};
+
+/// Keeps the progress bar moving while the replay waits.
+const REDRAW_INTERVAL: Duration = Duration::from_millis(100);
 
 /// Replay options.
 #[derive(Debug, Clone)]
@@ -62,12 +66,15 @@ pub async fn replay(
     // Settings from nodes apply to hosts. A replay uses only the configuration file.
     let control = Control::open(config.clone());
     let mut process = Process::start(config, control, start)?;
-    let read = read_files(&process, &replay, &stop).await?;
+    let progress = progress_bar(&replay);
+    let read = read_files(&process, &replay, &progress, &stop).await?;
+    progress.set_message("waiting for batches to be committed");
     if stop.is_cancelled() {
         process.hurry.store(true, Ordering::Relaxed);
     }
     process.flush_to_disk().await?;
     let is_committed = process.drain(replay.timeout, true, &stop).await;
+    progress.finish_and_clear();
     let status = process.shutdown().await?;
     let result = read.and_then(|()| {
         if !is_committed {
@@ -81,10 +88,22 @@ pub async fn replay(
     Ok((status, result))
 }
 
+/// Counts the files replayed. It is drawn on standard error, only if that is a terminal.
+fn progress_bar(replay: &Replay) -> ProgressBar {
+    let style = ProgressStyle::with_template("{spinner} {elapsed} {bar:24} {pos}/{len} {wide_msg}");
+    let bar = ProgressBar::new(replay.files.len() as u64 * u64::from(replay.times))
+        .with_style(style.expect("the template is a valid constant"));
+    if !bar.is_hidden() {
+        bar.enable_steady_tick(REDRAW_INTERVAL);
+    }
+    bar
+}
+
 /// Runs the capture thread over all files. The inner error identifies a corrupt file.
 async fn read_files(
     process: &Process,
     replay: &Replay,
+    progress: &ProgressBar,
     stop: &CancellationToken,
 ) -> anyhow::Result<anyhow::Result<()>> {
     let config = flow::Config {
@@ -99,12 +118,12 @@ async fn read_files(
         Arc::clone(&process.metrics),
         Arc::clone(&process.shedding),
     );
-    let work = replay.clone();
+    let (work, progress) = (replay.clone(), progress.clone());
     let halt = Arc::new(AtomicBool::new(false));
     let halted = Arc::clone(&halt);
     let thread = std::thread::Builder::new()
         .name("capture".to_owned())
-        .spawn(move || replay_all(&work, &mut feed, &halted))
+        .spawn(move || replay_all(&work, &mut feed, &progress, &halted))
         .context("failed to start the capture thread")?;
     let mut reading = std::pin::pin!(join(thread, "capture"));
     tokio::select! {
@@ -117,12 +136,19 @@ async fn read_files(
 }
 
 /// A corrupt file ends the replay. Data before the corruption is kept.
-fn replay_all(replay: &Replay, feed: &mut Feed, halt: &AtomicBool) -> anyhow::Result<()> {
+fn replay_all(
+    replay: &Replay,
+    feed: &mut Feed,
+    progress: &ProgressBar,
+    halt: &AtomicBool,
+) -> anyhow::Result<()> {
     for _ in 0..replay.times {
         for path in &replay.files {
+            progress.set_message(path.display().to_string());
             let at = if replay.at_now { ReplayAt::Time(clock::now()) } else { ReplayAt::Recorded };
             let mut source = FileSource::open(path, FileReplay { at, speed: replay.pace })?;
             capture(&mut source, feed, None, halt)?;
+            progress.inc(1);
         }
     }
     Ok(())

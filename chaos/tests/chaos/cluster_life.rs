@@ -27,7 +27,7 @@ struct Cluster {
 impl Cluster {
     async fn page(&self, node: usize, path: &str) -> Result<Value> {
         let url = format!("{}{path}", self.nodes[node].http_url());
-        Ok(reqwest::get(url).await?.json().await?)
+        Ok(metaflow_tls::http::builder().no_proxy().build()?.get(url).send().await?.json().await?)
     }
 
     /// The state of a node as seen by another node.

@@ -26,7 +26,7 @@ const ROWS_PER_BATCH: u32 = 100;
 async fn wait_for_two_members(node: &Node) -> Result<()> {
     wait_for("the nodes to see each other", TEST_TIMEOUT, async || {
         let url = format!("{}/v1/cluster/members", node.http_url());
-        let text = reqwest::get(url).await?.text().await?;
+        let text = metaflow_tls::http::builder().no_proxy().build()?.get(url).send().await?.text().await?;
         ensure!(text.matches("\"state\":\"ready\"").count() == 2, "{text}");
         anyhow::Ok(())
     })

@@ -23,7 +23,7 @@ async fn running(node: &Node, expected: f64) -> Result<()> {
 fn spawn_query(node: &Node, sql: &'static str) -> tokio::task::JoinHandle<Result<u16>> {
     let url = format!("{}/v1/query/", node.http_url());
     tokio::spawn(async move {
-        let client = reqwest::Client::builder().no_proxy().build()?;
+        let client = metaflow_tls::http::builder().no_proxy().build()?;
         let answer = client.post(url).form(&[("db", "flow_log"), ("sql", sql)]).send().await?;
         Ok(answer.status().as_u16())
     })

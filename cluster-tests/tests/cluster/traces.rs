@@ -32,7 +32,7 @@ async fn a_trace_is_found_by_its_id_and_by_any_of_its_rows() -> Result<()> {
         made_traces::batch(agent, seq, "ffffffffffffffffffffffffffffffff", SERVICES, start + 11)
     })
     .await?;
-    let http = reqwest::Client::builder().no_proxy().build()?;
+    let http = metaflow_tls::http::builder().no_proxy().build()?;
     let url = format!("{}/v1/stats/querier/L7FlowTracing", node.http_url());
     let find = async |query: Value| -> Result<Vec<Value>> {
         let answer = http.post(&url).json(&query).send().await?;

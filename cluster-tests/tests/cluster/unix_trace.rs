@@ -106,7 +106,7 @@ async fn a_trace_through_unix_sockets_is_shown_as_a_tree_as_root() -> Result<()>
     let (port, _programs) = programs(folder.path())?;
     let _agent = agent(folder.path(), &node).await?;
     let url = format!("http://127.0.0.1:{port}/order");
-    let client = reqwest::Client::builder().no_proxy().build()?;
+    let client = metaflow_tls::http::builder().no_proxy().build()?;
     wait_for("nginx to answer", TEST_TIMEOUT, async || client.get(&url).send().await?.error_for_status())
         .await?;
 

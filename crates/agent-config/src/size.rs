@@ -2,32 +2,37 @@
 
 use std::{fmt, str::FromStr};
 
+use bytesize::ByteSize;
 use serde::{Deserialize, Deserializer, Serialize, Serializer, de::Error as _};
 
-/// A number of bytes, written as `512 KiB`, `1GiB` or a plain number.
+/// A number of bytes, written as `512 KiB`, `1.5GiB`, `2 MB` or a plain number. It is displayed exactly.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub struct Size(pub u64);
 
-const UNITS: [(&str, u64); 4] = [("GiB", 1 << 30), ("MiB", 1 << 20), ("KiB", 1 << 10), ("B", 1)];
+const UNITS: [(&str, u64); 5] =
+    [("TiB", 1 << 40), ("GiB", 1 << 30), ("MiB", 1 << 20), ("KiB", 1 << 10), ("B", 1)];
 
 #[derive(Debug, thiserror::Error)]
 #[error("{0:?} is not a valid size; expected something like \"64 MiB\"")]
 pub struct ParseSizeError(String);
+
+impl Size {
+    /// The size in the largest unit that fits, such as `64 MiB` or `1.5 GiB`.
+    pub fn rounded(self) -> String {
+        let unit = UNITS.iter().find(|(_, unit)| self.0 >= *unit).map_or(1, |(_, unit)| *unit);
+        if self.0.is_multiple_of(unit) { self.to_string() } else { ByteSize(self.0).to_string() }
+    }
+}
 
 impl FromStr for Size {
     type Err = ParseSizeError;
 
     fn from_str(text: &str) -> Result<Self, ParseSizeError> {
         let trimmed = text.trim();
-        let (number, unit) = UNITS
-            .iter()
-            .find_map(|(suffix, unit)| Some((trimmed.strip_suffix(suffix)?, *unit)))
-            .unwrap_or((trimmed, 1));
-        let number: Option<u64> = number.trim().parse().ok();
-        number
-            .and_then(|number| number.checked_mul(unit))
-            .map(Size)
-            .ok_or_else(|| ParseSizeError(text.to_owned()))
+        // The unit must end in `B`, because `5m` is a duration. `bytesize` saturates on overflow.
+        let has_unit = trimmed.ends_with(|last: char| last.is_ascii_digit() || matches!(last, 'B' | 'b'));
+        let size = trimmed.parse::<ByteSize>().ok().filter(|size| has_unit && size.0 < u64::MAX);
+        size.map(|size| Self(size.0)).ok_or_else(|| ParseSizeError(text.to_owned()))
     }
 }
 
@@ -42,7 +47,7 @@ impl fmt::Display for Size {
 impl<'de> Deserialize<'de> for Size {
     fn deserialize<D: Deserializer<'de>>(deserializer: D) -> Result<Self, D::Error> {
         #[derive(Deserialize)]
-        #[serde(untagged)]
+        #[serde(untagged, expecting = "expected a size such as \"64 MiB\" or a number of bytes")]
         enum Form {
             Number(u64),
             Text(String),

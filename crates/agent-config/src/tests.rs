@@ -43,7 +43,10 @@ fn sizes_parse_and_print_with_units() {
     check("1GiB", 1 << 30, "1 GiB");
     check("1536 KiB", 1536 << 10, "1536 KiB");
     check("7", 7, "7 B");
-    for text in ["", "MiB", "-1 B", "1 MB", "99999999999 GiB"] {
+    check("1.5 GiB", 3 << 29, "1536 MiB");
+    check("2kb", 2000, "2000 B");
+    assert_eq!([0, 64 << 20, 3 << 29].map(|bytes| Size(bytes).rounded()), ["0 B", "64 MiB", "1.5 GiB"]);
+    for text in ["", "MiB", "-1 B", "5m", "1 parsec", "1e400", "1.2.3MiB", "99999999999 GiB"] {
         assert!(text.parse::<Size>().is_err(), "{text:?}");
     }
 }

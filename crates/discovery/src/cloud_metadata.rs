@@ -6,8 +6,9 @@ use std::{collections::HashMap, path::Path, time::Duration};
 
 use anyhow::{Context as _, ensure};
 use metaflow_schema::enums::Kind;
+use metaflow_tls::http;
 use metaflow_wire::{Resource, ResourceKey};
-use reqwest::{Client, StatusCode, redirect::Policy};
+use reqwest::{Client, StatusCode};
 use serde_json::Value;
 
 use super::http::{BufferedResponse, read};
@@ -187,13 +188,12 @@ struct MetadataClient {
 impl MetadataClient {
     async fn open(server: &str, token: &'static str) -> anyhow::Result<Self> {
         // A proxy cannot reach the service, and no other server may respond in its place.
-        let client =
-            Client::builder().no_proxy().redirect(Policy::none()).timeout(RESPONSE_TIMEOUT).build()?;
+        let client = http::direct(http::builder()).build()?;
         let mut service = Self { client, server: server.to_owned(), token: None, responses: HashMap::new() };
         if !token.is_empty() {
             let request = service.client.put(format!("{server}/latest/api/token"));
             let request = request.header(format!("{token}-ttl-seconds"), TOKEN_TTL_SECS);
-            let BufferedResponse { status, body, .. } = read(request).await?;
+            let BufferedResponse { status, body, .. } = read(request.timeout(RESPONSE_TIMEOUT)).await?;
             ensure!(status.is_success(), "token request failed: {status}");
             service.token = Some((token, String::from_utf8(body)?));
         }
@@ -213,7 +213,7 @@ impl MetadataClient {
             if let Some((name, token)) = &self.token {
                 request = request.header(*name, token);
             }
-            let BufferedResponse { status, body, .. } = read(request).await?;
+            let BufferedResponse { status, body, .. } = read(request.timeout(RESPONSE_TIMEOUT)).await?;
             ensure!(
                 status.is_success() || status == StatusCode::NOT_FOUND,
                 "request for {path} returned {status}"

@@ -2,24 +2,25 @@
 
 use std::time::Duration;
 
-use anyhow::{Context as _, anyhow, ensure};
-use hyper_util::{client::legacy::Client as Hyper, rt::TokioExecutor};
+use anyhow::{Context as _, ensure};
 use metaflow_agent_config::{Registry, Tls};
-use metaflow_tls::{ClientFiles, Connector, HTTP_1, Identity};
-use reqwest::{Body, Client, RequestBuilder, Response, StatusCode, header::HeaderMap};
+use metaflow_tls::{ClientFiles, HTTP_1, Identity, http};
+use reqwest::{Client, RequestBuilder, StatusCode, header::HeaderMap};
 use serde::de::DeserializeOwned;
-use tokio::time::timeout;
 
 const RESPONSE_TIMEOUT: Duration = Duration::from_secs(20);
 const RESPONSE_BYTES_MAX: usize = 64 << 20;
 
 /// The interchangeable servers of one registry.
 pub(super) struct Servers {
-    client: Client,
-    /// Client for TLS connections, which go through `metaflow_tls` instead of reqwest.
-    encrypted: Option<Hyper<Connector, Body>>,
+    transport: Transport,
     /// Base URLs, including `http://` or `https://`.
     servers: Vec<String>,
+}
+
+enum Transport {
+    Plaintext(Client),
+    Tls(metaflow_tls::Client),
 }
 
 /// Loads the TLS client for a service registry. Falls back to the system's CA certificates.
@@ -34,15 +35,13 @@ fn tls_client(tls: &Tls) -> anyhow::Result<metaflow_tls::Client> {
 
 impl Servers {
     pub(super) fn new(registry: &Registry<'_>, tls: &Tls) -> anyhow::Result<Self> {
-        let client = Client::builder().timeout(RESPONSE_TIMEOUT).build()?;
-        let (scheme, encrypted) = if registry.is_encrypted {
-            let connector = tls_client(tls)?.connector();
-            ("https", Some(Hyper::builder(TokioExecutor::new()).build(connector)))
+        let (scheme, transport) = if registry.is_encrypted {
+            ("https", Transport::Tls(tls_client(tls)?))
         } else {
-            ("http", None)
+            ("http", Transport::Plaintext(http::builder().build()?))
         };
         let servers = registry.servers.iter().map(|server| format!("{scheme}://{server}")).collect();
-        Ok(Self { client, encrypted, servers })
+        Ok(Self { transport, servers })
     }
 
     /// Tries the servers in order and returns the first successful response. `request` receives a server's
@@ -59,26 +58,18 @@ impl Servers {
         &self,
         request: impl Fn(&Client, &str) -> RequestBuilder,
     ) -> anyhow::Result<(HeaderMap, T)> {
+        let client = match &self.transport {
+            Transport::Plaintext(client) => client.clone(),
+            Transport::Tls(tls) => tls.http()?,
+        };
         let mut failed = None;
         for server in &self.servers {
-            match self.read(request(&self.client, server)).await.and_then(parse) {
+            match read(request(&client, server)).await.and_then(parse) {
                 Ok(answer) => return Ok(answer),
                 Err(error) => failed = Some(error.context(format!("failed to query {server}"))),
             }
         }
         Err(failed.context("no server is configured")?)
-    }
-
-    async fn read(&self, request: RequestBuilder) -> anyhow::Result<BufferedResponse> {
-        let Some(encrypted) = &self.encrypted else { return read(request).await };
-        let request = request.build().map_err(|error| root_cause(&error.without_url()))?;
-        let within = request.timeout().copied().unwrap_or(RESPONSE_TIMEOUT);
-        let exchange = async {
-            let response =
-                encrypted.request(request.try_into()?).await.map_err(|error| root_cause(&error))?;
-            read_body(response.map(Body::wrap).into()).await
-        };
-        timeout(within, exchange).await.context("request timed out")?
     }
 }
 
@@ -92,32 +83,18 @@ fn parse<T: DeserializeOwned>(answer: BufferedResponse) -> anyhow::Result<(Heade
 
 pub(super) struct BufferedResponse {
     pub(super) status: StatusCode,
-    headers: HeaderMap,
+    pub(super) headers: HeaderMap,
     pub(super) body: Vec<u8>,
 }
 
-/// Sends a request and reads the response, up to a size limit.
+/// Sends a request and reads the response, up to a size limit. A request without a timeout gets the default.
 pub(super) async fn read(request: RequestBuilder) -> anyhow::Result<BufferedResponse> {
-    read_body(request.send().await.map_err(|error| root_cause(&error.without_url()))?).await
-}
-
-async fn read_body(mut response: Response) -> anyhow::Result<BufferedResponse> {
-    let (status, headers) = (response.status(), std::mem::take(response.headers_mut()));
-    let mut body = Vec::new();
-    while let Some(part) = response.chunk().await.map_err(|error| root_cause(&error.without_url()))? {
-        ensure!(
-            body.len() + part.len() <= RESPONSE_BYTES_MAX,
-            "response is larger than {RESPONSE_BYTES_MAX} bytes"
-        );
-        body.extend_from_slice(&part);
-    }
-    Ok(BufferedResponse { status, headers, body })
-}
-
-/// The root cause, such as `Connection refused`. The errors that wrap it add nothing useful.
-fn root_cause(error: &dyn std::error::Error) -> anyhow::Error {
-    let causes = std::iter::successors(error.source(), |cause| cause.source());
-    causes.last().map_or_else(|| anyhow!("{error}"), |cause| anyhow!("{cause}"))
+    let (client, request) = request.build_split();
+    let mut request = request.map_err(http::Error::from)?;
+    request.timeout_mut().get_or_insert(RESPONSE_TIMEOUT);
+    let mut response = client.execute(request).await.map_err(http::Error::from)?;
+    let body = http::read_body(&mut response, RESPONSE_BYTES_MAX).await?;
+    Ok(BufferedResponse { status: response.status(), headers: std::mem::take(response.headers_mut()), body })
 }
 
 /// Starts a mock server that responds with JSON. `answer` receives each request's lowercased head and its

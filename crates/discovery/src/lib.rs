@@ -39,6 +39,7 @@ pub use print::print;
 pub(crate) use report::Report;
 pub use watchers::ProviderWatchers;
 
+use backon::{BackoffBuilder as _, ExponentialBuilder};
 use metaflow_agent_config as config;
 
 /// How long the first connection to a node waits for providers to respond, so that its Hello can list them.
@@ -48,6 +49,8 @@ const CONSUL_CHECK_INTERVAL: Duration = Duration::from_secs(30);
 /// Exponential backoff bounds for finding or querying a failing provider.
 const BACKOFF_MIN: Duration = Duration::from_millis(500);
 const BACKOFF_MAX: Duration = Duration::from_secs(60);
+const BACKOFF: ExponentialBuilder =
+    ExponentialBuilder::new().with_min_delay(BACKOFF_MIN).with_max_delay(BACKOFF_MAX).without_max_times();
 
 #[tonic::async_trait]
 pub(crate) trait DiscoveryProvider: Send + Sync {
@@ -209,7 +212,7 @@ impl Search {
     }
 
     async fn until_found<T>(&self, what: &str, find: impl AsyncFn() -> anyhow::Result<T>) -> T {
-        let mut backoff = BACKOFF_MIN;
+        let mut backoff = BACKOFF.build();
         loop {
             match find().await {
                 Ok(found) => {
@@ -222,8 +225,7 @@ impl Search {
                     self.metrics.record_provider_error(what, &error);
                 }
             }
-            tokio::time::sleep(backoff).await;
-            backoff = (backoff * 2).min(BACKOFF_MAX);
+            tokio::time::sleep(backoff.next().unwrap_or(BACKOFF_MAX)).await;
         }
     }
 }

@@ -1,16 +1,13 @@
 //! Tasks that watch discovery providers on behalf of the connected node.
 
-use std::{
-    collections::HashMap,
-    sync::Arc,
-    time::{Duration, Instant},
-};
+use std::{collections::HashMap, sync::Arc, time::Instant};
 
+use backon::BackoffBuilder as _;
 use metaflow_wire::Resources;
 use tokio::sync::mpsc;
 use tokio_util::task::AbortOnDropHandle;
 
-use super::{BACKOFF_MAX, BACKOFF_MIN, DiscoveryProvider, DiscoveryProviders, Report, error_chain};
+use super::{BACKOFF, BACKOFF_MAX, DiscoveryProvider, DiscoveryProviders, Report, error_chain};
 use crate::Metrics;
 
 /// One task per provider assigned to this agent. The tasks are tied to a connection: another node may not
@@ -41,7 +38,7 @@ impl ProviderWatchers {
 }
 
 async fn watch_with_retry(source: Arc<dyn DiscoveryProvider>, mut report: Report, metrics: Arc<Metrics>) {
-    let mut backoff = BACKOFF_MIN;
+    let mut backoff = BACKOFF.build();
     loop {
         let began = Instant::now();
         let Err(error) = source.watch(&mut report).await;
@@ -49,9 +46,8 @@ async fn watch_with_retry(source: Arc<dyn DiscoveryProvider>, mut report: Report
         tracing::warn!(source = source.name(), error, "failed to query discovery provider; retrying");
         metrics.record_provider_error(source.name(), &error);
         if began.elapsed() > BACKOFF_MAX {
-            backoff = BACKOFF_MIN;
+            backoff = BACKOFF.build();
         }
-        tokio::time::sleep(backoff).await;
-        backoff = Duration::min(backoff * 2, BACKOFF_MAX);
+        tokio::time::sleep(backoff.next().unwrap_or(BACKOFF_MAX)).await;
     }
 }

@@ -6,7 +6,7 @@ use std::{
     future::Future,
     path::PathBuf,
     pin::Pin,
-    sync::Arc,
+    sync::{Arc, OnceLock},
     task::{Context, Poll},
 };
 
@@ -45,6 +45,14 @@ struct LoadedConfig {
     ca: PathBuf,
     /// When the last CA certificate expires, in Unix seconds.
     ca_expiry: u64,
+    /// Replaced together with the configuration, so that new connections use reloaded certificates.
+    http: OnceLock<reqwest::Client>,
+}
+
+impl LoadedConfig {
+    fn http_builder(&self) -> reqwest::ClientBuilder {
+        crate::http::direct(crate::http::with_config(ClientConfig::clone(&self.config)))
+    }
 }
 
 impl Client {
@@ -66,14 +74,35 @@ impl Client {
     pub async fn connect(&self, host: &str, port: u16) -> Result<ClientStream, Error> {
         let host = host.trim_start_matches('[').trim_end_matches(']');
         let name = ServerName::try_from(host.to_owned()).map_err(|_| Error::Name(host.to_owned()))?;
-        let loaded = self.loaded.get();
-        if loaded.ca_expiry < validity::now() {
-            return Err(Error::CaExpired { path: loaded.ca.clone() });
-        }
+        let loaded = self.current()?;
         let stream = TcpStream::connect((host, port)).await.map_err(Error::Connect)?;
         // Send small messages immediately, since the peer is waiting for them.
         stream.set_nodelay(true).map_err(Error::Connect)?;
         TlsConnector::from(Arc::clone(&loaded.config)).connect(name, stream).await.map_err(Error::Handshake)
+    }
+
+    /// An HTTP client with the current certificates that uses no proxy and follows no redirects. Call this
+    /// for each request: connections are pooled until the certificates change.
+    pub fn http(&self) -> Result<reqwest::Client, crate::http::Error> {
+        let loaded = self.current()?;
+        if let Some(client) = loaded.http.get() {
+            return Ok(client.clone());
+        }
+        let client = loaded.http_builder().build()?;
+        Ok(loaded.http.get_or_init(|| client).clone())
+    }
+
+    /// Like [`Client::http`], for a client with its own settings and connections.
+    pub fn http_builder(&self) -> Result<reqwest::ClientBuilder, Error> {
+        Ok(self.current()?.http_builder())
+    }
+
+    fn current(&self) -> Result<Arc<LoadedConfig>, Error> {
+        let loaded = self.loaded.get();
+        if loaded.ca_expiry < validity::now() {
+            return Err(Error::CaExpired { path: loaded.ca.clone() });
+        }
+        Ok(loaded)
     }
 
     /// A connector for tonic's `connect_with_connector` and for hyper's client. Addresses are
@@ -131,5 +160,5 @@ fn build(files: &ClientFiles, protocol: &'static [u8], contents: &[Vec<u8>]) -> 
         _ => builder.with_no_client_auth(),
     };
     config.alpn_protocols = vec![protocol.to_vec()];
-    Ok(LoadedConfig { config: Arc::new(config), ca: ca.clone(), ca_expiry })
+    Ok(LoadedConfig { config: Arc::new(config), ca: ca.clone(), ca_expiry, http: OnceLock::new() })
 }

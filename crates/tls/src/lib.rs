@@ -9,6 +9,7 @@
 
 mod client;
 mod error;
+pub mod http;
 mod pem;
 mod reload;
 mod server;

@@ -252,3 +252,37 @@ fn server_matches_its_certificate_names() {
         assert!(!server.is_valid_for(name), "{name}");
     }
 }
+
+#[tokio::test]
+async fn http_clients_reload_certificates_limit_responses_and_ignore_redirects() {
+    let (ca, other) = (TestCa::new(30), TestCa::new(30));
+    let identity = ca.issue("server", &["127.0.0.1"], 30);
+    let server = Server::load(ServerFiles { identity, client_ca: None }, HTTP_1).unwrap();
+    let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
+    let url = format!("https://{}/?secret", listener.local_addr().unwrap());
+    tokio::spawn(async move {
+        while let Ok((stream, _)) = listener.accept().await {
+            let Ok(mut stream) = server.accept(stream).await else { continue };
+            let response =
+                b"HTTP/1.1 302 \r\nlocation: /\r\nconnection: close\r\ncontent-length: 3\r\n\r\nabc";
+            assert!(stream.read(&mut [0; 1024]).await.unwrap() > 0);
+            stream.write_all(response).await.unwrap();
+            stream.shutdown().await.ok();
+        }
+    });
+    let client = Client::load(ClientFiles { ca: other.ca(), identity: None }, HTTP_1).unwrap();
+    let get = async |http: reqwest::Client, bytes_max| {
+        let mut response = http.get(&url).send().await?;
+        Ok::<_, http::Error>((response.status().as_u16(), http::read_body(&mut response, bytes_max).await?))
+    };
+    for untrusting in [client.http().unwrap(), http::direct(http::builder()).build().unwrap()] {
+        let error = get(untrusting, 3).await.unwrap_err().to_string();
+        assert!(error.contains("UnknownIssuer") && !error.contains("secret"), "{error}");
+    }
+    fs::copy(ca.ca(), other.ca()).unwrap();
+    client.reload();
+    assert_eq!(get(client.http().unwrap(), 3).await.unwrap(), (302, b"abc".to_vec()));
+    assert!(matches!(get(client.http().unwrap(), 2).await, Err(http::Error::TooLarge(2))));
+    let expired = TestCa::new(-1);
+    assert!(matches!(expired.client(None).http(), Err(http::Error::Tls(Error::CaExpired { .. }))));
+}

@@ -83,7 +83,7 @@ async fn stalled_connections_lock_out_neither_clients_nor_agents() {
                 content-length: 99\r\n\r\n{";
     for bytes in ["", "GET /heal", "GET /health/live HTTP/1.1\r\nhost: localhost\r\n\r\n", post] {
         let _stalled = stall(&node.url, bytes.as_bytes()).await;
-        let client = reqwest::Client::builder().no_proxy().timeout(PROMPTLY).build().unwrap();
+        let client = metaflow_tls::http::builder().no_proxy().timeout(PROMPTLY).build().unwrap();
         let response = client.get(format!("{}/health/live", node.url)).send().await;
         assert!(response.is_ok_and(|response| response.status() == 200), "{bytes}");
     }

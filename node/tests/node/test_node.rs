@@ -153,7 +153,7 @@ impl Node {
             .kill_on_drop(true)
             .spawn()
             .unwrap();
-        let http = reqwest::Client::builder().no_proxy().timeout(TEST_TIMEOUT).build().unwrap();
+        let http = metaflow_tls::http::builder().no_proxy().timeout(TEST_TIMEOUT).build().unwrap();
         let mut node = Self { child, url, grpc, http };
         let deadline = Instant::now() + TEST_TIMEOUT;
         loop {

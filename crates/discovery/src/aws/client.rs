@@ -2,31 +2,24 @@
 
 use std::{path::Path, time::Duration};
 
-use anyhow::{Context as _, bail, ensure};
+use anyhow::{Context as _, bail};
 use bytes::Bytes;
-use http::{HeaderValue, Request, Response, Uri, header::HOST, uri::Scheme};
-use hyper::{body::Body as _, client::conn::http1::handshake};
-use hyper_util::rt::TokioIo;
+use http::{Request, Response};
 use metaflow_tls::{ClientFiles, HTTP_1};
 use reqsign_aws_v4::{Credential, DefaultCredentialProvider, EMPTY_STRING_SHA256, RequestSigner};
 use reqsign_core::{Context, FileRead, HttpSend, OsEnv, ProvideCredential, Signer, crypto::CryptoProvider};
-use reqwest::Url;
+use reqwest::{RequestBuilder, Url};
 use ring::{
     digest::{SHA1_FOR_LEGACY_USE_ONLY, SHA256, digest},
     hmac,
 };
 use roxmltree::{Document, Node};
-use tokio::{
-    io::{AsyncRead, AsyncWrite},
-    net::TcpStream,
-    time::timeout,
-};
-use tokio_util::task::AbortOnDropHandle;
+
+use crate::http::{BufferedResponse, read};
 
 /// Connect timeout. Without it, a host outside AWS would hang waiting for the metadata service.
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(3);
 const RESPONSE_TIMEOUT: Duration = Duration::from_secs(30);
-const RESPONSE_BYTES_MAX: usize = 64 << 20;
 /// Maximum number of pages per list, or about 100,000 resources.
 const PAGES_MAX: usize = 200;
 /// Environment variable that overrides the endpoint, for AWS-compatible services. The AWS tools honor it too.
@@ -188,42 +181,14 @@ impl HttpSend for Http {
 
 impl Http {
     async fn send(&self, request: Request<Bytes>) -> anyhow::Result<Response<Bytes>> {
-        let (mut head, body) = request.into_parts();
-        let uri = std::mem::take(&mut head.uri);
-        let host = uri.host().context("URL has no host")?;
-        let is_encrypted = uri.scheme() == Some(&Scheme::HTTPS);
-        let port = uri.port_u16().unwrap_or(if is_encrypted { 443 } else { 80 });
-        if !head.headers.contains_key(HOST) {
-            let host = uri.authority().map_or(host, |authority| authority.as_str());
-            head.headers.insert(HOST, HeaderValue::from_str(host)?);
-        }
-        head.uri = uri.path_and_query().map_or("/", |path| path.as_str()).parse::<Uri>()?;
-        // Credential requests have text bodies.
-        let request = Request::from_parts(head, String::from_utf8(body.into())?);
-        let exchange = async {
-            if is_encrypted {
-                exchange(timeout(CONNECT_TIMEOUT, self.tls.connect(host, port)).await??, request).await
-            } else {
-                exchange(timeout(CONNECT_TIMEOUT, TcpStream::connect((host, port))).await??, request).await
-            }
-        };
-        let response = timeout(RESPONSE_TIMEOUT, exchange).await.context("request timed out");
-        response.and_then(|response| response).with_context(|| format!("failed to query {host}"))
+        let host = request.uri().host().context("URL has no host")?.to_owned();
+        let client = self.tls.http_builder()?.connect_timeout(CONNECT_TIMEOUT).build()?;
+        let request = request.try_into().map_err(metaflow_tls::http::Error::from)?;
+        let request = RequestBuilder::from_parts(client, request).timeout(RESPONSE_TIMEOUT);
+        let BufferedResponse { status, headers, body } =
+            read(request).await.with_context(|| format!("failed to query {host}"))?;
+        let mut response = Response::new(body.into());
+        (*response.status_mut(), *response.headers_mut()) = (status, headers);
+        Ok(response)
     }
-}
-
-async fn exchange(
-    stream: impl AsyncRead + AsyncWrite + Send + Unpin + 'static,
-    request: Request<String>,
-) -> anyhow::Result<Response<Bytes>> {
-    let (mut sender, connection) = handshake(TokioIo::new(stream)).await?;
-    let _connection = AbortOnDropHandle::new(tokio::spawn(connection));
-    let (head, mut body) = sender.send_request(request).await?.into_parts();
-    let mut read = Vec::new();
-    while let Some(frame) = std::future::poll_fn(|cx| std::pin::Pin::new(&mut body).poll_frame(cx)).await {
-        let part = frame?.into_data().unwrap_or_default();
-        ensure!(read.len() + part.len() <= RESPONSE_BYTES_MAX, "response exceeds {RESPONSE_BYTES_MAX} bytes");
-        read.extend_from_slice(&part);
-    }
-    Ok(Response::from_parts(head, read.into()))
 }

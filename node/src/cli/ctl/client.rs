@@ -2,21 +2,14 @@
 
 use std::{ops::ControlFlow, path::PathBuf, time::Duration};
 
-use axum::{
-    body::{Body, Bytes, to_bytes},
-    http::{HeaderValue, Method, Request, StatusCode, Uri, header},
-};
-use futures::StreamExt as _;
-use hyper::client::conn::http1;
-use hyper_util::rt::TokioIo;
 use metaflow_api::{Endpoint, query_pairs};
-use metaflow_tls::{ClientFiles, HTTP_1};
+use metaflow_tls::{ClientFiles, HTTP_1, http};
+use reqwest::{
+    Method, Response, StatusCode, Url,
+    header::{self, HeaderValue},
+};
 use serde::{Deserialize, Serialize, de::DeserializeOwned};
 use serde_json::Value;
-use tokio::{
-    io::{AsyncRead, AsyncWrite},
-    net::TcpStream,
-};
 
 use super::Failure;
 
@@ -57,8 +50,6 @@ pub(super) struct ConnectionOptions {
 #[derive(Debug)]
 pub(super) struct Client {
     base: String,
-    host: String,
-    port: u16,
     tls: Option<metaflow_tls::Client>,
     token: Option<HeaderValue>,
     member: Option<HeaderValue>,
@@ -83,23 +74,19 @@ struct Envelope {
     result: Option<QueryResult>,
 }
 
-trait Stream: AsyncRead + AsyncWrite + Unpin + Send {}
-impl<T: AsyncRead + AsyncWrite + Unpin + Send> Stream for T {}
-
 impl Client {
     pub(super) fn new(access: &ConnectionOptions) -> Result<Self, Failure> {
         let ConnectionOptions { url, token, member, ca, insecure } = access;
         let base = if url.contains("://") { url.to_owned() } else { format!("http://{url}") };
         let base = base.trim_end_matches('/').to_owned();
         let wrong = || Failure::Usage(format!("{url:?} is not a valid URL; use e.g. http://127.0.0.1:20416"));
-        let uri: Uri = base.parse().map_err(|_| wrong())?;
-        let is_encrypted = match uri.scheme_str() {
-            Some("http") => false,
-            Some("https") => true,
+        let parsed: Url = base.parse().map_err(|_| wrong())?;
+        let is_encrypted = match parsed.scheme() {
+            "http" => false,
+            "https" => true,
             _ => return Err(wrong()),
         };
-        let host = uri.host().filter(|host| !host.is_empty()).ok_or_else(wrong)?.to_owned();
-        let port = uri.port_u16().unwrap_or(if is_encrypted { 443 } else { 80 });
+        let host = parsed.host_str().ok_or_else(wrong)?;
         let tls = match (is_encrypted, ca) {
             (false, _) => None,
             (true, None) => {
@@ -114,7 +101,7 @@ impl Client {
                 Some(metaflow_tls::Client::load(files, HTTP_1).map_err(failed)?)
             }
         };
-        if token.is_some() && !is_encrypted && !*insecure && !metaflow_tls::is_local(&host) {
+        if token.is_some() && !is_encrypted && !*insecure && !metaflow_tls::is_local(host) {
             return Err(Failure::Usage(format!(
                 "refusing to send the token to {base} without TLS; use https:// or pass --insecure"
             )));
@@ -129,7 +116,7 @@ impl Client {
             HeaderValue::from_str(member)
                 .map_err(|_| Failure::Usage(format!("{member:?} is not a valid node name")))
         });
-        Ok(Self { base, host, port, tls, token: token.transpose()?, member: member.transpose()? })
+        Ok(Self { base, tls, token: token.transpose()?, member: member.transpose()? })
     }
 
     /// Runs a SQL query.
@@ -218,13 +205,13 @@ impl Client {
         method: Method,
         path: &str,
         body: String,
-    ) -> Result<(StatusCode, Bytes), Failure> {
-        let request = self.build_request(method, path, body)?;
-        let stream = self.open().await?;
-        tokio::time::timeout(TIMEOUT, round_trip(stream, request))
-            .await
-            .map_err(|_| self.unreachable("request timed out"))?
-            .map_err(|error| self.unreachable(&format!("{error:#}")))
+    ) -> Result<(StatusCode, Vec<u8>), Failure> {
+        let exchange = async {
+            let mut response = self.open(method, path, body).await?;
+            Ok((response.status(), http::read_body(&mut response, RESPONSE_BYTES_MAX).await?))
+        };
+        let result = tokio::time::timeout(TIMEOUT, exchange).await.unwrap_or(Err(http::Error::Timeout));
+        result.map_err(|error| self.unreachable(&error))
     }
 
     /// Reads a streamed response line by line until it ends or `take` returns `Break`.
@@ -233,26 +220,19 @@ impl Client {
         path: &str,
         mut take: impl FnMut(&str) -> Result<ControlFlow<()>, Failure>,
     ) -> Result<(), Failure> {
-        let broken = |error: &dyn std::fmt::Display| self.unreachable(&error.to_string());
-        let request = self.build_request(Method::GET, path, String::new())?;
-        let (mut sender, connection) =
-            http1::handshake(TokioIo::new(self.open().await?)).await.map_err(|error| broken(&error))?;
-        // This task ends when the sender and the response are dropped.
-        tokio::spawn(connection);
-        let response = sender.send_request(request).await.map_err(|error| broken(&error))?;
+        let broken = |error| self.unreachable(&error);
+        let mut response = self.open(Method::GET, path, String::new()).await.map_err(broken)?;
         let status = response.status();
-        let body = Body::new(response.into_body());
         if !status.is_success() {
-            let body = to_bytes(body, RESPONSE_BYTES_MAX).await.map_err(|error| broken(&error))?;
+            let body = http::read_body(&mut response, RESPONSE_BYTES_MAX).await.map_err(broken)?;
             return Err(match serde_json::from_slice::<Envelope>(&body) {
                 Ok(envelope) => failure(status, envelope.description),
                 Err(_) => Failure::Degraded(format!("{}{path} returned {status}", self.base)),
             });
         }
-        let mut parts = body.into_data_stream();
         let mut text = Vec::new();
-        while let Some(part) = parts.next().await {
-            text.extend_from_slice(&part.map_err(|error| broken(&error))?);
+        while let Some(part) = response.chunk().await.map_err(|error| broken(error.into()))? {
+            text.extend_from_slice(&part);
             while let Some(end) = text.iter().position(|byte| *byte == b'\n') {
                 let line: Vec<u8> = text.drain(..=end).collect();
                 if take(String::from_utf8_lossy(&line[..end]).as_ref())?.is_break() {
@@ -266,9 +246,14 @@ impl Client {
         Err(Failure::Degraded("the node closed the stream".to_owned()))
     }
 
-    fn build_request(&self, method: Method, path: &str, body: String) -> Result<Request<Body>, Failure> {
-        let mut request = Request::builder().method(method.clone()).uri(format!("{}{path}", self.base));
-        request = request.header(header::HOST, format!("{}:{}", self.host, self.port));
+    /// Sends a request and waits for the response headers.
+    async fn open(&self, method: Method, path: &str, body: String) -> Result<Response, http::Error> {
+        let builder = match &self.tls {
+            Some(tls) => tls.http_builder()?,
+            None => http::direct(http::builder()),
+        };
+        let client = builder.connect_timeout(CONNECT_TIMEOUT).build()?;
+        let mut request = client.request(method.clone(), format!("{}{path}", self.base));
         if let Some(token) = &self.token {
             request = request.header(header::AUTHORIZATION, token);
         }
@@ -279,31 +264,10 @@ impl Client {
         if method != Method::GET {
             request = request.header(header::CONTENT_TYPE, "application/json");
         }
-        request
-            .body(Body::from(body))
-            .map_err(|error| Failure::Usage(format!("{}{path} is not a valid URL: {error}", self.base)))
+        Ok(request.body(body).send().await?)
     }
 
-    async fn open(&self) -> Result<Box<dyn Stream>, Failure> {
-        tokio::time::timeout(CONNECT_TIMEOUT, self.connect())
-            .await
-            .map_err(|_| self.unreachable("connection timed out"))?
-            .map_err(|error| self.unreachable(&format!("{:#}", anyhow::Error::from(error))))
-    }
-
-    async fn connect(&self) -> Result<Box<dyn Stream>, metaflow_tls::Error> {
-        match &self.tls {
-            Some(tls) => Ok(Box::new(tls.connect(&self.host, self.port).await?)),
-            None => {
-                let host = self.host.trim_start_matches('[').trim_end_matches(']');
-                let stream =
-                    TcpStream::connect((host, self.port)).await.map_err(metaflow_tls::Error::Connect)?;
-                Ok(Box::new(stream))
-            }
-        }
-    }
-
-    fn unreachable(&self, cause: &str) -> Failure {
+    fn unreachable(&self, cause: &http::Error) -> Failure {
         Failure::Unreachable(format!(
             "cannot reach a node at {}: {cause}; check that it is running and that --url (METAFLOW_URL) is \
              correct",
@@ -326,25 +290,6 @@ fn failure(status: StatusCode, description: String) -> Failure {
         StatusCode::CONFLICT => Failure::Unsafe(description),
         _ if status.is_client_error() => Failure::Usage(description),
         _ => Failure::Degraded(description),
-    }
-}
-
-async fn round_trip(stream: Box<dyn Stream>, request: Request<Body>) -> anyhow::Result<(StatusCode, Bytes)> {
-    let (mut sender, connection) = http1::handshake(TokioIo::new(stream)).await?;
-    let asking = async {
-        let response = sender.send_request(request).await?;
-        let status = response.status();
-        anyhow::Ok((status, to_bytes(Body::new(response.into_body()), RESPONSE_BYTES_MAX).await?))
-    };
-    tokio::pin!(connection, asking);
-    // The connection must be polled until the response is complete. If it closes first, the request fails.
-    tokio::select! {
-        biased;
-        answer = &mut asking => answer,
-        ended = &mut connection => {
-            ended?;
-            asking.await
-        }
     }
 }
 

@@ -78,7 +78,7 @@ impl Column {
         let value = field(object, self.field);
         match (self.unit, value.and_then(Value::as_f64)) {
             (Unit::Whole, Some(number)) => format!("{number:.0}"),
-            (Unit::Bytes, Some(bytes)) => Size(bytes as u64).to_string(),
+            (Unit::Bytes, Some(bytes)) => Size(bytes as u64).rounded(),
             (Unit::Seconds, Some(seconds)) => duration(seconds),
             (Unit::Milliseconds, Some(milliseconds)) => format!("{milliseconds} ms"),
             (Unit::Percent, Some(percent)) => format!("{percent} %"),

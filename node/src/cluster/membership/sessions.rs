@@ -13,6 +13,7 @@ use std::{
 };
 
 use anyhow::Context as _;
+use metaflow_actors::runtime::backoff::Backoff;
 use tokio::{
     sync::{mpsc, watch},
     task::JoinSet,
@@ -75,7 +76,7 @@ pub(super) struct Shared {
 
 /// Runs sessions until the node leaves the cluster.
 pub(super) async fn supervise(shared: Arc<Shared>, wire: Wire) {
-    let mut backoff = BACKOFF_MIN;
+    let mut backoff = Backoff::new(BACKOFF_MIN, BACKOFF_MAX);
     while !shared.leave.is_cancelled() {
         let started = Instant::now();
         // A separate task confines a panic to the session, and the `JoinSet` aborts the session with its
@@ -98,10 +99,11 @@ pub(super) async fn supervise(shared: Arc<Shared>, wire: Wire) {
             }
         };
         shared.stats.restart(reason);
-        backoff =
-            if started.elapsed() >= STABLE_AFTER { BACKOFF_MIN } else { (backoff * 2).min(BACKOFF_MAX) };
+        if started.elapsed() >= STABLE_AFTER {
+            backoff = Backoff::new(BACKOFF_MIN, BACKOFF_MAX);
+        }
         tokio::select! {
-            () = tokio::time::sleep(backoff) => {}
+            () = tokio::time::sleep(backoff.next_delay()) => {}
             () = shared.leave.cancelled() => return,
         }
     }
