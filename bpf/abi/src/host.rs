@@ -1,29 +1,29 @@
-//! Records about the host besides requests: stack samples, slow file calls, and starts and ends of processes.
-//! Each record begins with a time, a kind and a thread.
+//! Host records other than requests: stack samples, slow file I/O and process lifecycle events. Each record
+//! starts with a timestamp, a kind and a thread ID.
 
-/// Most frames that are copied of a stack, innermost first.
+/// Maximum number of frames copied per stack, innermost first.
 pub const USER_FRAMES: usize = 127;
 pub const KERNEL_FRAMES: usize = 64;
-/// Bytes of a thread's name (`comm`).
+/// Size of a thread name (`comm`) in bytes.
 pub const NAME: usize = 16;
-/// Most bytes of a path, whose parts each end with a zero, and most bytes of one part. The buffer has room
-/// for one more whole part.
+/// Maximum size of a path, whose components are NUL-terminated, and of one component. The buffer has space
+/// for one extra full component.
 pub const PATH: usize = 512;
 pub const PART: usize = 256;
-/// Bytes of an executable's path.
+/// Size of the buffer for an executable's path.
 pub const TEXT: usize = 128;
 
-/// Kinds of records.
+/// Record kinds.
 pub mod kind {
-    /// A sample of a running thread, taken by the clock. [`super::Sample`].
+    /// A timer sample of a running thread. See [`super::Sample`].
     pub const ON_CPU: u32 = 1;
-    /// A thread begins to wait. [`super::Sample`].
+    /// A thread goes off CPU. See [`super::Sample`].
     pub const OFF_CPU: u32 = 2;
-    /// A thread continues after a reported wait. [`super::Wake`].
+    /// A thread resumes after a reported wait. See [`super::Wake`].
     pub const WAKE: u32 = 3;
-    /// A slow call on a file. [`super::FileCall`].
+    /// A slow file system call. See [`super::FileCall`].
     pub const FILE: u32 = 4;
-    /// Starts and ends of processes, all with [`super::Life`].
+    /// Process lifecycle events, all of which use [`super::Life`].
     pub const START: u32 = 5;
     pub const EXEC: u32 = 6;
     pub const EXIT: u32 = 7;
@@ -31,7 +31,7 @@ pub mod kind {
     pub const OOM: u32 = 9;
 }
 
-/// Kinds of calls on files.
+/// File operations.
 pub mod operation {
     pub const READ: u32 = 1;
     pub const WRITE: u32 = 2;
@@ -55,10 +55,10 @@ pub struct Sample {
     pub time_ns: u64,
     pub kind: u32,
     pub thread: u32,
-    /// The address space of the user frames, which changes with each exec. 0 for a kernel thread.
+    /// Address space of the user frames, which changes on every exec. 0 for a kernel thread.
     pub space: u64,
     pub pid: u32,
-    /// The probability with which the sample was taken, in parts of 2^32.
+    /// Sampling probability, as a fraction of 2^32.
     pub odds: u32,
     pub user_bytes: u32,
     pub kernel_bytes: u32,
@@ -72,12 +72,12 @@ const _: () = assert!(size_of::<Sample>() == 56 + 8 * (KERNEL_FRAMES + USER_FRAM
 #[derive(Clone, Copy)]
 #[repr(C)]
 pub struct FileCall {
-    /// When it returned.
+    /// When the call returned.
     pub time_ns: u64,
     pub kind: u32,
     pub thread: u32,
     pub entered_ns: u64,
-    /// The result: a number of bytes, or a negative error.
+    /// Number of bytes, or a negative error code.
     pub result: i64,
     pub pid: u32,
     /// One of [`operation`].
@@ -85,7 +85,7 @@ pub struct FileCall {
     pub name: [u8; NAME],
     pub path_bytes: u32,
     pub reserved: u32,
-    /// The name of the file, then the names of its directories, the nearest first.
+    /// The file name, followed by its parent directories, innermost first.
     pub path: [u8; PATH + PART],
 }
 
@@ -98,7 +98,7 @@ pub struct Life {
     pub kind: u32,
     pub pid: u32,
     pub parent: u32,
-    /// For an exit, the status that `wait` returns; for a signal, its number.
+    /// For an exit, the status as returned by `wait`. For a signal, the signal number.
     pub code: u32,
     /// When the process started.
     pub began_ns: u64,
@@ -112,7 +112,7 @@ pub struct Life {
 
 const _: () = assert!(size_of::<Life>() == 72 + TEXT);
 
-/// Indices of the constants that the agent sets before it loads these programs.
+/// Indices of the constants that the agent sets before loading these programs.
 pub mod constant {
     pub const TASK_PID: usize = 0;
     pub const TASK_TGID: usize = 1;
@@ -141,7 +141,7 @@ pub mod constant {
     pub const NR_PWRITEV2: usize = 24;
     pub const NR_FSYNC: usize = 25;
     pub const NR_FDATASYNC: usize = 26;
-    /// File calls that take less time are not reported; in microseconds.
+    /// Minimum latency in microseconds for a file call to be reported.
     pub const FILE_LATENCY_US: usize = 27;
     pub const COUNT: usize = 28;
 }

@@ -1,8 +1,8 @@
-//! Observes transfers at the beginning and the end of system calls.
+//! Observes transfers at system call entry and exit.
 //!
-//! This is for kernels that do not load programs with typed arguments, so it uses raw tracepoints only.
-//! Buffers and socket are read at the beginning, when nothing can have changed yet, and the result at the
-//! end. From the registers at the end only the number of the call is used.
+//! This is the fallback for kernels that cannot load programs with typed arguments, so it uses only raw
+//! tracepoints. The buffers and the socket are read on entry, before anything can change, and the result on
+//! exit. Only the call number is read from the exit registers.
 
 use aya_ebpf::macros::raw_tracepoint;
 use aya_ebpf::programs::RawTracePointContext;
@@ -15,14 +15,14 @@ use crate::record::Task;
 use crate::socket::{self, Socket};
 use crate::transfer::{self, Begun, Transfer};
 
-/// A call that has begun.
+/// A system call in progress.
 #[derive(Clone, Copy)]
 #[repr(C)]
 pub(crate) struct Call {
-    /// Address of the socket; 0 if the call is not of interest or has ended.
+    /// Address of the socket, or 0 if the call is not of interest or has returned.
     sk: u64,
     buffers: Buffers,
-    /// The list of messages, if the call has several.
+    /// Address of the message array, if the call has several messages.
     messages: u64,
     number: u32,
     sequence: u32,
@@ -77,7 +77,7 @@ pub(crate) fn call_ends(ctx: RawTracePointContext) -> i32 {
 fn end(ctx: &RawTracePointContext, registers: *const u8, number: u32, kind: u8, result: i64) {
     let Some(task) = Task::of_interest() else { return };
     let Some(known) = CALLS.get_ptr_mut(task.thread) else { return };
-    // SAFETY: only this thread uses its entry; emptied, so that an end without a beginning is none.
+    // SAFETY: only this thread uses its entry. It is cleared so that an exit without an entry is ignored.
     let call = unsafe {
         let call = *known;
         (*known).sk = 0;

@@ -1,4 +1,4 @@
-//! Reads the number and the buffers of the system call that the current task is in.
+//! Reads the number and the buffers of the current task's system call.
 
 use aya_ebpf::helpers::generated::{bpf_get_current_task_btf, bpf_task_pt_regs};
 use bpf_abi::constant;
@@ -6,26 +6,26 @@ use bpf_abi::constant;
 use crate::kernel::{Memory, Probed, read_user};
 use crate::maps::{MESSAGES, constant};
 
-/// Where the bytes of a transfer are.
+/// The user-space buffers of a transfer.
 #[derive(Clone, Copy)]
 #[repr(C)]
 pub(crate) struct Buffers {
     /// The buffer, if the call has only one.
     pub(crate) buffer: u64,
-    /// A list of `iovec`s, and how many it has.
+    /// Address and length of an `iovec` array.
     pub(crate) vectors: u64,
     pub(crate) count: u64,
-    /// Address of the other end of a datagram, or 0.
+    /// Pointer to a datagram's peer address, or 0.
     pub(crate) name: u64,
 }
 
 impl Buffers {
-    /// For calls without buffers. All fields are set, because the compiler would leave parts of an `Option`
-    /// unset and still copy them, which the verifier refuses.
+    /// For calls without buffers. All fields are set, because with an `Option` the compiler would copy
+    /// uninitialized bytes, which the verifier rejects.
     pub(crate) const NONE: Self = Self { buffer: 0, vectors: 0, count: 0, name: 0 };
 }
 
-/// `struct msghdr` of user space, up to what is needed.
+/// The leading fields of the user-space `struct msghdr`.
 #[derive(Clone, Copy)]
 #[repr(C)]
 struct Message {
@@ -37,10 +37,10 @@ struct Message {
 
 /// Size of `struct mmsghdr`.
 pub(crate) const MESSAGES_STRIDE: u64 = 64;
-/// Offset of `msg_len` in it.
+/// Offset of `msg_len` in `struct mmsghdr`.
 pub(crate) const MESSAGE_LENGTH: u64 = 56;
 
-/// Registers of the current task at the entry of its system call.
+/// The current task's registers at system call entry.
 #[inline(always)]
 pub(crate) fn current_registers() -> *const u8 {
     // SAFETY: the current task has registers.
@@ -73,7 +73,7 @@ pub(crate) fn is_of_several(number: u32) -> bool {
     number == constant(constant::NR_SENDMMSG) || number == constant(constant::NR_RECVMMSG)
 }
 
-/// The buffers of the next message of the current call. If the call has several messages, they are counted.
+/// The buffers of the current call's next message. Advances the message index if the call has several.
 #[inline(always)]
 pub(crate) fn next_buffers<M: Memory>(registers: *const u8, number: u32, thread: u32) -> Buffers {
     if !is_of_several(number) {
@@ -83,7 +83,7 @@ pub(crate) fn next_buffers<M: Memory>(registers: *const u8, number: u32, thread:
     message(argument::<M>(registers, 1).wrapping_add(u64::from(at) * MESSAGES_STRIDE))
 }
 
-/// The buffers of a call for one message; none for calls without (sendfile, io_uring).
+/// The buffers of a single-message call. Empty for calls that have none (sendfile, io_uring).
 #[inline(always)]
 pub(crate) fn buffers<M: Memory>(registers: *const u8, number: u32) -> Buffers {
     let is = |index: usize| number == constant(index);
@@ -110,11 +110,11 @@ pub(crate) fn message(at: u64) -> Buffers {
     }
 }
 
-/// The index of the current message within its call; messages come one after another.
+/// Index of the current message within its call. Messages are processed in order.
 #[inline(always)]
 pub(crate) fn next_message(thread: u32, count: u64) -> u32 {
     let Some(next) = MESSAGES.get_ptr_mut(thread) else {
-        // Only calls with several messages make an entry, so without one it is the first message.
+        // Only multi-message calls create an entry, so without one this is the first message.
         if count > 1 {
             let _ = MESSAGES.insert(thread, 1, 0);
         }
@@ -128,7 +128,7 @@ pub(crate) fn next_message(thread: u32, count: u64) -> u32 {
     }
 }
 
-/// The call failed, so the next call begins with its first message.
+/// Resets the message index after a failed call, so that the next call starts at its first message.
 #[inline(always)]
 pub(crate) fn reset_messages(thread: u32) {
     if let Some(next) = MESSAGES.get_ptr_mut(thread) {

@@ -1,12 +1,11 @@
-//! Decides how many bytes of a transfer are copied, and builds its records. Each record is put together in
-//! memory of its CPU and then copied into the ring buffer with its actual length. A long transfer becomes
-//! several records, as if the process had made several calls, so this memory stays small.
+//! Decides how many bytes of a transfer to copy, and builds its records. Each record is assembled in per-CPU
+//! scratch memory and then copied to the ring buffer at its actual length. A long transfer is split into
+//! several records, as if the process had made several calls, which keeps the scratch memory small.
 //!
-//! Intermediate results are written to this memory and read back. This is for the verifier, which follows the
-//! contents of registers: where many paths through a program differ in them, older kernels check so many
-//! combinations that they give up. A value from a map can be any number, so all paths are the same again
-//! after reading it back. For the same reason a run of a program makes only a few records, and hands over to
-//! the next one ([`NEXT`]) as long as something is left.
+//! Intermediate results are written to this memory and read back to help the verifier. It tracks register
+//! contents, and when many paths differ in them, older kernels explore so many states that they give up. A
+//! value read from a map is unconstrained, so the paths converge again after reading it back. For the same
+//! reason, each program run emits only a few records and tail-calls the next ([`NEXT`]) while data remains.
 
 use core::ptr::write_volatile;
 use core::slice;
@@ -26,23 +25,24 @@ use crate::socket::{self, AF_INET, Socket};
 use crate::transfer::Transfer;
 use crate::{go, tokio, turn};
 
-/// Most records of a run. A call has up to 33 runs, which suffice for [`bpf_abi::CALL_MAX`] bytes, and for
-/// 1,024 buffers, the most that a call can have.
+/// Maximum number of records per program run. A call gets up to 33 runs, enough for [`bpf_abi::CALL_MAX`]
+/// bytes and for 1,024 buffers, the most that a call can have.
 const RECORDS_MAX: u32 = 4;
-/// Most buffers of a list that are copied into a record. Heads and bodies are often in separate buffers, and
-/// programs that write for many requests at once, such as HTTP/2 libraries, have several short ones for each.
+/// Maximum number of `iovec`s copied into one record. Headers and bodies are often in separate buffers, and
+/// programs that batch writes for many requests, such as HTTP/2 libraries, use several short ones per
+/// request.
 const VECTORS_MAX: u64 = 16;
 const MASK: u64 = PART as u64 - 1;
-/// The verifier assumes that a position in the payload and a length can each be as large as the mask.
+/// The verifier assumes that a payload offset and a length can each be as large as the mask.
 const ROOM: usize = 2 * PART;
 
 #[repr(C)]
 struct Memory {
-    /// Whether a program is using the memory. So far programs do not interrupt one another; if that changes,
-    /// nothing is mixed up.
+    /// Whether a program is using the memory. Programs do not currently preempt each other; this prevents
+    /// corruption if that changes.
     is_used: u64,
     transfer: Transfer,
-    /// Address and number of the messages, if the call has several; otherwise 0 and 1.
+    /// Address and count of the messages if the call has several, otherwise 0 and 1.
     messages: u64,
     count: u32,
     /// Index of the next message.
@@ -51,30 +51,30 @@ struct Memory {
     is_tcp: bool,
     is_half_closed: bool,
     is_connected: bool,
-    /// Flags of the socket.
+    /// Socket flags.
     flags: u8,
-    /// Of the current message, the bytes that no record has told yet: their number, how many of them are to
-    /// be copied, the TCP sequence number of the first, and the buffers that hold them. Some bytes of the
-    /// first buffer may be told already.
+    /// The unreported remainder of the current message: its length, how much of it to copy, the TCP sequence
+    /// number of its first byte, and the buffers that hold it. Part of the first buffer may already be
+    /// reported.
     left: u32,
     wanted: u64,
-    /// How many of the last bytes are copied after those.
+    /// Number of trailing bytes to copy after the wanted ones.
     tail: u32,
     sequence: u32,
     buffers: Buffers,
     passed: u64,
-    /// How many bytes the current record has.
+    /// Number of payload bytes in the current record.
     copied: u64,
     record: Record<ROOM>,
 }
 
-// SAFETY: each CPU has one of its own.
+// SAFETY: each CPU has its own instance.
 unsafe impl Sync for Memory {}
 
 #[map]
 static DRAFTS: PerCpuArray<Memory> = PerCpuArray::with_max_entries(1, 0);
 
-/// The program that goes on with a transfer: [`goes_on`] or [`goes_on_raw`], set by the agent.
+/// The tail-call target that continues a transfer: [`goes_on`] or [`goes_on_raw`], set by the agent.
 #[map]
 static NEXT: ProgramArray = ProgramArray::with_max_entries(1, 0);
 
@@ -120,8 +120,8 @@ impl Transfer {
         draft.tell_some::<Typed>(ctx);
     }
 
-    /// Reports each message of a call: the only one, or as many as the length says, which begin at
-    /// `messages`.
+    /// Reports each message of a call: either its only one, or the array at `messages`, whose count is the
+    /// transfer's length.
     #[inline(always)]
     pub(crate) fn submit_each(
         self,
@@ -147,7 +147,7 @@ impl Draft {
             record::note_loss(transfer.key, 0);
             return None;
         }
-        // SAFETY: the memory is this CPU's own, and nobody else's while it is marked.
+        // SAFETY: the memory is per-CPU, and exclusively ours while it is marked as used.
         unsafe {
             write_volatile(&raw mut (*memory).is_used, 1);
             (*memory).transfer = transfer;
@@ -178,7 +178,7 @@ impl Draft {
         Some(draft)
     }
 
-    /// Goes on with the transfer that the program before has begun.
+    /// Continues the transfer that the previous program started.
     #[inline(always)]
     fn go_on<M: kernel::Memory>(ctx: &impl EbpfContext) {
         if let Some(memory) = DRAFTS.get_ptr_mut(0) {
@@ -186,8 +186,8 @@ impl Draft {
         }
     }
 
-    /// Makes some records, and leaves the rest to the next program. Only programs without types of the
-    /// kernel report calls with several messages.
+    /// Emits a few records and leaves the rest to the next program. Only programs without kernel types report
+    /// multi-message calls.
     #[inline(always)]
     fn tell_some<M: kernel::Memory>(self, ctx: &impl EbpfContext) {
         for _ in 0..RECORDS_MAX {
@@ -202,7 +202,8 @@ impl Draft {
             if M::IS_TYPED { 0 } else { recall!((*self.0).count).wrapping_sub(recall!((*self.0).next)) };
         let is_amid_message = recall!((*self.0).left) != 0;
         if messages != 0 || is_amid_message {
-            // SAFETY: the next program takes over the memory. This returns only if there were too many.
+            // SAFETY: the next program takes over the memory. This returns only if the tail call limit is
+            // reached.
             unsafe { NEXT.tail_call(ctx, 0) };
             count(counter::UNSEEN, u64::from(messages) + u64::from(is_amid_message));
         }
@@ -211,20 +212,20 @@ impl Draft {
 
     #[inline(always)]
     fn end(self) {
-        // SAFETY: the last that is done with the memory.
+        // SAFETY: this is the last access to the memory.
         unsafe { write_volatile(&raw mut (*self.0).is_used, 0) };
     }
 
     #[inline(always)]
-    #[expect(clippy::mut_from_ref, reason = "the memory is this CPU's own")]
+    #[expect(clippy::mut_from_ref, reason = "the memory is per-CPU")]
     fn header(&self) -> &mut Header {
-        // SAFETY: nobody else is at the memory.
+        // SAFETY: nothing else accesses the memory.
         unsafe { &mut (*self.0).record.header }
     }
 
     #[inline(always)]
     fn divide(&self, messages: u64) {
-        // SAFETY: the memory is this CPU's own.
+        // SAFETY: the memory is per-CPU.
         unsafe {
             (*self.0).messages = messages;
             (*self.0).count = if messages == 0 { 1 } else { (*self.0).transfer.length };
@@ -232,14 +233,14 @@ impl Draft {
         }
     }
 
-    /// Begins the next message. Returns false if there is none.
+    /// Advances to the next message. Returns false if there is none.
     #[inline(always)]
     fn turn_to_next(&self) -> bool {
         let at = recall!((*self.0).next);
         if at >= recall!((*self.0).count) {
             return false;
         }
-        // SAFETY: the memory is this CPU's own.
+        // SAFETY: the memory is per-CPU.
         unsafe { write_volatile(&raw mut (*self.0).next, at + 1) };
         let messages = recall!((*self.0).messages);
         let length = if messages == 0 {
@@ -254,7 +255,7 @@ impl Draft {
         true
     }
 
-    /// Sets what the records of a message share, and how much of it is to be copied.
+    /// Sets the fields that a message's records share, and decides how much of it to copy.
     #[inline(always)]
     fn begin_message<M: kernel::Memory>(&self, sk: *const u8, length: u32) {
         let header = self.header();
@@ -269,7 +270,7 @@ impl Draft {
         }
         let [wanted, tail] = if is_wanted && has_buffers { self.ends(length) } else { [0; 2] };
         let sequence = recall!(header.tcp_seq);
-        // SAFETY: the memory is this CPU's own.
+        // SAFETY: the memory is per-CPU.
         unsafe {
             write_volatile(&raw mut (*self.0).left, length);
             write_volatile(&raw mut (*self.0).wanted, wanted.into());
@@ -282,7 +283,7 @@ impl Draft {
         }
     }
 
-    /// How many of the first and of the last bytes of the message to copy.
+    /// How many leading and trailing bytes of the message to copy.
     #[inline(always)]
     fn ends(&self, length: u32) -> [u32; 2] {
         let header = self.header();
@@ -292,16 +293,16 @@ impl Draft {
         let Transfer { key, kind, .. } = recall!((*self.0).transfer);
         let port = if kind == kind::SEND { recall!(header.local_port) } else { recall!(header.remote_port) };
         let [first, last] = ends(key, kind, length, source::port(port));
-        // The end of a list of buffers would take long to find.
+        // Finding the tail of an `iovec` array would take too long.
         [first, if recall!((*self.0).buffers.buffer) == 0 { 0 } else { last }]
     }
 
-    /// Copies the next record of the message into the ring buffer.
+    /// Writes the message's next record to the ring buffer.
     #[inline(always)]
     fn tell(&self) {
         let wanted = recall!((*self.0).wanted);
         let begin = recall!((*self.0).passed);
-        // SAFETY: the memory is this CPU's own.
+        // SAFETY: the memory is per-CPU.
         unsafe { write_volatile(&raw mut (*self.0).copied, 0) };
         if wanted != 0 {
             self.copy();
@@ -309,7 +310,7 @@ impl Draft {
         let copied = within(recall!((*self.0).copied));
         let left = recall!((*self.0).left);
         let tail = recall!((*self.0).tail);
-        // The last record also stands for the bytes that are not copied, up to the tail.
+        // The last record also covers the uncopied bytes, up to the tail.
         let is_last = copied == 0 || copied >= wanted;
         let length = if is_last { left.wrapping_sub(tail) } else { copied as u32 };
         let sequence = recall!((*self.0).sequence);
@@ -333,7 +334,7 @@ impl Draft {
             }
         }
         let bytes = copied as usize + size_of::<Header>();
-        // SAFETY: what was copied lies within the payload.
+        // SAFETY: the copied bytes lie within the payload.
         let record = unsafe { slice::from_raw_parts((&raw const (*self.0).record).cast::<u8>(), bytes) };
         if EVENTS.output::<[u8]>(record, record::wakeup(0)).is_err() {
             count(counter::DROPPED, 1);
@@ -353,7 +354,7 @@ impl Draft {
         socket::sequence::<M>(sk, kind, length, recall!((*self.0).is_half_closed))
     }
 
-    /// Whether the whole transfer is before the byte that the agent waits for, such as the rest of a long
+    /// Whether the whole transfer precedes the next byte that the agent needs, as with the rest of a long
     /// body.
     #[inline(always)]
     fn is_skipped(&self) -> bool {
@@ -371,8 +372,7 @@ impl Draft {
         told & which != 0 && until.wrapping_sub(end) as i32 >= 0
     }
 
-    /// For a datagram on an unconnected socket: reads the address of the other end from the arguments of the
-    /// call.
+    /// For a datagram on an unconnected socket, reads the peer address from the call's arguments.
     #[inline(always)]
     fn address(&self) {
         if recall!((*self.0).is_connected) {
@@ -387,7 +387,7 @@ impl Draft {
         }
     }
 
-    /// Copies as many of the next bytes as a record can have.
+    /// Copies as many of the next bytes as fit in a record.
     #[inline(always)]
     fn copy(&self) {
         let wanted = recall!((*self.0).wanted).min(MASK);
@@ -416,7 +416,7 @@ impl Draft {
                 break;
             }
             self.pass(0);
-            // SAFETY: the memory is this CPU's own.
+            // SAFETY: the memory is per-CPU.
             unsafe {
                 write_volatile(
                     &raw mut (*self.0).buffers.vectors,
@@ -427,17 +427,17 @@ impl Draft {
         }
     }
 
-    /// Notes how many bytes of the first buffer are copied.
+    /// Records how many bytes of the first buffer have been copied.
     #[inline(always)]
     fn pass(&self, bytes: u64) {
-        // SAFETY: the memory is this CPU's own.
+        // SAFETY: the memory is per-CPU.
         unsafe { write_volatile(&raw mut (*self.0).passed, bytes) };
     }
 
     #[inline(always)]
     fn copy_part(&self, copied: u64, part: Vector) -> bool {
         let (at, length) = (within(copied), within(part.length));
-        // SAFETY: place and length are masked, and there is room for both.
+        // SAFETY: offset and length are masked, and the buffer is large enough for their sum.
         unsafe {
             let payload = (&raw mut (*self.0).record.payload).cast::<u8>().add(at as usize);
             if bpf_probe_read_user(payload.cast(), length as u32, part.base as *const _) != 0 {
@@ -449,19 +449,19 @@ impl Draft {
     }
 }
 
-/// How many of the first and of the last bytes of a transfer to copy. `socket`: what [`turn::is_over`] takes;
-/// `source`: see [`source`].
+/// How many leading and trailing bytes of a transfer to copy. `socket` is the key for [`turn::is_over`]. For
+/// `source`, see [`source`].
 #[inline(always)]
 pub(crate) fn ends(socket: u64, kind: u8, length: u32, source: u64) -> [u32; 2] {
     let payload_max = length.min(constant(constant::PAYLOAD_MAX));
     if turn::is_over(socket, kind, length) {
         return [0, TAIL];
     }
-    // Short transfers need no look at the map.
+    // Short transfers need no map lookup.
     if length <= BRIEF_MAX {
         return [payload_max, 0];
     }
-    // SAFETY: only whether there is an entry matters.
+    // SAFETY: only the presence of the entry is checked.
     if unsafe { BRIEF.get(source) }.is_some() {
         return [payload_max.min(BRIEF_MAX), 0];
     }

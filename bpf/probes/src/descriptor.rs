@@ -1,4 +1,4 @@
-//! Finds the file or socket behind a descriptor of the current task.
+//! Resolves a file descriptor of the current task to its file or socket.
 
 use aya_ebpf::helpers::generated::{bpf_get_current_task, bpf_get_current_task_btf};
 use bpf_abi::constant;
@@ -10,7 +10,7 @@ const S_IFMT: u16 = 0o170_000;
 const S_IFSOCK: u16 = 0o140_000;
 const S_IFREG: u16 = 0o100_000;
 
-/// The first bytes of `struct fdtable`, whose order the agent checked.
+/// The leading fields of `struct fdtable`. The agent has verified their layout.
 #[derive(Clone, Copy)]
 #[repr(C)]
 struct Table {
@@ -59,8 +59,8 @@ pub(crate) fn socket(descriptor: u32) -> Option<*const u8> {
     read(socket, constant(constant::SOCKET_SK))
 }
 
-/// Whether a descriptor belongs to a socket that the kernel passed to the program itself, together with the
-/// task.
+/// Whether a descriptor refers to `sk`. The socket, like the task, must be a typed pointer that the kernel
+/// passed to the program.
 #[inline(always)]
 pub(crate) fn is_of(descriptor: u32, sk: *const u8) -> bool {
     is_same(descriptor, sk).unwrap_or(false)

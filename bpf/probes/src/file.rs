@@ -1,5 +1,5 @@
-//! Reports slow file calls: measures each read, write and sync from entry to exit. Only for slow calls it is
-//! checked whether they were on a file, and on which one.
+//! Reports slow file I/O by timing each read, write and sync from entry to exit. The descriptor is resolved
+//! to a file only for slow calls.
 
 use aya_ebpf::helpers::generated::{bpf_get_current_comm, bpf_ktime_get_ns, bpf_probe_read_kernel_str};
 use aya_ebpf::macros::{map, raw_tracepoint};
@@ -15,11 +15,11 @@ use crate::kernel::{Probed, masked, read};
 use crate::maps::constant;
 use crate::record::{self, Task};
 
-/// When a thread entered a file call. Entries are kept for the next call of their thread.
+/// When each thread entered its file call. Entries are reused by the thread's next call.
 #[map]
 static FILE_CALLS: LruHashMap<u32, u64> = LruHashMap::with_max_entries(16_384, 0);
 
-/// Most directories and mounts in a path.
+/// Maximum number of directories and mounts in a path.
 const STEPS_MAX: u32 = 24;
 
 #[raw_tracepoint(tracepoint = "sys_enter")]
@@ -50,7 +50,7 @@ pub(crate) fn file_exit(ctx: RawTracePointContext) -> i32 {
     }
     let Some(task) = Task::of_interest() else { return 0 };
     let Some(entry) = FILE_CALLS.get_ptr_mut(task.thread) else { return 0 };
-    // SAFETY: only this thread uses its entry; it is emptied, so that an end without entry is none.
+    // SAFETY: only this thread uses its entry. It is cleared so that an exit without an entry is ignored.
     let entered_ns = unsafe { core::ptr::replace(entry, 0) };
     // SAFETY: no arguments.
     let time_ns = unsafe { bpf_ktime_get_ns() };
@@ -64,7 +64,7 @@ pub(crate) fn file_exit(ctx: RawTracePointContext) -> i32 {
     0
 }
 
-/// What a call does with a file; 0 for all other calls.
+/// The file operation that a system call performs, or 0 if it is not one.
 #[inline(always)]
 fn operation(number: u32) -> u32 {
     let is = |index: usize| number == constant(index);
@@ -101,7 +101,8 @@ struct Call {
 fn submit(file: *const u8, task: Task, call: Call) {
     let Some(mut entry) = record::reserve::<FileCall>() else { return };
     let record = entry.as_mut_ptr();
-    // SAFETY: the record is ours until it is submitted; the helper writes as many bytes as a name has.
+    // SAFETY: the record is ours until it is submitted, and the helper writes exactly the size of the name
+    // field.
     unsafe {
         (*record).time_ns = call.time_ns;
         (*record).kind = kind::FILE;
@@ -117,7 +118,7 @@ fn submit(file: *const u8, task: Task, call: Call) {
     entry.submit(record::wakeup(0));
 }
 
-/// Copies the names from a file up to the root of its process's mounts. Returns their length.
+/// Copies the path components from a file up to its process's root mount. Returns their total length.
 #[inline(always)]
 fn path(to: *mut u8, file: *const u8) -> u32 {
     let offset = host_constant;
@@ -132,7 +133,7 @@ fn path(to: *mut u8, file: *const u8) -> u32 {
         let Some(parent) = read::<*const u8>(entry, offset(constant::DENTRY_PARENT)) else { break };
         let Some(root) = read::<*const u8>(mount, offset(constant::VFSMOUNT_ROOT)) else { break };
         if entry == root || entry == parent {
-            // Continues with the directory on which the file system is mounted.
+            // Continue at the file system's mount point.
             let whole = mount.wrapping_sub(offset(constant::MOUNT_VFSMOUNT) as usize);
             let Some(above) = read::<*const u8>(whole, offset(constant::MOUNT_PARENT)) else { break };
             if above == whole {
@@ -145,7 +146,7 @@ fn path(to: *mut u8, file: *const u8) -> u32 {
         }
         let Some(name) = read::<*const u8>(entry, offset(constant::DENTRY_NAME)) else { break };
         at = masked!(at, PATH as u64 - 1);
-        // SAFETY: the masked place is below the end by the room of a part.
+        // SAFETY: the masked offset leaves space for a full component before the end of the buffer.
         let length =
             unsafe { bpf_probe_read_kernel_str(to.add(at as usize).cast(), PART as u32, name.cast()) };
         if length <= 0 {

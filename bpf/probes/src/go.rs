@@ -1,9 +1,9 @@
-//! Observes Go programs: which goroutine is running, which one started which, and the plain text that passes
+//! Observes Go programs: which goroutine is running, which one spawned which, and the plaintext that passes
 //! through `crypto/tls`.
 //!
-//! Goroutines move between threads, so open calls are stored by the goroutine's number. The end of a function
-//! is probed at its return instructions, because Go moves stacks, and a replaced return address does not
-//! survive that. Arguments and results are in registers, by a calling convention that Go has since 1.17.
+//! Goroutines migrate between threads, so calls in progress are keyed by goroutine ID. Function exits are
+//! probed at the return instructions, because Go moves stacks and a patched return address would not survive
+//! that. Arguments and results are passed in registers, as they have been since Go 1.17.
 
 use aya_ebpf::EbpfContext as _;
 use aya_ebpf::helpers::generated::{bpf_get_attach_cookie, bpf_ktime_get_ns, bpf_probe_read_user};
@@ -24,11 +24,11 @@ pub(crate) struct Goroutine {
     number: u64,
 }
 
-/// The running goroutine of a thread, found by its registers at the entry of a system call or at a probe; 0
-/// if it does not run Go.
+/// ID of the goroutine running on a thread, from its registers at system call entry or at a probe. 0 if the
+/// thread is not running Go.
 #[inline(always)]
 pub(crate) fn current(pid: u32, registers: *const u8) -> u64 {
-    // SAFETY: a copy is taken at once.
+    // SAFETY: the value is copied immediately.
     let Some(offsets) = unsafe { GO_PROCESSES.get(pid) }.copied() else { return 0 };
     number(offsets, argument(registers, go_register::GOROUTINE)).unwrap_or(0)
 }
@@ -38,8 +38,8 @@ fn offset(offsets: u64, shift: u32) -> u64 {
     offsets >> shift & 0xffff
 }
 
-/// Checks that the register really points to a goroutine, because C code in a Go program may use it for
-/// something else.
+/// Returns the goroutine ID after checking that the register really points to a goroutine, since C code in a
+/// Go program may use it for something else.
 #[inline(always)]
 fn number(offsets: u64, goroutine: u64) -> Option<u64> {
     let thread: u64 = read_user(goroutine.wrapping_add(offset(offsets, go_offset::THREAD)))?;
@@ -78,7 +78,7 @@ pub(crate) fn go_tls_enter(ctx: ProbeContext) -> u32 {
     0
 }
 
-/// The beginning of the call is reported, too, because another goroutine may read the answer before the call
+/// The start of the call is reported too, because another goroutine may read the response before the call
 /// returns.
 #[uprobe]
 pub(crate) fn go_tls_enter_write(ctx: ProbeContext) -> u32 {
@@ -119,8 +119,8 @@ fn leave(registers: *const u8, kind: u8) {
     let Some((task, number)) = acting(registers) else { return };
     let goroutine = Goroutine { pid: task.pid.into(), number };
     let Some(entry) = GO_CALLS.get_ptr_mut(goroutine) else { return };
-    // SAFETY: only this goroutine uses its entry; the session is emptied, so that a return without entry is
-    // none.
+    // SAFETY: only this goroutine uses its entry. The session is cleared so that a return without an entry is
+    // ignored.
     let call = unsafe {
         let call = *entry;
         (*entry).session = 0;
@@ -132,15 +132,15 @@ fn leave(registers: *const u8, kind: u8) {
     }
 }
 
-/// Learns the offsets of a process. Every Go program starts goroutines before anything else, so the process
-/// is known from the first one on.
+/// Registers the offsets of a process. Every Go program spawns goroutines first, so the process is recognized
+/// from the first one on.
 #[inline(always)]
 fn learn(ctx: &ProbeContext) {
     if go_register(go_register::COOKIES) == 0 {
         return;
     }
     let pid = Task::current().pid;
-    // SAFETY: nothing is kept of what is found.
+    // SAFETY: no reference to the value is kept.
     if unsafe { GO_PROCESSES.get(pid) }.is_none() {
         // SAFETY: the context is the one that this program was called with.
         let offsets = unsafe { bpf_get_attach_cookie(ctx.as_ptr()) };
@@ -148,13 +148,13 @@ fn learn(ctx: &ProbeContext) {
     }
 }
 
-/// The end of `runtime.newproc1`: the result is the new goroutine.
+/// Return of `runtime.newproc1`, whose result is the new goroutine.
 #[uprobe]
 pub(crate) fn go_spawn(ctx: ProbeContext) -> u32 {
     let registers = registers(&ctx);
     learn(&ctx);
     let Some((task, parent)) = acting(registers) else { return 0 };
-    // SAFETY: a copy is taken at once.
+    // SAFETY: the value is copied immediately.
     let Some(offsets) = unsafe { GO_PROCESSES.get(task.pid) }.copied() else { return 0 };
     if let Some(child) = goid(offsets, argument(registers, 0)) {
         submit(kind::SPAWN, task, parent, child, 0);
@@ -162,7 +162,7 @@ pub(crate) fn go_spawn(ctx: ProbeContext) -> u32 {
     0
 }
 
-/// Work is left at the address in the first register.
+/// Work is handed off at the address in the first register.
 #[uprobe]
 pub(crate) fn go_hand_over(ctx: ProbeContext) -> u32 {
     let registers = registers(&ctx);
@@ -172,7 +172,7 @@ pub(crate) fn go_hand_over(ctx: ProbeContext) -> u32 {
     0
 }
 
-/// Work is taken from the address in the first register.
+/// Work is picked up from the address in the first register.
 #[uprobe]
 pub(crate) fn go_take_over(ctx: ProbeContext) -> u32 {
     let registers = registers(&ctx);
@@ -182,8 +182,8 @@ pub(crate) fn go_take_over(ctx: ProbeContext) -> u32 {
     0
 }
 
-/// The handler of a stream begins. The work is taken from the address in the second register, which is the
-/// response object that was made for it.
+/// A stream's handler starts. Its work is picked up from the address in the second register, the response
+/// object created for the stream.
 #[uprobe]
 pub(crate) fn go_handler_begin(ctx: ProbeContext) -> u32 {
     let registers = registers(&ctx);
@@ -193,12 +193,12 @@ pub(crate) fn go_handler_begin(ctx: ProbeContext) -> u32 {
     0
 }
 
-/// Offsets in an HTTP/2 frame of Go's libraries, and the type of header frames.
+/// Offsets in the HTTP/2 frame struct of Go's libraries, and the type of HEADERS frames.
 const FRAME_KIND: u64 = 1;
 const FRAME_STREAM: u64 = 8;
 const FRAME_HEADERS: u8 = 1;
 
-/// A header frame (the second argument) was read: the work of its stream is left at its address.
+/// A HEADERS frame (the second argument) was read. Its stream's work is handed off at the frame's address.
 #[uprobe]
 pub(crate) fn go_stream_begin(ctx: ProbeContext) -> u32 {
     let registers = registers(&ctx);
@@ -211,7 +211,7 @@ pub(crate) fn go_stream_begin(ctx: ProbeContext) -> u32 {
     0
 }
 
-/// A header frame was decoded. The result is its address; since Go 1.27 its type comes first.
+/// A HEADERS frame was decoded. The result is its address, preceded by its type since Go 1.27.
 #[uprobe]
 pub(crate) fn go_stream_fields(ctx: ProbeContext) -> u32 {
     let registers = registers(&ctx);
@@ -224,7 +224,7 @@ pub(crate) fn go_stream_fields(ctx: ProbeContext) -> u32 {
     0
 }
 
-/// Reads a decoded frame, which begins with the address of the frame that was read, followed by the fields.
+/// Reads a decoded frame, which holds a pointer to the raw frame followed by the fields.
 #[inline(always)]
 fn decoded(at: u64) -> Option<(u32, Slice)> {
     let [frame, fields, count] = read_user::<[u64; 3]>(at)?;
@@ -233,7 +233,7 @@ fn decoded(at: u64) -> Option<(u32, Slice)> {
     (kind == FRAME_HEADERS).then_some((stream, Slice { at: fields, count }))
 }
 
-/// The work of a header frame is taken. The second argument begins with the frame's address.
+/// The work of a HEADERS frame is picked up. The second argument starts with the frame's address.
 #[uprobe]
 pub(crate) fn go_stream_take(ctx: ProbeContext) -> u32 {
     let registers = registers(&ctx);
@@ -244,8 +244,8 @@ pub(crate) fn go_stream_take(ctx: ProbeContext) -> u32 {
     0
 }
 
-/// Headers of a stream are being written, possibly by another goroutine than the one that made them.
-/// Arguments: the stream's number (second), the headers (fourth) and their count (fifth).
+/// A stream's headers are being written, possibly by a different goroutine from the one that created them.
+/// Arguments: the stream ID (second), the headers (fourth) and their count (fifth).
 #[uprobe]
 pub(crate) fn go_stream_write(ctx: ProbeContext) -> u32 {
     let registers = registers(&ctx);
@@ -264,16 +264,16 @@ struct Slice {
     count: u64,
 }
 
-/// Addresses and lengths of name and value, of `hpack.HeaderField`.
+/// Address and length of the name and the value in a `hpack.HeaderField`.
 type FieldPlace = [u64; 4];
 const FIELD_SIZE: u64 = 40;
-/// The first stream of a connection that a client begins.
+/// ID of the first stream that a client opens on a connection.
 const STREAM_FIRST: u32 = 1;
-/// Header blocks are reported only for connections that are older than the probes, and at most this many. By
-/// then the old entries of the header table were used or removed.
+/// Header blocks are reported only for connections that predate the probes, and only this many. By then, the
+/// old HPACK table entries have been used or evicted.
 const BLOCKS_MAX: u32 = 1_024;
 
-/// Connections that were observed from their first stream on need no reports.
+/// Suppresses header reports for connections that were observed from their first stream.
 #[inline(always)]
 fn begin_telling(goroutine: Goroutine, stream: u32) {
     if stream == STREAM_FIRST {
@@ -281,12 +281,12 @@ fn begin_telling(goroutine: Goroutine, stream: u32) {
     }
 }
 
-/// Reports the fields of a header block. Its bytes alone are not enough if the beginning of the connection
-/// was missed.
+/// Reports the fields of a header block. Its bytes alone cannot be decoded if the start of the connection was
+/// missed.
 #[inline(always)]
 fn tell(kind: u8, task: Task, number: u64, stream: u32, Slice { at, count }: Slice) {
     let goroutine = Goroutine { pid: task.pid.into(), number };
-    // SAFETY: a copy is taken at once.
+    // SAFETY: the value is copied immediately.
     let told = unsafe { GO_TOLD.get(goroutine) }.copied().unwrap_or(0);
     if told >= BLOCKS_MAX || count == 0 || count > FIELDS_MAX as u64 {
         return;
@@ -322,7 +322,7 @@ fn copy_field(field: &mut FieldText, [name, name_length, value, value_length]: F
     const VALUE_MASK: u64 = FIELD_VALUE as u64 - 1;
     let name_length = masked!(name_length.min(NAME_MASK), NAME_MASK);
     let value_length = masked!(value_length.min(VALUE_MASK), VALUE_MASK);
-    // SAFETY: the masked lengths are within the texts.
+    // SAFETY: the masked lengths fit in the buffers.
     let results = unsafe {
         [
             bpf_probe_read_user((&raw mut field.name).cast(), name_length as u32, name as *const _),

@@ -1,4 +1,4 @@
-//! Reads memory of the kernel and of the current process.
+//! Reads kernel memory and the memory of the current process.
 
 use core::ffi::c_void;
 use core::mem::MaybeUninit;
@@ -13,11 +13,11 @@ pub(crate) fn registers(ctx: &ProbeContext) -> *const u8 {
     ctx.as_ptr().cast_const().cast()
 }
 
-/// Reads a value of kernel memory at an offset; none if it cannot be read.
+/// Reads a value from kernel memory at an offset, or returns `None` if the read fails.
 #[inline(always)]
 pub(crate) fn read<T: Copy>(base: *const u8, offset: u32) -> Option<T> {
     let mut value = MaybeUninit::<T>::uninit();
-    // SAFETY: the helper checks the source, and the destination is as large as said.
+    // SAFETY: the helper checks the source, and the size passed is that of the destination.
     let result = unsafe {
         bpf_probe_read_kernel(
             value.as_mut_ptr().cast::<c_void>(),
@@ -25,18 +25,18 @@ pub(crate) fn read<T: Copy>(base: *const u8, offset: u32) -> Option<T> {
             base.wrapping_add(offset as usize).cast::<c_void>(),
         )
     };
-    // SAFETY: a successful read filled it; T is plain data.
+    // SAFETY: a successful read initialized the value, and `T` is plain data.
     (result == 0).then(|| unsafe { value.assume_init() })
 }
 
-/// How fields of the kernel's structures are read.
+/// A strategy for reading fields of kernel structures.
 pub(crate) trait Memory {
-    /// Whether each field must be read separately, with the type that the structure has there.
+    /// Whether each field must be read separately, with its declared type.
     const IS_TYPED: bool;
     fn read<T: Copy>(base: *const u8, offset: u32) -> Option<T>;
 }
 
-/// Reads any address with a helper function.
+/// Reads any address through a BPF helper.
 pub(crate) struct Probed;
 
 impl Memory for Probed {
@@ -48,8 +48,8 @@ impl Memory for Probed {
     }
 }
 
-/// Reads with plain loads. This works only for objects that the kernel passed with their type, and what they
-/// point to, but it costs a tenth.
+/// Reads with direct loads, at a tenth of the cost. Works only for typed objects passed by the kernel, and
+/// for what they point to.
 pub(crate) struct Typed;
 
 impl Memory for Typed {
@@ -57,13 +57,13 @@ impl Memory for Typed {
 
     #[inline(always)]
     fn read<T: Copy>(base: *const u8, offset: u32) -> Option<T> {
-        // SAFETY: the verifier lets it be where the type has such a field there; the kernel makes a fault a
-        // zero.
+        // SAFETY: the verifier allows the load only if the type has such a field at this offset, and the
+        // kernel turns a fault into zero.
         Some(unsafe { base.add(offset as usize).cast::<T>().read_volatile() })
     }
 }
 
-/// A value of the current process's memory.
+/// Reads a value from the current process's memory.
 #[inline(always)]
 pub(crate) fn read_user<T: Copy>(at: u64) -> Option<T> {
     let mut value = MaybeUninit::<T>::uninit();
@@ -71,12 +71,12 @@ pub(crate) fn read_user<T: Copy>(at: u64) -> Option<T> {
     let result = unsafe {
         bpf_probe_read_user(value.as_mut_ptr().cast::<c_void>(), size_of::<T>() as u32, at as *const c_void)
     };
-    // SAFETY: a successful read filled it; T is plain data.
+    // SAFETY: a successful read initialized the value, and `T` is plain data.
     (result == 0).then(|| unsafe { value.assume_init() })
 }
 
-/// Limits a length for the verifier. The instruction is opaque to the compiler, which would otherwise move or
-/// remove it; older kernels need to see it right before a helper is called.
+/// Bounds a length for the verifier. Inline assembly keeps the compiler from moving or removing the
+/// instruction, which older kernels need to see right before the helper call.
 macro_rules! masked {
     ($value:expr, $mask:expr) => {{
         let mut value: u64 = $value;
@@ -87,12 +87,12 @@ macro_rules! masked {
 }
 pub(crate) use masked;
 
-/// Returns the same number, but makes the verifier forget its value. After many paths that depend on the
-/// number of a system call, they are the same again. `noise` is a number that the verifier does not know.
+/// Returns the value unchanged, but makes the verifier forget it, so that paths that branched on the system
+/// call number converge again. `noise` is any value unknown to the verifier.
 macro_rules! forgotten {
     ($value:expr, $noise:expr) => {{
         let mut value: u64 = $value;
-        // SAFETY: the second instruction takes back what the first one did.
+        // SAFETY: the second instruction undoes the first.
         unsafe {
             core::arch::asm!(
                 "{value} ^= {noise}",
@@ -106,10 +106,10 @@ macro_rules! forgotten {
 }
 pub(crate) use forgotten;
 
-/// Reads a number back from memory, although the compiler believes that it knows the value.
+/// Reloads a value from memory, even if the compiler thinks it already knows it.
 macro_rules! recall {
     ($place:expr) => {{
-        // SAFETY: the place is within a map's value, which is this CPU's own.
+        // SAFETY: the place is inside a per-CPU map value.
         unsafe { core::ptr::read_volatile(&raw const $place) }
     }};
 }

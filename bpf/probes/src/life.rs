@@ -1,4 +1,4 @@
-//! Reports events in the life of processes: start, exec, deadly signals, out of memory, and exit.
+//! Reports process lifecycle events: start, exec, fatal signals, OOM kills and exit.
 
 use aya_ebpf::helpers::generated::{
     bpf_get_current_comm, bpf_ktime_get_ns, bpf_probe_read_kernel, bpf_probe_read_kernel_str,
@@ -11,8 +11,8 @@ use crate::host::host_constant;
 use crate::kernel::read;
 use crate::record::{self, Task};
 
-/// HUP, INT, QUIT, ABRT, KILL, TERM, STKFLT, STOP, XCPU, XFSZ, SYS. Signals of faults are left out, because
-/// runtimes use them for their own purposes. If one kills a process, the exit shows it.
+/// HUP, INT, QUIT, ABRT, KILL, TERM, STKFLT, STOP, XCPU, XFSZ, SYS. Fault signals are excluded, because
+/// runtimes use them internally. If one kills a process, the exit event shows it.
 const SIGNALS: u64 =
     1 << 1 | 1 << 2 | 1 << 3 | 1 << 6 | 1 << 9 | 1 << 15 | 1 << 16 | 1 << 19 | 1 << 24 | 1 << 25 | 1 << 31;
 
@@ -38,7 +38,7 @@ pub(crate) fn life_exec(ctx: BtfTracePointContext) -> i32 {
     let bprm: *const u8 = ctx.arg(2);
     submit(kind::EXEC, ctx.arg(0), |life| {
         if let Some(path) = read::<*const u8>(bprm, host_constant(constant::BPRM_FILENAME)) {
-            // SAFETY: the helper writes at most the size that is said, which is the field's.
+            // SAFETY: the helper writes at most the given size, which is that of the field.
             unsafe {
                 bpf_probe_read_kernel_str((&raw mut life.text).cast(), TEXT as u32, path.cast());
             }
@@ -51,7 +51,7 @@ pub(crate) fn life_exec(ctx: BtfTracePointContext) -> i32 {
 pub(crate) fn life_exit(ctx: BtfTracePointContext) -> i32 {
     let task: *const u8 = ctx.arg(0);
     let Some(signal) = read::<*const u8>(task, host_constant(constant::TASK_SIGNAL)) else { return 0 };
-    // Only the last thread of a process ends it.
+    // A process exits only when its last thread does.
     if read::<u32>(signal, host_constant(constant::SIGNAL_LIVE)) == Some(0) && Task::of_interest().is_some() {
         submit(kind::EXIT, task, |life| {
             life.code = number(task, constant::TASK_EXIT_CODE);
@@ -64,7 +64,7 @@ pub(crate) fn life_exit(ctx: BtfTracePointContext) -> i32 {
 pub(crate) fn life_signal(ctx: BtfTracePointContext) -> i32 {
     let signal: i32 = ctx.arg(0);
     let result: i32 = ctx.arg(4);
-    // Signals that are ignored or already pending are left out.
+    // Skip signals that are ignored or already pending.
     if result != 0
         || !(0..64).contains(&signal)
         || SIGNALS >> signal & 1 == 0
@@ -75,7 +75,7 @@ pub(crate) fn life_signal(ctx: BtfTracePointContext) -> i32 {
     submit(kind::SIGNAL, ctx.arg(2), |life| {
         life.code = signal as u32;
         life.sender = Task::current().pid;
-        // SAFETY: the helper writes as many bytes as a name has.
+        // SAFETY: the helper writes exactly the size of the name field.
         unsafe {
             bpf_get_current_comm((&raw mut life.sender_name).cast(), NAME as u32);
         }
@@ -90,9 +90,9 @@ pub(crate) fn life_oom(ctx: RawTracePointContext) -> i32 {
         submit(kind::OOM, victim as *const u8, |_| {});
         return 0;
     }
-    // Before Linux 6.8, only the process id is available.
+    // Before Linux 6.8, only the PID is available.
     let Some(mut entry) = record::reserve::<Life>() else { return 0 };
-    // SAFETY: the record is ours until it is submitted; all of it is numbers.
+    // SAFETY: the record is ours until it is submitted, and contains only integers.
     let life = unsafe { &mut *entry.as_mut_ptr() };
     begin(life, kind::OOM);
     life.pid = victim as u32;
@@ -108,7 +108,7 @@ fn begin(life: &mut Life, kind: u32) {
     life.kind = kind;
 }
 
-/// Submits a record about a task; `more` sets the fields of its kind.
+/// Submits a record about a task. `more` sets the kind-specific fields.
 #[inline(always)]
 fn submit(kind: u32, task: *const u8, more: impl FnOnce(&mut Life)) {
     let Some(mut entry) = record::reserve::<Life>() else { return };
@@ -121,17 +121,17 @@ fn submit(kind: u32, task: *const u8, more: impl FnOnce(&mut Life)) {
         life.parent = number(parent, constant::TASK_TGID);
     }
     let name = task.wrapping_add(host_constant(constant::TASK_COMM) as usize);
-    // SAFETY: the helper checks the source and writes as many bytes as a name has.
+    // SAFETY: the helper checks the source and writes exactly the size of the name field.
     unsafe {
         bpf_probe_read_kernel((&raw mut life.name).cast(), NAME as u32, name.cast());
     }
     more(life);
-    // The process may end soon, and then its functions can no longer be named, so the agent is woken.
+    // Wake the agent now: the process may exit soon, after which its stacks can no longer be symbolized.
     let is_urgent = matches!(kind, kind::START | kind::EXEC);
     entry.submit(record::wakeup(is_urgent.into()));
 }
 
-/// A number of a task.
+/// Reads an integer field of a task.
 #[inline(always)]
 fn number(task: *const u8, field: usize) -> u32 {
     read(task, host_constant(field)).unwrap_or(0)

@@ -1,8 +1,7 @@
-//! Captures packets on the loopback interface with a program at the interface (tcx, Linux 6.6 and later).
+//! Captures packets on the loopback interface with a tcx program (Linux 6.6 and later).
 //!
-//! With a packet socket, the kernel would prepare every packet before the filter can refuse it, also the many
-//! packets of busy servers that are not needed. A program at the interface refuses them in a fraction of the
-//! time.
+//! With a packet socket, the kernel would prepare every packet before the filter could reject it, including
+//! the many unneeded packets of busy servers. A tcx program rejects them in a fraction of the time.
 
 use aya_ebpf::EbpfContext as _;
 use aya_ebpf::helpers::generated::bpf_skb_load_bytes;
@@ -15,7 +14,7 @@ use crate::kernel::masked;
 use crate::maps::{constant, count, is_left_out};
 use crate::record;
 
-/// Passes the packet on to the next program, and then on its way (`TCX_NEXT`).
+/// Passes the packet on to the next program and then to the network stack (`TCX_NEXT`).
 const NEXT: i32 = -1;
 
 const ETHERNET: usize = 14;
@@ -28,11 +27,11 @@ const TCP: u8 = 6;
 const UDP: u8 = 17;
 const LOOPBACK_NET: u8 = 127;
 
-/// Ports of local servers whose packets are not needed; 0 follows the last one.
+/// Zero-terminated list of local server ports whose packets are not needed.
 #[map]
 static BUSY_PORTS: Array<[u16; BUSY_PORTS_MAX]> = Array::with_max_entries(1, 0);
 
-/// Ports from which packets are captured whole, as a bit set, and then those to which they are.
+/// Two bitsets of ports whose packets are captured in full: source ports, then destination ports.
 #[map]
 static WHOLE_PORTS: Array<u64> = Array::with_max_entries(2 * PORT_WORDS as u32, 0);
 
@@ -50,7 +49,7 @@ pub(crate) fn loopback(ctx: TcContext) -> i32 {
     NEXT
 }
 
-/// What is read of a packet's headers.
+/// The relevant fields of a packet's headers.
 struct Ends {
     protocol: u8,
     is_within_host: bool,
@@ -59,7 +58,7 @@ struct Ends {
 }
 
 impl Ends {
-    /// None for packets without ports, and some rare ones.
+    /// Returns `None` for packets without ports and for some rare formats.
     #[inline(always)]
     fn read(start: usize, end: usize) -> Option<Self> {
         const PORTS: usize = 4;
@@ -82,8 +81,8 @@ impl Ends {
         (protocol == TCP || protocol == UDP).then_some(Self { protocol, is_within_host, source, destination })
     }
 
-    /// Whether a packet is not needed: TCP within the host from or to busy ports, and traffic of the agent
-    /// and the nodes themselves.
+    /// Whether to skip a packet: host-local TCP to or from a busy port, or the agent's and nodes' own
+    /// traffic.
     #[inline(always)]
     fn is_passed_over(&self) -> bool {
         let Self { protocol, is_within_host, source, destination } = *self;
@@ -101,10 +100,10 @@ impl Ends {
     }
 }
 
-/// A value of a packet, which is long enough.
+/// Reads a value from a packet whose length has been checked.
 #[inline(always)]
 fn at<T: Copy>(start: usize, offset: usize) -> T {
-    // SAFETY: the verifier refuses what is not within the bounds that were looked at.
+    // SAFETY: the verifier rejects any access outside the checked bounds.
     unsafe { ((start + offset) as *const T).read_volatile() }
 }
 
@@ -137,13 +136,13 @@ fn tell(ctx: &TcContext, snap_length: u32) {
     }
 }
 
-/// `ROOM` is a power of two.
+/// Copies a frame to the ring buffer. `ROOM` must be a power of two.
 #[inline(always)]
 fn copy<const ROOM: usize>(ctx: &TcContext, captured: u32) {
     let Some(mut entry) = record::reserve::<Frame<ROOM>>() else { return };
     let frame = entry.as_mut_ptr();
     let captured = masked!(u64::from(captured.wrapping_sub(1)), ROOM - 1) as u32 + 1;
-    // SAFETY: the record has room for as much; what is left of it nobody reads.
+    // SAFETY: the record is large enough, and its unused remainder is never read.
     let result = unsafe {
         (*frame).time_ns = aya_ebpf::helpers::generated::bpf_ktime_get_ns();
         (*frame).length = ctx.len();

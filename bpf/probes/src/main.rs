@@ -1,12 +1,11 @@
-//! The eBPF programs with which the agent observes sockets, TLS libraries, threads and files.
+//! The eBPF programs that the agent uses to observe sockets, TLS libraries, threads and files.
 //!
-//! One object works on every kernel and architecture: offsets, registers and numbers of system calls are
-//! constants that the agent sets before it loads the programs. The programs only copy data; the agent decides
-//! what it means.
+//! One object works on every kernel and architecture: offsets, registers and system call numbers are
+//! constants that the agent sets before loading. The programs only copy data; the agent interprets it.
 //!
-//! Each function is inlined or `no_mangle`. Otherwise its symbol would contain a hash that depends on the
-//! path of the sources, and the object must be the same everywhere. Licence: GPL-2.0-only, because the kernel
-//! allows only such programs to use the helpers that tracing needs.
+//! Every function is inlined or `no_mangle`. Otherwise its symbol would contain a hash that depends on the
+//! source path, and the object must be reproducible. License: GPL-2.0-only, because the kernel restricts the
+//! tracing helpers to GPL programs.
 
 #![no_std]
 #![no_main]
@@ -37,7 +36,7 @@ mod unix;
 mod uring;
 mod wakes;
 
-/// The licence, as the kernel reads it.
+/// The license string that the kernel checks.
 #[unsafe(link_section = "license")]
 #[unsafe(no_mangle)]
 static LICENSE: [u8; 4] = *b"GPL\0";

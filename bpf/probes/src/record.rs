@@ -1,4 +1,4 @@
-//! Reserves and submits records in the ring buffer, and reads the current process and thread.
+//! Reserves and submits ring buffer records, and identifies the current process and thread.
 
 use aya_ebpf::helpers::generated::{bpf_get_current_pid_tgid, bpf_ktime_get_ns};
 use aya_ebpf::maps::ring_buf::RingBufEntry;
@@ -14,8 +14,9 @@ const FORCE_WAKEUP: u64 = 2;
 /// The agent is woken when more than this fraction (1/8) of the buffer is used.
 const PRESSING_PART: u64 = 8;
 
-/// Flags for submitting a record. A wakeup costs more than everything else, and the agent reads the buffer
-/// now and then anyway. So it is woken only once per wait, when the buffer fills up, or for urgent records.
+/// Returns the flags for submitting a record. A wakeup costs more than everything else, and the agent polls
+/// the buffer anyway. So it is woken at most once per wait, and only if the buffer is filling up or the
+/// record is urgent.
 #[inline(never)]
 #[unsafe(no_mangle)]
 pub(crate) fn wakeup(is_urgent: u32) -> u64 {
@@ -23,7 +24,7 @@ pub(crate) fn wakeup(is_urgent: u32) -> u64 {
         return NO_WAKEUP;
     }
     match WAITS.get_ptr_mut(0) {
-        // SAFETY: a number; where two see it at the same time, the agent is woken twice.
+        // SAFETY: a plain integer. If two CPUs race on it, the agent is woken twice.
         Some(waits) if unsafe { *waits } != 0 => {
             // SAFETY: as above.
             unsafe { *waits = 0 };
@@ -33,13 +34,13 @@ pub(crate) fn wakeup(is_urgent: u32) -> u64 {
     }
 }
 
-/// Whether more than half of the buffer is used, so that the agent does not keep up.
+/// Whether the buffer is more than half full, meaning that the agent is not keeping up.
 #[inline(always)]
 pub(crate) fn is_filling() -> bool {
     EVENTS.query(AVAILABLE_DATA) > EVENTS.query(RING_SIZE) / 2
 }
 
-/// Reserves room for one record. If there is none, the loss is counted.
+/// Reserves space for one record. If the buffer is full, counts the drop.
 #[inline(always)]
 pub(crate) fn reserve<T: 'static>() -> Option<RingBufEntry<T>> {
     let entry = EVENTS.reserve::<T>(0);
@@ -65,7 +66,7 @@ impl Task {
         if task.pid == maps::constant(constant::OWN_PID) {
             return None;
         }
-        // SAFETY: a copy is taken at once.
+        // SAFETY: the value is copied immediately.
         let known = unsafe { PROCESSES.get(task.pid) }.copied();
         match known {
             Some(verdict::IGNORE) => None,
@@ -82,7 +83,7 @@ impl Task {
     }
 }
 
-/// Initialises a header with the time and zeros.
+/// Zeroes a header and sets its timestamp.
 #[inline(always)]
 pub(crate) fn begin(header: &mut Header) {
     clear(header);
@@ -90,24 +91,24 @@ pub(crate) fn begin(header: &mut Header) {
     header.time_ns = unsafe { bpf_ktime_get_ns() };
 }
 
-/// Sets a record to zero word by word. The compiler would call a function that does it byte by byte.
+/// Zeroes a record word by word. The compiler would call a function that does it byte by byte.
 #[inline(always)]
 pub(crate) fn clear<T: Copy>(record: &mut T) {
     const { assert!(size_of::<T>() % 8 == 0 && align_of::<T>() == 8) };
     let words = (&raw mut *record).cast::<u64>();
     for at in 0..size_of::<T>() / 8 {
-        // SAFETY: within the record, which has numbers alone.
+        // SAFETY: within the record, which contains only integers.
         unsafe { words.add(at).write_volatile(0) };
     }
 }
 
-/// Notes of which socket a record was lost (`pid` is 0), or of which TLS session of a process.
+/// Notes that a record was lost for a socket (`pid` is 0) or for a process's TLS session.
 #[inline(always)]
 pub(crate) fn note_loss(socket: u64, pid: u32) {
     let _ = LOST.insert([socket, pid.into()], 1, 0);
 }
 
-/// A record without payload. Returns false if there was no room for it.
+/// Submits a record without payload. Returns false if the buffer is full.
 #[inline(always)]
 pub(crate) fn submit_short(fill: impl FnOnce(&mut Header)) -> bool {
     let Some(mut entry) = reserve::<Header>() else { return false };
@@ -115,7 +116,7 @@ pub(crate) fn submit_short(fill: impl FnOnce(&mut Header)) -> bool {
     let header = unsafe { &mut *entry.as_mut_ptr() };
     begin(header);
     fill(header);
-    // The agent must find the libraries of the new program before it uses them.
+    // The agent must find the new program's libraries before the program uses them.
     let is_urgent = header.kind == kind::EXEC;
     entry.submit(wakeup(is_urgent.into()));
     true

@@ -1,9 +1,9 @@
-//! Reads plain text at the functions of rustls, in Rust programs that have a symbol table.
+//! Captures plaintext by probing rustls functions, in Rust programs that have a symbol table.
 //!
-//! rustls works on buffers and has no socket. Its caller reads from the socket before asking for plain text,
-//! and writes to the socket after passing some. So only the session is reported, and the agent finds the
-//! socket by what the thread does before or after (`kind::BUFFERED_SEND`). Sending and receiving have
-//! different session addresses: the connection, and the buffer of received data.
+//! rustls works on buffers and has no socket. Its caller reads from the socket before requesting plaintext,
+//! and writes to the socket after supplying it. So only the session is reported, and the agent infers the
+//! socket from what the thread does before or after (`kind::BUFFERED_SEND`). The session address differs by
+//! direction: the connection for sending, the receive buffer for receiving.
 
 use aya_ebpf::EbpfContext as _;
 use aya_ebpf::macros::{map, uprobe, uretprobe};
@@ -17,15 +17,15 @@ use crate::record::Task;
 use crate::tls::Call;
 use crate::tokio;
 
-/// Most buffers of a list that are reported.
+/// Maximum number of buffers reported per vectored write.
 const VECTORS_MAX: u64 = 4;
 
-/// Calls that have not returned. Also data that was shown to the caller, until the caller says how much it
+/// Calls in progress. Also holds data that was exposed to the caller, until the caller reports how much it
 /// consumed.
 #[map]
 static RUSTLS_CALLS: LruHashMap<u32, Call> = LruHashMap::with_max_entries(16_384, 0);
 
-/// A memory range, as slices and `iovec`s have it.
+/// A memory range, laid out like a slice or an `iovec`.
 #[derive(Clone, Copy)]
 #[repr(C)]
 struct Slice {
@@ -38,7 +38,7 @@ fn argument(registers: *const u8, index: usize) -> u64 {
     read(registers, constant(constant::FUNCTION_ARGUMENTS + index)).unwrap_or(0)
 }
 
-/// The running tokio task, which is also reported for sockets.
+/// The running tokio task, as also reported for socket calls.
 #[inline(always)]
 fn running(task: Task, registers: *mut core::ffi::c_void) -> u64 {
     tokio::current(task.thread, registers.cast_const().cast())
@@ -99,14 +99,14 @@ pub(crate) fn rustls_write_vectored(ctx: RetProbeContext) -> u32 {
     0
 }
 
-/// The call that returns, and how many bytes it transferred: the first register of the result is 0 for `Ok`,
-/// and the second has the number.
+/// The returning call and the number of bytes it transferred. The first result register is 0 for `Ok`, and
+/// the second holds the count.
 #[inline(always)]
 fn left(ctx: &RetProbeContext) -> Option<(Call, Task, u32)> {
     let task = Task::of_interest()?;
     let entry = RUSTLS_CALLS.get_ptr_mut(task.thread)?;
-    // SAFETY: only this thread uses its entry; the session is emptied, so that a return without entry is
-    // none.
+    // SAFETY: only this thread uses its entry. The session is cleared so that a return without an entry is
+    // ignored.
     let call = unsafe {
         let call = *entry;
         (*entry).session = 0;
@@ -119,7 +119,7 @@ fn left(ctx: &RetProbeContext) -> Option<(Call, Task, u32)> {
     is_good.then_some((call, task, length as u32))
 }
 
-/// `Reader::into_first_chunk`. The result is a slice in memory; an error has no address.
+/// `Reader::into_first_chunk`. The result is a slice returned in memory, whose address is null on error.
 #[uretprobe]
 pub(crate) fn rustls_shown(ctx: RetProbeContext) -> u32 {
     let Some(task) = Task::of_interest() else { return 0 };
@@ -133,14 +133,14 @@ pub(crate) fn rustls_shown(ctx: RetProbeContext) -> u32 {
     0
 }
 
-/// `Reader::consume`: the caller consumed this many bytes.
+/// `Reader::consume`: the second argument is the number of bytes that the caller consumed.
 #[uprobe]
 pub(crate) fn rustls_taken(ctx: ProbeContext) -> u32 {
     let Some(task) = Task::of_interest() else { return 0 };
     let Some(entry) = RUSTLS_CALLS.get_ptr_mut(task.thread) else { return 0 };
     let registers = ctx.as_ptr().cast_const().cast::<u8>();
     let taken = argument(registers, 1);
-    // SAFETY: only this thread uses its entry; what was taken is taken once.
+    // SAFETY: only this thread uses its entry. It is advanced so that bytes are reported only once.
     let call = unsafe {
         let call = *entry;
         (*entry).buffer = call.buffer.wrapping_add(taken);

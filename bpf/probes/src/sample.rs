@@ -1,7 +1,7 @@
-//! Samples stacks: of running threads by a clock on every CPU, and of threads that begin to wait.
+//! Samples stacks: on-CPU with a timer on every CPU, and off-CPU when a thread blocks.
 //!
-//! A thread's stack can only be read while it runs. So a wait is reported when it begins, and its end in a
-//! second, short record. Frames are found by frame pointers, with the kernel's helper.
+//! A thread's stack can only be read while it runs. So a wait is reported when it starts, and its end follows
+//! in a second, short record. The kernel's helper unwinds the stack using frame pointers.
 
 use core::ffi::c_void;
 
@@ -19,11 +19,11 @@ use crate::host::host_constant;
 use crate::kernel::read;
 use crate::record::{self, Task};
 
-/// Threads whose wait was reported, until they continue.
+/// Threads whose wait was reported and that have not resumed yet.
 #[map]
 static WAITING: LruHashMap<u32, u64> = LruHashMap::with_max_entries(16_384, 0);
 
-/// Probability, in parts of 2^32, that a wait is reported. The agent sets it to keep the cost within its
+/// Probability that a wait is reported, as a fraction of 2^32. The agent adjusts it to keep overhead within
 /// budget.
 #[map]
 static ODDS: Array<u32> = Array::with_max_entries(1, 0);
@@ -62,7 +62,7 @@ pub(crate) fn off_cpu(ctx: BtfTracePointContext) -> i32 {
     0
 }
 
-/// Reports that a thread continues, if its wait was reported.
+/// Reports that a thread resumes, if its wait was reported.
 #[inline(always)]
 fn woke(next: *const u8) {
     let Some(thread) = read::<u32>(next, host_constant(constant::TASK_PID)) else { return };
@@ -77,13 +77,13 @@ fn woke(next: *const u8) {
     entry.submit(record::wakeup(0));
 }
 
-/// Reports the stack of the current task. Returns whether there was room.
+/// Reports the current task's stack. Returns false if the buffer is full.
 #[inline(always)]
 fn sample(ctx: *mut c_void, task: Task, kind: u32, odds: u32) -> bool {
     let Some(mut entry) = record::reserve::<Sample>() else { return false };
     let sample = entry.as_mut_ptr();
-    // SAFETY: the record is ours until it is submitted; helpers write at most the sizes that are said, which
-    // are those of its parts.
+    // SAFETY: the record is ours until it is submitted. The helpers write at most the given sizes, which are
+    // those of its fields.
     unsafe {
         let current = bpf_get_current_task() as *const u8;
         (*sample).time_ns = bpf_ktime_get_ns();
@@ -101,10 +101,10 @@ fn sample(ctx: *mut c_void, task: Task, kind: u32, odds: u32) -> bool {
     true
 }
 
-/// Copies frames. Returns their size; 0 if there are none.
+/// Copies stack frames. Returns their size in bytes, or 0 if there are none.
 #[inline(always)]
 unsafe fn stack(ctx: *mut c_void, to: *mut c_void, frames: usize, flags: u64) -> u32 {
-    // SAFETY: the caller has room for so many frames.
+    // SAFETY: the caller provides space for this many frames.
     let bytes = unsafe { bpf_get_stack(ctx, to, (frames * 8) as u32, flags) };
     if bytes > 0 { bytes as u32 } else { 0 }
 }

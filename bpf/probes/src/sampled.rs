@@ -1,12 +1,11 @@
-//! Handles connections with so many requests that the agent wants only a sample of them. Requests of the
-//! sample are reported like all others; the rest is counted here, and the counts are reported before the next
-//! request of the sample.
+//! In-kernel request sampling for very busy connections. Sampled requests are reported as usual. The rest are
+//! counted here, and the counts are reported before the next sampled request.
 //!
-//! A request begins when the client sends after the server has sent. Both ends choose the sample by what both
-//! know about a request, so it is reported by both or by neither.
+//! A request starts when the client sends after the server has sent. Both sides base the sampling decision on
+//! what they both know about a request, so either both report it or neither does.
 //!
-//! A busy server leaves little of this code and data in the processor's caches. So what most requests need is
-//! kept close together, and rare cases are in functions of their own.
+//! A busy server evicts most of this code and data from the CPU caches. So the hot path is kept compact, and
+//! rare cases are in separate functions.
 
 use aya_ebpf::helpers::generated::bpf_ktime_get_ns;
 use aya_ebpf::macros::map;
@@ -21,16 +20,16 @@ use crate::maps::constant;
 use crate::record;
 use crate::{socket, transfer};
 
-/// The sampled connections. The agent adds and removes them; closed ones are removed here. Each has a fixed
-/// entry, see `sampled_place`.
+/// The sampled connections. The agent adds and removes them, except that closed ones are removed here. Each
+/// has a fixed slot; see `sampled_place`.
 #[map]
 static SAMPLED: Array<Sampled> = Array::with_max_entries(SAMPLED_MAX, 0);
 
-/// How many of 2^32 requests are reported; 0 if no connection is sampled.
+/// Sampling rate as a fraction of 2^32, or 0 if no connection is sampled.
 #[map]
 static SAMPLE: Array<u32> = Array::with_max_entries(1, 0);
 
-/// What must be known of the protocols, by their numbers. The agent sets it once.
+/// Counting rules, indexed by protocol number. The agent sets them once.
 #[map]
 static RULES: Array<Rule> = Array::with_max_entries(PROTOCOLS_END, 0);
 
@@ -62,15 +61,16 @@ pub(crate) fn is_counted(sk: *const u8, kind: u8, length: u32) -> bool {
 #[inline(always)]
 fn of(key: u64) -> Option<&'static mut Sampled> {
     let sampled = SAMPLED.get_ptr_mut(sampled_place(key))?;
-    // SAFETY: a place is used by who is at its socket; should two threads be, a count may be lost.
+    // SAFETY: a slot is used only by the thread operating on its socket. If two threads race, a count may be
+    // lost.
     let sampled = unsafe { &mut *sampled };
     (sampled.socket == key).then_some(sampled)
 }
 
-/// Reports the remaining counts when the connection is closed, because no further request will do it.
+/// Flushes the remaining counts when the connection closes, since no further request will.
 #[inline(always)]
 pub(crate) fn end(key: u64) {
-    // If keys are addresses, nothing is sampled, and the verifier does not allow calculating with them.
+    // Nothing is sampled if keys are addresses, and the verifier forbids arithmetic on them.
     if constant(constant::BY_ADDRESS) == 0
         && let Some(sampled) = of(key)
     {
@@ -79,7 +79,7 @@ pub(crate) fn end(key: u64) {
     }
 }
 
-/// A request begins.
+/// Handles the start of a request.
 #[inline(always)]
 fn begin(sampled: &mut Sampled, key: u64, is_told: bool) {
     if is_told {
@@ -95,7 +95,7 @@ fn begin(sampled: &mut Sampled, key: u64, is_told: bool) {
     }
 }
 
-/// The server sends for the first time since the request began.
+/// Handles the server's first transfer since the request started.
 #[inline(always)]
 fn answered(sampled: &mut Sampled, key: u64, kind: u8, length: u32) {
     let counts_errors = sampled.end & end::COUNTS_ERRORS != 0;
@@ -116,7 +116,7 @@ fn answered(sampled: &mut Sampled, key: u64, kind: u8, length: u32) {
     }
 }
 
-/// Reads how a response begins. Returns false for an interim one; counts it if it is an error.
+/// Inspects the start of a response. Returns false for an interim response, and counts errors.
 #[inline(never)]
 #[unsafe(no_mangle)]
 fn looks_final(sampled: &mut Sampled, key: u64, kind: u8, length: u32) -> bool {
@@ -144,8 +144,8 @@ fn rule(sampled: &Sampled) -> Rule {
     RULES.get(sampled.end >> end::PROTOCOL_SHIFT).copied().unwrap_or(none)
 }
 
-/// A client has begun a request that would be counted. If later ones depend on it, it is reported instead,
-/// together with the counts so far.
+/// Inspects a request that is about to be counted. If later requests depend on it, it is reported instead,
+/// along with the counts so far.
 #[inline(never)]
 #[unsafe(no_mangle)]
 fn requested(sampled: &mut Sampled, key: u64, kind: u8, length: u32, is_first: bool) {
@@ -173,7 +173,7 @@ fn requested(sampled: &mut Sampled, key: u64, kind: u8, length: u32, is_first: b
     }
 }
 
-/// Position of the first message's content; none if only its header was transferred.
+/// Address of the first message's body, or `None` if only its header was transferred.
 #[inline(always)]
 fn behind_header(sampled: &mut Sampled, rule: &Rule, kind: u8, length: u32) -> Option<u64> {
     if sampled.state & exchange::HAS_HEADER != 0 {
@@ -187,13 +187,13 @@ fn behind_header(sampled: &mut Sampled, rule: &Rule, kind: u8, length: u32) -> O
     Some(first_buffer(kind).wrapping_add(rule.header.into()))
 }
 
-/// Address of the first buffer of the current call; 0, which cannot be read, if the transfer belongs to
+/// Address of the current call's first buffer. Returns 0, which is unreadable, if the transfer belongs to
 /// another call.
 #[inline(always)]
 fn first_buffer(kind: u8) -> u64 {
     let registers = call::current_registers();
     let number = call::number::<Typed>(registers);
-    // Most programs use one of these two calls, so no others are checked then.
+    // Fast path: most programs use one of these two calls.
     let [plain, other] = if kind == kind::SEND {
         [constant::NR_SENDTO, constant::NR_WRITE]
     } else {
@@ -205,7 +205,7 @@ fn first_buffer(kind: u8) -> u64 {
     other_buffer(registers, number, kind)
 }
 
-/// The same for other calls.
+/// Slow path of `first_buffer`, for all other calls.
 #[inline(never)]
 #[unsafe(no_mangle)]
 fn other_buffer(registers: *const u8, number: u32, kind: u8) -> u64 {
@@ -213,11 +213,11 @@ fn other_buffer(registers: *const u8, number: u32, kind: u8) -> u64 {
         return 0;
     }
     let Buffers { buffer, vectors, .. } = call::buffers::<Typed>(registers, number);
-    // Of a list of buffers, the first one.
+    // For an `iovec` array, use the first buffer.
     if buffer == 0 { read_user(vectors).unwrap_or(0) } else { buffer }
 }
 
-/// Reports the counts. If there is no room, they are kept and reported the next time.
+/// Reports the counts. If the ring buffer is full, they are kept for next time.
 #[inline(never)]
 #[unsafe(no_mangle)]
 fn tell(sampled: &mut Sampled, key: u64) {
@@ -225,7 +225,7 @@ fn tell(sampled: &mut Sampled, key: u64) {
         return;
     }
     let Some(mut entry) = record::reserve::<Counted>() else { return };
-    // SAFETY: `begin` writes all of the header, and the counts follow.
+    // SAFETY: `begin` writes the whole header, and the counts are written next.
     let record = unsafe { &mut *entry.as_mut_ptr() };
     record::begin(&mut record.header);
     record.header.kind = kind::COUNTED;

@@ -1,5 +1,5 @@
-//! Reads the properties of a socket (addresses, protocol, sequence numbers), and reports connections that
-//! begin and end.
+//! Reads socket properties (addresses, protocol, sequence numbers) and reports when connections open and
+//! close.
 
 use core::mem::offset_of;
 
@@ -27,7 +27,7 @@ const TCP_CLOSE: i32 = 7;
 const TCP_LAST_ACK: u8 = 9;
 const TCP_CLOSING: u8 = 11;
 
-/// The first bytes of `struct sock`, whose order the agent checked.
+/// The leading fields of `struct sock`. The agent has verified their layout.
 #[derive(Clone, Copy)]
 #[repr(C)]
 struct Common {
@@ -42,7 +42,7 @@ struct Common {
     rest: u8,
 }
 
-/// IPv6 addresses as words, because copying bytes takes one instruction for each.
+/// IPv6 addresses as words, because copying bytes takes one instruction per byte.
 #[derive(Clone, Copy)]
 #[repr(C)]
 struct Addresses {
@@ -50,7 +50,7 @@ struct Addresses {
     local: [u64; 2],
 }
 
-/// A socket of interest.
+/// An observed socket.
 #[derive(Clone, Copy)]
 #[repr(C)]
 pub(crate) struct Socket {
@@ -79,7 +79,7 @@ impl Common {
 }
 
 impl Socket {
-    /// None for other families and protocols, and for excluded ports.
+    /// Returns `None` for unsupported families and protocols, and for excluded ports.
     #[inline(always)]
     pub(crate) fn read<M: Memory>(sk: *const u8) -> Option<Self> {
         let common = Common::read::<M>(sk)?;
@@ -111,13 +111,13 @@ impl Socket {
         self.common.remote_port != 0 || self.is_unix()
     }
 
-    /// The ports in the form that `Wish` has.
+    /// The ports, packed as in `Wish`.
     #[inline(always)]
     pub(crate) fn ports(&self) -> u32 {
         u32::from(self.common.local_port) << 16 | u32::from(u16::from_be(self.common.remote_port))
     }
 
-    /// Whether the other end has closed: states TIME_WAIT, CLOSE, CLOSE_WAIT, LAST_ACK and CLOSING.
+    /// Whether the peer has closed: states TIME_WAIT, CLOSE, CLOSE_WAIT, LAST_ACK and CLOSING.
     #[inline(always)]
     pub(crate) fn is_half_closed(&self) -> bool {
         let state = self.common.state;
@@ -145,7 +145,7 @@ impl Socket {
     }
 }
 
-/// Sequence number of the first byte of the last transfer through a TCP socket, sent or received.
+/// Sequence number of the first byte of a TCP socket's latest transfer, sent or received.
 #[inline(always)]
 pub(crate) fn sequence<M: Memory>(sk: *const u8, kind: u8, length: u32, is_half_closed: bool) -> u32 {
     let sk = if M::IS_TYPED {
@@ -163,18 +163,18 @@ pub(crate) fn sequence<M: Memory>(sk: *const u8, kind: u8, length: u32, is_half_
         return number(constant::TCP_WRITE_SEQ).wrapping_sub(length);
     }
     let next = number(constant::TCP_COPIED_SEQ);
-    // The end of the stream also takes a sequence number. If it was read, too, the bytes end one before.
+    // The FIN also consumes a sequence number. If it has been read too, the data ends one earlier.
     let is_ended = is_half_closed && number(constant::TCP_RCV_NXT) == next;
     next.wrapping_sub(length).wrapping_sub(is_ended as u32)
 }
 
 const _: () = assert!(offset_of!(Header, local) % 8 == 0 && offset_of!(Header, remote) % 8 == 0);
 
-/// Writes an address into a header in words. The compiler would copy it byte by byte.
+/// Writes an address to a header word by word. The compiler would copy it byte by byte.
 #[inline(always)]
 pub(crate) fn put(place: &mut [u8; 16], [first, second]: [u64; 2]) {
     let words = place.as_mut_ptr().cast::<u64>();
-    // SAFETY: there is room, and the place is aligned for words.
+    // SAFETY: the destination is large enough and word-aligned.
     unsafe {
         words.write_volatile(first);
         words.add(1).write_volatile(second);
@@ -194,21 +194,21 @@ pub(crate) fn both_ports<M: Memory>(sk: *const u8) -> [u16; 2] {
     [port(offset_of!(Common, local_port)), u16::from_be(port(offset_of!(Common, remote_port)))]
 }
 
-/// Sequence number of the next byte to send or read; TCP only.
+/// Sequence number of the next byte to send or read. TCP only.
 #[inline(always)]
 pub(crate) fn next_sequence(sk: *const u8, kind: u8) -> u32 {
     let index = if kind == kind::SEND { constant::TCP_WRITE_SEQ } else { constant::TCP_COPIED_SEQ };
     read(sk, constant(index)).unwrap_or(0)
 }
 
-/// The key of a socket that the kernel passed to the program: its cookie, which is never reused. If not all
-/// programs can read cookies, it is the address.
+/// The key of a socket that the kernel passed to the program. This is its cookie, which is never reused, or
+/// its address if not all programs can read cookies.
 #[inline(always)]
 pub(crate) fn key(sk: *const u8) -> u64 {
     if constant(constant::BY_ADDRESS) != 0 { sk as u64 } else { cookie(sk) }
 }
 
-/// The same for programs that can ask for it.
+/// The socket's cookie, for programs that are allowed to request it.
 #[inline(always)]
 pub(crate) fn cookie(sk: *const u8) -> u64 {
     match Typed::read::<u64>(sk, constant(constant::SOCK_COOKIE)) {
@@ -224,16 +224,16 @@ pub(crate) fn set_state(ctx: BtfTracePointContext) -> i32 {
     0
 }
 
-/// The same without types of the kernel.
+/// Like `set_state`, but without kernel types.
 #[raw_tracepoint(tracepoint = "inet_sock_set_state")]
 pub(crate) fn set_state_raw(ctx: RawTracePointContext) -> i32 {
     change(ctx.arg(0), ctx.arg(1), ctx.arg(2));
     0
 }
 
-/// Whether this end closed a connection, by its state before. If the process gave up received bytes, or does
-/// not wait for the last ones to be delivered, the connection has no state in between; then an error tells
-/// that the other end has reset it.
+/// Whether this side closed the connection, judging by its previous state. If the process discarded unread
+/// data or does not linger, there is no intermediate state; a socket error then indicates a reset by the
+/// peer.
 #[inline(always)]
 fn is_closed_here(sk: *const u8, before: i32) -> bool {
     match before {
@@ -256,8 +256,8 @@ fn change(sk: *const u8, before: i32, after: i32) {
     if !socket.is_connected() {
         return;
     }
-    // The current task is certain only when a connection is opened. The other changes happen where packets
-    // arrive.
+    // The current task is meaningful only on connect. The other transitions happen in whichever context
+    // receives the packet.
     let task = match kind {
         kind::CONNECTING => Task::of_interest(),
         _ => Some(Task { pid: 0, thread: 0 }),

@@ -1,4 +1,4 @@
-//! Reports threads that end, and processes that run another program.
+//! Reports thread exits and process execs.
 
 use aya_ebpf::macros::{btf_tracepoint, raw_tracepoint};
 use aya_ebpf::programs::{BtfTracePointContext, RawTracePointContext};
@@ -42,7 +42,7 @@ fn ends() {
     submit(kind::THREAD_EXIT);
 }
 
-/// Forgets what is known about a process, because it does not apply to its next program.
+/// Drops the state of a process on exec, because it does not apply to the new program.
 #[inline(always)]
 fn begins() {
     let _ = GO_PROCESSES.remove(Task::current().pid);

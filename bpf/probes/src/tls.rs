@@ -1,8 +1,7 @@
-//! Reads plain text at the functions of TLS libraries: OpenSSL's `SSL_read`, `SSL_write` and their `_ex`
-//! forms.
+//! Captures plaintext by probing TLS libraries: OpenSSL's `SSL_read`, `SSL_write` and their `_ex` variants.
 //!
-//! The arguments of a call are kept until it returns, when the result tells the length. The agent finds the
-//! socket of the call by what the same thread sends and receives in between.
+//! A call's arguments are saved until it returns and the length is known. The agent infers the socket from
+//! what the same thread sends and receives during the call.
 
 use aya_ebpf::EbpfContext as _;
 use aya_ebpf::helpers::generated::{bpf_ktime_get_ns, bpf_probe_read_user};
@@ -15,13 +14,13 @@ use crate::maps::{TLS_CALLS, constant};
 use crate::record::{self, Task};
 use crate::{copy_payload, turn};
 
-/// A call that has not returned.
+/// A call in progress.
 #[derive(Clone, Copy)]
 #[repr(C)]
 pub(crate) struct Call {
     pub(crate) session: u64,
     pub(crate) buffer: u64,
-    /// Address where the `_ex` forms store the transferred length.
+    /// Address where the `_ex` variants store the transferred length.
     pub(crate) result: u64,
     pub(crate) entered_ns: u64,
 }
@@ -77,8 +76,8 @@ pub(crate) fn tls_write_ex(ctx: RetProbeContext) -> u32 {
 fn leave(ctx: &RetProbeContext, kind: u8, is_extended: bool) {
     let Some(task) = Task::of_interest() else { return };
     let Some(entry) = TLS_CALLS.get_ptr_mut(task.thread) else { return };
-    // SAFETY: only this thread uses its entry; the session is emptied, so that a return without entry is
-    // none.
+    // SAFETY: only this thread uses its entry. The session is cleared so that a return without an entry is
+    // ignored.
     let call = unsafe {
         let call = *entry;
         (*entry).session = 0;
@@ -105,7 +104,8 @@ impl Call {
     #[inline(always)]
     pub(crate) fn submit(&self, kind: u8, length: u32, task: Task, coroutine: u64) {
         let is_sent = matches!(kind, kind::TLS_SEND | kind::BUFFERED_SEND);
-        // Programs may have sessions at the same address. With rustls, each direction has its own.
+        // Different processes may have sessions at the same address. With rustls, each direction has its own
+        // session.
         let is_buffered = matches!(kind, kind::BUFFERED_SEND | kind::BUFFERED_RECEIVE);
         let session = if is_buffered { turn::UNKNOWN } else { self.session ^ u64::from(task.pid) << 40 };
         let [first, last] = copy_payload::ends(session, kind, length, source::plain_text(task.pid, is_sent));
@@ -136,8 +136,8 @@ impl Call {
     }
 }
 
-/// `ROOM` is a power of two, and `wanted` is neither 0 nor more than that. Returns false if there was no room
-/// for the record.
+/// Submits a record with payload. `ROOM` must be a power of two, and `wanted` must be in `1..=ROOM`. Returns
+/// false if the buffer is full.
 #[inline(always)]
 fn submit<const ROOM: usize>(describe: impl FnOnce(&mut Header), from: u64, wanted: u32) -> bool {
     let Some(mut entry) = record::reserve::<Record<ROOM>>() else { return false };

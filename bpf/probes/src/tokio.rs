@@ -1,10 +1,10 @@
-//! Observes tokio: which task a thread runs, which task started or woke which, and through which queues they
-//! pass data.
+//! Observes tokio: which task a thread is running, which task spawned or woke which, and which queues they
+//! pass data through.
 //!
-//! `tokio::runtime::task::raw::poll` runs a task. Its argument is the task's header, from which the task's
-//! number can be reached (`Header`, `Vtable`). The end of the function is not probed, because that would
-//! double the cost and hide the caller. Instead, a task counts as running as long as the stack has not been
-//! left: the return address at the place of the call must still be the same.
+//! `tokio::runtime::task::raw::poll` runs a task. Its argument is the task header, from which the task ID can
+//! be reached (`Header`, `Vtable`). The function's return is not probed, because that would double the
+//! overhead and hide the caller. Instead, a task counts as running while its stack frame is live, that is,
+//! while the saved return address is unchanged.
 
 use aya_ebpf::macros::uprobe;
 use aya_ebpf::programs::ProbeContext;
@@ -14,21 +14,20 @@ use crate::kernel::{read, read_user, registers};
 use crate::maps::{TOKIO_POLLS, TOKIO_WAITS, TOKIO_WAKES, constant};
 use crate::record::{self, Task};
 
-/// Offset of the table's address in a task's header, and offset in this table of the positions of trailer,
-/// scheduler and number, which count from the header.
+/// Offset of the vtable pointer in a task header, and offset in the vtable of the trailer, scheduler and ID
+/// offsets, which are relative to the header.
 const TABLE: u64 = 16;
 const PLACES: u64 = 56;
-/// Smallest and largest possible position of the number: a header has at least four words, and the scheduler
-/// has some, too.
+/// Plausible range for the ID's offset: a header has at least four words, and the scheduler takes a few more.
 const NUMBER_FIRST: u64 = 32;
 const NUMBER_LAST: u64 = 512;
 
-/// A task that a thread started to run.
+/// A task that a thread has started polling.
 #[derive(Clone, Copy)]
 #[repr(C)]
 pub(crate) struct Poll {
     number: u64,
-    /// The stack pointer, and the return address there.
+    /// The stack pointer, and the return address stored there.
     stack: u64,
     word: u64,
 }
@@ -50,18 +49,17 @@ pub(crate) struct Wake {
     to: u64,
 }
 
-/// The tokio task that a thread runs, found by its registers at the entry of a system call or at a probe; 0
-/// if there is none.
+/// ID of the tokio task running on a thread, from its registers at system call entry or at a probe. 0 if
+/// there is none.
 #[inline(always)]
 pub(crate) fn current(thread: u32, registers: *const u8) -> u64 {
-    // SAFETY: a copy is taken at once.
+    // SAFETY: the value is copied immediately.
     let Some(poll) = unsafe { TOKIO_POLLS.get(thread) }.copied() else { return 0 };
     let stack: u64 = read(registers, constant(constant::STACK_POINTER)).unwrap_or(u64::MAX);
     if stack < poll.stack && read_user::<u64>(poll.stack) == Some(poll.word) { poll.number } else { 0 }
 }
 
-/// The number of a task. None if the table does not have the known form; releases before 1.25 had another
-/// one.
+/// The ID of a task, or `None` if the vtable has an unknown layout, as in tokio before 1.25.
 #[inline(always)]
 fn number(head: u64) -> Option<u64> {
     let table: u64 = read_user(head.wrapping_add(TABLE))?;
@@ -77,7 +75,7 @@ fn argument(registers: *const u8, index: usize) -> u64 {
     read(registers, constant(constant::FUNCTION_ARGUMENTS + index)).unwrap_or(0)
 }
 
-/// The thread and the task that it runs.
+/// The current thread and the tokio task that it is running.
 #[inline(always)]
 fn acting(registers: *const u8) -> Option<(Task, u64)> {
     let task = Task::of_interest()?;
@@ -104,7 +102,7 @@ pub(crate) fn tokio_poll(ctx: ProbeContext) -> u32 {
     0
 }
 
-/// A scheduler gets a new task (the second argument).
+/// A new task (the second argument) is handed to a scheduler.
 #[uprobe]
 pub(crate) fn tokio_spawn(ctx: ProbeContext) -> u32 {
     let registers = registers(&ctx);
@@ -139,15 +137,15 @@ pub(crate) fn tokio_send(ctx: ProbeContext) -> u32 {
     0
 }
 
-/// `tokio::sync::task::AtomicWaker::register_by_ref`: a task found a channel empty. It is reported if another
-/// task was the last one to wait for this channel.
+/// `tokio::sync::task::AtomicWaker::register_by_ref`: a task found a channel empty. Reported only if a
+/// different task last waited on this channel.
 #[uprobe]
 pub(crate) fn tokio_wait(ctx: ProbeContext) -> u32 {
     let registers = registers(&ctx);
     let Some((task, number)) = acting(registers) else { return 0 };
     let address = argument(registers, 0);
     let place = Place { pid: task.pid.into(), address };
-    // SAFETY: a copy is taken at once.
+    // SAFETY: the value is copied immediately.
     if unsafe { TOKIO_WAITS.get(place) }.copied() != Some(number) {
         let _ = TOKIO_WAITS.insert(place, number, 0);
         submit(kind::TASK_WAIT, task, number, address);

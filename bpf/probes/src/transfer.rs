@@ -1,7 +1,7 @@
-//! Observes data that went through a socket, at the end of the call.
+//! Observes socket transfers when the call completes.
 //!
-//! The best way is the tracepoints of the socket layer: they fire only for transfers and pass the socket. On
-//! kernels without them, the end of every system call is used, and the socket is found by its descriptor.
+//! The socket layer's tracepoints are preferred, because they fire only for transfers and provide the socket.
+//! On kernels without them, every system call exit is traced, and the socket is looked up by file descriptor.
 
 use aya_ebpf::macros::{btf_tracepoint, raw_tracepoint};
 use aya_ebpf::programs::{BtfTracePointContext, RawTracePointContext};
@@ -38,7 +38,7 @@ fn length(ctx: &BtfTracePointContext, kind: u8) {
     if result > 0 && sampled::is_counted(sk, kind, result as u32) {
         return;
     }
-    // Mostly because there is nothing to read yet.
+    // Usually because there is nothing to read yet.
     if result < 0 {
         call::reset_messages(Task::current().thread);
         return;
@@ -54,7 +54,7 @@ fn length(ctx: &BtfTracePointContext, kind: u8) {
     let registers = call::current_registers();
     let number = call::number::<Typed>(registers);
     let is_own = is_own(registers, number, kind, sk);
-    // The sender's address of a datagram is written only after this tracepoint.
+    // A datagram's source address is written only after this tracepoint.
     let transfer = Transfer {
         kind,
         key,
@@ -73,8 +73,8 @@ fn length(ctx: &BtfTracePointContext, kind: u8) {
     transfer.submit(ctx, &socket, task, buffers);
 }
 
-/// An empty datagram counts as a message of its call. An empty read from a Unix socket means that the stream
-/// has ended.
+/// Handles a zero-length transfer. An empty datagram counts as a message of its call, and an empty read from
+/// a Unix socket means end of stream.
 #[inline(always)]
 fn empty(sk: *const u8, kind: u8, task: Task) {
     let registers = call::current_registers();
@@ -89,8 +89,8 @@ fn empty(sk: *const u8, kind: u8, task: Task) {
     }
 }
 
-/// Whether a transfer belongs to the system call that its thread is in. While a task is in a call or has just
-/// ended one, the kernel also transfers data for others: io_uring, network file systems.
+/// Whether a transfer belongs to the thread's current system call. During or just after a call, the kernel
+/// may also transfer unrelated data, for io_uring or network file systems.
 #[inline(always)]
 fn is_own(registers: *const u8, number: u32, kind: u8, sk: *const u8) -> bool {
     kind_of(number) == Some(kind) && descriptor::is_of(call::argument::<Typed>(registers, 0) as u32, sk)
@@ -112,8 +112,7 @@ pub(crate) fn sys_exit(ctx: RawTracePointContext) -> i32 {
     0
 }
 
-/// Counts operations that were submitted to io_uring, because their transfers are not visible at the end of
-/// the call.
+/// Counts operations submitted to io_uring, whose transfers are not visible at system call exit.
 #[inline(always)]
 pub(crate) fn submitted(number: u32, result: i64) {
     if number == constant(constant::NR_IO_URING_ENTER) && result > 0 && Task::of_interest().is_some() {
@@ -121,7 +120,7 @@ pub(crate) fn submitted(number: u32, result: i64) {
     }
 }
 
-/// Whether a call sends or receives; none for all others.
+/// Whether a system call sends or receives, or `None` if it does neither.
 #[inline(always)]
 pub(crate) fn kind_of(number: u32) -> Option<u8> {
     let is = |index: usize| number == constant(index);
@@ -163,7 +162,7 @@ fn exit(ctx: &RawTracePointContext, registers: *const u8, number: u32, kind: u8,
     transfer.submit_each(ctx, &socket, task, buffers, messages);
 }
 
-/// Whether a call only looks at data, or at errors.
+/// Whether a call only peeks at data or reads the error queue.
 #[inline(always)]
 pub(crate) fn is_passed_over(registers: *const u8, number: u32) -> bool {
     let flags = match number {
@@ -192,23 +191,22 @@ pub(crate) struct Transfer {
     pub(crate) kind: u8,
     pub(crate) key: u64,
     pub(crate) wish: Wish,
-    /// Number of bytes; or of messages, if the call has several.
+    /// Number of bytes, or number of messages if the call has several.
     pub(crate) length: u32,
-    /// Whether the call's arguments have the address of the other end.
+    /// Whether the call's arguments contain the peer address.
     pub(crate) has_name: bool,
     pub(crate) begun: Begun,
-    /// Whether it belongs to the system call that its thread is in.
+    /// Whether the transfer belongs to the thread's current system call.
     pub(crate) is_own: bool,
-    /// The registers of the task when it entered the kernel.
+    /// The task's registers on kernel entry.
     pub(crate) registers: *const u8,
 }
 
-/// What the agent wants to know about a socket; none if nothing is to be reported. The path of a Unix socket
-/// is reported here, once.
+/// The capture policy for a socket, or `None` if it is ignored. Also reports the path of a Unix socket, once.
 #[inline(always)]
 pub(crate) fn wish(socket: &Socket, key: u64, task: Task) -> Option<Wish> {
     const NONE: Wish = Wish { verdict: 0, skips: 0, sent_until: 0, received_until: 0, ports: 0 };
-    // SAFETY: a copy is taken at once.
+    // SAFETY: the value is copied immediately.
     let mut wish = unsafe { SOCKETS.get(key) }.copied().unwrap_or(NONE);
     if wish.ports != 0 && wish.ports != socket.ports() {
         wish = NONE;

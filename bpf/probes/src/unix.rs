@@ -1,6 +1,6 @@
-//! Unix sockets have no IP addresses and no sequence numbers. An end is identified by its address in kernel
-//! memory. Each end keeps the other one in memory, so no two connections have the same pair at one time. If
-//! the address is also the socket's key, the inode tells it from an earlier socket at the same address.
+//! Observes Unix sockets, which have no IP addresses or sequence numbers. Each side is identified by its
+//! kernel address. A socket keeps its peer allocated, so no two live connections have the same pair. If the
+//! address is also the socket key, the inode distinguishes it from an earlier socket at that address.
 //! Datagrams are only counted (`counter::UNIX_DATAGRAMS`).
 
 use aya_ebpf::helpers::generated::bpf_probe_read_kernel;
@@ -17,11 +17,11 @@ pub(crate) const AF_UNIX: u16 = 1;
 /// No protocol has this number.
 pub(crate) const PROTOCOL: u16 = 0;
 const SOCK_STREAM: u16 = 1;
-/// `sun_family`, before the path.
+/// Size of `sun_family`, which precedes the path.
 const PATH_AT: u32 = 2;
 
-/// Sockets whose path was reported, with their inodes if keys can be reused. The agent removes those that it
-/// forgets.
+/// Sockets whose path has been reported, with their inodes if keys can be reused. The agent removes the ones
+/// that it evicts.
 #[map]
 static NAMED: LruHashMap<u64, u64> = LruHashMap::with_max_entries(16_384, 0);
 
@@ -38,7 +38,7 @@ pub(crate) fn is_of_interest(sk: *const u8) -> bool {
     is_stream
 }
 
-/// Sets both ends, the process at the other end, and which end is the server: the one with a path.
+/// Fills in both addresses, the peer PID and the role. The side that has a path is the server.
 #[inline(always)]
 pub(crate) fn describe(sk: *const u8, header: &mut Header) {
     let peer = read::<u64>(sk, constant(constant::UNIX_PEER)).unwrap_or(0);
@@ -54,7 +54,8 @@ pub(crate) fn describe(sk: *const u8, header: &mut Header) {
     };
 }
 
-/// The inode, which tells a socket from an earlier one with the same key; 0 if keys are never reused.
+/// The inode number, which distinguishes a socket from an earlier one with the same key. 0 if keys are never
+/// reused.
 #[inline(always)]
 fn inode(sk: *const u8) -> u64 {
     if constant(constant::BY_ADDRESS) == 0 {
@@ -66,7 +67,7 @@ fn inode(sk: *const u8) -> u64 {
     }
 }
 
-/// The process that listened or connected at the other end, by its id in the initial namespace.
+/// PID, in the initial namespace, of the peer process that listened or connected.
 #[inline(always)]
 fn peer_pid(sk: *const u8) -> Option<u32> {
     let pid: *const u8 = read(sk, constant(constant::SOCK_PEER_PID))?;
@@ -83,7 +84,7 @@ fn address(sk: *const u8) -> u64 {
 #[inline(always)]
 pub(crate) fn name(sk: *const u8, key: u64, task: Task) {
     let inode = inode(sk);
-    // SAFETY: a copy is taken at once.
+    // SAFETY: the value is copied immediately.
     if unsafe { NAMED.get(key) }.copied() == Some(inode) {
         return;
     }
@@ -123,7 +124,7 @@ pub(crate) fn name(sk: *const u8, key: u64, task: Task) {
     entry.submit(record::wakeup(0));
 }
 
-/// Reports that the other end has closed.
+/// Reports that the peer has closed.
 #[inline(always)]
 pub(crate) fn ended(sk: *const u8, key: u64, task: Task) {
     record::submit_short(|header| {

@@ -1,5 +1,5 @@
-//! Finds the buffers of what goes through io_uring. The kernel may transfer the data long after the operation
-//! was submitted, and in another thread, so it is found by its socket.
+//! Finds the buffers of io_uring transfers. The kernel may transfer the data long after submission and on
+//! another thread, so operations are looked up by socket.
 
 use aya_ebpf::macros::{btf_tracepoint, map};
 use aya_ebpf::maps::LruHashMap;
@@ -11,7 +11,7 @@ use crate::descriptor;
 use crate::kernel::read;
 use crate::maps::constant;
 
-/// Operations (`IORING_OP_...`).
+/// Opcodes (`IORING_OP_...`).
 const SENDMSG: u8 = 9;
 const RECVMSG: u8 = 10;
 const READ: u8 = 22;
@@ -19,17 +19,17 @@ const WRITE: u8 = 23;
 const SEND: u8 = 26;
 const RECV: u8 = 27;
 
-/// An operation at a socket that was submitted last.
+/// The operation most recently submitted for a socket.
 #[derive(Clone, Copy)]
 #[repr(C)]
 struct Operation {
     /// Address of the kernel's `struct io_kiocb`.
     request: u64,
-    /// 1 if it has transferred something. Some operations go on.
+    /// 1 once the operation has transferred data. Some operations continue after that.
     is_used: u64,
 }
 
-/// By socket and kind.
+/// Keyed by socket and direction.
 #[map]
 static OPERATIONS: LruHashMap<[u64; 2], Operation> = LruHashMap::with_max_entries(16_384, 0);
 
@@ -40,12 +40,12 @@ pub(crate) fn uring_submits(ctx: BtfTracePointContext) -> i32 {
         return 0;
     };
     let descriptor = read::<u32>(request, constant(constant::URING_DESCRIPTOR)).unwrap_or(u32::MAX);
-    // Files that were registered before have no descriptor, and are not found.
+    // Registered files have no descriptor, so they are not found.
     let Some(sk) = descriptor::socket(descriptor) else { return 0 };
     let place = [sk as u64, kind.into()];
-    // SAFETY: a copy is taken at once.
+    // SAFETY: the value is copied immediately.
     let known = unsafe { OPERATIONS.get(place) }.copied();
-    // Where two operations are under way at a time, nobody knows which one transfers first.
+    // With two operations in flight, there is no way to know which transfers first.
     let is_alone = known.is_none_or(|known| {
         known.is_used != 0 || known.request != 0 && !is_at(known.request as *const u8, sk)
     });
@@ -64,7 +64,7 @@ fn kind_of(operation: u8) -> Option<u8> {
     }
 }
 
-/// Whether an operation is one at this socket.
+/// Whether an operation targets this socket.
 #[inline(always)]
 fn is_at(request: *const u8, sk: *const u8) -> bool {
     let socket: Option<*const u8> = read(sk, constant(constant::SOCK_SOCKET));
@@ -72,11 +72,11 @@ fn is_at(request: *const u8, sk: *const u8) -> bool {
     file.is_some() && read::<u64>(request, constant(constant::URING_FILE)) == file
 }
 
-/// The buffers of a transfer that belongs to no system call; none if it is not known which operation it is.
+/// The buffers of a transfer outside a system call. Empty if its operation is unknown.
 #[inline(always)]
 pub(crate) fn buffers(sk: *const u8, kind: u8) -> Buffers {
     let Some(operation) = OPERATIONS.get_ptr_mut([sk as u64, kind.into()]) else { return Buffers::NONE };
-    // SAFETY: numbers.
+    // SAFETY: plain integers.
     let request = unsafe {
         (*operation).is_used = 1;
         (*operation).request as *const u8
@@ -84,7 +84,7 @@ pub(crate) fn buffers(sk: *const u8, kind: u8) -> Buffers {
     let Some(operation) = read::<u8>(request, constant(constant::URING_OPERATION)) else {
         return Buffers::NONE;
     };
-    // The memory may be that of another operation by now.
+    // The memory may have been reused for another operation.
     if kind_of(operation) != Some(kind) || !is_at(request, sk) {
         return Buffers::NONE;
     }

@@ -1,4 +1,4 @@
-//! Reports which thread wakes which, in processes that pass requests on to other threads.
+//! Reports which thread wakes which, in processes that hand requests off to other threads.
 
 use aya_ebpf::macros::btf_tracepoint;
 use aya_ebpf::programs::BtfTracePointContext;
@@ -16,7 +16,7 @@ pub(crate) fn wakes(ctx: BtfTracePointContext) -> i32 {
         return 0;
     }
     let woken: *const u8 = ctx.arg(0);
-    // An interrupt may wake a thread while any other one runs, which then has nothing to do with it.
+    // An interrupt may wake a thread while an unrelated one is running.
     if read(woken, constant(constant::TASK_TGID)) != Some(pid)
         || call::number::<Probed>(call::current_registers()) != constant(constant::NR_FUTEX)
     {
