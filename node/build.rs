@@ -12,10 +12,10 @@ fn main() -> Result<(), Box<dyn Error>> {
     println!("cargo::rerun-if-changed=build.rs");
     println!("cargo::rerun-if-env-changed=METAFLOW_PAGE");
     let mut files = Vec::new();
-    if let Some(folder) = env::var_os("METAFLOW_PAGE").map(PathBuf::from) {
-        println!("cargo::rerun-if-changed={}", folder.display());
-        add_files(&folder, "/", &mut files).map_err(|error| {
-            format!("METAFLOW_PAGE={}: {error}; build the UI with ./dev page", folder.display())
+    if let Some(dir) = env::var_os("METAFLOW_PAGE").map(PathBuf::from) {
+        println!("cargo::rerun-if-changed={}", dir.display());
+        add_files(&dir, "/", &mut files).map_err(|error| {
+            format!("METAFLOW_PAGE={}: {error}; build the UI with ./dev page", dir.display())
         })?;
     }
     files.sort();
@@ -29,8 +29,8 @@ fn main() -> Result<(), Box<dyn Error>> {
 }
 
 /// Recursively collects the URL path and file path of every compressed file in a directory.
-fn add_files(folder: &Path, address: &str, files: &mut Vec<(String, PathBuf)>) -> Result<(), Box<dyn Error>> {
-    for entry in fs::read_dir(folder)? {
+fn add_files(dir: &Path, address: &str, files: &mut Vec<(String, PathBuf)>) -> Result<(), Box<dyn Error>> {
+    for entry in fs::read_dir(dir)? {
         let path = entry?.path();
         let name = path.file_name().and_then(|name| name.to_str()).ok_or("file name is not valid UTF-8")?;
         if path.is_dir() {

@@ -75,10 +75,10 @@ struct Bench {
 
 #[tokio::main]
 async fn main() -> Result<ExitCode> {
-    let folder = tempfile::tempdir()?;
+    let dir = tempfile::tempdir()?;
     let program = std::env::current_exe()?.with_file_name("store_engine");
     ensure!(program.is_file(), "{} is missing: build the examples first", program.display());
-    let engine = Engine::start(Config::new(program, find_library(None)?, folder.path().to_owned())).await?;
+    let engine = Engine::start(Config::new(program, find_library(None)?, dir.path().to_owned())).await?;
     let servers = engine.servers().borrow().clone();
     let pid = engine.process().borrow().context("the embedded engine is not running")?;
     let bench = Bench { http: metaflow_tls::http::builder().no_proxy().build()?, servers, pid };
@@ -200,7 +200,7 @@ impl Bench {
 
     async fn post(&self, parameters: &[(&str, String)], body: Vec<u8>) -> Result<String> {
         let url = self.servers.urls.first().context("the embedded engine has no address")?;
-        let answer = self
+        let response = self
             .http
             .post(url)
             .query(parameters)
@@ -210,8 +210,8 @@ impl Bench {
             .body(body)
             .send()
             .await?;
-        let status = answer.status();
-        let text = answer.text().await?;
+        let status = response.status();
+        let text = response.text().await?;
         ensure!(status.is_success(), "{status}: {text}");
         Ok(text)
     }

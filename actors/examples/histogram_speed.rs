@@ -32,10 +32,10 @@ const TICKS_PER_SECOND: f64 = 100.0;
 
 #[tokio::main]
 async fn main() -> Result<()> {
-    let folder = tempfile::tempdir()?;
+    let dir = tempfile::tempdir()?;
     let program = std::env::current_exe()?.with_file_name("store_engine");
     ensure!(program.is_file(), "{} is missing: build the examples first", program.display());
-    let engine = Engine::start(Config::new(program, find_library(None)?, folder.path().to_owned())).await?;
+    let engine = Engine::start(Config::new(program, find_library(None)?, dir.path().to_owned())).await?;
     let store = Store::embedded(&engine, 1);
     store.migrate().await?;
     let pid = engine.process().borrow().context("the embedded engine is not running")?.to_string();

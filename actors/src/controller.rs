@@ -1,10 +1,10 @@
 //! The controller: tracks agents, assigns their IDs, and builds the labeler's snapshot from their inventory.
 //!
-//! Role: serves `Sync`. Input: Hello, Facts and Heartbeat messages from agents. Output: replies, and a new
-//! [`Snapshot`] at most every [`Config::publish_interval`] while inventory changes. Limits: [`CALLS_MAX`]
-//! calls in the mailbox, each at most one gRPC message; per-agent state is bounded in [`inventory`], and the
-//! number of agents by [`Config::agents_max`]. On a disk error the call fails and the agent reconnects.
-//! Inventory is persisted before it is acknowledged, so tags survive a restart.
+//! Role: serves `Sync`. Input: Hello, InventoryUpdate and Heartbeat messages from agents. Output: replies,
+//! and a new [`Snapshot`] at most every [`Config::publish_interval`] while inventory changes. Limits:
+//! [`CALLS_MAX`] calls in the mailbox, each at most one gRPC message; per-agent state is bounded in
+//! [`inventory`], and the number of agents by [`Config::agents_max`]. On a disk error the call fails and the
+//! agent reconnects. Inventory is persisted before it is acknowledged, so tags survive a restart.
 //!
 //! Not covered here: networking (`node`), agent placement, and agent configuration (`groups`).
 
@@ -26,7 +26,7 @@ mod view;
 use std::{sync::Arc, time::Duration};
 
 use arc_swap::ArcSwap;
-use metaflow_schema::{enums::Kind, terms};
+use metaflow_schema::{enums::Kind, epochs};
 use metaflow_wire as wire;
 use ractor::RpcReplyPort;
 use tokio::{
@@ -114,7 +114,7 @@ pub fn identify(dictionary: &Dictionary, introduction: HelloRequest) -> Result<u
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum InventoryReply {
     Accepted,
-    /// There is a version gap, so the agent must resend its full inventory (`ResendFacts`).
+    /// There is a version gap, so the agent must resend its full inventory (`ResendInventory`).
     Resend,
 }
 
@@ -126,7 +126,7 @@ type Reply<T> = RpcReplyPort<Result<T, Error>>;
 /// Messages to the controller actor.
 pub enum Msg {
     Hello(Vec<Result<ResolvedHello, AgentRejection>>, Reply<Vec<Result<Admission, AgentRejection>>>),
-    Facts(u32, Box<wire::Facts>, Reply<InventoryReply>),
+    InventoryUpdate(u32, Box<wire::InventoryUpdate>, Reply<InventoryReply>),
     Heartbeat(u32, wire::Heartbeat, Reply<()>),
     /// A heartbeat that expects no reply.
     HeartbeatNoReply(u32, wire::Heartbeat, OwnedSemaphorePermit),
@@ -220,8 +220,12 @@ impl Controller {
         self.registrar.hello(introduction.into()).await
     }
 
-    pub async fn facts(&self, agent_id: u32, facts: wire::Facts) -> Result<InventoryReply, Error> {
-        self.call(|reply| Msg::Facts(agent_id, Box::new(facts), reply)).await
+    pub async fn inventory(
+        &self,
+        agent_id: u32,
+        inventory: wire::InventoryUpdate,
+    ) -> Result<InventoryReply, Error> {
+        self.call(|reply| Msg::InventoryUpdate(agent_id, Box::new(inventory), reply)).await
     }
 
     /// Waits until all inventory received so far is visible to the labeler. Takes no call permit, since it
@@ -332,7 +336,7 @@ struct Core {
     /// Changes on every start, so that other nodes detect a restart.
     incarnation: u64,
     vpc_id: u32,
-    /// The epoch in which all tag values held here were last marked as used; see `metaflow_schema::policy`.
+    /// The epoch in which all tag values held here were last marked as used; see `metaflow_schema::epochs`.
     epoch: u32,
     opened: Instant,
     published: Instant,
@@ -343,7 +347,7 @@ impl Core {
     fn open(config: Config, disk: Disk, known: Shared) -> Result<Self, Error> {
         let Shared { dictionary, snapshot, resources, overrides, assignments } = known;
         let vpc_id = dictionary.id(Kind::Vpc, &config.vpc)?;
-        let (agents, epoch) = (persist::load(&disk, config.agents_max)?, terms::epoch_of((config.clock)()));
+        let (agents, epoch) = (persist::load(&disk, config.agents_max)?, epochs::epoch_of((config.clock)()));
         let mut core = Self {
             config,
             disk,
@@ -374,9 +378,9 @@ impl Core {
         now: Instant,
     ) -> Result<Vec<Result<Admission, AgentRejection>>, Error> {
         let mut changes = local_state::Changes::default();
-        let mut answers = Vec::with_capacity(greetings.len());
+        let mut responses = Vec::with_capacity(greetings.len());
         for greeting in greetings {
-            answers.push(match greeting {
+            responses.push(match greeting {
                 Ok(greeting) => self.admit(greeting, now, &mut changes)?,
                 Err(refusal) => Err(refusal),
             });
@@ -386,7 +390,7 @@ impl Core {
             // repeats the write.
             return Err(error.into());
         }
-        Ok(answers)
+        Ok(responses)
     }
 
     fn admit(
@@ -429,7 +433,7 @@ impl Core {
     /// Reports the metadata of an agent's host. It is completed by the first inventory, which follows the
     /// Hello.
     fn describe(&self, agent_id: u32) {
-        if let Some((mut hello, facts)) = self.agents.hello_and_inventory(agent_id) {
+        if let Some((mut hello, inventory)) = self.agents.hello_and_inventory(agent_id) {
             // A cloud or file provider has better information about the machine.
             let machine = hello.machine.take().and_then(|machine| discovery::parse_resource(machine, ""));
             if let Some(machine) = machine
@@ -437,17 +441,17 @@ impl Core {
             {
                 self.resources.report(machine);
             }
-            self.resources.report(metadata::host(hello, facts, &self.overrides.load()));
+            self.resources.report(metadata::host(hello, inventory, &self.overrides.load()));
         }
     }
 
-    fn facts(
+    fn inventory(
         &mut self,
         agent_id: u32,
-        mut facts: wire::Facts,
+        mut inventory: wire::InventoryUpdate,
         now: Instant,
     ) -> Result<InventoryReply, Error> {
-        let containers = std::mem::take(&mut facts.containers);
+        let containers = std::mem::take(&mut inventory.containers);
         if !containers.is_empty()
             && let Some((hello, _)) = self.agents.hello_and_inventory(agent_id)
         {
@@ -456,8 +460,8 @@ impl Core {
         }
         let agents = self.agents.len();
         let Some(known) = self.agents.inventory_mut(agent_id, now) else { return Ok(InventoryReply::Resend) };
-        let is_new = facts.full;
-        let Ok(mut edits) = known.apply(facts) else { return Ok(InventoryReply::Resend) };
+        let is_new = inventory.full;
+        let Ok(mut edits) = known.apply(inventory) else { return Ok(InventoryReply::Resend) };
         known.trim_exited_to_share(agents, &mut edits);
         let changes = persist::changes_for(agent_id, known, &edits);
         if let Err(error) = self.disk.write(changes, local_state::Durability::Written) {
@@ -474,7 +478,7 @@ impl Core {
 
     /// Drops the inventory of some long-inactive agents. Returns whether there may be more.
     fn expire_inventory(&mut self, now: Instant) -> Result<bool, Error> {
-        let epoch = terms::epoch_of((self.config.clock)());
+        let epoch = epochs::epoch_of((self.config.clock)());
         if self.epoch != epoch {
             self.agents.mark_all_changed();
             self.apply_overrides()?;

@@ -253,8 +253,8 @@ impl State {
         for entry in group.entries {
             let bytes = cost(&entry.batch);
             let is_next = !self.is_reading && self.waiting.admits(entry.batch.agent_id, bytes);
-            let room = is_next.then(|| ingester.memory.pipeline.try_acquire(bytes)).flatten();
-            match room {
+            let capacity = is_next.then(|| ingester.memory.pipeline.try_acquire(bytes)).flatten();
+            match capacity {
                 // This releases the intake permit.
                 Some(permit) => self.forward(ingester, Accepted { permit, ..entry.into() }),
                 None => self.waiting.push(entry.left(), bytes),
@@ -303,7 +303,7 @@ async fn write(wal: Wal, group: Group, ingester: ActorRef<Msg>) {
             // The ingester that requested this write has failed.
             Ok((Err(WriteError::Stale), _)) => return,
             Ok((Err(WriteError::Disk(_)), unwritten)) => group = unwritten,
-            Err(defect) => break Err(defect.to_string()),
+            Err(bug) => break Err(bug.to_string()),
         }
         tokio::time::sleep(DISK_RETRY_INTERVAL).await;
     };
@@ -320,8 +320,8 @@ async fn read(wal: Wal, left: EntryRef, budget: Budget, ingester: ActorRef<Msg>)
             Ok(Err(error)) => {
                 tracing::error!(%error, "failed to read a WAL entry, retrying");
             }
-            Err(defect) => {
-                tracing::error!(%defect, "failed to decode a WAL entry");
+            Err(bug) => {
+                tracing::error!(%bug, "failed to decode a WAL entry");
                 break None;
             }
         }

@@ -235,9 +235,9 @@ impl Labeler {
                     tokio::time::sleep(RETRY_INTERVAL).await;
                 }
                 Ok(Err(Error::Malformed(malformed))) => break malformed.to_string(),
-                Err(defect) => {
+                Err(bug) => {
                     panics += 1;
-                    error!(%defect, agent_id = id.agent_id, seq = id.seq, "failed to label a batch");
+                    error!(%bug, agent_id = id.agent_id, seq = id.seq, "failed to label a batch");
                     if panics >= ATTEMPTS_MAX {
                         break "the node failed to label the batch because of an internal error".to_owned();
                     }

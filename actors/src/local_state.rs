@@ -417,13 +417,13 @@ mod tests {
     fn damaged_files_are_reported_with_the_loss_and_what_to_do() {
         let cases = [("CURRENT", ""), ("CURRENT", "MANIFEST-999999\n"), (".sst", ""), (".sst", "garbage")];
         for (suffix, content) in cases {
-            let folder = tempfile::tempdir().unwrap();
+            let dir = tempfile::tempdir().unwrap();
             // The second start flushes what the first one wrote to a table file.
-            (0..2).for_each(|_| drop(Disk::open(folder.path()).unwrap()));
-            let mut files = fs::read_dir(folder.path()).unwrap().map(|entry| entry.unwrap().path());
+            (0..2).for_each(|_| drop(Disk::open(dir.path()).unwrap()));
+            let mut files = fs::read_dir(dir.path()).unwrap().map(|entry| entry.unwrap().path());
             fs::write(files.find(|file| file.to_str().unwrap().ends_with(suffix)).unwrap(), content).unwrap();
-            let text = open_error(folder.path());
-            for part in [folder.path().to_str().unwrap(), "is damaged", "KiB", "move the directory away"] {
+            let text = open_error(dir.path());
+            for part in [dir.path().to_str().unwrap(), "is damaged", "KiB", "move the directory away"] {
                 assert!(text.contains(part), "{suffix}: {text}");
             }
         }
@@ -431,57 +431,57 @@ mod tests {
 
     #[test]
     fn newer_format_is_rejected_with_advice() {
-        let folder = tempfile::tempdir().unwrap();
-        let disk = Disk::open(folder.path()).unwrap();
+        let dir = tempfile::tempdir().unwrap();
+        let disk = Disk::open(dir.path()).unwrap();
         assert_eq!(disk.get(ColumnFamily::Meta, FORMAT_KEY).unwrap(), Some(FORMAT.to_be_bytes().to_vec()));
         let mut changes = Changes::default();
         changes.put(ColumnFamily::Meta, FORMAT_KEY, (FORMAT + 1).to_be_bytes());
         disk.write(changes, Durability::Synced).unwrap();
         drop(disk);
-        let error = open_error(folder.path());
+        let error = open_error(dir.path());
         let part = format!("newer release (format {}; this release reads format {FORMAT})", FORMAT + 1);
         assert!(error.contains(&part) && error.contains("move this directory away"), "{error}");
-        assert!(error.contains(&folder.path().display().to_string()), "{error}");
+        assert!(error.contains(&dir.path().display().to_string()), "{error}");
     }
 
     #[test]
     fn unknown_column_families_are_reported() {
-        let folder = tempfile::tempdir().unwrap();
-        drop(Disk::open(folder.path()).unwrap());
+        let dir = tempfile::tempdir().unwrap();
+        drop(Disk::open(dir.path()).unwrap());
         let mut options = Options::default();
         options.create_missing_column_families(true);
         let names = ColumnFamily::ALL.map(ColumnFamily::name).into_iter().chain(["default", "rollouts"]);
-        drop(DB::open_cf(&options, folder.path(), names).unwrap());
-        let error = open_error(folder.path());
+        drop(DB::open_cf(&options, dir.path(), names).unwrap());
+        let error = open_error(dir.path());
         assert!(error.contains("with rollouts"), "{error}");
     }
 
     #[test]
     fn unversioned_database_is_read() {
-        let folder = tempfile::tempdir().unwrap();
-        let disk = Disk::open(folder.path()).unwrap();
+        let dir = tempfile::tempdir().unwrap();
+        let disk = Disk::open(dir.path()).unwrap();
         let mut changes = Changes::default();
         changes.delete(ColumnFamily::Meta, FORMAT_KEY);
         changes.put(ColumnFamily::Meta, *b"a", *b"1");
         disk.write(changes, Durability::Synced).unwrap();
         drop(disk);
-        let disk = Disk::open(folder.path()).unwrap();
+        let disk = Disk::open(dir.path()).unwrap();
         assert_eq!(disk.get(ColumnFamily::Meta, b"a").unwrap(), Some(b"1".to_vec()));
     }
 
     #[test]
     fn changes_survive_reopening_and_scans_are_in_key_order() {
-        let folder = tempfile::tempdir().unwrap();
-        let disk = Disk::open(folder.path()).unwrap();
+        let dir = tempfile::tempdir().unwrap();
+        let disk = Disk::open(dir.path()).unwrap();
         let mut changes = Changes::default();
         changes.put(ColumnFamily::Meta, *b"b", *b"2");
         changes.put(ColumnFamily::Meta, *b"a", *b"1");
         changes.put(ColumnFamily::Wal, *b"a", *b"other");
         disk.write(changes, Durability::Synced).unwrap();
-        assert!(Disk::open(folder.path()).is_err(), "a second opener is refused");
+        assert!(Disk::open(dir.path()).is_err(), "a second opener is refused");
         drop(disk);
 
-        let disk = Disk::open(folder.path()).unwrap();
+        let disk = Disk::open(dir.path()).unwrap();
         let mut changes = Changes::default();
         changes.delete(ColumnFamily::Wal, *b"a");
         disk.write(changes, Durability::Written).unwrap();

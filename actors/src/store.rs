@@ -275,8 +275,8 @@ impl Store {
 
     /// Whether ClickHouse responds.
     pub async fn ping(&self) -> bool {
-        let ask = self.rows("SELECT 1");
-        tokio::time::timeout(Duration::from_secs(2), ask).await.is_ok_and(|answer| answer.is_ok())
+        let request = self.rows("SELECT 1");
+        tokio::time::timeout(Duration::from_secs(2), request).await.is_ok_and(|response| response.is_ok())
     }
 }
 

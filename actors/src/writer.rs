@@ -150,9 +150,9 @@ async fn supervise_batcher(
 ) {
     loop {
         let run = AssertUnwindSafe(work.clone().run(store.clone(), &mut queue));
-        let Err(defect) = run.catch_unwind().await else { return };
-        let cause = defect.downcast_ref::<String>().map(String::as_str);
-        let cause = cause.or_else(|| defect.downcast_ref::<&str>().copied()).unwrap_or("unknown");
+        let Err(bug) = run.catch_unwind().await else { return };
+        let cause = bug.downcast_ref::<String>().map(String::as_str);
+        let cause = cause.or_else(|| bug.downcast_ref::<&str>().copied()).unwrap_or("unknown");
         tracing::error!(table = work.table.name, cause, "a batcher failed, restarting it");
         // Its inserts must have ended before its batches are looked up in ClickHouse.
         kill_own_inserts(&store).await;

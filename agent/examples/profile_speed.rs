@@ -62,7 +62,7 @@ fn measure(name: &str, profile: Option<ProfileSettings>, events: Option<EventSet
     if let Some(probes) = &mut sampled {
         probes.set_off_cpu_rate(u32::MAX / 100);
     }
-    let (mut sums, mut symbols, mut incidents) =
+    let (mut sums, mut symbols, mut host_events) =
         (Profile::new(FREQUENCY), Symbols::default(), HostEventRows::default());
     let (started, own) = (Instant::now(), process_cpu_time());
     let (mut samples, mut rows) = (0, 0);
@@ -72,8 +72,8 @@ fn measure(name: &str, profile: Option<ProfileSettings>, events: Option<EventSet
             samples += probes.poll(&mut |record| match host::read(record).unwrap() {
                 Event::Stack(stack) => sums.stack(stack, &mut symbols),
                 Event::Wake { time, thread } => sums.wake(thread, time),
-                Event::File(call) => rows += usize::from(incidents.file(call).is_some()),
-                Event::Lifecycle(life) => rows += usize::from(incidents.lifecycle_event(life).is_some()),
+                Event::File(call) => rows += usize::from(host_events.file(call).is_some()),
+                Event::Lifecycle(event) => rows += usize::from(host_events.lifecycle_event(event).is_some()),
             });
         }
         if started.elapsed().as_secs() % 5 == 4 {
@@ -107,7 +107,7 @@ fn main() {
         "process lifecycle events",
         None,
         Some(lives),
-        &["life_start", "life_exec", "life_exit", "life_signal"],
+        &["process_start", "process_exec", "process_exit", "process_signal"],
     );
     let files = EventSettings { processes: false, files_from_us: Some(10_000) };
     measure("slow files", None, Some(files), &["file_enter", "file_exit"]);

@@ -78,7 +78,7 @@ pub struct Counters {
     /// Strings truncated to their column's limit.
     pub truncated: u64,
     /// Requests sampled out of the request log.
-    pub left_out: u64,
+    pub sampled_out: u64,
     /// MetaFlow's own requests, flows and per-second flow reports, which are not reported.
     pub own: u64,
 }
@@ -208,8 +208,8 @@ impl Emitter {
     }
 
     /// Rewrites a flow to its real endpoints if this host applies NAT.
-    fn translate<'a>(&mut self, facts: &mut FlowInfo, now: u64, host: &'a dyn HostInfo) -> FlowHost<'a> {
-        let host = self.translations.apply(facts, now, host);
+    fn translate<'a>(&mut self, inventory: &mut FlowInfo, now: u64, host: &'a dyn HostInfo) -> FlowHost<'a> {
+        let host = self.translations.apply(inventory, now, host);
         if let Some((server, real)) = host.published() {
             self.seen_servers.publish(server, real, now);
         }
@@ -254,15 +254,15 @@ impl Emitter {
             return self.pending(&request, now);
         }
         self.process_due_lookups(request.2.end_time, now);
-        if let Some((row_ends, facts, session, origin)) = self.lookups.classify(request) {
-            self.session(&row_ends, &facts, session, origin, now);
+        if let Some((row_ends, inventory, session, origin)) = self.lookups.classify(request) {
+            self.session(&row_ends, &inventory, session, origin, now);
         }
     }
 
     /// Counts a request that is still waiting for its response.
-    fn pending(&mut self, (row_ends, facts, session, _): &HeldRequest, now: u64) {
+    fn pending(&mut self, (row_ends, inventory, session, _): &HeldRequest, now: u64) {
         self.seen_servers.record(row_ends, true, now);
-        let counts = if self.deduplicator.is_first_pending(&facts.endpoints, session, now) {
+        let counts = if self.deduplicator.is_first_pending(&inventory.endpoints, session, now) {
             Counts::Here
         } else {
             Counts::Elsewhere
@@ -272,8 +272,8 @@ impl Emitter {
 
     /// Processes the held DNS lookups that are due at this traffic time.
     fn process_due_lookups(&mut self, time: u64, now: u64) {
-        while let Some((row_ends, facts, session, origin)) = self.lookups.due(time) {
-            self.session(&row_ends, &facts, session, origin, now);
+        while let Some((row_ends, inventory, session, origin)) = self.lookups.due(time) {
+            self.session(&row_ends, &inventory, session, origin, now);
         }
     }
 
@@ -281,7 +281,7 @@ impl Emitter {
     fn session(
         &mut self,
         row_ends: &RowPeers,
-        facts: &FlowInfo,
+        inventory: &FlowInfo,
         session: BoxedRequestRecord,
         origin: Origin,
         now: u64,
@@ -293,24 +293,28 @@ impl Emitter {
             L7Type::Request if session.has_failed() => Part::Failed(session.sequence()),
             L7Type::Request | L7Type::Session => Part::Request(session.sequence()),
         };
-        let mut counts = self.deduplicate(row_ends, facts, session.l7_type == L7Type::Session, part, now);
-        let FlowEndpoints { client_port, server_port, .. } = facts.endpoints;
+        let mut counts = self.deduplicate(row_ends, inventory, session.l7_type == L7Type::Session, part, now);
+        let FlowEndpoints { client_port, server_port, .. } = inventory.endpoints;
         let rank = events::rank(client_port, server_port, session.sequence());
-        let left_out = self.limit.admit(now, rank, row_ends, &session);
-        if let Some(left_out) = left_out {
-            let row =
-                self.log((row_ends, facts, &session, origin), left_out, counts == Counts::Elsewhere, now);
+        let sampled_out = self.limit.admit(now, rank, row_ends, &session);
+        if let Some(sampled_out) = sampled_out {
+            let row = self.log(
+                (row_ends, inventory, &session, origin),
+                sampled_out,
+                counts == Counts::Elsewhere,
+                now,
+            );
             if let Counts::Perhaps(waits) = &mut counts {
                 waits.row = Some(row);
             }
         }
         self.count(row_ends, &session, value, counts);
-        if left_out.is_none() {
+        if sampled_out.is_none() {
             self.leave_out(SampledOut {
                 requests: 1,
                 since: now,
                 row_ends: *row_ends,
-                facts: *facts,
+                inventory: *inventory,
                 session,
                 origin,
             });
@@ -321,7 +325,7 @@ impl Emitter {
     fn counted(
         &mut self,
         row_ends: &RowPeers,
-        facts: &FlowInfo,
+        inventory: &FlowInfo,
         session: BoxedRequestRecord,
         origin: Origin,
         exchanges: &RequestSums,
@@ -332,36 +336,36 @@ impl Emitter {
         self.lookups.found(row_ends, &session);
         let value = ApplicationValue::from_exchanges(exchanges);
         let part = if requests > 0 { Part::Request(session.sequence()) } else { Part::Response };
-        let counts = self.deduplicate(row_ends, facts, exchanges.responses > 0, part, now);
+        let counts = self.deduplicate(row_ends, inventory, exchanges.responses > 0, part, now);
         self.count(row_ends, &session, value, counts);
         if requests > 0 {
             self.leave_out(SampledOut {
                 requests,
                 since: now,
                 row_ends: *row_ends,
-                facts: *facts,
+                inventory: *inventory,
                 session,
                 origin,
             });
         }
     }
 
-    fn leave_out(&mut self, left_out: SampledOut) {
-        self.limit.sample_out(left_out);
-        self.counters.left_out = self.limit.left_out;
+    fn leave_out(&mut self, sampled_out: SampledOut) {
+        self.limit.sample_out(sampled_out);
+        self.counters.sampled_out = self.limit.sampled_out;
     }
 
-    /// Writes a request log row that also represents `left_out` sampled-out requests.
+    /// Writes a request log row that also represents `sampled_out` sampled-out requests.
     fn log(
         &mut self,
-        (row_ends, facts, session, origin): (&RowPeers, &FlowInfo, &RequestRecord, Origin),
-        left_out: u32,
+        (row_ends, inventory, session, origin): (&RowPeers, &FlowInfo, &RequestRecord, Origin),
+        sampled_out: u32,
         is_duplicate: bool,
         now: u64,
     ) -> Row {
         let Self { request_log: log, config, counters, .. } = self;
-        logs::push_session(&mut log.open, row_ends, facts, session, origin, now, &mut counters.truncated);
-        set_row!(log.open.columns, { left_out: left_out, duplicate: is_duplicate });
+        logs::push_session(&mut log.open, row_ends, inventory, session, origin, now, &mut counters.truncated);
+        set_row!(log.open.columns, { sampled_out: sampled_out, duplicate: is_duplicate });
         let row = log.added(row_ends);
         if log.open.is_full(config) {
             log.cut(now);
@@ -373,16 +377,16 @@ impl Emitter {
     fn deduplicate(
         &mut self,
         row_ends: &RowPeers,
-        facts: &FlowInfo,
+        inventory: &FlowInfo,
         is_complete: bool,
         part: Part,
         now: u64,
     ) -> Counts {
         self.seen_servers.record(row_ends, true, now);
-        if !row_ends.is_process_observation() && !self.interfaces.counts(facts, is_complete, now) {
+        if !row_ends.is_process_observation() && !self.interfaces.counts(inventory, is_complete, now) {
             return Counts::Elsewhere;
         }
-        self.deduplicator.look(row_ends.point, &facts.endpoints, now, part)
+        self.deduplicator.look(row_ends.point, &inventory.endpoints, now, part)
     }
 
     /// Adds requests to the metrics, unless they are counted at another observation point.
@@ -454,12 +458,13 @@ impl Emitter {
             Decided::Counts(count) => application.add(count.second, count.key, &count.value),
             Decided::Elsewhere(row) => row.into_iter().for_each(|row| request_log.mark_duplicate(row)),
         });
-        for left_out in self.limit.overdue(now) {
-            let SampledOut { requests, since, row_ends, facts, session, origin } = left_out;
+        for sampled_out in self.limit.overdue(now) {
+            let SampledOut { requests, since, row_ends, inventory, session, origin } = sampled_out;
             let is_elsewhere =
-                !row_ends.is_process_observation() && !self.interfaces.counts(&facts, false, since);
-            let is_duplicate = is_elsewhere || !self.deduplicator.is_best(row_ends.point, &facts.endpoints);
-            self.log((&row_ends, &facts, &session, origin), requests - 1, is_duplicate, since);
+                !row_ends.is_process_observation() && !self.interfaces.counts(&inventory, false, since);
+            let is_duplicate =
+                is_elsewhere || !self.deduplicator.is_best(row_ends.point, &inventory.endpoints);
+            self.log((&row_ends, &inventory, &session, origin), requests - 1, is_duplicate, since);
         }
     }
 

@@ -183,7 +183,7 @@ fn report(status: &Status, as_json: bool) -> anyhow::Result<()> {
             kernel_drops = status.kernel_drops,
             flows = status.flows,
             sessions = status.sessions,
-            batches_sealed = status.batches_sealed,
+            batches_encoded = status.batches_encoded,
             batches_committed = status.batches_committed,
             batches_pending = status.batches_pending,
             rows_lost = status.losses.total(),

@@ -127,7 +127,7 @@ pub struct Metrics {
     pub shed_packets: AtomicU64,
     pub flows: AtomicU64,
     pub sessions: AtomicU64,
-    pub batches_sealed: AtomicU64,
+    pub batches_encoded: AtomicU64,
     pub memory_bytes: AtomicU64,
     /// CPU usage in percent of one CPU.
     pub cpu_percent: AtomicU32,

@@ -188,8 +188,8 @@ mod tests {
 
     #[test]
     fn remote_config_applies_hot_keys_now_and_the_rest_after_restart() {
-        let folder = tempfile::tempdir().unwrap();
-        let file = Config { data_dir: folder.path().to_owned(), ..Config::default() };
+        let dir = tempfile::tempdir().unwrap();
+        let file = Config { data_dir: dir.path().to_owned(), ..Config::default() };
         let mut control = Control::open(file.clone());
         let running = control.running();
         assert_eq!((**running.borrow() == file, control.status().version), (true, 0));
@@ -217,9 +217,9 @@ mod tests {
 
     #[test]
     fn corrupt_file_does_not_prevent_startup() {
-        let folder = tempfile::tempdir().unwrap();
-        fs::write(folder.path().join(FILE), "version = ").unwrap();
-        let file = Config { data_dir: folder.path().to_owned(), ..Config::default() };
+        let dir = tempfile::tempdir().unwrap();
+        fs::write(dir.path().join(FILE), "version = ").unwrap();
+        let file = Config { data_dir: dir.path().to_owned(), ..Config::default() };
         let control = Control::open(file.clone());
         assert_eq!(**control.running().borrow(), file);
         assert!(control.status().problem.contains(FILE));

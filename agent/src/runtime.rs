@@ -87,7 +87,7 @@ struct StartOptions {
     emit: aggregate::Config,
     /// Set for a replay, which waits for space in the spool instead of dropping rows.
     spool_bytes_wait: Option<u64>,
-    facts: watch::Receiver<Arc<Snapshot>>,
+    inventory: watch::Receiver<Arc<Snapshot>>,
     host: watch::Receiver<Arc<Host>>,
     /// Channel for publishing the servers whose traffic is observed.
     seen_servers: watch::Sender<SeenServers>,
@@ -109,7 +109,7 @@ impl Process {
             sender_config,
             hello(&config, &start.machine_id),
             spool.clone(),
-            start.facts,
+            start.inventory,
             control,
             Arc::clone(&metrics),
         );

@@ -22,15 +22,15 @@ struct Agent(Child);
 
 impl Agent {
     /// Starts an agent without a node that either captures one interface or uses eBPF.
-    fn start(folder: &Path, log: &Path, interface: &str, ebpf: &str) -> Self {
+    fn start(dir: &Path, log: &Path, interface: &str, ebpf: &str) -> Self {
         let config = format!(
             "servers = []\nmachine_id = \"ceilings\"\ndata_dir = {:?}\n[capture]\ninterfaces = \
              [{interface:?}]\n[ebpf]\nenabled = {ebpf:?}\n\
              [profile]\non_cpu = false\n[events]\nprocesses = false\n[limits]\ncpu_percent_max = \
              {CPU_LIMIT_PERCENT}\ndisk_free_min = \"1 MiB\"\n",
-            folder.join("data")
+            dir.join("data")
         );
-        let file = folder.join("agent.toml");
+        let file = dir.join("agent.toml");
         fs::write(&file, config).unwrap();
         let mut command = Command::new(env!("CARGO_BIN_EXE_metaflow-agent"));
         command.arg("--config").arg(file).stdin(Stdio::null()).stdout(Stdio::null());
@@ -69,7 +69,7 @@ fn udp_load(stop: &AtomicBool) {
 }
 
 /// Sends HTTP requests until `stop`, constantly opening new connections.
-fn ask(stop: &AtomicBool) {
+fn request(stop: &AtomicBool) {
     const REQUEST: &[u8] = b"GET /a HTTP/1.1\r\nHost: lo\r\n\r\n";
     const RESPONSE: &[u8] = b"HTTP/1.1 204 No Content\r\n\r\n";
     let listener = TcpListener::bind("127.0.0.1:0").unwrap();
@@ -90,18 +90,18 @@ fn ask(stop: &AtomicBool) {
 #[test]
 fn agent_keeps_its_cpu_limit_under_ebpf_load_as_root() {
     assert!(rustix::process::geteuid().is_root(), "this test needs root");
-    let folder = tempfile::tempdir().unwrap();
-    let log = folder.path().join("log");
+    let dir = tempfile::tempdir().unwrap();
+    let log = dir.path().join("log");
     // This interface does not exist, so no packets are captured.
-    assert_sheds_load(&Agent::start(folder.path(), &log, "none0", "required"), &log, ask);
+    assert_sheds_load(&Agent::start(dir.path(), &log, "none0", "required"), &log, request);
 }
 
 #[test]
 fn agent_sheds_load_until_below_its_cpu_limit_as_root() {
     assert!(rustix::process::geteuid().is_root(), "this test needs root");
-    let folder = tempfile::tempdir().unwrap();
-    let log = folder.path().join("log");
-    assert_sheds_load(&Agent::start(folder.path(), &log, "lo", "off"), &log, udp_load);
+    let dir = tempfile::tempdir().unwrap();
+    let log = dir.path().join("log");
+    assert_sheds_load(&Agent::start(dir.path(), &log, "lo", "off"), &log, udp_load);
 }
 
 /// Applies a load and waits until the agent has shed enough to stay below its CPU limit.

@@ -243,12 +243,12 @@ fn headers_suffice_for_flows() {
         }
         // What `tcpdump -s 66` keeps: Ethernet, IPv4, and TCP with timestamps.
         let (whole, cut) = (run(&path), run_truncated(&path, usize::MAX, 66));
-        let facts = |run: &Run| {
+        let inventory = |run: &Run| {
             let closes = run.output.logs.iter().map(|log| (log.info.endpoints, log.close_type));
             let Activity { tx, rx, rtt, srt, art, .. } = total(&run.output.logs);
             (closes.collect::<Vec<_>>(), tx, rx, rtt, srt, art)
         };
-        assert_eq!(facts(&whole), facts(&cut), "{}", path.display());
+        assert_eq!(inventory(&whole), inventory(&cut), "{}", path.display());
         checked += 1;
     }
     assert!(checked > 10, "{checked} files");
@@ -274,8 +274,8 @@ fn scramble(state: &mut u64) -> usize {
 #[test]
 fn damaged_packets_are_counted_and_harmless() {
     let mut state = 0x9e37_79b9_7f4a_7c15;
-    for folder in std::fs::read_dir(corpus().join("packets")).unwrap() {
-        for entry in std::fs::read_dir(folder.unwrap().path()).unwrap() {
+    for dir in std::fs::read_dir(corpus().join("packets")).unwrap() {
+        for entry in std::fs::read_dir(dir.unwrap().path()).unwrap() {
             let path = entry.unwrap().path();
             if path.extension().is_none_or(|extension| extension != "pcap") {
                 continue;
@@ -343,8 +343,8 @@ fn request_counts_match_the_reference_implementation() {
 #[test]
 fn every_packet_of_every_file_is_in_a_report_or_counted() {
     let mut files = 0;
-    for folder in std::fs::read_dir(corpus().join("packets")).unwrap() {
-        for entry in std::fs::read_dir(folder.unwrap().path()).unwrap() {
+    for dir in std::fs::read_dir(corpus().join("packets")).unwrap() {
+        for entry in std::fs::read_dir(dir.unwrap().path()).unwrap() {
             let path = entry.unwrap().path();
             if path.extension().is_none_or(|extension| extension != "pcap") {
                 continue;

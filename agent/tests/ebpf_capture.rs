@@ -186,10 +186,10 @@ fn outgoing_requests_are_linked_to_the_threads_incoming_request_as_root() {
 fn redis_is_captured_on_both_sides_as_root() {
     let mut watch = Watch::start(Settings::default());
     let port = free_port();
-    let folder = tempfile::tempdir().unwrap();
+    let dir = tempfile::tempdir().unwrap();
     let mut command = Command::new("redis-server");
     command.args(["--bind", "127.0.0.1", "--save", "", "--appendonly", "no", "--port", &port.to_string()]);
-    let server = TestProcess::start(command.current_dir(folder.path()));
+    let server = TestProcess::start(command.current_dir(dir.path()));
     let cli = || {
         let mut command = Command::new("redis-cli");
         command.args(["-p", &port.to_string()]);

@@ -24,8 +24,8 @@ fn micros(rows: &[Row], part: &str) -> u64 {
 
 #[test]
 fn busy_program_is_symbolized_and_timed_as_root() {
-    let folder = tempfile::tempdir().unwrap();
-    let program = compile(folder.path(), "busy");
+    let dir = tempfile::tempdir().unwrap();
+    let program = compile(dir.path(), "busy");
     let mut sampled = StackCollector::start(true, false);
     let busy = Program::start(&program);
     // 450 samples. With fewer, the ratio would sometimes fall outside its bounds by chance.
@@ -51,8 +51,8 @@ fn busy_program_is_symbolized_and_timed_as_root() {
 
 #[test]
 fn sampling_timer_can_be_stopped_and_restarted_as_root() {
-    let folder = tempfile::tempdir().unwrap();
-    let program = compile(folder.path(), "busy");
+    let dir = tempfile::tempdir().unwrap();
+    let program = compile(dir.path(), "busy");
     let mut sampled = StackCollector::start(true, false);
     let busy = Program::start(&program);
     sampled.until(busy.id(), |rows| !rows.is_empty());
@@ -68,8 +68,8 @@ fn sampling_timer_can_be_stopped_and_restarted_as_root() {
 
 #[test]
 fn waits_are_timed_while_they_last_as_root() {
-    let folder = tempfile::tempdir().unwrap();
-    let program = compile(folder.path(), "idle");
+    let dir = tempfile::tempdir().unwrap();
+    let program = compile(dir.path(), "idle");
     let mut sampled = StackCollector::start(false, true);
     let started = Instant::now();
     let idle = Program::start(&program);
@@ -97,10 +97,10 @@ os.pread(descriptor, 3000, 0)
 
 #[test]
 fn file_events_have_path_size_and_latency_and_skip_fast_calls_as_root() {
-    let folder = tempfile::tempdir_in("/var/tmp").unwrap();
-    let directory = roots::host_path(folder.path());
+    let dir = tempfile::tempdir_in("/var/tmp").unwrap();
+    let directory = roots::host_path(dir.path());
     let directory = directory.to_str().unwrap();
-    let path = folder.path().join("data.bin");
+    let path = dir.path().join("data.bin");
     let run = |witness: &mut EventCollector| {
         let mut program = Command::new("/usr/bin/python3").args(["-c", FILES]).arg(&path).spawn().unwrap();
         // The whole host does I/O in the meantime, so keep draining the ring buffer or it would overflow.
@@ -172,7 +172,7 @@ fn start_exec_signal_and_exit_are_reported_as_root() {
 
 /// A memory cgroup with a limit, removed when dropped.
 struct MemoryCgroup {
-    folder: std::path::PathBuf,
+    dir: std::path::PathBuf,
 }
 
 impl MemoryCgroup {
@@ -180,14 +180,14 @@ impl MemoryCgroup {
         let root = ["/sys/fs/cgroup/memory", "/sys/fs/cgroup"].map(Path::new);
         let (root, limit) =
             if root[0].is_dir() { (root[0], "memory.limit_in_bytes") } else { (root[1], "memory.max") };
-        let folder = root.join(format!("metaflow-test-{}", std::process::id()));
-        std::fs::create_dir(&folder).map_err(|error| format!("{}: {error}", folder.display()))?;
-        let cgroup = Self { folder };
-        let file = cgroup.folder.join(limit);
+        let dir = root.join(format!("metaflow-test-{}", std::process::id()));
+        std::fs::create_dir(&dir).map_err(|error| format!("{}: {error}", dir.display()))?;
+        let cgroup = Self { dir };
+        let file = cgroup.dir.join(limit);
         std::fs::write(&file, "33554432").map_err(|error| format!("{}: {error}", file.display()))?;
         // Disable swap, if the machine has any.
         for file in ["memory.swap.max", "memory.swappiness"] {
-            std::fs::write(cgroup.folder.join(file), "0").ok();
+            std::fs::write(cgroup.dir.join(file), "0").ok();
         }
         Ok(cgroup)
     }
@@ -195,7 +195,7 @@ impl MemoryCgroup {
 
 impl Drop for MemoryCgroup {
     fn drop(&mut self) {
-        std::fs::remove_dir(&self.folder).ok();
+        std::fs::remove_dir(&self.dir).ok();
     }
 }
 
@@ -205,7 +205,7 @@ fn oom_kill_is_reported_as_root() {
     let mut witness = EventCollector::start(&LIFECYCLE_EVENTS);
     let eat = format!(
         "echo $$ > {}/cgroup.procs; exec /usr/bin/python3 -c 'held = bytearray(1 << 28)'",
-        cgroup.folder.display()
+        cgroup.dir.display()
     );
     let mut child = Command::new("/bin/sh").args(["-c", &eat]).spawn().unwrap();
     assert!(!child.wait().unwrap().success());

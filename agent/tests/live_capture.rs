@@ -50,8 +50,9 @@ fn flows_to(source: &mut LiveSource, table: &mut FlowTable, port: u16) -> Output
                 }
             })
             .unwrap();
-        let seen =
-            |output: &Output| output.sessions.iter().any(|(facts, _)| facts.endpoints.server_port == port);
+        let seen = |output: &Output| {
+            output.sessions.iter().any(|(inventory, _)| inventory.endpoints.server_port == port)
+        };
         if seen(&output) {
             // Closed flows wait for late packets, so advance the time.
             table.tick(now + 10_000_000, &mut output);

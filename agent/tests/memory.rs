@@ -48,13 +48,13 @@ fn until(what: &str, mut condition: impl FnMut() -> bool) {
 }
 
 /// Starts an agent that observes everything, and waits until it has examined the existing processes.
-fn agent(folder: &Path) -> Program {
+fn agent(dir: &Path) -> Program {
     let config = format!(
         "servers = []\nmachine_id = \"memory\"\ndata_dir = {:?}\n[ebpf]\nenabled = \"required\"\n\
          [limits]\ncpu_percent_max = 1000\ndisk_free_min = \"1 MiB\"\n",
-        folder.join("data")
+        dir.join("data")
     );
-    let (file, log) = (folder.join("agent.toml"), folder.join("agent.log"));
+    let (file, log) = (dir.join("agent.toml"), dir.join("agent.log"));
     fs::write(&file, config).unwrap();
     let start = || {
         Program::start(Command::new(env!("CARGO_BIN_EXE_metaflow-agent")).arg("--config").arg(&file), &log)
@@ -80,29 +80,29 @@ fn peak_mb(pid: u32) -> f64 {
 }
 
 /// Number of requests in the agent's status file.
-fn sessions(folder: &Path) -> u64 {
-    let text = fs::read_to_string(folder.join("data/status.json")).unwrap_or_default();
+fn sessions(dir: &Path) -> u64 {
+    let text = fs::read_to_string(dir.join("data/status.json")).unwrap_or_default();
     let status: serde_json::Value = serde_json::from_str(&text).unwrap_or_default();
     status["sessions"].as_u64().unwrap_or(0)
 }
 
 #[test]
 fn pipelined_overload_uses_bounded_memory_as_root() {
-    let folder = tempfile::tempdir().unwrap();
+    let dir = tempfile::tempdir().unwrap();
     let port = port::free_port();
     let number = port.to_string();
     let mut server = Command::new("redis-server");
     server.args(["--port", &number, "--bind", "127.0.0.1", "--save", "", "--appendonly", "no", "--dir"]);
-    let _server = Program::start(server.arg(folder.path()), &folder.path().join("redis.log"));
+    let _server = Program::start(server.arg(dir.path()), &dir.path().join("redis.log"));
     until("redis listens", || TcpStream::connect(("127.0.0.1", port)).is_ok());
-    let agent = agent(folder.path());
+    let agent = agent(dir.path());
     let client = Command::new("redis-benchmark")
         .args(["-p", &number, "-P", PIPELINE, "-c", "32", "-n", REQUESTS, "-t", "get", "-q"])
         .output()
         .unwrap();
     assert!(client.status.success(), "{client:?}");
-    until("requests are seen", || sessions(folder.path()) > 10_000);
+    until("requests are seen", || sessions(dir.path()) > 10_000);
     let peak = peak_mb(agent.0.id());
-    let status = fs::read_to_string(folder.path().join("data/status.json")).unwrap();
+    let status = fs::read_to_string(dir.path().join("data/status.json")).unwrap();
     assert!(peak < BOUND_MB, "{peak} MB\n{status}");
 }

@@ -28,7 +28,7 @@ pub struct Agent {
     pub spool: SharedSpool,
     state: Arc<sender::State>,
     stop: CancellationToken,
-    _facts: watch::Sender<Arc<Snapshot>>,
+    _inventory: watch::Sender<Arc<Snapshot>>,
     /// Number of batches produced so far.
     pub batches: u32,
     /// Number of requests per request domain.
@@ -37,12 +37,12 @@ pub struct Agent {
 
 impl Agent {
     /// Starts the sender. Must be called within a runtime.
-    pub fn start(folder: &Path, number: u32, mut config: sender::Config) -> Result<Self> {
+    pub fn start(dir: &Path, number: u32, mut config: sender::Config) -> Result<Self> {
         let name = format!("agent-{number}");
-        let spool_config = spool::Config::new(folder.join(&name), SPOOL_BYTES);
+        let spool_config = spool::Config::new(dir.join(&name), SPOOL_BYTES);
         let spool = SharedSpool::new(Spool::open(spool_config, GENERATION)?.0);
-        let (facts, snapshots) = watch::channel(Arc::new(Snapshot::default()));
-        let data_dir = folder.join(format!("control-{number}"));
+        let (inventory, snapshots) = watch::channel(Arc::new(Snapshot::default()));
+        let data_dir = dir.join(format!("control-{number}"));
         let control = Control::open(Config { data_dir, ..Config::default() });
         let hello = Hello {
             protocol_version: PROTOCOL_VERSION,
@@ -56,7 +56,7 @@ impl Agent {
         let sender = Sender::new(config, hello, spool.clone(), snapshots, control, Arc::default());
         let (state, stop) = (sender.state(), CancellationToken::new());
         tokio::spawn(sender.run(stop.clone()));
-        Ok(Self { name, spool, state, stop, _facts: facts, batches: 0, domains: BTreeMap::new() })
+        Ok(Self { name, spool, state, stop, _inventory: inventory, batches: 0, domains: BTreeMap::new() })
     }
 
     pub fn is_connected(&self) -> bool {

@@ -48,9 +48,9 @@ impl Observer {
     }
 
     pub async fn page(&self, node: usize, path: &str) -> Result<Value> {
-        let answer = self.http.get(format!("{}{path}", self.urls[node])).send().await?;
-        let status = answer.status();
-        let text = answer.text().await?;
+        let response = self.http.get(format!("{}{path}", self.urls[node])).send().await?;
+        let status = response.status();
+        let text = response.text().await?;
         ensure!(status.is_success(), "node {node} returned {status} for {path}: {text}");
         text.parse().with_context(|| format!("node {node} returned invalid JSON for {path}: {text}"))
     }
@@ -65,7 +65,7 @@ impl Observer {
     /// Checks I7 at any time: nodes that saw the same members before and after the request must report the
     /// same placement. Returns the number of responses compared.
     pub async fn compare_placement(&self) -> Result<usize> {
-        let mut answers: BTreeMap<Vec<String>, (usize, Vec<String>)> = BTreeMap::new();
+        let mut responses: BTreeMap<Vec<String>, (usize, Vec<String>)> = BTreeMap::new();
         let mut compared = 0;
         for node in 0..self.urls.len() {
             let request = async {
@@ -84,8 +84,8 @@ impl Observer {
             };
             // A node that does not respond, or whose view changed in the meantime, is retried next time.
             let Ok((view, shares)): Result<(Vec<String>, Vec<String>)> = request.await else { continue };
-            match answers.get(&view) {
-                None => drop(answers.insert(view, (node, shares))),
+            match responses.get(&view) {
+                None => drop(responses.insert(view, (node, shares))),
                 Some((other, known)) => {
                     compared += 1;
                     ensure!(
@@ -109,8 +109,8 @@ impl Observer {
         let Ok(page) = self.page(node, "/v1/dictionary/verify?hours=24").await else { return Ok(0) };
         let mut unresolved = BTreeSet::new();
         let nodes = page["nodes"].as_array().context("no nodes")?;
-        for answer in nodes {
-            let (store, name) = (&answer["store"], &answer["name"]);
+        for response in nodes {
+            let (store, name) = (&response["store"], &response["name"]);
             let compared = &store["compared"];
             ensure!(
                 compared["ambiguous_ids"]["count"] == 0,
@@ -220,8 +220,8 @@ async fn check_rows(node: &Node, observer: &Observer, ledgers: &Ledgers<'_>) -> 
         let (found, made) = (stored.len(), agent.batches as usize);
         if found != made {
             let missing = agent.seqs().find(|seq| !stored.contains_key(seq)).unwrap_or_default();
-            let place = locate_batch(observer, name, missing).await;
-            bail!("I5: {found} of {made} batches of {name} are stored; {place}");
+            let namespace = locate_batch(observer, name, missing).await;
+            bail!("I5: {found} of {made} batches of {name} are stored; {namespace}");
         }
         for (domain, count) in &agent.domains {
             *domains.entry(domain.clone()).or_default() += count;
@@ -263,8 +263,8 @@ async fn check_no_duplicates(
 ) -> Result<()> {
     let rows = u64::from(ledgers.rows_per_batch);
     let Some((seq, found)) = stored.iter().find(|(_, found)| **found != rows) else { return Ok(()) };
-    let place = locate_batch(observer, agent, *seq).await;
-    bail!("I6: batch {seq:#x} of {agent} has {found} rows in ClickHouse instead of {rows}; {place}")
+    let namespace = locate_batch(observer, agent, *seq).await;
+    bail!("I6: batch {seq:#x} of {agent} has {found} rows in ClickHouse instead of {rows}; {namespace}")
 }
 
 /// Checks that filtering by a tag value finds as many rows as grouping did.

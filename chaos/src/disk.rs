@@ -103,18 +103,18 @@ mod tests {
 
     #[test]
     fn the_disk_of_a_killed_test_is_unmounted_by_the_next_as_root() -> Result<()> {
-        let folder = tempfile::tempdir()?;
+        let dir = tempfile::tempdir()?;
         // No process 1 has start time 0, since none starts before boot.
-        let left = folder.path().join("left");
+        let left = dir.path().join("left");
         std::fs::create_dir(&left)?;
         let name = format!("{PREFIX}1-0");
         let mounted = Command::new("mount").args(["-t", "tmpfs", &name]).arg(&left).status()?;
         ensure!(mounted.success(), "this test needs root");
-        let disk = SmallDisk::mount(&folder.path().join("own"), 1 << 20)?;
+        let disk = SmallDisk::mount(&dir.path().join("own"), 1 << 20)?;
         let mounts = std::fs::read_to_string("/proc/self/mounts")?;
         ensure!(!mounts.contains(&left.display().to_string()), "{mounts}");
         // The disk of a running test stays mounted.
-        let _other = SmallDisk::mount(&folder.path().join("other"), 1 << 20)?;
+        let _other = SmallDisk::mount(&dir.path().join("other"), 1 << 20)?;
         disk.fill(0)?;
         disk.empty()
     }

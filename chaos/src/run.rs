@@ -67,20 +67,20 @@ pub struct Report {
 
 /// Runs a plan. The error names the violated invariant; the caller should print the plan too.
 pub fn run(plan: &Plan) -> Result<Report> {
-    let folder = tempfile::tempdir()?;
-    let places = Namespaces::make(plan.nodes)?;
+    let dir = tempfile::tempdir()?;
+    let namespaces = Namespaces::make(plan.nodes)?;
     // Use a dedicated thread to enter the namespace that can reach everything.
     let result = std::thread::scope(|scope| {
         let running = scope.spawn(|| {
-            places.network.enter("watch")?;
-            places.watch.block_on(Box::pin(run_cluster(plan, &places, folder.path())))
+            namespaces.network.enter("watch")?;
+            namespaces.watch.block_on(Box::pin(run_cluster(plan, &namespaces, dir.path())))
         });
         running.join().unwrap_or_else(|_| Err(Error::msg("the run panicked")))
     });
     if let Err(error) = &result
         && std::env::var_os("METAFLOW_CHAOS_KEEP").is_some()
     {
-        eprintln!("{error:#}\nlogs are kept in {}", folder.keep().display());
+        eprintln!("{error:#}\nlogs are kept in {}", dir.keep().display());
     }
     result
 }
@@ -115,8 +115,8 @@ impl<T> Drop for Task<T> {
     }
 }
 
-async fn run_cluster(plan: &Plan, places: &Namespaces, folder: &Path) -> Result<Report> {
-    let mut cluster = TestCluster::start(plan, places, folder).await?;
+async fn run_cluster(plan: &Plan, namespaces: &Namespaces, dir: &Path) -> Result<Report> {
+    let mut cluster = TestCluster::start(plan, namespaces, dir).await?;
     let observer = Observer::new(&cluster.nodes, Duration::from_secs(3))?;
     wait_for("the nodes to see each other", WAIT_TIMEOUT, async || {
         for node in 0..plan.nodes {
@@ -126,11 +126,11 @@ async fn run_cluster(plan: &Plan, places: &Namespaces, folder: &Path) -> Result<
         anyhow::Ok(())
     })
     .await?;
-    let agents = start_agents(plan, places, &cluster, folder).await?;
+    let agents = start_agents(plan, namespaces, &cluster, dir).await?;
     settle(&observer, &agents).await?;
     let feeding = Task::start(|stop| send_batches(Arc::clone(&agents), plan.seed, stop));
     check_no_agent_moves(&agents).await?;
-    let mut report = run_faults(&mut cluster, &observer, &agents, plan, places).await?;
+    let mut report = run_faults(&mut cluster, &observer, &agents, plan, namespaces).await?;
     feeding.finish().await??;
     end(&cluster, &agents, &mut report).await?;
     Ok(report)
@@ -142,14 +142,15 @@ async fn run_faults(
     observer: &Observer,
     agents: &Agents,
     plan: &Plan,
-    places: &Namespaces,
+    namespaces: &Namespaces,
 ) -> Result<Report> {
     let begins = Instant::now();
     let watching = Task::start(|stop| check_continuously(observer.clone(), plan.nodes, stop));
     let service = Task::start(|stop| record_outages(Arc::clone(agents), begins, stop));
     let urls = cluster.nodes.iter().map(Node::grpc_url).collect();
-    let leaving =
-        Task::start(|stop| run_short_lived_agents(urls, plan.seed, places.agents[0].handle().clone(), stop));
+    let leaving = Task::start(|stop| {
+        run_short_lived_agents(urls, plan.seed, namespaces.agents[0].handle().clone(), stop)
+    });
     apply_faults(cluster, plan, begins, &watching).await?;
     if watching.handle.is_finished() {
         watching.finish().await??;
@@ -208,17 +209,17 @@ async fn end(cluster: &TestCluster<'_>, agents: &Agents, report: &mut Report) ->
 
 async fn start_agents(
     plan: &Plan,
-    places: &Namespaces,
+    namespaces: &Namespaces,
     cluster: &TestCluster<'_>,
-    folder: &Path,
+    dir: &Path,
 ) -> Result<Agents> {
     let servers: Vec<String> = cluster.nodes.iter().map(|node| node.grpc_address()).collect();
     let mut agents = Vec::new();
     for number in 0..plan.agents {
         let config = sender::Config { insecure: true, ..sender::Config::new(servers.clone()) };
-        let folder = folder.to_owned();
-        let runtime = &places.agents[number as usize % places.agents.len()];
-        agents.push(runtime.spawn(async move { Agent::start(&folder, number, config) }).await??);
+        let dir = dir.to_owned();
+        let runtime = &namespaces.agents[number as usize % namespaces.agents.len()];
+        agents.push(runtime.spawn(async move { Agent::start(&dir, number, config) }).await??);
     }
     Ok(Arc::new(Mutex::new(agents)))
 }

@@ -74,7 +74,7 @@ impl Namespaces {
 pub struct TestCluster<'a> {
     plan: &'a Plan,
     namespaces: &'a Namespaces,
-    folder: PathBuf,
+    dir: PathBuf,
     pub nodes: Vec<Node>,
     /// Extra nodes started with a duplicate node ID, each with its disk. Only the last may still be running.
     twins: Vec<(Node, SmallDisk)>,
@@ -93,12 +93,12 @@ pub struct TestCluster<'a> {
 
 impl<'a> TestCluster<'a> {
     /// Starts ClickHouse and the nodes, and waits until they are ready.
-    pub async fn start(plan: &'a Plan, namespaces: &'a Namespaces, folder: &Path) -> Result<Self> {
-        let (store, proxy) = start_store(namespaces, folder).await?;
+    pub async fn start(plan: &'a Plan, namespaces: &'a Namespaces, dir: &Path) -> Result<Self> {
+        let (store, proxy) = start_store(namespaces, dir).await?;
         let mut cluster = Self {
             plan,
             namespaces,
-            folder: folder.to_owned(),
+            dir: dir.to_owned(),
             nodes: vec![],
             twins: vec![],
             disks: vec![],
@@ -118,13 +118,13 @@ impl<'a> TestCluster<'a> {
     }
 
     fn configure(&mut self, node: usize) -> Result<()> {
-        let folder = self.folder.join(node_namespace(node));
-        self.disks.push(SmallDisk::mount(&folder.join("data/state"), DISK_BYTES)?);
-        let mut place = self.namespaces.network.place(&node_namespace(node));
+        let dir = self.dir.join(node_namespace(node));
+        self.disks.push(SmallDisk::mount(&dir.join("data/state"), DISK_BYTES)?);
+        let mut namespace = self.namespaces.network.namespace(&node_namespace(node));
         self.set_clock(node, 0)?;
-        place.environment = clock_environment(&self.clock(node))?;
+        namespace.environment = clock_environment(&self.clock(node))?;
         let configuration = self.configuration(node, self.namespaces.node(node));
-        self.nodes.push(Node::configure_in(&folder, u16::try_from(node + 1)?, place, &configuration)?);
+        self.nodes.push(Node::configure_in(&dir, u16::try_from(node + 1)?, namespace, &configuration)?);
         Ok(())
     }
 
@@ -144,11 +144,11 @@ impl<'a> TestCluster<'a> {
     }
 
     fn start_twin(&mut self, node: usize) -> Result<()> {
-        let folder = self.folder.join(format!("{TWIN}{}", self.twins.len()));
-        let disk = SmallDisk::mount(&folder.join("data/state"), DISK_BYTES)?;
+        let dir = self.dir.join(format!("{TWIN}{}", self.twins.len()));
+        let disk = SmallDisk::mount(&dir.join("data/state"), DISK_BYTES)?;
         let configuration = self.configuration(node, self.namespaces.network.address(TWIN));
-        let place = self.namespaces.network.place(TWIN);
-        let mut twin = Node::configure_in(&folder, u16::try_from(node + 1)?, place, &configuration)?;
+        let namespace = self.namespaces.network.namespace(TWIN);
+        let mut twin = Node::configure_in(&dir, u16::try_from(node + 1)?, namespace, &configuration)?;
         twin.spawn()?;
         self.twins.push((twin, disk));
         Ok(())
@@ -163,13 +163,13 @@ impl<'a> TestCluster<'a> {
     }
 
     fn clock(&self, node: usize) -> PathBuf {
-        self.folder.join(format!("clock{node}"))
+        self.dir.join(format!("clock{node}"))
     }
 
     /// Offsets the wall clock of a node and its embedded engine from the machine's.
     fn set_clock(&self, node: usize, seconds: i64) -> Result<()> {
         // Rename into place, so that readers never see a partial file.
-        let new = self.folder.join("clock.new");
+        let new = self.dir.join("clock.new");
         std::fs::write(&new, format!("{seconds:+}\n"))?;
         Ok(std::fs::rename(new, self.clock(node))?)
     }
@@ -278,10 +278,10 @@ impl<'a> TestCluster<'a> {
 }
 
 /// Starts one ClickHouse server for all nodes, and the proxy in front of it.
-async fn start_store(namespaces: &Namespaces, folder: &Path) -> Result<(StoreServer, Proxy)> {
+async fn start_store(namespaces: &Namespaces, dir: &Path) -> Result<(StoreServer, Proxy)> {
     let address = format!("{}:{STORE_PORT}", namespaces.network.address("store"));
-    let place = namespaces.network.place("store");
-    let mut server = StoreServer::configure_in(&folder.join("store"), place, address.clone())?;
+    let namespace = namespaces.network.namespace("store");
+    let mut server = StoreServer::configure_in(&dir.join("store"), namespace, address.clone())?;
     let target = server.address();
     let listening = async move { Proxy::start_on(&address, &target, "l7_flow_log").await };
     let proxy = namespaces.store.spawn(listening).await??;
@@ -307,7 +307,7 @@ fn directions(fault: &Fault, nodes: usize) -> Vec<(String, String)> {
             let mut own: Vec<String> = own.iter().map(|node| node_namespace(*node)).collect();
             own.push(agents_namespace(0));
             let others: Vec<String> =
-                all().filter(|place| !own.contains(place) && place != "store").collect();
+                all().filter(|namespace| !own.contains(namespace) && namespace != "store").collect();
             own.iter()
                 .flat_map(|own| others.iter().flat_map(|other| both(own.clone(), other.clone())))
                 .collect()

@@ -136,9 +136,9 @@ fn fit_file_limit(options: &mut Options, text: &mut String) -> Result<()> {
 }
 
 async fn run(options: &Options, text: &mut String) -> Result<()> {
-    let folder = tempfile::tempdir()?;
+    let dir = tempfile::tempdir()?;
     let grpc = format!("connections_max = {}\n", options.sessions + 1_000);
-    let mut cluster = Cluster::start(folder.path(), options.nodes, &grpc).await?;
+    let mut cluster = Cluster::start(dir.path(), options.nodes, &grpc).await?;
     let servers = cluster.servers();
     let nodes: Vec<u32> = cluster.nodes.iter().filter_map(pid).collect();
     // Let the nodes finish starting, then measure their baseline memory.
@@ -183,7 +183,7 @@ async fn run(options: &Options, text: &mut String) -> Result<()> {
         socket_buffer_memory(sessions)?,
     )?;
     if options.push {
-        push(&cluster.nodes[0], folder.path(), &processes, options, text).await?;
+        push(&cluster.nodes[0], dir.path(), &processes, options, text).await?;
     }
     fail_over(&mut cluster, &processes, &servers, options, text).await?;
     check_labeling(&cluster.nodes[1..], options.sessions, text).await
@@ -235,12 +235,12 @@ fn requests_to(servers: &[Vec<u8>], time: u64) -> Columns {
 /// Changes the configuration of all agents with one command to one node.
 async fn push(
     node: &Node,
-    folder: &Path,
+    dir: &Path,
     processes: &AgentProcesses,
     options: &Options,
     text: &mut String,
 ) -> Result<()> {
-    let file = folder.join("agents.toml");
+    let file = dir.join("agents.toml");
     std::fs::write(&file, "[limits]\ncpu_percent_max = 50\n")?;
     let before = processes.count().versions;
     let begin = Instant::now();
@@ -278,8 +278,8 @@ async fn ctl(arguments: &[&str], files: &[&Path]) -> Result<()> {
 /// Compares memory per session on one node, in plaintext and with TLS. Few sessions are used, because this
 /// does not measure handshakes.
 async fn encryption(text: &mut String) -> Result<()> {
-    let folder = tempfile::tempdir()?;
-    let certificates = folder.path().join("tls");
+    let dir = tempfile::tempdir()?;
+    let certificates = dir.path().join("tls");
     ctl(&["cert", "bootstrap", "--node", "n1,127.0.0.1", "--agents", "--directory"], &[&certificates])
         .await?;
     let encrypted = format!(
@@ -288,12 +288,12 @@ async fn encryption(text: &mut String) -> Result<()> {
         certificates.join("n1.key"),
         certificates.join("ca.crt")
     );
-    let mut store = StoreServer::configure(&folder.path().join("store"))?;
+    let mut store = StoreServer::configure(&dir.path().join("store"))?;
     store.start().await?;
     let mut figures = Vec::new();
     for (name, tls, configuration) in [("plain", None, ""), ("tls", Some(&*certificates), &*encrypted)] {
         let configuration = format!("{}{configuration}", store.node_configuration());
-        let mut node = Node::configure(&folder.path().join(name), &configuration)?;
+        let mut node = Node::configure(&dir.path().join(name), &configuration)?;
         node.spawn()?;
         wait_for("the node to be ready", TEST_TIMEOUT, async || {
             let log = std::fs::read_to_string(node.log())?;

@@ -88,7 +88,7 @@ struct Pair {
 async fn main() -> Result<()> {
     let options = options()?;
     ensure!(rustix::process::geteuid().is_root(), "this benchmark must be run as root");
-    let folder = tempfile::tempdir()?;
+    let dir = tempfile::tempdir()?;
     let (sink, switch) = sink::start().await?;
     let mut text = String::new();
     writeln!(
@@ -104,7 +104,7 @@ async fn main() -> Result<()> {
     writeln!(text, "|---|---|---|---|---|---|---|---|---|---|")?;
     let (mut costs, mut changes) = (None, Vec::new());
     for load in LOADS.iter().filter(|load| load.name.contains(&options.only)) {
-        let server = match Server::start(load, folder.path()).await {
+        let server = match Server::start(load, dir.path()).await {
             Ok(server) => server,
             Err(error) => {
                 writeln!(text, "| {} | skipped: {error:#} |", load.name)?;
@@ -113,14 +113,14 @@ async fn main() -> Result<()> {
         };
         let modes: Vec<Mode> = options.modes.iter().copied().filter(|mode| *mode != Mode::Switched).collect();
         if !modes.is_empty() {
-            measure(load, &server, &sink, folder.path(), &options, &modes, &mut text).await?;
+            measure(load, &server, &sink, dir.path(), &options, &modes, &mut text).await?;
         }
         if costs.is_none() && !modes.is_empty() {
-            costs = Some((load.name, count_events(load, &server, &sink, folder.path(), &options).await?));
+            costs = Some((load.name, count_events(load, &server, &sink, dir.path(), &options).await?));
         }
         if load.is_typical() && modes.len() < options.modes.len() {
             let seconds = options.seconds * u32::try_from(options.rounds)? * 2;
-            let found = switched::measure(load, &server, &sink, &switch, folder.path(), seconds).await?;
+            let found = switched::measure(load, &server, &sink, &switch, dir.path(), seconds).await?;
             changes.push((load.name, found));
         }
     }
@@ -134,7 +134,7 @@ async fn main() -> Result<()> {
         write_costs(name, &costs, requests, &mut text)?;
     }
     if options.only.is_empty() {
-        measure_other_syscalls(&sink, folder.path(), &options, &mut text).await?;
+        measure_other_syscalls(&sink, dir.path(), &options, &mut text).await?;
     }
     #[expect(clippy::print_stdout, reason = "a benchmark prints its result")]
     {
@@ -166,7 +166,7 @@ async fn measure(
     load: &Load,
     server: &Server,
     sink: &str,
-    folder: &Path,
+    dir: &Path,
     options: &Options,
     modes: &[Mode],
     text: &mut String,
@@ -175,7 +175,7 @@ async fn measure(
     let mut before_it = warm_run(load, server, options.seconds).await?;
     for _ in 0..options.rounds {
         for (mode, pairs) in modes.iter().zip(&mut pairs) {
-            let agent = Agent::start(folder, sink, *mode).await?;
+            let agent = Agent::start(dir, sink, *mode).await?;
             // By the end of this run, the agent has inspected the running programs and, if overloaded, has
             // started sampling.
             let warm = run(load, server, WARM_UP_SECS).await?;
@@ -254,10 +254,10 @@ async fn count_events(
     load: &Load,
     server: &Server,
     sink: &str,
-    folder: &Path,
+    dir: &Path,
     options: &Options,
 ) -> Result<(Vec<ProgramCost>, f64)> {
-    let agent = Agent::start(folder, sink, Mode::Both).await?;
+    let agent = Agent::start(dir, sink, Mode::Both).await?;
     run(load, server, WARM_UP_SECS).await?;
     let statistics = agent::Statistics::begin()?;
     let run = run(load, server, options.seconds).await?;
@@ -281,16 +281,11 @@ fn write_costs(name: &str, costs: &[ProgramCost], requests: f64, text: &mut Stri
 }
 
 /// Measures system calls that do not use sockets.
-async fn measure_other_syscalls(
-    sink: &str,
-    folder: &Path,
-    options: &Options,
-    text: &mut String,
-) -> Result<()> {
+async fn measure_other_syscalls(sink: &str, dir: &Path, options: &Options, text: &mut String) -> Result<()> {
     let mut figures: [[Vec<f64>; 2]; 2] = Default::default();
     for _ in 0..options.rounds {
         for with in [false, true] {
-            let agent = if with { Some(Agent::start(folder, sink, Mode::Both).await?) } else { None };
+            let agent = if with { Some(Agent::start(dir, sink, Mode::Both).await?) } else { None };
             let [getppid, read] = tokio::task::spawn_blocking(calls).await??;
             figures[0][usize::from(with)].push(getppid);
             figures[1][usize::from(with)].push(read);

@@ -30,8 +30,8 @@ const TICKS_PER_SECOND: f64 = 100.0;
 
 #[tokio::main]
 async fn main() -> Result<()> {
-    let folder = tempfile::tempdir()?;
-    let config = Config::new(binary("metaflow"), find_library(None)?, folder.path().to_owned());
+    let dir = tempfile::tempdir()?;
+    let config = Config::new(binary("metaflow"), find_library(None)?, dir.path().to_owned());
     let engine = Engine::start(config).await?;
     let store = Store::embedded(&engine, 1);
     store.migrate().await?;

@@ -27,10 +27,10 @@ const LOOPS: u32 = 2_000;
 
 #[tokio::main]
 async fn main() -> Result<()> {
-    let folder = tempfile::tempdir()?;
+    let dir = tempfile::tempdir()?;
     let mut text = String::new();
-    ingest(&folder.path().join("node"), &mut text).await?;
-    agent(folder.path(), &mut text).await?;
+    ingest(&dir.path().join("node"), &mut text).await?;
+    agent(dir.path(), &mut text).await?;
     #[expect(clippy::print_stdout, reason = "a benchmark prints its result")]
     {
         print!("{text}");
@@ -43,8 +43,8 @@ fn now_seconds() -> u64 {
     SystemTime::now().duration_since(UNIX_EPOCH).map_or(0, |now| now.as_secs())
 }
 
-async fn ingest(folder: &Path, text: &mut String) -> Result<()> {
-    let mut node = Node::start(folder).await?;
+async fn ingest(dir: &Path, text: &mut String) -> Result<()> {
+    let mut node = Node::start(dir).await?;
     let (process, engine) = (
         node.pid().context("the node is not running")?,
         node.engine().context("the embedded engine is not running")?,
@@ -55,7 +55,7 @@ async fn ingest(folder: &Path, text: &mut String) -> Result<()> {
         .run(|| url.clone(), Duration::from_secs(60))
         .await?;
     let (node_before, engine_before) = (cpu(process)?, cpu(engine)?);
-    let bytes_before = directory_bytes(&folder.join("data"))?;
+    let bytes_before = directory_bytes(&dir.join("data"))?;
     let mut agent = LedgerAgent::new("bench", 1, BATCHES, ROWS_PER_BATCH, now_seconds());
     agent.run(|| url.clone(), Duration::from_secs(600)).await?;
     let node_cpu = cpu(process)? - node_before;
@@ -71,7 +71,7 @@ async fn ingest(folder: &Path, text: &mut String) -> Result<()> {
     })
     .await?;
     let rows = f64::from(ROWS_PER_BATCH) * f64::from(BATCHES);
-    let bytes = directory_bytes(&folder.join("data"))?.saturating_sub(bytes_before) as f64;
+    let bytes = directory_bytes(&dir.join("data"))?.saturating_sub(bytes_before) as f64;
     writeln!(text, "| from wire frame to | rows per CPU second | us per row |\n|---|---|---|")?;
     writeln!(
         text,
@@ -90,7 +90,7 @@ async fn ingest(folder: &Path, text: &mut String) -> Result<()> {
     node.terminate().await
 }
 
-async fn agent(folder: &Path, text: &mut String) -> Result<()> {
+async fn agent(dir: &Path, text: &mut String) -> Result<()> {
     let corpus =
         std::env::var_os("METAFLOW_CORPUS").map(std::path::PathBuf::from).filter(|path| path.is_dir());
     let Some(corpus) = corpus else {
@@ -100,7 +100,7 @@ async fn agent(folder: &Path, text: &mut String) -> Result<()> {
         )?;
         return Ok(());
     };
-    let mut node = Node::start(&folder.join("node-for-agent")).await?;
+    let mut node = Node::start(&dir.join("node-for-agent")).await?;
     writeln!(text, "\n| capture replayed | requests | agent CPU per request, us |\n|---|---|---|")?;
     for (capture, requests) in
         [("http/httpv1.pcap", 1), ("redis/redis.pcap", 10), ("mysql/171-mysql.pcap", 390)]
@@ -108,7 +108,7 @@ async fn agent(folder: &Path, text: &mut String) -> Result<()> {
         let loops = (LOOPS / requests).max(50) * 10;
         let machine_id = capture.replace(['/', '.'], "-");
         let replay = Replay {
-            folder: &folder.join(&machine_id),
+            dir: &dir.join(&machine_id),
             server: node.grpc_address(),
             machine_id: &machine_id,
             captures: vec![corpus.join("packets").join(capture)],
@@ -139,8 +139,8 @@ fn fields(path: &str, first: usize) -> Result<f64> {
     Ok((fields[first].parse::<f64>()? + fields[first + 1].parse::<f64>()?) / TICKS_PER_SECOND)
 }
 
-fn directory_bytes(folder: &Path) -> Result<u64> {
-    let output = std::process::Command::new("du").args(["-sb"]).arg(folder).output()?;
+fn directory_bytes(dir: &Path) -> Result<u64> {
+    let output = std::process::Command::new("du").args(["-sb"]).arg(dir).output()?;
     let text = String::from_utf8_lossy(&output.stdout);
     text.split_whitespace().next().and_then(|bytes| bytes.parse().ok()).context("no size in du output")
 }

@@ -20,8 +20,8 @@ use rustix::process::Signal;
 async fn main() -> Result<()> {
     let mut arguments = std::env::args().skip(1);
     let name = arguments.next().context("missing NAME; usage: release_fixture NAME [PROGRAM VERSION]")?;
-    let folder = tempfile::tempdir()?;
-    let mut node = Node::configure(folder.path(), metaflow_cluster_tests::fixture::CONFIGURATION)?;
+    let dir = tempfile::tempdir()?;
+    let mut node = Node::configure(dir.path(), metaflow_cluster_tests::fixture::CONFIGURATION)?;
     let mut agent = LedgerAgent::new(MACHINE_ID, 1, BATCHES, ROWS_PER_BATCH, SECOND);
     if let Some(program) = arguments.next() {
         node.set_program(PathBuf::from(program));
@@ -47,7 +47,7 @@ async fn main() -> Result<()> {
         // A paused engine would not notice that its node is gone. This may fail if it has already exited.
         rustix::process::kill_process(engine, Signal::KILL).ok();
     }
-    let path = pack(&folder.path().join("data"), &name)?;
+    let path = pack(&dir.path().join("data"), &name)?;
     eprintln!("{}: {} bytes", path.display(), path.metadata()?.len());
     Ok(())
 }

@@ -46,7 +46,7 @@ async fn call_backend(
     State(channel): State<Channel>,
     Path(number): Path<String>,
 ) -> Result<&'static str, StatusCode> {
-    let answer = async {
+    let response = async {
         let path = PathAndQuery::try_from(format!("/judging.Peer/t{number}"))?;
         let mut client = Grpc::new(channel);
         client.ready().await?;
@@ -54,7 +54,7 @@ async fn call_backend(
         client.unary(Request::new(String::new()), path, codec).await?;
         anyhow::Ok("ok")
     };
-    answer.await.map_err(|_| StatusCode::BAD_GATEWAY)
+    response.await.map_err(|_| StatusCode::BAD_GATEWAY)
 }
 
 /// Handles every method of the gRPC service.

@@ -23,8 +23,8 @@ const ATTEMPTS: usize = 20;
 async fn main() -> Result<()> {
     let millions: u32 =
         std::env::args().nth(1).map_or(Ok(10), |text| text.parse()).context("not a number")?;
-    let folder = tempfile::tempdir()?;
-    let mut node = Node::start(&folder.path().join("node")).await?;
+    let dir = tempfile::tempdir()?;
+    let mut node = Node::start(&dir.path().join("node")).await?;
     let now = now_seconds();
     let batches = millions * 1_000_000 / ROWS_PER_BATCH / BURSTS;
     for burst in 0..BURSTS {

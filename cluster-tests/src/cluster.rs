@@ -23,21 +23,21 @@ pub struct Cluster {
 impl Cluster {
     /// Starts the nodes and waits until each sees all others as ready. `grpc` holds extra lines for the
     /// `[grpc]` table.
-    pub async fn start(folder: &Path, count: u16, grpc: &str) -> Result<Self> {
-        Self::start_at(&Location::default(), folder, count, grpc).await
+    pub async fn start(dir: &Path, count: u16, grpc: &str) -> Result<Self> {
+        Self::start_at(&Location::default(), dir, count, grpc).await
     }
 
     /// Like `start`, for a thread that has entered the network namespace `place`.
-    pub async fn start_at(place: &Location, folder: &Path, count: u16, grpc: &str) -> Result<Self> {
-        let mut store = StoreServer::configure(&folder.join("store"))?;
+    pub async fn start_at(place: &Location, dir: &Path, count: u16, grpc: &str) -> Result<Self> {
+        let mut store = StoreServer::configure(&dir.join("store"))?;
         store.start().await?;
         let ports: Vec<u16> = (0..count).map(|_| free_port()).collect();
         let mut nodes = Vec::new();
         for (node_id, port) in (1..).zip(&ports) {
-            let table = table(folder, *port, &ports)?;
+            let table = table(dir, *port, &ports)?;
             let configuration = format!("{grpc}\n{}\n{table}", store.node_configuration());
-            let folder = folder.join(format!("node-{node_id}"));
-            let mut node = Node::configure_in(&folder, node_id, place.clone(), &configuration)?;
+            let dir = dir.join(format!("node-{node_id}"));
+            let mut node = Node::configure_in(&dir, node_id, place.clone(), &configuration)?;
             node.spawn()?;
             nodes.push(node);
         }
@@ -64,10 +64,10 @@ impl Cluster {
     }
 }
 
-/// The `[cluster]` table for a node that gossips on a local port. All nodes under `folder` share a secret.
+/// The `[cluster]` table for a node that gossips on a local port. All nodes under `dir` share a secret.
 /// The caller may append more lines to the table.
-pub fn table(folder: &Path, port: u16, seeds: &[u16]) -> Result<String> {
-    let secret = folder.join("cluster-secret");
+pub fn table(dir: &Path, port: u16, seeds: &[u16]) -> Result<String> {
+    let secret = dir.join("cluster-secret");
     if !secret.exists() {
         std::fs::write(&secret, SECRET)?;
     }

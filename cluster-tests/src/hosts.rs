@@ -20,7 +20,7 @@ pub const CONTAINER: &str = "nsenter --net=/proc/$(cat container)/ns/net";
 
 /// A shell that runs as the host's init process. All of the host's processes die with it.
 pub struct Host {
-    folder: PathBuf,
+    dir: PathBuf,
     shell: Child,
     input: ChildStdin,
     output: BufReader<ChildStdout>,
@@ -28,21 +28,22 @@ pub struct Host {
 
 impl Host {
     /// Starts a host in the network namespace `name`, which also becomes its host name.
-    pub fn start(network: &Network, name: &str, folder: &Path) -> Result<Self> {
-        let folder = folder.join(name);
-        std::fs::create_dir_all(&folder)?;
-        let place = network.place(name);
-        let (first, rest) = place.enter.split_first().context("the host needs its own network namespace")?;
+    pub fn start(network: &Network, name: &str, dir: &Path) -> Result<Self> {
+        let dir = dir.join(name);
+        std::fs::create_dir_all(&dir)?;
+        let namespace = network.namespace(name);
+        let (first, rest) =
+            namespace.enter.split_first().context("the host needs its own network namespace")?;
         let mut shell = Command::new(first)
             .args(rest)
             .args(["unshare", "--uts", "--mount", "--pid", "--fork", "--kill-child", "--mount-proc", "sh"])
-            .current_dir(&folder)
+            .current_dir(&dir)
             .stdin(Stdio::piped())
             .stdout(Stdio::piped())
             .spawn()?;
         let input = shell.stdin.take().context("no stdin")?;
         let output = BufReader::new(shell.stdout.take().context("no stdout")?);
-        let mut host = Self { folder, shell, input, output };
+        let mut host = Self { dir, shell, input, output };
         host.run(&format!("hostname {name}"))?;
         Ok(host)
     }
@@ -74,12 +75,12 @@ impl Host {
     /// Starts an agent with packet capture only. With eBPF it would see the processes of all hosts, since
     /// they share a kernel. Its PID is in the shell variable `$agent`.
     pub fn start_agent(&mut self, machine_id: &str, servers: &[String], more: &str) -> Result<()> {
-        let folder = self.folder.display();
+        let dir = self.dir.display();
         let text = format!(
-            "servers = {servers:?}\nmachine_id = {machine_id:?}\ndata_dir = \"{folder}/data\"\ninsecure = \
+            "servers = {servers:?}\nmachine_id = {machine_id:?}\ndata_dir = \"{dir}/data\"\ninsecure = \
              true\n[ebpf]\nenabled = \"off\"\n{more}\n"
         );
-        std::fs::write(self.folder.join("agent.toml"), text)?;
+        std::fs::write(self.dir.join("agent.toml"), text)?;
         self.spawn(&format!("{} --config agent.toml", binary("metaflow-agent").display()))?;
         self.run("agent=$!").map(drop)
     }
@@ -118,26 +119,26 @@ impl Host {
         self.run(&format!("nft 'add rule ip nat coming {rule}'")).map(drop)
     }
 
-    /// Starts nginx, responding to every request on this port. `place` is empty or [`CONTAINER`].
-    pub fn start_nginx(&mut self, place: &str, port: u16) -> Result<()> {
-        self.start_nginx_at(place, &[port])
+    /// Starts nginx, responding to every request on this port. `namespace` is empty or [`CONTAINER`].
+    pub fn start_nginx(&mut self, namespace: &str, port: u16) -> Result<()> {
+        self.start_nginx_at(namespace, &[port])
     }
 
     /// Like `start_nginx`, on several ports.
-    pub fn start_nginx_at(&mut self, place: &str, ports: &[u16]) -> Result<()> {
+    pub fn start_nginx_at(&mut self, namespace: &str, ports: &[u16]) -> Result<()> {
         let listen: String = ports.iter().map(|port| format!("listen {port}; ")).collect();
         let text = format!(
             "pid nginx.pid; daemon off; error_log stderr; events {{}}\nhttp {{ access_log off; \
              client_body_temp_path tmp; proxy_temp_path tmp; fastcgi_temp_path tmp; scgi_temp_path tmp; \
              uwsgi_temp_path tmp; server {{ {listen}location / {{ return 200 fine; }} }} }}\n"
         );
-        std::fs::write(self.folder.join("nginx.conf"), text)?;
-        self.spawn(&format!("{place} nginx -p $PWD -c nginx.conf"))
+        std::fs::write(self.dir.join("nginx.conf"), text)?;
+        self.spawn(&format!("{namespace} nginx -p $PWD -c nginx.conf"))
     }
 
     /// The last lines that the host's programs printed.
     pub fn log(&self) -> String {
-        tail(&self.folder.join("log"))
+        tail(&self.dir.join("log"))
     }
 }
 

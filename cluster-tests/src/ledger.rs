@@ -121,7 +121,7 @@ impl LedgerAgent {
     async fn session(&mut self, server: &str) -> Result<()> {
         let mut client = self.connect(server).await?;
         let (hello_sender, hellos) = mpsc::channel(1);
-        let _answers = self.hello(&mut client, &hello_sender, hellos).await?;
+        let _responses = self.hello(&mut client, &hello_sender, hellos).await?;
         let (sender, batches) = mpsc::channel(WINDOW);
         let mut acks =
             timeout(self.response_timeout, client.ingest(ReceiverStream::new(batches))).await??.into_inner();

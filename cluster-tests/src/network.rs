@@ -39,30 +39,31 @@ static NETWORKS_CREATED: AtomicU32 = AtomicU32::new(0);
 pub struct Network {
     /// Prefix of the namespace names, containing the PID and start time of the process that created them.
     prefix: String,
-    places: Vec<String>,
+    namespaces: Vec<String>,
 }
 
 impl Network {
-    /// Creates a namespace for each name in `places`. Initially, all can reach each other.
-    pub fn create(places: &[String]) -> Result<Self> {
-        ensure!(places.len() <= NAMESPACES_MAX, "too many namespaces: {}", places.len());
+    /// Creates a namespace for each name in `namespaces`. Initially, all can reach each other.
+    pub fn create(namespaces: &[String]) -> Result<Self> {
+        ensure!(namespaces.len() <= NAMESPACES_MAX, "too many namespaces: {}", namespaces.len());
         remove_leftovers()?;
         let number = NETWORKS_CREATED.fetch_add(1, Ordering::Relaxed);
         // From here on, `Drop` cleans up, even after an error.
-        let network = Self { prefix: format!("{PREFIX}-{}-{number}-", owner()?), places: places.to_vec() };
+        let network =
+            Self { prefix: format!("{PREFIX}-{}-{number}-", owner()?), namespaces: namespaces.to_vec() };
         let hub = network.name(HUB);
         run("ip", &["netns", "add", &hub])?;
         run("ip", &["-n", &hub, "link", "add", "bridge", "type", "bridge"])?;
         run("ip", &["-n", &hub, "link", "set", "bridge", "up"])?;
-        for (index, place) in places.iter().enumerate() {
-            network.add(&hub, index, place)?;
+        for (index, namespace) in namespaces.iter().enumerate() {
+            network.add(&hub, index, namespace)?;
         }
         Ok(network)
     }
 
-    fn add(&self, hub: &str, index: usize, place: &str) -> Result<()> {
-        let (name, port) = (self.name(place), format!("port{index}"));
-        let address = format!("{}/24", self.address(place));
+    fn add(&self, hub: &str, index: usize, namespace: &str) -> Result<()> {
+        let (name, port) = (self.name(namespace), format!("port{index}"));
+        let address = format!("{}/24", self.address(namespace));
         run("ip", &["netns", "add", &name])?;
         run(
             "ip",
@@ -73,7 +74,7 @@ impl Network {
         run("ip", &["-n", &name, "link", "set", "eth0", "up"])?;
         run("ip", &["-n", &name, "link", "set", "lo", "up"])?;
         self.nft(
-            place,
+            namespace,
             "add table inet chaos; \
              add set inet chaos cut { type ipv4_addr; }; \
              add chain inet chaos input { type filter hook input priority 0; }; \
@@ -85,24 +86,25 @@ impl Network {
     ///
     /// # Panics
     /// If there is no such namespace.
-    pub fn address(&self, place: &str) -> Ipv4Addr {
-        let index = self.places.iter().position(|known| known == place).expect("the namespace exists");
+    pub fn address(&self, namespace: &str) -> Ipv4Addr {
+        let index =
+            self.namespaces.iter().position(|known| known == namespace).expect("the namespace exists");
         let [a, b, c] = NETWORK;
         Ipv4Addr::new(a, b, c, u8::try_from(index + 1).expect("the number of namespaces is limited"))
     }
 
     /// How to start a process in a namespace.
-    pub fn place(&self, place: &str) -> Location {
+    pub fn namespace(&self, namespace: &str) -> Location {
         Location {
-            host: self.address(place).to_string(),
-            enter: vec!["nsenter".to_owned(), format!("--net={}", self.path(place)), "--".to_owned()],
+            host: self.address(namespace).to_string(),
+            enter: vec!["nsenter".to_owned(), format!("--net={}", self.path(namespace)), "--".to_owned()],
             environment: vec![],
         }
     }
 
     /// A tokio runtime whose sockets are opened in a namespace.
-    pub fn runtime(&self, place: &str) -> Result<Runtime> {
-        let namespace = Arc::new(File::open(self.path(place))?);
+    pub fn runtime(&self, ns: &str) -> Result<Runtime> {
+        let namespace = Arc::new(File::open(self.path(ns))?);
         Builder::new_multi_thread()
             .worker_threads(1)
             .enable_all()
@@ -112,40 +114,40 @@ impl Network {
     }
 
     /// Moves this thread, and everything that it spawns later, into a namespace.
-    pub fn enter(&self, place: &str) -> Result<()> {
-        enter(&File::open(self.path(place))?)
+    pub fn enter(&self, namespace: &str) -> Result<()> {
+        enter(&File::open(self.path(namespace))?)
     }
 
     /// Cuts exactly these directions and restores all others. For each pair, packets from the first do not
     /// reach the second.
     pub fn cut(&self, directions: &[(String, String)]) -> Result<()> {
-        for place in &self.places {
+        for namespace in &self.namespaces {
             let mut rules = "flush set inet chaos cut".to_owned();
-            for (from, _) in directions.iter().filter(|(_, to)| to == place) {
+            for (from, _) in directions.iter().filter(|(_, to)| to == namespace) {
                 rules += &format!("; add element inet chaos cut {{ {} }}", self.address(from));
             }
-            self.nft(place, &rules)?;
+            self.nft(namespace, &rules)?;
         }
         Ok(())
     }
 
-    fn nft(&self, place: &str, rules: &str) -> Result<()> {
-        run("nsenter", &[&format!("--net={}", self.path(place)), "--", "nft", rules])
+    fn nft(&self, namespace: &str, rules: &str) -> Result<()> {
+        run("nsenter", &[&format!("--net={}", self.path(namespace)), "--", "nft", rules])
     }
 
-    fn name(&self, place: &str) -> String {
-        format!("{}{place}", self.prefix)
+    fn name(&self, namespace: &str) -> String {
+        format!("{}{namespace}", self.prefix)
     }
 
-    fn path(&self, place: &str) -> String {
-        format!("/run/netns/{}", self.name(place))
+    fn path(&self, namespace: &str) -> String {
+        format!("/run/netns/{}", self.name(namespace))
     }
 }
 
 impl Drop for Network {
     fn drop(&mut self) {
-        for place in self.places.iter().map(String::as_str).chain([HUB]) {
-            if let Err(error) = remove(&self.name(place)) {
+        for namespace in self.namespaces.iter().map(String::as_str).chain([HUB]) {
+            if let Err(error) = remove(&self.name(namespace)) {
                 eprintln!("{error:#}");
             }
         }
@@ -235,8 +237,8 @@ mod tests {
 
     use super::*;
 
-    fn names(places: &[&str]) -> Vec<String> {
-        places.iter().map(|place| (*place).to_owned()).collect()
+    fn names(namespaces: &[&str]) -> Vec<String> {
+        namespaces.iter().map(|namespace| (*namespace).to_owned()).collect()
     }
 
     #[test]

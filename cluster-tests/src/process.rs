@@ -63,7 +63,7 @@ impl Location {
 
 /// A node process with its own directory.
 pub struct Node {
-    folder: PathBuf,
+    dir: PathBuf,
     place: Location,
     http_port: u16,
     grpc_port: u16,
@@ -75,40 +75,40 @@ pub struct Node {
 
 impl Node {
     /// Starts a node on new ports and waits until it is ready.
-    pub async fn start(folder: &Path) -> Result<Self> {
-        Self::start_with(folder, "").await
+    pub async fn start(dir: &Path) -> Result<Self> {
+        Self::start_with(dir, "").await
     }
 
     /// Like `start`, with extra configuration lines.
-    pub async fn start_with(folder: &Path, configuration: &str) -> Result<Self> {
-        let mut node = Self::configure(folder, configuration)?;
+    pub async fn start_with(dir: &Path, configuration: &str) -> Result<Self> {
+        let mut node = Self::configure(dir, configuration)?;
         node.restart().await?;
         Ok(node)
     }
 
     /// Prepares a node without starting it.
-    pub fn configure(folder: &Path, configuration: &str) -> Result<Self> {
-        Self::configure_member(folder, 1, configuration)
+    pub fn configure(dir: &Path, configuration: &str) -> Result<Self> {
+        Self::configure_member(dir, 1, configuration)
     }
 
     /// Prepares a cluster member with this `node_id`.
-    pub fn configure_member(folder: &Path, node_id: u16, configuration: &str) -> Result<Self> {
-        Self::configure_in(folder, node_id, Location::default(), configuration)
+    pub fn configure_member(dir: &Path, node_id: u16, configuration: &str) -> Result<Self> {
+        Self::configure_in(dir, node_id, Location::default(), configuration)
     }
 
     /// Prepares a node that runs in another network namespace, with plaintext allowed.
-    pub fn configure_in(folder: &Path, node_id: u16, place: Location, configuration: &str) -> Result<Self> {
-        std::fs::create_dir_all(folder)?;
+    pub fn configure_in(dir: &Path, node_id: u16, place: Location, configuration: &str) -> Result<Self> {
+        std::fs::create_dir_all(dir)?;
         let (http_port, grpc_port) = (free_port(), free_port());
         let (host, insecure) = (&place.host, !place.enter.is_empty());
         let text = format!(
             "node_id = {node_id}\ndata_dir = \"{}\"\ninsecure = {insecure}\n[http]\nlisten = \
              \"{host}:{http_port}\"\n[grpc]\nlisten = \"{host}:{grpc_port}\"\n{configuration}\n",
-            folder.join("data").display()
+            dir.join("data").display()
         );
-        std::fs::write(folder.join("node.toml"), text)?;
+        std::fs::write(dir.join("node.toml"), text)?;
         let http = metaflow_tls::http::builder().timeout(Duration::from_secs(30)).no_proxy().build()?;
-        Ok(Self { folder: folder.to_owned(), place, http_port, grpc_port, child: None, http, program: None })
+        Ok(Self { dir: dir.to_owned(), place, http_port, grpc_port, child: None, http, program: None })
     }
 
     /// Uses a different binary from the next start on, such as one from another release.
@@ -131,7 +131,7 @@ impl Node {
             .place
             .command(program)
             .args(["node", "--config"])
-            .arg(self.folder.join("node.toml"))
+            .arg(self.dir.join("node.toml"))
             .stdin(Stdio::null())
             .stdout(log.try_clone()?)
             .stderr(log)
@@ -288,7 +288,7 @@ impl Node {
     }
 
     pub fn log(&self) -> PathBuf {
-        self.folder.join("node.log")
+        self.dir.join("node.log")
     }
 }
 
@@ -303,7 +303,7 @@ pub fn number(cell: Option<&Value>) -> Option<f64> {
 
 /// An agent that replays captures.
 pub struct Replay<'a> {
-    pub folder: &'a Path,
+    pub dir: &'a Path,
     pub server: String,
     pub machine_id: &'a str,
     pub captures: Vec<PathBuf>,
@@ -313,11 +313,11 @@ pub struct Replay<'a> {
 impl Replay<'_> {
     /// Starts the agent, which exits once everything is committed.
     pub fn spawn(&self) -> Result<Child> {
-        std::fs::create_dir_all(self.folder)?;
+        std::fs::create_dir_all(self.dir)?;
         let log = std::fs::File::options().create(true).append(true).open(self.log())?;
         let child = Command::new(binary("metaflow-agent"))
             .args(["--server", &self.server, "--machine-id", self.machine_id, "--data-dir"])
-            .arg(self.folder.join("data"))
+            .arg(self.dir.join("data"))
             .arg("replay")
             .args(&self.captures)
             .args(&self.extra_arguments)
@@ -340,7 +340,7 @@ impl Replay<'_> {
     }
 
     pub fn log(&self) -> PathBuf {
-        self.folder.join("agent.log")
+        self.dir.join("agent.log")
     }
 }
 

@@ -85,9 +85,9 @@ struct Sandbox {
     tls: Option<PathBuf>,
 }
 
-/// Runs one seed, with all files under `folder`.
-pub async fn run(seed: u64, options: Options, folder: &Path) -> Result<Report> {
-    let mut sandbox = Sandbox::start(options, folder).await?;
+/// Runs one seed, with all files under `dir`.
+pub async fn run(seed: u64, options: Options, dir: &Path) -> Result<Report> {
+    let mut sandbox = Sandbox::start(options, dir).await?;
     let virtual_agents = VirtualAgents::start(sandbox.virtual_agents()?);
     wait_for("all agents to be served", WAIT_TIMEOUT, async || sandbox.check_served(&virtual_agents)).await?;
     sandbox.check_quiet(&virtual_agents).await?;
@@ -120,11 +120,11 @@ pub async fn run(seed: u64, options: Options, folder: &Path) -> Result<Report> {
 }
 
 impl Sandbox {
-    async fn start(options: Options, folder: &Path) -> Result<Self> {
-        let mut store = StoreServer::configure(&folder.join("store"))?;
+    async fn start(options: Options, dir: &Path) -> Result<Self> {
+        let mut store = StoreServer::configure(&dir.join("store"))?;
         store.start().await?;
         let nodes = usize::from(options.nodes);
-        let tls = options.mutual_tls.then(|| folder.join("tls"));
+        let tls = options.mutual_tls.then(|| dir.join("tls"));
         if let Some(tls) = &tls {
             certificates(tls, nodes).await?;
         }
@@ -146,7 +146,7 @@ impl Sandbox {
             let to_store = links.connect(at, store_index(nodes), store.address().parse()?).await?;
             let text = Configuration {
                 at,
-                folder: &folder.join(format!("node-{at}")),
+                dir: &dir.join(format!("node-{at}")),
                 grpc: grpc[at],
                 http: local(free_port()),
                 gossip: (gossip[at].1, advertised[at]),
@@ -196,8 +196,8 @@ impl Sandbox {
     }
 
     fn agent_tls(&self) -> Result<Option<Client>> {
-        let Some(folder) = &self.tls else { return Ok(None) };
-        let file = |name: &str| folder.join(name);
+        let Some(dir) = &self.tls else { return Ok(None) };
+        let file = |name: &str| dir.join(name);
         let identity = Some(Identity { certificate: file("agent.crt"), key: file("agent.key") });
         Ok(Some(Client::load(ClientFiles { ca: file("ca.crt"), identity }, HTTP_2)?))
     }
@@ -230,10 +230,10 @@ impl Sandbox {
 
     /// Runs `metaflow ctl` against a node and parses its JSON output.
     async fn ctl(&self, member: &Member, arguments: &[&str]) -> Result<serde_json::Value> {
-        let (output, answer) = self.try_ctl(member, arguments).await?;
+        let (output, response) = self.try_ctl(member, arguments).await?;
         let stderr = String::from_utf8_lossy(&output.stderr);
-        ensure!(output.status.success(), "{arguments:?} of node {}: {stderr} {answer:?}", member.node_id);
-        answer.with_context(|| format!("{arguments:?}: {stderr}"))
+        ensure!(output.status.success(), "{arguments:?} of node {}: {stderr} {response:?}", member.node_id);
+        response.with_context(|| format!("{arguments:?}: {stderr}"))
     }
 
     /// Like `ctl`, but the command may fail.
@@ -244,9 +244,9 @@ impl Sandbox {
     ) -> Result<(Output, serde_json::Result<serde_json::Value>)> {
         let mut command = Command::new(binary("metaflow"));
         match &self.tls {
-            Some(folder) => {
+            Some(dir) => {
                 command.env("METAFLOW_URL", format!("https://{}", member.http));
-                command.env("METAFLOW_CA", folder.join("ca.crt"));
+                command.env("METAFLOW_CA", dir.join("ca.crt"));
             }
             None => {
                 command.env("METAFLOW_URL", format!("http://{}", member.http));
@@ -254,8 +254,8 @@ impl Sandbox {
         }
         let output =
             command.arg("ctl").args(arguments).stdin(Stdio::null()).kill_on_drop(true).output().await?;
-        let answer = serde_json::from_slice(&output.stdout);
-        Ok((output, answer))
+        let response = serde_json::from_slice(&output.stdout);
+        Ok((output, response))
     }
 }
 
@@ -269,9 +269,9 @@ fn route(routes: Vec<(SocketAddr, SocketAddr)>) -> Route {
     })
 }
 
-async fn certificates(folder: &Path, nodes: usize) -> Result<()> {
+async fn certificates(dir: &Path, nodes: usize) -> Result<()> {
     let mut command = Command::new(binary("metaflow"));
-    command.args(["ctl", "cert", "bootstrap", "--agents", "--directory"]).arg(folder);
+    command.args(["ctl", "cert", "bootstrap", "--agents", "--directory"]).arg(dir);
     for node in 1..=nodes {
         command.args(["--node", &format!("n{node}")]);
     }
@@ -283,7 +283,7 @@ async fn certificates(folder: &Path, nodes: usize) -> Result<()> {
 /// The contents of a node's configuration file.
 struct Configuration<'a> {
     at: usize,
-    folder: &'a Path,
+    dir: &'a Path,
     grpc: SocketAddr,
     http: SocketAddr,
     /// The listen address and the advertised address for gossip.
@@ -295,11 +295,11 @@ struct Configuration<'a> {
 
 impl Configuration<'_> {
     fn member(&self, route: Route) -> Result<Member> {
-        let Self { at, folder, grpc, http, gossip: (listen, advertise), seeds, store, tls } = self;
-        std::fs::create_dir_all(folder)?;
+        let Self { at, dir, grpc, http, gossip: (listen, advertise), seeds, store, tls } = self;
+        std::fs::create_dir_all(dir)?;
         let node_id = u16::try_from(at + 1)?;
         let seeds: Vec<_> = seeds.iter().map(|seed| format!("\"{seed}\"")).collect();
-        let secret = folder.join("secret");
+        let secret = dir.join("secret");
         std::fs::write(&secret, cluster::SECRET)?;
         let mut encryption = String::new();
         if let Some(tls) = tls {
@@ -316,10 +316,10 @@ impl Configuration<'_> {
              \"{BUDGET_MIB}MiB\"\n[http]\nlisten = \"{http}\"\n[grpc]\nlisten = \"{grpc}\"\n{store}\n\
              [cluster]\nlisten = \"{listen}\"\nadvertise = \"{advertise}\"\nseeds = [{}]\nsecret_file = \
              {secret:?}\n{encryption}",
-            folder.join("data"),
+            dir.join("data"),
             seeds.join(", ")
         );
-        let file = folder.join("node.toml");
+        let file = dir.join("node.toml");
         std::fs::write(&file, text)?;
         Ok(Member::new(node_id, file, *grpc, *http, route))
     }

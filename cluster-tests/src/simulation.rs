@@ -177,9 +177,9 @@ struct World {
 
 /// Runs one seed.
 pub fn run(seed: u64, options: Options) -> Result<Report, Failure> {
-    let folder = tempfile::Builder::new().prefix("simulate").tempdir_in(tmpfs_dir());
-    let folder = folder.expect("a temporary directory can be created");
-    let mut world = World::new(seed, options, folder.path().to_owned());
+    let dir = tempfile::Builder::new().prefix("simulate").tempdir_in(tmpfs_dir());
+    let dir = dir.expect("a temporary directory can be created");
+    let mut world = World::new(seed, options, dir.path().to_owned());
     let ended = world.run();
     let (steps, net, outbox) =
         (world.trace.tail(), Arc::downgrade(&world.net), Arc::downgrade(&world.outbox));
@@ -216,7 +216,7 @@ impl World {
         Ok(self.report())
     }
 
-    fn new(seed: u64, options: Options, folder: PathBuf) -> Self {
+    fn new(seed: u64, options: Options, dir: PathBuf) -> Self {
         let mut random = Random::new(seed);
         let outbox = Outbox::new(Random::new(random.next()));
         let net = Net::new(Random::new(random.next()), Arc::clone(&outbox), options.mutation);
@@ -239,9 +239,9 @@ impl World {
         let places: Vec<_> = places.collect();
         let agents: Vec<Agent> = (0..AGENTS)
             .map(|at| {
-                let folder = folder.join(format!("agent-{at}"));
+                let dir = dir.join(format!("agent-{at}"));
                 let servers = (0..2).map(|next| address((at + next) % places.len())).collect();
-                Agent::new(at, folder, servers)
+                Agent::new(at, dir, servers)
             })
             .collect();
         let mut world = Self {
@@ -349,8 +349,8 @@ impl World {
             Event::Wake(node) => self.work(node),
             Event::CallArrives(call) => self.arrive(call),
             Event::ExecuteCall(call) => self.perform(&call),
-            Event::CallReturns(call, answer) => {
-                call.answer(answer);
+            Event::CallReturns(call, response) => {
+                call.response(response);
                 self.work(call.node);
             }
             Event::Learn(node, request) => lock(&self.net).deliver_entries(node, request),
@@ -399,7 +399,7 @@ impl World {
     }
 
     fn report(&self) -> Report {
-        let aliases = self.nodes.iter().filter_map(|place| place.running.as_ref());
+        let aliases = self.nodes.iter().filter_map(|slot| slot.running.as_ref());
         Report {
             steps: self.trace.steps(),
             hash: self.trace.hash(),
@@ -420,7 +420,7 @@ fn address(node: usize) -> String {
 
 /// Computes a placement, cached across seeds because it depends only on the members. `check_placement`
 /// occasionally recomputes one with the members in a different order.
-fn place(view: &placement::View) -> Arc<Placement> {
+fn slot(view: &placement::View) -> Arc<Placement> {
     static CACHE: OnceLock<Mutex<BTreeMap<Vec<placement::Member>, Arc<Placement>>>> = OnceLock::new();
     let mut members = view.members.clone();
     members.sort();

@@ -22,7 +22,7 @@ const PASSWORD: &str = "pass & <word>";
 
 /// A server with its own directory, killed when the test ends.
 pub struct StoreServer {
-    folder: PathBuf,
+    dir: PathBuf,
     place: Location,
     /// Where the test reaches the server, as `host:port`.
     reached_at: String,
@@ -33,23 +33,23 @@ pub struct StoreServer {
 impl StoreServer {
     /// Prepares a server without starting it. As with an external server, MetaFlow does not write its
     /// configuration; nodes only know an address and a user.
-    pub fn configure(folder: &Path) -> Result<Self> {
-        let mut server = Self::configure_in(folder, Location::default(), String::new())?;
+    pub fn configure(dir: &Path) -> Result<Self> {
+        let mut server = Self::configure_in(dir, Location::default(), String::new())?;
         server.reached_at = server.address();
         Ok(server)
     }
 
     /// Prepares a server in another network namespace. It listens only on that namespace's loopback, so the
     /// test reaches it through a proxy at `reached_at`.
-    pub fn configure_in(folder: &Path, place: Location, reached_at: String) -> Result<Self> {
-        std::fs::create_dir_all(folder.join("data"))?;
-        let folder = folder.canonicalize()?;
-        std::fs::write(folder.join("config.xml"), server_configuration(&folder))?;
-        std::fs::write(folder.join("users.xml"), users())?;
+    pub fn configure_in(dir: &Path, place: Location, reached_at: String) -> Result<Self> {
+        std::fs::create_dir_all(dir.join("data"))?;
+        let dir = dir.canonicalize()?;
+        std::fs::write(dir.join("config.xml"), server_configuration(&dir))?;
+        std::fs::write(dir.join("users.xml"), users())?;
         for name in ["password", "query-password"] {
-            std::fs::write(folder.join(name), format!("{PASSWORD}\n"))?;
+            std::fs::write(dir.join(name), format!("{PASSWORD}\n"))?;
         }
-        Ok(Self { folder, place, reached_at, http_port: free_port(), child: None })
+        Ok(Self { dir, place, reached_at, http_port: free_port(), child: None })
     }
 
     /// The node configuration lines that point to this server.
@@ -61,7 +61,7 @@ impl StoreServer {
     pub fn node_configuration_through(&self, url: &str) -> String {
         format!(
             "[store]\nmode = \"server\"\nurls = [\"{url}\"]\nuser = \"{USER}\"\npassword_file = {:?}\n",
-            self.folder.join("password")
+            self.dir.join("password")
         )
     }
 
@@ -80,7 +80,7 @@ impl StoreServer {
     pub fn spawn(&mut self) -> Result<()> {
         ensure!(self.child.is_none(), "the server is already running");
         let library = library()?;
-        let log = std::fs::File::options().create(true).append(true).open(self.folder.join("server.log"))?;
+        let log = std::fs::File::options().create(true).append(true).open(self.dir.join("server.log"))?;
         let child = self
             .place
             .command(binary("metaflow"))
@@ -88,7 +88,7 @@ impl StoreServer {
             .arg("--library")
             .arg(library)
             .arg("--data")
-            .arg(&self.folder)
+            .arg(&self.dir)
             .args(["--http-port", &self.http_port.to_string()])
             // The server exits when this pipe closes.
             .stdin(Stdio::piped())
@@ -110,7 +110,7 @@ impl StoreServer {
         })
         .await
         .with_context(|| {
-            format!("last lines of the server's log output:\n{}", tail(&self.folder.join("server.log")))
+            format!("last lines of the server's log output:\n{}", tail(&self.dir.join("server.log")))
         })
     }
 
@@ -154,12 +154,12 @@ fn library() -> Result<PathBuf> {
         .context("embedded engine not found: run ./dev engine, or set METAFLOW_ENGINE to libchdb.so")
 }
 
-fn server_configuration(folder: &Path) -> String {
-    let folder = folder.display();
+fn server_configuration(dir: &Path) -> String {
+    let dir = dir.display();
     format!(
         "<clickhouse>
-<users_config>{folder}/users.xml</users_config>
-<logger><level>warning</level><log>{folder}/log/engine.log</log><size>10M</size><count>1</count></logger>
+<users_config>{dir}/users.xml</users_config>
+<logger><level>warning</level><log>{dir}/log/engine.log</log><size>10M</size><count>1</count></logger>
 <listen_reuse_port>1</listen_reuse_port>
 <max_server_memory_usage>1073741824</max_server_memory_usage>
 <mark_cache_size>67108864</mark_cache_size>

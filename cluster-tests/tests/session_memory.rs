@@ -102,12 +102,12 @@ impl Agent {
 }
 
 /// The configuration of a node that uses this store.
-fn configuration(folder: &Path, grpc: SocketAddr, store: &StoreServer) -> Result<config::Config> {
-    let file = folder.join("node.toml");
+fn configuration(dir: &Path, grpc: SocketAddr, store: &StoreServer) -> Result<config::Config> {
+    let file = dir.join("node.toml");
     let text = format!(
         "node_id = 1\ndata_dir = {:?}\nmemory.budget = \"160MiB\"\n[http]\nlisten = \
          \"127.0.0.1:{}\"\n[grpc]\nlisten = \"{grpc}\"\n{}",
-        folder.join("data"),
+        dir.join("data"),
         free_port(),
         store.node_configuration(),
     );
@@ -134,11 +134,11 @@ fn runtime() -> Result<Runtime> {
 #[test]
 fn idle_session_uses_bounded_memory() -> Result<()> {
     let (outside, inside) = (runtime()?, runtime()?);
-    let folder = tempfile::tempdir()?;
-    let mut store = StoreServer::configure(&folder.path().join("store"))?;
+    let dir = tempfile::tempdir()?;
+    let mut store = StoreServer::configure(&dir.path().join("store"))?;
     outside.block_on(store.start())?;
     let grpc = SocketAddr::from(([127, 0, 0, 1], free_port()));
-    let config = configuration(folder.path(), grpc, &store)?;
+    let config = configuration(dir.path(), grpc, &store)?;
     let stop = Environment::default();
     let node = inside.spawn(stop.clone().run(config));
     let served =

@@ -33,7 +33,7 @@ pub(crate) const UNSAFE: u8 = 4;
 #[command(name = "metaflow", version, arg_required_else_help = true)]
 pub struct Cli {
     #[command(subcommand)]
-    verb: CliCommand,
+    action: CliCommand,
 }
 
 #[derive(Debug, Subcommand)]
@@ -67,7 +67,7 @@ struct NodeArguments {
 
 /// Runs the subcommand and returns its exit code.
 pub fn run(cli: Cli) -> ExitCode {
-    let result = match cli.verb {
+    let result = match cli.action {
         CliCommand::Node(arguments) => run_node(arguments),
         CliCommand::Ctl(arguments) => return ExitCode::from(run_client(ctl::run(arguments))),
         CliCommand::Client(command) => return ExitCode::from(run_client(command.run())),

@@ -209,7 +209,7 @@ impl Arguments {
 
 impl Diagnostics {
     /// Handles a topic for this node.
-    pub(crate) async fn answer(&self, topic: Topic, arguments: &Arguments) -> InspectResult<Value> {
+    pub(crate) async fn response(&self, topic: Topic, arguments: &Arguments) -> InspectResult<Value> {
         let Self { config, cluster, events, metrics, lifecycle: _, has_sandbox, components } = self;
         let running = components.require();
         match topic {
@@ -269,7 +269,7 @@ struct NodeResponse<T> {
     name: String,
     /// Whether this node has recently received gossip from it.
     is_live: bool,
-    answer: Result<T, String>,
+    response: Result<T, String>,
 }
 
 fn to_json(report: impl Serialize) -> InspectResult<Value> {
@@ -278,23 +278,20 @@ fn to_json(report: impl Serialize) -> InspectResult<Value> {
 
 /// The ID, name and response of each node that responded.
 fn responded<T>(responses: &[NodeResponse<T>]) -> impl Iterator<Item = (u16, String, &T)> {
-    responses.iter().filter_map(|node| Some((node.node_id, node.name.clone(), node.answer.as_ref().ok()?)))
+    responses.iter().filter_map(|node| Some((node.node_id, node.name.clone(), node.response.as_ref().ok()?)))
 }
 
 fn unresponsive_nodes<T>(responses: &[NodeResponse<T>]) -> Vec<Unresponsive> {
     let failed = responses.iter().filter_map(|node| {
-        let reason = node.answer.as_ref().err()?.clone();
+        let reason = node.response.as_ref().err()?.clone();
         Some(Unresponsive { node_id: node.node_id, name: node.name.clone(), reason })
     });
     failed.collect()
 }
 
 fn per_node<T>(responses: Vec<NodeResponse<T>>) -> PerNode<T> {
-    let nodes = responses.into_iter().map(|NodeResponse { node_id, name, is_live: _, answer }| NodeResult {
-        node_id,
-        name,
-        error: answer.as_ref().err().cloned(),
-        response: answer.ok(),
+    let nodes = responses.into_iter().map(|NodeResponse { node_id, name, is_live: _, response: reply }| {
+        NodeResult { node_id, name, error: reply.as_ref().err().cloned(), response: reply.ok() }
     });
     PerNode { nodes: nodes.collect() }
 }
@@ -331,11 +328,11 @@ async fn gather<T: DeserializeOwned>(
         )));
     }
     let requests = members.into_iter().map(async |member| {
-        let answer = if member.node_id == view.own {
-            let answering = tokio::time::timeout(RESPONSE_TIMEOUT, diagnostics.answer(topic, arguments));
+        let response = if member.node_id == view.own {
+            let answering = tokio::time::timeout(RESPONSE_TIMEOUT, diagnostics.response(topic, arguments));
             let late = || format!("timed out after {} s", RESPONSE_TIMEOUT.as_secs());
             match answering.await {
-                Ok(Ok(answer)) => Ok(answer),
+                Ok(Ok(response)) => Ok(response),
                 // A request that is invalid on one node is invalid on all.
                 Ok(Err(invalid @ InspectError::Invalid(_))) => return Err(invalid),
                 Ok(Err(failure)) => Err(failure.to_string()),
@@ -344,11 +341,11 @@ async fn gather<T: DeserializeOwned>(
         } else {
             query_member(&diagnostics.cluster, member, topic, arguments).await
         };
-        let answer = answer.and_then(|json| {
+        let response = response.and_then(|json| {
             serde_json::from_value(json).map_err(|error| format!("its response is invalid: {error}"))
         });
         let Member { node_id, live, metadata, .. } = member;
-        Ok(NodeResponse { node_id: *node_id, name: metadata.name.clone(), is_live: *live, answer })
+        Ok(NodeResponse { node_id: *node_id, name: metadata.name.clone(), is_live: *live, response })
     });
     join_all(requests).await.into_iter().collect()
 }

@@ -66,12 +66,12 @@ pub(crate) async fn run(config: Config, environment: Environment) -> anyhow::Res
     let mut signals = Signals::listen(environment.stop)?;
     let files = open_files::raise_limit();
     let Credentials { http: http_tls, grpc: grpc_tls, tokens, secret } = Credentials::load(&config)?;
-    let folder = DataDir::acquire(&config.data_dir)?;
+    let dir = DataDir::acquire(&config.data_dir)?;
     let http_listener = bind("http.listen", config.http.listen)?;
     let grpc_listener = bind("grpc.listen", config.grpc.listen)?;
     let (http_address, grpc_address) = (http_listener.local_addr()?, grpc_listener.local_addr()?);
 
-    let membership = Arc::new(join(&config, &folder, secret.clone(), grpc_address, http_address).await?);
+    let membership = Arc::new(join(&config, &dir, secret.clone(), grpc_address, http_address).await?);
     let guard = guard(&config, tokens.clone(), http_tls.clone());
     let wiring = Wiring::new(&config, &membership, guard, grpc_tls.clone());
     wiring.record_event("starting");
@@ -95,7 +95,7 @@ pub(crate) async fn run(config: Config, environment: Environment) -> anyhow::Res
     };
     let tokens = credentials::agent_tokens(&config, tokens);
     let server = start::GrpcServer { listener: grpc_listener, door, routes, tokens, secret };
-    let starting = start::start(&config, &folder, &wiring, &membership, server, environment.route);
+    let starting = start::start(&config, &dir, &wiring, &membership, server, environment.route);
     let started = tokio::select! {
         started = starting => started,
         signal = signals.next() => {
@@ -187,7 +187,7 @@ pub(crate) fn warn_without_sandbox() {
 /// Joins the cluster in the starting state.
 async fn join(
     config: &Config,
-    folder: &DataDir,
+    dir: &DataDir,
     secret: Option<Secret>,
     grpc: SocketAddr,
     http: SocketAddr,
@@ -200,7 +200,7 @@ async fn join(
         seeds: cluster.seeds.clone(),
         interval: cluster.gossip_interval,
         phi_threshold: cluster.phi_threshold,
-        generation_file: folder.gossip_generation(),
+        generation_file: dir.gossip_generation(),
     };
     let transport = match secret {
         Some(secret) if cluster.is_multi_node() => {

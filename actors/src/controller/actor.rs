@@ -53,8 +53,8 @@ impl Actor for ControllerActor {
                 respond(reply, state.core()?.hello(hello, now));
                 state.schedule(&myself)?;
             }
-            Msg::Facts(agent_id, facts, reply) => {
-                respond(reply, state.core()?.facts(agent_id, *facts, now));
+            Msg::InventoryUpdate(agent_id, inventory, reply) => {
+                respond(reply, state.core()?.inventory(agent_id, *inventory, now));
                 state.schedule(&myself)?;
             }
             Msg::Heartbeat(agent_id, heartbeat, reply) => {

@@ -133,9 +133,9 @@ fn import_proven_ids<'a>(
     let may_exist = |hello: &&wire::Hello| dictionary.may_exist(Kind::Agent, hello.agent_id);
     let entry =
         |hello: &wire::Hello| Entry { kind: Kind::Agent, id: hello.agent_id, name: hello.machine_id.clone() };
-    let told: Vec<Entry> = hellos.filter(may_exist).map(entry).collect();
-    if !told.is_empty() {
-        dictionary.learn(&told, false)?;
+    let reported: Vec<Entry> = hellos.filter(may_exist).map(entry).collect();
+    if !reported.is_empty() {
+        dictionary.learn(&reported, false)?;
     }
     Ok(())
 }
@@ -210,7 +210,7 @@ struct Agent {
     /// The encoded Hello. Decoded strings would take four times the memory, for tens of thousands of agents,
     /// and are only needed for listings.
     hello: Box<[u8]>,
-    facts: Inventory,
+    inventory: Inventory,
     heartbeat: wire::Heartbeat,
     last_seen: Option<Instant>,
     connections: u64,
@@ -232,7 +232,7 @@ pub(super) struct Agents {
 
 impl Agents {
     /// Adds an agent loaded from disk.
-    pub(super) fn restore(&mut self, greeting: ResolvedHello, facts: Inventory) {
+    pub(super) fn restore(&mut self, greeting: ResolvedHello, inventory: Inventory) {
         let ResolvedHello { agent_id, host_id, has_unknown_id: _, hello } = greeting;
         self.changed.insert(agent_id);
         let hello = hello.encode_to_vec().into();
@@ -240,7 +240,7 @@ impl Agents {
         let agent = Agent {
             host_id,
             hello,
-            facts,
+            inventory,
             heartbeat,
             last_seen: None,
             connections: 0,
@@ -291,7 +291,7 @@ impl Agents {
                 agent.last_seen = Some(now);
                 agent.connections += 1;
                 // A new connection starts with a full inventory.
-                agent.facts.require_full();
+                agent.inventory.require_full();
             }
             None => {
                 self.restore(greeting, Inventory::default());
@@ -305,7 +305,7 @@ impl Agents {
         if let Some(agent) = self.agents.get_mut(&agent_id) {
             agent.presence = agent.presence.came(elsewhere, seconds, was_killed);
             // Until its inventory arrives, other nodes have better data about its host.
-            if !agent.facts.is_empty() {
+            if !agent.inventory.is_empty() {
                 self.mark_changed(agent_id);
             }
         }
@@ -318,7 +318,7 @@ impl Agents {
         let Some(agent) = agent else { return false };
         agent.presence = agent.presence.went(seconds);
         // If it left before its inventory arrived, other nodes have better data about its host.
-        if agent.facts.is_empty() && agent.revision == 0 {
+        if agent.inventory.is_empty() && agent.revision == 0 {
             self.changed.insert(agent_id);
         } else {
             self.mark_changed(agent_id);
@@ -363,13 +363,13 @@ impl Agents {
     pub(super) fn inventory_mut(&mut self, agent_id: u32, now: Instant) -> Option<&mut Inventory> {
         let agent = self.agents.get_mut(&agent_id)?;
         agent.last_seen = Some(now);
-        Some(&mut agent.facts)
+        Some(&mut agent.inventory)
     }
 
     /// An agent's Hello and inventory.
     pub(super) fn hello_and_inventory(&self, agent_id: u32) -> Option<(wire::Hello, &Inventory)> {
         let agent = self.agents.get(&agent_id)?;
-        Some((wire::Hello::decode(&*agent.hello).ok()?, &agent.facts))
+        Some((wire::Hello::decode(&*agent.hello).ok()?, &agent.inventory))
     }
 
     /// The connected agents.
@@ -381,7 +381,7 @@ impl Agents {
     /// Some of the agents that have not been seen since `then` and still have inventory.
     pub(super) fn inactive_since(&self, then: Instant) -> Vec<u32> {
         let is_silent = |agent: &Agent| {
-            agent.last_seen.is_none_or(|last_seen| last_seen <= then) && !agent.facts.is_empty()
+            agent.last_seen.is_none_or(|last_seen| last_seen <= then) && !agent.inventory.is_empty()
         };
         let silent = self.agents.iter().filter(|(_, agent)| is_silent(agent));
         silent.map(|(agent_id, _)| *agent_id).take(EXPIRE_BATCH_SIZE).collect()
@@ -389,7 +389,7 @@ impl Agents {
 
     pub(super) fn clear_inventory(&mut self, agent_id: u32) {
         if let Some(agent) = self.agents.get_mut(&agent_id) {
-            agent.facts = Inventory::default();
+            agent.inventory = Inventory::default();
             self.changed.insert(agent_id);
         }
     }
@@ -463,7 +463,7 @@ impl Agents {
         let host = HostTags { host_id: agent.host_id, vpc_id, ..HostTags::default() };
         let mut hello = wire::Hello::decode(&*agent.hello).unwrap_or_default();
         let identity = std::mem::take(&mut hello.machine_id);
-        let view = view::build(&agent.facts, host, parent_resources(hello), agent.presence, dictionary)?;
+        let view = view::build(&agent.inventory, host, parent_resources(hello), agent.presence, dictionary)?;
         Ok(Some(view.on_machine(&identity)))
     }
 
@@ -486,7 +486,7 @@ fn host(agent_id: u32, agent: &Agent) -> wire::Host {
         name: std::mem::take(&mut hello.hostname),
         since,
         until,
-        facts: Some(agent.facts.externally_visible()),
+        inventory: Some(agent.inventory.externally_visible()),
         machine_id: std::mem::take(&mut hello.machine_id),
         sources: std::mem::take(&mut hello.sources),
         around: parent_resources(hello),
@@ -509,7 +509,7 @@ fn parent_resources(wire::Hello { region, zone, machine, .. }: wire::Hello) -> V
 }
 
 fn summary(agent_id: u32, agent: &Agent, now: Instant) -> AgentSummary {
-    let Agent { host_id: _, hello, facts, heartbeat, last_seen, connections, presence: _, revision: _ } =
+    let Agent { host_id: _, hello, inventory, heartbeat, last_seen, connections, presence: _, revision: _ } =
         agent;
     let hello = wire::Hello::decode(&**hello).unwrap_or_default();
     let failing_sources = heartbeat.failing_sources.clone();
@@ -544,10 +544,10 @@ fn summary(agent_id: u32, agent: &Agent, now: Instant) -> AgentSummary {
             .iter()
             .map(|unparsed| (wire::describe_unparsed(unparsed), unparsed.count))
             .collect(),
-        processes: facts.running(),
-        listeners: facts.listeners().len(),
-        inventory_version: facts.version(),
-        inventory_rejected: facts.rejected(),
+        processes: inventory.running(),
+        listeners: inventory.listeners().len(),
+        inventory_version: inventory.version(),
+        inventory_rejected: inventory.rejected(),
     }
 }
 

@@ -175,8 +175,8 @@ impl Providers {
         now: u32,
     ) -> ResourceUpdates {
         let wire::Resources { source, resources, gone, begins, ends } = resources;
-        let can_ask = |agents: &BTreeSet<_>| agents.contains(&(agent_id, 0));
-        if !self.candidates.get(&source).is_some_and(can_ask) {
+        let can_query = |agents: &BTreeSet<_>| agents.contains(&(agent_id, 0));
+        if !self.candidates.get(&source).is_some_and(can_query) {
             return ResourceUpdates { rejected: resources.len() as u64, ..ResourceUpdates::default() };
         }
         let mut list = self.lists.remove(&(source.clone(), agent_id)).unwrap_or_default();

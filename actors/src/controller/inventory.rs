@@ -154,24 +154,24 @@ impl Inventory {
         listeners: impl IntoIterator<Item = Listener>,
         addresses: Vec<Address>,
     ) -> Self {
-        let mut facts = Self { listeners: listeners.into_iter().collect(), addresses, ..Self::default() };
+        let mut inventory = Self { listeners: listeners.into_iter().collect(), addresses, ..Self::default() };
         for process in processes {
             let entry = Entry { process: process.encode_to_vec().into(), exited: None };
-            facts.processes.insert(process.pid, entry);
+            inventory.processes.insert(process.pid, entry);
         }
         for process in earlier {
-            let order = facts.next_exit_order();
-            facts.put_earlier(order, (process.pid, process.started), process.encode_to_vec().into());
+            let order = inventory.next_exit_order();
+            inventory.put_earlier(order, (process.pid, process.started), process.encode_to_vec().into());
         }
-        facts
+        inventory
     }
 
     pub(super) fn is_empty(&self) -> bool {
         self.processes.is_empty() && self.listeners.is_empty() && self.addresses.is_empty()
     }
 
-    pub(super) fn apply(&mut self, facts: wire::Facts) -> Result<Vec<Edit>, VersionGap> {
-        let wire::Facts {
+    pub(super) fn apply(&mut self, inventory: wire::InventoryUpdate) -> Result<Vec<Edit>, VersionGap> {
+        let wire::InventoryUpdate {
             version,
             full,
             processes,
@@ -182,7 +182,7 @@ impl Inventory {
             seen_servers,
             // Containers are tracked in `resources`.
             containers: _,
-        } = facts;
+        } = inventory;
         if !full && self.version.is_none_or(|known| known.checked_add(1) != Some(version)) {
             self.version = None;
             return Err(VersionGap);
@@ -273,7 +273,7 @@ impl Inventory {
     }
 
     /// The part of the inventory that is visible from other hosts, for sharing with other nodes.
-    pub(super) fn externally_visible(&self) -> wire::Facts {
+    pub(super) fn externally_visible(&self) -> wire::InventoryUpdate {
         let wanted: BTreeSet<u32> = self
             .listeners
             .iter()
@@ -286,7 +286,7 @@ impl Inventory {
             let (ip, shorter) = if is_v4 { (ip[12..].to_vec(), 96) } else { (ip.to_vec(), 0) };
             wire::Address { ip, prefix_length: u32::from(prefix_length).saturating_sub(shorter) }
         });
-        wire::Facts {
+        wire::InventoryUpdate {
             version: self.version(),
             full: true,
             processes: processes.collect(),

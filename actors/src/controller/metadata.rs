@@ -13,10 +13,10 @@ use crate::metadata::resources::{DiscoveryInfo, Resource};
 const CONTAINERS_MAX: usize = 4_096;
 
 /// A host resource. Hosts with the same name are distinguished by machine ID, and by address for display.
-pub(super) fn host(hello: wire::Hello, facts: &Inventory, by_hand: &Overrides) -> Resource {
+pub(super) fn host(hello: wire::Hello, inventory: &Inventory, overrides: &Overrides) -> Resource {
     let wire::Hello { machine_id, hostname, kernel_release, architecture, os, region, zone, labels, .. } =
         hello;
-    let ip = address(facts).map(|ip| ip.to_string()).unwrap_or_default();
+    let ip = address(inventory).map(|ip| ip.to_string()).unwrap_or_default();
     let known = [
         ("id", wire::host_machine_id(&machine_id).to_owned()),
         ("os", os),
@@ -29,7 +29,7 @@ pub(super) fn host(hello: wire::Hello, facts: &Inventory, by_hand: &Overrides) -
     let known = known.into_iter().map(|(name, value)| (name.to_owned(), value));
     let labels = labels.into_iter().map(|(name, value)| (format!("label.{name}"), value));
     let attributes =
-        known.chain(labels).chain(overrides::attributes(by_hand, &hostname, &machine_id)).collect();
+        known.chain(labels).chain(overrides::attributes(overrides, &hostname, &machine_id)).collect();
     Resource {
         kind: Kind::Host,
         key: machine_id.clone(),
@@ -63,8 +63,8 @@ pub(super) fn containers(
 }
 
 /// A host's display address: the first externally reachable one, preferring IPv4.
-pub(super) fn address(facts: &Inventory) -> Option<IpAddr> {
-    let all = facts.addresses().iter().map(|address| Ipv6Addr::from(address.ip).to_canonical());
+pub(super) fn address(inventory: &Inventory) -> Option<IpAddr> {
+    let all = inventory.addresses().iter().map(|address| Ipv6Addr::from(address.ip).to_canonical());
     let is_local = |ip: &IpAddr| match ip {
         IpAddr::V4(ip) => ip.is_loopback() || ip.is_link_local(),
         IpAddr::V6(ip) => ip.is_loopback() || ip.is_unicast_link_local(),

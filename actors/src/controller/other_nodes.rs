@@ -50,11 +50,11 @@ impl OtherHost {
         let wanted: Vec<_> = keys.iter().map(|key| (Kind::Host, key.as_str())).collect();
         let ids = dictionary.ids(&wanted)?;
         for ((host, key), host_id) in hosts.into_iter().zip(&keys).zip(ids) {
-            let wire::Host { agent_id, name, since, until, facts, sources, around, .. } = host;
+            let wire::Host { agent_id, name, since, until, inventory, sources, around, .. } = host;
             resources.cache_name(Kind::Host, key, &name);
             let mut known = Inventory::default();
             // All facts at once have no gap.
-            if known.apply(wire::Facts { full: true, ..facts.unwrap_or_default() }).is_ok() {
+            if known.apply(wire::InventoryUpdate { full: true, ..inventory.unwrap_or_default() }).is_ok() {
                 let host = HostTags { host_id, ..HostTags::default() };
                 let view = view::build(&known, host, around, Presence::new(since, until), dictionary)?;
                 let sources = if until == 0 { sources } else { Vec::new() };

@@ -46,20 +46,20 @@ pub(super) fn delete_inventory(disk: &Disk, agent_id: u32, changes: &mut Changes
 }
 
 /// The changes that persist edits already applied to `inventory`.
-pub(super) fn changes_for(agent_id: u32, facts: &Inventory, edits: &[Edit]) -> Changes {
+pub(super) fn changes_for(agent_id: u32, inventory: &Inventory, edits: &[Edit]) -> Changes {
     let mut changes = Changes::default();
     for edit in edits {
         match edit {
             Edit::Process(pid) => {
                 // Added and evicted within the same message.
-                let Some(process) = facts.process(*pid) else { continue };
+                let Some(process) = inventory.process(*pid) else { continue };
                 changes.put(ColumnFamily::Inventory, key(agent_id, b'p', &pid.to_be_bytes()), process);
             }
             Edit::DeleteProcess(pid) => {
                 changes.delete(ColumnFamily::Inventory, key(agent_id, b'p', &pid.to_be_bytes()))
             }
             Edit::Earlier(pid, started) => {
-                let Some(process) = facts.earlier(*pid, *started) else { continue };
+                let Some(process) = inventory.earlier(*pid, *started) else { continue };
                 changes.put(ColumnFamily::Inventory, earlier_key(agent_id, *pid, *started), process);
             }
             Edit::DeleteEarlier(pid, started) => {
@@ -72,7 +72,7 @@ pub(super) fn changes_for(agent_id: u32, facts: &Inventory, edits: &[Edit]) -> C
                 changes.delete(ColumnFamily::Inventory, listener_key(agent_id, listener))
             }
             Edit::Addresses => {
-                let addresses = facts.addresses().iter().map(|address| wire::Address {
+                let addresses = inventory.addresses().iter().map(|address| wire::Address {
                     ip: address.ip.to_vec(),
                     prefix_length: address.prefix_length.into(),
                 });

@@ -53,9 +53,9 @@ impl Registrar {
     }
 
     pub(super) async fn hello(&self, introduction: HelloRequest) -> RegistrationResult {
-        let (reply, answer) = oneshot::channel();
+        let (reply, response) = oneshot::channel();
         self.calls.send(PendingHello { introduction, reply }).await.map_err(|_| Error::Stopped)?;
-        answer.await.unwrap_or(Err(Error::Stopped))
+        response.await.unwrap_or(Err(Error::Stopped))
     }
 }
 
@@ -79,11 +79,11 @@ async fn run(mut queue: mpsc::Receiver<PendingHello>, dictionary: Dictionary, co
         let (introductions, replies): (Vec<_>, Vec<_>) =
             calls.into_iter().map(|call| (call.introduction, call.reply)).unzip();
         match register_group(introductions, &dictionary, &controller).await {
-            Ok(answers) => {
-                for (reply, answer) in replies.into_iter().zip(answers) {
+            Ok(responses) => {
+                for (reply, response) in replies.into_iter().zip(responses) {
                     // An agent that gave up in the meantime would otherwise count as connected forever.
                     if let Err(Ok(Admission { welcome, connection })) =
-                        reply.send(answer.map_err(Error::from))
+                        reply.send(response.map_err(Error::from))
                     {
                         controller.send(Msg::Disconnected(welcome.agent_id, connection));
                     }

@@ -10,7 +10,7 @@ use std::{
     sync::Arc,
 };
 
-use metaflow_schema::{enums::Kind, terms};
+use metaflow_schema::{enums::Kind, epochs};
 
 use super::{Core, Error};
 use crate::labeler::{ResourceKey, ResourceTags};
@@ -50,7 +50,8 @@ impl Core {
         reconcile: bool,
     ) -> Result<(), Error> {
         let now = (self.config.clock)();
-        let mut changed = self.stored.merge(rows, terms::epoch_of(now), &self.dictionary, &self.resources)?;
+        let mut changed =
+            self.stored.merge(rows, epochs::epoch_of(now), &self.dictionary, &self.resources)?;
         changed.extend(self.stored.evict_ended(now, &self.resources));
         if !changed.is_empty() {
             self.snapshot.store(Arc::new(self.snapshot.load().with_resources(changed)));
@@ -70,14 +71,14 @@ impl StoredResources {
     fn merge(
         &mut self,
         rows: Vec<(u64, Resource)>,
-        term: u32,
+        epoch: u32,
         dictionary: &Dictionary,
         names: &Resources,
     ) -> Result<Vec<(ResourceKey, Option<ResourceTags>)>, dictionary::Error> {
         let is_new = |(version, resource): &(u64, Resource)| {
             let known = self.known.get(&(resource.kind, resource.key.clone()));
             // Test for inequality: the epoch goes backward if the clock is set back.
-            let is_changed = |(read_term, read): (u32, u64)| read_term != term || read < *version;
+            let is_changed = |(read_epoch, read): (u32, u64)| read_epoch != epoch || read < *version;
             known.map_or(self.known.len() < RESOURCES_MAX, |known| is_changed(known.read))
         };
         let (new, old): (Vec<_>, Vec<_>) = rows.into_iter().partition(is_new);
@@ -111,7 +112,7 @@ impl StoredResources {
             } else {
                 self.ended.insert((until, key.clone()));
             }
-            let known = CachedResource { source, since, until, read: (term, version) };
+            let known = CachedResource { source, since, until, read: (epoch, version) };
             if let Some(before) = self.known.insert(key.clone(), known) {
                 self.replace(before, key, until);
             }

@@ -29,66 +29,66 @@ fn interface(ip: [u8; 4]) -> wire::Interface {
     wire::Interface { addresses: vec![address], ..Default::default() }
 }
 
-fn full(version: u64, processes: Vec<wire::Process>) -> wire::Facts {
-    wire::Facts { version, full: true, processes, ..Default::default() }
+fn full(version: u64, processes: Vec<wire::Process>) -> wire::InventoryUpdate {
+    wire::InventoryUpdate { version, full: true, processes, ..Default::default() }
 }
 
-fn names(facts: &Inventory) -> Vec<String> {
-    let mut names: Vec<_> = facts.processes().map(|process| process.name).collect();
+fn names(inventory: &Inventory) -> Vec<String> {
+    let mut names: Vec<_> = inventory.processes().map(|process| process.name).collect();
     names.sort_unstable();
     names
 }
 
 #[test]
 fn deltas_apply_in_order_and_a_gap_requires_full_inventory() {
-    let mut facts = Inventory::default();
-    let delta = |version, processes| wire::Facts { version, processes, ..Default::default() };
-    assert_eq!(facts.apply(delta(1, vec![process(1, "early")])), Err(VersionGap));
-    facts.apply(full(5, vec![process(1, "init"), process(2, "nginx")])).unwrap();
-    assert_eq!(facts.apply(delta(6, vec![process(3, "redis")])), Ok(vec![Edit::Process(3)]));
-    assert_eq!(names(&facts), ["init", "nginx", "redis"]);
-    assert_eq!(facts.apply(delta(8, vec![])), Err(VersionGap));
+    let mut inventory = Inventory::default();
+    let delta = |version, processes| wire::InventoryUpdate { version, processes, ..Default::default() };
+    assert_eq!(inventory.apply(delta(1, vec![process(1, "early")])), Err(VersionGap));
+    inventory.apply(full(5, vec![process(1, "init"), process(2, "nginx")])).unwrap();
+    assert_eq!(inventory.apply(delta(6, vec![process(3, "redis")])), Ok(vec![Edit::Process(3)]));
+    assert_eq!(names(&inventory), ["init", "nginx", "redis"]);
+    assert_eq!(inventory.apply(delta(8, vec![])), Err(VersionGap));
     // After a version gap, later deltas are rejected too.
-    assert_eq!(facts.apply(delta(7, vec![])), Err(VersionGap));
+    assert_eq!(inventory.apply(delta(7, vec![])), Err(VersionGap));
     // A second full inventory: only differences become edits, and missing processes have exited.
-    let edits = facts.apply(full(9, vec![process(1, "init"), process(2, "apache")])).unwrap();
-    assert_eq!((edits, facts.running(), facts.version()), (vec![Edit::Process(2)], 2, 9));
+    let edits = inventory.apply(full(9, vec![process(1, "init"), process(2, "apache")])).unwrap();
+    assert_eq!((edits, inventory.running(), inventory.version()), (vec![Edit::Process(2)], 2, 9));
 }
 
 #[test]
 fn exited_processes_are_kept_until_evicted() {
-    let mut facts = Inventory::default();
-    facts.apply(full(1, (1..=10).map(|pid| process(pid, "worker")).collect())).unwrap();
-    let gone = |version, gone_pids| wire::Facts { version, gone_pids, ..Default::default() };
-    assert_eq!(facts.apply(gone(2, vec![3, 3, 99])), Ok(vec![]));
-    assert_eq!((facts.running(), facts.process(3).is_some()), (9, true));
+    let mut inventory = Inventory::default();
+    inventory.apply(full(1, (1..=10).map(|pid| process(pid, "worker")).collect())).unwrap();
+    let gone = |version, gone_pids| wire::InventoryUpdate { version, gone_pids, ..Default::default() };
+    assert_eq!(inventory.apply(gone(2, vec![3, 3, 99])), Ok(vec![]));
+    assert_eq!((inventory.running(), inventory.process(3).is_some()), (9, true));
     // The PID is reused by a running process, which is not evicted.
-    let back = wire::Facts { version: 3, processes: vec![process(3, "new")], ..Default::default() };
-    assert_eq!(facts.apply(back), Ok(vec![Edit::Process(3)]));
-    assert_eq!((facts.running(), names(&facts)[0].as_str()), (10, "new"));
+    let back = wire::InventoryUpdate { version: 3, processes: vec![process(3, "new")], ..Default::default() };
+    assert_eq!(inventory.apply(back), Ok(vec![Edit::Process(3)]));
+    assert_eq!((inventory.running(), names(&inventory)[0].as_str()), (10, "new"));
 
-    facts.apply(gone(4, vec![5])).unwrap();
+    inventory.apply(gone(4, vec![5])).unwrap();
     let many = 1_000..1_000 + u32::try_from(EXITED_MAX).unwrap();
     let started = many.clone().map(|pid| process(pid, "short")).collect();
-    facts.apply(wire::Facts { version: 5, processes: started, ..Default::default() }).unwrap();
-    let edits = facts.apply(gone(6, many.collect())).unwrap();
+    inventory.apply(wire::InventoryUpdate { version: 5, processes: started, ..Default::default() }).unwrap();
+    let edits = inventory.apply(gone(6, many.collect())).unwrap();
     assert_eq!(edits, [Edit::DeleteProcess(5)]);
-    assert_eq!((facts.process(5), facts.running()), (None, 9));
+    assert_eq!((inventory.process(5), inventory.running()), (None, 9));
 
     let mut ended = |agents| {
         let mut edits = Vec::new();
-        facts.trim_exited_to_share(agents, &mut edits);
+        inventory.trim_exited_to_share(agents, &mut edits);
         edits.len()
     };
     assert_eq!(ended(10), 0);
     assert_eq!(ended(1_000), EXITED_MAX - 262, "a node with many agents remembers less of each");
     assert_eq!(ended(100_000), 262 - 64);
-    assert_eq!((facts.running(), facts.processes().count()), (9, 9 + 64));
+    assert_eq!((inventory.running(), inventory.processes().count()), (9, 9 + 64));
 }
 
 #[test]
 fn invalid_or_excess_items_are_dropped_and_counted() {
-    let mut facts = Inventory::default();
+    let mut inventory = Inventory::default();
     let over = u32::try_from(PROCESSES_MAX).unwrap() + 5;
     let sockets = u32::try_from(LISTENERS_MAX).unwrap() + 3;
     let mut message = full(1, (0..over + 1).map(|pid| process(pid, "p")).collect());
@@ -96,13 +96,13 @@ fn invalid_or_excess_items_are_dropped_and_counted() {
     message.listeners.push(listener(70_000, 1));
     message.interfaces = vec![interface([10, 0, 0, 1]); ADDRESSES_MAX + 2];
     message.processes[1].name = "\u{e9}".repeat(1_000);
-    facts.apply(message).unwrap();
-    assert_eq!((facts.running(), facts.listeners().len()), (PROCESSES_MAX, LISTENERS_MAX));
-    assert_eq!(facts.addresses().len(), ADDRESSES_MAX);
+    inventory.apply(message).unwrap();
+    assert_eq!((inventory.running(), inventory.listeners().len()), (PROCESSES_MAX, LISTENERS_MAX));
+    assert_eq!(inventory.addresses().len(), ADDRESSES_MAX);
     // PID 0 and five excess processes, three excess listeners and one with an invalid port, two excess
     // addresses.
-    assert_eq!(facts.rejected(), 6 + 4 + 2);
-    assert_eq!(wire::Process::decode(facts.process(1).unwrap()).unwrap().name.len(), 256);
+    assert_eq!(inventory.rejected(), 6 + 4 + 2);
+    assert_eq!(wire::Process::decode(inventory.process(1).unwrap()).unwrap().name.len(), 256);
 }
 
 async fn start(config: Config, disk: Disk, names: Dictionary) -> Controller {
@@ -146,8 +146,8 @@ fn service(snapshot: &Snapshot, names: &Dictionary, agent_id: u32) -> Option<Str
 
 #[tokio::test]
 async fn agent_keeps_proven_id_and_cannot_take_another_agents() {
-    let folder = tempfile::tempdir().unwrap();
-    let disk = Disk::open(folder.path()).unwrap();
+    let dir = tempfile::tempdir().unwrap();
+    let disk = Disk::open(dir.path()).unwrap();
     let names = dictionary(&disk);
     let controller = start(Config::default(), disk, names.clone()).await;
     let elsewhere = 9 << 22 | 3;
@@ -186,8 +186,8 @@ async fn until(what: &str, condition: impl Fn() -> bool) {
         .unwrap_or_else(|_| panic!("waited for {what}"));
 }
 
-fn web_facts() -> wire::Facts {
-    wire::Facts {
+fn web_inventory() -> wire::InventoryUpdate {
+    wire::InventoryUpdate {
         version: 1,
         full: true,
         processes: vec![process(7, "nginx")],
@@ -199,31 +199,31 @@ fn web_facts() -> wire::Facts {
 
 #[tokio::test]
 async fn inventory_becomes_tags_and_survives_restart() {
-    let folder = tempfile::tempdir().unwrap();
-    let disk = Disk::open(folder.path()).unwrap();
+    let dir = tempfile::tempdir().unwrap();
+    let disk = Disk::open(dir.path()).unwrap();
     let names = dictionary(&disk);
     let controller = start(Config::default(), disk.clone(), names.clone()).await;
     let agent_id = controller.hello(hello("m1")).await.unwrap().welcome.agent_id;
     assert_eq!(names.lookup(Kind::Agent, "m1"), Some(agent_id));
-    assert_eq!(controller.facts(agent_id, web_facts()).await.unwrap(), InventoryReply::Accepted);
+    assert_eq!(controller.inventory(agent_id, web_inventory()).await.unwrap(), InventoryReply::Accepted);
     let snapshot = controller.snapshot();
     until("the service", || service(&snapshot.load(), &names, agent_id).as_deref() == Some("nginx")).await;
 
-    let stop = wire::Facts {
+    let stop = wire::InventoryUpdate {
         version: 2,
         gone_listeners: vec![listener(80, 7)],
         interfaces: vec![interface([10, 0, 0, 1])],
         ..Default::default()
     };
-    assert_eq!(controller.facts(agent_id, stop).await.unwrap(), InventoryReply::Accepted);
+    assert_eq!(controller.inventory(agent_id, stop).await.unwrap(), InventoryReply::Accepted);
     until("the host", || service(&snapshot.load(), &names, agent_id).as_deref() == Some("m1")).await;
-    let again = wire::Facts {
+    let again = wire::InventoryUpdate {
         version: 3,
         listeners: vec![listener(80, 7)],
         interfaces: vec![interface([10, 0, 0, 1])],
         ..Default::default()
     };
-    controller.facts(agent_id, again).await.unwrap();
+    controller.inventory(agent_id, again).await.unwrap();
     controller.mailbox().close().await;
 
     let controller = start(Config::default(), disk, names.clone()).await;
@@ -233,37 +233,37 @@ async fn inventory_becomes_tags_and_survives_restart() {
     assert_eq!((listed.len(), listed[0].processes, listed[0].last_seen_ago), (1, 1, None));
     // The same machine gets the same agent ID. After a new Hello, deltas require a full inventory first.
     assert_eq!(controller.hello(hello("m1")).await.unwrap().welcome.agent_id, agent_id);
-    let delta = wire::Facts { version: 4, ..Default::default() };
-    assert_eq!(controller.facts(agent_id, delta).await.unwrap(), InventoryReply::Resend);
-    assert_eq!(controller.facts(424_242, web_facts()).await.unwrap(), InventoryReply::Resend);
+    let delta = wire::InventoryUpdate { version: 4, ..Default::default() };
+    assert_eq!(controller.inventory(agent_id, delta).await.unwrap(), InventoryReply::Resend);
+    assert_eq!(controller.inventory(424_242, web_inventory()).await.unwrap(), InventoryReply::Resend);
 }
 
 #[tokio::test]
 async fn presence_carries_over_from_another_node() {
-    let folder = tempfile::tempdir().unwrap();
-    let disk = Disk::open(folder.path()).unwrap();
+    let dir = tempfile::tempdir().unwrap();
+    let disk = Disk::open(dir.path()).unwrap();
     let names = dictionary(&disk);
     let controller = start(Config { clock: || 5_000, ..Config::default() }, disk, names).await;
     let known = |agent_id, since, until| wire::Host { agent_id, since, until, ..Default::default() };
     let other = 9 << 22;
     // The other node has not yet noticed that the second agent left; the third left long ago.
-    let told =
+    let reported =
         vec![known(other | 1, 1_000, 4_995), known(other | 2, 2_000, 0), known(other | 3, 3_000, 4_000)];
-    controller.merge_hosts(NodeId::new(9).unwrap(), Some(told)).await.unwrap();
+    controller.merge_hosts(NodeId::new(9).unwrap(), Some(reported)).await.unwrap();
     for (agent, since) in [(1, 1_000), (2, 2_000), (3, 5_000), (4, 5_000)] {
         let hello = wire::Hello { agent_id: other | agent, ..hello(&agent.to_string()) };
         controller.hello(HelloRequest { hello, is_proven: true }).await.unwrap();
-        controller.facts(other | agent, web_facts()).await.unwrap();
-        let told = controller.hosts(0).await.unwrap().hosts;
-        let host = told.iter().find(|host| host.agent_id == other | agent).unwrap();
+        controller.inventory(other | agent, web_inventory()).await.unwrap();
+        let reported = controller.hosts(0).await.unwrap().hosts;
+        let host = reported.iter().find(|host| host.agent_id == other | agent).unwrap();
         assert_eq!((host.since, host.until), (since, 0), "{agent}");
     }
 }
 
 #[tokio::test]
 async fn remote_host_keeps_its_id() {
-    let folder = tempfile::tempdir().unwrap();
-    let disk = Disk::open(folder.path()).unwrap();
+    let dir = tempfile::tempdir().unwrap();
+    let disk = Disk::open(dir.path()).unwrap();
     let names = dictionary(&disk);
     let controller = start(Config::default(), disk, names.clone()).await;
     let host_id = 9 << 22 | 77;
@@ -274,20 +274,20 @@ async fn remote_host_keeps_its_id() {
         ..Default::default()
     };
     // A host without an ID gets one from this node.
-    let told = vec![host("told", host_id), host("not told", 0)];
-    controller.merge_hosts(NodeId::new(9).unwrap(), Some(told)).await.unwrap();
+    let reported = vec![host("told", host_id), host("not told", 0)];
+    controller.merge_hosts(NodeId::new(9).unwrap(), Some(reported)).await.unwrap();
     assert_eq!(names.lookup(Kind::Host, "told"), Some(host_id));
     assert_eq!(NodeId::of(names.lookup(Kind::Host, "not told").unwrap()), NodeId::new(1));
 }
 
 #[tokio::test]
 async fn acknowledged_registrations_survive_controller_failure() {
-    let folder = tempfile::tempdir().unwrap();
-    let disk = Disk::open(folder.path()).unwrap();
+    let dir = tempfile::tempdir().unwrap();
+    let disk = Disk::open(dir.path()).unwrap();
     let names = dictionary(&disk);
     let controller = start(Config::default(), disk, names.clone()).await;
     let first = controller.hello(hello("m1")).await.unwrap().welcome.agent_id;
-    controller.facts(first, web_facts()).await.unwrap();
+    controller.inventory(first, web_inventory()).await.unwrap();
     let coming = futures::future::join_all((0..50).map(|number| {
         let (controller, machine) = (controller.clone(), format!("other-{number}"));
         async move {
@@ -313,8 +313,8 @@ async fn acknowledged_registrations_survive_controller_failure() {
 
 #[tokio::test]
 async fn agent_status_is_reported_within_limits() {
-    let folder = tempfile::tempdir().unwrap();
-    let disk = Disk::open(folder.path()).unwrap();
+    let dir = tempfile::tempdir().unwrap();
+    let disk = Disk::open(dir.path()).unwrap();
     let names = dictionary(&disk);
     let config = Config { agents_max: 1, ..Config::default() };
     let controller = start(config, disk, names.clone()).await;
@@ -365,13 +365,13 @@ async fn agent_status_is_reported_within_limits() {
 
 #[tokio::test]
 async fn full_controller_evicts_agents_not_seen_since_startup() {
-    let folder = tempfile::tempdir().unwrap();
-    let disk = Disk::open(folder.path()).unwrap();
+    let dir = tempfile::tempdir().unwrap();
+    let disk = Disk::open(dir.path()).unwrap();
     let names = dictionary(&disk);
     let config = Config { agents_max: 1, ..Config::default() };
     let controller = start(config.clone(), disk.clone(), names.clone()).await;
     let first = controller.hello(hello("m1")).await.unwrap().welcome.agent_id;
-    controller.facts(first, web_facts()).await.unwrap();
+    controller.inventory(first, web_inventory()).await.unwrap();
     controller.mailbox().close().await;
     let controller = start(config.clone(), disk.clone(), names.clone()).await;
     let second = controller.hello(hello("m2")).await.unwrap().welcome.agent_id;
@@ -385,8 +385,8 @@ async fn full_controller_evicts_agents_not_seen_since_startup() {
 
 #[tokio::test]
 async fn inactive_agents_lose_inventory_but_stay_listed() {
-    let folder = tempfile::tempdir().unwrap();
-    let disk = Disk::open(folder.path()).unwrap();
+    let dir = tempfile::tempdir().unwrap();
+    let disk = Disk::open(dir.path()).unwrap();
     let names = dictionary(&disk);
     let config = Config::default();
     let open = || {
@@ -404,8 +404,9 @@ async fn inactive_agents_lose_inventory_but_stay_listed() {
     let agents = [0, 1].map(|at: usize| greetings[at].as_ref().unwrap().agent_id);
     core.hello(greetings, now).unwrap();
     for (agent_id, ip) in agents.iter().zip([1, 2]) {
-        let facts = wire::Facts { interfaces: vec![interface([10, 0, 0, ip])], ..web_facts() };
-        assert_eq!(core.facts(*agent_id, facts, now).unwrap(), InventoryReply::Accepted);
+        let inventory =
+            wire::InventoryUpdate { interfaces: vec![interface([10, 0, 0, ip])], ..web_inventory() };
+        assert_eq!(core.inventory(*agent_id, inventory, now).unwrap(), InventoryReply::Accepted);
     }
     let service = |core: &mut Core| {
         core.publish().unwrap();
@@ -439,8 +440,8 @@ async fn inactive_agents_lose_inventory_but_stay_listed() {
 
 #[tokio::test]
 async fn paging_lists_each_agent_once() {
-    let folder = tempfile::tempdir().unwrap();
-    let disk = Disk::open(folder.path()).unwrap();
+    let dir = tempfile::tempdir().unwrap();
+    let disk = Disk::open(dir.path()).unwrap();
     let names = dictionary(&disk);
     let controller = start(Config::default(), disk, names).await;
     assert_eq!(controller.agents().await.unwrap(), []);
@@ -472,9 +473,10 @@ fn building_a_view_queries_the_dictionary_once() {
             true
         }
     }
-    let mut facts = Inventory::default();
-    facts.apply(web_facts()).unwrap();
+    let mut inventory = Inventory::default();
+    inventory.apply(web_inventory()).unwrap();
     let names = Counting(0.into());
-    view::build(&facts, crate::labeler::HostTags::default(), vec![], Presence::default(), &names).unwrap();
+    view::build(&inventory, crate::labeler::HostTags::default(), vec![], Presence::default(), &names)
+        .unwrap();
     assert_eq!(names.0.get(), 1);
 }

@@ -20,15 +20,15 @@ use crate::metadata::ids::IdResolver;
 
 /// Builds an agent's view. `around` holds the host's parent resources, such as its region and zone.
 pub(super) fn build<N: IdResolver>(
-    facts: &Inventory,
+    inventory: &Inventory,
     mut host: HostTags,
     around: Vec<wire::ResourceKey>,
     presence: Presence,
     names: &N,
 ) -> Result<AgentView, N::Error> {
-    let subnets: Vec<_> = facts.addresses().iter().filter_map(subnet).collect();
+    let subnets: Vec<_> = inventory.addresses().iter().filter_map(subnet).collect();
     let around: Vec<_> = around.into_iter().filter_map(parse_key).collect();
-    let known: Vec<_> = facts.processes().collect();
+    let known: Vec<_> = inventory.processes().collect();
     // Group by kind: the dictionary takes a lock for each run of the same kind.
     let processes = || known.iter();
     let wanted: Vec<(Kind, &str)> = processes()
@@ -62,11 +62,11 @@ pub(super) fn build<N: IdResolver>(
                 .then(|| PodRef { pod_id: id(3, at), uid: Arc::from(process.pod_uid.as_str()) }),
             started: u32::try_from(process.started).unwrap_or(0),
         }),
-        facts.listeners().map(|listener| {
+        inventory.listeners().map(|listener| {
             let Listener { ip, port, ip_protocol, pid } = *listener;
             ListenSocket { ip, port, ip_protocol, pid }
         }),
-        facts.addresses().iter().map(|address| address.ip).collect(),
+        inventory.addresses().iter().map(|address| address.ip).collect(),
         subnets
             .iter()
             .enumerate()
@@ -74,9 +74,9 @@ pub(super) fn build<N: IdResolver>(
             .collect(),
     )
     .with_presence(presence)
-    .with_display_address(metadata::address(facts).map(ip_cell))
-    .with_seen_servers(facts.seen_servers())
-    .with_dnat_mappings(facts.forwardings()))
+    .with_display_address(metadata::address(inventory).map(ip_cell))
+    .with_seen_servers(inventory.seen_servers())
+    .with_dnat_mappings(inventory.forwardings()))
 }
 
 /// An address's subnet and its name; `None` for loopback and single-host addresses.

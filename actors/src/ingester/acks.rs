@@ -150,11 +150,11 @@ impl Acks {
             Ack::Received(seq) => self.received.insert(seq),
             Ack::Committed(seq) => self.committed.insert(seq),
             Ack::Rejected { seq, reason } => {
-                let has_room = self.rejected.len() < REJECTED_MAX;
-                if has_room {
+                let has_capacity = self.rejected.len() < REJECTED_MAX;
+                if has_capacity {
                     self.rejected.push((seq, reason));
                 }
-                has_room
+                has_capacity
             }
         };
         self.incomplete |= !taken;
@@ -230,44 +230,44 @@ mod tests {
 
     #[tokio::test]
     async fn a_million_unread_acks_are_retained() {
-        let (reply, mut answers) = acks();
+        let (reply, mut responses) = acks();
         for seq in 0..1_000_000 {
             assert!(reply.send(Ack::Received(seq)) && reply.send(Ack::Committed(seq)));
         }
         assert!(reply.send(Ack::Rejected { seq: 1_000_000, reason: "checksum".into() }));
-        let all = answers.next().await.unwrap();
+        let all = responses.next().await.unwrap();
         assert_eq!(
             (all.received.count(), all.committed.count(), all.incomplete),
             (1_000_000, 1_000_000, false)
         );
         assert_eq!(all.rejected, [(1_000_000, "checksum".to_owned())]);
-        assert!(answers.take().is_empty());
+        assert!(responses.take().is_empty());
         drop(reply);
-        assert!(answers.next().await.is_none());
+        assert!(responses.next().await.is_none());
     }
 
     #[tokio::test]
     async fn overflow_is_reported() {
-        let (reply, mut answers) = acks();
+        let (reply, mut responses) = acks();
         for seq in 0..RUNS_MAX as u64 {
             assert!(reply.send(Ack::Committed(2 * seq)));
         }
         assert!(!reply.send(Ack::Committed(2 * RUNS_MAX as u64)));
         assert!(reply.send(Ack::Committed(1)), "merging runs needs no capacity");
         drop(reply);
-        let acks = answers.next().await.unwrap();
+        let acks = responses.next().await.unwrap();
         assert!(acks.incomplete);
-        assert!(answers.next().await.is_none());
+        assert!(responses.next().await.is_none());
     }
 
     #[test]
     fn send_fails_after_receiver_is_dropped() {
-        let (reply, answers) = acks();
+        let (reply, responses) = acks();
         let (other, _kept) = acks();
         assert!(reply.is_same_stream(&reply.clone()) && !reply.is_same_stream(&other));
         reply.request_resend();
-        assert!(answers.take().incomplete);
-        drop(answers);
+        assert!(responses.take().incomplete);
+        drop(responses);
         assert!(!reply.send(Ack::Received(1)));
     }
 }

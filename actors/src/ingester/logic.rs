@@ -74,8 +74,8 @@ impl Core {
 
     /// Whether `bytes` more of this agent fit into the WAL, which has `available_bytes`, and into the agent's
     /// share.
-    fn has_capacity(&self, agent_id: u32, bytes: u64, room: u64) -> bool {
-        let Some(free) = room.checked_sub(bytes) else { return false };
+    fn has_capacity(&self, agent_id: u32, bytes: u64, capacity: u64) -> bool {
+        let Some(free) = capacity.checked_sub(bytes) else { return false };
         let Usage { batches, bytes: held } = self.in_flight.usage(agent_id);
         batches == 0
             || (batches < self.batches_per_agent_max && held + bytes <= free.saturating_mul(WAL_SHARE))
@@ -194,9 +194,9 @@ impl Core {
         if self.throttled.is_empty() {
             return;
         }
-        let room = self.wal.available_bytes();
+        let capacity = self.wal.available_bytes();
         for (agent_id, reply) in std::mem::take(&mut self.throttled) {
-            if self.has_capacity(agent_id, enough, room) {
+            if self.has_capacity(agent_id, enough, capacity) {
                 reply.request_resend();
             } else {
                 self.throttled.push((agent_id, reply));

@@ -7,7 +7,7 @@ use crate::local_state;
 fn resent_batch_is_a_possible_duplicate() {
     let disk = Disk::in_memory(&local_state::Memory::default());
     let (mut core, _) = Core::open(disk, &Config::default()).unwrap();
-    let (reply, _answers) = acks();
+    let (reply, _responses) = acks();
     for (seq, resent) in [(1, false), (2, true)] {
         let batch = wire::Batch {
             protocol_version: wire::PROTOCOL_VERSION,
@@ -29,7 +29,7 @@ fn one_agent_cannot_fill_the_wal_with_bytes_or_with_batches() {
         let disk = Disk::in_memory(&local_state::Memory::default());
         let (mut core, _) = Core::open(disk, &Config { wal_bytes_max, keep_free: 0 }).unwrap();
         core.limit_batches_per_agent(batches_max);
-        let (reply, _answers) = acks();
+        let (reply, _responses) = acks();
         let mut is_taken = |agent_id, seq| {
             let batch = wire::Batch {
                 protocol_version: wire::PROTOCOL_VERSION,

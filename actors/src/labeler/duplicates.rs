@@ -42,20 +42,20 @@ struct Key {
 pub(super) fn mark(
     snapshot: &Snapshot,
     agent_id: u32,
-    given: &BatchColumns,
+    batch: &BatchColumns,
     table: &'static Table,
     traffic: Traffic,
 ) -> Result<ColumnData, Malformed> {
-    let addresses = given.addresses();
-    let points = given.numbers("observation_point", OBSERVATION_POINT, u8::MAX.into())?;
-    let clients = given.indexes("client_ip", CLIENT_IP, addresses.len())?;
-    let servers = given.indexes("server_ip", SERVER_IP, addresses.len())?;
-    let ports = given.numbers("server_port", SERVER_PORT, u16::MAX.into())?;
-    let protocols = given.numbers("protocol", PROTOCOL, u8::MAX.into())?;
+    let addresses = batch.addresses();
+    let points = batch.numbers("observation_point", OBSERVATION_POINT, u8::MAX.into())?;
+    let clients = batch.indexes("client_ip", CLIENT_IP, addresses.len())?;
+    let servers = batch.indexes("server_ip", SERVER_IP, addresses.len())?;
+    let ports = batch.numbers("server_port", SERVER_PORT, u16::MAX.into())?;
+    let protocols = batch.numbers("protocol", PROTOCOL, u8::MAX.into())?;
     // The agent marks what another row of its own counts.
-    let marked = given.numbers("duplicate", table.field("duplicate").unwrap_or_default(), 1)?;
+    let marked = batch.numbers("duplicate", table.field("duplicate").unwrap_or_default(), 1)?;
     let time = table.columns().iter().find(|column| column.role == Role::Time);
-    let times = given.numbers("time", time.and_then(|time| time.field).unwrap_or_default(), u64::MAX)?;
+    let times = batch.numbers("time", time.and_then(|time| time.field).unwrap_or_default(), u64::MAX)?;
     let seconds = table.interval.unwrap_or(1).max(1);
     let address =
         |at: u32| addresses.get(at as usize).and_then(|ip| ip_cell_from_bytes(ip)).unwrap_or_default();
@@ -65,7 +65,7 @@ pub(super) fn mark(
     };
     // Neighbours mostly have the same ends.
     let mut last: Option<(Key, Elsewhere)> = None;
-    let marks = (0..given.rows).map(|row| {
+    let marks = (0..batch.rows).map(|row| {
         // Nothing is cut off: all numbers are within their limits.
         let key = Key {
             point: points.at(row) as u8,

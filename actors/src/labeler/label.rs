@@ -75,24 +75,24 @@ impl<N: IdResolver> Input<'_, N> {
         self.fill(table, BatchColumns::new(rows, columns, wire::TEXT_BYTES_MAX)?)
     }
 
-    fn fill(&self, table: &'static Table, given: BatchColumns) -> Result<Rows, Error<N::Error>> {
+    fn fill(&self, table: &'static Table, batch: BatchColumns) -> Result<Rows, Error<N::Error>> {
         let BatchId { agent_id, seq } = self.id;
         if !self.names.may_exist(Kind::Agent, agent_id) {
             return Err(Malformed::Agent(agent_id).into());
         }
-        let rows = given.rows;
+        let rows = batch.rows;
         let columns = table.columns();
         let named = columns
             .iter()
             .filter(|column| column.field.is_some() && matches!(column.role, Role::Dictionary(_)));
-        let mut ids = given.ids(self.names, &named.collect::<Vec<_>>())?.into_iter();
+        let mut ids = batch.ids(self.names, &named.collect::<Vec<_>>())?.into_iter();
         let mut filled = Vec::with_capacity(columns.len());
         let own: usize = table.parts.iter().map(|(part, _)| part.len()).sum();
         for column in &columns[..own] {
             filled.push(match (column.field, column.role) {
                 (_, Role::Ledger) => ColumnData::U64(vec![seq; rows]),
                 (_, Role::Duplicate(traffic)) => {
-                    duplicates::mark(self.snapshot, agent_id, &given, table, traffic)?
+                    duplicates::mark(self.snapshot, agent_id, &batch, table, traffic)?
                 }
                 // `agent_id` comes from the batch header, not from a column.
                 (None, Role::Dictionary(Kind::Agent)) => ColumnData::U32(vec![agent_id; rows]),
@@ -107,14 +107,14 @@ impl<N: IdResolver> Input<'_, N> {
                     | Role::TypedDictionary
                     | Role::Amount,
                 ) => match field {
-                    Some(field) => given.cells(column, field)?,
+                    Some(field) => batch.cells(column, field)?,
                     None => ColumnData::defaults(column.cells, rows),
                 },
             });
         }
         let mut finder = TagResolver::new(self.snapshot, agent_id, sides::last_second(table, &filled));
         for (end, _) in table.ends {
-            sides::resolve(&mut finder, &given, *end, &mut filled)?;
+            sides::resolve(&mut finder, &batch, *end, &mut filled)?;
         }
         let rows = Rows::new(table, filled).map_err(Malformed::SchemaMismatch)?;
         // Adjacent rows are usually in the same partition, so deduplicate before sorting.

@@ -46,11 +46,11 @@ pub(super) fn last_second(table: &Table, filled: &[ColumnData]) -> u32 {
 /// Appends the tag columns for one side of the rows.
 pub(super) fn resolve(
     finder: &mut TagResolver<'_>,
-    given: &BatchColumns,
+    batch: &BatchColumns,
     end: tags::RowSide,
     out: &mut Vec<ColumnData>,
 ) -> Result<(), Malformed> {
-    let addresses = given.ips()?;
+    let addresses = batch.ips()?;
     let address = |at: u32| addresses.get(at as usize).copied().unwrap_or_default();
     let find_end = |key: &Key| {
         let Key { address: own, pid, server, port, ip_protocol } = *key;
@@ -61,15 +61,15 @@ pub(super) fn resolve(
     // The casts below are lossless: all values are within their limits.
     match end {
         tags::RowSide::Client | tags::RowSide::Server => {
-            let servers = given.indexes("server_ip", SERVER_IP, addresses.len())?;
+            let servers = batch.indexes("server_ip", SERVER_IP, addresses.len())?;
             let (ips, pids) = if end == tags::RowSide::Client {
-                (given.indexes("client_ip", CLIENT_IP, addresses.len())?, ("client_pid", CLIENT_PID))
+                (batch.indexes("client_ip", CLIENT_IP, addresses.len())?, ("client_pid", CLIENT_PID))
             } else {
-                (given.indexes("server_ip", SERVER_IP, addresses.len())?, ("server_pid", SERVER_PID))
+                (batch.indexes("server_ip", SERVER_IP, addresses.len())?, ("server_pid", SERVER_PID))
             };
-            let pids = given.numbers(pids.0, pids.1, u32::MAX.into())?;
-            let ports = given.numbers("server_port", SERVER_PORT, u16::MAX.into())?;
-            let protocols = given.numbers("protocol", PROTOCOL, u8::MAX.into())?;
+            let pids = batch.numbers(pids.0, pids.1, u32::MAX.into())?;
+            let ports = batch.numbers("server_port", SERVER_PORT, u16::MAX.into())?;
+            let protocols = batch.numbers("protocol", PROTOCOL, u8::MAX.into())?;
             let key = |row| Key {
                 address: ips.at(row) as u32,
                 pid: pids.at(row) as u32,
@@ -77,13 +77,13 @@ pub(super) fn resolve(
                 port: ports.at(row) as u16,
                 ip_protocol: protocols.at(row) as u8,
             };
-            expand((0..given.rows).map(key), find_end, out);
+            expand((0..batch.rows).map(key), find_end, out);
         }
         tags::RowSide::Process => {
-            let pids = given.numbers("pid", PID, u32::MAX.into())?;
+            let pids = batch.numbers("pid", PID, u32::MAX.into())?;
             // Loopback resolves to the agent's own host, whose tags apply if the process is unknown.
             let ip = ip_cell(Ipv4Addr::LOCALHOST.into());
-            let keys = (0..given.rows).map(|row| Key { pid: pids.at(row) as u32, ..Key::default() });
+            let keys = (0..batch.rows).map(|row| Key { pid: pids.at(row) as u32, ..Key::default() });
             let find_process = |key: &Key| {
                 let end = Peer { ip, pid: key.pid, is_server: false, server: ServerAddress::default() };
                 let tags = finder.find(&end);

@@ -225,8 +225,8 @@ mod tests {
 
     /// Request rows, every second one of which failed.
     fn rows(count: u32) -> Rows {
-        let folder = tempfile::tempdir().unwrap();
-        let disk = Disk::open(folder.path()).unwrap();
+        let dir = tempfile::tempdir().unwrap();
+        let disk = Disk::open(dir.path()).unwrap();
         let names =
             Dictionary::open(disk, Config::new(NodeId::new(1).unwrap()), &Default::default()).unwrap();
         let column = |value: &dyn Fn(u64) -> u64| (0..count.into()).map(value).collect::<Vec<u64>>();

@@ -145,7 +145,7 @@ impl KindStats {
 /// The ID that lookups return for a value.
 struct Canonical {
     id: u32,
-    /// The epoch in which it was last marked as used in ClickHouse (see `metaflow_schema::policy`); 0 if not
+    /// The epoch in which it was last marked as used in ClickHouse (see `metaflow_schema::epochs`); 0 if not
     /// since startup.
     epoch: AtomicU32,
 }

@@ -164,7 +164,7 @@ mod tests {
         assert_eq!(all.services["db"].addresses, ["10.0.0.9:5432"]);
         let remove = Change::RemoveService { name: "db".to_owned() };
         assert_eq!(after(&[service("db", &[":1"]), remove.clone()]).unwrap(), Overrides::default());
-        for (change, said) in [
+        for (change, reported) in [
             (remove, "no service \"db\""),
             (service("db", &[]), "needs an address"),
             (service("db", &["db.example"]), "\"db.example\" is not a valid address"),
@@ -173,7 +173,7 @@ mod tests {
             (service("db", &["::1"; 40]), "more than 32"),
         ] {
             let refusal = after(&[change]).unwrap_err().to_string();
-            assert!(refusal.contains(said), "{refusal}");
+            assert!(refusal.contains(reported), "{refusal}");
         }
     }
 }

@@ -249,9 +249,9 @@ mod tests {
     struct Node(ReplicatedSettings, tempfile::TempDir);
 
     fn node(number: u16) -> Node {
-        let folder = tempfile::tempdir().unwrap();
-        let disk = Disk::open(folder.path()).unwrap();
-        Node(ReplicatedSettings::open(disk, NodeId::new(number).unwrap()).unwrap(), folder)
+        let dir = tempfile::tempdir().unwrap();
+        let disk = Disk::open(dir.path()).unwrap();
+        Node(ReplicatedSettings::open(disk, NodeId::new(number).unwrap()).unwrap(), dir)
     }
 
     fn write(node: &Node, key: &str, body: Option<&str>) -> Vec<ReplicatedSetting> {
@@ -305,8 +305,8 @@ mod tests {
 
     #[test]
     fn settings_survive_restart_and_invalid_ones_are_ignored() {
-        let Node(documents, folder) = node(1);
-        let one = Node(documents, folder);
+        let Node(documents, dir) = node(1);
+        let one = Node(documents, dir);
         write(&one, "a", Some("é"));
         write(&one, "b", None);
         let before = bodies(&one);
@@ -322,10 +322,10 @@ mod tests {
             },
         ];
         assert_eq!(one.0.merge(hostile.to_vec()).unwrap(), 0);
-        let Node(documents, folder) = one;
+        let Node(documents, dir) = one;
         drop(documents);
-        let disk = Disk::open(folder.path()).unwrap();
-        let again = Node(ReplicatedSettings::open(disk, NodeId::new(1).unwrap()).unwrap(), folder);
+        let disk = Disk::open(dir.path()).unwrap();
+        let again = Node(ReplicatedSettings::open(disk, NodeId::new(1).unwrap()).unwrap(), dir);
         assert_eq!(bodies(&again), before);
     }
 

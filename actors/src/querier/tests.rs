@@ -13,7 +13,7 @@ type RecordedQuery = (String, Vec<(&'static str, String)>);
 /// A backend that always returns the same response, in small chunks, or never responds.
 #[derive(Default)]
 struct FakeBackend {
-    answer: Option<Result<&'static [u8], u32>>,
+    response: Option<Result<&'static [u8], u32>>,
     queries: Mutex<Vec<RecordedQuery>>,
 }
 
@@ -24,7 +24,7 @@ impl QueryBackend for FakeBackend {
         settings: &[(&'static str, String)],
     ) -> impl Stream<Item = Result<Bytes, BackendError>> + Send {
         self.queries.lock().unwrap().push((sql.to_owned(), settings.to_vec()));
-        match self.answer {
+        match self.response {
             Some(Ok(body)) => stream::iter(body.chunks(3)).map(|chunk| Ok(Bytes::from_static(chunk))).boxed(),
             Some(Err(code)) => {
                 stream::iter([Err(BackendError::Refused { code, message: format!("code {code}") })]).boxed()
@@ -46,11 +46,11 @@ const SQL: &str =
 const BODY: &[u8] = b"[\"c0\", \"c1\"]\n[\"String\", \"UInt64\"]\n\
     [\"caf\xc3\xa9\", 18446744073709551615]\n[\"\xff\", 0]\n[null, 0]\n";
 
-async fn querier(answer: Option<Result<&'static [u8], u32>>) -> Querier<FakeBackend> {
+async fn querier(response: Option<Result<&'static [u8], u32>>) -> Querier<FakeBackend> {
     let config =
         Config { running_max: 1, waiting_max: 1, timeout: Duration::from_secs(5), memory_bytes: 1 << 30 };
     let supervisor = Supervisor::start().await.unwrap();
-    Querier::start(&supervisor, FakeBackend { answer, queries: Mutex::default() }, config).await.unwrap()
+    Querier::start(&supervisor, FakeBackend { response, queries: Mutex::default() }, config).await.unwrap()
 }
 
 #[tokio::test]
@@ -111,8 +111,8 @@ async fn every_statement_runs_under_limits() {
 #[tokio::test]
 async fn show_does_not_query_clickhouse() {
     let querier = querier(None).await;
-    let answer = querier.all_rows("SHOW TABLES").await.unwrap();
-    assert!(answer.iter().any(|row| row[0] == "l7_flow_log"));
+    let response = querier.all_rows("SHOW TABLES").await.unwrap();
+    assert!(response.iter().any(|row| row[0] == "l7_flow_log"));
     assert!(querier.source.queries.lock().unwrap().is_empty());
 }
 
@@ -159,16 +159,16 @@ async fn backend_errors_are_classified() {
         (Ok(b""), |error| matches!(error, Error::Store(_))),
         (Ok(&BODY[..BODY.len() - 1]), |error| matches!(error, Error::Store(_))),
     ];
-    for (answer, expected) in cases {
-        let error = querier(Some(answer)).await.all_rows(SQL).await.unwrap_err();
-        assert!(expected(&error), "{answer:?}: {error:?}");
+    for (response, expected) in cases {
+        let error = querier(Some(response)).await.all_rows(SQL).await.unwrap_err();
+        assert!(expected(&error), "{response:?}: {error:?}");
     }
 }
 
 #[tokio::test]
 async fn queue_overflow_is_rejected_and_cancellation_frees_a_slot() {
     let querier = querier(None).await;
-    let ask = || {
+    let request = || {
         let querier = querier.clone();
         tokio::spawn(async move { querier.all_rows(SQL).await })
     };
@@ -180,9 +180,9 @@ async fn queue_overflow_is_rejected_and_cancellation_frees_a_slot() {
         };
         tokio::time::timeout(Duration::from_secs(20), waiting).await.expect(what);
     };
-    let running = ask();
+    let running = request();
     until("one runs", &|| querier.running() == 1).await;
-    let _waiting = ask();
+    let _waiting = request();
     until("one waits", &|| querier.waiting() == 1).await;
     let error = querier.all_rows(SQL).await.unwrap_err();
     assert!(matches!(error, Error::Busy { running: 1, waiting: 1 }), "{error}");
@@ -196,15 +196,15 @@ async fn queue_overflow_is_rejected_and_cancellation_frees_a_slot() {
 #[tokio::test]
 async fn running_query_fails_with_the_actor_and_the_next_succeeds() {
     let querier = querier(None).await;
-    let asking = querier.all_rows(SQL);
+    let task = querier.all_rows(SQL);
     let breaking = async {
         while querier.running() == 0 {
             tokio::task::yield_now().await;
         }
         querier.mailbox().kill_actor();
     };
-    let (answer, ()) = tokio::join!(asking, breaking);
-    assert!(matches!(answer, Err(Error::Unavailable(_))), "{answer:?}");
+    let (response, ()) = tokio::join!(task, breaking);
+    assert!(matches!(response, Err(Error::Unavailable(_))), "{response:?}");
     let again = async {
         while querier.all_rows("SHOW TABLES").await.is_err() {}
         while !querier.mailbox().send(Msg::Finished) {

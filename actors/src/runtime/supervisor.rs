@@ -46,7 +46,7 @@ impl<M: Message> Mailbox<M> {
     pub async fn call<T: Send + 'static>(&self, message: impl FnOnce(RpcReplyPort<T>) -> M) -> Option<T> {
         let actor = self.0.actor.load_full()?;
         match actor.call(message, None).await {
-            Ok(CallResult::Success(answer)) => Some(answer),
+            Ok(CallResult::Success(response)) => Some(response),
             Ok(CallResult::Timeout | CallResult::SenderError) | Err(_) => None,
         }
     }
@@ -327,10 +327,10 @@ mod tests {
     async fn failed_actor_is_restarted_until_its_mailbox_is_closed() {
         let supervisor = Supervisor::start().await.unwrap();
         let (starts, again) = (Arc::new(AtomicU64::new(0)), Arc::new(tokio::sync::Notify::new()));
-        let (mailbox, told) = (Mailbox::default(), Arc::clone(&again));
+        let (mailbox, reported) = (Mailbox::default(), Arc::clone(&again));
         assert_eq!(mailbox.call(|reply| reply).await, None, "nobody is there yet");
         let counter = Counter(Arc::clone(&starts));
-        supervisor.start_actor("counter", counter, &mailbox, move || told.notify_one()).await.unwrap();
+        supervisor.start_actor("counter", counter, &mailbox, move || reported.notify_one()).await.unwrap();
         for failures in 1..=3 {
             assert_eq!(mailbox.call(|reply| reply).await, Some(1));
             assert_eq!(mailbox.call(|reply| reply).await, Some(2));

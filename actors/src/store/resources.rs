@@ -5,7 +5,7 @@ use std::collections::{BTreeMap, HashSet};
 use metaflow_schema::{
     ddl::{self, RESOURCES},
     enums::Kind,
-    terms,
+    epochs,
 };
 
 use super::{Error, Store, quoted};
@@ -145,17 +145,17 @@ impl Store {
     /// Deletes unreferenced dictionary entries, their resource metadata older than `version`, and discovered
     /// resources that ended long ago. `epoch` is the current epoch.
     pub async fn delete_expired(&self, epoch: u32, version: u64) -> Result<(), Error> {
-        let (dictionary, over) = ("flow_tag.dictionary", terms::expired_condition(epoch));
+        let (dictionary, over) = ("flow_tag.dictionary", epochs::expired_condition(epoch));
         let count = self.rows(&format!("SELECT count() FROM {dictionary} WHERE {over}")).await?;
         if count.first().and_then(|row| row.first()).is_some_and(|count| count != "0") {
             self.delete(dictionary, &over).await?;
         }
-        let passing = terms::collectable_kinds();
+        let passing = epochs::collectable_kinds();
         let ended = format!(
             "SELECT kind, hex(key) FROM {RESOURCES} FINAL WHERE kind IN ({passing}) AND version < {version} \
              AND (kind, key) NOT IN (SELECT kind, name FROM {dictionary} WHERE kind IN ({passing})) \
              OR until > 0 AND until < now() - INTERVAL {} DAY LIMIT {DELETE_BATCH_SIZE}",
-            terms::DELETED_RETENTION_DAYS
+            epochs::DELETED_RETENTION_DAYS
         );
         for _ in 0..DELETE_STATEMENTS_MAX {
             let keys = self.rows(&ended).await?;

@@ -191,8 +191,8 @@ impl<S: StoreAccess> Batcher<S> {
         {
             block.append(next.block).expect("the blocks of a batcher are of one table");
         }
-        for piece in &block.chunks {
-            self.inserter.metrics.stages.enter(piece.id, Stage::Inserting(self.inserter.table));
+        for chunk in &block.chunks {
+            self.inserter.metrics.stages.enter(chunk.id, Stage::Inserting(self.inserter.table));
         }
         self.rows_waiting -= block.rows.len();
         for settled in self.inserter.store(block).await {

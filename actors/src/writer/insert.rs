@@ -116,7 +116,7 @@ impl<S: StoreAccess> Inserter<S> {
                     work
                 }
             };
-            if work.unresolved_query.is_some() || work.block.chunks.iter().any(|piece| piece.maybe_duplicate)
+            if work.unresolved_query.is_some() || work.block.chunks.iter().any(|chunk| chunk.maybe_duplicate)
             {
                 continue;
             }
@@ -129,7 +129,7 @@ impl<S: StoreAccess> Inserter<S> {
                 }
                 Ok(bytes) => {
                     self.metrics.stored(self.index, work.block.rows.len(), bytes);
-                    settled.extend(work.block.chunks.iter().map(|piece| (piece.id, Ok(()))));
+                    settled.extend(work.block.chunks.iter().map(|chunk| (chunk.id, Ok(()))));
                     return;
                 }
                 Err(Error::Refused { message, .. }) => {
@@ -170,7 +170,7 @@ impl<S: StoreAccess> Inserter<S> {
 
     /// The claimed batches that caused a block to be fenced.
     async fn fenced_batches(&self, work: &PendingInsert) -> Result<HashSet<BatchId>, Error> {
-        let ids: Vec<_> = work.block.chunks.iter().map(|piece| piece.id).collect();
+        let ids: Vec<_> = work.block.chunks.iter().map(|chunk| chunk.id).collect();
         self.store.claimed(self.table, work.block.partition, &ids).await
     }
 
@@ -185,7 +185,7 @@ impl<S: StoreAccess> Inserter<S> {
             if let Err(error) = self.store.kill(query_id).await {
                 return Err((work, error));
             }
-            work.block.chunks.iter().map(|piece| piece.id).collect()
+            work.block.chunks.iter().map(|chunk| chunk.id).collect()
         } else {
             work.block.maybe_duplicate()
         };
@@ -207,8 +207,8 @@ impl<S: StoreAccess> Inserter<S> {
             work.block
                 .chunks
                 .iter()
-                .filter(|piece| stored.contains(&piece.id))
-                .map(|piece| (piece.id, Ok(()))),
+                .filter(|chunk| stored.contains(&chunk.id))
+                .map(|chunk| (chunk.id, Ok(()))),
         );
         let left = Arc::unwrap_or_clone(work.block).without(&stored);
         Ok(left.map(|block| PendingInsert { block: Arc::new(block), ..work }))
@@ -239,21 +239,21 @@ impl<S: StoreAccess> Inserter<S> {
             todo.push(self.work(first));
             return;
         }
-        settled.extend(work.block.chunks.iter().map(|piece| self.give_up(piece, message)));
+        settled.extend(work.block.chunks.iter().map(|chunk| self.give_up(chunk, message)));
     }
 
-    fn give_up(&self, piece: &Chunk, message: &str) -> BatchResult {
-        let rows = piece.rows.len();
+    fn give_up(&self, chunk: &Chunk, message: &str) -> BatchResult {
+        let rows = chunk.rows.len();
         tracing::warn!(
             table = self.table.name,
-            agent_id = piece.id.agent_id,
-            seq = piece.id.seq,
+            agent_id = chunk.id.agent_id,
+            seq = chunk.id.seq,
             rows,
             error = message,
             "rows lost: ClickHouse rejected them"
         );
         self.metrics.rejected(self.index, rows);
-        (piece.id, Err(message.chars().take(500).collect()))
+        (chunk.id, Err(message.chars().take(500).collect()))
     }
 
     fn record_failure(&self, error: &Error, what: &str) {

@@ -17,8 +17,8 @@ fn url(engine: &Engine) -> String {
 
 #[tokio::test]
 async fn without_a_password_nothing_is_answered() {
-    let folder = tempfile::tempdir().unwrap();
-    let (engine, _store) = kit::engine(folder.path()).await;
+    let dir = tempfile::tempdir().unwrap();
+    let (engine, _store) = kit::engine(dir.path()).await;
     let (http, url) = (metaflow_tls::http::builder().no_proxy().build().unwrap(), url(&engine));
     let post = |query: &str| http.post(format!("{url}/?add_http_cors_header=1&{query}")).body("SELECT 1");
     let named = |user, query| post(query).header("X-ClickHouse-User", user);
@@ -76,9 +76,9 @@ fn listening_ports(process: u32) -> usize {
 
 #[tokio::test]
 async fn as_root_another_user_can_neither_query_the_engine_nor_take_its_port() {
-    let folder = tempfile::tempdir().unwrap();
-    let (engine, _store) = kit::engine(folder.path()).await;
-    let sql = format!("SELECT file('{}')", folder.path().join("password").display());
+    let dir = tempfile::tempdir().unwrap();
+    let (engine, _store) = kit::engine(dir.path()).await;
+    let sql = format!("SELECT file('{}')", dir.path().join("password").display());
     let mut curl = Command::new("curl");
     let output =
         curl.args(["-si", "--noproxy", "*", "-d", &sql, &url(&engine)]).uid(NOBODY).output().unwrap();
@@ -100,19 +100,19 @@ async fn as_root_another_user_can_neither_query_the_engine_nor_take_its_port() {
 }
 
 /// Statements that would read the file `secret` in `outside`, write next to it, or reach `url`.
-fn escapes(outside: &Path, folder: &Path, url: &str) -> Vec<String> {
-    let (outside, folder) = (outside.display(), folder.display());
+fn escapes(outside: &Path, dir: &Path, url: &str) -> Vec<String> {
+    let (outside, dir) = (outside.display(), dir.display());
     let table = "CREATE TABLE flow_tag.escape (a String) ENGINE";
     vec![
         format!("SELECT file('{outside}/secret')"),
-        format!("SELECT file('{folder}/password')"),
+        format!("SELECT file('{dir}/password')"),
         format!("SELECT file('/proc/{}/environ')", std::process::id()),
         format!("SELECT file('/proc/self/root{outside}/secret')"),
         format!("SELECT * FROM file('{outside}/secret', 'TSV')"),
         format!("SELECT * FROM default.`{outside}/secret`"),
         format!("SELECT * FROM url('{url}/ping', 'TSV')"),
         format!("SELECT 1 SETTINGS format_template_resultset = '{outside}/secret'"),
-        format!("SELECT 1 SETTINGS output_format_schema = '{folder}/data/written'"),
+        format!("SELECT 1 SETTINGS output_format_schema = '{dir}/data/written'"),
         "SELECT 1 SETTINGS add_http_cors_header = 1".to_owned(),
         format!("SELECT 1 INTO OUTFILE '{outside}/written'"),
         format!("BACKUP TABLE flow_tag.claims TO File('{outside}/written')"),
@@ -138,11 +138,11 @@ async fn read_dictionary(store: &Store, source: &str) -> Option<Vec<Vec<String>>
 /// Needs Landlock with TCP rules: Linux 6.7.
 #[tokio::test]
 async fn no_user_reaches_files_programs_or_urls() {
-    let (folder, outside) = (tempfile::tempdir().unwrap(), tempfile::tempdir().unwrap());
+    let (dir, outside) = (tempfile::tempdir().unwrap(), tempfile::tempdir().unwrap());
     std::fs::write(outside.path().join("secret"), SECRET).unwrap();
-    let (engine, store) = kit::engine(folder.path()).await;
+    let (engine, store) = kit::engine(dir.path()).await;
     let url = url(&engine);
-    for sql in escapes(outside.path(), folder.path(), &url) {
+    for sql in escapes(outside.path(), dir.path(), &url) {
         let (writer, reader) = (store.rows(&sql).await, store.query(&sql, &[], 1 << 20).await);
         assert!(writer.is_err() && reader.is_err(), "{sql}: {writer:?}, {reader:?}");
         assert!(!format!("{writer:?} {reader:?}").contains(SECRET), "{sql}");
@@ -160,8 +160,8 @@ async fn no_user_reaches_files_programs_or_urls() {
 
 #[tokio::test]
 async fn queries_run_as_a_user_that_only_reads_the_tables() {
-    let folder = tempfile::tempdir().unwrap();
-    let (engine, store) = kit::engine(folder.path()).await;
+    let dir = tempfile::tempdir().unwrap();
+    let (engine, store) = kit::engine(dir.path()).await;
     store.rows("INSERT INTO flow_tag.dictionary VALUES (1, 2, 'web', 0)").await.unwrap();
     let sql = "SELECT currentUser(), dictGet('flow_tag.names', 'name', (1, 2))";
     assert_eq!(store.query(sql, &[], 1000).await.unwrap(), b"metaflow_query\tweb\n");

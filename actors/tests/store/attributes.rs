@@ -31,8 +31,8 @@ async fn put(store: &Store, requests: &[&[(&str, &str)]]) {
 async fn requests_are_found_grouped_and_counted_by_their_attributes() {
     const ROWS: &str = "db.response.returned_rows";
     const TENANT: &str = "http.request.header.x-tenant";
-    let folder = tempfile::tempdir().unwrap();
-    let (engine, store) = kit::engine(folder.path()).await;
+    let dir = tempfile::tempdir().unwrap();
+    let (engine, store) = kit::engine(dir.path()).await;
     put(
         &store,
         &[

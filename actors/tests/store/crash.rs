@@ -14,8 +14,8 @@ use crate::kit::{self, NEW_YEAR, TestRng};
 async fn every_batch_is_stored_once_while_the_engine_is_killed_again_and_again() {
     const BATCHES: u64 = 600;
     const KILLS: u64 = 8;
-    let folder = tempfile::tempdir().unwrap();
-    let (engine, store) = kit::engine(folder.path()).await;
+    let dir = tempfile::tempdir().unwrap();
+    let (engine, store) = kit::engine(dir.path()).await;
     let (report, mut outcomes) = kit::reports();
     let config = Config { rows_max: 2_000, age_max: Duration::from_millis(5), ..Config::default() };
     let writer = Writer::start(store.clone(), config, noop_before_insert(), report, || ()).await;
@@ -56,8 +56,8 @@ async fn every_batch_is_stored_once_while_the_engine_is_killed_again_and_again()
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn paused_engine_causes_bounded_backpressure_and_writer_catches_up() {
-    let folder = tempfile::tempdir().unwrap();
-    let (engine, store) = kit::engine(folder.path()).await;
+    let dir = tempfile::tempdir().unwrap();
+    let (engine, store) = kit::engine(dir.path()).await;
     let (report, mut outcomes) = kit::reports();
     let config = Config { age_max: Duration::from_millis(5), ..Config::default() };
     let writer = Writer::start(store.clone(), config, noop_before_insert(), report, || ()).await;
@@ -92,8 +92,8 @@ async fn paused_engine_causes_bounded_backpressure_and_writer_catches_up() {
 
 #[tokio::test]
 async fn batches_from_a_previous_run_are_deduplicated_in_both_partitions() {
-    let folder = tempfile::tempdir().unwrap();
-    let (engine, store) = kit::engine(folder.path()).await;
+    let dir = tempfile::tempdir().unwrap();
+    let (engine, store) = kit::engine(dir.path()).await;
     let budget = Budget::new(64 << 20);
     for _run in 0..2 {
         let (report, mut outcomes) = kit::reports();
@@ -115,8 +115,8 @@ async fn batches_from_a_previous_run_are_deduplicated_in_both_partitions() {
 
 #[tokio::test]
 async fn rows_wait_until_their_tag_values_are_stored() {
-    let folder = tempfile::tempdir().unwrap();
-    let (engine, store) = kit::engine(folder.path()).await;
+    let dir = tempfile::tempdir().unwrap();
+    let (engine, store) = kit::engine(dir.path()).await;
     let (report, mut outcomes) = kit::reports();
     let dictionary = Arc::new(std::sync::atomic::AtomicU64::new(0));
     let flushes = Arc::clone(&dictionary);

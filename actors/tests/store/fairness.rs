@@ -12,8 +12,8 @@ use crate::kit::{self, NEW_YEAR, TEST_TIMEOUT};
 /// Writes `first`, and one row of another agent once the inserts have begun. Returns how many of the batches
 /// were stored before that row.
 async fn stored_before_another_agent(first: Vec<Labeled>, is_shared: bool) -> usize {
-    let folder = tempfile::tempdir().unwrap();
-    let (engine, store) = kit::engine(folder.path()).await;
+    let dir = tempfile::tempdir().unwrap();
+    let (engine, store) = kit::engine(dir.path()).await;
     let (report, mut outcomes) = kit::reports();
     let inserting = Arc::new(Notify::new());
     let signal = Arc::clone(&inserting);

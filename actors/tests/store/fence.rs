@@ -18,8 +18,8 @@ fn insert(store: &Store, seq: u64, rows: usize, fence: FenceCondition, token: &s
 
 #[tokio::test]
 async fn fenced_insert_is_one_idempotent_part_and_fails_if_claimed() {
-    let folder = tempfile::tempdir().unwrap();
-    let (engine, store) = kit::engine(folder.path()).await;
+    let dir = tempfile::tempdir().unwrap();
+    let (engine, store) = kit::engine(dir.path()).await;
     store.rows("SYSTEM STOP MERGES").await.unwrap();
     let unclaimed = FenceCondition::Unclaimed { partition: HOUR };
     let in_time = FenceCondition::Before(store.now().await.unwrap() + 60);
@@ -48,8 +48,8 @@ async fn fenced_insert_is_one_idempotent_part_and_fails_if_claimed() {
 
 #[tokio::test]
 async fn fenced_writer_stores_only_the_missing_batches() {
-    let folder = tempfile::tempdir().unwrap();
-    let (engine, store) = kit::engine(folder.path()).await;
+    let dir = tempfile::tempdir().unwrap();
+    let (engine, store) = kit::engine(dir.path()).await;
     // Another node has claimed two batches and stored one of them.
     let others = [kit::id(1), kit::id(3)];
     store.claim(&NETWORK_MAP_1S, HOUR, &others).await.unwrap();

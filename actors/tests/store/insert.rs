@@ -28,8 +28,8 @@ async fn count(store: &Store, sql: &str) -> u64 {
 
 #[tokio::test]
 async fn inserts_into_every_table_are_deduplicated_by_token() {
-    let folder = tempfile::tempdir().unwrap();
-    let (engine, store) = kit::engine(folder.path()).await;
+    let dir = tempfile::tempdir().unwrap();
+    let (engine, store) = kit::engine(dir.path()).await;
     assert_eq!(store.migrate().await.unwrap(), Default::default(), "a second migration finds nothing to do");
     // Otherwise the TTL would immediately drop rows dated 1970.
     store.rows("SYSTEM STOP MERGES").await.unwrap();
@@ -48,8 +48,8 @@ async fn inserts_into_every_table_are_deduplicated_by_token() {
 
 #[tokio::test]
 async fn large_block_is_one_part_and_its_batches_can_be_looked_up() {
-    let folder = tempfile::tempdir().unwrap();
-    let (engine, store) = kit::engine(folder.path()).await;
+    let dir = tempfile::tempdir().unwrap();
+    let (engine, store) = kit::engine(dir.path()).await;
     let rows = kit::network(5, &vec![NEW_YEAR; 100_000]);
     let block = Bytes::from(rows.encode_native());
     store.rows("SYSTEM STOP MERGES").await.unwrap();
@@ -67,8 +67,8 @@ async fn large_block_is_one_part_and_its_batches_can_be_looked_up() {
 
 #[tokio::test]
 async fn errors_are_classified_by_cause() {
-    let folder = tempfile::tempdir().unwrap();
-    let (engine, store) = kit::engine(folder.path()).await;
+    let dir = tempfile::tempdir().unwrap();
+    let (engine, store) = kit::engine(dir.path()).await;
     let torn = zeros(&NETWORK_MAP_1S).slice(..40);
     let refused = store.insert(&insert(&store, &NETWORK_MAP_1S, torn, "t")).await;
     assert!(matches!(refused, Err(Error::Refused { .. })), "{refused:?}");
@@ -86,8 +86,8 @@ async fn errors_are_classified_by_cause() {
 
 #[tokio::test]
 async fn columns_of_a_newer_release_are_added() {
-    let folder = tempfile::tempdir().unwrap();
-    let (engine, store) = kit::engine(folder.path()).await;
+    let dir = tempfile::tempdir().unwrap();
+    let (engine, store) = kit::engine(dir.path()).await;
     store.rows("ALTER TABLE flow_metrics.`network_map.1s` DROP COLUMN packet_tx").await.unwrap();
     store.rows("ALTER TABLE flow_metrics.`network_map.1s` MODIFY COLUMN packet_rx UInt32").await.unwrap();
     let migration = store.migrate().await.unwrap();
@@ -98,8 +98,8 @@ async fn columns_of_a_newer_release_are_added() {
 
 #[tokio::test]
 async fn migrating_a_current_schema_changes_nothing() {
-    let folder = tempfile::tempdir().unwrap();
-    let (engine, store) = kit::engine(folder.path()).await;
+    let dir = tempfile::tempdir().unwrap();
+    let (engine, store) = kit::engine(dir.path()).await;
     let sql = format!("INSERT INTO flow_log.l7_flow_log (time) VALUES (toDateTime({NEW_YEAR}))");
     store.rows(&sql).await.unwrap();
     assert_eq!(store.migrate().await.unwrap(), Migration::default());
@@ -110,18 +110,18 @@ async fn migrating_a_current_schema_changes_nothing() {
 
 #[tokio::test]
 async fn data_and_names_survive_a_restart_and_a_second_engine_waits_its_turn() {
-    let folder = tempfile::tempdir().unwrap();
-    let (engine, store) = kit::engine(folder.path()).await;
+    let dir = tempfile::tempdir().unwrap();
+    let (engine, store) = kit::engine(dir.path()).await;
     let block = kit::network(3, &[NEW_YEAR]).encode_native();
     store.insert(&insert(&store, &NETWORK_MAP_1S, block.into(), "x")).await.unwrap();
     store.rows("INSERT INTO flow_tag.dictionary VALUES (1, 2, 'web', 0)").await.unwrap();
 
-    let mut impatient = kit::config(folder.path());
+    let mut impatient = kit::config(dir.path());
     impatient.startup_timeout = std::time::Duration::from_millis(500);
     let refused = Engine::start(impatient).await.unwrap_err().to_string();
     assert!(refused.contains("another engine is using"), "{refused}");
 
-    let waiting = tokio::spawn(Engine::start(kit::config(folder.path())));
+    let waiting = tokio::spawn(Engine::start(kit::config(dir.path())));
     engine.stop().await;
     let engine = waiting.await.unwrap().unwrap();
     let store = Store::embedded(&engine, 1);

@@ -25,23 +25,23 @@ pub(crate) const NEW_YEAR: u32 = 2_208_988_800;
 /// Path of the `store_engine` example, which is built along with the tests.
 pub(crate) fn executable() -> PathBuf {
     let tests = std::env::current_exe().unwrap();
-    let folder = tests.parent().and_then(Path::parent).unwrap();
-    let path = folder.join("examples/store_engine");
+    let dir = tests.parent().and_then(Path::parent).unwrap();
+    let path = dir.join("examples/store_engine");
     assert!(path.is_file(), "{} is missing: build with --examples", path.display());
     path
 }
 
-pub(crate) fn config(folder: &Path) -> Config {
+pub(crate) fn config(dir: &Path) -> Config {
     let limits = Limits { memory_bytes: 1 << 30, ..Limits::default() };
     Config {
         limits,
         startup_timeout: TEST_TIMEOUT,
-        ..Config::new(executable(), find_library(None).unwrap(), folder.to_owned())
+        ..Config::new(executable(), find_library(None).unwrap(), dir.to_owned())
     }
 }
 
-pub(crate) async fn engine(folder: &Path) -> (Engine, Store) {
-    let engine = Engine::start(config(folder)).await.unwrap();
+pub(crate) async fn engine(dir: &Path) -> (Engine, Store) {
+    let engine = Engine::start(config(dir)).await.unwrap();
     let store = Store::embedded(&engine, 1);
     store.migrate().await.unwrap();
     (engine, store)
@@ -113,7 +113,7 @@ pub(crate) async fn query_result(store: &Store, query: &str) -> Vec<Vec<String>>
 
 /// Polls until `poll` returns a value.
 pub(crate) async fn eventually<T, F: Future<Output = Option<T>>>(mut poll: impl FnMut() -> F) -> T {
-    let asking = async {
+    let task = async {
         let mut pause = tokio::time::interval(Duration::from_millis(10));
         loop {
             pause.tick().await;
@@ -122,7 +122,7 @@ pub(crate) async fn eventually<T, F: Future<Output = Option<T>>>(mut poll: impl 
             }
         }
     };
-    tokio::time::timeout(TEST_TIMEOUT, asking).await.expect("it happens in time")
+    tokio::time::timeout(TEST_TIMEOUT, task).await.expect("it happens in time")
 }
 
 /// A deterministic pseudorandom number generator.

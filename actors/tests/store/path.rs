@@ -68,19 +68,19 @@ impl Actor for Labeler {
 }
 
 impl Run {
-    async fn start(folder: &Path, store: Option<&Store>, wal_bytes_max: u64) -> Self {
-        Self::start_with_memory(folder, store, wal_bytes_max, 4 << 20, noop_before_insert()).await
+    async fn start(dir: &Path, store: Option<&Store>, wal_bytes_max: u64) -> Self {
+        Self::start_with_memory(dir, store, wal_bytes_max, 4 << 20, noop_before_insert()).await
     }
 
     async fn start_with_memory(
-        folder: &Path,
+        dir: &Path,
         store: Option<&Store>,
         wal_bytes_max: u64,
         memory_bytes: usize,
         before: BeforeInsert,
     ) -> Self {
         // A read from the previous run may still hold the lock.
-        let disk = kit::eventually(|| async { Disk::open(folder).ok() }).await;
+        let disk = kit::eventually(|| async { Disk::open(dir).ok() }).await;
         let memory = Memory::new(memory_bytes);
         let config = Config { wal_bytes_max, ..Config::default() };
         let (supervisor, labeler) = (Supervisor::start().await.unwrap(), Mailbox::default());
@@ -134,10 +134,10 @@ fn batch(seq: u64, resent: bool) -> wire::Batch {
 }
 
 /// Reads acks until the counts extracted by `count_of` add up to `target`.
-async fn wait_for(answers: &mut AckReceiver, target: u64, count_of: impl Fn(&Acks) -> u64) {
+async fn wait_for(responses: &mut AckReceiver, target: u64, count_of: impl Fn(&Acks) -> u64) {
     let mut seen = 0;
     while seen < target {
-        let acks = tokio::time::timeout(kit::TEST_TIMEOUT, answers.next()).await.unwrap().unwrap();
+        let acks = tokio::time::timeout(kit::TEST_TIMEOUT, responses.next()).await.unwrap().unwrap();
         seen += count_of(&acks);
     }
 }
@@ -155,18 +155,18 @@ async fn received_batches_survive_their_run_and_are_stored_by_the_next() {
     let (data, log) = (tempfile::tempdir().unwrap(), tempfile::tempdir().unwrap());
     let (engine, store) = kit::engine(data.path()).await;
     let run = Run::start(log.path(), None, 1 << 30).await;
-    let (reply, mut answers) = ingester::acks();
+    let (reply, mut responses) = ingester::acks();
     for seq in 0..50 {
         run.send(batch(seq, false), &reply).await;
     }
-    wait_for(&mut answers, 50, |acks| acks.received.count()).await;
+    wait_for(&mut responses, 50, |acks| acks.received.count()).await;
     run.kill().await;
 
     let run = Run::start(log.path(), Some(&store), 1 << 30).await;
     run.ingester.wal().emptied().await;
     assert_eq!(stored(&store).await, expected(50));
     run.send(batch(3, true), &reply).await;
-    wait_for(&mut answers, 1, |acks| acks.committed.count()).await;
+    wait_for(&mut responses, 1, |acks| acks.committed.count()).await;
     run.kill().await;
     assert_eq!(stored(&store).await, expected(50));
     engine.stop().await;
@@ -180,18 +180,18 @@ async fn wal_buffers_more_than_fits_in_memory_and_every_batch_is_stored() {
     let process = kit::process(&engine).await;
     let run =
         Run::start_with_memory(log.path(), Some(&store), 1 << 30, 256 << 10, noop_before_insert()).await;
-    let (reply, mut answers) = ingester::acks();
+    let (reply, mut responses) = ingester::acks();
     kit::signal(Signal::STOP, process);
     for seq in 0..BATCHES {
         // From several agents, because one may use only its share of the WAL.
         run.send(wire::Batch { agent_id: 7 + (seq % 4) as u32, ..batch(seq, false) }, &reply).await;
     }
-    wait_for(&mut answers, BATCHES, |acks| acks.received.count()).await;
+    wait_for(&mut responses, BATCHES, |acks| acks.received.count()).await;
     let waiting = || run.ingester.metrics().waiting.load(Relaxed);
     assert!(waiting() > 150, "{} batches left memory", waiting());
     assert!(run.memory.pipeline.available() < 32 << 10, "what memory has room for is on its way");
     kit::signal(Signal::CONT, process);
-    wait_for(&mut answers, BATCHES, |acks| acks.committed.count()).await;
+    wait_for(&mut responses, BATCHES, |acks| acks.committed.count()).await;
     assert_eq!(stored(&store).await, expected(BATCHES));
     assert_eq!((waiting(), run.memory.used()), (0, 0));
     run.kill().await;
@@ -204,7 +204,7 @@ async fn batches_are_stored_once_despite_crashes_and_resends() {
     let (data, log) = (tempfile::tempdir().unwrap(), tempfile::tempdir().unwrap());
     let (engine, store) = kit::engine(data.path()).await;
     let mut rng = TestRng(42);
-    let (reply, mut answers) = ingester::acks();
+    let (reply, mut responses) = ingester::acks();
     let mut resent = false;
     for _ in 0..8 {
         let run = Run::start(log.path(), Some(&store), 1 << 30).await;
@@ -220,12 +220,12 @@ async fn batches_are_stored_once_despite_crashes_and_resends() {
         resent = true;
         run.kill().await;
     }
-    answers.take();
+    responses.take();
     let run = Run::start(log.path(), Some(&store), 1 << 30).await;
     for seq in 0..BATCHES {
         run.send(batch(seq, true), &reply).await;
     }
-    wait_for(&mut answers, BATCHES, |acks| acks.committed.count()).await;
+    wait_for(&mut responses, BATCHES, |acks| acks.committed.count()).await;
     assert_eq!(stored(&store).await, expected(BATCHES));
     run.kill().await;
     engine.stop().await;
@@ -236,11 +236,11 @@ async fn full_wal_withholds_credit_until_drained() {
     let (data, log) = (tempfile::tempdir().unwrap(), tempfile::tempdir().unwrap());
     let (engine, store) = kit::engine(data.path()).await;
     let run = Run::start(log.path(), None, 400).await;
-    let (reply, mut answers) = ingester::acks();
+    let (reply, mut responses) = ingester::acks();
     for seq in 0..4 {
         run.send(batch(seq, false), &reply).await;
     }
-    wait_for(&mut answers, 2, |acks| acks.received.count()).await;
+    wait_for(&mut responses, 2, |acks| acks.received.count()).await;
     let dropped = || run.ingester.metrics().batches_dropped[0].load(Relaxed);
     kit::eventually(|| async { (dropped() == 2).then_some(()) }).await;
     assert!(run.ingester.credit() < 164, "no room for one more");
@@ -260,11 +260,11 @@ async fn the_backlog_of_one_agent_leaves_memory_for_another() {
     let log = tempfile::tempdir().unwrap();
     // Nothing is stored, so every forwarded batch keeps its memory.
     let run = Run::start_with_memory(log.path(), None, 1 << 30, 1 << 20, noop_before_insert()).await;
-    let (reply, mut answers) = ingester::acks();
+    let (reply, mut responses) = ingester::acks();
     for seq in 0..BATCHES {
         run.send(batch(seq, false), &reply).await;
     }
-    wait_for(&mut answers, BATCHES, |acks| acks.received.count()).await;
+    wait_for(&mut responses, BATCHES, |acks| acks.received.count()).await;
     // The ingester answers after it has forwarded what it can.
     run.ingester.oldest_age().await;
     assert!(run.ingester.metrics().waiting.load(Relaxed) > 0);
@@ -278,7 +278,7 @@ async fn the_backlog_of_one_agent_leaves_memory_for_another() {
 async fn invalid_envelope_is_rejected_immediately() {
     let log = tempfile::tempdir().unwrap();
     let run = Run::start(log.path(), None, 1 << 30).await;
-    let (reply, mut answers) = ingester::acks();
+    let (reply, mut responses) = ingester::acks();
     type Change = fn(&mut wire::Batch);
     let changes: [(Change, &str); 4] = [
         (|batch| batch.protocol_version = 99, "version"),
@@ -290,7 +290,7 @@ async fn invalid_envelope_is_rejected_immediately() {
         let mut batch = batch(seq as u64, false);
         change(&mut batch);
         run.send(batch, &reply).await;
-        let acks = answers.next().await.unwrap();
+        let acks = responses.next().await.unwrap();
         let [(rejected, reason)] = &acks.rejected[..] else { panic!("{acks:?}") };
         assert!(*rejected == seq as u64 && reason.contains(expected), "{acks:?}");
     }
@@ -314,13 +314,13 @@ async fn ingester_labeler_and_writer_fail_under_load_and_every_batch_is_stored_o
     let sending = async {
         // When a stream ends, the agent resends every batch that was not committed.
         while (committed.len() as u64) < BATCHES {
-            let (reply, mut answers) = ingester::acks();
+            let (reply, mut responses) = ingester::acks();
             for seq in (0..BATCHES).filter(|seq| !committed.contains(seq)).collect::<Vec<_>>() {
                 run.send(batch(seq, resent), &reply).await;
             }
             drop(reply);
             resent = true;
-            while let Some(acks) = answers.next().await {
+            while let Some(acks) = responses.next().await {
                 committed.extend(acks.committed.iter().flat_map(|(first, last)| first..=last));
             }
         }

@@ -237,8 +237,8 @@ fn random_query(rng: &mut TestRng) -> (String, String) {
 
 #[tokio::test]
 async fn results_match_those_for_plain_string_tags() {
-    let folder = tempfile::tempdir().unwrap();
-    let (engine, store) = kit::engine(folder.path()).await;
+    let dir = tempfile::tempdir().unwrap();
+    let (engine, store) = kit::engine(dir.path()).await;
     let mut rng = TestRng(7);
     store_resources(&store).await;
     store_rows(&store, &mut rng).await;

@@ -68,8 +68,8 @@ async fn serve(mut client: TcpStream, target: String, faults: Arc<Faults>) {
 
 #[tokio::test]
 async fn rows_are_stored_once_when_the_insert_response_is_lost() {
-    let folder = tempfile::tempdir().unwrap();
-    let (engine, direct) = kit::engine(folder.path()).await;
+    let dir = tempfile::tempdir().unwrap();
+    let (engine, direct) = kit::engine(dir.path()).await;
     let servers = engine.servers().borrow().clone();
     let faults = Arc::new(Faults::default());
     let target = servers.urls[0].trim_start_matches("http://").to_owned();

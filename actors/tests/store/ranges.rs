@@ -8,8 +8,8 @@ use crate::kit;
 
 #[tokio::test(flavor = "multi_thread")]
 async fn concurrent_claims_get_disjoint_ranges() {
-    let folder = tempfile::tempdir().unwrap();
-    let (engine, store) = kit::engine(folder.path()).await;
+    let dir = tempfile::tempdir().unwrap();
+    let (engine, store) = kit::engine(dir.path()).await;
     let random = || std::hash::BuildHasher::hash_one(&std::hash::RandomState::new(), ());
     let claims = (0..12).map(|at| {
         let register = store.id_ranges(NodeId::new(7).unwrap());

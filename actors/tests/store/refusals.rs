@@ -40,8 +40,8 @@ async fn forbid_long_strings(store: &Store) {
 async fn rejected_batch_does_not_affect_others_in_its_block() {
     const BATCHES: u64 = 40;
     const POISONOUS: [u64; 3] = [0, 17, 18];
-    let folder = tempfile::tempdir().unwrap();
-    let (engine, store) = kit::engine(folder.path()).await;
+    let dir = tempfile::tempdir().unwrap();
+    let (engine, store) = kit::engine(dir.path()).await;
     forbid_long_strings(&store).await;
     let (report, mut outcomes) = kit::reports();
     // All batches go into one block.
@@ -78,8 +78,8 @@ async fn rejected_batch_does_not_affect_others_in_its_block() {
 
 #[tokio::test]
 async fn query_is_canceled_when_its_caller_is_dropped() {
-    let folder = tempfile::tempdir().unwrap();
-    let (engine, store) = kit::engine(folder.path()).await;
+    let dir = tempfile::tempdir().unwrap();
+    let (engine, store) = kit::engine(dir.path()).await;
     let count = "SELECT count() FROM system.processes WHERE query LIKE 'SELECT sum(number)%'";
     let running = async |expected: &str| {
         kit::eventually(|| async {

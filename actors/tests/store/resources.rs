@@ -5,7 +5,7 @@ use std::collections::BTreeMap;
 use metaflow_actors::metadata::address_matcher::AddressMatcher;
 use metaflow_actors::metadata::resources::{DiscoveryInfo, Resource};
 use metaflow_actors::store::Store;
-use metaflow_schema::{enums::Kind, terms};
+use metaflow_schema::{enums::Kind, epochs};
 
 use crate::kit;
 
@@ -35,8 +35,8 @@ async fn display_names(store: &Store, kind: Kind) -> Vec<String> {
 
 #[tokio::test]
 async fn names_are_updated_disambiguated_and_expired() {
-    let folder = tempfile::tempdir().unwrap();
-    let (engine, store) = kit::engine(folder.path()).await;
+    let dir = tempfile::tempdir().unwrap();
+    let (engine, store) = kit::engine(dir.path()).await;
     let now = 100;
     store
         .rows(&format!(
@@ -72,8 +72,8 @@ async fn names_are_updated_disambiguated_and_expired() {
 
 #[tokio::test]
 async fn discovered_resources_are_shared_and_keep_metadata_when_ended() {
-    let folder = tempfile::tempdir().unwrap();
-    let (engine, store) = kit::engine(folder.path()).await;
+    let dir = tempfile::tempdir().unwrap();
+    let (engine, store) = kit::engine(dir.path()).await;
     let now: u32 = store.rows("SELECT toUnixTimestamp(now())").await.unwrap()[0][0].parse().unwrap();
     let pod = |key: &str, until| Resource {
         discovery: DiscoveryInfo {
@@ -121,7 +121,7 @@ async fn discovered_resources_are_shared_and_keep_metadata_when_ended() {
     let workload = |key: &str, until| Resource { kind: Kind::PodGroup, ..pod(key, until) };
     let days = |days: u32| now - days * 86_400;
     store.put_resources(&[workload("w1", days(51)), workload("w2", days(49))], 8).await.unwrap();
-    store.delete_expired(terms::epoch_of(now), 0).await.unwrap();
+    store.delete_expired(epochs::epoch_of(now), 0).await.unwrap();
     let left = "SELECT key FROM flow_tag.resources WHERE kind = 10";
     assert_eq!(store.rows(left).await.unwrap(), [["w2"]]);
 

@@ -106,7 +106,7 @@ impl Origin {
 pub(super) fn push_session(
     builder: &mut Builder<Requests>,
     row_ends: &RowPeers,
-    facts: &FlowInfo,
+    inventory: &FlowInfo,
     session: &RequestRecord,
     origin: Origin,
     now: u64,
@@ -136,8 +136,8 @@ pub(super) fn push_session(
     } = session;
     let mut text = |value, bytes_max| shortened(value, bytes_max, truncated);
     set_row!(builder.columns, {
-        client_port: facts.endpoints.client_port, interface_index: row_ends.interface_index,
-        flow_id: facts.flow_id,
+        client_port: inventory.endpoints.client_port, interface_index: row_ends.interface_index,
+        flow_id: inventory.flow_id,
         start_time: *start_time,
         time: *end_time,
         response_duration: response_duration.unwrap_or(0),

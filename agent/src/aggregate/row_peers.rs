@@ -33,12 +33,12 @@ const UNIX_SOCKET_IP: IpAddr = IpAddr::V4(Ipv4Addr::LOCALHOST);
 impl RowPeers {
     /// The peers of a request observed in a process. A missing PID is looked up on the host.
     pub(super) fn of_process(
-        facts: &FlowInfo,
+        inventory: &FlowInfo,
         point: ObservationPoint,
         [client_pid, server_pid]: [u32; 2],
         host: &dyn HostInfo,
     ) -> Self {
-        let ends = &facts.endpoints;
+        let ends = &inventory.endpoints;
         let mut row_ends = Self {
             client_ip: ends.client_ip,
             server_ip: ends.server_ip,
@@ -47,7 +47,7 @@ impl RowPeers {
             server_pid,
             ip_protocol: ends.ip_protocol,
             point,
-            interface_index: facts.interface_index,
+            interface_index: inventory.interface_index,
         };
         if ends.ip_protocol == Transport::Unix.ip_protocol() {
             (row_ends.client_ip, row_ends.server_ip) = (UNIX_SOCKET_IP, UNIX_SOCKET_IP);
@@ -125,22 +125,22 @@ impl PeerCache {
         Self { entries: FxHashMap::default(), limit, purged: 0 }
     }
 
-    pub(super) fn row_ends(&mut self, facts: &FlowInfo, now: u64, host: &dyn HostInfo) -> RowPeers {
+    pub(super) fn row_ends(&mut self, inventory: &FlowInfo, now: u64, host: &dyn HostInfo) -> RowPeers {
         // A flow's client and server are swapped if the initial guess turns out to be wrong.
-        let entry = self.entries.get_mut(&facts.flow_id);
-        if let Some(entry) = entry.filter(|entry| is_same(&entry.row_ends, facts)) {
+        let entry = self.entries.get_mut(&inventory.flow_id);
+        if let Some(entry) = entry.filter(|entry| is_same(&entry.row_ends, inventory)) {
             entry.used = now;
             if entry.retries > 0 && now >= entry.resolved_at + RETRY_INTERVAL_US {
                 entry.resolved_at = now;
                 entry.retries -= 1;
-                resolve(&mut entry.row_ends, facts, host);
+                resolve(&mut entry.row_ends, inventory, host);
                 if is_resolved(&entry.row_ends) {
                     entry.retries = 0;
                 }
             }
             return entry.row_ends;
         }
-        let ends = &facts.endpoints;
+        let ends = &inventory.endpoints;
         let mut row_ends = RowPeers {
             client_ip: ends.client_ip,
             server_ip: ends.server_ip,
@@ -149,14 +149,14 @@ impl PeerCache {
             server_pid: 0,
             ip_protocol: ends.ip_protocol,
             point: host.observation_point(ends),
-            interface_index: facts.interface_index,
+            interface_index: inventory.interface_index,
         };
-        resolve(&mut row_ends, facts, host);
-        if self.entries.len() < self.limit || self.entries.contains_key(&facts.flow_id) {
+        resolve(&mut row_ends, inventory, host);
+        if self.entries.len() < self.limit || self.entries.contains_key(&inventory.flow_id) {
             let retries = if is_resolved(&row_ends) { 0 } else { RETRIES };
-            let minute = self.entries.get(&facts.flow_id).map_or(u32::MAX, |entry| entry.minute);
+            let minute = self.entries.get(&inventory.flow_id).map_or(u32::MAX, |entry| entry.minute);
             let entry = CachedPeers { row_ends, used: now, resolved_at: now, retries, minute, closed: false };
-            self.entries.insert(facts.flow_id, entry);
+            self.entries.insert(inventory.flow_id, entry);
         }
         row_ends
     }
@@ -188,15 +188,15 @@ impl PeerCache {
     }
 }
 
-fn is_same(row_ends: &RowPeers, facts: &FlowInfo) -> bool {
-    let ends = &facts.endpoints;
+fn is_same(row_ends: &RowPeers, inventory: &FlowInfo) -> bool {
+    let ends = &inventory.endpoints;
     row_ends.server_port == ends.server_port
         && row_ends.server_ip == ends.server_ip
         && row_ends.client_ip == ends.client_ip
 }
 
-fn resolve(row_ends: &mut RowPeers, facts: &FlowInfo, host: &dyn HostInfo) {
-    let (client_pid, server_pid) = host.pids(&facts.endpoints);
+fn resolve(row_ends: &mut RowPeers, inventory: &FlowInfo, host: &dyn HostInfo) {
+    let (client_pid, server_pid) = host.pids(&inventory.endpoints);
     // Keep a process once it is found; its socket may be gone by the next scan.
     if client_pid != 0 {
         row_ends.client_pid = client_pid;

@@ -6,7 +6,7 @@ pub mod host;
 
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr};
 
-pub(crate) use bpf_abi::sampled_place;
+pub(crate) use bpf_abi::sampled_slot;
 pub use bpf_abi::{Counts, LOST_MAX, rank, source};
 use bpf_abi::{FIELD_NAME, FIELD_VALUE, FieldText, Header, flag, kind};
 
@@ -511,9 +511,9 @@ mod tests {
     fn header_fields_are_complete_or_missing() {
         let field = |name: &str, value: &str| {
             let lengths = [name.len() as u32, value.len() as u32].map(u32::to_ne_bytes).concat();
-            let text = |text: &str, room: usize| {
-                let mut bytes = text.as_bytes()[..text.len().min(room)].to_vec();
-                bytes.resize(room, 0);
+            let text = |text: &str, capacity: usize| {
+                let mut bytes = text.as_bytes()[..text.len().min(capacity)].to_vec();
+                bytes.resize(capacity, 0);
                 bytes
             };
             [lengths, text(name, FIELD_NAME), text(value, FIELD_VALUE)].concat()

@@ -81,8 +81,8 @@ impl HostEventRows {
         })
     }
 
-    pub fn lifecycle_event(&mut self, life: Lifecycle) -> Option<LifecycleRow> {
-        let Lifecycle { time, pid, parent, name, transition } = life;
+    pub fn lifecycle_event(&mut self, event: Lifecycle) -> Option<LifecycleRow> {
+        let Lifecycle { time, pid, parent, name, transition } = event;
         self.admit(time, |this| &mut this.lifecycle_events)?;
         let row = LifecycleRow { time: self.wall_time(time), pid, parent, name, ..LifecycleRow::default() };
         Some(match transition {
@@ -180,31 +180,31 @@ mod tests {
 
     #[test]
     fn slow_file_operation_has_path_size_and_wall_times() {
-        let mut incidents = HostEventRows::default();
-        incidents.set_clock(1_000_000);
-        let row = incidents.file(call(20_000_000, "/var/data/file")).unwrap();
+        let mut host_events = HostEventRows::default();
+        host_events.set_clock(1_000_000);
+        let row = host_events.file(call(20_000_000, "/var/data/file")).unwrap();
         assert_eq!((row.start, row.end, row.duration), (1_008_000, 1_020_000, 12_000));
         assert_eq!((row.directory.as_str(), row.file.as_str(), row.bytes), ("/var/data", "file", 4_096));
         for (path, expected) in [("/top", ("/", "top")), ("", ("/", ""))] {
-            let row = incidents.file(call(20_000_000, path)).unwrap();
+            let row = host_events.file(call(20_000_000, path)).unwrap();
             assert_eq!((row.directory.as_str(), row.file.as_str()), expected);
         }
         let failed = FileCall { result: -5, ..call(20_000_000, "/top") };
-        assert_eq!(incidents.file(failed).unwrap().bytes, 0);
+        assert_eq!(host_events.file(failed).unwrap().bytes, 0);
     }
 
     #[test]
     fn rows_are_rate_limited_per_kind_and_excess_is_counted() {
-        let mut incidents = HostEventRows::default();
+        let mut host_events = HostEventRows::default();
         let lifecycle_event =
             |time| Lifecycle { time, pid: 1, parent: 1, name: String::new(), transition: Transition::Start };
         let rows = (0..ROWS_PER_SECOND_MAX + 7)
-            .filter_map(|_| incidents.lifecycle_event(lifecycle_event(5_000_000_000)))
+            .filter_map(|_| host_events.lifecycle_event(lifecycle_event(5_000_000_000)))
             .count();
-        assert_eq!((rows, incidents.take_excess()), (1_000, 7));
-        assert!(incidents.file(call(5_100_000_000, "/f")).is_some());
-        assert!(incidents.lifecycle_event(lifecycle_event(6_000_000_000)).is_some());
-        assert_eq!(incidents.take_excess(), 0);
+        assert_eq!((rows, host_events.take_excess()), (1_000, 7));
+        assert!(host_events.file(call(5_100_000_000, "/f")).is_some());
+        assert!(host_events.lifecycle_event(lifecycle_event(6_000_000_000)).is_some());
+        assert_eq!(host_events.take_excess(), 0);
     }
 
     #[test]

@@ -279,7 +279,7 @@ enum DisconnectReason {
     Closed,
     /// The agent is assigned to another node.
     Reassigned,
-    /// Another host has the same key. The agent has generated a new one and says Hello with it.
+    /// Another host has the same key. The agent has generated a new one and sends Hello with it.
     DuplicateMachineId,
     /// The node has a connection with the same key, from a clone or from this agent before a restart.
     KeyInUse,

@@ -51,7 +51,7 @@ async fn replay_commits_everything_and_tables_agree() {
     let (status, result) = replay(config(&directory, server), once(files), stop).await.unwrap();
     result.unwrap();
     assert!(status.packets > 0 && status.sessions > 0 && status.flows > 0, "{status:?}");
-    assert_eq!((status.batches_pending, status.batches_committed), (0, status.batches_sealed));
+    assert_eq!((status.batches_pending, status.batches_committed), (0, status.batches_encoded));
     assert_eq!(status.rows.values().sum::<u64>(), status.rows_committed);
     let rows = |seen: &ReceivedMessages| {
         let log = seen.batches.iter().filter(|batch| batch.table == tables::L7_FLOW_LOG.number);

@@ -285,15 +285,15 @@ impl ProfileWorker {
         if let Some(HostEventMonitor { probes, host_events, began, .. }) = host_events {
             taken += probes.poll(&mut |record| match records::read(record) {
                 Ok(Event::File(call)) => output.files.extend(host_events.file(call)),
-                Ok(Event::Lifecycle(life)) => {
-                    if matches!(life.transition, Transition::Start | Transition::Exec { .. }) {
+                Ok(Event::Lifecycle(event)) => {
+                    if matches!(event.transition, Transition::Start | Transition::Exec { .. }) {
                         *began = Instant::now();
                     }
                     // Until it calls exec, a process has its parent's name.
-                    if matches!(life.transition, Transition::Exec { .. }) {
-                        short_lived.record_exec(life.pid, life.parent, &life.name);
+                    if matches!(event.transition, Transition::Exec { .. }) {
+                        short_lived.record_exec(event.pid, event.parent, &event.name);
                     }
-                    output.lifecycle_events.extend(host_events.lifecycle_event(life));
+                    output.lifecycle_events.extend(host_events.lifecycle_event(event));
                 }
                 Ok(Event::Stack(_) | Event::Wake { .. }) => {}
                 Err(error) => tracing::trace!(%error, "failed to decode record"),

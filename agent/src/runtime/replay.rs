@@ -52,14 +52,14 @@ pub async fn replay(
     let machine =
         replay.machine_id.clone().unwrap_or_else(|| format!("{}-replay", machine_id(&config.machine_id)));
     config.data_dir = replay.data_dir.clone().unwrap_or_else(|| replay_dir(&config));
-    let (_facts, facts) = watch::channel(Arc::new(Snapshot::default()));
+    let (_inventory, inventory) = watch::channel(Arc::new(Snapshot::default()));
     let (_host, host) = watch::channel(Arc::new(Host::default()));
     let start = StartOptions {
         seen_servers: watch::channel(SeenServers::default()).0,
         machine_id: machine,
         emit: aggregate::Config::default(),
         spool_bytes_wait: Some(config.spool.bytes_max.0 / 4 * 3),
-        facts,
+        inventory,
         host,
         enforce_limits: false,
     };

@@ -61,7 +61,7 @@ pub async fn run(file: Config, stop: CancellationToken) -> anyhow::Result<Status
         machine_id: machine_id(&config.machine_id),
         emit: emit_config(&config, ebpf.is_some()),
         spool_bytes_wait: None,
-        facts: updates.clone(),
+        inventory: updates.clone(),
         host: host_changes,
         seen_servers: seen_servers.clone(),
         enforce_limits: true,
@@ -82,7 +82,7 @@ pub async fn run(file: Config, stop: CancellationToken) -> anyhow::Result<Status
         ended: RecentlyEnded::default(),
         sender: Arc::clone(&process.state),
         published_at: Instant::now(),
-        left_out: ExcludedServers::new(process.config.excluded_ports(), Arc::clone(&process.metrics)),
+        sampled_out: ExcludedServers::new(process.config.excluded_ports(), Arc::clone(&process.metrics)),
     };
     let inventory_thread = look.spawn(Arc::clone(&process.shedding), stop_inventory.clone())?;
     let flows = flow_config(&process.config, server_ports);
@@ -237,7 +237,7 @@ struct InventoryScanner {
     sender: Arc<State>,
     /// When the last update between scans was published.
     published_at: Instant,
-    left_out: ExcludedServers,
+    sampled_out: ExcludedServers,
 }
 
 impl InventoryScanner {
@@ -245,7 +245,7 @@ impl InventoryScanner {
         let run = move || {
             let _watched = watchdog::watch("inventory");
             self.short_lived.set_reporter(std::thread::current());
-            let (mut left_out, mut scanned_at) = (0, Instant::now());
+            let (mut sampled_out, mut scanned_at) = (0, Instant::now());
             while !stop.is_cancelled() {
                 watchdog::beat();
                 let (mut left, has_updates) =
@@ -259,11 +259,11 @@ impl InventoryScanner {
                     continue;
                 }
                 scanned_at = Instant::now();
-                if shedding.level() > SheddingLevel::Normal && left_out < SKIPPED_SCANS {
-                    left_out += 1;
+                if shedding.level() > SheddingLevel::Normal && sampled_out < SKIPPED_SCANS {
+                    sampled_out += 1;
                     continue;
                 }
-                left_out = 0;
+                sampled_out = 0;
                 self.look();
             }
         };
@@ -276,7 +276,7 @@ impl InventoryScanner {
         self.short_lived.add_to(&mut snapshot, inventory::process);
         let seen_servers = Arc::clone(&self.seen_servers.borrow_and_update());
         snapshot.set_seen_servers(seen_servers);
-        self.left_out.update(&snapshot);
+        self.sampled_out.update(&snapshot);
         let has_node = self.sender.connected.load(Ordering::Relaxed);
         self.ended.carry_over(&self.inventory.borrow(), &mut snapshot, has_node);
         self.host.send_replace(Arc::new(seen));

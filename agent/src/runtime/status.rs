@@ -41,7 +41,7 @@ pub struct Status {
     pub unread: BTreeMap<String, u64>,
     /// Discovery providers that this agent runs or has run.
     pub sources: BTreeMap<String, DiscoveryProviderStatus>,
-    pub batches_sealed: u64,
+    pub batches_encoded: u64,
     pub batches_committed: u64,
     pub rows_committed: u64,
     /// Batches not yet committed to ClickHouse.
@@ -77,7 +77,7 @@ impl Status {
             fault: crate::watchdog::problem(),
             unread: metrics.unread().iter().map(|entry| (describe_unparsed(entry), entry.count)).collect(),
             sources: metrics.discovery.sources(),
-            batches_sealed: metrics.batches_sealed.load(Ordering::Relaxed),
+            batches_encoded: metrics.batches_encoded.load(Ordering::Relaxed),
             batches_committed: stats.committed_batches,
             rows_committed: stats.committed_rows,
             batches_pending: (stats.batches + stats.waiting_batches) as u64,

@@ -106,6 +106,6 @@ fn a_blocked_thread_is_a_failure_and_an_idle_one_is_not() {
 
 #[test]
 fn oversized_rings_leave_room_for_the_heap() {
-    let room = |resident, shared| headroom(Memory { resident, shared }, 100);
-    assert_eq!([room(60, 20), room(101, 20), room(310, 300), room(351, 300)], [40, 0, 40, 0]);
+    let capacity = |resident, shared| headroom(Memory { resident, shared }, 100);
+    assert_eq!([capacity(60, 20), capacity(101, 20), capacity(310, 300), capacity(351, 300)], [40, 0, 40, 0]);
 }

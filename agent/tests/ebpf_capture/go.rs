@@ -45,8 +45,8 @@ pub(crate) fn build(name: &str, flags: &[&str]) -> (tempfile::TempDir, PathBuf) 
 
 /// Builds a test program with `compiler`, using the libraries that Debian installs.
 fn build_with(compiler: &Path, name: &str, flags: &[&str]) -> (tempfile::TempDir, PathBuf) {
-    let folder = tempfile::tempdir().unwrap();
-    let program = folder.path().join(name);
+    let dir = tempfile::tempdir().unwrap();
+    let program = dir.path().join(name);
     let source = Path::new(env!("CARGO_MANIFEST_DIR")).join(format!("tests/ebpf_capture/go/{name}.go"));
     let cache = Path::new(env!("CARGO_TARGET_TMPDIR")).join("go-build");
     let output = Command::new(compiler)
@@ -63,7 +63,7 @@ fn build_with(compiler: &Path, name: &str, flags: &[&str]) -> (tempfile::TempDir
         .output()
         .expect("the package golang-go is installed");
     assert!(output.status.success(), "{}", String::from_utf8_lossy(&output.stderr));
-    (folder, program)
+    (dir, program)
 }
 
 /// Settings with a large ring buffer, because no request may be lost even if other tests keep the machine
@@ -76,17 +76,17 @@ pub(crate) fn large_ring_settings() -> Settings {
 struct Database {
     port: u16,
     _server: TestProcess,
-    _folder: tempfile::TempDir,
+    _dir: tempfile::TempDir,
 }
 
 impl Database {
     fn start(watch: &mut Watch) -> Self {
         let programs =
             std::fs::read_dir("/usr/lib/postgresql").unwrap().next().unwrap().unwrap().path().join("bin");
-        let folder = tempfile::tempdir().unwrap();
-        let data = folder.path().join("data");
+        let dir = tempfile::tempdir().unwrap();
+        let data = dir.path().join("data");
         std::fs::create_dir(&data).unwrap();
-        std::fs::set_permissions(folder.path(), PermissionsExt::from_mode(0o755)).unwrap();
+        std::fs::set_permissions(dir.path(), PermissionsExt::from_mode(0o755)).unwrap();
         // PostgreSQL refuses to run as root.
         let run = |arguments: &[&str]| {
             let mut command = Command::new("setpriv");
@@ -121,7 +121,7 @@ impl Database {
             command
         };
         watch.until(|_| ready().status().is_ok_and(|status| status.success()));
-        Self { port, _server: server, _folder: folder }
+        Self { port, _server: server, _dir: dir }
     }
 
     fn dsn(&self) -> String {
@@ -185,7 +185,7 @@ fn assert_orders_are_linked(watch: &mut Watch, front: u16, backends: &[(u16, usi
 }
 
 fn build_and_check_shop(flags: &[&str], is_tls: bool, http2: Option<&str>) {
-    let (_folder, program) = build("shop", flags);
+    let (_dir, program) = build("shop", flags);
     check_shop(&program, is_tls, http2);
 }
 
@@ -238,7 +238,7 @@ fn go_tls_requests_are_captured_on_both_sides_as_root() {
     const CUSTOMERS: usize = 4;
     const ORDERS: usize = 25;
     let mut watch = Watch::start(large_ring_settings());
-    let (_folder, program) = build("shop", &[]);
+    let (_dir, program) = build("shop", &[]);
     let (_certificates, [certificate, key]) = certificate();
     let mut store = TestProcess::start(Command::new(&program).arg("store"));
     let store_url = format!("http://127.0.0.1:{}", store.line());
@@ -276,7 +276,7 @@ fn go_tls_requests_are_captured_on_both_sides_as_root() {
 /// In a stripped binary of this version, the function table no longer contains the code's address.
 #[test]
 fn tls_of_newest_go_is_captured_as_root() {
-    let (_folder, program) = build_with(&compiler(NEWEST_GO), "shop", &["-ldflags=-s -w"]);
+    let (_dir, program) = build_with(&compiler(NEWEST_GO), "shop", &["-ldflags=-s -w"]);
     check_shop(&program, true, Some("1"));
 }
 
@@ -285,32 +285,32 @@ fn tls_of_newest_go_is_captured_as_root() {
 #[test]
 fn tls_of_externally_linked_go_program_is_captured_as_root() {
     let flags = ["-buildmode=pie", "-ldflags=-s -w -linkmode=external"];
-    let (_folder, program) = build_with(&compiler(INTERMEDIATE_GO), "shop", &flags);
+    let (_dir, program) = build_with(&compiler(INTERMEDIATE_GO), "shop", &flags);
     check_shop(&program, true, Some("1"));
 }
 
 /// A leftover probe for the old binary would land in the middle of an instruction of the new one.
 #[test]
 fn probed_binary_can_be_overwritten_and_rerun_as_root() {
-    let [(folder, old), (_folder, new)] =
+    let [(dir, old), (_dir, new)] =
         [INTERMEDIATE_GO, NEWEST_GO].map(|version| build_with(&compiler(version), "shop", &[]));
-    let program = folder.path().join("store");
+    let program = dir.path().join("store");
     std::fs::copy(old, &program).unwrap();
     let mut watch = Watch::start(large_ring_settings());
     let mut store = TestProcess::start(Command::new(&program).arg("store"));
     store.line();
     watch.wait_for_libraries(&store);
     drop(store);
-    assert_ne!(watch.probes_below(folder.path()), [0; 2]);
+    assert_ne!(watch.probes_below(dir.path()), [0; 2]);
     // `cp` overwrites the file in place.
     watch.run(Command::new("cp").args([&new, &program]));
-    assert_eq!(watch.probes_below(folder.path()), [0; 2]);
+    assert_eq!(watch.probes_below(dir.path()), [0; 2]);
     let mut store = TestProcess::start(Command::new(&program).arg("store"));
     let port = store.line();
     for _ in 0..10 {
-        let answer =
+        let response =
             watch.run(Command::new("curl").args(["-sS", &format!("http://127.0.0.1:{port}/stock/1_1")]));
-        assert!(!answer.is_empty());
+        assert!(!response.is_empty());
     }
     watch.wait_for_libraries(&store);
 }
@@ -318,7 +318,7 @@ fn probed_binary_can_be_overwritten_and_rerun_as_root() {
 /// Guessed offsets could link unrelated requests.
 #[test]
 fn stripped_program_of_unknown_go_version_is_counted_not_probed_as_root() {
-    let (_folder, program) = build_with(&compiler(NEWEST_GO), "shop", &["-ldflags=-s -w"]);
+    let (_dir, program) = build_with(&compiler(NEWEST_GO), "shop", &["-ldflags=-s -w"]);
     let known = format!("go{NEWEST_GO}").into_bytes();
     let mut bytes = std::fs::read(&program).unwrap();
     let places: Vec<usize> = memchr::memmem::find_iter(&bytes, &known).collect();
@@ -358,15 +358,16 @@ fn check_preexisting_connection(program: &Path) {
     watch.until(|watch| known(watch).len() == TIMES - WARM_UP_REQUESTS);
     for call in known(&watch) {
         let session = &call.session;
-        let said = (session.texts.request_type(), session.texts.request_resource(), session.response_code);
-        assert_eq!(said, ("GET", "/ready/", 200), "{call:#?}");
+        let reported =
+            (session.texts.request_type(), session.texts.request_resource(), session.response_code);
+        assert_eq!(reported, ("GET", "/ready/", 200), "{call:#?}");
     }
 }
 
 #[test]
 fn preexisting_go_http2_connection_is_decoded_as_root() {
     let programs = [build("shop", &[]), build_with(&compiler(NEWEST_GO), "shop", &["-ldflags=-s -w"])];
-    for (_folder, program) in &programs {
+    for (_dir, program) in &programs {
         check_preexisting_connection(program);
     }
 }
@@ -376,7 +377,7 @@ fn preexisting_go_http2_connection_is_decoded_as_root() {
 #[test]
 fn queued_requests_in_go_server_keep_their_trace_as_root() {
     const ORDERS: usize = 40;
-    let (_folder, program) = build_with(&compiler(NEWEST_GO), "shop", &["-ldflags=-s -w"]);
+    let (_dir, program) = build_with(&compiler(NEWEST_GO), "shop", &["-ldflags=-s -w"]);
     let mut watch = Watch::start(large_ring_settings());
     let (_certificates, [certificate, key]) = certificate();
     let mut store = TestProcess::start(Command::new(&program).arg("store"));

@@ -17,8 +17,8 @@ const ENDPOINT: &str = "/grpc.health.v1.Health/Check";
 /// Checks a call and returns its number, which is encoded in its trace ID.
 fn number(call: &ProcessRequest) -> usize {
     let session = &call.session;
-    let said = (session.protocol, session.texts.request_type(), session.texts.endpoint());
-    assert_eq!(said, (L7Protocol::Grpc, "Check", ENDPOINT), "{call:#?}");
+    let reported = (session.protocol, session.texts.request_type(), session.texts.endpoint());
+    assert_eq!(reported, (L7Protocol::Grpc, "Check", ENDPOINT), "{call:#?}");
     assert_eq!(&session.texts.trace_id()[16..], session.texts.span_id());
     let number = usize::from_str_radix(session.texts.trace_id(), 16).unwrap() - 1;
     // Every third call names a service that the server does not know.
@@ -39,7 +39,7 @@ fn programs(program: &Path, files: [&str; 2]) -> (TestProcess, TestProcess, u16)
 }
 
 fn check_new_connection(is_tls: bool) {
-    let (_folder, program) = build("grpc", &[]);
+    let (_dir, program) = build("grpc", &[]);
     let (_certificates, [certificate, key]) = certificate();
     let files = if is_tls { [certificate.as_str(), &key] } else { [""; 2] };
     let mut watch = Watch::start(large_ring_settings());
@@ -77,7 +77,7 @@ const WARM_UP_CALLS: usize = 5;
 /// Checks a connection that predates the agent. Its header table is reconstructed from the fields that the
 /// library reads and writes.
 fn check_preexisting_connection(is_tls: bool) {
-    let (_folder, program) = build("grpc", &[]);
+    let (_dir, program) = build("grpc", &[]);
     let (_certificates, [certificate, key]) = certificate();
     let files = if is_tls { [certificate.as_str(), &key] } else { [""; 2] };
     let (server, mut client, port) = programs(&program, files);

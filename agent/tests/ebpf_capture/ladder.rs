@@ -58,7 +58,7 @@ fn from_packets(source: &mut LiveSource, port: u16) -> Vec<Row> {
                 }
             })
             .unwrap();
-        let of_port = output.sessions.iter().filter(|(facts, _)| facts.endpoints.server_port == port);
+        let of_port = output.sessions.iter().filter(|(inventory, _)| inventory.endpoints.server_port == port);
         let rows = sorted(of_port.map(|(_, session)| Row::new(session)));
         if rows.len() >= REQUESTS {
             return rows;
@@ -113,14 +113,14 @@ fn every_step_gives_the_same_rows_as_root() {
 fn paused_programs_capture_nothing_and_resume_as_root() {
     for first_hook_mode in steps() {
         let mut watch = Watch::start(Settings { first_hook_mode, tls: false, ..Settings::default() });
-        let mut ask = |rests| {
+        let mut request = |rests| {
             watch.set_paused(rests);
             let port: u16 = watch.python(PAIR, &["127.0.0.1", "3"]).trim().parse().unwrap();
             let calls = if rests { 0 } else { watch.calls_until(port, 6).len() };
             watch.poll();
             (calls, watch.events(port))
         };
-        let asked = [true, false, true].map(&mut ask);
+        let asked = [true, false, true].map(&mut request);
         assert_eq!(asked, [(0, 0), (6, 12), (0, 0)], "{first_hook_mode:?}");
     }
 }
@@ -180,8 +180,8 @@ fn programs_stay_well_below_the_verifier_limit_as_root() {
         all.extend(watch.verified().into_iter().map(|verified| (first_hook_mode.name(), verified)));
     }
     let stacks = ProfileSettings { on_cpu: true, off_cpu: true, frequency: 1, only_listed: false };
-    let incidents = EventSettings { processes: true, files_from_us: Some(u32::MAX) };
-    for (probes, report) in [HostProbes::profile(&stacks), HostProbes::events(&incidents)] {
+    let host_events = EventSettings { processes: true, files_from_us: Some(u32::MAX) };
+    for (probes, report) in [HostProbes::profile(&stacks), HostProbes::events(&host_events)] {
         let probes = probes.unwrap_or_else(|| panic!("{report:#?}"));
         all.extend(probes.verified().into_iter().map(|verified| ("host", verified)));
     }

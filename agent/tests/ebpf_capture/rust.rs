@@ -128,7 +128,7 @@ fn a_server_with_rustls_is_seen_inside_tls_as_root() {
     if let Some(arguments) = child_arguments() {
         return run(serve(&arguments[0], &arguments[1]));
     }
-    let (_folder, [certificate, key]) = certificate();
+    let (_dir, [certificate, key]) = certificate();
     let mut watch = Watch::start(Settings::default());
     // Get the client's TLS library probed before its first request.
     let other = watch.serve(TLS, &[&certificate, &key, "0"]);
@@ -161,8 +161,8 @@ fn curl(port: u16, certificate: &str) -> Command {
 /// Without symbols nothing can be probed, so the agent must report the TLS traffic as unobserved.
 #[test]
 fn a_stripped_program_with_rustls_is_counted_as_unseen_as_root() {
-    let (folder, [certificate, key]) = certificate();
-    let program = folder.path().join("stripped");
+    let (dir, [certificate, key]) = certificate();
+    let program = dir.path().join("stripped");
     let mut strip = Command::new("strip");
     strip.arg("-o").arg(&program).arg(std::env::current_exe().unwrap());
     assert!(strip.status().unwrap().success());
@@ -177,7 +177,7 @@ fn a_stripped_program_with_rustls_is_counted_as_unseen_as_root() {
     let calls = watch.calls_until(port, REQUESTS);
     assert!(calls.iter().all(|call| call.point == ObservationPoint::ClientProcess), "{calls:#?}");
     watch.until(|watch| watch.unseen_tls().contains(&server.id()));
-    assert_eq!(watch.probes_below(folder.path()), [0; 2]);
+    assert_eq!(watch.probes_below(dir.path()), [0; 2]);
 }
 
 #[test]
@@ -189,7 +189,7 @@ fn a_client_with_rustls_is_seen_inside_tls_as_root() {
         std::io::stdin().read_line(&mut String::new()).unwrap();
         return run(send_requests(&arguments[0], arguments[1].parse().unwrap()));
     }
-    let (_folder, [certificate, key]) = certificate();
+    let (_dir, [certificate, key]) = certificate();
     let mut watch = Watch::start(Settings::default());
     let mut server = watch.serve(TLS, &[&certificate, &key, "0"]);
     let port = server.line().parse::<u16>().unwrap();

@@ -35,18 +35,17 @@ threading.Thread(target=server.serve_forever, daemon=True).start()
 
 /// Creates a certificate for localhost in a temporary directory. Returns the certificate and key paths.
 pub(crate) fn certificate() -> (tempfile::TempDir, [String; 2]) {
-    let folder = tempfile::tempdir().unwrap();
+    let dir = tempfile::tempdir().unwrap();
     let made = rcgen::generate_simple_self_signed(["localhost".to_owned()]).unwrap();
-    let paths =
-        ["server.crt", "server.key"].map(|name| folder.path().join(name).to_str().unwrap().to_owned());
+    let paths = ["server.crt", "server.key"].map(|name| dir.path().join(name).to_str().unwrap().to_owned());
     std::fs::write(&paths[0], made.cert.pem()).unwrap();
     std::fs::write(&paths[1], made.signing_key.serialize_pem()).unwrap();
-    (folder, paths)
+    (dir, paths)
 }
 
 #[test]
 fn tls_requests_are_captured_on_both_sides_as_root() {
-    let (_folder, [certificate, key]) = certificate();
+    let (_dir, [certificate, key]) = certificate();
     let mut watch = Watch::start(Settings::default());
     // The server starts after the agent, and loads the library a second later.
     let mut server = watch.serve(TLS, &[&certificate, &key, "1"]);
@@ -85,24 +84,24 @@ fn tls_requests_are_captured_on_both_sides_as_root() {
 
 /// Builds the C client with these flags.
 fn build(flags: &[&str]) -> tempfile::TempDir {
-    let folder = tempfile::tempdir().unwrap();
+    let dir = tempfile::tempdir().unwrap();
     let source = Path::new(env!("CARGO_MANIFEST_DIR")).join("tests/ebpf_capture/static_tls.c");
     let output = Command::new("gcc")
         .args(["-O1", "-o"])
-        .arg(folder.path().join("client"))
+        .arg(dir.path().join("client"))
         .arg(source)
         .args(flags)
         .args(["-lssl", "-lcrypto"])
         .output()
         .unwrap();
     assert!(output.status.success(), "{}", String::from_utf8_lossy(&output.stderr));
-    folder
+    dir
 }
 
 #[test]
 fn static_binary_in_chroot_is_probed_and_cleaned_up_as_root() {
     const REQUESTS: usize = 10;
-    let (_folder, [certificate, key]) = certificate();
+    let (_dir, [certificate, key]) = certificate();
     // A static program needs nothing else in its root directory.
     let root = build(&["-static"]);
     let host_root = host_path(root.path());
@@ -137,9 +136,10 @@ fn static_binary_in_chroot_is_probed_and_cleaned_up_as_root() {
 #[test]
 fn boringssl_requests_are_captured_as_root() {
     const REQUESTS: usize = 10;
-    const FOLDER: &str = "/usr/lib/x86_64-linux-gnu/android";
-    let (_folder, [certificate, key]) = certificate();
-    let flags = ["-I/usr/include/android".to_owned(), format!("-L{FOLDER}"), format!("-Wl,-rpath,{FOLDER}")];
+    const DIRECTORY: &str = "/usr/lib/x86_64-linux-gnu/android";
+    let (_dir, [certificate, key]) = certificate();
+    let flags =
+        ["-I/usr/include/android".to_owned(), format!("-L{DIRECTORY}"), format!("-Wl,-rpath,{DIRECTORY}")];
     let program = build(&flags.each_ref().map(String::as_str));
     let mut watch = Watch::start(Settings::default());
     let mut server = watch.serve(TLS, &[&certificate, &key, "0"]);
@@ -150,7 +150,7 @@ fn boringssl_requests_are_captured_as_root() {
     assert_eq!(client.line(), "ready");
     watch.wait_for_libraries(&client);
     // One pair of functions, each probed at entry and return.
-    assert_eq!(watch.probes_below(Path::new(FOLDER))[0], 4);
+    assert_eq!(watch.probes_below(Path::new(DIRECTORY))[0], 4);
     client.send_line("go");
     let calls = watch.calls_until(port, 2 * REQUESTS);
     let client_calls = calls.iter().filter(|call| {
@@ -188,7 +188,7 @@ sys.stdin.readline()
 #[test]
 fn gnutls_requests_are_captured_as_root() {
     const REQUESTS: usize = 10;
-    let (_folder, [certificate, key]) = certificate();
+    let (_dir, [certificate, key]) = certificate();
     let mut watch = Watch::start(Settings::default());
     let mut server = watch.serve(TLS, &[&certificate, &key, "0"]);
     let port = server.line().parse::<u16>().unwrap();
@@ -210,9 +210,9 @@ fn gnutls_requests_are_captured_as_root() {
 #[test]
 fn nginx_tls_requests_are_captured_as_root() {
     const REQUESTS: usize = 10;
-    let (folder, [certificate, key]) = certificate();
+    let (dir, [certificate, key]) = certificate();
     let port = free_port();
-    let root = folder.path().to_str().unwrap();
+    let root = dir.path().to_str().unwrap();
     let configuration = format!(
         "daemon off; pid {root}/pid; error_log stderr; worker_processes 2; user root;
         events {{ worker_connections 64; }}
@@ -221,7 +221,7 @@ fn nginx_tls_requests_are_captured_as_root() {
         server {{ listen 127.0.0.1:{port} ssl; ssl_certificate {certificate}; ssl_certificate_key {key};
         location / {{ return 204; }} }} }}"
     );
-    let file = folder.path().join("nginx.conf");
+    let file = dir.path().join("nginx.conf");
     std::fs::write(&file, configuration).unwrap();
     let mut watch = Watch::start(Settings::default());
     let server =

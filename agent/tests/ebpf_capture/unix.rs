@@ -39,15 +39,15 @@ threading.Thread(target=sys.stdin.read).start()
 threading.Thread(target=server.serve_forever, daemon=True).start()
 "#;
 
-fn redis(folder: &Path) -> (TestProcess, String) {
-    let path = folder.join("redis.sock").to_str().unwrap().to_owned();
+fn redis(dir: &Path) -> (TestProcess, String) {
+    let path = dir.join("redis.sock").to_str().unwrap().to_owned();
     let mut command = Command::new("redis-server");
     command.args(["--port", "0", "--save", "", "--appendonly", "no", "--unixsocket", &path]);
-    (TestProcess::start(command.current_dir(folder)), path)
+    (TestProcess::start(command.current_dir(dir)), path)
 }
 
-fn nginx(folder: &Path, upstream: &str) -> (TestProcess, u16) {
-    let (port, root) = (free_port(), folder.to_str().unwrap());
+fn nginx(dir: &Path, upstream: &str) -> (TestProcess, u16) {
+    let (port, root) = (free_port(), dir.to_str().unwrap());
     let configuration = format!(
         "daemon off; master_process off; pid {root}/pid; error_log stderr; worker_processes 1; user root;
         events {{ worker_connections 64; }}
@@ -55,7 +55,7 @@ fn nginx(folder: &Path, upstream: &str) -> (TestProcess, u16) {
         fastcgi_temp_path {root}; uwsgi_temp_path {root}; scgi_temp_path {root};
         server {{ listen 127.0.0.1:{port}; location / {{ proxy_pass http://unix:{upstream}:; }} }} }}"
     );
-    let file = folder.join("nginx.conf");
+    let file = dir.join("nginx.conf");
     std::fs::write(&file, configuration).unwrap();
     (TestProcess::start(Command::new("nginx").args(["-p", root, "-e", "stderr", "-c"]).arg(&file)), port)
 }
@@ -83,14 +83,14 @@ fn assert_both_sides_agree(calls: &[ProcessRequest]) {
 #[test]
 fn unix_socket_requests_are_captured_on_both_sides_and_linked_as_root() {
     const REQUESTS: usize = 40;
-    let folder = tempfile::tempdir().unwrap();
-    let web = folder.path().join("web.sock").to_str().unwrap().to_owned();
+    let dir = tempfile::tempdir().unwrap();
+    let web = dir.path().join("web.sock").to_str().unwrap().to_owned();
     let mut watch = Watch::start(Settings::default());
-    let (store_server, store) = redis(folder.path());
+    let (store_server, store) = redis(dir.path());
     watch.until(|_| Path::new(&store).exists());
     let mut server = watch.serve(SERVER, &[&web, &store]);
     assert_eq!(server.line(), "ready");
-    let (_front, port) = nginx(folder.path(), &web);
+    let (_front, port) = nginx(dir.path(), &web);
     watch.until(|_| std::net::TcpStream::connect(("127.0.0.1", port)).is_ok());
     let clients: Vec<String> = (0..4)
         .map(|client| {
@@ -147,8 +147,8 @@ fn unix_socket_requests_are_captured_on_both_sides_and_linked_as_root() {
 #[test]
 fn redis_cli_over_unix_socket_is_captured_as_root() {
     const TIMES: usize = 50;
-    let folder = tempfile::tempdir().unwrap();
-    let (server, path) = redis(folder.path());
+    let dir = tempfile::tempdir().unwrap();
+    let (server, path) = redis(dir.path());
     let mut watch = Watch::start(Settings::default());
     watch.until(|_| Path::new(&path).exists());
     watch.run(Command::new("redis-cli").args(["-s", &path, "-r", &TIMES.to_string(), "INCR", "seen"]));

@@ -227,8 +227,8 @@ impl Watch {
     }
 
     /// Number of probes in files under a directory, and of the descriptors that hold them.
-    pub(crate) fn probes_below(&self, folder: &Path) -> [usize; 2] {
-        let files = self.probes.probed_files().filter(|(path, ..)| path.starts_with(folder));
+    pub(crate) fn probes_below(&self, dir: &Path) -> [usize; 2] {
+        let files = self.probes.probed_files().filter(|(path, ..)| path.starts_with(dir));
         files.fold([0; 2], |[probes, held], (_, more, by)| [probes + more, held + by])
     }
 

@@ -74,7 +74,7 @@ impl StackCollector {
 /// Collects file operations and process lifecycle events.
 pub(crate) struct EventCollector {
     probes: HostProbes,
-    incidents: HostEventRows,
+    host_events: HostEventRows,
     pub(crate) files: Vec<FileRow>,
     pub(crate) lifecycle_rows: Vec<LifecycleRow>,
 }
@@ -84,17 +84,17 @@ impl EventCollector {
         let (probes, report) = HostProbes::events(settings);
         let probes = probes.unwrap_or_else(|| panic!("{report:#?}"));
         assert!(report.iter().all(|ability| ability.problem.is_none()), "{report:#?}");
-        let mut incidents = HostEventRows::default();
-        incidents.set_clock(clock::wall_minus_monotonic_us());
-        Self { probes, incidents, files: Vec::new(), lifecycle_rows: Vec::new() }
+        let mut host_events = HostEventRows::default();
+        host_events.set_clock(clock::wall_minus_monotonic_us());
+        Self { probes, host_events, files: Vec::new(), lifecycle_rows: Vec::new() }
     }
 
     /// Processes pending records.
     pub(crate) fn poll(&mut self) {
-        let Self { probes, incidents, files, lifecycle_rows } = self;
+        let Self { probes, host_events, files, lifecycle_rows } = self;
         while probes.poll(&mut |record| match host::read(record).unwrap() {
-            Event::File(call) => files.extend(incidents.file(call)),
-            Event::Lifecycle(life) => lifecycle_rows.extend(incidents.lifecycle_event(life)),
+            Event::File(call) => files.extend(host_events.file(call)),
+            Event::Lifecycle(event) => lifecycle_rows.extend(host_events.lifecycle_event(event)),
             other => panic!("{other:?}"),
         }) > 0
         {}
@@ -146,12 +146,12 @@ const PROGRAMS_ENV: &str = "METAFLOW_TEST_PROGRAMS";
 
 /// Compiles one of the C test programs, with frame pointers and without optimization so that functions are
 /// not inlined.
-pub(crate) fn compile(folder: &Path, name: &str) -> PathBuf {
+pub(crate) fn compile(dir: &Path, name: &str) -> PathBuf {
     if let Some(programs) = std::env::var_os(PROGRAMS_ENV) {
         return Path::new(&programs).join(name);
     }
     let source = Path::new(env!("CARGO_MANIFEST_DIR")).join(format!("tests/host_events/{name}.c"));
-    let program = folder.join(name);
+    let program = dir.join(name);
     let done =
         Command::new("cc").args(["-O0", "-fno-omit-frame-pointer", "-o"]).arg(&program).arg(&source).status();
     assert!(done.unwrap().success());

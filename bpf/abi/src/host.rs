@@ -93,7 +93,7 @@ const _: () = assert!(size_of::<FileCall>() == 64 + PATH + PART);
 
 #[derive(Clone, Copy)]
 #[repr(C)]
-pub struct Life {
+pub struct ProcessEvent {
     pub time_ns: u64,
     pub kind: u32,
     pub pid: u32,
@@ -110,7 +110,7 @@ pub struct Life {
     pub text: [u8; TEXT],
 }
 
-const _: () = assert!(size_of::<Life>() == 72 + TEXT);
+const _: () = assert!(size_of::<ProcessEvent>() == 72 + TEXT);
 
 /// Indices of the constants that the agent sets before loading these programs.
 pub mod constant {

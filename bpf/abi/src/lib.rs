@@ -157,9 +157,9 @@ pub mod source {
 /// A record with payload.
 #[derive(Clone, Copy)]
 #[repr(C)]
-pub struct Record<const ROOM: usize> {
+pub struct Record<const CAPACITY: usize> {
     pub header: Header,
-    pub payload: [u8; ROOM],
+    pub payload: [u8; CAPACITY],
 }
 
 const _: () = assert!(size_of::<Record<SMALL>>() == size_of::<Header>() + SMALL);
@@ -194,13 +194,13 @@ const _: () = assert!(size_of::<Fields>() == size_of::<Header>() + FIELDS_MAX * 
 /// A frame on the loopback interface. Frames have their own ring buffer.
 #[derive(Clone, Copy)]
 #[repr(C)]
-pub struct Frame<const ROOM: usize> {
+pub struct Frame<const CAPACITY: usize> {
     /// `CLOCK_MONOTONIC`.
     pub time_ns: u64,
     /// Length of the frame, and the number of its bytes that follow.
     pub length: u32,
     pub captured: u32,
-    pub bytes: [u8; ROOM],
+    pub bytes: [u8; CAPACITY],
 }
 
 /// Maximum number of busy ports, plus one for the terminating zero.
@@ -259,7 +259,7 @@ pub const SAMPLED_MAX: u32 = 16_384;
 /// The slot of a socket. Keys are sequential, so collisions are rare. A hash table lookup would be several
 /// times slower.
 #[inline(always)]
-pub const fn sampled_place(socket: u64) -> u32 {
+pub const fn sampled_slot(socket: u64) -> u32 {
     (socket % SAMPLED_MAX as u64) as u32
 }
 
@@ -326,7 +326,7 @@ pub const PROTOCOLS_END: u32 = 256;
 /// State of a sampled connection: bits of [`Sampled::state`].
 pub mod exchange {
     /// The response has started, so the client's next bytes are a new request.
-    pub const IS_ANSWERED: u32 = 1;
+    pub const HAS_RESPONSE: u32 = 1;
     /// The request is counted instead of reported.
     pub const IS_COUNTED: u32 = 2;
     /// The first message's header was transferred, but not its body.

@@ -34,7 +34,7 @@ const RECORDS_MAX: u32 = 4;
 const VECTORS_MAX: u64 = 16;
 const MASK: u64 = PART as u64 - 1;
 /// The verifier assumes that a payload offset and a length can each be as large as the mask.
-const ROOM: usize = 2 * PART;
+const CAPACITY: usize = 2 * PART;
 
 #[repr(C)]
 struct Memory {
@@ -65,7 +65,7 @@ struct Memory {
     passed: u64,
     /// Number of payload bytes in the current record.
     copied: u64,
-    record: Record<ROOM>,
+    record: Record<CAPACITY>,
 }
 
 // SAFETY: each CPU has its own instance.
@@ -117,7 +117,7 @@ impl Transfer {
     pub(crate) fn submit(self, ctx: &BtfTracePointContext, socket: &Socket, task: Task, buffers: Buffers) {
         let Some(draft) = Draft::begin(self, socket, task, buffers) else { return };
         draft.begin_message::<Typed>(socket.sk, self.length);
-        draft.tell_some::<Typed>(ctx);
+        draft.report_some::<Typed>(ctx);
     }
 
     /// Reports each message of a call: either its only one, or the array at `messages`, whose count is the
@@ -133,7 +133,7 @@ impl Transfer {
     ) {
         let Some(draft) = Draft::begin(self, socket, task, buffers) else { return };
         draft.divide(messages);
-        draft.tell_some::<Probed>(ctx);
+        draft.report_some::<Probed>(ctx);
     }
 }
 
@@ -182,20 +182,20 @@ impl Draft {
     #[inline(always)]
     fn go_on<M: kernel::Memory>(ctx: &impl EbpfContext) {
         if let Some(memory) = DRAFTS.get_ptr_mut(0) {
-            Self(memory).tell_some::<M>(ctx);
+            Self(memory).report_some::<M>(ctx);
         }
     }
 
     /// Emits a few records and leaves the rest to the next program. Only programs without kernel types report
     /// multi-message calls.
     #[inline(always)]
-    fn tell_some<M: kernel::Memory>(self, ctx: &impl EbpfContext) {
+    fn report_some<M: kernel::Memory>(self, ctx: &impl EbpfContext) {
         for _ in 0..RECORDS_MAX {
             if recall!((*self.0).left) == 0 && (M::IS_TYPED || !self.turn_to_next()) {
                 break;
             }
             if recall!((*self.0).left) != 0 {
-                self.tell();
+                self.report();
             }
         }
         let messages =
@@ -299,7 +299,7 @@ impl Draft {
 
     /// Writes the message's next record to the ring buffer.
     #[inline(always)]
-    fn tell(&self) {
+    fn report(&self) {
         let wanted = recall!((*self.0).wanted);
         let begin = recall!((*self.0).passed);
         // SAFETY: the memory is per-CPU.
@@ -358,8 +358,8 @@ impl Draft {
     /// body.
     #[inline(always)]
     fn is_skipped(&self) -> bool {
-        let told = recall!((*self.0).transfer.wish.skips);
-        if told == 0 || !recall!((*self.0).is_tcp) {
+        let reported = recall!((*self.0).transfer.wish.skips);
+        if reported == 0 || !recall!((*self.0).is_tcp) {
             return false;
         }
         let (which, until) = if recall!((*self.0).transfer.kind) == kind::SEND {
@@ -369,7 +369,7 @@ impl Draft {
         };
         let header = self.header();
         let end = recall!(header.tcp_seq).wrapping_add(recall!(header.length));
-        told & which != 0 && until.wrapping_sub(end) as i32 >= 0
+        reported & which != 0 && until.wrapping_sub(end) as i32 >= 0
     }
 
     /// For a datagram on an unconnected socket, reads the peer address from the call's arguments.
@@ -407,12 +407,13 @@ impl Draft {
             let vectors = recall!((*self.0).buffers.vectors);
             let Some(Vector { base, length }) = read_user::<Vector>(vectors) else { break };
             let passed = recall!((*self.0).passed);
-            let (left, room) = (length.saturating_sub(passed), wanted - copied);
-            if !self.copy_part(copied, Vector { base: base.wrapping_add(passed), length: left.min(room) }) {
+            let (left, capacity) = (length.saturating_sub(passed), wanted - copied);
+            if !self.copy_part(copied, Vector { base: base.wrapping_add(passed), length: left.min(capacity) })
+            {
                 break;
             }
-            if left > room {
-                self.pass(passed + room);
+            if left > capacity {
+                self.pass(passed + capacity);
                 break;
             }
             self.pass(0);

@@ -12,7 +12,7 @@ use aya_ebpf::programs::ProbeContext;
 use bpf_abi::{FIELD_NAME, FIELD_VALUE, FIELDS_MAX, FieldText, Fields, go_offset, go_register, kind};
 
 use crate::kernel::{masked, read, read_user, registers};
-use crate::maps::{GO_CALLS, GO_PROCESSES, GO_TOLD, go_register};
+use crate::maps::{GO_CALLS, GO_PROCESSES, GO_REPORTED, go_register};
 use crate::record::{self, Task};
 use crate::tls::Call;
 
@@ -206,7 +206,7 @@ pub(crate) fn go_stream_begin(ctx: ProbeContext) -> u32 {
     let frame = argument(registers, 1);
     if let Some(stream) = read_user::<u32>(frame.wrapping_add(FRAME_STREAM)) {
         submit(kind::HAND_OVER, task, number, frame, stream);
-        begin_telling(Goroutine { pid: task.pid.into(), number }, stream);
+        begin_reporting(Goroutine { pid: task.pid.into(), number }, stream);
     }
     0
 }
@@ -219,7 +219,7 @@ pub(crate) fn go_stream_fields(ctx: ProbeContext) -> u32 {
     if let Some((stream, fields)) =
         decoded(argument(registers, 0)).or_else(|| decoded(argument(registers, 1)))
     {
-        tell(kind::FIELDS_READ, task, number, stream, fields);
+        report(kind::FIELDS_READ, task, number, stream, fields);
     }
     0
 }
@@ -252,8 +252,8 @@ pub(crate) fn go_stream_write(ctx: ProbeContext) -> u32 {
     let Some((task, number)) = acting(registers) else { return 0 };
     let [stream, at, count] = [1, 3, 4].map(|index| argument(registers, index));
     submit(kind::TAKE_OVER, task, number, at, stream as u32);
-    begin_telling(Goroutine { pid: task.pid.into(), number }, stream as u32);
-    tell(kind::FIELDS_WRITTEN, task, number, stream as u32, Slice { at, count });
+    begin_reporting(Goroutine { pid: task.pid.into(), number }, stream as u32);
+    report(kind::FIELDS_WRITTEN, task, number, stream as u32, Slice { at, count });
     0
 }
 
@@ -265,7 +265,7 @@ struct Slice {
 }
 
 /// Address and length of the name and the value in a `hpack.HeaderField`.
-type FieldPlace = [u64; 4];
+type FieldOffsets = [u64; 4];
 const FIELD_SIZE: u64 = 40;
 /// ID of the first stream that a client opens on a connection.
 const STREAM_FIRST: u32 = 1;
@@ -275,23 +275,23 @@ const BLOCKS_MAX: u32 = 1_024;
 
 /// Suppresses header reports for connections that were observed from their first stream.
 #[inline(always)]
-fn begin_telling(goroutine: Goroutine, stream: u32) {
+fn begin_reporting(goroutine: Goroutine, stream: u32) {
     if stream == STREAM_FIRST {
-        let _ = GO_TOLD.insert(goroutine, BLOCKS_MAX, 0);
+        let _ = GO_REPORTED.insert(goroutine, BLOCKS_MAX, 0);
     }
 }
 
 /// Reports the fields of a header block. Its bytes alone cannot be decoded if the start of the connection was
 /// missed.
 #[inline(always)]
-fn tell(kind: u8, task: Task, number: u64, stream: u32, Slice { at, count }: Slice) {
+fn report(kind: u8, task: Task, number: u64, stream: u32, Slice { at, count }: Slice) {
     let goroutine = Goroutine { pid: task.pid.into(), number };
     // SAFETY: the value is copied immediately.
-    let told = unsafe { GO_TOLD.get(goroutine) }.copied().unwrap_or(0);
-    if told >= BLOCKS_MAX || count == 0 || count > FIELDS_MAX as u64 {
+    let reported = unsafe { GO_REPORTED.get(goroutine) }.copied().unwrap_or(0);
+    if reported >= BLOCKS_MAX || count == 0 || count > FIELDS_MAX as u64 {
         return;
     }
-    let _ = GO_TOLD.insert(goroutine, told + 1, 0);
+    let _ = GO_REPORTED.insert(goroutine, reported + 1, 0);
     let Some(mut entry) = record::reserve::<Fields>() else { return };
     let record = entry.as_mut_ptr();
     // SAFETY: the record is ours until it is submitted; `begin` writes the whole header.
@@ -307,7 +307,7 @@ fn tell(kind: u8, task: Task, number: u64, stream: u32, Slice { at, count }: Sli
         if index as u64 >= count {
             break;
         }
-        let place = read_user::<FieldPlace>(at.wrapping_add(index as u64 * FIELD_SIZE)).unwrap_or_default();
+        let place = read_user::<FieldOffsets>(at.wrapping_add(index as u64 * FIELD_SIZE)).unwrap_or_default();
         // SAFETY: the index is within the record.
         copy_field(unsafe { &mut (*record).fields[index] }, place);
     }
@@ -315,7 +315,7 @@ fn tell(kind: u8, task: Task, number: u64, stream: u32, Slice { at, count }: Sli
 }
 
 #[inline(always)]
-fn copy_field(field: &mut FieldText, [name, name_length, value, value_length]: FieldPlace) {
+fn copy_field(field: &mut FieldText, [name, name_length, value, value_length]: FieldOffsets) {
     field.name_length = name_length as u32;
     field.value_length = value_length as u32;
     const NAME_MASK: u64 = FIELD_NAME as u64 - 1;

@@ -11,7 +11,7 @@ use aya_ebpf::programs::TcContext;
 use bpf_abi::{BUSY_PORTS_MAX, Frame, HUGE, LARGE, PORT_WORDS, constant, counter};
 
 use crate::kernel::masked;
-use crate::maps::{constant, count, is_left_out};
+use crate::maps::{constant, count, is_ignored};
 use crate::record;
 
 /// Passes the packet on to the next program and then to the network stack (`TCX_NEXT`).
@@ -38,13 +38,13 @@ static WHOLE_PORTS: Array<u64> = Array::with_max_entries(2 * PORT_WORDS as u32, 
 #[classifier]
 pub(crate) fn loopback(ctx: TcContext) -> i32 {
     let Some(ends) = Ends::read(ctx.data(), ctx.data_end()) else {
-        tell(&ctx, constant(constant::PAYLOAD_MAX));
+        report(&ctx, constant(constant::PAYLOAD_MAX));
         return NEXT;
     };
     if !ends.is_passed_over() {
         let snap_length = constant(constant::PAYLOAD_MAX);
         let is_whole = ctx.len() > snap_length && ends.is_whole();
-        tell(&ctx, if is_whole { HUGE as u32 } else { snap_length });
+        report(&ctx, if is_whole { HUGE as u32 } else { snap_length });
     }
     NEXT
 }
@@ -86,8 +86,7 @@ impl Ends {
     #[inline(always)]
     fn is_passed_over(&self) -> bool {
         let Self { protocol, is_within_host, source, destination } = *self;
-        (protocol == TCP && is_within_host && is_busy(source, destination))
-            || is_left_out(source, destination)
+        (protocol == TCP && is_within_host && is_busy(source, destination)) || is_ignored(source, destination)
     }
 
     #[inline(always)]
@@ -122,7 +121,7 @@ fn is_busy(source: u16, destination: u16) -> bool {
 }
 
 #[inline(always)]
-fn tell(ctx: &TcContext, snap_length: u32) {
+fn report(ctx: &TcContext, snap_length: u32) {
     const SMALL: usize = 128;
     const MIDDLE: usize = 1_024;
     const PAGE: usize = 4_096;
@@ -136,12 +135,12 @@ fn tell(ctx: &TcContext, snap_length: u32) {
     }
 }
 
-/// Copies a frame to the ring buffer. `ROOM` must be a power of two.
+/// Copies a frame to the ring buffer. `CAPACITY` must be a power of two.
 #[inline(always)]
-fn copy<const ROOM: usize>(ctx: &TcContext, captured: u32) {
-    let Some(mut entry) = record::reserve::<Frame<ROOM>>() else { return };
+fn copy<const CAPACITY: usize>(ctx: &TcContext, captured: u32) {
+    let Some(mut entry) = record::reserve::<Frame<CAPACITY>>() else { return };
     let frame = entry.as_mut_ptr();
-    let captured = masked!(u64::from(captured.wrapping_sub(1)), ROOM - 1) as u32 + 1;
+    let captured = masked!(u64::from(captured.wrapping_sub(1)), CAPACITY - 1) as u32 + 1;
     // SAFETY: the record is large enough, and its unused remainder is never read.
     let result = unsafe {
         (*frame).time_ns = aya_ebpf::helpers::generated::bpf_ktime_get_ns();

@@ -58,7 +58,8 @@ pub(crate) static GO_CALLS: LruHashMap<crate::go::Goroutine, crate::tls::Call> =
 /// For each goroutine that reads or writes an HTTP/2 connection's headers, the number of header blocks
 /// reported.
 #[map]
-pub(crate) static GO_TOLD: LruHashMap<crate::go::Goroutine, u32> = LruHashMap::with_max_entries(16_384, 0);
+pub(crate) static GO_REPORTED: LruHashMap<crate::go::Goroutine, u32> =
+    LruHashMap::with_max_entries(16_384, 0);
 
 /// The tokio task that each thread polled last.
 #[map]
@@ -104,7 +105,7 @@ pub(crate) fn go_register(index: usize) -> u32 {
 /// Whether traffic between these ports is ignored.
 #[inline(always)]
 pub(crate) fn is_excluded(one: u16, other: u16) -> bool {
-    if is_left_out(one, other) {
+    if is_ignored(one, other) {
         return true;
     }
     constant(constant::ONLY_PORTS) != 0
@@ -114,7 +115,7 @@ pub(crate) fn is_excluded(one: u16, other: u16) -> bool {
 
 /// Whether traffic between these ports is the agent's or the nodes' own.
 #[inline(always)]
-pub(crate) fn is_left_out(one: u16, other: u16) -> bool {
+pub(crate) fn is_ignored(one: u16, other: u16) -> bool {
     holds(&raw const EXCLUDED_PORTS, one) || holds(&raw const EXCLUDED_PORTS, other)
 }
 

@@ -11,7 +11,7 @@ use aya_ebpf::helpers::generated::bpf_ktime_get_ns;
 use aya_ebpf::macros::map;
 use aya_ebpf::maps::Array;
 use bpf_abi::{
-    Counted, PROTOCOLS_END, Rule, SAMPLED_MAX, Sampled, constant, end, exchange, kind, rank, sampled_place,
+    Counted, PROTOCOLS_END, Rule, SAMPLED_MAX, Sampled, constant, end, exchange, kind, rank, sampled_slot,
 };
 
 use crate::call::{self, Buffers};
@@ -21,7 +21,7 @@ use crate::record;
 use crate::{socket, transfer};
 
 /// The sampled connections. The agent adds and removes them, except that closed ones are removed here. Each
-/// has a fixed slot; see `sampled_place`.
+/// has a fixed slot; see `sampled_slot`.
 #[map]
 static SAMPLED: Array<Sampled> = Array::with_max_entries(SAMPLED_MAX, 0);
 
@@ -38,7 +38,7 @@ static RULES: Array<Rule> = Array::with_max_entries(PROTOCOLS_END, 0);
 pub(crate) fn is_counted(sk: *const u8, kind: u8, length: u32) -> bool {
     let key = socket::cookie(sk);
     let Some(sampled) = of(key) else { return false };
-    let is_answered = sampled.state & exchange::IS_ANSWERED != 0;
+    let is_answered = sampled.state & exchange::HAS_RESPONSE != 0;
     let is_client = sampled.end & end::IS_CLIENT != 0;
     if (kind == kind::SEND) == is_client {
         if is_answered {
@@ -60,7 +60,7 @@ pub(crate) fn is_counted(sk: *const u8, kind: u8, length: u32) -> bool {
 /// The entry of a connection, if it is sampled.
 #[inline(always)]
 fn of(key: u64) -> Option<&'static mut Sampled> {
-    let sampled = SAMPLED.get_ptr_mut(sampled_place(key))?;
+    let sampled = SAMPLED.get_ptr_mut(sampled_slot(key))?;
     // SAFETY: a slot is used only by the thread operating on its socket. If two threads race, a count may be
     // lost.
     let sampled = unsafe { &mut *sampled };
@@ -74,16 +74,16 @@ pub(crate) fn end(key: u64) {
     if constant(constant::BY_ADDRESS) == 0
         && let Some(sampled) = of(key)
     {
-        tell(sampled, key);
+        report(sampled, key);
         sampled.socket = 0;
     }
 }
 
 /// Handles the start of a request.
 #[inline(always)]
-fn begin(sampled: &mut Sampled, key: u64, is_told: bool) {
-    if is_told {
-        tell(sampled, key);
+fn begin(sampled: &mut Sampled, key: u64, is_reported: bool) {
+    if is_reported {
+        report(sampled, key);
         sampled.state = 0;
         return;
     }
@@ -103,7 +103,7 @@ fn answered(sampled: &mut Sampled, key: u64, kind: u8, length: u32) {
     if (counts_errors || may_be_interim) && !looks_final(sampled, key, kind, length) {
         return;
     }
-    sampled.state |= exchange::IS_ANSWERED;
+    sampled.state |= exchange::HAS_RESPONSE;
     if sampled.state & exchange::IS_COUNTED != 0 && sampled.end & end::COUNTS_TIMES != 0 {
         let counts = &mut sampled.counts;
         counts.responses += 1;
@@ -130,7 +130,7 @@ fn looks_final(sampled: &mut Sampled, key: u64, kind: u8, length: u32) -> bool {
     let is_counted = sampled.state & exchange::IS_COUNTED != 0 && sampled.end & end::COUNTS_ERRORS != 0;
     if is_counted && is_in(rule.error) {
         if sampled.counts.errors != 0 && sampled.error != outcome {
-            tell(sampled, key);
+            report(sampled, key);
         }
         sampled.error = outcome;
         sampled.counts.errors += 1;
@@ -160,7 +160,7 @@ fn requested(sampled: &mut Sampled, key: u64, kind: u8, length: u32, is_first: b
         return;
     }
     sampled.counts.requests -= 1;
-    tell(sampled, key);
+    report(sampled, key);
     sampled.state = 0;
     if is_cut {
         record::submit_short(
@@ -220,7 +220,7 @@ fn other_buffer(registers: *const u8, number: u32, kind: u8) -> u64 {
 /// Reports the counts. If the ring buffer is full, they are kept for next time.
 #[inline(never)]
 #[unsafe(no_mangle)]
-fn tell(sampled: &mut Sampled, key: u64) {
+fn report(sampled: &mut Sampled, key: u64) {
     if sampled.counts.requests == 0 && sampled.counts.responses == 0 && sampled.counts.errors == 0 {
         return;
     }

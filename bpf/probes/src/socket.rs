@@ -270,7 +270,7 @@ fn change(sk: *const u8, before: i32, after: i32) {
         let [sent, received] = [constant(constant::TCP_WRITE_SEQ), constant(constant::TCP_RCV_NXT)];
         tcp_seq = read(sk, if flags == flag::CLOSED_HERE { sent } else { received }).unwrap_or(0);
     }
-    let is_told = record::submit_short(
+    let is_reported = record::submit_short(
         #[inline(always)]
         |header| {
             header.kind = kind;
@@ -282,7 +282,7 @@ fn change(sk: *const u8, before: i32, after: i32) {
             socket.describe(header);
         },
     );
-    if !is_told {
+    if !is_reported {
         record::note_loss(key, 0);
     }
 }

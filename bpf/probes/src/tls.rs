@@ -122,7 +122,7 @@ impl Call {
         };
         let begin = header(length - last);
         let first = first.min(HUGE as u32);
-        let is_told = match first as usize {
+        let is_reported = match first as usize {
             0 => record::submit_short(begin),
             ..=SMALL => submit::<SMALL>(begin, self.buffer, first),
             ..=MEDIUM => submit::<MEDIUM>(begin, self.buffer, first),
@@ -130,23 +130,23 @@ impl Call {
             _ => submit::<HUGE>(begin, self.buffer, first),
         };
         let end = self.buffer.wrapping_add((length - last).into());
-        if !is_told || last != 0 && !submit::<SMALL>(header(last), end, last) {
+        if !is_reported || last != 0 && !submit::<SMALL>(header(last), end, last) {
             record::note_loss(self.session, task.pid);
         }
     }
 }
 
-/// Submits a record with payload. `ROOM` must be a power of two, and `wanted` must be in `1..=ROOM`. Returns
-/// false if the buffer is full.
+/// Submits a record with payload. `CAPACITY` must be a power of two, and `wanted` must be in `1..=ROOM`.
+/// Returns false if the buffer is full.
 #[inline(always)]
-fn submit<const ROOM: usize>(describe: impl FnOnce(&mut Header), from: u64, wanted: u32) -> bool {
-    let Some(mut entry) = record::reserve::<Record<ROOM>>() else { return false };
+fn submit<const CAPACITY: usize>(describe: impl FnOnce(&mut Header), from: u64, wanted: u32) -> bool {
+    let Some(mut entry) = record::reserve::<Record<CAPACITY>>() else { return false };
     let record = entry.as_mut_ptr();
     // SAFETY: the record is ours until it is submitted; `begin` writes the whole header.
     let header = unsafe { &mut (*record).header };
     record::begin(header);
     describe(header);
-    let length = masked!(u64::from(wanted.wrapping_sub(1)), ROOM - 1) as u32 + 1;
+    let length = masked!(u64::from(wanted.wrapping_sub(1)), CAPACITY - 1) as u32 + 1;
     // SAFETY: the masked length is within the payload.
     let result =
         unsafe { bpf_probe_read_user((&raw mut (*record).payload).cast(), length, from as *const _) };

@@ -34,9 +34,9 @@ fn spooled(data: &Path, copy: &Path) -> Result<BTreeMap<u64, u32>> {
     Ok(batches)
 }
 
-fn replay<'a>(folder: &'a Path, server: &str, capture: &str, times: &str) -> Replay<'a> {
+fn replay<'a>(dir: &'a Path, server: &str, capture: &str, times: &str) -> Replay<'a> {
     Replay {
-        folder,
+        dir,
         server: server.to_owned(),
         machine_id: "killed",
         captures: vec![corpus().join("packets").join(capture)],
@@ -63,15 +63,15 @@ async fn stored(node: &Node) -> Result<BTreeMap<u64, u64>> {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn spooled_corpus_batches_are_stored_once_despite_agent_kills() -> Result<()> {
-    let folder = tempfile::tempdir()?;
-    let mut node = Node::start(&folder.path().join("node")).await?;
+    let dir = tempfile::tempdir()?;
+    let mut node = Node::start(&dir.path().join("node")).await?;
     let server = node.grpc_address();
     // The agent gets its ID, and then the node stops, so that the agent can only fill its spool.
-    let agent_folder: PathBuf = folder.path().join("agent");
-    replay(&agent_folder, &server, "redis/redis.pcap", "1").run(Duration::from_secs(60)).await?;
+    let agent_dir: PathBuf = dir.path().join("agent");
+    replay(&agent_dir, &server, "redis/redis.pcap", "1").run(Duration::from_secs(60)).await?;
     node.terminate().await?;
     let mut schedule = SeededRandom::new(5);
-    let busy = replay(&agent_folder, &server, "mysql/171-mysql.pcap", "100000");
+    let busy = replay(&agent_dir, &server, "mysql/171-mysql.pcap", "100000");
     for _ in 0..KILLS {
         kill_after(&busy, schedule.between(300..1_500)).await?;
     }
@@ -79,7 +79,7 @@ async fn spooled_corpus_batches_are_stored_once_despite_agent_kills() -> Result<
     let mut copies = 0;
     let waiting = wait_for("some batches to be spooled", Duration::from_secs(120), async || {
         copies += 1;
-        let waiting = spooled(&agent_folder.join("data"), &folder.path().join(format!("copy-{copies}")))?;
+        let waiting = spooled(&agent_dir.join("data"), &dir.path().join(format!("copy-{copies}")))?;
         if waiting.len() <= 20 {
             kill_after(&busy, 3_000).await?;
             anyhow::bail!("only {} are", waiting.len());
@@ -89,7 +89,7 @@ async fn spooled_corpus_batches_are_stored_once_despite_agent_kills() -> Result<
     .await?;
 
     node.restart().await?;
-    let short = replay(&agent_folder, &server, "redis/redis.pcap", "1");
+    let short = replay(&agent_dir, &server, "redis/redis.pcap", "1");
     for _ in 0..KILLS {
         kill_after(&short, schedule.between(50..700)).await?;
     }

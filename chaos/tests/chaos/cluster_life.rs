@@ -103,27 +103,27 @@ impl Cluster {
     }
 }
 
-fn node(folder: &Path, index: usize, gossip: &[u16], store: &StoreServer) -> Result<Node> {
-    let table = cluster::table(folder, gossip[index], &gossip[..3])?;
+fn node(dir: &Path, index: usize, gossip: &[u16], store: &StoreServer) -> Result<Node> {
+    let table = cluster::table(dir, gossip[index], &gossip[..3])?;
     let configuration = format!("{}\n{table}zone = \"z{index}\"\n", store.node_configuration());
-    Node::configure_member(&folder.join(format!("node-{index}")), u16::try_from(index + 1)?, &configuration)
+    Node::configure_member(&dir.join(format!("node-{index}")), u16::try_from(index + 1)?, &configuration)
 }
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_cluster_forms_grows_is_drained_and_loses_nodes_while_its_agents_are_served() -> Result<()> {
-    let folder = tempfile::tempdir()?;
-    let mut store = StoreServer::configure(&folder.path().join("server"))?;
+    let dir = tempfile::tempdir()?;
+    let mut store = StoreServer::configure(&dir.path().join("server"))?;
     store.start().await?;
     let gossip = [free_port(), free_port(), free_port(), free_port()];
     let mut cluster = Cluster { nodes: Vec::new(), agents: Vec::new() };
     for index in 0..gossip.len() {
-        cluster.nodes.push(node(folder.path(), index, &gossip, &store)?);
+        cluster.nodes.push(node(dir.path(), index, &gossip, &store)?);
     }
     form(&mut cluster).await?;
     let server = cluster.nodes[0].grpc_address();
     for number in 0..AGENTS {
         let config = sender::Config::new(vec![server.clone()]);
-        cluster.agents.push(Agent::start(folder.path(), number, config)?);
+        cluster.agents.push(Agent::start(dir.path(), number, config)?);
     }
     cluster.append()?;
     cluster.wait_until_served_by(&[0, 1, 2]).await?;

@@ -54,18 +54,18 @@ async fn fill_until_refused(node: &Node, disk: &SmallDisk, case: &Case) -> Resul
         // The node may briefly be healthy when other files free some space.
         let (status, text) = node.health().await?;
         ensure!(status == 503 && text.contains(case.health), "health: {status} {text}");
-        let (status, answer) = node.query_raw("flow_log", "SELECT Count(row) FROM l7_flow_log").await?;
-        ensure!(status == 200, "a query: {status} {answer}");
+        let (status, response) = node.query_raw("flow_log", "SELECT Count(row) FROM l7_flow_log").await?;
+        ensure!(status == 200, "a query: {status} {response}");
         Ok(())
     })
     .await
 }
 
 async fn check_recovery(case: &Case) -> Result<()> {
-    let folder = tempfile::tempdir()?;
-    let disk = SmallDisk::mount(&folder.path().join(case.mount_point), case.bytes)?;
+    let dir = tempfile::tempdir()?;
+    let disk = SmallDisk::mount(&dir.path().join(case.mount_point), case.bytes)?;
     let configuration = format!("[memory]\nbudget = \"192MiB\"\n[wal]\nkeep_free = {:?}", case.keep_free);
-    let mut node = Node::start_with(folder.path(), &configuration).await?;
+    let mut node = Node::start_with(dir.path(), &configuration).await?;
     let url = node.grpc_url();
 
     // Kill the node while the disk is full. What it acknowledged must survive without the agent resending it.
@@ -135,12 +135,12 @@ async fn full_data_disk_loses_no_acknowledged_row_as_root() -> Result<()> {
 async fn full_agent_disk_blocks_corpus_replay_without_loss_as_root() -> Result<()> {
     const LOOPS: u64 = 20;
     const REQUESTS: u64 = 390;
-    let folder = tempfile::tempdir()?;
-    let mut node = Node::start(&folder.path().join("node")).await?;
-    let agent_folder = folder.path().join("agent");
-    let disk = SmallDisk::mount(&agent_folder.join("data"), AGENT_DISK)?;
+    let dir = tempfile::tempdir()?;
+    let mut node = Node::start(&dir.path().join("node")).await?;
+    let agent_dir = dir.path().join("agent");
+    let disk = SmallDisk::mount(&agent_dir.join("data"), AGENT_DISK)?;
     let replay = |capture: &str, times: u64| Replay {
-        folder: &agent_folder,
+        dir: &agent_dir,
         server: node.grpc_address(),
         machine_id: "full",
         captures: vec![corpus().join("packets").join(capture)],
@@ -170,11 +170,11 @@ async fn full_agent_disk_blocks_corpus_replay_without_loss_as_root() -> Result<(
 #[test]
 fn a_spool_on_a_full_disk_counts_what_it_drops_and_keeps_the_rest_as_root() -> Result<()> {
     const BATCHES: u32 = 200;
-    let folder = tempfile::tempdir()?;
-    let disk = SmallDisk::mount(folder.path(), AGENT_DISK)?;
+    let dir = tempfile::tempdir()?;
+    let disk = SmallDisk::mount(dir.path(), AGENT_DISK)?;
     let config =
         |path: &Path| Config { memory_bytes_max: 256 << 10, ..Config::new(path.to_owned(), 1 << 30) };
-    let (mut spool, _) = Spool::open(config(folder.path()), 1)?;
+    let (mut spool, _) = Spool::open(config(dir.path()), 1)?;
     let mut durable = Vec::new();
     let mut appended = 0;
     for counter in 0..BATCHES {
@@ -193,7 +193,7 @@ fn a_spool_on_a_full_disk_counts_what_it_drops_and_keeps_the_rest_as_root() -> R
     disk.empty()?;
     spool.flush()?;
     drop(spool);
-    let (mut spool, recovery) = Spool::open(config(folder.path()), 1)?;
+    let (mut spool, recovery) = Spool::open(config(dir.path()), 1)?;
     ensure!(recovery.corrupt_records == 0, "{recovery:?}");
     let (mut kept, mut after, mut found) = (0, None, Vec::new());
     while let Some((seq, _)) = spool.next_after(after) {

@@ -17,9 +17,9 @@ const ROWS_PER_BATCH: u32 = 2_000;
 
 #[tokio::test(flavor = "multi_thread")]
 async fn one_minute_engine_pause_loses_no_row_and_stays_within_memory_budget() -> Result<()> {
-    let folder = tempfile::tempdir()?;
+    let dir = tempfile::tempdir()?;
     let mut node =
-        Node::start_with(folder.path(), &format!("[memory]\nbudget = \"{}MiB\"", BUDGET >> 20)).await?;
+        Node::start_with(dir.path(), &format!("[memory]\nbudget = \"{}MiB\"", BUDGET >> 20)).await?;
     let url = node.grpc_url();
     let mut agent = LedgerAgent::new("ledger", 9, BATCHES, ROWS_PER_BATCH, now_seconds());
     // Like a real agent with a spool, keep sending as long as batches are received.

@@ -21,8 +21,8 @@ const ROWS_PER_BATCH: u32 = 200;
 #[tokio::test(flavor = "multi_thread")]
 async fn acknowledged_batches_are_stored_once_despite_node_kills() -> Result<()> {
     let kills = rounds(4, 20);
-    let folder = tempfile::tempdir()?;
-    let mut node = Node::start(folder.path()).await?;
+    let dir = tempfile::tempdir()?;
+    let mut node = Node::start(dir.path()).await?;
     let url = node.grpc_url();
     let mut agent = LedgerAgent::new("ledger", 7, 1_000_000, ROWS_PER_BATCH, now_seconds());
     let mut schedule = SeededRandom::new(20);
@@ -52,12 +52,12 @@ async fn acknowledged_batches_are_stored_once_despite_node_kills() -> Result<()>
 #[tokio::test(flavor = "multi_thread")]
 async fn kill_between_insert_and_wal_commit_duplicates_no_row() -> Result<()> {
     let kills = rounds(2, 10);
-    let folder = tempfile::tempdir()?;
-    let mut server = StoreServer::configure(&folder.path().join("server"))?;
+    let dir = tempfile::tempdir()?;
+    let mut server = StoreServer::configure(&dir.path().join("server"))?;
     server.start().await?;
     let proxy = Proxy::start(&server.address(), "l7_flow_log").await?;
     let mut node =
-        Node::configure(&folder.path().join("node"), &server.node_configuration_through(proxy.url()))?;
+        Node::configure(&dir.path().join("node"), &server.node_configuration_through(proxy.url()))?;
     node.restart().await?;
     let url = node.grpc_url();
     let mut agent = LedgerAgent::new("ledger", 7, 1_000_000, ROWS_PER_BATCH, now_seconds());

@@ -35,17 +35,17 @@ async fn wait_for_two_members(node: &Node) -> Result<()> {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn alternating_node_crashes_lose_and_duplicate_no_row() -> Result<()> {
-    let folder = tempfile::tempdir()?;
-    let mut server = StoreServer::configure(&folder.path().join("server"))?;
+    let dir = tempfile::tempdir()?;
+    let mut server = StoreServer::configure(&dir.path().join("server"))?;
     server.start().await?;
     let gossip = [free_port(), free_port()];
     let mut nodes = Vec::new();
     for (index, port) in gossip.iter().enumerate() {
-        let table = cluster::table(folder.path(), *port, &gossip)?;
+        let table = cluster::table(dir.path(), *port, &gossip)?;
         let configuration = format!("{}\n{table}", server.node_configuration());
         let name = format!("node-{index}");
         let mut node =
-            Node::configure_member(&folder.path().join(name), u16::try_from(index + 1)?, &configuration)?;
+            Node::configure_member(&dir.path().join(name), u16::try_from(index + 1)?, &configuration)?;
         node.restart().await?;
         nodes.push(node);
     }

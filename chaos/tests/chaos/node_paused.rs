@@ -100,16 +100,16 @@ async fn pause(
 
 #[tokio::test(flavor = "multi_thread")]
 async fn node_paused_mid_insert_duplicates_no_row() -> Result<()> {
-    let folder = tempfile::tempdir()?;
-    let mut server = StoreServer::configure(&folder.path().join("server"))?;
+    let dir = tempfile::tempdir()?;
+    let mut server = StoreServer::configure(&dir.path().join("server"))?;
     server.start().await?;
     let proxy = Proxy::start(&server.address(), "l7_flow_log").await?;
     let gossip = [free_port(), free_port()];
     let configure = |index: usize, url: &str| {
-        let table = cluster::table(folder.path(), gossip[index], &gossip)?;
+        let table = cluster::table(dir.path(), gossip[index], &gossip)?;
         let configuration = format!("{}\n{table}", server.node_configuration_through(url));
         let id = u16::try_from(index + 1)?;
-        Node::configure_member(&folder.path().join(format!("node-{index}")), id, &configuration)
+        Node::configure_member(&dir.path().join(format!("node-{index}")), id, &configuration)
     };
     let mut nodes = [configure(0, proxy.url())?, configure(1, &format!("http://{}", server.address()))?];
     for node in &mut nodes {

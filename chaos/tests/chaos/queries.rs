@@ -24,24 +24,24 @@ fn spawn_query(node: &Node, sql: &'static str) -> tokio::task::JoinHandle<Result
     let url = format!("{}/v1/query/", node.http_url());
     tokio::spawn(async move {
         let client = metaflow_tls::http::builder().no_proxy().build()?;
-        let answer = client.post(url).form(&[("db", "flow_log"), ("sql", sql)]).send().await?;
-        Ok(answer.status().as_u16())
+        let response = client.post(url).form(&[("db", "flow_log"), ("sql", sql)]).send().await?;
+        Ok(response.status().as_u16())
     })
 }
 
 #[tokio::test(flavor = "multi_thread")]
 async fn excess_query_is_rejected_and_disconnect_frees_its_slot() -> Result<()> {
-    let folder = tempfile::tempdir()?;
-    let mut node = Node::start_with(folder.path(), "[query]\nrunning_max = 1\nwaiting_max = 0").await?;
+    let dir = tempfile::tempdir()?;
+    let mut node = Node::start_with(dir.path(), "[query]\nrunning_max = 1\nwaiting_max = 0").await?;
     ensure!(spawn_query(&node, SQL).await?? == 200, "a first query");
     node.signal_engine(Signal::STOP)?;
     let gone = spawn_query(&node, SQL);
     running(&node, 1.0).await?;
-    let (status, answer) = node.query_raw("flow_log", SQL).await?;
-    let reason = answer["DESCRIPTION"].as_str().unwrap_or_default();
+    let (status, response) = node.query_raw("flow_log", SQL).await?;
+    let reason = response["DESCRIPTION"].as_str().unwrap_or_default();
     ensure!(
         status == 503 && reason.contains("too many queries: 1 running and 0 queued"),
-        "{status} {answer}"
+        "{status} {response}"
     );
     ensure!(node.metric("metaflow_queries_total{outcome=\"Busy\"}").await? == 1.0, "it is counted");
 
@@ -63,11 +63,11 @@ async fn query_is_canceled_when_its_client_disconnects() -> Result<()> {
     const ROWS: u32 = 50_000;
     const SECONDS_PER_ROW: f64 = 0.000_04;
     const CANCEL_TIMEOUT: Duration = Duration::from_secs(15);
-    let folder = tempfile::tempdir()?;
-    let mut server = StoreServer::configure(&folder.path().join("server"))?;
+    let dir = tempfile::tempdir()?;
+    let mut server = StoreServer::configure(&dir.path().join("server"))?;
     server.start().await?;
     let configuration = format!("{}\n[query]\ntimeout = \"10min\"", server.node_configuration());
-    let mut node = Node::start_with(folder.path(), &configuration).await?;
+    let mut node = Node::start_with(dir.path(), &configuration).await?;
     for _ in 0..INSERTS {
         server
             .sql(format!("INSERT INTO flow_log.l7_flow_log (time) SELECT now() FROM numbers({ROWS})"))
@@ -104,8 +104,8 @@ async fn query_is_canceled_when_its_client_disconnects() -> Result<()> {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn an_engine_does_not_outlive_its_killed_node() -> Result<()> {
-    let folder = tempfile::tempdir()?;
-    let mut node = Node::start(folder.path()).await?;
+    let dir = tempfile::tempdir()?;
+    let mut node = Node::start(dir.path()).await?;
     let engine = node.engine().context("the node has an engine")?.as_raw_nonzero();
     node.kill().await?;
     wait_for("the engine to end", TEST_TIMEOUT, async || {

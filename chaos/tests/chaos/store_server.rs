@@ -21,17 +21,17 @@ const ROWS_PER_BATCH: u32 = 200;
 
 #[tokio::test(flavor = "multi_thread")]
 async fn late_and_killed_server_loses_and_duplicates_no_row() -> Result<()> {
-    let folder = tempfile::tempdir()?;
-    let mut server = StoreServer::configure(&folder.path().join("server"))?;
+    let dir = tempfile::tempdir()?;
+    let mut server = StoreServer::configure(&dir.path().join("server"))?;
     let proxy = Proxy::start(&server.address(), "l7_flow_log").await?;
     let mut node =
-        Node::configure(&folder.path().join("node"), &server.node_configuration_through(proxy.url()))?;
+        Node::configure(&dir.path().join("node"), &server.node_configuration_through(proxy.url()))?;
     node.spawn()?;
     wait_for("the node to say what it waits for", TEST_TIMEOUT, async || {
         let (status, text) = node.health().await?;
         ensure!(status == 503 && text.contains("ClickHouse is not responding"), "{status} {text}");
-        let (status, answer) = node.query_raw("flow_log", "SELECT Count(row) FROM l7_flow_log").await?;
-        ensure!(status == 503 && answer["DESCRIPTION"] == "the node is starting", "{status} {answer}");
+        let (status, response) = node.query_raw("flow_log", "SELECT Count(row) FROM l7_flow_log").await?;
+        ensure!(status == 503 && response["DESCRIPTION"] == "the node is starting", "{status} {response}");
         Ok(())
     })
     .await?;
@@ -67,9 +67,9 @@ async fn kill_repeatedly(server: &mut StoreServer, proxy: &Proxy, node: &Node) -
         proxy.hold(Hold::Response, TEST_TIMEOUT).await?;
         server.kill().await?;
         proxy.release();
-        let (status, answer) = node.query_raw("flow_log", "SELECT Count(row) FROM l7_flow_log").await?;
-        let reason = answer["DESCRIPTION"].as_str().unwrap_or_default();
-        ensure!(status == 503 && reason.contains("ClickHouse is unreachable"), "{status} {answer}");
+        let (status, response) = node.query_raw("flow_log", "SELECT Count(row) FROM l7_flow_log").await?;
+        let reason = response["DESCRIPTION"].as_str().unwrap_or_default();
+        ensure!(status == 503 && reason.contains("ClickHouse is unreachable"), "{status} {response}");
         let (status, text) = node.health().await?;
         ensure!(status == 503 && text.contains("ClickHouse is not responding"), "{status} {text}");
         // Queries that do not need ClickHouse still succeed.

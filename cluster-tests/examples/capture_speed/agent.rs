@@ -68,19 +68,19 @@ impl Mode {
 
 pub(crate) struct Agent {
     child: Child,
-    folder: PathBuf,
+    dir: PathBuf,
 }
 
 impl Agent {
     /// Starts the agent and waits until it is capturing. If another agent on this machine is using eBPF, this
     /// waits for it to exit.
-    pub(crate) async fn start(folder: &Path, server: &str, mode: Mode) -> Result<Self> {
-        let folder = folder.join("agent");
-        let mut agent = Self { child: Self::spawn(&folder, server, mode)?, folder };
+    pub(crate) async fn start(dir: &Path, server: &str, mode: Mode) -> Result<Self> {
+        let dir = dir.join("agent");
+        let mut agent = Self { child: Self::spawn(&dir, server, mode)?, dir };
         wait_for("the agent to start observing", WAIT_TIMEOUT, async || {
-            let log = fs::read_to_string(agent.folder.join("agent.log"))?;
+            let log = fs::read_to_string(agent.dir.join("agent.log"))?;
             if agent.child.try_wait()?.is_some() {
-                agent.child = Self::spawn(&agent.folder, server, mode)?;
+                agent.child = Self::spawn(&agent.dir, server, mode)?;
             }
             ensure!(log.contains("capturing"), "{log}");
             Ok::<(), anyhow::Error>(())
@@ -90,17 +90,17 @@ impl Agent {
         Ok(agent)
     }
 
-    fn spawn(folder: &Path, server: &str, mode: Mode) -> Result<Child> {
-        fs::remove_dir_all(folder).ok();
-        fs::create_dir_all(folder)?;
+    fn spawn(dir: &Path, server: &str, mode: Mode) -> Result<Child> {
+        fs::remove_dir_all(dir).ok();
+        fs::create_dir_all(dir)?;
         let configuration = format!(
             "servers = [\"{server}\"]\ndata_dir = \"{}\"\n[limits]\ncpu_percent_max = 1000\n{}",
-            folder.join("data").display(),
+            dir.join("data").display(),
             mode.configuration()
         );
-        let path = folder.join("agent.toml");
+        let path = dir.join("agent.toml");
         fs::write(&path, configuration)?;
-        let log = fs::File::create(folder.join("agent.log"))?;
+        let log = fs::File::create(dir.join("agent.log"))?;
         let child = Command::new(binary("metaflow-agent"))
             .arg("--config")
             .arg(&path)
@@ -138,8 +138,8 @@ impl Agent {
         let ended = tokio::time::timeout(WAIT_TIMEOUT, self.child.wait())
             .await
             .context("timed out waiting for the agent to exit")??;
-        ensure!(ended.success(), "the agent exited with {ended}:\n{}", tail(&self.folder.join("agent.log")));
-        let status: Value = serde_json::from_str(&fs::read_to_string(self.folder.join("data/status.json"))?)?;
+        ensure!(ended.success(), "the agent exited with {ended}:\n{}", tail(&self.dir.join("agent.log")));
+        let status: Value = serde_json::from_str(&fs::read_to_string(self.dir.join("data/status.json"))?)?;
         let mut lost: Vec<String> = status["losses"]
             .as_object()
             .into_iter()

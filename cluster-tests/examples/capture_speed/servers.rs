@@ -114,31 +114,31 @@ impl Drop for Server {
 }
 
 impl Server {
-    pub(crate) async fn start(load: &Load, folder: &Path) -> Result<Self> {
+    pub(crate) async fn start(load: &Load, dir: &Path) -> Result<Self> {
         let port = free_port();
-        let folder = folder.join(load.name);
-        fs::create_dir_all(&folder)?;
+        let dir = dir.join(load.name);
+        fs::create_dir_all(&dir)?;
         // Servers that drop root privileges must be able to read the directory.
-        let root = folder.parent().context("the directory has no parent")?;
+        let root = dir.parent().context("the directory has no parent")?;
         fs::set_permissions(root, std::os::unix::fs::PermissionsExt::from_mode(0o755))?;
         let mut command = match load.kind {
-            Kind::Nginx => nginx(&folder, port)?,
+            Kind::Nginx => nginx(&dir, port)?,
             Kind::Redis => redis(port),
-            Kind::MariaDb => mariadb(&folder, port)?,
+            Kind::MariaDb => mariadb(&dir, port)?,
             Kind::Python => python(PYTHON, port),
             Kind::Flask => python(FLASK, port),
         };
-        let log = fs::File::create(folder.join("log"))?;
+        let log = fs::File::create(dir.join("log"))?;
         let program = command.get_program().to_string_lossy().into_owned();
         let child = command
-            .current_dir(&folder)
+            .current_dir(&dir)
             .stdin(Stdio::null())
             .stdout(log.try_clone()?)
             .stderr(log)
             .spawn()
             .with_context(|| format!("failed to start {program}"))?;
-        let socket = folder.join("socket").display().to_string();
-        let server = Self { child, port, socket, served: folder.join("served") };
+        let socket = dir.join("socket").display().to_string();
+        let server = Self { child, port, socket, served: dir.join("served") };
         wait_for(&program, STARTUP_TIMEOUT, async || {
             tokio::net::TcpStream::connect(("127.0.0.1", port)).await
         })
@@ -258,21 +258,21 @@ impl Server {
     }
 }
 
-fn nginx(folder: &Path, port: u16) -> Result<std::process::Command> {
-    fs::write(folder.join("1k"), vec![b'x'; 1 << 10])?;
-    fs::write(folder.join("100k"), vec![b'x'; 100 << 10])?;
+fn nginx(dir: &Path, port: u16) -> Result<std::process::Command> {
+    fs::write(dir.join("1k"), vec![b'x'; 1 << 10])?;
+    fs::write(dir.join("100k"), vec![b'x'; 100 << 10])?;
     let configuration = format!(
         "daemon off; master_process off; pid {0}/pid; error_log {0}/error; events {{ worker_connections \
          1024; }}\n\
          http {{ access_log off; sendfile on; keepalive_requests 1000000000; client_body_temp_path \
          {0}/body;\n\
          server {{ listen 127.0.0.1:{port}; root {0}; location = / {{ return 200 \"fine\"; }} }} }}\n",
-        folder.display()
+        dir.display()
     );
-    let path = folder.join("nginx.conf");
+    let path = dir.join("nginx.conf");
     fs::write(&path, configuration)?;
     let mut command = std::process::Command::new("/usr/sbin/nginx");
-    command.arg("-e").arg(folder.join("error")).arg("-c").arg(path);
+    command.arg("-e").arg(dir.join("error")).arg("-c").arg(path);
     Ok(command)
 }
 
@@ -296,8 +296,8 @@ fn python(program: &str, port: u16) -> std::process::Command {
     command
 }
 
-fn mariadb(folder: &Path, port: u16) -> Result<std::process::Command> {
-    let data = folder.join("data");
+fn mariadb(dir: &Path, port: u16) -> Result<std::process::Command> {
+    let data = dir.join("data");
     let made = std::process::Command::new("mariadb-install-db")
         .args(["--user=root", "--auth-root-authentication-method=normal", "--skip-test-db"])
         .arg(format!("--datadir={}", data.display()))
@@ -308,6 +308,6 @@ fn mariadb(folder: &Path, port: u16) -> Result<std::process::Command> {
     command.args(["--no-defaults", "--user=root", "--bind-address=127.0.0.1", "--skip-name-resolve"]);
     command.arg(format!("--datadir={}", data.display()));
     command.arg(format!("--port={port}"));
-    command.arg(format!("--socket={}", folder.join("socket").display()));
+    command.arg(format!("--socket={}", dir.join("socket").display()));
     Ok(command)
 }

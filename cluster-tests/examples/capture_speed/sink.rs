@@ -49,13 +49,13 @@ impl AgentService for Sink {
         &self,
         request: Request<Streaming<SyncRequest>>,
     ) -> Result<Response<Self::SyncStream>, Status> {
-        let answers = request.into_inner().filter_map(|request| {
+        let responses = request.into_inner().filter_map(|request| {
             let body = match request.ok()?.body? {
                 sync_request::Body::Hello(_) => {
                     sync_response::Body::Welcome(Welcome { agent_id: 1, ..Default::default() })
                 }
                 sync_request::Body::Heartbeat(_) => sync_response::Body::Heartbeat(HeartbeatReply::default()),
-                sync_request::Body::Facts(_) | sync_request::Body::Resources(_) => return None,
+                sync_request::Body::Inventory(_) | sync_request::Body::Resources(_) => return None,
             };
             Some(Ok(SyncResponse { body: Some(body) }))
         });
@@ -63,7 +63,7 @@ impl AgentService for Sink {
             let config = Config { version: 1 + u64::from(enabled), toml: format!("enabled = {enabled}") };
             Ok(SyncResponse { body: Some(sync_response::Body::Config(config)) })
         });
-        Ok(Response::new(Box::pin(answers.merge(configurations))))
+        Ok(Response::new(Box::pin(responses.merge(configurations))))
     }
 
     async fn ingest(

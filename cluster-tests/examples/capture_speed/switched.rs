@@ -41,10 +41,10 @@ pub(crate) async fn measure(
     server: &Server,
     sink: &str,
     switch: &watch::Sender<bool>,
-    folder: &std::path::Path,
+    dir: &std::path::Path,
     seconds: u32,
 ) -> Result<Change> {
-    let agent = Agent::start(folder, sink, Mode::Switched).await?;
+    let agent = Agent::start(dir, sink, Mode::Switched).await?;
     run(load, server, WARM_UP_SECS).await?;
     let until = Instant::now() + Duration::from_secs(seconds.into());
     let switching = async {

@@ -19,7 +19,7 @@ const DOMAINS: u64 = 12;
 
 pub(super) struct Agent {
     pub(super) machine: String,
-    folder: PathBuf,
+    dir: PathBuf,
     /// `None` while the process is not running.
     pub(super) spool: Option<Spool>,
     pub(super) servers: Servers,
@@ -49,11 +49,11 @@ pub(super) struct Agent {
 }
 
 impl Agent {
-    pub(super) fn new(number: usize, folder: PathBuf, servers: Vec<String>) -> Self {
+    pub(super) fn new(number: usize, dir: PathBuf, servers: Vec<String>) -> Self {
         let config = Config::new(servers.clone());
         let mut agent = Self {
             machine: format!("machine-{number}"),
-            folder,
+            dir,
             spool: None,
             servers: Servers::new(servers),
             config,
@@ -80,7 +80,7 @@ impl Agent {
     pub(super) fn start(&mut self, generation_now: u32) -> bool {
         // Real agents start at a random counter, so that two starts in the same second do not collide.
         let first_counter = self.produced as u32;
-        let config = spool::Config { first_counter, ..spool::Config::new(self.folder.clone(), 4 << 20) };
+        let config = spool::Config { first_counter, ..spool::Config::new(self.dir.clone(), 4 << 20) };
         let (spool, recovery) = Spool::open(config, generation_now).expect("the spool directory is usable");
         self.spool = Some(spool);
         self.servers = Servers::new(self.config.servers.clone());
@@ -111,7 +111,7 @@ impl Agent {
     pub(super) fn lose_disk(&mut self) {
         self.kill();
         // The directory may no longer exist.
-        std::fs::remove_dir_all(&self.folder).ok();
+        std::fs::remove_dir_all(&self.dir).ok();
         let (kept, lost) = std::mem::take(&mut self.ledger)
             .into_iter()
             .partition(|(batch_id, _)| self.received.contains(batch_id));
@@ -121,7 +121,7 @@ impl Agent {
 
     /// Whether the spool directory exists.
     pub(super) fn has_disk(&self) -> bool {
-        self.folder.exists()
+        self.dir.exists()
     }
 
     pub(super) fn note_received(&mut self, ack: &IngestAck) {

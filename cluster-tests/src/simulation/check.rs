@@ -108,7 +108,7 @@ impl World {
     }
 
     fn running_nodes(&self) -> impl Iterator<Item = (usize, &Running)> {
-        self.nodes.iter().enumerate().filter_map(|(at, place)| Some((at, place.running.as_ref()?)))
+        self.nodes.iter().enumerate().filter_map(|(at, slot)| Some((at, slot.running.as_ref()?)))
     }
 
     /// Checks I1 and I2.
@@ -164,7 +164,7 @@ impl World {
         let net = lock(&self.net);
         let Some(member) = net.members.values().next() else { return Ok(()) };
         let Some(placement) = &member.placement else { return Ok(()) };
-        let members = self.nodes.iter().filter(|place| place.running.is_some()).rev().map(Self::member);
+        let members = self.nodes.iter().filter(|slot| slot.running.is_some()).rev().map(Self::member);
         let again = Placement::new(&View { members: members.collect() });
         if again == **placement {
             Ok(())

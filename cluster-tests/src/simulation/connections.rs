@@ -184,9 +184,9 @@ impl World {
             return;
         }
         let Some((_, message)) = connection.to_node.pop_front() else { return };
-        let place = &mut self.nodes[node];
-        let is_silent = place.is_silent;
-        let Some(running) = place.running.as_mut().filter(|_| place.incarnation == incarnation) else {
+        let slot = &mut self.nodes[node];
+        let is_silent = slot.is_silent;
+        let Some(running) = slot.running.as_mut().filter(|_| slot.incarnation == incarnation) else {
             if !is_silent {
                 self.send_to_agent(id, Down::Reset);
             }
@@ -302,7 +302,7 @@ impl World {
                 continue;
             }
             let Some(stream) = &mut connection.stream else { continue };
-            let acks = stream.answers.take();
+            let acks = stream.responses.take();
             let is_incomplete = acks.incomplete;
             if !acks.is_empty() || (credit == 0) != (stream.credit_sent == 0) {
                 stream.credit_sent = credit;
@@ -322,7 +322,7 @@ impl World {
         let net = lock(&self.net);
         let placement = net.members.get(&node).and_then(|member| member.placement.clone());
         let Some(placement) = placement else { return vec![] };
-        let place_of = |id: NodeId| self.nodes.iter().position(|place| place.node_id == id);
+        let place_of = |id: NodeId| self.nodes.iter().position(|slot| slot.node_id == id);
         let servers = placement.servers("", shard_of(agent_id));
         servers.iter().filter_map(place_of).map(address).collect()
     }

@@ -77,7 +77,7 @@ impl Net {
         (is_open && !self.random.percent(self.loss_percent)).then_some(at)
     }
 
-    fn ask(&mut self, from: usize, names: &[(Kind, &str)]) -> Vec<Option<u32>> {
+    fn request(&mut self, from: usize, names: &[(Kind, &str)]) -> Vec<Option<u32>> {
         let mut resolved = vec![None; names.len()];
         let Some(requester) = self.members.get(&from).cloned() else { return resolved };
         let Some(placement) = requester.placement else { return resolved };
@@ -104,8 +104,8 @@ impl Net {
             self.late.push((at, request.clone()));
             return None;
         }
-        let answer = self.members[&at].dictionary.name(request).ok()?;
-        (!self.random.percent(self.loss_percent)).then_some(answer.ids)
+        let response = self.members[&at].dictionary.name(request).ok()?;
+        (!self.random.percent(self.loss_percent)).then_some(response.ids)
     }
 
     /// Runs anti-entropy between two nodes' dictionaries.
@@ -119,12 +119,12 @@ impl Net {
                 let Some(other) = self.members.get(&at).map(|member| member.dictionary.clone()) else {
                     return;
                 };
-                let Ok(mut answer) = other.compare(&request) else { return };
+                let Ok(mut response) = other.compare(&request) else { return };
                 if self.random.percent(self.loss_percent) {
                     return;
                 }
-                self.apply_mutation(&own.dictionary, &mut answer.entries);
-                let Ok(lacking) = comparison.answered(&own.dictionary, answer) else { return };
+                self.apply_mutation(&own.dictionary, &mut response.entries);
+                let Ok(lacking) = comparison.answered(&own.dictionary, response) else { return };
                 for deliver_entries in lacking {
                     if self.reach(from, with).is_some() {
                         self.deliver_entries(at, deliver_entries);
@@ -167,6 +167,6 @@ pub(super) struct OwnersClient {
 
 impl Owners for OwnersClient {
     fn request_ids(&self, names: &[(Kind, &str)]) -> Vec<Option<u32>> {
-        self.net.upgrade().map_or_else(|| vec![None; names.len()], |net| lock(&net).ask(self.node, names))
+        self.net.upgrade().map_or_else(|| vec![None; names.len()], |net| lock(&net).request(self.node, names))
     }
 }

@@ -2,7 +2,7 @@
 
 use metaflow_actors::metadata::placement::{Member, State, View};
 
-use super::{AGENTS, CHAOS_MS, Event, Mutation, RECOVERY_TIMEOUT_MS, World, place, store::lock};
+use super::{AGENTS, CHAOS_MS, Event, Mutation, RECOVERY_TIMEOUT_MS, World, slot, store::lock};
 
 /// A fault, which is repaired by a later event.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -236,16 +236,16 @@ impl World {
     }
 
     fn kill_node(&mut self, node: usize, power: bool) -> bool {
-        let place = &mut self.nodes[node];
-        if !place.is_up() {
+        let slot = &mut self.nodes[node];
+        if !slot.is_up() {
             return false;
         }
-        (place.running, place.starting) = (None, None);
+        (slot.running, slot.starting) = (None, None);
         if power {
-            let kept = self.random.index(place.disk.unsynced() + 1);
-            place.disk.crash(kept);
+            let kept = self.random.index(slot.disk.unsynced() + 1);
+            slot.disk.crash(kept);
         }
-        place.is_paused = false;
+        slot.is_paused = false;
         for event in self.deferred.remove(&node).unwrap_or_default() {
             // When a process dies, its kernel closes the connection mid-insert. A machine that loses power
             // closes nothing.
@@ -261,11 +261,11 @@ impl World {
     }
 
     fn pause(&mut self, node: usize, is_paused: bool) {
-        let place = &mut self.nodes[node];
-        if place.running.is_none() {
+        let slot = &mut self.nodes[node];
+        if slot.running.is_none() {
             return;
         }
-        place.is_paused = is_paused;
+        slot.is_paused = is_paused;
         if let Some(member) = lock(&self.net).members.get_mut(&node) {
             member.is_paused = is_paused;
         }
@@ -377,7 +377,7 @@ impl World {
         members.sort();
         members.dedup_by_key(|member| member.node_id);
         let nodes = members.iter().map(|member| member.node_id).collect();
-        let placement = (members.len() > 1).then(|| place(&View { members }));
+        let placement = (members.len() > 1).then(|| slot(&View { members }));
         let mut net = lock(&self.net);
         let Some(member) = net.members.get_mut(&node) else { return };
         member.nodes = nodes;
@@ -394,13 +394,13 @@ impl World {
     }
 
     /// A node's member entry, as in a real view.
-    pub(super) fn member(place: &super::Machine) -> Member {
+    pub(super) fn member(slot: &super::Machine) -> Member {
         Member {
-            node_id: place.node_id,
+            node_id: slot.node_id,
             state: State::Ready,
             eligible: true,
             region: String::new(),
-            zone: place.zone.to_owned(),
+            zone: slot.zone.to_owned(),
             weight: 1,
         }
     }
@@ -408,11 +408,10 @@ impl World {
     /// Handles two running nodes with the same ID. Gossip notifies both after a few seconds, and again when
     /// the conflict ends. Until then, their claimed ID ranges must prevent collisions.
     pub(super) fn detect_duplicate_id(&mut self) {
-        let running = |place: &super::Machine| place.running.is_some() && !place.is_removed;
+        let running = |slot: &super::Machine| slot.running.is_some() && !slot.is_removed;
         for at in 0..self.nodes.len() {
             let id = self.nodes[at].node_id;
-            let is_shared =
-                self.nodes.iter().filter(|place| place.node_id == id && running(place)).count() > 1;
+            let is_shared = self.nodes.iter().filter(|slot| slot.node_id == id && running(slot)).count() > 1;
             if let Some(it) = &self.nodes[at].running {
                 it.dictionary.suspend(is_shared);
             }

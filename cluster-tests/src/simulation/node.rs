@@ -64,7 +64,7 @@ pub(super) struct Stream {
     /// The agent that sent the first batch.
     sender: Option<u32>,
     reply: AckSender,
-    pub(super) answers: AckReceiver,
+    pub(super) responses: AckReceiver,
     pub(super) credit_sent: u64,
 }
 
@@ -214,8 +214,8 @@ impl Running {
         let introduction = HelloRequest { hello, is_proven: true };
         let agent_id =
             controller::identify(&self.dictionary, introduction).map_err(|error| error.to_string())?;
-        let (reply, answers) = ingester::acks();
-        Ok(Stream { agent_id, sender: None, reply, answers, credit_sent: 0 })
+        let (reply, responses) = ingester::acks();
+        Ok(Stream { agent_id, sender: None, reply, responses, credit_sent: 0 })
     }
 
     pub(super) fn batch(&mut self, batch: Batch, stream: &mut Stream) -> BatchOutcome {

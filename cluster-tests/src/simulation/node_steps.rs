@@ -12,26 +12,21 @@ use super::{
 
 impl World {
     pub(super) fn start(&mut self, node: usize) {
-        let place = &mut self.nodes[node];
-        if place.is_up() || place.is_removed {
+        let slot = &mut self.nodes[node];
+        if slot.is_up() || slot.is_removed {
             return;
         }
         self.incarnations += 1;
-        (place.incarnation, place.is_silent) = (self.incarnations, false);
+        (slot.incarnation, slot.is_silent) = (self.incarnations, false);
         let client = store::Client {
             node,
-            node_id: place.node_id,
+            node_id: slot.node_id,
             incarnation: self.incarnations,
             outbox: Arc::clone(&self.outbox),
         };
-        let starting = node::start(
-            client,
-            &place.disk,
-            Arc::clone(&self.net),
-            self.wal_bytes_max,
-            self.options.mutation,
-        );
-        place.starting = Some(starting);
+        let starting =
+            node::start(client, &slot.disk, Arc::clone(&self.net), self.wal_bytes_max, self.options.mutation);
+        slot.starting = Some(starting);
         let about = [node as u64, self.incarnations, 0];
         self.step("node starts", about);
         self.work(node);
@@ -65,17 +60,17 @@ impl World {
     }
 
     fn started(&mut self, node: usize, running: Running) {
-        let place = &mut self.nodes[node];
+        let slot = &mut self.nodes[node];
         let member = dictionary_sync::Member {
-            node_id: place.node_id,
+            node_id: slot.node_id,
             dictionary: running.dictionary.clone(),
             placement: None,
             nodes: Vec::new(),
             met: BTreeSet::new(),
             is_paused: false,
         };
-        place.running = Some(running);
-        let incarnation = place.incarnation;
+        slot.running = Some(running);
+        let incarnation = slot.incarnation;
         lock(&self.net).members.insert(node, member);
         self.step("node runs", [node as u64, incarnation, 0]);
         self.view(node);
@@ -105,8 +100,8 @@ impl World {
     }
 
     fn running(&mut self, node: usize, incarnation: u64) -> Option<&mut Running> {
-        let place = &mut self.nodes[node];
-        if place.incarnation == incarnation { place.running.as_mut() } else { None }
+        let slot = &mut self.nodes[node];
+        if slot.incarnation == incarnation { slot.running.as_mut() } else { None }
     }
 
     pub(super) fn logged(&mut self, node: usize, incarnation: u64) {

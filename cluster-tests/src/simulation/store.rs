@@ -77,10 +77,10 @@ pub(super) struct Call {
 }
 
 impl Call {
-    pub(super) fn answer(&self, answer: Result<Response, Error>) {
+    pub(super) fn response(&self, response: Result<Response, Error>) {
         let mut slot = lock(&self.slot);
         if slot.is_none() {
-            *slot = Some(answer);
+            *slot = Some(response);
         }
     }
 }
@@ -154,7 +154,7 @@ impl Client {
         let call = Call { node: self.node, request, query_id, is_slow: false, slot: Arc::clone(&slot) };
         lock(&self.outbox.calls).push(call);
         std::future::poll_fn(move |_| match lock(&slot).take() {
-            Some(answer) => Poll::Ready(answer),
+            Some(response) => Poll::Ready(response),
             None => Poll::Pending,
         })
         .await
@@ -375,10 +375,10 @@ impl Store {
                 None => return Err(Error::Unknown("the query was killed".to_owned())),
             }
         }
-        Ok(self.answer(&call.request))
+        Ok(self.response(&call.request))
     }
 
-    fn answer(&mut self, request: &Request) -> Response {
+    fn response(&mut self, request: &Request) -> Response {
         match request {
             Request::Names(names) => {
                 for (kind, id, name) in names {

@@ -17,12 +17,12 @@ impl World {
         let is_lost = !self.nodes[call.node].may_reach_store;
         let is_down = self.store_is_down;
         if is_lost || is_down {
-            let answer = if is_lost {
+            let response = if is_lost {
                 Error::Unknown("the request timed out".to_owned())
             } else {
                 Error::Transient { code: 0, message: "the server is down".to_owned() }
             };
-            self.soon(5, 400, Event::CallReturns(call, Err(answer)));
+            self.soon(5, 400, Event::CallReturns(call, Err(response)));
             return;
         }
         let most = if self.store_is_slow { 2_500 } else { 12 };
@@ -48,8 +48,8 @@ impl World {
 
     pub(super) fn perform(&mut self, call: &Call) {
         self.store.clock_ms = (INITIAL_CLOCK_MS + self.now).saturating_add_signed(self.store_clock_ms);
-        let answer = self.store.perform(call);
-        self.step("store executes", [call.node as u64, u64::from(answer.is_ok()), 0]);
-        self.soon(1, 8, Event::CallReturns(call.clone(), answer));
+        let response = self.store.perform(call);
+        self.step("store executes", [call.node as u64, u64::from(response.is_ok()), 0]);
+        self.soon(1, 8, Event::CallReturns(call.clone(), response));
     }
 }

@@ -125,8 +125,8 @@ impl Case {
 
     /// Starts the chain, sends requests, and evaluates what was observed.
     pub fn run(&self, load: Load) -> Result<Verdict> {
-        let folder = tempfile::tempdir()?;
-        let mut chain = Chain::new(folder.path());
+        let dir = tempfile::tempdir()?;
+        let mut chain = Chain::new(dir.path());
         let port = (self.build)(&mut chain)?;
         let observer = Observer::start(&chain)?;
         chain.drive(port, load)?;

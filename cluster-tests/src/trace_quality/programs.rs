@@ -34,7 +34,7 @@ pub struct Chain {
     pub parts: Vec<Part>,
     /// Processes whose binaries must be probed before they can be traced.
     pub probed_pids: Vec<u32>,
-    folder: PathBuf,
+    dir: PathBuf,
     children: Vec<Child>,
     /// Certificate and key for subsequently added programs, if they use TLS.
     tls: Option<[String; 2]>,
@@ -50,11 +50,11 @@ pub struct Load {
 }
 
 impl Chain {
-    pub fn new(folder: &Path) -> Self {
+    pub fn new(dir: &Path) -> Self {
         Self {
             parts: Vec::new(),
             probed_pids: Vec::new(),
-            folder: folder.to_owned(),
+            dir: dir.to_owned(),
             children: Vec::new(),
             tls: None,
         }
@@ -66,7 +66,7 @@ impl Chain {
 
     /// Enables TLS for nginx, Python and Go servers that are added after this call.
     pub fn encrypt(&mut self) -> Result<()> {
-        let files = ["server.crt", "server.key"].map(|name| self.folder.join(name).display().to_string());
+        let files = ["server.crt", "server.key"].map(|name| self.dir.join(name).display().to_string());
         let made = Command::new("openssl")
             .args(["req", "-x509", "-newkey", "ec", "-pkeyopt", "ec_paramgen_curve:prime256v1", "-nodes"])
             .args(["-subj", "/CN=localhost", "-out", &files[0], "-keyout", &files[1]])
@@ -103,14 +103,14 @@ impl Chain {
 
     /// The log file of the program on a port.
     fn log(&self, port: u16) -> PathBuf {
-        self.folder.join(format!("{port}.log"))
+        self.dir.join(format!("{port}.log"))
     }
 
     /// Starts a program and waits until it listens.
     fn start(&mut self, command: &mut Command, port: u16) -> Result<()> {
         let path = self.log(port);
         let log = File::create(&path)?;
-        command.stdin(Stdio::null()).stdout(log.try_clone()?).stderr(log).current_dir(&self.folder);
+        command.stdin(Stdio::null()).stdout(log.try_clone()?).stderr(log).current_dir(&self.dir);
         self.children.push(command.spawn().with_context(|| format!("failed to start {command:?}"))?);
         let deadline = Instant::now() + START_TIMEOUT;
         while TcpStream::connect(("127.0.0.1", port)).is_err() {
@@ -145,7 +145,7 @@ impl Chain {
     /// Adds MariaDB with a passwordless user.
     pub fn mariadb(&mut self, caller: u16, calls_per_trace: usize) -> Result<u16> {
         let port = free_port();
-        let data = self.folder.join("mariadb");
+        let data = self.dir.join("mariadb");
         let made = Command::new("mariadb-install-db")
             .args([
                 "--no-defaults",
@@ -163,7 +163,7 @@ impl Chain {
             // Each server thread has its own connection, and the default limit is 151.
             .arg("--max-connections=1000")
             .args([format!("--port={port}"), format!("--datadir={}", data.display())])
-            .arg(format!("--socket={}", self.folder.join("mariadb.sock").display()));
+            .arg(format!("--socket={}", self.dir.join("mariadb.sock").display()));
         self.start(&mut command, port)?;
         self.add(port, Some(caller), calls_per_trace);
         Ok(port)
@@ -232,7 +232,7 @@ impl Chain {
     /// also adds a request ID for the programs behind it.
     pub fn nginx(&mut self, backend: u16, caller: Option<u16>) -> Result<u16> {
         let port = free_port();
-        let folder = self.folder.display();
+        let dir = self.dir.display();
         let (listen, scheme) = match &self.tls {
             Some([certificate, key]) => (
                 format!("{port} ssl;\n    ssl_certificate {certificate};\n    ssl_certificate_key {key}"),
@@ -241,20 +241,20 @@ impl Chain {
             None => (port.to_string(), "http"),
         };
         let text = format!(
-            "worker_processes 1;\nmaster_process off;\ndaemon off;\npid {folder}/nginx.pid;\nerror_log \
+            "worker_processes 1;\nmaster_process off;\ndaemon off;\npid {dir}/nginx.pid;\nerror_log \
              stderr;\nevents {{ worker_connections 1024; }}\n\
-             http {{\n  access_log off;\n  client_body_temp_path {folder}/b;\n  proxy_temp_path \
-             {folder}/p;\n  fastcgi_temp_path {folder}/f;\n  \
-             uwsgi_temp_path {folder}/u;\n  scgi_temp_path {folder}/s;\n  keepalive_requests \
+             http {{\n  access_log off;\n  client_body_temp_path {dir}/b;\n  proxy_temp_path \
+             {dir}/p;\n  fastcgi_temp_path {dir}/f;\n  \
+             uwsgi_temp_path {dir}/u;\n  scgi_temp_path {dir}/s;\n  keepalive_requests \
              1000000;\n  server {{\n    listen \
              127.0.0.1:{listen};\n    location / {{\n      proxy_pass \
              {scheme}://127.0.0.1:{backend};\n      proxy_set_header X-Request-ID \
              $request_id;\n    }}\n  }}\n}}\n"
         );
-        let file = self.folder.join("nginx.conf");
+        let file = self.dir.join("nginx.conf");
         std::fs::write(&file, text)?;
         let mut command = Command::new("/usr/sbin/nginx");
-        command.arg("-p").arg(&self.folder).arg("-c").arg(&file);
+        command.arg("-p").arg(&self.dir).arg("-c").arg(&file);
         self.start(&mut command, port)?;
         if self.tls.is_some() {
             self.require_probes_in_last();
@@ -271,7 +271,7 @@ impl Chain {
              front\n  bind 127.0.0.1:{port}\n  default_backend back\nbackend back\n  server one \
              127.0.0.1:{backend}\n"
         );
-        let file = self.folder.join("haproxy.cfg");
+        let file = self.dir.join("haproxy.cfg");
         std::fs::write(&file, text)?;
         self.start(Command::new("/usr/sbin/haproxy").arg("-db").arg("-f").arg(&file), port)?;
         self.add(port, caller, 1);

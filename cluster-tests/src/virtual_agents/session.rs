@@ -16,7 +16,7 @@ use std::{
 use anyhow::{Context as _, Result, ensure};
 use metaflow_agent::export::sender::{self, ConnectionOutcome, LinkTimeout, Servers, WelcomeTimeout};
 use metaflow_wire::{
-    Address, Facts, Heartbeat, Hello, Interface, Listener, PROTOCOL_VERSION, Process, SyncRequest,
+    Address, Heartbeat, Hello, Interface, InventoryUpdate, Listener, PROTOCOL_VERSION, Process, SyncRequest,
     SyncResponse, sync_request, sync_response,
 };
 use prost::Message as _;
@@ -240,7 +240,7 @@ impl Session {
                 // Choose a random phase, as if the agents had started at different times.
                 let beat = self.shared.config.sender.heartbeat;
                 link.next_beat = now + beat.mul_f64((random() % 1_000) as f64 / 1_000.0);
-                link.send(sync_request::Body::Facts(facts(self.index)), out)?;
+                link.send(sync_request::Body::Inventory(inventory(self.index)), out)?;
             }
             Some(sync_response::Body::Servers(received)) => self.follow(link, server, &received.servers, now),
             Some(sync_response::Body::Config(config)) => {
@@ -252,7 +252,7 @@ impl Session {
                 link.policy.set_heartbeat_interval(received.next_ms, &self.shared.config.sender);
                 self.shared.replies.fetch_add(1, Ordering::Relaxed);
             }
-            Some(sync_response::Body::ResendFacts(_) | sync_response::Body::Sources(_)) | None => {}
+            Some(sync_response::Body::ResendInventory(_) | sync_response::Body::Sources(_)) | None => {}
         }
         Ok(())
     }
@@ -304,7 +304,7 @@ impl Session {
 }
 
 /// The inventory of a small host: its own address and three processes, two of which listen.
-fn facts(index: u32) -> Facts {
+fn inventory(index: u32) -> InventoryUpdate {
     let service = format!("service-{}", index % 500);
     let process = |(pid, name): (u32, &str)| Process {
         pid,
@@ -316,7 +316,7 @@ fn facts(index: u32) -> Facts {
     };
     let listener = |(port, pid)| Listener { ip: vec![0; 4], port, ip_protocol: 6, pid };
     let address = |ip: Ipv4Addr, prefix_length| Address { ip: ip.octets().to_vec(), prefix_length };
-    Facts {
+    InventoryUpdate {
         version: 1,
         full: true,
         processes: [(400, "sshd"), (500, service.as_str()), (600, "cron")].map(process).into(),
@@ -325,7 +325,7 @@ fn facts(index: u32) -> Facts {
             addresses: vec![address(Ipv4Addr::LOCALHOST, 8), address(host_address(index), 16)],
             ..Interface::default()
         }],
-        ..Facts::default()
+        ..InventoryUpdate::default()
     }
 }
 

@@ -18,8 +18,8 @@ const SPREAD_MAX: f64 = 1.35;
 
 #[tokio::test(flavor = "multi_thread")]
 async fn agents_of_a_killed_node_are_served_by_the_others() -> Result<()> {
-    let folder = tempfile::tempdir()?;
-    let mut cluster = Cluster::start(folder.path(), 3, "").await?;
+    let dir = tempfile::tempdir()?;
+    let mut cluster = Cluster::start(dir.path(), 3, "").await?;
     let servers = cluster.servers();
     let config = Config { starts_per_second: 1_000, ..Config::new(AGENTS, servers.clone()) };
     let virtual_agents = VirtualAgents::start(config);

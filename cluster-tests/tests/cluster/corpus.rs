@@ -38,10 +38,10 @@ const CASES: &[Expected] = &[
 ];
 
 /// Replays one capture with its own agent. Returns the agent's name.
-async fn replay(node: &Node, folder: &std::path::Path, capture: &str) -> Result<String> {
+async fn replay(node: &Node, dir: &std::path::Path, capture: &str) -> Result<String> {
     let machine_id = capture.replace(['/', '.'], "-");
     let agent = Replay {
-        folder: &folder.join(&machine_id),
+        dir: &dir.join(&machine_id),
         server: node.grpc_address(),
         machine_id: &machine_id,
         captures: vec![corpus().join("packets").join(capture)],
@@ -53,10 +53,10 @@ async fn replay(node: &Node, folder: &std::path::Path, capture: &str) -> Result<
 
 #[tokio::test]
 async fn corpus_requests_match_in_sql() -> Result<()> {
-    let folder = tempfile::tempdir()?;
-    let mut node = Node::start(&folder.path().join("node")).await?;
+    let dir = tempfile::tempdir()?;
+    let mut node = Node::start(&dir.path().join("node")).await?;
     for case in CASES {
-        let agent = replay(&node, folder.path(), case.capture).await?;
+        let agent = replay(&node, dir.path(), case.capture).await?;
         let log = format!(
             "SELECT Sum(request), Sum(response), Sum(client_error), Sum(server_error), Sum(rrt), Max(rrt) \
              FROM l7_flow_log WHERE agent LIKE '{agent}~%'"
@@ -102,9 +102,9 @@ async fn corpus_requests_match_in_sql() -> Result<()> {
 
 #[tokio::test]
 async fn corpus_latencies_and_close_types_match_in_sql() -> Result<()> {
-    let folder = tempfile::tempdir()?;
-    let mut node = Node::start(&folder.path().join("node")).await?;
-    let agent = replay(&node, folder.path(), "redis/redis-debug.pcap").await?;
+    let dir = tempfile::tempdir()?;
+    let mut node = Node::start(&dir.path().join("node")).await?;
+    let agent = replay(&node, dir.path(), "redis/redis-debug.pcap").await?;
     let max = node
         .number("flow_log", &format!("SELECT Max(rrt) FROM l7_flow_log WHERE agent LIKE '{agent}~%'"))
         .await?;
@@ -116,7 +116,7 @@ async fn corpus_latencies_and_close_types_match_in_sql() -> Result<()> {
         ("tcp/server-no-response.pcap", "client establish reset"),
         ("tcp/client-no-response.pcap", "server establish reset"),
     ] {
-        let agent = replay(&node, folder.path(), capture).await?;
+        let agent = replay(&node, dir.path(), capture).await?;
         let sql = format!(
             "SELECT Enum(close_type) AS close, Count(row) AS flows FROM l4_flow_log \
              WHERE agent LIKE '{agent}~%' GROUP BY close"

@@ -69,16 +69,17 @@ pub(crate) fn run_with_host_names(
     names: [&str; 3],
     test: impl AsyncFnOnce(Fleet) -> Result<()>,
 ) -> Result<()> {
-    let folder = tempfile::tempdir()?;
-    let places: Vec<String> = [SERVERS].iter().chain(&HOSTS).map(|place| (*place).to_owned()).collect();
-    let network = Network::create(&places)?;
+    let dir = tempfile::tempdir()?;
+    let namespaces: Vec<String> =
+        [SERVERS].iter().chain(&HOSTS).map(|namespace| (*namespace).to_owned()).collect();
+    let network = Network::create(&namespaces)?;
     network.enter(SERVERS)?;
     let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build()?;
     runtime.block_on(async {
-        let cluster = Cluster::start_at(&network.place(SERVERS), folder.path(), 3, "").await?;
+        let cluster = Cluster::start_at(&network.namespace(SERVERS), dir.path(), 3, "").await?;
         let mut hosts = Vec::new();
         for (name, called) in HOSTS.into_iter().zip(names) {
-            let mut host = Host::start(&network, name, folder.path())?;
+            let mut host = Host::start(&network, name, dir.path())?;
             host.run(&format!("hostname {called}"))?;
             host.start_agent(&format!("m-{name}"), &cluster.servers(), "")?;
             hosts.push(host);

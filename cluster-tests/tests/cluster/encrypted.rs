@@ -21,7 +21,7 @@ const BATCHES: [u32; 2] = [3, 5];
 const COUNT_ROWS: &str = "SELECT Count(row) AS n FROM l7_flow_log";
 
 struct Cluster<'a> {
-    folder: &'a Path,
+    dir: &'a Path,
     nodes: Vec<Node>,
     /// Held because the server is killed when this is dropped.
     _store: StoreServer,
@@ -48,49 +48,48 @@ async fn bootstrap(directory: &Path, nodes: &[&str]) -> Result<()> {
 }
 
 impl<'a> Cluster<'a> {
-    async fn start(folder: &'a Path) -> Result<Self> {
-        bootstrap(&folder.join("tls"), &["n1", "n2"]).await?;
-        bootstrap(&folder.join("strange"), &["n3"]).await?;
-        std::fs::write(folder.join("secret"), cluster::SECRET)?;
-        let mut store = StoreServer::configure(&folder.join("store"))?;
+    async fn start(dir: &'a Path) -> Result<Self> {
+        bootstrap(&dir.join("tls"), &["n1", "n2"]).await?;
+        bootstrap(&dir.join("strange"), &["n3"]).await?;
+        std::fs::write(dir.join("secret"), cluster::SECRET)?;
+        let mut store = StoreServer::configure(&dir.join("store"))?;
         store.start().await?;
         let gossip = [free_port(), free_port(), free_port()];
         let seeds = gossip.map(|port| format!("\"127.0.0.1:{port}\"")).join(", ");
         let mut nodes = Vec::new();
         for (index, port) in gossip.iter().enumerate() {
-            let (node_id, tls) = (u16::try_from(index + 1)?, folder.join(ca_directory(index)));
+            let (node_id, tls) = (u16::try_from(index + 1)?, dir.join(ca_directory(index)));
             let configuration = format!(
                 "{}\n[cluster]\nlisten = \"127.0.0.1:{port}\"\nseeds = [{seeds}]\nsecret_file = {:?}\n\
                  [tls]\ncertificate = {:?}\nkey = {:?}\nclient_ca = {:?}\n",
                 store.node_configuration(),
-                folder.join("secret"),
+                dir.join("secret"),
                 tls.join(format!("n{node_id}.crt")),
                 tls.join(format!("n{node_id}.key")),
                 tls.join("ca.crt"),
             );
-            let mut node =
-                Node::configure_member(&folder.join(format!("n{node_id}")), node_id, &configuration)?;
+            let mut node = Node::configure_member(&dir.join(format!("n{node_id}")), node_id, &configuration)?;
             node.spawn()?;
             nodes.push(node);
         }
-        Ok(Self { folder, nodes, _store: store })
+        Ok(Self { dir, nodes, _store: store })
     }
 
     /// Runs a command against a node. Returns its exit code, JSON output and stderr.
     async fn try_ctl(&self, index: usize, arguments: &[&str]) -> Result<(Option<i32>, Value, String)> {
         let url = self.nodes[index].http_url().replace("http://", "https://");
-        let ca = self.folder.join(ca_directory(index)).join("ca.crt").display().to_string();
+        let ca = self.dir.join(ca_directory(index)).join("ca.crt").display().to_string();
         let access = ["--url", &url, "--ca", &ca, "-o", "json"];
         let output = metaflow(&[arguments, &access].concat()).await?;
-        let answer = serde_json::from_slice(&output.stdout).unwrap_or(Value::Null);
-        Ok((output.status.code(), answer, String::from_utf8_lossy(&output.stderr).into_owned()))
+        let response = serde_json::from_slice(&output.stdout).unwrap_or(Value::Null);
+        Ok((output.status.code(), response, String::from_utf8_lossy(&output.stderr).into_owned()))
     }
 
     /// Like `try_ctl`, but the command must succeed. Returns its JSON output.
     async fn ctl(&self, index: usize, arguments: &[&str]) -> Result<Value> {
-        let (code, answer, stderr) = self.try_ctl(index, arguments).await?;
-        ensure!(code == Some(0), "{arguments:?} at n{}: {code:?}: {stderr} {answer}", index + 1);
-        Ok(answer)
+        let (code, response, stderr) = self.try_ctl(index, arguments).await?;
+        ensure!(code == Some(0), "{arguments:?} at n{}: {code:?}: {stderr} {response}", index + 1);
+        Ok(response)
     }
 
     /// Waits until all nodes see each other. This includes the third node, because gossip does not use
@@ -110,7 +109,7 @@ impl<'a> Cluster<'a> {
     }
 
     async fn send(&self) -> Result<()> {
-        let file = |name: &str| self.folder.join("tls").join(name);
+        let file = |name: &str| self.dir.join("tls").join(name);
         let identity = Identity { certificate: file("agent.crt"), key: file("agent.key") };
         let files = ClientFiles { ca: file("ca.crt"), identity: Some(identity) };
         let tls = Client::load(files, HTTP_2)?;
@@ -137,8 +136,8 @@ fn error(reached: Option<&Value>) -> &str {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn nodes_with_one_ca_cooperate_and_reject_an_untrusted_node() -> Result<()> {
-    let folder = tempfile::tempdir()?;
-    let mut cluster = Cluster::start(folder.path()).await?;
+    let dir = tempfile::tempdir()?;
+    let mut cluster = Cluster::start(dir.path()).await?;
     cluster.wait_for_membership().await?;
     cluster.send().await?;
     check_queries(&cluster).await?;
@@ -160,10 +159,10 @@ async fn check_queries(cluster: &Cluster<'_>) -> Result<()> {
     let all = f64::from(BATCHES.iter().sum::<u32>() * ROWS_PER_BATCH);
     for index in 0..BATCHES.len() {
         wait_for("a node to answer for both", TEST_TIMEOUT, async || {
-            let (code, answer, stderr) =
+            let (code, response, stderr) =
                 cluster.try_ctl(index, &["query", "--db", "flow_log", COUNT_ROWS]).await?;
-            let found = number(answer["values"][0].get(0));
-            ensure!(code == Some(0) && found == Some(all), "{code:?} {stderr} {answer}");
+            let found = number(response["values"][0].get(0));
+            ensure!(code == Some(0) && found == Some(all), "{code:?} {stderr} {response}");
             Ok(())
         })
         .await?;

@@ -11,11 +11,11 @@ use metaflow_schema::{Role, TABLES};
 
 #[tokio::test]
 async fn every_stored_id_of_the_corpus_resolves_to_a_name() -> Result<()> {
-    let folder = tempfile::tempdir()?;
-    let mut node = Node::start(&folder.path().join("node")).await?;
+    let dir = tempfile::tempdir()?;
+    let mut node = Node::start(&dir.path().join("node")).await?;
     let captures = ["http/httpv1.pcap", "dns/dns.pcap", "redis/redis.pcap", "mysql/171-mysql.pcap"];
     let agent = Replay {
-        folder: &folder.path().join("agent"),
+        dir: &dir.path().join("agent"),
         server: node.grpc_address(),
         machine_id: "names",
         captures: captures.iter().map(|capture| corpus().join("packets").join(capture)).collect(),

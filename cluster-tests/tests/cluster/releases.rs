@@ -18,9 +18,9 @@ async fn data_of_earlier_releases_is_stored_and_labeled() -> Result<()> {
 }
 
 async fn check(archive: &std::path::Path) -> Result<()> {
-    let folder = tempfile::tempdir()?;
-    fixture::unpack(archive, &folder.path().join("data"))?;
-    let mut node = Node::start_with(folder.path(), fixture::CONFIGURATION).await?;
+    let dir = tempfile::tempdir()?;
+    fixture::unpack(archive, &dir.path().join("data"))?;
+    let mut node = Node::start_with(dir.path(), fixture::CONFIGURATION).await?;
     let rows = f64::from(BATCHES * ROWS_PER_BATCH);
     wait_for("the log to be stored", Duration::from_secs(60), async || {
         let waiting = node.metric("metaflow_wal_batches").await?;

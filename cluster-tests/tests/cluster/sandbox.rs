@@ -11,8 +11,8 @@ async fn check(seeds: &[u64], options: Options) -> Result<()> {
     let named: Option<Vec<u64>> =
         named.map(|text| text.split(',').map(|seed| seed.parse().expect("a number")).collect());
     for seed in named.as_deref().unwrap_or(seeds) {
-        let folder = tempfile::tempdir()?;
-        let report = sandbox::run(*seed, options, folder.path())
+        let dir = tempfile::tempdir()?;
+        let report = sandbox::run(*seed, options, dir.path())
             .await
             .with_context(|| format!("seed {seed}: METAFLOW_SEEDS={seed} runs it again"))?;
         eprintln!("seed {seed}: {report:?}");

@@ -26,9 +26,9 @@ fn now() -> u64 {
 }
 
 /// Creates a CA and a certificate for this machine.
-async fn authority(folder: &Path) -> Result<()> {
+async fn authority(dir: &Path) -> Result<()> {
     let mut command = Command::new(binary("metaflow"));
-    command.args(["ctl", "cert", "bootstrap", "--node", "store,127.0.0.1", "--directory"]).arg(folder);
+    command.args(["ctl", "cert", "bootstrap", "--node", "store,127.0.0.1", "--directory"]).arg(dir);
     let output = command.output().await?;
     ensure!(output.status.success(), "{}", String::from_utf8_lossy(&output.stderr));
     Ok(())
@@ -57,8 +57,8 @@ async fn start_tls_proxy(certificates: &Path, target: String) -> Result<u16> {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn rows_are_only_sent_to_a_trusted_server() -> Result<()> {
-    let folder = tempfile::tempdir()?;
-    let path = |name: &str| folder.path().join(name);
+    let dir = tempfile::tempdir()?;
+    let path = |name: &str| dir.path().join(name);
     let mut server = StoreServer::configure(&path("server"))?;
     server.start().await?;
     let (known, other) = (path("known"), path("other"));

@@ -20,8 +20,8 @@ fn now_micros() -> Result<u64> {
 
 #[tokio::test]
 async fn a_trace_is_found_by_its_id_and_by_any_of_its_rows() -> Result<()> {
-    let folder = tempfile::tempdir()?;
-    let mut node = Node::start(&folder.path().join("node")).await?;
+    let dir = tempfile::tempdir()?;
+    let mut node = Node::start(&dir.path().join("node")).await?;
     let start = now_micros()? - 2_000_000;
     made_traces::deliver(&node.grpc_url(), "one", |agent, seq| {
         made_traces::batch(agent, seq, TRACE, SERVICES, start)
@@ -35,10 +35,10 @@ async fn a_trace_is_found_by_its_id_and_by_any_of_its_rows() -> Result<()> {
     let http = metaflow_tls::http::builder().no_proxy().build()?;
     let url = format!("{}/v1/stats/querier/L7FlowTracing", node.http_url());
     let find = async |query: Value| -> Result<Vec<Value>> {
-        let answer = http.post(&url).json(&query).send().await?;
-        ensure!(answer.status().is_success(), "{}", answer.text().await?);
-        let answer: Value = answer.json().await?;
-        Ok(answer["DATA"]["tracing"].as_array().context("no spans")?.clone())
+        let response = http.post(&url).json(&query).send().await?;
+        ensure!(response.status().is_success(), "{}", response.text().await?);
+        let response: Value = response.json().await?;
+        Ok(response["DATA"]["tracing"].as_array().context("no spans")?.clone())
     };
     let spans = find(json!({ "trace_id": TRACE })).await?;
     check(&spans)?;
@@ -52,14 +52,14 @@ async fn a_trace_is_found_by_its_id_and_by_any_of_its_rows() -> Result<()> {
     ensure!(node.number("flow_log", &sql).await? == 1.0, "{sql}");
 
     let url_of_tempo = format!("{}/api/traces/{TRACE}", node.http_url());
-    let answer = http.get(&url_of_tempo).header("Accept", "application/protobuf").send().await?;
-    ensure!(answer.headers()["content-type"] == "application/protobuf", "{answer:?}");
-    let body = answer.bytes().await?;
+    let response = http.get(&url_of_tempo).header("Accept", "application/protobuf").send().await?;
+    ensure!(response.headers()["content-type"] == "application/protobuf", "{response:?}");
+    let body = response.bytes().await?;
     ensure!(body.windows(8).any(|part| part == b"/data/17"), "{} bytes", body.len());
 
-    let answer = http.get(&url_of_tempo).send().await?;
-    let answer: Value = answer.json().await?;
-    let batches = answer["batches"].as_array().context("no batches")?;
+    let response = http.get(&url_of_tempo).send().await?;
+    let response: Value = response.json().await?;
+    let batches = response["batches"].as_array().context("no batches")?;
     let count: usize =
         batches.iter().filter_map(|batch| batch["scopeSpans"][0]["spans"].as_array()).map(Vec::len).sum();
     ensure!(count == spans.len(), "{count} spans");

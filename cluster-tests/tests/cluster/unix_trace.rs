@@ -20,9 +20,9 @@ const TEST_TIMEOUT: Duration = Duration::from_secs(60);
 struct Running(Child);
 
 impl Running {
-    fn start(folder: &Path, name: &str, command: &mut Command) -> Result<Self> {
-        let log = std::fs::File::create(folder.join(name))?;
-        command.stdin(Stdio::null()).stdout(log.try_clone()?).stderr(log).current_dir(folder);
+    fn start(dir: &Path, name: &str, command: &mut Command) -> Result<Self> {
+        let log = std::fs::File::create(dir.join(name))?;
+        command.stdin(Stdio::null()).stdout(log.try_clone()?).stderr(log).current_dir(dir);
         Ok(Self(command.spawn()?))
     }
 }
@@ -36,9 +36,9 @@ impl Drop for Running {
 }
 
 /// Starts nginx, the Python server and Redis. Returns the port of nginx.
-fn programs(folder: &Path) -> Result<(u16, Vec<Running>)> {
-    let path = |name: &str| folder.join(name).display().to_string();
-    let (root, web, cache, port) = (folder.display(), path("web.sock"), path("redis.sock"), free_port());
+fn programs(dir: &Path) -> Result<(u16, Vec<Running>)> {
+    let path = |name: &str| dir.join(name).display().to_string();
+    let (root, web, cache, port) = (dir.display(), path("web.sock"), path("redis.sock"), free_port());
     let server = Path::new(env!("CARGO_MANIFEST_DIR")).join("programs/unix.py");
     let configuration = format!(
         "daemon off; master_process off; pid {root}/pid; error_log stderr; worker_processes 1; user root;
@@ -50,14 +50,10 @@ fn programs(folder: &Path) -> Result<(u16, Vec<Running>)> {
     std::fs::write(path("nginx.conf"), configuration)?;
     let redis = ["--port", "0", "--save", "", "--appendonly", "no", "--unixsocket", &cache];
     let started = vec![
-        Running::start(folder, "redis.log", Command::new("redis-server").args(redis))?,
+        Running::start(dir, "redis.log", Command::new("redis-server").args(redis))?,
+        Running::start(dir, "server.log", Command::new("/usr/bin/python3").arg(server).args([&web, &cache]))?,
         Running::start(
-            folder,
-            "server.log",
-            Command::new("/usr/bin/python3").arg(server).args([&web, &cache]),
-        )?,
-        Running::start(
-            folder,
+            dir,
             "nginx.log",
             Command::new("/usr/sbin/nginx").args([
                 "-p",
@@ -74,23 +70,23 @@ fn programs(folder: &Path) -> Result<(u16, Vec<Running>)> {
 
 /// Starts the agent and waits until it is observing processes. If another test's agent is using eBPF, this
 /// waits for it to exit.
-async fn agent(folder: &Path, node: &Node) -> Result<Running> {
+async fn agent(dir: &Path, node: &Node) -> Result<Running> {
     let configuration = format!(
         "servers = [\"{}\"]\ndata_dir = \"{}\"\n[ebpf]\nenabled = \"required\"\n",
         node.grpc_address(),
-        folder.join("data").display()
+        dir.join("data").display()
     );
-    std::fs::write(folder.join("agent.toml"), configuration)?;
+    std::fs::write(dir.join("agent.toml"), configuration)?;
     let start = || {
         let mut command = Command::new(binary("metaflow-agent"));
-        Running::start(folder, "agent.log", command.arg("--config").arg(folder.join("agent.toml")))
+        Running::start(dir, "agent.log", command.arg("--config").arg(dir.join("agent.toml")))
     };
     let mut agent = start()?;
     wait_for("the agent to start observing", TEST_TIMEOUT, async || {
         if agent.0.try_wait()?.is_some() {
             agent = start()?;
         }
-        let log = std::fs::read_to_string(folder.join("agent.log"))?;
+        let log = std::fs::read_to_string(dir.join("agent.log"))?;
         // curl runs only briefly, so the agent must already be recording new processes to know its name.
         ensure!(log.contains("capturing") && log.contains("process lifecycle events"), "{log}");
         Ok(())
@@ -101,10 +97,10 @@ async fn agent(folder: &Path, node: &Node) -> Result<Running> {
 
 #[tokio::test]
 async fn a_trace_through_unix_sockets_is_shown_as_a_tree_as_root() -> Result<()> {
-    let folder = tempfile::tempdir()?;
-    let node = Node::start(&folder.path().join("node")).await?;
-    let (port, _programs) = programs(folder.path())?;
-    let _agent = agent(folder.path(), &node).await?;
+    let dir = tempfile::tempdir()?;
+    let node = Node::start(&dir.path().join("node")).await?;
+    let (port, _programs) = programs(dir.path())?;
+    let _agent = agent(dir.path(), &node).await?;
     let url = format!("http://127.0.0.1:{port}/order");
     let client = metaflow_tls::http::builder().no_proxy().build()?;
     wait_for("nginx to answer", TEST_TIMEOUT, async || client.get(&url).send().await?.error_for_status())
@@ -128,7 +124,7 @@ async fn a_trace_through_unix_sockets_is_shown_as_a_tree_as_root() -> Result<()>
             .await?;
         let text = String::from_utf8_lossy(&shown.stdout).into_owned();
         let error = String::from_utf8_lossy(&shown.stderr).into_owned();
-        ensure!(tree(&text) == expected, "{text}{error}{}", tail(&folder.path().join("agent.log")));
+        ensure!(tree(&text) == expected, "{text}{error}{}", tail(&dir.path().join("agent.log")));
         Ok(())
     })
     .await

@@ -221,12 +221,12 @@ impl MetadataClient {
             let text = if status.is_success() { String::from_utf8(body)? } else { String::new() };
             self.responses.insert(path, text);
         }
-        let answer = self.responses.get(path).map_or("", |answer| answer.trim());
-        if pointer.is_empty() || answer.is_empty() {
-            return Ok(answer.to_owned());
+        let response = self.responses.get(path).map_or("", |response| response.trim());
+        if pointer.is_empty() || response.is_empty() {
+            return Ok(response.to_owned());
         }
         let json: Value =
-            serde_json::from_str(answer).with_context(|| format!("{path} is not valid JSON"))?;
+            serde_json::from_str(response).with_context(|| format!("{path} is not valid JSON"))?;
         Ok(json.pointer(pointer).and_then(Value::as_str).unwrap_or_default().to_owned())
     }
 }

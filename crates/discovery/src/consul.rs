@@ -205,9 +205,9 @@ impl Consul {
             let request = if token.is_empty() { request } else { request.header("X-Consul-Token", token) };
             if self.datacenter.is_empty() { request } else { request.query(&[("dc", &self.datacenter)]) }
         };
-        let (headers, answer) = self.servers.answer(request).await.context("failed to query Consul")?;
+        let (headers, response) = self.servers.response(request).await.context("failed to query Consul")?;
         let index = headers.get(INDEX_HEADER).and_then(|index| index.to_str().ok()?.parse().ok());
-        Ok((index.unwrap_or(0), answer))
+        Ok((index.unwrap_or(0), response))
     }
 }
 

@@ -77,9 +77,9 @@ pub(super) async fn find(
     let servers = Servers::new(&registry, &config.tls)?;
     let (login, prefix) = (config.etcd_login_file.clone(), registry.path.to_owned());
     let mut etcd = Etcd { servers, login, prefix, name: String::new() };
-    let ask =
+    let request =
         async { etcd.range(&etcd.log_in().await?, etcd.prefix.as_bytes(), etcd.prefix.as_bytes(), 1).await };
-    let Header { cluster_id } = ask.await.context("failed to query etcd")?.header;
+    let Header { cluster_id } = request.await.context("failed to query etcd")?.header;
     etcd.name = format!("etcd/{cluster_id}/{}", etcd.prefix);
     Ok(Arc::new(etcd))
 }
@@ -167,15 +167,15 @@ impl Etcd {
 }
 
 fn add(key: &str, value: &str, registered: &mut RegistrySnapshot) {
-    let (folder, instance) = key.rsplit_once('/').unwrap_or(("", key));
-    if let Some(interface) = folder.strip_suffix("/providers").and_then(|path| path.rsplit('/').next()) {
+    let (dir, instance) = key.rsplit_once('/').unwrap_or(("", key));
+    if let Some(interface) = dir.strip_suffix("/providers").and_then(|path| path.rsplit('/').next()) {
         registered.add_provider(interface, instance);
         return;
     }
     // A value that is not JSON is the address itself.
     let value = serde_json::from_str(value).unwrap_or_else(|_| Value::from(value));
     let name = value.get("name").and_then(Value::as_str).filter(|name| !name.is_empty());
-    let name = name.or_else(|| folder.rsplit('/').next()).unwrap_or_default();
+    let name = name.or_else(|| dir.rsplit('/').next()).unwrap_or_default();
     add_addresses(name, &value, registered);
 }
 
@@ -274,8 +274,8 @@ mod tests {
         assert_eq!(source.name(), "etcd/7/services");
         let (node, mut reported) = mpsc::channel(10);
         let mut report = Report::new(source.name().to_owned(), node, Arc::default());
-        let asking = tokio::spawn(async move { source.watch(&mut report).await });
+        let task = tokio::spawn(async move { source.watch(&mut report).await });
         assert_eq!(summarize(reported.recv().await.unwrap().resources), ["a 10.0.0.1:80/6 10.0.0.2:80/6"]);
-        asking.abort();
+        task.abort();
     }
 }

@@ -53,9 +53,9 @@ impl DiscoveryProvider for File {
             let changed_at = tokio::fs::metadata(&self.path).await.and_then(|file| file.modified());
             let changed_at = changed_at.with_context(|| format!("failed to read {path}"))?;
             // Host names may resolve to new addresses even if the file is unchanged.
-            if read_at
-                .is_none_or(|(at, told)| at != changed_at || Instant::elapsed(&told) >= RESOLVE_INTERVAL)
-            {
+            if read_at.is_none_or(|(at, reported)| {
+                at != changed_at || Instant::elapsed(&reported) >= RESOLVE_INTERVAL
+            }) {
                 let (name, resources) = read(&self.path).await?;
                 ensure!(
                     name == self.name,
@@ -92,8 +92,8 @@ mod tests {
 
     #[tokio::test]
     async fn changed_file_is_reloaded_and_corrupt_file_removes_nothing() {
-        let folder = tempfile::tempdir().unwrap();
-        let path = folder.path().join("machines.json");
+        let dir = tempfile::tempdir().unwrap();
+        let path = dir.path().join("machines.json");
         assert!(find(&path).await.err().unwrap().to_string().contains("machines.json"));
         let write = |resources: &str| {
             std::fs::write(&path, format!(r#"{{ "source": "inventory", "resources": [{resources}] }}"#))
@@ -102,21 +102,21 @@ mod tests {
         write(r#"{ "kind": "chost", "key": "a" }, { "kind": "chost", "key": "b" }"#);
         let source = find(&path).await.unwrap();
         assert_eq!(source.name(), "file/inventory");
-        let (node, mut told) = mpsc::channel(10);
+        let (node, mut reported) = mpsc::channel(10);
         let mut report = Report::new("file/inventory".to_owned(), node, Arc::default());
-        let asking = tokio::spawn(async move {
+        let task = tokio::spawn(async move {
             let Err(error) = source.watch(&mut report).await;
             (error.to_string(), source, report)
         });
-        let first = told.recv().await.unwrap();
+        let first = reported.recv().await.unwrap();
         assert_eq!((first.resources.len(), first.begins, first.ends), (2, true, true));
         write("{");
-        let (error, source, mut report) = asking.await.unwrap();
-        assert!(error.contains("machines.json") && told.try_recv().is_err(), "{error}");
+        let (error, source, mut report) = task.await.unwrap();
+        assert!(error.contains("machines.json") && reported.try_recv().is_err(), "{error}");
         write(r#"{ "kind": "chost", "key": "a" }"#);
-        let asking = tokio::spawn(async move { source.watch(&mut report).await });
-        let next = told.recv().await.unwrap();
+        let task = tokio::spawn(async move { source.watch(&mut report).await });
+        let next = reported.recv().await.unwrap();
         assert_eq!((next.resources.len(), next.gone.len(), next.begins), (0, 1, false));
-        asking.abort();
+        task.abort();
     }
 }

@@ -50,11 +50,11 @@ impl Servers {
         &self,
         request: impl Fn(&Client, &str) -> RequestBuilder,
     ) -> anyhow::Result<T> {
-        self.answer(request).await.map(|(_, answer)| answer)
+        self.response(request).await.map(|(_, response)| response)
     }
 
     /// Like `fetch`, but also returns the response headers.
-    pub(super) async fn answer<T: DeserializeOwned>(
+    pub(super) async fn response<T: DeserializeOwned>(
         &self,
         request: impl Fn(&Client, &str) -> RequestBuilder,
     ) -> anyhow::Result<(HeaderMap, T)> {
@@ -65,7 +65,7 @@ impl Servers {
         let mut failed = None;
         for server in &self.servers {
             match read(request(&client, server)).await.and_then(parse) {
-                Ok(answer) => return Ok(answer),
+                Ok(response) => return Ok(response),
                 Err(error) => failed = Some(error.context(format!("failed to query {server}"))),
             }
         }
@@ -73,12 +73,12 @@ impl Servers {
     }
 }
 
-fn parse<T: DeserializeOwned>(answer: BufferedResponse) -> anyhow::Result<(HeaderMap, T)> {
-    let BufferedResponse { status, headers, body } = answer;
+fn parse<T: DeserializeOwned>(response: BufferedResponse) -> anyhow::Result<(HeaderMap, T)> {
+    let BufferedResponse { status, headers, body } = response;
     let start = || String::from_utf8_lossy(&body[..body.len().min(200)]).trim().to_owned();
     ensure!(status.is_success(), "server returned {status}: {}", start());
-    let answer = serde_json::from_slice(&body);
-    Ok((headers, answer.with_context(|| format!("unexpected response: {}", start()))?))
+    let response = serde_json::from_slice(&body);
+    Ok((headers, response.with_context(|| format!("unexpected response: {}", start()))?))
 }
 
 pub(super) struct BufferedResponse {
@@ -97,23 +97,23 @@ pub(super) async fn read(request: RequestBuilder) -> anyhow::Result<BufferedResp
     Ok(BufferedResponse { status: response.status(), headers: std::mem::take(response.headers_mut()), body })
 }
 
-/// Starts a mock server that responds with JSON. `answer` receives each request's lowercased head and its
+/// Starts a mock server that responds with JSON. `response` receives each request's lowercased head and its
 /// body.
 #[cfg(test)]
 pub(super) async fn serve(
-    answer: impl Fn(&str, &str) -> serde_json::Value + Send + 'static,
+    response: impl Fn(&str, &str) -> serde_json::Value + Send + 'static,
 ) -> (String, tokio_util::task::AbortOnDropHandle<()>) {
-    serve_strings(move |head, body| match answer(head, body) {
+    serve_strings(move |head, body| match response(head, body) {
         serde_json::Value::Null => Err(403),
         json => Ok(json.to_string()),
     })
     .await
 }
 
-/// Like `serve`, but `answer` returns a string body or an error status.
+/// Like `serve`, but `response` returns a string body or an error status.
 #[cfg(test)]
 pub(super) async fn serve_strings(
-    answer: impl Fn(&str, &str) -> Result<String, u16> + Send + 'static,
+    response: impl Fn(&str, &str) -> Result<String, u16> + Send + 'static,
 ) -> (String, tokio_util::task::AbortOnDropHandle<()>) {
     use tokio::io::{AsyncBufReadExt as _, AsyncReadExt as _, AsyncWriteExt as _, BufReader};
 
@@ -137,8 +137,8 @@ pub(super) async fn serve_strings(
             }
             let mut body = vec![0; length];
             client.read_exact(&mut body).await.unwrap();
-            let answer = answer(&head, &String::from_utf8(body).unwrap());
-            let (status, text) = answer.map_or_else(|status| (status, String::new()), |text| (200, text));
+            let response = response(&head, &String::from_utf8(body).unwrap());
+            let (status, text) = response.map_or_else(|status| (status, String::new()), |text| (200, text));
             let length = text.len();
             let head = format!("HTTP/1.1 {status} \r\nconnection: close\r\ncontent-length: {length}\r\n\r\n");
             client.write_all(format!("{head}{text}").as_bytes()).await.unwrap();

@@ -17,7 +17,7 @@ pub struct DiscoveryProviderStatus {
     /// Current number of resources.
     pub resources: u64,
     /// Number of resource updates: additions, changes and deletions.
-    pub told: u64,
+    pub reported: u64,
     /// The last error, or empty if it has never failed.
     pub last_error: String,
     #[serde(skip)]
@@ -33,11 +33,11 @@ pub struct Metrics {
 }
 
 impl Metrics {
-    pub(crate) fn record_provider_updates(&self, source: &str, resources: u64, told: u64) {
+    pub(crate) fn record_provider_updates(&self, source: &str, resources: u64, reported: u64) {
         let mut sources = self.sources.lock().unwrap_or_else(PoisonError::into_inner);
         let status = sources.entry(source.to_owned()).or_default();
         status.resources = resources;
-        status.told += told;
+        status.reported += reported;
     }
 
     /// Records a discovery provider's error. Returns whether it differs from the previous one.

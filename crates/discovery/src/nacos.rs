@@ -237,11 +237,11 @@ mod tests {
         let source = find(&address, &config).await.unwrap();
         let (node, mut reported) = mpsc::channel(10);
         let mut report = Report::new(source.name().to_owned(), node, Arc::default());
-        let asking = tokio::spawn(async move { source.watch(&mut report).await });
+        let task = tokio::spawn(async move { source.watch(&mut report).await });
         let expected =
             ["bills 10.0.0.8:20880/6", "orders 10.0.0.7:80/6 10.1.0.7:80/6", "shop.Old 10.0.0.9:20880/6"];
         assert_eq!(summarize(reported.recv().await.unwrap().resources), expected);
-        asking.abort();
+        task.abort();
         let error = format!("{:#}", find(&address, &config::Sources::default()).await.err().unwrap());
         assert!(error.contains("403"), "{error}");
     }

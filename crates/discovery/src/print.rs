@@ -31,8 +31,8 @@ pub async fn print(out: &mut impl Write, config: &config::Sources, follow: bool)
         writeln!(out, "{}", serde_json::to_string(&JsonResource::from(machine))?)?;
     }
     let (node, mut reported) = mpsc::channel(1);
-    let mut asking = ProviderWatchers::new(node);
-    asking.assign(&sources, &names);
+    let mut task = ProviderWatchers::new(node);
+    task.assign(&sources, &names);
     let mut pending = names.len();
     while pending > 0 || follow {
         let update = timeout(if follow { Duration::MAX } else { RESPONSE_TIMEOUT }, reported.recv()).await;

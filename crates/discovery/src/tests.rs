@@ -89,17 +89,17 @@ async fn provider_is_retried_on_failure_and_stopped_when_reassigned() {
     found.sources.insert("fake".to_owned(), Arc::clone(&fake) as Arc<dyn DiscoveryProvider>);
     let sources = DiscoveryProviders::from_channel(watch::channel(found).1);
     let (node, mut reported) = mpsc::channel(100);
-    let mut asking = ProviderWatchers::new(node);
+    let mut task = ProviderWatchers::new(node);
     let chosen = ["fake".to_owned(), "of a newer release".to_owned()];
-    asking.assign(&sources, &chosen);
+    task.assign(&sources, &chosen);
     assert_eq!(summary(&reported.recv().await.unwrap()), "begins a=one ends");
     let status = sources.metrics.sources()["fake"].clone();
-    assert_eq!((status.resources, status.told, status.last_error.as_str()), (1, 1, "no answer"));
+    assert_eq!((status.resources, status.reported, status.last_error.as_str()), (1, 1, "no answer"));
     // The provider keeps running and is not restarted.
-    asking.assign(&sources, &chosen);
+    task.assign(&sources, &chosen);
     assert_eq!(*fake.attempts.lock().unwrap(), 2);
-    asking.assign(&sources, &[]);
-    asking.assign(&sources, &chosen);
+    task.assign(&sources, &[]);
+    task.assign(&sources, &chosen);
     assert_eq!(summary(&reported.recv().await.unwrap()), "begins a=one ends");
 }
 

@@ -36,7 +36,7 @@ pub(super) async fn find(
     config: &config::Sources,
 ) -> anyhow::Result<Arc<dyn DiscoveryProvider>> {
     let login = config.zookeeper_login_file.clone();
-    let ask = async {
+    let request = async {
         let mut client = Client::connect(servers, login.as_deref()).await?;
         let stats = client.stats(&[DUBBO, CURATOR].map(str::to_owned)).await?;
         client.close().await?;
@@ -46,7 +46,7 @@ pub(super) async fn find(
         let Stat { created_zxid, created_ms } = oldest.context("neither /dubbo nor /services exists")?;
         anyhow::Ok(format!("zookeeper/{created_ms:x}-{created_zxid:x}"))
     };
-    let name = ask.await.with_context(|| format!("failed to query ZooKeeper at {servers}"))?;
+    let name = request.await.with_context(|| format!("failed to query ZooKeeper at {servers}"))?;
     Ok(Arc::new(ZooKeeper { servers: servers.to_owned(), login, name }))
 }
 

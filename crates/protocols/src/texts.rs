@@ -111,11 +111,11 @@ impl Texts {
         if self.spans[text as usize] != (0, 0) {
             self.remove(text);
         }
-        let (begin, room) = (self.bytes.len(), BYTES_MAX - self.bytes.len());
-        if value.is_empty() || room < ELLIPSIS.len_utf8() {
+        let (begin, capacity) = (self.bytes.len(), BYTES_MAX - self.bytes.len());
+        if value.is_empty() || capacity < ELLIPSIS.len_utf8() {
             return;
         }
-        let value = shortened(value, room);
+        let value = shortened(value, capacity);
         if self.bytes.capacity() - begin < value.len() {
             self.bytes.reserve(value.len() + SPARE);
         }
@@ -198,11 +198,11 @@ mod tests {
             assert_eq!((texts.request_type(), texts.endpoint(), texts.span_id()), (method, "/a", "b7ad"));
         }
         // Replacing a field repeatedly takes no more memory than setting it once.
-        let room = texts.bytes.capacity();
+        let capacity = texts.bytes.capacity();
         for nth in 0..1_000 {
             texts.set(Text::Endpoint, &format!("/{nth:04}"));
         }
-        assert_eq!((texts.endpoint(), texts.bytes.capacity()), ("/0999", room));
+        assert_eq!((texts.endpoint(), texts.bytes.capacity()), ("/0999", capacity));
         let other = Texts::from_bytes([(Text::SpanId, b"cc"), (Text::Endpoint, b"")]);
         texts.set_from(&other, &[Text::SpanId, Text::Endpoint, Text::TraceId]);
         assert_eq!((texts.span_id(), texts.endpoint(), texts.trace_id()), ("cc", "/0999", ""));

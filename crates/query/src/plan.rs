@@ -17,7 +17,7 @@ pub(crate) mod range;
 mod tag;
 mod value;
 
-use metaflow_schema::{Table, catalogue::LogicalTable};
+use metaflow_schema::{Table, catalog::LogicalTable};
 
 use budget::Budget;
 use filter::Subjects as _;

@@ -58,14 +58,14 @@ fn statements() -> Vec<String> {
 fn corpus_statements_compile_or_fail_as_expected() {
     let mut refused: BTreeMap<&str, usize> = BTreeMap::new();
     for statement in statements() {
-        let expected = REJECTED.iter().find(|(piece, ..)| statement.contains(piece));
+        let expected = REJECTED.iter().find(|(chunk, ..)| statement.contains(chunk));
         let result =
             compile(&statement, &Request { database: None, now_seconds: 1_705_370_600, timezone: None });
         match (expected, result) {
             (None, Ok(_)) => {}
-            (Some((piece, message, _)), Err(error)) => {
+            (Some((chunk, message, _)), Err(error)) => {
                 assert!(error.message.contains(message), "{statement}\nis refused with: {error}");
-                *refused.entry(piece).or_default() += 1;
+                *refused.entry(chunk).or_default() += 1;
             }
             (None, Err(error)) => panic!("{statement}\nis refused: {error}"),
             (Some((_, message, _)), Ok(_)) => panic!("{statement}\ncompiles, expected: {message}"),

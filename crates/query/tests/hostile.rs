@@ -171,7 +171,7 @@ fn mutated() -> impl Strategy<Value = String> {
     );
     (prop::sample::select(SEEDS), prop::collection::vec(change, 0..5)).prop_map(|(seed, changes)| {
         let mut letters: Vec<char> = seed.chars().collect();
-        for (at, length, piece, kind) in changes {
+        for (at, length, chunk, kind) in changes {
             let at = at.index(letters.len() + 1);
             let end = at + length.index(12.min(letters.len() - at) + 1);
             match kind {
@@ -179,10 +179,10 @@ fn mutated() -> impl Strategy<Value = String> {
                     letters.drain(at..end);
                 }
                 1 => {
-                    letters.splice(at..end, piece.chars());
+                    letters.splice(at..end, chunk.chars());
                 }
                 2 => {
-                    letters.splice(at..at, piece.chars());
+                    letters.splice(at..at, chunk.chars());
                 }
                 _ => {
                     let copy = letters[at..end].to_vec();
@@ -224,7 +224,7 @@ proptest! {
 
 #[test]
 fn excessive_nesting_is_rejected() {
-    let many = |piece: &str, count: usize| piece.repeat(count);
+    let many = |chunk: &str, count: usize| chunk.repeat(count);
     let nested = [
         format!("SELECT {}1 FROM network", many("(", 30_000)),
         format!("SELECT {}1 FROM network", many("-", 30_000)),

@@ -8,7 +8,7 @@ CREATE TABLE IF NOT EXISTS flow_log.`l7_flow_log`
     `agent_id` UInt32 COMMENT 'agent that sent the row' CODEC(T64, ZSTD(1)),
     `batch_seq` UInt64 COMMENT 'sequence number of the row\'s batch' CODEC(DoubleDelta, LZ4),
     `duplicate` UInt8 COMMENT '1 if another row counts the same request; aggregations exclude such rows' CODEC(T64, LZ4),
-    `left_out` UInt32 COMMENT 'number of additional requests to the same server that this row represents when sampling' CODEC(T64, ZSTD(1)),
+    `sampled_out` UInt32 COMMENT 'number of additional requests to the same server that this row represents when sampling' CODEC(T64, ZSTD(1)),
     `observation_point` UInt8 COMMENT 'where the row was observed: at the client, at the server or in between' CODEC(T64, LZ4),
     `signal_source` UInt8 COMMENT 'how the request was captured: from packets or in a process' CODEC(T64, LZ4),
     `protocol` UInt8 COMMENT 'IANA protocol number; 0 for Unix sockets' CODEC(T64, LZ4),

@@ -6,17 +6,17 @@
 
 pub mod address;
 pub mod attributes;
-pub mod catalogue;
+pub mod catalog;
 pub mod column;
 pub mod ddl;
 pub mod enums;
+pub mod epochs;
 pub mod histogram;
 pub mod metrics;
 pub mod reference;
 pub mod rows;
 pub mod tables;
 pub mod tags;
-pub mod terms;
 pub mod texts;
 
 pub use column::{Column, ColumnData, Role, Type};

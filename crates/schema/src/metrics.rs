@@ -287,12 +287,12 @@ pub(crate) const DEVICE: &[Metric] = &[
 
 /// Columns that are computed at query time: name, logical table, expression.
 pub const COMPUTED: &[(&str, &str, &str)] = &[
-    ("request", "l7_flow_log", "(l7_type IN (0, 2)) * (1 + toUInt64(left_out))"),
-    ("response", "l7_flow_log", "(l7_type IN (1, 2)) * (1 + toUInt64(left_out))"),
-    ("client_error", "l7_flow_log", "(response_status = 4) * (1 + toUInt64(left_out))"),
-    ("server_error", "l7_flow_log", "(response_status = 3) * (1 + toUInt64(left_out))"),
-    ("timeout", "l7_flow_log", "(response_status = 2) * (1 + toUInt64(left_out))"),
-    ("success", "l7_flow_log", "(response_status = 0) * (1 + toUInt64(left_out))"),
+    ("request", "l7_flow_log", "(l7_type IN (0, 2)) * (1 + toUInt64(sampled_out))"),
+    ("response", "l7_flow_log", "(l7_type IN (1, 2)) * (1 + toUInt64(sampled_out))"),
+    ("client_error", "l7_flow_log", "(response_status = 4) * (1 + toUInt64(sampled_out))"),
+    ("server_error", "l7_flow_log", "(response_status = 3) * (1 + toUInt64(sampled_out))"),
+    ("timeout", "l7_flow_log", "(response_status = 2) * (1 + toUInt64(sampled_out))"),
+    ("success", "l7_flow_log", "(response_status = 0) * (1 + toUInt64(sampled_out))"),
     ("success", "application", "toUInt64(greatest(toInt64(response) - client_error - server_error, 0))"),
     ("success", "application_map", "toUInt64(greatest(toInt64(response) - client_error - server_error, 0))"),
     ("rrt_delays", "application", LATENCIES),

@@ -4,7 +4,7 @@ use std::fmt::Write as _;
 
 use crate::{
     Role, Table,
-    catalogue::{LogicalTable, TABLE_ALIASES, TAG_ALIASES, Tag, TagValue, logical_tables},
+    catalog::{LogicalTable, TABLE_ALIASES, TAG_ALIASES, Tag, TagValue, logical_tables},
     metrics::Source,
     tables::TABLES,
 };

@@ -156,10 +156,10 @@ mod tests {
     fn names(kinds: Vec<u8>, ids: Vec<u64>) -> Result<Rows, SchemaMismatch> {
         let mut names = StringColumn::default();
         ids.iter().for_each(|_| names.push_str("web"));
-        let terms = ColumnData::U32(vec![0; ids.len()]);
+        let epochs = ColumnData::U32(vec![0; ids.len()]);
         Rows::new(
             &DICTIONARY,
-            vec![ColumnData::U8(kinds), ColumnData::U64(ids), ColumnData::Text(names), terms],
+            vec![ColumnData::U8(kinds), ColumnData::U64(ids), ColumnData::Text(names), epochs],
         )
     }
 

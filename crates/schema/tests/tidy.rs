@@ -181,16 +181,16 @@ fn root() -> PathBuf {
 fn files(suffix: &str) -> Vec<Source> {
     let root = root();
     let mut found = Vec::new();
-    let mut folders = vec![root.clone()];
-    while let Some(folder) = folders.pop() {
-        for entry in fs::read_dir(&folder).expect("a folder of the workspace can be read") {
+    let mut dirs = vec![root.clone()];
+    while let Some(dir) = dirs.pop() {
+        for entry in fs::read_dir(&dir).expect("a folder of the workspace can be read") {
             let path = entry.expect("a folder entry can be read").path();
             let name = path.file_name().and_then(|name| name.to_str()).unwrap_or("");
             if name.starts_with('.') || name == "target" || name == "node_modules" {
                 continue;
             }
             if path.is_dir() {
-                folders.push(path);
+                dirs.push(path);
             } else if name.ends_with(suffix) {
                 let text = fs::read_to_string(&path).expect("a source file is UTF-8 text");
                 let path =
@@ -298,11 +298,11 @@ fn no_todo_dbg_or_ignored_tests() {
 fn external_crates_are_confined_to_their_wrappers() {
     let sources = files(".rs");
     let mut violations = Vec::new();
-    for &(name, folders, one_file) in IMPORTS {
+    for &(name, dirs, one_file) in IMPORTS {
         let users: Vec<_> =
             sources.iter().filter(|source| source.code().any(|(_, line)| uses_crate(line, name))).collect();
-        for user in users.iter().filter(|user| !user.starts_with_any(folders)) {
-            violations.push(format!("{}: {name} may only be used in {}", user.path, folders.join(", ")));
+        for user in users.iter().filter(|user| !user.starts_with_any(dirs)) {
+            violations.push(format!("{}: {name} may only be used in {}", user.path, dirs.join(", ")));
         }
         if one_file && users.len() > 1 {
             let paths: Vec<_> = users.iter().map(|user| user.path.as_str()).collect();

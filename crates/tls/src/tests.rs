@@ -101,15 +101,15 @@ async fn attempt(server: &Server, client: &Client) -> Outcome {
         stream.shutdown().await.map_err(|error| error.to_string())?;
         Ok(stream.get_ref().1.handshake_kind().unwrap())
     };
-    let asking = async {
+    let task = async {
         let mut stream = client.connect("127.0.0.1", port).await.map_err(|error| chain(&error))?;
         stream.write_u8(7).await.map_err(|error| error.to_string())?;
-        let mut answer = Vec::new();
-        stream.read_to_end(&mut answer).await.map_err(|error| error.to_string())?;
-        assert_eq!(answer, [7]);
+        let mut response = Vec::new();
+        stream.read_to_end(&mut response).await.map_err(|error| error.to_string())?;
+        assert_eq!(response, [7]);
         Ok(())
     };
-    let (server, client) = tokio::join!(serving, asking);
+    let (server, client) = tokio::join!(serving, task);
     Outcome { server, client }
 }
 
@@ -158,8 +158,8 @@ async fn bad_certificates_are_rejected_with_a_reason() {
     let old = ca.server(ca.issue("node", &["127.0.0.1"], -1), None);
     check(old, ca.client(None), "expired").await;
     // A certificate may outlive its CA.
-    let asking = expired.client(None).connect("127.0.0.1", 1).await.unwrap_err();
-    assert!(chain(&asking).ends_with("ca.crt has expired"), "{asking}");
+    let task = expired.client(None).connect("127.0.0.1", 1).await.unwrap_err();
+    assert!(chain(&task).ends_with("ca.crt has expired"), "{task}");
     let asked = ca.server(node(), Some(expired.ca()));
     let refused = attempt(&asked, &ca.client(agent(&expired, 30))).await;
     assert!(refused.server.unwrap_err().contains("has expired"));

@@ -117,8 +117,8 @@ impl AgentService for Service {
     ) -> Result<Response<Self::SyncStream>, Status> {
         let grant = self.0.authorize(&request)?;
         let (admitted, caller) = (admitted(&request)?, Caller::from_request(&request)?);
-        let answers = sync::responses(Arc::clone(&self.0), request.into_inner(), admitted, caller.clone());
-        Ok(Response::new(until_revoked(answers, grant, caller)))
+        let responses = sync::responses(Arc::clone(&self.0), request.into_inner(), admitted, caller.clone());
+        Ok(Response::new(until_revoked(responses, grant, caller)))
     }
 
     async fn ingest(
@@ -127,19 +127,19 @@ impl AgentService for Service {
     ) -> Result<Response<Self::IngestStream>, Status> {
         let grant = self.0.authorize(&request)?;
         let (admitted, caller) = (admitted(&request)?, Caller::from_request(&request)?);
-        let answers = ingest::outcomes(Arc::clone(&self.0), request.into_inner(), admitted, caller.clone());
-        Ok(Response::new(until_revoked(answers, grant, caller)))
+        let responses = ingest::outcomes(Arc::clone(&self.0), request.into_inner(), admitted, caller.clone());
+        Ok(Response::new(until_revoked(responses, grant, caller)))
     }
 }
 
-/// Ends a call when its token is revoked. The stream of answers also reads the requests, so both stop.
+/// Ends a call when its token is revoked. The response stream also reads the requests, so both stop.
 fn until_revoked<T: 'static>(
-    answers: BoxStream<'static, Result<T, Status>>,
+    responses: BoxStream<'static, Result<T, Status>>,
     grant: Option<Grant>,
     caller: Caller,
 ) -> BoxStream<'static, Result<T, Status>> {
-    let Some(grant) = grant else { return answers };
-    Box::pin(grant.limit(answers, move || {
+    let Some(grant) = grant else { return responses };
+    Box::pin(grant.limit(responses, move || {
         caller.set_authorized(false);
         Status::unauthenticated("the agent's token was revoked: write a valid one into its token_file")
     }))

@@ -208,8 +208,8 @@ mod tests {
     #[test]
     fn the_secret_is_not_printed_and_a_bad_file_is_named() {
         assert_eq!(format!("{:?}", Secret::of(&["1"])), "(hidden)");
-        let folder = tempfile::tempdir().unwrap();
-        let file = folder.path().join("secret");
+        let dir = tempfile::tempdir().unwrap();
+        let file = dir.path().join("secret");
         let five = ("1".repeat(32) + "\n").repeat(5);
         for (text, part) in [("", "no secret"), ("short", "at least"), (&five, "more than")] {
             std::fs::write(&file, text).unwrap();

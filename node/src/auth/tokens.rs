@@ -279,8 +279,8 @@ mod tests {
 
     #[test]
     fn token_grants_its_scopes_and_admin_grants_all() {
-        let folder = tempfile::tempdir().unwrap();
-        let file = folder.path().join("tokens.toml");
+        let dir = tempfile::tempdir().unwrap();
+        let file = dir.path().join("tokens.toml");
         let read = create(&file, "grafana", &[Scope::Read]).unwrap();
         let both = create(&file, "tool", &[Scope::Read, Scope::Ingest]).unwrap();
         let admin = create(&file, "me@home", &[Scope::Admin]).unwrap();
@@ -305,8 +305,8 @@ mod tests {
 
     #[test]
     fn file_is_private_and_contains_no_token() {
-        let folder = tempfile::tempdir().unwrap();
-        let file = folder.path().join("tokens.toml");
+        let dir = tempfile::tempdir().unwrap();
+        let file = dir.path().join("tokens.toml");
         let token = create(&file, "grafana", &[Scope::Read]).unwrap();
         let secret = token.strip_prefix(PREFIX).unwrap();
         assert!(!fs::read_to_string(&file).unwrap().contains(secret));
@@ -317,13 +317,13 @@ mod tests {
         let again = create(&file, "grafana", &[Scope::Admin]).unwrap_err();
         assert!(again.to_string().contains("grafana"), "{again}");
         assert!(create(&file, "a \"b\"", &[Scope::Read]).is_err());
-        assert_eq!(fs::read_dir(folder.path()).unwrap().count(), 1);
+        assert_eq!(fs::read_dir(dir.path()).unwrap().count(), 1);
     }
 
     #[test]
     fn deleted_token_is_rejected_after_reload() {
-        let folder = tempfile::tempdir().unwrap();
-        let file = folder.path().join("tokens.toml");
+        let dir = tempfile::tempdir().unwrap();
+        let file = dir.path().join("tokens.toml");
         let token = format!("Bearer {}", create(&file, "a", &[Scope::Read]).unwrap());
         let tokens = Tokens::load(file.clone()).unwrap();
         assert_eq!(check(&tokens.get(), &token, Scope::Read), Ok(()));

@@ -84,7 +84,7 @@ pub(crate) struct Arguments {
     #[command(flatten)]
     access: ConnectionOptions,
     #[command(subcommand)]
-    verb: CtlCommand,
+    action: CtlCommand,
 }
 
 #[derive(Debug, Subcommand)]
@@ -94,76 +94,76 @@ enum CtlCommand {
     /// List, drain or remove cluster nodes.
     Member {
         #[command(subcommand)]
-        verb: member::MemberCommand,
+        action: member::MemberCommand,
     },
     /// List agents and manage their configuration.
     Agent {
         #[command(subcommand)]
-        verb: agent::AgentCommand,
+        action: agent::AgentCommand,
     },
     /// Explain which node serves an agent.
     Shard {
         #[command(subcommand)]
-        verb: shard::ShardCommand,
+        action: shard::ShardCommand,
     },
     /// Show how evenly the load is distributed, and what would move if a node left or joined.
     Balance(balance::Arguments),
     /// Tag hosts, and name addresses, ports and processes.
     Tag {
         #[command(subcommand)]
-        verb: tag::TagCommand,
+        action: tag::TagCommand,
     },
     /// Look up and verify tag values and their IDs.
     Dict {
         #[command(subcommand)]
-        verb: dict::DictCommand,
+        action: dict::DictCommand,
     },
     /// Show the write-ahead log backlog.
     Wal {
         #[command(subcommand)]
-        verb: wal::WalCommand,
+        action: wal::WalCommand,
     },
     /// Locate a batch of rows.
     Ingest {
         #[command(subcommand)]
-        verb: ingest::IngestCommand,
+        action: ingest::IngestCommand,
     },
     /// Show recent cluster events.
     Events(events::Arguments),
     /// Collect data for troubleshooting.
     Debug {
         #[command(subcommand)]
-        verb: debug::DebugCommand,
+        action: debug::DebugCommand,
     },
     /// Create TLS certificates. Does not need a running node.
     Cert {
         #[command(subcommand)]
-        verb: cert::CertCommand,
+        action: cert::CertCommand,
     },
     /// Manage tokens for users, programs and agents. Does not need a running node.
     Token {
         #[command(subcommand)]
-        verb: token::TokenCommand,
+        action: token::TokenCommand,
     },
 }
 
 /// Runs the subcommand.
-pub(crate) async fn run(Arguments { access, verb }: Arguments) -> Result<(), Failure> {
+pub(crate) async fn run(Arguments { access, action }: Arguments) -> Result<(), Failure> {
     let client = || Client::new(&access);
-    match verb {
+    match action {
         CtlCommand::Status(arguments) => status::run(&client()?, arguments).await,
-        CtlCommand::Member { verb } => member::run(&client()?, verb).await,
-        CtlCommand::Agent { verb } => agent::run(&client()?, verb).await,
-        CtlCommand::Shard { verb } => shard::run(&client()?, verb).await,
+        CtlCommand::Member { action } => member::run(&client()?, action).await,
+        CtlCommand::Agent { action } => agent::run(&client()?, action).await,
+        CtlCommand::Shard { action } => shard::run(&client()?, action).await,
         CtlCommand::Balance(arguments) => balance::run(&client()?, arguments).await,
-        CtlCommand::Tag { verb } => tag::run(&client()?, verb).await,
-        CtlCommand::Dict { verb } => dict::run(&client()?, verb).await,
-        CtlCommand::Wal { verb } => wal::run(&client()?, verb).await,
-        CtlCommand::Ingest { verb } => ingest::run(&client()?, verb).await,
+        CtlCommand::Tag { action } => tag::run(&client()?, action).await,
+        CtlCommand::Dict { action } => dict::run(&client()?, action).await,
+        CtlCommand::Wal { action } => wal::run(&client()?, action).await,
+        CtlCommand::Ingest { action } => ingest::run(&client()?, action).await,
         CtlCommand::Events(arguments) => events::run(&client()?, arguments).await,
-        CtlCommand::Debug { verb } => debug::run(&client()?, verb).await,
-        CtlCommand::Cert { verb } => cert::run(verb),
-        CtlCommand::Token { verb } => token::run(verb),
+        CtlCommand::Debug { action } => debug::run(&client()?, action).await,
+        CtlCommand::Cert { action } => cert::run(action),
+        CtlCommand::Token { action } => token::run(action),
     }
 }
 

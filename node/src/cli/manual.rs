@@ -60,11 +60,11 @@ mod tests {
 
     #[test]
     fn every_visible_subcommand_has_a_man_page() {
-        let folder = tempfile::tempdir().unwrap();
-        let to_folder = Man { directory: Some(folder.path().join("man1")) };
-        man(&to_folder, Cli::command()).unwrap();
+        let dir = tempfile::tempdir().unwrap();
+        let to_dir = Man { directory: Some(dir.path().join("man1")) };
+        man(&to_dir, Cli::command()).unwrap();
         let page =
-            |name: &str| std::fs::read_to_string(folder.path().join("man1").join(name)).unwrap_or_default();
+            |name: &str| std::fs::read_to_string(dir.path().join("man1").join(name)).unwrap_or_default();
         assert!(page("metaflow.1").contains("metaflow"));
         assert!(page("metaflow-ctl-member-list.1").contains("\\-\\-output"));
         assert_eq!(page("metaflow-store-engine.1"), "");

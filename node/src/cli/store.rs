@@ -32,29 +32,29 @@ pub(crate) async fn run(Arguments { data, port, library }: Arguments) -> anyhow:
     let mut signals = Signals::listen(CancellationToken::new())?;
     let library = embedded::find_library(library.as_deref())?;
     let program = std::env::current_exe().context("failed to locate the current executable")?;
-    let folder = std::path::absolute(&data).with_context(|| format!("--data {}", data.display()))?;
+    let dir = std::path::absolute(&data).with_context(|| format!("--data {}", data.display()))?;
     let config =
-        embedded::Config { port: Some(port), ..embedded::Config::new(program, library, folder.clone()) };
+        embedded::Config { port: Some(port), ..embedded::Config::new(program, library, dir.clone()) };
     let engine = tokio::select! {
         engine = embedded::Engine::start(config) => engine.context("failed to start the store")?,
         _ = signals.next() => return Ok(()),
     };
     warn_without_sandbox();
-    ctl::print(&config_snippet(&folder, port))?;
+    ctl::print(&config_snippet(&dir, port))?;
     signals.next().await;
     engine.stop().await;
     Ok(())
 }
 
 /// The `server.toml` snippet for nodes that use this server.
-fn config_snippet(folder: &Path, port: u16) -> String {
+fn config_snippet(dir: &Path, port: u16) -> String {
     format!(
         "# A ClickHouse server runs until Ctrl-C. Put this into node.toml of each node on this machine:\n\
          [store]\nmode = \"server\"\nurls = [\"http://127.0.0.1:{port}\"]\n\
          user = \"{}\"\npassword_file = {:?}\nquery_user = \"{}\"\nquery_password_file = {:?}\n",
         embedded::USER,
-        embedded::password_file(folder),
+        embedded::password_file(dir),
         embedded::QUERY_USER,
-        embedded::query_password_file(folder)
+        embedded::query_password_file(dir)
     )
 }

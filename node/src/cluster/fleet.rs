@@ -75,9 +75,9 @@ impl Fleet {
         let own = self.local_agents().await?.into_iter().map(|state| (self.own, state)).collect();
         let others = self.peers.others();
         let requests = others.into_iter().map(async |(node, address)| {
-            let answer = tokio::time::timeout(timeout, self.fetch_agents(address)).await;
-            let answer = answer.unwrap_or_else(|_| Err(Status::deadline_exceeded("request timed out")));
-            answer
+            let response = tokio::time::timeout(timeout, self.fetch_agents(address)).await;
+            let response = response.unwrap_or_else(|_| Err(Status::deadline_exceeded("request timed out")));
+            response
                 .map_err(|status| MissingNode {
                     node_id: node.get(),
                     address,
@@ -85,10 +85,10 @@ impl Fleet {
                 })
                 .map(|states| states.into_iter().map(|state| (node, state)).collect())
         });
-        let answers: Vec<Result<Vec<_>, MissingNode>> = futures::future::join_all(requests).await;
+        let responses: Vec<Result<Vec<_>, MissingNode>> = futures::future::join_all(requests).await;
         let (mut reported, mut missing) = (vec![own], Vec::new());
-        for answer in answers {
-            match answer {
+        for response in responses {
+            match response {
                 Ok(states) => reported.push(states),
                 Err(node) => missing.push(node),
             }

@@ -84,7 +84,7 @@ struct Inner {
     route: Route,
     runtime: tokio::runtime::Handle,
     /// [`ASK_WITHIN`], but for tests.
-    ask_within: Duration,
+    request_within: Duration,
     links: Mutex<HashMap<SocketAddr, Way>>,
     silent: Mutex<Silent>,
 }
@@ -104,7 +104,7 @@ impl Peers {
             tls,
             route: Arc::new(|address| address),
             runtime: tokio::runtime::Handle::current(),
-            ask_within: ASK_WITHIN,
+            request_within: ASK_WITHIN,
             links: Mutex::default(),
             silent: Mutex::default(),
         };
@@ -128,7 +128,7 @@ impl Peers {
     #[cfg(test)]
     fn patient(mut self) -> Self {
         if let Some(inner) = Arc::get_mut(&mut self.inner) {
-            inner.ask_within = ANSWER_WITHIN * 6;
+            inner.request_within = ANSWER_WITHIN * 6;
         }
         self
     }
@@ -171,7 +171,7 @@ impl Peers {
         let address = (self.inner.route)(address);
         let endpoint = Endpoint::from_shared(format!("http://{address}"))
             .ok()?
-            .connect_timeout(self.inner.ask_within.max(CONNECT_TIMEOUT));
+            .connect_timeout(self.inner.request_within.max(CONNECT_TIMEOUT));
         Some(match self.inner.secret.clone() {
             Some(secret) => endpoint.connect_with_connector_lazy(Connector {
                 address,
@@ -201,9 +201,9 @@ impl Peers {
         let is_of_agents = names.iter().any(|name| name.kind == Kind::Agent as u32);
         let within = if is_of_agents { ASK_OF_AGENTS_WITHIN } else { ASK_WITHIN };
         let asked = client.name_ids(NameIdsRequest { names });
-        let answer = tokio::time::timeout(within.max(self.inner.ask_within), asked).await;
-        let ids = match answer {
-            Ok(Ok(answer)) => Some(answer.into_inner().ids).filter(|ids| ids.len() == count),
+        let response = tokio::time::timeout(within.max(self.inner.request_within), asked).await;
+        let ids = match response {
+            Ok(Ok(response)) => Some(response.into_inner().ids).filter(|ids| ids.len() == count),
             Ok(Err(status)) => {
                 tracing::debug!(%address, %status, "the owner of names did not name them");
                 None
@@ -227,15 +227,15 @@ impl Peers {
             topic: topic.to_owned(),
             arguments: arguments.iter().map(|(name, value)| (name.clone(), value.clone())).collect(),
         };
-        let answer = match tokio::time::timeout(within, client.inspect(request)).await {
-            Ok(Ok(answer)) => answer.into_inner().json,
+        let response = match tokio::time::timeout(within, client.inspect(request)).await {
+            Ok(Ok(response)) => response.into_inner().json,
             Ok(Err(status)) if status.code() == Code::Unimplemented => {
                 return Err("its release does not know this question".to_owned());
             }
             Ok(Err(status)) => return Err(calls::reason(&status)),
             Err(_) => return Err(format!("no answer came within {} s", within.as_secs())),
         };
-        serde_json::from_slice(&answer).map_err(|error| format!("its answer is not readable: {error}"))
+        serde_json::from_slice(&response).map_err(|error| format!("its answer is not readable: {error}"))
     }
 
     /// Tells news and compares what is known, until it is aborted.
@@ -362,10 +362,10 @@ impl Peers {
     ) -> Result<(), Status> {
         while let Some(request) = comparison.request(dictionary) {
             let Some(mut client) = self.client(address) else { return Ok(()) };
-            let answer = timely(client.compare(request)).await?.into_inner();
+            let response = timely(client.compare(request)).await?.into_inner();
             let names = dictionary.clone();
             let learning = tokio::task::spawn_blocking(move || {
-                let lacking = comparison.answered(&names, answer);
+                let lacking = comparison.answered(&names, response);
                 (comparison, lacking)
             });
             let (next, lacking) = learning.await.map_err(|error| Status::internal(error.to_string()))?;
@@ -388,12 +388,12 @@ impl Peers {
         let news = dictionary.take_news(&others, |partition| guide.owners(partition));
         let telling = news.into_iter().filter_map(|(node, requests)| {
             let address = *addresses.get(&node)?;
-            Some(self.tell_one(node, address, requests))
+            Some(self.report_one(node, address, requests))
         });
         futures::future::join_all(telling).await;
     }
 
-    async fn tell_one(&self, node: NodeId, address: SocketAddr, requests: Vec<LearnRequest>) {
+    async fn report_one(&self, node: NodeId, address: SocketAddr, requests: Vec<LearnRequest>) {
         let Some(mut client) = self.client(address) else { return };
         for request in requests {
             let told = tokio::time::timeout(TELL_WITHIN, client.learn(request)).await;

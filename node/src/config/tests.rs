@@ -86,10 +86,10 @@ fn errors_name_the_unknown_or_unsafe_key() {
 fn wildcard_listener_advertises_the_gossip_ip() {
     let config = parse("cluster.listen = '0.0.0.0:20037'\ncluster.advertise = '10.0.0.7:20037'").unwrap();
     let (everywhere, one) = ("0.0.0.0:20035".parse().unwrap(), "10.1.1.1:20416".parse().unwrap());
-    let facts = NodeMetadata::from_config(&config.cluster, 7, everywhere, one);
-    assert_eq!(facts.grpc, Some("10.0.0.7:20035".parse().unwrap()));
-    assert_eq!(facts.http, Some(one));
-    assert_eq!(facts.name, "n7");
+    let inventory = NodeMetadata::from_config(&config.cluster, 7, everywhere, one);
+    assert_eq!(inventory.grpc, Some("10.0.0.7:20035".parse().unwrap()));
+    assert_eq!(inventory.http, Some(one));
+    assert_eq!(inventory.name, "n7");
 }
 
 #[test]

@@ -60,7 +60,7 @@ pub(super) async fn agent(
 /// Each node's record of an agent, with the node's ID.
 pub(super) fn agent_records(responses: &[AgentResponse]) -> impl Iterator<Item = (u16, &AgentRecord)> {
     responses.iter().flat_map(|response| {
-        let agents = response.answer.iter().flatten();
+        let agents = response.response.iter().flatten();
         agents.map(|agent| (response.node_id, agent))
     })
 }
@@ -82,7 +82,7 @@ pub(super) fn resolve_agent_id(wanted: &str, responses: &[AgentResponse]) -> Res
         )));
     }
     found.into_keys().next().or_else(|| wanted.parse().ok()).ok_or_else(|| {
-        let silent = responses.iter().any(|response| response.answer.is_err());
+        let silent = responses.iter().any(|response| response.response.is_err());
         let who = if silent { "no responding node" } else { "no node" };
         InspectError::Invalid(format!(
             "{who} knows an agent {wanted:?}; use its ID, host name or machine ID as shown by `agent list`"
@@ -99,8 +99,8 @@ mod tests {
     #[test]
     fn agent_resolves_by_id_or_unique_name() {
         let response = |node_id: u16, agents: Value| {
-            let answer = Ok(from_value(agents).unwrap());
-            NodeResponse { node_id, name: format!("n{node_id}"), is_live: true, answer }
+            let reply = Ok(from_value(agents).unwrap());
+            NodeResponse { node_id, name: format!("n{node_id}"), is_live: true, response: reply }
         };
         let web = |id: u32, machine: &str| json!({ "agent_id": id, "host": "web", "machine_id": machine });
         let both = [response(1, json!([web(7, "m7")])), response(2, json!([web(7, "m7")]))];
@@ -116,7 +116,7 @@ mod tests {
         let two = [response(1, json!([web(8, "m8")])), response(2, json!([web(7, "m7")]))];
         check(&two, "7 (host web, machine ID m7), 8 (host web, machine ID m8)");
         check(&[response(1, json!([]))], "no node knows an agent \"web\"");
-        let silent = NodeResponse { answer: Err("it is dead".to_owned()), ..response(3, json!([])) };
+        let silent = NodeResponse { response: Err("it is dead".to_owned()), ..response(3, json!([])) };
         check(&[response(1, json!([])), silent], "no responding node knows");
     }
 }

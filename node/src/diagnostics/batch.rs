@@ -124,7 +124,7 @@ pub(crate) async fn trace(diagnostics: &Diagnostics, arguments: &Arguments) -> I
     if let Some(own) = own {
         let Components { pipeline, store, .. } = diagnostics.components.require()?;
         let state = batch(pipeline, store, &arguments.clone().with("store", "yes")).await;
-        own.answer = state.map_err(|failure| failure.to_string());
+        own.response = state.map_err(|failure| failure.to_string());
     }
     let agent = latest(&agents);
     let nodes: Vec<NodeBatch> = responded(&responses)

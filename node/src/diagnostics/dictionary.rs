@@ -93,8 +93,8 @@ pub(super) async fn id(
 pub(crate) async fn lookup(diagnostics: &Diagnostics, arguments: &Arguments) -> InspectResult<Lookup> {
     let (kind, name) = (kind(arguments)?, arguments.text("name")?);
     let partition = Dictionary::partition(kind, name);
-    let guide = diagnostics.cluster.peers.require()?.placement();
-    let owners = guide.placement().map(|placement| placement.owners(partition));
+    let snapshot = diagnostics.cluster.peers.require()?.placement();
+    let owners = snapshot.placement().map(|placement| placement.owners(partition));
     let own = NodeId::new(diagnostics.cluster.own_id());
     let owner = owners.map_or(own, |owners| owners.owner());
     let replicas: Vec<String> = owners

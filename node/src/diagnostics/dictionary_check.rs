@@ -200,9 +200,9 @@ fn unresolved_sql(table: &Table, hours: u32) -> Option<String> {
 pub(crate) async fn verify(diagnostics: &Diagnostics, arguments: &Arguments) -> InspectResult<Verification> {
     let digests = gather::<Digests>(diagnostics, Topic::DictionaryDigests, &Arguments::default()).await?;
     let stores = gather::<StoreVerification>(diagnostics, Topic::DictionaryStore, arguments).await?;
-    let guide = diagnostics.cluster.peers.require()?.placement();
+    let placement = diagnostics.cluster.peers.require()?.placement();
     let known = responded(&digests).map(|(node_id, _, digests)| (node_id, digests.clone())).collect();
-    let differing = differing(&guide, &known, |node| diagnostics.cluster.node_name(node));
+    let differing = differing(&placement, &known, |node| diagnostics.cluster.node_name(node));
     let nodes: Vec<_> = responded(&stores)
         .map(|(node_id, name, store)| NodeVerification { node_id, name, store: store.clone() })
         .collect();
@@ -223,12 +223,12 @@ pub(crate) async fn verify(diagnostics: &Diagnostics, arguments: &Arguments) -> 
 /// Partitions whose replicas have different entries. This is normal for a second or two while new values are
 /// being allocated.
 fn differing(
-    guide: &PlacementSnapshot,
+    snapshot: &PlacementSnapshot,
     known: &BTreeMap<u16, Digests>,
     name: impl Fn(NodeId) -> String,
 ) -> Findings {
     let mut findings = Findings::default();
-    let Some(placement) = guide.placement() else { return findings };
+    let Some(placement) = snapshot.placement() else { return findings };
     for partition in PartitionId::all() {
         let replicas: Vec<(NodeId, &(u32, u64))> = placement
             .owners(partition)
@@ -278,14 +278,14 @@ mod tests {
     fn diverging_replicas_are_reported() {
         let address = |port| std::net::SocketAddr::from(([127, 0, 0, 1], port));
         let id = |number| NodeId::new(number).unwrap();
-        let guide = PlacementSnapshot::of(&[(id(1), address(1)), (id(2), address(2))]);
+        let placement = PlacementSnapshot::of(&[(id(1), address(1)), (id(2), address(2))]);
         let same = vec![(3, 0xab); PARTITIONS.into()];
         let mut other = same.clone();
         other[7] = (4, 0xcd);
         let name = |node: NodeId| format!("n{}", node.get());
         let alike = [(1, same.clone()), (2, same.clone())].into();
-        assert_eq!(differing(&guide, &alike, name).count, 0);
-        let found = differing(&guide, &[(1, same), (2, other)].into(), name);
+        assert_eq!(differing(&placement, &alike, name).count, 0);
+        let found = differing(&placement, &[(1, same), (2, other)].into(), name);
         assert_eq!(found.count, 1);
         assert!(found.examples[0].starts_with("partition 7: entries ") && found.examples[0].contains("n2 4"));
     }

@@ -58,8 +58,8 @@ pub(crate) async fn check_cluster(
 ) -> InspectResult<PerNode<DoctorReport>> {
     let mut responses = gather(diagnostics, Topic::Doctor, arguments).await?;
     for response in &mut responses {
-        if let Err(reason) = &response.answer {
-            response.answer =
+        if let Err(reason) = &response.response {
+            response.response =
                 Ok(findings(vec![rules::unresponsive_node(&response.name, response.is_live, reason)]));
         }
     }

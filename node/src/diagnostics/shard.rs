@@ -31,13 +31,14 @@ pub(crate) async fn explain(
     let wanted = arguments.text("agent")?.to_owned();
     let responses = gather(diagnostics, Topic::Agent, &Arguments::default().with("agent", &wanted)).await?;
     let subject = subject(&wanted, &responses)?;
-    let guide = diagnostics.cluster.peers.require()?.placement();
+    let snapshot = diagnostics.cluster.peers.require()?.placement();
     let view = diagnostics.cluster.view();
-    let region = if subject.region.is_empty() { guide.region().to_owned() } else { subject.region.clone() };
+    let region =
+        if subject.region.is_empty() { snapshot.region().to_owned() } else { subject.region.clone() };
     let shard = shard_of(subject.agent_id);
     // A standalone node has no placement, so compute one for the explanation.
-    let alone = guide.placement().is_none().then(|| Placement::new(&view.placement()));
-    let placement = guide.placement().or(alone.as_ref());
+    let alone = snapshot.placement().is_none().then(|| Placement::new(&view.placement()));
+    let placement = snapshot.placement().or(alone.as_ref());
     let candidates =
         placement.map_or_else(Vec::new, |placement| candidates(placement, &view, &subject, &region, shard));
     let in_region = placement.is_none_or(|placement| placement.explain(&region, shard).in_region);
@@ -187,8 +188,8 @@ mod tests {
     use crate::diagnostics::NodeResponse;
 
     fn answered(node_id: u16, agents: Value) -> agent::AgentResponse {
-        let answer = Ok(from_value(agents).unwrap());
-        NodeResponse { node_id, name: format!("n{node_id}"), is_live: true, answer }
+        let response = Ok(from_value(agents).unwrap());
+        NodeResponse { node_id, name: format!("n{node_id}"), is_live: true, response }
     }
 
     #[test]
@@ -198,7 +199,7 @@ mod tests {
         let here = json!([{
             "agent_id": 7, "host": "web", "region": "eu", "silent_seconds": 1, "connected_seconds": 12,
         }]);
-        let silent = NodeResponse { answer: Err("dead".to_owned()), ..answered(3, json!([])) };
+        let silent = NodeResponse { response: Err("dead".to_owned()), ..answered(3, json!([])) };
         let found = subject("web", &[answered(1, known), answered(2, here), silent]).unwrap();
         assert_eq!(found.connected, [(2, 12)]);
         assert_eq!(found.known, [(1, Some(40)), (2, Some(1))]);

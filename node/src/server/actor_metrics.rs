@@ -222,12 +222,12 @@ impl ActorMetrics {
             self.dictionary.conflicts(),
         );
         out.push(conflicts);
-        let left_out = Reading::counter(
+        let sampled_out = Reading::counter(
             "attributes_dropped",
             "Host and container attributes dropped for exceeding length or count limits",
             self.controller.resources().dropped_attributes(),
         );
-        out.push(left_out);
+        out.push(sampled_out);
         let lost = Reading::counter(
             "resources_dropped",
             "Updates of pods, services and other resources that were invalid, over the limit or could not be \

@@ -78,8 +78,8 @@ mod tests {
 
     #[test]
     fn lock_error_names_the_holder() {
-        let folder = tempfile::tempdir().unwrap();
-        let path = folder.path().join("deep/data");
+        let dir = tempfile::tempdir().unwrap();
+        let path = dir.path().join("deep/data");
         let first = DataDir::acquire(&path).unwrap();
         let error = DataDir::acquire(&path).unwrap_err().to_string();
         assert!(error.contains(&format!("in use by process {}", std::process::id())), "{error}");
@@ -89,8 +89,8 @@ mod tests {
 
     #[test]
     fn creation_error_names_the_directory() {
-        let folder = tempfile::tempdir().unwrap();
-        let file = folder.path().join("file");
+        let dir = tempfile::tempdir().unwrap();
+        let file = dir.path().join("file");
         fs::write(&file, "").unwrap();
         let error = DataDir::acquire(&file.join("data")).unwrap_err().to_string();
         assert!(error.contains(&file.display().to_string()), "{error}");

@@ -17,7 +17,7 @@ use metaflow_actors::runtime::rows::Accepted;
 use metaflow_actors::runtime::supervisor::{Mailbox, Supervisor};
 use metaflow_actors::store::{self, FenceCondition, Insert, Store};
 use metaflow_actors::writer::{self, BeforeInsert, Writer};
-use metaflow_schema::{enums::Kind, tables::DICTIONARY, terms};
+use metaflow_schema::{enums::Kind, epochs, tables::DICTIONARY};
 use tokio_util::task::AbortOnDropHandle;
 
 use super::resources;
@@ -96,12 +96,12 @@ impl Pipeline {
         let reader = resources::Reader::start(controller.clone(), store.clone()).await;
         let overrides = registry.documents().read(overrides::from_settings);
         controller.set_overrides(overrides.clone()).await.context("failed to apply service overrides")?;
-        let by_hand = watch_overrides(controller.clone(), registry.documents().clone(), overrides);
+        let overridden = watch_overrides(controller.clone(), registry.documents().clone(), overrides);
         let forgetting = run_gc_loop(dictionary.clone(), store.clone());
         let background_tasks = [
             tokio::spawn(resources),
             tokio::spawn(reader.follow()),
-            tokio::spawn(by_hand),
+            tokio::spawn(overridden),
             tokio::spawn(forgetting),
         ];
         let writer_tasks =
@@ -252,15 +252,15 @@ async fn run_gc_loop(dictionary: Dictionary, store: Store) {
 /// cleaned first, which can take minutes.
 async fn collect_garbage(dictionary: &Dictionary, store: &Store, in_store: bool) -> bool {
     // Use ClickHouse's clock, which also drives retention; the node's clock may be wrong.
-    let term = match store.seconds().await {
-        Ok(seconds) => terms::epoch_of(seconds),
+    let epoch = match store.seconds().await {
+        Ok(seconds) => epochs::epoch_of(seconds),
         Err(error) => {
             tracing::warn!(%error, "skipping dictionary GC: failed to read ClickHouse's clock");
             return false;
         }
     };
-    dictionary.set_epoch(term);
-    match try_collect_garbage(dictionary, store, term, in_store).await {
+    dictionary.set_epoch(epoch);
+    match try_collect_garbage(dictionary, store, epoch, in_store).await {
         Ok(None) => false,
         Ok(Some(forgotten)) => {
             if forgotten > 0 {
@@ -278,16 +278,16 @@ async fn collect_garbage(dictionary: &Dictionary, store: &Store, in_store: bool)
 async fn try_collect_garbage(
     dictionary: &Dictionary,
     store: &Store,
-    term: u32,
+    epoch: u32,
     in_store: bool,
 ) -> anyhow::Result<Option<usize>> {
     let before = dictionary.last_gc_epoch()?;
-    if before == Some(term) {
+    if before == Some(epoch) {
         return Ok(None);
     }
     // After a clock jump, entries that are in use would look expired.
-    if in_store && before.is_some_and(|before| before + 1 == term) {
-        store.delete_expired(term, clock::milliseconds().saturating_sub(METADATA_GRACE_MS)).await?;
+    if in_store && before.is_some_and(|before| before + 1 == epoch) {
+        store.delete_expired(epoch, clock::milliseconds().saturating_sub(METADATA_GRACE_MS)).await?;
     }
     let (mut after, mut forgotten) = ((0, 0), 0);
     loop {
@@ -304,7 +304,7 @@ async fn try_collect_garbage(
         tokio::task::spawn_blocking(move || names.remove_dropped(&dropped)).await??;
     }
     if in_store {
-        dictionary.record_gc(term)?;
+        dictionary.record_gc(epoch)?;
     }
     Ok(Some(forgotten))
 }
@@ -363,15 +363,15 @@ fn before_insert(dictionary: Dictionary, store: Store) -> BeforeInsert {
     Arc::new(move || {
         let (dictionary, store) = (dictionary.clone(), store.clone());
         Box::pin(async move {
-            let term = dictionary.epoch();
-            let flushed = dictionary.flush(|names| insert_names(store.clone(), names, term, start)).await;
+            let epoch = dictionary.epoch();
+            let flushed = dictionary.flush(|names| insert_names(store.clone(), names, epoch, start)).await;
             flushed.map_err(|error| format!("{:#}", anyhow::Error::new(error)))
         })
     })
 }
 
-async fn insert_names(store: Store, names: Vec<Name>, term: u32, start: u32) -> Result<(), store::Error> {
-    let rows = dictionary::rows(&names, term);
+async fn insert_names(store: Store, names: Vec<Name>, epoch: u32, start: u32) -> Result<(), store::Error> {
+    let rows = dictionary::rows(&names, epoch);
     let rows = rows.map_err(|error| store::Error::Refused { code: 0, message: error.to_string() })?;
     let block = rows.encode_native();
     let query_id = store.query_id();

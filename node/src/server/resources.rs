@@ -6,7 +6,7 @@ use std::time::Duration;
 use metaflow_actors::controller::{self, Assignee, Controller};
 use metaflow_actors::metadata::resources::Resources;
 use metaflow_actors::store::{self, Store};
-use metaflow_schema::terms;
+use metaflow_schema::epochs;
 use tokio::time::{Instant, sleep, sleep_until};
 
 use crate::clock;
@@ -27,7 +27,7 @@ const OVERLAP_MS: u64 = 3_000;
 /// Each minute the node looks further back.
 const REVIEW_EVERY: u32 = 60;
 const REVIEW_OVERLAP_MS: u64 = 600_000;
-/// Each hour, beginning with the first review, it notes which sources are asked.
+/// Records which providers are being queried, every hour from the first review.
 const NOTE_ASKED_EVERY: u32 = 3_600;
 
 /// Brings what is new to the store, until it is aborted.
@@ -90,7 +90,7 @@ pub(super) struct Reader {
     /// When it was read last, in milliseconds since 1970; 0: never.
     read: u64,
     /// The term of the ids (see [`policy`]): in another one, all get new ones.
-    term: u32,
+    epoch: u32,
     rounds: u32,
 }
 
@@ -105,7 +105,7 @@ enum Error {
 impl Reader {
     /// Reads everything once.
     pub(super) async fn start(controller: Controller, store: Store) -> Self {
-        let mut reader = Self { controller, store, read: 0, term: 0, rounds: 0 };
+        let mut reader = Self { controller, store, read: 0, epoch: 0, rounds: 0 };
         reader.read().await;
         reader
     }
@@ -126,14 +126,14 @@ impl Reader {
     }
 
     async fn try_read(&mut self) -> Result<(), Error> {
-        let (now, term) = (clock::milliseconds(), terms::epoch_of(clock::seconds()));
+        let (now, epoch) = (clock::milliseconds(), epochs::epoch_of(clock::seconds()));
         let is_review = self.rounds % REVIEW_EVERY == REVIEW_EVERY - 1;
         self.rounds = self.rounds.wrapping_add(1);
-        // Each question costs the store some CPU, and there may be nothing that anybody could tell.
-        if term == self.term && !is_review && self.controller.sources().await?.is_empty() {
+        // Each poll costs ClickHouse some CPU, so skip it when no provider can have reported anything.
+        if epoch == self.epoch && !is_review && self.controller.sources().await?.is_empty() {
             return Ok(());
         }
-        let since = match term == self.term {
+        let since = match epoch == self.epoch {
             true => self.read.saturating_sub(if is_review { REVIEW_OVERLAP_MS } else { OVERLAP_MS }),
             false => 0,
         };
@@ -157,7 +157,7 @@ impl Reader {
             let present = u64::from(self.store.seconds().await?) * 1_000;
             self.store.mark_providers_active(&asked.collect::<Vec<_>>(), present).await?;
         }
-        (self.read, self.term) = (now, term);
+        (self.read, self.epoch) = (now, epoch);
         Ok(())
     }
 }

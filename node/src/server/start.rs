@@ -60,7 +60,7 @@ pub(super) struct GrpcServer {
 /// Runs startup until the node accepts rows and serves queries.
 pub(super) async fn start(
     config: &Config,
-    folder: &DataDir,
+    dir: &DataDir,
     wiring: &Wiring,
     membership: &Membership,
     server: GrpcServer,
@@ -69,19 +69,19 @@ pub(super) async fn start(
     let GrpcServer { listener, door, routes: http_routes, tokens, secret } = server;
     let lifecycle = &wiring.http.lifecycle;
     lifecycle.set_stage("opening the local database");
-    let database = folder.database();
+    let database = dir.database();
     let memory = config.memory.split();
     let disk = tokio::task::spawn_blocking(move || Disk::open_with_memory_limit(&database, memory.database))
         .await??;
     lifecycle.set_stage("starting the store");
-    let (engine, store) = open_store(config, folder).await?;
+    let (engine, store) = open_store(config, dir).await?;
     lifecycle.set_stage("creating ClickHouse tables");
     create_tables(config, lifecycle, &store).await?;
     lifecycle.set_stage("opening the dictionary and WAL");
     let rows = Memory::new(memory.rows);
     let pipeline = Pipeline::start(config, disk, store.clone(), rows.clone()).await?;
     let stop = ShutdownPhases::default();
-    let (guides, guide) = placement::follow(membership.view(), pipeline.dictionary.clone());
+    let (guides, placement) = placement::follow(membership.view(), pipeline.dictionary.clone());
     let own = NodeId::new(config.node_id).context("node_id is out of range")?;
     let peers = Peers::new(own, guides.clone(), secret.clone(), config.tls.peers()?).over(route);
     pipeline.dictionary.set_owners(Arc::new(peers.clone()));
@@ -114,7 +114,7 @@ pub(super) async fn start(
         http_routes,
     };
     let grpc = tokio::spawn(grpc::serve(listener, agents, fleet, nodes, door, secret));
-    let watchers = vec![guide, names, documents, hosts, rollouts];
+    let watchers = vec![placement, names, documents, hosts, rollouts];
     Ok(StartedNode { engine, pipeline, grpc, watchers, stop, peers, sessions, streams })
 }
 
@@ -140,12 +140,12 @@ fn querier_config(query: &config::Query) -> querier::Config {
     }
 }
 
-async fn open_store(config: &Config, folder: &DataDir) -> anyhow::Result<(Option<embedded::Engine>, Store)> {
+async fn open_store(config: &Config, dir: &DataDir) -> anyhow::Result<(Option<embedded::Engine>, Store)> {
     match &config.store {
         config::Store::Embedded { library } => {
             let library = embedded::find_library(library.as_deref())?;
             let program = std::env::current_exe().context("failed to locate the current executable")?;
-            let engine = embedded::Config::new(program, library, folder.engine());
+            let engine = embedded::Config::new(program, library, dir.engine());
             let engine =
                 embedded::Engine::start(engine).await.context("failed to start the embedded engine")?;
             super::warn_without_sandbox();

@@ -98,18 +98,18 @@ mod tests {
     #[test]
     fn totals_cover_only_connected_agents() {
         let sums = AgentTotals::default();
-        let said = |count| Heartbeat {
+        let reported = |count| Heartbeat {
             losses: vec![Loss { reason: "spool_full".into(), rows: 2 }],
             unread: vec![Unread { protocol: "HTTP".into(), reason: "gap".into(), program: "".into(), count }],
             ..Heartbeat::default()
         };
         let values = || sums.readings().iter().map(|reading| reading.value).collect::<Vec<_>>();
         let (mut one, mut other) = (sums.register(), sums.register());
-        one.update(&said(3));
-        other.update(&said(4));
+        one.update(&reported(3));
+        other.update(&reported(4));
         assert_eq!(values(), [7.0, 4.0]);
-        one.update(&said(5));
-        one.update(&Heartbeat { unread: vec![], ..said(0) });
+        one.update(&reported(5));
+        one.update(&Heartbeat { unread: vec![], ..reported(0) });
         assert_eq!(values(), [9.0, 4.0], "no word about it means that nothing changed");
         drop(other);
         assert_eq!(values(), [5.0, 2.0]);

@@ -19,8 +19,8 @@ pub(crate) fn now() -> u64 {
 
 #[tokio::test]
 async fn rows_are_queryable_by_name_and_survive_a_restart() {
-    let folder = tempfile::tempdir().unwrap();
-    let node = Node::start(folder.path()).await;
+    let dir = tempfile::tempdir().unwrap();
+    let node = Node::start(dir.path()).await;
     let (agent_id, sender, mut acks) = node.ingest("machine-1").await;
     assert_ne!(agent_id, 0);
     let batch = seq(1, 1);
@@ -48,7 +48,7 @@ async fn rows_are_queryable_by_name_and_survive_a_restart() {
     drop((sender, acks));
     assert_eq!(node.terminate().await, Some(0));
 
-    let node = Node::start(folder.path()).await;
+    let node = Node::start(dir.path()).await;
     let count = "SELECT Count(row) FROM l7_flow_log WHERE time > now() - 600";
     assert_eq!(node.sql("flow_log", count).await.rows()[0][0], 7);
     assert_eq!(node.agent_id("machine-1").await, agent_id, "an agent keeps its id");
@@ -57,13 +57,13 @@ async fn rows_are_queryable_by_name_and_survive_a_restart() {
 
 #[tokio::test]
 async fn agent_keeps_id_from_another_node_with_valid_proof() {
-    let folders = [(); 2].map(|()| tempfile::tempdir().unwrap());
-    let secret = folders[0].path().join("secret");
+    let dirs = [(); 2].map(|()| tempfile::tempdir().unwrap());
+    let secret = dirs[0].path().join("secret");
     std::fs::write(&secret, "what the nodes of one cluster share, and nobody else\n").unwrap();
     let cluster = format!("[cluster]\nsecret_file = {secret:?}\n");
-    let issuer = Node::start_with(folders[0].path(), "", &cluster).await;
+    let issuer = Node::start_with(dirs[0].path(), "", &cluster).await;
     // This node has never seen the other one.
-    let node = Node::start_with(folders[1].path(), "node_id = 2\n", &cluster).await;
+    let node = Node::start_with(dirs[1].path(), "node_id = 2\n", &cluster).await;
     let given = issuer.welcome("machine-1", &Welcome::default()).await;
     assert_eq!((given.agent_id >> 22, given.agent_id_unknown), (1, false));
     assert_eq!(node.welcome("machine-1", &given).await.agent_id, given.agent_id);
@@ -90,8 +90,8 @@ async fn agent_keeps_id_from_another_node_with_valid_proof() {
 /// Nodes are upgraded first, so agents of the previous release connect to new nodes.
 #[tokio::test]
 async fn agents_are_served_in_their_own_version_if_it_is_supported() {
-    let folder = tempfile::tempdir().unwrap();
-    let node = Node::start(folder.path()).await;
+    let dir = tempfile::tempdir().unwrap();
+    let node = Node::start(dir.path()).await;
     let hello = |protocol_version| {
         let hello = Hello {
             protocol_version,
@@ -106,15 +106,15 @@ async fn agents_are_served_in_their_own_version_if_it_is_supported() {
     let (sender, requests_of_agent) = mpsc::channel(4);
     sender.send(hello(PROTOCOL_VERSION_OLDEST)).await.unwrap();
     let mut client = node.agent().await;
-    let mut answers = client.sync(ReceiverStream::new(requests_of_agent)).await.unwrap().into_inner();
-    let Some(sync_response::Body::Welcome(welcome)) = answers.message().await.unwrap().unwrap().body else {
+    let mut responses = client.sync(ReceiverStream::new(requests_of_agent)).await.unwrap().into_inner();
+    let Some(sync_response::Body::Welcome(welcome)) = responses.message().await.unwrap().unwrap().body else {
         panic!("no Welcome")
     };
     assert_eq!(welcome.protocol_version, PROTOCOL_VERSION_OLDEST);
     let beat = SyncRequest { body: Some(sync_request::Body::Heartbeat(Heartbeat::default())) };
     sender.send(beat).await.unwrap();
     loop {
-        match answers.message().await.unwrap().unwrap().body {
+        match responses.message().await.unwrap().unwrap().body {
             Some(sync_response::Body::Heartbeat(_)) => break,
             // Agents of that release understand this message too.
             Some(sync_response::Body::Config(_)) => {}
@@ -129,9 +129,9 @@ async fn agents_are_served_in_their_own_version_if_it_is_supported() {
     acks_until(&mut acks, |ack| covers(&ack.committed, seq(1, 1))).await;
 
     for version in [PROTOCOL_VERSION_OLDEST - 1, PROTOCOL_VERSION + 1] {
-        let mut answers =
+        let mut responses =
             node.agent().await.sync(tokio_stream::once(hello(version))).await.unwrap().into_inner();
-        let refused = answers.message().await.unwrap_err();
+        let refused = responses.message().await.unwrap_err();
         assert_eq!(refused.code(), tonic::Code::InvalidArgument);
         assert!(refused.message().contains("update nodes before agents"), "{refused}");
     }
@@ -140,8 +140,8 @@ async fn agents_are_served_in_their_own_version_if_it_is_supported() {
 
 #[tokio::test]
 async fn invalid_batches_are_rejected_and_ingest_continues() {
-    let folder = tempfile::tempdir().unwrap();
-    let node = Node::start(folder.path()).await;
+    let dir = tempfile::tempdir().unwrap();
+    let node = Node::start(dir.path()).await;
     let (agent_id, sender, mut acks) = node.ingest("machine-1").await;
 
     let good = requests(agent_id, seq(1, 1), 1, now());
@@ -178,8 +178,8 @@ async fn invalid_batches_are_rejected_and_ingest_continues() {
 
     // A control stream that does not start with Hello.
     let nothing = tokio_stream::once(SyncRequest { body: None });
-    let mut answers = node.agent().await.sync(nothing).await.unwrap().into_inner();
-    assert_eq!(answers.message().await.unwrap_err().code(), tonic::Code::FailedPrecondition);
+    let mut responses = node.agent().await.sync(nothing).await.unwrap().into_inner();
+    assert_eq!(responses.message().await.unwrap_err().code(), tonic::Code::FailedPrecondition);
     assert_eq!(node.terminate().await, Some(0));
 }
 
@@ -199,8 +199,8 @@ async fn stream_error(acks: &mut Streaming<IngestAck>) -> tonic::Status {
 
 #[tokio::test]
 async fn agent_can_only_send_and_confirm_its_own_batches() {
-    let folder = tempfile::tempdir().unwrap();
-    let node = Node::start(folder.path()).await;
+    let dir = tempfile::tempdir().unwrap();
+    let node = Node::start(dir.path()).await;
     let (victim, sender, mut acks) = node.ingest("machine-1").await;
     let batch = requests(victim, seq(1, 1), 1, now());
     sender.send(batch.clone()).await.unwrap();
@@ -241,8 +241,8 @@ async fn agent_can_only_send_and_confirm_its_own_batches() {
 #[tokio::test(flavor = "multi_thread")]
 async fn many_agents_that_send_the_largest_batches_at_once_stay_within_the_memory_budget() {
     const AGENTS: usize = 60;
-    let folder = tempfile::tempdir().unwrap();
-    let node = Node::start_with(folder.path(), "", "[memory]\nbudget = \"192MiB\"\n").await;
+    let dir = tempfile::tempdir().unwrap();
+    let node = Node::start_with(dir.path(), "", "[memory]\nbudget = \"192MiB\"\n").await;
     let largest = Batch {
         payload: vec![7; BATCH_BYTES_MAX].into(),
         uncompressed_bytes: 1,
@@ -267,8 +267,8 @@ async fn many_agents_that_send_the_largest_batches_at_once_stay_within_the_memor
 
 #[tokio::test]
 async fn call_ends_at_the_client_deadline() {
-    let folder = tempfile::tempdir().unwrap();
-    let node = Node::start(folder.path()).await;
+    let dir = tempfile::tempdir().unwrap();
+    let node = Node::start(dir.path()).await;
     // Until the stream is established, which can be slow on a busy machine, the client enforces the deadline
     // itself. The node would wait ten seconds for a Hello.
     let mut begun = None;
@@ -280,8 +280,8 @@ async fn call_ends_at_the_client_deadline() {
             break;
         }
     }
-    let mut answers = begun.expect("a stream begins").into_inner();
-    let status = answers.message().await.unwrap_err();
+    let mut responses = begun.expect("a stream begins").into_inner();
+    let status = responses.message().await.unwrap_err();
     assert_eq!(status.code(), tonic::Code::DeadlineExceeded, "{status:?}");
     assert!(status.message().contains("deadline exceeded"), "{status:?}");
     assert_eq!(node.terminate().await, Some(0));

@@ -11,8 +11,8 @@ use crate::{
 };
 
 /// Runs a node until it has stored seven rows.
-async fn store_rows(folder: &Path) {
-    let node = Node::start(folder).await;
+async fn store_rows(dir: &Path) {
+    let node = Node::start(dir).await;
     let (agent_id, sender, mut acks) = node.ingest("machine-1").await;
     sender.send(requests(agent_id, seq(1, 1), 7, now())).await.unwrap();
     acks_until(&mut acks, |ack| covers(&ack.committed, seq(1, 1))).await;
@@ -20,25 +20,25 @@ async fn store_rows(folder: &Path) {
     assert_eq!(node.terminate().await, Some(0));
 }
 
-fn log(folder: &Path) -> String {
-    fs::read_to_string(folder.join("log")).unwrap()
+fn log(dir: &Path) -> String {
+    fs::read_to_string(dir.join("log")).unwrap()
 }
 
 #[tokio::test]
 async fn emptied_parts_fail_the_doctor_until_they_are_deleted() {
-    let folder = tempfile::tempdir().unwrap();
-    store_rows(folder.path()).await;
-    let table = folder.path().join("data/store/data/data/flow_log/l7_flow_log");
+    let dir = tempfile::tempdir().unwrap();
+    store_rows(dir.path()).await;
+    let table = dir.path().join("data/store/data/data/flow_log/l7_flow_log");
     let parts = fs::read_dir(&table).unwrap().flat_map(|part| fs::read_dir(part.unwrap().path()));
     for file in parts.flatten().map(|file| file.unwrap().path()).filter(|file| file.is_file()) {
         fs::write(file, "").unwrap();
     }
-    let node = Node::start(folder.path()).await;
+    let node = Node::start(dir.path()).await;
     let check = node.check("store parts").await;
     for part in ["fail", "flow_log.l7_flow_log has 1 damaged part", "UTC", "/detached/broken*"] {
         assert!(check.contains(part), "{check}");
     }
-    assert!(log(folder.path()).contains("1 damaged part"));
+    assert!(log(dir.path()).contains("1 damaged part"));
     for part in fs::read_dir(table.join("detached")).unwrap() {
         fs::remove_dir_all(part.unwrap().path()).unwrap();
     }
@@ -47,21 +47,21 @@ async fn emptied_parts_fail_the_doctor_until_they_are_deleted() {
 
 #[tokio::test]
 async fn a_damaged_password_is_replaced_and_a_damaged_definition_is_explained() {
-    let folder = tempfile::tempdir().unwrap();
-    store_rows(folder.path()).await;
-    let store = folder.path().join("data/store");
+    let dir = tempfile::tempdir().unwrap();
+    store_rows(dir.path()).await;
+    let store = dir.path().join("data/store");
     fs::write(store.join("password"), b"\xff\0<").unwrap();
     fs::write(store.join("query-password"), "").unwrap();
-    let node = Node::start(folder.path()).await;
+    let node = Node::start(dir.path()).await;
     let rows = node.sql("flow_log", "SELECT Count(row), Any(endpoint) FROM l7_flow_log").await.rows();
     assert_eq!(serde_json::json!(rows), serde_json::json!([[7, "/cart"]]));
-    assert!(log(folder.path()).contains("replacing a damaged engine password"));
+    assert!(log(dir.path()).contains("replacing a damaged engine password"));
     assert_eq!(node.terminate().await, Some(0));
 
     let definition = store.join("data/metadata/flow_log/l7_flow_log.sql");
     fs::write(&definition, "ATTACH TABLE (").unwrap();
-    let text = failed_start(&["--config".as_ref(), folder.path().join("node.toml").as_ref()], None).await;
+    let text = failed_start(&["--config".as_ref(), dir.path().join("node.toml").as_ref()], None).await;
     assert!(text.contains("l7_flow_log.sql is damaged") && text.contains("up to 7 rows"), "{text}");
     fs::remove_file(definition).unwrap();
-    assert_eq!(Node::start(folder.path()).await.terminate().await, Some(0));
+    assert_eq!(Node::start(dir.path()).await.terminate().await, Some(0));
 }

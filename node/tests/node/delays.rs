@@ -34,8 +34,8 @@ fn requests(agent_id: u32, counter: u32, table: &Table, time: u64) -> Batch {
 
 #[tokio::test]
 async fn second_and_minute_percentiles_match_the_requests() {
-    let folder = tempfile::tempdir().unwrap();
-    let node = Node::start(folder.path()).await;
+    let dir = tempfile::tempdir().unwrap();
+    let node = Node::start(dir.path()).await;
     let (agent_id, sender, mut acks) = node.ingest("machine-1").await;
     let minute = now() / 60 * 60;
     for (counter, table) in [(1, &APPLICATION_MAP_1S), (2, &APPLICATION_MAP_1M)] {
@@ -49,19 +49,19 @@ async fn second_and_minute_percentiles_match_the_requests() {
             "SELECT endpoint, Percentile(rrt, 0.99), Median(rrt), Apdex(rrt, 50000), Max(rrt), Sum(request) \
              FROM `{table}` GROUP BY endpoint ORDER BY endpoint"
         );
-        let answer = node.sql("flow_metrics", &sql).await;
-        for (row, (endpoint, expected)) in answer.rows().iter().zip([
+        let response = node.sql("flow_metrics", &sql).await;
+        for (row, (endpoint, expected)) in response.rows().iter().zip([
             ("/cart", [1_000_000.0, 20_000.0, 0.98, 1_000_000.0, 100.0]),
             // Only the average is known.
             ("/earlier", [39_600.0, 39_600.0, 1.0, 1_000_000.0, 100.0]),
         ]) {
-            assert_eq!(row[0], endpoint, "{table}: {answer:?}");
+            assert_eq!(row[0], endpoint, "{table}: {response:?}");
             for (cell, expected) in row[1..].iter().zip(expected) {
                 let error = cell.as_f64().unwrap() / expected - 1.0;
-                assert!(error.abs() < 0.1, "{table}: {cell} instead of {expected}: {answer:?}");
+                assert!(error.abs() < 0.1, "{table}: {cell} instead of {expected}: {response:?}");
             }
         }
-        assert_eq!(answer.rows().len(), 2, "{table}: {answer:?}");
+        assert_eq!(response.rows().len(), 2, "{table}: {response:?}");
     }
     assert_eq!(node.terminate().await, Some(0));
 }

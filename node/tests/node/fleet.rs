@@ -41,15 +41,15 @@ async fn agent_with(node: &Node, machine: &str, region: &str, status: Heartbeat)
     };
     let send = |body| SyncRequest { body: Some(body) };
     requests.send(send(sync_request::Body::Hello(hello))).await.unwrap();
-    let mut answers = node.agent().await.sync(ReceiverStream::new(queue)).await.unwrap().into_inner();
+    let mut responses = node.agent().await.sync(ReceiverStream::new(queue)).await.unwrap().into_inner();
     let (settings, got) = watch::channel(String::new());
     let mut version = 0;
     let mut beat = tokio::time::interval(std::time::Duration::from_millis(200));
     tokio::spawn(async move {
         loop {
             tokio::select! {
-                answer = answers.message() => match answer {
-                    Ok(Some(answer)) => if let Some(sync_response::Body::Config(config)) = answer.body {
+                response = responses.message() => match response {
+                    Ok(Some(response)) => if let Some(sync_response::Body::Config(config)) = response.body {
                         version = config.version;
                         settings.send_replace(config.toml);
                     },
@@ -78,18 +78,18 @@ fn now() -> u64 {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn operators_can_list_configure_and_observe_agents() {
-    let folder = tempfile::tempdir().unwrap();
-    let node = Node::start(folder.path()).await;
+    let dir = tempfile::tempdir().unwrap();
+    let node = Node::start(dir.path()).await;
     let mut web = agent(&node, "web-1", "eu").await;
     let mut db = agent(&node, "db-1", "").await;
     check_list(&node).await;
-    check_config(&node, folder.path(), &mut web, &mut db).await;
+    check_config(&node, dir.path(), &mut web, &mut db).await;
     check_enable_and_disable(&node, &mut web, &mut db).await;
     check_observe(&node).await;
     assert_eq!(node.terminate().await, Some(0));
 
     // The settings survive a restart.
-    let node = Node::start(folder.path()).await;
+    let node = Node::start(dir.path()).await;
     let (code, out, _) = metaflow(&node, &["ctl", "agent", "config", "show", "web"]).await;
     assert!(code == 0 && out.contains("cpu_percent_max = 20") && out.contains("for the weekend"), "{out}");
     assert_eq!(node.terminate().await, Some(0));
@@ -154,7 +154,7 @@ async fn check_list(node: &Node) {
 
 async fn check_config(
     node: &Node,
-    folder: &std::path::Path,
+    dir: &std::path::Path,
     web: &mut watch::Receiver<String>,
     db: &mut watch::Receiver<String>,
 ) {
@@ -168,7 +168,7 @@ async fn check_config(
         out
     };
     done("group set web --hostname web-*").await;
-    let file = folder.join("web.toml");
+    let file = dir.join("web.toml");
     std::fs::write(&file, "[limits]\ncpu_percent = 20\n").unwrap();
     let set = format!("config set web -f {}", file.display());
     let (code, _, error) = ctl(&set).await;

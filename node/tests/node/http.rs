@@ -28,8 +28,8 @@ async fn documented_endpoints_are_served() {
 
 #[tokio::test]
 async fn endpoints_respond_and_invalid_requests_get_clear_errors() {
-    let folder = tempfile::tempdir().unwrap();
-    let node = Node::start(folder.path()).await;
+    let dir = tempfile::tempdir().unwrap();
+    let node = Node::start(dir.path()).await;
 
     let tables = node.sql("", "SHOW TABLES").await;
     assert_eq!((tables.status, tables.body["OPT_STATUS"].as_str()), (200, Some("SUCCESS")));
@@ -55,10 +55,10 @@ async fn endpoints_respond_and_invalid_requests_get_clear_errors() {
         (&deep, ""),
         (&long, ""),
     ] {
-        let answer = node.sql("flow_metrics", sql).await;
-        assert_eq!(answer.status, 400, "{answer:?}");
-        assert_eq!(answer.body["OPT_STATUS"], "INVALID_PARAMETERS");
-        let description = answer.description();
+        let response = node.sql("flow_metrics", sql).await;
+        assert_eq!(response.status, 400, "{response:?}");
+        assert_eq!(response.body["OPT_STATUS"], "INVALID_PARAMETERS");
+        let description = response.description();
         assert!(!description.is_empty() && description.contains(part), "{part}: {description}");
     }
 
@@ -88,15 +88,15 @@ async fn check_invalid_bodies(node: &Node) {
         ("application/json", b"[]".to_vec(), 400),
         ("text/plain", b"SELECT".to_vec(), 400),
     ] {
-        let answer = post(content_type, body).await.unwrap();
-        assert_eq!(answer.status(), status, "{content_type}");
-        assert!(answer.text().await.unwrap().contains("DESCRIPTION"));
+        let response = post(content_type, body).await.unwrap();
+        assert_eq!(response.status(), status, "{content_type}");
+        assert!(response.text().await.unwrap().contains("DESCRIPTION"));
     }
     // A client that sends more than the node reads may lose the response along with the connection, so use a
     // separate connection.
     let large = node.http.post(format!("{}/v1/query/", node.url)).header("connection", "close");
-    if let Ok(answer) = large.header("content-type", FORM).body(vec![b'a'; 1 << 20]).send().await {
-        assert_eq!(answer.status(), 413);
+    if let Ok(response) = large.header("content-type", FORM).body(vec![b'a'; 1 << 20]).send().await {
+        assert_eq!(response.status(), 413);
     }
     let json = post("application/json", b"{\"sql\":\"SHOW TABLES\"}".to_vec()).await.unwrap();
     assert_eq!(json.status(), 200);
@@ -113,9 +113,9 @@ async fn local_routes(node: &Node) {
         ("/v1/agents", 200, "[]"),
         ("/nothing", 404, "not found"),
     ] {
-        let answer = node.http.get(format!("{}{path}", node.url)).send().await.unwrap();
-        assert_eq!(answer.status(), status, "{path}");
-        assert!(answer.text().await.unwrap().contains(part), "{path}");
+        let response = node.http.get(format!("{}{path}", node.url)).send().await.unwrap();
+        assert_eq!(response.status(), status, "{path}");
+        assert!(response.text().await.unwrap().contains(part), "{path}");
     }
 }
 
@@ -129,12 +129,12 @@ async fn check_non_http_input(node: &Node) {
     ] {
         let mut stream = TcpStream::connect(address).await.unwrap();
         stream.write_all(bytes).await.unwrap();
-        let mut answer = Vec::new();
+        let mut response = Vec::new();
         // A connection reset is also acceptable.
         if stream.shutdown().await.is_ok() {
-            stream.read_to_end(&mut answer).await.ok();
+            stream.read_to_end(&mut response).await.ok();
         }
-        assert!(answer.is_empty() || answer.starts_with(b"HTTP/1.1 4"), "{answer:?}");
+        assert!(response.is_empty() || response.starts_with(b"HTTP/1.1 4"), "{response:?}");
     }
 }
 

@@ -137,13 +137,13 @@ impl Agent {
         let messages = tokio_stream::once(Body::Hello(hello)).chain(beats);
         let messages = messages.map(|body| SyncRequest { body: Some(body) });
         let mut client = node.agent().await;
-        let mut answers = client.sync(authorized(messages, token)).await?.into_inner();
+        let mut responses = client.sync(authorized(messages, token)).await?.into_inner();
         let Some(SyncResponse { body: Some(sync_response::Body::Welcome(welcome)) }) =
-            answers.message().await?
+            responses.message().await?
         else {
             panic!("the first answer is a Welcome");
         };
-        let control = AbortOnDropHandle::new(tokio::spawn(drain(answers)));
+        let control = AbortOnDropHandle::new(tokio::spawn(drain(responses)));
         Ok(Self { client, welcome, control, _heartbeats: stop.drop_guard() })
     }
 

@@ -36,10 +36,10 @@ async fn poll_until(node: &Node, path: &str, wanted: impl Fn(&Value) -> bool) ->
 }
 
 /// Starts two nodes and the store that they share.
-async fn start_pair(folders: [&Path; 2]) -> ([Node; 2], Store) {
-    let store = Store::start(folders[0]).await;
+async fn start_pair(dirs: [&Path; 2]) -> ([Node; 2], Store) {
+    let store = Store::start(dirs[0]).await;
     let ports = [free_port(), free_port()];
-    let secret = folders[0].join("secret");
+    let secret = dirs[0].join("secret");
     std::fs::write(&secret, "nobody else would say this, and it is long enough").unwrap();
     let cluster = |own: usize| {
         format!(
@@ -51,8 +51,8 @@ async fn start_pair(folders: [&Path; 2]) -> ([Node; 2], Store) {
     };
     let settings = [cluster(0), cluster(1)];
     let (one, two) = tokio::join!(
-        Node::start_with(folders[0], "node_id = 1\n", &settings[0]),
-        Node::start_with(folders[1], "node_id = 2\n", &settings[1])
+        Node::start_with(dirs[0], "node_id = 1\n", &settings[0]),
+        Node::start_with(dirs[1], "node_id = 2\n", &settings[1])
     );
     ([one, two], store)
 }
@@ -68,17 +68,17 @@ async fn connect(node: &Node, machine_id: &str) -> (u32, mpsc::Sender<SyncReques
         ..Default::default()
     };
     sender.send(SyncRequest { body: Some(sync_request::Body::Hello(hello)) }).await.unwrap();
-    let mut answers = node.agent().await.sync(ReceiverStream::new(requests)).await.unwrap().into_inner();
-    match answers.message().await.unwrap().unwrap().body {
-        Some(sync_response::Body::Welcome(welcome)) => (welcome.agent_id, sender, answers),
+    let mut responses = node.agent().await.sync(ReceiverStream::new(requests)).await.unwrap().into_inner();
+    match responses.message().await.unwrap().unwrap().body {
+        Some(sync_response::Body::Welcome(welcome)) => (welcome.agent_id, sender, responses),
         other => panic!("{other:?}"),
     }
 }
 
 #[tokio::test]
 async fn any_node_locates_agents_batches_and_tag_values() {
-    let folders = [tempfile::tempdir().unwrap(), tempfile::tempdir().unwrap()];
-    let ([one, two], store) = start_pair([folders[0].path(), folders[1].path()]).await;
+    let dirs = [tempfile::tempdir().unwrap(), tempfile::tempdir().unwrap()];
+    let ([one, two], store) = start_pair([dirs[0].path(), dirs[1].path()]).await;
     let balance = poll_until(&two, "/v1/balance", |page| {
         page["now"]["nodes"].as_array().is_some_and(|nodes| {
             nodes.len() == 2 && nodes.iter().all(|node| node["shards"].as_u64() > Some(0))
@@ -90,7 +90,7 @@ async fn any_node_locates_agents_batches_and_tag_values() {
     assert_eq!(moves["then"]["nodes"].as_array().map(Vec::len), Some(1), "{moves}");
     assert!(moves["moves"]["shards"].as_u64() > Some(0), "{moves}");
 
-    let (agent_id, _sync, _answers) = connect(&one, "machine-1").await;
+    let (agent_id, _sync, _responses) = connect(&one, "machine-1").await;
     check_agents(&two, agent_id).await;
     let (_, sender, mut acks) = one.ingest("machine-1").await;
     let batch = seq(1, 1);
@@ -122,7 +122,7 @@ async fn any_node_locates_agents_batches_and_tag_values() {
     check_hosts(&two).await;
     check_events(&two, &one).await;
     check_invalid_requests(&two).await;
-    check_commands(&two, agent_id, folders[0].path()).await;
+    check_commands(&two, agent_id, dirs[0].path()).await;
 
     drop(one);
     let silent = poll_until(&two, "/v1/wal", |page| page["nodes"][0]["error"].is_string()).await;
@@ -131,14 +131,14 @@ async fn any_node_locates_agents_batches_and_tag_values() {
     assert!(trace["conclusion"].as_str().unwrap().contains("one node did not respond"), "{trace}");
     let (code, text) = two.ctl(&["wal", "status"]).await;
     assert!(code == Some(3) && text.contains("n1: "), "{text}");
-    check_dead_peer(&two, folders[0].path()).await;
+    check_dead_peer(&two, dirs[0].path()).await;
     assert_eq!(two.terminate().await, Some(0));
 }
 
 /// Checks what a node reports about a dead peer, and the fix that it suggests.
-async fn check_dead_peer(node: &Node, folder: &Path) {
+async fn check_dead_peer(node: &Node, dir: &Path) {
     poll_until(node, "/v1/cluster/members/n1", |member| member["state"] == "dead").await;
-    let bundle = folder.join("bundle-without-n1.tar.gz").display().to_string();
+    let bundle = dir.join("bundle-without-n1.tar.gz").display().to_string();
     for (arguments, code, part) in [
         (&["doctor"][..], 3, "n1    fail    node"),
         (&["doctor", "--problems"], 3, "n1: node: restart it"),
@@ -159,9 +159,9 @@ async fn check_dead_peer(node: &Node, folder: &Path) {
 }
 
 /// Runs every subcommand against the node that has neither the agent nor the batch.
-async fn check_commands(node: &Node, agent_id: u32, folder: &Path) {
+async fn check_commands(node: &Node, agent_id: u32, dir: &Path) {
     let agent = agent_id.to_string();
-    let bundle = folder.join("bundle.tar.gz").display().to_string();
+    let bundle = dir.join("bundle.tar.gz").display().to_string();
     for (arguments, code, part) in [
         (&["shard", "explain", "machine-1-host"][..], 0, "it is connected to n1"),
         (&["shard", "explain", "nobody"], 1, "no node knows"),
@@ -196,23 +196,23 @@ async fn check_commands(node: &Node, agent_id: u32, folder: &Path) {
 /// Collects a debug bundle from a node that is waiting for ClickHouse. It must not contain any secrets.
 #[tokio::test]
 async fn no_secret_is_in_a_bundle() {
-    let folder = tempfile::tempdir().unwrap();
-    let tokens = folder.path().join("tokens");
+    let dir = tempfile::tempdir().unwrap();
+    let tokens = dir.path().join("tokens");
     let created = tokio::process::Command::new(program())
         .args(["ctl", "token", "create", "--name", "operator", "--scope", "read", "--file"])
         .arg(&tokens)
         .output();
     let token = String::from_utf8(created.await.unwrap().stdout).unwrap().trim().to_owned();
     let (cluster, password) = ("the-secret-of-the-cluster-0123456789abcdef", "the password of the store");
-    let secret_file = folder.path().join("secret");
+    let secret_file = dir.path().join("secret");
     std::fs::write(&secret_file, cluster).unwrap();
     // The first line belongs to the `[http]` section.
     let settings = format!(
         "tokens_file = {tokens:?}\n[cluster]\nsecret_file = {secret_file:?}\n\
          [store]\nmode = \"server\"\nurls = [\"http://127.0.0.1:1\"]\npassword = \"{password}\"\n"
     );
-    let node = Node::spawn_with(folder.path(), "", &settings).await;
-    let file = folder.path().join("bundle.tar.gz");
+    let node = Node::spawn_with(dir.path(), "", &settings).await;
+    let file = dir.path().join("bundle.tar.gz");
     let (code, text) =
         node.ctl(&["debug", "bundle", "--file", &file.display().to_string(), "--token", &token]).await;
     assert_eq!(code, Some(3), "what needs the store is missing: {text}");
@@ -327,7 +327,7 @@ async fn check_events(node: &Node, other: &Node) {
     .await;
     let page = node.page("/v1/events").await.body;
     let next = |at: usize| page["nodes"][at]["response"]["next"].as_u64().unwrap();
-    let (_, _sync, _answers) = connect(other, "machine-2").await;
+    let (_, _sync, _responses) = connect(other, "machine-2").await;
     let path = format!("/v1/events?kind=agent&after=1:{},2:{}", next(0), next(1));
     let page = poll_until(node, &path, |page| of(page, 0).contains("connected")).await;
     assert_eq!(page["nodes"][0]["response"]["events"][0]["kind"], "agent", "{page}");
@@ -343,8 +343,8 @@ async fn check_invalid_requests(node: &Node) {
         ("/v1/wal?node=n7", "the nodes are n1, n2"),
         ("/v1/events?kind=noise", "kinds are"),
     ] {
-        let answer = node.page(path).await;
-        assert_eq!(answer.status, 400, "{path}");
-        assert!(answer.description().contains(part), "{path}: {answer:?}");
+        let response = node.page(path).await;
+        assert_eq!(response.status, 400, "{path}");
+        assert!(response.description().contains(part), "{path}: {response:?}");
     }
 }

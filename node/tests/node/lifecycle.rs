@@ -20,12 +20,12 @@ pub(crate) async fn failed_start(arguments: &[&std::ffi::OsStr], engine: Option<
 
 #[tokio::test]
 async fn second_node_on_same_directory_or_ports_fails_clearly() {
-    let folder = tempfile::tempdir().unwrap();
-    let node = Node::start(folder.path()).await;
-    let config = folder.path().join("node.toml");
+    let dir = tempfile::tempdir().unwrap();
+    let node = Node::start(dir.path()).await;
+    let config = dir.path().join("node.toml");
     let text = failed_start(&["--config".as_ref(), config.as_ref()], None).await;
     assert!(text.contains("in use by process"), "{text}");
-    let elsewhere = folder.path().join("elsewhere");
+    let elsewhere = dir.path().join("elsewhere");
     let arguments = ["--config".as_ref(), config.as_os_str(), "--data-dir".as_ref(), elsewhere.as_os_str()];
     let text = failed_start(&arguments, None).await;
     assert!(text.contains("http.listen") && text.contains("in use"), "{text}");
@@ -34,22 +34,22 @@ async fn second_node_on_same_directory_or_ports_fails_clearly() {
 
 #[tokio::test]
 async fn missing_engine_error_explains_how_to_install_it() {
-    let folder = tempfile::tempdir().unwrap();
-    let (config, ..) = configure(folder.path());
+    let dir = tempfile::tempdir().unwrap();
+    let (config, ..) = configure(dir.path());
     let text = failed_start(&["--config".as_ref(), config.as_ref()], Some("/no/such/libchdb.so")).await;
     assert!(text.contains("/no/such/libchdb.so") && text.contains("./dev engine"), "{text}");
 }
 
 #[tokio::test]
 async fn node_restarts_after_kill_9() {
-    let folder = tempfile::tempdir().unwrap();
+    let dir = tempfile::tempdir().unwrap();
     for _ in 0..2 {
-        let mut node = Node::start(folder.path()).await;
+        let mut node = Node::start(dir.path()).await;
         let agent = node.agent_id("machine-1").await;
         assert_eq!(agent, node.agent_id("machine-1").await);
         node.child.kill().await.unwrap();
     }
-    let node = Node::start(folder.path()).await;
+    let node = Node::start(dir.path()).await;
     assert_eq!(node.terminate().await, Some(0));
 }
 

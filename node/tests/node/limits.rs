@@ -13,8 +13,8 @@ use crate::{
 
 #[tokio::test]
 async fn expensive_queries_and_invalid_patterns_are_the_clients_fault() {
-    let folder = tempfile::tempdir().unwrap();
-    let node = Node::start(folder.path()).await;
+    let dir = tempfile::tempdir().unwrap();
+    let node = Node::start(dir.path()).await;
     let sum = |term: &str| (0..7).fold(term.to_owned(), |sum, _| format!("({sum}+{sum})"));
     let ones = vec!["1"; 3_000].join(",");
     let bomb = format!("SELECT {} AS a FROM l7_flow_log WHERE {} > ({ones})", sum("rrt"), sum("a"));
@@ -26,16 +26,19 @@ async fn expensive_queries_and_invalid_patterns_are_the_clients_fault() {
         ("SHOW TAG pod VALUES FROM l7_flow_log WHERE pod REGEXP '[a'".to_owned(), 400, "missing ]"),
         (format!("{select}pod REGEXP '^{{\\Q(\\E\\d+'"), 200, ""),
     ] {
-        let answer = node.sql("flow_log", &sql).await;
-        assert!(answer.status == status && answer.description().contains(part), "{sql:.80}: {answer:?}");
+        let response = node.sql("flow_log", &sql).await;
+        assert!(
+            response.status == status && response.description().contains(part),
+            "{sql:.80}: {response:?}"
+        );
     }
 }
 
 #[tokio::test]
 async fn rows_outside_the_retention_are_refused_and_reported_by_agent() {
     const DAY: u64 = 86_400;
-    let folder = tempfile::tempdir().unwrap();
-    let node = Node::start(folder.path()).await;
+    let dir = tempfile::tempdir().unwrap();
+    let node = Node::start(dir.path()).await;
     assert!(node.check("row timestamps").await.contains("ok"));
     let (agent_id, sender, mut acks) = node.ingest("skewed").await;
     sender.send(requests(agent_id, seq(1, 1), 5, now() + 3_600)).await.unwrap();
@@ -71,12 +74,12 @@ async fn stall(url: &str, bytes: &[u8]) -> Vec<TcpStream> {
 async fn stalled_connections_lock_out_neither_clients_nor_agents() {
     // Shorter than any of the timeouts that end a stalled connection.
     const PROMPTLY: Duration = Duration::from_secs(8);
-    let folder = tempfile::tempdir().unwrap();
-    let (file, url, grpc) = configure(folder.path());
+    let dir = tempfile::tempdir().unwrap();
+    let (file, url, grpc) = configure(dir.path());
     let text =
         std::fs::read_to_string(&file).unwrap().replace("]\nlisten", "]\nconnections_max = 32\nlisten");
     std::fs::write(&file, text).unwrap();
-    let node = Node::start_configured(folder.path(), (file, url, grpc), "/health/ready").await;
+    let node = Node::start_configured(dir.path(), (file, url, grpc), "/health/ready").await;
     let (agent_id, sender, mut acks) = node.ingest("connected").await;
 
     let post = "POST /v1/query HTTP/1.1\r\nhost: localhost\r\ncontent-type: application/json\r\n\

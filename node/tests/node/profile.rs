@@ -83,8 +83,8 @@ fn killed(agent_id: u32, second: u64) -> Batch {
 
 #[tokio::test]
 async fn profiles_file_events_and_process_exits_are_queryable() {
-    let folder = tempfile::tempdir().unwrap();
-    let node = Node::start(folder.path()).await;
+    let dir = tempfile::tempdir().unwrap();
+    let node = Node::start(dir.path()).await;
     let (agent_id, sender, mut acks) = node.ingest("machine-1").await;
     let second = now();
     for batch in [stacks(agent_id, second), slow_file(agent_id, second), killed(agent_id, second)] {
@@ -101,14 +101,14 @@ async fn profiles_file_events_and_process_exits_are_queryable() {
 async fn flame_data(node: &Node) {
     let post = async |body: serde_json::Value| {
         let request = node.http.post(format!("{}/v1/profile/ProfileTracing", node.url)).json(&body);
-        let answer = request.send().await.unwrap();
-        (answer.status().as_u16(), answer.json::<serde_json::Value>().await.unwrap())
+        let response = request.send().await.unwrap();
+        (response.status().as_u16(), response.json::<serde_json::Value>().await.unwrap())
     };
-    let (status, answer) = post(
+    let (status, response) = post(
         json!({ "app_service": "shop", "profile_event_type": "on-cpu", "profile_language_type": "eBPF" }),
     )
     .await;
-    let data = &answer["DATA"];
+    let data = &response["DATA"];
     assert_eq!((status, &data["functions"]), (200, &json!(["shop", "[t] shop", "main", "work", "[k] read"])));
     let million =
         |numbers: [[i64; 4]; 5]| numbers.map(|[a, b, own, all]| [a, b, own * 1_000_000, all * 1_000_000]);

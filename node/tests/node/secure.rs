@@ -23,7 +23,7 @@ use crate::test_node::{Node, TEST_TIMEOUT, configure, program};
 /// A node with certificates and tokens, and the credentials of its clients.
 struct SecuredNode {
     _child: Child,
-    folder: PathBuf,
+    dir: PathBuf,
     http_port: u16,
     grpc_port: u16,
     read: String,
@@ -59,12 +59,12 @@ async fn bootstrap(directory: &Path) {
 }
 
 impl SecuredNode {
-    async fn start(folder: &Path) -> Self {
-        let tls = folder.join("tls");
+    async fn start(dir: &Path) -> Self {
+        let tls = dir.join("tls");
         bootstrap(&tls).await;
-        let tokens = folder.join("tokens.toml");
+        let tokens = dir.join("tokens.toml");
         let (read, admin) = (token(&tokens, "reader", "read").await, token(&tokens, "root", "admin").await);
-        let (file, http, grpc) = configure(folder);
+        let (file, http, grpc) = configure(dir);
         let text = std::fs::read_to_string(&file).unwrap();
         let text = text.replace("[http]\n", &format!("[http]\ntokens_file = {tokens:?}\n"));
         let text = format!(
@@ -77,20 +77,20 @@ impl SecuredNode {
         let child = Command::new(program())
             .args(["node", "--config"])
             .arg(&file)
-            .stderr(Stdio::from(std::fs::File::create(folder.join("log")).unwrap()))
+            .stderr(Stdio::from(std::fs::File::create(dir.join("log")).unwrap()))
             .kill_on_drop(true)
             .spawn()
             .unwrap();
         let node = Self {
             _child: child,
-            folder: folder.to_owned(),
+            dir: dir.to_owned(),
             http_port: port(&http),
             grpc_port: port(&grpc),
             read,
             admin,
         };
         let deadline = Instant::now() + TEST_TIMEOUT;
-        while !matches!(node.try_get("/health/ready", None).await, Some(answer) if answer.contains(" 200 ")) {
+        while !matches!(node.try_get("/health/ready", None).await, Some(text) if text.contains(" 200 ")) {
             assert!(Instant::now() < deadline, "the node is not ready: {}", node.log());
             tokio::time::sleep(std::time::Duration::from_millis(50)).await;
         }
@@ -98,14 +98,14 @@ impl SecuredNode {
     }
 
     fn log(&self) -> String {
-        std::fs::read_to_string(self.folder.join("log")).unwrap_or_default()
+        std::fs::read_to_string(self.dir.join("log")).unwrap_or_default()
     }
 
-    fn client(&self, folder: &str, identity: bool, protocol: &'static [u8]) -> Client {
-        let folder = self.folder.join(folder);
-        let identity = identity
-            .then(|| Identity { certificate: folder.join("agent.crt"), key: folder.join("agent.key") });
-        Client::load(ClientFiles { ca: folder.join("ca.crt"), identity }, protocol).unwrap()
+    fn client(&self, dir: &str, identity: bool, protocol: &'static [u8]) -> Client {
+        let dir = self.dir.join(dir);
+        let identity =
+            identity.then(|| Identity { certificate: dir.join("agent.crt"), key: dir.join("agent.key") });
+        Client::load(ClientFiles { ca: dir.join("ca.crt"), identity }, protocol).unwrap()
     }
 
     async fn try_get(&self, path: &str, token: Option<&str>) -> Option<String> {
@@ -122,9 +122,9 @@ impl SecuredNode {
              {token}\r\n"
         );
         stream.write_all(request.as_bytes()).await.unwrap();
-        let mut answer = Vec::new();
-        stream.read_to_end(&mut answer).await.ok();
-        Some(String::from_utf8_lossy(&answer).into_owned())
+        let mut response = Vec::new();
+        stream.read_to_end(&mut response).await.ok();
+        Some(String::from_utf8_lossy(&response).into_owned())
     }
 
     /// Sends Hello over TLS.
@@ -145,15 +145,15 @@ async fn send_hello(channel: Channel) -> Result<(), String> {
         ..Default::default()
     };
     let request = SyncRequest { body: Some(sync_request::Body::Hello(hello)) };
-    let answers = AgentServiceClient::new(channel).sync(tokio_stream::once(request)).await;
-    let mut answers = answers.map_err(|status| format!("{status:?}"))?.into_inner();
-    answers.message().await.map(drop).map_err(|status| format!("{status:?}"))
+    let responses = AgentServiceClient::new(channel).sync(tokio_stream::once(request)).await;
+    let mut responses = responses.map_err(|status| format!("{status:?}"))?.into_inner();
+    responses.message().await.map(drop).map_err(|status| format!("{status:?}"))
 }
 
 #[tokio::test]
 async fn stalled_handshakes_do_not_make_an_agent_wait() {
-    let folder = tempfile::tempdir().unwrap();
-    let node = SecuredNode::start(folder.path()).await;
+    let dir = tempfile::tempdir().unwrap();
+    let node = SecuredNode::start(dir.path()).await;
     // More than the handshakes that get a turn at one time.
     let mut stalled = Vec::new();
     for _ in 0..600 {
@@ -169,8 +169,8 @@ async fn stalled_handshakes_do_not_make_an_agent_wait() {
 
 #[tokio::test]
 async fn clients_need_a_certificate_and_a_token() {
-    let folder = tempfile::tempdir().unwrap();
-    let node = SecuredNode::start(folder.path()).await;
+    let dir = tempfile::tempdir().unwrap();
+    let node = SecuredNode::start(dir.path()).await;
     check_agents(&node).await;
     check_requests(&node).await;
     check_commands(&node).await;
@@ -197,7 +197,7 @@ async fn check_agents(node: &SecuredNode) {
     node.hello(&node.client("tls", true, HTTP_2)).await.unwrap();
     let without = node.hello(&node.client("tls", false, HTTP_2)).await.unwrap_err();
     assert!(without.contains("CertificateRequired"), "{without}");
-    bootstrap(&node.folder.join("other")).await;
+    bootstrap(&node.dir.join("other")).await;
     let strange = node.hello(&node.client("other", true, HTTP_2)).await.unwrap_err();
     assert!(strange.contains("UnknownIssuer"), "{strange}");
     let plain = Endpoint::from_shared(format!("http://127.0.0.1:{}", node.grpc_port)).unwrap();
@@ -220,17 +220,17 @@ async fn check_requests(node: &SecuredNode) {
         ("DELETE", "/v1/agents", Some(&node.admin), 405, ""),
         ("GET", "/v1/status", Some(&node.admin), 200, "\"ready\":true"),
     ] {
-        let answer = node.https_request(method, path, token).await.unwrap();
-        assert!(answer.starts_with(&format!("HTTP/1.1 {status} ")), "{method} {path}: {answer}");
-        assert!(answer.contains(part), "{method} {path}: {answer}");
-        assert_eq!(answer.contains("www-authenticate: Bearer"), status == 401, "{answer}");
+        let response = node.https_request(method, path, token).await.unwrap();
+        assert!(response.starts_with(&format!("HTTP/1.1 {status} ")), "{method} {path}: {response}");
+        assert!(response.contains(part), "{method} {path}: {response}");
+        assert_eq!(response.contains("www-authenticate: Bearer"), status == 401, "{response}");
     }
 }
 
 async fn check_commands(node: &SecuredNode) {
     let (http, https) =
         (format!("http://127.0.0.1:{}", node.http_port), format!("https://127.0.0.1:{}", node.http_port));
-    let (ca, other) = (node.folder.join("tls/ca.crt"), node.folder.join("other/ca.crt"));
+    let (ca, other) = (node.dir.join("tls/ca.crt"), node.dir.join("other/ca.crt"));
     let (ca, other) = (ca.to_str().unwrap(), other.to_str().unwrap());
     let query = &["query", "SHOW TABLES"];
     for (arguments, code, part) in [
@@ -249,8 +249,8 @@ async fn check_commands(node: &SecuredNode) {
 
 #[tokio::test]
 async fn insecure_configuration_fails_to_start() {
-    let folder = tempfile::tempdir().unwrap();
-    let data = folder.path().join("data");
+    let dir = tempfile::tempdir().unwrap();
+    let data = dir.path().join("data");
     for (settings, part) in [
         ("[grpc]\nlisten = \"0.0.0.0:0\"", "tls.certificate"),
         ("[http]\nlisten = \"0.0.0.0:0\"", "insecure = true"),
@@ -262,7 +262,7 @@ async fn insecure_configuration_fails_to_start() {
         ("[http]\ntokens_file = \"/none.toml\"", "/none.toml"),
         ("[cluster]\nsecret_file = \"/none.secret\"", "/none.secret"),
     ] {
-        let file = folder.path().join("node.toml");
+        let file = dir.path().join("node.toml");
         std::fs::write(&file, format!("data_dir = {data:?}\n{settings}\n")).unwrap();
         let (code, text) = run(&["node", "--config", file.to_str().unwrap()]).await;
         assert_eq!(code, Some(1), "{settings}: {text}");
@@ -275,8 +275,8 @@ async fn insecure_configuration_fails_to_start() {
 /// node-to-node calls.
 #[tokio::test]
 async fn standalone_node_rejects_node_to_node_calls() {
-    let folder = tempfile::tempdir().unwrap();
-    let node = Node::start(folder.path()).await;
+    let dir = tempfile::tempdir().unwrap();
+    let node = Node::start(dir.path()).await;
     let channel = Endpoint::new(node.grpc.clone()).unwrap().connect().await.unwrap();
     let mut nodes = NodeServiceClient::new(channel.clone());
     let mut fleet = FleetServiceClient::new(channel);
@@ -295,11 +295,11 @@ async fn standalone_node_rejects_node_to_node_calls() {
 /// scope.
 #[tokio::test]
 async fn agent_needs_an_ingest_token_if_tokens_are_configured() {
-    let folder = tempfile::tempdir().unwrap();
-    let tokens = folder.path().join("tokens.toml");
+    let dir = tempfile::tempdir().unwrap();
+    let tokens = dir.path().join("tokens.toml");
     let (ingest, read) = (token(&tokens, "agents", "ingest").await, token(&tokens, "reader", "read").await);
     // The first line belongs to the `[http]` section.
-    let node = Node::start_with(folder.path(), "", &format!("tokens_file = {tokens:?}\n")).await;
+    let node = Node::start_with(dir.path(), "", &format!("tokens_file = {tokens:?}\n")).await;
     for (token, part) in [
         (None, Some("sent no token")),
         (Some("mf_wrong"), Some("token is unknown")),
@@ -321,8 +321,8 @@ async fn agent_needs_an_ingest_token_if_tokens_are_configured() {
         };
         let hello = SyncRequest { body: Some(sync_request::Body::Hello(hello)) };
         let Some(part) = part else {
-            let mut answers = client.sync(tokio_stream::once(hello)).await.unwrap().into_inner();
-            answers.message().await.unwrap().unwrap();
+            let mut responses = client.sync(tokio_stream::once(hello)).await.unwrap().into_inner();
+            responses.message().await.unwrap().unwrap();
             client.ingest(tokio_stream::empty()).await.unwrap();
             continue;
         };
@@ -340,9 +340,9 @@ async fn agent_needs_an_ingest_token_if_tokens_are_configured() {
 /// Any web page opened in a browser on this machine can send requests to a node that has no tokens.
 #[tokio::test]
 async fn cross_site_requests_are_rejected() {
-    let folder = tempfile::tempdir().unwrap();
+    let dir = tempfile::tempdir().unwrap();
     // The first line belongs to the `[http]` section.
-    let node = Node::start_with(folder.path(), "", "allowed_hosts = [\"metaflow.example\"]\n").await;
+    let node = Node::start_with(dir.path(), "", "allowed_hosts = [\"metaflow.example\"]\n").await;
     let own = node.url.trim_start_matches("http://").to_owned();
     let query = "/v1/query/?sql=SHOW%20TABLES";
     let drain = "/v1/cluster/members/n1/drain?dry_run=true";
@@ -370,10 +370,10 @@ async fn cross_site_requests_are_rejected() {
         for (name, value) in head {
             request = request.header(*name, *value);
         }
-        let answer = request.send().await.unwrap();
-        assert_eq!(answer.status(), status, "{method} {path} {head:?}");
-        assert!(!answer.headers().contains_key("access-control-allow-origin"));
-        let text = answer.text().await.unwrap();
+        let response = request.send().await.unwrap();
+        assert_eq!(response.status(), status, "{method} {path} {head:?}");
+        assert!(!response.headers().contains_key("access-control-allow-origin"));
+        let text = response.text().await.unwrap();
         assert!(text.contains(part), "{method} {path} {head:?}: {text}");
     }
     assert_eq!(node.metric("metaflow_http_requests_unauthorized_total{reason=\"host\"}").await, 2.0);

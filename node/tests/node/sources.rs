@@ -22,7 +22,7 @@ const SOURCE: &str = "kubernetes/c1";
 
 struct Agent {
     requests: mpsc::Sender<SyncRequest>,
-    answers: Streaming<SyncResponse>,
+    responses: Streaming<SyncResponse>,
 }
 
 impl Agent {
@@ -37,8 +37,8 @@ impl Agent {
             ..Hello::default()
         };
         requests.send(SyncRequest { body: Some(Body::Hello(hello)) }).await.unwrap();
-        let answers = node.agent().await.sync(ReceiverStream::new(queue)).await.unwrap().into_inner();
-        Self { requests, answers }
+        let responses = node.agent().await.sync(ReceiverStream::new(queue)).await.unwrap().into_inner();
+        Self { requests, responses }
     }
 
     async fn send(&self, body: Body) {
@@ -62,10 +62,10 @@ impl Agent {
         let chosen = async {
             loop {
                 self.send(Body::Heartbeat(Heartbeat::default())).await;
-                while let Ok(answer) =
-                    tokio::time::timeout(Duration::from_millis(200), self.answers.message()).await
+                while let Ok(response) =
+                    tokio::time::timeout(Duration::from_millis(200), self.responses.message()).await
                 {
-                    if let Some(sync_response::Body::Sources(sources)) = answer.unwrap().unwrap().body {
+                    if let Some(sync_response::Body::Sources(sources)) = response.unwrap().unwrap().body {
                         return sources.sources;
                     }
                 }
@@ -93,8 +93,8 @@ fn resource(kind: Kind, key: &str, name: &str, ip: [u8; 4], port: u32) -> Resour
 
 #[tokio::test]
 async fn doctor_names_each_source_that_fails() {
-    let folder = tempfile::tempdir().unwrap();
-    let node = Node::start(folder.path()).await;
+    let dir = tempfile::tempdir().unwrap();
+    let node = Node::start(dir.path()).await;
     let mut agent = Agent::connect(&node, "machine-1").await;
     assert_eq!(agent.wait_for_assignment().await, [SOURCE]);
     let errors = [(SOURCE, "forbidden"), ("consul 10.0.0.7:8500", "connection refused")];
@@ -102,7 +102,7 @@ async fn doctor_names_each_source_that_fails() {
     let failing_sources = Some(FailingSources { errors });
     agent.send(Body::Heartbeat(Heartbeat { failing_sources, ..Heartbeat::default() })).await;
     // A response shows that the node has read the heartbeat.
-    agent.answers.message().await.unwrap();
+    agent.responses.message().await.unwrap();
     let (_, doctor) = node.ctl(&["doctor"]).await;
     for part in [
         "kubernetes/c1: machine-1-host has reported nothing yet: forbidden",
@@ -114,14 +114,14 @@ async fn doctor_names_each_source_that_fails() {
 
 #[tokio::test]
 async fn the_fault_of_an_agent_shows_in_the_agent_list_and_in_doctor() {
-    let folder = tempfile::tempdir().unwrap();
-    let node = Node::start(folder.path()).await;
+    let dir = tempfile::tempdir().unwrap();
+    let node = Node::start(dir.path()).await;
     let mut agent = Agent::connect(&node, "machine-1").await;
     agent.wait_for_assignment().await;
     let fault = "the inventory thread is stuck";
     agent.send(Body::Heartbeat(Heartbeat { fault: fault.to_owned(), ..Heartbeat::default() })).await;
     // A response shows that the node has read the heartbeat.
-    agent.answers.message().await.unwrap();
+    agent.responses.message().await.unwrap();
     let (_, list) = node.ctl(&["agent", "list", "--status", "faulty"]).await;
     assert!(list.contains("faulty") && list.contains(fault), "{list}");
     let (_, doctor) = node.ctl(&["doctor"]).await;
@@ -130,8 +130,8 @@ async fn the_fault_of_an_agent_shows_in_the_agent_list_and_in_doctor() {
 
 #[tokio::test]
 async fn rows_are_labeled_with_resources_reported_by_one_agent() {
-    let folder = tempfile::tempdir().unwrap();
-    let node = Node::start(folder.path()).await;
+    let dir = tempfile::tempdir().unwrap();
+    let node = Node::start(dir.path()).await;
     let mut first = Agent::connect(&node, "machine-1").await;
     assert_eq!(first.wait_for_assignment().await, [SOURCE]);
     let heartbeats = first.keep_alive();
@@ -175,7 +175,7 @@ async fn rows_are_labeled_with_resources_reported_by_one_agent() {
     assert!(silent.elapsed() < Duration::from_secs(20), "it took {:?}", silent.elapsed());
     drop((first, second, sender, acks));
     assert_eq!(node.terminate().await, Some(0));
-    let node = Node::start(folder.path()).await;
+    let node = Node::start(dir.path()).await;
     let (agent_id, sender, mut acks) = node.ingest("machine-3").await;
     sender.send(requests(agent_id, seq(1, 2), 1, now())).await.unwrap();
     acks_until(&mut acks, |ack| covers(&ack.committed, seq(1, 2))).await;

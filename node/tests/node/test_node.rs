@@ -157,8 +157,8 @@ impl Node {
         let mut node = Self { child, url, grpc, http };
         let deadline = Instant::now() + TEST_TIMEOUT;
         loop {
-            if let Ok(answer) = node.http.get(format!("{}{page}", node.url)).send().await
-                && answer.status().is_success()
+            if let Ok(response) = node.http.get(format!("{}{page}", node.url)).send().await
+                && response.status().is_success()
             {
                 return node;
             }
@@ -178,16 +178,16 @@ impl Node {
 
     pub(crate) async fn sql(&self, database: &str, sql: &str) -> ApiResponse {
         let form = [("db", database), ("sql", sql)];
-        let answer = self.http.post(format!("{}/v1/query/", self.url)).form(&form).send().await.unwrap();
-        let status = answer.status().as_u16();
-        ApiResponse { status, body: answer.json().await.unwrap() }
+        let response = self.http.post(format!("{}/v1/query/", self.url)).form(&form).send().await.unwrap();
+        let status = response.status().as_u16();
+        ApiResponse { status, body: response.json().await.unwrap() }
     }
 
     /// Fetches a JSON endpoint.
     pub(crate) async fn page(&self, path: &str) -> ApiResponse {
-        let answer = self.http.get(format!("{}{path}", self.url)).send().await.unwrap();
-        let status = answer.status().as_u16();
-        ApiResponse { status, body: answer.json().await.unwrap() }
+        let response = self.http.get(format!("{}{path}", self.url)).send().await.unwrap();
+        let status = response.status().as_u16();
+        ApiResponse { status, body: response.json().await.unwrap() }
     }
 
     /// The result of one check of `doctor`.
@@ -273,8 +273,8 @@ pub(crate) async fn handshake(
     hello: Hello,
 ) -> Result<Welcome, tonic::Status> {
     let request = SyncRequest { body: Some(sync_request::Body::Hello(hello)) };
-    let mut answers = client.sync(tokio_stream::once(request)).await?.into_inner();
-    match answers.message().await?.unwrap().body {
+    let mut responses = client.sync(tokio_stream::once(request)).await?.into_inner();
+    match responses.message().await?.unwrap().body {
         Some(sync_response::Body::Welcome(welcome)) => Ok(welcome),
         other => panic!("{other:?}"),
     }

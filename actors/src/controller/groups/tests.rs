@@ -6,14 +6,14 @@ use crate::metadata::dictionary::NodeId;
 
 struct Fixture {
     registry: Registry,
-    _folder: tempfile::TempDir,
+    _dir: tempfile::TempDir,
 }
 
 impl Fixture {
     fn new() -> Self {
-        let folder = tempfile::tempdir().unwrap();
-        let disk = Disk::open(folder.path()).unwrap();
-        Self { registry: Registry::open(disk, NodeId::new(1).unwrap()).unwrap(), _folder: folder }
+        let dir = tempfile::tempdir().unwrap();
+        let disk = Disk::open(dir.path()).unwrap();
+        Self { registry: Registry::open(disk, NodeId::new(1).unwrap()).unwrap(), _dir: dir }
     }
 
     fn change(&self, change: &Change) -> Plan {
@@ -178,8 +178,8 @@ fn invalid_changes_are_rejected_without_effect() {
         (Change::Assign { agents: vec!["x".to_owned()], group: Some("gone".to_owned()) }, &["no group"]),
         (Change::Switch { on: false, scope: Scope::Group("gone".to_owned()) }, &["no group"]),
     ] {
-        let said = rig.refused(&change);
-        assert!(parts.iter().all(|part| said.contains(part)), "{change:?}: {said}");
+        let reported = rig.refused(&change);
+        assert!(parts.iter().all(|part| reported.contains(part)), "{change:?}: {reported}");
     }
     assert_eq!(rig.registry.documents().digests(), before);
     let (plan, after) = rig.registry.preview(&set("b", "enabled = false", None), 1).unwrap();
@@ -205,17 +205,17 @@ fn concurrent_changes_converge_and_cycles_attach_to_root() {
     let (one, other) = (Fixture::new(), Fixture::new());
     one.group("a", "", hosts(&["a-*"]));
     one.group("b", "", hosts(&["b-*"]));
-    let tell = |from: &Fixture, to: &Fixture| {
+    let report = |from: &Fixture, to: &Fixture| {
         let all: Vec<usize> = (0..crate::metadata::replicated_settings::BUCKETS).collect();
         to.registry.merge(from.registry.documents().read_buckets(&all, usize::MAX).1).unwrap();
     };
-    tell(&one, &other);
+    report(&one, &other);
     let follower = other.registry.subscribe();
     one.group("a", "b", hosts(&["a-*"]));
     other.group("b", "a", hosts(&["b-*"]));
     other.set("b", "enabled = false", None);
-    tell(&one, &other);
-    tell(&other, &one);
+    report(&one, &other);
+    report(&other, &one);
     assert!(follower.has_changed().unwrap());
     for rig in [&one, &other] {
         assert!(rig.wanted(&who("b-1")).config.toml.contains("enabled"));

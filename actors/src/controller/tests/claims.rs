@@ -63,20 +63,20 @@ proptest! {
         let mut greet = |node: usize, machine: usize, agent_id: u32| {
             let hello = wire::Hello { agent_id, ..hello(&machine_id(machine)) };
             let introduction = HelloRequest { hello, is_proven: given.contains(&(agent_id, machine)) };
-            let told = identify(&nodes[node], introduction).unwrap();
-            if !given.contains(&(told, machine)) {
-                given.push((told, machine));
+            let reported = identify(&nodes[node], introduction).unwrap();
+            if !given.contains(&(reported, machine)) {
+                given.push((reported, machine));
             }
-            told
+            reported
         };
         let mut last = [0; MACHINES];
         for step in steps {
             match step {
                 Step::Connect { node, machine, remembers } => {
                     let had = if remembers { last[machine] } else { 0 };
-                    let told = greet(node, machine, had);
-                    prop_assert!(had == 0 || told == had, "{machine} had {had:#x}, now it is {told:#x}");
-                    last[machine] = told;
+                    let reported = greet(node, machine, had);
+                    prop_assert!(had == 0 || reported == had, "{machine}: {had:#x} became {reported:#x}");
+                    last[machine] = reported;
                 }
                 Step::Claim { node, machine, id } => {
                     greet(node, machine, id);
@@ -88,8 +88,8 @@ proptest! {
         }
         for from in &nodes {
             for to in &nodes {
-                let told = to.learn(&known(from), false).unwrap();
-                prop_assert_eq!(told.conflicts, 0);
+                let reported = to.learn(&known(from), false).unwrap();
+                prop_assert_eq!(reported.conflicts, 0);
             }
         }
         prop_assert!(nodes.iter().all(|node| node.conflicts() == 0));

@@ -64,8 +64,8 @@ async fn connect(controller: &Controller, machine: &str, sources: &[&str]) -> u3
     controller.hello(wire::Hello { sources, ..hello(machine) }).await.unwrap().welcome.agent_id
 }
 
-async fn node(folder: &std::path::Path, number: u16) -> (Controller, Dictionary) {
-    let disk = Disk::open(&folder.join(number.to_string())).unwrap();
+async fn node(dir: &std::path::Path, number: u16) -> (Controller, Dictionary) {
+    let disk = Disk::open(&dir.join(number.to_string())).unwrap();
     let config = dictionary::Config::new(NodeId::new(number).unwrap());
     let names = Dictionary::open(disk.clone(), config, &HashMap::new()).unwrap();
     let config = Config { clock: || 1_000, ..Config::default() };
@@ -74,18 +74,18 @@ async fn node(folder: &std::path::Path, number: u16) -> (Controller, Dictionary)
 
 #[tokio::test]
 async fn pods_are_stored_once_and_end_when_missing_from_full_listing() {
-    let folder = tempfile::tempdir().unwrap();
-    let (controller, _) = node(folder.path(), 1).await;
+    let dir = tempfile::tempdir().unwrap();
+    let (controller, _) = node(dir.path(), 1).await;
     let mut store = FakeStore::default();
     let agent_id = connect(&controller, "m1", &[SOURCE]).await;
     let stranger = connect(&controller, "m2", &[]).await;
-    let tell = async |agent_id, resources| {
+    let report = async |agent_id, resources| {
         controller.report_resources(agent_id, resources).await.unwrap();
     };
-    tell(stranger, full_listing(vec![pod("p9", [10, 42, 0, 9])])).await;
+    report(stranger, full_listing(vec![pod("p9", [10, 42, 0, 9])])).await;
     assert_eq!(store.take(&controller), (vec![], vec![]), "agents without the provider are ignored");
 
-    tell(agent_id, full_listing(vec![pod("p1", [10, 42, 0, 1]), pod("p2", [10, 42, 0, 2])])).await;
+    report(agent_id, full_listing(vec![pod("p1", [10, 42, 0, 1]), pod("p2", [10, 42, 0, 2])])).await;
     assert_eq!(store.take(&controller), (vec!["p1".into(), "p2".into()], vec![]));
     let (_, stored) = &store.rows[&(Kind::Pod, "p1".to_owned())];
     assert_eq!((stored.name.as_str(), stored.attributes["label.app"].as_str()), ("name of p1", "web"));
@@ -95,16 +95,16 @@ async fn pods_are_stored_once_and_end_when_missing_from_full_listing() {
 
     // The agent relists in two parts: one pod is new, one unchanged and one gone.
     let all = full_listing(vec![pod("p2", [10, 42, 0, 2])]);
-    tell(agent_id, wire::Resources { ends: false, ..all }).await;
+    report(agent_id, wire::Resources { ends: false, ..all }).await;
     let rest = full_listing(vec![pod("p3", [10, 42, 0, 3])]);
-    tell(agent_id, wire::Resources { begins: false, ..rest }).await;
+    report(agent_id, wire::Resources { begins: false, ..rest }).await;
     assert_eq!(store.take(&controller), (vec!["p3".into()], vec!["p1".into()]));
     assert_eq!(store.rows[&(Kind::Pod, "p1".to_owned())].1.discovery.until, 1_000);
 
     // Deltas: one pod is deleted and one has a new address.
     let gone = pod("p2", [10, 42, 0, 2]).key.into_iter().collect();
     let changes = full_listing(vec![pod("p3", [10, 42, 0, 4])]);
-    tell(agent_id, wire::Resources { begins: false, ends: false, gone, ..changes }).await;
+    report(agent_id, wire::Resources { begins: false, ends: false, gone, ..changes }).await;
     assert_eq!(store.take(&controller), (vec!["p3".into()], vec!["p2".into()]));
     store.read(&controller).await;
     assert_eq!(store.take(&controller), (vec![], vec![]), "nothing is missing");
@@ -113,9 +113,9 @@ async fn pods_are_stored_once_and_end_when_missing_from_full_listing() {
 
 #[tokio::test]
 async fn another_node_labels_alike_and_ends_resources_that_vanished_unwatched() {
-    let folder = tempfile::tempdir().unwrap();
-    let (first, _) = node(folder.path(), 1).await;
-    let (second, names) = node(folder.path(), 2).await;
+    let dir = tempfile::tempdir().unwrap();
+    let (first, _) = node(dir.path(), 1).await;
+    let (second, names) = node(dir.path(), 2).await;
     let mut store = FakeStore::default();
     let agent_id = connect(&first, "m1", &[SOURCE]).await;
     let list = full_listing(vec![pod("p1", [10, 0, 0, 1]), pod("p2", [10, 42, 0, 2])]);
@@ -125,7 +125,10 @@ async fn another_node_labels_alike_and_ends_resources_that_vanished_unwatched() 
 
     let other = connect(&second, "m2", &[SOURCE]).await;
     second
-        .facts(other, wire::Facts { interfaces: vec![interface([10, 0, 0, 9])], ..full(1, vec![]) })
+        .inventory(
+            other,
+            wire::InventoryUpdate { interfaces: vec![interface([10, 0, 0, 9])], ..full(1, vec![]) },
+        )
         .await
         .unwrap();
     until("a snapshot", || service(&second.snapshot().load(), &names, other).as_deref() == Some("web")).await;
@@ -146,11 +149,11 @@ async fn another_node_labels_alike_and_ends_resources_that_vanished_unwatched() 
 
 #[tokio::test]
 async fn same_service_in_two_registries_is_shown_as_one() {
-    let folder = tempfile::tempdir().unwrap();
-    let (controller, names) = node(folder.path(), 1).await;
+    let dir = tempfile::tempdir().unwrap();
+    let (controller, names) = node(dir.path(), 1).await;
     let registries = ["zookeeper/1", "zookeeper/2"];
     let agent_id = connect(&controller, "m1", &registries).await;
-    controller.facts(agent_id, full(1, vec![])).await.unwrap();
+    controller.inventory(agent_id, full(1, vec![])).await.unwrap();
     for (source, last) in registries.into_iter().zip(1..) {
         let key = Some(wire::ResourceKey { kind: Kind::Service as u32, key: format!("{source}/shop") });
         let place = wire::Place { ip: vec![10, 0, 0, last], port: 80, ip_protocol: 6, prefix_length: 0 };
@@ -177,12 +180,12 @@ async fn same_service_in_two_registries_is_shown_as_one() {
 
 #[tokio::test]
 async fn first_provider_owns_a_resource_until_it_drops_it() {
-    let folder = tempfile::tempdir().unwrap();
-    let (controller, _) = node(folder.path(), 1).await;
+    let dir = tempfile::tempdir().unwrap();
+    let (controller, _) = node(dir.path(), 1).await;
     let sources = ["aws/1", "file/inventory"];
     let agent_id = connect(&controller, "m1", &sources).await;
     let mut store = FakeStore::default();
-    let tell = async |source: &str, names: &[&str]| {
+    let report = async |source: &str, names: &[&str]| {
         let named = |name: &&str| wire::Resource { name: name.to_string(), ..pod("i-1", [10, 0, 0, 7]) };
         let list = full_listing(names.iter().map(named).collect());
         let list = wire::Resources { source: source.to_owned(), ..list };
@@ -194,13 +197,13 @@ async fn first_provider_owns_a_resource_until_it_drops_it() {
     };
     // The second provider reports before the first one's row is read back, and again afterward.
     for second in ["by hand", "by hand, anew"] {
-        tell(sources[0], &["of the cloud"]).await;
-        tell(sources[1], &[second]).await;
+        report(sources[0], &["of the cloud"]).await;
+        report(sources[1], &[second]).await;
         store.take(&controller);
         store.read(&controller).await;
         assert_eq!(name(&store), ("of the cloud".to_owned(), true));
     }
-    tell(sources[0], &[]).await;
+    report(sources[0], &[]).await;
     store.take(&controller);
     assert_eq!(name(&store), ("of the cloud".to_owned(), false));
     store.read(&controller).await;
@@ -208,8 +211,8 @@ async fn first_provider_owns_a_resource_until_it_drops_it() {
     assert_eq!(name(&store), ("by hand, anew".to_owned(), true));
     store.read(&controller).await;
     // A provider cannot end a resource that it does not own.
-    tell(sources[0], &["of the cloud"]).await;
-    tell(sources[0], &[]).await;
+    report(sources[0], &["of the cloud"]).await;
+    report(sources[0], &[]).await;
     store.take(&controller);
     assert_eq!(name(&store), ("by hand, anew".to_owned(), true));
     controller.mailbox().close().await;
@@ -217,8 +220,8 @@ async fn first_provider_owns_a_resource_until_it_drops_it() {
 
 #[tokio::test]
 async fn provider_is_assigned_to_lowest_connected_agent() {
-    let folder = tempfile::tempdir().unwrap();
-    let (controller, _) = node(folder.path(), 1).await;
+    let dir = tempfile::tempdir().unwrap();
+    let (controller, _) = node(dir.path(), 1).await;
     let asked = controller.assignments();
     let asks = |agent_id| asked.borrow().get(&agent_id).cloned().unwrap_or_default();
     let plain = connect(&controller, "m0", &[]).await;
@@ -248,9 +251,9 @@ async fn provider_is_assigned_to_lowest_connected_agent() {
 
 #[tokio::test]
 async fn every_node_tags_region_zone_and_machine() {
-    let folder = tempfile::tempdir().unwrap();
-    let (first, first_names) = node(folder.path(), 1).await;
-    let (second, second_names) = node(folder.path(), 2).await;
+    let dir = tempfile::tempdir().unwrap();
+    let (first, first_names) = node(dir.path(), 1).await;
+    let (second, second_names) = node(dir.path(), 2).await;
     let key = |kind, key: &str| wire::ResourceKey { kind: kind as u32, key: key.to_owned() };
     let machine = wire::Resource {
         key: Some(key(Kind::Chost, "i-1")),
@@ -261,12 +264,14 @@ async fn every_node_tags_region_zone_and_machine() {
     let (region, zone) = ("eu-1".to_owned(), "eu-1b".to_owned());
     let hello_in_cloud = wire::Hello { region, zone, machine: Some(machine), ..hello("m1") };
     let agent_id = first.hello(hello_in_cloud).await.unwrap().welcome.agent_id;
-    let facts = wire::Facts { interfaces: vec![interface([10, 0, 0, 1])], ..full(1, vec![]) };
-    first.facts(agent_id, facts).await.unwrap();
-    assert!(first.resources().take().iter().any(|told| (&*told.key, &*told.name) == ("i-1", "shop")));
+    let inventory = wire::InventoryUpdate { interfaces: vec![interface([10, 0, 0, 1])], ..full(1, vec![]) };
+    first.inventory(agent_id, inventory).await.unwrap();
+    assert!(
+        first.resources().take().iter().any(|reported| (&*reported.key, &*reported.name) == ("i-1", "shop"))
+    );
 
     let other = second.hello(hello("m2")).await.unwrap().welcome.agent_id;
-    second.facts(other, full(1, vec![])).await.unwrap();
+    second.inventory(other, full(1, vec![])).await.unwrap();
     let hosts = first.hosts(0).await.unwrap().hosts;
     second.merge_hosts(NodeId::new(1).unwrap(), Some(hosts)).await.unwrap();
     for (controller, names, agent_id) in [(first, first_names, agent_id), (second, second_names, other)] {

@@ -11,14 +11,17 @@ fn take_reported(controller: &Controller) -> BTreeMap<String, Resource> {
 
 #[tokio::test]
 async fn hosts_are_identified_by_machine_id_not_name() {
-    let folder = tempfile::tempdir().unwrap();
-    let disk = Disk::open(folder.path()).unwrap();
+    let dir = tempfile::tempdir().unwrap();
+    let disk = Disk::open(dir.path()).unwrap();
     let names = dictionary(&disk);
     let controller = start(Config::default(), disk, names.clone()).await;
     let come = async |machine: &str, name: &str, interfaces: Vec<wire::Interface>| {
         let hello = wire::Hello { hostname: name.to_owned(), os: "Debian 13".to_owned(), ..hello(machine) };
         let agent_id = controller.hello(hello).await.unwrap().welcome.agent_id;
-        controller.facts(agent_id, wire::Facts { interfaces, ..web_facts() }).await.unwrap();
+        controller
+            .inventory(agent_id, wire::InventoryUpdate { interfaces, ..web_inventory() })
+            .await
+            .unwrap();
     };
     come("m1", "localhost", vec![]).await;
     come("m2", "localhost", vec![]).await;
@@ -42,8 +45,8 @@ async fn hosts_are_identified_by_machine_id_not_name() {
 
 #[tokio::test]
 async fn containers_have_the_names_images_and_labels_of_their_runtime() {
-    let folder = tempfile::tempdir().unwrap();
-    let disk = Disk::open(folder.path()).unwrap();
+    let dir = tempfile::tempdir().unwrap();
+    let disk = Disk::open(dir.path()).unwrap();
     let names = dictionary(&disk);
     let controller = start(Config::default(), disk, names).await;
     let agent_id = controller.hello(hello("m1")).await.unwrap().welcome.agent_id;
@@ -54,7 +57,10 @@ async fn containers_have_the_names_images_and_labels_of_their_runtime() {
         image: "shop/web:1.4".to_owned(),
         labels: [("team".to_owned(), "shop".to_owned())].into(),
     };
-    controller.facts(agent_id, wire::Facts { containers: vec![container], ..web_facts() }).await.unwrap();
+    controller
+        .inventory(agent_id, wire::InventoryUpdate { containers: vec![container], ..web_inventory() })
+        .await
+        .unwrap();
     let container = &take_reported(&controller)["c1"];
     assert_eq!((container.name.as_str(), container.disambiguator.as_str()), ("shop-web-1", "m1"));
     assert_eq!(container.attributes["image"], "shop/web:1.4");

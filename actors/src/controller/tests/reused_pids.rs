@@ -10,41 +10,41 @@ fn started_process(name: &str, started: u64) -> wire::Process {
     wire::Process { pid: PID, name: name.to_owned(), start_ticks, started, ..Default::default() }
 }
 
-fn delta(version: u64, process: wire::Process) -> wire::Facts {
-    wire::Facts { version, processes: vec![process], ..Default::default() }
+fn delta(version: u64, process: wire::Process) -> wire::InventoryUpdate {
+    wire::InventoryUpdate { version, processes: vec![process], ..Default::default() }
 }
 
 #[test]
 fn process_is_kept_after_pid_reuse() {
-    let mut facts = Inventory::default();
-    facts.apply(full(1, vec![started_process("sh", 1_000)])).unwrap();
+    let mut inventory = Inventory::default();
+    inventory.apply(full(1, vec![started_process("sh", 1_000)])).unwrap();
     // The same process execs another program.
-    assert_eq!(facts.apply(delta(2, started_process("java", 1_000))), Ok(vec![Edit::Process(PID)]));
-    let edits = facts.apply(delta(3, started_process("nginx", 5_000))).unwrap();
+    assert_eq!(inventory.apply(delta(2, started_process("java", 1_000))), Ok(vec![Edit::Process(PID)]));
+    let edits = inventory.apply(delta(3, started_process("nginx", 5_000))).unwrap();
     assert_eq!(edits, [Edit::Earlier(PID, 1_000), Edit::Process(PID)]);
-    assert_eq!((facts.running(), names(&facts)), (1, vec!["java".to_owned(), "nginx".to_owned()]));
+    assert_eq!((inventory.running(), names(&inventory)), (1, vec!["java".to_owned(), "nginx".to_owned()]));
     // The start time may be unknown.
     let old = wire::Process { started: 0, ..started_process("redis", 6_000) };
-    assert_eq!(facts.apply(delta(4, old)), Ok(vec![Edit::Process(PID)]));
+    assert_eq!(inventory.apply(delta(4, old)), Ok(vec![Edit::Process(PID)]));
 
     for at in 0..2 * EXITED_MAX as u64 {
-        facts.apply(delta(5 + at, started_process("short", 10_000 + at))).unwrap();
+        inventory.apply(delta(5 + at, started_process("short", 10_000 + at))).unwrap();
     }
-    assert_eq!((facts.running(), facts.processes().count()), (1, EXITED_MAX + 1));
+    assert_eq!((inventory.running(), inventory.processes().count()), (1, EXITED_MAX + 1));
     let mut edits = Vec::new();
-    facts.trim_exited_to_share(100_000, &mut edits);
-    assert_eq!((edits.len(), facts.processes().count()), (EXITED_MAX - 64, 64 + 1));
+    inventory.trim_exited_to_share(100_000, &mut edits);
+    assert_eq!((edits.len(), inventory.processes().count()), (EXITED_MAX - 64, 64 + 1));
 }
 
 #[tokio::test]
 async fn late_rows_keep_their_process_name_across_restart() {
-    let folder = tempfile::tempdir().unwrap();
-    let disk = Disk::open(folder.path()).unwrap();
+    let dir = tempfile::tempdir().unwrap();
+    let disk = Disk::open(dir.path()).unwrap();
     let dictionary = dictionary(&disk);
     let controller = start(Config::default(), disk.clone(), dictionary.clone()).await;
     let agent_id = controller.hello(hello("m1")).await.unwrap().welcome.agent_id;
-    controller.facts(agent_id, full(1, vec![started_process("java", 1_000)])).await.unwrap();
-    controller.facts(agent_id, delta(2, started_process("nginx", 5_000))).await.unwrap();
+    controller.inventory(agent_id, full(1, vec![started_process("java", 1_000)])).await.unwrap();
+    controller.inventory(agent_id, delta(2, started_process("nginx", 5_000))).await.unwrap();
 
     let process = |snapshot: &Snapshot, second: u64| {
         let columns = wire::Columns {

@@ -22,8 +22,8 @@ fn opened(disk: &Disk) -> (Wal, Vec<EntryRef>) {
 
 #[test]
 fn entries_are_replayed_in_arrival_order_until_removed() {
-    let folder = tempfile::tempdir().unwrap();
-    let disk = Disk::open(folder.path()).unwrap();
+    let dir = tempfile::tempdir().unwrap();
+    let disk = Disk::open(dir.path()).unwrap();
     let (wal, left) = opened(&disk);
     assert!(left.is_empty());
     for seq in [5, 1, 3] {
@@ -46,8 +46,8 @@ fn entries_are_replayed_in_arrival_order_until_removed() {
 
 #[test]
 fn many_entries_share_a_sync() {
-    let folder = tempfile::tempdir().unwrap();
-    let (wal, _) = opened(&Disk::open(folder.path()).unwrap());
+    let dir = tempfile::tempdir().unwrap();
+    let (wal, _) = opened(&Disk::open(dir.path()).unwrap());
     for seq in 0..100 {
         wal.append(entry(&wal, seq));
     }
@@ -59,8 +59,8 @@ fn many_entries_share_a_sync() {
 
 #[test]
 fn corrupt_entries_are_counted_and_the_rest_replayed() {
-    let folder = tempfile::tempdir().unwrap();
-    let disk = Disk::open(folder.path()).unwrap();
+    let dir = tempfile::tempdir().unwrap();
+    let disk = Disk::open(dir.path()).unwrap();
     let (wal, _) = opened(&disk);
     let mut changes = Changes::default();
     changes.put(ColumnFamily::Wal, wal.key(BatchId { agent_id: 1, seq: 1 }).encode(), *b"\xff\xff\xff");
@@ -93,8 +93,8 @@ fn writes_from_a_failed_ingester_are_rejected() {
 /// Simulates a crash during a write by truncating the tail of RocksDB's own log.
 #[test]
 fn a_torn_tail_costs_only_what_was_not_synced() {
-    let folder = tempfile::tempdir().unwrap();
-    let disk = Disk::open(folder.path()).unwrap();
+    let dir = tempfile::tempdir().unwrap();
+    let disk = Disk::open(dir.path()).unwrap();
     let (wal, _) = opened(&disk);
     for seq in 0..3 {
         let entry = entry(&wal, seq);
@@ -103,7 +103,7 @@ fn a_torn_tail_costs_only_what_was_not_synced() {
         disk.write(changes, Durability::Synced).unwrap();
     }
     drop((wal, disk));
-    let log = std::fs::read_dir(folder.path())
+    let log = std::fs::read_dir(dir.path())
         .unwrap()
         .map(|entry| entry.unwrap().path())
         .filter(|path| path.extension().is_some_and(|extension| extension == "log"))
@@ -111,6 +111,6 @@ fn a_torn_tail_costs_only_what_was_not_synced() {
         .unwrap();
     let length = log.metadata().unwrap().len();
     std::fs::OpenOptions::new().write(true).open(&log).unwrap().set_len(length - 10).unwrap();
-    let (_, left) = opened(&Disk::open(folder.path()).unwrap());
+    let (_, left) = opened(&Disk::open(dir.path()).unwrap());
     assert_eq!(seqs(&left), [0, 1]);
 }

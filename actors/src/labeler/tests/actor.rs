@@ -23,12 +23,12 @@ fn accepted(budget: &Budget, id: BatchId, edit: fn(&mut wire::Batch)) -> Accepte
 
 #[tokio::test]
 async fn valid_batches_are_labeled_and_malformed_ones_rejected() {
-    let folder = tempfile::tempdir().unwrap();
-    let disk = Disk::open(folder.path()).unwrap();
+    let dir = tempfile::tempdir().unwrap();
+    let disk = Disk::open(dir.path()).unwrap();
     let dictionary = Dictionary::open(disk, Config::new(NodeId::new(1).unwrap()), &HashMap::new()).unwrap();
     let agent_id = dictionary.id(Kind::Agent, "machine").unwrap();
     let budget = Budget::new(1 << 20);
-    let (output, mut labelled) = mpsc::channel(8);
+    let (output, mut labeled) = mpsc::channel(8);
     let (outcomes, mut refused) = mpsc::channel(8);
     let labeler = Labeler::new(
         super::super::Config { workers: 2, clock: || 0, future_max: std::time::Duration::ZERO },
@@ -50,7 +50,7 @@ async fn valid_batches_are_labeled_and_malformed_ones_rejected() {
     supervisor.stop().await;
     drop((labeler, output));
 
-    let Labeled { id, rows, maybe_duplicate, permit } = labelled.recv().await.unwrap();
+    let Labeled { id, rows, maybe_duplicate, permit } = labeled.recv().await.unwrap();
     assert_eq!((id, maybe_duplicate, permit.bytes()), (sound, true, 1_024));
     let endpoint = dictionary.lookup(Kind::Endpoint, "/pay").unwrap();
     assert_eq!(rows.column("endpoint_id"), Some(&ColumnData::U32(vec![endpoint; 2])));
@@ -63,7 +63,7 @@ async fn valid_batches_are_labeled_and_malformed_ones_rejected() {
     assert!(reasons[&stranger].contains("was not assigned by any node"), "{reasons:?}");
     assert_eq!(counters.rows.load(Ordering::Relaxed), 2);
     assert_eq!(counters.rejected_batches.load(Ordering::Relaxed), 2);
-    assert!(labelled.recv().await.is_none());
+    assert!(labeled.recv().await.is_none());
     drop(permit);
     assert_eq!(budget.available(), budget.capacity(), "refused batches give their memory back");
 }

@@ -34,8 +34,8 @@ fn label<const COLUMNS: usize>(
     let numbers = FakeDictionary::default();
     let snapshot = two_hosts(&numbers);
     let input = Input { snapshot: &snapshot, names: &numbers, id: ID };
-    let labelled = input.label_columns(table, rows, columns).unwrap();
-    (labelled, numbers)
+    let labeled = input.label_columns(table, rows, columns).unwrap();
+    (labeled, numbers)
 }
 
 fn texts(rows: &[&str]) -> ColumnData {

@@ -263,17 +263,17 @@ impl Inner {
     /// Makes durable entries visible, first to `flush` and then to lookups, so that any visible ID can be
     /// flushed.
     fn publish(&self, new: Vec<NewEntry>) {
-        let term = self.epoch.load(Ordering::Acquire);
+        let epoch = self.epoch.load(Ordering::Acquire);
         self.pending.add(new.iter().map(|new| (new.kind, new.id, Arc::clone(&new.name))).collect());
         for NewEntry { kind, id, name } in new {
             self.tell(Audience::Holders, kind, id, &name);
-            self.insert_entry(kind, id, name, term);
+            self.insert_entry(kind, id, name, epoch);
         }
     }
 
     /// Makes one durable entry visible, marked as used in the given epoch. If the value already has an ID,
     /// the smallest becomes canonical.
-    pub(super) fn insert_entry(&self, kind: Kind, id: u32, name: Arc<str>, term: u32) {
+    pub(super) fn insert_entry(&self, kind: Kind, id: u32, name: Arc<str>, epoch: u32) {
         let shard = self.shard(kind);
         if id >> COUNTER_BITS == u32::from(self.config.node_id.get()) {
             shard.highest.fetch_max(u64::from(id & COUNTER_MAX), Ordering::AcqRel);
@@ -285,7 +285,7 @@ impl Inner {
         let known = ids.get(&name).map(|known| known.id);
         self.digests.add(kind, id, &name, known);
         if known.is_none_or(|known| id < known) {
-            ids.insert(Arc::clone(&name), Canonical::new(id, term));
+            ids.insert(Arc::clone(&name), Canonical::new(id, epoch));
         }
         drop(ids);
         if known.is_some() {

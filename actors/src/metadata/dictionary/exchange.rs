@@ -211,9 +211,9 @@ impl Comparison {
         });
         // Few partitions have aliases, and many none of what a node named itself: those that are not told
         // have none.
-        let are_all_told = self.scope == Scope::All || self.only_learns;
+        let are_all_reported = self.scope == Scope::All || self.only_learns;
         let request = CompareRequest {
-            partitions: digests.filter(|digest| are_all_told || digest.entries > 0).collect(),
+            partitions: digests.filter(|digest| are_all_reported || digest.entries > 0).collect(),
             of_node: if let Scope::Of(node) = self.scope { node.get().into() } else { 0 },
             aliases: self.scope == Scope::Aliases,
             only_partitions: false,
@@ -229,9 +229,9 @@ impl Comparison {
     }
 
     /// Leaves out partitions that do not differ; whether any are left.
-    pub fn narrow(&mut self, answer: &CompareResponse) -> bool {
+    pub fn narrow(&mut self, response: &CompareResponse) -> bool {
         let differing: HashSet<PartitionId> =
-            answer.partitions.iter().filter_map(|number| partition(*number)).collect();
+            response.partitions.iter().filter_map(|number| partition(*number)).collect();
         self.left.retain(|partition| differing.contains(partition));
         !self.left.is_empty()
     }
@@ -240,9 +240,9 @@ impl Comparison {
     pub fn answered(
         &mut self,
         dictionary: &Dictionary,
-        answer: CompareResponse,
+        response: CompareResponse,
     ) -> Result<Vec<LearnRequest>, Error> {
-        let CompareResponse { partitions, entries } = answer;
+        let CompareResponse { partitions, entries } = response;
         let some: Vec<PartitionId> = partitions.iter().filter_map(|number| partition(*number)).collect();
         let before = self.left.len();
         self.left.retain(|partition| !some.contains(partition));

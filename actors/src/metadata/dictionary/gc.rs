@@ -1,4 +1,4 @@
-//! Garbage collection of tag values that no row references any more (see `metaflow_schema::policy`).
+//! Garbage collection of tag values that no row references any more (see `metaflow_schema::epochs`).
 //!
 //! Once per epoch, each node marks the values that it uses in ClickHouse, so ClickHouse knows which are
 //! unused. Nodes also check once per epoch which entries ClickHouse has dropped, and drop them too. IDs are
@@ -9,7 +9,7 @@ use std::{
     sync::{Arc, Mutex, MutexGuard, PoisonError, atomic::Ordering},
 };
 
-use metaflow_schema::{enums::Kind, terms};
+use metaflow_schema::{enums::Kind, epochs};
 
 use super::{
     COUNTER_BITS, Canonical, Dictionary, Error, id_key, learn::unconfirmed_key, meta_key, name_key,
@@ -125,7 +125,7 @@ impl super::Inner {
             return false;
         };
         let marked = known.epoch.load(Ordering::Acquire);
-        let is_in_use = marked != 0 && !terms::is_expired(marked, self.epoch.load(Ordering::Acquire));
+        let is_in_use = marked != 0 && !epochs::is_expired(marked, self.epoch.load(Ordering::Acquire));
         if is_in_use {
             self.pending.add(vec![(kind, id, Arc::clone(name))]);
         }
@@ -150,13 +150,13 @@ mod tests {
 
     /// Flushes and returns the values written.
     async fn marked(dictionary: &Dictionary) -> Vec<String> {
-        let told = Mutex::new(Vec::new());
+        let reported = Mutex::new(Vec::new());
         let insert = |names: Vec<super::super::Name>| {
-            told.lock().unwrap().extend(names.into_iter().map(|(_, _, name)| name.to_string()));
+            reported.lock().unwrap().extend(names.into_iter().map(|(_, _, name)| name.to_string()));
             std::future::ready(Ok::<_, &str>(()))
         };
         dictionary.flush(insert).await.unwrap();
-        told.into_inner().unwrap()
+        reported.into_inner().unwrap()
     }
 
     #[tokio::test]

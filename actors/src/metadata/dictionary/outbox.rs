@@ -27,11 +27,11 @@ pub(super) enum Audience {
     Everybody,
 }
 
-type Piece = (Audience, Kind, u32, Arc<str>);
+type Chunk = (Audience, Kind, u32, Arc<str>);
 
 #[derive(Default)]
 pub(super) struct News {
-    queue: Mutex<VecDeque<Piece>>,
+    queue: Mutex<VecDeque<Chunk>>,
     bell: Notify,
 }
 

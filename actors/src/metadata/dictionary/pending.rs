@@ -157,15 +157,15 @@ impl Dictionary {
 }
 
 /// Converts entries to dictionary table rows, marked as used in the given epoch (see
-/// `metaflow_schema::policy`).
-pub fn rows(names: &[Name], term: u32) -> Result<Rows, SchemaMismatch> {
+/// `metaflow_schema::epochs`).
+pub fn rows(names: &[Name], epoch: u32) -> Result<Rows, SchemaMismatch> {
     let mut texts = StringColumn::default();
     names.iter().for_each(|(_, _, name)| texts.push_str(name));
     let kinds = names.iter().map(|(kind, _, _)| *kind as u8).collect();
     let ids = names.iter().map(|(_, id, _)| u64::from(*id)).collect();
-    let terms = names.iter().map(|(kind, _, _)| if kind.is_collectable() { term } else { 0 }).collect();
+    let epochs = names.iter().map(|(kind, _, _)| if kind.is_collectable() { epoch } else { 0 }).collect();
     Rows::new(
         &DICTIONARY,
-        vec![ColumnData::U8(kinds), ColumnData::U64(ids), ColumnData::Text(texts), ColumnData::U32(terms)],
+        vec![ColumnData::U8(kinds), ColumnData::U64(ids), ColumnData::Text(texts), ColumnData::U32(epochs)],
     )
 }

@@ -45,9 +45,9 @@ impl FakeStore {
     }
 }
 
-fn open(folder: &Path, store: &FakeStore, names_max: usize) -> Dictionary {
+fn open(dir: &Path, store: &FakeStore, names_max: usize) -> Dictionary {
     let config = Config { names_max, ..Config::new(NODE) };
-    Dictionary::open(Disk::open(folder).unwrap(), config, &store.maxima()).unwrap()
+    Dictionary::open(Disk::open(dir).unwrap(), config, &store.maxima()).unwrap()
 }
 
 fn flush(dictionary: &Dictionary, store: &FakeStore) -> bool {
@@ -105,9 +105,9 @@ proptest! {
 
     #[test]
     fn ids_stay_unique_stable_and_resolvable_across_crashes(steps in steps()) {
-        let mut folder = tempfile::tempdir().unwrap();
+        let mut dir = tempfile::tempdir().unwrap();
         let store = FakeStore::default();
-        let mut dictionary = open(folder.path(), &store, 1_000);
+        let mut dictionary = open(dir.path(), &store, 1_000);
         let mut witness = IdHistory::default();
         for step in steps {
             match step {
@@ -137,24 +137,24 @@ proptest! {
                 }
                 Step::Crash => {
                     drop(dictionary);
-                    dictionary = open(folder.path(), &store, 1_000);
+                    dictionary = open(dir.path(), &store, 1_000);
                 }
                 Step::LoseDisk => {
                     // Rows can only be stored with these IDs after a flush.
                     flush(&dictionary, &store);
                     drop(dictionary);
-                    folder = tempfile::tempdir().unwrap();
+                    dir = tempfile::tempdir().unwrap();
                     witness.id_of.clear();
                     // Entries in neither place were lost along with every row that used them.
                     witness.name_of.retain(|(kind, id), _| {
                         store.names.borrow().contains_key(&(*kind as u8, u64::from(*id)))
                     });
-                    dictionary = open(folder.path(), &store, 1_000);
+                    dictionary = open(dir.path(), &store, 1_000);
                 }
                 Step::LoseStore => {
                     drop(dictionary);
                     store.names.borrow_mut().clear();
-                    dictionary = open(folder.path(), &store, 1_000);
+                    dictionary = open(dir.path(), &store, 1_000);
                 }
             }
         }
@@ -163,9 +163,9 @@ proptest! {
 
 #[test]
 fn names_beyond_the_limit_share_one_id_and_are_counted() {
-    let folder = tempfile::tempdir().unwrap();
+    let dir = tempfile::tempdir().unwrap();
     let store = FakeStore::default();
-    let dictionary = open(folder.path(), &store, 3);
+    let dictionary = open(dir.path(), &store, 3);
     let names: Vec<_> = (0..10).map(|name| format!("/path/{name}")).collect();
     let wanted: Vec<_> = names.iter().map(|name| (Kind::Endpoint, name.as_str())).collect();
     let ids = dictionary.ids(&wanted).unwrap();
@@ -180,14 +180,14 @@ fn names_beyond_the_limit_share_one_id_and_are_counted() {
     assert_eq!(dictionary.ids(&hosts).unwrap().iter().collect::<HashSet<_>>().len(), 5);
     assert_eq!(dictionary.id(Kind::Endpoint, "/path/1").unwrap(), ids[1]);
     drop(dictionary);
-    assert_eq!(open(folder.path(), &store, 3).id(Kind::Endpoint, "/path/99").unwrap(), other);
+    assert_eq!(open(dir.path(), &store, 3).id(Kind::Endpoint, "/path/99").unwrap(), other);
 }
 
 #[test]
 fn exhausted_prefix_returns_other_without_overflowing() {
-    let folder = tempfile::tempdir().unwrap();
+    let dir = tempfile::tempdir().unwrap();
     let almost = HashMap::from([(Kind::Process, u64::from(NODE.id(COUNTER_MAX - 2)))]);
-    let disk = Disk::open(folder.path()).unwrap();
+    let disk = Disk::open(dir.path()).unwrap();
     let dictionary = Dictionary::open(disk, Config::new(NODE), &almost).unwrap();
     let names = ["a", "b", "c"].map(|name| (Kind::Process, name));
     let ids = dictionary.ids(&names).unwrap();
@@ -197,12 +197,12 @@ fn exhausted_prefix_returns_other_without_overflowing() {
 
 #[test]
 fn counters_start_above_the_store_and_ignore_ids_of_other_nodes() {
-    let folder = tempfile::tempdir().unwrap();
+    let dir = tempfile::tempdir().unwrap();
     let maxima = HashMap::from([
         (Kind::Host, u64::from(NODE.id(41))),
         (Kind::Process, u64::from(NodeId::new(6).unwrap().id(900))),
     ]);
-    let disk = Disk::open(folder.path()).unwrap();
+    let disk = Disk::open(dir.path()).unwrap();
     let dictionary = Dictionary::open(disk, Config::new(NODE), &maxima).unwrap();
     assert_eq!(dictionary.id(Kind::Host, "h").unwrap(), NODE.id(42));
     assert_eq!(dictionary.id(Kind::Process, "p").unwrap(), NODE.id(1));
@@ -227,8 +227,8 @@ fn long_values_are_truncated_and_stay_distinct() {
     let two = format!("{}b", "\u{e9}".repeat(400));
     assert!(truncated(&one).len() <= NAME_BYTES_MAX && truncated(&one) != truncated(&two));
     assert_eq!(truncated("short"), "short");
-    let folder = tempfile::tempdir().unwrap();
-    let dictionary = open(folder.path(), &FakeStore::default(), 10);
+    let dir = tempfile::tempdir().unwrap();
+    let dictionary = open(dir.path(), &FakeStore::default(), 10);
     let ids = dictionary.ids(&[(Kind::Process, &one), (Kind::Process, &two), (Kind::Process, "")]).unwrap();
     assert!(ids[0] != ids[1] && ids[2] == 0);
     assert_eq!(dictionary.lookup(Kind::Process, &one), Some(ids[0]));
@@ -236,39 +236,39 @@ fn long_values_are_truncated_and_stay_distinct() {
 
 #[test]
 fn a_flush_with_nothing_new_does_not_touch_the_store() {
-    let folder = tempfile::tempdir().unwrap();
+    let dir = tempfile::tempdir().unwrap();
     let store = FakeStore::default();
-    let dictionary = open(folder.path(), &store, 10);
+    let dictionary = open(dir.path(), &store, 10);
     dictionary.id(Kind::Process, "nginx").unwrap();
     assert!(flush(&dictionary, &store) && flush(&dictionary, &store));
     assert_eq!(*store.inserts.borrow(), 1);
     drop(dictionary);
     // Confirmed entries are not written again after a restart.
-    assert_eq!(open(folder.path(), &store, 10).pending(), 0);
+    assert_eq!(open(dir.path(), &store, 10).pending(), 0);
 }
 
 #[test]
 fn entries_collected_during_downtime_are_not_rewritten() {
-    let folder = tempfile::tempdir().unwrap();
+    let dir = tempfile::tempdir().unwrap();
     let store = FakeStore::default();
-    let dictionary = open(folder.path(), &store, 10);
+    let dictionary = open(dir.path(), &store, 10);
     dictionary.ids(&[(Kind::Process, "nginx"), (Kind::Endpoint, "/a"), (Kind::Host, "m1")]).unwrap();
     assert!(flush(&dictionary, &store));
     drop(dictionary);
     store.names.borrow_mut().retain(|(kind, _), _| *kind == Kind::Host as u8);
-    assert_eq!(open(folder.path(), &store, 10).pending(), 0);
+    assert_eq!(open(dir.path(), &store, 10).pending(), 0);
     // Host entries are never collected, so this must be a different ClickHouse instance.
     store.names.borrow_mut().retain(|(kind, _), _| *kind != Kind::Host as u8);
     store.names.borrow_mut().insert((Kind::Process as u8, NODE.id(1).into()), "nginx".to_owned());
-    assert_eq!(open(folder.path(), &store, 10).pending(), 3);
+    assert_eq!(open(dir.path(), &store, 10).pending(), 3);
 }
 
 #[test]
 fn concurrent_allocations_agree() {
-    let folder = tempfile::tempdir().unwrap();
-    let dictionary = open(folder.path(), &FakeStore::default(), 10_000);
+    let dir = tempfile::tempdir().unwrap();
+    let dictionary = open(dir.path(), &FakeStore::default(), 10_000);
     let names: Vec<_> = (0..200).map(|name| format!("n{name}")).collect();
-    let answers: Vec<Vec<u32>> = std::thread::scope(|scope| {
+    let responses: Vec<Vec<u32>> = std::thread::scope(|scope| {
         let threads: Vec<_> = (0..4)
             .map(|_| {
                 scope.spawn(|| {
@@ -283,6 +283,6 @@ fn concurrent_allocations_agree() {
             .collect();
         threads.into_iter().map(|thread| thread.join().unwrap()).collect()
     });
-    assert!(answers.iter().all(|ids| *ids == answers[0]));
-    assert_eq!(answers[0].iter().collect::<HashSet<_>>().len(), 200);
+    assert!(responses.iter().all(|ids| *ids == responses[0]));
+    assert_eq!(responses[0].iter().collect::<HashSet<_>>().len(), 200);
 }

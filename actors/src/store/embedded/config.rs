@@ -94,10 +94,10 @@ pub(super) fn write_private(path: &Path, text: &str) -> std::io::Result<()> {
         .write_all(text.as_bytes())
 }
 
-fn server(folder: &Path, limits: &Limits) -> String {
+fn server(dir: &Path, limits: &Limits) -> String {
     let Limits { memory_bytes, merges, query_threads: _, query_log } = limits;
-    let log = escape(&log_path(folder).to_string_lossy());
-    let users = escape(&folder.join("users.xml").to_string_lossy());
+    let log = escape(&log_path(dir).to_string_lossy());
+    let users = escape(&dir.join("users.xml").to_string_lossy());
     let query_log = if *query_log {
         "<query_log><database>system</database><table>query_log</table><ttl>event_date + INTERVAL 3 \
          DAY</ttl></query_log>"
@@ -214,15 +214,15 @@ mod tests {
 
     #[test]
     fn files_are_private_even_if_they_already_existed() {
-        let folder = tempfile::tempdir().unwrap();
-        std::fs::write(folder.path().join("users.xml"), "old").unwrap();
-        let config = Config::new("".into(), "".into(), folder.path().to_owned());
+        let dir = tempfile::tempdir().unwrap();
+        std::fs::write(dir.path().join("users.xml"), "old").unwrap();
+        let config = Config::new("".into(), "".into(), dir.path().to_owned());
         write(&config, &Passwords { writer: "secret".to_owned(), reader: "secret".to_owned() }).unwrap();
         for name in ["config.xml", "users.xml", "data", "log"] {
-            let mode = std::fs::metadata(folder.path().join(name)).unwrap().permissions().mode();
+            let mode = std::fs::metadata(dir.path().join(name)).unwrap().permissions().mode();
             assert_eq!(mode & 0o077, 0, "{name}");
         }
-        let users = std::fs::read_to_string(folder.path().join("users.xml")).unwrap();
+        let users = std::fs::read_to_string(dir.path().join("users.xml")).unwrap();
         assert!(users.contains("2bb80d537b1da3e38bd30361aa855686") && !users.contains("secret"), "{users}");
     }
 

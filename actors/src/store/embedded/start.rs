@@ -38,12 +38,12 @@ pub(super) struct Started {
     pub(super) servers: Servers,
 }
 
-pub(super) fn log_path(folder: &Path) -> PathBuf {
-    folder.join("log/engine.log")
+pub(super) fn log_path(dir: &Path) -> PathBuf {
+    dir.join("log/engine.log")
 }
 
-fn output_path(folder: &Path) -> PathBuf {
-    folder.join("engine.out")
+fn output_path(dir: &Path) -> PathBuf {
+    dir.join("engine.out")
 }
 
 /// Starts the engine and waits for its first response. First waits for any previous engine in the directory
@@ -138,8 +138,8 @@ async fn attempt(
     )))
 }
 
-fn dir_is_in_use(folder: &Path) -> std::io::Result<bool> {
-    match File::create(folder.join("engine.lock"))?.try_lock() {
+fn dir_is_in_use(dir: &Path) -> std::io::Result<bool> {
+    match File::create(dir.join("engine.lock"))?.try_lock() {
         Ok(()) => Ok(false),
         Err(std::fs::TryLockError::WouldBlock) => Ok(true),
         Err(std::fs::TryLockError::Error(error)) => Err(error),
@@ -183,20 +183,24 @@ fn read_or_create(file: &Path) -> std::io::Result<String> {
 
 /// Whether the engine reports that it is ready.
 async fn is_ready(port: u16) -> bool {
-    let ask = async {
+    let request = async {
         let mut stream = TcpStream::connect(("127.0.0.1", port)).await?;
         stream.write_all(b"GET /ping HTTP/1.0\r\n\r\n").await?;
-        let mut answer = [0; 512];
+        let mut response = [0; 512];
         let mut length = 0;
-        while length < answer.len() {
-            match stream.read(&mut answer[length..]).await? {
+        while length < response.len() {
+            match stream.read(&mut response[length..]).await? {
                 0 => break,
                 more => length += more,
             }
         }
-        std::io::Result::Ok(answer[..length].starts_with(b"HTTP/1.") && answer[..length].ends_with(b"Ok.\n"))
+        std::io::Result::Ok(
+            response[..length].starts_with(b"HTTP/1.") && response[..length].ends_with(b"Ok.\n"),
+        )
     };
-    tokio::time::timeout(Duration::from_secs(1), ask).await.is_ok_and(|answer| answer.unwrap_or(false))
+    tokio::time::timeout(Duration::from_secs(1), request)
+        .await
+        .is_ok_and(|response| response.unwrap_or(false))
 }
 
 fn last_lines(path: &Path) -> String {

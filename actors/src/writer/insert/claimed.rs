@@ -29,7 +29,7 @@ struct ClaimedBatch {
     block: Arc<Block>,
     id: BatchId,
     /// Attempts that succeeded without storing rows. All claimants count the same way, so their tokens match.
-    tries: u32,
+    attempts: u32,
     /// The query ID of an attempt with an unknown outcome.
     unresolved_query: Option<String>,
     rejections: u32,
@@ -105,13 +105,13 @@ impl<S: StoreAccess> Inserter<S> {
     ) -> bool {
         let mut succeeded = true;
         for some in left.chunks_mut(CONCURRENCY) {
-            let tries = some.iter_mut().map(|claimed| self.try_claimed(claimed, begin_before));
-            succeeded &= futures::future::join_all(tries).await.into_iter().all(|succeeded| succeeded);
+            let attempts = some.iter_mut().map(|claimed| self.try_claimed(claimed, begin_before));
+            succeeded &= futures::future::join_all(attempts).await.into_iter().all(|succeeded| succeeded);
         }
         left.retain(|ClaimedBatch { block, rejections, last_rejection, .. }| {
             let message = last_rejection.as_ref().filter(|_| *rejections >= REJECTIONS_MAX);
             if let Some(message) = message {
-                settled.extend(block.chunks.iter().map(|piece| self.give_up(piece, message)));
+                settled.extend(block.chunks.iter().map(|chunk| self.give_up(chunk, message)));
             }
             message.is_none()
         });
@@ -119,17 +119,17 @@ impl<S: StoreAccess> Inserter<S> {
     }
 
     async fn try_claimed(&self, claimed: &mut ClaimedBatch, begin_before: u32) -> bool {
-        let ClaimedBatch { block, id, tries, .. } = claimed;
+        let ClaimedBatch { block, id, attempts, .. } = claimed;
         let query_id = self.store.query_id();
         let insert = Insert {
             table: self.table,
             block: Bytes::new(),
-            token: format!("batch.{}.{}.{}.{tries}", id.agent_id, id.seq, block.partition),
+            token: format!("batch.{}.{}.{}.{attempts}", id.agent_id, id.seq, block.partition),
             fence: FenceCondition::Before(begin_before),
             query_id: query_id.clone(),
         };
         let Err(error) = self.store.insert(Arc::clone(block), insert).await else {
-            claimed.tries += 1;
+            claimed.attempts += 1;
             return true;
         };
         match &error {
@@ -154,7 +154,7 @@ impl ClaimedBatch {
         Some(Self {
             block: Arc::new(block),
             id,
-            tries: 0,
+            attempts: 0,
             unresolved_query: None,
             rejections: 0,
             last_rejection: None,

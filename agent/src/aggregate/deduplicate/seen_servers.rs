@@ -211,15 +211,15 @@ mod tests {
     fn changes_that_affect_counting_are_reported_immediately() {
         use ObservationPoint::{Client, Server as AtServer};
         let mut servers = SeenServers::default();
-        let mut is_told = |point, server, is_request, now| {
+        let mut is_reported = |point, server, is_request, now| {
             servers.record(&ends(point, server, 0), is_request, now);
             servers.take_changed(now).is_some()
         };
         let begin = 10 * REPORT_INTERVAL_US;
-        assert!(is_told(Client, "10.0.0.2:80", false, begin), "a new host");
-        assert!(!is_told(Client, "10.0.0.2:81", false, begin + 1), "another port of it");
-        assert!(is_told(Client, "10.0.0.2:81", true, begin + 2), "its requests are understood");
-        assert!(!is_told(AtServer, "10.0.0.1:80", true, begin + 3), "a server of this host");
-        assert!(is_told(AtServer, "10.0.0.1:80", true, begin + 2 + REPORT_INTERVAL_US));
+        assert!(is_reported(Client, "10.0.0.2:80", false, begin), "a new host");
+        assert!(!is_reported(Client, "10.0.0.2:81", false, begin + 1), "another port of it");
+        assert!(is_reported(Client, "10.0.0.2:81", true, begin + 2), "its requests are understood");
+        assert!(!is_reported(AtServer, "10.0.0.1:80", true, begin + 3), "a server of this host");
+        assert!(is_reported(AtServer, "10.0.0.1:80", true, begin + 2 + REPORT_INTERVAL_US));
     }
 }

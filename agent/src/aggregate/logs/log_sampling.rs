@@ -57,7 +57,7 @@ pub(in crate::aggregate) struct SampledOut {
     pub since: u64,
     /// The most recent of these requests.
     pub row_ends: RowPeers,
-    pub facts: FlowInfo,
+    pub inventory: FlowInfo,
     pub session: BoxedRequestRecord,
     pub origin: Origin,
 }
@@ -73,7 +73,7 @@ pub(in crate::aggregate) struct RowSampler {
     /// The sampling rate for this second.
     rate: u64,
     /// Requests sampled out since startup.
-    pub(in crate::aggregate) left_out: u64,
+    pub(in crate::aggregate) sampled_out: u64,
     /// The requests sampled out since each group's last row.
     waiting: FxHashMap<Group, SampledOut>,
 }
@@ -86,7 +86,7 @@ impl RowSampler {
             chosen: 0,
             kept: 0,
             rate: RATE_SCALE,
-            left_out: 0,
+            sampled_out: 0,
             waiting: FxHashMap::default(),
         }
     }
@@ -107,30 +107,31 @@ impl RowSampler {
         self.admits(now, rank).then(|| {
             let groups = Group::both(row_ends, session);
             let waiting = groups.iter().filter_map(|group| self.waiting.remove(group));
-            waiting.map(|left_out| left_out.requests).fold(0, u32::saturating_add)
+            waiting.map(|sampled_out| sampled_out.requests).fold(0, u32::saturating_add)
         })
     }
 
     /// Records sampled-out requests.
-    pub(in crate::aggregate) fn sample_out(&mut self, mut left_out: SampledOut) {
-        self.left_out += u64::from(left_out.requests);
-        let [narrow, wide] = Group::both(&left_out.row_ends, &left_out.session);
+    pub(in crate::aggregate) fn sample_out(&mut self, mut sampled_out: SampledOut) {
+        self.sampled_out += u64::from(sampled_out.requests);
+        let [narrow, wide] = Group::both(&sampled_out.row_ends, &sampled_out.session);
         let has_capacity =
             self.waiting.len() < (GROUPS_MAX / 2).min((self.rows_max / ROWS_PER_GROUP) as usize);
         let group = if has_capacity || self.waiting.contains_key(&narrow) { narrow } else { wide };
         if let Some(known) = self.waiting.get_mut(&group) {
-            left_out.requests = left_out.requests.saturating_add(known.requests);
-            left_out.since = known.since;
-            *known = left_out;
+            sampled_out.requests = sampled_out.requests.saturating_add(known.requests);
+            sampled_out.since = known.since;
+            *known = sampled_out;
         } else if self.waiting.len() < GROUPS_MAX {
-            self.waiting.insert(group, left_out);
+            self.waiting.insert(group, sampled_out);
         }
     }
 
     /// Removes and returns the groups that have waited too long for their next row.
     pub(in crate::aggregate) fn overdue(&mut self, now: u64) -> Vec<SampledOut> {
-        let is_overdue = |_: &Group, left_out: &mut SampledOut| left_out.since.saturating_add(WAIT_US) <= now;
-        self.waiting.extract_if(is_overdue).map(|(_, left_out)| left_out).collect()
+        let is_overdue =
+            |_: &Group, sampled_out: &mut SampledOut| sampled_out.since.saturating_add(WAIT_US) <= now;
+        self.waiting.extract_if(is_overdue).map(|(_, sampled_out)| sampled_out).collect()
     }
 
     pub(in crate::aggregate) fn is_empty(&self) -> bool {
@@ -206,8 +207,8 @@ mod tests {
             let mut kept = [0; 2];
             for request in 0..20_000 {
                 let now = second * 1_000_000 + request;
-                let is_told = rank(request) < u32::MAX / 10;
-                let rows = if is_told { 2 } else { 1 };
+                let is_reported = rank(request) < u32::MAX / 10;
+                let rows = if is_reported { 2 } else { 1 };
                 kept[request as usize / 10_000] +=
                     (0..rows).filter(|_| limit.admits(now, rank(request))).count();
             }

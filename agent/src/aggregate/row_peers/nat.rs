@@ -76,20 +76,20 @@ impl NatCache {
     /// Rewrites a flow to its real endpoints if the host applies NAT.
     pub(in crate::aggregate) fn apply<'a>(
         &mut self,
-        facts: &mut FlowInfo,
+        inventory: &mut FlowInfo,
         now: u64,
         host: &'a dyn HostInfo,
     ) -> FlowHost<'a> {
-        let translated = self.find(facts, now, host);
+        let translated = self.find(inventory, now, host);
         if let Some(Translated { translation, ends, .. }) = translated {
-            facts.is_post_nat = facts.endpoints == translation.at_server;
-            facts.endpoints = ends;
+            inventory.is_post_nat = inventory.endpoints == translation.at_server;
+            inventory.endpoints = ends;
         }
         FlowHost { host, translated }
     }
 
-    fn find(&mut self, facts: &FlowInfo, now: u64, host: &dyn HostInfo) -> Option<Translated> {
-        let FlowInfo { flow_id, endpoints, .. } = facts;
+    fn find(&mut self, inventory: &FlowInfo, now: u64, host: &dyn HostInfo) -> Option<Translated> {
+        let FlowInfo { flow_id, endpoints, .. } = inventory;
         if let Some(known) = self.flows.get_mut(flow_id).filter(|known| known.seen == *endpoints) {
             known.used = now;
             return known.translated.as_deref().copied();
@@ -220,7 +220,7 @@ mod tests {
         }
     }
 
-    fn facts(flow_id: u64, endpoints: FlowEndpoints) -> FlowInfo {
+    fn inventory(flow_id: u64, endpoints: FlowEndpoints) -> FlowInfo {
         FlowInfo {
             endpoints,
             flow_id,
@@ -276,16 +276,16 @@ mod tests {
         let host = Gateway { translation: Translation { at_client, at_server }, questions: Cell::new(0) };
         let mut translations = NatCache::new(10);
         for (flow_id, seen) in [(1, at_client), (2, at_server), (1, at_client), (2, at_server)] {
-            let mut facts = facts(flow_id, seen);
-            let host = translations.apply(&mut facts, 0, &host);
-            assert_eq!(facts.endpoints, ends(expected[0], expected[1]));
-            assert_eq!(facts.is_post_nat, seen == at_server);
-            assert_eq!(host.observation_point(&facts.endpoints), point);
-            assert_eq!(host.pids(&facts.endpoints), (1, 2));
+            let mut inventory = inventory(flow_id, seen);
+            let host = translations.apply(&mut inventory, 0, &host);
+            assert_eq!(inventory.endpoints, ends(expected[0], expected[1]));
+            assert_eq!(inventory.is_post_nat, seen == at_server);
+            assert_eq!(host.observation_point(&inventory.endpoints), point);
+            assert_eq!(host.pids(&inventory.endpoints), (1, 2));
             let mut texts = Texts::default();
             host.add_dialed_address(&mut texts);
             let asked: Vec<_> = attributes::pairs(texts.attributes()).map(|(_, value)| value).collect();
-            let is_other = at_client.server_ip != facts.endpoints.server_ip;
+            let is_other = at_client.server_ip != inventory.endpoints.server_ip;
             assert_eq!(asked.join(":"), if is_other { server_asked } else { "" });
             // Remote clients only know the address that they dialed.
             let is_client_here = matches!(point, Local | Client);
@@ -331,9 +331,9 @@ mod tests {
             let at_server = ends("172.17.0.2:40000", server);
             let translation = Translation { at_client: service, at_server };
             let host = Gateway { translation, questions: Cell::new(0) };
-            let mut facts = facts(flow_id, service);
-            translations.apply(&mut facts, 0, &host);
-            assert_eq!(facts.endpoints, at_server);
+            let mut inventory = inventory(flow_id, service);
+            translations.apply(&mut inventory, 0, &host);
+            assert_eq!(inventory.endpoints, at_server);
         }
     }
 }

@@ -6,10 +6,10 @@ use super::*;
 fn requests_of_log(chunks: &[Chunk]) -> u64 {
     let log = chunks.iter().filter(|chunk| chunk.table.name == L7_FLOW_LOG.name);
     log.map(|chunk| {
-        let [left_out, duplicate] = ["left_out", "duplicate"].map(|name| column(chunk, name));
+        let [sampled_out, duplicate] = ["sampled_out", "duplicate"].map(|name| column(chunk, name));
         let cell = |cells: &[u64], row: usize| cells.get(row).copied().unwrap_or(0);
         let rows = (0..chunk.rows as usize).filter(|row| cell(&duplicate, *row) == 0);
-        rows.map(|row| 1 + cell(&left_out, row)).sum::<u64>()
+        rows.map(|row| 1 + cell(&sampled_out, row)).sum::<u64>()
     })
     .sum()
 }
@@ -22,18 +22,18 @@ fn sampled_log_totals_match_the_metrics() {
     for at in 0..30_000_u64 {
         // Each connection has one request, observed in packets first.
         let now = BEGIN + at * 100;
-        let facts = FlowInfo {
+        let inventory = FlowInfo {
             endpoints: FlowEndpoints {
                 client_port: u16::try_from(at).unwrap(),
-                ..facts(at, 1, 80).endpoints
+                ..inventory(at, 1, 80).endpoints
             },
-            ..facts(at, 1, if at % 3 == 0 { 443 } else { 80 })
+            ..inventory(at, 1, if at % 3 == 0 { 443 } else { 80 })
         };
         let seen = || session(now, "/", ResponseStatus::Normal, Some(100));
-        let mut input = Input { sessions: vec![(facts, seen())], ..Default::default() };
+        let mut input = Input { sessions: vec![(inventory, seen())], ..Default::default() };
         emitter.accept(&mut input, now, &Here);
         let mut input =
-            Input { calls: vec![call_of(facts, ObservationPoint::ServerProcess, seen(), None)], ..input };
+            Input { calls: vec![call_of(inventory, ObservationPoint::ServerProcess, seen(), None)], ..input };
         emitter.accept(&mut input, now + 50, &Here);
         if at % 1_000 == 0 {
             emitter.tick(now, now);
@@ -61,11 +61,11 @@ fn kernel_counted_requests_are_in_the_metrics_with_one_row() {
     };
     let call = |counted| {
         let session = session(BEGIN, "/", ResponseStatus::Normal, Some(100));
-        call_of(facts(1, 1, 80), ObservationPoint::ServerProcess, session, counted)
+        call_of(inventory(1, 1, 80), ObservationPoint::ServerProcess, session, counted)
     };
     let mut input = Input { calls: vec![call(None), call(Some(exchanges))], ..Default::default() };
     let (chunks, counters) = run(Config { sees_processes: true, ..Config::default() }, &mut input);
-    assert_eq!((counters.sessions, counters.left_out), (91, 90));
+    assert_eq!((counters.sessions, counters.sampled_out), (91, 90));
     assert_eq!((of_table(&chunks, &L7_FLOW_LOG).rows, requests_of_log(&chunks)), (2, 91));
     let application = of_table(&chunks, &APPLICATION_MAP_1S);
     let columns = ["request", "response", "client_error", "server_error", "rrt_sum", "rrt_count", "rrt_max"];
@@ -80,11 +80,12 @@ fn kernel_counted_requests_are_in_the_metrics_with_one_row() {
 fn row_represents_only_its_own_client_and_outcome() {
     let burst = (0..1_000).map(|_| (1, ResponseStatus::Normal));
     let requests = burst.chain([(2, ResponseStatus::Normal), (1, ResponseStatus::ServerError)]);
-    let sessions = requests
-        .map(|(client, status)| (facts(client.into(), client, 80), session(BEGIN, "/", status, Some(100))));
+    let sessions = requests.map(|(client, status)| {
+        (inventory(client.into(), client, 80), session(BEGIN, "/", status, Some(100)))
+    });
     let mut input = Input { sessions: sessions.collect(), ..Input::default() };
     let (chunks, _) = run(Config { request_rows_max: 100, ..Config::default() }, &mut input);
-    let mut last = column(of_table(&chunks, &L7_FLOW_LOG), "left_out").split_off(100);
+    let mut last = column(of_table(&chunks, &L7_FLOW_LOG), "sampled_out").split_off(100);
     last.sort_unstable();
     assert_eq!(last, [0, 0, 899]);
 }

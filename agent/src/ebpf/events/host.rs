@@ -106,7 +106,7 @@ pub fn read(record: &[u8]) -> Result<Event, RecordError> {
         kind::OFF_CPU => stack(record, ThreadState::OffCpu),
         kind::WAKE => Ok(Event::Wake { time, thread }),
         kind::FILE => file(record),
-        kind::START..=kind::OOM => life(record),
+        kind::START..=kind::OOM => event(record),
         _ => Err(RecordError::UnknownKind),
     }
 }
@@ -116,7 +116,7 @@ trait Plain: Copy {}
 impl Plain for Wake {}
 impl Plain for host::Sample {}
 impl Plain for host::FileCall {}
-impl Plain for host::Life {}
+impl Plain for host::ProcessEvent {}
 
 fn structure<T: Plain>(record: &[u8]) -> Result<T, RecordError> {
     let bytes = record.get(..size_of::<T>()).ok_or(RecordError::Truncated)?;
@@ -174,12 +174,12 @@ fn file(record: &[u8]) -> Result<Event, RecordError> {
     }))
 }
 
-fn life(record: &[u8]) -> Result<Event, RecordError> {
-    let life: host::Life = structure(record)?;
-    let transition = match life.kind {
+fn event(record: &[u8]) -> Result<Event, RecordError> {
+    let event: host::ProcessEvent = structure(record)?;
+    let transition = match event.kind {
         kind::START => Transition::Start,
         kind::EXEC => {
-            let mut program = text(&life.text);
+            let mut program = text(&event.text);
             // The terminating NUL takes the last byte.
             if program.len() >= host::TEXT - 1 {
                 program.push(ELLIPSIS);
@@ -187,23 +187,23 @@ fn life(record: &[u8]) -> Result<Event, RecordError> {
             Transition::Exec { program }
         }
         kind::SIGNAL => Transition::Signal {
-            number: u8::try_from(life.code).unwrap_or(0),
-            sender: life.sender,
-            sender_name: text(&life.sender_name),
+            number: u8::try_from(event.code).unwrap_or(0),
+            sender: event.sender,
+            sender_name: text(&event.sender_name),
         },
         kind::OOM => Transition::OutOfMemory,
         // Encoded as in wait(2): the signal in the low seven bits, and the exit code above the low eight.
         _ => Transition::Exit {
-            code: (life.code >> 8 & 0xff).cast_signed(),
-            signal: (life.code & 0x7f) as u8,
-            lifetime: if life.began_ns == 0 { 0 } else { life.time_ns.saturating_sub(life.began_ns) },
+            code: (event.code >> 8 & 0xff).cast_signed(),
+            signal: (event.code & 0x7f) as u8,
+            lifetime: if event.began_ns == 0 { 0 } else { event.time_ns.saturating_sub(event.began_ns) },
         },
     };
     Ok(Event::Lifecycle(Lifecycle {
-        time: life.time_ns,
-        pid: life.pid,
-        parent: life.parent,
-        name: text(&life.name),
+        time: event.time_ns,
+        pid: event.pid,
+        parent: event.parent,
+        name: text(&event.name),
         transition,
     }))
 }
@@ -281,7 +281,7 @@ mod tests {
 
     #[test]
     fn exit_reports_code_or_signal() {
-        let life = |code| host::Life {
+        let event = |code| host::ProcessEvent {
             time_ns: 50,
             kind: kind::EXIT,
             pid: 7,
@@ -299,8 +299,8 @@ mod tests {
             // With a core dump.
             (0x80 | 11, Transition::Exit { code: 0, signal: 11, lifetime: 30 }),
         ] {
-            let Ok(Event::Lifecycle(life)) = read(&bytes(&life(code))) else { panic!() };
-            assert_eq!((life.transition, life.pid, life.name.as_str()), (expected, 7, "job"));
+            let Ok(Event::Lifecycle(event)) = read(&bytes(&event(code))) else { panic!() };
+            assert_eq!((event.transition, event.pid, event.name.as_str()), (expected, 7, "job"));
         }
     }
 

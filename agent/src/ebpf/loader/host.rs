@@ -33,7 +33,7 @@ use super::{
 
 /// Programs that reveal another agent that samples stacks or reports process events.
 const PROFILER: &str = "on_cpu";
-const PROCESS_EXIT_PROGRAM: &str = "life_exit";
+const PROCESS_EXIT_PROGRAM: &str = "process_exit";
 /// Maximum number of records per read.
 const RECORDS_MAX: usize = 8_192;
 /// The ring buffer holds this many milliseconds of samples while the agent is busy elsewhere.
@@ -109,17 +109,17 @@ impl HostProbes {
                  signal_generate)",
                 "process events are not reported",
                 |probes, btf, _| {
-                    trace_btf(&mut probes.ebpf, "life_start", "sched_process_fork", btf)?;
-                    trace_btf(&mut probes.ebpf, "life_exec", "sched_process_exec", btf)?;
-                    trace_btf(&mut probes.ebpf, "life_exit", "sched_process_exit", btf)?;
-                    trace_btf(&mut probes.ebpf, "life_signal", "signal_generate", btf)
+                    trace_btf(&mut probes.ebpf, "process_start", "sched_process_fork", btf)?;
+                    trace_btf(&mut probes.ebpf, "process_exec", "sched_process_exec", btf)?;
+                    trace_btf(&mut probes.ebpf, "process_exit", "sched_process_exit", btf)?;
+                    trace_btf(&mut probes.ebpf, "process_signal", "signal_generate", btf)
                 },
             ),
             (
                 processes,
                 "OOM kills (mark_victim)",
                 "an OOM kill is reported as an ordinary kill",
-                |probes, _, _| trace_raw(&mut probes.ebpf, "life_oom", "mark_victim"),
+                |probes, _, _| trace_raw(&mut probes.ebpf, "process_oom", "mark_victim"),
             ),
             (
                 files_from_us.is_some(),

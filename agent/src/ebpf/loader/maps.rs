@@ -15,7 +15,7 @@ pub(super) fn shrink(loader: &mut EbpfLoader<'_>, used: &[&str]) {
         "FILE_CALLS",
         "GO_CALLS",
         "GO_PROCESSES",
-        "GO_TOLD",
+        "GO_REPORTED",
         "LOST",
         "MESSAGES",
         "NAMED",

@@ -5,7 +5,7 @@ use aya::{
     Ebpf,
     maps::{Array, MapData},
 };
-use bpf_abi::{Rule, Sampled, end, sampled_place, skips, verdict};
+use bpf_abi::{Rule, Sampled, end, sampled_slot, skips, verdict};
 
 use super::{Probes, maps::take_map};
 use crate::clock;
@@ -85,7 +85,7 @@ impl Probes {
         value: [u32; SAMPLED_WORDS],
         may_replace: impl Fn(u64) -> bool,
     ) -> Option<Event<'static>> {
-        let slot = sampled_place(socket);
+        let slot = sampled_slot(socket);
         let before = self.sampled.get(&slot, 0).ok()?;
         let holder = u64::from(before[SOCKET]) | u64::from(before[SOCKET + 1]) << 32;
         if !may_replace(holder) {

@@ -17,7 +17,7 @@ use rustc_hash::{FxHashMap, FxHashSet};
 
 use super::cpu_bound_servers::CpuBoundServers;
 use super::{Evaluation, SocketLoad, SocketTable};
-use crate::ebpf::events::{Counts, SocketEndpoints, sampled_place};
+use crate::ebpf::events::{Counts, SocketEndpoints, sampled_slot};
 use crate::ebpf::request::RequestSums;
 use crate::ebpf::verdict::{SocketVerdict, VerdictTarget, Verdicts};
 
@@ -341,7 +341,7 @@ impl Sampling {
             if !fits {
                 continue;
             }
-            let holder = slots.entry(sampled_place(socket.id)).or_insert(socket.id);
+            let holder = slots.entry(sampled_slot(socket.id)).or_insert(socket.id);
             if socket.sampling.is_on() {
                 *holder = socket.id;
             }
@@ -349,7 +349,7 @@ impl Sampling {
                 clients.insert(*socket.ends, socket.id);
             }
         }
-        let is_sampled = |socket: u64| slots.get(&sampled_place(socket)) == Some(&socket);
+        let is_sampled = |socket: u64| slots.get(&sampled_slot(socket)) == Some(&socket);
         self.serving.clear();
         self.pairs.clear();
         let mut sampled = None;

@@ -129,9 +129,9 @@ impl Sender {
     /// attempts.
     fn wait_for_other_agents(&mut self, now: Instant) {
         let away = now.duration_since(self.disconnected_since);
-        let facts = self.inventory.borrow();
+        let inventory = self.inventory.borrow();
         if away >= AGENT_PROPAGATION_DELAY
-            && facts.seen_servers.iter().any(|(server, _)| !server.ip.is_loopback())
+            && inventory.seen_servers.iter().any(|(server, _)| !server.ip.is_loopback())
         {
             self.hold_batches_until = now + away.min(self.config.backoff_max) + AGENT_PROPAGATION_DELAY;
         }
@@ -305,7 +305,7 @@ impl Sender {
                 // immediate response from each would double the node's work.
                 self.state.config_version.store(self.control.status().version, Ordering::Relaxed);
             }
-            Some(sync_response::Body::ResendFacts(_)) => {
+            Some(sync_response::Body::ResendInventory(_)) => {
                 link.inventory_sent = None;
                 self.send_inventory(link)?;
             }
@@ -366,14 +366,14 @@ impl Sender {
     fn send_inventory(&mut self, link: &mut Link) -> anyhow::Result<()> {
         let current = Arc::clone(&self.inventory.borrow_and_update());
         let version = self.inventory_version + 1;
-        let facts = match &link.inventory_sent {
+        let inventory = match &link.inventory_sent {
             Some(sent) => current.delta(sent, version),
             None => Some(current.full(version)),
         };
         // If the queue is full, the changes go out with the next update, which is diffed against what was
         // last sent.
-        if let Some(facts) = facts
-            && send_control(link, sync_request::Body::Facts(facts))?
+        if let Some(inventory) = inventory
+            && send_control(link, sync_request::Body::Inventory(inventory))?
         {
             self.inventory_version = version;
             link.inventory_sent = Some(current);

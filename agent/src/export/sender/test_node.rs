@@ -6,8 +6,8 @@ use std::{
 };
 
 use metaflow_wire::{
-    Batch, Config as ConfigMessage, Facts, Heartbeat, HeartbeatReply, IngestAck, Rejection, ResendFacts,
-    Resources, SeqRange, Sources, SyncRequest, SyncResponse, UNKNOWN_AGENT, Welcome,
+    Batch, Config as ConfigMessage, Heartbeat, HeartbeatReply, IngestAck, InventoryUpdate, Rejection,
+    ResendInventory, Resources, SeqRange, Sources, SyncRequest, SyncResponse, UNKNOWN_AGENT, Welcome,
     agent_service_server::{AgentService, AgentServiceServer},
     sync_request, sync_response,
 };
@@ -44,7 +44,7 @@ pub(crate) enum NodeBehavior {
 #[derive(Debug)]
 pub(crate) struct ReceivedMessages {
     pub(crate) batches: Vec<Batch>,
-    pub(crate) facts: Vec<Facts>,
+    pub(crate) inventory: Vec<InventoryUpdate>,
     pub(crate) heartbeats: Vec<Heartbeat>,
     pub(crate) hellos: usize,
     /// Agent IDs from each Hello.
@@ -66,7 +66,7 @@ impl TestNode {
     pub(crate) fn new(behavior: NodeBehavior) -> Arc<Self> {
         let seen = ReceivedMessages {
             batches: vec![],
-            facts: vec![],
+            inventory: vec![],
             heartbeats: vec![],
             hellos: 0,
             agent_ids: vec![],
@@ -201,10 +201,10 @@ impl AgentService for Service {
                             }));
                         }
                     }
-                    Some(sync_request::Body::Facts(facts)) => {
-                        peer.see(|seen| seen.facts.push(facts));
+                    Some(sync_request::Body::Inventory(inventory)) => {
+                        peer.see(|seen| seen.inventory.push(inventory));
                         if !std::mem::replace(&mut asked_again, true) {
-                            bodies.push(sync_response::Body::ResendFacts(ResendFacts {}));
+                            bodies.push(sync_response::Body::ResendInventory(ResendInventory {}));
                         }
                     }
                     Some(sync_request::Body::Resources(resources)) => {

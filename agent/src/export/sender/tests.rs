@@ -21,7 +21,7 @@ const GRPC_HEAD_BYTES: usize = 5 + 9;
 
 struct Fixture {
     spool: SharedSpool,
-    facts: watch::Sender<Arc<Snapshot>>,
+    inventory: watch::Sender<Arc<Snapshot>>,
     settings: ConfigWatch,
     state: Arc<State>,
     stop: CancellationToken,
@@ -45,7 +45,7 @@ impl Fixture {
         let directory = TempDir::new().unwrap();
         let config = spool::Config::new(directory.path().to_owned(), 1 << 30);
         let spool = SharedSpool::new(Spool::open(config, 1).unwrap().0);
-        let (facts, facts_receiver) = watch::channel(Arc::new(Snapshot::default()));
+        let (inventory, inventory_receiver) = watch::channel(Arc::new(Snapshot::default()));
         let data_dir = directory.path().to_owned();
         let control = Control::open(crate::config::Config { data_dir, ..Default::default() });
         let settings = control.running();
@@ -59,11 +59,11 @@ impl Fixture {
             ..Config::new(servers)
         };
         let sender =
-            Sender::new(config, Hello::default(), spool.clone(), facts_receiver, control, Arc::default());
+            Sender::new(config, Hello::default(), spool.clone(), inventory_receiver, control, Arc::default());
         let state = sender.state();
         let stop = CancellationToken::new();
         let task = tokio::spawn(sender.with_sources(sources).run(stop.clone()));
-        Self { spool, facts, settings, state, stop, task, _directory: directory }
+        Self { spool, inventory, settings, state, stop, task, _directory: directory }
     }
 
     fn append(&self, count: u32) -> Vec<u64> {
@@ -255,12 +255,15 @@ async fn inventory_is_sent_in_full_then_as_deltas_and_on_request() {
     let peer = TestNode::new(NodeBehavior::Commit);
     let (server, _task) = peer.serve().await;
     let fixture = Fixture::start(vec![server]);
-    until("facts, asked for twice", || peer.see(|seen| seen.facts.len() == 2)).await;
+    until("facts, asked for twice", || peer.see(|seen| seen.inventory.len() == 2)).await;
     let processes = [(9, Process { pid: 9, name: "web".into(), ..Default::default() })].into();
-    fixture.facts.send_replace(Arc::new(Snapshot { processes, ..Snapshot::default() }));
-    until("change", || peer.see(|seen| seen.facts.len() == 3)).await;
+    fixture.inventory.send_replace(Arc::new(Snapshot { processes, ..Snapshot::default() }));
+    until("change", || peer.see(|seen| seen.inventory.len() == 3)).await;
     let shapes: Vec<_> = peer.see(|seen| {
-        seen.facts.iter().map(|facts| (facts.version, facts.full, facts.processes.len())).collect()
+        seen.inventory
+            .iter()
+            .map(|inventory| (inventory.version, inventory.full, inventory.processes.len()))
+            .collect()
     });
     assert_eq!(shapes, [(1, true, 0), (2, true, 0), (3, false, 1)]);
     fixture.end().await;
@@ -363,7 +366,7 @@ async fn agent_moves_to_its_assigned_node() {
     let home = TestNode::new(NodeBehavior::Commit);
     let (home_server, _home_task) = home.serve().await;
     let guide = TestNode::advertising(vec![home_server]);
-    let (guide_server, _guide_task) = guide.serve().await;
+    let (guide_server, _placement_task) = guide.serve().await;
     let fixture = Fixture::start(vec![guide_server]);
     until("the agent at home", || home.see(|seen| seen.hellos == 1)).await;
     fixture.append(2);

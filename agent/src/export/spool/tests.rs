@@ -258,8 +258,8 @@ fn unwritable_disk_keeps_memory_bounded() {
     let limits = Config { memory_bytes_max: 5_000, ..config(directory.path(), 1 << 30) };
     let (mut spool, _) = Spool::open(limits, NOW).unwrap();
     spool.active = None;
-    let folder = directory.path().join("spool");
-    fs::remove_dir_all(&folder).unwrap();
+    let dir = directory.path().join("spool");
+    fs::remove_dir_all(&dir).unwrap();
     let mut numbers = Vec::new();
     for mark in 0..20 {
         numbers.push(spool.append(batch(mark, 1_000), NOW).unwrap());
@@ -267,7 +267,7 @@ fn unwritable_disk_keeps_memory_bounded() {
         assert!(spool.waiting_bytes <= 5_000);
     }
     assert_eq!(spool.losses().get(reason::DISK_FULL), 160);
-    fs::create_dir(&folder).unwrap();
+    fs::create_dir(&dir).unwrap();
     spool.flush().unwrap();
     assert_eq!(seqs(&spool), numbers[16..]);
 }
@@ -398,11 +398,11 @@ fn unknown_id_is_invalidated_unless_it_is_current() {
 fn copied(directory: &TempDir) -> TempDir {
     let copy = TempDir::new().unwrap();
     fs::create_dir(copy.path().join("spool")).unwrap();
-    for folder in ["", "spool"] {
-        for entry in fs::read_dir(directory.path().join(folder)).unwrap() {
+    for dir in ["", "spool"] {
+        for entry in fs::read_dir(directory.path().join(dir)).unwrap() {
             let entry = entry.unwrap();
             if entry.file_type().unwrap().is_file() {
-                fs::copy(entry.path(), copy.path().join(folder).join(entry.file_name())).unwrap();
+                fs::copy(entry.path(), copy.path().join(dir).join(entry.file_name())).unwrap();
             }
         }
     }

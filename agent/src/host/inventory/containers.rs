@@ -120,9 +120,9 @@ fn read_metadata(id: &str, pid: u32) -> Option<Container> {
     if lxc::is_guest(id) {
         return lxc::describe(id, pid);
     }
-    let Some(folder) = containerd::Bundle::of(id, pid) else { return podman::describe(id, pid) };
-    let settings = folder.settings()?;
-    docker::describe(id, &folder, &settings).or_else(|| containerd::describe(id, &folder, &settings))
+    let Some(dir) = containerd::Bundle::of(id, pid) else { return podman::describe(id, pid) };
+    let settings = dir.settings()?;
+    docker::describe(id, &dir, &settings).or_else(|| containerd::describe(id, &dir, &settings))
 }
 
 /// A pod's container, or the pod itself if the container has no name.
@@ -206,11 +206,11 @@ mod tests {
 
     /// Runs a program like a container: in its own PID namespace, under a monitor process.
     fn contained(helper: &str, arguments: &[&str]) -> Option<String> {
-        let folder = tempfile::tempdir().unwrap();
-        let file = folder.path().join(helper);
+        let dir = tempfile::tempdir().unwrap();
+        let file = dir.path().join(helper);
         std::os::unix::fs::symlink("/bin/sh", &file).unwrap();
         let mut command = Command::new(file);
-        let script = folder.path().join("script");
+        let script = dir.path().join("script");
         fs::write(&script, "unshare --pid --fork cat; :").unwrap();
         command.arg(script).args(arguments);
         let mut child = command.stdin(Stdio::piped()).stdout(Stdio::piped()).spawn().unwrap();

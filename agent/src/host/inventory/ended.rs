@@ -69,16 +69,16 @@ mod tests {
     /// The listeners and processes that remain of an exited server after some scans without a node and some
     /// with one.
     fn left_after(without: u32, with: u32) -> (usize, usize) {
-        let mut facts = Snapshot {
+        let mut inventory = Snapshot {
             processes: [(7, Process { pid: 7, ..Process::default() })].into(),
             listeners: vec![Listener { ip: [0; 4].into(), port: 80, ip_protocol: 6, pid: 7 }],
             ..Snapshot::default()
         };
         let mut ended = RecentlyEnded::default();
         for look in 0..without + with {
-            ended.carry_over(&std::mem::take(&mut facts), &mut facts, look >= without);
+            ended.carry_over(&std::mem::take(&mut inventory), &mut inventory, look >= without);
         }
-        (facts.listeners.len(), facts.processes.len())
+        (inventory.listeners.len(), inventory.processes.len())
     }
 
     #[test]

@@ -180,8 +180,8 @@ pub(crate) fn tcp_stats_for(
         request[6..8].copy_from_slice(&REQUEST.to_ne_bytes());
         sendto(&netlink, &request, SendFlags::empty(), &SocketAddrNetlink::new(0, 0))?;
         let (_, length) = recv(&netlink, &mut buffer, RecvFlags::empty())?;
-        let answers = messages(&buffer[..length.min(buffer.len())]);
-        answers
+        let responses = messages(&buffer[..length.min(buffer.len())]);
+        responses
             .filter(|(kind, _)| *kind == GET_SOCKETS)
             .filter_map(|(_, body)| parse_tcp_stats(body))
             .for_each(&mut each);
@@ -464,9 +464,9 @@ mod tests {
             drop(TcpStream::connect(listener.local_addr().unwrap()).unwrap());
             drop(listener.accept().unwrap());
         }
-        let mut told = 0;
-        news.read_closed_tcp(|_| told += 1);
-        assert!(told > 0, "buffered notifications are delivered");
+        let mut reported = 0;
+        news.read_closed_tcp(|_| reported += 1);
+        assert!(reported > 0, "buffered notifications are delivered");
     }
 
     #[test]

@@ -74,8 +74,8 @@ impl Snapshot {
     }
 
     /// The full snapshot as a message.
-    pub fn full(&self, version: u64) -> wire::Facts {
-        wire::Facts {
+    pub fn full(&self, version: u64) -> wire::InventoryUpdate {
+        wire::InventoryUpdate {
             version,
             full: true,
             processes: self.processes.values().cloned().collect(),
@@ -89,7 +89,7 @@ impl Snapshot {
     }
 
     /// The changes since an earlier snapshot, or `None` if nothing changed.
-    pub fn delta(&self, earlier: &Self, version: u64) -> Option<wire::Facts> {
+    pub fn delta(&self, earlier: &Self, version: u64) -> Option<wire::InventoryUpdate> {
         if self == earlier {
             return None;
         }
@@ -101,7 +101,7 @@ impl Snapshot {
                 .map(|listener| listener.to_wire())
                 .collect()
         };
-        Some(wire::Facts {
+        Some(wire::InventoryUpdate {
             version,
             full: false,
             processes: processes

@@ -158,12 +158,12 @@ impl LiveSource {
         }
         let opened = (self.open_loopback)(excluded_ports, *snap_length, self.ring_bytes(interface));
         let FullCapturePorts { from, to } = &self.whole;
-        let told = opened.and_then(|mut loopback| {
+        let reported = opened.and_then(|mut loopback| {
             loopback.skip_ports(&self.busy_ports)?;
             loopback.capture_in_full(from, to)?;
             Ok(loopback)
         });
-        match told {
+        match reported {
             Ok(loopback) => self.loopback = Some(loopback),
             Err(problem) => {
                 tracing::debug!(problem, "capturing loopback with a packet socket instead of eBPF");

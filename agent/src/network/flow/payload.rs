@@ -221,13 +221,13 @@ impl Flow {
 
     /// Counts the parsed request records and moves them to the output.
     pub(super) fn record(&mut self, shared: &mut SharedParseState, output: &mut Output) {
-        let facts: FlowInfo = self.info;
+        let inventory: FlowInfo = self.info;
         for session in shared.sessions.drain(..) {
             if session.protocol == L7Protocol::Grpc {
                 self.l7_protocol = L7Protocol::Grpc;
             }
             self.activity.session(&session);
-            output.sessions.push((facts, session));
+            output.sessions.push((inventory, session));
         }
     }
 

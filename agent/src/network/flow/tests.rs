@@ -349,8 +349,8 @@ fn requests_are_reported_with_their_flow() {
     packets.extend([second, with(request, &GET[..5]), response]);
     let output = run(&packets);
     assert_eq!(output.sessions.len(), 2, "{:#?}", output.sessions);
-    let (facts, session) = &output.sessions[0];
-    assert_eq!((facts.flow_id, session.texts.endpoint()), (output.logs[0].info.flow_id, "/a"));
+    let (inventory, session) = &output.sessions[0];
+    assert_eq!((inventory.flow_id, session.texts.endpoint()), (output.logs[0].info.flow_id, "/a"));
     assert_eq!(session.response_duration, Some(700));
     let log = output.logs[0];
     assert_eq!((log.activity.l7_request, log.activity.l7_response), (2, 2));
@@ -381,10 +381,10 @@ fn protocol_identifies_the_server() {
 #[test]
 fn protocol_is_detected_after_unrecognized_datagrams() {
     const QUERY: &[u8] = b"\0\x01\x01\0\0\x01\0\0\0\0\0\0\x01a\0\0\x01\0\x01";
-    const ANSWER: &[u8] = b"\0\x01\x81\x80\0\x01\0\0\0\0\0\0\x01a\0\0\x01\0\x01";
+    const RESPONSE: &[u8] = b"\0\x01\x81\x80\0\x01\0\0\0\0\0\0\x01a\0\0\x01\0\x01";
     let datagram = |at, from_client, payload| with(packet(at, from_client, (40_000, 4000), None, 0), payload);
     let mut packets: Vec<_> = (0..100).map(|at| datagram(at, at % 2 == 0, &[0xfe; 64])).collect();
-    packets.extend([datagram(500_000, true, QUERY), datagram(500_007, false, ANSWER)]);
+    packets.extend([datagram(500_000, true, QUERY), datagram(500_007, false, RESPONSE)]);
     let (output, counters) = run_with(Config::default(), &packets);
     let sessions: Vec<_> = output.sessions.iter().map(|(_, session)| session).collect();
     assert_eq!(

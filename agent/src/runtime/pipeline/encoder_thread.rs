@@ -143,7 +143,7 @@ impl BatchEncoder {
                 continue;
             }
             self.metrics.add_rows(table.name, rows.into());
-            Metrics::add(&self.metrics.batches_sealed, 1);
+            Metrics::add(&self.metrics.batches_encoded, 1);
             let generation_now = generation_at((self.settings.clock)());
             // If no sequence number is available for the batch, the spool counts the loss.
             self.spool.lock().append(batch, generation_now);
@@ -151,8 +151,8 @@ impl BatchEncoder {
         let counters = self.emitter.counters();
         self.metrics.flows.store(counters.flows, Ordering::Relaxed);
         self.metrics.sessions.store(counters.sessions, Ordering::Relaxed);
-        self.metrics.record_loss(reason::REQUEST_ROWS, counters.left_out - self.dropped_request_rows);
-        self.dropped_request_rows = counters.left_out;
+        self.metrics.record_loss(reason::REQUEST_ROWS, counters.sampled_out - self.dropped_request_rows);
+        self.dropped_request_rows = counters.sampled_out;
     }
 
     fn flush(&mut self) {
@@ -184,9 +184,10 @@ impl BatchEncoder {
 /// Drops packet data for connections to nodes. Otherwise they would be recognized as the agent's own only
 /// after the next scan of the host's sockets.
 fn drop_node_traffic(output: &mut Input, nodes: &[SocketAddr]) {
-    let is_other =
-        |facts: &FlowInfo| !nodes.contains(&(facts.endpoints.server_ip, facts.endpoints.server_port).into());
-    output.sessions.retain(|(facts, _)| is_other(facts));
+    let is_other = |inventory: &FlowInfo| {
+        !nodes.contains(&(inventory.endpoints.server_ip, inventory.endpoints.server_port).into())
+    };
+    output.sessions.retain(|(inventory, _)| is_other(inventory));
     output.logs.retain(|report| is_other(&report.info));
     output.seconds.retain(|report| is_other(&report.info));
 }

@@ -27,9 +27,9 @@ impl Chain {
             .with_context(|| format!("no PostgreSQL in {POSTGRESQL}"))??
             .path()
             .join("bin");
-        let data = self.folder.join("postgresql");
+        let data = self.dir.join("postgresql");
         std::fs::create_dir(&data)?;
-        std::fs::set_permissions(&self.folder, PermissionsExt::from_mode(0o755))?;
+        std::fs::set_permissions(&self.dir, PermissionsExt::from_mode(0o755))?;
         std::os::unix::fs::chown(&data, Some(id("-u")?), Some(id("-g")?))?;
         let made = as_postgres(&programs.join("initdb"))
             .args(["--auth=trust", "--no-sync", "-U", "postgres", "-D"])
@@ -53,7 +53,7 @@ impl Chain {
 
     /// Adds a Go HTTP server that calls PostgreSQL three times, twice concurrently.
     pub fn go(&mut self, port: u16, database: u16) -> Result<()> {
-        let binary = self.folder.join("shop");
+        let binary = self.dir.join("shop");
         // Use the distribution's Go libraries.
         let output = Command::new("go")
             .arg("build")

@@ -87,8 +87,9 @@ const RESPONSES: &[(&str, &str)] = &[
 async fn resources_are_reported_with_tags_and_addresses() {
     let (address, _serving) = serve_strings(|head, _| {
         assert!(head.contains("/eu-central-1/") && head.contains("signature="), "{head}");
-        let answer = RESPONSES.iter().find(|(action, _)| head.starts_with(&format!("get /?action={action}")));
-        answer.map(|(_, answer)| answer.to_string()).ok_or(400)
+        let response =
+            RESPONSES.iter().find(|(action, _)| head.starts_with(&format!("get /?action={action}")));
+        response.map(|(_, response)| response.to_string()).ok_or(400)
     })
     .await;
     let keys = StaticCredentialProvider::new("key", "secret");
@@ -126,8 +127,8 @@ async fn resources_are_reported_with_tags_and_addresses() {
 
 #[test]
 fn instance_matches_the_file_provider_format() {
-    let (_, answer) = RESPONSES[1];
-    let document = Document::parse(answer).unwrap();
+    let (_, response) = RESPONSES[1];
+    let document = Document::parse(response).unwrap();
     let keys = StaticCredentialProvider::new("key", "secret");
     let client = Client::with("eu-central-1", None, keys).unwrap();
     let aws = Aws { client, region: "eu-central-1".to_owned(), name: String::new() };

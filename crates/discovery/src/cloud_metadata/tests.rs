@@ -133,11 +133,11 @@ async fn refused_request_or_missing_id_is_an_error() {
 #[test]
 fn cloud_is_detected_from_firmware() {
     let check = |files: &[(&str, &str)], expected: Option<&str>| {
-        let folder = tempfile::tempdir().unwrap();
+        let dir = tempfile::tempdir().unwrap();
         for (file, text) in files {
-            std::fs::write(folder.path().join(file), format!("{text}\n")).unwrap();
+            std::fs::write(dir.path().join(file), format!("{text}\n")).unwrap();
         }
-        assert_eq!(Cloud::detect_from(folder.path()).map(|cloud| cloud.name), expected, "{files:?}");
+        assert_eq!(Cloud::detect_from(dir.path()).map(|cloud| cloud.name), expected, "{files:?}");
     };
     check(&[("sys_vendor", "Amazon EC2"), ("product_name", "t3.medium")], Some("aws"));
     check(&[("sys_vendor", "Xen"), ("bios_version", "4.11.amazon")], Some("aws"));

@@ -32,7 +32,7 @@ async fn services_are_read_with_a_token_and_reported_on_change() {
             return Err(403);
         }
         let path = head.split(['?', ' ']).nth(1).unwrap();
-        let answer = match path {
+        let response = match path {
             "/v1/catalog/service/consul" => json!([instance("", 8300)]),
             "/v1/connect/ca/roots" => json!({ "TrustDomain": "6abae4e8.consul", "Roots": [] }),
             "/v1/catalog/services" if lost.load(Ordering::Relaxed) => json!({}),
@@ -55,7 +55,7 @@ async fn services_are_read_with_a_token_and_reported_on_change() {
             "/v1/catalog/service/odd%2fname" => json!([]),
             _ => return Err(404),
         };
-        Ok(answer.to_string())
+        Ok(response.to_string())
     })
     .await;
     let token = tempfile::NamedTempFile::new().unwrap();
@@ -65,7 +65,7 @@ async fn services_are_read_with_a_token_and_reported_on_change() {
     assert_eq!(source.name(), "consul/6abae4e8/dc1");
     let (node, mut reported) = mpsc::channel(10);
     let mut report = Report::new(source.name().to_owned(), node, Arc::default());
-    let asking = tokio::spawn(async move { source.watch(&mut report).await.unwrap_err().to_string() });
+    let task = tokio::spawn(async move { source.watch(&mut report).await.unwrap_err().to_string() });
     let first = reported.recv().await.unwrap().resources;
     assert_eq!(first[1].attributes["tags"], "v1, v2");
     assert_eq!(first[1].attributes["meta.team"], "shop");
@@ -75,7 +75,7 @@ async fn services_are_read_with_a_token_and_reported_on_change() {
     assert_eq!(summarize(reported.recv().await.unwrap().resources), ["web 10.0.0.7:21000/6 10.0.0.9:80/6"]);
     // A token that loses its permission sees an empty catalog, which must not remove any service.
     has_lost_right.store(true, Ordering::Relaxed);
-    assert!(asking.await.unwrap().contains("consul_token_file"));
+    assert!(task.await.unwrap().contains("consul_token_file"));
     assert!(reported.try_recv().is_err());
     let error = format!("{:#}", find(&address, &config::Sources::default()).await.err().unwrap());
     assert!(error.contains("403"), "{error}");

@@ -20,7 +20,7 @@ async fn serve(mut client: TcpStream, nodes: Nodes) {
     while let Ok(length) = client.read_u32().await {
         let mut message = vec![0; length as usize];
         client.read_exact(&mut message).await.unwrap();
-        let mut answer = Vec::new();
+        let mut response = Vec::new();
         if is_greeted {
             let mut rest = &*message;
             let (number, operation) = (rest.get_i32(), rest.get_i32());
@@ -33,19 +33,19 @@ async fn serve(mut client: TcpStream, nodes: Nodes) {
                 _ if found.is_some() => 0,
                 _ => -101,
             };
-            answer.put_i32(number);
-            answer.put_i64(77);
-            answer.put_i32(error);
-            answer.extend(found.unwrap_or_default());
+            response.put_i32(number);
+            response.put_i64(77);
+            response.put_i32(error);
+            response.extend(found.unwrap_or_default());
         } else {
             is_greeted = true;
             // Protocol version and a session timeout of 30 seconds.
-            answer.put_i32(0);
-            answer.put_i32(30_000);
-            answer.put_slice(&[7; 28]);
+            response.put_i32(0);
+            response.put_i32(30_000);
+            response.put_slice(&[7; 28]);
         }
-        client.write_u32(answer.len() as u32).await.unwrap();
-        client.write_all(&answer).await.unwrap();
+        client.write_u32(response.len() as u32).await.unwrap();
+        client.write_all(&response).await.unwrap();
     }
 }
 
@@ -56,26 +56,26 @@ fn read(nodes: &Nodes, operation: i32, path: &str) -> Option<Vec<u8>> {
     if children.is_empty() && !nodes.contains_key(path) && operation != -11 {
         return None;
     }
-    let mut answer = Vec::new();
-    let put = |answer: &mut Vec<u8>, text: &str| {
-        answer.put_u32(text.len() as u32);
-        answer.put_slice(text.as_bytes());
+    let mut response = Vec::new();
+    let put = |response: &mut Vec<u8>, text: &str| {
+        response.put_u32(text.len() as u32);
+        response.put_slice(text.as_bytes());
     };
     match operation {
         3 => {
             // Creation zxid, last modification zxid and creation time.
-            answer.put_i64(if path == "/dubbo" { 9 } else { 16 });
-            answer.put_i64(20);
-            answer.put_i64(255);
+            response.put_i64(if path == "/dubbo" { 9 } else { 16 });
+            response.put_i64(20);
+            response.put_i64(255);
         }
-        4 => put(&mut answer, nodes.get(path).copied().unwrap_or_default()),
+        4 => put(&mut response, nodes.get(path).copied().unwrap_or_default()),
         8 => {
-            answer.put_u32(children.len() as u32);
-            children.into_iter().for_each(|child| put(&mut answer, child));
+            response.put_u32(children.len() as u32);
+            children.into_iter().for_each(|child| put(&mut response, child));
         }
         _ => {}
     }
-    Some(answer)
+    Some(response)
 }
 
 #[tokio::test]
@@ -116,14 +116,14 @@ async fn dubbo_and_curator_services_are_reported() {
     assert_eq!(source.name(), "zookeeper/ff-9");
     let (node, mut reported) = mpsc::channel(10);
     let mut report = Report::new(source.name().to_owned(), node, Arc::default());
-    let asking = tokio::spawn(async move { source.watch(&mut report).await });
+    let task = tokio::spawn(async move { source.watch(&mut report).await });
     let expected = [
         "orders 10.0.0.7:20880/6",
         "shop.Old 10.0.0.7:20881/6",
         "users 10.0.0.8:80/6 10.0.0.8:443/6 10.0.0.9:80/6",
     ];
     assert_eq!(summarize(reported.recv().await.unwrap().resources), expected);
-    asking.abort();
+    task.abort();
 
     let error = find(&format!("{address}/elsewhere"), &config).await.err().unwrap();
     assert!(format!("{error:#}").contains("neither /dubbo nor /services"), "{error:#}");

@@ -149,9 +149,10 @@ impl Detector {
         if buffered.bytes.is_empty() && is_enough && !is_retry {
             return DetectionResult::Nothing;
         }
-        let (mut joined, room) = (buffered.bytes.len(), PROBE_MAX.saturating_sub(buffered.bytes.len()));
-        let added = &segment.payload[..segment.payload.len().min(room)];
-        let cut = segment.payload.len() >= room || segment.payload.len() < segment.payload_length as usize;
+        let (mut joined, capacity) = (buffered.bytes.len(), PROBE_MAX.saturating_sub(buffered.bytes.len()));
+        let added = &segment.payload[..segment.payload.len().min(capacity)];
+        let cut =
+            segment.payload.len() >= capacity || segment.payload.len() < segment.payload_length as usize;
         let last = cut || transport == Transport::Udp;
         let bytes = if joined == 0 {
             added

@@ -258,7 +258,7 @@ impl PendingRequests {
                     open.due = arrived.saturating_add(RESPONSE_AGE_MAX_US);
                 }
                 let due = open.due;
-                answer(open.session(), response);
+                respond(open.session(), response);
                 open.arrived(arrived);
                 self.due = self.due.min(due);
                 if complete {
@@ -424,14 +424,14 @@ fn record_from_request(protocol: L7Protocol, request: &mut Request) -> BoxedRequ
 fn record_from_response(protocol: L7Protocol, response: &mut Response) -> BoxedRequestRecord {
     let mut session = record_from_request(protocol, &mut Request::default());
     session.start_time = response.envelope.start_time;
-    answer(&mut session, response);
+    respond(&mut session, response);
     if !response.implies_request {
         session.l7_type = L7Type::Response;
     }
     session
 }
 
-fn answer(session: &mut RequestRecord, response: &mut Response) {
+fn respond(session: &mut RequestRecord, response: &mut Response) {
     let Response {
         envelope,
         protocol,

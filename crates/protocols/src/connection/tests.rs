@@ -118,13 +118,13 @@ pub(crate) struct DeliberatePanic;
 
 #[test]
 fn an_unanswered_request_times_out_and_its_late_response_stands_alone() {
-    let mut talker = TestConnection::tcp(80);
-    talker.client(1_000_000, "GET /a HTTP/1.1\r\n\r\n").client(2_000_000, "GET /b HTTP/1.1\r\n\r\n");
-    talker.parser.expire(3_600_999_999, &mut talker.sessions);
-    talker.check(&[]);
-    talker.parser.expire(3_601_000_000, &mut talker.sessions);
-    talker.check(&["GET /a Request Timeout 0 -"]);
-    talker.server(3_601_500_000, OK).server(3_601_600_000, OK).check(&[
+    let mut connection = TestConnection::tcp(80);
+    connection.client(1_000_000, "GET /a HTTP/1.1\r\n\r\n").client(2_000_000, "GET /b HTTP/1.1\r\n\r\n");
+    connection.parser.expire(3_600_999_999, &mut connection.sessions);
+    connection.check(&[]);
+    connection.parser.expire(3_601_000_000, &mut connection.sessions);
+    connection.check(&["GET /a Request Timeout 0 -"]);
+    connection.server(3_601_500_000, OK).server(3_601_600_000, OK).check(&[
         "GET /a Request Timeout 0 -",
         "  Response Normal 200 -",
         "GET /b Session Normal 200 3599600000",
@@ -133,122 +133,122 @@ fn an_unanswered_request_times_out_and_its_late_response_stands_alone() {
 
 #[test]
 fn slow_request_is_matched_with_its_response() {
-    let mut talker = TestConnection::tcp(80);
-    talker.client(0, "GET /report HTTP/1.1\r\n\r\n");
+    let mut connection = TestConnection::tcp(80);
+    connection.client(0, "GET /report HTTP/1.1\r\n\r\n");
     for second in 0..1_800 {
-        talker.parser.expire(second * 1_000_000, &mut talker.sessions);
+        connection.parser.expire(second * 1_000_000, &mut connection.sessions);
     }
-    talker.server(1_800_000_000, OK).check(&["GET /report Session Normal 200 1800000000"]);
+    connection.server(1_800_000_000, OK).check(&["GET /report Session Normal 200 1800000000"]);
 }
 
 /// The requests reported as pending at this second.
-fn pending(talker: &mut TestConnection, second: u64) -> Vec<String> {
+fn pending(connection: &mut TestConnection, second: u64) -> Vec<String> {
     let mut pending = Vec::new();
-    talker.parser.report_pending(second * 1_000_000, &mut pending);
+    connection.parser.report_pending(second * 1_000_000, &mut pending);
     assert!(pending.iter().all(|session| session.is_pending && session.end_time % 60_000_000 == 0));
     pending.iter().map(|session| session.texts.request_resource().to_owned()).collect()
 }
 
 #[test]
 fn pending_request_is_reported_every_minute() {
-    let mut talker = TestConnection::tcp(80);
-    talker.client(49_000_000, "GET /a HTTP/1.1\r\n\r\n").client(51_000_000, "GET /b HTTP/1.1\r\n\r\n");
-    assert!(pending(&mut talker, 59).is_empty());
-    assert_eq!(pending(&mut talker, 61), ["/a"], "the other one has waited for 9 s");
-    assert!(pending(&mut talker, 119).is_empty(), "this minute has been told");
-    assert_eq!(pending(&mut talker, 120), ["/a", "/b"]);
-    talker.server(121_000_000, OK);
-    assert_eq!(pending(&mut talker, 180), ["/b"]);
-    talker.server(181_000_000, OK);
-    assert!(pending(&mut talker, 240).is_empty());
-    talker.check(&["GET /a Session Normal 200 72000000", "GET /b Session Normal 200 130000000"]);
+    let mut connection = TestConnection::tcp(80);
+    connection.client(49_000_000, "GET /a HTTP/1.1\r\n\r\n").client(51_000_000, "GET /b HTTP/1.1\r\n\r\n");
+    assert!(pending(&mut connection, 59).is_empty());
+    assert_eq!(pending(&mut connection, 61), ["/a"], "the other one has waited for 9 s");
+    assert!(pending(&mut connection, 119).is_empty(), "this minute has been told");
+    assert_eq!(pending(&mut connection, 120), ["/a", "/b"]);
+    connection.server(121_000_000, OK);
+    assert_eq!(pending(&mut connection, 180), ["/b"]);
+    connection.server(181_000_000, OK);
+    assert!(pending(&mut connection, 240).is_empty());
+    connection.check(&["GET /a Session Normal 200 72000000", "GET /b Session Normal 200 130000000"]);
 }
 
 #[test]
 fn blocking_calls_and_possibly_lost_responses_are_not_pending() {
-    let mut talker = TestConnection::tcp(6379);
-    talker.client(0, "*3\r\n$5\r\nBLPOP\r\n$4\r\njobs\r\n$1\r\n0\r\n");
-    assert!(pending(&mut talker, 60).is_empty());
+    let mut connection = TestConnection::tcp(6379);
+    connection.client(0, "*3\r\n$5\r\nBLPOP\r\n$4\r\njobs\r\n$1\r\n0\r\n");
+    assert!(pending(&mut connection, 60).is_empty());
 
     let preface = b"PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n\0\0\0\x04\0\0\0\0\0";
     // GET http://a/ as stream 1.
     let headers = b"\0\0\x06\x01\x05\0\0\0\x01\x82\x86\x84\x41\x01a";
     for is_lost in [false, true] {
-        let mut talker = TestConnection::tcp(80);
-        talker.client(0, [&preface[..], headers].concat()).server(1, b"\0\0\0\x04\0\0\0\0\0");
+        let mut connection = TestConnection::tcp(80);
+        connection.client(0, [&preface[..], headers].concat()).server(1, b"\0\0\0\x04\0\0\0\0\0");
         if is_lost {
-            talker.after_gap(Direction::ToClient, 2, 100, b"\0\0\0\x04\x01\0\0\0\0");
+            connection.after_gap(Direction::ToClient, 2, 100, b"\0\0\0\x04\x01\0\0\0\0");
         }
-        assert_eq!(pending(&mut talker, 60).is_empty(), is_lost);
+        assert_eq!(pending(&mut connection, 60).is_empty(), is_lost);
     }
 }
 
 #[test]
 fn possibly_lost_response_is_not_a_failure() {
     let request_bytes = "GET /a HTTP/1.1\r\n\r\n";
-    let mut talker = TestConnection::tcp(80);
-    talker.client(1, request_bytes);
-    talker.parser.mark_uncertain();
-    assert!(pending(&mut talker, 60).is_empty());
-    talker.ended_by(Direction::ToServer, 9).check(&["GET /a Request Unknown 0 -"]);
+    let mut connection = TestConnection::tcp(80);
+    connection.client(1, request_bytes);
+    connection.parser.mark_uncertain();
+    assert!(pending(&mut connection, 60).is_empty());
+    connection.ended_by(Direction::ToServer, 9).check(&["GET /a Request Unknown 0 -"]);
 }
 
 #[test]
 fn long_polls_have_no_response_time() {
     const DAY: u64 = 86_400_000_000;
-    let mut talker = TestConnection::tcp(80);
-    talker.client(0, "GET /v1/kv/a?index=7&wait=60s HTTP/1.1\r\n\r\n");
-    talker.parser.expire(DAY, &mut talker.sessions);
-    talker.server(DAY, OK).client(DAY, "GET /v1/kv/a HTTP/1.1\r\n\r\n").server(DAY + 5, OK);
-    talker.client(DAY + 7, "GET /b HTTP/1.1\r\nPrefer: wait=10\r\n\r\n").server(DAY + 9, OK);
-    talker.check(&[
+    let mut connection = TestConnection::tcp(80);
+    connection.client(0, "GET /v1/kv/a?index=7&wait=60s HTTP/1.1\r\n\r\n");
+    connection.parser.expire(DAY, &mut connection.sessions);
+    connection.server(DAY, OK).client(DAY, "GET /v1/kv/a HTTP/1.1\r\n\r\n").server(DAY + 5, OK);
+    connection.client(DAY + 7, "GET /b HTTP/1.1\r\nPrefer: wait=10\r\n\r\n").server(DAY + 9, OK);
+    connection.check(&[
         "GET /v1/kv/a?index=?&wait=60s Session Normal 200 -",
         "GET /v1/kv/a Session Normal 200 5",
         "GET /b Session Normal 200 -",
     ]);
-    let waited: Vec<_> = talker.sessions.iter().map(|session| session.waiting_duration).collect();
+    let waited: Vec<_> = connection.sessions.iter().map(|session| session.waiting_duration).collect();
     assert_eq!(waited, [Some(DAY), None, Some(2)]);
 }
 
 #[test]
 fn new_request_abandons_timed_out_ones() {
-    let mut talker = TestConnection::tcp(80);
-    talker.client(1_000_000, "GET /a HTTP/1.1\r\n\r\n");
-    talker.parser.expire(4_000_000_000, &mut talker.sessions);
-    talker.client(4_001_000_000, "GET /b HTTP/1.1\r\n\r\n").server(4_001_000_007, OK);
-    talker.check(&["GET /a Request Timeout 0 -", "GET /b Session Normal 200 7"]);
+    let mut connection = TestConnection::tcp(80);
+    connection.client(1_000_000, "GET /a HTTP/1.1\r\n\r\n");
+    connection.parser.expire(4_000_000_000, &mut connection.sessions);
+    connection.client(4_001_000_000, "GET /b HTTP/1.1\r\n\r\n").server(4_001_000_007, OK);
+    connection.check(&["GET /a Request Timeout 0 -", "GET /b Session Normal 200 7"]);
 }
 
 #[test]
 fn open_requests_are_bounded_and_the_excess_is_counted() {
     const MORE: usize = 1_000;
-    let mut talker = TestConnection::tcp(80);
+    let mut connection = TestConnection::tcp(80);
     let requests = "GET /a HTTP/1.1\r\n\r\n".repeat(MORE);
     for request in 0..66 {
-        talker.client(request, &requests);
+        connection.client(request, &requests);
     }
     let excess = 66 * MORE - 65_536;
-    assert_eq!(talker.parser.take_losses().excess_requests as usize, excess);
-    assert_eq!(talker.sessions.len(), excess);
-    assert!(talker.sessions.iter().all(|session| session.status == ResponseStatus::Unknown));
-    talker.finish();
-    assert_eq!(talker.sessions.len(), 66 * MORE);
+    assert_eq!(connection.parser.take_losses().excess_requests as usize, excess);
+    assert_eq!(connection.sessions.len(), excess);
+    assert!(connection.sessions.iter().all(|session| session.status == ResponseStatus::Unknown));
+    connection.finish();
+    assert_eq!(connection.sessions.len(), 66 * MORE);
 }
 
 #[test]
 fn a_batch_of_any_length_has_its_errors_at_the_right_commands() {
     const COMMANDS: u64 = 20_000;
-    let mut talker = TestConnection::tcp(6379);
+    let mut connection = TestConnection::tcp(6379);
     for command in 0..COMMANDS {
         let name = if command % 7 == 0 { "INCR" } else { "LPOP" };
-        talker.client(command, format!("*2\r\n$4\r\n{name}\r\n$3\r\nkey\r\n"));
+        connection.client(command, format!("*2\r\n$4\r\n{name}\r\n$3\r\nkey\r\n"));
     }
     for command in 0..COMMANDS {
-        talker
+        connection
             .server(COMMANDS + command, if command % 7 == 0 { "-WRONGTYPE no number\r\n" } else { "+a\r\n" });
     }
-    assert_eq!(talker.sessions.len() as u64, COMMANDS);
-    for (command, session) in talker.sessions.iter().enumerate() {
+    assert_eq!(connection.sessions.len() as u64, COMMANDS);
+    for (command, session) in connection.sessions.iter().enumerate() {
         let is_error = command % 7 == 0;
         assert_eq!(session.texts.endpoint(), if is_error { "INCR" } else { "LPOP" });
         assert_eq!(session.status == ResponseStatus::ClientError, is_error, "{command}");
@@ -273,11 +273,11 @@ fn close_before_response_is_attributed_to_the_closing_side() {
         .client(1, request_bytes)
         .ended_by(ToServer, 8)
         .check(&["GET /a Request Timeout 0 7"]);
-    let mut talker = TestConnection::tcp(80);
-    talker.client(1, request_bytes).ended_by(ToClient, 8).check(&["GET /a Session ServerError 0 7"]);
-    assert_eq!(talker.sessions[0].end_time, 8);
+    let mut connection = TestConnection::tcp(80);
+    connection.client(1, request_bytes).ended_by(ToClient, 8).check(&["GET /a Session ServerError 0 7"]);
+    assert_eq!(connection.sessions[0].end_time, 8);
     assert_eq!(
-        talker.sessions[0].texts.response_exception(),
+        connection.sessions[0].texts.response_exception(),
         "the server closed the connection without a response"
     );
     // The side that sends requests is the client, regardless of the flow's orientation.
@@ -301,70 +301,74 @@ fn close_before_response_is_attributed_to_the_closing_side() {
 
 #[test]
 fn gap_flushes_unmatchable_requests() {
-    let mut talker = TestConnection::tcp(80);
-    talker.client(1, "GET /a HTTP/1.1\r\n\r\n");
-    talker.after_gap(Direction::ToServer, 2, 100, b"GET /c HTTP/1.1\r\n\r\n");
-    talker.server(3, OK).client(4, "GET /d HTTP/1.1\r\n\r\n").server(5, OK);
-    talker.check(&["GET /a Request Unknown 0 -", "  Response Normal 200 -", "GET /d Session Normal 200 1"]);
-    assert_eq!(talker.parser.take_losses().resyncs, 1);
+    let mut connection = TestConnection::tcp(80);
+    connection.client(1, "GET /a HTTP/1.1\r\n\r\n");
+    connection.after_gap(Direction::ToServer, 2, 100, b"GET /c HTTP/1.1\r\n\r\n");
+    connection.server(3, OK).client(4, "GET /d HTTP/1.1\r\n\r\n").server(5, OK);
+    connection.check(&[
+        "GET /a Request Unknown 0 -",
+        "  Response Normal 200 -",
+        "GET /d Session Normal 200 1",
+    ]);
+    assert_eq!(connection.parser.take_losses().resyncs, 1);
 }
 
 #[test]
 fn a_reversed_flow_is_noticed() {
-    let mut talker = TestConnection::tcp(40_000);
-    talker.server(1, "GET /a HTTP/1.1\r\n\r\n").client(4, OK).check(&["GET /a Session Normal 200 3"]);
-    assert!(talker.parser.reversed());
+    let mut connection = TestConnection::tcp(40_000);
+    connection.server(1, "GET /a HTTP/1.1\r\n\r\n").client(4, OK).check(&["GET /a Session Normal 200 3"]);
+    assert!(connection.parser.reversed());
 
-    let mut talker = TestConnection::tcp(40_000);
-    talker.client(1, OK).server(2, "GET /a HTTP/1.1\r\n\r\n").client(4, OK);
-    talker.check(&["  Response Normal 200 -", "GET /a Session Normal 200 2"]);
-    assert!(talker.parser.reversed());
+    let mut connection = TestConnection::tcp(40_000);
+    connection.client(1, OK).server(2, "GET /a HTTP/1.1\r\n\r\n").client(4, OK);
+    connection.check(&["  Response Normal 200 -", "GET /a Session Normal 200 2"]);
+    assert!(connection.parser.reversed());
 }
 
 #[test]
 fn unknown_protocol_is_abandoned_and_counted() {
-    let mut talker = TestConnection::tcp(4000);
+    let mut connection = TestConnection::tcp(4000);
     for time in 0..12 {
-        assert!(matches!(talker.parser.state, State::Detecting(_)), "{time}");
-        talker
+        assert!(matches!(connection.parser.state, State::Detecting(_)), "{time}");
+        connection
             .client(time, [0xfe; 64])
             .client(time, [0xfe; 64])
             .client(time, [0xfe; 64])
             .server(time, [0xfd; 64]);
-        if matches!(talker.parser.state, State::Stopped) {
+        if matches!(connection.parser.state, State::Stopped) {
             break;
         }
     }
-    assert!(matches!(talker.parser.state, State::Stopped));
-    assert_eq!(talker.parser.take_losses().unrecognized, 1);
-    talker.client(99, "GET /a HTTP/1.1\r\n\r\n").finish().check(&[]);
-    assert_eq!(talker.parser.protocol(), L7Protocol::Unknown);
+    assert!(matches!(connection.parser.state, State::Stopped));
+    assert_eq!(connection.parser.take_losses().unrecognized, 1);
+    connection.client(99, "GET /a HTTP/1.1\r\n\r\n").finish().check(&[]);
+    assert_eq!(connection.parser.protocol(), L7Protocol::Unknown);
 }
 
 #[test]
 fn protocol_is_detected_when_capture_starts_mid_body() {
-    let mut talker = TestConnection::tcp(80);
+    let mut connection = TestConnection::tcp(80);
     for time in 0..100 {
-        talker.server(time, [b'x'; 1400]);
+        connection.server(time, [b'x'; 1400]);
     }
-    talker.client(200, "GET /a HTTP/1.1\r\n\r\n").server(201, OK).check(&["GET /a Session Normal 200 1"]);
-    assert_eq!(talker.sessions[0].l7_type, L7Type::Session);
+    connection.client(200, "GET /a HTTP/1.1\r\n\r\n").server(201, OK).check(&["GET /a Session Normal 200 1"]);
+    assert_eq!(connection.sessions[0].l7_type, L7Type::Session);
 }
 
 #[test]
 fn datagrams_pair_by_id() {
     let (query, reply) = (|id| dns(id, false), |id| dns(id, true));
-    let mut talker = TestConnection::new(Transport::Udp, 53, Config::default());
-    talker
+    let mut connection = TestConnection::new(Transport::Udp, 53, Config::default());
+    connection
         .client(1, query(1))
         .client(2, query(2))
         .client(3, query(3))
         .server(9, reply(3))
         .server(10, reply(1));
-    talker.parser.expire(15_000_003, &mut talker.sessions);
-    talker.check(&["A d Session Normal 0 6", "A b Session Normal 0 9", "A c Request Timeout 0 -"]);
-    talker.server(15_000_004, reply(2));
-    assert_eq!(talker.summary()[3], "A c Response Normal 0 -");
+    connection.parser.expire(15_000_003, &mut connection.sessions);
+    connection.check(&["A d Session Normal 0 6", "A b Session Normal 0 9", "A c Request Timeout 0 -"]);
+    connection.server(15_000_004, reply(2));
+    assert_eq!(connection.summary()[3], "A c Response Normal 0 -");
 }
 
 /// A DNS message with one question.
@@ -377,37 +381,40 @@ fn dns(id: u8, is_answer: bool) -> Vec<u8> {
 fn protocol_is_detected_after_many_unknown_datagrams() {
     #[track_caller]
     fn check(strange: impl Fn(&mut TestConnection, u64), unrecognized: u32) {
-        let mut talker = TestConnection::new(Transport::Udp, 4000, Config::default());
+        let mut connection = TestConnection::new(Transport::Udp, 4000, Config::default());
         for time in 0..1000 {
-            strange(&mut talker, time);
+            strange(&mut connection, time);
         }
-        assert_eq!((talker.parser.is_over(), talker.parser.losses.unrecognized), (false, unrecognized));
-        talker.client(200_000, dns(1, false)).server(200_009, dns(1, true));
-        talker.check(&["A b Session Normal 0 9"]);
-        assert_eq!(talker.parser.take_losses(), ParseLosses::default());
+        assert_eq!(
+            (connection.parser.is_over(), connection.parser.losses.unrecognized),
+            (false, unrecognized)
+        );
+        connection.client(200_000, dns(1, false)).server(200_009, dns(1, true));
+        connection.check(&["A b Session Normal 0 9"]);
+        assert_eq!(connection.parser.take_losses(), ParseLosses::default());
     }
-    check(|talker, time| _ = talker.client(time, [0xfe; 64]), 0);
-    check(|talker, time| _ = talker.client(time, [0xfe; 64]).server(time, [0xfd; 64]), 1);
+    check(|connection, time| _ = connection.client(time, [0xfe; 64]), 0);
+    check(|connection, time| _ = connection.client(time, [0xfe; 64]).server(time, [0xfd; 64]), 1);
 }
 
 #[test]
 fn detection_is_rate_limited_for_unknown_datagrams() {
-    let mut talker = TestConnection::new(Transport::Udp, 4000, Config::default());
+    let mut connection = TestConnection::new(Transport::Udp, 4000, Config::default());
     for time in 0..1000 {
-        talker.client(time, [0xfe; 64]).server(time, [0xfd; 64]);
+        connection.client(time, [0xfe; 64]).server(time, [0xfd; 64]);
     }
     // Shortly after the last attempt, even known protocols are not detected. A backward clock step does not
     // matter.
-    talker.client(50_000, dns(1, false)).check(&[]);
-    talker.client(150_000, [0xfe; 64]).client(150_001, dns(1, false)).check(&[]);
-    assert_eq!(talker.parser.protocol(), L7Protocol::Unknown);
-    talker.client(20_000, dns(1, false)).server(20_004, dns(1, true)).check(&["A b Session Normal 0 4"]);
+    connection.client(50_000, dns(1, false)).check(&[]);
+    connection.client(150_000, [0xfe; 64]).client(150_001, dns(1, false)).check(&[]);
+    assert_eq!(connection.parser.protocol(), L7Protocol::Unknown);
+    connection.client(20_000, dns(1, false)).server(20_004, dns(1, true)).check(&["A b Session Normal 0 4"]);
     // A flow on which detection gave up is counted once.
-    let mut talker = TestConnection::new(Transport::Udp, 4000, Config::default());
+    let mut connection = TestConnection::new(Transport::Udp, 4000, Config::default());
     for second in 0..600 {
-        talker.client(second * 1_000_000, [0xfe; 64]).server(second * 1_000_000, [0xfd; 64]);
+        connection.client(second * 1_000_000, [0xfe; 64]).server(second * 1_000_000, [0xfd; 64]);
     }
-    assert_eq!(talker.finish().parser.take_losses().unrecognized, 1);
+    assert_eq!(connection.finish().parser.take_losses().unrecognized, 1);
 }
 
 #[test]
@@ -416,31 +423,31 @@ fn proxy_protocol_header_is_skipped() {
     let second = b"\r\n\r\n\0\r\nQUIT\n\x21\x11\0\x0c\x0a\0\0\x09\x0a\0\0\x01\xdc\x04\0\x50".to_vec();
     for header in [first, second] {
         let request_bytes = b"GET /a HTTP/1.1\r\n\r\n";
-        let mut talker = TestConnection::tcp(80);
-        talker
+        let mut connection = TestConnection::tcp(80);
+        connection
             .client(1, &header)
             .client(2, request_bytes)
             .server(4, OK)
             .check(&["GET /a Session Normal 200 2"]);
-        let mut talker = TestConnection::tcp(80);
-        talker
+        let mut connection = TestConnection::tcp(80);
+        connection
             .client(2, [&header, &request_bytes[..]].concat())
             .server(4, OK)
             .check(&["GET /a Session Normal 200 2"]);
-        assert_eq!(talker.sessions[0].req_tcp_seq, 1000 + header.len() as u32);
+        assert_eq!(connection.sessions[0].req_tcp_seq, 1000 + header.len() as u32);
     }
 }
 
 #[test]
 fn misdetected_protocol_is_discarded() {
     // It starts like Redis but continues as something else.
-    let mut talker = TestConnection::tcp(6379);
-    talker.server(1, "+PONG\r\n");
-    assert_eq!(talker.parser.protocol(), L7Protocol::Redis);
+    let mut connection = TestConnection::tcp(6379);
+    connection.server(1, "+PONG\r\n");
+    assert_eq!(connection.parser.protocol(), L7Protocol::Redis);
     for time in 2..20 {
-        talker.client(time, "hello\r\n").server(time, "welcome\r\n");
+        connection.client(time, "hello\r\n").server(time, "welcome\r\n");
     }
-    assert_eq!(talker.parser.protocol(), L7Protocol::Unknown);
-    talker.client(50, "GET /a HTTP/1.1\r\n\r\n").server(51, OK);
-    assert_eq!(talker.summary().last().unwrap(), "GET /a Session Normal 200 1");
+    assert_eq!(connection.parser.protocol(), L7Protocol::Unknown);
+    connection.client(50, "GET /a HTTP/1.1\r\n\r\n").server(51, OK);
+    assert_eq!(connection.summary().last().unwrap(), "GET /a Session Normal 200 1");
 }

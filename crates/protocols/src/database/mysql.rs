@@ -157,7 +157,7 @@ impl StepContext<'_> {
         }
         if self.compressed.is_none() {
             *self.compressed = match packet::is_compressed(view.bytes, view.last) {
-                Some(answer) => Some(answer),
+                Some(response) => Some(response),
                 None => return Step::More,
             };
         }
@@ -236,18 +236,18 @@ impl StepContext<'_> {
         let envelope = view.envelope(size, self.reported.saturating_sub(begin));
         // Packets after the first in a replication stream are not responses.
         *self.opaque |= self.reply.in_replication();
-        let answer = self.reply.packet(self.ctx.config, &frame, envelope, compressed);
-        if answer.is_stray {
+        let reply = self.reply.packet(self.ctx.config, &frame, envelope, compressed);
+        if reply.is_stray {
             return Step::Lost;
         }
-        if let Some((number, parameters)) = answer.prepared {
+        if let Some((number, parameters)) = reply.prepared {
             self.commands.prepared(number, parameters);
         }
         if self.reply.awaits_file() {
             // From now on the server waits for the client.
             self.out.push(Message::RequestMore { envelope: Envelope::default(), has_more: true });
         }
-        if let Some(message) = answer.message {
+        if let Some(message) = reply.message {
             if let Message::Response(response) = &message {
                 self.commands.on_response(response.outcome.status);
             }

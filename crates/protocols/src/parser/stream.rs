@@ -213,13 +213,13 @@ impl Stream {
             let last = joined + added >= limit || (truncated && added == rest.len());
             let before = segment.payload.len() - rest.len();
             let seq = segment.tcp_seq.wrapping_add(before as u32).wrapping_sub(joined as u32);
-            let answer = if joined == 0 {
+            let response = if joined == 0 {
                 step(self.view(&rest[..added], (segment.timestamp, segment.timestamp), seq, last))
             } else {
                 self.carry.extend_from_slice(&rest[..added]);
                 step(self.view(&self.carry, (self.carry_timestamp, segment.timestamp), seq, last))
             };
-            match answer {
+            match response {
                 Step::Take(count) => {
                     self.lost = false;
                     idle = if count == 0 { idle + 1 } else { 0 };

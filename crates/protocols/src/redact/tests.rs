@@ -79,10 +79,10 @@ fn passwords_in_urls_are_masked_in_any_position() {
     check_url("http://host:80/@scope/x", "http://host:80/@scope/x");
     check_url("http://[::1]/@scope/x", "http://[::1]/@scope/x");
 
-    let mut talker = TestConnection::new(Transport::Tcp, 80, Config::default());
-    talker.client(0, "GET / HTTP/1.1\r\nHost: joe:pw@h\r\nX-Forwarded-For: token=x\r\n\r\n");
-    talker.server(1, "HTTP/1.1 200 OK\r\nContent-Length: 0\r\n\r\n");
-    let texts = &talker.sessions[0].texts;
+    let mut connection = TestConnection::new(Transport::Tcp, 80, Config::default());
+    connection.client(0, "GET / HTTP/1.1\r\nHost: joe:pw@h\r\nX-Forwarded-For: token=x\r\n\r\n");
+    connection.server(1, "HTTP/1.1 200 OK\r\nContent-Length: 0\r\n\r\n");
+    let texts = &connection.sessions[0].texts;
     assert_eq!((texts.request_domain(), texts.http_proxy_client()), ("h", "?"));
 }
 
@@ -141,13 +141,14 @@ fn variables_are_dropped_unless_allowlisted() {
 #[test]
 fn headers_of_a_request_are_redacted() {
     let texts = |id: &str| {
-        let mut talker = TestConnection::new(Transport::Tcp, 80, with_patterns(&[r"acct-\d+-\w+", "Brand"]));
+        let mut connection =
+            TestConnection::new(Transport::Tcp, 80, with_patterns(&[r"acct-\d+-\w+", "Brand"]));
         let head = format!(
             "GET /u/acct-123456-joe/{UUID}/x HTTP/1.1\r\nUser-Agent: Brand {JWT}\r\nX-Request-ID: {id}\r\n\
              Referer: http://a/b?c=d#e\r\n\r\n"
         );
-        talker.client(0, head).server(1, "HTTP/1.1 400 Brand pw=x\r\nContent-Length: 0\r\n\r\n");
-        talker.sessions[0].texts.clone()
+        connection.client(0, head).server(1, "HTTP/1.1 400 Brand pw=x\r\nContent-Length: 0\r\n\r\n");
+        connection.sessions[0].texts.clone()
     };
     let kept = texts(UUID);
     assert_eq!((kept.request_resource(), kept.endpoint()), ("/u/*/*/x", "/u/*/*/x"));

@@ -53,7 +53,7 @@ fn counts_and_latencies_match_the_reference() {
 /// Checks the call in each capture. The reference prints one line per packet, with the fields of its frames.
 #[test]
 fn http2_results() {
-    for (name, answer) in [("h2c_ascii", 1), ("grpc-unary", 1), ("grpc-server-stream", 7)] {
+    for (name, response) in [("h2c_ascii", 1), ("grpc-unary", 1), ("grpc-server-stream", 7)] {
         let name = format!("http/{name}");
         let lines = expected_lines(&name);
         let sessions = replay(&format!("{name}.pcap"), plain());
@@ -65,7 +65,7 @@ fn http2_results() {
         assert_eq!(call.texts.request_domain(), request_field("host"));
         assert_eq!(call.request_id.to_string(), request_field("stream_id"));
         assert_eq!(request_field("path").rsplit('/').next(), Some(call.texts.request_type()));
-        let response_field = |field: &str| debug_field(&lines[answer], field);
+        let response_field = |field: &str| debug_field(&lines[response], field);
         assert_eq!((response_field("status"), call.status), ("Ok".to_owned(), ResponseStatus::Normal));
         assert!(["0", ""].contains(&&*response_field("grpc_status_code")));
         assert_eq!(call.response_code, 0);

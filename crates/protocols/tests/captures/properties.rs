@@ -246,7 +246,7 @@ fn port() -> impl Strategy<Value = u16> {
 }
 
 /// Fragments that the parsers recognize, mixed with random bytes.
-fn piece() -> impl Strategy<Value = Vec<u8>> {
+fn chunk() -> impl Strategy<Value = Vec<u8>> {
     prop_oneof![
         proptest::collection::vec(any::<u8>(), 0..60),
         proptest::sample::select(vec![
@@ -291,9 +291,9 @@ fn piece() -> impl Strategy<Value = Vec<u8>> {
 
 fn any_turns() -> impl Strategy<Value = Vec<Turn>> {
     let turn =
-        (any::<bool>(), proptest::collection::vec(piece(), 1..12)).prop_map(|(to_server, pieces)| Turn {
+        (any::<bool>(), proptest::collection::vec(chunk(), 1..12)).prop_map(|(to_server, chunks)| Turn {
             direction: if to_server { Direction::ToServer } else { Direction::ToClient },
-            bytes: pieces.concat(),
+            bytes: chunks.concat(),
         });
     proptest::collection::vec(turn, 1..8)
 }

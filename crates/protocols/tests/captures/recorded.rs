@@ -138,7 +138,7 @@ fn dig_and_dnsmasq_over_udp_and_tcp() {
     ];
     for capture in ["dns", "dns_tcp"] {
         let records = check(capture, L7Protocol::Dns, &expected);
-        let answers: Vec<_> = records.iter().map(|record| record.texts.response_result()).collect();
-        assert_eq!(answers, ["A=10.0.0.7 TTL=0", "MX=10 mail.test TTL=0", "", ""]);
+        let responses: Vec<_> = records.iter().map(|record| record.texts.response_result()).collect();
+        assert_eq!(responses, ["A=10.0.0.7 TTL=0", "MX=10 mail.test TTL=0", "", ""]);
     }
 }

@@ -25,11 +25,11 @@ fn locate(path: &str) -> PathBuf {
 }
 
 /// The capture files in a corpus directory.
-pub(crate) fn captures(folder: &str) -> Vec<String> {
-    let entries = std::fs::read_dir(locate(folder)).expect("the folder is readable");
+pub(crate) fn captures(dir: &str) -> Vec<String> {
+    let entries = std::fs::read_dir(locate(dir)).expect("the folder is readable");
     let names = entries.filter_map(|entry| entry.ok()?.file_name().into_string().ok());
     let mut found: Vec<_> =
-        names.filter(|name| name.ends_with(".pcap")).map(|name| format!("{folder}/{name}")).collect();
+        names.filter(|name| name.ends_with(".pcap")).map(|name| format!("{dir}/{name}")).collect();
     found.sort();
     found
 }

@@ -2,7 +2,7 @@
 
 mod latency;
 
-use metaflow_schema::catalogue::TagValue;
+use metaflow_schema::catalog::TagValue;
 
 use super::{
     Planner,

@@ -1,7 +1,7 @@
 //! Resolves attribute names to their storage: row attributes, and resource attributes such as pod labels.
 
 use metaflow_schema::{
-    catalogue::{LogicalTable, TAG_ALIASES, TagValue},
+    catalog::{LogicalTable, TAG_ALIASES, TagValue},
     enums::Kind,
 };
 

@@ -5,7 +5,7 @@
 mod compare;
 mod having;
 
-use metaflow_schema::catalogue::{LogicalTable, Tag, TagValue};
+use metaflow_schema::catalog::{LogicalTable, Tag, TagValue};
 
 use super::{
     attribute::{self, Attribute, OfResource},

@@ -2,7 +2,7 @@
 
 use metaflow_schema::{
     Table,
-    catalogue::{LogicalTable, Tag, TagValue},
+    catalog::{LogicalTable, Tag, TagValue},
     ddl::RESOURCES,
     enums::{EnumValue, Kind},
 };

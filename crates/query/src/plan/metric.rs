@@ -7,7 +7,7 @@
 
 use metaflow_schema::{
     Table,
-    catalogue::LogicalTable,
+    catalog::LogicalTable,
     metrics::{COMPUTED, Metric, Source},
 };
 

@@ -2,7 +2,7 @@
 
 use metaflow_schema::{
     Table,
-    catalogue::{self, LogicalTable},
+    catalog::{self, LogicalTable},
 };
 
 use crate::{
@@ -101,7 +101,7 @@ pub(crate) fn source(table: &Name, request: &Request<'_>) -> Result<Source, Erro
     let mut text = table.text.as_str();
     // `flow_tag` holds the tag values of all tables, so it does not narrow the choice.
     let mut database = request.database.filter(|database| !database.is_empty() && *database != "flow_tag");
-    for family in catalogue::logical_tables() {
+    for family in catalog::logical_tables() {
         if let Some(rest) = text.strip_prefix(family.database).and_then(|rest| rest.strip_prefix('.')) {
             (text, database) = (rest, Some(family.database));
             break;
@@ -117,7 +117,7 @@ pub(crate) fn source(table: &Name, request: &Request<'_>) -> Result<Source, Erro
                 .hint(format!("it is in database {}", source.family.database)))
         }
         None => {
-            let names = catalogue::logical_tables().iter().map(|family| family.name);
+            let names = catalog::logical_tables().iter().map(|family| family.name);
             let hint = nearest(text, names, "SHOW TABLES lists the tables");
             Err(Error::at(table.position, format!("unknown table {}", clip(&table.text))).hint(hint))
         }
@@ -125,11 +125,11 @@ pub(crate) fn source(table: &Name, request: &Request<'_>) -> Result<Source, Erro
 }
 
 fn resolve(text: &str) -> Option<Source> {
-    if let Some(family) = catalogue::family(text) {
+    if let Some(family) = catalog::family(text) {
         return Some(Source { family, table: None });
     }
     let (base, interval) = text.rsplit_once('.')?;
-    let family = catalogue::family(base)?;
+    let family = catalog::family(base)?;
     // `application.1s` is served from `application_map.1s`.
     let table = family
         .tables

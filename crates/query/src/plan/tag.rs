@@ -1,7 +1,7 @@
 //! Maps tags to their columns and display values.
 
 use metaflow_schema::{
-    catalogue::{LogicalTable, Lookup, ROW_ID, Tag, TagValue},
+    catalog::{LogicalTable, Lookup, ROW_ID, Tag, TagValue},
     enums::{EnumValue, Kind},
 };
 

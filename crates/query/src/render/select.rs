@@ -1,6 +1,6 @@
 //! Renders a plan as SQL.
 
-use metaflow_schema::{Table, catalogue::TagValue};
+use metaflow_schema::{Table, catalog::TagValue};
 
 use super::{Layer, Registry, Sql, Writer};
 use crate::ColumnKind;

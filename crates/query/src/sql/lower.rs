@@ -8,7 +8,7 @@ mod bucket;
 mod function;
 mod predicate;
 
-use metaflow_schema::catalogue::{LogicalTable, Lookup};
+use metaflow_schema::catalog::{LogicalTable, Lookup};
 use sqlparser::ast::{BinaryOperator, Expr, UnaryOperator, Value};
 
 use super::{

@@ -1,7 +1,7 @@
 //! Compiles `SHOW` statements. Everything except the values of open-ended tags comes from the catalog.
 
 use metaflow_schema::{
-    catalogue::{self, LogicalTable, Tag, TagValue},
+    catalog::{self, LogicalTable, Tag, TagValue},
     enums::EnumValue,
     metrics::{Metric, Source},
 };
@@ -35,8 +35,7 @@ pub(super) fn compile(show: &Show, request: &Request<'_>, clock: &Clock) -> Resu
     match what {
         ShowTarget::Databases => Ok(catalog_result(show, &["name"], databases(), |name| vec![text(name)])),
         ShowTarget::Tables => {
-            let families =
-                catalogue::logical_tables().iter().filter(|family| is_in(family, request.database));
+            let families = catalog::logical_tables().iter().filter(|family| is_in(family, request.database));
             Ok(catalog_result(show, &["name", "database", "datasources", "description"], families, table_row))
         }
         ShowTarget::Tags { table } => {
@@ -60,7 +59,7 @@ pub(super) fn compile(show: &Show, request: &Request<'_>, clock: &Clock) -> Resu
         ShowTarget::Metrics { table } => {
             let families: Vec<_> = match table {
                 Some(table) => vec![range::source(table, request)?.family],
-                None => catalogue::logical_tables()
+                None => catalog::logical_tables()
                     .iter()
                     .filter(|family| is_in(family, request.database))
                     .collect(),
@@ -93,7 +92,7 @@ fn is_in(family: &LogicalTable, database: Option<&str>) -> bool {
 }
 
 fn databases() -> impl Iterator<Item = &'static str> {
-    let mut names: Vec<_> = catalogue::logical_tables().iter().map(|family| family.database).collect();
+    let mut names: Vec<_> = catalog::logical_tables().iter().map(|family| family.database).collect();
     names.dedup();
     names.into_iter()
 }
@@ -102,7 +101,7 @@ fn databases() -> impl Iterator<Item = &'static str> {
 fn enumerations() -> impl Iterator<Item = (String, &'static EnumValue)> {
     let mut seen: Vec<&str> = vec![];
     let mut values = vec![];
-    for tag in catalogue::logical_tables().iter().flat_map(|family| &family.tags) {
+    for tag in catalog::logical_tables().iter().flat_map(|family| &family.tags) {
         if let TagValue::Enum { values: own, .. } = &tag.value
             && !seen.contains(&tag.base.as_str())
         {

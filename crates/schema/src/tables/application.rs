@@ -25,7 +25,7 @@ pub(super) const REQUEST: &[Declared] = columns! {
     /// 1 if another row counts the same request; aggregations exclude such rows
     42 => duplicate: U8 Duplicate(Traffic::Requests);
     /// number of additional requests to the same server that this row represents when sampling
-    43 => left_out: U32 Plain;
+    43 => sampled_out: U32 Plain;
     /// where the row was observed: at the client, at the server or in between
     OBSERVATION_POINT => observation_point: U8 Enum(ObservationPoint::VALUES);
     /// how the request was captured: from packets or in a process

@@ -45,10 +45,10 @@ async fn stalled_client_releases_its_connection_slot() {
         let _serving = AbortOnDropHandle::new(tokio::spawn(serving));
         let _unread = send_get(node, path).await;
         let mut other = send_get(node, "/small").await;
-        let mut answer = [0; 15];
-        let read = timeout(TEST_TIMEOUT, other.read_exact(&mut answer)).await;
+        let mut response = [0; 15];
+        let read = timeout(TEST_TIMEOUT, other.read_exact(&mut response)).await;
         assert!(read.is_ok(), "nobody else is served while a client does not read {path}");
-        assert_eq!(&answer, b"HTTP/1.1 200 OK");
+        assert_eq!(&response, b"HTTP/1.1 200 OK");
     });
     futures::future::join_all(checks).await;
 }

@@ -48,8 +48,8 @@ pub(super) async fn enforce(
         Ok(None) => return call.await,
         Err(status) => return Ok(status.into_http()),
     };
-    let Ok(answer) = timeout_at(deadline, call).await else { return Ok(expired_status().into_http()) };
-    answer.map(|response| {
+    let Ok(reply) = timeout_at(deadline, call).await else { return Ok(expired_status().into_http()) };
+    reply.map(|response| {
         response.map(|body| {
             Body::new(DeadlineBody { body, deadline: Box::pin(sleep_until(deadline)), is_expired: false })
         })
@@ -153,21 +153,21 @@ mod tests {
     #[tokio::test]
     async fn expired_call_ends_and_drops_its_work() {
         let (work, mut ended) = tokio::sync::mpsc::channel::<()>(1);
-        let answer = enforce(requested_timeout(&head("300m")), async move {
+        let response = enforce(requested_timeout(&head("300m")), async move {
             let _work = work;
             std::future::pending().await
         });
         let begun = Instant::now();
-        let answer = answer.await.unwrap();
-        assert_eq!(status(&answer), Code::DeadlineExceeded);
+        let response = response.await.unwrap();
+        assert_eq!(status(&response), Code::DeadlineExceeded);
         assert!(begun.elapsed() >= Duration::from_millis(300));
         assert!(ended.recv().await.is_none(), "the work goes on");
     }
 
     #[tokio::test]
     async fn invalid_timeout_is_rejected_before_the_call() {
-        let answer =
+        let response =
             enforce(requested_timeout(&head("soon")), async { panic!("the call was made") }).await.unwrap();
-        assert_eq!(status(&answer), Code::InvalidArgument);
+        assert_eq!(status(&response), Code::InvalidArgument);
     }
 }

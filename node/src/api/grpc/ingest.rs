@@ -106,14 +106,14 @@ pub(super) fn outcomes(
     admitted: MessagePermit,
     caller: Caller,
 ) -> AckStream {
-    let (reply, answers) = ingester::acks();
+    let (reply, responses) = ingester::acks();
     let mut credit = agents.streams.credit.subscribe();
     // Always send the initial credit.
     credit.mark_changed();
     agents.streams.open.fetch_add(1, Ordering::Relaxed);
     let open = OpenStreamGuard(Arc::clone(&agents.streams));
     let reading = read(Arc::clone(&agents), Incoming { batches, admitted, caller }, reply).boxed().fuse();
-    let state = IngestState { agents, reading, outcomes: answers, credit, _open: open };
+    let state = IngestState { agents, reading, outcomes: responses, credit, _open: open };
     Box::pin(futures::stream::unfold(Some(Box::new(state)), |state| async {
         let mut state = state?;
         match state.next().await {

@@ -61,11 +61,11 @@ impl NodeService for PeerService {
         let topic =
             Topic::from_name(&topic).ok_or_else(|| Status::unimplemented("unknown inspection topic"))?;
         let arguments = Arguments::new(arguments);
-        let answer = diagnostics.answer(topic, &arguments).await.map_err(|failure| match failure {
+        let response = diagnostics.response(topic, &arguments).await.map_err(|failure| match failure {
             InspectError::Invalid(reason) => Status::invalid_argument(reason),
             InspectError::Unavailable(reason) => Status::unavailable(reason),
         })?;
-        let json = serde_json::to_vec(&answer).map_err(|error| Status::internal(error.to_string()))?;
+        let json = serde_json::to_vec(&response).map_err(|error| Status::internal(error.to_string()))?;
         Ok(Response::new(InspectResponse { json }))
     }
 
@@ -77,8 +77,8 @@ impl NodeService for PeerService {
 
     async fn forward(&self, request: Request<ForwardRequest>) -> Result<Response<ForwardResponse>, Status> {
         FromNode::require(&request)?;
-        let answer = http::handle_forwarded(self.http_routes.clone(), request.into_inner()).await;
-        answer.map(Response::new).map_err(Status::out_of_range)
+        let response = http::handle_forwarded(self.http_routes.clone(), request.into_inner()).await;
+        response.map(Response::new).map_err(Status::out_of_range)
     }
 }
 

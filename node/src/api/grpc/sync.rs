@@ -9,7 +9,7 @@ use futures::Stream;
 use metaflow_actors::controller::groups::{AgentIdentity, Groups};
 use metaflow_actors::controller::{self, Admission, Controller, InventoryReply, ProviderAssignments};
 use metaflow_wire::{
-    Config, Heartbeat, HeartbeatReply, Hello, ResendFacts, Servers, Sources, SyncRequest, SyncResponse,
+    Config, Heartbeat, HeartbeatReply, Hello, ResendInventory, Servers, Sources, SyncRequest, SyncResponse,
     sync_request, sync_response::Body,
 };
 use tokio::{
@@ -265,10 +265,10 @@ impl Control {
                 return Err(Status::failed_precondition("duplicate Hello: a stream belongs to one agent"));
             }
             Some(sync_request::Body::Heartbeat(heartbeat)) => self.heartbeat(heartbeat)?,
-            Some(sync_request::Body::Facts(facts)) => {
-                match self.agents.controller.facts(self.agent_id, facts).await.map_err(status)? {
+            Some(sync_request::Body::Inventory(inventory)) => {
+                match self.agents.controller.inventory(self.agent_id, inventory).await.map_err(status)? {
                     InventoryReply::Accepted => self.caller.mark_inventory_received(),
-                    InventoryReply::Resend => self.ready.push_back(Body::ResendFacts(ResendFacts {})),
+                    InventoryReply::Resend => self.ready.push_back(Body::ResendInventory(ResendInventory {})),
                 }
             }
             Some(sync_request::Body::Resources(resources)) => {
@@ -324,7 +324,7 @@ impl Control {
                     "another host temporarily used this agent's ID: send Hello again",
                 ));
             }
-            HeartbeatOutcome::WasCloned => self.ready.push_back(Body::ResendFacts(ResendFacts {})),
+            HeartbeatOutcome::WasCloned => self.ready.push_back(Body::ResendInventory(ResendInventory {})),
         }
         self.totals.update(&heartbeat);
         let should_forward = self.forwarded.as_ref().is_none_or(|(forwarded, at)| {
@@ -407,12 +407,14 @@ mod tests {
 
     #[test]
     fn heartbeats_differing_only_in_load_are_equal() {
-        let said = Heartbeat { config_version: 3, spool_bytes: 5, memory_bytes: 7, ..Heartbeat::default() };
-        let check =
-            |other: Heartbeat, expected| assert_eq!(equal_except_load(&said, &other), expected, "{other:?}");
-        check(Heartbeat { spool_bytes: 6, cpu_percent: 9, ..said.clone() }, true);
-        check(Heartbeat { config_version: 4, ..said.clone() }, false);
-        check(Heartbeat { unread: vec![Unread::default()], ..said.clone() }, false);
-        check(Heartbeat { losses: vec![Loss { reason: "full".into(), rows: 1 }], ..said.clone() }, false);
+        let reported =
+            Heartbeat { config_version: 3, spool_bytes: 5, memory_bytes: 7, ..Heartbeat::default() };
+        let check = |other: Heartbeat, expected| {
+            assert_eq!(equal_except_load(&reported, &other), expected, "{other:?}")
+        };
+        check(Heartbeat { spool_bytes: 6, cpu_percent: 9, ..reported.clone() }, true);
+        check(Heartbeat { config_version: 4, ..reported.clone() }, false);
+        check(Heartbeat { unread: vec![Unread::default()], ..reported.clone() }, false);
+        check(Heartbeat { losses: vec![Loss { reason: "full".into(), rows: 1 }], ..reported.clone() }, false);
     }
 }

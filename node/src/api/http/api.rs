@@ -32,7 +32,7 @@ use crate::diagnostics::Diagnostics;
 use crate::telemetry::metrics::QueryOutcome;
 
 pub(super) async fn query_get(State(services): State<Services>, params: Query<QueryRequest>) -> Response {
-    answer(&services, params.0).await
+    response(&services, params.0).await
 }
 
 pub(super) async fn query_post(State(services): State<Services>, request: Request) -> Response {
@@ -51,7 +51,7 @@ pub(super) async fn query_post(State(services): State<Services>, request: Reques
             );
         }
     };
-    answer(&services, params).await
+    response(&services, params).await
 }
 
 /// Parses the request body as a form or a JSON object.
@@ -77,7 +77,7 @@ fn too_large(rejection: BytesRejection) -> Response {
     failure(rejection.status(), "INVALID_PARAMETERS", "the body is too large or was truncated")
 }
 
-async fn answer(services: &Services, params: QueryRequest) -> Response {
+async fn response(services: &Services, params: QueryRequest) -> Response {
     if params.sql.trim().is_empty() {
         services.metrics.refused_request();
         return failure(StatusCode::BAD_REQUEST, "INVALID_PARAMETERS", "the parameter sql is missing");

@@ -78,15 +78,15 @@ pub(super) async fn get_from_member<T: for<'a> Deserialize<'a>>(
     timeout: Duration,
 ) -> Result<T, String> {
     let request = ForwardRequest { method: "GET".to_owned(), path: path.to_owned(), ..Default::default() };
-    let answer = forward_request(cluster, member, request, timeout).await?.0;
+    let response = forward_request(cluster, member, request, timeout).await?.0;
     let name = &member.metadata.name;
-    if answer.status != 200 {
+    if response.status != 200 {
         return Err(format!(
             "node {name} returned {}: {}",
-            answer.status,
-            String::from_utf8_lossy(&answer.body)
+            response.status,
+            String::from_utf8_lossy(&response.body)
         ));
     }
-    serde_json::from_slice(&answer.body)
+    serde_json::from_slice(&response.body)
         .map_err(|error| format!("node {name} returned an invalid response: {error}"))
 }

@@ -54,7 +54,7 @@ pub(super) async fn to_member(
         body: body.into(),
     };
     match forward_request(&cluster, &member, request, FORWARD_TIMEOUT).await {
-        Ok(answer) => answer.into_response(),
+        Ok(response) => response.into_response(),
         Err(reason) => error_response(StatusCode::BAD_GATEWAY, &reason),
     }
 }
@@ -86,8 +86,8 @@ pub(super) async fn forward_request(
     if !member.live {
         return Err(format!("node {name} is {}", member.state_name()));
     }
-    let answer = peers.forward(address, request, timeout).await;
-    answer.map(Forwarded).map_err(|reason| format!("node {name} ({address}) did not respond: {reason}"))
+    let response = peers.forward(address, request, timeout).await;
+    response.map(Forwarded).map_err(|reason| format!("node {name} ({address}) did not respond: {reason}"))
 }
 
 /// Another node's response.

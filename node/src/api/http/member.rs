@@ -69,7 +69,7 @@ pub(super) async fn drain(
         ..Default::default()
     };
     match forward_request(&cluster, &member, request, RESPONSE_TIMEOUT).await {
-        Ok(answer) => answer.into_response(),
+        Ok(response) => response.into_response(),
         Err(reason) => failure(StatusCode::BAD_GATEWAY, "SERVER_ERROR", &reason),
     }
 }
@@ -129,10 +129,10 @@ pub(super) async fn remove(
     }
     cluster.membership.forget(member.node_id, member.generation);
     let others: Vec<&Member> = view.live().filter(|other| other.node_id != own).collect();
-    let answers = join_all(others.iter().map(|other| send_forget(&cluster, other, &member))).await;
+    let responses = join_all(others.iter().map(|other| send_forget(&cluster, other, &member))).await;
     removed.notified.extend(view.member(own).map(|own| own.metadata.name.clone()));
-    for (other, answer) in others.iter().zip(answers) {
-        match answer {
+    for (other, response) in others.iter().zip(responses) {
+        match response {
             Ok(()) => removed.notified.push(other.metadata.name.clone()),
             Err(reason) => removed.failed.push(reason),
         }
@@ -146,11 +146,11 @@ async fn send_forget(cluster: &ClusterClient, other: &Member, dead: &Member) -> 
         path: format!("/v1/forget/{}/{}", dead.node_id, dead.generation),
         ..Default::default()
     };
-    let answer = forward_request(cluster, other, request, RESPONSE_TIMEOUT).await?.0;
-    if answer.status == 204 {
+    let response = forward_request(cluster, other, request, RESPONSE_TIMEOUT).await?.0;
+    if response.status == 204 {
         return Ok(());
     }
-    Err(format!("node {} returned {}", other.metadata.name, answer.status))
+    Err(format!("node {} returned {}", other.metadata.name, response.status))
 }
 
 /// Removes a dead node from this node's view only.

@@ -28,12 +28,13 @@ pub(super) async fn overview(
     State(diagnostics): State<Arc<Diagnostics>>,
 ) -> Response {
     let view = cluster.view();
-    let answers = join_all(view.members.iter().map(|member| status_of(&cluster, &diagnostics, member))).await;
+    let responses =
+        join_all(view.members.iter().map(|member| status_of(&cluster, &diagnostics, member))).await;
     let mut problems: BTreeMap<String, Vec<&str>> = BTreeMap::new();
     let mut nodes = Vec::new();
-    for (member, answer) in view.members.iter().zip(answers) {
+    for (member, response) in view.members.iter().zip(responses) {
         let name = member.metadata.name.as_str();
-        let own = match answer {
+        let own = match response {
             Ok(own) => Some(own),
             // The live nodes already report that it is dead.
             Err(_) if !member.live => None,

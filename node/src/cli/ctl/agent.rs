@@ -63,12 +63,12 @@ pub(super) enum AgentCommand {
     /// Show or change the configuration of an agent group.
     Config {
         #[command(subcommand)]
-        verb: change::ConfigCommand,
+        action: change::ConfigCommand,
     },
     /// Show or change agent groups, which form a tree under `default`.
     Group {
         #[command(subcommand)]
-        verb: change::GroupCommand,
+        action: change::GroupCommand,
     },
     /// Assign agents to a group, overriding its rules.
     Assign(change::Assign),
@@ -78,8 +78,8 @@ pub(super) enum AgentCommand {
     Enable(change::Switch),
 }
 
-pub(super) async fn run(client: &Client, verb: AgentCommand) -> Result<(), Failure> {
-    match verb {
+pub(super) async fn run(client: &Client, action: AgentCommand) -> Result<(), Failure> {
+    match action {
         AgentCommand::List { group, region, status, view } => {
             let filter = AgentFilter { group, region, status };
             view.run(async |format| agents(client, &filter, format).await).await
@@ -87,8 +87,8 @@ pub(super) async fn run(client: &Client, verb: AgentCommand) -> Result<(), Failu
         AgentCommand::Show { agent, view } => {
             view.run(async |format| show(client, &agent, format).await).await
         }
-        AgentCommand::Config { verb } => change::config(client, verb).await,
-        AgentCommand::Group { verb } => change::group(client, verb).await,
+        AgentCommand::Config { action } => change::config(client, action).await,
+        AgentCommand::Group { action } => change::group(client, action).await,
         AgentCommand::Assign(order) => change::assign(client, order).await,
         AgentCommand::Disable(order) => change::switch(client, order, false).await,
         AgentCommand::Enable(order) => change::switch(client, order, true).await,

@@ -266,8 +266,8 @@ mod tests {
 
     #[tokio::test]
     async fn certificates_interoperate_and_agent_cannot_act_as_server() {
-        let folder = tempfile::tempdir().unwrap();
-        let directory = folder.path().join("new/tls");
+        let dir = tempfile::tempdir().unwrap();
+        let directory = dir.path().join("new/tls");
         let text = bootstrap(&arguments(&directory, &["n1,10.0.0.1"], true), clock::seconds()).unwrap();
         assert!(text.contains("n1.crt") && text.contains("[tls]") && !text.contains("PRIVATE"), "{text}");
         handshake("n1", "agent", &directory).await.unwrap();
@@ -280,8 +280,8 @@ mod tests {
 
     #[test]
     fn keys_are_owner_only_and_never_overwritten() {
-        let folder = tempfile::tempdir().unwrap();
-        let directory = folder.path();
+        let dir = tempfile::tempdir().unwrap();
+        let directory = dir.path();
         bootstrap(&arguments(directory, &["n1"], true), clock::seconds()).unwrap();
         for name in ["ca", "n1", "agent"] {
             let mode = fs::metadata(path(directory, name, "key")).unwrap().permissions().mode();
@@ -296,8 +296,8 @@ mod tests {
 
     #[test]
     fn invalid_input_is_rejected() {
-        let folder = tempfile::tempdir().unwrap();
-        let directory = folder.path();
+        let dir = tempfile::tempdir().unwrap();
+        let directory = dir.path();
         for (nodes, part) in [
             (&[][..], "--node"),
             (&[""], "neither"),

@@ -133,8 +133,8 @@ impl Client {
             ))
         })?;
         match envelope.result {
-            Some(answer) if envelope.opt_status == "SUCCESS" => {
-                Ok(QueryResult { note: envelope.description, ..answer })
+            Some(response) if envelope.opt_status == "SUCCESS" => {
+                Ok(QueryResult { note: envelope.description, ..response })
             }
             _ => Err(failure(status, envelope.description)),
         }
@@ -184,14 +184,14 @@ impl Client {
             Some(Ok(body)) => body,
             None => String::new(),
         };
-        let (status, answer) = self.request(method, path, body).await?;
-        let answer: &[u8] = if answer.is_empty() { b"null" } else { &answer };
-        if let Ok(value) = serde_json::from_slice(answer)
+        let (status, response) = self.request(method, path, body).await?;
+        let response: &[u8] = if response.is_empty() { b"null" } else { &response };
+        if let Ok(value) = serde_json::from_slice(response)
             && status.is_success()
         {
             return Ok(value);
         }
-        match serde_json::from_slice::<Envelope>(answer) {
+        match serde_json::from_slice::<Envelope>(response) {
             Ok(envelope) => Err(failure(status, envelope.description)),
             Err(_) => {
                 Err(Failure::Degraded(format!("{}{path} returned {status} without valid JSON", self.base)))

@@ -43,8 +43,8 @@ pub(super) enum DebugCommand {
     },
 }
 
-pub(super) async fn run(client: &Client, verb: DebugCommand) -> Result<(), Failure> {
-    let DebugCommand::Bundle { file } = verb;
+pub(super) async fn run(client: &Client, action: DebugCommand) -> Result<(), Failure> {
+    let DebugCommand::Bundle { file } = action;
     let now = clock::seconds();
     let file = file.unwrap_or_else(|| PathBuf::from(format!("metaflow-bundle-{now}.tar.gz")));
     let (files, missing) = collect(client).await?;
@@ -186,8 +186,8 @@ mod tests {
 
     #[test]
     fn bundle_round_trips_and_is_never_overwritten() {
-        let folder = tempfile::tempdir().unwrap();
-        let path = folder.path().join("bundle.tar.gz");
+        let dir = tempfile::tempdir().unwrap();
+        let path = dir.path().join("bundle.tar.gz");
         let response = json!({ "nodes": [
             { "node_id": 1, "name": "n1", "response": { "lines": ["one", "two"] } },
             { "node_id": 2, "name": "n2", "error": "it is dead" },

@@ -76,8 +76,8 @@ pub(super) enum DictCommand {
     },
 }
 
-pub(super) async fn run(client: &Client, verb: DictCommand) -> Result<(), Failure> {
-    match verb {
+pub(super) async fn run(client: &Client, action: DictCommand) -> Result<(), Failure> {
+    match action {
         DictCommand::Stats { view } => {
             let params = NodeFilter::default();
             view.run(async |format| stats(&client.call(&v1::DICTIONARY_STATS, &params).await?, format)).await

@@ -34,8 +34,8 @@ pub(super) enum IngestCommand {
     },
 }
 
-pub(super) async fn run(client: &Client, verb: IngestCommand) -> Result<(), Failure> {
-    let IngestCommand::Trace { agent, seq, view } = verb;
+pub(super) async fn run(client: &Client, action: IngestCommand) -> Result<(), Failure> {
+    let IngestCommand::Trace { agent, seq, view } = action;
     let params = BatchParams { agent, seq };
     view.run(async |format| render(&client.call(&v1::BATCH_TRACE, &params).await?, format)).await
 }

@@ -81,8 +81,8 @@ pub(super) struct Drain {
     output: Output,
 }
 
-pub(super) async fn run(client: &Client, verb: MemberCommand) -> Result<(), Failure> {
-    match verb {
+pub(super) async fn run(client: &Client, action: MemberCommand) -> Result<(), Failure> {
+    match action {
         MemberCommand::List { view } => {
             view.run(async |format| {
                 let response = client.call(&v1::MEMBERS, &NoParams {}).await?;
@@ -142,10 +142,10 @@ mod tests {
 
     #[test]
     fn table_tolerates_missing_fields() {
-        let answer = r#"[
+        let response = r#"[
             {"node_id":1,"name":"n1","state":"ready","gossip":"a:1","version":"x"},{"node_id":2}]"#;
-        let answer: Vec<Object> = serde_json::from_str(answer).unwrap();
-        let table = format_table(&answer, &COLUMNS, Format::Wide);
+        let response: Vec<Object> = serde_json::from_str(response).unwrap();
+        let table = format_table(&response, &COLUMNS, Format::Wide);
         let lines: Vec<&str> = table.lines().collect();
         assert!(lines[0].starts_with("NODE  NAME  STATE  ZONE"), "{table}");
         assert!(lines[1].starts_with("1     n1    ready") && lines[1].ends_with("a:1"), "{table}");

@@ -37,8 +37,8 @@ pub(super) enum ShardCommand {
     },
 }
 
-pub(super) async fn run(client: &Client, verb: ShardCommand) -> Result<(), Failure> {
-    let ShardCommand::Explain { agent, view } = verb;
+pub(super) async fn run(client: &Client, action: ShardCommand) -> Result<(), Failure> {
+    let ShardCommand::Explain { agent, view } = action;
     let params = ShardParams { agent };
     view.run(async |format| render(&client.call(&v1::SHARD, &params).await?, format)).await
 }

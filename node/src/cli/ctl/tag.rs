@@ -47,8 +47,8 @@ pub(super) enum TagCommand {
     RemoveService { name: String },
 }
 
-pub(super) async fn run(client: &Client, verb: TagCommand) -> Result<(), Failure> {
-    let change = match verb {
+pub(super) async fn run(client: &Client, action: TagCommand) -> Result<(), Failure> {
+    let change = match action {
         TagCommand::List { view } => {
             return view
                 .run(async |format| {

@@ -24,7 +24,7 @@ pub(super) enum TokenCommand {
     },
 }
 
-pub(super) fn run(verb: TokenCommand) -> Result<(), Failure> {
-    let TokenCommand::Create { name, scope, file } = verb;
+pub(super) fn run(action: TokenCommand) -> Result<(), Failure> {
+    let TokenCommand::Create { name, scope, file } = action;
     print_local_result(tokens::create(&file, &name, &scope).map(|token| token + "\n"))
 }

@@ -44,8 +44,8 @@ pub(super) enum WalCommand {
     },
 }
 
-pub(super) async fn run(client: &Client, verb: WalCommand) -> Result<(), Failure> {
-    let WalCommand::Status { node, view } = verb;
+pub(super) async fn run(client: &Client, action: WalCommand) -> Result<(), Failure> {
+    let WalCommand::Status { node, view } = action;
     let filter = NodeFilter { node };
     view.run(async |format| render(&client.call(&v1::WAL, &filter).await?, format)).await
 }
@@ -79,8 +79,8 @@ mod tests {
     #[test]
     fn full_wal_is_reported() {
         let response = |state: &str| {
-            let answer = json!({ "state": state, "batches": 2, "bytes": 2048, "oldest_seconds": 61.0 });
-            json!({ "nodes": [{ "name": "n1", "response": answer }] })
+            let reply = json!({ "state": state, "batches": 2, "bytes": 2048, "oldest_seconds": 61.0 });
+            json!({ "nodes": [{ "name": "n1", "response": reply }] })
         };
         let Rendered { text, problem } = render(&typed(&response("open")), Format::Table).unwrap();
         assert!(text.contains("n1    open   2        2 KiB") && text.contains("1m1s"), "{text}");

@@ -62,8 +62,8 @@ impl Fleet {
                 Err(status) => tracing::debug!(%address, %status, "a node does not tell of its hosts"),
             }
         }
-        let patience = if address.is_some() { ALIVE_LOST_AFTER } else { LOST_AFTER };
-        if !heard.is_lost && heard.at.elapsed() >= patience {
+        let timeout = if address.is_some() { ALIVE_LOST_AFTER } else { LOST_AFTER };
+        if !heard.is_lost && heard.at.elapsed() >= timeout {
             heard.is_lost = self.controller.merge_hosts(node, None).await.is_ok();
             // Should it still be there, it tells everything again.
             heard.life = 0;
@@ -76,9 +76,10 @@ impl Fleet {
         let begin = Instant::now();
         loop {
             let Heard { life, revision: after, .. } = *heard;
-            let answer = timeout(ANSWER_WITHIN, client.hosts(HostsRequest { life, after })).await;
-            let answer = answer.map_err(|_| Status::deadline_exceeded("no answer in time"))??.into_inner();
-            let HostsResponse { life, revision, hosts } = answer;
+            let response = timeout(ANSWER_WITHIN, client.hosts(HostsRequest { life, after })).await;
+            let response =
+                response.map_err(|_| Status::deadline_exceeded("no answer in time"))??.into_inner();
+            let HostsResponse { life, revision, hosts } = response;
             let failed = |error: metaflow_actors::controller::Error| Status::unavailable(error.to_string());
             if life != heard.life {
                 self.controller.merge_hosts(node, None).await.map_err(failed)?;
@@ -97,9 +98,9 @@ impl Fleet {
     /// Answers another node.
     pub(crate) async fn own_hosts(&self, request: HostsRequest) -> Result<HostsResponse, Status> {
         let failed = |error: metaflow_actors::controller::Error| Status::unavailable(error.to_string());
-        let answer = self.controller.hosts(request.after).await.map_err(failed)?;
-        if answer.life == request.life || request.after == 0 {
-            return Ok(answer);
+        let response = self.controller.hosts(request.after).await.map_err(failed)?;
+        if response.life == request.life || request.after == 0 {
+            return Ok(response);
         }
         // The revision was one of a former life.
         self.controller.hosts(0).await.map_err(failed)

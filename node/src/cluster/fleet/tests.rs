@@ -31,14 +31,14 @@ struct Member {
     placements: watch::Sender<Arc<PlacementSnapshot>>,
     address: SocketAddr,
     tasks: Vec<JoinHandle<()>>,
-    _folder: tempfile::TempDir,
+    _dir: tempfile::TempDir,
 }
 
 impl Member {
     async fn start(number: u16, trusts_callers: bool) -> Self {
         let own = NodeId::new(number).unwrap();
-        let folder = tempfile::tempdir().unwrap();
-        let disk = Disk::open(folder.path()).unwrap();
+        let dir = tempfile::tempdir().unwrap();
+        let disk = Disk::open(dir.path()).unwrap();
         let dictionary = Dictionary::open(disk.clone(), Config::new(own), &Default::default()).unwrap();
         let supervisor = Supervisor::start().await.unwrap();
         let config = controller::Config::default();
@@ -65,7 +65,7 @@ impl Member {
             tokio::spawn(async move { serving.await.unwrap() }),
             tokio::spawn(fleet.clone().keep_alike()),
         ];
-        Self { fleet, placements, address, tasks, _folder: folder }
+        Self { fleet, placements, address, tasks, _dir: dir }
     }
 
     fn group_of(&self, host: &str) -> String {
@@ -115,9 +115,9 @@ async fn members<const N: usize>() -> [Member; N] {
 
 /// Makes the members in `side` see only each other.
 fn connect_members(members: &[Member], side: &[usize]) {
-    let guide = placement_of(members, side);
+    let placement = placement_of(members, side);
     for at in side {
-        members[*at].placements.send_replace(Arc::clone(&guide));
+        members[*at].placements.send_replace(Arc::clone(&placement));
     }
 }
 
@@ -226,9 +226,9 @@ async fn any_node_lists_all_agents_and_reports_unresponsive_nodes() {
     let taken = TcpSocket::new_v4().unwrap();
     taken.bind("127.0.0.1:0".parse().unwrap()).unwrap();
     let nobody = taken.local_addr().unwrap();
-    let guide =
+    let placement =
         PlacementSnapshot::of(&[(nodes[0].fleet.own, nodes[0].address), (nodes[1].fleet.own, nobody)]);
-    nodes[0].placements.send_replace(Arc::new(guide));
+    nodes[0].placements.send_replace(Arc::new(placement));
     let gathered = nodes[0].fleet.agents().await.unwrap();
     let missing: Vec<_> = gathered.missing.iter().map(|node| (node.node_id, node.address)).collect();
     assert_eq!((missing, gathered.agents.len()), (vec![(2, nobody)], 1));

@@ -200,7 +200,7 @@ mod tests {
         Authenticator::new(Secret::of(&[secret]), cluster.to_owned()).unwrap()
     }
 
-    fn answer(node: &mut Authenticator, datagram: &[u8]) -> Vec<u8> {
+    fn response(node: &mut Authenticator, datagram: &[u8]) -> Vec<u8> {
         let Ok(Action::Send(_, mut datagrams)) = node.open(ADDRESS, datagram) else { panic!("no answer") };
         datagrams.remove(0)
     }
@@ -208,8 +208,8 @@ mod tests {
     /// A sender and a receiver after their first message.
     fn pair() -> (Authenticator, Authenticator) {
         let (mut sender, mut receiver) = (node("1", "c"), node("1", "c"));
-        let challenge = answer(&mut receiver, &sender.seal(ADDRESS, b"first")[0]);
-        let again = answer(&mut sender, &challenge);
+        let challenge = response(&mut receiver, &sender.seal(ADDRESS, b"first")[0]);
+        let again = response(&mut sender, &challenge);
         assert_eq!(receiver.open(ADDRESS, &again), Ok(Action::Deliver(b"first".to_vec())));
         assert_eq!(sender.open(ADDRESS, &challenge), Err(Refusal::Replayed));
         (sender, receiver)
@@ -240,7 +240,7 @@ mod tests {
         // Another node, or the same one after a restart, only answers with a challenge.
         let mut other = node("1", "c");
         for _ in 0..2 {
-            assert_eq!(answer(&mut other, &recorded)[0], CHALLENGE);
+            assert_eq!(response(&mut other, &recorded)[0], CHALLENGE);
         }
     }
 

@@ -21,8 +21,8 @@ impl Peers {
         let mut fastest = Duration::MAX;
         for _ in 0..2 {
             let begun = Instant::now();
-            let answer = within(PING_WITHIN, client.ping(PingRequest {})).await;
-            let answered = answer.map_err(|status| reason(&status))?.into_inner().node_id;
+            let response = within(PING_WITHIN, client.ping(PingRequest {})).await;
+            let answered = response.map_err(|status| reason(&status))?.into_inner().node_id;
             if answered != u32::from(node_id) {
                 return Err(format!("node {answered} answers at {address}"));
             }
@@ -39,8 +39,8 @@ impl Peers {
         timeout: Duration,
     ) -> Result<ForwardResponse, String> {
         let mut client = self.client(address).ok_or("its address cannot be used")?;
-        let answer = within(timeout, client.forward(request)).await;
-        answer.map(tonic::Response::into_inner).map_err(|status| reason(&status))
+        let response = within(timeout, client.forward(request)).await;
+        response.map(tonic::Response::into_inner).map_err(|status| reason(&status))
     }
 
     /// Before this node goes: tells every other node what it may not know of the partitions that it holds

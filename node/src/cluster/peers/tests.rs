@@ -20,9 +20,9 @@ struct Member {
 }
 
 impl Member {
-    fn start(folder: &Path, node: u16, secret: Option<Secret>) -> Self {
+    fn start(dir: &Path, node: u16, secret: Option<Secret>) -> Self {
         let own = NodeId::new(node).unwrap();
-        let disk = Disk::open(folder).unwrap();
+        let disk = Disk::open(dir).unwrap();
         let dictionary = Dictionary::open(disk, Config::new(own), &HashMap::new()).unwrap();
         let (guides, receiver) = watch::channel(Arc::default());
         // Who is busy names as well as who is not.
@@ -48,11 +48,11 @@ impl Member {
 
     async fn ids(&self, names: &[String]) -> Vec<u32> {
         let (dictionary, names) = (self.dictionary.clone(), names.to_vec());
-        let asking = tokio::task::spawn_blocking(move || {
+        let task = tokio::task::spawn_blocking(move || {
             let wanted: Vec<_> = names.iter().map(|name| (Kind::Endpoint, name.as_str())).collect();
             dictionary.ids(&wanted).unwrap()
         });
-        asking.await.unwrap()
+        task.await.unwrap()
     }
 
     fn digests(&self) -> Vec<Digest> {
@@ -67,14 +67,14 @@ impl Drop for Member {
 }
 
 /// Two members that know each other, and their sockets: nobody listens yet, and nobody else can.
-fn two(folders: [&Path; 2], secrets: [Option<Secret>; 2]) -> ([Member; 2], [TcpSocket; 2]) {
+fn two(dirs: [&Path; 2], secrets: [Option<Secret>; 2]) -> ([Member; 2], [TcpSocket; 2]) {
     let sockets = [(); 2].map(|()| {
         let socket = TcpSocket::new_v4().unwrap();
         socket.bind("127.0.0.1:0".parse().unwrap()).unwrap();
         socket
     });
     let [first, second] = secrets;
-    let members = [Member::start(folders[0], 1, first), Member::start(folders[1], 2, second)];
+    let members = [Member::start(dirs[0], 1, first), Member::start(dirs[1], 2, second)];
     let address = |at: usize| sockets[at].local_addr().unwrap();
     let guide = PlacementSnapshot::of(&[
         (NodeId::new(1).unwrap(), address(0)),
@@ -108,8 +108,8 @@ fn nodes_of(ids: &[u32]) -> BTreeSet<u32> {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_name_gets_one_id_from_its_owner_whichever_node_meets_it_first() {
-    let folders = [tempfile::tempdir().unwrap(), tempfile::tempdir().unwrap()];
-    let ([mut one, mut two], [first, second]) = two([folders[0].path(), folders[1].path()], [None, None]);
+    let dirs = [tempfile::tempdir().unwrap(), tempfile::tempdir().unwrap()];
+    let ([mut one, mut two], [first, second]) = two([dirs[0].path(), dirs[1].path()], [None, None]);
     one.serve(first);
     two.serve(second);
     let names = names(0..400);
@@ -121,8 +121,8 @@ async fn a_name_gets_one_id_from_its_owner_whichever_node_meets_it_first() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn names_that_were_given_apart_become_one_when_the_nodes_meet() {
-    let folders = [tempfile::tempdir().unwrap(), tempfile::tempdir().unwrap()];
-    let ([mut one, mut two], [first, second]) = two([folders[0].path(), folders[1].path()], [None, None]);
+    let dirs = [tempfile::tempdir().unwrap(), tempfile::tempdir().unwrap()];
+    let ([mut one, mut two], [first, second]) = two([dirs[0].path(), dirs[1].path()], [None, None]);
     let (some, others) = (names(0..300), names(200..500));
     let (here, there) = tokio::join!(one.ids(&some), two.ids(&others));
     assert_eq!((nodes_of(&here), nodes_of(&there)), ([1].into(), [2].into()), "labelling goes on alone");
@@ -137,9 +137,9 @@ async fn names_that_were_given_apart_become_one_when_the_nodes_meet() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_server_that_does_not_know_the_secret_is_told_nothing_and_names_nothing() {
-    let folders = [tempfile::tempdir().unwrap(), tempfile::tempdir().unwrap()];
+    let dirs = [tempfile::tempdir().unwrap(), tempfile::tempdir().unwrap()];
     let secrets = [None, Some(Secret::of(&["1"]))];
-    let ([mut one, two], [first, _second]) = two([folders[0].path(), folders[1].path()], secrets);
+    let ([mut one, two], [first, _second]) = two([dirs[0].path(), dirs[1].path()], secrets);
     one.serve(first);
     assert_eq!(nodes_of(&two.ids(&names(0..100)).await), [2].into());
     assert!(one.dictionary.stats().is_empty(), "nothing was named or learnt for it");

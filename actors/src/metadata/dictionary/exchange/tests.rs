@@ -164,16 +164,16 @@ fn names_on_their_way_are_not_compared_and_lost_ones_are() {
     let owners = |partition| placement.owners(partition);
     let mut comparison = comparisons(id(1), id(2), owners, false).remove(0);
     let mut look = || {
-        let answer = nodes[1].compare(&comparison.glance(&nodes[0]).unwrap()).unwrap();
-        assert_eq!(answer.entries, []);
-        assert!(comparison.narrow(&answer));
-        answer.partitions.len()
+        let response = nodes[1].compare(&comparison.glance(&nodes[0]).unwrap()).unwrap();
+        assert_eq!(response.entries, []);
+        assert!(comparison.narrow(&response));
+        response.partitions.len()
     };
     assert_eq!(look(), 2);
     tell(&nodes, 1, &placement);
     assert_eq!(look(), 1);
-    let answer = nodes[1].compare(&comparison.request(&nodes[0]).unwrap()).unwrap();
-    let told = comparison.answered(&nodes[0], answer).unwrap();
+    let response = nodes[1].compare(&comparison.request(&nodes[0]).unwrap()).unwrap();
+    let told = comparison.answered(&nodes[0], response).unwrap();
     let told: Vec<_> = told.into_iter().flat_map(|request| request.entries).map(|entry| entry.name).collect();
     assert_eq!(told, [lost]);
 }

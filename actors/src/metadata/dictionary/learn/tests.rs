@@ -9,9 +9,9 @@ use crate::local_state::Disk;
 use crate::metadata::dictionary::{Config, Name, NodeId, Owners, Scope};
 use crate::metadata::placement::PartitionId;
 
-fn open(folder: &Path, node: u16) -> Dictionary {
+fn open(dir: &Path, node: u16) -> Dictionary {
     let config = Config::new(NodeId::new(node).unwrap());
-    Dictionary::open(Disk::open(folder).unwrap(), config, &HashMap::new()).unwrap()
+    Dictionary::open(Disk::open(dir).unwrap(), config, &HashMap::new()).unwrap()
 }
 
 fn entry(kind: Kind, id: u32, name: &str) -> Entry {
@@ -35,15 +35,15 @@ fn flushed(dictionary: &Dictionary) -> BTreeSet<u64> {
 
 #[test]
 fn a_name_with_two_ids_has_the_smallest_on_every_node_and_after_a_start() {
-    let (one_folder, two_folder) = (tempfile::tempdir().unwrap(), tempfile::tempdir().unwrap());
-    let (one, two) = (open(one_folder.path(), 5), open(two_folder.path(), 6));
+    let (one_dir, two_dir) = (tempfile::tempdir().unwrap(), tempfile::tempdir().unwrap());
+    let (one, two) = (open(one_dir.path(), 5), open(two_dir.path(), 6));
     let small = one.id(Kind::Process, "web").unwrap();
     let large = two.id(Kind::Process, "web").unwrap();
     assert!(small < large);
     assert_eq!(one.learn(&[entry(Kind::Process, large, "web")], true).unwrap().new, 1);
     assert_eq!(two.learn(&[entry(Kind::Process, small, "web")], true).unwrap().new, 1);
     drop(one);
-    let one = open(one_folder.path(), 5);
+    let one = open(one_dir.path(), 5);
     for dictionary in [&one, &two] {
         assert_eq!(dictionary.id(Kind::Process, "web").unwrap(), small);
         assert_eq!(dictionary.resolve(Kind::Process, large).unwrap().as_deref(), Some("web"));
@@ -54,13 +54,13 @@ fn a_name_with_two_ids_has_the_smallest_on_every_node_and_after_a_start() {
         );
     }
     drop(two);
-    assert_eq!(open(two_folder.path(), 6).id(Kind::Process, "web").unwrap(), small);
+    assert_eq!(open(two_dir.path(), 6).id(Kind::Process, "web").unwrap(), small);
 }
 
 #[test]
 fn an_id_keeps_its_name_whatever_others_say() {
-    let folder = tempfile::tempdir().unwrap();
-    let dictionary = open(folder.path(), 5);
+    let dir = tempfile::tempdir().unwrap();
+    let dictionary = open(dir.path(), 5);
     let id = dictionary.id(Kind::Host, "a").unwrap();
     let other = entry(Kind::Host, id + 1, "c");
     let told = [entry(Kind::Host, id, "b"), other.clone(), entry(Kind::Host, id + 1, "d")];
@@ -81,8 +81,8 @@ fn an_id_keeps_its_name_whatever_others_say() {
 
 #[test]
 fn a_node_that_forgot_what_it_gave_out_never_gives_it_again() {
-    let folder = tempfile::tempdir().unwrap();
-    let dictionary = open(folder.path(), 5);
+    let dir = tempfile::tempdir().unwrap();
+    let dictionary = open(dir.path(), 5);
     let first = dictionary.id(Kind::Host, "a").unwrap();
     dictionary.learn(&[entry(Kind::Host, first + 40, "z")], true).unwrap();
     assert_eq!(dictionary.id(Kind::Host, "b").unwrap(), first + 41);
@@ -91,36 +91,36 @@ fn a_node_that_forgot_what_it_gave_out_never_gives_it_again() {
 
 #[test]
 fn what_the_store_may_not_have_goes_there_even_after_a_crash_and_the_rest_does_not() {
-    let folder = tempfile::tempdir().unwrap();
-    let dictionary = open(folder.path(), 5);
+    let dir = tempfile::tempdir().unwrap();
+    let dictionary = open(dir.path(), 5);
     let (stored, fresh) = (6 << COUNTER_BITS | 9, 6 << COUNTER_BITS | 4);
     dictionary.learn(&[entry(Kind::Host, stored, "stored")], true).unwrap();
     dictionary.learn(&[entry(Kind::Host, fresh, "fresh")], false).unwrap();
     drop(dictionary);
-    let dictionary = open(folder.path(), 5);
+    let dictionary = open(dir.path(), 5);
     assert_eq!(flushed(&dictionary), [u64::from(fresh)].into());
     drop(dictionary);
-    let dictionary = open(folder.path(), 5);
+    let dictionary = open(dir.path(), 5);
     assert_eq!(flushed(&dictionary), [].into());
     assert_eq!(dictionary.lookup(Kind::Host, "fresh"), Some(fresh));
 }
 
 #[test]
 fn digests_survive_a_start_and_entries_say_what_is_stored() {
-    let folder = tempfile::tempdir().unwrap();
-    let dictionary = open(folder.path(), 5);
+    let dir = tempfile::tempdir().unwrap();
+    let dictionary = open(dir.path(), 5);
     let id = dictionary.id(Kind::Host, "a").unwrap();
-    let learnt = 6 << COUNTER_BITS | 1;
-    dictionary.learn(&[entry(Kind::Host, learnt, "a")], true).unwrap();
+    let learned = 6 << COUNTER_BITS | 1;
+    dictionary.learn(&[entry(Kind::Host, learned, "a")], true).unwrap();
     let partition = crate::metadata::placement::partition_of(Kind::Host, "a");
     let digest = dictionary.digest(partition);
     assert_eq!(digest.entries, 2);
-    let expected = [(entry(Kind::Host, id, "a"), false), (entry(Kind::Host, learnt, "a"), true)];
+    let expected = [(entry(Kind::Host, id, "a"), false), (entry(Kind::Host, learned, "a"), true)];
     assert_eq!(dictionary.entries(Scope::All, &[partition]).unwrap(), expected);
     flushed(&dictionary);
     assert!(dictionary.entries(Scope::All, &[partition]).unwrap().iter().all(|(_, is_stored)| *is_stored));
     drop(dictionary);
-    let dictionary = open(folder.path(), 5);
+    let dictionary = open(dir.path(), 5);
     assert_eq!(dictionary.digest(partition), digest);
     let all: Vec<_> = PartitionId::all().collect();
     assert_eq!(dictionary.some_of(Scope::All, [partition, partition].into_iter(), 1), [partition]);
@@ -139,8 +139,8 @@ impl Owners for OneName {
 
 #[test]
 fn owners_are_asked_first_and_what_they_do_not_answer_is_named_here() {
-    let folder = tempfile::tempdir().unwrap();
-    let dictionary = open(folder.path(), 5);
+    let dir = tempfile::tempdir().unwrap();
+    let dictionary = open(dir.path(), 5);
     dictionary.set_owners(Arc::new(OneName));
     let own = |id: u32| id >> COUNTER_BITS == 5;
     let asked = dictionary.id(Kind::Host, "theirs").unwrap();
@@ -156,8 +156,8 @@ fn owners_are_asked_first_and_what_they_do_not_answer_is_named_here() {
 
 #[test]
 fn a_node_whose_number_is_taken_names_nothing_and_finds_what_is_known() {
-    let folder = tempfile::tempdir().unwrap();
-    let dictionary = open(folder.path(), 5);
+    let dir = tempfile::tempdir().unwrap();
+    let dictionary = open(dir.path(), 5);
     let known = dictionary.id(Kind::Host, "a").unwrap();
     dictionary.suspend(true);
     assert_eq!(dictionary.own_ids(&[(Kind::Host, "a")]).unwrap(), [known]);
@@ -176,8 +176,8 @@ proptest! {
         names in prop::collection::vec((0..3_usize, 0..12_u8), 1..40),
         orders in prop::collection::vec(any::<u64>(), 3),
     ) {
-        let folders: Vec<_> = (0..3).map(|_| tempfile::tempdir().unwrap()).collect();
-        let nodes: Vec<_> = folders.iter().zip(1..).map(|(folder, node)| open(folder.path(), node)).collect();
+        let dirs: Vec<_> = (0..3).map(|_| tempfile::tempdir().unwrap()).collect();
+        let nodes: Vec<_> = dirs.iter().zip(1..).map(|(dir, node)| open(dir.path(), node)).collect();
         let mut entries = BTreeSet::new();
         for (node, name) in names {
             let name = format!("name {name}");

@@ -158,8 +158,8 @@ fn allocation_waits_for_a_range_and_keeps_assigned_ids() {
 fn replicated_ids_are_not_reallocated() {
     let register = FakeClaims::default();
     let node = open(&Memory::default(), &register);
-    let told = [Entry { kind: KIND, id: 7 << 22 | 5, name: "told".to_owned() }];
-    node.learn(&told, false).unwrap();
+    let reported = [Entry { kind: KIND, id: 7 << 22 | 5, name: "told".to_owned() }];
+    node.learn(&reported, false).unwrap();
     let ids = name(&node, &register, 0..10, "a");
     assert!(!ids.contains(&(7 << 22 | 5)), "{ids:?}");
 }

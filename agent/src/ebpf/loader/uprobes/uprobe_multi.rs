@@ -145,8 +145,8 @@ impl Programs {
         self.multi.iter().filter_map(move |(name, program)| {
             let path = format!("/proc/self/fdinfo/{}", program.descriptor.as_raw_fd());
             let text = std::fs::read_to_string(path).ok()?;
-            let told = text.lines().find_map(|line| line.strip_prefix(field)?.strip_prefix(':'))?;
-            Some((*name, told.trim().parse().ok()?))
+            let reported = text.lines().find_map(|line| line.strip_prefix(field)?.strip_prefix(':'))?;
+            Some((*name, reported.trim().parse().ok()?))
         })
     }
 

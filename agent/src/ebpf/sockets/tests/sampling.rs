@@ -3,7 +3,7 @@
 use std::time::{Duration, Instant};
 
 use super::*;
-use crate::ebpf::events::{Counts, sampled_place};
+use crate::ebpf::events::{Counts, sampled_slot};
 use crate::ebpf::overload::{SamplingTimer, merge_calls};
 use crate::ebpf::request::RequestSums;
 
@@ -304,7 +304,7 @@ fn sampled_socket_keeps_its_kernel_slot() {
     let mut host = Host::new();
     // A server and then its client, which share a slot in the kernel's table.
     let [client, server] = [1, 409_601];
-    assert_eq!(sampled_place(client), sampled_place(server));
+    assert_eq!(sampled_slot(client), sampled_slot(server));
     for (socket, expected) in [(server, vec![server]), (client, vec![])] {
         host.open(socket);
         for _ in 0..REQUESTS_PER_S {
@@ -343,15 +343,15 @@ fn overload_is_sampled_immediately_including_new_connections() {
     let time = Duration::from_millis(100);
     for socket in [1, 3] {
         host.open(socket);
-        let mut ask = |times| {
+        let mut request = |times| {
             for _ in 0..times {
                 host.transfer(socket, 10, IoDirection::Out, GET);
                 host.transfer(socket, 10, IoDirection::In, OK);
             }
             host.sockets.reported_percent(100)
         };
-        assert!(ask(100) < 100, "as many as may be in a second");
-        assert!(ask(60) >= 100);
+        assert!(request(100) < 100, "as many as may be in a second");
+        assert!(request(60) >= 100);
         let share = (u64::from(host.sockets.sample(100, time)) * 160) >> 32;
         assert_eq!(share, 1, "an eighth of a tenth of a second's rows");
         let sample = SocketVerdict::Sample { protocol: L7Protocol::Http1, is_client: true, is_pair: false };

@@ -52,13 +52,13 @@ fn runtime_id(container_id: &str) -> &str {
     container_id.rsplit('/').next().unwrap_or(container_id)
 }
 
-pub(super) fn describe(container_id: &str, folder: &Bundle, settings: &str) -> Option<Container> {
+pub(super) fn describe(container_id: &str, dir: &Bundle, settings: &str) -> Option<Container> {
     of_pod(container_id, settings).or_else(|| {
         // `/var/lib/containerd/io.containerd.runtime.v2.task/NAMESPACE/ID`
-        let work = folder.root.read_link(folder.path.join("work"))?;
+        let work = dir.root.read_link(dir.path.join("work"))?;
         let database = work.ancestors().nth(3)?.join("io.containerd.metadata.v1.bolt/meta.db");
-        let database = folder.root.open(database).ok();
-        of_database(container_id, settings, folder.path.parent()?.file_name()?.to_str()?, database)
+        let database = dir.root.open(database).ok();
+        of_database(container_id, settings, dir.path.parent()?.file_name()?.to_str()?, database)
     })
 }
 

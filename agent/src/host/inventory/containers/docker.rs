@@ -23,9 +23,9 @@ struct Config {
 }
 
 /// Reads a container's metadata; `None` if Docker did not create it. `settings` is its OCI configuration.
-pub(super) fn describe(container_id: &str, folder: &Bundle, settings: &str) -> Option<Container> {
+pub(super) fn describe(container_id: &str, dir: &Bundle, settings: &str) -> Option<Container> {
     let file = format!("{}/{container_id}/config.v2.json", containers_dir(settings)?);
-    parse(container_id, &folder.root.read_text(file, BYTES_MAX)?)
+    parse(container_id, &dir.root.read_text(file, BYTES_MAX)?)
 }
 
 /// Finds Docker's containers directory. Its location is configurable, but every container mounts files from

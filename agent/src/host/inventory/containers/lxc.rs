@@ -32,45 +32,45 @@ pub(super) fn is_guest(id: &str) -> bool {
 
 /// The display name of a process's guest. `guest` is the name from its cgroup.
 pub(crate) fn name(guest: &str, pid: u32) -> String {
-    folder(pid).map_or_else(|| guest.to_owned(), |(root, folder, name)| display_name(&root, &folder, &name))
+    dir(pid).map_or_else(|| guest.to_owned(), |(root, dir, name)| display_name(&root, &dir, &name))
 }
 
 /// Reads the metadata of a process's guest.
 pub(super) fn describe(id: &str, pid: u32) -> Option<Container> {
-    let (root, folder, name) = folder(pid)?;
+    let (root, dir, name) = dir(pid)?;
     let (image, known) =
-        root.read_text(folder.join("backup.yaml"), BYTES_MAX).map(|text| parse(&text)).unwrap_or_default();
+        root.read_text(dir.join("backup.yaml"), BYTES_MAX).map(|text| parse(&text)).unwrap_or_default();
     Some(Container {
         id: id.to_owned(),
-        name: display_name(&root, &folder, &name),
+        name: display_name(&root, &dir, &name),
         image,
         labels: labels(known),
     })
 }
 
 /// The root of a guest's monitor process, the guest's directory in it, and the guest's name.
-fn folder(pid: u32) -> Option<(Root, PathBuf, String)> {
+fn dir(pid: u32) -> Option<(Root, PathBuf, String)> {
     let title = |pid| details::read_text(pid, "cmdline").filter(|title| title.starts_with(TITLE));
     let monitor = ancestor(pid, |pid| title(pid).is_some())?;
     let root = Root::of(monitor).ok()?;
     let title = title(monitor)?;
     let (path, name) = title.trim_end_matches('\0').strip_prefix(TITLE)?.rsplit_once(' ')?;
     let name = Some(name).filter(|name| name.len() <= NAME_BYTES_MAX)?;
-    let folder = Path::new(path).join(name);
+    let dir = Path::new(path).join(name);
     // Incus symlinks to the storage pool that holds the guest.
-    let folder = root.read_link(&folder).map_or(folder, |link| Path::new(path).join(link));
-    Some((root, folder, name.to_owned()))
+    let dir = root.read_link(&dir).map_or(dir, |link| Path::new(path).join(link));
+    Some((root, dir, name.to_owned()))
 }
 
 /// Proxmox numbers its guests, so use their hostname. Incus prefixes the project: `shop_web`.
-fn display_name(root: &Root, folder: &Path, name: &str) -> String {
+fn display_name(root: &Root, dir: &Path, name: &str) -> String {
     if name.bytes().all(|byte| byte.is_ascii_digit())
-        && let Some(settings) = root.read_text(folder.join("config"), BYTES_MAX)
+        && let Some(settings) = root.read_text(dir.join("config"), BYTES_MAX)
         && let Some(host) = host_name(&settings)
     {
         return host.to_owned();
     }
-    let is_of_incus = folder.parent().is_some_and(|path| path.ends_with("containers"));
+    let is_of_incus = dir.parent().is_some_and(|path| path.ends_with("containers"));
     name.rsplit('_').next().filter(|_| is_of_incus).unwrap_or(name).to_owned()
 }
 
@@ -105,12 +105,12 @@ mod tests {
 
     #[test]
     fn guest_has_its_display_name() {
-        let folder = tempfile::tempdir().unwrap();
+        let dir = tempfile::tempdir().unwrap();
         let settings = "lxc.arch = amd64\nlxc.uts.name = \"shop\"\nlxc.rootfs.path = dir:/x\n";
         let root = super::super::tests::own_root();
-        std::fs::write(folder.path().join("config"), settings).unwrap();
-        assert_eq!(display_name(&root, folder.path(), "101"), "shop");
-        assert_eq!(display_name(&root, folder.path(), "my_web"), "my_web");
+        std::fs::write(dir.path().join("config"), settings).unwrap();
+        assert_eq!(display_name(&root, dir.path(), "101"), "shop");
+        assert_eq!(display_name(&root, dir.path(), "my_web"), "my_web");
         assert_eq!(display_name(&root, Path::new("/var/lib/incus/containers/shop_web"), "shop_web"), "web");
         assert_eq!(display_name(&root, Path::new("/missing"), "101"), "101");
         let ids = [id("web"), id("api@1")];

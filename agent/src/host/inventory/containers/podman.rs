@@ -34,10 +34,10 @@ pub(super) fn id(pid: u32) -> Option<String> {
 /// Reads the metadata of a process's container; `None` if neither Podman nor CRI-O runs it.
 pub(super) fn describe(container_id: &str, pid: u32) -> Option<Container> {
     let helper = helper(pid, CONMON)?;
-    let folder = option_value(helper, "-b")?;
+    let dir = option_value(helper, "-b")?;
     // `/var/lib/containers/storage/overlay-containers/ID/userdata`, with a further suffix for `exec`
     // sessions.
-    let (containers, _) = folder.split_once(&format!("/{container_id}/"))?;
+    let (containers, _) = dir.split_once(&format!("/{container_id}/"))?;
     // Resolve it in conmon's root, since the agent may itself be in a container.
     let root = Root::of(helper).ok()?;
     let settings = root.read_text(format!("{containers}/{container_id}/userdata/config.json"), BYTES_MAX);
@@ -94,16 +94,16 @@ mod tests {
     #[test]
     fn podman_container_has_name_image_and_labels() {
         let check = |file: &str, sampled: &[u8], id: &str, name: &str, owner: &str| {
-            let folder = tempfile::tempdir().unwrap();
-            fs::create_dir(folder.path().join("libpod")).unwrap();
-            fs::write(folder.path().join(file), sample(sampled)).unwrap();
-            let container = of_podman(id, &own_root(), folder.path()).unwrap();
+            let dir = tempfile::tempdir().unwrap();
+            fs::create_dir(dir.path().join("libpod")).unwrap();
+            fs::write(dir.path().join(file), sample(sampled)).unwrap();
+            let container = of_podman(id, &own_root(), dir.path()).unwrap();
             assert_eq!(
                 (container.name.as_str(), container.image.as_str()),
                 (name, "localhost/shop-base:1.0")
             );
             assert_eq!(owner_of(&container).as_deref(), Some(owner));
-            assert_eq!(of_podman("0123", &own_root(), folder.path()), None);
+            assert_eq!(of_podman("0123", &own_root(), dir.path()), None);
         };
         let older = include_bytes!("samples/podman_4.z");
         let id = "1d043c4bc158e2ff14acc77f1eee49ae6bdf3b70bfbec208e7d10aeda2683cca";

@@ -133,8 +133,8 @@ impl HostInfo for NatAwareHost<'_> {
         // The kernel finds a connection by either of its tuples. A post-NAT observation only matches the
         // reply tuple.
         let there_and_back = [[client, server], [server, client]];
-        let ask = |way| query_tuple(self.netlink?, way, ends.ip_protocol).ok().flatten();
-        let tracked = there_and_back.into_iter().find_map(ask).and_then(|found| translation(ends, found));
+        let request = |way| query_tuple(self.netlink?, way, ends.ip_protocol).ok().flatten();
+        let tracked = there_and_back.into_iter().find_map(request).and_then(|found| translation(ends, found));
         tracked.or_else(|| {
             let mut load_balancer = self.load_balancer?.borrow_mut();
             let found =

@@ -85,14 +85,15 @@ fn read_name(
             .map(|path| path.to_string_lossy().trim_end_matches(" (deleted)").to_owned())
             .unwrap_or_default()
     };
-    let (file, folder) = observed::run(pid, move || (link(pid, "exe"), link(pid, "cwd"))).unwrap_or_default();
+    let (file, directory) =
+        observed::run(pid, move || (link(pid, "exe"), link(pid, "cwd"))).unwrap_or_default();
     let read = |path: &str| {
         // The PID may belong to a more privileged process by now.
         let root = Root::of(pid).ok().filter(|_| read_arguments(pid) == arguments)?;
         root.read_text(path, ARGUMENTS_MAX)
     };
-    let arguments = java_files::expand(arguments, &folder, read);
-    let command = Command { comm, arguments: &arguments, file: &file, dir: &folder };
+    let arguments = java_files::expand(arguments, &directory, read);
+    let command = Command { comm, arguments: &arguments, file: &file, dir: &directory };
     let mut name = match program_name::name(&command) {
         Name::Distinctive(name) => name,
         Name::Generic(name) => match owner {
@@ -144,8 +145,8 @@ mod tests {
             if __name__ == '__main__':\n\
             \x20   helper = multiprocessing.get_context('spawn').Process(target=work)\n\
             \x20   helper.start(); sys.stdin.read(); helper.kill(); helper.join()\n";
-        let folder = tempfile::tempdir().unwrap();
-        let shop = folder.path().join("shop");
+        let dir = tempfile::tempdir().unwrap();
+        let shop = dir.path().join("shop");
         std::fs::create_dir(&shop).unwrap();
         std::fs::write(shop.join("app.py"), PROGRAM).unwrap();
         let mut command = Command::new("/usr/bin/python3");

@@ -277,8 +277,8 @@ fn check(
         // After a loss, a side is parsed again once its peer has sent something.
         let is_certain = line.gap == [false; 2];
         let requests = line.send(0, &turn(fixture.request, 0), transfers);
-        let answers = line.send(1, &turn(fixture.response, 1), transfers);
-        if requests && answers && is_certain {
+        let responses = line.send(1, &turn(fixture.response, 1), transfers);
+        if requests && responses && is_certain {
             whole.extend(numbers);
         }
     }

@@ -17,10 +17,10 @@ const PARTIAL_RESPONSES: [(u16, &[u8], &[u8]); 7] = [
 ];
 
 fn has_failed((port, request, response): (u16, &[u8], &[u8]), by: Direction, is_all_seen: bool) -> bool {
-    let mut talker = TestConnection::tcp(port);
-    talker.client(0, request).server(3, response);
-    talker.parser.finish(Some(ConnectionClose { by, time: 5, is_all_seen }), &mut talker.sessions);
-    let [session] = &talker.sessions[..] else { panic!("{:?}", talker.sessions) };
+    let mut connection = TestConnection::tcp(port);
+    connection.client(0, request).server(3, response);
+    connection.parser.finish(Some(ConnectionClose { by, time: 5, is_all_seen }), &mut connection.sessions);
+    let [session] = &connection.sessions[..] else { panic!("{:?}", connection.sessions) };
     session.has_failed()
 }
 

@@ -161,7 +161,7 @@ impl Reply {
         compressed: bool,
     ) -> PacketResult {
         self.last_time = envelope.end_time;
-        let mut answer = PacketResult::default();
+        let mut reply = PacketResult::default();
         if compressed {
             self.end_unknown = true;
         }
@@ -178,10 +178,10 @@ impl Reply {
         } else if self.open || self.position != ReplyPosition::First {
             self.further(config, frame)
         } else {
-            self.first(config, frame, envelope, &mut answer)
+            self.first(config, frame, envelope, &mut reply)
         };
         let begun = !matches!(meaning, PacketRole::Nothing);
-        answer.message = match meaning {
+        reply.message = match meaning {
             PacketRole::Begin { mut response, complete } => {
                 response.complete = complete && !self.end_unknown;
                 self.open = !response.complete;
@@ -206,7 +206,7 @@ impl Reply {
         if begun && !self.open {
             self.end();
         }
-        answer
+        reply
     }
 
     /// Formats the current reply's row counts as attributes.
@@ -227,7 +227,7 @@ impl Reply {
         config: &Config,
         frame: &Frame<'_>,
         envelope: Envelope,
-        answer: &mut PacketResult,
+        reply: &mut PacketResult,
     ) -> PacketRole {
         let mut response = Response::new(envelope);
         let Some((marker, rest)) = frame.body.split_first().filter(|_| !frame.is_deflated) else {
@@ -248,7 +248,7 @@ impl Reply {
                 let number = Reader::at(frame.body, 1).u32_le().unwrap_or_default();
                 let columns = Reader::at(frame.body, 5).u16_le().unwrap_or_default();
                 let parameters = Reader::at(frame.body, 7).u16_le().unwrap_or_default();
-                answer.prepared = Some((number, parameters));
+                reply.prepared = Some((number, parameters));
                 response.number = u64::from(number);
                 let left = u32::from(columns) + u32::from(parameters);
                 self.position = ReplyPosition::Definitions(left);
@@ -284,7 +284,7 @@ impl Reply {
             }
             // Further results of a command continue the first one's sequence numbers.
             _ if frame.sequence != 1 && !self.open => {
-                answer.is_stray = true;
+                reply.is_stray = true;
                 PacketRole::Nothing
             }
             _ => match column_count(frame.body) {

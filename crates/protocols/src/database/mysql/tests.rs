@@ -23,14 +23,14 @@ const OK: &[u8] = &[0, 0, 0, 2, 0, 0, 0];
 const EOF: &[u8] = &[0xfe, 0, 0, 2, 0];
 const COLUMN: &[u8] = b"\x03def\0\0\0\x01?\0\x0c\x3f\0\0\0\0\0\xfd\x80\0\0\0\0";
 
-fn talker() -> TestConnection {
+fn connection() -> TestConnection {
     TestConnection::tcp(3306)
 }
 
 /// Feeds the exchange whole and byte by byte.
 #[track_caller]
 fn check(turns: &[(Direction, &[u8])], expected: &[&str]) {
-    let (mut whole, mut bytes) = (talker(), talker());
+    let (mut whole, mut bytes) = (connection(), connection());
     for (time, (direction, payload)) in turns.iter().enumerate() {
         whole.send(*direction, time as u64, payload, payload.len());
         for byte in *payload {
@@ -54,8 +54,8 @@ fn end_of_result_set_is_detected() {
         [&[1][..], COLUMN, EOF].into_iter().chain([&b"\x01a"[..]; 600]).chain([EOF]).collect();
     // Definitions that the client has cached are not sent (MariaDB since 10.6).
     let known = reply(&[&[1, 0], EOF, b"\x01a", EOF]);
-    let told = reply(&[&[1, 1], COLUMN, EOF, b"\x01a", EOF]);
-    for set in [&old, &new, &several, &reply(&many), &known, &told] {
+    let reported = reply(&[&[1, 1], COLUMN, EOF, b"\x01a", EOF]);
+    for set in [&old, &new, &several, &reply(&many), &known, &reported] {
         let select = query("select a from t where b = 'x'");
         let turns =
             [(ToServer, &select[..]), (ToClient, set), (ToServer, &select), (ToClient, &*reply(&[OK]))];
@@ -67,11 +67,11 @@ fn end_of_result_set_is_detected() {
 #[test]
 fn a_long_batch_has_its_error_at_the_right_statement() {
     const STATEMENTS: usize = 10_000;
-    let mut talker = talker();
-    talker.client(0, query("insert into t values (1)").repeat(STATEMENTS));
-    talker.server(1, reply(&[OK]).repeat(STATEMENTS - 1));
-    talker.server(1, reply(&[b"\xff\x26\x04#23000Duplicate entry"]));
-    let (last, others) = talker.sessions.split_last().unwrap();
+    let mut connection = connection();
+    connection.client(0, query("insert into t values (1)").repeat(STATEMENTS));
+    connection.server(1, reply(&[OK]).repeat(STATEMENTS - 1));
+    connection.server(1, reply(&[b"\xff\x26\x04#23000Duplicate entry"]));
+    let (last, others) = connection.sessions.split_last().unwrap();
     assert_eq!((others.len(), last.response_code), (STATEMENTS - 1, 1062));
     assert!(others.iter().all(|session| session.status == ResponseStatus::Normal));
 }
@@ -81,30 +81,30 @@ fn an_error_among_rows_is_an_error() {
     let error = b"\xff\x25\x05#70100Query execution was interrupted";
     let select = query("select a from t");
     let set = reply(&[&[1], COLUMN, EOF, b"\x01a", error]);
-    let mut talker = talker();
-    talker
+    let mut connection = connection();
+    connection
         .client(1, &select)
         .server(2, &set)
         .check(&["COM_QUERY select a from t Session ServerError 1317 1"]);
-    assert_eq!(talker.sessions[0].texts.response_exception(), "Query execution was interrupted");
-    assert_eq!(talker.sessions[0].response_length, set.len() as u64);
-    assert_eq!(talker.sessions[0].texts.endpoint(), "SELECT t");
+    assert_eq!(connection.sessions[0].texts.response_exception(), "Query execution was interrupted");
+    assert_eq!(connection.sessions[0].response_length, set.len() as u64);
+    assert_eq!(connection.sessions[0].texts.endpoint(), "SELECT t");
 }
 
 #[test]
 fn errors_have_code_and_redacted_message() {
     let error = reply(&[b"\xff\x26\x04#23000Duplicate entry 'joe@example.com' for key 'mail'"]);
-    let mut talker = talker();
-    talker.client(1, query("insert into t values (1)")).server(2, &error);
-    let session = &talker.sessions[0];
+    let mut connection = connection();
+    connection.client(1, query("insert into t values (1)")).server(2, &error);
+    let session = &connection.sessions[0];
     assert_eq!((session.status, session.response_code), (ResponseStatus::ClientError, 1062));
     assert_eq!(session.texts.response_exception(), "Duplicate entry ?");
     let signal = reply(&[b"\xff\x6c\x06#45000wrong password sesame"]);
-    talker.client(3, query("call login()")).server(4, &signal);
-    assert_eq!(talker.sessions[1].texts.response_exception(), "?");
+    connection.client(3, query("call login()")).server(4, &signal);
+    assert_eq!(connection.sessions[1].texts.response_exception(), "?");
     let own_code = reply(&[b"\xff\x89\x13#23000wrong password sesame"]);
-    talker.client(5, query("call login()")).server(6, &own_code);
-    assert_eq!(talker.sessions[2].texts.response_exception(), "?");
+    connection.client(5, query("call login()")).server(6, &own_code);
+    assert_eq!(connection.sessions[2].texts.response_exception(), "?");
 }
 
 #[test]
@@ -166,20 +166,25 @@ fn logins_and_databases() {
             "COM_QUERY select ? Session Normal 0 1",
         ],
     );
-    let mut talker = talker();
+    let mut connection = connection();
     for (direction, payload) in turns {
-        talker.send(direction, 1, payload, payload.len());
+        connection.send(direction, 1, payload, payload.len());
     }
-    let domains: Vec<_> = talker.sessions.iter().map(|session| session.texts.request_domain()).collect();
+    let domains: Vec<_> = connection.sessions.iter().map(|session| session.texts.request_domain()).collect();
     assert_eq!(domains, ["shop", "shop", "other"]);
 }
 
 #[test]
 fn after_the_switch_to_tls_nothing_is_read() {
     let tls = login(0x0028_8a00, b"");
-    let mut talker = talker();
-    talker.server(1, greeting()).client(2, tls).client(3, query("select 1")).server(4, reply(&[OK])).finish();
-    talker.check(&[]);
+    let mut connection = connection();
+    connection
+        .server(1, greeting())
+        .client(2, tls)
+        .client(3, query("select 1"))
+        .server(4, reply(&[OK]))
+        .finish();
+    connection.check(&[]);
 }
 
 /// A compressed-protocol frame with uncompressed content.
@@ -221,15 +226,15 @@ fn compressed_statements_and_errors_are_read() {
     let error = reply(&[b"\xff\x28\x04#42000You have an error in your SQL syntax; check the manual"]);
     let (request, response) = (deflated(0, &statement), deflated(1, &error));
     let first = framed(0, &query("select 1"));
-    let mut talker = talker();
-    talker
+    let mut connection = connection();
+    connection
         .client(1, first)
         .server(2, framed(1, &reply(&[OK])))
         .client(3, request)
         .server(4, response)
         .finish();
-    assert_eq!(talker.sessions[1].texts.endpoint(), "SELECT t");
-    let session = &talker.sessions[1];
+    assert_eq!(connection.sessions[1].texts.endpoint(), "SELECT t");
+    let session = &connection.sessions[1];
     assert_eq!((session.status, session.response_code), (ResponseStatus::ClientError, 1064));
     assert!(session.texts.response_exception().starts_with("You have an error"));
 }
@@ -237,13 +242,13 @@ fn compressed_statements_and_errors_are_read() {
 #[test]
 fn truncated_statement_keeps_its_captured_part() {
     let statement = query(&format!("select a from t where b in ({}1)", "1,".repeat(5000)));
-    let mut talker = talker();
-    talker.send(ToServer, 1, &statement[..100], statement.len());
-    talker.server(2, reply(&[OK])).client(3, query("select 2")).server(4, reply(&[OK]));
-    assert_eq!(talker.sessions.len(), 2, "{:?}", talker.summary());
-    assert_eq!(talker.sessions[0].texts.endpoint(), "SELECT t");
-    assert_eq!(talker.sessions[0].request_length, statement.len() as u64);
-    assert_eq!(talker.sessions[0].captured_request_byte, 100);
+    let mut connection = connection();
+    connection.send(ToServer, 1, &statement[..100], statement.len());
+    connection.server(2, reply(&[OK])).client(3, query("select 2")).server(4, reply(&[OK]));
+    assert_eq!(connection.sessions.len(), 2, "{:?}", connection.summary());
+    assert_eq!(connection.sessions[0].texts.endpoint(), "SELECT t");
+    assert_eq!(connection.sessions[0].request_length, statement.len() as u64);
+    assert_eq!(connection.sessions[0].captured_request_byte, 100);
 }
 
 #[test]
@@ -260,61 +265,66 @@ fn query_attributes_are_not_part_of_the_statement() {
 fn trace_context_is_read_from_sql_comment() {
     let comment = "/*traceparent='00-0af7651916cd43dd8448eb211c80319c-b7ad6b7169203331-01'*/";
     let prepare = packet(0, format!("\x16select a from t where b = ? {comment}").as_bytes());
-    let mut talker = talker();
-    talker.client(1, query(&format!("select a from t {comment}"))).server(2, reply(&[OK]));
-    talker.client(3, prepare).server(4, reply(&[&[0, 7, 0, 0, 0, 0, 0, 0, 0, 0, 0, 0]]));
-    talker.client(5, query("select a from t")).server(6, reply(&[OK])).finish();
-    let traces: Vec<_> =
-        talker.sessions.iter().map(|session| (session.texts.trace_id(), session.texts.span_id())).collect();
-    let told = ("0af7651916cd43dd8448eb211c80319c", "b7ad6b7169203331");
-    assert_eq!(traces, [told, told, ("", "")]);
-    assert_eq!(talker.sessions[0].texts.request_resource(), "select a from t ");
+    let mut connection = connection();
+    connection.client(1, query(&format!("select a from t {comment}"))).server(2, reply(&[OK]));
+    connection.client(3, prepare).server(4, reply(&[&[0, 7, 0, 0, 0, 0, 0, 0, 0, 0, 0, 0]]));
+    connection.client(5, query("select a from t")).server(6, reply(&[OK])).finish();
+    let traces: Vec<_> = connection
+        .sessions
+        .iter()
+        .map(|session| (session.texts.trace_id(), session.texts.span_id()))
+        .collect();
+    let reported = ("0af7651916cd43dd8448eb211c80319c", "b7ad6b7169203331");
+    assert_eq!(traces, [reported, reported, ("", "")]);
+    assert_eq!(connection.sessions[0].texts.request_resource(), "select a from t ");
 }
 
 #[test]
 fn replication_events_are_not_responses() {
     let dump = packet(0, b"\x12\x04\0\0\0\0\0\x02\0\0\0binlog.000001");
     let event = |sequence| packet(sequence, &[&[0][..], &[7; 40]].concat());
-    let mut talker = talker();
-    talker.client(1, query("select 1")).server(3, reply(&[OK])).client(4, &dump);
+    let mut connection = connection();
+    connection.client(1, query("select 1")).server(3, reply(&[OK])).client(4, &dump);
     for sequence in 1..200 {
-        talker.server(100 + u64::from(sequence), event(sequence));
+        connection.server(100 + u64::from(sequence), event(sequence));
     }
-    talker.finish().check(&["COM_QUERY select ? Session Normal 0 2", "COM_BINLOG_DUMP  Session Normal 0 -"]);
+    connection
+        .finish()
+        .check(&["COM_QUERY select ? Session Normal 0 2", "COM_BINLOG_DUMP  Session Normal 0 -"]);
     // The binlog position no longer exists.
-    let mut talker = self::talker();
-    talker.client(1, query("select 1")).server(3, reply(&[OK])).client(4, dump);
-    talker.server(5, reply(&[b"\xff\xd4\x04#HY000Could not find first log file name"])).finish();
-    assert_eq!(talker.summary()[1], "COM_BINLOG_DUMP  Session ServerError 1236 -");
+    let mut connection = self::connection();
+    connection.client(1, query("select 1")).server(3, reply(&[OK])).client(4, dump);
+    connection.server(5, reply(&[b"\xff\xd4\x04#HY000Could not find first log file name"])).finish();
+    assert_eq!(connection.summary()[1], "COM_BINLOG_DUMP  Session ServerError 1236 -");
 }
 
 #[test]
 fn hundreds_of_statements_keep_their_texts() {
-    let mut talker = talker();
+    let mut connection = connection();
     let execute = |number: u32| packet(0, &[&[0x17][..], &number.to_le_bytes(), b"\0\x01\0\0\0"].concat());
     for number in 1..=500u32 {
-        talker.client(1, packet(0, format!("\x16select a from t{number}").as_bytes()));
+        connection.client(1, packet(0, format!("\x16select a from t{number}").as_bytes()));
         let prepared = [&[0][..], &number.to_le_bytes(), &[0; 7]].concat();
-        talker.server(2, reply(&[&prepared]));
+        connection.server(2, reply(&[&prepared]));
     }
     for number in 1..=500 {
-        talker.client(3, execute(number)).server(4, reply(&[OK]));
+        connection.client(3, execute(number)).server(4, reply(&[OK]));
     }
-    assert_eq!(talker.sessions.len(), 1000);
-    for (session, number) in talker.sessions[500..].iter().zip(1..) {
+    assert_eq!(connection.sessions.len(), 1000);
+    for (session, number) in connection.sessions[500..].iter().zip(1..) {
         assert_eq!(session.texts.request_resource(), format!("select a from t{number}"));
     }
     // Prepare and execute together, with the ID that means "the last statement".
-    talker.client(5, [packet(0, b"\x16select b from u"), execute(u32::MAX)].concat());
-    talker.server(6, [reply(&[&[0, 245, 1, 0, 0, 0, 0, 0, 0, 0, 0, 0]]), reply(&[OK])].concat());
-    assert_eq!(talker.summary()[1001], "COM_STMT_EXECUTE select b from u Session Normal 0 1");
+    connection.client(5, [packet(0, b"\x16select b from u"), execute(u32::MAX)].concat());
+    connection.server(6, [reply(&[&[0, 245, 1, 0, 0, 0, 0, 0, 0, 0, 0, 0]]), reply(&[OK])].concat());
+    assert_eq!(connection.summary()[1001], "COM_STMT_EXECUTE select b from u Session Normal 0 1");
 }
 
 #[test]
 fn rejected_database_does_not_become_current() {
     let missing = reply(&[b"\xff\x19\x04#42000Unknown database"]);
-    let mut talker = talker();
-    for (time, ask, answer) in [
+    let mut connection = connection();
+    for (time, request, response) in [
         (1, packet(0, b"\x02shop"), reply(&[OK])),
         (3, query("use nowhere"), missing.clone()),
         (5, query("select 1"), reply(&[OK])),
@@ -323,9 +333,9 @@ fn rejected_database_does_not_become_current() {
         (11, query("use stock"), reply(&[OK])),
         (13, query("select 1"), reply(&[OK])),
     ] {
-        talker.client(time, ask).server(time + 1, answer);
+        connection.client(time, request).server(time + 1, response);
     }
-    let used = |at: usize| talker.sessions[at].texts.request_domain();
+    let used = |at: usize| connection.sessions[at].texts.request_domain();
     assert_eq!([2, 4, 6].map(used), ["shop", "shop", "stock"]);
 }
 
@@ -339,13 +349,13 @@ fn protocol_is_detected_on_any_port() {
         &[&0x0028_8208u32.to_le_bytes()[..], &[0, 0, 0, 1, 33], &[0; 23], b"joe\0\0shop\0"].concat(),
     );
     for (direction, payload) in [(ToClient, rows.clone()), (ToServer, execute), (ToServer, login)] {
-        let mut talker = TestConnection::tcp(8000);
-        talker.send(direction, 1, &payload, payload.len());
-        assert_eq!(talker.parser.protocol(), L7Protocol::MySql, "{payload:?}");
+        let mut connection = TestConnection::tcp(8000);
+        connection.send(direction, 1, &payload, payload.len());
+        assert_eq!(connection.parser.protocol(), L7Protocol::MySql, "{payload:?}");
     }
-    let mut talker = TestConnection::tcp(8000);
-    talker.server(1, &rows[..rows.len() - 1]);
-    assert_eq!(talker.parser.protocol(), L7Protocol::Unknown);
+    let mut connection = TestConnection::tcp(8000);
+    connection.server(1, &rows[..rows.len() - 1]);
+    assert_eq!(connection.parser.protocol(), L7Protocol::Unknown);
 }
 
 #[test]
@@ -356,24 +366,24 @@ fn responses_report_returned_and_affected_rows() {
     let none = reply(&[&[1], COLUMN, EOF, EOF]);
     let several = reply(&[&[1], COLUMN, EOF, fetched, &[0xfe, 0, 0, 8, 0], &[1], COLUMN, EOF, fetched, EOF]);
     let opened = reply(&[&[1], COLUMN, &[0xfe, 0, 0, 0x42, 0]]);
-    let mut talker = talker();
-    for answer in [&old, &new, &none, &several, &opened, &reply(&[OK]), &reply(&[b"\0\x07\0\x02\0\0\0"])] {
-        talker.client(1, &select).server(2, answer);
+    let mut connection = connection();
+    for response in [&old, &new, &none, &several, &opened, &reply(&[OK]), &reply(&[b"\0\x07\0\x02\0\0\0"])] {
+        connection.client(1, &select).server(2, response);
     }
     // Rows, followed by the number of deleted rows.
     let mixed = reply(&[&[1], COLUMN, EOF, fetched, &[0xfe, 0, 0, 8, 0], b"\0\x01\0\x02\0\0\0"]);
-    talker.client(1, &select).server(2, &mixed);
+    connection.client(1, &select).server(2, &mixed);
     // One fetch from a cursor.
     let portion = reply(&[b"\0\0\x01a", b"\0\0\x01b", EOF]);
-    talker.client(1, packet(0, b"\x1c\x07\0\0\0\x02\0\0\0")).server(2, portion);
+    connection.client(1, packet(0, b"\x1c\x07\0\0\0\x02\0\0\0")).server(2, portion);
     // Only the start of a long response was copied.
-    talker.client(1, &select).send(ToClient, 2, &old[..40], 4_000);
-    talker.client(1, &select).server(2, &old).finish();
+    connection.client(1, &select).send(ToClient, 2, &old[..40], 4_000);
+    connection.client(1, &select).server(2, &old).finish();
     let [two, one] = [2, 1].map(|rows| format!("db.response.returned_rows={rows}"));
     let zero = "db.response.returned_rows=0";
     let mixed = format!("{one} db.response.affected_rows=1");
     assert_eq!(
-        talker.attributes(),
+        connection.attributes(),
         [&*two, &*one, zero, &*two, "", "", "db.response.affected_rows=7", &*mixed, &*two, "", &*two]
     );
 }
@@ -383,43 +393,43 @@ fn truncated_statement_is_marked() {
     let statement = format!("select a from t where b in ({}'x')", "'y', ".repeat(1_000));
     let whole = query(&statement);
     for (seen, length) in [(whole.len(), whole.len()), (2_000, whole.len())] {
-        let mut talker = talker();
-        talker.send(ToServer, 1, &whole[..seen], length).server(2, reply(&[OK])).finish();
-        let shown = talker.sessions[0].texts.request_resource();
+        let mut connection = connection();
+        connection.send(ToServer, 1, &whole[..seen], length).server(2, reply(&[OK])).finish();
+        let shown = connection.sessions[0].texts.request_resource();
         assert!(
             shown.starts_with("select a from t where b in (?, ?") && shown.ends_with('\u{2026}'),
             "{shown}"
         );
-        assert_eq!(talker.sessions[0].texts.endpoint(), "SELECT t");
+        assert_eq!(connection.sessions[0].texts.endpoint(), "SELECT t");
     }
 }
 
 #[test]
 fn local_infile_upload_is_part_of_the_request() {
     let load = query("load data local infile 'a.csv' into table t");
-    let mut talker = talker();
-    talker.client(0, &load).server(1, packet(1, b"\xfba.csv"));
+    let mut connection = connection();
+    connection.client(0, &load).server(1, packet(1, b"\xfba.csv"));
     // Enough packets for the sequence numbers to wrap.
     for number in 2..600_u32 {
-        talker.client(2, packet(number as u8, b"\x03select 1\n"));
+        connection.client(2, packet(number as u8, b"\x03select 1\n"));
     }
     let mut pending = Vec::new();
-    talker.parser.report_pending(60_000_000, &mut pending);
+    connection.parser.report_pending(60_000_000, &mut pending);
     assert!(pending.is_empty(), "{pending:?}");
-    talker.client(61_000_000, packet(88, b"")).parser.report_pending(120_000_000, &mut pending);
+    connection.client(61_000_000, packet(88, b"")).parser.report_pending(120_000_000, &mut pending);
     assert_eq!(pending.len(), 1, "now the server has to answer");
-    talker.server(121_000_000, packet(89, b"\0\x07\0\x02\0\0\0")).finish();
-    talker.check(&["COM_QUERY load data local infile ? into table t Session Normal 0 121000000"]);
-    assert_eq!(talker.attributes(), ["db.response.affected_rows=7"]);
+    connection.server(121_000_000, packet(89, b"\0\x07\0\x02\0\0\0")).finish();
+    connection.check(&["COM_QUERY load data local infile ? into table t Session Normal 0 121000000"]);
+    assert_eq!(connection.attributes(), ["db.response.affected_rows=7"]);
 }
 
 #[test]
 fn multi_packet_statement_is_matched_with_its_response() {
-    let mut talker = talker();
+    let mut connection = connection();
     let begin = [b"\xff\xff\xff\0\x03insert into t values ('", &b"x".repeat(10_000)[..]].concat();
-    talker.send(Direction::ToServer, 1, &begin, 17 << 20).server(5, packet(2, b"\0\x01\0\x02\0\0\0"));
-    talker.client(6, query("select 1")).server(7, packet(1, b"\0\0\0\x02\0\0\0")).finish();
-    let [insert, select] = &talker.summary()[..] else { panic!("{:?}", talker.summary()) };
+    connection.send(Direction::ToServer, 1, &begin, 17 << 20).server(5, packet(2, b"\0\x01\0\x02\0\0\0"));
+    connection.client(6, query("select 1")).server(7, packet(1, b"\0\0\0\x02\0\0\0")).finish();
+    let [insert, select] = &connection.summary()[..] else { panic!("{:?}", connection.summary()) };
     assert!(insert.ends_with("Session Normal 0 4"), "{insert}");
     assert_eq!(select, "COM_QUERY select ? Session Normal 0 1");
 }

@@ -80,7 +80,7 @@ fn simple_queries_end_when_the_server_is_ready() {
     let many = [rows(3000), tag("SELECT 3000"), ready()].concat();
     let several = [rows(1), tag("SELECT 1"), tag("UPDATE 2"), ready()].concat();
     let line = "QUERY select a from t where b = ? Session Normal 0 1";
-    let talker = check(
+    let connection = check(
         &[
             (ToServer, select.clone()),
             (ToClient, one),
@@ -93,19 +93,22 @@ fn simple_queries_end_when_the_server_is_ready() {
         ],
         &[line, line, line, "QUERY  Session Normal 0 1"],
     );
-    let results: Vec<_> = talker.sessions.iter().map(|session| session.texts.response_result()).collect();
+    let results: Vec<_> = connection.sessions.iter().map(|session| session.texts.response_result()).collect();
     assert_eq!(results, ["SELECT 1", "SELECT 3000", "SELECT 1, UPDATE 2", ""]);
     let returned = |rows| format!("db.response.returned_rows={rows}");
     let both = format!("{} db.response.affected_rows=2", returned(1));
-    assert_eq!(talker.attributes(), [returned(1), returned(3_000), both, String::new()]);
-    assert_eq!(talker.sessions[1].response_length, many.len() as u64);
-    assert_eq!(talker.sessions[1].captured_response_byte as usize, many.len());
-    assert_eq!((talker.sessions[0].texts.endpoint(), talker.sessions[0].version), ("SELECT t", "3.0"));
+    assert_eq!(connection.attributes(), [returned(1), returned(3_000), both, String::new()]);
+    assert_eq!(connection.sessions[1].response_length, many.len() as u64);
+    assert_eq!(connection.sessions[1].captured_response_byte as usize, many.len());
+    assert_eq!(
+        (connection.sessions[0].texts.endpoint(), connection.sessions[0].version),
+        ("SELECT t", "3.0")
+    );
 }
 
 #[test]
 fn errors_have_state_and_redacted_message() {
-    let talker = check(
+    let connection = check(
         &[
             (ToServer, query("select 1")),
             (ToClient, [error("42601", "syntax error at or near \"secret\""), ready()].concat()),
@@ -120,17 +123,18 @@ fn errors_have_state_and_redacted_message() {
             "QUERY select ? Session ClientError 0 1",
         ],
     );
-    let texts: Vec<_> = talker.sessions.iter().map(|session| session.texts.response_exception()).collect();
+    let texts: Vec<_> =
+        connection.sessions.iter().map(|session| session.texts.response_exception()).collect();
     assert_eq!(
         texts,
         ["42601: syntax error at or near ?", "57014: canceling statement", "42P01: no relation"]
     );
     let raised = [error("P0001", "wrong password sesame"), ready()].concat();
-    let talker = check(
+    let connection = check(
         &[(ToServer, query("select 1")), (ToClient, raised)],
         &["QUERY select ? Session ServerError 0 1"],
     );
-    assert_eq!(talker.sessions[0].texts.response_exception(), "P0001: ?");
+    assert_eq!(connection.sessions[0].texts.response_exception(), "P0001: ?");
 }
 
 #[test]
@@ -143,7 +147,7 @@ fn executions_resolve_their_statement() {
     let done =
         [message(b'1', b""), message(b'2', b""), message(b'n', b""), tag("DELETE 7"), ready()].concat();
     let close = [message(b'C', b"Ss1\0"), sync()].concat();
-    let talker = check(
+    let connection = check(
         &[
             (ToServer, prepare),
             (ToClient, prepared),
@@ -167,9 +171,9 @@ fn executions_resolve_their_statement() {
             "TERMINATE  Request Normal 0 -",
         ],
     );
-    let results: Vec<_> = talker.sessions.iter().map(|session| session.texts.response_result()).collect();
+    let results: Vec<_> = connection.sessions.iter().map(|session| session.texts.response_result()).collect();
     assert_eq!(results, ["", "SELECT 2", "DELETE 7", "", "SELECT 2", ""]);
-    assert!(!format!("{:?}", talker.sessions).contains("secret"));
+    assert!(!format!("{:?}", connection.sessions).contains("secret"));
 }
 
 #[test]
@@ -200,15 +204,15 @@ fn each_pipelined_execution_has_its_own_response() {
 #[test]
 fn a_long_batch_has_its_error_at_the_right_statement() {
     const STATEMENTS: usize = 20_000;
-    let mut talker = TestConnection::tcp(5432);
-    talker.client(0, parse("add", "insert into t values ($1)"));
+    let mut connection = TestConnection::tcp(5432);
+    connection.client(0, parse("add", "insert into t values ($1)"));
     for _ in 0..STATEMENTS {
-        talker.client(0, [bind("add"), execute()].concat());
+        connection.client(0, [bind("add"), execute()].concat());
     }
     let done = [message(b'2', b""), tag("INSERT 0 1")].concat();
-    talker.client(0, sync()).server(1, message(b'1', b"")).server(1, done.repeat(STATEMENTS - 1));
-    talker.server(1, [message(b'2', b""), error("23505", "duplicate key"), ready()].concat());
-    let (last, others) = talker.sessions.split_last().unwrap();
+    connection.client(0, sync()).server(1, message(b'1', b"")).server(1, done.repeat(STATEMENTS - 1));
+    connection.server(1, [message(b'2', b""), error("23505", "duplicate key"), ready()].concat());
+    let (last, others) = connection.sessions.split_last().unwrap();
     assert_eq!((last.response_code, last.texts.endpoint()), (23505, "INSERT t"));
     assert!(others.len() >= STATEMENTS - 1 && others.iter().all(|session| !session.has_failed()));
 }
@@ -217,7 +221,7 @@ fn a_long_batch_has_its_error_at_the_right_statement() {
 fn copies_count_their_data() {
     let data = [message(b'd', vec![b'x'; 9000]), message(b'd', b"y\n"), message(b'c', b"")].concat();
     let copy = query("copy t from stdin");
-    let talker = check(
+    let connection = check(
         &[
             (ToServer, copy.clone()),
             (ToClient, message(b'G', b"\0\0\x01\0\0")),
@@ -238,7 +242,7 @@ fn copies_count_their_data() {
         ],
         &["QUERY copy t from stdin Session Normal 0 3", "QUERY copy t to stdout Session Normal 0 1"],
     );
-    let session = &talker.sessions[0];
+    let session = &connection.sessions[0];
     assert_eq!(session.request_length, (copy.len() + data.len()) as u64);
     assert_eq!(session.captured_request_byte as usize, copy.len() + data.len());
     assert_eq!((session.texts.response_result(), session.texts.endpoint()), ("COPY 2", "COPY t"));
@@ -248,7 +252,7 @@ fn copies_count_their_data() {
 fn logins_passwords_and_encryption() {
     let welcome =
         [message(b'R', b"\0\0\0\0"), message(b'S', b"a\0b\0"), message(b'K', [0; 8]), ready()].concat();
-    let talker = check(
+    let connection = check(
         &[
             (ToServer, start(80_877_103, b"")),
             (ToClient, b"N".to_vec()),
@@ -261,9 +265,9 @@ fn logins_passwords_and_encryption() {
         ],
         &["LOGIN Login username: joe db: shop Session Normal 0 3", "QUERY select ? Session Normal 0 1"],
     );
-    assert!(talker.sessions.iter().all(|session| session.texts.request_domain() == "shop"));
-    assert_eq!(talker.sessions[0].texts.user_agent(), "psql");
-    assert!(!format!("{:?}", talker.sessions).contains("secret"));
+    assert!(connection.sessions.iter().all(|session| session.texts.request_domain() == "shop"));
+    assert_eq!(connection.sessions[0].texts.user_agent(), "psql");
+    assert!(!format!("{:?}", connection.sessions).contains("secret"));
     // Nothing is parsed after the switch to encryption.
     let encrypted = [
         (ToServer, start(80_877_103, b"")),
@@ -280,52 +284,57 @@ fn logins_passwords_and_encryption() {
 #[test]
 fn trace_context_is_read_from_sql_comment() {
     let comment = "/*traceparent='00-0af7651916cd43dd8448eb211c80319c-b7ad6b7169203331-01'*/";
-    let mut talker = TestConnection::tcp(5432);
-    talker.client(1, query(&format!("select 1 {comment}"))).server(2, [tag("SELECT 1"), ready()].concat());
-    talker.client(3, [parse("", &format!("select 2 {comment}")), bind(""), execute(), sync()].concat());
-    talker.server(4, [tag("SELECT 1"), ready()].concat()).finish();
+    let mut connection = TestConnection::tcp(5432);
+    connection
+        .client(1, query(&format!("select 1 {comment}")))
+        .server(2, [tag("SELECT 1"), ready()].concat());
+    connection.client(3, [parse("", &format!("select 2 {comment}")), bind(""), execute(), sync()].concat());
+    connection.server(4, [tag("SELECT 1"), ready()].concat()).finish();
     assert!(
-        talker.sessions.iter().all(|session| session.texts.trace_id() == "0af7651916cd43dd8448eb211c80319c")
+        connection
+            .sessions
+            .iter()
+            .all(|session| session.texts.trace_id() == "0af7651916cd43dd8448eb211c80319c")
     );
-    assert_eq!(talker.sessions.len(), 2);
+    assert_eq!(connection.sessions.len(), 2);
 }
 
 #[test]
 fn parser_syncs_mid_connection_and_after_a_loss() {
-    let mut talker = TestConnection::tcp(5432);
+    let mut connection = TestConnection::tcp(5432);
     let reply = [rows(1), tag("SELECT 1"), ready()].concat();
-    talker.server(1, &reply).client(2, query("select 1")).server(4, &reply);
-    talker.check(&["  Response Normal 0 -", "QUERY select ? Session Normal 0 2"]);
-    talker.client(5, query("select 2"));
-    talker.after_gap(ToClient, 6, 100, &ready());
-    talker.client(7, query("select 3")).server(8, &reply);
+    connection.server(1, &reply).client(2, query("select 1")).server(4, &reply);
+    connection.check(&["  Response Normal 0 -", "QUERY select ? Session Normal 0 2"]);
+    connection.client(5, query("select 2"));
+    connection.after_gap(ToClient, 6, 100, &ready());
+    connection.client(7, query("select 3")).server(8, &reply);
     assert_eq!(
-        talker.summary()[2..],
+        connection.summary()[2..],
         ["QUERY select ? Request Unknown 0 -", "QUERY select ? Session Normal 0 1"]
     );
-    assert_eq!(talker.parser.take_losses().resyncs, 1);
+    assert_eq!(connection.parser.take_losses().resyncs, 1);
 }
 
 #[test]
 fn truncated_statement_is_detected_on_any_port() {
     let statement = query(&format!("select a from t where b in ({}1)", "1,".repeat(5000)));
-    let mut talker = TestConnection::tcp(40_000);
-    talker.send(ToServer, 1, &statement[..100], statement.len());
-    talker.server(2, [tag("SELECT 0"), ready()].concat()).client(3, query("select 2"));
-    talker.server(5, [tag("SELECT 1"), ready()].concat());
-    assert_eq!(talker.sessions.len(), 2, "{:?}", talker.summary());
+    let mut connection = TestConnection::tcp(40_000);
+    connection.send(ToServer, 1, &statement[..100], statement.len());
+    connection.server(2, [tag("SELECT 0"), ready()].concat()).client(3, query("select 2"));
+    connection.server(5, [tag("SELECT 1"), ready()].concat());
+    assert_eq!(connection.sessions.len(), 2, "{:?}", connection.summary());
     assert_eq!(
-        (talker.sessions[0].texts.endpoint(), talker.sessions[0].captured_request_byte),
+        (connection.sessions[0].texts.endpoint(), connection.sessions[0].captured_request_byte),
         ("SELECT t", 100)
     );
-    assert_eq!(talker.sessions[0].request_length, statement.len() as u64);
-    assert_eq!(talker.sessions[1].response_duration, Some(2));
+    assert_eq!(connection.sessions[0].request_length, statement.len() as u64);
+    assert_eq!(connection.sessions[1].response_duration, Some(2));
 }
 
 /// Sends what the agent sees of a long transfer: its length and its last bytes.
-fn send_tail(talker: &mut TestConnection, direction: Direction, time: u64, payload: &[u8]) {
+fn send_tail(connection: &mut TestConnection, direction: Direction, time: u64, payload: &[u8]) {
     let (hidden, end) = payload.split_at(payload.len() - 256);
-    talker.send(direction, time, &[], hidden.len()).send(direction, time, end, end.len());
+    connection.send(direction, time, &[], hidden.len()).send(direction, time, end, end.len());
 }
 
 #[test]
@@ -333,84 +342,84 @@ fn outcome_of_long_response_comes_from_its_tail() {
     let select = query("select a from t");
     let endings =
         [[tag("SELECT 5000"), ready()], [error("57014", "timeout"), ready()]].map(|end| end.concat());
-    let mut talker = TestConnection::tcp(5432);
+    let mut connection = TestConnection::tcp(5432);
     let mut lengths = Vec::new();
     for (turn, ending) in endings.iter().enumerate() {
         let time = turn as u64 * 100;
         let [begin, end] = [rows(3_000), [rows(2_000), ending.clone()].concat()];
         lengths.push(begin.len() + 4_000 + end.len());
-        talker.client(time, &select).server(time + 1, &begin);
-        send_tail(&mut talker, ToClient, time + 2, &begin[..4_000]);
-        send_tail(&mut talker, ToClient, time + 9, &end);
-        talker
+        connection.client(time, &select).server(time + 1, &begin);
+        send_tail(&mut connection, ToClient, time + 2, &begin[..4_000]);
+        send_tail(&mut connection, ToClient, time + 9, &end);
+        connection
             .client(time + 20, query("select 1"))
             .server(time + 21, [rows(1), tag("SELECT 1"), ready()].concat());
     }
     let small = "QUERY select ? Session Normal 0 1";
-    talker.check(&[
+    connection.check(&[
         "QUERY select a from t Session Normal 0 1",
         small,
         "QUERY select a from t Session ServerError 57014 1",
         small,
     ]);
-    assert_eq!(talker.attributes()[0], "db.response.returned_rows=5000");
-    let long = &talker.sessions[0];
+    assert_eq!(connection.attributes()[0], "db.response.returned_rows=5000");
+    let long = &connection.sessions[0];
     assert_eq!((long.response_length, long.end_time), (lengths[0] as u64, 9));
 }
 
 #[test]
 fn response_with_uncaptured_end_ends_at_next_request() {
-    let mut talker = TestConnection::tcp(5432);
-    talker.client(1, query("select a from t")).server(2, rows(100)).send(ToClient, 3, &[], 10_000);
-    talker.client(4, query("select 2")).server(6, [rows(1), tag("SELECT 1"), ready()].concat());
-    talker.check(&["QUERY select a from t Session Normal 0 1", "QUERY select ? Session Normal 0 2"]);
+    let mut connection = TestConnection::tcp(5432);
+    connection.client(1, query("select a from t")).server(2, rows(100)).send(ToClient, 3, &[], 10_000);
+    connection.client(4, query("select 2")).server(6, [rows(1), tag("SELECT 1"), ready()].concat());
+    connection.check(&["QUERY select a from t Session Normal 0 1", "QUERY select ? Session Normal 0 2"]);
 }
 
 #[test]
 fn copy_in_is_matched_although_its_data_is_not_captured() {
     let row = message(b'd', b"1\tsome text\n");
-    let mut talker = TestConnection::tcp(5432);
-    talker.client(1, query("copy t from stdin")).server(2, message(b'G', b"\0\0\0"));
+    let mut connection = TestConnection::tcp(5432);
+    connection.client(1, query("copy t from stdin")).server(2, message(b'G', b"\0\0\0"));
     // A segment may end in the middle of a row header.
-    talker.client(3, &row.repeat(100)[..row.len() * 99 + 2]);
-    send_tail(&mut talker, ToServer, 4, &row.repeat(500));
-    send_tail(&mut talker, ToServer, 5, &[row.repeat(500), message(b'c', b"")].concat());
-    talker.server(8, [tag("COPY 1100"), ready()].concat());
-    talker.client(9, query("select 2")).server(11, [rows(1), tag("SELECT 1"), ready()].concat());
-    talker.check(&["QUERY copy t from stdin Session Normal 0 7", "QUERY select ? Session Normal 0 2"]);
+    connection.client(3, &row.repeat(100)[..row.len() * 99 + 2]);
+    send_tail(&mut connection, ToServer, 4, &row.repeat(500));
+    send_tail(&mut connection, ToServer, 5, &[row.repeat(500), message(b'c', b"")].concat());
+    connection.server(8, [tag("COPY 1100"), ready()].concat());
+    connection.client(9, query("select 2")).server(11, [rows(1), tag("SELECT 1"), ready()].concat());
+    connection.check(&["QUERY copy t from stdin Session Normal 0 7", "QUERY select ? Session Normal 0 2"]);
 }
 
 #[test]
 fn replication_and_notifications_are_not_responses() {
     let change = message(b'd', [b'w'; 64]);
-    let mut talker = TestConnection::tcp(5432);
-    talker.client(1, query("START_REPLICATION SLOT \"a\" 0/0")).server(2, message(b'W', b"\0\0\0"));
+    let mut connection = TestConnection::tcp(5432);
+    connection.client(1, query("START_REPLICATION SLOT \"a\" 0/0")).server(2, message(b'W', b"\0\0\0"));
     for time in 3..200 {
-        talker.server(time, change.repeat(20)).client(time, message(b'd', [b'r'; 34]));
+        connection.server(time, change.repeat(20)).client(time, message(b'd', [b'r'; 34]));
     }
-    talker.finish().check(&["QUERY START_REPLICATION SLOT \"a\" ?/? Session Normal 0 1"]);
+    connection.finish().check(&["QUERY START_REPLICATION SLOT \"a\" ?/? Session Normal 0 1"]);
 
-    let mut talker = TestConnection::tcp(5432);
+    let mut connection = TestConnection::tcp(5432);
     let notice = message(b'A', b"\0\0\0\x07jobs\0\0");
-    talker.client(1, query("listen jobs")).server(2, [tag("LISTEN"), ready()].concat());
-    talker.server(9, &notice).server(12, &notice).client(20, query("select 1"));
-    talker.server(21, [tag("SELECT 1"), ready()].concat()).finish();
-    talker.check(&["QUERY listen jobs Session Normal 0 1", "QUERY select ? Session Normal 0 1"]);
+    connection.client(1, query("listen jobs")).server(2, [tag("LISTEN"), ready()].concat());
+    connection.server(9, &notice).server(12, &notice).client(20, query("select 1"));
+    connection.server(21, [tag("SELECT 1"), ready()].concat()).finish();
+    connection.check(&["QUERY listen jobs Session Normal 0 1", "QUERY select ? Session Normal 0 1"]);
 }
 
 #[test]
 fn hundreds_of_statements_keep_their_texts() {
-    let mut talker = TestConnection::tcp(5432);
+    let mut connection = TestConnection::tcp(5432);
     for number in 0..500 {
         let prepare = [parse(&format!("s{number}"), &format!("select a from t{number}")), sync()].concat();
-        talker.client(1, prepare).server(2, [message(b'1', b""), ready()].concat());
+        connection.client(1, prepare).server(2, [message(b'1', b""), ready()].concat());
     }
     for number in 0..500 {
-        talker.client(3, [bind(&format!("s{number}")), execute(), sync()].concat());
-        talker.server(4, [message(b'2', b""), tag("SELECT 0"), ready()].concat());
+        connection.client(3, [bind(&format!("s{number}")), execute(), sync()].concat());
+        connection.server(4, [message(b'2', b""), tag("SELECT 0"), ready()].concat());
     }
-    assert_eq!(talker.sessions.len(), 1000);
-    for (number, session) in talker.sessions[500..].iter().enumerate() {
+    assert_eq!(connection.sessions.len(), 1000);
+    for (number, session) in connection.sessions[500..].iter().enumerate() {
         assert_eq!(session.texts.request_resource(), format!("select a from t{number}"));
     }
 }
@@ -419,10 +428,10 @@ fn hundreds_of_statements_keep_their_texts() {
 fn protocol_is_detected_on_any_port() {
     #[track_caller]
     fn check(direction: Direction, payload: &[u8], is_known: bool) {
-        let mut talker = TestConnection::tcp(8000);
-        talker.send(direction, 1, payload, payload.len());
+        let mut connection = TestConnection::tcp(8000);
+        connection.send(direction, 1, payload, payload.len());
         let expected = if is_known { L7Protocol::PostgreSql } else { L7Protocol::Unknown };
-        assert_eq!(talker.parser.protocol(), expected);
+        assert_eq!(connection.parser.protocol(), expected);
     }
     check(ToServer, &login(), true);
     check(ToServer, &[bind("s1"), execute(), sync()].concat(), true);
@@ -437,42 +446,42 @@ fn protocol_is_detected_on_any_port() {
 
 #[test]
 fn disconnect_at_password_prompt_is_not_an_error() {
-    let mut talker = TestConnection::tcp(5432);
-    talker.client(1, login()).server(2, message(b'R', b"\0\0\0\x05salt")).ended_by(ToServer, 9);
-    talker.check(&["LOGIN Login username: joe db: shop Session Normal 0 1"]);
+    let mut connection = TestConnection::tcp(5432);
+    connection.client(1, login()).server(2, message(b'R', b"\0\0\0\x05salt")).ended_by(ToServer, 9);
+    connection.check(&["LOGIN Login username: joe db: shop Session Normal 0 1"]);
 }
 
 #[test]
 fn truncated_statement_is_marked() {
     let select = format!("select a from t where b in ({}'x')", "'y', ".repeat(1_000));
     for whole in [query(&select), parse("", &select)] {
-        let mut talker = TestConnection::tcp(5432);
-        talker.send(ToServer, 1, &whole[..2_000], whole.len()).server(2, ready()).finish();
-        let shown = talker.sessions[0].texts.request_resource();
+        let mut connection = TestConnection::tcp(5432);
+        connection.send(ToServer, 1, &whole[..2_000], whole.len()).server(2, ready()).finish();
+        let shown = connection.sessions[0].texts.request_resource();
         assert!(
             shown.starts_with("select a from t where b in (?, ?") && shown.ends_with('\u{2026}'),
             "{shown}"
         );
-        assert_eq!(talker.sessions[0].texts.endpoint(), "SELECT t");
+        assert_eq!(connection.sessions[0].texts.endpoint(), "SELECT t");
     }
 }
 
 #[test]
 fn copy_is_not_pending_while_the_client_sends() {
-    let mut talker = TestConnection::tcp(5432);
-    talker.client(0, query("copy t from stdin")).server(1, message(b'G', b"\0\0\x01\0\0"));
+    let mut connection = TestConnection::tcp(5432);
+    connection.client(0, query("copy t from stdin")).server(1, message(b'G', b"\0\0\x01\0\0"));
     let mut pending = Vec::new();
-    talker.client(2, message(b'd', b"x\n")).parser.report_pending(60_000_000, &mut pending);
+    connection.client(2, message(b'd', b"x\n")).parser.report_pending(60_000_000, &mut pending);
     assert!(pending.is_empty(), "{pending:?}");
-    talker.client(61_000_000, message(b'c', b"")).parser.report_pending(120_000_000, &mut pending);
+    connection.client(61_000_000, message(b'c', b"")).parser.report_pending(120_000_000, &mut pending);
     assert_eq!(pending.len(), 1, "now the server has to answer");
 }
 
 #[test]
 fn responses_report_returned_and_affected_rows() {
     let copies = |kind: u8, text: &str| [message(kind, b"\0\0\x01\0\0"), tag(text)].concat();
-    let mut talker = TestConnection::tcp(5432);
-    for answer in [
+    let mut connection = TestConnection::tcp(5432);
+    for response in [
         [rows(7), tag("UPDATE 7")].concat(),
         tag("DELETE 3"),
         // `CREATE TABLE AS`.
@@ -480,19 +489,19 @@ fn responses_report_returned_and_affected_rows() {
         [rows(0), tag("SELECT 0")].concat(),
         copies(b'H', "COPY 5000"),
     ] {
-        talker.client(1, query("select 1")).server(2, [answer, ready()].concat());
+        connection.client(1, query("select 1")).server(2, [response, ready()].concat());
     }
-    talker.client(3, query("copy t from stdin")).server(4, copies(b'G', "COPY 100")).server(5, ready());
+    connection.client(3, query("copy t from stdin")).server(4, copies(b'G', "COPY 100")).server(5, ready());
     // A client fetches the rows in batches.
-    talker.client(6, [parse("", "select a from t"), bind(""), execute(), sync()].concat());
+    connection.client(6, [parse("", "select a from t"), bind(""), execute(), sync()].concat());
     let portion = [message(b'1', b""), message(b'2', b""), rows(50), message(b's', b"")].concat();
-    talker.server(7, [portion, ready()].concat()).client(8, [execute(), sync()].concat());
-    talker.server(9, [rows(45), tag("SELECT 45"), ready()].concat()).finish();
+    connection.server(7, [portion, ready()].concat()).client(8, [execute(), sync()].concat());
+    connection.server(9, [rows(45), tag("SELECT 45"), ready()].concat()).finish();
     let returned = |rows: u32| format!("db.response.returned_rows={rows}");
     let affected = |rows: u32| format!("db.response.affected_rows={rows}");
     let both = format!("{} {}", returned(7), affected(7));
     assert_eq!(
-        talker.attributes(),
+        connection.attributes(),
         [
             both,
             affected(3),

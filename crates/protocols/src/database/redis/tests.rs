@@ -16,33 +16,33 @@ fn command(words: &[&str]) -> String {
 
 #[track_caller]
 fn check(requests: &str, responses: &str, expected: &[&str]) {
-    let mut talker = TestConnection::tcp(6379);
-    talker.client(1, requests).server(3, responses).finish();
-    talker.check(expected);
+    let mut connection = TestConnection::tcp(6379);
+    connection.client(1, requests).server(3, responses).finish();
+    connection.check(expected);
     // Repeat byte by byte.
-    let mut talker = TestConnection::tcp(6379);
+    let mut connection = TestConnection::tcp(6379);
     for byte in requests.bytes() {
-        talker.client(1, [byte]);
+        connection.client(1, [byte]);
     }
     for byte in responses.bytes() {
-        talker.server(3, [byte]);
+        connection.server(3, [byte]);
     }
-    talker.finish().check(expected);
+    connection.finish().check(expected);
 }
 
 #[test]
 fn values_are_redacted() {
     #[track_caller]
     fn check(words: &[&str], redacted: &str) {
-        let mut talker = TestConnection::tcp(6379);
-        talker.client(1, command(words)).finish();
-        assert_eq!(talker.sessions[0].texts.request_resource(), redacted);
-        assert_eq!(talker.sessions[0].texts.endpoint(), words[0].to_uppercase());
+        let mut connection = TestConnection::tcp(6379);
+        connection.client(1, command(words)).finish();
+        assert_eq!(connection.sessions[0].texts.request_resource(), redacted);
+        assert_eq!(connection.sessions[0].texts.endpoint(), words[0].to_uppercase());
         let off = Config { redact: false, ..Config::default() };
-        let mut talker = TestConnection::new(Transport::Tcp, 6379, off);
-        talker.client(1, command(words)).finish();
+        let mut connection = TestConnection::new(Transport::Tcp, 6379, off);
+        connection.client(1, command(words)).finish();
         let plain = words.join(" ").replacen(words[0], &words[0].to_uppercase(), 1);
-        assert_eq!(talker.sessions[0].texts.request_resource(), plain);
+        assert_eq!(connection.sessions[0].texts.request_resource(), plain);
     }
     check(&["get", "user:1"], "GET user:1");
     check(&["SET", "k", "secret", "EX", "10"], "SET k ? ? ?");
@@ -88,9 +88,9 @@ fn resp3_values_are_skipped() {
 fn errors_map_to_status() {
     #[track_caller]
     fn check(reply: &str, status: ResponseStatus, exception: &str) {
-        let mut talker = TestConnection::tcp(6379);
-        talker.client(1, command(&["GET", "a"])).server(2, reply).finish();
-        let session = &talker.sessions[0];
+        let mut connection = TestConnection::tcp(6379);
+        connection.client(1, command(&["GET", "a"])).server(2, reply).finish();
+        let session = &connection.sessions[0];
         assert_eq!((session.status, session.texts.response_exception()), (status, exception));
         assert_eq!(session.texts.response_result(), "Error");
     }
@@ -166,12 +166,12 @@ fn subscriptions_are_answered_by_their_first_confirmation() {
 
 #[test]
 fn sizes_are_those_of_the_messages() {
-    let mut talker = TestConnection::tcp(6379);
+    let mut connection = TestConnection::tcp(6379);
     let set = command(&["SET", "k", &"v".repeat(5000)]);
     let (first, second) = set.split_at(3000);
-    talker.client(1, first).client(2, second);
-    talker.server(3, "$6000\r\n").server(4, "x".repeat(6002)).finish();
-    let session = &talker.sessions[0];
+    connection.client(1, first).client(2, second);
+    connection.server(3, "$6000\r\n").server(4, "x".repeat(6002)).finish();
+    let session = &connection.sessions[0];
     assert_eq!(
         (session.request_length, session.captured_request_byte as usize),
         (set.len() as u64, set.len())
@@ -182,21 +182,21 @@ fn sizes_are_those_of_the_messages() {
 
 #[test]
 fn hostile_values_are_bounded() {
-    let mut talker = TestConnection::tcp(6379);
-    talker.client(1, command(&["GET", "a"])).server(2, "*1\r\n".repeat(1000));
-    talker.client(3, command(&["GET", "b"]));
-    talker.server(4, "*999999999999999\r\n$999999999999999\r\n").finish();
-    talker.check(&["GET GET a Session Normal 0 1", "GET GET b Session Normal 0 1"]);
-    assert!(talker.parser.take_losses().resyncs > 0);
+    let mut connection = TestConnection::tcp(6379);
+    connection.client(1, command(&["GET", "a"])).server(2, "*1\r\n".repeat(1000));
+    connection.client(3, command(&["GET", "b"]));
+    connection.server(4, "*999999999999999\r\n$999999999999999\r\n").finish();
+    connection.check(&["GET GET a Session Normal 0 1", "GET GET b Session Normal 0 1"]);
+    assert!(connection.parser.take_losses().resyncs > 0);
 }
 
 #[test]
 fn only_commands_are_detected_on_other_ports() {
     #[track_caller]
     fn check(port: u16, payload: &str, expected: L7Protocol) {
-        let mut talker = TestConnection::tcp(port);
-        talker.client(1, payload);
-        assert_eq!(talker.parser.protocol(), expected, "{payload}");
+        let mut connection = TestConnection::tcp(port);
+        connection.client(1, payload);
+        assert_eq!(connection.parser.protocol(), expected, "{payload}");
     }
     check(7000, &command(&["GET", "a"]), L7Protocol::Redis);
     check(7000, "+OK POP3 ready\r\n", L7Protocol::Unknown);
@@ -228,9 +228,9 @@ fn ambiguous_inline_commands_are_decided_by_the_response() {
 fn blocking_commands_have_no_response_time() {
     #[track_caller]
     fn check(words: &[&str], waits: bool) {
-        let mut talker = TestConnection::tcp(6379);
-        talker.client(1, command(words)).server(8, "$-1\r\n");
-        let session = &talker.sessions[0];
+        let mut connection = TestConnection::tcp(6379);
+        connection.client(1, command(words)).server(8, "$-1\r\n");
+        let session = &connection.sessions[0];
         let expected = if waits { (None, Some(7)) } else { (Some(7), None) };
         assert_eq!((session.response_duration, session.waiting_duration), expected, "{words:?}");
     }
@@ -249,24 +249,24 @@ fn blocking_commands_have_no_response_time() {
 #[test]
 fn replication_stream_is_not_parsed_as_responses() {
     let changes = command(&["SET", "k", "v"]).repeat(500);
-    let mut talker = TestConnection::tcp(6379);
-    talker.client(1, command(&["REPLCONF", "capa", "psync2"])).server(2, "+OK\r\n");
-    talker.client(3, command(&["PSYNC", "?", "-1"])).server(4, "\n").server(5, "\n");
-    talker.server(9, format!("+FULLRESYNC 0123 0\r\n$5\r\nREDIS{changes}"));
-    talker.client(10, command(&["REPLCONF", "ACK", "0"])).server(11, &changes).finish();
-    talker.check(&["REPLCONF REPLCONF capa ? Session Normal 0 1", "PSYNC PSYNC ? ? Session Normal 0 -"]);
-    assert_eq!(talker.parser.take_losses(), Default::default());
+    let mut connection = TestConnection::tcp(6379);
+    connection.client(1, command(&["REPLCONF", "capa", "psync2"])).server(2, "+OK\r\n");
+    connection.client(3, command(&["PSYNC", "?", "-1"])).server(4, "\n").server(5, "\n");
+    connection.server(9, format!("+FULLRESYNC 0123 0\r\n$5\r\nREDIS{changes}"));
+    connection.client(10, command(&["REPLCONF", "ACK", "0"])).server(11, &changes).finish();
+    connection.check(&["REPLCONF REPLCONF capa ? Session Normal 0 1", "PSYNC PSYNC ? ? Session Normal 0 -"]);
+    assert_eq!(connection.parser.take_losses(), Default::default());
     // The stream predates the capture.
     for ack_first in [true, false] {
-        let mut talker = TestConnection::tcp(6379);
+        let mut connection = TestConnection::tcp(6379);
         if !ack_first {
-            talker.server(1, command(&["SET", "k", "v"]));
+            connection.server(1, command(&["SET", "k", "v"]));
         }
-        talker.client(2, command(&["REPLCONF", "ACK", "0"]));
+        connection.client(2, command(&["REPLCONF", "ACK", "0"]));
         for time in 3..100 {
-            talker.server(time, &changes);
+            connection.server(time, &changes);
         }
-        assert!(talker.finish().sessions.len() <= 1, "{:?}", talker.summary());
+        assert!(connection.finish().sessions.len() <= 1, "{:?}", connection.summary());
     }
 }
 
@@ -275,10 +275,10 @@ fn quit_needs_no_response() {
     use crate::Direction::{ToClient, ToServer};
     let leave = [command(&["GET", "a"]), command(&["QUIT"])].concat();
     let expected = ["QUIT QUIT Request Normal 0 -", "GET GET a Session Normal 0 1"];
-    let mut talker = TestConnection::tcp(6379);
-    talker.client(1, &leave).server(2, "$-1\r\n").ended_by(ToServer, 9).check(&expected);
-    let mut talker = TestConnection::tcp(6379);
-    talker.client(1, &leave).server(2, "$-1\r\n+OK\r\n").ended_by(ToClient, 9).check(&expected);
+    let mut connection = TestConnection::tcp(6379);
+    connection.client(1, &leave).server(2, "$-1\r\n").ended_by(ToServer, 9).check(&expected);
+    let mut connection = TestConnection::tcp(6379);
+    connection.client(1, &leave).server(2, "$-1\r\n+OK\r\n").ended_by(ToClient, 9).check(&expected);
 }
 
 /// A server reads a client's upload in parts and responds to the complete commands before reading on.
@@ -286,18 +286,18 @@ fn quit_needs_no_response() {
 fn uncaptured_commands_are_counted_from_their_responses() {
     let (first, other) = (command(&["SET", "k", &"v".repeat(1_000)]), command(&["LPUSH", "k", "v"]));
     let upload = first.repeat(100);
-    let mut talker = TestConnection::tcp(6379);
+    let mut connection = TestConnection::tcp(6379);
     let (mut read, mut answered) = (0, 0);
     for (time, part) in (0..).zip(upload.as_bytes().chunks(16_384)) {
         let captured = if time == 2 { &part[..3_000] } else { part };
-        talker.send(Direction::ToServer, time, captured, part.len());
+        connection.send(Direction::ToServer, time, captured, part.len());
         read += part.len();
         let whole = read / first.len();
-        talker.server(time, "+OK\r\n".repeat(whole - answered));
+        connection.server(time, "+OK\r\n".repeat(whole - answered));
         answered = whole;
     }
-    talker.client(200, other).server(201, "-WRONGTYPE\r\n").server(202, "+OK\r\n").finish();
-    let summary = talker.summary();
+    connection.client(200, other).server(201, "-WRONGTYPE\r\n").server(202, "+OK\r\n").finish();
+    let summary = connection.summary();
     assert_eq!(summary.iter().filter(|line| line.contains("Session Normal")).count(), 100);
     assert_eq!(summary[100..], ["LPUSH LPUSH k ? Session ClientError 0 1", "  Response Normal 0 -"]);
 }

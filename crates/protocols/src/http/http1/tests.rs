@@ -9,10 +9,10 @@ const GET: &str = "GET /a HTTP/1.1\r\nHost: h\r\n\r\n";
 const OK: &str = "HTTP/1.1 200 OK\r\nContent-Length: 3\r\n\r\nabc";
 
 fn session(request: &str, response: &str) -> RequestRecord {
-    let mut talker = TestConnection::tcp(80);
-    talker.client(1, request).server(2, response).finish();
-    assert_eq!(talker.sessions.len(), 1, "{:?}", talker.sessions);
-    *talker.sessions.remove(0)
+    let mut connection = TestConnection::tcp(80);
+    connection.client(1, request).server(2, response).finish();
+    assert_eq!(connection.sessions.len(), 1, "{:?}", connection.sessions);
+    *connection.sessions.remove(0)
 }
 
 #[test]
@@ -67,9 +67,9 @@ fn configured_headers_replace_the_defaults() {
         let names = |names: &[&str]| names.iter().map(|name| (*name).to_owned()).collect();
         let (trace_headers, request_id_headers) = (names(traces), names(ids));
         let config = Config { trace_headers, request_id_headers, ..Config::default() };
-        let mut talker = TestConnection::new(Transport::Tcp, 80, config);
-        talker.client(1, request).server(2, response).finish();
-        let session = &talker.sessions[0];
+        let mut connection = TestConnection::new(Transport::Tcp, 80, config);
+        connection.client(1, request).server(2, response).finish();
+        let session = &connection.sessions[0];
         let ids = [session.texts.x_request_id_request(), session.texts.x_request_id_response()];
         assert_eq!([session.texts.trace_id(), ids[0], ids[1]], expected);
     };
@@ -97,12 +97,14 @@ fn responses_are_matched_with_any_framing() {
     // Checks the length of the first response. The second one must be found after it.
     #[track_caller]
     fn check(method: &str, response: &str, length: u64) {
-        let mut talker = TestConnection::tcp(80);
-        talker.client(1, format!("{method} /a HTTP/1.1\r\n\r\n{GET}"));
-        talker.server(2, format!("{response}HTTP/1.1 404 Not Found\r\nContent-Length: 0\r\n\r\n")).finish();
-        let codes: Vec<_> = talker.sessions.iter().map(|session| session.response_code).collect();
+        let mut connection = TestConnection::tcp(80);
+        connection.client(1, format!("{method} /a HTTP/1.1\r\n\r\n{GET}"));
+        connection
+            .server(2, format!("{response}HTTP/1.1 404 Not Found\r\nContent-Length: 0\r\n\r\n"))
+            .finish();
+        let codes: Vec<_> = connection.sessions.iter().map(|session| session.response_code).collect();
         assert_eq!(codes, [response[9..12].parse().unwrap(), 404], "{response}");
-        assert_eq!(talker.sessions[0].response_length, length);
+        assert_eq!(connection.sessions[0].response_length, length);
     }
     check("GET", OK, 41);
     check("HEAD", "HTTP/1.1 200 OK\r\nContent-Length: 300\r\n\r\n", 40);
@@ -119,79 +121,83 @@ fn responses_are_matched_with_any_framing() {
 
 #[test]
 fn interim_responses_are_not_the_response() {
-    let mut talker = TestConnection::tcp(80);
-    talker.client(1, "PUT /a HTTP/1.1\r\nExpect: 100-continue\r\nContent-Length: 3\r\n\r\n");
-    talker.server(2, "HTTP/1.1 100 Continue\r\n\r\n").client(3, "abc").server(4, OK);
-    talker.check(&["PUT /a Session Normal 200 3"]);
-    assert_eq!(talker.sessions[0].captured_request_byte, 63);
+    let mut connection = TestConnection::tcp(80);
+    connection.client(1, "PUT /a HTTP/1.1\r\nExpect: 100-continue\r\nContent-Length: 3\r\n\r\n");
+    connection.server(2, "HTTP/1.1 100 Continue\r\n\r\n").client(3, "abc").server(4, OK);
+    connection.check(&["PUT /a Session Normal 200 3"]);
+    assert_eq!(connection.sessions[0].captured_request_byte, 63);
 }
 
 #[test]
 fn bodies_beyond_what_was_captured_are_skipped() {
-    let mut talker = TestConnection::tcp(80);
+    let mut connection = TestConnection::tcp(80);
     let head = b"HTTP/1.1 200 OK\r\nContent-Length: 5000\r\n\r\n";
-    talker.client(1, GET).send(Direction::ToClient, 2, head, 1000);
-    talker.send(Direction::ToClient, 3, b"HTTP/1.1 500 no response\r\n\r\n", 3000);
-    talker.after_gap(Direction::ToClient, 4, 1041, OK.as_bytes());
-    talker.client(5, GET).server(6, OK);
-    assert_eq!(talker.sessions.len(), 3, "{:?}", talker.summary());
-    assert_eq!((talker.sessions[0].response_length, talker.sessions[0].end_time), (5041, 4));
-    assert_eq!(talker.parser.take_losses().resyncs, 0);
-    talker.check(&["GET /a Session Normal 200 1", "  Response Normal 200 -", "GET /a Session Normal 200 1"]);
+    connection.client(1, GET).send(Direction::ToClient, 2, head, 1000);
+    connection.send(Direction::ToClient, 3, b"HTTP/1.1 500 no response\r\n\r\n", 3000);
+    connection.after_gap(Direction::ToClient, 4, 1041, OK.as_bytes());
+    connection.client(5, GET).server(6, OK);
+    assert_eq!(connection.sessions.len(), 3, "{:?}", connection.summary());
+    assert_eq!((connection.sessions[0].response_length, connection.sessions[0].end_time), (5041, 4));
+    assert_eq!(connection.parser.take_losses().resyncs, 0);
+    connection.check(&[
+        "GET /a Session Normal 200 1",
+        "  Response Normal 200 -",
+        "GET /a Session Normal 200 1",
+    ]);
 }
 
 #[test]
 fn an_upload_has_its_response_although_most_of_it_was_not_captured() {
     let chunk = format!("4000\r\n{}\r\n", "x".repeat(0x4000));
-    let mut talker = TestConnection::tcp(80);
-    talker.client(1, "PUT /a HTTP/1.1\r\nTransfer-Encoding: chunked\r\n\r\n").client(2, &chunk);
+    let mut connection = TestConnection::tcp(80);
+    connection.client(1, "PUT /a HTTP/1.1\r\nTransfer-Encoding: chunked\r\n\r\n").client(2, &chunk);
     // A segment may end in the middle of a chunk or of its size line.
-    talker.client(3, &chunk.as_bytes()[..2]);
-    talker.send(Direction::ToServer, 4, &[], 100_000).client(5, "xyz\r\n0\r\n\r\n").server(6, OK);
-    talker.client(7, GET).server(8, OK);
-    talker.check(&["PUT /a Session Normal 200 5", "GET /a Session Normal 200 1"]);
+    connection.client(3, &chunk.as_bytes()[..2]);
+    connection.send(Direction::ToServer, 4, &[], 100_000).client(5, "xyz\r\n0\r\n\r\n").server(6, OK);
+    connection.client(7, GET).server(8, OK);
+    connection.check(&["PUT /a Session Normal 200 5", "GET /a Session Normal 200 1"]);
     let upload = 47 + chunk.len() + 2 + 100_000 + 10;
-    assert_eq!(talker.sessions[0].request_length, upload as u64);
+    assert_eq!(connection.sessions[0].request_length, upload as u64);
 }
 
 #[test]
 fn truncated_head_yields_its_start_line() {
-    let mut talker = TestConnection::tcp(80);
-    talker.send(Direction::ToServer, 1, b"GET /a HTTP/1.1\r\nHost: h\r\nX-Lo", 400);
-    talker.send(Direction::ToClient, 2, b"HTTP/1.1 200 OK\r\nConte", 400);
-    talker.finish().check(&["GET /a Session Normal 200 1"]);
-    assert_eq!(talker.sessions[0].texts.request_domain(), "h");
+    let mut connection = TestConnection::tcp(80);
+    connection.send(Direction::ToServer, 1, b"GET /a HTTP/1.1\r\nHost: h\r\nX-Lo", 400);
+    connection.send(Direction::ToClient, 2, b"HTTP/1.1 200 OK\r\nConte", 400);
+    connection.finish().check(&["GET /a Session Normal 200 1"]);
+    assert_eq!(connection.sessions[0].texts.request_domain(), "h");
 }
 
 #[test]
 fn a_body_until_close_ends_with_the_flow_or_when_it_takes_too_long() {
     let response = "HTTP/1.0 200 OK\r\n\r\nabc";
-    let mut talker = TestConnection::tcp(80);
-    talker.client(1, GET).server(2, response).server(9, "defgh").check(&[]).finish();
-    talker.check(&["GET /a Session Normal 200 1"]);
-    assert_eq!((talker.sessions[0].response_length, talker.sessions[0].end_time), (27, 9));
+    let mut connection = TestConnection::tcp(80);
+    connection.client(1, GET).server(2, response).server(9, "defgh").check(&[]).finish();
+    connection.check(&["GET /a Session Normal 200 1"]);
+    assert_eq!((connection.sessions[0].response_length, connection.sessions[0].end_time), (27, 9));
 
-    let mut talker = TestConnection::tcp(80);
-    talker.client(1, GET).server(2, response);
-    talker.parser.expire(10_000_002, &mut talker.sessions);
-    talker.check(&["GET /a Session Normal 200 1"]).finish();
-    assert_eq!(talker.sessions.len(), 1);
+    let mut connection = TestConnection::tcp(80);
+    connection.client(1, GET).server(2, response);
+    connection.parser.expire(10_000_002, &mut connection.sessions);
+    connection.check(&["GET /a Session Normal 200 1"]).finish();
+    assert_eq!(connection.sessions.len(), 1);
 }
 
 #[test]
 fn response_without_length_is_parsed() {
-    let mut talker = TestConnection::tcp(80);
-    talker.client(1, GET).server(2, "HTTP/1.1 200 OK\r\n\r\n").client(3, GET).server(4, OK);
-    talker.check(&["GET /a Session Normal 200 1", "GET /a Session Normal 200 1"]);
+    let mut connection = TestConnection::tcp(80);
+    connection.client(1, GET).server(2, "HTTP/1.1 200 OK\r\n\r\n").client(3, GET).server(4, OK);
+    connection.check(&["GET /a Session Normal 200 1", "GET /a Session Normal 200 1"]);
 }
 
 #[test]
 fn upgrade_and_connect_end_http() {
     #[track_caller]
     fn check(request: &str, response: &str, expected: &str) {
-        let mut talker = TestConnection::tcp(80);
-        talker.client(1, request).server(2, response).client(3, GET).server(4, OK).finish();
-        talker.check(&[expected]);
+        let mut connection = TestConnection::tcp(80);
+        connection.client(1, request).server(2, response).client(3, GET).server(4, OK).finish();
+        connection.check(&[expected]);
     }
     check(
         "GET /chat HTTP/1.1\r\nUpgrade: websocket\r\n\r\n",
@@ -203,11 +209,11 @@ fn upgrade_and_connect_end_http() {
 
 #[test]
 fn parser_resyncs_after_malformed_body() {
-    let mut talker = TestConnection::tcp(80);
-    talker.client(1, GET).server(2, "HTTP/1.1 200 OK\r\nTransfer-Encoding: chunked\r\n\r\nnonsense\r\n");
-    talker.client(3, GET).server(4, OK);
-    talker.check(&["GET /a Session Normal 200 1", "GET /a Session Normal 200 1"]);
-    assert_eq!(talker.parser.take_losses().resyncs, 1);
+    let mut connection = TestConnection::tcp(80);
+    connection.client(1, GET).server(2, "HTTP/1.1 200 OK\r\nTransfer-Encoding: chunked\r\n\r\nnonsense\r\n");
+    connection.client(3, GET).server(4, OK);
+    connection.check(&["GET /a Session Normal 200 1", "GET /a Session Normal 200 1"]);
+    assert_eq!(connection.parser.take_losses().resyncs, 1);
 }
 
 #[test]
@@ -227,12 +233,16 @@ fn other_protocols_with_methods_are_not_http() {
 #[test]
 fn any_token_is_a_method_in_a_valid_request_line() {
     for method in ["PURGE", "LIST", "SUBSCRIBE", "M-SEARCH", "VERSION-CONTROL", "BAN", "purge", "X_Y.1"] {
-        let mut talker = TestConnection::tcp(8000);
-        talker.client(1, format!("{method} /a HTTP/1.1\r\nHost: b\r\n\r\n")).server(2, OK);
-        talker.check(&[&format!("{method} /a Session Normal 200 1")]);
+        let mut connection = TestConnection::tcp(8000);
+        connection.client(1, format!("{method} /a HTTP/1.1\r\nHost: b\r\n\r\n")).server(2, OK);
+        connection.check(&[&format!("{method} /a Session Normal 200 1")]);
         // Also on a connection whose protocol is already detected.
-        talker.client(3, GET).server(4, OK).client(5, format!("{method} * HTTP/1.0\r\n\r\n")).server(7, OK);
-        assert_eq!(talker.summary()[2], format!("{method} * Session Normal 200 2"));
+        connection
+            .client(3, GET)
+            .server(4, OK)
+            .client(5, format!("{method} * HTTP/1.0\r\n\r\n"))
+            .server(7, OK);
+        assert_eq!(connection.summary()[2], format!("{method} * Session Normal 200 2"));
     }
     for line in [
         "SET a b HTTP/1.1\r\n\r\n",
@@ -241,8 +251,8 @@ fn any_token_is_a_method_in_a_valid_request_line() {
         "he said / HTTP/1.1\r\n",
         "MAIL FROM:<a@b>\r\n",
     ] {
-        let mut talker = TestConnection::tcp(8000);
-        talker.client(1, line).server(2, "250 OK\r\n").finish().check(&[]);
+        let mut connection = TestConnection::tcp(8000);
+        connection.client(1, line).server(2, "250 OK\r\n").finish().check(&[]);
     }
 }
 
@@ -250,14 +260,14 @@ fn any_token_is_a_method_in_a_valid_request_line() {
 fn configured_headers_become_attributes() {
     let names = ["X-Tenant", "content-type"].map(str::to_owned).to_vec();
     let config = Config { attribute_headers: names, ..Config::default() };
-    let mut talker = TestConnection::new(Transport::Tcp, 80, config);
+    let mut connection = TestConnection::new(Transport::Tcp, 80, config);
     let request = "GET /a HTTP/1.1\r\nx-tenant: acme\r\nX-Other: no\r\nCookie: no\r\nx-request-id: r\r\n\r\n";
     let response = "HTTP/1.1 200 OK\r\nContent-Length: 0\r\nContent-Type: text/plain\r\nX-Tenant: b\r\n\r\n";
-    talker.client(1, request).server(2, response).client(3, GET).server(4, OK).finish();
+    connection.client(1, request).server(2, response).client(3, GET).server(4, OK).finish();
     let expected = "http.request.header.x-tenant=acme http.response.header.content-type=text/plain \
                     http.response.header.x-tenant=b";
-    assert_eq!(talker.attributes(), [expected, ""]);
-    assert_eq!(talker.sessions[0].texts.x_request_id_request(), "r");
+    assert_eq!(connection.attributes(), [expected, ""]);
+    assert_eq!(connection.sessions[0].texts.x_request_id_request(), "r");
 }
 
 #[test]

@@ -205,15 +205,15 @@ impl State {
         block.envelope.length += envelope.length;
         block.envelope.captured += envelope.captured;
         block.envelope.end_time = envelope.end_time;
-        let room = BLOCK_MAX - block.bytes.len().min(BLOCK_MAX);
+        let capacity = BLOCK_MAX - block.bytes.len().min(BLOCK_MAX);
         let fragment = fragment.unwrap_or_else(|| {
             block.truncated = true;
             &[]
         });
         if !block.truncated {
-            block.bytes.extend_from_slice(&fragment[..fragment.len().min(room)]);
+            block.bytes.extend_from_slice(&fragment[..fragment.len().min(capacity)]);
         }
-        block.truncated |= have < size || fragment.len() > room;
+        block.truncated |= have < size || fragment.len() > capacity;
         let stream = block.stream;
         if frame.ends_headers() {
             self.end_block(block, work);

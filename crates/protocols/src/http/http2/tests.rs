@@ -63,14 +63,14 @@ fn trailers(stream: u32, status: &str, message: &str) -> Vec<u8> {
 }
 
 fn run_exchange(turns: &[(Direction, Vec<u8>)], size: usize) -> TestConnection {
-    let mut talker = TestConnection::tcp(40_000);
+    let mut connection = TestConnection::tcp(40_000);
     for (time, (direction, payload)) in turns.iter().enumerate() {
         for part in payload.chunks(size) {
-            talker.send(*direction, time as u64, part, part.len());
+            connection.send(*direction, time as u64, part, part.len());
         }
     }
-    talker.finish();
-    talker
+    connection.finish();
+    connection
 }
 
 /// Feeds the exchange whole and in chunks of various small sizes.
@@ -79,8 +79,8 @@ fn check(turns: &[(Direction, Vec<u8>)], expected: &[&str]) -> TestConnection {
     let mut whole = run_exchange(turns, usize::MAX);
     whole.check(expected);
     for size in [1, 2, 3, 5, 7, 9, 10, 13, 40] {
-        let pieces = run_exchange(turns, size);
-        assert_eq!(whole.sessions, pieces.sessions, "{size}");
+        let chunks = run_exchange(turns, size);
+        assert_eq!(whole.sessions, chunks.sessions, "{size}");
     }
     let losses = whole.parser.take_losses();
     assert_eq!(ParseLosses { unpaired: [0; 2], ..losses }, ParseLosses::default());
@@ -109,8 +109,8 @@ fn headers_become_fields() {
         (ToServer, [start(), request.clone()].concat()),
         (ToClient, [frame(4, 0, 0, &[]), headers(1, false, &response), data(1, true, b"no")].concat()),
     ];
-    let talker = check(&turns, &["POST /users/42?access_token=?&x=? Session ServerError 503 1"]);
-    let session = &talker.sessions[0];
+    let connection = check(&turns, &["POST /users/42?access_token=?&x=? Session ServerError 503 1"]);
+    let session = &connection.sessions[0];
     assert_eq!((session.protocol, session.version), (L7Protocol::Http2, "2"));
     assert_eq!((session.texts.endpoint(), session.texts.request_domain()), ("/users/*", "shop.example"));
     assert_eq!((session.texts.user_agent(), session.texts.referer()), ("curl/8", "http://*@r.example/x"));
@@ -126,9 +126,9 @@ fn redaction_spares_grpc_names_and_long_polls() {
     let session = |method, path| {
         let request = [start(), headers(1, true, &[(":path", path), (":method", method)])].concat();
         let response = [frame(4, 0, 0, &[]), headers(1, true, &[(":status", "200")])].concat();
-        let mut talker = TestConnection::new(Transport::Tcp, 80, Config::default());
-        talker.client(0, request).server(1, response);
-        talker.sessions.remove(0)
+        let mut connection = TestConnection::new(Transport::Tcp, 80, Config::default());
+        connection.client(0, request).server(1, response);
+        connection.sessions.remove(0)
     };
     let method = "/acme.v1.S3Svc/GetS3ObjByIdV2";
     assert_eq!(session("POST", method).texts.request_resource(), method);
@@ -145,7 +145,7 @@ fn configured_headers_replace_the_defaults() {
         request_id_headers: names(&["x-correlation-id"]),
         ..Config::default()
     };
-    let mut talker = TestConnection::new(Transport::Tcp, 80, config);
+    let mut connection = TestConnection::new(Transport::Tcp, 80, config);
     let fields = [
         (":method", "GET"),
         (":path", "/a"),
@@ -154,9 +154,9 @@ fn configured_headers_replace_the_defaults() {
         ("x-request-id", "r-1"),
         ("x-correlation-id", "c-1"),
     ];
-    talker.client(1, [start(), headers(1, true, &fields)].concat());
-    talker.server(2, [frame(4, 0, 0, &[]), headers(1, true, &[(":status", "200")])].concat()).finish();
-    let session = &talker.sessions[0];
+    connection.client(1, [start(), headers(1, true, &fields)].concat());
+    connection.server(2, [frame(4, 0, 0, &[]), headers(1, true, &[(":status", "200")])].concat()).finish();
+    let session = &connection.sessions[0];
     assert_eq!((session.texts.trace_id(), session.texts.x_request_id_request()), ("t-1", "c-1"));
 }
 
@@ -170,12 +170,12 @@ fn responses_are_matched_by_stream_id() {
         (ToClient, [ok(1, false), ok(3, false), data(1, false, &[7; 300]), data(3, true, b"b")].concat()),
         (ToClient, data(1, true, b"")),
     ];
-    let talker = check(
+    let connection = check(
         &turns,
         &["GET /c Session Normal 200 1", "GET /b Session Normal 200 3", "GET /a Session Normal 200 3"],
     );
-    assert_eq!(talker.sessions[2].end_time, 4);
-    assert_eq!(talker.sessions[2].captured_response_byte, 22 + 309 + 9);
+    assert_eq!(connection.sessions[2].end_time, 4);
+    assert_eq!(connection.sessions[2].captured_response_byte, 22 + 309 + 9);
 }
 
 #[test]
@@ -195,7 +195,7 @@ fn calls_end_with_the_status_in_their_trailer() {
         (ToServer, [call(7, path), messages(7, true, &[30])].concat()),
         (ToClient, headers(7, true, &[(":status", "502"), ("content-type", "text/html")])),
     ];
-    let talker = check(
+    let connection = check(
         &turns,
         &[
             "Get /shop.Cart/Get Session Normal 0 1",
@@ -204,10 +204,10 @@ fn calls_end_with_the_status_in_their_trailer() {
             "Get /shop.Cart/Get Session ServerError 502 1",
         ],
     );
-    assert_eq!(talker.sessions[1].texts.response_exception(), "no cart ?");
-    assert_eq!(talker.sessions[0].protocol, L7Protocol::Grpc);
+    assert_eq!(connection.sessions[1].texts.response_exception(), "no cart ?");
+    assert_eq!(connection.sessions[0].protocol, L7Protocol::Grpc);
     assert_eq!(
-        (talker.sessions[0].texts.endpoint(), talker.sessions[0].texts.request_domain()),
+        (connection.sessions[0].texts.endpoint(), connection.sessions[0].texts.request_domain()),
         (path, "shop")
     );
 }
@@ -223,7 +223,7 @@ fn each_streamed_message_except_the_last_is_a_row() {
         (ToClient, [data(1, false, &[1, 1, 0, 0, 0, 0, 1, 9, 0, 0]), data(1, false, &[0, 0, 0])].concat()),
         (ToClient, trailers(1, "0", "")),
     ];
-    let talker = check(
+    let connection = check(
         &turns,
         &[
             "Watch /shop.Feed/Watch Request Normal 0 -",
@@ -233,7 +233,7 @@ fn each_streamed_message_except_the_last_is_a_row() {
             "Watch /shop.Feed/Watch Session Normal 0 4",
         ],
     );
-    let times: Vec<_> = talker.sessions.iter().map(|session| session.start_time).collect();
+    let times: Vec<_> = connection.sessions.iter().map(|session| session.start_time).collect();
     assert_eq!(times, [0, 1, 2, 3, 0]);
     let upload = [
         (ToServer, [start(), call(1, path), messages(1, false, &[1, 2])].concat()),
@@ -257,13 +257,13 @@ fn padding_priority_and_continuations() {
         frame(2, 0, 3, &[0, 0, 0, 1, 5]),
         frame(8, 0, 0, &[0, 0, 1, 0]),
     ];
-    let answer = [
+    let response = [
         frame(4, 0, 0, &[]),
         headers(1, false, &[(":status", "200")]),
         frame(0, 0x9, 1, &[2, b'x', 0, 0]),
         frame(6, 0, 0, &[0; 8]),
     ];
-    let turns = [(ToServer, [start(), request.concat()].concat()), (ToClient, answer.concat())];
+    let turns = [(ToServer, [start(), request.concat()].concat()), (ToClient, response.concat())];
     check(&turns, &["GET /a Session Normal 200 1"]);
 }
 
@@ -278,7 +278,7 @@ fn streams_that_are_reset_or_not_processed_fail() {
         // A reset of a finished stream is ignored, as are frames that the server sent before it saw a reset.
         (ToClient, [reset(1, 0), headers(3, true, &[(":status", "200")])].concat()),
     ];
-    let talker = check(
+    let connection = check(
         &turns,
         &[
             "GET /a Session ServerError 200 1",
@@ -287,7 +287,8 @@ fn streams_that_are_reset_or_not_processed_fail() {
             "GET /d Request ServerError 0 -",
         ],
     );
-    let texts: Vec<_> = talker.sessions.iter().map(|session| session.texts.response_exception()).collect();
+    let texts: Vec<_> =
+        connection.sessions.iter().map(|session| session.texts.response_exception()).collect();
     let expected = [
         "RST_STREAM INTERNAL_ERROR",
         "RST_STREAM CANCEL",
@@ -312,7 +313,7 @@ fn client_cancellation_keeps_the_received_status() {
         (ToServer, [reset(1, 8), reset(3, 0), reset(5, 1), reset(7, 8)].concat()),
         (ToClient, data(1, true, b"late")),
     ];
-    let talker = check(
+    let connection = check(
         &turns,
         &[
             "GET /a Session Normal 200 2",
@@ -321,10 +322,11 @@ fn client_cancellation_keeps_the_received_status() {
             "W /s.S/W Session ClientError 0 2",
         ],
     );
-    let texts: Vec<_> = talker.sessions.iter().map(|session| session.texts.response_exception()).collect();
+    let texts: Vec<_> =
+        connection.sessions.iter().map(|session| session.texts.response_exception()).collect();
     let [enough, wrong] = ["RST_STREAM CANCEL", "RST_STREAM PROTOCOL_ERROR"];
     assert_eq!(texts, [enough, "RST_STREAM NO_ERROR", wrong, enough]);
-    let first = &talker.sessions[0];
+    let first = &connection.sessions[0];
     assert_eq!((first.end_time, first.response_length), (3, (22 + 13) as u64), "what was said of it");
 }
 
@@ -334,39 +336,39 @@ fn client_cancellation_keeps_the_received_status() {
 fn reset_streams_free_their_slots() {
     const STREAMS: u32 = 10_000;
     let begins = |stream| headers(stream, false, &[(":status", "200")]);
-    let end = |talker: &mut TestConnection, stream: u32, how: u32| match how {
+    let end = |connection: &mut TestConnection, stream: u32, how: u32| match how {
         0 => {
-            talker.server(1, begins(stream)).client(1, reset(stream, 8));
+            connection.server(1, begins(stream)).client(1, reset(stream, 8));
             "GET /a Session Normal 200 0"
         }
         1 => {
-            talker.server(1, [begins(stream), reset(stream, 2)].concat());
+            connection.server(1, [begins(stream), reset(stream, 2)].concat());
             "GET /a Session ServerError 200 0"
         }
         2 => {
-            talker.client(1, reset(stream, 8));
+            connection.client(1, reset(stream, 8));
             "GET /a Request Timeout 0 0"
         }
         _ => {
-            talker.server(1, reset(stream, 7));
+            connection.server(1, reset(stream, 7));
             "GET /a Session ServerError 0 0"
         }
     };
-    let mut talker = TestConnection::tcp(40_000);
-    talker.client(1, start()).server(1, frame(4, 0, 0, &[]));
+    let mut connection = TestConnection::tcp(40_000);
+    connection.client(1, start()).server(1, frame(4, 0, 0, &[]));
     for nth in 0..STREAMS {
         let stream = 2 * nth + 1;
-        let expected = end(talker.client(1, get(stream, "/a")), stream, nth % 4);
-        assert_eq!(talker.summary(), [expected], "{stream}");
-        talker.sessions.clear();
+        let expected = end(connection.client(1, get(stream, "/a")), stream, nth % 4);
+        assert_eq!(connection.summary(), [expected], "{stream}");
+        connection.sessions.clear();
     }
     let last = 2 * STREAMS + 1;
-    talker.client(1, [get(last, "/b"), get(last + 2, "/c"), get(last + 4, "/d")].concat());
-    talker.server(1, frame(7, 0, 0, &[&last.to_be_bytes()[..], &[0; 4]].concat()));
-    talker.server(1, [begins(last), data(last, true, b"b")].concat());
+    connection.client(1, [get(last, "/b"), get(last + 2, "/c"), get(last + 4, "/d")].concat());
+    connection.server(1, frame(7, 0, 0, &[&last.to_be_bytes()[..], &[0; 4]].concat()));
+    connection.server(1, [begins(last), data(last, true, b"b")].concat());
     let refused = ["GET /c Request ServerError 0 -", "GET /d Request ServerError 0 -"];
-    talker.check(&[refused[0], refused[1], "GET /b Session Normal 200 0"]);
-    assert_eq!(talker.parser.take_losses(), Default::default());
+    connection.check(&[refused[0], refused[1], "GET /b Session Normal 200 0"]);
+    assert_eq!(connection.parser.take_losses(), Default::default());
 }
 
 #[test]
@@ -374,30 +376,30 @@ fn excess_streams_free_their_slots_when_reset() {
     const OPEN: u32 = 4_200;
     const FOLLOWED: usize = 4_096;
     let streams = |first: u32| (first..first + OPEN).map(|nth| 2 * nth + 1);
-    let mut talker = TestConnection::tcp(40_000);
-    talker.client(1, start()).server(1, frame(4, 0, 0, &[]));
+    let mut connection = TestConnection::tcp(40_000);
+    connection.client(1, start()).server(1, frame(4, 0, 0, &[]));
     for stream in streams(0) {
-        talker.client(1, get(stream, "/a"));
+        connection.client(1, get(stream, "/a"));
     }
-    let excess = talker.parser.take_losses().excess_requests;
+    let excess = connection.parser.take_losses().excess_requests;
     assert_eq!(
-        (excess as usize, talker.sessions.len()),
+        (excess as usize, connection.sessions.len()),
         (OPEN as usize - FOLLOWED, OPEN as usize - FOLLOWED)
     );
     for stream in streams(0) {
-        talker.client(1, reset(stream, 8));
+        connection.client(1, reset(stream, 8));
     }
-    assert_eq!(talker.sessions.len(), OPEN as usize, "each is told once");
-    talker.sessions.clear();
+    assert_eq!(connection.sessions.len(), OPEN as usize, "each is told once");
+    connection.sessions.clear();
     for stream in streams(OPEN).take(FOLLOWED) {
-        talker.client(1, get(stream, "/b"));
+        connection.client(1, get(stream, "/b"));
     }
     for stream in streams(OPEN).take(FOLLOWED) {
-        talker.server(1, headers(stream, true, &[(":status", "200")]));
+        connection.server(1, headers(stream, true, &[(":status", "200")]));
     }
-    assert!(talker.summary().iter().all(|row| row == "GET /b Session Normal 200 0"));
-    assert_eq!(talker.sessions.len(), FOLLOWED);
-    assert_eq!(talker.parser.take_losses(), Default::default());
+    assert!(connection.summary().iter().all(|row| row == "GET /b Session Normal 200 0"));
+    assert_eq!(connection.sessions.len(), FOLLOWED);
+    assert_eq!(connection.parser.take_losses(), Default::default());
 }
 
 #[test]
@@ -430,8 +432,8 @@ fn pushed_responses_are_dropped_and_their_fields_remembered() {
             .concat(),
         ),
     ];
-    let talker = check(&turns, &["GET /a Session ClientError 404 1"]);
-    assert_eq!(talker.sessions[0].texts.x_request_id_response(), "p-1");
+    let connection = check(&turns, &["GET /a Session ClientError 404 1"]);
+    assert_eq!(connection.sessions[0].texts.x_request_id_response(), "p-1");
 }
 
 #[test]
@@ -454,11 +456,11 @@ fn mid_connection_grpc_capture_does_not_assume_success() {
     // trailers.
     let call = |stream: u32| {
         let (head, trailer) = (frame(1, 0x4, stream, &[0x88, 0xc0]), frame(1, 0x5, stream, &[0xbf, 0xbe]));
-        let answer = [head, messages(stream, false, &[3]), trailer].concat();
-        [(ToServer, frame(1, 0x5, stream, &[0x83, 0x86, 0xbe, 0xbf])), (ToClient, answer)]
+        let response = [head, messages(stream, false, &[3]), trailer].concat();
+        [(ToServer, frame(1, 0x5, stream, &[0x83, 0x86, 0xbe, 0xbf])), (ToClient, response)]
     };
-    let talker = check(&[call(7), call(9)].concat(), &["POST  Session Unknown 0 1"; 2]);
-    assert_eq!(talker.sessions[1].protocol, L7Protocol::Grpc);
+    let connection = check(&[call(7), call(9)].concat(), &["POST  Session Unknown 0 1"; 2]);
+    assert_eq!(connection.sessions[1].protocol, L7Protocol::Grpc);
 }
 
 #[test]
@@ -475,42 +477,42 @@ fn path_with_unknown_name_is_identified_by_its_slash() {
 /// next stream ID or by responding to the only request.
 #[test]
 fn the_table_survives_lost_bytes_without_headers() {
-    let mut talker = TestConnection::tcp(40_000);
+    let mut connection = TestConnection::tcp(40_000);
     let added = headers(1, true, &[(":status", "200"), ("grpc-status", "5")]);
-    talker.client(1, [start(), get(1, "/a")].concat()).server(2, added);
+    connection.client(1, [start(), get(1, "/a")].concat()).server(2, added);
     let ping = frame(6, 0, 0, &[0; 8]).len() as u32;
-    talker.after_gap(ToServer, 3, ping, &frame(1, 0x5, 3, &[0x82, 0xbf]));
-    talker.after_gap(ToClient, 4, 5_000, &frame(1, 0x5, 3, &[0x88, 0xbe]));
-    talker.check(&["GET /a Session ClientError 5 1", "GET /a Session ClientError 5 1"]);
+    connection.after_gap(ToServer, 3, ping, &frame(1, 0x5, 3, &[0x82, 0xbf]));
+    connection.after_gap(ToClient, 4, 5_000, &frame(1, 0x5, 3, &[0x88, 0xbe]));
+    connection.check(&["GET /a Session ClientError 5 1", "GET /a Session ClientError 5 1"]);
 }
 
 #[test]
 fn lost_headers_make_the_table_uncertain() {
-    let mut talker = TestConnection::tcp(40_000);
-    talker.client(1, [start(), get(1, "/a")].concat()).server(2, headers(1, true, &[(":status", "200")]));
+    let mut connection = TestConnection::tcp(40_000);
+    connection.client(1, [start(), get(1, "/a")].concat()).server(2, headers(1, true, &[(":status", "200")]));
     // Path and authority refer to earlier entries, before and after a loss.
-    talker.client(3, frame(1, 0x5, 3, &[0x82, 0xbf])).server(4, frame(1, 0x5, 3, &[0x88]));
-    talker.after_gap(ToServer, 5, 30, &frame(1, 0x5, 7, &[0x82, 0xbf]));
-    talker.server(6, frame(1, 0x5, 7, &[0x88]));
-    talker.check(&[
+    connection.client(3, frame(1, 0x5, 3, &[0x82, 0xbf])).server(4, frame(1, 0x5, 3, &[0x88]));
+    connection.after_gap(ToServer, 5, 30, &frame(1, 0x5, 7, &[0x82, 0xbf]));
+    connection.server(6, frame(1, 0x5, 7, &[0x88]));
+    connection.check(&[
         "GET /a Session Normal 200 1",
         "GET /a Session Normal 200 1",
         "GET  Session Normal 200 1",
     ]);
-    assert_eq!(talker.parser.take_losses().resyncs, 1);
+    assert_eq!(connection.parser.take_losses().resyncs, 1);
 }
 
 #[test]
 fn uncaptured_bytes_are_skipped() {
-    let mut talker = TestConnection::tcp(40_000);
-    talker.client(1, [start(), get(1, "/a")].concat());
-    let answer = [headers(1, false, &[(":status", "200")]), data(1, true, &[7; 9000])].concat();
-    talker.send(ToClient, 2, &answer[..100], answer.len());
-    talker.client(3, get(3, "/b")).server(4, headers(3, true, &[(":status", "200")]));
-    talker.check(&["GET /a Session Normal 200 1", "GET /b Session Normal 200 1"]);
-    assert_eq!(talker.sessions[0].response_length, answer.len() as u64);
-    assert_eq!(talker.sessions[0].captured_response_byte, 100);
-    assert_eq!(talker.parser.take_losses(), Default::default());
+    let mut connection = TestConnection::tcp(40_000);
+    connection.client(1, [start(), get(1, "/a")].concat());
+    let response = [headers(1, false, &[(":status", "200")]), data(1, true, &[7; 9000])].concat();
+    connection.send(ToClient, 2, &response[..100], response.len());
+    connection.client(3, get(3, "/b")).server(4, headers(3, true, &[(":status", "200")]));
+    connection.check(&["GET /a Session Normal 200 1", "GET /b Session Normal 200 1"]);
+    assert_eq!(connection.sessions[0].response_length, response.len() as u64);
+    assert_eq!(connection.sessions[0].captured_response_byte, 100);
+    assert_eq!(connection.parser.take_losses(), Default::default());
 }
 
 #[test]
@@ -518,19 +520,19 @@ fn http1_upgrade_request_becomes_the_first_stream() {
     let request = "GET /a HTTP/1.1\r\nHost: shop\r\nConnection: Upgrade, HTTP2-Settings\r\nUpgrade: h2c\r\n\
                    HTTP2-Settings: AAMAAABk\r\n\r\n";
     let switch = b"HTTP/1.1 101 Switching Protocols\r\nConnection: Upgrade\r\nUpgrade: h2c\r\n\r\n";
-    let answer =
+    let response =
         [frame(4, 0, 0, &[]), headers(1, false, &[(":status", "404")]), data(1, true, b"no")].concat();
     let turns = [
         (ToServer, request.as_bytes().to_vec()),
-        (ToClient, [&switch[..], &answer].concat()),
+        (ToClient, [&switch[..], &response].concat()),
         (ToServer, [start(), get(3, "/b")].concat()),
         (ToClient, headers(3, true, &[(":status", "200")])),
     ];
-    let talker = check(&turns, &["GET /a Session ClientError 404 1", "GET /b Session Normal 200 1"]);
-    let session = &talker.sessions[0];
+    let connection = check(&turns, &["GET /a Session ClientError 404 1", "GET /b Session Normal 200 1"]);
+    let session = &connection.sessions[0];
     assert_eq!((session.protocol, session.texts.request_domain()), (L7Protocol::Http2, "shop"));
     assert_eq!((session.l7_type, session.status), (L7Type::Session, ResponseStatus::ClientError));
-    assert_eq!(talker.parser.protocol(), L7Protocol::Http2);
+    assert_eq!(connection.parser.protocol(), L7Protocol::Http2);
     // A server that ignores the upgrade continues with HTTP/1.
     let ignored = [
         (ToServer, request.as_bytes().to_vec()),
@@ -541,26 +543,26 @@ fn http1_upgrade_request_becomes_the_first_stream() {
 
 #[test]
 fn hostile_frames_are_bounded() {
-    let mut talker = TestConnection::tcp(40_000);
-    talker.client(1, start());
+    let mut connection = TestConnection::tcp(40_000);
+    connection.client(1, start());
     // A header block that never ends.
-    talker.client(2, frame(1, 0, 1, &block(&[(":path", "/a")])));
+    connection.client(2, frame(1, 0, 1, &block(&[(":path", "/a")])));
     for time in 0..1000 {
-        talker.client(time, frame(9, 0, 1, &[0x40; 1000]));
+        connection.client(time, frame(9, 0, 1, &[0x40; 1000]));
     }
     // Streams that never end.
     for stream in 0..5000 {
-        talker.client(3000, get(2 * stream + 1, "/b"));
+        connection.client(3000, get(2 * stream + 1, "/b"));
     }
-    talker.finish();
-    assert!(talker.sessions.len() <= 5001);
+    connection.finish();
+    assert!(connection.sessions.len() <= 5001);
 }
 
 #[test]
 fn configured_headers_become_attributes() {
     let names = ["X-Tenant", "content-type", "server"].map(str::to_owned).to_vec();
     let config = Config { attribute_headers: names, ..Config::default() };
-    let mut talker = TestConnection::new(Transport::Tcp, 80, config);
+    let mut connection = TestConnection::new(Transport::Tcp, 80, config);
     let tenant = ("x-tenant", "acme");
     let page = headers(1, true, &[(":method", "GET"), (":path", "/a"), tenant, ("x-other", "no")]);
     let grpc = ("content-type", "application/grpc");
@@ -570,10 +572,10 @@ fn configured_headers_become_attributes() {
     let found = frame(1, 0x5, 1, &[&[0x88][..], &server].concat());
     let opens = headers(3, false, &[(":status", "200"), grpc]);
     let trailers = headers(3, true, &[("grpc-status", "0"), tenant]);
-    talker.client(1, [start(), page, call].concat());
-    talker.server(2, [frame(4, 0, 0, &[]), found, opens, trailers].concat()).finish();
+    connection.client(1, [start(), page, call].concat());
+    connection.server(2, [frame(4, 0, 0, &[]), found, opens, trailers].concat()).finish();
     assert_eq!(
-        talker.attributes(),
+        connection.attributes(),
         [
             "http.request.header.x-tenant=acme http.response.header.server=nginx",
             "rpc.request.metadata.content-type=application/grpc rpc.request.metadata.x-tenant=acme \

@@ -33,14 +33,14 @@ fn bytes(records: &[Record<'_>]) -> Vec<u8> {
 /// Sends a ClientHello followed by `turns`, which alternate between server and client, one millisecond apart.
 fn handshake(turns: &[&[Record<'_>]]) -> TestConnection {
     let hello = hello();
-    let mut talker = TestConnection::tcp(8443);
-    talker.client(0, bytes(&[(HANDSHAKE, hello.len(), hello.as_slice())]));
+    let mut connection = TestConnection::tcp(8443);
+    connection.client(0, bytes(&[(HANDSHAKE, hello.len(), hello.as_slice())]));
     for (at, records) in turns.iter().enumerate() {
         let direction = if at % 2 == 0 { Direction::ToClient } else { Direction::ToServer };
         let bytes = bytes(records);
-        talker.send(direction, (at as u64 + 1) * 1_000, &bytes, bytes.len());
+        connection.send(direction, (at as u64 + 1) * 1_000, &bytes, bytes.len());
     }
-    talker
+    connection
 }
 
 /// Server responses to a ClientHello in TLS 1.2 and 1.3.
@@ -52,10 +52,10 @@ const TLS_1_3: &[Record<'_>] =
 #[test]
 fn aborted_handshake_is_attributed_to_the_other_side() {
     let check = |turns: &[&[Record<'_>]], expected: &str, exception: &str| {
-        let mut talker = handshake(turns);
-        talker.finish().check(&[&format!("HANDSHAKE shop.example Session {expected}")]);
-        assert_eq!(talker.sessions[0].texts.response_exception(), exception);
-        assert_eq!(talker.sessions[0].texts.endpoint(), "TLS handshake");
+        let mut connection = handshake(turns);
+        connection.finish().check(&[&format!("HANDSHAKE shop.example Session {expected}")]);
+        assert_eq!(connection.sessions[0].texts.response_exception(), exception);
+        assert_eq!(connection.sessions[0].texts.endpoint(), "TLS handshake");
     };
     let unknown = "the client aborted the handshake: unknown CA";
     for server in [TLS_1_2, TLS_1_3] {
@@ -82,9 +82,9 @@ fn successful_handshake_is_not_reported() {
     let finished: Record<'_> = (HANDSHAKE, 40, ENCRYPTED);
     let data: Record<'_> = (DATA, 19, ENCRYPTED);
     let check = |turns: &[&[Record<'_>]]| {
-        let mut talker = handshake(turns);
-        assert!(talker.parser.is_over(), "nothing more is to be learnt");
-        talker.finish().check(&[]);
+        let mut connection = handshake(turns);
+        assert!(connection.parser.is_over(), "nothing more is to be learnt");
+        connection.finish().check(&[]);
     };
     check(&[TLS_1_2, &[(HANDSHAKE, 102, &[16]), KEYS, finished], &[KEYS, finished]]);
     check(&[&[(HANDSHAKE, 112, &[2]), KEYS, finished], &[KEYS, finished, data]]);
@@ -95,14 +95,14 @@ fn successful_handshake_is_not_reported() {
 
 #[test]
 fn hanging_or_non_tls_server_is_reported() {
-    let mut talker = handshake(&[]);
+    let mut connection = handshake(&[]);
     let mut pending = Vec::new();
-    talker.parser.report_pending(60_000_000, &mut pending);
+    connection.parser.report_pending(60_000_000, &mut pending);
     assert_eq!(pending.len(), 1);
-    talker.ended_by(Direction::ToServer, 70_000_000);
-    talker.check(&["HANDSHAKE shop.example Request Timeout 0 70000000"]);
+    connection.ended_by(Direction::ToServer, 70_000_000);
+    connection.check(&["HANDSHAKE shop.example Request Timeout 0 70000000"]);
 
-    let mut talker = handshake(&[]);
-    talker.server(1_000, "HTTP/1.1 400 Bad Request\r\n\r\n").finish();
-    talker.check(&["HANDSHAKE shop.example Session ServerError 0 1000"]);
+    let mut connection = handshake(&[]);
+    connection.server(1_000, "HTTP/1.1 400 Bad Request\r\n\r\n").finish();
+    connection.check(&["HANDSHAKE shop.example Session ServerError 0 1000"]);
 }

@@ -67,7 +67,7 @@ fn detect(flow: &[Payload], port: u16) -> (L7Protocol, usize) {
 #[test]
 fn unsupported_protocols_are_not_misdetected() {
     let mut wrong = Vec::new();
-    for capture in UNSUPPORTED_PROTOCOLS.iter().flat_map(|folder| captures(folder)) {
+    for capture in UNSUPPORTED_PROTOCOLS.iter().flat_map(|dir| captures(dir)) {
         for flow in flows(&capture) {
             for port in [flow[0].destination.1, 80, 3306, 5432, 6379, 8080] {
                 for start in 0..flow.len().min(30) {
@@ -86,10 +86,10 @@ fn unsupported_protocols_are_not_misdetected() {
 #[test]
 fn known_protocols_are_detected_midstream_and_on_any_port() {
     let mut wrong = Vec::new();
-    for (folder, expected) in
+    for (dir, expected) in
         [("mysql", L7Protocol::MySql), ("postgre", L7Protocol::PostgreSql), ("redis", L7Protocol::Redis)]
     {
-        for capture in captures(folder) {
+        for capture in captures(dir) {
             for flow in flows(&capture).iter().filter(|flow| flow.len() > 3) {
                 // At least one client payload must remain.
                 let last = flow.iter().rposition(|payload| payload.destination == flow[0].destination);

@@ -5,7 +5,7 @@
 use std::net::{IpAddr, Ipv6Addr};
 
 use metaflow_schema::{
-    catalogue::TagValue,
+    catalog::TagValue,
     enums::{EnumValue, Kind, RESOURCE_KINDS_END},
 };
 

@@ -39,9 +39,9 @@ async fn messages_survive_any_framing_and_each_gets_a_permit() {
     let lengths = [0, 1, 3_000, 7, 70_000];
     let bytes: Vec<u8> = lengths.iter().flat_map(|length| message(*length)).collect();
     for size in [1, 2, 5, 6, 1_000, bytes.len()] {
-        let terms = policy(16 * MIB);
+        let limits = policy(16 * MIB);
         let frames = bytes.chunks(size).map(<[u8]>::to_vec).collect();
-        let (mut gate, admitted) = gate(frames, true, &terms);
+        let (mut gate, admitted) = gate(frames, true, &limits);
         let (mut passed, mut permits) = (Vec::new(), Vec::new());
         while let Some(chunk) = next(&mut gate).await {
             passed.extend(chunk.unwrap());
@@ -55,15 +55,15 @@ async fn messages_survive_any_framing_and_each_gets_a_permit() {
             lengths.iter().map(|length| ingester::intake(*length).next_multiple_of(64)).collect();
         assert_eq!(permits, expected);
         drop(gate);
-        assert_eq!(terms.budget.available(), 16 * MIB);
+        assert_eq!(limits.budget.available(), 16 * MIB);
     }
 }
 
 #[tokio::test]
 async fn message_is_held_until_memory_is_available() {
-    let terms = policy(16 * MIB);
-    let held = terms.budget.acquire(16 * MIB - 4_096).await;
-    let (mut gate, admitted) = gate(vec![[message(10), message(MIB), message(10)].concat()], true, &terms);
+    let limits = policy(16 * MIB);
+    let held = limits.budget.acquire(16 * MIB - 4_096).await;
+    let (mut gate, admitted) = gate(vec![[message(10), message(MIB), message(10)].concat()], true, &limits);
     // The first message fits. The second waits, even though it has arrived in full.
     assert_eq!(next(&mut gate).await.unwrap().unwrap().len(), PREFIX_BYTES);
     assert_eq!(next(&mut gate).await.unwrap().unwrap().len(), 10);
@@ -74,13 +74,13 @@ async fn message_is_held_until_memory_is_available() {
     assert_eq!(next(&mut gate).await.unwrap().unwrap().len(), MIB);
     let second = admitted.take();
     assert!(second.bytes() >= 3 * MIB);
-    assert_eq!(terms.budget.available() + second.bytes(), 16 * MIB);
+    assert_eq!(limits.budget.available() + second.bytes(), 16 * MIB);
 }
 
 #[tokio::test]
 async fn slow_sender_times_out_only_under_contention() {
-    let terms = policy(16 * MIB);
-    let (mut slow, _admitted) = gate(vec![message(10)[..9].to_vec()], false, &terms);
+    let limits = policy(16 * MIB);
+    let (mut slow, _admitted) = gate(vec![message(10)[..9].to_vec()], false, &limits);
     let pass = async {
         loop {
             match next(&mut slow).await {
@@ -92,9 +92,9 @@ async fn slow_sender_times_out_only_under_contention() {
     };
     tokio::pin!(pass);
     // Without contention there is no timeout.
-    let waited = tokio::time::timeout(terms.grace * 4, &mut pass).await;
+    let waited = tokio::time::timeout(limits.grace * 4, &mut pass).await;
     assert!(waited.is_err());
-    let _others = terms.budget.acquire(15 * MIB).await;
+    let _others = limits.budget.acquire(15 * MIB).await;
     let status = tokio::time::timeout(Duration::from_secs(30), &mut pass).await.expect("it ends");
     assert_eq!(status.code(), tonic::Code::DeadlineExceeded);
 }
@@ -119,16 +119,16 @@ async fn stalled_senders_do_not_block_complete_messages_or_other_connections() {
 
 #[tokio::test]
 async fn oversized_and_truncated_messages_fail() {
-    let terms = policy(MIB);
+    let limits = policy(MIB);
     let mut head = message(0);
     head[1] = 0xff;
-    let (mut endless, admitted) = gate(vec![head], false, &terms);
+    let (mut endless, admitted) = gate(vec![head], false, &limits);
     assert_eq!(next(&mut endless).await.unwrap().unwrap().len(), PREFIX_BYTES);
-    assert_eq!((admitted.take().bytes(), terms.budget.available()), (0, MIB));
+    assert_eq!((admitted.take().bytes(), limits.budget.available()), (0, MIB));
 
-    let (mut cut, _) = gate(vec![message(10)[..3].to_vec()], true, &terms);
+    let (mut cut, _) = gate(vec![message(10)[..3].to_vec()], true, &limits);
     assert_eq!(next(&mut cut).await.unwrap().unwrap_err().code(), tonic::Code::Internal);
-    let (mut empty, _) = gate(vec![], true, &terms);
+    let (mut empty, _) = gate(vec![], true, &limits);
     assert!(next(&mut empty).await.is_none());
 }
 

@@ -133,8 +133,8 @@ struct Target {
     all: bool,
 }
 
-pub(super) async fn config(client: &Client, verb: ConfigCommand) -> Result<(), Failure> {
-    let (group, change, dry_run, wait) = match verb {
+pub(super) async fn config(client: &Client, action: ConfigCommand) -> Result<(), Failure> {
+    let (group, change, dry_run, wait) = match action {
         ConfigCommand::Show { group, view } => {
             return view.run(async |format| groups::one(client, &group, format).await).await;
         }
@@ -153,8 +153,8 @@ pub(super) async fn config(client: &Client, verb: ConfigCommand) -> Result<(), F
     wait_for_group(client, &group, &dry_run, &wait).await
 }
 
-pub(super) async fn group(client: &Client, verb: GroupCommand) -> Result<(), Failure> {
-    match verb {
+pub(super) async fn group(client: &Client, action: GroupCommand) -> Result<(), Failure> {
+    match action {
         GroupCommand::List { view } => view.run(async |format| groups::all(client, format).await).await,
         GroupCommand::Set { name, parent, hostname, region, zone, label, dry_run } => {
             let labels: BTreeMap<String, String> = label.into_iter().collect();

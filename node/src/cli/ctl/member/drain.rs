@@ -93,13 +93,17 @@ mod tests {
             );
             serde_json::from_str(&plan).unwrap()
         };
-        let told = "n1: 3 agents would move, 1 batches (9 bytes) would be stored\n";
+        let reported = "n1: 3 agents would move, 1 batches (9 bytes) would be stored\n";
         let alone = render(&plan(""), true, &[], Format::Table).unwrap();
-        assert_eq!(alone, format!("{told}note: so\n"), "no empty table, and the risk is told by the refusal");
+        assert_eq!(
+            alone,
+            format!("{reported}note: so\n"),
+            "no empty table, and the risk is told by the refusal"
+        );
         let to = r#"{"node_id":2,"name":"n2","shards":5,"partitions":6,"copies":7}"#;
         let text = render(&plan(to), true, &["the last".to_owned()], Format::Table).unwrap();
         let table = "TO  SHARDS  PARTITIONS  COPIES\nn2  5       6           7\n";
-        assert_eq!(text, format!("{told}{table}note: so\nnot safe: the last\n"));
+        assert_eq!(text, format!("{reported}{table}note: so\nnot safe: the last\n"));
         let csv = render(&plan(to), true, &[], Format::Csv).unwrap();
         assert_eq!(csv, "node_id,name,shards,partitions,copies\r\n2,n2,5,6,7\r\n");
         assert_eq!(

@@ -36,8 +36,8 @@ impl Scenario {
 
 /// An incarnation of node 2 that advertises this state.
 fn seen(generation: u64, heartbeat: u64, live: bool, state: State, start: u64) -> GossipMember {
-    let facts = NodeMetadata { state, start, name: "n2".to_owned(), ..NodeMetadata::default() };
-    let values = Some(facts.key_values());
+    let inventory = NodeMetadata { state, start, name: "n2".to_owned(), ..NodeMetadata::default() };
+    let values = Some(inventory.key_values());
     GossipMember { identity: identity("2", generation), heartbeat, version: 14, live, values }
 }
 

@@ -44,10 +44,10 @@ pub(super) fn is_common(name: &str) -> bool {
 
 /// Whether a directory name does not identify a project: `src`, `.venv`, `v2`, `20260102-1530`, a commit
 /// hash.
-pub(super) fn is_layout(folder: &str) -> bool {
-    let plain = plain(folder);
-    let is_hash = folder.len() >= 7
-        && folder.bytes().all(|byte| byte.is_ascii_hexdigit() || byte == b'-')
-        && folder.bytes().any(|byte| byte.is_ascii_digit());
-    plain.len() < 2 || folder.starts_with('.') || is_hash || LAYOUT.contains(&&*plain)
+pub(super) fn is_layout(dir: &str) -> bool {
+    let plain = plain(dir);
+    let is_hash = dir.len() >= 7
+        && dir.bytes().all(|byte| byte.is_ascii_hexdigit() || byte == b'-')
+        && dir.bytes().any(|byte| byte.is_ascii_digit());
+    plain.len() < 2 || dir.starts_with('.') || is_hash || LAYOUT.contains(&&*plain)
 }

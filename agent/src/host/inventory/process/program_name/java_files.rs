@@ -11,7 +11,7 @@ const FILES_MAX: usize = 8;
 /// process sees it.
 pub(in crate::host::inventory) fn expand<'a>(
     arguments: &'a [String],
-    folder: &str,
+    dir: &str,
     read: impl Fn(&str) -> Option<String>,
 ) -> Cow<'a, [String]> {
     let is_java = arguments.first().is_some_and(|program| base_name(program) == "java");
@@ -25,7 +25,7 @@ pub(in crate::host::inventory) fn expand<'a>(
             Some(_) if files == FILES_MAX => {}
             Some(file) => {
                 files += 1;
-                expanded.extend(read(&absolute(folder, file)).into_iter().flat_map(|text| words(&text)));
+                expanded.extend(read(&absolute(dir, file)).into_iter().flat_map(|text| words(&text)));
             }
             None => expanded.push(argument.clone()),
         }

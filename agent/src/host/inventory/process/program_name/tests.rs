@@ -8,20 +8,20 @@ fn name_of(comm: &str, file: &str, dir: &str, arguments: &[&str]) -> Name {
 }
 
 /// Checks a name, given space-separated arguments.
-fn check(comm: &str, file: &str, folder: &str, arguments: &str, expected: &str) {
+fn check(comm: &str, file: &str, dir: &str, arguments: &str, expected: &str) {
     let arguments: Vec<&str> = arguments.split(' ').collect();
-    let name = name_of(comm, file, folder, &arguments);
-    assert_eq!(name, Name::Distinctive(expected.to_owned()), "{arguments:?} in {folder}");
+    let name = name_of(comm, file, dir, &arguments);
+    assert_eq!(name, Name::Distinctive(expected.to_owned()), "{arguments:?} in {dir}");
 }
 
 /// Each case is the working directory, the command line and the expected name.
 fn check_interpreted(cases: &[(&str, &str, &str)]) {
-    for (folder, arguments, expected) in cases {
+    for (dir, arguments, expected) in cases {
         let comm = base_name(arguments.split(' ').next().unwrap()).trim_start_matches('-');
-        check(comm, "/usr/bin/interpreter", folder, arguments, expected);
+        check(comm, "/usr/bin/interpreter", dir, arguments, expected);
         // The kernel names a directly executed script after its file, and newer Node versions rename the
         // process.
-        check("MainThread", "/usr/bin/interpreter", folder, arguments, expected);
+        check("MainThread", "/usr/bin/interpreter", dir, arguments, expected);
     }
 }
 

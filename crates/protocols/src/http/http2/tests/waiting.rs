@@ -5,54 +5,54 @@ use super::*;
 const SECOND: u64 = 1_000_000;
 
 /// Number of calls pending at this second.
-fn pending(talker: &mut TestConnection, second: u64) -> usize {
+fn pending(connection: &mut TestConnection, second: u64) -> usize {
     let mut pending = Vec::new();
-    talker.parser.report_pending(second * SECOND, &mut pending);
+    connection.parser.report_pending(second * SECOND, &mut pending);
     pending.len()
 }
 
 /// Starts a connection on which the client has sent a call's headers.
 fn begun(request: Vec<u8>) -> TestConnection {
-    let mut talker = TestConnection::tcp(40_000);
-    talker.client(0, [start(), request].concat()).server(1, frame(4, 0, 0, &[]));
-    talker
+    let mut connection = TestConnection::tcp(40_000);
+    connection.client(0, [start(), request].concat()).server(1, frame(4, 0, 0, &[]));
+    connection
 }
 
 #[test]
 fn metadata_alone_is_not_a_response() {
     let request_bytes = || [call(1, "/shop.Cart/Get"), messages(1, true, &[30])].concat();
-    let mut talker = begun(request_bytes());
-    talker.server(2, opens(1));
-    assert_eq!(pending(&mut talker, 60), 1);
-    talker.server(70 * SECOND, [messages(1, false, &[7]), trailers(1, "0", "")].concat());
-    talker.check(&["Get /shop.Cart/Get Session Normal 0 70000000"]);
+    let mut connection = begun(request_bytes());
+    connection.server(2, opens(1));
+    assert_eq!(pending(&mut connection, 60), 1);
+    connection.server(70 * SECOND, [messages(1, false, &[7]), trailers(1, "0", "")].concat());
+    connection.check(&["Get /shop.Cart/Get Session Normal 0 70000000"]);
     // If there is no message, the status ends the wait.
-    let mut talker = begun(request_bytes());
-    talker.server(2, opens(1)).server(3 * SECOND, trailers(1, "13", "boom"));
-    talker.check(&["Get /shop.Cart/Get Session ServerError 13 3000000"]);
+    let mut connection = begun(request_bytes());
+    connection.server(2, opens(1)).server(3 * SECOND, trailers(1, "13", "boom"));
+    connection.check(&["Get /shop.Cart/Get Session ServerError 13 3000000"]);
     // The client's deadline expires.
     for metadata in [vec![], opens(1)] {
-        let mut talker = begun(request_bytes());
-        talker.server(2, metadata).client(4 * SECOND, reset(1, 8));
-        talker.check(&["Get /shop.Cart/Get Request Timeout 0 4000000"]);
+        let mut connection = begun(request_bytes());
+        connection.server(2, metadata).client(4 * SECOND, reset(1, 8));
+        connection.check(&["Get /shop.Cart/Get Request Timeout 0 4000000"]);
     }
 }
 
 #[test]
 fn http_headers_alone_are_not_a_response() {
-    let mut talker = begun(get(1, "/a"));
-    talker.server(2, headers(1, false, &[(":status", "200")]));
-    assert_eq!(pending(&mut talker, 60), 1);
-    talker.client(61 * SECOND, reset(1, 8)).check(&["GET /a Request Timeout 200 61000000"]);
+    let mut connection = begun(get(1, "/a"));
+    connection.server(2, headers(1, false, &[(":status", "200")]));
+    assert_eq!(pending(&mut connection, 60), 1);
+    connection.client(61 * SECOND, reset(1, 8)).check(&["GET /a Request Timeout 200 61000000"]);
 }
 
 #[test]
 fn upload_is_pending_once_fully_sent() {
-    let mut talker =
+    let mut connection =
         begun([headers(1, false, &[(":method", "PUT"), (":path", "/a")]), data(1, false, b"a")].concat());
-    assert_eq!(pending(&mut talker, 60), 0);
-    talker.client(61 * SECOND, data(1, true, b"b"));
-    assert_eq!(pending(&mut talker, 120), 1);
+    assert_eq!(pending(&mut connection, 60), 0);
+    connection.client(61 * SECOND, data(1, true, b"b"));
+    assert_eq!(pending(&mut connection, 120), 1);
 }
 
 #[test]
@@ -62,14 +62,14 @@ fn idle_stream_is_not_a_timeout() {
     let watch = [call(1, "/grpc.health.v1.Health/Watch"), messages(1, true, &[3])].concat();
     for request_bytes in [dialogue, watch] {
         for metadata in [vec![], opens(1)] {
-            let mut talker = begun(request_bytes.clone());
-            talker.server(2, metadata.clone());
-            assert_eq!(pending(&mut talker, 60), 0);
-            talker.client(70 * SECOND, reset(1, 8));
-            assert_ne!(talker.sessions[0].status, ResponseStatus::Timeout);
-            let mut talker = begun(request_bytes.clone());
-            talker.server(2, metadata).ended_by(ToServer, 70 * SECOND);
-            assert_ne!(talker.sessions[0].status, ResponseStatus::Timeout);
+            let mut connection = begun(request_bytes.clone());
+            connection.server(2, metadata.clone());
+            assert_eq!(pending(&mut connection, 60), 0);
+            connection.client(70 * SECOND, reset(1, 8));
+            assert_ne!(connection.sessions[0].status, ResponseStatus::Timeout);
+            let mut connection = begun(request_bytes.clone());
+            connection.server(2, metadata).ended_by(ToServer, 70 * SECOND);
+            assert_ne!(connection.sessions[0].status, ResponseStatus::Timeout);
         }
     }
 }

@@ -5,7 +5,7 @@ use aya_ebpf::helpers::generated::{
 };
 use aya_ebpf::macros::{btf_tracepoint, raw_tracepoint};
 use aya_ebpf::programs::{BtfTracePointContext, RawTracePointContext};
-use bpf_abi::host::{Life, NAME, TEXT, constant, kind};
+use bpf_abi::host::{NAME, ProcessEvent, TEXT, constant, kind};
 
 use crate::host::host_constant;
 use crate::kernel::read;
@@ -17,30 +17,30 @@ const SIGNALS: u64 =
     1 << 1 | 1 << 2 | 1 << 3 | 1 << 6 | 1 << 9 | 1 << 15 | 1 << 16 | 1 << 19 | 1 << 24 | 1 << 25 | 1 << 31;
 
 #[btf_tracepoint(function = "sched_process_fork")]
-pub(crate) fn life_start(ctx: BtfTracePointContext) -> i32 {
+pub(crate) fn process_start(ctx: BtfTracePointContext) -> i32 {
     let child: *const u8 = ctx.arg(1);
     // New threads are ignored.
     if Task::of_interest().is_some()
         && number(child, constant::TASK_PID) == number(child, constant::TASK_TGID)
     {
-        submit(kind::START, child, |life| {
-            life.parent = number(ctx.arg(0), constant::TASK_TGID);
+        submit(kind::START, child, |event| {
+            event.parent = number(ctx.arg(0), constant::TASK_TGID);
         });
     }
     0
 }
 
 #[btf_tracepoint(function = "sched_process_exec")]
-pub(crate) fn life_exec(ctx: BtfTracePointContext) -> i32 {
+pub(crate) fn process_exec(ctx: BtfTracePointContext) -> i32 {
     if Task::of_interest().is_none() {
         return 0;
     }
     let bprm: *const u8 = ctx.arg(2);
-    submit(kind::EXEC, ctx.arg(0), |life| {
+    submit(kind::EXEC, ctx.arg(0), |event| {
         if let Some(path) = read::<*const u8>(bprm, host_constant(constant::BPRM_FILENAME)) {
             // SAFETY: the helper writes at most the given size, which is that of the field.
             unsafe {
-                bpf_probe_read_kernel_str((&raw mut life.text).cast(), TEXT as u32, path.cast());
+                bpf_probe_read_kernel_str((&raw mut event.text).cast(), TEXT as u32, path.cast());
             }
         }
     });
@@ -48,20 +48,20 @@ pub(crate) fn life_exec(ctx: BtfTracePointContext) -> i32 {
 }
 
 #[btf_tracepoint(function = "sched_process_exit")]
-pub(crate) fn life_exit(ctx: BtfTracePointContext) -> i32 {
+pub(crate) fn process_exit(ctx: BtfTracePointContext) -> i32 {
     let task: *const u8 = ctx.arg(0);
     let Some(signal) = read::<*const u8>(task, host_constant(constant::TASK_SIGNAL)) else { return 0 };
     // A process exits only when its last thread does.
     if read::<u32>(signal, host_constant(constant::SIGNAL_LIVE)) == Some(0) && Task::of_interest().is_some() {
-        submit(kind::EXIT, task, |life| {
-            life.code = number(task, constant::TASK_EXIT_CODE);
+        submit(kind::EXIT, task, |event| {
+            event.code = number(task, constant::TASK_EXIT_CODE);
         });
     }
     0
 }
 
 #[btf_tracepoint(function = "signal_generate")]
-pub(crate) fn life_signal(ctx: BtfTracePointContext) -> i32 {
+pub(crate) fn process_signal(ctx: BtfTracePointContext) -> i32 {
     let signal: i32 = ctx.arg(0);
     let result: i32 = ctx.arg(4);
     // Skip signals that are ignored or already pending.
@@ -72,60 +72,60 @@ pub(crate) fn life_signal(ctx: BtfTracePointContext) -> i32 {
     {
         return 0;
     }
-    submit(kind::SIGNAL, ctx.arg(2), |life| {
-        life.code = signal as u32;
-        life.sender = Task::current().pid;
+    submit(kind::SIGNAL, ctx.arg(2), |event| {
+        event.code = signal as u32;
+        event.sender = Task::current().pid;
         // SAFETY: the helper writes exactly the size of the name field.
         unsafe {
-            bpf_get_current_comm((&raw mut life.sender_name).cast(), NAME as u32);
+            bpf_get_current_comm((&raw mut event.sender_name).cast(), NAME as u32);
         }
     });
     0
 }
 
 #[raw_tracepoint(tracepoint = "mark_victim")]
-pub(crate) fn life_oom(ctx: RawTracePointContext) -> i32 {
+pub(crate) fn process_oom(ctx: RawTracePointContext) -> i32 {
     let victim: u64 = ctx.arg(0);
     if victim >> 32 != 0 {
         submit(kind::OOM, victim as *const u8, |_| {});
         return 0;
     }
     // Before Linux 6.8, only the PID is available.
-    let Some(mut entry) = record::reserve::<Life>() else { return 0 };
+    let Some(mut entry) = record::reserve::<ProcessEvent>() else { return 0 };
     // SAFETY: the record is ours until it is submitted, and contains only integers.
-    let life = unsafe { &mut *entry.as_mut_ptr() };
-    begin(life, kind::OOM);
-    life.pid = victim as u32;
+    let event = unsafe { &mut *entry.as_mut_ptr() };
+    begin(event, kind::OOM);
+    event.pid = victim as u32;
     entry.submit(record::wakeup(0));
     0
 }
 
 #[inline(always)]
-fn begin(life: &mut Life, kind: u32) {
-    record::clear(life);
+fn begin(event: &mut ProcessEvent, kind: u32) {
+    record::clear(event);
     // SAFETY: no arguments.
-    life.time_ns = unsafe { bpf_ktime_get_ns() };
-    life.kind = kind;
+    event.time_ns = unsafe { bpf_ktime_get_ns() };
+    event.kind = kind;
 }
 
 /// Submits a record about a task. `more` sets the kind-specific fields.
 #[inline(always)]
-fn submit(kind: u32, task: *const u8, more: impl FnOnce(&mut Life)) {
-    let Some(mut entry) = record::reserve::<Life>() else { return };
+fn submit(kind: u32, task: *const u8, more: impl FnOnce(&mut ProcessEvent)) {
+    let Some(mut entry) = record::reserve::<ProcessEvent>() else { return };
     // SAFETY: the record is ours until it is submitted; `begin` writes all of it.
-    let life = unsafe { &mut *entry.as_mut_ptr() };
-    begin(life, kind);
-    life.pid = number(task, constant::TASK_TGID);
-    life.began_ns = read(task, host_constant(constant::TASK_START_TIME)).unwrap_or(0);
+    let event = unsafe { &mut *entry.as_mut_ptr() };
+    begin(event, kind);
+    event.pid = number(task, constant::TASK_TGID);
+    event.began_ns = read(task, host_constant(constant::TASK_START_TIME)).unwrap_or(0);
     if let Some(parent) = read::<*const u8>(task, host_constant(constant::TASK_PARENT)) {
-        life.parent = number(parent, constant::TASK_TGID);
+        event.parent = number(parent, constant::TASK_TGID);
     }
     let name = task.wrapping_add(host_constant(constant::TASK_COMM) as usize);
     // SAFETY: the helper checks the source and writes exactly the size of the name field.
     unsafe {
-        bpf_probe_read_kernel((&raw mut life.name).cast(), NAME as u32, name.cast());
+        bpf_probe_read_kernel((&raw mut event.name).cast(), NAME as u32, name.cast());
     }
-    more(life);
+    more(event);
     // Wake the agent now: the process may exit soon, after which its stacks can no longer be symbolized.
     let is_urgent = matches!(kind, kind::START | kind::EXEC);
     entry.submit(record::wakeup(is_urgent.into()));
