@@ -190,7 +190,8 @@ impl Supervisor {
 struct SupervisorActor;
 
 struct State {
-    children: Vec<Child>,
+    /// A stopped actor leaves `None`, so that it releases what it holds, such as the next stage's queue.
+    children: Vec<Option<Child>>,
     failures: Arc<AtomicU64>,
 }
 
@@ -218,7 +219,7 @@ impl Actor for SupervisorActor {
             Msg::Start(mut child, reply) => {
                 let started = child.spec.start(myself.get_cell()).await.map(|id| child.running = Some(id));
                 if started.is_ok() {
-                    state.children.push(child);
+                    state.children.push(Some(child));
                 }
                 // The caller of `start_actor` is waiting for this reply.
                 drop(reply.send(started));
@@ -241,7 +242,8 @@ impl Actor for SupervisorActor {
             }
             _ => return Ok(()),
         };
-        if let Some(index) = state.children.iter().position(|child| child.running == Some(ended)) {
+        let running = |child: &Option<Child>| child.as_ref().and_then(|child| child.running);
+        if let Some(index) = state.children.iter().position(|child| running(child) == Some(ended)) {
             state.failed(index, &cause, &myself);
         }
         Ok(())
@@ -250,11 +252,8 @@ impl Actor for SupervisorActor {
 
 impl State {
     fn failed(&mut self, index: usize, cause: &str, myself: &ActorRef<Msg>) {
-        let Some(child) = self.children.get_mut(index) else { return };
+        let Some(child) = restartable(&mut self.children, index) else { return };
         child.running = None;
-        if child.spec.is_closed() {
-            return;
-        }
         self.failures.fetch_add(1, Ordering::Relaxed);
         tracing::error!(actor = child.name, cause, "an actor failed, restarting it");
         if child.started.elapsed() >= STABLE_AFTER {
@@ -264,10 +263,7 @@ impl State {
     }
 
     async fn restart(&mut self, index: usize, myself: &ActorRef<Msg>) {
-        let Some(child) = self.children.get_mut(index) else { return };
-        if child.spec.is_closed() {
-            return;
-        }
+        let Some(child) = restartable(&mut self.children, index) else { return };
         match child.spec.start(myself.get_cell()).await {
             Ok(running) => {
                 child.running = Some(running);
@@ -280,6 +276,13 @@ impl State {
             }
         }
     }
+}
+
+/// The child at `index`, unless it was stopped on purpose. In that case it is dropped.
+fn restartable(children: &mut [Option<Child>], index: usize) -> Option<&mut Child> {
+    let slot = children.get_mut(index)?;
+    slot.take_if(|child| child.spec.is_closed());
+    slot.as_mut()
 }
 
 impl Child {

@@ -54,6 +54,14 @@ async fn node_restarts_after_kill_9() {
 }
 
 #[tokio::test]
+async fn pipeline_stops_without_being_aborted() {
+    let dir = tempfile::tempdir().unwrap();
+    assert_eq!(Node::start(dir.path()).await.terminate().await, Some(0));
+    let log = std::fs::read_to_string(dir.path().join("log")).unwrap();
+    assert!(log.contains("stopped") && !log.contains("did not stop in time"), "{log}");
+}
+
+#[tokio::test]
 async fn completions_and_man_page_are_generated() {
     for (arguments, part) in [
         (&["completion", "bash"][..], "complete -F _metaflow"),
