@@ -74,6 +74,11 @@ const RETRY_INTERVAL: Duration = Duration::from_millis(250);
 /// A batch that causes a panic is rejected after this many attempts, since it would fail forever.
 const ATTEMPTS_MAX: usize = 2;
 
+/// Labeled rows are in memory up to three times: a growing block has spare capacity, and it is encoded.
+const LABELED_COPIES: usize = 3;
+/// Memory for the columns of a labeled batch, however few rows it has.
+const LABELED_OVERHEAD_BYTES: usize = 16 << 10;
+
 #[derive(Debug, Clone)]
 pub struct Config {
     /// Number of batches labeled concurrently, each on a blocking thread.
@@ -197,7 +202,7 @@ impl Actor for Labeler {
 
 impl Labeler {
     /// Labels one batch and forwards it to the writer.
-    async fn process(&self, Accepted { id, batch, maybe_duplicate, permit }: Accepted) {
+    async fn process(&self, Accepted { id, batch, maybe_duplicate, mut permit }: Accepted) {
         let rows = u64::from(batch.rows);
         let batch = Arc::new(batch);
         let mut panics = 0;
@@ -214,6 +219,8 @@ impl Labeler {
                     self.counters.rejected_rows.fetch_add(refused.rows(), Ordering::Relaxed);
                     self.counters.rows.fetch_add(labeled.len() as u64, Ordering::Relaxed);
                     self.counters.batches.fetch_add(1, Ordering::Relaxed);
+                    // The permit covers the worst case, which would let few small batches share a block.
+                    permit = permit.split(LABELED_COPIES * labeled.bytes() + LABELED_OVERHEAD_BYTES);
                     if self
                         .writer
                         .write(Labeled { id, rows: labeled, maybe_duplicate, permit })

@@ -30,7 +30,7 @@ use crate::runtime::rows::BatchId;
 use client::Client;
 
 pub use damage::BrokenParts;
-pub use fence::FenceCondition;
+pub use fence::{FenceCondition, FencingToken};
 pub use migrate::Migration;
 pub use ranges::IdRanges;
 
@@ -200,18 +200,9 @@ impl Store {
         partition: u32,
         ids: &[BatchId],
     ) -> Result<HashSet<BatchId>, Error> {
-        self.batches(ids, |ids| stored_batches_sql(table, partition, ids)).await
-    }
-
-    /// Runs a query about batches, in chunks, and collects the batch IDs that it returns.
-    async fn batches(
-        &self,
-        ids: &[BatchId],
-        sql: impl Fn(&[BatchId]) -> String,
-    ) -> Result<HashSet<BatchId>, Error> {
         let mut found = HashSet::new();
         for ids in ids.chunks(LOOKUP_IDS_MAX) {
-            for row in self.rows(&sql(ids)).await? {
+            for row in self.rows(&stored_batches_sql(table, partition, ids)).await? {
                 let [agent_id, seq] = row.as_slice() else {
                     return Err(Error::Unknown("unexpected columns in the batch lookup result".to_owned()));
                 };

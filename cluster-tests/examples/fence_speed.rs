@@ -7,13 +7,13 @@
 
 use std::{collections::HashMap, time::SystemTime};
 
-use anyhow::{Context, Result, ensure};
+use anyhow::{Context, Result};
 use metaflow_actors::labeler::{Input, Snapshot};
 use metaflow_actors::local_state::{Disk, Memory};
 use metaflow_actors::metadata::dictionary::{self, Dictionary, NodeId};
 use metaflow_actors::runtime::rows::{BatchId, Rows};
 use metaflow_actors::store::embedded::{Config, Engine, find_library};
-use metaflow_actors::store::{FenceCondition, Insert, Store};
+use metaflow_actors::store::{FenceCondition, FencingToken, Insert, Store};
 use metaflow_actors::writer::StoreAccess;
 use metaflow_cluster_tests::{ledger::request_batch, process::binary};
 use metaflow_schema::{enums::Kind, tables::L7_FLOW_LOG};
@@ -50,10 +50,11 @@ async fn main() -> Result<()> {
         query_id: String::new(),
     };
 
+    let checked = FenceCondition::NoLaterClaim { partition, token: FencingToken::UNCLAIMED };
     let variants = [
         ("no check", FenceCondition::Unfenced, 0),
-        ("checked, no claim", FenceCondition::Unclaimed { partition }, 0),
-        ("checked, 30,000 claims in its partition", FenceCondition::Unclaimed { partition }, CLAIMS),
+        ("checked, no claim", checked, 0),
+        ("checked, 30,000 claims in its partition", checked, CLAIMS),
     ];
     let mut spent = [0.0; 3];
     for round in 0..=ROUNDS {
@@ -106,10 +107,6 @@ async fn set_claims(store: &Store, partition: u32, claims: u64) -> Result<()> {
     store.rows("TRUNCATE TABLE flow_tag.claims").await?;
     let ids: Vec<_> = (0..claims).map(|seq| BatchId { agent_id: 9, seq }).collect();
     store.claim(&L7_FLOW_LOG, partition, &ids).await?;
-    ensure!(
-        store.claimed(&L7_FLOW_LOG, partition, &ids).await?.len() == ids.len(),
-        "some claims are missing"
-    );
     Ok(())
 }
 

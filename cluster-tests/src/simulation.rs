@@ -148,8 +148,6 @@ struct World {
     store: Store,
     store_is_down: bool,
     store_is_slow: bool,
-    /// Skew of the ClickHouse clock.
-    store_clock_ms: i64,
     nodes: Vec<Machine>,
     /// Paused agents, and ClickHouse if it is paused.
     stopped: BTreeSet<usize>,
@@ -255,7 +253,6 @@ impl World {
             store: Store::default(),
             store_is_down: false,
             store_is_slow: false,
-            store_clock_ms: 0,
             nodes: places,
             stopped: BTreeSet::new(),
             deferred: BTreeMap::new(),

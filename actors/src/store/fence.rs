@@ -3,15 +3,19 @@
 //!
 //! A node can be paused mid-insert and resume hours later. In the meantime the agent has resent the batches
 //! to another node, which found that they were not stored. Before inserting such a batch, a node claims it:
-//! it writes a row to `flow_tag.claims`, then waits for earlier inserts to finish. ClickHouse itself checks
-//! every insert of first-delivery batches against the claims, so such an insert either started before the
-//! claim and has finished, or sees the claim and fails.
+//! it writes a row with a [`FencingToken`] to `flow_tag.claims`, waits for earlier inserts to finish, and
+//! only then looks the batch up. ClickHouse itself checks every insert against the claims with a higher token
+//! than the insert's. So an insert with a lower token either started before the claim, and the lookup finds
+//! its rows, or it sees the claim and fails.
 //!
-//! Two nodes that both claim a batch insert it with the same token ([`Insert::token`]). ClickHouse only
-//! remembers tokens for a limited time, so such an insert must start soon after the batch was looked up, by
-//! ClickHouse's clock.
+//! This only requires that tokens differ. It involves no clock, and two nodes may put a batch into different
+//! blocks.
 
-use std::{collections::HashSet, fmt::Write};
+use std::{
+    collections::HashSet,
+    fmt::Write,
+    hash::{DefaultHasher, Hash as _, Hasher as _},
+};
 
 use metaflow_schema::{
     Table,
@@ -26,18 +30,40 @@ use crate::runtime::rows::BatchId;
 pub enum FenceCondition {
     /// No condition: no other node has these rows.
     Unfenced,
-    /// None of the batches may be claimed. `partition` is the block's partition.
-    Unclaimed { partition: u32 },
-    /// The insert must start before this second, by ClickHouse's clock.
-    Before(u32),
+    /// None of the batches may be claimed with a higher token. `partition` is the block's partition.
+    NoLaterClaim { partition: u32, token: FencingToken },
+}
+
+/// Orders the claims on a batch. The upper half is a round, and the lower half breaks ties between nodes that
+/// claim concurrently.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+pub struct FencingToken(u64);
+
+impl FencingToken {
+    /// The token of first deliveries, which any claim fences.
+    pub const UNCLAIMED: Self = Self(0);
+
+    /// A token of the next round. `unique` must differ between claimants; the node ID does not suffice, since
+    /// two nodes can have the same one.
+    pub fn next(self, unique: &str) -> Self {
+        let mut hasher = DefaultHasher::new();
+        unique.hash(&mut hasher);
+        Self(((self.0 >> 32) + 1) << 32 | hasher.finish() >> 32)
+    }
 }
 
 impl Store {
     /// Writes claims for these batches. Inserts that are already running do not see them; see
     /// [`StoreAccess::claim`](crate::writer::StoreAccess::claim).
-    pub async fn write_claims(&self, table: &Table, partition: u32, ids: &[BatchId]) -> Result<(), Error> {
+    pub async fn write_claims(
+        &self,
+        table: &Table,
+        partition: u32,
+        ids: &[BatchId],
+        token: FencingToken,
+    ) -> Result<(), Error> {
         for ids in ids.chunks(LOOKUP_IDS_MAX) {
-            let sql = claim_sql(table, partition, ids);
+            let sql = claim_sql(table, partition, ids, token);
             self.shared.client.execute(&sql, &[("async_insert", "0".to_owned())]).await?;
         }
         Ok(())
@@ -61,25 +87,11 @@ impl Store {
         self.shared.client.execute(&sql, &[]).await
     }
 
-    /// Which of these batches are claimed.
-    pub async fn claimed(
-        &self,
-        table: &Table,
-        partition: u32,
-        ids: &[BatchId],
-    ) -> Result<HashSet<BatchId>, Error> {
-        let from = format!(
-            "SELECT DISTINCT agent_id, batch_seq FROM {CLAIMS} WHERE {} AND (agent_id, batch_seq) IN ",
-            partition_filter(table, partition)
-        );
-        self.batches(ids, |ids| format!("{from}({})", super::tuples(ids))).await
-    }
-
-    /// ClickHouse's current Unix time, in seconds.
-    pub async fn now(&self) -> Result<u32, Error> {
-        let now = self.column("SELECT toUnixTimestamp(now())").await?;
-        let now = now.iter().next().and_then(|text| text.parse().ok());
-        now.ok_or_else(|| Error::Unknown("ClickHouse did not return its current time".to_owned()))
+    /// The highest token of any claim in this partition of the table.
+    pub async fn highest_token(&self, table: &Table, partition: u32) -> Result<FencingToken, Error> {
+        let sql = format!("SELECT max(token) FROM {CLAIMS} WHERE {}", partition_filter(table, partition));
+        let token = self.column(&sql).await?.iter().next().and_then(|text| text.parse().ok());
+        token.map(FencingToken).ok_or_else(|| Error::Unknown(format!("unexpected result from {CLAIMS}")))
     }
 
     async fn column(&self, sql: &str) -> Result<HashSet<String>, Error> {
@@ -93,11 +105,11 @@ pub(super) fn insert_sql(insert: &Insert, cluster: Option<&str>) -> String {
     let name = format!("{}.`{}`", table.database, ddl::insert_target(table, cluster));
     let condition = match fence {
         FenceCondition::Unfenced => return format!("INSERT INTO {name} FORMAT Native"),
-        FenceCondition::Unclaimed { partition } => format!(
-            "(agent_id, batch_seq) IN (SELECT agent_id, batch_seq FROM {CLAIMS} WHERE {})",
+        FenceCondition::NoLaterClaim { partition, token: FencingToken(token) } => format!(
+            "(agent_id, batch_seq) IN (SELECT agent_id, batch_seq FROM {CLAIMS} WHERE {} AND token > \
+             {token})",
             partition_filter(table, *partition)
         ),
-        FenceCondition::Before(second) => format!("now() >= toDateTime({second})"),
     };
     let (mut columns, mut structure) = (String::new(), String::new());
     for (index, column) in table.columns().iter().enumerate() {
@@ -113,13 +125,13 @@ pub(super) fn insert_sql(insert: &Insert, cluster: Option<&str>) -> String {
     )
 }
 
-fn claim_sql(table: &Table, partition: u32, ids: &[BatchId]) -> String {
-    let mut sql = format!("INSERT INTO {CLAIMS} (`table`, `partition`, agent_id, batch_seq) VALUES ");
+fn claim_sql(table: &Table, partition: u32, ids: &[BatchId], FencingToken(token): FencingToken) -> String {
+    let mut sql = format!("INSERT INTO {CLAIMS} (`table`, `partition`, agent_id, batch_seq, token) VALUES ");
     for (index, id) in ids.iter().enumerate() {
         let comma = if index == 0 { "" } else { "," };
         let BatchId { agent_id, seq } = id;
         let _infallible =
-            write!(sql, "{comma}('{}.{}',{partition},{agent_id},{seq})", table.database, table.name);
+            write!(sql, "{comma}('{}.{}',{partition},{agent_id},{seq},{token})", table.database, table.name);
     }
     sql
 }

@@ -1,8 +1,8 @@
 //! The batcher of one table: collects blocks by partition, hands full or old ones to the inserter, and
 //! reports whole batches.
 //!
-//! Every block costs an insert, and an agent can cause many: one per partition, or one per resent batch. So
-//! blocks are inserted in fair-queuing order ([`Turns`]), and new batches are taken in between inserts.
+//! Every block costs an insert, and an agent can cause many, one per partition. So blocks are inserted in
+//! fair-queuing order ([`Turns`]), and new batches are taken in between inserts.
 
 use std::{
     collections::{BTreeMap, HashMap},
@@ -21,17 +21,15 @@ use crate::runtime::batch_stages::Stage;
 use crate::runtime::memory::Permit;
 use crate::runtime::rows::{BatchId, Labeled, Report};
 
-/// Batches that need an insert of their own and are claimed together, while all others wait.
-const ALONE_MAX: usize = 32;
-
 pub(super) struct Batcher<S> {
     config: Config,
     inserter: Inserter<S>,
     report: Report,
     /// The blocks that wait for their insert, by serial number.
     open: BTreeMap<u64, OpenBlock>,
-    /// For each partition, the block that takes more rows.
-    collecting: HashMap<u32, u64>,
+    /// The block that takes more rows, by partition and by whether it needs a claim. A claim covers a whole
+    /// block, so first deliveries are kept apart.
+    collecting: HashMap<(u32, bool), u64>,
     next_serial: u64,
     rows_waiting: usize,
     turns: Turns,
@@ -42,8 +40,6 @@ struct OpenBlock {
     block: Block,
     since: Instant,
     turn: u64,
-    /// One batch that another node may insert too, and that is therefore inserted alone.
-    is_alone: bool,
 }
 
 /// Self-clocked fair queuing. Each block that an agent opens is one turn behind its previous one, so an agent
@@ -144,9 +140,9 @@ impl<S: StoreAccess> Batcher<S> {
     }
 
     /// Appends the rows of one batch to the block of their partition, or opens a new block.
-    fn collect(&mut self, id: BatchId, is_alone: bool, block: Block) {
-        let (partition, rows) = (block.partition, block.rows.len());
-        let serial = self.collecting.get(&partition).filter(|_| !is_alone);
+    fn collect(&mut self, id: BatchId, needs_claim: bool, block: Block) {
+        let (key, rows) = ((block.partition, needs_claim), block.rows.len());
+        let serial = self.collecting.get(&key);
         let open = serial.and_then(|serial| self.open.get_mut(serial));
         if let Some(open) = open.filter(|open| !is_full(&open.block, &self.config)) {
             // Joining costs no insert, and must not make the agent wait longer than a block of its own.
@@ -158,10 +154,8 @@ impl<S: StoreAccess> Batcher<S> {
             }
         } else {
             let (since, turn) = (self.inserter.store.instant(), self.turns.take(id.agent_id));
-            self.open.insert(self.next_serial, OpenBlock { block, since, turn, is_alone });
-            if !is_alone {
-                self.collecting.insert(partition, self.next_serial);
-            }
+            self.open.insert(self.next_serial, OpenBlock { block, since, turn });
+            self.collecting.insert(key, self.next_serial);
             self.next_serial += 1;
         }
         self.rows_waiting += rows;
@@ -178,19 +172,11 @@ impl<S: StoreAccess> Batcher<S> {
     }
 
     async fn flush(&mut self, serial: u64) {
-        let Some(OpenBlock { mut block, turn, is_alone, since: _ }) = self.open.remove(&serial) else {
+        let Some(OpenBlock { block, turn, since: _ }) = self.open.remove(&serial) else {
             return;
         };
         self.turns.advance(turn);
         self.collecting.retain(|_, collecting| *collecting != serial);
-        while is_alone
-            && block.chunks.len() < ALONE_MAX
-            && !is_full(&block, &self.config)
-            && let Some(next) = self.first(|open| open.is_alone && open.block.partition == block.partition)
-            && let Some(next) = self.open.remove(&next)
-        {
-            block.append(next.block).expect("the blocks of a batcher are of one table");
-        }
         for chunk in &block.chunks {
             self.inserter.metrics.stages.enter(chunk.id, Stage::Inserting(self.inserter.table));
         }

@@ -50,19 +50,13 @@ impl Block {
         self.chunks.iter().filter(|chunk| chunk.maybe_duplicate).map(|chunk| chunk.id).collect()
     }
 
-    /// Splits into one block of first-delivery batches, if any, and one block per possible duplicate.
-    pub(super) fn isolate_duplicates(self) -> (Option<Self>, Vec<Self>) {
-        if self.chunks.iter().all(|chunk| !chunk.maybe_duplicate) {
-            return (Some(self), vec![]);
-        }
-        let certain: Vec<_> = self.chunks.iter().filter(|chunk| !chunk.maybe_duplicate).collect();
-        let alone = self.chunks.iter().filter(|chunk| chunk.maybe_duplicate);
-        (self.pick(&certain), alone.filter_map(|chunk| self.pick(&[chunk])).collect())
+    pub(super) fn ids(&self) -> Vec<BatchId> {
+        self.chunks.iter().map(|chunk| chunk.id).collect()
     }
 
-    /// Marks these batches as possibly stored by another node.
-    pub(super) fn mark_maybe_duplicate(&mut self, ids: &HashSet<BatchId>) {
-        for chunk in self.chunks.iter_mut().filter(|chunk| ids.contains(&chunk.id)) {
+    /// Marks all batches as possibly stored by another node.
+    pub(super) fn mark_maybe_duplicate(&mut self) {
+        for chunk in &mut self.chunks {
             chunk.maybe_duplicate = true;
         }
     }
@@ -145,22 +139,6 @@ mod tests {
     fn seqs(block: &Block) -> Vec<u64> {
         let Some(ColumnData::U64(seqs)) = block.rows.column("batch_seq") else { panic!("no batches") };
         seqs.clone()
-    }
-
-    #[test]
-    fn possible_duplicates_get_their_own_blocks() {
-        let mut block = None::<Block>;
-        for (seq, maybe_duplicate) in [(1, false), (2, true), (3, false), (4, true)] {
-            let (id, rows) = batch(seq, &[0, 1]);
-            let next = Block::new(0, id, maybe_duplicate, rows);
-            match &mut block {
-                None => block = Some(next),
-                Some(block) => block.append(next).unwrap(),
-            }
-        }
-        let (certain, alone) = block.unwrap().isolate_duplicates();
-        assert_eq!(seqs(&certain.unwrap()), [1, 1, 3, 3]);
-        assert_eq!(alone.iter().map(seqs).collect::<Vec<_>>(), [[2, 2], [4, 4]]);
     }
 
     #[test]

@@ -7,30 +7,32 @@
 //!
 //! A batch that an agent sent to two nodes is in two WALs, and both nodes may find that it is not stored. The
 //! node that received the resend knows this, as does a restarted node, and they treat the batch as a possible
-//! duplicate. When nodes share ClickHouse, such a batch is first claimed, so that the other node can no
-//! longer store it unnoticed (`store/fence.rs`), and then looked up. It is inserted on its own, with a token
-//! derived from its ID, so that ClickHouse accepts only one claimant's insert ([`claimed`]).
+//! duplicate. When nodes share ClickHouse, its whole block is first claimed, so that the other node can no
+//! longer store any of it unnoticed (`store/fence.rs`), and then looked up. A block that is fenced by another
+//! node's claim is treated in the same way.
 
-mod claimed;
 #[cfg(test)]
 mod tests;
 
-use std::{collections::HashSet, sync::Arc};
+use std::{collections::HashSet, sync::Arc, time::Duration};
 
 use bytes::Bytes;
 use metaflow_schema::Table;
 
 use super::{
-    Backoff, BatchResult, BeforeInsert, Metrics, StoreAccess,
+    BACKOFF_MIN, Backoff, BatchResult, BeforeInsert, Metrics, StoreAccess,
     block::{Block, Chunk},
     metrics::reason as metrics_reason,
 };
 use crate::runtime::rows::BatchId;
-use crate::store::{Error, FenceCondition, Insert};
+use crate::store::{Error, FenceCondition, FencingToken, Insert};
 
 /// Rejections of the same rows before they are trusted, since one could be caused by a connection cut in the
 /// middle of the block.
 const REJECTIONS_MAX: u32 = 2;
+/// Two claimants of a batch can fence each other in turn, until one waits for longer than the other needs
+/// from its claim to its insert. With a slow store, that can exceed the usual backoff.
+const FENCED_BACKOFF_MAX: Duration = Duration::from_secs(60);
 
 pub(super) struct Inserter<S> {
     pub(super) store: S,
@@ -48,6 +50,7 @@ struct PendingInsert {
     token: String,
     /// An attempt with this token failed, so ClickHouse may deduplicate the next one and store nothing.
     token_used: bool,
+    fencing_token: FencingToken,
     /// The query ID of an attempt with an unknown outcome.
     unresolved_query: Option<String>,
     rejections: u32,
@@ -67,27 +70,19 @@ impl<S: StoreAccess> Inserter<S> {
             );
             backoff.wait(&self.store).await;
         }
-        let mut todo = Vec::new();
-        self.begin(block, &mut todo, &mut settled).await;
+        let mut todo = vec![self.work(block, FencingToken::UNCLAIMED)];
         while let Some(work) = todo.pop() {
             self.finish(work, &mut todo, &mut settled).await;
         }
         settled
     }
 
-    /// Stores the batches that another node may also have, and queues the rest in `todo`.
-    async fn begin(&self, block: Block, todo: &mut Vec<PendingInsert>, settled: &mut Vec<BatchResult>) {
-        let (certain, uncertain) =
-            if self.is_shared { block.isolate_duplicates() } else { (Some(block), vec![]) };
-        self.store_claimed(uncertain, settled).await;
-        todo.extend(certain.map(|block| self.work(block)));
-    }
-
-    fn work(&self, block: Block) -> PendingInsert {
+    fn work(&self, block: Block, fencing_token: FencingToken) -> PendingInsert {
         PendingInsert {
             block: Arc::new(block),
             token: self.store.query_id(),
             token_used: false,
+            fencing_token,
             unresolved_query: None,
             rejections: 0,
         }
@@ -106,6 +101,10 @@ impl<S: StoreAccess> Inserter<S> {
         settled: &mut Vec<BatchResult>,
     ) {
         let mut backoff = Backoff::default();
+        let mut fenced_backoff = BACKOFF_MIN;
+        if self.is_shared && !work.block.maybe_duplicate().is_empty() {
+            self.claim(&mut work).await;
+        }
         loop {
             work = match self.look_up(work, settled).await {
                 Ok(Some(work)) => work,
@@ -144,15 +143,10 @@ impl<S: StoreAccess> Inserter<S> {
                 }
                 Err(error @ Error::Fenced(_)) => {
                     self.record_failure(&error, "an insert contains batches claimed by another node");
-                    match self.fenced_batches(&work).await {
-                        Ok(fenced_batches) => {
-                            let mut block = Arc::unwrap_or_clone(work.block);
-                            block.mark_maybe_duplicate(&fenced_batches);
-                            self.begin(block, todo, settled).await;
-                            return;
-                        }
-                        Err(error) => self.record_failure(&error, "failed to read claims"),
-                    }
+                    self.store.sleep_until(self.store.instant() + fenced_backoff).await;
+                    fenced_backoff = (fenced_backoff * 2).min(FENCED_BACKOFF_MAX);
+                    self.claim(&mut work).await;
+                    continue;
                 }
                 Err(error @ Error::Unknown(_)) => {
                     self.record_failure(&error, "an insert got no response");
@@ -168,10 +162,18 @@ impl<S: StoreAccess> Inserter<S> {
         }
     }
 
-    /// The claimed batches that caused a block to be fenced.
-    async fn fenced_batches(&self, work: &PendingInsert) -> Result<HashSet<BatchId>, Error> {
-        let ids: Vec<_> = work.block.chunks.iter().map(|chunk| chunk.id).collect();
-        self.store.claimed(self.table, work.block.partition, &ids).await
+    /// Claims the block, and marks it for a lookup. An insert has one fencing token, which overrides earlier
+    /// claims on any of its batches, so both must cover all of them.
+    async fn claim(&self, work: &mut PendingInsert) {
+        let (ids, mut backoff) = (work.block.ids(), Backoff::default());
+        work.fencing_token = loop {
+            match self.store.claim(self.table, work.block.partition, &ids).await {
+                Ok(token) => break token,
+                Err(error) => self.record_failure(&error, "failed to claim batches"),
+            }
+            backoff.wait(&self.store).await;
+        };
+        Arc::make_mut(&mut work.block).mark_maybe_duplicate();
     }
 
     /// Removes the batches that are already stored. Returns `None` if all of them are.
@@ -185,7 +187,7 @@ impl<S: StoreAccess> Inserter<S> {
             if let Err(error) = self.store.kill(query_id).await {
                 return Err((work, error));
             }
-            work.block.chunks.iter().map(|chunk| chunk.id).collect()
+            work.block.ids()
         } else {
             work.block.maybe_duplicate()
         };
@@ -218,7 +220,7 @@ impl<S: StoreAccess> Inserter<S> {
     async fn insert(&self, work: &PendingInsert, query_id: &str) -> Result<usize, Error> {
         let token = format!("{}.{}", work.token, self.store.run_id().await?);
         let fence = if self.is_shared {
-            FenceCondition::Unclaimed { partition: work.block.partition }
+            FenceCondition::NoLaterClaim { partition: work.block.partition, token: work.fencing_token }
         } else {
             FenceCondition::Unfenced
         };
@@ -235,8 +237,8 @@ impl<S: StoreAccess> Inserter<S> {
         settled: &mut Vec<BatchResult>,
     ) {
         if let Some((first, second)) = work.block.halves() {
-            todo.push(self.work(second));
-            todo.push(self.work(first));
+            todo.push(self.work(second, work.fencing_token));
+            todo.push(self.work(first, work.fencing_token));
             return;
         }
         settled.extend(work.block.chunks.iter().map(|chunk| self.give_up(chunk, message)));

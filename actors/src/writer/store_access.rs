@@ -11,7 +11,7 @@ use metaflow_schema::Table;
 
 use super::block::Block;
 use crate::runtime::rows::BatchId;
-use crate::store::{Error, Insert, Store};
+use crate::store::{Error, FencingToken, Insert, Store};
 
 /// How often to check whether inserts have ended; most take less than this.
 const POLL_INTERVAL: Duration = Duration::from_millis(50);
@@ -49,6 +49,7 @@ pub trait StoreAccess: Send + Sync {
         table: &'static Table,
         partition: u32,
         ids: &[BatchId],
+        token: FencingToken,
     ) -> impl Future<Output = Result<(), Error>> + Send;
 
     /// See [`Store::running_inserts`].
@@ -60,26 +61,23 @@ pub trait StoreAccess: Send + Sync {
     /// See [`Store::kill_async`].
     fn kill_async(&self, query_id: &str) -> impl Future<Output = Result<(), Error>> + Send;
 
-    /// See [`Store::claimed`].
-    fn claimed(
+    /// See [`Store::highest_token`].
+    fn highest_token(
         &self,
         table: &'static Table,
         partition: u32,
-        ids: &[BatchId],
-    ) -> impl Future<Output = Result<HashSet<BatchId>, Error>> + Send;
+    ) -> impl Future<Output = Result<FencingToken, Error>> + Send;
 
-    /// See [`Store::now`].
-    fn now(&self) -> impl Future<Output = Result<u32, Error>> + Send;
-
-    /// Claims batches. Afterward, only a claimant's insert of them can succeed.
+    /// Claims batches. Afterward, no insert of them with a lower token than the returned one can succeed.
     fn claim(
         &self,
         table: &'static Table,
         partition: u32,
         ids: &[BatchId],
-    ) -> impl Future<Output = Result<(), Error>> + Send {
+    ) -> impl Future<Output = Result<FencingToken, Error>> + Send {
         async move {
-            self.write_claims(table, partition, ids).await?;
+            let token = self.highest_token(table, partition).await?.next(&self.query_id());
+            self.write_claims(table, partition, ids, token).await?;
             let mut earlier = self.running_inserts(table).await?;
             let mut end_at = Some(self.instant() + KILL_AFTER);
             while !earlier.is_empty() {
@@ -94,7 +92,7 @@ pub trait StoreAccess: Send + Sync {
                 let now = self.running_inserts(table).await?;
                 earlier.retain(|query_id| now.contains(query_id));
             }
-            Ok(())
+            Ok(token)
         }
     }
 }
@@ -144,8 +142,9 @@ impl StoreAccess for Store {
         table: &'static Table,
         partition: u32,
         ids: &[BatchId],
+        token: FencingToken,
     ) -> Result<(), Error> {
-        self.write_claims(table, partition, ids).await
+        self.write_claims(table, partition, ids, token).await
     }
 
     async fn running_inserts(&self, table: &'static Table) -> Result<HashSet<String>, Error> {
@@ -156,16 +155,7 @@ impl StoreAccess for Store {
         self.kill_async(query_id).await
     }
 
-    async fn claimed(
-        &self,
-        table: &'static Table,
-        partition: u32,
-        ids: &[BatchId],
-    ) -> Result<HashSet<BatchId>, Error> {
-        self.claimed(table, partition, ids).await
-    }
-
-    async fn now(&self) -> Result<u32, Error> {
-        self.now().await
+    async fn highest_token(&self, table: &'static Table, partition: u32) -> Result<FencingToken, Error> {
+        self.highest_token(table, partition).await
     }
 }

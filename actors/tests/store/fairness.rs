@@ -21,7 +21,8 @@ async fn stored_before_another_agent(first: Vec<Labeled>, is_shared: bool) -> us
         signal.notify_one();
         Box::pin(std::future::ready(Ok(())))
     });
-    let config = Config { age_max: Duration::from_millis(20), is_shared, ..Config::default() };
+    // Small blocks, so that a few hundred rows need many inserts.
+    let config = Config { age_max: Duration::from_millis(20), rows_max: 10, is_shared, ..Config::default() };
     let writer = Writer::start(store, config, before_insert, report, || ()).await;
     for batch in first {
         writer.handle().write(batch).await.unwrap();

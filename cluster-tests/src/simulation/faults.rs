@@ -18,8 +18,6 @@ pub(super) enum Fault {
     StorePauses,
     /// The node crashes and restarts several times within seconds.
     NodeFlaps(usize),
-    /// The ClickHouse clock jumps.
-    StoreClock,
     /// The node's disk is restored from an older backup.
     NodeRestored(usize),
     NodesCut(usize, usize),
@@ -64,8 +62,7 @@ impl World {
             71..75 => (Fault::StoreDown, 4_000),
             75..79 => (Fault::StoreSlow, 6_000),
             79..82 => (Fault::StoreRestarts, 1),
-            82..84 => (Fault::StorePauses, 4_000),
-            84..86 => (Fault::StoreClock, 1),
+            82..86 => (Fault::StorePauses, 4_000),
             86..89 => (Fault::DiskFull(node), 4_000),
             89..94 => (Fault::AgentDies(agent), 3_000),
             94..98 if self.has_second_node() => (Fault::SecondNode, 1),
@@ -168,11 +165,6 @@ impl World {
                 self.store.restart();
                 false
             }
-            Fault::StoreClock => {
-                self.store_clock_ms = self.random.between(0, 400_000).cast_signed() - 200_000;
-                self.step("store's clock is set", [self.store_clock_ms.cast_unsigned(), 0, 0]);
-                false
-            }
             _ => false,
         }
     }
@@ -195,7 +187,7 @@ impl World {
             Fault::DiskFull(node) => self.nodes[node].disk.set_full(false),
             Fault::AgentDies(agent) | Fault::AgentLost(agent) => self.start_agent(agent),
             Fault::PacketLoss => lock(&self.net).loss_percent = 0,
-            Fault::NodeFlaps(_) | Fault::StoreClock | Fault::StoreRestarts | Fault::SecondNode => {}
+            Fault::NodeFlaps(_) | Fault::StoreRestarts | Fault::SecondNode => {}
         }
     }
 

@@ -18,7 +18,7 @@ use std::{
 
 use metaflow_actors::metadata::dictionary::{ClaimStore, Name, NodeId};
 use metaflow_actors::runtime::rows::{BatchId, Rows};
-use metaflow_actors::store::{Error, FenceCondition, Insert};
+use metaflow_actors::store::{Error, FenceCondition, FencingToken, Insert};
 use metaflow_actors::writer::{Block, StoreAccess};
 use metaflow_schema::{Table, enums::Kind};
 
@@ -29,10 +29,9 @@ use super::random::Random;
 pub(super) enum Request {
     Names(Vec<(Kind, u32, String)>),
     Rows { stored: Stored, token: String, guard: FenceCondition },
-    NoteClaims(u32, Vec<BatchId>),
-    FindClaimed(u32, Vec<BatchId>),
+    NoteClaims(u32, Vec<BatchId>, FencingToken),
+    HighestToken(u32),
     RunningInserts,
-    Now,
     Kill(String),
     KillAll(String),
     FindStored(Vec<BatchId>),
@@ -56,7 +55,7 @@ pub(super) enum Response {
     Done,
     Batches(HashSet<BatchId>),
     Queries(HashSet<String>),
-    Second(u32),
+    Token(FencingToken),
     Run(String),
     Maxima(HashMap<Kind, u64>),
     HighestRange(Option<u32>),
@@ -226,8 +225,9 @@ impl StoreAccess for Client {
         _table: &'static Table,
         partition: u32,
         ids: &[BatchId],
+        token: FencingToken,
     ) -> Result<(), Error> {
-        self.execute(Request::NoteClaims(partition, ids.to_vec()), self.query_id()).await.map(drop)
+        self.execute(Request::NoteClaims(partition, ids.to_vec(), token), self.query_id()).await.map(drop)
     }
 
     async fn running_inserts(&self, _table: &'static Table) -> Result<HashSet<String>, Error> {
@@ -241,18 +241,9 @@ impl StoreAccess for Client {
         self.kill(query_id).await
     }
 
-    async fn claimed(
-        &self,
-        _table: &'static Table,
-        partition: u32,
-        ids: &[BatchId],
-    ) -> Result<HashSet<BatchId>, Error> {
-        self.batches(Request::FindClaimed(partition, ids.to_vec())).await
-    }
-
-    async fn now(&self) -> Result<u32, Error> {
-        match self.execute(Request::Now, self.query_id()).await? {
-            Response::Second(second) => Ok(second),
+    async fn highest_token(&self, _table: &'static Table, partition: u32) -> Result<FencingToken, Error> {
+        match self.execute(Request::HighestToken(partition), self.query_id()).await? {
+            Response::Token(token) => Ok(token),
             other => Err(Error::Setup(format!("{other:?}"))),
         }
     }
@@ -317,13 +308,12 @@ pub(super) struct Store {
     pub(super) rows: BTreeMap<u64, u32>,
     batches: BTreeSet<BatchId>,
     tokens: BTreeSet<String>,
-    claims: BTreeSet<(u32, BatchId)>,
+    /// The highest token of each claimed batch, by partition.
+    claims: BTreeMap<(u32, BatchId), FencingToken>,
     ranges: BTreeSet<(NodeId, u32, u64)>,
     /// Inserts that have started but not finished.
     running: BTreeMap<String, Running>,
     runs: u64,
-    /// The server's clock, which may jump backward.
-    pub(super) clock_ms: u64,
     pub(super) violation: Option<String>,
 }
 
@@ -344,16 +334,11 @@ impl Store {
     fn check_fence(&self, stored: &Stored, guard: FenceCondition) -> Result<(), Error> {
         let is_fenced = match guard {
             FenceCondition::Unfenced => false,
-            FenceCondition::Unclaimed { partition } => {
-                stored.rows.keys().any(|(batch, _)| self.claims.contains(&(partition, *batch)))
+            FenceCondition::NoLaterClaim { partition, token } => {
+                stored.rows.keys().any(|(batch, _)| self.claims.get(&(partition, *batch)) > Some(&token))
             }
-            FenceCondition::Before(second) => self.second() >= second,
         };
         if is_fenced { Err(Error::Fenced("fenced".to_owned())) } else { Ok(()) }
-    }
-
-    fn second(&self) -> u32 {
-        u32::try_from(self.clock_ms / 1_000).unwrap_or(u32::MAX)
     }
 
     /// Handles a connection that broke in the middle of an insert.
@@ -397,19 +382,21 @@ impl Store {
                 self.store(stored, token);
                 Response::Done
             }
-            Request::NoteClaims(partition, ids) => {
-                self.claims.extend(ids.iter().map(|id| (*partition, *id)));
+            Request::NoteClaims(partition, ids, token) => {
+                for id in ids {
+                    let highest = self.claims.entry((*partition, *id)).or_insert(*token);
+                    *highest = (*highest).max(*token);
+                }
                 Response::Done
             }
-            Request::FindClaimed(partition, ids) => {
-                let is_claimed = |id: &BatchId| self.claims.contains(&(*partition, *id));
-                Response::Batches(ids.iter().copied().filter(is_claimed).collect())
+            Request::HighestToken(partition) => {
+                let claims = self.claims.iter().filter(|((of, _), _)| of == partition);
+                Response::Token(claims.map(|(_, token)| *token).max().unwrap_or(FencingToken::UNCLAIMED))
             }
             Request::RunningInserts => {
                 let of_rows = self.running.iter().filter(|(_, running)| running.of_rows);
                 Response::Queries(of_rows.map(|(query_id, _)| query_id.clone()).collect())
             }
-            Request::Now => Response::Second(self.second()),
             Request::Kill(query_id) => {
                 self.running.remove(query_id);
                 Response::Done

@@ -7,9 +7,6 @@ use super::{
     store::{Call, Request},
 };
 
-/// Initial value of the ClickHouse clock. Nonzero, because the clock may jump backward.
-const INITIAL_CLOCK_MS: u64 = 1_000_000_000;
-
 impl World {
     /// Sends a call to ClickHouse, and decides whether it and its response arrive.
     pub(super) fn send(&mut self, mut call: Call) {
@@ -35,7 +32,6 @@ impl World {
             self.soon(1, 50, Event::CallReturns(call, Err(error)));
             return;
         }
-        self.store.clock_ms = (INITIAL_CLOCK_MS + self.now).saturating_add_signed(self.store_clock_ms);
         self.store.begin(&call);
         let most = if self.store_is_slow { 2_500 } else { 15 };
         if !self.is_healed && !self.is_quiet && self.random.percent(6) {
@@ -47,7 +43,6 @@ impl World {
     }
 
     pub(super) fn perform(&mut self, call: &Call) {
-        self.store.clock_ms = (INITIAL_CLOCK_MS + self.now).saturating_add_signed(self.store_clock_ms);
         let response = self.store.perform(call);
         self.step("store executes", [call.node as u64, u64::from(response.is_ok()), 0]);
         self.soon(1, 8, Event::CallReturns(call.clone(), response));

@@ -4,9 +4,10 @@ CREATE TABLE IF NOT EXISTS flow_tag.claims
     `partition` UInt32,
     `agent_id` UInt32,
     `batch_seq` UInt64,
+    `token` UInt64,
     `time` DateTime('UTC') DEFAULT now()
 )
 ENGINE = ReplacingMergeTree
-ORDER BY (table, partition, agent_id, batch_seq)
+ORDER BY (table, partition, agent_id, batch_seq, token)
 TTL time + INTERVAL 30 DAY
 COMMENT 'Batches that may be in the WALs of two nodes';

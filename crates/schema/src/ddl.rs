@@ -92,14 +92,15 @@ pub fn record_shared_names(version: u64) -> String {
 }
 
 /// The table of claims (fencing records). Before inserting a batch that another node may also have, a node
-/// claims it. All other inserts skip claimed batches.
+/// claims it with a fencing token. From then on, inserts of that batch with a lower token fail.
 pub const CLAIMS: &str = "flow_tag.claims";
 const CLAIMS_COLUMNS: &str = "\n(\n    `table` LowCardinality(String),\n    `partition` UInt32,\n    \
-    `agent_id` UInt32,\n    `batch_seq` UInt64,\n    `time` DateTime('UTC') DEFAULT now()\n)\n";
+    `agent_id` UInt32,\n    `batch_seq` UInt64,\n    `token` UInt64,\n    \
+    `time` DateTime('UTC') DEFAULT now()\n)\n";
 /// Claims are retained for longer than a node is expected to stay paused. The sort key keeps each partition's
 /// claims together.
-const CLAIMS_ORDER: &str = "\nORDER BY (table, partition, agent_id, batch_seq)\nTTL time + INTERVAL 30 DAY\n\
-    COMMENT 'Batches that may be in the WALs of two nodes'";
+const CLAIMS_ORDER: &str = "\nORDER BY (table, partition, agent_id, batch_seq, token)\n\
+    TTL time + INTERVAL 30 DAY\nCOMMENT 'Batches that may be in the WALs of two nodes'";
 
 /// The table of ID ranges claimed by nodes. A node claims new ranges on every start.
 pub const ID_RANGES: &str = "flow_tag.id_ranges";

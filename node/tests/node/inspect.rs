@@ -36,7 +36,7 @@ async fn poll_until(node: &Node, path: &str, wanted: impl Fn(&Value) -> bool) ->
 }
 
 /// Starts two nodes and the store that they share.
-async fn start_pair(dirs: [&Path; 2]) -> ([Node; 2], Store) {
+pub(crate) async fn start_pair(dirs: [&Path; 2]) -> ([Node; 2], Store) {
     let store = Store::start(dirs[0]).await;
     let ports = [free_port(), free_port()];
     let secret = dirs[0].join("secret");

@@ -18,7 +18,7 @@ fn accepted(budget: &Budget, id: BatchId, edit: fn(&mut wire::Batch)) -> Accepte
     };
     let mut batch = wire::encode_batch(id.agent_id, id.seq, &APPLICATION_MAP_1S, 2, &columns);
     edit(&mut batch);
-    Accepted { id, batch, maybe_duplicate: true, permit: budget.try_acquire(1_000).unwrap() }
+    Accepted { id, batch, maybe_duplicate: true, permit: budget.try_acquire(300_000).unwrap() }
 }
 
 #[tokio::test]
@@ -51,7 +51,8 @@ async fn valid_batches_are_labeled_and_malformed_ones_rejected() {
     drop((labeler, output));
 
     let Labeled { id, rows, maybe_duplicate, permit } = labeled.recv().await.unwrap();
-    assert_eq!((id, maybe_duplicate, permit.bytes()), (sound, true, 1_024));
+    assert_eq!((id, maybe_duplicate), (sound, true));
+    assert!((rows.bytes()..30_000).contains(&permit.bytes()), "unused memory is released: {permit:?}");
     let endpoint = dictionary.lookup(Kind::Endpoint, "/pay").unwrap();
     assert_eq!(rows.column("endpoint_id"), Some(&ColumnData::U32(vec![endpoint; 2])));
     assert_eq!(rows.column("request"), Some(&ColumnData::U32(vec![2, 3])));

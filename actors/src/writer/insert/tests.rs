@@ -14,8 +14,6 @@ use super::*;
 use crate::runtime::rows::Rows;
 
 const ID: BatchId = BatchId { agent_id: 7, seq: 1 };
-/// The token that every claimant uses for its first insert of the batch.
-const CLAIMERS_TOKEN: &str = "batch.7.1.0.0";
 const HOUR: Duration = Duration::from_secs(3_600);
 /// How long the store remembers a deduplication token.
 const TOKEN_RETENTION: Duration = HOUR;
@@ -25,8 +23,8 @@ const TOKEN_RETENTION: Duration = HOUR;
 enum Fault {
     /// The node is paused before it sends. Another node claims the batch and stores it.
     Late,
-    /// Another claimant inserts the batch just before this one.
-    Raced,
+    /// Another node claims the batch just before this insert, and dies.
+    Claimed,
     /// There is no response, and the insert keeps running for hours.
     Unanswered,
 }
@@ -50,7 +48,7 @@ struct State {
     taken: HashMap<String, Duration>,
     /// How many copies of the batch are stored.
     copies: u32,
-    is_claimed: bool,
+    claim: Option<FencingToken>,
     faults: VecDeque<Fault>,
     queries: u32,
 }
@@ -73,19 +71,19 @@ impl State {
         self.copies += u32::from(!is_known);
     }
 
-    fn seconds(&self) -> u32 {
-        u32::try_from(self.now.as_secs()).unwrap()
+    fn claim_elsewhere(&mut self) {
+        self.claim = Some(self.claim.unwrap_or(FencingToken::UNCLAIMED).next("another node"));
     }
 
     fn insert(&mut self, insert: Insert) -> Result<usize, Error> {
         let Insert { token, fence, query_id, .. } = insert;
         match self.faults.pop_front() {
             Some(Fault::Late) => {
-                self.is_claimed = true;
-                self.take(CLAIMERS_TOKEN);
+                self.claim_elsewhere();
+                self.take("another node's token");
                 self.advance(2 * HOUR);
             }
-            Some(Fault::Raced) => self.take(CLAIMERS_TOKEN),
+            Some(Fault::Claimed) => self.claim_elsewhere(),
             Some(Fault::Unanswered) => {
                 self.running.push(Insertion { query_id, token, ends: self.now + 2 * HOUR });
                 return Err(Error::Unknown("no answer".to_owned()));
@@ -94,8 +92,7 @@ impl State {
         }
         let is_fenced = match fence {
             FenceCondition::Unfenced => false,
-            FenceCondition::Unclaimed { .. } => self.is_claimed,
-            FenceCondition::Before(second) => self.seconds() >= second,
+            FenceCondition::NoLaterClaim { token, .. } => self.claim > Some(token),
         };
         if is_fenced {
             return Err(Error::Fenced("fenced".to_owned()));
@@ -153,8 +150,15 @@ impl StoreAccess for FakeStore {
         Ok(self.batch_if(self.state().copies > 0))
     }
 
-    async fn write_claims(&self, _: &'static Table, _: u32, _: &[BatchId]) -> Result<(), Error> {
-        self.state().is_claimed = true;
+    async fn write_claims(
+        &self,
+        _: &'static Table,
+        _: u32,
+        _: &[BatchId],
+        token: FencingToken,
+    ) -> Result<(), Error> {
+        let mut state = self.state();
+        state.claim = state.claim.max(Some(token));
         Ok(())
     }
 
@@ -166,12 +170,8 @@ impl StoreAccess for FakeStore {
         self.kill(query_id).await
     }
 
-    async fn claimed(&self, _: &'static Table, _: u32, _: &[BatchId]) -> Result<HashSet<BatchId>, Error> {
-        Ok(self.batch_if(self.state().is_claimed))
-    }
-
-    async fn now(&self) -> Result<u32, Error> {
-        Ok(self.state().seconds())
+    async fn highest_token(&self, _: &'static Table, _: u32) -> Result<FencingToken, Error> {
+        Ok(self.state().claim.unwrap_or(FencingToken::UNCLAIMED))
     }
 }
 
@@ -229,8 +229,9 @@ async fn paused_claimant_is_fenced_after_tokens_expire() {
 }
 
 #[tokio::test]
-async fn only_one_of_two_claimants_is_stored() {
-    check(true, None, &[Fault::Raced]).await;
+async fn fenced_claimant_claims_again_with_a_growing_backoff() {
+    let took = check(true, None, &[Fault::Claimed; 10]).await;
+    assert!(took > Duration::from_secs(100), "{took:?}");
 }
 
 #[tokio::test]
