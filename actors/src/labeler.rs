@@ -44,7 +44,6 @@ use ractor::{Actor, ActorProcessingErr, ActorRef};
 use tokio::{
     sync::Semaphore,
     task::{JoinSet, spawn_blocking},
-    time::Instant,
 };
 use tracing::{error, warn};
 
@@ -63,6 +62,7 @@ pub use snapshot::{
     AgentView, HostTags, HostViews, ListenSocket, PodRef, ProcessTags, SeenServer, ServerAddress, Snapshot,
     Subnet,
 };
+pub use tags::server_process;
 pub use units::service_of_unit;
 
 /// The current snapshot, which the controller replaces and the labeler reads.
@@ -120,7 +120,6 @@ pub struct Labeler {
     report: Report,
     counters: Arc<Counters>,
     tap: Arc<Tap>,
-    started: Instant,
 }
 
 impl Labeler {
@@ -133,7 +132,7 @@ impl Labeler {
         report: Report,
     ) -> Self {
         let (counters, tap) = (Arc::default(), Arc::default());
-        Self { config, dictionary, snapshot, writer, report, counters, tap, started: Instant::now() }
+        Self { config, dictionary, snapshot, writer, report, counters, tap }
     }
 
     /// Starts labeling the batches sent to `mailbox`. `after_failure` replays the batches that a failed actor
@@ -264,7 +263,7 @@ impl Labeler {
         batch: &metaflow_wire::Batch,
     ) -> Result<(Rows, timestamps::OutOfRange), Error<dictionary::Error>> {
         let snapshot = self.snapshot.load_full();
-        let names = self.dictionary.for_rows(id.agent_id, self.started.elapsed().as_secs() / 60);
+        let names = self.dictionary.for_rows(id.agent_id, (self.config.clock)() / 60);
         let rows = Input { snapshot: &snapshot, names: &names, id }.label(batch)?;
         let (rows, refused) = timestamps::in_range(rows, (self.config.clock)(), self.config.future_max);
         if self.tap.is_open() {

@@ -11,12 +11,13 @@ use metaflow_schema::{
     address::ip_cell_from_bytes,
     column::{Field, Offsets},
     enums::Kind,
+    tables::sides::{SERVER_IP, SERVER_PORT},
     texts::StringColumn,
 };
 use metaflow_wire::{BATCH_ELEMENTS_MAX, Columns, from_zigzag};
 
 use super::{Error, Malformed};
-use crate::metadata::ids::IdResolver;
+use crate::metadata::ids::{IdResolver, Service};
 
 /// The latest Unix time that the partition key can represent.
 const SECONDS_MAX: u64 = u32::MAX as u64;
@@ -176,6 +177,16 @@ impl BatchColumns {
         Ok(texts)
     }
 
+    /// Returns a function from a row to its service. The columns are validated later, with the row's sides.
+    fn services(&self) -> impl Fn(usize) -> Service + Copy {
+        let [ips, ports] = [SERVER_IP, SERVER_PORT].map(|field| Numbers(self.columns.cells_of(field)));
+        move |row| {
+            let Ok(port @ 1..) = u16::try_from(ports.at(row)) else { return Service::default() };
+            let ip = self.addresses().get(ips.at(row) as usize).and_then(|ip| ip_cell_from_bytes(ip));
+            Service { ip: ip.unwrap_or_default(), port }
+        }
+    }
+
     /// Resolves the tag values in these columns to IDs, in one request and with each distinct value looked up
     /// once.
     pub(super) fn ids<N: IdResolver>(
@@ -203,7 +214,14 @@ impl BatchColumns {
             }
             places.push((indexes, place));
         }
-        let ids = names.ids(&wanted).map_err(Error::IdResolver)?;
+        let service = self.services();
+        let uses = places.iter().flat_map(|(indexes, place)| {
+            indexes
+                .iter()
+                .enumerate()
+                .map(move |(row, index)| (place[*index as usize] as usize, service(row)))
+        });
+        let ids = names.ids_in_rows(&wanted, uses).map_err(Error::IdResolver)?;
         let of_column = |(indexes, place): (&[u64], Vec<u32>)| {
             if indexes.is_empty() {
                 return vec![0; self.rows];

@@ -31,6 +31,7 @@ use super::{
     resources::{Network, ResourceTags, Resources, unique_id},
     snapshot::{AgentView, HostTags, ProcessTags, ServerAddress, Snapshot},
 };
+use crate::metadata::ids::Service;
 
 /// One side of a row, as input to a lookup.
 #[derive(Debug, Clone, Copy)]
@@ -40,6 +41,17 @@ pub(super) struct Peer {
     pub is_server: bool,
     /// The server of the connection; unset for single-process rows.
     pub server: ServerAddress,
+}
+
+/// The ID of the process that currently serves an agent's requests to `service`, or 0 if it is unknown.
+pub fn server_process(snapshot: &Snapshot, agent_id: u32, Service { ip, port }: Service) -> u32 {
+    const TCP_AND_UDP: [u8; 2] = [6, 17];
+    let mut resolver = TagResolver::new(snapshot, agent_id, u32::MAX);
+    let processes = TCP_AND_UDP.map(|ip_protocol| {
+        let server = ServerAddress { ip, port, ip_protocol };
+        resolver.find(&Peer { ip, pid: 0, is_server: true, server }).process_id
+    });
+    processes.into_iter().find(|id| *id != 0).unwrap_or(0)
 }
 
 /// Resolves peer tags for rows from one agent at one point in time.

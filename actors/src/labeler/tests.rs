@@ -268,3 +268,14 @@ fn shared_address_is_unresolved_for_a_third_host() {
     let tags = server_tags(&snapshot, &numbers, 73, ("10.1.0.9", 0, 3306, 6));
     assert!(tags.starts_with("ip:"), "{tags}");
 }
+
+#[test]
+fn service_is_traced_to_its_listening_process() {
+    let numbers = FakeDictionary::default();
+    let snapshot = two_hosts(&numbers);
+    let process = |port| {
+        let service = crate::metadata::ids::Service { ip: cell("10.1.0.5"), port };
+        numbers.name(Kind::Process, server_process(&snapshot, ID.agent_id, service))
+    };
+    assert_eq!([80, 53, 81].map(process), ["nginx", "nginx", ""]);
+}

@@ -3,7 +3,7 @@
 //! Role: assigns every value a `u32` ID within its kind. Input: values from a batch or an agent's inventory.
 //! Output: IDs, and rows for `flow_tag.dictionary` through [`Dictionary::flush`]. Limits:
 //! [`Config::names_max`] for kinds whose values come from traffic or users, and the 22-bit range for the
-//! rest; excess values get the ID of [`OTHER`] and are counted. A per-agent cardinality limit
+//! rest; excess values get the ID of [`OTHER`] and are counted. A per-service cardinality limit
 //! ([`cardinality`]) keeps a scanner from exhausting a kind for everyone. No IDs are returned after a disk
 //! error.
 //!
@@ -48,7 +48,7 @@ use crate::metadata::ids::{COUNTER_BITS, COUNTER_MAX, IdResolver};
 use crate::metadata::placement::{PartitionId, partition_of};
 use allocate::Allocator;
 use cardinality::CardinalityLimiter;
-pub use cardinality::LimitedDictionary;
+pub use cardinality::{LimitReached, LimitScope, LimitedDictionary};
 use exchange::Digests;
 pub use exchange::{Comparison, Digest, Scope, comparisons, hand_over};
 use gc::RecentlyCollected;
@@ -127,7 +127,7 @@ pub struct KindStats {
     pub names: usize,
     /// Highest ID allocated by this node; 0 if none.
     pub highest_id: u32,
-    /// Lookups that returned the ID of [`OTHER`], because the kind is full or an agent exceeded its
+    /// Lookups that returned the ID of [`OTHER`], because the kind is full or a service exceeded its
     /// cardinality limit.
     pub overflowed: u64,
     /// Non-canonical IDs seen since startup.

@@ -37,6 +37,13 @@ impl NodeId {
     }
 }
 
+/// The server that a row is about. Rows without one, such as profiles, have the default.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Hash, PartialOrd, Ord)]
+pub struct Service {
+    pub ip: [u8; 16],
+    pub port: u16,
+}
+
 /// Resolves tag values to IDs.
 pub trait IdResolver {
     type Error;
@@ -44,6 +51,16 @@ pub trait IdResolver {
     /// Returns one ID per value, in order, with 0 for the empty string. The IDs are durable when this
     /// returns.
     fn ids(&self, wanted: &[(Kind, &str)]) -> Result<Vec<u32>, Self::Error>;
+
+    /// Like [`Self::ids`], for values in rows. `uses` yields a position in `wanted` and the row's service for
+    /// every occurrence of a value, and is only read if some value is new.
+    fn ids_in_rows(
+        &self,
+        wanted: &[(Kind, &str)],
+        _uses: impl Iterator<Item = (usize, Service)>,
+    ) -> Result<Vec<u32>, Self::Error> {
+        self.ids(wanted)
+    }
 
     /// Whether some node may have assigned this ID. Rows carry the agent ID that the agent claims, and an
     /// unassigned one would never resolve.

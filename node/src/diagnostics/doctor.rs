@@ -5,6 +5,7 @@
 //! over time are left to metrics and alerts.
 
 mod agents;
+mod cardinality;
 mod host;
 mod network;
 mod rules;
@@ -42,6 +43,7 @@ pub(super) async fn run_checks(
     );
     if let Ok(Components { controller, dictionary, pipeline, fleet, .. }) = running {
         checks.extend(store::state(&pipeline.ingester, dictionary));
+        checks.push(cardinality::limits(dictionary, controller).await);
         checks.push(timestamps::refused_rows(&pipeline.labeler, controller).await);
         checks.extend(agents::machine_ids(fleet).await);
         checks.extend(agents::faults(controller).await);

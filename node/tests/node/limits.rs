@@ -59,6 +59,33 @@ async fn rows_outside_the_retention_are_refused_and_reported_by_agent() {
     assert!(check.contains("warn") && check.contains("skewed-host") && check.contains("6 ahead"), "{check}");
 }
 
+#[tokio::test]
+async fn scanned_service_is_reported_and_its_neighbor_keeps_its_endpoints() {
+    const GUESSES: u64 = 1_500;
+    let dir = tempfile::tempdir().unwrap();
+    let node = Node::start(dir.path()).await;
+    let (agent_id, sender, mut acks) = node.ingest("web").await;
+    let guesses = (1..=GUESSES).map(|guess| format!("/guess/{guess}"));
+    let strings = [String::new()].into_iter().chain(guesses).chain(["/refund".to_owned()]).collect();
+    let rows = || 1..=GUESSES + 1;
+    let cells = L7_FLOW_LOG.cells([
+        ("time", rows().map(|_| now() * 1_000_000).collect()),
+        ("server_port", rows().map(|row| if row <= GUESSES { 80 } else { 81 }).collect()),
+        ("endpoint_id", rows().collect()),
+    ]);
+    let columns = Columns { strings, addresses: vec![vec![10, 0, 0, 1]], elements: vec![], cells };
+    sender.send(encode_batch(agent_id, seq(1, 1), &L7_FLOW_LOG, GUESSES as u32 + 1, &columns)).await.unwrap();
+    acks_until(&mut acks, |ack| covers(&ack.committed, seq(1, 1))).await;
+
+    let neighbor = node.sql("flow_log", "SELECT endpoint FROM l7_flow_log WHERE server_port = 81").await;
+    assert_eq!(neighbor.rows(), [["/refund"]]);
+    let check = node.check("cardinality").await;
+    assert!(
+        check.contains("warn") && check.contains("10.0.0.1:80, seen by web-host: 500 endpoint"),
+        "{check}"
+    );
+}
+
 /// Opens connections that send `bytes` and then nothing.
 async fn stall(url: &str, bytes: &[u8]) -> Vec<TcpStream> {
     let mut streams = Vec::new();

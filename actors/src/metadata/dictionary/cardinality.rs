@@ -1,17 +1,20 @@
-//! Cardinality limit: which new tag values an agent's rows may introduce.
+//! Cardinality limits: which new tag values an agent's rows may introduce.
 //!
 //! Clients choose the path and domain of a request. A scanner that requests a million paths would fill the
 //! kind ([`Config::names_max`](super::Config)), and new services on all hosts would become `(other)` from
 //! then on. So a new value in a row gets an ID only if
-//! * its agent has introduced fewer than [`NEW_VALUES_PER_HOUR`] values this hour and the kind is less than
+//! * the row's service is within its hourly limits for the kind ([`LimitScope`]) and the kind is less than
 //!   half full, or
 //! * the same value was seen at least [`RECURRENCE_MINUTES`] minutes ago. Real endpoints recur; a scanner's
 //!   guesses do not.
 //!
 //! All other values become [`OTHER`]. One-off values can therefore fill at most half of a kind, and a value
-//! in real use gets an ID within minutes, even on the host being scanned.
+//! in real use gets an ID within minutes, even in the service being scanned.
 //!
-//! This state is lost on restart, which at worst admits another [`NEW_VALUES_PER_HOUR`] values.
+//! This state is lost on restart, which at worst admits another hour's worth of values.
+
+#[cfg(test)]
+mod tests;
 
 use std::{
     collections::HashMap,
@@ -22,21 +25,61 @@ use std::{
 use metaflow_schema::enums::Kind;
 
 use super::{Dictionary, Error, OTHER, is_limited, truncated};
-use crate::metadata::ids::IdResolver;
+use crate::metadata::ids::{IdResolver, Service};
 
-/// New values allowed per agent per hour. Even a newly added host rarely has this many.
-const NEW_VALUES_PER_HOUR: u32 = 1_000;
+/// A scope that exceeded its limit gets only this fraction of it in the next hour. Otherwise one scanner
+/// would fill half of a kind before its first values are garbage-collected.
+const REPEAT_DIVISOR: u32 = 10;
+/// Maximum counters (about 16 MiB). Further services count only toward their agent's limit.
+const COUNTERS_MAX: usize = 200_000;
 /// Minutes before a value counts as recurring. A single request appears in both the per-second rows and the
 /// per-minute rows, which arrive a minute or two later.
-const RECURRENCE_MINUTES: u64 = 5;
+const RECURRENCE_MINUTES: u32 = 5;
 /// Slots for tracking rejected values (2 MiB). A value that finds no free slot tries again each time it is
 /// seen, so one in real use soon gets a slot, even next to a scanner that sends thousands of values per
 /// second.
 const REJECTED_SLOTS: usize = 1 << 18;
 /// The low bits of a rejected-value slot hold the minute; the rest hold the value's hash.
-const MINUTE_BITS: u64 = (1 << 24) - 1;
+const MINUTE_BITS: u64 = (1 << 27) - 1;
 
-/// Tracks the new values from agents. Bounded by the number of agents and by [`REJECTED_SLOTS`].
+/// The rows of one agent that share a limit. A new value counts toward all three scopes of its row, so a
+/// scanner gains little from more addresses or ports, and on one port it cannot exhaust the agent's limit.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]
+pub enum LimitScope {
+    Service(Service),
+    /// All services with this port.
+    Port(u16),
+    Agent,
+}
+
+impl LimitScope {
+    /// Narrowest first.
+    fn of(service: Service) -> [Self; 3] {
+        [Self::Service(service), Self::Port(service.port), Self::Agent]
+    }
+
+    /// New values allowed per kind and hour. Even a newly added service rarely has this many.
+    pub fn limit(self) -> u32 {
+        match self {
+            Self::Service(_) => 1_000,
+            Self::Port(_) => 3_000,
+            Self::Agent => 10_000,
+        }
+    }
+}
+
+/// A limit that turned values into [`OTHER`] within the last hour.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub struct LimitReached {
+    pub agent_id: u32,
+    pub scope: LimitScope,
+    pub kind: Kind,
+    /// Values that were replaced, counted once per batch.
+    pub rejected: u64,
+}
+
+/// Tracks the new values from agents. Bounded by [`COUNTERS_MAX`], the number of agents and
+/// [`REJECTED_SLOTS`].
 #[derive(Default)]
 pub(super) struct CardinalityLimiter {
     usage: Mutex<Usage>,
@@ -44,12 +87,26 @@ pub(super) struct CardinalityLimiter {
 
 #[derive(Default)]
 struct Usage {
-    hour: u64,
-    /// New values this hour, by agent.
-    new: HashMap<u32, u32>,
+    hour: u32,
+    /// By agent, kind and scope.
+    counters: HashMap<(u32, Kind, LimitScope), Counter>,
     /// When each rejected value was first seen. A value's hash picks its slot, which it keeps until it has
     /// had a chance to recur. Empty until the first rejection.
     rejected: Vec<u64>,
+}
+
+#[derive(Default)]
+struct Counter {
+    /// The part of this hour's limit that is used.
+    used: u32,
+    rejected: u64,
+    last_rejected_minute: u32,
+}
+
+impl Counter {
+    fn has_rejected_recently(&self, minute: u32) -> bool {
+        self.rejected > 0 && minute.abs_diff(self.last_rejected_minute) <= 60
+    }
 }
 
 impl CardinalityLimiter {
@@ -59,69 +116,127 @@ impl CardinalityLimiter {
 }
 
 impl Usage {
-    fn advance_to(&mut self, minute: u64) {
-        if self.hour != minute / 60 {
-            self.hour = minute / 60;
-            self.new.clear();
+    fn advance_to(&mut self, minute: u32) {
+        // Batches are labeled concurrently, so one may still have the previous hour.
+        if [minute / 60, minute / 60 + 1].contains(&self.hour) {
+            return;
+        }
+        self.hour = minute / 60;
+        self.counters.retain(|(_, _, scope), counter| {
+            counter.used = scope.limit() - scope.limit() / REPEAT_DIVISOR;
+            counter.has_rejected_recently(minute)
+        });
+    }
+
+    /// The narrowest of a service's scopes whose limit is used up.
+    fn exhausted(&self, agent_id: u32, kind: Kind, service: Service) -> Option<LimitScope> {
+        LimitScope::of(service).into_iter().find(|scope| {
+            self.counters.get(&(agent_id, kind, *scope)).is_some_and(|counter| counter.used >= scope.limit())
+        })
+    }
+
+    /// Adds `values` to the usage of a service's scopes.
+    fn charge(&mut self, agent_id: u32, kind: Kind, service: Service, values: i32) {
+        for scope in LimitScope::of(service) {
+            let key = (agent_id, kind, scope);
+            if scope == LimitScope::Agent
+                || self.counters.len() < COUNTERS_MAX
+                || self.counters.contains_key(&key)
+            {
+                let counter = self.counters.entry(key).or_default();
+                counter.used = counter.used.saturating_add_signed(values);
+            }
+        }
+    }
+
+    fn record_rejection(&mut self, agent_id: u32, kind: Kind, service: Service, minute: u32) {
+        let scope = self.exhausted(agent_id, kind, service);
+        if let Some(counter) = scope.and_then(|scope| self.counters.get_mut(&(agent_id, kind, scope))) {
+            counter.rejected += 1;
+            counter.last_rejected_minute = minute;
         }
     }
 
     /// Whether a value was first seen long enough ago to count as recurring. Records the first sighting.
-    fn is_recurring(&mut self, kind: Kind, name: &str, minute: u64) -> bool {
+    fn is_recurring(&mut self, kind: Kind, name: &str, minute: u32) -> bool {
         self.rejected.resize(REJECTED_SLOTS, 0);
         let mut hasher = DefaultHasher::new();
         (kind as u8, name).hash(&mut hasher);
         let hash = hasher.finish();
         let entry = &mut self.rejected[hash as usize % REJECTED_SLOTS];
-        let again_at = (*entry & MINUTE_BITS) + RECURRENCE_MINUTES;
+        // The clock may have been set back.
+        let age = minute.abs_diff((*entry & MINUTE_BITS) as u32);
         if *entry & !MINUTE_BITS == hash & !MINUTE_BITS {
-            return minute >= again_at;
+            return age >= RECURRENCE_MINUTES;
         }
-        if *entry == 0 || minute > again_at {
-            *entry = hash & !MINUTE_BITS | minute & MINUTE_BITS;
+        if *entry == 0 || age > RECURRENCE_MINUTES {
+            *entry = hash & !MINUTE_BITS | u64::from(minute) & MINUTE_BITS;
         }
         false
     }
 }
 
-/// A view of the dictionary that applies one agent's cardinality limit.
+/// A view of the dictionary that applies the cardinality limits to one agent's rows.
 pub struct LimitedDictionary<'a> {
     dictionary: &'a Dictionary,
     agent_id: u32,
-    minute: u64,
+    minute: u32,
 }
 
 impl Dictionary {
-    /// Returns a view for labeling one agent's rows. `minute` counts from any fixed point in the past.
-    pub fn for_rows(&self, agent_id: u32, minute: u64) -> LimitedDictionary<'_> {
+    /// Returns a view for labeling one agent's rows. `minute` is the Unix time in minutes.
+    pub fn for_rows(&self, agent_id: u32, minute: u32) -> LimitedDictionary<'_> {
         LimitedDictionary { dictionary: self, agent_id, minute }
+    }
+
+    /// The limits that were exceeded in the hour before `minute`, most rejections first.
+    pub fn limits_reached(&self, minute: u32) -> Vec<LimitReached> {
+        let usage = self.inner.cardinality.lock();
+        let recent = usage.counters.iter().filter(|(_, counter)| counter.has_rejected_recently(minute));
+        let mut reached: Vec<_> = recent
+            .map(|(&(agent_id, kind, scope), counter)| LimitReached {
+                agent_id,
+                scope,
+                kind,
+                rejected: counter.rejected,
+            })
+            .collect();
+        reached.sort_unstable_by_key(|reached| std::cmp::Reverse(reached.rejected));
+        reached
     }
 }
 
 impl LimitedDictionary<'_> {
-    /// Replaces the values over the limit with [`OTHER`]. Returns the number of new values admitted.
-    fn restrict(&self, wanted: &mut [(Kind, &str)], missing: &[usize]) -> u32 {
-        let inner = &self.dictionary.inner;
-        let half = inner.config.names_max / 2;
+    /// Replaces the values over the limit with [`OTHER`], and returns what was charged for the others. `uses`
+    /// is sorted. A value in the rows of several services is admitted if any of them is within its limits.
+    fn restrict(&self, wanted: &mut [(Kind, &str)], uses: &[(usize, Service)]) -> Vec<(Kind, Service)> {
+        let Self { dictionary: Dictionary { inner }, agent_id, minute } = *self;
         let mut usage = inner.cardinality.lock();
-        usage.advance_to(self.minute);
-        let before = usage.new.get(&self.agent_id).copied().unwrap_or(0);
-        let mut new = 0;
-        for at in missing {
-            let (kind, name) = wanted[*at];
-            if !is_limited(kind) || name == OTHER {
-                continue;
-            }
-            let shard = inner.shard(kind);
-            let names = || shard.ids.read().unwrap_or_else(PoisonError::into_inner).len();
-            if before + new < NEW_VALUES_PER_HOUR && names() + (new as usize) < half {
-                new += 1;
-            } else if !usage.is_recurring(kind, truncated(name).as_ref(), self.minute) {
+        usage.advance_to(minute);
+        let mut capacities: HashMap<Kind, usize> = HashMap::new();
+        let mut charged = Vec::new();
+        for uses in uses.chunk_by(|one, other| one.0 == other.0) {
+            let (kind, name) = &mut wanted[uses[0].0];
+            let (kind, shard) = (*kind, inner.shard(*kind));
+            let capacity = capacities.entry(kind).or_insert_with(|| {
+                let names = shard.ids.read().unwrap_or_else(PoisonError::into_inner).len();
+                (inner.config.names_max / 2).saturating_sub(names)
+            });
+            let services = || uses.iter().map(|(_, service)| *service);
+            if *capacity > 0
+                && let Some(service) =
+                    services().find(|service| usage.exhausted(agent_id, kind, *service).is_none())
+            {
+                *capacity -= 1;
+                usage.charge(agent_id, kind, service, 1);
+                charged.push((kind, service));
+            } else if !usage.is_recurring(kind, truncated(name).as_ref(), minute) {
                 shard.overflowed.fetch_add(1, Ordering::Relaxed);
-                wanted[*at].1 = OTHER;
+                services().for_each(|service| usage.record_rejection(agent_id, kind, service, minute));
+                *name = OTHER;
             }
         }
-        new
+        charged
     }
 }
 
@@ -129,102 +244,33 @@ impl IdResolver for LimitedDictionary<'_> {
     type Error = Error;
 
     fn ids(&self, wanted: &[(Kind, &str)]) -> Result<Vec<u32>, Error> {
+        self.ids_in_rows(wanted, (0..wanted.len()).map(|at| (at, Service::default())))
+    }
+
+    fn ids_in_rows(
+        &self,
+        wanted: &[(Kind, &str)],
+        uses: impl Iterator<Item = (usize, Service)>,
+    ) -> Result<Vec<u32>, Error> {
         let (ids, missing) = self.dictionary.known(wanted);
         if missing.is_empty() {
             return Ok(ids);
         }
+        let is_new =
+            |at: usize| ids[at] == 0 && is_limited(wanted[at].0) && !["", OTHER].contains(&wanted[at].1);
+        let mut uses: Vec<_> = uses.filter(|(at, _)| is_new(*at)).collect();
+        uses.sort_unstable();
+        uses.dedup();
         let mut wanted = wanted.to_vec();
-        let new = self.restrict(&mut wanted, &missing);
-        let ids = self.dictionary.ids(&wanted)?;
-        // Count only on success, because rows that must wait for IDs are retried.
-        if new > 0 {
-            *self.dictionary.inner.cardinality.lock().new.entry(self.agent_id).or_default() += new;
-        }
-        Ok(ids)
+        let charged = self.restrict(&mut wanted, &uses);
+        // Rows that must wait for IDs are retried, and must not be charged each time.
+        self.dictionary.ids(&wanted).inspect_err(|_| {
+            let mut usage = self.dictionary.inner.cardinality.lock();
+            charged.into_iter().for_each(|(kind, service)| usage.charge(self.agent_id, kind, service, -1));
+        })
     }
 
     fn may_exist(&self, kind: Kind, id: u32) -> bool {
         self.dictionary.may_exist(kind, id)
-    }
-}
-
-#[cfg(test)]
-mod tests {
-    use std::collections::HashSet;
-
-    use super::{
-        super::{Config, NodeId},
-        *,
-    };
-    use crate::local_state::{Disk, Memory};
-
-    const KIND: Kind = Kind::Endpoint;
-
-    fn open(names_max: usize) -> Dictionary {
-        let config = Config { names_max, ..Config::new(NodeId::new(7).unwrap()) };
-        Dictionary::open(Disk::in_memory(&Memory::default()), config, &HashMap::new()).unwrap()
-    }
-
-    fn ids_for(dictionary: &Dictionary, agent_id: u32, minute: u64, names: &[String]) -> Vec<u32> {
-        let wanted: Vec<_> = names.iter().map(|name| (KIND, name.as_str())).collect();
-        dictionary.for_rows(agent_id, minute).ids(&wanted).unwrap()
-    }
-
-    fn names(of: &str, count: usize) -> Vec<String> {
-        (0..count).map(|name| format!("{of}{name}")).collect()
-    }
-
-    #[test]
-    fn scanner_exhausts_only_its_own_limit() {
-        let dictionary = open(1_000_000);
-        let scanned = ids_for(&dictionary, 1, 0, &names("/guess/", 50_000));
-        let other = dictionary.lookup(KIND, OTHER).unwrap();
-        assert_eq!(scanned.iter().filter(|id| **id != other).count(), NEW_VALUES_PER_HOUR as usize);
-        let honest = ids_for(&dictionary, 2, 0, &names("/shop/", 100));
-        assert!(!honest.contains(&other), "another host is not concerned");
-        assert_eq!(ids_for(&dictionary, 1, 1, &names("/shop/", 100)), honest, "what is known stays known");
-        let stats = dictionary.stats();
-        assert_eq!((stats[0].names, stats[0].overflowed), (1_101, 49_000));
-        let next_hour = ids_for(&dictionary, 1, 60, &names("/later/", 10));
-        assert!(!next_hour.contains(&other), "there is a new allowance every hour");
-    }
-
-    #[test]
-    fn recurring_value_gets_an_id_during_a_scan() {
-        let dictionary = open(1_000_000);
-        let used = names("/shop/", 20);
-        let mut named = HashSet::new();
-        for minute in 0..30 {
-            ids_for(&dictionary, 1, minute, &names(&format!("/guess/{minute}/"), 5_000));
-            let ids = ids_for(&dictionary, 1, minute, &used);
-            let other = dictionary.lookup(KIND, OTHER).unwrap();
-            named.extend(used.iter().zip(ids).filter(|(_, id)| *id != other).map(|(name, _)| name));
-            assert!(
-                minute >= RECURRENCE_MINUTES || named.is_empty(),
-                "the rows of a minute do not count as again"
-            );
-        }
-        assert_eq!(named.len(), used.len());
-        assert!(dictionary.stats()[0].names < 1_100, "{:?}", dictionary.stats());
-    }
-
-    #[test]
-    fn one_off_values_fill_at_most_half_of_a_kind() {
-        let dictionary = open(10_000);
-        for hour in 0..24 * 7 {
-            ids_for(&dictionary, 1, hour * 60, &names(&format!("/guess/{hour}/"), 1_100));
-        }
-        let other = dictionary.lookup(KIND, OTHER).unwrap();
-        assert!(dictionary.stats()[0].names <= 5_001, "{:?}", dictionary.stats());
-        let used = names("/shop/", 1_000);
-        let now = 24 * 7 * 60;
-        assert!(ids_for(&dictionary, 2, now, &used).iter().all(|id| *id == other));
-        // Values that share a slot get their IDs one after another.
-        let unnamed = |minute: u64| {
-            ids_for(&dictionary, 2, now + minute, &used).into_iter().filter(|id| *id == other).count()
-        };
-        assert!(unnamed(RECURRENCE_MINUTES) < 20, "a new service gets its names");
-        let minutes = RECURRENCE_MINUTES..RECURRENCE_MINUTES * 5;
-        assert_eq!(minutes.map(unnamed).collect::<Vec<_>>().last(), Some(&0));
     }
 }

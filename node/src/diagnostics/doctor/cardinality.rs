@@ -1,0 +1,56 @@
+//! Reports the services whose new tag values were replaced by `(other)`.
+
+use std::net::{Ipv6Addr, SocketAddr};
+
+use metaflow_actors::controller::Controller;
+use metaflow_actors::labeler::server_process;
+use metaflow_actors::metadata::dictionary::{Dictionary, LimitReached, LimitScope, OTHER};
+use metaflow_schema::enums::Kind;
+
+use super::Check;
+use crate::clock;
+
+const NAME: &str = "cardinality";
+/// A scan can affect every host.
+const LIMITS_NAMED_MAX: usize = 10;
+
+pub(super) async fn limits(dictionary: &Dictionary, controller: &Controller) -> Check {
+    let reached = dictionary.limits_reached(clock::seconds() / 60);
+    if reached.is_empty() {
+        return Check::ok(NAME, "no service exceeded its limit of new tag values in the last hour");
+    }
+    let agents = controller.agents().await.unwrap_or_default();
+    let mut named = Vec::new();
+    for &LimitReached { agent_id, scope, kind, rejected } in reached.iter().take(LIMITS_NAMED_MAX) {
+        let host =
+            agents.iter().find(|agent| agent.agent_id == agent_id).map_or("unknown", |agent| &agent.host);
+        let services = describe(scope, agent_id, dictionary, controller).await;
+        named.push(format!("{services}, seen by {host}: {rejected} {} values became {OTHER}", kind.name()));
+    }
+    let found = format!("{} limit(s) exceeded: {}", reached.len(), named.join("; "));
+    let advice = "look for a scanner, or for IDs in paths, in the request_resource of these services' \
+         requests; values that recur after five minutes get their own name regardless";
+    Check::warn(NAME, found, advice)
+}
+
+async fn describe(
+    scope: LimitScope,
+    agent_id: u32,
+    dictionary: &Dictionary,
+    controller: &Controller,
+) -> String {
+    let service = match scope {
+        LimitScope::Agent => return "all services together".to_owned(),
+        LimitScope::Port(port) => return format!("all services on port {port}"),
+        LimitScope::Service(service) if service.port == 0 => return "Unix sockets and profiles".to_owned(),
+        LimitScope::Service(service) => service,
+    };
+    let address = SocketAddr::new(Ipv6Addr::from(service.ip).to_canonical(), service.port);
+    let process_id = server_process(&controller.snapshot().load(), agent_id, service);
+    let dictionary = dictionary.clone();
+    match tokio::task::spawn_blocking(move || dictionary.resolve(Kind::Process, process_id)).await {
+        Ok(Ok(Some(process))) => format!("{process} at {address}"),
+        // The address identifies the service well enough.
+        _ => address.to_string(),
+    }
+}
