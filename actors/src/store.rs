@@ -34,6 +34,8 @@ pub use fence::{FenceCondition, FencingToken};
 pub use migrate::Migration;
 pub use ranges::IdRanges;
 
+/// How long [`Store::ping`] waits.
+pub const PING_TIMEOUT: Duration = Duration::from_secs(2);
 /// Batch IDs per lookup query. At 30 bytes each, this stays far below ClickHouse's 256 KiB query size limit.
 const LOOKUP_IDS_MAX: usize = 4_000;
 /// Maximum response size for internal queries, which only return lists of IDs and columns.
@@ -91,6 +93,14 @@ pub enum Error {
     /// The response exceeds the size limit.
     #[error("the response exceeds {0} bytes")]
     TooLarge(usize),
+}
+
+impl Error {
+    /// Whether the user lacks a grant.
+    pub fn is_access_denied(&self) -> bool {
+        const ACCESS_DENIED: u32 = 497;
+        matches!(self, Self::Transient { code: ACCESS_DENIED, .. })
+    }
 }
 
 /// One `INSERT`.
@@ -267,7 +277,7 @@ impl Store {
     /// Whether ClickHouse responds.
     pub async fn ping(&self) -> bool {
         let request = self.rows("SELECT 1");
-        tokio::time::timeout(Duration::from_secs(2), request).await.is_ok_and(|response| response.is_ok())
+        tokio::time::timeout(PING_TIMEOUT, request).await.is_ok_and(|response| response.is_ok())
     }
 }
 

@@ -122,13 +122,16 @@ pub struct Query {
     pub memory: Size,
 }
 
-/// Which rows are accepted.
+/// Which rows are accepted, and how soon they should be stored.
 #[derive(Debug, Clone, PartialEq, Eq, Deserialize)]
 #[serde(deny_unknown_fields, default)]
 pub struct Ingest {
     /// Rows whose time is further ahead of this node's clock are refused.
     #[serde(with = "humantime_serde")]
     pub future_max: Duration,
+    /// `status` and `doctor` fail if a batch has waited this long to be stored.
+    #[serde(with = "humantime_serde")]
+    pub lag_max: Duration,
 }
 
 /// The write-ahead log.
@@ -279,7 +282,7 @@ impl Default for Query {
 
 impl Default for Ingest {
     fn default() -> Self {
-        Self { future_max: Duration::from_secs(600) }
+        Self { future_max: Duration::from_secs(600), lag_max: Duration::from_secs(30) }
     }
 }
 

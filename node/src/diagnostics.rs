@@ -24,7 +24,7 @@ use metaflow_actors::controller::Controller;
 use metaflow_actors::ingester::Ingester;
 use metaflow_actors::metadata::dictionary::Dictionary;
 use metaflow_actors::runtime::memory::Memory;
-use metaflow_actors::store::Store;
+use metaflow_actors::store::{self, Store};
 use metaflow_actors::{labeler, writer};
 use metaflow_api::cluster::{KnownAgent, Status};
 use metaflow_api::{NodeResult, PerNode, Unresponsive};
@@ -52,6 +52,8 @@ pub(crate) use shard::explain;
 const RESPONSE_TIMEOUT: Duration = Duration::from_secs(20);
 /// Timeout for a small ClickHouse query. If ClickHouse hangs, the node still responds with its local state.
 const STORE_TIMEOUT: Duration = Duration::from_secs(4);
+/// Timeout for the other nodes' agent lists. A node that hangs must not delay a health check for long.
+const AGENT_LIST_TIMEOUT: Duration = Duration::from_secs(1);
 /// Maximum length of an argument.
 const ARGUMENT_BYTES_MAX: usize = 4_096;
 
@@ -249,7 +251,14 @@ impl Diagnostics {
     }
 
     pub(crate) async fn status(&self) -> Status {
-        status::status(&self.lifecycle, &self.cluster.view(), self.components.get()).await
+        let lag_max = self.config.ingest.lag_max;
+        status::status(&self.lifecycle, &self.cluster.view(), lag_max, self.components.get()).await
+    }
+
+    /// A sentence that names the cluster's silent agents, if there are any.
+    pub(crate) async fn silent_agents(&self) -> Option<String> {
+        let agents = self.components.get()?.fleet.agents_with_timeout(AGENT_LIST_TIMEOUT).await.ok()?;
+        agents.describe_silent(self.cluster.view().dead().next().is_some())
     }
 
     /// The agents that this node knows.
@@ -358,7 +367,7 @@ async fn query_member(
     arguments: &Arguments,
 ) -> Result<Value, String> {
     if !member.live {
-        return Err("it is dead: no recent heartbeat".to_owned());
+        return Err("it is dead or unreachable: no recent heartbeat".to_owned());
     }
     let address = member.metadata.grpc.ok_or("it has not advertised a gRPC address")?;
     let peers = cluster.peers.require()?;
@@ -367,10 +376,14 @@ async fn query_member(
 
 /// Runs a small query on this node's ClickHouse.
 async fn query_store(store: &Store, sql: &str) -> Result<Vec<Vec<String>>, String> {
-    match tokio::time::timeout(STORE_TIMEOUT, store.rows(sql)).await {
-        Ok(rows) => rows.map_err(|error| error.to_string()),
-        Err(_) => Err(format!("the ClickHouse query timed out after {} s", STORE_TIMEOUT.as_secs())),
-    }
+    with_store_timeout(store.rows(sql)).await.map_err(|error| error.to_string())
+}
+
+async fn with_store_timeout<T>(
+    query: impl Future<Output = Result<T, store::Error>>,
+) -> Result<T, store::Error> {
+    let late = |_| store::Error::Unknown(format!("the query timed out after {} s", STORE_TIMEOUT.as_secs()));
+    tokio::time::timeout(STORE_TIMEOUT, query).await.map_err(late)?
 }
 
 #[cfg(test)]

@@ -11,6 +11,7 @@ mod clones;
 mod document_sync;
 mod hosts;
 mod rollouts;
+mod silent;
 #[cfg(test)]
 mod tests;
 

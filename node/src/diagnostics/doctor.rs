@@ -43,9 +43,11 @@ pub(super) async fn run_checks(
     );
     if let Ok(Components { controller, dictionary, pipeline, fleet, .. }) = running {
         checks.extend(store::state(&pipeline.ingester, dictionary));
+        checks.push(store::lag(&pipeline.ingester, config.ingest.lag_max).await);
         checks.push(cardinality::limits(dictionary, controller).await);
         checks.push(timestamps::refused_rows(&pipeline.labeler, controller).await);
-        checks.extend(agents::machine_ids(fleet).await);
+        let has_dead_nodes = membership.view().borrow().dead().next().is_some();
+        checks.extend(agents::fleet(fleet, has_dead_nodes).await);
         checks.extend(agents::faults(controller).await);
         checks.extend(agents::spools(controller).await);
         checks.extend(agents::sources(controller).await.unwrap_or_default());

@@ -1,8 +1,12 @@
 //! This node's health and status: whether it accepts rows, and what it has lost or rejected.
 
-use std::sync::atomic::{AtomicU64, Ordering::Relaxed};
+use std::{
+    sync::atomic::{AtomicU64, Ordering::Relaxed},
+    time::Duration,
+};
 
 use metaflow_actors::controller::{AgentSummary, Controller};
+use metaflow_actors::ingester::Ingester;
 use metaflow_actors::runtime::memory::Memory;
 use metaflow_api::cluster::{Counts, KnownAgent, Status};
 
@@ -33,17 +37,35 @@ pub(super) async fn problems(lifecycle: &Lifecycle, running: Option<&Components>
     problems
 }
 
-pub(super) async fn status(lifecycle: &Lifecycle, view: &View, running: Option<&Components>) -> Status {
+/// Describes the ingestion lag if it exceeds `lag_max`.
+pub(super) async fn excessive_lag(ingester: &Ingester, lag_max: Duration) -> Option<String> {
+    let lag = ingester.oldest_age().await.filter(|lag| *lag > lag_max)?;
+    let batches = ingester.wal().metrics().batches.load(Relaxed);
+    Some(format!("ingestion lags by {} s: {batches} batch(es) are waiting to be stored", lag.as_secs()))
+}
+
+pub(super) async fn status(
+    lifecycle: &Lifecycle,
+    view: &View,
+    lag_max: Duration,
+    running: Option<&Components>,
+) -> Status {
     let mut problems = problems(lifecycle, running).await;
     let counts = match running {
         Some(running) => counts(running).await,
         None => Counts::default(),
     };
-    let dead: Vec<&Member> = view.members.iter().filter(|member| member.state_name() == "dead").collect();
+    let dead: Vec<&Member> = view.dead().collect();
     let ready = problems.is_empty();
 
+    if let Some(running) = running {
+        problems.extend(excessive_lag(&running.pipeline.ingester, lag_max).await);
+    }
     problems.extend(dead.iter().map(|member| {
-        format!("node {} ({}, {}) is dead", member.node_id, member.metadata.name, member.gossip)
+        format!(
+            "node {} ({}, {}) is dead or unreachable",
+            member.node_id, member.metadata.name, member.gossip
+        )
     }));
     problems.extend(view.duplicates.iter().map(|duplicate| {
         format!("two running nodes use node_id {}: {:?}", duplicate.node_id, duplicate.addresses)

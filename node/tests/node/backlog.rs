@@ -41,7 +41,7 @@ async fn resend(node: &Node, seconds: u32, start: u64) {
 #[tokio::test]
 async fn backlog_of_resent_batches_drains_in_few_inserts() {
     let dirs = [tempfile::tempdir().unwrap(), tempfile::tempdir().unwrap()];
-    let ([node, _other], _store) = start_pair([dirs[0].path(), dirs[1].path()]).await;
+    let ([node, _other], _store) = start_pair([dirs[0].path(), dirs[1].path()], "").await;
     let start = now() - u64::from(SECONDS);
     // These are stored already when the backlog arrives.
     resend(&node, 50, start).await;

@@ -3,13 +3,13 @@
 use std::{io::Read as _, path::Path, time::Duration};
 
 use metaflow_wire::{
-    Batch, Hello, PROTOCOL_VERSION, SyncRequest, SyncResponse, seq, sync_request, sync_response,
+    Batch, Heartbeat, Hello, PROTOCOL_VERSION, SyncRequest, seq, sync_request, sync_response,
 };
 use rustix::process::Signal;
 use serde_json::Value;
 use tokio::sync::mpsc;
 use tokio_stream::wrappers::ReceiverStream;
-use tonic::Streaming;
+use tokio_util::task::AbortOnDropHandle;
 
 use crate::{
     agents::now,
@@ -20,7 +20,7 @@ use crate::{
 const IDENTITY: &str = "machine-1~7ba37425c313b42fecc07b58";
 
 /// Polls an endpoint until its response satisfies a condition.
-async fn poll_until(node: &Node, path: &str, wanted: impl Fn(&Value) -> bool) -> Value {
+pub(crate) async fn poll_until(node: &Node, path: &str, wanted: impl Fn(&Value) -> bool) -> Value {
     let mut last = Value::Null;
     let polling = async {
         loop {
@@ -35,15 +35,16 @@ async fn poll_until(node: &Node, path: &str, wanted: impl Fn(&Value) -> bool) ->
     last
 }
 
-/// Starts two nodes and the store that they share.
-pub(crate) async fn start_pair(dirs: [&Path; 2]) -> ([Node; 2], Store) {
+/// Starts two nodes and the store that they share. `settings` has further sections for both.
+pub(crate) async fn start_pair(dirs: [&Path; 2], settings: &str) -> ([Node; 2], Store) {
     let store = Store::start(dirs[0]).await;
     let ports = [free_port(), free_port()];
     let secret = dirs[0].join("secret");
     std::fs::write(&secret, "nobody else would say this, and it is long enough").unwrap();
     let cluster = |own: usize| {
         format!(
-            "{}[cluster]\nlisten = \"127.0.0.1:{}\"\nseeds = [\"127.0.0.1:{}\"]\nsecret_file = {secret:?}\n",
+            "{}{settings}[cluster]\nlisten = \"127.0.0.1:{}\"\nseeds = [\"127.0.0.1:{}\"]\nsecret_file = \
+             {secret:?}\n",
             store.settings,
             ports[own],
             ports[1 - own]
@@ -57,8 +58,8 @@ pub(crate) async fn start_pair(dirs: [&Path; 2]) -> ([Node; 2], Store) {
     ([one, two], store)
 }
 
-/// Connects an agent that stays connected as long as its sender exists.
-async fn connect(node: &Node, machine_id: &str) -> (u32, mpsc::Sender<SyncRequest>, Streaming<SyncResponse>) {
+/// Connects an agent that sends heartbeats until the returned task is dropped.
+pub(crate) async fn connect(node: &Node, machine_id: &str) -> (u32, AbortOnDropHandle<()>) {
     let (sender, requests) = mpsc::channel(4);
     let hello = Hello {
         protocol_version: PROTOCOL_VERSION,
@@ -69,16 +70,23 @@ async fn connect(node: &Node, machine_id: &str) -> (u32, mpsc::Sender<SyncReques
     };
     sender.send(SyncRequest { body: Some(sync_request::Body::Hello(hello)) }).await.unwrap();
     let mut responses = node.agent().await.sync(ReceiverStream::new(requests)).await.unwrap().into_inner();
-    match responses.message().await.unwrap().unwrap().body {
-        Some(sync_response::Body::Welcome(welcome)) => (welcome.agent_id, sender, responses),
-        other => panic!("{other:?}"),
-    }
+    let Some(sync_response::Body::Welcome(welcome)) = responses.message().await.unwrap().unwrap().body else {
+        panic!("the first response is not a Welcome")
+    };
+    let heartbeats = tokio::spawn(async move {
+        let _responses = responses;
+        let heartbeat = SyncRequest { body: Some(sync_request::Body::Heartbeat(Heartbeat::default())) };
+        while sender.send(heartbeat.clone()).await.is_ok() {
+            tokio::time::sleep(Duration::from_secs(1)).await;
+        }
+    });
+    (welcome.agent_id, AbortOnDropHandle::new(heartbeats))
 }
 
 #[tokio::test]
 async fn any_node_locates_agents_batches_and_tag_values() {
     let dirs = [tempfile::tempdir().unwrap(), tempfile::tempdir().unwrap()];
-    let ([one, two], store) = start_pair([dirs[0].path(), dirs[1].path()]).await;
+    let ([one, two], store) = start_pair([dirs[0].path(), dirs[1].path()], "").await;
     let balance = poll_until(&two, "/v1/balance", |page| {
         page["now"]["nodes"].as_array().is_some_and(|nodes| {
             nodes.len() == 2 && nodes.iter().all(|node| node["shards"].as_u64() > Some(0))
@@ -90,7 +98,7 @@ async fn any_node_locates_agents_batches_and_tag_values() {
     assert_eq!(moves["then"]["nodes"].as_array().map(Vec::len), Some(1), "{moves}");
     assert!(moves["moves"]["shards"].as_u64() > Some(0), "{moves}");
 
-    let (agent_id, _sync, _responses) = connect(&one, "machine-1").await;
+    let (agent_id, _heartbeats) = connect(&one, "machine-1").await;
     check_agents(&two, agent_id).await;
     let (_, sender, mut acks) = one.ingest("machine-1").await;
     let batch = seq(1, 1);
@@ -141,7 +149,8 @@ async fn check_dead_peer(node: &Node, dir: &Path) {
     let bundle = dir.join("bundle-without-n1.tar.gz").display().to_string();
     for (arguments, code, part) in [
         (&["doctor"][..], 3, "n1    fail    node"),
-        (&["doctor", "--problems"], 3, "n1: node: restart it"),
+        (&["doctor", "--problems"], 3, "n1: node: check whether it is running"),
+        (&["status"], 3, "is dead or unreachable"),
         (&["member", "show", "n1"], 0, "it is dead"),
         (&["member", "drain", "n1", "--dry-run"], 4, "member remove n1"),
         (&["member", "drain", "n1", "--force"], 4, "member remove n1"),

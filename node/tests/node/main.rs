@@ -9,6 +9,7 @@ mod backlog;
 mod damage;
 mod delays;
 mod fleet;
+mod health;
 mod http;
 mod identity;
 mod inspect;

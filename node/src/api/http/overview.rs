@@ -9,6 +9,7 @@ use std::{
 use axum::{extract::State, http::StatusCode, response::Response};
 use futures::future::join_all;
 use metaflow_actors::metadata::dictionary::NodeId;
+use metaflow_actors::store::PING_TIMEOUT;
 use metaflow_api::cluster::{NodeSummary, Overview, Status};
 use metaflow_api::endpoints::STATUS;
 
@@ -18,8 +19,9 @@ use crate::cluster::membership::{Member, State as Life, View};
 use crate::cluster::placement::PlacementSnapshot;
 use crate::diagnostics::Diagnostics;
 
-/// Timeout for a node's status. Slower nodes are shown with gossip data only.
-const STATUS_TIMEOUT: Duration = Duration::from_secs(2);
+/// Timeout for a node's status. Slower nodes are shown with gossip data only. A healthy node may
+/// first wait for a store that hangs.
+const STATUS_TIMEOUT: Duration = PING_TIMEOUT.saturating_add(Duration::from_secs(3));
 /// Tolerated clock skew. Gossip latency looks like a lagging clock.
 const SKEW_MS_MAX: i64 = 2_000;
 
@@ -28,9 +30,10 @@ pub(super) async fn overview(
     State(diagnostics): State<Arc<Diagnostics>>,
 ) -> Response {
     let view = cluster.view();
-    let responses =
-        join_all(view.members.iter().map(|member| status_of(&cluster, &diagnostics, member))).await;
+    let responses = join_all(view.members.iter().map(|member| status_of(&cluster, &diagnostics, member)));
+    let (responses, silent_agents) = tokio::join!(responses, diagnostics.silent_agents());
     let mut problems: BTreeMap<String, Vec<&str>> = BTreeMap::new();
+    problems.extend(silent_agents.map(|problem| (problem, vec![])));
     let mut nodes = Vec::new();
     for (member, response) in view.members.iter().zip(responses) {
         let name = member.metadata.name.as_str();

@@ -93,6 +93,11 @@ impl View {
             duplicates: self.duplicates.clone(),
         }
     }
+
+    /// The members whose heartbeats have stopped arriving, although they did not leave.
+    pub(crate) fn dead(&self) -> impl Iterator<Item = &Member> {
+        self.members.iter().filter(|member| member.state_name() == "dead")
+    }
 }
 
 impl Member {
@@ -125,7 +130,7 @@ impl Member {
                 format!("it is {}, so it accepts nothing new", metadata.state.name())
             }
             (false, State::Drained) => "it has left".to_owned(),
-            (false, _) => "it is dead: no recent heartbeat".to_owned(),
+            (false, _) => "it is dead or unreachable: no recent heartbeat".to_owned(),
         })
     }
 

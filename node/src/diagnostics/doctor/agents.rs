@@ -7,15 +7,15 @@ use metaflow_actors::controller::{AgentSummary, Assignee, Controller, ProviderSt
 use super::{Check, rules};
 use crate::clock;
 use crate::cluster::fleet::{Fleet, clones, format_hosts};
+use crate::diagnostics::AGENT_LIST_TIMEOUT;
 
-/// A node that hangs must not delay the other checks for long.
-const LIST_TIMEOUT: Duration = Duration::from_secs(1);
-
-/// Checks for hosts that share a machine ID.
-pub(super) async fn machine_ids(fleet: &Fleet) -> Option<Check> {
-    // They have different agent IDs, so they are usually on different nodes.
-    let gathered = fleet.agents_with_timeout(LIST_TIMEOUT).await.ok()?;
-    Some(rules::machine_ids(&clones(&gathered.agents)))
+/// Checks for silent agents and for hosts that share a machine ID. Both need the agents of all nodes.
+pub(super) async fn fleet(fleet: &Fleet, has_dead_nodes: bool) -> Vec<Check> {
+    let Ok(gathered) = fleet.agents_with_timeout(AGENT_LIST_TIMEOUT).await else { return vec![] };
+    vec![
+        rules::silent_agents(gathered.describe_silent(has_dead_nodes)),
+        rules::machine_ids(&clones(&gathered.agents)),
+    ]
 }
 
 /// Agents with a stuck thread, and those that restarted after a failure.

@@ -2,6 +2,7 @@
 
 use std::{net::SocketAddr, time::Duration};
 
+use metaflow_actors::store;
 use metaflow_schema::{Table, ddl::DEDUPLICATION_WINDOW, tables::Partition};
 
 use super::{Check, Health};
@@ -31,8 +32,9 @@ pub(super) fn unresponsive_node(name: &str, is_live: bool, reason: &str) -> Chec
             .to_owned()
     } else {
         format!(
-            "restart it; the log output on its machine shows why it stopped; if it is gone for good, run \
-             metaflow ctl member remove {name}"
+            "check whether it is running; if so, its gossip does not arrive here: check the network in both \
+             directions (metaflow ctl member reachability); if not, its log output shows why it stopped; if \
+             it is gone for good, run metaflow ctl member remove {name}"
         )
     };
     Check::fail("node", reason, advice)
@@ -131,6 +133,25 @@ pub(super) fn files(limit: u64, open: u64, connections: u64) -> Check {
         () if limit < wanted => Check::warn("file limit", found, advice),
         () => Check::ok("file limit", found),
     }
+}
+
+/// `silent` names the silent agents.
+pub(super) fn silent_agents(silent: Option<String>) -> Check {
+    const NAME: &str = "agent heartbeats";
+    let advice = "run `metaflow ctl agent list --status silent`, and check that those agents are running and \
+         can reach a node; an agent that was removed on purpose is reported for an hour";
+    silent.map_or_else(
+        || Check::ok(NAME, "no agent went silent in the last hour"),
+        |found| Check::fail(NAME, found, advice),
+    )
+}
+
+/// The advice for a failed query on a system table.
+pub(super) fn system_table_advice(table: &str, error: &store::Error) -> String {
+    if error.is_access_denied() {
+        return format!("grant store.user read access to system.{table}");
+    }
+    "ClickHouse is slow or failing: check its CPU, memory, disk and log".to_owned()
 }
 
 /// `clones` has a message for each machine ID that several hosts share.
@@ -280,6 +301,16 @@ mod tests {
         check(&unresponsive_node("n3", false, "it is dead"), Health::Fail, "it is dead");
         check(&unresponsive_node("n3", false, "it is dead"), Health::Fail, "member remove n3");
         check(&unresponsive_node("n3", true, "refused"), Health::Fail, "reachability");
+    }
+
+    #[test]
+    fn permissions_are_blamed_only_if_access_is_denied() {
+        let advice = |error| system_table_advice("tables", &error);
+        let failed = |code| store::Error::Transient { code, message: String::new() };
+        assert_eq!(advice(failed(497)), "grant store.user read access to system.tables");
+        for error in [failed(241), store::Error::Unknown("timed out".to_owned())] {
+            assert!(advice(error).starts_with("ClickHouse is slow"));
+        }
     }
 
     #[test]

@@ -1,15 +1,18 @@
 //! Checks on ClickHouse, its tables and the node's internal state.
 
-use std::collections::{BTreeSet, HashMap};
+use std::{
+    collections::{BTreeSet, HashMap},
+    time::Duration,
+};
 
 use metaflow_actors::ingester::Ingester;
 use metaflow_actors::metadata::dictionary::Dictionary;
-use metaflow_actors::store::{Store, embedded};
+use metaflow_actors::store::{Error, Store, embedded};
 use metaflow_schema::{TABLES, ddl};
 
 use super::{Check, NO_SANDBOX, NO_SANDBOX_ADVICE, rules};
 use crate::config;
-use crate::diagnostics::{STORE_TIMEOUT, query_store};
+use crate::diagnostics::{query_store, status::excessive_lag, with_store_timeout};
 
 /// Checks that ClickHouse responds and that its tables can store each batch exactly once.
 pub(super) async fn store(
@@ -25,7 +28,7 @@ pub(super) async fn store(
             "embedded ClickHouse restarts automatically; if it does not, read its log under data_dir/store"
         }
         config::Store::Server { .. } => {
-            "check that the servers in store.urls are running and reachable from this machine"
+            "check that the servers in store.urls are running, reachable from this machine and not overloaded"
         }
     };
     let store = match store {
@@ -53,7 +56,7 @@ pub(super) async fn store(
     let databases = databases.into_iter().collect::<Vec<_>>().join(", ");
     let sql =
         format!("SELECT database, name, engine_full FROM system.tables WHERE database IN ({databases})");
-    match query_store(store, &sql).await {
+    match with_store_timeout(store.rows(&sql)).await {
         Ok(rows) => {
             let engines: HashMap<(&str, &str), &str> = rows
                 .iter()
@@ -70,7 +73,7 @@ pub(super) async fn store(
         }
         Err(error) => {
             let found = format!("failed to list the tables in ClickHouse: {error}");
-            checks.push(Check::fail("table", found, "grant store.user read access to system.tables"));
+            checks.push(Check::fail("table", found, rules::system_table_advice("tables", &error)));
         }
     }
     checks.extend(broken_parts(store).await);
@@ -79,17 +82,14 @@ pub(super) async fn store(
 
 async fn broken_parts(store: &Store) -> Vec<Check> {
     const NAME: &str = "store parts";
-    let unknown = |reason: String| {
-        let advice = "give store.user the right to read system.detached_parts";
-        vec![Check::warn(NAME, format!("failed to check for damaged parts: {reason}"), advice)]
+    let unknown = |error: Error| {
+        let advice = rules::system_table_advice("detached_parts", &error);
+        vec![Check::warn(NAME, format!("failed to check for damaged parts: {error}"), advice)]
     };
-    match tokio::time::timeout(STORE_TIMEOUT, store.broken_parts()).await {
-        Ok(Ok(tables)) if tables.is_empty() => vec![Check::ok(NAME, "no damaged parts were found")],
-        Ok(Ok(tables)) => {
-            tables.into_iter().map(|table| Check::fail(NAME, table.loss, table.advice)).collect()
-        }
-        Ok(Err(error)) => unknown(error.to_string()),
-        Err(timeout) => unknown(timeout.to_string()),
+    match with_store_timeout(store.broken_parts()).await {
+        Ok(tables) if tables.is_empty() => vec![Check::ok(NAME, "no damaged parts were found")],
+        Ok(tables) => tables.into_iter().map(|table| Check::fail(NAME, table.loss, table.advice)).collect(),
+        Err(error) => unknown(error),
     }
 }
 
@@ -108,6 +108,16 @@ fn engine(library: Option<&std::path::Path>) -> Check {
             format!("running, but would fail to restart: {error}"),
             "restore libchdb.so next to the program or at the path in store.library",
         ),
+    }
+}
+
+pub(super) async fn lag(ingester: &Ingester, lag_max: Duration) -> Check {
+    const NAME: &str = "ingestion lag";
+    let advice = "check the load and log of ClickHouse, and this node's log for failed inserts; the rows are \
+         safe in the WAL (metaflow ctl wal status), but queries do not see them yet";
+    match excessive_lag(ingester, lag_max).await {
+        Some(found) => Check::fail(NAME, found, advice),
+        None => Check::ok(NAME, format!("no batch has been waiting for more than {} s", lag_max.as_secs())),
     }
 }
 

@@ -1,0 +1,69 @@
+//! Finds the agents that have recently stopped reporting to every node.
+
+use std::collections::HashSet;
+
+use metaflow_wire::host_machine_id;
+
+use super::{Agent, ClusterAgents, format_hosts};
+
+/// Agents do not deregister, so one that has been silent for this long is presumed to be decommissioned.
+const SILENT_SECONDS_MAX: u64 = 3_600;
+
+impl ClusterAgents {
+    /// A sentence that names the silent agents, if there are any. `has_dead_nodes` means that some nodes were
+    /// not queried.
+    pub(crate) fn describe_silent(&self, has_dead_nodes: bool) -> Option<String> {
+        let (mut silent, reporting): (Vec<&Agent>, Vec<&Agent>) =
+            self.agents.iter().partition(|agent| agent.status == "silent");
+        // A reinstalled agent has a new ID.
+        let machines: HashSet<_> = reporting.iter().map(|agent| host_machine_id(&agent.machine_id)).collect();
+        silent.retain(|agent| {
+            agent.silent_seconds.is_some_and(|seconds| seconds < SILENT_SECONDS_MAX)
+                && !machines.contains(host_machine_id(&agent.machine_id))
+        });
+        let hosts: Vec<_> = silent.iter().map(|agent| agent.host.clone()).collect();
+        let caveat = if has_dead_nodes || !self.missing.is_empty() {
+            ", or connected to a node that did not respond"
+        } else {
+            ""
+        };
+        match hosts.len() {
+            0 => None,
+            1 => Some(format!("the agent on {} is silent{caveat}", hosts[0])),
+            _ => Some(format!("the agents on {} are silent{caveat}", format_hosts(&hosts))),
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use metaflow_actors::controller::groups::Groups;
+    use metaflow_actors::metadata::dictionary::NodeId;
+    use metaflow_wire::{AgentState, Hello};
+
+    use super::{super::agent::merged, *};
+
+    /// Each report is a node, an agent, its host and the seconds since that node saw it.
+    fn describe(reports: &[(u16, u32, &str, u64)], has_dead_nodes: bool) -> Option<String> {
+        let states = reports.iter().map(|&(node, agent_id, host, seconds)| {
+            let hello = Hello { hostname: host.to_owned(), machine_id: host.to_owned(), ..Hello::default() };
+            let silent_ms = Some(seconds * 1_000);
+            let state = AgentState { agent_id, hello: Some(hello), silent_ms, ..AgentState::default() };
+            (NodeId::new(node).unwrap(), state)
+        });
+        ClusterAgents { agents: merged(states, &Groups::default()), missing: vec![] }
+            .describe_silent(has_dead_nodes)
+    }
+
+    #[test]
+    fn moved_reinstalled_and_decommissioned_agents_are_not_reported() {
+        let moved = [(1, 1, "a", 40), (2, 1, "a", 1)];
+        let reinstalled = [(1, 1, "a", 40), (1, 2, "a", 1)];
+        for reports in [&moved[..], &reinstalled, &[(1, 1, "a", 4_000)]] {
+            assert_eq!(describe(reports, false), None, "{reports:?}");
+        }
+        let silent = [(1, 1, "a", 40), (2, 2, "b", 11), (2, 3, "c", 9)];
+        assert_eq!(describe(&silent, false).unwrap(), "the agents on a and b are silent");
+        assert!(describe(&silent, true).unwrap().ends_with("or connected to a node that did not respond"));
+    }
+}
