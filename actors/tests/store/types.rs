@@ -5,7 +5,7 @@ use std::net::IpAddr;
 
 use metaflow_actors::labeler::{Input, Snapshot};
 use metaflow_actors::metadata::ids::IdResolver;
-use metaflow_actors::store::{FenceCondition, Insert};
+use metaflow_actors::store::{FenceCondition, FencingToken, Insert};
 use metaflow_schema::{
     Partition, Rows, Table,
     column::Declared,
@@ -161,7 +161,9 @@ async fn every_type_round_trips_through_clickhouse() {
     let partition = Partition::Hour.of(NEW_YEAR);
     assert_eq!(rows.partitions().collect::<Vec<_>>(), [partition; 4]);
     // Fenced inserts take a different path through ClickHouse.
-    for fence in [FenceCondition::Unfenced, FenceCondition::Unclaimed { partition }] {
+    for fence in
+        [FenceCondition::Unfenced, FenceCondition::NoLaterClaim { partition, token: FencingToken::UNCLAIMED }]
+    {
         store.rows("TRUNCATE TABLE host.all_types").await.unwrap();
         // The declared engine keeps one of the two copies.
         for copy in 0..2 {
