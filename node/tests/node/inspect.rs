@@ -336,7 +336,7 @@ async fn check_events(node: &Node, other: &Node) {
     .await;
     let page = node.page("/v1/events").await.body;
     let next = |at: usize| page["nodes"][at]["response"]["next"].as_u64().unwrap();
-    let (_, _sync, _responses) = connect(other, "machine-2").await;
+    let _agent = connect(other, "machine-2").await;
     let path = format!("/v1/events?kind=agent&after=1:{},2:{}", next(0), next(1));
     let page = poll_until(node, &path, |page| of(page, 0).contains("connected")).await;
     assert_eq!(page["nodes"][0]["response"]["events"][0]["kind"], "agent", "{page}");
