@@ -98,9 +98,10 @@ async fn any_node_locates_agents_batches_and_tag_values() {
     assert_eq!(moves["then"]["nodes"].as_array().map(Vec::len), Some(1), "{moves}");
     assert!(moves["moves"]["shards"].as_u64() > Some(0), "{moves}");
 
+    // This sends its own Hello, which would replace an earlier control stream.
+    let (_, sender, mut acks) = one.ingest("machine-1").await;
     let (agent_id, _heartbeats) = connect(&one, "machine-1").await;
     check_agents(&two, agent_id).await;
-    let (_, sender, mut acks) = one.ingest("machine-1").await;
     let batch = seq(1, 1);
     sender.send(requests(agent_id, batch, 7, now())).await.unwrap();
     acks_until(&mut acks, |ack| covers(&ack.committed, batch)).await;
@@ -128,7 +129,7 @@ async fn any_node_locates_agents_batches_and_tag_values() {
     poll_until(&two, &path, |page| page["is_stored"] == true).await;
     names(&two, &one).await;
     check_hosts(&two).await;
-    check_events(&two, &one).await;
+    let _second_agent = check_events(&two, &one).await;
     check_invalid_requests(&two).await;
     check_commands(&two, agent_id, dirs[0].path()).await;
 
@@ -326,7 +327,8 @@ async fn check_hosts(node: &Node) {
     );
 }
 
-async fn check_events(node: &Node, other: &Node) {
+/// Connects another agent and returns its heartbeat task.
+async fn check_events(node: &Node, other: &Node) -> AbortOnDropHandle<()> {
     let of = |page: &Value, at: usize| page["nodes"][at]["response"]["events"].to_string();
     poll_until(node, "/v1/events", |page| {
         of(page, 1).contains("node 1 joined")
@@ -336,10 +338,11 @@ async fn check_events(node: &Node, other: &Node) {
     .await;
     let page = node.page("/v1/events").await.body;
     let next = |at: usize| page["nodes"][at]["response"]["next"].as_u64().unwrap();
-    let _agent = connect(other, "machine-2").await;
+    let (_, heartbeats) = connect(other, "machine-2").await;
     let path = format!("/v1/events?kind=agent&after=1:{},2:{}", next(0), next(1));
     let page = poll_until(node, &path, |page| of(page, 0).contains("connected")).await;
     assert_eq!(page["nodes"][0]["response"]["events"][0]["kind"], "agent", "{page}");
+    heartbeats
 }
 
 async fn check_invalid_requests(node: &Node) {
