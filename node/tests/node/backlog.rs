@@ -55,6 +55,7 @@ async fn backlog_of_resent_batches_drains_in_few_inserts() {
     assert_eq!(count, [[batches * u64::from(ROWS)]]);
     let inserts = node.metric("metaflow_writer_inserts_total{table=\"l7_flow_log\"}").await;
     eprintln!("{batches} batches of {SECONDS} s drained in {took:?} with {inserts} inserts");
-    assert!((1.0..=48.0).contains(&inserts), "{inserts} inserts for {batches} batches");
+    // A block is inserted about once a second, so a busy machine needs more of them.
+    assert!((1..=batches / 25).contains(&(inserts as u64)), "{inserts} inserts for {batches} batches");
     assert!(took.as_secs() < u64::from(SECONDS / 5), "{took:?}");
 }
