@@ -20,7 +20,7 @@ use bytes::Bytes;
 use metaflow_schema::Table;
 
 use super::{
-    BACKOFF_MIN, Backoff, BatchResult, BeforeInsert, Metrics, StoreAccess,
+    Backoff, BatchResult, BeforeInsert, Metrics, StoreAccess,
     block::{Block, Chunk},
     metrics::reason as metrics_reason,
 };
@@ -101,7 +101,7 @@ impl<S: StoreAccess> Inserter<S> {
         settled: &mut Vec<BatchResult>,
     ) {
         let mut backoff = Backoff::default();
-        let mut fenced_backoff = BACKOFF_MIN;
+        let mut fenced_backoff = Backoff::new(Duration::from_millis(100), FENCED_BACKOFF_MAX);
         if self.is_shared && !work.block.maybe_duplicate().is_empty() {
             self.claim(&mut work).await;
         }
@@ -143,8 +143,7 @@ impl<S: StoreAccess> Inserter<S> {
                 }
                 Err(error @ Error::Fenced(_)) => {
                     self.record_failure(&error, "an insert contains batches claimed by another node");
-                    self.store.sleep_until(self.store.instant() + fenced_backoff).await;
-                    fenced_backoff = (fenced_backoff * 2).min(FENCED_BACKOFF_MAX);
+                    fenced_backoff.wait(&self.store).await;
                     self.claim(&mut work).await;
                     continue;
                 }
