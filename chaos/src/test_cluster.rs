@@ -29,6 +29,7 @@ const DISK_BYTES: u64 = 96 << 20;
 /// dedicated machines, so the default would mark healthy nodes as dead.
 const PHI_THRESHOLD: &str = "12.0";
 const STORE_PORT: u16 = 8123;
+const SECRET_FILE: &str = "cluster-secret";
 const GOSSIP_PORT: u16 = 20037;
 /// Network namespace for a second node with a duplicate node ID.
 const TWIN: &str = "twin";
@@ -95,6 +96,7 @@ impl<'a> TestCluster<'a> {
     /// Starts ClickHouse and the nodes, and waits until they are ready.
     pub async fn start(plan: &'a Plan, namespaces: &'a Namespaces, dir: &Path) -> Result<Self> {
         let (store, proxy) = start_store(namespaces, dir).await?;
+        std::fs::write(dir.join(SECRET_FILE), metaflow_cluster_tests::cluster::SECRET)?;
         let mut cluster = Self {
             plan,
             namespaces,
@@ -137,9 +139,10 @@ impl<'a> TestCluster<'a> {
         format!(
             "{store}\n[memory]\nbudget = \"{}MiB\"\n[cluster]\nlisten = \
              \"{address}:{GOSSIP_PORT}\"\nphi_threshold = {PHI_THRESHOLD}\nzone = \"z{node}\"\nseeds = \
-             [{}]\n",
+             [{}]\nsecret_file = {:?}\n",
             MEMORY_BUDGET >> 20,
-            seeds.join(", ")
+            seeds.join(", "),
+            self.dir.join(SECRET_FILE),
         )
     }
 
