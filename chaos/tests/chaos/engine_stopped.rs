@@ -14,20 +14,27 @@ const PAUSE_DURATION: Duration = Duration::from_secs(60);
 const BUDGET: u64 = 192 << 20;
 const BATCHES: u32 = 1_200;
 const ROWS_PER_BATCH: u32 = 2_000;
+/// One agent may only use a share of the memory, so it takes several to fill it.
+const AGENTS: u32 = 12;
+
+fn machine_id(index: u32) -> String {
+    format!("ledger-{index}")
+}
+
+async fn send(index: u32, url: String) -> Result<LedgerAgent> {
+    let mut agent = LedgerAgent::new(&machine_id(index), 9, BATCHES / AGENTS, ROWS_PER_BATCH, now_seconds());
+    // Like a real agent with a spool, keep sending as long as batches are received.
+    agent.in_flight_max = BATCHES as usize;
+    agent.run(|| url.clone(), Duration::from_secs(400)).await?;
+    Ok(agent)
+}
 
 #[tokio::test(flavor = "multi_thread")]
 async fn one_minute_engine_pause_loses_no_row_and_stays_within_memory_budget() -> Result<()> {
     let dir = tempfile::tempdir()?;
     let mut node =
         Node::start_with(dir.path(), &format!("[memory]\nbudget = \"{}MiB\"", BUDGET >> 20)).await?;
-    let url = node.grpc_url();
-    let mut agent = LedgerAgent::new("ledger", 9, BATCHES, ROWS_PER_BATCH, now_seconds());
-    // Like a real agent with a spool, keep sending as long as batches are received.
-    agent.in_flight_max = BATCHES as usize;
-    let sending = tokio::spawn(async move {
-        let result = agent.run(|| url.clone(), Duration::from_secs(400)).await;
-        (agent, result)
-    });
+    let sending: Vec<_> = (0..AGENTS).map(|agent| tokio::spawn(send(agent, node.grpc_url()))).collect();
     wait_for("the first rows to be stored", Duration::from_secs(60), async || {
         let committed = node.metric("metaflow_ingest_batches_committed_total").await?;
         ensure!(committed > 0.0, "none is");
@@ -60,11 +67,12 @@ async fn one_minute_engine_pause_loses_no_row_and_stays_within_memory_budget() -
     ensure!(most_rows <= allowed, "rows took {most_rows} bytes, their share is {allowed}");
     ensure!(most_rows > allowed / 2.0, "there was no pressure: {most_rows} bytes of {allowed}");
 
-    let (agent, result) = sending.await?;
-    result?;
-    let stored = stored_batches(&node, "flow_log", "l7_flow_log", "ledger").await?;
-    ensure!(stored.len() == BATCHES as usize, "{} batches are stored", stored.len());
-    check_ledger(&agent, &stored, u64::from(ROWS_PER_BATCH))?;
+    for (index, sending) in (0..).zip(sending) {
+        let agent = sending.await??;
+        let stored = stored_batches(&node, "flow_log", "l7_flow_log", &machine_id(index)).await?;
+        ensure!(stored.len() == (BATCHES / AGENTS) as usize, "{} batches are stored", stored.len());
+        check_ledger(&agent, &stored, u64::from(ROWS_PER_BATCH))?;
+    }
     // The kernel tracks the peak, so this covers the pause, the catch-up and the query.
     let peak = node.peak_bytes()?;
     eprintln!("peak: {} MiB of {} MiB", peak >> 20, BUDGET >> 20);
