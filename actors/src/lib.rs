@@ -9,9 +9,10 @@
 //! HTTP --SQL--> querier --------------------------------------------------------------------'
 //! ```
 //!
-//! Mailboxes are unbounded, so a batch holds a [`memory::Permit`] from the socket until its rows are stored,
-//! and agent calls and queries go through admission control. The [`supervisor`] restarts a failed actor, and
-//! the ingester then replays all unstored batches. Networking, gossip and the CLI are in `node`.
+//! Mailboxes are unbounded, so a batch holds a [`runtime::memory::Permit`] from the socket until its rows are
+//! stored, and agent calls and queries go through admission control. The [`runtime::supervisor`] restarts a
+//! failed actor, and the ingester then replays all unstored batches. Networking, gossip and the CLI are in
+//! `node`.
 
 pub mod controller;
 pub mod ingester;

@@ -37,7 +37,7 @@ struct CachedResource {
     since: u32,
     /// End time; 0 while the resource is live.
     until: u32,
-    /// The epoch in which its IDs were marked as used (see [`policy`]), and its row version.
+    /// The epoch in which its IDs were marked as used (see [`metaflow_schema::epochs`]), and its row version.
     read: (u32, u64),
 }
 

@@ -23,7 +23,7 @@ pub mod kind {
     pub const WAKE: u32 = 3;
     /// A slow file system call. See [`super::FileCall`].
     pub const FILE: u32 = 4;
-    /// Process lifecycle events, all of which use [`super::Life`].
+    /// Process lifecycle events, all of which use [`super::ProcessEvent`].
     pub const START: u32 = 5;
     pub const EXEC: u32 = 6;
     pub const EXIT: u32 = 7;

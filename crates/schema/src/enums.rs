@@ -251,7 +251,7 @@ impl Kind {
 }
 
 impl Kind {
-    /// Whether unreferenced tag values of this kind are garbage-collected ([`crate::policy`]). Nodes cache
+    /// Whether unreferenced tag values of this kind are garbage-collected ([`crate::epochs`]). Nodes cache
     /// the IDs of all other kinds for as long as they run and never look them up again.
     pub const fn is_collectable(self) -> bool {
         !matches!(self, Self::Agent | Self::Host | Self::Vpc | Self::Service)

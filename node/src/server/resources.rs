@@ -89,7 +89,7 @@ pub(super) struct Reader {
     store: Store,
     /// When it was read last, in milliseconds since 1970; 0: never.
     read: u64,
-    /// The term of the ids (see [`policy`]): in another one, all get new ones.
+    /// The epoch of the IDs (see [`epochs`]). When it changes, all IDs are resolved again.
     epoch: u32,
     rounds: u32,
 }

@@ -17,7 +17,7 @@ pub const PROTOCOL: Field = SIDES + 6;
 /// The observation point.
 pub const OBSERVATION_POINT: Field = SIDES + 7;
 pub const INTERFACE: Field = SIDES + 8;
-/// The process that an [`RowSide::Process`](crate::tags::RowSide::Process) row describes.
+/// The process that a [`RowSide::Process`] row describes.
 pub const PID: Field = 1;
 
 /// The named fields that describe one side.

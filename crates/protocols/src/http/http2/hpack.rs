@@ -95,7 +95,7 @@ impl Decoder {
         }
     }
 
-    /// The header name of a [`Field::Asked`].
+    /// The header name of a [`Field::Configured`].
     pub(super) fn configured_name(&self, at: u8) -> &str {
         let names = self.header_config.as_ref().map_or(&[][..], |config| &config.attribute_headers);
         names.get(usize::from(at)).map_or("", String::as_str)
