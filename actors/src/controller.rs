@@ -407,10 +407,9 @@ impl Core {
             Err(refusal) => return Ok(Err(refusal)),
         };
         persist::put_hello(&self.disk, &greeting, forgotten, changes)?;
-        let elsewhere = self.other_nodes.host(agent_id).map(|host| host.presence()).unwrap_or_default();
         self.sources.add_agent(agent_id, 0, greeting.hello.sources.clone());
         let is_unknown = self.resources.name(Kind::Host, &greeting.hello.machine_id).is_none();
-        self.agents.connected(greeting, now, (self.config.clock)(), elsewhere);
+        self.agents.connected(greeting, now, (self.config.clock)());
         if is_unknown {
             self.describe(agent_id);
         }

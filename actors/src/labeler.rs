@@ -15,11 +15,9 @@
 
 mod addresses;
 mod columns;
-mod duplicates;
-mod forwardings;
+mod connection;
 mod label;
 mod named_services;
-mod presence;
 mod resources;
 mod shared_map;
 mod sides;
@@ -53,14 +51,13 @@ use crate::runtime::batch_stages::{Stage, StageTracker};
 use crate::runtime::rows::{Accepted, BatchId, Labeled, Outcome, Report, Rows};
 use crate::runtime::supervisor::{Mailbox, Supervisor};
 use crate::writer;
-pub use forwardings::Forwarding;
+pub use connection::Connection;
 pub use label::{Error, Input, Malformed};
 pub use named_services::NamedServices;
-pub use presence::Presence;
 pub use resources::{ResourceKey, ResourceTags};
 pub use snapshot::{
-    AgentView, HostTags, HostViews, ListenSocket, PodRef, ProcessTags, SeenServer, ServerAddress, Snapshot,
-    Subnet,
+    AgentView, Forwarding, HostTags, HostViews, ListenSocket, PodRef, ProcessTags, SeenServer, ServerAddress,
+    Snapshot, Subnet,
 };
 pub use tags::server_process;
 pub use units::service_of_unit;

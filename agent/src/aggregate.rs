@@ -7,8 +7,9 @@
 //!   request and a timeout.
 //! * A request that is still waiting for its response has no log row yet. It counts as pending at each full
 //!   minute.
-//! * A request observed at several points on this host has a log row for each, but counts once in the metrics
-//!   (`deduplicate`, `interfaces`). The other rows are marked as duplicates, so that sums over the log match.
+//! * A request observed at several points on this host has a log row for each, but counts once per side in
+//!   the metrics (`deduplicate`, `interfaces`). The other rows are marked as duplicates, so that sums over
+//!   the log match.
 //! * If this host applies NAT, all rows of a connection have the same real endpoints (`nat`).
 //! * An interval is flushed `Config::interval_delay` after it ends. Late data is sent as additional rows for
 //!   the same interval, so sums stay correct.
@@ -48,7 +49,6 @@ use metaflow_protocols::{BoxedRequestRecord, RequestRecord};
 use columns::Builder;
 use deduplicate::held_batches::{RequestLog, Row};
 use deduplicate::interfaces::Interfaces;
-use deduplicate::seen_servers::SeenServers;
 use deduplicate::{Count, Counts, Decided, Deduplicator, Part};
 use dns_retries::{DnsRetryTracker, HeldRequest};
 use interner::Interner;
@@ -57,6 +57,7 @@ use logs::log_sampling::{RowSampler, SampledOut};
 use metrics::rollup::Rollup;
 use metrics::{ApplicationKey, ApplicationValue, NetworkKey, NetworkValue};
 use row_peers::nat::{FlowHost, NatCache};
+use row_peers::seen_servers::SeenServers;
 use row_peers::{PeerCache, RowPeers};
 
 /// The columns of one batch, before it gets a sequence number.
@@ -261,8 +262,9 @@ impl Emitter {
 
     /// Counts a request that is still waiting for its response.
     fn pending(&mut self, (row_ends, inventory, session, _): &HeldRequest, now: u64) {
-        self.seen_servers.record(row_ends, true, now);
-        let counts = if self.deduplicator.is_first_pending(&inventory.endpoints, session, now) {
+        self.seen_servers.record(row_ends, now);
+        let counts = if self.deduplicator.is_first_pending(row_ends.point, &inventory.endpoints, session, now)
+        {
             Counts::Here
         } else {
             Counts::Elsewhere
@@ -366,7 +368,7 @@ impl Emitter {
         let Self { request_log: log, config, counters, .. } = self;
         logs::push_session(&mut log.open, row_ends, inventory, session, origin, now, &mut counters.truncated);
         set_row!(log.open.columns, { sampled_out: sampled_out, duplicate: is_duplicate });
-        let row = log.added(row_ends);
+        let row = log.last_row();
         if log.open.is_full(config) {
             log.cut(now);
         }
@@ -382,7 +384,7 @@ impl Emitter {
         part: Part,
         now: u64,
     ) -> Counts {
-        self.seen_servers.record(row_ends, true, now);
+        self.seen_servers.record(row_ends, now);
         if !row_ends.is_process_observation() && !self.interfaces.counts(inventory, is_complete, now) {
             return Counts::Elsewhere;
         }
@@ -413,14 +415,14 @@ impl Emitter {
         }
     }
 
-    fn accept_second(&mut self, report: &FlowReport, now: u64, host: &dyn HostInfo) {
+    fn accept_second(&mut self, report: &FlowReport, now: u64, host: &FlowHost<'_>) {
         let row_ends = self.peer_cache.row_ends(&report.info, now, host);
         let second = second_of(report.start_time);
         let first_in_minute = self.peer_cache.first_in_minute(report.info.flow_id, second / 60);
         if row_ends.is_own(host) {
             self.counters.own += 1;
         } else {
-            self.seen_servers.record(&row_ends, false, now);
+            self.seen_servers.record(&row_ends, now);
             if self.interfaces.counts(&report.info, is_bidirectional(report), now) {
                 let key = NetworkKey { row_ends, l7_protocol: report.l7_protocol };
                 self.network.add(second, key, &NetworkValue::from_report(report, first_in_minute));
@@ -513,14 +515,14 @@ impl Emitter {
         network.flush(until, |interval, time, keys| {
             let builder = &mut network_rows[interval as usize];
             for (key, value) in &keys {
-                metrics::push_network(builder, time, key, value, now);
+                metrics::push_network(builder, interval.split(time), key, value, now);
                 builder.cut_when_full(config, chunks);
             }
         });
         application.flush(until, |interval, time, keys| {
             let builder = &mut application_rows[interval as usize];
             for (key, value) in &keys {
-                metrics::push_application(builder, time, key, value, now);
+                metrics::push_application(builder, interval.split(time), key, value, now);
                 builder.cut_when_full(config, chunks);
             }
         });

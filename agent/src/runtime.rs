@@ -61,9 +61,6 @@ use crate::{aggregate, clock, observed, watchdog};
 use metaflow_discovery::DiscoveryProviders;
 use metaflow_protocols::{UnparsedTraffic, unread};
 
-/// Marker file in `data_dir` that exists from startup until a clean shutdown.
-const RUNNING_MARKER: &str = "running";
-
 /// A running agent, excluding its packet source.
 struct Process {
     config: Config,
@@ -218,8 +215,6 @@ impl Process {
         self.stop_sender.cancel();
         self.sender.await.context("sender panicked")?;
         self.limiter.await.context("resource limiter panicked")?;
-        // The file is missing if the disk was full at startup.
-        std::fs::remove_file(self.config.data_dir.join(RUNNING_MARKER)).ok();
         Ok(status)
     }
 }
@@ -238,12 +233,6 @@ fn open_spool(config: &Config) -> anyhow::Result<(Spool, spool::Recovery)> {
         "opened spool"
     );
     Ok((spool, recovery))
-}
-
-/// Creates the marker file of a running agent. Returns whether a previous run left one behind.
-fn mark_running(config: &Config) -> bool {
-    let made = std::fs::File::create_new(config.data_dir.join(RUNNING_MARKER));
-    made.is_err_and(|error| error.kind() == std::io::ErrorKind::AlreadyExists)
 }
 
 fn spawn_encoder_thread(
@@ -314,7 +303,6 @@ fn hello(config: &Config, machine_id: &str) -> Hello {
         sources: Vec::new(),
         region_is_of_cloud: false,
         machine: None,
-        was_killed: mark_running(config),
         kernel_release,
         architecture,
         os,

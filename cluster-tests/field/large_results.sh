@@ -25,10 +25,10 @@ END
 
 actual() {
     ask "SELECT Enum(response_status), Count(row) FROM l7_flow_log WHERE server_port = $MARIADB
-        AND duplicate = 0 AND request_resource LIKE '%_answer%' GROUP BY response_status
+        AND request_resource LIKE '%_answer%' GROUP BY response_status
         ORDER BY response_status"
     ask "SELECT attribute.db.response.returned_rows, Count(row) FROM l7_flow_log WHERE server_port = $MARIADB
-        AND duplicate = 0 AND request_resource LIKE '%large_answer%' AND response_length > 36000 GROUP BY 1"
+        AND request_resource LIKE '%large_answer%' AND response_length > 36000 GROUP BY 1"
 }
 
 expected() {

@@ -12,7 +12,7 @@ use prost::Message as _;
 use tokio::time::Instant;
 
 use super::{inventory::Inventory, view};
-use crate::labeler::{AgentView, HostTags, Presence};
+use crate::labeler::{AgentView, Connection, HostTags};
 use crate::metadata::dictionary::{self, Dictionary, Entry, OTHER};
 
 /// An agent inactive for this long may be evicted when the agent limit is reached.
@@ -214,7 +214,7 @@ struct Agent {
     heartbeat: wire::Heartbeat,
     last_seen: Option<Instant>,
     connections: u64,
-    presence: Presence,
+    latest_connection: Connection,
     /// Revision of the last change published to other nodes; 0 if none since startup.
     revision: u64,
 }
@@ -244,7 +244,7 @@ impl Agents {
             heartbeat,
             last_seen: None,
             connections: 0,
-            presence: Presence::default(),
+            latest_connection: Connection::default(),
             revision: 0,
         };
         self.agents.insert(agent_id, Box::new(agent));
@@ -274,16 +274,9 @@ impl Agents {
         Ok(Some(evicted))
     }
 
-    /// Records that an agent connected. `seconds` is the Unix time; `elsewhere` is when it was connected to
-    /// another node.
-    pub(super) fn connected(
-        &mut self,
-        greeting: ResolvedHello,
-        now: Instant,
-        seconds: u32,
-        elsewhere: Presence,
-    ) {
-        let (agent_id, was_killed) = (greeting.agent_id, greeting.hello.was_killed);
+    /// Records that an agent connected. `seconds` is the Unix time.
+    pub(super) fn connected(&mut self, greeting: ResolvedHello, now: Instant, seconds: u32) {
+        let agent_id = greeting.agent_id;
         match self.agents.get_mut(&agent_id) {
             Some(agent) => {
                 agent.host_id = greeting.host_id;
@@ -303,7 +296,7 @@ impl Agents {
         }
         self.changed.insert(agent_id);
         if let Some(agent) = self.agents.get_mut(&agent_id) {
-            agent.presence = agent.presence.came(elsewhere, seconds, was_killed);
+            agent.latest_connection = Connection::new(seconds, 0);
             // Until its inventory arrives, other nodes have better data about its host.
             if !agent.inventory.is_empty() {
                 self.mark_changed(agent_id);
@@ -316,7 +309,7 @@ impl Agents {
         // An agent that reconnected may have left a stale connection behind.
         let agent = self.agents.get_mut(&agent_id).filter(|agent| agent.connections == connection);
         let Some(agent) = agent else { return false };
-        agent.presence = agent.presence.went(seconds);
+        agent.latest_connection = agent.latest_connection.closed_at(seconds);
         // If it left before its inventory arrived, other nodes have better data about its host.
         if agent.inventory.is_empty() && agent.revision == 0 {
             self.changed.insert(agent_id);
@@ -374,7 +367,7 @@ impl Agents {
 
     /// The connected agents.
     pub(super) fn connected_ids(&self) -> Vec<u32> {
-        let there = self.agents.iter().filter(|(_, agent)| agent.presence.is_there());
+        let there = self.agents.iter().filter(|(_, agent)| agent.latest_connection.is_open());
         there.map(|(agent_id, _)| *agent_id).collect()
     }
 
@@ -463,7 +456,13 @@ impl Agents {
         let host = HostTags { host_id: agent.host_id, vpc_id, ..HostTags::default() };
         let mut hello = wire::Hello::decode(&*agent.hello).unwrap_or_default();
         let identity = std::mem::take(&mut hello.machine_id);
-        let view = view::build(&agent.inventory, host, parent_resources(hello), agent.presence, dictionary)?;
+        let view = view::build(
+            &agent.inventory,
+            host,
+            parent_resources(hello),
+            agent.latest_connection,
+            dictionary,
+        )?;
         Ok(Some(view.on_machine(&identity)))
     }
 
@@ -480,7 +479,7 @@ impl Agents {
 
 fn host(agent_id: u32, agent: &Agent) -> wire::Host {
     let mut hello = wire::Hello::decode(&*agent.hello).unwrap_or_default();
-    let (since, until) = agent.presence.seconds();
+    let (since, until) = agent.latest_connection.seconds();
     wire::Host {
         agent_id,
         name: std::mem::take(&mut hello.hostname),
@@ -509,8 +508,16 @@ fn parent_resources(wire::Hello { region, zone, machine, .. }: wire::Hello) -> V
 }
 
 fn summary(agent_id: u32, agent: &Agent, now: Instant) -> AgentSummary {
-    let Agent { host_id: _, hello, inventory, heartbeat, last_seen, connections, presence: _, revision: _ } =
-        agent;
+    let Agent {
+        host_id: _,
+        hello,
+        inventory,
+        heartbeat,
+        last_seen,
+        connections,
+        latest_connection: _,
+        revision: _,
+    } = agent;
     let hello = wire::Hello::decode(&**hello).unwrap_or_default();
     let failing_sources = heartbeat.failing_sources.clone();
     AgentSummary {

@@ -64,15 +64,15 @@ fn forwarding_to_wire(Forwarding { asked, server }: &Forwarding) -> wire::Forwar
 }
 
 fn seen_from_wire(seen: &wire::SeenServer) -> Option<SeenServer> {
-    let wire::SeenServer { ip, port, ip_protocol, client_pid, flows, requests } = seen;
+    let wire::SeenServer { ip, port, ip_protocol, client_pid } = seen;
     let server = service_from_wire(ip, *port, *ip_protocol)?;
-    Some(SeenServer { server, client_pid: *client_pid, flows: *flows, requests: *requests })
+    Some(SeenServer { server, client_pid: *client_pid })
 }
 
 fn seen_to_wire(seen: &SeenServer) -> wire::SeenServer {
-    let SeenServer { server: ServerAddress { ip, port, ip_protocol }, client_pid, flows, requests } = *seen;
+    let SeenServer { server: ServerAddress { ip, port, ip_protocol }, client_pid } = *seen;
     let (port, ip_protocol) = (port.into(), ip_protocol.into());
-    wire::SeenServer { ip: ip.to_vec(), port, ip_protocol, client_pid, flows, requests }
+    wire::SeenServer { ip: ip.to_vec(), port, ip_protocol, client_pid }
 }
 
 impl Listener {

@@ -12,7 +12,7 @@ use metaflow_schema::enums::Kind;
 use metaflow_wire as wire;
 
 use super::{inventory::Inventory, view};
-use crate::labeler::{AgentView, HostTags, Presence};
+use crate::labeler::{AgentView, Connection, HostTags};
 use crate::metadata::dictionary::{self, Dictionary, Entry, NodeId};
 use crate::metadata::resources::Resources;
 
@@ -56,7 +56,7 @@ impl OtherHost {
             // All facts at once have no gap.
             if known.apply(wire::InventoryUpdate { full: true, ..inventory.unwrap_or_default() }).is_ok() {
                 let host = HostTags { host_id, ..HostTags::default() };
-                let view = view::build(&known, host, around, Presence::new(since, until), dictionary)?;
+                let view = view::build(&known, host, around, Connection::new(since, until), dictionary)?;
                 let sources = if until == 0 { sources } else { Vec::new() };
                 found.push(Self { agent_id, view: view.on_machine(key), sources });
             }
@@ -75,8 +75,10 @@ impl OtherNodes {
     pub(super) fn lose(&mut self, node: NodeId, seconds: u32) -> Vec<u32> {
         let mut changed = Vec::new();
         for ((agent_id, known_by), view) in &mut self.hosts {
-            if *known_by == node.get() && view.presence().is_there() {
-                *view = Arc::new(AgentView::clone(view).with_presence(view.presence().went(seconds)));
+            if *known_by == node.get() && view.latest_connection().is_open() {
+                *view = Arc::new(
+                    AgentView::clone(view).with_connection(view.latest_connection().closed_at(seconds)),
+                );
                 changed.push(*agent_id);
             }
         }
@@ -87,7 +89,7 @@ impl OtherNodes {
     pub(super) fn forget(&mut self, seconds: u32) -> Vec<u32> {
         let mut forgotten = Vec::new();
         self.hosts.retain(|(agent_id, _), view| {
-            let (_, until) = view.presence().seconds();
+            let (_, until) = view.latest_connection().seconds();
             let is_old = until != 0 && seconds.saturating_sub(until) > KEPT_SECONDS;
             if is_old {
                 forgotten.push(*agent_id);
@@ -100,6 +102,6 @@ impl OtherNodes {
     /// What was told last of an agent's host.
     pub(super) fn host(&self, agent_id: u32) -> Option<&Arc<AgentView>> {
         let told = self.hosts.range((agent_id, 0)..=(agent_id, u16::MAX));
-        told.map(|(_, view)| view).max_by_key(|view| view.presence())
+        told.map(|(_, view)| view).max_by_key(|view| view.latest_connection())
     }
 }

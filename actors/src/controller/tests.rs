@@ -11,7 +11,7 @@ use metaflow_schema::{enums::Kind, tables::APPLICATION_MAP_1S};
 use prost::Message as _;
 
 use super::{inventory::*, *};
-use crate::labeler::{Input, Presence};
+use crate::labeler::{Connection, Input};
 use crate::metadata::dictionary::NodeId;
 use crate::metadata::ids::IdResolver;
 use crate::runtime::rows::BatchId;
@@ -239,28 +239,6 @@ async fn inventory_becomes_tags_and_survives_restart() {
 }
 
 #[tokio::test]
-async fn presence_carries_over_from_another_node() {
-    let dir = tempfile::tempdir().unwrap();
-    let disk = Disk::open(dir.path()).unwrap();
-    let names = dictionary(&disk);
-    let controller = start(Config { clock: || 5_000, ..Config::default() }, disk, names).await;
-    let known = |agent_id, since, until| wire::Host { agent_id, since, until, ..Default::default() };
-    let other = 9 << 22;
-    // The other node has not yet noticed that the second agent left; the third left long ago.
-    let reported =
-        vec![known(other | 1, 1_000, 4_995), known(other | 2, 2_000, 0), known(other | 3, 3_000, 4_000)];
-    controller.merge_hosts(NodeId::new(9).unwrap(), Some(reported)).await.unwrap();
-    for (agent, since) in [(1, 1_000), (2, 2_000), (3, 5_000), (4, 5_000)] {
-        let hello = wire::Hello { agent_id: other | agent, ..hello(&agent.to_string()) };
-        controller.hello(HelloRequest { hello, is_proven: true }).await.unwrap();
-        controller.inventory(other | agent, web_inventory()).await.unwrap();
-        let reported = controller.hosts(0).await.unwrap().hosts;
-        let host = reported.iter().find(|host| host.agent_id == other | agent).unwrap();
-        assert_eq!((host.since, host.until), (since, 0), "{agent}");
-    }
-}
-
-#[tokio::test]
 async fn remote_host_keeps_its_id() {
     let dir = tempfile::tempdir().unwrap();
     let disk = Disk::open(dir.path()).unwrap();
@@ -476,7 +454,7 @@ fn building_a_view_queries_the_dictionary_once() {
     let mut inventory = Inventory::default();
     inventory.apply(web_inventory()).unwrap();
     let names = Counting(0.into());
-    view::build(&inventory, crate::labeler::HostTags::default(), vec![], Presence::default(), &names)
+    view::build(&inventory, crate::labeler::HostTags::default(), vec![], Connection::default(), &names)
         .unwrap();
     assert_eq!(names.0.get(), 1);
 }

@@ -14,7 +14,7 @@ use super::{
     metadata,
 };
 use crate::labeler::{
-    AgentView, HostTags, ListenSocket, PodRef, Presence, ProcessTags, Subnet, service_of_unit,
+    AgentView, Connection, HostTags, ListenSocket, PodRef, ProcessTags, Subnet, service_of_unit,
 };
 use crate::metadata::ids::IdResolver;
 
@@ -23,7 +23,7 @@ pub(super) fn build<N: IdResolver>(
     inventory: &Inventory,
     mut host: HostTags,
     around: Vec<wire::ResourceKey>,
-    presence: Presence,
+    latest_connection: Connection,
     names: &N,
 ) -> Result<AgentView, N::Error> {
     let subnets: Vec<_> = inventory.addresses().iter().filter_map(subnet).collect();
@@ -73,7 +73,7 @@ pub(super) fn build<N: IdResolver>(
             .map(|(at, (subnet, _))| Subnet { subnet_id: id(4, at), ..*subnet })
             .collect(),
     )
-    .with_presence(presence)
+    .with_connection(latest_connection)
     .with_display_address(metadata::address(inventory).map(ip_cell))
     .with_seen_servers(inventory.seen_servers())
     .with_dnat_mappings(inventory.forwardings()))

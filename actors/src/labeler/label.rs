@@ -4,7 +4,7 @@
 use metaflow_schema::{ColumnData, Role, Rows, Table, enums::Kind, rows::SchemaMismatch};
 use metaflow_wire as wire;
 
-use super::{columns::BatchColumns, duplicates, sides, snapshot::Snapshot, tags::TagResolver};
+use super::{columns::BatchColumns, sides, snapshot::Snapshot, tags::TagResolver};
 use crate::metadata::ids::IdResolver;
 use crate::runtime::rows::BatchId;
 
@@ -91,9 +91,6 @@ impl<N: IdResolver> Input<'_, N> {
         for column in &columns[..own] {
             filled.push(match (column.field, column.role) {
                 (_, Role::Ledger) => ColumnData::U64(vec![seq; rows]),
-                (_, Role::Duplicate(traffic)) => {
-                    duplicates::mark(self.snapshot, agent_id, &batch, table, traffic)?
-                }
                 // `agent_id` comes from the batch header, not from a column.
                 (None, Role::Dictionary(Kind::Agent)) => ColumnData::U32(vec![agent_id; rows]),
                 (Some(_), Role::Dictionary(_)) => ColumnData::U32(ids.next().unwrap_or_default()),

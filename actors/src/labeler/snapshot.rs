@@ -9,12 +9,10 @@ use std::{
 };
 
 use foldhash::{HashMap, HashMapExt as _};
-use metaflow_schema::column::Traffic;
 
 use super::{
-    NamedServices, Presence,
+    Connection, NamedServices,
     addresses::{is_link_local, is_loopback, is_unspecified},
-    forwardings::{Forwarding, Forwardings},
     resources::{ResourceKey, ResourceTags, Resources},
     shared_map::SharedMap,
 };
@@ -102,10 +100,14 @@ pub struct SeenServer {
     pub server: ServerAddress,
     /// The local client process; 0 if there is none, there are several, or it is unknown.
     pub client_pid: u32,
-    /// Whether its packets are observed.
-    pub flows: bool,
-    /// Whether its requests are observed and parsed.
-    pub requests: bool,
+}
+
+/// A DNAT mapping.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub struct Forwarding {
+    /// The address that clients use.
+    pub asked: ServerAddress,
+    pub server: ServerAddress,
 }
 
 /// Seconds by which a row may predate the start of its process, since clocks are read at different times and
@@ -115,12 +117,10 @@ const START_TOLERANCE: u32 = 2;
 /// One agent's view of its host.
 #[derive(Debug, Clone, Default, PartialEq)]
 pub struct AgentView {
-    presence: Presence,
+    latest_connection: Connection,
     /// Hash of the machine ID; 0 if unknown.
     machine: u64,
     seen_servers: HashMap<ServerAddress, SeenServer>,
-    /// Addresses of the servers whose packets the agent observes, sorted.
-    packets_of: Box<[[u8; 16]]>,
     forwardings: Box<[Forwarding]>,
     host: HostTags,
     processes: HashMap<u32, ProcessTags>,
@@ -178,18 +178,13 @@ impl AgentView {
     }
 
     /// Sets the period during which the agent was connected.
-    pub fn with_presence(self, presence: Presence) -> Self {
-        Self { presence, ..self }
+    pub fn with_connection(self, latest_connection: Connection) -> Self {
+        Self { latest_connection, ..self }
     }
 
     /// Sets the servers whose traffic the agent observes.
     pub fn with_seen_servers<'a>(self, servers: impl IntoIterator<Item = &'a SeenServer>) -> Self {
-        let seen_servers: HashMap<_, _> = servers.into_iter().map(|seen| (seen.server, *seen)).collect();
-        let packets = seen_servers.values().filter(|seen| seen.flows).map(|seen| seen.server.ip);
-        let mut packets_of: Vec<_> = packets.collect();
-        packets_of.sort_unstable();
-        packets_of.dedup();
-        Self { seen_servers, packets_of: packets_of.into(), ..self }
+        Self { seen_servers: servers.into_iter().map(|seen| (seen.server, *seen)).collect(), ..self }
     }
 
     /// Sets the host's DNAT mappings.
@@ -206,8 +201,8 @@ impl AgentView {
         self.address
     }
 
-    pub(crate) fn presence(&self) -> Presence {
-        self.presence
+    pub(crate) fn latest_connection(&self) -> Connection {
+        self.latest_connection
     }
 
     /// What the agent observes of a server's traffic.
@@ -343,16 +338,13 @@ impl HostViews {
     fn host(&self) -> Option<&Arc<AgentView>> {
         // On a tie the local view has more detail, once the agent has sent its inventory.
         match (&self.own, &self.remote) {
-            (Some(own), Some(remote)) if remote.presence > own.presence || own.addresses.is_empty() => {
+            (Some(own), Some(remote))
+                if remote.latest_connection > own.latest_connection || own.addresses.is_empty() =>
+            {
                 Some(remote)
             }
             (own, remote) => own.as_ref().or(remote.as_ref()),
         }
-    }
-
-    /// The host's VPC and DNAT mappings.
-    fn forwardings(&self) -> (u32, &[Forwarding]) {
-        self.host().map_or((0, &[]), |host| (host.host.vpc_id, &host.forwardings))
     }
 
     /// The addresses at which other hosts can reach this one, each with its VPC, sorted.
@@ -369,7 +361,6 @@ pub struct Snapshot {
     agents: SharedMap<u32, HostViews>,
     /// Keyed by VPC and address.
     owners: Owners,
-    forwardings: Forwardings,
     services: Arc<NamedServices>,
     resources: Resources,
 }
@@ -401,12 +392,9 @@ impl Snapshot {
     /// Returns a copy with these agents updated. Each agent may appear only once.
     pub fn with<K: Into<HostViews>>(&self, changed: impl IntoIterator<Item = (u32, K)>) -> Self {
         let (mut agents, mut owners) = (self.agents.clone(), self.owners.clone());
-        let mut forwardings = self.forwardings.clone();
         let mut is_exact = true;
         for (agent_id, known) in changed {
             let (known, part) = (known.into(), agents.shard_mut(&agent_id));
-            let before = part.get(&agent_id).map_or((0, &[][..]), HostViews::forwardings);
-            forwardings.change(agent_id, before, known.forwardings());
             let before = part.get(&agent_id).map(HostViews::reachable).unwrap_or_default();
             let after = known.reachable();
             if known.is_empty() {
@@ -423,18 +411,7 @@ impl Snapshot {
             owners = owners_of(&agents);
         }
         let (services, resources) = (Arc::clone(&self.services), self.resources.clone());
-        Self { agents, owners, forwardings, services, resources }
-    }
-
-    /// Whether a host's agent observes a server's traffic, at its real address or a DNAT address.
-    pub(super) fn sees(&self, host: &AgentView, server: &ServerAddress, traffic: Traffic) -> bool {
-        let sees = |server: &ServerAddress| match traffic {
-            // An agent that sees packets on one port sees all ports, and programs may use a new port each
-            // time.
-            Traffic::Flows => host.packets_of.binary_search(&server.ip).is_ok(),
-            Traffic::Requests => host.seen(server).is_some_and(|seen| seen.requests),
-        };
-        sees(server) || self.forwardings.asked(host.host.vpc_id, server).any(sees)
+        Self { agents, owners, services, resources }
     }
 
     fn known(&self, agent_id: u32) -> Option<&HostViews> {
@@ -476,7 +453,7 @@ impl Snapshot {
     /// returns with a new ID, while its old one keeps the host's addresses for a day.
     fn successor(&self, agent_ids: &[u32]) -> Option<&AgentView> {
         let hosts = || agent_ids.iter().filter_map(|agent_id| self.known(*agent_id)?.host());
-        let mut connected = hosts().filter(|host| host.presence.is_there());
+        let mut connected = hosts().filter(|host| host.latest_connection.is_open());
         let first = connected.next().filter(|host| host.machine != 0)?;
         (connected.next().is_none() && hosts().all(|host| host.machine == first.machine)).then_some(&**first)
     }
@@ -533,7 +510,7 @@ mod tests {
             let host = |host_id, machine: &str, until| {
                 let mut host = AgentView::clone(&view(1, 1)).on_machine(&format!("{machine}~{host_id:024x}"));
                 host.host.host_id = host_id;
-                (host_id, Arc::new(host.with_presence(Presence::new(1, until))))
+                (host_id, Arc::new(host.with_connection(Connection::new(1, until))))
             };
             let snapshot = Snapshot::default().with([host(1, "m", old_until), host(2, new_machine, 0)]);
             let (observer, ip) = (view(1, 0), view(1, 1).addresses[0]);

@@ -1,7 +1,6 @@
 //! Table-driven labeling tests: inventory and columns in, tag values out. Also covers malicious input.
 
 mod actor;
-mod counting;
 mod hostile;
 mod pods;
 mod tables;

@@ -159,7 +159,7 @@ mod tests {
     fn each_request_is_counted_once() {
         for selection in selections(60, 1_700_000_000) {
             let sql = selection.compile(&crate::querier::request_at(1_700_000_000)).unwrap().sql;
-            assert!(sql.contains("duplicate = 0"), "{sql}");
+            assert!(sql.contains("AS winner"), "{sql}");
         }
     }
 }

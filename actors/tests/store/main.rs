@@ -7,6 +7,7 @@
 
 mod access;
 mod attributes;
+mod counting;
 mod crash;
 mod fairness;
 mod fence;

@@ -46,7 +46,12 @@ impl<L: Layout> Builder<L> {
     /// Starts a row with its client and server. The caller sets the other columns.
     pub(super) fn begin_row_at(&mut self, row_ends: &RowPeers, now: u64) {
         self.begin_row(now);
+        let [link, relay] = row_ends.links;
         set_row!(self.columns, {
+            server_key: link.server,
+            client_key: link.client,
+            relay_server_key: relay.server,
+            relay_client_key: relay.client,
             client_ip: row_ends.client_ip,
             client_pid: row_ends.client_pid,
             server_ip: row_ends.server_ip,

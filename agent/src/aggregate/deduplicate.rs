@@ -1,10 +1,12 @@
-//! Makes each request count once in the metrics of a host, although several views of it may exist.
+//! Makes each request count once per side, client or server, although a side may have several views of it.
 //!
-//! One request can be seen in packets, in the client's process and in the server's process. The log has a row
-//! for each view, because they tell different things. The metrics count the best view: the server's process,
-//! else the client's process, else packets. Views of one request do not arrive together, so a lesser view
-//! waits a moment for a better one. The decision is made per connection: when a process's requests on a
-//! connection are understood, its packets do not count.
+//! A side can see a request in packets and in its process. The log has a row for each view, and the metrics
+//! count the better one. Packets between two local processes belong to the server's side. Queries choose
+//! between the sides.
+//!
+//! The decision is made per connection: when a process's requests are parsed, its packets do not count.
+//! Packets wait a moment for the process's view. If that comes later still, it is the one that does not
+//! count.
 //!
 //! Requests whose client gave up are the exception. The server may work on them for minutes, and only then
 //! tell of them. So they count where the end of the connection was seen, and what the server tells later does
@@ -15,7 +17,6 @@
 
 pub(super) mod held_batches;
 pub(super) mod interfaces;
-pub(super) mod seen_servers;
 
 use std::collections::VecDeque;
 use std::net::SocketAddr;
@@ -35,6 +36,8 @@ const KEPT_US: u64 = 60_000_000;
 const PURGE_EVERY_US: u64 = 5_000_000;
 /// How long a request that was given up is remembered, so that the server's view of it does not count.
 const GIVEN_UP_KEPT_US: u64 = 600_000_000;
+/// Sequence numbers further apart than this may belong to different connections with the same ports.
+const SEQUENCE_GAP_MAX: u32 = 1 << 20;
 /// Most connections that are remembered, and most requests that wait. Beyond these, a request may count
 /// twice.
 const CONNECTIONS_MAX: usize = 100_000;
@@ -53,6 +56,27 @@ impl Connection {
         let client = SocketAddr::new(ends.client_ip, ends.client_port);
         let server = SocketAddr::new(ends.server_ip, ends.server_port);
         Self { low: client.min(server), high: client.max(server), ip_protocol: ends.ip_protocol }
+    }
+}
+
+/// One side of a connection. It is identified by its address, since views may disagree on which is the
+/// client.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]
+struct Side {
+    connection: Connection,
+    is_low: bool,
+}
+
+impl Side {
+    fn new(point: ObservationPoint, ends: &FlowEndpoints) -> Self {
+        use ObservationPoint::{Client, ClientProcess, Local, Rest, Server, ServerProcess};
+        let connection = Connection::new(ends);
+        let address = match point {
+            // The client may be in a container that is too new to be known as local.
+            Client | ClientProcess | Rest => SocketAddr::new(ends.client_ip, ends.client_port),
+            Server | ServerProcess | Local => SocketAddr::new(ends.server_ip, ends.server_port),
+        };
+        Self { connection, is_low: address == connection.low }
     }
 }
 
@@ -80,16 +104,14 @@ pub(super) enum View {
     /// A response without its request; another view has both.
     Half,
     Packets,
-    ClientProcess,
-    ServerProcess,
+    Process,
 }
 
 impl View {
     fn new(point: ObservationPoint, part: Part) -> Self {
         match point {
             _ if part == Part::Response => Self::Half,
-            ObservationPoint::ServerProcess => Self::ServerProcess,
-            ObservationPoint::ClientProcess => Self::ClientProcess,
+            ObservationPoint::ServerProcess | ObservationPoint::ClientProcess => Self::Process,
             ObservationPoint::Rest
             | ObservationPoint::Client
             | ObservationPoint::Server
@@ -113,7 +135,7 @@ pub(super) enum Counts {
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) struct Waits {
     due: u64,
-    connection: Connection,
+    side: Side,
     view: View,
     part: Part,
     /// The view's row in the log, if it has one.
@@ -142,24 +164,43 @@ struct Waiting {
     count: Count,
 }
 
-/// The best view of a connection.
+/// The best view of one side of a connection.
 #[derive(Debug)]
 struct Best {
     view: View,
     used: u64,
     /// The latest request that it told.
     number: u32,
+    /// The first and last request that counted in packets.
+    counted: Option<(u32, u32)>,
+    is_server_process: bool,
+}
+
+impl Best {
+    fn add_counted(&mut self, number: u32) {
+        let is_near = |from: u32, to: u32| to.wrapping_sub(from) < SEQUENCE_GAP_MAX;
+        self.counted = Some(match self.counted {
+            Some(range) if self.has_counted(number) => range,
+            Some((first, last)) if is_near(last, number) && is_near(first, number) => (first, number),
+            Some((first, last)) if is_near(number, first) && is_near(number, last) => (number, last),
+            _ => (number, number),
+        });
+    }
+
+    fn has_counted(&self, number: u32) -> bool {
+        self.counted.is_some_and(|(first, last)| number.wrapping_sub(first) <= last.wrapping_sub(first))
+    }
 }
 
 #[derive(Debug, Default)]
 pub(super) struct Deduplicator {
-    best: FxHashMap<Connection, Best>,
+    best: FxHashMap<Side, Best>,
     /// Requests that were given up and counted, with the time of it.
-    given_up: FxHashMap<(Connection, u32), u64>,
+    given_up: FxHashMap<(Side, u32), u64>,
     waiting: VecDeque<Waiting>,
     /// Requests that were pending at the last full minute, each by connection, sequence number and id, and
     /// that minute.
-    pending: FxHashSet<(Connection, u32, u64)>,
+    pending: FxHashSet<(Side, u32, u64)>,
     pending_at: u64,
     purged: u64,
     /// Whether requests are seen in processes. If not, nothing needs to wait.
@@ -183,41 +224,55 @@ impl Deduplicator {
             return Counts::Here;
         }
         let view = View::new(point, part);
-        let connection = Connection::new(ends);
-        if !self.given_up.is_empty() && self.given_up.contains_key(&(connection, part.number())) {
+        let side = Side::new(point, ends);
+        if !self.given_up.is_empty() && self.given_up.contains_key(&(side, part.number())) {
             return Counts::Elsewhere;
         }
-        let remembered = self.best.len();
-        match self.best.get_mut(&connection) {
+        let (remembered, is_server_process) = (self.best.len(), point == ObservationPoint::ServerProcess);
+        match self.best.get_mut(&side) {
             Some(best) => {
                 if view > View::Half {
                     best.used = now;
+                    best.is_server_process |= is_server_process;
                 }
+                if view == View::Process && best.has_counted(part.number()) {
+                    return Counts::Elsewhere;
+                }
+                // Forget the range before the sequence numbers wrap around to it.
+                let is_old = 2 * SEQUENCE_GAP_MAX..u32::MAX / 2;
+                best.counted.take_if(|(first, _)| is_old.contains(&part.number().wrapping_sub(*first)));
                 if best.view <= view {
-                    (best.view, best.number) = (view, part.number());
+                    // Multiplexed requests end in any order.
+                    if best.view < view || best.number.wrapping_sub(part.number()) >= SEQUENCE_GAP_MAX {
+                        (best.view, best.number) = (view, part.number());
+                    }
                 } else if !matches!(part, Part::Failed(1..)) {
                     return Counts::Elsewhere;
                 }
             }
             None if view > View::Half && remembered < CONNECTIONS_MAX => {
-                self.best.insert(connection, Best { view, used: now, number: part.number() });
+                self.best.insert(
+                    side,
+                    Best { view, used: now, number: part.number(), counted: None, is_server_process },
+                );
             }
             None => {}
         }
-        if view == View::ServerProcess || self.waiting.len() >= WAITING_MAX {
+        if view == View::Process || self.waiting.len() >= WAITING_MAX {
             return Counts::Here;
         }
-        Counts::Perhaps(Waits { due: now.saturating_add(WAIT_US), connection, view, part, row: None })
+        Counts::Perhaps(Waits { due: now.saturating_add(WAIT_US), side, view, part, row: None })
     }
 
     /// Whether this request waits for its response, and no other view has told so.
     pub(super) fn is_first_pending(
         &mut self,
+        point: ObservationPoint,
         ends: &FlowEndpoints,
         session: &RequestRecord,
         now: u64,
     ) -> bool {
-        if let Some(time) = self.given_up.get_mut(&(Connection::new(ends), session.sequence())) {
+        if let Some(time) = self.given_up.get_mut(&(Side::new(point, ends), session.sequence())) {
             // The client is gone. The server may tell of the request as long as it hangs.
             *time = now;
             return false;
@@ -225,14 +280,14 @@ impl Deduplicator {
         if std::mem::replace(&mut self.pending_at, session.end_time) != session.end_time {
             self.pending = FxHashSet::default();
         }
-        let request = (Connection::new(ends), session.sequence(), session.request_id);
+        let request = (Side::new(point, ends), session.sequence(), session.request_id);
         !self.pending.contains(&request)
             && (self.pending.len() >= WAITING_MAX || self.pending.insert(request))
     }
 
     /// Whether no better view of this connection is known.
     pub(super) fn is_best(&self, point: ObservationPoint, ends: &FlowEndpoints) -> bool {
-        let best = self.best.get(&Connection::new(ends));
+        let best = self.best.get(&Side::new(point, ends));
         best.is_none_or(|best| best.view <= View::new(point, Part::Request(0)))
     }
 
@@ -247,19 +302,29 @@ impl Deduplicator {
         while let Some(Waiting { waits, count }) =
             self.waiting.pop_front_if(|waiting| waiting.waits.due <= now)
         {
-            let Waits { connection, view, part, row, .. } = waits;
-            let counts = self.best.get(&connection).is_none_or(|best| match part {
-                // The better view has not told this request or a later one.
-                Part::Failed(number) if best.view > view => {
-                    best.number.wrapping_sub(number).cast_signed() < 0
-                }
-                _ => best.view <= view,
-            });
+            let Waits { side, view, part, row, .. } = waits;
+            // Packets between local processes may have the client and server reversed.
+            let other = Side { is_low: !side.is_low, ..side };
+            let is_reversed = count.key.row_ends.point == ObservationPoint::Local
+                && self.best.get(&other).is_some_and(|best| best.is_server_process);
+            let counts = !is_reversed
+                && self.best.get(&side).is_none_or(|best| match part {
+                    // The better view has not told this request or a later one.
+                    Part::Failed(number) if best.view > view => {
+                        best.number.wrapping_sub(number).cast_signed() < 0
+                    }
+                    _ => best.view <= view,
+                });
+            if let Part::Request(number @ 1..) = part
+                && let Some(best) = self.best.get_mut(&side).filter(|_| counts)
+            {
+                best.add_counted(number);
+            }
             if let Part::Failed(number @ 1..) = part
                 && counts
                 && self.given_up.len() < WAITING_MAX
             {
-                self.given_up.insert((connection, number), now);
+                self.given_up.insert((side, number), now);
             }
             each(if counts { Decided::Counts(count) } else { Decided::Elsewhere(row) });
         }
@@ -305,6 +370,7 @@ mod tests {
             ip_protocol: ends.ip_protocol,
             point,
             interface_index: 0,
+            links: Default::default(),
         };
         let (domain, endpoint) = (Arc::default(), Arc::default());
         let key = ApplicationKey { row_ends, protocol: L7Protocol::Http1, domain, endpoint };
@@ -376,18 +442,27 @@ mod tests {
     }
 
     #[test]
-    fn a_request_counts_where_it_was_seen_best_whichever_view_comes_first() {
+    fn a_request_counts_once_per_side_whichever_view_comes_first() {
         use ObservationPoint::{Client, ClientProcess, Local, Server, ServerProcess};
-        let check = |views: &[ObservationPoint], expected: ObservationPoint| {
-            assert_eq!(counted(views), [expected], "{views:?}");
+        let check = |views: &[ObservationPoint], expected: &[ObservationPoint]| {
+            assert_eq!(counted(views), expected, "{views:?}");
         };
-        check(&[Local, ServerProcess, ClientProcess], ServerProcess);
-        check(&[ServerProcess, ClientProcess, Local], ServerProcess);
-        check(&[ClientProcess, Local, ServerProcess], ServerProcess);
-        check(&[Client, ClientProcess], ClientProcess);
-        check(&[ClientProcess, Client], ClientProcess);
-        check(&[Server, ServerProcess], ServerProcess);
-        check(&[Local], Local);
+        check(&[Local, ServerProcess, ClientProcess], &[ServerProcess, ClientProcess]);
+        check(&[ServerProcess, ClientProcess, Local], &[ServerProcess, ClientProcess]);
+        check(&[ClientProcess, Local], &[ClientProcess, Local]);
+        check(&[Client, ClientProcess], &[ClientProcess]);
+        check(&[ClientProcess, Client], &[ClientProcess]);
+        check(&[Server, ServerProcess], &[ServerProcess]);
+        check(&[Local], &[Local]);
+    }
+
+    #[test]
+    fn a_process_view_that_comes_after_the_packets_counted_does_not_count_again() {
+        use ObservationPoint::{Local, ServerProcess};
+        use Part::Request;
+        let packets = [(1, Local, Request(100)), (1, Local, Request(200))];
+        let process = [100, 200, 300].map(|number| (5, ServerProcess, Request(number)));
+        assert_eq!(points(&[&packets[..], &process].concat()), [Local, Local, ServerProcess]);
     }
 
     /// Enters what each view saw of requests on one connection, and returns where each counts.
@@ -413,19 +488,27 @@ mod tests {
         use ObservationPoint::{ClientProcess, Local, ServerProcess};
         use Part::{Failed, Request};
         // Also where the server has told all requests so far.
-        for before in [&[][..], &[(1, ServerProcess, Request(100)), (1, ClientProcess, Request(100))]] {
+        for before in [&[][..], &[(1, ServerProcess, Request(100))]] {
             let seen =
                 [(3, ClientProcess, Failed(300)), (8, Local, Failed(300)), (60, ServerProcess, Request(300))];
-            let mut expected = vec![ClientProcess];
+            let mut expected = vec![ClientProcess, Local];
             if !before.is_empty() {
                 expected.insert(0, ServerProcess);
             }
             assert_eq!(points(&[before, &seen].concat()), expected);
         }
         // The server noticed it, too.
-        let seen = [(3, ClientProcess, Failed(300)), (3, ServerProcess, Failed(300))];
+        let seen = [(3, Local, Failed(300)), (3, ServerProcess, Failed(300))];
         assert_eq!(points(&seen), [ServerProcess]);
         assert_eq!(points(&[seen[1], seen[0]]), [ServerProcess]);
+    }
+
+    #[test]
+    fn multiplexed_requests_that_time_out_in_any_order_count_once() {
+        use ObservationPoint::{Local, ServerProcess};
+        let of = |point| [300, 100, 200].map(|number| (3, point, Part::Failed(number)));
+        assert_eq!(points(&[of(Local), of(ServerProcess)].concat()), [ServerProcess; 3]);
+        assert_eq!(points(&[of(ServerProcess), of(Local)].concat()), [ServerProcess; 3]);
     }
 
     #[test]

@@ -105,7 +105,7 @@ impl Value for NetworkValue {
 
 pub(super) fn push_network(
     builder: &mut Builder<Network>,
-    time: u32,
+    (time, start_second): (u32, u32),
     key: &NetworkKey,
     value: &NetworkValue,
     now: u64,
@@ -114,6 +114,7 @@ pub(super) fn push_network(
     set_activity(&mut builder.columns, &value.activity);
     set_row!(builder.columns, {
         time: time,
+        start_second: start_second,
         interface_index: key.row_ends.interface_index,
         new_flow: value.new_flow,
         closed_flow: value.closed_flow,
@@ -250,7 +251,7 @@ impl Value for ApplicationValue {
 
 pub(super) fn push_application(
     builder: &mut Builder<Application>,
-    time: u32,
+    (time, start_second): (u32, u32),
     key: &ApplicationKey,
     value: &ApplicationValue,
     now: u64,
@@ -268,6 +269,7 @@ pub(super) fn push_application(
     } = value;
     set_row!(builder.columns, {
         time: time,
+        start_second: start_second,
         l7_protocol: key.protocol as u32,
         endpoint_id: &*key.endpoint,
         request: *request,

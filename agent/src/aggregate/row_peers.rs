@@ -2,7 +2,9 @@
 //!
 //! They are looked up on the host once per flow and cached for the flow's lifetime.
 
+pub(super) mod link;
 pub(super) mod nat;
+pub(super) mod seen_servers;
 
 use std::net::{IpAddr, Ipv4Addr};
 
@@ -10,8 +12,11 @@ use metaflow_protocols::Transport;
 use metaflow_schema::enums::ObservationPoint;
 use rustc_hash::FxHashMap;
 
+use crate::endpoints::FlowEndpoints;
 use crate::host::lookup::HostInfo;
 use crate::network::flow::FlowInfo;
+use link::Link;
+use nat::FlowHost;
 
 /// A row's client and server, which are part of the key in every table.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]
@@ -24,6 +29,8 @@ pub(super) struct RowPeers {
     pub ip_protocol: u8,
     pub point: ObservationPoint,
     pub interface_index: u32,
+    /// The row's own link, and the one that this host forwards it to, or else the default.
+    pub links: [Link; 2],
 }
 
 const UNSPECIFIED_IP: IpAddr = IpAddr::V4(Ipv4Addr::UNSPECIFIED);
@@ -36,7 +43,7 @@ impl RowPeers {
         inventory: &FlowInfo,
         point: ObservationPoint,
         [client_pid, server_pid]: [u32; 2],
-        host: &dyn HostInfo,
+        host: &FlowHost<'_>,
     ) -> Self {
         let ends = &inventory.endpoints;
         let mut row_ends = Self {
@@ -48,9 +55,12 @@ impl RowPeers {
             ip_protocol: ends.ip_protocol,
             point,
             interface_index: inventory.interface_index,
+            links: host.links(ends),
         };
         if ends.ip_protocol == Transport::Unix.ip_protocol() {
             (row_ends.client_ip, row_ends.server_ip) = (UNIX_SOCKET_IP, UNIX_SOCKET_IP);
+            let ends = FlowEndpoints { client_ip: UNIX_SOCKET_IP, server_ip: UNIX_SOCKET_IP, ..*ends };
+            row_ends.links = [Link::new(&ends), Link::default()];
         } else if client_pid == 0 || server_pid == 0 {
             let (client, server) = host.pids(ends);
             row_ends.client_pid = if client_pid == 0 { client } else { client_pid };
@@ -64,13 +74,6 @@ impl RowPeers {
         matches!(self.point, ObservationPoint::ClientProcess | ObservationPoint::ServerProcess)
     }
 
-    /// Whether the client is not known to be on this host.
-    pub(super) fn may_come_from_other_host(&self) -> bool {
-        use ObservationPoint::{Rest, Server, ServerProcess};
-        let is_here = self.client_pid != 0 || self.client_ip.is_loopback();
-        matches!(self.point, Server | ServerProcess | Rest) && !is_here
-    }
-
     /// Whether either side is MetaFlow itself.
     pub(super) fn is_own(&self, host: &dyn HostInfo) -> bool {
         host.is_own(self.client_pid) || host.is_own(self.server_pid)
@@ -78,7 +81,7 @@ impl RowPeers {
 
     /// Keeps only the server side.
     pub(super) fn server_only(self) -> Self {
-        Self { client_ip: UNSPECIFIED_IP, client_pid: 0, ..self }
+        Self { client_ip: UNSPECIFIED_IP, client_pid: 0, links: self.links.map(Link::of_any_client), ..self }
     }
 
     /// Keeps only the observation point and protocol, for intervals with too many keys even by server.
@@ -88,6 +91,7 @@ impl RowPeers {
             server_port: 0,
             server_pid: 0,
             interface_index: 0,
+            links: Default::default(),
             ..self.server_only()
         }
     }
@@ -125,7 +129,7 @@ impl PeerCache {
         Self { entries: FxHashMap::default(), limit, purged: 0 }
     }
 
-    pub(super) fn row_ends(&mut self, inventory: &FlowInfo, now: u64, host: &dyn HostInfo) -> RowPeers {
+    pub(super) fn row_ends(&mut self, inventory: &FlowInfo, now: u64, host: &FlowHost<'_>) -> RowPeers {
         // A flow's client and server are swapped if the initial guess turns out to be wrong.
         let entry = self.entries.get_mut(&inventory.flow_id);
         if let Some(entry) = entry.filter(|entry| is_same(&entry.row_ends, inventory)) {
@@ -150,6 +154,7 @@ impl PeerCache {
             ip_protocol: ends.ip_protocol,
             point: host.observation_point(ends),
             interface_index: inventory.interface_index,
+            links: host.links(ends),
         };
         resolve(&mut row_ends, inventory, host);
         if self.entries.len() < self.limit || self.entries.contains_key(&inventory.flow_id) {

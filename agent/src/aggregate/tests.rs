@@ -243,6 +243,26 @@ fn an_interval_waits_for_late_data_and_later_rows_still_go_out() {
 }
 
 #[test]
+fn a_minute_is_written_in_parts_before_it_ends() {
+    let mut emitter = Emitter::new(Config { batch_age: Duration::ZERO, ..Config::default() });
+    let minute = BEGIN / 60_000_000 * 60;
+    let mut parts = vec![];
+    for second in minute..minute + 63 {
+        let now = second * 1_000_000;
+        let sessions = vec![(inventory(1, 1, 80), session(now, "/", ResponseStatus::Normal, Some(1)))];
+        emitter.accept(&mut Input { sessions, ..Default::default() }, now, &UnknownHost);
+        emitter.tick(now, now);
+        emitter.tick(now, now + 1);
+        for chunk in emitter.take().iter().filter(|chunk| chunk.table.name == APPLICATION_MAP_1M.name) {
+            let cell = |name| column(chunk, name).iter().sum::<u64>();
+            assert_eq!(cell("time"), minute);
+            parts.push((second - minute, cell("start_second"), cell("request")));
+        }
+    }
+    assert_eq!(parts, [(4, 0, 2), (22, 2, 18), (42, 20, 20), (60, 40, 18), (62, 58, 2)]);
+}
+
+#[test]
 fn errors_and_timeouts_are_counted_with_their_requests() {
     let mut input = Input::default();
     for (status, duration) in [
@@ -262,7 +282,7 @@ fn errors_and_timeouts_are_counted_with_their_requests() {
 }
 
 #[test]
-fn pending_request_counts_once_a_minute_and_has_no_row() {
+fn pending_request_counts_once_a_minute_per_side_and_has_no_row() {
     use ObservationPoint::{ClientProcess, ServerProcess};
     let mut emitter = Emitter::new(Config { sees_processes: true, ..Config::default() });
     for minute in [0, 1] {
@@ -280,14 +300,14 @@ fn pending_request_counts_once_a_minute_and_has_no_row() {
     assert_eq!(emitter.counters().sessions, 0);
     assert!(chunks.iter().all(|chunk| chunk.table.family == "application_map"), "{chunks:?}");
     for table in [&APPLICATION_MAP_1S, &APPLICATION_MAP_1M] {
-        assert_eq!(column(of_table(&chunks, table), "pending"), [1, 1]);
+        assert_eq!(column(of_table(&chunks, table), "pending"), [1; 4]);
         assert!(column(of_table(&chunks, table), "request").is_empty());
     }
 }
 
 #[test]
 fn request_stops_pending_after_client_timeout() {
-    use ObservationPoint::{ClientProcess, ServerProcess};
+    use ObservationPoint::{Server, ServerProcess};
     let mut emitter = Emitter::new(Config { sees_processes: true, ..Config::default() });
     let mut report = |second: u64, point, status, is_pending| {
         let now = BEGIN + second * 1_000_000;
@@ -298,7 +318,7 @@ fn request_stops_pending_after_client_timeout() {
         emitter.tick(now + 2_000_000, now + 2_000_000);
     };
     report(0, ServerProcess, ResponseStatus::Unknown, true);
-    report(10, ClientProcess, ResponseStatus::Timeout, false);
+    report(10, Server, ResponseStatus::Timeout, false);
     // The server keeps working on it for as long as it hangs.
     for minute in 1..20 {
         report(minute * 60, ServerProcess, ResponseStatus::Unknown, true);
@@ -529,6 +549,8 @@ fn unix_socket_rows_are_local_with_both_pids_and_the_path() {
     assert_eq!(log.columns.addresses, [vec![0; 16], vec![127, 0, 0, 1]]);
     let paths = column(log, "socket_path").into_iter().map(|at| &*log.columns.strings[at as usize]);
     assert_eq!(paths.collect::<Vec<_>>(), ["/run/web.sock"; 2]);
-    // The request is observed on both sides but counts once.
-    assert_eq!(totals(&chunks)["application_map.1s"].1, 1);
+    // Both sides are stored, with the same link.
+    let metrics = of_table(&chunks, &APPLICATION_MAP_1S);
+    assert_eq!(column(metrics, "request"), [1, 1]);
+    assert_eq!(column(metrics, "server_key")[0], column(metrics, "server_key")[1]);
 }

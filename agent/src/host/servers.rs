@@ -18,10 +18,6 @@ pub struct Server {
 pub struct ServerObservation {
     /// The local process that calls the server; 0 if unknown, or [`MULTIPLE_PIDS`] if there are several.
     pub client_pid: u32,
-    /// Whether its packets are observed.
-    pub flows: bool,
-    /// Whether its requests are observed and parsed.
-    pub requests: bool,
     /// The backend that this host forwards the server's connections to, if any.
     pub forwarded_to: Option<SocketAddr>,
     /// The addresses that remote clients use instead, which this host forwards to the server.

@@ -182,7 +182,7 @@ fn a_request_through_a_third_host_is_one_request_as_root() -> Result<()> {
         }
         let services = "SELECT auto_service_1, Sum(request) FROM application_map.1s GROUP BY 1";
         fleet.expect(services, &["nginx 150"]).await?;
-        // For a client without an agent, the server's host has the best information.
+        // For a client without an agent, the gateway's observation counts.
         let client = fleet.network.address(SERVERS);
         let url = format!("http://{middle_ip}:8080/[1-30]");
         let output = tokio::process::Command::new("curl").args(["-fsS", &url]).output().await?;
@@ -209,5 +209,25 @@ fn first_requests_to_new_servers_count_once_in_the_request_log_as_root() -> Resu
         fleet.expect(each, &["m-ha 20", "m-hc 20"]).await?;
         let sql = "SELECT Sum(request) AS requests FROM flow_log.l7_flow_log";
         fleet.expect(sql, &["20"]).await
+    })
+}
+
+#[test]
+fn first_requests_of_a_new_container_count_once_in_every_table_as_root() -> Result<()> {
+    run(async |mut fleet| {
+        fleet.hosts[2].start_nginx("", 80)?;
+        // No agent or node knows its address yet.
+        fleet.hosts[0].add_container()?;
+        fleet.hosts[0].forward((Ipv4Addr::new(10, 96, 0, 1), 80), (fleet.network.address("hc"), 80))?;
+        fleet.hosts[0].run(&format!("{CONTAINER} {CURL} --rate 10/s 'http://10.96.0.1/[1-30]'"))?;
+        for table in ["flow_log.l7_flow_log", "application_map.1s", "application_map.1m"] {
+            let each =
+                format!("SELECT agent, Sum(request) FROM {table} WHERE agent LIKE 'm-hc%' GROUP BY agent");
+            fleet.expect(&each, &["m-hc 30"]).await?;
+            fleet.expect(&format!("SELECT Sum(request) FROM {table}"), &["30"]).await?;
+            let edges = format!("SELECT ip_0, Sum(request) FROM {table} GROUP BY ip_0");
+            fleet.expect(&edges, &["172.17.0.2 30"]).await?;
+        }
+        Ok(())
     })
 }

@@ -39,7 +39,6 @@ fn server_host_counts_while_the_client_agent_is_down_as_root() -> Result<()> {
         let requests = format!("{CURL} 'http://{}/[1-10]'", fleet.network.address("hc"));
         fleet.hosts[0].run(&requests)?;
         fleet.expect(AGENTS, &["m-ha 10", "m-hc 10"]).await?;
-        // Nodes track an agent's presence with one-second precision.
         fleet.hosts[0].run(&format!("kill -9 $agent; sleep 1; {requests}; sleep 1"))?;
         // The agent is configured with one node, and discovers the others through it.
         fleet.hosts[0].start_agent("m-ha", &fleet.cluster.servers()[..1], "")?;

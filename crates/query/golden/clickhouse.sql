@@ -2,7 +2,7 @@
 -- Tag pod_1 []
 -- Metric count() []
 -- at most 10 rows
-SELECT n0 AS c0, sum(a0) AS c1 FROM (SELECT g.*, n.name AS n0 FROM (SELECT kind, id, shown AS name FROM flow_tag.ids WHERE kind = 11) AS n RIGHT ANY JOIN (SELECT pod_id_1 AS k0, count() AS a0 FROM flow_log.`l7_flow_log` WHERE (duplicate = 0) GROUP BY k0) AS g ON n.id = g.k0) GROUP BY c0 ORDER BY c1 DESC LIMIT 10;
+SELECT n0 AS c0, sum(a0) AS c1 FROM (SELECT g.*, n.name AS n0 FROM (SELECT kind, id, shown AS name FROM flow_tag.ids WHERE kind = 11) AS n RIGHT ANY JOIN (SELECT pod_id_1 AS k0, count() AS a0 FROM flow_log.`l7_flow_log` WHERE (duplicate = 0 AND (multiIf(observation_point = 0 OR relay_server_key != 0, 0, observation_point IN (1, 3), 1, 2) = 2) != ((server_key + (client_key = 0) * 2 * agent_id + (l7_protocol = 121), client_key, toInt64(intDiv(toUnixTimestamp(time), 3600)), multiIf(observation_point = 0 OR relay_server_key != 0, 0, observation_point IN (1, 3), 1, 2)) IN (... winner != 2))) GROUP BY k0) AS g ON n.id = g.k0) GROUP BY c0 ORDER BY c1 DESC LIMIT 10;
 
 --> SELECT endpoint, response_duration FROM l7_flow_log ORDER BY 2 DESC, 1 LIMIT 10
 -- Tag endpoint []
@@ -16,17 +16,17 @@ SELECT n0 AS c0, k1 AS c1 FROM (SELECT g.*, n.name AS n0 FROM (SELECT kind, id, 
 --> SELECT count() FROM l7_flow_log WHERE request_resource LIKE '%*%' AND pod_1 LIKE 'my_web*'
 -- Metric count() []
 -- at most 10000 rows
-SELECT count() AS c0 FROM flow_log.`l7_flow_log` WHERE ((like(request_resource, '%*%') AND (pod_id_1 IN (SELECT id FROM flow_tag.ids WHERE ((kind = 11) AND (like(name, 'my_web%') OR like(shown, 'my_web%')))) OR ((pod_id_1 = 0) AND like('', 'my_web%')))) AND (duplicate = 0)) LIMIT 10000;
+SELECT count() AS c0 FROM flow_log.`l7_flow_log` WHERE ((like(request_resource, '%*%') AND (pod_id_1 IN (SELECT id FROM flow_tag.ids WHERE ((kind = 11) AND (like(name, 'my_web%') OR like(shown, 'my_web%')))) OR ((pod_id_1 = 0) AND like('', 'my_web%')))) AND (duplicate = 0 AND (multiIf(observation_point = 0 OR relay_server_key != 0, 0, observation_point IN (1, 3), 1, 2) = 2) != ((server_key + (client_key = 0) * 2 * agent_id + (l7_protocol = 121), client_key, toInt64(intDiv(toUnixTimestamp(time), 3600)), multiIf(observation_point = 0 OR relay_server_key != 0, 0, observation_point IN (1, 3), 1, 2)) IN (... winner != 2)))) LIMIT 10000;
 
 --> SELECT count() FROM l7_flow_log WHERE request_resource LIKE '100\%%' AND endpoint LIKE 'a\_b%' AND trace_id LIKE '\**'
 -- Metric count() []
 -- at most 10000 rows
-SELECT count() AS c0 FROM flow_log.`l7_flow_log` WHERE ((like(request_resource, '100\\%%') AND (endpoint_id IN (SELECT id FROM flow_tag.dictionary WHERE ((kind = 42) AND like(name, 'a\\_b%'))) OR ((endpoint_id = 0) AND like('', 'a\\_b%'))) AND like(trace_id, '*%')) AND (duplicate = 0)) LIMIT 10000;
+SELECT count() AS c0 FROM flow_log.`l7_flow_log` WHERE ((like(request_resource, '100\\%%') AND (endpoint_id IN (SELECT id FROM flow_tag.dictionary WHERE ((kind = 42) AND like(name, 'a\\_b%'))) OR ((endpoint_id = 0) AND like('', 'a\\_b%'))) AND like(trace_id, '*%')) AND (duplicate = 0 AND (multiIf(observation_point = 0 OR relay_server_key != 0, 0, observation_point IN (1, 3), 1, 2) = 2) != ((server_key + (client_key = 0) * 2 * agent_id + (l7_protocol = 121), client_key, toInt64(intDiv(toUnixTimestamp(time), 3600)), multiIf(observation_point = 0 OR relay_server_key != 0, 0, observation_point IN (1, 3), 1, 2)) IN (... winner != 2)))) LIMIT 10000;
 
 --> SELECT count() FROM l7_flow_log WHERE request_resource REGEXP '^\d+\.x$' AND pod_1 NOT ILIKE 'web%'
 -- Metric count() []
 -- at most 10000 rows
-SELECT count() AS c0 FROM flow_log.`l7_flow_log` WHERE ((match(request_resource, '^\\d+\\.x$') AND NOT (pod_id_1 IN (SELECT id FROM flow_tag.ids WHERE ((kind = 11) AND (ilike(name, 'web%') OR ilike(shown, 'web%')))) OR ((pod_id_1 = 0) AND ilike('', 'web%')))) AND (duplicate = 0)) LIMIT 10000;
+SELECT count() AS c0 FROM flow_log.`l7_flow_log` WHERE ((match(request_resource, '^\\d+\\.x$') AND NOT (pod_id_1 IN (SELECT id FROM flow_tag.ids WHERE ((kind = 11) AND (ilike(name, 'web%') OR ilike(shown, 'web%')))) OR ((pod_id_1 = 0) AND ilike('', 'web%')))) AND (duplicate = 0 AND (multiIf(observation_point = 0 OR relay_server_key != 0, 0, observation_point IN (1, 3), 1, 2) = 2) != ((server_key + (client_key = 0) * 2 * agent_id + (l7_protocol = 121), client_key, toInt64(intDiv(toUnixTimestamp(time), 3600)), multiIf(observation_point = 0 OR relay_server_key != 0, 0, observation_point IN (1, 3), 1, 2)) IN (... winner != 2)))) LIMIT 10000;
 
 --> SELECT count(), count(*), count(1), count(DISTINCT pod_1) FROM l7_flow_log
 -- Metric count() []
@@ -34,7 +34,7 @@ SELECT count() AS c0 FROM flow_log.`l7_flow_log` WHERE ((match(request_resource,
 -- Metric count(1) []
 -- Metric count(DISTINCT pod_1) []
 -- at most 10000 rows
-SELECT count() AS c0, count() AS c1, count() AS c2, uniqExactIf(pod_id_1, (pod_id_1 != 0)) AS c3 FROM flow_log.`l7_flow_log` WHERE (duplicate = 0) LIMIT 10000;
+SELECT count() AS c0, count() AS c1, count() AS c2, uniqExactIf(pod_id_1, (pod_id_1 != 0)) AS c3 FROM flow_log.`l7_flow_log` WHERE (duplicate = 0 AND (multiIf(observation_point = 0 OR relay_server_key != 0, 0, observation_point IN (1, 3), 1, 2) = 2) != ((server_key + (client_key = 0) * 2 * agent_id + (l7_protocol = 121), client_key, toInt64(intDiv(toUnixTimestamp(time), 3600)), multiIf(observation_point = 0 OR relay_server_key != 0, 0, observation_point IN (1, 3), 1, 2)) IN (... winner != 2))) LIMIT 10000;
 
 --> SELECT DISTINCT pod_1, response_code FROM l7_flow_log ORDER BY pod_1 LIMIT 10
 -- Tag pod_1 []
@@ -54,20 +54,20 @@ SELECT DISTINCT response_code AS c0 FROM flow_log.`l7_flow_log` ORDER BY c0 LIMI
 -- Tag pod_1 []
 -- Metric c []
 -- at most 10000 rows
-SELECT n0 AS c0, sum(a0) AS c1 FROM (SELECT g.*, n.name AS n0 FROM (SELECT kind, id, shown AS name FROM flow_tag.ids WHERE kind = 11) AS n RIGHT ANY JOIN (SELECT pod_id_1 AS k0, count() AS a0 FROM flow_log.`l7_flow_log` WHERE (duplicate = 0) GROUP BY k0) AS g ON n.id = g.k0) GROUP BY c0 HAVING (like(n0, 'web%') OR (sum(a0) > 10)) LIMIT 10000;
+SELECT n0 AS c0, sum(a0) AS c1 FROM (SELECT g.*, n.name AS n0 FROM (SELECT kind, id, shown AS name FROM flow_tag.ids WHERE kind = 11) AS n RIGHT ANY JOIN (SELECT pod_id_1 AS k0, count() AS a0 FROM flow_log.`l7_flow_log` WHERE (duplicate = 0 AND (multiIf(observation_point = 0 OR relay_server_key != 0, 0, observation_point IN (1, 3), 1, 2) = 2) != ((server_key + (client_key = 0) * 2 * agent_id + (l7_protocol = 121), client_key, toInt64(intDiv(toUnixTimestamp(time), 3600)), multiIf(observation_point = 0 OR relay_server_key != 0, 0, observation_point IN (1, 3), 1, 2)) IN (... winner != 2))) GROUP BY k0) AS g ON n.id = g.k0) GROUP BY c0 HAVING (like(n0, 'web%') OR (sum(a0) > 10)) LIMIT 10000;
 
 --> SELECT pod_id_1, count() FROM l7_flow_log GROUP BY pod_id_1 HAVING pod_1 IN ('a', 'b') AND pod_id_1 > 7
 -- Tag pod_id_1 []
 -- Metric count() []
 -- at most 10000 rows
-SELECT k0 AS c0, sum(a0) AS c1 FROM (SELECT g.*, n.name AS n0 FROM (SELECT kind, id, shown AS name FROM flow_tag.ids WHERE kind = 11) AS n RIGHT ANY JOIN (SELECT pod_id_1 AS k0, count() AS a0 FROM flow_log.`l7_flow_log` WHERE (duplicate = 0) GROUP BY k0) AS g ON n.id = g.k0) GROUP BY c0, n0 HAVING (n0 IN ('a', 'b') AND (k0 > 7)) LIMIT 10000;
+SELECT k0 AS c0, sum(a0) AS c1 FROM (SELECT g.*, n.name AS n0 FROM (SELECT kind, id, shown AS name FROM flow_tag.ids WHERE kind = 11) AS n RIGHT ANY JOIN (SELECT pod_id_1 AS k0, count() AS a0 FROM flow_log.`l7_flow_log` WHERE (duplicate = 0 AND (multiIf(observation_point = 0 OR relay_server_key != 0, 0, observation_point IN (1, 3), 1, 2) = 2) != ((server_key + (client_key = 0) * 2 * agent_id + (l7_protocol = 121), client_key, toInt64(intDiv(toUnixTimestamp(time), 3600)), multiIf(observation_point = 0 OR relay_server_key != 0, 0, observation_point IN (1, 3), 1, 2)) IN (... winner != 2))) GROUP BY k0) AS g ON n.id = g.k0) GROUP BY c0, n0 HAVING (n0 IN ('a', 'b') AND (k0 > 7)) LIMIT 10000;
 
 --> SELECT ip_1, Enum(response_status) AS s, count() FROM l7_flow_log GROUP BY ip_1, s HAVING ip_1 = '10.0.0.0/8' AND s != 'normal'
 -- Tag ip_1 []
 -- Tag s []
 -- Metric count() []
 -- at most 10000 rows
-SELECT if((startsWith(toString(ip_1), '::ffff:') AND isIPv4String(substring(toString(ip_1), 8))), substring(toString(ip_1), 8), toString(ip_1)) AS c0, transform(response_status, [0, 2, 3, 4, 5], ['normal', 'timeout', 'server error', 'client error', 'unknown'], toString(response_status)) AS c1, count() AS c2 FROM flow_log.`l7_flow_log` WHERE (duplicate = 0) GROUP BY ip_1, response_status HAVING (((ip_1 >= toIPv6('::ffff:10.0.0.0')) AND (ip_1 <= toIPv6('::ffff:10.255.255.255'))) AND NOT (response_status = 0)) LIMIT 10000;
+SELECT if((startsWith(toString(ip_1), '::ffff:') AND isIPv4String(substring(toString(ip_1), 8))), substring(toString(ip_1), 8), toString(ip_1)) AS c0, transform(response_status, [0, 2, 3, 4, 5], ['normal', 'timeout', 'server error', 'client error', 'unknown'], toString(response_status)) AS c1, count() AS c2 FROM flow_log.`l7_flow_log` WHERE (duplicate = 0 AND (multiIf(observation_point = 0 OR relay_server_key != 0, 0, observation_point IN (1, 3), 1, 2) = 2) != ((server_key + (client_key = 0) * 2 * agent_id + (l7_protocol = 121), client_key, toInt64(intDiv(toUnixTimestamp(time), 3600)), multiIf(observation_point = 0 OR relay_server_key != 0, 0, observation_point IN (1, 3), 1, 2)) IN (... winner != 2))) GROUP BY ip_1, response_status HAVING (((ip_1 >= toIPv6('::ffff:10.0.0.0')) AND (ip_1 <= toIPv6('::ffff:10.255.255.255'))) AND NOT (response_status = 0)) LIMIT 10000;
 
 --> SELECT pod_1, count() FROM l7_flow_log GROUP BY pod_1 HAVING pod_0 = 'a'
 -- refused: HAVING expression is not in GROUP BY (line 1, column 62); add it to GROUP BY, or filter rows with WHERE instead
@@ -76,7 +76,7 @@ SELECT if((startsWith(toString(ip_1), '::ffff:') AND isIPv4String(substring(toSt
 -- Tag my pod []
 -- Metric count() []
 -- at most 10000 rows
-SELECT n0 AS c0, sum(a0) AS c1 FROM (SELECT g.*, n.name AS n0 FROM (SELECT kind, id, shown AS name FROM flow_tag.ids WHERE kind = 11) AS n RIGHT ANY JOIN (SELECT pod_id_1 AS k0, count() AS a0 FROM flow_log.`l7_flow_log` WHERE (duplicate = 0) GROUP BY k0) AS g ON n.id = g.k0) GROUP BY c0 HAVING (n0 = 'web') LIMIT 10000;
+SELECT n0 AS c0, sum(a0) AS c1 FROM (SELECT g.*, n.name AS n0 FROM (SELECT kind, id, shown AS name FROM flow_tag.ids WHERE kind = 11) AS n RIGHT ANY JOIN (SELECT pod_id_1 AS k0, count() AS a0 FROM flow_log.`l7_flow_log` WHERE (duplicate = 0 AND (multiIf(observation_point = 0 OR relay_server_key != 0, 0, observation_point IN (1, 3), 1, 2) = 2) != ((server_key + (client_key = 0) * 2 * agent_id + (l7_protocol = 121), client_key, toInt64(intDiv(toUnixTimestamp(time), 3600)), multiIf(observation_point = 0 OR relay_server_key != 0, 0, observation_point IN (1, 3), 1, 2)) IN (... winner != 2))) GROUP BY k0) AS g ON n.id = g.k0) GROUP BY c0 HAVING (n0 = 'web') LIMIT 10000;
 
 --> SELECT count() FROM l7_flow_log WHERE pod_0 = "pod_1"
 -- refused: expected a literal value (line 1, column 47); put strings in single quotes; a tag can only be compared with values, not with other tags
@@ -85,15 +85,15 @@ SELECT n0 AS c0, sum(a0) AS c1 FROM (SELECT g.*, n.name AS n0 FROM (SELECT kind,
 -- Metric share []
 -- Metric avgIf(rrt, pod_1 = 'a') [us]
 -- at most 10000 rows
-SELECT (countIf((response_code >= 500)) / nullIf(count(), 0)) AS c0, (sumIf(response_duration, pod_id_1 IN (SELECT id FROM flow_tag.ids WHERE ((kind = 11) AND ((name = 'a') OR (shown = 'a'))))) / nullIf(countIf(((response_duration > 0) AND pod_id_1 IN (SELECT id FROM flow_tag.ids WHERE ((kind = 11) AND ((name = 'a') OR (shown = 'a')))))), 0)) AS c1 FROM flow_log.`l7_flow_log` WHERE (duplicate = 0) LIMIT 10000;
+SELECT (countIf((response_code >= 500)) / nullIf(count(), 0)) AS c0, if((countIf(((response_duration > 0) AND (pod_id_1 IN (SELECT id FROM flow_tag.ids WHERE ((kind = 11) AND ((name = 'a') OR (shown = 'a')))) AND (multiIf(observation_point = 0 OR relay_server_key != 0, 0, observation_point IN (1, 3), 1, 2) = 2)))) > 0), (sumIf(response_duration, (pod_id_1 IN (SELECT id FROM flow_tag.ids WHERE ((kind = 11) AND ((name = 'a') OR (shown = 'a')))) AND (multiIf(observation_point = 0 OR relay_server_key != 0, 0, observation_point IN (1, 3), 1, 2) = 2))) / nullIf(countIf(((response_duration > 0) AND (pod_id_1 IN (SELECT id FROM flow_tag.ids WHERE ((kind = 11) AND ((name = 'a') OR (shown = 'a')))) AND (multiIf(observation_point = 0 OR relay_server_key != 0, 0, observation_point IN (1, 3), 1, 2) = 2)))), 0)), (sumIf(response_duration, pod_id_1 IN (SELECT id FROM flow_tag.ids WHERE ((kind = 11) AND ((name = 'a') OR (shown = 'a'))))) / nullIf(countIf(((response_duration > 0) AND pod_id_1 IN (SELECT id FROM flow_tag.ids WHERE ((kind = 11) AND ((name = 'a') OR (shown = 'a')))))), 0))) AS c1 FROM flow_log.`l7_flow_log` WHERE (duplicate = 0 AND (multiIf(observation_point = 0 OR relay_server_key != 0, 0, observation_point IN (1, 3), 1, 2) = 2) != ((server_key + (client_key = 0) * 2 * agent_id + (l7_protocol = 121), client_key, toInt64(intDiv(toUnixTimestamp(time), 3600)), multiIf(observation_point = 0 OR relay_server_key != 0, 0, observation_point IN (1, 3), 1, 2)) IN (... winner != 2))) LIMIT 10000;
 
 --> SELECT auto_service, sumIf(request, pod = 'a'), maxIf(request, pod = 'a') FROM application GROUP BY ALL
 -- Tag auto_service []
 -- Metric sumIf(request, pod = 'a') [requests]
 -- Metric maxIf(request, pod = 'a') [requests]
 -- at most 10000 rows
--- note: the current minute is not included; add time > now() - 3600 to get the latest data
-SELECT multiIf((k0 = 255), if((startsWith(toString(k2), '::ffff:') AND isIPv4String(substring(toString(k2), 8))), substring(toString(k2), 8), toString(k2)), (k0 = 254), 'internet', n0) AS c0, sum(a0) AS c1, arrayReduce('maxOrNull', tupleElement(sumMappedArraysIfMerge(a1), 2)) AS c2 FROM (SELECT g.*, n.name AS n0 FROM (SELECT kind, id, shown AS name FROM flow_tag.ids WHERE kind < 40) AS n RIGHT ANY JOIN (SELECT auto_service_type_1 AS k0, auto_service_id_1 AS k1, if((auto_service_type_1 = 255), ip_1, toIPv6('::')) AS k2, sumIf(request, pod_id_1 IN (SELECT id FROM flow_tag.ids WHERE ((kind = 11) AND ((name = 'a') OR (shown = 'a'))))) AS a0, sumMappedArraysIfState([intDiv(toUnixTimestamp(time), 60)], [request], pod_id_1 IN (SELECT id FROM flow_tag.ids WHERE ((kind = 11) AND ((name = 'a') OR (shown = 'a'))))) AS a1 FROM flow_metrics.`application_map.1m` WHERE (duplicate = 0) GROUP BY k0, k1, k2) AS g ON n.kind = g.k0 AND n.id = g.k1) GROUP BY c0 LIMIT 10000;
+-- note: the last 20 seconds may be missing; add time > now() - 3600 to get the latest data
+SELECT multiIf((k0 = 255), if((startsWith(toString(k2), '::ffff:') AND isIPv4String(substring(toString(k2), 8))), substring(toString(k2), 8), toString(k2)), (k0 = 254), 'internet', n0) AS c0, sum(a0) AS c1, arrayReduce('maxOrNull', tupleElement(sumMappedArraysIfMerge(a1), 2)) AS c2 FROM (SELECT g.*, n.name AS n0 FROM (SELECT kind, id, shown AS name FROM flow_tag.ids WHERE kind < 40) AS n RIGHT ANY JOIN (SELECT auto_service_type_1 AS k0, auto_service_id_1 AS k1, if((auto_service_type_1 = 255), ip_1, toIPv6('::')) AS k2, sumIf(request, pod_id_1 IN (SELECT id FROM flow_tag.ids WHERE ((kind = 11) AND ((name = 'a') OR (shown = 'a'))))) AS a0, sumMappedArraysIfState([intDiv(toUnixTimestamp(time), 60)], [request], pod_id_1 IN (SELECT id FROM flow_tag.ids WHERE ((kind = 11) AND ((name = 'a') OR (shown = 'a'))))) AS a1 FROM flow_metrics.`application_map.1m` WHERE ((multiIf(observation_point = 0 OR relay_server_key != 0, 0, observation_point IN (1, 3), 1, 2) = 2) != ((server_key + (client_key = 0) * 2 * agent_id + (l7_protocol = 121), client_key, toInt64(intDiv(toUnixTimestamp(time), 3600)), multiIf(observation_point = 0 OR relay_server_key != 0, 0, observation_point IN (1, 3), 1, 2)) IN (... winner != 2))) GROUP BY k0, k1, k2) AS g ON n.kind = g.k0 AND n.id = g.k1) GROUP BY c0 LIMIT 10000;
 
 --> SELECT quantile(0.9)(rrt), median(rrt), topK(3)(pod_1), round(avg(rrt), 2) FROM l7_flow_log
 -- Metric quantile(0.9)(rrt) [us]
@@ -101,17 +101,17 @@ SELECT multiIf((k0 = 255), if((startsWith(toString(k2), '::ffff:') AND isIPv4Str
 -- Tag topK(3)(pod_1) []
 -- Metric round(avg(rrt), 2) [us]
 -- at most 10000 rows
-SELECT quantileExactOrNullIf(0.9)(response_duration, (response_duration > 0)) AS c0, quantileExactOrNullIf(0.5)(response_duration, (response_duration > 0)) AS c1, arrayStringConcat(arrayMap((x) -> toString(dictGet('flow_tag.names', 'shown', (toUInt8(11), toUInt64(tupleElement(x, 1))))), topKIf(3)(tuple(pod_id_1), (pod_id_1 != 0))), ',') AS c2, round((sum(response_duration) / nullIf(countIf((response_duration > 0)), 0)), 2) AS c3 FROM flow_log.`l7_flow_log` WHERE (duplicate = 0) LIMIT 10000;
+SELECT if((countIf(((response_duration > 0) AND (multiIf(observation_point = 0 OR relay_server_key != 0, 0, observation_point IN (1, 3), 1, 2) = 2))) > 0), quantileExactOrNullIf(0.9)(response_duration, ((response_duration > 0) AND (multiIf(observation_point = 0 OR relay_server_key != 0, 0, observation_point IN (1, 3), 1, 2) = 2))), quantileExactOrNullIf(0.9)(response_duration, (response_duration > 0))) AS c0, if((countIf(((response_duration > 0) AND (multiIf(observation_point = 0 OR relay_server_key != 0, 0, observation_point IN (1, 3), 1, 2) = 2))) > 0), quantileExactOrNullIf(0.5)(response_duration, ((response_duration > 0) AND (multiIf(observation_point = 0 OR relay_server_key != 0, 0, observation_point IN (1, 3), 1, 2) = 2))), quantileExactOrNullIf(0.5)(response_duration, (response_duration > 0))) AS c1, arrayStringConcat(arrayMap((x) -> toString(dictGet('flow_tag.names', 'shown', (toUInt8(11), toUInt64(tupleElement(x, 1))))), topKIf(3)(tuple(pod_id_1), (pod_id_1 != 0))), ',') AS c2, round(if((countIf(((response_duration > 0) AND (multiIf(observation_point = 0 OR relay_server_key != 0, 0, observation_point IN (1, 3), 1, 2) = 2))) > 0), (sumIf(response_duration, (multiIf(observation_point = 0 OR relay_server_key != 0, 0, observation_point IN (1, 3), 1, 2) = 2)) / nullIf(countIf(((response_duration > 0) AND (multiIf(observation_point = 0 OR relay_server_key != 0, 0, observation_point IN (1, 3), 1, 2) = 2))), 0)), (sum(response_duration) / nullIf(countIf((response_duration > 0)), 0))), 2) AS c3 FROM flow_log.`l7_flow_log` WHERE (duplicate = 0 AND (multiIf(observation_point = 0 OR relay_server_key != 0, 0, observation_point IN (1, 3), 1, 2) = 2) != ((server_key + (client_key = 0) * 2 * agent_id + (l7_protocol = 121), client_key, toInt64(intDiv(toUnixTimestamp(time), 3600)), multiIf(observation_point = 0 OR relay_server_key != 0, 0, observation_point IN (1, 3), 1, 2)) IN (... winner != 2))) LIMIT 10000;
 
 --> SELECT count() FROM l7_flow_log WHERE response_duration / 1000 > 5 AND l7_protocol = 'http'
 -- Metric count() []
 -- at most 10000 rows
-SELECT count() AS c0 FROM flow_log.`l7_flow_log` WHERE ((((response_duration / 1000) > 5) AND (l7_protocol = 20)) AND (duplicate = 0)) LIMIT 10000;
+SELECT count() AS c0 FROM flow_log.`l7_flow_log` WHERE ((((response_duration / 1000) > 5) AND (l7_protocol = 20)) AND (duplicate = 0 AND (multiIf(observation_point = 0 OR relay_server_key != 0, 0, observation_point IN (1, 3), 1, 2) = 2) != ((server_key + (client_key = 0) * 2 * agent_id + (l7_protocol = 121), client_key, toInt64(intDiv(toUnixTimestamp(time), 3600)), multiIf(observation_point = 0 OR relay_server_key != 0, 0, observation_point IN (1, 3), 1, 2)) IN (... winner != 2)))) LIMIT 10000;
 
 --> SELECT count() FROM l7_flow_log WHERE ip BETWEEN '10.0.0.1' AND '10.0.0.9'
 -- Metric count() []
 -- at most 10000 rows
-SELECT count() AS c0 FROM flow_log.`l7_flow_log` WHERE ((((ip_0 >= toIPv6('::ffff:10.0.0.1')) AND (ip_0 <= toIPv6('::ffff:10.0.0.9'))) OR ((ip_1 >= toIPv6('::ffff:10.0.0.1')) AND (ip_1 <= toIPv6('::ffff:10.0.0.9')))) AND (duplicate = 0)) LIMIT 10000;
+SELECT count() AS c0 FROM flow_log.`l7_flow_log` WHERE ((((ip_0 >= toIPv6('::ffff:10.0.0.1')) AND (ip_0 <= toIPv6('::ffff:10.0.0.9'))) OR ((ip_1 >= toIPv6('::ffff:10.0.0.1')) AND (ip_1 <= toIPv6('::ffff:10.0.0.9')))) AND (duplicate = 0 AND (multiIf(observation_point = 0 OR relay_server_key != 0, 0, observation_point IN (1, 3), 1, 2) = 1) != ((server_key + (client_key = 0) * 2 * agent_id + (l7_protocol = 121), client_key, toInt64(intDiv(toUnixTimestamp(time), 3600)), multiIf(observation_point = 0 OR relay_server_key != 0, 0, observation_point IN (1, 3), 1, 2)) IN (... winner != 1)))) LIMIT 10000;
 
 --> SELECT count() FROM l7_flow_log WHERE lower(pod_1) = 'a'
 -- refused: lower is not supported in WHERE (line 1, column 39); compare the tag or metric directly, e.g. time >= '2026-01-02', pod ILIKE 'web%'; conditions on aggregates belong in HAVING
@@ -125,4 +125,4 @@ SELECT min(id) AS c0, name AS c1 FROM flow_tag.ids WHERE ((kind = 11) AND (ilike
 --> SELECT quantileIf(0.9)(rrt, response_code = 500) FROM l7_flow_log
 -- Metric quantileIf(0.9)(rrt, response_code = 500) [us]
 -- at most 10000 rows
-SELECT quantileExactOrNullIf(0.9)(response_duration, ((response_duration > 0) AND (response_code = 500))) AS c0 FROM flow_log.`l7_flow_log` WHERE (duplicate = 0) LIMIT 10000;
+SELECT if((countIf(((response_duration > 0) AND ((response_code = 500) AND (multiIf(observation_point = 0 OR relay_server_key != 0, 0, observation_point IN (1, 3), 1, 2) = 2)))) > 0), quantileExactOrNullIf(0.9)(response_duration, ((response_duration > 0) AND ((response_code = 500) AND (multiIf(observation_point = 0 OR relay_server_key != 0, 0, observation_point IN (1, 3), 1, 2) = 2)))), quantileExactOrNullIf(0.9)(response_duration, ((response_duration > 0) AND (response_code = 500)))) AS c0 FROM flow_log.`l7_flow_log` WHERE (duplicate = 0 AND (multiIf(observation_point = 0 OR relay_server_key != 0, 0, observation_point IN (1, 3), 1, 2) = 2) != ((server_key + (client_key = 0) * 2 * agent_id + (l7_protocol = 121), client_key, toInt64(intDiv(toUnixTimestamp(time), 3600)), multiIf(observation_point = 0 OR relay_server_key != 0, 0, observation_point IN (1, 3), 1, 2)) IN (... winner != 2))) LIMIT 10000;

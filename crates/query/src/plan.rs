@@ -10,6 +10,7 @@ mod aggregate;
 mod attribute;
 mod bucket;
 mod budget;
+mod counting;
 mod filter;
 pub(crate) mod listing;
 mod metric;
@@ -28,16 +29,11 @@ use crate::{
     clock::Clock,
     render::{
         Registry, Sql,
+        counting::Side,
         select::{self, Ordering, Output, Plan},
     },
     selection::{Column, Order, Predicate, Selection},
 };
-
-/// The column that marks rows whose traffic is already counted by another row.
-const DUPLICATE: &str = "duplicate";
-/// Columns that identify the observation point.
-const OBSERVATION_COLUMNS: [&str; 5] =
-    [DUPLICATE, "observation_point", "agent_id", "interface_index", "batch_seq"];
 
 /// State for planning one selection.
 struct Planner<'a> {
@@ -51,6 +47,8 @@ struct Planner<'a> {
     registry: Registry,
     /// Whether the selection aggregates rows rather than listing them.
     grouped: bool,
+    /// The side whose rows count, or `None` if all do.
+    preferred: Option<Side>,
     /// The result columns planned so far.
     outputs: Vec<Output>,
 }
@@ -84,22 +82,30 @@ pub(crate) fn compile(
     let width = selection.step.map(bucket::width_micros).transpose()?;
     let table = source.table(range, width, clock.now_seconds);
     let (bucket_micros, widened) = width.map(|width| bucket::align_to_rows(width, table)).unzip();
-    let budget = Budget::default();
-    let planner = Planner {
-        selection,
-        family: source.family,
-        table,
-        range,
-        bucket_micros,
-        clock,
-        budget: &budget,
-        registry: Registry::default(),
-        grouped: !group_by.is_empty()
-            || having.is_some()
-            || columns.iter().any(|column| column.value.is_aggregated()),
-        outputs: vec![],
+    let plan_for = |preferred| {
+        let budget = Budget::default();
+        let planner = Planner {
+            selection,
+            family: source.family,
+            table,
+            range,
+            bucket_micros,
+            clock,
+            budget: &budget,
+            registry: Registry::default(),
+            grouped: !group_by.is_empty()
+                || having.is_some()
+                || columns.iter().any(|column| column.value.is_aggregated()),
+            preferred,
+            outputs: vec![],
+        };
+        planner.plan(&filters).map(|plan| (plan, budget))
     };
-    let plan = planner.plan(&filters)?;
+    // The side depends on the columns that the query uses, which are only known after planning.
+    let (mut plan, mut budget) = plan_for(None)?;
+    if let Some(side) = counting::preferred_side(&plan) {
+        (plan, budget) = plan_for(Some(side))?;
+    }
     let columns = (columns.iter().zip(&plan.outputs))
         .map(|(column, output)| ResultColumn {
             name: column.name.clone(),
@@ -132,7 +138,7 @@ impl<'a> Planner<'a> {
         let order = (self.selection.order_by.iter())
             .map(|order| self.ordering(order, group.as_deref(), must_be_selected))
             .collect::<Result<_, _>>()?;
-        let filter = self.exclude_duplicates(filter, having.as_ref());
+        let filter = self.count_once(filter);
         let Self { table, registry, outputs, .. } = self;
         Ok(Plan {
             distinct,
@@ -148,25 +154,6 @@ impl<'a> Planner<'a> {
             limit,
             offset,
         })
-    }
-
-    /// Excludes duplicate rows from aggregations. A query that references the observation point is about what
-    /// was seen there, so it gets all rows.
-    fn exclude_duplicates(&self, filter: Option<Sql>, having: Option<&Sql>) -> Option<Sql> {
-        let is_marked = self.table.columns().iter().any(|column| column.name == DUPLICATE);
-        let Registry { keys, aggregates, .. } = &self.registry;
-        let arguments = aggregates.iter().flat_map(|aggregate| &aggregate.arguments);
-        let mut uses_observation_point = false;
-        for sql in keys.iter().chain(arguments).chain(&filter).chain(having) {
-            sql.walk(&mut |part| {
-                uses_observation_point |=
-                    matches!(part, Sql::Column(name) if OBSERVATION_COLUMNS.contains(name));
-            });
-        }
-        if !self.grouped || !is_marked || uses_observation_point {
-            return filter;
-        }
-        Some(Sql::all(filter.into_iter().chain([Sql::Column(DUPLICATE).equals(Sql::Integer(0))]).collect()))
     }
 
     /// The name resolution context for row filters.

@@ -3,6 +3,7 @@
 //! Function, operator and column names are `&'static str`, so they come from this crate or the catalog and
 //! never from a user. User input can only appear in [`Sql::Text`], which is escaped.
 
+pub(crate) mod counting;
 pub(crate) mod listing;
 mod lookups;
 mod regexes;
@@ -68,6 +69,10 @@ pub(crate) enum Sql {
         is_kind: Box<Sql>,
         condition: Box<Sql>,
     },
+    /// The side that observed a row.
+    Side,
+    /// Whether a row is the observation that counts.
+    Counts(Box<counting::Counting>),
     Tuple(Vec<Sql>),
     Array(Vec<Sql>),
     Lambda(&'static [&'static str], Box<Sql>),
@@ -229,6 +234,8 @@ impl Sql {
             Self::Text(text) => string(text),
             Self::Column(_)
             | Self::Computed(_)
+            | Self::Side
+            | Self::Counts(_)
             | Self::Key(_)
             | Self::Aggregate(_)
             | Self::Variable(_)
@@ -260,6 +267,8 @@ impl Sql {
             }
             Self::Column(_)
             | Self::Computed(_)
+            | Self::Side
+            | Self::Counts(_)
             | Self::Key(_)
             | Self::Aggregate(_)
             | Self::Variable(_)
@@ -366,6 +375,8 @@ impl<'a> Writer<'a> {
             Sql::HasAttributes { kind, id, is_kind, condition } => {
                 self.has_attributes(kind, id, is_kind, condition)
             }
+            Sql::Side => self.out.push_str(&counting::side()),
+            Sql::Counts(counting) => self.counts(counting),
             Sql::Tuple(parts) => self.bracketed("(", parts, ")"),
             Sql::Array(parts) => self.bracketed("[", parts, "]"),
             Sql::Lambda(variables, body) => {

@@ -19,6 +19,7 @@ fn output_matches_golden_files() {
     for file in files {
         let golden = fs::read_to_string(&file).unwrap();
         let fresh = regenerate(&golden);
+        let fresh = if file.ends_with("counting.sql") { fresh } else { abridged(&fresh) };
         if golden == fresh {
             continue;
         }
@@ -30,6 +31,13 @@ fn output_matches_golden_files() {
         }
     }
     assert!(stale.is_empty(), "UPDATE_GOLDEN=1 accepts: {stale:#?}");
+}
+
+/// Leaves out the long subquery that compares sides, which `counting.sql` covers.
+fn abridged(text: &str) -> String {
+    let mut parts = text.split("SELECT server, arrayJoin(clients)");
+    let first = parts.next().unwrap().to_owned();
+    parts.fold(first, |out, part| out + "... winner" + part.split_once("WHERE winner").unwrap().1)
 }
 
 /// Regenerates the output of every statement in a golden file.

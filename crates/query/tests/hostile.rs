@@ -134,7 +134,12 @@ static VOCABULARY: LazyLock<HashSet<String>> = LazyLock::new(|| {
         argMaxOrNullIf \
         quantileExactOrNullIf \
         quantileTDigestWeightedOrNullIf histogramIf quantileExactWeightedArrayOrNullIf least \
-        arraySum splitByChar toUInt64OrZero exp2 log2 ids shown attributes";
+        arraySum splitByChar toUInt64OrZero exp2 log2 ids shown attributes \
+        ALL BETWEEN CURRENT FOLLOWING OVER PARTITION PRECEDING RANGE ROW UNBOUNDED WINDOW arrayJoin \
+        groupUniqArray whole \
+        server client clients bucket side pool winner link before after lately failures answered merged \
+        forwarded relayed relays abandoned amount amount0 amount1 amount2 head head0 head1 head2 \
+        tail tail0 tail1 tail2 recent recent0 recent1 recent2";
     let mut words: HashSet<String> = HashSet::new();
     for word in WORDS.split_whitespace() {
         for suffix in ["", "State", "Merge"] {
@@ -271,7 +276,8 @@ fn long_lists_and_chains_are_accepted() {
     assert!(compiled(&text).unwrap().contains("'pod-2999'"));
     let chain: Vec<String> = (0..300).map(|number| format!("server_port = {number}")).collect();
     let sql = compiled(&format!("SELECT Count(row) FROM l7_flow_log WHERE {}", chain.join(" OR "))).unwrap();
-    assert_eq!(sql.matches(" OR ").count(), 299);
+    // Conditions on servers also apply to the rows that sides are compared by.
+    assert_eq!(sql.matches(" OR (server_port = ").count(), 2 * 299);
 }
 
 /// A sum of `count` terms in balanced brackets, which is shallow however long it is.

@@ -7,7 +7,7 @@ CREATE TABLE IF NOT EXISTS flow_log.`l7_flow_log`
     `flow_id` UInt64 COMMENT 'flow ID, unique per agent' CODEC(T64, ZSTD(1)),
     `agent_id` UInt32 COMMENT 'agent that sent the row' CODEC(T64, ZSTD(1)),
     `batch_seq` UInt64 COMMENT 'sequence number of the row\'s batch' CODEC(DoubleDelta, LZ4),
-    `duplicate` UInt8 COMMENT '1 if another row counts the same request; aggregations exclude such rows' CODEC(T64, LZ4),
+    `duplicate` UInt8 COMMENT '1 if the agent has a better row for the same request and side; aggregations exclude such rows' CODEC(T64, LZ4),
     `sampled_out` UInt32 COMMENT 'number of additional requests to the same server that this row represents when sampling' CODEC(T64, ZSTD(1)),
     `observation_point` UInt8 COMMENT 'where the row was observed: at the client, at the server or in between' CODEC(T64, LZ4),
     `signal_source` UInt8 COMMENT 'how the request was captured: from packets or in a process' CODEC(T64, LZ4),
@@ -50,6 +50,10 @@ CREATE TABLE IF NOT EXISTS flow_log.`l7_flow_log`
     `syscall_coroutine_0` UInt64 COMMENT 'client coroutine' CODEC(T64, ZSTD(1)),
     `syscall_coroutine_1` UInt64 COMMENT 'server coroutine' CODEC(T64, ZSTD(1)),
     `syscall_trace_source` UInt8 COMMENT 'how this request was correlated with its parent' CODEC(T64, LZ4),
+    `server_key` UInt64 COMMENT 'hash of the server\'s address, port and protocol on the wire' CODEC(ZSTD(1)),
+    `client_key` UInt32 COMMENT 'hash of the client\'s address on the wire' CODEC(ZSTD(1)),
+    `relay_server_key` UInt64 COMMENT 'server_key after NAT, if the observing host forwards the connection to another host' CODEC(ZSTD(1)),
+    `relay_client_key` UInt32 COMMENT 'client_key after NAT, if the observing host forwards the connection to another host' CODEC(ZSTD(1)),
     `ip_0` IPv6 COMMENT 'IP address' CODEC(ZSTD(1)),
     `region_id_0` UInt32 COMMENT 'region' CODEC(T64, ZSTD(1)),
     `az_id_0` UInt32 COMMENT 'availability zone' CODEC(T64, ZSTD(1)),
@@ -112,6 +116,7 @@ CREATE TABLE IF NOT EXISTS flow_log.`l7_flow_log`
     `tag_source_1` UInt8 COMMENT 'how the tags were resolved' CODEC(T64, LZ4),
     INDEX by_time `time` TYPE minmax GRANULARITY 1,
     INDEX by_trace_id `trace_id` TYPE bloom_filter(0.01) GRANULARITY 1,
+    INDEX by_relay `relay_server_key` TYPE minmax GRANULARITY 1,
     PROJECTION trace_keys (SELECT start_time, time, agent_id, observation_point, req_tcp_seq, resp_tcp_seq, syscall_trace_id_request, syscall_trace_id_response, trace_id, x_request_id_0, x_request_id_1, auto_service_type_1, auto_service_id_1, l7_protocol ORDER BY time)
 )
 ENGINE = MergeTree

@@ -3,7 +3,7 @@ CREATE TABLE IF NOT EXISTS flow_metrics.`network_map.1s`
     `time` DateTime('UTC') COMMENT 'start of the interval' CODEC(DoubleDelta, LZ4),
     `agent_id` UInt32 COMMENT 'agent that sent the row' CODEC(T64, ZSTD(1)),
     `batch_seq` UInt64 COMMENT 'sequence number of the row\'s batch' CODEC(DoubleDelta, LZ4),
-    `duplicate` UInt8 COMMENT '1 if the other host\'s agent counts the same traffic; aggregations exclude such rows' CODEC(T64, LZ4),
+    `start_second` UInt8 COMMENT 'in per-minute tables, the second of the minute at which the row\'s part starts' CODEC(T64, LZ4),
     `observation_point` UInt8 COMMENT 'where the row was observed: at the client, at the server or in between' CODEC(T64, LZ4),
     `protocol` UInt8 COMMENT 'IANA protocol number' CODEC(T64, LZ4),
     `l7_protocol` UInt8 COMMENT 'application protocol' CODEC(T64, LZ4),
@@ -49,6 +49,10 @@ CREATE TABLE IF NOT EXISTS flow_metrics.`network_map.1s`
     `zero_win_rx` UInt32 COMMENT 'zero windows advertised by the server' CODEC(T64, ZSTD(1)),
     `ooo_tx` UInt32 COMMENT 'out-of-order segments from the client' CODEC(T64, ZSTD(1)),
     `ooo_rx` UInt32 COMMENT 'out-of-order segments from the server' CODEC(T64, ZSTD(1)),
+    `server_key` UInt64 COMMENT 'hash of the server\'s address, port and protocol on the wire' CODEC(ZSTD(1)),
+    `client_key` UInt32 COMMENT 'hash of the client\'s address on the wire' CODEC(ZSTD(1)),
+    `relay_server_key` UInt64 COMMENT 'server_key after NAT, if the observing host forwards the connection to another host' CODEC(ZSTD(1)),
+    `relay_client_key` UInt32 COMMENT 'client_key after NAT, if the observing host forwards the connection to another host' CODEC(ZSTD(1)),
     `ip_0` IPv6 COMMENT 'IP address' CODEC(ZSTD(1)),
     `region_id_0` UInt32 COMMENT 'region' CODEC(T64, ZSTD(1)),
     `az_id_0` UInt32 COMMENT 'availability zone' CODEC(T64, ZSTD(1)),
@@ -108,7 +112,8 @@ CREATE TABLE IF NOT EXISTS flow_metrics.`network_map.1s`
     `auto_instance_id_1` UInt32 COMMENT 'first known of: pod, process, node, device, internet, address' CODEC(T64, ZSTD(1)),
     `auto_service_type_1` UInt8 COMMENT 'service kind' CODEC(T64, LZ4),
     `auto_service_id_1` UInt32 COMMENT 'first of: static service, pod service, workload, unit, process, service, device, internet, address' CODEC(T64, ZSTD(1)),
-    `tag_source_1` UInt8 COMMENT 'how the tags were resolved' CODEC(T64, LZ4)
+    `tag_source_1` UInt8 COMMENT 'how the tags were resolved' CODEC(T64, LZ4),
+    INDEX by_relay `relay_server_key` TYPE minmax GRANULARITY 1
 )
 ENGINE = MergeTree
 PARTITION BY toStartOfHour(time)

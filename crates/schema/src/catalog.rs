@@ -284,7 +284,7 @@ fn push_tags(column: &Column, table: &Table, tags: &mut Vec<Tag>) {
     match column.role {
         Role::Amount => {}
         // Lets queries find the rows of a batch.
-        Role::Ledger | Role::Duplicate(_) => push(stem, TagValue::Number { column: own() }),
+        Role::Ledger => push(stem, TagValue::Number { column: own() }),
         Role::Time => {
             push("time", TagValue::Time);
             if table.interval.is_none() {

@@ -7,14 +7,6 @@ use crate::enums::{EnumValue, Kind};
 pub use data::{ColumnData, Offsets};
 pub use types::{Encoding, Type};
 
-/// The kind of traffic that a row counts. Agents on two hosts may both see the packets while only one sees
-/// the requests in them.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum Traffic {
-    Flows,
-    Requests,
-}
-
 /// How queries use a column.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Role {
@@ -35,8 +27,6 @@ pub enum Role {
     /// The sequence number of the row's batch. Together with the agent ID, it is the idempotency key that
     /// shows which batches are stored.
     Ledger,
-    /// 1 if another row already counts this traffic. Aggregations exclude such rows.
-    Duplicate(Traffic),
 }
 
 /// The number that identifies a column in its table's batches. It is never reused, and never 0.

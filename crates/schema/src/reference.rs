@@ -193,7 +193,6 @@ fn table_columns(table: &Table, out: &mut String) {
             Role::TypedDictionary => "typed ID".to_owned(),
             Role::Amount => "measurement".to_owned(),
             Role::Ledger => "idempotency key".to_owned(),
-            Role::Duplicate(_) => "duplicate flag".to_owned(),
         };
         row(
             out,

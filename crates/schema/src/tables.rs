@@ -13,7 +13,7 @@ pub mod sides;
 use std::sync::{PoisonError, RwLock};
 
 use crate::{
-    column::{BatchField, Column, Declared, Field},
+    column::{BatchField, Column, Declared, Field, SIDES},
     metrics::{self, Metric},
     tags::{self, RowSide},
 };
@@ -73,10 +73,14 @@ pub struct Projection {
     pub order_by: &'static str,
 }
 
+/// Aggregations read the rows of forwarded connections whatever their service. Most blocks have none.
+const RELAY_INDEX: Index = Index { name: "by_relay", column: "relay_server_key", kind: "minmax" };
+
 /// Traces are looked up by ID and time. The sort key helps with neither, because it starts with the service.
 const TRACE_INDEXES: &[Index] = &[
     Index { name: "by_time", column: "time", kind: "minmax" },
     Index { name: "by_trace_id", column: "trace_id", kind: "bloom_filter(0.01)" },
+    RELAY_INDEX,
 ];
 
 /// The columns used to find a trace's rows, sorted by time. A skip index does not help, because hundreds of
@@ -265,6 +269,7 @@ const fn is_same(left: &str, right: &str) -> bool {
 }
 
 const CLIENT_AND_SERVER: &[(RowSide, &str)] = &[(RowSide::Client, "_0"), (RowSide::Server, "_1")];
+const LINK: (&[Declared], Field) = (sides::LINK, SIDES);
 const PROCESS: &[(RowSide, &str)] = &[(RowSide::Process, "")];
 
 const MAP_ORDER: &[&str] = &[
@@ -292,9 +297,9 @@ pub static L4_FLOW_LOG: Table = Table {
     partition: Partition::Hour,
     ttl_days: Some(3),
     order_by: LOG_ORDER,
-    parts: &[(network::FLOW, 0), (network::TRAFFIC, 17), (network::PERFORMANCE, 27 << 8)],
+    parts: &[(network::FLOW, 0), (network::TRAFFIC, 17), (network::PERFORMANCE, 27 << 8), LINK],
     ends: CLIENT_AND_SERVER,
-    indexes: &[],
+    indexes: &[RELAY_INDEX],
     projections: &[],
     metrics: metrics::L4_FLOW_LOG,
 };
@@ -313,7 +318,7 @@ pub static L7_FLOW_LOG: Table = Table {
     partition: Partition::Hour,
     ttl_days: Some(3),
     order_by: LOG_ORDER,
-    parts: &[(application::REQUEST, 0)],
+    parts: &[(application::REQUEST, 0), LINK],
     ends: CLIENT_AND_SERVER,
     indexes: TRACE_INDEXES,
     projections: TRACE_PROJECTIONS,
@@ -440,9 +445,9 @@ const NETWORK_MAP: Table = Table {
     partition: Partition::Hour,
     ttl_days: Some(1),
     order_by: MAP_ORDER,
-    parts: &[(network::INTERVAL, 0), (network::TRAFFIC, 3), (network::PERFORMANCE, 12 << 8)],
+    parts: &[(network::INTERVAL, 0), (network::TRAFFIC, 3), (network::PERFORMANCE, 12 << 8), LINK],
     ends: CLIENT_AND_SERVER,
-    indexes: &[],
+    indexes: &[RELAY_INDEX],
     projections: &[],
     metrics: metrics::NETWORK,
 };
@@ -452,7 +457,7 @@ const APPLICATION_MAP: Table = Table {
     server_only_view: Some(("application", "Request metrics by service")),
     doc: "Request metrics by client and service, per second.",
     number: 9,
-    parts: &[(application::INTERVAL, 0)],
+    parts: &[(application::INTERVAL, 0), LINK],
     metrics: metrics::APPLICATION,
     ..NETWORK_MAP
 };

@@ -31,7 +31,7 @@ export function statements(name: string, time: Time, filter: string) {
   const own = (tag: string) => where(time, filter, `${tag} = ${quoted(name)}`);
   const figures = `${REQUESTS}, Sum(error) AS errors, Max(pending) AS waiting, Avg(rrt) AS delay`;
   const busiest = `HAVING requests > 0 OR waiting > 0 ORDER BY requests DESC LIMIT ${ROWS_MAX}`;
-  // One-minute buckets would be read from the minute table, which only has completed minutes.
+  // One-minute buckets would be read from the minute table, which lags by up to 20 seconds.
   const soon = "last" in time && time.last <= 3_600 ? "`application.1s`" : "application";
   const [table, bucket] = [latencyTable(time), bucketSeconds(time, POINTS)];
   return {

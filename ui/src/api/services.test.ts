@@ -10,8 +10,9 @@ test("joins a service's totals, latency and time series", () => {
   const [shop] = services(
     [
       answer([{ ...figures, requests: 1_000, errors: 20, server_errors: 10, timeouts: 10, waiting: 1 }]),
-      answer([{ auto_service_1: "shop", p50_anywhere: 7, p95: 9, callers: "web,cron", callers_count: 5 }]),
+      answer([{ auto_service_1: "shop", p50: 7, p95: 9 }]),
       answer([0, 10, 20].map((t) => ({ t, auto_service: "shop", requests: t }))),
+      answer([{ auto_service_1: "shop", callers: "web,cron", callers_count: 5 }]),
     ],
     { from: 0, to: 100 },
   );

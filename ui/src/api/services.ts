@@ -42,38 +42,28 @@ const EXACT_SECONDS_MAX = 3_600;
 export const latencyTable = (time: Time) =>
   seconds(time) <= EXACT_SECONDS_MAX ? "l7_flow_log" : "application_map";
 
-/**
- * The request log has one row per observation point. Prefer the server process's observation; the others are
- * a fallback for services on hosts without an agent.
- */
-export const PERCENTILES = [50, 95]
-  .map((percent) => {
-    const share = percent / 100;
-    return `PercentileIf(rrt, ${share}, observation_point_str = 's-p') AS p${percent},
-  Percentile(rrt, ${share}) AS p${percent}_anywhere`;
-  })
-  .join(", ");
-
-export const percentile = (row: Row | undefined, name: "p50" | "p95") =>
-  known(row, name) ?? known(row, `${name}_anywhere`);
+export const PERCENTILES = "Percentile(rrt, 0.5) AS p50, Percentile(rrt, 0.95) AS p95";
 
 /** Error margin of the percentiles; empty if they are exact. */
 export const latencyAccuracy = (time: Time) => (seconds(time) <= EXACT_SECONDS_MAX ? "" : "(± 9 %)");
 
-export function statements(time: Time, filter: string): [string, string, string] {
+export function statements(time: Time, filter: string): [string, string, string, string] {
   return [
     `SELECT auto_service, Enum(auto_service_type) AS kind, TopK(l7_protocol_str, 3) AS protocols,
   Uniq(auto_instance) AS instances, ${REQUESTS}, Sum(error) AS errors,
   Sum(server_error) AS server_errors, Sum(timeout) AS timeouts, Sum(pending) AS waiting
 FROM application ${where(time, filter)}
 GROUP BY auto_service, kind HAVING requests > 0 OR waiting > 0 ORDER BY requests DESC LIMIT ${SERVICES_MAX}`,
-    `SELECT auto_service_1, ${PERCENTILES},
-  TopK(auto_service_0, 3) AS callers, Uniq(auto_service_0) AS callers_count
+    `SELECT auto_service_1, ${PERCENTILES}
 FROM ${latencyTable(time)} ${where(time, filter)}
 GROUP BY auto_service_1 LIMIT ${SERVICES_MAX}`,
     `SELECT time(time, ${bucketSeconds(time, BUCKETS)}, 1, 0) AS t, auto_service, Sum(request) AS requests
 FROM application ${where(time, filter)}
 GROUP BY t, auto_service ORDER BY t SLIMIT ${SPARKLINES_MAX}`,
+    // A separate query, because one with client tags reports the clients' latencies.
+    `SELECT auto_service_1, TopK(auto_service_0, 3) AS callers, Uniq(auto_service_0) AS callers_count
+FROM application_map ${where(time, filter)}
+GROUP BY auto_service_1 LIMIT ${SERVICES_MAX}`,
   ];
 }
 
@@ -85,17 +75,19 @@ export function stateOf(errors: number, serverErrors: number): State {
 
 /** Joins the results of `statements`. `range` is the time range for which the data is complete. */
 export function services(
-  answers: [QueryResult, QueryResult, QueryResult],
+  answers: [QueryResult, QueryResult, QueryResult, QueryResult],
   range: { from: number; to: number },
 ): Service[] {
   const figures = withRates(answers[0], range);
   const latencyOf = new Map(answers[1].rows.map((row) => [row.auto_service_1, row]));
+  const callersOf = new Map(answers[3].rows.map((row) => [row.auto_service_1, row]));
   const seriesOf = Map.groupBy(
     sinceFirst(withRatesByTime(answers[2], range).rows),
     (row) => row.auto_service,
   );
   return figures.rows.map((row) => {
     const delay = latencyOf.get(row.auto_service ?? null);
+    const callers = callersOf.get(row.auto_service ?? null);
     const share = (value: number) => value / Math.max(number(row, "requests"), 1);
     const errors = share(number(row, "errors") + number(row, "timeouts"));
     const serverErrors = share(number(row, "server_errors") + number(row, "timeouts"));
@@ -109,10 +101,10 @@ export function services(
       serverErrors,
       state: stateOf(errors, serverErrors),
       hasPending: number(row, "waiting") > 0,
-      p50: percentile(delay, "p50"),
-      p95: percentile(delay, "p95"),
-      callers: text(delay, "callers").split(",").filter(Boolean),
-      callersCount: number(delay, "callers_count"),
+      p50: known(delay, "p50"),
+      p95: known(delay, "p95"),
+      callers: text(callers, "callers").split(",").filter(Boolean),
+      callersCount: number(callers, "callers_count"),
       timeSeries: (seriesOf.get(row.auto_service ?? null) ?? []).map((point) => number(point, "rate")),
     };
   });

@@ -6,7 +6,7 @@
   import { createResource } from "../api/resource.svelte";
   import { term } from "../api/filter";
   import * as service from "../api/service";
-  import { latencyAccuracy, known, number, percentile, text } from "../api/services";
+  import { latencyAccuracy, known, number, text } from "../api/services";
   import { withRates, withRatesByTime } from "../api/statement";
   import ResourceView from "../components/ResourceView.svelte";
   import Empty from "../components/Empty.svelte";
@@ -120,8 +120,8 @@
             label="Latency"
             times={rows.map((row) => number(row, "t"))}
             series={[
-              { name: "p95", values: rows.map((row) => percentile(row, "p95")) },
-              { name: "p50", values: rows.map((row) => percentile(row, "p50")), color: "--series-3" },
+              { name: "p95", values: rows.map((row) => known(row, "p95")) },
+              { name: "p50", values: rows.map((row) => known(row, "p50")), color: "--series-3" },
             ]}
             format={duration}
           />

@@ -18,15 +18,15 @@
   const NOTHING: QueryResult = { columns: [], rows: [], notes: [] };
   const found = createResource<Service[]>(async (signal, early) => {
     const range = clock.settled(view.time);
-    const [figures, latency, timeSeriesQueries] = statements(view.time, view.filter).map((sql) =>
+    const [figures, latency, timeSeries, callers] = statements(view.time, view.filter).map((sql) =>
       query(sql, signal),
     );
     // The latency query is the slowest, so render the rows without waiting for it.
     void figures!.then(
-      (data) => early(services([data, NOTHING, NOTHING], range)),
+      (data) => early(services([data, NOTHING, NOTHING, NOTHING], range)),
       () => {},
     );
-    return services(await Promise.all([figures!, latency!, timeSeriesQueries!]), range);
+    return services(await Promise.all([figures!, latency!, timeSeries!, callers!]), range);
   });
 
   const STATES: [State, string, string][] = [

@@ -1,9 +1,8 @@
 //! Holds batches of the request log back until duplicates among their rows are marked.
 //!
-//! The log has a row for each view of a request, and one of them counts (`deduplicate`). A better view may
+//! The log has a row for each view of a request, and one per side counts (`deduplicate`). A better view may
 //! come a moment after a row was written. So a batch that is complete rests for that moment, and its rows can
-//! still be marked as duplicates. Nodes do the same with rows of the asking and the serving host, and hear in
-//! that moment what each of the two sees.
+//! still be marked as duplicates.
 
 use std::collections::VecDeque;
 
@@ -12,14 +11,9 @@ use metaflow_wire::column_name;
 
 use crate::aggregate::Chunk;
 use crate::aggregate::columns::{Builder, Requests};
-use crate::aggregate::row_peers::RowPeers;
 
 /// How long a complete batch rests: longer than a view waits for a better one.
 const REST_US: u64 = 1_000_000;
-/// The same if it has requests from other hosts, whose agents may count them. Such an agent takes up to 0.7 s
-/// to tell its node that it sees a new server, and other nodes hear of it 0.6 s later. The rest is for busy
-/// machines. Rows of metrics wait as long.
-const REST_FOR_OTHER_HOSTS_US: u64 = 3_000_000;
 
 /// Where a row is.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -33,22 +27,17 @@ pub(in crate::aggregate) struct RequestLog {
     pub(in crate::aggregate) open: Builder<Requests>,
     /// Number of the open batch.
     number: u64,
-    /// How long the open batch will rest.
-    rest_us: u64,
     /// Complete batches with the time when they can go; the oldest first.
     resting: VecDeque<(u64, Builder<Requests>)>,
 }
 
 impl RequestLog {
     pub(in crate::aggregate) fn new() -> Self {
-        Self { open: Builder::new(&L7_FLOW_LOG), number: 0, rest_us: REST_US, resting: VecDeque::new() }
+        Self { open: Builder::new(&L7_FLOW_LOG), number: 0, resting: VecDeque::new() }
     }
 
-    /// Notes that a row with these ends was added to the open batch, and returns where it is.
-    pub(in crate::aggregate) fn added(&mut self, row_ends: &RowPeers) -> Row {
-        if row_ends.may_come_from_other_host() {
-            self.rest_us = REST_FOR_OTHER_HOSTS_US;
-        }
+    /// The row that was added last.
+    pub(in crate::aggregate) fn last_row(&self) -> Row {
         Row { batch: self.number, row: self.open.rows().saturating_sub(1) }
     }
 
@@ -68,8 +57,7 @@ impl RequestLog {
     pub(in crate::aggregate) fn cut(&mut self, now: u64) {
         if self.open.rows() > 0 {
             let complete = std::mem::replace(&mut self.open, Builder::new(&L7_FLOW_LOG));
-            let rest_us = std::mem::replace(&mut self.rest_us, REST_US);
-            self.resting.push_back((now.saturating_add(rest_us), complete));
+            self.resting.push_back((now.saturating_add(REST_US), complete));
             self.number += 1;
         }
     }

@@ -2,11 +2,16 @@
 
 use std::{collections::BTreeMap, hash::Hash};
 
+use metaflow_schema::tables::sides::BOUNDARY_SECONDS;
 use rustc_hash::FxHashMap;
 
 /// Maximum seconds (and minutes) open at once. More means that traffic timestamps are jumping, and the oldest
 /// intervals are then flushed early.
 const OPEN_INTERVALS_MAX: usize = 128;
+
+/// The seconds at which the parts of a minute start and end. Each part is flushed when it ends, so that a
+/// killed agent loses at most one. Queries need the short ones to compare hosts at minute boundaries.
+const MINUTE_PARTS: [u32; 6] = [0, BOUNDARY_SECONDS, 20, 40, 60 - BOUNDARY_SECONDS, 60];
 
 /// A key that can drop dimensions when an interval has too many keys.
 pub(in crate::aggregate) trait Key: Eq + Hash + Clone {
@@ -29,11 +34,20 @@ pub(in crate::aggregate) enum Interval {
     Minute,
 }
 
+impl Interval {
+    /// The `time` and `start_second` of rows that start at this second.
+    pub(in crate::aggregate) fn split(self, start: u32) -> (u32, u32) {
+        let second = if self == Self::Minute { start % 60 } else { 0 };
+        (start - second, second)
+    }
+}
+
 pub(in crate::aggregate) type Keys<K, V> = FxHashMap<K, V>;
 
 #[derive(Debug)]
 pub(in crate::aggregate) struct Rollup<K, V> {
     seconds: BTreeMap<u32, Keys<K, V>>,
+    /// Parts of minutes, by their first second.
     minutes: BTreeMap<u32, Keys<K, V>>,
     keys_max: usize,
     /// Updates that went to a less detailed key.
@@ -65,7 +79,7 @@ impl<K: Key, V: Value> Rollup<K, V> {
                 break;
             }
             let keys = self.seconds.remove(&time).unwrap_or_default();
-            let minute = self.minutes.entry(time / 60 * 60).or_default();
+            let minute = self.minutes.entry(minute_part(time).0).or_default();
             for (key, value) in &keys {
                 let collapsed = merge_bounded(minute, key.clone(), &value.for_minute(), self.keys_max);
                 self.collapsed += u64::from(collapsed);
@@ -73,12 +87,19 @@ impl<K: Key, V: Value> Rollup<K, V> {
             sink(Interval::Second, time, keys);
         }
         while let Some((&time, _)) = self.minutes.first_key_value() {
-            if time.saturating_add(60) > until && self.minutes.len() <= OPEN_INTERVALS_MAX {
+            if minute_part(time).1 > until && self.minutes.len() <= OPEN_INTERVALS_MAX {
                 break;
             }
             sink(Interval::Minute, time, self.minutes.remove(&time).unwrap_or_default());
         }
     }
+}
+
+/// The start and the exclusive end of the part of a minute that contains a second.
+fn minute_part(second: u32) -> (u32, u32) {
+    let next = MINUTE_PARTS.partition_point(|start| *start <= second % 60);
+    let minute = second / 60 * 60;
+    (minute + MINUTE_PARTS[next - 1], minute.saturating_add(MINUTE_PARTS[next]))
 }
 
 /// Merges a value into its key, or into a less detailed key if there are too many. Returns whether dimensions

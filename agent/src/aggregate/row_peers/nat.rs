@@ -16,6 +16,7 @@ use metaflow_schema::{
 };
 use rustc_hash::FxHashMap;
 
+use super::link::Link;
 use crate::endpoints::FlowEndpoints;
 use crate::host::lookup::{HostInfo, Translation};
 use crate::host::servers::Server;
@@ -44,6 +45,7 @@ struct Translated {
     ends: FlowEndpoints,
     point: ObservationPoint,
     is_client_here: bool,
+    is_server_here: bool,
 }
 
 /// A cache of the NAT state of live flows.
@@ -129,8 +131,8 @@ impl Translated {
         let is_server = is_here(at_server.server_ip);
         // To other hosts, traffic that leaves with one of this host's addresses comes from this host.
         let is_client = is_client_here || (!is_server && is_here(at_server.client_ip));
-        // Remote clients and their agents know a published port by this host's address. Both agents must
-        // report the same server, or the request would count twice. But if the server is on a third host and
+        // Remote clients and their agents know a published port by this host's address. Both agents
+        // report that server. But if the server is on a third host and
         // sees the client's own address, this host is only a gateway.
         let is_between = !is_server && at_server.client_ip == at_client.client_ip;
         let is_published = is_here(at_client.server_ip) && !is_client_here && !is_between;
@@ -144,11 +146,24 @@ impl Translated {
         let server = if is_published { at_client } else { at_server };
         let ends =
             FlowEndpoints { server_ip: server.server_ip, server_port: server.server_port, ..at_client };
-        Self { translation, ends, point, is_client_here }
+        Self { translation, ends, point, is_client_here, is_server_here: is_server }
     }
 }
 
 impl FlowHost<'_> {
+    /// The link as other hosts see it, and the link that this host forwards it to if both peers are remote.
+    pub(super) fn links(&self, ends: &FlowEndpoints) -> [Link; 2] {
+        let Some(Translated { translation, is_client_here, is_server_here, .. }) = self.translated else {
+            return [Link::new(ends), Link::default()];
+        };
+        let [at_client, at_server] = [translation.at_client, translation.at_server].map(|it| Link::new(&it));
+        match (is_client_here, is_server_here) {
+            (true, _) => [at_server, Link::default()],
+            (false, false) if at_client != at_server => [at_client, at_server],
+            (false, _) => [at_client, Link::default()],
+        }
+    }
+
     /// The row's server, and the address that a remote client uses for it.
     pub(in crate::aggregate) fn dnat_address(&self) -> Option<(Server, Server)> {
         let Translated { translation, ends, is_client_here, .. } = self.translated?;
@@ -290,6 +305,12 @@ mod tests {
             // Remote clients only know the address that they dialed.
             let is_client_here = matches!(point, Local | Client);
             assert_eq!(host.dnat_address().is_some(), is_other && !is_client_here);
+            // Each remote peer's agent must find the link that it sees on the wire.
+            let is_remote =
+                |ip: IpAddr| ip.to_string() != "10.0.0.1" && !ip.to_string().starts_with("172.17.");
+            let links = host.links(&inventory.endpoints);
+            assert!(!is_remote(at_client.client_ip) || links[0] == Link::new(&at_client));
+            assert!(!is_remote(at_server.server_ip) || links.contains(&Link::new(&at_server)));
         }
         assert_eq!(host.questions.get(), 2, "one for each flow");
     }

@@ -79,7 +79,7 @@ fn search_domain_misses_are_not_errors() {
 }
 
 #[test]
-fn container_lookup_counts_once_despite_docker_port_translation() {
+fn container_lookup_counts_once_per_side_despite_docker_port_translation() {
     use ObservationPoint::{ClientProcess, ServerProcess};
     let calls = [(ClientProcess, 53), (ServerProcess, 60_557)].map(|(point, port)| {
         let mut inventory = inventory(port.into(), 1, port);
@@ -91,5 +91,6 @@ fn container_lookup_counts_once_despite_docker_port_translation() {
     emitter.finish(BEGIN);
     let chunks = emitter.take();
     let metrics = of_table(&chunks, &APPLICATION_MAP_1S);
-    assert_eq!((column(metrics, "request"), column(metrics, "server_port")), (vec![1], vec![53]));
+    assert_eq!((column(metrics, "request"), column(metrics, "server_port")), (vec![1, 1], vec![53, 53]));
+    assert_eq!(column(metrics, "server_key")[0], column(metrics, "server_key")[1]);
 }

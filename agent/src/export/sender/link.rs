@@ -107,7 +107,6 @@ impl Sender {
         self.state.connections.fetch_add(1, Ordering::Relaxed);
         self.state.connected.store(true, Ordering::Relaxed);
         let now = Instant::now();
-        self.hello.was_killed = false;
         self.wait_for_other_agents(now);
         let session = Session::new(now, servers.idle_timeout(now, self.config.idle_timeout));
         let link = Link {
@@ -125,7 +124,7 @@ impl Sender {
     }
 
     /// Holds batches back after an outage, because other agents may still be reconnecting. Rows about their
-    /// hosts would be unlabeled and counted twice, so wait for as long as an agent backs off between
+    /// hosts would be unlabeled, so wait for as long as an agent backs off between
     /// attempts.
     fn wait_for_other_agents(&mut self, now: Instant) {
         let away = now.duration_since(self.disconnected_since);

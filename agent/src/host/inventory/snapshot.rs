@@ -130,14 +130,12 @@ impl Snapshot {
 
 fn to_wire(servers: &SeenServers, interfaces: &[wire::Interface]) -> wire::SeenServers {
     let server = |(server, seen): &(Server, ServerObservation)| {
-        let ServerObservation { client_pid, flows, requests, forwarded_to: _, dnat_addresses: _ } = *seen;
+        let ServerObservation { client_pid, forwarded_to: _, dnat_addresses: _ } = *seen;
         wire::SeenServer {
             ip: octets(server.ip),
             port: server.port.into(),
             ip_protocol: server.ip_protocol.into(),
             client_pid: if client_pid == MULTIPLE_PIDS { 0 } else { client_pid },
-            flows,
-            requests,
         }
     };
     let forwarding = |server: &Server, asked: &Server| wire::Forwarding {

@@ -7,7 +7,6 @@ use metaflow_schema::catalog::TagValue;
 use super::{
     Planner,
     attribute::{self, Attribute},
-    filter::Subjects as _,
     metric::{Samples, TableMetric, per_second, plain},
     tag,
 };
@@ -56,10 +55,7 @@ impl Planner<'_> {
         filter: Option<&Predicate>,
         at: Position,
     ) -> Result<Output, Error> {
-        self.registry.condition = filter.map(|filter| self.scope().condition(filter)).transpose()?;
-        let output = self.function(function, at);
-        self.registry.condition = None;
-        output
+        self.aggregate_one_side(function, filter, |this| this.function(function, at))
     }
 
     fn function(&mut self, function: &Function, at: Position) -> Result<Output, Error> {

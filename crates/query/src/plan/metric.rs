@@ -155,7 +155,7 @@ impl TableMetric {
         registry.aggregate(plain("sumMappedArrays", arguments))
     }
 
-    fn part(self, prefix: &str, suffix: &str) -> Sql {
+    pub(crate) fn part(self, prefix: &str, suffix: &str) -> Sql {
         stored(self.family, &format!("{prefix}{suffix}"))
     }
 

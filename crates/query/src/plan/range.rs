@@ -139,11 +139,11 @@ fn resolve(text: &str) -> Option<Source> {
 }
 
 impl Source {
-    /// A note for queries without a time range: the per-minute table only has completed minutes.
+    /// A note for queries without a time range: per-minute rows are written in parts of up to 20 seconds.
     pub(crate) fn note(&self, range: Range, has_buckets: bool, table: &Table) -> Option<String> {
         let is_chosen = self.table.is_none() && table.interval == Some(60);
         (is_chosen && !has_buckets && range == Range::default()).then(|| {
-            "the current minute is not included; add time > now() - 3600 to get the latest data".to_owned()
+            "the last 20 seconds may be missing; add time > now() - 3600 to get the latest data".to_owned()
         })
     }
 

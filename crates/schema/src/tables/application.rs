@@ -1,8 +1,8 @@
 //! Columns of `flow_log.l7_flow_log` and `flow_metrics.application*`: requests and their metrics.
 
-use super::sides::{INTERFACE, OBSERVATION_POINT, PROTOCOL, SERVER_PORT};
+use super::sides::{INTERFACE, OBSERVATION_POINT, PROTOCOL, SERVER_PORT, START_SECOND};
 use crate::{
-    column::{Declared, Traffic, columns},
+    column::{Declared, columns},
     enums::{Kind, L7Protocol, L7Type, ObservationPoint, ResponseStatus, SignalSource, SyscallTraceSource},
 };
 
@@ -22,8 +22,8 @@ pub(super) const REQUEST: &[Declared] = columns! {
     _ => agent_id: U32 Dictionary(Kind::Agent);
     /// sequence number of the row's batch
     _ => batch_seq: U64 Ledger, "DoubleDelta, LZ4";
-    /// 1 if another row counts the same request; aggregations exclude such rows
-    42 => duplicate: U8 Duplicate(Traffic::Requests);
+    /// 1 if the agent has a better row for the same request and side; aggregations exclude such rows
+    42 => duplicate: U8 Plain;
     /// number of additional requests to the same server that this row represents when sampling
     43 => sampled_out: U32 Plain;
     /// where the row was observed: at the client, at the server or in between
@@ -118,8 +118,8 @@ pub(super) const INTERVAL: &[Declared] = columns! {
     _ => agent_id: U32 Dictionary(Kind::Agent);
     /// sequence number of the row's batch
     _ => batch_seq: U64 Ledger, "DoubleDelta, LZ4";
-    /// 1 if the other host's agent counts the same traffic; aggregations exclude such rows
-    _ => duplicate: U8 Duplicate(Traffic::Requests);
+    /// in per-minute tables, the second of the minute at which the row's part starts
+    START_SECOND => start_second: U8 Plain;
     /// where the row was observed: at the client, at the server or in between
     OBSERVATION_POINT => observation_point: U8 Enum(ObservationPoint::VALUES);
     /// IANA protocol number; 0 for Unix sockets

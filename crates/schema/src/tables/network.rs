@@ -1,9 +1,9 @@
 //! Columns of `flow_log.l4_flow_log` and `flow_metrics.network*`: flows with their packets and latencies.
 //! `tx` is client to server, and `rx` is server to client.
 
-use super::sides::{INTERFACE, OBSERVATION_POINT, PROTOCOL, SERVER_PORT};
+use super::sides::{INTERFACE, OBSERVATION_POINT, PROTOCOL, SERVER_PORT, START_SECOND};
 use crate::{
-    column::{Declared, Traffic, columns},
+    column::{Declared, columns},
     enums::{CloseType, Kind, L7Protocol, ObservationPoint},
 };
 
@@ -21,8 +21,8 @@ pub(super) const FLOW: &[Declared] = columns! {
     _ => agent_id: U32 Dictionary(Kind::Agent);
     /// sequence number of the row's batch
     _ => batch_seq: U64 Ledger, "DoubleDelta, LZ4";
-    /// 1 if another row counts the same traffic; aggregations exclude such rows
-    36 => duplicate: U8 Duplicate(Traffic::Flows);
+    /// 1 if the agent has a better row for the same traffic and side; aggregations exclude such rows
+    36 => duplicate: U8 Plain;
     /// where the row was observed: at the client, at the server or in between
     OBSERVATION_POINT => observation_point: U8 Enum(ObservationPoint::VALUES);
     /// IANA protocol number
@@ -87,8 +87,8 @@ pub(super) const INTERVAL: &[Declared] = columns! {
     _ => agent_id: U32 Dictionary(Kind::Agent);
     /// sequence number of the row's batch
     _ => batch_seq: U64 Ledger, "DoubleDelta, LZ4";
-    /// 1 if the other host's agent counts the same traffic; aggregations exclude such rows
-    _ => duplicate: U8 Duplicate(Traffic::Flows);
+    /// in per-minute tables, the second of the minute at which the row's part starts
+    START_SECOND => start_second: U8 Plain;
     /// where the row was observed: at the client, at the server or in between
     OBSERVATION_POINT => observation_point: U8 Enum(ObservationPoint::VALUES);
     /// IANA protocol number

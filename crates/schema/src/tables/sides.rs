@@ -1,7 +1,7 @@
 //! Batch fields that describe each row's client and server. The labeler resolves all tags from them.
 
 use crate::{
-    column::{BatchField, Encoding, Field, SIDES},
+    column::{BatchField, Declared, Encoding, Field, SIDES, columns},
     tags::RowSide,
 };
 
@@ -17,8 +17,29 @@ pub const PROTOCOL: Field = SIDES + 6;
 /// The observation point.
 pub const OBSERVATION_POINT: Field = SIDES + 7;
 pub const INTERFACE: Field = SIDES + 8;
+pub(super) const START_SECOND: Field = SIDES + 9;
 /// The process that a [`RowSide::Process`] row describes.
 pub const PID: Field = 1;
+
+/// The `client_key` of traffic that cannot leave its host.
+pub const LOOPBACK_CLIENT_KEY: u32 = 0;
+/// The `client_key` of a row that merges several clients.
+pub const ANY_CLIENT_KEY: u32 = 1;
+/// By how many seconds two hosts' timestamps for one request may differ. Per-minute tables keep this many
+/// seconds at both ends of a minute in separate rows.
+pub const BOUNDARY_SECONDS: u32 = 2;
+
+/// The keys by which queries match different observations of the same traffic.
+pub(super) const LINK: &[Declared] = columns! {
+    /// hash of the server's address, port and protocol on the wire
+    10 => server_key: U64 Plain, "ZSTD(1)";
+    /// hash of the client's address on the wire
+    11 => client_key: U32 Plain, "ZSTD(1)";
+    /// server_key after NAT, if the observing host forwards the connection to another host
+    12 => relay_server_key: U64 Plain, "ZSTD(1)";
+    /// client_key after NAT, if the observing host forwards the connection to another host
+    13 => relay_client_key: U32 Plain, "ZSTD(1)";
+};
 
 /// The named fields that describe one side.
 pub(super) const fn of(end: RowSide) -> &'static [BatchField] {
