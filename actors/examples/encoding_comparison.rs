@@ -39,6 +39,8 @@ const SERVICE: usize = 12;
 const INSTANCE: usize = 11;
 /// The stored tag and the label that the queries use.
 const QUERIED_TAGS: [usize; 2] = [16, STORED_CARDINALITIES.len() + 9];
+/// The ID of the value that the filters select.
+const WANTED: u64 = 7;
 
 struct Encoding {
     name: &'static str,
@@ -52,19 +54,15 @@ const fn encoding(name: &'static str, column: &'static str, is_string: bool, by_
     Encoding { name, column, is_string, by_instance }
 }
 
+/// The first has the codec and order of the real tables.
 const ENCODINGS: [Encoding; 7] = [
-    encoding("integers (SmartEncoding)", "UInt32 CODEC(T64, ZSTD(1))", false, false),
-    encoding("integers, T64 and LZ4", "UInt32 CODEC(T64, LZ4)", false, false),
-    encoding("integers, ZSTD", "UInt32 CODEC(ZSTD(1))", false, false),
-    encoding("integers, sorted by instance", "UInt32 CODEC(T64, ZSTD(1))", false, true),
-    encoding("LowCardinality(String)", "LowCardinality(String) CODEC(ZSTD(1))", true, false),
-    encoding(
-        "LowCardinality(String), sorted by instance",
-        "LowCardinality(String) CODEC(ZSTD(1))",
-        true,
-        true,
-    ),
-    encoding("String", "String CODEC(ZSTD(1))", true, false),
+    encoding("integers (SmartEncoding)", "UInt32 CODEC(ZSTD(1))", false, true),
+    encoding("integers, T64", "UInt32 CODEC(T64, ZSTD(1))", false, true),
+    encoding("integers, T64, by service", "UInt32 CODEC(T64, ZSTD(1))", false, false),
+    encoding("LowCardinality(String)", "LowCardinality(String) CODEC(ZSTD(1))", true, true),
+    encoding("LowCardinality(String), by service", "LowCardinality(String) CODEC(ZSTD(1))", true, false),
+    encoding("String", "String CODEC(ZSTD(1))", true, true),
+    encoding("String, by service", "String CODEC(ZSTD(1))", true, false),
 ];
 
 struct Bench {
@@ -93,10 +91,10 @@ async fn main() -> Result<ExitCode> {
 }
 
 /// Prints each measurement along with its ratio to the first encoding.
-fn report(all: &[[f64; 6]]) -> Result<()> {
+fn report(all: &[[f64; 7]]) -> Result<()> {
     let mut text = String::from(
-        "| 100 tags per row as | insert CPU us/row | bytes/row | filter CPU ms | group-by CPU ms | filter by \
-         label | group by label |\n|---|---|---|---|---|---|---|\n",
+        "| 100 tags per row as | insert CPU us/row | bytes/row | filter CPU ms | filter, IDs cached | \
+         group-by CPU ms | filter by label | group by label |\n|---|---|---|---|---|---|---|---|\n",
     );
     for (encoding, figures) in ENCODINGS.iter().zip(all) {
         write!(text, "| {} |", encoding.name)?;
@@ -138,7 +136,7 @@ impl Bench {
         Ok(())
     }
 
-    async fn measure(&self, encoding: &Encoding) -> Result<[f64; 6]> {
+    async fn measure(&self, encoding: &Encoding) -> Result<[f64; 7]> {
         let columns: Vec<_> =
             columns(encoding).map(|column| format!("{column} {}", encoding.column)).collect();
         let key = |side: &str| match encoding.by_instance {
@@ -163,7 +161,7 @@ impl Bench {
         let size = "SELECT sum(bytes_on_disk) FROM system.parts WHERE active AND table = 'bench'";
         let bytes: f64 = self.run(size).await?.trim().parse()?;
         let rows = (ROWS_PER_BATCH * BATCHES) as f64;
-        let mut figures = [insert * 1e6 / rows, bytes / rows, 0.0, 0.0, 0.0, 0.0];
+        let mut figures = [insert * 1e6 / rows, bytes / rows, 0.0, 0.0, 0.0, 0.0, 0.0];
         for (figure, sql) in figures[2..].iter_mut().zip(queries(encoding)) {
             *figure = self.query_cpu(&sql).await? * 1e3;
         }
@@ -227,10 +225,10 @@ fn columns(encoding: &Encoding) -> impl Iterator<Item = String> {
     ["c", "s"].into_iter().flat_map(move |side| (0..tags).map(move |tag| format!("{side}{tag}")))
 }
 
-/// Queries that filter and group by a stored server tag, then by a label.
-fn queries(encoding: &Encoding) -> [String; 4] {
+/// Queries that filter (without and with cached IDs) and group by a stored server tag, then by a label.
+fn queries(encoding: &Encoding) -> [String; 5] {
     let [tag, label] = QUERIED_TAGS;
-    let [wanted, wanted_label] = QUERIED_TAGS.map(|tag| name(tag, 7));
+    let [wanted, wanted_label] = QUERIED_TAGS.map(|tag| name(tag, WANTED));
     let filter = |condition: String| format!("SELECT sum(value) FROM flow_tag.bench WHERE {condition}");
     let busiest = "ORDER BY total DESC LIMIT 100";
     if encoding.is_string {
@@ -238,7 +236,7 @@ fn queries(encoding: &Encoding) -> [String; 4] {
             |tag| format!("SELECT s{tag}, sum(value) AS total FROM flow_tag.bench GROUP BY s{tag} {busiest}");
         let [one, other] = [(tag, &wanted), (label, &wanted_label)]
             .map(|(tag, wanted)| filter(format!("s{tag} = '{wanted}'")));
-        return [one, group(tag), other, group(label)];
+        return [one.clone(), one, group(tag), other, group(label)];
     }
     let group = |column: usize, names: &str| {
         format!(
@@ -250,6 +248,7 @@ fn queries(encoding: &Encoding) -> [String; 4] {
     let (names, labels) = ("flow_tag.bench_names", "flow_tag.bench_labels");
     [
         filter(format!("s{tag} IN (SELECT id FROM {names} WHERE kind = {tag} AND name = '{wanted}')")),
+        filter(format!("s{tag} IN arrayDistinct([{WANTED}])")),
         group(tag, &format!("name FROM {names} WHERE kind = {tag}")),
         filter(format!(
             "s{INSTANCE} IN (SELECT id FROM {labels} WHERE labels['l{label}'] = '{wanted_label}')"

@@ -73,15 +73,18 @@ pub struct Projection {
     pub order_by: &'static str,
 }
 
+/// Most queries cover a few minutes. ClickHouse does not apply their range to the period in a sort key.
+const TIME_INDEX: Index = Index { name: "by_time", column: "time", kind: "minmax" };
+
 /// Aggregations read the rows of forwarded connections whatever their service. Most blocks have none.
 const RELAY_INDEX: Index = Index { name: "by_relay", column: "relay_server_key", kind: "minmax" };
 
+/// Unresolved peers are named after the rows of the same server, which are stored under another service.
+const SERVER_INDEX: Index = Index { name: "by_server", column: "server_key", kind: "bloom_filter(0.001)" };
+
 /// Traces are looked up by ID and time. The sort key helps with neither, because it starts with the service.
-const TRACE_INDEXES: &[Index] = &[
-    Index { name: "by_time", column: "time", kind: "minmax" },
-    Index { name: "by_trace_id", column: "trace_id", kind: "bloom_filter(0.01)" },
-    RELAY_INDEX,
-];
+const TRACE_INDEXES: &[Index] =
+    &[TIME_INDEX, Index { name: "by_trace_id", column: "trace_id", kind: "bloom_filter(0.01)" }, RELAY_INDEX];
 
 /// The columns used to find a trace's rows, sorted by time. A skip index does not help, because hundreds of
 /// values are looked up at once and every block contains some of them. With 6 million rows in an hour, a
@@ -108,9 +111,6 @@ const TRACE_PROJECTIONS: &[Projection] = &[Projection {
     order_by: "time",
 }];
 
-/// Profile and event queries usually cover a few minutes.
-const TIME_INDEX: &[Index] = &[Index { name: "by_time", column: "time", kind: "minmax" }];
-
 /// A table declaration.
 #[derive(Debug, Clone, Copy)]
 pub struct Table {
@@ -130,8 +130,8 @@ pub struct Table {
     pub replication: Replication,
     pub partition: Partition,
     pub ttl_days: Option<u32>,
-    /// Sort key. It starts with the service, so that equal IDs are adjacent and compress well, and ends with
-    /// time.
+    /// Sort key. It starts with the service, which most queries filter by. Sorting by instance (`server_key`,
+    /// `client_key`) makes all tags compress well, and a short period before that keeps time ranges cheap.
     pub order_by: &'static [&'static str],
     /// Column lists, which tables can share, each with an offset added to its field numbers.
     pub parts: &'static [(&'static [Declared], Field)],
@@ -272,15 +272,24 @@ const CLIENT_AND_SERVER: &[(RowSide, &str)] = &[(RowSide::Client, "_0"), (RowSid
 const LINK: (&[Declared], Field) = (sides::LINK, SIDES);
 const PROCESS: &[(RowSide, &str)] = &[(RowSide::Process, "")];
 
-const MAP_ORDER: &[&str] = &[
-    "auto_service_type_1",
-    "auto_service_id_1",
-    "auto_service_type_0",
-    "auto_service_id_0",
-    "l7_protocol",
-    "time",
-];
-const LOG_ORDER: &[&str] = &["auto_service_type_1", "auto_service_id_1", "l7_protocol", "time"];
+const fn map_order(period: &'static str) -> [&'static str; 10] {
+    [
+        "auto_service_type_1",
+        "auto_service_id_1",
+        "auto_service_type_0",
+        "auto_service_id_0",
+        "l7_protocol",
+        period,
+        "server_key",
+        "client_key",
+        "observation_point",
+        "time",
+    ]
+}
+const MINUTE: &str = "toStartOfMinute(time)";
+const MAP_ORDER_1M: &[&str] = &map_order("toStartOfFifteenMinutes(time)");
+const LOG_ORDER: &[&str] =
+    &["auto_service_type_1", "auto_service_id_1", "l7_protocol", MINUTE, "server_key", "client_key", "time"];
 const EVENT_ORDER: &[&str] = &["auto_service_type", "auto_service_id", "time"];
 
 /// The flow log.
@@ -299,7 +308,7 @@ pub static L4_FLOW_LOG: Table = Table {
     order_by: LOG_ORDER,
     parts: &[(network::FLOW, 0), (network::TRAFFIC, 17), (network::PERFORMANCE, 27 << 8), LINK],
     ends: CLIENT_AND_SERVER,
-    indexes: &[RELAY_INDEX],
+    indexes: &[TIME_INDEX, RELAY_INDEX],
     projections: &[],
     metrics: metrics::L4_FLOW_LOG,
 };
@@ -341,7 +350,7 @@ pub static IN_PROCESS: Table = Table {
     order_by: &["app_service_id", "profile_event_type", "time"],
     parts: &[(process::STACK, 0)],
     ends: PROCESS,
-    indexes: TIME_INDEX,
+    indexes: &[TIME_INDEX],
     projections: &[],
     metrics: metrics::IN_PROCESS,
 };
@@ -362,7 +371,7 @@ pub static FILE_EVENT: Table = Table {
     order_by: EVENT_ORDER,
     parts: &[(process::FILE, 0)],
     ends: PROCESS,
-    indexes: TIME_INDEX,
+    indexes: &[TIME_INDEX],
     projections: &[],
     metrics: metrics::FILE_EVENT,
 };
@@ -383,7 +392,7 @@ pub static PROCESS_EVENT: Table = Table {
     order_by: EVENT_ORDER,
     parts: &[(process::LIFECYCLE, 0)],
     ends: PROCESS,
-    indexes: TIME_INDEX,
+    indexes: &[TIME_INDEX],
     projections: &[],
     metrics: metrics::PROCESS_EVENT,
 };
@@ -404,7 +413,7 @@ pub static DEVICE: Table = Table {
     order_by: &["host_id", "device", "time"],
     parts: &[(host::DEVICE, 0)],
     ends: PROCESS,
-    indexes: TIME_INDEX,
+    indexes: &[TIME_INDEX],
     projections: &[],
     metrics: metrics::DEVICE,
 };
@@ -444,10 +453,10 @@ const NETWORK_MAP: Table = Table {
     replication: Replication::InShard,
     partition: Partition::Hour,
     ttl_days: Some(1),
-    order_by: MAP_ORDER,
+    order_by: &map_order(MINUTE),
     parts: &[(network::INTERVAL, 0), (network::TRAFFIC, 3), (network::PERFORMANCE, 12 << 8), LINK],
     ends: CLIENT_AND_SERVER,
-    indexes: &[RELAY_INDEX],
+    indexes: &[TIME_INDEX, RELAY_INDEX, SERVER_INDEX],
     projections: &[],
     metrics: metrics::NETWORK,
 };
@@ -464,7 +473,17 @@ const APPLICATION_MAP: Table = Table {
 
 /// The per-minute variant of a metric table, retained for a month.
 const fn per_minute(table: Table, number: u32, name: &'static str, doc: &'static str) -> Table {
-    Table { name, doc, number, interval: Some(60), partition: Partition::Day, ttl_days: Some(30), ..table }
+    let (interval, ttl_days) = (Some(60), Some(30));
+    Table {
+        name,
+        doc,
+        number,
+        interval,
+        partition: Partition::Day,
+        ttl_days,
+        order_by: MAP_ORDER_1M,
+        ..table
+    }
 }
 
 /// Network metrics for each client and service pair.
@@ -511,7 +530,7 @@ mod tests {
                         .any(|(computed, family, _)| *computed == name && *family == table.family)
             };
             for name in table.order_by.iter().copied().chain(table.indexes.iter().map(|index| index.column)) {
-                assert!(has(name), "{}: {name}", table.name);
+                assert!(has(name) || name.ends_with("(time)"), "{}: {name}", table.name);
             }
             for metric in table.metrics {
                 let sources: Vec<String> = match metric.source {

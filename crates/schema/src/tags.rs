@@ -22,7 +22,8 @@ pub enum RowSide {
 
 macro_rules! tags {
     ($( #[doc = $doc:literal] $name:ident : $ty:ident $role:expr ; )*) => {
-        const TAGS: &[Declared] = columns! { $( #[doc = $doc] _ => $name: $ty $role; )* };
+        // Sorted rows have long runs of equal tags, which take a third of the space without T64.
+        const TAGS: &[Declared] = columns! { $( #[doc = $doc] _ => $name: $ty $role, "ZSTD(1)"; )* };
 
         /// The tags of one side.
         #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
