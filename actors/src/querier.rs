@@ -9,6 +9,7 @@
 //! only schedules statements.
 
 pub mod flame;
+mod id_cache;
 mod rows;
 #[cfg(test)]
 mod tests;
@@ -27,7 +28,7 @@ use std::{
 
 use bytes::Bytes;
 use futures::{Stream, TryStreamExt as _};
-use metaflow_query::{Compiled, Limits, Regexes, Request, Selection, Statement};
+use metaflow_query::{Compiled, IdSet, Ids, Limits, Regexes, Request, Selection, Statement};
 use ractor::{Actor, ActorProcessingErr, ActorRef};
 use serde::de::DeserializeOwned;
 use tokio::{
@@ -38,6 +39,7 @@ use tokio::{
 
 use crate::runtime::supervisor::{Mailbox, Supervisor};
 use crate::store::{self, Store};
+use id_cache::IdCache;
 use rows::{Body, Chunk};
 pub use rows::{Column, Rows};
 
@@ -157,6 +159,7 @@ pub struct Querier<S> {
     config: Config,
     load: Arc<Load>,
     compiling: Arc<Semaphore>,
+    id_cache: Arc<IdCache>,
 }
 
 /// Current query counts.
@@ -174,6 +177,7 @@ impl<S> Clone for Querier<S> {
             config: self.config.clone(),
             load: Arc::clone(&self.load),
             compiling: Arc::clone(&self.compiling),
+            id_cache: Arc::clone(&self.id_cache),
         }
     }
 }
@@ -186,6 +190,7 @@ impl<S: QueryBackend> Querier<S> {
             config,
             load: Arc::default(),
             compiling: Arc::new(Semaphore::new(COMPILING_MAX)),
+            id_cache: Arc::default(),
         };
         // After a restart, pending callers get an error and retry.
         supervisor.start_actor("querier", querier.clone(), &querier.mailbox, || ()).await?;
@@ -272,9 +277,20 @@ impl<S: QueryBackend> Querier<S> {
     }
 
     async fn run<R: DeserializeOwned>(&self, statement: Statement) -> Result<Rows<R>, Error> {
-        let Statement { sql, columns, limits, notes, regexes } = statement;
+        let Statement { mut sql, columns, limits, notes, regexes, id_sets } = statement;
         self.validate(&regexes, &limits).await?;
+        for set in &id_sets {
+            if let Some(ids) = self.id_cache.get(set, Instant::now(), self.look_up_ids(set)).await? {
+                set.inline(&ids, &mut sql);
+            }
+        }
         Rows::open(columns, notes, self.submit(&sql, &limits)?).await
+    }
+
+    async fn look_up_ids(&self, set: &IdSet) -> Result<Option<Ids>, Error> {
+        let Statement { sql, columns, limits, .. } = set.lookup();
+        let mut rows = Rows::<(String,)>::open(columns, vec![], self.submit(&sql, &limits)?).await?;
+        Ok(rows.collect().await?.pop().and_then(|(text,)| Ids::parse(text)))
     }
 
     async fn validate(&self, regexes: &Regexes, limits: &Limits) -> Result<(), Error> {

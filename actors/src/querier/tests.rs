@@ -95,6 +95,20 @@ async fn a_result_is_an_error_if_the_actor_fails_partway() {
 }
 
 #[tokio::test]
+async fn queries_share_the_lookup_of_a_name() {
+    const FILTERED: &str = "SELECT endpoint FROM l7_flow_log WHERE auto_service_1 = 'shop'";
+    let querier = querier(Some(Ok(b"[\"c0\"]\n[\"String\"]\n[\"[(13,7),(12,9)]\"]\n"))).await;
+    let start = Instant::now();
+    for _ in 0..5 {
+        querier.all_rows(FILTERED).await.unwrap();
+    }
+    let queries = querier.source.queries.lock().unwrap();
+    let count = |text: &str| queries.iter().filter(|(sql, _)| sql.contains(text)).count() as u64;
+    assert_eq!(count("WITH ([(13,7),(12,9)]) AS s0"), 5);
+    assert!(count("'shop'") <= 1 + start.elapsed().as_secs() / id_cache::TTL.as_secs());
+}
+
+#[tokio::test]
 async fn every_statement_runs_under_limits() {
     let querier = querier(Some(Ok(BODY))).await;
     querier.all_rows(SQL).await.unwrap();

@@ -14,6 +14,7 @@ mod fence;
 mod insert;
 mod kit;
 mod path;
+mod peers;
 mod plain_tags;
 mod proxy;
 mod ranges;

@@ -41,7 +41,7 @@ SELECT min(k1) AS c0, multiIf((k0 = 255), if((startsWith(toString(k2), '::ffff:'
 -- Tag value []
 -- Tag display_name []
 -- at most 10000 rows
-SELECT min(k0) AS c0, n0 AS c1 FROM (SELECT g.*, n.name AS n0 FROM (SELECT kind, id, shown AS name FROM flow_tag.ids WHERE kind = 4) AS n RIGHT ANY JOIN (SELECT DISTINCT chost_id_1 AS k0 FROM flow_metrics.`network_map.1m` WHERE ((NOT (subnet_id_1 = 1) AND NOT (subnet_id_1 IN (SELECT id FROM flow_tag.ids WHERE ((kind = 6) AND ((name = 'xx') OR (shown = 'xx')))))) AND (chost_id_1 != 0))) AS g ON n.id = g.k0) GROUP BY c1 ORDER BY c1 LIMIT 10000;
+WITH (SELECT groupArray(id) FROM flow_tag.ids WHERE ((kind = 6) AND ((name = 'xx') OR (shown = 'xx')))) AS s0 SELECT min(k0) AS c0, n0 AS c1 FROM (SELECT g.*, n.name AS n0 FROM (SELECT kind, id, shown AS name FROM flow_tag.ids WHERE kind = 4) AS n RIGHT ANY JOIN (SELECT DISTINCT chost_id_1 AS k0 FROM flow_metrics.`network_map.1m` WHERE ((NOT (subnet_id_1 = 1) AND NOT (subnet_id_1 IN arrayDistinct(s0))) AND (chost_id_1 != 0))) AS g ON n.id = g.k0) GROUP BY c1 ORDER BY c1 LIMIT 10000;
 
 --> SHOW TAG tap_side VALUES FROM l7_flow_log
 -- value | display_name | description
@@ -85,13 +85,13 @@ SELECT min(if((startsWith(toString(k0), '::ffff:') AND isIPv4String(substring(to
 -- Tag value []
 -- Tag display_name []
 -- at most 10000 rows
-SELECT min(k0) AS c0, n0 AS c1 FROM (SELECT g.*, n.name AS n0 FROM (SELECT kind, id, name FROM flow_tag.dictionary WHERE kind = 13) AS n RIGHT ANY JOIN (SELECT DISTINCT process_id_1 AS k0 FROM flow_metrics.`application_map.1m` WHERE ((auto_service_type_1, auto_service_id_1) IN (SELECT kind, id FROM flow_tag.ids WHERE ((kind < 40) AND ((name = 'nginx') OR (shown = 'nginx')))) AND (process_id_1 != 0))) AS g ON n.id = g.k0) GROUP BY c1 ORDER BY c1 LIMIT 10000;
+WITH (SELECT groupArray((kind, id)) FROM flow_tag.ids WHERE ((kind < 40) AND ((name = 'nginx') OR (shown = 'nginx')))) AS s0 SELECT min(k0) AS c0, n0 AS c1 FROM (SELECT g.*, n.name AS n0 FROM (SELECT kind, id, name FROM flow_tag.dictionary WHERE kind = 13) AS n RIGHT ANY JOIN (SELECT DISTINCT process_id_1 AS k0 FROM flow_metrics.`application_map.1m` WHERE (((auto_service_type_1, auto_service_id_1) IN arrayDistinct(s0)) AND (process_id_1 != 0))) AS g ON n.id = g.k0) GROUP BY c1 ORDER BY c1 LIMIT 10000;
 
 --> SHOW TAG l7_protocol VALUES FROM application WHERE auto_service = 'nginx'
 -- Tag value []
 -- Tag display_name []
 -- at most 10000 rows
-SELECT min(k0) AS c0, transform(k0, [0, 20, 21, 41, 60, 61, 80, 120, 121], ['N/A', 'HTTP', 'HTTP2', 'gRPC', 'MySQL', 'PostgreSQL', 'Redis', 'DNS', 'TLS'], toString(k0)) AS c1 FROM (SELECT DISTINCT l7_protocol AS k0 FROM flow_metrics.`application_map.1m` WHERE ((auto_service_type_1, auto_service_id_1) IN (SELECT kind, id FROM flow_tag.ids WHERE ((kind < 40) AND ((name = 'nginx') OR (shown = 'nginx')))) AND 1)) GROUP BY c1 ORDER BY c1 LIMIT 10000;
+WITH (SELECT groupArray((kind, id)) FROM flow_tag.ids WHERE ((kind < 40) AND ((name = 'nginx') OR (shown = 'nginx')))) AS s0 SELECT min(k0) AS c0, transform(k0, [0, 20, 21, 41, 60, 61, 80, 120, 121], ['N/A', 'HTTP', 'HTTP2', 'gRPC', 'MySQL', 'PostgreSQL', 'Redis', 'DNS', 'TLS'], toString(k0)) AS c1 FROM (SELECT DISTINCT l7_protocol AS k0 FROM flow_metrics.`application_map.1m` WHERE (((auto_service_type_1, auto_service_id_1) IN arrayDistinct(s0)) AND 1)) GROUP BY c1 ORDER BY c1 LIMIT 10000;
 
 --> SHOW TAGS FROM application_map LIMIT 1
 -- name | client_name | server_name | display_name | type | category | operators | description

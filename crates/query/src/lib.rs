@@ -14,6 +14,7 @@
 
 mod clock;
 mod error;
+mod id_set;
 mod plan;
 mod render;
 pub mod selection;
@@ -21,6 +22,7 @@ mod sql;
 
 use clock::Clock;
 pub use error::{Error, Position};
+pub use id_set::{IdSet, Ids};
 pub use render::Regexes;
 pub use selection::Selection;
 pub use sql::compile;
@@ -67,6 +69,8 @@ pub struct Statement {
     pub notes: Vec<String>,
     /// To be validated before the statement runs.
     pub regexes: Regexes,
+    /// Subqueries that the caller may replace with cached results.
+    pub id_sets: Vec<IdSet>,
 }
 
 /// A column of a query result.
@@ -122,7 +126,7 @@ impl Limits {
 impl Statement {
     fn new(sql: String, columns: Vec<ResultColumn>, rows: u64) -> Self {
         let limits = Limits { rows, execution_seconds: 30, memory_bytes: 4 << 30, readonly: true };
-        Self { sql, columns, limits, notes: vec![], regexes: Regexes::default() }
+        Self { sql, columns, limits, notes: vec![], regexes: Regexes::default(), id_sets: vec![] }
     }
 
     /// Reports the time zone if the statement depends on it.

@@ -14,6 +14,7 @@ mod counting;
 mod filter;
 pub(crate) mod listing;
 mod metric;
+mod peers;
 pub(crate) mod range;
 mod tag;
 mod value;
@@ -138,6 +139,7 @@ impl<'a> Planner<'a> {
         let order = (self.selection.order_by.iter())
             .map(|order| self.ordering(order, group.as_deref(), must_be_selected))
             .collect::<Result<_, _>>()?;
+        let filter = self.name_peers(filter);
         let filter = self.count_once(filter);
         let Self { table, registry, outputs, .. } = self;
         Ok(Plan {

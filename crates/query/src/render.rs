@@ -6,6 +6,7 @@
 pub(crate) mod counting;
 pub(crate) mod listing;
 mod lookups;
+pub(crate) mod peers;
 mod regexes;
 pub(crate) mod select;
 
@@ -14,7 +15,7 @@ use std::fmt::Write as _;
 use metaflow_schema::Table;
 
 use lookups::Lookup;
-pub(crate) use lookups::{attribute_text, json_text, names, source_of};
+pub(crate) use lookups::{attribute_text, id_set, json_text, names, source_of};
 pub use regexes::Regexes;
 pub(crate) use regexes::compiled_size;
 
@@ -26,6 +27,10 @@ pub(crate) const SQL_BYTES_MAX: usize = (256 << 10) - 64;
 pub(crate) enum Sql {
     /// A column from the catalog.
     Column(&'static str),
+    /// An expression on a row's stored tags, without those of [`peers`].
+    Stored(Box<Sql>),
+    /// The result of a subquery that the statement evaluates once, by its index in [`with_constants`].
+    Constant(usize),
     /// The expression of a computed column in the catalog.
     Computed(&'static str),
     /// A grouping key, by its index in [`Registry`].
@@ -94,6 +99,7 @@ pub(crate) struct Registry {
     pub(crate) keys: Vec<Sql>,
     pub(crate) aggregates: Vec<Aggregate>,
     lookups: Vec<Lookup>,
+    pub(crate) peers: Option<peers::Peers>,
     /// A row filter applied to aggregates registered from now on. `None` means all rows.
     pub(crate) condition: Option<Sql>,
 }
@@ -224,7 +230,7 @@ impl Sql {
             Self::Lookup(lookup) => {
                 lookup.kind.weight() + lookup.id.weight() + lookup.attribute.as_deref().map_or(0, string)
             }
-            Self::Not(inner) | Self::Lambda(_, inner) => inner.weight(),
+            Self::Not(inner) | Self::Stored(inner) | Self::Lambda(_, inner) => inner.weight(),
             Self::In(subject, list) => subject.weight() + sum(list),
             Self::InDictionary { subject, condition, .. } => subject.weight() + condition.weight(),
             Self::HasAttributes { kind, id, is_kind, condition: last }
@@ -233,6 +239,7 @@ impl Sql {
             }
             Self::Text(text) => string(text),
             Self::Column(_)
+            | Self::Constant(_)
             | Self::Computed(_)
             | Self::Side
             | Self::Counts(_)
@@ -255,7 +262,7 @@ impl Sql {
                 lookup.kind.walk(visit);
                 lookup.id.walk(visit);
             }
-            Self::Not(inner) | Self::Lambda(_, inner) => inner.walk(visit),
+            Self::Not(inner) | Self::Stored(inner) | Self::Lambda(_, inner) => inner.walk(visit),
             Self::In(subject, list) => {
                 subject.walk(visit);
                 list.iter().for_each(|part| part.walk(visit));
@@ -266,6 +273,7 @@ impl Sql {
                 id.walk(visit);
             }
             Self::Column(_)
+            | Self::Constant(_)
             | Self::Computed(_)
             | Self::Side
             | Self::Counts(_)
@@ -311,6 +319,11 @@ impl<'a> Writer<'a> {
         self.raw("`");
     }
 
+    fn column(&mut self, name: &'static str) {
+        let named = self.registry.peers.as_ref().and_then(|peers| peers.column(name));
+        self.out.push_str(named.as_deref().unwrap_or(name));
+    }
+
     fn list(&mut self, parts: &[Sql]) {
         for (at, part) in parts.iter().enumerate() {
             if at > 0 {
@@ -327,7 +340,10 @@ impl<'a> Writer<'a> {
             return;
         }
         match sql {
-            Sql::Column(name) | Sql::Variable(name) => self.raw(name),
+            Sql::Column(name) => self.column(name),
+            Sql::Variable(name) => self.raw(name),
+            Sql::Stored(inner) => self.out.push_str(&text(inner)),
+            Sql::Constant(number) => self.alias('s', *number),
             Sql::Computed(expression) => {
                 self.raw("(");
                 self.raw(expression);
@@ -462,6 +478,21 @@ impl<'a> Writer<'a> {
         }
         self.out.push('\'');
     }
+}
+
+/// Renders an expression on the stored columns.
+fn text(sql: &Sql) -> String {
+    let registry = Registry::default();
+    let mut writer = Writer::new(&registry, Layer::Rows);
+    writer.sql(sql);
+    writer.out
+}
+
+/// Defines the subqueries that [`Sql::Constant`] refers to. ClickHouse would otherwise analyze each copy.
+pub(crate) fn with_constants(subqueries: &[String], statement: String) -> String {
+    let define = |(at, subquery)| format!("({subquery}) AS s{at}");
+    let definitions: Vec<_> = subqueries.iter().enumerate().map(define).collect();
+    if definitions.is_empty() { statement } else { format!("WITH {} {statement}", definitions.join(", ")) }
 }
 
 /// The function that merges partial results of `aggregate`, if no intermediate state is needed.

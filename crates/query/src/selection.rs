@@ -55,6 +55,8 @@ pub struct Selection {
     pub series_limit: Option<u64>,
     pub limit: u64,
     pub offset: u64,
+    /// Leaves peers that were stored as addresses unnamed, so that only the selected columns are read.
+    pub stored_tags: bool,
 }
 
 /// An inclusive range of Unix seconds. `None` leaves that end open.
@@ -107,6 +109,7 @@ impl Selection {
             series_limit: None,
             limit: ROWS_DEFAULT,
             offset: 0,
+            stored_tags: false,
         }
     }
 
@@ -153,6 +156,10 @@ impl Selection {
     pub fn order_by_descending(mut self, value: impl Into<Expr>) -> Self {
         self.order_by.push(Order { value: value.into(), descending: true });
         self
+    }
+
+    pub fn stored_tags(self) -> Self {
+        Self { stored_tags: true, ..self }
     }
 
     pub fn limit(self, limit: u64) -> Self {

@@ -19,6 +19,7 @@ fn output_matches_golden_files() {
     for file in files {
         let golden = fs::read_to_string(&file).unwrap();
         let fresh = regenerate(&golden);
+        let fresh = if file.ends_with("peers.sql") { fresh } else { without_peers(&fresh) };
         let fresh = if file.ends_with("counting.sql") { fresh } else { abridged(&fresh) };
         if golden == fresh {
             continue;
@@ -40,6 +41,28 @@ fn abridged(text: &str) -> String {
     parts.fold(first, |out, part| out + "... winner" + part.split_once("WHERE winner").unwrap().1)
 }
 
+/// Shortens the SQL that names unresolved peers, which `peers.sql` covers.
+fn without_peers(text: &str) -> String {
+    let subqueries = shorten(text, "(SELECT (groupArrayIf(", |_| "(... peers)".to_owned());
+    shorten(&subqueries, "if(empty(s", |call| format!("named({})", call.split(", ").nth(1).unwrap()))
+}
+
+/// Replaces each expression that starts with `start`, up to the end of its first parenthesis.
+fn shorten(mut text: &str, start: &str, short: fn(&str) -> String) -> String {
+    let mut out = String::new();
+    while let Some(at) = text.find(start) {
+        let mut depth = 0;
+        let length = text[at..].bytes().position(|byte| {
+            depth += i32::from(byte == b'(') - i32::from(byte == b')');
+            byte == b')' && depth == 0
+        });
+        let end = at + length.unwrap() + 1;
+        out = out + &text[..at] + &short(&text[at..end]);
+        text = &text[end..];
+    }
+    out + text
+}
+
 /// Regenerates the output of every statement in a golden file.
 fn regenerate(golden: &str) -> String {
     let mut out = String::new();
@@ -48,7 +71,7 @@ fn regenerate(golden: &str) -> String {
         writeln!(out, "{separator}--> {line}").unwrap();
         let request = Request { database: None, now_seconds: 1_700_000_000, timezone: Some("Europe/Berlin") };
         match compile(line, &request) {
-            Ok(Compiled::Select(Statement { sql, columns, limits, notes, regexes: _ })) => {
+            Ok(Compiled::Select(Statement { sql, columns, limits, notes, .. })) => {
                 for column in columns {
                     writeln!(out, "-- {:?} {} [{}]", column.kind, column.name, column.unit).unwrap();
                 }

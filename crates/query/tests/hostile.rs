@@ -139,6 +139,8 @@ static VOCABULARY: LazyLock<HashSet<String>> = LazyLock::new(|| {
         groupUniqArray whole \
         server client clients bucket side pool winner link before after lately failures answered merged \
         forwarded relayed relays abandoned amount amount0 amount1 amount2 head head0 head1 head2 \
+        ARRAY minute groupArray groupArrayIf arrayDistinct cityHash64 toUInt32 minIf maxIf empty bitTest \
+        bitShiftLeft groupBitOrIf \
         tail tail0 tail1 tail2 recent recent0 recent1 recent2";
     let mut words: HashSet<String> = HashSet::new();
     for word in WORDS.split_whitespace() {
@@ -157,7 +159,8 @@ static VOCABULARY: LazyLock<HashSet<String>> = LazyLock::new(|| {
 fn assert_no_injection(sql: &str) {
     let bare = without_literals(sql);
     for word in bare.split(|letter: char| !(letter.is_alphanumeric() || letter == '_')) {
-        let number = word.trim_start_matches(['k', 'a', 'c']).chars().all(|letter| letter.is_ascii_digit());
+        let number =
+            word.trim_start_matches(['k', 'a', 'c', 's']).chars().all(|letter| letter.is_ascii_digit());
         let float = word.chars().next().is_none_or(|letter| letter.is_ascii_digit());
         assert!(number || float || VOCABULARY.contains(word), "{word:?} is not ours: {sql}");
     }

@@ -168,6 +168,7 @@ fn select(count: usize, predicate: Predicate, Span { from, to }: Span) -> Select
         .range(TimeRange::between(from, to))
         .filter(predicate)
         .select(columns().into_iter().take(count))
+        .stored_tags()
         .limit(ROWS_MAX as u64)
 }
 

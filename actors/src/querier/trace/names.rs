@@ -3,7 +3,7 @@
 
 use std::collections::{BTreeSet, HashMap};
 
-use metaflow_schema::enums::Kind;
+use metaflow_schema::enums::{Kind, ObservationPoint};
 
 use super::row::Row;
 
@@ -21,7 +21,7 @@ pub(super) fn ids(rows: &[Row]) -> Vec<NameId> {
 /// Fills in the rows' tag values. Unresolved ones stay empty.
 pub(super) fn fill(rows: &mut [Row], names: &HashMap<NameId, String>) {
     let name = |id: NameId| names.get(&id).cloned().unwrap_or_default();
-    for row in rows {
+    for row in &mut *rows {
         let [instance_0, instance_1, service_0, service_1] = typed(row);
         let typed = |id: NameId, ip: &str| match Kind::from_number(id.0) {
             Some(Kind::Ip) => ip.to_owned(),
@@ -33,6 +33,43 @@ pub(super) fn fill(rows: &mut [Row], names: &HashMap<NameId, String>) {
         row.auto_service_0 = typed(service_0, &row.ip_0);
         row.auto_service_1 = typed(service_1, &row.ip_1);
         [row.agent, row.request_type, row.request_domain, row.endpoint] = plain(row).map(name);
+    }
+    name_peers(rows);
+}
+
+/// Names each client and server that was stored as an address after its own observation of the request.
+fn name_peers(rows: &mut [Row]) {
+    let request = |row: &Row| {
+        let ports = [row.client_port, row.server_port];
+        (row.ip_0.clone(), row.ip_1.clone(), ports, row.req_tcp_seq)
+    };
+    let (mut clients, mut servers) = (HashMap::new(), HashMap::new());
+    // Without a sequence number, the rows might describe different connections.
+    for row in rows.iter().filter(|row| row.req_tcp_seq != 0) {
+        use ObservationPoint::{Client, ClientProcess, Server, ServerProcess};
+        let (known, kind, names) = match ObservationPoint::from_number(row.observation_point) {
+            Some(Client | ClientProcess) => {
+                (&mut clients, row.auto_service_type_0, [&row.auto_service_0, &row.auto_instance_0])
+            }
+            Some(Server | ServerProcess) => {
+                (&mut servers, row.auto_service_type_1, [&row.auto_service_1, &row.auto_instance_1])
+            }
+            _ => continue,
+        };
+        // A process knows more about itself than its packets do.
+        let is_process = row.is_client_process() || row.is_server_process();
+        if !is_address(kind) && (is_process || !known.contains_key(&request(row))) {
+            known.insert(request(row), names.map(String::clone));
+        }
+    }
+    for row in rows {
+        let request = request(row);
+        if let Some(names) = clients.get(&request).filter(|_| is_address(row.auto_service_type_0)) {
+            [row.auto_service_0, row.auto_instance_0] = names.clone();
+        }
+        if let Some(names) = servers.get(&request).filter(|_| is_address(row.auto_service_type_1)) {
+            [row.auto_service_1, row.auto_instance_1] = names.clone();
+        }
     }
 }
 
@@ -84,5 +121,29 @@ mod tests {
             &rows[1];
         assert_eq!([agent, request_type, auto_service_0], ["a", "GET", "10.0.0.1"]);
         assert_eq!([auto_service_1, auto_instance_1, endpoint], ["shop", "internet", ""]);
+    }
+
+    #[test]
+    fn unresolved_peers_are_named_after_their_own_rows() {
+        let (process, ip) = (Kind::Process as u8, Kind::Ip as u8);
+        let row = |point: ObservationPoint, req_tcp_seq, [client, server]: [u8; 2]| Row {
+            observation_point: point as u8,
+            req_tcp_seq,
+            ip_0: "10.1.0.1".into(),
+            ip_1: "10.2.0.1".into(),
+            auto_service_type_0: client,
+            auto_service_id_0: 1,
+            auto_service_type_1: server,
+            auto_service_id_1: 2,
+            ..Row::default()
+        };
+        let mut rows = [
+            row(ObservationPoint::ClientProcess, 7, [process, ip]),
+            row(ObservationPoint::ServerProcess, 7, [ip, process]),
+            row(ObservationPoint::ClientProcess, 8, [process, ip]),
+        ];
+        fill(&mut rows, &[((process, 1), "frontend".into()), ((process, 2), "backend".into())].into());
+        let edges = rows.map(|row| format!("{} {}", row.auto_service_0, row.auto_service_1));
+        assert_eq!(edges, ["frontend backend", "frontend backend", "frontend 10.2.0.1"]);
     }
 }

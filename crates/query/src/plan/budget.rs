@@ -8,8 +8,8 @@
 use std::cell::{Cell, RefCell};
 
 use crate::{
-    Error, Position, Regexes, ResultColumn, Statement,
-    render::{SQL_BYTES_MAX, Sql, compiled_size},
+    Error, IdSet, Position, Regexes, ResultColumn, Statement,
+    render::{SQL_BYTES_MAX, Sql, compiled_size, with_constants},
 };
 
 /// Nodes that one statement may copy: about 6 MB. A statement that fits [`SQL_BYTES_MAX`] needs fewer.
@@ -17,6 +17,8 @@ const NODES_MAX: usize = 100_000;
 /// RE2 instructions of all patterns together. ClickHouse compiles patterns without checking for timeouts or
 /// cancellation, and needs a fraction of a second for this many.
 const REGEX_SIZE_MAX: usize = 200_000;
+/// ID sets that a caller may look up separately, each with a statement of its own.
+const ID_SETS_MAX: usize = 8;
 const HINT: &str = "use fewer aliases, shorter lists or smaller expressions, or split the query";
 
 /// What the statement being compiled has used so far.
@@ -25,6 +27,8 @@ pub(crate) struct Budget {
     nodes: Cell<usize>,
     regex_size: Cell<usize>,
     regexes: RefCell<Regexes>,
+    constants: RefCell<Vec<String>>,
+    id_sets: RefCell<Vec<IdSet>>,
 }
 
 impl Budget {
@@ -51,6 +55,24 @@ impl Budget {
         Ok(())
     }
 
+    /// Records a subquery that is evaluated once, and returns its index for [`Sql::Constant`].
+    pub(crate) fn constant(&self, subquery: String) -> usize {
+        let mut constants = self.constants.borrow_mut();
+        constants.iter().position(|known| *known == subquery).unwrap_or_else(|| {
+            constants.push(subquery);
+            constants.len() - 1
+        })
+    }
+
+    /// Records a constant that is an array of IDs.
+    pub(crate) fn id_set(&self, subquery: String) -> Sql {
+        let (mut id_sets, set) = (self.id_sets.borrow_mut(), IdSet(subquery.clone()));
+        if id_sets.len() < ID_SETS_MAX && !id_sets.contains(&set) {
+            id_sets.push(set);
+        }
+        Sql::Constant(self.constant(subquery))
+    }
+
     /// Completes the statement, or rejects it if it is too long for ClickHouse. Such a statement is also
     /// truncated, because rendering stops at the limit.
     pub(crate) fn finish(
@@ -59,11 +81,13 @@ impl Budget {
         columns: Vec<ResultColumn>,
         rows: u64,
     ) -> Result<Statement, Error> {
+        let sql = with_constants(&self.constants.borrow(), sql);
         if sql.len() > SQL_BYTES_MAX {
             return Err(
                 Error::new("the query is too complex: it expands to more than 256 KiB of SQL").hint(HINT)
             );
         }
-        Ok(Statement { regexes: self.regexes.take(), ..Statement::new(sql, columns, rows) })
+        let (regexes, id_sets) = (self.regexes.take(), self.id_sets.take());
+        Ok(Statement { regexes, id_sets, ..Statement::new(sql, columns, rows) })
     }
 }

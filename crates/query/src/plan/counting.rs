@@ -46,7 +46,7 @@ fn is_observed_twice(table: &Table) -> bool {
     table.field("server_key").is_some()
 }
 
-fn columns(sql: &Sql) -> Vec<&'static str> {
+pub(super) fn columns(sql: &Sql) -> Vec<&'static str> {
     let mut names = vec![];
     sql.walk(&mut |part| {
         if let Sql::Column(name) = part {
@@ -57,7 +57,7 @@ fn columns(sql: &Sql) -> Vec<&'static str> {
 }
 
 /// Collects the top-level `AND` terms that select whole servers.
-fn server_conditions(filter: &Sql, found: &mut Vec<Sql>) {
+pub(super) fn server_conditions(filter: &Sql, found: &mut Vec<Sql>) {
     if let Sql::Infix("AND", terms) = filter {
         return terms.iter().for_each(|term| server_conditions(term, found));
     }

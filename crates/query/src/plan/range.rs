@@ -124,7 +124,7 @@ pub(crate) fn source(table: &Name, request: &Request<'_>) -> Result<Source, Erro
     }
 }
 
-fn resolve(text: &str) -> Option<Source> {
+pub(super) fn resolve(text: &str) -> Option<Source> {
     if let Some(family) = catalog::family(text) {
         return Some(Source { family, table: None });
     }

@@ -6,7 +6,7 @@ use metaflow_schema::{
     enums::{Kind, RESOURCE_KINDS_END},
 };
 
-use super::{Layer, Registry, Sql, Writer};
+use super::{Layer, Registry, Sql, Writer, text};
 
 /// The table of immutable tag values.
 const DICTIONARY: &str = "flow_tag.dictionary";
@@ -57,6 +57,12 @@ pub(crate) fn json_text(attributes: Sql) -> Sql {
         call("replaceAll", vec![call("toJSONString", vec![attributes]), Sql::text(r"\/"), Sql::text("/")]);
     let [nothing, empty] = ["{}", ""].map(|text| Sql::Array(vec![Sql::text(text)]));
     call("transform", vec![json, nothing, empty])
+}
+
+/// A query for one array of the IDs, or (kind, ID) pairs, that satisfy a condition.
+pub(crate) fn id_set(pairs: bool, source: &'static str, condition: &Sql) -> String {
+    let element = if pairs { "(kind, id)" } else { "id" };
+    format!("SELECT groupArray({element}) FROM {source} WHERE {}", text(condition))
 }
 
 /// A statement that returns the kind, ID and name for these (kind, ID) pairs.

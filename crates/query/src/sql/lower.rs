@@ -108,6 +108,7 @@ pub(super) fn select(
         series_limit: *series_limit,
         limit: limit.unwrap_or(ROWS_DEFAULT),
         offset: *offset,
+        stored_tags: false,
     })
 }
 

@@ -14,7 +14,7 @@ use crate::{
     clock::Clock,
     error::clip,
     plan::{attribute::Owner, budget::Budget, range::seconds, tag},
-    render::{Sql, attribute_text, source_of},
+    render::{Sql, attribute_text, id_set, source_of},
     selection::{Expr, ExprKind, Literal, Operator, Relation},
 };
 
@@ -231,10 +231,22 @@ impl<'a> Comparison<'a> {
         let source = source_of(Some(kind));
         let condition =
             Sql::all(vec![tag::is_kind(Sql::Column("kind"), kind), self.on_dictionary_name(source)?]);
-        let subject = Box::new(Sql::Column(column));
-        let named = Sql::InDictionary { subject, pairs: false, source, condition: Box::new(condition) };
+        let named = self.in_dictionary(Sql::Column(column), source, condition);
         // ID 0 means unset. Its name is the empty string, which is not in the dictionary.
         self.or_empty(named, Sql::Column(column).equals(Sql::Integer(0)))
+    }
+
+    /// Whether an ID, or a (kind, ID) pair, is among those that satisfy a condition.
+    fn in_dictionary(&self, subject: Sql, source: &'static str, condition: Sql) -> Sql {
+        let pairs = matches!(subject, Sql::Tuple(_));
+        // A pattern may match millions of IDs, which are too many for an array.
+        if self.operator != Operator::Equal {
+            let (subject, condition) = (Box::new(subject), Box::new(condition));
+            return Sql::InDictionary { subject, pairs, source, condition };
+        }
+        let ids = self.budget.id_set(id_set(pairs, source, &condition));
+        // Without a function around it, ClickHouse would read the subquery as a table of arrays.
+        Sql::Infix("IN", vec![subject, Sql::Call("arrayDistinct", vec![ids])])
     }
 
     /// Compares the names in a dictionary table. If several resources share a name, the plain name matches
@@ -275,9 +287,8 @@ impl<'a> Comparison<'a> {
         let end = Sql::Integer(i128::from(RESOURCE_KINDS_END));
         let condition =
             Sql::all(vec![Sql::Infix("<", vec![Sql::Column("kind"), end]), self.on_dictionary_name(source)?]);
-        let subject = Box::new(Sql::Tuple(vec![Sql::Column(kind), Sql::Column(id)]));
-        let named = Sql::InDictionary { subject, pairs: true, source, condition: Box::new(condition) };
-        let mut conditions = vec![named];
+        let subject = Sql::Tuple(vec![Sql::Column(kind), Sql::Column(id)]);
+        let mut conditions = vec![self.in_dictionary(subject, source, condition)];
         let by_address = match self.operator {
             Operator::Equal => {
                 let addresses: Vec<_> = self

@@ -1,0 +1,87 @@
+//! Decides which tags of unresolved peers a query needs, and keeps its filter on the primary key.
+//!
+//! `render::peers` has the rule by which such peers are named.
+
+use metaflow_schema::{Column, Table};
+
+use super::{
+    Planner,
+    counting::{columns, server_conditions},
+    range,
+};
+use crate::render::{
+    Sql,
+    peers::{Evidence, Peers, is_peer_tag, is_unresolved},
+};
+
+/// Links have an entry per minute in ranges up to this many seconds, and per hour otherwise.
+const MINUTES_RANGE_MAX: i64 = 3_600;
+const DAY: i64 = 86_400;
+
+impl Planner<'_> {
+    /// Makes the tag columns that the query uses include the tags of peers that were stored as addresses.
+    pub(super) fn name_peers(&mut self, filter: Option<Sql>) -> Option<Sql> {
+        let arguments = self.registry.aggregates.iter().flat_map(|aggregate| &aggregate.arguments);
+        let columns = peer_tags(self.table, self.registry.keys.iter().chain(arguments).chain(&filter));
+        let is_needed = !columns.is_empty() && !self.selection.stored_tags;
+        let Some(table) = self.evidence_table().filter(|_| is_needed) else { return filter };
+        let now = i64::from(self.clock.now_seconds);
+        // Rows expire with their partition, up to a day late.
+        let oldest = self.table.ttl_days.map_or(0, |days| now - (i64::from(days) + 1) * DAY);
+        let (lower, upper) = (self.range.lower.unwrap_or(oldest), self.range.upper);
+        let evidence = Evidence { table, lower, upper, servers: self.servers(filter.as_ref(), &columns) };
+        let is_hourly = upper.unwrap_or(now) - lower > MINUTES_RANGE_MAX;
+        let mut peers = Peers { constant: 0, columns, is_hourly };
+        peers.constant = self.budget.constant(peers.subquery(&evidence));
+        self.registry.peers = Some(peers);
+        let mut terms = vec![];
+        filter.iter().for_each(|filter| key_conditions(self.table, filter, &mut terms));
+        filter.map(|filter| Sql::all(terms.into_iter().chain([filter]).collect()))
+    }
+
+    /// Logs are larger than their metrics and may be sampled, so their peers are looked up in the metrics.
+    fn evidence_table(&self) -> Option<&'static Table> {
+        let metrics = match self.table.family {
+            "l7_flow_log" => "application_map",
+            "l4_flow_log" => "network_map",
+            _ => return self.table.field("server_key").map(|_| self.table),
+        };
+        range::resolve(metrics).map(|source| source.table(self.range, None, self.clock.now_seconds))
+    }
+
+    /// Selects the servers whose links matter, by primary key where possible. A row can only be named as a
+    /// service if that service's own rows have its server.
+    fn servers(&self, filter: Option<&Sql>, used: &[&Column]) -> Sql {
+        let mut conditions = vec![];
+        filter.iter().for_each(|filter| server_conditions(filter, &mut conditions));
+        if peer_tags(self.table, &conditions).is_empty() {
+            conditions.push(any_unresolved(used));
+        }
+        Sql::all(conditions)
+    }
+}
+
+/// The tag columns in these expressions that a peer's own rows can supply.
+fn peer_tags<'a>(table: &Table, expressions: impl IntoIterator<Item = &'a Sql>) -> Vec<&'static Column> {
+    let used: Vec<_> = expressions.into_iter().flat_map(columns).collect();
+    table.columns().iter().filter(|it| is_peer_tag(it) && used.contains(&it.name.as_str())).collect()
+}
+
+/// The condition that a side with one of these columns is unresolved.
+fn any_unresolved(tags: &[&Column]) -> Sql {
+    let mut sides: Vec<_> = tags.iter().map(|column| column.side).collect();
+    sides.dedup();
+    Sql::any(sides.into_iter().map(is_unresolved).collect())
+}
+
+/// For each top-level `AND` term on the sort key, collects a weaker one on the stored columns: the row
+/// matches as it is, or is unresolved. ClickHouse can use those to skip rows.
+fn key_conditions(table: &Table, filter: &Sql, found: &mut Vec<Sql>) {
+    if let Sql::Infix("AND", terms) = filter {
+        return terms.iter().for_each(|term| key_conditions(table, term, found));
+    }
+    let tags = peer_tags(table, [filter]);
+    if !tags.is_empty() && tags.iter().all(|column| table.order_by.contains(&column.name.as_str())) {
+        found.push(Sql::any(vec![Sql::Stored(Box::new(filter.clone())), any_unresolved(&tags)]));
+    }
+}

@@ -1,0 +1,158 @@
+//! Names the peers that were stored as bare addresses, such as those in other regions.
+//!
+//! The peer's own agent reports the same link (client address, server address and port) in the same minute,
+//! with the right tags. A query collects those tags in one constant, and every reference to a tag column
+//! falls back to it. Because both addresses and the time must match, a reused address or the same range in
+//! another network does not get a name that belongs to something else. Where they do match and the rows
+//! disagree, the address stays:
+//!
+//! * A link for which rows name two client hosts or two server hosts is not used at all.
+//! * A tag is used only if all of the peer's rows have the same value for it.
+
+use metaflow_schema::{
+    Column, Table,
+    enums::{Kind, ObservationPoint},
+    tables::sides::{ANY_CLIENT_KEY, BOUNDARY_SECONDS},
+};
+
+use super::{Layer, Registry, Sql, Writer, text};
+
+/// The suffixes of the client's and the server's columns.
+const SIDES: [&str; 2] = ["_0", "_1"];
+/// Tags whose ID only has a meaning together with their kind.
+const TYPED_TAGS: [&str; 3] = ["auto_service", "auto_instance", "l3_device"];
+
+/// What a statement looks up about unresolved peers.
+#[derive(Debug)]
+pub(crate) struct Peers {
+    /// The constant that holds the result of [`Self::subquery`].
+    pub(crate) constant: usize,
+    pub(crate) columns: Vec<&'static Column>,
+    /// Whether a link has one entry per hour instead of one per minute, which bounds memory in long ranges.
+    /// A bitmap then has the minutes in which the peer reported the link.
+    pub(crate) is_hourly: bool,
+}
+
+/// The rows that peers' tags are taken from.
+pub(crate) struct Evidence {
+    pub(crate) table: &'static Table,
+    /// The query's inclusive time range.
+    pub(crate) lower: i64,
+    pub(crate) upper: Option<i64>,
+    /// A condition that at least one row of each relevant server satisfies.
+    pub(crate) servers: Sql,
+}
+
+/// Whether a column's value can come from the peer's own rows. `tag_source` keeps what the labeler knew.
+pub(crate) fn is_peer_tag(column: &Column) -> bool {
+    !column.side.is_empty() && !matches!(column.name.strip_suffix(column.side), Some("ip" | "tag_source"))
+}
+
+/// The condition that a side was stored as an address or as the internet.
+pub(crate) fn is_unresolved(side: &str) -> Sql {
+    let kind = if side == SIDES[0] { "auto_service_type_0" } else { "auto_service_type_1" };
+    Sql::Stored(Box::new(Sql::Infix(">=", vec![Sql::Column(kind), Sql::Integer(Kind::Internet as i128)])))
+}
+
+impl Peers {
+    /// A query for one tuple. Each value that is looked up has two arrays in it: links, and their values.
+    pub(crate) fn subquery(&self, evidence: &Evidence) -> String {
+        let mut values: Vec<_> = self.columns.iter().map(|column| agreed_tag(column)).collect();
+        if self.is_hourly {
+            values.extend(SIDES.map(|side| {
+                let bits = format!("groupBitOrIf(bitShiftLeft(toUInt64(1), minute % 60), {})", is_own(side));
+                (side, bits, "1".to_owned())
+            }));
+        }
+        let (mut arrays, mut aggregates) = (vec![], vec![]);
+        for (at, (side, value, is_agreed)) in values.into_iter().enumerate() {
+            arrays.push(format!("groupArrayIf(link, k{at}), groupArrayIf(a{at}, k{at})"));
+            let (needed, own) = (text(&is_unresolved(side)), is_own(side));
+            aggregates.push(format!("{value} AS a{at}, max{needed} AND max({own}) AND {is_agreed} AS k{at}"));
+        }
+        let [one_client, one_server] =
+            SIDES.map(|side| is_constant(&format!("host_id{side}"), &format!("host_id{side} != 0")));
+        let registry = Registry::default();
+        let mut table = Writer::new(&registry, Layer::Rows);
+        table.table(evidence.table);
+        // Two hosts may stamp one request on different sides of a minute boundary.
+        let minutes = ["-", "+"].map(|sign| {
+            format!("toUInt32(intDiv(toUnixTimestamp(time) + start_second {sign} {BOUNDARY_SECONDS}, 60))")
+        });
+        format!(
+            "SELECT ({}) FROM (SELECT {} AS link, {} FROM {table} ARRAY JOIN arrayDistinct([{}]) AS minute \
+             WHERE {range} AND client_key > {ANY_CLIENT_KEY} \
+             AND server_key IN (SELECT server_key FROM {table} WHERE {range} AND {}) \
+             GROUP BY link HAVING {one_client} AND {one_server})",
+            arrays.join(", "),
+            self.link("minute"),
+            aggregates.join(", "),
+            minutes.join(", "),
+            text(&evidence.servers),
+            table = table.out,
+            range = evidence.range(),
+        )
+    }
+
+    /// The key of a row's link and time.
+    fn link(&self, minute: &str) -> String {
+        let time = if self.is_hourly { format!("intDiv({minute}, 60)") } else { minute.to_owned() };
+        format!("cityHash64(server_key, client_key, {time})")
+    }
+
+    /// The expression that replaces a column, if it is one of [`Self::columns`].
+    pub(super) fn column(&self, name: &str) -> Option<String> {
+        const MINUTE: &str = "intDiv(toUnixTimestamp(time), 60)";
+        let at = self.columns.iter().position(|column| column.name == name)?;
+        let (side, peers, link) =
+            (self.columns[at].side, text(&Sql::Constant(self.constant)), self.link(MINUTE));
+        let look_up = |at: usize, default: &str| {
+            format!("transform({link}, {peers}.{}, {peers}.{}, {default})", 2 * at + 1, 2 * at + 2)
+        };
+        // A host between two others cannot tell which network their addresses belong to.
+        let mut applies = format!(
+            "{} AND observation_point != {}",
+            text(&is_unresolved(side)),
+            ObservationPoint::Rest as u8
+        );
+        if self.is_hourly {
+            let minutes = look_up(self.columns.len() + usize::from(side == SIDES[1]), "toUInt64(0)");
+            applies = format!("{applies} AND bitTest({minutes}, {MINUTE} % 60)");
+        }
+        // Without any peers to name, ClickHouse reduces this to the column.
+        let named = look_up(at, name);
+        Some(format!("if(empty({peers}.{}), {name}, if({applies}, {named}, {name}))", 2 * at + 1))
+    }
+}
+
+impl Evidence {
+    /// The condition for the query's minutes and the rows next to them.
+    fn range(&self) -> String {
+        let margin = i64::from(BOUNDARY_SECONDS.max(self.table.interval.unwrap_or(0)));
+        let time = |second: i64| format!("toDateTime({}, 'UTC')", second.clamp(0, u32::MAX.into()));
+        let to = self.upper.map(|upper| format!(" AND time < {}", time((upper / 60 + 1) * 60 + margin)));
+        format!("time >= {}{}", time(self.lower / 60 * 60 - margin), to.unwrap_or_default())
+    }
+}
+
+/// A column's side, its value in that side's own rows, and the condition that they agree on it.
+fn agreed_tag(Column { name, side, .. }: &Column) -> (&'static str, String, String) {
+    let identity = match TYPED_TAGS.iter().find(|tag| name.starts_with(**tag)) {
+        Some(tag) => format!("{tag}_type{side} * {} + {tag}_id{side}", 1_u64 << 32),
+        None => name.clone(),
+    };
+    let own = is_own(side);
+    (side, format!("anyIf({name}, {own})"), is_constant(&identity, &own))
+}
+
+/// The condition that a row was observed on the host of this side.
+fn is_own(side: &str) -> String {
+    use ObservationPoint::{Client, ClientProcess, Local, Server, ServerProcess};
+    let [packets, process] = if side == SIDES[0] { [Client, ClientProcess] } else { [Server, ServerProcess] };
+    format!("observation_point IN ({}, {}, {})", packets as u8, process as u8, Local as u8)
+}
+
+/// The condition that the rows that satisfy `rows` all have the same value.
+fn is_constant(value: &str, rows: &str) -> String {
+    format!("minIf({value}, {rows}) = maxIf({value}, {rows})")
+}
