@@ -120,7 +120,8 @@ async fn measure(store: &Store, pid: &str, table: &'static Table) -> Result<[f64
 /// CPU seconds that the embedded engine spends on one run of a query.
 async fn query_cpu(store: &Store, pid: &str, table: &Table, metric: &str) -> Result<f64> {
     let sql = format!("SELECT {metric} FROM `{}`", table.name);
-    let request = Request { database: Some("flow_metrics"), now_seconds: 0, timezone: None };
+    let request =
+        Request { database: Some("flow_metrics"), now_seconds: 0, timezone: None, is_multi_region: false };
     let Ok(Compiled::Select(Statement { sql, .. })) = compile(&sql, &request) else {
         bail!("not a SELECT query: {sql}")
     };

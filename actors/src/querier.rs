@@ -38,7 +38,7 @@ use tokio::{
 };
 
 use crate::runtime::supervisor::{Mailbox, Supervisor};
-use crate::store::{self, Store};
+use crate::store::{self, Store, regions::MissingRegions};
 use id_cache::IdCache;
 use rows::{Body, Chunk};
 pub use rows::{Column, Rows};
@@ -72,16 +72,24 @@ pub struct Query {
     settings: Vec<(&'static str, String)>,
     chunks: mpsc::Sender<Chunk>,
     deadline: Instant,
+    missing: MissingRegions,
 }
 
 /// A backend that runs read-only statements.
 pub trait QueryBackend: Send + Sync + 'static {
     /// Runs `sql` with these settings and streams the response body. Dropping the stream cancels the query.
-    fn select(
-        &self,
-        sql: &str,
-        settings: &[(&'static str, String)],
+    /// Regions that the result lacks are added to `missing` before the body starts.
+    fn select<'a>(
+        &'a self,
+        sql: &'a str,
+        settings: &'a [(&'static str, String)],
+        missing: &'a MissingRegions,
     ) -> impl Stream<Item = Result<Bytes, BackendError>> + Send;
+
+    /// Whether statements read several regions.
+    fn is_multi_region(&self) -> bool {
+        false
+    }
 }
 
 /// Why the backend returned no result.
@@ -98,12 +106,17 @@ pub enum BackendError {
 }
 
 impl QueryBackend for Store {
-    fn select(
-        &self,
-        sql: &str,
-        settings: &[(&'static str, String)],
+    fn is_multi_region(&self) -> bool {
+        Self::is_multi_region(self)
+    }
+
+    fn select<'a>(
+        &'a self,
+        sql: &'a str,
+        settings: &'a [(&'static str, String)],
+        missing: &'a MissingRegions,
     ) -> impl Stream<Item = Result<Bytes, BackendError>> + Send {
-        self.query_stream(sql, settings).map_err(|error| match error {
+        self.query_regions(sql, settings, missing).map_err(|error| match error {
             store::Error::Transient { code, message } | store::Error::Refused { code, message } => {
                 BackendError::Refused { code, message }
             }
@@ -159,7 +172,9 @@ pub struct Querier<S> {
     config: Config,
     load: Arc<Load>,
     compiling: Arc<Semaphore>,
-    id_cache: Arc<IdCache>,
+    /// IDs, with the regions that their lookup lacked.
+    id_cache: Arc<IdCache<(Ids, MissingRegions)>>,
+    missing: MissingRegions,
 }
 
 /// Current query counts.
@@ -178,6 +193,7 @@ impl<S> Clone for Querier<S> {
             load: Arc::clone(&self.load),
             compiling: Arc::clone(&self.compiling),
             id_cache: Arc::clone(&self.id_cache),
+            missing: self.missing.clone(),
         }
     }
 }
@@ -191,10 +207,16 @@ impl<S: QueryBackend> Querier<S> {
             load: Arc::default(),
             compiling: Arc::new(Semaphore::new(COMPILING_MAX)),
             id_cache: Arc::default(),
+            missing: MissingRegions::default(),
         };
         // After a restart, pending callers get an error and retry.
         supervisor.start_actor("querier", querier.clone(), &querier.mailbox, || ()).await?;
         Ok(querier)
+    }
+
+    /// A handle whose queries record the regions that their results lack in `missing`.
+    pub fn recording(&self, missing: &MissingRegions) -> Self {
+        Self { missing: missing.clone(), ..self.clone() }
     }
 
     /// The actor's mailbox, for stopping it or injecting a failure in tests.
@@ -212,19 +234,19 @@ impl<S: QueryBackend> Querier<S> {
         self.load.waiting.load(Relaxed)
     }
 
-    /// Runs a SQL query.
+    /// Runs a SQL query. The backend determines `is_multi_region`.
     pub async fn query<R: DeserializeOwned>(
         &self,
         sql: &str,
         request: &Request<'_>,
     ) -> Result<Rows<R>, Error> {
-        let Request { database, now_seconds, timezone } = *request;
+        let Request { database, now_seconds, timezone, is_multi_region: _ } = *request;
+        let is_multi_region = self.source.is_multi_region();
         let (sql, database, timezone) =
             (sql.to_owned(), database.map(str::to_owned), timezone.map(str::to_owned));
         let compiled = self.compile(move || {
-            let request =
-                Request { database: database.as_deref(), now_seconds, timezone: timezone.as_deref() };
-            metaflow_query::compile(&sql, &request)
+            let (database, timezone) = (database.as_deref(), timezone.as_deref());
+            metaflow_query::compile(&sql, &Request { database, now_seconds, timezone, is_multi_region })
         });
         match compiled.await? {
             Compiled::Select(statement) => self.run(statement).await,
@@ -247,7 +269,8 @@ impl<S: QueryBackend> Querier<S> {
         selection: Selection,
         now_seconds: u32,
     ) -> Result<Rows<R>, Error> {
-        self.run(self.compile(move || selection.compile(&request_at(now_seconds))).await?).await
+        let request = Request { is_multi_region: self.source.is_multi_region(), ..request_at(now_seconds) };
+        self.run(self.compile(move || selection.compile(&request)).await?).await
     }
 
     /// Runs a selection and collects its rows.
@@ -280,17 +303,21 @@ impl<S: QueryBackend> Querier<S> {
         let Statement { mut sql, columns, limits, notes, regexes, id_sets } = statement;
         self.validate(&regexes, &limits).await?;
         for set in &id_sets {
-            if let Some(ids) = self.id_cache.get(set, Instant::now(), self.look_up_ids(set)).await? {
+            let found = self.id_cache.get(set, Instant::now(), self.look_up_ids(set)).await?;
+            if let Some((ids, missing)) = found {
+                self.missing.extend(missing.names());
                 set.inline(&ids, &mut sql);
             }
         }
         Rows::open(columns, notes, self.submit(&sql, &limits)?).await
     }
 
-    async fn look_up_ids(&self, set: &IdSet) -> Result<Option<Ids>, Error> {
+    async fn look_up_ids(&self, set: &IdSet) -> Result<Option<(Ids, MissingRegions)>, Error> {
         let Statement { sql, columns, limits, .. } = set.lookup();
-        let mut rows = Rows::<(String,)>::open(columns, vec![], self.submit(&sql, &limits)?).await?;
-        Ok(rows.collect().await?.pop().and_then(|(text,)| Ids::parse(text)))
+        let missing = MissingRegions::default();
+        let body = self.recording(&missing).submit(&sql, &limits)?;
+        let mut rows = Rows::<(String,)>::open(columns, vec![], body).await?;
+        Ok(rows.collect().await?.pop().and_then(|(text,)| Ids::parse(text)).map(|ids| (ids, missing)))
     }
 
     async fn validate(&self, regexes: &Regexes, limits: &Limits) -> Result<(), Error> {
@@ -314,7 +341,8 @@ impl<S: QueryBackend> Querier<S> {
         let (sender, chunks) = mpsc::channel(CHUNKS_MAX);
         // The timeout includes queueing and reading time, so a slow reader cannot hold a slot forever.
         let deadline = Instant::now() + self.config.timeout + GRACE;
-        if !self.mailbox.send(Msg::Run(Query { sql, settings, chunks: sender, deadline })) {
+        let missing = self.missing.clone();
+        if !self.mailbox.send(Msg::Run(Query { sql, settings, chunks: sender, deadline, missing })) {
             return Err(Error::Unavailable("the node is not ready for queries: try again".to_owned()));
         }
         Ok(Body { chunks, deadline, timeout: self.config.timeout })
@@ -363,7 +391,7 @@ impl<S: QueryBackend> Querier<S> {
 
 /// The compilation context for selections, which name their table and use Unix time.
 fn request_at(now_seconds: u32) -> Request<'static> {
-    Request { database: None, now_seconds, timezone: None }
+    Request { database: None, now_seconds, timezone: None, is_multi_region: false }
 }
 
 /// The actor's state.
@@ -452,8 +480,8 @@ impl<S: QueryBackend> Querier<S> {
     }
 
     /// Sends the response body to the caller, as fast as the caller reads it.
-    async fn forward(&self, Query { sql, settings, chunks, deadline: _ }: &Query) -> Result<(), Error> {
-        let mut body = pin!(self.source.select(sql, settings));
+    async fn forward(&self, Query { sql, settings, chunks, missing, .. }: &Query) -> Result<(), Error> {
+        let mut body = pin!(self.source.select(sql, settings, missing));
         let mut bytes = 0;
         while let Some(chunk) = body.try_next().await.map_err(|error| self.map_error(error))? {
             bytes += chunk.len();

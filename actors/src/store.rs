@@ -10,6 +10,7 @@ pub mod embedded;
 mod fence;
 mod migrate;
 mod ranges;
+pub mod regions;
 mod resources;
 
 use std::{
@@ -133,6 +134,7 @@ struct Shared {
     /// The embedded engine's PID.
     process: Option<watch::Receiver<Option<u32>>>,
     start: std::sync::Mutex<Option<i64>>,
+    topology: watch::Sender<regions::Topology>,
 }
 
 impl Store {
@@ -163,6 +165,7 @@ impl Store {
                 queries: AtomicU64::new(0),
                 process,
                 start: std::sync::Mutex::new(None),
+                topology: watch::Sender::default(),
             }),
         }
     }

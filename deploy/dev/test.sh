@@ -77,6 +77,10 @@ test_filter() {
         say "no writable memory cgroup: skipping the 'oom_kill' test" >&2
         filter="($filter) and not (binary(host_events) & test(oom_kill))"
     fi
+    if [ -z "${METAFLOW_TEST_CLICKHOUSE:-}" ]; then
+        say "METAFLOW_TEST_CLICKHOUSE is not set: skipping the 'replicated_clickhouse' test" >&2
+        filter="($filter) and not test(replicated_clickhouse)"
+    fi
     echo "$filter"
 }
 

@@ -44,7 +44,7 @@ enum CliCommand {
     Client(ctl::ClientCommand),
     /// Administer a cluster: members, agents, tags, tokens and certificates.
     Ctl(ctl::Arguments),
-    /// Run a local ClickHouse server for trying out a cluster.
+    /// Run the ClickHouse server of a cluster, or of one of its regions.
     Store(store::Arguments),
     /// Print a shell completion script.
     Completion(manual::Completion),

@@ -8,3 +8,4 @@ pub(crate) mod live_requests;
 pub mod membership;
 pub(crate) mod peers;
 pub(crate) mod placement;
+pub(crate) mod stores;

@@ -362,8 +362,8 @@ fn check(config: &Config) -> anyhow::Result<()> {
     ensure!(
         !cluster.is_multi_node() || matches!(store, Store::Server { .. }),
         "store.mode = \"embedded\" only supports a single node, but cluster.seeds is set: set store.mode = \
-         \"server\" and point store.urls at the cluster's ClickHouse servers (`metaflow store` starts a \
-         local one for testing), or remove cluster.seeds"
+         \"server\" and point store.urls at the cluster's ClickHouse servers (`metaflow store` runs one), \
+         or remove cluster.seeds"
     );
     check_store(store, *insecure)
 }

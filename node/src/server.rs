@@ -17,9 +17,11 @@ pub(crate) mod in_process;
 mod load;
 pub(crate) mod open_files;
 mod pipeline;
+mod regions;
 mod resources;
 mod signals;
 mod start;
+pub(crate) mod store;
 mod wiring;
 
 use std::{net::SocketAddr, sync::Arc, time::Duration};
@@ -178,7 +180,7 @@ async fn stop(
     membership.leave().await;
 }
 
-pub(crate) fn warn_without_sandbox() {
+fn warn_without_sandbox() {
     if !engine::sandbox::is_supported() {
         tracing::warn!(advice = NO_SANDBOX_ADVICE, "{NO_SANDBOX}");
     }

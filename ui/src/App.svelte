@@ -4,6 +4,7 @@
 
   import TokenDialog from "./components/TokenDialog.svelte";
   import Help from "./components/Help.svelte";
+  import PartialBanner from "./components/PartialBanner.svelte";
   import { PAGES, pageAt } from "./pages";
   import { followLink } from "./state/links";
   import { pressed } from "./state/keys";
@@ -66,6 +67,7 @@
 </header>
 
 <main id="content">
+  <PartialBanner />
   {#if page}
     {#await page.load() then { default: Content }}
       {#key page.path + (page.under ? view.subject : "")}

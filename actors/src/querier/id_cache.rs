@@ -9,30 +9,36 @@ use std::{
     time::Duration,
 };
 
-use metaflow_query::{IdSet, Ids};
+use metaflow_query::IdSet;
 use tokio::{sync::OnceCell, time::Instant};
 
 /// How long a filter can miss a rename, or another resource with the same name.
 pub(super) const TTL: Duration = Duration::from_secs(2);
-/// With the limits on keys and on [`Ids`], the cache takes at most 8 MiB.
+/// With the limits on keys and on [`metaflow_query::Ids`], the cache takes at most 8 MiB.
 const ENTRIES_MAX: usize = 1_024;
 const KEY_BYTES_MAX: usize = 4_096;
 
 /// When a lookup started, and its result.
-type Entries = HashMap<IdSet, (Instant, Arc<OnceCell<Option<Ids>>>)>;
+type Entries<T> = HashMap<IdSet, (Instant, Arc<OnceCell<Option<T>>>)>;
 
-#[derive(Debug, Default)]
-pub(super) struct IdCache(Mutex<Entries>);
+#[derive(Debug)]
+pub(super) struct IdCache<T>(Mutex<Entries<T>>);
 
-impl IdCache {
+impl<T> Default for IdCache<T> {
+    fn default() -> Self {
+        Self(Mutex::default())
+    }
+}
+
+impl<T: Clone> IdCache<T> {
     /// The cached IDs, or else the result of `look_up`, which concurrent callers share. `None` if the
     /// statement has to look them up itself.
     pub(super) async fn get<E>(
         &self,
         set: &IdSet,
         now: Instant,
-        look_up: impl Future<Output = Result<Option<Ids>, E>>,
-    ) -> Result<Option<Ids>, E> {
+        look_up: impl Future<Output = Result<Option<T>, E>>,
+    ) -> Result<Option<T>, E> {
         let Some(cell) = self.entry(set, now) else { return Ok(None) };
         let ids = cell.get_or_try_init(|| look_up).await?.clone();
         if ids.is_none() {
@@ -41,7 +47,7 @@ impl IdCache {
         Ok(ids)
     }
 
-    fn entry(&self, set: &IdSet, now: Instant) -> Option<Arc<OnceCell<Option<Ids>>>> {
+    fn entry(&self, set: &IdSet, now: Instant) -> Option<Arc<OnceCell<Option<T>>>> {
         let mut entries = self.entries();
         entries.retain(|_, (started, _)| now < *started + TTL);
         if set.bytes() > KEY_BYTES_MAX || entries.len() >= ENTRIES_MAX && !entries.contains_key(set) {
@@ -50,19 +56,20 @@ impl IdCache {
         Some(Arc::clone(&entries.entry(set.clone()).or_insert_with(|| (now, Arc::default())).1))
     }
 
-    fn entries(&self) -> MutexGuard<'_, Entries> {
+    fn entries(&self) -> MutexGuard<'_, Entries<T>> {
         self.0.lock().unwrap_or_else(PoisonError::into_inner)
     }
 }
 
 #[cfg(test)]
 mod tests {
+    use metaflow_query::Ids;
     use metaflow_query::selection::{Selection, field};
 
     use super::*;
 
     /// The result for the name `number`, if a lookup would return `text`.
-    async fn get(cache: &IdCache, number: usize, now: Instant, text: &str) -> Option<Ids> {
+    async fn get(cache: &IdCache<Ids>, number: usize, now: Instant, text: &str) -> Option<Ids> {
         let filter = field("pod_1").equals(number.to_string().as_str());
         let selection = Selection::new("l7_flow_log").filter(filter).select([field("time")]).stored_tags();
         let sets = selection.compile(&crate::querier::request_at(0)).unwrap().id_sets;

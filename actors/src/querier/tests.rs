@@ -18,10 +18,11 @@ struct FakeBackend {
 }
 
 impl QueryBackend for FakeBackend {
-    fn select(
-        &self,
-        sql: &str,
-        settings: &[(&'static str, String)],
+    fn select<'a>(
+        &'a self,
+        sql: &'a str,
+        settings: &'a [(&'static str, String)],
+        _: &'a MissingRegions,
     ) -> impl Stream<Item = Result<Bytes, BackendError>> + Send {
         self.queries.lock().unwrap().push((sql.to_owned(), settings.to_vec()));
         match self.response {
@@ -40,7 +41,8 @@ impl Querier<FakeBackend> {
     }
 }
 
-const NOW: Request<'static> = Request { database: None, now_seconds: 1_700_000_000, timezone: None };
+const NOW: Request<'static> =
+    Request { database: None, now_seconds: 1_700_000_000, timezone: None, is_multi_region: false };
 const SQL: &str =
     "SELECT auto_service_1, Sum(request) AS requests FROM application_map GROUP BY auto_service_1";
 const BODY: &[u8] = b"[\"c0\", \"c1\"]\n[\"String\", \"UInt64\"]\n\

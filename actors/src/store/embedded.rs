@@ -2,7 +2,7 @@
 //! it.
 //!
 //! The child exits when its standard input closes, so it never outlives this process. Each start uses a new
-//! port unless [`Config::port`] is set; the passwords persist in the engine's directory. Queries are in
+//! port; the passwords persist in the engine's directory. Queries are in
 //! `store::Store`, and the library call is in the node's `store-engine` subcommand.
 
 mod config;
@@ -10,6 +10,7 @@ mod port;
 mod start;
 
 use std::{
+    collections::BTreeMap,
     fs::Permissions,
     os::unix::fs::PermissionsExt as _,
     path::{Path, PathBuf},
@@ -27,7 +28,7 @@ use super::{Error, Servers};
 use crate::runtime::backoff::Backoff;
 
 pub use config::{Limits, QUERY_USER, USER};
-use port::Port;
+use port::Ports;
 use start::Started;
 
 /// The library version in the default path.
@@ -48,10 +49,21 @@ pub struct Config {
     /// Directory for its configuration, log file and tables.
     pub dir: PathBuf,
     pub limits: Limits,
-    /// Its HTTP port on loopback. If `None`, a free port is chosen on each start.
-    pub port: Option<u16>,
+    /// The operator's file with the password of [`USER`]. If `None`, a password is generated.
+    pub password_file: Option<PathBuf>,
+    /// The same for [`QUERY_USER`].
+    pub query_password_file: Option<PathBuf>,
+    pub shards: Option<Shards>,
     /// Timeout from process start to the first response, including waiting for a previous engine to exit.
     pub startup_timeout: Duration,
+}
+
+/// Makes the engine the shard of one region.
+#[derive(Debug, Clone)]
+pub struct Shards {
+    pub region: String,
+    /// The other regions, each with the loopback port that leads to its store.
+    pub ports: BTreeMap<String, u16>,
 }
 
 impl Config {
@@ -61,7 +73,9 @@ impl Config {
             library,
             dir,
             limits: Limits::default(),
-            port: None,
+            password_file: None,
+            query_password_file: None,
+            shards: None,
             startup_timeout: Duration::from_secs(60),
         }
     }
@@ -85,16 +99,16 @@ impl Engine {
             .and_then(|()| std::fs::set_permissions(dir, Permissions::from_mode(0o700)))
             .map_err(|error| Error::Setup(format!("failed to create {}: {error}", dir.display())))?;
         let passwords = Passwords {
-            writer: start::password(&password_file(dir))?,
-            reader: start::password(&query_password_file(dir))?,
+            writer: start::password(&password_file(dir), config.password_file.as_deref())?,
+            reader: start::password(&query_password_file(dir), config.query_password_file.as_deref())?,
         };
-        let port = Port::reserve(config.port)?;
-        let Started { child, lifeline, servers } = start::start(&config, &passwords, &port).await?;
+        let ports = Ports::reserve(&config)?;
+        let Started { child, lifeline, servers } = start::start(&config, &passwords, &ports).await?;
         let (servers_sender, servers) = watch::channel(servers);
         let (process_sender, process) = watch::channel(child.id());
         let (stop, stopped) = oneshot::channel();
         let supervisor =
-            Supervisor { config, passwords, port, servers: servers_sender, process: process_sender };
+            Supervisor { config, passwords, ports, servers: servers_sender, process: process_sender };
         let supervisor = tokio::spawn(supervisor.run(child, lifeline, stopped));
         Ok(Self { servers, process, stop: Some(stop), supervisor })
     }
@@ -139,24 +153,22 @@ struct Passwords {
 struct Supervisor {
     config: Config,
     passwords: Passwords,
-    /// The port published in `servers`.
-    port: Port,
+    /// The running engine's ports.
+    ports: Ports,
     servers: watch::Sender<Servers>,
     process: watch::Sender<Option<u32>>,
 }
 
 impl Supervisor {
-    /// Starts the engine again and publishes its address. The old port stays reserved until then.
+    /// Starts the engine again and publishes its address. The old ports stay reserved until then.
     async fn restart(&mut self) -> Result<(Child, Option<ChildStdin>), Error> {
-        let new_port = self.config.port.is_none().then(|| Port::reserve(None)).transpose()?;
-        let port = new_port.as_ref().unwrap_or(&self.port);
-        let Started { child, lifeline, servers } = start::start(&self.config, &self.passwords, port).await?;
+        let ports = Ports::reserve(&self.config)?;
+        let Started { child, lifeline, servers } =
+            start::start(&self.config, &self.passwords, &ports).await?;
         // Publish the run ID first, so that no client reaches the new engine under the old ID.
         self.process.send_replace(child.id());
         self.servers.send_replace(servers);
-        if let Some(port) = new_port {
-            self.port = port;
-        }
+        self.ports = ports;
         Ok((child, lifeline))
     }
 

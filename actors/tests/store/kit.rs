@@ -100,7 +100,7 @@ pub(crate) async fn rows_per_batch(store: &Store, table: &Table) -> BTreeMap<u64
 
 /// Compiles and runs a user query, and returns the sorted rows.
 pub(crate) async fn query_result(store: &Store, query: &str) -> Vec<Vec<String>> {
-    let request = Request { database: None, now_seconds: NEW_YEAR, timezone: None };
+    let request = Request { database: None, now_seconds: NEW_YEAR, timezone: None, is_multi_region: false };
     let sql = match compile(query, &request).unwrap_or_else(|error| panic!("{query}: {error}")) {
         Compiled::Select(Statement { sql, .. })
         | Compiled::Catalog { more: Some(Statement { sql, .. }), .. } => sql,

@@ -206,7 +206,8 @@ async fn service_and_time_filters_skip_other_rows() {
             "SELECT agent_id, auto_service_1, Sum(request) FROM application_map WHERE {filter} \
                              GROUP BY 1, 2"
         );
-        let request = Request { database: None, now_seconds: NEW_YEAR, timezone: None };
+        let request =
+            Request { database: None, now_seconds: NEW_YEAR, timezone: None, is_multi_region: false };
         let Ok(Compiled::Select(statement)) = compile(&query, &request) else { panic!("{query}") };
         let mut limited = format!("{} SETTINGS max_rows_to_read = {}", statement.sql, ROWS / 5);
         let rows = store.rows(&limited).await.unwrap();

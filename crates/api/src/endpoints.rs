@@ -48,7 +48,7 @@ endpoints! {
     TRACE: Post "/v1/stats/querier/L7FlowTracing", Body<TraceRequest> => Success<TraceTree<SpanRow>>;
     /// A flame graph as a call tree.
     PROFILE: Post "/v1/profile/ProfileTracing", Body<ProfileRequest> => Success<Profile>;
-    /// A flame graph as folded stacks.
+    /// A flame graph as folded stacks. Responds with 206 if the result is partial.
     FOLDED_STACKS: Get "/v1/profile/folded", ProfileRequest => Text;
     /// Request rates, errors and latencies of the active services.
     TOP: Get "/v1/top", TopRequest => TopResponse;

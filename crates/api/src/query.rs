@@ -31,6 +31,17 @@ pub struct QueryResponse<R> {
     pub description: String,
     #[schema(inline)]
     pub result: ResultSet<R>,
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub partial: Option<Partial>,
+}
+
+/// Marks a result that lacks the data of some stores. Complete results do not have it.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
+pub struct Partial {
+    /// The regions whose data is missing, wholly or in part. Empty if they have no names.
+    pub missing_regions: Vec<String>,
+    /// A sentence for the user.
+    pub message: String,
 }
 
 #[derive(Debug, Serialize, Deserialize, ToSchema)]
@@ -66,6 +77,9 @@ pub struct Success<T> {
     pub description: String,
     #[schema(inline)]
     pub data: T,
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    #[serde(rename = "partial")]
+    pub partial: Option<Partial>,
 }
 
 #[derive(Debug, Default, Serialize, Deserialize, ToSchema)]
@@ -198,6 +212,8 @@ pub struct TopResponse {
     pub seconds: u32,
     /// Busiest first.
     pub services: Vec<ServiceStats>,
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub partial: Option<Partial>,
 }
 
 /// Statistics for one service and protocol.
@@ -219,8 +235,8 @@ pub struct ServiceStats {
 }
 
 impl<T> Success<T> {
-    pub fn new(data: T) -> Self {
-        Self { opt_status: "SUCCESS".to_owned(), description: String::new(), data }
+    pub fn new(data: T, partial: Option<Partial>) -> Self {
+        Self { opt_status: "SUCCESS".to_owned(), description: String::new(), data, partial }
     }
 }
 

@@ -35,7 +35,8 @@ fn translate(bencher: Bencher) {
         Some(path) => std::fs::read_to_string(path).unwrap(),
         None => STATEMENTS.to_owned(),
     };
-    let request = Request { database: None, now_seconds: 1_700_000_000, timezone: None };
+    let request =
+        Request { database: None, now_seconds: 1_700_000_000, timezone: None, is_multi_region: false };
     let mut statements = text.lines().filter(|line| !line.trim().is_empty()).cycle();
     bencher
         .counter(1_u32)

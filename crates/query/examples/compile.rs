@@ -9,7 +9,10 @@ fn main() -> std::io::Result<()> {
     std::io::stdin().read_to_string(&mut text)?;
     let mut out = String::new();
     for line in text.lines().filter(|line| !line.trim().is_empty()) {
-        let compiled = compile(line, &Request { database: None, now_seconds: 1_700_000_000, timezone: None });
+        let compiled = compile(
+            line,
+            &Request { database: None, now_seconds: 1_700_000_000, timezone: None, is_multi_region: false },
+        );
         out.push_str(&match compiled {
             Ok(Compiled::Select(Statement { sql, .. })) => format!("-- {line}\n{sql};\n"),
             Ok(Compiled::Catalog { rows, .. }) => {

@@ -98,7 +98,8 @@ mod tests {
     use super::*;
 
     fn clock(timezone: Option<&str>) -> Clock {
-        Clock::new(&Request { database: None, now_seconds: 1_700_000_000, timezone }).unwrap()
+        Clock::new(&Request { database: None, now_seconds: 1_700_000_000, timezone, is_multi_region: false })
+            .unwrap()
     }
 
     #[test]
@@ -137,7 +138,12 @@ mod tests {
 
     #[test]
     fn an_unknown_zone_is_refused() {
-        let request = Request { database: None, now_seconds: 0, timezone: Some("Europe/Nowhere") };
+        let request = Request {
+            database: None,
+            now_seconds: 0,
+            timezone: Some("Europe/Nowhere"),
+            is_multi_region: false,
+        };
         assert!(Clock::new(&request).is_err());
     }
 }

@@ -24,6 +24,7 @@ use clock::Clock;
 pub use error::{Error, Position};
 pub use id_set::{IdSet, Ids};
 pub use render::Regexes;
+pub use render::distributed::{DISTRIBUTED_SETTINGS, distributed};
 pub use selection::Selection;
 pub use sql::compile;
 
@@ -43,6 +44,8 @@ pub struct Request<'a> {
     pub now_seconds: u32,
     /// IANA time zone (e.g. `Europe/Berlin`) for dates without an offset. `None` means UTC.
     pub timezone: Option<&'a str>,
+    /// Whether the statement may be [`distributed`] over regions, in each of which a name has another ID.
+    pub is_multi_region: bool,
 }
 
 /// A compiled SQL query.
@@ -147,7 +150,14 @@ impl ResultColumn {
 
 /// Whether `name` is valid for [`Request::timezone`].
 pub fn is_timezone(name: &str) -> bool {
-    !name.is_empty() && Clock::new(&Request { database: None, now_seconds: 0, timezone: Some(name) }).is_ok()
+    !name.is_empty()
+        && Clock::new(&Request {
+            database: None,
+            now_seconds: 0,
+            timezone: Some(name),
+            is_multi_region: false,
+        })
+        .is_ok()
 }
 
 /// Builds a statement that returns the kind, ID and name for each of `ids`. Useful for resolving many columns

@@ -50,6 +50,7 @@ struct Planner<'a> {
     grouped: bool,
     /// The side whose rows count, or `None` if all do.
     preferred: Option<Side>,
+    is_multi_region: bool,
     /// The result columns planned so far.
     outputs: Vec<Output>,
 }
@@ -98,6 +99,7 @@ pub(crate) fn compile(
                 || having.is_some()
                 || columns.iter().any(|column| column.value.is_aggregated()),
             preferred,
+            is_multi_region: request.is_multi_region,
             outputs: vec![],
         };
         planner.plan(&filters).map(|plan| (plan, budget))

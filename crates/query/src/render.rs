@@ -4,6 +4,7 @@
 //! never from a user. User input can only appear in [`Sql::Text`], which is escaped.
 
 pub(crate) mod counting;
+pub(crate) mod distributed;
 pub(crate) mod listing;
 mod lookups;
 pub(crate) mod peers;

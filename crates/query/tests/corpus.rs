@@ -59,8 +59,10 @@ fn corpus_statements_compile_or_fail_as_expected() {
     let mut refused: BTreeMap<&str, usize> = BTreeMap::new();
     for statement in statements() {
         let expected = REJECTED.iter().find(|(chunk, ..)| statement.contains(chunk));
-        let result =
-            compile(&statement, &Request { database: None, now_seconds: 1_705_370_600, timezone: None });
+        let result = compile(
+            &statement,
+            &Request { database: None, now_seconds: 1_705_370_600, timezone: None, is_multi_region: false },
+        );
         match (expected, result) {
             (None, Ok(_)) => {}
             (Some((chunk, message, _)), Err(error)) => {

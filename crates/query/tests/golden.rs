@@ -69,7 +69,12 @@ fn regenerate(golden: &str) -> String {
     for line in golden.lines().filter_map(|line| line.strip_prefix("--> ")) {
         let separator = if out.is_empty() { "" } else { "\n" };
         writeln!(out, "{separator}--> {line}").unwrap();
-        let request = Request { database: None, now_seconds: 1_700_000_000, timezone: Some("Europe/Berlin") };
+        let request = Request {
+            database: None,
+            now_seconds: 1_700_000_000,
+            timezone: Some("Europe/Berlin"),
+            is_multi_region: false,
+        };
         match compile(line, &request) {
             Ok(Compiled::Select(Statement { sql, columns, limits, notes, .. })) => {
                 for column in columns {

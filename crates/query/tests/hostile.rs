@@ -93,7 +93,10 @@ const FRAGMENTS: &[&str] = &[
 ];
 
 fn compiled(text: &str) -> Option<String> {
-    match compile(text, &Request { database: None, now_seconds: 1_700_000_000, timezone: None }) {
+    match compile(
+        text,
+        &Request { database: None, now_seconds: 1_700_000_000, timezone: None, is_multi_region: false },
+    ) {
         Ok(Compiled::Select(Statement { sql, .. })) => Some(sql),
         Ok(Compiled::Catalog { .. }) | Err(_) => None,
     }
@@ -257,7 +260,10 @@ fn excessive_nesting_is_rejected() {
         many("SHOW TAG ", 5_000),
     ];
     for text in nested {
-        let result = compile(&text, &Request { database: None, now_seconds: 0, timezone: None });
+        let result = compile(
+            &text,
+            &Request { database: None, now_seconds: 0, timezone: None, is_multi_region: false },
+        );
         assert!(result.is_err(), "{}", &text[..60]);
     }
 }
@@ -311,7 +317,10 @@ fn expansions_that_multiply_are_refused() {
     ];
     let show = format!("SHOW TAG pod VALUES FROM l7_flow_log WHERE {rows} > ({ones})");
     for text in selects.iter().map(|select| format!("SELECT {select}")).chain([show]) {
-        let result = compile(&text, &Request { database: None, now_seconds: 0, timezone: None });
+        let result = compile(
+            &text,
+            &Request { database: None, now_seconds: 0, timezone: None, is_multi_region: false },
+        );
         let message = result.err().map(|error| error.message).unwrap_or_default();
         assert!(message.contains("too complex"), "{}: {message}", &text[..60]);
     }

@@ -11,7 +11,8 @@ use metaflow_query::{
     },
 };
 
-const REQUEST: Request<'static> = Request { database: None, now_seconds: 1_700_000_000, timezone: None };
+const REQUEST: Request<'static> =
+    Request { database: None, now_seconds: 1_700_000_000, timezone: None, is_multi_region: false };
 
 fn check(selection: &Selection, sql: &str) {
     let Compiled::Select(expected) = compile(sql, &REQUEST).unwrap() else { panic!("{sql}") };

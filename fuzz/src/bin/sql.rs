@@ -5,7 +5,12 @@
 use metaflow_query::{Request, compile};
 
 libfuzzer_sys::fuzz_target!(|input: &[u8]| {
-    let request = Request { database: None, now_seconds: 1_700_000_000, timezone: Some("Europe/Berlin") };
+    let request = Request {
+        database: None,
+        now_seconds: 1_700_000_000,
+        timezone: Some("Europe/Berlin"),
+        is_multi_region: false,
+    };
     if let Err(error) = compile(&String::from_utf8_lossy(input), &request) {
         assert!(!error.to_string().is_empty());
     }

@@ -1,26 +1,64 @@
-//! `metaflow store`: runs a local ClickHouse server for trying out a cluster.
+//! `metaflow store`: runs the ClickHouse server of a cluster, or of one of its regions.
 //!
-//! It uses the same embedded engine as a single node, but with a fixed port and password, and is only
-//! reachable from this machine. It has no replication or other production features; use real ClickHouse
-//! servers in production.
+//! It is the same embedded engine that a single node runs, so it has no replication.
 
-use std::path::{Path, PathBuf};
+use std::{
+    collections::BTreeMap,
+    net::SocketAddr,
+    num::NonZeroU32,
+    path::{PathBuf, absolute},
+};
 
-use anyhow::Context as _;
-use metaflow_actors::store::embedded;
+use anyhow::{Context as _, ensure};
+use metaflow_actors::store::{embedded, regions};
+use metaflow_tls::{ClientFiles, HTTP_1, Identity, ServerFiles};
+use reqwest::Url;
 use tokio_util::sync::CancellationToken;
 
 use crate::cli::ctl;
-use crate::server::{Signals, warn_without_sandbox};
+use crate::config::{self, Size};
+use crate::server::Signals;
+use crate::server::store::{Config, Peer, Server};
 
 #[derive(Debug, clap::Args)]
 pub(crate) struct Arguments {
     /// Data directory. Created if missing.
     #[arg(long, value_name = "DIR", default_value = "metaflow-store")]
     data: PathBuf,
-    /// HTTP port, on 127.0.0.1.
-    #[arg(long, default_value_t = 8123)]
-    port: u16,
+    /// Address for nodes and other regions' stores. TLS is required unless it is a loopback address.
+    #[arg(long, value_name = "ADDRESS", default_value = "127.0.0.1:8123")]
+    listen: SocketAddr,
+    /// This store's certificate (PEM). It is reloaded when it changes.
+    #[arg(long, value_name = "FILE", requires = "key")]
+    certificate: Option<PathBuf>,
+    /// Private key of the certificate.
+    #[arg(long, value_name = "FILE", requires = "certificate")]
+    key: Option<PathBuf>,
+    /// CA certificates (PEM) used to verify other regions' stores.
+    #[arg(long, value_name = "FILE")]
+    ca: Option<PathBuf>,
+    /// Allow plaintext connections to and from other machines.
+    #[arg(long)]
+    insecure: bool,
+    /// File with the password of the user that writes. Default: generated in DIR/password.
+    #[arg(long, value_name = "FILE")]
+    password_file: Option<PathBuf>,
+    /// File with the password of the read-only user, the same in all regions. Default: generated in
+    /// DIR/query-password.
+    #[arg(long, value_name = "FILE")]
+    query_password_file: Option<PathBuf>,
+    /// The region whose data this store holds, as in cluster.region of its nodes.
+    #[arg(long, value_name = "NAME", requires = "shards")]
+    region: Option<String>,
+    /// A region and its store, e.g. eu=https://10.1.0.5:8443. List all regions, the same on every store.
+    #[arg(long = "shard", value_name = "REGION=URL", requires = "region")]
+    shards: Vec<String>,
+    /// Memory limit of ClickHouse.
+    #[arg(long, value_name = "SIZE", default_value_t = Size(embedded::Limits::default().memory_bytes))]
+    memory: Size,
+    /// Threads per query, and concurrent merges.
+    #[arg(long, value_name = "N", default_value = "2")]
+    threads: NonZeroU32,
     /// Path to the embedded engine, libchdb.so. By default, located in the same way as a node's
     /// store.library.
     #[arg(long, value_name = "FILE")]
@@ -28,33 +66,157 @@ pub(crate) struct Arguments {
 }
 
 /// Runs the server until it receives a signal.
-pub(crate) async fn run(Arguments { data, port, library }: Arguments) -> anyhow::Result<()> {
+pub(crate) async fn run(arguments: Arguments) -> anyhow::Result<()> {
     let mut signals = Signals::listen(CancellationToken::new())?;
-    let library = embedded::find_library(library.as_deref())?;
-    let program = std::env::current_exe().context("failed to locate the current executable")?;
-    let dir = std::path::absolute(&data).with_context(|| format!("--data {}", data.display()))?;
-    let config =
-        embedded::Config { port: Some(port), ..embedded::Config::new(program, library, dir.clone()) };
-    let engine = tokio::select! {
-        engine = embedded::Engine::start(config) => engine.context("failed to start the store")?,
+    let (tls, regions) = (arguments.tls()?, arguments.regions()?);
+    let engine = arguments.engine()?;
+    let server = tokio::select! {
+        server = Server::start(Config { engine, listen: arguments.listen, tls, regions }) => server?,
         _ = signals.next() => return Ok(()),
     };
-    warn_without_sandbox();
-    ctl::print(&config_snippet(&dir, port))?;
+    ctl::print(&arguments.node_settings(server.address)?)?;
     signals.next().await;
-    engine.stop().await;
+    server.stop().await;
     Ok(())
 }
 
-/// The `server.toml` snippet for nodes that use this server.
-fn config_snippet(dir: &Path, port: u16) -> String {
-    format!(
-        "# A ClickHouse server runs until Ctrl-C. Put this into node.toml of each node on this machine:\n\
-         [store]\nmode = \"server\"\nurls = [\"http://127.0.0.1:{port}\"]\n\
-         user = \"{}\"\npassword_file = {:?}\nquery_user = \"{}\"\nquery_password_file = {:?}\n",
-        embedded::USER,
-        embedded::password_file(dir),
-        embedded::QUERY_USER,
-        embedded::query_password_file(dir)
-    )
+impl Arguments {
+    fn engine(&self) -> anyhow::Result<embedded::Config> {
+        let library = embedded::find_library(self.library.as_deref())?;
+        let program = std::env::current_exe().context("failed to locate the current executable")?;
+        let dir = absolute(&self.data).with_context(|| format!("--data {}", self.data.display()))?;
+        ensure!(self.memory.0 >= 512 << 20, "--memory must be at least 512MiB");
+        let (memory_bytes, threads) = (self.memory.0, self.threads.get());
+        Ok(embedded::Config {
+            limits: embedded::Limits {
+                memory_bytes,
+                merges: threads.max(embedded::Limits::default().merges),
+                query_threads: threads,
+                query_log: false,
+            },
+            password_file: self.password_file.clone(),
+            query_password_file: self.query_password_file.clone(),
+            ..embedded::Config::new(program, library, dir)
+        })
+    }
+
+    fn tls(&self) -> anyhow::Result<Option<metaflow_tls::Server>> {
+        let Some((certificate, key)) = self.certificate.clone().zip(self.key.clone()) else {
+            ensure!(
+                self.insecure || config::is_local(self.listen),
+                "--listen {} is reachable from other machines without TLS: pass --certificate and --key \
+                 (`metaflow ctl cert bootstrap` creates them), or --insecure",
+                self.listen
+            );
+            return Ok(None);
+        };
+        let files = ServerFiles { identity: Identity { certificate, key }, client_ca: None };
+        metaflow_tls::Server::load(files, HTTP_1).context("invalid --certificate or --key").map(Some)
+    }
+
+    fn regions(&self) -> anyhow::Result<Option<(String, BTreeMap<String, Peer>)>> {
+        let Some(own) = &self.region else { return Ok(None) };
+        let (mut peers, mut urls) = (BTreeMap::new(), BTreeMap::new());
+        ensure!(self.shards.len() <= regions::REGIONS_MAX, "at most {} regions", regions::REGIONS_MAX);
+        for shard in &self.shards {
+            let (name, url) = shard.split_once('=').with_context(|| format!("--shard {shard}: no ="))?;
+            ensure!(
+                regions::is_name(name),
+                "--shard {shard}: a region's name consists of letters, digits and _, joined by single -"
+            );
+            let url: Url = url.parse().with_context(|| format!("--shard {shard}: invalid URL"))?;
+            ensure!(
+                !urls.values().any(|other| *other == url),
+                "--shard {shard}: each region needs its own store"
+            );
+            if name != own {
+                peers.insert(name.to_owned(), self.peer(&url).with_context(|| format!("--shard {shard}"))?);
+            }
+            ensure!(urls.insert(name, url).is_none(), "--shard {shard}: the region is listed twice");
+        }
+        ensure!(urls.contains_key(own.as_str()), "--region {own} is not among the regions in --shard");
+        ensure!(
+            self.query_password_file.is_some(),
+            "--shard requires --query-password-file, with the same password in all regions \
+             (`openssl rand -hex 32` makes one)"
+        );
+        Ok(Some((own.clone(), peers)))
+    }
+
+    fn peer(&self, url: &Url) -> anyhow::Result<Peer> {
+        let (host, port) = url.host_str().zip(url.port_or_known_default()).context("invalid URL")?;
+        if url.scheme() == "https" {
+            let files =
+                ClientFiles { ca: self.ca.clone().context("https:// requires --ca")?, identity: None };
+            let tls = metaflow_tls::Client::load(files, HTTP_1).context("invalid --ca")?;
+            return Ok(Peer::new(host, port, Some(tls)));
+        }
+        ensure!(url.scheme() == "http", "the URL must start with https://");
+        ensure!(
+            self.insecure || metaflow_tls::is_local(host),
+            "rows and the password would be sent to another machine unencrypted: use https://, or --insecure"
+        );
+        Ok(Peer::new(host, port, None))
+    }
+
+    /// The section of `node.toml` for nodes that use this store.
+    fn node_settings(&self, address: SocketAddr) -> anyhow::Result<String> {
+        let path = |given: &Option<PathBuf>, default: PathBuf| absolute(given.clone().unwrap_or(default));
+        let mut shards = self.shards.iter().filter_map(|shard| shard.split_once('='));
+        let listed = shards.find(|(name, _)| Some(*name) == self.region.as_deref());
+        let scheme = if self.certificate.is_some() { "https" } else { "http" };
+        let url = listed.map_or_else(|| format!("{scheme}://{address}"), |(_, url)| url.to_owned());
+        let ca = match self.certificate {
+            Some(_) => format!("ca = {:?}\n", path(&self.ca, "/etc/metaflow/tls/ca.crt".into())?),
+            None => String::new(),
+        };
+        Ok(format!(
+            "# The store is ready. Put this into node.toml of each of its nodes, and copy the files to \
+             them:\n[store]\nmode = \"server\"\nurls = [{url:?}]\n{ca}user = \"{}\"\npassword_file = \
+             {:?}\nquery_user = \"{}\"\nquery_password_file = {:?}\n",
+            embedded::USER,
+            path(&self.password_file, embedded::password_file(&self.data))?,
+            embedded::QUERY_USER,
+            path(&self.query_password_file, embedded::query_password_file(&self.data))?,
+        ))
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use clap::Parser as _;
+
+    use super::*;
+
+    #[derive(clap::Parser)]
+    struct Command {
+        #[command(flatten)]
+        arguments: Arguments,
+    }
+
+    fn check(line: &str) -> Result<(), String> {
+        let words = ["store"].into_iter().chain(line.split_whitespace());
+        let arguments = Command::try_parse_from(words).map_err(|error| error.to_string())?.arguments;
+        arguments.tls().and_then(|_| arguments.regions()).map(drop).map_err(|error| format!("{error:#}"))
+    }
+
+    #[test]
+    fn unsafe_and_inconsistent_arguments_are_refused() {
+        let eu = "--query-password-file q --region eu --shard eu=http://[::1]:1";
+        for (line, expected) in [
+            ("--listen 0.0.0.0:8443".to_owned(), "without TLS"),
+            ("--region eu".to_owned(), "--shard"),
+            ("--region eu --shard us=http://[::1]:1".to_owned(), "not among"),
+            ("--region eu --shard eu=http://[::1]:1".to_owned(), "--query-password-file"),
+            (format!("{eu} --shard us=http://10.0.0.1:1"), "unencrypted"),
+            (format!("{eu} --shard us=https://10.0.0.1:1"), "--ca"),
+            (format!("{eu} --shard us=http://[::1]:1"), "its own store"),
+            (format!("{eu} --shard eu=http://[::1]:2"), "twice"),
+            (format!("{eu} --shard u's=http://[::1]:2"), "letters"),
+        ] {
+            let error = check(&line).unwrap_err();
+            assert!(error.contains(expected), "{line}: {error}");
+        }
+        check(&format!("{eu} --shard us-east-1=http://10.0.0.1:1 --listen 0.0.0.0:8443 --insecure")).unwrap();
+    }
 }

@@ -179,6 +179,13 @@ impl Membership {
         }
     }
 
+    /// Advertises the ID of the store that this node writes to.
+    pub(crate) fn set_store(&self, id: String) {
+        if self.shared.metadata.borrow().store != id {
+            self.update_metadata(|metadata| metadata.store = id);
+        }
+    }
+
     /// Advertises this node's load and clock.
     pub fn set_load(&self, load: Load) {
         self.update_metadata(|metadata| metadata.load = load);

@@ -41,7 +41,8 @@ pub(super) async fn run_checks(
     checks.extend(
         store::store(&config.store, has_sandbox, running.clone().map(|running| &running.store)).await,
     );
-    if let Ok(Components { controller, dictionary, pipeline, fleet, .. }) = running {
+    if let Ok(Components { controller, dictionary, pipeline, fleet, store, .. }) = running {
+        checks.extend(store::regions(&membership.view().borrow(), &store.topology()));
         checks.extend(store::state(&pipeline.ingester, dictionary));
         checks.push(store::lag(&pipeline.ingester, config.ingest.lag_max).await);
         checks.push(cardinality::limits(dictionary, controller).await);

@@ -13,6 +13,7 @@ use metaflow_api::cluster::{Counts, KnownAgent, Status};
 use super::{Components, Pipeline};
 use crate::cluster::drain::LocalStatus;
 use crate::cluster::membership::{Member, View};
+use crate::cluster::stores;
 use crate::lifecycle::Lifecycle;
 
 /// Why the node is not ready. Empty if it is.
@@ -60,6 +61,7 @@ pub(super) async fn status(
 
     if let Some(running) = running {
         problems.extend(excessive_lag(&running.pipeline.ingester, lag_max).await);
+        problems.extend(stores::gaps(view, &running.store.topology()).into_iter().map(|gap| gap.problem));
     }
     problems.extend(dead.iter().map(|member| {
         format!(

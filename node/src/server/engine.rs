@@ -9,6 +9,8 @@
 mod front;
 #[path = "engine/library.rs"]
 mod library;
+#[path = "engine/opening.rs"]
+pub(crate) mod opening;
 #[path = "engine/sandbox.rs"]
 pub(crate) mod sandbox;
 
@@ -40,11 +42,17 @@ pub(crate) struct Arguments {
     pub(crate) data: PathBuf,
     #[arg(long)]
     pub(crate) http_port: u16,
+    /// Port for queries from other regions.
+    #[arg(long)]
+    pub(crate) native_port: Option<u16>,
+    /// A port that the engine may connect to, because it leads to another region.
+    #[arg(long = "tunnel-port")]
+    pub(crate) tunnel_ports: Vec<u16>,
 }
 
 /// Runs the engine until standard input closes. Returns the exit code.
 pub(crate) fn run(arguments: Arguments) -> anyhow::Result<u8> {
-    let Arguments { library, data, http_port } = arguments;
+    let Arguments { library, data, http_port, native_port, tunnel_ports } = arguments;
     let lock_path = data.join("engine.lock");
     let lock = File::create(&lock_path).with_context(|| format!("failed to open {}", lock_path.display()))?;
     match lock.try_lock() {
@@ -61,10 +69,12 @@ pub(crate) fn run(arguments: Arguments) -> anyhow::Result<u8> {
         .spawn(exit_with_node)
         .context("failed to spawn the watchdog thread")?;
     let start = data.join("start.sql");
-    std::fs::write(&start, "SYSTEM START LISTEN HTTP")
+    // HTTP comes last, because it signals that the engine is ready.
+    let native = if native_port.is_some() { "SYSTEM START LISTEN TCP; " } else { "" };
+    std::fs::write(&start, format!("{native}SYSTEM START LISTEN HTTP"))
         .and_then(|()| std::fs::create_dir_all(data.join("log")))
         .with_context(|| format!("failed to write to {}", data.display()))?;
-    let engine_arguments = [
+    let mut engine_arguments = vec![
         "metaflow-engine".to_owned(),
         // Set here, because the engine's default would override the configuration file.
         "--log-level=warning".to_owned(),
@@ -72,15 +82,17 @@ pub(crate) fn run(arguments: Arguments) -> anyhow::Result<u8> {
         format!("--path={}", data.join("data").display()),
         "--listen_host=127.0.0.1".to_owned(),
         format!("--http_port={http_port}"),
-        // The engine serves while it waits for the end of the second file.
-        "--queries-file".to_owned(),
-        start.display().to_string(),
-        "/proc/self/fd/0".to_owned(),
     ];
+    engine_arguments.extend(native_port.map(|port| format!("--tcp_port={port}")));
+    // The engine serves while it waits for the end of the second file.
+    engine_arguments
+        .extend(["--queries-file", &start.to_string_lossy(), "/proc/self/fd/0"].map(str::to_owned));
     let library = library::load(&library)?;
-    front::start(&data, http_port).with_context(|| format!("failed to listen on port {http_port}"))?;
+    front::start(&data, http_port, native_port)
+        .with_context(|| format!("failed to listen on port {http_port}"))?;
     if sandbox::is_supported() {
-        sandbox::enter(&data, http_port).context("failed to sandbox the engine")?;
+        let ports: Vec<u16> = native_port.into_iter().chain([http_port]).collect();
+        sandbox::enter(&data, &ports, &tunnel_ports).context("failed to sandbox the engine")?;
     }
     library::serve(library, &engine_arguments)?;
     drop(lock);

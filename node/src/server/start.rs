@@ -11,7 +11,7 @@ use metaflow_actors::store::{self, Credentials, Servers, Store, embedded};
 use tokio::{net::TcpListener, task::JoinHandle};
 
 use super::pipeline::Pipeline;
-use super::{DataDir, Wiring, load};
+use super::{DataDir, Wiring, load, regions};
 use crate::api::connections::ListenerSettings;
 use crate::api::grpc::{self, ShutdownPhases};
 use crate::auth::cluster_secret::Secret;
@@ -77,6 +77,7 @@ pub(super) async fn start(
     let (engine, store) = open_store(config, dir).await?;
     lifecycle.set_stage("creating ClickHouse tables");
     create_tables(config, lifecycle, &store).await?;
+    let regions = regions::follow(config, &store, &wiring.http.cluster.membership).await?;
     lifecycle.set_stage("opening the dictionary and WAL");
     let rows = Memory::new(memory.rows);
     let pipeline = Pipeline::start(config, disk, store.clone(), rows.clone()).await?;
@@ -115,6 +116,7 @@ pub(super) async fn start(
     };
     let grpc = tokio::spawn(grpc::serve(listener, agents, fleet, nodes, door, secret));
     let watchers = vec![placement, names, documents, hosts, rollouts];
+    let watchers = watchers.into_iter().chain(regions).collect();
     Ok(StartedNode { engine, pipeline, grpc, watchers, stop, peers, sessions, streams })
 }
 

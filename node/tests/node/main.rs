@@ -17,6 +17,7 @@ mod lifecycle;
 mod limits;
 mod profile;
 mod queries;
+mod regions;
 mod secure;
 mod sources;
 mod test_node;

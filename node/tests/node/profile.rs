@@ -24,7 +24,7 @@ pub(crate) fn batch<const COLUMNS: usize>(
 }
 
 /// Stacks with 3 s and 1 s on CPU and 5 s off CPU in `shop`, and 1 s in another process.
-fn stacks(agent_id: u32, second: u64) -> Batch {
+pub(crate) fn stacks(agent_id: u32, second: u64) -> Batch {
     let texts = [
         "shop",
         "on-cpu",

@@ -46,9 +46,15 @@ pub(crate) struct Store {
 
 impl Store {
     pub(crate) async fn start(dir: &Path) -> Self {
+        Self::start_with(dir, "--listen 127.0.0.1:0").await
+    }
+
+    /// Like `start`, with these arguments, separated by spaces.
+    pub(crate) async fn start_with(dir: &Path, arguments: &str) -> Self {
         let mut child = Command::new(program())
-            .args(["store", "--port", &free_port().to_string(), "--data"])
+            .args(["store", "--data"])
             .arg(dir.join("store"))
+            .args(arguments.split(' '))
             .stdout(Stdio::piped())
             .kill_on_drop(true)
             .spawn()
@@ -67,8 +73,17 @@ impl Store {
         Self { child, settings }
     }
 
-    /// Sends a signal to the embedded engine, which is a child process of the store.
+    /// Kills the store and waits until its port is closed.
+    pub(crate) async fn stop(mut self) {
+        self.child.kill().await.unwrap();
+    }
+
     pub(crate) fn signal_engine(&self, signal: Signal) {
+        kill_process(Pid::from_raw(self.engine_pid()).unwrap(), signal).unwrap();
+    }
+
+    /// The PID of the embedded engine, which is a child process of the store.
+    pub(crate) fn engine_pid(&self) -> i32 {
         let process = self.child.id().unwrap();
         let threads = std::fs::read_dir(format!("/proc/{process}/task")).unwrap().flatten();
         let children =
@@ -77,7 +92,7 @@ impl Store {
             .flat_map(|pids| pids.split_whitespace().map(|pid| pid.parse().unwrap()).collect::<Vec<_>>())
             .collect();
         assert_eq!(pids.len(), 1, "the engine is the only child");
-        kill_process(Pid::from_raw(pids[0]).unwrap(), signal).unwrap();
+        pids[0]
     }
 }
 

@@ -4,6 +4,7 @@
  */
 
 import { clock } from "../state/clock.svelte";
+import { partial } from "./partial.svelte";
 import { token } from "./token.svelte";
 
 export type Value = string | number | null;
@@ -39,10 +40,13 @@ export async function query(sql: string, signal?: AbortSignal): Promise<QueryRes
   const response = (await request("/v1/query/", { method: "POST", body, signal })) as {
     DESCRIPTION: string;
     result: { columns: string[]; values: Value[][] };
+    partial?: { message: string };
   };
   const { columns, values } = response.result;
   const rows = values.map((row) => Object.fromEntries(columns.map((name, at) => [name, row[at] ?? null])));
-  return { columns, rows, notes: response.DESCRIPTION ? response.DESCRIPTION.split("; ") : [] };
+  // The banner shows that a result is partial.
+  const notes = response.DESCRIPTION.split("; ").filter((note) => note && note !== response.partial?.message);
+  return { columns, rows, notes };
 }
 
 /** Fetches a JSON endpoint. A node built without the UI lists its endpoints at `/`. */
@@ -74,7 +78,9 @@ async function request(path: string, options: RequestInit): Promise<unknown> {
   const timeout = AbortSignal.timeout(TIMEOUT_MS);
   const signal = options.signal ? AbortSignal.any([options.signal, timeout]) : timeout;
   try {
-    return await (await open(path, { ...options, signal })).json();
+    const body: unknown = await (await open(path, { ...options, signal })).json();
+    partial.record(body);
+    return body;
   } catch (error) {
     if (error instanceof ApiError || !timeout.aborted) throw error;
     throw new ApiError("The request timed out.", ADVICE[504]!, 504);

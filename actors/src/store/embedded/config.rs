@@ -1,8 +1,8 @@
 //! The engine's configuration files: limits, log, and its users.
 //!
 //! The engine logs in to itself as `default` from 127.0.0.1, so that user can have neither a password nor a
-//! narrower network. It is kept off the socket instead: HTTP is the only listener, connections reach it only
-//! from other addresses and with a password (the engine's `front`), and its only query handler matches
+//! narrower network. It is kept off the socket instead: connections reach a listener only from other
+//! addresses and with a password (the engine's `front`), and the only HTTP query handler matches
 //! requests that name one of our two users. The writer manages MetaFlow's databases, and the reader runs
 //! users' queries. What grants cannot forbid is left to the sandbox of the engine's process.
 
@@ -15,7 +15,8 @@ use std::{
 
 use ring::digest::{SHA256, digest};
 
-use super::{Config, Passwords, start::log_path};
+use super::{Config, Passwords, Shards, start::log_path};
+use crate::store::regions::{self, PEERS_MACRO, REGION_MACRO};
 
 /// The ClickHouse user that the node connects as.
 pub const USER: &str = "metaflow";
@@ -69,15 +70,17 @@ fn databases() -> Vec<&'static str> {
     databases
 }
 
-pub(super) fn write(config: &Config, passwords: &Passwords) -> std::io::Result<()> {
-    let Config { executable: _, library: _, dir, limits, port: _, startup_timeout: _ } = config;
+pub(super) fn write(config: &Config, passwords: &Passwords, native_port: Option<u16>) -> std::io::Result<()> {
+    let Config { dir, limits, shards, .. } = config;
+    let shards = shards.as_ref().zip(native_port);
+    let clusters = shards.map(|(shards, port)| clusters(shards, port, &passwords.reader)).unwrap_or_default();
     // The engine would create its files readable by other users.
     for directory in ["data", "log"].map(|name| dir.join(name)) {
         std::fs::create_dir_all(&directory)?;
         std::fs::set_permissions(&directory, Permissions::from_mode(0o700))?;
     }
-    write_private(&dir.join("config.xml"), &server(dir, limits))?;
-    write_private(&dir.join("users.xml"), &users(limits, passwords))
+    write_private(&dir.join("config.xml"), &server(dir, limits, &clusters))?;
+    write_private(&dir.join("users.xml"), &users(limits, passwords, shards.is_some()))
 }
 
 /// Writes a file that only its owner can read.
@@ -94,7 +97,36 @@ pub(super) fn write_private(path: &Path, text: &str) -> std::io::Result<()> {
         .write_all(text.as_bytes())
 }
 
-fn server(dir: &Path, limits: &Limits) -> String {
+/// One ClickHouse cluster for each set of regions that a query can read: this region with any others, or one
+/// other region alone. All stores have the same reader password, which gives the engine's users nothing new.
+fn clusters(Shards { region, ports }: &Shards, native_port: u16, password: &str) -> String {
+    let others: Vec<(&str, u16)> = ports.iter().map(|(name, port)| (name.as_str(), *port)).collect();
+    let password = escape(password);
+    let cluster = |shards: Vec<(&str, u16)>| {
+        let name = regions::cluster_name(shards.iter().map(|(name, _)| *name));
+        let shards = joined(shards, |(_, port)| {
+            format!(
+                "<shard><replica><host>127.0.0.1</host><port>{port}</port><compression>true</compression>\
+                 <user>{QUERY_USER}</user><password>{password}</password></replica></shard>"
+            )
+        });
+        format!("<{name}>{shards}</{name}>\n")
+    };
+    let with_own = joined(1..1_u32 << others.len(), |set| {
+        let chosen = others.iter().enumerate().filter(|(at, _)| set >> at & 1 == 1).map(|(_, other)| *other);
+        cluster([(region.as_str(), native_port)].into_iter().chain(chosen).collect())
+    });
+    let alone = joined(&others, |other| cluster(vec![*other]));
+    let names = joined(ports.keys(), |name| format!("{name} "));
+    // The empty list of hosts forbids `remote()`, so that only these clusters can be read.
+    format!(
+        "<macros><{REGION_MACRO}>{region}</{REGION_MACRO}><{PEERS_MACRO}>{names}</{PEERS_MACRO}></macros>
+<remote_url_allow_hosts/>
+<remote_servers>{with_own}{alone}</remote_servers>"
+    )
+}
+
+fn server(dir: &Path, limits: &Limits, clusters: &str) -> String {
     let Limits { memory_bytes, merges, query_threads: _, query_log } = limits;
     let log = escape(&log_path(dir).to_string_lossy());
     let users = escape(&dir.join("users.xml").to_string_lossy());
@@ -137,12 +169,14 @@ fn server(dir: &Path, limits: &Limits) -> String {
 <number_of_free_entries_in_pool_to_execute_optimize_entire_partition>1</number_of_free_entries_in_pool_to_execute_optimize_entire_partition>
 </merge_tree>
 {query_log}
+{clusters}
 </clickhouse>
 "
     )
 }
 
-fn users(limits: &Limits, passwords: &Passwords) -> String {
+fn users(limits: &Limits, passwords: &Passwords, is_shard: bool) -> String {
+    let remote = if is_shard { "<query>GRANT READ ON REMOTE</query>" } else { "" };
     let grant =
         |rights| joined(databases(), |database| format!("<query>GRANT {rights} ON {database}.*</query>"));
     let (write, read) = (grant(WRITER_GRANTS), grant("SELECT, dictGet"));
@@ -186,7 +220,7 @@ fn users(limits: &Limits, passwords: &Passwords) -> String {
 <password_sha256_hex>{reader}</password_sha256_hex>
 <networks><ip>127.0.0.0/8</ip></networks>
 <profile>query</profile>
-<grants>{read}</grants>
+<grants>{read}{remote}</grants>
 </{QUERY_USER}>
 </users>
 </clickhouse>
@@ -217,7 +251,8 @@ mod tests {
         let dir = tempfile::tempdir().unwrap();
         std::fs::write(dir.path().join("users.xml"), "old").unwrap();
         let config = Config::new("".into(), "".into(), dir.path().to_owned());
-        write(&config, &Passwords { writer: "secret".to_owned(), reader: "secret".to_owned() }).unwrap();
+        write(&config, &Passwords { writer: "secret".to_owned(), reader: "secret".to_owned() }, None)
+            .unwrap();
         for name in ["config.xml", "users.xml", "data", "log"] {
             let mode = std::fs::metadata(dir.path().join(name)).unwrap().permissions().mode();
             assert_eq!(mode & 0o077, 0, "{name}");
@@ -228,7 +263,7 @@ mod tests {
 
     #[test]
     fn paths_cannot_change_the_configuration() {
-        let text = server(Path::new("/a</log>&"), &Limits::default());
+        let text = server(Path::new("/a</log>&"), &Limits::default(), "");
         assert!(text.contains("<log>/a&lt;/log&gt;&amp;/log/engine.log</log>"));
     }
 }

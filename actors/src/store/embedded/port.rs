@@ -8,7 +8,16 @@ use std::{io, net::Ipv4Addr};
 
 use tokio::net::TcpSocket;
 
+use super::Config;
 use crate::store::Error;
+
+/// The ports of one run of the engine.
+#[derive(Debug)]
+pub(super) struct Ports {
+    pub(super) http: Port,
+    /// Only a region's store serves the native protocol.
+    pub(super) native: Option<Port>,
+}
 
 /// A port on 127.0.0.1, reserved until this is dropped.
 #[derive(Debug)]
@@ -17,28 +26,20 @@ pub(super) struct Port {
     _socket: TcpSocket,
 }
 
-impl Port {
-    /// Reserves the given port, or any free one.
-    pub(super) fn reserve(wanted: Option<u16>) -> Result<Self, Error> {
-        Self::bind(wanted.unwrap_or(0)).map_err(|error| {
-            Error::Setup(match wanted {
-                Some(port) => format!("port {port} is not available for the engine: {error}"),
-                None => format!("failed to find a free port for the engine: {error}"),
-            })
-        })
+impl Ports {
+    pub(super) fn reserve(config: &Config) -> Result<Self, Error> {
+        let reserve = || {
+            Port::reserve()
+                .map_err(|error| Error::Setup(format!("failed to find a free port for the engine: {error}")))
+        };
+        Ok(Self { http: reserve()?, native: config.shards.is_some().then(reserve).transpose()? })
     }
+}
 
-    fn bind(wanted: u16) -> io::Result<Self> {
-        let (socket, address) = (TcpSocket::new_v4()?, (Ipv4Addr::LOCALHOST, wanted).into());
-        if wanted != 0 {
-            // Connections of a previous engine may be in TIME_WAIT, so the reservation must bind as shared.
-            // That would also succeed next to a running engine of this user, which the probe rules out.
-            let probe = TcpSocket::new_v4()?;
-            probe.set_reuseaddr(true)?;
-            probe.bind(address)?;
-            socket.set_reuseport(true)?;
-        }
-        socket.bind(address)?;
+impl Port {
+    fn reserve() -> io::Result<Self> {
+        let socket = TcpSocket::new_v4()?;
+        socket.bind((Ipv4Addr::LOCALHOST, 0).into())?;
         socket.set_reuseport(true)?;
         Ok(Self { number: socket.local_addr()?.port(), _socket: socket })
     }
@@ -50,11 +51,10 @@ mod tests {
 
     #[test]
     fn a_reserved_port_cannot_be_taken_although_nothing_listens() {
-        let port = Port::reserve(None).unwrap();
+        let port = Port::reserve().unwrap();
         let other = TcpSocket::new_v4().unwrap();
         other.set_reuseaddr(true).unwrap();
         let taken = other.bind((Ipv4Addr::LOCALHOST, port.number).into());
         assert_eq!(taken.unwrap_err().kind(), io::ErrorKind::AddrInUse);
-        assert!(Port::reserve(Some(port.number)).is_err());
     }
 }

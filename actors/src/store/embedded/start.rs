@@ -16,7 +16,7 @@ use tokio::{
     time::Instant,
 };
 
-use super::{Config, Passwords, config, port::Port};
+use super::{Config, Passwords, config, port::Ports};
 use crate::store::{Credentials, Error, Servers, damage};
 
 /// The engine's exit code when another engine has locked its directory.
@@ -48,10 +48,10 @@ fn output_path(dir: &Path) -> PathBuf {
 
 /// Starts the engine and waits for its first response. First waits for any previous engine in the directory
 /// to exit.
-pub(super) async fn start(config: &Config, passwords: &Passwords, port: &Port) -> Result<Started, Error> {
+pub(super) async fn start(config: &Config, passwords: &Passwords, ports: &Ports) -> Result<Started, Error> {
     let deadline = Instant::now() + config.startup_timeout;
     loop {
-        match attempt(config, passwords, port, deadline).await? {
+        match attempt(config, passwords, ports, deadline).await? {
             Some(started) => return Ok(started),
             None if Instant::now() + LOCK_RETRY_INTERVAL >= deadline => {
                 return Err(Error::Setup(format!(
@@ -70,10 +70,10 @@ pub(super) async fn start(config: &Config, passwords: &Passwords, port: &Port) -
 async fn attempt(
     config: &Config,
     passwords: &Passwords,
-    port: &Port,
+    ports: &Ports,
     deadline: Instant,
 ) -> Result<Option<Started>, Error> {
-    let Config { executable, library, dir, limits: _, port: _, startup_timeout } = config;
+    let Config { executable, library, dir, startup_timeout, .. } = config;
     let setup = |what: &str, error: std::io::Error| {
         Error::Setup(format!("failed to {what} of the embedded engine in {}: {error}", dir.display()))
     };
@@ -81,8 +81,9 @@ async fn attempt(
     if dir_is_in_use(dir).map_err(|error| setup("open the lock", error))? {
         return Ok(None);
     }
-    config::write(config, passwords).map_err(|error| setup("write the configuration", error))?;
-    let http_port = port.number;
+    let (http_port, native_port) = (ports.http.number, ports.native.as_ref().map(|port| port.number));
+    config::write(config, passwords, native_port).map_err(|error| setup("write the configuration", error))?;
+    let tunnels = config.shards.iter().flat_map(|shards| shards.ports.values());
     let output = File::create(output_path(dir)).map_err(|error| setup("open the output file", error))?;
     let errors = output.try_clone().map_err(|error| setup("open the output file", error))?;
     let mut child = Command::new(executable)
@@ -92,6 +93,8 @@ async fn attempt(
         .arg("--data")
         .arg(dir)
         .args(["--http-port", &http_port.to_string()])
+        .args(native_port.map(|port| format!("--native-port={port}")))
+        .args(tunnels.map(|port| format!("--tunnel-port={port}")))
         .env_clear()
         .envs(INHERITED.into_iter().filter_map(|name| Some((name, std::env::var_os(name)?))))
         .stdin(Stdio::piped())
@@ -103,7 +106,6 @@ async fn attempt(
         .spawn()
         .map_err(|error| setup(&format!("start the process {}", executable.display()), error))?;
     let lifeline = child.stdin.take();
-    let url = format!("http://127.0.0.1:{http_port}");
     while Instant::now() < deadline {
         if let Some(status) = child.try_wait().map_err(|error| setup("wait for the process", error))? {
             if status.code() == Some(DIR_IN_USE) {
@@ -117,18 +119,7 @@ async fn attempt(
             )));
         }
         if is_ready(http_port).await {
-            let servers = Servers {
-                urls: vec![url],
-                user: config::USER.to_owned(),
-                password: passwords.writer.clone(),
-                reader: Some(Credentials {
-                    user: config::QUERY_USER.to_owned(),
-                    password: passwords.reader.clone(),
-                }),
-                cluster: None,
-                compress: false,
-            };
-            return Ok(Some(Started { child, lifeline, servers }));
+            return Ok(Some(Started { child, lifeline, servers: servers(http_port, passwords) }));
         }
         tokio::time::sleep(POLL_INTERVAL).await;
     }
@@ -136,6 +127,17 @@ async fn attempt(
         "the embedded engine did not respond within {startup_timeout:?}: see {}",
         log_path(dir).display()
     )))
+}
+
+fn servers(http_port: u16, passwords: &Passwords) -> Servers {
+    Servers {
+        urls: vec![format!("http://127.0.0.1:{http_port}")],
+        user: config::USER.to_owned(),
+        password: passwords.writer.clone(),
+        reader: Some(Credentials { user: config::QUERY_USER.to_owned(), password: passwords.reader.clone() }),
+        cluster: None,
+        compress: false,
+    }
 }
 
 fn dir_is_in_use(dir: &Path) -> std::io::Result<bool> {
@@ -146,10 +148,17 @@ fn dir_is_in_use(dir: &Path) -> std::io::Result<bool> {
     }
 }
 
-/// Reads a password, or creates one of 128 random bits. A damaged password is replaced: no data depends on
-/// it.
-pub(super) fn password(file: &Path) -> Result<String, Error> {
-    read_or_create(file).map_err(|error| {
+/// Keeps a password in `file`: the one in `given`, or else one of 128 random bits. A damaged password is
+/// replaced: no data depends on it.
+pub(super) fn password(file: &Path, given: Option<&Path>) -> Result<String, Error> {
+    let kept = match given {
+        Some(given) => {
+            let password = read_given(given)?;
+            config::write_private(file, &format!("{password}\n")).map(|()| password)
+        }
+        None => read_or_create(file),
+    };
+    kept.map_err(|error| {
         Error::Setup(format!(
             "failed to keep a password for the engine in {}: {error}; fix the file or delete it, which loses \
              no data",
@@ -158,12 +167,27 @@ pub(super) fn password(file: &Path) -> Result<String, Error> {
     })
 }
 
+fn read_given(file: &Path) -> Result<String, Error> {
+    let failed =
+        |reason| Error::Setup(format!("failed to read a password from {}: {reason}", file.display()));
+    let bytes = std::fs::read(file).map_err(|error| failed(error.to_string()))?;
+    parse_password(&bytes).ok_or_else(|| {
+        let length = 2 * PASSWORD_BYTES;
+        failed(format!("it needs at least {length} characters and no spaces: use `openssl rand -hex 32`"))
+    })
+}
+
+fn parse_password(bytes: &[u8]) -> Option<String> {
+    let password = bytes.trim_ascii();
+    let is_valid = password.len() >= 2 * PASSWORD_BYTES && password.iter().all(u8::is_ascii_graphic);
+    is_valid.then(|| String::from_utf8_lossy(password).into_owned())
+}
+
 fn read_or_create(file: &Path) -> std::io::Result<String> {
     match std::fs::read(file) {
         Ok(bytes) => {
-            let known = bytes.trim_ascii();
-            if known.len() >= 2 * PASSWORD_BYTES && known.iter().all(u8::is_ascii_graphic) {
-                return Ok(String::from_utf8_lossy(known).into_owned());
+            if let Some(password) = parse_password(&bytes) {
+                return Ok(password);
             }
             tracing::warn!(
                 file = %file.display(),

@@ -2,7 +2,7 @@
 
 mod latency;
 
-use metaflow_schema::catalog::TagValue;
+use metaflow_schema::{catalog::TagValue, enums::Kind};
 
 use super::{
     Planner,
@@ -23,6 +23,8 @@ enum Dimension {
     Tag(&'static TagValue),
     /// The value of an attribute.
     Attribute(Sql),
+    /// A tag that is compared by its name instead of its ID.
+    Named(&'static TagValue),
 }
 
 impl Dimension {
@@ -30,12 +32,13 @@ impl Dimension {
         match self {
             Self::Tag(value) => tag::parts(value),
             Self::Attribute(value) => vec![value.clone()],
+            Self::Named(value) => vec![tag::displayed_in_row(value)],
         }
     }
 
     fn exists(&self) -> Sql {
         match self {
-            Self::Tag(value) => tag::exists(value),
+            Self::Tag(value) | Self::Named(value) => tag::exists(value),
             Self::Attribute(value) => value.clone().not_equals(Sql::text("")),
         }
     }
@@ -43,7 +46,7 @@ impl Dimension {
     fn display(&self, parts: &[Sql]) -> Sql {
         match self {
             Self::Tag(value) => tag::displayed(value, parts),
-            Self::Attribute(_) => parts[0].clone(),
+            Self::Attribute(_) | Self::Named(_) => parts[0].clone(),
         }
     }
 }
@@ -129,11 +132,13 @@ impl Planner<'_> {
             Dimension::Tag(TagValue::Time) if is_extreme => "s",
             Dimension::Tag(TagValue::Micros { .. }) if is_extreme => "us",
             Dimension::Tag(TagValue::Number { .. }) if is_extreme => "",
-            Dimension::Tag(_) => return None,
+            Dimension::Tag(_) | Dimension::Named(_) => return None,
             Dimension::Attribute(_) => "",
         };
         let arguments = match dimension {
-            Dimension::Tag(value) => vec![tag::parts(value).remove(0), tag::exists(value)],
+            Dimension::Tag(value) | Dimension::Named(value) => {
+                vec![tag::parts(value).remove(0), tag::exists(value)]
+            }
             Dimension::Attribute(value) => {
                 let number = |name, value| Sql::Call(name, vec![value]);
                 let is_number = number("isNotNull", number("toFloat64OrNull", value.clone()));
@@ -153,7 +158,9 @@ impl Planner<'_> {
                 Attribute::OfResource(attribute) => attribute.displayed_owner().value(&attribute.name),
             }));
         }
-        Ok(Dimension::Tag(&self.tag_argument(name)?.displayed().value))
+        let value = &self.tag_argument(name)?.displayed().value;
+        let is_named = self.is_multi_region && tag::is_looked_up(value);
+        Ok(if is_named { Dimension::Named(value) } else { Dimension::Tag(value) })
     }
 
     fn metric(&self, name: &Name) -> Result<TableMetric, Error> {
@@ -243,9 +250,12 @@ impl Planner<'_> {
         let (parts, exists, _) = self.tags(tags)?;
         let mut arguments: Vec<Sql> = parts.into_iter().flatten().collect();
         for tag in tags {
-            if let Dimension::Tag(value) = self.dimension(tag)? {
-                arguments.extend(tag::host(value));
-            }
+            let host_name = |id| tag::name_in_row(Sql::Integer(Kind::Host as i128), id);
+            arguments.extend(match self.dimension(tag)? {
+                Dimension::Tag(value) => tag::host(value),
+                Dimension::Named(value) => tag::host(value).map(host_name),
+                Dimension::Attribute(_) => None,
+            });
         }
         arguments.push(exists);
         let uniq = Aggregate { function, combinators: "If", parameters: vec![], arguments };

@@ -177,7 +177,10 @@ mod tests {
         bucket_seconds: Option<u64>,
     ) -> String {
         let name = Name::from(text);
-        match source(&name, &Request { database, now_seconds: 100_000, timezone: None }) {
+        match source(
+            &name,
+            &Request { database, now_seconds: 100_000, timezone: None, is_multi_region: false },
+        ) {
             Ok(source) => {
                 let range = Range { lower, upper: None };
                 source

@@ -2,7 +2,7 @@
 
 use metaflow_schema::{
     catalog::{LogicalTable, Lookup, ROW_ID, Tag, TagValue},
-    enums::{EnumValue, Kind},
+    enums::{EnumValue, Kind, RESOURCE_KINDS_END},
 };
 
 use crate::{
@@ -114,6 +114,22 @@ pub(crate) fn displayed(value: &'static TagValue, parts: &[Sql]) -> Sql {
         let key = Sql::Tuple(vec![Sql::Call("toUInt8", vec![kind]), Sql::Call("toUInt64", vec![id])]);
         Sql::Call("dictGet", vec![Sql::text("flow_tag.names"), Sql::text("shown"), key])
     })
+}
+
+/// The tag's display value in each row. This loads all names of its kind, so it is only for aggregates over
+/// several regions, whose IDs cannot be compared.
+pub(crate) fn displayed_in_row(value: &'static TagValue) -> Sql {
+    displayed_with(value, &parts(value), name_in_row)
+}
+
+/// The display name of an ID in each row.
+pub(crate) fn name_in_row(kind: Sql, id: Sql) -> Sql {
+    let is_kind = match kind {
+        Sql::Integer(_) => Sql::Column("kind").equals(kind.clone()),
+        _ => Sql::Infix("<", vec![Sql::Column("kind"), Sql::Integer(RESOURCE_KINDS_END.into())]),
+    };
+    let [kind, id, is_kind, value] = [kind, id, is_kind, Sql::Column("shown")].map(Box::new);
+    Sql::AttributeOfRow { kind, id, is_kind, value }
 }
 
 /// The tag's display value, given its [`parts`] as keys. Names are joined to the groups.

@@ -70,7 +70,12 @@ impl Clock {
             ("todate", [moment]) => day(self.timestamp(moment)?),
             ("todatetime" | "tounixtimestamp", [moment]) => Some(seconds(self.timestamp(moment)?)),
             ("todatetime" | "tounixtimestamp", [moment, Constant::Text(zone)]) => {
-                let request = Request { database: None, now_seconds: self.now_seconds, timezone: Some(zone) };
+                let request = Request {
+                    database: None,
+                    now_seconds: self.now_seconds,
+                    timezone: Some(zone),
+                    is_multi_region: false,
+                };
                 let there = Self::new(&request).ok().filter(|_| !zone.is_empty())?;
                 Some(seconds(there.timestamp(moment)?))
             }

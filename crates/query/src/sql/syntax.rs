@@ -377,7 +377,7 @@ mod tests {
     }
 
     fn value(text: &str) -> Result<Option<Constant>, Error> {
-        let request = Request { database: None, now_seconds: 1_000, timezone: None };
+        let request = Request { database: None, now_seconds: 1_000, timezone: None, is_multi_region: false };
         constant(&parsed(text), &Clock::new(&request).unwrap())
     }
 

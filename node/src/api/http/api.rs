@@ -12,15 +12,15 @@ use axum::{
         Form, FromRequest, Query, Request, State,
         rejection::{BytesRejection, FormRejection},
     },
-    http::{StatusCode, header},
+    http::{HeaderValue, StatusCode, header},
     response::{IntoResponse, Response},
 };
 use metaflow_actors::{
     querier::{self, Querier, Rows},
-    store::Store,
+    store::{Store, regions::MissingRegions},
 };
 use metaflow_api::ErrorResponse;
-use metaflow_api::query::{ColumnSchema, QueryRequest, QueryResponse, ResultSet};
+use metaflow_api::query::{ColumnSchema, Partial, QueryRequest, QueryResponse, ResultSet};
 use metaflow_query::ColumnKind;
 use serde::Serialize;
 use serde_json::value::RawValue;
@@ -28,6 +28,7 @@ use serde_json::value::RawValue;
 use super::{RECEIVE_TIMEOUT, Services};
 use crate::clock;
 use crate::cluster::client::ClusterClient;
+use crate::cluster::stores;
 use crate::diagnostics::Diagnostics;
 use crate::telemetry::metrics::QueryOutcome;
 
@@ -86,22 +87,36 @@ async fn response(services: &Services, params: QueryRequest) -> Response {
         database: Some(params.db.as_str()).filter(|name| !name.is_empty()),
         now_seconds: clock::seconds(),
         timezone: Some(params.timezone.as_str()).filter(|name| !name.is_empty()),
+        is_multi_region: false,
     };
-    let respond = |querier| respond(querier, &params.sql, &request);
-    with_querier(services, respond).await.unwrap_or_else(|response| response)
+    match with_querier(services, |querier| result_set(querier, &params.sql, &request)).await {
+        Ok(((result, notes), partial)) => {
+            // Clients that do not know `partial` may still show the description.
+            let notes: Vec<_> = partial.iter().map(|partial| partial.message.clone()).chain(notes).collect();
+            let (opt_status, description) = ("SUCCESS".to_owned(), notes.join("; "));
+            json(StatusCode::OK, &QueryResponse { opt_status, description, result, partial })
+        }
+        Err(response) => response,
+    }
 }
 
-/// Runs a query, records its outcome and latency, and converts an error to a response.
-pub(super) async fn with_querier<'a, T, F: Future<Output = Result<T, querier::Error>>>(
-    services: &'a Services,
-    query: impl FnOnce(&'a Querier<Store>) -> F,
-) -> Result<T, Response> {
+/// Runs a query, records its outcome and latency, and converts an error to a response. The caller must
+/// pass on that a result is partial.
+pub(super) async fn with_querier<T, F: Future<Output = Result<T, querier::Error>>>(
+    services: &Services,
+    query: impl FnOnce(Querier<Store>) -> F,
+) -> Result<(T, Option<Partial>), Response> {
     let started = Instant::now();
-    let Some(querier) = services.querier.get() else {
+    let Some((querier, components)) = services.querier.get().zip(services.diagnostics.components.get())
+    else {
         return Err(failure(StatusCode::SERVICE_UNAVAILABLE, "SERVER_ERROR", "the node is starting"));
     };
-    let (outcome, result) = match query(querier).await {
-        Ok(value) => (QueryOutcome::Answered, Ok(value)),
+    let missing = MissingRegions::default();
+    let (outcome, result) = match query(querier.recording(&missing)).await {
+        Ok(value) => {
+            let (view, topology) = (services.cluster.view(), components.store.topology());
+            (QueryOutcome::Answered, Ok((value, stores::partial(&view, &topology, missing.names()))))
+        }
         Err(error) => {
             let (outcome, response) = refused(&error);
             (outcome, Err(response))
@@ -111,13 +126,24 @@ pub(super) async fn with_querier<'a, T, F: Future<Output = Result<T, querier::Er
     result
 }
 
+/// Marks a response whose format has no field for it as partial: with status 206, as Tempo does.
+pub(super) fn mark_partial(mut response: Response, partial: Option<Partial>) -> Response {
+    if let Some(Partial { missing_regions, message: _ }) = partial {
+        *response.status_mut() = StatusCode::PARTIAL_CONTENT;
+        if let Ok(regions) = HeaderValue::try_from(missing_regions.join(",")) {
+            response.headers_mut().insert("metaflow-missing-regions", regions);
+        }
+    }
+    response
+}
+
 /// Collects all rows before responding, because the status precedes them. Rows are not decoded, so numbers
 /// reach the client exactly as ClickHouse wrote them.
-async fn respond(
-    querier: &Querier<Store>,
+async fn result_set(
+    querier: Querier<Store>,
     sql: &str,
     request: &metaflow_query::Request<'_>,
-) -> Result<Response, querier::Error> {
+) -> Result<(ResultSet<Box<RawValue>>, Vec<String>), querier::Error> {
     let mut rows: Rows<Box<RawValue>> = querier.query(sql, request).await?;
     let values = rows.collect().await?;
     let columns = rows.columns.iter().map(|column| column.name.clone()).collect();
@@ -137,9 +163,7 @@ async fn respond(
             pre_as: String::new(),
         })
         .collect();
-    let result = ResultSet { columns, values, schemas };
-    let description = rows.notes.join("; ");
-    Ok(json(StatusCode::OK, &QueryResponse { opt_status: "SUCCESS".to_owned(), description, result }))
+    Ok((ResultSet { columns, values, schemas }, rows.notes))
 }
 
 fn refused(error: &querier::Error) -> (QueryOutcome, Response) {

@@ -9,7 +9,7 @@ use axum::{
 };
 use metaflow_actors::querier::flame::{FlameGraph, FlameQuery, FunctionTime};
 use metaflow_api::endpoints as v1;
-use metaflow_api::query::{Profile, ProfileRequest, Success, Table};
+use metaflow_api::query::{Partial, Profile, ProfileRequest, Success, Table};
 
 use super::{Services, api};
 use crate::clock;
@@ -39,19 +39,25 @@ async fn tracing(
         }
     };
     match find(&services, request).await {
-        Ok(flame) => api::json(StatusCode::OK, &Success::new(deepflow(flame))),
+        Ok((flame, partial)) => api::json(StatusCode::OK, &Success::new(deepflow(flame), partial)),
         Err(response) => response,
     }
 }
 
 async fn folded(State(services): State<Services>, Query(request): Query<ProfileRequest>) -> Response {
     match find(&services, request).await {
-        Ok(flame) => ([(header::CONTENT_TYPE, "text/plain; charset=utf-8")], flame.folded()).into_response(),
+        Ok((flame, partial)) => {
+            let response = ([(header::CONTENT_TYPE, "text/plain; charset=utf-8")], flame.folded());
+            api::mark_partial(response.into_response(), partial)
+        }
         Err(response) => response,
     }
 }
 
-async fn find(services: &Services, request: ProfileRequest) -> Result<FlameGraph, Response> {
+async fn find(
+    services: &Services,
+    request: ProfileRequest,
+) -> Result<(FlameGraph, Option<Partial>), Response> {
     let ProfileRequest { app_service, profile_event_type, tag_filter, time_start, time_end } = request;
     let now = clock::seconds();
     let to = time_end.unwrap_or_else(|| u64::from(now) + 1);
@@ -64,7 +70,7 @@ async fn find(services: &Services, request: ProfileRequest) -> Result<FlameGraph
         from: time_start.unwrap_or_else(|| to.saturating_sub(LOOK_BACK_SECONDS)),
         to,
     };
-    api::with_querier(services, |querier| querier.flame(&query, now)).await
+    api::with_querier(services, |querier| async move { querier.flame(&query, now).await }).await
 }
 
 /// Converts to DeepFlow's ProfileTracing response format.
@@ -108,7 +114,7 @@ mod tests {
     #[test]
     fn flame_graph_matches_deepflow_format() {
         let flame = FlameGraph::new("app", [("[t] main;work;[k] read", 3), ("[t] main;[libc.so.6]", 1)]);
-        let data = &json!(Success::new(deepflow(flame)))["DATA"];
+        let data = &json!(Success::new(deepflow(flame), None))["DATA"];
         assert_eq!(data["functions"], json!(["app", "[t] main", "work", "[k] read", "[libc.so.6]"]));
         assert_eq!(data["function_types"], json!(["P", "T", "A", "K", "?"]));
         assert_eq!(data["function_values"]["values"], json!([[0, 4], [0, 4], [0, 3], [3, 3], [1, 1]]));

@@ -30,8 +30,10 @@ async fn top(
             return api::failure(StatusCode::BAD_REQUEST, "INVALID_PARAMETERS", &text);
         }
     };
-    match api::with_querier(&services, |querier| querier.top(seconds, clock::seconds())).await {
-        Ok(services) => api::json(StatusCode::OK, &TopResponse { seconds, services }),
+    let top =
+        api::with_querier(&services, |querier| async move { querier.top(seconds, clock::seconds()).await });
+    match top.await {
+        Ok((services, partial)) => api::json(StatusCode::OK, &TopResponse { seconds, services, partial }),
         Err(response) => response,
     }
 }

@@ -13,7 +13,7 @@ use axum::{
 };
 use metaflow_actors::querier::trace::{Row, Seed, Span, TimeSpan, Timing, Trace, timings};
 use metaflow_api::endpoints as v1;
-use metaflow_api::query::{ServiceTime, Success, TraceRequest, TraceSpan, TraceTree};
+use metaflow_api::query::{Partial, ServiceTime, Success, TraceRequest, TraceSpan, TraceTree};
 use serde::Deserialize;
 
 use super::{Services, api};
@@ -50,7 +50,7 @@ async fn flow_tracing(
     };
     let id = if id.is_empty() { &trace_id } else { &id };
     match find(&services, id, time_start, time_end).await {
-        Ok((_, trace)) => api::json(StatusCode::OK, &Success::new(deepflow(&trace))),
+        Ok(((_, trace), partial)) => api::json(StatusCode::OK, &Success::new(deepflow(&trace), partial)),
         Err(response) => response,
     }
 }
@@ -62,18 +62,21 @@ async fn by_trace_id(
     Query(Range { start, end }): Query<Range>,
     headers: HeaderMap,
 ) -> Response {
-    match find(&services, &id, start, end).await {
-        Ok((_, trace)) if trace.spans.is_empty() => {
-            let text = format!("no trace {id} found in that time range; set start and end in Unix seconds");
-            api::failure(StatusCode::NOT_FOUND, "NOT_FOUND", &text)
-        }
-        Ok((seed, trace)) if accepts_protobuf(&headers) => {
-            let body = tempo::Traces::new(&seed, &trace).protobuf();
-            (StatusCode::OK, [(header::CONTENT_TYPE, tempo::PROTOBUF)], body).into_response()
-        }
-        Ok((seed, trace)) => api::json(StatusCode::OK, &tempo::Traces::new(&seed, &trace)),
-        Err(response) => response,
+    let ((seed, trace), partial) = match find(&services, &id, start, end).await {
+        Ok(found) => found,
+        Err(response) => return response,
+    };
+    if trace.spans.is_empty() {
+        let advice = partial.as_ref().map_or("set start and end in Unix seconds", |partial| &partial.message);
+        let text = format!("no trace {id} found in that time range; {advice}");
+        return api::failure(StatusCode::NOT_FOUND, "NOT_FOUND", &text);
     }
+    let traces = tempo::Traces::new(&seed, &trace);
+    let response = match accepts_protobuf(&headers) {
+        true => ([(header::CONTENT_TYPE, tempo::PROTOBUF)], traces.protobuf()).into_response(),
+        false => api::json(StatusCode::OK, &traces),
+    };
+    api::mark_partial(response, partial)
 }
 
 /// Whether `Accept` lists protobuf, and not after JSON.
@@ -93,7 +96,7 @@ async fn find(
     id: &str,
     from: Option<u64>,
     to: Option<u64>,
-) -> Result<(Seed, Trace), Response> {
+) -> Result<((Seed, Trace), Option<Partial>), Response> {
     let now = clock::seconds();
     let to = to.unwrap_or_else(|| u64::from(now) + 1);
     let from = from.unwrap_or_else(|| to.saturating_sub(LOOK_BACK_SECONDS));

@@ -2,7 +2,7 @@
 
 use std::{ops::ControlFlow, path::PathBuf, time::Duration};
 
-use metaflow_api::{Endpoint, query_pairs};
+use metaflow_api::{Endpoint, query::Partial, query_pairs};
 use metaflow_tls::{ClientFiles, HTTP_1, http};
 use reqwest::{
     Method, Response, StatusCode, Url,
@@ -72,6 +72,15 @@ struct Envelope {
     description: String,
     #[serde(rename = "result")]
     result: Option<QueryResult>,
+    #[serde(rename = "partial")]
+    partial: Option<Partial>,
+}
+
+/// Warns on standard error that a result lacks some regions.
+pub(super) fn warn_if_partial(partial: Option<&Partial>) {
+    if let Some(Partial { message, .. }) = partial {
+        metaflow_terminal::eprintln(&format_args!("warning: {message}"));
+    }
 }
 
 impl Client {
@@ -134,7 +143,11 @@ impl Client {
         })?;
         match envelope.result {
             Some(response) if envelope.opt_status == "SUCCESS" => {
-                Ok(QueryResult { note: envelope.description, ..response })
+                warn_if_partial(envelope.partial.as_ref());
+                // The description starts with the same warning.
+                let warning = envelope.partial.map(|partial| partial.message).unwrap_or_default();
+                let note = envelope.description.trim_start_matches(&warning).trim_start_matches("; ");
+                Ok(QueryResult { note: note.to_owned(), ..response })
             }
             _ => Err(failure(status, envelope.description)),
         }

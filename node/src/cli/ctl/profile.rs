@@ -9,6 +9,7 @@ use metaflow_api::query::{Profile, ProfileRequest};
 use super::{
     Client, Failure,
     arguments::Output,
+    client::warn_if_partial,
     output::{Format, csv_line, document},
     print, table,
 };
@@ -66,6 +67,7 @@ pub(super) async fn run(client: &Client, arguments: Arguments) -> Result<(), Fai
         time_end: Some(now + 1),
     };
     let response = client.post(&v1::PROFILE, &request).await?;
+    warn_if_partial(response.partial.as_ref());
     let data = &response.data;
     let total = data.node_values.values.first().map_or(0, |(.., total)| *total);
     if total == 0 {

@@ -7,7 +7,7 @@ use metaflow_actors::querier::top::is_name;
 use metaflow_api::endpoints as v1;
 use metaflow_api::query::{ServiceStats, TopRequest, TopResponse};
 
-use super::{Client, Failure, arguments::repeat, print, table};
+use super::{Client, Failure, arguments::repeat, client::warn_if_partial, print, table};
 
 #[derive(Debug, Args)]
 pub(crate) struct Arguments {
@@ -37,6 +37,7 @@ pub(super) async fn run(client: &Client, arguments: Arguments) -> Result<(), Fai
         return repeat(interval, async || Ok(render(&client.call(&v1::TOP, &request).await?, true))).await;
     }
     let top = client.call(&v1::TOP, &request).await?;
+    warn_if_partial(top.partial.as_ref());
     print(&render(&top, false))?;
     if top.services.iter().any(|service| is_name(&service.service) && service.requests > 0) {
         return Ok(());
@@ -44,7 +45,7 @@ pub(super) async fn run(client: &Client, arguments: Arguments) -> Result<(), Fai
     Err(Failure::Degraded(format!("no named service had requests in the last {seconds} s")))
 }
 
-fn render(TopResponse { seconds, services }: &TopResponse, with_title: bool) -> String {
+fn render(TopResponse { seconds, services, partial }: &TopResponse, with_title: bool) -> String {
     let hidden = services.len().saturating_sub(ROWS_MAX);
     let row = |service: &ServiceStats| {
         let if_parsed = |text: String| if service.is_unparsed { "-".to_owned() } else { text };
@@ -63,6 +64,8 @@ fn render(TopResponse { seconds, services }: &TopResponse, with_title: bool) -> 
     let mut out = String::new();
     if with_title {
         out.push_str(&format!("MetaFlow: services in the last {seconds} s\n\n"));
+        // Each refresh clears the screen, including standard error.
+        out.extend(partial.iter().map(|partial| format!("warning: {}\n\n", partial.message)));
     }
     out.push_str(&table::aligned(&HEADER, &rows));
     if rows.is_empty() {
@@ -129,7 +132,10 @@ nginx    HTTP      2.0    5.0% (6)  12       250us  2.5ms  a, b, curl, +1
 redis    Redis     0.5    0         0        -      2.00s  -
 shop     TLS       -      -         -        -      -      curl
 ";
-        assert_eq!(render(&TopResponse { seconds: 60, services }, false), expected);
-        assert!(render(&TopResponse { seconds: 60, services: vec![] }, true).contains("(no requests yet)"));
+        assert_eq!(render(&TopResponse { seconds: 60, services, partial: None }, false), expected);
+        assert!(
+            render(&TopResponse { seconds: 60, services: vec![], partial: None }, true)
+                .contains("(no requests yet)")
+        );
     }
 }

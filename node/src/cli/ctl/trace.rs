@@ -10,6 +10,7 @@ use metaflow_api::query::{SpanRow, TraceRequest, TraceSpan, TraceTree};
 use super::{
     Client, Failure,
     arguments::Output,
+    client::warn_if_partial,
     output::{Format, csv_line, document},
     print, table,
 };
@@ -38,6 +39,7 @@ pub(super) async fn run(client: &Client, arguments: Arguments) -> Result<(), Fai
         time_end: Some(now + 1),
     };
     let response = client.post(&v1::TRACE, &request).await?;
+    warn_if_partial(response.partial.as_ref());
     let trace = &response.data;
     let Some(first) = trace.tracing.first() else {
         let since = humantime::format_duration(since);

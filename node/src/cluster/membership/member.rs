@@ -45,6 +45,8 @@ pub struct NodeMetadata {
     pub name: String,
     pub zone: String,
     pub region: String,
+    /// The ID of the store that it writes to. Empty while that is unknown.
+    pub store: String,
     /// Share of the load relative to other nodes.
     pub weight: u8,
     pub grpc: Option<SocketAddr>,
@@ -70,6 +72,7 @@ impl Default for NodeMetadata {
             name: String::new(),
             zone: String::new(),
             region: String::new(),
+            store: String::new(),
             weight: 1,
             grpc: None,
             http: None,
@@ -86,10 +89,11 @@ impl Default for NodeMetadata {
 
 /// The keys in the order of `key_values`. They double as the metric labels for malformed values. Gossip
 /// requires each to start with an ASCII letter.
-pub(super) const KEYS: [&str; 15] = [
+pub(super) const KEYS: [&str; 16] = [
     "name",
     "zone",
     "region",
+    "store",
     "weight",
     "grpc",
     "http",
@@ -137,6 +141,7 @@ impl NodeMetadata {
             name,
             zone,
             region,
+            store,
             weight,
             grpc,
             http,
@@ -153,6 +158,7 @@ impl NodeMetadata {
             name.clone(),
             zone.clone(),
             region.clone(),
+            store.clone(),
             weight.to_string(),
             address(grpc),
             address(http),
@@ -190,6 +196,7 @@ impl NodeMetadata {
             "name" => self.name = label(value)?,
             "zone" => self.zone = label(value)?,
             "region" => self.region = label(value)?,
+            "store" => self.store = label(value)?,
             "version" => self.version = label(value)?,
             "weight" => self.weight = value.parse().ok().filter(|weight| WEIGHTS.contains(weight))?,
             "grpc" => self.grpc = address(value)?,
@@ -236,6 +243,7 @@ mod tests {
             name: "n7".to_owned(),
             zone: "fra-1".to_owned(),
             region: "eu".to_owned(),
+            store: "cluster:main".to_owned(),
             weight: 12,
             grpc: Some("10.0.0.7:20035".parse().unwrap()),
             http: Some("[fd00::7]:20416".parse().unwrap()),

@@ -141,6 +141,7 @@ impl Member {
             name,
             zone,
             region,
+            store: _,
             weight,
             grpc,
             http,

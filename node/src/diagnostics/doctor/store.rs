@@ -7,10 +7,11 @@ use std::{
 
 use metaflow_actors::ingester::Ingester;
 use metaflow_actors::metadata::dictionary::Dictionary;
-use metaflow_actors::store::{Error, Store, embedded};
+use metaflow_actors::store::{Error, Store, embedded, regions::Topology};
 use metaflow_schema::{TABLES, ddl};
 
 use super::{Check, NO_SANDBOX, NO_SANDBOX_ADVICE, rules};
+use crate::cluster::{membership::View, stores};
 use crate::config;
 use crate::diagnostics::{query_store, status::excessive_lag, with_store_timeout};
 
@@ -78,6 +79,19 @@ pub(super) async fn store(
     }
     checks.extend(broken_parts(store).await);
     checks
+}
+
+/// Checks that this node's queries see the rows of all nodes.
+pub(super) fn regions(view: &View, topology: &Topology) -> Vec<Check> {
+    const NAME: &str = "regions";
+    let gaps = stores::gaps(view, topology);
+    if gaps.is_empty() && !topology.peers.is_empty() {
+        return vec![Check::ok(
+            NAME,
+            format!("the stores of all {} regions respond", topology.peers.len() + 1),
+        )];
+    }
+    gaps.into_iter().map(|gap| Check::fail(NAME, gap.problem, gap.advice)).collect()
 }
 
 async fn broken_parts(store: &Store) -> Vec<Check> {

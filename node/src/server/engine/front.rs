@@ -5,6 +5,9 @@
 //! local user can reach. So this front shares its port through `SO_REUSEPORT`, with a steering program that
 //! gives the library only connections from a source port that this process holds. All others arrive here, and
 //! are relayed once their first request has a valid password.
+//!
+//! The library's native port, which only a region's store has, is steered in the same way. Its clients
+//! connect to the HTTP port too, and are recognized by their first byte.
 #![allow(unsafe_code, reason = "no safe crate sets SO_ATTACH_REUSEPORT_CBPF")]
 
 use std::{
@@ -20,17 +23,16 @@ use std::{
     time::Duration,
 };
 
-use ring::digest::{Digest, SHA256, digest};
 use tokio::{
     io::{AsyncReadExt as _, AsyncWriteExt as _},
     net::{TcpListener, TcpSocket, TcpStream},
     task::JoinHandle,
 };
 
+use super::opening::{Opening, Passwords, native_error};
+
 /// Connections that have not authenticated yet. Beyond this, the oldest is closed.
 const PENDING_MAX: usize = 256;
-/// Query settings travel in the request line.
-const HEAD_BYTES_MAX: usize = 64 << 10;
 const HEAD_TIMEOUT: Duration = Duration::from_secs(10);
 const RETRY_INTERVAL: Duration = Duration::from_millis(20);
 const RELAY_BUFFER_BYTES: usize = 64 << 10;
@@ -41,39 +43,54 @@ const STARTING: &str = "HTTP/1.1 503 Service Unavailable\r\nConnection: close\r\
 /// With ClickHouse's own error code, which clients recognize.
 const FORBIDDEN: &str = "HTTP/1.1 403 Forbidden\r\nConnection: close\r\n\r\n\
     Code: 516. Authentication failed: send the password in the X-ClickHouse-Key header\n";
+const AUTHENTICATION_FAILED: u32 = 516;
 
 struct Front {
-    address: SocketAddr,
+    http_port: u16,
+    native_port: Option<u16>,
     /// The source port of connections to the library. Linux shares it only with sockets of this user.
     source_port: u16,
     _source_reservation: TcpSocket,
     connections: AtomicU32,
-    /// Digests, so that comparing them reveals nothing through timing.
-    passwords: [Digest; 2],
+    passwords: Passwords,
     is_ready: AtomicBool,
 }
 
-/// Serves `port` on a new thread. Must be called before the library listens, and outside the sandbox.
-pub(super) fn start(directory: &Path, port: u16) -> io::Result<()> {
-    let password = |name| io::Result::Ok(digest(&SHA256, std::fs::read(directory.join(name))?.trim_ascii()));
+/// Serves the ports on a new thread. Must be called before the library listens, and outside the sandbox.
+pub(super) fn start(directory: &Path, http_port: u16, native_port: Option<u16>) -> io::Result<()> {
     let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build()?;
     let context = runtime.enter();
     let reservation = TcpSocket::new_v4()?;
     reservation.bind((Ipv4Addr::UNSPECIFIED, 0).into())?;
     reservation.set_reuseport(true)?;
     let front = Front {
-        address: (Ipv4Addr::LOCALHOST, port).into(),
+        http_port,
+        native_port,
         source_port: reservation.local_addr()?.port(),
         _source_reservation: reservation,
         connections: AtomicU32::new(0),
-        passwords: [password("password")?, password("query-password")?],
+        passwords: Passwords::load(directory)?,
         is_ready: AtomicBool::new(false),
     };
-    let listener = shared_socket(front.address)?.listen(BACKLOG)?;
-    steer(&listener, front.source_port)?;
+    let listen = |port: u16| {
+        let listener = shared_socket((Ipv4Addr::LOCALHOST, port).into())?.listen(BACKLOG)?;
+        steer(&listener, front.source_port).map(|()| listener)
+    };
+    let listener = listen(http_port)?;
+    if let Some(port) = native_port {
+        runtime.spawn(close_all(listen(port)?));
+    }
     drop(context);
     let serve = move || runtime.block_on(Arc::new(front).serve(listener));
     std::thread::Builder::new().name("front".to_owned()).spawn(serve).map(drop)
+}
+
+async fn close_all(listener: TcpListener) {
+    loop {
+        if listener.accept().await.is_err() {
+            tokio::time::sleep(RETRY_INTERVAL).await;
+        }
+    }
 }
 
 fn shared_socket(address: SocketAddr) -> io::Result<TcpSocket> {
@@ -135,7 +152,7 @@ impl Front {
 
     async fn wait_for_library(self: Arc<Self>) {
         let ping = async || {
-            let (mut library, mut response) = (self.connect().await?, Vec::new());
+            let (mut library, mut response) = (self.connect(self.http_port).await?, Vec::new());
             library.write_all(b"GET /ping HTTP/1.0\r\n\r\n").await?;
             library.read_to_end(&mut response).await.map(|_| response)
         };
@@ -145,46 +162,34 @@ impl Front {
         self.is_ready.store(true, Relaxed);
     }
 
-    /// Reads the first request head, and either responds or starts relaying.
+    /// Reads the first message, and either responds or starts relaying.
     async fn admit(self: Arc<Self>, mut client: TcpStream) -> io::Result<()> {
-        let mut received = Vec::with_capacity(4 << 10);
-        let mut searched = 0;
-        let head_length = loop {
-            if received.len() >= HEAD_BYTES_MAX || client.read_buf(&mut received).await? == 0 {
+        let Opening { received, is_native, has_password } =
+            Opening::read(&mut client, &self.passwords).await?;
+        let is_ready = self.is_ready.load(Relaxed);
+        let port = if is_native { self.native_port } else { Some(self.http_port) };
+        let response = match port {
+            Some(port) if is_ready && has_password => {
+                tokio::spawn(self.relay(client, received, port));
                 return Ok(());
             }
-            if let Some(at) = received[searched..].windows(4).position(|bytes| bytes == b"\r\n\r\n") {
-                break searched + at;
+            None => native_error(AUTHENTICATION_FAILED, "that store runs without --region and --shard"),
+            _ if is_native && !has_password => {
+                native_error(AUTHENTICATION_FAILED, "that store has a different --query-password-file")
             }
-            searched = received.len().saturating_sub(3);
+            _ if is_native => return Ok(()),
+            _ if !is_ready => STARTING.into(),
+            _ if received.starts_with(b"GET /ping ") => PING_OK.into(),
+            _ => FORBIDDEN.into(),
         };
-        let head = String::from_utf8_lossy(&received[..head_length]);
-        let response = if !self.is_ready.load(Relaxed) {
-            STARTING
-        } else if self.has_password(&head) {
-            tokio::spawn(self.relay(client, received));
-            return Ok(());
-        } else if head.starts_with("GET /ping ") {
-            PING_OK
-        } else {
-            FORBIDDEN
-        };
-        client.write_all(response.as_bytes()).await?;
+        client.write_all(&response).await?;
         client.shutdown().await?;
         // Closing with an unread body would reset the connection and could discard the response.
         tokio::io::copy(&mut client, &mut tokio::io::sink()).await.map(drop)
     }
 
-    fn has_password(&self, head: &str) -> bool {
-        let mut headers = head.lines().skip(1).filter_map(|line| line.split_once(':'));
-        headers.find(|(name, _)| name.eq_ignore_ascii_case("X-ClickHouse-Key")).is_some_and(|(_, key)| {
-            let key = digest(&SHA256, key.trim().as_bytes());
-            self.passwords.iter().any(|password| password.as_ref() == key.as_ref())
-        })
-    }
-
-    async fn relay(self: Arc<Self>, mut client: TcpStream, received: Vec<u8>) -> io::Result<()> {
-        let mut library = self.connect().await?;
+    async fn relay(self: Arc<Self>, mut client: TcpStream, received: Vec<u8>, port: u16) -> io::Result<()> {
+        let mut library = self.connect(port).await?;
         client.set_nodelay(true)?;
         library.set_nodelay(true)?;
         library.write_all(&received).await?;
@@ -193,9 +198,9 @@ impl Front {
     }
 
     /// All connections have the same source port, so each takes the next address of 127.64.0.0/10.
-    async fn connect(&self) -> io::Result<TcpStream> {
+    async fn connect(&self, port: u16) -> io::Result<TcpStream> {
         let number = self.connections.fetch_add(1, Relaxed) % (1 << 21);
         let source = Ipv4Addr::from_bits(Ipv4Addr::new(127, 64, 0, 1).to_bits() + number);
-        shared_socket((source, self.source_port).into())?.connect(self.address).await
+        shared_socket((source, self.source_port).into())?.connect((Ipv4Addr::LOCALHOST, port).into()).await
     }
 }

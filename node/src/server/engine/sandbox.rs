@@ -35,9 +35,10 @@ pub(crate) fn is_supported() -> bool {
     ruleset.handle_access(AccessFs::Refer).and_then(Ruleset::create).is_ok()
 }
 
-/// Restricts this thread and all threads that it starts: no other files, no programs, no outgoing TCP
-/// connections, and no other listening port. The password files in `directory` stay out of reach.
-pub(super) fn enter(directory: &Path, port: u16) -> Result<(), RulesetError> {
+/// Restricts this thread and all threads that it starts: no other files, no programs, and no TCP except
+/// listening on and connecting to the given ports. The password files in `directory` stay out of reach.
+pub(super) fn enter(directory: &Path, listen: &[u16], connect: &[u16]) -> Result<(), RulesetError> {
+    let rule = |access: AccessNet| move |port: &u16| Ok::<_, RulesetError>(NetPort::new(*port, access));
     let read = AccessFs::ReadFile | AccessFs::ReadDir;
     let write =
         AccessFs::from_all(LANDLOCK) & !(AccessFs::Execute | AccessFs::MakeChar | AccessFs::MakeBlock);
@@ -50,7 +51,8 @@ pub(super) fn enter(directory: &Path, port: u16) -> Result<(), RulesetError> {
         .add_rules(path_beneath_rules(SYSTEM_PATHS, read))?
         .add_rules(path_beneath_rules(settings, read))?
         .add_rules(path_beneath_rules(state, write))?
-        .add_rule(NetPort::new(port, AccessNet::BindTcp))?
+        .add_rules(listen.iter().map(rule(AccessNet::BindTcp)))?
+        .add_rules(connect.iter().map(rule(AccessNet::ConnectTcp)))?
         .restrict_self()
         .map(drop)
 }

@@ -1,0 +1,98 @@
+//! Turns a statement for one store into one that reads the stores of several regions.
+//!
+//! Each table, including those with names and those in subqueries, becomes a temporary `Distributed` table
+//! over the regions. Filters and partial aggregation then run in each region, while ID sets, the choice
+//! between client and server rows, and names are computed over all of them. This works on the rendered text,
+//! so that a statement can be retried with fewer regions, and so that no renderer can forget it.
+
+use metaflow_schema::TABLES;
+
+/// The settings that a [`distributed`] statement needs.
+pub const DISTRIBUTED_SETTINGS: [(&str, &str); 4] = [
+    // Evaluate subqueries once and send their results to the regions.
+    ("prefer_global_in_and_join", "1"),
+    ("distributed_product_mode", "global"),
+    // Otherwise the result would be partial without anyone knowing.
+    ("skip_unavailable_shards", "0"),
+    // The text grows here, and again when ClickHouse formats it for the regions.
+    ("max_query_size", "4194304"),
+];
+
+/// Rewrites a statement from this crate to read the ClickHouse cluster with this name.
+pub fn distributed(sql: &str, cluster: &str) -> String {
+    let (mut out, mut rest) = (String::with_capacity(2 * sql.len()), sql);
+    while !rest.is_empty() {
+        if let Some((database, name, after)) = table(rest) {
+            out.push_str(&format!("cluster('{cluster}', '{database}', '{name}')"));
+            rest = after;
+        } else {
+            let (token, after) = rest.split_at(token_length(rest));
+            out.push_str(token);
+            rest = after;
+        }
+    }
+    out
+}
+
+/// The database and table at the start of `text`, and what follows them.
+fn table(text: &str) -> Option<(&'static str, &str, &str)> {
+    let (database, rest) = TABLES
+        .iter()
+        .find_map(|table| Some((table.database, text.strip_prefix(table.database)?.strip_prefix('.')?)))?;
+    let (name, after) = match rest.strip_prefix('`') {
+        Some(quoted) => quoted.split_once('`')?,
+        None => rest.split_at(word_length(rest)),
+    };
+    Some((database, name, after))
+}
+
+/// The length of the string literal, word or character at the start of `text`.
+fn token_length(text: &str) -> usize {
+    let Some(literal) = text.strip_prefix('\'') else {
+        return word_length(text).max(text.chars().next().map_or(0, char::len_utf8));
+    };
+    let mut is_escaped = false;
+    let end = literal.bytes().position(|byte| {
+        let is_end = byte == b'\'' && !is_escaped;
+        is_escaped = byte == b'\\' && !is_escaped;
+        is_end
+    });
+    end.map_or(text.len(), |end| end + 2)
+}
+
+fn word_length(text: &str) -> usize {
+    text.bytes().take_while(|byte| byte.is_ascii_alphanumeric() || *byte == b'_').count()
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::{Compiled, Request, compile};
+
+    #[test]
+    fn tables_are_replaced_but_literals_are_not() {
+        let sql = concat!(
+            r"SELECT my_host.a, 'é\\', 'a\' FROM flow_tag.ids' FROM flow_metrics.`network_map.1s` ",
+            "WHERE x IN (SELECT id FROM flow_tag.resources FINAL)"
+        );
+        let expected = sql
+            .replace("flow_metrics.`network_map.1s`", "cluster('c', 'flow_metrics', 'network_map.1s')")
+            .replace("flow_tag.resources", "cluster('c', 'flow_tag', 'resources')");
+        assert_eq!(distributed(sql, "c"), expected);
+    }
+
+    #[test]
+    fn no_statement_reads_only_the_local_region() {
+        let request =
+            Request { database: None, now_seconds: 1_700_000_000, timezone: None, is_multi_region: true };
+        for query in [
+            "SELECT TopK(pod_1, 3), Any(auto_service_1), Uniq(auto_instance_0) FROM l7_flow_log",
+            "SELECT pod_1, Sum(request) FROM application_map WHERE endpoint = '/' GROUP BY pod_1",
+            "SHOW TAG pod VALUES FROM l7_flow_log",
+        ] {
+            let Ok(Compiled::Select(statement)) = compile(query, &request) else { panic!("{query}") };
+            let sql = distributed(&statement.sql, "c");
+            assert!(TABLES.iter().all(|table| !sql.contains(&format!("{}.", table.database))), "{sql}");
+        }
+    }
+}

@@ -1,0 +1,122 @@
+//! Reads the first message of a connection to ClickHouse and checks its password, for both protocols: HTTP,
+//! which nodes use, and the native one, which the stores of other regions use.
+
+use std::{io, path::Path};
+
+use ring::digest::{Digest, SHA256, digest};
+use tokio::io::{AsyncRead, AsyncReadExt as _};
+
+/// Query settings travel in the request line.
+const BYTES_MAX: usize = 64 << 10;
+/// Packet types of the native protocol.
+const CLIENT_HELLO: u8 = 0;
+const SERVER_EXCEPTION: u8 = 2;
+
+/// The digests of the engine's passwords, so that comparing them reveals nothing through timing.
+#[derive(Clone, Copy)]
+pub(crate) struct Passwords([Digest; 2]);
+
+/// The start of a connection.
+pub(crate) struct Opening {
+    /// Everything read so far, which may be more than the first message.
+    pub(crate) received: Vec<u8>,
+    pub(crate) is_native: bool,
+    pub(crate) has_password: bool,
+}
+
+impl Passwords {
+    /// Reads the password files in the engine's directory.
+    pub(crate) fn load(directory: &Path) -> io::Result<Self> {
+        let load = |name| io::Result::Ok(digest(&SHA256, std::fs::read(directory.join(name))?.trim_ascii()));
+        Ok(Self([load("password")?, load("query-password")?]))
+    }
+
+    fn contain(&self, password: &[u8]) -> bool {
+        let password = digest(&SHA256, password);
+        self.0.iter().any(|known| known.as_ref() == password.as_ref())
+    }
+}
+
+impl Opening {
+    /// Reads an HTTP request head or a native `Hello`. The caller limits the time.
+    pub(crate) async fn read(
+        client: &mut (impl AsyncRead + Unpin),
+        passwords: &Passwords,
+    ) -> io::Result<Self> {
+        let mut received = Vec::with_capacity(4 << 10);
+        loop {
+            let searched = received.len().saturating_sub(3);
+            if received.len() >= BYTES_MAX || client.read_buf(&mut received).await? == 0 {
+                return Err(io::ErrorKind::InvalidData.into());
+            }
+            let is_native = received[0] == CLIENT_HELLO;
+            let password = match is_native {
+                true => native_password(&received[1..]),
+                false => http_password(&received, searched),
+            };
+            if let Some(has_password) = password.map(|password| passwords.contain(password)) {
+                return Ok(Self { received, is_native, has_password });
+            }
+        }
+    }
+}
+
+/// A native error packet with a ClickHouse error code.
+pub(crate) fn native_error(code: u32, message: &str) -> Vec<u8> {
+    let mut packet = [&[SERVER_EXCEPTION][..], &code.to_le_bytes()].concat();
+    // The name, the message and the stack trace, each preceded by its length as a varint.
+    for text in ["DB::Exception", message, ""] {
+        let mut length = text.len();
+        while length >= 0x80 {
+            packet.push(length as u8 | 0x80);
+            length >>= 7;
+        }
+        packet.push(length as u8);
+        packet.extend(text.as_bytes());
+    }
+    // No nested error.
+    packet.push(0);
+    packet
+}
+
+/// The password, empty if there is none, or `None` if the head is incomplete. It does not end before
+/// `searched`.
+fn http_password(received: &[u8], searched: usize) -> Option<&[u8]> {
+    const HEADER: &[u8] = b"X-ClickHouse-Key:";
+    let length = searched + received[searched..].windows(4).position(|bytes| bytes == b"\r\n\r\n")?;
+    let lines = received[..length].split(|byte| *byte == b'\n').skip(1);
+    let mut headers = lines.filter_map(|line| line.split_at_checked(HEADER.len()));
+    Some(headers.find(|(name, _)| name.eq_ignore_ascii_case(HEADER)).map_or(b"", |(_, key)| key.trim_ascii()))
+}
+
+/// The password, or `None` if the packet is incomplete. It follows the client's name, three version numbers,
+/// the database and the user.
+fn native_password(mut hello: &[u8]) -> Option<&[u8]> {
+    let mut field: &[u8] = &[];
+    for is_text in [true, false, false, false, true, true, true] {
+        let width = 1 + hello.iter().take(4).position(|byte| *byte < 0x80)?;
+        let number = hello[..width].iter().rfold(0, |high, byte| high << 7 | usize::from(byte & 0x7f));
+        (field, hello) = hello[width..].split_at_checked(if is_text { number } else { 0 })?;
+    }
+    Some(field)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn passwords_are_found_only_in_complete_messages() {
+        let hello = b"\x02ch\x1a\x07\xb9\xa9\x03\x00\x04user\x06secret";
+        assert_eq!(native_password(hello), Some(&b"secret"[..]));
+        assert!((0..hello.len()).all(|length| native_password(&hello[..length]).is_none()));
+        assert_eq!(native_password(&[0xff; 64]), None);
+        let head = b"POST / HTTP/1.1\r\nx-clickhouse-key:  secret \r\nHost: a\r\n\r\nbody";
+        assert_eq!(http_password(head, 0), Some(&b"secret"[..]));
+        assert_eq!(http_password(&head[..head.len() - 5], 0), None);
+        assert_eq!(
+            http_password(b"GET / HTTP/1.1\r\n\r\nX-ClickHouse-Key: secret\r\n\r\n", 0),
+            Some(&b""[..])
+        );
+    }
+}

@@ -1,0 +1,418 @@
+//! Two regions, each with a real store and a node, connected over TLS by links that the tests can break.
+
+use std::{
+    path::{Path, PathBuf},
+    time::{Duration, Instant},
+};
+
+use metaflow_schema::tables::L7_FLOW_LOG;
+use metaflow_wire::{Batch, Columns, encode_batch, seq};
+use serde_json::{Value, json};
+use tokio::{
+    io::{AsyncReadExt as _, AsyncWriteExt as _},
+    net::{TcpListener, TcpStream},
+    process::Command,
+    sync::watch,
+};
+
+use crate::agents::now;
+use crate::profile::stacks;
+use crate::test_node::{ApiResponse, Node, Store, TEST_TIMEOUT, acks_until, covers, free_port, program};
+
+const REGIONS: [&str; 2] = ["eu", "us"];
+const QUERY_PASSWORD: &str = "the-<query>-password-of-all-regions";
+const TRACE_ID: &str = "0af7651916cd43dd8448eb211c80319c";
+/// Observation points.
+const CLIENT: u64 = 3;
+const SERVER: u64 = 4;
+const COUNT: &str = "SELECT Count(row) FROM l7_flow_log WHERE time > now() - 3600";
+
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+enum LinkState {
+    Up,
+    /// Connections are closed.
+    Refusing,
+    /// Nothing is delivered.
+    Silent,
+    /// Up until a statement with [`long_count`] passes, and then refusing or silent.
+    UntilLongQuery {
+        is_refusing: bool,
+    },
+}
+
+/// Opens a TCP proxy to a port, and returns the proxy's port.
+async fn link(target: u16, state: &watch::Sender<LinkState>) -> u16 {
+    let (listener, state) = (TcpListener::bind("127.0.0.1:0").await.unwrap(), state.clone());
+    let port = listener.local_addr().unwrap().port();
+    tokio::spawn(async move {
+        while let Ok((client, _)) = listener.accept().await {
+            let state = state.clone();
+            tokio::spawn(async move {
+                let (from_server, to_server) =
+                    TcpStream::connect(("127.0.0.1", target)).await.ok()?.into_split();
+                let (from_client, to_client) = client.into_split();
+                tokio::select! {
+                    end = forward(from_client, to_server, &state) => end,
+                    end = forward(from_server, to_client, &state) => end,
+                }
+            });
+        }
+    });
+    port
+}
+
+async fn forward(
+    mut from: tokio::net::tcp::OwnedReadHalf,
+    mut to: tokio::net::tcp::OwnedWriteHalf,
+    state: &watch::Sender<LinkState>,
+) -> Option<()> {
+    let mut buffer = vec![0; 64 << 10];
+    loop {
+        let length = from.read(&mut buffer).await.ok().filter(|length| *length > 0)?;
+        let current = *state.borrow();
+        if let (LinkState::UntilLongQuery { is_refusing }, 6_000..) = (current, length) {
+            state.send_replace(if is_refusing { LinkState::Refusing } else { LinkState::Silent });
+        }
+        if *state.subscribe().wait_for(|state| *state != LinkState::Silent).await.ok()? == LinkState::Refusing
+        {
+            return None;
+        }
+        to.write_all(&buffer[..length]).await.ok()?;
+    }
+}
+
+/// [`COUNT`] with a statement that is much longer than a probe.
+fn long_count() -> String {
+    // Long constants are sent compressed.
+    let digits: String = (1..1_200_u64).map(|n| n.wrapping_mul(0x9e37_79b9_7f4a_7c15).to_string()).collect();
+    format!("{COUNT} AND request_resource != '{digits}'")
+}
+
+/// The files of a cluster.
+struct Files(tempfile::TempDir);
+
+impl Files {
+    async fn new() -> Self {
+        let files = Self(tempfile::tempdir().unwrap());
+        let mut bootstrap = Command::new(program());
+        bootstrap.args(["ctl", "cert", "bootstrap", "--node", "store", "--directory"]).arg(files.0.path());
+        assert!(bootstrap.output().await.unwrap().status.success());
+        files.write("secret", "nobody else would say this, and it is long enough");
+        files
+    }
+
+    fn write(&self, name: &str, text: &str) -> PathBuf {
+        let path = self.0.path().join(name);
+        std::fs::write(&path, text).unwrap();
+        path
+    }
+
+    fn directory(&self, name: &str) -> PathBuf {
+        let path = self.0.path().join(name);
+        std::fs::create_dir_all(&path).unwrap();
+        path
+    }
+
+    /// Starts the store of a region. It listens on its own entry of `ports`, and connects to the other.
+    async fn store(&self, own: usize, ports: [u16; 2], query_password: &str) -> Store {
+        let (region, base) = (REGIONS[own], self.0.path().display());
+        let password = self.write(&format!("{region}.password"), query_password);
+        let arguments = format!(
+            "--listen 127.0.0.1:{} --certificate {base}/store.crt --key {base}/store.key --ca {base}/ca.crt \
+             --query-password-file {} --region {region} --shard eu=https://127.0.0.1:{} \
+             --shard us=https://127.0.0.1:{}",
+            ports[own],
+            password.display(),
+            ports[0],
+            ports[1]
+        );
+        Store::start_with(&self.directory(region), &arguments).await
+    }
+
+    /// Starts two nodes of one cluster, each with a region and the section for its store.
+    async fn nodes(&self, settings: [(&str, &str); 2]) -> [Node; 2] {
+        let (ports, secret) = ([free_port(), free_port()], self.0.path().join("secret"));
+        let start = async |own: usize| {
+            let (region, store) = settings[own];
+            let cluster = format!(
+                "{store}[cluster]\nregion = {region:?}\nlisten = \"127.0.0.1:{}\"\nseeds = \
+                 [\"127.0.0.1:{}\"]\nphi_threshold = 100.0\nsecret_file = {secret:?}\n",
+                ports[own],
+                ports[1 - own]
+            );
+            let node_id = own + 1;
+            Node::start_with(
+                &self.directory(&format!("n{node_id}")),
+                &format!("node_id = {node_id}\n"),
+                &cluster,
+            )
+            .await
+        };
+        tokio::join!(start(0), start(1)).into()
+    }
+}
+
+/// Requests as (observation point, client, endpoint, trace ID). The client also determines the server.
+fn requests(agent_id: u32, second: u64, rows: &[(u64, u64, &str, &str)]) -> Batch {
+    let mut strings = vec![String::new()];
+    strings.extend(rows.iter().flat_map(|(_, _, endpoint, trace)| [*endpoint, *trace].map(str::to_owned)));
+    let all = |value: u64| vec![value; rows.len()];
+    let each = |value: &dyn Fn(usize) -> u64| (0..rows.len()).map(value).collect::<Vec<_>>();
+    let cells = L7_FLOW_LOG.cells([
+        ("server_ip", all(1)),
+        ("server_port", all(80)),
+        ("protocol", all(6)),
+        ("observation_point", each(&|at| rows[at].0)),
+        ("client_key", each(&|at| rows[at].1)),
+        ("server_key", each(&|at| rows[at].1 << 8)),
+        ("flow_id", each(&|at| at as u64 + 1)),
+        ("start_time", all(second * 1_000_000)),
+        ("time", all(second * 1_000_000 + 500)),
+        ("response_duration", all(500)),
+        ("l7_protocol", all(20)),
+        ("l7_type", all(2)),
+        ("endpoint_id", each(&|at| 2 * at as u64 + 1)),
+        ("trace_id", each(&|at| 2 * at as u64 + 2)),
+    ]);
+    let addresses = vec![vec![10, 0, 0, 1], vec![10, 0, 0, 2]];
+    let columns = Columns { strings, addresses, elements: vec![], cells };
+    encode_batch(agent_id, seq(1, 2), &L7_FLOW_LOG, rows.len() as u32, &columns)
+}
+
+/// Stores a profile and these requests as a new agent.
+async fn ingest(node: &Node, machine: &str, second: u64, rows: &[(u64, u64, &str, &str)]) {
+    let (agent_id, batches, mut acks) = node.ingest(machine).await;
+    for batch in [stacks(agent_id, second), requests(agent_id, second, rows)] {
+        let number = batch.seq;
+        batches.send(batch).await.unwrap();
+        acks_until(&mut acks, |ack| covers(&ack.committed, number)).await;
+    }
+}
+
+/// Repeats a query until its result is complete, or until it is partial.
+async fn query_until(node: &Node, sql: &str, is_partial: bool) -> ApiResponse {
+    let deadline = Instant::now() + TEST_TIMEOUT;
+    loop {
+        let response = node.sql("", sql).await;
+        assert_eq!(response.status, 200, "{sql}: {response:?}");
+        if response.body["partial"].is_object() == is_partial {
+            return response;
+        }
+        assert!(Instant::now() < deadline, "{response:?}\n{}", node.check("regions").await);
+        tokio::time::sleep(Duration::from_millis(200)).await;
+    }
+}
+
+async fn complete(node: &Node, sql: &str) -> Value {
+    json!(query_until(node, sql, false).await.rows())
+}
+
+async fn post(node: &Node, path: &str, body: Value) -> Value {
+    node.http.post(format!("{}{path}", node.url)).json(&body).send().await.unwrap().json().await.unwrap()
+}
+
+async fn trace(node: &Node) -> Value {
+    post(node, "/v1/stats/querier/L7FlowTracing", json!({ "trace_id": TRACE_ID })).await
+}
+
+async fn profile(node: &Node) -> Value {
+    post(node, "/v1/profile/ProfileTracing", json!({ "app_service": "shop" })).await
+}
+
+#[tokio::test]
+async fn any_node_answers_for_both_regions_and_says_when_it_cannot() {
+    let (files, state) = (Files::new().await, watch::Sender::new(LinkState::Up));
+    let ports = [free_port(), free_port()];
+    let us_ports = [link(ports[0], &state).await, ports[1]];
+    let (eu_store, us_store) = tokio::join!(
+        files.store(0, [ports[0], link(ports[1], &state).await], QUERY_PASSWORD),
+        files.store(1, us_ports, QUERY_PASSWORD)
+    );
+    let [eu, us] = files.nodes([("eu", &eu_store.settings), ("us", &us_store.settings)]).await;
+    // Two requests go from eu to us, and each region has one whose client is not observed.
+    let second = now() / 60 * 60 - 30;
+    let crossing = |point| [(point, 7, "/cart", TRACE_ID), (point, 7, "/cart", "")];
+    ingest(&eu, "berlin", second, &[&crossing(CLIENT)[..], &[(SERVER, 8, "/cart", "")]].concat()).await;
+    ingest(&us, "boston", second, &[&crossing(SERVER)[..], &[(SERVER, 9, "/pay", "")]].concat()).await;
+    for node in [&eu, &us] {
+        check_complete(node).await;
+    }
+    check_store_access(&files, &eu_store, ports[0]).await;
+
+    for is_refusing in [true, false] {
+        state.send_replace(LinkState::UntilLongQuery { is_refusing });
+        let started = Instant::now();
+        let response = eu.sql("", &long_count()).await;
+        assert!(matches!(*state.borrow(), LinkState::Refusing | LinkState::Silent), "{response:?}");
+        assert_eq!(response.body["partial"]["missing_regions"], json!(["us"]), "{response:?}");
+        assert_eq!(response.rows(), [[json!(3)]]);
+        assert!(started.elapsed() < Duration::from_secs(15), "far below the query timeout");
+        if !is_refusing {
+            check_partial(&eu).await;
+            assert_eq!(query_until(&us, COUNT, true).await.body["partial"]["missing_regions"], json!(["eu"]));
+            ingest(&us, "austin", second, &[(SERVER, 10, "/pay", "")]).await;
+        }
+        // The IDs of a name are cached, and those from a partial lookup must not pass for complete.
+        let by_name = format!("{COUNT} AND endpoint IN ('/cart', '/pay')");
+        query_until(&eu, &by_name, true).await;
+        state.send_replace(LinkState::Up);
+        assert_eq!(complete(&eu, &by_name).await, json!([[if is_refusing { 4 } else { 5 }]]));
+    }
+
+    us_store.stop().await;
+    assert_eq!(eu.sql("", COUNT).await.body["partial"]["missing_regions"], json!(["us"]));
+    let _us_store = files.store(1, us_ports, "another-password-that-is-long-enough").await;
+    let deadline = Instant::now() + TEST_TIMEOUT;
+    while !eu.check("regions").await.contains("different --query-password-file") {
+        assert!(Instant::now() < deadline, "{}", eu.check("regions").await);
+    }
+    assert_eq!(query_until(&eu, COUNT, true).await.rows(), [[json!(3)]]);
+}
+
+async fn check_complete(node: &Node) {
+    let from = "FROM l7_flow_log WHERE time > now() - 3600";
+    for (sql, expected) in [
+        (COUNT.to_owned(), json!([[4]])),
+        (format!("{COUNT} AND auto_service_0 != 'x' AND auto_service_1 != 'x'"), json!([[4]])),
+        (format!("{COUNT} AND endpoint = '/cart'"), json!([[3]])),
+        (
+            format!("SELECT endpoint, Count(row) {from} GROUP BY 1 ORDER BY 1"),
+            json!([["/cart", 3], ["/pay", 1]]),
+        ),
+        (
+            format!("SELECT endpoint, Count(row) AS n {from} GROUP BY 1 ORDER BY n LIMIT 1"),
+            json!([["/pay", 1]]),
+        ),
+        (format!("SELECT Uniq(endpoint), TopK(endpoint, 2) {from}"), json!([[2, "/cart,/pay"]])),
+        (
+            format!("SELECT Any(endpoint), Uniq(auto_instance_1) {from} AND endpoint = '/pay'"),
+            json!([["/pay", 1]]),
+        ),
+        (format!("SELECT endpoint {from} AND endpoint LIKE '/p%'"), json!([["/pay"]])),
+    ] {
+        assert_eq!(complete(node, &sql).await, expected, "{sql}");
+    }
+    let values = query_until(node, "SHOW TAG endpoint VALUES FROM l7_flow_log", false).await.rows();
+    assert_eq!(values.iter().map(|row| row[1].clone()).collect::<Vec<_>>(), ["/cart", "/pay"]);
+    let trace = trace(node).await;
+    let spans = trace["DATA"]["tracing"].as_array().unwrap_or_else(|| panic!("{trace}"));
+    let mut spans: Vec<_> =
+        spans.iter().map(|span| format!("{} {}", span["tap_side"], span["endpoint"])).collect();
+    spans.sort();
+    assert_eq!(spans, [r#""c-p" "/cart""#, r#""s-p" "/cart""#], "{trace}");
+    assert_eq!(profile(node).await["DATA"]["node_values"]["values"][0][3], 8_000_000);
+    assert_eq!(node.page("/v1/top?seconds=600").await.status, 200);
+}
+
+async fn check_partial(node: &Node) {
+    let (trace, profile, top) = (trace(node).await, profile(node).await, node.page("/v1/top").await.body);
+    assert_eq!(trace["DATA"]["tracing"].as_array().unwrap().len(), 1);
+    for body in [trace, profile, top] {
+        assert_eq!(body["partial"]["missing_regions"], json!(["us"]), "{body}");
+    }
+    for path in ["/v1/profile/folded".to_owned(), format!("/api/traces/{TRACE_ID}")] {
+        let response = node.http.get(format!("{}{path}", node.url)).send().await.unwrap();
+        assert_eq!(response.status(), 206, "{path}");
+        assert_eq!(response.headers()["metaflow-missing-regions"], "us");
+    }
+    for command in [&["query", COUNT][..], &["trace", TRACE_ID], &["profile"], &["top", "--once"]] {
+        let output = Command::new(program()).args(command).env("METAFLOW_URL", &node.url).output().await;
+        let errors = String::from_utf8(output.unwrap().stderr).unwrap();
+        assert_eq!(errors.matches("partial result: the store of region us").count(), 1, "{errors}");
+    }
+    for command in ["status", "doctor"] {
+        let (code, text) = node.ctl(&[command]).await;
+        assert!(code == Some(3) && text.contains("the store of region us is unreachable"), "{text}");
+    }
+}
+
+/// Checks that a shard needs TLS and a password, and that the reader can neither write nor leave it.
+async fn check_store_access(files: &Files, store: &Store, port: u16) {
+    let ca = metaflow_tls::ClientFiles { ca: files.0.path().join("ca.crt"), identity: None };
+    let http = metaflow_tls::Client::load(ca, metaflow_tls::HTTP_1).unwrap().http().unwrap();
+    let run = async |scheme: &str, password: &str, sql: &str| {
+        let request = http.post(format!("{scheme}://127.0.0.1:{port}")).body(sql.to_owned());
+        let request =
+            request.header("X-ClickHouse-User", "metaflow_query").header("X-ClickHouse-Key", password);
+        request.send().await.unwrap().text().await.unwrap()
+    };
+    let count = "SELECT count() FROM flow_log.l7_flow_log";
+    assert_eq!(run("https", QUERY_PASSWORD, count).await, "3\n", "only this region's rows");
+    assert!(run("https", "guess", count).await.contains("Authentication failed"));
+    assert!(run("http", QUERY_PASSWORD, count).await.contains("requires TLS"));
+    assert!(
+        run("https", QUERY_PASSWORD, "TRUNCATE TABLE flow_log.l7_flow_log").await.contains("ACCESS_DENIED")
+    );
+    let remote = "SELECT * FROM remote('127.0.0.2:9000', system.one)";
+    assert!(run("https", QUERY_PASSWORD, remote).await.contains("ACCESS_DENIED"));
+
+    // A local user must not reach the native port, where `default` has no password.
+    let arguments = std::fs::read_to_string(format!("/proc/{}/cmdline", store.engine_pid())).unwrap();
+    let options = arguments.split('\0').filter_map(|argument| argument.split_once("-port="));
+    let ports: Vec<_> = options.map(|(_, port)| port).collect();
+    assert_eq!(ports.len(), 2, "the native port and one tunnel");
+    for port in ports {
+        let (mut stream, mut response) =
+            (TcpStream::connect(format!("127.0.0.1:{port}")).await.unwrap(), vec![]);
+        let hello = stream.write_all(b"\0\x02ch\x1a\x07\xb9\xa9\x03\0\x07default\0").await;
+        drop((hello, stream.read_to_end(&mut response).await));
+        assert_eq!(response, b"");
+    }
+}
+
+#[tokio::test]
+async fn a_node_does_not_start_with_the_store_of_another_region() {
+    let files = Files::new().await;
+    let store = files.store(0, [free_port(), free_port()], QUERY_PASSWORD).await;
+    let settings = format!("{}[cluster]\nregion = \"us\"\n", store.settings);
+    let (file, ..) = crate::test_node::configure_with(&files.directory("node"), "", &settings);
+    let node = Command::new(program()).args(["node", "--config"]).arg(file).kill_on_drop(true).output();
+    let errors = String::from_utf8(tokio::time::timeout(TEST_TIMEOUT, node).await.unwrap().unwrap().stderr);
+    assert!(errors.as_ref().unwrap().contains("belongs to region \"eu\""), "{errors:?}");
+}
+
+#[tokio::test]
+async fn nodes_with_unrelated_stores_are_reported() {
+    let files = Files::new().await;
+    let directories = REGIONS.map(|name| files.directory(name));
+    let (one, other) = tokio::join!(Store::start(&directories[0]), Store::start(&directories[1]));
+    let nodes = files.nodes([("eu", &one.settings), ("us", &other.settings)]).await;
+    for (node, missing) in nodes.iter().zip(["us", "eu"]) {
+        let response = query_until(node, COUNT, true).await;
+        assert_eq!(response.body["partial"]["missing_regions"], json!([missing]));
+        assert!(response.description().contains("unrelated store"), "{response:?}");
+    }
+    for (command, expected) in [("status", "unrelated store"), ("doctor", "--shard")] {
+        let (code, text) = nodes[0].ctl(&[command]).await;
+        assert!(code == Some(3) && text.contains(expected), "{text}");
+    }
+}
+
+/// `METAFLOW_TEST_CLICKHOUSE` names a directory with `1.toml` and `2.toml`: the `[store]` sections of two
+/// nodes, which should use different servers of a ClickHouse cluster that holds no other MetaFlow data.
+#[tokio::test]
+async fn replicated_clickhouse_counts_rows_from_two_servers_once() {
+    let directory = std::env::var("METAFLOW_TEST_CLICKHOUSE").expect("see docs/regions.md for this variable");
+    let stores = ["1.toml", "2.toml"].map(|name| std::fs::read_to_string(Path::new(&directory).join(name)));
+    let [one, two] = stores.map(|section| section.unwrap() + "\n");
+    let files = Files::new().await;
+    let nodes = files.nodes([("", &one), ("", &two)]).await;
+    // The servers keep the rows of earlier runs.
+    let (run, second) = (now(), now() / 60 * 60 - 30);
+    let (endpoint, client) = (format!("/run-{run}"), run % 1_000_000 + 2);
+    for (node, point) in nodes.iter().zip([CLIENT, SERVER]) {
+        ingest(node, &format!("{run}-{point}"), second, &[(point, client, endpoint.as_str(), ""); 3]).await;
+    }
+    let filter = format!("FROM l7_flow_log WHERE time > now() - 3600 AND endpoint = '{endpoint}'");
+    let deadline = Instant::now() + TEST_TIMEOUT;
+    for node in &nodes {
+        // Replication is asynchronous.
+        let observations = format!("SELECT observation_point, Count(row) {filter} GROUP BY 1 ORDER BY 1");
+        while complete(node, &observations).await != json!([[CLIENT, 3], [SERVER, 3]]) {
+            assert!(Instant::now() < deadline, "{}", complete(node, &observations).await);
+            tokio::time::sleep(Duration::from_millis(200)).await;
+        }
+        let counted = complete(node, &format!("SELECT endpoint, Count(row) {filter} GROUP BY 1")).await;
+        assert_eq!(counted, json!([[endpoint, 3]]));
+    }
+}

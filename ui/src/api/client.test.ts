@@ -1,0 +1,20 @@
+import { afterEach, expect, test, vi } from "vitest";
+
+import { get, query } from "./client";
+import { partial } from "./partial.svelte";
+
+vi.mock("../state/clock.svelte", () => ({ clock: { sync() {} } }));
+vi.mock("./token.svelte", () => ({ token: { header: {} } }));
+afterEach(() => void vi.unstubAllGlobals());
+
+const respond = (body: unknown) => vi.stubGlobal("fetch", async () => Response.json(body));
+
+test("a partial result stays flagged when a complete one follows", async () => {
+  const message = "partial result: the store of region us is unreachable";
+  const result = { columns: [], values: [] };
+  respond({ DESCRIPTION: `${message}; a note`, result, partial: { missing_regions: ["us"], message } });
+  expect((await query("SELECT")).notes).toEqual(["a note"]);
+  respond({ services: [] });
+  await get("/v1/top");
+  expect(partial.message).toBe(message);
+});

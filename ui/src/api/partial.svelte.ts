@@ -1,0 +1,19 @@
+/** Whether the current page shows results that lack some regions. */
+
+class Partial {
+  /** The node's description of the last partial result; empty if there was none. */
+  message = $state("");
+
+  /** Records a response. A complete one changes nothing, because other panels may still show partial data. */
+  record(response: unknown) {
+    const message = (response as { partial?: { message: string } } | null)?.partial?.message;
+    if (message) this.message = message;
+  }
+
+  /** Call when all data is about to be refetched. */
+  clear() {
+    this.message = "";
+  }
+}
+
+export const partial = new Partial();
