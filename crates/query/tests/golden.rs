@@ -36,9 +36,9 @@ fn output_matches_golden_files() {
 
 /// Leaves out the long subquery that compares sides, which `counting.sql` covers.
 fn abridged(text: &str) -> String {
-    let mut parts = text.split("SELECT server, arrayJoin(clients)");
+    let mut parts = text.split("period -> ");
     let first = parts.next().unwrap().to_owned();
-    parts.fold(first, |out, part| out + "... winner" + part.split_once("WHERE winner").unwrap().1)
+    parts.fold(first, |out, part| out + "..." + part.split_once("OR split > 0)").unwrap().1)
 }
 
 /// Shortens the SQL that names unresolved peers, which `peers.sql` covers.

@@ -139,12 +139,13 @@ static VOCABULARY: LazyLock<HashSet<String>> = LazyLock::new(|| {
         quantileTDigestWeightedOrNullIf histogramIf quantileExactWeightedArrayOrNullIf least \
         arraySum splitByChar toUInt64OrZero exp2 log2 ids shown attributes \
         ALL BETWEEN CURRENT FOLLOWING OVER PARTITION PRECEDING RANGE ROW UNBOUNDED WINDOW arrayJoin \
-        groupUniqArray whole \
-        server client clients bucket side pool winner link before after lately failures answered merged \
-        forwarded relayed relays abandoned amount amount0 amount1 amount2 head head0 head1 head2 \
-        ARRAY minute groupArray groupArrayIf arrayDistinct cityHash64 toUInt32 minIf maxIf empty bitTest \
+        ARRAY minute groupArray groupArrayIf arrayDistinct cityHash64 minIf maxIf empty bitTest \
         bitShiftLeft groupBitOrIf \
-        tail tail0 tail1 tail2 recent recent0 recent1 recent2";
+        groupUniqArray arrayFold arrayMax arrayFilter arrayExists range sumResample maxResample groupBitOr \
+        bitShiftRight bitXor any toUInt32 x9e3779b97f4a7c15 xc2b2ae3d27d4eb4f \
+        server client clients bucket bucket_side side best pool winner link whole before after late period \
+        slot split failures answered sampled forwarded is_relayed relayed abandoned restarts first_batch \
+        last_batch amount amounts head heads tail tails recent recents";
     let mut words: HashSet<String> = HashSet::new();
     for word in WORDS.split_whitespace() {
         for suffix in ["", "State", "Merge"] {

@@ -7,8 +7,7 @@ use std::{
     path::Path,
 };
 
-/// Generations count seconds since this Unix time, 2024-01-01T00:00:00Z.
-const GENERATION_EPOCH: u64 = 1_704_067_200;
+use metaflow_schema::tables::sides::GENERATION_EPOCH;
 
 /// The generation of a spool created at `now`, in microseconds since the Unix epoch.
 pub fn generation_at(now: u64) -> u32 {

@@ -5,7 +5,10 @@
 //! the stored rows, so it corrects itself when late rows arrive.
 //!
 //! * Hosts may stamp one request on different sides of a bucket boundary. An excess that the adjacent
-//!   bucket's first or last seconds can explain does not count.
+//!   bucket's first or last seconds can explain does not count. The excess does count if the side that
+//!   observed less restarted in that bucket.
+//! * If both sides restarted in one bucket, as in a rolling upgrade, each fills the other's gap: the bucket
+//!   is split at the earlier restart.
 //! * A server may finish a request minutes after its client gave up. After timeouts that only the client saw,
 //!   the client is preferred, and the server's late rows are not an excess.
 //! * NAT that no agent sees changes the client address. A server's clients that only one side knows are
@@ -16,7 +19,7 @@
 use metaflow_schema::{
     TABLES, Table,
     enums::{L7Protocol, ObservationPoint},
-    tables::sides::{ANY_CLIENT_KEY, BOUNDARY_SECONDS, LOOPBACK_CLIENT_KEY},
+    tables::sides::{ANY_CLIENT_KEY, BOUNDARY_SECONDS, GENERATION_EPOCH, LOOPBACK_CLIENT_KEY},
 };
 
 use super::{Sql, Writer};
@@ -25,14 +28,16 @@ use super::{Sql, Writer};
 const LATE_SECONDS: i64 = 600;
 /// Rows this recent may not have arrived from the other side yet.
 const IN_FLIGHT_SECONDS: i64 = 8;
+/// A bucket can be split at any of this many slots.
+const SLOTS: i64 = 60;
 
-/// Where a row was observed.
+/// Where a row was observed. The number is an index into the statement's per-side arrays.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum Side {
-    Between = 0,
     Client = 1,
     /// Includes packets between processes on one host.
     Server = 2,
+    Between = 3,
 }
 
 /// The parameters of the condition.
@@ -103,10 +108,17 @@ impl Measures {
 pub(super) fn side() -> String {
     use ObservationPoint::{Client, ClientProcess, Rest};
     let [rest, client, process] = [Rest, Client, ClientProcess].map(|point| point as u8);
+    let between = Side::Between as u8;
     format!(
-        "multiIf(observation_point = {rest} OR relay_server_key != 0, 0, \
+        "multiIf(observation_point = {rest} OR relay_server_key != 0, {between}, \
          observation_point IN ({client}, {process}), 1, 2)"
     )
+}
+
+/// One integer for a side of a link in a bucket or slot, which is cheaper to look up than a tuple. `server`
+/// is a hash, and the factors are arbitrary odd numbers.
+fn key(server: &str, client: &str, period: &str, side: &str) -> String {
+    format!("{server} + {client} * 0x9e3779b97f4a7c15 + ({period} * 4 + {side}) * 0xc2b2ae3d27d4eb4f")
 }
 
 impl Writer<'_> {
@@ -119,6 +131,7 @@ impl Writer<'_> {
     }
 }
 
+/// The subqueries of the condition. Each method selects from the next one.
 struct Query<'a> {
     counting: &'a Counting,
     table: &'static Table,
@@ -128,105 +141,128 @@ struct Query<'a> {
 }
 
 impl Query<'_> {
-    /// The set has only the exceptions, which are few: the preferred side where it loses, and the winner.
     fn condition(&self) -> String {
-        let (preferred, side) = (self.counting.preferred as u8, side());
-        let (server, bucket) = (self.server("server_key", "client_key"), self.bucket());
+        let Counting { preferred, bucket_seconds: width, .. } = *self.counting;
+        let (side, second) = (side(), self.second());
         format!(
-            "({}({side} = {preferred}) != (({server}, client_key, {bucket}, {side}) IN (\
-             SELECT server, arrayJoin(clients), bucket, arrayJoin([{preferred}, winner]) FROM ({}) \
-             WHERE winner != {preferred})))",
+            "({}({side} = {}) != arrayExists(period -> {} IN ({}), \
+             [intDiv({second}, {width}), intDiv({second}, {})]))",
             self.not_duplicate(),
+            preferred as u8,
+            key(&self.server(""), "client_key", "period", &side),
+            self.exceptions(),
+            width / SLOTS,
+        )
+    }
+
+    /// Two keys for each bucket or slot in which the preferred side does not count: its own and the winner's.
+    fn exceptions(&self) -> String {
+        let preferred = self.counting.preferred as u8;
+        let other = 3 - preferred;
+        let slots = format!(
+            "arrayFilter(slot -> (slot <= split) = (restarts[{preferred}] = split), \
+             range(bucket * {SLOTS}, (bucket + 1) * {SLOTS}))"
+        );
+        let periods = format!("arrayJoin(if(split > 0, {slots}, [bucket]))");
+        let sides = format!("arrayJoin([{preferred}, if(split > 0, {other}, winner)])");
+        format!(
+            "SELECT {} FROM ({}) WHERE winner != {preferred} OR split > 0",
+            key("server", "arrayJoin(clients)", &periods, &sides),
             self.winners(),
         )
     }
 
-    /// The side that counts for each pool and bucket.
+    /// The side that counts for each pool and bucket, and the slot after which the bucket is split, or 0.
     fn winners(&self) -> String {
-        let width = self.counting.bucket_seconds;
-        let window = |name: &str, from: String, to: String| {
-            format!("{name} AS (PARTITION BY server, pool ORDER BY bucket RANGE BETWEEN {from} AND {to})")
+        let over = |from: &str, to: &str| {
+            format!("OVER (PARTITION BY server, pool ORDER BY bucket RANGE BETWEEN {from} AND {to})")
         };
-        let windows = [
-            window("before", "1 PRECEDING".into(), "1 PRECEDING".into()),
-            window("after", "1 FOLLOWING".into(), "1 FOLLOWING".into()),
-            window("lately", format!("{} PRECEDING", (LATE_SECONDS / width).max(1)), "CURRENT ROW".into()),
-        ];
-        let exceeds = |side: Side, other: Side, allowance: &str| {
-            let (side, other, tolerance) = (side as u8, other as u8, self.measures.tolerance);
-            format!(
-                "amount{side} > amount{other} * {tolerance} + (amount{other} > 0) * recent{side} + greatest(\
-                 least(head{side}, sum(tail{other}) OVER before), \
-                 least(tail{side}, sum(head{other}) OVER after)){allowance}"
-            )
-        };
-        let prefers_client = match self.counting.preferred {
-            Side::Client => "1",
-            Side::Server | Side::Between => "sum(abandoned + relays) OVER lately > 0",
-        };
-        format!(
-            "SELECT server, clients, bucket, multiIf({} AND {}, 0, {prefers_client}, if({}, 2, 1), {}, 1, 2) \
-             AS winner FROM ({}) WINDOW {}",
-            exceeds(Side::Between, Side::Client, ""),
-            exceeds(Side::Between, Side::Server, ""),
-            // A late request adds itself and its response.
-            exceeds(Side::Server, Side::Client, " + 2 * sum(abandoned) OVER lately"),
-            exceeds(Side::Client, Side::Server, ""),
+        let late_buckets = (LATE_SECONDS / self.counting.bucket_seconds).max(1);
+        let with_neighbors = format!(
+            "SELECT *, any(tails) {} AS before, any(heads) {} AS after, sum(abandoned) {} AS late FROM ({})",
+            over("1 PRECEDING", "1 PRECEDING"),
+            over("1 FOLLOWING", "1 FOLLOWING"),
+            over(&format!("{late_buckets} PRECEDING"), "CURRENT ROW"),
             self.pools(),
-            windows.join(", "),
+        );
+        // A late request adds itself and its response.
+        let observed_more = format!(
+            "amounts[side] > amounts[best] * {} + (amounts[best] > 0) * recents[side] + (side > 1) * 2 * \
+             late + (restarts[best] = 0) * greatest(least(heads[side], before[best]), least(tails[side], \
+             after[best]))",
+            self.measures.tolerance,
+        );
+        // Splitting needs two sides that observe the same traffic.
+        let can_split = format!(
+            "restarts[1] != restarts[2] AND pool != {ANY_CLIENT_KEY} AND late + relayed = 0 \
+             AND 2 * least(amounts[1], amounts[2]) > arrayMax(amounts)"
+        );
+        format!(
+            "SELECT server, clients, bucket, restarts, ({can_split}) * least(restarts[1], restarts[2]) AS \
+             split, arrayFold((best, side) -> if({observed_more}, side, best), [1, 2, 3], if(late + relayed \
+             > 0, 1, {})) AS winner FROM ({with_neighbors})",
+            self.counting.preferred as u8,
         )
     }
 
-    /// Each side's amounts for each pool and bucket. A client that both sides know is a pool of its own, as
-    /// is one that never reached the server.
+    /// Per-side arrays for each pool and bucket. A client that both sides know is a pool of its own, as is
+    /// one that never reached the server. `restarts` has the slot in which a side's agent restarted, or 0.
     fn pools(&self) -> String {
-        let sums = ["amount", "head", "tail", "recent"].map(|name| {
-            [0, 1, 2].map(|side| format!("sumIf({name}, side = {side}) AS {name}{side}")).join(", ")
-        });
+        let sums = ["amount", "head", "tail", "recent"]
+            .map(|name| format!("sumResample(1, 4, 1)({name}, side) AS {name}s"))
+            .join(", ");
+        let width = self.counting.bucket_seconds;
+        let started = format!("bitShiftRight(last_batch, 32) + {GENERATION_EPOCH}");
+        let restart = format!(
+            "(bitShiftRight(bitXor(first_batch, last_batch), 32) > 0 AND intDiv({started}, {width}) = \
+             bucket) * intDiv({started}, {})",
+            width / SLOTS
+        );
         // Both windows have the same partition and order. If one partition key is a prefix of the other,
         // ClickHouse 26.7 returns wrong results inside `IN`.
         let order = "PARTITION BY server ORDER BY client RANGE";
-        let is_own_pool = "max(forwarded) OVER link OR NOT max(merged) OVER whole AND (\
-             max(side = 1) OVER link AND max(side = 2) OVER link \
-             OR max(failures > 0) OVER link AND NOT max(answered) OVER link)";
+        let pool = format!(
+            "if(is_relayed OR NOT max(sampled OR client = {ANY_CLIENT_KEY}) OVER whole \
+             AND (groupBitOr(side % 3) OVER link = 3 \
+             OR max(failures) OVER link > 0 AND NOT max(answered) OVER link), client, {ANY_CLIENT_KEY})"
+        );
         format!(
-            "SELECT server, pool, bucket, groupUniqArray(client) AS clients, {}, sum(relayed) AS relays, \
-             greatest(toInt64(sumIf(failures, side = 1)) - toInt64(sumIf(failures, side = 2)), 0) \
-             AS abandoned FROM (SELECT *, if({is_own_pool}, client, {ANY_CLIENT_KEY}) AS pool \
-             FROM ({} UNION ALL {}) WINDOW link AS ({order} CURRENT ROW), \
+            "SELECT server, pool, bucket, groupUniqArray(client) AS clients, {sums}, \
+             maxResample(1, 4, 1)({restart}, side) AS restarts, max(is_relayed) AS relayed, \
+             greatest(sum(toInt64(failures) * [1, -1, 0][side]), 0) AS abandoned \
+             FROM (SELECT *, intDiv(bucket_side, 4) AS bucket, bucket_side % 4 AS side, \
+             max(forwarded) OVER link > 0 AS is_relayed, {pool} AS pool FROM ({} UNION ALL {}) \
+             WINDOW link AS ({order} CURRENT ROW), \
              whole AS ({order} BETWEEN UNBOUNDED PRECEDING AND UNBOUNDED FOLLOWING)) \
              GROUP BY server, pool, bucket",
-            sums.join(", "),
-            self.links(false),
-            self.links(true),
+            self.links("", &side(), &self.servers),
+            self.links("relay_", "1", "relay_server_key != 0"),
         )
     }
 
-    /// The amounts for each link, bucket and side: of the rows' own links, or of those that they relay to.
-    fn links(&self, is_relay: bool) -> String {
+    /// The amounts for each link, bucket and side. With the prefix `relay_`, rows are grouped by the link
+    /// that they forward to.
+    ///
+    /// This selects from the table itself, so that each shard aggregates its own rows. The grouping keys fit
+    /// into 16 bytes, for which ClickHouse has a faster hash table.
+    fn links(&self, prefix: &str, side: &str, filter: &str) -> String {
         let Measures { amount, failures, answered, is_sampled, tolerance: _ } = self.measures;
-        let (server, client, side, rows) = match is_relay {
-            false => ("server_key", "client_key", side(), self.servers.as_str()),
-            true => ("relay_server_key", "relay_client_key", "1".to_owned(), "relay_server_key != 0"),
-        };
         let (width, second, now) = (self.counting.bucket_seconds, self.second(), self.counting.now);
         let (edge, Table { database, name, .. }) = (i64::from(BOUNDARY_SECONDS), self.table);
         // A per-minute row is written after the last second that it covers.
         let in_flight = IN_FLIGHT_SECONDS + if self.table.interval == Some(60) { 20 } else { 0 };
         format!(
-            "SELECT {} AS server, {client} AS client, {} AS bucket, {side} AS side, sum({amount}) AS amount, \
+            "SELECT {} AS server, {prefix}client_key AS client, \
+             toUInt32(intDiv({second}, {width}) * 4 + {side}) AS bucket_side, sum({amount}) AS amount, \
              sumIf({amount}, {second} % {width} < {edge}) AS head, \
              sumIf({amount}, {second} % {width} >= {}) AS tail, \
-             sumIf({amount}, {second} BETWEEN {} AND {now}) AS recent, \
-             sum({failures}) AS failures, max({answered}) AS answered, \
-             max({client} = {ANY_CLIENT_KEY} OR {is_sampled}) AS merged, \
-             max(relay_server_key != 0) AS forwarded, {} AS relayed \
-             FROM {database}.`{name}` WHERE {}{}{rows} GROUP BY server, client, bucket, side",
-            self.server(server, client),
-            self.bucket(),
+             sumIf({amount}, {second} BETWEEN {} AND {now}) AS recent, sum({failures}) AS failures, \
+             max({answered}) AS answered, max({is_sampled}) AS sampled, max(relay_server_key) AS forwarded, \
+             min(batch_seq) AS first_batch, max(batch_seq) AS last_batch \
+             FROM {database}.`{name}` WHERE {}{}{filter} GROUP BY server, client, bucket_side",
+            self.server(prefix),
             width - edge,
             i64::from(now) - in_flight,
-            u8::from(is_relay),
             self.range(),
             self.not_duplicate(),
         )
@@ -248,22 +284,18 @@ impl Query<'_> {
 
     /// Separates servers with the same key: loopback addresses of different hosts, and failed TLS handshakes,
     /// which are only seen in packets, from the requests on other connections.
-    fn server(&self, server: &str, client: &str) -> String {
+    fn server(&self, prefix: &str) -> String {
         let has_requests = self.table.field("endpoint_id").is_some();
         let tls = format!(" + (l7_protocol = {})", L7Protocol::Tls as u8);
         let tls = if has_requests { tls.as_str() } else { "" };
-        format!("{server} + ({client} = {LOOPBACK_CLIENT_KEY}) * 2 * agent_id{tls}")
+        format!("{prefix}server_key + ({prefix}client_key = {LOOPBACK_CLIENT_KEY}) * 2 * agent_id{tls}")
     }
 
     fn second(&self) -> &'static str {
         match self.table.interval {
-            Some(60) => "(toUnixTimestamp(time) + start_second)",
+            Some(60) => "toUInt32(time + start_second)",
             _ => "toUnixTimestamp(time)",
         }
-    }
-
-    fn bucket(&self) -> String {
-        format!("toInt64(intDiv(toUnixTimestamp(time), {}))", self.counting.bucket_seconds)
     }
 
     /// Logs also keep the observations that the agent replaced by a better one of the same side.
