@@ -49,12 +49,12 @@ use metaflow_protocols::{BoxedRequestRecord, RequestRecord};
 use columns::Builder;
 use deduplicate::held_batches::{RequestLog, Row};
 use deduplicate::interfaces::Interfaces;
-use deduplicate::{Count, Counts, Decided, Deduplicator, Part};
+use deduplicate::{Count, Decision, Deduplicator, Part, Resolved};
 use dns_retries::{DnsRetryTracker, HeldRequest};
 use interner::Interner;
 use logs::Origin;
 use logs::log_sampling::{RowSampler, SampledOut};
-use metrics::rollup::Rollup;
+use metrics::rollup::{Rollup, minute_part};
 use metrics::{ApplicationKey, ApplicationValue, NetworkKey, NetworkValue};
 use row_peers::nat::{FlowHost, NatCache};
 use row_peers::seen_servers::SeenServers;
@@ -148,13 +148,13 @@ impl Emitter {
         // Handle requests and logs first, because a flow's final report evicts its cached state.
         for (mut info, mut session) in input.sessions.drain(..) {
             let host = self.translate(&mut info, now, host);
-            let row_ends = self.peer_cache.row_ends(&info, now, &host);
-            if row_ends.is_own(&host) {
+            let peers = self.peer_cache.peers(&info, now, &host);
+            if peers.is_own(&host) {
                 self.counters.own += 1;
                 continue;
             }
             host.add_dialed_address(&mut session.texts);
-            self.request((row_ends, info, session, Origin::Packets), now);
+            self.request((peers, info, session, Origin::Packets), now);
         }
         for call in input.calls.drain(..) {
             let ProcessRequest {
@@ -172,16 +172,16 @@ impl Emitter {
             } = call;
             row_peers::nat::translate_docker_resolver(&mut info.endpoints, session.protocol);
             let host = self.translate(&mut info, now, host);
-            let row_ends = RowPeers::of_process(&info, point, [client_pid, server_pid], &host);
+            let peers = RowPeers::of_process(&info, point, [client_pid, server_pid], &host);
             let origin = Origin::Process { threads, coroutines, traces: correlation_ids, source };
-            if row_ends.is_own(&host) {
+            if peers.is_own(&host) {
                 self.counters.own += 1;
                 continue;
             }
             host.add_dialed_address(&mut session.texts);
             match counted {
-                None => self.request((row_ends, info, session, origin), now),
-                Some(exchanges) => self.counted(&row_ends, &info, session, origin, &exchanges, now),
+                None => self.request((peers, info, session, origin), now),
+                Some(exchanges) => self.counted(&peers, &info, session, origin, &exchanges, now),
             }
         }
         // Reports that see both directions go first, so that they are the ones counted.
@@ -189,13 +189,13 @@ impl Emitter {
         input.seconds.sort_by_key(|report| !is_bidirectional(report));
         for mut report in input.logs.drain(..) {
             let host = self.translate(&mut report.info, now, host);
-            let row_ends = self.peer_cache.row_ends(&report.info, now, &host);
-            if row_ends.is_own(&host) {
+            let peers = self.peer_cache.peers(&report.info, now, &host);
+            if peers.is_own(&host) {
                 self.counters.own += 1;
                 continue;
             }
             self.counters.flows += 1;
-            logs::push_flow(&mut self.flow_log, &row_ends, &report, now);
+            logs::push_flow(&mut self.flow_log, &peers, &report, now);
             let is_duplicate = !self.interfaces.counts(&report.info, is_bidirectional(&report), now);
             set_row!(self.flow_log.columns, { duplicate: is_duplicate });
             self.flow_log.cut_when_full(&self.config, &mut self.chunks);
@@ -209,13 +209,13 @@ impl Emitter {
     }
 
     /// Rewrites a flow to its real endpoints if this host applies NAT.
-    fn translate<'a>(&mut self, inventory: &mut FlowInfo, now: u64, host: &'a dyn HostInfo) -> FlowHost<'a> {
-        let host = self.translations.apply(inventory, now, host);
+    fn translate<'a>(&mut self, flow: &mut FlowInfo, now: u64, host: &'a dyn HostInfo) -> FlowHost<'a> {
+        let host = self.translations.apply(flow, now, host);
         if let Some((server, real)) = host.published() {
             self.seen_servers.publish(server, real, now);
         }
-        if let Some((server, asked)) = host.dnat_address() {
-            self.seen_servers.add_dnat_address(server, asked, now);
+        if let Some((server, dialed)) = host.dnat_address() {
+            self.seen_servers.add_dnat_address(server, dialed, now);
         }
         host
     }
@@ -255,35 +255,34 @@ impl Emitter {
             return self.pending(&request, now);
         }
         self.process_due_lookups(request.2.end_time, now);
-        if let Some((row_ends, inventory, session, origin)) = self.lookups.classify(request) {
-            self.session(&row_ends, &inventory, session, origin, now);
+        if let Some((peers, flow, session, origin)) = self.lookups.classify(request) {
+            self.session(&peers, &flow, session, origin, now);
         }
     }
 
     /// Counts a request that is still waiting for its response.
-    fn pending(&mut self, (row_ends, inventory, session, _): &HeldRequest, now: u64) {
-        self.seen_servers.record(row_ends, now);
-        let counts = if self.deduplicator.is_first_pending(row_ends.point, &inventory.endpoints, session, now)
-        {
-            Counts::Here
+    fn pending(&mut self, (peers, flow, session, _): &HeldRequest, now: u64) {
+        self.seen_servers.record(peers, now);
+        let decision = if self.deduplicator.is_first_pending(peers.point, &flow.endpoints, session, now) {
+            Decision::Count
         } else {
-            Counts::Elsewhere
+            Decision::Duplicate
         };
-        self.count(row_ends, session, ApplicationValue::pending(), counts);
+        self.count(peers, session, ApplicationValue::pending(), decision);
     }
 
     /// Processes the held DNS lookups that are due at this traffic time.
     fn process_due_lookups(&mut self, time: u64, now: u64) {
-        while let Some((row_ends, inventory, session, origin)) = self.lookups.due(time) {
-            self.session(&row_ends, &inventory, session, origin, now);
+        while let Some((peers, flow, session, origin)) = self.lookups.due(time) {
+            self.session(&peers, &flow, session, origin, now);
         }
     }
 
     /// Writes a request log row and adds the request to the metrics.
     fn session(
         &mut self,
-        row_ends: &RowPeers,
-        inventory: &FlowInfo,
+        peers: &RowPeers,
+        flow: &FlowInfo,
         session: BoxedRequestRecord,
         origin: Origin,
         now: u64,
@@ -295,28 +294,24 @@ impl Emitter {
             L7Type::Request if session.has_failed() => Part::Failed(session.sequence()),
             L7Type::Request | L7Type::Session => Part::Request(session.sequence()),
         };
-        let mut counts = self.deduplicate(row_ends, inventory, session.l7_type == L7Type::Session, part, now);
-        let FlowEndpoints { client_port, server_port, .. } = inventory.endpoints;
+        let mut decision = self.deduplicate(peers, flow, session.l7_type == L7Type::Session, part, now);
+        let FlowEndpoints { client_port, server_port, .. } = flow.endpoints;
         let rank = events::rank(client_port, server_port, session.sequence());
-        let sampled_out = self.limit.admit(now, rank, row_ends, &session);
+        let sampled_out = self.limit.admit(now, rank, peers, &session);
         if let Some(sampled_out) = sampled_out {
-            let row = self.log(
-                (row_ends, inventory, &session, origin),
-                sampled_out,
-                counts == Counts::Elsewhere,
-                now,
-            );
-            if let Counts::Perhaps(waits) = &mut counts {
-                waits.row = Some(row);
+            let row =
+                self.log((peers, flow, &session, origin), sampled_out, decision == Decision::Duplicate, now);
+            if let Decision::Defer(deferred) = &mut decision {
+                deferred.row = Some(row);
             }
         }
-        self.count(row_ends, &session, value, counts);
+        self.count(peers, &session, value, decision);
         if sampled_out.is_none() {
             self.leave_out(SampledOut {
                 requests: 1,
                 since: now,
-                row_ends: *row_ends,
-                inventory: *inventory,
+                peers: *peers,
+                flow: *flow,
                 session,
                 origin,
             });
@@ -326,8 +321,8 @@ impl Emitter {
     /// Counts requests that have no log rows; `session` represents all of them.
     fn counted(
         &mut self,
-        row_ends: &RowPeers,
-        inventory: &FlowInfo,
+        peers: &RowPeers,
+        flow: &FlowInfo,
         session: BoxedRequestRecord,
         origin: Origin,
         exchanges: &RequestSums,
@@ -335,20 +330,13 @@ impl Emitter {
     ) {
         let requests = exchanges.requests;
         self.counters.sessions += u64::from(requests);
-        self.lookups.found(row_ends, &session);
+        self.lookups.found(peers, &session);
         let value = ApplicationValue::from_exchanges(exchanges);
         let part = if requests > 0 { Part::Request(session.sequence()) } else { Part::Response };
-        let counts = self.deduplicate(row_ends, inventory, exchanges.responses > 0, part, now);
-        self.count(row_ends, &session, value, counts);
+        let decision = self.deduplicate(peers, flow, exchanges.responses > 0, part, now);
+        self.count(peers, &session, value, decision);
         if requests > 0 {
-            self.leave_out(SampledOut {
-                requests,
-                since: now,
-                row_ends: *row_ends,
-                inventory: *inventory,
-                session,
-                origin,
-            });
+            self.leave_out(SampledOut { requests, since: now, peers: *peers, flow: *flow, session, origin });
         }
     }
 
@@ -360,13 +348,13 @@ impl Emitter {
     /// Writes a request log row that also represents `sampled_out` sampled-out requests.
     fn log(
         &mut self,
-        (row_ends, inventory, session, origin): (&RowPeers, &FlowInfo, &RequestRecord, Origin),
+        (peers, flow, session, origin): (&RowPeers, &FlowInfo, &RequestRecord, Origin),
         sampled_out: u32,
         is_duplicate: bool,
         now: u64,
     ) -> Row {
         let Self { request_log: log, config, counters, .. } = self;
-        logs::push_session(&mut log.open, row_ends, inventory, session, origin, now, &mut counters.truncated);
+        logs::push_session(&mut log.open, peers, flow, session, origin, now, &mut counters.truncated);
         set_row!(log.open.columns, { sampled_out: sampled_out, duplicate: is_duplicate });
         let row = log.last_row();
         if log.open.is_full(config) {
@@ -378,53 +366,55 @@ impl Emitter {
     /// Decides whether an observation counts. `is_complete` means that both request and response were seen.
     fn deduplicate(
         &mut self,
-        row_ends: &RowPeers,
-        inventory: &FlowInfo,
+        peers: &RowPeers,
+        flow: &FlowInfo,
         is_complete: bool,
         part: Part,
         now: u64,
-    ) -> Counts {
-        self.seen_servers.record(row_ends, now);
-        if !row_ends.is_process_observation() && !self.interfaces.counts(inventory, is_complete, now) {
-            return Counts::Elsewhere;
+    ) -> Decision {
+        self.seen_servers.record(peers, now);
+        if !peers.is_process_observation() && !self.interfaces.counts(flow, is_complete, now) {
+            return Decision::Duplicate;
         }
-        self.deduplicator.look(row_ends.point, &inventory.endpoints, now, part)
+        self.deduplicator.observe(peers.point, &flow.endpoints, now, part)
     }
 
     /// Adds requests to the metrics, unless they are counted at another observation point.
     fn count(
         &mut self,
-        row_ends: &RowPeers,
+        peers: &RowPeers,
         session: &RequestRecord,
         value: ApplicationValue,
-        counts: Counts,
+        decision: Decision,
     ) {
-        if counts == Counts::Elsewhere {
+        if decision == Decision::Duplicate {
             return;
         }
         let key = ApplicationKey {
-            row_ends: *row_ends,
+            peers: *peers,
             protocol: session.protocol,
             domain: self.intern(session.texts.request_domain()),
             endpoint: self.intern(session.texts.endpoint()),
         };
         let count = Count { second: second_of(session.end_time), key, value };
-        match counts {
-            Counts::Perhaps(waits) => self.deduplicator.wait(waits, count),
-            Counts::Here | Counts::Elsewhere => self.application.add(count.second, count.key, &count.value),
+        match decision {
+            Decision::Defer(deferred) => self.deduplicator.defer(deferred, count),
+            Decision::Count | Decision::Duplicate => {
+                self.application.add(count.second, count.key, &count.value)
+            }
         }
     }
 
     fn accept_second(&mut self, report: &FlowReport, now: u64, host: &FlowHost<'_>) {
-        let row_ends = self.peer_cache.row_ends(&report.info, now, host);
+        let peers = self.peer_cache.peers(&report.info, now, host);
         let second = second_of(report.start_time);
         let first_in_minute = self.peer_cache.first_in_minute(report.info.flow_id, second / 60);
-        if row_ends.is_own(host) {
+        if peers.is_own(host) {
             self.counters.own += 1;
         } else {
-            self.seen_servers.record(&row_ends, now);
+            self.seen_servers.record(&peers, now);
             if self.interfaces.counts(&report.info, is_bidirectional(report), now) {
-                let key = NetworkKey { row_ends, l7_protocol: report.l7_protocol };
+                let key = NetworkKey { peers, l7_protocol: report.l7_protocol };
                 self.network.add(second, key, &NetworkValue::from_report(report, first_in_minute));
             }
         }
@@ -456,17 +446,16 @@ impl Emitter {
     /// duplicates. Also writes rows for overdue sampled-out requests.
     fn resolve_pending(&mut self, now: u64) {
         let Self { deduplicator, application, request_log, .. } = self;
-        deduplicator.due(now, |decided| match decided {
-            Decided::Counts(count) => application.add(count.second, count.key, &count.value),
-            Decided::Elsewhere(row) => row.into_iter().for_each(|row| request_log.mark_duplicate(row)),
+        deduplicator.resolve_due(now, |resolved| match resolved {
+            Resolved::Count(count) => application.add(count.second, count.key, &count.value),
+            Resolved::Duplicate(row) => row.into_iter().for_each(|row| request_log.mark_duplicate(row)),
         });
         for sampled_out in self.limit.overdue(now) {
-            let SampledOut { requests, since, row_ends, inventory, session, origin } = sampled_out;
+            let SampledOut { requests, since, peers, flow, session, origin } = sampled_out;
             let is_elsewhere =
-                !row_ends.is_process_observation() && !self.interfaces.counts(&inventory, false, since);
-            let is_duplicate =
-                is_elsewhere || !self.deduplicator.is_best(row_ends.point, &inventory.endpoints);
-            self.log((&row_ends, &inventory, &session, origin), requests - 1, is_duplicate, since);
+                !peers.is_process_observation() && !self.interfaces.counts(&flow, false, since);
+            let is_duplicate = is_elsewhere || !self.deduplicator.is_best(peers.point, &flow.endpoints);
+            self.log((&peers, &flow, &session, origin), requests - 1, is_duplicate, since);
         }
     }
 
@@ -477,6 +466,12 @@ impl Emitter {
         self.flush_intervals(u32::MAX, now);
         self.cut_opened_before(u64::MAX, now);
         self.request_log.take(u64::MAX, &mut self.chunks);
+    }
+
+    /// The second before which everything is in finished batches after a tick, in the per-minute tables too.
+    pub fn complete_until(&self, traffic_now: u64) -> u32 {
+        let buffered = (self.config.interval_delay + self.config.batch_age).as_secs() + 1;
+        minute_part(second_of(traffic_now.saturating_sub(buffered * 1_000_000))).0
     }
 
     /// Takes the finished batches, oldest first.
@@ -551,6 +546,6 @@ fn is_bidirectional(report: &FlowReport) -> bool {
 }
 
 /// Converts microseconds to seconds. Times after 2106 map to the last possible second.
-fn second_of(microseconds: u64) -> u32 {
+pub(crate) fn second_of(microseconds: u64) -> u32 {
     u32::try_from(microseconds / 1_000_000).unwrap_or(u32::MAX - 120)
 }

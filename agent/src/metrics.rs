@@ -6,13 +6,13 @@ pub mod usage;
 use std::{
     collections::BTreeMap,
     sync::{
-        Arc, Mutex, PoisonError,
+        Arc, Mutex, OnceLock, PoisonError,
         atomic::{AtomicU32, AtomicU64, Ordering},
     },
 };
 
 use metaflow_protocols::UnparsedTraffic;
-use metaflow_wire::{Loss, Unread};
+use metaflow_wire::{Gap, Loss, Unread};
 use serde::Serialize;
 
 pub(crate) use self::recent_losses::RecentLosses;
@@ -135,6 +135,8 @@ pub struct Metrics {
     pub ebpf_percent: AtomicU32,
     /// Load shedding level, 0 to 3.
     pub shedding: AtomicU32,
+    /// The gap since the previous run.
+    pub gap: OnceLock<Gap>,
     pub discovery: Arc<metaflow_discovery::Metrics>,
     rows: Mutex<BTreeMap<&'static str, u64>>,
     losses: Mutex<Losses>,

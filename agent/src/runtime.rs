@@ -137,6 +137,7 @@ impl Process {
             spool_bytes_wait: start.spool_bytes_wait,
             clock: clock::now,
             running,
+            data_dir: start.enforce_limits.then(|| config.data_dir.clone()),
             nodes: state.nodes.subscribe(),
         };
         let encoder =

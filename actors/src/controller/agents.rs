@@ -195,6 +195,7 @@ pub struct AgentSummary {
     pub recent_loss: String,
     /// A thread that is stuck, or why its previous run failed. Empty if neither applies.
     pub fault: String,
+    pub gap: Option<wire::Gap>,
     /// Unparsed traffic since the agent started, by name ([`wire::describe_unparsed`]).
     pub unparsed: Vec<(String, u64)>,
     pub processes: usize,
@@ -546,11 +547,8 @@ fn summary(agent_id: u32, agent: &Agent, now: Instant) -> AgentSummary {
         losses: heartbeat.losses.iter().map(|loss| (loss.reason.clone(), loss.rows)).collect(),
         recent_loss: heartbeat.losing.clone(),
         fault: heartbeat.fault.clone(),
-        unparsed: heartbeat
-            .unread
-            .iter()
-            .map(|unparsed| (wire::describe_unparsed(unparsed), unparsed.count))
-            .collect(),
+        gap: heartbeat.gap,
+        unparsed: heartbeat.unread.iter().map(|it| (wire::describe_unparsed(it), it.count)).collect(),
         processes: inventory.running(),
         listeners: inventory.listeners().len(),
         inventory_version: inventory.version(),

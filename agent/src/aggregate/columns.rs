@@ -44,21 +44,21 @@ impl<L: Layout> Builder<L> {
     }
 
     /// Starts a row with its client and server. The caller sets the other columns.
-    pub(super) fn begin_row_at(&mut self, row_ends: &RowPeers, now: u64) {
+    pub(super) fn begin_row_at(&mut self, peers: &RowPeers, now: u64) {
         self.begin_row(now);
-        let [link, relay] = row_ends.links;
+        let [link, relay] = peers.links;
         set_row!(self.columns, {
             server_key: link.server,
             client_key: link.client,
             relay_server_key: relay.server,
             relay_client_key: relay.client,
-            client_ip: row_ends.client_ip,
-            client_pid: row_ends.client_pid,
-            server_ip: row_ends.server_ip,
-            server_port: row_ends.server_port,
-            server_pid: row_ends.server_pid,
-            protocol: row_ends.ip_protocol,
-            observation_point: row_ends.point as u32,
+            client_ip: peers.client_ip,
+            client_pid: peers.client_pid,
+            server_ip: peers.server_ip,
+            server_port: peers.server_port,
+            server_pid: peers.server_pid,
+            protocol: peers.ip_protocol,
+            observation_point: peers.point as u32,
         });
     }
 

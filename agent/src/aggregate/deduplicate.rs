@@ -1,19 +1,17 @@
-//! Makes each request count once per side, client or server, although a side may have several views of it.
+//! Counts each request once per side (client or server), although a side may observe it several times.
 //!
-//! A side can see a request in packets and in its process. The log has a row for each view, and the metrics
-//! count the better one. Packets between two local processes belong to the server's side. Queries choose
-//! between the sides.
+//! A side can observe a request in packets and in its process. The log has a row for each observation, and
+//! the metrics count the best one. Packets between two local processes belong to the server's side. Queries
+//! choose between the sides.
 //!
 //! The decision is made per connection: when a process's requests are parsed, its packets do not count.
-//! Packets wait a moment for the process's view. If that comes later still, it is the one that does not
+//! Packet observations are deferred briefly. If the process's observation arrives after that, it does not
 //! count.
 //!
-//! Requests whose client gave up are the exception. The server may work on them for minutes, and only then
-//! tell of them. So they count where the end of the connection was seen, and what the server tells later does
-//! not.
+//! Requests that the client abandoned are the exception, because the server process may report them minutes
+//! later. They count where the end of the connection was observed, and the server's late report does not.
 //!
-//! A request that still waits for its response counts in the view that tells it first. A server that hangs
-//! may not even have read it.
+//! A pending request counts where it is reported first, because a hung server may not even have read it.
 
 pub(super) mod held_batches;
 pub(super) mod interfaces;
@@ -29,21 +27,20 @@ use super::metrics::{ApplicationKey, ApplicationValue};
 use crate::endpoints::FlowEndpoints;
 use held_batches::Row;
 
-/// How long a lesser view waits for a better one. Events of processes are read twice a second.
-const WAIT_US: u64 = 800_000;
-/// How long the best view of a connection is remembered.
-const KEPT_US: u64 = 60_000_000;
-const PURGE_EVERY_US: u64 = 5_000_000;
-/// How long a request that was given up is remembered, so that the server's view of it does not count.
-const GIVEN_UP_KEPT_US: u64 = 600_000_000;
+/// How long a decision is deferred. Process events are read twice a second.
+const DEFER_US: u64 = 800_000;
+/// How long the best source of an idle connection is remembered.
+const IDLE_TTL_US: u64 = 60_000_000;
+const PURGE_INTERVAL_US: u64 = 5_000_000;
+/// How long an abandoned request is remembered, so that the server's late report does not count.
+const ABANDONED_TTL_US: u64 = 600_000_000;
 /// Sequence numbers further apart than this may belong to different connections with the same ports.
 const SEQUENCE_GAP_MAX: u32 = 1 << 20;
-/// Most connections that are remembered, and most requests that wait. Beyond these, a request may count
-/// twice.
+/// Maximum connections and requests tracked. Beyond these, a request may count twice.
 const CONNECTIONS_MAX: usize = 100_000;
-const WAITING_MAX: usize = 100_000;
+const REQUESTS_MAX: usize = 100_000;
 
-/// The two ends of a connection, in an order that does not depend on which is the client.
+/// The endpoints of a connection, in an order that does not depend on which is the client.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]
 pub(super) struct Connection {
     low: SocketAddr,
@@ -52,14 +49,14 @@ pub(super) struct Connection {
 }
 
 impl Connection {
-    pub(super) fn new(ends: &FlowEndpoints) -> Self {
-        let client = SocketAddr::new(ends.client_ip, ends.client_port);
-        let server = SocketAddr::new(ends.server_ip, ends.server_port);
-        Self { low: client.min(server), high: client.max(server), ip_protocol: ends.ip_protocol }
+    pub(super) fn new(endpoints: &FlowEndpoints) -> Self {
+        let client = SocketAddr::new(endpoints.client_ip, endpoints.client_port);
+        let server = SocketAddr::new(endpoints.server_ip, endpoints.server_port);
+        Self { low: client.min(server), high: client.max(server), ip_protocol: endpoints.ip_protocol }
     }
 }
 
-/// One side of a connection. It is identified by its address, since views may disagree on which is the
+/// One side of a connection. It is identified by its address, since observers may disagree on which is the
 /// client.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]
 struct Side {
@@ -68,49 +65,50 @@ struct Side {
 }
 
 impl Side {
-    fn new(point: ObservationPoint, ends: &FlowEndpoints) -> Self {
+    fn new(point: ObservationPoint, endpoints: &FlowEndpoints) -> Self {
         use ObservationPoint::{Client, ClientProcess, Local, Rest, Server, ServerProcess};
-        let connection = Connection::new(ends);
+        let connection = Connection::new(endpoints);
         let address = match point {
             // The client may be in a container that is too new to be known as local.
-            Client | ClientProcess | Rest => SocketAddr::new(ends.client_ip, ends.client_port),
-            Server | ServerProcess | Local => SocketAddr::new(ends.server_ip, ends.server_port),
+            Client | ClientProcess | Rest => SocketAddr::new(endpoints.client_ip, endpoints.client_port),
+            Server | ServerProcess | Local => SocketAddr::new(endpoints.server_ip, endpoints.server_port),
         };
         Self { connection, is_low: address == connection.low }
     }
 }
 
-/// What was seen of a request. Numbers identify it within its connection; 0 if there is none.
+/// The observed part of a request, with its sequence number within the connection, or 0 if unknown.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum Part {
     Response,
     /// The request, and its response unless that was not seen.
     Request(u32),
-    /// The request, and that its response will not come.
+    /// A request that will get no response.
     Failed(u32),
 }
 
 impl Part {
-    fn number(self) -> u32 {
+    fn sequence(self) -> u32 {
         match self {
             Self::Response => 0,
-            Self::Request(number) | Self::Failed(number) => number,
+            Self::Request(sequence) | Self::Failed(sequence) => sequence,
         }
     }
 }
 
+/// The source of an observation, from worst to best.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
-pub(super) enum View {
-    /// A response without its request; another view has both.
-    Half,
+enum Source {
+    /// A response without its request; another observation has both.
+    ResponseOnly,
     Packets,
     Process,
 }
 
-impl View {
+impl Source {
     fn new(point: ObservationPoint, part: Part) -> Self {
         match point {
-            _ if part == Part::Response => Self::Half,
+            _ if part == Part::Response => Self::ResponseOnly,
             ObservationPoint::ServerProcess | ObservationPoint::ClientProcess => Self::Process,
             ObservationPoint::Rest
             | ObservationPoint::Client
@@ -120,25 +118,24 @@ impl View {
     }
 }
 
-/// Where a request is counted.
+/// Whether an observation counts.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(super) enum Counts {
-    /// In this view, immediately.
-    Here,
-    /// In this view, unless a better one comes in time.
-    Perhaps(Waits),
-    /// In a better view that is already known.
-    Elsewhere,
+pub(super) enum Decision {
+    Count,
+    /// Counts unless a better observation arrives in time.
+    Defer(Deferred),
+    /// A better observation counts.
+    Duplicate,
 }
 
-/// A view that waits for a better one.
+/// A decision that waits for a better observation.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(super) struct Waits {
+pub(super) struct Deferred {
     due: u64,
     side: Side,
-    view: View,
+    source: Source,
     part: Part,
-    /// The view's row in the log, if it has one.
+    /// The observation's row in the log, if it has one.
     pub(super) row: Option<Row>,
 }
 
@@ -150,60 +147,53 @@ pub(super) struct Count {
     pub value: ApplicationValue,
 }
 
-/// What became of a view that waited.
+/// The outcome of a deferred decision.
 #[derive(Debug)]
-pub(super) enum Decided {
-    Counts(Count),
-    /// A better view counts; this one's row is a duplicate.
-    Elsewhere(Option<Row>),
+pub(super) enum Resolved {
+    Count(Count),
+    /// A better observation counts, so this log row must be marked.
+    Duplicate(Option<Row>),
 }
 
-#[derive(Debug)]
-struct Waiting {
-    waits: Waits,
-    count: Count,
-}
-
-/// The best view of one side of a connection.
+/// The best source for one side of a connection.
 #[derive(Debug)]
 struct Best {
-    view: View,
+    source: Source,
     used: u64,
-    /// The latest request that it told.
-    number: u32,
+    /// The latest request that it reported.
+    sequence: u32,
     /// The first and last request that counted in packets.
     counted: Option<(u32, u32)>,
     is_server_process: bool,
 }
 
 impl Best {
-    fn add_counted(&mut self, number: u32) {
+    fn add_counted(&mut self, sequence: u32) {
         let is_near = |from: u32, to: u32| to.wrapping_sub(from) < SEQUENCE_GAP_MAX;
         self.counted = Some(match self.counted {
-            Some(range) if self.has_counted(number) => range,
-            Some((first, last)) if is_near(last, number) && is_near(first, number) => (first, number),
-            Some((first, last)) if is_near(number, first) && is_near(number, last) => (number, last),
-            _ => (number, number),
+            Some(range) if self.has_counted(sequence) => range,
+            Some((first, last)) if is_near(last, sequence) && is_near(first, sequence) => (first, sequence),
+            Some((first, last)) if is_near(sequence, first) && is_near(sequence, last) => (sequence, last),
+            _ => (sequence, sequence),
         });
     }
 
-    fn has_counted(&self, number: u32) -> bool {
-        self.counted.is_some_and(|(first, last)| number.wrapping_sub(first) <= last.wrapping_sub(first))
+    fn has_counted(&self, sequence: u32) -> bool {
+        self.counted.is_some_and(|(first, last)| sequence.wrapping_sub(first) <= last.wrapping_sub(first))
     }
 }
 
 #[derive(Debug, Default)]
 pub(super) struct Deduplicator {
     best: FxHashMap<Side, Best>,
-    /// Requests that were given up and counted, with the time of it.
-    given_up: FxHashMap<(Side, u32), u64>,
-    waiting: VecDeque<Waiting>,
-    /// Requests that were pending at the last full minute, each by connection, sequence number and id, and
-    /// that minute.
+    /// Abandoned requests that were counted, and when.
+    abandoned: FxHashMap<(Side, u32), u64>,
+    waiting: VecDeque<(Deferred, Count)>,
+    /// Requests that were pending at the minute boundary `pending_at`, by side, sequence number and ID.
     pending: FxHashSet<(Side, u32, u64)>,
     pending_at: u64,
     purged: u64,
-    /// Whether requests are seen in processes. If not, nothing needs to wait.
+    /// Whether requests are observed in processes. If not, no decision is deferred.
     sees_processes: bool,
 }
 
@@ -212,126 +202,124 @@ impl Deduplicator {
         Self { sees_processes, ..Self::default() }
     }
 
-    /// Decides whether a view counts, and remembers it.
-    pub(super) fn look(
+    /// Decides whether an observation counts, and records its source.
+    pub(super) fn observe(
         &mut self,
         point: ObservationPoint,
-        ends: &FlowEndpoints,
+        endpoints: &FlowEndpoints,
         now: u64,
         part: Part,
-    ) -> Counts {
+    ) -> Decision {
         if !self.sees_processes {
-            return Counts::Here;
+            return Decision::Count;
         }
-        let view = View::new(point, part);
-        let side = Side::new(point, ends);
-        if !self.given_up.is_empty() && self.given_up.contains_key(&(side, part.number())) {
-            return Counts::Elsewhere;
+        let source = Source::new(point, part);
+        let side = Side::new(point, endpoints);
+        if !self.abandoned.is_empty() && self.abandoned.contains_key(&(side, part.sequence())) {
+            return Decision::Duplicate;
         }
-        let (remembered, is_server_process) = (self.best.len(), point == ObservationPoint::ServerProcess);
+        let (tracked, is_server_process) = (self.best.len(), point == ObservationPoint::ServerProcess);
         match self.best.get_mut(&side) {
             Some(best) => {
-                if view > View::Half {
+                if source > Source::ResponseOnly {
                     best.used = now;
                     best.is_server_process |= is_server_process;
                 }
-                if view == View::Process && best.has_counted(part.number()) {
-                    return Counts::Elsewhere;
+                if source == Source::Process && best.has_counted(part.sequence()) {
+                    return Decision::Duplicate;
                 }
                 // Forget the range before the sequence numbers wrap around to it.
                 let is_old = 2 * SEQUENCE_GAP_MAX..u32::MAX / 2;
-                best.counted.take_if(|(first, _)| is_old.contains(&part.number().wrapping_sub(*first)));
-                if best.view <= view {
+                best.counted.take_if(|(first, _)| is_old.contains(&part.sequence().wrapping_sub(*first)));
+                if best.source <= source {
                     // Multiplexed requests end in any order.
-                    if best.view < view || best.number.wrapping_sub(part.number()) >= SEQUENCE_GAP_MAX {
-                        (best.view, best.number) = (view, part.number());
+                    if best.source < source || best.sequence.wrapping_sub(part.sequence()) >= SEQUENCE_GAP_MAX
+                    {
+                        (best.source, best.sequence) = (source, part.sequence());
                     }
                 } else if !matches!(part, Part::Failed(1..)) {
-                    return Counts::Elsewhere;
+                    return Decision::Duplicate;
                 }
             }
-            None if view > View::Half && remembered < CONNECTIONS_MAX => {
+            None if source > Source::ResponseOnly && tracked < CONNECTIONS_MAX => {
                 self.best.insert(
                     side,
-                    Best { view, used: now, number: part.number(), counted: None, is_server_process },
+                    Best { source, used: now, sequence: part.sequence(), counted: None, is_server_process },
                 );
             }
             None => {}
         }
-        if view == View::Process || self.waiting.len() >= WAITING_MAX {
-            return Counts::Here;
+        if source == Source::Process || self.waiting.len() >= REQUESTS_MAX {
+            return Decision::Count;
         }
-        Counts::Perhaps(Waits { due: now.saturating_add(WAIT_US), side, view, part, row: None })
+        Decision::Defer(Deferred { due: now.saturating_add(DEFER_US), side, source, part, row: None })
     }
 
-    /// Whether this request waits for its response, and no other view has told so.
+    /// Whether this is the side's first report of a pending request in this minute.
     pub(super) fn is_first_pending(
         &mut self,
         point: ObservationPoint,
-        ends: &FlowEndpoints,
+        endpoints: &FlowEndpoints,
         session: &RequestRecord,
         now: u64,
     ) -> bool {
-        if let Some(time) = self.given_up.get_mut(&(Side::new(point, ends), session.sequence())) {
-            // The client is gone. The server may tell of the request as long as it hangs.
+        if let Some(time) = self.abandoned.get_mut(&(Side::new(point, endpoints), session.sequence())) {
+            // The client is gone. The server may keep reporting the request while it hangs.
             *time = now;
             return false;
         }
         if std::mem::replace(&mut self.pending_at, session.end_time) != session.end_time {
             self.pending = FxHashSet::default();
         }
-        let request = (Side::new(point, ends), session.sequence(), session.request_id);
+        let request = (Side::new(point, endpoints), session.sequence(), session.request_id);
         !self.pending.contains(&request)
-            && (self.pending.len() >= WAITING_MAX || self.pending.insert(request))
+            && (self.pending.len() >= REQUESTS_MAX || self.pending.insert(request))
     }
 
-    /// Whether no better view of this connection is known.
-    pub(super) fn is_best(&self, point: ObservationPoint, ends: &FlowEndpoints) -> bool {
-        let best = self.best.get(&Side::new(point, ends));
-        best.is_none_or(|best| best.view <= View::new(point, Part::Request(0)))
+    /// Whether no better source for this connection is known.
+    pub(super) fn is_best(&self, point: ObservationPoint, endpoints: &FlowEndpoints) -> bool {
+        let best = self.best.get(&Side::new(point, endpoints));
+        best.is_none_or(|best| best.source <= Source::new(point, Part::Request(0)))
     }
 
-    /// Keeps a count until its waiting time is over.
-    pub(super) fn wait(&mut self, waits: Waits, count: Count) {
-        self.waiting.push_back(Waiting { waits, count });
+    /// Holds a count until its decision is due.
+    pub(super) fn defer(&mut self, deferred: Deferred, count: Count) {
+        self.waiting.push_back((deferred, count));
     }
 
-    /// Decides on views that have waited long enough: those that are still the best of their connection
-    /// count.
-    pub(super) fn due(&mut self, now: u64, mut each: impl FnMut(Decided)) {
-        while let Some(Waiting { waits, count }) =
-            self.waiting.pop_front_if(|waiting| waiting.waits.due <= now)
-        {
-            let Waits { side, view, part, row, .. } = waits;
+    /// Makes the decisions that are due. An observation counts if its source is still the best.
+    pub(super) fn resolve_due(&mut self, now: u64, mut each: impl FnMut(Resolved)) {
+        while let Some((deferred, count)) = self.waiting.pop_front_if(|(deferred, _)| deferred.due <= now) {
+            let Deferred { side, source, part, row, .. } = deferred;
             // Packets between local processes may have the client and server reversed.
             let other = Side { is_low: !side.is_low, ..side };
-            let is_reversed = count.key.row_ends.point == ObservationPoint::Local
+            let is_reversed = count.key.peers.point == ObservationPoint::Local
                 && self.best.get(&other).is_some_and(|best| best.is_server_process);
             let counts = !is_reversed
                 && self.best.get(&side).is_none_or(|best| match part {
-                    // The better view has not told this request or a later one.
-                    Part::Failed(number) if best.view > view => {
-                        best.number.wrapping_sub(number).cast_signed() < 0
+                    // The better source has not reported this request or a later one.
+                    Part::Failed(sequence) if best.source > source => {
+                        best.sequence.wrapping_sub(sequence).cast_signed() < 0
                     }
-                    _ => best.view <= view,
+                    _ => best.source <= source,
                 });
-            if let Part::Request(number @ 1..) = part
+            if let Part::Request(sequence @ 1..) = part
                 && let Some(best) = self.best.get_mut(&side).filter(|_| counts)
             {
-                best.add_counted(number);
+                best.add_counted(sequence);
             }
-            if let Part::Failed(number @ 1..) = part
+            if let Part::Failed(sequence @ 1..) = part
                 && counts
-                && self.given_up.len() < WAITING_MAX
+                && self.abandoned.len() < REQUESTS_MAX
             {
-                self.given_up.insert((side, number), now);
+                self.abandoned.insert((side, sequence), now);
             }
-            each(if counts { Decided::Counts(count) } else { Decided::Elsewhere(row) });
+            each(if counts { Resolved::Count(count) } else { Resolved::Duplicate(row) });
         }
-        if now >= self.purged.saturating_add(PURGE_EVERY_US) {
+        if now >= self.purged.saturating_add(PURGE_INTERVAL_US) {
             self.purged = now;
-            self.best.retain(|_, best| now.saturating_sub(best.used) < KEPT_US);
-            self.given_up.retain(|_, time| now.saturating_sub(*time) < GIVEN_UP_KEPT_US);
+            self.best.retain(|_, best| now.saturating_sub(best.used) < IDLE_TTL_US);
+            self.abandoned.retain(|_, time| now.saturating_sub(*time) < ABANDONED_TTL_US);
         }
     }
 
@@ -349,7 +337,7 @@ mod tests {
     use super::*;
     use crate::aggregate::row_peers::RowPeers;
 
-    fn ends(client: &str, server: &str) -> FlowEndpoints {
+    fn endpoints(client: &str, server: &str) -> FlowEndpoints {
         let [client, server]: [SocketAddr; 2] = [client, server].map(|end| end.parse().unwrap());
         FlowEndpoints {
             client_ip: client.ip(),
@@ -360,92 +348,102 @@ mod tests {
         }
     }
 
-    fn count(point: ObservationPoint, ends: &FlowEndpoints) -> Count {
-        let row_ends = RowPeers {
-            client_ip: ends.client_ip,
-            server_ip: ends.server_ip,
-            server_port: ends.server_port,
+    fn count(point: ObservationPoint, endpoints: &FlowEndpoints) -> Count {
+        let peers = RowPeers {
+            client_ip: endpoints.client_ip,
+            server_ip: endpoints.server_ip,
+            server_port: endpoints.server_port,
             client_pid: 0,
             server_pid: 0,
-            ip_protocol: ends.ip_protocol,
+            ip_protocol: endpoints.ip_protocol,
             point,
             interface_index: 0,
             links: Default::default(),
         };
         let (domain, endpoint) = (Arc::default(), Arc::default());
-        let key = ApplicationKey { row_ends, protocol: L7Protocol::Http1, domain, endpoint };
+        let key = ApplicationKey { peers, protocol: L7Protocol::Http1, domain, endpoint };
         let mut value = ApplicationValue::default();
         value.request = 1;
         Count { second: 1, key, value }
     }
 
-    fn counts(decided: Decided) -> Option<Count> {
-        match decided {
-            Decided::Counts(count) => Some(count),
-            Decided::Elsewhere(_) => None,
+    fn counts(resolved: Resolved) -> Option<Count> {
+        match resolved {
+            Resolved::Count(count) => Some(count),
+            Resolved::Duplicate(_) => None,
         }
     }
 
-    /// Enters a view of a whole request; returns true when it counts immediately.
-    fn admit(once: &mut Deduplicator, point: ObservationPoint, ends: &FlowEndpoints, now: u64) -> bool {
-        admit_part(once, point, ends, now, Part::Request(7))
+    /// Observes a complete request, and returns whether it counts immediately.
+    fn admit(
+        deduplicator: &mut Deduplicator,
+        point: ObservationPoint,
+        endpoints: &FlowEndpoints,
+        now: u64,
+    ) -> bool {
+        admit_part(deduplicator, point, endpoints, now, Part::Request(7))
     }
 
     fn admit_part(
-        once: &mut Deduplicator,
+        deduplicator: &mut Deduplicator,
         point: ObservationPoint,
-        ends: &FlowEndpoints,
+        endpoints: &FlowEndpoints,
         now: u64,
         part: Part,
     ) -> bool {
-        match once.look(point, ends, now, part) {
-            Counts::Here => true,
-            Counts::Perhaps(waits) => {
-                once.wait(waits, count(point, ends));
+        match deduplicator.observe(point, endpoints, now, part) {
+            Decision::Count => true,
+            Decision::Defer(deferred) => {
+                deduplicator.defer(deferred, count(point, endpoints));
                 false
             }
-            Counts::Elsewhere => false,
+            Decision::Duplicate => false,
         }
     }
 
     #[test]
-    fn a_process_that_was_seen_only_to_answer_leaves_the_count_to_those_who_saw_both() {
-        let ends = ends("127.0.0.1:40000", "127.0.0.1:53");
-        let mut once = Deduplicator::new(true);
-        let Counts::Perhaps(half) = once.look(ObservationPoint::ServerProcess, &ends, 0, Part::Response)
+    fn a_response_without_its_request_loses_to_a_complete_observation() {
+        let endpoints = endpoints("127.0.0.1:40000", "127.0.0.1:53");
+        let mut deduplicator = Deduplicator::new(true);
+        let Decision::Defer(half) =
+            deduplicator.observe(ObservationPoint::ServerProcess, &endpoints, 0, Part::Response)
         else {
             panic!()
         };
-        once.wait(half, count(ObservationPoint::ServerProcess, &ends));
-        assert!(!admit(&mut once, ObservationPoint::Local, &ends, 0));
+        deduplicator.defer(half, count(ObservationPoint::ServerProcess, &endpoints));
+        assert!(!admit(&mut deduplicator, ObservationPoint::Local, &endpoints, 0));
         let mut counted = Vec::new();
-        once.due(WAIT_US, |decided| counted.extend(counts(decided).map(|count| count.key.row_ends.point)));
+        deduplicator.resolve_due(DEFER_US, |resolved| {
+            counted.extend(counts(resolved).map(|count| count.key.peers.point))
+        });
         assert_eq!(counted, [ObservationPoint::Local]);
     }
 
-    /// Enters views of one request, 50 ms apart, and returns the points at which it is counted.
-    fn counted(views: &[ObservationPoint]) -> Vec<ObservationPoint> {
-        let ends = ends("127.0.0.1:40000", "127.0.0.1:80");
-        let mut once = Deduplicator::new(true);
+    /// Observes one request at these points, 50 ms apart, and returns the points at which it is counted.
+    fn counted(points: &[ObservationPoint]) -> Vec<ObservationPoint> {
+        let endpoints = endpoints("127.0.0.1:40000", "127.0.0.1:80");
+        let mut deduplicator = Deduplicator::new(true);
         let mut counted = Vec::new();
         let mut now = 1_000_000;
-        for point in views {
+        for point in points {
             now += 50_000;
-            counted.extend(admit(&mut once, *point, &ends, now).then_some(*point));
-            once.due(now, |decided| counted.extend(counts(decided).map(|count| count.key.row_ends.point)));
+            counted.extend(admit(&mut deduplicator, *point, &endpoints, now).then_some(*point));
+            deduplicator.resolve_due(now, |resolved| {
+                counted.extend(counts(resolved).map(|count| count.key.peers.point))
+            });
         }
-        once.due(now + WAIT_US, |decided| {
-            counted.extend(counts(decided).map(|count| count.key.row_ends.point))
+        deduplicator.resolve_due(now + DEFER_US, |resolved| {
+            counted.extend(counts(resolved).map(|count| count.key.peers.point))
         });
-        assert!(once.is_empty());
+        assert!(deduplicator.is_empty());
         counted
     }
 
     #[test]
-    fn a_request_counts_once_per_side_whichever_view_comes_first() {
+    fn a_request_counts_once_per_side_in_any_order() {
         use ObservationPoint::{Client, ClientProcess, Local, Server, ServerProcess};
-        let check = |views: &[ObservationPoint], expected: &[ObservationPoint]| {
-            assert_eq!(counted(views), expected, "{views:?}");
+        let check = |points: &[ObservationPoint], expected: &[ObservationPoint]| {
+            assert_eq!(counted(points), expected, "{points:?}");
         };
         check(&[Local, ServerProcess, ClientProcess], &[ServerProcess, ClientProcess]);
         check(&[ServerProcess, ClientProcess, Local], &[ServerProcess, ClientProcess]);
@@ -457,37 +455,37 @@ mod tests {
     }
 
     #[test]
-    fn a_process_view_that_comes_after_the_packets_counted_does_not_count_again() {
+    fn a_late_process_observation_does_not_count_again() {
         use ObservationPoint::{Local, ServerProcess};
         use Part::Request;
         let packets = [(1, Local, Request(100)), (1, Local, Request(200))];
-        let process = [100, 200, 300].map(|number| (5, ServerProcess, Request(number)));
+        let process = [100, 200, 300].map(|sequence| (5, ServerProcess, Request(sequence)));
         assert_eq!(points(&[&packets[..], &process].concat()), [Local, Local, ServerProcess]);
     }
 
-    /// Enters what each view saw of requests on one connection, and returns where each counts.
+    /// Observes requests on one connection, and returns the points at which they count.
     fn points(seen: &[(u64, ObservationPoint, Part)]) -> Vec<ObservationPoint> {
-        let ends = ends("127.0.0.1:40000", "127.0.0.1:80");
-        let mut once = Deduplicator::new(true);
+        let endpoints = endpoints("127.0.0.1:40000", "127.0.0.1:80");
+        let mut deduplicator = Deduplicator::new(true);
         let mut counted = Vec::new();
         for (second, point, part) in seen {
             let now = second * 1_000_000;
-            once.due(now, |decided| {
-                counted.extend(counts(decided).map(|count| count.key.row_ends.point));
+            deduplicator.resolve_due(now, |resolved| {
+                counted.extend(counts(resolved).map(|count| count.key.peers.point));
             });
-            counted.extend(admit_part(&mut once, *point, &ends, now, *part).then_some(*point));
+            counted.extend(admit_part(&mut deduplicator, *point, &endpoints, now, *part).then_some(*point));
         }
-        once.due(u64::MAX, |decided| {
-            counted.extend(counts(decided).map(|count| count.key.row_ends.point));
+        deduplicator.resolve_due(u64::MAX, |resolved| {
+            counted.extend(counts(resolved).map(|count| count.key.peers.point));
         });
         counted
     }
 
     #[test]
-    fn a_request_that_the_client_gave_up_counts_at_once_and_not_again_when_the_server_is_done() {
+    fn an_abandoned_request_does_not_count_again_when_the_server_responds() {
         use ObservationPoint::{ClientProcess, Local, ServerProcess};
         use Part::{Failed, Request};
-        // Also where the server has told all requests so far.
+        // Also if the server has reported all requests so far.
         for before in [&[][..], &[(1, ServerProcess, Request(100))]] {
             let seen =
                 [(3, ClientProcess, Failed(300)), (8, Local, Failed(300)), (60, ServerProcess, Request(300))];
@@ -506,33 +504,33 @@ mod tests {
     #[test]
     fn multiplexed_requests_that_time_out_in_any_order_count_once() {
         use ObservationPoint::{Local, ServerProcess};
-        let of = |point| [300, 100, 200].map(|number| (3, point, Part::Failed(number)));
+        let of = |point| [300, 100, 200].map(|sequence| (3, point, Part::Failed(sequence)));
         assert_eq!(points(&[of(Local), of(ServerProcess)].concat()), [ServerProcess; 3]);
         assert_eq!(points(&[of(ServerProcess), of(Local)].concat()), [ServerProcess; 3]);
     }
 
     #[test]
-    fn connections_are_kept_apart_and_known_from_either_end() {
-        let mut once = Deduplicator::new(true);
-        let mut other_way = ends("127.0.0.1:80", "127.0.0.1:40000");
+    fn connections_are_distinct_and_match_in_either_direction() {
+        let mut deduplicator = Deduplicator::new(true);
+        let mut reversed = endpoints("127.0.0.1:80", "127.0.0.1:40000");
         let served = ObservationPoint::ServerProcess;
-        assert!(admit(&mut once, served, &ends("127.0.0.1:40000", "127.0.0.1:80"), 0));
+        assert!(admit(&mut deduplicator, served, &endpoints("127.0.0.1:40000", "127.0.0.1:80"), 0));
         let mut counted = Vec::new();
         for port in [40_000, 40_001] {
-            other_way.server_port = port;
-            assert!(!admit(&mut once, ObservationPoint::Local, &other_way, 0));
+            reversed.server_port = port;
+            assert!(!admit(&mut deduplicator, ObservationPoint::Local, &reversed, 0));
         }
-        once.due(WAIT_US, |decided| {
-            counted.extend(counts(decided).map(|count| count.key.row_ends.server_port))
+        deduplicator.resolve_due(DEFER_US, |resolved| {
+            counted.extend(counts(resolved).map(|count| count.key.peers.server_port))
         });
         assert_eq!(counted, [40_001]);
     }
 
     #[test]
-    fn without_views_of_processes_nothing_waits() {
-        let ends = ends("10.0.0.1:40000", "10.0.0.2:80");
-        let mut once = Deduplicator::new(false);
-        assert!(admit(&mut once, ObservationPoint::Server, &ends, 0));
-        assert!(once.is_empty());
+    fn nothing_is_deferred_without_process_observations() {
+        let endpoints = endpoints("10.0.0.1:40000", "10.0.0.2:80");
+        let mut deduplicator = Deduplicator::new(false);
+        assert!(admit(&mut deduplicator, ObservationPoint::Server, &endpoints, 0));
+        assert!(deduplicator.is_empty());
     }
 }

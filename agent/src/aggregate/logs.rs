@@ -21,8 +21,8 @@ const LONG_TEXT_MAX: usize = 4_096;
 /// Maximum length of a trace or request ID: twice the longest known format.
 const ID_TEXT_MAX: usize = 128;
 
-pub(super) fn push_flow(builder: &mut Builder<Flows>, row_ends: &RowPeers, report: &FlowReport, now: u64) {
-    builder.begin_row_at(row_ends, now);
+pub(super) fn push_flow(builder: &mut Builder<Flows>, peers: &RowPeers, report: &FlowReport, now: u64) {
+    builder.begin_row_at(peers, now);
     let FlowReport {
         info,
         start_time,
@@ -49,7 +49,7 @@ pub(super) fn push_flow(builder: &mut Builder<Flows>, row_ends: &RowPeers, repor
     set_activity(&mut builder.columns, activity);
     set_row!(builder.columns, {
         client_port: endpoints.client_port,
-        interface_index: row_ends.interface_index,
+        interface_index: peers.interface_index,
         flow_id: *flow_id,
         start_time: *start_time,
         time: *end_time,
@@ -105,15 +105,15 @@ impl Origin {
 
 pub(super) fn push_session(
     builder: &mut Builder<Requests>,
-    row_ends: &RowPeers,
-    inventory: &FlowInfo,
+    peers: &RowPeers,
+    flow: &FlowInfo,
     session: &RequestRecord,
     origin: Origin,
     now: u64,
     truncated: &mut u64,
 ) {
     let (signal_source, threads, routines, traces, trace_source) = origin.columns();
-    builder.begin_row_at(row_ends, now);
+    builder.begin_row_at(peers, now);
     let RequestRecord {
         protocol,
         l7_type,
@@ -136,8 +136,8 @@ pub(super) fn push_session(
     } = session;
     let mut text = |value, bytes_max| shortened(value, bytes_max, truncated);
     set_row!(builder.columns, {
-        client_port: inventory.endpoints.client_port, interface_index: row_ends.interface_index,
-        flow_id: inventory.flow_id,
+        client_port: flow.endpoints.client_port, interface_index: peers.interface_index,
+        flow_id: flow.flow_id,
         start_time: *start_time,
         time: *end_time,
         response_duration: response_duration.unwrap_or(0),

@@ -19,20 +19,20 @@ use rollup::{Key, Value};
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]
 pub(super) struct NetworkKey {
-    pub row_ends: RowPeers,
+    pub peers: RowPeers,
     pub l7_protocol: L7Protocol,
 }
 
 impl Key for NetworkKey {
     fn server_only(&self) -> Self {
-        Self { row_ends: self.row_ends.server_only(), ..*self }
+        Self { peers: self.peers.server_only(), ..*self }
     }
 
     fn collapsed(&self, level: u8) -> Self {
         match level {
             // There are no strings to drop, so the client is dropped first.
             0..=2 => self.server_only(),
-            _ => Self { row_ends: self.row_ends.anonymous(), l7_protocol: L7Protocol::Unknown },
+            _ => Self { peers: self.peers.anonymous(), l7_protocol: L7Protocol::Unknown },
         }
     }
 }
@@ -110,12 +110,12 @@ pub(super) fn push_network(
     value: &NetworkValue,
     now: u64,
 ) {
-    builder.begin_row_at(&key.row_ends, now);
+    builder.begin_row_at(&key.peers, now);
     set_activity(&mut builder.columns, &value.activity);
     set_row!(builder.columns, {
         time: time,
         start_second: start_second,
-        interface_index: key.row_ends.interface_index,
+        interface_index: key.peers.interface_index,
         new_flow: value.new_flow,
         closed_flow: value.closed_flow,
         flow_load: value.flow_load,
@@ -128,7 +128,7 @@ pub(super) fn push_network(
 
 #[derive(Debug, Clone, PartialEq, Eq, Hash)]
 pub(super) struct ApplicationKey {
-    pub row_ends: RowPeers,
+    pub peers: RowPeers,
     pub protocol: L7Protocol,
     pub domain: Arc<str>,
     pub endpoint: Arc<str>,
@@ -136,16 +136,16 @@ pub(super) struct ApplicationKey {
 
 impl Key for ApplicationKey {
     fn server_only(&self) -> Self {
-        Self { row_ends: self.row_ends.server_only(), ..self.clone() }
+        Self { peers: self.peers.server_only(), ..self.clone() }
     }
 
     fn collapsed(&self, level: u8) -> Self {
-        let row_ends = match level {
-            0 | 1 => self.row_ends,
-            2 => self.row_ends.server_only(),
-            _ => self.row_ends.anonymous(),
+        let peers = match level {
+            0 | 1 => self.peers,
+            2 => self.peers.server_only(),
+            _ => self.peers.anonymous(),
         };
-        Self { row_ends, protocol: self.protocol, domain: Arc::default(), endpoint: Arc::default() }
+        Self { peers, protocol: self.protocol, domain: Arc::default(), endpoint: Arc::default() }
     }
 }
 
@@ -256,7 +256,7 @@ pub(super) fn push_application(
     value: &ApplicationValue,
     now: u64,
 ) {
-    builder.begin_row_at(&key.row_ends, now);
+    builder.begin_row_at(&key.peers, now);
     let ApplicationValue {
         request,
         response,

@@ -40,13 +40,13 @@ const UNIX_SOCKET_IP: IpAddr = IpAddr::V4(Ipv4Addr::LOCALHOST);
 impl RowPeers {
     /// The peers of a request observed in a process. A missing PID is looked up on the host.
     pub(super) fn of_process(
-        inventory: &FlowInfo,
+        flow: &FlowInfo,
         point: ObservationPoint,
         [client_pid, server_pid]: [u32; 2],
         host: &FlowHost<'_>,
     ) -> Self {
-        let ends = &inventory.endpoints;
-        let mut row_ends = Self {
+        let ends = &flow.endpoints;
+        let mut peers = Self {
             client_ip: ends.client_ip,
             server_ip: ends.server_ip,
             server_port: ends.server_port,
@@ -54,19 +54,19 @@ impl RowPeers {
             server_pid,
             ip_protocol: ends.ip_protocol,
             point,
-            interface_index: inventory.interface_index,
+            interface_index: flow.interface_index,
             links: host.links(ends),
         };
         if ends.ip_protocol == Transport::Unix.ip_protocol() {
-            (row_ends.client_ip, row_ends.server_ip) = (UNIX_SOCKET_IP, UNIX_SOCKET_IP);
+            (peers.client_ip, peers.server_ip) = (UNIX_SOCKET_IP, UNIX_SOCKET_IP);
             let ends = FlowEndpoints { client_ip: UNIX_SOCKET_IP, server_ip: UNIX_SOCKET_IP, ..*ends };
-            row_ends.links = [Link::new(&ends), Link::default()];
+            peers.links = [Link::new(&ends), Link::default()];
         } else if client_pid == 0 || server_pid == 0 {
             let (client, server) = host.pids(ends);
-            row_ends.client_pid = if client_pid == 0 { client } else { client_pid };
-            row_ends.server_pid = if server_pid == 0 { server } else { server_pid };
+            peers.client_pid = if client_pid == 0 { client } else { client_pid };
+            peers.server_pid = if server_pid == 0 { server } else { server_pid };
         }
-        row_ends
+        peers
     }
 
     /// Whether the traffic was observed in a process rather than in packets.
@@ -109,7 +109,7 @@ const PURGE_INTERVAL_US: u64 = 5_000_000;
 
 #[derive(Debug, Clone, Copy)]
 struct CachedPeers {
-    row_ends: RowPeers,
+    peers: RowPeers,
     used: u64,
     resolved_at: u64,
     retries: u8,
@@ -129,23 +129,23 @@ impl PeerCache {
         Self { entries: FxHashMap::default(), limit, purged: 0 }
     }
 
-    pub(super) fn row_ends(&mut self, inventory: &FlowInfo, now: u64, host: &FlowHost<'_>) -> RowPeers {
+    pub(super) fn peers(&mut self, flow: &FlowInfo, now: u64, host: &FlowHost<'_>) -> RowPeers {
         // A flow's client and server are swapped if the initial guess turns out to be wrong.
-        let entry = self.entries.get_mut(&inventory.flow_id);
-        if let Some(entry) = entry.filter(|entry| is_same(&entry.row_ends, inventory)) {
+        let entry = self.entries.get_mut(&flow.flow_id);
+        if let Some(entry) = entry.filter(|entry| is_same(&entry.peers, flow)) {
             entry.used = now;
             if entry.retries > 0 && now >= entry.resolved_at + RETRY_INTERVAL_US {
                 entry.resolved_at = now;
                 entry.retries -= 1;
-                resolve(&mut entry.row_ends, inventory, host);
-                if is_resolved(&entry.row_ends) {
+                resolve(&mut entry.peers, flow, host);
+                if is_resolved(&entry.peers) {
                     entry.retries = 0;
                 }
             }
-            return entry.row_ends;
+            return entry.peers;
         }
-        let ends = &inventory.endpoints;
-        let mut row_ends = RowPeers {
+        let ends = &flow.endpoints;
+        let mut peers = RowPeers {
             client_ip: ends.client_ip,
             server_ip: ends.server_ip,
             server_port: ends.server_port,
@@ -153,17 +153,17 @@ impl PeerCache {
             server_pid: 0,
             ip_protocol: ends.ip_protocol,
             point: host.observation_point(ends),
-            interface_index: inventory.interface_index,
+            interface_index: flow.interface_index,
             links: host.links(ends),
         };
-        resolve(&mut row_ends, inventory, host);
-        if self.entries.len() < self.limit || self.entries.contains_key(&inventory.flow_id) {
-            let retries = if is_resolved(&row_ends) { 0 } else { RETRIES };
-            let minute = self.entries.get(&inventory.flow_id).map_or(u32::MAX, |entry| entry.minute);
-            let entry = CachedPeers { row_ends, used: now, resolved_at: now, retries, minute, closed: false };
-            self.entries.insert(inventory.flow_id, entry);
+        resolve(&mut peers, flow, host);
+        if self.entries.len() < self.limit || self.entries.contains_key(&flow.flow_id) {
+            let retries = if is_resolved(&peers) { 0 } else { RETRIES };
+            let minute = self.entries.get(&flow.flow_id).map_or(u32::MAX, |entry| entry.minute);
+            let entry = CachedPeers { peers, used: now, resolved_at: now, retries, minute, closed: false };
+            self.entries.insert(flow.flow_id, entry);
         }
-        row_ends
+        peers
     }
 
     /// Whether this is the flow's first report in this minute. For uncached flows, every report counts as the
@@ -193,29 +193,29 @@ impl PeerCache {
     }
 }
 
-fn is_same(row_ends: &RowPeers, inventory: &FlowInfo) -> bool {
-    let ends = &inventory.endpoints;
-    row_ends.server_port == ends.server_port
-        && row_ends.server_ip == ends.server_ip
-        && row_ends.client_ip == ends.client_ip
+fn is_same(peers: &RowPeers, flow: &FlowInfo) -> bool {
+    let ends = &flow.endpoints;
+    peers.server_port == ends.server_port
+        && peers.server_ip == ends.server_ip
+        && peers.client_ip == ends.client_ip
 }
 
-fn resolve(row_ends: &mut RowPeers, inventory: &FlowInfo, host: &dyn HostInfo) {
-    let (client_pid, server_pid) = host.pids(&inventory.endpoints);
+fn resolve(peers: &mut RowPeers, flow: &FlowInfo, host: &dyn HostInfo) {
+    let (client_pid, server_pid) = host.pids(&flow.endpoints);
     // Keep a process once it is found; its socket may be gone by the next scan.
     if client_pid != 0 {
-        row_ends.client_pid = client_pid;
+        peers.client_pid = client_pid;
     }
     if server_pid != 0 {
-        row_ends.server_pid = server_pid;
+        peers.server_pid = server_pid;
     }
 }
 
-fn is_resolved(row_ends: &RowPeers) -> bool {
-    match row_ends.point {
-        ObservationPoint::Local => row_ends.client_pid != 0 && row_ends.server_pid != 0,
-        ObservationPoint::Client | ObservationPoint::ClientProcess => row_ends.client_pid != 0,
-        ObservationPoint::Server | ObservationPoint::ServerProcess => row_ends.server_pid != 0,
+fn is_resolved(peers: &RowPeers) -> bool {
+    match peers.point {
+        ObservationPoint::Local => peers.client_pid != 0 && peers.server_pid != 0,
+        ObservationPoint::Client | ObservationPoint::ClientProcess => peers.client_pid != 0,
+        ObservationPoint::Server | ObservationPoint::ServerProcess => peers.server_pid != 0,
         ObservationPoint::Rest => true,
     }
 }

@@ -20,7 +20,7 @@ use crate::network::flow::{Activity, FlowInfo, LatencyStats, Traffic};
 
 const BEGIN: u64 = 1_700_000_000_000_000;
 
-fn inventory(flow_id: u64, client: u8, port: u16) -> FlowInfo {
+fn flow(flow_id: u64, client: u8, port: u16) -> FlowInfo {
     FlowInfo {
         endpoints: FlowEndpoints {
             client_ip: [10, 0, 0, client].into(),
@@ -171,12 +171,12 @@ proptest! {
         for (client, second, endpoint, duration) in &sessions {
             let time = BEGIN + second * 1_000_000;
             let made = session(time, &format!("/{endpoint}"), ResponseStatus::Normal, *duration);
-            input.sessions.push((inventory(1, *client, 80), made));
+            input.sessions.push((flow(1, *client, 80), made));
         }
-        for (flow, second, bytes) in &seconds {
-            let inventory = inventory(*flow, u8::try_from(*flow).unwrap(), 80);
-            input.seconds.push(report(inventory, *second, *bytes, CloseType::ForcedReport));
-            input.logs.push(report(inventory, *second, *bytes, CloseType::ForcedReport));
+        for (id, second, bytes) in &seconds {
+            let flow = flow(*id, u8::try_from(*id).unwrap(), 80);
+            input.seconds.push(report(flow, *second, *bytes, CloseType::ForcedReport));
+            input.logs.push(report(flow, *second, *bytes, CloseType::ForcedReport));
         }
         let config = Config { interval_keys: keys, batch_rows: rows, ..Config::default() };
         let (chunks, counters) = run(config, &mut input);
@@ -224,7 +224,7 @@ fn an_interval_waits_for_late_data_and_later_rows_still_go_out() {
     let mut emitter = Emitter::new(Config { batch_age: Duration::ZERO, ..Config::default() });
     let send = |emitter: &mut Emitter, offset: u64, now: u64| {
         let made = session(BEGIN + offset, "/", ResponseStatus::Normal, Some(100));
-        let mut input = Input { sessions: vec![(inventory(1, 1, 80), made)], ..Default::default() };
+        let mut input = Input { sessions: vec![(flow(1, 1, 80), made)], ..Default::default() };
         emitter.accept(&mut input, BEGIN + now, &UnknownHost);
     };
     let rows_1s = |emitter: &mut Emitter, now: u64| {
@@ -246,13 +246,15 @@ fn an_interval_waits_for_late_data_and_later_rows_still_go_out() {
 fn a_minute_is_written_in_parts_before_it_ends() {
     let mut emitter = Emitter::new(Config { batch_age: Duration::ZERO, ..Config::default() });
     let minute = BEGIN / 60_000_000 * 60;
-    let mut parts = vec![];
+    let mut parts: Vec<(u64, u64, u64)> = vec![];
     for second in minute..minute + 63 {
         let now = second * 1_000_000;
-        let sessions = vec![(inventory(1, 1, 80), session(now, "/", ResponseStatus::Normal, Some(1)))];
+        let sessions = vec![(flow(1, 1, 80), session(now, "/", ResponseStatus::Normal, Some(1)))];
         emitter.accept(&mut Input { sessions, ..Default::default() }, now, &UnknownHost);
         emitter.tick(now, now);
         emitter.tick(now, now + 1);
+        let written: u64 = parts.iter().map(|(.., requests)| requests).sum();
+        assert!(u64::from(emitter.complete_until(now)) <= minute + written);
         for chunk in emitter.take().iter().filter(|chunk| chunk.table.name == APPLICATION_MAP_1M.name) {
             let cell = |name| column(chunk, name).iter().sum::<u64>();
             assert_eq!(cell("time"), minute);
@@ -271,7 +273,7 @@ fn errors_and_timeouts_are_counted_with_their_requests() {
         (ResponseStatus::ServerError, Some(3)),
         (ResponseStatus::Timeout, None),
     ] {
-        input.sessions.push((inventory(1, 1, 80), session(BEGIN, "/", status, duration)));
+        input.sessions.push((flow(1, 1, 80), session(BEGIN, "/", status, duration)));
     }
     let (chunks, _) = run(Config::default(), &mut input);
     let chunk = of_table(&chunks, &APPLICATION_MAP_1S);
@@ -287,11 +289,11 @@ fn pending_request_counts_once_a_minute_per_side_and_has_no_row() {
     let mut emitter = Emitter::new(Config { sees_processes: true, ..Config::default() });
     for minute in [0, 1] {
         let now = BEGIN + minute * 60_000_000;
-        let mut waits = session(now, "/", ResponseStatus::Unknown, None);
-        waits.is_pending = true;
-        let calls = [ClientProcess, ServerProcess]
-            .map(|point| call_of(inventory(2, 1, 80), point, waits.clone(), None));
-        let sessions = vec![(inventory(1, 1, 80), waits)];
+        let mut pending = session(now, "/", ResponseStatus::Unknown, None);
+        pending.is_pending = true;
+        let calls =
+            [ClientProcess, ServerProcess].map(|point| call_of(flow(2, 1, 80), point, pending.clone(), None));
+        let sessions = vec![(flow(1, 1, 80), pending)];
         let mut input = Input { sessions, calls: calls.into(), ..Default::default() };
         emitter.accept(&mut input, now, &UnknownHost);
     }
@@ -313,7 +315,7 @@ fn request_stops_pending_after_client_timeout() {
         let now = BEGIN + second * 1_000_000;
         let mut request = session(now, "/", status, None);
         request.is_pending = is_pending;
-        let calls = vec![call_of(inventory(2, 1, 80), point, request, None)];
+        let calls = vec![call_of(flow(2, 1, 80), point, request, None)];
         emitter.accept(&mut Input { calls, ..Default::default() }, now, &UnknownHost);
         emitter.tick(now + 2_000_000, now + 2_000_000);
     };
@@ -336,7 +338,7 @@ fn minute_histogram_merges_its_seconds() {
     for at in 0..100 {
         let duration = if at % 50 == 0 { 1_000_000 } else { 20_000 };
         let made = session(BEGIN + at * 100_000, "/", ResponseStatus::Normal, Some(duration));
-        input.sessions.push((inventory(1, 1, 80), made));
+        input.sessions.push((flow(1, 1, 80), made));
     }
     let (chunks, _) = run(Config::default(), &mut input);
     let chunk = of_table(&chunks, &APPLICATION_MAP_1M);
@@ -350,7 +352,7 @@ fn too_many_keys_lose_details_and_not_counts() {
     for endpoint in 0..1_000 {
         let client = u8::try_from(endpoint % 200).unwrap();
         let made = session(BEGIN, &format!("/{endpoint}"), ResponseStatus::Normal, Some(1));
-        input.sessions.push((inventory(1 + endpoint, client, 80), made));
+        input.sessions.push((flow(1 + endpoint, client, 80), made));
     }
     let (chunks, counters) = run(Config { interval_keys: 50, ..Config::default() }, &mut input);
     let (rows, requests, ..) = totals(&chunks)["application_map.1s"];
@@ -372,7 +374,7 @@ impl HostInfo for Here {
 #[test]
 fn rows_carry_point_and_process() {
     let mut input = Input::default();
-    input.logs.push(report(inventory(1, 1, 80), 0, 100, CloseType::Finish));
+    input.logs.push(report(flow(1, 1, 80), 0, 100, CloseType::Finish));
     let mut emitter = Emitter::new(Config::default());
     emitter.accept(&mut input, BEGIN, &Here);
     emitter.finish(BEGIN);
@@ -387,7 +389,7 @@ fn rows_carry_point_and_process() {
 fn long_strings_are_truncated_marked_and_counted() {
     let mut input = Input::default();
     let endpoint = "ä".repeat(300);
-    input.sessions.push((inventory(1, 1, 80), session(BEGIN, &endpoint, ResponseStatus::Normal, Some(1))));
+    input.sessions.push((flow(1, 1, 80), session(BEGIN, &endpoint, ResponseStatus::Normal, Some(1))));
     let (chunks, counters) = run(Config::default(), &mut input);
     let cut = format!("{}\u{2026}", "ä".repeat(126));
     for table in [&L7_FLOW_LOG, &APPLICATION_MAP_1S] {
@@ -402,7 +404,7 @@ fn attributes_column_is_omitted_when_unused() {
         let of = |attributes: &&str| {
             let mut session = session(BEGIN, "/", ResponseStatus::Normal, Some(1));
             session.texts.add_attributes(attributes);
-            (inventory(1, 1, 80), session)
+            (flow(1, 1, 80), session)
         };
         let mut input = Input { sessions: attributes.iter().map(of).collect(), ..Input::default() };
         let (chunks, _) = run(Config::default(), &mut input);
@@ -420,9 +422,7 @@ fn batches_with_shared_long_strings_stay_within_node_limits() {
     let mut input = Input::default();
     let statement = "x".repeat(4_000);
     for at in 0..2_000 {
-        input
-            .sessions
-            .push((inventory(at, 1, 80), session(BEGIN, &statement, ResponseStatus::Normal, Some(1))));
+        input.sessions.push((flow(at, 1, 80), session(BEGIN, &statement, ResponseStatus::Normal, Some(1))));
     }
     let (chunks, _) = run(Config::default(), &mut input);
     let log: Vec<_> = chunks.iter().filter(|chunk| chunk.table.name == L7_FLOW_LOG.name).collect();
@@ -455,10 +455,10 @@ impl HostInfo for OwnServer {
 fn traffic_of_metaflow_itself_is_not_reported() {
     let mut input = Input::default();
     for (flow_id, port) in [(1, 8123), (2, 80)] {
-        let inventory = inventory(flow_id, 1, port);
-        input.sessions.push((inventory, session(BEGIN, "/", ResponseStatus::Normal, Some(5))));
-        input.logs.push(report(inventory, 0, 100, CloseType::Finish));
-        input.seconds.push(report(inventory, 0, 100, CloseType::Finish));
+        let flow = flow(flow_id, 1, port);
+        input.sessions.push((flow, session(BEGIN, "/", ResponseStatus::Normal, Some(5))));
+        input.logs.push(report(flow, 0, 100, CloseType::Finish));
+        input.seconds.push(report(flow, 0, 100, CloseType::Finish));
     }
     let mut emitter = Emitter::new(Config::default());
     emitter.accept(&mut input, BEGIN, &OwnServer);
@@ -527,10 +527,10 @@ fn stacks_and_host_events_become_rows() {
 
 #[test]
 fn unix_socket_rows_are_local_with_both_pids_and_the_path() {
-    let row_ends = |row_ends: u128| std::net::IpAddr::V6(row_ends.into());
+    let peers = |peers: u128| std::net::IpAddr::V6(peers.into());
     let endpoints = FlowEndpoints {
-        client_ip: row_ends(0xffff_8881_0000_0040),
-        server_ip: row_ends(0xffff_8881_0000_0080),
+        client_ip: peers(0xffff_8881_0000_0040),
+        server_ip: peers(0xffff_8881_0000_0080),
         client_port: 0,
         server_port: 0,
         ip_protocol: 0,
@@ -538,7 +538,7 @@ fn unix_socket_rows_are_local_with_both_pids_and_the_path() {
     let call = |point| {
         let mut session = session(BEGIN, "/", ResponseStatus::Normal, Some(100));
         session.texts.set(Text::SocketPath, "/run/web.sock");
-        call_of(FlowInfo { endpoints, ..inventory(1, 1, 80) }, point, session, None)
+        call_of(FlowInfo { endpoints, ..flow(1, 1, 80) }, point, session, None)
     };
     let calls = vec![call(ObservationPoint::ClientProcess), call(ObservationPoint::ServerProcess)];
     let mut input = Input { calls, ..Default::default() };

@@ -16,11 +16,12 @@
 //!   dropped, counted as `disk_full`.
 //!
 //! Files: `SPOOL/<ordinal>.segment` (header, records), `SPOOL/<ordinal>.marks`, and beside the spool
-//! `generation`, `agent-id` and `agent-key`.
+//! `generation`, `checkpoint`, `agent-id` and `agent-key`.
 //!
 //! This code has no threads, clock or network. The caller decides when to flush, in two steps
 //! ([`Spool::begin_flush`] and [`Spool::end_flush`]), so that it holds no lock while the disk syncs.
 
+mod checkpoint;
 #[cfg(test)]
 mod damage_tests;
 mod identity;
@@ -44,6 +45,7 @@ use std::{
 
 use metaflow_wire::{Batch, Welcome, seq};
 
+pub use checkpoint::Checkpoint;
 pub use identity::generation_at;
 pub use private::prepare_data_dir;
 

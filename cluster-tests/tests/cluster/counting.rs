@@ -231,3 +231,31 @@ fn first_requests_of_a_new_container_count_once_in_every_table_as_root() -> Resu
         Ok(())
     })
 }
+
+#[test]
+fn requests_during_agent_restarts_count_and_the_gaps_are_reported_as_root() -> Result<()> {
+    run(async |mut fleet| {
+        fleet.hosts[2].start_nginx("", 80)?;
+        let send = format!("{CURL} 'http://{}/[1-20]'", fleet.network.address("hc"));
+        let mut sent = 0;
+        let mut gaps = Vec::new();
+        for (signal, reason) in [("TERM", "restart"), ("KILL", "crash")] {
+            fleet.hosts[0].run(&send)?;
+            let observed = "SELECT agent, Sum(request) FROM application_map.1s GROUP BY 1 ORDER BY 1";
+            let expected = [format!("m-ha {}", sent / 2 + 20), format!("m-hc {}", sent + 20)];
+            fleet.expect(observed, &[&expected[0], &expected[1]]).await?;
+            fleet.hosts[0].run(&format!("kill -{signal} $agent; wait $agent; {send}"))?;
+            sent += 40;
+            fleet.hosts[0].start_agent("m-ha", &fleet.cluster.servers(), "")?;
+            gaps.push(format!("m-ha agent_{reason}"));
+            let sql = "SELECT agent, event_type FROM event.process_event WHERE event_type LIKE 'agent_%' \
+                       AND duration > 0 ORDER BY time";
+            fleet.expect(sql, &gaps.iter().map(String::as_str).collect::<Vec<_>>()).await?;
+        }
+        let edge = format!("{} {sent}", fleet.network.address("ha"));
+        for table in ["flow_log.l7_flow_log", "application_map.1s", "application_map.1m"] {
+            fleet.expect(&format!("SELECT ip_0, Sum(request) FROM {table} GROUP BY ip_0"), &[&edge]).await?;
+        }
+        Ok(())
+    })
+}

@@ -63,6 +63,12 @@ pub struct Agent {
     pub shedding: u32,
     pub lost_rows: u64,
     pub losses: BTreeMap<String, u64>,
+    /// The period before the agent's start for which its data is missing or incomplete: its end in Unix
+    /// seconds, and its length. `None` on the agent's first run.
+    pub gap_end: Option<u32>,
+    pub gap_seconds: Option<u32>,
+    /// restart, crash, or empty if there is no gap.
+    pub gap_reason: String,
     /// Traffic that the agent saw but did not parse.
     pub unparsed: BTreeMap<String, u64>,
     /// Its fault or what it loses, as long as that lasts; otherwise its latest error.

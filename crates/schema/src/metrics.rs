@@ -267,7 +267,7 @@ pub(crate) const PROCESS_EVENT: &[Metric] = &[
     Metric {
         name: "duration",
         unit: "us",
-        doc: "lifetime of exited processes",
+        doc: "lifetime of exited processes, or length of an agent's gap",
         source: Source::SingleLatency { column: "duration" },
     },
     LOG_COUNT,

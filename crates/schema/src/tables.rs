@@ -7,7 +7,7 @@ mod application;
 mod dictionary;
 mod host;
 mod network;
-mod process;
+pub mod process;
 pub mod sides;
 
 use std::sync::{PoisonError, RwLock};

@@ -129,6 +129,27 @@ async fn the_fault_of_an_agent_shows_in_the_agent_list_and_in_doctor() {
 }
 
 #[tokio::test]
+async fn the_gap_of_an_agent_shows_in_the_agent_list_and_in_doctor() {
+    let dir = tempfile::tempdir().unwrap();
+    let node = Node::start(dir.path()).await;
+    let mut agent = Agent::connect(&node, "machine-1").await;
+    agent.wait_for_assignment().await;
+    for (end, is_crash, expected) in [
+        (u32::MAX, true, "machine-1-host: up to 47 s after an agent crash"),
+        (u32::MAX, false, "machine-1-host: up to 47 s after an agent restart"),
+        (1, true, "no agent restarted in the last hour"),
+    ] {
+        let gap = Some(metaflow_wire::Gap { end, seconds: 47, is_crash });
+        agent.send(Body::Heartbeat(Heartbeat { gap, ..Heartbeat::default() })).await;
+        agent.responses.message().await.unwrap();
+        let (_, list) = node.ctl(&["agent", "list", "-o", "wide"]).await;
+        assert!(list.contains("47s") && list.contains(if is_crash { "crash" } else { "restart" }), "{list}");
+        let (_, doctor) = node.ctl(&["doctor"]).await;
+        assert!(doctor.contains(expected), "{doctor}");
+    }
+}
+
+#[tokio::test]
 async fn rows_are_labeled_with_resources_reported_by_one_agent() {
     let dir = tempfile::tempdir().unwrap();
     let node = Node::start(dir.path()).await;

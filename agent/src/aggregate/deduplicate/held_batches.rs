@@ -1,8 +1,7 @@
 //! Holds batches of the request log back until duplicates among their rows are marked.
 //!
-//! The log has a row for each view of a request, and one per side counts (`deduplicate`). A better view may
-//! come a moment after a row was written. So a batch that is complete rests for that moment, and its rows can
-//! still be marked as duplicates.
+//! The log has a row for each observation of a request, and one per side counts (`deduplicate`). A better
+//! observation may arrive shortly after a row was written, so a finished batch is held for that long.
 
 use std::collections::VecDeque;
 
@@ -12,10 +11,10 @@ use metaflow_wire::column_name;
 use crate::aggregate::Chunk;
 use crate::aggregate::columns::{Builder, Requests};
 
-/// How long a complete batch rests: longer than a view waits for a better one.
-const REST_US: u64 = 1_000_000;
+/// How long a finished batch is held: longer than a decision is deferred.
+const HOLD_US: u64 = 1_000_000;
 
-/// Where a row is.
+/// A row's position.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(in crate::aggregate) struct Row {
     batch: u64,
@@ -27,13 +26,13 @@ pub(in crate::aggregate) struct RequestLog {
     pub(in crate::aggregate) open: Builder<Requests>,
     /// Number of the open batch.
     number: u64,
-    /// Complete batches with the time when they can go; the oldest first.
-    resting: VecDeque<(u64, Builder<Requests>)>,
+    /// Finished batches with their release time, oldest first.
+    held: VecDeque<(u64, Builder<Requests>)>,
 }
 
 impl RequestLog {
     pub(in crate::aggregate) fn new() -> Self {
-        Self { open: Builder::new(&L7_FLOW_LOG), number: 0, resting: VecDeque::new() }
+        Self { open: Builder::new(&L7_FLOW_LOG), number: 0, held: VecDeque::new() }
     }
 
     /// The row that was added last.
@@ -41,23 +40,23 @@ impl RequestLog {
         Row { batch: self.number, row: self.open.rows().saturating_sub(1) }
     }
 
-    /// Marks a row whose request another row counts. Nothing happens if it has gone.
+    /// Marks a row as a duplicate, unless its batch was released.
     pub(in crate::aggregate) fn mark_duplicate(&mut self, Row { batch, row }: Row) {
         let age = usize::try_from(self.number - batch).unwrap_or(usize::MAX);
         let builder = match age {
             0 => Some(&mut self.open),
-            age => self.resting.len().checked_sub(age).map(|at| &mut self.resting[at].1),
+            age => self.held.len().checked_sub(age).map(|at| &mut self.held[at].1),
         };
         if let Some(builder) = builder {
             builder.columns.set_at(row, column_name!(duplicate), true);
         }
     }
 
-    /// Completes the open batch.
+    /// Finishes the open batch.
     pub(in crate::aggregate) fn cut(&mut self, now: u64) {
         if self.open.rows() > 0 {
             let complete = std::mem::replace(&mut self.open, Builder::new(&L7_FLOW_LOG));
-            self.resting.push_back((now.saturating_add(REST_US), complete));
+            self.held.push_back((now.saturating_add(HOLD_US), complete));
             self.number += 1;
         }
     }
@@ -68,14 +67,14 @@ impl RequestLog {
         }
     }
 
-    /// Hands out the batches that have rested.
+    /// Releases the batches that are due.
     pub(in crate::aggregate) fn take(&mut self, now: u64, chunks: &mut Vec<Chunk>) {
-        while let Some((_, mut builder)) = self.resting.pop_front_if(|(due, _)| *due <= now) {
+        while let Some((_, mut builder)) = self.held.pop_front_if(|(due, _)| *due <= now) {
             builder.cut(chunks);
         }
     }
 
     pub(in crate::aggregate) fn is_empty(&self) -> bool {
-        self.open.rows() == 0 && self.resting.is_empty()
+        self.open.rows() == 0 && self.held.is_empty()
     }
 }

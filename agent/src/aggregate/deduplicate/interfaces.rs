@@ -26,14 +26,9 @@ pub(in crate::aggregate) struct Interfaces {
 impl Interfaces {
     /// Whether a flow's packets count. The first capture point to see both directions of the connection wins;
     /// a bridge may see only one, because the other bypasses it.
-    pub(in crate::aggregate) fn counts(
-        &mut self,
-        inventory: &FlowInfo,
-        is_bidirectional: bool,
-        now: u64,
-    ) -> bool {
-        let connection = Connection::new(&inventory.endpoints);
-        let point = (inventory.interface_index, inventory.is_post_nat);
+    pub(in crate::aggregate) fn counts(&mut self, flow: &FlowInfo, is_bidirectional: bool, now: u64) -> bool {
+        let connection = Connection::new(&flow.endpoints);
+        let point = (flow.interface_index, flow.is_post_nat);
         if let Some((first, used)) = self.first.get_mut(&connection) {
             let is_first = *first == point;
             if is_first {
@@ -62,7 +57,7 @@ mod tests {
 
     #[test]
     fn a_connection_counts_at_one_interface_as_long_as_it_is_seen_there() {
-        let inventory = |interface_index, client_port| FlowInfo {
+        let flow = |interface_index, client_port| FlowInfo {
             endpoints: FlowEndpoints {
                 client_ip: [10, 0, 0, 1].into(),
                 server_ip: [10, 0, 0, 2].into(),
@@ -81,7 +76,7 @@ mod tests {
         let mut interfaces = Interfaces::default();
         let mut counts = |interface, port, now| {
             interfaces.purge(now);
-            interfaces.counts(&inventory(interface, port), true, now)
+            interfaces.counts(&flow(interface, port), true, now)
         };
         assert!(counts(3, 40_000, 0));
         assert!(!counts(4, 40_000, 1));
@@ -90,10 +85,10 @@ mod tests {
         assert!(!counts(4, 40_000, IDLE_TTL_US + 1));
         assert!(counts(4, 40_000, 3 * IDLE_TTL_US), "it is no longer seen there");
         let mut interfaces = Interfaces::default();
-        assert!(interfaces.counts(&inventory(3, 40_000), false, 0), "nobody sees more");
-        assert!(interfaces.counts(&inventory(4, 40_000), true, 0));
-        assert!(!interfaces.counts(&inventory(3, 40_000), false, 0));
-        let translated = FlowInfo { is_post_nat: true, ..inventory(4, 40_000) };
+        assert!(interfaces.counts(&flow(3, 40_000), false, 0), "nobody sees more");
+        assert!(interfaces.counts(&flow(4, 40_000), true, 0));
+        assert!(!interfaces.counts(&flow(3, 40_000), false, 0));
+        let translated = FlowInfo { is_post_nat: true, ..flow(4, 40_000) };
         assert!(!interfaces.counts(&translated, true, 0), "the same packets at the same interface");
     }
 }

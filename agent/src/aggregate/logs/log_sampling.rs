@@ -43,10 +43,10 @@ struct Group {
 
 impl Group {
     /// A request's per-client group and its any-client group.
-    fn both(row_ends: &RowPeers, session: &RequestRecord) -> [Self; 2] {
-        let server = (row_ends.server_ip, row_ends.server_port, row_ends.point);
+    fn both(peers: &RowPeers, session: &RequestRecord) -> [Self; 2] {
+        let server = (peers.server_ip, peers.server_port, peers.point);
         let outcome = (session.l7_type, session.status);
-        [Some((row_ends.client_ip, row_ends.client_pid)), None].map(|client| Self { server, outcome, client })
+        [Some((peers.client_ip, peers.client_pid)), None].map(|client| Self { server, outcome, client })
     }
 }
 
@@ -56,8 +56,8 @@ pub(in crate::aggregate) struct SampledOut {
     pub requests: u32,
     pub since: u64,
     /// The most recent of these requests.
-    pub row_ends: RowPeers,
-    pub inventory: FlowInfo,
+    pub peers: RowPeers,
+    pub flow: FlowInfo,
     pub session: BoxedRequestRecord,
     pub origin: Origin,
 }
@@ -101,11 +101,11 @@ impl RowSampler {
         &mut self,
         now: u64,
         rank: u32,
-        row_ends: &RowPeers,
+        peers: &RowPeers,
         session: &RequestRecord,
     ) -> Option<u32> {
         self.admits(now, rank).then(|| {
-            let groups = Group::both(row_ends, session);
+            let groups = Group::both(peers, session);
             let waiting = groups.iter().filter_map(|group| self.waiting.remove(group));
             waiting.map(|sampled_out| sampled_out.requests).fold(0, u32::saturating_add)
         })
@@ -114,7 +114,7 @@ impl RowSampler {
     /// Records sampled-out requests.
     pub(in crate::aggregate) fn sample_out(&mut self, mut sampled_out: SampledOut) {
         self.sampled_out += u64::from(sampled_out.requests);
-        let [narrow, wide] = Group::both(&sampled_out.row_ends, &sampled_out.session);
+        let [narrow, wide] = Group::both(&sampled_out.peers, &sampled_out.session);
         let has_capacity =
             self.waiting.len() < (GROUPS_MAX / 2).min((self.rows_max / ROWS_PER_GROUP) as usize);
         let group = if has_capacity || self.waiting.contains_key(&narrow) { narrow } else { wide };

@@ -96,7 +96,7 @@ impl<K: Key, V: Value> Rollup<K, V> {
 }
 
 /// The start and the exclusive end of the part of a minute that contains a second.
-fn minute_part(second: u32) -> (u32, u32) {
+pub(in crate::aggregate) fn minute_part(second: u32) -> (u32, u32) {
     let next = MINUTE_PARTS.partition_point(|start| *start <= second % 60);
     let minute = second / 60 * 60;
     (minute + MINUTE_PARTS[next - 1], minute.saturating_add(MINUTE_PARTS[next]))

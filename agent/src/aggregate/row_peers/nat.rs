@@ -78,20 +78,20 @@ impl NatCache {
     /// Rewrites a flow to its real endpoints if the host applies NAT.
     pub(in crate::aggregate) fn apply<'a>(
         &mut self,
-        inventory: &mut FlowInfo,
+        flow: &mut FlowInfo,
         now: u64,
         host: &'a dyn HostInfo,
     ) -> FlowHost<'a> {
-        let translated = self.find(inventory, now, host);
+        let translated = self.find(flow, now, host);
         if let Some(Translated { translation, ends, .. }) = translated {
-            inventory.is_post_nat = inventory.endpoints == translation.at_server;
-            inventory.endpoints = ends;
+            flow.is_post_nat = flow.endpoints == translation.at_server;
+            flow.endpoints = ends;
         }
         FlowHost { host, translated }
     }
 
-    fn find(&mut self, inventory: &FlowInfo, now: u64, host: &dyn HostInfo) -> Option<Translated> {
-        let FlowInfo { flow_id, endpoints, .. } = inventory;
+    fn find(&mut self, flow: &FlowInfo, now: u64, host: &dyn HostInfo) -> Option<Translated> {
+        let FlowInfo { flow_id, endpoints, .. } = flow;
         if let Some(known) = self.flows.get_mut(flow_id).filter(|known| known.seen == *endpoints) {
             known.used = now;
             return known.translated.as_deref().copied();
@@ -131,9 +131,9 @@ impl Translated {
         let is_server = is_here(at_server.server_ip);
         // To other hosts, traffic that leaves with one of this host's addresses comes from this host.
         let is_client = is_client_here || (!is_server && is_here(at_server.client_ip));
-        // Remote clients and their agents know a published port by this host's address. Both agents
-        // report that server. But if the server is on a third host and
-        // sees the client's own address, this host is only a gateway.
+        // Remote clients and their agents know a published port by this host's address. Both agents report
+        // that server. But if the server is on a third host and sees the client's own address, this host is
+        // only a gateway.
         let is_between = !is_server && at_server.client_ip == at_client.client_ip;
         let is_published = is_here(at_client.server_ip) && !is_client_here && !is_between;
         let point = match (is_client, is_server) {
@@ -171,16 +171,16 @@ impl FlowHost<'_> {
             let FlowEndpoints { server_ip: ip, server_port: port, ip_protocol, .. } = ends;
             Server { ip, port, ip_protocol }
         };
-        let (real, asked) = (server(ends), server(translation.at_client));
-        (!is_client_here && real != asked).then_some((real, asked))
+        let (real, dialed) = (server(ends), server(translation.at_client));
+        (!is_client_here && real != dialed).then_some((real, dialed))
     }
 
     /// The address on this host that clients use, and the backend that it is forwarded to.
     pub(in crate::aggregate) fn published(&self) -> Option<(Server, SocketAddr)> {
         let Translated { translation: Translation { at_server, .. }, ends, .. } = self.translated?;
-        let asked = Server { ip: ends.server_ip, port: ends.server_port, ip_protocol: ends.ip_protocol };
+        let dialed = Server { ip: ends.server_ip, port: ends.server_port, ip_protocol: ends.ip_protocol };
         let real = SocketAddr::new(at_server.server_ip, at_server.server_port);
-        (real != SocketAddr::new(asked.ip, asked.port)).then_some((asked, real))
+        (real != SocketAddr::new(dialed.ip, dialed.port)).then_some((dialed, real))
     }
 
     /// Adds the address that the client dialed, such as a service's, as attributes if the row has a different
@@ -191,10 +191,10 @@ impl FlowHost<'_> {
             return;
         };
         if (at_client.server_ip, at_client.server_port) != (ends.server_ip, ends.server_port) {
-            let mut asked = String::new();
-            attributes::add(&mut asked, "server.address", &at_client.server_ip.to_string());
-            attributes::add(&mut asked, "server.port", &at_client.server_port.to_string());
-            texts.add_attributes(&asked);
+            let mut dialed = String::new();
+            attributes::add(&mut dialed, "server.address", &at_client.server_ip.to_string());
+            attributes::add(&mut dialed, "server.port", &at_client.server_port.to_string());
+            texts.add_attributes(&dialed);
         }
     }
 }
@@ -235,7 +235,7 @@ mod tests {
         }
     }
 
-    fn inventory(flow_id: u64, endpoints: FlowEndpoints) -> FlowInfo {
+    fn flow(flow_id: u64, endpoints: FlowEndpoints) -> FlowInfo {
         FlowInfo {
             endpoints,
             flow_id,
@@ -251,7 +251,7 @@ mod tests {
     /// Host 10.0.0.1, with containers in 172.17.0.0/16 and one translated connection.
     struct Gateway {
         translation: Translation,
-        questions: Cell<u32>,
+        lookups: Cell<u32>,
     }
 
     impl HostInfo for Gateway {
@@ -276,7 +276,7 @@ mod tests {
             true
         }
         fn translation(&self, ends: &FlowEndpoints) -> Option<Translation> {
-            self.questions.set(self.questions.get() + 1);
+            self.lookups.set(self.lookups.get() + 1);
             let Translation { at_client, at_server } = self.translation;
             [at_client, at_server].contains(ends).then_some(self.translation)
         }
@@ -288,31 +288,31 @@ mod tests {
         use ObservationPoint::{Client, Local};
         let server_asked = at_client[1];
         let [at_client, at_server] = [at_client, at_server].map(|[client, server]| ends(client, server));
-        let host = Gateway { translation: Translation { at_client, at_server }, questions: Cell::new(0) };
+        let host = Gateway { translation: Translation { at_client, at_server }, lookups: Cell::new(0) };
         let mut translations = NatCache::new(10);
         for (flow_id, seen) in [(1, at_client), (2, at_server), (1, at_client), (2, at_server)] {
-            let mut inventory = inventory(flow_id, seen);
-            let host = translations.apply(&mut inventory, 0, &host);
-            assert_eq!(inventory.endpoints, ends(expected[0], expected[1]));
-            assert_eq!(inventory.is_post_nat, seen == at_server);
-            assert_eq!(host.observation_point(&inventory.endpoints), point);
-            assert_eq!(host.pids(&inventory.endpoints), (1, 2));
+            let mut flow = flow(flow_id, seen);
+            let host = translations.apply(&mut flow, 0, &host);
+            assert_eq!(flow.endpoints, ends(expected[0], expected[1]));
+            assert_eq!(flow.is_post_nat, seen == at_server);
+            assert_eq!(host.observation_point(&flow.endpoints), point);
+            assert_eq!(host.pids(&flow.endpoints), (1, 2));
             let mut texts = Texts::default();
             host.add_dialed_address(&mut texts);
-            let asked: Vec<_> = attributes::pairs(texts.attributes()).map(|(_, value)| value).collect();
-            let is_other = at_client.server_ip != inventory.endpoints.server_ip;
-            assert_eq!(asked.join(":"), if is_other { server_asked } else { "" });
+            let dialed: Vec<_> = attributes::pairs(texts.attributes()).map(|(_, value)| value).collect();
+            let is_other = at_client.server_ip != flow.endpoints.server_ip;
+            assert_eq!(dialed.join(":"), if is_other { server_asked } else { "" });
             // Remote clients only know the address that they dialed.
             let is_client_here = matches!(point, Local | Client);
             assert_eq!(host.dnat_address().is_some(), is_other && !is_client_here);
             // Each remote peer's agent must find the link that it sees on the wire.
             let is_remote =
                 |ip: IpAddr| ip.to_string() != "10.0.0.1" && !ip.to_string().starts_with("172.17.");
-            let links = host.links(&inventory.endpoints);
+            let links = host.links(&flow.endpoints);
             assert!(!is_remote(at_client.client_ip) || links[0] == Link::new(&at_client));
             assert!(!is_remote(at_server.server_ip) || links.contains(&Link::new(&at_server)));
         }
-        assert_eq!(host.questions.get(), 2, "one for each flow");
+        assert_eq!(host.lookups.get(), 2, "one for each flow");
     }
 
     #[test]
@@ -351,10 +351,10 @@ mod tests {
         for (flow_id, server) in [(1, "172.17.0.3:80"), (2, "172.17.0.4:80")] {
             let at_server = ends("172.17.0.2:40000", server);
             let translation = Translation { at_client: service, at_server };
-            let host = Gateway { translation, questions: Cell::new(0) };
-            let mut inventory = inventory(flow_id, service);
-            translations.apply(&mut inventory, 0, &host);
-            assert_eq!(inventory.endpoints, at_server);
+            let host = Gateway { translation, lookups: Cell::new(0) };
+            let mut flow = flow(flow_id, service);
+            translations.apply(&mut flow, 0, &host);
+            assert_eq!(flow.endpoints, at_server);
         }
     }
 }

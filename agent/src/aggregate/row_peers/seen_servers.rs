@@ -42,38 +42,38 @@ pub(in crate::aggregate) struct SeenServers {
 
 impl SeenServers {
     /// Records traffic with a server. Traffic between other hosts is ignored.
-    pub(in crate::aggregate) fn record(&mut self, row_ends: &RowPeers, now: u64) {
+    pub(in crate::aggregate) fn record(&mut self, peers: &RowPeers, now: u64) {
         use ObservationPoint::{Client, ClientProcess, Local, Rest, Server as AtServer, ServerProcess};
-        let client_pid = match row_ends.point {
-            Client | ClientProcess => row_ends.client_pid,
+        let client_pid = match peers.point {
+            Client | ClientProcess => peers.client_pid,
             AtServer | ServerProcess => 0,
             Local | Rest => return,
         };
-        let RowPeers { server_ip: ip, server_port: port, ip_protocol, .. } = *row_ends;
+        let RowPeers { server_ip: ip, server_port: port, ip_protocol, .. } = *peers;
         self.add(Server { ip, port, ip_protocol }, client_pid, now);
     }
 
     /// Records a published port, whose connections this host forwards to a backend.
     pub(in crate::aggregate) fn publish(&mut self, server: Server, real: SocketAddr, now: u64) {
         self.add(server, 0, now);
-        let Some(known) = self.servers.get_mut(&server) else { return };
-        if known.seen.forwarded_to == Some(real) {
-            known.forwarded = now;
-        } else if now >= known.forwarded.saturating_add(BACKEND_TTL_US) {
-            (known.seen.forwarded_to, known.forwarded) = (Some(real), now);
+        let Some(tracked) = self.servers.get_mut(&server) else { return };
+        if tracked.seen.forwarded_to == Some(real) {
+            tracked.forwarded = now;
+        } else if now >= tracked.forwarded.saturating_add(BACKEND_TTL_US) {
+            (tracked.seen.forwarded_to, tracked.forwarded) = (Some(real), now);
             self.has_changed = true;
         }
     }
 
     /// Records that remote clients reach a server at another address, the only one that their agents know.
-    pub(in crate::aggregate) fn add_dnat_address(&mut self, server: Server, asked: Server, now: u64) {
+    pub(in crate::aggregate) fn add_dnat_address(&mut self, server: Server, dialed: Server, now: u64) {
         self.add(server, 0, now);
         if let Some(TrackedServer { seen: ServerObservation { dnat_addresses, .. }, .. }) =
             self.servers.get_mut(&server)
             && dnat_addresses.len() < DNAT_ADDRESSES_MAX
-            && !dnat_addresses.contains(&asked)
+            && !dnat_addresses.contains(&dialed)
         {
-            dnat_addresses.push(asked);
+            dnat_addresses.push(dialed);
             self.has_changed = true;
         }
     }
@@ -81,14 +81,14 @@ impl SeenServers {
     fn add(&mut self, server: Server, client_pid: u32, now: u64) {
         let has_capacity = self.servers.len() < SERVERS_MAX;
         match self.servers.entry(server) {
-            Entry::Occupied(mut known) => {
-                let known = known.get_mut();
-                known.used = now;
-                self.has_changed |= known.seen.add_client(client_pid);
+            Entry::Occupied(mut tracked) => {
+                let tracked = tracked.get_mut();
+                tracked.used = now;
+                self.has_changed |= tracked.seen.add_client(client_pid);
             }
-            Entry::Vacant(place) if has_capacity => {
+            Entry::Vacant(entry) if has_capacity => {
                 let seen = ServerObservation { client_pid, ..ServerObservation::default() };
-                place.insert(TrackedServer { seen, used: now, forwarded: 0 });
+                entry.insert(TrackedServer { seen, used: now, forwarded: 0 });
                 self.has_changed = true;
             }
             Entry::Vacant(_) => {}
@@ -103,7 +103,7 @@ impl SeenServers {
         if now >= self.purged.saturating_add(PURGE_INTERVAL_US) {
             self.purged = now;
             let before = self.servers.len();
-            self.servers.retain(|_, known| now < known.used.saturating_add(IDLE_TTL_US));
+            self.servers.retain(|_, tracked| now < tracked.used.saturating_add(IDLE_TTL_US));
             self.has_changed |= self.servers.len() < before;
         }
         if now < self.reported.saturating_add(REPORT_INTERVAL_US) {
@@ -112,7 +112,7 @@ impl SeenServers {
         std::mem::take(&mut self.has_changed).then(|| {
             self.reported = now;
             let mut all: Vec<_> =
-                self.servers.iter().map(|(server, known)| (*server, known.seen.clone())).collect();
+                self.servers.iter().map(|(server, tracked)| (*server, tracked.seen.clone())).collect();
             all.sort_unstable_by_key(|(server, _)| *server);
             all
         })

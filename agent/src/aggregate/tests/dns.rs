@@ -28,7 +28,7 @@ fn search_domain_misses_are_not_errors() {
             let mut emitter = Emitter::new(Config::default());
             for (name, kind, at_ms, status) in lookups {
                 let mut input = Input::default();
-                input.sessions.push((inventory(*at_ms, 1, 53), lookup(name, kind, *at_ms, *status)));
+                input.sessions.push((flow(*at_ms, 1, 53), lookup(name, kind, *at_ms, *status)));
                 let now = BEGIN + at_ms * 1_000;
                 emitter.accept(&mut input, now, &UnknownHost);
                 if ticks {
@@ -82,9 +82,9 @@ fn search_domain_misses_are_not_errors() {
 fn container_lookup_counts_once_per_side_despite_docker_port_translation() {
     use ObservationPoint::{ClientProcess, ServerProcess};
     let calls = [(ClientProcess, 53), (ServerProcess, 60_557)].map(|(point, port)| {
-        let mut inventory = inventory(port.into(), 1, port);
-        inventory.endpoints.server_ip = [127, 0, 0, 11].into();
-        call_of(inventory, point, lookup("cart", "A", 0, ResponseStatus::Normal), None)
+        let mut flow = flow(port.into(), 1, port);
+        flow.endpoints.server_ip = [127, 0, 0, 11].into();
+        call_of(flow, point, lookup("cart", "A", 0, ResponseStatus::Normal), None)
     });
     let mut emitter = Emitter::new(Config { sees_processes: true, ..Config::default() });
     emitter.accept(&mut Input { calls: calls.into(), ..Default::default() }, BEGIN, &UnknownHost);

@@ -22,18 +22,15 @@ fn sampled_log_totals_match_the_metrics() {
     for at in 0..30_000_u64 {
         // Each connection has one request, observed in packets first.
         let now = BEGIN + at * 100;
-        let inventory = FlowInfo {
-            endpoints: FlowEndpoints {
-                client_port: u16::try_from(at).unwrap(),
-                ..inventory(at, 1, 80).endpoints
-            },
-            ..inventory(at, 1, if at % 3 == 0 { 443 } else { 80 })
+        let flow = FlowInfo {
+            endpoints: FlowEndpoints { client_port: u16::try_from(at).unwrap(), ..flow(at, 1, 80).endpoints },
+            ..flow(at, 1, if at % 3 == 0 { 443 } else { 80 })
         };
         let seen = || session(now, "/", ResponseStatus::Normal, Some(100));
-        let mut input = Input { sessions: vec![(inventory, seen())], ..Default::default() };
+        let mut input = Input { sessions: vec![(flow, seen())], ..Default::default() };
         emitter.accept(&mut input, now, &Here);
         let mut input =
-            Input { calls: vec![call_of(inventory, ObservationPoint::ServerProcess, seen(), None)], ..input };
+            Input { calls: vec![call_of(flow, ObservationPoint::ServerProcess, seen(), None)], ..input };
         emitter.accept(&mut input, now + 50, &Here);
         if at % 1_000 == 0 {
             emitter.tick(now, now);
@@ -61,7 +58,7 @@ fn kernel_counted_requests_are_in_the_metrics_with_one_row() {
     };
     let call = |counted| {
         let session = session(BEGIN, "/", ResponseStatus::Normal, Some(100));
-        call_of(inventory(1, 1, 80), ObservationPoint::ServerProcess, session, counted)
+        call_of(flow(1, 1, 80), ObservationPoint::ServerProcess, session, counted)
     };
     let mut input = Input { calls: vec![call(None), call(Some(exchanges))], ..Default::default() };
     let (chunks, counters) = run(Config { sees_processes: true, ..Config::default() }, &mut input);
@@ -80,9 +77,8 @@ fn kernel_counted_requests_are_in_the_metrics_with_one_row() {
 fn row_represents_only_its_own_client_and_outcome() {
     let burst = (0..1_000).map(|_| (1, ResponseStatus::Normal));
     let requests = burst.chain([(2, ResponseStatus::Normal), (1, ResponseStatus::ServerError)]);
-    let sessions = requests.map(|(client, status)| {
-        (inventory(client.into(), client, 80), session(BEGIN, "/", status, Some(100)))
-    });
+    let sessions = requests
+        .map(|(client, status)| (flow(client.into(), client, 80), session(BEGIN, "/", status, Some(100))));
     let mut input = Input { sessions: sessions.collect(), ..Input::default() };
     let (chunks, _) = run(Config { request_rows_max: 100, ..Config::default() }, &mut input);
     let mut last = column(of_table(&chunks, &L7_FLOW_LOG), "sampled_out").split_off(100);

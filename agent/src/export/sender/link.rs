@@ -357,6 +357,7 @@ impl Sender {
             unread,
             failing_sources,
             fault: crate::watchdog::problem(),
+            gap: self.metrics.gap.get().copied(),
         };
         send_control(link, sync_request::Body::Heartbeat(heartbeat)).map(|_| ())
     }

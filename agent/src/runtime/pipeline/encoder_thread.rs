@@ -1,7 +1,9 @@
 //! The encoder thread: encodes reports into batches, assigns sequence numbers and writes them to the spool.
+//! It also keeps the checkpoint, and reports the gap since the previous run's.
 
 use std::{
     net::SocketAddr,
+    path::PathBuf,
     sync::{
         Arc,
         atomic::{AtomicBool, Ordering},
@@ -10,13 +12,15 @@ use std::{
     time::{Duration, Instant},
 };
 
+use metaflow_schema::tables::process::{AGENT_CRASH, AGENT_RESTART};
 use metaflow_wire::{BATCH_BYTES_MAX, COLUMNS_BYTES_MAX, encode_batch};
 use tokio::sync::watch;
 
 use super::OutputChunk;
-use crate::aggregate::{self, Chunk, Emitter, Input};
+use crate::aggregate::{self, Chunk, Emitter, Input, second_of};
+use crate::ebpf::host_events::LifecycleRow;
 use crate::export::sender::SharedSpool;
-use crate::export::spool::generation_at;
+use crate::export::spool::{Checkpoint, generation_at};
 use crate::host::inventory::{Conntrack, Host, SeenServers};
 use crate::metrics::{Metrics, reason};
 use crate::network::flow::FlowInfo;
@@ -32,6 +36,8 @@ pub struct Settings {
     pub clock: fn() -> u64,
     /// Settings that nodes can change at runtime; `None` for a replay.
     pub running: Option<ConfigWatch>,
+    /// Where the checkpoint is kept; `None` for a replay, which has no gaps.
+    pub data_dir: Option<PathBuf>,
     /// Addresses of the nodes that the agent connects to.
     pub nodes: watch::Receiver<Vec<SocketAddr>>,
 }
@@ -52,6 +58,11 @@ pub struct BatchEncoder {
     flushed: Instant,
     is_failing: bool,
     dropped_request_rows: u64,
+    checkpoint: Option<Checkpoint>,
+    /// The second by which capture was running, once the first chunk has arrived.
+    started: Option<u32>,
+    /// The time of the latest chunk.
+    traffic_now: u64,
 }
 
 impl BatchEncoder {
@@ -65,6 +76,9 @@ impl BatchEncoder {
         let emitter = Emitter::new(settings.emit.clone());
         let conntrack = settings.running.as_ref().map(|_| Conntrack::default());
         Self {
+            checkpoint: settings.data_dir.as_deref().map(Checkpoint::new),
+            started: None,
+            traffic_now: 0,
             settings,
             emitter,
             spool,
@@ -98,17 +112,56 @@ impl BatchEncoder {
             self.store();
             if self.flushed.elapsed() >= self.settings.flush_interval {
                 self.flush();
+                self.save_checkpoint(self.emitter.complete_until(self.traffic_now), false);
                 self.wait_for_spool_space(hurry);
             }
         }
         self.emitter.finish((self.settings.clock)());
         self.store();
         self.flush();
+        // The kernel's buffers may have held the last moments.
+        self.save_checkpoint(second_of(self.traffic_now).saturating_sub(1), true);
+    }
+
+    /// Spools the gap since the previous run. Only then may the checkpoint move past it.
+    fn report_gap(&mut self, now: u64) {
+        let end = second_of(now) + 1;
+        self.started = Some(end);
+        if let Some(gap) = self.checkpoint.as_ref().and_then(|checkpoint| checkpoint.gap_until(end)) {
+            tracing::info!(gap.seconds, gap.is_crash, "data since the previous run is missing");
+            self.metrics.gap.get_or_init(|| gap);
+            let row = LifecycleRow {
+                time: u64::from(end) * 1_000_000,
+                pid: std::process::id(),
+                name: "metaflow-agent".to_owned(),
+                event_type: if gap.is_crash { AGENT_CRASH } else { AGENT_RESTART },
+                lived: u64::from(gap.seconds) * 1_000_000,
+                ..LifecycleRow::default()
+            };
+            let host = Arc::clone(&self.host.borrow());
+            self.emitter.accept(&mut Input { lifecycle_events: vec![row], ..Input::default() }, now, &*host);
+            self.emitter.finish(now);
+            self.store();
+            self.flush();
+        }
+        self.save_checkpoint(end, false);
+    }
+
+    fn save_checkpoint(&mut self, spooled: u32, has_stopped: bool) {
+        if let (Some(checkpoint), Some(started), false) =
+            (&mut self.checkpoint, self.started, self.is_failing)
+        {
+            checkpoint.save(spooled.max(started), has_stopped);
+        }
     }
 
     fn take(&mut self, output_chunk: OutputChunk) {
         let OutputChunk { mut output, traffic_now, end } = output_chunk;
         let now = (self.settings.clock)();
+        if self.started.is_none() {
+            self.report_gap(now);
+        }
+        self.traffic_now = traffic_now;
         if let Some(running) = &mut self.settings.running
             && running.has_changed().unwrap_or(false)
         {

@@ -56,7 +56,13 @@ pub(super) const FILE: &[Declared] = columns! {
     10 => duration: U64 Amount;
 };
 
-/// A process lifecycle event: start, exec, fatal signal, out of memory, or exit.
+/// The `event_type` of the gap between an agent's orderly shutdown and its next start.
+pub const AGENT_RESTART: &str = "agent_restart";
+/// The `event_type` of the gap that an agent leaves when it is killed or its host fails.
+pub const AGENT_CRASH: &str = "agent_crash";
+
+/// A process lifecycle event: start, exec, fatal signal, out of memory, or exit; or a gap in the agent's
+/// data.
 pub(super) const LIFECYCLE: &[Declared] = columns! {
     /// time of the event
     2 => time: Micros Time;
@@ -64,7 +70,7 @@ pub(super) const LIFECYCLE: &[Declared] = columns! {
     _ => agent_id: U32 Dictionary(Kind::Agent);
     /// sequence number of the row's batch
     _ => batch_seq: U64 Ledger, "DoubleDelta, LZ4";
-    /// start, exec, signal, oom or exit
+    /// start, exec, signal, oom or exit; agent_restart or agent_crash at the end of a gap in the data
     3 => event_type: Text Plain;
     /// kernel name of the process
     4 => process_kname: Text Plain;
@@ -82,6 +88,6 @@ pub(super) const LIFECYCLE: &[Declared] = columns! {
     10 => sender_pid: U32 Plain;
     /// kernel name of the sender
     11 => sender_kname: Text Plain;
-    /// process lifetime at exit in microseconds
+    /// process lifetime at exit, or length of the gap, in microseconds
     12 => duration: U64 Amount;
 };

@@ -13,7 +13,7 @@ use super::{
     output::{Column, Format, column, list, object, objects, one},
 };
 
-const COLUMNS: [Column; 21] = [
+const COLUMNS: [Column; 23] = [
     column("AGENT", "agent_id"),
     column("HOST", "host"),
     column("STATUS", "status"),
@@ -28,9 +28,11 @@ const COLUMNS: [Column; 21] = [
     column("MEMORY", "memory_bytes").bytes(),
     column("SPOOL", "spool_bytes").bytes(),
     column("LOST ROWS", "lost_rows"),
+    column("GAP", "gap_seconds").seconds(),
     column("LAST ERROR", "last_error"),
     column("ZONE", "zone").wide(),
     column("NODE ID", "node_id").wide(),
+    column("GAP REASON", "gap_reason").wide(),
     column("CONFIG ERROR", "config_error").wide(),
     column("CONNECTIONS", "connections").wide(),
     column("KERNEL", "kernel").wide(),

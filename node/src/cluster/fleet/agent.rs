@@ -62,6 +62,9 @@ fn from_wire(node: NodeId, state: AgentState, groups: &Groups) -> Agent {
         shedding: heartbeat.shedding,
         lost_rows: heartbeat.losses.iter().map(|loss| loss.rows).sum(),
         losses: heartbeat.losses.into_iter().map(|loss| (loss.reason, loss.rows)).collect(),
+        gap_end: heartbeat.gap.map(|gap| gap.end),
+        gap_seconds: heartbeat.gap.map(|gap| gap.seconds),
+        gap_reason: heartbeat.gap.map_or("", |gap| if gap.is_crash { "crash" } else { "restart" }).to_owned(),
         unparsed: heartbeat.unread.iter().map(|unread| (describe_unparsed(unread), unread.count)).collect(),
         last_error: [heartbeat.fault, heartbeat.losing]
             .into_iter()
@@ -140,6 +143,7 @@ pub(super) fn to_wire(summary: AgentSummary) -> AgentState {
             failing_sources: Some(FailingSources { errors: summary.failing_sources.into_iter().collect() }),
             losing: summary.recent_loss,
             fault: summary.fault,
+            gap: summary.gap,
             unread: summary
                 .unparsed
                 .into_iter()

@@ -3,19 +3,43 @@
 use std::{collections::BTreeMap, time::Duration};
 
 use metaflow_actors::controller::{AgentSummary, Assignee, Controller, ProviderState};
+use metaflow_api::agents::Agent;
 
 use super::{Check, rules};
 use crate::clock;
 use crate::cluster::fleet::{Fleet, clones, format_hosts};
 use crate::diagnostics::AGENT_LIST_TIMEOUT;
 
-/// Checks for silent agents and for hosts that share a machine ID. Both need the agents of all nodes.
+/// Checks for silent agents, shared machine IDs and gaps, which need the agents of all nodes.
 pub(super) async fn fleet(fleet: &Fleet, has_dead_nodes: bool) -> Vec<Check> {
     let Ok(gathered) = fleet.agents_with_timeout(AGENT_LIST_TIMEOUT).await else { return vec![] };
     vec![
         rules::silent_agents(gathered.describe_silent(has_dead_nodes)),
         rules::machine_ids(&clones(&gathered.agents)),
+        gaps(&gathered.agents, clock::seconds()),
     ]
+}
+
+/// Gaps that ended in the last hour. Orderly restarts are routine, so only crashes are a warning.
+fn gaps(agents: &[Agent], now: u32) -> Check {
+    const NAME: &str = "data gaps";
+    let describe = |reason: &str| {
+        let is_recent = |agent: &&Agent| agent.gap_end.is_some_and(|end| now.saturating_sub(end) < 3_600);
+        let recent = || agents.iter().filter(is_recent).filter(|agent| agent.gap_reason == reason);
+        let longest = recent().filter_map(|agent| agent.gap_seconds).max()?;
+        let hosts: Vec<String> = recent().map(|agent| agent.host.clone()).collect();
+        Some(format!("{}: up to {longest} s after an agent {reason}", format_hosts(&hosts)))
+    };
+    match (describe("crash"), describe("restart")) {
+        (None, None) => Check::ok(NAME, "no agent restarted in the last hour"),
+        (None, Some(restarts)) => Check::ok(NAME, restarts),
+        (Some(crashes), restarts) => Check::warn(
+            NAME,
+            [crashes].into_iter().chain(restarts).collect::<Vec<_>>().join("; "),
+            "find out why the agent was killed or its host failed; to list all gaps, query process_event for \
+             event_type LIKE 'agent_%'",
+        ),
+    }
 }
 
 /// Agents with a stuck thread, and those that restarted after a failure.
