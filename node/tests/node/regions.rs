@@ -5,7 +5,7 @@ use std::{
     time::{Duration, Instant},
 };
 
-use metaflow_schema::tables::L7_FLOW_LOG;
+use metaflow_schema::{enums::Kind, tables::L7_FLOW_LOG};
 use metaflow_wire::{Batch, Columns, encode_batch, seq};
 use serde_json::{Value, json};
 use tokio::{
@@ -238,6 +238,7 @@ async fn any_node_answers_for_both_regions_and_says_when_it_cannot() {
         check_complete(node).await;
     }
     check_store_access(&files, &eu_store, ports[0]).await;
+    check_peer_names(&files, [&eu_store, &us_store], ports, &eu, second).await;
 
     for is_refusing in [true, false] {
         state.send_replace(LinkState::UntilLongQuery { is_refusing });
@@ -302,6 +303,36 @@ async fn check_complete(node: &Node) {
     assert_eq!(spans, [r#""c-p" "/cart""#, r#""s-p" "/cart""#], "{trace}");
     assert_eq!(profile(node).await["DATA"]["node_values"]["values"][0][3], 8_000_000);
     assert_eq!(node.page("/v1/top?seconds=600").await.status, 200);
+}
+
+/// Checks an edge of which each region stored its own side, and only the address of the other.
+async fn check_peer_names(files: &Files, stores: [&Store; 2], ports: [u16; 2], node: &Node, second: u64) {
+    let ca = metaflow_tls::ClientFiles { ca: files.0.path().join("ca.crt"), identity: None };
+    let http = metaflow_tls::Client::load(ca, metaflow_tls::HTTP_1).unwrap().http().unwrap();
+    let (process, ip) = (Kind::Process as u8, Kind::Ip as u8);
+    for (own, (name, point)) in [("frontend", CLIENT), ("backend", SERVER)].into_iter().enumerate() {
+        let settings = stores[own].settings.lines().find_map(|line| line.strip_prefix("password_file = "));
+        let password = std::fs::read_to_string(settings.unwrap().trim_matches('"')).unwrap();
+        let (id, other) = (own + 1, 1 - own);
+        for sql in [
+            format!("INSERT INTO flow_tag.dictionary VALUES ({process}, {id}, '{name}', 0)"),
+            format!(
+                "INSERT INTO flow_metrics.`application_map.1s` (time, request, server_key, client_key, \
+                 observation_point, auto_service_type_{own}, auto_service_id_{own}, \
+                 auto_service_type_{other}) VALUES ({second}, 3, 1, 5, {point}, {process}, {id}, {ip})"
+            ),
+        ] {
+            let request = http.post(format!("https://127.0.0.1:{}", ports[own])).body(sql);
+            let request =
+                request.header("X-ClickHouse-User", "metaflow").header("X-ClickHouse-Key", password.trim());
+            assert_eq!(request.send().await.unwrap().text().await.unwrap(), "");
+        }
+    }
+    let edges = "SELECT auto_service_0, auto_service_1, Sum(request) FROM application_map.1s WHERE";
+    for filter in ["time > now() - 600", "time > now() - 7200 AND auto_service_1 = 'backend'"] {
+        let sql = format!("{edges} {filter} GROUP BY 1, 2");
+        assert_eq!(complete(node, &sql).await, json!([["frontend", "backend", 3]]), "{sql}");
+    }
 }
 
 async fn check_partial(node: &Node) {

@@ -31,8 +31,8 @@ impl Planner<'_> {
         let (lower, upper) = (self.range.lower.unwrap_or(oldest), self.range.upper);
         let evidence = Evidence { table, lower, upper, servers: self.servers(filter.as_ref(), &columns) };
         let is_hourly = upper.unwrap_or(now) - lower > MINUTES_RANGE_MAX;
-        let mut peers = Peers { constant: 0, columns, is_hourly };
-        peers.constant = self.budget.constant(peers.subquery(&evidence));
+        let mut peers = Peers { arrays: vec![], columns, is_hourly };
+        peers.define(&evidence, self.is_multi_region, |subquery| self.budget.constant(subquery));
         self.registry.peers = Some(peers);
         let mut terms = vec![];
         filter.iter().for_each(|filter| key_conditions(self.table, filter, &mut terms));

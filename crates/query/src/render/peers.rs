@@ -25,8 +25,8 @@ const TYPED_TAGS: [&str; 3] = ["auto_service", "auto_instance", "l3_device"];
 /// What a statement looks up about unresolved peers.
 #[derive(Debug)]
 pub(crate) struct Peers {
-    /// The constant that holds the result of [`Self::subquery`].
-    pub(crate) constant: usize,
+    /// Expressions for the arrays of links and values; see [`Self::define`].
+    pub(crate) arrays: Vec<String>,
     pub(crate) columns: Vec<&'static Column>,
     /// Whether a link has one entry per hour instead of one per minute, which bounds memory in long ranges.
     /// A bitmap then has the minutes in which the peer reported the link.
@@ -56,7 +56,7 @@ pub(crate) fn is_unresolved(side: &str) -> Sql {
 
 impl Peers {
     /// A query for one tuple. Each value that is looked up has two arrays in it: links, and their values.
-    pub(crate) fn subquery(&self, evidence: &Evidence) -> String {
+    fn subquery(&self, evidence: &Evidence) -> String {
         let mut values: Vec<_> = self.columns.iter().map(|column| agreed_tag(column)).collect();
         if self.is_hourly {
             values.extend(SIDES.map(|side| {
@@ -94,6 +94,17 @@ impl Peers {
         )
     }
 
+    /// Defines the subquery as a constant, and with `are_many` each of its arrays too. That costs 5 ms per
+    /// array, but ClickHouse then plans a statement with 60,000 links eight times faster.
+    pub(crate) fn define(&mut self, evidence: &Evidence, are_many: bool, constant: impl Fn(String) -> usize) {
+        let define = |subquery| text(&Sql::Constant(constant(subquery)));
+        let tuple = define(self.subquery(evidence));
+        let values = self.columns.len() + if self.is_hourly { SIDES.len() } else { 0 };
+        let array =
+            |at| if are_many { define(format!("SELECT {tuple}.{at}")) } else { format!("{tuple}.{at}") };
+        self.arrays = (1..=2 * values).map(array).collect();
+    }
+
     /// The key of a row's link and time.
     fn link(&self, minute: &str) -> String {
         let time = if self.is_hourly { format!("intDiv({minute}, 60)") } else { minute.to_owned() };
@@ -104,10 +115,9 @@ impl Peers {
     pub(super) fn column(&self, name: &str) -> Option<String> {
         const MINUTE: &str = "intDiv(toUnixTimestamp(time), 60)";
         let at = self.columns.iter().position(|column| column.name == name)?;
-        let (side, peers, link) =
-            (self.columns[at].side, text(&Sql::Constant(self.constant)), self.link(MINUTE));
+        let (side, arrays, link) = (self.columns[at].side, &self.arrays, self.link(MINUTE));
         let look_up = |at: usize, default: &str| {
-            format!("transform({link}, {peers}.{}, {peers}.{}, {default})", 2 * at + 1, 2 * at + 2)
+            format!("transform({link}, {}, {}, {default})", arrays[2 * at], arrays[2 * at + 1])
         };
         // A host between two others cannot tell which network their addresses belong to.
         let mut applies = format!(
@@ -121,7 +131,7 @@ impl Peers {
         }
         // Without any peers to name, ClickHouse reduces this to the column.
         let named = look_up(at, name);
-        Some(format!("if(empty({peers}.{}), {name}, if({applies}, {named}, {name}))", 2 * at + 1))
+        Some(format!("if(empty({}), {name}, if({applies}, {named}, {name}))", arrays[2 * at]))
     }
 }
 
