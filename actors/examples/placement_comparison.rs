@@ -104,7 +104,7 @@ fn partitions() -> String {
         let (before, after) = (loads(&ids[..nodes]), loads(&ids));
         let owners = |placement: &Placement| -> Vec<u16> {
             metaflow_actors::metadata::placement::PartitionId::all()
-                .filter_map(|partition| placement.owners(partition).owner().map(NodeId::get))
+                .filter_map(|partition| placement.owners(REGION, partition).owner().map(NodeId::get))
                 .collect()
         };
         let (before, after) = (owners(&before), owners(&after));

@@ -1,10 +1,11 @@
 //! The controller: tracks agents, assigns their IDs, and builds the labeler's snapshot from their inventory.
 //!
 //! Role: serves `Sync`. Input: Hello, InventoryUpdate and Heartbeat messages from agents. Output: replies,
-//! and a new [`Snapshot`] at most every [`Config::publish_interval`] while inventory changes. Limits:
-//! [`CALLS_MAX`] calls in the mailbox, each at most one gRPC message; per-agent state is bounded in
-//! [`inventory`], and the number of agents by [`Config::agents_max`]. On a disk error the call fails and the
-//! agent reconnects. Inventory is persisted before it is acknowledged, so tags survive a restart.
+//! and a new [`Snapshot`] and host records at most every [`Config::publish_interval`] while inventory
+//! changes. Limits: [`CALLS_MAX`] calls in the mailbox, each at most one gRPC message; per-agent state is
+//! bounded in [`inventory`], and the number of agents by [`Config::agents_max`]. On a disk error the call
+//! fails and the agent reconnects. Inventory is persisted before it is acknowledged, so tags survive a
+//! restart.
 //!
 //! Not covered here: networking (`node`), agent placement, and agent configuration (`groups`).
 
@@ -12,9 +13,9 @@ mod actor;
 mod agents;
 mod discovery;
 pub mod groups;
+mod hosts;
 mod inventory;
 mod metadata;
-mod other_nodes;
 mod overrides;
 mod persist;
 mod registration;
@@ -31,23 +32,22 @@ use metaflow_wire as wire;
 use ractor::RpcReplyPort;
 use tokio::{
     sync::{OwnedSemaphorePermit, Semaphore, watch},
-    task::spawn_blocking,
     time::Instant,
 };
 use tracing::info;
 
-use crate::labeler::{HostViews, SharedSnapshot, Snapshot};
+use crate::labeler::{SharedSnapshot, Snapshot};
 use crate::local_state::{self, Disk};
-use crate::metadata::dictionary::{self, Dictionary, NodeId};
+use crate::metadata::dictionary::{self, Dictionary};
 use crate::metadata::overrides::Overrides;
-use crate::metadata::resources::{Resource, Resources};
+use crate::metadata::resources::Resources;
 use crate::runtime::supervisor::{Mailbox, Supervisor};
 use actor::ControllerActor;
 pub use agents::{AgentRejection, AgentSummary, HelloRequest};
 use agents::{Agents, EXPIRE_BATCH_SIZE, ResolvedHello};
 use discovery::Providers;
 pub use discovery::{Assignee, ProviderAssignments, ProviderState};
-use other_nodes::{OtherHost, OtherNodes};
+pub use hosts::{HostDirectory, Publication};
 use registration::Registrar;
 use stored_resources::StoredResources;
 
@@ -64,6 +64,8 @@ pub struct Config {
     /// An agent's inventory is dropped after this long without contact: by then the agent has moved to
     /// another node or the host is gone. A returning agent resends its full inventory.
     pub inventory_ttl: Duration,
+    /// Whether other nodes may look up the hosts of this node's agents.
+    pub publishes_hosts: bool,
     /// Returns the Unix time in seconds.
     pub clock: fn() -> u32,
 }
@@ -76,6 +78,7 @@ impl Default for Config {
             agents_max: 100_000,
             publish_interval: Duration::from_millis(100),
             inventory_ttl: Duration::from_secs(86_400),
+            publishes_hosts: true,
             clock: || 1,
         }
     }
@@ -132,14 +135,10 @@ pub enum Msg {
     HeartbeatNoReply(u32, wire::Heartbeat, OwnedSemaphorePermit),
     /// An agent's connection closed.
     Disconnected(u32, u64),
-    /// Returns the hosts that changed after a revision, for other nodes.
-    Hosts(u64, Reply<wire::HostsResponse>),
-    /// Hosts reported by another node; `None` if that node was lost.
-    OtherNode(NodeId, Option<Vec<OtherHost>>, Reply<()>),
     /// Resources that an agent got from a discovery provider.
     Resources(u32, Box<wire::Resources>, Reply<()>),
-    /// Discovered resources read from ClickHouse, and whether to check for those that ended unnoticed.
-    LoadResources(Vec<(u64, Resource)>, bool, Reply<()>),
+    /// Loads some changed records, optionally reconciles, and returns whether there are more.
+    Refresh(bool, Reply<bool>),
     /// Lists current and former discovery providers.
     Sources(Reply<Vec<ProviderState>>),
     /// Lists the agents with IDs greater than this one.
@@ -159,10 +158,8 @@ pub struct Controller {
     mailbox: Mailbox<Msg>,
     calls: Arc<Semaphore>,
     registrar: Registrar,
-    /// IDs are looked up outside the actor, since a new value may require a request to another node.
-    dictionary: Dictionary,
+    hosts: HostDirectory,
     snapshot: SharedSnapshot,
-    resources: Resources,
     overrides: SharedOverrides,
     assignments: watch::Sender<ProviderAssignments>,
 }
@@ -186,6 +183,7 @@ impl Controller {
             overrides: Arc::clone(&overrides),
             assignments: assignments.clone(),
         };
+        let hosts = HostDirectory { dictionary, resources, vpc: config.vpc.clone() };
         let actor = ControllerActor { config, disk, shared };
         // After a restart, pending callers get an error and retry.
         supervisor.start_actor("controller", actor, &mailbox, || ()).await?;
@@ -193,9 +191,8 @@ impl Controller {
             mailbox,
             calls: Arc::new(Semaphore::new(CALLS_MAX)),
             registrar,
-            dictionary,
+            hosts,
             snapshot,
-            resources,
             overrides,
             assignments,
         })
@@ -213,7 +210,12 @@ impl Controller {
 
     /// Host and container metadata to be written to ClickHouse.
     pub fn resources(&self) -> &Resources {
-        &self.resources
+        &self.hosts.resources
+    }
+
+    /// The lookup for the hosts of other nodes' agents.
+    pub fn hosts(&self) -> &HostDirectory {
+        &self.hosts
     }
 
     pub async fn hello(&self, introduction: impl Into<HelloRequest>) -> Result<Admission, Error> {
@@ -239,14 +241,11 @@ impl Controller {
         self.call(|reply| Msg::Resources(agent_id, Box::new(resources), reply)).await
     }
 
-    /// Loads discovered resources from ClickHouse, each with its version. With `reconcile`, also checks for
-    /// resources that ended unnoticed.
-    pub async fn load_resources(
-        &self,
-        resources: Vec<(u64, Resource)>,
-        reconcile: bool,
-    ) -> Result<(), Error> {
-        self.call(|reply| Msg::LoadResources(resources, reconcile, reply)).await
+    /// Loads the resource and provider records that have changed. With `reconcile`, also checks for resources
+    /// that ended unnoticed. Call this periodically.
+    pub async fn refresh(&self, reconcile: bool) -> Result<(), Error> {
+        while self.call(|reply| Msg::Refresh(reconcile, reply)).await? {}
+        Ok(())
     }
 
     /// Current and former discovery providers.
@@ -275,24 +274,6 @@ impl Controller {
     pub fn disconnected(&self, agent_id: u32, connection: u64) {
         // A restarted controller has no record of connections.
         self.mailbox.send(Msg::Disconnected(agent_id, connection));
-    }
-
-    /// The hosts that changed after a revision, for other nodes.
-    pub async fn hosts(&self, after: u64) -> Result<wire::HostsResponse, Error> {
-        self.call(|reply| Msg::Hosts(after, reply)).await
-    }
-
-    /// Accepts the hosts reported by another node. `None` means that the node was lost or restarted.
-    pub async fn merge_hosts(&self, node: NodeId, hosts: Option<Vec<wire::Host>>) -> Result<(), Error> {
-        let hosts = match hosts {
-            Some(hosts) => {
-                let (dictionary, resources) = (self.dictionary.clone(), self.resources.clone());
-                let naming = spawn_blocking(move || OtherHost::find_all(hosts, &dictionary, &resources));
-                Some(naming.await.map_err(|_| Error::Stopped)??)
-            }
-            None => None,
-        };
-        self.call(|reply| Msg::OtherNode(node, hosts, reply)).await
     }
 
     /// Replaces the operator overrides.
@@ -329,12 +310,9 @@ struct Core {
     snapshot: SharedSnapshot,
     resources: Resources,
     agents: Agents,
-    other_nodes: OtherNodes,
     sources: Providers,
     stored: StoredResources,
     overrides: SharedOverrides,
-    /// Changes on every start, so that other nodes detect a restart.
-    incarnation: u64,
     vpc_id: u32,
     /// The epoch in which all tag values held here were last marked as used; see `metaflow_schema::epochs`.
     epoch: u32,
@@ -355,17 +333,16 @@ impl Core {
             snapshot,
             resources,
             agents,
-            other_nodes: OtherNodes::default(),
             sources: Providers::new(assignments),
             stored: StoredResources::default(),
             overrides,
-            incarnation: std::hash::BuildHasher::hash_one(&std::hash::RandomState::new(), ()) | 1,
             vpc_id,
             epoch,
             opened: Instant::now(),
             published: Instant::now(),
             publish_duration: Duration::ZERO,
         };
+        core.dictionary.records().mark_all_changed()?;
         core.publish()?;
         info!(agents = core.agents.len(), "loaded agents from disk");
         Ok(core)
@@ -407,9 +384,11 @@ impl Core {
             Err(refusal) => return Ok(Err(refusal)),
         };
         persist::put_hello(&self.disk, &greeting, forgotten, changes)?;
-        self.sources.add_agent(agent_id, 0, greeting.hello.sources.clone());
-        let is_unknown = self.resources.name(Kind::Host, &greeting.hello.machine_id).is_none();
-        self.agents.connected(greeting, now, (self.config.clock)());
+        self.sources.add_agent(agent_id, greeting.hello.sources.clone());
+        // The node that assigned an agent its ID has already described the host.
+        let is_unknown = greeting.hello.agent_id != agent_id
+            && self.resources.name(Kind::Host, &greeting.hello.machine_id).is_none();
+        self.agents.connected(greeting, now);
         if is_unknown {
             self.describe(agent_id);
         }
@@ -468,11 +447,16 @@ impl Core {
             known.require_full();
             return Err(error.into());
         }
-        self.agents.mark_changed(agent_id);
+        self.agents.confirm(agent_id, self.dictionary.records());
         if is_new || edits.contains(&inventory::Edit::Addresses) {
             self.describe(agent_id);
         }
         Ok(InventoryReply::Accepted)
+    }
+
+    fn heartbeat(&mut self, agent_id: u32, heartbeat: wire::Heartbeat, now: Instant) {
+        self.agents.heartbeat(agent_id, heartbeat, now);
+        self.agents.renew(agent_id, self.dictionary.records(), now);
     }
 
     /// Drops the inventory of some long-inactive agents. Returns whether there may be more.
@@ -481,6 +465,7 @@ impl Core {
         if self.epoch != epoch {
             self.agents.mark_all_changed();
             self.apply_overrides()?;
+            self.renew_resources()?;
             self.epoch = epoch;
         }
         // An agent not seen since startup may have been seen just before it.
@@ -495,44 +480,24 @@ impl Core {
         }
         self.disk.write(changes, local_state::Durability::Written)?;
         silent.iter().for_each(|agent_id| self.agents.clear_inventory(*agent_id));
-        let gone = self.other_nodes.forget((self.config.clock)());
-        gone.into_iter().for_each(|agent_id| self.agents.mark_changed_remotely(agent_id));
         Ok(silent.len() == EXPIRE_BATCH_SIZE)
     }
 
     /// Handles a closed agent connection.
     fn disconnected(&mut self, agent_id: u32, connection: u64) {
-        if self.agents.disconnected(agent_id, connection, (self.config.clock)()) {
-            self.sources.remove_agent(agent_id, 0);
+        if self.agents.disconnected(agent_id, connection) {
+            self.sources.remove_agent(agent_id);
         }
     }
 
-    fn merge_hosts(&mut self, node: NodeId, hosts: Option<Vec<OtherHost>>) {
-        let Some(hosts) = hosts else {
-            self.sources.remove_node(node.get());
-            let gone = self.other_nodes.lose(node, (self.config.clock)());
-            gone.into_iter().for_each(|agent_id| self.agents.mark_changed_remotely(agent_id));
-            return;
-        };
-        for OtherHost { agent_id, view, sources } in hosts {
-            self.sources.add_agent(agent_id, node.get(), sources);
-            // Always use the local VPC ID: two nodes may have assigned one concurrently.
-            self.other_nodes.learn(node, agent_id, view.in_vpc(self.vpc_id));
-            self.agents.mark_changed_remotely(agent_id);
-        }
-    }
-
-    /// Rebuilds the views of changed agents and swaps in a new snapshot.
+    /// Rebuilds the views of changed agents, swaps in a new snapshot, and publishes their hosts.
     fn publish(&mut self) -> Result<(), Error> {
         self.published = Instant::now();
         let changed = self.agents.take_changed();
         let mut known = Vec::with_capacity(changed.len());
         for agent_id in &changed {
             match self.agents.view(*agent_id, self.vpc_id, &self.dictionary) {
-                Ok(own) => {
-                    let remote = self.other_nodes.host(*agent_id).cloned();
-                    known.push((*agent_id, HostViews { own: own.map(Arc::new), remote }));
-                }
+                Ok(view) => known.push((*agent_id, view.map(Arc::new))),
                 Err(error) => {
                     // Retry with the next snapshot.
                     changed.iter().for_each(|agent_id| self.agents.mark_changed(*agent_id));
@@ -542,8 +507,13 @@ impl Core {
         }
         let next: Snapshot = self.snapshot.load().with(known);
         self.snapshot.store(Arc::new(next));
+        let records = self.dictionary.records();
+        let hosts = changed.iter().filter(|_| self.config.publishes_hosts);
+        // After a disk error, the hosts are published with their next renewal.
+        let published =
+            records.publish(hosts.flat_map(|id| self.agents.take_records(*id, records)).collect());
         self.publish_duration = self.published.elapsed();
-        Ok(())
+        Ok(published?)
     }
 }
 

@@ -7,7 +7,8 @@
 //! twice and then rejected; if the actor itself fails, the ingester replays all unstored batches. Batch order
 //! is not preserved.
 //!
-//! Rows are labeled with whatever is known on arrival, and never wait. This works because agents send a
+//! Rows are labeled with whatever is known on arrival. They only wait, briefly, for a lookup of hosts on
+//! other nodes ([`remote_hosts`]). This works because agents send a
 //! process's inventory immediately and its rows a second later, and exited processes are kept for rows in
 //! flight. A row is attributed to the process that had its PID at capture time. If the process is unknown,
 //! labeling falls back to the listener or host of the address. The rules are in [`tags`]; the logic is pure,
@@ -15,9 +16,9 @@
 
 mod addresses;
 mod columns;
-mod connection;
 mod label;
 mod named_services;
+mod remote_hosts;
 mod resources;
 mod shared_map;
 mod sides;
@@ -51,13 +52,14 @@ use crate::runtime::batch_stages::{Stage, StageTracker};
 use crate::runtime::rows::{Accepted, BatchId, Labeled, Outcome, Report, Rows};
 use crate::runtime::supervisor::{Mailbox, Supervisor};
 use crate::writer;
-pub use connection::Connection;
+pub(crate) use addresses::identifies_host;
 pub use label::{Error, Input, Malformed};
 pub use named_services::NamedServices;
+pub use remote_hosts::{HostLookup, RemoteHost, RemoteHosts};
 pub use resources::{ResourceKey, ResourceTags};
 pub use snapshot::{
-    AgentView, Forwarding, HostTags, HostViews, ListenSocket, PodRef, ProcessTags, SeenServer, ServerAddress,
-    Snapshot, Subnet,
+    AgentView, Forwarding, HostTags, ListenSocket, PodRef, ProcessTags, SeenServer, ServerAddress, Snapshot,
+    Subnet,
 };
 pub use tags::server_process;
 pub use units::service_of_unit;
@@ -113,6 +115,8 @@ pub struct Labeler {
     config: Config,
     dictionary: Dictionary,
     snapshot: SharedSnapshot,
+    /// `None` on a standalone node.
+    hosts: Option<Arc<dyn HostLookup>>,
     writer: writer::Handle,
     report: Report,
     counters: Arc<Counters>,
@@ -129,7 +133,12 @@ impl Labeler {
         report: Report,
     ) -> Self {
         let (counters, tap) = (Arc::default(), Arc::default());
-        Self { config, dictionary, snapshot, writer, report, counters, tap }
+        Self { config, dictionary, snapshot, hosts: None, writer, report, counters, tap }
+    }
+
+    /// Also labels peers whose agents are connected to other nodes.
+    pub fn with_hosts(self, hosts: Arc<dyn HostLookup>) -> Self {
+        Self { hosts: Some(hosts), ..self }
     }
 
     /// Starts labeling the batches sent to `mailbox`. `after_failure` replays the batches that a failed actor
@@ -261,7 +270,11 @@ impl Labeler {
     ) -> Result<(Rows, timestamps::OutOfRange), Error<dictionary::Error>> {
         let snapshot = self.snapshot.load_full();
         let names = self.dictionary.for_rows(id.agent_id, (self.config.clock)() / 60);
-        let rows = Input { snapshot: &snapshot, names: &names, id }.label(batch)?;
+        let input = Input { snapshot: &snapshot, names: &names, id };
+        let rows = input.label_with(batch, |addresses| match &self.hosts {
+            Some(hosts) => RemoteHosts::find(&**hosts, &snapshot, id.agent_id, addresses),
+            None => Ok(RemoteHosts::default()),
+        })?;
         let (rows, refused) = timestamps::in_range(rows, (self.config.clock)(), self.config.future_max);
         if self.tap.is_open() {
             self.tap.publish(id.agent_id, &rows);

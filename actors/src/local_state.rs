@@ -54,13 +54,13 @@ pub enum ColumnFamily {
     Inventory,
     /// Counters and versions.
     Meta,
-    /// Replicated settings.
-    Settings,
+    /// Replicated records: hosts, discovered resources and settings.
+    Records,
 }
 
 impl ColumnFamily {
     const ALL: [Self; 6] =
-        [Self::Wal, Self::NameToId, Self::IdToName, Self::Inventory, Self::Meta, Self::Settings];
+        [Self::Wal, Self::NameToId, Self::IdToName, Self::Inventory, Self::Meta, Self::Records];
 
     const fn name(self) -> &'static str {
         match self {
@@ -69,7 +69,7 @@ impl ColumnFamily {
             Self::IdToName => "id_to_name",
             Self::Inventory => "facts",
             Self::Meta => "meta",
-            Self::Settings => "documents",
+            Self::Records => "records",
         }
     }
 }

@@ -1,4 +1,4 @@
-//! Metadata that rows refer to: the tag dictionary, resources, operator overrides, replicated settings, and
+//! Metadata that rows refer to: the tag dictionary, resources, operator overrides, replicated records, and
 //! the placement of agents and dictionary partitions on nodes.
 
 pub mod address_matcher;
@@ -6,5 +6,5 @@ pub mod dictionary;
 pub mod ids;
 pub mod overrides;
 pub mod placement;
-pub mod replicated_settings;
+pub mod records;
 pub mod resources;

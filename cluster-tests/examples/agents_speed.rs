@@ -39,8 +39,8 @@ const KNOWN_OPTIONS: &str = "--sessions, --nodes, --heartbeat-ms, --starts (per 
 const HEARTBEATS_PER_MS: u32 = 5;
 const IDLE_PERIOD: Duration = Duration::from_secs(15);
 const TEST_TIMEOUT: Duration = Duration::from_secs(240);
-/// Agent connections per second, multiplied by the number of nodes. Every node processes the metadata of
-/// every agent, and here all nodes share the same two cores.
+/// Agent connections per second, multiplied by the number of nodes. Here all nodes share the same two
+/// cores.
 const CONNECT_RATE_BUDGET: u32 = 3_000;
 /// Number of sessions for comparing plaintext with TLS.
 const TLS_SESSIONS: u32 = 3_000;

@@ -1,11 +1,11 @@
 //! Deterministic simulation of the cluster: one thread, one clock, and all faults generated from a seed. The
 //! same seed always gives the same run.
 //!
-//! It runs the real code of nodes (placement, dictionary, ingester, WAL, labeler, writer) and agents (spool,
-//! session, server selection) with in-memory disks and a model of ClickHouse. Faults include wrong membership
-//! views, delayed or lost messages, broken connections, processes that crash or pause mid-insert, disks
-//! restored from old backups, lost responses to inserts, and clock jumps. [`check`] lists the invariants,
-//! which are checked during the run and at its end.
+//! It runs the real code of nodes (placement, dictionary, records, ingester, WAL, labeler, writer) and agents
+//! (spool, session, server selection) with in-memory disks and a model of ClickHouse. Faults include wrong
+//! membership views, delayed or lost messages, broken connections, processes that crash or pause mid-insert,
+//! disks restored from old backups, lost responses to inserts, and clock jumps. [`check`] lists the
+//! invariants, which are checked during the run and at its end.
 //!
 //! Not simulated: gossip itself (its result is randomized), sockets, and the embedded engine.
 
@@ -14,6 +14,7 @@ mod check;
 mod connections;
 mod dictionary_sync;
 mod faults;
+mod metadata;
 mod node;
 mod node_steps;
 mod random;
@@ -54,6 +55,8 @@ pub enum Mutation {
     FirstIdStays,
     /// Rows are stored before the dictionary entries for their IDs.
     RowsBeforeTagValues,
+    /// Cache invalidations are ignored.
+    NoInvalidation,
 }
 
 #[derive(Debug, Clone, Copy, Default)]
@@ -102,6 +105,7 @@ const AGENTS: usize = 4;
 /// Keys for what is paused: a node's index, this offset plus an agent's index, or the key for ClickHouse.
 const PAUSED_AGENT_OFFSET: usize = 1_000;
 const PAUSED_STORE: usize = usize::MAX;
+const REGIONS: [&str; 2] = ["east", "west"];
 const ZONES: [&str; 3] = ["a", "b", "c"];
 
 #[derive(Debug)]
@@ -145,7 +149,8 @@ struct World {
     trace: Trace,
     outbox: Arc<Outbox>,
     net: Arc<Mutex<Net>>,
-    store: Store,
+    /// One per region.
+    stores: Vec<Store>,
     store_is_down: bool,
     store_is_slow: bool,
     nodes: Vec<Machine>,
@@ -154,6 +159,7 @@ struct World {
     /// Events that are deferred while their node, agent or ClickHouse is paused.
     deferred: BTreeMap<usize, VecDeque<Event>>,
     agents: Vec<Agent>,
+    hosts: [metadata::Host; AGENTS],
     connections: BTreeMap<u64, Connection>,
     /// Agent/node pairs that cannot reach each other.
     agent_cuts: BTreeSet<(usize, usize)>,
@@ -205,8 +211,10 @@ impl World {
             }
             self.now = at;
             self.outbox.set(at);
+            metadata::NOW_MS.set(at);
             self.handle(event);
-            if let Some(what) = self.violation.take().or_else(|| self.store.violation.take()) {
+            let in_store = self.stores.iter_mut().find_map(|store| store.violation.take());
+            if let Some(what) = self.violation.take().or(in_store) {
                 return Err(what);
             }
         }
@@ -217,12 +225,15 @@ impl World {
     fn new(seed: u64, options: Options, dir: PathBuf) -> Self {
         let mut random = Random::new(seed);
         let outbox = Outbox::new(Random::new(random.next()));
-        let net = Net::new(Random::new(random.next()), Arc::clone(&outbox), options.mutation);
         let nodes = 3 + random.index(3);
-        // One seed in eight has a second node with the same ID as the first, and one in eight has no faults.
+        // One seed in eight has a second node with the same ID as the first, one in eight has no faults,
+        // and two in eight have two regions.
         let kind = seed % 8;
+        let regions = if matches!(kind, 5 | 6) { 2 } else { 1 };
+        let net = Net::new(Random::new(random.next()), Arc::clone(&outbox), regions, options.mutation);
         let places = (0..nodes + usize::from(kind == 3)).map(|at| Machine {
             node_id: node::node_id(if at == nodes { 0 } else { at }),
+            region: at % regions,
             zone: ZONES[at % ZONES.len()],
             disk: Default::default(),
             backup: None,
@@ -238,7 +249,8 @@ impl World {
         let agents: Vec<Agent> = (0..AGENTS)
             .map(|at| {
                 let dir = dir.join(format!("agent-{at}"));
-                let servers = (0..2).map(|next| address((at + next) % places.len())).collect();
+                let nodes = (0..places.len()).cycle().skip(at).filter(|node| node % regions == at % regions);
+                let servers = nodes.take(2).map(address).collect();
                 Agent::new(at, dir, servers)
             })
             .collect();
@@ -250,13 +262,14 @@ impl World {
             trace: Trace::new(options.trace),
             outbox,
             net,
-            store: Store::default(),
+            stores: (0..regions).map(|_| Store::default()).collect(),
             store_is_down: false,
             store_is_slow: false,
             nodes: places,
             stopped: BTreeSet::new(),
             deferred: BTreeMap::new(),
             agents,
+            hosts: Default::default(),
             connections: BTreeMap::new(),
             agent_cuts: BTreeSet::new(),
             incarnations: 0,
@@ -350,7 +363,10 @@ impl World {
                 call.response(response);
                 self.work(call.node);
             }
-            Event::Learn(node, request) => lock(&self.net).deliver_entries(node, request),
+            Event::Learn(node, request) => {
+                lock(&self.net).deliver_entries(node, request);
+                self.push_updates(node);
+            }
             Event::Start(node) => self.start(node),
         }
     }

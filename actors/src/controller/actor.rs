@@ -2,7 +2,6 @@
 
 use std::time::Duration;
 
-use metaflow_wire as wire;
 use ractor::{Actor, ActorProcessingErr, ActorRef};
 use tokio::{task::spawn_blocking, time::Instant};
 use tracing::error;
@@ -58,32 +57,23 @@ impl Actor for ControllerActor {
                 state.schedule(&myself)?;
             }
             Msg::Heartbeat(agent_id, heartbeat, reply) => {
-                state.core()?.agents.heartbeat(agent_id, heartbeat, now);
+                state.core()?.heartbeat(agent_id, heartbeat, now);
                 respond(reply, Ok(()));
             }
             Msg::HeartbeatNoReply(agent_id, heartbeat, _call) => {
-                state.core()?.agents.heartbeat(agent_id, heartbeat, now);
+                state.core()?.heartbeat(agent_id, heartbeat, now);
             }
             Msg::Disconnected(agent_id, connection) => {
                 state.core()?.disconnected(agent_id, connection);
                 state.schedule(&myself)?;
             }
-            Msg::Hosts(after, reply) => {
-                let core = state.core()?;
-                let (revision, hosts) = core.agents.hosts(after);
-                respond(reply, Ok(wire::HostsResponse { life: core.incarnation, revision, hosts }));
-            }
-            Msg::OtherNode(node, hosts, reply) => {
-                state.core()?.merge_hosts(node, hosts);
-                respond(reply, Ok(()));
-                state.schedule(&myself)?;
-            }
             Msg::Resources(agent_id, resources, reply) => {
-                state.core()?.apply_resources(agent_id, *resources);
-                respond(reply, Ok(()));
+                respond(reply, state.blocking(move |core| core.apply_resources(agent_id, *resources)).await?);
             }
-            Msg::LoadResources(resources, is_review, reply) => {
-                respond(reply, state.blocking(move |core| core.load_resources(resources, is_review)).await?);
+            Msg::Refresh(reconcile, reply) => {
+                respond(reply, state.blocking(move |core| core.refresh(reconcile)).await?);
+                // Heartbeats may have renewed hosts.
+                state.schedule(&myself)?;
             }
             Msg::Sources(reply) => respond(reply, Ok(state.core()?.provider_states())),
             Msg::OverridesChanged(reply) => respond(reply, state.blocking(Core::apply_overrides).await?),

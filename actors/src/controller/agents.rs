@@ -11,9 +11,10 @@ use metaflow_wire as wire;
 use prost::Message as _;
 use tokio::time::Instant;
 
-use super::{inventory::Inventory, view};
-use crate::labeler::{AgentView, Connection, HostTags};
+use super::{Publication, inventory::Inventory, view};
+use crate::labeler::{AgentView, HostTags};
 use crate::metadata::dictionary::{self, Dictionary, Entry, OTHER};
+use crate::metadata::records::{Record, Records};
 
 /// An agent inactive for this long may be evicted when the agent limit is reached.
 const EVICT_AFTER: Duration = Duration::from_secs(3_600);
@@ -34,9 +35,8 @@ const MACHINE_BYTES_MAX: usize = 16 << 10;
 const LIST_MAX: usize = 256;
 /// Agents whose inventory is dropped per call; takes tens of milliseconds.
 pub(super) const EXPIRE_BATCH_SIZE: usize = 64;
-
-/// Maximum size of the hosts sent to another node in one response.
-const HOSTS_BYTES_MAX: usize = 1 << 20;
+/// Interval at which an unchanged host is published again, in case all of its holders have lost it.
+const RENEW_INTERVAL: Duration = Duration::from_secs(900);
 
 /// Why an agent was rejected.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
@@ -215,16 +215,17 @@ struct Agent {
     heartbeat: wire::Heartbeat,
     last_seen: Option<Instant>,
     connections: u64,
-    latest_connection: Connection,
-    /// Revision of the last change published to other nodes; 0 if none since startup.
-    revision: u64,
+    is_connected: bool,
+    published: Publication,
+    /// When `published` was last reset.
+    renewed: Option<Instant>,
+    /// The version of its host's records, from when the agent last confirmed its inventory on this
+    /// connection; 0 until then. The node that has heard from the agent most recently thus wins.
+    counter: u64,
 }
 
 #[derive(Debug, Default)]
 pub(super) struct Agents {
-    /// Agent IDs by the revision of their last change.
-    revisions: BTreeMap<u64, u32>,
-    last_revision: u64,
     /// Boxed, because B-tree nodes are only a little over half full.
     agents: BTreeMap<u32, Box<Agent>>,
     /// Agents whose view must be rebuilt.
@@ -245,8 +246,10 @@ impl Agents {
             heartbeat,
             last_seen: None,
             connections: 0,
-            latest_connection: Connection::default(),
-            revision: 0,
+            is_connected: false,
+            published: Publication::default(),
+            renewed: None,
+            counter: 0,
         };
         self.agents.insert(agent_id, Box::new(agent));
     }
@@ -268,55 +271,36 @@ impl Agents {
         let Some((_, evicted)) = last_seen.min().filter(|(last_seen, _)| is_old(*last_seen)) else {
             return Err(AgentRejection::Full(agents_max));
         };
-        if let Some(agent) = self.agents.remove(&evicted) {
-            self.revisions.remove(&agent.revision);
-        }
+        self.agents.remove(&evicted);
         self.changed.insert(evicted);
         Ok(Some(evicted))
     }
 
-    /// Records that an agent connected. `seconds` is the Unix time.
-    pub(super) fn connected(&mut self, greeting: ResolvedHello, now: Instant, seconds: u32) {
+    /// Records that an agent connected.
+    pub(super) fn connected(&mut self, greeting: ResolvedHello, now: Instant) {
         let agent_id = greeting.agent_id;
         match self.agents.get_mut(&agent_id) {
             Some(agent) => {
-                agent.host_id = greeting.host_id;
-                agent.hello = greeting.hello.encode_to_vec().into();
-                agent.last_seen = Some(now);
-                agent.connections += 1;
-                // A new connection starts with a full inventory.
-                agent.inventory.require_full();
+                (agent.host_id, agent.hello) = (greeting.host_id, greeting.hello.encode_to_vec().into())
             }
-            None => {
-                self.restore(greeting, Inventory::default());
-                if let Some(agent) = self.agents.get_mut(&agent_id) {
-                    agent.last_seen = Some(now);
-                    agent.connections = 1;
-                }
-            }
+            None => self.restore(greeting, Inventory::default()),
         }
         self.changed.insert(agent_id);
-        if let Some(agent) = self.agents.get_mut(&agent_id) {
-            agent.latest_connection = Connection::new(seconds, 0);
-            // Until its inventory arrives, other nodes have better data about its host.
-            if !agent.inventory.is_empty() {
-                self.mark_changed(agent_id);
-            }
-        }
+        let Some(agent) = self.agents.get_mut(&agent_id) else { return };
+        (agent.last_seen, agent.is_connected) = (Some(now), true);
+        agent.connections += 1;
+        // A new connection starts with a full inventory. Another node may have published the host since.
+        agent.inventory.require_full();
+        (agent.published, agent.renewed, agent.counter) = (Publication::default(), Some(now), 0);
     }
 
     /// Records that a connection closed. Returns whether it was the agent's latest one.
-    pub(super) fn disconnected(&mut self, agent_id: u32, connection: u64, seconds: u32) -> bool {
+    pub(super) fn disconnected(&mut self, agent_id: u32, connection: u64) -> bool {
         // An agent that reconnected may have left a stale connection behind.
         let agent = self.agents.get_mut(&agent_id).filter(|agent| agent.connections == connection);
         let Some(agent) = agent else { return false };
-        agent.latest_connection = agent.latest_connection.closed_at(seconds);
-        // If it left before its inventory arrived, other nodes have better data about its host.
-        if agent.inventory.is_empty() && agent.revision == 0 {
-            self.changed.insert(agent_id);
-        } else {
-            self.mark_changed(agent_id);
-        }
+        agent.is_connected = false;
+        self.changed.insert(agent_id);
         true
     }
 
@@ -368,7 +352,7 @@ impl Agents {
 
     /// The connected agents.
     pub(super) fn connected_ids(&self) -> Vec<u32> {
-        let there = self.agents.iter().filter(|(_, agent)| agent.latest_connection.is_open());
+        let there = self.agents.iter().filter(|(_, agent)| agent.is_connected);
         there.map(|(agent_id, _)| *agent_id).collect()
     }
 
@@ -390,49 +374,42 @@ impl Agents {
 
     pub(super) fn mark_changed(&mut self, agent_id: u32) {
         self.changed.insert(agent_id);
-        if let Some(agent) = self.agents.get_mut(&agent_id) {
-            self.revisions.remove(&agent.revision);
-            self.last_revision += 1;
-            agent.revision = self.last_revision;
-            self.revisions.insert(agent.revision, agent_id);
-        }
     }
 
-    /// One page of the hosts that changed after a revision, oldest change first, for other nodes.
-    pub(super) fn hosts(&self, after: u64) -> (u64, Vec<wire::Host>) {
-        let mut revision = after;
-        let mut bytes = 0;
-        let mut hosts = Vec::new();
-        for (changed, agent_id) in self.revisions.range((Bound::Excluded(after), Bound::Unbounded)) {
-            let Some(agent) = self.agents.get(agent_id) else { continue };
-            let host = host(*agent_id, agent);
-            bytes += host.encoded_len();
-            if !hosts.is_empty() && bytes > HOSTS_BYTES_MAX {
-                break;
-            }
-            hosts.push(host);
-            revision = *changed;
-        }
-        (revision, hosts)
-    }
-
-    /// Marks all agents as changed, locally and for other nodes. Agents that have not connected since startup
-    /// may be gone, so they are not published to other nodes.
     pub(super) fn mark_all_changed(&mut self) {
-        let all: Vec<(u32, bool)> =
-            self.agents.iter().map(|(agent_id, agent)| (*agent_id, agent.revision > 0)).collect();
-        for (agent_id, has_come) in all {
-            if has_come {
-                self.mark_changed(agent_id);
-            } else {
-                self.changed.insert(agent_id);
-            }
+        self.changed.extend(self.agents.keys());
+    }
+
+    /// Records that an agent has just confirmed its inventory.
+    pub(super) fn confirm(&mut self, agent_id: u32, records: &Records) {
+        self.changed.insert(agent_id);
+        self.agents.entry(agent_id).and_modify(|agent| agent.counter = records.next_counter());
+    }
+
+    /// Publishes a host again if that is due. Call this only when its agent has just been heard from.
+    pub(super) fn renew(&mut self, agent_id: u32, records: &Records, now: Instant) {
+        let Some(agent) = self.agents.get_mut(&agent_id).filter(|agent| agent.counter != 0) else { return };
+        if agent.renewed.is_some_and(|renewed| now.saturating_duration_since(renewed) >= RENEW_INTERVAL) {
+            (agent.published, agent.renewed) = (Publication::default(), Some(now));
+            self.confirm(agent_id, records);
         }
     }
 
-    /// Records that another node sent an update about an agent's host.
-    pub(super) fn mark_changed_remotely(&mut self, agent_id: u32) {
-        self.changed.insert(agent_id);
+    /// The records of an agent's host that have changed since the last call.
+    pub(super) fn take_records(&mut self, agent_id: u32, records: &Records) -> Vec<Record> {
+        let agent = self.agents.get_mut(&agent_id).filter(|agent| agent.counter != 0);
+        let Some(agent) = agent.filter(|agent| !agent.inventory.is_empty()) else { return Vec::new() };
+        let mut hello = wire::Hello::decode(&*agent.hello).unwrap_or_default();
+        let host = wire::Host {
+            machine_id: std::mem::take(&mut hello.machine_id),
+            host_id: agent.host_id,
+            name: std::mem::take(&mut hello.hostname),
+            is_connected: agent.is_connected,
+            inventory: Some(agent.inventory.externally_visible()),
+            parents: parent_resources(hello),
+        };
+        // A disconnect may be noticed late, and must not override the agent's next node.
+        agent.published.update(records, agent_id, host, agent.counter + u64::from(!agent.is_connected))
     }
 
     pub(super) fn has_changes(&self) -> bool {
@@ -457,14 +434,8 @@ impl Agents {
         let host = HostTags { host_id: agent.host_id, vpc_id, ..HostTags::default() };
         let mut hello = wire::Hello::decode(&*agent.hello).unwrap_or_default();
         let identity = std::mem::take(&mut hello.machine_id);
-        let view = view::build(
-            &agent.inventory,
-            host,
-            parent_resources(hello),
-            agent.latest_connection,
-            dictionary,
-        )?;
-        Ok(Some(view.on_machine(&identity)))
+        let view = view::build(&agent.inventory, host, parent_resources(hello), dictionary)?;
+        Ok(Some(view.on_machine(&identity).with_connection(agent.is_connected)))
     }
 
     /// The page of agents after the given ID. Paging keeps other calls from being blocked.
@@ -475,22 +446,6 @@ impl Agents {
             .take(LIST_MAX)
             .map(|(agent_id, agent)| summary(*agent_id, agent, now))
             .collect()
-    }
-}
-
-fn host(agent_id: u32, agent: &Agent) -> wire::Host {
-    let mut hello = wire::Hello::decode(&*agent.hello).unwrap_or_default();
-    let (since, until) = agent.latest_connection.seconds();
-    wire::Host {
-        agent_id,
-        name: std::mem::take(&mut hello.hostname),
-        since,
-        until,
-        inventory: Some(agent.inventory.externally_visible()),
-        machine_id: std::mem::take(&mut hello.machine_id),
-        sources: std::mem::take(&mut hello.sources),
-        around: parent_resources(hello),
-        host_id: agent.host_id,
     }
 }
 
@@ -509,16 +464,7 @@ fn parent_resources(wire::Hello { region, zone, machine, .. }: wire::Hello) -> V
 }
 
 fn summary(agent_id: u32, agent: &Agent, now: Instant) -> AgentSummary {
-    let Agent {
-        host_id: _,
-        hello,
-        inventory,
-        heartbeat,
-        last_seen,
-        connections,
-        latest_connection: _,
-        revision: _,
-    } = agent;
+    let Agent { hello, inventory, heartbeat, last_seen, connections, .. } = agent;
     let hello = wire::Hello::decode(&**hello).unwrap_or_default();
     let failing_sources = heartbeat.failing_sources.clone();
     AgentSummary {

@@ -1,9 +1,10 @@
 //! Discovery providers, such as the Kubernetes API: assigns them to agents and processes the results.
 //!
-//! If several connected agents can query a provider, the one with the lowest ID does. Each node decides this
-//! for its own agents. Nodes may briefly disagree, in which case two agents query it, which is harmless. An
-//! agent first sends a full listing, then changes. Updates are written to ClickHouse, and all nodes read them
-//! from there ([`super::stored_resources`]). Each provider is limited to [`RESOURCES_MAX`].
+//! If several connected agents can query a provider, the one with the lowest ID does. Each node publishes its
+//! candidates to its region, and decides for its own agents. Nodes may briefly disagree, in which case two
+//! agents query it, which is harmless. An agent first sends a full listing, then changes. Updates are
+//! published as records ([`super::stored_resources`]) and copied to ClickHouse for queries. Each provider is
+//! limited to [`RESOURCES_MAX`].
 //!
 //! Two providers can report the same resource, such as a cloud API and a file that lists its machine IDs. The
 //! first one wins for as long as it has the resource; the other's version is kept here until then.
@@ -16,14 +17,19 @@ use std::{
 
 use metaflow_schema::enums::Kind;
 use metaflow_wire as wire;
+use prost::Message as _;
 use tokio::sync::watch;
 
-use super::{Core, stored_resources::StoredResources};
+use super::{Core, Error, stored_resources::StoredResources};
 use crate::metadata::address_matcher::AddressMatcher;
+use crate::metadata::records::{Record, Topic};
 use crate::metadata::resources::{DiscoveryInfo, Key, Resource};
 
 /// Maximum live resources per provider.
 const RESOURCES_MAX: usize = 200_000;
+/// Maximum providers that a node publishes; they fit in one record. It queries any others regardless of
+/// whether another node does.
+const CANDIDATES_MAX: usize = 900;
 /// Maximum addresses per resource.
 const ADDRESSES_MAX: usize = 256;
 /// The dictionary would truncate longer keys.
@@ -45,7 +51,7 @@ pub(super) struct Providers {
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct ProviderState {
     pub name: String,
-    /// Number of its resources according to ClickHouse.
+    /// Number of its live resources.
     pub resources: u64,
     pub assignee: Assignee,
 }
@@ -74,7 +80,7 @@ struct Listing {
     shadowed: BTreeMap<Key, Resource>,
 }
 
-/// Updates to write to ClickHouse.
+/// The changes that result from a report.
 #[derive(Debug, Default)]
 pub(super) struct ResourceUpdates {
     pub(super) reported: Vec<Resource>,
@@ -85,12 +91,24 @@ pub(super) struct ResourceUpdates {
 
 impl Core {
     /// Accepts resources that one of this node's agents got from a provider.
-    pub(super) fn apply_resources(&mut self, agent_id: u32, resources: wire::Resources) {
-        let now = (self.config.clock)();
-        let updates = self.sources.take(agent_id, resources, &self.stored, now);
+    pub(super) fn apply_resources(&mut self, agent_id: u32, resources: wire::Resources) -> Result<(), Error> {
+        let updates = self.sources.take(agent_id, resources, &self.stored, (self.config.clock)());
         self.resources.count_dropped(updates.rejected);
-        updates.reported.into_iter().for_each(|resource| self.resources.report(resource));
-        updates.ended.into_iter().for_each(|key| self.resources.end(key, now));
+        self.publish_resources(updates.reported, updates.ended)
+    }
+
+    /// Publishes this node's candidates if they have changed, and reads those of the other live nodes.
+    pub(super) fn sync_candidates(&mut self) -> Result<(), Error> {
+        let (records, topic) = (self.dictionary.records(), Topic::Providers.named(&[]));
+        let body = wire::ProviderCandidates { candidates: self.sources.local_candidates() }.encode_to_vec();
+        let own = records.record(topic.clone(), records.next_counter(), Some(body));
+        let (before, others): (Vec<_>, Vec<_>) =
+            records.read(&topic)?.into_iter().partition(|record| record.member == own.node);
+        self.sources.set_remote(others.iter().filter(|record| records.is_author_live(record)));
+        if before.first().map_or(Some(&[][..]), |record| record.body.as_deref()) != own.body.as_deref() {
+            records.publish(vec![Record { member: own.node, ..own }])?;
+        }
+        Ok(())
     }
 
     /// All current and former providers.
@@ -112,26 +130,44 @@ impl Providers {
         sources
     }
 
-    /// Records that an agent connected to `node` (0 for this one) and can query these providers.
-    pub(super) fn add_agent(&mut self, agent_id: u32, node: u16, sources: Vec<String>) {
-        self.candidates.values_mut().for_each(|agents| agents.retain(|agent| *agent != (agent_id, node)));
+    /// Records that an agent connected to this node and can query these providers.
+    pub(super) fn add_agent(&mut self, agent_id: u32, sources: Vec<String>) {
+        self.candidates.values_mut().for_each(|agents| agents.retain(|agent| *agent != (agent_id, 0)));
         for source in sources {
-            self.candidates.entry(source).or_default().insert((agent_id, node));
+            self.candidates.entry(source).or_default().insert((agent_id, 0));
         }
         self.reassign();
     }
 
-    pub(super) fn remove_agent(&mut self, agent_id: u32, node: u16) {
-        if node == 0 {
-            self.lists.retain(|(_, of), _| *of != agent_id);
-        }
-        self.add_agent(agent_id, node, Vec::new());
+    pub(super) fn remove_agent(&mut self, agent_id: u32) {
+        self.lists.retain(|(_, of), _| *of != agent_id);
+        self.add_agent(agent_id, Vec::new());
     }
 
-    /// Removes all agents of another node.
-    pub(super) fn remove_node(&mut self, node: u16) {
-        self.candidates.values_mut().for_each(|agents| agents.retain(|(_, of)| *of != node));
+    /// For each provider, this node's lowest agent that can query it.
+    fn local_candidates(&self) -> Vec<wire::ProviderCandidate> {
+        let candidates = self.candidates.iter().filter_map(|(source, agents)| {
+            let (agent_id, _) = agents.iter().find(|(_, node)| *node == 0)?;
+            Some(wire::ProviderCandidate { source: source.clone(), agent_id: *agent_id })
+        });
+        candidates.take(CANDIDATES_MAX).collect()
+    }
+
+    /// Replaces the candidates of all other nodes.
+    fn set_remote<'a>(&mut self, records: impl Iterator<Item = &'a Record>) {
+        self.candidates.values_mut().for_each(|agents| agents.retain(|(_, node)| *node == 0));
+        for record in records {
+            let body = wire::ProviderCandidates::decode(record.body.as_deref().unwrap_or_default());
+            for wire::ProviderCandidate { source, agent_id } in body.unwrap_or_default().candidates {
+                self.candidates.entry(source).or_default().insert((agent_id, record.node as u16));
+            }
+        }
         self.reassign();
+    }
+
+    /// The providers that this node's agents are watching.
+    pub(super) fn watched(&self) -> impl Iterator<Item = &String> {
+        self.lists.iter().filter(|(_, list)| list.is_complete).map(|((source, _), _)| source)
     }
 
     /// Recomputes and publishes the provider assignments of this node's agents.
@@ -166,7 +202,7 @@ impl Providers {
         }
     }
 
-    /// Applies an agent's report. `known` is the state in ClickHouse.
+    /// Applies an agent's report. `known` is the replicated state.
     fn take(
         &mut self,
         agent_id: u32,
@@ -249,8 +285,8 @@ impl Providers {
         left.into_iter().filter_map(take).collect()
     }
 
-    /// Resources that are live in ClickHouse but no longer in their provider. They ended while another node
-    /// was handling the provider, or before they had reached ClickHouse.
+    /// Resources that are recorded as live but no longer in their provider. They ended while another node
+    /// was handling the provider, or before their records had arrived.
     pub(super) fn missing(&self, known: &StoredResources) -> Vec<Key> {
         let whole = self.lists.iter().filter(|(_, list)| list.is_complete);
         whole.flat_map(|((source, _), list)| list.missing(source, known)).collect()

@@ -6,7 +6,7 @@
 //! second one applies to a share of its agents. A disabled group captures nothing, regardless of its
 //! settings.
 //!
-//! Groups are replicated settings (see [`crate::metadata::replicated_settings`]), so they are eventually
+//! Groups are replicated settings (see [`crate::metadata::records::settings`]), so they are eventually
 //! consistent across nodes. This module does no I/O. Concurrent changes can produce an invalid tree (a
 //! deleted parent or a cycle); an affected group is then attached to the root.
 
@@ -32,7 +32,7 @@ pub use registry::Registry;
 pub use rollout::{RolloutMonitor, Sample, Verdict};
 
 use crate::metadata::placement::string_hash;
-use crate::metadata::replicated_settings::SettingsMap;
+use crate::metadata::records::settings::SettingsMap;
 
 /// Maximum tree depth; anything deeper indicates a mistake.
 pub const DEPTH_MAX: usize = 16;
@@ -82,14 +82,13 @@ impl Groups {
     pub fn new(kept: &SettingsMap) -> Self {
         let mut groups = BTreeMap::from([(ROOT.to_owned(), Arc::<Group>::default())]);
         let mut assigned = HashMap::new();
-        for document in kept.values() {
-            let Some(body) = &document.body else { continue };
-            if let Some(name) = document.key.strip_prefix(model::GROUP_KEY)
-                && let Some(group) = model::read::<Group>(&document.key, body)
+        for (key, body) in kept {
+            if let Some(name) = key.strip_prefix(model::GROUP_KEY)
+                && let Some(group) = model::read::<Group>(key, body)
             {
                 groups.insert(name.to_owned(), Arc::new(group));
-            } else if let Some(machine_id) = document.key.strip_prefix(model::AGENT_KEY)
-                && let Some(agent) = model::read::<Assignment>(&document.key, body)
+            } else if let Some(machine_id) = key.strip_prefix(model::AGENT_KEY)
+                && let Some(agent) = model::read::<Assignment>(key, body)
             {
                 assigned.insert(machine_id.to_owned(), agent);
             }

@@ -287,7 +287,8 @@ impl Inventory {
             wire::Address { ip, prefix_length: u32::from(prefix_length).saturating_sub(shorter) }
         });
         wire::InventoryUpdate {
-            version: self.version(),
+            // The version changes with every update, even if the visible part does not.
+            version: 0,
             full: true,
             processes: processes.collect(),
             gone_pids: Vec::new(),

@@ -1,150 +1,203 @@
-//! The discovered resources (pods, services and so on) in ClickHouse, cached for the labeler and for diffing
-//! later reports.
+//! Publishes discovered resources (pods, services and so on) as records, and indexes the region's records for
+//! the labeler and for diffing later reports.
 //!
-//! Every node reads the same data, so all nodes label consistently and a restart loses nothing. Labels and
-//! other attributes are not cached. Ended resources are kept for rows in flight: for [`RETENTION_SECONDS`],
-//! and at most [`ENDED_MAX`] of them.
+//! Records omit labels and other attributes, which only go to ClickHouse. Ended resources are kept for rows
+//! in flight: for [`ENDED_TTL_SECONDS`], and at most [`ENDED_MAX`] of them.
 
 use std::{
-    collections::{BTreeMap, BTreeSet, HashMap},
+    collections::{BTreeMap, HashMap},
     sync::Arc,
 };
 
-use metaflow_schema::{enums::Kind, epochs};
+use metaflow_schema::{enums::Kind, texts::shorten};
+use metaflow_wire as wire;
+use prost::Message as _;
 
-use super::{Core, Error};
+use super::{Core, Error, discovery::parse_resource};
 use crate::labeler::{ResourceKey, ResourceTags};
-use crate::metadata::dictionary::{self, Dictionary};
-use crate::metadata::resources::{DiscoveryInfo, Key, Resource, Resources};
+use crate::metadata::records::{Record, Records, Topic};
+use crate::metadata::resources::{DiscoveryInfo, Key, Resource, TEXT_BYTES_MAX};
 
-const RETENTION_SECONDS: u32 = 3_600;
+const ENDED_TTL_SECONDS: u32 = 3_600;
+/// Live resources are renewed every epoch, so this only applies if nobody queries their provider.
+const LIVE_TTL_SECONDS: u32 = 30 * 86_400;
 const ENDED_MAX: usize = 100_000;
-/// Maximum cached resources: a few hundred megabytes.
+/// Maximum indexed resources: a few hundred megabytes.
 const RESOURCES_MAX: usize = 500_000;
+/// Resources loaded per call; takes tens of milliseconds.
+const LOAD_BATCH_SIZE: usize = 2_000;
 
 #[derive(Debug, Default)]
 pub(super) struct StoredResources {
-    known: HashMap<Key, CachedResource>,
-    /// Ended resources, ordered by end time.
-    ended: BTreeSet<(u32, Key)>,
+    known: HashMap<Key, IndexedResource>,
     /// Number of live resources, by provider.
     present: BTreeMap<String, u64>,
+    /// Number of ended resources.
+    ended: usize,
 }
 
 #[derive(Debug)]
-struct CachedResource {
+struct IndexedResource {
     source: String,
     since: u32,
     /// End time; 0 while the resource is live.
     until: u32,
-    /// The epoch in which its IDs were marked as used (see [`metaflow_schema::epochs`]), and its row version.
-    read: (u32, u64),
 }
 
 impl Core {
-    /// Loads resources from ClickHouse, each with its version. With `reconcile`, also checks for resources
-    /// that have ended but are still live in ClickHouse.
-    pub(super) fn load_resources(
-        &mut self,
-        rows: Vec<(u64, Resource)>,
-        reconcile: bool,
-    ) -> Result<(), Error> {
-        let now = (self.config.clock)();
-        let mut changed =
-            self.stored.merge(rows, epochs::epoch_of(now), &self.dictionary, &self.resources)?;
-        changed.extend(self.stored.evict_ended(now, &self.resources));
-        if !changed.is_empty() {
-            self.snapshot.store(Arc::new(self.snapshot.load().with_resources(changed)));
-            self.resources.set_provider_counts(&self.stored.present);
+    /// Publishes new, changed and ended resources, and queues them for ClickHouse.
+    pub(super) fn publish_resources(&self, reported: Vec<Resource>, ended: Vec<Key>) -> Result<(), Error> {
+        let (records, now) = (self.dictionary.records(), (self.config.clock)());
+        let counter = records.next_counter();
+        records.publish(reported.iter().map(|resource| encode(records, resource, counter)).collect())?;
+        reported.into_iter().for_each(|resource| self.resources.report(resource));
+        republish(records, ended.iter(), now)?;
+        ended.into_iter().for_each(|key| self.resources.end(key, now));
+        Ok(())
+    }
+
+    /// Renews the resources of the providers that this node's agents watch, and reloads all resources so that
+    /// their IDs are marked as used in the new epoch.
+    pub(super) fn renew_resources(&self) -> Result<(), Error> {
+        let records = self.dictionary.records();
+        republish(records, self.sources.watched().flat_map(|source| self.stored.present(source)), 0)?;
+        Ok(records.mark_all_changed()?)
+    }
+
+    /// Loads a batch of changed records, and returns whether there may be more. With `reconcile`, then checks
+    /// for resources that have ended but are still recorded as live.
+    pub(super) fn refresh(&mut self, reconcile: bool) -> Result<bool, Error> {
+        self.sync_candidates()?;
+        let records = self.dictionary.records().clone();
+        let topics = records.take_changed(LOAD_BATCH_SIZE);
+        if let Err(error) = self.load(&topics) {
+            records.mark_changed(topics);
+            return Err(error);
         }
-        if reconcile {
-            self.sources.missing(&self.stored).into_iter().for_each(|key| self.resources.end(key, now));
+        let has_more = topics.len() == LOAD_BATCH_SIZE;
+        if reconcile && !has_more {
             let inherited = self.sources.inherit(&self.stored);
-            inherited.into_iter().for_each(|resource| self.resources.report(resource));
+            self.publish_resources(inherited, self.sources.missing(&self.stored))?;
         }
+        Ok(has_more)
+    }
+
+    fn load(&mut self, topics: &[Vec<u8>]) -> Result<(), Error> {
+        if topics.is_empty() {
+            return Ok(());
+        }
+        let mut loaded = Vec::with_capacity(topics.len());
+        for topic in topics {
+            let resource = read(self.dictionary.records(), topic)?;
+            loaded.extend(key_of(topic).map(|key| (key, resource)));
+        }
+        let resources = loaded.iter().filter_map(|(_, resource)| resource.as_ref());
+        let mut ids = self.dictionary.ids(&resources.flat_map(keys).collect::<Vec<_>>())?.into_iter();
+        let mut changed: Vec<(ResourceKey, Option<ResourceTags>)> = Vec::with_capacity(loaded.len());
+        for (key, resource) in loaded {
+            self.stored.remove(&key);
+            self.resources.evict_name(key.0, &key.1);
+            let tags = resource.and_then(|resource| {
+                let ids = keys(&resource).map(|(kind, _)| kind).zip(ids.by_ref()).collect();
+                let DiscoveryInfo { source, parents: _, addresses, since, until } = resource.discovery;
+                if !self.stored.insert(key.clone(), IndexedResource { source, since, until }) {
+                    self.resources.count_dropped(u64::from(until == 0));
+                    return None;
+                }
+                self.resources.cache_name(key.0, &key.1, &resource.name);
+                Some(ResourceTags { ids, places: addresses.into(), since, until })
+            });
+            changed.push(((key.0, Arc::from(key.1)), tags));
+        }
+        self.snapshot.store(Arc::new(self.snapshot.load().with_resources(changed)));
+        self.resources.set_provider_counts(&self.stored.present);
         Ok(())
     }
 }
 
-impl StoredResources {
-    /// Merges `rows` and returns the changes for the labeler.
-    fn merge(
-        &mut self,
-        rows: Vec<(u64, Resource)>,
-        epoch: u32,
-        dictionary: &Dictionary,
-        names: &Resources,
-    ) -> Result<Vec<(ResourceKey, Option<ResourceTags>)>, dictionary::Error> {
-        let is_new = |(version, resource): &(u64, Resource)| {
-            let known = self.known.get(&(resource.kind, resource.key.clone()));
-            // Test for inequality: the epoch goes backward if the clock is set back.
-            let is_changed = |(read_epoch, read): (u32, u64)| read_epoch != epoch || read < *version;
-            known.map_or(self.known.len() < RESOURCES_MAX, |known| is_changed(known.read))
-        };
-        let (new, old): (Vec<_>, Vec<_>) = rows.into_iter().partition(is_new);
-        let is_unknown = |(_, resource): &&(u64, Resource)| {
-            !self.known.contains_key(&(resource.kind, resource.key.clone()))
-        };
-        names.count_dropped(old.iter().filter(is_unknown).count() as u64);
+/// A resource's own key, followed by those of its parents.
+fn keys(resource: &Resource) -> impl Iterator<Item = (Kind, &str)> {
+    let parents = resource.discovery.parents.iter().map(|(kind, key)| (*kind, key.as_str()));
+    std::iter::once((resource.kind, resource.key.as_str())).chain(parents)
+}
 
-        let keys = |resource: &Resource| {
-            let own = std::iter::once((resource.kind, resource.key.clone()));
-            own.chain(resource.discovery.parents.clone()).collect::<Vec<_>>()
-        };
-        let wanted: Vec<Key> = new.iter().flat_map(|(_, resource)| keys(resource)).collect();
-        let wanted: Vec<(Kind, &str)> = wanted.iter().map(|(kind, name)| (*kind, name.as_str())).collect();
-        let mut ids = dictionary.ids(&wanted)?.into_iter();
+fn topic_of(kind: Kind, key: &str) -> Vec<u8> {
+    Topic::Resource.named(&[&[kind as u8], key.as_bytes()].concat())
+}
 
-        let mut changed = Vec::with_capacity(new.len());
-        for (version, resource) in new {
-            let kinds = keys(&resource).into_iter().map(|(kind, _)| kind);
-            let ids = kinds.zip(ids.by_ref()).collect();
-            let Resource { kind, key, name, discovery, .. } = resource;
-            let DiscoveryInfo { source, parents: _, addresses, since, until } = discovery;
-            names.cache_name(kind, &key, &name);
-            changed.push((
-                (kind, Arc::from(key.as_str())),
-                Some(ResourceTags { ids, places: addresses.into(), since, until }),
-            ));
-            let key = (kind, key);
-            if until == 0 {
-                *self.present.entry(source.clone()).or_default() += 1;
-            } else {
-                self.ended.insert((until, key.clone()));
-            }
-            let known = CachedResource { source, since, until, read: (epoch, version) };
-            if let Some(before) = self.known.insert(key.clone(), known) {
-                self.replace(before, key, until);
-            }
-        }
-        Ok(changed)
+fn key_of(topic: &[u8]) -> Option<Key> {
+    let [_, kind, key @ ..] = topic else { return None };
+    Some((Kind::from_number(*kind)?, String::from_utf8(key.to_vec()).ok()?))
+}
+
+fn encode(records: &Records, resource: &Resource, counter: u64) -> Record {
+    let DiscoveryInfo { source, parents: _, addresses, since, until } = &resource.discovery;
+    let mut keys =
+        keys(resource).map(|(kind, key)| wire::ResourceKey { kind: kind as u32, key: key.to_owned() });
+    let mut name = resource.name.clone();
+    shorten(&mut name, TEXT_BYTES_MAX);
+    let places = addresses.iter().map(|address| address.to_wire()).collect();
+    let inner =
+        wire::Resource { key: keys.next(), name, parents: keys.collect(), places, ..Default::default() };
+    let body = wire::DiscoveredResource {
+        resource: Some(inner),
+        source: source.clone(),
+        since: *since,
+        until: *until,
+    };
+    let ttl = if *until == 0 { LIVE_TTL_SECONDS } else { ENDED_TTL_SECONDS };
+    Record {
+        ttl,
+        ..records.record(topic_of(resource.kind, &resource.key), counter, Some(body.encode_to_vec()))
     }
+}
 
-    /// Removes a resource's previous state from the counts and the index.
-    fn replace(&mut self, before: CachedResource, key: Key, until: u32) {
-        if before.until == 0 {
-            let present = self.present.get(&before.source).copied().unwrap_or(0);
-            match present.checked_sub(1).filter(|left| *left > 0) {
-                Some(left) => self.present.insert(before.source, left),
-                None => self.present.remove(&before.source),
-            };
-        } else if before.until != until {
-            self.ended.remove(&(before.until, key));
-        }
-    }
+fn read(records: &Records, topic: &[u8]) -> Result<Option<Resource>, Error> {
+    Ok(records.read(topic)?.pop().and_then(|record| {
+        let wire::DiscoveredResource { resource, source, since, until } =
+            wire::DiscoveredResource::decode(&*record.body?).ok()?;
+        let mut resource = parse_resource(resource?, &source)?;
+        (resource.discovery.since, resource.discovery.until) = (since, until);
+        Some(resource)
+    }))
+}
 
-    /// Evicts resources that ended long ago, and the oldest ones if there are too many.
-    fn evict_ended(&mut self, now: u32, names: &Resources) -> Vec<(ResourceKey, Option<ResourceTags>)> {
-        let mut forgotten = Vec::new();
-        while let Some((until, _)) = self.ended.first()
-            && (self.ended.len() > ENDED_MAX || until.saturating_add(RETENTION_SECONDS) < now)
-            && let Some((_, key)) = self.ended.pop_first()
+/// Publishes the live ones among these resources again, with this end time.
+fn republish<'a>(records: &Records, keys: impl Iterator<Item = &'a Key>, until: u32) -> Result<(), Error> {
+    let (counter, mut changed) = (records.next_counter(), Vec::new());
+    for (kind, key) in keys {
+        if let Some(mut resource) = read(records, &topic_of(*kind, key))?.filter(|it| it.discovery.until == 0)
         {
-            names.evict_name(key.0, &key.1);
-            forgotten.push(((key.0, Arc::from(key.1.as_str())), None));
-            self.known.remove(&key);
+            resource.discovery.until = until;
+            changed.push(encode(records, &resource, counter));
         }
-        forgotten
+    }
+    Ok(records.publish(changed)?)
+}
+
+impl StoredResources {
+    /// Adds a resource that is not in the index. Returns false if there is no room for it.
+    fn insert(&mut self, key: Key, resource: IndexedResource) -> bool {
+        if self.known.len() >= RESOURCES_MAX || (resource.until != 0 && self.ended >= ENDED_MAX) {
+            return false;
+        }
+        match resource.until {
+            0 => *self.present.entry(resource.source.clone()).or_default() += 1,
+            _ => self.ended += 1,
+        }
+        self.known.insert(key, resource);
+        true
+    }
+
+    fn remove(&mut self, key: &Key) {
+        let Some(resource) = self.known.remove(key) else { return };
+        if resource.until != 0 {
+            self.ended -= 1;
+        } else if self.count(&resource.source) <= 1 {
+            self.present.remove(&resource.source);
+        } else {
+            self.present.entry(resource.source).and_modify(|count| *count -= 1);
+        }
     }
 
     /// Number of live resources of a provider.
@@ -171,7 +224,7 @@ impl StoredResources {
         self.source(key) == Some(source)
     }
 
-    /// A provider's live resources according to ClickHouse.
+    /// A provider's live resources.
     pub(super) fn present<'a>(&'a self, source: &'a str) -> impl Iterator<Item = &'a Key> {
         let present = self.known.iter().filter(move |(_, known)| known.until == 0 && known.source == source);
         present.map(|(key, _)| key)

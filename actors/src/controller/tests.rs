@@ -2,6 +2,7 @@
 
 mod claims;
 mod discovery;
+mod hosts;
 mod resources;
 mod reused_pids;
 
@@ -11,9 +12,10 @@ use metaflow_schema::{enums::Kind, tables::APPLICATION_MAP_1S};
 use prost::Message as _;
 
 use super::{inventory::*, *};
-use crate::labeler::{Connection, Input};
+use crate::labeler::{Input, RemoteHosts};
 use crate::metadata::dictionary::NodeId;
 use crate::metadata::ids::IdResolver;
+use crate::metadata::records::tests::Region;
 use crate::runtime::rows::BatchId;
 
 fn process(pid: u32, name: &str) -> wire::Process {
@@ -115,6 +117,14 @@ fn dictionary(disk: &Disk) -> Dictionary {
     Dictionary::open(disk.clone(), config, &HashMap::new()).unwrap()
 }
 
+async fn node(dir: &std::path::Path, number: u16) -> (Controller, Dictionary) {
+    let disk = Disk::open(&dir.join(number.to_string())).unwrap();
+    let config = dictionary::Config::new(NodeId::new(number).unwrap());
+    let names = Dictionary::open(disk.clone(), config, &HashMap::new()).unwrap();
+    let config = Config { clock: || 1_000, ..Config::default() };
+    (start(config, disk, names.clone()).await, names)
+}
+
 fn hello(machine: &str) -> wire::Hello {
     wire::Hello {
         protocol_version: wire::PROTOCOL_VERSION,
@@ -124,16 +134,22 @@ fn hello(machine: &str) -> wire::Hello {
     }
 }
 
-/// A tag of the server 10.0.0.1:80 according to the snapshot.
+/// A tag of the server 10.0.0.1:80, according to the snapshot and a lookup.
 fn tag_of_server(snapshot: &Snapshot, names: &Dictionary, agent_id: u32, tag: &str) -> u32 {
     let columns = wire::Columns {
         addresses: vec![vec![10, 0, 0, 1]],
-        elements: vec![],
+        strings: vec![String::new()],
         cells: APPLICATION_MAP_1S.cells([("server_port", vec![80]), ("protocol", vec![6])]),
         ..Default::default()
     };
+    let batch = wire::encode_batch(agent_id, 1, &APPLICATION_MAP_1S, 1, &columns);
+    let hosts = HostDirectory {
+        dictionary: names.clone(),
+        resources: Resources::default(),
+        vpc: Config::default().vpc,
+    };
     let input = Input { snapshot, names, id: BatchId { agent_id, seq: 1 } };
-    let rows = input.label_columns(&APPLICATION_MAP_1S, 1, columns).unwrap();
+    let rows = input.label_with(&batch, |ips| RemoteHosts::find(&hosts, snapshot, agent_id, ips)).unwrap();
     u32::try_from(rows.column(tag).unwrap().number(0)).unwrap()
 }
 
@@ -236,26 +252,6 @@ async fn inventory_becomes_tags_and_survives_restart() {
     let delta = wire::InventoryUpdate { version: 4, ..Default::default() };
     assert_eq!(controller.inventory(agent_id, delta).await.unwrap(), InventoryReply::Resend);
     assert_eq!(controller.inventory(424_242, web_inventory()).await.unwrap(), InventoryReply::Resend);
-}
-
-#[tokio::test]
-async fn remote_host_keeps_its_id() {
-    let dir = tempfile::tempdir().unwrap();
-    let disk = Disk::open(dir.path()).unwrap();
-    let names = dictionary(&disk);
-    let controller = start(Config::default(), disk, names.clone()).await;
-    let host_id = 9 << 22 | 77;
-    let host = |machine: &str, host_id| wire::Host {
-        agent_id: host_id,
-        machine_id: machine.to_owned(),
-        host_id,
-        ..Default::default()
-    };
-    // A host without an ID gets one from this node.
-    let reported = vec![host("told", host_id), host("not told", 0)];
-    controller.merge_hosts(NodeId::new(9).unwrap(), Some(reported)).await.unwrap();
-    assert_eq!(names.lookup(Kind::Host, "told"), Some(host_id));
-    assert_eq!(NodeId::of(names.lookup(Kind::Host, "not told").unwrap()), NodeId::new(1));
 }
 
 #[tokio::test]
@@ -366,7 +362,7 @@ async fn inactive_agents_lose_inventory_but_stay_listed() {
     let dir = tempfile::tempdir().unwrap();
     let disk = Disk::open(dir.path()).unwrap();
     let names = dictionary(&disk);
-    let config = Config::default();
+    let config = Config { publishes_hosts: false, ..Config::default() };
     let open = || {
         let known = Shared {
             dictionary: names.clone(),
@@ -454,7 +450,6 @@ fn building_a_view_queries_the_dictionary_once() {
     let mut inventory = Inventory::default();
     inventory.apply(web_inventory()).unwrap();
     let names = Counting(0.into());
-    view::build(&inventory, crate::labeler::HostTags::default(), vec![], Connection::default(), &names)
-        .unwrap();
+    view::build(&inventory, crate::labeler::HostTags::default(), vec![], &names).unwrap();
     assert_eq!(names.0.get(), 1);
 }

@@ -13,9 +13,7 @@ use super::{
     inventory::{Address, Inventory, Listener},
     metadata,
 };
-use crate::labeler::{
-    AgentView, Connection, HostTags, ListenSocket, PodRef, ProcessTags, Subnet, service_of_unit,
-};
+use crate::labeler::{AgentView, HostTags, ListenSocket, PodRef, ProcessTags, Subnet, service_of_unit};
 use crate::metadata::ids::IdResolver;
 
 /// Builds an agent's view. `around` holds the host's parent resources, such as its region and zone.
@@ -23,7 +21,6 @@ pub(super) fn build<N: IdResolver>(
     inventory: &Inventory,
     mut host: HostTags,
     around: Vec<wire::ResourceKey>,
-    latest_connection: Connection,
     names: &N,
 ) -> Result<AgentView, N::Error> {
     let subnets: Vec<_> = inventory.addresses().iter().filter_map(subnet).collect();
@@ -73,7 +70,6 @@ pub(super) fn build<N: IdResolver>(
             .map(|(at, (subnet, _))| Subnet { subnet_id: id(4, at), ..*subnet })
             .collect(),
     )
-    .with_connection(latest_connection)
     .with_display_address(metadata::address(inventory).map(ip_cell))
     .with_seen_servers(inventory.seen_servers())
     .with_dnat_mappings(inventory.forwardings()))

@@ -13,11 +13,16 @@ pub(super) fn is_loopback(ip: &[u8; 16]) -> bool {
 }
 
 /// Whether an address is only meaningful within one network segment.
-pub(super) fn is_link_local(ip: &[u8; 16]) -> bool {
+fn is_link_local(ip: &[u8; 16]) -> bool {
     match v4(ip) {
         Some([first, second, ..]) => (first, second) == (169, 254),
         None => ip[0] == 0xfe && ip[1] & 0xc0 == 0x80,
     }
+}
+
+/// Whether other hosts can reach a host at this address.
+pub(crate) fn identifies_host(ip: &[u8; 16]) -> bool {
+    !is_loopback(ip) && !is_link_local(ip)
 }
 
 /// Whether an address is unreachable from the internet (RFC 1918, 6598, 4193) or identifies no host.

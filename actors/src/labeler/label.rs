@@ -4,7 +4,7 @@
 use metaflow_schema::{ColumnData, Role, Rows, Table, enums::Kind, rows::SchemaMismatch};
 use metaflow_wire as wire;
 
-use super::{columns::BatchColumns, sides, snapshot::Snapshot, tags::TagResolver};
+use super::{RemoteHosts, columns::BatchColumns, sides, snapshot::Snapshot, tags::TagResolver};
 use crate::metadata::ids::IdResolver;
 use crate::runtime::rows::BatchId;
 
@@ -57,12 +57,23 @@ pub struct Input<'a, N> {
 }
 
 impl<N: IdResolver> Input<'_, N> {
-    /// Decodes a batch and fills every column of its table.
+    /// Decodes a batch and fills every column of its table, using only the hosts in the snapshot.
     pub fn label(&self, batch: &wire::Batch) -> Result<Rows, Error<N::Error>> {
+        self.label_with(batch, |_| Ok(RemoteHosts::default()))
+    }
+
+    /// Like [`Self::label`], but also uses the hosts that `lookup` finds at the batch's addresses.
+    pub fn label_with(
+        &self,
+        batch: &wire::Batch,
+        lookup: impl FnOnce(&[[u8; 16]]) -> Result<RemoteHosts, N::Error>,
+    ) -> Result<Rows, Error<N::Error>> {
         let table = Table::from_number(batch.table).ok_or(Malformed::Table(batch.table))?;
         let columns = wire::decode_batch(batch, table).map_err(Malformed::Batch)?;
         let text_bytes_max = wire::text_bytes_max(batch);
-        self.fill(table, BatchColumns::new(batch.rows as usize, columns, text_bytes_max)?)
+        let columns = BatchColumns::new(batch.rows as usize, columns, text_bytes_max)?;
+        let remote = lookup(&columns.ips()?).map_err(Error::IdResolver)?;
+        self.fill(table, columns, &remote)
     }
 
     /// Fills every column of a table. The caller must have bounded `rows`.
@@ -72,10 +83,15 @@ impl<N: IdResolver> Input<'_, N> {
         rows: usize,
         columns: wire::Columns,
     ) -> Result<Rows, Error<N::Error>> {
-        self.fill(table, BatchColumns::new(rows, columns, wire::TEXT_BYTES_MAX)?)
+        self.fill(table, BatchColumns::new(rows, columns, wire::TEXT_BYTES_MAX)?, &RemoteHosts::default())
     }
 
-    fn fill(&self, table: &'static Table, batch: BatchColumns) -> Result<Rows, Error<N::Error>> {
+    fn fill(
+        &self,
+        table: &'static Table,
+        batch: BatchColumns,
+        remote: &RemoteHosts,
+    ) -> Result<Rows, Error<N::Error>> {
         let BatchId { agent_id, seq } = self.id;
         if !self.names.may_exist(Kind::Agent, agent_id) {
             return Err(Malformed::Agent(agent_id).into());
@@ -109,7 +125,8 @@ impl<N: IdResolver> Input<'_, N> {
                 },
             });
         }
-        let mut finder = TagResolver::new(self.snapshot, agent_id, sides::last_second(table, &filled));
+        let mut finder =
+            TagResolver::new(self.snapshot, agent_id, sides::last_second(table, &filled)).with_remote(remote);
         for (end, _) in table.ends {
             sides::resolve(&mut finder, &batch, *end, &mut filled)?;
         }

@@ -1,4 +1,4 @@
-//! A snapshot of all known hosts and processes, for lock-free tag lookups.
+//! A snapshot of the hosts and processes of this node's agents, for lock-free tag lookups.
 //!
 //! It is immutable; the controller publishes a new one when inventory changes. A change rebuilds only that
 //! agent's view, and updates the address map only if addresses changed.
@@ -11,8 +11,8 @@ use std::{
 use foldhash::{HashMap, HashMapExt as _};
 
 use super::{
-    Connection, NamedServices,
-    addresses::{is_link_local, is_loopback, is_unspecified},
+    NamedServices, RemoteHost,
+    addresses::{identifies_host, is_unspecified},
     resources::{ResourceKey, ResourceTags, Resources},
     shared_map::SharedMap,
 };
@@ -117,7 +117,7 @@ const START_TOLERANCE: u32 = 2;
 /// One agent's view of its host.
 #[derive(Debug, Clone, Default, PartialEq)]
 pub struct AgentView {
-    latest_connection: Connection,
+    is_connected: bool,
     /// Hash of the machine ID; 0 if unknown.
     machine: u64,
     seen_servers: HashMap<ServerAddress, SeenServer>,
@@ -165,21 +165,15 @@ impl AgentView {
         Self { host, processes, earlier, pods, listeners, addresses, subnets, ..Self::default() }
     }
 
-    /// Sets the VPC.
-    pub fn in_vpc(mut self, vpc_id: u32) -> Self {
-        self.host.vpc_id = vpc_id;
-        self
-    }
-
     /// Sets the machine ID from the agent's identity.
     pub fn on_machine(self, identity: &str) -> Self {
         let machine_id = metaflow_wire::host_machine_id(identity);
         Self { machine: BuildHasherDefault::<DefaultHasher>::default().hash_one(machine_id), ..self }
     }
 
-    /// Sets the period during which the agent was connected.
-    pub fn with_connection(self, latest_connection: Connection) -> Self {
-        Self { latest_connection, ..self }
+    /// Sets whether the agent is connected to a node.
+    pub fn with_connection(self, is_connected: bool) -> Self {
+        Self { is_connected, ..self }
     }
 
     /// Sets the servers whose traffic the agent observes.
@@ -199,10 +193,6 @@ impl AgentView {
 
     pub(super) fn address(&self) -> Option<[u8; 16]> {
         self.address
-    }
-
-    pub(crate) fn latest_connection(&self) -> Connection {
-        self.latest_connection
     }
 
     /// What the agent observes of a server's traffic.
@@ -249,6 +239,11 @@ impl AgentView {
         self.forwardings.iter().find(|known| known.asked == *asked).map(|known| &known.server)
     }
 
+    /// The addresses that the host forwards ports of `ip` to.
+    pub(super) fn dnat_targets(&self, ip: [u8; 16]) -> impl Iterator<Item = [u8; 16]> {
+        self.forwardings.iter().filter(move |known| known.asked.ip == ip).map(|known| known.server.ip)
+    }
+
     /// The addresses that processes with this name listen on, as seen from other hosts.
     pub(super) fn ports_of(&self, process_id: u32) -> impl Iterator<Item = ServerAddress> {
         let is_one = move |pid: &u32| self.process(*pid).is_some_and(|one| one.process_id == process_id);
@@ -262,13 +257,13 @@ impl AgentView {
         self.subnets.iter().find(|subnet| subnet.contains(ip)).map(|subnet| subnet.subnet_id)
     }
 
-    fn has(&self, ip: &[u8; 16]) -> bool {
+    pub(super) fn has(&self, ip: &[u8; 16]) -> bool {
         self.addresses.binary_search(ip).is_ok()
     }
 
-    /// The addresses at which other hosts can reach this one.
-    fn reachable(&self) -> impl Iterator<Item = &[u8; 16]> {
-        self.addresses.iter().filter(|ip| !is_loopback(ip) && !is_link_local(ip))
+    /// The addresses at which other hosts can reach this one, each with its VPC, sorted.
+    fn reachable(&self) -> Vec<(u32, [u8; 16])> {
+        self.addresses.iter().filter(|ip| identifies_host(ip)).map(|ip| (self.host.vpc_id, *ip)).collect()
     }
 }
 
@@ -314,51 +309,11 @@ impl Owner {
 
 type Owners = SharedMap<(u32, [u8; 16]), Owner>;
 
-/// The views of one host: from its agent's inventory on this node, and as reported by another node.
-#[derive(Debug, Clone, Default)]
-pub struct HostViews {
-    /// The full view with all processes, for labeling this agent's rows.
-    pub own: Option<Arc<AgentView>>,
-    /// The externally visible part, from another node.
-    pub remote: Option<Arc<AgentView>>,
-}
-
-impl From<Arc<AgentView>> for HostViews {
-    fn from(own: Arc<AgentView>) -> Self {
-        Self { own: Some(own), remote: None }
-    }
-}
-
-impl HostViews {
-    fn is_empty(&self) -> bool {
-        self.own.is_none() && self.remote.is_none()
-    }
-
-    /// The more current view, since an agent may have moved between nodes.
-    fn host(&self) -> Option<&Arc<AgentView>> {
-        // On a tie the local view has more detail, once the agent has sent its inventory.
-        match (&self.own, &self.remote) {
-            (Some(own), Some(remote))
-                if remote.latest_connection > own.latest_connection || own.addresses.is_empty() =>
-            {
-                Some(remote)
-            }
-            (own, remote) => own.as_ref().or(remote.as_ref()),
-        }
-    }
-
-    /// The addresses at which other hosts can reach this one, each with its VPC, sorted.
-    fn reachable(&self) -> Vec<(u32, [u8; 16])> {
-        let host = self.host().into_iter();
-        host.flat_map(|host| host.reachable().map(|ip| (host.host.vpc_id, *ip))).collect()
-    }
-}
-
-/// All hosts in the cluster with an index of their addresses, plus services and discovered resources.
+/// The hosts of this node's agents with an index of their addresses, plus services and discovered resources.
 #[derive(Debug, Clone, Default)]
 pub struct Snapshot {
     /// Keyed by agent ID.
-    agents: SharedMap<u32, HostViews>,
+    agents: SharedMap<u32, Arc<AgentView>>,
     /// Keyed by VPC and address.
     owners: Owners,
     services: Arc<NamedServices>,
@@ -389,19 +344,18 @@ impl Snapshot {
         &self.resources
     }
 
-    /// Returns a copy with these agents updated. Each agent may appear only once.
-    pub fn with<K: Into<HostViews>>(&self, changed: impl IntoIterator<Item = (u32, K)>) -> Self {
+    /// Returns a copy with these agents updated, or removed if `None`. Each agent may appear only once.
+    pub fn with<K: Into<Option<Arc<AgentView>>>>(&self, changed: impl IntoIterator<Item = (u32, K)>) -> Self {
         let (mut agents, mut owners) = (self.agents.clone(), self.owners.clone());
         let mut is_exact = true;
         for (agent_id, known) in changed {
             let (known, part) = (known.into(), agents.shard_mut(&agent_id));
-            let before = part.get(&agent_id).map(HostViews::reachable).unwrap_or_default();
-            let after = known.reachable();
-            if known.is_empty() {
-                part.remove(&agent_id);
-            } else {
-                part.insert(agent_id, known);
-            }
+            let after = known.as_deref().map(AgentView::reachable).unwrap_or_default();
+            let before = match known {
+                Some(known) => part.insert(agent_id, known),
+                None => part.remove(&agent_id),
+            };
+            let before = before.as_deref().map(AgentView::reachable).unwrap_or_default();
             if before != after {
                 is_exact &= before.iter().all(|address| remove_owner(&mut owners, agent_id, address));
                 after.iter().for_each(|address| add_owner(&mut owners, agent_id, address));
@@ -414,52 +368,63 @@ impl Snapshot {
         Self { agents, owners, services, resources }
     }
 
-    fn known(&self, agent_id: u32) -> Option<&HostViews> {
-        self.agents.get(&agent_id)
-    }
-
     /// The view for labeling an agent's own rows.
     pub(super) fn agent(&self, agent_id: u32) -> Option<&AgentView> {
-        let known = self.known(agent_id)?;
-        known.own.as_deref().or(known.remote.as_deref())
+        self.agents.get(&agent_id).map(Arc::as_ref)
     }
 
     /// The host that has an address, as seen from `agent`. If there are several, the one in the agent's
-    /// cluster, or else in its VPC.
-    pub(super) fn owner<'a>(&'a self, agent: Option<&'a AgentView>, ip: &[u8; 16]) -> Option<&'a AgentView> {
-        let agent = agent?;
+    /// cluster, or else in its VPC. `remote` is the result of looking up the address.
+    pub(super) fn owner<'a>(
+        &'a self,
+        agent: &'a AgentView,
+        remote: &'a [RemoteHost],
+        ip: &[u8; 16],
+    ) -> Option<&'a AgentView> {
         if agent.has(ip) {
             return Some(agent);
         }
-        match self.owners.get(&(agent.host.vpc_id, *ip)) {
-            Some(Owner::Agent(owner)) => self.known(*owner)?.host().map(Arc::as_ref),
-            Some(Owner::Several(all)) => {
-                let areas: [fn(&Resources, &AgentView) -> u32; 2] =
-                    [Resources::cluster_of, Resources::vpc_of];
-                let mut in_area = areas.iter().filter_map(|area| {
-                    let own = area(&self.resources, agent);
-                    let hosts = all.iter().filter_map(|agent_id| self.known(*agent_id)?.host());
-                    let mut near = hosts.filter(|host| own != 0 && area(&self.resources, host) == own);
-                    let first = near.next()?;
-                    near.next().is_none().then_some(&**first)
-                });
-                in_area.next().or_else(|| self.successor(all))
+        let local = match self.owners.get(&(agent.host.vpc_id, *ip)) {
+            Some(Owner::Agent(owner)) => std::slice::from_ref(owner),
+            Some(Owner::Several(all)) => all,
+            Some(Owner::Many(_)) => return None,
+            None => &[],
+        };
+        // The local view is current while its agent is connected, once the inventory has arrived.
+        let is_local =
+            |id| self.agent(id).is_some_and(|host| host.is_connected && !host.addresses.is_empty());
+        let remote = remote.iter().filter(|(id, _)| !is_local(*id));
+        let local = local.iter().filter(|id| remote.clone().all(|(moved, _)| moved != *id));
+        let remote = remote.clone().map(|(_, host)| &**host).filter(|host| host.has(ip));
+        let mut hosts = local.filter_map(|id| self.agent(*id)).chain(remote);
+        match (hosts.next()?, hosts.next()) {
+            (only, None) => Some(only),
+            (first, Some(second)) => {
+                self.choose(agent, &[first, second].into_iter().chain(hosts).collect::<Vec<_>>())
             }
-            Some(Owner::Many(_)) | None => None,
         }
     }
 
-    /// Of several agents with one machine ID, the only one that is connected. An agent that lost its key
-    /// returns with a new ID, while its old one keeps the host's addresses for a day.
-    fn successor(&self, agent_ids: &[u32]) -> Option<&AgentView> {
-        let hosts = || agent_ids.iter().filter_map(|agent_id| self.known(*agent_id)?.host());
-        let mut connected = hosts().filter(|host| host.latest_connection.is_open());
-        let first = connected.next().filter(|host| host.machine != 0)?;
-        (connected.next().is_none() && hosts().all(|host| host.machine == first.machine)).then_some(&**first)
+    /// Chooses among several hosts with the same address.
+    fn choose<'a>(&self, agent: &AgentView, hosts: &[&'a AgentView]) -> Option<&'a AgentView> {
+        let only = |is_match: &dyn Fn(&AgentView) -> bool| {
+            let mut matches = hosts.iter().copied().filter(|host| is_match(host));
+            matches.next().filter(|_| hosts.len() <= OWNERS_MAX && matches.next().is_none())
+        };
+        let areas: [fn(&Resources, &AgentView) -> u32; 2] = [Resources::cluster_of, Resources::vpc_of];
+        let near = areas.iter().find_map(|area| {
+            let own = area(&self.resources, agent);
+            only(&|host| own != 0 && area(&self.resources, host) == own)
+        });
+        // An agent that lost its key returns with a new ID, while its old one keeps the host's addresses for
+        // a day.
+        let is_same_machine =
+            |one: &&AgentView| one.machine != 0 && hosts.iter().all(|host| host.machine == one.machine);
+        near.or_else(|| only(&|host| host.is_connected).filter(is_same_machine))
     }
 }
 
-fn owners_of(agents: &SharedMap<u32, HostViews>) -> Owners {
+fn owners_of(agents: &SharedMap<u32, Arc<AgentView>>) -> Owners {
     let mut owners = Owners::default();
     for (agent_id, known) in agents.iter() {
         known.reachable().iter().for_each(|address| add_owner(&mut owners, *agent_id, address));
@@ -506,17 +471,34 @@ mod tests {
 
     #[test]
     fn an_address_passes_to_a_new_key_of_its_machine_only_when_the_old_one_is_gone() {
-        let owner = |old_until, new_machine: &str| {
-            let host = |host_id, machine: &str, until| {
+        let owner = |is_old_connected, new_machine: &str| {
+            let host = |host_id, machine: &str, is_connected| {
                 let mut host = AgentView::clone(&view(1, 1)).on_machine(&format!("{machine}~{host_id:024x}"));
                 host.host.host_id = host_id;
-                (host_id, Arc::new(host.with_connection(Connection::new(1, until))))
+                (host_id, Arc::new(host.with_connection(is_connected)))
             };
-            let snapshot = Snapshot::default().with([host(1, "m", old_until), host(2, new_machine, 0)]);
+            let snapshot =
+                Snapshot::default().with([host(1, "m", is_old_connected), host(2, new_machine, true)]);
             let (observer, ip) = (view(1, 0), view(1, 1).addresses[0]);
-            snapshot.owner(Some(&observer), &ip).map(|host| host.host.host_id)
+            snapshot.owner(&observer, &[], &ip).map(|host| host.host.host_id)
         };
-        assert_eq!([owner(5, "m"), owner(0, "m"), owner(5, "other")], [Some(2), None, None]);
+        assert_eq!([owner(false, "m"), owner(true, "m"), owner(false, "other")], [Some(2), None, None]);
+    }
+
+    #[test]
+    fn a_looked_up_host_replaces_the_local_view_once_its_agent_has_left() {
+        let (observer, ip) = (view(1, 0), view(1, 1).addresses[0]);
+        let owner = |is_connected, remote_agent, remote_addresses| {
+            let local = Arc::new(AgentView::clone(&view(1, 1)).with_connection(is_connected));
+            let mut remote = AgentView::clone(&view(1, remote_addresses));
+            remote.host.host_id = 2;
+            let (snapshot, remote) =
+                (Snapshot::default().with([(7, local)]), [(remote_agent, Arc::new(remote))]);
+            snapshot.owner(&observer, &remote, &ip).map(|host| host.host.host_id)
+        };
+        assert_eq!([owner(true, 7, 1), owner(false, 7, 1)], [Some(1), Some(2)]);
+        assert_eq!(owner(false, 7, 2), None, "the host has another address now");
+        assert_eq!(owner(true, 8, 1), None, "two hosts have the address");
     }
 
     proptest! {
@@ -529,12 +511,9 @@ mod tests {
                 // VPC 0 means that the host is removed.
                 let is_gone = |(_, (vpc_id, _)): &(_, (u32, _))| *vpc_id == 0;
                 let (gone, changed): (Vec<_>, Vec<_>) = step.into_iter().partition(is_gone);
-                let changed = changed.into_iter().map(|(agent_id, (vpc_id, chosen))| {
-                    let remote = (chosen % 3 == 0).then(|| view(vpc_id, chosen >> 1));
-                    (agent_id, HostViews { own: Some(view(vpc_id, chosen)), remote })
-                });
+                let changed = changed.into_iter().map(|(id, (vpc_id, chosen))| (id, view(vpc_id, chosen)));
                 snapshot = snapshot.with(changed);
-                snapshot = snapshot.with(gone.into_iter().map(|(id, _)| (id, HostViews::default())));
+                snapshot = snapshot.with(gone.into_iter().map(|(id, _)| (id, None)));
                 let sorted = |owners: &Owners| -> BTreeMap<_, _> {
                     owners.iter().map(|(address, owner)| (*address, owner.clone())).collect()
                 };

@@ -27,6 +27,7 @@ use metaflow_schema::{
 };
 
 use super::{
+    RemoteHosts,
     addresses::{is_loopback, is_private},
     resources::{Network, ResourceTags, Resources, unique_id},
     snapshot::{AgentView, HostTags, ProcessTags, ServerAddress, Snapshot},
@@ -44,9 +45,14 @@ pub(super) struct Peer {
 }
 
 /// The ID of the process that currently serves an agent's requests to `service`, or 0 if it is unknown.
-pub fn server_process(snapshot: &Snapshot, agent_id: u32, Service { ip, port }: Service) -> u32 {
+pub fn server_process(
+    snapshot: &Snapshot,
+    remote: &RemoteHosts,
+    agent_id: u32,
+    Service { ip, port }: Service,
+) -> u32 {
     const TCP_AND_UDP: [u8; 2] = [6, 17];
-    let mut resolver = TagResolver::new(snapshot, agent_id, u32::MAX);
+    let mut resolver = TagResolver::new(snapshot, agent_id, u32::MAX).with_remote(remote);
     let processes = TCP_AND_UDP.map(|ip_protocol| {
         let server = ServerAddress { ip, port, ip_protocol };
         resolver.find(&Peer { ip, pid: 0, is_server: true, server }).process_id
@@ -59,6 +65,7 @@ pub fn server_process(snapshot: &Snapshot, agent_id: u32, Service { ip, port }: 
 /// A batch has thousands of distinct peers but few addresses, so lookups are cached by address.
 pub(super) struct TagResolver<'a> {
     snapshot: &'a Snapshot,
+    remote: Option<&'a RemoteHosts>,
     /// The agent's view of its own host.
     agent: Option<&'a AgentView>,
     network: Network,
@@ -85,7 +92,15 @@ impl<'a> TagResolver<'a> {
         let agent = snapshot.agent(agent_id);
         let network = agent.map_or_else(Network::default, |agent| snapshot.resources().network_of(agent));
         let (places, hosts, services) = (HashMap::new(), HashMap::new(), HashMap::new());
-        Self { snapshot, agent, network, second, places, hosts, services }
+        Self { snapshot, remote: None, agent, network, second, places, hosts, services }
+    }
+
+    pub(super) fn with_remote(self, remote: &'a RemoteHosts) -> Self {
+        Self { remote: Some(remote), ..self }
+    }
+
+    fn owner(&self, ip: &[u8; 16]) -> Option<&'a AgentView> {
+        self.snapshot.owner(self.agent?, self.remote.map_or(&[], |remote| remote.at(ip)), ip)
     }
 
     /// Resolves the tags for one side of a row.
@@ -130,7 +145,7 @@ impl<'a> TagResolver<'a> {
             return None;
         }
         let server = host.dnat_target(&end.server)?;
-        self.snapshot.owner(self.agent, &server.ip)?.listener(server, self.second)
+        self.owner(&server.ip)?.listener(server, self.second)
     }
 
     fn match_address(&mut self, end: &Peer) -> Rc<AddressMatch<'a>> {
@@ -154,7 +169,7 @@ impl<'a> TagResolver<'a> {
         let is_own = |host: &AgentView| self.agent.is_some_and(|agent| std::ptr::eq(agent, host));
         // Another cluster or VPC may use the same addresses.
         let network = Network::of(&resources);
-        let host = self.snapshot.owner(self.agent, &place.ip);
+        let host = self.owner(&place.ip);
         let host = host.filter(|host| is_own(host) || network.is_compatible(all.network_of(host)));
         AddressMatch { resources, host }
     }

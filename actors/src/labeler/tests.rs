@@ -274,7 +274,7 @@ fn service_is_traced_to_its_listening_process() {
     let snapshot = two_hosts(&numbers);
     let process = |port| {
         let service = crate::metadata::ids::Service { ip: cell("10.1.0.5"), port };
-        numbers.name(Kind::Process, server_process(&snapshot, ID.agent_id, service))
+        numbers.name(Kind::Process, server_process(&snapshot, &RemoteHosts::default(), ID.agent_id, service))
     };
     assert_eq!([80, 53, 81].map(process), ["nginx", "nginx", ""]);
 }

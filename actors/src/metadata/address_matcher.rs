@@ -72,6 +72,12 @@ impl AddressMatcher {
         Some(Self { ip: cell, prefix_length, port, ip_protocol }.network())
     }
 
+    pub(crate) fn to_wire(self) -> wire::Place {
+        let Self { ip, prefix_length, port, ip_protocol } = self;
+        let (port, ip_protocol, prefix_length) = (port.into(), ip_protocol.into(), prefix_length.into());
+        wire::Place { ip: ip.to_vec(), port, ip_protocol, prefix_length }
+    }
+
     /// Returns a copy with the host bits cleared.
     pub(crate) fn network(self) -> Self {
         let mask = u128::MAX.checked_shl(u32::from(BITS.saturating_sub(self.prefix_length))).unwrap_or(0);
@@ -135,6 +141,7 @@ mod tests {
         let check = |ip: &[u8], prefix_length, port, ip_protocol, expected: Option<&str>| {
             let place =
                 AddressMatcher::from_wire(&wire::Place { ip: ip.to_vec(), port, ip_protocol, prefix_length });
+            assert_eq!(place.and_then(|place| AddressMatcher::from_wire(&place.to_wire())), place);
             assert_eq!(place.map(|place| place.to_string()).as_deref(), expected);
         };
         check(&[10, 0, 0, 9], 0, 0, 0, Some("10.0.0.9"));

@@ -14,8 +14,10 @@
 //! values. A node that is alone by construction (in tests) continues from the highest counter on disk or in
 //! ClickHouse.
 //!
-//! In a cluster, nodes replicate their entries to each other ([`Dictionary::learn`]). A value may legally
-//! have several IDs (aliases); the smallest one known to a node is canonical.
+//! The nodes of a region replicate their entries to each other ([`Dictionary::learn`]), along with their
+//! [`Records`]. A value may legally have several IDs (aliases); the smallest one known to a node is
+//! canonical. Regions do not exchange entries. Their IDs cannot collide, because node IDs are unique in the
+//! cluster.
 //!
 //! Not covered here: which node allocates a value's ID, and how to reach it. See [`Owners`].
 
@@ -46,6 +48,7 @@ use crate::local_state::{self, ColumnFamily, Disk};
 pub use crate::metadata::ids::NodeId;
 use crate::metadata::ids::{COUNTER_BITS, COUNTER_MAX, IdResolver};
 use crate::metadata::placement::{PartitionId, partition_of};
+use crate::metadata::records::Records;
 use allocate::Allocator;
 use cardinality::CardinalityLimiter;
 pub use cardinality::{LimitReached, LimitScope, LimitedDictionary};
@@ -78,6 +81,8 @@ pub struct Config {
     /// IDs that a node claims on restart, a fraction of a range. Must be the same in every incarnation of a
     /// node.
     pub start_ids: u32,
+    /// Returns the Unix time in milliseconds, for the versions and TTLs of records.
+    pub clock: fn() -> u64,
 }
 
 impl Config {
@@ -88,6 +93,7 @@ impl Config {
             ids: IdSource::EntirePrefix,
             range_ids: RANGE_IDS,
             start_ids: START_IDS,
+            clock: || 0,
         }
     }
 }
@@ -180,6 +186,7 @@ struct Inner {
     pending: Pending,
     digests: Digests,
     updates: News,
+    records: Records,
     owners: OnceLock<Arc<dyn Owners>>,
     is_suspended: AtomicBool,
     conflicts: AtomicU64,
@@ -221,6 +228,7 @@ impl Dictionary {
         let highest = shards.iter().map(|shard| shard.highest.load(Ordering::Acquire)).max().unwrap_or(0);
         let claims = Claims::new(&config, highest, loaded.range);
         let pending = Pending::new(loaded.pending);
+        let records = Records::open(disk.clone(), config.node_id, config.clock)?;
         let inner = Inner {
             disk,
             config,
@@ -231,6 +239,7 @@ impl Dictionary {
             pending,
             digests: loaded.digests,
             updates: News::default(),
+            records,
             owners: OnceLock::new(),
             is_suspended: AtomicBool::new(false),
             conflicts: AtomicU64::new(0),
@@ -281,6 +290,11 @@ impl Dictionary {
             }
         }
         (ids, missing)
+    }
+
+    /// The records that are replicated with this dictionary.
+    pub fn records(&self) -> &Records {
+        &self.inner.records
     }
 
     /// From now on, IDs for new values are requested from their owners first.

@@ -6,7 +6,7 @@
 pub use metaflow_api::tags::{Change, Overrides, Service};
 
 use crate::metadata::address_matcher::AddressMatcher;
-use crate::metadata::replicated_settings::{self, SettingsMap, Write};
+use crate::metadata::records::settings::{self, SettingsMap, Write};
 
 /// Key prefixes of the replicated settings.
 const HOST_KEY_PREFIX: &str = "tags/";
@@ -27,14 +27,13 @@ pub enum OverrideError {
     #[error("no service {0:?} has been defined manually")]
     Unknown(String),
     #[error(transparent)]
-    Documents(#[from] replicated_settings::Error),
+    Documents(#[from] settings::Error),
 }
 
 pub fn from_settings(kept: &SettingsMap) -> Overrides {
     let mut all = Overrides::default();
-    for (key, document) in kept {
+    for (key, body) in kept {
         // Skip entries that cannot be parsed; a newer release may have written them.
-        let Some(body) = &document.body else { continue };
         if let Some(name) = key.strip_prefix(HOST_KEY_PREFIX) {
             all.hosts.extend(serde_json::from_str(body).ok().map(|tags| (name.to_owned(), tags)));
         } else if let Some(name) = key.strip_prefix(SERVICE_KEY_PREFIX) {
@@ -123,16 +122,13 @@ fn validate_count(number: usize, what: &str) -> Result<(), OverrideError> {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::metadata::replicated_settings::{ReplicatedSetting, Stamp};
 
     /// The overrides that result from applying `changes`.
     fn after(changes: &[Change]) -> Result<Overrides, OverrideError> {
         let mut kept = SettingsMap::new();
         for change in changes {
-            for (key, body) in plan(&kept, change)? {
-                let stamp = Stamp { counter: 0, node: 1 };
-                kept.insert(key.clone(), ReplicatedSetting { key, stamp, body });
-            }
+            let writes = plan(&kept, change)?;
+            settings::apply(&mut kept, writes);
         }
         Ok(from_settings(&kept))
     }

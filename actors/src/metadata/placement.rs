@@ -6,7 +6,7 @@
 //!
 //! * Agents stay in their region as long as it has a ready node, and otherwise go anywhere. Each agent gets a
 //!   primary, two fallbacks in other zones and one in another region.
-//! * Each partition has an owner and two replicas in other zones.
+//! * In each region, a partition has an owner and two replicas in other zones.
 //! * A node is primary for at most 1.05 times its weighted share. For shares below 128, where one shard is
 //!   close to one percent, the bound is rounded up. Fallbacks are unbounded: with unevenly sized zones, the
 //!   bound conflicts with zone diversity, which matters more.
@@ -151,7 +151,8 @@ pub struct Placement {
     regions: BTreeMap<String, ShardTable>,
     /// The table for agents in all other regions.
     anywhere: ShardTable,
-    partitions: Table<REPLICATION_FACTOR>,
+    /// Each region has its own dictionary.
+    partitions: BTreeMap<String, Table<REPLICATION_FACTOR>>,
 }
 
 impl Placement {
@@ -161,7 +162,16 @@ impl Placement {
         members.dedup_by_key(|member| member.node_id);
 
         let mut everyone = Pool::new(pool(&members, None));
-        let partitions = Table::new(&mut everyone, PARTITIONS, REPLICATION_FACTOR);
+        let mut partitions = BTreeMap::new();
+        for member in members.iter().filter(|member| member.state == State::Ready) {
+            partitions.entry(member.region.clone()).or_insert_with(|| {
+                Table::new(
+                    &mut Pool::new(pool(&members, Some(&member.region))),
+                    PARTITIONS,
+                    REPLICATION_FACTOR,
+                )
+            });
+        }
         let mut anywhere = Table::new(&mut everyone, SHARDS, REPLICATION_FACTOR);
         let mut regions = BTreeMap::new();
         for region in region_names(&members) {
@@ -182,9 +192,9 @@ impl Placement {
         Servers(self.regions.get(region).unwrap_or(&self.anywhere).rows[shard.index()])
     }
 
-    /// The nodes for a dictionary partition; empty if no node is ready.
-    pub fn owners(&self, partition: PartitionId) -> Owners {
-        Owners(self.partitions.rows[partition.index()])
+    /// The nodes for a partition of a region's dictionary; empty if the region has no ready node.
+    pub fn owners(&self, region: &str, partition: PartitionId) -> Owners {
+        self.partitions.get(region).map(|table| Owners(table.rows[partition.index()])).unwrap_or_default()
     }
 
     /// The regions that serve their own agents.
@@ -197,9 +207,9 @@ impl Placement {
         &self.regions.get(region).unwrap_or(&self.anywhere).loads
     }
 
-    /// Partition counts per owner, sorted by node ID.
-    pub fn partition_loads(&self) -> &[Load] {
-        &self.partitions.loads
+    /// Partition counts per owner in a region, sorted by node ID.
+    pub fn partition_loads(&self, region: &str) -> &[Load] {
+        self.partitions.get(region).map_or(&[], |table| &table.loads)
     }
 }
 

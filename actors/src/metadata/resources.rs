@@ -207,7 +207,7 @@ impl Resources {
         self.inner.dropped_updates.fetch_add(updated, Ordering::Relaxed);
     }
 
-    /// Number of resources per discovery provider, according to ClickHouse.
+    /// Number of resources per discovery provider.
     pub fn provider_counts(&self) -> BTreeMap<String, u64> {
         self.lock().provider_counts.clone()
     }

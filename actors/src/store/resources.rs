@@ -1,4 +1,4 @@
-//! Reads and writes the metadata of hosts, containers, pods and so on in `flow_tag.resources`.
+//! Writes the metadata of hosts, containers, pods and so on in `flow_tag.resources`.
 
 use std::collections::{BTreeMap, HashSet};
 
@@ -9,16 +9,11 @@ use metaflow_schema::{
 };
 
 use super::{Error, Store, quoted};
-use crate::metadata::address_matcher::AddressMatcher;
 use crate::metadata::resources::{DiscoveryInfo, Key, Resource};
 
 /// The columns in the order of [`row`], with the version last.
 const COLUMNS: &str =
     "kind, key, name, apart, detail, attributes, source, parents, places, since, until, version";
-/// Resources read per query: 15 megabytes if all have the maximum number of addresses.
-const READ_MAX: usize = 2_000;
-/// Resources that ended longer ago than this are of no use for labeling new rows.
-const ENDED_SECONDS_MAX: u32 = 3_600;
 
 /// Milliseconds after which the resources of a provider that nobody queries are marked as ended.
 const INACTIVE_PROVIDER_TTL_MS: u64 = 30 * 86_400_000;
@@ -80,39 +75,6 @@ impl Store {
             version.saturating_sub(INACTIVE_PROVIDER_TTL_MS)
         );
         self.shared.client.execute(&sql, &settings).await
-    }
-
-    /// Reads one page of the discovered resources changed since a version, oldest first, without attributes
-    /// and each with its version. `after` is the last entry of the previous page. Version 0 reads all live
-    /// and recently ended resources.
-    pub async fn read_resources(
-        &self,
-        since: u64,
-        after: Option<&(u64, Resource)>,
-    ) -> Result<Vec<(u64, Resource)>, Error> {
-        // Incremental reads are small, and the reader lets later rows win. A full read has ClickHouse
-        // deduplicate.
-        let (all, lately) = if since == 0 {
-            (" FINAL", format!("AND (until = 0 OR until > now() - {ENDED_SECONDS_MAX})"))
-        } else {
-            ("", String::new())
-        };
-        let after = after.map_or_else(String::new, |(version, Resource { kind, key, .. })| {
-            format!("AND (version, kind, key) > ({version}, {}, {})", *kind as u8, quoted(key))
-        });
-        // A newer release may have written other kinds.
-        let kinds: Vec<_> = Kind::ALL.iter().map(|kind| (*kind as u8).to_string()).collect();
-        let sql = format!(
-            "SELECT version, kind, key, name, source, arrayStringConcat(arrayMap((kind, key) -> \
-             concat(toString(kind), ' ', key), mapKeys(parents), mapValues(parents)), '\\n'), \
-             arrayStringConcat(places, ' '), toUInt32(since), toUInt32(until) FROM {RESOURCES}{all} \
-             WHERE source != '' AND version >= {since} AND kind IN ({}) {after} {lately} \
-             ORDER BY version, kind, key LIMIT {READ_MAX}",
-            kinds.join(",")
-        );
-        let rows = self.rows(&sql).await?.into_iter().map(read);
-        rows.collect::<Option<_>>()
-            .ok_or_else(|| Error::Unknown("unexpected row format in flow_tag.resources".to_owned()))
     }
 
     /// Records which names are shared by several resources, for those stored with this version or later.
@@ -196,24 +158,4 @@ fn row(resource: &Resource, version: u64) -> String {
         parents.join(","),
         addresses.join(",")
     )
-}
-
-fn read(row: Vec<String>) -> Option<(u64, Resource)> {
-    let [version, number, key, name, source, parents, places, since, until] =
-        <[String; 9]>::try_from(row).ok()?;
-    let kind = |text: &str| Kind::from_number(text.parse().ok()?);
-    let parent = |line: &str| {
-        let (parent, key) = line.split_once(' ')?;
-        Some((kind(parent)?, key.to_owned()))
-    };
-    let discovery = DiscoveryInfo {
-        source,
-        parents: parents.lines().filter_map(parent).collect(),
-        addresses: places.split_ascii_whitespace().filter_map(AddressMatcher::parse).collect(),
-        since: since.parse().ok()?,
-        until: until.parse().ok()?,
-    };
-    let (disambiguator, detail, attributes) = (String::new(), String::new(), BTreeMap::new());
-    let resource = Resource { kind: kind(&number)?, key, name, disambiguator, detail, attributes, discovery };
-    Some((version.parse().ok()?, resource))
 }

@@ -98,24 +98,11 @@ async fn discovered_resources_are_shared_and_keep_metadata_when_ended() {
         .unwrap();
     store.end_resources(&[((Kind::Pod, "p0007".to_owned()), now - 9)], 7).await.unwrap();
 
-    let read = async |since| {
-        let mut all: Vec<(u64, Resource)> = Vec::new();
-        loop {
-            let some = store.read_resources(since, all.last()).await.unwrap();
-            if some.is_empty() {
-                return all;
-            }
-            all.extend(some);
-        }
-    };
-    let all = read(0).await;
-    assert_eq!(all.len(), 4_500, "neither hosts nor what ended long ago");
-    let without_labels = |resource: Resource| {
-        let (disambiguator, detail, attributes) = (String::new(), String::new(), BTreeMap::new());
-        Resource { disambiguator, detail, attributes, ..resource }
-    };
-    assert_eq!(all[0], (5, without_labels(pod("p0000", 0))));
-    assert_eq!(read(7).await, [(7, without_labels(pod("p0007", now - 9)))]);
+    let ended = "SELECT arrayStringConcat(places, ' '), parents[10], toUInt32(since), toUInt32(until), \
+                 version FROM flow_tag.resources FINAL WHERE key = 'p0007'";
+    let (since, until) = ((now - 50).to_string(), (now - 9).to_string());
+    let ended = store.rows(ended).await.unwrap();
+    assert_eq!(ended, [["10.42.0.7 [fd00::1]:53/17 :30080/6", "web", &since, &until, "7"]]);
 
     // After this long, no row can reference the resource, whatever its kind.
     let workload = |key: &str, until| Resource { kind: Kind::PodGroup, ..pod(key, until) };

@@ -11,7 +11,7 @@ use metaflow_agent::export::spool::{self, Spool};
 use metaflow_schema::tables::L7_FLOW_LOG;
 use metaflow_wire::{Batch, Columns, IngestAck, encode_batch};
 
-use super::random::Random;
+use super::{AGENTS, metadata, random::Random};
 
 /// Number of distinct endpoint names across all agents.
 const ENDPOINTS: u64 = 40;
@@ -158,6 +158,7 @@ fn batch(batch_id: u64, rows: u32, second: u64, random: &mut Random) -> Batch {
     let endpoint = (0..rows).map(|row| 2 + u64::from(row % 2)).collect();
     let columns = Columns {
         strings,
+        addresses: vec![metadata::host_address(random.index(AGENTS))],
         cells: L7_FLOW_LOG.cells([
             ("flow_id", all(batch_id)),
             ("start_time", all(second * 1_000_000)),
@@ -165,6 +166,8 @@ fn batch(batch_id: u64, rows: u32, second: u64, random: &mut Random) -> Batch {
             ("request_type_id", all(1)),
             ("request_domain_id", all(4)),
             ("endpoint_id", endpoint),
+            ("server_port", all(metadata::PORT)),
+            ("protocol", all(6)),
         ]),
         ..Columns::default()
     };

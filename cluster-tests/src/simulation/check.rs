@@ -1,8 +1,8 @@
 //! The invariants that must hold under any faults:
 //!
-//! * I1: an ID maps to one string, on every node and in ClickHouse. Checked at the end and whenever a tag
-//!   value is stored.
-//! * I2: after healing, each string has the same canonical ID on all nodes that know it.
+//! * I1: an ID maps to one string, on every node and in every region's ClickHouse. Checked at the end and
+//!   whenever a tag value is stored.
+//! * I2: after healing, each string has the same canonical ID on all nodes of a region that know it.
 //! * I3: every ID in a stored row resolves in ClickHouse. Checked on each insert.
 //! * I5: no batch that was durable in an agent's spool is missing at the end, and none is rejected. This
 //!   covers all acknowledged batches.
@@ -12,13 +12,20 @@
 //! * I9: all memory is released, and the WAL stays within its limit.
 //! * I10: no agent moves without a fault.
 //! * I11: the rows in ClickHouse are exactly those in the agents' ledgers.
+//! * I12: a looked-up host never has another host's name. It has its current name throughout its region after
+//!   healing, and within moments of a change if there are no faults.
+//! * I13: after healing, all nodes in all regions have the same settings.
 
 use std::collections::{BTreeMap, BTreeSet};
 
 use metaflow_actors::metadata::placement::{Placement, View};
 use metaflow_schema::enums::Kind;
 
-use super::{Event, RECOVERY_TIMEOUT_MS, World, address, node::Running, store::lock};
+use super::{
+    Event, RECOVERY_TIMEOUT_MS, World, address,
+    node::Running,
+    store::{Store, lock},
+};
 
 impl World {
     /// Records when an agent is first served by one of its assigned nodes.
@@ -52,7 +59,8 @@ impl World {
 
     /// Ends the run once nothing is in progress. Otherwise it ends at the time limit.
     pub(super) fn check_settled(&mut self) {
-        self.is_settled = self.check_rows().is_ok() && self.check_capacity().is_ok();
+        self.is_settled =
+            self.check_rows().is_ok() && self.check_capacity().is_ok() && self.check_metadata().is_ok();
         self.after(1_000, Event::Settled);
     }
 
@@ -64,6 +72,7 @@ impl World {
         self.check_rows()?;
         self.check_dictionaries()?;
         self.check_capacity()?;
+        self.check_metadata()?;
         if self.is_quiet && self.all_welcomes() != self.welcomes {
             return Err("I10: agents moved without a fault".to_owned());
         }
@@ -82,7 +91,7 @@ impl World {
             }
         }
         for (batch_id, rows) in &ledger {
-            let stored = self.store.rows.get(batch_id).copied().unwrap_or(0);
+            let stored = self.stores.iter().filter_map(|store| store.rows.get(batch_id)).sum::<u32>();
             let (agent, batch) = (batch_id >> 32, batch_id & u64::from(u32::MAX));
             if stored < *rows {
                 return Err(format!(
@@ -99,7 +108,7 @@ impl World {
         let is_known = |(batch_id, rows): &(&u64, &u32)| {
             ledger.contains_key(batch_id) || lost.get(batch_id).is_some_and(|lost| *rows == lost)
         };
-        match self.store.rows.iter().find(|stored| !is_known(stored)) {
+        match self.stores.iter().flat_map(|store| &store.rows).find(|stored| !is_known(stored)) {
             Some((batch_id, _)) => {
                 Err(format!("I11: ClickHouse has batch {batch_id:x}, which is in no ledger"))
             }
@@ -107,14 +116,18 @@ impl World {
         }
     }
 
-    fn running_nodes(&self) -> impl Iterator<Item = (usize, &Running)> {
+    pub(super) fn running_nodes(&self) -> impl Iterator<Item = (usize, &Running)> {
         self.nodes.iter().enumerate().filter_map(|(at, slot)| Some((at, slot.running.as_ref()?)))
     }
 
     /// Checks I1 and I2.
     fn check_dictionaries(&self) -> Result<(), String> {
         let mut names: BTreeSet<(Kind, &String)> = BTreeSet::new();
-        for ((kind, id), name) in self.store.names() {
+        let mut ids = BTreeSet::new();
+        for ((kind, id), name) in self.stores.iter().flat_map(Store::names) {
+            if !ids.insert((kind, id)) {
+                return Err(format!("I1: ID {id} of {kind:?} is used in two regions"));
+            }
             names.insert((*kind, name));
             for (node, running) in self.running_nodes() {
                 match running.dictionary.resolve(*kind, *id) {
@@ -127,9 +140,12 @@ impl World {
                 }
             }
         }
-        for (kind, name) in names {
+        for (region, (kind, name)) in
+            (0..self.stores.len()).flat_map(|region| names.iter().map(move |name| (region, *name)))
+        {
             let ids: BTreeMap<u32, usize> = self
                 .running_nodes()
+                .filter(|(node, _)| self.nodes[*node].region == region)
                 .filter_map(|(node, running)| Some((running.dictionary.lookup(kind, name)?, node)))
                 .collect();
             if ids.len() > 1 {

@@ -10,7 +10,7 @@ use metaflow_agent::export::sender::{ConnectionOutcome, LinkTimeout, Session};
 use metaflow_wire::{Batch, IngestAck, Rejection, SeqRange};
 
 use super::{
-    Event, World, address,
+    Event, REGIONS, World, address,
     node::{BatchOutcome, Stream},
     store::lock,
 };
@@ -202,6 +202,7 @@ impl World {
                         connection.sent_servers.clone_from(&servers);
                     }
                     self.step("node welcomes", [node as u64, agent as u64, agent_id.into()]);
+                    self.publish_host(id);
                     self.send_to_agent(id, Down::Welcome(agent_id, servers));
                 }
                 Err(_) => {
@@ -209,7 +210,10 @@ impl World {
                     self.send_to_agent(id, Down::Reset);
                 }
             },
-            Up::Heartbeat => self.send_to_agent(id, Down::Heartbeat),
+            Up::Heartbeat => {
+                self.publish_host(id);
+                self.send_to_agent(id, Down::Heartbeat);
+            }
             Up::Batch(batch) => {
                 let (seq, resent) = (batch.seq, batch.resent);
                 let Some(stream) = &mut connection.stream else { return };
@@ -322,9 +326,15 @@ impl World {
         let net = lock(&self.net);
         let placement = net.members.get(&node).and_then(|member| member.placement.clone());
         let Some(placement) = placement else { return vec![] };
+        let region = self.nodes[node].region;
         let place_of = |id: NodeId| self.nodes.iter().position(|slot| slot.node_id == id);
-        let servers = placement.servers("", shard_of(agent_id));
-        servers.iter().filter_map(place_of).map(address).collect()
+        let servers = placement.servers(REGIONS[region], shard_of(agent_id));
+        servers
+            .iter()
+            .filter_map(place_of)
+            .filter(|at| self.nodes[*at].region == region)
+            .map(address)
+            .collect()
     }
 
     /// Sends new server lists to agents whose assignment has changed.

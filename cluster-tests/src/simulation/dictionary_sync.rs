@@ -6,10 +6,11 @@ use std::{
     sync::{Arc, Mutex, Weak},
 };
 
-use metaflow_actors::metadata::dictionary::{Dictionary, NodeId, Owners, Silent, comparisons};
-use metaflow_actors::metadata::placement::Placement;
+use metaflow_actors::metadata::dictionary::{Comparison, Dictionary, NodeId, Owners, Silent, comparisons};
+use metaflow_actors::metadata::placement::{self, PartitionId, Placement};
+use metaflow_actors::metadata::records::Cluster;
 use metaflow_schema::enums::Kind;
-use metaflow_wire::{LearnRequest, Name, NameIdsRequest};
+use metaflow_wire::{LearnRequest, LookupRequest, LookupResponse, Name, NameIdsRequest};
 
 use super::{Mutation, random::Random, store::Outbox, store::lock};
 
@@ -17,6 +18,7 @@ use super::{Mutation, random::Random, store::Outbox, store::lock};
 #[derive(Clone)]
 pub(super) struct Member {
     pub(super) node_id: NodeId,
+    pub(super) region: &'static str,
     pub(super) dictionary: Dictionary,
     /// Placement according to this node's view of the cluster. `None` while it has no peers.
     pub(super) placement: Option<Arc<Placement>>,
@@ -33,6 +35,9 @@ pub(super) struct Net {
     pub(super) members: BTreeMap<usize, Member>,
     /// Pairs of nodes that cannot reach each other, lower index first.
     pub(super) cuts: BTreeSet<(usize, usize)>,
+    /// Number of regions. Nodes are assigned to them in turn.
+    regions: u16,
+    pub(super) regions_are_cut: bool,
     pub(super) loss_percent: u64,
     silent: BTreeMap<usize, Silent>,
     /// Requests that arrive after their sender has timed out.
@@ -42,11 +47,18 @@ pub(super) struct Net {
 }
 
 impl Net {
-    pub(super) fn new(random: Random, outbox: Arc<Outbox>, mutation: Option<Mutation>) -> Arc<Mutex<Self>> {
+    pub(super) fn new(
+        random: Random,
+        outbox: Arc<Outbox>,
+        regions: usize,
+        mutation: Option<Mutation>,
+    ) -> Arc<Mutex<Self>> {
         Arc::new(Mutex::new(Self {
             random,
             members: BTreeMap::new(),
             cuts: BTreeSet::new(),
+            regions: regions as u16,
+            regions_are_cut: false,
             loss_percent: 0,
             silent: BTreeMap::new(),
             late: Vec::new(),
@@ -64,6 +76,10 @@ impl Net {
         !self.cuts.contains(&(one.min(other), one.max(other)))
     }
 
+    pub(super) fn is_same_region(&self, one: NodeId, other: NodeId) -> bool {
+        one.get() % self.regions == other.get() % self.regions
+    }
+
     /// A reachable process with this node ID, if any. Two processes may have the same ID.
     pub(super) fn reach(&mut self, from: usize, to: NodeId) -> Option<usize> {
         let found: Vec<usize> = self
@@ -73,7 +89,8 @@ impl Net {
             .map(|(at, _)| *at)
             .collect();
         let at = *found.get(self.random.index(found.len()))?;
-        let is_open = self.is_connected(from, at) && !self.members[&at].is_paused;
+        let is_wan_down = self.regions_are_cut && !self.is_same_region(self.members.get(&from)?.node_id, to);
+        let is_open = self.is_connected(from, at) && !is_wan_down && !self.members[&at].is_paused;
         (is_open && !self.random.percent(self.loss_percent)).then_some(at)
     }
 
@@ -82,7 +99,7 @@ impl Net {
         let Some(requester) = self.members.get(&from).cloned() else { return resolved };
         let Some(placement) = requester.placement else { return resolved };
         let now = self.outbox.instant();
-        let owners = |partition| placement.owners(partition);
+        let owners = |partition| placement.owners(requester.region, partition);
         let questions = self.silent.entry(from).or_default().questions(requester.node_id, names, owners, now);
         for (node, places) in questions {
             let wanted = places.iter().map(|at| (names[*at].0 as u32, names[*at].1.to_owned()));
@@ -112,8 +129,18 @@ impl Net {
     pub(super) fn compare(&mut self, from: usize, with: NodeId) {
         let Some(own) = self.members.get(&from).cloned() else { return };
         let Some(placement) = own.placement else { return };
-        let owners = |partition| placement.owners(partition);
-        for mut comparison in comparisons(own.node_id, with, owners, !own.met.contains(&with)) {
+        let owners = |partition| placement.owners(own.region, partition);
+        let mut all = vec![Comparison::settings()];
+        if self.is_same_region(own.node_id, with) {
+            all = comparisons(own.node_id, with, owners, !own.met.contains(&with));
+            let records = own.dictionary.records().misplaced(with, owners).unwrap_or_default();
+            let Some(at) = self.reach(from, with) else { return };
+            if self.members[&at].dictionary.records().merge(records.clone()).is_ok() {
+                // If the disk is full, they are handed off again.
+                own.dictionary.records().release(records).ok();
+            }
+        }
+        for mut comparison in all {
             while let Some(request) = comparison.request(&own.dictionary) {
                 let Some(at) = self.reach(from, with) else { return };
                 let Some(other) = self.members.get(&at).map(|member| member.dictionary.clone()) else {
@@ -141,9 +168,12 @@ impl Net {
     pub(super) fn deliver_entries(&self, at: usize, mut request: LearnRequest) {
         let Some(member) = self.members.get(&at) else { return };
         self.apply_mutation(&member.dictionary, &mut request.entries);
+        if self.mutation == Some(Mutation::NoInvalidation) {
+            request.invalidated.clear();
+        }
         // This fails if the disk is not accepting writes. A later anti-entropy round delivers the entries
         // again.
-        member.dictionary.take(request.entries).ok();
+        member.dictionary.receive(request).ok();
     }
 
     /// Implements [`Mutation::FirstIdStays`].
@@ -158,11 +188,44 @@ impl Net {
     }
 }
 
-/// One node's client for requesting IDs from their partition owners.
+/// One node's client for requesting IDs and records from their holders.
 pub(super) struct OwnersClient {
     pub(super) node: usize,
     /// Weak, because the network holds the dictionary that holds this client.
     pub(super) net: Weak<Mutex<Net>>,
+}
+
+impl OwnersClient {
+    pub(super) fn connect(self, dictionary: &Dictionary) {
+        let client = Arc::new(self);
+        dictionary.set_owners(Arc::clone(&client) as _);
+        dictionary.records().set_cluster(client);
+    }
+}
+
+impl Cluster for OwnersClient {
+    fn holders(&self, partitions: &[PartitionId]) -> Vec<placement::Owners> {
+        let member = self.net.upgrade().and_then(|net| lock(&net).members.get(&self.node).cloned());
+        let owners = |partition: &PartitionId| {
+            let member = member.as_ref()?;
+            Some(member.placement.as_ref()?.owners(member.region, *partition))
+        };
+        partitions.iter().map(|partition| owners(partition).unwrap_or_default()).collect()
+    }
+
+    fn lookup(&self, requests: Vec<(NodeId, LookupRequest)>) -> Vec<Option<LookupResponse>> {
+        let serve = |(node, request)| {
+            let net = self.net.upgrade()?;
+            let mut net = lock(&net);
+            let at = net.reach(self.node, node)?;
+            net.members[&at].dictionary.records().serve_lookup(&request).ok()
+        };
+        requests.into_iter().map(serve).collect()
+    }
+
+    fn is_live(&self, _: NodeId) -> bool {
+        true
+    }
 }
 
 impl Owners for OwnersClient {

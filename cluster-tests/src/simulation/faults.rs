@@ -2,7 +2,10 @@
 
 use metaflow_actors::metadata::placement::{Member, State, View};
 
-use super::{AGENTS, CHAOS_MS, Event, Mutation, RECOVERY_TIMEOUT_MS, World, slot, store::lock};
+use super::{
+    AGENTS, CHAOS_MS, Event, Mutation, RECOVERY_TIMEOUT_MS, REGIONS, World, slot,
+    store::{Store, lock},
+};
 
 /// A fault, which is repaired by a later event.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -21,6 +24,8 @@ pub(super) enum Fault {
     /// The node's disk is restored from an older backup.
     NodeRestored(usize),
     NodesCut(usize, usize),
+    /// The link between the regions is down.
+    RegionsCut,
     AgentCut(usize, usize),
     StoreCut(usize),
     StoreDown,
@@ -56,6 +61,7 @@ impl World {
             36..40 if self.has_second_node() => (Fault::AgentPauses(agent), 9_000),
             36..40 if self.agents_are_lost => (Fault::AgentLost(agent), 3_000),
             36..40 => (Fault::NodeRestored(node), 2_000),
+            40..46 if self.stores.len() > 1 => (Fault::RegionsCut, 12_000),
             40..54 if node != other => (Fault::NodesCut(node.min(other), node.max(other)), 8_000),
             54..63 => (Fault::AgentCut(agent, node), 6_000),
             63..71 => (Fault::StoreCut(node), 5_000),
@@ -103,6 +109,10 @@ impl World {
             Fault::NodesCut(one, other) => {
                 self.step("nodes are cut", [one as u64, other as u64, 0]);
                 lock(&self.net).cuts.insert((one, other))
+            }
+            Fault::RegionsCut => {
+                self.step("regions are cut", [0; 3]);
+                !std::mem::replace(&mut lock(&self.net).regions_are_cut, true)
             }
             Fault::AgentCut(agent, node) => {
                 self.step("agent is cut", [agent as u64, node as u64, 0]);
@@ -162,7 +172,7 @@ impl World {
             Fault::StoreSlow => !std::mem::replace(&mut self.store_is_slow, true),
             Fault::StoreRestarts => {
                 self.step("store restarts", [0; 3]);
-                self.store.restart();
+                self.stores.iter_mut().for_each(Store::restart);
                 false
             }
             _ => false,
@@ -181,6 +191,7 @@ impl World {
             Fault::AgentCut(agent, node) => {
                 self.agent_cuts.remove(&(agent, node));
             }
+            Fault::RegionsCut => lock(&self.net).regions_are_cut = false,
             Fault::StoreCut(node) => self.nodes[node].may_reach_store = true,
             Fault::StoreDown => self.store_is_down = false,
             Fault::StoreSlow => self.store_is_slow = false,
@@ -224,6 +235,7 @@ impl World {
         self.step("node is restored", [node as u64, 0, 0]);
         let is_dead = self.kill_node(node, false);
         self.nodes[node].disk = backup;
+        self.expect_lost_records();
         is_dead
     }
 
@@ -236,13 +248,14 @@ impl World {
         if power {
             let kept = self.random.index(slot.disk.unsynced() + 1);
             slot.disk.crash(kept);
+            self.expect_lost_records();
         }
-        slot.is_paused = false;
+        self.nodes[node].is_paused = false;
         for event in self.deferred.remove(&node).unwrap_or_default() {
             // When a process dies, its kernel closes the connection mid-insert. A machine that loses power
             // closes nothing.
             if let (Event::ExecuteCall(call), false) = (event, power) {
-                self.store.cut(&call.query_id);
+                self.stores[self.nodes[node].region].cut(&call.query_id);
             }
         }
         lock(&self.net).forget(node);
@@ -250,6 +263,10 @@ impl World {
         self.nodes[node].is_silent = !sends_reset;
         self.break_streams(node, sends_reset);
         true
+    }
+
+    fn expect_lost_records(&mut self) {
+        self.hosts.iter_mut().for_each(|host| host.must_renew = true);
     }
 
     fn pause(&mut self, node: usize, is_paused: bool) {
@@ -299,7 +316,7 @@ impl World {
         self.is_healed = true;
         let mut net = lock(&self.net);
         net.cuts.clear();
-        net.loss_percent = 0;
+        (net.loss_percent, net.regions_are_cut) = (0, false);
         drop(net);
         self.agent_cuts.clear();
         for who in std::mem::take(&mut self.stopped) {
@@ -311,6 +328,7 @@ impl World {
             let last = self.nodes.len() - 1;
             self.kill_node(last, false);
             self.nodes[last].is_removed = true;
+            self.expect_lost_records();
             self.after(1_000, Event::SharedId);
         }
         for node in 0..self.nodes.len() {
@@ -391,7 +409,7 @@ impl World {
             node_id: slot.node_id,
             state: State::Ready,
             eligible: true,
-            region: String::new(),
+            region: REGIONS[slot.region].to_owned(),
             zone: slot.zone.to_owned(),
             weight: 1,
         }

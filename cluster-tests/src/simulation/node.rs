@@ -11,14 +11,15 @@ use std::{
     task::{Context, Waker},
 };
 
-use metaflow_actors::controller::{self, HelloRequest};
+use metaflow_actors::controller::{self, HelloRequest, HostDirectory, Publication};
 use metaflow_actors::ingester::wal::{EntryRef, Group};
 use metaflow_actors::ingester::{self, AckReceiver, AckSender, Core};
-use metaflow_actors::labeler::{self, Input, Snapshot};
+use metaflow_actors::labeler::{self, AgentView, Input, RemoteHosts, Snapshot};
 use metaflow_actors::local_state::{Disk, Memory};
 use metaflow_actors::metadata::dictionary::{self, Dictionary, IdSource, NodeId};
+use metaflow_actors::metadata::resources::Resources;
 use metaflow_actors::runtime::memory::Budget;
-use metaflow_actors::runtime::rows::{Accepted, Labeled, Outcome};
+use metaflow_actors::runtime::rows::{Accepted, BatchId, Labeled, Outcome, Rows};
 use metaflow_actors::writer::{self, BeforeInsert};
 use metaflow_schema::{TABLES, enums::Kind, tables::L7_FLOW_LOG};
 use metaflow_wire::{Batch, Hello};
@@ -27,6 +28,7 @@ use tokio::sync::mpsc;
 use super::{
     Mutation,
     dictionary_sync::{Net, OwnersClient},
+    metadata::NOW_MS,
     store::{Client, Request, Response, lock},
 };
 
@@ -38,6 +40,9 @@ const RANGE_IDS: u32 = 16;
 const START_IDS: u32 = 4;
 /// Maximum number of batches queued between labeler and writer.
 const QUEUE_MAX: usize = 64;
+
+/// An agent ID that no node assigns. Lookups are checked with rows from this agent.
+pub(super) const OBSERVER: u32 = u32::MAX;
 
 type Task<T> = Pin<Box<dyn Future<Output = T> + Send>>;
 
@@ -66,6 +71,7 @@ pub(super) struct Stream {
     reply: AckSender,
     pub(super) responses: AckReceiver,
     pub(super) credit_sent: u64,
+    pub(super) publication: Publication,
 }
 
 /// Outcome of handling a message on a stream.
@@ -102,8 +108,9 @@ pub(super) fn start(
             Some(Mutation::NoIdClaims) => IdSource::EntirePrefix,
             _ => IdSource::Claimed,
         };
-        let (range_ids, start_ids) = (RANGE_IDS, START_IDS);
-        let config = dictionary::Config { ids, range_ids, start_ids, ..dictionary::Config::new(node_id) };
+        let (range_ids, start_ids, clock) = (RANGE_IDS, START_IDS, || NOW_MS.get());
+        let config =
+            dictionary::Config { ids, range_ids, start_ids, clock, ..dictionary::Config::new(node_id) };
         let wal = ingester::Config { wal_bytes_max, keep_free: 0 };
         // The disk may be full. As in production, the node is then restarted.
         let (dictionary, core, left) = loop {
@@ -114,7 +121,7 @@ pub(super) fn start(
             }
             pause(&client).await;
         };
-        dictionary.set_owners(Arc::new(OwnersClient { node: client.node, net: Arc::downgrade(&net) }));
+        OwnersClient { node: client.node, net: Arc::downgrade(&net) }.connect(&dictionary);
         if ids != IdSource::EntirePrefix {
             claim_ids(&client, &dictionary).await;
         }
@@ -143,7 +150,7 @@ pub(super) fn start(
             claims: Box::pin(replenish_id_ranges(client.clone(), dictionary.clone())),
             writer: Box::pin(async move { work.run(client, &mut queue).await }),
             outcomes,
-            snapshot: Snapshot::default(),
+            snapshot: Snapshot::default().with([(OBSERVER, Arc::<AgentView>::default())]),
             is_labeling: false,
             mutation,
             dictionary,
@@ -202,7 +209,7 @@ impl Running {
     }
 
     /// Handles an agent's Hello and returns its stream.
-    pub(super) fn hello(&self, machine: &str, agent_id: u32) -> Result<Stream, String> {
+    pub(super) fn hello(&mut self, machine: &str, agent_id: u32) -> Result<Stream, String> {
         let hello = Hello {
             protocol_version: metaflow_wire::PROTOCOL_VERSION,
             machine_id: machine.to_owned(),
@@ -214,8 +221,16 @@ impl Running {
         let introduction = HelloRequest { hello, is_proven: true };
         let agent_id =
             controller::identify(&self.dictionary, introduction).map_err(|error| error.to_string())?;
+        self.snapshot = self.snapshot.with([(agent_id, Arc::<AgentView>::default())]);
         let (reply, responses) = ingester::acks();
-        Ok(Stream { agent_id, sender: None, reply, responses, credit_sent: 0 })
+        Ok(Stream {
+            agent_id,
+            sender: None,
+            reply,
+            responses,
+            credit_sent: 0,
+            publication: Publication::default(),
+        })
     }
 
     pub(super) fn batch(&mut self, batch: Batch, stream: &mut Stream) -> BatchOutcome {
@@ -279,6 +294,19 @@ impl Running {
         !self.accepted.is_empty()
     }
 
+    /// Labels a batch, looking up its servers.
+    pub(super) fn label_batch(
+        &self,
+        id: BatchId,
+        batch: &Batch,
+    ) -> Result<Rows, labeler::Error<dictionary::Error>> {
+        let (dictionary, resources) = (self.dictionary.clone(), Resources::default());
+        let hosts = HostDirectory { dictionary, resources, vpc: "default".to_owned() };
+        let snapshot = &self.snapshot;
+        let input = Input { snapshot, names: &self.dictionary, id };
+        input.label_with(batch, |addresses| RemoteHosts::find(&hosts, snapshot, id.agent_id, addresses))
+    }
+
     /// Labels one batch. Returns false if it must be retried.
     pub(super) fn label(&mut self) -> Result<bool, String> {
         if self.labeled.capacity() == 0 {
@@ -288,8 +316,7 @@ impl Running {
             return Ok(true);
         };
         let maybe_duplicate = maybe_duplicate && self.mutation != Some(Mutation::NoDeduplication);
-        let labeling = Input { snapshot: &self.snapshot, names: &self.dictionary, id }.label(&batch);
-        match labeling {
+        match self.label_batch(id, &batch) {
             Ok(rows) => {
                 let sent = self.labeled.try_send(Labeled { id, rows, maybe_duplicate, permit });
                 sent.map(|()| true).map_err(|_| "the writer has stopped".to_owned())
@@ -331,6 +358,8 @@ impl Running {
 /// A machine on which a node runs, or can run.
 pub(super) struct Machine {
     pub(super) node_id: NodeId,
+    /// Index of its region, and of the ClickHouse server that it writes to.
+    pub(super) region: usize,
     pub(super) zone: &'static str,
     pub(super) disk: Memory,
     pub(super) backup: Option<Memory>,

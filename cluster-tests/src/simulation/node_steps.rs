@@ -5,7 +5,7 @@ use std::{collections::BTreeSet, sync::Arc};
 use metaflow_actors::metadata::dictionary::NodeId;
 
 use super::{
-    Event, Mutation, ROUND_MS, World, dictionary_sync,
+    Event, Mutation, REGIONS, ROUND_MS, World, dictionary_sync,
     node::{self, Running},
     store::{self, lock},
 };
@@ -63,6 +63,7 @@ impl World {
         let slot = &mut self.nodes[node];
         let member = dictionary_sync::Member {
             node_id: slot.node_id,
+            region: REGIONS[slot.region],
             dictionary: running.dictionary.clone(),
             placement: None,
             nodes: Vec::new(),
@@ -152,18 +153,21 @@ impl World {
             self.step("compare names", [node as u64, with.get().into(), 0]);
             lock(&self.net).compare(node, with);
         }
+        self.use_metadata(node);
         self.after(ROUND_MS, Event::Round(node, incarnation));
         self.work(node);
     }
 
-    fn push_updates(&mut self, node: usize) {
+    pub(super) fn push_updates(&mut self, node: usize) {
         let net = lock(&self.net);
         let Some(member) = net.members.get(&node).cloned() else { return };
+        let is_peer = |other: &NodeId| *other != member.node_id && net.is_same_region(*other, member.node_id);
+        let others: Vec<NodeId> = member.nodes.iter().copied().filter(is_peer).collect();
         drop(net);
         let Some(placement) = &member.placement else { return };
-        let others: Vec<NodeId> =
-            member.nodes.iter().copied().filter(|other| *other != member.node_id).collect();
-        for (to, requests) in member.dictionary.take_news(&others, |partition| placement.owners(partition)) {
+        for (to, requests) in
+            member.dictionary.take_news(&others, |partition| placement.owners(member.region, partition))
+        {
             for request in requests {
                 let Some(at) = lock(&self.net).reach(node, to) else { continue };
                 self.soon(1, 60, Event::Learn(at, request.clone()));

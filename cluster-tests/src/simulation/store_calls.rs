@@ -32,7 +32,7 @@ impl World {
             self.soon(1, 50, Event::CallReturns(call, Err(error)));
             return;
         }
-        self.store.begin(&call);
+        self.stores[self.nodes[call.node].region].begin(&call);
         let most = if self.store_is_slow { 2_500 } else { 15 };
         if !self.is_healed && !self.is_quiet && self.random.percent(6) {
             // The connection breaks, so the node does not know whether the query was executed.
@@ -43,7 +43,7 @@ impl World {
     }
 
     pub(super) fn perform(&mut self, call: &Call) {
-        let response = self.store.perform(call);
+        let response = self.stores[self.nodes[call.node].region].perform(call);
         self.step("store executes", [call.node as u64, u64::from(response.is_ok()), 0]);
         self.soon(1, 8, Event::CallReturns(call.clone(), response));
     }

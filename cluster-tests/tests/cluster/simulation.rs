@@ -101,4 +101,5 @@ fn every_mutation_is_detected() {
     check(Mutation::NoFence, &["I6"]);
     check(Mutation::FirstIdStays, &["I2"]);
     check(Mutation::RowsBeforeTagValues, &["I3"]);
+    check(Mutation::NoInvalidation, &["I12"]);
 }

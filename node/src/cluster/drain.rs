@@ -113,8 +113,9 @@ fn moves(view: &View) -> Vec<Move> {
             }
         }
     }
+    let region = view.member(view.own).map_or("", |member| &member.metadata.region);
     for partition in PartitionId::all() {
-        let (had, has) = (before.owners(partition), after.owners(partition));
+        let (had, has) = (before.owners(region, partition), after.owners(region, partition));
         if had.owner() == Some(own)
             && let Some(node) = has.owner()
         {

@@ -2,14 +2,12 @@
 //! they observe.
 //!
 //! Any node can respond for the whole cluster by querying the others, and reports those that did not respond.
-//! An operator's change is stored locally and pushed to the other nodes immediately. Nodes also sync their
-//! replicated settings periodically, so a node that was down catches up. Groups are defined in
-//! `metaflow_actors::controller::groups`, and agent connections are handled in `grpc/sync`.
+//! An operator's change is stored locally and pushed to the other nodes immediately. Anti-entropy lets a node
+//! that was down catch up. Groups are defined in `metaflow_actors::controller::groups`, and agent connections
+//! are handled in `grpc/sync`.
 
 mod agent;
 mod clones;
-mod document_sync;
-mod hosts;
 mod rollouts;
 mod silent;
 #[cfg(test)]
@@ -131,7 +129,7 @@ impl Fleet {
             );
         }
         // Notify the other nodes first: disabling agents must not wait until they are counted.
-        let mut missing = self.tell(written).await;
+        let mut missing = self.peers.broadcast(written).await;
         let agents = self.agents().await.map_or(0, |gathered| {
             missing.extend(gathered.missing.into_iter().filter(|_| is_dry_run));
             affected(&gathered.agents, &before, &after)
@@ -147,12 +145,12 @@ impl Fleet {
         &self,
         change: overrides::Change,
     ) -> Result<Vec<MissingNode>, overrides::OverrideError> {
-        let documents = self.registry.documents().clone();
-        let work = move || documents.update(|kept| overrides::plan(kept, &change));
+        let records = self.dictionary.records().clone();
+        let work = move || records.update_settings(|kept| overrides::plan(kept, &change));
         let written = tokio::task::spawn_blocking(work)
             .await
             .map_err(|error| overrides::OverrideError::Invalid(format!("the change panicked: {error}")))??;
-        Ok(self.tell(written).await)
+        Ok(self.peers.broadcast(written).await)
     }
 }
 

@@ -4,7 +4,11 @@
 //! The cluster view changes with every gossip message, but the placement only changes with its members. A
 //! standalone node does not redirect its agents.
 
-use std::{collections::HashMap, net::SocketAddr, sync::Arc};
+use std::{
+    collections::{BTreeSet, HashMap},
+    net::SocketAddr,
+    sync::Arc,
+};
 
 use metaflow_actors::metadata::dictionary::{Dictionary, NodeId};
 use metaflow_actors::metadata::placement::{self, Owners, PartitionId, Placement, shard_of};
@@ -21,6 +25,8 @@ pub(crate) struct PlacementSnapshot {
     grpc: HashMap<NodeId, SocketAddr>,
     /// This node's region.
     region: String,
+    /// The nodes in other regions.
+    foreign: BTreeSet<NodeId>,
 }
 
 /// A subscription to the current placement.
@@ -57,9 +63,18 @@ impl PlacementSnapshot {
 }
 
 impl PlacementSnapshot {
-    /// The nodes that hold a dictionary partition. Empty if the node is standalone.
+    /// The nodes that hold a partition of this region's dictionary. Empty if the node is standalone.
     pub(crate) fn owners(&self, partition: PartitionId) -> Owners {
-        self.placement.as_ref().map(|placement| placement.owners(partition)).unwrap_or_default()
+        self.placement.as_ref().map(|placement| placement.owners(&self.region, partition)).unwrap_or_default()
+    }
+
+    /// Whether a node is alive and in this node's region.
+    pub(crate) fn is_in_region(&self, node: NodeId) -> bool {
+        self.grpc.contains_key(&node) && !self.foreign.contains(&node)
+    }
+
+    pub(crate) fn address(&self, node: NodeId) -> Option<SocketAddr> {
+        self.grpc.get(&node).copied()
     }
 
     /// The placement of agents and dictionary partitions, or `None` if the node is standalone.
@@ -116,8 +131,10 @@ impl PlacementInputs {
 
     fn snapshot(self) -> PlacementSnapshot {
         let Self { placement, grpc, region, own_id_is_shared: _ } = self;
+        let foreign = placement.members.iter().filter(|member| member.region != region);
+        let foreign = foreign.map(|member| member.node_id).collect();
         let placement = (placement.members.len() > 1).then(|| Placement::new(&placement));
-        PlacementSnapshot { placement, grpc, region }
+        PlacementSnapshot { placement, grpc, region, foreign }
     }
 }
 

@@ -139,7 +139,8 @@ fn spread(view: &membership::View, placed: &View, placement: &Placement) -> Dist
                 bound: load.map_or(0, |load| load.capacity),
                 share: load.map_or(0.0, |load| f64::from(load.first) / f64::from(SHARDS)),
                 expected_share: part(weight),
-                partitions: of(placement.partition_loads(), member.node_id).map_or(0, |load| load.first),
+                partitions: of(placement.partition_loads(&member.region), member.node_id)
+                    .map_or(0, |load| load.first),
                 agents: agents_of(member.node_id),
                 agents_expected: agents_all as f64 * part(weight_all),
             }
@@ -191,8 +192,10 @@ fn moves(view: &View, now: &Placement, then_view: &View, then: &Placement, sprea
     let (before, after) = (weight(view), weight(then_view));
     let largest = before.max(after);
     let share_min = if largest > 0.0 { (before - after).abs() / largest } else { 0.0 };
-    let partitions =
-        PartitionId::all().filter(|id| now.owners(*id).owner() != then.owners(*id).owner()).count();
+    let partitions = now.regions().flat_map(|region| PartitionId::all().map(move |id| (region, id)));
+    let partitions = partitions
+        .filter(|(region, id)| now.owners(region, *id).owner() != then.owners(region, *id).owner())
+        .count();
     Moves {
         agents: agents.sum::<f64>().round() as u64,
         shards,

@@ -94,7 +94,7 @@ pub(crate) async fn lookup(diagnostics: &Diagnostics, arguments: &Arguments) -> 
     let (kind, name) = (kind(arguments)?, arguments.text("name")?);
     let partition = Dictionary::partition(kind, name);
     let snapshot = diagnostics.cluster.peers.require()?.placement();
-    let owners = snapshot.placement().map(|placement| placement.owners(partition));
+    let owners = snapshot.placement().map(|placement| placement.owners(snapshot.region(), partition));
     let own = NodeId::new(diagnostics.cluster.own_id());
     let owner = owners.map_or(own, |owners| owners.owner());
     let replicas: Vec<String> = owners

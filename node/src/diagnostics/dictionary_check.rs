@@ -229,9 +229,11 @@ fn differing(
 ) -> Findings {
     let mut findings = Findings::default();
     let Some(placement) = snapshot.placement() else { return findings };
-    for partition in PartitionId::all() {
+    for (region, partition) in
+        placement.regions().flat_map(|region| PartitionId::all().map(move |id| (region, id)))
+    {
         let replicas: Vec<(NodeId, &(u32, u64))> = placement
-            .owners(partition)
+            .owners(region, partition)
             .iter()
             .filter_map(|node| Some((node, known.get(&node.get())?.get(partition.index())?)))
             .collect();

@@ -11,13 +11,14 @@ use metaflow_actors::labeler::{self, Labeler};
 use metaflow_actors::local_state::Disk;
 use metaflow_actors::metadata::dictionary::{self, Dictionary, IdSource, Name, NodeId};
 use metaflow_actors::metadata::overrides::{self, Overrides};
-use metaflow_actors::metadata::replicated_settings::ReplicatedSettings;
+use metaflow_actors::metadata::records::settings::SettingsMap;
 use metaflow_actors::runtime::memory::Memory;
 use metaflow_actors::runtime::rows::Accepted;
 use metaflow_actors::runtime::supervisor::{Mailbox, Supervisor};
 use metaflow_actors::store::{self, FenceCondition, Insert, Store};
 use metaflow_actors::writer::{self, BeforeInsert, Writer};
 use metaflow_schema::{enums::Kind, epochs, tables::DICTIONARY};
+use tokio::sync::watch;
 use tokio_util::task::AbortOnDropHandle;
 
 use super::resources;
@@ -56,7 +57,7 @@ pub(super) struct Pipeline {
     writer_tasks: Writer,
     /// Claims new ID ranges before the current ones run out.
     _ranges: AbortOnDropHandle<()>,
-    /// Background tasks: write resource metadata, read that of other nodes, send overrides to the controller,
+    /// Background tasks: write resource metadata, load changed records, send overrides to the controller,
     /// and garbage-collect the dictionary.
     _background_tasks: [AbortOnDropHandle<()>; 4],
 }
@@ -71,14 +72,14 @@ impl Pipeline {
     ) -> anyhow::Result<Self> {
         let node_id = NodeId::new(config.node_id).context("node_id is out of range")?;
         let dictionary = open_dictionary(node_id, disk.clone(), &store, config).await?;
-        let registry = tokio::task::spawn_blocking({
-            let disk = disk.clone();
-            move || Registry::open(disk, node_id)
-        })
-        .await?
-        .context("failed to load agent groups")?;
+        let registry = Registry::new(dictionary.records().clone());
+        let is_shared = config.cluster.is_multi_node();
         let supervisor = Supervisor::start().await?;
-        let controller = controller::Config { clock: clock::seconds, ..controller::Config::default() };
+        let controller = controller::Config {
+            clock: clock::seconds,
+            publishes_hosts: is_shared,
+            ..controller::Config::default()
+        };
         let controller = Controller::start(&supervisor, controller, disk.clone(), dictionary.clone())
             .await
             .context("failed to start the controller")?;
@@ -88,31 +89,34 @@ impl Pipeline {
         let ingester = Ingester::new(disk, &log, memory, to_labeler.clone());
         let again = ingester.replay_callback();
         let before_insert = before_insert(dictionary.clone(), store.clone());
-        let writer =
-            writer::Config { is_shared: config.cluster.is_multi_node(), ..writer::Config::default() };
+        let writer = writer::Config { is_shared, ..writer::Config::default() };
         let id_ranges = store.id_ranges(node_id);
-        let resources = resources::store_news(controller.resources().clone(), store.clone());
+        let resources = resources::copy_to_store(controller.resources().clone(), store.clone());
         // Must run before any row is labeled.
-        let reader = resources::Reader::start(controller.clone(), store.clone()).await;
-        let overrides = registry.documents().read(overrides::from_settings);
+        resources::refresh(&controller, false).await;
+        let mut settings = dictionary.records().settings();
+        let overrides = overrides::from_settings(&settings.borrow_and_update());
         controller.set_overrides(overrides.clone()).await.context("failed to apply service overrides")?;
-        let overridden = watch_overrides(controller.clone(), registry.documents().clone(), overrides);
+        let overridden = watch_overrides(controller.clone(), settings, overrides);
         let forgetting = run_gc_loop(dictionary.clone(), store.clone());
         let background_tasks = [
             tokio::spawn(resources),
-            tokio::spawn(reader.follow()),
+            tokio::spawn(resources::follow(controller.clone(), store.clone())),
             tokio::spawn(overridden),
             tokio::spawn(forgetting),
         ];
         let writer_tasks =
             Writer::start(store, writer, before_insert, ingester.report(), again.clone()).await;
-        let labeler = Labeler::new(
+        let mut labeler = Labeler::new(
             labeler::Config::new(clock::seconds, config.ingest.future_max),
             dictionary.clone(),
             controller.snapshot(),
             writer_tasks.handle(),
             ingester.report(),
         );
+        if is_shared {
+            labeler = labeler.with_hosts(Arc::new(controller.hosts().clone()));
+        }
         labeler.start(&supervisor, &to_labeler, again).await.context("failed to start the labeler")?;
         // Start this last, since it replays the WAL immediately.
         ingester.start(&supervisor).await.context("failed to open the WAL")?;
@@ -183,7 +187,11 @@ async fn open_dictionary(
             Err(error) => return Err(error),
         }
     };
-    let config = dictionary::Config { ids: IdSource::Claimed, ..dictionary::Config::new(node_id) };
+    let config = dictionary::Config {
+        ids: IdSource::Claimed,
+        clock: clock::milliseconds,
+        ..dictionary::Config::new(node_id)
+    };
     let dictionary = tokio::task::spawn_blocking(move || Dictionary::open(disk, config, &maxima))
         .await?
         .context("failed to open the dictionary")?;
@@ -310,12 +318,13 @@ async fn try_collect_garbage(
 }
 
 /// Forwards changes to the overrides to the controller. Runs until aborted.
-async fn watch_overrides(controller: Controller, documents: ReplicatedSettings, mut overrides: Overrides) {
-    let mut changes = documents.changes();
-    // Also pick up changes made before subscribing.
-    changes.mark_changed();
-    while changes.changed().await.is_ok() {
-        let all = documents.read(overrides::from_settings);
+async fn watch_overrides(
+    controller: Controller,
+    mut settings: watch::Receiver<SettingsMap>,
+    mut overrides: Overrides,
+) {
+    while settings.changed().await.is_ok() {
+        let all = overrides::from_settings(&settings.borrow_and_update());
         if overrides == all {
             continue;
         }

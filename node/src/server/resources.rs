@@ -1,59 +1,49 @@
-//! Names and attributes of hosts, pods and the like on their way to the store, and back from it: every node
-//! reads what agents of any node learned from sources outside of their hosts.
+//! Background tasks for resources such as hosts and pods: copying their names and attributes to ClickHouse
+//! for queries, and loading changed records into the controller.
 
 use std::time::Duration;
 
-use metaflow_actors::controller::{self, Assignee, Controller};
+use metaflow_actors::controller::{Assignee, Controller};
 use metaflow_actors::metadata::resources::Resources;
 use metaflow_actors::store::{self, Store};
-use metaflow_schema::epochs;
 use tokio::time::{Instant, sleep, sleep_until};
 
 use crate::clock;
 
-/// Agents that come to a new node come within seconds; rows need their names a second later.
-const GATHER_WITHIN: Duration = Duration::from_millis(200);
-/// The store merges the rows of each insert with all others: many small ones keep it busy.
-const BETWEEN_INSERTS: Duration = Duration::from_secs(1);
-/// Before another try at storing names and attributes.
-const AGAIN_AFTER: Duration = Duration::from_secs(1);
-/// Which names are shared is found among all that the store has: a node spends one part of so many on it.
-const NOTE_SHARE: u32 = 20;
+/// Time to collect further updates for an insert. Rows need the names a second later.
+const BATCH_DELAY: Duration = Duration::from_millis(200);
+/// Many small inserts would keep ClickHouse busy with merges.
+const INSERT_INTERVAL: Duration = Duration::from_secs(1);
+const RETRY_INTERVAL: Duration = Duration::from_secs(1);
+/// Finding shared names scans all resources, so a node pauses for this multiple of the time that it took.
+const SHARED_NAMES_PAUSE_FACTOR: u32 = 20;
 
-const READ_EVERY: Duration = Duration::from_secs(1);
-/// Versions are times of the nodes that stored them. What came late, or from a node whose clock is a little
-/// behind, is read with the next questions.
-const OVERLAP_MS: u64 = 3_000;
-/// Each minute the node looks further back.
-const REVIEW_EVERY: u32 = 60;
-const REVIEW_OVERLAP_MS: u64 = 600_000;
-/// Records which providers are being queried, every hour from the first review.
-const NOTE_ASKED_EVERY: u32 = 3_600;
+const REFRESH_INTERVAL: Duration = Duration::from_millis(500);
+const REFRESHES_PER_MINUTE: u32 = 120;
 
-/// Brings what is new to the store, until it is aborted.
-pub(super) async fn store_news(resources: Resources, store: Store) {
-    // Since then, in milliseconds, names came that may be shared.
-    let mut unnoted = None;
-    let (mut next_note, mut next_insert) = (Instant::now(), Instant::now());
+/// Writes resource updates to ClickHouse until aborted.
+pub(super) async fn copy_to_store(resources: Resources, store: Store) {
+    // The version of the oldest rows that have not been checked for shared names.
+    let mut unchecked = None;
+    let (mut next_check, mut next_insert) = (Instant::now(), Instant::now());
     loop {
         tokio::select! {
             () = resources.updated() => {
-                // What comes together is stored together.
-                sleep_until(next_insert.max(Instant::now() + GATHER_WITHIN)).await;
-                next_insert = Instant::now() + BETWEEN_INSERTS;
-                unnoted.get_or_insert_with(clock::milliseconds);
+                sleep_until(next_insert.max(Instant::now() + BATCH_DELAY)).await;
+                next_insert = Instant::now() + INSERT_INTERVAL;
+                unchecked.get_or_insert_with(clock::milliseconds);
                 while let Err(error) = store_all(&resources, &store).await {
-                    tracing::warn!(%error, "names of hosts and containers could not be stored, trying again");
-                    sleep(AGAIN_AFTER).await;
+                    tracing::warn!(%error, "failed to store resource names, retrying");
+                    sleep(RETRY_INTERVAL).await;
                 }
             }
-            () = sleep_until(next_note), if unnoted.is_some() => {
-                let begun = Instant::now();
-                match store.update_shared_names(unnoted.unwrap_or(0)).await {
-                    Ok(()) => unnoted = None,
-                    Err(error) => tracing::warn!(%error, "shared names could not be noted, trying again"),
+            () = sleep_until(next_check), if unchecked.is_some() => {
+                let start = Instant::now();
+                match store.update_shared_names(unchecked.unwrap_or(0)).await {
+                    Ok(()) => unchecked = None,
+                    Err(error) => tracing::warn!(%error, "failed to record shared names, retrying"),
                 }
-                next_note = Instant::now() + AGAIN_AFTER + begun.elapsed() * NOTE_SHARE;
+                next_check = Instant::now() + RETRY_INTERVAL + start.elapsed() * SHARED_NAMES_PAUSE_FACTOR;
             }
         }
     }
@@ -70,7 +60,7 @@ async fn store_all(resources: &Resources, store: &Store) -> Result<(), store::Er
             return Err(error);
         }
     }
-    // Behind the others: the store keeps what was said of them.
+    // These come last, because ending a resource copies its stored row.
     loop {
         let ended = resources.take_ended();
         if ended.is_empty() {
@@ -83,81 +73,47 @@ async fn store_all(resources: &Resources, store: &Store) -> Result<(), store::Er
     }
 }
 
-/// Reads what the store has of pods, services and the like.
-pub(super) struct Reader {
-    controller: Controller,
-    store: Store,
-    /// When it was read last, in milliseconds since 1970; 0: never.
-    read: u64,
-    /// The epoch of the IDs (see [`epochs`]). When it changes, all IDs are resolved again.
-    epoch: u32,
-    rounds: u32,
+/// Loads changed records into the controller. A failure is retried by the next call.
+pub(super) async fn refresh(controller: &Controller, reconcile: bool) {
+    if let Err(error) = controller.refresh(reconcile).await {
+        tracing::warn!(
+            error = &error as &dyn std::error::Error,
+            "failed to load discovered resources, retrying"
+        );
+    }
 }
 
-#[derive(Debug, thiserror::Error)]
-enum Error {
-    #[error(transparent)]
-    Store(#[from] store::Error),
-    #[error(transparent)]
-    Controller(#[from] controller::Error),
-}
-
-impl Reader {
-    /// Reads everything once.
-    pub(super) async fn start(controller: Controller, store: Store) -> Self {
-        let mut reader = Self { controller, store, read: 0, epoch: 0, rounds: 0 };
-        reader.read().await;
-        reader
-    }
-
-    /// Reads what is new, until it is aborted.
-    pub(super) async fn follow(mut self) {
-        loop {
-            sleep(READ_EVERY).await;
-            self.read().await;
+/// Keeps the controller's resources current until aborted. Reconciles every minute.
+pub(super) async fn follow(controller: Controller, store: Store) {
+    let refreshing = async {
+        for round in (1..=REFRESHES_PER_MINUTE).cycle() {
+            sleep(REFRESH_INTERVAL).await;
+            refresh(&controller, round == REFRESHES_PER_MINUTE).await;
         }
-    }
-
-    async fn read(&mut self) {
-        if let Err(error) = self.try_read().await {
-            let error = &error as &dyn std::error::Error;
-            tracing::warn!(error, "names of pods and services could not be read, trying again");
-        }
-    }
-
-    async fn try_read(&mut self) -> Result<(), Error> {
-        let (now, epoch) = (clock::milliseconds(), epochs::epoch_of(clock::seconds()));
-        let is_review = self.rounds % REVIEW_EVERY == REVIEW_EVERY - 1;
-        self.rounds = self.rounds.wrapping_add(1);
-        // Each poll costs ClickHouse some CPU, so skip it when no provider can have reported anything.
-        if epoch == self.epoch && !is_review && self.controller.sources().await?.is_empty() {
-            return Ok(());
-        }
-        let since = match epoch == self.epoch {
-            true => self.read.saturating_sub(if is_review { REVIEW_OVERLAP_MS } else { OVERLAP_MS }),
-            false => 0,
-        };
-        let mut last = None;
-        loop {
-            let resources = self.store.read_resources(since, last.as_ref()).await?;
-            last = resources.last().cloned();
-            if last.is_none() {
-                break;
+    };
+    let expiring = async {
+        for minute in (0..60).cycle() {
+            sleep(REFRESH_INTERVAL * REFRESHES_PER_MINUTE).await;
+            if let Err(error) = expire(&controller, &store, minute).await {
+                tracing::warn!(error = format!("{error:#}"), "failed to expire old resources");
             }
-            self.controller.load_resources(resources, false).await?;
         }
-        if is_review {
-            self.controller.load_resources(Vec::new(), true).await?;
-        }
-        if self.rounds % NOTE_ASKED_EVERY == REVIEW_EVERY {
-            let sources = self.controller.sources().await?.into_iter();
-            let asked =
-                sources.filter(|source| source.assignee != Assignee::Nobody).map(|source| source.name);
-            // The clock of a node may be wrong by months.
-            let present = u64::from(self.store.seconds().await?) * 1_000;
-            self.store.mark_providers_active(&asked.collect::<Vec<_>>(), present).await?;
-        }
-        (self.read, self.epoch) = (now, epoch);
-        Ok(())
+    };
+    tokio::join!(refreshing, expiring);
+}
+
+/// Deletes expired records every ten minutes, and ends those of abandoned providers in ClickHouse every hour.
+async fn expire(controller: &Controller, store: &Store, minute: u32) -> anyhow::Result<()> {
+    if minute.is_multiple_of(10) {
+        let records = controller.hosts().dictionary.records().clone();
+        tokio::task::spawn_blocking(move || records.expire()).await??;
     }
+    if minute == 0 {
+        let sources = controller.sources().await?.into_iter();
+        let active = sources.filter(|source| source.assignee != Assignee::Nobody).map(|source| source.name);
+        // The node's clock may be wrong by months.
+        let now = u64::from(store.seconds().await?) * 1_000;
+        store.mark_providers_active(&active.collect::<Vec<_>>(), now).await?;
+    }
+    Ok(())
 }

@@ -86,10 +86,9 @@ pub(super) async fn start(
     let own = NodeId::new(config.node_id).context("node_id is out of range")?;
     let peers = Peers::new(own, guides.clone(), secret.clone(), config.tls.peers()?).over(route);
     pipeline.dictionary.set_owners(Arc::new(peers.clone()));
+    pipeline.dictionary.records().set_cluster(Arc::new(peers.clone()));
     let fleet = build_fleet(own, &pipeline, &peers, &wiring.events);
-    let names = tokio::spawn(peers.clone().keep_alike(pipeline.dictionary.clone()));
-    let documents = tokio::spawn(fleet.clone().keep_alike());
-    let hosts = tokio::spawn(fleet.clone().follow_hosts());
+    let replication = tokio::spawn(peers.clone().replicate(pipeline.dictionary.clone()));
     let rollouts = tokio::spawn(fleet.clone().watch_rollouts());
     let agents = grpc::AgentContext {
         controller: pipeline.controller.clone(),
@@ -115,8 +114,7 @@ pub(super) async fn start(
         http_routes,
     };
     let grpc = tokio::spawn(grpc::serve(listener, agents, fleet, nodes, door, secret));
-    let watchers = vec![placement, names, documents, hosts, rollouts];
-    let watchers = watchers.into_iter().chain(regions).collect();
+    let watchers = [placement, replication, rollouts].into_iter().chain(regions).collect();
     Ok(StartedNode { engine, pipeline, grpc, watchers, stop, peers, sessions, streams })
 }
 

@@ -8,7 +8,7 @@ use std::{
 
 use metaflow_tls::{Client, ClientFiles, HTTP_1, HTTP_2, Identity};
 use metaflow_wire::{
-    ForwardRequest, Hello, LearnRequest, PROTOCOL_VERSION, SyncRequest, TellDocumentsRequest,
+    ForwardRequest, Hello, LearnRequest, ListAgentsRequest, LookupRequest, PROTOCOL_VERSION, SyncRequest,
     agent_service_client::AgentServiceClient, fleet_service_client::FleetServiceClient,
     node_service_client::NodeServiceClient, sync_request,
 };
@@ -283,7 +283,8 @@ async fn standalone_node_rejects_node_to_node_calls() {
     let refused = [
         nodes.forward(ForwardRequest::default()).await.map(drop).unwrap_err(),
         nodes.learn(LearnRequest::default()).await.map(drop).unwrap_err(),
-        fleet.tell_documents(TellDocumentsRequest::default()).await.map(drop).unwrap_err(),
+        nodes.lookup(LookupRequest::default()).await.map(drop).unwrap_err(),
+        fleet.list_agents(ListAgentsRequest::default()).await.map(drop).unwrap_err(),
     ];
     for status in refused {
         assert_eq!(status.code(), tonic::Code::Unauthenticated, "{status}");

@@ -8,7 +8,7 @@ use super::{
     GROUPS_MAX, Groups, ROOT,
     model::{AGENT_KEY, Assignment, GROUP_KEY, Group, VERSIONS_MAX},
 };
-use crate::metadata::replicated_settings::{self, Write};
+use crate::metadata::records::settings::{self, Write};
 
 /// Maximum agents assigned in one change.
 const AGENTS_MAX: usize = 10_000;
@@ -37,7 +37,7 @@ pub enum GroupError {
     #[error(transparent)]
     Settings(#[from] RemoteConfigError),
     #[error(transparent)]
-    Documents(#[from] replicated_settings::Error),
+    Documents(#[from] settings::Error),
 }
 
 fn invalid<T>(text: impl Into<String>) -> Result<T, GroupError> {

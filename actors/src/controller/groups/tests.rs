@@ -3,9 +3,11 @@
 use super::*;
 use crate::local_state::Disk;
 use crate::metadata::dictionary::NodeId;
+use crate::metadata::records::{Reach, Record, Records};
 
 struct Fixture {
     registry: Registry,
+    records: Records,
     _dir: tempfile::TempDir,
 }
 
@@ -13,7 +15,12 @@ impl Fixture {
     fn new() -> Self {
         let dir = tempfile::tempdir().unwrap();
         let disk = Disk::open(dir.path()).unwrap();
-        Self { registry: Registry::open(disk, NodeId::new(1).unwrap()).unwrap(), _dir: dir }
+        let records = Records::open(disk, NodeId::new(1).unwrap(), || 0).unwrap();
+        Self { registry: Registry::new(records.clone()), records, _dir: dir }
+    }
+
+    fn settings(&self) -> Vec<Record> {
+        self.records.read_page(Reach::Cluster, Reach::Cluster.partitions()).unwrap().1
     }
 
     fn change(&self, change: &Change) -> Plan {
@@ -158,7 +165,7 @@ fn invalid_changes_are_rejected_without_effect() {
     rig.group("a", "", MatchRules::default());
     rig.group("b", "a", MatchRules::default());
     rig.set("a", "[capture]\nsnaplen = \"1 KiB\"", None);
-    let before = rig.registry.documents().digests();
+    let before = rig.settings();
     let group = |name: &str, parent: &str| Change::Group {
         name: name.to_owned(),
         parent: parent.to_owned(),
@@ -181,11 +188,11 @@ fn invalid_changes_are_rejected_without_effect() {
         let reported = rig.refused(&change);
         assert!(parts.iter().all(|part| reported.contains(part)), "{change:?}: {reported}");
     }
-    assert_eq!(rig.registry.documents().digests(), before);
+    assert_eq!(rig.settings(), before);
     let (plan, after) = rig.registry.preview(&set("b", "enabled = false", None), 1).unwrap();
     assert_eq!(plan.summary[1], "+ enabled = false");
     assert!(after.settings("b").to_toml().contains("enabled"));
-    assert_eq!(rig.registry.documents().digests(), before, "a preview changes nothing");
+    assert_eq!(rig.settings(), before, "a preview changes nothing");
 }
 
 #[test]
@@ -205,10 +212,7 @@ fn concurrent_changes_converge_and_cycles_attach_to_root() {
     let (one, other) = (Fixture::new(), Fixture::new());
     one.group("a", "", hosts(&["a-*"]));
     one.group("b", "", hosts(&["b-*"]));
-    let report = |from: &Fixture, to: &Fixture| {
-        let all: Vec<usize> = (0..crate::metadata::replicated_settings::BUCKETS).collect();
-        to.registry.merge(from.registry.documents().read_buckets(&all, usize::MAX).1).unwrap();
-    };
+    let report = |from: &Fixture, to: &Fixture| to.records.merge(from.settings()).unwrap();
     report(&one, &other);
     let follower = other.registry.subscribe();
     one.group("a", "b", hosts(&["a-*"]));
@@ -221,6 +225,6 @@ fn concurrent_changes_converge_and_cycles_attach_to_root() {
         assert!(rig.wanted(&who("b-1")).config.toml.contains("enabled"));
         assert!(rig.registry.groups().path("a").starts_with(&[ROOT]));
     }
-    assert_eq!(one.registry.documents().digests(), other.registry.documents().digests());
+    assert_eq!(one.settings(), other.settings());
     assert_eq!(one.wanted(&who("a-1")), other.wanted(&who("a-1")));
 }

@@ -1,10 +1,10 @@
-//! Resources that agents discover in Kubernetes reach ClickHouse, and from there every node's labeler.
+//! Resources that agents discover in Kubernetes reach ClickHouse and the labelers of their region.
 
 use std::collections::BTreeMap;
 
 use super::*;
 use crate::metadata::address_matcher::AddressMatcher;
-use crate::metadata::resources::Key;
+use crate::metadata::resources::{Key, Resource};
 
 const SOURCE: &str = "kubernetes/c1";
 
@@ -37,10 +37,6 @@ impl FakeStore {
         }
         (came, ended)
     }
-
-    async fn read(&self, controller: &Controller) {
-        controller.load_resources(self.rows.values().cloned().collect(), true).await.unwrap();
-    }
 }
 
 fn pod(uid: &str, ip: [u8; 4]) -> wire::Resource {
@@ -64,14 +60,6 @@ async fn connect(controller: &Controller, machine: &str, sources: &[&str]) -> u3
     controller.hello(wire::Hello { sources, ..hello(machine) }).await.unwrap().welcome.agent_id
 }
 
-async fn node(dir: &std::path::Path, number: u16) -> (Controller, Dictionary) {
-    let disk = Disk::open(&dir.join(number.to_string())).unwrap();
-    let config = dictionary::Config::new(NodeId::new(number).unwrap());
-    let names = Dictionary::open(disk.clone(), config, &HashMap::new()).unwrap();
-    let config = Config { clock: || 1_000, ..Config::default() };
-    (start(config, disk, names.clone()).await, names)
-}
-
 #[tokio::test]
 async fn pods_are_stored_once_and_end_when_missing_from_full_listing() {
     let dir = tempfile::tempdir().unwrap();
@@ -91,7 +79,7 @@ async fn pods_are_stored_once_and_end_when_missing_from_full_listing() {
     assert_eq!((stored.name.as_str(), stored.attributes["label.app"].as_str()), ("name of p1", "web"));
     assert_eq!(stored.discovery.parents[&Kind::PodGroup], "web");
     assert_eq!(stored.discovery.addresses, [AddressMatcher::parse("10.42.0.1").unwrap()]);
-    store.read(&controller).await;
+    controller.refresh(true).await.unwrap();
 
     // The agent relists in two parts: one pod is new, one unchanged and one gone.
     let all = full_listing(vec![pod("p2", [10, 42, 0, 2])]);
@@ -106,7 +94,7 @@ async fn pods_are_stored_once_and_end_when_missing_from_full_listing() {
     let changes = full_listing(vec![pod("p3", [10, 42, 0, 4])]);
     report(agent_id, wire::Resources { begins: false, ends: false, gone, ..changes }).await;
     assert_eq!(store.take(&controller), (vec!["p3".into()], vec!["p2".into()]));
-    store.read(&controller).await;
+    controller.refresh(true).await.unwrap();
     assert_eq!(store.take(&controller), (vec![], vec![]), "nothing is missing");
     controller.mailbox().close().await;
 }
@@ -114,14 +102,16 @@ async fn pods_are_stored_once_and_end_when_missing_from_full_listing() {
 #[tokio::test]
 async fn another_node_labels_alike_and_ends_resources_that_vanished_unwatched() {
     let dir = tempfile::tempdir().unwrap();
-    let (first, _) = node(dir.path(), 1).await;
+    let (first, first_names) = node(dir.path(), 1).await;
     let (second, names) = node(dir.path(), 2).await;
+    let region = Region::new(vec![first_names.records().clone(), names.records().clone()]);
     let mut store = FakeStore::default();
     let agent_id = connect(&first, "m1", &[SOURCE]).await;
     let list = full_listing(vec![pod("p1", [10, 0, 0, 1]), pod("p2", [10, 42, 0, 2])]);
     first.report_resources(agent_id, list).await.unwrap();
     store.take(&first);
-    store.read(&second).await;
+    region.deliver();
+    second.refresh(true).await.unwrap();
 
     let other = connect(&second, "m2", &[SOURCE]).await;
     second
@@ -141,7 +131,8 @@ async fn another_node_labels_alike_and_ends_resources_that_vanished_unwatched() 
         .await
         .unwrap();
     store.take(&first);
-    store.read(&second).await;
+    region.deliver();
+    second.refresh(true).await.unwrap();
     assert_eq!(store.take(&second), (vec![], vec!["p3".into()]));
     first.mailbox().close().await;
     second.mailbox().close().await;
@@ -168,7 +159,7 @@ async fn same_service_in_two_registries_is_shown_as_one() {
     let shown =
         store.rows.values().map(|(_, service)| (service.name.as_str(), service.disambiguator.as_str()));
     assert_eq!(shown.collect::<Vec<_>>(), [("shop", "shop"); 2]);
-    store.read(&controller).await;
+    controller.refresh(true).await.unwrap();
     until("a snapshot", || {
         service(&controller.snapshot().load(), &names, agent_id).as_deref() == Some("zookeeper/1/shop")
     })
@@ -200,16 +191,16 @@ async fn first_provider_owns_a_resource_until_it_drops_it() {
         report(sources[0], &["of the cloud"]).await;
         report(sources[1], &[second]).await;
         store.take(&controller);
-        store.read(&controller).await;
+        controller.refresh(true).await.unwrap();
         assert_eq!(name(&store), ("of the cloud".to_owned(), true));
     }
     report(sources[0], &[]).await;
     store.take(&controller);
     assert_eq!(name(&store), ("of the cloud".to_owned(), false));
-    store.read(&controller).await;
+    controller.refresh(true).await.unwrap();
     store.take(&controller);
     assert_eq!(name(&store), ("by hand, anew".to_owned(), true));
-    store.read(&controller).await;
+    controller.refresh(true).await.unwrap();
     // A provider cannot end a resource that it does not own.
     report(sources[0], &["of the cloud"]).await;
     report(sources[0], &[]).await;
@@ -221,7 +212,14 @@ async fn first_provider_owns_a_resource_until_it_drops_it() {
 #[tokio::test]
 async fn provider_is_assigned_to_lowest_connected_agent() {
     let dir = tempfile::tempdir().unwrap();
-    let (controller, _) = node(dir.path(), 1).await;
+    let (other, other_names) = node(dir.path(), 1).await;
+    let (controller, names) = node(dir.path(), 2).await;
+    let region = Region::new(vec![other_names.records().clone(), names.records().clone()]);
+    let sync = async || {
+        other.refresh(false).await.unwrap();
+        region.deliver();
+        controller.refresh(false).await.unwrap();
+    };
     let asked = controller.assignments();
     let asks = |agent_id| asked.borrow().get(&agent_id).cloned().unwrap_or_default();
     let plain = connect(&controller, "m0", &[]).await;
@@ -233,14 +231,17 @@ async fn provider_is_assigned_to_lowest_connected_agent() {
     );
 
     // An agent on another node takes precedence over the first agent.
-    let host = wire::Host { agent_id: 1, since: 1, sources: vec![SOURCE.to_owned()], ..Default::default() };
-    let other = NodeId::new(2).unwrap();
-    controller.merge_hosts(other, Some(vec![host.clone()])).await.unwrap();
+    let lowest = connect(&other, "m3", &[SOURCE]).await;
+    sync().await;
     assert_eq!(asks(first), ["aws/1"]);
-    controller.merge_hosts(other, Some(vec![wire::Host { until: 2, ..host.clone() }])).await.unwrap();
+    other.disconnected(lowest, 1);
+    sync().await;
     assert_eq!(asks(first), ["aws/1", SOURCE]);
-    controller.merge_hosts(other, Some(vec![host])).await.unwrap();
-    controller.merge_hosts(other, None).await.unwrap();
+    connect(&other, "m3", &[SOURCE]).await;
+    sync().await;
+    assert_eq!(asks(first), ["aws/1"]);
+    region.down.lock().unwrap().insert(NodeId::new(1).unwrap());
+    sync().await;
     assert_eq!(asks(first), ["aws/1", SOURCE]);
 
     controller.disconnected(first, 1);
@@ -254,6 +255,7 @@ async fn every_node_tags_region_zone_and_machine() {
     let dir = tempfile::tempdir().unwrap();
     let (first, first_names) = node(dir.path(), 1).await;
     let (second, second_names) = node(dir.path(), 2).await;
+    let _region = Region::new(vec![first_names.records().clone(), second_names.records().clone()]);
     let key = |kind, key: &str| wire::ResourceKey { kind: kind as u32, key: key.to_owned() };
     let machine = wire::Resource {
         key: Some(key(Kind::Chost, "i-1")),
@@ -272,8 +274,6 @@ async fn every_node_tags_region_zone_and_machine() {
 
     let other = second.hello(hello("m2")).await.unwrap().welcome.agent_id;
     second.inventory(other, full(1, vec![])).await.unwrap();
-    let hosts = first.hosts(0).await.unwrap().hosts;
-    second.merge_hosts(NodeId::new(1).unwrap(), Some(hosts)).await.unwrap();
     for (controller, names, agent_id) in [(first, first_names, agent_id), (second, second_names, other)] {
         for (tag, kind, expected) in [
             ("region_id_1", Kind::Region, "eu-1"),

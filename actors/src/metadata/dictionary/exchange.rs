@@ -1,10 +1,9 @@
-//! What nodes know of partitions, and how two of them come to know the same: a digest says in 12 bytes
-//! whether they do.
+//! Anti-entropy: two nodes compare a 12-byte digest per partition, and exchange the partitions that differ.
 //!
-//! Merging has no order, so any two nodes that have exchanged everything agree, whatever happened before.
-//! What two nodes compare is a [`Scope`]: holders of a partition all of it; a node and the owner what that
-//! node named in it; and every two nodes the names that were given several ids, so that all take the same
-//! one, whoever holds it. Pure but for reading the disk: who performs it brings requests and answers.
+//! Merging is commutative, so two nodes that have exchanged everything agree. What they compare is a
+//! [`Scope`]. Holders of a partition compare all of it; any other node and the owner compare the IDs that the
+//! node allocated; and all nodes in a region compare aliases, so that they choose the same canonical ID.
+//! Records are compared by the nodes within their reach. The caller provides the transport.
 
 use std::{
     collections::{BTreeMap, BTreeSet, HashSet},
@@ -17,6 +16,7 @@ use metaflow_wire::{CompareRequest, CompareResponse, DictionaryEntry, LearnReque
 use super::{COUNTER_BITS, Dictionary, Entry, Error, Learned, NodeId, load, truncated};
 use crate::local_state::ColumnFamily;
 use crate::metadata::placement::{Owners, PARTITIONS, PartitionId, entry_hash, partition_of};
+use crate::metadata::records::{Reach, Record, paginate};
 
 /// Entries of one answer: 256 bytes each at most, so they fit in one message.
 pub(super) const ENTRIES_MAX: u32 = 10_000;
@@ -29,6 +29,8 @@ pub enum Scope {
     Of(NodeId),
     /// Those whose names have several ids.
     Aliases,
+    /// The records with this reach, instead of entries.
+    Records(Reach),
 }
 
 /// What a node knows of a partition.
@@ -73,6 +75,7 @@ impl Known {
             Scope::All => self.all.get(partition.index()),
             Scope::Of(node) => self.of.get(&node.get().into()).and_then(|of| of.get(partition.index())),
             Scope::Aliases => self.aliases.get(partition.index()),
+            Scope::Records(_) => None,
         };
         digest.copied().unwrap_or_default()
     }
@@ -124,10 +127,6 @@ impl Digests {
         }
     }
 
-    fn get(&self, scope: Scope, partition: PartitionId) -> Digest {
-        self.lock().get(scope, partition)
-    }
-
     fn several(&self, scope: Scope, partitions: &[PartitionId]) -> Vec<Digest> {
         let digests = self.lock();
         partitions.iter().map(|partition| digests.get(scope, *partition)).collect()
@@ -154,9 +153,8 @@ impl Digests {
     }
 }
 
-/// What this node compares with another one, now that partitions are held as `owners` says. `is_first` says
-/// that it has not done so since it was started: what it named itself may be known there and not here, if its
-/// disk is an older one.
+/// The comparisons with another node in this region. `is_first` means that there have been none since
+/// startup, so the other node may have this node's own entries if its disk was restored from a backup.
 pub fn comparisons(
     own: NodeId,
     other: NodeId,
@@ -177,13 +175,15 @@ pub fn comparisons(
     let everywhere: Vec<PartitionId> = PartitionId::all().collect();
     let comparison = |scope, left| Comparison { scope, left, only_learns: false };
     let mut comparisons = vec![
-        comparison(Scope::All, both),
-        comparison(Scope::Of(own), its),
-        comparison(Scope::Aliases, everywhere.clone()),
+        Comparison::settings(),
+        comparison(Scope::Records(Reach::Region), Reach::Region.partitions().collect()),
+        comparison(Scope::Records(Reach::Partition), both.clone()),
     ];
     if is_first {
-        comparisons.insert(0, Comparison { scope: Scope::Of(own), left: everywhere, only_learns: true });
+        comparisons.push(Comparison { scope: Scope::Of(own), left: everywhere.clone(), only_learns: true });
     }
+    let entries = [(Scope::All, both), (Scope::Of(own), its), (Scope::Aliases, everywhere)];
+    comparisons.extend(entries.map(|(scope, left)| comparison(scope, left)));
     comparisons
 }
 
@@ -203,20 +203,27 @@ pub struct Comparison {
 }
 
 impl Comparison {
-    /// The next question; none when all is said.
+    /// The only comparison with a node in another region.
+    pub fn settings() -> Self {
+        let left = Reach::Cluster.partitions().collect();
+        Self { scope: Scope::Records(Reach::Cluster), left, only_learns: false }
+    }
+
+    /// The next request; `None` when the comparison is complete.
     pub fn request(&self, dictionary: &Dictionary) -> Option<CompareRequest> {
-        let digests = dictionary.inner.digests.several(self.scope, &self.left);
+        let digests = dictionary.digests(self.scope, &self.left);
         let digests = self.left.iter().zip(digests).map(|(partition, Digest { entries, hash })| {
             PartitionDigest { partition: partition.get().into(), entries, hash }
         });
         // Few partitions have aliases, and many none of what a node named itself: those that are not told
         // have none.
-        let are_all_reported = self.scope == Scope::All || self.only_learns;
+        let are_all_reported = matches!(self.scope, Scope::All | Scope::Records(_)) || self.only_learns;
         let request = CompareRequest {
             partitions: digests.filter(|digest| are_all_reported || digest.entries > 0).collect(),
             of_node: if let Scope::Of(node) = self.scope { node.get().into() } else { 0 },
             aliases: self.scope == Scope::Aliases,
             only_partitions: false,
+            records: if let Scope::Records(reach) = self.scope { reach as u32 } else { 0 },
         };
         (!self.left.is_empty()).then_some(request)
     }
@@ -242,7 +249,7 @@ impl Comparison {
         dictionary: &Dictionary,
         response: CompareResponse,
     ) -> Result<Vec<LearnRequest>, Error> {
-        let CompareResponse { partitions, entries } = response;
+        let CompareResponse { partitions, entries, records } = response;
         let some: Vec<PartitionId> = partitions.iter().filter_map(|number| partition(*number)).collect();
         let before = self.left.len();
         self.left.retain(|partition| !some.contains(partition));
@@ -250,6 +257,17 @@ impl Comparison {
         if some.is_empty() || self.left.len() == before {
             self.left.clear();
             return Ok(vec![]);
+        }
+        if let Scope::Records(reach) = self.scope {
+            let id = |record: &Record| (record.topic.clone(), record.member, record.counter, record.node);
+            let theirs: HashSet<_> = records.iter().map(id).collect();
+            dictionary.records().merge(records)?;
+            let mut lacking = Vec::new();
+            for partition in some {
+                let ours = dictionary.records().read_partition(reach, partition)?;
+                lacking.extend(ours.into_iter().filter(|record| !theirs.contains(&id(record))));
+            }
+            return Ok(paginate(lacking));
         }
         let theirs: HashSet<(u32, u32)> = entries.iter().map(|entry| (entry.kind, entry.id)).collect();
         dictionary.take(entries)?;
@@ -260,7 +278,7 @@ impl Comparison {
         let lacking: Vec<_> = ours.filter(|entry| !theirs.contains(&(entry.kind, entry.id))).collect();
         Ok(lacking
             .chunks(ENTRIES_MAX as usize)
-            .map(|entries| LearnRequest { entries: entries.to_vec() })
+            .map(|entries| LearnRequest { entries: entries.to_vec(), ..Default::default() })
             .collect())
     }
 }
@@ -281,7 +299,22 @@ impl Dictionary {
     }
 
     pub fn digest_of(&self, scope: Scope, partition: PartitionId) -> Digest {
-        self.inner.digests.get(scope, partition)
+        self.digests(scope, &[partition]).pop().unwrap_or_default()
+    }
+
+    fn digests(&self, scope: Scope, partitions: &[PartitionId]) -> Vec<Digest> {
+        let Scope::Records(reach) = scope else { return self.inner.digests.several(scope, partitions) };
+        let digests = self.records().digests(reach, partitions).into_iter();
+        digests.map(|(entries, hash)| Digest { entries, hash }).collect()
+    }
+
+    /// Applies everything that another node has pushed. Blocks on disk I/O.
+    pub fn receive(&self, request: LearnRequest) -> Result<Learned, Error> {
+        let LearnRequest { entries, records, invalidated } = request;
+        self.records().invalidate(&invalidated);
+        self.records().merge(records)?;
+        // Taking entries waits for the allocator's fsync.
+        if entries.is_empty() { Ok(Learned::default()) } else { self.take(entries) }
     }
 
     /// Answers another node's question: of the partitions that differ, as many as fit in one answer.
@@ -289,10 +322,11 @@ impl Dictionary {
     /// Blocks for the disk.
     pub fn compare(&self, request: &CompareRequest) -> Result<CompareResponse, Error> {
         let of = u16::try_from(request.of_node).ok().and_then(NodeId::new);
-        let scope = match of {
-            Some(node) => Scope::Of(node),
-            None if request.aliases => Scope::Aliases,
-            None => Scope::All,
+        let scope = match (Reach::ALL.into_iter().find(|reach| *reach as u32 == request.records), of) {
+            (Some(reach), _) => Scope::Records(reach),
+            (None, Some(node)) => Scope::Of(node),
+            (None, None) if request.aliases => Scope::Aliases,
+            (None, None) => Scope::All,
         };
         let mut theirs: Vec<Option<Digest>> = vec![None; PARTITIONS.into()];
         if scope == Scope::Aliases {
@@ -304,12 +338,17 @@ impl Dictionary {
             }
         }
         let told: Vec<_> = PartitionId::all().filter(|at| theirs[at.index()].is_some()).collect();
-        let ours = self.inner.digests.several(scope, &told);
+        let ours = self.digests(scope, &told);
         let differing = told.into_iter().zip(ours).filter(|(at, ours)| theirs[at.index()] != Some(*ours));
         let differing = differing.map(|(partition, _)| partition);
         if request.only_partitions {
             let partitions = differing.map(|partition| partition.get().into()).collect();
-            return Ok(CompareResponse { partitions, entries: vec![] });
+            return Ok(CompareResponse { partitions, ..CompareResponse::default() });
+        }
+        if let Scope::Records(reach) = scope {
+            let (included, records) = self.records().read_page(reach, differing)?;
+            let partitions = included.iter().map(|partition| partition.get().into()).collect();
+            return Ok(CompareResponse { partitions, entries: vec![], records });
         }
         let some = self.some_of(scope, differing, ENTRIES_MAX);
         if some.is_empty() {
@@ -319,6 +358,7 @@ impl Dictionary {
         Ok(CompareResponse {
             partitions: some.iter().map(|partition| partition.get().into()).collect(),
             entries: entries.into_iter().map(to_wire).collect(),
+            records: vec![],
         })
     }
 
@@ -326,7 +366,7 @@ impl Dictionary {
     ///
     /// Blocks for the disk.
     pub fn take(&self, entries: Vec<DictionaryEntry>) -> Result<Learned, Error> {
-        // All nodes have one store: what another one has brought there need not be brought again.
+        // A region has one store, so entries that another node has written need not be written again.
         let (stored, fresh): (Vec<_>, Vec<_>) = entries.into_iter().partition(|entry| entry.is_stored);
         let mut learned = Learned::default();
         for (entries, is_stored) in [(stored, true), (fresh, false)] {
@@ -376,7 +416,7 @@ impl Dictionary {
         }
         let is_of = |id: u32| match scope {
             Scope::Of(node) => id >> COUNTER_BITS == u32::from(node.get()),
-            Scope::All | Scope::Aliases => true,
+            Scope::All | Scope::Aliases | Scope::Records(_) => true,
         };
         let mut entries = Vec::new();
         let mut damaged = None;

@@ -1,6 +1,5 @@
-//! New ids that other nodes must be told at once: names that this node gave an id, for the holders of their
-//! partitions, and names that turned out to have several ids, for all. What is forgotten here, or does not
-//! arrive, comes to them when nodes compare.
+//! Entries to push to other nodes right away: new ones to the holders of their partitions, and aliases to the
+//! whole region. Anti-entropy delivers whatever is dropped here or lost on the way.
 
 use std::{
     collections::{BTreeMap, VecDeque},
@@ -46,12 +45,15 @@ impl News {
 }
 
 impl Dictionary {
-    /// Waits until there is something to tell.
+    /// Waits until there is something to push.
     pub async fn news(&self) {
-        self.inner.updates.bell.notified().await;
+        tokio::select! {
+            () = self.inner.updates.bell.notified() => {}
+            () = self.records().updated() => {}
+        }
     }
 
-    /// Takes what is to be told, by node. `nodes` are all others that can be called.
+    /// Takes the entries and records to push, by node. `nodes` are the other reachable nodes in this region.
     pub fn take_news(
         &self,
         nodes: &[NodeId],
@@ -72,9 +74,14 @@ impl Dictionary {
         }
         let requests = |entries: Vec<_>| -> Vec<LearnRequest> {
             let chunks = entries.chunks(exchange::ENTRIES_MAX as usize);
-            chunks.map(|entries| LearnRequest { entries: entries.to_vec() }).collect()
+            chunks.map(|entries| LearnRequest { entries: entries.to_vec(), ..Default::default() }).collect()
         };
-        told.into_iter().map(|(node, entries)| (node, requests(entries))).collect()
+        let mut all: BTreeMap<_, _> =
+            told.into_iter().map(|(node, entries)| (node, requests(entries))).collect();
+        for (node, request) in self.records().take_updates(nodes, owners) {
+            all.entry(node).or_default().push(request);
+        }
+        all
     }
 }
 

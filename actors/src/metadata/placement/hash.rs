@@ -40,13 +40,14 @@ pub(super) fn region_key(name: &str) -> u64 {
 }
 
 /// A string hash that is the same on every node.
-pub fn string_hash(seed: u64, it: &str) -> u64 {
+pub fn string_hash(seed: u64, it: impl AsRef<[u8]>) -> u64 {
     text(seed, it)
 }
 
-fn text(seed: u64, text: &str) -> u64 {
+fn text(seed: u64, text: impl AsRef<[u8]>) -> u64 {
+    let text = text.as_ref();
     let mut state = mix(seed.wrapping_add(GOLDEN));
-    for chunk in text.as_bytes().chunks(8) {
+    for chunk in text.chunks(8) {
         let mut word = [0; 8];
         word[..chunk.len()].copy_from_slice(chunk);
         state = pair(state, u64::from_le_bytes(word));

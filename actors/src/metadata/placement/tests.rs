@@ -174,8 +174,9 @@ proptest! {
                 check(servers.primary().into_iter().chain(servers.fallbacks()).collect(), &pool)?;
             }
         }
-        for partition in PartitionId::all() {
-            check(placement.owners(partition).iter().collect(), &pool(&placement.members, None))?;
+        for (region, partition) in [ONE, TWO].into_iter().cycle().zip(PartitionId::all()) {
+            let owners = placement.owners(region, partition);
+            check(owners.iter().collect(), &pool(&placement.members, Some(region)))?;
         }
     }
 
@@ -218,10 +219,10 @@ proptest! {
                 member.state == State::Ready && member.eligible && is_there
             })
         };
-        for partition in PartitionId::all() {
-            for id in placement.owners(partition).iter() {
-                prop_assert_eq!(of[&id].state, State::Ready);
-                prop_assert!(of[&id].eligible || !eligible(None), "{}", id.get());
+        for (region, partition) in [ONE, TWO].into_iter().cycle().zip(PartitionId::all()) {
+            for id in placement.owners(region, partition).iter() {
+                prop_assert_eq!((of[&id].state, of[&id].region.as_str()), (State::Ready, region));
+                prop_assert!(of[&id].eligible || !eligible(Some(region)), "{}", id.get());
             }
         }
         for region in [ONE, TWO, "west", "nowhere"] {
@@ -283,7 +284,7 @@ fn without_a_ready_node_lists_are_empty() {
             assert!(placement.shard_loads(region).is_empty());
             assert_eq!(placement.explain(region, shard_of(7)).candidates.len(), view.members.len());
         }
-        assert_eq!(placement.owners(PartitionId(3)).iter().count(), 0);
+        assert_eq!(placement.owners(ONE, PartitionId(3)).iter().count(), 0);
         assert_eq!(placement.regions().count(), 0);
     }
 }
@@ -399,7 +400,7 @@ fn placement_is_stable_across_releases() {
         }
     }
     for partition in PartitionId::all() {
-        bytes.extend(placement.owners(partition).0.iter().flat_map(|id| id.to_le_bytes()));
+        bytes.extend(placement.owners(ONE, partition).0.iter().flat_map(|id| id.to_le_bytes()));
     }
-    assert_eq!(crc32fast::hash(&bytes), 1_611_066_020);
+    assert_eq!(crc32fast::hash(&bytes), 1_304_672_930);
 }

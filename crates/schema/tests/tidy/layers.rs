@@ -68,15 +68,7 @@ const LAYERS: &[(&str, &[&str])] = &[
     ),
     (
         "actors/src/metadata",
-        &[
-            "ids",
-            "address_matcher",
-            "placement",
-            "dictionary",
-            "replicated_settings",
-            "resources",
-            "overrides",
-        ],
+        &["ids", "address_matcher", "placement", "records", "dictionary", "resources", "overrides"],
     ),
 ];
 

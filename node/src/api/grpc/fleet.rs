@@ -1,11 +1,10 @@
-//! Node-to-node RPCs about agents: replicated settings, agent lists and observed requests.
+//! Node-to-node RPCs about agents: agent lists and observed requests.
 
 use std::pin::Pin;
 
 use futures::{Stream, StreamExt as _};
 use metaflow_wire::{
-    CompareDocumentsRequest, CompareDocumentsResponse, HostsRequest, HostsResponse, ListAgentsRequest,
-    ListAgentsResponse, ObserveRequest, ObserveResponse, TellDocumentsRequest, TellDocumentsResponse,
+    ListAgentsRequest, ListAgentsResponse, ObserveRequest, ObserveResponse,
     fleet_service_server::FleetService,
 };
 use tokio_stream::wrappers::ReceiverStream;
@@ -30,23 +29,6 @@ impl FleetService for Service {
     type ListAgentsStream = ResponseStream<ListAgentsResponse>;
     type ObserveStream = ResponseStream<ObserveResponse>;
 
-    async fn compare_documents(
-        &self,
-        request: Request<CompareDocumentsRequest>,
-    ) -> Result<Response<CompareDocumentsResponse>, Status> {
-        FromNode::require(&request)?;
-        Ok(Response::new(self.fleet.compared(&request.into_inner().digests)))
-    }
-
-    async fn tell_documents(
-        &self,
-        request: Request<TellDocumentsRequest>,
-    ) -> Result<Response<TellDocumentsResponse>, Status> {
-        FromNode::require(&request)?;
-        self.fleet.told(request.into_inner().documents).await?;
-        Ok(Response::new(TellDocumentsResponse {}))
-    }
-
     async fn list_agents(
         &self,
         request: Request<ListAgentsRequest>,
@@ -58,11 +40,6 @@ impl FleetService for Service {
             .map(|agents| Ok(ListAgentsResponse { agents: agents.to_vec() }))
             .collect();
         Ok(Response::new(Box::pin(futures::stream::iter(parts))))
-    }
-
-    async fn hosts(&self, request: Request<HostsRequest>) -> Result<Response<HostsResponse>, Status> {
-        FromNode::require(&request)?;
-        Ok(Response::new(self.fleet.own_hosts(request.into_inner()).await?))
     }
 
     async fn observe(

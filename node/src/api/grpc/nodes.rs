@@ -1,4 +1,4 @@
-//! Node-to-node RPCs: ID allocation for tag values that this node owns, dictionary partition sync, and
+//! Node-to-node RPCs: ID allocation for tag values that this node owns, replication and lookups, and
 //! forwarded operator requests.
 //!
 //! Message size and the number of values and entries per call are limited. Malformed input is rejected or
@@ -9,9 +9,9 @@ use std::sync::Arc;
 use axum::Router;
 use metaflow_actors::metadata::dictionary::{self, Dictionary, Unnamed};
 use metaflow_wire::{
-    CompareRequest, CompareResponse, DictionaryEntry, ForwardRequest, ForwardResponse, InspectRequest,
-    InspectResponse, LearnRequest, LearnResponse, NameIdsRequest, NameIdsResponse, PingRequest, PingResponse,
-    node_service_server::NodeService,
+    CompareRequest, CompareResponse, ForwardRequest, ForwardResponse, InspectRequest, InspectResponse,
+    LearnRequest, LearnResponse, LookupRequest, LookupResponse, NameIdsRequest, NameIdsResponse, PingRequest,
+    PingResponse, node_service_server::NodeService,
 };
 use tonic::{Request, Response, Status};
 
@@ -46,9 +46,18 @@ impl NodeService for PeerService {
 
     async fn learn(&self, request: Request<LearnRequest>) -> Result<Response<LearnResponse>, Status> {
         FromNode::require(&request)?;
-        let LearnRequest { entries } = request.into_inner();
-        self.run_blocking(move |dictionary| learn(dictionary, entries)).await?;
+        let request = request.into_inner();
+        self.run_blocking(move |dictionary| learn(dictionary, request)).await?;
         Ok(Response::new(LearnResponse {}))
+    }
+
+    async fn lookup(&self, request: Request<LookupRequest>) -> Result<Response<LookupResponse>, Status> {
+        FromNode::require(&request)?;
+        let request = request.into_inner();
+        let serve = move |dictionary: &Dictionary| {
+            dictionary.records().serve_lookup(&request).map_err(|error| unavailable(error.into()))
+        };
+        self.run_blocking(serve).await.map(Response::new)
     }
 
     async fn inspect(&self, request: Request<InspectRequest>) -> Result<Response<InspectResponse>, Status> {
@@ -107,8 +116,8 @@ fn name_ids(dictionary: &Dictionary, request: &NameIdsRequest) -> Result<NameIds
     })
 }
 
-fn learn(dictionary: &Dictionary, entries: Vec<DictionaryEntry>) -> Result<(), Status> {
-    let learned = dictionary.take(entries).map_err(unavailable)?;
+fn learn(dictionary: &Dictionary, request: LearnRequest) -> Result<(), Status> {
+    let learned = dictionary.receive(request).map_err(unavailable)?;
     if learned.conflicts > 0 || learned.malformed > 0 {
         tracing::warn!(?learned, "another node sent conflicting or malformed dictionary entries");
     }

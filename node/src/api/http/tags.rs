@@ -22,7 +22,7 @@ pub(super) fn routes() -> Router<Services> {
 }
 
 async fn all(fleet: Fleet) -> Response {
-    json(StatusCode::OK, &fleet.registry.documents().read(overrides::from_settings))
+    json(StatusCode::OK, &overrides::from_settings(&fleet.dictionary.records().settings().borrow()))
 }
 
 async fn change(fleet: Fleet, request: Result<axum::Json<Change>, JsonRejection>) -> Response {

@@ -11,7 +11,10 @@ use metaflow_actors::runtime::rows::{BatchId, Rows};
 use metaflow_actors::runtime::supervisor::Supervisor;
 use metaflow_api::live::LiveFilter;
 use metaflow_schema::{enums::Kind, tables::L7_FLOW_LOG};
-use metaflow_wire::{Columns, Heartbeat, Hello, PROTOCOL_VERSION, fleet_service_server::FleetServiceServer};
+use metaflow_wire::{
+    Columns, Heartbeat, Hello, PROTOCOL_VERSION, fleet_service_server::FleetServiceServer,
+    node_service_server::NodeServiceServer,
+};
 use tokio::{
     net::{TcpListener, TcpSocket},
     sync::watch,
@@ -21,7 +24,7 @@ use tokio_stream::wrappers::TcpListenerStream;
 use tokio_util::sync::CancellationToken;
 
 use super::*;
-use crate::api::grpc::fleet::Service;
+use crate::api::grpc::{fleet::Service, nodes::PeerService};
 use crate::auth::cluster_secret::FromNode;
 use crate::cluster::live_requests::{LiveUpdate, filter_to_wire};
 use crate::cluster::placement::PlacementSnapshot;
@@ -42,12 +45,11 @@ impl Member {
         let dictionary = Dictionary::open(disk.clone(), Config::new(own), &Default::default()).unwrap();
         let supervisor = Supervisor::start().await.unwrap();
         let config = controller::Config::default();
-        let controller =
-            Controller::start(&supervisor, config, disk.clone(), dictionary.clone()).await.unwrap();
+        let controller = Controller::start(&supervisor, config, disk, dictionary.clone()).await.unwrap();
         let (placements, receiver) = watch::channel(Arc::default());
         let fleet = Fleet {
             own,
-            registry: Registry::open(disk, own).unwrap(),
+            registry: Registry::new(dictionary.records().clone()),
             controller,
             dictionary,
             tap: Arc::default(),
@@ -58,12 +60,19 @@ impl Member {
         let address = listener.local_addr().unwrap();
         let service = Service { fleet: fleet.clone(), stop: CancellationToken::new() };
         let mark = move |request| if trusts_callers { FromNode::assume(request) } else { Ok(request) };
+        let nodes = PeerService {
+            dictionary: fleet.dictionary.clone(),
+            diagnostics: None,
+            http_routes: axum::Router::new(),
+        };
+        fleet.dictionary.records().set_cluster(Arc::new(fleet.peers.clone()));
         let serving = tonic::transport::Server::builder()
             .add_service(FleetServiceServer::with_interceptor(service, mark))
+            .add_service(NodeServiceServer::with_interceptor(nodes, mark))
             .serve_with_incoming(TcpListenerStream::new(listener));
         let tasks = vec![
             tokio::spawn(async move { serving.await.unwrap() }),
-            tokio::spawn(fleet.clone().keep_alike()),
+            tokio::spawn(fleet.peers.clone().replicate(fleet.dictionary.clone())),
         ];
         Self { fleet, placements, address, tasks, _dir: dir }
     }
@@ -160,7 +169,7 @@ async fn changes_replicate_and_converge_after_a_partition() {
     nodes[2].fleet.change(make("db"), false).await.unwrap();
     assert!(nodes[2].group_of("a").contains("20") && nodes[0].group_of("a").contains("10"));
     connect_members(&nodes, &[0, 1, 2]);
-    let digests = |node: &Member| node.fleet.registry.documents().digests();
+    let settings = |node: &Member| node.fleet.dictionary.records().settings().borrow().clone();
     let names = |node: &Member| {
         let groups = node.fleet.registry.groups();
         groups.iter().map(|(name, _)| name.clone()).collect::<Vec<_>>()
@@ -169,7 +178,7 @@ async fn changes_replicate_and_converge_after_a_partition() {
     let is_agreed = |node: &Member| {
         node.group_of("a").contains("20")
             && names(node) == ["db", "default", "web"]
-            && digests(node) == digests(&nodes[0])
+            && settings(node) == settings(&nodes[0])
     };
     until("agreement", async || nodes.iter().all(is_agreed)).await;
 }
@@ -185,9 +194,11 @@ async fn node_without_the_secret_cannot_read_or_write() {
     let mut client = nodes[0].fleet.peers.fleet(nodes[1].address).unwrap();
     let code = |status: Status| status.code();
     let observed = client.observe(filter_to_wire(&LiveFilter::default())).await.map(drop).map_err(code);
-    let compared = client.compare_documents(metaflow_wire::CompareDocumentsRequest::default()).await;
+    let mut client = nodes[0].fleet.peers.client(nodes[1].address).unwrap();
+    let compared = client.compare(metaflow_wire::CompareRequest::default()).await.map(drop).map_err(code);
+    let looked_up = client.lookup(metaflow_wire::LookupRequest::default()).await.map(drop).map_err(code);
     let refused = Err(tonic::Code::Unauthenticated);
-    assert_eq!((observed, compared.map(drop).map_err(code)), (refused, refused));
+    assert_eq!([observed, compared, looked_up], [refused; 3]);
     assert!(!nodes[1].group_of("a").contains("enabled"));
 }
 

@@ -1,15 +1,14 @@
-//! Pings other nodes, forwards operators' requests to them, and hands over names before this node stops.
+//! Pings other nodes and forwards operators' requests to them.
 
 use std::{
     net::SocketAddr,
     time::{Duration, Instant},
 };
 
-use metaflow_actors::metadata::dictionary::{Dictionary, hand_over};
 use metaflow_wire::{ForwardRequest, ForwardResponse, PingRequest};
 use tonic::Status;
 
-use super::Peers;
+use super::{Peers, within};
 
 /// Longer than a node takes that does anything at all.
 const PING_WITHIN: Duration = Duration::from_secs(2);
@@ -42,25 +41,6 @@ impl Peers {
         let response = within(timeout, client.forward(request)).await;
         response.map(tonic::Response::into_inner).map_err(|status| reason(&status))
     }
-
-    /// Before this node goes: tells every other node what it may not know of the partitions that it holds
-    /// now.
-    pub(crate) async fn hand_over(&self, dictionary: &Dictionary) {
-        let guide = self.guide();
-        self.tell_news(dictionary).await;
-        for (node, address) in guide.nodes().filter(|(node, _)| *node != self.inner.own) {
-            let comparison = hand_over(node, |partition| guide.owners(partition));
-            if let Err(status) = self.compare(address, comparison, dictionary).await {
-                tracing::warn!(%address, %status, "names could not be handed over");
-            }
-        }
-    }
-}
-
-async fn within<T>(timeout: Duration, call: impl Future<Output = Result<T, Status>>) -> Result<T, Status> {
-    tokio::time::timeout(timeout, call)
-        .await
-        .unwrap_or_else(|_| Err(Status::deadline_exceeded("no answer in time")))
 }
 
 /// What went wrong, with its cause: the transport's own text says only that it was the transport.

@@ -3,7 +3,7 @@
 use std::{collections::BTreeSet, path::Path};
 
 use metaflow_actors::local_state::Disk;
-use metaflow_actors::metadata::dictionary::{Config, Digest};
+use metaflow_actors::metadata::dictionary::{Config, Dictionary, Digest};
 use metaflow_wire::node_service_server::NodeServiceServer;
 use tokio::{net::TcpSocket, sync::watch, task::JoinHandle};
 use tokio_stream::wrappers::TcpListenerStream;
@@ -28,7 +28,7 @@ impl Member {
         // Who is busy names as well as who is not.
         let peers = Peers::new(own, receiver, secret, None).patient();
         dictionary.set_owners(Arc::new(peers.clone()));
-        let tasks = vec![tokio::spawn(peers.keep_alike(dictionary.clone()))];
+        let tasks = vec![tokio::spawn(peers.replicate(dictionary.clone()))];
         Self { dictionary, tasks, guides }
     }
 

@@ -3,7 +3,7 @@
 use std::net::{Ipv6Addr, SocketAddr};
 
 use metaflow_actors::controller::Controller;
-use metaflow_actors::labeler::server_process;
+use metaflow_actors::labeler::{RemoteHosts, server_process};
 use metaflow_actors::metadata::dictionary::{Dictionary, LimitReached, LimitScope, OTHER};
 use metaflow_schema::enums::Kind;
 
@@ -46,9 +46,13 @@ async fn describe(
         LimitScope::Service(service) => service,
     };
     let address = SocketAddr::new(Ipv6Addr::from(service.ip).to_canonical(), service.port);
-    let process_id = server_process(&controller.snapshot().load(), agent_id, service);
-    let dictionary = dictionary.clone();
-    match tokio::task::spawn_blocking(move || dictionary.resolve(Kind::Process, process_id)).await {
+    let (snapshot, hosts, dictionary) =
+        (controller.snapshot().load_full(), controller.hosts().clone(), dictionary.clone());
+    let process = move || {
+        let remote = RemoteHosts::find(&hosts, &snapshot, agent_id, &[service.ip])?;
+        dictionary.resolve(Kind::Process, server_process(&snapshot, &remote, agent_id, service))
+    };
+    match tokio::task::spawn_blocking(process).await {
         Ok(Ok(Some(process))) => format!("{process} at {address}"),
         // The address identifies the service well enough.
         _ => address.to_string(),

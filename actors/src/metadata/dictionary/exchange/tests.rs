@@ -42,7 +42,7 @@ fn cluster() -> (Vec<Dictionary>, Placement) {
 fn tell(nodes: &[Dictionary], from: u16, placement: &Placement) {
     let others: Vec<NodeId> = (1..=4).filter(|node| *node != from).map(id).collect();
     for (node, requests) in
-        nodes[usize::from(from) - 1].take_news(&others, |partition| placement.owners(partition))
+        nodes[usize::from(from) - 1].take_news(&others, |partition| placement.owners("", partition))
     {
         for request in requests {
             nodes[usize::from(node.get()) - 1].take(request.entries).unwrap();
@@ -52,7 +52,8 @@ fn tell(nodes: &[Dictionary], from: u16, placement: &Placement) {
 
 fn compare(nodes: &[Dictionary], one: u16, other: u16, placement: &Placement) {
     let (here, there) = (&nodes[usize::from(one) - 1], &nodes[usize::from(other) - 1]);
-    for mut comparison in comparisons(id(one), id(other), |partition| placement.owners(partition), false) {
+    for mut comparison in comparisons(id(one), id(other), |partition| placement.owners("", partition), false)
+    {
         while let Some(request) = comparison.request(here) {
             for learn in comparison.answered(here, there.compare(&request).unwrap()).unwrap() {
                 there.take(learn.entries).unwrap();
@@ -64,7 +65,7 @@ fn compare(nodes: &[Dictionary], one: u16, other: u16, placement: &Placement) {
 /// A name whose owner is the first node, and one that does not hold it.
 fn name_of_the_first(placement: &Placement) -> (String, u16) {
     let names = (0..).map(|number| format!("/path/{number}"));
-    let owners = |name: &String| placement.owners(partition_of(Kind::Endpoint, name));
+    let owners = |name: &String| placement.owners("", partition_of(Kind::Endpoint, name));
     let name = names.into_iter().find(|name| owners(name).owner() == Some(id(1))).unwrap();
     let stranger = (1..=4).find(|node| owners(&name).iter().all(|holder| holder != id(*node))).unwrap();
     (name, stranger)
@@ -80,7 +81,7 @@ fn holders_hear_of_a_new_name_at_once_and_others_do_not() {
         let expected = (node != stranger).then_some(given);
         assert_eq!(dictionary.lookup(Kind::Endpoint, &name), expected, "node {node}");
     }
-    assert!(nodes[1].take_news(&[id(3)], |partition| placement.owners(partition)).is_empty(), "no echo");
+    assert!(nodes[1].take_news(&[id(3)], |partition| placement.owners("", partition)).is_empty(), "no echo");
 }
 
 #[test]
@@ -153,16 +154,17 @@ fn what_another_node_has_brought_to_the_store_is_not_brought_again() {
 fn names_on_their_way_are_not_compared_and_lost_ones_are() {
     let (nodes, placement) = cluster();
     let is_of_both = |name: &String| {
-        let owners = placement.owners(partition_of(Kind::Endpoint, name));
+        let owners = placement.owners("", partition_of(Kind::Endpoint, name));
         owners.holds(id(1)) && owners.holds(id(2))
     };
     let mut names = (0..).map(|number| format!("/path/{number}")).filter(is_of_both);
     let [lost, late] = [(); 2].map(|()| names.next().unwrap());
     nodes[0].id(Kind::Endpoint, &lost).unwrap();
-    nodes[0].take_news(&[id(2)], |partition| placement.owners(partition));
+    nodes[0].take_news(&[id(2)], |partition| placement.owners("", partition));
     nodes[0].id(Kind::Endpoint, &late).unwrap();
-    let owners = |partition| placement.owners(partition);
-    let mut comparison = comparisons(id(1), id(2), owners, false).remove(0);
+    let owners = |partition| placement.owners("", partition);
+    let all = comparisons(id(1), id(2), owners, false);
+    let mut comparison = all.into_iter().find(|comparison| comparison.scope == Scope::All).unwrap();
     let mut look = || {
         let response = nodes[1].compare(&comparison.glance(&nodes[0]).unwrap()).unwrap();
         assert_eq!(response.entries, []);
@@ -187,7 +189,7 @@ fn a_node_with_an_older_disk_learns_what_it_had_named() {
     let told = Entry { kind: Kind::Endpoint, id: given, name: name.clone() };
     nodes[usize::from(stranger) - 1].learn(&[told], false).unwrap();
     nodes[0] = open(1, &Memory::default());
-    let owners = |partition| placement.owners(partition);
+    let owners = |partition| placement.owners("", partition);
     let there = &nodes[usize::from(stranger) - 1];
     for mut comparison in comparisons(id(1), id(stranger), owners, true) {
         while let Some(request) = comparison.request(&nodes[0]) {
@@ -219,7 +221,7 @@ fn an_entry_that_a_full_disk_kept_back_does_not_displace_a_smaller_id() {
 fn while_an_owner_is_silent_those_who_stand_in_for_it_are_asked() {
     let (_, placement) = cluster();
     let (name, stranger) = name_of_the_first(&placement);
-    let owners = |partition| placement.owners(partition);
+    let owners = |partition| placement.owners("", partition);
     let replicas: Vec<NodeId> = owners(partition_of(Kind::Endpoint, &name)).replicas().collect();
     let now = std::time::Instant::now();
     let names = [(Kind::Endpoint, name.as_str())];
