@@ -400,6 +400,8 @@ impl Core {
             vpc_id: self.vpc_id,
             // The controller does not know the agent's placement.
             servers: Vec::new(),
+            foreign_servers: Vec::new(),
+            region: String::new(),
             node_version: self.config.node_version.clone(),
             // The controller does not know the cluster secret.
             agent_id_proof: Vec::new(),

@@ -272,6 +272,7 @@ fn sender_config(config: &Config) -> anyhow::Result<sender::Config> {
         tls: sender::tls_client(&config.tls)?,
         insecure: config.insecure,
         token_file: config.token_file.clone(),
+        region_failover: config.region_failover,
         ..sender::Config::new(config.servers.clone())
     })
 }
@@ -302,7 +303,7 @@ fn hello(config: &Config, machine_id: &str) -> Hello {
         labels: config.labels.clone().into_iter().collect(),
         // Filled in when connecting.
         sources: Vec::new(),
-        region_is_of_cloud: false,
+        home_region: String::new(),
         machine: None,
         kernel_release,
         architecture,

@@ -4,8 +4,9 @@
 //! view get the same result, so no consensus is needed. A wrong or stale view causes extra hops and aliases,
 //! but never data loss.
 //!
-//! * Agents stay in their region as long as it has a ready node, and otherwise go anywhere. Each agent gets a
-//!   primary, two fallbacks in other zones and one in another region.
+//! * Each agent gets a primary in its region, two fallbacks in other zones, and a last resort in another
+//!   region. If its region has no ready node, all of them are elsewhere. Only agents that have opted in to
+//!   failover send rows to another region.
 //! * In each region, a partition has an owner and two replicas in other zones.
 //! * A node is primary for at most 1.05 times its weighted share. For shares below 128, where one shard is
 //!   close to one percent, the bound is rounded up. Fallbacks are unbounded: with unevenly sized zones, the
@@ -39,8 +40,8 @@ pub const SHARDS: u16 = 16_384;
 /// Number of dictionary partitions.
 pub const PARTITIONS: u16 = 1_024;
 
-/// Maximum regions with their own table (128 KiB each). Agents in the remaining regions, in name order, go to
-/// any node.
+/// Maximum regions with their own table (128 KiB each). Agents in the remaining regions, in name order, use
+/// their configured servers.
 pub const REGIONS_MAX: usize = 64;
 
 /// Number of in-region nodes per agent, and of nodes per partition.
@@ -200,6 +201,17 @@ impl Placement {
     /// The regions that serve their own agents.
     pub fn regions(&self) -> impl Iterator<Item = &str> {
         self.regions.keys().map(String::as_str)
+    }
+
+    /// The region of a member.
+    pub fn region_of(&self, node: NodeId) -> Option<&str> {
+        let at = self.members.binary_search_by_key(&node, |member| member.node_id).ok()?;
+        Some(&self.members[at].region)
+    }
+
+    /// The region whose nodes serve the agents of `region`, if any. Nodes without a region serve all agents.
+    pub fn serving_region<'a>(&self, region: &'a str) -> Option<&'a str> {
+        [region, ""].into_iter().find(|region| self.regions.contains_key(*region))
     }
 
     /// Shard counts per node in a region, sorted by node ID. Covers all nodes if the region has none.

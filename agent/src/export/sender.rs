@@ -7,8 +7,11 @@
 //!
 //! The data comes from `spool` and `inventory`; `main` decides when the process exits.
 
+mod affinity;
 mod connect;
 mod link;
+#[cfg(test)]
+mod region_tests;
 mod servers;
 mod session;
 #[cfg(test)]
@@ -55,6 +58,8 @@ pub struct Config {
     pub insecure: bool,
     /// File with the token that the agent presents to nodes that require one.
     pub token_file: Option<PathBuf>,
+    /// Whether new batches may be sent to a region other than the agent's.
+    pub region_failover: bool,
     pub heartbeat: Duration,
     /// A connection is dropped if its node sends nothing for this long.
     pub idle_timeout: Duration,
@@ -75,6 +80,7 @@ impl Config {
             tls: None,
             insecure: false,
             token_file: None,
+            region_failover: false,
             heartbeat: Duration::from_secs(1),
             idle_timeout: Duration::from_secs(2),
             connect_timeout: Duration::from_secs(2),

@@ -16,7 +16,7 @@
 //!   dropped, counted as `disk_full`.
 //!
 //! Files: `SPOOL/<ordinal>.segment` (header, records), `SPOOL/<ordinal>.marks`, and beside the spool
-//! `generation`, `checkpoint`, `agent-id` and `agent-key`.
+//! `generation`, `checkpoint`, `regions`, `agent-id` and `agent-key`.
 //!
 //! This code has no threads, clock or network. The caller decides when to flush, in two steps
 //! ([`Spool::begin_flush`] and [`Spool::end_flush`]), so that it holds no lock while the disk syncs.
@@ -30,6 +30,7 @@ mod key;
 mod pending;
 mod private;
 mod record;
+mod regions;
 mod segment;
 #[cfg(test)]
 mod tests;
@@ -48,11 +49,13 @@ use metaflow_wire::{Batch, Welcome, seq};
 pub use checkpoint::Checkpoint;
 pub use identity::generation_at;
 pub use private::prepare_data_dir;
+pub use regions::Destination;
 
 use crate::metrics::{Losses, reason};
 use index::{Entry, Index};
 use key::Key;
 use record::SegmentHeader;
+use regions::Regions;
 use segment::Segment;
 
 /// Maximum bytes written per flush, which bounds the size of the write buffer.
@@ -160,6 +163,7 @@ pub struct Spool {
     active: Option<u32>,
     next_ordinal: u32,
     index: Index,
+    regions: Regions,
     waiting: VecDeque<Batch>,
     waiting_bytes: usize,
     /// Number of waiting batches, oldest first, that the current flush is writing.
@@ -201,6 +205,7 @@ impl Spool {
             active: None,
             next_ordinal: 0,
             index: Index::default(),
+            regions: Regions::default(),
             waiting: VecDeque::new(),
             waiting_bytes: 0,
             flushing: 0,
@@ -209,6 +214,7 @@ impl Spool {
             config,
         };
         let (known, mut recovery) = spool.load_segments()?;
+        spool.regions = Regions::load(&spool.config.data_dir, spool.index.last_seq())?;
         recovery.created = stored.is_none() || stored != known;
         let highest = stored.max(known).unwrap_or(0);
         spool.begin_generation(now.max(highest.saturating_add(1)))?;

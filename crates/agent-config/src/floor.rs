@@ -36,6 +36,7 @@ const RULES: &[(&str, Rule)] = &[
     ("servers", Rule::Local),
     ("machine_id", Rule::Local),
     ("region", Rule::Local),
+    ("region_failover", Rule::Local),
     ("zone", Rule::Local),
     ("labels", Rule::Local),
     ("data_dir", Rule::Local),

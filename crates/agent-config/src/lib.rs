@@ -47,8 +47,10 @@ pub struct Config {
     pub servers: Vec<String>,
     /// Identity of this host. If empty, the contents of `/etc/machine-id`.
     pub machine_id: String,
-    /// Region of this host. Nodes in the same region are preferred. If empty, the node's region.
+    /// Region of this host, whose nodes get its rows. If empty, the region of the agent's first node.
     pub region: String,
+    /// Whether rows go to another region while no node in this one is reachable.
+    pub region_failover: bool,
     /// Zone within the region.
     pub zone: String,
     /// Labels that groups can use to select agents, e.g. `team = "shop"`.
@@ -136,6 +138,7 @@ impl Default for Config {
             servers: vec!["127.0.0.1:20035".to_owned()],
             machine_id: String::new(),
             region: String::new(),
+            region_failover: false,
             zone: String::new(),
             labels: BTreeMap::new(),
             data_dir: PathBuf::from("/var/lib/metaflow-agent"),

@@ -18,7 +18,7 @@ pub struct ShardExplanation {
     pub host: String,
     pub shard: u16,
     pub region: String,
-    /// Whether the region has a ready node. If not, any region may serve the agent.
+    /// Whether the region has a ready node. If not, the agent spools its rows or fails over.
     pub region_is_served: bool,
     pub connected_to: Vec<String>,
     /// A one-sentence summary.

@@ -138,7 +138,6 @@ impl DiscoveryProviders {
             if location.is_empty()
                 && let Some(parent) = parents.find(|parent| parent.kind == kind as u32)
             {
-                hello.region_is_of_cloud |= kind == Kind::Region;
                 location.clone_from(&parent.key);
             }
         }

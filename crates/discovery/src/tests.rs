@@ -110,12 +110,12 @@ fn configured_region_overrides_cloud_metadata() {
     let machine = Resource { key: Some(key(Kind::Chost, "i-1")), parents, ..Default::default() };
     let found = Discovered { machine: Some(machine), ..Discovered::default() };
     let mut sources = DiscoveryProviders::from_channel(watch::channel(found).1);
-    let mut check = |region: &str, expected: (&str, &str, bool)| {
+    let mut check = |region: &str, expected: (&str, &str)| {
         let mut hello = Hello { region: region.to_owned(), ..Hello::default() };
         sources.fill_hello(&mut hello);
-        assert_eq!((&*hello.region, &*hello.zone, hello.region_is_of_cloud), expected);
+        assert_eq!((&*hello.region, &*hello.zone), expected);
         assert_eq!(hello.machine.and_then(|machine| machine.key), Some(key(Kind::Chost, "i-1")));
     };
-    check("", ("eu-central-1", "eu-central-1a", true));
-    check("frankfurt", ("frankfurt", "eu-central-1a", false));
+    check("", ("eu-central-1", "eu-central-1a"));
+    check("frankfurt", ("frankfurt", "eu-central-1a"));
 }

@@ -52,6 +52,11 @@ fn others_ready(view: &View) -> Vec<&Member> {
     view.live().filter(|member| member.node_id != view.own && member.metadata.state == State::Ready).collect()
 }
 
+fn is_last_in_region(view: &View) -> bool {
+    let region = view.member(view.own).map(|own| &own.metadata.region);
+    others_ready(view).iter().all(|other| Some(&other.metadata.region) != region)
+}
+
 fn risks(view: &View, status: LocalStatus) -> Vec<String> {
     let mut risks = Vec::new();
     let others = others_ready(view);
@@ -62,12 +67,13 @@ fn risks(view: &View, status: LocalStatus) -> Vec<String> {
             "only node {} would remain ready: its dictionary partitions would have no replica",
             one.metadata.name
         )),
-        others if others.iter().all(|other| other.metadata.region != region) => {
-            risks.push(format!(
-                "it is the last ready node in region {region:?}: its agents would move to another region"
-            ));
-        }
         _ => {}
+    }
+    if !others.is_empty() && is_last_in_region(view) {
+        risks.push(format!(
+            "it is the last ready node in region {region:?}: its agents would spool their rows, or fail over \
+             if they set region_failover"
+        ));
     }
     if !status.store_reachable {
         risks.push(format!(
@@ -108,7 +114,9 @@ fn moves(view: &View) -> Vec<Move> {
     };
     for region in before.regions() {
         for shard in ShardId::all().filter(|shard| before.servers(region, *shard).primary() == Some(own)) {
-            if let Some(node) = after.servers(region, shard).primary() {
+            if let Some(node) = after.servers(region, shard).primary()
+                && after.region_of(node) == Some(region)
+            {
                 give(node, |gets| gets.shards += 1);
             }
         }
@@ -129,13 +137,13 @@ fn moves(view: &View) -> Vec<Move> {
 }
 
 /// Waits up to `timeout` for all agents to disconnect. Agents move on their own once notified. Returns
-/// immediately if there is no other ready node to move to.
+/// immediately if there is no other ready node in the region to move to.
 pub(crate) async fn wait_for_agents_to_leave(
     connected: impl Fn() -> u64,
     membership: &Membership,
     timeout: Duration,
 ) {
-    if others_ready(&membership.view().borrow()).is_empty() {
+    if is_last_in_region(&membership.view().borrow()) {
         return;
     }
     let deadline = Instant::now() + timeout;
@@ -226,6 +234,7 @@ mod tests {
         check(&one_drains, HEALTHY, &["only node n3"]);
         let regions = view(3, |member| member.metadata.region = format!("r{}", member.node_id.min(2)));
         check(&regions, HEALTHY, &["region \"r1\""]);
+        assert!(plan(&regions, HEALTHY).moves.iter().all(|to| to.shards == 0), "agents stay in their region");
         let stuck = LocalStatus { store_reachable: false, wal_batches: 12, ..HEALTHY };
         check(&view(3, |_| {}), stuck, &["12 batches"]);
     }

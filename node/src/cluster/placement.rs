@@ -12,6 +12,7 @@ use std::{
 
 use metaflow_actors::metadata::dictionary::{Dictionary, NodeId};
 use metaflow_actors::metadata::placement::{self, Owners, PartitionId, Placement, shard_of};
+use metaflow_wire::{ForeignServer, Servers};
 use tokio::{sync::watch, task::JoinHandle};
 
 use crate::cluster::membership::View;
@@ -52,13 +53,31 @@ impl PlacementSnapshot {
 }
 
 impl PlacementSnapshot {
-    /// An agent's servers in order of preference. If empty, the agent uses its configured ones. `region` may
-    /// be empty.
-    pub(crate) fn servers(&self, agent_id: u32, region: &str) -> Vec<String> {
-        let Some(placement) = &self.placement else { return vec![] };
+    /// An agent's servers in its own region and in the others, in order of preference. If there are none, the
+    /// agent uses its configured ones. `region` may be empty.
+    pub(crate) fn servers(&self, agent_id: u32, region: &str) -> Servers {
+        let mut lists = Servers::default();
+        let Some(placement) = &self.placement else { return lists };
         let region = if region.is_empty() { &self.region } else { region };
-        let servers = placement.servers(region, shard_of(agent_id));
-        servers.iter().filter_map(|node| self.grpc.get(&node)).map(SocketAddr::to_string).collect()
+        let (home, shard) = (placement.serving_region(region).unwrap_or(region), shard_of(agent_id));
+        // Two nodes for each region, so that a single failure does not hide it.
+        let elsewhere = placement.regions().filter(|other| *other != home);
+        let elsewhere = elsewhere.flat_map(|other| {
+            let servers = placement.servers(other, shard);
+            servers.primary().into_iter().chain(servers.fallbacks().take(1))
+        });
+        for node in placement.servers(home, shard).iter().chain(elsewhere) {
+            let (Some(address), Some(region)) = (self.grpc.get(&node), placement.region_of(node)) else {
+                continue;
+            };
+            let address = address.to_string();
+            if region == home {
+                lists.servers.push(address);
+            } else if lists.foreign_servers.iter().all(|known| known.address != address) {
+                lists.foreign_servers.push(ForeignServer { address, region: region.to_owned() });
+            }
+        }
+        lists
     }
 }
 
@@ -143,7 +162,9 @@ pub(crate) fn follow(
     mut views: watch::Receiver<Arc<View>>,
     dictionary: Dictionary,
 ) -> (PlacementWatch, JoinHandle<()>) {
-    let (sender, placements) = watch::channel(Arc::<PlacementSnapshot>::default());
+    // Agents rely on the region from their first connection on.
+    let region = PlacementInputs::of(&views.borrow()).region;
+    let (sender, placements) = watch::channel(Arc::new(PlacementSnapshot { region, ..Default::default() }));
     let task = tokio::spawn(async move {
         let mut known = None;
         loop {
@@ -166,4 +187,48 @@ pub(crate) fn follow(
         }
     });
     (placements, task)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    /// Checks the nodes, by number, that an agent of `region` gets from node 1. `regions` are those of nodes
+    /// 1, 2, and so on.
+    #[track_caller]
+    fn check(regions: &[&str], region: &str, own: &[u16], foreign: &[u16]) {
+        let node = |number| NodeId::new(number).unwrap();
+        let members = (1..).zip(regions).map(|(number, region)| placement::Member {
+            node_id: node(number),
+            state: placement::State::Ready,
+            eligible: true,
+            region: (*region).to_owned(),
+            zone: String::new(),
+            weight: 1,
+        });
+        let inputs = PlacementInputs {
+            placement: placement::View { members: members.collect() },
+            grpc: (1..9).map(|number| (node(number), SocketAddr::from(([10, 0, 0, 1], number)))).collect(),
+            region: regions[0].to_owned(),
+            own_id_is_shared: false,
+        };
+        let Servers { servers, foreign_servers } = inputs.snapshot().servers(7, region);
+        let numbers = |addresses: Vec<String>| {
+            let mut numbers: Vec<_> =
+                addresses.iter().map(|it| it.parse::<SocketAddr>().unwrap().port()).collect();
+            numbers.sort_unstable();
+            numbers
+        };
+        assert_eq!(numbers(servers), own);
+        assert_eq!(numbers(foreign_servers.into_iter().map(|it| it.address).collect()), foreign);
+    }
+
+    #[test]
+    fn agents_are_assigned_only_to_nodes_of_their_region() {
+        let regions = ["eu", "eu", "us", "asia"];
+        check(&regions, "us", &[3], &[1, 2, 4]);
+        check(&regions, "", &[1, 2], &[3, 4]);
+        check(&regions, "typo", &[], &[1, 2, 3, 4]);
+        check(&["", ""], "eu", &[1, 2], &[]);
+    }
 }

@@ -39,9 +39,10 @@ pub(crate) async fn explain(
     // A standalone node has no placement, so compute one for the explanation.
     let alone = snapshot.placement().is_none().then(|| Placement::new(&view.placement()));
     let placement = snapshot.placement().or(alone.as_ref());
+    let serving = placement.map_or(Some(&*region), |placement| placement.serving_region(&region));
+    let (in_region, serving) = (serving.is_some(), serving.unwrap_or(&region));
     let candidates =
-        placement.map_or_else(Vec::new, |placement| candidates(placement, &view, &subject, &region, shard));
-    let in_region = placement.is_none_or(|placement| placement.explain(&region, shard).in_region);
+        placement.map_or_else(Vec::new, |placement| candidates(placement, &view, &subject, serving, shard));
     Ok(ShardExplanation {
         agent_id: subject.agent_id,
         host: subject.host.clone(),
@@ -125,7 +126,9 @@ fn verdict_reason(verdict: Verdict, load: Option<&Load>, member: Option<&Member>
     match verdict {
         Verdict::Primary => "serves the agent".to_owned(),
         Verdict::Fallback => "serves it if the preceding nodes are unavailable".to_owned(),
-        Verdict::LastResort => "serves it if its whole region is unavailable".to_owned(),
+        Verdict::LastResort => {
+            "serves it if its region is unavailable and it sets region_failover".to_owned()
+        }
         Verdict::Full => match load {
             Some(load) => format!("has {} shards, limit {}", load.first, load.capacity),
             None => "is at its shard limit".to_owned(),
@@ -139,7 +142,7 @@ fn verdict_reason(verdict: Verdict, load: Option<&Load>, member: Option<&Member>
         Verdict::HeldBack => member
             .and_then(|member| member.ineligible_reason(Instant::now()))
             .unwrap_or_else(|| "it has not been ready for long enough".to_owned()),
-        Verdict::OtherRegion => "agents stay in their region while it has a ready node".to_owned(),
+        Verdict::OtherRegion => "agents stay in their region".to_owned(),
     }
 }
 

@@ -18,7 +18,7 @@
     ["", "Any status"],
     ["ok", "Capturing normally"],
     ["losing", "Dropped data in the last minute; see the agent's last error"],
-    ["faulty", "A thread is stuck, or the agent restarted after a failure in the last hour"],
+    ["faulty", "A thread is stuck, the agent recently failed and restarted, or its region is down"],
     ["shedding", "Shedding load to stay within CPU and memory limits"],
     ["stopped", "Not capturing: the disk is full, or capture is off in the local configuration"],
     ["disabled", "Disabled by an operator"],

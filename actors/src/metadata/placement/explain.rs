@@ -14,7 +14,7 @@ use crate::metadata::ids::NodeId;
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Explanation {
     pub servers: Servers,
-    /// False if the region has no ready node, so that its agents are spread across all regions.
+    /// False if the region has no ready node, so that only agents with failover are served.
     pub in_region: bool,
     /// All members, most preferred first.
     pub candidates: Vec<Candidate>,

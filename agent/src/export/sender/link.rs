@@ -30,6 +30,7 @@ use tonic::{
 
 use super::{
     DisconnectReason, Sender, Servers, Session, WelcomeTimeout,
+    affinity::{Affinity, home_region},
     connect::{authorization, authorized_request, connect},
     random,
 };
@@ -59,6 +60,7 @@ struct Link {
     batches: mpsc::Sender<Batch>,
     acks: Streaming<IngestAck>,
     session: Session,
+    affinity: Affinity,
     inventory_sent: Option<Arc<Snapshot>>,
     /// When the unparsed traffic counters were last sent.
     unparsed_sent_at: Option<Instant>,
@@ -86,7 +88,9 @@ impl Sender {
             timeout(welcome_timeout, self.handshake(&mut client, authorization))
                 .await
                 .map_err(|_| WelcomeTimeout(welcome_timeout))??;
-        servers.set_advertised(server, &welcome.servers);
+        let affinity = Affinity::new(&self.hello.region, &welcome, &mut self.spool.lock());
+        let mut affinity = affinity.context("failed to store the agent's region")?;
+        affinity.update(server, (&welcome.servers, &welcome.foreign_servers), servers, &self.config);
         self.spool.lock().store_identity(&welcome).context("failed to store the agent ID")?;
         let (batches, queue) = mpsc::channel(BATCH_QUEUE);
         let acks =
@@ -100,6 +104,7 @@ impl Sender {
             agent_id = welcome.agent_id,
             vpc_id = welcome.vpc_id,
             node_version = welcome.node_version,
+            region = welcome.region,
             "connected to node"
         );
         welcomed.store(true, Ordering::Relaxed);
@@ -114,7 +119,8 @@ impl Sender {
             replies,
             batches,
             acks,
-            session,
+            session: session.in_region(affinity.destination.clone(), &self.config),
+            affinity,
             inventory_sent: None,
             unparsed_sent_at: None,
             failing_providers_sent: None,
@@ -152,6 +158,7 @@ impl Sender {
         {
             let spool = self.spool.lock();
             hello.key = spool.key().to_vec();
+            hello.home_region = home_region(&self.hello.region, &spool);
             hello.agent_id = spool.agent_id();
             hello.agent_id_proof = spool.agent_id_proof().to_vec();
         }
@@ -206,7 +213,8 @@ impl Sender {
                 reply = link.replies.message() => match reply.context("control stream failed")? {
                     Some(SyncResponse { body: Some(sync_response::Body::Servers(message)) }) => {
                         link.session.record_activity(Instant::now());
-                        servers.set_advertised(server, &message.servers);
+                        let lists = (&*message.servers, &*message.foreign_servers);
+                        link.affinity.update(server, lists, servers, &self.config);
                         self.plan_move(&mut link, servers);
                     }
                     Some(SyncResponse { body: Some(sync_response::Body::Heartbeat(message)) }) => {
@@ -356,7 +364,7 @@ impl Sender {
             cpu_percent: self.metrics.cpu_percent.load(Ordering::Relaxed),
             unread,
             failing_sources,
-            fault: crate::watchdog::problem(),
+            fault: link.affinity.problem.clone().unwrap_or_else(crate::watchdog::problem),
             gap: self.metrics.gap.get().copied(),
         };
         send_control(link, sync_request::Body::Heartbeat(heartbeat)).map(|_| ())

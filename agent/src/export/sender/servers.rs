@@ -4,9 +4,12 @@
 //! Servers advertised by a node come first, then the configured ones. When a connection fails or is lost, the
 //! next server in the list is tried. The backoff grows only after each full pass through the list, so one
 //! dead server among many costs no more than one attempt.
+//!
+//! An agent that is connected to another region keeps trying the servers that may be in its own. One that is
+//! in its own region briefly visits the regions that its batches are waiting for.
 
 use std::{
-    collections::BTreeMap,
+    collections::{BTreeMap, BTreeSet},
     time::{Duration, Instant},
 };
 
@@ -27,6 +30,16 @@ pub enum ConnectionOutcome {
     WelcomeTimedOut,
 }
 
+/// The servers outside the agent's region.
+#[derive(Debug, Default)]
+pub(super) struct ForeignServers {
+    pub includes_current: bool,
+    /// The servers to use when none in the agent's region is reachable. Empty without `region_failover`.
+    pub failover: Vec<String>,
+    /// Servers in the regions that batches are waiting for.
+    pub awaited: Vec<String>,
+}
+
 /// The servers in order of preference, and the current one.
 #[derive(Debug)]
 pub struct Servers {
@@ -36,6 +49,11 @@ pub struct Servers {
     /// Number of servers in the list that a node advertised. Only these are a reason to move; the configured
     /// order is not.
     advertised: usize,
+    foreign: ForeignServers,
+    /// The servers in the list that are known to be in another region.
+    known_foreign: BTreeSet<String>,
+    /// The last node reported that the agent's region has no ready node.
+    is_region_down: bool,
     /// Unreachable servers, each with the end of its cooldown and its failure count.
     cooldowns: BTreeMap<String, (Instant, u32)>,
     /// Failed attempts since the last Welcome.
@@ -52,6 +70,8 @@ pub struct Servers {
 /// so nodes keep advertising it.
 const COOLDOWN_MIN: Duration = Duration::from_secs(10);
 const COOLDOWN_MAX: Duration = Duration::from_secs(600);
+/// Maximum cooldown for the agent's own servers while it is connected to another region.
+const HOME_COOLDOWN_MAX: Duration = Duration::from_secs(60);
 
 /// Backoff when successive servers are overloaded, doubling up to [`OVERLOAD_BACKOFF_MAX`]. Otherwise, with a
 /// hundred thousand reconnecting agents, a few servers would spend their time on connections that are
@@ -83,6 +103,9 @@ impl Servers {
             configured,
             at: 0,
             advertised: 0,
+            foreign: ForeignServers::default(),
+            known_foreign: BTreeSet::new(),
+            is_region_down: false,
             cooldowns: BTreeMap::new(),
             failures: 0,
             late: 0,
@@ -100,8 +123,21 @@ impl Servers {
         self.advertised == 0 || self.at < self.advertised
     }
 
+    /// Takes effect with the next call to [`Servers::set_advertised`].
+    pub(super) fn set_foreign(&mut self, mut foreign: ForeignServers) {
+        foreign.failover.truncate(SERVERS_MAX);
+        foreign.awaited.truncate(SERVERS_MAX);
+        self.foreign = foreign;
+    }
+
     /// Adopts a node's server list in its order. The configured servers stay at the end as a last resort.
     pub fn set_advertised(&mut self, current: &str, advertised: &[String]) {
+        let is_region_down = self.foreign.includes_current && advertised.is_empty();
+        if std::mem::replace(&mut self.is_region_down, is_region_down) {
+            self.cooldowns.retain(|server, _| !advertised.contains(server));
+        }
+        // The agent may be able to reach its region even though this node cannot.
+        let advertised = if is_region_down { &self.list[..self.advertised] } else { advertised };
         let mut list: Vec<String> = Vec::new();
         let mut add = |servers: &[String]| {
             for server in servers {
@@ -112,12 +148,13 @@ impl Servers {
             list.len()
         };
         self.advertised = add(&advertised[..advertised.len().min(SERVERS_MAX)]);
+        add(&self.foreign.failover);
         add(&self.configured);
         // The nodes know the current server by another address. Keep it as a last resort too.
-        self.at = list.iter().position(|server| server == current).unwrap_or_else(|| {
-            list.push(current.to_owned());
-            list.len() - 1
-        });
+        self.at = position_or_push(&mut list, current);
+        self.known_foreign.retain(|server| server != current && list[self.advertised..].contains(server));
+        self.known_foreign.extend(self.foreign.failover.iter().cloned());
+        self.known_foreign.extend(self.foreign.includes_current.then(|| current.to_owned()));
         self.list = list;
     }
 
@@ -131,7 +168,18 @@ impl Servers {
     pub fn next(&mut self, ended: ConnectionOutcome, now: Instant, config: &Config, random: u64) -> Duration {
         match ended {
             ConnectionOutcome::Reassigned => {
-                (self.at, self.failures, self.late) = (self.preferred_server(now).unwrap_or(0), 0, 0);
+                let next = self.preferred_server(now).cloned();
+                if self.foreign.includes_current {
+                    // Its batches may still be uncommitted, and new ones need their turn.
+                    self.fail(now, false);
+                } else if let Some(current) = self.list.get(self.at)
+                    && next.as_ref().is_some_and(|next| self.foreign.awaited.contains(next))
+                {
+                    // The agent will be back soon.
+                    self.cooldowns.remove(current);
+                }
+                let at = next.map_or(0, |next| position_or_push(&mut self.list, &next));
+                (self.at, self.failures, self.late) = (at, 0, 0);
                 Duration::ZERO
             }
             ConnectionOutcome::Lost | ConnectionOutcome::IdleTimeout => {
@@ -185,11 +233,18 @@ impl Servers {
     /// Returns the server to move to: the first one that a node advertised. If the current server was not
     /// advertised, any advertised one is better, because the current one serves this agent only until it
     /// finds another.
-    fn preferred_server(&self, now: Instant) -> Option<usize> {
+    fn preferred_server(&self, now: Instant) -> Option<&String> {
+        let ForeignServers { includes_current, failover, awaited } = &self.foreign;
+        let is_available =
+            |server: &&String| self.cooldowns.get(*server).is_none_or(|(until, _)| now >= *until);
+        if *includes_current {
+            let own = self.list.iter().filter(|server| !self.known_foreign.contains(*server));
+            // Agents that fail over spread across the other region, instead of staying on its seed nodes.
+            let is_assigned = self.list.get(self.at).is_some_and(|current| failover.contains(current));
+            return own.chain(failover.iter().filter(|_| !is_assigned)).find(is_available);
+        }
         let wanted = if self.at < self.advertised { self.at.min(1) } else { self.advertised };
-        let is_cooling_down =
-            |server: &String| self.cooldowns.get(server).is_some_and(|(until, _)| now < *until);
-        self.list[..wanted].iter().position(|server| !is_cooling_down(server))
+        self.list[..wanted].iter().chain(awaited).find(is_available)
     }
 
     /// Advances to the next server after a failure, wrapping around. `was_connected` is whether the failed
@@ -201,7 +256,9 @@ impl Servers {
                 Some((until, times)) if !was_connected => times + u32::from(now >= *until),
                 _ => 0,
             };
-            let pause = COOLDOWN_MIN.saturating_mul(1 << times.min(16)).min(COOLDOWN_MAX);
+            let is_needed = self.foreign.includes_current && !self.known_foreign.contains(server);
+            let pause_max = if is_needed { HOME_COOLDOWN_MAX } else { COOLDOWN_MAX };
+            let pause = COOLDOWN_MIN.saturating_mul(1 << times.min(16)).min(pause_max);
             if self.cooldowns.len() >= COOLDOWNS_MAX {
                 // The map is full, so evict the server whose cooldown ends first.
                 let first = self
@@ -215,6 +272,13 @@ impl Servers {
         }
         self.at = (self.at + 1) % self.list.len().max(1);
     }
+}
+
+fn position_or_push(list: &mut Vec<String>, server: &str) -> usize {
+    list.iter().position(|known| known == server).unwrap_or_else(|| {
+        list.push(server.to_owned());
+        list.len() - 1
+    })
 }
 
 /// Exponential backoff from `min` to `max`, jittered within its upper half so that agents do not all

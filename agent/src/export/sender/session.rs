@@ -11,7 +11,7 @@ use std::{
 use metaflow_wire::{Batch, IngestAck};
 
 use super::{Config, Servers, window::Window};
-use crate::export::spool::Spool;
+use crate::export::spool::{Destination, Spool};
 
 /// How long an agent that is moving to another node waits for its sent batches to be committed. Otherwise
 /// both nodes might store the same batch. Longer than even a slow ClickHouse takes.
@@ -47,6 +47,8 @@ pub struct Session {
     last_activity: Instant,
     /// When the agent moves to its assigned node.
     move_at: Option<Instant>,
+    destination: Destination,
+    region_failover: bool,
 }
 
 impl Session {
@@ -58,7 +60,14 @@ impl Session {
             extra_interval: Duration::ZERO,
             last_activity: now,
             move_at: None,
+            destination: Destination::default(),
+            region_failover: false,
         }
+    }
+
+    /// Sets the node's region, in a cluster that has regions.
+    pub fn in_region(self, destination: Destination, config: &Config) -> Self {
+        Self { destination, region_failover: config.region_failover, ..self }
     }
 
     /// Records that the node sent something.
@@ -93,11 +102,13 @@ impl Session {
     }
 
     /// Whether to move now: the scheduled time has come, and all batches sent on this connection are
-    /// committed or the wait has timed out.
+    /// committed or the wait has timed out. In another region, the agent waits for all batches that were ever
+    /// sent there, because it would have to come back for them.
     pub fn is_ready_to_move(&self, spool: &Spool, now: Instant) -> bool {
         let Some(since) = self.move_at.filter(|moment| *moment <= now) else { return false };
-        let is_open = |cursor| spool.next_after(None).is_some_and(|(seq, _)| seq <= cursor);
-        !self.window.cursor.is_some_and(is_open) || now.saturating_duration_since(since) >= COMMIT_TIMEOUT
+        let is_open = |(seq, _)| self.destination.is_foreign || Some(seq) <= self.window.cursor;
+        !spool.next_for(&self.destination, false, None).is_some_and(is_open)
+            || now.saturating_duration_since(since) >= COMMIT_TIMEOUT
     }
 
     /// Returns an error if the connection has timed out.
@@ -111,17 +122,22 @@ impl Session {
         Ok(())
     }
 
-    /// Returns the next batch to send, or `None` if the spool is empty, the credit is exhausted, or the agent
-    /// is about to move.
+    /// Returns the next batch to send, or `None` if the spool has none for this region, the credit is
+    /// exhausted, or the agent is about to move.
     pub fn next_batch(&mut self, spool: &mut Spool, now: Instant) -> io::Result<Option<Batch>> {
-        if self.move_at.is_some_and(|moment| moment <= now) {
+        let is_foreign = self.destination.is_foreign;
+        if !is_foreign && self.move_at.is_some_and(|moment| moment <= now) {
             return Ok(None);
         }
+        // A planned move means that the agent's own region may be reachable.
+        let include_unsent = !is_foreign || (self.region_failover && self.move_at.is_none());
         loop {
-            let Some((seq, bytes)) = spool.next_after(self.window.cursor) else { return Ok(None) };
+            let next = spool.next_for(&self.destination, include_unsent, self.window.cursor);
+            let Some((seq, bytes)) = next else { return Ok(None) };
             if !self.window.allows(bytes as u64) {
                 return Ok(None);
             }
+            spool.pin(seq, &self.destination)?;
             // A corrupt batch has been removed from the spool.
             let Some(batch) = spool.read(seq)? else { continue };
             self.window.send(seq, bytes as u64, now);

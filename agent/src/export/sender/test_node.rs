@@ -6,8 +6,9 @@ use std::{
 };
 
 use metaflow_wire::{
-    Batch, Config as ConfigMessage, Heartbeat, HeartbeatReply, IngestAck, InventoryUpdate, Rejection,
-    ResendInventory, Resources, SeqRange, Sources, SyncRequest, SyncResponse, UNKNOWN_AGENT, Welcome,
+    Batch, Config as ConfigMessage, ForeignServer, Heartbeat, HeartbeatReply, IngestAck, InventoryUpdate,
+    Rejection, ResendInventory, Resources, SeqRange, Sources, SyncRequest, SyncResponse, UNKNOWN_AGENT,
+    Welcome,
     agent_service_server::{AgentService, AgentServiceServer},
     sync_request, sync_response,
 };
@@ -57,7 +58,9 @@ pub(crate) struct TestNode {
     pub(crate) behavior: Mutex<NodeBehavior>,
     seen: Mutex<ReceivedMessages>,
     changed: Notify,
-    servers: Vec<String>,
+    /// The lists for the next Welcome.
+    pub(crate) servers: Mutex<(Vec<String>, Vec<ForeignServer>)>,
+    region: String,
     /// The heartbeat interval that the node requests.
     next_ms: u32,
 }
@@ -77,7 +80,8 @@ impl TestNode {
             behavior: Mutex::new(behavior),
             seen: Mutex::new(seen),
             changed: Notify::new(),
-            servers: vec![],
+            servers: Mutex::default(),
+            region: String::new(),
             next_ms: 0,
         })
     }
@@ -91,13 +95,22 @@ impl TestNode {
     /// A node that advertises these servers in its Welcome.
     pub(crate) fn advertising(servers: Vec<String>) -> Arc<Self> {
         let peer = Self::new(NodeBehavior::Commit);
-        Arc::new(Self { servers, ..Arc::into_inner(peer).unwrap() })
+        Arc::new(Self { servers: Mutex::new((servers, vec![])), ..Arc::into_inner(peer).unwrap() })
+    }
+
+    pub(crate) fn in_region(region: &str, behavior: NodeBehavior) -> Arc<Self> {
+        Arc::new(Self { region: region.to_owned(), ..Arc::into_inner(Self::new(behavior)).unwrap() })
     }
 
     /// A node with many agents, which requests less frequent heartbeats.
     pub(crate) fn busy(next_ms: u32) -> Arc<Self> {
         let peer = Self::new(NodeBehavior::Commit);
         Arc::new(Self { next_ms, ..Arc::into_inner(peer).unwrap() })
+    }
+
+    fn welcome(&self) -> Welcome {
+        let (servers, foreign_servers) = self.servers.lock().unwrap().clone();
+        Welcome { agent_id: 5, servers, foreign_servers, region: self.region.clone(), ..Default::default() }
     }
 
     fn behavior(&self) -> NodeBehavior {
@@ -178,11 +191,7 @@ impl AgentService for Service {
                             return drop(replies.send(Err(Status::new(code, "the key is in use"))).await);
                         }
                         let chosen = sync_response::Body::Sources(Sources { sources: hello.sources });
-                        bodies.push(sync_response::Body::Welcome(Welcome {
-                            agent_id: 5,
-                            servers: peer.servers.clone(),
-                            ..Default::default()
-                        }));
+                        bodies.push(sync_response::Body::Welcome(peer.welcome()));
                         let toml = "enabled = false".to_owned();
                         bodies.push(sync_response::Body::Config(ConfigMessage { version: 3, toml }));
                         bodies.push(sync_response::Body::Config(ConfigMessage {

@@ -78,7 +78,7 @@ impl Fixture {
     }
 }
 
-fn batch(rows: u32) -> Batch {
+pub(super) fn batch(rows: u32) -> Batch {
     metaflow_wire::encode_batch(0, 0, &L7_FLOW_LOG, rows, &metaflow_wire::Columns::default())
 }
 

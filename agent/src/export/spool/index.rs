@@ -36,6 +36,10 @@ impl Index {
         self.entries.len()
     }
 
+    pub(super) fn last_seq(&self) -> Option<u64> {
+        self.entries.last_key_value().map(|(seq, _)| *seq)
+    }
+
     pub(super) fn insert(&mut self, seq: u64, entry: Entry) -> Option<Entry> {
         self.bytes += entry.bytes as u64;
         let earlier = self.entries.insert(seq, entry);

@@ -75,7 +75,7 @@ struct Control {
     config_version: u64,
     agent_id: u32,
     identity: Box<AgentIdentity>,
-    /// The region whose nodes serve the agent, if it is configured with one.
+    /// The region whose nodes serve the agent, if it has one yet.
     region: Box<str>,
     /// Responses waiting to be sent.
     ready: VecDeque<Body>,
@@ -145,8 +145,7 @@ async fn open(
     let mut placements = agents.guides.clone();
     let placement = Arc::clone(&placements.borrow_and_update());
     let (identity, config_version) = (Box::new(AgentIdentity::from(&hello)), hello.config_version);
-    // Nodes use their own region names, if any, so ignore a region from cloud metadata.
-    let region: Box<str> = if hello.region_is_of_cloud { "" } else { hello.region.as_str() }.into();
+    let region: Box<str> = std::mem::take(&mut hello.home_region).into();
     let groups = agents.registry.subscribe();
     let (connection, ready) = handle_hello(&agents, &caller, hello, &region, &placement).await?;
     let agent_id = connection.agent_id;
@@ -223,7 +222,9 @@ async fn handle_hello(
     caller.set_authorized(true);
     let agent_id = welcome.agent_id;
     agents.proofs.sign(&mut welcome, &machine_id);
-    welcome.servers = placement.servers(agent_id, region);
+    Servers { servers: welcome.servers, foreign_servers: welcome.foreign_servers } =
+        placement.servers(agent_id, region);
+    placement.region().clone_into(&mut welcome.region);
     let connection = Connection { controller: agents.controller.clone(), agent_id, number };
     Ok((connection, VecDeque::from([Body::Welcome(welcome)])))
 }
@@ -301,7 +302,7 @@ impl Control {
         let placement = Arc::clone(&self.placements.borrow_and_update());
         let servers = placement.servers(self.agent_id, &self.region);
         if servers != self.placement.servers(self.agent_id, &self.region) {
-            self.ready.push_back(Body::Servers(Servers { servers }));
+            self.ready.push_back(Body::Servers(servers));
         }
         self.placement = placement;
     }

@@ -50,7 +50,10 @@ fn render(response: &ShardExplanation, format: Format) -> Result<Rendered, Failu
             let region = match (response.region.as_str(), response.region_is_served) {
                 ("", _) => "no region".to_owned(),
                 (region, false) => {
-                    format!("region {region}, which has no ready node, so any region may serve it")
+                    format!(
+                        "region {region}, which has no ready node, so it spools unless it sets \
+                         region_failover"
+                    )
                 }
                 (region, _) => format!("region {region}"),
             };

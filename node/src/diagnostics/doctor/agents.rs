@@ -42,7 +42,8 @@ fn gaps(agents: &[Agent], now: u32) -> Check {
     }
 }
 
-/// Agents with a stuck thread, and those that restarted after a failure.
+/// Agents with a stuck thread or without a ready node in their region, and those that restarted after a
+/// failure.
 pub(super) async fn faults(controller: &Controller) -> Option<Check> {
     /// An agent that has been gone for longer has been removed, or has moved to another node.
     const SILENCE_MAX: Duration = Duration::from_secs(600);
