@@ -1,22 +1,27 @@
 //! Runs random faults against a cluster, one seed at a time. Prints each schedule, its results, and the
 //! command that reproduces a failed run.
 //!
-//! Usage: `chaos [--seeds N] [--seed S] [--nodes N] [--agents N] [--seconds N] [--longest N]`
+//! Each seed runs twice: with synthetic agents, and with real agents and HTTP traffic. `--load` selects one.
+//!
+//! Usage: `chaos [--load synthetic|http] [--seeds N] [--seed S] [--nodes N] [--agents N] [--regions N]
+//! [--seconds N] [--longest N]`
 
 use std::process::ExitCode;
 
 use metaflow_chaos::{
     plan::{Size, plan},
-    run::run,
+    run, traffic,
 };
 
-const USAGE: &str = "usage: chaos [--seeds N] [--seed S] [--nodes 2-9] [--agents N] [--seconds \
-     TOTAL_FAULT_SECONDS] [--longest MAX_SECONDS_PER_FAULT]";
+const USAGE: &str = "usage: chaos [--load synthetic|http] [--seeds N] [--seed S] [--nodes 2-9] [--agents N] \
+     [--regions 1-2] [--seconds TOTAL_FAULT_SECONDS] [--longest MAX_SECONDS_PER_FAULT]";
 
 struct Options {
     seeds: u64,
     first: Option<u64>,
-    size: Size,
+    load: Option<String>,
+    synthetic: Size,
+    http: Size,
 }
 
 fn main() -> ExitCode {
@@ -33,18 +38,26 @@ fn options(mut arguments: impl Iterator<Item = String>) -> Result<Options, Strin
     let mut options = Options {
         seeds: 10,
         first: None,
-        size: Size { faults_ms: 30_000, fault_ms_max: 10_000, ..Size::SMALL },
+        load: None,
+        synthetic: Size { faults_ms: 30_000, fault_ms_max: 10_000, ..Size::SMALL },
+        http: Size::TRAFFIC,
     };
     while let Some(name) = arguments.next() {
         let value = arguments.next().ok_or_else(|| format!("{name} requires a value"))?;
+        if name == "--load" && ["synthetic", "http"].contains(&value.as_str()) {
+            options.load = Some(value);
+            continue;
+        }
+        let Options { synthetic, http, .. } = &mut options;
         let number: u64 = value.parse().map_err(|_| format!("{name} {value}: not a number"))?;
         match name.as_str() {
             "--seeds" => options.seeds = number,
             "--seed" => options.first = Some(number),
-            "--nodes" if (2..=9).contains(&number) => options.size.nodes = number as usize,
-            "--agents" => options.size.agents = number as u32,
-            "--seconds" => options.size.faults_ms = number * 1_000,
-            "--longest" if number > 0 => options.size.fault_ms_max = number * 1_000,
+            "--nodes" if (2..=9).contains(&number) => [synthetic.nodes, http.nodes] = [number as usize; 2],
+            "--agents" => synthetic.agents = number as u32,
+            "--regions" if (1..=2).contains(&number) => http.regions = number as usize,
+            "--seconds" => [synthetic.faults_ms, http.faults_ms] = [number * 1_000; 2],
+            "--longest" if number > 0 => [synthetic.fault_ms_max, http.fault_ms_max] = [number * 1_000; 2],
             _ => return Err(format!("invalid option: {name} {value}")),
         }
     }
@@ -54,17 +67,23 @@ fn options(mut arguments: impl Iterator<Item = String>) -> Result<Options, Strin
 fn run_all(options: &Options) -> ExitCode {
     let seeds = options.first.map_or(0..options.seeds, |first| first..first + 1);
     let (mut runs, mut failed) = (0, 0);
-    for seed in seeds {
-        let plan = plan(seed, options.size);
+    let mut loads = vec![("synthetic", options.synthetic), ("http", options.http)];
+    loads.retain(|(load, _)| options.load.as_deref().is_none_or(|wanted| wanted == *load));
+    for (seed, (load, size)) in seeds.flat_map(|seed| loads.iter().map(move |load| (seed, *load))) {
+        let plan = plan(seed, size);
         eprint!("{plan}");
         runs += 1;
-        match run(&plan) {
+        let report = match size.hosts {
+            0 => run::run(&plan).map(|report| report.to_string()),
+            _ => traffic::run(&plan).map(|report| report.to_string()),
+        };
+        match report {
             Ok(report) => eprintln!("{report}"),
             Err(error) => {
                 failed += 1;
                 eprintln!(
-                    "seed {seed} FAILED: {error:#}\nto reproduce: chaos --seed {seed}, with the same \
-                     options\n"
+                    "seed {seed} FAILED: {error:#}\nto reproduce: chaos --load {load} --seed {seed}, with \
+                     the same options\n"
                 );
             }
         }

@@ -10,7 +10,7 @@
 //! * I11: query results match what the agents sent, whichever node is queried.
 //!
 //! `run` checks I8 (agents are served in time) and I10 (no agent moves without a fault). `test_cluster`
-//! checks I9 (memory).
+//! checks I9 (memory), and `traffic` I12 to I16.
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -48,7 +48,24 @@ impl Observer {
     }
 
     pub async fn page(&self, node: usize, path: &str) -> Result<Value> {
-        let response = self.http.get(format!("{}{path}", self.urls[node])).send().await?;
+        Self::send(self.http.get(format!("{}{path}", self.urls[node])), node, path).await
+    }
+
+    /// Runs an SQL query and returns the whole response.
+    pub async fn query(&self, node: usize, sql: &str) -> Result<Value> {
+        let request = self.http.post(format!("{}/v1/query/", self.urls[node]));
+        Self::send(request.form(&[("db", REQUEST_LOG.0), ("sql", sql)]), node, sql).await
+    }
+
+    /// Runs an SQL query whose result must not be partial.
+    pub async fn rows(&self, node: usize, sql: &str) -> Result<Vec<Vec<String>>> {
+        let response = self.query(node, sql).await?;
+        ensure!(response["partial"].is_null(), "node {node}: {sql}: {}", response["partial"]);
+        Ok(text_rows(&response))
+    }
+
+    async fn send(request: reqwest::RequestBuilder, node: usize, path: &str) -> Result<Value> {
+        let response = request.send().await?;
         let status = response.status();
         let text = response.text().await?;
         ensure!(status.is_success(), "node {node} returned {status} for {path}: {text}");
@@ -131,6 +148,13 @@ impl Observer {
         *suspects = unresolved;
         Ok(nodes.len())
     }
+}
+
+/// The rows of a query's response, with each cell as text.
+pub fn text_rows(response: &Value) -> Vec<Vec<String>> {
+    let text = |cell: &Value| cell.as_str().map_or_else(|| cell.to_string(), str::to_owned);
+    let rows = response["result"]["values"].as_array().into_iter().flatten();
+    rows.map(|row| row.as_array().into_iter().flatten().map(text).collect()).collect()
 }
 
 /// What the agents sent, and what is known about its delivery.

@@ -2,8 +2,9 @@
 //! the data is checked.
 //!
 //! `run` executes a random schedule of faults (`plan`) against a cluster of real processes, each in its own
-//! network namespace (`network`, `test_cluster`), and checks the invariants (`checks`). `./dev chaos` does
-//! many such runs. The other tests each inject one kind of fault.
+//! network namespace (`network`, `test_cluster`), and checks the invariants (`checks`). `traffic` does
+//! the same with regions, real agents and real HTTP requests. `./dev chaos` does many runs of both kinds.
+//! The other tests each inject one kind of fault.
 //!
 //! Every schedule comes from a printed seed, so that a failure can be reproduced by setting `METAFLOW_SEED`.
 //! The code that starts and queries processes is in `metaflow-cluster-tests`.
@@ -14,6 +15,7 @@ pub mod disk;
 pub mod plan;
 pub mod run;
 pub mod test_cluster;
+pub mod traffic;
 
 use std::{
     collections::BTreeMap,

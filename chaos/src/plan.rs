@@ -8,7 +8,12 @@ use crate::SeededRandom;
 #[derive(Debug, Clone, Copy)]
 pub struct Size {
     pub nodes: usize,
+    /// Agents that send synthetic rows.
     pub agents: u32,
+    /// Hosts with a real agent and HTTP traffic. A run has either these or synthetic agents.
+    pub hosts: usize,
+    /// One or two. Nodes and hosts are dealt out to them in turn.
+    pub regions: usize,
     /// Time from the first fault to the end of the last.
     pub faults_ms: u64,
     /// Maximum duration of a single fault.
@@ -17,7 +22,11 @@ pub struct Size {
 
 impl Size {
     /// Small enough for the regular test suite.
-    pub const SMALL: Self = Self { nodes: 3, agents: 6, faults_ms: 12_000, fault_ms_max: 5_000 };
+    pub const SMALL: Self =
+        Self { nodes: 3, agents: 6, hosts: 0, regions: 1, faults_ms: 12_000, fault_ms_max: 5_000 };
+    /// For real traffic. Faults last long enough for nodes and agents to be presumed dead.
+    pub const TRAFFIC: Self =
+        Self { nodes: 4, agents: 0, hosts: 4, regions: 1, faults_ms: 90_000, fault_ms_max: 25_000 };
 }
 
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -36,10 +45,10 @@ pub enum Fault {
     AgentsCut { agents: usize, node: usize },
     /// A node and the ClickHouse server cannot reach each other.
     StoreCut { node: usize },
-    /// The ClickHouse server is paused with SIGSTOP.
-    StoreStop,
-    /// The ClickHouse server is killed with SIGKILL and restarted.
-    StoreKill,
+    /// A region's ClickHouse server is paused with SIGSTOP.
+    StoreStop { region: usize },
+    /// A region's ClickHouse server is killed with SIGKILL and restarted.
+    StoreKill { region: usize },
     /// ClickHouse executes the next inserts, but their responses are lost.
     ResponsesLost { inserts: u32 },
     /// The disk with a node's WAL and dictionary is full.
@@ -49,6 +58,21 @@ pub enum Fault {
     /// A second node starts with the same node ID as this one, but with its own disk and address. It gets
     /// SIGTERM when the fault ends.
     Twin { node: usize },
+    /// No other node receives this node's packets. It still receives theirs, and reaches agents and
+    /// ClickHouse.
+    Unheard { node: usize },
+    /// A host cannot reach any node. Its requests continue.
+    HostCut { host: usize },
+    /// A host cannot reach the nodes of its own region.
+    HomeCut { host: usize },
+    /// A host's agent is stopped with SIGTERM and restarted.
+    AgentRestart { host: usize },
+    /// A host's agent is killed with SIGKILL and restarted.
+    AgentKill { host: usize },
+    /// The regions are partitioned. Unless `requests_too`, hosts still reach each other by another route.
+    WanCut { requests_too: bool },
+    /// Packets between the regions take this long in each direction.
+    WanDelay { milliseconds: u64 },
 }
 
 impl Fault {
@@ -62,12 +86,38 @@ impl Fault {
             Self::OneWay { .. } => "one way",
             Self::AgentsCut { .. } => "agents cut",
             Self::StoreCut { .. } => "store cut",
-            Self::StoreStop => "store stopped",
-            Self::StoreKill => "store killed",
+            Self::StoreStop { .. } => "store stopped",
+            Self::StoreKill { .. } => "store killed",
             Self::ResponsesLost { .. } => "responses lost",
             Self::DiskFull { .. } => "disk full",
             Self::Clock { .. } => "clock",
             Self::Twin { .. } => "twin",
+            Self::Unheard { .. } => "unheard",
+            Self::HostCut { .. } => "host cut",
+            Self::HomeCut { .. } => "home cut",
+            Self::AgentRestart { .. } => "agent restarted",
+            Self::AgentKill { .. } => "agent killed",
+            Self::WanCut { .. } => "WAN cut",
+            Self::WanDelay { .. } => "WAN delay",
+        }
+    }
+
+    /// Whether the fault may keep a region from working by itself.
+    pub(crate) fn is_in_region(&self, plan: &Plan, region: usize) -> bool {
+        match self {
+            Self::WanCut { .. } | Self::WanDelay { .. } => false,
+            Self::StoreStop { region: own } | Self::StoreKill { region: own } => *own == region,
+            Self::Kill { node: number }
+            | Self::Stop { node: number }
+            | Self::Isolate { node: number }
+            | Self::StoreCut { node: number }
+            | Self::Unheard { node: number }
+            | Self::OneWay { from: number, .. }
+            | Self::HostCut { host: number }
+            | Self::HomeCut { host: number }
+            | Self::AgentRestart { host: number }
+            | Self::AgentKill { host: number } => plan.region_of(*number) == region,
+            _ => true,
         }
     }
 
@@ -76,7 +126,10 @@ impl Fault {
     fn exclusive_resource(&self) -> Option<ExclusiveResource> {
         Some(match self {
             Self::Kill { node } | Self::Stop { node } => ExclusiveResource::Process(*node),
-            Self::StoreStop | Self::StoreKill => ExclusiveResource::Store,
+            Self::StoreStop { region } | Self::StoreKill { region } => ExclusiveResource::Store(*region),
+            Self::AgentRestart { host } | Self::AgentKill { host } => ExclusiveResource::Agent(*host),
+            Self::WanCut { .. } => ExclusiveResource::WanCut,
+            Self::WanDelay { .. } => ExclusiveResource::WanDelay,
             Self::DiskFull { node } => ExclusiveResource::Disk(*node),
             Self::Clock { node, .. } => ExclusiveResource::Clock(*node),
             Self::Twin { .. } => ExclusiveResource::Twin,
@@ -85,6 +138,9 @@ impl Fault {
             | Self::OneWay { .. }
             | Self::AgentsCut { .. }
             | Self::StoreCut { .. }
+            | Self::Unheard { .. }
+            | Self::HostCut { .. }
+            | Self::HomeCut { .. }
             | Self::ResponsesLost { .. } => return None,
         })
     }
@@ -93,7 +149,10 @@ impl Fault {
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 enum ExclusiveResource {
     Process(usize),
-    Store,
+    Store(usize),
+    Agent(usize),
+    WanCut,
+    WanDelay,
     Disk(usize),
     Clock(usize),
     Twin,
@@ -112,9 +171,20 @@ pub struct Plan {
     pub seed: u64,
     pub nodes: usize,
     pub agents: u32,
+    pub hosts: usize,
+    pub regions: usize,
     /// Sorted by start time.
     pub steps: Vec<Step>,
 }
+
+impl Plan {
+    /// The region of the node or host with this number.
+    pub fn region_of(&self, number: usize) -> usize {
+        number % self.regions
+    }
+}
+
+pub const REGIONS: [&str; 2] = ["eu", "us"];
 
 /// Number of network namespaces that the agents are spread over.
 pub const AGENT_GROUPS: usize = 2;
@@ -123,14 +193,19 @@ pub const AGENT_GROUPS: usize = 2;
 pub fn plan(seed: u64, size: Size) -> Plan {
     let mut random = SeededRandom::with_seed(seed);
     let mut steps: Vec<Step> = Vec::new();
+    let Size { nodes, agents, hosts, regions, faults_ms, fault_ms_max } = size;
     let mut begins_ms = 0;
     loop {
-        begins_ms += random.between(100..2_500);
-        let ends_ms = begins_ms + random.between(500..size.fault_ms_max);
-        if ends_ms > size.faults_ms {
-            return Plan { seed, nodes: size.nodes, agents: size.agents, steps };
+        begins_ms += random.between(100..if hosts == 0 { 2_500 } else { fault_ms_max / 2 });
+        let ends_ms = begins_ms + random.between(500..fault_ms_max);
+        if ends_ms > faults_ms {
+            return Plan { seed, nodes, agents, hosts, regions, steps };
         }
-        let fault = random_fault(&mut random, size.nodes);
+        let fault = if hosts == 0 {
+            random_fault(&mut random, nodes)
+        } else {
+            random_traffic_fault(&mut random, size)
+        };
         let need = fault.exclusive_resource();
         let is_free = need.is_none()
             || steps
@@ -157,18 +232,41 @@ fn random_fault(random: &mut SeededRandom, nodes: usize) -> Fault {
             let seconds = i64::try_from(random.between(5..7_200)).unwrap_or(0);
             Fault::Clock { node, seconds: if random.between(0..2) == 0 { -seconds } else { seconds } }
         }
-        11 => Fault::StoreStop,
-        12 => Fault::StoreKill,
+        11 => Fault::StoreStop { region: 0 },
+        12 => Fault::StoreKill { region: 0 },
         13 => Fault::Twin { node },
         _ if random.between(0..3) == 0 => Fault::StoreCut { node },
         _ => Fault::ResponsesLost { inserts: u32::try_from(random.between(1..6)).unwrap_or(1) },
     }
 }
 
+fn random_traffic_fault(random: &mut SeededRandom, Size { nodes, hosts, regions, .. }: Size) -> Fault {
+    let (node, host, region) = (random.index(nodes), random.index(hosts), random.index(regions));
+    match random.between(0..if regions > 1 { 19 } else { 13 }) {
+        0 => Fault::Kill { node },
+        1 => Fault::Stop { node },
+        2 => Fault::Isolate { node },
+        3 => Fault::OneWay { from: node, to: (node + 1 + random.index(nodes - 1)) % nodes },
+        4 => Fault::Unheard { node },
+        5 => Fault::StoreCut { node },
+        6 => Fault::StoreStop { region },
+        7 => Fault::StoreKill { region },
+        8 => Fault::HostCut { host },
+        9 | 10 => Fault::AgentRestart { host },
+        11 | 12 => Fault::AgentKill { host },
+        13 | 14 => Fault::HomeCut { host },
+        15 => Fault::WanDelay { milliseconds: random.between(50..300) },
+        _ => Fault::WanCut { requests_too: random.between(0..2) == 0 },
+    }
+}
+
 impl fmt::Display for Plan {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let Self { seed, nodes, agents, steps } = self;
-        writeln!(f, "seed {seed}: {nodes} nodes, {agents} agents")?;
+        let Self { seed, nodes, agents, hosts, regions, steps } = self;
+        writeln!(
+            f,
+            "seed {seed}: {nodes} nodes in {regions} regions, {agents} synthetic agents, {hosts} hosts"
+        )?;
         for Step { begins_ms, ends_ms, fault } in steps {
             writeln!(f, "  {:6.1} s to {:5.1} s  {fault:?}", *begins_ms as f64 / 1e3, *ends_ms as f64 / 1e3)?;
         }
@@ -192,10 +290,11 @@ mod tests {
     fn every_fault_occurs_and_none_overlap_on_one_process() {
         let mut kinds = BTreeSet::new();
         for seed in 0..500 {
-            let Plan { steps, .. } = plan(seed, Size::SMALL);
+            let size = if seed % 2 == 0 { Size::SMALL } else { Size { regions: 2, ..Size::TRAFFIC } };
+            let Plan { steps, .. } = plan(seed, size);
             for (index, step) in steps.iter().enumerate() {
                 kinds.insert(step.fault.kind());
-                assert!(step.begins_ms < step.ends_ms && step.ends_ms <= Size::SMALL.faults_ms);
+                assert!(step.begins_ms < step.ends_ms && step.ends_ms <= size.faults_ms);
                 let clashes = |other: &&Step| {
                     other.fault.exclusive_resource() == step.fault.exclusive_resource()
                         && other.ends_ms >= step.begins_ms
@@ -207,6 +306,6 @@ mod tests {
                 );
             }
         }
-        assert_eq!(kinds.len(), 13, "{kinds:?}");
+        assert_eq!(kinds.len(), 20, "{kinds:?}");
     }
 }

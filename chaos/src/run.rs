@@ -67,13 +67,21 @@ pub struct Report {
 
 /// Runs a plan. The error names the violated invariant; the caller should print the plan too.
 pub fn run(plan: &Plan) -> Result<Report> {
+    in_namespaces(plan, run_cluster)
+}
+
+/// Creates the network and the directory of a run, and runs `test` in them.
+pub(crate) fn in_namespaces<T: Send>(
+    plan: &Plan,
+    test: impl AsyncFnOnce(&Plan, &Namespaces, &Path) -> Result<T> + Send,
+) -> Result<T> {
     let dir = tempfile::tempdir()?;
-    let namespaces = Namespaces::make(plan.nodes)?;
+    let namespaces = Namespaces::make(plan)?;
     // Use a dedicated thread to enter the namespace that can reach everything.
     let result = std::thread::scope(|scope| {
         let running = scope.spawn(|| {
             namespaces.network.enter("watch")?;
-            namespaces.watch.block_on(Box::pin(run_cluster(plan, &namespaces, dir.path())))
+            namespaces.watch.block_on(Box::pin(test(plan, &namespaces, dir.path())))
         });
         running.join().unwrap_or_else(|_| Err(Error::msg("the run panicked")))
     });
@@ -92,18 +100,20 @@ fn lock(agents: &Agents) -> MutexGuard<'_, Vec<Agent>> {
 }
 
 /// A background task that is aborted on drop.
-struct Task<T> {
+pub(crate) struct Task<T> {
     handle: JoinHandle<T>,
     stop: CancellationToken,
 }
 
 impl<T: Send + 'static> Task<T> {
-    fn start<F: Future<Output = T> + Send + 'static>(work: impl FnOnce(CancellationToken) -> F) -> Self {
+    pub(crate) fn start<F: Future<Output = T> + Send + 'static>(
+        work: impl FnOnce(CancellationToken) -> F,
+    ) -> Self {
         let stop = CancellationToken::new();
         Self { handle: tokio::spawn(work(stop.clone())), stop }
     }
 
-    async fn finish(mut self) -> Result<T> {
+    pub(crate) async fn finish(mut self) -> Result<T> {
         self.stop.cancel();
         Ok((&mut self.handle).await?)
     }
@@ -115,8 +125,13 @@ impl<T> Drop for Task<T> {
     }
 }
 
-async fn run_cluster(plan: &Plan, namespaces: &Namespaces, dir: &Path) -> Result<Report> {
-    let mut cluster = TestCluster::start(plan, namespaces, dir).await?;
+/// Starts the cluster and waits until all nodes take agents.
+pub(crate) async fn start_cluster<'a>(
+    plan: &'a Plan,
+    namespaces: &'a Namespaces,
+    dir: &Path,
+) -> Result<TestCluster<'a>> {
+    let cluster = TestCluster::start(plan, namespaces, dir).await?;
     let observer = Observer::new(&cluster.nodes, Duration::from_secs(3))?;
     wait_for("the nodes to see each other", WAIT_TIMEOUT, async || {
         for node in 0..plan.nodes {
@@ -126,6 +141,12 @@ async fn run_cluster(plan: &Plan, namespaces: &Namespaces, dir: &Path) -> Result
         anyhow::Ok(())
     })
     .await?;
+    Ok(cluster)
+}
+
+async fn run_cluster(plan: &Plan, namespaces: &Namespaces, dir: &Path) -> Result<Report> {
+    let mut cluster = start_cluster(plan, namespaces, dir).await?;
+    let observer = Observer::new(&cluster.nodes, Duration::from_secs(3))?;
     let agents = start_agents(plan, namespaces, &cluster, dir).await?;
     settle(&observer, &agents).await?;
     let feeding = Task::start(|stop| send_batches(Arc::clone(&agents), plan.seed, stop));
@@ -166,10 +187,10 @@ async fn run_faults(
 }
 
 /// Starts and ends each fault on schedule, and restarts exited nodes in between.
-async fn apply_faults<T: Send + 'static>(
+pub(crate) async fn apply_faults<T: Send + 'static>(
     cluster: &mut TestCluster<'_>,
     plan: &Plan,
-    begins: Instant,
+    mut begins: Instant,
     watching: &Task<Result<T>>,
 ) -> Result<()> {
     let ends = plan.steps.iter().enumerate().map(|(index, step)| (step.ends_ms, index, false));
@@ -194,6 +215,10 @@ async fn apply_faults<T: Send + 'static>(
         }
         let done = if is_begin { cluster.begin(step).await } else { cluster.end(step).await };
         done.with_context(|| format!("{:?}, {}", plan.steps[step], if is_begin { "begin" } else { "end" }))?;
+        if plan.hosts > 0 {
+            // Checking a partition or stopping an agent takes a while, which must not shorten later faults.
+            begins += at.elapsed();
+        }
     }
     cluster.supervise()
 }

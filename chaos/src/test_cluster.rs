@@ -1,14 +1,15 @@
-//! The cluster for a chaos run: real nodes, each with its own network namespace and small disk, and their
-//! shared ClickHouse server. Also applies the plan's faults to them.
+//! The cluster for a chaos run: real nodes, each with its own network namespace and small disk, and a
+//! ClickHouse server for each region. Also applies the plan's faults to them.
 
 use std::{
+    collections::BTreeMap,
     net::Ipv4Addr,
     path::{Path, PathBuf},
 };
 
 use anyhow::{Context as _, Result, bail, ensure};
 use metaflow_cluster_tests::{
-    network::Network,
+    network::{Network, SlowLink},
     process::{Node, tail},
     store_proxy::Proxy,
     store_server::StoreServer,
@@ -18,7 +19,12 @@ use tokio::runtime::Runtime;
 
 use crate::{
     disk::SmallDisk,
-    plan::{AGENT_GROUPS, Fault, Plan},
+    now_seconds,
+    plan::{AGENT_GROUPS, Fault, Plan, REGIONS},
+    traffic::{
+        check_region_alone,
+        hosts::{Hosts, host_name},
+    },
 };
 
 /// Memory budget of a node's process.
@@ -33,6 +39,8 @@ const SECRET_FILE: &str = "cluster-secret";
 const GOSSIP_PORT: u16 = 20037;
 /// Network namespace for a second node with a duplicate node ID.
 const TWIN: &str = "twin";
+/// The usual delay between regions, in each direction.
+const WAN_DELAY_MS: u64 = 10;
 
 /// The run's network, and runtimes whose sockets are in its namespaces.
 pub struct Namespaces {
@@ -41,6 +49,8 @@ pub struct Namespaces {
     pub watch: Runtime,
     pub agents: Vec<Runtime>,
     pub store: Runtime,
+    /// The link to the second region.
+    wan: Option<SlowLink>,
 }
 
 pub fn node_namespace(node: usize) -> String {
@@ -51,17 +61,35 @@ fn agents_namespace(agents: usize) -> String {
     format!("agents{agents}")
 }
 
+fn store_namespace(region: usize) -> String {
+    format!("store{region}")
+}
+
+/// The namespaces of a region's store, nodes and hosts.
+fn region_namespaces(plan: &Plan, region: usize) -> Vec<String> {
+    let own = |count| (0..count).filter(|number| plan.region_of(*number) == region);
+    own(plan.nodes)
+        .map(node_namespace)
+        .chain(own(plan.hosts).map(host_name))
+        .chain([store_namespace(region)])
+        .collect()
+}
+
 impl Namespaces {
-    pub fn make(nodes: usize) -> Result<Self> {
-        let mut namespaces = vec!["watch".to_owned(), "store".to_owned(), TWIN.to_owned()];
+    pub fn make(plan: &Plan) -> Result<Self> {
+        let mut namespaces = vec!["watch".to_owned(), TWIN.to_owned()];
         namespaces.extend((0..AGENT_GROUPS).map(agents_namespace));
-        namespaces.extend((0..nodes).map(node_namespace));
+        namespaces.extend((0..plan.regions).flat_map(|region| region_namespaces(plan, region)));
         let network = Network::create(&namespaces)?;
+        let wan =
+            (plan.regions > 1).then(|| network.move_behind_link(&region_namespaces(plan, 1))).transpose()?;
+        wan.iter().try_for_each(|wan| wan.set_delay(WAN_DELAY_MS))?;
         let agents = (0..AGENT_GROUPS).map(|agents| network.runtime(&agents_namespace(agents)));
         Ok(Self {
             watch: network.runtime("watch")?,
             agents: agents.collect::<Result<_>>()?,
-            store: network.runtime("store")?,
+            store: network.runtime(&store_namespace(0))?,
+            wan,
             network,
         })
     }
@@ -80,11 +108,15 @@ pub struct TestCluster<'a> {
     /// Extra nodes started with a duplicate node ID, each with its disk. Only the last may still be running.
     twins: Vec<(Node, SmallDisk)>,
     disks: Vec<SmallDisk>,
-    store: StoreServer,
+    /// One for each region.
+    pub(crate) stores: Vec<StoreServer>,
+    pub(crate) hosts: Hosts,
     /// The proxy between the nodes and ClickHouse.
     proxy: Proxy,
-    /// Network directions that are cut, each with the index of the step that cut them.
-    cuts: Vec<(usize, Vec<(String, String)>)>,
+    /// The steps in progress, each with its start in Unix seconds.
+    active: BTreeMap<usize, u64>,
+    /// How often a region was checked while the WAN was down.
+    pub(crate) partial_results: usize,
     full: Vec<bool>,
     /// Whether each node's disk has been full at any time since the node started.
     was_full: Vec<bool>,
@@ -104,9 +136,11 @@ impl<'a> TestCluster<'a> {
             nodes: vec![],
             twins: vec![],
             disks: vec![],
-            store,
+            stores: vec![store],
+            hosts: Hosts::default(),
             proxy,
-            cuts: vec![],
+            active: BTreeMap::new(),
+            partial_results: 0,
             full: vec![false; plan.nodes],
             was_full: vec![false; plan.nodes],
             restarts: vec![],
@@ -132,17 +166,19 @@ impl<'a> TestCluster<'a> {
 
     /// A node's configuration, without its node ID.
     fn configuration(&self, node: usize, address: Ipv4Addr) -> String {
-        let store = self.store.node_configuration_through(self.proxy.url());
+        let region = self.plan.region_of(node);
+        let store = self.stores[region].node_configuration_through(self.proxy.url());
         let seeds: Vec<String> = (0..self.plan.nodes)
             .map(|seed| format!("\"{}:{GOSSIP_PORT}\"", self.namespaces.node(seed)))
             .collect();
         format!(
             "{store}\n[memory]\nbudget = \"{}MiB\"\n[cluster]\nlisten = \
              \"{address}:{GOSSIP_PORT}\"\nphi_threshold = {PHI_THRESHOLD}\nzone = \"z{node}\"\nseeds = \
-             [{}]\nsecret_file = {:?}\n",
+             [{}]\nsecret_file = {:?}\nregion = {:?}\n",
             MEMORY_BUDGET >> 20,
             seeds.join(", "),
             self.dir.join(SECRET_FILE),
+            REGIONS[region],
         )
     }
 
@@ -179,7 +215,9 @@ impl<'a> TestCluster<'a> {
 
     /// Waits until all nodes are ready.
     pub async fn ready(&mut self) -> Result<()> {
-        self.store.ready().await?;
+        for store in &self.stores {
+            store.ready().await?;
+        }
         for node in &mut self.nodes {
             node.ready().await?;
         }
@@ -188,14 +226,18 @@ impl<'a> TestCluster<'a> {
 
     /// Starts the fault of a step.
     pub async fn begin(&mut self, step: usize) -> Result<()> {
+        self.active.insert(step, now_seconds());
         match &self.plan.steps[step].fault {
             Fault::Kill { node } => {
                 self.check_memory(*node)?;
                 self.nodes[*node].kill().await
             }
             Fault::Stop { node } => self.nodes[*node].signal(Signal::STOP),
-            Fault::StoreStop => self.store.signal(Signal::STOP),
-            Fault::StoreKill => self.store.kill().await,
+            Fault::StoreStop { region } => self.stores[*region].signal(Signal::STOP),
+            Fault::StoreKill { region } => self.stores[*region].kill().await,
+            Fault::AgentRestart { host } => self.hosts.signal_agent(*host, "TERM"),
+            Fault::AgentKill { host } => self.hosts.signal_agent(*host, "KILL"),
+            Fault::WanDelay { milliseconds } => self.set_wan_delay(*milliseconds),
             Fault::ResponsesLost { inserts } => {
                 self.proxy.drop_responses(*inserts);
                 Ok(())
@@ -210,24 +252,27 @@ impl<'a> TestCluster<'a> {
                 self.wait_for_twins_to_exit().await?;
                 self.start_twin(*node)
             }
-            fault => {
-                let ways = directions(fault, self.plan.nodes);
-                self.cuts.push((step, ways));
-                self.cut()
-            }
+            _ => self.cut(),
         }
     }
 
     /// Ends the fault of a step.
     pub async fn end(&mut self, step: usize) -> Result<()> {
+        let since = self.active.remove(&step).context("the fault has not begun")?;
         match &self.plan.steps[step].fault {
             Fault::Kill { node } => {
                 self.was_full[*node] = self.full[*node];
                 self.nodes[*node].spawn()
             }
             Fault::Stop { node } => self.nodes[*node].signal(Signal::CONT),
-            Fault::StoreStop => self.store.signal(Signal::CONT),
-            Fault::StoreKill => self.store.spawn(),
+            Fault::StoreStop { region } => self.stores[*region].signal(Signal::CONT),
+            Fault::StoreKill { region } => self.stores[*region].spawn(),
+            Fault::AgentRestart { host } | Fault::AgentKill { host } => self.hosts.restart_agent(*host),
+            Fault::WanDelay { .. } => self.set_wan_delay(WAN_DELAY_MS),
+            Fault::WanCut { .. } => {
+                self.check_regions_alone(since).await?;
+                self.cut()
+            }
             Fault::ResponsesLost { .. } => {
                 self.proxy.drop_responses(0);
                 Ok(())
@@ -241,16 +286,32 @@ impl<'a> TestCluster<'a> {
                 let (twin, _) = self.twins.last().context("no duplicate node was started")?;
                 twin.signal(Signal::TERM)
             }
-            _ => {
-                self.cuts.retain(|(by, _)| *by != step);
-                self.cut()
+            _ => self.cut(),
+        }
+    }
+
+    fn active_faults(&self) -> impl Iterator<Item = &Fault> {
+        self.active.keys().map(|step| &self.plan.steps[*step].fault)
+    }
+
+    /// Checks each region that has no other fault, before the WAN heals.
+    async fn check_regions_alone(&mut self, since: u64) -> Result<()> {
+        for region in 0..self.plan.regions {
+            if self.active_faults().all(|fault| !fault.is_in_region(self.plan, region)) {
+                check_region_alone(self, region, since).await?;
+                self.partial_results += 1;
             }
         }
+        Ok(())
+    }
+
+    fn set_wan_delay(&self, milliseconds: u64) -> Result<()> {
+        self.namespaces.wan.as_ref().context("there is only one region")?.set_delay(milliseconds)
     }
 
     fn cut(&self) -> Result<()> {
         let directions: Vec<_> =
-            self.cuts.iter().flat_map(|(_, directions)| directions.iter().cloned()).collect();
+            self.active_faults().flat_map(|fault| directions(fault, self.plan)).collect();
         self.namespaces.network.cut(&directions)
     }
 
@@ -282,8 +343,8 @@ impl<'a> TestCluster<'a> {
 
 /// Starts one ClickHouse server for all nodes, and the proxy in front of it.
 async fn start_store(namespaces: &Namespaces, dir: &Path) -> Result<(StoreServer, Proxy)> {
-    let address = format!("{}:{STORE_PORT}", namespaces.network.address("store"));
-    let namespace = namespaces.network.namespace("store");
+    let address = format!("{}:{STORE_PORT}", namespaces.network.address(&store_namespace(0)));
+    let namespace = namespaces.network.namespace(&store_namespace(0));
     let mut server = StoreServer::configure_in(&dir.join("store"), namespace, address.clone())?;
     let target = server.address();
     let listening = async move { Proxy::start_on(&address, &target, "l7_flow_log").await };
@@ -293,12 +354,10 @@ async fn start_store(namespaces: &Namespaces, dir: &Path) -> Result<(StoreServer
 }
 
 /// The directions that a network fault cuts.
-fn directions(fault: &Fault, nodes: usize) -> Vec<(String, String)> {
+fn directions(fault: &Fault, plan: &Plan) -> Vec<(String, String)> {
     let all = || {
-        (0..nodes)
-            .map(node_namespace)
-            .chain((0..AGENT_GROUPS).map(agents_namespace))
-            .chain(["store".to_owned()])
+        let regions = (0..plan.regions).flat_map(|region| region_namespaces(plan, region));
+        regions.chain((0..AGENT_GROUPS).map(agents_namespace))
     };
     let both = |a: String, b: String| [(a.clone(), b.clone()), (b, a)];
     match fault {
@@ -309,15 +368,35 @@ fn directions(fault: &Fault, nodes: usize) -> Vec<(String, String)> {
         Fault::Split { nodes: own } => {
             let mut own: Vec<String> = own.iter().map(|node| node_namespace(*node)).collect();
             own.push(agents_namespace(0));
-            let others: Vec<String> =
-                all().filter(|namespace| !own.contains(namespace) && namespace != "store").collect();
+            let others: Vec<String> = all()
+                .filter(|namespace| !own.contains(namespace) && *namespace != store_namespace(0))
+                .collect();
             own.iter()
                 .flat_map(|own| others.iter().flat_map(|other| both(own.clone(), other.clone())))
                 .collect()
         }
         Fault::OneWay { from, to } => vec![(node_namespace(*from), node_namespace(*to))],
         Fault::AgentsCut { agents, node } => both(agents_namespace(*agents), node_namespace(*node)).to_vec(),
-        Fault::StoreCut { node } => both(node_namespace(*node), "store".to_owned()).to_vec(),
+        Fault::StoreCut { node } => {
+            both(node_namespace(*node), store_namespace(plan.region_of(*node))).to_vec()
+        }
+        Fault::Unheard { node } => {
+            let others = (0..plan.nodes).filter(|other| other != node);
+            others.map(|other| (node_namespace(*node), node_namespace(other))).collect()
+        }
+        Fault::HostCut { host } | Fault::HomeCut { host } => (0..plan.nodes)
+            .filter(|node| {
+                matches!(fault, Fault::HostCut { .. }) || plan.region_of(*node) == plan.region_of(*host)
+            })
+            .flat_map(|node| both(host_name(*host), node_namespace(node)))
+            .collect(),
+        Fault::WanCut { requests_too } => {
+            let is_host = |name: &String| (0..plan.hosts).any(|host| host_name(host) == *name);
+            let [near, far] = [0, 1].map(|region| region_namespaces(plan, region));
+            let pairs =
+                near.iter().flat_map(|near| far.iter().flat_map(|far| both(near.clone(), far.clone())));
+            pairs.filter(|(from, to)| *requests_too || !is_host(from) || !is_host(to)).collect()
+        }
         _ => vec![],
     }
 }

@@ -78,7 +78,7 @@ impl Host {
         let dir = self.dir.display();
         let text = format!(
             "servers = {servers:?}\nmachine_id = {machine_id:?}\ndata_dir = \"{dir}/data\"\ninsecure = \
-             true\n[ebpf]\nenabled = \"off\"\n{more}\n"
+             true\nebpf.enabled = \"off\"\n{more}\n"
         );
         std::fs::write(self.dir.join("agent.toml"), text)?;
         self.spawn(&format!("{} --config agent.toml", binary("metaflow-agent").display()))?;

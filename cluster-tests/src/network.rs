@@ -3,14 +3,16 @@
 //!
 //! Traffic between two namespaces can be cut in one direction with a firewall rule at the receiver. As in a
 //! real partition, packets are dropped silently and connections stay open. Everything is removed on drop.
+//! Some namespaces can be moved behind a link with delay, which needs Python.
 //! Leftovers of a killed run, including its processes, are removed by the next run.
 
 use std::{
     fs::File,
+    io::{BufRead as _, BufReader, Write as _},
     net::Ipv4Addr,
     os::fd::AsFd as _,
     path::Path,
-    process::Command,
+    process::{Child, Command, Stdio},
     sync::{
         Arc,
         atomic::{AtomicU32, Ordering},
@@ -40,6 +42,25 @@ pub struct Network {
     /// Prefix of the namespace names, containing the PID and start time of the process that created them.
     prefix: String,
     namespaces: Vec<String>,
+}
+
+/// The link to the distant namespaces of a [`Network`]. It is down once this is dropped.
+#[derive(Debug)]
+pub struct SlowLink(Child);
+
+impl SlowLink {
+    /// Sets the delay of each direction.
+    pub fn set_delay(&self, milliseconds: u64) -> Result<()> {
+        let mut input = self.0.stdin.as_ref().context("no stdin")?;
+        input.write_all(format!("{milliseconds}\n").as_bytes()).context("the link has failed")
+    }
+}
+
+impl Drop for SlowLink {
+    fn drop(&mut self) {
+        self.0.kill().ok();
+        self.0.wait().ok();
+    }
 }
 
 impl Network {
@@ -80,6 +101,27 @@ impl Network {
              add chain inet chaos input { type filter hook input priority 0; }; \
              add rule inet chaos input ip saddr @cut drop",
         )
+    }
+
+    /// Moves these namespaces to a second bridge, which is joined to the first by the returned link.
+    pub fn move_behind_link(&self, distant: &[String]) -> Result<SlowLink> {
+        let hub = self.name(HUB);
+        let mut link = Command::new("nsenter")
+            .arg(format!("--net={}", self.path(HUB)))
+            .args(["/usr/bin/python3", "-c", include_str!("../programs/delay.py")])
+            .stdin(Stdio::piped())
+            .stdout(Stdio::piped())
+            .spawn()
+            .map(SlowLink)?;
+        let ready = BufReader::new(link.0.stdout.take().context("no stdout")?).lines().next();
+        ensure!(ready.is_some(), "failed to create tap devices: this needs python3 and /dev/net/tun");
+        run("ip", &["-n", &hub, "link", "add", "distant", "up", "type", "bridge"])?;
+        run("ip", &["-n", &hub, "link", "set", "near", "master", "bridge", "up"])?;
+        run("ip", &["-n", &hub, "link", "set", "far", "master", "distant", "up"])?;
+        for (index, _) in self.namespaces.iter().enumerate().filter(|(_, name)| distant.contains(name)) {
+            run("ip", &["-n", &hub, "link", "set", &format!("port{index}"), "master", "distant"])?;
+        }
+        Ok(link)
     }
 
     /// The IP address of a namespace.
@@ -266,6 +308,26 @@ mod tests {
         let path = network.path("a");
         drop(network);
         ensure!(!Path::new(&path).exists(), "{path} is still there");
+        Ok(())
+    }
+
+    #[test]
+    fn slow_link_delays_both_directions_as_root() -> Result<()> {
+        let network = Network::create(&names(&["a", "b"]))?;
+        let link = network.move_behind_link(&names(&["b"]))?;
+        let (a, b) = (network.runtime("a")?, network.runtime("b")?);
+        let address = (network.address("b"), 7);
+        let _listener = b.block_on(b.spawn(TcpListener::bind(address)))??;
+        let connect = || {
+            let begin = std::time::Instant::now();
+            a.block_on(a.spawn(TcpStream::connect(address)))??;
+            anyhow::Ok(begin.elapsed())
+        };
+        // The first connection also waits for ARP.
+        connect()?;
+        link.set_delay(100)?;
+        let round_trip = connect()?;
+        ensure!(round_trip >= Duration::from_millis(200), "{round_trip:?}");
         Ok(())
     }
 

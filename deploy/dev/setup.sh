@@ -9,8 +9,8 @@ NEXT_BUILD_GB=3
 
 BUILD_PACKAGES=(ca-certificates curl git g++ libclang-dev python3-venv)
 DEMO_PACKAGES=(nginx-light redis-server dnsmasq-base)
-# For tests that partition the network and skew clocks.
-CHAOS_PACKAGES=(faketime iproute2 nftables)
+# For tests that partition the network and skew clocks, and for their HTTP traffic.
+CHAOS_PACKAGES=(curl faketime iproute2 nftables nginx-light python3)
 # Programs used by the tracing benchmark.
 TRACES_PACKAGES=(haproxy mariadb-server python3-redis python3-pymysql nodejs default-jdk-headless openssl)
 # Go versions tested in addition to Debian's: the latest and an intermediate one.

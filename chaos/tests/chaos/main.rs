@@ -11,3 +11,4 @@ mod node_paused;
 mod queries;
 mod random_faults;
 mod store_server;
+mod traffic;

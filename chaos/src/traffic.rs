@@ -1,0 +1,139 @@
+//! A chaos run under real traffic: hosts with real agents send numbered HTTP requests to each other, within
+//! and across regions, while the faults of a plan happen. The clients' ledger is then compared with what
+//! every region reports (`checks`).
+
+mod checks;
+pub(crate) mod hosts;
+mod ledger;
+
+use std::{collections::BTreeSet, fmt, path::Path, time::Duration};
+
+use anyhow::{Context as _, Result, ensure};
+use metaflow_cluster_tests::wait_for;
+use tokio::time::{Instant, sleep};
+use tokio_util::sync::CancellationToken;
+
+use crate::{
+    checks::Observer,
+    now_seconds,
+    plan::Plan,
+    run::{Task, apply_faults, start_cluster},
+    test_cluster::{Namespaces, TestCluster},
+};
+pub(crate) use checks::check_region_alone;
+use checks::{Judge, Verdict};
+use hosts::{Hosts, WARM_UP_PORT};
+
+/// Generous, because TCP and agents back off during long faults, and the machine may be busy.
+const SETTLE_TIMEOUT: Duration = Duration::from_secs(120);
+const QUERY_TIMEOUT: Duration = Duration::from_secs(30);
+/// The pause between rounds of queries, which would otherwise take the CPU from ingestion.
+const CHECK_INTERVAL: Duration = Duration::from_secs(2);
+
+/// The results of a run.
+#[derive(Debug)]
+pub struct Report {
+    pub requests: usize,
+    /// Requests during which the agents of both sides reported a gap.
+    pub in_gaps: usize,
+    /// How often a region was checked while the WAN was down.
+    pub partial_results: usize,
+}
+
+/// Runs a plan that has hosts. The error names the violated invariant; the caller should print the plan too.
+pub fn run(plan: &Plan) -> Result<Report> {
+    crate::run::in_namespaces(plan, run_cluster)
+}
+
+async fn run_cluster(plan: &Plan, namespaces: &Namespaces, dir: &Path) -> Result<Report> {
+    let mut cluster = start_cluster(plan, namespaces, dir).await?;
+    let observer = Observer::new(&cluster.nodes, QUERY_TIMEOUT)?;
+    let since = now_seconds();
+    cluster.hosts = Hosts::start(plan, &namespaces.network, &cluster.nodes, dir)?;
+    warm_up(&mut cluster.hosts, &observer, plan).await?;
+
+    cluster.hosts.start_clients()?;
+    let watching = Task::start(|stop| watch(observer.clone(), plan.nodes, since, stop));
+    apply_faults(&mut cluster, plan, Instant::now(), &watching).await?;
+    watching.finish().await??;
+    cluster.ready().await.context("after the last fault")?;
+    let requests = cluster.hosts.stop_clients(SETTLE_TIMEOUT).await?;
+
+    let judge = Judge { observer: &observer, hosts: cluster.hosts.addresses(), requests: &requests, since };
+    settle(async || judge.check_request_log(0).await).await?;
+    // Agents that stop send all that they have, so no duplicate can arrive after the checks.
+    cluster.hosts.stop_agents()?;
+    wait_for_empty_wals(&cluster).await?;
+    let mut in_gaps = 0;
+    // The first nodes are one of each region.
+    for node in 0..plan.regions {
+        let checked = settle(async || judge.check_all(node).await).await;
+        in_gaps = checked.with_context(|| format!("while querying node {node}"))?;
+    }
+    checks::check_affinity(&cluster, &observer).await?;
+    (0..plan.nodes).try_for_each(|node| cluster.check_memory(node))?;
+    Ok(Report { requests: requests.len(), in_gaps, partial_results: cluster.partial_results })
+}
+
+/// Waits until every agent captures and delivers. No request crosses regions yet, so that a region may first
+/// see a remote peer while it cannot resolve it.
+async fn warm_up(hosts: &mut Hosts, observer: &Observer, plan: &Plan) -> Result<()> {
+    let sql =
+        format!("SELECT agent, Count(row) FROM l7_flow_log WHERE server_port = {WARM_UP_PORT} GROUP BY 1");
+    wait_for("rows from every agent", SETTLE_TIMEOUT, async || {
+        hosts.send_warm_up_requests()?;
+        sleep(CHECK_INTERVAL).await;
+        let agents: BTreeSet<_> =
+            observer.rows(0, &sql).await?.into_iter().map(|row| row[0].clone()).collect();
+        ensure!(agents.len() == plan.hosts, "only {agents:?} have sent rows\n{}", hosts.logs());
+        Ok(())
+    })
+    .await
+}
+
+/// Checks during the faults that no node reports a request twice.
+async fn watch(observer: Observer, nodes: usize, since: u64, stop: CancellationToken) -> Result<()> {
+    for node in (0..nodes).cycle() {
+        let check = async {
+            sleep(CHECK_INTERVAL).await;
+            checks::check_no_duplicates(&observer, node, since).await
+        };
+        let Some(checked) = stop.run_until_cancelled(check).await else { break };
+        checked?;
+    }
+    Ok(())
+}
+
+/// Repeats a check while data is missing. Wrong data fails at once.
+async fn settle<T>(check: impl AsyncFn() -> Result<T, Verdict>) -> Result<T> {
+    let deadline = Instant::now() + SETTLE_TIMEOUT;
+    loop {
+        match check().await {
+            Ok(value) => return Ok(value),
+            Err(Verdict::Incomplete(_)) if Instant::now() < deadline => sleep(CHECK_INTERVAL).await,
+            Err(Verdict::Incomplete(error)) => return Err(error.context(format!("after {SETTLE_TIMEOUT:?}"))),
+            Err(Verdict::Wrong(error)) => return Err(error),
+        }
+    }
+}
+
+async fn wait_for_empty_wals(cluster: &TestCluster<'_>) -> Result<()> {
+    wait_for("every batch to be stored", SETTLE_TIMEOUT, async || {
+        for node in &cluster.nodes {
+            let left = node.metric("metaflow_wal_batches").await?;
+            ensure!(left == 0.0, "{left} batches are still in the WAL of {}", node.http_url());
+        }
+        Ok(())
+    })
+    .await
+}
+
+impl fmt::Display for Report {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        let Self { requests, in_gaps, partial_results } = self;
+        writeln!(
+            f,
+            "  {requests} requests, {in_gaps} in reported gaps; {partial_results} partial results checked"
+        )
+    }
+}

@@ -1,0 +1,41 @@
+//! Real HTTP traffic under faults, compared with the clients' ledger. `./dev chaos` does more and longer
+//! runs.
+
+use anyhow::{Context as _, Result};
+use metaflow_chaos::{
+    plan::{Fault, Plan, Size, Step, plan},
+    traffic::{Report, run},
+};
+
+fn check(plan: &Plan) -> Result<Report> {
+    eprintln!("{plan}");
+    let report = run(plan).with_context(|| format!("this was done:\n{plan}"))?;
+    eprintln!("{report}");
+    assert!(report.requests > 100, "{report}");
+    Ok(report)
+}
+
+#[test]
+fn requests_count_once_through_partitions_and_agent_restarts_as_root() -> Result<()> {
+    let steps = [
+        (0, 16, Fault::Unheard { node: 0 }),
+        (2, 16, Fault::HostCut { host: 1 }),
+        (12, 15, Fault::AgentRestart { host: 0 }),
+        (22, 24, Fault::AgentKill { host: 0 }),
+        (24, 28, Fault::OneWay { from: 1, to: 2 }),
+    ];
+    let step = |(begins, ends, fault): (u64, u64, _)| Step {
+        begins_ms: begins * 1_000,
+        ends_ms: ends * 1_000,
+        fault,
+    };
+    check(&Plan { steps: steps.map(step).into(), ..plan(0, Size { nodes: 3, regions: 1, ..Size::TRAFFIC }) })
+        .map(drop)
+}
+
+/// Set `METAFLOW_CHAOS_SEED` to run another seed.
+#[test]
+fn requests_count_once_under_random_faults_as_root() -> Result<()> {
+    let seed = std::env::var("METAFLOW_CHAOS_SEED").ok().and_then(|seed| seed.parse().ok()).unwrap_or(1);
+    check(&plan(seed, Size::TRAFFIC)).map(drop)
+}
