@@ -111,8 +111,8 @@ pub struct TestCluster<'a> {
     /// One for each region.
     pub(crate) stores: Vec<StoreServer>,
     pub(crate) hosts: Hosts,
-    /// The proxy between the nodes and ClickHouse.
-    proxy: Proxy,
+    /// The proxy between the nodes and ClickHouse, if there is only one region.
+    proxy: Option<Proxy>,
     /// The steps in progress, each with its start in Unix seconds.
     active: BTreeMap<usize, u64>,
     /// How often a region was checked while the WAN was down.
@@ -127,7 +127,12 @@ pub struct TestCluster<'a> {
 impl<'a> TestCluster<'a> {
     /// Starts ClickHouse and the nodes, and waits until they are ready.
     pub async fn start(plan: &'a Plan, namespaces: &'a Namespaces, dir: &Path) -> Result<Self> {
-        let (store, proxy) = start_store(namespaces, dir).await?;
+        let (stores, proxy) = if plan.regions == 1 {
+            let (store, proxy) = start_store(namespaces, dir).await?;
+            (vec![store], Some(proxy))
+        } else {
+            (start_region_stores(namespaces, dir).await?, None)
+        };
         std::fs::write(dir.join(SECRET_FILE), metaflow_cluster_tests::cluster::SECRET)?;
         let mut cluster = Self {
             plan,
@@ -136,7 +141,7 @@ impl<'a> TestCluster<'a> {
             nodes: vec![],
             twins: vec![],
             disks: vec![],
-            stores: vec![store],
+            stores,
             hosts: Hosts::default(),
             proxy,
             active: BTreeMap::new(),
@@ -167,7 +172,10 @@ impl<'a> TestCluster<'a> {
     /// A node's configuration, without its node ID.
     fn configuration(&self, node: usize, address: Ipv4Addr) -> String {
         let region = self.plan.region_of(node);
-        let store = self.stores[region].node_configuration_through(self.proxy.url());
+        let store = match &self.proxy {
+            Some(proxy) => self.stores[region].node_configuration_through(proxy.url()),
+            None => self.stores[region].node_configuration(),
+        };
         let seeds: Vec<String> = (0..self.plan.nodes)
             .map(|seed| format!("\"{}:{GOSSIP_PORT}\"", self.namespaces.node(seed)))
             .collect();
@@ -238,10 +246,7 @@ impl<'a> TestCluster<'a> {
             Fault::AgentRestart { host } => self.hosts.signal_agent(*host, "TERM"),
             Fault::AgentKill { host } => self.hosts.signal_agent(*host, "KILL"),
             Fault::WanDelay { milliseconds } => self.set_wan_delay(*milliseconds),
-            Fault::ResponsesLost { inserts } => {
-                self.proxy.drop_responses(*inserts);
-                Ok(())
-            }
+            Fault::ResponsesLost { inserts } => self.drop_responses(*inserts),
             Fault::DiskFull { node } => {
                 (self.full[*node], self.was_full[*node]) = (true, true);
                 self.disks[*node].fill(0)
@@ -273,10 +278,7 @@ impl<'a> TestCluster<'a> {
                 self.check_regions_alone(since).await?;
                 self.cut()
             }
-            Fault::ResponsesLost { .. } => {
-                self.proxy.drop_responses(0);
-                Ok(())
-            }
+            Fault::ResponsesLost { .. } => self.drop_responses(0),
             Fault::DiskFull { node } => {
                 self.full[*node] = false;
                 self.disks[*node].empty()
@@ -302,6 +304,11 @@ impl<'a> TestCluster<'a> {
                 self.partial_results += 1;
             }
         }
+        Ok(())
+    }
+
+    fn drop_responses(&self, inserts: u32) -> Result<()> {
+        self.proxy.as_ref().context("the stores of regions have no proxy")?.drop_responses(inserts);
         Ok(())
     }
 
@@ -351,6 +358,20 @@ async fn start_store(namespaces: &Namespaces, dir: &Path) -> Result<(StoreServer
     let proxy = namespaces.store.spawn(listening).await??;
     server.start().await?;
     Ok((server, proxy))
+}
+
+async fn start_region_stores(namespaces: &Namespaces, dir: &Path) -> Result<Vec<StoreServer>> {
+    let address = |region| format!("{}:{STORE_PORT}", namespaces.network.address(&store_namespace(region)));
+    let shards: Vec<_> = REGIONS.into_iter().zip((0..).map(address)).collect();
+    let mut stores = Vec::new();
+    for (region, name) in REGIONS.into_iter().enumerate() {
+        let namespace = store_namespace(region);
+        let place = namespaces.network.namespace(&namespace);
+        let mut store = StoreServer::configure_region(&dir.join(namespace), place, name, &shards)?;
+        store.start().await?;
+        stores.push(store);
+    }
+    Ok(stores)
 }
 
 /// The directions that a network fault cuts.

@@ -1,5 +1,5 @@
 //! A ClickHouse server for tests: the embedded engine as a standalone process on a fixed port, not supervised
-//! by any node.
+//! by any node. The store of a region is a real `metaflow store`.
 
 use std::{
     path::{Path, PathBuf},
@@ -19,6 +19,10 @@ use crate::{
 const START_TIMEOUT: Duration = Duration::from_secs(60);
 const USER: &str = "operator";
 const PASSWORD: &str = "pass & <word>";
+/// The credentials of a region's store, which requires long passwords.
+const REGION_USER: &str = "metaflow";
+const REGION_PASSWORD: &str = "the-password-of-the-user-that-writes";
+const REGION_QUERY_PASSWORD: &str = "the-password-of-the-user-that-only-reads";
 
 /// A server with its own directory, killed when the test ends.
 pub struct StoreServer {
@@ -28,6 +32,8 @@ pub struct StoreServer {
     reached_at: String,
     http_port: u16,
     child: Option<Child>,
+    /// The arguments that make it the store of a region.
+    region: Option<Vec<String>>,
 }
 
 impl StoreServer {
@@ -49,7 +55,28 @@ impl StoreServer {
         for name in ["password", "query-password"] {
             std::fs::write(dir.join(name), format!("{PASSWORD}\n"))?;
         }
-        Ok(Self { dir, place, reached_at, http_port: free_port(), child: None })
+        Ok(Self { dir, place, reached_at, http_port: free_port(), child: None, region: None })
+    }
+
+    /// Prepares the store of a region. `shards` has the name of each region and its store's `host:port`.
+    pub fn configure_region(
+        dir: &Path,
+        place: Location,
+        region: &str,
+        shards: &[(&str, String)],
+    ) -> Result<Self> {
+        std::fs::create_dir_all(dir)?;
+        std::fs::write(dir.join("password"), REGION_PASSWORD)?;
+        std::fs::write(dir.join("query-password"), REGION_QUERY_PASSWORD)?;
+        let (_, address) = shards.iter().find(|(name, _)| *name == region).context("unknown region")?;
+        let mut arguments = vec![format!("--region={region}"), format!("--listen={address}")];
+        arguments.extend(shards.iter().map(|(name, address)| format!("--shard={name}=http://{address}")));
+        let (dir, reached_at) = (dir.canonicalize()?, address.clone());
+        Ok(Self { dir, place, reached_at, http_port: 0, child: None, region: Some(arguments) })
+    }
+
+    fn credentials(&self) -> (&'static str, &'static str) {
+        if self.region.is_some() { (REGION_USER, REGION_PASSWORD) } else { (USER, PASSWORD) }
     }
 
     /// The node configuration lines that point to this server.
@@ -59,15 +86,21 @@ impl StoreServer {
 
     /// Like `node_configuration`, for a node that uses another address, such as a proxy's.
     pub fn node_configuration_through(&self, url: &str) -> String {
-        format!(
-            "[store]\nmode = \"server\"\nurls = [\"{url}\"]\nuser = \"{USER}\"\npassword_file = {:?}\n",
+        let mut lines = format!(
+            "[store]\nmode = \"server\"\nurls = [\"{url}\"]\nuser = {:?}\npassword_file = {:?}\n",
+            self.credentials().0,
             self.dir.join("password")
-        )
+        );
+        if self.region.is_some() {
+            let file = self.dir.join("query-password");
+            lines += &format!("query_user = \"metaflow_query\"\nquery_password_file = {file:?}\n");
+        }
+        lines
     }
 
     /// The server's HTTP address, as `host:port`.
     pub fn address(&self) -> String {
-        format!("127.0.0.1:{}", self.http_port)
+        if self.region.is_some() { self.reached_at.clone() } else { format!("127.0.0.1:{}", self.http_port) }
     }
 
     /// Starts or restarts the server with the same directory and ports, and waits until it responds.
@@ -81,15 +114,21 @@ impl StoreServer {
         ensure!(self.child.is_none(), "the server is already running");
         let library = library()?;
         let log = std::fs::File::options().create(true).append(true).open(self.dir.join("server.log"))?;
-        let child = self
-            .place
-            .command(binary("metaflow"))
-            .arg("store-engine")
+        let mut command = self.place.command(binary("metaflow"));
+        match &self.region {
+            None => command
+                .args(["store-engine", "--http-port", &self.http_port.to_string(), "--data"])
+                .arg(&self.dir),
+            Some(region) => {
+                command.args(["store", "--insecure", "--data"]).arg(self.dir.join("data")).args(region).args(
+                    ["password", "query-password"]
+                        .map(|name| format!("--{name}-file={}/{name}", self.dir.display())),
+                )
+            }
+        };
+        let child = command
             .arg("--library")
             .arg(library)
-            .arg("--data")
-            .arg(&self.dir)
-            .args(["--http-port", &self.http_port.to_string()])
             // The server exits when this pipe closes.
             .stdin(Stdio::piped())
             .stdout(log.try_clone()?)
@@ -124,10 +163,11 @@ impl StoreServer {
     /// Runs a statement as the operator and returns the lines of the result.
     pub async fn sql(&self, statement: impl Into<String>) -> Result<Vec<String>> {
         let client = metaflow_tls::http::builder().no_proxy().build()?;
+        let (user, password) = self.credentials();
         let request = client
             .post(format!("http://{}", self.address()))
-            .header("X-ClickHouse-User", USER)
-            .header("X-ClickHouse-Key", PASSWORD);
+            .header("X-ClickHouse-User", user)
+            .header("X-ClickHouse-Key", password);
         let response = request.body(statement.into()).send().await?;
         let (status, text) = (response.status(), response.text().await?);
         ensure!(status.is_success(), "the server returned an error: {text}");
