@@ -26,7 +26,7 @@ impl Size {
         Self { nodes: 3, agents: 6, hosts: 0, regions: 1, faults_ms: 12_000, fault_ms_max: 5_000 };
     /// For real traffic. Faults last long enough for nodes and agents to be presumed dead.
     pub const TRAFFIC: Self =
-        Self { nodes: 4, agents: 0, hosts: 4, regions: 1, faults_ms: 90_000, fault_ms_max: 25_000 };
+        Self { nodes: 4, agents: 0, hosts: 4, regions: 2, faults_ms: 90_000, fault_ms_max: 25_000 };
 }
 
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -290,7 +290,7 @@ mod tests {
     fn every_fault_occurs_and_none_overlap_on_one_process() {
         let mut kinds = BTreeSet::new();
         for seed in 0..500 {
-            let size = if seed % 2 == 0 { Size::SMALL } else { Size { regions: 2, ..Size::TRAFFIC } };
+            let size = if seed % 2 == 0 { Size::SMALL } else { Size::TRAFFIC };
             let Plan { steps, .. } = plan(seed, size);
             for (index, step) in steps.iter().enumerate() {
                 kinds.insert(step.fault.kind());

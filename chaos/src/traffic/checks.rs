@@ -29,8 +29,7 @@ const REQUEST_LOG: &str = "flow_log.l7_flow_log";
 const EDGE_TABLES: [&str; 3] =
     [REQUEST_LOG, "flow_metrics.application_map.1s", "flow_metrics.application_map.1m"];
 const SERVICE_TABLES: [&str; 2] = ["flow_metrics.application.1s", "flow_metrics.application.1m"];
-/// The names of the client and server processes.
-const PROGRAMS: [&str; 2] = ["client.py", "nginx"];
+const SERVER: &str = "nginx";
 
 /// A query for the ledger's requests by `keys`. The range includes the whole first minute.
 fn count_by(keys: &str, table: &str, since: u64, having: &str) -> String {
@@ -78,7 +77,7 @@ impl Judge<'_> {
         }
         for table in SERVICE_TABLES {
             self.check_counts(node, table, "host", &gaps, |it| host_name(it.server)).await?;
-            self.check_counts(node, table, "auto_service", &gaps, |_| PROGRAMS[1].to_owned()).await?;
+            self.check_counts(node, table, "auto_service", &gaps, |_| SERVER.to_owned()).await?;
         }
         Ok(self.requests.iter().filter(|request| request.is_in(&gaps)).count())
     }
@@ -111,9 +110,11 @@ impl Judge<'_> {
         let keys = "ip_0, host_0, auto_service_0, ip_1, host_1, auto_service_1, agent";
         let mut unnamed = Vec::new();
         for row in self.observer.rows(node, &count_by(keys, table, self.since, "")).await? {
-            for ([ip, host, service], program) in row.as_chunks().0.iter().zip(PROGRAMS) {
+            for ([ip, host, service], is_client) in row.as_chunks().0.iter().zip([true, false]) {
                 let name = self.hosts.iter().position(|address| address.to_string() == *ip).map(host_name);
                 let name = name.as_deref().unwrap_or_default();
+                // A script with a common name is qualified by its directory.
+                let program = if is_client { &format!("{name}/client.py") } else { SERVER };
                 if ![name, ""].contains(&host.as_str()) || ![program, name, ip].contains(&service.as_str()) {
                     return Err(Verdict::Wrong(anyhow!("I14: wrong name in {table}: {row:?}")));
                 }

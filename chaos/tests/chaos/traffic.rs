@@ -18,19 +18,24 @@ fn check(plan: &Plan) -> Result<Report> {
 #[test]
 fn requests_count_once_through_partitions_and_agent_restarts_as_root() -> Result<()> {
     let steps = [
-        (0, 16, Fault::Unheard { node: 0 }),
-        (2, 16, Fault::HostCut { host: 1 }),
-        (12, 15, Fault::AgentRestart { host: 0 }),
-        (22, 24, Fault::AgentKill { host: 0 }),
-        (24, 28, Fault::OneWay { from: 1, to: 2 }),
+        (0, 8, Fault::WanCut { requests_too: false }),
+        (9, 24, Fault::WanDelay { milliseconds: 80 }),
+        (9, 22, Fault::Unheard { node: 0 }),
+        (9, 22, Fault::HostCut { host: 1 }),
+        (10, 26, Fault::HomeCut { host: 3 }),
+        (12, 15, Fault::AgentRestart { host: 3 }),
+        (23, 25, Fault::AgentKill { host: 3 }),
+        (27, 31, Fault::WanCut { requests_too: true }),
     ];
     let step = |(begins, ends, fault): (u64, u64, _)| Step {
         begins_ms: begins * 1_000,
         ends_ms: ends * 1_000,
         fault,
     };
-    check(&Plan { steps: steps.map(step).into(), ..plan(0, Size { nodes: 3, regions: 1, ..Size::TRAFFIC }) })
-        .map(drop)
+    let report =
+        check(&Plan { steps: steps.map(step).into(), ..plan(0, Size { nodes: 3, ..Size::TRAFFIC }) })?;
+    assert_eq!(report.partial_results, 4);
+    Ok(())
 }
 
 /// Set `METAFLOW_CHAOS_SEED` to run another seed.
