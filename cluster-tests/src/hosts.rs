@@ -130,7 +130,8 @@ impl Host {
         let text = format!(
             "pid nginx.pid; daemon off; error_log stderr; events {{}}\nhttp {{ access_log off; \
              client_body_temp_path tmp; proxy_temp_path tmp; fastcgi_temp_path tmp; scgi_temp_path tmp; \
-             uwsgi_temp_path tmp; server {{ {listen}location / {{ return 200 fine; }} }} }}\n"
+             uwsgi_temp_path tmp; keepalive_timeout 1h; client_header_timeout 1h; \
+             server {{ {listen}location / {{ return 200 fine; }} }} }}\n"
         );
         std::fs::write(self.dir.join("nginx.conf"), text)?;
         self.spawn(&format!("{namespace} nginx -p $PWD -c nginx.conf"))
