@@ -2,8 +2,8 @@
 
 Usage: client.py NAME SERVER...
 
-Each line of the file `ledger` has a request's ID, its server, and its start and end in Unix seconds. There are
-no timeouts or retries: during a partition, TCP retransmits until the request gets through.
+Each line of the file `ledger` has a request's ID, its server, and its start and end in Unix seconds. There
+are no timeouts or retries: during a partition, TCP retransmits until the request gets through.
 """
 
 import http.client

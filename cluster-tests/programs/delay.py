@@ -1,7 +1,7 @@
 """Joins two new tap devices, `near` and `far`, and delays the frames in both directions.
 
-Each line on stdin sets the one-way delay in milliseconds. Frames keep their order. Unlike netem, this works on
-every kernel.
+Each line on stdin sets the one-way delay in milliseconds. Frames keep their order. Unlike netem, this works
+on every kernel.
 """
 
 import collections
