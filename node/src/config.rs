@@ -126,7 +126,8 @@ pub struct Query {
 #[derive(Debug, Clone, PartialEq, Eq, Deserialize)]
 #[serde(deny_unknown_fields, default)]
 pub struct Ingest {
-    /// Rows whose time is further ahead of this node's clock are refused.
+    /// Rows whose time is further ahead of this node's clock are refused. They are lost even if it is the
+    /// node's clock that is wrong, so the default tolerates a clock that was set in the wrong time zone.
     #[serde(with = "humantime_serde")]
     pub future_max: Duration,
     /// `status` and `doctor` fail if a batch has waited this long to be stored.
@@ -282,7 +283,7 @@ impl Default for Query {
 
 impl Default for Ingest {
     fn default() -> Self {
-        Self { future_max: Duration::from_secs(600), lag_max: Duration::from_secs(30) }
+        Self { future_max: Duration::from_secs(86_400), lag_max: Duration::from_secs(30) }
     }
 }
 

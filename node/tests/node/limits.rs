@@ -41,11 +41,12 @@ async fn rows_outside_the_retention_are_refused_and_reported_by_agent() {
     let node = Node::start(dir.path()).await;
     assert!(node.check("row timestamps").await.contains("ok"));
     let (agent_id, sender, mut acks) = node.ingest("skewed").await;
-    sender.send(requests(agent_id, seq(1, 1), 5, now() + 3_600)).await.unwrap();
+    sender.send(requests(agent_id, seq(1, 1), 5, now() + 2 * DAY)).await.unwrap();
     let ack = acks_until(&mut acks, |ack| !ack.rejected.is_empty()).await;
     assert!(ack.rejected[0].reason.contains("5 ahead of the node's clock"), "{ack:?}");
 
-    let seconds = [now() - 4 * DAY, now() - 2 * DAY, now(), now() + 300, now() + 900];
+    // The fourth row is current if the node's clock was set in the wrong time zone.
+    let seconds = [now() - 4 * DAY, now() - 2 * DAY, now(), now() + 14 * 3_600, now() + DAY + 900];
     let cells = L7_FLOW_LOG.cells([("time", seconds.map(|second| second * 1_000_000).to_vec())]);
     let (strings, addresses) = (vec![String::new()], vec![vec![10, 0, 0, 1]]);
     let columns = Columns { strings, addresses, elements: vec![], cells };
