@@ -288,7 +288,7 @@ impl Spool {
     }
 
     fn begin_generation(&mut self, generation: u32) -> io::Result<()> {
-        identity::write_number(&self.config.data_dir.join("generation"), generation)?;
+        identity::write_generation(&self.config.data_dir.join("generation"), generation)?;
         self.generation = generation;
         self.next_counter = self.config.first_counter;
         Ok(())

@@ -45,11 +45,28 @@ pub(super) fn write_number(path: &Path, number: u32) -> io::Result<()> {
 
 /// Atomically replaces a file with several numbers, one per line.
 pub(super) fn write_numbers(path: &Path, numbers: &[u32]) -> io::Result<()> {
-    let line = |number: &u32| {
-        let number = number.to_string();
-        format!("{number} {:08x}\n", crc32fast::hash(number.as_bytes()))
-    };
-    write(path, numbers.iter().map(line).collect::<String>().as_bytes())
+    write(path, numbers.iter().copied().map(format_number).collect::<String>().as_bytes())
+}
+
+/// Stores the generation. A full disk has no room for a replacement file, but the agent must still start in
+/// order to send what it has spooled, so the file is then overwritten in place. A torn write fails the
+/// checksum, and the segments also record the generation.
+pub(super) fn write_generation(path: &Path, generation: u32) -> io::Result<()> {
+    match write_number(path, generation) {
+        Err(error) if error.kind() == io::ErrorKind::StorageFull => {
+            let line = format_number(generation);
+            let mut file = File::options().write(true).open(path).or(Err(error))?;
+            file.write_all(line.as_bytes())?;
+            file.set_len(line.len() as u64)?;
+            file.sync_all()
+        }
+        result => result,
+    }
+}
+
+fn format_number(number: u32) -> String {
+    let number = number.to_string();
+    format!("{number} {:08x}\n", crc32fast::hash(number.as_bytes()))
 }
 
 /// Reads the node's proof for the agent ID, or nothing if the file is missing. Nodes detect a corrupt proof.
