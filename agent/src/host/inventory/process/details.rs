@@ -140,8 +140,8 @@ mod tests {
 
     #[test]
     fn name_includes_directory_and_helpers_inherit_it() {
-        const PROGRAM: &str = "import multiprocessing, os, sys\n\
-            def work(): print(os.getpid(), flush=True); sys.stdin.read()\n\
+        const PROGRAM: &str = "import multiprocessing, os, signal, sys\n\
+            def work(): print(os.getpid(), flush=True); signal.pause()\n\
             if __name__ == '__main__':\n\
             \x20   helper = multiprocessing.get_context('spawn').Process(target=work)\n\
             \x20   helper.start(); sys.stdin.read(); helper.kill(); helper.join()\n";
