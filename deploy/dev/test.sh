@@ -15,6 +15,7 @@ declare -A DEPENDS_ON=(
 )
 
 STEP_TIMES=()
+FAILED_STEPS=()
 
 # timed NAME COMMAND...: runs a step and records its duration for the summary.
 timed() {
@@ -22,6 +23,27 @@ timed() {
     shift
     "$@"
     STEP_TIMES+=("$(printf '%5d s  %s' $((SECONDS - started)) "$name")")
+}
+
+# keep_going NAME COMMAND...: runs a step, and records a failure instead of exiting, so that one long run
+# shows every failure. The subshell also lets the step clean up in an EXIT trap.
+keep_going() {
+    local name=$1 status
+    shift
+    # `if` or `||` would disable errexit inside the step.
+    set +e
+    (
+        set -e
+        "$@"
+    )
+    status=$?
+    set -e
+    [ $status = 0 ] || FAILED_STEPS+=("$name")
+}
+
+# try_step NAME COMMAND...: a timed step that later steps do not depend on.
+try_step() {
+    timed "$1" keep_going "$@"
 }
 
 # inputs_hash STEP: hashes all files that the step depends on.
@@ -34,7 +56,8 @@ inputs_hash() {
 run_step() {
     local part=$1
     shift
-    timed "$part" "$@"
+    try_step "$part" "$@"
+    [[ " ${FAILED_STEPS[*]} " != *" $part "* ]] || return 0
     mkdir -p "$CACHE/passed"
     inputs_hash "$part" >"$CACHE/passed/$part"
 }
@@ -133,25 +156,27 @@ verb_test() {
     timed "lint" verb_lint
     check_ebpf_hash
     timed "build binaries and tests" build_tests
-    timed "tests" run_tests "$profile"
+    try_step "tests" run_tests "$profile"
     if [ "$profile" = all ]; then
-        timed "UI browser tests" check_ui_in_browser
-        timed "field tests" verb_field
-        # Run in a separate process, because both steps clean up when their shell exits.
-        timed "Kubernetes" "$ROOT/dev" kubernetes
-        timed "fuzzing" verb_fuzz
-        timed "documentation" verb_doc
+        try_step "UI browser tests" check_ui_in_browser
+        try_step "field tests" verb_field
+        try_step "Kubernetes" "$ROOT/dev" kubernetes
+        try_step "fuzzing" verb_fuzz
+        try_step "documentation" verb_doc
         run_step ebpf check_ebpf_object
         run_step other-target check_other_target
-        timed "Go versions" verb_go
+        try_step "Go versions" verb_go
         run_step kernels verb_kernels
     else
         run_step_if_changed ebpf check_ebpf_object
         run_step_if_changed other-target check_other_target
         run_step_if_changed kernels verb_kernels "$DEFAULT_TEST_KERNEL"
     fi
-    say "all checks passed; time per step:"
+    say "time per step:"
     printf '%s\n' "${STEP_TIMES[@]}"
+    [ ${#FAILED_STEPS[@]} = 0 ] ||
+        fail "$(IFS=, && echo "${FAILED_STEPS[*]}")" "see the output of each step above"
+    say "all checks passed"
     [ $keep_times = 0 ] || write_times "$profile"
 }
 
