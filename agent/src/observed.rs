@@ -1,6 +1,7 @@
-//! The only way to the files of observed processes, which any local user controls.
+//! The single access point for the files of observed processes, which any local user can control.
 //!
-//! The agent may read everything on its host, so it must not open a path for a process as itself.
+//! The agent can read every file on its host, so it must not use its own privileges to open a path that a
+//! process chose.
 //!
 //! * [`Root`] resolves a path inside the root directory of the process, with the permissions of its user, and
 //!   opens regular files only. Files are read and never mapped, so truncating one is just a read error.

@@ -22,7 +22,7 @@ use crate::ebpf::events::host::{Stack, ThreadState};
 
 /// Maximum number of distinct stacks per period.
 const STACKS_MAX: usize = 16_384;
-/// Most bytes of their folded texts, which is as much as the stacks of real programs take.
+/// Maximum total size of the folded stacks per period; enough for real programs.
 const STACKS_BYTES_MAX: usize = 32 << 20;
 /// Maximum number of concurrently waiting threads.
 const WAITS_MAX: usize = 32_768;

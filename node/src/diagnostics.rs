@@ -57,7 +57,7 @@ const AGENT_LIST_TIMEOUT: Duration = Duration::from_secs(1);
 /// Maximum length of an argument.
 const ARGUMENT_BYTES_MAX: usize = 4_096;
 
-/// What a node inspects about itself. This module passes each report only the parts that it reads.
+/// The node state that diagnostics inspect. Each report receives only the parts that it reads.
 pub(crate) struct Diagnostics {
     pub(crate) config: Config,
     pub(crate) cluster: ClusterClient,

@@ -23,7 +23,7 @@ pub(super) struct Backlog {
     last: u32,
     /// The memory of batches that were forwarded and are not settled yet.
     forwarded: HashMap<BatchId, usize>,
-    /// The same, summed by agent.
+    /// The memory in `forwarded`, summed by agent.
     held: HashMap<u32, usize>,
 }
 

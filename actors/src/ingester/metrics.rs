@@ -12,7 +12,7 @@ pub struct Metrics {
     pub batches_accepted: AtomicU64,
     pub rows_accepted: AtomicU64,
     pub bytes_accepted: AtomicU64,
-    /// Batches that were already in flight when they arrived.
+    /// Resent batches whose earlier copy was still in flight.
     pub duplicates: AtomicU64,
     pub committed: AtomicU64,
     /// Batches with an invalid envelope, and their rows.

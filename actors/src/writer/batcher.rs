@@ -42,8 +42,8 @@ struct OpenBlock {
     turn: u64,
 }
 
-/// Self-clocked fair queuing. Each block that an agent opens is one turn behind its previous one, so an agent
-/// with many blocks waits for itself, and the next block of any other agent goes ahead of them.
+/// Self-clocked fair queuing. Each block that an agent opens is scheduled one turn after its previous one, so
+/// an agent with many blocks delays only itself, and the next block of any other agent overtakes them.
 #[derive(Default)]
 struct Turns {
     current: u64,

@@ -265,7 +265,7 @@ async fn the_backlog_of_one_agent_leaves_memory_for_another() {
         run.send(batch(seq, false), &reply).await;
     }
     wait_for(&mut responses, BATCHES, |acks| acks.received.count()).await;
-    // The ingester answers after it has forwarded what it can.
+    // The ingester replies after it has forwarded what it can.
     run.ingester.oldest_age().await;
     assert!(run.ingester.metrics().waiting.load(Relaxed) > 0);
     let available = run.memory.pipeline.available();

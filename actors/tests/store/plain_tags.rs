@@ -69,7 +69,7 @@ fn name(kind: Kind, resource: u64) -> String {
     format!("{}-{resource}", kind.name())
 }
 
-/// The side's resource of the first of these kinds that it has.
+/// Returns the side's resource for the first of `kinds` that is set.
 fn first(side: &Side, kinds: &[Kind]) -> Option<(Kind, u64)> {
     let resource = |kind: &Kind| side[KINDS.iter().position(|(known, _)| known == kind).unwrap()];
     kinds.iter().map(|kind| (*kind, resource(kind))).find(|(_, resource)| *resource != 0)

@@ -35,8 +35,8 @@ pub(super) enum User {
         uid: u32,
         groups: Vec<u32>,
     },
-    /// A set-user-ID or set-group-ID program, or one with several IDs. Whoever started it chose its arguments
-    /// and does not have its privileges, so it only gets what everybody may read.
+    /// A set-user-ID or set-group-ID program, or one with mixed IDs. A less privileged user may have chosen
+    /// its arguments, so only world-readable files are allowed.
     Unknown,
 }
 
@@ -47,7 +47,7 @@ impl User {
         let status = proc::text(pid, "status", STATUS_BYTES_MAX).ok_or(io::ErrorKind::NotFound)?;
         // Capabilities in another user namespace do not apply to the host's files.
         let has_host_capabilities = proc::namespace(pid, "user") == proc::own_namespace("user");
-        // After an exec between the reads, they describe different programs.
+        // If the process called exec between the reads, they describe different programs.
         if read_auxv() != auxv {
             return Ok(Self::Unknown);
         }
@@ -55,7 +55,7 @@ impl User {
     }
 
     pub(super) fn parse(status: &str, auxv: &[u8], has_host_capabilities: bool) -> Option<Self> {
-        // Programs like sudo set all their IDs to 0. The auxiliary vector still has those they started with.
+        // Programs like sudo set all their IDs to 0, but the auxiliary vector retains the original IDs.
         let [uid, euid, gid, egid] = start_ids::<8>(auxv).or_else(|| start_ids::<4>(auxv))?;
         if uid != euid || gid != egid {
             return None;
@@ -139,7 +139,7 @@ struct AclEntry {
     id: u32,
 }
 
-/// Empty if the file has no ACL, and none if it cannot be read.
+/// Returns an empty list if the file has no ACL, or `None` if the ACL cannot be read.
 fn acl(node: &Node) -> Option<Vec<AclEntry>> {
     let mut bytes = [0; ACL_BYTES_MAX];
     let length = match getxattr(node.path(), "system.posix_acl_access", &mut bytes[..]) {

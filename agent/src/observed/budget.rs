@@ -14,15 +14,15 @@ const CPU_TIME_MAX: Duration = Duration::from_secs(5);
 const STEPS_PER_CHECK: u32 = 256;
 /// Reads of this size take long enough to check the clock each time.
 const SLOW_READ_BYTES: u64 = 64 << 10;
-/// The least that a read costs, which limits the number of small ones.
+/// Minimum charge per read, which limits the number of small reads.
 const READ_BYTES_MIN: u64 = 1_024;
-/// Allocations up to this size are made however close the agent is to its memory limit.
+/// Allocations up to this size are allowed even when the agent is near its memory limit.
 const SMALL_BYTES: u64 = 1 << 20;
 
-/// The bytes and the CPU time of the current thread that a parser may still use.
+/// The remaining bytes and thread CPU time that a parser may use.
 ///
-/// Exceeding it is [`io::ErrorKind::QuotaExceeded`] and would happen again. [`io::ErrorKind::OutOfMemory`]
-/// means that the agent is too close to `limits.memory_max` at the moment.
+/// Exceeding the budget returns [`io::ErrorKind::QuotaExceeded`], which is permanent for that file.
+/// [`io::ErrorKind::OutOfMemory`] is transient: the agent is too close to `limits.memory_max`.
 #[derive(Debug)]
 pub(crate) struct Budget {
     bytes_max: u64,
@@ -49,7 +49,7 @@ impl Budget {
         if bytes > self.bytes_max.saturating_sub(self.spent()) {
             return Err(io::ErrorKind::QuotaExceeded.into());
         }
-        // What is parsed from the bytes takes about as much again.
+        // The parsed data needs about as much memory as the raw bytes.
         if bytes > SMALL_BYTES && bytes > watchdog::memory_headroom() / 2 {
             return Err(io::ErrorKind::OutOfMemory.into());
         }
@@ -62,7 +62,7 @@ impl Budget {
         Ok(())
     }
 
-    /// To be called in each iteration of a loop whose length the file decides.
+    /// Call in each iteration of a loop whose length depends on the file's contents.
     pub(crate) fn step(&self) -> io::Result<()> {
         // The counter stays at the limit once the time is up, so that every later step fails as well.
         if self.steps.get() < STEPS_PER_CHECK {

@@ -11,7 +11,7 @@ use super::{Budget, ObservedFile};
 
 /// Notes are typically a few dozen bytes.
 const NOTES_BYTES_MAX: u64 = 64 << 10;
-/// Longest names of a section and of a function. No longer ones are searched for.
+/// Maximum lengths of section and function names. Longer names are treated as empty.
 const SECTION_NAME_MAX: usize = 64;
 const NAME_MAX: usize = 16 << 10;
 /// Largest function whose code is read.
@@ -358,7 +358,7 @@ impl<'file> Elf<'file> {
     /// Looks up functions by name in the symbol tables. Finds only functions that the file itself defines.
     pub(crate) fn functions<'a>(&self, wanted: &[&'a str]) -> Result<HashMap<&'a str, Function>, Error> {
         let mut found = HashMap::new();
-        // Most files have none of them, which a search of the string table shows quickly.
+        // Fast path: a string table search rules out most files.
         let is_there =
             |names: &[u8]| wanted.iter().any(|name| memchr::memmem::find(names, name.as_bytes()).is_some());
         self.each_symbol(is_there, |name, function| {
@@ -428,7 +428,7 @@ pub(crate) fn string_at(bytes: &[u8], at: u64) -> &str {
     text_up_to(bytes, at, NAME_MAX)
 }
 
-/// Empty if the text is longer than `length_max`.
+/// Returns an empty string if the string is longer than `length_max`.
 fn text_up_to(bytes: &[u8], at: u64, length_max: usize) -> &str {
     let rest = usize::try_from(at).ok().and_then(|at| bytes.get(at..)).unwrap_or_default();
     let end = memchr::memchr(0, &rest[..rest.len().min(length_max + 1)]).unwrap_or(0);

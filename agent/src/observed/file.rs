@@ -25,9 +25,9 @@ use super::{
 };
 use crate::watchdog;
 
-/// Most bytes of one read call, and so the most memory that a blocked helper thread holds.
+/// Maximum bytes per read call, which bounds the memory that a blocked helper thread holds.
 const CHUNK_BYTES: usize = 1 << 20;
-/// Most files that wait to be closed. Beyond that, their owners close them.
+/// Maximum files queued for the closer thread. If the queue is full, the dropping thread closes the file.
 const CLOSE_QUEUE_MAX: usize = 1_024;
 
 /// The file system as a process sees it: its root directory and its user's permissions.
@@ -82,7 +82,7 @@ impl Root {
         })?
     }
 
-    /// Opens a file that the process has mapped, and not another one that has its path by now.
+    /// Opens a file that the process has mapped. Fails rather than open a different file at the same path.
     pub(crate) fn open_mapped(&self, mapped: &MappedFile) -> io::Result<ObservedFile> {
         let (root, MappedFile { addresses, device, inode, path }) = (self.clone(), mapped.clone());
         run(self.pid, move || {
@@ -149,7 +149,7 @@ impl Root {
 #[derive(Debug)]
 pub(crate) struct ObservedFile {
     pid: u32,
-    /// None only while this is dropped.
+    /// `None` only during `drop`.
     file: Option<Arc<File>>,
     size: u64,
     owner: u32,
@@ -157,7 +157,7 @@ pub(crate) struct ObservedFile {
 }
 
 impl ObservedFile {
-    /// The size when it was opened. Sparse files make any size free, so it is no bound for allocations.
+    /// The size when the file was opened. Do not use it to size allocations: a sparse file can be huge.
     pub(crate) fn size(&self) -> u64 {
         self.size
     }

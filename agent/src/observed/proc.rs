@@ -2,7 +2,7 @@
 //!
 //! The kernel writes these files, but a process can block their readers: `cmdline` and `maps` wait for its
 //! mmap lock, and on some kernels others wait while it is in `execve`. So they are read with a timeout, and a
-//! process that does not answer looks like one that has exited.
+//! process that blocks the read is treated as exited.
 
 use std::{
     ffi::OsStr,
@@ -14,7 +14,7 @@ use std::{
 
 use super::run;
 
-/// Files that take no lock which a process can hold.
+/// Files whose reads take no lock that a process can hold.
 const NEVER_BLOCK: [&str; 3] = ["cgroup", "comm", "status"];
 /// Size of the first read, which is enough for most files. The kernel does not report their size in advance,
 /// and another read costs more than a large buffer.
@@ -50,7 +50,7 @@ pub(crate) fn namespace(pid: u32, kind: &'static str) -> Option<u64> {
     run(pid, move || Some(fs::metadata(format!("/proc/{pid}/ns/{kind}")).ok()?.ino())).ok()?
 }
 
-/// The same for the agent.
+/// Like [`namespace`], for the agent's own process.
 pub(crate) fn own_namespace(kind: &'static str) -> Option<u64> {
     Some(fs::metadata(format!("/proc/self/ns/{kind}")).ok()?.ino())
 }
@@ -71,7 +71,7 @@ pub(crate) struct Descriptor {
 }
 
 impl Descriptor {
-    /// A path, or a text like `socket:[4711]`.
+    /// A path, or a string like `socket:[4711]`.
     pub(crate) fn target(&self) -> Option<PathBuf> {
         fs::read_link(self.entry.path()).ok()
     }
@@ -90,7 +90,7 @@ impl Descriptor {
     }
 }
 
-/// Runs `diagnostics` on the open files of a process.
+/// Runs `inspect` on the open files of a process.
 pub(crate) fn descriptors<T: Send + 'static>(
     pid: u32,
     inspect: impl FnOnce(&mut dyn Iterator<Item = Descriptor>) -> T + Send + 'static,

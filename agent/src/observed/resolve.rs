@@ -18,7 +18,7 @@ use rustix::fs::{AtFlags, FileType, Mode, OFlags, StatxFlags, fstatfs, openat, r
 
 use super::access::{EXECUTE, User};
 
-/// Most components of a path, including those of its symbolic links. This also ends loops of links.
+/// Maximum path components, including those of symbolic link targets. This also breaks symlink loops.
 const STEPS_MAX: usize = 128;
 /// The mode bits of a directory like `/tmp`: sticky and writable by everybody.
 const SHARED_DIRECTORY: u32 = 0o1002;
@@ -79,13 +79,13 @@ impl Node {
         })
     }
 
-    /// A path that leads to this very inode.
+    /// A path that refers to this exact inode.
     pub(super) fn path(&self) -> String {
         format!("/proc/self/fd/{}", self.descriptor.as_raw_fd())
     }
 
-    /// Files of sysfs, tracefs and the like are regular, too. But what they contain depends on the reader's
-    /// privileges, and reading them can have side effects.
+    /// Excludes pseudo file systems such as sysfs and tracefs. Their files are regular too, but the contents
+    /// depend on the reader's privileges, and reads can have side effects.
     pub(super) fn is_stored_file(&self) -> bool {
         let is_stored = self.has_blocks || self.is_on_overlay() || IN_MEMORY.contains(&self.file_system);
         is_stored && FileType::from_raw_mode(self.mode) == FileType::RegularFile
@@ -121,7 +121,8 @@ pub(super) struct Resolved {
 pub(super) fn resolve(root: &Node, user: &User, path: &Path, follow_last: bool) -> io::Result<Resolved> {
     let reversed = |path: &Path| path.iter().rev().map(OsStr::to_owned).collect::<Vec<_>>();
     let mut remaining = reversed(path);
-    // `..` goes back in this list instead of on disk, where a directory may have been moved out of the root.
+    // `..` pops this stack instead of being resolved on disk, where a directory may have been moved out of
+    // the root.
     let mut parents: Vec<Node> = Vec::new();
     let mut is_reachable = true;
     for _ in 0..STEPS_MAX {
@@ -138,7 +139,7 @@ pub(super) fn resolve(root: &Node, user: &User, path: &Path, follow_last: bool) 
             let node = Node::open(&parent.descriptor, &name, OFlags::NOFOLLOW)?;
             let is_link = FileType::from_raw_mode(node.mode) == FileType::Symlink;
             if is_link && (follow_last || !remaining.is_empty()) {
-                // Like fs.protected_symlinks: one user must not redirect the process of another.
+                // Like fs.protected_symlinks: one user's link must not redirect another user's process.
                 let is_shared = parent.mode & SHARED_DIRECTORY == SHARED_DIRECTORY;
                 is_reachable &= !is_shared || node.uid == parent.uid || Some(node.uid) == user.uid();
                 remaining.extend(reversed(&node.link_target()?));

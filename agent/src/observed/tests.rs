@@ -24,7 +24,7 @@ struct Scene {
 }
 
 impl Scene {
-    /// The process runs `setup`, which is Python, in the directory. `prepare` fills the directory before.
+    /// Populates the directory with `prepare`, then starts a process that runs the Python code `setup` in it.
     fn start(prepare: impl FnOnce(&Path), setup: &str) -> Self {
         let directory = tempfile::tempdir().unwrap();
         chmod(directory.path(), 0o755);

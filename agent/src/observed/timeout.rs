@@ -4,8 +4,8 @@
 //! has a helper thread that makes such calls, and abandons it when a call blocks. Only time that the helper
 //! spends asleep counts: waiting for a CPU on a busy host does not.
 //!
-//! The time is charged to the user who started the process. A user who has used up their allowance is skipped
-//! for a while, so many slow processes delay the inspection of other users no more than one does.
+//! Blocked time is charged to the user who started the process. A user who exhausts their time budget is
+//! skipped temporarily, so the delay that one user can cause does not grow with their number of processes.
 
 use std::{
     cell::{Cell, RefCell},
@@ -32,7 +32,7 @@ const TIME_SHARE: u32 = 10;
 /// Large reads are charged at about the speed of reading and parsing them.
 const LARGE_READ_BYTES: u64 = 1 << 20;
 const BYTES_PER_MICROSECOND: u64 = 1_000;
-/// Most abandoned helpers of one thread: for one account, and in total.
+/// Maximum abandoned helpers per calling thread: per account, and in total.
 const ACCOUNT_ABANDONED_MAX: usize = 3;
 const ABANDONED_MAX: usize = 32;
 
@@ -43,7 +43,7 @@ thread_local! {
     static IS_HELPER: Cell<bool> = const { Cell::new(false) };
 }
 
-/// Calls that timed out or were not made, since the agent started.
+/// Number of calls that timed out or were skipped since the agent started.
 pub(crate) fn skipped_calls() -> u64 {
     SKIPPED_CALLS.load(Ordering::Relaxed)
 }
@@ -60,7 +60,8 @@ pub(crate) fn run<T: Send + 'static>(pid: u32, call: impl FnOnce() -> T + Send +
     })
 }
 
-/// Runs `call` for many processes with a single context switch. Those that block have no result.
+/// Runs `call` for many processes with a single context switch. Processes that block are omitted from the
+/// result.
 pub(crate) fn run_each<T: Send + 'static>(pids: &[u32], call: fn(u32) -> T) -> HashMap<u32, T> {
     let mut remaining = VecDeque::from(pids.to_vec());
     let mut results = HashMap::new();
@@ -155,7 +156,7 @@ struct Abandoned {
 struct Caller {
     helper: Option<Helper>,
     abandoned: Vec<Abandoned>,
-    /// When each account has its full allowance again.
+    /// When each account's time budget will be fully refilled.
     refilled_at: HashMap<u32, Instant>,
 }
 
@@ -176,7 +177,7 @@ impl Caller {
         if is_refused { Err(skip()) } else { Ok(()) }
     }
 
-    /// Returns whether the account has used up its allowance.
+    /// Charges `time` to an account and returns whether its budget is exhausted.
     fn charge(&mut self, account: u32, time: Duration) -> bool {
         let now = Instant::now();
         let at = self.refilled_at.entry(account).or_insert(now);

@@ -13,9 +13,9 @@ use crate::observed::{
     elf::{Elf, Segment},
 };
 
-/// Most bytes to read of a file and its separate symbols together.
+/// Maximum bytes read from a file and its separate debug symbols combined.
 pub(super) const BUDGET_BYTES: u64 = 64 << 20;
-/// Most mapped parts of a file. Linkers make a handful.
+/// Maximum loadable segments per file. Linkers emit only a few.
 const SEGMENTS_MAX: usize = 64;
 /// Maximum symbol table size; enough for two million functions.
 const TABLE_BYTES_MAX: u64 = 48 << 20;

@@ -1,7 +1,7 @@
 //! Parses a process's memory mappings (`/proc/PID/maps`) and the symbol maps written by JIT compilers
 //! (`/tmp/perf-PID.map`). Does no I/O.
 
-/// Most functions of a just-in-time compiler that are kept: the latest ones.
+/// Maximum number of JIT-compiled functions. The most recent ones are kept.
 const COMPILED_MAX: usize = 200_000;
 
 /// An executable mapping.

@@ -29,15 +29,15 @@ const SPACES_MAX: usize = 4_096;
 const SPACE_TTL_MS: u64 = 60_000;
 /// Maximum number of cached names per address space.
 const NAMES_MAX: usize = 16_384;
-/// Most memory for the mappings and names of all address spaces. Beyond it the largest one is emptied, and
-/// has no names for a while.
+/// Memory limit for the mappings and names of all address spaces. When it is exceeded, the largest one is
+/// cleared and temporarily not symbolized.
 const SPACES_BYTES_MAX: usize = 64 << 20;
 const EMPTIED_MS: u64 = 60_000;
-/// The total is checked whenever this much has been added.
+/// The total is rechecked after this much growth.
 const GROWTH_BYTES_MAX: usize = 1 << 20;
 /// Estimated memory of a cached name besides its text.
 const NAME_OVERHEAD_BYTES: usize = 64;
-/// Most bytes of files to read between two ticks, which bounds how far the cache can exceed its limits.
+/// Maximum file bytes read per tick, which bounds how far the cache can exceed its limits.
 const LOADED_BYTES_MAX: u64 = 64 << 20;
 const FILE_BYTES_MIN: u64 = 128 << 10;
 /// Limits for the per-file function cache.
@@ -74,7 +74,7 @@ struct AddressSpace {
     compiled_ms: Option<u64>,
     /// Memory of `mappings`, `names` and `compiled`.
     bytes: [usize; 3],
-    /// Until then nothing is read for it.
+    /// Symbolization is suspended until this time, after the address space was cleared to free memory.
     emptied_until_ms: u64,
 }
 
@@ -94,7 +94,7 @@ pub struct Symbols {
     files: FxHashMap<FileKey, CachedFile>,
     /// Bytes of files that were read since the last tick.
     loaded_bytes: u64,
-    /// Memory that address spaces took since their total was checked.
+    /// Memory added to address spaces since their total was last checked.
     growth_bytes: usize,
     kernel: Option<KernelSymbols>,
     kernel_names: FxHashMap<u64, Arc<str>>,
@@ -301,7 +301,7 @@ impl AddressSpace {
         let status = proc::text(self.pid, "status", 64 << 10);
         let own = status.as_deref().and_then(innermost_pid).unwrap_or(self.pid);
         let root = Root::of(self.pid).ok()?;
-        // Anybody can create this file for the process of another user.
+        // Any user can create this file for another user's process.
         let file = root.open(format!("/tmp/perf-{own}.map")).ok().filter(|file| root.owns(file))?;
         if file.size() == self.compiled_bytes {
             return None;
@@ -353,7 +353,7 @@ fn demangled(name: &str) -> String {
     sanitize(if result == Some(Ok(())) || plain.is_full() { &plain.0 } else { name })
 }
 
-/// Stops a demangler once there is enough to show. Back references make its output grow exponentially.
+/// A size-limited output buffer for demanglers, whose output can grow exponentially through back references.
 struct Demangled(String);
 
 impl Demangled {

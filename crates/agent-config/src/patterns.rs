@@ -5,7 +5,7 @@ use std::ops::Range;
 use regex::bytes::{Regex, RegexBuilder};
 use serde::{Deserialize, Serialize};
 
-/// Most patterns in the host's file, and most that a node can add to them.
+/// Maximum number of patterns in the host's file. A node can add the same number again.
 pub(crate) const PATTERNS_MAX: usize = 16;
 const PATTERN_BYTES_MAX: usize = 256;
 /// Limit for each compiled pattern, and for its cache in each thread.

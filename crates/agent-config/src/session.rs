@@ -10,7 +10,7 @@ const HEADERS_MAX: usize = 8;
 /// Maximum length of a header name that the parsers keep.
 const HEADER_BYTES_MAX: usize = 32;
 
-/// Most names in an allowlist. Each query parameter is compared with all of them.
+/// Maximum names per allowlist. Each query parameter is compared with all of them.
 const ALLOWLIST_MAX: usize = 64;
 
 #[rustfmt::skip]

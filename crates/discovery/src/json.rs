@@ -56,7 +56,7 @@ impl JsonResource {
     /// Adds a cloud tag. The `Name` tag becomes the resource's display name.
     pub(super) fn add_tag(&mut self, name: &str, value: String) {
         if name == "Name" && !value.is_empty() {
-            // The name may not be unique.
+            // Display names are not unique, so keep the key as the detail.
             (self.name, self.detail) = (value, self.key.clone());
         } else {
             self.attributes.insert(format!("tag.{name}"), value);

@@ -10,9 +10,8 @@ use tokio::time::Instant;
 use crate::cluster::agent_sessions::Sessions;
 use crate::cluster::membership::{Load, Membership, View};
 
-/// Deliberately not a multiple of the gossip interval. The clock reading is published with the load and waits
-/// for the next gossip round. This interval varies the wait, and the shortest wait gives the most accurate
-/// reading.
+/// Deliberately not a multiple of the gossip interval. Load reports carry a clock reading, which ages until
+/// the next gossip round. Drifting against the rounds makes some readings fresh, and therefore accurate.
 const TICK: Duration = Duration::from_millis(1_006);
 /// Ticks between load reports. Every report goes to every node, so they must be infrequent.
 const LOAD_TICKS: u64 = 5;

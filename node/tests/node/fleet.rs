@@ -27,7 +27,7 @@ async fn agent(node: &Node, machine: &str, region: &str) -> watch::Receiver<Stri
     agent_with(node, machine, region, Heartbeat::default()).await
 }
 
-/// The same, with `status` in each heartbeat.
+/// Like [`agent`], but sends `status` in each heartbeat.
 async fn agent_with(node: &Node, machine: &str, region: &str, status: Heartbeat) -> watch::Receiver<String> {
     let (requests, queue) = tokio::sync::mpsc::channel(8);
     let hello = Hello {

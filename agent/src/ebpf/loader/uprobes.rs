@@ -40,7 +40,7 @@ const NO_SOCKET_AGE_MAX_MS: u64 = 60_000;
 const RESCAN_INTERVAL_MS: u64 = 10_000;
 /// Maximum number of tracked files. Most of them need no probes.
 const FILES_MAX: usize = 16_384;
-/// Most places that are probed in all files together. Each takes memory here and in the kernel.
+/// Maximum probe points across all files. Each uses memory in the agent and in the kernel.
 const POINTS_MAX: usize = 1 << 17;
 /// File descriptor limit to request. Before Linux 6.6, each probe takes one.
 const DESCRIPTOR_LIMIT: u64 = 65_536;

@@ -100,7 +100,7 @@ impl Datagrams {
         held
     }
 
-    /// Counts datagrams with no known protocol. At the limit, the kernel is told to ignore the socket.
+    /// Counts datagrams with no known protocol. At the limit, the eBPF programs are set to ignore the socket.
     pub(super) fn record(&mut self, time: u64, socket: u64, is_known: bool, out: &mut Verdicts) {
         if is_known {
             if let Some(entry) = self.0.get_mut(&socket) {

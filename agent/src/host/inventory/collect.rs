@@ -31,7 +31,7 @@ const PROCESSES_MAX: usize = 10_000;
 const LISTENERS_MAX: usize = 20_000;
 /// Maximum /proc/PID/fd links read per scan; about 50 ms in the worst case.
 const LINKS_MAX: usize = 20_000;
-/// Most links of one process that are read.
+/// Maximum /proc/PID/fd links read per process.
 const PROCESS_LINKS_MAX: usize = 1 << 20;
 /// Maximum network namespaces whose sockets are read.
 const NAMESPACES_MAX: usize = 64;

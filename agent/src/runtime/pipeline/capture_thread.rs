@@ -41,7 +41,7 @@ pub struct Feed {
     fragments: Fragments,
     skips: Skips,
     table: FlowTable,
-    /// Whether requests are also observed in processes, which covers whatever the packets do not show.
+    /// Whether eBPF also observes requests. If so, unparsed traffic on captured connections is not reported.
     is_second_view: bool,
     output: Output,
     queue: SyncSender<OutputChunk>,
@@ -89,7 +89,7 @@ impl Feed {
         }
     }
 
-    /// Records that requests are also observed in processes.
+    /// Records that eBPF also observes requests.
     pub fn is_second_view(&mut self) {
         self.is_second_view = true;
     }
@@ -131,8 +131,8 @@ impl Feed {
         }
     }
 
-    /// Reads the kernel's counters for uncaptured traffic: once per second for the previous second, and at
-    /// shutdown with `force`.
+    /// Reads the kernel's counters for uncaptured traffic once per second, attributing them to the previous
+    /// second. `force` reads them immediately, for shutdown.
     fn read_kernel_counters(&mut self, source: &mut dyn Source, now: u64, force: bool) {
         let second = now - now % SECOND_US;
         let is_over = self.counted_until < second;

@@ -19,9 +19,9 @@ use crate::observed::elf::{Elf, TABLE_MAX};
 use crate::observed::{Budget, MappedFile, Root};
 use crate::watchdog::catch_panic;
 
-/// Most bytes that are read and decompressed for one file. The largest tables are read several times.
+/// Maximum bytes read and decompressed per file. The largest tables are read several times.
 const BUDGET_BYTES: u64 = 12 * TABLE_MAX;
-/// Most places to probe in one file. Programs with tokio have the most, up to 1,024.
+/// Maximum probe points per file. Programs that use tokio need the most, up to 1,024.
 const POINTS_MAX: usize = 2_048;
 
 /// A probe point and the eBPF program that runs there.

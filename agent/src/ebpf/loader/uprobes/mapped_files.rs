@@ -8,7 +8,7 @@ use crate::observed::{self, MappedFile, proc};
 
 /// Maximum number of bytes to read from a `maps` file.
 const MAPS_MAX: u64 = 4 << 20;
-/// Most files of one process to look at.
+/// Maximum number of files to inspect per process.
 const FILES_MAX: usize = 1_024;
 /// Maximum number of file descriptors to inspect per process. A process that opened more before its first
 /// socket is detected when it starts using TLS.

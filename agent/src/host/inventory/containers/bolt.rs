@@ -17,7 +17,7 @@ const BUCKET: usize = 16;
 /// Maximum pages read per bucket, and maximum page size.
 const PAGES_MAX: usize = 4_096;
 const PAGE_BYTES_MAX: usize = 1 << 20;
-/// Most bytes that all lookups in a database read and copy. Pages and entries can overlap or repeat.
+/// Maximum bytes read and copied across all lookups in a database. Pages and entries can overlap or repeat.
 const BUDGET_BYTES: u64 = 64 << 20;
 
 #[derive(Debug)]

@@ -19,7 +19,7 @@ const NAME_MAX: usize = 64;
 const TEXT_MAX: u64 = 1 << 20;
 /// Maximum size of a Java argument file.
 const ARGUMENTS_MAX: u64 = 64 << 10;
-/// Most generations of parents that are searched for a name.
+/// Maximum number of ancestors searched for a name.
 const PARENTS_MAX: u32 = 8;
 /// Clock ticks per second in /proc, which is the same on every supported architecture.
 const TICKS_PER_SECOND: u64 = 100;

@@ -4,7 +4,7 @@ use std::borrow::Cow;
 
 use super::{absolute, base_name};
 
-/// Most files that are read for one process. With the limit on each file, this bounds their total size.
+/// Maximum files read per process. Together with the per-file limit, this bounds their total size.
 const FILES_MAX: usize = 8;
 
 /// Replaces each argument file with its contents, skipping unreadable ones. `read` receives the path as the
