@@ -287,7 +287,7 @@ impl State {
 }
 
 impl Ingester {
-    /// One agent may hold half of the memory, so the batches of others always find some.
+    /// Limits each agent to half of the pipeline memory, so that it cannot starve the others.
     fn backlog(&self, waiting: impl IntoIterator<Item = EntryRef>) -> Backlog {
         Backlog::new(self.memory.pipeline.capacity() / 2, waiting)
     }

@@ -64,7 +64,7 @@ pub mod reason {
     pub const REQUEST_ROWS: &str = "request_rows";
     /// Events from sockets beyond `ebpf.sockets_max`.
     pub const EXCESS_SOCKETS: &str = "excess_sockets";
-    /// Connections and files that were given up because their parser panicked.
+    /// Connections and files that were abandoned because their parser panicked.
     pub const PARSER_PANICS: &str = "parser_panics";
 }
 

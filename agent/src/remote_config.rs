@@ -37,7 +37,7 @@ pub struct ConfigStatus {
     pub pending: Vec<String>,
     /// Why the last configuration was rejected or only partly applied.
     pub problem: String,
-    /// Whether the host's file does not allow some settings of this version. `problem` names them.
+    /// Whether the host's file disallows some settings of this version. `problem` lists them.
     pub is_limited: bool,
 }
 

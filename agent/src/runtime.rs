@@ -375,7 +375,7 @@ async fn limiter(
     }
 }
 
-/// `counted`: the skipped calls that are in the metrics already.
+/// `counted` is the number of skipped calls already recorded in the metrics.
 fn count_contained_faults(metrics: &Metrics, counted: &mut u64) {
     metrics.record_loss(reason::PARSER_PANICS, watchdog::take_caught_panics());
     let (mut blocked, skipped) = (UnparsedTraffic::default(), observed::skipped_calls());

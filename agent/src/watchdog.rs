@@ -91,12 +91,12 @@ impl Watchdog {
         self.stop.clone()
     }
 
-    /// To be called before the process exits. After a failure it does not return.
+    /// Call before the process exits. Does not return after a failure.
     pub fn finish(self) {
         if FAILURE.get().is_some() {
             self.thread.join().ok();
         } else if let Some(file) = self.failure_file.filter(|_| self.stop.is_cancelled()) {
-            // An operator's restart ends the report and safe mode.
+            // A restart by an operator clears the failure report and safe mode.
             std::fs::remove_file(file).ok();
         }
     }
@@ -120,7 +120,7 @@ pub(crate) fn set_memory_limit(bytes: u64) {
     MEMORY_LIMIT.store(bytes.max(MEMORY_LIMIT_MIN), Ordering::Relaxed);
 }
 
-/// Bytes that the agent can allocate before the watchdog ends it.
+/// Bytes that the agent can allocate before the watchdog terminates it.
 pub(crate) fn memory_headroom() -> u64 {
     headroom(usage::memory(), MEMORY_LIMIT.load(Ordering::Relaxed))
 }
@@ -189,7 +189,7 @@ impl State {
 
     /// An orderly shutdown would wait for the failed thread. The spool is safe to abandon at any time.
     fn exit(&self, reason: &'static str) -> ! {
-        // A slow shutdown is reported, but it is no sign of a crash loop.
+        // A slow shutdown is reported, but does not indicate a crash loop.
         let previous = self.previous.as_ref().filter(|_| !self.stop.is_cancelled());
         let count = previous.map_or(0, |previous| previous.count).saturating_add(1);
         let file = self.failure_file.clone();

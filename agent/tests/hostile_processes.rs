@@ -20,7 +20,7 @@ const MEMORY_KIB_MAX: u64 = 256 << 10;
 
 struct Attacker {
     process: Child,
-    /// The processes whose argument files are a secret of root and a file of their own.
+    /// Java processes whose argument files are, respectively, a root-only secret and a file that they own.
     javas: Vec<u32>,
 }
 
@@ -95,7 +95,7 @@ fn survives(options: &[String]) {
     let status = fs::read_to_string(format!("/proc/{}/status", agent.0.id())).unwrap();
     let peak = status.lines().find_map(|line| line.strip_prefix("VmHWM:")?.split_whitespace().next());
     assert!(peak.unwrap().parse::<u64>().unwrap() < MEMORY_KIB_MAX, "{status}");
-    // The exit code is 0 only if every thread has ended in order.
+    // The exit code is 0 only if every thread shut down cleanly.
     kill_process(Pid::from_child(&agent.0), Signal::TERM).unwrap();
     wait_until("SIGTERM does not end the agent", &path("log"), || agent.0.try_wait().unwrap().is_some());
     assert!(agent.0.wait().unwrap().success(), "{}", fs::read_to_string(path("log")).unwrap());

@@ -103,7 +103,7 @@ pub struct Http {
     /// Host names under which this node is reached through DNS or a reverse proxy. Requests for other names
     /// are rejected to prevent DNS rebinding.
     pub allowed_hosts: Vec<String>,
-    /// Connections at one time. At the limit, a new connection replaces the one that was idle longest.
+    /// Maximum concurrent connections. At the limit, a new connection replaces the longest-idle one.
     pub connections_max: NonZeroUsize,
 }
 

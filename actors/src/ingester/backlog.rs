@@ -1,7 +1,7 @@
 //! Decides which batch goes from the WAL to the store next, so that one agent's backlog does not delay the
 //! others.
 //!
-//! Agents take turns, and each may hold only a share of the memory between the WAL and the store. No IO.
+//! Agents are served round-robin, and each may hold only a share of the pipeline memory. No I/O.
 
 use std::{
     collections::{BTreeMap, HashMap, VecDeque},
@@ -16,10 +16,10 @@ pub(super) struct Backlog {
     /// Bytes that one agent may hold. A single larger batch is allowed.
     share: usize,
     /// Batches that are only in the WAL, oldest first, each with the memory that it needs. No queue is empty.
-    /// The entries are paid for from the intake budget, so this needs no bound of its own.
+    /// Entries are charged to the intake budget, so no separate bound is needed.
     queues: BTreeMap<u32, VecDeque<(EntryRef, usize)>>,
     len: usize,
-    /// The agent that had the last turn.
+    /// The agent that was served last.
     last: u32,
     /// The memory of batches that were forwarded and are not settled yet.
     forwarded: HashMap<BatchId, usize>,

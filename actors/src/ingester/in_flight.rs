@@ -60,7 +60,7 @@ struct TrackedBatch {
     place: Permit,
 }
 
-/// What one agent has in the WAL.
+/// One agent's WAL usage.
 #[derive(Debug, Clone, Copy, Default)]
 pub(super) struct Usage {
     pub(super) batches: usize,
@@ -70,7 +70,7 @@ pub(super) struct Usage {
 #[derive(Debug, Default)]
 pub(super) struct InFlight {
     batches: HashMap<BatchId, TrackedBatch>,
-    /// By agent, for those that have batches here.
+    /// Usage by agent. Agents without in-flight batches have no entry.
     usage: HashMap<u32, Usage>,
     /// Recent rejections, oldest first.
     rejected: VecDeque<(BatchId, String)>,

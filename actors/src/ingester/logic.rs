@@ -24,8 +24,8 @@ use crate::runtime::rows::{Accepted, BatchId, Outcome};
 /// Maximum throttled streams to track. Any others retry after their timeout.
 const THROTTLED_MAX: usize = 1_024;
 
-/// An agent may hold this many times the free space of the WAL. Alone it can fill seven eighths, and the rest
-/// stays available to other agents.
+/// An agent's WAL usage is limited to this multiple of the free space. A single agent can therefore fill 7/8
+/// of the WAL, and the rest stays available to others.
 const WAL_SHARE: u64 = 7;
 
 /// Tracks a node's batches from receipt until they are stored.

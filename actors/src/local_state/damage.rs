@@ -1,4 +1,4 @@
-//! The error for a damaged local database: what is at stake, and what the operator can do.
+//! The error for a damaged local database, which explains the impact and the remedy.
 
 use std::path::{Path, PathBuf};
 

@@ -145,7 +145,8 @@ impl<S: StoreAccess> Batcher<S> {
         let serial = self.collecting.get(&key);
         let open = serial.and_then(|serial| self.open.get_mut(serial));
         if let Some(open) = open.filter(|open| !is_full(&open.block, &self.config)) {
-            // Joining costs no insert, and must not make the agent wait longer than a block of its own.
+            // Appending needs no extra insert, and must not delay the agent more than opening a new block
+            // would.
             open.turn = open.turn.min(self.turns.next(id.agent_id));
             // Each batcher has one table.
             if let Err(error) = open.block.append(block) {
@@ -165,7 +166,7 @@ impl<S: StoreAccess> Batcher<S> {
         is_full(&open.block, &self.config) || now.saturating_duration_since(open.since) >= self.config.age_max
     }
 
-    /// The block whose turn is first among the wanted ones.
+    /// The block with the earliest turn among those that match `is_wanted`.
     fn first(&self, is_wanted: impl Fn(&OpenBlock) -> bool) -> Option<u64> {
         let wanted = self.open.iter().filter(|(_, open)| is_wanted(open));
         wanted.min_by_key(|(_, open)| open.turn).map(|(serial, _)| *serial)

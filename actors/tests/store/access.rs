@@ -1,4 +1,4 @@
-//! What the embedded engine refuses: everything without a password, and the rest of the machine with one.
+//! Tests that embedded ClickHouse requires a password and denies authenticated users access to the host.
 
 use std::{
     collections::HashSet, io::Write as _, os::unix::process::CommandExt as _, path::Path, process::Command,
@@ -167,7 +167,7 @@ async fn queries_run_as_a_user_that_only_reads_the_tables() {
     assert_eq!(store.query(sql, &[], 1000).await.unwrap(), b"metaflow_query\tweb\n");
     let servers = engine.servers().borrow().clone();
     let reader = servers.reader.clone().unwrap();
-    // Without the read-only mode that `query` asks for.
+    // Bypass the read-only mode that `query` sets.
     let servers = metaflow_actors::store::Servers { user: reader.user, password: reader.password, ..servers };
     let reader = Store::servers(servers, 2);
     for sql in

@@ -70,7 +70,8 @@ const RECOVERY_CHECKS: u32 = 10;
 const RECOVERY_CHECKS_MAX: u32 = 640;
 /// Percentage of a limit that counts as "well below". This hysteresis prevents flapping.
 const RECOVERY_PERCENT: u64 = 70;
-/// The watchdog ends the agent at the memory limit, so shedding starts at this part of it, in percent.
+/// Load shedding starts at this percentage of the memory limit, because the watchdog terminates the agent at
+/// the limit itself.
 const MEMORY_SHED_PERCENT: u64 = 80;
 const MEMORY_EMERGENCY_PERCENT: u64 = 90;
 /// How often the resource limiter checks usage.
@@ -113,7 +114,7 @@ impl ResourceLimiter {
         self.above = if is_above { self.above + 1 } else { 0 };
         self.below = if is_below { self.below + 1 } else { 0 };
         self.since_down = self.since_down.saturating_add(1);
-        // This close to the memory limit, the next look may come too late.
+        // This close to the memory limit, the next check may be too late.
         let is_emergency = memory_bytes > limits.memory_bytes / 100 * MEMORY_EMERGENCY_PERCENT;
         if self.above >= ESCALATION_CHECKS || is_emergency {
             self.above = 0;

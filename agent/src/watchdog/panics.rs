@@ -5,7 +5,7 @@ use std::{
     sync::atomic::{AtomicU64, Ordering},
 };
 
-/// A hook sees the panics of all threads, and those of tasks that nobody awaits.
+/// A panic hook catches panics in all threads, including those in detached tasks.
 pub(super) fn set_hook() {
     static SEEN: AtomicU64 = AtomicU64::new(0);
     let default_hook = panic::take_hook();

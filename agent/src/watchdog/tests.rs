@@ -1,4 +1,4 @@
-//! Tests of the watchdog. It ends its process, so each scenario runs in a copy of the test program.
+//! Watchdog tests. The watchdog terminates its process, so each scenario runs in a child process.
 
 use std::{path::Path, process::Command};
 
@@ -15,7 +15,7 @@ fn run(scenario: &str, data_dir: &Path) -> Option<i32> {
     command.env(SCENARIO, scenario).env(DATA_DIR, data_dir).output().unwrap().status.code()
 }
 
-/// In the child, plays the scenario and exits.
+/// In the child, runs the scenario and exits.
 fn play_if_child() {
     let Ok(scenario) = std::env::var(SCENARIO) else { return };
     let watchdog = Watchdog::start(Some(std::env::var(DATA_DIR).unwrap().into())).unwrap();

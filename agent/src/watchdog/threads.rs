@@ -16,7 +16,7 @@ use std::{
 
 use crate::metrics::usage;
 
-/// Healthy threads have a heartbeat every second, so `/proc` is not read before this many checks without one.
+/// Missed heartbeats tolerated before `/proc` is read. Healthy threads send one every second.
 const GRACE_CHECKS: u32 = 10;
 
 static THREADS: Mutex<Vec<Entry>> = Mutex::new(Vec::new());
@@ -56,7 +56,7 @@ pub(crate) fn beat() {
     }
 }
 
-/// Waits for work, which may take any time.
+/// Runs `wait` with the thread marked as idle, so that it can block indefinitely without counting as stalled.
 pub(crate) fn idle<T>(wait: impl FnOnce() -> T) -> T {
     let Some(progress) = CURRENT.with_borrow(Weak::upgrade) else { return wait() };
     progress.is_idle.store(true, Ordering::Relaxed);
@@ -111,7 +111,7 @@ struct Stall {
 }
 
 impl Stall {
-    /// Adds a check without a heartbeat, and returns the length so far.
+    /// Records a missed heartbeat and returns the stall's duration so far.
     fn extend(&mut self, interval: Duration, state: impl FnOnce() -> Option<ThreadState>) -> Duration {
         self.checks = self.checks.saturating_add(1);
         if self.checks > GRACE_CHECKS

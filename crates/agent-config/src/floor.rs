@@ -14,7 +14,7 @@ enum Rule {
     /// Not at all.
     Local,
     Free,
-    /// Only to this value, as TOML.
+    /// May only be set to this TOML value.
     OnlyTo(&'static str),
     AtMost,
     /// Like `AtMost`, where 0 means unlimited.
@@ -26,12 +26,12 @@ enum Rule {
     Subset,
     /// Like `Subset`, where an empty list means everything.
     Filter,
-    /// Only headers that the host lists there or in `session.remote_headers`. Any other one might carry
-    /// credentials, whatever its name.
+    /// Only headers that the host lists in the same setting or in `session.remote_headers`. Any other header
+    /// might carry credentials, regardless of its name.
     Headers,
 }
 
-/// The rule of each key. The name of a section stands for all of its keys.
+/// The rule for each key. A section name covers all of its keys.
 const RULES: &[(&str, Rule)] = &[
     ("servers", Rule::Local),
     ("machine_id", Rule::Local),
@@ -130,7 +130,8 @@ fn rule(key: &str) -> Option<Rule> {
     RULES.iter().find(|(name, _)| *name == key || Some(*name) == section).map(|(_, rule)| *rule)
 }
 
-/// The value to use where `wanted` differs from the host's `own`, and whether the node gets what it wants.
+/// Applies `rule` to a requested value that differs from the host's `own`. Returns the effective value and
+/// whether the request was fully granted.
 fn limit(rule: Rule, host: &Config, own: &Value, wanted: &Value) -> (Value, bool) {
     let (own_list, wanted_list) = (list(own), list(wanted));
     let either = |is_allowed| (if is_allowed { wanted } else { own }.clone(), is_allowed);

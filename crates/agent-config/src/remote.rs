@@ -98,8 +98,8 @@ impl RemoteConfig {
         Self { table }
     }
 
-    /// The configuration of an agent: these settings over those of its file, and the ones that the file does
-    /// not allow. The others apply regardless, so that an agent can always be switched off.
+    /// Applies these settings over the agent's file. Returns the merged configuration and the settings that
+    /// the file disallows. Allowed settings still apply, so that an agent can always be disabled.
     pub fn over(&self, file: &Config) -> Result<(Config, Vec<Refused>), RemoteConfigError> {
         let encode =
             |config| Table::try_from(config).map_err(|error| RemoteConfigError::Whole(error.to_string()));
@@ -127,7 +127,7 @@ impl RemoteConfig {
     }
 }
 
-/// The settings that have another value in `new` than in `old`.
+/// The settings that differ between `old` and `new`.
 pub fn changes(old: &Config, new: &Config) -> Vec<Change> {
     let [mut old, new] = [old, new].map(|config| values(&Table::try_from(config).unwrap_or_default()));
     let change = |(key, new)| Some(Change { old: old.remove(&key).filter(|old| *old != new)?, key, new });

@@ -179,7 +179,8 @@ impl ConnectionParser {
     }
 
     fn read(&mut self, segment: &Segment<'_>, out: &mut Vec<BoxedRequestRecord>) {
-        // Not a recursion: a payload may consist of thousands of headers, and a stack overflow is fatal.
+        // Iterate instead of recursing: a payload may contain thousands of headers, and a stack overflow is
+        // fatal.
         let mut segment = *segment;
         while let (State::Detecting(_), header @ 1..) = (&self.state, proxy_header(segment.payload)) {
             let rest = u64::from(segment.payload_length).saturating_sub(header as u64);

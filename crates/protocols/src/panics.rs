@@ -13,8 +13,8 @@ thread_local! {
     static IS_CATCHING: Cell<bool> = const { Cell::new(false) };
 }
 
-/// Runs a parser of untrusted input. If it panics, that is counted and none is returned; the caller must then
-/// discard the state that the parser could change.
+/// Runs a parser of untrusted input. If it panics, counts the panic and returns `None`; the caller must then
+/// discard any state that the parser could have modified.
 pub fn catch_panic<T>(parse: impl FnOnce() -> T) -> Option<T> {
     let was_catching = IS_CATCHING.replace(true);
     let result = panic::catch_unwind(AssertUnwindSafe(parse));

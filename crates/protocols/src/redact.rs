@@ -23,7 +23,7 @@ pub use shape::{Ids, is_secret};
 /// Replaces a removed value. In paths it is [`MARK`], because `?` would start the query.
 pub(crate) const REDACTED: &str = "?";
 
-/// Phrases that follow the values in common database errors, and say what went wrong.
+/// Phrases that follow the values in common database errors and describe the failure.
 const ERROR_PHRASES: [&str; 10] = [
     " already exists",
     " cannot be null",
@@ -62,8 +62,8 @@ pub(crate) fn message(config: &Config, message: &mut Message) {
     }
 }
 
-/// A request target or URL without credentials, tokens in its path, and parameter values. It is not checked
-/// to be valid text yet, unless it was cut.
+/// Redacts credentials, path tokens and parameter values in a request target or URL. The result is validated
+/// as UTF-8 only if it was truncated.
 pub(crate) fn url<'a>(config: &Config, bytes: &'a [u8], max: usize) -> Cow<'a, [u8]> {
     let mut url = Cow::Borrowed(&bytes[..bytes.len().min(max)]);
     if config.redact && !url.is_empty() {
@@ -76,7 +76,7 @@ pub(crate) fn url<'a>(config: &Config, bytes: &'a [u8], max: usize) -> Cow<'a, [
     if bytes.len() > max || url.len() > max { truncated_text(&url, max).into_bytes().into() } else { url }
 }
 
-/// A string without known structure, such as a header, key or status message, as valid text.
+/// Redacts an unstructured string, such as a header, key or status message, and returns valid UTF-8.
 pub(crate) fn free_text(config: &Config, bytes: &[u8], ids: Ids, max: usize) -> String {
     let head = &bytes[..bytes.len().min(max)];
     match config.redact.then(|| masked(config, head, ids)).flatten() {
@@ -86,10 +86,10 @@ pub(crate) fn free_text(config: &Config, bytes: &[u8], ids: Ids, max: usize) -> 
     }
 }
 
-/// A database error up to the first thing that is not prose.
+/// Truncates a database error at the first part that is not prose.
 ///
-/// Servers echo values with any quoting or none, and do not escape quotes in them, so there is no telling
-/// where a value ends.
+/// Servers echo values with any quoting or none, and do not escape quotes in them, so the end of a value
+/// cannot be determined.
 pub(crate) fn database_error(config: &Config, bytes: &[u8], max: usize) -> String {
     let message = text(bytes, max);
     if !config.redact {
@@ -157,7 +157,7 @@ fn fields(config: &Config, texts: &mut Texts) {
     }
 }
 
-/// The string without the matches of the operator's patterns; none if there are no matches.
+/// Masks matches of the operator's patterns. Returns `None` if there are no matches.
 pub(crate) fn patterns(config: &Config, bytes: &[u8]) -> Option<Vec<u8>> {
     if !config.redact || config.redact_patterns.is_empty() {
         return None;

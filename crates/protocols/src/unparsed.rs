@@ -28,7 +28,7 @@ pub mod unread {
     pub const EXCLUDED_PROCESSES: &str = "process left out by ebpf.excluded_processes";
     /// The kernel cannot report the traffic of busy host-local servers, and their packets are not captured.
     pub const NO_COUNTERS: &str = "second of a busy local server without tcp_diag";
-    /// A process blocked a read of its files, or its user had used up their share of the agent's time.
+    /// A process blocked a read of its files, or its user had exhausted their time budget.
     pub const BLOCKED_READS: &str = "read from a process that blocks the agent";
 }
 

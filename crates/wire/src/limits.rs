@@ -8,7 +8,7 @@ const STRINGS_PER_ROW: usize = 17;
 const ADDRESSES_PER_ROW: usize = 2;
 /// Bytes of shared strings, such as hosts and user agents, in a typical request.
 const SHARED_TEXT_BYTES_PER_ROW: usize = 512;
-/// Minimum allowance, because a few rows may share long strings.
+/// Lower bound for the shared string limit, because a few rows may share long strings.
 const SHARED_TEXT_BYTES_MIN: usize = 256 << 10;
 /// Unreferenced list entries that are tolerated even in a small batch.
 const SPARE_ENTRIES: usize = 1_024;

@@ -19,7 +19,7 @@ use super::{Arguments, Components, Diagnostics, InspectResult, Topic, gather, pe
 use crate::cluster::membership::Membership;
 use crate::config::Config;
 
-/// What it means that the embedded engine runs without its sandbox.
+/// Warning for embedded ClickHouse running without its sandbox.
 pub(crate) const NO_SANDBOX: &str = "Landlock is not available, so anyone with a password of the embedded \
     ClickHouse can read files and run programs as this user";
 pub(crate) const NO_SANDBOX_ADVICE: &str =

@@ -1,4 +1,4 @@
-//! Damaged files of the embedded store are reported with the loss and what to do.
+//! Tests that damaged embedded ClickHouse files are reported with the data loss and the remedy.
 
 use std::{fs, path::Path};
 

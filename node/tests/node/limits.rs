@@ -1,4 +1,4 @@
-//! What one client or agent can take from a node: query complexity, timestamps, connections.
+//! Tests of per-client and per-agent limits: query complexity, timestamps and connections.
 
 use std::time::Duration;
 

@@ -161,8 +161,8 @@ impl TlsSessions {
         let tcp_seq = carrier.or(last).map_or(0, |transfer| transfer.tcp_seq);
         let key = socket.map(|socket| Key { socket, peer: None });
         let key = key.filter(|key| pipeline.sockets.contains_key(key));
-        // Record this even if the plaintext is held: this coroutine's next actions may be for the requests in
-        // it, and whatever another coroutine reads meanwhile comes after it.
+        // Record the socket even if the plaintext is held. This coroutine may act on the requests in it next,
+        // and anything that another coroutine reads in the meantime is later in the stream.
         if let Some(key) = key {
             self.thread(data.task).plaintext_socket = key.socket;
             if known != Some(key.socket) {
@@ -188,8 +188,8 @@ impl TlsSessions {
         }
         let Some(key) = key else { return };
         mark_tls(pipeline, key);
-        // Plaintext held for the socket comes first, and plaintext held for the end of this call comes after
-        // it. Received plaintext gets here only if too much was held, all of which precedes it.
+        // Order: chunks that were waiting for their socket, then this one, then chunks that were waiting for
+        // the sending call to return. If this chunk is incoming, all held chunks are older and go first.
         let (before, after): (Vec<_>, Vec<_>) = self
             .take(session_id)
             .into_iter()

@@ -50,7 +50,8 @@ pub(super) fn frames(block: &[u8], each: &mut dyn FnMut(&Frame<'_>)) -> FrameCou
     seen
 }
 
-/// Parses one frame and the offset of the next. The frame is `None` if it is a second copy.
+/// Parses one frame and the offset of the next. The frame is `None` for the outgoing copy of a loopback
+/// packet, which is captured twice.
 fn frame(data: &[u8]) -> Option<(Option<Frame<'_>>, usize)> {
     let next = read_u32(data, 0)? as usize;
     let (seconds, nanoseconds) = (read_u32(data, 4)?, read_u32(data, 8)?);

@@ -54,7 +54,7 @@ struct PostgreSql {
 struct SharedState {
     commands: Commands,
     replies: Replies,
-    /// While skipping the rest of a message: the client's captured byte count already reported.
+    /// How many captured client bytes have been reported. Set only while skipping the rest of a message.
     tail: Option<u64>,
     /// Whether the client is sending COPY data.
     is_copying: bool,

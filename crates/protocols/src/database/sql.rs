@@ -173,9 +173,9 @@ fn is_inside_out(bytes: &[u8], range: Range<usize>, dialect: Dialect, token: Tok
     }
 }
 
-/// Whether the server may see another end of this string than [`text_end`] does. It depends on settings such
-/// as `NO_BACKSLASH_ESCAPES` and `standard_conforming_strings`, and a wrong guess turns the following strings
-/// inside out.
+/// Whether the server may disagree with [`text_end`] about where this string ends. That depends on settings
+/// such as `NO_BACKSLASH_ESCAPES` and `standard_conforming_strings`, and a wrong guess would expose later
+/// string literals as SQL.
 fn has_unclear_end(bytes: &[u8], string: Range<usize>, dialect: Dialect, previous: Token) -> bool {
     let quote = bytes[string.start];
     let mut at = string.start;

@@ -1,7 +1,7 @@
 //! Recognizes secrets and personal data by their form: random tokens, email addresses and card numbers.
 //!
-//! A token is whatever does not read like words, so no list of vendors' prefixes is needed. Short secrets,
-//! and those made of words or only of digits, are not recognized.
+//! Anything that does not look like words counts as a token, so no list of vendor prefixes is needed. Short
+//! secrets, and those made of words or only of digits, are not recognized.
 
 use crate::parser::text::percent_decoded;
 
@@ -10,7 +10,7 @@ const TOKEN_MIN: usize = 16;
 /// A token has at least this many characters that are not part of a word or number. Names such as
 /// `GetUserByIdV2Request` stay below it.
 const NOISE_MIN: usize = 8;
-/// Where IDs are expected, shorter tokens are taken for IDs: ULID, NanoID and the like.
+/// In fields that hold IDs, shorter tokens are assumed to be IDs such as ULIDs or NanoIDs.
 const CREDENTIAL_MIN: usize = 28;
 /// Longest parameter name that is kept.
 const NAME_MAX: usize = 64;
@@ -77,7 +77,7 @@ pub(super) fn is_name(name: &[u8]) -> bool {
         && !is_secret(name, Ids::Mask)
 }
 
-/// Whether a parameter value is no secret, and has no structure that could hold one.
+/// Whether a parameter value is not a secret and has no structure that could contain one.
 pub(super) fn is_plain_value(value: &[u8]) -> bool {
     let is_flat = |value: &[u8]| !value.iter().any(|byte| b"=;&?#/\"'{%".contains(byte));
     (is_flat(value) || is_flat(&percent_decoded(value))) && !is_secret(value, Ids::Keep)

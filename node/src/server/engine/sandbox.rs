@@ -14,7 +14,7 @@ use landlock::{
 /// The newest Landlock features that are used if the kernel has them: TCP needs Linux 6.7.
 const LANDLOCK: ABI = ABI::V5;
 
-/// What the engine reads about the machine. None of it is secret, and missing paths are skipped.
+/// System information that the engine reads. None of it is secret, and missing paths are skipped.
 const SYSTEM_PATHS: &[&str] = &[
     "/dev/urandom",
     "/etc/hosts",

@@ -69,12 +69,12 @@ fn ambiguous_jobs_stay_unlinked() {
     // One of two workers picked up another request's job.
     check("A>x A>y x? y? x! y! x>A y>B", "- -");
     check("A>x A>y x? y? x! x>A", "-");
-    // A handler that ran a moment ago was waiting for a lock.
+    // Waking a handler that ran just before indicates lock contention, not a finished job.
     check("x? x! y>B x>B", "-");
-    // So was one that is woken in the middle of a call, or a worker in the middle of a job.
+    // The same applies to waking a handler in the middle of a call, or a worker in the middle of a job.
     check("x? x>B x!", "-");
     check("B>y x? x! B>x x? x! y? y! y>B", "- - B");
-    // A job that no handler waits for is followed by one that sends no requests.
+    // The worker runs a job that no handler waits for, then a job that sends no requests.
     check("A>x x? x! x>B", "-");
 }
 

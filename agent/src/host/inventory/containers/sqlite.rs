@@ -8,10 +8,10 @@ const IS_LEAF: u8 = 13;
 /// Size of the file header that precedes the first page's content.
 const FILE_HEADER: usize = 100;
 const PAGE_BYTES_MIN: usize = 512;
-/// Larger rows are skipped. That of a container has some 20,000 bytes and a few columns.
+/// Larger rows are skipped. A container's row has about 20,000 bytes and a few columns.
 const ROW_BYTES_MAX: usize = 1 << 20;
 const COLUMNS_MAX: usize = 64;
-/// The least that a row takes in a page.
+/// Minimum size of a row in a page.
 const CELL_BYTES_MIN: usize = 4;
 
 /// Returns the first `Some` result of `wanted`, which receives each row's columns as strings, with `None` for

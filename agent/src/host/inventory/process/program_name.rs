@@ -119,7 +119,7 @@ fn script<'a>(mut interpreter: &Interpreter, mut program: &'a str, mut words: &[
     }
 }
 
-/// Whether an argument that is taken for a program looks like data, and could be a secret.
+/// Whether a presumed program name looks like data, and could therefore be a secret.
 fn is_data(what: &str) -> bool {
     let file = without_version(base_name(what));
     file.contains('=')

@@ -1,4 +1,4 @@
-//! A panic in a parser costs only its connection.
+//! Tests that a parser panic affects only its own connection.
 
 use super::*;
 

@@ -88,7 +88,8 @@ pub(super) struct Fields {
     request_id_rank: u8,
     /// Whether the client requests a long poll.
     long_poll: bool,
-    /// Whether the path is that of a long poll with GET, and with POST. The method may come after it.
+    /// Whether the path indicates a long poll, for `[GET, POST]`. Both are kept because the method may follow
+    /// the path.
     is_long_poll: [bool; 2],
     time_limit_s: u32,
     /// Whether the body is an event stream, whose first part may arrive at any time.
@@ -315,7 +316,8 @@ fn looks_like_streaming_method(method: &str) -> bool {
     VERBS.iter().any(is_verb)
 }
 
-/// Whether a path is `/package.Service/Method`. Such names are full of abbreviations, and are no tokens.
+/// Whether a path is `/package.Service/Method`. Such names are full of abbreviations and must not be mistaken
+/// for secret tokens.
 fn is_grpc_method(path: &[u8]) -> bool {
     let mut parts = path.split(|byte| *byte == b'/');
     let (Some([]), Some(service), Some(method), None) =

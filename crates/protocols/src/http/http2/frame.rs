@@ -6,8 +6,8 @@ use crate::parser::reader::Reader;
 pub(super) const HEADER: usize = 9;
 /// The client connection preface.
 pub(super) const PREFACE: &[u8; 24] = b"PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n";
-/// Maximum frame length accepted while it is uncertain that the bytes are a frame. Peers rarely raise the 16
-/// KiB limit.
+/// Maximum frame length accepted until the bytes are confirmed to be a frame. Peers rarely raise the 16 KiB
+/// limit.
 const PLAUSIBLE_LENGTH_MAX: u32 = 1 << 20;
 
 pub(super) const DATA: u8 = 0;

@@ -51,7 +51,7 @@ async fn agents_that_disconnect_while_queued_are_skipped() {
     let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
     let node = listener.local_addr().unwrap();
     drop(connect(node, PREFACE).await);
-    // A client that sends nothing does not count as having given up.
+    // A client that disconnects without sending anything is not counted as `gave_up`.
     drop(connect(node, b"").await);
     let waiting = connect(node, PREFACE).await;
     let metrics = Connections::default();
