@@ -112,7 +112,7 @@ pub(super) async fn with_querier<T, F: Future<Output = Result<T, querier::Error>
         return Err(failure(StatusCode::SERVICE_UNAVAILABLE, "SERVER_ERROR", "the node is starting"));
     };
     let missing = MissingRegions::default();
-    let (outcome, result) = match query(querier.recording(&missing)).await {
+    let (outcome, result) = match Box::pin(query(querier.recording(&missing))).await {
         Ok(value) => {
             let (view, topology) = (services.cluster.view(), components.store.topology());
             (QueryOutcome::Answered, Ok((value, stores::partial(&view, &topology, missing.names()))))
