@@ -3,6 +3,7 @@
 
 use std::{io, path::Path};
 
+use metaflow_actors::store::embedded::QUERY_USER;
 use ring::digest::{Digest, SHA256, digest};
 use tokio::io::{AsyncRead, AsyncReadExt as _};
 
@@ -31,9 +32,10 @@ impl Passwords {
         Ok(Self([load("password")?, load("query-password")?]))
     }
 
-    fn contain(&self, password: &[u8]) -> bool {
-        let password = digest(&SHA256, password);
-        self.0.iter().any(|known| known.as_ref() == password.as_ref())
+    /// The native protocol is only for the query user.
+    fn contain(&self, password: &[u8], is_native: bool) -> bool {
+        let [writer, query] = self.0.map(|known| known.as_ref() == digest(&SHA256, password).as_ref());
+        query || (writer && !is_native)
     }
 }
 
@@ -54,7 +56,7 @@ impl Opening {
                 true => native_password(&received[1..]),
                 false => http_password(&received, searched),
             };
-            if let Some(has_password) = password.map(|password| passwords.contain(password)) {
+            if let Some(has_password) = password.map(|password| passwords.contain(password, is_native)) {
                 return Ok(Self { received, is_native, has_password });
             }
         }
@@ -90,24 +92,41 @@ fn http_password(received: &[u8], searched: usize) -> Option<&[u8]> {
 }
 
 /// The password, or `None` if the packet is incomplete. It follows the client's name, three version numbers,
-/// the database and the user.
+/// the database and the user. ClickHouse aborts when it rejects a `Hello`, so the password counts as empty
+/// unless the other fields are those that a store sends.
 fn native_password(mut hello: &[u8]) -> Option<&[u8]> {
-    let mut field: &[u8] = &[];
-    for is_text in [true, false, false, false, true, true, true] {
+    let mut fields: [&[u8]; 7] = [&[]; 7];
+    for (field, is_text) in fields.iter_mut().zip([true, false, false, false, true, true, true]) {
         let width = 1 + hello.iter().take(4).position(|byte| *byte < 0x80)?;
         let number = hello[..width].iter().rfold(0, |high, byte| high << 7 | usize::from(byte & 0x7f));
-        (field, hello) = hello[width..].split_at_checked(if is_text { number } else { 0 })?;
+        (*field, hello) = hello[width..].split_at_checked(if is_text { number } else { 0 })?;
     }
-    Some(field)
+    let [.., database, user, password] = fields;
+    Some(if database.is_empty() && user == QUERY_USER.as_bytes() { password } else { &[] })
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
 
+    #[tokio::test]
+    async fn a_hello_that_clickhouse_would_reject_is_not_admitted() {
+        let passwords = Passwords([digest(&SHA256, b"write"), digest(&SHA256, b"query")]);
+        for (credentials, is_admitted) in [
+            (&b"\x00\x0emetaflow_query\x05query"[..], true),
+            (b"\x00\x0emetaflow_query\x05write", false),
+            (b"\x00\x07default\x05query", false),
+            (b"\x04nodb\x0emetaflow_query\x05query", false),
+        ] {
+            let hello = [b"\x00\x02ch\x1a\x07\x01", credentials].concat();
+            let opening = Opening::read(&mut &hello[..], &passwords).await.unwrap();
+            assert_eq!(opening.has_password, is_admitted, "{}", credentials.escape_ascii());
+        }
+    }
+
     #[test]
     fn passwords_are_found_only_in_complete_messages() {
-        let hello = b"\x02ch\x1a\x07\xb9\xa9\x03\x00\x04user\x06secret";
+        let hello = b"\x02ch\x1a\x07\xb9\xa9\x03\x00\x0emetaflow_query\x06secret";
         assert_eq!(native_password(hello), Some(&b"secret"[..]));
         assert!((0..hello.len()).all(|length| native_password(&hello[..length]).is_none()));
         assert_eq!(native_password(&[0xff; 64]), None);
