@@ -373,6 +373,14 @@ impl Sender {
     /// Sends the inventory changes since the last message on this connection, or the full inventory.
     fn send_inventory(&mut self, link: &mut Link) -> anyhow::Result<()> {
         let current = Arc::clone(&self.inventory.borrow_and_update());
+        // Another region would keep naming this host's addresses, so it only learns them along with rows.
+        let to = &link.affinity.destination;
+        if to.is_foreign
+            && !self.config.region_failover
+            && self.spool.lock().next_for(to, false, None).is_none()
+        {
+            return Ok(());
+        }
         let version = self.inventory_version + 1;
         let inventory = match &link.inventory_sent {
             Some(sent) => current.delta(sent, version),

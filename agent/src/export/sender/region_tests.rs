@@ -105,6 +105,7 @@ async fn agent_keeps_its_adopted_region_and_spools_while_it_is_down() {
     let fault = us.node.see(|seen| seen.heartbeats[0].fault.clone());
     assert!(fault.starts_with("region \"eu\" has no ready node, so rows are spooled"), "{fault}");
     assert!(fault.ends_with("one of [\"us\"]"), "{fault}");
+    assert!(us.node.see(|seen| seen.inventory.is_empty()), "another region must not learn the host");
     agent.kill().await;
 
     let agent = Agent::start(&directory, "", false, &eu);

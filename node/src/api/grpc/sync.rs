@@ -146,6 +146,10 @@ async fn open(
     let placement = Arc::clone(&placements.borrow_and_update());
     let (identity, config_version) = (Box::new(AgentIdentity::from(&hello)), hello.config_version);
     let region: Box<str> = std::mem::take(&mut hello.home_region).into();
+    if !region.is_empty() && !placement.region().is_empty() && *region != *placement.region() {
+        // A visitor must not run discovery here: nobody would end its resources after it has left.
+        hello.sources.clear();
+    }
     let groups = agents.registry.subscribe();
     let (connection, ready) = handle_hello(&agents, &caller, hello, &region, &placement).await?;
     let agent_id = connection.agent_id;
