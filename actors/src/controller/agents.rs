@@ -11,7 +11,7 @@ use metaflow_wire as wire;
 use prost::Message as _;
 use tokio::time::Instant;
 
-use super::{Publication, inventory::Inventory, view};
+use super::{Publication, hosts::AddressBudget, inventory::Inventory, view};
 use crate::labeler::{AgentView, HostTags};
 use crate::metadata::dictionary::{self, Dictionary, Entry, OTHER};
 use crate::metadata::records::{Record, Records};
@@ -217,6 +217,7 @@ struct Agent {
     connections: u64,
     is_connected: bool,
     published: Publication,
+    addresses: AddressBudget,
     /// When `published` was last reset.
     renewed: Option<Instant>,
     /// The version of its host's records, from when the agent last confirmed its inventory on this
@@ -248,6 +249,7 @@ impl Agents {
             connections: 0,
             is_connected: false,
             published: Publication::default(),
+            addresses: AddressBudget::default(),
             renewed: None,
             counter: 0,
         };
@@ -389,6 +391,7 @@ impl Agents {
     /// Publishes a host again if that is due. Call this only when its agent has just been heard from.
     pub(super) fn renew(&mut self, agent_id: u32, records: &Records, now: Instant) {
         let Some(agent) = self.agents.get_mut(&agent_id).filter(|agent| agent.counter != 0) else { return };
+        agent.addresses.refill(now);
         if agent.renewed.is_some_and(|renewed| now.saturating_duration_since(renewed) >= RENEW_INTERVAL) {
             (agent.published, agent.renewed) = (Publication::default(), Some(now));
             self.confirm(agent_id, records);
@@ -409,7 +412,10 @@ impl Agents {
             parents: parent_resources(hello),
         };
         // A disconnect may be noticed late, and must not override the agent's next node.
-        agent.published.update(records, agent_id, host, agent.counter + u64::from(!agent.is_connected))
+        let counter = agent.counter + u64::from(!agent.is_connected);
+        let mut changed = agent.published.update(records, agent_id, host, counter);
+        changed.retain(|record| agent.addresses.admit(record));
+        changed
     }
 
     pub(super) fn has_changes(&self) -> bool {

@@ -10,6 +10,7 @@ use std::{cell::RefCell, collections::BTreeSet, convert::Infallible, sync::Arc};
 use metaflow_schema::{address::ip_cell_from_bytes, enums::Kind};
 use metaflow_wire as wire;
 use prost::Message as _;
+use tokio::time::Instant;
 
 use super::{inventory::Inventory, view};
 use crate::labeler::{AgentView, HostLookup, HostTags, RemoteHost, identifies_host};
@@ -21,6 +22,44 @@ use crate::metadata::resources::Resources;
 
 /// A host whose agent is gone is kept this long, for rows in flight.
 const TTL_SECONDS: u32 = 86_400;
+
+/// Distinct addresses that one agent may publish per TTL. Holders have a limit for all agents together.
+const ADDRESSES_MAX: usize = 8_192;
+
+/// The addresses that an agent has published in the current period. It outlives the agent's connections.
+#[derive(Debug, Default)]
+pub(super) struct AddressBudget {
+    /// Sorted.
+    hashes: Vec<u64>,
+    since: Option<Instant>,
+}
+
+impl AddressBudget {
+    /// Starts a new period once the records of the last one may have expired.
+    pub(super) fn refill(&mut self, now: Instant) {
+        if now.saturating_duration_since(*self.since.get_or_insert(now)).as_secs() >= TTL_SECONDS.into() {
+            *self = Self::default();
+        }
+    }
+
+    /// Whether a record may be published. Queries still name the peers at an address that is not.
+    pub(super) fn admit(&mut self, record: &Record) -> bool {
+        if record.topic.first() != Some(&(Topic::Address as u8)) {
+            return true;
+        }
+        let hash = string_hash(0, &record.topic);
+        let Err(at) = self.hashes.binary_search(&hash) else { return true };
+        if self.hashes.len() >= ADDRESSES_MAX {
+            return false;
+        }
+        self.hashes.insert(at, hash);
+        if self.hashes.len() == ADDRESSES_MAX {
+            let agent_id = record.member;
+            tracing::warn!(agent_id, "a host has had too many addresses in a day: no more are published");
+        }
+        true
+    }
+}
 
 /// What has been published about one host, as hashes.
 #[derive(Debug, Clone, Copy, Default)]
@@ -162,5 +201,27 @@ impl IdResolver for WantedValues {
 
     fn may_exist(&self, _: Kind, _: u32) -> bool {
         true
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use std::time::Duration;
+
+    use super::*;
+
+    #[test]
+    fn an_agent_publishes_a_bounded_number_of_addresses_per_day() {
+        let record =
+            |topic: Topic, n: usize| Record { topic: topic.named(&n.to_be_bytes()), ..Record::default() };
+        let (mut budget, start) = (AddressBudget::default(), Instant::now());
+        budget.refill(start);
+        let admitted = (0..2 * ADDRESSES_MAX).filter(|n| budget.admit(&record(Topic::Address, *n))).count();
+        assert_eq!(admitted, ADDRESSES_MAX);
+        assert!(budget.admit(&record(Topic::Address, 0)) && budget.admit(&record(Topic::Host, 0)));
+        for (hours, is_admitted) in [(23, false), (24, true)] {
+            budget.refill(start + Duration::from_secs(hours * 3_600));
+            assert_eq!(budget.admit(&record(Topic::Address, ADDRESSES_MAX)), is_admitted);
+        }
     }
 }

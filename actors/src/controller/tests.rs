@@ -136,6 +136,21 @@ fn hello(machine: &str) -> wire::Hello {
 
 /// A tag of the server 10.0.0.1:80, according to the snapshot and a lookup.
 fn tag_of_server(snapshot: &Snapshot, names: &Dictionary, agent_id: u32, tag: &str) -> u32 {
+    let hosts = HostDirectory {
+        dictionary: names.clone(),
+        resources: Resources::default(),
+        vpc: Config::default().vpc,
+    };
+    tag_with_lookup(&hosts, snapshot, names, agent_id, tag)
+}
+
+fn tag_with_lookup(
+    hosts: &dyn crate::labeler::HostLookup,
+    snapshot: &Snapshot,
+    names: &Dictionary,
+    agent_id: u32,
+    tag: &str,
+) -> u32 {
     let columns = wire::Columns {
         addresses: vec![vec![10, 0, 0, 1]],
         strings: vec![String::new()],
@@ -143,13 +158,8 @@ fn tag_of_server(snapshot: &Snapshot, names: &Dictionary, agent_id: u32, tag: &s
         ..Default::default()
     };
     let batch = wire::encode_batch(agent_id, 1, &APPLICATION_MAP_1S, 1, &columns);
-    let hosts = HostDirectory {
-        dictionary: names.clone(),
-        resources: Resources::default(),
-        vpc: Config::default().vpc,
-    };
     let input = Input { snapshot, names, id: BatchId { agent_id, seq: 1 } };
-    let rows = input.label_with(&batch, |ips| RemoteHosts::find(&hosts, snapshot, agent_id, ips)).unwrap();
+    let rows = input.label_with(&batch, |ips| RemoteHosts::find(hosts, snapshot, agent_id, ips)).unwrap();
     u32::try_from(rows.column(tag).unwrap().number(0)).unwrap()
 }
 

@@ -57,6 +57,11 @@ impl RemoteHosts {
         Ok(())
     }
 
+    /// Whether an address was looked up without result, which includes timeouts.
+    pub(super) fn found_none(&self, ip: &[u8; 16]) -> bool {
+        self.0.get(ip).is_some_and(Vec::is_empty)
+    }
+
     pub(super) fn at(&self, ip: &[u8; 16]) -> &[RemoteHost] {
         self.0.get(ip).map_or(&[], Vec::as_slice)
     }

@@ -117,7 +117,7 @@ const START_TOLERANCE: u32 = 2;
 /// One agent's view of its host.
 #[derive(Debug, Clone, Default, PartialEq)]
 pub struct AgentView {
-    is_connected: bool,
+    pub(super) is_connected: bool,
     /// Hash of the machine ID; 0 if unknown.
     machine: u64,
     seen_servers: HashMap<ServerAddress, SeenServer>,

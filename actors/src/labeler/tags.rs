@@ -100,7 +100,9 @@ impl<'a> TagResolver<'a> {
     }
 
     fn owner(&self, ip: &[u8; 16]) -> Option<&'a AgentView> {
-        self.snapshot.owner(self.agent?, self.remote.map_or(&[], |remote| remote.at(ip)), ip)
+        let owner = self.snapshot.owner(self.agent?, self.remote.map_or(&[], |remote| remote.at(ip)), ip)?;
+        // The address of a host that has left this node may have moved since. Only a lookup can tell.
+        (owner.is_connected || !self.remote.is_some_and(|remote| remote.found_none(ip))).then_some(owner)
     }
 
     /// Resolves the tags for one side of a row.

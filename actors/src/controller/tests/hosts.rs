@@ -1,6 +1,7 @@
 //! A node labels the hosts of other nodes' agents through lookups.
 
 use super::*;
+use crate::labeler::{HostLookup, RemoteHost};
 
 /// Three nodes, the last of which has an agent whose rows are labeled.
 struct Fixture {
@@ -105,4 +106,26 @@ async fn a_forwarded_port_is_named_after_its_backend_on_a_third_host() {
     let backend = wire::InventoryUpdate { interfaces: vec![interface([10, 0, 0, 2])], ..web_inventory() };
     cluster.connect(1, "backend", 0, backend).await;
     assert_eq!(cluster.service().await.as_deref(), Some("nginx"));
+}
+
+#[tokio::test]
+async fn a_host_that_has_left_is_not_named_when_the_lookup_times_out() {
+    struct TimesOut;
+    impl HostLookup for TimesOut {
+        fn hosts_at(&self, addresses: &[[u8; 16]]) -> Result<Vec<Vec<RemoteHost>>, dictionary::Error> {
+            Ok(vec![Vec::new(); addresses.len()])
+        }
+    }
+    let cluster = Fixture::start().await;
+    let (controller, names) = &cluster.nodes[2];
+    let is_named = async || {
+        cluster.settle().await;
+        let snapshot = controller.snapshot().load_full();
+        let id = tag_with_lookup(&TimesOut, &snapshot, names, cluster.client, "auto_service_id_1");
+        id != 0
+    };
+    let agent_id = cluster.connect(2, "m1", 0, web_inventory()).await;
+    assert!(is_named().await);
+    controller.disconnected(agent_id, 1);
+    assert!(!is_named().await);
 }
