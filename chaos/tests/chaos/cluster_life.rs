@@ -190,7 +190,8 @@ async fn join(cluster: &mut Cluster) -> Result<()> {
 
 /// The second node is drained by a command sent to the first, and exits.
 async fn drain(cluster: &mut Cluster) -> Result<()> {
-    cluster.expect(0, "member drain n2 --dry-run", 0, "PARTITIONS").await?;
+    // It owns nothing in the moment in which another node has become eligible and it has not.
+    cluster.expect_eventually(0, "member drain n2 --dry-run", 0, "PARTITIONS").await?;
     ensure!(cluster.state(0, 2).await? == "ready", "a dry run drains nothing");
     cluster.append()?;
     let draining = cluster.expect(0, "member drain n2 --wait --timeout 50s", 0, "agents will move");
