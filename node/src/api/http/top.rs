@@ -30,8 +30,9 @@ async fn top(
             return api::failure(StatusCode::BAD_REQUEST, "INVALID_PARAMETERS", &text);
         }
     };
-    let top =
-        api::with_querier(&services, |querier| async move { querier.top(seconds, clock::seconds()).await });
+    let top = api::with_querier(&services, |querier| async move {
+        Box::pin(querier.top(seconds, clock::seconds())).await
+    });
     match top.await {
         Ok((services, partial)) => api::json(StatusCode::OK, &TopResponse { seconds, services, partial }),
         Err(response) => response,
