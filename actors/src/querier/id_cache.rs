@@ -1,7 +1,7 @@
 //! Caches the IDs of the names in filters, so that the queries of one page or dashboard share a lookup.
 //!
-//! Entries expire instead of being invalidated, because any node may add or rename a resource. A name without
-//! IDs is not cached, so a new name works at once.
+//! Entries expire instead of being invalidated, because any node may add or rename a resource. A filter that
+//! matches no ID is not cached, so a new name works at once unless it is in a list with known ones.
 
 use std::{
     collections::HashMap,
