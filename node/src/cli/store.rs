@@ -117,9 +117,15 @@ impl Arguments {
     fn regions(&self) -> anyhow::Result<Option<(String, BTreeMap<String, Peer>)>> {
         let Some(own) = &self.region else { return Ok(None) };
         let (mut peers, mut urls) = (BTreeMap::new(), BTreeMap::new());
-        ensure!(self.shards.len() <= regions::REGIONS_MAX, "at most {} regions", regions::REGIONS_MAX);
+        ensure!(
+            self.shards.len() <= regions::REGIONS_MAX,
+            "--shard: at most {} regions are supported",
+            regions::REGIONS_MAX
+        );
         for shard in &self.shards {
-            let (name, url) = shard.split_once('=').with_context(|| format!("--shard {shard}: no ="))?;
+            let (name, url) = shard.split_once('=').with_context(|| {
+                format!("--shard {shard}: expected REGION=URL, such as eu=https://10.1.0.5:8443")
+            })?;
             ensure!(
                 regions::is_name(name),
                 "--shard {shard}: a region's name consists of letters, digits and _, joined by single -"
