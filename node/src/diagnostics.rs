@@ -257,8 +257,9 @@ impl Diagnostics {
 
     /// A sentence that names the cluster's silent agents, if there are any.
     pub(crate) async fn silent_agents(&self) -> Option<String> {
-        let agents = self.components.get()?.fleet.agents_with_timeout(AGENT_LIST_TIMEOUT).await.ok()?;
-        agents.describe_silent(self.cluster.view().dead().next().is_some())
+        let fleet = &self.components.get()?.fleet;
+        let agents = fleet.agents_with_timeout(AGENT_LIST_TIMEOUT).await.ok()?;
+        agents.describe_silent(&fleet.registry.groups(), self.cluster.view().dead().next().is_some())
     }
 
     /// The agents that this node knows.

@@ -42,3 +42,21 @@ async fn lag_and_silent_agents_are_failures_at_every_node() {
     let _heartbeats = connect(&two, "web").await;
     poll_until(&one, STATUS, is_healthy).await;
 }
+
+#[tokio::test]
+async fn finished_replays_and_disabled_agents_are_not_reported_as_silent() {
+    let dir = tempfile::tempdir().unwrap();
+    let node = Node::start(dir.path()).await;
+    // The replay goes silent first, so it would be named along with the other agent.
+    node.agent_id("laptop-replay").await;
+    let removed = node.agent_id("removed").await.to_string();
+    check_failure(&node, "the agent on removed-host is silent").await;
+    let (_, status) = node.ctl(&["status"]).await;
+    assert!(status.contains(&format!("`metaflow ctl agent disable --agent {removed}`")), "{status}");
+
+    let (code, text) = node.ctl(&["agent", "disable", "--agent", &removed]).await;
+    assert_eq!(code, Some(0), "{text}");
+    poll_until(&node, STATUS, |status| status["problems"][0].is_null()).await;
+    let check = node.check("agent heartbeats").await;
+    assert!(check.contains("no agent went silent"), "{check}");
+}

@@ -2,24 +2,30 @@
 
 use std::collections::HashSet;
 
+use metaflow_actors::controller::groups::Groups;
 use metaflow_wire::host_machine_id;
 
-use super::{Agent, ClusterAgents, format_hosts};
+use super::{Agent, ClusterAgents, agent::identity, format_hosts};
 
 /// Agents do not deregister, so one that has been silent for this long is presumed to be decommissioned.
 const SILENT_SECONDS_MAX: u64 = 3_600;
+/// `metaflow-agent replay` appends this to its host's machine ID.
+const REPLAY_SUFFIX: &str = "-replay";
 
 impl ClusterAgents {
-    /// A sentence that names the silent agents, if there are any. `has_dead_nodes` means that some nodes were
-    /// not queried.
-    pub(crate) fn describe_silent(&self, has_dead_nodes: bool) -> Option<String> {
+    /// A sentence that names the silent agents, if there are any. Replays and disabled agents are not
+    /// expected to keep reporting. `has_dead_nodes` means that some nodes were not queried.
+    pub(crate) fn describe_silent(&self, groups: &Groups, has_dead_nodes: bool) -> Option<String> {
         let (mut silent, reporting): (Vec<&Agent>, Vec<&Agent>) =
             self.agents.iter().partition(|agent| agent.status == "silent");
         // A reinstalled agent has a new ID.
         let machines: HashSet<_> = reporting.iter().map(|agent| host_machine_id(&agent.machine_id)).collect();
         silent.retain(|agent| {
+            let machine = host_machine_id(&agent.machine_id);
             agent.silent_seconds.is_some_and(|seconds| seconds < SILENT_SECONDS_MAX)
-                && !machines.contains(host_machine_id(&agent.machine_id))
+                && !machines.contains(machine)
+                && !machine.ends_with(REPLAY_SUFFIX)
+                && !groups.desired_config(&identity(agent)).is_off
         });
         let hosts: Vec<_> = silent.iter().map(|agent| agent.host.clone()).collect();
         let caveat = if has_dead_nodes || !self.missing.is_empty() {
@@ -27,17 +33,20 @@ impl ClusterAgents {
         } else {
             ""
         };
-        match hosts.len() {
-            0 => None,
-            1 => Some(format!("the agent on {} is silent{caveat}", hosts[0])),
-            _ => Some(format!("the agents on {} are silent{caveat}", format_hosts(&hosts))),
-        }
+        let (subject, id) = match silent[..] {
+            [] => return None,
+            [agent] => (format!("the agent on {} is", agent.host), agent.agent_id.to_string()),
+            _ => (format!("the agents on {} are", format_hosts(&hosts)), "ID".to_owned()),
+        };
+        Some(format!(
+            "{subject} silent{caveat}; to stop reporting a host that was removed for good, run `metaflow ctl \
+             agent disable --agent {id}`"
+        ))
     }
 }
 
 #[cfg(test)]
 mod tests {
-    use metaflow_actors::controller::groups::Groups;
     use metaflow_actors::metadata::dictionary::NodeId;
     use metaflow_wire::{AgentState, Hello};
 
@@ -52,7 +61,7 @@ mod tests {
             (NodeId::new(node).unwrap(), state)
         });
         ClusterAgents { agents: merged(states, &Groups::default()), missing: vec![] }
-            .describe_silent(has_dead_nodes)
+            .describe_silent(&Groups::default(), has_dead_nodes)
     }
 
     #[test]
@@ -63,7 +72,7 @@ mod tests {
             assert_eq!(describe(reports, false), None, "{reports:?}");
         }
         let silent = [(1, 1, "a", 40), (2, 2, "b", 11), (2, 3, "c", 9)];
-        assert_eq!(describe(&silent, false).unwrap(), "the agents on a and b are silent");
-        assert!(describe(&silent, true).unwrap().ends_with("or connected to a node that did not respond"));
+        assert!(describe(&silent, false).unwrap().starts_with("the agents on a and b are silent; to stop"));
+        assert!(describe(&silent, true).unwrap().contains("or connected to a node that did not respond;"));
     }
 }

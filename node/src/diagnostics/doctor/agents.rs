@@ -14,7 +14,7 @@ use crate::diagnostics::AGENT_LIST_TIMEOUT;
 pub(super) async fn fleet(fleet: &Fleet, has_dead_nodes: bool) -> Vec<Check> {
     let Ok(gathered) = fleet.agents_with_timeout(AGENT_LIST_TIMEOUT).await else { return vec![] };
     vec![
-        rules::silent_agents(gathered.describe_silent(has_dead_nodes)),
+        rules::silent_agents(gathered.describe_silent(&fleet.registry.groups(), has_dead_nodes)),
         rules::machine_ids(&clones(&gathered.agents)),
         gaps(&gathered.agents, clock::seconds()),
     ]

@@ -139,7 +139,7 @@ pub(super) fn files(limit: u64, open: u64, connections: u64) -> Check {
 pub(super) fn silent_agents(silent: Option<String>) -> Check {
     const NAME: &str = "agent heartbeats";
     let advice = "run `metaflow ctl agent list --status silent`, and check that those agents are running and \
-         can reach a node; an agent that was removed on purpose is reported for an hour";
+         can reach a node; otherwise they are reported for an hour";
     silent.map_or_else(
         || Check::ok(NAME, "no agent went silent in the last hour"),
         |found| Check::fail(NAME, found, advice),
