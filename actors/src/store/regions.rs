@@ -20,7 +20,7 @@ use futures::{
 use metaflow_query::{DISTRIBUTED_SETTINGS, distributed};
 use metaflow_schema::{Table, tables::L7_FLOW_LOG};
 
-use super::{Error, INTERNAL_RESPONSE_BYTES_MAX, Store};
+use super::{Error, INTERNAL_RESPONSE_BYTES_MAX, PING_TIMEOUT, Store};
 
 /// A store defines a ClickHouse cluster for every set of the other regions, so their number is limited.
 pub const REGIONS_MAX: usize = 10;
@@ -46,6 +46,8 @@ pub struct Topology {
     pub region: Option<String>,
     /// The other regions, each with its store's ID or the reason why it is unreachable.
     pub peers: BTreeMap<String, Result<String, String>>,
+    /// This node's own store rejects the query user's credentials, so queries fail and `peers` is stale.
+    pub is_reader_rejected: bool,
 }
 
 /// Collects the regions that queries left out. Clones share the set.
@@ -98,7 +100,7 @@ impl Store {
         !self.shared.topology.borrow().peers.is_empty()
     }
 
-    /// Reads the store's ID and regions. The tables must exist.
+    /// Reads the store's ID and regions, and checks the query user's credentials. The tables must exist.
     pub async fn read_topology(&self) -> Result<(), Error> {
         let sql = format!(
             "SELECT macro, substitution FROM system.macros WHERE macro IN ('{REGION_MACRO}', \
@@ -106,6 +108,7 @@ impl Store {
             identity_source()
         );
         let rows = self.rows(&sql).await?;
+        let is_reader_rejected = self.ping_as_reader().await.is_err_and(|error| is_login_failure(&error));
         let value =
             |key: &str| rows.iter().find(|row| row.first().is_some_and(|it| it == key))?.get(1).cloned();
         // A server that joins a ClickHouse cluster later creates its tables with other UUIDs.
@@ -116,10 +119,18 @@ impl Store {
                 let state = known.remove(name).unwrap_or_else(|| Err("it has not responded yet".to_owned()));
                 topology.peers.insert(name.to_owned(), state);
             }
+            topology.is_reader_rejected = is_reader_rejected;
             topology.id = cluster.or_else(|| value("id")).unwrap_or_default();
             topology.region = value(REGION_MACRO).filter(|name| is_name(name));
         });
         Ok(())
+    }
+
+    /// Runs a trivial query on this node's own store, as the user that queries and probes run as.
+    async fn ping_as_reader(&self) -> Result<(), Error> {
+        let query = self.query("SELECT 1", &[], INTERNAL_RESPONSE_BYTES_MAX);
+        let response = tokio::time::timeout(PING_TIMEOUT, query).await;
+        response.map_err(|_| Error::Unknown("timed out".to_owned()))?.map(drop)
     }
 
     /// Checks which of the other regions are reachable.
@@ -131,7 +142,7 @@ impl Store {
         let state = tokio::time::timeout(PROBE_TIMEOUT, self.peer_id(region)).await;
         let state = state.unwrap_or_else(|_| Err(format!("no response within {PROBE_TIMEOUT:?}")));
         // The failure of this node's own store says nothing about the others.
-        if state.is_err() && !self.ping().await {
+        if state.is_err() && self.ping_as_reader().await.is_err() {
             return;
         }
         self.shared.topology.send_modify(|topology| {
@@ -180,7 +191,7 @@ impl Store {
         missing: &MissingRegions,
     ) -> Result<BoxStream<'_, Result<Bytes, Error>>, Error> {
         let mut updates = self.shared.topology.subscribe();
-        let Topology { id: _, region: own, peers } = self.topology();
+        let Topology { id: _, region: own, peers, is_reader_rejected: _ } = self.topology();
         let mut included: Vec<&str> = peers.keys().map(String::as_str).collect();
         let mut has_retried = false;
         loop {
@@ -216,6 +227,11 @@ impl Store {
 
 fn owned(settings: &[(&'static str, &str)]) -> Vec<(&'static str, String)> {
     settings.iter().map(|(name, value)| (*name, (*value).to_owned())).collect()
+}
+
+fn is_login_failure(error: &Error) -> bool {
+    // UNKNOWN_USER, WRONG_PASSWORD, REQUIRED_PASSWORD, AUTHENTICATION_FAILED.
+    matches!(error, Error::Transient { code: 192..=194 | 516, .. })
 }
 
 fn is_connection_failure(error: &Error) -> bool {

@@ -8,7 +8,7 @@ use metaflow_api::query::Partial;
 
 use super::membership::{Member, View};
 
-/// A reason why query results are partial.
+/// A reason why queries fail or their results are partial.
 pub(crate) struct Gap {
     pub(crate) problem: String,
     pub(crate) advice: &'static str,
@@ -16,6 +16,14 @@ pub(crate) struct Gap {
 
 /// The current gaps, for `status` and `doctor`.
 pub(crate) fn gaps(view: &View, topology: &Topology) -> Vec<Gap> {
+    // The other regions are probed as the query user, so nothing is known about them.
+    if topology.is_reader_rejected {
+        return vec![Gap {
+            problem: "queries fail: this node's store rejects store.query_user or its password".to_owned(),
+            advice: "correct store.query_user and store.query_password_file on this node, and restart it; \
+                 for `metaflow store`, the password is the one in its --query-password-file",
+        }];
+    }
     let unreachable = topology.peers.iter().filter_map(|(region, state)| {
         let reason = state.as_ref().err()?;
         Some(Gap {
@@ -86,7 +94,8 @@ mod tests {
         };
         let view = View { cluster: String::new(), own: 1, members: vec![member], duplicates: vec![] };
         let peers = [("us".to_owned(), us.map(str::to_owned).map_err(str::to_owned))].into();
-        let topology = Topology { id: "a".to_owned(), region: Some("eu".to_owned()), peers };
+        let topology =
+            Topology { id: "a".to_owned(), region: Some("eu".to_owned()), peers, ..Topology::default() };
         partial(&view, &topology, BTreeSet::new()).map(|partial| partial.missing_regions)
     }
 

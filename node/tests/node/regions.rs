@@ -403,6 +403,23 @@ async fn a_node_does_not_start_with_the_store_of_another_region() {
 }
 
 #[tokio::test]
+async fn a_wrong_query_password_is_not_blamed_on_another_region() {
+    let files = Files::new().await;
+    let store = files.store(0, [free_port(), free_port()], QUERY_PASSWORD).await;
+    let wrong = files.write("wrong.password", "not-the-password-of-the-store");
+    let (settings, _) = store.settings.split_once("query_password_file").unwrap();
+    let settings = format!("{settings}query_password_file = {wrong:?}\n[cluster]\nregion = \"eu\"\n");
+    let node = Node::start_with(&files.directory("node"), "", &settings).await;
+    for (command, expected) in
+        [("status", "rejects store.query_user"), ("doctor", "store.query_password_file")]
+    {
+        let (code, text) = node.ctl(&[command]).await;
+        assert!(code == Some(3) && text.contains(expected), "{text}");
+        assert!(!text.contains("region us") && !text.contains("--shard"), "{text}");
+    }
+}
+
+#[tokio::test]
 async fn nodes_with_unrelated_stores_are_reported() {
     let files = Files::new().await;
     let directories = REGIONS.map(|name| files.directory(name));

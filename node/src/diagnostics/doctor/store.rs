@@ -91,7 +91,8 @@ pub(super) fn regions(view: &View, topology: &Topology) -> Vec<Check> {
             format!("the stores of all {} regions respond", topology.peers.len() + 1),
         )];
     }
-    gaps.into_iter().map(|gap| Check::fail(NAME, gap.problem, gap.advice)).collect()
+    let name = if topology.is_reader_rejected { "query user" } else { NAME };
+    gaps.into_iter().map(|gap| Check::fail(name, gap.problem, gap.advice)).collect()
 }
 
 async fn broken_parts(store: &Store) -> Vec<Check> {
