@@ -351,6 +351,12 @@ async fn check_partial(node: &Node) {
         let errors = String::from_utf8(output.unwrap().stderr).unwrap();
         assert_eq!(errors.matches("partial result: the store of region us").count(), 1, "{errors}");
     }
+    for command in [&["query", COUNT][..], &["trace", TRACE_ID], &["profile"]] {
+        let mut cli = Command::new(program());
+        let output = cli.args(command).args(["-o", "json"]).env("METAFLOW_URL", &node.url).output().await;
+        let document: Value = serde_json::from_slice(&output.unwrap().stdout).unwrap();
+        assert_eq!(document["partial"]["missing_regions"], json!(["us"]), "{command:?}: {document}");
+    }
     for command in ["status", "doctor"] {
         let (code, text) = node.ctl(&[command]).await;
         assert!(code == Some(3) && text.contains("the store of region us is unreachable"), "{text}");

@@ -63,6 +63,17 @@ pub(super) struct QueryResult {
     /// A note on how to interpret the result, or empty.
     #[serde(skip)]
     pub(super) note: String,
+    #[serde(skip)]
+    pub(super) partial: Option<Partial>,
+}
+
+/// A result as JSON or YAML. Like the API's responses, it has the key `partial` only if it lacks some regions.
+#[derive(Serialize)]
+pub(super) struct Marked<'a, T> {
+    #[serde(flatten)]
+    pub(super) data: &'a T,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub(super) partial: Option<&'a Partial>,
 }
 
 #[derive(Deserialize)]
@@ -145,9 +156,9 @@ impl Client {
             Some(response) if envelope.opt_status == "SUCCESS" => {
                 warn_if_partial(envelope.partial.as_ref());
                 // The description starts with the same warning.
-                let warning = envelope.partial.map(|partial| partial.message).unwrap_or_default();
-                let note = envelope.description.trim_start_matches(&warning).trim_start_matches("; ");
-                Ok(QueryResult { note: note.to_owned(), ..response })
+                let warning = envelope.partial.as_ref().map_or("", |partial| &partial.message);
+                let note = envelope.description.trim_start_matches(warning).trim_start_matches("; ");
+                Ok(QueryResult { note: note.to_owned(), partial: envelope.partial, ..response })
             }
             _ => Err(failure(status, envelope.description)),
         }

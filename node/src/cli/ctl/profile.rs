@@ -9,7 +9,7 @@ use metaflow_api::query::{Profile, ProfileRequest};
 use super::{
     Client, Failure,
     arguments::Output,
-    client::warn_if_partial,
+    client::{Marked, warn_if_partial},
     output::{Format, csv_line, document},
     print, table,
 };
@@ -85,7 +85,9 @@ pub(super) async fn run(client: &Client, arguments: Arguments) -> Result<(), Fai
     }
     let functions = functions(data, top);
     print(&match format {
-        Format::Json | Format::Yaml => document(data, format)?,
+        Format::Json | Format::Yaml => {
+            document(&Marked { data, partial: response.partial.as_ref() }, format)?
+        }
         Format::Csv => csv(functions),
         Format::Table | Format::Wide => table::aligned(&HEADER, &rows(functions, total)),
     })

@@ -3,13 +3,14 @@
 use std::{env, fs};
 
 use clap::Args;
-use metaflow_api::query::QueryRequest;
+use metaflow_api::query::{Partial, QueryRequest};
 use serde::Serialize;
 use serde_json::Value;
 
 use super::{
     Client, Failure, QueryResult,
     arguments::View,
+    client::Marked,
     output::{Format, csv_line, document, text},
     table,
 };
@@ -36,11 +37,11 @@ pub(super) async fn run(
     let timezone = timezone.or_else(local_timezone).unwrap_or_default();
     let request = QueryRequest { db: db.unwrap_or_default(), sql, timezone };
     view.run(async |format| {
-        let QueryResult { columns, values, note } = client.query(&request).await?;
+        let QueryResult { columns, values, note, partial } = client.query(&request).await?;
         if !note.is_empty() {
             metaflow_terminal::eprintln(&format_args!("note: {note}"));
         }
-        render(&columns, &values, format)
+        render(&columns, &values, partial.as_ref(), format)
     })
     .await
 }
@@ -66,7 +67,13 @@ struct Document<'a> {
 }
 
 /// Formats a query result.
-fn render(columns: &[String], rows: &[Vec<Value>], format: Format) -> Result<String, Failure> {
+fn render(
+    columns: &[String],
+    rows: &[Vec<Value>],
+    partial: Option<&Partial>,
+    format: Format,
+) -> Result<String, Failure> {
+    let marked = Marked { data: &Document { columns, values: rows }, partial };
     match format {
         Format::Table | Format::Wide => {
             let texts: Vec<Vec<String>> = rows.iter().map(|row| row.iter().map(text).collect()).collect();
@@ -82,10 +89,10 @@ fn render(columns: &[String], rows: &[Vec<Value>], format: Format) -> Result<Str
         // Rows stay arrays, because duplicate column names would collide in an object. The output is a single
         // line, since results may be large.
         Format::Json => {
-            let line = serde_json::to_string(&Document { columns, values: rows });
+            let line = serde_json::to_string(&marked);
             Ok(line.expect("JSON values serialize to JSON") + "\n")
         }
-        Format::Yaml => document(&Document { columns, values: rows }, format),
+        Format::Yaml => document(&marked, format),
     }
 }
 
@@ -109,11 +116,21 @@ mod tests {
     }
 
     #[test]
+    fn partial_results_are_marked_in_json_and_yaml() {
+        let partial = Partial { missing_regions: vec!["us".to_owned()], message: "partial".to_owned() };
+        let print = |format| render(&["rows".to_owned()], &[vec![3.into()]], Some(&partial), format).unwrap();
+        let expected = serde_json::json!({ "columns": ["rows"], "values": [[3]], "partial": partial });
+        assert_eq!(serde_json::from_str::<Value>(&print(Format::Json)).unwrap(), expected);
+        assert_eq!(serde_saphyr::from_str::<Value>(&print(Format::Yaml)).unwrap(), expected);
+    }
+
+    #[test]
     fn results_are_printed_in_every_format() {
         let columns = ["name".to_owned(), "requests".to_owned()];
         let rows =
             [vec![Value::from("a, \"b\""), Value::from(u64::MAX)], vec![Value::Null, Value::from(1.5)]];
-        let check = |format, expected: &str| assert_eq!(render(&columns, &rows, format).unwrap(), expected);
+        let check =
+            |format, expected: &str| assert_eq!(render(&columns, &rows, None, format).unwrap(), expected);
         check(Format::Csv, "name,requests\r\n\"a, \"\"b\"\"\",18446744073709551615\r\n,1.5\r\n");
         check(
             Format::Json,

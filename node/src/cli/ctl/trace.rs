@@ -10,7 +10,7 @@ use metaflow_api::query::{SpanRow, TraceRequest, TraceSpan, TraceTree};
 use super::{
     Client, Failure,
     arguments::Output,
-    client::warn_if_partial,
+    client::{Marked, warn_if_partial},
     output::{Format, csv_line, document},
     print, table,
 };
@@ -49,7 +49,9 @@ pub(super) async fn run(client: &Client, arguments: Arguments) -> Result<(), Fai
     };
     let start = first.start_time_us;
     match format {
-        Format::Json | Format::Yaml => print(&document(trace, format)?),
+        Format::Json | Format::Yaml => {
+            print(&document(&Marked { data: trace, partial: response.partial.as_ref() }, format)?)
+        }
         Format::Csv => {
             let rows = trace.tracing.iter().map(|span| csv_line(cells(span, start, false).into_iter()));
             print(&(csv_line(HEADER.iter().map(ToString::to_string)) + &rows.collect::<String>()))
