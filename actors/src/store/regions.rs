@@ -18,7 +18,7 @@ use futures::{
     stream::{self, BoxStream},
 };
 use metaflow_query::{DISTRIBUTED_SETTINGS, distributed};
-use metaflow_schema::{Table, tables::L7_FLOW_LOG};
+use metaflow_schema::{Table, ddl::ID_RANGES, tables::L7_FLOW_LOG};
 
 use super::{Error, INTERNAL_RESPONSE_BYTES_MAX, PING_TIMEOUT, Store};
 
@@ -171,6 +171,30 @@ impl Store {
             Some((name, _)) => Err(format!("its URL leads to the store of region {name}")),
             None => Err("its store has no tables yet, because no node has connected to it".to_owned()),
         }
+    }
+
+    /// The reachable region whose store has ID ranges of this node ID, if this node's own store has none. Each
+    /// region claims ranges in its own store, so a new node with that ID would allocate the same IDs again.
+    pub async fn region_using(&self, node_id: u16) -> Result<Option<String>, Error> {
+        let topology = self.topology();
+        let claims = format!("SELECT node FROM {ID_RANGES} WHERE node = {node_id} LIMIT 1");
+        if topology.peers.is_empty() || !self.rows(&claims).await?.is_empty() {
+            return Ok(None);
+        }
+        let mut settings = owned(&CONNECTION_SETTINGS);
+        settings.push(("receive_timeout", PROBE_TIMEOUT.as_secs().to_string()));
+        let mut result = Ok(None);
+        for region in topology.peers.keys().filter(|region| topology.is_reachable(region)) {
+            let sql = format!("SELECT node FROM cluster('{}', view({claims}))", cluster_name([&**region]));
+            let query = self.query(&sql, &settings, INTERNAL_RESPONSE_BYTES_MAX);
+            match tokio::time::timeout(2 * PROBE_TIMEOUT, query).await {
+                Ok(Ok(rows)) if rows.is_empty() => {}
+                Ok(Ok(_)) => return Ok(Some(region.clone())),
+                Ok(Err(error)) => result = Err(error),
+                Err(_) => result = Err(Error::Unknown(format!("the query of region {region} timed out"))),
+            }
+        }
+        result
     }
 
     /// Like [`Self::query_stream`], but over all reachable regions, and adds the others to `missing`. The

@@ -2,7 +2,7 @@
 
 use std::{sync::Arc, time::Duration};
 
-use anyhow::ensure;
+use anyhow::{bail, ensure};
 use metaflow_actors::store::Store;
 use tokio::task::JoinHandle;
 
@@ -38,6 +38,7 @@ pub(super) async fn follow(
     }
     membership.set_store(topology.id);
     store.probe_regions().await;
+    check_node_id(store, config.node_id).await?;
     let (store, membership) = (store.clone(), Arc::clone(membership));
     Ok(Some(tokio::spawn(async move {
         let probe = async {
@@ -57,4 +58,18 @@ pub(super) async fn follow(
         };
         tokio::join!(probe, read);
     })))
+}
+
+/// Refuses a new node whose ID another region has used. Gossip only detects nodes that run at the same time,
+/// and only after both have allocated IDs. A region must be able to start nodes while it is cut off.
+async fn check_node_id(store: &Store, node_id: u16) -> anyhow::Result<()> {
+    match store.region_using(node_id).await {
+        Ok(None) => {}
+        Ok(Some(region)) => bail!(
+            "node_id {node_id} has already been used in region {region:?}, so their dictionary IDs would \
+             collide: choose a node_id that no region has used"
+        ),
+        Err(error) => tracing::warn!(%error, "failed to check whether another region has used this node_id"),
+    }
+    Ok(())
 }

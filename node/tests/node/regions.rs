@@ -401,11 +401,33 @@ async fn check_store_access(files: &Files, store: &Store, port: u16) {
 async fn a_node_does_not_start_with_the_store_of_another_region() {
     let files = Files::new().await;
     let store = files.store(0, [free_port(), free_port()], QUERY_PASSWORD).await;
-    let settings = format!("{}[cluster]\nregion = \"us\"\n", store.settings);
-    let (file, ..) = crate::test_node::configure_with(&files.directory("node"), "", &settings);
+    let errors = startup_errors(&files.directory("node"), &in_region(&store, "us")).await;
+    assert!(errors.contains("belongs to region \"eu\""), "{errors}");
+}
+
+fn in_region(store: &Store, region: &str) -> String {
+    format!("{}[cluster]\nregion = {region:?}\n", store.settings)
+}
+
+/// The log of a node that refuses to start.
+async fn startup_errors(directory: &Path, settings: &str) -> String {
+    let (file, ..) = crate::test_node::configure_with(directory, "", settings);
     let node = Command::new(program()).args(["node", "--config"]).arg(file).kill_on_drop(true).output();
-    let errors = String::from_utf8(tokio::time::timeout(TEST_TIMEOUT, node).await.unwrap().unwrap().stderr);
-    assert!(errors.as_ref().unwrap().contains("belongs to region \"eu\""), "{errors:?}");
+    let output = tokio::time::timeout(TEST_TIMEOUT, node).await.expect("the node exits").unwrap();
+    String::from_utf8(output.stderr).unwrap()
+}
+
+#[tokio::test]
+async fn a_new_node_does_not_start_with_a_node_id_that_another_region_has_used() {
+    let (files, ports) = (Files::new().await, [free_port(), free_port()]);
+    let (eu, us) = tokio::join!(files.store(0, ports, QUERY_PASSWORD), files.store(1, ports, QUERY_PASSWORD));
+    let retired = Node::start_with(&files.directory("retired"), "", &in_region(&eu, "eu")).await;
+    assert_eq!(retired.terminate().await, Some(0));
+    // An unused ID is accepted. This also ensures that the link is up.
+    let other = Node::start_with(&files.directory("other"), "node_id = 2\n", &in_region(&us, "us")).await;
+    complete(&other, COUNT).await;
+    let errors = startup_errors(&files.directory("reused"), &in_region(&us, "us")).await;
+    assert!(errors.contains("node_id 1 has already been used in region \"eu\""), "{errors}");
 }
 
 #[tokio::test]

@@ -235,7 +235,10 @@ async fn duplicate_node_id_is_detected_by_all() {
     let elsewhere = tempfile::tempdir().unwrap();
     let mut members = cluster(&directory, 2).await;
     let seeds = [members[0].address().to_string()];
-    members.push(listening(config(elsewhere.path(), 2, &seeds), 0).await.unwrap());
+    // Node IDs must be unique across regions too.
+    let mut duplicate = config(elsewhere.path(), 2, &seeds);
+    duplicate.metadata.region = "another".to_owned();
+    members.push(listening(duplicate, 0).await.unwrap());
     everyone(&members, |view| view.duplicates.len() == 1).await;
     let mut addresses = vec![members[1].address(), members[2].address()];
     addresses.sort_unstable();
