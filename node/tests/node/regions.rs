@@ -7,9 +7,10 @@ use std::{
 
 use metaflow_schema::{enums::Kind, tables::L7_FLOW_LOG};
 use metaflow_wire::{Batch, Columns, encode_batch, seq};
+use rustix::process::{Resource, Rlimit, getrlimit, setrlimit};
 use serde_json::{Value, json};
 use tokio::{
-    io::{AsyncReadExt as _, AsyncWriteExt as _},
+    io::{AsyncRead, AsyncReadExt as _, AsyncWriteExt as _},
     net::{TcpListener, TcpStream},
     process::Command,
     sync::watch,
@@ -395,6 +396,40 @@ async fn check_store_access(files: &Files, store: &Store, port: u16) {
         drop((hello, stream.read_to_end(&mut response).await));
         assert_eq!(response, b"");
     }
+}
+
+#[tokio::test]
+async fn unauthenticated_connections_do_not_lock_a_node_out_of_the_store() {
+    /// More than the store's limit.
+    const CONNECTIONS: usize = 1_100;
+    let limit = getrlimit(Resource::Nofile);
+    setrlimit(Resource::Nofile, Rlimit { current: limit.maximum, ..limit }).unwrap();
+    let (files, ports) = (Files::new().await, [free_port(), free_port()]);
+    let store = files.store(0, ports, QUERY_PASSWORD).await;
+    let ca = metaflow_tls::ClientFiles { ca: files.0.path().join("ca.crt"), identity: None };
+    let tls = metaflow_tls::Client::load(ca, metaflow_tls::HTTP_1).unwrap();
+    let mut attackers: Vec<Box<dyn AsyncRead + Unpin>> = Vec::new();
+    // These stall before or during the TLS handshake, and the next ones after it.
+    for start in [&b""[..], b"\x16\x03\x01\x02\x00garbage"].into_iter().cycle().take(CONNECTIONS) {
+        let mut stream = TcpStream::connect(("127.0.0.1", ports[0])).await.unwrap();
+        stream.write_all(start).await.unwrap();
+        attackers.push(Box::new(stream));
+    }
+    for start in [&b""[..], b"POST / HTTP/1.1\r\n", b"\x00\xff\xff\xff\xff\xff"] {
+        let mut stream = tls.connect("127.0.0.1", ports[0]).await.unwrap();
+        stream.write_all(start).await.unwrap();
+        stream.flush().await.unwrap();
+        attackers.push(Box::new(stream));
+    }
+    let node = Node::start_with(&files.directory("node"), "", &in_region(&store, "eu")).await;
+    assert_eq!(query_until(&node, COUNT, true).await.rows(), [[json!(0)]]);
+    // Those that were not evicted time out, with either a close or a reset.
+    let closed = async {
+        for mut attacker in attackers {
+            drop(attacker.read_to_end(&mut Vec::new()).await);
+        }
+    };
+    tokio::time::timeout(TEST_TIMEOUT, closed).await.expect("the store closes every stalled connection");
 }
 
 #[tokio::test]

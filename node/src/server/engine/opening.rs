@@ -107,7 +107,73 @@ fn native_password(mut hello: &[u8]) -> Option<&[u8]> {
 
 #[cfg(test)]
 mod tests {
+    use futures::FutureExt as _;
+    use proptest::{collection::vec, prelude::*, sample::Index, test_runner::RngSeed};
+
     use super::*;
+
+    const MESSAGES: [&[u8]; 2] = [
+        b"\x00\x02ch\x1a\x07\xb9\xa9\x03\x00\x0emetaflow_query\x05query",
+        b"POST / HTTP/1.1\r\nHost: a\r\nX-ClickHouse-Key: write\r\n\r\n",
+    ];
+
+    fn read(mut client: impl AsyncRead + Unpin) -> Option<Opening> {
+        let passwords = Passwords([digest(&SHA256, b"write"), digest(&SHA256, b"query")]);
+        Opening::read(&mut client, &passwords).now_or_never().expect("the input is in memory").ok()
+    }
+
+    /// Arbitrary bytes, or a valid message with some bytes replaced and others appended.
+    fn input() -> impl Strategy<Value = Vec<u8>> {
+        let byte = || prop_oneof![any::<u8>(), prop::sample::select(&b"\0\x01\x7f\x80\xff\r\n"[..])];
+        let changes = vec((any::<Index>(), byte()), 0..4);
+        let damaged = (0..MESSAGES.len(), changes, vec(byte(), 0..8)).prop_map(|(message, changes, rest)| {
+            let mut bytes = MESSAGES[message].to_vec();
+            for (at, byte) in changes {
+                *at.get_mut(&mut bytes) = byte;
+            }
+            [bytes, rest].concat()
+        });
+        prop_oneof![vec(byte(), 0..200), damaged]
+    }
+
+    proptest! {
+        #![proptest_config(ProptestConfig {
+            cases: 4_096,
+            rng_seed: RngSeed::Fixed(1),
+            ..ProptestConfig::default()
+        })]
+
+        #[test]
+        fn any_input_needs_a_password_however_it_is_split(bytes in input(), at in any::<Index>()) {
+            let (first, second) = bytes.split_at(at.index(bytes.len() + 1));
+            let verdict = |opening: &Opening| (opening.is_native, opening.has_password);
+            let (whole, split) = (read(&bytes[..]), read(first.chain(second)));
+            prop_assert_eq!(whole.as_ref().map(verdict), split.as_ref().map(verdict));
+            // A truncated message is either incomplete or has the same verdict.
+            if let Some(truncated) = read(first) {
+                prop_assert_eq!(Some(verdict(&truncated)), whole.as_ref().map(verdict));
+            }
+            if let Some(Opening { received, is_native, has_password }) = split {
+                prop_assert!(bytes.starts_with(&received));
+                let contains = |password: &[u8]| received.windows(5).any(|part| part == password);
+                prop_assert!(!has_password || contains(b"query") || (!is_native && contains(b"write")));
+            }
+        }
+    }
+
+    #[test]
+    fn truncated_and_oversized_messages_are_rejected() {
+        for message in MESSAGES {
+            assert!(read(message).unwrap().has_password);
+            assert!((0..message.len()).all(|length| read(&message[..length]).is_none()));
+        }
+        for start in [&b"\x00\xff\xff\xff\x7f"[..], b"\x00\xff\xff\xff\xff", b"GET /"] {
+            let input = [start, &vec![b'a'; 4 * BYTES_MAX]].concat();
+            let mut unread = &input[..];
+            assert!(read(&mut unread).is_none());
+            assert!(unread.len() >= 2 * BYTES_MAX, "reading stops near the limit");
+        }
+    }
 
     #[tokio::test]
     async fn a_hello_that_clickhouse_would_reject_is_not_admitted() {
