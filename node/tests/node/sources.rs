@@ -6,7 +6,7 @@ use std::time::{Duration, Instant};
 use metaflow_schema::enums::Kind;
 use metaflow_wire::{
     FailingSources, Heartbeat, Hello, PROTOCOL_VERSION, Place, Resource, ResourceKey, Resources, SyncRequest,
-    SyncResponse, seq, sync_request::Body, sync_response,
+    SyncResponse, Welcome, seq, sync_request::Body, sync_response,
 };
 use tokio::sync::mpsc;
 use tokio_stream::wrappers::ReceiverStream;
@@ -27,6 +27,10 @@ struct Agent {
 
 impl Agent {
     async fn connect(node: &Node, machine_id: &str) -> Self {
+        Self::connect_from(node, machine_id, "").await
+    }
+
+    async fn connect_from(node: &Node, machine_id: &str, home_region: &str) -> Self {
         let (requests, queue) = mpsc::channel(4);
         let hello = Hello {
             protocol_version: PROTOCOL_VERSION,
@@ -34,11 +38,20 @@ impl Agent {
             machine_id: machine_id.to_owned(),
             hostname: format!("{machine_id}-host"),
             sources: vec![SOURCE.to_owned()],
+            home_region: home_region.to_owned(),
             ..Hello::default()
         };
         requests.send(SyncRequest { body: Some(Body::Hello(hello)) }).await.unwrap();
         let responses = node.agent().await.sync(ReceiverStream::new(queue)).await.unwrap().into_inner();
         Self { requests, responses }
+    }
+
+    /// Reads the first response.
+    async fn welcome(&mut self) -> Welcome {
+        match self.responses.message().await.unwrap().unwrap().body {
+            Some(sync_response::Body::Welcome(welcome)) => welcome,
+            other => panic!("{other:?}"),
+        }
     }
 
     async fn send(&self, body: Body) {
@@ -89,6 +102,19 @@ fn resource(kind: Kind, key: &str, name: &str, ip: [u8; 4], port: u32) -> Resour
             prefix_length: 0,
         }],
     }
+}
+
+#[tokio::test]
+async fn an_agent_of_another_region_does_not_run_discovery() {
+    let dir = tempfile::tempdir().unwrap();
+    let node = Node::start_with(dir.path(), "", "[cluster]\nregion = \"eu\"\n").await;
+    // The candidate with the lowest ID is chosen, which would be the visitor.
+    let mut visitor = Agent::connect_from(&node, "visitor", "us").await;
+    let visitor_id = visitor.welcome().await.agent_id;
+    let _heartbeats = visitor.keep_alive();
+    let mut local = Agent::connect_from(&node, "local", "eu").await;
+    assert!(visitor_id < local.welcome().await.agent_id);
+    assert_eq!(local.wait_for_assignment().await, [SOURCE]);
 }
 
 #[tokio::test]
