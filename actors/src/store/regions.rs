@@ -30,6 +30,8 @@ pub(super) const PEERS_MACRO: &str = "metaflow_peers";
 
 /// Allows for a new connection, which takes five round trips. Queries wait this long for a broken link.
 const PROBE_TIMEOUT: Duration = Duration::from_secs(3);
+/// Delays only the first start of a node, so it can allow for a slow link.
+const CLAIMS_TIMEOUT: Duration = Duration::from_secs(10);
 /// Connections fail once and quickly, because this module retries.
 const CONNECTION_SETTINGS: [(&str, &str); 3] = [
     ("connections_with_failover_max_tries", "1"),
@@ -173,28 +175,28 @@ impl Store {
         }
     }
 
-    /// The reachable region whose store has ID ranges of this node ID, if this node's own store has none. Each
-    /// region claims ranges in its own store, so a new node with that ID would allocate the same IDs again.
+    /// Another region whose store has ID ranges of this node ID, if this node's own store has none. Regions
+    /// claim ranges in their own stores, so a new node with that ID would allocate the same IDs again. Fails
+    /// if none was found and a region did not respond.
     pub async fn region_using(&self, node_id: u16) -> Result<Option<String>, Error> {
-        let topology = self.topology();
         let claims = format!("SELECT node FROM {ID_RANGES} WHERE node = {node_id} LIMIT 1");
-        if topology.peers.is_empty() || !self.rows(&claims).await?.is_empty() {
+        if !self.is_multi_region() || !self.rows(&claims).await?.is_empty() {
             return Ok(None);
         }
-        let mut settings = owned(&CONNECTION_SETTINGS);
-        settings.push(("receive_timeout", PROBE_TIMEOUT.as_secs().to_string()));
-        let mut result = Ok(None);
-        for region in topology.peers.keys().filter(|region| topology.is_reachable(region)) {
-            let sql = format!("SELECT node FROM cluster('{}', view({claims}))", cluster_name([&**region]));
-            let query = self.query(&sql, &settings, INTERNAL_RESPONSE_BYTES_MAX);
-            match tokio::time::timeout(2 * PROBE_TIMEOUT, query).await {
-                Ok(Ok(rows)) if rows.is_empty() => {}
-                Ok(Ok(_)) => return Ok(Some(region.clone())),
-                Ok(Err(error)) => result = Err(error),
-                Err(_) => result = Err(Error::Unknown(format!("the query of region {region} timed out"))),
-            }
+        let settings = owned(&CONNECTION_SETTINGS);
+        let (claims, settings) = (&claims, &settings);
+        let lookups = self.topology().peers.into_keys().map(|region| async move {
+            let sql = format!("SELECT node FROM cluster('{}', view({claims}))", cluster_name([&*region]));
+            let query = self.query(&sql, settings, INTERNAL_RESPONSE_BYTES_MAX);
+            let rows = tokio::time::timeout(CLAIMS_TIMEOUT, query).await;
+            let rows = rows.map_err(|_| Error::Unknown(format!("region {region} timed out")))??;
+            Ok((!rows.is_empty()).then_some(region))
+        });
+        let results: Vec<Result<Option<String>, Error>> = join_all(lookups).await;
+        match results.iter().flatten().flatten().next() {
+            Some(region) => Ok(Some(region.clone())),
+            None => results.into_iter().find(Result::is_err).unwrap_or(Ok(None)),
         }
-        result
     }
 
     /// Like [`Self::query_stream`], but over all reachable regions, and adds the others to `missing`. The

@@ -67,7 +67,7 @@ pub(super) struct QueryResult {
     pub(super) partial: Option<Partial>,
 }
 
-/// A result as JSON or YAML. Like the API's responses, it has the key `partial` only if it lacks some regions.
+/// A result as JSON or YAML. As in the API, it has the key `partial` only if it lacks some regions.
 #[derive(Serialize)]
 pub(super) struct Marked<'a, T> {
     #[serde(flatten)]
