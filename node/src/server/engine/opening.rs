@@ -168,10 +168,9 @@ mod tests {
             assert!((0..message.len()).all(|length| read(&message[..length]).is_none()));
         }
         for start in [&b"\x00\xff\xff\xff\x7f"[..], b"\x00\xff\xff\xff\xff", b"GET /"] {
-            let input = [start, &vec![b'a'; 4 * BYTES_MAX]].concat();
-            let mut unread = &input[..];
-            assert!(read(&mut unread).is_none());
-            assert!(unread.len() >= 2 * BYTES_MAX, "reading stops near the limit");
+            let mut input = io::Cursor::new([start, &vec![b'a'; 4 * BYTES_MAX]].concat());
+            assert!(read(&mut input).is_none());
+            assert!(input.position() <= 2 * BYTES_MAX as u64, "reading stops near the limit");
         }
     }
 
