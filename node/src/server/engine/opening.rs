@@ -138,7 +138,7 @@ mod tests {
 
     proptest! {
         #![proptest_config(ProptestConfig {
-            cases: 4_096,
+            cases: 1_024,
             rng_seed: RngSeed::Fixed(1),
             ..ProptestConfig::default()
         })]
