@@ -67,3 +67,25 @@ for sent, read in [(500, 2000), (1000, 500)]:
 fn truncated_response_is_distinguished_from_unread_one_as_root() {
     check(BODIES, &[ResponseStatus::ServerError, ResponseStatus::Normal]);
 }
+
+/// The client resets the connection while the server is blocked in the call that sends its response.
+const RESET_DURING_WRITE: &str = r#"
+import socket, sys, threading
+server = socket.create_server(("127.0.0.1", int(sys.argv[1])))
+client = socket.create_connection(server.getsockname())
+peer, _ = server.accept()
+client.sendall(b"GET /file HTTP/1.1\r\nHost: lo\r\n\r\n")
+peer.recv(1000)
+threading.Thread(target=lambda: (client.recv(100), client.close())).start()
+peer.send(b"HTTP/1.1 200 OK\r\nContent-Length: 50000000\r\n\r\n" + b"x" * 50000000)
+"#;
+
+#[test]
+fn response_to_a_client_that_resets_passes_the_port_filter_as_root() {
+    let port = std::net::TcpListener::bind("127.0.0.1:0").unwrap().local_addr().unwrap().port();
+    let mut watch = Watch::start(Settings { only_ports: vec![port], ..Settings::default() });
+    watch.python(RESET_DURING_WRITE, &[&port.to_string()]);
+    let calls = watch.calls_until(port, 2);
+    let server = calls.iter().find(|call| call.point == ObservationPoint::ServerProcess).unwrap();
+    assert_eq!(server.session.response_code, 200, "{server:#?}");
+}

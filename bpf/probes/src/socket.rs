@@ -9,7 +9,7 @@ use aya_ebpf::programs::{BtfTracePointContext, RawTracePointContext};
 use bpf_abi::{Header, constant, flag, kind};
 
 use crate::kernel::{Memory, Probed, Typed, read};
-use crate::maps::{constant, is_excluded};
+use crate::maps::{constant, is_excluded, is_ignored};
 use crate::record::{self, Task};
 use crate::sampled;
 use crate::unix::{self, AF_UNIX};
@@ -89,7 +89,10 @@ impl Socket {
         if common.family != AF_INET && common.family != AF_INET6 {
             return None;
         }
-        if is_excluded(common.local_port, u16::from_be(common.remote_port)) {
+        // A socket that is reset during a call loses its local port, so only the agent, which remembers the
+        // port, can tell whether it is selected.
+        let (local, remote) = (common.local_port, u16::from_be(common.remote_port));
+        if is_ignored(local, remote) || local != 0 && is_excluded(local, remote) {
             return None;
         }
         let protocol: u16 = M::read(sk, constant(constant::SOCK_PROTOCOL))?;
@@ -253,7 +256,10 @@ fn change(sk: *const u8, before: i32, after: i32) {
         _ => return,
     };
     let Some(socket) = Socket::read::<Probed>(sk) else { return };
-    if !socket.is_connected() {
+    // A socket has no local port yet when it starts to connect.
+    if !socket.is_connected()
+        || is_excluded(socket.common.local_port, u16::from_be(socket.common.remote_port))
+    {
         return;
     }
     // The current task is meaningful only on connect. The other transitions happen in whichever context
