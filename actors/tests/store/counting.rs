@@ -1,8 +1,15 @@
 //! Aggregations count each request once, whichever hosts observed it, in every table.
 
+use std::collections::BTreeSet;
+
 use metaflow_actors::store::Store;
 use metaflow_schema::enums::ObservationPoint::{self, Client, ClientProcess, Rest, Server, ServerProcess};
-use metaflow_schema::tables::sides::GENERATION_EPOCH;
+use proptest::{
+    collection::vec,
+    sample::select,
+    strategy::{Strategy, ValueTree as _},
+    test_runner::TestRunner,
+};
 
 use crate::kit::{self, NEW_YEAR, query_result};
 
@@ -13,7 +20,7 @@ const PORT_OF_RELAY: u64 = 1;
 const ROLLING_RESTARTS: [&str; 2] = ["the client restarts first", "the server restarts first"];
 
 /// One agent's observation of requests in one second.
-#[derive(Clone, Copy)]
+#[derive(Debug, Clone, Copy)]
 struct Observation {
     point: ObservationPoint,
     second: u32,
@@ -23,8 +30,8 @@ struct Observation {
     /// The client address with which the observing host forwards to [`PORT_OF_RELAY`].
     relay: u32,
     agent: u32,
-    /// The second at which the agent started.
-    started: u32,
+    /// Identifies the requests on all sides.
+    id: u32,
     /// Whether the log has a single row with a weight for these requests.
     is_sampled: bool,
 }
@@ -39,7 +46,7 @@ fn observed(point: ObservationPoint, second: u32, requests: u32) -> Observation 
         timed_out: false,
         relay: 0,
         agent,
-        started: 0,
+        id: second,
         is_sampled: false,
     }
 }
@@ -51,9 +58,12 @@ fn steady(point: ObservationPoint, seconds: impl Iterator<Item = u32>) -> Vec<Ob
 
 /// Four minutes of steady traffic, observed by an agent that restarts during `gap`.
 fn restarting(point: ObservationPoint, gap: std::ops::Range<u32>) -> Vec<Observation> {
-    let after =
-        steady(point, gap.end..240).into_iter().map(|one| Observation { started: gap.end - 1, ..one });
-    steady(point, 0..gap.start).into_iter().chain(after).collect()
+    steady(point, (0..gap.start).chain(gap.end..240))
+}
+
+/// The same requests, stamped later.
+fn delayed(seconds: u32, observations: impl IntoIterator<Item = Observation>) -> Vec<Observation> {
+    observations.into_iter().map(|one| Observation { second: one.second + seconds, ..one }).collect()
 }
 
 /// A name, the observations, and the number of requests that were sent.
@@ -62,8 +72,7 @@ fn cases() -> Vec<(&'static str, Vec<Observation>, u32)> {
     let timeout = |one| Observation { timed_out: true, ..one };
     let sampled = |one| Observation { is_sampled: true, ..one };
     let cloned = |one| Observation { agent: 1, ..one };
-    let each_minute =
-        |point, second: u32| (0..30).map(move |minute| observed(point, minute * 60 + second, 3));
+    let each_minute = |point| (0..30).map(move |minute| observed(point, minute * 60 + 59, 3));
     vec![
         ("the backend of a forwarded port", vec![from(8, observed(Server, 10, 6))], 0),
         ("both sides", vec![observed(ClientProcess, 10, 7), observed(ServerProcess, 10, 7)], 7),
@@ -72,15 +81,32 @@ fn cases() -> Vec<(&'static str, Vec<Observation>, u32)> {
         ("the client's agent restarts", [restarting(Client, 70..75), steady(Server, 0..240)].concat(), 2_400),
         ("a restart within a second", [steady(Client, 0..240), restarting(Server, 70..71)].concat(), 2_400),
         ("the server's agent is down", [steady(Client, 0..240), restarting(Server, 50..190)].concat(), 2_400),
-        ("a minute boundary", vec![observed(Server, 59, 1), observed(Client, 60, 1)], 1),
+        ("a minute boundary", [steady(Server, 59..60), delayed(1, steady(Client, 59..60))].concat(), 10),
         ("an hour boundary", vec![observed(Client, 3_599, 1), observed(Server, 3_601, 1)], 1),
-        ("a job at each boundary", each_minute(Server, 59).chain(each_minute(Client, 60)).collect(), 90),
+        ("a job at each boundary", each_minute(Server).chain(delayed(1, each_minute(Client))).collect(), 90),
+        (
+            "a restart with requests in flight",
+            [restarting(Server, 62..96), delayed(1, steady(Client, 0..240))].concat(),
+            2_400,
+        ),
+        (
+            "a delayed response among others",
+            [steady(Server, 0..240), restarting(Client, 50..51), delayed(80, steady(Client, 50..51))]
+                .concat(),
+            2_400,
+        ),
+        (
+            "a response that was lost",
+            [restarting(Client, 50..51), steady(Server, 0..240), vec![timeout(observed(Client, 140, 10))]]
+                .concat(),
+            2_400,
+        ),
         (
             "a forwarded port",
             vec![observed(Client, 10, 6), Observation { relay: 8, ..observed(Server, 10, 6) }],
             6,
         ),
-        ("clocks that differ", [steady(Client, 1..201), steady(Server, 0..200)].concat(), 2_000),
+        ("clocks that differ", [delayed(1, steady(Client, 0..200)), steady(Server, 0..200)].concat(), 2_000),
         ("NAT without an agent", vec![observed(Client, 10, 7), from(6, observed(Server, 10, 7))], 7),
         (
             "and a browser",
@@ -121,28 +147,37 @@ fn cases() -> Vec<(&'static str, Vec<Observation>, u32)> {
 /// the client's name and the latency.
 async fn insert(store: &Store, servers: &[(u64, Vec<Observation>)]) {
     let row = |port: u64, one: &Observation| {
-        let Observation { point, second, requests, client, timed_out, relay, agent, started, is_sampled } =
-            *one;
-        let seq = (u64::from(START + started) - GENERATION_EPOCH) << 32;
+        let Observation { point, second, requests, client, timed_out, relay, agent, id, is_sampled } = *one;
         let is_client = matches!(point, Client | ClientProcess);
         let (name, latency) = if is_client { (77, 3_000) } else { (0, 1_000) };
         let relay_server = if relay == 0 { 0 } else { PORT_OF_RELAY << 32 };
         let (second, point, timed_out) = (START + second, point as u8, u8::from(timed_out));
         format!(
-            "({second}, {requests}, {timed_out}, {latency}, {}, {port}, {}, {client}, {relay_server}, \
-             {relay}, {point}, {agent}, {name}, {seq})",
+            "{second},{requests},{timed_out},{latency},{},{port},{},{client},{relay_server},{relay},{point},\
+             {agent},{name},{id}",
             u8::from(is_sampled),
             port << 32
         )
     };
     let rows: Vec<_> = servers.iter().flat_map(|(port, all)| all.iter().map(|one| row(*port, one))).collect();
     let shared = "server_port, server_key, client_key, relay_server_key, relay_client_key, \
-                  observation_point, agent_id, pid_0, batch_seq";
-    let types: Vec<_> = ["s", "n", "failed", "us", "sampled"].into_iter().chain(shared.split(", ")).collect();
-    let source = format!("values('{} UInt64', {})", types.join(" UInt64, "), rows.join(", "));
+                  observation_point, agent_id, pid_0";
+    let types = format!("s, n, failed, us, sampled, {shared}, id").replace(',', " UInt64,");
+    // Several statements, because their size is limited.
+    store
+        .rows(&format!(
+            "CREATE OR REPLACE TABLE flow_log.observed ({types} UInt64) ENGINE = MergeTree ORDER BY s"
+        ))
+        .await
+        .unwrap();
+    for rows in rows.chunks(3_000) {
+        let source = format!("format(CSV, '{types} UInt64', '{}')", rows.join("\n"));
+        store.rows(&format!("INSERT INTO flow_log.observed SELECT * FROM {source}")).await.unwrap();
+    }
     let minute = "s - s % 60, arrayLast(start -> start <= s % 60, [0, 2, 20, 40, 58])";
-    let requests = "start_second, request, response, timeout, rrt_sum, rrt_count";
-    let counts = "n, n - n * failed, n * failed, (n - n * failed) * us, n - n * failed";
+    let requests =
+        "start_second, request, response, timeout, rrt_sum, rrt_count, endpoint_id, request_checksum";
+    let counts = "n, n - n * failed, n * failed, (n - n * failed) * us, n - n * failed, id, intHash32(id)";
     let (flows, bytes) =
         ("start_second, l4_byte_tx, packet_rx, syn_timeout", "n * 1000, n - n * failed, failed");
     for (table, columns, values, each) in [
@@ -152,8 +187,9 @@ async fn insert(store: &Store, servers: &[(u64, Vec<Observation>)]) {
         ("flow_metrics.`network_map.1m`", flows, format!("{minute}, {bytes}"), ""),
         (
             "flow_log.l7_flow_log",
-            "l7_type, response_status, response_duration, sampled_out",
-            "toDateTime(s), 2 - 2 * failed, 2 * failed, us, sampled * (n - 1)".to_owned(),
+            "l7_type, response_status, response_duration, sampled_out, endpoint_id, req_tcp_seq",
+            "toDateTime(s), 2 - 2 * failed, 2 * failed, us, sampled * (n - 1), id, 1 + id * 100 + each"
+                .to_owned(),
             "ARRAY JOIN range(if(sampled = 1, 1, n)) AS each",
         ),
         ("flow_log.l4_flow_log", "l4_byte_tx, packet_rx, syn_count", format!("toDateTime(s), {bytes}"), ""),
@@ -161,7 +197,7 @@ async fn insert(store: &Store, servers: &[(u64, Vec<Observation>)]) {
         // Only the request log is sampled. Other tables merge clients under ANY_CLIENT_KEY.
         let client = if each.is_empty() { " if(sampled = 1, 1, client_key)" } else { " client_key" };
         let selected = shared.replace(" client_key", client);
-        let select = format!("SELECT {values}, {selected} FROM {source} {each}");
+        let select = format!("SELECT {values}, {selected} FROM flow_log.observed {each}");
         store.rows(&format!("INSERT INTO {table} (time, {columns}, {shared}) {select}")).await.unwrap();
     }
 }
@@ -177,22 +213,83 @@ async fn every_table_counts_each_request_once() {
     let flows = ["network_map.1s", "network_map.1m", "l4_flow_log"].map(|it| (it, "Sum(l4_byte) / 1000"));
     let mut wrong = vec![];
     for (table, sum) in requests.into_iter().chain(flows) {
-        // Per minute and per hour; for services and for edges.
-        for condition in [format!("time >= {START}"), "1 = 1".to_owned()] {
+        // In short, medium and long buckets; for services and for edges.
+        let short = format!("time >= {START} AND time < {}", START + 600);
+        for condition in [short.clone(), format!("time >= {START}"), "1 = 1".to_owned()] {
+            let is_short = condition == short;
             for condition in [format!("{condition} AND pid_0 >= 0"), condition] {
                 let query = format!("SELECT server_port, {sum} FROM {table} WHERE {condition} GROUP BY 1");
                 let rows = query_result(&store, &query).await;
-                for (port, (name, _, sent)) in (1..).zip(&cases) {
+                for (port, (name, observations, sent)) in (1..).zip(&cases) {
                     let row = rows.iter().find(|row| row[0] == port.to_string());
                     let counted: u32 = row.map_or(0, |row| row[1].parse().unwrap());
                     // Flows may differ by 5% before the other side fills in, and have no late responses.
                     let is_flows = sum != "Sum(request)";
-                    // Hours are split between minutes, so one of two gaps in the same minute remains.
-                    let has_gap = condition.starts_with("1 = 1") && ROLLING_RESTARTS.contains(name);
+                    // Only the shorter buckets separate two gaps in the same minute.
+                    let has_gap = ROLLING_RESTARTS.contains(name) && (!is_short || table.ends_with("1m"));
                     let least = if is_flows || has_gap { sent - sent / 20 } else { *sent };
-                    if !((least..=*sent).contains(&counted) || is_flows && name.contains("timeout")) {
+                    if is_short && observations.iter().any(|one| one.second >= 600) {
+                        continue;
+                    }
+                    // Flows have no checksum, so steady traffic hides the second that is in flight.
+                    let most = sent + if is_flows && name.contains("in flight") { 10 } else { 0 };
+                    if !((least..=most).contains(&counted) || is_flows && name.contains("timeout")) {
                         wrong.push(format!("{name}: {counted} of {sent} in {query}"));
                     }
+                }
+            }
+        }
+    }
+    assert!(wrong.is_empty(), "{wrong:#?}");
+    engine.stop().await;
+}
+
+/// The requests of one link, each with its own delay on each side, and whether at most one side has gaps.
+fn random_link() -> impl Strategy<Value = (Vec<Observation>, bool)> {
+    let gaps = || vec((0..300_u32, select(vec![1, 5, 70])), 0..3);
+    let shape = (select(vec![0_u32, 1, 5, 40]), select(vec![1_u32, 4, 30]), gaps(), gaps());
+    shape.prop_flat_map(|(delay_max, interval_max, client_gaps, server_gaps)| {
+        vec((1..=interval_max, [0..=delay_max, 0..=delay_max]), 300).prop_map(move |requests| {
+            // Delays of more than a bucket are only matched in the absence of gaps.
+            let gaps = [&client_gaps, &server_gaps].map(|it| if delay_max > 5 { &[][..] } else { &it[..] });
+            let (mut second, mut observations) = (0, vec![]);
+            for (interval, delays) in requests {
+                second += interval;
+                for ((point, gaps), delay) in [Client, Server].into_iter().zip(gaps).zip(delays) {
+                    if second < 300
+                        && !gaps.iter().any(|(start, length)| (*start..start + length).contains(&second))
+                    {
+                        observations.extend(delayed(delay, [observed(point, second, 1)]));
+                    }
+                }
+            }
+            (observations, gaps.iter().any(|gaps| gaps.is_empty()))
+        })
+    })
+}
+
+#[tokio::test]
+async fn no_request_counts_twice_whatever_the_delays_and_gaps() {
+    let dir = tempfile::tempdir().unwrap();
+    let (engine, store) = kit::engine(dir.path()).await;
+    let mut runner = TestRunner::default();
+    let links: Vec<_> =
+        (1..=100).map(|port| (port, random_link().new_tree(&mut runner).unwrap().current())).collect();
+    insert(&store, &links.iter().map(|(port, (rows, _))| (*port, rows.clone())).collect::<Vec<_>>()).await;
+    let mut wrong = vec![];
+    for table in ["application_map.1s", "application_map.1m", "l7_flow_log"] {
+        for rest in [format!("time < {}", START + 600), "pid_0 >= 0".to_owned()] {
+            let query = format!(
+                "SELECT server_port, endpoint_id, Sum(request) FROM {table} WHERE time >= {START} AND {rest} \
+                 GROUP BY 1, 2 LIMIT 100000"
+            );
+            let rows = query_result(&store, &query).await;
+            wrong.extend(rows.iter().filter(|row| row[2] != "1").map(|row| format!("{row:?} in {query}")));
+            for (port, (observations, _)) in links.iter().filter(|(_, (_, is_complete))| *is_complete) {
+                let sent: BTreeSet<_> = observations.iter().map(|one| one.id).collect();
+                let counted = rows.iter().filter(|row| row[0] == port.to_string()).count();
+                if counted != sent.len() {
+                    wrong.push(format!("link {port}: {counted} of {} in {query}", sent.len()));
                 }
             }
         }
@@ -206,7 +303,7 @@ async fn services_use_the_servers_figures_and_edges_the_clients() {
     let dir = tempfile::tempdir().unwrap();
     let (engine, store) = kit::engine(dir.path()).await;
     let restarts =
-        [steady(Client, (0..240).filter(|at| at / 10 != 1)), steady(Server, (0..60).chain(120..240))];
+        [steady(Client, (0..240).filter(|at| at / 10 != 19)), steady(Server, (0..60).chain(120..240))];
     let hung = vec![
         Observation { timed_out: true, ..observed(Client, 10, 5) },
         observed(Client, 10, 1),

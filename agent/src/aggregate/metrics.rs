@@ -157,6 +157,7 @@ pub(super) struct ApplicationValue {
     server_error: u32,
     timeout: u32,
     pending: u32,
+    checksum: u32,
     rrt: LatencyStats,
     rrt_histogram: Histogram,
 }
@@ -176,6 +177,7 @@ impl ApplicationValue {
             server_error: is(ResponseStatus::ServerError),
             timeout: is(ResponseStatus::Timeout),
             pending: 0,
+            checksum: request_hash(session.sequence()),
             rrt_histogram: histogram(&rrt),
             rrt,
         }
@@ -208,10 +210,19 @@ impl ApplicationValue {
             server_error: server_errors,
             timeout: 0,
             pending: 0,
+            checksum: 0,
             rrt_histogram: histogram(&rrt),
             rrt,
         }
     }
+}
+
+/// Identifies a request on both sides. Sequence numbers advance in equal steps, so the hash must not be
+/// linear, or different sets of requests would have the same sum.
+fn request_hash(sequence: u32) -> u32 {
+    let product = sequence.wrapping_mul(0x9e37_79b1);
+    let product = (product ^ (product >> 15)).wrapping_mul(0x85eb_ca6b);
+    product ^ (product >> 13)
 }
 
 /// Records the slowest request at its own latency and the others at their mean, since individual latencies
@@ -227,8 +238,18 @@ fn histogram(rrt: &LatencyStats) -> Histogram {
 
 impl Value for ApplicationValue {
     fn merge(&mut self, other: &Self) {
-        let Self { request, response, client_error, server_error, timeout, pending, rrt, rrt_histogram } =
-            other;
+        let Self {
+            request,
+            response,
+            client_error,
+            server_error,
+            timeout,
+            pending,
+            checksum,
+            rrt,
+            rrt_histogram,
+        } = other;
+        self.checksum = self.checksum.wrapping_add(*checksum);
         self.rrt.merge(rrt);
         self.rrt_histogram.merge(rrt_histogram);
         let counts = [
@@ -264,6 +285,7 @@ pub(super) fn push_application(
         server_error,
         timeout,
         pending,
+        checksum,
         rrt,
         rrt_histogram,
     } = value;
@@ -278,6 +300,7 @@ pub(super) fn push_application(
         server_error: *server_error,
         timeout: *timeout,
         pending: *pending,
+        request_checksum: *checksum,
         rrt_sum: rrt.sum,
         rrt_count: rrt.count,
         rrt_max: rrt.max,

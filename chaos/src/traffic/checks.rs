@@ -1,7 +1,8 @@
 //! Compares query results with the clients' ledger.
 //!
 //! * I12: no request is counted twice, at any time.
-//! * I13: after healing, a request is missing only if gaps are reported for both of its sides.
+//! * I13: after healing, a request is missing only in a reported gap, and only if its other side has one
+//!   nearby.
 //! * I14: no side of a row has a wrong name. After healing none is a bare address, because every host's agent
 //!   has reported its addresses before the first request.
 //! * I15: while the WAN is down, each region ingests, labels and responds by itself, with partial results.

@@ -38,11 +38,17 @@ impl From<anyhow::Error> for Verdict {
 }
 
 impl Request {
-    /// Whether gaps are reported for both sides, so that the request may be missing.
+    /// Whether the request may be missing: it is in a reported gap of one side, and the other side has a gap
+    /// so close that queries may be unable to switch sides in between.
     pub(super) fn is_in(&self, gaps: &[Gap]) -> bool {
-        let overlaps =
-            |host| gaps.iter().any(|gap| gap.host == host && gap.start <= self.end && self.start <= gap.end);
-        overlaps(self.client) && overlaps(self.server)
+        /// In per-minute tables, a switch needs a whole 20-second row between the rows with the gaps.
+        const CLOSE_SECONDS: f64 = 60.0;
+        let has_gap = |host, distance| {
+            let is_near = |gap: &Gap| gap.start - distance <= self.end && self.start <= gap.end + distance;
+            gaps.iter().any(|gap| gap.host == host && is_near(gap))
+        };
+        let sides = [(self.client, self.server), (self.server, self.client)];
+        sides.into_iter().any(|(one, other)| has_gap(one, 0.0) && has_gap(other, CLOSE_SECONDS))
     }
 }
 
@@ -103,5 +109,7 @@ mod tests {
             ["lost", "lost", "ok", "wrong"]
         );
         assert_eq!([0, 1, 2, 3].map(|count| check(count, &[gap(0), gap(1)])), ["lost", "ok", "ok", "wrong"]);
+        let later = |start| Gap { host: 1, start, end: start + 5.0 };
+        assert_eq!([30.0, 90.0].map(|start| check(1, &[gap(0), later(start)])), ["ok", "lost"]);
     }
 }

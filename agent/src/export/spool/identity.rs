@@ -7,7 +7,8 @@ use std::{
     path::Path,
 };
 
-use metaflow_schema::tables::sides::GENERATION_EPOCH;
+/// Generations count seconds from this Unix time (2024-01-01).
+const GENERATION_EPOCH: u64 = 1_704_067_200;
 
 /// The generation of a spool created at `now`, in microseconds since the Unix epoch.
 pub fn generation_at(now: u64) -> u32 {

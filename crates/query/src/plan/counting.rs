@@ -24,8 +24,10 @@ const OBSERVATION_COLUMNS: [&str; 5] =
 /// that the primary key applies. Other conditions must not: sides disagree about clients, status and latency.
 const SERVER_COLUMNS: [&str; 5] =
     ["auto_service_type_1", "auto_service_id_1", "ip_1", "server_port", "protocol"];
-/// Sides are compared per minute in ranges up to this many seconds, and per hour otherwise, to bound memory.
-const MINUTES_RANGE_MAX: i64 = 6 * 3_600;
+/// The lengths in seconds of the buckets in which sides are compared.
+const BUCKET_SECONDS: [i64; 5] = [5, 20, 60, 600, 3_600];
+/// A query uses the shortest buckets of which its range has at most this many, to bound time and memory.
+const BUCKETS_MAX: i64 = 120;
 
 /// The side that a plan prefers, or `None` if it is about all observations.
 pub(super) fn preferred_side(plan: &Plan) -> Option<Side> {
@@ -78,8 +80,8 @@ impl Planner<'_> {
         filter.iter().for_each(|filter| server_conditions(filter, &mut servers));
         let (Range { lower, upper }, now) = (self.range, self.clock.now_seconds);
         let end = upper.unwrap_or_else(|| now.into());
-        let is_short = lower.is_some_and(|lower| end - lower <= MINUTES_RANGE_MAX);
-        let bucket_seconds = if is_short { 60 } else { 3_600 };
+        let fits = |width: &i64| end - lower.unwrap_or(0) <= width * BUCKETS_MAX;
+        let bucket_seconds = BUCKET_SECONDS.into_iter().find(fits).unwrap_or(3_600);
         let counting =
             Counting { table: self.table.name, preferred, servers, bucket_seconds, lower, upper, now };
         Some(Sql::all(filter.into_iter().chain([Sql::Counts(Box::new(counting))]).collect()))

@@ -1,16 +1,21 @@
 //! The condition that makes an aggregation count each request and packet once.
 //!
-//! Rows are grouped by link (client address and server, see `server_key`) and by minute or hour. In each
-//! group one side counts: the preferred one, unless another side observed more. The choice depends only on
-//! the stored rows, so it corrects itself when late rows arrive.
+//! Rows are grouped by link (client address and server, see `server_key`). A link's timeline is cut into
+//! spans, and in each span one side counts: the preferred one, unless another side observed more. The choice
+//! depends only on the stored rows, so it corrects itself when late rows arrive.
 //!
-//! * Hosts may stamp one request on different sides of a bucket boundary. An excess that the adjacent
-//!   bucket's first or last seconds can explain does not count. The excess does count if the side that
-//!   observed less restarted in that bucket.
-//! * If both sides restarted in one bucket, as in a rolling upgrade, each fills the other's gap: the bucket
-//!   is split at the earlier restart.
-//! * A server may finish a request minutes after its client gave up. After timeouts that only the client saw,
-//!   the client is preferred, and the server's late rows are not an excess.
+//! Hosts stamp one request at different times, so a cut between the two would count it twice or not at all.
+//! The timeline is therefore cut only around spans that no request can leave:
+//!
+//! * *Matched*: both sides observed the same requests. The running difference between the sides' checksums
+//!   has the same value before and after such a span, whatever the latency and clock skew.
+//! * *One-sided*: no other side has a row within [`APART_SECONDS`].
+//!
+//! If both sides have a gap and no such span separates the gaps, the shorter one stays unfilled. A request
+//! can only leave a matched span if its two stamps are more than a bucket apart and a gap overlaps them.
+//!
+//! * A server may finish a request minutes after its client gave up. Around timeouts that only the client
+//!   saw, the client is preferred and the timeline is not cut.
 //! * NAT that no agent sees changes the client address. A server's clients that only one side knows are
 //!   therefore compared as one pool, as are all its clients if a row merges several.
 //! * A host that forwards a connection is between its client and server. It also acts as the preferred client
@@ -19,7 +24,7 @@
 use metaflow_schema::{
     TABLES, Table,
     enums::{L7Protocol, ObservationPoint},
-    tables::sides::{ANY_CLIENT_KEY, BOUNDARY_SECONDS, GENERATION_EPOCH, LOOPBACK_CLIENT_KEY},
+    tables::sides::{ANY_CLIENT_KEY, BOUNDARY_SECONDS, LOOPBACK_CLIENT_KEY},
 };
 
 use super::{Sql, Writer};
@@ -28,8 +33,8 @@ use super::{Sql, Writer};
 const LATE_SECONDS: i64 = 600;
 /// Rows this recent may not have arrived from the other side yet.
 const IN_FLIGHT_SECONDS: i64 = 8;
-/// A bucket can be split at any of this many slots.
-const SLOTS: i64 = 60;
+/// How far apart two sides may otherwise stamp one request, due to clock skew and delayed or lost responses.
+const APART_SECONDS: i64 = 120;
 
 /// Where a row was observed. The number is an index into the statement's per-side arrays.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -47,6 +52,7 @@ pub(crate) struct Counting {
     pub(crate) preferred: Side,
     /// The query's conditions that select whole servers.
     pub(crate) servers: Vec<Sql>,
+    /// The timeline can be cut at multiples of this.
     pub(crate) bucket_seconds: i64,
     /// The query's inclusive time range.
     pub(crate) lower: Option<i64>,
@@ -57,12 +63,15 @@ pub(crate) struct Counting {
 /// What the sides are compared by in one table, as expressions on a row.
 struct Measures {
     amount: &'static str,
+    /// Identifies the row's requests in its low 32 bits. Flows are compared by their amounts alone.
+    checksum: &'static str,
     /// Attempts that the client gave up on.
     failures: &'static str,
     answered: &'static str,
     /// Whether the row may include other clients' traffic.
     is_sampled: &'static str,
-    /// The factor by which amounts must differ. Sides see different packets because of loss and offloading.
+    /// The factor by which amounts must differ. For requests, it keeps a brief gap from replacing the
+    /// preferred side in a span of hours. Sides see different packets because of loss and offloading.
     tolerance: &'static str,
 }
 
@@ -77,13 +86,15 @@ impl Measures {
     fn of(table: &Table) -> Self {
         let requests = Self {
             amount: "toUInt64(request) + response + pending",
+            checksum: "request_checksum",
             failures: "timeout",
             answered: "response > 0",
             is_sampled: "0",
-            tolerance: "1",
+            tolerance: "1.001",
         };
         let flows = Self {
             amount: "l4_byte_tx + l4_byte_rx + syn_count + 1",
+            checksum: "0",
             failures: "syn_timeout",
             answered: "packet_rx > 0",
             is_sampled: "0",
@@ -93,6 +104,7 @@ impl Measures {
             "application_map" => requests,
             "l7_flow_log" => Self {
                 amount: "(1 + (l7_type = 2)) * (1 + toUInt64(sampled_out))",
+                checksum: "intHash32(if(req_tcp_seq = 0, resp_tcp_seq, req_tcp_seq))",
                 failures: "(response_status = 2) * (1 + toUInt64(sampled_out))",
                 answered: "l7_type != 0",
                 is_sampled: "sampled_out > 0",
@@ -115,10 +127,10 @@ pub(super) fn side() -> String {
     )
 }
 
-/// One integer for a side of a link in a bucket or slot, which is cheaper to look up than a tuple. `server`
-/// is a hash, and the factors are arbitrary odd numbers.
-fn key(server: &str, client: &str, period: &str, side: &str) -> String {
-    format!("{server} + {client} * 0x9e3779b97f4a7c15 + ({period} * 4 + {side}) * 0xc2b2ae3d27d4eb4f")
+/// One integer for a side of a link in a bucket, which is cheaper to look up than a tuple. `server` is a
+/// hash, and the factors are arbitrary odd numbers. The side is added to the result.
+fn key(server: &str, client: &str, bucket: &str) -> String {
+    format!("{server} + {client} * 0x9e3779b97f4a7c15 + {bucket} * 0xc2b2ae3d27d4eb4f")
 }
 
 impl Writer<'_> {
@@ -143,81 +155,74 @@ struct Query<'a> {
 impl Query<'_> {
     fn condition(&self) -> String {
         let Counting { preferred, bucket_seconds: width, .. } = *self.counting;
-        let (side, second) = (side(), self.second());
+        let (side, bucket) = (side(), format!("intDiv({}, {width})", self.second()));
         format!(
-            "({}({side} = {}) != arrayExists(period -> {} IN ({}), \
-             [intDiv({second}, {width}), intDiv({second}, {})]))",
+            "({}({side} = {}) != ({} + {side} IN ({})))",
             self.not_duplicate(),
             preferred as u8,
-            key(&self.server(""), "client_key", "period", &side),
+            key(&self.server(""), "client_key", &bucket),
             self.exceptions(),
-            width / SLOTS,
         )
     }
 
-    /// Two keys for each bucket or slot in which the preferred side does not count: its own and the winner's.
+    /// Two keys for each bucket in which the preferred side does not count: its own and the winner's.
     fn exceptions(&self) -> String {
         let preferred = self.counting.preferred as u8;
-        let other = 3 - preferred;
-        let slots = format!(
-            "arrayFilter(slot -> (slot <= split) = (restarts[{preferred}] = split), \
-             range(bucket * {SLOTS}, (bucket + 1) * {SLOTS}))"
+        // A late request adds itself and its response.
+        let observed_more = format!(
+            "totals[side] > (totals[best] + margins[best]) * {} + (side > 1) * 2 * late_max \
+             OR totals[side] + margins[side] > 0 AND totals[best] + margins[best] = 0",
+            self.measures.tolerance,
         );
-        let periods = format!("arrayJoin(if(split > 0, {slots}, [bucket]))");
-        let sides = format!("arrayJoin([{preferred}, if(split > 0, {other}, winner)])");
         format!(
-            "SELECT {} FROM ({}) WHERE winner != {preferred} OR split > 0",
-            key("server", "arrayJoin(clients)", &periods, &sides),
-            self.winners(),
+            "SELECT arrayJoin(span_keys) + arrayJoin([{preferred}, winner]) FROM (SELECT \
+             groupArrayArray(row.keys) AS span_keys, sumForEach(row.amounts) AS totals, \
+             sumForEach(row.margins) AS margins, max(row.late) AS late_max, arrayFold((best, side) -> \
+             if({observed_more}, side, best), [1, 2, 3], if(late_max + max(row.relayed) > 0, 1, \
+             {preferred})) AS winner FROM ({}) ARRAY JOIN rows AS row, spans AS span GROUP BY server, pool, \
+             span) WHERE winner != {preferred}",
+            self.spans(),
         )
     }
 
-    /// The side that counts for each pool and bucket, and the slot after which the bucket is split, or 0.
-    fn winners(&self) -> String {
-        let over = |from: &str, to: &str| {
-            format!("OVER (PARTITION BY server, pool ORDER BY bucket RANGE BETWEEN {from} AND {to})")
+    /// Each pool's buckets in order (`rows`), and the number of the span that each belongs to (`spans`).
+    fn spans(&self) -> String {
+        let over = |since: i64| {
+            let [before, after] = [since, APART_SECONDS].map(|it| (it / self.counting.bucket_seconds).max(1));
+            format!(
+                "OVER (PARTITION BY server, pool ORDER BY bucket RANGE BETWEEN {before} PRECEDING AND \
+                 {after} FOLLOWING)"
+            )
         };
-        let late_buckets = (LATE_SECONDS / self.counting.bucket_seconds).max(1);
         let with_neighbors = format!(
-            "SELECT *, any(tails) {} AS before, any(heads) {} AS after, sum(abandoned) {} AS late FROM ({})",
-            over("1 PRECEDING", "1 PRECEDING"),
-            over("1 FOLLOWING", "1 FOLLOWING"),
-            over(&format!("{late_buckets} PRECEDING"), "CURRENT ROW"),
+            "SELECT *, sum(abandoned) {} AS late, groupBitOr(sides) {} AS nearby FROM ({})",
+            over(LATE_SECONDS),
+            over(APART_SECONDS),
             self.pools(),
         );
-        // A late request adds itself and its response.
-        let observed_more = format!(
-            "amounts[side] > amounts[best] * {} + (amounts[best] > 0) * recents[side] + (side > 1) * 2 * \
-             late + (restarts[best] = 0) * greatest(least(heads[side], before[best]), least(tails[side], \
-             after[best]))",
-            self.measures.tolerance,
+        // A bucket is matched if it lies between the first and the last occurrence of a balance.
+        let is_first = |balances| format!("arrayMap(n -> n = 1, arrayEnumerateUniq({balances}))");
+        let matched = format!(
+            "arrayPopBack(arrayCumSum(arrayMap((first, last) -> first - last, {}, arrayReverse({}))))",
+            is_first("balances"),
+            is_first("arrayReverse(balances)"),
         );
-        // Splitting needs two sides that observe the same traffic.
-        let can_split = format!(
-            "restarts[1] != restarts[2] AND pool != {ANY_CLIENT_KEY} AND late + relayed = 0 \
-             AND 2 * least(amounts[1], amounts[2]) > arrayMax(amounts)"
-        );
+        // Consecutive buckets of one kind form a span: 0 is undecided, 8 matched, and others are one-sided.
+        let kind = "multiIf(it.late > 0, 0, matched > 0, 8, bitCount(it.nearby) = 1, it.nearby, 0)";
+        let row = "CAST((bucket, step, late, nearby, relayed, keys, amounts, margins), 'Tuple(bucket UInt32, \
+                   step Int64, late Int64, nearby UInt8, relayed UInt8, keys Array(UInt64), \
+                   amounts Array(UInt64), margins Array(UInt64))')";
         format!(
-            "SELECT server, clients, bucket, restarts, ({can_split}) * least(restarts[1], restarts[2]) AS \
-             split, arrayFold((best, side) -> if({observed_more}, side, best), [1, 2, 3], if(late + relayed \
-             > 0, 1, {})) AS winner FROM ({with_neighbors})",
-            self.counting.preferred as u8,
+            "SELECT server, pool, arraySort(it -> it.bucket, groupArray({row})) AS rows, \
+             arrayCumSum(arrayPushFront(arrayMap(it -> it.step, rows), 0)) AS balances, \
+             arrayCumSum(change -> change != 0, arrayDifference(arrayMap((it, matched) -> {kind}, rows, \
+             {matched}))) AS spans FROM ({with_neighbors}) GROUP BY server, pool"
         )
     }
 
     /// Per-side arrays for each pool and bucket. A client that both sides know is a pool of its own, as is
-    /// one that never reached the server. `restarts` has the slot in which a side's agent restarted, or 0.
+    /// one that never reached the server. `step` is 0 if the preferred side and the rest agree.
     fn pools(&self) -> String {
-        let sums = ["amount", "head", "tail", "recent"]
-            .map(|name| format!("sumResample(1, 4, 1)({name}, side) AS {name}s"))
-            .join(", ");
-        let width = self.counting.bucket_seconds;
-        let started = format!("bitShiftRight(last_batch, 32) + {GENERATION_EPOCH}");
-        let restart = format!(
-            "(bitShiftRight(bitXor(first_batch, last_batch), 32) > 0 AND intDiv({started}, {width}) = \
-             bucket) * intDiv({started}, {})",
-            width / SLOTS
-        );
         // Both windows have the same partition and order. If one partition key is a prefix of the other,
         // ClickHouse 26.7 returns wrong results inside `IN`.
         let order = "PARTITION BY server ORDER BY client RANGE";
@@ -227,58 +232,67 @@ impl Query<'_> {
              OR max(failures) OVER link > 0 AND NOT max(answered) OVER link), client, {ANY_CLIENT_KEY})"
         );
         format!(
-            "SELECT server, pool, bucket, groupUniqArray(client) AS clients, {sums}, \
-             maxResample(1, 4, 1)({restart}, side) AS restarts, max(is_relayed) AS relayed, \
-             greatest(sum(toInt64(failures) * [1, -1, 0][side]), 0) AS abandoned \
+            "SELECT server, pool, bucket, groupArray({}) AS keys, \
+             sumResample(1, 4, 1)(amount - margin, side) AS amounts, \
+             sumResample(1, 4, 1)(margin, side) AS margins, groupBitOr([1, 2, 4][side]) AS sides, \
+             sum(toInt64(amount + bitShiftLeft(checksum, 32)) * if(side = {}, 1, -1)) AS step, \
+             max(is_relayed) AS relayed, greatest(sum(toInt64(failures) * [1, -1, 0][side]), 0) AS abandoned \
              FROM (SELECT *, intDiv(bucket_side, 4) AS bucket, bucket_side % 4 AS side, \
              max(forwarded) OVER link > 0 AS is_relayed, {pool} AS pool FROM ({} UNION ALL {}) \
              WINDOW link AS ({order} CURRENT ROW), \
              whole AS ({order} BETWEEN UNBOUNDED PRECEDING AND UNBOUNDED FOLLOWING)) \
              GROUP BY server, pool, bucket",
+            key("server", "client", "bucket"),
+            self.counting.preferred as u8,
             self.links("", &side(), &self.servers),
             self.links("relay_", "1", "relay_server_key != 0"),
         )
     }
 
     /// The amounts for each link, bucket and side. With the prefix `relay_`, rows are grouped by the link
-    /// that they forward to.
+    /// that they forward to. `margin` is the part that may have no counterpart among the rows read, because
+    /// it is outside the query's buckets or very recent. It is no reason to replace a side.
     ///
     /// This selects from the table itself, so that each shard aggregates its own rows. The grouping keys fit
     /// into 16 bytes, for which ClickHouse has a faster hash table.
     fn links(&self, prefix: &str, side: &str, filter: &str) -> String {
-        let Measures { amount, failures, answered, is_sampled, tolerance: _ } = self.measures;
+        let Measures { amount, checksum, failures, answered, is_sampled, tolerance: _ } = self.measures;
         let (width, second, now) = (self.counting.bucket_seconds, self.second(), self.counting.now);
-        let (edge, Table { database, name, .. }) = (i64::from(BOUNDARY_SECONDS), self.table);
+        let ((start, end), Table { database, name, .. }) = (self.bounds(), self.table);
         // A per-minute row is written after the last second that it covers.
         let in_flight = IN_FLIGHT_SECONDS + if self.table.interval == Some(60) { 20 } else { 0 };
         format!(
             "SELECT {} AS server, {prefix}client_key AS client, \
              toUInt32(intDiv({second}, {width}) * 4 + {side}) AS bucket_side, sum({amount}) AS amount, \
-             sumIf({amount}, {second} % {width} < {edge}) AS head, \
-             sumIf({amount}, {second} % {width} >= {}) AS tail, \
-             sumIf({amount}, {second} BETWEEN {} AND {now}) AS recent, sum({failures}) AS failures, \
-             max({answered}) AS answered, max({is_sampled}) AS sampled, max(relay_server_key) AS forwarded, \
-             min(batch_seq) AS first_batch, max(batch_seq) AS last_batch \
+             sumIf({amount}, {second} NOT BETWEEN {} AND {} OR {second} BETWEEN {} AND {now}) AS margin, \
+             sum({checksum}) AS checksum, sum({failures}) AS failures, max({answered}) AS answered, \
+             max({is_sampled}) AS sampled, max(relay_server_key) AS forwarded \
              FROM {database}.`{name}` WHERE {}{}{filter} GROUP BY server, client, bucket_side",
             self.server(prefix),
-            width - edge,
+            start.unwrap_or(0),
+            end.map_or(u32::MAX.into(), |end| end - 1),
             i64::from(now) - in_flight,
             self.range(),
             self.not_duplicate(),
         )
     }
 
+    /// The start and the exclusive end of the buckets and rows that the query's time range touches.
+    fn bounds(&self) -> (Option<i64>, Option<i64>) {
+        let Counting { bucket_seconds, lower, upper, .. } = *self.counting;
+        let width = bucket_seconds.max(self.table.interval.unwrap_or(0).into());
+        (lower.map(|lower| lower / width * width), upper.map(|upper| (upper / width + 1) * width))
+    }
+
     /// Conditions for the query's buckets, the seconds next to them, and earlier failures.
     fn range(&self) -> String {
-        let Counting { bucket_seconds: width, lower, upper, .. } = *self.counting;
-        let edge = i64::from(BOUNDARY_SECONDS.max(self.table.interval.unwrap_or(0)));
+        let ((start, end), second, edge) = (self.bounds(), self.second(), i64::from(BOUNDARY_SECONDS));
         let time = |second: i64| format!("toDateTime({}, 'UTC')", second.clamp(0, u32::MAX.into()));
-        let from = lower.map(|lower| {
-            let (start, failures) = (lower / width * width, self.measures.failures);
-            let [late, next_to] = [LATE_SECONDS, edge].map(|seconds| time(start - seconds));
-            format!("time >= {late} AND (time >= {next_to} OR {failures} > 0) AND ")
+        let from = start.map(|start| {
+            let (late, failures) = (time(start - LATE_SECONDS), self.measures.failures);
+            format!("time >= {late} AND ({second} >= {} OR {failures} > 0) AND ", start - edge)
         });
-        let to = upper.map(|upper| format!("time < {} AND ", time((upper / width + 1) * width + edge)));
+        let to = end.map(|end| format!("time < {} AND {second} < {} AND ", time(end + edge), end + edge));
         from.into_iter().chain(to).collect()
     }
 

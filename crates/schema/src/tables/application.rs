@@ -152,4 +152,6 @@ pub(super) const INTERVAL: &[Declared] = columns! {
     14 => rrt_histogram: Text Amount;
     /// requests in flight for 10 s or more at the minute boundary
     15 => pending: U32 Amount;
+    /// wrapping sum of the requests' hashes, which is equal on both sides if they observed the same requests
+    16 => request_checksum: U32 Plain;
 };

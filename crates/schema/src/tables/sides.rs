@@ -28,9 +28,6 @@ pub const ANY_CLIENT_KEY: u32 = 1;
 /// By how many seconds two hosts' timestamps for one request may differ. Per-minute tables keep this many
 /// seconds at both ends of a minute in separate rows.
 pub const BOUNDARY_SECONDS: u32 = 2;
-/// The upper half of `batch_seq` is the time at which the agent started, in seconds since this Unix time
-/// (2024-01-01).
-pub const GENERATION_EPOCH: u64 = 1_704_067_200;
 
 /// The keys by which queries match different observations of the same traffic.
 pub(super) const LINK: &[Declared] = columns! {
