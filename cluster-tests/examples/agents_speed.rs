@@ -17,9 +17,9 @@ use std::{
 use anyhow::{Context as _, Result, bail, ensure};
 use metaflow_cluster_tests::{
     cluster::Cluster,
-    made_traces::deliver,
     process::{Node, binary},
     store_server::StoreServer,
+    synthetic_traces::deliver,
     virtual_agents::{
         Config, Count, host_address,
         processes::{self, AgentProcesses},

@@ -9,7 +9,7 @@
 use std::time::{Duration, Instant, SystemTime, UNIX_EPOCH};
 
 use anyhow::{Context, Result, ensure};
-use metaflow_cluster_tests::{Value, ledger::LedgerAgent, made_traces, process::Node};
+use metaflow_cluster_tests::{Value, ledger::LedgerAgent, process::Node, synthetic_traces};
 use serde_json::json;
 
 const TRACE: &str = "0af7651916cd43dd8448eb211c80319c";
@@ -35,8 +35,8 @@ async fn main() -> Result<()> {
             .await?;
     }
     let start = (now - 3_500 + 25 * 3_400 / u64::from(BURSTS)) * 1_000_000;
-    made_traces::deliver(&node.grpc_url(), "trace", |agent, seq| {
-        made_traces::batch(agent, seq, TRACE, SERVICES, start)
+    synthetic_traces::deliver(&node.grpc_url(), "trace", |agent, seq| {
+        synthetic_traces::batch(agent, seq, TRACE, SERVICES, start)
     })
     .await?;
     let rows = node.number("flow_log", "SELECT Count(row) FROM l7_flow_log").await?;
@@ -65,7 +65,7 @@ async fn measure(node: &Node, query: Value) -> Result<(String, Vec<Value>)> {
         spans = response["DATA"]["tracing"].as_array().with_context(|| format!("{response}"))?.clone();
         rounds = response["DATA"]["rounds"].clone();
     }
-    ensure!(spans.len() == made_traces::rows(SERVICES) as usize, "{} spans", spans.len());
+    ensure!(spans.len() == synthetic_traces::rows(SERVICES) as usize, "{} spans", spans.len());
     let first = times.remove(0);
     times.sort_unstable();
     Ok((

@@ -8,13 +8,13 @@ pub mod cluster;
 pub mod fixture;
 pub mod hosts;
 pub mod ledger;
-pub mod made_traces;
 pub mod network;
 pub mod process;
 pub mod sandbox;
 pub mod simulation;
 pub mod store_proxy;
 pub mod store_server;
+pub mod synthetic_traces;
 pub mod trace_quality;
 pub mod virtual_agents;
 

@@ -27,7 +27,7 @@ use crate::watchdog::{self, ThreadState};
 const SAMPLE_INTERVAL: Duration = Duration::from_millis(10);
 const CALL_TIMEOUT: Duration = Duration::from_secs(1);
 /// Each user's burst budget of thread time. The sustained rate is 1/[`TIME_SHARE`].
-const ALLOWANCE: Duration = Duration::from_secs(5);
+const BURST_BUDGET: Duration = Duration::from_secs(5);
 const TIME_SHARE: u32 = 10;
 /// Large reads are charged at about the speed of reading and parsing them.
 const LARGE_READ_BYTES: u64 = 1 << 20;
@@ -224,7 +224,7 @@ impl Caller {
 }
 
 fn is_exhausted(refilled_at: Instant, now: Instant) -> bool {
-    refilled_at > now + ALLOWANCE * TIME_SHARE
+    refilled_at > now + BURST_BUDGET * TIME_SHARE
 }
 
 #[cfg(test)]

@@ -98,7 +98,7 @@ pub async fn run(file: Config, stop: CancellationToken) -> anyhow::Result<Status
     let mut feed = Feed::new(flows, process.queue()?, Overflow::Drop, metrics, shedding);
     feed.watch_settings(settings);
     if sees_processes {
-        feed.is_second_view();
+        feed.mute_unparsed();
     }
     let thread = spawn_capture(source, feed, Arc::clone(&halt))?;
     tracing::info!("capturing");

@@ -439,7 +439,7 @@ pub mod go_offset {
 /// What the agent wants captured for a socket. Value of the `SOCKETS` map.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 #[repr(C)]
-pub struct Wish {
+pub struct SocketPolicy {
     /// One of [`verdict`], or 0.
     pub verdict: u32,
     /// Bits of [`skips`] that indicate which of the sequence numbers below are valid.
@@ -452,14 +452,14 @@ pub struct Wish {
     pub ports: u32,
 }
 
-const _: () = assert!(size_of::<Wish>() == 20 && align_of::<Wish>() == 4);
+const _: () = assert!(size_of::<SocketPolicy>() == 20 && align_of::<SocketPolicy>() == 4);
 
 pub mod skips {
     pub const SENT: u32 = 1;
     pub const RECEIVED: u32 = 2;
 }
 
-/// Capture policy for a socket or process, used in the `PROCESSES` map and in [`Wish`].
+/// Capture policy for a socket or process, used in the `PROCESSES` map and in [`SocketPolicy`].
 pub mod verdict {
     /// Report lengths only.
     pub const NO_PAYLOAD: u32 = 1;

@@ -41,7 +41,7 @@ pub(crate) fn call_begins(ctx: RawTracePointContext) -> i32 {
 fn begin(registers: *const u8, number: u32, kind: u8) {
     let Some(task) = Task::of_interest() else { return };
     let sk = match descriptor::socket(call::argument::<Probed>(registers, 0) as u32) {
-        Some(sk) if !transfer::is_passed_over(registers, number) => sk,
+        Some(sk) if !transfer::reads_no_data(registers, number) => sk,
         _ => core::ptr::null(),
     };
     let known = CALLS.get_ptr_mut(task.thread);
@@ -88,9 +88,9 @@ fn end(ctx: &RawTracePointContext, registers: *const u8, number: u32, kind: u8, 
     }
     let Some(socket) = Socket::read::<Probed>(call.sk as *const u8) else { return };
     let begun = Begun { is_known: true, sequence: call.sequence };
-    let Some(wish) = transfer::wish(&socket, call.sk, task) else { return };
+    let Some(policy) = transfer::policy(&socket, call.sk, task) else { return };
     let length = result as u32;
     let Call { sk: key, buffers, messages, .. } = call;
-    let transfer = Transfer { kind, key, wish, length, has_name: true, begun, is_own: true, registers };
+    let transfer = Transfer { kind, key, policy, length, has_name: true, begun, is_own: true, registers };
     transfer.submit_each(ctx, &socket, task, buffers, messages);
 }

@@ -60,7 +60,7 @@ pub(crate) fn argument<M: Memory>(registers: *const u8, index: usize) -> u64 {
 /// The buffers of a call, or the address of its messages if it has several.
 #[inline(always)]
 pub(crate) fn parts(registers: *const u8, number: u32) -> (Buffers, u64) {
-    if is_of_several(number) {
+    if is_multi_message(number) {
         (Buffers::NONE, argument::<Probed>(registers, 1))
     } else {
         (buffers::<Probed>(registers, number), 0)
@@ -69,14 +69,14 @@ pub(crate) fn parts(registers: *const u8, number: u32) -> (Buffers, u64) {
 
 /// Whether a call transfers several messages.
 #[inline(always)]
-pub(crate) fn is_of_several(number: u32) -> bool {
+pub(crate) fn is_multi_message(number: u32) -> bool {
     number == constant(constant::NR_SENDMMSG) || number == constant(constant::NR_RECVMMSG)
 }
 
 /// The buffers of the current call's next message. Advances the message index if the call has several.
 #[inline(always)]
 pub(crate) fn next_buffers<M: Memory>(registers: *const u8, number: u32, thread: u32) -> Buffers {
-    if !is_of_several(number) {
+    if !is_multi_message(number) {
         return buffers::<M>(registers, number);
     }
     let at = next_message(thread, argument::<M>(registers, 2));

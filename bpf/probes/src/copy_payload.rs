@@ -74,7 +74,7 @@ unsafe impl Sync for Memory {}
 #[map]
 static DRAFTS: PerCpuArray<Memory> = PerCpuArray::with_max_entries(1, 0);
 
-/// The tail-call target that continues a transfer: [`goes_on`] or [`goes_on_raw`], set by the agent.
+/// The tail-call target that continues a transfer: [`resume`] or [`resume_raw`], set by the agent.
 #[map]
 static NEXT: ProgramArray = ProgramArray::with_max_entries(1, 0);
 
@@ -100,14 +100,14 @@ struct Address {
 }
 
 #[btf_tracepoint(function = "sock_send_length")]
-pub(crate) fn goes_on(ctx: BtfTracePointContext) -> i32 {
-    Draft::go_on::<Typed>(&ctx);
+pub(crate) fn resume(ctx: BtfTracePointContext) -> i32 {
+    Draft::resume::<Typed>(&ctx);
     0
 }
 
 #[raw_tracepoint(tracepoint = "sys_exit")]
-pub(crate) fn goes_on_raw(ctx: RawTracePointContext) -> i32 {
-    Draft::go_on::<Probed>(&ctx);
+pub(crate) fn resume_raw(ctx: RawTracePointContext) -> i32 {
+    Draft::resume::<Probed>(&ctx);
     0
 }
 
@@ -144,7 +144,7 @@ impl Draft {
         let memory = DRAFTS.get_ptr_mut(0)?;
         if recall!((*memory).is_used) != 0 {
             count(counter::DROPPED, 1);
-            record::note_loss(transfer.key, 0);
+            record::record_loss(transfer.key, 0);
             return None;
         }
         // SAFETY: the memory is per-CPU, and exclusively ours while it is marked as used.
@@ -180,7 +180,7 @@ impl Draft {
 
     /// Continues the transfer that the previous program started.
     #[inline(always)]
-    fn go_on<M: kernel::Memory>(ctx: &impl EbpfContext) {
+    fn resume<M: kernel::Memory>(ctx: &impl EbpfContext) {
         if let Some(memory) = DRAFTS.get_ptr_mut(0) {
             Self(memory).report_some::<M>(ctx);
         }
@@ -191,7 +191,7 @@ impl Draft {
     #[inline(always)]
     fn report_some<M: kernel::Memory>(self, ctx: &impl EbpfContext) {
         for _ in 0..RECORDS_MAX {
-            if recall!((*self.0).left) == 0 && (M::IS_TYPED || !self.turn_to_next()) {
+            if recall!((*self.0).left) == 0 && (M::IS_TYPED || !self.next_message()) {
                 break;
             }
             if recall!((*self.0).left) != 0 {
@@ -235,7 +235,7 @@ impl Draft {
 
     /// Advances to the next message. Returns false if there is none.
     #[inline(always)]
-    fn turn_to_next(&self) -> bool {
+    fn next_message(&self) -> bool {
         let at = recall!((*self.0).next);
         if at >= recall!((*self.0).count) {
             return false;
@@ -264,7 +264,8 @@ impl Draft {
         header.flags = recall!((*self.0).flags);
         self.address();
         let has_buffers = recall!((*self.0).buffers.buffer) != 0 || recall!((*self.0).buffers.vectors) != 0;
-        let is_wanted = recall!((*self.0).transfer.wish.verdict) != verdict::NO_PAYLOAD && !self.is_skipped();
+        let is_wanted =
+            recall!((*self.0).transfer.policy.verdict) != verdict::NO_PAYLOAD && !self.is_skipped();
         if is_wanted && !has_buffers {
             count(counter::UNSEEN, 1);
         }
@@ -338,7 +339,7 @@ impl Draft {
         let record = unsafe { slice::from_raw_parts((&raw const (*self.0).record).cast::<u8>(), bytes) };
         if EVENTS.output::<[u8]>(record, record::wakeup(0)).is_err() {
             count(counter::DROPPED, 1);
-            record::note_loss(recall!((*self.0).transfer.key), 0);
+            record::record_loss(recall!((*self.0).transfer.key), 0);
         }
     }
 
@@ -358,14 +359,14 @@ impl Draft {
     /// body.
     #[inline(always)]
     fn is_skipped(&self) -> bool {
-        let reported = recall!((*self.0).transfer.wish.skips);
+        let reported = recall!((*self.0).transfer.policy.skips);
         if reported == 0 || !recall!((*self.0).is_tcp) {
             return false;
         }
         let (which, until) = if recall!((*self.0).transfer.kind) == kind::SEND {
-            (skips::SENT, recall!((*self.0).transfer.wish.sent_until))
+            (skips::SENT, recall!((*self.0).transfer.policy.sent_until))
         } else {
-            (skips::RECEIVED, recall!((*self.0).transfer.wish.received_until))
+            (skips::RECEIVED, recall!((*self.0).transfer.policy.received_until))
         };
         let header = self.header();
         let end = recall!(header.tcp_seq).wrapping_add(recall!(header.length));

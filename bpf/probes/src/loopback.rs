@@ -41,7 +41,7 @@ pub(crate) fn loopback(ctx: TcContext) -> i32 {
         report(&ctx, constant(constant::PAYLOAD_MAX));
         return NEXT;
     };
-    if !ends.is_passed_over() {
+    if !ends.is_excluded() {
         let snap_length = constant(constant::PAYLOAD_MAX);
         let is_whole = ctx.len() > snap_length && ends.is_whole();
         report(&ctx, if is_whole { HUGE as u32 } else { snap_length });
@@ -84,7 +84,7 @@ impl Ends {
     /// Whether to skip a packet: host-local TCP to or from a busy port, or the agent's and nodes' own
     /// traffic.
     #[inline(always)]
-    fn is_passed_over(&self) -> bool {
+    fn is_excluded(&self) -> bool {
         let Self { protocol, is_within_host, source, destination } = *self;
         (protocol == TCP && is_within_host && is_busy(source, destination)) || is_ignored(source, destination)
     }

@@ -2,7 +2,7 @@
 
 use aya_ebpf::macros::map;
 use aya_ebpf::maps::{Array, HashMap, LruHashMap, PerCpuArray, RingBuf};
-use bpf_abi::{LOST_MAX, PORT_WORDS, Wish, constant, counter, go_register};
+use bpf_abi::{LOST_MAX, PORT_WORDS, SocketPolicy, constant, counter, go_register};
 
 /// Ring buffer of records for the agent. It is shared by all CPUs, so that a thread's records stay in order.
 /// The agent may override its size.
@@ -15,7 +15,7 @@ pub(crate) static WAITS: Array<u32> = Array::with_max_entries(1, 0);
 
 /// Per-socket capture policy set by the agent. Most sockets have no entry.
 #[map]
-pub(crate) static SOCKETS: HashMap<u64, Wish> = HashMap::with_max_entries(65_536, 0);
+pub(crate) static SOCKETS: HashMap<u64, SocketPolicy> = HashMap::with_max_entries(65_536, 0);
 
 /// Sources whose long transfers can be truncated (see `bpf_abi::source`).
 #[map]

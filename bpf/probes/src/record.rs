@@ -12,7 +12,7 @@ const RING_SIZE: u64 = 1;
 const NO_WAKEUP: u64 = 1;
 const FORCE_WAKEUP: u64 = 2;
 /// The agent is woken when more than this fraction (1/8) of the buffer is used.
-const PRESSING_PART: u64 = 8;
+const WAKEUP_DIVISOR: u64 = 8;
 
 /// Returns the flags for submitting a record. A wakeup costs more than everything else, and the agent polls
 /// the buffer anyway. So it is woken at most once per wait, and only if the buffer is filling up or the
@@ -20,7 +20,7 @@ const PRESSING_PART: u64 = 8;
 #[inline(never)]
 #[unsafe(no_mangle)]
 pub(crate) fn wakeup(is_urgent: u32) -> u64 {
-    if is_urgent == 0 && EVENTS.query(AVAILABLE_DATA) <= EVENTS.query(RING_SIZE) / PRESSING_PART {
+    if is_urgent == 0 && EVENTS.query(AVAILABLE_DATA) <= EVENTS.query(RING_SIZE) / WAKEUP_DIVISOR {
         return NO_WAKEUP;
     }
     match WAITS.get_ptr_mut(0) {
@@ -104,7 +104,7 @@ pub(crate) fn clear<T: Copy>(record: &mut T) {
 
 /// Notes that a record was lost for a socket (`pid` is 0) or for a process's TLS session.
 #[inline(always)]
-pub(crate) fn note_loss(socket: u64, pid: u32) {
+pub(crate) fn record_loss(socket: u64, pid: u32) {
     let _ = LOST.insert([socket, pid.into()], 1, 0);
 }
 

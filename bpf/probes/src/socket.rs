@@ -114,7 +114,7 @@ impl Socket {
         self.common.remote_port != 0 || self.is_unix()
     }
 
-    /// The ports, packed as in `Wish`.
+    /// The ports, packed as in `SocketPolicy`.
     #[inline(always)]
     pub(crate) fn ports(&self) -> u32 {
         u32::from(self.common.local_port) << 16 | u32::from(u16::from_be(self.common.remote_port))
@@ -289,6 +289,6 @@ fn change(sk: *const u8, before: i32, after: i32) {
         },
     );
     if !is_reported {
-        record::note_loss(key, 0);
+        record::record_loss(key, 0);
     }
 }

@@ -131,7 +131,7 @@ impl Call {
         };
         let end = self.buffer.wrapping_add((length - last).into());
         if !is_reported || last != 0 && !submit::<SMALL>(header(last), end, last) {
-            record::note_loss(self.session, task.pid);
+            record::record_loss(self.session, task.pid);
         }
     }
 }

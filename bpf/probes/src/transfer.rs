@@ -5,7 +5,7 @@
 
 use aya_ebpf::macros::{btf_tracepoint, raw_tracepoint};
 use aya_ebpf::programs::{BtfTracePointContext, RawTracePointContext};
-use bpf_abi::{Wish, constant, counter, kind, verdict};
+use bpf_abi::{SocketPolicy, constant, counter, kind, verdict};
 
 use crate::call;
 use crate::kernel::{Probed, Typed, forgotten};
@@ -50,7 +50,7 @@ fn length(ctx: &BtfTracePointContext, kind: u8) {
     }
     let Some(socket) = Socket::read::<Typed>(sk) else { return };
     let key = socket::key(sk);
-    let Some(wish) = wish(&socket, key, task) else { return };
+    let Some(policy) = policy(&socket, key, task) else { return };
     let registers = call::current_registers();
     let number = call::number::<Typed>(registers);
     let is_own = is_own(registers, number, kind, sk);
@@ -58,7 +58,7 @@ fn length(ctx: &BtfTracePointContext, kind: u8) {
     let transfer = Transfer {
         kind,
         key,
-        wish,
+        policy,
         length: result as u32,
         has_name: kind == kind::SEND,
         begun: Begun::NOT,
@@ -79,7 +79,7 @@ fn length(ctx: &BtfTracePointContext, kind: u8) {
 fn empty(sk: *const u8, kind: u8, task: Task) {
     let registers = call::current_registers();
     let number = call::number::<Typed>(registers);
-    if call::is_of_several(number) && is_own(registers, number, kind, sk) {
+    if call::is_multi_message(number) && is_own(registers, number, kind, sk) {
         call::next_message(task.thread, call::argument::<Typed>(registers, 2));
     } else if kind == kind::RECEIVE
         && let Some(socket) = Socket::read::<Typed>(sk)
@@ -148,23 +148,23 @@ pub(crate) fn kind_of(number: u32) -> Option<u8> {
 fn exit(ctx: &RawTracePointContext, registers: *const u8, number: u32, kind: u8, result: u32) {
     let number = forgotten!(u64::from(number), u64::from(result)) as u32;
     let Some(task) = Task::of_interest() else { return };
-    if is_passed_over(registers, number) {
+    if reads_no_data(registers, number) {
         return;
     }
     let Some(sk) = descriptor::socket(call::argument::<Probed>(registers, 0) as u32) else { return };
     let Some(socket) = Socket::read::<Probed>(sk) else { return };
     let key = sk as u64;
-    let Some(wish) = wish(&socket, key, task) else { return };
+    let Some(policy) = policy(&socket, key, task) else { return };
     let begun = Begun::NOT;
     let is_own = true;
-    let transfer = Transfer { kind, key, wish, length: result, has_name: true, begun, is_own, registers };
+    let transfer = Transfer { kind, key, policy, length: result, has_name: true, begun, is_own, registers };
     let (buffers, messages) = call::parts(registers, number);
     transfer.submit_each(ctx, &socket, task, buffers, messages);
 }
 
 /// Whether a call only peeks at data or reads the error queue.
 #[inline(always)]
-pub(crate) fn is_passed_over(registers: *const u8, number: u32) -> bool {
+pub(crate) fn reads_no_data(registers: *const u8, number: u32) -> bool {
     let flags = match number {
         number if number == constant(constant::NR_RECVFROM) => call::argument::<Probed>(registers, 3),
         number if number == constant(constant::NR_RECVMSG) => call::argument::<Probed>(registers, 2),
@@ -190,7 +190,7 @@ impl Begun {
 pub(crate) struct Transfer {
     pub(crate) kind: u8,
     pub(crate) key: u64,
-    pub(crate) wish: Wish,
+    pub(crate) policy: SocketPolicy,
     /// Number of bytes, or number of messages if the call has several.
     pub(crate) length: u32,
     /// Whether the call's arguments contain the peer address.
@@ -204,18 +204,19 @@ pub(crate) struct Transfer {
 
 /// The capture policy for a socket, or `None` if it is ignored. Also reports the path of a Unix socket, once.
 #[inline(always)]
-pub(crate) fn wish(socket: &Socket, key: u64, task: Task) -> Option<Wish> {
-    const NONE: Wish = Wish { verdict: 0, skips: 0, sent_until: 0, received_until: 0, ports: 0 };
+pub(crate) fn policy(socket: &Socket, key: u64, task: Task) -> Option<SocketPolicy> {
+    const NONE: SocketPolicy =
+        SocketPolicy { verdict: 0, skips: 0, sent_until: 0, received_until: 0, ports: 0 };
     // SAFETY: the value is copied immediately.
-    let mut wish = unsafe { SOCKETS.get(key) }.copied().unwrap_or(NONE);
-    if wish.ports != 0 && wish.ports != socket.ports() {
-        wish = NONE;
+    let mut policy = unsafe { SOCKETS.get(key) }.copied().unwrap_or(NONE);
+    if policy.ports != 0 && policy.ports != socket.ports() {
+        policy = NONE;
     }
-    if wish.verdict == verdict::IGNORE {
+    if policy.verdict == verdict::IGNORE {
         return None;
     }
     if socket.is_unix() {
         unix::name(socket.sk, key, task);
     }
-    Some(wish)
+    Some(policy)
 }

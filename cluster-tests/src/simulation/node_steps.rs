@@ -166,7 +166,7 @@ impl World {
         drop(net);
         let Some(placement) = &member.placement else { return };
         for (to, requests) in
-            member.dictionary.take_news(&others, |partition| placement.owners(member.region, partition))
+            member.dictionary.take_pushes(&others, |partition| placement.owners(member.region, partition))
         {
             for request in requests {
                 let Some(at) = lock(&self.net).reach(node, to) else { continue };

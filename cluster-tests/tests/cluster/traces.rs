@@ -5,8 +5,9 @@ use std::time::{SystemTime, UNIX_EPOCH};
 
 use anyhow::{Context, Result, ensure};
 use metaflow_cluster_tests::{
-    Value, made_traces,
+    Value,
     process::{Node, binary},
+    synthetic_traces,
 };
 use serde_json::json;
 
@@ -23,13 +24,13 @@ async fn a_trace_is_found_by_its_id_and_by_any_of_its_rows() -> Result<()> {
     let dir = tempfile::tempdir()?;
     let mut node = Node::start(&dir.path().join("node")).await?;
     let start = now_micros()? - 2_000_000;
-    made_traces::deliver(&node.grpc_url(), "one", |agent, seq| {
-        made_traces::batch(agent, seq, TRACE, SERVICES, start)
+    synthetic_traces::deliver(&node.grpc_url(), "one", |agent, seq| {
+        synthetic_traces::batch(agent, seq, TRACE, SERVICES, start)
     })
     .await?;
     // Another agent has a trace at the same time and between the same addresses.
-    made_traces::deliver(&node.grpc_url(), "two", |agent, seq| {
-        made_traces::batch(agent, seq, "ffffffffffffffffffffffffffffffff", SERVICES, start + 11)
+    synthetic_traces::deliver(&node.grpc_url(), "two", |agent, seq| {
+        synthetic_traces::batch(agent, seq, "ffffffffffffffffffffffffffffffff", SERVICES, start + 11)
     })
     .await?;
     let http = metaflow_tls::http::builder().no_proxy().build()?;
@@ -82,7 +83,7 @@ async fn a_trace_is_found_by_its_id_and_by_any_of_its_rows() -> Result<()> {
 /// Checks that every row is present, with each service a child of the frontend and each database call a child
 /// of its service.
 fn check(spans: &[Value]) -> Result<()> {
-    ensure!(spans.len() == made_traces::rows(SERVICES) as usize, "{} spans", spans.len());
+    ensure!(spans.len() == synthetic_traces::rows(SERVICES) as usize, "{} spans", spans.len());
     let path = |span: &Value| span["request_resource"].as_str().unwrap_or_default().to_owned();
     for span in spans {
         let parent =

@@ -252,7 +252,7 @@ impl Cluster for Peers {
         let placement = self.placement();
         let failed = || self.inner.failed_lookups.lock().unwrap_or_else(PoisonError::into_inner);
         let calls = requests.into_iter().map(async |(node, request)| {
-            let is_skipped = failed().is_left_alone(node, Instant::now());
+            let is_skipped = failed().is_backing_off(node, Instant::now());
             let mut client = self.client(placement.address(node).filter(|_| !is_skipped)?)?;
             let response = within(LOOKUP_TIMEOUT.max(self.inner.timeout_min), client.lookup(request)).await;
             failed().note(node, response.is_ok(), Instant::now());

@@ -230,7 +230,7 @@ impl Comparison {
 
     /// Asks only which partitions differ, which costs next to nothing. None when there is nothing to ask, and
     /// of aliases, which are few.
-    pub fn glance(&self, dictionary: &Dictionary) -> Option<CompareRequest> {
+    pub fn summary_request(&self, dictionary: &Dictionary) -> Option<CompareRequest> {
         let request = self.request(dictionary).filter(|_| self.scope != Scope::Aliases)?;
         Some(CompareRequest { only_partitions: true, ..request })
     }

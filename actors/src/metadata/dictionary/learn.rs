@@ -203,7 +203,7 @@ impl Dictionary {
 }
 
 impl Inner {
-    /// Puts an entry into the news, where there is somebody to tell.
+    /// Queues an entry to be pushed, if there are other nodes.
     pub(super) fn tell(&self, audience: Audience, kind: Kind, id: u32, name: &Arc<str>) {
         if self.owners.get().is_some() {
             self.updates.add(audience, kind, id, name);

@@ -46,7 +46,7 @@ impl News {
 
 impl Dictionary {
     /// Waits until there is something to push.
-    pub async fn news(&self) {
+    pub async fn wait_for_pushes(&self) {
         tokio::select! {
             () = self.inner.updates.bell.notified() => {}
             () = self.records().updated() => {}
@@ -54,16 +54,16 @@ impl Dictionary {
     }
 
     /// Takes the entries and records to push, by node. `nodes` are the other reachable nodes in this region.
-    pub fn take_news(
+    pub fn take_pushes(
         &self,
         nodes: &[NodeId],
         owners: impl Fn(PartitionId) -> Owners,
     ) -> BTreeMap<NodeId, Vec<LearnRequest>> {
-        let news =
+        let queued =
             std::mem::take(&mut *self.inner.updates.queue.lock().unwrap_or_else(PoisonError::into_inner));
-        let are_stored = self.inner.pending.are_stored(news.iter().map(|(_, kind, id, _)| (*kind, *id)));
+        let are_stored = self.inner.pending.are_stored(queued.iter().map(|(_, kind, id, _)| (*kind, *id)));
         let mut told: BTreeMap<NodeId, Vec<_>> = BTreeMap::new();
-        for ((audience, kind, id, name), is_stored) in news.into_iter().zip(are_stored) {
+        for ((audience, kind, id, name), is_stored) in queued.into_iter().zip(are_stored) {
             let holders = owners(partition_of(kind, &name));
             let hears =
                 |node: NodeId| audience == Audience::Everybody || holders.iter().any(|holder| holder == node);
@@ -99,7 +99,7 @@ impl Silent {
         }
     }
 
-    pub fn is_left_alone(&self, node: NodeId, now: Instant) -> bool {
+    pub fn is_backing_off(&self, node: NodeId, now: Instant) -> bool {
         self.0.get(&node).is_some_and(|until| now < *until)
     }
 
@@ -116,7 +116,7 @@ impl Silent {
         let mut questions: BTreeMap<NodeId, Vec<usize>> = BTreeMap::new();
         for (at, (kind, name)) in names.iter().enumerate() {
             let holders = owners(partition_of(*kind, name));
-            let asked = holders.iter().find(|node| *node == own || !self.is_left_alone(*node, now));
+            let asked = holders.iter().find(|node| *node == own || !self.is_backing_off(*node, now));
             if let Some(node) = asked.filter(|node| *node != own) {
                 questions.entry(node).or_default().push(at);
             }

@@ -21,22 +21,22 @@ pub(super) fn load(ebpf: &mut Ebpf, step: HookMode, btf: &Btf) -> Result<(), Str
         HookMode::SocketLayer => {
             load_btf(ebpf, "send_length", "sock_send_length", btf)?;
             load_btf(ebpf, "recv_length", "sock_recv_length", btf)?;
-            load_btf(ebpf, "goes_on", "sock_send_length", btf)?;
-            set_tail_call(ebpf, "goes_on")?;
+            load_btf(ebpf, "resume", "sock_send_length", btf)?;
+            set_tail_call(ebpf, "resume")?;
             trace_btf(ebpf, "set_state", "inet_sock_set_state", btf)
         }
         HookMode::SyscallExit => {
             trace_btf(ebpf, "set_state", "inet_sock_set_state", btf)?;
             load_raw(ebpf, "sys_exit")?;
-            load_raw(ebpf, "goes_on_raw")?;
-            set_tail_call(ebpf, "goes_on_raw")
+            load_raw(ebpf, "resume_raw")?;
+            set_tail_call(ebpf, "resume_raw")
         }
         HookMode::SyscallEnterExit => {
             trace_raw(ebpf, "set_state_raw", "inet_sock_set_state")?;
             load_raw(ebpf, "call_ends")?;
             load_raw(ebpf, "call_begins")?;
-            load_raw(ebpf, "goes_on_raw")?;
-            set_tail_call(ebpf, "goes_on_raw")
+            load_raw(ebpf, "resume_raw")?;
+            set_tail_call(ebpf, "resume_raw")
         }
     }
 }

@@ -13,7 +13,7 @@ use crate::ebpf::events::{self, Counts, Event};
 use crate::ebpf::verdict::{SocketVerdict, VerdictTarget};
 
 /// Size of the kernel's map entry for a socket, in words.
-pub(super) const WISH_WORDS: usize = size_of::<bpf_abi::Wish>() / size_of::<u32>();
+pub(super) const WISH_WORDS: usize = size_of::<bpf_abi::SocketPolicy>() / size_of::<u32>();
 /// Size of the kernel's map entry for a sampled connection, in words, and the indexes of two of its fields.
 pub(super) const SAMPLED_WORDS: usize = size_of::<Sampled>() / size_of::<u32>();
 const END: usize = std::mem::offset_of!(Sampled, end) / size_of::<u32>();
@@ -110,8 +110,8 @@ impl Probes {
     fn set_data_verdict(&mut self, target: VerdictTarget, verdict: SocketVerdict) {
         let VerdictTarget { socket, ports: [local, remote] } = target;
         let ports = u32::from(local) << 16 | u32::from(remote);
-        // The fields of `bpf_abi::Wish`.
-        let wish = match verdict {
+        // The fields of `bpf_abi::SocketPolicy`.
+        let policy = match verdict {
             SocketVerdict::NoPayload => Some([verdict::NO_PAYLOAD, 0, 0, 0, ports]),
             SocketVerdict::Ignore => Some([verdict::IGNORE, 0, 0, 0, ports]),
             SocketVerdict::Skip { sent, received } => {
@@ -120,8 +120,8 @@ impl Probes {
             }
             SocketVerdict::Clear | SocketVerdict::Sample { .. } | SocketVerdict::ReportAll => None,
         };
-        let result = match wish {
-            Some(wish) => self.sockets.insert(socket, wish, 0),
+        let result = match policy {
+            Some(policy) => self.sockets.insert(socket, policy, 0),
             None => {
                 // Most sockets have no path.
                 self.named.remove(&socket).ok();

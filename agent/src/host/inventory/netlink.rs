@@ -219,9 +219,9 @@ impl Subscription {
 
     /// Subscribes to closed TCP connections.
     pub(crate) fn closed_tcp() -> io::Result<Self> {
-        let news = Self::open(Some(netlink::SOCK_DIAG), CLOSED_TCP)?;
-        set_socket_recv_buffer_size_force(&news.0, CLOSED_BUFFER_BYTES).ok();
-        Ok(news)
+        let subscription = Self::open(Some(netlink::SOCK_DIAG), CLOSED_TCP)?;
+        set_socket_recv_buffer_size_force(&subscription.0, CLOSED_BUFFER_BYTES).ok();
+        Ok(subscription)
     }
 
     fn open(protocol: Option<Protocol>, groups: u32) -> io::Result<Self> {
@@ -454,18 +454,18 @@ mod tests {
 
     #[test]
     fn dropped_close_notifications_are_counted() {
-        let news = Subscription::open(Some(netlink::SOCK_DIAG), CLOSED_TCP).unwrap();
-        set_socket_recv_buffer_size(&news.0, 1).unwrap();
-        assert_eq!(news.lost().unwrap(), 0);
+        let subscription = Subscription::open(Some(netlink::SOCK_DIAG), CLOSED_TCP).unwrap();
+        set_socket_recv_buffer_size(&subscription.0, 1).unwrap();
+        assert_eq!(subscription.lost().unwrap(), 0);
         let listener = TcpListener::bind("127.0.0.1:0").unwrap();
         let started = Instant::now();
-        while news.lost().unwrap() == 0 {
+        while subscription.lost().unwrap() == 0 {
             assert!(started.elapsed() < Duration::from_secs(20), "connections end, and nothing is lost");
             drop(TcpStream::connect(listener.local_addr().unwrap()).unwrap());
             drop(listener.accept().unwrap());
         }
         let mut reported = 0;
-        news.read_closed_tcp(|_| reported += 1);
+        subscription.read_closed_tcp(|_| reported += 1);
         assert!(reported > 0, "buffered notifications are delivered");
     }
 

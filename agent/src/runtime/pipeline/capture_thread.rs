@@ -42,7 +42,7 @@ pub struct Feed {
     skips: Skips,
     table: FlowTable,
     /// Whether eBPF also observes requests. If so, unparsed traffic on captured connections is not reported.
-    is_second_view: bool,
+    has_ebpf: bool,
     output: Output,
     queue: SyncSender<OutputChunk>,
     overflow: Overflow,
@@ -72,7 +72,7 @@ impl Feed {
         Self {
             fragments: Fragments::default(),
             skips: Skips::default(),
-            is_second_view: false,
+            has_ebpf: false,
             table: FlowTable::new(config),
             output: Output::default(),
             queue,
@@ -90,8 +90,8 @@ impl Feed {
     }
 
     /// Records that eBPF also observes requests.
-    pub fn is_second_view(&mut self) {
-        self.is_second_view = true;
+    pub fn mute_unparsed(&mut self) {
+        self.has_ebpf = true;
     }
 
     /// Subscribes to settings updates, which control request parsing for new flows.
@@ -158,7 +158,7 @@ impl Feed {
     /// Reports skipped frames by reason, and unparsed traffic on connections.
     fn report_unparsed(&mut self) {
         let mut unread = self.table.take_unparsed();
-        if self.is_second_view {
+        if self.has_ebpf {
             unread = UnparsedTraffic::default();
         }
         for (skip, count) in std::mem::take(&mut self.skips).iter() {

@@ -41,7 +41,7 @@ impl Peers {
     pub(crate) async fn replicate(self, dictionary: Dictionary) {
         let pushing = async {
             loop {
-                dictionary.news().await;
+                dictionary.wait_for_pushes().await;
                 tokio::time::sleep(PUSH_DELAY).await;
                 self.push_updates(&dictionary).await;
             }
@@ -79,8 +79,8 @@ impl Peers {
     async fn push_updates(&self, dictionary: &Dictionary) {
         let (placement, now) = (self.placement(), Instant::now());
         let mut nodes: Vec<NodeId> = self.others().into_iter().map(|(node, _)| node).collect();
-        nodes.retain(|node| placement.is_in_region(*node) && !self.silent().is_left_alone(*node, now));
-        let updates = dictionary.take_news(&nodes, |partition| placement.owners(partition));
+        nodes.retain(|node| placement.is_in_region(*node) && !self.silent().is_backing_off(*node, now));
+        let updates = dictionary.take_pushes(&nodes, |partition| placement.owners(partition));
         let pushes = updates.into_iter().map(async |(node, requests)| {
             let Some(address) = placement.address(node) else { return };
             if let Err(status) = self.push(address, requests).await {
@@ -200,7 +200,7 @@ impl Peers {
             }
             let mut differs = false;
             for comparison in all.iter_mut() {
-                let Some(request) = comparison.glance(dictionary) else { continue };
+                let Some(request) = comparison.summary_request(dictionary) else { continue };
                 let response = within(COMPARE_TIMEOUT, self.node(address)?.compare(request)).await?;
                 differs |= comparison.narrow(response.get_ref());
             }

@@ -38,11 +38,11 @@ fn cluster() -> (Vec<Dictionary>, Placement) {
     ((1..=4).map(|node| open(node, &Memory::default())).collect(), placement)
 }
 
-/// Brings the news of one node to those who are to hear them.
+/// Delivers the queued pushes of one node.
 fn tell(nodes: &[Dictionary], from: u16, placement: &Placement) {
     let others: Vec<NodeId> = (1..=4).filter(|node| *node != from).map(id).collect();
     for (node, requests) in
-        nodes[usize::from(from) - 1].take_news(&others, |partition| placement.owners("", partition))
+        nodes[usize::from(from) - 1].take_pushes(&others, |partition| placement.owners("", partition))
     {
         for request in requests {
             nodes[usize::from(node.get()) - 1].take(request.entries).unwrap();
@@ -81,7 +81,10 @@ fn holders_hear_of_a_new_name_at_once_and_others_do_not() {
         let expected = (node != stranger).then_some(given);
         assert_eq!(dictionary.lookup(Kind::Endpoint, &name), expected, "node {node}");
     }
-    assert!(nodes[1].take_news(&[id(3)], |partition| placement.owners("", partition)).is_empty(), "no echo");
+    assert!(
+        nodes[1].take_pushes(&[id(3)], |partition| placement.owners("", partition)).is_empty(),
+        "no echo"
+    );
 }
 
 #[test]
@@ -160,13 +163,13 @@ fn names_on_their_way_are_not_compared_and_lost_ones_are() {
     let mut names = (0..).map(|number| format!("/path/{number}")).filter(is_of_both);
     let [lost, late] = [(); 2].map(|()| names.next().unwrap());
     nodes[0].id(Kind::Endpoint, &lost).unwrap();
-    nodes[0].take_news(&[id(2)], |partition| placement.owners("", partition));
+    nodes[0].take_pushes(&[id(2)], |partition| placement.owners("", partition));
     nodes[0].id(Kind::Endpoint, &late).unwrap();
     let owners = |partition| placement.owners("", partition);
     let all = comparisons(id(1), id(2), owners, false);
     let mut comparison = all.into_iter().find(|comparison| comparison.scope == Scope::All).unwrap();
     let mut look = || {
-        let response = nodes[1].compare(&comparison.glance(&nodes[0]).unwrap()).unwrap();
+        let response = nodes[1].compare(&comparison.summary_request(&nodes[0]).unwrap()).unwrap();
         assert_eq!(response.entries, []);
         assert!(comparison.narrow(&response));
         response.partitions.len()
@@ -237,7 +240,7 @@ fn while_an_owner_is_silent_those_who_stand_in_for_it_are_asked() {
     assert!(asked(&silent, replicas[0]).is_empty(), "the first that stands in names it");
     replicas.iter().for_each(|replica| silent.note(*replica, false, now));
     assert!(asked(&silent, id(stranger)).is_empty(), "labelling goes on alone");
-    assert!(!silent.is_left_alone(id(1), now + Duration::from_secs(1)));
+    assert!(!silent.is_backing_off(id(1), now + Duration::from_secs(1)));
     silent.note(id(1), true, now);
     assert_eq!(asked(&silent, id(stranger)), [id(1)]);
 }
