@@ -42,7 +42,7 @@ impl AddressBudget {
         }
     }
 
-    /// Whether a record may be published. Queries still name the peers at an address that is not.
+    /// Whether a record may be published. Queries still resolve the peers at an unpublished address.
     pub(super) fn admit(&mut self, record: &Record) -> bool {
         if record.topic.first() != Some(&(Topic::Address as u8)) {
             return true;

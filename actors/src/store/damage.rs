@@ -19,7 +19,7 @@ pub struct BrokenParts {
 }
 
 impl Store {
-    /// Lists the tables that have detached broken parts on the server that answers.
+    /// Lists the tables that have detached broken parts on the server that responds.
     pub async fn broken_parts(&self) -> Result<Vec<BrokenParts>, Error> {
         let databases: Vec<_> = TABLES.iter().map(|table| format!("'{}'", table.database)).collect();
         // The ID of a time partition is its first second.

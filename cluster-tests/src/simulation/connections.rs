@@ -356,7 +356,7 @@ impl World {
         }
     }
 
-    /// Handles a node's crash. Its kernel may reset the connections, or the agents may hear nothing.
+    /// Handles a node's crash. Its kernel may reset the connections, or the agents may get no signal.
     pub(super) fn break_streams(&mut self, node: usize, sends_reset: bool) {
         let broken: Vec<u64> = self
             .connections

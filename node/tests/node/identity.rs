@@ -84,7 +84,7 @@ async fn neither_forged_gossip_nor_a_dead_members_address_gives_access_to_a_clus
     let mut client = NodeServiceClient::connect(one.grpc.clone()).await.unwrap();
     assert_eq!(client.forward(ForwardRequest::default()).await.unwrap_err().code(), Code::Unauthenticated);
 
-    // The attacker takes over the address and answers like a gRPC server. The first node still calls it.
+    // The attacker takes over the address and poses as a gRPC server. The first node still calls it.
     two.child.kill().await.unwrap();
     let listener = TcpListener::bind(two.grpc.trim_start_matches("http://")).await.unwrap();
     let (mut stream, _) = timeout(TEST_TIMEOUT, listener.accept()).await.unwrap().unwrap();

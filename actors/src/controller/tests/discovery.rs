@@ -100,7 +100,7 @@ async fn pods_are_stored_once_and_end_when_missing_from_full_listing() {
 }
 
 #[tokio::test]
-async fn another_node_labels_alike_and_ends_resources_that_vanished_unwatched() {
+async fn another_node_labels_identically_and_ends_resources_that_vanished_unwatched() {
     let dir = tempfile::tempdir().unwrap();
     let (first, first_names) = node(dir.path(), 1).await;
     let (second, names) = node(dir.path(), 2).await;

@@ -48,7 +48,7 @@ impl Fixture {
 }
 
 #[tokio::test]
-async fn a_host_is_learned_only_when_a_row_names_it_and_keeps_its_id() {
+async fn host_is_fetched_only_when_a_row_refers_to_it_and_keeps_its_id() {
     let cluster = Fixture::start().await;
     assert_eq!(cluster.service().await, None);
     cluster.connect(0, "m1", 0, web_inventory()).await;
@@ -86,7 +86,7 @@ async fn a_failover_invalidates_nothing_and_the_old_node_cannot_undo_later_chang
 }
 
 #[tokio::test]
-async fn an_address_on_two_nodes_names_neither_host() {
+async fn address_on_two_nodes_resolves_to_neither_host() {
     let cluster = Fixture::start().await;
     cluster.connect(2, "m1", 0, web_inventory()).await;
     assert_eq!(cluster.service().await.as_deref(), Some("nginx"));
@@ -109,7 +109,7 @@ async fn a_forwarded_port_is_named_after_its_backend_on_a_third_host() {
 }
 
 #[tokio::test]
-async fn a_host_that_has_left_is_not_named_when_the_lookup_times_out() {
+async fn departed_host_is_not_resolved_when_the_lookup_times_out() {
     struct TimesOut;
     impl HostLookup for TimesOut {
         fn hosts_at(&self, addresses: &[[u8; 16]]) -> Result<Vec<Vec<RemoteHost>>, dictionary::Error> {

@@ -18,26 +18,26 @@ use crate::local_state::ColumnFamily;
 use crate::metadata::placement::{Owners, PARTITIONS, PartitionId, entry_hash, partition_of};
 use crate::metadata::records::{Reach, Record, paginate};
 
-/// Entries of one answer: 256 bytes each at most, so they fit in one message.
+/// Maximum entries per response. At up to 256 bytes each, they fit in one message.
 pub(super) const ENTRIES_MAX: u32 = 10_000;
 
 /// Which entries of a partition are compared.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Scope {
     All,
-    /// Those whose ids this node gave.
+    /// Entries whose IDs this node allocated.
     Of(NodeId),
-    /// Those whose names have several ids.
+    /// Entries whose values have several IDs.
     Aliases,
     /// The records with this reach, instead of entries.
     Records(Reach),
 }
 
-/// What a node knows of a partition.
+/// A summary of a node's entries in one partition.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 pub struct Digest {
     pub entries: u32,
-    /// Exclusive or of the entries' hashes: the order in which they came does not count.
+    /// XOR of the entries' hashes, so insertion order is irrelevant.
     pub hash: u64,
 }
 
@@ -59,13 +59,13 @@ pub(super) struct Digests(Mutex<Known>);
 
 #[derive(Default)]
 struct Known {
-    /// By partition, as the other lists.
+    /// Indexed by partition, like the other lists.
     all: Vec<Digest>,
-    /// By the number of the node that gave the ids: 16 KiB each.
+    /// Keyed by the node that allocated the IDs; 16 KiB per node.
     of: BTreeMap<u32, Vec<Digest>>,
     aliases: Vec<Digest>,
-    /// The ids of names that have several. Two nodes give one name at a time only while they cannot hear each
-    /// other, so these are few.
+    /// The IDs of values that have several. These are rare: two nodes allocate an ID for the same value only
+    /// while they cannot reach each other.
     aliased: BTreeMap<(PartitionId, Kind, Arc<str>), BTreeSet<u32>>,
 }
 
@@ -81,7 +81,7 @@ impl Known {
     }
 }
 
-/// The place of a partition in a list that has none until it is needed.
+/// A partition's slot in a lazily allocated list.
 fn place(list: &mut Vec<Digest>, partition: PartitionId) -> &mut Digest {
     if list.is_empty() {
         list.resize(PARTITIONS.into(), Digest::default());
@@ -90,8 +90,7 @@ fn place(list: &mut Vec<Digest>, partition: PartitionId) -> &mut Digest {
 }
 
 impl Digests {
-    /// Counts an entry; each is counted once in the life of the process. `known` is an id that its name had
-    /// before.
+    /// Adds an entry; call this once per entry and process. `known` is an ID that its value already had.
     pub(super) fn add(&self, kind: Kind, id: u32, name: &Arc<str>, known: Option<u32>) {
         let mut digests = self.lock();
         let partition = partition_of(kind, name);
@@ -107,7 +106,7 @@ impl Digests {
         }
     }
 
-    /// Takes out an entry that was counted.
+    /// Removes a previously added entry.
     pub(super) fn remove(&self, kind: Kind, id: u32, name: &Arc<str>) {
         let mut digests = self.lock();
         let partition = partition_of(kind, name);
@@ -116,7 +115,7 @@ impl Digests {
         let Known { aliases, aliased, .. } = &mut *digests;
         let key = (partition, kind, Arc::clone(name));
         let Some(ids) = aliased.get_mut(&key).filter(|ids| ids.contains(&id)) else { return };
-        // The last one is no alias.
+        // A single remaining ID is no longer an alias.
         let gone = if ids.len() > 2 { BTreeSet::from([id]) } else { std::mem::take(ids) };
         for id in &gone {
             place(aliases, partition).remove(kind, *id, name);
@@ -132,7 +131,7 @@ impl Digests {
         partitions.iter().map(|partition| digests.get(scope, *partition)).collect()
     }
 
-    /// All ids of a name that has several; none otherwise.
+    /// All IDs of a value that has several; empty otherwise.
     pub(super) fn ids_of(&self, kind: Kind, name: &Arc<str>) -> Vec<u32> {
         let key = (partition_of(kind, name), kind, Arc::clone(name));
         self.lock().aliased.get(&key).map_or_else(Vec::new, |ids| ids.iter().copied().collect())
@@ -187,18 +186,18 @@ pub fn comparisons(
     comparisons
 }
 
-/// What a node that goes compares with another one: all of what that one holds now.
+/// The comparison that a departing node runs with `other`, covering all partitions that `other` now holds.
 pub fn hand_over(other: NodeId, owners: impl Fn(PartitionId) -> Owners) -> Comparison {
     let left = PartitionId::all().filter(|partition| owners(*partition).holds(other)).collect();
     Comparison { scope: Scope::All, left, only_learns: false }
 }
 
-/// Makes both ends know what either knew in a scope of some partitions.
+/// Syncs one scope of a set of partitions between two nodes.
 #[derive(Debug)]
 pub struct Comparison {
     scope: Scope,
     left: Vec<PartitionId>,
-    /// The other node need not know all that this one does.
+    /// Pull only: nothing is sent to the other node.
     only_learns: bool,
 }
 
@@ -215,8 +214,8 @@ impl Comparison {
         let digests = self.left.iter().zip(digests).map(|(partition, Digest { entries, hash })| {
             PartitionDigest { partition: partition.get().into(), entries, hash }
         });
-        // Few partitions have aliases, and many none of what a node named itself: those that are not told
-        // have none.
+        // Omit empty digests where most are empty: few partitions have aliases, and many have no IDs
+        // allocated by this node.
         let are_all_reported = matches!(self.scope, Scope::All | Scope::Records(_)) || self.only_learns;
         let request = CompareRequest {
             partitions: digests.filter(|digest| are_all_reported || digest.entries > 0).collect(),
@@ -228,14 +227,14 @@ impl Comparison {
         (!self.left.is_empty()).then_some(request)
     }
 
-    /// Asks only which partitions differ, which costs next to nothing. None when there is nothing to ask, and
-    /// of aliases, which are few.
+    /// A cheap request that only finds out which partitions differ. `None` if the comparison is complete or
+    /// covers aliases, which are few.
     pub fn summary_request(&self, dictionary: &Dictionary) -> Option<CompareRequest> {
         let request = self.request(dictionary).filter(|_| self.scope != Scope::Aliases)?;
         Some(CompareRequest { only_partitions: true, ..request })
     }
 
-    /// Leaves out partitions that do not differ; whether any are left.
+    /// Drops the partitions that do not differ. Returns whether any remain.
     pub fn narrow(&mut self, response: &CompareResponse) -> bool {
         let differing: HashSet<PartitionId> =
             response.partitions.iter().filter_map(|number| partition(*number)).collect();
@@ -243,7 +242,7 @@ impl Comparison {
         !self.left.is_empty()
     }
 
-    /// Learns from an answer; the answer to it is what the other node lacks. Blocks for the disk.
+    /// Merges a response, and returns requests that carry what the other node lacks. Blocks on disk I/O.
     pub fn answered(
         &mut self,
         dictionary: &Dictionary,
@@ -253,7 +252,8 @@ impl Comparison {
         let some: Vec<PartitionId> = partitions.iter().filter_map(|number| partition(*number)).collect();
         let before = self.left.len();
         self.left.retain(|partition| !some.contains(partition));
-        // Who names a partition that was not asked for would make this go on for ever.
+        // Stop unless there is progress: a peer that returns unrequested partitions would cause an endless
+        // loop.
         if some.is_empty() || self.left.len() == before {
             self.left.clear();
             return Ok(vec![]);
@@ -283,7 +283,7 @@ impl Comparison {
     }
 }
 
-/// An entry as nodes tell it.
+/// Converts an entry to its wire format.
 pub(super) fn to_wire((entry, is_stored): (Entry, bool)) -> DictionaryEntry {
     let Entry { kind, id, name } = entry;
     DictionaryEntry { kind: kind as u32, id, name, is_stored }
@@ -317,9 +317,9 @@ impl Dictionary {
         if entries.is_empty() { Ok(Learned::default()) } else { self.take(entries) }
     }
 
-    /// Answers another node's question: of the partitions that differ, as many as fit in one answer.
+    /// Serves another node's comparison: returns as many differing partitions as fit in one response.
     ///
-    /// Blocks for the disk.
+    /// Blocks on disk I/O.
     pub fn compare(&self, request: &CompareRequest) -> Result<CompareResponse, Error> {
         let of = u16::try_from(request.of_node).ok().and_then(NodeId::new);
         let scope = match (Reach::ALL.into_iter().find(|reach| *reach as u32 == request.records), of) {
@@ -362,9 +362,9 @@ impl Dictionary {
         })
     }
 
-    /// Takes entries that another node tells. A kind that this release does not know is left out.
+    /// Merges entries received from another node, skipping kinds that this release does not know.
     ///
-    /// Blocks for the disk.
+    /// Blocks on disk I/O.
     pub fn take(&self, entries: Vec<DictionaryEntry>) -> Result<Learned, Error> {
         // A region has one store, so entries that another node has written need not be written again.
         let (stored, fresh): (Vec<_>, Vec<_>) = entries.into_iter().partition(|entry| entry.is_stored);
@@ -383,8 +383,8 @@ impl Dictionary {
         Ok(learned)
     }
 
-    /// Of these partitions, as many as hold `entries_max` entries together here; one at least, so that all
-    /// have their turn.
+    /// The leading partitions that together have at most `entries_max` local entries. Includes at least one,
+    /// to guarantee progress.
     pub(super) fn some_of(
         &self,
         scope: Scope,
@@ -403,8 +403,8 @@ impl Dictionary {
         some
     }
 
-    /// Every entry in a scope of some partitions, and whether the store has it for certain. Reads the whole
-    /// dictionary from the disk, and blocks for it.
+    /// All entries in a scope of these partitions, and whether each is definitely in ClickHouse. Blocks on a
+    /// scan of the whole dictionary.
     pub(super) fn entries(
         &self,
         scope: Scope,
@@ -433,15 +433,15 @@ impl Dictionary {
         damaged.map_or_else(|| Ok(self.with_state(entries)), Err)
     }
 
-    /// Whether the store has each of these for certain. They were read before: an entry that is made
-    /// meanwhile would be on the disk, and not among those that were known to be on their way.
+    /// Adds whether each entry is definitely in ClickHouse. This must follow the disk read: otherwise an
+    /// entry created in between would be on disk but not seen as pending.
     fn with_state(&self, entries: Vec<Entry>) -> Vec<(Entry, bool)> {
         let ids: Vec<_> = entries.iter().map(|entry| (entry.kind, entry.id)).collect();
         entries.into_iter().zip(self.inner.are_stored(&ids)).collect()
     }
 
-    /// Every id of a name, the canonical one first, and whether the store has it for certain. Reads all names
-    /// of the kind from the disk, and blocks for it.
+    /// All IDs of a value, canonical first, and whether each is definitely in ClickHouse. Blocks on a scan of
+    /// the whole kind.
     pub fn ids_of(&self, kind: Kind, name: &str) -> Result<Vec<(u32, bool)>, Error> {
         let name = truncated(name);
         let mut entries = Vec::new();
@@ -458,8 +458,8 @@ impl Dictionary {
         Ok(self.with_state(entries).into_iter().map(|(entry, is_stored)| (entry.id, is_stored)).collect())
     }
 
-    /// Up to `entries_max` entries that follow one in the order of kind and id, and whether the store has
-    /// them for certain. Blocks for the disk.
+    /// Up to `entries_max` entries after the given kind and ID, and whether each is definitely in ClickHouse.
+    /// Blocks on disk I/O.
     pub fn entries_after(
         &self,
         (kind, id): (u8, u32),

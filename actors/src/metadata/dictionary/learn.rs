@@ -1,7 +1,7 @@
-//! What other nodes named: their entries join this node's own.
+//! Merges the entries allocated by other nodes into this node's dictionary.
 //!
-//! Merging needs no order and no agreement: ids are unique by construction, and the canonical id of a name is
-//! the smallest one known. So nodes that learnt the same entries, in whatever order, answer alike.
+//! Merging needs no ordering or consensus: IDs are unique by construction, and a value's canonical ID is the
+//! smallest one known. Nodes that have received the same entries, in any order, thus return the same IDs.
 
 use std::{
     collections::HashMap,
@@ -18,10 +18,10 @@ use super::{
 };
 use crate::local_state::{Changes, ColumnFamily, Durability};
 
-/// Keys of entries that the store may not have.
+/// Key prefix of the entries that may be missing from ClickHouse.
 pub(super) const UNCONFIRMED_PREFIX: &[u8] = b"dictionary/unconfirmed/";
 
-/// An id and what it names.
+/// An ID and its tag value.
 #[derive(Debug, Clone, PartialEq, Eq, Hash, PartialOrd, Ord)]
 pub struct Entry {
     pub kind: Kind,
@@ -29,10 +29,10 @@ pub struct Entry {
     pub name: String,
 }
 
-/// Names of one question; a batch brings fewer.
+/// Maximum values per request; a batch has fewer.
 pub const NAMES_MAX: usize = 20_000;
 
-/// Why a node names nothing for another.
+/// Why another node's request for IDs failed.
 #[derive(Debug, thiserror::Error)]
 pub enum Unnamed {
     #[error("more than {NAMES_MAX} names")]
@@ -43,29 +43,29 @@ pub enum Unnamed {
     Dictionary(#[from] Error),
 }
 
-/// What became of entries that another node told.
+/// The outcome of merging another node's entries.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 pub struct Learned {
-    /// Entries that were not known.
+    /// Previously unknown entries.
     pub new: usize,
-    /// Ids that name something else here: nothing was changed.
+    /// IDs that map to a different value on this node. They are ignored.
     pub conflicts: usize,
-    /// Entries that no node can have made.
+    /// Entries that no node could have allocated.
     pub malformed: usize,
 }
 
 impl Dictionary {
-    /// Takes entries that other nodes made. `is_stored` says that their rows are in the store; otherwise they
-    /// go there before any row that uses them, as this node's own do.
+    /// Merges entries from other nodes. `is_stored` means that they are already in ClickHouse; otherwise they
+    /// are written there ahead of any row that uses them, like this node's own.
     ///
-    /// Blocks for the disk; for a sync only when there is a new entry of this node's own.
+    /// Blocks on disk I/O, with an fsync only if a new entry has this node's prefix.
     pub fn learn(&self, entries: &[Entry], is_stored: bool) -> Result<Learned, Error> {
-        // One writer of names at a time; the lock is the allocator's, whose counters an entry may move.
+        // The allocator lock serializes dictionary writes, and an entry may advance the allocator's counters.
         let mut allocator = self.inner.allocator.lock().unwrap_or_else(PoisonError::into_inner);
         let mut learned = Learned::default();
         let mut new: HashMap<(Kind, u32), &str> = HashMap::new();
         for Entry { kind, id, name } in entries {
-            // Who tells it will forget it in a moment, too.
+            // The sender is about to garbage-collect it too.
             if is_stored && self.inner.recently_collected.contains(*kind, *id) {
                 continue;
             }
@@ -103,7 +103,7 @@ impl Dictionary {
         }
         for (kind, id, name) in new {
             if id >> COUNTER_BITS == own {
-                // Given out in a life that this node does not remember: never again.
+                // Allocated by an incarnation that this node has no record of, so it must not be reused.
                 allocator.skip(kind, id & COUNTER_MAX);
             }
             self.inner.insert_entry(kind, id, name, 0);
@@ -111,10 +111,10 @@ impl Dictionary {
         Ok(learned)
     }
 
-    /// Ids for another node, which may have given names ids in the absence of their owner. Their order is
-    /// that of the names; 0 is none.
+    /// Serves another node's request for IDs, first merging any that it allocated while the owner was
+    /// unreachable. IDs are returned in request order; 0 means none.
     ///
-    /// Blocks for the disk.
+    /// Blocks on disk I/O.
     pub fn name(&self, request: &NameIdsRequest) -> Result<NameIdsResponse, Unnamed> {
         let names = &request.names;
         if names.len() > NAMES_MAX {
@@ -132,8 +132,8 @@ impl Dictionary {
             .collect();
         self.learn(&given, false)?;
         let mut ids = self.own_ids(&wanted)?;
-        // When a kind is full here, there is no id for the name. The one of `(other)` names something else,
-        // and the caller would take it for a conflict.
+        // If the kind is full, the value has no ID. The ID of `(other)` maps to a different value, so the
+        // caller would treat it as a conflict.
         for ((kind, name), id) in wanted.iter().zip(&mut ids) {
             if *name != OTHER && self.lookup(*kind, OTHER) == Some(*id) {
                 *id = 0;
@@ -142,7 +142,7 @@ impl Dictionary {
         Ok(NameIdsResponse { ids })
     }
 
-    /// Asks the owners of names; takes what they answer out of `missing`.
+    /// Requests IDs from the values' owners, and removes the resolved positions from `missing`.
     pub(super) fn ask_owners(
         &self,
         wanted: &[(Kind, &str)],
@@ -164,7 +164,7 @@ impl Dictionary {
             return Ok(());
         }
         self.learn(&entries, false)?;
-        // What was told in error is not known now, and gets an id here.
+        // Values whose returned ID was rejected are still unknown, and get a local ID.
         let mut still = Vec::new();
         for at in missing.drain(..) {
             let (kind, name) = wanted[at];
@@ -191,10 +191,10 @@ impl Dictionary {
                 changes.put(ColumnFamily::NameToId, name_key(*kind, name), u64::from(*id).to_be_bytes());
             }
         }
-        // Who told an entry has it on its disk, and rows that use it come behind it in the store. What a
-        // power loss takes from this one comes again, so thousands of names that nodes tell each other at a
-        // time need not wait for as many syncs. Ids of this node's own are another thing: it must not give
-        // them out again.
+        // Skip the fsync, which would be paid for thousands of replicated entries. The sender has each entry
+        // on disk, it reaches ClickHouse ahead of the rows that use it, and anything lost in a power failure
+        // is replicated again. IDs with this node's prefix are the exception, since it must never reallocate
+        // them.
         let own = u32::from(self.inner.config.node_id.get());
         let is_own = new.iter().any(|(_, id, _)| id >> COUNTER_BITS == own);
         let durability = if is_own { Durability::Synced } else { Durability::Written };

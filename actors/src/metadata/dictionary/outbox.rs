@@ -14,12 +14,12 @@ use tokio::sync::Notify;
 use super::{Dictionary, Entry, NodeId, exchange};
 use crate::metadata::placement::{Owners, PartitionId, partition_of};
 
-/// Entries that wait to be told.
+/// Maximum entries waiting to be pushed.
 const NEWS_MAX: usize = 100_000;
-/// Who did not answer is left alone for so long.
+/// Backoff for a node that did not respond.
 const LEAVE_ALONE: Duration = Duration::from_secs(1);
 
-/// Who is to hear of an entry.
+/// The recipients of an entry.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum Audience {
     Holders,
@@ -85,12 +85,12 @@ impl Dictionary {
     }
 }
 
-/// Who did not answer of late.
+/// The nodes that recently failed to respond, and when their backoff ends.
 #[derive(Debug, Default)]
 pub struct Silent(BTreeMap<NodeId, Instant>);
 
 impl Silent {
-    /// Notes whether a node answered.
+    /// Records whether a node responded.
     pub fn note(&mut self, node: NodeId, has_answered: bool, now: Instant) {
         if has_answered {
             self.0.remove(&node);
@@ -103,9 +103,9 @@ impl Silent {
         self.0.get(&node).is_some_and(|until| now < *until)
     }
 
-    /// Whom to ask for the ids of names, and where these stand: the owner of each, or the first that stands
-    /// in for it when the owner does not answer. What stands in no answer this node names itself: it is the
-    /// one to do so, or nobody can be asked.
+    /// Groups the positions in `names` by the node to request their IDs from: the owner, or the first
+    /// available replica while the owner is in backoff. Values that are left out are allocated locally,
+    /// because this node is next in line or no holder is available.
     pub fn questions(
         &self,
         own: NodeId,

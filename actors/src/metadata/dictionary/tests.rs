@@ -162,7 +162,7 @@ proptest! {
 }
 
 #[test]
-fn names_beyond_the_limit_share_one_id_and_are_counted() {
+fn values_beyond_the_limit_share_one_id_and_are_counted() {
     let dir = tempfile::tempdir().unwrap();
     let store = FakeStore::default();
     let dictionary = open(dir.path(), &store, 3);

@@ -237,7 +237,7 @@ mod tests {
         let recorded = sender.seal(ADDRESS, b"message").remove(0);
         receiver.open(ADDRESS, &recorded).unwrap();
         assert_eq!(receiver.open(ADDRESS, &recorded), Err(Refusal::Replayed));
-        // Another node, or the same one after a restart, only answers with a challenge.
+        // Another node, or the same one after a restart, only responds with a challenge.
         let mut other = node("1", "c");
         for _ in 0..2 {
             assert_eq!(response(&mut other, &recorded)[0], CHALLENGE);

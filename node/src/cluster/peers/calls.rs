@@ -10,11 +10,12 @@ use tonic::Status;
 
 use super::{Peers, within};
 
-/// Longer than a node takes that does anything at all.
+/// Ping timeout; ample for any node that is making progress.
 const PING_WITHIN: Duration = Duration::from_secs(2);
 
 impl Peers {
-    /// How fast a node answers. The first call may have to connect, so the second one counts.
+    /// Measures the round-trip time to a node. Takes the faster of two calls, since the first may have to
+    /// connect.
     pub(crate) async fn ping(&self, node_id: u16, address: SocketAddr) -> Result<Duration, String> {
         let mut client = self.client(address).ok_or("its address cannot be used")?;
         let mut fastest = Duration::MAX;
@@ -30,7 +31,7 @@ impl Peers {
         Ok(fastest)
     }
 
-    /// Hands a request to the node that it concerns.
+    /// Forwards a request to the node that it concerns.
     pub(crate) async fn forward(
         &self,
         address: SocketAddr,
@@ -43,7 +44,7 @@ impl Peers {
     }
 }
 
-/// What went wrong, with its cause: the transport's own text says only that it was the transport.
+/// Formats an error with its causes, since the transport's own message is only "transport error".
 pub(super) fn reason(status: &Status) -> String {
     let mut text = status.message().to_owned();
     let mut cause = std::error::Error::source(status);

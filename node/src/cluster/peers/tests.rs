@@ -1,4 +1,4 @@
-//! Nodes that name things together, over real connections.
+//! Tests of ID allocation across nodes, over real connections.
 
 use std::{collections::BTreeSet, path::Path};
 
@@ -12,7 +12,7 @@ use super::*;
 use crate::api::grpc::nodes::PeerService;
 use crate::auth::cluster_secret::FromNode;
 
-/// A node's dictionary, its service, and its way to the others.
+/// A node's dictionary, gRPC service and peer connections.
 struct Member {
     dictionary: Dictionary,
     tasks: Vec<JoinHandle<()>>,
@@ -25,7 +25,7 @@ impl Member {
         let disk = Disk::open(dir).unwrap();
         let dictionary = Dictionary::open(disk, Config::new(own), &HashMap::new()).unwrap();
         let (guides, receiver) = watch::channel(Arc::default());
-        // Who is busy names as well as who is not.
+        // Extend the timeouts, so that results do not depend on machine load.
         let peers = Peers::new(own, receiver, secret, None).patient();
         dictionary.set_owners(Arc::new(peers.clone()));
         let tasks = vec![tokio::spawn(peers.replicate(dictionary.clone()))];
@@ -66,7 +66,7 @@ impl Drop for Member {
     }
 }
 
-/// Two members that know each other, and their sockets: nobody listens yet, and nobody else can.
+/// Two members that know each other, and their sockets, which are bound but not yet listening.
 fn two(dirs: [&Path; 2], secrets: [Option<Secret>; 2]) -> ([Member; 2], [TcpSocket; 2]) {
     let sockets = [(); 2].map(|()| {
         let socket = TcpSocket::new_v4().unwrap();
@@ -107,7 +107,7 @@ fn nodes_of(ids: &[u32]) -> BTreeSet<u32> {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_name_gets_one_id_from_its_owner_whichever_node_meets_it_first() {
+async fn value_gets_one_id_from_its_owner_on_every_node() {
     let dirs = [tempfile::tempdir().unwrap(), tempfile::tempdir().unwrap()];
     let ([mut one, mut two], [first, second]) = two([dirs[0].path(), dirs[1].path()], [None, None]);
     one.serve(first);
@@ -120,7 +120,7 @@ async fn a_name_gets_one_id_from_its_owner_whichever_node_meets_it_first() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn names_that_were_given_apart_become_one_when_the_nodes_meet() {
+async fn ids_allocated_while_partitioned_converge() {
     let dirs = [tempfile::tempdir().unwrap(), tempfile::tempdir().unwrap()];
     let ([mut one, mut two], [first, second]) = two([dirs[0].path(), dirs[1].path()], [None, None]);
     let (some, others) = (names(0..300), names(200..500));
@@ -136,7 +136,7 @@ async fn names_that_were_given_apart_become_one_when_the_nodes_meet() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_server_that_does_not_know_the_secret_is_told_nothing_and_names_nothing() {
+async fn server_without_the_secret_receives_and_allocates_nothing() {
     let dirs = [tempfile::tempdir().unwrap(), tempfile::tempdir().unwrap()];
     let secrets = [None, Some(Secret::of(&["1"]))];
     let ([mut one, two], [first, _second]) = two([dirs[0].path(), dirs[1].path()], secrets);
@@ -146,7 +146,7 @@ async fn a_server_that_does_not_know_the_secret_is_told_nothing_and_names_nothin
 }
 
 #[tokio::test]
-async fn a_comparison_is_broken_off_when_a_node_is_lost_and_not_when_one_comes() {
+async fn comparison_is_aborted_on_node_loss_but_not_on_join() {
     let [one, two, three] = [1, 2, 3].map(|node| NodeId::new(node).unwrap());
     let guide = |nodes: &[NodeId]| {
         let address = |node: &NodeId| (*node, SocketAddr::from(([127, 0, 0, 1], node.get())));

@@ -1,4 +1,4 @@
-//! Four nodes that hold partitions of one dictionary, and what comes to whom.
+//! Tests of replication between four nodes that hold the partitions of one dictionary.
 
 use std::{collections::HashMap, time::Duration};
 
@@ -62,7 +62,7 @@ fn compare(nodes: &[Dictionary], one: u16, other: u16, placement: &Placement) {
     }
 }
 
-/// A name whose owner is the first node, and one that does not hold it.
+/// A value owned by the first node, and a node that does not hold it.
 fn name_of_the_first(placement: &Placement) -> (String, u16) {
     let names = (0..).map(|number| format!("/path/{number}"));
     let owners = |name: &String| placement.owners("", partition_of(Kind::Endpoint, name));
@@ -72,7 +72,7 @@ fn name_of_the_first(placement: &Placement) -> (String, u16) {
 }
 
 #[test]
-fn holders_hear_of_a_new_name_at_once_and_others_do_not() {
+fn new_entries_are_pushed_only_to_holders() {
     let (nodes, placement) = cluster();
     let (name, stranger) = name_of_the_first(&placement);
     let given = nodes[0].id(Kind::Endpoint, &name).unwrap();
@@ -88,11 +88,11 @@ fn holders_hear_of_a_new_name_at_once_and_others_do_not() {
 }
 
 #[test]
-fn every_node_takes_the_canonical_id_of_a_name_with_several() {
+fn all_nodes_adopt_the_canonical_id_of_an_aliased_value() {
     let (nodes, placement) = cluster();
     let (name, stranger) = name_of_the_first(&placement);
-    // In its owner's absence the name gets an id of a node that does not hold it; the owner gives it another,
-    // which is smaller.
+    // While the owner is unreachable, a non-holder allocates an ID for the value. The owner allocates
+    // another, smaller one.
     let large = nodes[usize::from(stranger) - 1].id(Kind::Endpoint, &name).unwrap();
     let small = nodes[0].id(Kind::Endpoint, &name).unwrap();
     assert!(small < large);
@@ -106,12 +106,12 @@ fn every_node_takes_the_canonical_id_of_a_name_with_several() {
 }
 
 #[test]
-fn who_missed_the_news_hears_of_it_in_rounds() {
+fn anti_entropy_repairs_missed_pushes() {
     let (mut nodes, placement) = cluster();
     let (name, stranger) = name_of_the_first(&placement);
     let disk = Memory::default();
     let large = open(stranger, &disk).id(Kind::Endpoint, &name).unwrap();
-    // The process that gave the id ended before it told anybody.
+    // The allocating process exited before it pushed the entry.
     nodes[usize::from(stranger) - 1] = open(stranger, &disk);
     let small = nodes[0].id(Kind::Endpoint, &name).unwrap();
     for (one, other) in [(1, 2), (2, 3), (3, 4), (stranger, 1), (1, 2), (2, 3), (3, 4), (4, 1)] {
@@ -125,10 +125,10 @@ fn who_missed_the_news_hears_of_it_in_rounds() {
 }
 
 #[test]
-fn a_name_that_is_made_while_entries_are_read_is_not_taken_for_stored() {
+fn entry_allocated_during_a_scan_is_not_reported_as_stored() {
     const NAMES: u32 = 400;
     let dictionary = open(2, &Memory::default());
-    // Nothing is ever brought to the store here.
+    // This test never flushes to ClickHouse.
     std::thread::scope(|scope| {
         let naming = scope.spawn(|| {
             (0..NAMES).for_each(|name| assert!(dictionary.id(Kind::Endpoint, &name.to_string()).is_ok()));
@@ -144,7 +144,7 @@ fn a_name_that_is_made_while_entries_are_read_is_not_taken_for_stored() {
 }
 
 #[test]
-fn what_another_node_has_brought_to_the_store_is_not_brought_again() {
+fn entries_stored_by_another_node_are_not_rewritten() {
     for (is_stored, pending) in [(true, 0), (false, 1)] {
         let dictionary = open(2, &Memory::default());
         let told = Entry { kind: Kind::Endpoint, id: 1 << COUNTER_BITS | 7, name: "/a".to_owned() };
@@ -154,7 +154,7 @@ fn what_another_node_has_brought_to_the_store_is_not_brought_again() {
 }
 
 #[test]
-fn names_on_their_way_are_not_compared_and_lost_ones_are() {
+fn comparison_skips_in_flight_entries_and_repairs_lost_ones() {
     let (nodes, placement) = cluster();
     let is_of_both = |name: &String| {
         let owners = placement.owners("", partition_of(Kind::Endpoint, name));
@@ -184,11 +184,11 @@ fn names_on_their_way_are_not_compared_and_lost_ones_are() {
 }
 
 #[test]
-fn a_node_with_an_older_disk_learns_what_it_had_named() {
+fn node_with_restored_disk_recovers_its_own_entries() {
     let (mut nodes, placement) = cluster();
     let (name, stranger) = name_of_the_first(&placement);
     let given = nodes[0].id(Kind::Endpoint, &name).unwrap();
-    // Only a node that does not hold the name has heard of it.
+    // Only a node that does not hold the value has received it.
     let told = Entry { kind: Kind::Endpoint, id: given, name: name.clone() };
     nodes[usize::from(stranger) - 1].learn(&[told], false).unwrap();
     nodes[0] = open(1, &Memory::default());
@@ -204,7 +204,7 @@ fn a_node_with_an_older_disk_learns_what_it_had_named() {
 }
 
 #[test]
-fn an_entry_that_a_full_disk_kept_back_does_not_displace_a_smaller_id() {
+fn entry_delayed_by_full_disk_does_not_displace_a_smaller_id() {
     let disk = Memory::default();
     let dictionary = open(2, &disk);
     disk.set_full(true);
@@ -213,7 +213,7 @@ fn an_entry_that_a_full_disk_kept_back_does_not_displace_a_smaller_id() {
     let small = 1 << COUNTER_BITS | 7;
     let told = Entry { kind: Kind::Endpoint, id: small, name: "/a".to_owned() };
     dictionary.learn(&[told], true).unwrap();
-    // Writes what was kept back as well.
+    // This also persists the entry whose write failed.
     dictionary.id(Kind::Endpoint, "/b").unwrap();
     assert_eq!(dictionary.lookup(Kind::Endpoint, "/a"), Some(small));
     assert_eq!(dictionary.stats()[0].aliases, 1);
@@ -221,7 +221,7 @@ fn an_entry_that_a_full_disk_kept_back_does_not_displace_a_smaller_id() {
 }
 
 #[test]
-fn while_an_owner_is_silent_those_who_stand_in_for_it_are_asked() {
+fn requests_go_to_replicas_while_the_owner_is_unresponsive() {
     let (_, placement) = cluster();
     let (name, stranger) = name_of_the_first(&placement);
     let owners = |partition| placement.owners("", partition);

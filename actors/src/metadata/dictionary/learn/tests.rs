@@ -1,4 +1,4 @@
-//! Nodes that tell each other what they named.
+//! Tests of merging entries from other nodes.
 
 use std::{cell::RefCell, collections::BTreeSet, path::Path};
 
@@ -18,7 +18,7 @@ fn entry(kind: Kind, id: u32, name: &str) -> Entry {
     Entry { kind, id, name: name.to_owned() }
 }
 
-/// Ids that a flush brings to the store.
+/// Flushes and returns the IDs written.
 fn flushed(dictionary: &Dictionary) -> BTreeSet<u64> {
     let ids = RefCell::new(BTreeSet::new());
     let insert = async |names: Vec<Name>| {
@@ -34,7 +34,7 @@ fn flushed(dictionary: &Dictionary) -> BTreeSet<u64> {
 }
 
 #[test]
-fn a_name_with_two_ids_has_the_smallest_on_every_node_and_after_a_start() {
+fn smallest_id_is_canonical_on_every_node_and_after_restart() {
     let (one_dir, two_dir) = (tempfile::tempdir().unwrap(), tempfile::tempdir().unwrap());
     let (one, two) = (open(one_dir.path(), 5), open(two_dir.path(), 6));
     let small = one.id(Kind::Process, "web").unwrap();
@@ -58,7 +58,7 @@ fn a_name_with_two_ids_has_the_smallest_on_every_node_and_after_a_start() {
 }
 
 #[test]
-fn an_id_keeps_its_name_whatever_others_say() {
+fn conflicting_entries_never_change_an_ids_value() {
     let dir = tempfile::tempdir().unwrap();
     let dictionary = open(dir.path(), 5);
     let id = dictionary.id(Kind::Host, "a").unwrap();
@@ -80,7 +80,7 @@ fn an_id_keeps_its_name_whatever_others_say() {
 }
 
 #[test]
-fn a_node_that_forgot_what_it_gave_out_never_gives_it_again() {
+fn ids_of_a_lost_incarnation_are_not_reallocated() {
     let dir = tempfile::tempdir().unwrap();
     let dictionary = open(dir.path(), 5);
     let first = dictionary.id(Kind::Host, "a").unwrap();
@@ -90,7 +90,7 @@ fn a_node_that_forgot_what_it_gave_out_never_gives_it_again() {
 }
 
 #[test]
-fn what_the_store_may_not_have_goes_there_even_after_a_crash_and_the_rest_does_not() {
+fn only_unconfirmed_entries_are_flushed_even_after_a_crash() {
     let dir = tempfile::tempdir().unwrap();
     let dictionary = open(dir.path(), 5);
     let (stored, fresh) = (6 << COUNTER_BITS | 9, 6 << COUNTER_BITS | 4);
@@ -106,7 +106,7 @@ fn what_the_store_may_not_have_goes_there_even_after_a_crash_and_the_rest_does_n
 }
 
 #[test]
-fn digests_survive_a_start_and_entries_say_what_is_stored() {
+fn digests_survive_restart_and_entries_report_stored_state() {
     let dir = tempfile::tempdir().unwrap();
     let dictionary = open(dir.path(), 5);
     let id = dictionary.id(Kind::Host, "a").unwrap();
@@ -127,7 +127,7 @@ fn digests_survive_a_start_and_entries_say_what_is_stored() {
     assert_eq!(dictionary.some_of(Scope::All, all.iter().copied(), 2).len(), all.len());
 }
 
-/// Owners that know one name, and tell an id of another name in error.
+/// Fake owners that know one value, and wrongly return an ID that belongs to another value.
 struct OneName;
 
 impl Owners for OneName {
@@ -138,7 +138,7 @@ impl Owners for OneName {
 }
 
 #[test]
-fn owners_are_asked_first_and_what_they_do_not_answer_is_named_here() {
+fn ids_come_from_owners_with_local_allocation_as_fallback() {
     let dir = tempfile::tempdir().unwrap();
     let dictionary = open(dir.path(), 5);
     dictionary.set_owners(Arc::new(OneName));
@@ -155,7 +155,7 @@ fn owners_are_asked_first_and_what_they_do_not_answer_is_named_here() {
 }
 
 #[test]
-fn a_node_whose_number_is_taken_names_nothing_and_finds_what_is_known() {
+fn duplicate_node_id_suspends_allocation_but_not_lookups() {
     let dir = tempfile::tempdir().unwrap();
     let dictionary = open(dir.path(), 5);
     let known = dictionary.id(Kind::Host, "a").unwrap();
@@ -170,9 +170,10 @@ fn a_node_whose_number_is_taken_names_nothing_and_finds_what_is_known() {
 proptest! {
     #![proptest_config(ProptestConfig { cases: 16, ..ProptestConfig::default() })]
 
-    /// Three nodes that name the same things apart and then hear everything, each in another order.
+    /// Three nodes allocate IDs for the same values independently, then receive all entries in different
+    /// orders.
     #[test]
-    fn nodes_that_heard_the_same_answer_alike(
+    fn nodes_with_the_same_entries_return_the_same_ids(
         names in prop::collection::vec((0..3_usize, 0..12_u8), 1..40),
         orders in prop::collection::vec(any::<u64>(), 3),
     ) {
