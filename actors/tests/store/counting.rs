@@ -3,6 +3,7 @@
 use std::collections::BTreeSet;
 
 use metaflow_actors::store::Store;
+use metaflow_schema::enums::L7Protocol;
 use metaflow_schema::enums::ObservationPoint::{self, Client, ClientProcess, Rest, Server, ServerProcess};
 use proptest::{
     collection::vec,
@@ -27,6 +28,7 @@ struct Observation {
     requests: u32,
     client: u32,
     timed_out: bool,
+    protocol: L7Protocol,
     /// The client address with which the observing host forwards to [`PORT_OF_RELAY`].
     relay: u32,
     agent: u32,
@@ -44,6 +46,7 @@ fn observed(point: ObservationPoint, second: u32, requests: u32) -> Observation 
         requests,
         client: 5,
         timed_out: false,
+        protocol: L7Protocol::Http1,
         relay: 0,
         agent,
         id: second,
@@ -147,21 +150,33 @@ fn cases() -> Vec<(&'static str, Vec<Observation>, u32)> {
 /// the client's name and the latency.
 async fn insert(store: &Store, servers: &[(u64, Vec<Observation>)]) {
     let row = |port: u64, one: &Observation| {
-        let Observation { point, second, requests, client, timed_out, relay, agent, id, is_sampled } = *one;
+        let Observation {
+            point,
+            second,
+            requests,
+            client,
+            timed_out,
+            protocol,
+            relay,
+            agent,
+            id,
+            is_sampled,
+        } = *one;
         let is_client = matches!(point, Client | ClientProcess);
         let (name, latency) = if is_client { (77, 3_000) } else { (0, 1_000) };
         let relay_server = if relay == 0 { 0 } else { PORT_OF_RELAY << 32 };
         let (second, point, timed_out) = (START + second, point as u8, u8::from(timed_out));
         format!(
             "{second},{requests},{timed_out},{latency},{},{port},{},{client},{relay_server},{relay},{point},\
-             {agent},{name},{id}",
+             {agent},{name},{},{id}",
             u8::from(is_sampled),
-            port << 32
+            port << 32,
+            protocol as u8
         )
     };
     let rows: Vec<_> = servers.iter().flat_map(|(port, all)| all.iter().map(|one| row(*port, one))).collect();
     let shared = "server_port, server_key, client_key, relay_server_key, relay_client_key, \
-                  observation_point, agent_id, pid_0";
+                  observation_point, agent_id, pid_0, l7_protocol";
     let types = format!("s, n, failed, us, sampled, {shared}, id").replace(',', " UInt64,");
     // Several statements, because their size is limited.
     store
@@ -311,7 +326,18 @@ async fn services_use_the_servers_figures_and_edges_the_clients() {
     ];
     let both = vec![observed(Client, 10, 7), observed(Server, 10, 7)];
     let boundary = vec![observed(Server, 59, 1), observed(Client, 60, 1)];
-    insert(&store, &[(1, both), (2, restarts.concat()), (3, hung), (4, boundary)]).await;
+    let handshakes = Observation { protocol: L7Protocol::Tls, ..observed(Client, 10, 2) };
+    let with_handshakes = [both.clone(), vec![handshakes]].concat();
+    // For an hour, the server finishes requests a minute after their clients gave up.
+    let slow = |second| {
+        [Observation { timed_out: true, ..observed(Client, second, 1) }, observed(Server, second + 60, 1)]
+    };
+    let chronic = (0..3_600).step_by(60).flat_map(slow).collect();
+    insert(
+        &store,
+        &[(1, both), (2, restarts.concat()), (3, hung), (4, boundary), (5, with_handshakes), (6, chronic)],
+    )
+    .await;
     let split = format!("time >= {}", START + 60);
     for table in ["application_map.1s", "application_map.1m", "l7_flow_log"] {
         for (columns, port, rest, expected) in [
@@ -327,6 +353,8 @@ async fn services_use_the_servers_figures_and_edges_the_clients() {
             ("Sum(request), Avg(rrt)", 2, "AND pid_0 >= 0", "2400 3000"),
             ("Sum(request), Avg(rrt)", 2, &format!("AND {split} AND time < {}", START + 120), "600 3000"),
             ("Sum(request), Sum(timeout)", 3, "", "6 5"),
+            ("Sum(request)", 5, "", "9"),
+            ("Sum(request), Sum(timeout)", 6, "", "60 60"),
         ] {
             let filter = format!("time >= {START} AND server_port = {port} {rest}");
             let query = format!("SELECT {columns} FROM {table} WHERE {filter}");

@@ -177,7 +177,7 @@ impl ApplicationValue {
             server_error: is(ResponseStatus::ServerError),
             timeout: is(ResponseStatus::Timeout),
             pending: 0,
-            checksum: request_hash(session.sequence()),
+            checksum: hash(session.sequence().wrapping_add(session.request_id as u32)),
             rrt_histogram: histogram(&rrt),
             rrt,
         }
@@ -210,17 +210,18 @@ impl ApplicationValue {
             server_error: server_errors,
             timeout: 0,
             pending: 0,
-            checksum: 0,
+            // These requests cannot be identified. The sides' latencies differ, so they never appear equal.
+            checksum: hash(duration_sum_ns as u32),
             rrt_histogram: histogram(&rrt),
             rrt,
         }
     }
 }
 
-/// Identifies a request on both sides. Sequence numbers advance in equal steps, so the hash must not be
+/// A request's term in the checksum. Sequence numbers and IDs advance in equal steps, so the hash must not be
 /// linear, or different sets of requests would have the same sum.
-fn request_hash(sequence: u32) -> u32 {
-    let product = sequence.wrapping_mul(0x9e37_79b1);
+fn hash(identity: u32) -> u32 {
+    let product = identity.wrapping_mul(0x9e37_79b1);
     let product = (product ^ (product >> 15)).wrapping_mul(0x85eb_ca6b);
     product ^ (product >> 13)
 }

@@ -126,27 +126,22 @@ fn without_literals(sql: &str) -> String {
 /// functions.
 static VOCABULARY: LazyLock<HashSet<String>> = LazyLock::new(|| {
     const WORDS: &str = "SELECT DISTINCT FROM WHERE GROUP BY HAVING ORDER DESC LIMIT OFFSET AS IN AND OR NOT \
-        LIKE NULL WITH FILL TO STEP RIGHT ANY JOIN UNION ON g n0 n1 n2 n3 \
-        n d q x flow_tag dictionary kind id name toUInt8 toUInt64 toUnixTimestamp toUnixTimestamp64Micro \
-        toDateTime toDateTime64 toIPv6 \
-        toString toInt64 greatest intDiv nullIf if multiIf transform dictGet startsWith substring \
-        isIPv4String like ilike match round floor ceil abs isNotNull tuple tupleElement \
-        arrayMap arrayFilter arrayReduce arrayElement arrayStringConcat negate toNullable sum count countIf \
-        max min any anyIf uniqIf uniqExactIf \
-        topKIf sumMappedArrays sumIf sumMappedArraysIf maxOrNullIf minOrNullIf avgOrNullIf stddevPopOrNullIf \
-        argMaxOrNullIf \
-        quantileExactOrNullIf \
-        quantileTDigestWeightedOrNullIf histogramIf quantileExactWeightedArrayOrNullIf least \
-        arraySum splitByChar toUInt64OrZero exp2 log2 ids shown attributes \
-        ALL BETWEEN CURRENT FOLLOWING OVER PARTITION PRECEDING RANGE ROW UNBOUNDED WINDOW arrayJoin \
-        ARRAY minute groupArray groupArrayIf arrayDistinct cityHash64 minIf maxIf empty bitTest \
-        bitShiftLeft groupBitOrIf \
-        groupArrayArray sumForEach arrayFold arraySort arrayCumSum arrayDifference arrayEnumerateUniq \
-        arrayReverse arrayPushFront arrayPopBack sumResample groupBitOr bitCount intHash32 CAST toUInt32 \
-        x9e3779b97f4a7c15 xc2b2ae3d27d4eb4f \
-        server client bucket bucket_side side sides best pool winner link whole late late_max nearby \
-        failures answered sampled forwarded is_relayed relayed abandoned amount amounts margin margins \
-        totals checksum step balances first last matched change it row rows keys span spans span_keys";
+         LIKE NULL WITH FILL TO STEP RIGHT ANY JOIN UNION ON g n0 n1 n2 n3 n d q x flow_tag dictionary kind \
+         id name toUInt8 toUInt64 toUnixTimestamp toUnixTimestamp64Micro toDateTime toDateTime64 toIPv6 \
+         toString toInt64 greatest intDiv nullIf if multiIf transform dictGet startsWith substring \
+         isIPv4String like ilike match round floor ceil abs isNotNull tuple tupleElement arrayMap \
+         arrayFilter arrayReduce arrayElement arrayStringConcat negate toNullable sum count countIf max min \
+         any anyIf uniqIf uniqExactIf topKIf sumMappedArrays sumIf sumMappedArraysIf maxOrNullIf minOrNullIf \
+         avgOrNullIf stddevPopOrNullIf argMaxOrNullIf quantileExactOrNullIf quantileTDigestWeightedOrNullIf \
+         histogramIf quantileExactWeightedArrayOrNullIf least arraySum splitByChar toUInt64OrZero exp2 log2 \
+         ids shown attributes ALL BETWEEN CURRENT FOLLOWING OVER PARTITION PRECEDING RANGE ROW UNBOUNDED \
+         WINDOW arrayJoin ARRAY minute groupArray groupArrayIf arrayDistinct cityHash64 minIf maxIf empty \
+         bitTest bitShiftLeft groupBitOrIf groupArrayArray sumForEach arrayFold arraySort arrayCumSum \
+         arrayDifference arrayEnumerateUniq arrayReverse arrayPushFront arrayPopBack sumResample groupBitOr \
+         bitCount intHash32 CAST toUInt32 x9e3779b97f4a7c15 xc2b2ae3d27d4eb4f server client bucket \
+         bucket_side side sides best pool winner link whole late timeouts nearby failures answered sampled \
+         forwarded is_relayed relayed abandoned amount amounts margin settled with_margins totals checksum \
+         step balances first last matched change it row rows keys span spans span_keys";
     let mut words: HashSet<String> = HashSet::new();
     for word in WORDS.split_whitespace() {
         for suffix in ["", "State", "Merge"] {

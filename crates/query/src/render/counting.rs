@@ -104,7 +104,7 @@ impl Measures {
             "application_map" => requests,
             "l7_flow_log" => Self {
                 amount: "(1 + (l7_type = 2)) * (1 + toUInt64(sampled_out))",
-                checksum: "intHash32(if(req_tcp_seq = 0, resp_tcp_seq, req_tcp_seq))",
+                checksum: "intHash32(if(req_tcp_seq = 0, resp_tcp_seq, req_tcp_seq) + request_id)",
                 failures: "(response_status = 2) * (1 + toUInt64(sampled_out))",
                 answered: "l7_type != 0",
                 is_sampled: "sampled_out > 0",
@@ -128,7 +128,7 @@ pub(super) fn side() -> String {
 }
 
 /// One integer for a side of a link in a bucket, which is cheaper to look up than a tuple. `server` is a
-/// hash, and the factors are arbitrary odd numbers. The side is added to the result.
+/// hash, and the factors are arbitrary odd numbers. The side, which is below 4, is added to the result.
 fn key(server: &str, client: &str, bucket: &str) -> String {
     format!("{server} + {client} * 0x9e3779b97f4a7c15 + {bucket} * 0xc2b2ae3d27d4eb4f")
 }
@@ -170,17 +170,18 @@ impl Query<'_> {
         let preferred = self.counting.preferred as u8;
         // A late request adds itself and its response.
         let observed_more = format!(
-            "totals[side] > (totals[best] + margins[best]) * {} + (side > 1) * 2 * late_max \
-             OR totals[side] + margins[side] > 0 AND totals[best] + margins[best] = 0",
+            "totals[side] > totals[best] * {} + (side > 1) * 2 * timeouts AND with_margins[side] > \
+             with_margins[best] OR with_margins[side] > 0 AND with_margins[best] = 0",
             self.measures.tolerance,
         );
         format!(
-            "SELECT arrayJoin(span_keys) + arrayJoin([{preferred}, winner]) FROM (SELECT \
-             groupArrayArray(row.keys) AS span_keys, sumForEach(row.amounts) AS totals, \
-             sumForEach(row.margins) AS margins, max(row.late) AS late_max, arrayFold((best, side) -> \
-             if({observed_more}, side, best), [1, 2, 3], if(late_max + max(row.relayed) > 0, 1, \
-             {preferred})) AS winner FROM ({}) ARRAY JOIN rows AS row, spans AS span GROUP BY server, pool, \
-             span) WHERE winner != {preferred}",
+            "SELECT arrayJoin(span_keys) + arrayJoin([{preferred}, winner]) \
+             FROM (SELECT groupArrayArray(row.keys) AS span_keys, sumForEach(row.settled) AS totals, \
+             sumForEach(row.amounts) AS with_margins, sum(row.abandoned) AS timeouts, \
+             arrayFold((best, side) -> if({observed_more}, side, best), [1, 2, 3], \
+             if(timeouts + max(row.relayed) > 0, 1, {preferred})) AS winner \
+             FROM ({}) ARRAY JOIN rows AS row, spans AS span GROUP BY server, pool, span) \
+             WHERE winner != {preferred}",
             self.spans(),
         )
     }
@@ -209,9 +210,9 @@ impl Query<'_> {
         );
         // Consecutive buckets of one kind form a span: 0 is undecided, 8 matched, and others are one-sided.
         let kind = "multiIf(it.late > 0, 0, matched > 0, 8, bitCount(it.nearby) = 1, it.nearby, 0)";
-        let row = "CAST((bucket, step, late, nearby, relayed, keys, amounts, margins), 'Tuple(bucket UInt32, \
-                   step Int64, late Int64, nearby UInt8, relayed UInt8, keys Array(UInt64), \
-                   amounts Array(UInt64), margins Array(UInt64))')";
+        let row = "CAST((bucket, step, late, nearby, abandoned, relayed, keys, amounts, settled), \
+             'Tuple(bucket UInt32, step Int64, late Int64, nearby UInt8, abandoned Int64, relayed UInt8, \
+             keys Array(UInt64), amounts Array(UInt64), settled Array(UInt64))')";
         format!(
             "SELECT server, pool, arraySort(it -> it.bucket, groupArray({row})) AS rows, \
              arrayCumSum(arrayPushFront(arrayMap(it -> it.step, rows), 0)) AS balances, \
@@ -233,8 +234,8 @@ impl Query<'_> {
         );
         format!(
             "SELECT server, pool, bucket, groupArray({}) AS keys, \
-             sumResample(1, 4, 1)(amount - margin, side) AS amounts, \
-             sumResample(1, 4, 1)(margin, side) AS margins, groupBitOr([1, 2, 4][side]) AS sides, \
+             sumResample(1, 4, 1)(amount, side) AS amounts, \
+             sumResample(1, 4, 1)(amount - margin, side) AS settled, groupBitOr([1, 2, 4][side]) AS sides, \
              sum(toInt64(amount + bitShiftLeft(checksum, 32)) * if(side = {}, 1, -1)) AS step, \
              max(is_relayed) AS relayed, greatest(sum(toInt64(failures) * [1, -1, 0][side]), 0) AS abandoned \
              FROM (SELECT *, intDiv(bucket_side, 4) AS bucket, bucket_side % 4 AS side, \
@@ -251,7 +252,7 @@ impl Query<'_> {
 
     /// The amounts for each link, bucket and side. With the prefix `relay_`, rows are grouped by the link
     /// that they forward to. `margin` is the part that may have no counterpart among the rows read, because
-    /// it is outside the query's buckets or very recent. It is no reason to replace a side.
+    /// it is outside the query's buckets or very recent. It cannot be the only reason to replace a side.
     ///
     /// This selects from the table itself, so that each shard aggregates its own rows. The grouping keys fit
     /// into 16 bytes, for which ClickHouse has a faster hash table.
@@ -261,6 +262,9 @@ impl Query<'_> {
         let ((start, end), Table { database, name, .. }) = (self.bounds(), self.table);
         // A per-minute row is written after the last second that it covers.
         let in_flight = IN_FLIGHT_SECONDS + if self.table.interval == Some(60) { 20 } else { 0 };
+        // Earlier rows are read only for their failures.
+        let first = start.unwrap_or(0) - i64::from(BOUNDARY_SECONDS);
+        let amount = format!("if({second} < {first}, {failures}, {amount})");
         format!(
             "SELECT {} AS server, {prefix}client_key AS client, \
              toUInt32(intDiv({second}, {width}) * 4 + {side}) AS bucket_side, sum({amount}) AS amount, \
@@ -300,9 +304,9 @@ impl Query<'_> {
     /// which are only seen in packets, from the requests on other connections.
     fn server(&self, prefix: &str) -> String {
         let has_requests = self.table.field("endpoint_id").is_some();
-        let tls = format!(" + (l7_protocol = {})", L7Protocol::Tls as u8);
+        let tls = format!(" + (l7_protocol = {}) * 4", L7Protocol::Tls as u8);
         let tls = if has_requests { tls.as_str() } else { "" };
-        format!("{prefix}server_key + ({prefix}client_key = {LOOPBACK_CLIENT_KEY}) * 2 * agent_id{tls}")
+        format!("{prefix}server_key + ({prefix}client_key = {LOOPBACK_CLIENT_KEY}) * 8 * agent_id{tls}")
     }
 
     fn second(&self) -> &'static str {
