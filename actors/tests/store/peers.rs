@@ -141,6 +141,30 @@ async fn a_peer_gets_its_own_name_or_keeps_its_address() {
 }
 
 #[tokio::test]
+async fn a_host_that_failed_over_is_one_host_with_two_sets_of_ids() {
+    let dir = tempfile::tempdir().unwrap();
+    let (engine, store) = kit::engine(dir.path()).await;
+    store_names(&store).await;
+    let (visitor, other_host, other_program) = ((11, 11), (11, 12), (3, 11));
+    let (process, host) = (Kind::Process as u8, Kind::Host as u8);
+    let ids = format!("({process}, 11, 'frontend', 0), ({host}, 11, 'a', 0), ({host}, 12, 'c', 0)");
+    store.rows(&format!("INSERT INTO flow_tag.dictionary VALUES {ids}")).await.unwrap();
+    let with = |more: &[Peer]| {
+        across_regions(10).into_iter().chain(more.iter().map(|client| by_client(20, *client))).collect()
+    };
+    insert(&store, &[with(&[visitor]), with(&[other_host]), with(&[visitor, other_program])]).await;
+    let query = format!(
+        "SELECT server_port, auto_service_0 FROM l7_flow_log WHERE time >= {START} \
+         AND observation_point = 's-p' ORDER BY server_port"
+    );
+    let request = Request { database: None, now_seconds: NEW_YEAR, timezone: None, is_multi_region: true };
+    let Ok(Compiled::Select(statement)) = compile(&query, &request) else { panic!("{query}") };
+    let rows = store.rows(&statement.sql).await.unwrap();
+    assert_eq!(rows, [["1", "frontend"], ["2", "10.1.0.1"], ["3", "10.1.0.1"]]);
+    engine.stop().await;
+}
+
+#[tokio::test]
 async fn named_rows_are_grouped_filtered_and_counted_with_the_others() {
     let dir = tempfile::tempdir().unwrap();
     let (engine, store) = kit::engine(dir.path()).await;

@@ -136,12 +136,12 @@ static VOCABULARY: LazyLock<HashSet<String>> = LazyLock::new(|| {
          histogramIf quantileExactWeightedArrayOrNullIf least arraySum splitByChar toUInt64OrZero exp2 log2 \
          ids shown attributes ALL BETWEEN CURRENT FOLLOWING OVER PARTITION PRECEDING RANGE ROW UNBOUNDED \
          WINDOW arrayJoin ARRAY minute groupArray groupArrayIf arrayDistinct cityHash64 minIf maxIf empty \
-         bitTest bitShiftLeft groupBitOrIf groupArrayArray sumForEach arrayFold arraySort arrayCumSum \
-         arrayDifference arrayEnumerateUniq arrayReverse arrayPushFront arrayPopBack sumResample groupBitOr \
-         bitCount intHash32 CAST toUInt32 x9e3779b97f4a7c15 xc2b2ae3d27d4eb4f server client bucket \
-         bucket_side side sides best pool winner link whole late timeouts nearby failures answered sampled \
-         forwarded is_relayed relayed abandoned amount amounts margin settled with_margins totals checksum \
-         step balances first last matched change it row rows keys span spans span_keys";
+         bitTest bitShiftLeft groupBitOrIf uniqUpToIf groupArrayArray sumForEach arrayFold arraySort \
+         arrayCumSum arrayDifference arrayEnumerateUniq arrayReverse arrayPushFront arrayPopBack sumResample \
+         groupBitOr bitCount intHash32 CAST toUInt32 x9e3779b97f4a7c15 xc2b2ae3d27d4eb4f server client \
+         bucket bucket_side side sides best pool winner link whole late timeouts nearby failures answered \
+         sampled forwarded is_relayed relayed abandoned amount amounts margin settled with_margins totals \
+         checksum step balances first last matched change it row rows keys span spans span_keys";
     let mut words: HashSet<String> = HashSet::new();
     for word in WORDS.split_whitespace() {
         for suffix in ["", "State", "Merge"] {

@@ -8,6 +8,9 @@
 //!
 //! * A link for which rows name two client hosts or two server hosts is not used at all.
 //! * A tag is used only if all of the peer's rows have the same value for it.
+//!
+//! A host whose agent has failed over has different IDs in two regions, for itself and for its tags. So hosts
+//! are compared by key, and tags only among the rows with the same host ID.
 
 use metaflow_schema::{
     Column, Table,
@@ -21,6 +24,8 @@ use super::{Layer, Registry, Sql, Writer, text};
 const SIDES: [&str; 2] = ["_0", "_1"];
 /// Tags whose ID only has a meaning together with their kind.
 const TYPED_TAGS: [&str; 3] = ["auto_service", "auto_instance", "l3_device"];
+/// A peer is named if its own rows in one minute have at most this many host IDs.
+const HOST_IDS_MAX: u8 = 2;
 
 /// What a statement looks up about unresolved peers.
 #[derive(Debug)]
@@ -56,7 +61,8 @@ pub(crate) fn is_unresolved(side: &str) -> Sql {
 
 impl Peers {
     /// A query for one tuple. Each value that is looked up has two arrays in it: links, and their values.
-    fn subquery(&self, evidence: &Evidence) -> String {
+    /// `aliases` is the constant from [`host_aliases`].
+    fn subquery(&self, evidence: &Evidence, aliases: Option<&str>) -> String {
         let mut values: Vec<_> = self.columns.iter().map(|column| agreed_tag(column)).collect();
         if self.is_hourly {
             values.extend(SIDES.map(|side| {
@@ -70,8 +76,11 @@ impl Peers {
             let (needed, own) = (text(&is_unresolved(side)), is_own(side));
             aggregates.push(format!("{value} AS a{at}, max{needed} AND max({own}) AND {is_agreed} AS k{at}"));
         }
-        let [one_client, one_server] =
-            SIDES.map(|side| is_constant(&format!("host_id{side}"), &format!("host_id{side} != 0")));
+        let [one_client, one_server] = SIDES.map(|side| {
+            let id = format!("host_id{side}");
+            let host = aliases.map_or_else(|| id.clone(), |it| format!("transform({id}, {it}.1, {it}.2)"));
+            format!("minIf({host}, {id} != 0) = maxIf({host}, {id} != 0)")
+        });
         let registry = Registry::default();
         let mut table = Writer::new(&registry, Layer::Rows);
         table.table(evidence.table);
@@ -94,14 +103,22 @@ impl Peers {
         )
     }
 
-    /// Defines the subquery as a constant, and with `are_many` each of its arrays too. That costs 5 ms per
-    /// array, but ClickHouse then plans a statement with 60,000 links eight times faster.
-    pub(crate) fn define(&mut self, evidence: &Evidence, are_many: bool, constant: impl Fn(String) -> usize) {
+    /// Defines the subquery as a constant. Across regions, which have many unresolved links, so is each of
+    /// its arrays. That costs 5 ms per array, but a statement with 60,000 links is planned eight times
+    /// faster.
+    pub(crate) fn define(
+        &mut self,
+        evidence: &Evidence,
+        is_multi_region: bool,
+        constant: impl Fn(String) -> usize,
+    ) {
         let define = |subquery| text(&Sql::Constant(constant(subquery)));
-        let tuple = define(self.subquery(evidence));
+        let aliases = is_multi_region.then(|| define(host_aliases()));
+        let tuple = define(self.subquery(evidence, aliases.as_deref()));
         let values = self.columns.len() + if self.is_hourly { SIDES.len() } else { 0 };
-        let array =
-            |at| if are_many { define(format!("SELECT {tuple}.{at}")) } else { format!("{tuple}.{at}") };
+        let array = |at| {
+            if is_multi_region { define(format!("SELECT {tuple}.{at}")) } else { format!("{tuple}.{at}") }
+        };
         self.arrays = (1..=2 * values).map(array).collect();
     }
 
@@ -152,7 +169,19 @@ fn agreed_tag(Column { name, side, .. }: &Column) -> (&'static str, String, Stri
         None => name.clone(),
     };
     let own = is_own(side);
-    (side, format!("anyIf({name}, {own})"), is_constant(&identity, &own))
+    let [pairs, hosts] = [format!("host_id{side}, {identity}"), format!("host_id{side}")]
+        .map(|values| format!("uniqUpToIf({HOST_IDS_MAX})({values}, {own})"));
+    (side, format!("anyIf({name}, {own})"), format!("{pairs} <= least({hosts}, {HOST_IDS_MAX})"))
+}
+
+/// A query for a tuple of two arrays: the IDs of hosts that have several, and the smallest ID of each.
+fn host_aliases() -> String {
+    format!(
+        "SELECT (groupArray(id), groupArray(arrayMin(ids))) FROM (SELECT groupUniqArray(id) AS ids FROM \
+         flow_tag.dictionary WHERE kind = {} GROUP BY cityHash64(name) HAVING length(ids) > 1) ARRAY JOIN \
+         ids AS id",
+        Kind::Host as u8
+    )
 }
 
 /// The condition that a row was observed on the host of this side.
@@ -160,9 +189,4 @@ fn is_own(side: &str) -> String {
     use ObservationPoint::{Client, ClientProcess, Local, Server, ServerProcess};
     let [packets, process] = if side == SIDES[0] { [Client, ClientProcess] } else { [Server, ServerProcess] };
     format!("observation_point IN ({}, {}, {})", packets as u8, process as u8, Local as u8)
-}
-
-/// The condition that the rows that satisfy `rows` all have the same value.
-fn is_constant(value: &str, rows: &str) -> String {
-    format!("minIf({value}, {rows}) = maxIf({value}, {rows})")
 }
