@@ -274,7 +274,7 @@ impl Query<'_> {
              FROM {database}.`{name}` WHERE {}{}{filter} GROUP BY server, client, bucket_side",
             self.server(prefix),
             start.unwrap_or(0),
-            end.map_or(u32::MAX.into(), |end| end - 1),
+            end.unwrap_or(1 << 32) - 1,
             i64::from(now) - in_flight,
             self.range(),
             self.not_duplicate(),
