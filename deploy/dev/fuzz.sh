@@ -52,7 +52,16 @@ verb_fuzz() {
     RUSTFLAGS="${FUZZ_RUSTFLAGS[*]}" cargo build --manifest-path "$ROOT/fuzz/Cargo.toml" --target "$host" \
         --target-dir "$CARGO_TARGET_DIR/fuzz" "${targets[@]/#/--bin=}" ||
         fail "the build of the fuzz targets" "see the compiler output above"
-    for target in "${targets[@]}"; do
-        run_fuzz_target "$CARGO_TARGET_DIR/fuzz/$host/debug/$target" "$seconds"
+    # One target per core at a time.
+    local cores at job jobs failures=0
+    cores=$(nproc)
+    for ((at = 0; at < ${#targets[@]}; at += cores)); do
+        jobs=()
+        for target in "${targets[@]:at:cores}"; do
+            run_fuzz_target "$CARGO_TARGET_DIR/fuzz/$host/debug/$target" "$seconds" &
+            jobs+=($!)
+        done
+        for job in "${jobs[@]}"; do wait "$job" || failures=$((failures + 1)); done
     done
+    [ $failures = 0 ] || fail "$failures of ${#targets[@]} fuzz targets" "see the output above"
 }

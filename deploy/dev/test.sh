@@ -156,8 +156,11 @@ verb_test() {
     timed "lint" verb_lint
     check_ebpf_hash
     timed "build binaries and tests" build_tests
-    try_step "tests" run_tests "$profile"
     if [ "$profile" = all ]; then
+        # These are first because they depend on downloads, whose failures should show early.
+        run_step kernels verb_kernels
+        try_step "Go versions" verb_go
+        try_step "tests" run_tests all
         try_step "UI browser tests" check_ui_in_browser
         try_step "field tests" verb_field
         try_step "Kubernetes" "$ROOT/dev" kubernetes
@@ -165,9 +168,8 @@ verb_test() {
         try_step "documentation" verb_doc
         run_step ebpf check_ebpf_object
         run_step other-target check_other_target
-        try_step "Go versions" verb_go
-        run_step kernels verb_kernels
     else
+        try_step "tests" run_tests default
         run_step_if_changed ebpf check_ebpf_object
         run_step_if_changed other-target check_other_target
         run_step_if_changed kernels verb_kernels "$DEFAULT_TEST_KERNEL"

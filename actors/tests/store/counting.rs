@@ -75,35 +75,11 @@ fn cases() -> Vec<(&'static str, Vec<Observation>, u32)> {
     let timeout = |one| Observation { timed_out: true, ..one };
     let sampled = |one| Observation { is_sampled: true, ..one };
     let cloned = |one| Observation { agent: 1, ..one };
-    let each_minute = |point| (0..30).map(move |minute| observed(point, minute * 60 + 59, 3));
     vec![
         ("the backend of a forwarded port", vec![from(8, observed(Server, 10, 6))], 0),
         ("both sides", vec![observed(ClientProcess, 10, 7), observed(ServerProcess, 10, 7)], 7),
         ("no agent at the server", vec![observed(Client, 0, 4), observed(Client, 59, 3)], 7),
         ("no agent at the client", vec![observed(Server, 0, 4), observed(Server, 59, 3)], 7),
-        ("the client's agent restarts", [restarting(Client, 70..75), steady(Server, 0..240)].concat(), 2_400),
-        ("a restart within a second", [steady(Client, 0..240), restarting(Server, 70..71)].concat(), 2_400),
-        ("the server's agent is down", [steady(Client, 0..240), restarting(Server, 50..190)].concat(), 2_400),
-        ("a minute boundary", [steady(Server, 59..60), delayed(1, steady(Client, 59..60))].concat(), 10),
-        ("an hour boundary", vec![observed(Client, 3_599, 1), observed(Server, 3_601, 1)], 1),
-        ("a job at each boundary", each_minute(Server).chain(delayed(1, each_minute(Client))).collect(), 90),
-        (
-            "a restart with requests in flight",
-            [restarting(Server, 62..96), delayed(1, steady(Client, 0..240))].concat(),
-            2_400,
-        ),
-        (
-            "a delayed response among others",
-            [steady(Server, 0..240), restarting(Client, 50..51), delayed(80, steady(Client, 50..51))]
-                .concat(),
-            2_400,
-        ),
-        (
-            "a response that was lost",
-            [restarting(Client, 50..51), steady(Server, 0..240), vec![timeout(observed(Client, 140, 10))]]
-                .concat(),
-            2_400,
-        ),
         (
             "a forwarded port",
             vec![observed(Client, 10, 6), Observation { relay: 8, ..observed(Server, 10, 6) }],
@@ -142,6 +118,37 @@ fn cases() -> Vec<(&'static str, Vec<Observation>, u32)> {
             "an unreachable server",
             vec![timeout(observed(Client, 10, 5)), from(6, observed(Server, 10, 20))],
             25,
+        ),
+    ]
+}
+
+/// More [`cases`], with gaps and with requests that the sides stamp at different times.
+fn timing_cases() -> Vec<(&'static str, Vec<Observation>, u32)> {
+    let timeout = |one| Observation { timed_out: true, ..one };
+    let each_minute = |point| (0..30).map(move |minute| observed(point, minute * 60 + 59, 3));
+    vec![
+        ("the client's agent restarts", [restarting(Client, 70..75), steady(Server, 0..240)].concat(), 2_400),
+        ("a restart within a second", [steady(Client, 0..240), restarting(Server, 70..71)].concat(), 2_400),
+        ("the server's agent is down", [steady(Client, 0..240), restarting(Server, 50..190)].concat(), 2_400),
+        ("a minute boundary", [steady(Server, 59..60), delayed(1, steady(Client, 59..60))].concat(), 10),
+        ("an hour boundary", vec![observed(Client, 3_599, 1), observed(Server, 3_601, 1)], 1),
+        ("a job at each boundary", each_minute(Server).chain(delayed(1, each_minute(Client))).collect(), 90),
+        (
+            "a restart with requests in flight",
+            [restarting(Server, 62..96), delayed(1, steady(Client, 0..240))].concat(),
+            2_400,
+        ),
+        (
+            "a delayed response among others",
+            [steady(Server, 0..240), restarting(Client, 50..51), delayed(80, steady(Client, 50..51))]
+                .concat(),
+            2_400,
+        ),
+        (
+            "a response that was lost",
+            [restarting(Client, 50..51), steady(Server, 0..240), vec![timeout(observed(Client, 140, 10))]]
+                .concat(),
+            2_400,
         ),
     ]
 }
@@ -221,7 +228,7 @@ async fn insert(store: &Store, servers: &[(u64, Vec<Observation>)]) {
 async fn every_table_counts_each_request_once() {
     let dir = tempfile::tempdir().unwrap();
     let (engine, store) = kit::engine(dir.path()).await;
-    let cases = cases();
+    let cases = [cases(), timing_cases()].concat();
     let servers: Vec<_> = (1..).zip(&cases).map(|(port, (_, rows, _))| (port, rows.clone())).collect();
     insert(&store, &servers).await;
     let requests = ["application_map.1s", "application_map.1m", "l7_flow_log"].map(|it| (it, "Sum(request)"));
