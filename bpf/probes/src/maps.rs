@@ -4,6 +4,8 @@ use aya_ebpf::macros::map;
 use aya_ebpf::maps::{Array, HashMap, LruHashMap, PerCpuArray, RingBuf};
 use bpf_abi::{LOST_MAX, PORT_WORDS, SocketPolicy, constant, counter, go_register};
 
+use crate::kernel::masked;
+
 /// Ring buffer of records for the agent. It is shared by all CPUs, so that a thread's records stay in order.
 /// The agent may override its size.
 #[map]
@@ -121,8 +123,10 @@ pub(crate) fn is_ignored(one: u16, other: u16) -> bool {
 
 #[inline(always)]
 fn holds(ports: *const [u64; PORT_WORDS], port: u16) -> bool {
-    // SAFETY: a 16-bit value shifted right by six is less than the number of words.
-    let word = unsafe { core::ptr::read_volatile(ports.cast::<u64>().add((port >> 6) as usize)) };
+    // Linux 5.10 forgets the range of a port that has been on the stack.
+    let index = masked!(u64::from(port >> 6), PORT_WORDS - 1);
+    // SAFETY: the index is less than the number of words.
+    let word = unsafe { core::ptr::read_volatile(ports.cast::<u64>().add(index as usize)) };
     word >> (port & 63) & 1 == 1
 }
 
