@@ -11,19 +11,19 @@ FUZZ_RUSTFLAGS=(
     -Cllvm-args=-sanitizer-coverage-{level=4,inline-8bit-counters,pc-table,trace-compares}
 )
 
-# run_fuzz_target BINARY SECONDS. The corpus stays in the cache, so each run continues the previous one.
+# run_fuzz_target SECONDS BINARY. The corpus stays in the cache, so each run continues the previous one.
 run_fuzz_target() {
-    local target=${1##*/}
+    local target=${2##*/}
     local work=$CACHE/fuzz/$target regressions=$ROOT/fuzz/regressions/$target
     local inputs=("$work/corpus")
     if [ -d "$regressions" ]; then inputs+=("$regressions"); fi
     python3 "$ROOT/fuzz/seed.py" "$target" "$work/corpus"
     # Inputs exceed the parsers' buffers of up to 16 KiB, and are far too small to justify 10 s or 256 MiB.
-    if ! "$1" -max_total_time="$2" -max_len=20000 -timeout=10 -malloc_limit_mb=256 \
+    if ! "$2" -max_total_time="$1" -max_len=20000 -timeout=10 -malloc_limit_mb=256 \
         -artifact_prefix="$work/" "${inputs[@]}" >"$work/log" 2>&1; then
         tail -n 40 "$work/log" >&2
         fail "fuzzing $target (full output in $work/log)" \
-            "reproduce with '$1 FILE', and commit FILE to fuzz/regressions/$target/ with the fix"
+            "reproduce with '$2 FILE', and commit FILE to fuzz/regressions/$target/ with the fix"
     fi
     say "$target: $(tail -n 1 "$work/log")"
 }
@@ -52,16 +52,5 @@ verb_fuzz() {
     RUSTFLAGS="${FUZZ_RUSTFLAGS[*]}" cargo build --manifest-path "$ROOT/fuzz/Cargo.toml" --target "$host" \
         --target-dir "$CARGO_TARGET_DIR/fuzz" "${targets[@]/#/--bin=}" ||
         fail "the build of the fuzz targets" "see the compiler output above"
-    # One target per core at a time.
-    local cores at job jobs failures=0
-    cores=$(nproc)
-    for ((at = 0; at < ${#targets[@]}; at += cores)); do
-        jobs=()
-        for target in "${targets[@]:at:cores}"; do
-            run_fuzz_target "$CARGO_TARGET_DIR/fuzz/$host/debug/$target" "$seconds" &
-            jobs+=($!)
-        done
-        for job in "${jobs[@]}"; do wait "$job" || failures=$((failures + 1)); done
-    done
-    [ $failures = 0 ] || fail "$failures of ${#targets[@]} fuzz targets" "see the output above"
+    on_all_cores run_fuzz_target "$seconds" -- "${targets[@]/#/$CARGO_TARGET_DIR/fuzz/$host/debug/}"
 }

@@ -176,11 +176,11 @@ kernel_tests() {
 }
 
 verb_kernels() {
-    local versions=("$@") version
+    local versions=("$@")
     [ $# -gt 0 ] || versions=(5.10 6.1 6.12)
     setup_kernels "${versions[@]}" || return 0
     setup_rust
     setup_rocksdb
     kernel_programs || fail "the build" "see the compiler output above"
-    for version in "${versions[@]}"; do boot_kernel "$version"; done
+    on_all_cores boot_kernel -- "${versions[@]}"
 }

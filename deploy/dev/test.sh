@@ -46,6 +46,23 @@ try_step() {
     timed "$1" keep_going "$@"
 }
 
+# on_all_cores COMMAND... -- ITEM...: runs a single-threaded command for each item, one per core at a time.
+on_all_cores() {
+    local command=() jobs item job failures=0
+    while [ "$1" != -- ]; do command+=("$1") && shift; done
+    shift
+    while [ $# -gt 0 ]; do
+        jobs=()
+        for item in "${@:1:$(nproc)}"; do
+            "${command[@]}" "$item" &
+            jobs+=($!)
+            shift
+        done
+        for job in "${jobs[@]}"; do wait "$job" || failures=$((failures + 1)); done
+    done
+    [ $failures = 0 ] || fail "$failures runs of ${command[0]}" "see the output above"
+}
+
 # inputs_hash STEP: hashes all files that the step depends on.
 inputs_hash() {
     # shellcheck disable=SC2086 # a list of paths
