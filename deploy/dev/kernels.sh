@@ -112,6 +112,9 @@ kernel_image() {
     printf '%s\n' "${KERNEL_TESTS[@]}" >"$tree/etc/tests"
     kernel_add "$tree" "$KERNEL_AGENT" /usr/bin/metaflow-agent || return 1
     kernel_add "$tree" "$KERNEL_CAPTURE_TESTS" /usr/bin/ebpf-capture || return 1
+    # The rustls tests probe this binary. Under emulation, reading all its symbols can exceed the agent's CPU
+    # time limit for one file.
+    strip --strip-all --wildcard --keep-symbol='*rustls*' "$tree/usr/bin/ebpf-capture" || return 1
     kernel_add "$tree" "$KERNEL_HOST_TESTS" /usr/bin/host-events || return 1
     kernel_add "$tree" "$(readlink -f /usr/bin/python3)" /usr/bin/python3 || return 1
     kernel_add "$tree" /usr/bin/curl || return 1
