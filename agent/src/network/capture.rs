@@ -10,8 +10,6 @@ mod full_capture;
 mod kernel_counters;
 mod live;
 mod loopback;
-mod pcap;
-mod pcapng;
 mod ring;
 
 use std::path::PathBuf;

@@ -1,15 +1,16 @@
 //! Tests of reading valid and corrupt capture files in each format.
 
-use std::path::Path;
+use std::{io::Cursor, path::Path};
 
 use super::*;
+use crate::network::packet::LinkType;
 
 /// The frame fields that tests compare: timestamp, link type, data and wire length.
 type Seen = (u64, LinkType, Vec<u8>, u32);
 
 fn read(bytes: &[u8], replay: Replay) -> (Vec<Seen>, Result<(), String>) {
     let mut seen = Vec::new();
-    let mut source = match FileSource::new(Path::new("x.pcap"), bytes, replay) {
+    let mut source = match FileSource::new(Path::new("x.pcap"), Cursor::new(bytes.to_vec()), replay) {
         Ok(source) => source,
         Err(error) => return (seen, Err(error.to_string())),
     };
@@ -50,17 +51,19 @@ fn block(big_endian: bool, kind: u32, body: &[u8]) -> Vec<u8> {
     block
 }
 
-/// A section with one nanosecond-resolution interface and two packets.
+/// A section with one interface (nanosecond resolution, an offset of 7 s) and two packets.
 fn pcapng(big_endian: bool) -> Vec<u8> {
     let u16s = |value: u16| if big_endian { value.to_be_bytes() } else { value.to_le_bytes() };
     let mut file =
-        block(big_endian, pcapng::SECTION, &words(big_endian, &[0x1a2b_3c4d, 1, u32::MAX, u32::MAX]));
+        block(big_endian, pcap_parser::SHB_MAGIC, &words(big_endian, &[0x1a2b_3c4d, 1, u32::MAX, u32::MAX]));
     let mut interface = [u16s(101), u16s(0)].concat();
     interface.extend(words(big_endian, &[100]));
     interface.extend([u16s(9), u16s(1)].concat());
     interface.extend([9, 0, 0, 0]);
+    interface.extend([u16s(14), u16s(8)].concat());
+    interface.extend(if big_endian { 7_i64.to_be_bytes() } else { 7_i64.to_le_bytes() });
     file.extend(block(big_endian, 1, &interface));
-    file.extend(block(big_endian, 5, &[0; 8]));
+    file.extend(block(big_endian, 5, &[0; 12]));
     let ticks = 1_700_000_000_123_456_789_u64;
     let mut packet = words(big_endian, &[0, (ticks >> 32) as u32, ticks as u32, 3, 99]);
     packet.extend(b"abc");
@@ -78,6 +81,11 @@ fn all_pcap_variants_read_the_same() {
         {
             let file = pcap(big_endian, magic, &[(10, fraction, b"abc", 1_500), (11, 0, b"", 0)]);
             let (seen, end) = read(&file, Replay::default());
+            // The library knows Alexey Kuznetsov's variant only as little-endian.
+            if big_endian && magic == 0xa1b2_cd34 {
+                assert!(end.unwrap_err().contains("no pcap or pcapng header"));
+                continue;
+            }
             let expected = [
                 (10_250_000, LinkType::Ethernet, b"abc".to_vec(), 1_500),
                 (11_000_000, LinkType::Ethernet, Vec::new(), 0),
@@ -92,10 +100,19 @@ fn pcapng_reads_in_both_byte_orders() {
     for big_endian in [false, true] {
         let file = [pcapng(big_endian), pcapng(!big_endian)].concat();
         let (seen, end) = read(&file, Replay::default());
-        let time = 1_700_000_000_123_456;
+        let time = 1_700_000_007_123_456;
         let packets = [(time, LinkType::Raw, b"abc".to_vec(), 99), (time, LinkType::Raw, b"de".to_vec(), 2)];
         assert_eq!((seen, end), ([packets.clone(), packets].concat(), Ok(())));
     }
+}
+
+#[test]
+fn records_larger_than_the_buffer_are_read() {
+    let large = vec![7; 1 << 20];
+    let file = pcap(false, 0xa1b2_c3d4, &[(10, 0, b"a", 1), (11, 0, &large, 0), (12, 0, b"b", 1)]);
+    let (seen, end) = read(&file, Replay::default());
+    let lengths: Vec<usize> = seen.iter().map(|seen| seen.2.len()).collect();
+    assert_eq!((lengths, end), (vec![1, 1 << 20, 1], Ok(())));
 }
 
 #[test]
@@ -105,14 +122,14 @@ fn errors_name_the_packet() {
         assert_eq!((seen.len(), end), (packets, Err(format!("capture file x.pcap: {message}"))));
     }
     let good = pcap(false, 0xa1b2_c3d4, &[(10, 0, b"abc", 3), (11, 0, b"abc", 3)]);
-    check(&good[..good.len() - 1], 1, "file ends inside the data at packet 2");
-    check(&good[..24 + 19 + 5], 1, "file ends inside the record header at packet 2");
+    check(&good[..good.len() - 1], 1, "file ends inside a record at packet 2");
+    check(&good[..24 + 19 + 5], 1, "file ends inside a record at packet 2");
     check(&good[..10], 0, "file ends inside the file header at packet 0");
     check(b"", 0, "file ends inside the file header at packet 0");
     check(b"GET / HTTP/1.1\r\n\r\n", 0, "no pcap or pcapng header at packet 0");
     let mut large = good;
     large[24 + 8..24 + 12].fill(0x7f);
-    check(&large, 0, "record of 2139062143 bytes at packet 1");
+    check(&large, 0, "record larger than 16 MiB at packet 1");
     let good = pcapng(false);
     let packet = good.len() - 20 - 36;
     let with = |at: usize, value: u8| {
@@ -121,11 +138,12 @@ fn errors_name_the_packet() {
         file
     };
     check(&with(packet + 8, 1), 0, "undeclared interface 1 at packet 1");
-    check(&with(packet + 20, 200), 0, "data longer than its block at packet 1");
-    check(&with(packet + 4, 38), 0, "block of 38 bytes at packet 1");
-    check(&with(packet + 32, 40), 0, "mismatched block lengths at packet 1");
-    check(&with(8, 0), 0, "section header without byte order at packet 0");
-    check(&good[..good.len() - 2], 1, "file ends inside the data at packet 2");
+    check(&with(packet + 20, 200), 0, "file ends inside a record at packet 1");
+    check(&with(packet + 4, 38), 0, "malformed block at packet 1");
+    check(&with(packet + 32, 40), 0, "malformed block at packet 1");
+    check(&with(8, 0), 0, "no pcap or pcapng header at packet 0");
+    check(&with(packet, 2), 0, "obsolete packet block (convert the file with editcap) at packet 1");
+    check(&good[..good.len() - 2], 1, "file ends inside a record at packet 2");
 }
 
 #[test]
