@@ -390,6 +390,10 @@ fn family_options(family: ColumnFamily, cache: &Cache, memory_bytes: usize) -> O
     let mut table = BlockBasedOptions::default();
     table.set_block_cache(cache);
     table.set_cache_index_and_filter_blocks(true);
+    if matches!(family, ColumnFamily::IdToName | ColumnFamily::Records) {
+        // Every new entry is looked up first. Ten bits per key give 1 % false positives.
+        table.set_bloom_filter(10.0, false);
+    }
     let mut options = Options::default();
     options.set_block_based_table_factory(&table);
     options.set_max_write_buffer_number(BUFFERS);

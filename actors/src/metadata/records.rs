@@ -320,13 +320,11 @@ impl Records {
             let mut after = before.clone();
             after.retain(|_, stored| !stored.is_expired(now));
             records.into_iter().for_each(|record| change(record, &mut after));
-            let Some(prefix) = topic_key(&topic).filter(|_| before != after) else { continue };
-            let key = |member: &u32| [&prefix, &member.to_be_bytes()[..]].concat();
-            for member in before.keys().filter(|member| !after.contains_key(member)) {
-                changes.delete(ColumnFamily::Records, key(member));
-            }
-            for (member, stored) in after.iter().filter(|(member, new)| before.get(member) != Some(new)) {
-                changes.put(ColumnFamily::Records, key(member), stored.0.encode_to_vec());
+            let Some(key) = topic_key(&topic).filter(|_| before != after) else { continue };
+            if after.is_empty() {
+                changes.delete(ColumnFamily::Records, key);
+            } else {
+                changes.put(ColumnFamily::Records, key, encode(&after));
             }
             // Agents report all other records again.
             if Topic::of(&topic) == Some(Topic::Setting) {
@@ -372,25 +370,18 @@ impl Records {
     }
 
     fn members(&self, topic: &[u8]) -> Result<Members, Error> {
-        let mut members = Members::new();
-        if let Some(prefix) = topic_key(topic) {
-            self.scan(&prefix, |stored| drop(members.insert(stored.0.member, stored)))?;
-        }
-        Ok(members)
+        let Some(key) = topic_key(topic) else { return Ok(Members::new()) };
+        let value = self.inner.disk.get(ColumnFamily::Records, &key)?.unwrap_or_default();
+        Ok(decode(&key, &value).map(|stored| (stored.0.member, stored)).collect())
     }
 
     fn scan(&self, prefix: &[u8], mut visit: impl FnMut(Stored)) -> Result<(), Error> {
         self.inner.disk.scan(ColumnFamily::Records, prefix, |key, value| {
-            if !key.starts_with(prefix) {
-                return false;
+            let is_in_range = key.starts_with(prefix);
+            if is_in_range {
+                decode(key, value).for_each(&mut visit);
             }
-            match Record::decode(value) {
-                Ok(record) => visit(Stored(record)),
-                Err(error) => {
-                    warn!(%error, key = %key.escape_ascii(), "skipping an unreadable record on disk")
-                }
-            }
-            true
+            is_in_range
         })
     }
 
@@ -409,13 +400,26 @@ fn partition_key(reach: Reach, partition: PartitionId) -> Vec<u8> {
     [&[reach as u8][..], &partition.get().to_be_bytes()].concat()
 }
 
-/// The prefix of a topic's keys in [`ColumnFamily::Records`]. The member follows it.
+/// A topic's key in [`ColumnFamily::Records`]. All members share it, because a point lookup can use Bloom
+/// filters, while a range scan seeks in every table file.
 fn topic_key(topic: &[u8]) -> Option<Vec<u8>> {
     let (reach, partition) = locate(topic)?;
-    Some(
-        [&partition_key(reach, partition), &u16::try_from(topic.len()).ok()?.to_be_bytes()[..], topic]
-            .concat(),
-    )
+    Some([&partition_key(reach, partition), topic].concat())
+}
+
+fn encode(members: &Members) -> Vec<u8> {
+    let records: Vec<_> = members.values().map(|stored| stored.0.encode_length_delimited_to_vec()).collect();
+    records.concat()
+}
+
+fn decode(key: &[u8], mut value: &[u8]) -> impl Iterator<Item = Stored> {
+    std::iter::from_fn(move || {
+        let record = (!value.is_empty()).then(|| Record::decode_length_delimited(&mut value))?;
+        if let Err(error) = &record {
+            warn!(%error, key = %key.escape_ascii(), "skipping unreadable records on disk");
+        }
+        record.ok().map(Stored)
+    })
 }
 
 fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {

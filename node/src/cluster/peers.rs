@@ -22,7 +22,7 @@ use metaflow_actors::metadata::placement::{self, PartitionId};
 use metaflow_actors::metadata::records::Cluster;
 use metaflow_schema::enums::Kind;
 use metaflow_wire::{
-    InspectRequest, LookupRequest, LookupResponse, MESSAGE_BYTES_MAX, Name, NameIdsRequest,
+    InspectRequest, LookupRequest, LookupResponse, MESSAGE_BYTES_MAX, Name, NameIdsRequest, PingRequest,
     fleet_service_client::FleetServiceClient, node_service_client::NodeServiceClient,
 };
 use serde_json::Value;
@@ -40,8 +40,12 @@ const ID_TIMEOUT: Duration = Duration::from_millis(300);
 /// Timeout for agent IDs. It is longer, because an alias is pushed to all nodes just when many agents
 /// connect.
 const AGENT_ID_TIMEOUT: Duration = Duration::from_secs(1);
-/// Timeout for a record lookup; labeling waits for it.
-const LOOKUP_TIMEOUT: Duration = Duration::from_secs(1);
+/// Timeout for a record lookup at a node that still responds to pings. Labeling waits for it: rows are
+/// labeled only once, and they are safe in the WAL meanwhile.
+const LOOKUP_TIMEOUT: Duration = Duration::from_secs(5);
+/// Pings during a lookup distinguish a busy holder from an unreachable one.
+const PROBE_INTERVAL: Duration = Duration::from_millis(200);
+const PROBE_TIMEOUT: Duration = Duration::from_secs(1);
 /// Timeout for connecting, with up to two TLS handshakes. A call that times out earlier does not abort them.
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(1);
 
@@ -242,6 +246,25 @@ async fn within<T>(timeout: Duration, call: impl Future<Output = Result<T, Statu
         .unwrap_or_else(|_| Err(Status::deadline_exceeded("request timed out")))
 }
 
+/// Waits for a lookup until the node fails to respond to a ping.
+async fn lookup_while_responsive(
+    mut client: Client,
+    request: LookupRequest,
+) -> Result<LookupResponse, Status> {
+    let mut probe = client.clone();
+    let probing = async {
+        loop {
+            tokio::time::sleep(PROBE_INTERVAL).await;
+            within(PROBE_TIMEOUT, probe.ping(PingRequest {})).await?;
+        }
+    };
+    tokio::select! {
+        biased;
+        response = client.lookup(request) => Ok(response?.into_inner()),
+        failure = probing => failure,
+    }
+}
+
 impl Cluster for Peers {
     fn holders(&self, partitions: &[PartitionId]) -> Vec<placement::Owners> {
         let placement = self.placement();
@@ -253,11 +276,11 @@ impl Cluster for Peers {
         let failed = || self.inner.failed_lookups.lock().unwrap_or_else(PoisonError::into_inner);
         let calls = requests.into_iter().map(async |(node, request)| {
             let is_skipped = failed().is_backing_off(node, Instant::now());
-            let mut client = self.client(placement.address(node).filter(|_| !is_skipped)?)?;
-            let response = within(LOOKUP_TIMEOUT.max(self.inner.timeout_min), client.lookup(request)).await;
+            let client = self.client(placement.address(node).filter(|_| !is_skipped)?)?;
+            let response = within(LOOKUP_TIMEOUT, lookup_while_responsive(client, request)).await;
             failed().note(node, response.is_ok(), Instant::now());
             let log = |status: &Status| tracing::debug!(node = node.get(), %status, "a record lookup failed");
-            Some(response.inspect_err(log).ok()?.into_inner())
+            response.inspect_err(log).ok()
         });
         self.inner.runtime.block_on(futures::future::join_all(calls))
     }

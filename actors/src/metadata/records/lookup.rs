@@ -34,7 +34,7 @@ pub trait Cluster: Send + Sync {
     /// The holders of each partition, in order.
     fn holders(&self, partitions: &[PartitionId]) -> Vec<Owners>;
 
-    /// Sends the requests concurrently. A response is `None` if it did not arrive in time. Blocks.
+    /// Sends the requests concurrently. A response is `None` if the node is unresponsive. Blocks.
     fn lookup(&self, requests: Vec<(NodeId, LookupRequest)>) -> Vec<Option<LookupResponse>>;
 
     /// Whether this node considers another one to be alive.
@@ -88,8 +88,17 @@ struct Miss<'a> {
     partition: PartitionId,
     holders: Owners,
     invalidations: u64,
-    /// `None` until a holder has responded.
-    members: Option<BTreeMap<u32, Record>>,
+    /// The number of holders that have responded.
+    responses: usize,
+    members: BTreeMap<u32, Record>,
+}
+
+impl Miss<'_> {
+    /// Whether the result can be used. A holder that has just been assigned the partition has no records
+    /// yet, so only a majority can establish that there are none.
+    fn is_conclusive(&self) -> bool {
+        !self.members.is_empty() || 2 * self.responses > self.holders.iter().count()
+    }
 }
 
 impl Records {
@@ -105,7 +114,7 @@ impl Records {
         node.is_some_and(|node| self.inner.cluster.get().is_none_or(|cluster| cluster.is_live(node)))
     }
 
-    /// Returns a value for each of these distinct topics, or `None` if none of its holders responded.
+    /// Returns a value for each of these distinct topics, or `None` if too few of its holders responded.
     /// `decode` gets the records of each topic that is not cached, and returns their values. Blocks if a
     /// topic is not cached.
     pub fn resolve<T: Any + Send + Sync, E>(
@@ -128,16 +137,17 @@ impl Records {
                 cache.get(topic, holders, now).and_then(|hit| Arc::clone(&hit.value).downcast().ok());
             if values[at].is_none() {
                 let invalidations = *cache.invalidations(partition);
-                misses.push(Miss { at, topic, partition, holders, invalidations, members: None });
+                let members = BTreeMap::new();
+                misses.push(Miss { at, topic, partition, holders, invalidations, responses: 0, members });
             }
         }
         drop(cache);
         self.fetch(&mut misses);
-        misses.retain(|miss| miss.members.is_some());
+        misses.retain(Miss::is_conclusive);
         if misses.is_empty() {
             return Ok(values);
         }
-        let take = |miss: &mut Miss<'_>| miss.members.take().unwrap_or_default().into_values().collect();
+        let take = |miss: &mut Miss<'_>| std::mem::take(&mut miss.members).into_values().collect();
         let fetched: Vec<Vec<Record>> = misses.iter_mut().map(take).collect();
         let sizes: Vec<usize> = fetched.iter().map(|all| all.iter().map(Record::encoded_len).sum()).collect();
         let decoded = decode(fetched)?;
@@ -189,7 +199,8 @@ impl Records {
     }
 
     fn add_response(&self, miss: &mut Miss<'_>, records: Vec<Record>) {
-        let members = miss.members.get_or_insert_default();
+        miss.responses += 1;
+        let members = &mut miss.members;
         for record in records.into_iter().filter(is_valid) {
             self.inner.counter.fetch_max(record.counter, Ordering::AcqRel);
             if members.get(&record.member).is_none_or(|known| version(&record) > version(known)) {

@@ -158,6 +158,17 @@ fn one_holder_is_enough_and_failures_are_not_cached() {
 }
 
 #[test]
+fn one_empty_holder_does_not_establish_that_a_record_is_missing() {
+    let (region, topic) = (Region::of(5), Topic::Host.named(b"1"));
+    let (holders, reader) = region.roles(&topic);
+    publish(region.node(holders[0]), &topic, "web");
+    lock(&region.down).extend(&holders[..2]);
+    assert_eq!(get(reader, &topic), None);
+    lock(&region.down).clear();
+    assert_eq!(get(reader, &topic).unwrap(), "web");
+}
+
+#[test]
 fn an_invalidation_that_overtakes_a_response_prevents_caching() {
     let (region, topic) = (Region::of(5), Topic::Host.named(b"1"));
     let (holders, reader) = region.roles(&topic);

@@ -145,6 +145,29 @@ async fn server_without_the_secret_receives_and_allocates_nothing() {
     assert!(one.dictionary.stats().is_empty(), "nothing was named or learnt for it");
 }
 
+#[test]
+fn lookup_waits_for_a_busy_holder_but_not_for_an_unreachable_one() {
+    // The holder serves lookups on the blocking pool, so occupying its only thread makes it busy.
+    let mut builder = tokio::runtime::Builder::new_multi_thread();
+    builder.max_blocking_threads(1).enable_all().build().unwrap().block_on(async {
+        let dirs = [tempfile::tempdir().unwrap(), tempfile::tempdir().unwrap()];
+        let ([mut one, _two], [busy, unreachable]) = two([dirs[0].path(), dirs[1].path()], [None, None]);
+        let peers = Peers::new(NodeId::new(3).unwrap(), one.guides.subscribe(), None, None);
+        let clients = [&busy, &unreachable].map(|socket| peers.client(socket.local_addr().unwrap()).unwrap());
+        let (resume, paused) = std::sync::mpsc::sync_channel::<()>(0);
+        tokio::task::spawn_blocking(move || paused.recv());
+        one.serve(busy);
+        // Connections complete in the kernel, but nothing responds.
+        let _listener = unreachable.listen(64).unwrap();
+        let [to_busy, to_unreachable] =
+            clients.map(|client| tokio::spawn(lookup_while_responsive(client, LookupRequest::default())));
+        assert_eq!(to_unreachable.await.unwrap().unwrap_err().code(), Code::DeadlineExceeded);
+        assert!(!to_busy.is_finished());
+        drop(resume);
+        to_busy.await.unwrap().unwrap();
+    });
+}
+
 #[tokio::test]
 async fn comparison_is_aborted_on_node_loss_but_not_on_join() {
     let [one, two, three] = [1, 2, 3].map(|node| NodeId::new(node).unwrap());
