@@ -55,9 +55,9 @@ pub use cardinality::{LimitReached, LimitScope, LimitedDictionary};
 use exchange::Digests;
 pub use exchange::{Comparison, Digest, Scope, comparisons, hand_over};
 use gc::RecentlyCollected;
-pub use learn::{Entry, Learned, NAMES_MAX, Unnamed};
-use outbox::News;
-pub use outbox::Silent;
+pub use learn::{Entry, Learned, NAMES_MAX, NameIdsError};
+pub use outbox::Backoffs;
+use outbox::Outbox;
 use pending::Pending;
 pub use pending::{FlushError, Name, rows};
 use ranges::Claims;
@@ -185,7 +185,7 @@ struct Inner {
     claims: Claims,
     pending: Pending,
     digests: Digests,
-    updates: News,
+    updates: Outbox,
     records: Records,
     owners: OnceLock<Arc<dyn Owners>>,
     is_suspended: AtomicBool,
@@ -238,7 +238,7 @@ impl Dictionary {
             claims,
             pending,
             digests: loaded.digests,
-            updates: News::default(),
+            updates: Outbox::default(),
             records,
             owners: OnceLock::new(),
             is_suspended: AtomicBool::new(false),
@@ -255,7 +255,7 @@ impl Dictionary {
     pub fn ids(&self, wanted: &[(Kind, &str)]) -> Result<Vec<u32>, Error> {
         let (mut ids, mut missing) = self.known(wanted);
         if !missing.is_empty() {
-            self.ask_owners(wanted, &mut missing, &mut ids)?;
+            self.request_from_owners(wanted, &mut missing, &mut ids)?;
         }
         if !missing.is_empty() {
             self.inner.allocate(wanted, &missing, &mut ids)?;

@@ -6,7 +6,7 @@ use std::{
     sync::{Arc, Mutex, Weak},
 };
 
-use metaflow_actors::metadata::dictionary::{Comparison, Dictionary, NodeId, Owners, Silent, comparisons};
+use metaflow_actors::metadata::dictionary::{Backoffs, Comparison, Dictionary, NodeId, Owners, comparisons};
 use metaflow_actors::metadata::placement::{self, PartitionId, Placement};
 use metaflow_actors::metadata::records::Cluster;
 use metaflow_schema::enums::Kind;
@@ -39,7 +39,7 @@ pub(super) struct Net {
     regions: u16,
     pub(super) regions_are_cut: bool,
     pub(super) loss_percent: u64,
-    silent: BTreeMap<usize, Silent>,
+    backoffs: BTreeMap<usize, Backoffs>,
     /// Requests that arrive after their sender has timed out.
     pub(super) late: Vec<(usize, NameIdsRequest)>,
     pub(super) mutation: Option<Mutation>,
@@ -60,7 +60,7 @@ impl Net {
             regions: regions as u16,
             regions_are_cut: false,
             loss_percent: 0,
-            silent: BTreeMap::new(),
+            backoffs: BTreeMap::new(),
             late: Vec::new(),
             mutation,
             outbox,
@@ -69,7 +69,7 @@ impl Net {
 
     pub(super) fn forget(&mut self, node: usize) {
         self.members.remove(&node);
-        self.silent.remove(&node);
+        self.backoffs.remove(&node);
     }
 
     pub(super) fn is_connected(&self, one: usize, other: usize) -> bool {
@@ -100,14 +100,14 @@ impl Net {
         let Some(placement) = requester.placement else { return resolved };
         let now = self.outbox.instant();
         let owners = |partition| placement.owners(requester.region, partition);
-        let questions = self.silent.entry(from).or_default().questions(requester.node_id, names, owners, now);
-        for (node, places) in questions {
+        let requests = self.backoffs.entry(from).or_default().requests(requester.node_id, names, owners, now);
+        for (node, places) in requests {
             let wanted = places.iter().map(|at| (names[*at].0 as u32, names[*at].1.to_owned()));
             let request =
                 NameIdsRequest { names: wanted.map(|(kind, name)| Name { kind, name, id: 0 }).collect() };
             let ids = self.request_ids(from, node, &request);
-            let silent = self.silent.entry(from).or_default();
-            silent.note(node, ids.is_some(), now);
+            let backoffs = self.backoffs.entry(from).or_default();
+            backoffs.record(node, ids.is_some(), now);
             for (at, id) in places.iter().zip(ids.unwrap_or_default()) {
                 resolved[*at] = Some(id).filter(|id| *id != 0);
             }
@@ -151,7 +151,7 @@ impl Net {
                     return;
                 }
                 self.apply_mutation(&own.dictionary, &mut response.entries);
-                let Ok(lacking) = comparison.answered(&own.dictionary, response) else { return };
+                let Ok(lacking) = comparison.merge_response(&own.dictionary, response) else { return };
                 for deliver_entries in lacking {
                     if self.reach(from, with).is_some() {
                         self.deliver_entries(at, deliver_entries);

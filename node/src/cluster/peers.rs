@@ -17,7 +17,7 @@ use std::{
     time::{Duration, Instant},
 };
 
-use metaflow_actors::metadata::dictionary::{NAMES_MAX, NodeId, Owners, Silent};
+use metaflow_actors::metadata::dictionary::{Backoffs, NAMES_MAX, NodeId, Owners};
 use metaflow_actors::metadata::placement::{self, PartitionId};
 use metaflow_actors::metadata::records::Cluster;
 use metaflow_schema::enums::Kind;
@@ -71,9 +71,9 @@ struct Inner {
     /// [`ID_TIMEOUT`], except in tests.
     timeout_min: Duration,
     links: Mutex<HashMap<SocketAddr, Channel>>,
-    silent: Mutex<Silent>,
-    /// Tracked apart from `silent`: a node whose disk is slow to allocate IDs can still serve lookups.
-    failed_lookups: Mutex<Silent>,
+    backoffs: Mutex<Backoffs>,
+    /// Tracked apart from `backoffs`: a node whose disk is slow to allocate IDs can still serve lookups.
+    lookup_backoffs: Mutex<Backoffs>,
 }
 
 impl Peers {
@@ -93,8 +93,8 @@ impl Peers {
             runtime: tokio::runtime::Handle::current(),
             timeout_min: ID_TIMEOUT,
             links: Mutex::default(),
-            silent: Mutex::default(),
-            failed_lookups: Mutex::default(),
+            backoffs: Mutex::default(),
+            lookup_backoffs: Mutex::default(),
         };
         Self { inner: Arc::new(inner) }
     }
@@ -167,8 +167,8 @@ impl Peers {
         })
     }
 
-    fn silent(&self) -> MutexGuard<'_, Silent> {
-        self.inner.silent.lock().unwrap_or_else(PoisonError::into_inner)
+    fn backoffs(&self) -> MutexGuard<'_, Backoffs> {
+        self.inner.backoffs.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
     /// Closes the connections to nodes that are gone.
@@ -194,7 +194,7 @@ impl Peers {
             }
             Err(_) => None,
         };
-        self.silent().note(node, ids.is_some(), Instant::now());
+        self.backoffs().record(node, ids.is_some(), Instant::now());
         ids
     }
 
@@ -214,12 +214,12 @@ impl Peers {
         let response = match tokio::time::timeout(within, client.inspect(request)).await {
             Ok(Ok(response)) => response.into_inner().json,
             Ok(Err(status)) if status.code() == Code::Unimplemented => {
-                return Err("its release does not know this question".to_owned());
+                return Err("its release does not support this request".to_owned());
             }
             Ok(Err(status)) => return Err(calls::reason(&status)),
-            Err(_) => return Err(format!("no answer came within {} s", within.as_secs())),
+            Err(_) => return Err(format!("no response within {} s", within.as_secs())),
         };
-        serde_json::from_slice(&response).map_err(|error| format!("its answer is not readable: {error}"))
+        serde_json::from_slice(&response).map_err(|error| format!("its response is invalid: {error}"))
     }
 }
 
@@ -273,12 +273,12 @@ impl Cluster for Peers {
 
     fn lookup(&self, requests: Vec<(NodeId, LookupRequest)>) -> Vec<Option<LookupResponse>> {
         let placement = self.placement();
-        let failed = || self.inner.failed_lookups.lock().unwrap_or_else(PoisonError::into_inner);
+        let failed = || self.inner.lookup_backoffs.lock().unwrap_or_else(PoisonError::into_inner);
         let calls = requests.into_iter().map(async |(node, request)| {
             let is_skipped = failed().is_backing_off(node, Instant::now());
             let client = self.client(placement.address(node).filter(|_| !is_skipped)?)?;
             let response = within(LOOKUP_TIMEOUT, lookup_while_responsive(client, request)).await;
-            failed().note(node, response.is_ok(), Instant::now());
+            failed().record(node, response.is_ok(), Instant::now());
             let log = |status: &Status| tracing::debug!(node = node.get(), %status, "a record lookup failed");
             response.inspect_err(log).ok()
         });
@@ -296,8 +296,8 @@ impl Owners for Peers {
         let placement = self.placement();
         let addresses: HashMap<NodeId, SocketAddr> = placement.nodes().collect();
         let owners = |partition: PartitionId| placement.owners(partition);
-        let asked = self.silent().questions(self.inner.own, names, owners, Instant::now());
-        let questions = asked.into_iter().map(async |(node, mut places)| {
+        let asked = self.backoffs().requests(self.inner.own, names, owners, Instant::now());
+        let requests = asked.into_iter().map(async |(node, mut places)| {
             places.truncate(NAMES_MAX);
             let wanted = places.iter().map(|at| {
                 let (kind, name) = names[*at];
@@ -309,7 +309,7 @@ impl Owners for Peers {
             };
             (ids.unwrap_or_default(), places)
         });
-        for (ids, places) in self.inner.runtime.block_on(futures::future::join_all(questions)) {
+        for (ids, places) in self.inner.runtime.block_on(futures::future::join_all(requests)) {
             for (at, id) in places.iter().zip(ids) {
                 resolved[*at] = Some(id).filter(|id| *id != 0);
             }

@@ -266,7 +266,7 @@ impl Inner {
         let epoch = self.epoch.load(Ordering::Acquire);
         self.pending.add(new.iter().map(|new| (new.kind, new.id, Arc::clone(&new.name))).collect());
         for NewEntry { kind, id, name } in new {
-            self.tell(Audience::Holders, kind, id, &name);
+            self.queue_push(Audience::Holders, kind, id, &name);
             self.insert_entry(kind, id, name, epoch);
         }
     }
@@ -291,7 +291,7 @@ impl Inner {
         if known.is_some() {
             shard.aliases.fetch_add(1, Ordering::Relaxed);
             for id in self.digests.ids_of(kind, &name) {
-                self.tell(Audience::Everybody, kind, id, &name);
+                self.queue_push(Audience::Region, kind, id, &name);
             }
         }
     }

@@ -243,7 +243,7 @@ impl Comparison {
     }
 
     /// Merges a response, and returns requests that carry what the other node lacks. Blocks on disk I/O.
-    pub fn answered(
+    pub fn merge_response(
         &mut self,
         dictionary: &Dictionary,
         response: CompareResponse,

@@ -34,11 +34,11 @@ pub const NAMES_MAX: usize = 20_000;
 
 /// Why another node's request for IDs failed.
 #[derive(Debug, thiserror::Error)]
-pub enum Unnamed {
+pub enum NameIdsError {
     #[error("more than {NAMES_MAX} names")]
-    Many,
+    TooMany,
     #[error("a kind of name is not known in this release")]
-    Kind,
+    UnknownKind,
     #[error(transparent)]
     Dictionary(#[from] Error),
 }
@@ -115,17 +115,17 @@ impl Dictionary {
     /// unreachable. IDs are returned in request order; 0 means none.
     ///
     /// Blocks on disk I/O.
-    pub fn name(&self, request: &NameIdsRequest) -> Result<NameIdsResponse, Unnamed> {
+    pub fn name(&self, request: &NameIdsRequest) -> Result<NameIdsResponse, NameIdsError> {
         let names = &request.names;
         if names.len() > NAMES_MAX {
-            return Err(Unnamed::Many);
+            return Err(NameIdsError::TooMany);
         }
         let kind = |number: u32| u8::try_from(number).ok().and_then(Kind::from_number);
         let wanted: Vec<(Kind, &str)> = names
             .iter()
             .map(|name| Some((kind(name.kind)?, name.name.as_str())))
             .collect::<Option<_>>()
-            .ok_or(Unnamed::Kind)?;
+            .ok_or(NameIdsError::UnknownKind)?;
         let given = names.iter().zip(&wanted).filter(|(name, _)| name.id != 0);
         let given: Vec<_> = given
             .map(|(name, (kind, _))| Entry { kind: *kind, id: name.id, name: name.name.clone() })
@@ -143,7 +143,7 @@ impl Dictionary {
     }
 
     /// Requests IDs from the values' owners, and removes the resolved positions from `missing`.
-    pub(super) fn ask_owners(
+    pub(super) fn request_from_owners(
         &self,
         wanted: &[(Kind, &str)],
         missing: &mut Vec<usize>,
@@ -204,7 +204,7 @@ impl Dictionary {
 
 impl Inner {
     /// Queues an entry to be pushed, if there are other nodes.
-    pub(super) fn tell(&self, audience: Audience, kind: Kind, id: u32, name: &Arc<str>) {
+    pub(super) fn queue_push(&self, audience: Audience, kind: Kind, id: u32, name: &Arc<str>) {
         if self.owners.get().is_some() {
             self.updates.add(audience, kind, id, name);
         }

@@ -15,31 +15,31 @@ use super::{Dictionary, Entry, NodeId, exchange};
 use crate::metadata::placement::{Owners, PartitionId, partition_of};
 
 /// Maximum entries waiting to be pushed.
-const NEWS_MAX: usize = 100_000;
+const QUEUED_MAX: usize = 100_000;
 /// Backoff for a node that did not respond.
-const LEAVE_ALONE: Duration = Duration::from_secs(1);
+const BACKOFF: Duration = Duration::from_secs(1);
 
 /// The recipients of an entry.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum Audience {
     Holders,
-    Everybody,
+    Region,
 }
 
 type Chunk = (Audience, Kind, u32, Arc<str>);
 
 #[derive(Default)]
-pub(super) struct News {
+pub(super) struct Outbox {
     queue: Mutex<VecDeque<Chunk>>,
-    bell: Notify,
+    is_ready: Notify,
 }
 
-impl News {
+impl Outbox {
     pub(super) fn add(&self, audience: Audience, kind: Kind, id: u32, name: &Arc<str>) {
         let mut queue = self.queue.lock().unwrap_or_else(PoisonError::into_inner);
-        if queue.len() < NEWS_MAX {
+        if queue.len() < QUEUED_MAX {
             queue.push_back((audience, kind, id, Arc::clone(name)));
-            self.bell.notify_one();
+            self.is_ready.notify_one();
         }
     }
 }
@@ -48,7 +48,7 @@ impl Dictionary {
     /// Waits until there is something to push.
     pub async fn wait_for_pushes(&self) {
         tokio::select! {
-            () = self.inner.updates.bell.notified() => {}
+            () = self.inner.updates.is_ready.notified() => {}
             () = self.records().updated() => {}
         }
     }
@@ -66,7 +66,7 @@ impl Dictionary {
         for ((audience, kind, id, name), is_stored) in queued.into_iter().zip(are_stored) {
             let holders = owners(partition_of(kind, &name));
             let hears =
-                |node: NodeId| audience == Audience::Everybody || holders.iter().any(|holder| holder == node);
+                |node: NodeId| audience == Audience::Region || holders.iter().any(|holder| holder == node);
             for node in nodes.iter().copied().filter(|node| hears(*node)) {
                 let entry = Entry { kind, id, name: name.to_string() };
                 told.entry(node).or_default().push(exchange::to_wire((entry, is_stored)));
@@ -87,15 +87,15 @@ impl Dictionary {
 
 /// The nodes that recently failed to respond, and when their backoff ends.
 #[derive(Debug, Default)]
-pub struct Silent(BTreeMap<NodeId, Instant>);
+pub struct Backoffs(BTreeMap<NodeId, Instant>);
 
-impl Silent {
+impl Backoffs {
     /// Records whether a node responded.
-    pub fn note(&mut self, node: NodeId, has_answered: bool, now: Instant) {
-        if has_answered {
+    pub fn record(&mut self, node: NodeId, has_responded: bool, now: Instant) {
+        if has_responded {
             self.0.remove(&node);
         } else {
-            self.0.insert(node, now + LEAVE_ALONE);
+            self.0.insert(node, now + BACKOFF);
         }
     }
 
@@ -106,21 +106,21 @@ impl Silent {
     /// Groups the positions in `names` by the node to request their IDs from: the owner, or the first
     /// available replica while the owner is in backoff. Values that are left out are allocated locally,
     /// because this node is next in line or no holder is available.
-    pub fn questions(
+    pub fn requests(
         &self,
         own: NodeId,
         names: &[(Kind, &str)],
         owners: impl Fn(PartitionId) -> Owners,
         now: Instant,
     ) -> BTreeMap<NodeId, Vec<usize>> {
-        let mut questions: BTreeMap<NodeId, Vec<usize>> = BTreeMap::new();
+        let mut requests: BTreeMap<NodeId, Vec<usize>> = BTreeMap::new();
         for (at, (kind, name)) in names.iter().enumerate() {
             let holders = owners(partition_of(*kind, name));
             let asked = holders.iter().find(|node| *node == own || !self.is_backing_off(*node, now));
             if let Some(node) = asked.filter(|node| *node != own) {
-                questions.entry(node).or_default().push(at);
+                requests.entry(node).or_default().push(at);
             }
         }
-        questions
+        requests
     }
 }

@@ -7,7 +7,7 @@
 use std::sync::Arc;
 
 use axum::Router;
-use metaflow_actors::metadata::dictionary::{self, Dictionary, Unnamed};
+use metaflow_actors::metadata::dictionary::{self, Dictionary, NameIdsError};
 use metaflow_wire::{
     CompareRequest, CompareResponse, ForwardRequest, ForwardResponse, InspectRequest, InspectResponse,
     LearnRequest, LearnResponse, LookupRequest, LookupResponse, NameIdsRequest, NameIdsResponse, PingRequest,
@@ -110,9 +110,9 @@ fn unavailable(error: dictionary::Error) -> Status {
 }
 
 fn name_ids(dictionary: &Dictionary, request: &NameIdsRequest) -> Result<NameIdsResponse, Status> {
-    dictionary.name(request).map_err(|unnamed| match unnamed {
-        Unnamed::Many | Unnamed::Kind => Status::invalid_argument(unnamed.to_string()),
-        Unnamed::Dictionary(error) => unavailable(error),
+    dictionary.name(request).map_err(|error| match error {
+        NameIdsError::TooMany | NameIdsError::UnknownKind => Status::invalid_argument(error.to_string()),
+        NameIdsError::Dictionary(error) => unavailable(error),
     })
 }
 

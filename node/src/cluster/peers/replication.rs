@@ -79,13 +79,13 @@ impl Peers {
     async fn push_updates(&self, dictionary: &Dictionary) {
         let (placement, now) = (self.placement(), Instant::now());
         let mut nodes: Vec<NodeId> = self.others().into_iter().map(|(node, _)| node).collect();
-        nodes.retain(|node| placement.is_in_region(*node) && !self.silent().is_backing_off(*node, now));
+        nodes.retain(|node| placement.is_in_region(*node) && !self.backoffs().is_backing_off(*node, now));
         let updates = dictionary.take_pushes(&nodes, |partition| placement.owners(partition));
         let pushes = updates.into_iter().map(async |(node, requests)| {
             let Some(address) = placement.address(node) else { return };
             if let Err(status) = self.push(address, requests).await {
                 tracing::debug!(%address, %status, "failed to push metadata");
-                self.silent().note(node, false, Instant::now());
+                self.backoffs().record(node, false, Instant::now());
             }
         });
         futures::future::join_all(pushes).await;
@@ -159,7 +159,7 @@ impl Peers {
             Ok(()) => drop(synced.insert(node)),
             Err(status) => {
                 tracing::debug!(%address, %status, "anti-entropy failed");
-                self.silent().note(node, false, Instant::now());
+                self.backoffs().record(node, false, Instant::now());
             }
         }
     }
@@ -222,7 +222,8 @@ impl Peers {
         while let Some(request) = comparison.request(dictionary) {
             let response = within(COMPARE_TIMEOUT, client.compare(request)).await?.into_inner();
             let local = dictionary.clone();
-            let merge = move || comparison.answered(&local, response).map(|lacking| (comparison, lacking));
+            let merge =
+                move || comparison.merge_response(&local, response).map(|lacking| (comparison, lacking));
             let (next, lacking) = blocking(merge).await?;
             comparison = next;
             for request in lacking {

@@ -16,7 +16,7 @@ use crate::auth::cluster_secret::FromNode;
 struct Member {
     dictionary: Dictionary,
     tasks: Vec<JoinHandle<()>>,
-    guides: watch::Sender<Arc<PlacementSnapshot>>,
+    placements: watch::Sender<Arc<PlacementSnapshot>>,
 }
 
 impl Member {
@@ -24,12 +24,12 @@ impl Member {
         let own = NodeId::new(node).unwrap();
         let disk = Disk::open(dir).unwrap();
         let dictionary = Dictionary::open(disk, Config::new(own), &HashMap::new()).unwrap();
-        let (guides, receiver) = watch::channel(Arc::default());
+        let (placements, receiver) = watch::channel(Arc::default());
         // Extend the timeouts, so that results do not depend on machine load.
         let peers = Peers::new(own, receiver, secret, None).patient();
         dictionary.set_owners(Arc::new(peers.clone()));
         let tasks = vec![tokio::spawn(peers.replicate(dictionary.clone()))];
-        Self { dictionary, tasks, guides }
+        Self { dictionary, tasks, placements }
     }
 
     fn serve(&mut self, socket: TcpSocket) {
@@ -76,13 +76,13 @@ fn two(dirs: [&Path; 2], secrets: [Option<Secret>; 2]) -> ([Member; 2], [TcpSock
     let [first, second] = secrets;
     let members = [Member::start(dirs[0], 1, first), Member::start(dirs[1], 2, second)];
     let address = |at: usize| sockets[at].local_addr().unwrap();
-    let guide = PlacementSnapshot::of(&[
+    let placement = PlacementSnapshot::of(&[
         (NodeId::new(1).unwrap(), address(0)),
         (NodeId::new(2).unwrap(), address(1)),
     ]);
-    let guide = Arc::new(guide);
+    let placement = Arc::new(placement);
     for member in &members {
-        member.guides.send_replace(Arc::clone(&guide));
+        member.placements.send_replace(Arc::clone(&placement));
     }
     (members, sockets)
 }
@@ -125,7 +125,11 @@ async fn ids_allocated_while_partitioned_converge() {
     let ([mut one, mut two], [first, second]) = two([dirs[0].path(), dirs[1].path()], [None, None]);
     let (some, others) = (names(0..300), names(200..500));
     let (here, there) = tokio::join!(one.ids(&some), two.ids(&others));
-    assert_eq!((nodes_of(&here), nodes_of(&there)), ([1].into(), [2].into()), "labelling goes on alone");
+    assert_eq!(
+        (nodes_of(&here), nodes_of(&there)),
+        ([1].into(), [2].into()),
+        "labeling continues without peers"
+    );
     one.serve(first);
     two.serve(second);
     until("both nodes to know the same", || one.digests() == two.digests()).await;
@@ -152,7 +156,7 @@ fn lookup_waits_for_a_busy_holder_but_not_for_an_unreachable_one() {
     builder.max_blocking_threads(1).enable_all().build().unwrap().block_on(async {
         let dirs = [tempfile::tempdir().unwrap(), tempfile::tempdir().unwrap()];
         let ([mut one, _two], [busy, unreachable]) = two([dirs[0].path(), dirs[1].path()], [None, None]);
-        let peers = Peers::new(NodeId::new(3).unwrap(), one.guides.subscribe(), None, None);
+        let peers = Peers::new(NodeId::new(3).unwrap(), one.placements.subscribe(), None, None);
         let clients = [&busy, &unreachable].map(|socket| peers.client(socket.local_addr().unwrap()).unwrap());
         let (resume, paused) = std::sync::mpsc::sync_channel::<()>(0);
         tokio::task::spawn_blocking(move || paused.recv());
@@ -171,17 +175,17 @@ fn lookup_waits_for_a_busy_holder_but_not_for_an_unreachable_one() {
 #[tokio::test]
 async fn comparison_is_aborted_on_node_loss_but_not_on_join() {
     let [one, two, three] = [1, 2, 3].map(|node| NodeId::new(node).unwrap());
-    let guide = |nodes: &[NodeId]| {
+    let placement = |nodes: &[NodeId]| {
         let address = |node: &NodeId| (*node, SocketAddr::from(([127, 0, 0, 1], node.get())));
         Arc::new(PlacementSnapshot::of(&nodes.iter().map(address).collect::<Vec<_>>()))
     };
-    let (guides, receiver) = watch::channel(guide(&[one, two]));
+    let (placements, receiver) = watch::channel(placement(&[one, two]));
     let peers = Peers::new(one, receiver, None, None);
     let known = HashSet::from([one, two]);
     let mut losing = std::pin::pin!(peers.loses_one_of(&known));
     assert!(futures::poll!(losing.as_mut()).is_pending());
-    guides.send_replace(guide(&[one, two, three]));
+    placements.send_replace(placement(&[one, two, three]));
     assert!(futures::poll!(losing.as_mut()).is_pending());
-    guides.send_replace(guide(&[one, three]));
+    placements.send_replace(placement(&[one, three]));
     assert!(futures::poll!(losing.as_mut()).is_ready());
 }

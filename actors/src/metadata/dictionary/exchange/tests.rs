@@ -4,7 +4,7 @@ use std::{collections::HashMap, time::Duration};
 
 use super::*;
 use crate::local_state::{Disk, Memory};
-use crate::metadata::dictionary::{Config, Owners as Asked, Silent};
+use crate::metadata::dictionary::{Backoffs, Config, Owners as Asked};
 use crate::metadata::placement::{Member, Placement, State, View};
 
 struct Alone;
@@ -39,7 +39,7 @@ fn cluster() -> (Vec<Dictionary>, Placement) {
 }
 
 /// Delivers the queued pushes of one node.
-fn tell(nodes: &[Dictionary], from: u16, placement: &Placement) {
+fn push(nodes: &[Dictionary], from: u16, placement: &Placement) {
     let others: Vec<NodeId> = (1..=4).filter(|node| *node != from).map(id).collect();
     for (node, requests) in
         nodes[usize::from(from) - 1].take_pushes(&others, |partition| placement.owners("", partition))
@@ -55,7 +55,7 @@ fn compare(nodes: &[Dictionary], one: u16, other: u16, placement: &Placement) {
     for mut comparison in comparisons(id(one), id(other), |partition| placement.owners("", partition), false)
     {
         while let Some(request) = comparison.request(here) {
-            for learn in comparison.answered(here, there.compare(&request).unwrap()).unwrap() {
+            for learn in comparison.merge_response(here, there.compare(&request).unwrap()).unwrap() {
                 there.take(learn.entries).unwrap();
             }
         }
@@ -76,7 +76,7 @@ fn new_entries_are_pushed_only_to_holders() {
     let (nodes, placement) = cluster();
     let (name, stranger) = name_of_the_first(&placement);
     let given = nodes[0].id(Kind::Endpoint, &name).unwrap();
-    tell(&nodes, 1, &placement);
+    push(&nodes, 1, &placement);
     for (node, dictionary) in (1..).zip(&nodes) {
         let expected = (node != stranger).then_some(given);
         assert_eq!(dictionary.lookup(Kind::Endpoint, &name), expected, "node {node}");
@@ -97,7 +97,7 @@ fn all_nodes_adopt_the_canonical_id_of_an_aliased_value() {
     let small = nodes[0].id(Kind::Endpoint, &name).unwrap();
     assert!(small < large);
     compare(&nodes, stranger, 1, &placement);
-    tell(&nodes, 1, &placement);
+    push(&nodes, 1, &placement);
     for (node, dictionary) in (1..).zip(&nodes) {
         assert_eq!(dictionary.lookup(Kind::Endpoint, &name), Some(small), "node {node}");
         assert_eq!(dictionary.resolve(Kind::Endpoint, large).unwrap().as_ref(), Some(&name), "node {node}");
@@ -175,10 +175,10 @@ fn comparison_skips_in_flight_entries_and_repairs_lost_ones() {
         response.partitions.len()
     };
     assert_eq!(look(), 2);
-    tell(&nodes, 1, &placement);
+    push(&nodes, 1, &placement);
     assert_eq!(look(), 1);
     let response = nodes[1].compare(&comparison.request(&nodes[0]).unwrap()).unwrap();
-    let told = comparison.answered(&nodes[0], response).unwrap();
+    let told = comparison.merge_response(&nodes[0], response).unwrap();
     let told: Vec<_> = told.into_iter().flat_map(|request| request.entries).map(|entry| entry.name).collect();
     assert_eq!(told, [lost]);
 }
@@ -196,7 +196,7 @@ fn node_with_restored_disk_recovers_its_own_entries() {
     let there = &nodes[usize::from(stranger) - 1];
     for mut comparison in comparisons(id(1), id(stranger), owners, true) {
         while let Some(request) = comparison.request(&nodes[0]) {
-            assert_eq!(comparison.answered(&nodes[0], there.compare(&request).unwrap()).unwrap(), []);
+            assert_eq!(comparison.merge_response(&nodes[0], there.compare(&request).unwrap()).unwrap(), []);
         }
     }
     assert_eq!(nodes[0].lookup(Kind::Endpoint, &name), Some(given));
@@ -228,19 +228,19 @@ fn requests_go_to_replicas_while_the_owner_is_unresponsive() {
     let replicas: Vec<NodeId> = owners(partition_of(Kind::Endpoint, &name)).replicas().collect();
     let now = std::time::Instant::now();
     let names = [(Kind::Endpoint, name.as_str())];
-    let mut silent = Silent::default();
-    let asked = |silent: &Silent, own| {
-        let questions = silent.questions(own, &names, owners, now);
-        questions.keys().copied().collect::<Vec<_>>()
+    let mut backoffs = Backoffs::default();
+    let asked = |backoffs: &Backoffs, own| {
+        let requests = backoffs.requests(own, &names, owners, now);
+        requests.keys().copied().collect::<Vec<_>>()
     };
-    assert_eq!(asked(&silent, id(stranger)), [id(1)]);
-    assert!(asked(&silent, id(1)).is_empty(), "the owner asks nobody");
-    silent.note(id(1), false, now);
-    assert_eq!(asked(&silent, id(stranger)), [replicas[0]]);
-    assert!(asked(&silent, replicas[0]).is_empty(), "the first that stands in names it");
-    replicas.iter().for_each(|replica| silent.note(*replica, false, now));
-    assert!(asked(&silent, id(stranger)).is_empty(), "labelling goes on alone");
-    assert!(!silent.is_backing_off(id(1), now + Duration::from_secs(1)));
-    silent.note(id(1), true, now);
-    assert_eq!(asked(&silent, id(stranger)), [id(1)]);
+    assert_eq!(asked(&backoffs, id(stranger)), [id(1)]);
+    assert!(asked(&backoffs, id(1)).is_empty(), "the owner asks nobody");
+    backoffs.record(id(1), false, now);
+    assert_eq!(asked(&backoffs, id(stranger)), [replicas[0]]);
+    assert!(asked(&backoffs, replicas[0]).is_empty(), "the first that stands in names it");
+    replicas.iter().for_each(|replica| backoffs.record(*replica, false, now));
+    assert!(asked(&backoffs, id(stranger)).is_empty(), "labeling continues without peers");
+    assert!(!backoffs.is_backing_off(id(1), now + Duration::from_secs(1)));
+    backoffs.record(id(1), true, now);
+    assert_eq!(asked(&backoffs, id(stranger)), [id(1)]);
 }
