@@ -26,6 +26,9 @@ const SERVER_COLUMNS: [&str; 5] =
     ["auto_service_type_1", "auto_service_id_1", "ip_1", "server_port", "protocol"];
 /// The lengths in seconds of the buckets in which sides are compared.
 const BUCKET_SECONDS: [i64; 5] = [5, 20, 60, 600, 3_600];
+/// Per-minute rows are written in parts of up to this length. A shorter bucket could consist of only the two
+/// seconds at the end of a minute, which a slow request can skip.
+const MINUTE_PART_SECONDS: i64 = 20;
 /// A query uses the shortest buckets of which its range has at most this many, to bound time and memory.
 const BUCKETS_MAX: i64 = 120;
 
@@ -80,7 +83,8 @@ impl Planner<'_> {
         filter.iter().for_each(|filter| server_conditions(filter, &mut servers));
         let (Range { lower, upper }, now) = (self.range, self.clock.now_seconds);
         let end = upper.unwrap_or_else(|| now.into());
-        let fits = |width: &i64| end - lower.unwrap_or(0) <= width * BUCKETS_MAX;
+        let width_min = if self.table.interval == Some(60) { MINUTE_PART_SECONDS } else { 0 };
+        let fits = |width: &i64| *width >= width_min && end - lower.unwrap_or(0) <= width * BUCKETS_MAX;
         let bucket_seconds = BUCKET_SECONDS.into_iter().find(fits).unwrap_or(3_600);
         let counting =
             Counting { table: self.table.name, preferred, servers, bucket_seconds, lower, upper, now };
