@@ -48,7 +48,25 @@ def batches():
     yield bytes([2, 2, 2]) + lists + port + method + attributes
 
 
+def capture_files():
+    """The start of each capture, and its first packet as pcapng."""
+
+    def block(kind, body):
+        body += bytes(-len(body) % 4)
+        return struct.pack("<II", kind, len(body) + 12) + body + struct.pack("<I", len(body) + 12)
+
+    section = block(0x0A0D0D0A, struct.pack("<IHHq", 0x1A2B3C4D, 1, 0, -1))
+    interface = block(1, struct.pack("<HHIHHI", 1, 0, 0, 9, 1, 9))
+    for capture in sorted(CRATES.glob("protocols/testdata/*.pcap")):
+        data = capture.read_bytes()
+        (length,) = struct.unpack_from("<I", data, 32)
+        yield data[:1000]
+        yield section + interface + block(6, bytes(4) + data[24 : 40 + length])
+
+
 def seeds(target):
+    if target == "capture":
+        return capture_files()
     if target == "sql":
         return queries()
     if target == "batch":
