@@ -30,13 +30,15 @@ class Encrypted {
             exchange.close();
         });
         server.start();
+        new File("listening").createNewFile();
     }
 }
 END
     keytool -genkeypair -keyalg EC -dname CN=localhost -ext san=dns:localhost -keystore keys \
         -storepass secret -alias own 2>/dev/null
     background java Encrypted.java server
-    wait_for_port 28026
+    # Probing the port would add refused connections, which belong to the host because no process has it yet.
+    until_true 60 "the Java server" test -e listening
     java -Djavax.net.ssl.trustStore=keys -Djavax.net.ssl.trustStorePassword=secret Encrypted.java client
 }
 
