@@ -114,6 +114,10 @@ impl Source {
             | ObservationPoint::Client
             | ObservationPoint::Server
             | ObservationPoint::Local => Self::Packets,
+            // Spans do not pass through here.
+            ObservationPoint::ClientApp | ObservationPoint::ServerApp | ObservationPoint::App => {
+                Self::Process
+            }
         }
     }
 }

@@ -141,7 +141,8 @@ static VOCABULARY: LazyLock<HashSet<String>> = LazyLock::new(|| {
          groupBitOr bitCount intHash32 CAST toUInt32 x9e3779b97f4a7c15 xc2b2ae3d27d4eb4f server client \
          bucket bucket_side side sides best pool winner link whole late timeouts nearby failures answered \
          sampled forwarded is_relayed relayed abandoned amount amounts margin settled with_margins totals \
-         checksum step balances first last matched change it row rows keys span spans span_keys";
+         checksum step balances first last matched change it row rows keys span spans span_keys \
+         EXCEPT USING INNER toDate day reinterpretAsUInt64";
     let mut words: HashSet<String> = HashSet::new();
     for word in WORDS.split_whitespace() {
         for suffix in ["", "State", "Merge"] {
