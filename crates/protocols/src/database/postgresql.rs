@@ -71,6 +71,19 @@ impl Parser for PostgreSql {
             let (offset, captured) = responses.progress();
             out.extend(shared.replies.end_unseen(offset, captured));
         }
+        // Rows that were not captured may hide the end of one response and the start of the next. That
+        // matters if a request was missed, of which there may be no other sign than the next response.
+        let has_all_requests =
+            !requests.is_lost() && !requests.is_mid_message() && !shared.commands.has_group();
+        if !to_server
+            && responses.is_desynchronized()
+            && shared.replies.is_mid_sole_response()
+            && (!has_all_requests || message::may_begin_response(segment.payload))
+        {
+            let (offset, captured) = responses.progress();
+            out.extend(shared.replies.end_unseen(offset, captured));
+            shared.lose_sync(out);
+        }
         let stream = if to_server { requests } else { responses };
         if stream.gap(segment) {
             shared.lose_sync(out);

@@ -124,9 +124,13 @@ impl Parser for Http1 {
         let Side { stream, body, reported, has_declared_length, opaque, .. } = side;
         let mut state =
             State { body, reported, has_declared_length, opaque, outstanding, awaits_body, upgraded };
+        let mut has_unmatched_response = false;
         let lost = stream.feed(segment, HEAD_MAX, |view| match segment.direction {
             Direction::ToServer => state.request(ctx, view, out),
-            Direction::ToClient => state.response(ctx, view, out),
+            Direction::ToClient => {
+                has_unmatched_response |= state.is_unmatched(view);
+                state.response(ctx, view, out)
+            }
         });
         // If parts of an upload were not captured, the request is still valid. It ends when the server
         // responds.
@@ -139,6 +143,13 @@ impl Parser for Http1 {
         if lost && !is_upload {
             outstanding.clear();
             out.push(Message::Lost);
+        }
+        // A request whose head is still incomplete has missed its response, and must not get the next one.
+        if has_unmatched_response
+            && self.requests.body == Body::None
+            && self.requests.stream.carry().is_some()
+        {
+            self.requests.stream.abandon();
         }
         if let Some(begin) = self.upgraded {
             let rest = self.responses.stream.progress().0.saturating_sub(begin);
@@ -272,6 +283,11 @@ impl State<'_> {
         let (envelope, step) = self.begin(view, line.size + size, framing);
         out.push(head::request(ctx, &line, &headers, envelope, *self.body != Body::None));
         step
+    }
+
+    /// Whether a response starts here although no request is waiting for one.
+    fn is_unmatched(&self, view: View<'_>) -> bool {
+        self.outstanding.is_empty() && *self.body == Body::None && !view.bytes.is_empty()
     }
 
     fn response(&mut self, ctx: &Context<'_>, view: View<'_>, out: &mut Vec<Message>) -> Step {

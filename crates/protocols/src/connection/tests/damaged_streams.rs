@@ -326,3 +326,43 @@ fn parsing_recovers_after_truncation_at_any_offset() {
         }
     }
 }
+
+/// Checks that a connection with these transfers, and then intact ones, has no wrong pair.
+#[track_caller]
+fn check_transfers(fixture: &ProtocolFixture, groups: &[&[(usize, usize)]], transfers: &[(usize, Fate)]) {
+    let groups: Vec<_> = groups.iter().map(|group| group.to_vec()).collect();
+    let transfers = transfers.iter().map(|&(size, fate)| Transfer { size, fate }).collect();
+    check(fixture, &groups, transfers).unwrap_or_else(|error| panic!("{error}"));
+}
+
+const REST: usize = 70_000;
+
+#[test]
+fn http1_request_with_a_lost_end_does_not_get_a_later_response() {
+    let (request, response) = ((HTTP1.request)(1, 0).len(), |number| (HTTP1.response)(number, 0).len());
+    let transfers =
+        [(request + 30, Fate::Whole), (REST, Fate::Lost), (response(1) + response(2), Fate::Whole)];
+    check_transfers(&HTTP1, &[&[(0, 0); 3]], &transfers);
+}
+
+#[test]
+fn postgresql_response_does_not_end_with_that_of_a_missed_request() {
+    let (request, response) = ((POSTGRESQL.request)(1, 0).len(), (POSTGRESQL.response)(1, 500).len());
+    let responses = [(response + 4, Fate::Cut(150)), (REST, Fate::Whole)];
+    for requests in [&[(REST, Fate::Cut(request))][..], &[(request + 3, Fate::Whole), (REST, Fate::Lost)]] {
+        check_transfers(&POSTGRESQL, &[&[(0, 500), (0, 0)]], &[requests, &responses].concat());
+    }
+}
+
+#[test]
+fn postgresql_response_does_not_end_with_that_of_the_next_turn() {
+    let transfers = [(REST, Fate::Whole), (REST, Fate::Cut(150)), (REST, Fate::Lost)];
+    check_transfers(&POSTGRESQL, &[&[(0, 500)], &[(0, 0)]], &transfers);
+}
+
+/// Ten bytes from the middle of two frame headers are a valid DATA frame.
+#[test]
+fn http2_does_not_resume_at_data_of_an_unknown_stream() {
+    let transfers = [(REST, Fate::Whole), (16, Fate::Lost), (10, Fate::Whole)];
+    check_transfers(&HTTP2, &[&[(0, 0); 2], &[(0, 0)]], &transfers);
+}

@@ -62,6 +62,10 @@ impl Commands {
         self.group = None;
     }
 
+    pub(super) fn has_group(&self) -> bool {
+        self.group.is_some()
+    }
+
     /// Returns the accumulated messages as a request without an Execute.
     pub(super) fn flush(&mut self) -> Option<ParsedRequest> {
         let Group { request, ends, .. } = self.group.take()?;

@@ -163,6 +163,13 @@ pub(super) fn is_chain(bytes: &[u8], from_client: bool) -> bool {
     count > 1 && last == if from_client { b'S' } else { b'Z' }
 }
 
+/// Whether the bytes may begin with a message that comes before a response's rows: ParseComplete,
+/// BindComplete or RowDescription.
+pub(super) fn may_begin_response(bytes: &[u8]) -> bool {
+    let starts: [&[u8]; 3] = [b"1\0\0\0\x04", b"2\0\0\0\x04", b"T\0\0"];
+    !bytes.is_empty() && starts.iter().any(|start| start.iter().zip(bytes).all(|(one, other)| one == other))
+}
+
 /// Finds where the final messages of a response start: the command tag or error, through ReadyForQuery.
 /// Returns `None` if the bytes do not end that way.
 pub(super) fn find_response_end(bytes: &[u8]) -> Option<usize> {

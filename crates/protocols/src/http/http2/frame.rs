@@ -107,18 +107,21 @@ impl Frame {
     }
 }
 
-/// Whether the bytes are a sequence of complete frames of the kinds that peers commonly send.
-pub(super) fn are_frames(mut bytes: &[u8], from_client: bool) -> bool {
+/// Whether the bytes are a sequence of complete frames of the kinds that peers commonly send. DATA frames
+/// alone prove nothing unless their stream `is_open`, because most runs of small numbers look like one.
+pub(super) fn are_frames(mut bytes: &[u8], from_client: bool, mut is_open: impl FnMut(u32) -> bool) -> bool {
+    let mut is_proven = false;
     while let Some(frame) = Frame::read(bytes) {
         if !frame.is_allowed(from_client, true) {
             return false;
         }
+        is_proven |= frame.kind != DATA || is_open(frame.stream);
         match bytes.get(frame.size() as usize..) {
             Some(rest) => bytes = rest,
             None => return false,
         }
     }
-    bytes.is_empty()
+    is_proven && bytes.is_empty()
 }
 
 /// The RST_STREAM code that gRPC uses for `UNAVAILABLE`.

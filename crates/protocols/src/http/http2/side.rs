@@ -105,7 +105,8 @@ impl Side {
             state.lose_sync(&mut work);
         }
         // A server may keep sending for a long time before the client sends anything.
-        if !state.in_sync && frame::are_frames(segment.payload, from_client) {
+        let is_open = |stream| work.shared.calls.find(stream).is_some();
+        if !state.in_sync && frame::are_frames(segment.payload, from_client, is_open) {
             stream.resume();
         }
         let was_in_sync = !stream.is_desynchronized();
