@@ -13,7 +13,7 @@ CRATES = Path(__file__).resolve().parent.parent / "crates"
 
 def connections(capture):
     """Converts each connection in a capture (Ethernet, IPv4) to the format described in src/lib.rs."""
-    data, offset, inputs = capture.read_bytes(), 24, {}
+    data, offset, inputs, servers = capture.read_bytes(), 24, {}, {}
     while offset < len(data):
         (length,) = struct.unpack_from("<I", data, offset + 8)
         ip = data[offset + 16 + 14 : offset + 16 + length]
@@ -21,10 +21,13 @@ def connections(capture):
         is_udp, transport = ip[9] == 17, ip[(ip[0] & 15) * 4 :]
         source, destination = struct.unpack_from(">HH", transport)
         payload = transport[8 if is_udp else (transport[12] >> 4) * 4 :]
+        ports = frozenset([source, destination])
+        # The first packet goes to the server.
+        server = servers.setdefault(ports, destination)
         if payload:
-            # The server has the lower port.
-            seed = inputs.setdefault(max(source, destination), bytearray([is_udp]))
-            seed += b"@@" + bytes([source < destination]) + payload
+            # Long payloads slow the fuzzer down, so they become truncated segments.
+            flags = (source == server) | (4 if len(payload) > 4096 else 0)
+            inputs.setdefault(ports, bytearray([is_udp])).extend(b"@@" + bytes([flags]) + payload[:4096])
     return inputs.values()
 
 
@@ -64,6 +67,17 @@ def capture_files():
         yield section + interface + block(6, bytes(4) + data[24 : 40 + length])
 
 
+def rocketmq():
+    """A request with a JSON header and a response with a binary one. There is no capture of RocketMQ."""
+
+    def frame(encoding, header):
+        return struct.pack(">II", len(header) + 4, encoding << 24 | len(header)) + header
+
+    request = b'{"code":310,"extFields":{"b":"t","i":"b3\\u0001aa-bb"},"flag":0,"opaque":1}'
+    response = struct.pack(">HBHIIII", 0, 0, 0, 1, 1, 0, 0)
+    yield b"\0@@\0" + frame(0, request) + b"@@\1" + frame(1, response)
+
+
 def seeds(target):
     if target == "capture":
         return capture_files()
@@ -71,7 +85,9 @@ def seeds(target):
         return queries()
     if target == "batch":
         return batches()
-    captures = sorted(CRATES.glob(f"protocols/testdata/{target}*.pcap"))
+    if target == "rocketmq":
+        return rocketmq()
+    captures = sorted(CRATES.glob(f"protocols/testdata/**/{target}*.pcap"))
     return [seed for capture in captures for seed in connections(capture)]
 
 

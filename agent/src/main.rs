@@ -114,7 +114,7 @@ fn start(cli: Cli) -> anyhow::Result<()> {
         return capabilities::print(&mut terminal::Stdout, &config);
     }
     init_logging(&config.log)?;
-    metaflow_protocols::Registry::builtin().install()?;
+    metaflow_protocols::Registry::configured(&config.protocols)?.install()?;
     let data_dir = matches!(command, None | Some(Command::Run)).then(|| config.data_dir.clone());
     if let Some(path) = &data_dir {
         prepare_data_dir(path).with_context(|| format!("cannot use data_dir {}", path.display()))?;

@@ -44,6 +44,8 @@ const RULES: &[(&str, Rule)] = &[
     ("token_file", Rule::Local),
     ("tls", Rule::Local),
     ("discovery", Rule::Local),
+    // The protocol registry cannot change while the process runs.
+    ("protocols", Rule::Local),
     // The log is the host's record of what nodes changed.
     ("log", Rule::Local),
     ("enabled", Rule::OnlyTo("false")),

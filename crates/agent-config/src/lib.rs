@@ -70,6 +70,7 @@ pub struct Config {
     pub profile: Profile,
     pub events: Events,
     pub session: Session,
+    pub protocols: Protocols,
     pub discovery: Sources,
     pub spool: Spool,
     pub limits: ResourceLimits,
@@ -90,6 +91,16 @@ pub struct Capture {
     pub ring: Size,
     /// Maximum number of flows tracked at a time. Each takes about 1.2 KB.
     pub flows_max: usize,
+}
+
+/// Protocols are named as in `l7_protocol`, ignoring case. The agent checks the names when it starts.
+#[derive(Debug, Clone, Default, PartialEq, Serialize, Deserialize)]
+#[serde(default, deny_unknown_fields)]
+pub struct Protocols {
+    /// Protocols that are neither detected nor parsed.
+    pub disabled: Vec<String>,
+    /// Server ports that carry only the given protocol, which is then detected on weaker evidence.
+    pub ports: BTreeMap<String, Vec<u16>>,
 }
 
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
@@ -151,6 +162,7 @@ impl Default for Config {
             profile: Profile::default(),
             events: Events::default(),
             session: Session::default(),
+            protocols: Protocols::default(),
             discovery: Sources::default(),
             spool: Spool::default(),
             limits: ResourceLimits::default(),
@@ -163,8 +175,9 @@ impl Default for Capture {
     fn default() -> Self {
         Self {
             interfaces: Vec::new(),
-            // The nodes' gRPC, HTTP and gossip ports, and ClickHouse's HTTP and TCP ports.
-            excluded_ports: vec![20037, 20035, 20416, 8123, 9000],
+            // The nodes' gRPC, HTTP and gossip ports, and ClickHouse's HTTP port. Its native port, 9000, is
+            // also FastCGI's.
+            excluded_ports: vec![20037, 20035, 20416, 8123],
             snaplen: Size(2 << 10),
             ring: Size(16 << 20),
             flows_max: 65_536,

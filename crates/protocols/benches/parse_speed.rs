@@ -123,6 +123,42 @@ fn with_pairing(bencher: Bencher, case: &Case) {
     });
 }
 
+/// Detection on a connection with an unknown protocol, until it gives up.
+#[divan::bench(args = ["random", "text", "length-prefixed"], sample_count = 500)]
+fn unknown_traffic(bencher: Bencher, kind: &str) {
+    let config = Arc::new(Config::default());
+    let payload = |seed: u32| {
+        let random = ring::digest::digest(&ring::digest::SHA256, &seed.to_be_bytes()).as_ref().repeat(4);
+        match kind {
+            "random" => random,
+            "text" => random.iter().map(|byte| b'a' + byte % 26).chain(*b"\r\n").collect(),
+            _ => [&[0, 0, 0, 132, 0, 0, 0, seed as u8][..], &random].concat(),
+        }
+    };
+    let payloads: Vec<_> = (0..1_200).map(payload).collect();
+    bencher.counter(payloads.len()).bench_local(|| {
+        for payloads in payloads.chunks(12) {
+            let mut parser = ConnectionParser::new(Transport::Tcp, 7_000, &config);
+            for (payload, direction) in
+                payloads.iter().zip([Direction::ToServer, Direction::ToClient].iter().cycle())
+            {
+                let (direction, payload_length) = (*direction, payload.len() as u32);
+                let segment = Segment {
+                    timestamp: 0,
+                    direction,
+                    tcp_seq: 0,
+                    payload,
+                    payload_length,
+                    gap: false,
+                    is_turn: false,
+                };
+                parser.segment(&segment, &mut Vec::new());
+            }
+            assert_eq!(parser.protocol(), L7Protocol::Unknown);
+        }
+    });
+}
+
 /// Passes the requests and responses of one connection to `take`.
 fn exchange(case: &Case, mut take: impl FnMut(&Segment<'_>)) {
     for request in 0..REQUESTS {

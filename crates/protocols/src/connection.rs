@@ -75,7 +75,7 @@ struct ActiveParser {
     parser: Box<dyn Parser>,
     pending: PendingRequests,
     messages: Vec<Message>,
-    /// Whether a request has been matched with its response, which confirms the protocol.
+    /// Whether a request has been matched with its response, or the parser has other proof of the protocol.
     is_confirmed: bool,
     /// Until the protocol is confirmed: segments since the parser first lost sync.
     suspect_segments: u8,
@@ -338,6 +338,14 @@ impl ConnectionParser {
         let segment_of_parser = Segment { direction, is_turn, ..*segment };
         let progress = parsing.parser.parse(&ctx, &segment_of_parser, &mut parsing.messages);
         parsing.pair(&self.config, out);
+        let progress = match progress {
+            Progress::SwitchProtocol { protocol, .. }
+                if Registry::installed().get(protocol.number).is_none() =>
+            {
+                Progress::Done
+            }
+            progress => progress,
+        };
         match progress {
             Progress::Continue if parsing.suspect_segments >= SUSPECT_SEGMENTS_MAX => {
                 parsing.pending.flush(out);
@@ -393,13 +401,14 @@ impl ActiveParser {
         let before = out.len();
         self.suspect_segments = self.suspect_segments.saturating_add(u8::from(self.suspect_segments > 0));
         for message in &mut self.messages {
-            if matches!(message, Message::Lost) && !self.is_confirmed {
+            if matches!(message, Message::Lost | Message::LostResponses) && !self.is_confirmed {
                 self.suspect_segments = self.suspect_segments.max(1);
             }
             redact::message(config, message);
             self.pending.message(message, out);
         }
-        if !self.is_confirmed && out[before..].iter().any(|session| session.l7_type == L7Type::Session) {
+        let has_pair = || out[before..].iter().any(|session| session.l7_type == L7Type::Session);
+        if !self.is_confirmed && (has_pair() || self.parser.is_confirmed()) {
             (self.is_confirmed, self.suspect_segments) = (true, 0);
         }
         if self.messages.capacity() > MESSAGES_RETAINED_CAPACITY {

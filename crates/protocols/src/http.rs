@@ -4,4 +4,4 @@ mod captured_headers;
 pub(crate) mod http1;
 pub(crate) mod http2;
 mod long_poll;
-mod trace_headers;
+mod operations;

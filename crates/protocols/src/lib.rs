@@ -4,17 +4,19 @@
 //! responses with requests. Each pair becomes a [`RequestRecord`]. The crate does no I/O: the caller tracks
 //! connections and supplies their bytes and timestamps.
 //!
-//! The parsers are in `http`, `database` and `network`; `parser` defines the interface that they implement,
-//! and the [`Registry`] lists them.
+//! The parsers are in `http`, `rpc`, `database`, `messaging` and `network`; `parser` defines the interface
+//! that they implement, and the [`Registry`] lists them.
 
 mod connection;
 mod database;
 mod http;
+mod messaging;
 mod network;
 mod panics;
 mod parser;
 pub mod redact;
 mod registry;
+mod rpc;
 mod texts;
 mod unparsed;
 
@@ -29,8 +31,8 @@ pub use parser::parser_only::ParserOnly;
 pub use parser::text::percent_decoded;
 pub use parser::{CONNECTION_TIMEOUT_US, Counting, HeaderField};
 pub use registry::{
-    Registry, RegistryError, counting, has_provisional_errors, is_multiplexed, is_sequential, rules,
-    skips_response_bodies, well_known_tcp_ports,
+    Registry, RegistryError, counting, fully_captured_ports, has_provisional_errors, is_multiplexed,
+    is_sequential, rules, skips_response_bodies,
 };
 pub use texts::{Text, Texts};
 pub use unparsed::{UnparsedTraffic, unread};

@@ -1,7 +1,9 @@
-//! Protocols that set up connections rather than carry application data: DNS and the TLS handshake.
+//! Protocols that set up connections rather than carry application data: DNS, the TLS handshake, and
+//! ZooKeeper, through which services find each other.
 
 pub(crate) mod dns;
 pub(crate) mod tls;
+pub(crate) mod zookeeper;
 
 use crate::catch_panic;
 

@@ -4,11 +4,14 @@
 //! It emits the [`Message`]s that it finds and keeps bounded state. `connection` handles detection, timeouts
 //! and matching responses to requests.
 
+pub(crate) mod framed;
+pub(crate) mod operation;
 pub(crate) mod parser_only;
 pub(crate) mod reader;
 pub(crate) mod stream;
 pub(crate) mod text;
 pub(crate) mod trace;
+pub(crate) mod trace_headers;
 
 use std::borrow::Cow;
 
@@ -24,6 +27,9 @@ pub(crate) struct Protocol {
     pub(crate) transports: &'static [Transport],
     /// Well-known server ports, on which weaker evidence is enough to detect the protocol.
     pub(crate) ports: &'static [u16],
+    /// Whether packets on these ports are captured in full from the start, not just once the protocol has
+    /// been detected there. The packet filter has room for few ports.
+    pub(crate) is_captured_in_full: bool,
     pub(crate) pairing: Pairing,
     /// Whether a connection carries concurrent requests on independent streams, so that consecutive reads or
     /// writes may belong to different requests.
@@ -41,9 +47,38 @@ pub(crate) struct Protocol {
     pub(crate) skips_response_bodies: bool,
     /// How the kernel can count its requests. If `None`, the kernel reports every request.
     pub(crate) counting: Option<Counting>,
+    /// On ports that are not well known, `recognize` is called only if one of these matches the payload, so
+    /// that further protocols cost unknown traffic almost nothing.
+    pub(crate) signatures: &'static [Signature],
     pub(crate) recognize: &'static (dyn Fn(&DetectionInput<'_>) -> Recognition + Sync),
     pub(crate) parser: &'static (dyn Fn(&Context<'_>) -> Box<dyn Parser> + Sync),
 }
+
+impl Protocol {
+    /// Defaults for a protocol over TCP.
+    pub(crate) const TCP: Self = Self {
+        number: L7Protocol::Unknown,
+        variants: &[],
+        transports: &[Transport::Tcp],
+        ports: &[],
+        is_captured_in_full: false,
+        pairing: Pairing::Order,
+        is_multiplexed: false,
+        is_sequential: false,
+        has_provisional_errors: false,
+        timeout_us: CONNECTION_TIMEOUT_US,
+        skips_response_bodies: false,
+        counting: None,
+        signatures: &[|_, _| true],
+        recognize: &|_| Recognition::No,
+        parser: &|_| unreachable!("a protocol that is never recognized needs no parser"),
+    };
+}
+
+/// Whether a message can have this byte at this position, which is below [`SIGNATURE_BYTES`]. It is evaluated
+/// once, at startup.
+pub(crate) type Signature = fn(usize, u8) -> bool;
+pub(crate) const SIGNATURE_BYTES: usize = 8;
 
 /// How the kernel counts requests instead of reporting them when only a sample is wanted.
 /// Only for protocols whose clients wait for a response before sending the next
@@ -77,6 +112,9 @@ pub(crate) enum Pairing {
     Order,
     /// By [`Envelope::id`].
     Id,
+    /// Like `Id`, but clients use an ID again as soon as its request is over. A request therefore ends an
+    /// earlier one with its ID, which would otherwise get its response.
+    ReusedId,
 }
 
 /// Input to protocol detection: a flow's first payload in one direction, or a later one if nothing has been
@@ -101,6 +139,8 @@ pub(crate) enum Recognition {
     Request,
     /// Matches this protocol and was sent by the server.
     Response,
+    /// Matches this protocol, but both sides send such messages.
+    Either,
 }
 
 /// The flow properties and configuration that parsers need.
@@ -147,6 +187,11 @@ pub(crate) trait Parser: Send {
 
     /// Whether the entire connection is compressed, not just bodies.
     fn is_compressed(&self) -> bool {
+        false
+    }
+
+    /// Whether the traffic so far proves the protocol, even if no request has had a response.
+    fn is_confirmed(&self) -> bool {
         false
     }
 
@@ -207,6 +252,8 @@ pub(crate) enum Message {
     Withdrawn,
     /// Bytes were missing or invalid, so pending requests can no longer be matched reliably.
     Lost,
+    /// Like `Lost`, for bytes from the server. With [`Pairing::ReusedId`], this ends the pending requests.
+    LostResponses,
 }
 
 /// Timing, position and size of a message or of its continuation.

@@ -16,7 +16,7 @@ use metaflow_agent_config::is_credential_name;
 use super::{Config, Text, Texts};
 use crate::parser::{
     Message, Outcome,
-    text::{ELLIPSIS, MARK, TEXT_MAX, mark_truncated, shorten, text, truncated_text},
+    text::{ELLIPSIS, MARK, NAME_MAX, TEXT_MAX, mark_truncated, shorten, text, truncated_text},
 };
 pub use shape::{Ids, is_secret};
 
@@ -50,7 +50,7 @@ pub(crate) fn message(config: &Config, message: &mut Message) {
         }
         Message::ResponseMore(more) => (None, more.failure.as_mut(), Some(&mut more.result)),
         Message::Failed { outcome, .. } => (None, Some(outcome), None),
-        Message::RequestMore { .. } | Message::Withdrawn | Message::Lost => return,
+        Message::RequestMore { .. } | Message::Withdrawn | Message::Lost | Message::LostResponses => return,
     };
     if let Some(texts) = texts {
         fields(config, texts);
@@ -84,6 +84,22 @@ pub(crate) fn free_text(config: &Config, bytes: &[u8], ids: Ids, max: usize) -> 
         Some(masked) => text(&masked, max),
         None => text(bytes, max),
     }
+}
+
+/// Redacts a hierarchical name, such as a topic. Where possible, only the parts that look secret are masked.
+pub(crate) fn name(config: &Config, bytes: &[u8]) -> String {
+    let mut edit = Edit::new(config, &bytes[..bytes.len().min(TEXT_MAX)]);
+    // Addresses, URLs and quotations extend over several parts.
+    if config.redact && !edit.bytes.iter().any(|byte| b"%@= \"'`".contains(byte)) {
+        let mut at = 0;
+        for part in edit.bytes.split(|byte| matches!(byte, b'.' | b'/')) {
+            if is_secret(part, Ids::Mask) {
+                edit.replace(at..at + part.len(), MARK);
+            }
+            at += part.len() + 1;
+        }
+    }
+    free_text(config, edit.finish().as_deref().unwrap_or(bytes), Ids::Mask, NAME_MAX)
 }
 
 /// Truncates a database error at the first part that is not prose.

@@ -91,7 +91,7 @@ WITH (SELECT groupArray((kind, id)) FROM flow_tag.ids WHERE ((kind < 40) AND ((n
 -- Tag value []
 -- Tag display_name []
 -- at most 10000 rows
-WITH (SELECT groupArray((kind, id)) FROM flow_tag.ids WHERE ((kind < 40) AND ((name = 'nginx') OR (shown = 'nginx')))) AS s0 SELECT min(k0) AS c0, transform(k0, [0, 20, 21, 41, 60, 61, 80, 120, 121], ['N/A', 'HTTP', 'HTTP2', 'gRPC', 'MySQL', 'PostgreSQL', 'Redis', 'DNS', 'TLS'], toString(k0)) AS c1 FROM (SELECT DISTINCT l7_protocol AS k0 FROM flow_metrics.`application_map.1m` WHERE (((auto_service_type_1, auto_service_id_1) IN arrayDistinct(s0)) AND 1)) GROUP BY c1 ORDER BY c1 LIMIT 10000;
+WITH (SELECT groupArray((kind, id)) FROM flow_tag.ids WHERE ((kind < 40) AND ((name = 'nginx') OR (shown = 'nginx')))) AS s0 SELECT min(k0) AS c0, transform(k0, [0, 20, 21, 40, 41, 44, 49, 59, 60, 61, 63, 80, 81, 82, 99, 100, 101, 102, 104, 105, 107, 120, 121, 139], ['N/A', 'HTTP', 'HTTP2', 'Dubbo', 'gRPC', 'FastCGI', 'Triple', 'Thrift', 'MySQL', 'PostgreSQL', 'SQLServer', 'Redis', 'MongoDB', 'Memcached', 'CQL', 'Kafka', 'MQTT', 'AMQP', 'NATS', 'Pulsar', 'RocketMQ', 'DNS', 'TLS', 'ZooKeeper'], toString(k0)) AS c1 FROM (SELECT DISTINCT l7_protocol AS k0 FROM flow_metrics.`application_map.1m` WHERE (((auto_service_type_1, auto_service_id_1) IN arrayDistinct(s0)) AND 1)) GROUP BY c1 ORDER BY c1 LIMIT 10000;
 
 --> SHOW TAGS FROM application_map LIMIT 1
 -- name | client_name | server_name | display_name | type | category | operators | description

@@ -1,7 +1,8 @@
 //! Enums that are stored as small integers and displayed by name. Shared by agents, nodes and queries.
 //!
 //! Never reuse a number, because stored rows contain it. Protocols, close types and statuses use DeepFlow's
-//! numbers, so that its dashboards work unchanged.
+//! numbers, so that its dashboards work unchanged. Protocols that it lacks are numbered from the end of their
+//! group of twenty.
 
 /// An enum value, as listed by `SHOW TAG x VALUES` and `docs/reference.md`.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -49,18 +50,48 @@ enumeration! {
         Http1 = 20 "HTTP",
         /// HTTP/2 (RFC 9113)
         Http2 = 21 "HTTP2",
+        /// Dubbo protocol over TCP
+        Dubbo = 40 "Dubbo",
         /// gRPC over HTTP/2
         Grpc = 41 "gRPC",
+        /// FastCGI 1
+        FastCgi = 44 "FastCGI",
+        /// Dubbo's gRPC-compatible protocol
+        Triple = 49 "Triple",
+        /// Apache Thrift, binary and compact
+        Thrift = 59 "Thrift",
         /// MySQL client/server protocol
         MySql = 60 "MySQL",
         /// PostgreSQL frontend/backend protocol 3.0
         PostgreSql = 61 "PostgreSQL",
+        /// Tabular Data Stream (TDS) 7.2 to 7.4
+        SqlServer = 63 "SQLServer",
         /// Redis serialization protocol, versions 2 and 3
         Redis = 80 "Redis",
+        /// MongoDB wire protocol
+        MongoDb = 81 "MongoDB",
+        /// Memcached text, meta and binary protocols
+        Memcached = 82 "Memcached",
+        /// Cassandra's native protocol, versions 3 to 5
+        Cql = 99 "CQL",
+        /// Apache Kafka
+        Kafka = 100 "Kafka",
+        /// MQTT 3.1, 3.1.1 and 5
+        Mqtt = 101 "MQTT",
+        /// AMQP 0-9-1
+        Amqp = 102 "AMQP",
+        /// NATS client protocol
+        Nats = 104 "NATS",
+        /// Apache Pulsar binary protocol
+        Pulsar = 105 "Pulsar",
+        /// Apache RocketMQ remoting protocol
+        RocketMq = 107 "RocketMQ",
         /// DNS (RFC 1035)
         Dns = 120 "DNS",
         /// encrypted (TLS or SSL) and not decoded from packets; flows only
         Tls = 121 "TLS",
+        /// ZooKeeper client protocol
+        ZooKeeper = 139 "ZooKeeper",
     }
 }
 

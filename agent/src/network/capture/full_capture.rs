@@ -18,10 +18,10 @@ pub(super) struct FullCapturePorts {
 }
 
 impl FullCapturePorts {
-    /// Starts with the well-known ports of all protocols.
+    /// Starts with the pinned ports and those of the protocols that suffer most from truncation.
     pub(super) fn with_well_known_ports() -> Self {
         let mut all = Self::default();
-        for (protocol, port) in metaflow_protocols::well_known_tcp_ports() {
+        for (protocol, port) in metaflow_protocols::fully_captured_ports() {
             all.add_server(port, protocol);
         }
         all

@@ -223,8 +223,8 @@ impl Flow {
     pub(super) fn record(&mut self, shared: &mut SharedParseState, output: &mut Output) {
         let inventory: FlowInfo = self.info;
         for session in shared.sessions.drain(..) {
-            if session.protocol == L7Protocol::Grpc {
-                self.l7_protocol = L7Protocol::Grpc;
+            if matches!(session.protocol, L7Protocol::Grpc | L7Protocol::Triple) {
+                self.l7_protocol = session.protocol;
             }
             self.activity.session(&session);
             output.sessions.push((inventory, session));
@@ -262,7 +262,8 @@ impl Flow {
         // gRPC is known from the first HTTP/2 request on, and TLS from its first record.
         let is_known = matches!(
             (self.l7_protocol, protocol),
-            (L7Protocol::Grpc, L7Protocol::Http2) | (L7Protocol::Tls, L7Protocol::Unknown)
+            (L7Protocol::Grpc | L7Protocol::Triple, L7Protocol::Http2)
+                | (L7Protocol::Tls, L7Protocol::Unknown)
         );
         if !is_known {
             self.l7_protocol = protocol;

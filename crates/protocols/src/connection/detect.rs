@@ -160,14 +160,13 @@ impl Detector {
             buffered.bytes.extend_from_slice(added);
             &buffered.bytes
         };
-        let well_known_port = if self.is_retry { None } else { Some(server_port) };
         let probe = DetectionInput { bytes, transport, well_known_port: false, last };
-        let mut result = recognize(probe, well_known_port);
+        let mut result = recognize(probe, server_port, !self.is_retry);
         if joined > 0 && result.1.is_none() {
             // The buffered bytes may be the tail of something else, so try the segment alone, requiring
             // strong evidence.
             let bytes = &segment.payload[..segment.payload.len().min(PROBE_MAX)];
-            let alone = recognize(DetectionInput { bytes, ..probe }, None);
+            let alone = recognize(DetectionInput { bytes, ..probe }, server_port, false);
             if alone.1.is_some() {
                 buffered.bytes.clear();
                 (result, joined) = (alone, 0);
@@ -184,7 +183,12 @@ impl Detector {
             }
             (result, Some(protocol)) => {
                 buffered.bytes.truncate(joined);
-                DetectionResult::Protocol { protocol, from_client: result == Recognition::Request }
+                let is_presumed_client =
+                    result == Recognition::Either && segment.direction == Direction::ToServer;
+                DetectionResult::Protocol {
+                    protocol,
+                    from_client: result == Recognition::Request || is_presumed_client,
+                }
             }
             (_, None) => self.fail(segment),
         }
@@ -195,7 +199,8 @@ impl Detector {
     }
 
     fn fail(&mut self, segment: &Segment<'_>) -> DetectionResult {
-        self.buffered[segment.direction as usize].bytes = Vec::new();
+        // The peer's bytes go too: if they were a request, it must not get a later response than this.
+        self.buffered = Default::default();
         self.last_attempt_us = segment.timestamp;
         self.attempts_in_turn = self.attempts_in_turn.saturating_add(1);
         self.attempts = self.attempts.saturating_add(1);
@@ -203,24 +208,19 @@ impl Detector {
     }
 }
 
-/// Tries the protocols whose well-known port this is first, then the others. A definite match wins over a
-/// request for more bytes.
+/// Tries the candidates for this payload in order. A definite match wins over a request for more bytes.
+/// `trusts_port` is whether weak evidence is enough on a well-known port.
 fn recognize(
     probe: DetectionInput<'_>,
-    server_port: Option<u16>,
+    server_port: u16,
+    trusts_port: bool,
 ) -> (Recognition, Option<&'static Protocol>) {
     let mut result = (Recognition::No, None);
-    for well_known_port in [true, false] {
-        for protocol in Registry::installed().protocols() {
-            let usual = server_port.is_some_and(|port| protocol.ports.contains(&port));
-            if usual != well_known_port || !protocol.transports.contains(&probe.transport) {
-                continue;
-            }
-            match (protocol.recognize)(&DetectionInput { well_known_port, ..probe }) {
-                Recognition::No => {}
-                Recognition::More => result = (Recognition::More, None),
-                found => return (found, Some(protocol)),
-            }
+    for (protocol, well_known_port) in Registry::installed().candidates(&probe, server_port, trusts_port) {
+        match (protocol.recognize)(&DetectionInput { well_known_port, ..probe }) {
+            Recognition::No => {}
+            Recognition::More => result = (Recognition::More, None),
+            found => return (found, Some(protocol)),
         }
     }
     result

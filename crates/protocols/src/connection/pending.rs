@@ -74,7 +74,8 @@ impl PendingRequests {
             Message::Withdrawn => {
                 self.entries.pop_back();
             }
-            Message::Lost => self.lost(out),
+            Message::Lost => self.lost(self.pairing == Pairing::Order, out),
+            Message::LostResponses => self.lost(self.pairing != Pairing::Id, out),
         }
     }
 
@@ -162,11 +163,10 @@ impl PendingRequests {
         }
     }
 
-    /// Handles lost bytes by reporting the requests that can no longer be matched reliably. Protocols with
-    /// IDs are unaffected.
-    fn lost(&mut self, out: &mut Vec<BoxedRequestRecord>) {
+    /// Handles lost bytes by reporting the requests that can no longer be matched reliably, if there are any.
+    fn lost(&mut self, is_ambiguous: bool, out: &mut Vec<BoxedRequestRecord>) {
         self.losses = self.losses.saturating_add(1);
-        if self.pairing == Pairing::Order {
+        if is_ambiguous {
             self.flush(out);
         }
         self.mark_uncertain();
@@ -182,6 +182,14 @@ impl PendingRequests {
             session.status = ResponseStatus::Normal;
             out.push(session);
             return;
+        }
+        let has_id = |entry: &Entry| matches!(entry, Entry::Open(open) if open.id == id);
+        if self.pairing == Pairing::ReusedId
+            && let Some(at) = self.entries.iter().position(has_id)
+            && let Some(Entry::Open(open)) = self.entries.remove(at)
+        {
+            self.unpaired[0] += u32::from(open.progress == ResponseProgress::Nothing);
+            out.push(open.close(ResponseStatus::Unknown));
         }
         // A client that sends a new request after a timeout is no longer waiting for the missing response.
         if self.entries.iter().all(|entry| matches!(entry, Entry::Tombstones(_))) {
@@ -279,7 +287,7 @@ impl PendingRequests {
                 Some(Entry::Open(open)) => Some(open),
                 _ => None,
             },
-            Pairing::Id => {
+            Pairing::Id | Pairing::ReusedId => {
                 let is_answered = self.find(more.id, false).is_none();
                 self.find(more.id, is_answered).map(|(_, open)| open)
             }

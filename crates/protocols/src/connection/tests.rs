@@ -1,6 +1,7 @@
 //! `ConnectionParser` tests, each written as a list of payloads with direction and time.
 
 mod damaged_streams;
+mod framed_protocols;
 mod panics;
 mod truncated_responses;
 mod waiting;

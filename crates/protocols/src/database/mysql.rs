@@ -18,19 +18,13 @@ use crate::parser::{
     Context, Counting, DetectionInput, Envelope, Message, Pairing, Parser, Progress, Protocol, Recognition,
     ResponseMore,
 };
-use crate::{Direction, Rule, Segment, Transport};
+use crate::{Direction, Rule, Segment};
 
 pub(crate) static PROTOCOL: Protocol = Protocol {
     number: L7Protocol::MySql,
-    variants: &[],
-    transports: &[Transport::Tcp],
     ports: &[3306, 3307, 6033, 33060],
+    is_captured_in_full: true,
     pairing: Pairing::Order,
-    is_multiplexed: false,
-    is_sequential: false,
-    has_provisional_errors: false,
-    timeout_us: crate::parser::CONNECTION_TIMEOUT_US,
-    skips_response_bodies: false,
     counting: Some(Counting {
         // Queries (3) and prepared statement executions (23) do not affect later commands.
         rule: Rule {
@@ -47,6 +41,7 @@ pub(crate) static PROTOCOL: Protocol = Protocol {
     }),
     recognize: &recognize,
     parser: &|_| Box::new(MySql::default()),
+    ..Protocol::TCP
 };
 
 /// Maximum number of bytes examined at once: a statement and its header.

@@ -21,22 +21,16 @@ use crate::parser::{
     Context, DetectionInput, Envelope, Message, Pairing, Parser, Progress, Protocol, Recognition,
     ResponseMore,
 };
-use crate::{Direction, Segment, Transport};
+use crate::{Direction, Segment};
 
 pub(crate) static PROTOCOL: Protocol = Protocol {
     number: L7Protocol::PostgreSql,
-    variants: &[],
-    transports: &[Transport::Tcp],
     ports: &[5432, 5433, 6432, 26257],
+    is_captured_in_full: true,
     pairing: Pairing::Order,
-    is_multiplexed: false,
-    is_sequential: false,
-    has_provisional_errors: false,
-    timeout_us: crate::parser::CONNECTION_TIMEOUT_US,
-    skips_response_bodies: false,
-    counting: None,
     recognize: &recognize,
     parser: &|_| Box::new(PostgreSql::default()),
+    ..Protocol::TCP
 };
 
 /// Maximum number of bytes examined at once: a statement with its names and header.

@@ -17,27 +17,23 @@ use crate::parser::{
     Context, Counting, DetectionInput, Envelope, Message, Pairing, Parser, Progress, Protocol, Recognition,
     Request, Response, ResponseMore, text::NAME_MAX, text::text,
 };
-use crate::{Config, Direction, Rule, Segment, Transport};
+use crate::{Config, Direction, Rule, Segment};
 
 pub(crate) static PROTOCOL: Protocol = Protocol {
     number: L7Protocol::Redis,
-    variants: &[],
-    transports: &[Transport::Tcp],
     ports: &[6379, 6380, 26379],
+    is_captured_in_full: true,
     pairing: Pairing::Order,
-    is_multiplexed: false,
-    is_sequential: false,
-    has_provisional_errors: false,
-    timeout_us: crate::parser::CONNECTION_TIMEOUT_US,
-    skips_response_bodies: false,
     counting: Some(Counting {
         rule: Rule { header: 0, countable: Rule::ALL, outcome: 0, error: *b"--", interim: Rule::NONE },
         status: |outcome| classify_error(&outcome[1..]),
         header: |_| Vec::new(),
         supports_pipelining: true,
     }),
+    signatures: &[|at, byte| at > 0 || byte == b'*'],
     recognize: &recognize,
     parser: &|_| Box::new(Redis::default()),
+    ..Protocol::TCP
 };
 
 /// Maximum number of bytes examined at once: the displayed part of an argument, or the line of a simple

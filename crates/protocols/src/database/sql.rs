@@ -26,6 +26,10 @@ pub(crate) enum Dialect {
     /// Double quotes delimit identifiers. Strings may also be dollar-quoted (`$tag$`). Only `E''` has
     /// backslash escapes. Comments can be nested.
     PostgreSql,
+    /// Like PostgreSQL without escapes or nested comments. `//` starts a comment, and UUIDs are literals.
+    Cql,
+    /// Like PostgreSQL without escapes or dollar quotes. Brackets delimit identifiers, and `$1` is money.
+    TransactSql,
 }
 
 /// The keywords that start statements, used to distinguish SQL from other bytes.
@@ -190,6 +194,7 @@ fn has_unclear_end(bytes: &[u8], string: Range<usize>, dialect: Dialect, previou
             Dialect::MySql => !after.is_ascii_alphanumeric(),
             // A string that continues an `E''` string inherits its escapes.
             Dialect::PostgreSql => at == string.end && (previous == Token::Text || !b",);".contains(&after)),
+            Dialect::Cql | Dialect::TransactSql => false,
         };
         if is_unclear && &bytes[string.clone()] != br"'\'" {
             return true;
@@ -214,6 +219,7 @@ pub(crate) fn endpoint(statement: &str, dialect: Dialect) -> String {
         }
         "LOAD" => words.after(&["TABLE"]),
         "TRUNCATE" => words.skipping(&FILLERS),
+        "EXEC" | "EXECUTE" if dialect == Dialect::TransactSql => words.skipping(&[]),
         "CALL" | "DESC" | "DESCRIBE" | "COPY" => words.skipping(&[]),
         _ => None,
     };
@@ -334,9 +340,9 @@ impl<'a> Words<'a> {
 }
 
 fn unquoted(bytes: &[u8]) -> Cow<'_, str> {
-    let quoted = matches!(bytes.first(), Some(b'`' | b'"'));
+    let quoted = matches!(bytes.first(), Some(b'`' | b'"' | b'['));
     let bytes = if quoted { &bytes[1..] } else { bytes };
-    let closed = quoted && matches!(bytes.last(), Some(b'`' | b'"'));
+    let closed = quoted && matches!(bytes.last(), Some(b'`' | b'"' | b']'));
     String::from_utf8_lossy(&bytes[..bytes.len() - usize::from(closed)])
 }
 
@@ -356,15 +362,19 @@ impl Token {
     /// Classifies the token that starts at a position.
     fn of(bytes: &[u8], at: usize, dialect: Dialect) -> Token {
         let next = bytes.get(at + 1);
-        let postgresql = dialect == Dialect::PostgreSql;
+        let standard = dialect != Dialect::MySql;
         match bytes[at] {
-            b'"' if postgresql => Token::Quoted,
+            b'[' if dialect == Dialect::TransactSql => Token::Quoted,
+            b'$' if dialect == Dialect::TransactSql => Token::Other,
+            b'/' if dialect == Dialect::Cql && next == Some(&b'/') => Token::Comment,
+            _ if dialect == Dialect::Cql && is_uuid(&bytes[at..]) => Token::Number,
+            b'"' if standard => Token::Quoted,
             b'\'' | b'"' => Token::Text,
-            b'$' if postgresql && dollar_tag(bytes, at).is_some() => Token::Text,
-            b'`' if !postgresql => Token::Quoted,
-            b'#' if !postgresql => Token::Comment,
+            b'$' if standard && dollar_tag(bytes, at).is_some() => Token::Text,
+            b'`' if !standard => Token::Quoted,
+            b'#' if !standard => Token::Comment,
             b'-' if next == Some(&b'-')
-                && (postgresql
+                && (standard
                     || bytes.get(at + 2).is_none_or(|byte| *byte == b' ' || byte.is_ascii_control())) =>
             {
                 Token::Comment
@@ -381,11 +391,24 @@ impl Token {
     }
 }
 
-/// `@` starts a variable in MySQL, and is an operator in PostgreSQL.
+/// Length of a UUID with its hyphens.
+const UUID: usize = 36;
+
+fn is_uuid(bytes: &[u8]) -> bool {
+    let fits = |(at, byte): (usize, &u8)| match at {
+        8 | 13 | 18 | 23 => *byte == b'-',
+        _ => byte.is_ascii_hexdigit(),
+    };
+    // The statement may be truncated inside it.
+    bytes.len() > 8 && bytes.iter().take(UUID).enumerate().all(fits)
+}
+
+/// `@` starts a variable in MySQL and Transact-SQL, and is an operator in PostgreSQL.
 fn is_word(byte: u8, dialect: Dialect) -> bool {
     byte.is_ascii_alphanumeric()
         || matches!(byte, b'_' | b'$' | 0x80..)
-        || (byte == b'@' && dialect == Dialect::MySql)
+        || (byte == b'@' && matches!(dialect, Dialect::MySql | Dialect::TransactSql))
+        || (byte == b'#' && dialect == Dialect::TransactSql)
 }
 
 /// Returns the token that starts at `at`, and its end. A truncated token ends with the statement.
@@ -402,7 +425,15 @@ fn token(bytes: &[u8], at: usize, dialect: Dialect) -> (Token, usize) {
         }
         Token::Word => at + 1 + rest.take_while(|byte| is_word(**byte, dialect)).count(),
         Token::Blank => at + 1 + rest.take_while(|byte| byte.is_ascii_whitespace()).count(),
+        Token::Number if dialect == Dialect::Cql && is_uuid(&bytes[at..]) => bytes.len().min(at + UUID),
         Token::Number => number_end(bytes, at),
+        Token::Quoted if bytes[at] == b'[' => {
+            let mut end = find(at + 1, b']');
+            while bytes.get(end) == Some(&b']') {
+                end = find(end + 1, b']');
+            }
+            end
+        }
         Token::Quoted => find(at + 1, bytes[at]),
         Token::Text if bytes[at] == b'$' => {
             let tag = dollar_tag(bytes, at).unwrap_or_default();
@@ -410,9 +441,11 @@ fn token(bytes: &[u8], at: usize, dialect: Dialect) -> (Token, usize) {
             memchr::memmem::find(&bytes[from..], tag).map_or(bytes.len(), |end| from + end + tag.len())
         }
         Token::Text => text_end(bytes, at, dialect).unwrap_or(bytes.len()),
-        Token::Comment if bytes[at] == b'/' && dialect == Dialect::PostgreSql => nested_end(bytes, at),
-        Token::Comment if bytes[at] == b'/' => mysql_comment_end(bytes, at),
-        Token::Comment if dialect == Dialect::PostgreSql => {
+        Token::Comment if bytes[at..].starts_with(b"/*") => match dialect {
+            Dialect::PostgreSql | Dialect::TransactSql => nested_end(bytes, at),
+            Dialect::MySql | Dialect::Cql => mysql_comment_end(bytes, at),
+        },
+        Token::Comment if matches!(dialect, Dialect::PostgreSql | Dialect::Cql) => {
             memchr::memchr2(b'\n', b'\r', &bytes[at..]).map_or(bytes.len(), |end| at + end + 1)
         }
         Token::Comment => find(at, b'\n'),
@@ -475,7 +508,7 @@ fn text_end(bytes: &[u8], at: usize, dialect: Dialect) -> Option<usize> {
     let quote = bytes[at];
     let prefixed =
         || at > 0 && matches!(bytes[at - 1], b'e' | b'E') && (at == 1 || !is_word(bytes[at - 2], dialect));
-    let escapes = dialect == Dialect::MySql || prefixed();
+    let escapes = dialect == Dialect::MySql || (dialect == Dialect::PostgreSql && prefixed());
     let mut end = at + 1;
     while let Some(byte) = bytes.get(end) {
         match byte {

@@ -11,6 +11,7 @@ use std::sync::{Arc, LazyLock, Mutex, PoisonError, Weak};
 use rustc_hash::FxHashMap;
 
 use crate::parser::text::shorten;
+use crate::{Text, Texts};
 
 /// Maximum number of bytes kept per statement.
 const TEXT_MAX: usize = 1024;
@@ -59,6 +60,12 @@ impl Statement {
         }
         interner.known.insert(hash, Arc::downgrade(&new));
         Some(new)
+    }
+
+    /// Sets the strings of a request that executes this statement.
+    pub(crate) fn describe(&self, texts: &mut Texts) {
+        texts.set(Text::RequestResource, &self.text);
+        texts.set(Text::Endpoint, &self.endpoint);
     }
 }
 

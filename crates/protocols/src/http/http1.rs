@@ -1,4 +1,5 @@
-//! HTTP/1.0 and HTTP/1.1 (RFC 9112). Parses message heads and skips bodies.
+//! HTTP/1.0 and HTTP/1.1 (RFC 9112). Parses message heads and skips bodies, except for the start of a GraphQL
+//! request.
 //!
 //! Traffic after CONNECT or an upgrade is not parsed, except for an upgrade to HTTP/2.
 
@@ -15,18 +16,14 @@ use crate::parser::{
     Context, Counting, DetectionInput, Envelope, Message, PIPELINE_MAX, PIPELINE_RETAINED_CAPACITY, Pairing,
     Parser, Progress, Protocol, Recognition, ResponseMore,
 };
-use crate::{Direction, Rule, Segment, Transport};
+use crate::{Direction, Rule, Segment};
 
 pub(crate) static PROTOCOL: Protocol = Protocol {
     number: L7Protocol::Http1,
-    variants: &[],
-    transports: &[Transport::Tcp],
     ports: &[80, 8080, 8000],
+    is_captured_in_full: true,
     pairing: Pairing::Order,
-    is_multiplexed: false,
     is_sequential: true,
-    has_provisional_errors: false,
-    timeout_us: crate::parser::CONNECTION_TIMEOUT_US,
     skips_response_bodies: true,
     counting: Some(Counting {
         // The status code follows `HTTP/1.1 `; `100 Continue` is only an interim response.
@@ -37,8 +34,10 @@ pub(crate) static PROTOCOL: Protocol = Protocol {
         header: |_| Vec::new(),
         supports_pipelining: false,
     }),
+    signatures: &[|at, byte| at > 0 || byte.is_ascii_graphic()],
     recognize: &|probe: &DetectionInput<'_>| head::begins(probe.bytes, probe.last),
     parser: &|_| Box::new(Http1::default()),
+    ..Protocol::TCP
 };
 
 /// Longer heads are parsed only up to this length. Common servers reject more than 8 to 32 KiB.
@@ -271,6 +270,11 @@ impl State<'_> {
         let Some(size) = headers.read(&bytes[line.size..], view.last) else {
             return incomplete(bytes, view.last);
         };
+        let (graphql_bytes, body) = (line.graphql_bytes(&headers), &bytes[line.size + size..]);
+        if !view.last && graphql_bytes.is_some_and(|needed| body.len() < needed) {
+            return Step::More;
+        }
+        let graphql_body = graphql_bytes.map(|needed| &body[..needed.min(body.len())]);
         headers.read_configured(ctx.config, &bytes[line.size..][..size], captured_headers::HTTP_REQUEST);
         let (kind, framing) = match line.method {
             "CONNECT" => (Kind::Connect, Framing::Length(0)),
@@ -281,7 +285,7 @@ impl State<'_> {
             self.outstanding.push_back(kind);
         }
         let (envelope, step) = self.begin(view, line.size + size, framing);
-        out.push(head::request(ctx, &line, &headers, envelope, *self.body != Body::None));
+        out.push(head::request(ctx, &line, &headers, envelope, *self.body != Body::None, graphql_body));
         step
     }
 

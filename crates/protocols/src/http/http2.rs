@@ -1,4 +1,5 @@
-//! HTTP/2 (RFC 9113) and gRPC. Parses header blocks and skips data, except for the sizes of gRPC messages.
+//! HTTP/2 (RFC 9113), gRPC and Dubbo's Triple. Parses header blocks and skips data, except for the sizes of
+//! gRPC messages.
 //!
 //! If capture starts mid-connection, header fields that refer to earlier ones are unknown until the program's
 //! own library reports them (`hpack/header_table.rs`). Lost bytes do not have this effect if the next header
@@ -20,26 +21,22 @@ use self::hpack::Decoder;
 use self::side::Side;
 use crate::parser::{
     Context, DetectionInput, Envelope, Message, Outcome, Pairing, Parser, Progress, Protocol, Recognition,
+    Request, Response,
 };
-use crate::{Direction, HeaderField, Segment, Transport};
+use crate::{Direction, HeaderField, Segment};
 
 pub(crate) static PROTOCOL: Protocol = Protocol {
     number: L7Protocol::Http2,
-    variants: &[L7Protocol::Grpc],
-    transports: &[Transport::Tcp],
-    ports: &[],
+    variants: &[L7Protocol::Grpc, L7Protocol::Triple],
     pairing: Pairing::Id,
     is_multiplexed: true,
-    is_sequential: false,
-    has_provisional_errors: false,
-    timeout_us: crate::parser::CONNECTION_TIMEOUT_US,
-    skips_response_bodies: false,
-    counting: None,
+    signatures: &[|at, byte| at > 0 || byte <= 0x10 || byte == PREFACE[0]],
     recognize: &recognize,
     parser: &|ctx: &Context<'_>| {
         let [requests, responses] = [true, false].map(|from_client| Side::new(ctx.config, from_client));
         Box::new(Http2 { requests, responses, shared: SharedState::default() })
     },
+    ..Protocol::TCP
 };
 
 struct Http2 {
@@ -54,6 +51,8 @@ struct SharedState {
     calls: OpenStreams,
     /// Whether the connection appears to carry gRPC.
     grpc: bool,
+    /// Whether the gRPC calls are Dubbo's.
+    is_triple: bool,
     /// Whether some requests were missed, so the set of expected responses is unknown.
     has_missed_requests: bool,
 }
@@ -62,7 +61,18 @@ impl Parser for Http2 {
     fn parse(&mut self, ctx: &Context<'_>, segment: &Segment<'_>, out: &mut Vec<Message>) -> Progress {
         let from_client = segment.direction == Direction::ToServer;
         let side = if from_client { &mut self.requests } else { &mut self.responses };
+        let before = out.len();
         side.segment(ctx, from_client, segment, &mut self.shared, out);
+        if self.shared.is_triple {
+            for message in &mut out[before..] {
+                if let Message::Request(Request { protocol, .. })
+                | Message::Response(Response { protocol, .. }) = message
+                    && *protocol == Some(L7Protocol::Grpc)
+                {
+                    *protocol = Some(L7Protocol::Triple);
+                }
+            }
+        }
         Progress::Continue
     }
 

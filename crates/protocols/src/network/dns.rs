@@ -19,18 +19,14 @@ use crate::{Config, Direction, Segment, Text, Texts, Transport};
 
 pub(crate) static PROTOCOL: Protocol = Protocol {
     number: L7Protocol::Dns,
-    variants: &[],
     transports: &[Transport::Udp, Transport::Tcp],
     ports: &[53, MULTICAST_PORT],
     pairing: Pairing::Id,
-    is_multiplexed: false,
-    is_sequential: false,
     has_provisional_errors: true,
     timeout_us: 15_000_000,
-    skips_response_bodies: false,
-    counting: None,
     recognize: &recognize,
     parser: &|_| Box::new(Dns::default()),
+    ..Protocol::TCP
 };
 
 const HEADER: usize = 12;

@@ -17,22 +17,15 @@ use crate::parser::{
     Context, DetectionInput, Envelope, Message, Outcome, Pairing, Parser, Progress, Protocol, Recognition,
     Request, Response,
 };
-use crate::{Direction, Segment, Text, Transport};
+use crate::{Direction, Segment, Text};
 
 pub(crate) static PROTOCOL: Protocol = Protocol {
     number: L7Protocol::Tls,
-    variants: &[],
-    transports: &[Transport::Tcp],
-    ports: &[],
     pairing: Pairing::Order,
-    is_multiplexed: false,
-    is_sequential: false,
-    has_provisional_errors: false,
-    timeout_us: crate::parser::CONNECTION_TIMEOUT_US,
-    skips_response_bodies: false,
-    counting: None,
+    signatures: &[|at, byte| at > 0 || byte == HANDSHAKE],
     recognize: &recognize,
     parser: &|_| Box::new(Tls::default()),
+    ..Protocol::TCP
 };
 
 /// Maximum number of bytes examined at once: a ClientHello, which exceeds one packet if it has post-quantum

@@ -23,6 +23,15 @@ impl<'a> Reader<'a> {
         self.0.split_off(..length)
     }
 
+    /// Like `bytes`, but returns all that is left if the capture is truncated.
+    pub(crate) fn up_to(&mut self, length: usize) -> &'a [u8] {
+        self.bytes(length.min(self.0.len())).unwrap_or_default()
+    }
+
+    pub(crate) fn skip(&mut self, length: usize) -> Option<()> {
+        self.bytes(length).map(drop)
+    }
+
     pub(crate) fn array<const N: usize>(&mut self) -> Option<[u8; N]> {
         self.bytes(N)?.first_chunk().copied()
     }
@@ -41,6 +50,27 @@ impl<'a> Reader<'a> {
 
     pub(crate) fn u32_be(&mut self) -> Option<u32> {
         self.array().map(u32::from_be_bytes)
+    }
+
+    pub(crate) fn i32_be(&mut self) -> Option<i32> {
+        self.array().map(i32::from_be_bytes)
+    }
+
+    pub(crate) fn u64_be(&mut self) -> Option<u64> {
+        self.array().map(u64::from_be_bytes)
+    }
+
+    /// Reads an integer with seven bits per byte, lowest first. It ends after ten bytes at the latest.
+    pub(crate) fn varint(&mut self) -> Option<u64> {
+        let mut value = 0;
+        for shift in (0..64).step_by(7) {
+            let byte = self.u8()?;
+            value |= u64::from(byte & 0x7f) << shift;
+            if byte < 0x80 {
+                break;
+            }
+        }
+        Some(value)
     }
 
     pub(crate) fn u16_le(&mut self) -> Option<u16> {
@@ -65,6 +95,16 @@ impl<'a> Reader<'a> {
     pub(crate) fn prefixed_u16_be(&mut self) -> Option<&'a [u8]> {
         let length = self.u16_be()?;
         self.bytes(length.into())
+    }
+
+    pub(crate) fn prefixed_u32_be(&mut self) -> Option<&'a [u8]> {
+        let length = self.u32_be()?;
+        self.bytes(length as usize)
+    }
+
+    pub(crate) fn prefixed_varint(&mut self) -> Option<&'a [u8]> {
+        let length = self.varint()?;
+        self.bytes(length.try_into().ok()?)
     }
 
     /// Reads a NUL-terminated string without its terminator. If there is none, because the capture is

@@ -75,6 +75,20 @@ pub(crate) fn trim(bytes: &[u8]) -> &[u8] {
     bytes.trim_ascii()
 }
 
+/// Whether all bytes are visible ASCII characters or spaces.
+pub(crate) fn is_printable(bytes: &[u8]) -> bool {
+    bytes.iter().all(|byte| matches!(byte, b' '..=b'~'))
+}
+
+/// Splits a line at whitespace.
+pub(crate) fn words(line: &[u8]) -> impl DoubleEndedIterator<Item = &[u8]> {
+    line.split(u8::is_ascii_whitespace).filter(|word| !word.is_empty())
+}
+
+pub(crate) fn decimal(digits: &[u8]) -> Option<u64> {
+    std::str::from_utf8(digits).ok()?.parse().ok()
+}
+
 /// Decodes percent encoding: `%2C` is a comma.
 pub fn percent_decoded(bytes: &[u8]) -> Vec<u8> {
     let digit = |byte: &u8| char::from(*byte).to_digit(16);
@@ -139,6 +153,22 @@ pub(crate) fn name_endpoint(name: &str) -> String {
             out.push('.');
         }
         push_segment(&mut out, label);
+    }
+    out
+}
+
+/// Replaces the parts of a hierarchical name, such as a topic, that look like IDs. Unlike in paths, long
+/// parts are usually names.
+pub(crate) fn normalized_parts(name: &str) -> String {
+    const SEPARATORS: [char; 3] = ['.', '/', ':'];
+    let mut out = String::with_capacity(name.len());
+    for part in name.split_inclusive(SEPARATORS) {
+        let segment = part.trim_end_matches(SEPARATORS);
+        match segment.bytes().any(|byte| byte.is_ascii_digit()) {
+            true => push_segment(&mut out, segment),
+            false => out.push_str(segment),
+        }
+        out.push_str(&part[segment.len()..]);
     }
     out
 }

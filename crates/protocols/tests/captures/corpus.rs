@@ -5,6 +5,7 @@
 //! Redaction is off, because the published results are not redacted. Where a field differs on purpose, a
 //! comment explains why.
 
+mod brokers;
 mod recognition;
 
 use metaflow_protocols::{Config, RequestRecord};

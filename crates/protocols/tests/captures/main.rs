@@ -4,6 +4,8 @@
 //! the captures in `testdata/`.
 
 mod corpus;
+mod manual;
+mod peers;
 mod properties;
 mod recorded;
 mod replay;

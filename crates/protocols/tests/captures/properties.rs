@@ -6,9 +6,10 @@ use std::sync::{Arc, LazyLock};
 use metaflow_protocols::{
     Config, ConnectionParser, Direction, ParseLosses, RequestRecord, Segment, Text, Transport,
 };
+use metaflow_schema::enums::L7Type;
 use proptest::prelude::*;
 
-use crate::replay::{Payload, payloads};
+use crate::replay::{Payload, captures, payloads};
 
 /// Connections from our own captures, and handwritten ones for cases that the clients do not produce.
 static RECORDED: LazyLock<Vec<Connection>> = LazyLock::new(|| {
@@ -37,6 +38,12 @@ static RECORDED: LazyLock<Vec<Connection>> = LazyLock::new(|| {
         .collect()
 });
 
+/// All connections in `testdata/peers`.
+static PEERS: LazyLock<Vec<Connection>> = LazyLock::new(|| {
+    let all = captures("testdata/peers").into_iter().flat_map(|capture| connections(&capture));
+    all.filter(|connection| !connection.turns.is_empty()).collect()
+});
+
 /// The first connection of some third-party captures.
 static CORPUS: LazyLock<Vec<Connection>> = LazyLock::new(|| {
     let captures = [
@@ -58,8 +65,18 @@ static CORPUS: LazyLock<Vec<Connection>> = LazyLock::new(|| {
         "redis/redis-debug.pcap",
         "postgre/prepare_stat.pcap",
         "postgre/error.pcap",
+        "amqp/amqp2.pcap",
+        "dubbo/dubbo-sw8.pcap",
+        "kafka/00-produce-v9.pcap",
+        "mongo/mongo-msg.pcap",
+        "mqtt/mqtt_roundtrip.pcap",
+        "nats/nats-nrpc1.pcap",
+        "pulsar/pulsar-consumer.pcap",
+        "rocketmq/rocketmq-consumer-otel.pcap",
+        "rocketmq/rocketmq-producer-skywalking.pcap",
     ];
-    captures.iter().map(|capture| connections(capture).remove(0)).collect()
+    let first = |capture: &&str| connections(capture).into_iter().find(|found| !found.turns.is_empty());
+    captures.iter().map(|capture| first(capture).expect("a connection with payload")).collect()
 });
 
 #[derive(Debug, Clone)]
@@ -71,10 +88,17 @@ struct Connection {
 }
 
 /// What one side sends before the other responds.
-#[derive(Debug, Clone)]
+#[derive(Clone)]
 struct Turn {
     direction: Direction,
     bytes: Vec<u8>,
+}
+
+impl std::fmt::Debug for Turn {
+    fn fmt(&self, formatter: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        let start = self.bytes[..self.bytes.len().min(1_000)].escape_ascii();
+        write!(formatter, "{:?}, {} bytes: {start}", self.direction, self.bytes.len())
+    }
 }
 
 /// The connections in a capture, in order of their first packet.
@@ -339,7 +363,12 @@ fn check_segmentation(connection: &Connection, cuts: &[usize]) -> Result<(), Tes
     let Connection { transport, port, turns } = connection;
     let whole = parse(*transport, *port, turns, &WHOLE);
     prop_assert!(!whole.0.is_empty());
-    prop_assert_eq!(whole, parse(*transport, *port, turns, &Cutter { cuts, ..WHOLE }));
+    let split = parse(*transport, *port, turns, &Cutter { cuts, ..WHOLE });
+    prop_assert!(
+        whole == split,
+        "{:?}",
+        whole.0.iter().zip(&split.0).find(|(one, other)| one != other).ok_or((whole.1, split.1))
+    );
     Ok(())
 }
 
@@ -378,6 +407,37 @@ proptest! {
     #[test]
     fn segmentation_changes_nothing(connection in stream(&RECORDED), cuts in segment_sizes()) {
         check_segmentation(&connection, &cuts)?;
+    }
+
+    #[test]
+    fn damaged_peer_connections_are_survived(
+        connection in damaged(&PEERS),
+        (cuts, snap, lost_every) in lossy_capture(),
+    ) {
+        check_survival(&connection, &Cutter { cuts: &cuts, snap, lost_every })?;
+    }
+
+    #[test]
+    fn segmentation_of_peers_changes_nothing(connection in stream(&PEERS), cuts in segment_sizes()) {
+        check_segmentation(&connection, &cuts)?;
+    }
+
+    #[test]
+    fn losses_do_not_mispair_requests_of_peers(
+        connection in stream(&PEERS),
+        (cuts, snap, lost_every) in lossy_capture(),
+    ) {
+        let pairs = |cutter: &Cutter<'_>| {
+            let (sessions, _) = parse(connection.transport, connection.port, &connection.turns, cutter);
+            let paired = sessions.into_iter().filter(|session| session.l7_type == L7Type::Session);
+            // The start of a response may be lost, so it is identified by its turn.
+            let turn = |session: &RequestRecord| session.response_duration.or(session.waiting_duration);
+            paired.map(|session| (session.req_tcp_seq, turn(&session))).collect::<Vec<_>>()
+        };
+        let all = pairs(&WHOLE);
+        for pair in pairs(&Cutter { cuts: &cuts, snap, lost_every }) {
+            prop_assert!(all.contains(&pair), "{pair:?} is not in {all:?}");
+        }
     }
 
     #[test]

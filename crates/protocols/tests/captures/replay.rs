@@ -1,14 +1,15 @@
 //! Replays capture files through the parsers, and reads the published results.
 
-use std::collections::HashMap;
-use std::path::PathBuf;
+use std::collections::{HashMap, HashSet};
+use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
 use metaflow_protocols::{Config, ConnectionParser, Direction, RequestRecord, Segment, Transport};
+use metaflow_schema::attributes;
 use metaflow_schema::enums::ResponseStatus;
 
 /// Locates one of our own captures, which start with `testdata/`, or a file of the corpus.
-fn locate(path: &str) -> PathBuf {
+pub(crate) fn locate(path: &str) -> PathBuf {
     let package = PathBuf::from(env!("CARGO_MANIFEST_DIR"));
     if path.starts_with("testdata/") {
         return package.join(path);
@@ -34,7 +35,7 @@ pub(crate) fn captures(dir: &str) -> Vec<String> {
     found
 }
 
-/// Address and port.
+/// The last four bytes of the address, and the port.
 type Endpoint = (u32, u16);
 
 /// Payload of one packet of a capture.
@@ -47,7 +48,7 @@ pub(crate) struct Payload {
     pub(crate) bytes: Vec<u8>,
 }
 
-/// Reads the payloads from a capture of Ethernet frames with IPv4.
+/// Reads the payloads from a capture of Ethernet frames.
 pub(crate) fn payloads(capture: &str) -> Vec<Payload> {
     let file = std::fs::read(locate(capture)).expect("the capture is readable");
     // The second format has 8 extra bytes before each frame.
@@ -65,6 +66,13 @@ pub(crate) fn payloads(capture: &str) -> Vec<Payload> {
         found.extend(payload(timestamp, &file[at + header..end]));
         at = end;
     }
+    // Loopback has spurious retransmissions, which the agent's flow table would remove.
+    let mut seen = HashSet::new();
+    if capture.starts_with("testdata/peers/") {
+        found.retain(|payload| {
+            payload.bytes.is_empty() || seen.insert((payload.source, payload.destination, payload.tcp_seq))
+        });
+    }
     found
 }
 
@@ -73,16 +81,17 @@ fn payload(timestamp: u64, frame: &[u8]) -> Option<Payload> {
     while frame.get(at..at + 2)? == [0x81, 0] {
         at += 4;
     }
-    if frame.get(at..at + 2)? != [8, 0] {
-        return None;
-    }
     let ip = frame.get(at + 2..)?;
-    let header = usize::from(*ip.first()? & 0xf) * 4;
-    let total = usize::from(u16::from_be_bytes([*ip.get(2)?, *ip.get(3)?]));
+    let length = |at: usize| Some(usize::from(u16::from_be_bytes(*ip.get(at..)?.first_chunk()?)));
+    let (header, total, protocol, [source, destination]) = match frame.get(at..at + 2)? {
+        [8, 0] => (usize::from(*ip.first()? & 0xf) * 4, length(2)?, ip.get(9)?, [12, 16]),
+        [0x86, 0xdd] => (40, 40 + length(4)?, ip.get(6)?, [20, 36]),
+        _ => return None,
+    };
     let segment = ip.get(header..total.min(ip.len()))?;
     let address = |at: usize| Some(u32::from_be_bytes(*ip.get(at..)?.first_chunk()?));
     let word = |at: usize| Some(u16::from_be_bytes(*segment.get(at..)?.first_chunk()?));
-    let (transport, size) = match ip.get(9)? {
+    let (transport, size) = match protocol {
         6 => (Transport::Tcp, usize::from(*segment.get(12)? >> 4) * 4),
         17 => (Transport::Udp, 8),
         _ => return None,
@@ -94,8 +103,8 @@ fn payload(timestamp: u64, frame: &[u8]) -> Option<Payload> {
     Some(Payload {
         timestamp,
         transport,
-        source: (address(12)?, word(0)?),
-        destination: (address(16)?, word(2)?),
+        source: (address(source)?, word(0)?),
+        destination: (address(destination)?, word(2)?),
         tcp_seq,
         bytes: segment.get(size..)?.to_vec(),
     })
@@ -127,7 +136,8 @@ pub(crate) fn replay(capture: &str, config: Config) -> Vec<RequestRecord> {
     }
     for (conversation, _) in flows.values_mut() {
         conversation.finish(None, &mut sessions);
-        assert!(!conversation.reversed(), "{capture}");
+        // One of its flows starts with a delivery from the broker.
+        assert!(!conversation.reversed() || capture == "amqp/amqp2.pcap", "{capture}");
     }
     assert_eq!(metaflow_protocols::take_caught_panics(), 0, "a parser panicked");
     sessions.sort_by_key(|session| session.start_time);
@@ -163,6 +173,39 @@ pub(crate) fn debug_field(line: &str, name: &str) -> String {
     let end = value.find("\", ").or_else(|| value.find("\" }")).map_or(value.len(), |end| end + 1);
     let end = value.find("([])").map_or(end, |empty| empty.min(end));
     value[..end.min(value.len())].split('"').nth(1).unwrap_or_default().to_owned()
+}
+
+/// Everything about a record that does not depend on timing.
+pub(crate) fn line(record: &RequestRecord) -> String {
+    let RequestRecord { texts, l7_type, response_code, request_length, response_length, .. } = record;
+    let outcome = format!("{l7_type:?} {} {response_code}", status(record.status));
+    let sizes = format!("{request_length}/{response_length}");
+    let wait = if record.waiting_duration.is_some() { "waits" } else { "" };
+    let attributes: Vec<_> =
+        attributes::pairs(texts.attributes()).map(|(key, value)| format!("{key}={value}")).collect();
+    let fields = [
+        texts.endpoint(),
+        texts.request_domain(),
+        texts.request_resource(),
+        &outcome,
+        texts.response_exception(),
+        texts.response_result(),
+        wait,
+        &sizes,
+        texts.trace_id(),
+        &attributes.join(" "),
+    ];
+    fields.into_iter().filter(|field| !field.is_empty()).collect::<Vec<_>>().join(" | ")
+}
+
+/// Compares text with a file, or replaces the file if `UPDATE_GOLDEN` is set.
+pub(crate) fn check_golden(path: &Path, fresh: &str) {
+    if std::env::var_os("UPDATE_GOLDEN").is_some() {
+        std::fs::write(path, fresh).expect("the golden file is writable");
+    }
+    let golden = std::fs::read_to_string(path).expect("the golden file is readable");
+    let line = golden.lines().zip(fresh.lines()).find(|(old, new)| old != new);
+    assert!(golden == fresh, "{} changed at {line:?}; UPDATE_GOLDEN=1 accepts", path.display());
 }
 
 pub(crate) fn status(status: ResponseStatus) -> &'static str {

@@ -440,7 +440,7 @@ fn protocol_is_detected_on_any_port() {
     check(ToServer, &message(b'p', b"secret\0"), false);
     // A Kafka metadata request from a client named "user".
     let kafka = b"\0\0\0\x17\0\x03\0\x09\0\0\0\x01\0\x04user\0\0\x01\0\0\x01\0\0";
-    check(ToServer, kafka, false);
+    assert_eq!(TestConnection::tcp(8000).client(1, kafka).parser.protocol(), L7Protocol::Kafka);
     check(ToServer, &[&kafka[..], kafka].concat(), false);
 }
 

@@ -213,15 +213,12 @@ fn ambiguous_inline_commands_are_decided_by_the_response() {
     redis.check(&["GET GET a Session Normal 0 1", "PING PING Session Normal 0 2"]);
     let mut memcached = TestConnection::tcp(6379);
     memcached.client(1, "get a\r\n").server(2, "VALUE a 0 1\r\nx\r\nEND\r\n").client(3, "get a\r\n");
-    memcached
-        .server(4, "END\r\n")
-        .client(5, "set a 0 0 1\r\nx\r\n")
-        .server(6, "STORED\r\n")
-        .finish()
-        .check(&[]);
+    memcached.server(4, "END\r\n").client(5, "set a 0 0 1\r\nx\r\n").server(6, "STORED\r\n").finish();
+    assert_eq!((memcached.parser.protocol(), memcached.sessions.len()), (L7Protocol::Memcached, 3));
     let mut nats = TestConnection::tcp(6379);
     nats.server(1, "INFO {\"server_id\":\"a\"}\r\n").client(2, "CONNECT {}\r\nPING\r\n");
-    nats.server(3, "PONG\r\n").client(4, "PUB a 1\r\nx\r\n").server(5, "+OK\r\n").finish().check(&[]);
+    nats.server(3, "PONG\r\n").client(4, "PUB a 1\r\nx\r\n").server(5, "+OK\r\n").finish();
+    assert_eq!((nats.parser.protocol(), nats.sessions.len()), (L7Protocol::Nats, 2));
 }
 
 #[test]

@@ -5,11 +5,11 @@ use std::borrow::Cow;
 use memchr::{memchr, memchr_iter};
 use metaflow_schema::enums::ResponseStatus;
 
-use crate::http::captured_headers;
 use crate::http::long_poll::{is_event_stream, is_long_poll, is_stream, time_allowed_s};
-use crate::http::trace_headers::{HeaderRole, header_role};
+use crate::http::{captured_headers, operations};
 use crate::parser::text::{NAME_MAX, TEXT_MAX, endpoint, text, trim, truncated_text};
 use crate::parser::trace::{self, Carrier, Trace};
+use crate::parser::trace_headers::{HeaderRole, header_role};
 use crate::parser::{Context, Envelope, Message, Outcome, Recognition, Request, Response};
 use crate::{Config, Text, Texts, redact};
 
@@ -66,6 +66,8 @@ pub(super) struct Headers<'a> {
     length: Option<u64>,
     chunked: bool,
     upgrade: &'a [u8],
+    /// Whether the client waits for the server before it sends the body.
+    expects_continue: bool,
     /// Whether the client requests a long poll.
     wait: bool,
     /// Whether the body is an event stream, whose first part may arrive at any time.
@@ -87,6 +89,7 @@ impl Default for Headers<'_> {
             length: None,
             chunked: false,
             upgrade: b"",
+            expects_continue: false,
             wait: false,
             streams: false,
             attributes: String::new(),
@@ -158,6 +161,7 @@ impl<'a> Headers<'a> {
                     self.streams = is_stream(value);
                 }
             }
+            b'e' => self.expects_continue |= value(line, b"expect").is_some(),
             b'h' => set(&mut self.host, value(line, b"host")),
             b'r' => set(&mut self.referer, value(line, b"referer")),
             b'u' => match value(line, b"user-agent") {
@@ -247,6 +251,7 @@ pub(super) fn request(
     headers: &Headers<'_>,
     envelope: Envelope,
     has_more: bool,
+    graphql_body: Option<&[u8]>,
 ) -> Message {
     let mut resource = redact::url(ctx.config, line.target, TEXT_MAX);
     if line.is_truncated() {
@@ -273,6 +278,10 @@ pub(super) fn request(
         headers.write_trace_context(&mut texts);
     }
     texts.set(Text::Attributes, &headers.attributes);
+    operations::elasticsearch(&mut texts);
+    if let Some(body) = graphql_body {
+        operations::graphql(ctx.config, line.target, body, &mut texts);
+    }
     Message::Request(Request {
         envelope,
         version: line.version,
@@ -340,6 +349,16 @@ pub(super) struct RequestLine<'a> {
 }
 
 impl RequestLine<'_> {
+    /// If this is a GraphQL request, returns how many bytes of its body are needed to name the operation.
+    pub(super) fn graphql_bytes(&self, headers: &Headers<'_>) -> Option<usize> {
+        operations::is_graphql(self.target).then(|| match headers.framing(Framing::Length(0)) {
+            Framing::Length(length) if !headers.expects_continue => {
+                length.min(operations::GRAPHQL_BODY_MAX) as usize
+            }
+            _ => 0,
+        })
+    }
+
     /// Whether the line was truncated before the HTTP version.
     fn is_truncated(&self) -> bool {
         self.version.is_empty()

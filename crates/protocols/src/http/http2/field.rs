@@ -3,11 +3,11 @@
 use metaflow_schema::enums::{L7Protocol, ResponseStatus};
 
 use super::hpack::Decoder;
-use crate::http::captured_headers;
 use crate::http::long_poll::{is_event_stream, is_long_poll, is_stream, time_allowed_s};
-use crate::http::trace_headers::{HeaderRole, header_role};
+use crate::http::{captured_headers, operations};
 use crate::parser::text::{NAME_MAX, TEXT_MAX, endpoint, mark_truncated, percent_decoded};
 use crate::parser::trace::{Carrier, Trace};
+use crate::parser::trace_headers::{HeaderRole, header_role};
 use crate::parser::{Context, Envelope, NO_TIME_LIMIT, Outcome, Request, Response};
 use crate::{Config, Text, Texts, redact};
 
@@ -29,6 +29,8 @@ pub(super) enum Field {
     /// A request ID and its header's rank. As with trace headers, the highest rank wins.
     RequestId(u8),
     ForwardedFor,
+    /// A header that only Dubbo's Triple clients send.
+    Triple,
     Trace(Carrier, u8),
     /// A configured attribute header, by its index in the configuration.
     Configured(u8),
@@ -55,6 +57,7 @@ impl Field {
             b"referer" => Field::Referer,
             b"x-request-id" => Field::RequestId(1),
             b"x-forwarded-for" => Field::ForwardedFor,
+            b"tri-consumer-appname" | b"tri-service-version" | b"tri-service-group" => Field::Triple,
             _ => Carrier::named(name).map_or(Field::Other, |carrier| Field::Trace(carrier, carrier.rank())),
         }
     }
@@ -67,7 +70,7 @@ impl Field {
             (Some(HeaderRole::RequestId(rank)), _) => Field::RequestId(rank),
             (None, Field::Trace(..) | Field::RequestId(_)) => Field::Other,
             (None, Field::ContentType(_)) => Field::ContentType(configured()),
-            (None, Field::Other) => configured().map_or(Field::Other, Field::Configured),
+            (None, field @ (Field::Other | Field::Triple)) => configured().map_or(field, Field::Configured),
             (None, field) => field,
         }
     }
@@ -83,6 +86,7 @@ pub(super) struct Fields {
     texts: Texts,
     pub(super) status: Option<i32>,
     grpc: Option<bool>,
+    pub(super) is_triple: bool,
     pub(super) grpc_status: Option<i32>,
     grpc_message: String,
     request_id_rank: u8,
@@ -194,6 +198,7 @@ impl Fields {
                 texts.set_bytes(Text::ProxyClient, first.trim_ascii(), NAME_MAX);
             }
             Field::Trace(carrier, rank) => self.trace.add(texts, carrier, rank, value),
+            Field::Triple => self.is_triple = true,
             Field::Unknown => self.unknown = true,
             Field::Host | Field::RequestId(_) | Field::ForwardedFor | Field::Other => {}
         }
@@ -234,6 +239,7 @@ impl Fields {
             texts.set(Text::Endpoint, &resource);
         } else {
             texts.set_bytes(Text::Endpoint, &endpoint(resource.as_bytes()), TEXT_MAX);
+            operations::elasticsearch(&mut texts);
         }
         Request {
             envelope,

@@ -247,6 +247,7 @@ impl State {
         if let Some(grpc) = fields.declares_grpc() {
             work.shared.grpc = grpc;
         }
+        work.shared.is_triple |= fields.is_triple;
         // Even-numbered streams are server pushes.
         if promise || stream % 2 == 0 {
             return;

@@ -3,27 +3,24 @@
 use std::collections::HashMap;
 use std::sync::Arc;
 
-use metaflow_protocols::{Config, ConnectionParser, Direction, Segment};
+use metaflow_protocols::{Config, ConnectionParser, Direction, Registry, Segment};
 use metaflow_schema::enums::L7Protocol;
 
 use crate::replay::{Payload, captures, payloads};
 
 /// Corpus directories of protocols that the agent does not support.
-const UNSUPPORTED_PROTOCOLS: [&str; 14] = [
-    "amqp",
-    "brpc",
-    "dubbo",
-    "kafka",
-    "memcached",
-    "mongo",
-    "mqtt",
-    "nats",
-    "openwire",
-    "pulsar",
-    "rocketmq",
-    "sofarpc",
-    "tars",
-    "zmtp",
+const UNSUPPORTED_PROTOCOLS: [&str; 5] = ["brpc", "openwire", "sofarpc", "tars", "zmtp"];
+/// The directories of protocols that may stay unknown if their first messages are missing.
+const FRAMED_PROTOCOLS: [(&str, L7Protocol); 9] = [
+    ("amqp", L7Protocol::Amqp),
+    ("dubbo", L7Protocol::Dubbo),
+    ("kafka", L7Protocol::Kafka),
+    ("memcached", L7Protocol::Memcached),
+    ("mongo", L7Protocol::MongoDb),
+    ("mqtt", L7Protocol::Mqtt),
+    ("nats", L7Protocol::Nats),
+    ("pulsar", L7Protocol::Pulsar),
+    ("rocketmq", L7Protocol::RocketMq),
 ];
 
 /// The payloads of each flow of a capture.
@@ -64,12 +61,42 @@ fn detect(flow: &[Payload], port: u16) -> (L7Protocol, usize) {
     (conversation.protocol(), sessions.len())
 }
 
+/// One for each protocol.
+fn well_known_ports() -> Vec<u16> {
+    Registry::builtin()
+        .summary()
+        .filter_map(|(.., ports)| ports.first().copied())
+        .filter(|port| *port != 53)
+        .collect()
+}
+
+#[test]
+fn framed_protocols_are_detected_on_any_port_and_never_taken_for_others() {
+    let mut wrong = Vec::new();
+    for (dir, expected) in FRAMED_PROTOCOLS {
+        for capture in captures(dir) {
+            for flow in flows(&capture).iter().take(8) {
+                let flow = &flow[..flow.len().min(60)];
+                for port in [flow[0].destination.1, 80, 3306, 5432, 6379, 8080] {
+                    for start in 0..flow.len().min(30) {
+                        let (protocol, _) = detect(&flow[start..], port);
+                        if protocol != expected && (start == 0 || protocol != L7Protocol::Unknown) {
+                            wrong.push(format!("{capture} from {start} on port {port}: {protocol:?}"));
+                        }
+                    }
+                }
+            }
+        }
+    }
+    assert!(wrong.is_empty(), "{wrong:#?}");
+}
+
 #[test]
 fn unsupported_protocols_are_not_misdetected() {
     let mut wrong = Vec::new();
     for capture in UNSUPPORTED_PROTOCOLS.iter().flat_map(|dir| captures(dir)) {
         for flow in flows(&capture) {
-            for port in [flow[0].destination.1, 80, 3306, 5432, 6379, 8080] {
+            for port in well_known_ports().into_iter().chain([flow[0].destination.1, 8080]) {
                 for start in 0..flow.len().min(30) {
                     let (protocol, sessions) = detect(&flow[start..], port);
                     if protocol != L7Protocol::Unknown {

@@ -1,0 +1,282 @@
+//! Handwritten messages for what the recorded captures of brokers, databases and RPC protocols lack: errors,
+//! concurrency, connections that predate the capture, and traffic that must stay unknown.
+
+use super::*;
+
+const OTHER_PORT: u16 = 7_000;
+
+fn sized(parts: &[&[u8]]) -> Vec<u8> {
+    let body = parts.concat();
+    [&(body.len() as u32).to_be_bytes()[..], &body].concat()
+}
+
+fn mongodb(id: u8, response_to: u8, opcode: u32, body: &[u8]) -> Vec<u8> {
+    let header = [body.len() as u32 + 16, id.into(), response_to.into(), opcode].map(u32::to_le_bytes);
+    [header.as_flattened(), body].concat()
+}
+
+fn dubbo(flags: u8, status: u8, id: u8, body: &[u8]) -> Vec<u8> {
+    [&[0xda, 0xbb, flags, status, 0, 0, 0, 0, 0, 0, 0, id][..], &sized(&[body])].concat()
+}
+
+fn rocketmq(code: u8, id: u8, flags: u8, fields: &[u8]) -> Vec<u8> {
+    let header =
+        [&[0, code, 0, 0, 0, 0, 0, 0, id, 0, 0, 0, flags, 0, 0, 0, 0][..], &sized(&[fields])].concat();
+    sized(&[&[1, 0, 0, header.len() as u8], &header])
+}
+
+fn tds(kind: u8, body: &[u8]) -> Vec<u8> {
+    [&[kind, 1, 0, body.len() as u8 + 8, 0, 0, 1, 0][..], body].concat()
+}
+
+/// Builds a request with an ID, or a response to it that succeeds or fails.
+type Exchange = (L7Protocol, fn(u8) -> Vec<u8>, fn(u8, bool) -> Vec<u8>);
+
+const CONCURRENT: [Exchange; 9] = [
+    (
+        L7Protocol::Kafka,
+        |id| sized(&[&[0, 0, 0, 2, 0, 0, 0, id], b"\0\x04shop\0\x01\0\0\0\0\0\0\0\x01\0\x01t\0\0\0\0"]),
+        // The second partition is the one that fails.
+        |id, fails| {
+            let partitions = [&[0; 26][..], &[0, 6 * u8::from(fails)], &[0; 16]].concat();
+            sized(&[&[0, 0, 0, id], b"\0\0\0\x01\0\x01t\0\0\0\x02", &partitions])
+        },
+    ),
+    (
+        L7Protocol::MongoDb,
+        |id| mongodb(id, 0, 2013, b"\0\0\0\0\0\x0f\0\0\0\x10ping\0\x01\0\0\0\0"),
+        |id, fails| {
+            mongodb(9, id, 2013, &[&b"\0\0\0\0\0\x0a\0\0\0\x08ok\0"[..], &[(!fails).into(), 0]].concat())
+        },
+    ),
+    (
+        L7Protocol::Dubbo,
+        |id| dubbo(0xc2, 0, id, b"\x052.0.2\x01S\x011\x01m\0HZ"),
+        |id, fails| dubbo(2, 20, id, if fails { b"\x93C\x05Error" } else { b"\x95HZ" }),
+    ),
+    (
+        L7Protocol::RocketMq,
+        |id| rocketmq(10, id, 0, b"\0\x05topic\0\0\0\x01t"),
+        |id, fails| rocketmq(17 * u8::from(fails), id, 1, b""),
+    ),
+    (
+        L7Protocol::Pulsar,
+        |id| sized(&[&sized(&[&[8, 6, 0x32, 4, 8, 0, 0x10, id]])]),
+        |id, fails| match fails {
+            true => sized(&[&sized(&[&[8, 8, 0x42, 6, 8, 0, 0x10, id, 0x18, 2]])]),
+            false => sized(&[&sized(&[&[8, 7, 0x3a, 4, 8, 0, 0x10, id]])]),
+        },
+    ),
+    (
+        L7Protocol::Mqtt,
+        |id| [&b"\x32\x0a\0\x05a/b/c\0"[..], &[id, 0]].concat(),
+        |id, fails| vec![0x40, 3, 0, id, 0x87 * u8::from(fails)],
+    ),
+    (
+        L7Protocol::Thrift,
+        |id| vec![0x82, 0x21, id, 1, b'm', 0],
+        |id, fails| [&[0x82, 0x41, id, 1, b'm'][..], if fails { &[0x1c, 0, 0] } else { &[0] }].concat(),
+    ),
+    (
+        L7Protocol::Cql,
+        |id| [&[4, 0, 0, id, 7][..], &sized(&[&sized(&[b"SELECT a FROM t"]), b"\0\x01\0"])].concat(),
+        |id, fails| {
+            [&[0x84, 0, 0, id, if fails { 0 } else { 8 }][..], &sized(&[&[0, 0, 0, 1, 0, 0]])].concat()
+        },
+    ),
+    (
+        L7Protocol::ZooKeeper,
+        |id| sized(&[&[0, 0, 0, id, 0, 0, 0, 4], &sized(&[b"/a"]), &[0]]),
+        |id, fails| sized(&[&[0, 0, 0, id], &[0; 8], &(-101 * i32::from(fails)).to_be_bytes()]),
+    ),
+];
+
+/// A server that responds at once sees request, response, request. Its client may have sent all requests
+/// before it reads anything, and responses may overtake each other. Negative numbers are responses.
+#[test]
+fn concurrent_requests_are_matched_in_any_order() {
+    let orders: [[i8; 6]; 4] =
+        [[1, -1, 2, -2, 3, -3], [1, 2, 3, -1, -2, -3], [1, 2, -1, 3, -2, -3], [1, 2, -2, 3, -3, -1]];
+    for ((protocol, request, response), order) in
+        CONCURRENT.iter().flat_map(|one| orders.map(|order| (one, order)))
+    {
+        let mut connection = TestConnection::tcp(OTHER_PORT);
+        for (time, step) in (0..).zip(order) {
+            match step.unsigned_abs() {
+                id if step > 0 => connection.client(time, request(id)),
+                id => connection.server(time, response(id, id == 2)),
+            };
+        }
+        let time = |step: i8| order.iter().position(|other| *other == step).unwrap() as u64;
+        let expected = [1, 2, 3].map(|id| (*protocol, id as u64, id == 2, Some(time(-id) - time(id))));
+        let found = |row: &BoxedRequestRecord| {
+            (row.protocol, row.request_id, row.has_failed(), row.response_duration)
+        };
+        connection.sessions.sort_by_key(|record| record.start_time);
+        assert_eq!(connection.sessions.iter().map(found).collect::<Vec<_>>(), expected, "{order:?}");
+    }
+}
+
+#[test]
+fn a_long_response_is_reported_when_its_last_byte_arrives() {
+    let body = [0; 50_000];
+    let thrift = [sized(&[b"\x82\x21\x01\x01m\0"]), sized(&[b"\x82\x41\x01\x01m", &body])];
+    for [request, response] in [[dubbo(0xc2, 0, 1, b""), dubbo(2, 20, 1, &body)], thrift] {
+        for split in [100, response.len()] {
+            let mut connection = TestConnection::tcp(OTHER_PORT);
+            connection.client(1, &request).server(2, &response[..split]).server(3, &response[split..]);
+            let ends: Vec<_> = connection.sessions.iter().map(|record| record.end_time).collect();
+            assert_eq!(ends, [if split == 100 { 3 } else { 2 }]);
+        }
+    }
+}
+
+#[test]
+fn a_reused_id_does_not_shift_responses_to_earlier_requests() {
+    let (_, request, response) = CONCURRENT[6];
+    let mut connection = TestConnection::tcp(OTHER_PORT);
+    connection.client(1, request(0)).client(10, request(0)).server(12, response(0, false));
+    connection.check(&["m m Request Unknown 0 -", "m m Session Normal 0 2"]);
+}
+
+#[test]
+fn one_way_traffic_keeps_its_protocol_after_a_gap() {
+    let mut connection = TestConnection::tcp(OTHER_PORT);
+    connection.client(0, "PUB a 1\r\nx\r\n").after_gap(Direction::ToServer, 1, 9, b"tail of a payload\r\n");
+    for time in 2..100 {
+        connection.client(time, "PUB a 1\r\nx\r\n");
+    }
+    connection.ended_by(Direction::ToServer, 100).check(&["PUB a Request Normal 0 -"; 99]);
+    assert_eq!(connection.parser.take_losses().resyncs, 1);
+}
+
+#[test]
+fn kafka_produce_without_acknowledgment_is_not_a_timeout() {
+    let request = sized(&[b"\0\0\0\x02\0\0\0\x01\0\x04shop\0\0\0\0\0\0\0\0\0\x01\0\x01t\0\0\0\0"]);
+    let mut connection = TestConnection::tcp(OTHER_PORT);
+    connection.client(1, request).ended_by(Direction::ToServer, 9).check(&["Produce t Request Normal 0 -"]);
+}
+
+#[test]
+fn compressed_mongodb_requests_are_timed_and_never_time_out() {
+    let compressed = |id, response_to| mongodb(id, response_to, 2012, b"\xdd\x07\0\0\x01\0\0\0\x01x");
+    let mut connection = TestConnection::tcp(OTHER_PORT);
+    connection.client(1, compressed(1, 0)).server(3, compressed(9, 1)).client(4, compressed(2, 0));
+    connection.ended_by(Direction::ToServer, 9);
+    connection.check(&["OP_COMPRESSED  Session Unknown 0 2", "OP_COMPRESSED  Request Unknown 0 -"]);
+}
+
+#[test]
+fn dubbo_reads_the_trace_context_from_attachments_and_not_from_arguments() {
+    let call = |attachments: &[u8]| {
+        let arguments = b"C\x01P\x91\x01a`\x01\xc3\xa9H\x02b3\x05aa-aaZ\"HZ";
+        let body = [&b"\x052.0.2\x01S\x011\x01m\0"[..], arguments, attachments].concat();
+        let mut connection = TestConnection::tcp(OTHER_PORT);
+        connection.client(1, dubbo(0x82, 0, 1, &body)).check(&["m S/m Request Normal 0 -"]);
+        connection.sessions[0].texts.trace_id().to_owned()
+    };
+    assert_eq!([call(b"HZ"), call(b"H\x01k\x91\x02b3\x05bb-bbZ")], ["", "bb"]);
+}
+
+#[test]
+fn grpc_with_dubbo_headers_is_triple() {
+    let block = b"\x83\x86\x04\x06/a.S/m\x0f\x10\x10application/grpc\0\x14tri-consumer-appname\x04shop";
+    let request = [&[0, 0, block.len() as u8, 1, 5, 0, 0, 0, 1][..], block].concat();
+    let mut connection = TestConnection::tcp(OTHER_PORT);
+    connection.client(1, request).server(2, b"\0\0\x10\x01\x05\0\0\0\x01\x88\0\x0bgrpc-status\x010");
+    assert_eq!(connection.check(&["m /a.S/m Session Normal 0 1"]).sessions[0].protocol, L7Protocol::Triple);
+}
+
+#[test]
+fn memcached_quiet_commands_do_not_shift_replies() {
+    let mut connection = TestConnection::tcp(11_211);
+    connection.client(1, "mg a v q\r\nmg b v q\r\nmn\r\nincr c 1\r\n").server(2, "VA 2\r\nMN\r\nMN\r\n7\r\n");
+    connection.check(&[
+        "mg mg a Request Normal 0 -",
+        "mg mg b Request Normal 0 -",
+        "mn mn Session Normal 0 1",
+        "incr incr c Session Normal 0 1",
+    ]);
+}
+
+#[test]
+fn amqp_confirms_cover_several_messages_of_their_channel() {
+    let frame = |kind, channel, body: &[u8]| [&[kind, 0, channel][..], &sized(&[body]), &[0xce]].concat();
+    let publish = [frame(1, 1, b"\0\x3c\0\x28\0\0\x01e\0\0"), frame(2, 1, &[0; 14])].concat();
+    let confirm = |channel, method, tag| frame(1, channel, &[0, 60, 0, method, 0, 0, 0, 0, 0, 0, 0, tag, 1]);
+    let mut connection = TestConnection::tcp(OTHER_PORT);
+    connection.client(1, frame(1, 1, b"\0\x55\0\x0a\x01")).client(2, publish.repeat(3));
+    connection.server(3, confirm(2, 80, 3)).server(4, confirm(1, 80, 2)).server(5, confirm(1, 120, 3)).check(
+        &[
+            "confirm.select  Request Normal 0 -",
+            "basic.publish e Session Normal 0 2",
+            "basic.publish e Session Normal 0 2",
+            "basic.publish e Session ServerError 0 3",
+        ],
+    );
+}
+
+#[test]
+fn tds_prepared_statements_are_named_and_can_be_canceled() {
+    let headers = b"\x16\0\0\0\x12\0\0\0\x02\0\0\0\0\0\0\0\0\0\x01\0\0\0";
+    let call = |procedure: u8, rest: &[u8]| {
+        tds(3, &[&headers[..], &[0xff, 0xff, procedure, 0, 0, 0], rest].concat())
+    };
+    let text = |text: &str| {
+        let units: Vec<u8> = text.encode_utf16().flat_map(u16::to_le_bytes).collect();
+        [&b"\0\0\xe7\x40\x1f\x09\x04\xd0\0\x34"[..], &[units.len() as u8, 0], &units].concat()
+    };
+    let done = [&[0xfe][..], &[0; 12]].concat();
+    let mut connection = TestConnection::tcp(OTHER_PORT);
+    connection.client(1, call(13, &[b"\0\x01\x26\x04\0".to_vec(), text(""), text("SELECT 1")].concat()));
+    connection.server(2, tds(4, &[&b"\xac\0\0\0\x01\0\0\0\0\0\0\x26\x04\x04\x07\0\0\0"[..], &done].concat()));
+    connection
+        .client(3, call(12, b"\0\0\x26\x04\x04\x07\0\0\0"))
+        .client(8, tds(6, b""))
+        .server(9, tds(4, &done));
+    connection.check(&["RPC SELECT ? Session Normal 0 1", "RPC SELECT ? Request Timeout 0 5"]);
+}
+
+#[test]
+fn data_in_topic_names_is_masked() {
+    for (subject, resource, endpoint) in [
+        ("orders.42.paid", "orders.42.paid", "PUB orders.*.paid"),
+        ("user.9f86d081884c7d659a2feaa0c55ad015.login", "user.*.login", "PUB user.*.login"),
+        ("joe.doe@example.com", "?", "PUB ?"),
+    ] {
+        let mut connection = TestConnection::tcp(OTHER_PORT);
+        let texts = &connection.client(1, format!("PUB {subject} 0\r\n\r\n")).sessions[0].texts;
+        assert_eq!((texts.request_resource(), texts.endpoint()), (resource, endpoint));
+    }
+}
+
+fn check_unknown(port: u16, payloads: &[&[u8]]) {
+    let mut connection = TestConnection::tcp(port);
+    for (at, payload) in payloads.iter().cycle().take(24).enumerate() {
+        connection.send([Direction::ToServer, Direction::ToClient][at % 2], 1, payload, payload.len());
+    }
+    assert_eq!(connection.parser.protocol(), L7Protocol::Unknown, "{payloads:?}");
+    assert!(payloads[0].len() < 10 || port != OTHER_PORT || connection.parser.is_over(), "{payloads:?}");
+}
+
+#[test]
+fn opaque_traffic_stays_unknown() {
+    // A run of ones is a valid HTTP/2 header block.
+    for byte in (0..=u8::MAX).filter(|byte| *byte != 1) {
+        check_unknown(OTHER_PORT, &[&[byte; 100]]);
+        check_unknown(OTHER_PORT, &[&[byte]]);
+    }
+    for text in ["ping", "pong\n", "hello", "get\n", "set a b\r\n", "SSH-2.0-OpenSSH_9.2\r\n", "PING\r\n"] {
+        check_unknown(OTHER_PORT, &[text.as_bytes()]);
+    }
+    check_unknown(OTHER_PORT, &[&[0xfe, 0xed, 0, 1, 2, 3, 4, 5, 6, 7]]);
+    // ClickHouse's native protocol shares its port with FastCGI: the greetings, a query, data and a ping.
+    let hello =
+        [&b"\0\x11ClickHouse client\x18\x08\xb3\xa9\x03\0\x07default\0"[..], b"\0\x0aClickHouse\x18\x08"];
+    check_unknown(9_000, &hello);
+    check_unknown(
+        9_000,
+        &[b"\x01\0\x01\0\0\x090.0.0.0:0\0\0\0\0\0\0\0\0\x01", b"\x01\0\x01\0\x02\xff\xff\xff\xff\0\x01\0"],
+    );
+    check_unknown(9_000, &[b"\x04"]);
+}

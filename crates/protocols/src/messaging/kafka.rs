@@ -1,0 +1,181 @@
+//! The Kafka protocol. Every request is named; topics, groups and errors are read for the APIs that producers
+//! and consumers use. Compressed record batches are not decompressed.
+
+mod fields;
+mod names;
+mod response;
+
+use metaflow_schema::enums::L7Protocol;
+
+use self::fields::Fields;
+use self::names::*;
+use crate::Config;
+use crate::parser::framed::{Codec, Frame, Outstanding, Probe, Scrutiny, frame_if};
+use crate::parser::operation::{Operation, key};
+use crate::parser::reader::Reader;
+use crate::parser::stream::Step;
+use crate::parser::text::is_printable;
+use crate::parser::{Message, Outcome, Protocol, Request};
+
+pub(crate) static PROTOCOL: Protocol = Protocol {
+    signatures: &[|at, byte| {
+        matches!((at, byte), (0, ..=7) | (1..=3, _) | (4 | 6, 0) | (5, ..=KEY_MAX) | (7, ..=VERSION_MAX))
+    }],
+    ..Protocol::framed::<Kafka>(L7Protocol::Kafka, &[9092])
+};
+
+/// Brokers reject requests of more than 100 MiB by default.
+const SIZE_MAX: u32 = 128 << 20;
+/// Limits with room for future APIs and versions.
+const KEY_MAX: u8 = 110;
+const VERSION_MAX: u8 = 24;
+/// The length of a null string.
+const NULL: u16 = u16::MAX;
+
+#[derive(Default)]
+struct Kafka {
+    /// A response has only a correlation ID, and its layout depends on the request.
+    outstanding: Outstanding<Api>,
+}
+
+#[derive(Debug, Clone, Copy)]
+struct Api {
+    key: u16,
+    version: u16,
+}
+
+impl Codec for Kafka {
+    /// Record headers follow the value.
+    const HEAD_MAX: usize = 16 * 1024;
+
+    fn measure(&self, Probe { bytes, from_client, scrutiny }: Probe<'_>) -> Option<Step> {
+        let mut reader = Reader::new(bytes);
+        let size = reader.u32_be()?;
+        if !(4..=SIZE_MAX).contains(&size) || (!from_client && scrutiny > Scrutiny::Resync) {
+            return Some(Step::Lost);
+        }
+        if !from_client {
+            let id = reader.u32_be()?;
+            return frame_if(scrutiny == Scrutiny::InSync || self.outstanding.contains(id), size + 4);
+        }
+        let (key, version) = (reader.u16_be()?, reader.u16_be()?);
+        if size < 10 || key > KEY_MAX.into() || version > VERSION_MAX.into() {
+            return Some(Step::Lost);
+        }
+        reader.skip(4)?;
+        let is_valid = match (reader.u16_be()?, scrutiny) {
+            (_, Scrutiny::InSync) => true,
+            (0 | 1 | NULL, Scrutiny::AnyPort) => false,
+            (NULL, _) => true,
+            (length @ ..256, _) => {
+                u32::from(length) <= size - 10 && is_printable(reader.bytes(length.into())?)
+            }
+            _ => false,
+        };
+        frame_if(is_valid, size + 4)
+    }
+
+    fn frame(&mut self, config: &Config, frame: &Frame<'_>, out: &mut Vec<Message>) -> Option<()> {
+        let mut reader = Reader::at(frame.bytes, 4);
+        if !frame.from_client {
+            let id = reader.u32_be()?;
+            let mut operation = Operation::new(config, "");
+            let read = |api| response::outcome(api, reader, &mut operation);
+            let outcome = self.outstanding.remove(id).and_then(read).unwrap_or(Outcome::UNKNOWN);
+            out.push(operation.response(frame.with_id(id), outcome));
+            return Some(());
+        }
+        let (api, id) = (Api { key: reader.u16_be()?, version: reader.u16_be()? }, reader.u32_be()?);
+        let mut operation = Operation::new(config, api_name(api.key));
+        let mut flags =
+            Request { long_poll: matches!(api.key, JOIN_GROUP | SYNC_GROUP), ..Request::default() };
+        describe(api, reader, &mut operation, &mut flags);
+        let Request { one_way, long_poll, .. } = flags;
+        if !one_way {
+            self.outstanding.insert(id, api);
+        }
+        let request = operation.request(frame.with_id(id));
+        out.push(Message::Request(Request { one_way, long_poll, number: id.into(), ..request }));
+        Some(())
+    }
+}
+
+/// Reads a request from its client ID on, as far as it was captured.
+fn describe(api: Api, reader: Reader<'_>, operation: &mut Operation<'_>, flags: &mut Request) -> Option<()> {
+    let Api { key, version } = api;
+    // The client ID has the old encoding in all versions.
+    let mut fields = Fields { reader, is_compact: false };
+    operation.dynamic_attribute(key::CLIENT_ID, fields.string()?);
+    fields.is_compact = is_compact(api)?;
+    fields.tags()?;
+    match key {
+        PRODUCE => {
+            if version >= 3 {
+                fields.string()?;
+            }
+            flags.one_way = fields.reader.u16_be()? == 0;
+            fields.reader.skip(4)?;
+            first_topic(&mut fields, version >= 13, operation)?;
+            fields.count().filter(|count| *count > 0)?;
+            operation.number(key::PARTITION, fields.reader.u32_be()?);
+            fields::first_batch(fields.records()?.0, operation)
+        }
+        FETCH => {
+            fields.skip_if(version < 15, 4)?;
+            let (wait_ms, bytes_min) = (fields.reader.u32_be()?, fields.reader.u32_be()?);
+            flags.long_poll = wait_ms > 0 && bytes_min > 0;
+            fields.skip_if(version >= 3, 4)?;
+            fields.skip_if(version >= 4, 1)?;
+            fields.skip_if(version >= 7, 8)?;
+            first_topic(&mut fields, version >= 13, operation)
+        }
+        LIST_OFFSETS => {
+            fields.reader.skip(if version >= 2 { 5 } else { 4 })?;
+            first_topic(&mut fields, false, operation)
+        }
+        METADATA => {
+            fields.count().filter(|count| *count > 0)?;
+            fields.skip_if(version >= 10, 16)?;
+            operation.target(key::DESTINATION, fields.string()?);
+            Some(())
+        }
+        CREATE_TOPICS => first_topic(&mut fields, false, operation),
+        OFFSET_COMMIT | OFFSET_FETCH | JOIN_GROUP | HEARTBEAT | LEAVE_GROUP | SYNC_GROUP
+        | GROUP_HEARTBEAT => {
+            if key == OFFSET_FETCH && version >= 8 {
+                fields.count().filter(|count| *count > 0)?;
+            }
+            operation.target(key::CONSUMER_GROUP, fields.string()?);
+            Some(())
+        }
+        _ => None,
+    }
+}
+
+fn first_topic(fields: &mut Fields<'_>, is_id: bool, operation: &mut Operation<'_>) -> Option<()> {
+    fields.count().filter(|count| *count > 0)?;
+    if is_id {
+        operation.attribute(TOPIC_ID, fields.topic_id()?.as_bytes());
+    } else {
+        operation.target(key::DESTINATION, fields.string()?);
+    }
+    Some(())
+}
+
+/// Whether this version uses compact fields, or `None` if the API's messages are not parsed.
+fn is_compact(Api { key, version }: Api) -> Option<bool> {
+    let since = match key {
+        GROUP_HEARTBEAT => 0,
+        INIT_PRODUCER_ID | SASL_AUTHENTICATE => 2,
+        FIND_COORDINATOR | LIST_GROUPS | API_VERSIONS | ADD_OFFSETS_TO_TXN | END_TXN => 3,
+        HEARTBEAT | LEAVE_GROUP | SYNC_GROUP => 4,
+        CREATE_TOPICS => 5,
+        LIST_OFFSETS | OFFSET_FETCH | JOIN_GROUP => 6,
+        OFFSET_COMMIT => 8,
+        PRODUCE | METADATA => 9,
+        FETCH => 12,
+        SASL_HANDSHAKE => u16::MAX,
+        _ => return None,
+    };
+    Some(version >= since)
+}

@@ -1,0 +1,7 @@
+//! Fuzzes the CQL parser.
+
+#![no_main]
+
+use metaflow_schema::enums::L7Protocol;
+
+libfuzzer_sys::fuzz_target!(|input: &[u8]| metaflow_fuzz::parse(L7Protocol::Cql, 9042, input));
