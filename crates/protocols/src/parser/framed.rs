@@ -186,7 +186,7 @@ impl<C: Codec> Parser for Framed<C> {
     fn parse(&mut self, ctx: &Context<'_>, segment: &Segment<'_>, out: &mut Vec<Message>) -> Progress {
         let from_client = segment.direction == Direction::ToServer;
         let side = segment.direction as usize;
-        let is_gap = self.sides[side].0.gap(segment);
+        let is_gap = self.sides[side].0.any_gap(segment);
         if is_gap {
             self.lose_sync(segment, out);
         }
@@ -200,8 +200,8 @@ impl<C: Codec> Parser for Framed<C> {
             stream.resume();
         }
         // The rest of a long frame is one loss, not one per segment. Requests since then may be affected too.
-        let mut is_new_loss =
-            !is_gap && !stream.is_desynchronized() && (!stream.is_lost() || segment.is_turn);
+        let may_be_new = !stream.is_lost() || segment.is_turn || stream.is_mid_message();
+        let mut is_new_loss = may_be_new && !is_gap && !stream.is_desynchronized();
         stream.feed(segment, C::HEAD_MAX, |view| {
             let step = position.step(codec, ctx.config, from_client, view, out);
             if matches!(step, Step::Take(_)) {

@@ -133,6 +133,12 @@ impl Stream {
         lost
     }
 
+    /// Like [`Self::gap`], but also counts bytes that are missing before the first segment.
+    pub(crate) fn any_gap(&mut self, segment: &Segment<'_>) -> bool {
+        let is_first = self.next_seq.is_none();
+        self.gap(segment) || (segment.gap && is_first)
+    }
+
     /// Resumes parsing after a loss without waiting for the peer. Call before each [`feed`](Self::feed).
     pub(crate) fn resume(&mut self) {
         self.is_desynchronized = false;

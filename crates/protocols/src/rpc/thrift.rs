@@ -176,12 +176,12 @@ impl Parser for Thrift {
             out.extend(body.take().and_then(|mut body| body.end(stream.progress(), 0)));
             out.push(if from_client { Message::Lost } else { Message::LostResponses });
         };
-        let is_gap = stream.gap(segment);
+        let is_gap = stream.any_gap(segment);
         if is_gap {
             lose_sync(stream, body, out);
         }
         stream.resume();
-        let mut is_new_loss = !is_gap && (!stream.is_lost() || segment.is_turn);
+        let mut is_new_loss = !is_gap && (!stream.is_lost() || segment.is_turn || stream.is_mid_message());
         stream.feed(segment, HEAD_MAX, |view| {
             let before = out.len();
             let step = step(ctx.config, from_client, body, view, out);

@@ -436,7 +436,9 @@ proptest! {
         };
         let all = pairs(&WHOLE);
         for pair in pairs(&Cutter { cuts: &cuts, snap, lost_every }) {
-            prop_assert!(all.contains(&pair), "{pair:?} is not in {all:?}");
+            // A Thrift message whose frame length was lost is still a message.
+            let framed = (pair.0.wrapping_sub(4), pair.1);
+            prop_assert!(all.contains(&pair) || all.contains(&framed), "{pair:?} is not in {all:?}");
         }
     }
 
