@@ -1,6 +1,6 @@
 //! Replays capture files through the parsers, and reads the published results.
 
-use std::collections::{HashMap, HashSet};
+use std::collections::HashMap;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
@@ -67,10 +67,17 @@ pub(crate) fn payloads(capture: &str) -> Vec<Payload> {
         at = end;
     }
     // Loopback has spurious retransmissions, which the agent's flow table would remove.
-    let mut seen = HashSet::new();
     if capture.starts_with("testdata/peers/") {
-        found.retain(|payload| {
-            payload.bytes.is_empty() || seen.insert((payload.source, payload.destination, payload.tcp_seq))
+        let mut next_seqs = HashMap::new();
+        found.retain(|Payload { source, destination, tcp_seq, bytes, .. }| {
+            // The first packet of a connection has no payload, but shows which side is the server.
+            if bytes.is_empty() {
+                return true;
+            }
+            let next = next_seqs.entry((*source, *destination)).or_insert(*tcp_seq);
+            let is_new = next == tcp_seq;
+            *next = next.wrapping_add(if is_new { bytes.len() as u32 } else { 0 });
+            is_new
         });
     }
     found
