@@ -272,7 +272,7 @@ fn measure_text(Probe { bytes, from_client, scrutiny }: Probe<'_>) -> Option<Ste
     if end.is_none() {
         let is_word = |known: &&str| known.as_bytes().starts_with(first);
         let mut known =
-            [&STORAGE_COMMANDS[..], &KEY_COMMANDS, &OTHER_COMMANDS, &RESULTS, &["VALUE"]].into_iter();
+            [&STORAGE_COMMANDS[..], &KEY_COMMANDS, &OTHER_COMMANDS, &RESULTS, &["STAT", "VALUE"]].into_iter();
         return (scrutiny > Scrutiny::Resync && !known.any(|list| list.iter().any(is_word)))
             .then_some(Step::Lost);
     }
