@@ -186,16 +186,22 @@ impl PendingRequests {
         let has_id = |entry: &Entry| matches!(entry, Entry::Open(open) if open.id == id);
         if self.pairing == Pairing::ReusedId
             && let Some(at) = self.entries.iter().position(has_id)
-            && let Some(Entry::Open(open)) = self.entries.remove(at)
         {
-            self.unpaired[0] += u32::from(open.progress == ResponseProgress::Nothing);
-            out.push(open.close(ResponseStatus::Unknown));
+            self.give_up(at, out);
         }
         // A client that sends a new request after a timeout is no longer waiting for the missing response.
         if self.entries.iter().all(|entry| matches!(entry, Entry::Tombstones(_))) {
             self.entries.clear();
         }
         let by_order = self.pairing == Pairing::Order;
+        // Long polls never time out, so those whose responses were lost would fill the queue for good.
+        let is_uncertain = |entry: &Entry| matches!(entry, Entry::Open(open) if open.is_uncertain);
+        if !by_order
+            && self.entries.len() >= FULL_REQUESTS_MAX
+            && let Some(at) = self.entries.iter().position(is_uncertain)
+        {
+            self.give_up(at, out);
+        }
         if self.entries.len() >= if by_order { PIPELINE_MAX } else { FULL_REQUESTS_MAX } {
             self.excess = self.excess.saturating_add(1);
             out.push(session);
@@ -361,6 +367,14 @@ impl PendingRequests {
         if self.entries.is_empty() {
             self.entries.shrink_to(PIPELINE_RETAINED_CAPACITY);
             self.due = u64::MAX;
+        }
+    }
+
+    /// Reports a request without waiting any longer for its response.
+    fn give_up(&mut self, at: usize, out: &mut Vec<BoxedRequestRecord>) {
+        if let Some(Entry::Open(open)) = self.entries.remove(at) {
+            self.unpaired[0] += u32::from(open.progress == ResponseProgress::Nothing);
+            out.push(open.close(ResponseStatus::Unknown));
         }
     }
 

@@ -138,6 +138,9 @@ impl Memcached {
             match self.awaited.get(1) {
                 Some(Reply::Marker) if word == b"MN" => drop(self.awaited.pop_front()),
                 Some(Reply::Marker) | None => return None,
+                // Meta commands get only two-letter codes and errors, and retrievals never get such codes.
+                Some(_) if word.len() != 2 && !word.ends_with(b"ERROR") => drop(self.awaited.pop_front()),
+                Some(Reply::Values) if word.len() == 2 => return None,
                 // The reply could belong to the quiet command or to the next one.
                 Some(_) => {
                     *self = Self::default();
@@ -280,11 +283,14 @@ fn measure_text(Probe { bytes, from_client, scrutiny }: Probe<'_>) -> Option<Ste
     // The length of the value that follows, and whether the line is unlike those of other protocols.
     let (value, is_distinctive) = match (from_client, first) {
         (true, _) if is_among(first, &STORAGE_COMMANDS) => {
-            (number(4), number(2).is_some() && number(4).is_some())
+            // Redis has a word such as `ex` here. The expiration time may be negative.
+            let has_time = words(line).nth(3).is_some_and(|time| time.last().is_some_and(u8::is_ascii_digit));
+            (number(4), number(2).is_some() && has_time && number(4).is_some())
         }
         (true, b"ms") => (number(2), number(2).is_some()),
         (true, b"mg") => (None, words(line).skip(2).any(|flag| flag == b"v")),
         (false, b"VALUE") => (number(3), number(2).is_some() && number(3).is_some()),
+        (false, b"CONFIG") => (number(3), false),
         (false, b"VA") => (number(1), false),
         (false, _) => (None, matches!(line, b"END\r" | b"STORED\r") || line.starts_with(b"STAT pid ")),
         (true, _) => (None, false),
@@ -293,7 +299,9 @@ fn measure_text(Probe { bytes, from_client, scrutiny }: Probe<'_>) -> Option<Ste
         true => {
             [&STORAGE_COMMANDS[..], &KEY_COMMANDS, &OTHER_COMMANDS].iter().any(|all| is_among(first, all))
         }
-        false => is_among(first, &RESULTS) || first == b"STAT" || decimal(first).is_some(),
+        false => {
+            is_among(first, &RESULTS) || matches!(first, b"STAT" | b"CONFIG") || decimal(first).is_some()
+        }
     };
     let is_valid = match scrutiny {
         Scrutiny::InSync => true,

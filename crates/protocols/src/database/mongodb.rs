@@ -8,7 +8,7 @@ use std::collections::VecDeque;
 use metaflow_schema::enums::L7Protocol;
 
 use self::bson::{Document, Value};
-use crate::parser::framed::{Codec, Frame, Probe, Scrutiny, frame_if};
+use crate::parser::framed::{Codec, Frame, Outstanding, Probe, Scrutiny, frame_if};
 use crate::parser::operation::{Operation, key};
 use crate::parser::reader::Reader;
 use crate::parser::stream::Step;
@@ -36,6 +36,8 @@ const OP_MSG: u32 = 2013;
 /// `OP_MSG` flags: the sender does not wait for the peer, and all flags that are defined.
 const MORE_TO_COME: u32 = 1 << 1;
 const FLAGS: u32 = 1 | MORE_TO_COME | 1 << 16;
+/// `OP_REPLY` flag: the only document describes an error.
+const QUERY_FAILURE: u32 = 1 << 1;
 
 /// Commands whose value is a collection. Other values may be user names or code.
 #[rustfmt::skip]
@@ -50,6 +52,8 @@ struct MongoDb {
     streamed_reply: Option<u32>,
     /// The last request, if it is compressed and has no reply yet. It may not expect one.
     compressed_request: Option<u32>,
+    /// The commands in `OP_QUERY`. Replies to other queries hold the user's documents.
+    legacy_commands: Outstanding<()>,
     /// Whether the last request opens a cursor that waits.
     awaits_data: bool,
     /// Cursors that wait for new documents, such as change streams.
@@ -98,12 +102,15 @@ impl Codec for MongoDb {
         if previous == Some(response_to) {
             return Some(());
         }
-        let reply = match opcode {
-            OP_MSG => body(reader),
-            OP_REPLY => Some(Document::new(Reader::at(reader.rest(), 16).rest())),
-            _ => None,
+        let is_command = self.legacy_commands.remove(response_to).is_some();
+        let first_document = || Document::new(Reader::at(reader.rest(), 16).rest());
+        let outcome = match opcode {
+            OP_MSG => body(reader).map_or(Outcome::UNKNOWN, |reply| self.outcome(config, reply)),
+            OP_REPLY if flags & QUERY_FAILURE != 0 => error(config, first_document(), "$err"),
+            OP_REPLY if is_command => self.outcome(config, first_document()),
+            OP_REPLY => Outcome::NORMAL,
+            _ => Outcome::UNKNOWN,
         };
-        let outcome = reply.map_or(Outcome::UNKNOWN, |reply| self.outcome(config, reply));
         out.push(Operation::new(config, "").response(frame.with_id(response_to), outcome));
         Some(())
     }
@@ -118,7 +125,13 @@ impl Codec for MongoDb {
 
 impl MongoDb {
     /// `reader` is positioned after the flags.
-    fn request(&self, config: &Config, opcode: u32, mut reader: Reader<'_>, envelope: Envelope) -> Request {
+    fn request(
+        &mut self,
+        config: &Config,
+        opcode: u32,
+        mut reader: Reader<'_>,
+        envelope: Envelope,
+    ) -> Request {
         let (name, one_way) = match opcode {
             OP_MSG => {
                 let command = body(reader).and_then(|body| self.command(config, body, b"", envelope));
@@ -140,6 +153,7 @@ impl MongoDb {
         let mut namespace = reader.c_string().splitn(2, |byte| *byte == b'.');
         let (database, collection) = (namespace.next().unwrap_or_default(), namespace.next());
         if opcode == OP_QUERY && collection == Some(b"$cmd") {
+            self.legacy_commands.insert(envelope.id, ());
             let query = Document::new(Reader::at(reader.rest(), 8).rest());
             let command = query.document("$query").unwrap_or(query);
             if let Some(request) = self.command(config, command, database, envelope) {
@@ -196,15 +210,7 @@ impl MongoDb {
             .then_some(reply)
             .or_else(|| reply.document("writeErrors")?.document("0"))
             .or_else(|| reply.document("writeConcernError"));
-        let Some(failure) = failure else { return Outcome::NORMAL };
-        let code = failure.integer("code").and_then(|code| code.try_into().ok()).unwrap_or(0);
-        let message = failure.string("errmsg").unwrap_or_default();
-        match failure.string("codeName") {
-            // The message is all names and values.
-            _ if code == 11_000 && config.redact => Outcome::error(true, code, "DuplicateKey"),
-            name => Outcome::error(!is_server_error(code), code, &text(name.unwrap_or_default(), NAME_MAX))
-                .with_message(config, message),
-        }
+        failure.map_or(Outcome::NORMAL, |failure| error(config, failure, "errmsg"))
     }
 
     /// A cursor that stays open without returning anything is tailable, and so is every change stream.
@@ -217,6 +223,17 @@ impl MongoDb {
             self.tailable_cursors.truncate(CURSORS_MAX - 1);
             self.tailable_cursors.push_front(id);
         }
+    }
+}
+
+fn error(config: &Config, failure: Document<'_>, message_field: &str) -> Outcome {
+    let code = failure.integer("code").and_then(|code| code.try_into().ok()).unwrap_or(0);
+    let message = failure.string(message_field).unwrap_or_default();
+    match failure.string("codeName") {
+        // The message is all names and values.
+        _ if code == 11_000 && config.redact => Outcome::error(true, code, "DuplicateKey"),
+        name => Outcome::error(!is_server_error(code), code, &text(name.unwrap_or_default(), NAME_MAX))
+            .with_message(config, message),
     }
 }
 

@@ -368,6 +368,7 @@ impl Token {
             b'$' if dialect == Dialect::TransactSql => Token::Other,
             b'/' if dialect == Dialect::Cql && next == Some(&b'/') => Token::Comment,
             _ if dialect == Dialect::Cql && is_uuid(&bytes[at..]) => Token::Number,
+            b'"' if dialect == Dialect::TransactSql && !is_certainly_name(bytes, at) => Token::Text,
             b'"' if standard => Token::Quoted,
             b'\'' | b'"' => Token::Text,
             b'$' if standard && dollar_tag(bytes, at).is_some() => Token::Text,
@@ -389,6 +390,16 @@ impl Token {
             _ => Token::Other,
         }
     }
+}
+
+/// Whether the double quote at this position opens an identifier in Transact-SQL. Elsewhere it may open a
+/// string: in a procedure's arguments, or with `QUOTED_IDENTIFIER` off.
+fn is_certainly_name(bytes: &[u8], at: usize) -> bool {
+    const KEYWORDS: [&[u8]; 7] = [b"FROM", b"JOIN", b"INTO", b"UPDATE", b"TABLE", b"EXEC", b"EXECUTE"];
+    let mut words = bytes[..at].trim_ascii_end().rsplit(|byte| !is_word(*byte, Dialect::TransactSql));
+    bytes[..at].ends_with(b".")
+        || text_end(bytes, at, Dialect::TransactSql).is_some_and(|end| bytes.get(end) == Some(&b'.'))
+        || words.next().is_some_and(|word| KEYWORDS.iter().any(|keyword| word.eq_ignore_ascii_case(keyword)))
 }
 
 /// Length of a UUID with its hyphens.

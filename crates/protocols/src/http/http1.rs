@@ -107,6 +107,8 @@ impl Parser for Http1 {
                 let arrived = Some(segment.timestamp);
                 out.push(Message::ResponseMore(ResponseMore { arrived, ..ResponseMore::default() }));
             }
+        } else if segment.gap {
+            self.stop_waiting_for_body(ctx, out);
         }
         let segment = &Segment { is_turn: segment.is_turn && !self.is_mid_upload(segment), ..*segment };
         let Http1 { requests, responses, outstanding, awaits_body, upgraded } = self;
@@ -202,8 +204,27 @@ impl Http1 {
             && head::request_line(segment.payload).is_none()
     }
 
+    /// Reports a GraphQL request whose head is complete, and skips the rest of its body like any other.
+    fn stop_waiting_for_body(&mut self, ctx: &Context<'_>, out: &mut Vec<Message>) {
+        let Http1 { requests, outstanding, awaits_body, upgraded, .. } = self;
+        let Side { stream, body, reported, has_declared_length, opaque, .. } = requests;
+        let mut state =
+            State { body, reported, has_declared_length, opaque, outstanding, awaits_body, upgraded };
+        if *state.body == Body::None
+            && let Some(view) = stream.carry()
+            && let Some(line) = head::request_line(view.bytes)
+            && Headers::default().read(&view.bytes[line.size..], false).is_some()
+            && let Step::Take(count) = state.request(ctx, view, out)
+        {
+            stream.take_carry(count);
+        }
+    }
+
     /// Reports a partially captured request head when its response arrives.
     fn end_truncated_request(&mut self, ctx: &Context<'_>, out: &mut Vec<Message>) {
+        if self.outstanding.is_empty() {
+            self.stop_waiting_for_body(ctx, out);
+        }
         let Http1 { requests, outstanding, awaits_body, upgraded, .. } = self;
         let Side { stream, body, reported, has_declared_length, opaque, .. } = requests;
         if !outstanding.is_empty() || *body != Body::None {

@@ -4,7 +4,7 @@
 use metaflow_schema::attributes;
 
 use crate::parser::operation::key;
-use crate::parser::text::{MARK, normalized_parts, percent_decoded};
+use crate::parser::text::{MARK, SEGMENT_MAX, normalized_parts, percent_decoded};
 use crate::{Config, Text, Texts, redact};
 
 /// Number of body bytes searched for a GraphQL operation.
@@ -44,6 +44,7 @@ fn describe_elasticsearch(texts: &mut Texts) -> Option<()> {
     attributes::add(&mut added, key::COLLECTION, index.get(..attributes::VALUE_BYTES_MAX).unwrap_or(index));
     if !index.is_empty() {
         let id = if has_id && name != "scroll" { format!("/{MARK}") } else { rest[api.len()..].to_owned() };
+        let index = if index.len() > SEGMENT_MAX { MARK } else { index };
         let endpoint = format!("/{}/{api}{id}", normalized_parts(index));
         texts.set(Text::Endpoint, &endpoint);
     }
@@ -63,7 +64,9 @@ pub(super) fn graphql(config: &Config, target: &[u8], body: &[u8], texts: &mut T
     let (document, selected) =
         (field("query").unwrap_or_default(), field("operationName").unwrap_or_default());
     let (kind, name) = operation(&document, &selected).unwrap_or(("", &selected));
-    let is_name = name.len() <= NAME_MAX && name.iter().all(|byte| is_name_byte(*byte));
+    let is_name = name.len() <= NAME_MAX
+        && name.iter().all(|byte| is_name_byte(*byte))
+        && !(config.redact && redact::is_secret(name, redact::Ids::Mask));
     let name =
         if is_name { redact::patterns(config, name).unwrap_or_else(|| name.to_vec()) } else { Vec::new() };
     let name = String::from_utf8_lossy(&name);
@@ -83,9 +86,10 @@ fn operation<'a>(document: &'a [u8], selected: &[u8]) -> Option<(&'static str, &
         b"" if rest.starts_with(b"{") => "query",
         _ => ["query", "mutation", "subscription"].into_iter().find(|kind| kind.as_bytes() == keyword)?,
     };
-    // If nothing follows the name, it is truncated.
     let (name, rest) = word(rest);
-    (!rest.is_empty() && (selected.is_empty() || selected == name)).then_some((kind, name))
+    // Otherwise the name is truncated, or this is prose.
+    let is_operation = matches!(word(rest), (b"", [b'(' | b'{' | b'@', ..]));
+    (is_operation && (selected.is_empty() || selected == name)).then_some((kind, name))
 }
 
 /// Splits off the next name, after whitespace that may be escaped as in JSON.
@@ -156,6 +160,9 @@ mod tests {
         check("POST /shop/_doc", "{}", "/shop/_doc", &of("index db.collection.name=shop"));
         let index = "search db.collection.name=logs-2026.01.31";
         check("POST /logs-2026.01.31/_search?size=1", "{}", "/logs-*.*.*/_search", &of(index));
+        let long = "orders".repeat(10);
+        let index = format!("search db.collection.name={long}");
+        check(&format!("GET /{long}/_search"), "", "/*/_search", &of(&index));
         check("POST /_bulk", "{}\n", "/_bulk", &of("bulk"));
         check("POST /_search/scroll", "{}", "/_search/scroll", &of("scroll"));
         for other in ["/_next/static/app.js", "/shop/_changes", "/api/shop/_search", "/user_list"] {
@@ -185,6 +192,8 @@ mod tests {
             &of("query", "Long"),
         );
         post(r#"{"operationName":"a@b.io"}"#, "/graphql", "");
+        post(r#"{"operationName":"k9Xq2Zr7Vb4Nw8Jt5Lp3"}"#, "/graphql", "");
+        check("GET /docs/graphql?query=mutation+testing+tips", "", "/docs/graphql", "");
         check("GET /api/graphql?query=query+Me%7Bme%7D", "", "/api/graphql Me", &of("query", "Me"));
     }
 }

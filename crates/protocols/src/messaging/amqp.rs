@@ -44,8 +44,9 @@ struct Amqp {
     virtual_host: Vec<u8>,
     /// The method that each channel is waiting on.
     awaited: FxHashMap<u16, Method>,
-    /// The number of messages published so far on each channel that is known to be in confirm mode.
-    published: FxHashMap<u16, u32>,
+    /// The channels seen since they opened, with the number of messages published if in confirm mode.
+    /// On other channels, a `confirm.select` may be a repetition, which does not restart the count.
+    published: FxHashMap<u16, Option<u32>>,
     /// Channel and sequence number of the messages without a confirm.
     unconfirmed: VecDeque<(u16, u32)>,
     contents: Vec<Content>,
@@ -138,9 +139,14 @@ impl Amqp {
         let name = request_name(method)?;
         match method {
             CONNECTION_OPEN => self.virtual_host = arguments.prefixed_u8()?.to_vec(),
-            CHANNEL_OPEN => drop(self.published.remove(&channel)),
-            CONFIRM_SELECT if self.published.len() < CHANNELS_MAX => {
-                self.published.entry(channel).or_default();
+            CHANNEL_OPEN => {
+                self.published.remove(&channel);
+                if self.published.len() < CHANNELS_MAX {
+                    self.published.insert(channel, None);
+                }
+            }
+            CONFIRM_SELECT => {
+                self.published.entry(channel).and_modify(|count| *count = count.or(Some(0)));
             }
             _ => {}
         }
@@ -184,13 +190,25 @@ impl Amqp {
                 }
             }
             _ if is_reply(*self.awaited.get(&channel)?, method) => {
-                self.awaited.remove(&channel);
+                if let Some(close @ (CONNECTION_CLOSE | CHANNEL_CLOSE)) = self.awaited.remove(&channel) {
+                    self.forget(|on| on == channel || close == CONNECTION_CLOSE, out);
+                }
                 let result = if method == GET_EMPTY { "empty" } else { "" }.into();
                 out.push(Message::Response(Response { result, ..Response::new(envelope) }));
             }
             _ => {}
         }
         Some(())
+    }
+
+    /// Ends the channels that the client has closed. Their messages will not be confirmed anymore.
+    fn forget(&mut self, is_closed: impl Fn(u16) -> bool, out: &mut Vec<Message>) {
+        self.published.retain(|on, _| !is_closed(*on));
+        self.unconfirmed.retain(|&(on, number)| {
+            let envelope = Envelope { id: publish_id(on, number), ..Envelope::default() };
+            out.extend(is_closed(on).then_some(Message::Failed { envelope, outcome: Outcome::UNKNOWN }));
+            !is_closed(on)
+        });
     }
 
     /// Responds to the unconfirmed messages that `is_covered` selects by channel and sequence number.
@@ -242,7 +260,7 @@ impl Amqp {
         headers(header, &mut operation);
         out.push(match (frame.from_client, method) {
             (true, _) => {
-                let number = self.published.get_mut(&channel).map(|count| {
+                let number = self.published.get_mut(&channel).and_then(Option::as_mut).map(|count| {
                     *count = count.wrapping_add(1);
                     *count
                 });

@@ -62,10 +62,12 @@ impl Codec for Kafka {
         if size < 10 || key > KEY_MAX.into() || version > VERSION_MAX.into() {
             return Some(Step::Lost);
         }
-        reader.skip(4)?;
+        let id = reader.u32_be()?;
         let is_valid = match (reader.u16_be()?, scrutiny) {
             (_, Scrutiny::InSync) => true,
             (0 | 1 | NULL, Scrutiny::AnyPort) => false,
+            // A response with a low correlation ID, no throttle time and no error.
+            (0, Scrutiny::KnownPort) if key == PRODUCE && id == 0 => false,
             (NULL, _) => true,
             (length @ ..256, _) => {
                 u32::from(length) <= size - 10 && is_printable(reader.bytes(length.into())?)

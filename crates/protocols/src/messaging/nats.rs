@@ -32,8 +32,8 @@ const INBOX: &[u8] = b"_INBOX.";
 
 #[derive(Default)]
 struct Nats {
-    /// The requests, by the hash of their reply subject.
-    outstanding: Outstanding<()>,
+    /// The requests, by the hash of their reply subject, and whether they were reported.
+    outstanding: Outstanding<bool>,
 }
 
 /// The first line of a message in either direction.
@@ -77,14 +77,20 @@ impl Codec for Nats {
             return Some(Step::Lost);
         }
         let line = &bytes[..=memchr::memchr(b'\n', bytes)?];
-        let is_known = match (verb(line).as_slice(), from_client) {
+        let verb = verb(line);
+        // Servers are more lenient, but text in a payload must not pass for a command.
+        if scrutiny > Scrutiny::InSync && !(line.starts_with(&verb) && line.ends_with(b"\r\n")) {
+            return Some(Step::Lost);
+        }
+        let is_known = match (verb.as_slice(), from_client) {
             (b"PUB" | b"HPUB", true) | (b"MSG" | b"HMSG", false) => {
                 let Some(message) = MessageLine::read(line, from_client) else { return Some(Step::Lost) };
                 let size = line.len() + message.length as usize + 2;
                 let is_terminated = bytes.get(..size).is_none_or(|frame| frame.ends_with(b"\r\n"));
                 return frame_if(is_terminated && line.ends_with(b"\r\n"), size as u64);
             }
-            (b"CONNECT" | b"SUB" | b"UNSUB", true) | (b"INFO" | b"+OK" | b"-ERR", false) => true,
+            (b"SUB", true) => matches!(words(line).count(), 3 | 4),
+            (b"CONNECT" | b"UNSUB", true) | (b"INFO" | b"+OK" | b"-ERR", false) => true,
             (verb, _) => matches!(verb, b"PING" | b"PONG"),
         };
         frame_if(is_known, line.len() as u64)
@@ -133,7 +139,10 @@ impl Nats {
         line: MessageLine<'_>,
         payload: &[u8],
     ) -> Option<Message> {
-        if line.subject.starts_with(b"$JS.ACK.") {
+        if line.subject.starts_with(b"$JS.ACK.") || line.subject.starts_with(b"$JS.FC.") {
+            if frame.from_client && line.reply_to.starts_with(INBOX) {
+                self.outstanding.insert(hashed_id(line.reply_to), false);
+            }
             return None;
         }
         let mut operation = Operation::new(config, if frame.from_client { "PUB" } else { "MSG" });
@@ -151,17 +160,19 @@ impl Nats {
             let is_pull = memchr::memmem::find(line.subject, b".CONSUMER.MSG.NEXT.").is_some();
             let (id, one_way) = (hashed_id(line.reply_to), is_pull || !line.reply_to.starts_with(INBOX));
             if !one_way {
-                self.outstanding.insert(id, ());
+                self.outstanding.insert(id, true);
             }
             return Some(Message::Request(Request { one_way, ..operation.request(frame.with_id(id)) }));
         }
         let id = hashed_id(line.subject);
-        if line.subject.starts_with(INBOX) && self.outstanding.remove(id).is_some() {
+        if line.subject.starts_with(INBOX)
+            && let Some(is_reported) = self.outstanding.remove(id)
+        {
             let outcome = match status {
                 Some(503) => Outcome::error(false, 503, "no responders"),
                 _ => Outcome::NORMAL,
             };
-            return Some(operation.response(frame.with_id(id), outcome));
+            return is_reported.then(|| operation.response(frame.with_id(id), outcome));
         }
         // Other messages with a status are JetStream's heartbeats and flow control.
         status.is_none().then(|| operation.push(frame.envelope, Outcome::NORMAL))

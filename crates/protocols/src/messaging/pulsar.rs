@@ -216,7 +216,9 @@ impl Pulsar {
 fn set_topic(operation: &mut Operation<'_>, topic: &[u8]) {
     const PARTITION: &[u8] = b"-partition-";
     let topic = topic.strip_prefix(b"persistent://").unwrap_or(topic);
-    let end = memchr::memmem::rfind(topic, PARTITION).unwrap_or(topic.len());
+    let is_number = |rest: &[u8]| !rest.is_empty() && rest.iter().all(u8::is_ascii_digit);
+    let end = memchr::memmem::rfind(topic, PARTITION).filter(|at| is_number(&topic[at + PARTITION.len()..]));
+    let end = end.unwrap_or(topic.len());
     operation.target(key::DESTINATION, &topic[..end]);
     operation.attribute(key::PARTITION, topic.get(end + PARTITION.len()..).unwrap_or_default());
 }
@@ -282,4 +284,19 @@ fn outcome(config: &Config, command: Fields<'_>, error: u64) -> Outcome {
     let Some(code) = command.integer(error) else { return Outcome::NORMAL };
     let (name, is_client_error) = ERRORS.get(code as usize).copied().unwrap_or(("", true));
     Outcome::error(is_client_error, code as i32, name).with_message(config, command.bytes(error + 1))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn only_a_number_is_a_partition() {
+        let config = Config::default();
+        for (topic, name) in [("a-partition-12", "a"), ("a-partition-events", "a-partition-events")] {
+            let mut operation = Operation::new(&config, "SEND");
+            set_topic(&mut operation, topic.as_bytes());
+            assert_eq!(operation.texts.request_resource(), name);
+        }
+    }
 }

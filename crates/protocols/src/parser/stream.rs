@@ -292,6 +292,12 @@ impl Stream {
         true
     }
 
+    /// Applies a [`Step::Take`] for the [buffered message](Self::carry).
+    pub(crate) fn take_carry(&mut self, count: u64) {
+        self.lost = false;
+        self.take(count, self.carry.len(), &mut &[][..]);
+    }
+
     /// Drops the incomplete message.
     pub(crate) fn abandon(&mut self) {
         self.lose_sync();

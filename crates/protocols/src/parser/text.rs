@@ -14,7 +14,7 @@ pub(crate) const MARK: &str = "*";
 /// An endpoint keeps this many path segments; the rest becomes one `*`.
 const SEGMENTS_MAX: usize = 8;
 /// A longer path segment is data, not a name.
-const SEGMENT_MAX: usize = 48;
+pub(crate) const SEGMENT_MAX: usize = 48;
 /// Minimum length of a non-numeric ID.
 const ID_MIN: usize = 8;
 /// This many consecutive digits are an ID, a timestamp or a count.

@@ -92,13 +92,31 @@ impl<'a> Header<'a> {
         }
         let name = reader.bytes(length as usize)?;
         let sequence = sequence.map(|sequence| sequence as u32).or_else(|| reader.u32_be())?;
-        let is_name = name.iter().all(|byte| byte.is_ascii_alphanumeric() || b"_.:".contains(byte));
+        // The service of a multiplexed call is not an identifier.
+        let punctuation: &[u8] = if name.contains(&b':') { b"_.:-/" } else { b"_." };
+        let is_name = name.iter().all(|byte| byte.is_ascii_alphanumeric() || punctuation.contains(byte));
         let frame = frame.map(|length| u64::from(length) + 4);
         Some(is_name.then_some(Self { frame, encoding, kind, name, sequence, body: reader }))
     }
 
     fn is_request(&self) -> bool {
         matches!(self.kind, CALL | ONE_WAY)
+    }
+
+    /// Checks the body of an unframed compact message, because a binary WebSocket frame can have the same
+    /// header. Without `last`, the body must be complete.
+    fn verified(self, last: bool) -> Result<Self, Step> {
+        if self.frame.is_some() || self.encoding == Encoding::Binary {
+            return Ok(self);
+        }
+        let mut skipper = Skipper::new(self.encoding, true);
+        let size = skipper.advance(self.body.rest()).ok_or(Step::Lost)?;
+        match self.body.rest().get(size as usize..).filter(|_| skipper.is_done()) {
+            Some([] | [COMPACT, ..]) => Ok(self),
+            Some(_) => Err(Step::Lost),
+            None if last => Ok(self),
+            None => Err(Step::More),
+        }
     }
 
     /// Reads as much of a response as shows its outcome.
@@ -245,7 +263,7 @@ fn step(
 }
 
 fn recognize(input: &DetectionInput<'_>) -> Recognition {
-    match Header::read(input.bytes) {
+    match Header::read(input.bytes).and_then(|header| header.verified(input.last)) {
         Ok(header) if header.is_request() => Recognition::Request,
         Ok(_) => Recognition::Response,
         Err(Step::More) if !input.last => Recognition::More,

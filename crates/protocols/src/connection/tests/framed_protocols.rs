@@ -199,16 +199,42 @@ fn memcached_quiet_commands_do_not_shift_replies() {
     ]);
 }
 
+fn amqp(kind: u8, channel: u8, body: &[u8]) -> Vec<u8> {
+    [&[kind, 0, channel][..], &sized(&[body]), &[0xce]].concat()
+}
+
+fn amqp_publish() -> Vec<u8> {
+    [amqp(1, 1, b"\0\x3c\0\x28\0\0\x01e\0\0"), amqp(2, 1, &[0; 14])].concat()
+}
+
+/// A connection whose channel 1 is open and in confirm mode.
+fn amqp_with_confirms() -> TestConnection {
+    let mut connection = TestConnection::tcp(OTHER_PORT);
+    connection.client(0, amqp(1, 1, b"\0\x14\0\x0a\0")).server(0, amqp(1, 1, b"\0\x14\0\x0b\0\0\0\0"));
+    connection.client(1, amqp(1, 1, b"\0\x55\0\x0a\x01"));
+    connection.check(&["channel.open  Session Normal 0 0", "confirm.select  Request Normal 0 -"]);
+    connection.sessions.clear();
+    connection
+}
+
+#[test]
+fn amqp_does_not_wait_for_confirms_that_it_cannot_expect() {
+    let mut joined_late = TestConnection::tcp(OTHER_PORT);
+    joined_late.client(1, amqp(1, 1, b"\0\x55\0\x0a\x01")).client(2, amqp_publish());
+    joined_late.check(&["confirm.select  Request Normal 0 -", "basic.publish e Request Normal 0 -"]);
+    let mut closed = amqp_with_confirms();
+    closed.client(2, amqp_publish()).client(3, amqp(1, 1, b"\0\x14\0\x28\0\xc8\0\0\0\0\0"));
+    closed.server(4, amqp(1, 1, b"\0\x14\0\x29"));
+    closed.check(&["basic.publish e Request Unknown 0 -", "channel.close  Session Normal 0 1"]);
+}
+
 #[test]
 fn amqp_confirms_cover_several_messages_of_their_channel() {
-    let frame = |kind, channel, body: &[u8]| [&[kind, 0, channel][..], &sized(&[body]), &[0xce]].concat();
-    let publish = [frame(1, 1, b"\0\x3c\0\x28\0\0\x01e\0\0"), frame(2, 1, &[0; 14])].concat();
-    let confirm = |channel, method, tag| frame(1, channel, &[0, 60, 0, method, 0, 0, 0, 0, 0, 0, 0, tag, 1]);
-    let mut connection = TestConnection::tcp(OTHER_PORT);
-    connection.client(1, frame(1, 1, b"\0\x55\0\x0a\x01")).client(2, publish.repeat(3));
+    let confirm = |channel, method, tag| amqp(1, channel, &[0, 60, 0, method, 0, 0, 0, 0, 0, 0, 0, tag, 1]);
+    let mut connection = amqp_with_confirms();
+    connection.client(2, amqp_publish().repeat(3));
     connection.server(3, confirm(2, 80, 3)).server(4, confirm(1, 80, 2)).server(5, confirm(1, 120, 3)).check(
         &[
-            "confirm.select  Request Normal 0 -",
             "basic.publish e Session Normal 0 2",
             "basic.publish e Session Normal 0 2",
             "basic.publish e Session ServerError 0 3",
@@ -247,6 +273,76 @@ fn data_in_topic_names_is_masked() {
         let mut connection = TestConnection::tcp(OTHER_PORT);
         let texts = &connection.client(1, format!("PUB {subject} 0\r\n\r\n")).sessions[0].texts;
         assert_eq!((texts.request_resource(), texts.endpoint()), (resource, endpoint));
+    }
+}
+
+#[test]
+fn long_polls_with_lost_responses_make_room_for_new_requests() {
+    let join = |id: u32| sized(&[&[0, 11, 0, 0], &id.to_be_bytes(), b"\0\x04shop\0\x01g"]);
+    let mut connection = TestConnection::tcp(OTHER_PORT);
+    for id in 0..4_096 {
+        connection.client(1, join(id));
+    }
+    connection.parser.mark_uncertain();
+    connection.client(2, join(5_000)).server(3, sized(&[&5_000u32.to_be_bytes(), &[0; 2]]));
+    connection.check(&["JoinGroup g Request Unknown 0 -", "JoinGroup g Session Normal 0 -"]);
+}
+
+#[test]
+fn thrift_service_names_need_not_be_identifiers() {
+    let mut connection = TestConnection::tcp(OTHER_PORT);
+    connection.client(1, b"\x82\x21\x01\x07a-b/c:m\0").server(2, b"\x82\x41\x01\x01m\0");
+    connection.check(&["m a-b/c/m Session Normal 0 1"]);
+}
+
+#[test]
+fn nats_payloads_and_jetstream_housekeeping_are_not_messages() {
+    let mut connection = TestConnection::tcp(OTHER_PORT);
+    connection.client(0, "PUB a 0\r\n\r\n");
+    for text in ["sub total due now\n", "sub total due\r\n", "SUB TOTAL IS DUE NOW\r\n"] {
+        connection.after_gap(Direction::ToServer, 1, 9, text.as_bytes());
+    }
+    connection.client(2, "PUB $JS.ACK.s.c.1 _INBOX.a 0\r\n\r\nPUB $JS.FC.s.c.1 0\r\n\r\n");
+    connection.server(3, "MSG _INBOX.a 1 0\r\n\r\n").finish().check(&["PUB a Request Normal 0 -"]);
+}
+
+#[test]
+fn memcached_replies_are_matched_after_quiet_commands_and_configurations() {
+    let mut connection = TestConnection::tcp(11_211);
+    connection.client(1, "config get cluster\r\n").server(2, "CONFIG cluster 0 6\r\n1\nh|1\n\r\nEND\r\n");
+    connection.client(3, "ms k 1 q\r\nx\r\nget k\r\n").server(4, "NS\r\nVALUE k 0 1\r\ny\r\nEND\r\n");
+    connection.check(&[
+        "config config Session Normal 0 1",
+        "ms ms k Request Normal 0 -",
+        "get get k Session Normal 0 1",
+    ]);
+}
+
+#[test]
+fn legacy_mongodb_replies_fail_by_their_flag_or_as_commands() {
+    let status = |collection: &[u8], flags: u8| {
+        let query = [b"\0\0\0\0db.", collection, &[0; 9], b"\x0f\0\0\0\x10ping\0\x01\0\0\0\0"].concat();
+        let reply = [&[flags][..], &[0; 19], b"\x0a\0\0\0\x08ok\0\0\0"].concat();
+        let mut connection = TestConnection::tcp(OTHER_PORT);
+        connection.client(1, mongodb(1, 0, 2004, &query)).server(2, mongodb(9, 1, 1, &reply));
+        connection.sessions[0].status
+    };
+    assert_eq!(status(b"jobs", 0), ResponseStatus::Normal);
+    assert_eq!([status(b"jobs", 2), status(b"$cmd", 0)], [ResponseStatus::ClientError; 2]);
+}
+
+#[test]
+fn lookalikes_are_not_detected() {
+    let websocket = b"\x82\x21\x0a\x05alice\x12\x18see you at noon tomorrow";
+    for (port, payload, protocol) in [
+        (OTHER_PORT, &websocket[..], L7Protocol::Thrift),
+        (9_092, b"\0\0\0\x0a\0\0\0\x05\0\0\0\0\0\0", L7Protocol::Kafka),
+        (OTHER_PORT, b"set counter 1 ex 60\r\n", L7Protocol::Memcached),
+    ] {
+        let mut connection = TestConnection::tcp(port);
+        for time in 0..50 {
+            assert_ne!(connection.server(time, payload).parser.protocol(), protocol);
+        }
     }
 }
 

@@ -123,3 +123,12 @@ fn strings_and_comments_end_where_the_server_ends_them() {
         assert_eq!(redact(statement, dialect), expected, "{statement}");
     }
 }
+
+#[test]
+fn double_quotes_in_transact_sql_are_strings_unless_they_must_be_names() {
+    let redacted = |statement| redact(statement, Dialect::TransactSql);
+    assert_eq!(redacted(r#"EXEC login @password="hunter2", "a""b""#), "EXEC login @password=?, ?");
+    let names = r#"SELECT "t"."a" FROM "t" JOIN dbo."u""#;
+    assert_eq!(redacted(names), names);
+    assert_eq!(endpoint(names, Dialect::TransactSql), "SELECT t");
+}

@@ -281,3 +281,16 @@ fn long_strings_are_marked_as_truncated() {
     assert_eq!(texts.user_agent(), format!("{}\u{2026}", long(253)));
     assert_eq!((texts.endpoint(), texts.request_domain()), ("/a", "h"));
 }
+
+#[test]
+fn a_graphql_request_survives_a_lost_or_late_body() {
+    let head = "POST /graphql HTTP/1.1\r\nContent-Length: 8\r\n\r\n";
+    let denied = "HTTP/1.1 401 Unauthorized\r\nContent-Length: 0\r\n\r\n";
+    let (mut lost, mut late) = (TestConnection::tcp(80), TestConnection::tcp(80));
+    lost.client(1, head).after_gap(Direction::ToServer, 2, 4, b":11}").server(3, denied);
+    late.client(1, head).server(3, denied).client(4, r#"{"a":11}"#);
+    for mut connection in [lost, late] {
+        connection.client(5, "GET /next HTTP/1.1\r\n\r\n").server(6, denied);
+        connection.check(&["POST /graphql Session ClientError 401 2", "GET /next Session ClientError 401 1"]);
+    }
+}
