@@ -118,6 +118,8 @@ pub const TABLE_ALIASES: &[(&str, &str)] = &[
     ("vtap_flow_edge_port", "network_map"),
     ("vtap_app_port", "application"),
     ("vtap_app_edge_port", "application_map"),
+    ("perf_event", "file_event"),
+    ("event", "process_event"),
 ];
 
 /// DeepFlow and OpenTelemetry aliases for tags, without the side suffix.
@@ -153,6 +155,12 @@ pub const TAG_ALIASES: &[(&str, &str)] = &[
     ("resource_gl0", "auto_instance"),
     ("resource_gl0_id", "auto_instance_id"),
     ("resource_gl0_type", "auto_instance_type"),
+    ("resource_gl1", "auto_service"),
+    ("resource_gl1_id", "auto_service_id"),
+    ("resource_gl1_type", "auto_service_type"),
+    ("resource_gl2", "auto_service"),
+    ("resource_gl2_id", "auto_service_id"),
+    ("resource_gl2_type", "auto_service_type"),
 ];
 
 /// Metric aliases. DeepFlow displays these Chinese names, and its dashboards use them in filters.

@@ -88,6 +88,8 @@ macro_rules! network_metrics {
             counter("retrans_syn", "packets", &["retrans_syn"], "retransmitted SYN packets"),
             counter("retrans_synack", "packets", &["retrans_synack"], "retransmitted SYN-ACK packets"),
             ratio("retrans_syn_ratio", &["retrans_syn"], &["syn_count"], "fraction of SYNs retransmitted"),
+            ratio("retrans_synack_ratio", &["retrans_synack"], &["synack_count"],
+                "fraction of SYN-ACKs retransmitted"),
             counter("retrans", "packets", &["retrans_tx", "retrans_rx"], "retransmissions in both \
                 directions"),
             counter("retrans_tx", "packets", &["retrans_tx"], "client retransmissions"),
@@ -114,6 +116,12 @@ pub(crate) const NETWORK: &[Metric] = network_metrics![
     counter("client_reset", "flows", &["client_reset"], "flows reset by the client"),
     counter("server_reset", "flows", &["server_reset"], "flows reset by the server"),
     counter("syn_timeout", "flows", &["syn_timeout"], "connections that were never established"),
+    ratio(
+        "tcp_establish_fail_ratio",
+        &["syn_timeout"],
+        &["closed_flow"],
+        "fraction of closed flows whose handshake timed out"
+    ),
 ];
 
 pub(crate) const L4_FLOW_LOG: &[Metric] = network_metrics![
@@ -187,6 +195,12 @@ pub(crate) const APPLICATION: &[Metric] = &[
     ratio("timeout_ratio", &["timeout"], &["request"], "fraction of requests that timed out"),
     ratio("success_ratio", &["success"], &["response"], "fraction of responses that were successful"),
     delay("rrt", "response latency"),
+    Metric {
+        name: "rrt_max",
+        unit: "us",
+        doc: "highest response latency in a row's interval",
+        source: Source::SingleLatency { column: "rrt_max" },
+    },
     LOG_COUNT,
 ];
 
