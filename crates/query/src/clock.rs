@@ -6,7 +6,7 @@ use std::cell::Cell;
 
 use jiff::{
     Timestamp, Zoned,
-    civil::DateTime,
+    civil::{DateTime, date},
     tz::{TimeZone, TimeZoneDatabase},
 };
 
@@ -42,6 +42,16 @@ impl Clock {
         self.zone.iana_name().filter(|_| self.zone_used.get())
     }
 
+    /// The name of the time zone, for ClickHouse's date functions.
+    pub(crate) fn zone(&self) -> &str {
+        self.zone_used.set(true);
+        self.zone.iana_name().unwrap_or("UTC")
+    }
+
+    pub(crate) fn is_utc(&self) -> bool {
+        matches!(self.zone.iana_name(), None | Some("UTC" | "Etc/UTC"))
+    }
+
     /// Converts `literal` to microseconds since the Unix epoch.
     pub(crate) fn micros(&self, literal: &Literal) -> Option<i64> {
         match literal {
@@ -68,6 +78,14 @@ impl Clock {
     pub(crate) fn local(&self, time: DateTime) -> Option<i64> {
         self.zone_used.set(true);
         Some(self.zone.to_ambiguous_timestamp(time).compatible().ok()?.as_microsecond())
+    }
+
+    /// The start of the bucket of `days` local days that contains a Unix second.
+    pub(crate) fn start_of_days(&self, second: i64, days: i64) -> Option<i64> {
+        let (epoch, date) = (date(1970, 1, 1), self.zoned(second.checked_mul(1_000_000)?)?.date());
+        let first = i64::from(date.since(epoch).ok()?.get_days()).div_euclid(days) * days;
+        let first = epoch.checked_add(jiff::Span::new().try_days(first).ok()?).ok()?;
+        Some(self.local(first.at(0, 0, 0, 0))? / 1_000_000)
     }
 
     /// The date and time of a timestamp in the query's time zone.
@@ -134,6 +152,14 @@ mod tests {
         assert_eq!(clock.used_zone(), None);
         let _ = clock.micros(&Literal::Text("2026-01-02".to_owned()));
         assert_eq!(clock.used_zone(), Some("Asia/Tokyo"));
+    }
+
+    #[test]
+    fn times_are_formatted_in_the_zone() {
+        let format = |micros| crate::format_time(micros, Some("Europe/Berlin"));
+        assert_eq!(format(1_767_319_445_000_000).unwrap(), "2026-01-02 03:04:05");
+        assert_eq!(format(1_767_319_445_250_000).unwrap(), "2026-01-02 03:04:05.250000");
+        assert_eq!(format(i64::MAX), None);
     }
 
     #[test]

@@ -21,7 +21,35 @@ pub struct Error {
     pub hint: String,
 }
 
+/// ClickHouse's codes for mistakes that only it can find, such as wrong argument types. It reports a wrong
+/// number of arguments to `substring` or `trim` as a syntax error.
+const ENGINE_CODES: &[u32] = &[
+    6, 20, 26, 27, 34, 35, 36, 38, 41, 42, 43, 44, 53, 59, 62, 69, 70, 72, 125, 131, 133, 135, 153, 184, 190,
+    215, 349, 386, 403, 475, 675, 676,
+];
+
 impl Error {
+    /// Translates an error from ClickHouse. Returns `None` unless the query is at fault.
+    pub fn from_engine(code: u32, message: &str) -> Option<Self> {
+        let reason = message.split_once("DB::Exception: ").map_or(message, |(_, reason)| reason);
+        // What follows quotes the generated statement, which the user has never seen.
+        let ends = [
+            " In scope ",
+            ": while executing ",
+            ": While ",
+            " In query ",
+            ": failed at position",
+            "\n",
+            " (version ",
+        ];
+        let end = ends.iter().filter_map(|end| reason.find(end)).min().unwrap_or(reason.len());
+        let reason: String = reason[..end].trim_end_matches(['.', ':']).chars().take(300).collect();
+        ENGINE_CODES.contains(&code).then(|| {
+            Self::new(format!("ClickHouse rejected the query: {reason}"))
+                .hint("check the arguments of functions and the types of compared values")
+        })
+    }
+
     pub(crate) fn new(message: impl Into<String>) -> Self {
         Self::at(Position::NONE, message)
     }

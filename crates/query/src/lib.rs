@@ -1,21 +1,23 @@
 //! The query core: compiles a typed [`Selection`] to a ClickHouse statement.
 //!
 //! ```text
-//! SQL text --sql--> Selection --plan--> Plan --render--> Statement
-//!                       ^
-//! traces, profiles, top-'
+//! SQL text --sql--> Query of Selections --plan--> Plan --render--> Statement
+//!                                ^
+//! traces, profiles, top ---------'
 //! ```
 //!
 //! The crate is pure: no clock and no I/O. User input never reaches ClickHouse verbatim: names are resolved
-//! against the catalog, and the statement is rendered from our own AST, in which all identifiers are ours and
-//! user input appears only in escaped literals.
+//! against the catalog and the allowlist of functions, and the statement is rendered from our own AST, in
+//! which all identifiers are ours and user input appears only in escaped literals.
 //!
 //! Execution and result decoding are in `actors::querier`.
 
 mod clock;
 mod error;
+mod functions;
 mod id_set;
 mod plan;
+mod relation;
 mod render;
 pub mod selection;
 mod sql;
@@ -52,7 +54,7 @@ pub struct Request<'a> {
 #[derive(Debug, Clone, PartialEq)]
 pub enum Compiled {
     Select(Statement),
-    /// A `SHOW` result served from the catalog. The rows of `more` are appended.
+    /// A `SHOW` or `DESCRIBE` result served from the catalog. The rows of `more` are appended.
     Catalog {
         columns: Vec<ResultColumn>,
         rows: Vec<Vec<Value>>,
@@ -141,6 +143,11 @@ impl Statement {
 }
 
 impl ResultColumn {
+    /// The unit of a timestamp in seconds whose kind is not [`ColumnKind::Time`], such as `max(time)`.
+    pub const UNIX_SECONDS: &str = "unix_s";
+    /// The unit of a timestamp in microseconds, such as `start_time`.
+    pub const UNIX_MICROS: &str = "unix_us";
+
     fn tags(names: &[&str]) -> Vec<Self> {
         let column =
             |name: &&str| Self { name: (*name).to_owned(), unit: String::new(), kind: ColumnKind::Tag };
@@ -158,6 +165,15 @@ pub fn is_timezone(name: &str) -> bool {
             is_multi_region: false,
         })
         .is_ok()
+}
+
+/// Formats microseconds since the Unix epoch as the date and time in a zone, with a fraction if there is one.
+/// Returns `None` if the zone is unknown or the time out of range.
+pub fn format_time(micros: i64, timezone: Option<&str>) -> Option<String> {
+    let clock =
+        Clock::new(&Request { database: None, now_seconds: 0, timezone, is_multi_region: false }).ok()?;
+    let format = if micros % 1_000_000 == 0 { "%F %T" } else { "%F %T%.6f" };
+    Some(clock.zoned(micros)?.strftime(format).to_string())
 }
 
 /// Builds a statement that returns the kind, ID and name for each of `ids`. Useful for resolving many columns

@@ -10,12 +10,16 @@ mod aggregate;
 mod attribute;
 mod bucket;
 mod budget;
+mod compute;
 mod counting;
+mod derived;
 mod filter;
 pub(crate) mod listing;
 mod metric;
 mod peers;
+pub(crate) mod query;
 pub(crate) mod range;
+mod row;
 mod tag;
 mod value;
 
@@ -24,9 +28,10 @@ use metaflow_schema::{Table, catalog::LogicalTable};
 use budget::Budget;
 use filter::Subjects as _;
 use range::Range;
+pub(crate) use value::is_text;
 
 use crate::{
-    ColumnKind, Error, ROWS_MAX, Request, ResultColumn, Statement,
+    ColumnKind, Error, Position, ROWS_MAX, Request, ResultColumn, Statement,
     clock::Clock,
     render::{
         Registry, Sql,
@@ -63,12 +68,8 @@ impl Selection {
     }
 }
 
-pub(crate) fn compile(
-    selection: &Selection,
-    request: &Request<'_>,
-    clock: &Clock,
-) -> Result<Statement, Error> {
-    let Selection { columns, group_by, having, limit, .. } = selection;
+fn compile(selection: &Selection, request: &Request<'_>, clock: &Clock) -> Result<Statement, Error> {
+    let Selection { columns, limit, .. } = selection;
     if columns.is_empty() {
         return Err(Error::new("no columns are selected"));
     }
@@ -77,6 +78,34 @@ pub(crate) fn compile(
             Error::new(format!("the limit {limit} is too large")).hint(format!("the maximum is {ROWS_MAX}"))
         );
     }
+    let mut budget = Budget::default();
+    let (plan, notes) = plan(selection, request, clock, &mut budget, false)?;
+    let columns = (columns.iter().zip(&plan.outputs))
+        .map(|(column, output)| ResultColumn {
+            name: column.name.clone(),
+            unit: output.unit.clone(),
+            kind: output.kind,
+        })
+        .collect();
+    Ok(Statement { notes, ..budget.finish(select::statement(&plan), columns, plan.limit)? })
+}
+
+/// Whether the table has a tag, metric or attribute with this name.
+pub(crate) fn has_field(family: &'static LogicalTable, name: &str) -> bool {
+    matches!(tag::find(family, name, Position::NONE), Ok(Some(_)))
+        || family.metric(name).is_some()
+        || matches!(attribute::find(family, name, Position::NONE), Ok(Some(_)))
+}
+
+/// Plans a selection that may be part of a larger statement, and returns notes for the client.
+/// `is_aggregated` means that an outer query aggregates its rows.
+fn plan(
+    selection: &Selection,
+    request: &Request<'_>,
+    clock: &Clock,
+    statement_budget: &mut Budget,
+    is_aggregated: bool,
+) -> Result<(Plan, Vec<String>), Error> {
     let source = range::source(&selection.table, request)?;
     let in_range = range::predicates(selection.range);
     let filters: Vec<&Predicate> = in_range.iter().chain(&selection.filter).collect();
@@ -85,7 +114,7 @@ pub(crate) fn compile(
     let table = source.table(range, width, clock.now_seconds);
     let (bucket_micros, widened) = width.map(|width| bucket::align_to_rows(width, table)).unzip();
     let plan_for = |preferred| {
-        let budget = Budget::default();
+        let budget = statement_budget.clone();
         let planner = Planner {
             selection,
             family: source.family,
@@ -95,9 +124,7 @@ pub(crate) fn compile(
             clock,
             budget: &budget,
             registry: Registry::default(),
-            grouped: !group_by.is_empty()
-                || having.is_some()
-                || columns.iter().any(|column| column.value.is_aggregated()),
+            grouped: selection.is_grouped(),
             preferred,
             is_multi_region: request.is_multi_region,
             outputs: vec![],
@@ -106,18 +133,12 @@ pub(crate) fn compile(
     };
     // The side depends on the columns that the query uses, which are only known after planning.
     let (mut plan, mut budget) = plan_for(None)?;
-    if let Some(side) = counting::preferred_side(&plan) {
+    if let Some(side) = counting::preferred_side(&plan, is_aggregated) {
         (plan, budget) = plan_for(Some(side))?;
     }
-    let columns = (columns.iter().zip(&plan.outputs))
-        .map(|(column, output)| ResultColumn {
-            name: column.name.clone(),
-            unit: output.unit.clone(),
-            kind: output.kind,
-        })
-        .collect();
+    *statement_budget = budget;
     let notes = widened.flatten().into_iter().chain(source.note(range, width.is_some(), table)).collect();
-    Ok(Statement { notes, ..budget.finish(select::statement(&plan), columns, plan.limit)? })
+    Ok((plan, notes))
 }
 
 impl<'a> Planner<'a> {
@@ -178,8 +199,8 @@ impl<'a> Planner<'a> {
             if output.sql.has_aggregate()
                 || (output.kind == ColumnKind::Metric && output.sql.keys().is_empty())
             {
-                return Err(Error::at(expr.position, "only tags can be used in GROUP BY")
-                    .hint(format!("SHOW TAGS FROM {} lists them", self.family.name)));
+                return Err(Error::at(expr.position, "GROUP BY cannot use aggregates or constants")
+                    .hint(format!("SHOW TAGS FROM {} lists the tags", self.family.name)));
             }
             // A key determines its display value; only looked-up names can merge groups.
             let parts = if output.looked_up { vec![output.sql] } else { output.sql.keys() };

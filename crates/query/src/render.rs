@@ -4,6 +4,7 @@
 //! never from a user. User input can only appear in [`Sql::Text`], which is escaped.
 
 pub(crate) mod counting;
+pub(crate) mod derived;
 pub(crate) mod distributed;
 pub(crate) mod listing;
 mod lookups;
@@ -34,6 +35,8 @@ pub(crate) enum Sql {
     Constant(usize),
     /// The expression of a computed column in the catalog.
     Computed(&'static str),
+    /// Text that this module has rendered already, such as a subquery. It refers to no stored column.
+    Rendered(String),
     /// A grouping key, by its index in [`Registry`].
     Key(usize),
     /// An aggregate, by its index in [`Registry`].
@@ -238,7 +241,7 @@ impl Sql {
             | Self::AttributeOfRow { kind, id, is_kind, value: last } => {
                 kind.weight() + id.weight() + is_kind.weight() + last.weight()
             }
-            Self::Text(text) => string(text),
+            Self::Text(text) | Self::Rendered(text) => string(text),
             Self::Column(_)
             | Self::Constant(_)
             | Self::Computed(_)
@@ -281,6 +284,7 @@ impl Sql {
             | Self::Key(_)
             | Self::Aggregate(_)
             | Self::Variable(_)
+            | Self::Rendered(_)
             | Self::Text(_)
             | Self::Integer(_)
             | Self::Float(_) => {}
@@ -344,6 +348,7 @@ impl<'a> Writer<'a> {
             Sql::Column(name) => self.column(name),
             Sql::Variable(name) => self.raw(name),
             Sql::Stored(inner) => self.out.push_str(&text(inner)),
+            Sql::Rendered(text) => self.out.push_str(text),
             Sql::Constant(number) => self.alias('s', *number),
             Sql::Computed(expression) => {
                 self.raw("(");
@@ -396,16 +401,18 @@ impl<'a> Writer<'a> {
             Sql::Counts(counting) => self.counts(counting),
             Sql::Tuple(parts) => self.bracketed("(", parts, ")"),
             Sql::Array(parts) => self.bracketed("[", parts, "]"),
-            Sql::Lambda(variables, body) => {
-                self.raw("(");
-                for (at, variable) in variables.iter().enumerate() {
-                    self.raw(if at > 0 { ", " } else { "" });
-                    self.raw(variable);
-                }
-                self.raw(") -> ");
-                self.sql(body);
-            }
+            Sql::Lambda(variables, body) => self.lambda(variables, body),
         }
+    }
+
+    fn lambda(&mut self, variables: &[&'static str], body: &Sql) {
+        self.raw("(");
+        for (at, variable) in variables.iter().enumerate() {
+            self.raw(if at > 0 { ", " } else { "" });
+            self.raw(variable);
+        }
+        self.raw(") -> ");
+        self.sql(body);
     }
 
     /// Writes a partial aggregate for the outer query to merge: a sum, a maximum or an intermediate state.

@@ -4,11 +4,13 @@
 //! Building never fails. Names and types are checked during compilation, so every caller gets the same
 //! checks.
 
+pub(crate) mod call;
 mod expr;
 mod predicate;
 
 use std::time::Duration;
 
+pub use call::Call;
 pub use expr::{Aggregate, Arithmetic, Expr, ExprKind, Literal, Name, Scalar, field};
 pub use predicate::{Operator, Predicate, Relation};
 
@@ -165,6 +167,13 @@ impl Selection {
 
     pub fn limit(self, limit: u64) -> Self {
         Self { limit, ..self }
+    }
+
+    /// Whether the selection aggregates rows rather than listing them.
+    pub(crate) fn is_grouped(&self) -> bool {
+        !self.group_by.is_empty()
+            || self.having.is_some()
+            || self.columns.iter().any(|column| column.value.is_aggregated())
     }
 }
 

@@ -1,11 +1,13 @@
 //! The SQL front end, and the only module that uses `sqlparser`.
 //!
-//! A query is tokenized ([`tokens`]), parsed by a small clause grammar ([`statement`]), checked for
-//! unsupported syntax ([`syntax`]) and lowered to a selection ([`lower`]). Anything unknown is rejected with
-//! its name and position.
+//! A query is tokenized ([`tokens`]), adapted to the parser ([`rewrite`]), parsed ([`statement`]) and lowered
+//! to selections and the queries around them ([`lower`]). Anything unknown is rejected with its position.
 
 mod calendar;
+mod constant;
+mod deepflow;
 mod lower;
+mod rewrite;
 mod show;
 mod statement;
 mod syntax;
@@ -14,12 +16,14 @@ mod tokens;
 use sqlparser::tokenizer::{Location, Span};
 
 use crate::{
-    Compiled, Error, Position, Request,
+    Compiled, Error, Limits, Position, ROWS_DEFAULT, Request, ResultColumn, Value,
     clock::Clock,
-    plan::{self, range},
+    plan::{query::Composer, range},
+    render::derived,
     selection::Selection,
 };
-use statement::Statement;
+use lower::Context;
+use statement::{Explain, Statement};
 
 /// Compiles one SQL statement.
 pub fn compile(sql: &str, request: &Request<'_>) -> Result<Compiled, Error> {
@@ -31,17 +35,18 @@ impl Selection {
     pub fn sql_filter(self, condition: &str, request: &Request<'_>) -> Result<Self, Error> {
         let (family, clock) = (range::source(&self.table, request)?.family, Clock::new(request)?);
         let predicate =
-            statement::parse_expr(condition).and_then(|expr| lower::row_filter(&expr, family, &clock));
-        Ok(self.filter(predicate?))
+            Context::new(request, &clock).row_filter(&statement::parse_expr(condition)?, family)?;
+        Ok(self.filter(predicate))
     }
 }
 
 fn compile_statement(sql: &str, request: &Request<'_>) -> Result<Compiled, Error> {
     let clock = Clock::new(request)?;
     let compiled = match statement::parse(sql)? {
-        Statement::Select(select) => {
-            let family = range::source(&select.table, request)?.family;
-            Compiled::Select(plan::compile(&lower::select(&select, family, &clock)?, request, &clock)?)
+        Statement::Query { query, explain, series_limits } => {
+            let composer = Composer::new(request, &clock);
+            let (query, rows) = Context::new(request, &clock).statement(&query, &composer, &series_limits)?;
+            explained(composer.statement(query, rows)?, explain)
         }
         Statement::Show(show) => show::compile(&show, request, &clock)?,
     };
@@ -49,6 +54,21 @@ fn compile_statement(sql: &str, request: &Request<'_>) -> Result<Compiled, Error
         Compiled::Select(statement) => Compiled::Select(statement.with_zone_note(&clock)),
         catalog @ Compiled::Catalog { .. } => catalog,
     })
+}
+
+fn explained(statement: crate::Statement, explain: Option<Explain>) -> Compiled {
+    let columns = ResultColumn::tags(&["explain"]);
+    match explain {
+        None => Compiled::Select(statement),
+        Some(Explain::Syntax) => {
+            Compiled::Catalog { columns, rows: vec![vec![Value::Text(statement.sql)]], more: None }
+        }
+        Some(Explain::Plan) => {
+            let (sql, limits) =
+                (derived::explain(&statement.sql), Limits { rows: ROWS_DEFAULT, ..statement.limits });
+            Compiled::Select(crate::Statement { sql, columns, limits, ..statement })
+        }
+    }
 }
 
 fn suggest_quoting(sql: &str, error: Error) -> Error {

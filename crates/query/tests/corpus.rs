@@ -20,16 +20,6 @@ const REJECTED: &[(&str, &str, &str)] = &[
     ("from deepflow_agent_queue", "unknown table deepflow_agent_queue", "another system's own telemetry"),
     ("from l7_packet", "unknown table l7_packet", "no such table"),
     (
-        "topK(pod, 10) from `vtap_app_port.1h`",
-        "unknown table vtap_app_port.1h",
-        "tables are kept by second and minute",
-    ),
-    (
-        "any(pod) from `vtap_app_port.1h`",
-        "unknown table vtap_app_port.1h",
-        "tables are kept by second and minute",
-    ),
-    (
         "GROUP BY l2_vpc_1",
         "pod is selected but not in GROUP BY",
         "a group has many pods, and none is the right one",
@@ -39,7 +29,7 @@ const REJECTED: &[(&str, &str, &str)] = &[
         "Expected close delimiter",
         "the line is damaged: several statements cut into one another",
     ),
-    ("tag host_ip values", "no tag or metric host_ip", "hosts have one name"),
+    ("tag host_ip values", "no tag or metric host_ip", "SHOW TAG lists host.ip instead"),
     ("tag chost_ip values", "no tag or metric chost_ip", "machines have one name"),
     ("FROM log WHERE", "unknown table log", "no such table"),
 ];

@@ -4,9 +4,12 @@
 
 use std::{collections::HashSet, sync::LazyLock};
 
-use metaflow_query::{Compiled, Request, Statement, compile};
+use metaflow_query::{Compiled, Request, Statement, Value, compile};
 use metaflow_schema::TABLES;
 use proptest::prelude::*;
+
+const REQUEST: Request<'static> =
+    Request { database: None, now_seconds: 1_700_000_000, timezone: None, is_multi_region: false };
 
 /// Real statements used as mutation seeds.
 const SEEDS: &[&str] = &[
@@ -28,6 +31,15 @@ const SEEDS: &[&str] = &[
     "SHOW tag host values from vtap_flow_port where host regexp 'a\\'b' limit 3, 4",
     "select Percentile(rrt, 0.9), Histogram(Sum(request), 10), Apdex(rrt, 1000) from `application_map.1s` \
      where Enum(tap_side) = \"c\"",
+    "WITH 5 AS n, zzslow AS (SELECT * FROM file_event WHERE duration > n) SELECT zzslow.host, count() \
+     FROM zzslow LEFT JOIN process_event zze ON zze.pid = zzslow.pid AND zze.signal = 9 GROUP BY 1 \
+     LIMIT 2 BY 1 LIMIT 9",
+    "SELECT toDate(time) zzd, sum(count()) OVER (ORDER BY zzd ROWS 2 PRECEDING), CASE WHEN max(bytes) > 1 \
+     THEN 'a' END FROM file_event WHERE lower(pod) IN (SELECT 'x') GROUP BY zzd \
+     ORDER BY zzd WITH FILL STEP 1",
+    "SELECT arrayMap(zzx -> zzx + 1, [1])[1], CAST(1 AS String) UNION ALL \
+     SELECT quantileIf(0.5)(zza, zza > 1), extract('a', 'b') FROM (SELECT 1 AS zza) zzt \
+     WHERE EXISTS (SELECT 1) ORDER BY 1 NULLS FIRST",
 ];
 
 /// Fragments that are likely to break something.
@@ -90,13 +102,18 @@ const FRAGMENTS: &[&str] = &[
     "'2026-01-02'",
     "sumIf(",
     ")(",
+    " WITH ",
+    " JOIN ",
+    "(SELECT ",
+    " IN ",
+    " -> ",
+    " SLIMIT 1 ",
+    " BY ",
+    ".1s",
 ];
 
 fn compiled(text: &str) -> Option<String> {
-    match compile(
-        text,
-        &Request { database: None, now_seconds: 1_700_000_000, timezone: None, is_multi_region: false },
-    ) {
+    match compile(text, &REQUEST) {
         Ok(Compiled::Select(Statement { sql, .. })) => Some(sql),
         Ok(Compiled::Catalog { .. }) | Err(_) => None,
     }
@@ -141,11 +158,18 @@ static VOCABULARY: LazyLock<HashSet<String>> = LazyLock::new(|| {
          groupBitOr bitCount intHash32 CAST toUInt32 x9e3779b97f4a7c15 xc2b2ae3d27d4eb4f server client \
          bucket bucket_side side sides best pool winner link whole late timeouts nearby failures answered \
          sampled forwarded is_relayed relayed abandoned amount amounts margin settled with_margins totals \
-         checksum step balances first last matched change it row rows keys span spans span_keys";
+         checksum step balances first last matched change it row rows keys span spans span_keys \
+         LEFT INNER CROSS FULL SEMI ANTI QUALIFY ROWS NULLS FIRST INTERSECT EXCEPT REPLACE materialize \
+         toUInt16 toIPv6OrDefault fromUnixTimestamp64Micro toIntervalDay k v";
+    let Ok(Compiled::Catalog { rows, .. }) = compile("SHOW FUNCTIONS", &REQUEST) else { panic!("no list") };
+    let functions = rows.iter().filter_map(|row| match &row[0] {
+        Value::Text(name) => Some(name.as_str()),
+        Value::Integer(_) => None,
+    });
     let mut words: HashSet<String> = HashSet::new();
-    for word in WORDS.split_whitespace() {
-        for suffix in ["", "State", "Merge"] {
-            words.insert(format!("{word}{suffix}"));
+    for word in WORDS.split_whitespace().chain(functions) {
+        for combinator in ["", "If", "OrNullIf"] {
+            words.extend(["", "State", "Merge"].map(|suffix| format!("{word}{combinator}{suffix}")));
         }
     }
     for table in TABLES {
@@ -159,8 +183,10 @@ static VOCABULARY: LazyLock<HashSet<String>> = LazyLock::new(|| {
 fn assert_no_injection(sql: &str) {
     let bare = without_literals(sql);
     for word in bare.split(|letter: char| !(letter.is_alphanumeric() || letter == '_')) {
-        let number =
-            word.trim_start_matches(['k', 'a', 'c', 's']).chars().all(|letter| letter.is_ascii_digit());
+        let number = word
+            .trim_start_matches(['k', 'a', 'c', 's', 't', 'x', 'n'])
+            .chars()
+            .all(|letter| letter.is_ascii_digit());
         let float = word.chars().next().is_none_or(|letter| letter.is_ascii_digit());
         assert!(number || float || VOCABULARY.contains(word), "{word:?} is not ours: {sql}");
     }
@@ -253,6 +279,21 @@ fn excessive_nesting_is_rejected() {
         format!("SELECT byte FROM network WHERE {}", many("/*", 30_000)),
         format!("SELECT byte{} FROM network", many(", byte", 5_000)),
         format!("SELECT {} FROM network", "x".repeat(100_000)),
+        format!("SELECT 1{}", many(" UNION ALL SELECT 1", 490)),
+        format!("SELECT 1 FROM network{}", many(", (SELECT 1)", 400)),
+        format!("SELECT 1::int{}", many("[]", 700)),
+        format!("SELECT Histogram(Sum(1{})(byte), 3) FROM network", many("+1", 1_400)),
+        format!("{}SELECT 1{}", many("SELECT * FROM (", 30), many(")", 30)),
+        format!("{}SELECT 1{}", many("WITH a AS (", 30), many(") SELECT 1", 30)),
+        format!("SELECT {}1{}", many("(SELECT ", 30), many(")", 30)),
+        format!("SELECT {}1{}", many("1 IN (SELECT ", 30), many(")", 30)),
+        format!("SELECT {}1{}", many("position(", 30), many(")", 30)),
+        format!("SELECT {}1{}", many("sum(1) OVER (ORDER BY ", 30), many(")", 30)),
+        format!("SELECT {}1", many("x -> ", 700)),
+        format!("SELECT {}1", many("INTERVAL ", 700)),
+        format!("SELECT 1 FROM network {}", many("JOIN network ", 700)),
+        format!("SELECT 1 FROM network {}{}", many("JOIN network ", 300), many("ON 1 ", 300)),
+        format!("SELECT {}", chain("a", "1", 200, |previous| format!("{previous} + 1"))),
         many("SELECT ", 5_000),
         many("SHOW TAG ", 5_000),
     ];
@@ -262,6 +303,111 @@ fn excessive_nesting_is_rejected() {
             &Request { database: None, now_seconds: 0, timezone: None, is_multi_region: false },
         );
         assert!(result.is_err(), "{}", &text[..60]);
+    }
+}
+
+/// `first AS a0, next(a0) AS a1, ...`.
+fn chain(prefix: &str, first: &str, count: usize, next: impl Fn(String) -> String) -> String {
+    let links = (0..count).map(|at| format!(", {} AS {prefix}{}", next(format!("{prefix}{at}")), at + 1));
+    format!("{first} AS {prefix}0{}", links.collect::<String>())
+}
+
+/// `WITH t0 AS (first), t1 AS (next(t0)), ... SELECT * FROM` the last.
+fn tables(first: &str, count: usize, next: impl Fn(String) -> String) -> String {
+    let links = (0..count).map(|at| format!(", t{} AS ({})", at + 1, next(format!("t{at}"))));
+    format!("WITH t0 AS ({first}){} SELECT * FROM t{count}", links.collect::<String>())
+}
+
+#[test]
+fn seeds_compile_and_inject_nothing() {
+    for seed in SEEDS {
+        assert_no_injection(
+            &compiled(seed).unwrap_or_else(|| panic!("{seed}: {:?}", compile(seed, &REQUEST))),
+        );
+    }
+}
+
+/// Every depth up to the first that is rejected must fit a thread's stack.
+#[test]
+fn nesting_is_accepted_up_to_a_limit() {
+    let nest = |open: &'static str, inner: &'static str, close: &'static str| {
+        move |depth| format!("SELECT {}{inner}{} FROM l7_flow_log", open.repeat(depth), close.repeat(depth))
+    };
+    let aliases = |next: fn(String) -> String| {
+        move |depth| format!("WITH {} SELECT a{depth} FROM l7_flow_log", chain("a", "rrt", depth, next))
+    };
+    let queries: [(&dyn Fn(usize) -> String, usize); 8] = [
+        (&nest("abs(", "rrt", ")"), 16),
+        (&nest("if(rrt > 1, 1, ", "rrt", ")"), 16),
+        (&nest("CASE WHEN 1 = ", "rrt", " THEN 1 END"), 8),
+        (&nest("1 IN (SELECT ", "1", ")"), 4),
+        (
+            &|depth| {
+                format!("{}SELECT pod FROM network{}", "SELECT * FROM (".repeat(depth), ")".repeat(depth))
+            },
+            8,
+        ),
+        (&aliases(|previous| format!("if({previous} > 1, 1, 0)")), 16),
+        (&|depth| tables("SELECT pod FROM network", depth, |it| format!("SELECT * FROM {it}")), 16),
+        (&|depth| tables("SELECT 1", depth, |it| format!("SELECT abs((SELECT * FROM {it}))")), 4),
+    ];
+    for (query, depth_min) in queries {
+        let rejected = (1..100).find(|depth| compiled(&query(*depth)).is_none()).unwrap();
+        assert!(rejected > depth_min, "{}", query(rejected));
+        assert!(compiled(&query(rejected + 5)).is_none());
+    }
+    let unused = format!("SELECT (WITH a AS (SELECT 1{}) SELECT 1)", "+1".repeat(1_400));
+    assert!(compiled(&unused).is_some());
+}
+
+#[test]
+fn definitions_that_multiply_are_refused() {
+    let twice = |name: String| format!("{name} + {name}");
+    let long = format!("'{}'", "x".repeat(30_000));
+    for text in [
+        tables("SELECT 1", 9, |it| format!("SELECT * FROM {it} UNION ALL SELECT * FROM {it}")),
+        tables("SELECT 1", 9, |it| format!("SELECT 1 FROM {it} a, {it} b")),
+        tables("SELECT 1", 9, |it| format!("SELECT *, * FROM {it}")),
+        tables(&format!("SELECT {long} AS x"), 4, |it| {
+            format!("SELECT x FROM {it} WHERE x IN (SELECT x FROM {it})")
+        }),
+        format!("WITH {} SELECT a20", chain("a", "1", 20, twice)),
+        format!("SELECT {} FROM l7_flow_log", chain("a", "rrt", 20, twice)),
+        format!("SELECT {}", chain("a", &long, 20, |it| format!("{it} || {it}"))),
+        format!("WITH {} SELECT a12 FROM network", chain("a", "(auto_service LIKE 'x')", 12, twice)),
+        format!("SELECT {}ip{} FROM network", "mask(".repeat(12), ", 8)".repeat(12)),
+    ] {
+        let message = compile(&text, &REQUEST).err().map(|error| error.message).unwrap_or_default();
+        assert!(message.contains("too complex") || message.contains("columns"), "{text:.80}: {message}");
+    }
+}
+
+#[test]
+fn only_the_virtual_tables_can_be_read() {
+    let tables = "system.tables `system`.`one` information_schema.tables flow_tag.dictionary dictionary \
+                  flow_tag.ids flow_tag.claims flow_tag.resources flow_log.l7_flow_log_local file('x') \
+                  url('x') numbers(9) remote('x','y') cluster('c','flow_log','l7_flow_log') \
+                  merge('x') 'x.csv'";
+    for table in tables.split_whitespace() {
+        for text in [
+            "SELECT * FROM @",
+            "SELECT 1 FROM network JOIN @ ON 1",
+            "SELECT (SELECT 1 FROM @)",
+            "SELECT 1 WHERE 1 IN @",
+            "WITH a AS (SELECT 1 FROM @) SELECT * FROM a",
+            "SELECT 1 UNION ALL SELECT 1 FROM @",
+            "EXPLAIN SELECT 1 FROM @",
+            "DESCRIBE @",
+        ] {
+            let text = text.replace('@', table);
+            assert!(compile(&text, &REQUEST).is_err(), "{text}");
+        }
+    }
+    let functions = "file url sleep sleepEachRow dictGet joinGet getSetting getMacro hostName currentUser in \
+                     globalIn arrayReduce initializeAggregation throwIf hasColumnInTable range repeat view";
+    for function in functions.split_whitespace() {
+        let error = compile(&format!("SELECT `{function}`('x')"), &REQUEST).unwrap_err();
+        assert!(error.message.contains("unknown function"), "{function}: {error}");
     }
 }
 

@@ -25,10 +25,10 @@
       : undefined;
   }
 
-  function shown({ name, kind, unit }: Column, value: Value): string {
+  function shown({ kind, unit }: Column, value: Value): string {
     if (value === null) return DASH;
-    if (kind === "time") return dateTime(Number(value), preferences.zone);
-    if (/^(start|end)_time$/.test(name)) {
+    if (kind === "time" || unit === "unix_s") return dateTime(Number(value), preferences.zone);
+    if (unit === "unix_us") {
       const micros = Number(value);
       const rest = `${Math.floor((micros % 1e6) / 1e3)}`.padStart(3, "0");
       return `${dateTime(Math.floor(micros / 1e6), preferences.zone)}.${rest}`;

@@ -135,6 +135,10 @@ impl Planner<'_> {
             Dimension::Tag(_) | Dimension::Named(_) => return None,
             Dimension::Attribute(_) => "",
         };
+        let tag = match dimension {
+            Dimension::Tag(value) if !unit.is_empty() => Some(value),
+            _ => None,
+        };
         let arguments = match dimension {
             Dimension::Tag(value) | Dimension::Named(value) => {
                 vec![tag::parts(value).remove(0), tag::exists(value)]
@@ -146,7 +150,7 @@ impl Planner<'_> {
             }
         };
         let numbers = Aggregate { function, combinators: "OrNullIf", parameters: vec![], arguments };
-        Some(Output::metric(self.registry.aggregate(numbers), unit))
+        Some(Output { tag, ..Output::metric(self.registry.aggregate(numbers), unit) })
     }
 
     fn dimension(&self, name: &Name) -> Result<Dimension, Error> {

@@ -22,7 +22,7 @@ const ID_SETS_MAX: usize = 8;
 const HINT: &str = "use fewer aliases, shorter lists or smaller expressions, or split the query";
 
 /// What the statement being compiled has used so far.
-#[derive(Debug, Default)]
+#[derive(Debug, Clone, Default)]
 pub(crate) struct Budget {
     nodes: Cell<usize>,
     regex_size: Cell<usize>,
@@ -73,6 +73,14 @@ impl Budget {
         Sql::Constant(self.constant(subquery))
     }
 
+    /// Rejects a statement, or a part of one, that is too long for ClickHouse.
+    pub(crate) fn check_length(sql: &str) -> Result<(), Error> {
+        if sql.len() <= SQL_BYTES_MAX {
+            return Ok(());
+        }
+        Err(Error::new("the query is too complex: it expands to more than 256 KiB of SQL").hint(HINT))
+    }
+
     /// Completes the statement, or rejects it if it is too long for ClickHouse. Such a statement is also
     /// truncated, because rendering stops at the limit.
     pub(crate) fn finish(
@@ -82,11 +90,7 @@ impl Budget {
         rows: u64,
     ) -> Result<Statement, Error> {
         let sql = with_constants(&self.constants.borrow(), sql);
-        if sql.len() > SQL_BYTES_MAX {
-            return Err(
-                Error::new("the query is too complex: it expands to more than 256 KiB of SQL").hint(HINT)
-            );
-        }
+        Self::check_length(&sql)?;
         let (regexes, id_sets) = (self.regexes.take(), self.id_sets.take());
         Ok(Statement { regexes, id_sets, ..Statement::new(sql, columns, rows) })
     }

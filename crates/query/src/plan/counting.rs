@@ -32,8 +32,9 @@ const MINUTE_PART_SECONDS: i64 = 20;
 /// A query uses the shortest buckets of which its range has at most this many, to bound time and memory.
 const BUCKETS_MAX: i64 = 120;
 
-/// The side that a plan prefers, or `None` if it is about all observations.
-pub(super) fn preferred_side(plan: &Plan) -> Option<Side> {
+/// The side that a plan prefers, or `None` if it is about all observations. `is_aggregated` means that an
+/// outer query aggregates its rows.
+pub(super) fn preferred_side(plan: &Plan, is_aggregated: bool) -> Option<Side> {
     let mut used = vec![];
     let arguments = plan.registry.aggregates.iter().flat_map(|aggregate| &aggregate.arguments);
     for sql in plan.registry.keys.iter().chain(arguments).chain(&plan.filter).chain(&plan.having) {
@@ -41,7 +42,7 @@ pub(super) fn preferred_side(plan: &Plan) -> Option<Side> {
     }
     let is_client_tag =
         |name: &&str| plan.table.columns().iter().any(|it| it.side == "_0" && it.name == *name);
-    let counts_once = plan.group.is_some()
+    let counts_once = (plan.group.is_some() || is_aggregated)
         && is_observed_twice(plan.table)
         && !used.iter().any(|name| OBSERVATION_COLUMNS.contains(name));
     counts_once.then(|| if used.iter().any(is_client_tag) { Side::Client } else { Side::Server })
@@ -69,7 +70,7 @@ pub(super) fn server_conditions(filter: &Sql, found: &mut Vec<Sql>) {
     let mut is_about_servers = true;
     filter.walk(&mut |part| match part {
         Sql::Column(name) => is_about_servers &= SERVER_COLUMNS.contains(name),
-        Sql::Computed(_) => is_about_servers = false,
+        Sql::Computed(_) | Sql::Rendered(_) => is_about_servers = false,
         _ => {}
     });
     found.extend(is_about_servers.then(|| filter.clone()));

@@ -5,12 +5,13 @@
 mod compare;
 mod having;
 
-use metaflow_schema::catalog::{LogicalTable, Tag, TagValue};
+use metaflow_schema::catalog::{LogicalTable, Tag};
 
 use super::{
     attribute::{self, Attribute, OfResource},
     budget::Budget,
-    metric,
+    compute::Values as _,
+    metric, row,
     tag::{self, Sides},
     value,
 };
@@ -19,10 +20,10 @@ use crate::{
     clock::Clock,
     error::clip,
     render::Sql,
-    selection::{Column, Expr, ExprKind, Predicate, Relation},
+    selection::{Column, Expr, ExprKind, Predicate, Relation, call::Callee},
 };
 
-pub(crate) use compare::Comparison;
+pub(crate) use compare::{Comparison, symbol as operator_symbol};
 
 /// Resolves the left operands of predicates.
 pub(crate) trait Subjects {
@@ -31,6 +32,9 @@ pub(crate) trait Subjects {
 
     /// See [`Predicate::Exists`].
     fn exists(&mut self, subject: &Expr) -> Result<Sql, Error>;
+
+    /// See [`Predicate::Holds`].
+    fn holds(&mut self, subject: &Expr) -> Result<Sql, Error>;
 
     fn condition(&mut self, predicate: &Predicate) -> Result<Sql, Error> {
         let mut each = |terms: &[Predicate]| -> Result<Vec<Sql>, Error> {
@@ -41,6 +45,7 @@ pub(crate) trait Subjects {
             Predicate::Any(terms) => each(terms).map(Sql::any),
             Predicate::Not(inner) => Ok(Sql::Not(Box::new(self.condition(inner)?))),
             Predicate::Exists(subject) => self.exists(subject),
+            Predicate::Holds(subject) => self.holds(subject),
             Predicate::Compare(subject, relations) => self.compare(subject, relations),
         }
     }
@@ -68,13 +73,17 @@ enum Subject {
 
 impl Subjects for Scope<'_> {
     fn compare(&mut self, subject: &Expr, relations: &[Relation]) -> Result<Sql, Error> {
-        let subject = self.subject(subject)?;
+        let has_literals = relations.iter().flat_map(|relation| &relation.values).all(Expr::is_literal);
+        if !is_name(subject) || !has_literals {
+            return self.compare_values(subject, relations);
+        }
+        let (at, subject) = (subject.position, self.subject(subject)?);
         let comparisons = relations.iter().map(|relation| Comparison::new(relation, self.clock, self.budget));
         let comparisons = comparisons.collect::<Result<Vec<_>, _>>()?;
         let all = |one: &dyn Fn(&Comparison<'_>) -> Result<Sql, Error>| {
             Ok(Sql::all(comparisons.iter().map(one).collect::<Result<_, Error>>()?))
         };
-        match subject {
+        let sql = match subject {
             Subject::Tag(sides) => {
                 either(sides, |tag| all(&|comparison| comparison.on_tag(&tag.value, false)))
             }
@@ -89,10 +98,28 @@ impl Subjects for Scope<'_> {
                 Ok(Sql::any(owners.iter().map(of_owner).collect::<Result<_, _>>()?))
             }
             Subject::Metric(value) => all(&|comparison| comparison.on_number(value.clone())),
+        }?;
+        self.budget.charge(&sql, at)?;
+        Ok(sql)
+    }
+
+    fn holds(&mut self, subject: &Expr) -> Result<Sql, Error> {
+        // Like any other condition on a tag, `pod IN (SELECT ...)` matches either side.
+        if let Some(Callee::In(query)) = subject.callee()
+            && let Some(name) = subject.children().first().and_then(|tag| tag.as_field())
+            && let Some(sides) = tag::find(self.family, &name.text, name.position)?
+        {
+            let sql = either(sides, |tag| Ok(query.contains(row::displayed(tag).sql)))?;
+            self.budget.charge(&sql, name.position)?;
+            return Ok(sql);
         }
+        self.is_true(subject)
     }
 
     fn exists(&mut self, subject: &Expr) -> Result<Sql, Error> {
+        if !is_name(subject) {
+            return self.is_set(subject);
+        }
         match self.subject(subject)? {
             Subject::Tag(sides) | Subject::Names(sides) => either(sides, |tag| Ok(tag::exists(&tag.value))),
             Subject::Attribute(Attribute::OfRow(value)) => Ok(value.not_equals(Sql::text(""))),
@@ -137,25 +164,18 @@ impl Scope<'_> {
                 attribute @ Subject::Attribute(_) => Ok(attribute),
                 Subject::Metric(_) => Err(Error::at(tag.position, "Enum() requires a tag, not a metric")),
             },
-            ExprKind::Arithmetic(left, operator, right) => Ok(Subject::Metric(
-                self.number(left)?.arithmetic(value::symbol(*operator), self.number(right)?),
-            )),
-            ExprKind::Literal(literal) if literal.is_number() => {
-                value::number(literal, at).map(Subject::Metric)
-            }
+            ExprKind::Arithmetic(..) => Ok(Subject::Metric({ *self }.compute(expr)?.sql)),
             _ => Err(Error::at(at, "expected a tag or metric")),
         }
     }
+}
 
-    /// Compiles an operand of arithmetic on a row's values.
-    fn number(&self, expr: &Expr) -> Result<Sql, Error> {
-        match self.subject(expr)? {
-            Subject::Metric(value) => Ok(value),
-            Subject::Tag(Sides::One(Tag { value: TagValue::Number { column }, .. })) => {
-                Ok(Sql::Column(column))
-            }
-            _ => Err(Error::at(expr.position, "arithmetic requires a numeric operand")),
-        }
+/// Whether `expr` names something, which may be compared by ID and on either side.
+fn is_name(expr: &Expr) -> bool {
+    match &expr.kind {
+        ExprKind::Field(_) | ExprKind::Column(_) => true,
+        ExprKind::EnumName(inner) => is_name(inner),
+        _ => false,
     }
 }
 

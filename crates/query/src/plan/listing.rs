@@ -164,6 +164,10 @@ impl Subjects for ValueFilter<'_> {
         self.has_other_tags = true;
         Ok(Sql::Integer(1))
     }
+
+    fn holds(&mut self, subject: &Expr) -> Result<Sql, Error> {
+        self.exists(subject)
+    }
 }
 
 /// One tag per base name, ignoring the side suffix.

@@ -16,13 +16,21 @@ use crate::render::{
 
 /// Links have an entry per minute in ranges up to this many seconds, and per hour otherwise.
 const MINUTES_RANGE_MAX: i64 = 3_600;
+/// ClickHouse copies the subquery for each tag, so its work is quadratic and exceeds its limits at about 50.
+/// A listing with more tags than this, such as `SELECT *`, names only the service and the instance.
+const LISTED_TAGS_MAX: usize = 32;
 const DAY: i64 = 86_400;
 
 impl Planner<'_> {
     /// Makes the tag columns that the query uses include the tags of peers that were stored as addresses.
     pub(super) fn name_peers(&mut self, filter: Option<Sql>) -> Option<Sql> {
         let arguments = self.registry.aggregates.iter().flat_map(|aggregate| &aggregate.arguments);
-        let columns = peer_tags(self.table, self.registry.keys.iter().chain(arguments).chain(&filter));
+        let mut columns = peer_tags(self.table, self.registry.keys.iter().chain(arguments).chain(&filter));
+        if !self.grouped && columns.len() > LISTED_TAGS_MAX {
+            let filtered = peer_tags(self.table, &filter);
+            let is_kept = |name: &str| name.starts_with("auto_") || filtered.iter().any(|it| it.name == name);
+            columns.retain(|column| is_kept(&column.name));
+        }
         let is_needed = !columns.is_empty() && !self.selection.stored_tags;
         let Some(table) = self.evidence_table().filter(|_| is_needed) else { return filter };
         let now = i64::from(self.clock.now_seconds);

@@ -222,6 +222,15 @@ pub(crate) fn address_text(address: Sql) -> Sql {
     Sql::Call("if", vec![mapped, v4, text])
 }
 
+/// The first address of the network that contains a displayed address. IPv4 prefixes end at 32 bits.
+pub(crate) fn masked(text: Sql, bits: u8) -> Sql {
+    let address = Sql::Call("toIPv6OrDefault", vec![text.clone()]);
+    let first =
+        |bits: u8| Sql::Call("IPv6CIDRToRange", vec![address.clone(), Sql::Integer(bits.into())]).element(1);
+    let (v4, v6) = (address_text(first(96 + bits.min(32))), Sql::Call("toString", vec![first(bits)]));
+    Sql::Call("if", vec![Sql::Call("isIPv4String", vec![text]), v4, v6])
+}
+
 /// The name of a stored enum value. Unknown values are displayed as numbers.
 pub(crate) fn enum_name(number: Sql, values: &'static [EnumValue]) -> Sql {
     let numbers = values.iter().map(|value| Sql::Integer(i128::from(value.value))).collect();

@@ -1,8 +1,12 @@
 //! Compiles value expressions: tags, time buckets, per-row metrics and arithmetic.
 
+use metaflow_schema::catalog::TagValue;
+
 use super::{
     Planner,
     attribute::{self, Attribute},
+    bucket,
+    compute::TimeUnit,
     metric::{self, per_second, plain},
     tag::{self, Sides},
 };
@@ -15,41 +19,57 @@ use crate::{
 
 impl Planner<'_> {
     pub(super) fn value(&mut self, expr: &Expr) -> Result<Output, Error> {
+        let output = self.uncharged_value(expr)?;
+        // These expand to many nodes, and aliases can repeat them.
+        if matches!(expr.kind, ExprKind::Field(_) | ExprKind::EnumName(_) | ExprKind::NodeType(_))
+            || expr.is_aggregate()
+        {
+            self.budget.charge(&output.sql, expr.position)?;
+        }
+        Ok(output)
+    }
+
+    fn uncharged_value(&mut self, expr: &Expr) -> Result<Output, Error> {
         let at = expr.position;
         match &expr.kind {
-            ExprKind::Literal(literal) => Ok(Output::metric(number(literal, at)?, "")),
+            ExprKind::Call(_) if expr.step().is_some() && expr.step() == self.selection.step => {
+                self.bucket(at)
+            }
+            _ if self.is_computed_key(expr) => self.row_key(expr),
+            ExprKind::Call(call) => self.call(expr, call),
+            ExprKind::Literal(value) => literal(value, at),
             ExprKind::Field(name) => self.field(name, at),
             ExprKind::Column(index) => {
                 let output = self.outputs.get(*index).ok_or_else(|| unknown_column(*index, at))?;
                 self.budget.charge(&output.sql, at)?;
                 Ok(output.clone())
             }
-            ExprKind::Bucket => {
-                let bucket =
-                    self.bucket_key().ok_or_else(|| Error::at(at, "a time bucket requires a step"))?;
-                let sql = self.registry.key(bucket);
-                Ok(Output { unit: "s".to_owned(), kind: ColumnKind::Time, ..Output::tag(sql) })
-            }
+            ExprKind::Bucket => self.bucket(at),
             ExprKind::Seconds => Ok(Output::metric(self.seconds(), "s")),
             ExprKind::EnumName(tag) => self.enum_name(tag),
             ExprKind::NodeType(tag) => self.node_type(tag),
             ExprKind::IconId(tag) => self.tag_argument(tag).map(|_| Output::tag(Sql::Integer(0))),
-            ExprKind::Negate(value) => {
-                let value = self.value(value)?;
-                Ok(Output::metric(Sql::Call("negate", vec![value.sql]), &value.unit))
+            ExprKind::Negate(value) => Ok(self.number(value)?.negated()),
+            ExprKind::Arithmetic(left, operator, right) => {
+                Ok(self.number(left)?.arithmetic(*operator, self.number(right)?))
             }
-            ExprKind::Arithmetic(left, operator, right) => self.arithmetic(left, *operator, right),
-            ExprKind::Scalar(function, value) => self.scalar(*function, value),
+            ExprKind::Scalar(function, value) => Ok(self.number(value)?.scalar(*function)),
             ExprKind::PerSecond(value) => {
                 let value = self.value(value)?;
                 Ok(Output::metric(value.sql.divided_by(self.seconds()), &per_second(&value.unit)))
             }
-            ExprKind::Percentage(part, whole) => {
-                let share = self.value(part)?.sql.divided_by(self.value(whole)?.sql);
-                Ok(Output::metric(Sql::Infix("*", vec![share, Sql::Integer(100)]), "%"))
-            }
+            ExprKind::Percentage(part, whole) => Ok(self.number(part)?.percentage(self.number(whole)?)),
             ExprKind::Aggregate(function, filter) => self.aggregate(function, filter.as_deref(), at),
         }
+    }
+
+    fn number(&mut self, expr: &Expr) -> Result<Output, Error> {
+        self.value(expr)?.numeric(expr.position)
+    }
+
+    fn bucket(&mut self, at: Position) -> Result<Output, Error> {
+        let bucket = self.bucket_key().ok_or_else(|| Error::at(at, "a time bucket requires a step"))?;
+        Ok(Output::time(self.registry.key(bucket)))
     }
 
     fn field(&mut self, name: &str, at: Position) -> Result<Output, Error> {
@@ -74,7 +94,7 @@ impl Planner<'_> {
         let looked_up = tag::is_looked_up(&tag.value);
         let kind = if tag.name == "time" { ColumnKind::Time } else { ColumnKind::Tag };
         let sql = tag::displayed_from_keys(&tag.value, &keys, &mut self.registry);
-        Output { sql, unit: String::new(), kind, looked_up, tag: Some(&tag.value), is_attribute: false }
+        Output { kind, looked_up, tag: Some(&tag.value), ..Output::tag(sql) }
     }
 
     fn attribute(&mut self, attribute: &Attribute) -> Output {
@@ -93,23 +113,6 @@ impl Planner<'_> {
         let id = self.registry.key(owner.id());
         let sql = self.registry.lookup(kind, id, Some(attribute.name.clone()));
         Output { looked_up: true, is_attribute: true, ..Output::tag(sql) }
-    }
-
-    fn scalar(&mut self, function: Scalar, value: &Expr) -> Result<Output, Error> {
-        let output = self.value(value)?;
-        if output.kind != ColumnKind::Metric {
-            return Err(Error::at(value.position, "arithmetic is not supported on tags"));
-        }
-        let (function, digits) = match function {
-            Scalar::Round { digits } => {
-                ("round", digits.map(|digits| Sql::Integer(digits.clamp(-30, 30).into())))
-            }
-            Scalar::Floor => ("floor", None),
-            Scalar::Ceil => ("ceil", None),
-            Scalar::Abs => ("abs", None),
-        };
-        let arguments = [output.sql].into_iter().chain(digits).collect();
-        Ok(Output::metric(Sql::Call(function, arguments), &output.unit))
     }
 
     fn enum_name(&mut self, argument: &Expr) -> Result<Output, Error> {
@@ -147,25 +150,11 @@ impl Planner<'_> {
         }
     }
 
-    fn arithmetic(&mut self, left: &Expr, operator: Arithmetic, right: &Expr) -> Result<Output, Error> {
-        let (left_value, right_value) = (self.value(left)?, self.value(right)?);
-        for (side, value) in [(left, &left_value), (right, &right_value)] {
-            if value.kind == ColumnKind::Tag {
-                return Err(Error::at(side.position, "arithmetic is not supported on tags"));
-            }
-        }
-        let unit = if left_value.unit == right_value.unit
-            && matches!(operator, Arithmetic::Add | Arithmetic::Subtract)
-        {
-            left_value.unit
-        } else {
-            String::new()
-        };
-        Ok(Output::metric(left_value.sql.arithmetic(symbol(operator), right_value.sql), &unit))
-    }
-
     /// The start of a row's bucket.
     fn bucket_key(&self) -> Option<Sql> {
+        if let Some(days) = bucket::local_days(self.bucket_micros?, self.clock) {
+            return Some(bucket::start_of_days(Sql::Column("time"), days, self.clock));
+        }
         let micros = i128::from(self.bucket_micros?);
         let start = |moment: Sql, width: i128| {
             Sql::Infix("*", vec![Sql::Call("intDiv", vec![moment, Sql::Integer(width)]), Sql::Integer(width)])
@@ -182,6 +171,9 @@ impl Planner<'_> {
     /// its first and last row.
     pub(super) fn seconds(&mut self) -> Sql {
         if let Some(micros) = self.bucket_micros {
+            if let Some((days, key)) = bucket::local_days(micros, self.clock).zip(self.bucket_key()) {
+                return bucket::length_of_days(self.registry.key(key), days, self.clock);
+            }
             return match micros % 1_000_000 {
                 0 => Sql::Integer(i128::from(micros / 1_000_000)),
                 _ => Sql::Float(micros as f64 / 1e6),
@@ -214,7 +206,78 @@ impl Output {
             looked_up: false,
             tag: None,
             is_attribute: false,
+            is_date: false,
         }
+    }
+
+    /// A value of the same type that needs no lookup.
+    pub(super) fn like(&self, sql: Sql) -> Self {
+        Self { sql, unit: self.unit.clone(), looked_up: false, ..*self }
+    }
+
+    /// Whether the value is known to be a string.
+    pub(super) fn is_text(&self) -> bool {
+        self.is_attribute || self.tag.is_some_and(is_text)
+    }
+
+    /// Fails if the value is known not to be a number.
+    pub(super) fn numeric(self, at: Position) -> Result<Self, Error> {
+        if self.is_text() || matches!(self.sql, Sql::Text(_)) {
+            return Err(Error::at(at, "expected a number, found a string")
+                .hint("convert it with toFloat64OrNull(), or join strings with concat()"));
+        }
+        Ok(self)
+    }
+
+    pub(super) fn negated(self) -> Self {
+        Self::metric(Sql::Call("negate", vec![self.sql]), &self.unit)
+    }
+
+    pub(super) fn scalar(self, function: Scalar) -> Self {
+        let (function, digits) = match function {
+            Scalar::Round { digits } => {
+                ("round", digits.map(|digits| Sql::Integer(digits.clamp(-30, 30).into())))
+            }
+            Scalar::Floor => ("floor", None),
+            Scalar::Ceil => ("ceil", None),
+            Scalar::Abs => ("abs", None),
+        };
+        Self::metric(Sql::Call(function, [self.sql].into_iter().chain(digits).collect()), &self.unit)
+    }
+
+    pub(super) fn arithmetic(self, operator: Arithmetic, right: Self) -> Self {
+        let is_sum = matches!(operator, Arithmetic::Add | Arithmetic::Subtract);
+        let placeholder = Sql::Integer(0);
+        let output = match (self.time_unit(), right.time_unit()) {
+            (Some(_), None) if is_sum => self.like(placeholder),
+            (Some(TimeUnit::Micros), Some(TimeUnit::Micros)) if is_sum => Self::metric(placeholder, "us"),
+            _ if is_sum && self.unit == right.unit => Self::metric(placeholder, &self.unit),
+            _ => Self::metric(placeholder, ""),
+        };
+        Self { sql: self.sql.arithmetic(symbol(operator), right.sql), ..output }
+    }
+
+    pub(super) fn percentage(self, whole: Self) -> Self {
+        Self::metric(Sql::Infix("*", vec![self.sql.divided_by(whole.sql), Sql::Integer(100)]), "%")
+    }
+}
+
+/// Whether a tag is displayed as a string.
+pub(crate) fn is_text(tag: &TagValue) -> bool {
+    !matches!(
+        tag,
+        TagValue::Number { .. }
+            | TagValue::Enum { .. }
+            | TagValue::Internet { .. }
+            | TagValue::Time
+            | TagValue::Micros { .. }
+    )
+}
+
+pub(super) fn literal(literal: &Literal, at: Position) -> Result<Output, Error> {
+    match literal {
+        Literal::Text(text) => Ok(Output::tag(Sql::text(text))),
+        _ => Ok(Output::metric(number(literal, at)?, "")),
     }
 }
 
@@ -223,8 +286,7 @@ pub(super) fn number(literal: &Literal, at: Position) -> Result<Sql, Error> {
         Literal::Integer(number) => Ok(Sql::Integer(*number)),
         Literal::Float(number) if number.is_finite() => Ok(Sql::Float(*number)),
         Literal::Float(_) => Err(Error::at(at, "expected a finite number")),
-        Literal::Text(_) => Err(Error::at(at, "a string literal is not allowed here")
-            .hint("write tag and column names unquoted, in double quotes or in backticks")),
+        Literal::Text(_) => Err(Error::at(at, "expected a number, found a string")),
     }
 }
 
@@ -233,7 +295,7 @@ pub(super) fn unknown_column(index: usize, at: Position) -> Error {
 }
 
 /// The operator in ClickHouse's syntax.
-pub(super) const fn symbol(operator: Arithmetic) -> &'static str {
+const fn symbol(operator: Arithmetic) -> &'static str {
     match operator {
         Arithmetic::Add => "+",
         Arithmetic::Subtract => "-",

@@ -2,8 +2,8 @@
 
 use metaflow_schema::{Table, catalog::TagValue};
 
-use super::{Layer, Registry, Sql, Writer};
-use crate::ColumnKind;
+use super::{Layer, Registry, Sql, Writer, derived};
+use crate::{ColumnKind, relation::UNLIMITED};
 
 /// Everything needed to render the statement.
 pub(crate) struct Plan {
@@ -32,6 +32,8 @@ pub(crate) struct Fill {
     pub(crate) range: Option<(i64, i64)>,
     /// Fill with null instead of 0.
     pub(crate) null: bool,
+    /// Set if buckets are days in this time zone. `step` is then an interval.
+    pub(crate) zone: Option<String>,
 }
 
 pub(crate) struct Ordering {
@@ -56,6 +58,8 @@ pub(crate) struct Output {
     pub(crate) tag: Option<&'static TagValue>,
     /// Attributes are strings that may hold numbers, which then sort numerically.
     pub(crate) is_attribute: bool,
+    /// Whether it has ClickHouse's type `Date`.
+    pub(crate) is_date: bool,
 }
 
 /// Renders the whole statement.
@@ -217,7 +221,11 @@ fn filled<'a>(plan: &'a Plan, fill: &Fill, series: &Writer<'a>) -> Writer<'a> {
     out.raw("SELECT ");
     out.output_aliases(plan);
     out.raw(" FROM (");
-    out.out.push_str(&series.out);
+    let start = out.out.len();
+    match &fill.zone {
+        Some(zone) => out.out.push_str(&derived::as_date_time(&series.out, fill.output, zone)),
+        None => out.out.push_str(&series.out),
+    }
     out.raw(" ORDER BY ");
     // ClickHouse fills separately for each value of the sort keys that precede the time, that is, per series.
     for tag in series_tags(plan) {
@@ -227,13 +235,21 @@ fn filled<'a>(plan: &'a Plan, fill: &Fill, series: &Writer<'a>) -> Writer<'a> {
     out.alias('c', fill.output);
     out.raw(" WITH FILL");
     if let Some((from, to)) = fill.range {
-        out.raw(" FROM ");
-        out.number(from);
-        out.raw(" TO ");
-        out.number(to);
+        for (keyword, second) in [(" FROM ", from), (" TO ", to)] {
+            out.raw(keyword);
+            let second = Sql::Integer(second.into());
+            out.sql(&match &fill.zone {
+                Some(zone) => Sql::Call("toDateTime", vec![second, Sql::text(zone)]),
+                None => second,
+            });
+        }
     }
     out.raw(" STEP ");
     out.sql(&fill.step);
+    if fill.zone.is_some() {
+        let days = out.out.split_off(start);
+        out.out.push_str(&derived::as_seconds(&days, fill.output));
+    }
     out.raw(")");
     out
 }
@@ -331,8 +347,10 @@ impl Writer<'_> {
     }
 
     pub(super) fn limit(&mut self, limit: u64, offset: u64) {
-        self.raw(" LIMIT ");
-        self.number(limit);
+        if limit != UNLIMITED {
+            self.raw(" LIMIT ");
+            self.number(limit);
+        }
         if offset > 0 {
             self.raw(" OFFSET ");
             self.number(offset);

@@ -1,6 +1,6 @@
 //! The values that a selection can return, group by, sort by or compare.
 
-use super::Predicate;
+use super::{Call, Predicate};
 use crate::Position;
 
 /// A value, and where it appears in the query text. Compilation is recursive, so a front end that builds
@@ -11,7 +11,7 @@ pub struct Expr {
     pub position: Position,
 }
 
-#[derive(Debug, Clone)]
+#[derive(Debug, Clone, PartialEq)]
 pub enum ExprKind {
     Literal(Literal),
     /// A tag, an attribute or a metric. In a filter, a tag without a side suffix matches either side;
@@ -38,6 +38,8 @@ pub enum ExprKind {
     Percentage(Box<Expr>, Box<Expr>),
     /// An aggregate over a group's rows, or over those that satisfy the predicate.
     Aggregate(Box<Aggregate>, Option<Box<Predicate>>),
+    /// A ClickHouse function or a subquery, from SQL.
+    Call(Box<Call>),
 }
 
 /// A constant. Compared with a timestamp, a number is Unix time in a unit inferred from its magnitude, and a
@@ -77,7 +79,7 @@ pub enum Scalar {
 
 /// An aggregate function and its arguments. A counter or ratio has one sample per table interval, and a
 /// latency has one per row.
-#[derive(Debug, Clone)]
+#[derive(Debug, Clone, PartialEq)]
 pub enum Aggregate {
     /// The number of rows.
     Count,
@@ -142,20 +144,7 @@ impl Expr {
 
     /// Whether the value is defined on groups rather than rows.
     pub(crate) fn is_aggregated(&self) -> bool {
-        match &self.kind {
-            ExprKind::Aggregate(..) | ExprKind::PerSecond(_) | ExprKind::Percentage(..) => true,
-            ExprKind::EnumName(inner) | ExprKind::Negate(inner) | ExprKind::Scalar(_, inner) => {
-                inner.is_aggregated()
-            }
-            ExprKind::Arithmetic(left, _, right) => left.is_aggregated() || right.is_aggregated(),
-            ExprKind::Literal(_)
-            | ExprKind::Field(_)
-            | ExprKind::Column(_)
-            | ExprKind::Bucket
-            | ExprKind::Seconds
-            | ExprKind::NodeType(_)
-            | ExprKind::IconId(_) => false,
-        }
+        self.contains(&|part| part.is_aggregate() || matches!(part.kind, ExprKind::PerSecond(_)))
     }
 }
 
@@ -173,6 +162,19 @@ impl Aggregate {
 impl Literal {
     pub(crate) fn is_number(&self) -> bool {
         !matches!(self, Self::Text(_))
+    }
+}
+
+/// Positions are ignored, so that a selected expression equals its repetition in `GROUP BY`.
+impl PartialEq for Expr {
+    fn eq(&self, other: &Self) -> bool {
+        self.kind == other.kind
+    }
+}
+
+impl PartialEq for Name {
+    fn eq(&self, other: &Self) -> bool {
+        self.text == other.text
     }
 }
 

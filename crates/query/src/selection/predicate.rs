@@ -4,7 +4,7 @@ use super::{Expr, Literal};
 
 /// A condition. There are no negated operators: `Not` around `pod = 'x'` keeps the rows where neither side is
 /// x.
-#[derive(Debug, Clone)]
+#[derive(Debug, Clone, PartialEq)]
 pub enum Predicate {
     /// True if empty.
     All(Vec<Predicate>),
@@ -13,16 +13,19 @@ pub enum Predicate {
     Not(Box<Predicate>),
     /// The value is set: not empty, zero or null.
     Exists(Expr),
+    /// The value is a number other than zero.
+    Holds(Expr),
     /// The value satisfies all these relations. If it covers both sides of a row, one side must satisfy them
     /// all.
     Compare(Expr, Vec<Relation>),
 }
 
 /// An operator and its right operands, any of which may match.
-#[derive(Debug, Clone)]
+#[derive(Debug, Clone, PartialEq)]
 pub struct Relation {
     pub operator: Operator,
-    /// Literals. In `having`, a metric can also be compared with one other metric.
+    /// Tags are compared by ID if these are all literals. In `having`, they must be, except that a metric can
+    /// be compared with one other metric.
     pub values: Vec<Expr>,
 }
 

@@ -1,17 +1,20 @@
 //! Evaluates SQL's date arithmetic and time functions, such as `now() - INTERVAL 5 MINUTE`.
 
-use jiff::Timestamp;
+use jiff::{RoundMode, Timestamp, Unit, ZonedRound};
 use sqlparser::ast::{BinaryOperator, DateTimeField};
 
-use super::syntax::Constant;
+use super::constant::Constant;
 use crate::{Request, clock::Clock};
+
+/// About 30 years.
+const SHIFT_SECONDS_END: i128 = 1_000_000_000;
 
 /// A duration. Days and months are calendar units, so a day may have 23 hours.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 pub(super) struct Interval {
-    months: i64,
-    days: i64,
-    micros: i64,
+    pub(super) months: i64,
+    pub(super) days: i64,
+    pub(super) micros: i64,
 }
 
 impl Clock {
@@ -27,6 +30,11 @@ impl Clock {
             (Constant::Day(day), Constant::Integer(days)) => {
                 let days = i64::try_from(*days).ok()?.checked_mul(sign)?;
                 Some(Constant::Day(day.checked_add(jiff::Span::new().try_days(days).ok()?).ok()?))
+            }
+            (Constant::Timestamp(micros), Constant::Integer(seconds)) => {
+                let shift = i64::try_from(*seconds).ok()?.checked_mul(sign * 1_000_000)?;
+                // A larger number is itself a timestamp, and the result a duration.
+                (seconds.abs() < SHIFT_SECONDS_END).then_some(Constant::Timestamp(micros.checked_add(shift)?))
             }
             (Constant::Interval(left), Constant::Interval(right)) => {
                 Some(Constant::Interval(left.plus(right.times(sign)?)?))
@@ -48,14 +56,16 @@ impl Clock {
             start = self.zoned(start)?.checked_add(calendar).ok()?.timestamp().as_microsecond();
         }
         let duration = jiff::SignedDuration::from_micros(micros);
-        Some(seconds(Timestamp::from_microsecond(start).ok()?.checked_add(duration).ok()?.as_microsecond()))
+        let end = Timestamp::from_microsecond(start).ok()?.checked_add(duration).ok()?;
+        Some(Constant::Timestamp(end.as_microsecond()))
     }
 
     /// Converts a constant to microseconds since the Unix epoch.
     fn timestamp(&self, moment: &Constant) -> Option<i64> {
         match moment {
             Constant::Day(day) => self.local(day.at(0, 0, 0, 0)),
-            other => self.micros(&other.clone().into_literal()?),
+            Constant::Timestamp(micros) => Some(*micros),
+            other => self.micros(&other.literal()?),
         }
     }
 
@@ -64,12 +74,15 @@ impl Clock {
         let now = i64::from(self.now_seconds) * 1_000_000;
         let day = |micros| Some(Constant::Day(self.zoned(micros)?.date()));
         match (name.to_ascii_lowercase().as_str(), arguments) {
-            ("now", []) => Some(Constant::Integer(i128::from(self.now_seconds))),
+            ("now", []) => Some(Constant::Timestamp(now)),
             ("today", []) => day(now),
             ("yesterday", []) => self.shifted(&day(now)?, &BinaryOperator::Minus, &Constant::Integer(1)),
             ("todate", [moment]) => day(self.timestamp(moment)?),
-            ("todatetime" | "tounixtimestamp", [moment]) => Some(seconds(self.timestamp(moment)?)),
-            ("todatetime" | "tounixtimestamp", [moment, Constant::Text(zone)]) => {
+            ("todatetime" | "tounixtimestamp", [moment]) => self.timestamp(moment).map(Constant::Timestamp),
+            ("tostartofminute", [moment]) => self.truncated(moment, Unit::Minute),
+            ("tostartofhour", [moment]) => self.truncated(moment, Unit::Hour),
+            ("tostartofday", [moment]) => self.truncated(moment, Unit::Day),
+            (_, [moment, Constant::Text(zone)]) => {
                 let request = Request {
                     database: None,
                     now_seconds: self.now_seconds,
@@ -77,26 +90,24 @@ impl Clock {
                     is_multi_region: false,
                 };
                 let there = Self::new(&request).ok().filter(|_| !zone.is_empty())?;
-                Some(seconds(there.timestamp(moment)?))
+                there.function(name, std::slice::from_ref(moment))
             }
             _ => None,
         }
+    }
+
+    fn truncated(&self, moment: &Constant, unit: Unit) -> Option<Constant> {
+        let down = ZonedRound::new().smallest(unit).mode(RoundMode::Trunc);
+        let start = self.zoned(self.timestamp(moment)?)?.round(down).ok()?;
+        Some(Constant::Timestamp(start.timestamp().as_microsecond()))
     }
 }
 
 /// Whether [`Clock::function`] supports this name.
 pub(super) fn is_function(name: &str) -> bool {
-    ["now", "today", "yesterday", "toDate", "toDateTime", "toUnixTimestamp"]
-        .iter()
+    "now today yesterday toDate toDateTime toUnixTimestamp toStartOfMinute toStartOfHour toStartOfDay"
+        .split(' ')
         .any(|known| known.eq_ignore_ascii_case(name))
-}
-
-/// Converts a timestamp to a literal in seconds.
-fn seconds(micros: i64) -> Constant {
-    match micros % 1_000_000 {
-        0 => Constant::Integer(i128::from(micros / 1_000_000)),
-        _ => Constant::Float(micros as f64 / 1e6),
-    }
 }
 
 impl Interval {
@@ -128,12 +139,18 @@ impl Interval {
         }
     }
 
-    /// The length in seconds, or `None` if it includes days or months, whose lengths vary.
-    pub(super) fn seconds(self) -> Option<f64> {
-        (self.months == 0 && self.days == 0).then_some(self.micros as f64 / 1e6)
+    /// The ClickHouse functions that add this interval to a timestamp, each with its second argument.
+    pub(super) fn additions(self) -> impl Iterator<Item = (&'static str, i64)> {
+        let time = match self.micros % 1_000_000 {
+            0 => ("addSeconds", self.micros / 1_000_000),
+            _ => ("addMicroseconds", self.micros),
+        };
+        [("addMonths", self.months), ("addDays", self.days), time]
+            .into_iter()
+            .filter(|(_, count)| *count != 0)
     }
 
-    fn times(self, factor: i64) -> Option<Self> {
+    pub(super) fn times(self, factor: i64) -> Option<Self> {
         Some(Self {
             months: self.months.checked_mul(factor)?,
             days: self.days.checked_mul(factor)?,

@@ -1,220 +1,260 @@
-//! Lowers a parsed `SELECT` to a [`Selection`].
+//! Lowers a parsed query to a [`Query`].
 //!
 //! Everything that is specific to SQL ends here: aliases, column positions, quoting, function names and
-//! constant folding. An alias becomes a column reference rather than a copy, so the result is no larger than
-//! the query. Tags and metrics are resolved later, by the planner.
+//! constant folding. Tags and metrics are resolved later, by the planner. Syntax is accepted by allowlist:
+//! whatever is not translated here is rejected, and nothing is copied from the text but literals.
+//!
+//! An alias or a name from `WITH` is lowered again at each use. Every step counts toward the same limits on
+//! depth and size, which therefore hold however those expansions nest.
 
-mod bucket;
+mod aggregate;
+mod expr;
+mod from;
 mod function;
+mod names;
 mod predicate;
+mod select;
+mod table;
 
-use metaflow_schema::catalog::{LogicalTable, Lookup};
-use sqlparser::ast::{BinaryOperator, Expr, UnaryOperator, Value};
+use std::cell::Cell;
 
-use super::{
-    statement::{Item, Select},
-    syntax::{Constant, call, check, constant, error_at, name, start, strip_parens},
+use metaflow_schema::catalog::LogicalTable;
+use sqlparser::{
+    ast::{self, NamedWindowDefinition, SetExpr, SetOperator, SetQuantifier},
+    tokenizer::Location,
 };
+
+use super::syntax::{body_start, query_start, too_deep, unsupported};
 use crate::{
-    Error, ROWS_DEFAULT,
+    Error, Position, ROWS_DEFAULT, ROWS_MAX, Request,
     clock::Clock,
-    selection::{self, Arithmetic, Column, ExprKind, Order, Predicate, Selection, TimeRange},
+    plan::query::Composer,
+    relation::{Derived, Query, UNLIMITED},
+    selection::{Column, Expr, Predicate, call::Callee},
 };
+use names::{Definitions, Input, Item};
 
-pub(super) use function::FUNCTIONS;
+pub(super) use aggregate::FUNCTIONS;
+pub(super) use function::SPECIAL_FUNCTIONS;
+
+/// Maximum depth of the lowered tree, not counting chains of `AND` and `OR`. Later passes recurse on it.
+const DEPTH_MAX: usize = 64;
+/// How many levels of that depth a query takes, as it needs more stack than an expression.
+const QUERY_DEPTH: usize = 3;
+/// Maximum number of lowered expressions. A query of the maximum length without aliases has fewer.
+const NODES_MAX: usize = 50_000;
+/// Maximum number of `SELECT`s and joined tables, counting each use of a name from `WITH`.
+const SELECTS_MAX: usize = 64;
+
+/// What all parts of one statement share.
+pub(super) struct Context<'a> {
+    request: &'a Request<'a>,
+    clock: &'a Clock,
+    /// `None` if only a condition is lowered, which cannot have subqueries.
+    composer: Option<&'a Composer<'a>>,
+    series_limits: &'a [(Location, u64)],
+    nodes: Cell<usize>,
+    selects: Cell<usize>,
+}
 
 /// The kind of clause being lowered, which determines what a name refers to.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 enum Clause {
-    /// The select list. Aliases are not visible.
+    /// The select list. A column takes precedence over an alias.
     Select,
-    /// A row filter. A tag or metric takes precedence over an alias: `SELECT region_0 AS region` must not
-    /// change the meaning of `WHERE`.
+    /// Anything that is evaluated before grouping. A column takes precedence here too: `SELECT region_0 AS
+    /// region` must not change the meaning of `WHERE`.
     Rows,
-    /// `GROUP BY`, `HAVING` and `ORDER BY`. Selected columns take precedence.
+    /// `HAVING`, `ORDER BY` and the like. Selected columns take precedence.
     Groups,
 }
 
+/// The names in scope at one point of the query.
 #[derive(Clone, Copy)]
 struct Lowerer<'a> {
-    family: &'static LogicalTable,
-    clock: &'a Clock,
-    items: &'a [Item],
-    /// The name of each item's column.
-    names: &'a [String],
-    has_step: bool,
+    context: &'a Context<'a>,
+    definitions: Definitions<'a>,
+    inputs: &'a [Input],
+    items: &'a [Item<'a>],
+    windows: &'a [NamedWindowDefinition],
+    /// The parameters of the enclosing lambdas.
+    variables: &'a [&'a str],
     clause: Clause,
+    depth: usize,
 }
 
-pub(super) fn select(
-    statement: &Select,
-    family: &'static LogicalTable,
-    clock: &Clock,
-) -> Result<Selection, Error> {
-    let Select {
-        distinct,
-        items,
-        table,
-        filter,
-        group,
-        group_all,
-        having,
-        order,
-        series_limit,
-        limit,
-        offset,
-    } = statement;
-    let exprs = items.iter().map(|item| &item.expr).chain(filter).chain(group).chain(having);
-    exprs.chain(order.iter().map(|(expr, _)| expr)).try_for_each(check)?;
-    let step = bucket::find_step(statement, clock)?;
-    let names: Vec<String> = items.iter().map(column_name).collect();
-    let [select, rows, groups] = [Clause::Select, Clause::Rows, Clause::Groups].map(|clause| Lowerer {
-        family,
-        clock,
-        items,
-        names: &names,
-        has_step: step.is_some(),
-        clause,
-    });
-    let filter = filter.as_ref().map(|expr| rows.predicate(expr)).transpose()?;
-    let mut columns = Vec::with_capacity(items.len());
-    for (item, name) in items.iter().zip(&names) {
-        columns.push(Column { name: name.clone(), value: select.value(&item.expr)? });
+impl<'a> Context<'a> {
+    pub(super) fn new(request: &'a Request<'a>, clock: &'a Clock) -> Self {
+        Self {
+            request,
+            clock,
+            composer: None,
+            series_limits: &[],
+            nodes: Cell::new(0),
+            selects: Cell::new(0),
+        }
     }
-    let group_by = if *group_all {
-        let keys = columns.iter().enumerate().filter(|(_, column)| !column.value.is_aggregated());
-        keys.map(|(index, column)| selection::Expr {
-            kind: ExprKind::Column(index),
-            position: column.value.position,
-        })
-        .collect()
-    } else {
-        group.iter().map(|expr| groups.term(expr)).collect::<Result<_, _>>()?
-    };
-    let having = having.as_ref().map(|expr| groups.predicate(expr)).transpose()?;
-    let order_by = (order.iter())
-        .map(|(expr, descending)| Ok(Order { value: groups.term(expr)?, descending: *descending }))
-        .collect::<Result<_, Error>>()?;
-    Ok(Selection {
-        table: table.clone(),
-        range: TimeRange::default(),
-        filter,
-        columns,
-        distinct: *distinct,
-        group_by,
-        step,
-        having,
-        order_by,
-        series_limit: *series_limit,
-        limit: limit.unwrap_or(ROWS_DEFAULT),
-        offset: *offset,
-        stored_tags: false,
-    })
-}
 
-/// Lowers a row filter that has no select list to refer to.
-pub(super) fn row_filter(
-    expr: &Expr,
-    family: &'static LogicalTable,
-    clock: &Clock,
-) -> Result<Predicate, Error> {
-    check(expr)?;
-    Lowerer { family, clock, items: &[], names: &[], has_step: false, clause: Clause::Rows }.predicate(expr)
-}
+    /// Lowers a whole statement, and returns its maximum number of rows.
+    pub(super) fn statement(
+        self,
+        query: &ast::Query,
+        composer: &'a Composer<'a>,
+        series_limits: &'a [(Location, u64)],
+    ) -> Result<(Query, u64), Error> {
+        let context = Context { composer: Some(composer), series_limits, ..self };
+        let cap = |limit: &mut u64| {
+            if (ROWS_MAX + 1..UNLIMITED).contains(limit) {
+                composer.note(format!("the limit was lowered to the maximum of {ROWS_MAX} rows"));
+            }
+            *limit = if *limit == UNLIMITED { ROWS_DEFAULT } else { ROWS_MAX.min(*limit) };
+            *limit
+        };
+        let mut query = context.lowerer().query(query)?;
+        let rows = match &mut query {
+            Query::Table(selection) => cap(&mut selection.limit),
+            Query::Derived(derived) => cap(&mut derived.limit),
+            Query::Set(..) => {
+                query = Query::Derived(Box::new(Derived { limit: ROWS_DEFAULT, ..select_all(query) }));
+                ROWS_DEFAULT
+            }
+        };
+        Ok((query, rows))
+    }
 
-/// A column's name: its alias, or the expression as written.
-fn column_name(item: &Item) -> String {
-    item.alias.clone().unwrap_or_else(|| item.expr.to_string().replace(['`', '"'], ""))
+    /// Lowers a row filter that has no select list to refer to.
+    pub(super) fn row_filter(
+        &self,
+        expr: &ast::Expr,
+        family: &'static LogicalTable,
+    ) -> Result<Predicate, Error> {
+        Lowerer { inputs: &[Input::table(family, None)], clause: Clause::Rows, ..self.lowerer() }
+            .predicate(expr)
+    }
+
+    fn lowerer(&self) -> Lowerer<'_> {
+        Lowerer {
+            context: self,
+            definitions: Definitions::default(),
+            inputs: &[],
+            items: &[],
+            windows: &[],
+            variables: &[],
+            clause: Clause::Select,
+            depth: 0,
+        }
+    }
+
+    fn note(&self, note: &str) {
+        if let Some(composer) = self.composer {
+            composer.note(note.to_owned());
+        }
+    }
+
+    /// Counts the memory of lowered nodes and strings.
+    fn charge(&self, nodes: usize, bytes: usize, at: Position) -> Result<(), Error> {
+        self.nodes.set(self.nodes.get() + nodes + bytes / size_of::<Expr>());
+        if self.nodes.get() <= NODES_MAX {
+            return Ok(());
+        }
+        Err(Error::at(
+            at,
+            format!("the query is too complex: it expands to more than {NODES_MAX} expressions"),
+        )
+        .hint("use fewer aliases or shorter lists, or split the query"))
+    }
+
+    fn count_select(&self, at: Position) -> Result<(), Error> {
+        self.selects.set(self.selects.get() + 1);
+        if self.selects.get() <= SELECTS_MAX {
+            return Ok(());
+        }
+        Err(Error::at(at, format!("the query is too complex: it has more than {SELECTS_MAX} subqueries"))
+            .hint("each use of a name from WITH counts; split the query"))
+    }
 }
 
 impl Lowerer<'_> {
-    /// Lowers a `GROUP BY` or `ORDER BY` term, where `2` means the second selected column.
-    fn term(self, expr: &Expr) -> Result<selection::Expr, Error> {
-        let Expr::Value(value) = strip_parens(expr) else { return self.value(expr) };
-        let Value::Number(digits, _) = &value.value else { return self.value(expr) };
-        let count = self.items.len();
-        match digits.parse::<usize>() {
-            Ok(number) if (1..=count).contains(&number) => {
-                Ok(selection::Expr { kind: ExprKind::Column(number - 1), position: start(expr) })
-            }
-            _ => Err(error_at(expr, format!("column position {digits} is out of range"))
-                .hint(format!("positions range from 1 to {count}"))),
+    fn deeper(self, levels: usize, at: Position) -> Result<Self, Error> {
+        let depth = self.depth + levels;
+        if depth > DEPTH_MAX { Err(too_deep(at)) } else { Ok(Self { depth, ..self }) }
+    }
+
+    /// Lowers a query, which sees only the names from `WITH` around it.
+    fn query(self, query: &ast::Query) -> Result<Query, Error> {
+        let ast::Query {
+            with,
+            body,
+            order_by,
+            limit_clause,
+            fetch,
+            locks,
+            for_clause,
+            settings,
+            format_clause,
+            pipe_operators,
+        } = query;
+        let at = query_start(query);
+        if let Some(setting) = settings.iter().flatten().next() {
+            return Err(unsupported(
+                setting.key.span.into(),
+                "SETTINGS",
+                "the node sets the limits of queries",
+            ));
+        }
+        if !locks.is_empty() || for_clause.is_some() || !pipe_operators.is_empty() {
+            return Err(unsupported(at, "this form of query", "use SELECT ... FROM ... WHERE ..."));
+        }
+        if format_clause.is_some() {
+            self.context.note("FORMAT is ignored, because the client chooses the output format");
+        }
+        let definitions = self.definitions.with(with.as_ref())?;
+        let depth = self.deeper(QUERY_DEPTH, at)?.depth;
+        let this = Lowerer { definitions, depth, ..self.context.lowerer() };
+        let tail =
+            select::Tail { order_by: order_by.as_ref(), limit: limit_clause.as_ref(), fetch: fetch.as_ref() };
+        match &**body {
+            SetExpr::Select(select) => this.select(select, tail),
+            body if order_by.is_none() && limit_clause.is_none() && fetch.is_none() => this.body(body),
+            body => this.sorted(this.body(body)?, tail, at),
         }
     }
 
-    fn value(self, expr: &Expr) -> Result<selection::Expr, Error> {
-        Ok(selection::Expr { kind: self.kind(expr)?, position: start(expr) })
-    }
-
-    fn kind(self, expr: &Expr) -> Result<ExprKind, Error> {
-        if let Some(index) = self.selected(expr) {
-            return Ok(ExprKind::Column(index));
-        }
-        if let Some(constant) = constant(expr, self.clock)? {
-            let is_date = matches!(constant, Constant::Day(_));
-            return constant.into_literal().filter(|_| !is_date).map(ExprKind::Literal).ok_or_else(|| {
-                error_at(expr, "a date or interval is not allowed here").hint("compare timestamps in WHERE")
-            });
-        }
-        let value = |expr| self.value(expr).map(Box::new);
-        match strip_parens(expr) {
-            Expr::BinaryOp { left, op, right } => match arithmetic(op) {
-                Some(operator) => Ok(ExprKind::Arithmetic(value(left)?, operator, value(right)?)),
-                None => Err(self.not_a_value(
-                    expr,
-                    "combine conditions with AND or OR",
-                    "conditions belong in WHERE or HAVING",
-                )),
-            },
-            Expr::UnaryOp { op: UnaryOperator::Minus, expr } => Ok(ExprKind::Negate(value(expr)?)),
-            Expr::Function(function) => self.function(&call(function)?),
-            other => match name(other) {
-                Some(name) if name.eq_ignore_ascii_case("time_interval") && self.clause != Clause::Rows => {
-                    Ok(ExprKind::Seconds)
+    fn body(self, body: &SetExpr) -> Result<Query, Error> {
+        let at = body_start(body);
+        match body {
+            SetExpr::Select(select) => self.select(select, select::Tail::default()),
+            SetExpr::Query(query) => self.query(query),
+            SetExpr::SetOperation { left, op, set_quantifier, right } => {
+                let operator = match (op, set_quantifier) {
+                    (SetOperator::Union, SetQuantifier::All) => "UNION ALL",
+                    (SetOperator::Union, SetQuantifier::Distinct | SetQuantifier::None) => "UNION DISTINCT",
+                    (SetOperator::Intersect, SetQuantifier::All | SetQuantifier::None) => "INTERSECT ALL",
+                    (SetOperator::Intersect, SetQuantifier::Distinct) => "INTERSECT DISTINCT",
+                    (SetOperator::Except, SetQuantifier::All | SetQuantifier::None) => "EXCEPT ALL",
+                    (SetOperator::Except, SetQuantifier::Distinct) => "EXCEPT DISTINCT",
+                    _ => return Err(unsupported(at, "this set operation", "use UNION, INTERSECT or EXCEPT")),
+                };
+                let (this, at) = (self.deeper(1, at)?, body_start(right));
+                let (left, right) = (this.body(left)?, this.body(right)?);
+                let (expected, found) = (left.columns().len(), right.columns().len());
+                if expected != found {
+                    return Err(Error::at(at, format!("expected {expected} columns, found {found}"))
+                        .hint(format!("both sides of {op} must select the same number of columns")));
                 }
-                Some(name) => Ok(ExprKind::Field(name)),
-                None => {
-                    Err(self.not_a_value(other, "", "use tags, aggregate functions, or arithmetic on them"))
-                }
-            },
-        }
-    }
-
-    fn not_a_value(self, expr: &Expr, row_hint: &str, hint: &str) -> Error {
-        match self.clause {
-            Clause::Rows => error_at(expr, "expected a tag or metric").hint(row_hint),
-            Clause::Select | Clause::Groups => error_at(expr, "expected a value").hint(hint),
-        }
-    }
-
-    /// The index of the selected column that `expr` refers to in this clause.
-    fn selected(self, expr: &Expr) -> Option<usize> {
-        match self.clause {
-            Clause::Select => None,
-            Clause::Rows => {
-                let name = name(expr).filter(|name| !self.is_in_table(name))?;
-                self.items.iter().position(|item| item.alias.as_ref() == Some(&name))
+                Ok(Query::Set(Box::new(left), operator, Box::new(right)))
             }
-            Clause::Groups => {
-                let by_name = name(expr).and_then(|text| self.names.iter().position(|name| *name == text));
-                by_name.or_else(|| self.items.iter().position(|item| item.expr == *expr))
-            }
+            _ => Err(unsupported(at, "this form of query", "use SELECT")),
         }
-    }
-
-    /// Whether the table has a tag or metric with this name.
-    fn is_in_table(self, name: &str) -> bool {
-        !matches!(self.family.tag(name), Lookup::Unknown) || self.family.metric(name).is_some()
     }
 }
 
-fn arithmetic(op: &BinaryOperator) -> Option<Arithmetic> {
-    Some(match op {
-        BinaryOperator::Plus => Arithmetic::Add,
-        BinaryOperator::Minus => Arithmetic::Subtract,
-        BinaryOperator::Multiply => Arithmetic::Multiply,
-        BinaryOperator::Divide => Arithmetic::Divide,
-        BinaryOperator::Modulo => Arithmetic::Modulo,
-        _ => return None,
-    })
+/// `SELECT * FROM (query)`.
+fn select_all(query: Query) -> Derived {
+    let columns = query.columns().iter().enumerate().map(|(column, Column { name, value })| Column {
+        name: name.clone(),
+        value: Callee::Input { source: 0, column }.with(vec![], value.position),
+    });
+    let columns = columns.collect();
+    Derived { sources: vec![query.into()], ..Derived::new(columns) }
 }

@@ -1,4 +1,4 @@
-//! Compiles `SHOW` statements. Everything except the values of open-ended tags comes from the catalog.
+//! Compiles `SHOW` and `DESCRIBE`. Everything except the values of open-ended tags comes from the catalog.
 
 use metaflow_schema::{
     catalog::{self, LogicalTable, Tag, TagValue},
@@ -7,13 +7,14 @@ use metaflow_schema::{
 };
 
 use super::{
-    lower::{self, FUNCTIONS},
+    lower::{self, Context, FUNCTIONS},
     statement::{Show, ShowTarget},
-    syntax::{check, error_at},
+    syntax::error_at,
 };
 use crate::{
-    Compiled, Error, ROWS_DEFAULT, Request, ResultColumn, Value,
+    Compiled, Error, Request, ResultColumn, Value,
     clock::Clock,
+    functions::{AGGREGATES, Function, SCALARS, WINDOWS},
     plan::{
         listing::{self, Page, TagValues, bases},
         range,
@@ -26,11 +27,8 @@ const TEXT_OPERATORS: &str = "=,!=,in,not in,like,not like,regexp,not regexp";
 
 pub(super) fn compile(show: &Show, request: &Request<'_>, clock: &Clock) -> Result<Compiled, Error> {
     let Show { what, filter, limit: _, offset: _ } = show;
-    if let Some(filter) = filter {
-        check(filter)?;
-        if !matches!(what, ShowTarget::TagValues { .. }) {
-            return Err(error_at(filter, "WHERE is only supported in SHOW TAG x VALUES"));
-        }
+    if let Some(filter) = filter.as_ref().filter(|_| !matches!(what, ShowTarget::TagValues { .. })) {
+        return Err(error_at(filter, "WHERE is only supported in SHOW TAG x VALUES"));
     }
     match what {
         ShowTarget::Databases => Ok(catalog_result(show, &["name"], databases(), |name| vec![text(name)])),
@@ -38,24 +36,14 @@ pub(super) fn compile(show: &Show, request: &Request<'_>, clock: &Clock) -> Resu
             let families = catalog::logical_tables().iter().filter(|family| is_in(family, request.database));
             Ok(catalog_result(show, &["name", "database", "datasources", "description"], families, table_row))
         }
-        ShowTarget::Tags { table } => {
-            let family = range::source(table, request)?.family;
-            let columns = [
-                "name",
-                "client_name",
-                "server_name",
-                "display_name",
-                "type",
-                "category",
-                "operators",
-                "description",
-            ];
-            let mut tags = catalog_result(show, &columns, bases(family), |tag| tag_row(family, tag));
-            if let Compiled::Catalog { columns, more, .. } = &mut tags {
-                *more = listing::attributes(family, columns.clone(), TEXT_OPERATORS, clock);
-            }
-            Ok(tags)
+        ShowTarget::Columns { table } => Ok(columns(show, range::source(table, request)?.family)),
+        ShowTarget::Tags { table } => Ok(tags(show, range::source(table, request)?.family, clock)),
+        ShowTarget::Language => {
+            Ok(catalog_result(show, &["language"], ["en"].into_iter(), |it| vec![text(it)]))
         }
+        ShowTarget::Functions => Ok(catalog_result(show, &["name", "type"], functions(), |(name, kind)| {
+            vec![text(name), text(kind)]
+        })),
         ShowTarget::Metrics { table } => {
             let families: Vec<_> = match table {
                 Some(table) => vec![range::source(table, request)?.family],
@@ -69,7 +57,7 @@ pub(super) fn compile(show: &Show, request: &Request<'_>, clock: &Clock) -> Resu
             let columns = ["name", "unit", "type", "table", "description"];
             Ok(catalog_result(show, &columns, metrics, |(family, metric)| metric_row(family, metric)))
         }
-        ShowTarget::Functions => {
+        ShowTarget::MetricFunctions => {
             Ok(catalog_result(show, &["name", "arguments", "description"], FUNCTIONS.iter(), |function| {
                 vec![text(function.name), text(function.arguments), text(function.doc)]
             }))
@@ -84,6 +72,40 @@ pub(super) fn compile(show: &Show, request: &Request<'_>, clock: &Clock) -> Resu
         )),
         ShowTarget::TagValues { tag, table } => tag_values(show, tag, table, request, clock),
     }
+}
+
+fn columns(show: &Show, family: &'static LogicalTable) -> Compiled {
+    let tags = family.tags.iter().map(|tag| [&tag.name, "tag", tag_type(tag).0, "", tag.doc]);
+    let metrics = family.metrics.iter().map(|it| [it.name, "metric", metric_type(it), it.unit, it.doc]);
+    let names = ["name", "kind", "type", "unit", "description"];
+    catalog_result(show, &names, tags.chain(metrics), |row| row.map(text).into())
+}
+
+fn tags(show: &Show, family: &'static LogicalTable, clock: &Clock) -> Compiled {
+    let columns = [
+        "name",
+        "client_name",
+        "server_name",
+        "display_name",
+        "type",
+        "category",
+        "operators",
+        "description",
+    ];
+    let mut tags = catalog_result(show, &columns, bases(family), |tag| tag_row(family, tag));
+    if let Compiled::Catalog { columns, more, .. } = &mut tags {
+        *more = listing::attributes(family, columns.clone(), TEXT_OPERATORS, clock);
+    }
+    tags
+}
+
+/// Each function's name and type.
+fn functions() -> impl Iterator<Item = (&'static str, &'static str)> {
+    let lists = [(AGGREGATES, "aggregate"), (WINDOWS, "window"), (SCALARS, "scalar")];
+    let allowed =
+        lists.into_iter().flat_map(|(list, kind)| Function::all(list).map(move |it| (it.name, kind)));
+    let own = FUNCTIONS.iter().map(|function| function.name).chain(lower::SPECIAL_FUNCTIONS.split(' '));
+    own.map(|name| (name, "metaflow")).chain(allowed)
 }
 
 fn is_in(family: &LogicalTable, database: Option<&str>) -> bool {
@@ -128,20 +150,7 @@ fn tag_row(family: &LogicalTable, tag: &Tag) -> Vec<Value> {
         ("", _) => (tag.name.clone(), tag.name.clone()),
         _ => (format!("{}_0", tag.base), format!("{}_1", tag.base)),
     };
-    let (kind, operators) = match &tag.value {
-        TagValue::Number { .. } | TagValue::Micros { .. } | TagValue::Time => {
-            ("int", "=,!=,<,<=,>,>=,in,not in")
-        }
-        TagValue::Enum { .. } => ("int_enum", "=,!=,in,not in,like,not like,regexp,not regexp"),
-        TagValue::EnumName { .. } => ("string_enum", "=,!=,in,not in,like,not like,regexp,not regexp"),
-        TagValue::Address { .. } => ("ip", "=,!=,<,<=,>,>=,in,not in,like,not like,regexp,not regexp"),
-        TagValue::Name { .. } | TagValue::TypedName { .. } => {
-            ("resource", "=,!=,in,not in,like,not like,regexp,not regexp")
-        }
-        TagValue::Internet { .. } => ("bool", "=,!="),
-        TagValue::RowId => ("string", "=,!=,in,not in"),
-        TagValue::Text { .. } | TagValue::Map { .. } => ("string", TEXT_OPERATORS),
-    };
+    let (kind, operators) = tag_type(tag);
     let category = if tag.side.is_empty() && family.two_sided { "row" } else { "end" };
     vec![
         text(&tag.base),
@@ -155,14 +164,35 @@ fn tag_row(family: &LogicalTable, tag: &Tag) -> Vec<Value> {
     ]
 }
 
+/// A tag's type, and the operators that it supports.
+fn tag_type(tag: &Tag) -> (&'static str, &'static str) {
+    match &tag.value {
+        TagValue::Number { .. } | TagValue::Micros { .. } | TagValue::Time => {
+            ("int", "=,!=,<,<=,>,>=,in,not in")
+        }
+        TagValue::Enum { .. } => ("int_enum", "=,!=,in,not in,like,not like,regexp,not regexp"),
+        TagValue::EnumName { .. } => ("string_enum", "=,!=,in,not in,like,not like,regexp,not regexp"),
+        TagValue::Address { .. } => ("ip", "=,!=,<,<=,>,>=,in,not in,like,not like,regexp,not regexp"),
+        TagValue::Name { .. } | TagValue::TypedName { .. } => {
+            ("resource", "=,!=,in,not in,like,not like,regexp,not regexp")
+        }
+        TagValue::Internet { .. } => ("bool", "=,!="),
+        TagValue::RowId => ("string", "=,!=,in,not in"),
+        TagValue::Text { .. } | TagValue::Map { .. } => ("string", TEXT_OPERATORS),
+    }
+}
+
 fn metric_row(family: &LogicalTable, metric: &Metric) -> Vec<Value> {
-    let kind = match metric.source {
+    [metric.name, metric.unit, metric_type(metric), family.name, metric.doc].map(text).into()
+}
+
+fn metric_type(metric: &Metric) -> &'static str {
+    match metric.source {
         Source::Counter(_) | Source::Rows => "counter",
         Source::Latency { .. } | Source::SingleLatency { .. } => "delay",
         Source::Ratio { percentage: true, .. } => "percentage",
         Source::Ratio { percentage: false, .. } => "quotient",
-    };
-    vec![text(metric.name), text(metric.unit), text(kind), text(family.name), text(metric.doc)]
+    }
 }
 
 fn text(text: &str) -> Value {
@@ -175,8 +205,7 @@ fn catalog_result<T>(
     entries: impl Iterator<Item = T>,
     row: impl FnMut(T) -> Vec<Value>,
 ) -> Compiled {
-    let limit = show.limit.unwrap_or(ROWS_DEFAULT) as usize;
-    let rows = entries.skip(show.offset as usize).take(limit).map(row).collect();
+    let rows = entries.skip(show.offset as usize).take(show.limit as usize).map(row).collect();
     Compiled::Catalog { columns: ResultColumn::tags(names), rows, more: None }
 }
 
@@ -189,9 +218,9 @@ fn tag_values(
     clock: &Clock,
 ) -> Result<Compiled, Error> {
     let source = range::source(table, request)?;
-    let filter =
-        show.filter.as_ref().map(|filter| lower::row_filter(filter, source.family, clock)).transpose()?;
-    let page = Page { limit: show.limit.unwrap_or(ROWS_DEFAULT), offset: show.offset };
+    let context = Context::new(request, clock);
+    let filter = show.filter.as_ref().map(|filter| context.row_filter(filter, source.family)).transpose()?;
+    let page = Page { limit: show.limit, offset: show.offset };
     let query = TagValues { source: &source, tag, filter: filter.as_ref(), page, clock };
     let Some(values) = query.enum_values() else { return query.compile().map(Compiled::Select) };
     Ok(catalog_result(show, &["value", "display_name", "description"], values.iter(), |value| {

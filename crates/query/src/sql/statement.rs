@@ -1,65 +1,56 @@
-//! Parses the clauses of `SELECT` and `SHOW`.
-//!
-//! sqlparser handles tokens and expressions. The clause grammar is our own, so anything that it omits is
-//! impossible to express: joins, subqueries, unions, table functions, `SETTINGS`, `FORMAT` and `INTO`. Names
-//! are resolved later.
+//! Parses a statement. Queries go to `sqlparser` as a whole; `SHOW` and `DESCRIBE` are read here, because
+//! they have DeepFlow's syntax.
 
 use sqlparser::{
-    ast::Expr,
+    ast::{Expr, Query},
     keywords::Keyword,
     parser::{Parser, ParserError},
     tokenizer::{Location, Span, Token, TokenWithSpan, Word},
 };
 
-use super::tokens::{self, Language};
-use crate::{Error, QUERY_BYTES_MAX, ROWS_MAX, error::clip, selection::Name};
+use super::{
+    rewrite::{Rewritten, is_word, keyword, rewrite},
+    syntax::too_deep,
+    tokens::{self, Language},
+};
+use crate::{Error, Position, QUERY_BYTES_MAX, ROWS_DEFAULT, ROWS_MAX, error::clip, selection::Name};
 
-/// Maximum nesting of parentheses, calls and operators. In debug builds the parser needs up to 90 KiB of
-/// stack per level, and a thread has 2 MiB. This allows seven nested groups of conditions.
-const DEPTH_MAX: usize = 16;
+/// Maximum nesting of parentheses, calls and operators; a subquery in `FROM` counts twice. In debug builds
+/// the parser needs up to 90 KiB of stack per level, and a thread has 2 MiB.
+const DEPTH_MAX: usize = 20;
 /// Maximum number of tokens other than commas and literals, so list entries do not count. Operators nest, and
 /// the tree is dropped recursively.
 const WORDS_MAX: usize = 1_500;
-/// Maximum number of entries in a clause's list. Other lists are bounded by the query length.
-const LIST_MAX: usize = 128;
 /// `OFFSET` makes ClickHouse compute rows only to discard them.
-const OFFSET_MAX: u64 = 10_000_000;
+pub(super) const OFFSET_MAX: u64 = 10_000_000;
+
+/// What to write instead, by the word at which parsing fails or the one before it.
+const SUGGESTIONS: &[(&[&str], &str)] = &[
+    (&["ANY"], "ANY JOIN is not supported; join a subquery with LIMIT 1 BY key"),
+    (&["FINAL", "SAMPLE"], "FINAL and SAMPLE are not supported; remove the word"),
+    (&["INTERPOLATE"], "INTERPOLATE is not supported; use the window function last_value"),
+    (&["SETS"], "GROUPING SETS is not supported; combine the groupings with UNION ALL"),
+];
 
 #[derive(Debug)]
 pub(super) enum Statement {
-    Select(Box<Select>),
+    Query { query: Box<Query>, explain: Option<Explain>, series_limits: Vec<(Location, u64)> },
     Show(Box<Show>),
 }
 
-#[derive(Debug)]
-pub(super) struct Select {
-    /// `SELECT DISTINCT`.
-    pub(super) distinct: bool,
-    pub(super) items: Vec<Item>,
-    pub(super) table: Name,
-    pub(super) filter: Option<Expr>,
-    pub(super) group: Vec<Expr>,
-    /// `GROUP BY ALL`: groups by every selected column that has no aggregate.
-    pub(super) group_all: bool,
-    pub(super) having: Option<Expr>,
-    /// Each expression, and whether its order is descending.
-    pub(super) order: Vec<(Expr, bool)>,
-    pub(super) series_limit: Option<u64>,
-    pub(super) limit: Option<u64>,
-    pub(super) offset: u64,
-}
-
-#[derive(Debug)]
-pub(super) struct Item {
-    pub(super) expr: Expr,
-    pub(super) alias: Option<String>,
+#[derive(Debug, Clone, Copy)]
+pub(super) enum Explain {
+    /// ClickHouse's plan for the generated statement.
+    Plan,
+    /// The generated statement.
+    Syntax,
 }
 
 #[derive(Debug)]
 pub(super) struct Show {
     pub(super) what: ShowTarget,
     pub(super) filter: Option<Expr>,
-    pub(super) limit: Option<u64>,
+    pub(super) limit: u64,
     pub(super) offset: u64,
 }
 
@@ -67,6 +58,10 @@ pub(super) struct Show {
 pub(super) enum ShowTarget {
     Databases,
     Tables,
+    /// `DESCRIBE`.
+    Columns {
+        table: Name,
+    },
     Tags {
         table: Name,
     },
@@ -79,48 +74,59 @@ pub(super) enum ShowTarget {
     Metrics {
         table: Option<Name>,
     },
+    MetricFunctions,
+    /// ClickHouse's functions.
     Functions,
+    /// DeepFlow's Grafana plugin requests this first.
+    Language,
 }
 
 /// Parses one statement.
 pub(super) fn parse(text: &str) -> Result<Statement, Error> {
-    clauses(text)?.statement()
+    let Rewritten { tokens, series_limits } = read(text)?;
+    let mut reader = Reader::new(&tokens);
+    let statement = if reader.word("show") {
+        Statement::Show(Box::new(reader.show()?))
+    } else if reader.word("describe") || reader.word("desc") {
+        reader.word("table");
+        let what = ShowTarget::Columns { table: reader.name("a table name")? };
+        Statement::Show(Box::new(Show { what, filter: None, limit: ROWS_DEFAULT, offset: 0 }))
+    } else {
+        let explain = reader.explain();
+        Statement::Query { query: reader.query()?, explain, series_limits }
+    };
+    while reader.parser.consume_token(&Token::SemiColon) {}
+    reader.end("the end of the statement").map(|()| statement)
 }
 
 /// Parses one expression.
 pub(super) fn parse_expr(text: &str) -> Result<Expr, Error> {
-    let mut clauses = clauses(text)?;
-    let expr = clauses.expr()?;
-    match clauses.parser.peek_token_ref().token {
-        Token::EOF => Ok(expr),
-        _ => Err(clauses.unexpected("the end of the condition")),
-    }
+    let tokens = read(text)?.tokens;
+    let mut reader = Reader::new(&tokens);
+    let expr = reader.expr()?;
+    reader.end("the end of the condition").map(|()| expr)
 }
 
 /// Tokenizes `text` and applies the size limits.
-fn clauses(text: &str) -> Result<Clauses<'static>, Error> {
+fn read(text: &str) -> Result<Rewritten, Error> {
     let start = Location::new(1, 1);
     if text.len() > QUERY_BYTES_MAX {
         let message = format!("the query is {} bytes long; the limit is {QUERY_BYTES_MAX}", text.len());
         return Err(Error::at(start, message));
     }
-    let mut tokens = tokens::read(text)?;
-    let mut words = 0;
-    for token in &tokens {
-        words += usize::from(is_word(&token.token));
-        if words > WORDS_MAX {
-            let message = format!("the query has more than {WORDS_MAX} names and operators");
-            return Err(Error::at(token.span, message).hint("use IN with a list of values"));
-        }
+    let tokens = tokens::read(text)?;
+    if let Some(token) = tokens.iter().filter(|token| is_counted(&token.token)).nth(WORDS_MAX) {
+        let message = format!("the query has more than {WORDS_MAX} names and operators");
+        return Err(Error::at(token.span, message).hint("use IN with a list of values"));
     }
     // Lets errors point at the end of the query.
     let end = tokens.last().map_or(start, |token| token.span.end);
-    tokens.push(TokenWithSpan::new(Token::EOF, Span::new(end, end)));
-    let parser = Parser::new(&Language).with_recursion_limit(DEPTH_MAX).with_tokens_with_locations(tokens);
-    Ok(Clauses { parser })
+    let mut rewritten = rewrite(tokens)?;
+    rewritten.tokens.push(TokenWithSpan::new(Token::EOF, Span::new(end, end)));
+    Ok(rewritten)
 }
 
-fn is_word(token: &Token) -> bool {
+fn is_counted(token: &Token) -> bool {
     !matches!(
         token,
         Token::Whitespace(_)
@@ -131,210 +137,130 @@ fn is_word(token: &Token) -> bool {
     )
 }
 
-struct Clauses<'a> {
-    parser: Parser<'a>,
+struct Reader<'a> {
+    parser: Parser<'static>,
+    tokens: &'a [TokenWithSpan],
 }
 
-impl Clauses<'_> {
-    fn statement(mut self) -> Result<Statement, Error> {
-        let statement = if self.keyword(Keyword::SELECT) {
-            Statement::Select(Box::new(self.select()?))
-        } else if self.keyword(Keyword::SHOW) {
-            Statement::Show(Box::new(self.show()?))
-        } else {
-            return Err(self
-                .unexpected("SELECT or SHOW")
-                .hint("SHOW TABLES lists the tables, SHOW TAGS and SHOW METRICS FROM table their columns"));
-        };
-        while self.parser.consume_token(&Token::SemiColon) {}
-        match self.parser.peek_token_ref().token {
-            Token::EOF => Ok(statement),
-            _ => Err(self.unexpected("the end of the statement")),
-        }
+impl<'a> Reader<'a> {
+    fn new(tokens: &'a [TokenWithSpan]) -> Self {
+        let parser = Parser::new(&Language).with_recursion_limit(DEPTH_MAX);
+        Self { parser: parser.with_tokens_with_locations(tokens.to_vec()), tokens }
     }
 
-    fn select(&mut self) -> Result<Select, Error> {
-        let distinct = self.keyword(Keyword::DISTINCT);
-        let items = self.list("selected columns", Self::item)?;
-        let table = self.from()?;
-        let filter = self.filter()?;
-        let grouped = self.keyword(Keyword::GROUP);
-        if grouped {
-            self.expect(Keyword::BY, "BY")?;
+    fn explain(&mut self) -> Option<Explain> {
+        if !self.word("explain") {
+            return None;
         }
-        let group_all = grouped && self.keyword(Keyword::ALL);
-        let group = if grouped && !group_all { self.list("GROUP BY", Self::expr)? } else { vec![] };
-        let having = if self.keyword(Keyword::HAVING) { Some(self.expr()?) } else { None };
-        let order = if self.keyword(Keyword::ORDER) {
-            self.expect(Keyword::BY, "BY")?;
-            self.list("ORDER BY", Self::ordering)?
-        } else {
-            vec![]
-        };
-        let series_limit = if self.word("slimit") { Some(self.number("SLIMIT", ROWS_MAX)?) } else { None };
-        let (limit, offset) = self.limit()?;
-        Ok(Select {
-            distinct,
-            items,
-            table,
-            filter,
-            group,
-            group_all,
-            having,
-            order,
-            series_limit,
-            limit,
-            offset,
+        if self.word("syntax") {
+            return Some(Explain::Syntax);
+        }
+        self.word("plan");
+        if self.word("indexes") && self.parser.consume_token(&Token::Eq) {
+            self.parser.advance_token();
+        }
+        Some(Explain::Plan)
+    }
+
+    fn query(&mut self) -> Result<Box<Query>, Error> {
+        let first = self.parser.peek_token();
+        if !starts_query(&first) && first.token != Token::LParen {
+            return Err(expected("SELECT, SHOW, DESCRIBE or EXPLAIN", &first)
+                .hint("queries are read-only; SHOW TABLES lists the tables, and DESCRIBE their columns"));
+        }
+        self.parser.parse_query().map_err(|error| match error {
+            ParserError::RecursionLimitExceeded => self.error(error, first.span),
+            _ => self.subquery_error().unwrap_or_else(|| self.error(error, first.span)),
+        })
+    }
+
+    /// The first error in an innermost subquery. The parser would report the failure of its second guess,
+    /// which is that the parentheses hold something else.
+    fn subquery_error(&self) -> Option<Error> {
+        let mut open = vec![];
+        self.tokens.iter().enumerate().find_map(|(at, token)| {
+            open.extend((token.token == Token::LParen).then_some(at + 1));
+            let start = open.pop_if(|_| token.token == Token::RParen)?;
+            let mut inner = Reader::new(Some(&self.tokens[start..=at]).filter(|it| starts_query(&it[0]))?);
+            match inner.parser.parse_query() {
+                Ok(_) if inner.parser.consume_token(&Token::RParen) => None,
+                Ok(_) => Some(inner.unexpected("the end of the subquery")),
+                Err(error) => Some(inner.error(error, token.span)),
+            }
         })
     }
 
     fn show(&mut self) -> Result<Show, Error> {
-        let what = if self.keyword(Keyword::DATABASES) {
+        let what = if self.word("databases") {
             ShowTarget::Databases
-        } else if self.keyword(Keyword::TABLES) {
+        } else if self.word("tables") {
             ShowTarget::Tables
+        } else if self.word("functions") {
+            ShowTarget::Functions
+        } else if self.word("language") {
+            ShowTarget::Language
         } else if self.word("tags") {
             ShowTarget::Tags { table: self.table_to_show()? }
         } else if self.word("tag") {
-            if self.parser.consume_token(&Token::Minus) {
-                self.expect(Keyword::VALUES, "VALUES")?;
-                ShowTarget::EnumValues
-            } else {
-                let tag = self.name("a tag name")?;
-                self.expect(Keyword::VALUES, "VALUES")?;
-                ShowTarget::TagValues { tag, table: self.table_to_show()? }
+            let is_all = self.parser.consume_token(&Token::Minus);
+            let tag = if is_all { None } else { Some(self.name("a tag name")?) };
+            if !self.word("values") {
+                return Err(self.unexpected("VALUES"));
+            }
+            match tag {
+                Some(tag) => ShowTarget::TagValues { tag, table: self.table_to_show()? },
+                None => ShowTarget::EnumValues,
             }
         } else if self.word("metrics") {
             if self.word("functions") {
-                ShowTarget::Functions
-            } else if self.parser.peek_keyword(Keyword::FROM) {
-                ShowTarget::Metrics { table: Some(self.from()?) }
+                ShowTarget::MetricFunctions
             } else {
-                ShowTarget::Metrics { table: None }
+                ShowTarget::Metrics {
+                    table: self.word("from").then(|| self.name("a table name")).transpose()?,
+                }
             }
         } else {
-            return Err(
-                self.unexpected("DATABASES, TABLES, TAGS, TAG x VALUES, METRICS or METRICS FUNCTIONS")
-            );
+            return Err(self.unexpected("DATABASES, TABLES, TAGS, TAG x VALUES, METRICS or FUNCTIONS"));
         };
-        let filter = self.filter()?;
+        let filter = self.word("where").then(|| self.expr()).transpose()?;
         let (limit, offset) = self.limit()?;
-        Ok(Show { what, filter, limit, offset })
-    }
-
-    fn item(&mut self) -> Result<Item, Error> {
-        if matches!(self.parser.peek_token_ref().token, Token::Mul) {
-            return Err(self
-                .unexpected("column names")
-                .hint("SHOW TAGS FROM table and SHOW METRICS FROM table list them"));
-        }
-        let expr = self.expr()?;
-        let explicit = self.keyword(Keyword::AS);
-        let implicit = matches!(&self.parser.peek_token_ref().token,
-            Token::Word(word) if word.quote_style.is_some() || word.keyword == Keyword::NoKeyword);
-        let alias = if explicit || implicit { Some(self.alias()?) } else { None };
-        Ok(Item { expr, alias })
-    }
-
-    /// Parses an alias. It is not resolved against the catalog, so it may be any word, even a keyword.
-    fn alias(&mut self) -> Result<String, Error> {
-        let token = self.parser.next_token();
-        match token.token {
-            Token::Word(word) => Ok(word.value),
-            Token::SingleQuotedString(text) => Ok(text),
-            other => Err(Error::at(token.span, format!("expected an alias, found {other}"))),
-        }
-    }
-
-    fn from(&mut self) -> Result<Name, Error> {
-        self.expect(Keyword::FROM, "FROM")?;
-        let table = self.name("a table name")?;
-        match &self.parser.peek_token_ref().token {
-            Token::LParen => Err(Error::at(table.position, format!("{} is not a table", table.text))
-                .hint("table functions are not supported; SHOW TABLES lists the tables")),
-            Token::Comma => Err(self.unexpected("a single table").hint("a query can only read one table")),
-            _ => Ok(table),
-        }
+        Ok(Show { what, filter, limit: limit.min(ROWS_MAX), offset })
     }
 
     /// Without a table, `SHOW` defaults to the request log, which has almost all tags.
     fn table_to_show(&mut self) -> Result<Name, Error> {
-        if self.parser.peek_keyword(Keyword::FROM) {
-            return self.from();
+        if self.word("from") {
+            return self.name("a table name");
         }
-        Ok(Name {
-            text: "flow_log.l7_flow_log".to_owned(),
-            position: self.parser.peek_token_ref().span.into(),
-        })
+        let position = self.parser.peek_token_ref().span.into();
+        Ok(Name { text: "flow_log.l7_flow_log".to_owned(), position })
     }
 
-    /// Parses a possibly qualified name: `a`, `a.b`, `` `a.b` ``, `application.1s`.
+    /// Parses a possibly qualified name: `a`, `a.b`, `` `a.b` ``.
     fn name(&mut self, what: &str) -> Result<Name, Error> {
-        let token = self.parser.next_token();
-        let Token::Word(Word { value, .. }) = token.token else {
-            return Err(expected(what, &token));
-        };
-        let mut name = Name { text: value, position: token.span.into() };
-        loop {
-            match self.parser.peek_token_ref().token.clone() {
-                Token::Period => {
-                    let _ = self.parser.next_token();
-                    let token = self.parser.next_token();
-                    let Token::Word(Word { value, .. }) = token.token else {
-                        return Err(expected(what, &token));
-                    };
-                    name.text = format!("{}.{value}", name.text);
-                }
-                // `application.1s`: the tokenizer sees the number `.1` and the word `s`.
-                Token::Number(digits, false) if digits.starts_with('.') => {
-                    let _ = self.parser.next_token();
-                    name.text.push_str(&digits);
-                    if let Token::Word(Word { value, quote_style: None, .. }) =
-                        self.parser.peek_token_ref().token.clone()
-                    {
-                        let _ = self.parser.next_token();
-                        name.text.push_str(&value);
-                    }
-                }
-                _ => return Ok(name),
-            }
+        let (position, mut parts) = (self.parser.peek_token_ref().span.into(), vec![]);
+        while parts.is_empty() || self.parser.consume_token(&Token::Period) {
+            let token = self.parser.next_token();
+            let Token::Word(Word { value, .. }) = token.token else { return Err(expected(what, &token)) };
+            parts.push(value);
         }
-    }
-
-    fn filter(&mut self) -> Result<Option<Expr>, Error> {
-        if self.keyword(Keyword::WHERE) { self.expr().map(Some) } else { Ok(None) }
-    }
-
-    fn ordering(&mut self) -> Result<(Expr, bool), Error> {
-        let expr = self.expr()?;
-        let descending = self.keyword(Keyword::DESC);
-        let _ = !descending && self.keyword(Keyword::ASC);
-        Ok((expr, descending))
+        Ok(Name { text: parts.join("."), position })
     }
 
     /// `LIMIT n`, `LIMIT offset, n`, `LIMIT n OFFSET offset`.
-    fn limit(&mut self) -> Result<(Option<u64>, u64), Error> {
-        if !self.keyword(Keyword::LIMIT) {
-            return Ok((None, 0));
+    fn limit(&mut self) -> Result<(u64, u64), Error> {
+        if !self.word("limit") {
+            return Ok((ROWS_DEFAULT, 0));
         }
-        let location = self.parser.peek_token_ref().span;
-        let first = self.number("LIMIT", u64::MAX)?;
-        let (limit, offset) = if self.parser.consume_token(&Token::Comma) {
-            (self.number("LIMIT", u64::MAX)?, first)
-        } else if self.keyword(Keyword::OFFSET) {
-            (first, self.number("OFFSET", u64::MAX)?)
-        } else {
-            (first, 0)
-        };
-        if limit > ROWS_MAX || offset > OFFSET_MAX {
-            let message = format!("LIMIT {limit} OFFSET {offset} is too large");
-            let hint = format!("the maximum is LIMIT {ROWS_MAX} OFFSET {OFFSET_MAX}");
-            return Err(Error::at(location, message).hint(hint));
+        if self.parser.peek_nth_token_ref(1).token == Token::Comma {
+            let offset = self.number(OFFSET_MAX)?;
+            self.parser.advance_token();
+            return Ok((self.number(u64::MAX)?, offset));
         }
-        Ok((Some(limit), offset))
+        Ok((self.number(u64::MAX)?, if self.word("offset") { self.number(OFFSET_MAX)? } else { 0 }))
     }
 
-    fn number(&mut self, what: &str, max: u64) -> Result<u64, Error> {
+    fn number(&mut self, max: u64) -> Result<u64, Error> {
         let token = self.parser.next_token();
         let number = match &token.token {
             Token::Number(digits, _) => digits.parse::<u64>().ok(),
@@ -342,51 +268,61 @@ impl Clauses<'_> {
         };
         number
             .filter(|number| *number <= max)
-            .ok_or_else(|| expected(&format!("an integer up to {max} after {what}"), &token))
-    }
-
-    fn list<T>(
-        &mut self,
-        what: &str,
-        mut one: impl FnMut(&mut Self) -> Result<T, Error>,
-    ) -> Result<Vec<T>, Error> {
-        let mut entries = vec![one(self)?];
-        while self.parser.consume_token(&Token::Comma) {
-            if entries.len() == LIST_MAX {
-                let location = self.parser.peek_token_ref().span;
-                return Err(Error::at(location, format!("more than {LIST_MAX} {what}")));
-            }
-            entries.push(one(self)?);
-        }
-        Ok(entries)
+            .ok_or_else(|| expected(&format!("an integer up to {max}"), &token))
     }
 
     fn expr(&mut self) -> Result<Expr, Error> {
-        let location = self.parser.peek_token_ref().span.start;
-        self.parser.parse_expr().map_err(|error| parser_error(error, location))
+        let start = self.parser.peek_token_ref().span;
+        self.parser.parse_expr().map_err(|error| self.error(error, start))
     }
 
-    fn keyword(&mut self, keyword: Keyword) -> bool {
-        self.parser.parse_keyword(keyword)
-    }
-
-    fn expect(&mut self, keyword: Keyword, what: &str) -> Result<(), Error> {
-        if self.keyword(keyword) { Ok(()) } else { Err(self.unexpected(what)) }
-    }
-
-    /// Consumes a word that is not a sqlparser keyword.
+    /// Consumes the next token if it is this word.
     fn word(&mut self, word: &str) -> bool {
-        let found = matches!(&self.parser.peek_token_ref().token,
-            Token::Word(Word { value, quote_style: None, .. }) if value.eq_ignore_ascii_case(word));
+        let found = is_word(self.parser.peek_token_ref(), word);
         if found {
-            let _ = self.parser.next_token();
+            self.parser.advance_token();
         }
         found
     }
 
-    fn unexpected(&self, what: &str) -> Error {
-        expected(what, self.parser.peek_token_ref())
+    fn end(&self, what: &str) -> Result<(), Error> {
+        if self.parser.peek_token_ref().token == Token::EOF { Ok(()) } else { Err(self.unexpected(what)) }
     }
+
+    fn unexpected(&self, what: &str) -> Error {
+        self.with_suggestion(expected(what, self.parser.peek_token_ref()))
+    }
+
+    /// Converts a parser error, extracting the position from its message.
+    fn error(&self, error: ParserError, start: Span) -> Error {
+        let message = match error {
+            ParserError::TokenizerError(message) | ParserError::ParserError(message) => message,
+            ParserError::RecursionLimitExceeded => return too_deep(start.into()),
+        };
+        let located = message.rsplit_once(" at Line: ").and_then(|(text, at)| {
+            let (line, column) = at.split_once(", Column: ")?;
+            Some((text, Location::new(line.parse().ok()?, column.parse().ok()?)))
+        });
+        let (text, location) = located.unwrap_or((&message, start.start));
+        let text =
+            text.replacen("Expected:", "expected", 1).replacen("found: EOF", "found the end of the query", 1);
+        self.with_suggestion(Error::at(location, clip(&text.replacen("found:", "found", 1))))
+    }
+
+    fn with_suggestion(&self, error: Error) -> Error {
+        let at = self.tokens.iter().position(|token| Position::from(token.span) == error.position);
+        let near = at.map_or(&[][..], |at| &self.tokens[at.saturating_sub(1)..self.tokens.len().min(at + 2)]);
+        let mentions =
+            |words: &[&str]| near.iter().any(|token| words.iter().any(|word| is_word(token, word)));
+        error.hint(SUGGESTIONS.iter().find(|(words, _)| mentions(words)).map_or(
+            "check for a missing comma, parenthesis or keyword; quote names with backticks",
+            |(_, suggestion)| suggestion,
+        ))
+    }
+}
+
+fn starts_query(token: &TokenWithSpan) -> bool {
+    matches!(keyword(token), Keyword::SELECT | Keyword::WITH)
 }
 
 fn expected(what: &str, token: &TokenWithSpan) -> Error {
@@ -395,22 +331,4 @@ fn expected(what: &str, token: &TokenWithSpan) -> Error {
         token => clip(&token.to_string()),
     };
     Error::at(token.span, format!("expected {what}, found {found}"))
-}
-
-/// Converts a parser error, extracting the position from its message.
-fn parser_error(error: ParserError, location: Location) -> Error {
-    let message = match error {
-        ParserError::TokenizerError(message) | ParserError::ParserError(message) => message,
-        ParserError::RecursionLimitExceeded => {
-            return Error::at(location, format!("nested more than {DEPTH_MAX} levels deep"));
-        }
-    };
-    let Some((text, at)) = message.rsplit_once(" at Line: ") else {
-        return Error::at(location, clip(&message));
-    };
-    let location = at
-        .split_once(", Column: ")
-        .and_then(|(line, column)| Some(Location::new(line.parse().ok()?, column.parse().ok()?)))
-        .unwrap_or(location);
-    Error::at(location, clip(text))
 }

@@ -4,12 +4,23 @@ use std::any::TypeId;
 
 use sqlparser::{
     dialect::{ClickHouseDialect, Dialect},
+    keywords::{Keyword, RESERVED_FOR_TABLE_ALIAS},
+    parser::Parser,
     tokenizer::{Location, Token, TokenWithSpan, Tokenizer, Word},
 };
 
 use crate::Error;
 
-/// ClickHouse's expression syntax, with Unicode identifiers.
+/// Implements methods of [`Dialect`] that enable a feature.
+macro_rules! enable {
+    ($($feature:ident)+) => {$(
+        fn $feature(&self) -> bool {
+            true
+        }
+    )+};
+}
+
+/// The part of ClickHouse's syntax that is supported, with Unicode identifiers.
 #[derive(Debug)]
 pub(super) struct Language;
 
@@ -26,12 +37,20 @@ impl Dialect for Language {
         self.is_identifier_start(letter) || letter.is_ascii_digit()
     }
 
-    fn supports_string_literal_backslash_escape(&self) -> bool {
-        true
+    fn is_table_alias(&self, word: &Keyword, _: &mut Parser<'_>) -> bool {
+        !RESERVED_FOR_TABLE_ALIAS.contains(word)
+            && !matches!(word, Keyword::ANY | Keyword::ALL | Keyword::FINAL | Keyword::INTO)
     }
 
-    fn require_interval_qualifier(&self) -> bool {
-        true
+    fn is_column_alias(&self, word: &Keyword, parser: &mut Parser<'_>) -> bool {
+        self.is_table_alias(word, parser)
+    }
+
+    enable! {
+        require_interval_qualifier supports_array_join_syntax supports_filter_during_aggregation
+        supports_group_by_with_modifier supports_lambda_functions supports_limit_by supports_limit_comma
+        supports_prewhere supports_select_format supports_select_wildcard_except supports_settings
+        supports_string_literal_backslash_escape supports_with_fill
     }
 }
 

@@ -123,6 +123,14 @@ impl<'a> Comparison<'a> {
         self.relation(&subject, self.texts())
     }
 
+    /// Compares a value of unknown type with the literals as they were written.
+    pub(crate) fn on_value(&self, subject: Sql) -> Result<Sql, Error> {
+        if self.values.iter().all(|(literal, _)| literal.is_number()) {
+            return self.on_number(subject);
+        }
+        self.on_text(subject)
+    }
+
     /// Compares a timestamp stored in units of `unit` microseconds.
     pub(crate) fn on_timestamp(&self, subject: &Sql, unit: i64) -> Result<Sql, Error> {
         let numbers = self.timestamps()?.into_iter().map(|micros| match micros % unit {
@@ -381,7 +389,7 @@ impl<'a> Comparison<'a> {
 }
 
 /// The operator in ClickHouse's syntax.
-pub(super) const fn symbol(operator: Operator) -> &'static str {
+pub(crate) const fn symbol(operator: Operator) -> &'static str {
     match operator {
         Operator::Equal => "=",
         Operator::Less => "<",

@@ -6,7 +6,7 @@ use crate::{
     ColumnKind, Error,
     plan::{Planner, is_determined_by},
     render::{Sql, select::Output},
-    selection::{Expr, Predicate, Relation},
+    selection::{Expr, ExprKind, Predicate, Relation},
 };
 
 /// Resolves the operands of `HAVING`.
@@ -70,7 +70,10 @@ impl Subjects for Groups<'_, '_> {
         let value = self.value(subject)?;
         let mut conditions = Vec::with_capacity(relations.len());
         for relation in relations {
-            conditions.push(match (value.kind, value.tag) {
+            // A computed value may have a tag's type, but not its key.
+            let tag =
+                value.tag.filter(|_| !matches!(subject.kind, ExprKind::Arithmetic(..) | ExprKind::Call(_)));
+            conditions.push(match (value.kind, tag) {
                 (ColumnKind::Metric, _) => self.metric(&value, relation)?,
                 (ColumnKind::Time, _) => {
                     self.literals(relation, |comparison| comparison.on_timestamp(&value.sql, 1_000_000))?
@@ -87,6 +90,10 @@ impl Subjects for Groups<'_, '_> {
             });
         }
         Ok(Sql::all(conditions))
+    }
+
+    fn holds(&mut self, subject: &Expr) -> Result<Sql, Error> {
+        Ok(self.value(subject)?.numeric(subject.position)?.sql.not_equals(Sql::Integer(0)))
     }
 
     fn exists(&mut self, subject: &Expr) -> Result<Sql, Error> {

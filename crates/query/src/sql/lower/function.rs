@@ -1,224 +1,304 @@
-//! Lowers function calls: their names, alternative spellings and arguments.
+//! Lowers function calls: their syntax, alternative spellings, time buckets and scalar functions.
 
-use sqlparser::ast::Expr;
+use std::time::Duration;
 
-use super::{Clause, Lowerer, bucket};
-use crate::{
-    Error,
-    error::{clip, nearest},
-    selection::{Aggregate, ExprKind, Name, Scalar},
-    sql::syntax::{Call, call, constant, error_at, name, start},
+use sqlparser::ast::{
+    self, DuplicateTreatment, FunctionArg, FunctionArgExpr, FunctionArgumentList, FunctionArguments,
+    WindowType,
 };
 
-/// A function as listed by `SHOW METRICS FUNCTIONS`.
-#[derive(Debug)]
-pub(in crate::sql) struct Function {
-    pub(in crate::sql) name: &'static str,
-    pub(in crate::sql) arguments: &'static str,
-    pub(in crate::sql) doc: &'static str,
+use super::{
+    FUNCTIONS, Lowerer,
+    expr::{Term, scalar, values},
+};
+use crate::{
+    Error, Position,
+    error::{clip, nearest},
+    functions::{AGGREGATES, Function, SCALARS, Signature, WINDOWS},
+    selection::{Expr, ExprKind, Fill, Literal, Name, Predicate, Scalar, Step, call::Callee},
+    sql::{
+        calendar::{self, Interval},
+        constant::Constant,
+        deepflow,
+        syntax::{dotted, error_at, identifier, object_name},
+    },
+};
+
+/// The scalar functions that are translated here, rather than taken from the allowlist.
+pub(in crate::sql) const SPECIAL_FUNCTIONS: &str = "time now today yesterday date_trunc toStartOfInterval \
+    toStartOfSecond toStartOfFiveMinutes toStartOfTenMinutes toStartOfFifteenMinutes Enum node_type icon_id \
+    mask exist like notLike ilike notILike match";
+/// ClickHouse's fixed-width bucket functions, with their widths in seconds.
+const BUCKETS: &[(&str, f64)] = &[
+    ("tostartofsecond", 1.0),
+    ("tostartofminute", 60.0),
+    ("tostartoffiveminutes", 300.0),
+    ("tostartoftenminutes", 600.0),
+    ("tostartoffifteenminutes", 900.0),
+    ("tostartofhour", 3_600.0),
+    ("tostartofday", 86_400.0),
+];
+const UNITS: &[&str] = &["second", "minute", "hour", "day", "week", "month", "quarter", "year"];
+
+/// A function call in any of its forms.
+pub(super) struct Call<'a> {
+    /// As written.
+    pub(super) name: String,
+    /// `f(parameters)(arguments)`.
+    pub(super) parameters: Vec<&'a ast::Expr>,
+    pub(super) arguments: Vec<&'a ast::Expr>,
+    pub(super) is_distinct: bool,
+    pub(super) filter: Option<&'a ast::Expr>,
+    pub(super) over: Option<&'a WindowType>,
+    pub(super) position: Position,
 }
 
-/// All aggregate functions.
-pub(in crate::sql) const FUNCTIONS: &[Function] = &[
-    Function { name: "Sum", arguments: "metric", doc: "total" },
-    Function {
-        name: "Avg",
-        arguments: "metric",
-        doc: "per-second rate for counters; weighted mean for latencies and ratios",
-    },
-    Function { name: "AAvg", arguments: "metric", doc: "arithmetic mean of the samples" },
-    Function { name: "Max", arguments: "metric", doc: "largest sample; for latencies, the true maximum" },
-    Function { name: "Min", arguments: "metric", doc: "smallest sample" },
-    Function { name: "Stddev", arguments: "metric", doc: "standard deviation of the samples" },
-    Function { name: "Spread", arguments: "metric", doc: "maximum minus minimum" },
-    Function { name: "Rspread", arguments: "metric", doc: "maximum divided by minimum" },
-    Function {
-        name: "Percentile",
-        arguments: "metric, level",
-        doc: "quantile of the samples, with level from 0 to 1",
-    },
-    Function { name: "Median", arguments: "metric", doc: "Percentile(metric, 0.5)" },
-    Function {
-        name: "Apdex",
-        arguments: "latency, threshold",
-        doc: "Apdex score: share of satisfied requests, from 0 to 1",
-    },
-    Function { name: "Last", arguments: "metric", doc: "latest sample" },
-    Function {
-        name: "Histogram",
-        arguments: "metric, bins",
-        doc: "array of (lower, upper, height) of the samples",
-    },
-    Function { name: "PerSecond", arguments: "value", doc: "value per second" },
-    Function {
-        name: "Percentage",
-        arguments: "value, value",
-        doc: "first value as a percentage of the second",
-    },
-    Function { name: "Count", arguments: "row", doc: "number of rows" },
-    Function { name: "Uniq", arguments: "tag, ...", doc: "approximate number of distinct values" },
-    Function { name: "UniqExact", arguments: "tag, ...", doc: "exact number of distinct values" },
-    Function { name: "TopK", arguments: "tag, ..., number", doc: "most frequent values, comma-separated" },
-    Function { name: "Any", arguments: "tag, ...", doc: "an arbitrary value" },
-];
+impl<'a> Call<'a> {
+    pub(super) fn new(function: &'a ast::Function) -> Result<Self, Error> {
+        let ast::Function {
+            name,
+            uses_odbc_syntax,
+            parameters,
+            args,
+            within_group,
+            filter,
+            null_treatment,
+            over,
+        } = function;
+        let Name { text: name, position } = object_name(name);
+        let counts = name.eq_ignore_ascii_case("count");
+        let list = |list: &'a FunctionArguments| match list {
+            FunctionArguments::None => Some((false, vec![])),
+            FunctionArguments::List(FunctionArgumentList { duplicate_treatment, args, clauses })
+                if clauses.is_empty() =>
+            {
+                let is_distinct = *duplicate_treatment == Some(DuplicateTreatment::Distinct);
+                let argument = |argument: &'a FunctionArg| match argument {
+                    FunctionArg::Unnamed(FunctionArgExpr::Expr(expr)) => Some(expr),
+                    _ => None,
+                };
+                match args.as_slice() {
+                    [FunctionArg::Unnamed(FunctionArgExpr::Wildcard)] if counts => {
+                        Some((is_distinct, vec![]))
+                    }
+                    args => Some((is_distinct, args.iter().map(argument).collect::<Option<_>>()?)),
+                }
+            }
+            _ => None,
+        };
+        let is_plain = !uses_odbc_syntax && within_group.is_empty() && null_treatment.is_none();
+        match (list(parameters), list(args)) {
+            (Some((false, parameters)), Some((is_distinct, arguments)))
+                if is_plain && (counts || !is_distinct) =>
+            {
+                let (filter, over) = (filter.as_deref(), over.as_ref());
+                Ok(Self { name, parameters, arguments, is_distinct, filter, over, position })
+            }
+            _ => Err(unsupported_syntax(&name, position)),
+        }
+    }
+}
 
-/// ClickHouse's names for some of these functions.
-const CLICKHOUSE_NAMES: &[(&str, &str)] =
-    &[("quantile", "percentile"), ("quantileexact", "percentile"), ("stddevpop", "stddev")];
+fn unsupported_syntax(name: &str, at: Position) -> Error {
+    Error::at(at, format!("unsupported call syntax for {}", clip(name))).hint("use function(argument, ...)")
+}
 
 impl Lowerer<'_> {
-    pub(super) fn function(self, call: &Call<'_>) -> Result<ExprKind, Error> {
-        let value = |expr| self.value(expr).map(Box::new);
-        Ok(match (call.name.to_ascii_lowercase().as_str(), call.arguments.as_slice()) {
-            ("enum", [tag]) if self.clause == Clause::Rows => ExprKind::EnumName(value(tag)?),
-            ("enum", [tag]) => {
-                ExprKind::EnumName(Box::new(Self { clause: Clause::Select, ..self }.value(tag)?))
+    pub(super) fn function(self, function: &ast::Function) -> Result<Term, Error> {
+        let call = Call::new(function)?;
+        if let Some(aggregate) = self.aggregate(&call)? {
+            return Ok(aggregate.into());
+        }
+        let (name, at) = (call.name.to_ascii_lowercase(), call.position);
+        if !call.parameters.is_empty() || call.filter.is_some() || call.over.is_some() {
+            let is_known = Function::find(SCALARS, &name).is_some();
+            return Err(if is_known { unsupported_syntax(&call.name, at) } else { unknown(&call.name, at) });
+        }
+        if let Some(predicate) = self.condition_function(&name, &call.arguments)? {
+            return Ok(Callee::Condition(predicate).with(vec![], at).into());
+        }
+        if let ("enum", [tag]) = (name.as_str(), call.arguments.as_slice())
+            && let Some(text) = identifier(tag).map(|tag| format!("{}_str", dotted(tag)))
+            && self.table().is_some_and(|family| deepflow::definition(family, &text).is_some())
+        {
+            return self.column(0, &text, at);
+        }
+        let mut arguments = Vec::with_capacity(call.arguments.len());
+        for (index, argument) in call.arguments.iter().enumerate() {
+            arguments.push(match (index, argument, identifier(argument)) {
+                (0, ast::Expr::Lambda(lambda), _) if name.starts_with("array") => self.lambda(lambda)?,
+                // The fill value may be the bare word `none`.
+                (3, _, Some(word)) if name == "time" => Term::Constant(Constant::Text(dotted(word)), at),
+                _ => self.term(argument)?,
+            });
+        }
+        match (name.as_str(), call.arguments.get(2)) {
+            ("time", Some(window)) if arguments[2].constant().and_then(Constant::number) != Some(1.0) => {
+                Err(error_at(window, "a window over several buckets is not supported").hint("write 1"))
             }
-            _ if self.clause == Clause::Rows => {
-                return Err(Error::at(
-                    call.location,
-                    format!("{} is not supported in WHERE", clip(call.name)),
+            _ => self.scalar_call(&call.name, arguments, at),
+        }
+    }
+
+    pub(super) fn scalar_call(
+        self,
+        name: &str,
+        mut arguments: Vec<Term>,
+        at: Position,
+    ) -> Result<Term, Error> {
+        let lower = name.to_ascii_lowercase();
+        let constants: Option<Vec<_>> = arguments.iter().map(|it| it.constant().cloned()).collect();
+        if let Some(constants) = constants.filter(|_| calendar::is_function(name)) {
+            return match self.context.clock.function(name, &constants) {
+                Some(value) => Ok(Term::Constant(value, at)),
+                None => Err(Error::at(at, format!("invalid arguments for {}", clip(name)))
+                    .hint("e.g. now(), today(), toDateTime('2026-01-02 03:04:05', 'Europe/Berlin')")),
+            };
+        }
+        let width = BUCKETS.iter().find(|(name, _)| *name == lower).map(|(_, seconds)| *seconds);
+        let last = arguments.last().and_then(Term::constant).cloned();
+        match (lower.as_str(), arguments.len(), last) {
+            (_, 1, _) if width.is_some() => bucket(arguments.remove(0), width, None, at),
+            ("time", 2..=4, _) => {
+                let fill = arguments.get(3).map_or(Ok(None), fill_value)?;
+                let seconds = arguments[1].constant().and_then(Constant::number);
+                bucket(arguments.remove(0), seconds, fill, at)
+            }
+            ("tostartofinterval", 2, Some(Constant::Interval(width))) => {
+                interval_start(arguments.remove(0), width, at)
+            }
+            ("time" | "tostartofinterval", ..) => Err(invalid_bucket(at)),
+            ("date_trunc" | "datetrunc", 2, _) => {
+                let is_unit = |unit: &&&str| match arguments[0].constant() {
+                    Some(Constant::Text(text)) => text.eq_ignore_ascii_case(unit),
+                    _ => false,
+                };
+                let name = match UNITS.iter().find(is_unit) {
+                    Some(&"week") => "toMonday".to_owned(),
+                    Some(unit) => format!("toStartOf{unit}"),
+                    None => {
+                        return Err(Error::at(at, "invalid unit").hint(format!("use {}", UNITS.join(", "))));
+                    }
+                };
+                self.scalar_call(&name, arguments.split_off(1), at)
+            }
+            ("if" | "multiif", count, _) => {
+                let argument = |(index, term): (usize, Term)| match index % 2 == 0 && index + 1 < count {
+                    true => Ok(Callee::Condition(term.into_predicate()?).with(vec![], at)),
+                    false => term.into_value(),
+                };
+                Ok(scalar(
+                    name,
+                    arguments.into_iter().enumerate().map(argument).collect::<Result<_, Error>>()?,
+                    at,
                 )
-                .hint(
-                    "compare the tag or metric directly, e.g. time >= '2026-01-02', pod ILIKE 'web%'; \
-                     conditions on aggregates belong in HAVING",
-                ));
+                .into())
             }
-            (name, _) if bucket::is_function(name) && self.has_step => ExprKind::Bucket,
-            (name, _) if bucket::is_function(name) => {
-                return Err(Error::at(call.location, "a time bucket cannot be nested in another expression")
-                    .hint("select time(time, N) on its own"));
-            }
-            ("node_type", [tag]) => ExprKind::NodeType(tag_name(tag)?),
-            ("icon_id", [tag]) => ExprKind::IconId(tag_name(tag)?),
-            ("round", [number]) => ExprKind::Scalar(Scalar::Round { digits: None }, value(number)?),
-            ("round", [number, digits]) => ExprKind::Scalar(
-                Scalar::Round { digits: Some(self.parameter(digits)? as i8) },
-                value(number)?,
-            ),
-            ("floor", [number]) => ExprKind::Scalar(Scalar::Floor, value(number)?),
-            ("ceil", [number]) => ExprKind::Scalar(Scalar::Ceil, value(number)?),
-            ("abs", [number]) => ExprKind::Scalar(Scalar::Abs, value(number)?),
-            ("persecond", [number]) => ExprKind::PerSecond(value(number)?),
-            ("percentage", [part, whole]) => ExprKind::Percentage(value(part)?, value(whole)?),
-            (_, arguments) => match (conditional(call.name), arguments) {
-                (Some(name), [arguments @ .., condition]) => {
-                    let filter = Self { clause: Clause::Rows, ..self }.predicate(condition)?;
-                    let call = Call { name, arguments: arguments.to_vec(), location: call.location };
-                    ExprKind::Aggregate(Box::new(self.aggregate(&call)?), Some(Box::new(filter)))
-                }
-                _ => ExprKind::Aggregate(Box::new(self.aggregate(call)?), None),
-            },
-        })
-    }
-
-    fn aggregate(self, call: &Call<'_>) -> Result<Aggregate, Error> {
-        let names = |tags: &[&Expr]| tags.iter().map(|tag| tag_name(tag)).collect::<Result<Vec<_>, _>>();
-        Ok(match (known(call.name).unwrap_or_default().as_str(), call.arguments.as_slice()) {
-            ("count", []) => Aggregate::Count,
-            ("count", [argument]) => self.count(argument)?,
-            ("sum", [metric]) => Aggregate::Sum(metric_name(metric)?),
-            ("avg", [metric]) => Aggregate::Avg(metric_name(metric)?),
-            ("aavg", [metric]) => Aggregate::Mean(metric_name(metric)?),
-            ("max", [metric]) => Aggregate::Max(metric_name(metric)?),
-            ("min", [metric]) => Aggregate::Min(metric_name(metric)?),
-            ("stddev", [metric]) => Aggregate::Stddev(metric_name(metric)?),
-            ("spread", [metric]) => Aggregate::Spread(metric_name(metric)?),
-            ("rspread", [metric]) => Aggregate::RelativeSpread(metric_name(metric)?),
-            ("last", [metric]) => Aggregate::Last(metric_name(metric)?),
-            ("median", [metric]) => Aggregate::Quantile { metric: metric_name(metric)?, level: 0.5 },
-            ("percentile", [metric, level]) => {
-                let level = self.parameter(level)?;
-                let level = if level > 1.0 { level / 100.0 } else { level };
-                Aggregate::Quantile { metric: metric_name(metric)?, level }
-            }
-            ("apdex", [metric, threshold]) => {
-                Aggregate::Apdex { metric: metric_name(metric)?, threshold: self.parameter(threshold)? }
-            }
-            ("histogram", [metric, bins]) => {
-                Aggregate::Histogram { metric: metric_name(without_sum(metric)?)?, bins: self.size(bins)? }
-            }
-            ("uniq", tags @ [_, ..]) => Aggregate::Distinct { tags: names(tags)?, exact: false },
-            ("uniqexact", tags @ [_, ..]) => Aggregate::Distinct { tags: names(tags)?, exact: true },
-            ("any", tags @ [_, ..]) => Aggregate::Any(names(tags)?),
-            ("topk", [tags @ .., count]) if !tags.is_empty() => {
-                Aggregate::TopK { tags: names(tags)?, count: self.size(count)? }
-            }
-            _ => return Err(invalid_call(call)),
-        })
-    }
-
-    fn count(self, argument: &Expr) -> Result<Aggregate, Error> {
-        let counts_rows = name(argument).is_some_and(|name| name.eq_ignore_ascii_case("row"))
-            || constant(argument, self.clock)?.is_some_and(|constant| constant.number().is_some());
-        if !counts_rows {
-            return Err(error_at(argument, "Count only counts rows")
-                .hint("use Count(row), or Uniq(tag) for distinct values"));
-        }
-        Ok(Aggregate::Count)
-    }
-
-    fn parameter(self, expr: &Expr) -> Result<f64, Error> {
-        let number = constant(expr, self.clock)?.and_then(|constant| constant.number());
-        number.ok_or_else(|| error_at(expr, "expected a number"))
-    }
-
-    /// A number of bins or values. The cast saturates, and the planner checks the range.
-    fn size(self, expr: &Expr) -> Result<u32, Error> {
-        let number = self.parameter(expr)?;
-        if number.fract() == 0.0 { Ok(number as u32) } else { Err(error_at(expr, "expected an integer")) }
-    }
-}
-
-fn tag_name(expr: &Expr) -> Result<Name, Error> {
-    let text = name(expr).ok_or_else(|| error_at(expr, "expected a tag name"))?;
-    Ok(Name { text, position: start(expr) })
-}
-
-fn metric_name(expr: &Expr) -> Result<Name, Error> {
-    tag_name(expr).map_err(|_| {
-        error_at(expr, "expected a metric name")
-            .hint("a function takes a single metric; apply arithmetic to the results")
-    })
-}
-
-/// Unwraps `Sum(metric)`, because a counter's samples are already per-interval sums.
-fn without_sum(expr: &Expr) -> Result<&Expr, Error> {
-    let Expr::Function(function) = expr else { return Ok(expr) };
-    let call = call(function)?;
-    match call.arguments.as_slice() {
-        [metric] if call.name.eq_ignore_ascii_case("sum") => Ok(metric),
-        _ => Ok(expr),
-    }
-}
-
-/// The lowercase canonical name of an aggregate function, or `None` if `name` is not one.
-fn known(name: &str) -> Option<String> {
-    let name = name.to_ascii_lowercase();
-    let other = CLICKHOUSE_NAMES.iter().find(|(own, _)| *own == name).map(|(_, ours)| (*ours).to_owned());
-    other.or_else(|| FUNCTIONS.iter().any(|known| known.name.eq_ignore_ascii_case(&name)).then_some(name))
-}
-
-/// Strips the `If` suffix: `sumIf` is `sum` over the rows that satisfy its last argument. Returns `None` for
-/// other names.
-fn conditional(name: &str) -> Option<&str> {
-    let (base, suffix) = name.split_at_checked(name.len().checked_sub(2)?)?;
-    // These operate on values, not on rows.
-    let of_values = ["persecond", "percentage"].contains(&base.to_ascii_lowercase().as_str());
-    (suffix.eq_ignore_ascii_case("if") && !of_values && known(base).is_some()).then_some(base)
-}
-
-fn invalid_call(call: &Call<'_>) -> Error {
-    let known = FUNCTIONS.iter().find(|function| function.name.eq_ignore_ascii_case(call.name));
-    match known {
-        Some(Function { name, arguments, .. }) => {
-            let message = format!("{name} does not take {} arguments", call.arguments.len());
-            Error::at(call.location, message).hint(format!("use {name}({arguments})"))
-        }
-        None => {
-            let names = FUNCTIONS.iter().map(|function| function.name).chain(["time", "Enum", "node_type"]);
-            let hint = nearest(call.name, names, "SHOW METRICS FUNCTIONS lists the functions");
-            Error::at(call.location, format!("unknown function {}", clip(call.name))).hint(hint)
+            _ => own_function(name, values(arguments)?, at).map(Term::from),
         }
     }
+}
+
+/// Lowers the functions that a selection has a form for, and otherwise looks in the allowlist.
+fn own_function(name: &str, mut arguments: Vec<Expr>, at: Position) -> Result<Expr, Error> {
+    let integer = match arguments.get(1).map(|argument| &argument.kind) {
+        Some(ExprKind::Literal(Literal::Integer(number))) => Some(*number),
+        _ => None,
+    };
+    let (count, tag) = (arguments.len(), arguments.first().and_then(Expr::as_field));
+    let mut next = || Box::new(arguments.remove(0));
+    let kind = match (name.to_ascii_lowercase().as_str(), count, tag, integer) {
+        ("enum", 1, ..) => {
+            let value = next();
+            // Anything but a column already has its display value.
+            let is_column =
+                value.as_field().is_some() || matches!(value.callee(), Some(Callee::Input { .. }));
+            if is_column { ExprKind::EnumName(value) } else { value.kind }
+        }
+        ("node_type", 1, Some(tag), _) => ExprKind::NodeType(tag),
+        ("icon_id", 1, Some(tag), _) => ExprKind::IconId(tag),
+        ("node_type" | "icon_id", ..) => {
+            return Err(
+                Error::at(at, "expected a tag name").hint("use it in the SELECT that reads the table")
+            );
+        }
+        ("round", 1, ..) => ExprKind::Scalar(Scalar::Round { digits: None }, next()),
+        ("round", 2, _, Some(digits)) => {
+            ExprKind::Scalar(Scalar::Round { digits: Some(digits.clamp(-30, 30) as i8) }, next())
+        }
+        ("floor", 1, ..) => ExprKind::Scalar(Scalar::Floor, next()),
+        ("ceil" | "ceiling", 1, ..) => ExprKind::Scalar(Scalar::Ceil, next()),
+        ("abs", 1, ..) => ExprKind::Scalar(Scalar::Abs, next()),
+        ("persecond", 1, ..) => ExprKind::PerSecond(next()),
+        ("percentage", 2, ..) => ExprKind::Percentage(next(), next()),
+        ("mask", 2, _, Some(bits @ 0..=128)) => return Ok(Callee::Mask(bits as u8).with(vec![*next()], at)),
+        ("mask", ..) => return Err(Error::at(at, "invalid arguments for mask").hint("e.g. mask(ip_0, 24)")),
+        (name @ ("empty" | "notempty"), 1, Some(_), _) => {
+            let exists = Predicate::Exists(*next());
+            return Ok(
+                Callee::Condition(if name == "empty" { exists.negated() } else { exists }).with(vec![], at)
+            );
+        }
+        _ => {
+            let function = Function::find(SCALARS, name).ok_or_else(|| invalid_call(name, count, at))?;
+            return Ok(Callee::Scalar(function).with(arguments, at));
+        }
+    };
+    Ok(Expr { kind, position: at })
+}
+
+fn bucket(time: Term, seconds: Option<f64>, fill: Option<Fill>, at: Position) -> Result<Term, Error> {
+    let seconds = seconds.filter(|seconds| (0.000_001..=Step::WIDTH_MAX.as_secs_f64()).contains(seconds));
+    let width = Duration::from_micros((seconds.ok_or_else(|| invalid_bucket(at))? * 1e6).round() as u64);
+    Ok(Callee::Bucket(Step { width, fill }).with(vec![time.into_value()?], at).into())
+}
+
+/// Lowers `toStartOfInterval`. Weeks start on Monday.
+fn interval_start(time: Term, width: Interval, at: Position) -> Result<Term, Error> {
+    let (unit, count) = match width {
+        Interval { months: 0, days: 0, micros } => return bucket(time, Some(micros as f64 / 1e6), None, at),
+        Interval { months: 0, days, micros: 0 } if days % 7 == 0 => ("toIntervalWeek", days / 7),
+        Interval { months: 0, days, micros: 0 } => {
+            return bucket(time, Some(days as f64 * 86_400.0), None, at);
+        }
+        Interval { months, days: 0, micros: 0 } => ("toIntervalMonth", months),
+        _ => return Err(invalid_bucket(at)),
+    };
+    let call = |name, signature, arguments| Callee::Scalar(Function { name, signature }).with(arguments, at);
+    let width = call(unit, Signature::Other, vec![Literal::Integer(count.into()).into()]);
+    Ok(call("toStartOfInterval", Signature::Timestamp, vec![time.into_value()?, width]).into())
+}
+
+fn invalid_bucket(at: Position) -> Error {
+    Error::at(at, "invalid time bucket").hint("use time(time, 60) for 60 s buckets")
+}
+
+fn fill_value(term: &Term) -> Result<Option<Fill>, Error> {
+    match term.constant() {
+        Some(Constant::Null) => Ok(Some(Fill::Null)),
+        Some(Constant::Text(text)) if text.eq_ignore_ascii_case("null") => Ok(Some(Fill::Null)),
+        Some(Constant::Text(text)) if text.is_empty() || text.eq_ignore_ascii_case("none") => Ok(None),
+        Some(Constant::Text(text)) if text == "0" => Ok(Some(Fill::Zero)),
+        Some(constant) if constant.number() == Some(0.0) => Ok(Some(Fill::Zero)),
+        _ => Err(Error::at(term.position(), "invalid fill value").hint("use 0, null or none")),
+    }
+}
+
+/// The error for a call that matches no function.
+pub(super) fn invalid_call(name: &str, count: usize, at: Position) -> Error {
+    match FUNCTIONS.iter().find(|function| function.name.eq_ignore_ascii_case(name)) {
+        Some(known) => Error::at(at, format!("{} does not take {count} arguments", known.name))
+            .hint(format!("use {}({})", known.name, known.arguments)),
+        None => unknown(name, at),
+    }
+}
+
+fn unknown(name: &str, at: Position) -> Error {
+    let allowed = [SCALARS, AGGREGATES, WINDOWS].into_iter().flat_map(Function::all).map(|it| it.name);
+    let own = FUNCTIONS.iter().map(|function| function.name).chain(SPECIAL_FUNCTIONS.split(' '));
+    Error::at(at, format!("unknown function {}", clip(name))).hint(nearest(
+        name,
+        own.chain(allowed),
+        "SHOW FUNCTIONS lists the functions",
+    ))
 }

@@ -1,171 +1,199 @@
-//! Lowers the conditions of `WHERE`, `HAVING` and `If` functions, from `AND` down to a single comparison.
+//! Lowers conditions, from `AND` down to a single comparison.
 
-use sqlparser::ast::{BinaryOperator, Expr, Ident, UnaryOperator};
+use std::cmp::Ordering;
 
-use super::{Clause, Lowerer};
+use sqlparser::ast::{self, BinaryOperator, Ident, UnaryOperator};
+
+use super::{Lowerer, expr::Term};
 use crate::{
-    Error,
-    error::clip,
-    selection::{self, ExprKind, Literal, Operator, Predicate, Relation},
-    sql::syntax::{Call, Constant, call, chain, constant, error_at, start, strip_parens},
+    Error, Position,
+    selection::{
+        Expr, ExprKind, Operator, Predicate, Relation,
+        call::{Call, Callee},
+    },
+    sql::{
+        constant::Constant,
+        syntax::{chain, start, strip_parens},
+    },
 };
 
 impl Lowerer<'_> {
-    pub(super) fn predicate(self, expr: &Expr) -> Result<Predicate, Error> {
-        let (predicate, negated) = match strip_parens(expr) {
-            Expr::Like { negated, expr, pattern, .. } => {
-                (self.compare(expr, Operator::Like, [&**pattern])?, *negated)
-            }
-            Expr::ILike { negated, expr, pattern, .. } => {
-                (self.compare(expr, Operator::LikeIgnoreCase, [&**pattern])?, *negated)
-            }
-            Expr::RLike { negated, expr, pattern, .. } => {
-                (self.compare(expr, Operator::Match, [&**pattern])?, *negated)
-            }
-            Expr::InList { expr, list, negated } => (self.compare(expr, Operator::Equal, list)?, *negated),
-            Expr::Between { expr, negated, low, high } => {
-                let subject = self.value(expr)?;
-                let above = self.relation(Operator::GreaterEqual, [&**low])?;
-                let below = self.relation(Operator::LessEqual, [&**high])?;
-                (Predicate::Compare(subject, vec![above, below]), *negated)
-            }
-            all @ Expr::BinaryOp { op: op @ (BinaryOperator::And | BinaryOperator::Or), .. } => {
-                let terms =
-                    chain(all, op).into_iter().map(|term| self.predicate(term)).collect::<Result<_, _>>()?;
-                (
-                    if *op == BinaryOperator::And { Predicate::All(terms) } else { Predicate::Any(terms) },
-                    false,
-                )
-            }
-            Expr::BinaryOp { left, op, right } => self.comparison(expr, left, op, right)?,
-            Expr::UnaryOp { op: UnaryOperator::Not, expr } => (self.predicate(expr)?, true),
-            Expr::IsNull(inner) => (Predicate::Exists(self.value(inner)?), true),
-            Expr::IsNotNull(inner) => (Predicate::Exists(self.value(inner)?), false),
-            Expr::Function(inner) => self.condition_function(&call(inner)?)?,
-            other => match constant(other, self.clock)?.and_then(|constant| constant.number()) {
-                Some(number) => (Predicate::constant(number != 0.0), false),
-                None => {
-                    return Err(error_at(other, "expected a condition")
-                        .hint("use exist(tag), or compare with a value"));
-                }
-            },
-        };
-        Ok(if negated { predicate.negated() } else { predicate })
+    pub(super) fn predicate(self, expr: &ast::Expr) -> Result<Predicate, Error> {
+        self.term(expr)?.into_predicate()
     }
 
-    /// Lowers `exist(tag)` and ClickHouse's function forms of the operators. Also returns whether the result
-    /// is negated.
-    fn condition_function(self, call: &Call<'_>) -> Result<(Predicate, bool), Error> {
-        let (operator, negated) = match (call.name.to_ascii_lowercase().as_str(), call.arguments.as_slice()) {
-            ("exist" | "notempty", [subject]) => return Ok((Predicate::Exists(self.value(subject)?), false)),
-            ("empty", [subject]) => return Ok((Predicate::Exists(self.value(subject)?), true)),
+    /// Lowers `expr` if its outermost operator makes it a condition.
+    pub(super) fn condition(self, expr: &ast::Expr) -> Result<Option<Predicate>, Error> {
+        let (predicate, negated) = match expr {
+            ast::Expr::Like { negated, expr, pattern, escape_char: None, any: false } => {
+                (self.compare(expr, Operator::Like, [&**pattern]), *negated)
+            }
+            ast::Expr::ILike { negated, expr, pattern, escape_char: None, any: false } => {
+                (self.compare(expr, Operator::LikeIgnoreCase, [&**pattern]), *negated)
+            }
+            ast::Expr::RLike { negated, expr, pattern, regexp: _ } => {
+                (self.compare(expr, Operator::Match, [&**pattern]), *negated)
+            }
+            ast::Expr::InList { expr, list, negated } => {
+                (self.compare(expr, Operator::Equal, list), *negated)
+            }
+            ast::Expr::InSubquery { expr, subquery, negated } => (self.is_in(expr, subquery), *negated),
+            ast::Expr::Exists { subquery, negated } => {
+                let exists = |query| Predicate::Holds(Callee::Exists(query).with(vec![], start(expr)));
+                (self.subquery(subquery, start(expr)).map(exists), *negated)
+            }
+            ast::Expr::Between { expr, negated, low, high } => (self.between(expr, low, high), *negated),
+            ast::Expr::BinaryOp { op: op @ (BinaryOperator::And | BinaryOperator::Or), .. } => {
+                let terms: Result<_, _> =
+                    chain(expr, op).into_iter().map(|term| self.predicate(term)).collect();
+                (terms.map(if *op == BinaryOperator::And { Predicate::All } else { Predicate::Any }), false)
+            }
+            ast::Expr::BinaryOp { left, op, right } => {
+                let Some(operators) = operators(op) else { return Ok(None) };
+                (self.comparison(left, operators, right), *op == BinaryOperator::NotEq)
+            }
+            ast::Expr::UnaryOp { op: UnaryOperator::Not, expr } => (self.predicate(expr), true),
+            ast::Expr::IsNull(inner) => (self.value(inner).map(Predicate::Exists), true),
+            ast::Expr::IsNotNull(inner) => (self.value(inner).map(Predicate::Exists), false),
+            _ => return Ok(None),
+        };
+        predicate.map(|predicate| Some(if negated { predicate.negated() } else { predicate }))
+    }
+
+    /// Lowers `exist(tag)` and ClickHouse's function forms of the operators.
+    pub(super) fn condition_function(
+        self,
+        name: &str,
+        arguments: &[&ast::Expr],
+    ) -> Result<Option<Predicate>, Error> {
+        let (operator, negated) = match (name, arguments) {
+            ("exist", [subject]) => return Ok(Some(Predicate::Exists(self.value(subject)?))),
             ("like", [_, _]) => (Operator::Like, false),
             ("notlike", [_, _]) => (Operator::Like, true),
             ("ilike", [_, _]) => (Operator::LikeIgnoreCase, false),
             ("notilike", [_, _]) => (Operator::LikeIgnoreCase, true),
             ("match", [_, _]) => (Operator::Match, false),
-            _ => {
-                return Err(Error::at(call.location, format!("{} is not a condition", clip(call.name))).hint(
-                "use exist(tag), or compare with =, !=, <, <=, >, >=, IN, BETWEEN, LIKE, ILIKE, REGEXP",
-            ));
-            }
+            _ => return Ok(None),
         };
-        Ok((self.compare(call.arguments[0], operator, [call.arguments[1]])?, negated))
+        let predicate = self.compare(arguments[0], operator, [arguments[1]])?;
+        Ok(Some(if negated { predicate.negated() } else { predicate }))
     }
 
-    /// Lowers `left op right`. Also returns whether the result is negated.
+    pub(super) fn compare<'e>(
+        self,
+        subject: &ast::Expr,
+        operator: Operator,
+        values: impl IntoIterator<Item = &'e ast::Expr>,
+    ) -> Result<Predicate, Error> {
+        compare(self.term(subject)?, operator, self.operands(values)?)
+    }
+
     fn comparison(
         self,
-        expr: &Expr,
-        left: &Expr,
-        op: &BinaryOperator,
-        right: &Expr,
-    ) -> Result<(Predicate, bool), Error> {
-        let (left_value, right_value) = (constant(left, self.clock)?, constant(right, self.clock)?);
-        if let (Some(left), Some(right)) = (&left_value, &right_value) {
-            return Ok((constants(expr, left, op, right)?, false));
-        }
-        // The second operator is the equivalent one with the operands swapped.
-        let (operator, mirrored) = match op {
-            BinaryOperator::Eq | BinaryOperator::NotEq => (Operator::Equal, Operator::Equal),
-            BinaryOperator::Lt => (Operator::Less, Operator::Greater),
-            BinaryOperator::LtEq => (Operator::LessEqual, Operator::GreaterEqual),
-            BinaryOperator::Gt => (Operator::Greater, Operator::Less),
-            BinaryOperator::GtEq => (Operator::GreaterEqual, Operator::LessEqual),
-            _ => {
-                return Err(error_at(expr, "expected a condition")
-                    .hint("supported operators: =, !=, <, <=, >, >=, IN, BETWEEN, LIKE, ILIKE, REGEXP"));
-            }
-        };
-        let (subject, operator, value) =
-            if left_value.is_some() { (right, mirrored, left) } else { (left, operator, right) };
-        let predicate = match strip_parens(value) {
-            Expr::Tuple(list) => self.compare(subject, operator, list)?,
-            value => self.compare(subject, operator, [value])?,
-        };
-        Ok((predicate, *op == BinaryOperator::NotEq))
-    }
-
-    fn compare<'e>(
-        self,
-        subject: &Expr,
-        operator: Operator,
-        values: impl IntoIterator<Item = &'e Expr>,
+        left: &ast::Expr,
+        (operator, mirrored): (Operator, Operator),
+        right: &ast::Expr,
     ) -> Result<Predicate, Error> {
-        Ok(Predicate::Compare(self.value(subject)?, vec![self.relation(operator, values)?]))
-    }
-
-    fn relation<'e>(
-        self,
-        operator: Operator,
-        values: impl IntoIterator<Item = &'e Expr>,
-    ) -> Result<Relation, Error> {
-        let values = values.into_iter().map(|value| self.operand(value)).collect::<Result<_, _>>()?;
-        Ok(Relation { operator, values })
-    }
-
-    /// Lowers a right operand. As in MySQL, a double-quoted word is a string, unless it names a column, as in
-    /// `pod_0 = "pod_1"`.
-    fn operand(self, expr: &Expr) -> Result<selection::Expr, Error> {
-        let is_alias = || self.clause == Clause::Groups && self.selected(expr).is_some();
-        let literal = match strip_parens(expr) {
-            Expr::Identifier(Ident { value, quote_style: Some('"'), span: _ })
-                if !self.is_in_table(value) && !is_alias() =>
-            {
-                Literal::Text(value.clone())
-            }
-            _ => match constant(expr, self.clock)? {
-                Some(constant) => constant.into_literal().ok_or_else(|| {
-                    error_at(expr, "an interval is not allowed here").hint("e.g. now() - INTERVAL 5 MINUTE")
-                })?,
-                None => return self.value(expr),
-            },
+        let subject = self.term(left)?;
+        let mut values = match (strip_parens(left), strip_parens(right)) {
+            (ast::Expr::Tuple(_), _) => self.operands([right])?,
+            // DeepFlow's dashboards compare with a list in place of `IN`.
+            (_, ast::Expr::Tuple(list)) => self.operands(list)?,
+            _ => self.operands([right])?,
         };
-        Ok(selection::Expr { kind: ExprKind::Literal(literal), position: start(expr) })
+        if subject.constant().is_some() && matches!(values.as_slice(), [Term::Value(_)]) {
+            return compare(values.remove(0), mirrored, vec![subject]);
+        }
+        compare(subject, operator, values)
+    }
+
+    fn between(self, subject: &ast::Expr, low: &ast::Expr, high: &ast::Expr) -> Result<Predicate, Error> {
+        let subject = self.value(subject)?;
+        let above = relation(Operator::GreaterEqual, self.operands([low])?)?;
+        let below = relation(Operator::LessEqual, self.operands([high])?)?;
+        Ok(Predicate::Compare(subject, vec![above, below]))
+    }
+
+    fn is_in(self, subject: &ast::Expr, query: &ast::Query) -> Result<Predicate, Error> {
+        let (value, at) = (self.value(subject)?, start(subject));
+        Ok(Predicate::Holds(Callee::In(self.subquery(query, at)?).with(vec![value], at)))
+    }
+
+    /// Lowers right operands. As in MySQL, a double-quoted word is a string, unless it names a column, as in
+    /// `pod_0 = "pod_1"`.
+    fn operands<'e>(self, exprs: impl IntoIterator<Item = &'e ast::Expr>) -> Result<Vec<Term>, Error> {
+        let operand = |expr| match strip_parens(expr) {
+            ast::Expr::Identifier(ident @ Ident { value, quote_style: Some('"'), span }) => {
+                let at = Position::from(*span);
+                self.context.charge(1, 0, at)?;
+                // A host name such as "host.example.org" would pass for an attribute.
+                let is_string = value.contains('.') && self.table().is_some();
+                let found = if is_string { None } else { self.find(std::slice::from_ref(ident), at)? };
+                self.context.charge(0, value.len(), at)?;
+                Ok(found.unwrap_or_else(|| Term::Constant(Constant::Text(value.clone()), at)))
+            }
+            _ => self.term(expr),
+        };
+        exprs.into_iter().map(operand).collect()
     }
 }
 
-fn constants(
-    expr: &Expr,
-    left: &Constant,
-    op: &BinaryOperator,
-    right: &Constant,
-) -> Result<Predicate, Error> {
-    let ordering = match (left, right) {
-        (Constant::Text(left), Constant::Text(right)) => left.partial_cmp(right),
-        _ => left.number().zip(right.number()).and_then(|(left, right)| left.partial_cmp(&right)),
+impl Term {
+    pub(super) fn into_predicate(self) -> Result<Predicate, Error> {
+        match self {
+            Self::Constant(Constant::Null, _) => Ok(Predicate::constant(false)),
+            Self::Constant(constant, at) => match constant.number() {
+                Some(number) => Ok(Predicate::constant(number != 0.0)),
+                None => {
+                    Err(Error::at(at, "expected a condition").hint("use exist(tag), or compare with a value"))
+                }
+            },
+            Self::Value(Expr { kind: ExprKind::Call(call), position }) => Ok(match *call {
+                Call { callee: Callee::Condition(predicate), .. } => predicate,
+                Call { callee, arguments } => Predicate::Holds(callee.with(arguments, position)),
+            }),
+            Self::Value(value) => Ok(Predicate::Holds(value)),
+        }
+    }
+}
+
+/// A comparison operator, and the equivalent one with the operands swapped.
+fn operators(op: &BinaryOperator) -> Option<(Operator, Operator)> {
+    Some(match op {
+        BinaryOperator::Eq | BinaryOperator::NotEq => (Operator::Equal, Operator::Equal),
+        BinaryOperator::Lt => (Operator::Less, Operator::Greater),
+        BinaryOperator::LtEq => (Operator::LessEqual, Operator::GreaterEqual),
+        BinaryOperator::Gt => (Operator::Greater, Operator::Less),
+        BinaryOperator::GtEq => (Operator::GreaterEqual, Operator::LessEqual),
+        _ => return None,
+    })
+}
+
+fn compare(subject: Term, operator: Operator, values: Vec<Term>) -> Result<Predicate, Error> {
+    let truths = values.iter().map(|value| evaluate(subject.constant()?, operator, value.constant()?));
+    if let Some(truths) = truths.collect::<Option<Vec<bool>>>() {
+        return Ok(Predicate::constant(truths.contains(&true)));
+    }
+    Ok(Predicate::Compare(subject.into_value()?, vec![relation(operator, values)?]))
+}
+
+fn relation(operator: Operator, values: Vec<Term>) -> Result<Relation, Error> {
+    Ok(Relation { operator, values: values.into_iter().map(Term::into_operand).collect::<Result<_, _>>()? })
+}
+
+/// Compares two strings or two numbers. Dashboards switch filters off with such conditions.
+fn evaluate(left: &Constant, operator: Operator, right: &Constant) -> Option<bool> {
+    let ordering: Ordering = match (left, right) {
+        (Constant::Text(left), Constant::Text(right)) => left.cmp(right),
+        (Constant::Integer(left), Constant::Integer(right)) => left.cmp(right),
+        _ => left.number()?.partial_cmp(&right.number()?)?,
     };
-    let Some(ordering) = ordering else {
-        return Err(error_at(expr, "cannot compare a number with a string"));
-    };
-    let truth = match op {
-        BinaryOperator::Eq => ordering.is_eq(),
-        BinaryOperator::NotEq => ordering.is_ne(),
-        BinaryOperator::Lt => ordering.is_lt(),
-        BinaryOperator::LtEq => ordering.is_le(),
-        BinaryOperator::Gt => ordering.is_gt(),
-        BinaryOperator::GtEq => ordering.is_ge(),
-        _ => return Err(error_at(expr, "expected a condition")),
-    };
-    Ok(Predicate::constant(truth))
+    Some(match operator {
+        Operator::Equal => ordering.is_eq(),
+        Operator::Less => ordering.is_lt(),
+        Operator::LessEqual => ordering.is_le(),
+        Operator::Greater => ordering.is_gt(),
+        Operator::GreaterEqual => ordering.is_ge(),
+        Operator::Like | Operator::LikeIgnoreCase | Operator::Match => return None,
+    })
 }

@@ -1,0 +1,182 @@
+//! The expressions that only SQL produces: calls of ClickHouse functions, windows and subqueries.
+
+use std::sync::Arc;
+
+use super::{Expr, ExprKind, Literal, Predicate, Step};
+use crate::{Position, functions::Function, render::select::Output};
+
+/// An operation that only this crate can construct, which keeps its names within the allowlist.
+#[derive(Debug, Clone, PartialEq)]
+pub struct Call {
+    pub(crate) callee: Callee,
+    pub(crate) arguments: Vec<Expr>,
+}
+
+#[derive(Debug, Clone, PartialEq)]
+pub(crate) enum Callee {
+    Null,
+    Scalar(Function),
+    /// An aggregate or window function.
+    Aggregate(Aggregation),
+    /// The start of the argument's time bucket.
+    Bucket(Step),
+    /// The first address of the argument's network, which has a prefix of this length.
+    Mask(u8),
+    /// 1 if the predicate holds, otherwise 0.
+    Condition(Predicate),
+    /// Binds the variables in this range. The argument is the body.
+    Lambda(std::ops::Range<usize>),
+    Variable(usize),
+    /// A column of a subquery in `FROM`.
+    Input {
+        source: usize,
+        column: usize,
+    },
+    /// The only value of a subquery.
+    Subquery(Arc<Subquery>),
+    /// Whether the argument is in the result of a subquery.
+    In(Arc<Subquery>),
+    /// Whether a subquery returns any row.
+    Exists(Arc<Subquery>),
+}
+
+#[derive(Debug, Clone, PartialEq)]
+pub(crate) struct Aggregation {
+    pub(crate) function: Function,
+    pub(crate) parameters: Vec<Literal>,
+    /// Whether the last argument selects the rows to aggregate.
+    pub(crate) is_conditional: bool,
+    pub(crate) window: Option<Window>,
+}
+
+#[derive(Debug, Clone, Default, PartialEq)]
+pub(crate) struct Window {
+    pub(crate) partition_by: Vec<Expr>,
+    pub(crate) order_by: Vec<Sort>,
+    pub(crate) frame: Option<Frame>,
+}
+
+/// A sort key with all of SQL's options.
+#[derive(Debug, Clone, PartialEq)]
+pub(crate) struct Sort {
+    pub(crate) value: Expr,
+    pub(crate) descending: bool,
+    pub(crate) nulls_first: bool,
+}
+
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(crate) struct Frame {
+    /// Whether offsets count rows, rather than differences of the sort key.
+    pub(crate) is_rows: bool,
+    /// Offsets from the current row. `None` means unbounded.
+    pub(crate) start: Option<i64>,
+    pub(crate) end: Option<i64>,
+}
+
+/// A compiled query that is part of a statement.
+#[derive(Debug, PartialEq)]
+pub(crate) struct Subquery {
+    pub(crate) sql: String,
+    /// The `sql` of each is its alias.
+    pub(crate) columns: Vec<Output>,
+    /// The number in the first column's alias.
+    pub(crate) first_alias: usize,
+}
+
+impl Callee {
+    pub(crate) fn with(self, arguments: Vec<Expr>, position: Position) -> Expr {
+        Expr { kind: ExprKind::Call(Box::new(Call { callee: self, arguments })), position }
+    }
+}
+
+/// Defines the traversal once for shared and once for mutable references.
+macro_rules! traversal {
+    ($children:ident, $operands:ident, $iter:ident $(, $mut:tt)?) => {
+        impl Expr {
+            /// The expressions directly below this one, including those in conditions and windows.
+            pub(crate) fn $children(&$($mut)? self) -> Vec<&$($mut)? Self> {
+                match &$($mut)? self.kind {
+                    ExprKind::EnumName(inner)
+                    | ExprKind::Negate(inner)
+                    | ExprKind::Scalar(_, inner)
+                    | ExprKind::PerSecond(inner) => vec![inner],
+                    ExprKind::Arithmetic(left, _, right) | ExprKind::Percentage(left, right) => {
+                        vec![left, right]
+                    }
+                    ExprKind::Aggregate(_, Some(filter)) => filter.$operands(),
+                    ExprKind::Call(call) => {
+                        let Call { callee, arguments } = &$($mut)? **call;
+                        let mut children: Vec<_> = arguments.$iter().collect();
+                        match callee {
+                            Callee::Condition(predicate) => children.extend(predicate.$operands()),
+                            Callee::Aggregate(Aggregation { window: Some(window), .. }) => {
+                                children.extend(window.partition_by.$iter());
+                                children.extend(window.order_by.$iter().map(|sort| &$($mut)? sort.value));
+                            }
+                            _ => {}
+                        }
+                        children
+                    }
+                    _ => vec![],
+                }
+            }
+        }
+
+        impl Predicate {
+            /// The expressions that the predicate tests or compares.
+            pub(crate) fn $operands(&$($mut)? self) -> Vec<&$($mut)? Expr> {
+                match self {
+                    Self::All(terms) | Self::Any(terms) => terms.$iter().flat_map(Self::$operands).collect(),
+                    Self::Not(inner) => inner.$operands(),
+                    Self::Exists(subject) | Self::Holds(subject) => vec![subject],
+                    Self::Compare(subject, relations) => {
+                        let values = relations.$iter().flat_map(|relation| relation.values.$iter());
+                        std::iter::once(subject).chain(values).collect()
+                    }
+                }
+            }
+        }
+    };
+}
+
+traversal!(children, operands, iter);
+traversal!(children_mut, operands_mut, iter_mut, mut);
+
+impl Expr {
+    pub(crate) fn callee(&self) -> Option<&Callee> {
+        match &self.kind {
+            ExprKind::Call(call) => Some(&call.callee),
+            _ => None,
+        }
+    }
+
+    /// Whether this expression or one below it passes the test.
+    pub(crate) fn contains(&self, test: &impl Fn(&Self) -> bool) -> bool {
+        test(self) || self.children().into_iter().any(|child| child.contains(test))
+    }
+
+    pub(crate) fn is_literal(&self) -> bool {
+        matches!(self.kind, ExprKind::Literal(_))
+    }
+
+    /// Whether the expression itself, rather than one below it, is an aggregate function.
+    pub(crate) fn is_aggregate(&self) -> bool {
+        matches!(self.kind, ExprKind::Aggregate(..))
+            || matches!(self.callee(), Some(Callee::Aggregate(Aggregation { window: None, .. })))
+    }
+
+    pub(crate) fn is_window(&self) -> bool {
+        matches!(self.callee(), Some(Callee::Aggregate(Aggregation { window: Some(_), .. })))
+    }
+
+    /// The step, if this is a time bucket of the table's own `time`.
+    pub(crate) fn step(&self) -> Option<Step> {
+        let ExprKind::Call(call) = &self.kind else { return None };
+        match (&call.callee, call.arguments.as_slice()) {
+            (Callee::Bucket(step), [Self { kind: ExprKind::Field(name), .. }]) if name == "time" => {
+                Some(*step)
+            }
+            _ => None,
+        }
+    }
+}
