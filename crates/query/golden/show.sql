@@ -138,3 +138,6 @@ SELECT arrayElement(attributes, 'db.namespace') AS c0, c0 AS c1 FROM flow_log.`l
 -- Tag display_name []
 -- at most 10000 rows
 SELECT min(id) AS c0, name AS c1 FROM flow_tag.ids WHERE (kind = 1) GROUP BY c1 ORDER BY c1 LIMIT 10000;
+
+--> SHOW TAG signal_source VALUES FROM application_map
+--> SHOW TAG host_ip VALUES FROM network

@@ -29,7 +29,7 @@ const REJECTED: &[(&str, &str, &str)] = &[
         "Expected close delimiter",
         "the line is damaged: several statements cut into one another",
     ),
-    ("tag host_ip values", "no tag or metric host_ip", "SHOW TAG lists host.ip instead"),
+    ("tag host_ip values", "cannot be filtered by other tags", "it is an attribute of hosts"),
     ("tag chost_ip values", "no tag or metric chost_ip", "machines have one name"),
     ("FROM log WHERE", "unknown table log", "no such table"),
 ];

@@ -49,6 +49,21 @@ fn conditions_of_the_manual_compile() {
 }
 
 #[test]
+fn describe_lists_the_columns_of_select_star() {
+    let Compiled::Catalog { rows: tables, .. } = compiled("SHOW TABLES") else { panic!("no tables") };
+    for table in tables {
+        let Value::Text(table) = &table[0] else { panic!("{table:?}") };
+        let (Compiled::Catalog { rows, .. }, Compiled::Select(all)) =
+            (compiled(&format!("DESCRIBE TABLE {table}")), compiled(&format!("SELECT * FROM {table}")))
+        else {
+            panic!("{table}")
+        };
+        let selected: Vec<_> = all.columns.into_iter().map(|column| Value::Text(column.name)).collect();
+        assert_eq!(rows.into_iter().map(|mut row| row.remove(0)).collect::<Vec<_>>(), selected, "{table}");
+    }
+}
+
+#[test]
 fn every_function_is_in_the_manual() {
     let Compiled::Catalog { rows, .. } = compiled("SHOW METRICS FUNCTIONS") else { panic!("no answer") };
     for row in rows {

@@ -112,7 +112,8 @@ impl<'a> Composer<'a> {
 
     fn derived(&self, mut query: Box<Derived>, usage: Usage<'_>) -> Result<Subquery, Error> {
         let is_grouped = query.is_grouped();
-        if !query.distinct && !is_grouped {
+        let is_filled = query.order_by.iter().any(|(_, fill)| fill.is_some());
+        if !query.distinct && !is_grouped && !is_filled {
             usage.drop_unused(&mut query.columns, |value| {
                 matches!(value.callee(), Some(Callee::Input { .. }))
             });

@@ -2,7 +2,7 @@
 
 use metaflow_schema::catalog::LogicalTable;
 
-use crate::plan::has_field;
+use crate::{plan::has_field, selection::Name};
 
 /// Each tag, a tag that the table needs for it, and its definition in SQL. `{}` is the side suffix.
 const TAGS: &[(&str, &str, &str)] = &[
@@ -49,6 +49,18 @@ pub(super) fn definition(family: &'static LogicalTable, name: &str) -> Option<De
         .contains("observation_point")
         .then_some("signal_source depends on the observation point, so each side's observation counts");
     (!has_field(family, name) && has_field(family, &needed)).then_some(Definition { sql, note })
+}
+
+/// The tag and table that have the values of a defined tag.
+pub(super) fn listed_as(family: &'static LogicalTable, tag: &Name) -> Option<(Name, Option<Name>)> {
+    let Definition { sql, note: _ } = definition(family, &tag.text)?;
+    let name = |text: &str| Name { text: text.to_owned(), position: tag.position };
+    let requests = Some(name("flow_log.l7_flow_log"));
+    match tag.text.as_str() {
+        "signal_source" => Some((name("signal_source"), requests)),
+        "status" => Some((name("response_status"), requests)),
+        _ => (!sql.contains('(')).then(|| (name(&sql), None)),
+    }
 }
 
 /// The per-minute table that serves an hourly or daily one.

@@ -7,6 +7,7 @@ use metaflow_schema::{
 };
 
 use super::{
+    deepflow,
     lower::{self, Context, FUNCTIONS},
     statement::{Show, ShowTarget},
     syntax::error_at,
@@ -218,6 +219,9 @@ fn tag_values(
     clock: &Clock,
 ) -> Result<Compiled, Error> {
     let source = range::source(table, request)?;
+    if let Some((tag, other)) = deepflow::listed_as(source.family, tag) {
+        return tag_values(show, &tag, other.as_ref().unwrap_or(table), request, clock);
+    }
     let context = Context::new(request, clock);
     let filter = show.filter.as_ref().map(|filter| context.row_filter(filter, source.family)).transpose()?;
     let page = Page { limit: show.limit, offset: show.offset };
