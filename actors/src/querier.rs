@@ -383,7 +383,8 @@ impl<S: QueryBackend> Querier<S> {
                 // TOO_MANY_SIMULTANEOUS_QUERIES: the server is shared with other clients.
                 // ALL_CONNECTION_TRIES_FAILED: a shard of a ClickHouse cluster is down.
                 202 | 279 => Error::Unavailable(message),
-                _ => Error::Store(message),
+                _ => metaflow_query::Error::from_engine(code, &message)
+                    .map_or(Error::Store(message), Error::Refused),
             },
         }
     }

@@ -165,11 +165,12 @@ async fn rejected_queries_never_reach_clickhouse() {
 #[tokio::test]
 async fn backend_errors_are_classified() {
     type Case = (Result<&'static [u8], u32>, fn(&Error) -> bool);
-    let cases: [Case; 8] = [
+    let cases: [Case; 9] = [
         (Err(159), |error| matches!(error, Error::TimedOut(_))),
         (Err(396), |error| matches!(error, Error::TooLarge(_))),
         (Err(241), |error| matches!(error, Error::TooLarge(_))),
         (Err(279), |error| matches!(error, Error::Unavailable(_))),
+        (Err(43), |error| matches!(error, Error::Refused(_))),
         (Err(47), |error| matches!(error, Error::Store(_))),
         (Ok(b"Code: 1. half a result"), |error| matches!(error, Error::Store(_))),
         (Ok(b""), |error| matches!(error, Error::Store(_))),

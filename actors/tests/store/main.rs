@@ -20,4 +20,5 @@ mod proxy;
 mod ranges;
 mod refusals;
 mod resources;
+mod sql;
 mod types;
