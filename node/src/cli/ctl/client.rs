@@ -60,6 +60,8 @@ pub(super) struct Client {
 pub(super) struct QueryResult {
     pub(super) columns: Vec<String>,
     pub(super) values: Vec<Vec<Value>>,
+    #[serde(default)]
+    pub(super) schemas: Vec<metaflow_api::query::ColumnSchema>,
     /// A note on how to interpret the result, or empty.
     #[serde(skip)]
     pub(super) note: String,

@@ -3,7 +3,8 @@
 use std::{env, fs};
 
 use clap::Args;
-use metaflow_api::query::{Partial, QueryRequest};
+use metaflow_api::query::{ColumnSchema, Partial, QueryRequest};
+use metaflow_query::{ResultColumn, format_time};
 use serde::Serialize;
 use serde_json::Value;
 
@@ -13,6 +14,7 @@ use super::{
     client::Marked,
     output::{Format, csv_line, document, text},
     table,
+    top::format_latency,
 };
 
 #[derive(Debug, Args)]
@@ -23,7 +25,7 @@ pub(crate) struct Arguments {
     /// table.
     #[arg(long)]
     db: Option<String>,
-    /// Time zone for dates in the query, e.g. Europe/Berlin. Default: this machine's time zone.
+    /// Time zone for dates in the query and in tables, e.g. Europe/Berlin. Default: this machine's time zone.
     #[arg(long, value_name = "ZONE")]
     timezone: Option<String>,
     #[command(flatten)]
@@ -37,13 +39,32 @@ pub(super) async fn run(
     let timezone = timezone.or_else(local_timezone).unwrap_or_default();
     let request = QueryRequest { db: db.unwrap_or_default(), sql, timezone };
     view.run(async |format| {
-        let QueryResult { columns, values, note, partial } = client.query(&request).await?;
+        let QueryResult { columns, mut values, schemas, note, partial } = client.query(&request).await?;
         if !note.is_empty() {
             metaflow_terminal::eprintln(&format_args!("note: {note}"));
+        }
+        if matches!(format, Format::Table | Format::Wide) {
+            for (value, schema) in values.iter_mut().flat_map(|row| row.iter_mut().zip(&schemas)) {
+                if let Some(text) = readable(value, schema, &request.timezone) {
+                    *value = text.into();
+                }
+            }
         }
         render(&columns, &values, partial.as_ref(), format)
     })
     .await
+}
+
+/// Formats a timestamp or a duration for people. Returns `None` for other values.
+fn readable(value: &Value, schema: &ColumnSchema, timezone: &str) -> Option<String> {
+    let number = value.as_f64()?;
+    let time = |micros: f64| format_time(micros.round() as i64, Some(timezone));
+    match (schema.label_type.as_str(), schema.unit.as_str()) {
+        ("time", _) | (_, ResultColumn::UNIX_SECONDS) => time(number * 1e6),
+        (_, ResultColumn::UNIX_MICROS) => time(number),
+        (_, "us") if number >= 0.0 => Some(format_latency(Some(number))),
+        _ => None,
+    }
 }
 
 /// The name of the local time zone, if it can be determined: this process's, or else the machine's.
@@ -112,6 +133,23 @@ mod tests {
             ("", None),
         ] {
             assert_eq!(zone_name(text).as_deref(), expected, "{text:?}");
+        }
+    }
+
+    #[test]
+    fn times_and_durations_are_readable() {
+        for (label_type, unit, value, expected) in [
+            ("time", "s", 1_767_319_445.0, Some("2026-01-02 03:04:05")),
+            ("metric", "unix_s", 1_767_319_445.0, Some("2026-01-02 03:04:05")),
+            ("tag", "unix_us", 1_767_319_445_000_001.0, Some("2026-01-02 03:04:05.000001")),
+            ("metric", "us", 999.0, Some("999us")),
+            ("metric", "us", 1_300.0, Some("1.3ms")),
+            ("metric", "us", 90_000_000.0, Some("90.00s")),
+            ("metric", "requests", 5.0, None),
+        ] {
+            let (label_type, unit) = (label_type.to_owned(), unit.to_owned());
+            let schema = ColumnSchema { label_type, unit, ..ColumnSchema::default() };
+            assert_eq!(readable(&value.into(), &schema, "Europe/Berlin").as_deref(), expected, "{value}");
         }
     }
 

@@ -84,7 +84,7 @@ fn errors(service: &ServiceStats) -> String {
     }
 }
 
-fn format_latency(micros: Option<f64>) -> String {
+pub(super) fn format_latency(micros: Option<f64>) -> String {
     match micros {
         None => "-".to_owned(),
         Some(micros) if micros < 1_000.0 => format!("{micros:.0}us"),
