@@ -57,3 +57,9 @@ EXPLAIN indexes = 1 SELECT pid AS c0 FROM event.`file_event` LIMIT 1000000;
 --> SHOW language
 -- language
 -- en
+
+--> SELECT `attribute.file_name`, app_instance FROM perf_event
+-- Tag attribute.file_name []
+-- Tag app_instance []
+-- at most 10000 rows
+SELECT k0 AS c0, multiIf((k1 = 255), if((startsWith(toString(k3), '::ffff:') AND isIPv4String(substring(toString(k3), 8))), substring(toString(k3), 8), toString(k3)), (k1 = 254), 'internet', n0) AS c1 FROM (SELECT g.*, n.name AS n0 FROM (SELECT kind, id, shown AS name FROM flow_tag.ids WHERE kind < 40) AS n RIGHT ANY JOIN (SELECT file_name AS k0, auto_instance_type AS k1, auto_instance_id AS k2, if((auto_instance_type = 255), ip, toIPv6('::')) AS k3 FROM event.`file_event` LIMIT 10000) AS g ON n.kind = g.k1 AND n.id = g.k2);

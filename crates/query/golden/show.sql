@@ -140,4 +140,13 @@ SELECT arrayElement(attributes, 'db.namespace') AS c0, c0 AS c1 FROM flow_log.`l
 SELECT min(id) AS c0, name AS c1 FROM flow_tag.ids WHERE (kind = 1) GROUP BY c1 ORDER BY c1 LIMIT 10000;
 
 --> SHOW TAG signal_source VALUES FROM application_map
+-- value | display_name | description
+-- 0 | packet | network packets
+-- 3 | ebpf | system calls and functions traced with eBPF
+-- 4 | otel | OpenTelemetry spans
+
 --> SHOW TAG host_ip VALUES FROM network
+-- Tag value []
+-- Tag display_name []
+-- at most 10000 rows
+SELECT min(arrayElement(attributes, 'ip')) AS c0, arrayElement(attributes, 'ip') AS c1 FROM flow_tag.resources FINAL WHERE ((kind = 3) AND (arrayElement(attributes, 'ip') != '')) GROUP BY c1 ORDER BY c1 LIMIT 10000;

@@ -17,6 +17,7 @@ const TAGS: &[(&str, &str, &str)] = &[
     ("pod_node_hostname", "pod_node{}", "pod_node{}"),
     ("pod_node_hostname_id", "pod_node{}", "pod_node_id{}"),
     ("time_str", "time", "toString(time)"),
+    ("attribute.file_name", "file_name", "file_name"),
     ("event_desc", "executable", "concat(event_type, ' ', process_kname)"),
     (
         "status",
@@ -30,6 +31,7 @@ const TAGS: &[(&str, &str, &str)] = &[
     ("capture_nic_type_str", "response_status", "signal_source_str"),
     // DeepFlow's value for traffic that is captured on its own host, rather than mirrored from a switch.
     ("capture_network_type", "observation_point", "toUInt8(3)"),
+    ("capture_network_type_id", "observation_point", "toUInt8(3)"),
 ];
 
 /// A tag as an expression on the table's own.
