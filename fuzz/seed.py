@@ -4,11 +4,21 @@ Seeds are derived from the test data of the crates, so that they keep up with it
 target fail are in regressions/TARGET/.
 """
 
+import gzip
 import struct
 import sys
 from pathlib import Path
 
 CRATES = Path(__file__).resolve().parent.parent / "crates"
+# The senders whose recorded requests are the seeds of each receiver.
+SENDERS = {
+    "influx": ["influx"],
+    "loki": ["loki"],
+    "otlp": ["otel"],
+    "remote_write": ["prometheus", "vmagent"],
+    "sentry": ["sentry"],
+    "skywalking": ["skywalking"],
+}
 
 
 def connections(capture):
@@ -34,6 +44,12 @@ def connections(capture):
 def queries():
     for golden in sorted(CRATES.glob("query/golden/*.sql")):
         yield from (line[4:] for line in golden.read_bytes().splitlines() if line.startswith(b"--> "))
+
+
+def promql_queries():
+    for line in (CRATES / "promql/testdata/language.test").read_bytes().splitlines():
+        if line.startswith(b"eval instant"):
+            yield line.split(maxsplit=4)[4]
 
 
 def batches():
@@ -78,11 +94,24 @@ def rocketmq():
     yield b"\0@@\0" + frame(0, request) + b"@@\1" + frame(1, response)
 
 
+def requests(sender):
+    """Removes gzip, whose checksum would fail almost every mutation."""
+    for recording in sorted(CRATES.glob(f"receivers/testdata/requests/{sender}*")):
+        path, content_type, encoding, body = recording.read_bytes().split(b"\n", 3)
+        if encoding == b"gzip":
+            encoding, body = b"", gzip.decompress(body)
+        yield b"\n".join([path, content_type, encoding, body])
+
+
 def seeds(target):
+    if target in SENDERS:
+        return [seed for sender in SENDERS[target] for seed in requests(sender)]
     if target == "capture":
         return capture_files()
     if target == "sql":
         return queries()
+    if target == "promql":
+        return promql_queries()
     if target == "batch":
         return batches()
     if target == "rocketmq":

@@ -52,7 +52,7 @@ use crate::runtime::batch_stages::{Stage, StageTracker};
 use crate::runtime::rows::{Accepted, BatchId, Labeled, Outcome, Report, Rows};
 use crate::runtime::supervisor::{Mailbox, Supervisor};
 use crate::writer;
-pub(crate) use addresses::identifies_host;
+pub(crate) use addresses::{identifies_host, name_address};
 pub use label::{Error, Input, Malformed};
 pub use named_services::NamedServices;
 pub use remote_hosts::{HostLookup, RemoteHost, RemoteHosts};

@@ -214,6 +214,10 @@ impl Store {
         ids: &[BatchId],
     ) -> Result<HashSet<BatchId>, Error> {
         let mut found = HashSet::new();
+        if !table.has_ledger() {
+            // Inserting the rows again is harmless.
+            return Ok(found);
+        }
         for ids in ids.chunks(LOOKUP_IDS_MAX) {
             for row in self.rows(&stored_batches_sql(table, partition, ids)).await? {
                 let [agent_id, seq] = row.as_slice() else {

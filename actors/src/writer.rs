@@ -210,7 +210,8 @@ impl TableWriter {
     /// Processes batches until the queue closes and all are stored.
     pub async fn run<S: StoreAccess>(self, store: S, queue: &mut mpsc::Receiver<Labeled>) {
         let Self { config, table, index, before_insert, metrics, report } = self;
-        let is_shared = config.is_shared;
+        // Without the idempotency key there is nothing to claim, and a repeated insert is harmless.
+        let is_shared = config.is_shared && table.has_ledger();
         let inserter = Inserter { store, table, before_insert, metrics, index, is_shared };
         Batcher::new(config, inserter, report).run(queue).await;
     }

@@ -121,6 +121,10 @@ test_filter() {
         say "METAFLOW_TEST_CLICKHOUSE is not set: skipping the 'replicated_clickhouse' test" >&2
         filter="($filter) and not test(replicated_clickhouse)"
     fi
+    if [ -z "${METAFLOW_TEST_PROMETHEUS:-}" ]; then
+        say "METAFLOW_TEST_PROMETHEUS is not set: skipping the 'promqltest' test" >&2
+        filter="($filter) and not test(promqltest)"
+    fi
     echo "$filter"
 }
 

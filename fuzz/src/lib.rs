@@ -3,6 +3,8 @@
 //! An input is one byte of options followed by segments. Each segment starts with `@@` and a byte of flags.
 //! There are no length fields, so inserting or deleting bytes leaves the other segments intact.
 
+pub mod receivers;
+
 use std::sync::{Arc, Once};
 
 use metaflow_protocols::{

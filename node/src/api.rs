@@ -4,3 +4,4 @@ pub(crate) mod connections;
 pub(crate) mod grpc;
 pub(crate) mod http;
 pub(crate) mod plaintext;
+pub(crate) mod receivers;

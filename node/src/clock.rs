@@ -13,6 +13,11 @@ pub(crate) fn seconds() -> u32 {
     u32::try_from(unix_time().as_secs()).unwrap_or(u32::MAX)
 }
 
+/// Unix time in nanoseconds.
+pub(crate) fn nanoseconds() -> i64 {
+    i64::try_from(unix_time().as_nanos()).unwrap_or(i64::MAX)
+}
+
 /// Unix time in milliseconds.
 pub(crate) fn milliseconds() -> u64 {
     u64::try_from(unix_time().as_millis()).unwrap_or(u64::MAX)

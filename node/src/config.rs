@@ -55,6 +55,7 @@ pub struct Config {
     pub query: Query,
     pub memory: Memory,
     pub ingest: Ingest,
+    pub receivers: Receivers,
     pub wal: Wal,
     pub store: Store,
 }
@@ -133,6 +134,18 @@ pub struct Ingest {
     /// `status` and `doctor` fail if a batch has waited this long to be stored.
     #[serde(with = "humantime_serde")]
     pub lag_max: Duration,
+}
+
+/// Limits for third-party telemetry.
+#[derive(Debug, Clone, PartialEq, Eq, Deserialize)]
+#[serde(deny_unknown_fields, default)]
+pub struct Receivers {
+    /// Maximum series with a sample in the last 20 minutes.
+    pub series_max: usize,
+    /// Maximum active series that one IP address has introduced.
+    pub sender_series_max: usize,
+    /// Requests that are decoded at a time.
+    pub decoders: NonZeroUsize,
 }
 
 /// The write-ahead log.
@@ -219,6 +232,7 @@ impl Default for Config {
             query: Query::default(),
             memory: Memory::default(),
             ingest: Ingest::default(),
+            receivers: Receivers::default(),
             wal: Wal::default(),
             store: Store::Embedded { library: None },
         }
@@ -287,6 +301,12 @@ impl Default for Ingest {
     }
 }
 
+impl Default for Receivers {
+    fn default() -> Self {
+        Self { series_max: 2_000_000, sender_series_max: 1_000_000, decoders: non_zero(2) }
+    }
+}
+
 impl Default for Wal {
     fn default() -> Self {
         Self { size_max: Size(10 * GIB), keep_free: Size(64 * MIB) }
@@ -329,6 +349,7 @@ fn check(config: &Config) -> anyhow::Result<()> {
         query,
         memory,
         ingest,
+        receivers,
         wal,
         store,
     } = config;
@@ -359,6 +380,7 @@ fn check(config: &Config) -> anyhow::Result<()> {
         ingest.future_max.as_secs() >= 60,
         "ingest.future_max is below 1m: current rows could be refused"
     );
+    ensure!(receivers.decoders.get() <= 1_024, "receivers.decoders must be 1 to 1024");
     ensure!(wal.size_max.0 >= 64 * MIB, "wal.size_max must be at least 64MiB");
     ensure!(
         !cluster.is_multi_node() || matches!(store, Store::Server { .. }),

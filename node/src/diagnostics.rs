@@ -76,6 +76,7 @@ pub(crate) struct Components {
     pub(crate) dictionary: Dictionary,
     pub(crate) pipeline: Pipeline,
     pub(crate) fleet: Fleet,
+    pub(crate) intake: Arc<metaflow_intake::Intake>,
     pub(crate) sessions: Sessions,
     /// Returns the number of open ingest streams.
     pub(crate) open_streams: Box<dyn Fn() -> u64 + Send + Sync>,

@@ -440,7 +440,8 @@ impl Agents {
         let host = HostTags { host_id: agent.host_id, vpc_id, ..HostTags::default() };
         let mut hello = wire::Hello::decode(&*agent.hello).unwrap_or_default();
         let identity = std::mem::take(&mut hello.machine_id);
-        let view = view::build(&agent.inventory, host, parent_resources(hello), dictionary)?;
+        let name = std::mem::take(&mut hello.hostname);
+        let view = view::build(&agent.inventory, host, parent_resources(hello), dictionary)?.named(&name);
         Ok(Some(view.on_machine(&identity).with_connection(agent.is_connected)))
     }
 

@@ -1,8 +1,8 @@
 //! Publishes the hosts of this node's agents as records, and looks up those that rows refer to.
 //!
-//! A host has one record with its externally visible inventory, and one per address that points to it. Only
-//! the former decides which addresses it has, so pointers are never deleted; they expire. Records do not
-//! mention the node, so an agent that moves to another one invalidates no cache. They hold strings rather
+//! A host has one record with its externally visible inventory, and one per address or name that points to
+//! it. Only the former decides which addresses it has, so pointers are never deleted; they expire. Records do
+//! not mention the node, so an agent that moves to another one invalidates no cache. They hold strings rather
 //! than IDs, so that each reader stores the dictionary entries ahead of its own rows.
 
 use std::{cell::RefCell, collections::BTreeSet, convert::Infallible, sync::Arc};
@@ -13,7 +13,7 @@ use prost::Message as _;
 use tokio::time::Instant;
 
 use super::{inventory::Inventory, view};
-use crate::labeler::{AgentView, HostLookup, HostTags, RemoteHost, identifies_host};
+use crate::labeler::{AgentView, HostLookup, HostTags, RemoteHost, identifies_host, name_address};
 use crate::metadata::dictionary::{self, Dictionary, Entry, NAMES_MAX};
 use crate::metadata::ids::IdResolver;
 use crate::metadata::placement::string_hash;
@@ -87,8 +87,9 @@ impl Publication {
         }
         let interfaces = host.inventory.iter().flat_map(|inventory| &inventory.interfaces);
         let addresses = interfaces.flat_map(|interface| &interface.addresses);
-        let addresses: Vec<_> =
-            addresses.filter_map(|address| ip_cell_from_bytes(&address.ip)).filter(identifies_host).collect();
+        let addresses =
+            addresses.filter_map(|address| ip_cell_from_bytes(&address.ip)).filter(identifies_host);
+        let addresses: Vec<_> = addresses.chain(name_address(&host.name)).collect();
         let body = host.encode_to_vec();
         let next = Self { host: string_hash(0, &body), addresses: string_hash(0, addresses.as_flattened()) };
         let record = |topic, member, body| Record {
@@ -173,7 +174,7 @@ impl HostDirectory {
             self.resources.cache_name(Kind::Host, &host.machine_id, &host.name);
             let host_id = self.dictionary.id(Kind::Host, &host.machine_id)?;
             let tags = HostTags { host_id, vpc_id, ..HostTags::default() };
-            let view = view::build(&inventory, tags, host.parents, &self.dictionary)?;
+            let view = view::build(&inventory, tags, host.parents, &self.dictionary)?.named(&host.name);
             Ok(Arc::new(view.on_machine(&host.machine_id).with_connection(host.is_connected)))
         };
         hosts.into_iter().map(|host| host.map(build).transpose()).collect()

@@ -1,5 +1,14 @@
 //! Classifies IP addresses without using any host inventory.
 
+use crate::metadata::placement::string_hash;
+
+/// The address under which a host is indexed by name, so that names share the lookups of addresses. It is in
+/// the discard prefix `100::/64` (RFC 6666), which no host uses.
+pub(crate) fn name_address(host_name: &str) -> Option<[u8; 16]> {
+    let hash = string_hash(0, host_name.to_ascii_lowercase().as_bytes());
+    (!host_name.is_empty()).then_some((0x100 << 112 | u128::from(hash)).to_be_bytes())
+}
+
 pub(super) fn is_unspecified(ip: &[u8; 16]) -> bool {
     let (head, tail) = ip.split_at(12);
     tail == [0; 4] && (head == [0; 12] || head == MAPPED)

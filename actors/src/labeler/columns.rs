@@ -11,7 +11,8 @@ use metaflow_schema::{
     address::ip_cell_from_bytes,
     column::{Field, Offsets},
     enums::Kind,
-    tables::sides::{SERVER_IP, SERVER_PORT},
+    origin::Origin,
+    tables::sides::{ORIGIN, SERVER_IP, SERVER_PORT},
     texts::StringColumn,
 };
 use metaflow_wire::{BATCH_ELEMENTS_MAX, Columns, from_zigzag};
@@ -59,6 +60,28 @@ impl BatchColumns {
         addresses
             .map(|address| ip_cell_from_bytes(address).ok_or(Malformed::Address(address.len())))
             .collect()
+    }
+
+    /// Whether the rows are third-party telemetry.
+    pub(super) fn has_origins(&self) -> bool {
+        !self.columns.cells_of(ORIGIN).is_empty()
+    }
+
+    /// Each row's argument for [`Self::origin`].
+    pub(super) fn origin_indexes(&self) -> Result<Numbers<'_>, Malformed> {
+        self.indexes("origin", ORIGIN, self.columns.strings.len())
+    }
+
+    pub(super) fn origin(&self, index: u64) -> Origin<'_> {
+        Origin::decode(self.string(index))
+    }
+
+    /// The distinct origins.
+    pub(super) fn origins(&self) -> impl Iterator<Item = Origin<'_>> {
+        let mut indexes = self.columns.cells_of(ORIGIN).to_vec();
+        indexes.sort_unstable();
+        indexes.dedup();
+        indexes.into_iter().map(|index| self.origin(index))
     }
 
     /// A column's raw values, checked against `limit`.

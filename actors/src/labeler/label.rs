@@ -4,7 +4,16 @@
 use metaflow_schema::{ColumnData, Role, Rows, Table, enums::Kind, rows::SchemaMismatch};
 use metaflow_wire as wire;
 
-use super::{RemoteHosts, columns::BatchColumns, sides, snapshot::Snapshot, tags::TagResolver};
+use super::{
+    RemoteHosts,
+    columns::BatchColumns,
+    sides,
+    snapshot::Snapshot,
+    tags::{
+        TagResolver,
+        origin::{self, OriginResolver},
+    },
+};
 use crate::metadata::ids::IdResolver;
 use crate::runtime::rows::BatchId;
 
@@ -72,7 +81,9 @@ impl<N: IdResolver> Input<'_, N> {
         let columns = wire::decode_batch(batch, table).map_err(Malformed::Batch)?;
         let text_bytes_max = wire::text_bytes_max(batch);
         let columns = BatchColumns::new(batch.rows as usize, columns, text_bytes_max)?;
-        let remote = lookup(&columns.ips()?).map_err(Error::IdResolver)?;
+        let mut addresses = columns.ips()?;
+        addresses.extend(columns.origins().flat_map(|origin| origin::host_keys(&origin)));
+        let remote = lookup(&addresses).map_err(Error::IdResolver)?;
         self.fill(table, columns, &remote)
     }
 
@@ -125,11 +136,7 @@ impl<N: IdResolver> Input<'_, N> {
                 },
             });
         }
-        let mut finder =
-            TagResolver::new(self.snapshot, agent_id, sides::last_second(table, &filled)).with_remote(remote);
-        for (end, _) in table.ends {
-            sides::resolve(&mut finder, &batch, *end, &mut filled)?;
-        }
+        self.append_tags(table, &batch, remote, &mut filled)?;
         let rows = Rows::new(table, filled).map_err(Malformed::SchemaMismatch)?;
         // Adjacent rows are usually in the same partition, so deduplicate before sorting.
         let mut partitions: Vec<u32> = rows.partitions().collect();
@@ -140,5 +147,23 @@ impl<N: IdResolver> Input<'_, N> {
             return Err(Malformed::Partitions.into());
         }
         Ok(rows)
+    }
+
+    fn append_tags(
+        &self,
+        table: &Table,
+        batch: &BatchColumns,
+        remote: &RemoteHosts,
+        filled: &mut Vec<ColumnData>,
+    ) -> Result<(), Malformed> {
+        let (snapshot, agent_id, second) =
+            (self.snapshot, self.id.agent_id, sides::last_second(table, filled));
+        if batch.has_origins() {
+            let container_id = &|id: &str| self.names.existing_id(Kind::Container, id);
+            let origins = OriginResolver { snapshot, remote, agent_id, second, container_id };
+            return sides::resolve_origins(&origins, table, batch, filled);
+        }
+        let mut finder = TagResolver::new(snapshot, agent_id, second).with_remote(remote);
+        table.ends.iter().try_for_each(|(end, _)| sides::resolve(&mut finder, batch, *end, filled))
     }
 }

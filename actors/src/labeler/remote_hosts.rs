@@ -30,7 +30,7 @@ impl RemoteHosts {
         addresses: &[[u8; 16]],
     ) -> Result<Self, dictionary::Error> {
         let mut found = Self::default();
-        let Some(agent) = snapshot.agent(agent_id) else { return Ok(found) };
+        let agent = snapshot.observer(agent_id);
         found.add(lookup, agent, addresses.to_vec())?;
         let targets = addresses.iter().flat_map(|ip| {
             let hosts = found.at(ip).iter().map(|(_, host)| &**host).chain(agent.has(ip).then_some(agent));

@@ -7,7 +7,10 @@ use foldhash::{HashMap, HashMapExt as _};
 use metaflow_schema::{
     ColumnData, Role, Table,
     address::ip_cell,
-    tables::sides::{CLIENT_IP, CLIENT_PID, PID, PROTOCOL, SERVER_IP, SERVER_PID, SERVER_PORT},
+    enums::ObservationPoint,
+    tables::sides::{
+        CLIENT_IP, CLIENT_PID, OBSERVATION_POINT, PID, PROTOCOL, SERVER_IP, SERVER_PID, SERVER_PORT,
+    },
     tags::{self, Tags},
 };
 
@@ -15,7 +18,7 @@ use super::{
     Malformed,
     columns::BatchColumns,
     snapshot::ServerAddress,
-    tags::{Peer, TagResolver},
+    tags::{Peer, TagResolver, origin::OriginResolver},
 };
 
 /// Identifies a peer by the batch's own indexes and numbers.
@@ -96,15 +99,56 @@ pub(super) fn resolve(
     Ok(())
 }
 
-fn expand(
-    keys: impl ExactSizeIterator<Item = Key>,
-    mut find: impl FnMut(&Key) -> Tags,
+/// Appends the tag columns of rows from third-party telemetry. The source of a span is its client or its
+/// server, depending on its kind; an internal span is both.
+pub(super) fn resolve_origins(
+    finder: &OriginResolver<'_>,
+    table: &Table,
+    batch: &BatchColumns,
+    out: &mut Vec<ColumnData>,
+) -> Result<(), Malformed> {
+    let (origins, addresses) = (batch.origin_indexes()?, batch.ips()?);
+    let address = |at: u64| addresses.get(at as usize).copied().unwrap_or_default();
+    let services = match table.columns().iter().position(|column| column.name == "app_service_id") {
+        Some(at) => out[at].clone(),
+        None => ColumnData::U32(vec![0; batch.rows]),
+    };
+    let points = batch.numbers("observation_point", OBSERVATION_POINT, u8::MAX.into())?;
+    let clients = batch.indexes("client_ip", CLIENT_IP, addresses.len())?;
+    let servers = batch.indexes("server_ip", SERVER_IP, addresses.len())?;
+    let ports = batch.numbers("server_port", SERVER_PORT, u16::MAX.into())?;
+    for (end, _) in table.ends {
+        // The address index and port, if this side is not the source.
+        let peer = |row| match (end, ObservationPoint::from_number(points.at(row) as u8)) {
+            (tags::RowSide::Client, Some(ObservationPoint::ServerApp)) => Some((clients.at(row), 0)),
+            (tags::RowSide::Server, Some(ObservationPoint::ClientApp)) => {
+                Some((servers.at(row), ports.at(row)))
+            }
+            _ => None,
+        };
+        let keys = (0..batch.rows).map(|row| (origins.at(row), services.number(row) as u32, peer(row)));
+        let find = |&(origin, service, peer): &(u64, u32, Option<(u64, u64)>)| match peer {
+            None => finder.source(&batch.origin(origin), service),
+            Some((at, port)) => {
+                let server = ServerAddress { ip: address(at), port: port as u16, ip_protocol: 6 };
+                let peer = Peer { ip: server.ip, pid: 0, is_server: port != 0, server };
+                finder.peer(&batch.origin(origin), &peer)
+            }
+        };
+        expand(keys, find, out);
+    }
+    Ok(())
+}
+
+fn expand<K: Copy + Eq + std::hash::Hash>(
+    keys: impl ExactSizeIterator<Item = K>,
+    mut find: impl FnMut(&K) -> Tags,
     out: &mut Vec<ColumnData>,
 ) {
-    let mut known: HashMap<Key, u32> = HashMap::new();
+    let mut known: HashMap<K, u32> = HashMap::new();
     let mut distinct: Vec<Tags> = Vec::new();
     let mut of_row: Vec<u32> = Vec::with_capacity(keys.len());
-    let mut last: Option<(Key, u32)> = None;
+    let mut last: Option<(K, u32)> = None;
     for key in keys {
         let index = match last {
             Some((before, index)) if before == key => index,

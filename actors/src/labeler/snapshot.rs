@@ -12,7 +12,7 @@ use foldhash::{HashMap, HashMapExt as _};
 
 use super::{
     NamedServices, RemoteHost,
-    addresses::{identifies_host, is_unspecified},
+    addresses::{identifies_host, is_unspecified, name_address},
     resources::{ResourceKey, ResourceTags, Resources},
     shared_map::SharedMap,
 };
@@ -132,6 +132,8 @@ pub struct AgentView {
     listeners: Box<[(ServerAddress, u32)]>,
     /// Interface addresses, sorted.
     addresses: Vec<[u8; 16]>,
+    /// The host's name, as a [`name_address`].
+    name: Option<[u8; 16]>,
     /// The host's display address.
     address: Option<[u8; 16]>,
     /// Longest prefix first.
@@ -169,6 +171,11 @@ impl AgentView {
     pub fn on_machine(self, identity: &str) -> Self {
         let machine_id = metaflow_wire::host_machine_id(identity);
         Self { machine: BuildHasherDefault::<DefaultHasher>::default().hash_one(machine_id), ..self }
+    }
+
+    /// Sets the host name, by which third-party telemetry can refer to the host.
+    pub fn named(self, host_name: &str) -> Self {
+        Self { name: name_address(host_name), ..self }
     }
 
     /// Sets whether the agent is connected to a node.
@@ -210,6 +217,10 @@ impl AgentView {
 
     pub(super) fn process(&self, pid: u32) -> Option<&ProcessTags> {
         if pid == 0 { None } else { self.processes.get(&pid) }
+    }
+
+    pub(super) fn processes(&self) -> impl Iterator<Item = &ProcessTags> {
+        self.processes.values()
     }
 
     /// The process that had this PID at that second. `None` if the only known process started later.
@@ -258,12 +269,13 @@ impl AgentView {
     }
 
     pub(super) fn has(&self, ip: &[u8; 16]) -> bool {
-        self.addresses.binary_search(ip).is_ok()
+        self.addresses.binary_search(ip).is_ok() || self.name == Some(*ip)
     }
 
-    /// The addresses at which other hosts can reach this one, each with its VPC, sorted.
+    /// The addresses at which other hosts can reach this one, and its name, each with its VPC.
     fn reachable(&self) -> Vec<(u32, [u8; 16])> {
-        self.addresses.iter().filter(|ip| identifies_host(ip)).map(|ip| (self.host.vpc_id, *ip)).collect()
+        let addresses = self.addresses.iter().filter(|ip| identifies_host(ip));
+        addresses.chain(&self.name).map(|ip| (self.host.vpc_id, *ip)).collect()
     }
 }
 
@@ -316,6 +328,8 @@ pub struct Snapshot {
     agents: SharedMap<u32, Arc<AgentView>>,
     /// Keyed by VPC and address.
     owners: Owners,
+    /// An empty view in the agents' VPC, from which the rows of a node are resolved.
+    outside: Arc<AgentView>,
     services: Arc<NamedServices>,
     resources: Resources,
 }
@@ -347,9 +361,10 @@ impl Snapshot {
     /// Returns a copy with these agents updated, or removed if `None`. Each agent may appear only once.
     pub fn with<K: Into<Option<Arc<AgentView>>>>(&self, changed: impl IntoIterator<Item = (u32, K)>) -> Self {
         let (mut agents, mut owners) = (self.agents.clone(), self.owners.clone());
-        let mut is_exact = true;
+        let (mut is_exact, mut vpc_id) = (true, self.outside.host.vpc_id);
         for (agent_id, known) in changed {
             let (known, part) = (known.into(), agents.shard_mut(&agent_id));
+            vpc_id = known.as_ref().map_or(vpc_id, |known| known.host.vpc_id);
             let after = known.as_deref().map(AgentView::reachable).unwrap_or_default();
             let before = match known {
                 Some(known) => part.insert(agent_id, known),
@@ -365,7 +380,13 @@ impl Snapshot {
             owners = owners_of(&agents);
         }
         let (services, resources) = (Arc::clone(&self.services), self.resources.clone());
-        Self { agents, owners, services, resources }
+        let outside = AgentView { host: HostTags { vpc_id, ..HostTags::default() }, ..AgentView::default() };
+        Self { agents, owners, outside: Arc::new(outside), services, resources }
+    }
+
+    /// The view from which a producer's addresses are resolved: its own, if it is an agent.
+    pub(super) fn observer(&self, agent_id: u32) -> &AgentView {
+        self.agent(agent_id).unwrap_or(&self.outside)
     }
 
     /// The view for labeling an agent's own rows.

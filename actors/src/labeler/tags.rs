@@ -18,6 +18,8 @@
 //! [`choose_auto_tags`] derives the instance and service from these tags. An operator-defined service
 //! ([`super::NamedServices`]) takes precedence over all others.
 
+pub(super) mod origin;
+
 use std::rc::Rc;
 
 use foldhash::{HashMap, HashMapExt as _};
@@ -89,7 +91,10 @@ struct AddressMatch<'a> {
 
 impl<'a> TagResolver<'a> {
     pub(super) fn new(snapshot: &'a Snapshot, agent_id: u32, second: u32) -> Self {
-        let agent = snapshot.agent(agent_id);
+        Self::from_view(snapshot, snapshot.agent(agent_id), second)
+    }
+
+    fn from_view(snapshot: &'a Snapshot, agent: Option<&'a AgentView>, second: u32) -> Self {
         let network = agent.map_or_else(Network::default, |agent| snapshot.resources().network_of(agent));
         let (places, hosts, services) = (HashMap::new(), HashMap::new(), HashMap::new());
         Self { snapshot, remote: None, agent, network, second, places, hosts, services }

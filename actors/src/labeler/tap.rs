@@ -9,7 +9,12 @@ use std::sync::{
     atomic::{AtomicU64, AtomicUsize, Ordering},
 };
 
-use metaflow_schema::{ColumnData, enums::ObservationPoint, tables::L7_FLOW_LOG, texts::shortened};
+use metaflow_schema::{
+    ColumnData,
+    enums::{ObservationPoint, SignalSource},
+    tables::L7_FLOW_LOG,
+    texts::shortened,
+};
 use tokio::sync::mpsc;
 
 use crate::runtime::rows::Rows;
@@ -155,7 +160,10 @@ impl TapFilter {
         let has = |list: &Option<Vec<u8>>, column: &str, row: usize| {
             list.as_ref().is_none_or(|list| list.contains(&number(rows, column, row)))
         };
+        // A span describes a request that an agent has usually observed as well.
+        let is_span = |row| number::<u8>(rows, "signal_source", row) == SignalSource::Otel as u8;
         let mut wanted = (0..rows.len())
+            .filter(|row| !is_span(*row))
             .filter(|row| has(protocols, "l7_protocol", *row) && has(statuses, "response_status", *row));
         let picked = wanted.by_ref().take(REQUESTS_PER_BATCH_MAX).map(|row| call(agent_id, rows, row));
         let mut calls: Vec<TappedRequest> = picked.collect();

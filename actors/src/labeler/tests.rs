@@ -2,6 +2,7 @@
 
 mod actor;
 mod hostile;
+mod origins;
 mod pods;
 mod tables;
 
@@ -34,6 +35,10 @@ impl IdResolver for FakeDictionary {
     fn ids(&self, wanted: &[(Kind, &str)]) -> Result<Vec<u32>, Infallible> {
         *self.requests.borrow_mut() += 1;
         Ok(wanted.iter().map(|(kind, name)| self.id(*kind, name)).collect())
+    }
+
+    fn existing_id(&self, kind: Kind, name: &str) -> Option<u32> {
+        self.ids.borrow().get(&(kind, name.to_owned())).copied()
     }
 
     fn may_exist(&self, _kind: Kind, id: u32) -> bool {
@@ -107,6 +112,7 @@ fn view(
             subnet_id: numbers.id(Kind::Subnet, &format!("{}/{}", subnet.0, subnet.1)),
         }],
     )
+    .named(host)
 }
 
 /// Two hosts in one subnet, both with the bridge address 172.17.0.1.

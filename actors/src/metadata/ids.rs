@@ -62,6 +62,11 @@ pub trait IdResolver {
         self.ids(wanted)
     }
 
+    /// The ID of a value that already has one.
+    fn existing_id(&self, _kind: Kind, _name: &str) -> Option<u32> {
+        None
+    }
+
     /// Whether some node may have assigned this ID. Rows carry the agent ID that the agent claims, and an
     /// unassigned one would never resolve.
     fn may_exist(&self, kind: Kind, id: u32) -> bool;

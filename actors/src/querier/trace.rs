@@ -114,7 +114,7 @@ impl<S: QueryBackend> Querier<S> {
     async fn fetch_full_rows(&self, known: &RowSet, now: u32) -> Result<Vec<Row>, Error> {
         let mut whole = RowSet::default();
         self.look_up(keys::full_rows(&known.rows), now, &mut whole, |row| {
-            known.seen.contains(&row.lookup_key())
+            known.seen.contains(&(row.lookup_key(), 0))
         })
         .await?;
         let mut found = HashMap::new();
@@ -149,7 +149,8 @@ impl<S: QueryBackend> Querier<S> {
 #[derive(Default)]
 struct RowSet {
     rows: Vec<Row>,
-    seen: HashSet<LookupKey>,
+    /// Each key with [`Row::span_key`], which lookups do not read.
+    seen: HashSet<(LookupKey, u64)>,
     truncated: bool,
 }
 
@@ -160,7 +161,7 @@ impl RowSet {
         for row in rows.into_iter().filter(|row| wanted(row)) {
             if self.seen.len() >= ROWS_MAX {
                 self.truncated = true;
-            } else if self.seen.insert(row.lookup_key()) {
+            } else if self.seen.insert((row.lookup_key(), row.span_key())) {
                 self.rows.push(row);
             }
         }

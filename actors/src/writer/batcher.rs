@@ -134,7 +134,7 @@ impl<S: StoreAccess> Batcher<S> {
         self.inserter.metrics.stages.enter(id, Stage::Collecting(self.inserter.table));
         self.pending.insert(id, PendingBatch { blocks: blocks.len(), failure: None, permit });
         for block in blocks {
-            self.collect(id, maybe_duplicate && self.config.is_shared, block);
+            self.collect(id, maybe_duplicate && self.inserter.is_shared, block);
         }
         self.count_waiting();
     }

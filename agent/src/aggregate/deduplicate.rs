@@ -66,12 +66,12 @@ struct Side {
 
 impl Side {
     fn new(point: ObservationPoint, endpoints: &FlowEndpoints) -> Self {
-        use ObservationPoint::{Client, ClientProcess, Local, Rest, Server, ServerProcess};
+        use ObservationPoint::{Local, Server, ServerProcess};
         let connection = Connection::new(endpoints);
         let address = match point {
-            // The client may be in a container that is too new to be known as local.
-            Client | ClientProcess | Rest => SocketAddr::new(endpoints.client_ip, endpoints.client_port),
             Server | ServerProcess | Local => SocketAddr::new(endpoints.server_ip, endpoints.server_port),
+            // Includes `Rest`, because the client may be in a container that is too new to be known as local.
+            _ => SocketAddr::new(endpoints.client_ip, endpoints.client_port),
         };
         Self { connection, is_low: address == connection.low }
     }
@@ -114,6 +114,10 @@ impl Source {
             | ObservationPoint::Client
             | ObservationPoint::Server
             | ObservationPoint::Local => Self::Packets,
+            // Spans do not pass through here.
+            ObservationPoint::ClientApp | ObservationPoint::ServerApp | ObservationPoint::App => {
+                Self::Process
+            }
         }
     }
 }

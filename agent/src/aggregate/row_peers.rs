@@ -216,6 +216,9 @@ fn is_resolved(peers: &RowPeers) -> bool {
         ObservationPoint::Local => peers.client_pid != 0 && peers.server_pid != 0,
         ObservationPoint::Client | ObservationPoint::ClientProcess => peers.client_pid != 0,
         ObservationPoint::Server | ObservationPoint::ServerProcess => peers.server_pid != 0,
-        ObservationPoint::Rest => true,
+        ObservationPoint::Rest
+        | ObservationPoint::ClientApp
+        | ObservationPoint::ServerApp
+        | ObservationPoint::App => true,
     }
 }

@@ -53,7 +53,7 @@ async fn kill_after(agent: &Replay<'_>, milliseconds: u64) -> Result<()> {
 /// Number of stored rows for every batch, across all tables.
 async fn stored(node: &Node) -> Result<BTreeMap<u64, u64>> {
     let mut all = BTreeMap::new();
-    for table in TABLES.iter().filter(|table| table.database != "flow_tag") {
+    for table in TABLES.iter().filter(|table| table.has_ledger()) {
         for (seq, rows) in stored_batches(node, table.database, table.name, "killed").await? {
             ensure!(all.insert(seq, rows).is_none(), "batch {seq:#x} is in two tables");
         }

@@ -5,6 +5,7 @@
 -- profile
 -- event
 -- host
+-- telemetry
 
 --> SHOW TABLES
 -- name | database | datasources | description
@@ -18,6 +19,10 @@
 -- file_event | event | file_event | File events: one row per slow read, write or sync
 -- process_event | event | process_event | Process events: one row per start, exec, fatal signal, out-of-memory event and exit
 -- device | host | device | Disk and network interface activity, reported every ten seconds
+-- series | telemetry | series | Series of third-party metrics, with their labels and tags
+-- samples | telemetry | samples | Samples of third-party metrics
+-- exemplars | telemetry | exemplars | Exemplars of third-party metrics
+-- logs | telemetry | logs | Log records and errors from applications
 
 --> SHOW TAG pod VALUES FROM application
 -- Tag value []
@@ -51,6 +56,9 @@ WITH (SELECT groupArray(id) FROM flow_tag.ids WHERE ((kind = 6) AND ((name = 'xx
 -- 3 | c-p | client process
 -- 4 | s-p | server process
 -- 5 | local | client and server are both on this host (loopback)
+-- 6 | c-app | client or producer span reported by an application
+-- 7 | s-app | server or consumer span reported by an application
+-- 8 | app | internal span reported by an application
 
 --> SHOW METRICS FUNCTIONS
 -- name | arguments | description

@@ -11,6 +11,7 @@ mod lookups;
 pub(crate) mod peers;
 mod regexes;
 pub(crate) mod select;
+mod series;
 
 use std::fmt::Write as _;
 
@@ -203,6 +204,14 @@ impl Sql {
             0 => Self::Integer(0),
             1 => operands.remove(0),
             _ => Self::Infix("OR", operands),
+        }
+    }
+
+    /// The top-level `AND` terms of a condition.
+    pub(crate) fn terms(&self) -> Vec<&Self> {
+        match self {
+            Self::Infix("AND", terms) => terms.iter().flat_map(Self::terms).collect(),
+            _ => vec![self],
         }
     }
 

@@ -160,7 +160,8 @@ static VOCABULARY: LazyLock<HashSet<String>> = LazyLock::new(|| {
          sampled forwarded is_relayed relayed abandoned amount amounts margin settled with_margins totals \
          checksum step balances first last matched change it row rows keys span spans span_keys \
          LEFT INNER CROSS FULL SEMI ANTI QUALIFY ROWS NULLS FIRST INTERSECT EXCEPT REPLACE materialize \
-         toUInt16 toIPv6OrDefault fromUnixTimestamp64Micro toIntervalDay k v";
+         toUInt16 toIPv6OrDefault fromUnixTimestamp64Micro toIntervalDay k v \
+         USING toDate day reinterpretAsUInt64";
     let Ok(Compiled::Catalog { rows, .. }) = compile("SHOW FUNCTIONS", &REQUEST) else { panic!("no list") };
     let functions = rows.iter().filter_map(|row| match &row[0] {
         Value::Text(name) => Some(name.as_str()),

@@ -10,7 +10,7 @@ use crate::{
     column::{Column, Role, Type},
     enums::{EnumValue, Kind},
     metrics::Metric,
-    tables::{TABLES, Table},
+    tables::{SAMPLES, SERIES, TABLES, Table},
 };
 
 /// A set of physical tables that queries address by one name.
@@ -214,6 +214,13 @@ impl LogicalTable {
         for column in columns.iter().filter(|column| !server_only || column.side != "_0") {
             push_tags(column, table, &mut tags);
         }
+        if std::ptr::eq(table, &SAMPLES) {
+            // Queries join each sample to its series.
+            let is_own = |column: &&Column| columns.iter().any(|own| own.name == column.name);
+            for column in SERIES.columns().iter().filter(|column| !is_own(column)) {
+                push_tags(column, table, &mut tags);
+            }
+        }
         for tag in tags.iter_mut().filter(|_| server_only) {
             (tag.name, tag.side) = (tag.base.clone(), "");
         }
@@ -301,8 +308,10 @@ fn push_tags(column: &Column, table: &Table, tags: &mut Vec<Tag>) {
         }
         Role::Plain => match column.cells {
             Type::Text | Type::LowCardinality => push(stem, TagValue::Text { column: own() }),
-            // Individual attributes are addressed by key, as in `attribute.db.namespace`.
-            Type::Map | Type::LowCardinalityMap => push("attribute", TagValue::Map { column: own() }),
+            // Entries are addressed by key, as in `attribute.db.namespace` and `label.job`.
+            Type::Map | Type::LowCardinalityMap => {
+                push(stem.strip_suffix('s').unwrap_or(stem), TagValue::Map { column: own() });
+            }
             Type::Micros => push(stem, TagValue::Micros { column: own() }),
             Type::Ip => push(stem, TagValue::Address { column: own() }),
             Type::U8

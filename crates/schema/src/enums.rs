@@ -138,6 +138,12 @@ enumeration! {
         ServerProcess = 4 "s-p",
         /// client and server are both on this host (loopback)
         Local = 5 "local",
+        /// client or producer span reported by an application
+        ClientApp = 6 "c-app",
+        /// server or consumer span reported by an application
+        ServerApp = 7 "s-app",
+        /// internal span reported by an application
+        App = 8 "app",
     }
 }
 
@@ -148,7 +154,7 @@ enumeration! {
         Packet = 0 "packet",
         /// system calls and functions traced with eBPF
         Ebpf = 3 "ebpf",
-        /// OpenTelemetry spans
+        /// spans from OpenTelemetry, SkyWalking or Sentry
         Otel = 4 "otel",
     }
 }
@@ -250,6 +256,8 @@ enumeration! {
         Lb = 19 "lb",
         /// NAT gateway
         NatGateway = 20 "natgw",
+        /// service named by its own telemetry
+        AppService = 21 "app_service",
         /// HTTP method, SQL verb, Redis command
         RequestType = 40 "request_type",
         /// host name, database
@@ -277,7 +285,8 @@ impl Kind {
     /// `flow_tag.resources`. A resource without metadata, such as a region that only appears in `agent.toml`,
     /// is displayed by its key.
     pub const fn has_keys(self) -> bool {
-        (self as u8) < RESOURCE_KINDS_END && !matches!(self, Self::Process | Self::Unit | Self::Agent)
+        (self as u8) < RESOURCE_KINDS_END
+            && !matches!(self, Self::Process | Self::Unit | Self::Agent | Self::AppService)
     }
 }
 
@@ -309,6 +318,28 @@ enumeration! {
         Caller = 5 "caller",
         /// address of a pod, service or other resource from a discovery provider such as Kubernetes
         Resource = 6 "resource",
+        /// process, container or pod that third-party telemetry names
+        Attributes = 7 "attributes",
+    }
+}
+
+enumeration! {
+    /// The level of a log record. Each covers four of OpenTelemetry's severity numbers.
+    LogLevel {
+        /// the sender gave none
+        Unknown = 0 "unknown",
+        /// severity 1 to 4
+        Trace = 1 "trace",
+        /// severity 5 to 8
+        Debug = 2 "debug",
+        /// severity 9 to 12
+        Info = 3 "info",
+        /// severity 13 to 16
+        Warn = 4 "warn",
+        /// severity 17 to 20
+        Error = 5 "error",
+        /// severity 21 to 24
+        Fatal = 6 "fatal",
     }
 }
 

@@ -13,6 +13,7 @@ pub mod enums;
 pub mod epochs;
 pub mod histogram;
 pub mod metrics;
+pub mod origin;
 pub mod reference;
 pub mod rows;
 pub mod tables;

@@ -15,10 +15,20 @@ pub enum Source {
     /// The latency of a single request. 0 means no value and is ignored.
     SingleLatency { column: &'static str },
     /// The sum of the numerator columns divided by the sum of the denominator columns, or null if that is 0.
-    /// With `percentage`, the result is clamped to 0..1.
+    /// With `percentage`, the result is clamped to 0..1. Without a denominator, this is a gauge.
     Ratio { numerator: &'static [&'static str], denominator: &'static [&'static str], percentage: bool },
     /// Number of rows.
     Rows,
+}
+
+impl Source {
+    /// The column of a gauge, of which every row is one sample, even if it is 0.
+    pub const fn gauge(self) -> Option<&'static str> {
+        match self {
+            Self::Ratio { numerator: [column], denominator: [], .. } => Some(*column),
+            _ => None,
+        }
+    }
 }
 
 /// A metric declaration.
@@ -299,6 +309,26 @@ pub(crate) const DEVICE: &[Metric] = &[
     LOG_COUNT,
 ];
 
+pub(crate) const ROWS_ONLY: &[Metric] = &[LOG_COUNT];
+
+pub(crate) const SAMPLES: &[Metric] = &[
+    quotient("value", "", &["value"], &[], "value of the sample"),
+    quotient(
+        "value_bits",
+        "",
+        &["value_bits"],
+        &[],
+        "the value's IEEE 754 bits; a query that uses them also gets stale markers and resent samples",
+    ),
+    LOG_COUNT,
+];
+
+pub(crate) const EXEMPLARS: &[Metric] =
+    &[quotient("value", "", &["value"], &[], "observed value"), LOG_COUNT];
+
+/// The expression of the metric `value_bits`.
+pub const VALUE_BITS: &str = "reinterpretAsUInt64(value)";
+
 /// Columns that are computed at query time: name, logical table, expression.
 pub const COMPUTED: &[(&str, &str, &str)] = &[
     ("request", "l7_flow_log", "(l7_type IN (0, 2)) * (1 + toUInt64(sampled_out))"),
@@ -309,6 +339,7 @@ pub const COMPUTED: &[(&str, &str, &str)] = &[
     ("success", "l7_flow_log", "(response_status = 0) * (1 + toUInt64(sampled_out))"),
     ("success", "application", "toUInt64(greatest(toInt64(response) - client_error - server_error, 0))"),
     ("success", "application_map", "toUInt64(greatest(toInt64(response) - client_error - server_error, 0))"),
+    ("value_bits", "samples", VALUE_BITS),
     ("rrt_delays", "application", LATENCIES),
     ("rrt_counts", "application", COUNTS),
     ("rrt_delays", "application_map", LATENCIES),

@@ -135,6 +135,7 @@ fn tag_rows<'a>(out: &mut String, tags: impl Iterator<Item = &'a Tag>) {
 
 fn kind_of(source: Source) -> &'static str {
     match source {
+        _ if source.gauge().is_some() => "gauge",
         Source::Counter(_) | Source::Rows => "counter",
         Source::Latency { .. } | Source::SingleLatency { .. } => "latency",
         Source::Ratio { percentage: true, .. } => "fraction, 0 to 1",

@@ -9,14 +9,18 @@ mod host;
 mod network;
 pub mod process;
 pub mod sides;
+pub mod telemetry;
+#[cfg(test)]
+mod tests;
 
 use std::sync::{PoisonError, RwLock};
 
 use crate::{
-    column::{BatchField, Column, Declared, Field, SIDES},
+    column::{BatchField, Column, Declared, Field, Role, SIDES},
     metrics::{self, Metric},
     tags::{self, RowSide},
 };
+pub use telemetry::{EXEMPLARS, LOGS, SAMPLES, SERIES};
 
 /// The time span of a partition. Retention is enforced by dropping whole partitions.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -250,6 +254,11 @@ impl Table {
             .iter()
             .flat_map(|(part, first)| part.iter().map(|declared| Column::new(declared, "", *first)));
         own.chain(self.ends.iter().flat_map(|(_, side)| tags::columns(side))).collect()
+    }
+
+    /// Whether rows carry their batch's idempotency key. If not, the table itself replaces repeated rows.
+    pub fn has_ledger(&self) -> bool {
+        self.columns().iter().any(|column| column.role == Role::Ledger)
     }
 
     /// Finds a table by its number in batches.
@@ -500,7 +509,7 @@ pub static APPLICATION_MAP_1M: Table = per_minute(
 );
 
 /// All tables.
-pub static TABLES: [&Table; 11] = [
+pub static TABLES: [&Table; 15] = [
     &L4_FLOW_LOG,
     &L7_FLOW_LOG,
     &NETWORK_MAP_1S,
@@ -511,70 +520,9 @@ pub static TABLES: [&Table; 11] = [
     &FILE_EVENT,
     &PROCESS_EVENT,
     &DEVICE,
+    &SERIES,
+    &SAMPLES,
+    &EXEMPLARS,
+    &LOGS,
     &DICTIONARY,
 ];
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-    use crate::column::Role;
-
-    #[test]
-    fn sort_keys_and_metrics_reference_existing_columns() {
-        for table in TABLES {
-            let columns = table.columns();
-            let has = |name: &str| {
-                columns.iter().any(|column| column.name == name)
-                    || metrics::COMPUTED
-                        .iter()
-                        .any(|(computed, family, _)| *computed == name && *family == table.family)
-            };
-            for name in table.order_by.iter().copied().chain(table.indexes.iter().map(|index| index.column)) {
-                assert!(has(name) || name.ends_with("(time)"), "{}: {name}", table.name);
-            }
-            for metric in table.metrics {
-                let sources: Vec<String> = match metric.source {
-                    metrics::Source::Counter(names) => names.iter().map(ToString::to_string).collect(),
-                    metrics::Source::Latency { prefix } => {
-                        ["sum", "count", "max"].iter().map(|part| format!("{prefix}_{part}")).collect()
-                    }
-                    metrics::Source::SingleLatency { column } => vec![column.to_owned()],
-                    metrics::Source::Ratio { numerator, denominator, .. } => {
-                        numerator.iter().chain(denominator).map(ToString::to_string).collect()
-                    }
-                    metrics::Source::Rows => vec![],
-                };
-                for source in sources {
-                    assert!(has(&source), "{}: metric {} needs {source}", table.name, metric.name);
-                }
-            }
-            let mut names: Vec<_> = columns.iter().map(|column| &column.name).collect();
-            names.sort_unstable();
-            names.dedup();
-            assert_eq!(names.len(), columns.len(), "{} has a column twice", table.name);
-        }
-    }
-
-    #[test]
-    fn request_log_rows_carry_more_than_a_hundred_columns() {
-        let columns = L7_FLOW_LOG.columns();
-        let tags = columns.iter().filter(|column| !column.side.is_empty()).count();
-        assert!(columns.len() >= 100 && tags >= 50, "{} columns, {tags} tags", columns.len());
-        assert_eq!(columns.iter().filter(|column| column.role == Role::Ledger).count(), 1);
-    }
-
-    #[test]
-    fn table_numbers_and_fields_are_unique() {
-        let mut numbers: Vec<_> = TABLES.iter().map(|table| table.number).collect();
-        numbers.sort_unstable();
-        numbers.dedup();
-        assert_eq!(numbers.len(), TABLES.len(), "two tables have one number");
-        for table in TABLES {
-            let mut fields: Vec<_> = table.columns().iter().filter_map(|column| column.field).collect();
-            let columns = fields.len();
-            fields.sort_unstable();
-            fields.dedup();
-            assert_eq!(fields.len(), columns, "{}: two columns have one field", table.name);
-        }
-    }
-}

@@ -62,9 +62,12 @@ const IMPORTS: &[(&str, &[&str], bool)] = &[
 
 /// Code without I/O, which takes time, bytes and names as arguments.
 const PURE: &[&str] = &[
+    "crates/intake/src/",
+    "crates/promql/src/",
     "crates/query/src/",
     "crates/schema/src/",
     "crates/protocols/src/",
+    "crates/receivers/src/",
     "agent/src/network/flow",
     "agent/src/network/packet",
     "agent/src/ebpf/correlation",

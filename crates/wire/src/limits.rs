@@ -3,7 +3,7 @@
 use crate::{BATCH_ELEMENTS_MAX, BATCH_ROWS_MAX, Batch, COLUMNS_BYTES_MAX, TEXT_BYTES_MAX};
 
 /// Maximum number of string columns in a table.
-const STRINGS_PER_ROW: usize = 17;
+const STRINGS_PER_ROW: usize = 18;
 /// Client and server.
 const ADDRESSES_PER_ROW: usize = 2;
 /// Bytes of shared strings, such as hosts and user agents, in a typical request.

@@ -22,7 +22,7 @@ use tokio::{
 };
 use tokio_util::{either::Either, sync::CancellationToken, task::TaskTracker};
 
-use crate::api::plaintext;
+use crate::api::{plaintext, receivers::SenderAddress};
 use crate::telemetry::metrics::{Connections, Listener};
 use slots::{Lease, Policy, Slots};
 pub(crate) use slots::{Rank, Slot};
@@ -42,6 +42,15 @@ const WARNING_INTERVAL: Duration = Duration::from_secs(60);
 
 /// An accepted connection, with or without TLS.
 pub(crate) type Stream = Either<TcpStream, Box<ServerStream>>;
+
+/// The client's address; `None` if it has disconnected.
+pub(super) fn sender_address(stream: &Stream) -> Option<SenderAddress> {
+    let socket = match stream {
+        Either::Left(socket) => socket,
+        Either::Right(tls) => tls.get_ref().0,
+    };
+    socket.peer_addr().ok().map(|address| SenderAddress(address.ip()))
+}
 
 /// A server's connection settings.
 #[derive(Clone)]

@@ -1,4 +1,5 @@
-//! The gRPC server, where agents identify themselves (`Sync`) and send rows (`Ingest`).
+//! The gRPC server, where agents identify themselves (`Sync`) and send rows (`Ingest`). It also serves OTLP
+//! and SkyWalking (`receivers`).
 //!
 //! It limits connections, streams per connection and per agent, and message size. Messages wait at the socket
 //! until the memory budget has capacity for them (`message_memory`). On shutdown, streams accept nothing new
@@ -12,6 +13,7 @@ mod ingest;
 mod message_memory;
 pub(crate) mod nodes;
 mod proofs;
+mod receivers;
 mod stalled;
 mod sync;
 
@@ -34,6 +36,7 @@ use tokio_util::{sync::CancellationToken, task::AbortOnDropHandle};
 use tonic::{Request, Response, Status, Streaming, service::Routes};
 
 use crate::api::connections::ListenerSettings;
+use crate::api::receivers::Receivers;
 use crate::auth::cluster_secret::Secret;
 use crate::auth::tokens::{AuthError, Grant, Scope, SharedTokens};
 use crate::cluster::agent_sessions::Sessions;
@@ -58,6 +61,7 @@ pub(crate) struct AgentContext {
     pub(crate) guides: PlacementWatch,
     pub(crate) registry: Registry,
     pub(crate) proofs: Proofs,
+    pub(crate) receivers: Arc<Receivers>,
     /// Agents must present a token with the `ingest` scope. If `None`, any client that can connect is
     /// accepted.
     pub(crate) tokens: Option<SharedTokens>,
@@ -98,10 +102,13 @@ fn routes(agents: AgentContext, fleet: Fleet, nodes: nodes::PeerService) -> Rout
         .max_decoding_message_size(MESSAGE_BYTES_MAX)
         .max_encoding_message_size(MESSAGE_BYTES_MAX);
     let intake = agents.memory.intake.clone();
-    let agents = AgentServiceServer::new(Service(Arc::new(agents)))
+    let context = Arc::new(agents);
+    let agents = AgentServiceServer::new(Service(Arc::clone(&context)))
         .max_decoding_message_size(MESSAGE_BYTES_MAX)
         .max_encoding_message_size(MESSAGE_BYTES_MAX);
-    Routes::new(Gated::new(agents, intake)).add_service(nodes).add_service(fleet).prepare()
+    let routes = Routes::new(Gated::new(agents, intake)).add_service(nodes).add_service(fleet);
+    let others = move |request| receivers::serve(Arc::clone(&context), request);
+    Routes::from(routes.into_axum_router().fallback(others)).prepare()
 }
 
 struct Service(Arc<AgentContext>);

@@ -1,4 +1,4 @@
-//! The HTTP server: SQL queries, the node's own metrics and health checks.
+//! The HTTP server: SQL queries, third-party telemetry, the node's own metrics and health checks.
 //!
 //! It limits connections, body size, the time to receive headers and body, and the size of unread responses
 //! (`response_budget`). The querier limits queries. A client disconnect cancels its query, because the
@@ -18,6 +18,8 @@ mod member;
 mod observe;
 mod overview;
 mod profile;
+mod prometheus;
+mod receivers;
 mod response_budget;
 mod state;
 mod tags;
@@ -45,6 +47,7 @@ pub(crate) use authorization::Authorizer;
 pub(crate) use connection::serve;
 pub(crate) use cross_site::AllowedHosts;
 pub(crate) use forward::{HEADER as MEMBER_HEADER, handle_forwarded};
+pub(crate) use prometheus::Evaluators;
 pub(crate) use state::Services;
 
 /// Queries are limited to 64 KiB, and form encoding can triple that.
@@ -58,6 +61,7 @@ const QUERY_ALIAS: &str = "/v1/query";
 pub(crate) fn router(services: Services) -> Router {
     local_routes(services.clone())
         .layer(middleware::from_fn_with_state(services.cluster.clone(), forward::to_member))
+        .layer(middleware::from_fn_with_state(services.clone(), receivers::intercept))
         .layer(middleware::from_fn_with_state(
             Budget::new(response_budget::BYTES_MAX),
             response_budget::limit_memory,
@@ -93,8 +97,10 @@ fn routes() -> Router<Services> {
         .merge(trace::routes())
         .merge(profile::routes())
         .merge(top::routes())
+        .merge(prometheus::routes())
         .route("/metrics", get(metrics))
         .route("/health/live", get(|| async { "alive\n" }))
+        .route(receivers::INFLUX_PING, get(|| async { StatusCode::NO_CONTENT }))
         .route("/health/ready", get(ready))
         .fallback(not_found)
         .layer(DefaultBodyLimit::max(BODY_BYTES_MAX))

@@ -34,7 +34,7 @@ const WATCH_INTERVAL: Duration = Duration::from_secs(1);
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Deserialize, clap::ValueEnum)]
 #[serde(rename_all = "lowercase")]
 pub(crate) enum Scope {
-    /// Send rows, as agents do.
+    /// Send data, as agents and third-party senders do.
     Ingest,
     /// Run queries and read metrics.
     Read,

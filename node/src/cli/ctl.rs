@@ -15,6 +15,7 @@ mod dict;
 mod doctor;
 mod events;
 mod ingest;
+mod logs;
 mod member;
 mod node_responses;
 mod observe;
@@ -48,6 +49,8 @@ pub(crate) enum ClientCommand {
     Query(WithConnection<query::Arguments>),
     /// Show a trace as a tree, with each span's duration and how it was linked to its parent.
     Trace(WithConnection<trace::Arguments>),
+    /// Show or follow log records.
+    Logs(WithConnection<logs::Arguments>),
     /// Show where processes spend their time, by function.
     Profile(WithConnection<profile::Arguments>),
     /// Stream live requests from the whole cluster.
@@ -71,6 +74,7 @@ impl ClientCommand {
             Self::Top(command) => top::run(&Client::new(&command.access)?, command.arguments).await,
             Self::Query(command) => query::run(&Client::new(&command.access)?, command.arguments).await,
             Self::Trace(command) => trace::run(&Client::new(&command.access)?, command.arguments).await,
+            Self::Logs(command) => logs::run(&Client::new(&command.access)?, command.arguments).await,
             Self::Profile(command) => profile::run(&Client::new(&command.access)?, command.arguments).await,
             Self::Observe(arguments) => observe::run(arguments).await,
             Self::Doctor(command) => doctor::run(&Client::new(&command.access)?, command.arguments).await,

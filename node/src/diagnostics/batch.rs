@@ -7,7 +7,7 @@ use metaflow_actors::runtime::batch_stages::Stage;
 use metaflow_actors::runtime::rows::BatchId;
 use metaflow_actors::store::Store;
 use metaflow_api::ingest::{AgentRecord, BatchState, BatchTrace, NodeBatch};
-use metaflow_schema::{TABLES, Table, tables::Partition};
+use metaflow_schema::{TABLES, Table};
 
 use super::{
     Arguments, Components, Diagnostics, InspectError, InspectResult, Pipeline, Topic, agent, gather,
@@ -88,7 +88,7 @@ fn stage(pipeline: &Pipeline, id: BatchId) -> &'static str {
 
 /// The batch's row count in each table.
 async fn stored(store: &Store, id: BatchId) -> Result<BTreeMap<String, u64>, String> {
-    let tables = || TABLES.into_iter().filter(|table| table.partition != Partition::None);
+    let tables = || TABLES.into_iter().filter(|table| table.has_ledger());
     let sql = tables().map(|table| count_sql(table, id)).collect::<Vec<_>>().join(" UNION ALL ");
     let rows = query_store(store, &sql).await?;
     let mut stored = BTreeMap::new();

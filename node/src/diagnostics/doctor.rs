@@ -9,6 +9,7 @@ mod cardinality;
 mod host;
 mod network;
 mod rules;
+mod series;
 mod store;
 mod timestamps;
 
@@ -16,6 +17,7 @@ use metaflow_api::PerNode;
 use metaflow_api::diagnostics::{Check, DoctorReport, Health};
 
 use super::{Arguments, Components, Diagnostics, InspectResult, Topic, gather, per_node};
+use crate::clock;
 use crate::cluster::membership::Membership;
 use crate::config::Config;
 
@@ -41,12 +43,13 @@ pub(super) async fn run_checks(
     checks.extend(
         store::store(&config.store, has_sandbox, running.clone().map(|running| &running.store)).await,
     );
-    if let Ok(Components { controller, dictionary, pipeline, fleet, store, .. }) = running {
+    if let Ok(Components { controller, dictionary, pipeline, fleet, store, intake, .. }) = running {
         checks.extend(store::regions(&membership.view().borrow(), &store.topology()));
         checks.extend(store::state(&pipeline.ingester, dictionary));
         checks.push(store::lag(&pipeline.ingester, config.ingest.lag_max).await);
         checks.push(cardinality::limits(dictionary, controller).await);
         checks.push(timestamps::refused_rows(&pipeline.labeler, controller).await);
+        checks.extend(series::limits(intake.senders(clock::seconds())));
         let has_dead_nodes = membership.view().borrow().dead().next().is_some();
         checks.extend(agents::fleet(fleet, has_dead_nodes).await);
         checks.extend(agents::faults(controller).await);

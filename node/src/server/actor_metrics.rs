@@ -29,6 +29,7 @@ pub(super) struct ActorMetrics {
     pub(super) writer: Arc<writer::Metrics>,
     pub(super) streams: Arc<Streams>,
     pub(super) sessions: Sessions,
+    pub(super) intake: Arc<metaflow_intake::Intake>,
 }
 
 impl ActorMetrics {
@@ -66,6 +67,8 @@ impl ActorMetrics {
             "Open ingest streams from agents",
             self.streams.open() as f64,
         ));
+        let series = self.intake.active_series(crate::clock::seconds()) as f64;
+        out.push(Reading::gauge("receiver_active_series", "Series with a recent sample", series));
         let sessions = self.sessions.count() as f64;
         out.push(Reading::gauge("agent_sessions", "Connected agents", sessions));
         out.push(Reading::gauge(

@@ -14,6 +14,7 @@ use super::pipeline::Pipeline;
 use super::{DataDir, Wiring, load, regions};
 use crate::api::connections::ListenerSettings;
 use crate::api::grpc::{self, ShutdownPhases};
+use crate::api::receivers::{self, Receivers};
 use crate::auth::cluster_secret::Secret;
 use crate::auth::tokens::SharedTokens;
 use crate::cluster::agent_sessions::Sessions;
@@ -94,6 +95,7 @@ pub(super) async fn start(
         controller: pipeline.controller.clone(),
         dictionary: pipeline.dictionary.clone(),
         ingester: pipeline.ingester.clone(),
+        receivers: build_receivers(config, wiring, &pipeline, &rows, &stop),
         memory: rows,
         metrics: wiring.http.metrics.ingest().clone(),
         stop: stop.clone(),
@@ -116,6 +118,22 @@ pub(super) async fn start(
     let grpc = tokio::spawn(grpc::serve(listener, agents, fleet, nodes, door, secret));
     let watchers = [placement, replication, rollouts].into_iter().chain(regions).collect();
     Ok(StartedNode { engine, pipeline, grpc, watchers, stop, peers, sessions, streams })
+}
+
+fn build_receivers(
+    config: &Config,
+    wiring: &Wiring,
+    pipeline: &Pipeline,
+    memory: &Memory,
+    stop: &ShutdownPhases,
+) -> Arc<Receivers> {
+    let pipeline = receivers::Pipeline {
+        dictionary: pipeline.dictionary.clone(),
+        ingester: pipeline.ingester.clone(),
+        memory: memory.intake.clone(),
+        stop: stop.accepting.clone(),
+    };
+    Arc::new(Receivers::new(config, pipeline, wiring.http.metrics.receivers().clone()))
 }
 
 fn build_fleet(own: NodeId, pipeline: &Pipeline, peers: &Peers, events: &Events) -> Fleet {

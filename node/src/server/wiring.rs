@@ -48,8 +48,19 @@ impl Wiring {
             components: Deferred::new(&lifecycle),
         });
         let (fleet, querier) = (Deferred::new(&lifecycle), Deferred::new(&lifecycle));
-        let watched = Deferred::new(&lifecycle);
-        let http = http::Services { cluster, diagnostics, fleet, querier, lifecycle, metrics, guard };
+        let evaluators = http::Evaluators::default();
+        let (watched, receivers) = (Deferred::new(&lifecycle), Deferred::new(&lifecycle));
+        let http = http::Services {
+            cluster,
+            diagnostics,
+            fleet,
+            querier,
+            receivers,
+            evaluators,
+            lifecycle,
+            metrics,
+            guard,
+        };
         Self { http, events, actor_metrics, watched, node_name: config.cluster.display_name(config.node_id) }
     }
 
@@ -75,7 +86,9 @@ impl Wiring {
         store: Store,
         memory_bytes: usize,
     ) {
-        let AgentContext { controller, dictionary, ingester, memory, streams, sessions, .. } = agents;
+        let AgentContext { controller, dictionary, ingester, memory, streams, sessions, receivers, .. } =
+            agents;
+        self.http.receivers.set(Arc::clone(receivers));
         self.http.cluster.peers.set(fleet.peers.clone());
         self.http.fleet.set(fleet.clone());
         self.http.querier.set(querier.clone());
@@ -88,6 +101,7 @@ impl Wiring {
         self.actor_metrics.set(ActorMetrics {
             supervisor: pipeline.supervisor.clone(),
             querier,
+            intake: Arc::clone(&receivers.intake),
             memory_bytes,
             memory: memory.clone(),
             controller: controller.clone(),
@@ -111,6 +125,7 @@ impl Wiring {
                 memory: memory.clone(),
             },
             fleet: fleet.clone(),
+            intake: Arc::clone(&receivers.intake),
             sessions: sessions.clone(),
             open_streams: Box::new(move || streams.open()),
         });

@@ -19,7 +19,7 @@ use prometheus_client::{
     registry::Registry,
 };
 
-use crate::telemetry::agent_totals::AgentTotals;
+use crate::telemetry::{agent_totals::AgentTotals, receivers::ReceiverMetrics};
 
 /// Bucket bounds for query latency in seconds. Dashboard queries take tens of milliseconds, and the timeout
 /// is tens of seconds.
@@ -141,6 +141,7 @@ pub(crate) struct Metrics {
     unauthorized: Family<ReasonLabel, Counter>,
     connections: Connections,
     ingest: Ingest,
+    receivers: ReceiverMetrics,
     refusals: Refusals,
 }
 
@@ -188,6 +189,7 @@ impl Metrics {
             "Row batches rejected at the socket, by reason",
             ingest.rejected.clone(),
         );
+        let receivers = ReceiverMetrics::register(&mut registry);
         registry.register_collector(Box::new(Readings { read }));
         let totals = ingest.totals.clone();
         registry.register_collector(Box::new(Readings { read: Box::new(move || totals.readings()) }));
@@ -199,6 +201,7 @@ impl Metrics {
             unauthorized,
             connections,
             ingest,
+            receivers,
             refusals,
         }
     }
@@ -228,6 +231,10 @@ impl Metrics {
 
     pub(crate) fn ingest(&self) -> &Ingest {
         &self.ingest
+    }
+
+    pub(crate) fn receivers(&self) -> &ReceiverMetrics {
+        &self.receivers
     }
 
     /// Encodes all metrics in the text format.

@@ -208,6 +208,21 @@ async fn complete(node: &Node, sql: &str) -> Value {
     json!(query_until(node, sql, false).await.rows())
 }
 
+/// A series has the same ID in every region.
+async fn check_telemetry(nodes: [&Node; 2], second: u64) {
+    for (at, node) in (1..).zip(nodes) {
+        let lines = format!("shop,host=web,job=cart sold={at},note=\"n{at}\" {}", second + at);
+        assert_eq!(node.push("/write?precision=s", lines).await.0, 204);
+    }
+    let sql = "SELECT app_service, label.host, Sum(value) FROM samples WHERE metric = 'shop_sold' \
+               AND time > now() - 3600 GROUP BY app_service, label.host";
+    nodes[0].expect_rows(sql, json!([["cart", "web", 3]])).await;
+    nodes[1]
+        .expect_rows("SELECT metric FROM series WHERE app_service = 'cart'", json!([["shop_sold"]]))
+        .await;
+    nodes[1].expect_rows("SELECT Count(row) FROM logs", json!([[2]])).await;
+}
+
 async fn post(node: &Node, path: &str, body: Value) -> Value {
     node.http.post(format!("{}{path}", node.url)).json(&body).send().await.unwrap().json().await.unwrap()
 }
@@ -238,6 +253,7 @@ async fn any_node_answers_for_both_regions_and_says_when_it_cannot() {
     for node in [&eu, &us] {
         check_complete(node).await;
     }
+    check_telemetry([&eu, &us], second).await;
     check_store_access(&files, &eu_store, ports[0]).await;
     check_peer_names(&files, [&eu_store, &us_store], ports, &eu, second).await;
 

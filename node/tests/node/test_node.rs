@@ -198,6 +198,30 @@ impl Node {
         ApiResponse { status, body: response.json().await.unwrap() }
     }
 
+    /// Repeats a query until it returns these rows.
+    pub(crate) async fn expect_rows(&self, sql: &str, expected: Value) {
+        let deadline = Instant::now() + TEST_TIMEOUT;
+        loop {
+            let response = self.sql("", sql).await;
+            assert_eq!(response.status, 200, "{sql}: {}", response.description());
+            let rows = Value::from(response.rows());
+            if rows == expected {
+                return;
+            }
+            assert!(Instant::now() < deadline, "{sql}: {rows}, expected {expected}");
+            tokio::time::sleep(Duration::from_millis(250)).await;
+        }
+    }
+
+    /// Posts third-party telemetry, as JSON if it starts like that. Returns the status and the body.
+    pub(crate) async fn push(&self, path: &str, body: impl ToString) -> (u16, String) {
+        let body = body.to_string();
+        let content_type = if body.starts_with(['{', '[']) { "application/json" } else { "text/plain" };
+        let request = self.http.post(format!("{}{path}", self.url)).header("content-type", content_type);
+        let response = request.body(body).send().await.unwrap();
+        (response.status().as_u16(), response.text().await.unwrap())
+    }
+
     /// Fetches a JSON endpoint.
     pub(crate) async fn page(&self, path: &str) -> ApiResponse {
         let response = self.http.get(format!("{}{path}", self.url)).send().await.unwrap();
@@ -343,6 +367,6 @@ pub(crate) fn requests(agent_id: u32, seq: u64, rows: u32, second: u64) -> Batch
 
 /// The arguments of `metaflow` for a client command, with `ctl` in front of the administrative ones.
 pub(crate) fn command_line<'a>(arguments: &[&'a str]) -> Vec<&'a str> {
-    let is_top_level = matches!(arguments, ["top" | "query" | "trace" | "profile" | "doctor", ..]);
+    let is_top_level = matches!(arguments, ["top" | "query" | "trace" | "logs" | "profile" | "doctor", ..]);
     (!is_top_level).then_some("ctl").into_iter().chain(arguments.iter().copied()).collect()
 }

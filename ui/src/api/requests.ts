@@ -116,6 +116,9 @@ export const ORDERS: Record<string, string> = {
   size: "response_length",
 };
 
+/** Application spans belong to traces, and would repeat the requests that agents observed. */
+const NOT_SPAN = "signal_source != 'otel'";
+
 export function listStatement(time: Time, filter: string, box: Box | undefined, order: string): string {
   const column = ORDERS[order.replace("-", "")] ?? "start_time";
   return `SELECT _id, start_time, auto_service_0 AS client, auto_service_1 AS server, host_1 AS host,
@@ -123,7 +126,7 @@ export function listStatement(time: Time, filter: string, box: Box | undefined, 
   response_status_str AS status, response_code AS code, response_duration AS duration,
   response_length AS size, response_exception AS exception, response_result AS result,
   client_port, req_tcp_seq, request_id, observation_point
-FROM l7_flow_log ${where(time, filter, ...(box ? boxConditions(box) : []))}
+FROM l7_flow_log ${where(time, filter, NOT_SPAN, ...(box ? boxConditions(box) : []))}
 ORDER BY ${column} ${order.startsWith("-") || !order ? "DESC" : "ASC"} LIMIT ${ROWS_MAX}`;
 }
 

@@ -132,7 +132,9 @@ function single(hop: Observation, parent: Span | undefined, reason: string): Spa
 
 /** Attributes a merged span to the server, even if it was only observed elsewhere. */
 function complete(span: Span) {
-  const { row } = span.hops.at(-1)!;
+  const { row, kind } = span.hops.at(-1)!;
+  // An application's span belongs to the service that reported it, even if that is the client.
+  if (kind === "application") return;
   const names = ["auto_service_1", "auto_instance_1", "ip_1"].map((name) => text(row, name));
   span.service = names.find(Boolean) ?? span.service;
   span.end = Math.max(...span.hops.map(({ end }) => end));

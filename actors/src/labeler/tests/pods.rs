@@ -95,7 +95,7 @@ fn named(numbers: &FakeDictionary, tags: Tags) -> String {
 
 /// Agent 71 is on node n1, with a `web` pod and a host-network pod. Node n2 and its pods have no agent, and
 /// there is a database on a host outside Kubernetes.
-fn cluster(numbers: &FakeDictionary) -> Snapshot {
+pub(super) fn cluster(numbers: &FakeDictionary) -> Snapshot {
     let n1 = host(numbers, "n1", (7, "nginx", "web-1"), ("10.42.0.7", 80), &["10.0.0.1", "10.42.0.7"]);
     let other = host(numbers, "n3", (8, "node_exporter", "exporter-1"), ("0.0.0.0", 9100), &["10.0.0.3"]);
     let db = host(numbers, "db", (9, "postgres", ""), ("0.0.0.0", 5432), &["10.0.0.9"]);

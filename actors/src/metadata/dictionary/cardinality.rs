@@ -270,6 +270,10 @@ impl IdResolver for LimitedDictionary<'_> {
         })
     }
 
+    fn existing_id(&self, kind: Kind, name: &str) -> Option<u32> {
+        self.dictionary.lookup(kind, name)
+    }
+
     fn may_exist(&self, kind: Kind, id: u32) -> bool {
         self.dictionary.may_exist(kind, id)
     }

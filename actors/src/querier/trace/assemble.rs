@@ -4,7 +4,7 @@
 //! are only linked for a reason that is sufficient on its own, and each span records that reason. Anything
 //! else becomes a separate root: a missing link is better than a false one.
 
-use std::collections::HashMap;
+use std::collections::{HashMap, HashSet};
 
 use super::{clock::ClockOffsets, link::Links, row::Row};
 
@@ -76,6 +76,9 @@ impl Request {
 pub fn assemble(mut rows: Vec<Row>) -> Vec<Span> {
     rows.sort_by_cached_key(|row| (row.start_time, row.id()));
     rows.dedup_by_key(|row| row.id());
+    // A span that was resent to another node has another row ID.
+    let mut spans = HashSet::new();
+    rows.retain(|row| row.span_key() == 0 || spans.insert(row.span_key()));
     let requests = requests(&rows);
     let clocks = ClockOffsets::estimate(&rows, &requests);
     let parents = Links::new(&rows, &requests, &clocks).parents();

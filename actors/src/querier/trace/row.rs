@@ -218,14 +218,19 @@ impl Row {
         }
     }
 
+    /// Tells apart application spans with the same times; 0 for other rows.
+    pub(super) fn span_key(&self) -> u64 {
+        if self.is_app_span() { self.flow_id } else { 0 }
+    }
+
     /// Rank of the observation point, from client to server.
     pub(super) fn position(&self) -> u8 {
         match ObservationPoint::from_number(self.observation_point) {
-            Some(ObservationPoint::ClientProcess) => 0,
+            Some(ObservationPoint::ClientProcess | ObservationPoint::ClientApp) => 0,
             Some(ObservationPoint::Client) => 1,
-            Some(ObservationPoint::Rest | ObservationPoint::Local) | None => 2,
+            Some(ObservationPoint::Rest | ObservationPoint::Local | ObservationPoint::App) | None => 2,
             Some(ObservationPoint::Server) => 3,
-            Some(ObservationPoint::ServerProcess) => 4,
+            Some(ObservationPoint::ServerProcess | ObservationPoint::ServerApp) => 4,
         }
     }
 

@@ -43,11 +43,11 @@ pub(in crate::aggregate) struct SeenServers {
 impl SeenServers {
     /// Records traffic with a server. Traffic between other hosts is ignored.
     pub(in crate::aggregate) fn record(&mut self, peers: &RowPeers, now: u64) {
-        use ObservationPoint::{Client, ClientProcess, Local, Rest, Server as AtServer, ServerProcess};
+        use ObservationPoint::{Client, ClientProcess, Server as AtServer, ServerProcess};
         let client_pid = match peers.point {
             Client | ClientProcess => peers.client_pid,
             AtServer | ServerProcess => 0,
-            Local | Rest => return,
+            _ => return,
         };
         let RowPeers { server_ip: ip, server_port: port, ip_protocol, .. } = *peers;
         self.add(Server { ip, port, ip_protocol }, client_pid, now);

@@ -100,6 +100,8 @@ impl Planner<'_> {
             Function::Apdex { .. } => {
                 Err(Error::at(at, "invalid Apdex threshold").hint("use a finite number"))
             }
+            Function::CountUpTo { metric, limit } => self.count_up_to(self.metric(metric)?, *limit, at),
+            Function::Keys(name) => self.map_keys(name),
             Function::Histogram { metric, bins } => {
                 let (metric, bins) = (self.metric(metric)?, size(*bins, "bins", at)?);
                 Ok(Output::metric(self.sampled("histogram", "histogram", vec![bins], metric), ""))
@@ -277,6 +279,14 @@ impl Planner<'_> {
         };
         let any = self.registry.aggregate(any);
         Ok(Output::tag(display(&any)))
+    }
+
+    fn map_keys(&mut self, name: &Name) -> Result<Output, Error> {
+        let TagValue::Map { column } = &self.tag_argument(name)?.displayed().value else {
+            return Err(Error::at(name.position, format!("{} is not a map", clip(&name.text))));
+        };
+        let keys = Sql::Call("mapKeys", vec![Sql::Column(column)]);
+        Ok(Output::tag(self.registry.aggregate(plain("groupUniqArrayArray", vec![keys]))))
     }
 
     fn most_frequent(&mut self, tags: &[Name], count: Sql) -> Result<Output, Error> {

@@ -11,9 +11,6 @@ use crate::{
     render::{Sql, attribute_text},
 };
 
-/// Prefix of row attributes.
-pub(crate) const ROW_ATTRIBUTE_PREFIX: &str = "attribute.";
-
 /// A class of attributes that queries can reference without naming the owning tag.
 pub(crate) struct Shorthand {
     /// Prefix of the stored attribute names.
@@ -67,21 +64,22 @@ pub(crate) fn find(
     text: &str,
     position: Position,
 ) -> Result<Option<Attribute>, Error> {
-    if let Some(key) = text.strip_prefix(ROW_ATTRIBUTE_PREFIX).filter(|key| !key.is_empty())
-        && let Some(column) = row_attributes_column(family)
+    if let Some((prefix, key)) = text.split_once('.').filter(|(_, key)| !key.is_empty())
+        && let Some((_, column)) = row_maps(family).find(|(name, _)| *name == prefix)
     {
-        // Keys are stored in lower case; header names are case-insensitive.
-        let value = Sql::Call("arrayElement", vec![Sql::Column(column), Sql::text(key.to_ascii_lowercase())]);
+        // The request log stores keys in lower case, because header names are case-insensitive.
+        let key = if family.two_sided { key.to_ascii_lowercase() } else { key.to_owned() };
+        let value = Sql::Call("arrayElement", vec![Sql::Column(column), Sql::Text(key)]);
         return Ok(Some(Attribute::OfRow(value)));
     }
     let found = find_resource_attribute(family, text, position)?;
     Ok(found.map(Attribute::OfResource))
 }
 
-/// The column that holds row attributes, if the table has one.
-pub(crate) fn row_attributes_column(family: &'static LogicalTable) -> Option<&'static str> {
-    family.tags.iter().find_map(|tag| match &tag.value {
-        TagValue::Map { column } => Some(column.as_str()),
+/// The maps on a table's rows: the name that precedes their keys (`attribute`, `label`), and the column.
+pub(crate) fn row_maps(family: &'static LogicalTable) -> impl Iterator<Item = (&'static str, &'static str)> {
+    family.tags.iter().filter_map(|tag| match &tag.value {
+        TagValue::Map { column } => Some((tag.name.as_str(), column.as_str())),
         _ => None,
     })
 }

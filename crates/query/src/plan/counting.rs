@@ -4,7 +4,7 @@
 //! the client's rows; any other is about services and prefers the server's. `render::counting` has the rule
 //! for when another side fills in.
 
-use metaflow_schema::{Table, metrics::Source};
+use metaflow_schema::{Table, enums::SignalSource, metrics::Source};
 
 use super::{Planner, filter::Subjects as _, metric::TableMetric, range::Range};
 use crate::{
@@ -18,8 +18,8 @@ use crate::{
 };
 
 /// Columns that identify the observation point. A query that refers to one gets all observations.
-const OBSERVATION_COLUMNS: [&str; 5] =
-    ["duplicate", "observation_point", "agent_id", "interface_index", "batch_seq"];
+const OBSERVATION_COLUMNS: [&str; 6] =
+    ["duplicate", "observation_point", "agent_id", "interface_index", "batch_seq", "app_service_id"];
 /// Columns that select whole servers. Conditions on them also limit the rows that sides are compared by, so
 /// that the primary key applies. Other conditions must not: sides disagree about clients, status and latency.
 const SERVER_COLUMNS: [&str; 5] =
@@ -42,7 +42,11 @@ pub(super) fn preferred_side(plan: &Plan, is_aggregated: bool) -> Option<Side> {
     }
     let is_client_tag =
         |name: &&str| plan.table.columns().iter().any(|it| it.side == "_0" && it.name == *name);
+    // Spans never count as requests, so a filter for them would otherwise leave nothing.
+    let is_span = Sql::Column("signal_source").equals(Sql::Integer(SignalSource::Otel as i128));
+    let terms = plan.filter.as_ref().map(Sql::terms).unwrap_or_default();
     let counts_once = (plan.group.is_some() || is_aggregated)
+        && !terms.contains(&&is_span)
         && is_observed_twice(plan.table)
         && !used.iter().any(|name| OBSERVATION_COLUMNS.contains(name));
     counts_once.then(|| if used.iter().any(is_client_tag) { Side::Client } else { Side::Server })

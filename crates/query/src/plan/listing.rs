@@ -183,18 +183,20 @@ pub(crate) fn attributes(
     operators: &str,
     clock: &Clock,
 ) -> Option<Statement> {
-    let of_rows =
-        attribute::row_attributes_column(family).map(|column| row_attributes(family, column, clock));
+    let of_rows = attribute::row_maps(family).map(|map| row_attributes(family, map, clock));
     let statements: Vec<String> = resource_attributes(family).into_iter().chain(of_rows).collect();
     let sql = (!statements.is_empty()).then(|| listing::attributes(&statements, operators, ROWS_DEFAULT))?;
     Some(Statement::new(sql, columns, ROWS_DEFAULT))
 }
 
-fn row_attributes(family: &'static LogicalTable, column: &'static str, clock: &Clock) -> String {
+fn row_attributes(
+    family: &'static LogicalTable,
+    (prefix, column): (&str, &'static str),
+    clock: &Clock,
+) -> String {
     let begin = Sql::Integer(i128::from(clock.now_seconds.saturating_sub(AGE_SECONDS_MAX)));
     let begin = Sql::Call("toDateTime", vec![begin, Sql::text("UTC")]);
-    let name =
-        Sql::Call("concat", vec![Sql::text(attribute::ROW_ATTRIBUTE_PREFIX), Sql::Variable("attribute")]);
+    let name = Sql::Call("concat", vec![Sql::text(format!("{prefix}.")), Sql::Variable("attribute")]);
     listing::row_attributes(
         &name,
         family.tables[0],

@@ -43,6 +43,7 @@ impl TableMetric {
     /// The sum over rows, or `None` for ratios, which are not additive.
     pub(crate) fn sum(self, registry: &mut Registry) -> Option<Sql> {
         let value = match self.metric.source {
+            Source::Ratio { numerator, denominator: [], .. } => self.columns(numerator),
             Source::Counter(columns) => self.columns(columns),
             Source::Latency { prefix } => self.part(prefix, "_sum"),
             Source::SingleLatency { column } => self.column(column),
@@ -55,6 +56,11 @@ impl TableMetric {
     /// The weighted mean, or null if there are no samples. Returns `None` for counters, whose mean is a rate
     /// over time.
     pub(crate) fn mean(self, registry: &mut Registry) -> Option<Sql> {
+        if let Some(column) = self.metric.source.gauge() {
+            let arguments = vec![self.column(column), Sql::Integer(1)];
+            let mean = Aggregate { function: "avg", combinators: "OrNullIf", parameters: vec![], arguments };
+            return Some(registry.aggregate(mean));
+        }
         let mut sum = |value| registry.aggregate(plain("sum", vec![value]));
         Some(match self.metric.source {
             Source::Counter(_) | Source::Rows => return None,
@@ -92,6 +98,9 @@ impl TableMetric {
     }
 
     pub(crate) fn samples(self, registry: &mut Registry) -> Samples {
+        if let Some(column) = self.metric.source.gauge() {
+            return Samples::Rows { value: self.column(column), keep: Sql::Integer(1), weight: None };
+        }
         match self.metric.source {
             Source::Latency { prefix } => {
                 let count = self.part(prefix, "_count");
@@ -185,6 +194,7 @@ pub(crate) fn row_seconds(table: &Table) -> Option<u32> {
 /// The metric's value for a single row.
 pub(crate) fn row_value(metric: &'static Metric, family: &'static LogicalTable) -> Sql {
     match metric.source {
+        Source::Ratio { numerator, denominator: [], .. } => sum_of_columns(numerator, family),
         Source::Counter(columns) => sum_of_columns(columns, family),
         Source::Latency { prefix } => {
             let part = |suffix: &str| stored(family, &format!("{prefix}{suffix}"));

@@ -310,6 +310,9 @@ impl Writer<'_> {
     }
 
     pub(super) fn rows(&mut self, table: &'static Table, filter: Option<&Sql>) {
+        if self.series_rows(table, filter) {
+            return;
+        }
         self.raw(" FROM ");
         self.table(table);
         if let Some(filter) = filter {

@@ -107,6 +107,11 @@ pub enum Aggregate {
         metric: Name,
         threshold: f64,
     },
+    /// The number of latencies that do not exceed `limit`, which is in the metric's unit.
+    CountUpTo {
+        metric: Name,
+        limit: f64,
+    },
     /// An array of (lower, upper, height).
     Histogram {
         metric: Name,
@@ -124,6 +129,8 @@ pub enum Aggregate {
     },
     /// The tags of an arbitrary row.
     Any(Vec<Name>),
+    /// An array of the distinct keys of a map, such as `attribute`.
+    Keys(Name),
 }
 
 /// A tag, an attribute or a metric.

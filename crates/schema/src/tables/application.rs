@@ -22,7 +22,7 @@ pub(super) const REQUEST: &[Declared] = columns! {
     _ => agent_id: U32 Dictionary(Kind::Agent);
     /// sequence number of the row's batch
     _ => batch_seq: U64 Ledger, "DoubleDelta, LZ4";
-    /// 1 if the agent has a better row for the same request and side; aggregations exclude such rows
+    /// 1 for spans, and if the agent has a better row for the request and side; aggregations exclude them
     42 => duplicate: U8 Plain;
     /// number of additional requests to the same server that this row represents when sampling
     43 => sampled_out: U32 Plain;
@@ -54,6 +54,8 @@ pub(super) const REQUEST: &[Declared] = columns! {
     15 => endpoint_id: U32 Dictionary(Kind::Endpoint);
     /// user agent
     23 => user_agent_id: U32 Dictionary(Kind::UserAgent);
+    /// service name that an application span was reported under
+    60 => app_service_id: U32 Dictionary(Kind::AppService);
     /// request target, statement or command line (redacted)
     14 => request_resource: Text Plain;
     /// stream, statement or transaction ID

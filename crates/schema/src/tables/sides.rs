@@ -18,6 +18,8 @@ pub const PROTOCOL: Field = SIDES + 6;
 pub const OBSERVATION_POINT: Field = SIDES + 7;
 pub const INTERFACE: Field = SIDES + 8;
 pub(super) const START_SECOND: Field = SIDES + 9;
+/// An [`Origin`](crate::origin::Origin), on rows from third-party telemetry.
+pub const ORIGIN: Field = SIDES + 14;
 /// The process that a [`RowSide::Process`] row describes.
 pub const PID: Field = 1;
 
@@ -49,14 +51,16 @@ pub(super) const fn of(end: RowSide) -> &'static [BatchField] {
     const fn number(name: &'static str, field: Field) -> BatchField {
         BatchField { name, field, encoding: Encoding::Unsigned }
     }
+    const SOURCE: BatchField = BatchField { name: "origin", field: ORIGIN, encoding: Encoding::Text };
     const CLIENT: &[BatchField] = &[address("client_ip", CLIENT_IP), number("client_pid", CLIENT_PID)];
     const SERVER: &[BatchField] = &[
         address("server_ip", SERVER_IP),
         number("server_pid", SERVER_PID),
         number("server_port", SERVER_PORT),
         number("protocol", PROTOCOL),
+        SOURCE,
     ];
-    const PROCESS: &[BatchField] = &[number("pid", PID)];
+    const PROCESS: &[BatchField] = &[number("pid", PID), SOURCE];
     match end {
         RowSide::Client => CLIENT,
         RowSide::Server => SERVER,

@@ -70,6 +70,7 @@ async fn serve_one(
     secret: Option<Secret>,
     stop: CancellationToken,
 ) {
+    let Some(sender) = connections::sender_address(&stream) else { return };
     let (mut reader, writer) = tokio::io::split(stream);
     let mut preface = [0; PREFACE_BYTES];
     let reading = tokio::time::timeout(PREFACE_TIMEOUT, reader.read_exact(&mut preface));
@@ -83,7 +84,7 @@ async fn serve_one(
     }
     // Replay the preface for hyper.
     let stream = tokio::io::join(Cursor::new(preface).chain(reader), writer);
-    serve_calls(stream, slot, routes, None, stop).await;
+    serve_calls(stream, slot, routes, sender, stop).await;
 }
 
 /// Serves another node, for as long as the secret that it authenticates with is valid.
@@ -96,7 +97,7 @@ where
         Some(Ok(Ok((stream, key)))) => {
             slot.set(Rank::Peer);
             tokio::select! {
-                () = serve_calls(stream, slot, routes, Some(FromNode), stop) => {}
+                () = serve_calls(stream, slot, routes, FromNode, stop) => {}
                 () = secret.retired(&key) => tracing::info!("closed a peer connection: secret removed"),
             }
         }
@@ -105,11 +106,12 @@ where
     }
 }
 
+/// `client` is added to each request as an extension.
 async fn serve_calls<S>(
     stream: S,
     slot: Slot,
     routes: Routes,
-    from_node: Option<FromNode>,
+    client: impl Copy + Send + Sync + 'static,
     stop: CancellationToken,
 ) where
     S: AsyncRead + AsyncWrite + Unpin + Send + 'static,
@@ -119,9 +121,7 @@ async fn serve_calls<S>(
         let time =
             reject_browsers(request.headers()).and_then(|()| deadline::requested_timeout(request.headers()));
         request.extensions_mut().insert(caller.clone());
-        if let Some(from_node) = from_node {
-            request.extensions_mut().insert(from_node);
-        }
+        request.extensions_mut().insert(client);
         deadline::enforce(time, routes.clone().call(request)).map_ok(|response| response.map(TrackedBody))
     });
     let mut connection = pin!(http().serve_connection(TokioIo::new(stream), service));

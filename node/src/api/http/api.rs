@@ -106,6 +106,15 @@ pub(super) async fn with_querier<T, F: Future<Output = Result<T, querier::Error>
     services: &Services,
     query: impl FnOnce(Querier<Store>) -> F,
 ) -> Result<(T, Option<Partial>), Response> {
+    with_querier_or(services, refused, query).await
+}
+
+/// Like [`with_querier`], for an API with its own errors, which `refused` converts.
+pub(super) async fn with_querier_or<T, E, F: Future<Output = Result<T, E>>>(
+    services: &Services,
+    refused: fn(&E) -> (QueryOutcome, Response),
+    query: impl FnOnce(Querier<Store>) -> F,
+) -> Result<(T, Option<Partial>), Response> {
     let started = Instant::now();
     let Some((querier, components)) = services.querier.get().zip(services.diagnostics.components.get())
     else {
@@ -167,6 +176,12 @@ async fn result_set(
 }
 
 fn refused(error: &querier::Error) -> (QueryOutcome, Response) {
+    let (outcome, status, name) = classify(error);
+    (outcome, failure(status, name, &error.to_string()))
+}
+
+/// An error's outcome, HTTP status and `OPT_STATUS`. Logs the error if it is not the client's fault.
+pub(super) fn classify(error: &querier::Error) -> (QueryOutcome, StatusCode, &'static str) {
     use querier::Error;
     let (outcome, status, name) = match error {
         Error::Refused(_) | Error::InvalidTraceSeed(_) => {
@@ -183,7 +198,7 @@ fn refused(error: &querier::Error) -> (QueryOutcome, Response) {
     if outcome == QueryOutcome::Failed {
         tracing::warn!(%error, "query failed");
     }
-    (outcome, failure(status, name, &error.to_string()))
+    (outcome, status, name)
 }
 
 pub(super) fn failure(status: StatusCode, name: &'static str, description: &str) -> Response {

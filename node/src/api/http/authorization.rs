@@ -16,7 +16,9 @@ use metaflow_api::endpoints as v1;
 use super::{
     Services, api,
     cross_site::{self, AllowedHosts},
+    receivers,
 };
+use crate::api::receivers::credentials;
 use crate::auth::tokens::{AuthError, Grant, Scope, SharedTokens};
 
 /// The state used to authorize requests.
@@ -37,6 +39,10 @@ impl Authorizer {
         self.allowed_hosts.check(headers).map_err(Denied::Site)?;
         let Some(scope) = required_scope(request.method(), request.uri().path()) else { return Ok(None) };
         let authorization = headers.get(header::AUTHORIZATION).map(HeaderValue::as_bytes);
+        let query = request.uri().query().unwrap_or_default();
+        let of_sender = receivers::protocol(request.method(), request.uri().path())
+            .and_then(|protocol| credentials::bearer(protocol, headers, query));
+        let authorization = of_sender.as_deref().or(authorization);
         let grant = self.tokens.as_ref().map(|tokens| tokens.authorize(authorization, scope)).transpose();
         let grant = grant.map_err(|refusal| Denied::Token(refusal, scope))?;
         if scope == Scope::Admin {
@@ -58,10 +64,16 @@ const READ_ONLY_POSTS: [&str; 4] = [super::QUERY_ALIAS, v1::QUERY.path, v1::TRAC
 /// The scope that a request requires. `None` for health checks and the UI, which contains no data.
 pub(super) fn required_scope(method: &Method, path: &str) -> Option<Scope> {
     let is_get = matches!(*method, Method::GET | Method::HEAD);
-    if is_get && (super::ui::is_public(path) || path.starts_with("/health/")) {
+    if is_get
+        && (super::ui::is_public(path) || path.starts_with("/health/") || path == receivers::INFLUX_PING)
+    {
         return None;
     }
-    if is_get || (*method == Method::POST && READ_ONLY_POSTS.contains(&path)) {
+    if receivers::protocol(method, path).is_some() {
+        return Some(Scope::Ingest);
+    }
+    let is_query = READ_ONLY_POSTS.contains(&path) || path.starts_with(super::prometheus::PREFIX);
+    if is_get || (*method == Method::POST && is_query) {
         return Some(Scope::Read);
     }
     Some(Scope::Admin)
@@ -153,6 +165,8 @@ mod tests {
             (Method::GET, "/v1/query", Some(Scope::Read)),
             (Method::POST, "/v1/query/", Some(Scope::Read)),
             (Method::POST, "/v1/profile/ProfileTracing", Some(Scope::Read)),
+            (Method::POST, "/prometheus/api/v1/query_range", Some(Scope::Read)),
+            (Method::DELETE, "/prometheus/api/v1/series", Some(Scope::Admin)),
             (Method::HEAD, "/v1/status", Some(Scope::Read)),
             (Method::GET, "/healthy", Some(Scope::Read)),
             (Method::GET, "//health/live", Some(Scope::Read)),
@@ -161,6 +175,9 @@ mod tests {
             (Method::POST, "/v1/agent-groups", Some(Scope::Admin)),
             (Method::GET, "/v1/agent-groups", Some(Scope::Read)),
             (Method::GET, "/v1/observe", Some(Scope::Read)),
+            (Method::POST, "/v1/logs", Some(Scope::Ingest)),
+            (Method::GET, "/v1/logs", Some(Scope::Read)),
+            (Method::POST, "/api/7/envelope/", Some(Scope::Ingest)),
             (Method::PUT, "/v1/query", Some(Scope::Admin)),
             (Method::DELETE, "/metrics", Some(Scope::Admin)),
             (Method::OPTIONS, "/v1/query", Some(Scope::Admin)),

@@ -30,7 +30,9 @@ pub(crate) async fn serve(
 }
 
 async fn serve_one(stream: Stream, slot: Slot, router: Router, stop: CancellationToken) {
+    let Some(sender) = connections::sender_address(&stream) else { return };
     let service = service_fn(|mut request| {
+        request.extensions_mut().insert(sender);
         request.extensions_mut().insert(slot.clone());
         router.clone().call(request)
     });

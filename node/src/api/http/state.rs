@@ -9,7 +9,8 @@ use axum::{
 };
 use metaflow_actors::{querier::Querier, store::Store};
 
-use super::{Authorizer, api::failure};
+use super::{Authorizer, Evaluators, api::failure};
+use crate::api::receivers::Receivers;
 use crate::cluster::client::ClusterClient;
 use crate::cluster::fleet::Fleet;
 use crate::diagnostics::Diagnostics;
@@ -22,6 +23,8 @@ pub(crate) struct Services {
     pub(crate) diagnostics: Arc<Diagnostics>,
     pub(crate) fleet: Deferred<Fleet>,
     pub(crate) querier: Deferred<Querier<Store>>,
+    pub(crate) receivers: Deferred<Arc<Receivers>>,
+    pub(crate) evaluators: Evaluators,
     pub(crate) lifecycle: Arc<Lifecycle>,
     pub(crate) metrics: Arc<Metrics>,
     pub(crate) guard: Authorizer,

@@ -165,5 +165,5 @@ fn service(row: &Row) -> &str {
 }
 
 fn is_client(row: &Row) -> bool {
-    matches!(row.observed_at(), "c" | "c-p")
+    matches!(row.observed_at(), "c" | "c-p" | "c-app")
 }

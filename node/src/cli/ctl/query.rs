@@ -21,8 +21,8 @@ use super::{
 pub(crate) struct Arguments {
     /// The SQL query, in quotes. See docs/sql.md for the syntax.
     sql: String,
-    /// Database: flow_metrics, flow_log, profile, event or flow_tag. Default: the one that contains the
-    /// table.
+    /// Database: flow_metrics, flow_log, profile, event, telemetry or flow_tag. Default: the one that
+    /// contains the table.
     #[arg(long)]
     db: Option<String>,
     /// Time zone for dates in the query and in tables, e.g. Europe/Berlin. Default: this machine's time zone.

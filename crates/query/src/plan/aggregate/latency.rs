@@ -8,8 +8,10 @@ use crate::{
     plan::{
         Planner,
         metric::{Histogram, Samples, TableMetric, plain, positive},
+        value::number,
     },
     render::{Aggregate, Sql, select::Output},
+    selection::Literal,
 };
 
 impl Planner<'_> {
@@ -31,6 +33,22 @@ impl Planner<'_> {
         Sql::Call("least", [quantile].into_iter().chain(maximum).collect())
     }
 
+    pub(super) fn count_up_to(
+        &mut self,
+        metric: TableMetric,
+        limit: f64,
+        position: Position,
+    ) -> Result<Output, Error> {
+        let Some(Histogram { latencies, counts, all }) = metric.histogram() else {
+            return Err(Error::at(position, format!("{} has no histogram", metric.metric.name)));
+        };
+        let count = match limit {
+            f64::INFINITY => all,
+            _ => row_count_up_to(&latencies, &counts, number(&Literal::Float(limit), position)?),
+        };
+        Ok(Output::metric(self.registry.aggregate(plain("sum", vec![count])), ""))
+    }
+
     /// The share of requests within the threshold, plus half of those within four times the threshold.
     pub(super) fn apdex(
         &mut self,
@@ -41,12 +59,7 @@ impl Planner<'_> {
         let limits = [threshold, 4.0 * threshold].map(Sql::Float);
         let counts = match (metric.histogram(), metric.samples(&mut self.registry)) {
             (Some(Histogram { latencies, counts, all }), _) => {
-                let [satisfied, tolerated] = limits.map(|limit| {
-                    let is_below = Sql::Infix("<=", vec![Sql::Variable("d"), limit]);
-                    let count = Sql::Call("if", vec![is_below, Sql::Variable("n"), Sql::Integer(0)]);
-                    let each = Sql::Lambda(&["d", "n"], Box::new(count));
-                    Sql::Call("arraySum", vec![each, latencies.clone(), counts.clone()])
-                });
+                let [satisfied, tolerated] = limits.map(|limit| row_count_up_to(&latencies, &counts, limit));
                 [satisfied, tolerated, all].map(|count| plain("sum", vec![count]))
             }
             (None, Samples::Rows { value, keep, .. }) => {
@@ -69,4 +82,12 @@ impl Planner<'_> {
         let halves = Sql::Infix("/", vec![Sql::Infix("+", vec![satisfied, tolerated]), Sql::Integer(2)]);
         Ok(Output::metric(halves.divided_by(all), ""))
     }
+}
+
+/// The number of requests in a row's histogram whose latency does not exceed `limit`.
+fn row_count_up_to(latencies: &Sql, counts: &Sql, limit: Sql) -> Sql {
+    let is_below = Sql::Infix("<=", vec![Sql::Variable("d"), limit]);
+    let count = Sql::Call("if", vec![is_below, Sql::Variable("n"), Sql::Integer(0)]);
+    let each = Sql::Lambda(&["d", "n"], Box::new(count));
+    Sql::Call("arraySum", vec![each, latencies.clone(), counts.clone()])
 }

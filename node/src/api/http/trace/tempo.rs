@@ -138,8 +138,8 @@ impl OtlpSpan {
         let Span { row, start, end, .. } = span;
         // INTERNAL, SERVER, CLIENT.
         let kind = match row.observed_at() {
-            "c" | "c-p" => 3,
-            "s" | "s-p" => 2,
+            "c" | "c-p" | "c-app" => 3,
+            "s" | "s-p" | "s-app" => 2,
             _ => 1,
         };
         let target = if row.endpoint.is_empty() { &row.request_resource } else { &row.endpoint };

@@ -1,0 +1,99 @@
+//! Tests of tagging third-party telemetry, which a node produces.
+
+use metaflow_schema::{enums::ObservationPoint, origin::Origin, tables::LOGS};
+use metaflow_wire::{BatchBuilder, layout, set_row};
+
+use super::*;
+
+const NODE: BatchId = BatchId { agent_id: 5, seq: 1 };
+
+layout!(Logs = LOGS);
+layout!(Spans = L7_FLOW_LOG);
+
+/// One side of the only row, as `service | host | container`.
+fn side(numbers: &FakeDictionary, rows: &Rows, suffix: &str) -> String {
+    let id = |name: &str| rows.column(&format!("{name}{suffix}")).unwrap().number(0) as u32;
+    let service = Kind::from_number(id("auto_service_type") as u8)
+        .map(|kind| format!("{}:{}", kind.name(), numbers.name(kind, id("auto_service_id"))));
+    let (host, container) = (id("host_id"), id("container_id"));
+    let names = [
+        service.unwrap_or_default(),
+        numbers.name(Kind::Host, host),
+        numbers.name(Kind::Container, container),
+    ];
+    names.join(" | ")
+}
+
+fn log_tags(snapshot: &Snapshot, numbers: &FakeDictionary, origin: Origin<'_>, service: &str) -> String {
+    let mut builder = BatchBuilder::<Logs>::default();
+    builder.begin_row();
+    set_row!(builder, { origin: origin.encode(), app_service_id: service });
+    let input = Input { snapshot, names: numbers, id: NODE };
+    side(numbers, &input.label_columns(&LOGS, 1, builder.finish()).unwrap(), "")
+}
+
+#[test]
+fn carried_attributes_win_over_the_sender() {
+    let numbers = FakeDictionary::default();
+    let snapshot = two_hosts(&numbers);
+    let from = |sender, host| Origin { sender, host, ..Origin::default() };
+    for (origin, service, expected) in [
+        (from("10.1.0.5", ""), "", "host:web-1 | web-1 | "),
+        (from("10.1.0.5", ""), "cart", "app_service:cart | web-1 | "),
+        // A collector forwards for other hosts, known or not.
+        (from("10.1.0.5", "DB-1"), "cart", "app_service:cart | db-1 | "),
+        (from("10.1.0.5", "elsewhere"), "cart", "app_service:cart |  | "),
+        (from("", ""), "", " |  | "),
+        // The process is the service that eBPF sees.
+        (Origin { pid: 10, ..from("10.1.0.5", "db-1") }, "cart", "unit:mariadb | db-1 | "),
+        (Origin { pid: 11, ..from("web-1", "") }, "cart", "process:redis-server | web-1 | "),
+        // A container behind the host's address has its own PIDs.
+        (Origin { pid: 11, ..from("10.1.0.5", "") }, "cart", "app_service:cart | web-1 | "),
+        (Origin { pid: 11, container_id: "new", ..from("", "web-1") }, "", "host:web-1 | web-1 | "),
+        (Origin { container_id: "abcdef", ..from("10.1.0.5", "abc") }, "", "process:java | web-1 | abcdef"),
+        // Scrape targets.
+        (Origin { port: 6379, ..from("10.1.0.5", "localhost") }, "job", "process:redis-server | web-1 | "),
+        (Origin { port: 3306, ..from("", "10.1.0.9") }, "job", "unit:mariadb | db-1 | "),
+        (Origin { port: 6379, ..from("10.9.9.9", "127.0.0.1") }, "job", "app_service:job |  | "),
+    ] {
+        assert_eq!(log_tags(&snapshot, &numbers, origin, service), expected, "{origin:?}");
+    }
+}
+
+#[test]
+fn pods_are_found_by_uid_or_address_and_pass_their_workload_on() {
+    let numbers = FakeDictionary::default();
+    let snapshot = pods::cluster(&numbers);
+    for (origin, expected) in [
+        (Origin { sender: "10.0.0.1", pod_uid: "web-1", ..Origin::default() }, "pod_service:web | n1 | "),
+        (Origin { sender: "10.0.0.1", pod_uid: "job-1", ..Origin::default() }, "pod_group:job |  | "),
+        (Origin { sender: "10.42.1.8", ..Origin::default() }, "pod_group:job |  | "),
+        (Origin { sender: "10.0.0.1", pod_uid: "unknown", ..Origin::default() }, "app_service:cart |  | "),
+    ] {
+        assert_eq!(log_tags(&snapshot, &numbers, origin, "cart"), expected, "{origin:?}");
+    }
+}
+
+#[test]
+fn the_source_of_a_span_is_the_side_that_its_kind_says() {
+    let numbers = FakeDictionary::default();
+    let snapshot = two_hosts(&numbers);
+    let (own, database) = ("process:python3 worker.py | web-1 | ", "unit:mariadb | db-1 | ");
+    for (point, expected) in [
+        (ObservationPoint::ClientApp, [own, database]),
+        (ObservationPoint::ServerApp, [" |  | ", own]),
+        (ObservationPoint::App, [own, own]),
+    ] {
+        let mut builder = BatchBuilder::<Spans>::default();
+        builder.begin_row();
+        set_row!(builder, {
+            origin: Origin { host: "web-1", pid: 12, ..Origin::default() }.encode(),
+            observation_point: point as u8,
+            server_ip: IpAddr::from([10, 1, 0, 9]),
+            server_port: 3306_u16,
+        });
+        let input = Input { snapshot: &snapshot, names: &numbers, id: NODE };
+        let rows = input.label_columns(&L7_FLOW_LOG, 1, builder.finish()).unwrap();
+        assert_eq!(["_0", "_1"].map(|suffix| side(&numbers, &rows, suffix)), expected, "{point:?}");
+    }
+}

@@ -1,0 +1,153 @@
+//! Response bodies. Values are strings, because JSON has no NaN or infinity.
+
+use std::io;
+
+use serde::{Serialize, Serializer, ser::SerializeMap as _};
+
+use crate::{Error, Labels, Notes, Series, Value, eval::math};
+
+/// Maximum size of a result, as for SQL.
+const BYTES_MAX: usize = 64 << 20;
+
+/// A successful response, to which the caller may add notes.
+#[derive(Debug)]
+pub struct Reply {
+    /// The body up to the end of `data`.
+    pub(super) start: Vec<u8>,
+    pub notes: Notes,
+}
+
+/// The `data` of a query.
+pub(super) struct QueryData<'a> {
+    pub(super) value: &'a Value,
+    pub(super) time_ms: i64,
+}
+
+#[derive(Serialize)]
+struct Sample<'a> {
+    metric: &'a Labels,
+    value: (Time, Number),
+}
+
+#[derive(Serialize)]
+struct Samples<'a> {
+    metric: &'a Labels,
+    values: Points<'a>,
+}
+
+#[derive(Serialize)]
+#[serde(rename_all = "camelCase")]
+struct Failure<'a> {
+    status: &'a str,
+    error_type: &'a str,
+    error: &'a str,
+}
+
+struct Points<'a>(&'a Series);
+
+/// Unix milliseconds, written as seconds.
+struct Time(i64);
+
+struct Number(f64);
+
+/// A buffer that refuses to exceed [`BYTES_MAX`].
+struct Bounded(Vec<u8>);
+
+/// The body of a failed request. `kind` is one of Prometheus' error types, such as `bad_data`.
+pub fn error_body(kind: &str, message: &str) -> Vec<u8> {
+    let failure = Failure { status: "error", error_type: kind, error: message };
+    serde_json::to_vec(&failure).expect("strings can be serialized")
+}
+
+impl Reply {
+    pub(super) fn new(data: &impl Serialize) -> Result<Self, Error> {
+        let mut body = Bounded(br#"{"status":"success","data":"#.to_vec());
+        serde_json::to_writer(&mut body, data)
+            .map_err(|_| Error::TooLarge(format!("the response exceeds {} MiB", BYTES_MAX >> 20)))?;
+        Ok(Self { start: body.0, notes: Notes::default() })
+    }
+
+    pub fn into_body(self) -> Vec<u8> {
+        let Self { start: mut body, notes: Notes { warnings, infos } } = self;
+        for (name, notes) in [("warnings", warnings), ("infos", infos)] {
+            if !notes.is_empty() {
+                body.extend(format!(",\"{name}\":{}", serde_json::Value::from_iter(notes)).bytes());
+            }
+        }
+        body.push(b'}');
+        body
+    }
+}
+
+/// Grafana needs `resultType` before `result`.
+impl Serialize for QueryData<'_> {
+    fn serialize<S: Serializer>(&self, serializer: S) -> Result<S::Ok, S::Error> {
+        fn data<S: Serializer>(
+            serializer: S,
+            kind: &str,
+            result: &impl Serialize,
+        ) -> Result<S::Ok, S::Error> {
+            let mut map = serializer.serialize_map(Some(2))?;
+            map.serialize_entry("resultType", kind)?;
+            map.serialize_entry("result", result)?;
+            map.end()
+        }
+        let time = || Time(self.time_ms);
+        match self.value {
+            Value::Scalar(value) => data(serializer, "scalar", &(time(), Number(*value))),
+            Value::Text(text) => data(serializer, "string", &(time(), text)),
+            Value::Vector(all) => {
+                let samples = all.iter().map(|(metric, it)| Sample { metric, value: (time(), Number(*it)) });
+                data(serializer, "vector", &samples.collect::<Vec<_>>())
+            }
+            Value::Matrix(all) => {
+                let series = all.iter().map(|it| Samples { metric: &it.labels, values: Points(it) });
+                data(serializer, "matrix", &series.collect::<Vec<_>>())
+            }
+        }
+    }
+}
+
+impl Serialize for Labels {
+    fn serialize<S: Serializer>(&self, serializer: S) -> Result<S::Ok, S::Error> {
+        serializer.collect_map(self.iter())
+    }
+}
+
+impl Serialize for Points<'_> {
+    fn serialize<S: Serializer>(&self, serializer: S) -> Result<S::Ok, S::Error> {
+        let Series { times_ms, values, .. } = self.0;
+        serializer.collect_seq(times_ms.iter().zip(values).map(|(ms, value)| (Time(*ms), Number(*value))))
+    }
+}
+
+impl Serialize for Time {
+    fn serialize<S: Serializer>(&self, serializer: S) -> Result<S::Ok, S::Error> {
+        match self.0 % 1_000 {
+            0 => serializer.serialize_i64(self.0 / 1_000),
+            _ => serializer.serialize_f64(self.0 as f64 / 1e3),
+        }
+    }
+}
+
+impl Serialize for Number {
+    fn serialize<S: Serializer>(&self, serializer: S) -> Result<S::Ok, S::Error> {
+        if self.0.is_finite() && self.0 != 0.0 && !(1e-6..1e21).contains(&self.0.abs()) {
+            return serializer.collect_str(&format_args!("{:e}", self.0));
+        }
+        serializer.serialize_str(&math::format(self.0))
+    }
+}
+
+impl io::Write for Bounded {
+    fn write(&mut self, bytes: &[u8]) -> io::Result<usize> {
+        if self.0.len() + bytes.len() > BYTES_MAX {
+            return Err(io::ErrorKind::OutOfMemory.into());
+        }
+        self.0.write(bytes)
+    }
+
+    fn flush(&mut self) -> io::Result<()> {
+        Ok(())
+    }
+}

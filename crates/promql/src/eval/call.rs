@@ -1,0 +1,136 @@
+//! Function calls. The parser has checked the number and types of the arguments.
+
+use std::collections::BTreeSet;
+
+use jiff::{Timestamp, civil::DateTime, tz::Offset};
+
+use super::{
+    Context, aggregate, histogram, relabel, select,
+    vector::{self, Track},
+    window::seconds,
+};
+use crate::{
+    Error, Labels, NAME, Steps,
+    labels::Pattern,
+    syntax::{
+        Expr, Kind, Node, RangeInput,
+        function::{Function, Reducer, Window},
+    },
+};
+
+pub(super) fn evaluate(
+    ctx: &Context<'_>,
+    function: Function,
+    arguments: &[Expr],
+    steps: Steps,
+) -> Result<Vec<Track>, Error> {
+    let mut numbers = vec![];
+    for argument in arguments.iter().filter(|argument| argument.kind == Kind::Scalar) {
+        numbers.push(ctx.scalar(argument, steps)?);
+    }
+    let now = |step| Some(seconds(steps.time_ms(step)));
+    let input = arguments.iter().find(|argument| matches!(argument.kind, Kind::Vector | Kind::Matrix));
+    let tracks = match (function, input.map(|input| &input.node)) {
+        (Function::Pi, _) => return ctx.generate(steps, |_| Some(std::f64::consts::PI)),
+        (Function::Vector, _) => return ctx.generate(steps, |step| Some(numbers[0][step])),
+        (Function::Timestamp, Some(Node::Selector(matchers, shift))) => {
+            let tracks = select::instant(ctx, matchers, *shift, steps, |time_ms, _| seconds(time_ms))?;
+            return ctx.map(tracks, |_, time| Some(time));
+        }
+        (Function::Window(window), Some(Node::Range(range))) => {
+            select::windows(ctx, range, window, numbers.first().map_or(&[], Vec::as_slice), steps)?
+        }
+        (_, Some(Node::Range(range))) => select::windows(ctx, range, Window::Last, &[], steps)?,
+        _ => input.map_or_else(|| ctx.generate(steps, now), |input| ctx.vector(input, steps))?,
+    };
+    transform(ctx, function, arguments, &numbers, tracks, steps)
+}
+
+/// Applies a function to its vector argument, which defaults to the evaluation time. `numbers` holds the
+/// scalar arguments.
+fn transform(
+    ctx: &Context<'_>,
+    function: Function,
+    arguments: &[Expr],
+    numbers: &[Vec<f64>],
+    mut tracks: Vec<Track>,
+    steps: Steps,
+) -> Result<Vec<Track>, Error> {
+    match function {
+        Function::Window(Window::Reduce(Reducer::Quantile)) if !tracks.is_empty() => {
+            ctx.check_quantiles(&numbers[0]);
+            Ok(tracks)
+        }
+        Function::Window(_) | Function::Pi | Function::Time | Function::Vector => Ok(tracks),
+        Function::Map(apply) => ctx.map(tracks, |_, value| Some(apply(value))),
+        Function::Date(part) => {
+            ctx.map(tracks, |_, it| Some(date(it).map_or(f64::NAN, |it| part(it).into())))
+        }
+        Function::Timestamp => ctx.map(tracks, |step, _| Some(seconds(steps.time_ms(step)))),
+        Function::Clamp => ctx.map(tracks, |step, value| clamp(value, numbers[0][step], numbers[1][step])),
+        Function::ClampMax => ctx.map(tracks, |step, it| clamp(it, f64::NEG_INFINITY, numbers[0][step])),
+        Function::ClampMin => ctx.map(tracks, |step, value| clamp(value, numbers[0][step], f64::INFINITY)),
+        Function::Round => ctx.map(tracks, |step, value| {
+            let scale = numbers.first().map_or(1.0, |multiples| 1.0 / multiples[step]);
+            Some((value * scale + 0.5).floor() / scale)
+        }),
+        Function::Absent | Function::AbsentOverTime => {
+            let counts = vector::counts(ctx, &tracks, steps)?;
+            let mut absent = ctx.generate(steps, |step| (counts[step] == 0).then_some(1.0))?;
+            absent[0].labels = implied_labels(&arguments[0]);
+            Ok(absent)
+        }
+        Function::Scalar => {
+            let counts = vector::counts(ctx, &tracks, steps)?;
+            let mut scalar = ctx.generate(steps, |_| Some(f64::NAN))?;
+            for (step, value) in tracks.iter().flat_map(|track| track.values.iter()) {
+                scalar[0].values.set(step, Some(if counts[step] == 1 { value } else { f64::NAN }));
+            }
+            Ok(scalar)
+        }
+        Function::Sort { is_descending } => {
+            if !ctx.query.steps.is_instant() {
+                ctx.warn("sorting has no effect in a range query");
+            }
+            aggregate::sort(&mut tracks, is_descending);
+            Ok(tracks)
+        }
+        Function::HistogramQuantile => {
+            ctx.check_quantiles(&numbers[0]);
+            histogram::evaluate(ctx, tracks, steps, |step, it| histogram::quantile(ctx, it, numbers[0][step]))
+        }
+        Function::HistogramFraction => histogram::evaluate(ctx, tracks, steps, |step, buckets| {
+            histogram::fraction(buckets, numbers[0][step], numbers[1][step])
+        }),
+        Function::NativeHistogram => Ok(vec![]),
+        Function::LabelJoin => relabel::join(ctx, tracks, &arguments[1..]),
+        Function::LabelReplace => relabel::replace(ctx, tracks, &arguments[1..]),
+    }
+}
+
+fn date(unix_seconds: f64) -> Option<DateTime> {
+    let time = Timestamp::from_second(unix_seconds as i64).ok().filter(|_| !unix_seconds.is_nan())?;
+    Some(Offset::UTC.to_datetime(time))
+}
+
+fn clamp(value: f64, min: f64, max: f64) -> Option<f64> {
+    if min.is_nan() || max.is_nan() { Some(f64::NAN) } else { (min <= max).then(|| value.clamp(min, max)) }
+}
+
+/// The labels that a selector's series would have for certain.
+fn implied_labels(expr: &Expr) -> Labels {
+    let matchers = match &expr.node {
+        Node::Selector(matchers, _) => matchers.as_slice(),
+        Node::Range(range) => match &range.input {
+            RangeInput::Selector(matchers) => matchers.as_slice(),
+            RangeInput::Subquery { .. } => &[],
+        },
+        _ => &[],
+    };
+    let mut seen = BTreeSet::new();
+    let pairs = matchers.iter().filter(|matcher| matcher.name != NAME).map(|matcher| {
+        let is_equality = matches!(matcher.pattern, Pattern::Equal) && !matcher.is_negated;
+        (matcher.name.as_str(), if is_equality && seen.insert(&matcher.name) { &*matcher.text } else { "" })
+    });
+    pairs.collect()
+}

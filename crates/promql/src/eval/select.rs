@@ -1,0 +1,189 @@
+//! Selectors and subqueries: fetches series and finds the samples that each step sees.
+
+use super::{Context, vector::Track, window::Samples};
+use crate::{
+    Error, Fetch, Matcher, STALE_BITS, Series, Steps,
+    syntax::{
+        Expr, Node, Range, RangeInput, Shift,
+        function::{Function, Window},
+    },
+};
+
+/// How far back an instant selector looks for a sample: Prometheus' default.
+const LOOKBACK_MS: i64 = 300_000;
+/// Maximum steps of a subquery, which allows a year at one per minute.
+const SUBQUERY_STEPS_MAX: usize = 1_000_000;
+
+/// Evaluates an instant selector. `pick` maps a sample's time and value to the result.
+pub(super) fn instant(
+    ctx: &Context<'_>,
+    matchers: &[Matcher],
+    shift: Shift,
+    steps: Steps,
+    pick: fn(i64, f64) -> f64,
+) -> Result<Vec<Track>, Error> {
+    let mut tracks = vec![];
+    ctx.source.select(&fetch(ctx, matchers, shift, LOOKBACK_MS, steps), &mut |series| {
+        let Series { labels, times_ms, values, is_exact: _ } = series;
+        let (mut track, mut end) = (ctx.track(labels, false, steps)?, 0);
+        for step in 0..steps.count() {
+            let time_ms = shift.apply(steps.time_ms(step));
+            end = advance(&times_ms, end, time_ms);
+            if let Some(last) = end.checked_sub(1)
+                && times_ms[last] > time_ms - LOOKBACK_MS
+                && values[last].to_bits() != STALE_BITS
+            {
+                track.values.set(step, Some(pick(times_ms[last], values[last])));
+            }
+        }
+        tracks.push(track);
+        Ok(())
+    })?;
+    Ok(tracks)
+}
+
+/// Applies a function to the samples in each step's range. `parameters` is empty or has a value per step.
+pub(super) fn windows(
+    ctx: &Context<'_>,
+    range: &Range,
+    function: Window,
+    parameters: &[f64],
+    steps: Steps,
+) -> Result<Vec<Track>, Error> {
+    let keeps_name = matches!(function, Window::First | Window::Last);
+    let mut tracks = vec![];
+    let mut each = |mut series: Series, drops_name: bool| {
+        series.retain(|_, value| value.to_bits() != STALE_BITS);
+        let mut track = ctx.track(std::mem::take(&mut series.labels), drops_name || !keeps_name, steps)?;
+        let (mut first, mut end) = (0, 0);
+        for step in 0..steps.count() {
+            let end_ms = range.shift.apply(steps.time_ms(step));
+            first = advance(&series.times_ms, first, end_ms - range.range_ms);
+            end = advance(&series.times_ms, end, end_ms);
+            if first == end {
+                continue;
+            }
+            ctx.work(end - first)?;
+            let before = first.checked_sub(1).filter(|_| series.is_exact);
+            let samples = Samples {
+                times_ms: &series.times_ms[first..end],
+                values: &series.values[first..end],
+                baseline: before.map(|at| (series.times_ms[at], series.values[at])),
+                end_ms,
+                range_ms: range.range_ms,
+            };
+            let parameter = parameters.get(step).copied().unwrap_or_default();
+            track.values.set(step, samples.apply(function, parameter, steps.time_ms(step)));
+        }
+        tracks.push(track);
+        Ok(())
+    };
+    match &range.input {
+        RangeInput::Selector(matchers) => {
+            let mut fetch = fetch(ctx, matchers, range.shift, range.range_ms, steps);
+            fetch.origin_ms = fetch.origin_ms.filter(|_| !is_increase(function));
+            ctx.source.select(&fetch, &mut |series| each(series, false))?;
+        }
+        RangeInput::Subquery { inner, step_ms } => {
+            let (inputs, inner_steps) = subquery(ctx, range, inner, *step_ms, steps)?;
+            for input in inputs {
+                ctx.release(input.bytes());
+                ctx.work(input.values.len())?;
+                let drops_name = input.drops_name;
+                each(input.into_series(inner_steps), drops_name)?;
+            }
+        }
+    }
+    Ok(tracks)
+}
+
+/// Evaluates a range vector that is the result of an instant query.
+pub(super) fn matrix(ctx: &Context<'_>, range: &Range, steps: Steps) -> Result<Vec<Series>, Error> {
+    let matchers = match &range.input {
+        RangeInput::Selector(matchers) => matchers,
+        RangeInput::Subquery { inner, step_ms } => {
+            let (tracks, inner_steps) = subquery(ctx, range, inner, *step_ms, steps)?;
+            return ctx.to_matrix(ctx.drop_names(tracks)?, inner_steps);
+        }
+    };
+    let (fetch, mut matrix) = (fetch(ctx, matchers, range.shift, range.range_ms, steps), vec![]);
+    ctx.source.select(&fetch, &mut |mut series| {
+        let in_range = fetch.start_ms + 1..=fetch.end_ms;
+        series.retain(|time_ms, value| in_range.contains(&time_ms) && value.to_bits() != STALE_BITS);
+        if !series.values.is_empty() {
+            ctx.reserve(series.bytes())?;
+            matrix.push(series);
+        }
+        Ok(())
+    })?;
+    Ok(matrix)
+}
+
+/// The earliest time at which `expr` reads the value of a series rather than its increase.
+pub(super) fn origin_ms(expr: &Expr, start_ms: i64) -> i64 {
+    match &expr.node {
+        Node::Selector(_, shift) => shift.apply(start_ms) - LOOKBACK_MS,
+        Node::Range(range) => {
+            let start_ms = range.shift.apply(start_ms) - range.range_ms;
+            match &range.input {
+                RangeInput::Selector(_) => start_ms,
+                RangeInput::Subquery { inner, .. } => origin_ms(inner, start_ms),
+            }
+        }
+        Node::Call(Function::Window(function), arguments)
+            if is_increase(*function) && arguments[0].node.children().is_empty() =>
+        {
+            i64::MAX
+        }
+        node => node.children().into_iter().map(|child| origin_ms(child, start_ms)).min().unwrap_or(i64::MAX),
+    }
+}
+
+fn is_increase(function: Window) -> bool {
+    matches!(function, Window::Rate | Window::Increase)
+}
+
+fn fetch<'a>(
+    ctx: &Context<'a>,
+    matchers: &'a [Matcher],
+    shift: Shift,
+    range_ms: i64,
+    steps: Steps,
+) -> Fetch<'a> {
+    let (first_ms, end_ms) = (shift.apply(steps.start_ms), shift.apply(steps.last_ms()));
+    Fetch {
+        matchers,
+        start_ms: first_ms - range_ms,
+        end_ms,
+        named_labels: &ctx.query.named_labels,
+        step_ms: (first_ms < end_ms).then_some(steps.step_ms),
+        range_ms,
+        origin_ms: Some(ctx.origin_ms.min(first_ms - range_ms)),
+    }
+}
+
+/// Evaluates `inner` at the multiples of `step_ms` that the ranges of all `steps` span.
+fn subquery(
+    ctx: &Context<'_>,
+    range: &Range,
+    inner: &Expr,
+    step_ms: i64,
+    steps: Steps,
+) -> Result<(Vec<Track>, Steps), Error> {
+    let after_ms = range.shift.apply(steps.start_ms) - range.range_ms;
+    let start_ms = (after_ms.div_euclid(step_ms) + 1) * step_ms;
+    let steps = Steps { start_ms, end_ms: range.shift.apply(steps.last_ms()), step_ms };
+    match steps.count() {
+        0 => Ok((vec![], steps)),
+        1..=SUBQUERY_STEPS_MAX => Ok((ctx.vector(inner, steps)?, steps)),
+        _ => Err(Error::TooLarge(format!("a subquery has more than {SUBQUERY_STEPS_MAX} steps"))),
+    }
+}
+
+/// The index of the first sample after `time_ms`, which is at least `from`.
+fn advance(times_ms: &[i64], mut from: usize, time_ms: i64) -> usize {
+    while from < times_ms.len() && times_ms[from] <= time_ms {
+        from += 1;
+    }
+    from
+}

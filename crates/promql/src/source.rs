@@ -1,0 +1,78 @@
+//! The interface through which the evaluator reads series.
+
+use std::collections::BTreeSet;
+
+use crate::{Error, Labels, Matcher};
+
+/// The NaN with which a sender marks the end of a series.
+pub const STALE_BITS: u64 = metaflow_schema::tables::telemetry::STALE_MARKER_BITS;
+
+/// A provider of series.
+pub trait Source {
+    /// Passes each matching series to `each`, once. Only one needs to be in memory at a time.
+    fn select(
+        &self,
+        fetch: &Fetch<'_>,
+        each: &mut dyn FnMut(Series) -> Result<(), Error>,
+    ) -> Result<(), Error>;
+
+    /// Fails if the query should stop. The evaluator calls it at short intervals.
+    fn check_canceled(&self) -> Result<(), Error>;
+}
+
+/// The samples that one selector needs. The fields after `end_ms` are for sources that compute series.
+#[derive(Debug, Clone, Copy)]
+pub struct Fetch<'a> {
+    pub matchers: &'a [Matcher],
+    /// Exclusive.
+    pub start_ms: i64,
+    /// Inclusive.
+    pub end_ms: i64,
+    /// The label names that the query matches, groups or joins by.
+    pub named_labels: &'a BTreeSet<String>,
+    /// The distance between evaluations, or `None` if there is only one.
+    pub step_ms: Option<i64>,
+    /// How far back each evaluation looks.
+    pub range_ms: i64,
+    /// The time from which computed counters must count to be comparable across the query's selectors. `None`
+    /// if only their increase over each range is used.
+    pub origin_ms: Option<i64>,
+}
+
+/// A series and its samples.
+#[derive(Debug, Clone, Default, PartialEq)]
+pub struct Series {
+    pub labels: Labels,
+    /// Strictly ascending Unix milliseconds.
+    pub times_ms: Vec<i64>,
+    /// One value per time.
+    pub values: Vec<f64>,
+    /// Whether this is a counter that was computed from complete event counts, and has a sample at or before
+    /// the start of the fetch. Its increase is then measured instead of extrapolated.
+    pub is_exact: bool,
+}
+
+impl Series {
+    pub fn push(&mut self, time_ms: i64, value: f64) {
+        self.times_ms.push(time_ms);
+        self.values.push(value);
+    }
+
+    /// Keeps the samples whose time and value satisfy `keep`.
+    pub(crate) fn retain(&mut self, keep: impl Fn(i64, f64) -> bool) {
+        let mut kept = 0;
+        for at in 0..self.values.len() {
+            if keep(self.times_ms[at], self.values[at]) {
+                (self.times_ms[kept], self.values[kept]) = (self.times_ms[at], self.values[at]);
+                kept += 1;
+            }
+        }
+        self.times_ms.truncate(kept);
+        self.values.truncate(kept);
+    }
+
+    /// The approximate memory use.
+    pub(crate) fn bytes(&self) -> usize {
+        size_of::<Self>() + self.labels.bytes() + 16 * self.values.capacity()
+    }
+}

@@ -1,0 +1,133 @@
+//! MetaFlow's tables as a [`Source`]: lowers selectors to [`Selection`]s and turns the rows into series.
+//!
+//! Series are either `ingested` from third parties or `computed` from the agents' metric tables. Filters that
+//! are pushed down only narrow the candidates; the matchers always have the last word.
+
+mod computed;
+mod families;
+mod ingested;
+mod tags;
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use metaflow_query::{Selection, selection::TimeRange};
+use serde::Serialize;
+use serde_json::Value;
+
+use crate::{Error, Fetch, Labels, Matcher, Series, Source};
+
+/// Receives the rows of a result, one at a time.
+pub type Each<'a, Row> = &'a mut dyn FnMut(Row) -> Result<(), Error>;
+
+/// A series ID, Unix microseconds and the bits of a value.
+pub type SampleRow = (u64, i64, u64);
+
+/// Runs selections, and blocks until their rows have been passed on.
+pub trait Backend {
+    fn rows(&self, selection: Selection, each: Each<'_, Vec<Value>>) -> Result<(), Error>;
+
+    /// Like `rows`, without an allocation per row.
+    fn samples(&self, selection: Selection, each: Each<'_, SampleRow>) -> Result<(), Error>;
+
+    /// See [`Source::check_canceled`].
+    fn check_canceled(&self) -> Result<(), Error>;
+}
+
+/// Both kinds of series.
+#[derive(Clone, Copy)]
+pub(crate) struct Store<'a> {
+    pub(crate) backend: &'a dyn Backend,
+    pub(crate) now_ms: i64,
+}
+
+/// A request for labels rather than samples.
+#[derive(Clone, Copy)]
+pub(crate) struct Search<'a> {
+    pub(crate) matchers: &'a [Matcher],
+    pub(crate) start_ms: i64,
+    pub(crate) end_ms: i64,
+    /// See [`Fetch::named_labels`]. Includes the labels of `matchers` and `wanted`.
+    pub(crate) named_labels: &'a BTreeSet<String>,
+    pub(crate) wanted: Wanted<'a>,
+}
+
+/// What a search must return. Series that agree in it may be merged, and other labels may be missing.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(crate) enum Wanted<'a> {
+    Series,
+    /// The label names, with arbitrary values.
+    Names,
+    /// The values of one label.
+    Values(&'a str),
+}
+
+/// The description of a metric.
+#[derive(Debug, PartialEq, Eq, PartialOrd, Ord, Serialize)]
+pub(crate) struct Metadata {
+    r#type: String,
+    help: String,
+    unit: String,
+}
+
+impl Source for Store<'_> {
+    fn select(&self, fetch: &Fetch<'_>, each: Each<'_, Series>) -> Result<(), Error> {
+        ingested::select(*self, fetch, each)?;
+        computed::select(*self, fetch, each)
+    }
+
+    fn check_canceled(&self) -> Result<(), Error> {
+        self.backend.check_canceled()
+    }
+}
+
+impl Store<'_> {
+    pub(crate) fn search(self, search: &Search<'_>, each: Each<'_, Labels>) -> Result<(), Error> {
+        let found = ingested::find(self, search)?;
+        if search.wanted == Wanted::Names && !found.is_empty() {
+            // Query editors offer only the labels that are listed.
+            each(tags::labels().map(|name| (name, "?")).collect())?;
+        }
+        found.into_iter().try_for_each(|(labels, _)| each(labels))?;
+        computed::search(self, search, each)
+    }
+
+    /// The descriptions of all metric families, by name.
+    pub(crate) fn metadata(self) -> Result<BTreeMap<String, BTreeSet<Metadata>>, Error> {
+        let mut all = BTreeMap::<_, BTreeSet<_>>::new();
+        for (name, metadata) in ingested::metadata(self)?.into_iter().chain(families::metadata()) {
+            all.entry(name).or_default().insert(metadata);
+        }
+        Ok(all)
+    }
+
+    /// Runs a selection, and fails rather than truncating its result.
+    fn rows(self, selection: Selection, each: Each<'_, Vec<Value>>) -> Result<(), Error> {
+        let mut count = 0;
+        self.backend.rows(selection.limit(metaflow_query::ROWS_MAX), &mut |row| {
+            count += 1;
+            if count == metaflow_query::ROWS_MAX {
+                return Err(Error::TooLarge(format!("a selector reads {count} rows or more")));
+            }
+            self.backend.check_canceled().and_then(|()| each(row))
+        })
+    }
+}
+
+/// The seconds that contain these times, as far as tables can store them.
+fn seconds(start_ms: i64, end_ms: i64) -> TimeRange {
+    let second = |ms: i64| (ms / 1_000).clamp(0, i64::from(u32::MAX) - 1).unsigned_abs();
+    TimeRange::between(second(start_ms), second(end_ms))
+}
+
+/// A cell as a label value.
+fn text(cell: Value) -> String {
+    match cell {
+        Value::String(text) => text,
+        Value::Null => String::new(),
+        other => other.to_string(),
+    }
+}
+
+fn unexpected_row() -> Error {
+    Error::Execution("the store returned a row in an unexpected format".to_owned())
+}

@@ -1,0 +1,263 @@
+//! Counters that are computed from the agents' per-second and per-minute rows when a query reads them.
+//!
+//! Rows hold the events of their interval, so a counter is their running total from the earliest time that
+//! the query reads. A sample at time T covers the intervals that end by T.
+
+use std::{collections::BTreeSet, time::Duration};
+
+use metaflow_query::{
+    Selection,
+    selection::{Expr, ExprKind, Step, TimeRange},
+};
+use metaflow_schema::tables::APPLICATION_MAP_1S;
+
+use super::{
+    Each, Search, Store, Wanted,
+    families::{FAMILIES, Family, Output},
+    seconds, tags, text, unexpected_row,
+};
+use crate::{Error, Fetch, Labels, Matcher, NAME, Series};
+
+const MINUTE: i64 = 60;
+const DAY: i64 = 86_400;
+/// The possible distances between samples, in seconds.
+const WIDTHS: [i64; 12] = [DAY, 21_600, 3_600, 1_800, 600, 300, 120, MINUTE, 30, 15, 5, 1];
+/// How long rows may take to arrive. Counting an incomplete interval would show as a drop in every rate.
+const SECOND_ROWS_DELAY: i64 = 10;
+const MINUTE_ROWS_DELAY: i64 = 30;
+/// Longer spans read per-minute rows if their samples are whole minutes apart.
+const SECOND_ROWS_SPAN_MAX: i64 = 7_200;
+/// Maximum samples per series.
+const SAMPLES_MAX: i64 = 200_000;
+
+/// The part of a family that a selector covers.
+struct Scan<'a> {
+    table: &'static str,
+    matchers: &'a [Matcher],
+    /// The labels that come from rows.
+    columns: Vec<(&'a str, Expr)>,
+    outputs: Vec<Output>,
+}
+
+/// The times of samples in Unix seconds: `from`, `to`, and the multiples of `width` between them.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+struct Grid {
+    from: i64,
+    to: i64,
+    width: i64,
+    /// The suffix of the table to read.
+    interval: &'static str,
+}
+
+/// The rows of one combination of labels: each bucket's start, and its amount for every output.
+type Buckets = Vec<(i64, Vec<f64>)>;
+
+pub(super) fn select(store: Store<'_>, fetch: &Fetch<'_>, each: Each<'_, Series>) -> Result<(), Error> {
+    let Some(grid) = Grid::new(fetch, store.now_ms / 1_000) else { return Ok(()) };
+    for family in &FAMILIES {
+        let Some(scan) = Scan::new(family, fetch.matchers, fetch.named_labels, true)? else { continue };
+        if (grid.to - grid.from) / grid.width > SAMPLES_MAX {
+            return Err(Error::TooLarge(format!("a series would have more than {SAMPLES_MAX} samples")));
+        }
+        let (mut current, mut buckets) = (vec![], Buckets::new());
+        store.rows(scan.samples(grid), &mut |row| {
+            let mut cells = row.into_iter();
+            let values: Vec<String> = cells.by_ref().take(scan.columns.len()).map(text).collect();
+            if values != current {
+                let values = std::mem::replace(&mut current, values);
+                scan.emit(&values, &std::mem::take(&mut buckets), grid, each)?;
+            }
+            let start = cells.next().and_then(|cell| cell.as_i64());
+            let amounts: Option<Vec<f64>> = cells.map(|cell| cell.as_f64()).collect();
+            let amounts = amounts.filter(|amounts| amounts.len() == scan.outputs.len());
+            buckets.push(start.zip(amounts).ok_or_else(unexpected_row)?);
+            Ok(())
+        })?;
+        scan.emit(&current, &buckets, grid, each)?;
+    }
+    Ok(())
+}
+
+pub(super) fn search(store: Store<'_>, search: &Search<'_>, each: Each<'_, Labels>) -> Result<(), Error> {
+    let is_series = search.wanted == Wanted::Series;
+    for family in &FAMILIES {
+        let Some(scan) = Scan::new(family, search.matchers, search.named_labels, is_series)? else {
+            continue;
+        };
+        let has_label = |name| {
+            family.shape.column(name).is_some()
+                || scan.outputs.iter().any(|it| !it.labels.get(name).is_empty())
+        };
+        let mut found = |values: &[String]| {
+            let suggested = family.shape.labels().filter(|_| search.wanted == Wanted::Names);
+            let suggested: Labels = suggested.map(|name| (name, "?")).collect();
+            scan.series(values)
+                .iter()
+                .try_for_each(|(_, it)| each(suggested.iter().chain(it.iter()).collect()))
+        };
+        match search.wanted {
+            Wanted::Values(name) if !has_label(name) => {}
+            // Metric names and constant labels are listed whether or not there is traffic.
+            _ if scan.columns.is_empty() => found(&[])?,
+            _ => {
+                let range = seconds(search.start_ms - MINUTE * 1_000, search.end_ms);
+                let selection =
+                    Selection { distinct: true, ..scan.selection("1m", range).select(scan.keys()) };
+                store.rows(selection, &mut |row| found(&row.into_iter().map(text).collect::<Vec<_>>()))?;
+            }
+        }
+    }
+    Ok(())
+}
+
+impl<'a> Scan<'a> {
+    /// `None` if no series of the family can match.
+    fn new(
+        family: &Family,
+        matchers: &'a [Matcher],
+        named_labels: &'a BTreeSet<String>,
+        has_default_labels: bool,
+    ) -> Result<Option<Self>, Error> {
+        if !family.has_name(|name| matchers.iter().all(|it| it.name != NAME || it.accepts(name))) {
+            return Ok(None);
+        }
+        let mut labels: BTreeSet<&str> = named_labels.iter().map(String::as_str).collect();
+        for label in family.shape.default_labels().filter(|_| has_default_labels) {
+            labels.insert(label);
+        }
+        let columns: Vec<_> =
+            labels.into_iter().filter_map(|it| Some((it, family.shape.column(it)?))).collect();
+        tags::check_count(columns.len())?;
+        let mut outputs = family.outputs();
+        for matcher in matchers.iter().filter(|it| columns.iter().all(|(label, _)| *label != it.name)) {
+            outputs.retain(|output| matcher.matches(&output.labels));
+        }
+        Ok((!outputs.is_empty()).then_some(Self { table: family.shape.table, matchers, columns, outputs }))
+    }
+
+    fn keys(&self) -> impl Iterator<Item = Expr> {
+        self.columns.iter().map(|(_, column)| column.clone())
+    }
+
+    fn selection(&self, interval: &str, range: TimeRange) -> Selection {
+        let narrow = |matcher: &Matcher| {
+            let (_, column) = self.columns.iter().find(|(label, _)| *label == matcher.name)?;
+            tags::narrow(matcher, column.clone())
+        };
+        let selection = Selection::new(format!("{}.{interval}", self.table).as_str()).range(range);
+        self.matchers.iter().filter_map(narrow).fold(selection, Selection::filter)
+    }
+
+    /// Selects the labels, the bucket and the outputs, ordered so that each series arrives in one piece.
+    fn samples(&self, grid: Grid) -> Selection {
+        let selection = self
+            .selection(grid.interval, seconds(grid.from * 1_000, (grid.to - 1) * 1_000))
+            .group_by(self.keys())
+            .step(Step { width: Duration::from_secs(grid.width.unsigned_abs()), fill: None })
+            .select(self.outputs.iter().map(|output| output.value.clone()));
+        (0..=self.columns.len()).map(ExprKind::Column).fold(selection, Selection::order_by)
+    }
+
+    /// The matching series for one row's label values, with the index of their output.
+    fn series(&self, values: &[String]) -> Vec<(usize, Labels)> {
+        let pairs = || self.columns.iter().zip(values).map(|((label, _), value)| (*label, value.as_str()));
+        let all = self.outputs.iter().map(move |output| pairs().chain(output.labels.iter()).collect());
+        all.enumerate().filter(|(_, labels)| self.matchers.iter().all(|it| it.matches(labels))).collect()
+    }
+
+    fn emit(
+        &self,
+        values: &[String],
+        buckets: &Buckets,
+        grid: Grid,
+        each: Each<'_, Series>,
+    ) -> Result<(), Error> {
+        for (output, labels) in self.series(values).into_iter().filter(|_| !buckets.is_empty()) {
+            let mut series = Series { labels, is_exact: true, ..Series::default() };
+            let (mut time, mut total, mut buckets) = (grid.from, 0.0, buckets.iter().peekable());
+            series.push(time * 1_000, total);
+            while time < grid.to {
+                time = (floor(time, grid.width) + grid.width).min(grid.to);
+                while let Some((_, amounts)) = buckets.next_if(|(start, _)| *start < time) {
+                    total += amounts[output].max(0.0);
+                }
+                series.push(time * 1_000, total / self.outputs[output].divisor);
+            }
+            each(series)?;
+        }
+        Ok(())
+    }
+}
+
+impl Grid {
+    /// The coarsest grid that serves the fetch. `None` if it covers no complete interval.
+    fn new(fetch: &Fetch<'_>, now: i64) -> Option<Self> {
+        let [start, end, range] =
+            [fetch.start_ms, fetch.end_ms, fetch.range_ms].map(|ms| ms.div_euclid(1_000));
+        let step = fetch.step_ms.map(|ms| ms / 1_000);
+        let from = fetch.origin_ms.map_or(start, |ms| floor(ms.div_euclid(1_000), MINUTE)).max(0);
+        let width_max = match (fetch.origin_ms, step) {
+            // One increase needs only the two ends.
+            (None, None) => DAY,
+            (None, Some(step)) => step.min(range),
+            (Some(_), step) => step.unwrap_or(range).min(range / 4),
+        };
+        // If the ends of the ranges fall between samples, closer samples keep the shift small.
+        let is_aligned =
+            |width: i64| step.is_none_or(|step| [start, step, range].iter().all(|it| it % width == 0));
+        let fits = |width: &i64| *width <= if is_aligned(*width) { width_max } else { width_max / 4 };
+        let width = WIDTHS.into_iter().find(fits).unwrap_or(1);
+        // The margin is for partitions that expire while the query runs.
+        let retention = i64::from(APPLICATION_MAP_1S.ttl_days.unwrap_or(1)) * DAY - MINUTE;
+        let needs_seconds = width < MINUTE || end - from <= SECOND_ROWS_SPAN_MAX;
+        let (interval, unit, delay) = if needs_seconds && from >= now - retention {
+            ("1s", 1, SECOND_ROWS_DELAY)
+        } else {
+            ("1m", MINUTE, MINUTE_ROWS_DELAY)
+        };
+        let (from, to) = (floor(from, unit), floor(end.min(now - delay), unit));
+        (from < to).then_some(Self { from, to, width: width.max(unit), interval })
+    }
+}
+
+fn floor(time: i64, width: i64) -> i64 {
+    time.div_euclid(width) * width
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    const NOW: i64 = 100 * DAY;
+
+    /// Times are in seconds before now.
+    fn grid(first: i64, last: i64, step: Option<i64>, range: i64, is_increase: bool) -> Option<Grid> {
+        let start_ms = (NOW - first - range) * 1_000;
+        let fetch = Fetch {
+            matchers: &[],
+            start_ms,
+            end_ms: (NOW - last) * 1_000,
+            named_labels: &BTreeSet::new(),
+            step_ms: step.map(|step| step * 1_000),
+            range_ms: range * 1_000,
+            origin_ms: (!is_increase).then_some(start_ms),
+        };
+        Grid::new(&fetch, NOW).map(|grid| Grid { from: NOW - grid.from, to: NOW - grid.to, ..grid })
+    }
+
+    #[test]
+    fn the_grid_is_as_coarse_as_the_query_allows() {
+        let expected = |from, to, width, interval| Some(Grid { from, to, width, interval });
+        assert_eq!(grid(0, 0, None, 300, true), expected(300, 10, DAY, "1s"));
+        assert_eq!(grid(7, 7, None, 21_600, true), expected(21_660, 60, DAY, "1m"));
+        assert_eq!(grid(3_600, 0, Some(15), 60, true), expected(3_660, 10, 15, "1s"));
+        assert_eq!(grid(21_600, 0, Some(300), 600, true), expected(22_200, 60, 300, "1m"));
+        // Steps that are not aligned to any width.
+        assert_eq!(grid(3_607, 7, Some(60), 60, true), expected(3_667, 10, 15, "1s"));
+        // The per-second rows have expired.
+        assert_eq!(grid(9 * DAY, 8 * DAY, Some(15), 60, true), expected(9 * DAY + 60, 8 * DAY, 60, "1m"));
+        assert_eq!(grid(20, 20, None, 300, false), expected(360, 20, 60, "1s"));
+        assert_eq!(grid(-600, -600, None, 300, true), None);
+        assert_eq!(grid(NOW - 4, NOW - 4, None, 300, false), None);
+    }
+}

@@ -1,0 +1,172 @@
+//! The HTTP API over a scripted backend, which also checks that every selection compiles.
+
+#![allow(clippy::unwrap_used, reason = "a test fails by panicking")]
+
+use std::cell::RefCell;
+
+use metaflow_promql::{
+    Error,
+    api::{Parameters, handle},
+    store::{Backend, Each, SampleRow},
+};
+use metaflow_query::{Request, Selection};
+use serde_json::{Value, json};
+
+const NOW: u32 = 1_700_000_040;
+const MANUAL: &str = include_str!("../../../docs/promql.md");
+
+#[derive(Default)]
+struct Scripted {
+    /// The rows of `series`, and of the agents' tables.
+    series: Vec<Value>,
+    metrics: Vec<Value>,
+    samples: Vec<SampleRow>,
+    statements: RefCell<Vec<String>>,
+}
+
+impl Scripted {
+    fn compile(&self, selection: &Selection) -> String {
+        let request = Request { database: None, now_seconds: NOW, timezone: None, is_multi_region: false };
+        let sql = selection.compile(&request).unwrap().sql;
+        self.statements.borrow_mut().push(sql.clone());
+        sql
+    }
+
+    fn get(&self, endpoint: &str, parameters: &[(&str, &str)]) -> Result<String, Error> {
+        let query = form_urlencoded::Serializer::new(String::new()).extend_pairs(parameters).finish();
+        let reply =
+            handle(endpoint, &Parameters::parse(b"", &query), self, i64::from(NOW) * 1_000).unwrap()?;
+        Ok(String::from_utf8(reply.into_body()).unwrap())
+    }
+
+    /// The result of an instant query.
+    fn query(&self, query: &str, time: u32) -> Value {
+        let body = self.get("query", &[("query", query), ("time", &time.to_string())]).unwrap();
+        let body: Value = serde_json::from_str(&body).unwrap();
+        body["data"]["result"]
+            .as_array()
+            .unwrap()
+            .iter()
+            .map(|it| json!([it["metric"], it["value"][1]]))
+            .collect()
+    }
+}
+
+impl Backend for Scripted {
+    fn rows(&self, selection: Selection, each: Each<'_, Vec<Value>>) -> Result<(), Error> {
+        self.compile(&selection);
+        let rows = if selection.table.text == "series" { &self.series } else { &self.metrics };
+        rows.iter().try_for_each(|row| each(row.as_array().unwrap().clone()))
+    }
+
+    fn samples(&self, selection: Selection, each: Each<'_, SampleRow>) -> Result<(), Error> {
+        let sql = self.compile(&selection);
+        let series = self.samples.chunk_by(|left, right| left.0 == right.0);
+        let selected = series.filter(|rows| sql.contains(&rows[0].0.to_string()));
+        selected.flatten().take(selection.limit as usize).try_for_each(|row| each(*row))
+    }
+
+    fn check_canceled(&self) -> Result<(), Error> {
+        Ok(())
+    }
+}
+
+fn sample(id: u64, ms_ago: i64, value: f64) -> SampleRow {
+    (id, (i64::from(NOW) * 1_000 - ms_ago) * 1_000, value.to_bits())
+}
+
+#[test]
+fn bodies_have_the_format_of_prometheus() {
+    let check = |endpoint, parameters: &[_], data: &str| {
+        let body = Scripted::default().get(endpoint, parameters).unwrap();
+        assert_eq!(body, format!(r#"{{"status":"success","data":{data}}}"#));
+    };
+    check("query", &[("query", "1+1"), ("time", "4")], r#"{"resultType":"scalar","result":[4,"2"]}"#);
+    check("query", &[("query", "'a'"), ("time", "4.25")], r#"{"resultType":"string","result":[4.25,"a"]}"#);
+    check(
+        "query_range",
+        &[("query", "1e-7 / (time() - 1)"), ("start", "1"), ("end", "2.5"), ("step", "1s")],
+        r#"{"resultType":"matrix","result":[{"metric":{},"values":[[1,"+Inf"],[2,"1e-7"]]}]}"#,
+    );
+    check(
+        "label/le/values",
+        &[("match[]", "traces_spanmetrics_latency_bucket"), ("limit", "1")],
+        r#"["+Inf"],"warnings":["the result is truncated to the limit, 1 of 19"]"#,
+    );
+    check("query_exemplars", &[("start", "1700000000000")], "[]");
+    check("rules", &[], r#"{"groups":[]}"#);
+}
+
+#[test]
+fn bad_parameters_are_named() {
+    for (endpoint, parameters, expected) in [
+        ("query", &[][..], "the parameter query is missing"),
+        ("query", &[("query", "1"), ("time", "soon")], "invalid parameter time: soon"),
+        ("query_range", &[("query", "1"), ("start", "1"), ("end", "2"), ("step", "0")], "parameter step"),
+        ("query_range", &[("query", "m[1m]"), ("start", "1"), ("end", "2"), ("step", "1")], "range vector"),
+        ("series", &[], "the parameter match[] is missing"),
+        ("labels", &[("match[]", "1")], "match[] must be a selector"),
+    ] {
+        let result = Scripted::default().get(endpoint, parameters);
+        assert!(matches!(&result, Err(Error::Invalid(message)) if message.contains(expected)), "{result:?}");
+    }
+}
+
+#[test]
+fn the_manual_lists_every_metric_and_its_queries_compile() {
+    let backend = Scripted::default();
+    let metadata: Value = serde_json::from_str(&backend.get("metadata", &[]).unwrap()).unwrap();
+    for name in metadata["data"].as_object().unwrap().keys() {
+        assert!(MANUAL.contains(&format!("| `{name}` |")), "{name}");
+    }
+    let blocks = MANUAL.split("```promql\n").skip(1).map(|rest| rest.split("```").next().unwrap());
+    for query in blocks.flat_map(str::lines) {
+        backend.query(query, NOW);
+    }
+    let labels: Value = serde_json::from_str(&backend.get("labels", &[]).unwrap()).unwrap();
+    let labels = labels["data"].to_string().replace('[', r#""tag.a", "cloud.tag.a", "client_k8s.label.a", "#);
+    backend.query(&format!(r#"sum by ({}) ({{__name__=~".+"}})"#, labels.trim_end_matches(']')), NOW);
+}
+
+#[test]
+fn tags_fill_in_only_for_metrics_without_such_a_label() {
+    // The metric, the tag `container`, the sender, the ID and the labels.
+    let series = vec![
+        json!(["cpu", "exporter", "", 7001, r#"{"container":"web"}"#]),
+        json!(["cpu", "exporter", "", 7002, ""]),
+        json!(["up", "exporter", "host-1", 7003, r#"{"job":"a"}"#]),
+    ];
+    let samples = [7001, 7002, 7003].map(|id| sample(id, 0, 1.0)).into();
+    let expected = json!([
+        [{ "__name__": "cpu", "container": "web" }, "1"],
+        [{ "__name__": "up", "container": "exporter", "job": "a", "sender": "host-1" }, "1"],
+    ]);
+    let backend = Scripted { series, samples, ..Scripted::default() };
+    assert_eq!(backend.query(r#"{__name__=~"cpu|up", container!=""}"#, NOW), expected);
+}
+
+#[test]
+fn samples_are_read_in_pages_and_resent_ones_count_once() {
+    let series = [7001, 7002].map(|id| json!(["m", "", id, format!(r#"{{"id":"{id}"}}"#)])).into();
+    let dense = |id, count: i64| (0..count).rev().map(move |ms_ago| sample(id, ms_ago, 1.0));
+    let samples = dense(7001, 799_990).chain(dense(7002, 20).flat_map(|row| [row, row])).collect();
+    let mut backend = Scripted { series, samples, ..Scripted::default() };
+    let expected = json!([[{ "id": "7001" }, "799990"], [{ "id": "7002" }, "20"]]);
+    assert_eq!(backend.query("count_over_time(m[1h])", NOW), expected);
+    assert_eq!(backend.statements.borrow().len(), 3);
+    backend.samples.iter_mut().for_each(|row| row.0 = 7001);
+    assert!(matches!(backend.get("query", &[("query", "m")]), Err(Error::TooLarge(_))));
+}
+
+#[test]
+fn computed_counters_are_exact_and_share_their_origin() {
+    let metrics = [(300, 60), (180, 30)].map(|(ago, requests)| json!(["HTTP", "web", NOW - ago, requests]));
+    let backend = Scripted { metrics: metrics.into(), ..Scripted::default() };
+    let check = |query, time, expected: &str| {
+        assert_eq!(backend.query(query, time), json!([[{ "protocol": "HTTP", "service": "web" }, expected]]));
+    };
+    check("increase(metaflow_requests_total[5m])", NOW - 10, "90");
+    // Only 290 seconds have arrived.
+    check("round(29 * rate(metaflow_requests_total[5m]), 0.001)", NOW, "9");
+    check("metaflow_requests_total - metaflow_requests_total offset 3m", NOW - 10, "30");
+}

@@ -1,0 +1,166 @@
+//! OTLP, as protobuf or JSON. This file walks resources and scopes and decodes logs and spans.
+
+mod metrics;
+mod naming;
+mod values;
+
+use crate::decode::builder::Builder;
+use crate::decode::field::Field;
+use crate::decode::{Result, names};
+use crate::{Event, Link, LogRecord, Signal, Span, SpanKind, Status};
+use values::{SPAN_ID_BYTES, TRACE_ID_BYTES, attributes, id, pairs};
+
+/// The keys of a request's three levels.
+const LEVELS: [(Signal, [&str; 3]); 3] = [
+    (Signal::Metrics, ["resourceMetrics", "scopeMetrics", "metrics"]),
+    (Signal::Logs, ["resourceLogs", "scopeLogs", "logRecords"]),
+    (Signal::Traces, ["resourceSpans", "scopeSpans", "spans"]),
+];
+
+pub(crate) fn decode(builder: &mut Builder<'_>, body: Field<'_>, signal: Signal) -> Result<()> {
+    let (_, [resources, scopes, items]) =
+        LEVELS.into_iter().find(|level| level.0 == signal).expect("all are listed");
+    let resources = body.field(1, resources)?;
+    // A request for another signal would look empty.
+    if !resources.is_present() && body.keys(LEVELS.map(|level| level.1[0]))?.iter().any(Field::is_present) {
+        return Err(resources.malformed("missing; the request has another signal than its path"));
+    }
+    resources.each(|entry| {
+        let [resource, scopes] = entry.fields([(1, "resource"), (2, scopes)])?;
+        let resource = attributes(builder, resource.field(1, "attributes")?)?;
+        builder.start_group(resource.clone())?;
+        if signal == Signal::Metrics {
+            return metrics::decode(builder, &resource, scopes);
+        }
+        scopes.each(|entry| {
+            let [scope, items] = entry.fields([(1, "scope"), (2, items)])?;
+            let scope = scope.field(1, "name")?.text()?;
+            let decode = if signal == Signal::Logs { log } else { span };
+            items.each(|item| builder.item(1, |builder| decode(builder, item, &scope)))
+        })
+    })
+}
+
+fn log(builder: &mut Builder<'_>, record: Field<'_>, scope: &str) -> Result<()> {
+    let [time, number, level, body, attributes, trace_id, span_id, observed_time, event] =
+        record.fields([
+            (1, "timeUnixNano"),
+            (2, "severityNumber"),
+            (3, "severityText"),
+            (5, "body"),
+            (6, "attributes"),
+            (9, "traceId"),
+            (10, "spanId"),
+            (11, "observedTimeUnixNano"),
+            (12, "eventName"),
+        ])?;
+    let mut pairs = pairs(builder, attributes)?;
+    let (level, event) = (level.text()?, event.text()?);
+    let severity = match severity_number(number)? {
+        0 => names::severity(&level),
+        number => number,
+    };
+    // The number implies a level's usual names, so only others are kept.
+    let level = if names::severity(&level) == 0 { &*level } else { "" };
+    for (name, value) in [("otel.scope.name", scope), ("event.name", &event), ("severity_text", level)] {
+        if !value.is_empty() {
+            pairs.push((name.into(), value.into()));
+        }
+    }
+    let log = LogRecord {
+        time_ns: if time.int()? == 0 { observed_time } else { time }.int()?,
+        severity,
+        body: values::text(builder, body)?.into_owned(),
+        attributes: builder.attributes(pairs)?,
+        // The specification says to treat a record with invalid IDs as not part of a trace.
+        trace_id: id(trace_id, TRACE_ID_BYTES).unwrap_or_default(),
+        span_id: id(span_id, SPAN_ID_BYTES).unwrap_or_default(),
+    };
+    builder.add_log(log)
+}
+
+fn severity_number(field: Field<'_>) -> Result<u8> {
+    let name = field.source().and_then(|source| source.trim_matches('"').strip_prefix("SEVERITY_NUMBER_"));
+    let Some(name) = name else {
+        return Ok(u8::try_from(field.int()?).ok().filter(|number| *number <= 24).unwrap_or(0));
+    };
+    // Each level has four numbers: WARN, WARN2, WARN3 and WARN4.
+    Ok(match name.as_bytes().last() {
+        Some(digit @ b'2'..=b'4') => match names::severity(&name[..name.len() - 1]) {
+            0 => 0,
+            first => first + (digit - b'1'),
+        },
+        _ => names::severity(name),
+    })
+}
+
+fn span(builder: &mut Builder<'_>, span: Field<'_>, scope: &str) -> Result<()> {
+    let [trace_id, span_id, parent, name, kind, start, end, attributes, events, links, status] = span
+        .fields([
+            (1, "traceId"),
+            (2, "spanId"),
+            (4, "parentSpanId"),
+            (5, "name"),
+            (6, "kind"),
+            (7, "startTimeUnixNano"),
+            (8, "endTimeUnixNano"),
+            (9, "attributes"),
+            (11, "events"),
+            (13, "links"),
+            (15, "status"),
+        ])?;
+    let [message, code] = status.fields([(2, "message"), (3, "code")])?;
+    let mut pairs = pairs(builder, attributes)?;
+    if !scope.is_empty() {
+        pairs.push(("otel.scope.name".into(), scope.into()));
+    }
+    let span = Span {
+        trace_id: id(trace_id, TRACE_ID_BYTES)?,
+        span_id: id(span_id, SPAN_ID_BYTES)?,
+        parent_span_id: id(parent, SPAN_ID_BYTES)?,
+        name: name.string()?,
+        kind: match kind.variant(&["UNSPECIFIED", "INTERNAL", "SERVER", "CLIENT", "PRODUCER", "CONSUMER"])? {
+            1 => SpanKind::Internal,
+            2 => SpanKind::Server,
+            3 => SpanKind::Client,
+            4 => SpanKind::Producer,
+            5 => SpanKind::Consumer,
+            _ => SpanKind::Unspecified,
+        },
+        start_ns: start.int()?,
+        end_ns: end.int()?,
+        status: match code.variant(&["UNSET", "OK", "ERROR"])? {
+            1 => Status::Ok,
+            2 => Status::Error,
+            _ => Status::Unset,
+        },
+        status_message: message.string()?,
+        attributes: builder.attributes(pairs)?,
+        events: span_events(builder, events)?,
+        links: span_links(builder, links)?,
+    };
+    builder.add_span(span)
+}
+
+fn span_events(builder: &mut Builder<'_>, list: Field<'_>) -> Result<Vec<Event>> {
+    let mut events = Vec::new();
+    list.each(|event| {
+        let [time, name, list] = event.fields([(1, "timeUnixNano"), (2, "name"), (3, "attributes")])?;
+        let attributes = attributes(builder, list)?;
+        let event = Event { time_ns: time.int()?, name: builder.string(name)?, attributes };
+        builder.push(&mut events, event)
+    })?;
+    Ok(events)
+}
+
+fn span_links(builder: &mut Builder<'_>, list: Field<'_>) -> Result<Vec<Link>> {
+    let mut links = Vec::new();
+    list.each(|link| {
+        let [trace_id, span_id, list] = link.fields([(1, "traceId"), (2, "spanId"), (4, "attributes")])?;
+        let (trace_id, span_id) = (id(trace_id, TRACE_ID_BYTES)?, id(span_id, SPAN_ID_BYTES)?);
+        builder.charge(trace_id.len() + span_id.len())?;
+        let link = Link { trace_id, span_id, attributes: attributes(builder, list)? };
+        builder.push(&mut links, link)
+    })?;
+    Ok(links)
+}

@@ -1,0 +1,82 @@
+//! What every decoder produces. Metrics follow the Prometheus data model; logs, spans and resources follow
+//! OpenTelemetry's, with attribute values as text.
+
+mod labels;
+mod metrics;
+mod spans;
+
+pub use labels::Labels;
+pub use metrics::{Bucket, Exemplar, Histogram, Metadata, MetricType, STALE_NAN_BITS, Sample, Series};
+pub use spans::{Event, Link, Span, SpanKind, Status};
+
+use crate::Rejected;
+
+/// The content of one request.
+#[derive(Clone, Debug, Default, PartialEq)]
+pub struct Batch {
+    pub groups: Vec<Group>,
+    /// At most one entry per metric name.
+    pub metadata: Vec<Metadata>,
+    /// What the decoder left out. The caller adds what it rejects itself.
+    pub rejected: Rejected,
+}
+
+/// Telemetry about one resource.
+#[derive(Clone, Debug, Default, PartialEq)]
+pub struct Group {
+    /// Attributes by OpenTelemetry's names, such as `service.name`, `host.name` and `k8s.pod.uid`.
+    ///
+    /// Empty for remote write, Influx and Loki, which have no resources: there, the labels of each series
+    /// (`job`, `instance`, `host`) or of the stream identify the source.
+    pub resource: Labels,
+    /// The same series can occur more than once in a batch.
+    pub series: Vec<Series>,
+    /// The stream labels of `logs`, with names that are valid in LogQL. Always has `service_name` if there
+    /// are logs.
+    pub stream: Labels,
+    /// In the order sent.
+    pub logs: Vec<LogRecord>,
+    pub spans: Vec<Span>,
+}
+
+#[derive(Clone, Debug, Default, PartialEq)]
+pub struct LogRecord {
+    /// Since the Unix epoch; the time of the request if the sender gave none.
+    pub time_ns: i64,
+    /// OpenTelemetry's severity number: 0 is unknown, 1 trace, 5 debug, 9 info, 13 warn, 17 error, 21 fatal,
+    /// and at most 24.
+    pub severity: u8,
+    /// A structured body is JSON.
+    pub body: String,
+    /// Includes Loki's structured metadata.
+    pub attributes: Labels,
+    /// As in [`Span`], or empty.
+    pub trace_id: String,
+    pub span_id: String,
+}
+
+/// The number of items of each kind.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub struct Counts {
+    pub samples: u64,
+    pub histograms: u64,
+    pub exemplars: u64,
+    pub logs: u64,
+    pub spans: u64,
+}
+
+impl Batch {
+    pub fn counts(&self) -> Counts {
+        let mut counts = Counts::default();
+        for group in &self.groups {
+            counts.logs += group.logs.len() as u64;
+            counts.spans += group.spans.len() as u64;
+            for series in &group.series {
+                counts.samples += series.samples.len() as u64;
+                counts.histograms += series.histograms.len() as u64;
+                counts.exemplars += series.exemplars.len() as u64;
+            }
+        }
+        counts
+    }
+}

@@ -1,0 +1,14 @@
+CREATE TABLE IF NOT EXISTS telemetry.`samples`
+(
+    `metric_key` UInt32 COMMENT 'hash of the metric name' CODEC(ZSTD(1)),
+    `series_id` UInt64 COMMENT 'hash of the metric name, the labels and the sender' CODEC(ZSTD(1)),
+    `time` DateTime64(3, 'UTC') COMMENT 'time of the sample' CODEC(Delta, ZSTD(1)),
+    `value` Float64 COMMENT 'value of the sample' CODEC(Delta(8), ZSTD(1)),
+    INDEX by_time `time` TYPE minmax GRANULARITY 1
+)
+ENGINE = ReplacingMergeTree
+PARTITION BY toStartOfDay(time)
+ORDER BY (metric_key, toStartOfHour(time), series_id, time)
+TTL toDateTime(time) + INTERVAL 15 DAY
+SETTINGS non_replicated_deduplication_window = 10000, ttl_only_drop_parts = 1, index_granularity = 8192, fsync_after_insert = 1, fsync_part_directory = 1
+COMMENT 'Samples of third-party metrics.';

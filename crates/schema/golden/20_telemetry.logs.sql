@@ -1,0 +1,56 @@
+CREATE TABLE IF NOT EXISTS telemetry.`logs`
+(
+    `time` DateTime64(9, 'UTC') COMMENT 'time of the record' CODEC(Delta, ZSTD(1)),
+    `observed_time` DateTime64(6, 'UTC') COMMENT 'when the record was received' CODEC(Delta, ZSTD(1)),
+    `agent_id` UInt32 COMMENT 'node or agent that received the record' CODEC(T64, ZSTD(1)),
+    `batch_seq` UInt64 COMMENT 'sequence number of the row\'s batch' CODEC(DoubleDelta, LZ4),
+    `position` UInt32 COMMENT 'position in the request, which orders records with the same time' CODEC(Delta, ZSTD(1)),
+    `app_service_id` UInt32 COMMENT 'service name given by the sender' CODEC(T64, ZSTD(1)),
+    `stream_id` UInt64 COMMENT 'hash of the stream labels' CODEC(ZSTD(1)),
+    `labels` Map(LowCardinality(String), String) COMMENT 'stream labels' CODEC(ZSTD(1)),
+    `level` UInt8 COMMENT 'log level' CODEC(T64, LZ4),
+    `severity` UInt8 COMMENT 'OpenTelemetry severity number, from 1 (trace) to 24 (fatal); 0 if unknown' CODEC(T64, LZ4),
+    `body` String COMMENT 'the message; JSON if it is structured' CODEC(ZSTD(1)),
+    `attributes` Map(String, String) COMMENT 'attributes of the record and of its resource' CODEC(ZSTD(1)),
+    `trace_id` String COMMENT 'trace ID' CODEC(ZSTD(1)),
+    `span_id` String COMMENT 'span ID' CODEC(ZSTD(1)),
+    `ip` IPv6 COMMENT 'IP address' CODEC(ZSTD(1)),
+    `region_id` UInt32 COMMENT 'region' CODEC(ZSTD(1)),
+    `az_id` UInt32 COMMENT 'availability zone' CODEC(ZSTD(1)),
+    `host_id` UInt32 COMMENT 'machine that runs the agent' CODEC(ZSTD(1)),
+    `chost_id` UInt32 COMMENT 'cloud or virtual machine' CODEC(ZSTD(1)),
+    `l3_epc_id` UInt32 COMMENT 'VPC of the address; 4294967294 is the internet' CODEC(ZSTD(1)),
+    `vpc_id` UInt32 COMMENT 'virtual private cloud' CODEC(ZSTD(1)),
+    `subnet_id` UInt32 COMMENT 'subnet' CODEC(ZSTD(1)),
+    `l3_device_type` UInt8 COMMENT 'kind of the device that owns the address' CODEC(ZSTD(1)),
+    `l3_device_id` UInt32 COMMENT 'device that owns the address' CODEC(ZSTD(1)),
+    `pod_cluster_id` UInt32 COMMENT 'Kubernetes cluster' CODEC(ZSTD(1)),
+    `pod_node_id` UInt32 COMMENT 'Kubernetes node' CODEC(ZSTD(1)),
+    `pod_ns_id` UInt32 COMMENT 'Kubernetes namespace' CODEC(ZSTD(1)),
+    `pod_group_id` UInt32 COMMENT 'Kubernetes workload' CODEC(ZSTD(1)),
+    `pod_id` UInt32 COMMENT 'Kubernetes pod' CODEC(ZSTD(1)),
+    `pod_service_id` UInt32 COMMENT 'Kubernetes service' CODEC(ZSTD(1)),
+    `pod_ingress_id` UInt32 COMMENT 'Kubernetes ingress' CODEC(ZSTD(1)),
+    `lb_id` UInt32 COMMENT 'load balancer' CODEC(ZSTD(1)),
+    `natgw_id` UInt32 COMMENT 'NAT gateway' CODEC(ZSTD(1)),
+    `l2_vpc_id` UInt32 COMMENT 'VPC of the network interface' CODEC(ZSTD(1)),
+    `service_id` UInt32 COMMENT 'service named by an operator or a service registry' CODEC(ZSTD(1)),
+    `process_id` UInt32 COMMENT 'process, identified by its command or script' CODEC(ZSTD(1)),
+    `pid` UInt32 COMMENT 'process ID on its host' CODEC(ZSTD(1)),
+    `container_id` UInt32 COMMENT 'container' CODEC(ZSTD(1)),
+    `unit_id` UInt32 COMMENT 'systemd unit, or Compose or Swarm service' CODEC(ZSTD(1)),
+    `auto_instance_type` UInt8 COMMENT 'instance kind' CODEC(ZSTD(1)),
+    `auto_instance_id` UInt32 COMMENT 'first known of: pod, process, node, device, internet, address' CODEC(ZSTD(1)),
+    `auto_service_type` UInt8 COMMENT 'service kind' CODEC(ZSTD(1)),
+    `auto_service_id` UInt32 COMMENT 'first of: static service, pod service, workload, unit, process, service, device, internet, address' CODEC(ZSTD(1)),
+    `tag_source` UInt8 COMMENT 'how the tags were resolved' CODEC(ZSTD(1)),
+    INDEX by_time `time` TYPE minmax GRANULARITY 1,
+    INDEX by_trace_id `trace_id` TYPE bloom_filter(0.01) GRANULARITY 1,
+    INDEX by_text `body` TYPE ngrambf_v1(4, 32768, 2, 0) GRANULARITY 1
+)
+ENGINE = MergeTree
+PARTITION BY toStartOfHour(time)
+ORDER BY (auto_service_type, auto_service_id, time)
+TTL toDateTime(time) + INTERVAL 7 DAY
+SETTINGS non_replicated_deduplication_window = 10000, ttl_only_drop_parts = 1, index_granularity = 8192, fsync_after_insert = 1, fsync_part_directory = 1
+COMMENT 'Log records and errors from applications.';

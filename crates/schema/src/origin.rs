@@ -1,0 +1,63 @@
+//! What third-party telemetry says about its source. Batches carry this as one string per row, from which the
+//! labeler resolves the row's tags; it is not stored.
+
+/// Separates the fields.
+const SEPARATOR: char = '\n';
+/// Longer values, like those with a separator, cannot name anything and are left out.
+const VALUE_BYTES_MAX: usize = 255;
+
+/// The source of a series, log record or span. Empty strings and 0 mean unknown.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
+pub struct Origin<'a> {
+    /// The address that the data came from, or the receiver's host name if that is loopback. Empty if the
+    /// sender is known to report about something else.
+    pub sender: &'a str,
+    /// The source's host name or address.
+    pub host: &'a str,
+    /// The TCP port that the source listens on.
+    pub port: u16,
+    pub pid: u32,
+    pub container_id: &'a str,
+    pub pod_uid: &'a str,
+}
+
+impl<'a> Origin<'a> {
+    /// The value of the batch field `origin`. It is never empty.
+    pub fn encode(&self) -> String {
+        let Self { sender, host, port, pid, container_id, pod_uid } = *self;
+        let valid = |text: &str| text.len() <= VALUE_BYTES_MAX && !text.contains(SEPARATOR);
+        let [sender, host, container_id, pod_uid] =
+            [sender, host, container_id, pod_uid].map(|text| if valid(text) { text } else { "" });
+        format!("{sender}\n{host}\n{port}\n{pid}\n{container_id}\n{pod_uid}")
+    }
+
+    /// The inverse of [`Self::encode`]. Later releases may append fields.
+    pub fn decode(text: &'a str) -> Self {
+        let mut fields = text.split(SEPARATOR);
+        let [sender, host, port, pid, container_id, pod_uid] = [(); 6].map(|()| fields.next().unwrap_or(""));
+        let (port, pid) = (port.parse().unwrap_or(0), pid.parse().unwrap_or(0));
+        Self { sender, host, port, pid, container_id, pod_uid }
+    }
+
+    /// Whether the source is on the sender's host: it names either loopback, or no host or pod at all.
+    pub fn is_sender(&self) -> bool {
+        let is_local = |ip: std::net::IpAddr| ip.to_canonical().is_loopback() || ip.is_unspecified();
+        self.pod_uid.is_empty()
+            && (self.host.is_empty()
+                || self.host.eq_ignore_ascii_case("localhost")
+                || self.host.parse().is_ok_and(is_local))
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_value_cannot_shift_the_other_fields() {
+        let origin = Origin { sender: "::1", host: "web", port: 80, pid: 7, container_id: "c", pod_uid: "p" };
+        assert_eq!(Origin::decode(&origin.encode()), origin);
+        let hostile = Origin { host: "a\n1\n2", ..origin };
+        assert_eq!(Origin::decode(&hostile.encode()), Origin { host: "", ..origin });
+    }
+}

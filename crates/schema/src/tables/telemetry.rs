@@ -1,0 +1,172 @@
+//! The tables for third-party metrics and logs. Spans are rows of the request log.
+
+use super::{Engine, Index, PROCESS, Partition, Replication, TIME_INDEX, Table};
+use crate::{
+    column::{Declared, columns},
+    enums::{Kind, LogLevel},
+    metrics,
+};
+
+/// The NaN with which Prometheus marks the end of a series.
+pub const STALE_MARKER_BITS: u64 = 0x7ff0_0000_0000_0002;
+
+const SERIES_COLUMNS: &[Declared] = columns! {
+    /// time of a sample; a series has a row for each day (UTC) on which it has samples
+    2 => time: Millis Time;
+    /// hash of the metric name
+    3 => metric_key: U32 Plain, "ZSTD(1)";
+    /// hash of the metric name, the labels and the sender
+    4 => series_id: U64 Plain, "ZSTD(1)";
+    /// metric name
+    5 => metric: Text Plain;
+    /// labels, without the metric name
+    6 => labels: LowCardinalityMap Plain;
+    /// the source, if the labels alone do not identify it, as with localhost:9100
+    7 => sender: Text Plain;
+    /// service name given by the sender: service.name or job
+    8 => app_service_id: U32 Dictionary(Kind::AppService);
+    /// counter, gauge, histogram, summary and so on; empty if unknown
+    9 => metric_type: LowCardinality Plain;
+    /// unit of the metric
+    10 => metric_unit: LowCardinality Plain;
+    /// description of the metric
+    11 => metric_help: Text Plain;
+};
+
+/// With these codecs a sample takes 1.4 bytes after merges. The idempotency key would add 0.7, and tags 0.9.
+const SAMPLE_COLUMNS: &[Declared] = columns! {
+    /// hash of the metric name
+    3 => metric_key: U32 Plain, "ZSTD(1)";
+    /// hash of the metric name, the labels and the sender
+    4 => series_id: U64 Plain, "ZSTD(1)";
+    /// time of the sample
+    2 => time: Millis Time;
+    /// value of the sample
+    5 => value: F64 Amount, "Delta(8), ZSTD(1)";
+};
+
+const EXEMPLAR_COLUMNS: &[Declared] = columns! {
+    /// time of the exemplar
+    2 => time: Millis Time;
+    /// metric name
+    3 => metric: Text Plain;
+    /// the series that the exemplar belongs to
+    4 => series_id: U64 Plain, "ZSTD(1)";
+    /// observed value
+    5 => value: F64 Amount;
+    /// labels of the exemplar, usually trace_id and span_id
+    6 => labels: Map Plain;
+};
+
+const LOG_COLUMNS: &[Declared] = columns! {
+    /// time of the record
+    2 => time: Nanos Time;
+    /// when the record was received
+    3 => observed_time: Micros Plain, "Delta, ZSTD(1)";
+    /// node or agent that received the record
+    _ => agent_id: U32 Dictionary(Kind::Agent);
+    /// sequence number of the row's batch
+    _ => batch_seq: U64 Ledger, "DoubleDelta, LZ4";
+    /// position in the request, which orders records with the same time
+    4 => position: U32 Plain, "Delta, ZSTD(1)";
+    /// service name given by the sender
+    5 => app_service_id: U32 Dictionary(Kind::AppService);
+    /// hash of the stream labels
+    6 => stream_id: U64 Plain, "ZSTD(1)";
+    /// stream labels
+    7 => labels: LowCardinalityMap Plain;
+    /// log level
+    8 => level: U8 Enum(LogLevel::VALUES);
+    /// OpenTelemetry severity number, from 1 (trace) to 24 (fatal); 0 if unknown
+    9 => severity: U8 Plain;
+    /// the message; JSON if it is structured
+    10 => body: Text Plain;
+    /// attributes of the record and of its resource
+    11 => attributes: Map Plain;
+    /// trace ID
+    12 => trace_id: Text Plain;
+    /// span ID
+    13 => span_id: Text Plain;
+};
+
+/// The labels and tags of each series.
+pub static SERIES: Table = Table {
+    database: "telemetry",
+    name: "series",
+    family: "series",
+    server_only_view: None,
+    interval: None,
+    doc: "Series of third-party metrics, with their labels and tags.",
+    number: 15,
+    engine: Engine::ReplacingMergeTree,
+    replication: Replication::InShard,
+    partition: Partition::Day,
+    // A row may be up to a day older than the samples that it describes.
+    ttl_days: Some(16),
+    order_by: &["metric", "series_id"],
+    parts: &[(SERIES_COLUMNS, 0)],
+    ends: PROCESS,
+    indexes: &[],
+    projections: &[],
+    metrics: metrics::ROWS_ONLY,
+};
+
+/// Samples. A series and a time identify one, so inserting it again has no effect.
+pub static SAMPLES: Table = Table {
+    database: "telemetry",
+    name: "samples",
+    family: "samples",
+    server_only_view: None,
+    interval: None,
+    doc: "Samples of third-party metrics.",
+    number: 16,
+    engine: Engine::ReplacingMergeTree,
+    replication: Replication::InShard,
+    partition: Partition::Day,
+    ttl_days: Some(15),
+    // With the hour in the key, reading an hour out of a merged day takes a quarter of the time.
+    order_by: &["metric_key", "toStartOfHour(time)", "series_id", "time"],
+    parts: &[(SAMPLE_COLUMNS, 0)],
+    ends: &[],
+    indexes: &[TIME_INDEX],
+    projections: &[],
+    metrics: metrics::SAMPLES,
+};
+
+/// Exemplars: observations that link a series to a trace.
+pub static EXEMPLARS: Table = Table {
+    name: "exemplars",
+    family: "exemplars",
+    doc: "Exemplars of third-party metrics.",
+    number: 18,
+    order_by: &["metric", "series_id", "time"],
+    parts: &[(EXEMPLAR_COLUMNS, 0)],
+    metrics: metrics::EXEMPLARS,
+    ..SAMPLES
+};
+
+/// Log records.
+pub static LOGS: Table = Table {
+    database: "telemetry",
+    name: "logs",
+    family: "logs",
+    server_only_view: None,
+    interval: None,
+    doc: "Log records and errors from applications.",
+    number: 17,
+    engine: Engine::MergeTree,
+    replication: Replication::InShard,
+    partition: Partition::Hour,
+    ttl_days: Some(7),
+    order_by: &["auto_service_type", "auto_service_id", "time"],
+    parts: &[(LOG_COLUMNS, 0)],
+    ends: PROCESS,
+    indexes: &[
+        TIME_INDEX,
+        Index { name: "by_trace_id", column: "trace_id", kind: "bloom_filter(0.01)" },
+        // N-grams also find parts of words. An inverted index would be twice as large as the logs.
+        Index { name: "by_text", column: "body", kind: "ngrambf_v1(4, 32768, 2, 0)" },
+    ],
+    projections: &[],
+    metrics: metrics::ROWS_ONLY,
+};

@@ -1,0 +1,5 @@
+//! Fuzzes the SkyWalking decoder.
+
+#![no_main]
+
+libfuzzer_sys::fuzz_target!(|input: &[u8]| metaflow_fuzz::receivers::run("skywalking", input));

@@ -1,0 +1,68 @@
+//! The harness that the fuzz targets of all receivers share.
+//!
+//! An input has the format of the recordings in `crates/receivers/testdata/requests`: the path, the content
+//! type and the content encoding on one line each, and then the body.
+
+use metaflow_receivers::{Batch, Call, Limits, Protocol, Request};
+
+const NOW_NS: i64 = 1_700_000_000_000_000_000;
+
+/// Decodes `input` if its path belongs to the protocol that is called `name`.
+pub fn run(name: &str, input: &[u8]) {
+    let parts: Vec<_> = input.splitn(4, |byte| *byte == b'\n').collect();
+    let [url, content_type, encoding, body] = parts[..] else { return };
+    let [url, content_type, encoding] = [url, content_type, encoding].map(String::from_utf8_lossy);
+    let (path, query) = url.split_once('?').unwrap_or((&url, ""));
+    // Small enough for short inputs to reach them.
+    let limits = Limits {
+        decompressed_bytes_max: 1 << 16,
+        decoded_bytes_max: 1 << 18,
+        labels_max: 16,
+        label_bytes_max: 128,
+        attributes_max: 32,
+        ..Limits::default()
+    };
+    let request =
+        Request { body, content_type: &content_type, content_encoding: &encoding, query, now_ns: NOW_NS };
+    let (protocol, result) = match (Call::for_path(path), Protocol::for_path(path)) {
+        (Some(mut call), _) if call.protocol().name() == name => {
+            (call.protocol(), call.decode(body, &encoding, NOW_NS, &limits))
+        }
+        (_, Some(protocol)) if protocol.name() == name => (protocol, protocol.decode(&request, &limits)),
+        _ => return,
+    };
+    let response = match result {
+        Ok(batch) => {
+            check(&batch, &limits);
+            protocol.respond(&content_type, batch.counts(), &batch.rejected)
+        }
+        Err(error) => protocol.refuse(&content_type, error.http_status(), &error.to_string()),
+    };
+    assert!(response.body.len() < 16 << 10);
+}
+
+/// Checks what the model promises.
+fn check(batch: &Batch, limits: &Limits) {
+    let mut bytes = 0;
+    for group in &batch.groups {
+        assert!(group.logs.is_empty() || group.stream.get("service_name").is_some());
+        for series in &group.series {
+            assert!(!series.name.is_empty() && series.labels.len() <= limits.labels_max);
+            assert!(series.labels.iter().all(|(name, value)| !name.is_empty() && !value.is_empty()));
+            for histogram in &series.histograms {
+                assert!(histogram.positive.is_sorted_by(|a, b| a.index < b.index));
+            }
+            bytes += series.labels.bytes() + size_of_val(&series.samples[..]);
+        }
+        for log in &group.logs {
+            assert!(log.severity <= 24);
+            bytes += log.body.len() + log.attributes.bytes();
+        }
+        for span in &group.spans {
+            assert!(!span.trace_id.is_empty() && !span.span_id.is_empty());
+            assert!(0 < span.start_ns && span.start_ns <= span.end_ns);
+            bytes += span.name.len() + span.attributes.bytes();
+        }
+    }
+    assert!(bytes <= limits.decoded_bytes_max);
+}

@@ -1,0 +1,172 @@
+//! The Prometheus HTTP API, over ingested samples and the agents' metrics. The language has its own tests.
+
+use std::time::Duration;
+
+use metaflow_schema::tables::{APPLICATION_MAP_1M, APPLICATION_MAP_1S, telemetry::STALE_MARKER_BITS};
+use serde_json::{Value, json};
+
+use crate::agents::now;
+use crate::profile::batch;
+use crate::receivers::{local_agent, remote_write};
+use crate::test_node::{Node, TEST_TIMEOUT, acks_until, covers};
+
+/// Posts a form, as Grafana does.
+async fn post(node: &Node, endpoint: &str, form: &[(&str, &str)]) -> (u16, Value) {
+    let request = node.http.post(format!("{}/prometheus/api/v1/{endpoint}", node.url));
+    let response = request.form(form).send().await.unwrap();
+    (response.status().as_u16(), response.json().await.unwrap())
+}
+
+async fn data(node: &Node, endpoint: &str, form: &[(&str, &str)]) -> Value {
+    let (status, mut body) = post(node, endpoint, form).await;
+    assert_eq!(status, 200, "{endpoint} {form:?}: {body}");
+    body["data"].take()
+}
+
+/// The labels and value of each series at `time`.
+async fn instant(node: &Node, query: &str, time: u64) -> Value {
+    let data = data(node, "query", &[("query", query), ("time", &time.to_string())]).await;
+    data["result"].as_array().unwrap().iter().map(|it| json!([it["metric"], it["value"][1]])).collect()
+}
+
+#[tokio::test]
+async fn promql_covers_ingested_samples_and_the_agents_metrics() {
+    let dir = tempfile::tempdir().unwrap();
+    let node = Node::start(dir.path()).await;
+    let host = rustix::system::uname().nodename().to_string_lossy().into_owned();
+    let _agent = local_agent(&node, &host).await;
+    let start = now() / 60 * 60 - 600;
+    check_ingested(&node, &host, start).await;
+    check_searches(&node, &host).await;
+    check_computed(&node, start).await;
+    check_failures(&node).await;
+    assert_eq!(node.terminate().await, Some(0));
+}
+
+async fn check_ingested(node: &Node, host: &str, start: u64) {
+    let values = [100.0, 130.0, 160.0, 30.0, 60.0].map(f64::to_bits).into_iter().chain([STALE_MARKER_BITS]);
+    let samples: Vec<_> = (start..).step_by(15).zip(values).collect();
+    let labels = [("__name__", "hits_total"), ("instance", "localhost:6379"), ("path", "/a\"\\/")];
+    for _ in 0..2 {
+        assert_eq!(remote_write(node, &labels, &samples).await, 204);
+    }
+    assert_eq!(remote_write(node, &[("__name__", "limit")], &[(start, f64::NAN.to_bits())]).await, 204);
+    let stored = async {
+        while instant(node, "hits_total and on () limit", start).await == json!([]) {
+            tokio::time::sleep(Duration::from_millis(100)).await;
+        }
+    };
+    tokio::time::timeout(TEST_TIMEOUT, stored).await.expect("the samples are stored");
+
+    let own = json!({ "instance": "localhost:6379", "path": "/a\"\\/", "sender": host });
+    for (query, seconds, expected) in [
+        ("count_over_time(hits_total[5m])", 90, json!([[own, "5"]])),
+        ("hits_total", 75, json!([])),
+        ("sum(limit)", 0, json!([[{}, "NaN"]])),
+        (r#"sum({__name__=~"hits_.*", path=~"/a.+", absent=""})"#, 0, json!([[{}, "100"]])),
+        (r#"hits_total{service="nginx"}"#, 0, json!([])),
+        (
+            r#"sum by (host) (round(rate(hits_total{service="redis-server", "tag.team"=""}[1m]), 0.01))"#,
+            60,
+            json!([[{ "host": host }, "2"]]),
+        ),
+    ] {
+        assert_eq!(instant(node, query, start + seconds).await, expected, "{query}");
+    }
+    let (from, to) = (start.to_string(), (start + 90).to_string());
+    let form = [("query", "sum(hits_total)"), ("start", &from), ("end", &to), ("step", "45")];
+    let expected = json!([{ "metric": {}, "values": [[start, "100"], [start + 45, "30"]] }]);
+    assert_eq!(data(node, "query_range", &form).await, json!({ "resultType": "matrix", "result": expected }));
+}
+
+async fn check_searches(node: &Node, host: &str) {
+    let hits = [("match[]", "hits_total")];
+    let labels: Vec<String> = serde_json::from_value(data(node, "labels", &hits).await).unwrap();
+    for name in ["__name__", "host", "instance", "path", "sender"] {
+        assert!(labels.iter().any(|label| label == name), "{name} is not in {labels:?}");
+    }
+    assert_eq!(data(node, "label/host/values", &hits).await, json!([host]));
+    assert_eq!(data(node, "series", &hits).await[0]["instance"], "localhost:6379");
+    let of_service = [("match[]", r#"{service="redis-server"}"#)];
+    assert_eq!(data(node, "label/__name__/values", &of_service).await, json!(["hits_total"]));
+    assert!(data(node, "labels", &of_service).await.as_array().unwrap().contains(&json!("path")));
+    let names = node.page("/prometheus/api/v1/label/__name__/values?limit=3").await.body;
+    assert_eq!(names["data"], json!(["hits_total", "limit", "metaflow_network_bytes_total"]));
+    let metadata = node.page("/prometheus/api/v1/metadata?metric=metaflow_requests_total").await.body;
+    assert_eq!(metadata["data"]["metaflow_requests_total"][0]["type"], "counter", "{metadata}");
+}
+
+async fn check_computed(node: &Node, start: u64) {
+    let (agent_id, sender, mut acks) = node.ingest("machine-1").await;
+    for (counter, table) in [(1, &APPLICATION_MAP_1S), (2, &APPLICATION_MAP_1M)] {
+        // 98 responses of 1.8 ms and 2 of 1 s on /cart, and 20 of 1.8 ms on /pay a minute later.
+        let cells = [
+            ("time", vec![start, start + 60]),
+            ("l7_protocol", vec![20, 20]),
+            ("endpoint_id", vec![1, 2]),
+            ("request", vec![100, 20]),
+            ("response", vec![100, 20]),
+            ("server_error", vec![5, 0]),
+            ("rrt_sum", vec![2_176_400, 36_000]),
+            ("rrt_count", vec![100, 20]),
+            ("rrt_histogram", vec![3, 4]),
+        ];
+        let batch = batch(agent_id, counter, table, &["/cart", "/pay", "9835,271", "2035"], cells);
+        let seq = batch.seq;
+        sender.send(batch).await.unwrap();
+        acks_until(&mut acks, |ack| covers(&ack.committed, seq)).await;
+    }
+    for (query, expected) in [
+        (r#"increase(metaflow_requests_total{protocol="HTTP"}[5m])"#, "120"),
+        (r#"increase(metaflow_requests_total{endpoint=~"/ca.*"}[6h])"#, "100"),
+        ("increase(metaflow_requests_total[1m])", "20"),
+        (r#"increase(metaflow_request_errors_total{reason="server_error"}[5m])"#, "5"),
+        (r#"increase(metaflow_request_duration_seconds_bucket{le="0.0025"}[5m])"#, "118"),
+        ("increase(metaflow_request_duration_seconds_count[5m])", "120"),
+        ("increase(metaflow_request_duration_seconds_sum[5m])", "2.2124"),
+        (
+            "ceil(histogram_quantile(0.999, rate(traces_service_graph_request_server_seconds_bucket[5m])))",
+            "1",
+        ),
+        (r#"increase(traces_spanmetrics_calls_total{status_code="STATUS_CODE_UNSET"}[5m])"#, "115"),
+    ] {
+        assert_eq!(
+            instant(node, &format!("sum({query})"), start + 120).await,
+            json!([[{}, expected]]),
+            "{query}"
+        );
+    }
+    let (from, to) = (start.to_string(), (start + 180).to_string());
+    let query = "sum(increase(metaflow_requests_total[1m]))";
+    let range =
+        data(node, "query_range", &[("query", query), ("start", &from), ("end", &to), ("step", "60")]).await;
+    let expected = json!([[start, "0"], [start + 60, "100"], [start + 120, "20"], [start + 180, "0"]]);
+    assert_eq!(range["result"][0]["values"], expected);
+    assert_eq!(data(node, "label/endpoint/values", &[]).await, json!(["/cart", "/pay"]));
+    // ClickHouse accepts the statement of every family.
+    let all = r#"{__name__=~"(metaflow|traces)_.+", "k8s.label.a"="", client_host!="x"}"#;
+    let names = instant(node, &format!("count(count by (__name__) ({all}))"), start + 120).await;
+    assert_eq!(names, json!([[{}, "14"]]));
+}
+
+async fn check_failures(node: &Node) {
+    let endless = "max_over_time(stddev_over_time(vector(1)[5d:1s])[5d:1s])";
+    for (endpoint, form, status, kind) in [
+        ("query", &[("query", "sum(")][..], 400, "bad_data"),
+        ("query", &[("query", "max_over_time(vector(1)[1y:1s])")], 422, "execution"),
+        ("targets", &[], 404, "not_found"),
+    ] {
+        let (actual, body) = post(node, endpoint, form).await;
+        assert_eq!((actual, &body["errorType"]), (status, &json!(kind)), "{body}");
+    }
+    // Evaluations that went on after a timeout or disconnect would occupy all four threads.
+    for _ in 0..4 {
+        let (status, body) = post(node, "query", &[("query", endless), ("timeout", "100ms")]).await;
+        assert_eq!((status, &body["errorType"]), (503, &json!("timeout")), "{body}");
+        let request =
+            node.http.get(format!("{}/prometheus/api/v1/query", node.url)).query(&[("query", endless)]);
+        assert!(request.timeout(Duration::from_millis(100)).send().await.unwrap_err().is_timeout());
+    }
+    let health = data(node, "query", &[("query", "1+1"), ("time", "4"), ("timeout", "20")]).await;
+    assert_eq!(health, json!({ "resultType": "scalar", "result": [4, "2"] }));
+}
