@@ -193,7 +193,7 @@ async fn run(options: &Options, text: &mut String) -> Result<()> {
 /// service names.
 async fn check_labeling(nodes: &[Node], hosts: u32, text: &mut String) -> Result<()> {
     let addresses: Vec<_> = (0..hosts).map(|index| host_address(index).octets().to_vec()).collect();
-    let mut named = Vec::new();
+    let (mut named, begin) = (Vec::new(), Instant::now());
     for (at, node) in nodes.iter().enumerate() {
         let mut clients = JoinSet::new();
         for (part, servers) in addresses.chunks(BATCH_ROWS).enumerate() {
@@ -212,7 +212,8 @@ async fn check_labeling(nodes: &[Node], hosts: u32, text: &mut String) -> Result
             writeln!(text, "unlabeled: {row:?}")?;
         }
     }
-    writeln!(text, "hosts labeled with host and service name, per node: {}", named.join(", "))?;
+    let (named, seconds) = (named.join(", "), begin.elapsed().as_secs());
+    writeln!(text, "hosts labeled with host and service name, per node: {named} (in {seconds} s)")?;
     Ok(())
 }
 
@@ -356,6 +357,8 @@ async fn fail_over(
     let victim = servers.first().context("no nodes")?.clone();
     let orphans = processes.count().served.get(&victim).copied().unwrap_or(0);
     ensure!(orphans > 0, "the first node serves no agents");
+    let survivors: Vec<u32> = cluster.nodes[1..].iter().filter_map(pid).collect();
+    let (breaks_before, cpu_before) = (processes.count().all_breaks(), sum(&survivors, cpu)?);
     let (all_before, stolen_before) = total_and_steal_ticks()?;
     cluster.nodes[0].kill().await?;
     let begin = Instant::now();
@@ -381,6 +384,8 @@ async fn fail_over(
         .collect();
     let (all, stolen) = total_and_steal_ticks()?;
     let stolen = (stolen - stolen_before) as f64 / (all - all_before).max(1) as f64;
+    let busy = (sum(&survivors, cpu)? - cpu_before) as f64 / TICKS_PER_SECOND;
+    let retries = (processes.count().all_breaks() - breaks_before).saturating_sub(orphans.into());
     let left = &servers[1..];
     let at_once = processes.count().spread(left);
     let moving = Instant::now();
@@ -397,6 +402,7 @@ async fn fail_over(
         processes.count().spread(left),
         moving.elapsed().as_secs_f64(),
     )?;
+    writeln!(text, "until then: {retries} failed attempts; {busy:.1} s of CPU in the other nodes")?;
     Ok(())
 }
 

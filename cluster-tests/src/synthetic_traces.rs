@@ -14,6 +14,8 @@ use tokio::{sync::mpsc, time::timeout};
 use tokio_stream::wrappers::ReceiverStream;
 
 const RESPONSE_TIMEOUT: Duration = Duration::from_secs(30);
+/// Real agents wait for a commit indefinitely. It is slow if a saturated node has to look up every peer.
+const COMMIT_TIMEOUT: Duration = Duration::from_secs(180);
 /// Thread ID of the frontend. The other services use the following IDs.
 const FRONTEND_THREAD: u32 = 500;
 /// Rows per service: the client and server observations of its call, and the same for its database call.
@@ -43,7 +45,7 @@ pub async fn deliver(server: &str, machine_id: &str, make: impl FnOnce(u32, u64)
         timeout(RESPONSE_TIMEOUT, client.ingest(ReceiverStream::new(batches))).await??.into_inner();
     sender.send(make(welcome.agent_id, seq)).await?;
     loop {
-        let ack = timeout(RESPONSE_TIMEOUT, acks.message()).await??.context("the Ingest stream ended")?;
+        let ack = timeout(COMMIT_TIMEOUT, acks.message()).await??.context("the Ingest stream ended")?;
         if ack.committed.iter().any(|range| (range.first..=range.last).contains(&seq)) {
             return Ok(welcome.agent_id);
         }

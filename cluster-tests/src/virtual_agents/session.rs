@@ -195,14 +195,18 @@ impl Session {
             link.policy.plan_move(&self.servers, now, config, random());
         }
         let mut out = Vec::new();
+        self.heartbeat(link, &mut out)?;
+        Ok(link.io.write_all(&out).await?)
+    }
+
+    fn heartbeat(&self, link: &mut Link, out: &mut Vec<u8>) -> Result<()> {
         let heartbeat = Heartbeat {
             config_version: self.config_version,
             memory_bytes: 60_000_000,
             cpu_percent: 120,
             ..Heartbeat::default()
         };
-        link.send(sync_request::Body::Heartbeat(heartbeat), &mut out)?;
-        link.io.write_all(&out).await?;
+        link.send(sync_request::Body::Heartbeat(heartbeat), out)?;
         self.shared.heartbeats.fetch_add(1, Ordering::Relaxed);
         Ok(())
     }
@@ -241,6 +245,8 @@ impl Session {
                 let beat = self.shared.config.sender.heartbeat;
                 link.next_beat = now + beat.mul_f64((random() % 1_000) as f64 / 1_000.0);
                 link.send(sync_request::Body::Inventory(inventory(self.index)), out)?;
+                // Like real agents, which learn the reconnect window from the reply.
+                self.heartbeat(link, out)?;
             }
             Some(sync_response::Body::Servers(received)) => self.follow(link, server, &received.servers, now),
             Some(sync_response::Body::Config(config)) => {

@@ -76,18 +76,17 @@ impl Sender {
         servers: &mut Servers,
         welcomed: &AtomicBool,
     ) -> anyhow::Result<DisconnectReason> {
-        let limit = self.config.connect_timeout;
         let authorization = authorization(&self.config).await?;
         let authorization = authorization.as_ref();
         let channel = connect(&self.config, server).await?;
         let mut client = Client::new(channel)
             .max_decoding_message_size(MESSAGE_BYTES_MAX)
             .max_encoding_message_size(MESSAGE_BYTES_MAX);
-        let welcome_timeout = servers.welcome_timeout(limit);
+        let limit = servers.welcome_timeout(self.config.connect_timeout);
         let (control, discovery, replies, welcome) =
-            timeout(welcome_timeout, self.handshake(&mut client, authorization))
+            timeout(limit, self.handshake(&mut client, authorization))
                 .await
-                .map_err(|_| WelcomeTimeout(welcome_timeout))??;
+                .map_err(|_| WelcomeTimeout(limit))??;
         let affinity = Affinity::new(&self.hello.region, &welcome, &mut self.spool.lock());
         let mut affinity = affinity.context("failed to store the agent's region")?;
         affinity.update(server, (&welcome.servers, &welcome.foreign_servers), servers, &self.config);

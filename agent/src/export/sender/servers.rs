@@ -81,6 +81,9 @@ const OVERLOAD_BACKOFF_MAX: Duration = Duration::from_secs(30);
 /// The Welcome timeout grows up to this multiple, also to ease overload: a waiting agent keeps its place in
 /// the queue and costs the server nothing.
 const WELCOME_TIMEOUT_FACTOR_MAX: u32 = 16;
+/// The minimum Welcome timeout, as a multiple of the reconnect window. Where thousands of agents reconnect at
+/// once, a slow node is busy rather than hung, and each agent that gives up on it has to connect twice more.
+const WELCOME_TIMEOUT_SPREADS: u32 = 10;
 
 /// Nodes that go silent within this time of each other are assumed to share a cause.
 const SILENCE_WINDOW: Duration = Duration::from_secs(60);
@@ -217,7 +220,8 @@ impl Servers {
 
     /// Returns the Welcome timeout for the next server, given the base timeout `limit`.
     pub fn welcome_timeout(&self, limit: Duration) -> Duration {
-        limit * 2_u32.saturating_pow(self.late.saturating_sub(1)).min(WELCOME_TIMEOUT_FACTOR_MAX)
+        let factor = 2_u32.saturating_pow(self.late.saturating_sub(1)).min(WELCOME_TIMEOUT_FACTOR_MAX);
+        (limit * factor).max(self.spread * WELCOME_TIMEOUT_SPREADS)
     }
 
     fn silences(&self, now: Instant) -> u32 {

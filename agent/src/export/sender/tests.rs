@@ -443,6 +443,17 @@ fn repeated_welcome_timeouts_increase_backoff_and_timeout() {
 }
 
 #[test]
+fn agents_of_a_large_cluster_wait_longer_for_a_busy_node() {
+    let timeout_s = |spread_ms| {
+        let mut servers = Servers::new(vec!["a:1".into(), "b:1".into()]);
+        servers.spread(spread_ms);
+        servers.next(ConnectionOutcome::Lost, Instant::now(), &Config::new(vec![]), 0);
+        servers.welcome_timeout(Duration::from_secs(2)).as_secs()
+    };
+    assert_eq!([0, 100, 3_000, u32::MAX].map(timeout_s), [2, 2, 30, 50]);
+}
+
+#[test]
 fn repeated_silence_extends_the_idle_timeout() {
     let config = Config::new(vec![]);
     let mut servers = Servers::new(vec!["a:1".into(), "b:1".into(), "c:1".into()]);
