@@ -21,9 +21,9 @@ use super::{
 use crate::metadata::dictionary::Dictionary;
 use crate::runtime::supervisor::Mailbox;
 
-/// Maximum agents per group, which costs one request to an owner and a moment of the actor's time. With ten
-/// times as many, a busy node would exceed the agents' timeout and waste the work.
-const GROUP_MAX: usize = 128;
+/// Maximum agents per group, which costs one request to an owner and a moment of the actor's time. On a
+/// saturated node, a group takes seconds whatever its size, so this determines how fast the node catches up.
+const GROUP_MAX: usize = 1_024;
 /// Maximum waiting agents. The channel holds as many again, and the rest wait at their sockets.
 const WAITING_MAX: usize = 4_096;
 

@@ -64,6 +64,9 @@ pub struct Config {
     /// A connection is dropped if its node sends nothing for this long.
     pub idle_timeout: Duration,
     pub connect_timeout: Duration,
+    /// Time from a node's first response to its Welcome. It is long because that node is alive and has queued
+    /// the agent. If a whole fleet gave up and retried, the nodes would do nothing but accept connections.
+    pub registration_timeout: Duration,
     /// A connection is dropped if a batch is not acknowledged as `received` within this time.
     pub receive_timeout: Duration,
     pub backoff_min: Duration,
@@ -84,6 +87,7 @@ impl Config {
             heartbeat: Duration::from_secs(1),
             idle_timeout: Duration::from_secs(2),
             connect_timeout: Duration::from_secs(2),
+            registration_timeout: Duration::from_secs(60),
             receive_timeout: Duration::from_secs(30),
             backoff_min: Duration::from_millis(100),
             backoff_max: Duration::from_secs(5),

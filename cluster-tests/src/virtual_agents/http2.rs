@@ -47,6 +47,8 @@ pub struct Connection {
     initial_window: i64,
     /// Bytes read since the last window update, for the connection, the control stream and the ingest stream.
     read: [u32; 3],
+    /// Whether the server has sent response headers.
+    pub has_responded: bool,
 }
 
 impl Default for Connection {
@@ -58,6 +60,7 @@ impl Default for Connection {
             control_window: WINDOW,
             initial_window: WINDOW,
             read: [0; 3],
+            has_responded: false,
         }
     }
 }
@@ -142,7 +145,10 @@ impl Connection {
                 }
                 ensure!(flags & END_STREAM == 0, "stream {stream} ended");
             }
-            HEADERS => ensure!(flags & END_STREAM == 0, "stream {stream} ended"),
+            HEADERS => {
+                ensure!(flags & END_STREAM == 0, "stream {stream} ended");
+                self.has_responded = true;
+            }
             RST_STREAM => bail!("stream {stream} was reset"),
             GOAWAY => bail!("the server sent GOAWAY"),
             SETTINGS if flags & ACK == 0 => {

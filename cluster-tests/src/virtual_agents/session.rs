@@ -137,19 +137,31 @@ impl Session {
         link.send(sync_request::Body::Hello(self.hello()), &mut out)?;
         link.io.write_all(&out).await?;
         drop(out);
-        let welcome_timeout = self.servers.welcome_timeout(limit);
-        let welcome = async {
-            while link.served.is_none() {
-                self.read(&mut link, server).await?;
-            }
-            anyhow::Ok(())
-        };
-        timeout(welcome_timeout, welcome).await.map_err(|_| WelcomeTimeout(welcome_timeout))??;
+        let limit = self.servers.welcome_timeout(limit);
+        self.read_until(&mut link, server, limit, |link| link.http.has_responded).await?;
+        let limit = self.shared.config.sender.registration_timeout;
+        self.read_until(&mut link, server, limit, |link| link.served.is_some()).await?;
         *was_welcome = true;
         if std::mem::take(&mut self.is_lost) {
             self.shared.lost.fetch_sub(1, Ordering::Relaxed);
         }
         self.serve(link, server).await
+    }
+
+    async fn read_until(
+        &mut self,
+        link: &mut Link,
+        server: &str,
+        limit: Duration,
+        is_done: fn(&Link) -> bool,
+    ) -> Result<()> {
+        let reading = async {
+            while !is_done(link) {
+                self.read(link, server).await?;
+            }
+            Ok(())
+        };
+        timeout(limit, reading).await.map_err(|_| WelcomeTimeout(limit))?
     }
 
     async fn serve(&mut self, mut link: Link, server: &str) -> Result<()> {

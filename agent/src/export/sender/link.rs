@@ -83,10 +83,11 @@ impl Sender {
             .max_decoding_message_size(MESSAGE_BYTES_MAX)
             .max_encoding_message_size(MESSAGE_BYTES_MAX);
         let limit = servers.welcome_timeout(self.config.connect_timeout);
-        let (control, discovery, replies, welcome) =
-            timeout(limit, self.handshake(&mut client, authorization))
-                .await
-                .map_err(|_| WelcomeTimeout(limit))??;
+        let (control, discovery, mut replies) = timeout(limit, self.send_hello(&mut client, authorization))
+            .await
+            .map_err(|_| WelcomeTimeout(limit))??;
+        let limit = self.config.registration_timeout;
+        let welcome = timeout(limit, welcome(&mut replies)).await.map_err(|_| WelcomeTimeout(limit))??;
         let affinity = Affinity::new(&self.hello.region, &welcome, &mut self.spool.lock());
         let mut affinity = affinity.context("failed to store the agent's region")?;
         affinity.update(server, (&welcome.servers, &welcome.foreign_servers), servers, &self.config);
@@ -141,11 +142,12 @@ impl Sender {
         }
     }
 
-    async fn handshake(
+    /// Opens the control stream. Returns once the node has sent its response headers.
+    async fn send_hello(
         &mut self,
         client: &mut Client,
         authorization: Option<&MetadataValue<Ascii>>,
-    ) -> anyhow::Result<(mpsc::Sender<SyncRequest>, ProviderWatchers, Streaming<SyncResponse>, Welcome)> {
+    ) -> anyhow::Result<(mpsc::Sender<SyncRequest>, ProviderWatchers, Streaming<SyncResponse>)> {
         let (control, queue) = mpsc::channel(CONTROL_QUEUE);
         // A separate queue, so that heartbeats and inventory updates do not wait behind thousands of pods.
         let (resources, resources_queue) = mpsc::channel(RESOURCES_QUEUE);
@@ -162,24 +164,12 @@ impl Sender {
             hello.agent_id_proof = spool.agent_id_proof().to_vec();
         }
         control.send(SyncRequest { body: Some(sync_request::Body::Hello(hello)) }).await?;
-        let mut replies = client
+        let replies = client
             .sync(authorized_request(ReceiverStream::new(queue).merge(resources_queue), authorization))
             .await
             .context("node rejected the control stream")?
             .into_inner();
-        loop {
-            let reply = replies.message().await?.context("node closed the control stream")?;
-            match reply.body {
-                Some(sync_response::Body::Welcome(welcome)) if welcome.agent_id == 0 => {
-                    bail!("node did not assign an agent ID")
-                }
-                Some(sync_response::Body::Welcome(welcome)) => {
-                    return Ok((control, ProviderWatchers::new(resources), replies, welcome));
-                }
-                // A node may send the configuration first; it is resent at the next version change.
-                _ => tracing::debug!("ignoring control message before Welcome"),
-            }
-        }
+        Ok((control, ProviderWatchers::new(resources), replies))
     }
 
     async fn serve(
@@ -394,6 +384,20 @@ impl Sender {
             link.inventory_sent = Some(current);
         }
         Ok(())
+    }
+}
+
+async fn welcome(replies: &mut Streaming<SyncResponse>) -> anyhow::Result<Welcome> {
+    loop {
+        let reply = replies.message().await?.context("node closed the control stream")?;
+        match reply.body {
+            Some(sync_response::Body::Welcome(welcome)) if welcome.agent_id == 0 => {
+                bail!("node did not assign an agent ID")
+            }
+            Some(sync_response::Body::Welcome(welcome)) => return Ok(welcome),
+            // A node may send the configuration first; it is resent at the next version change.
+            _ => tracing::debug!("ignoring control message before Welcome"),
+        }
     }
 }
 
