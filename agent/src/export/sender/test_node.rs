@@ -38,6 +38,8 @@ pub(crate) enum NodeBehavior {
     NoCredit,
     /// Accepts connections but sends nothing after the Welcome.
     Silent,
+    /// Responds at once, but takes this long to register an agent.
+    Busy(std::time::Duration),
     /// Another host is connected with the first key that it sees.
     DuplicateMachineId,
 }
@@ -143,7 +145,10 @@ impl TestNode {
         let ack = IngestAck { credit_bytes: 1 << 20, ..Default::default() };
         match self.behavior() {
             NodeBehavior::Unknown(unknown) if agent_id == unknown => None,
-            NodeBehavior::Commit | NodeBehavior::Unknown(_) | NodeBehavior::DuplicateMachineId => {
+            NodeBehavior::Commit
+            | NodeBehavior::Busy(_)
+            | NodeBehavior::Unknown(_)
+            | NodeBehavior::DuplicateMachineId => {
                 Some(IngestAck { received: range.clone(), committed: range, ..ack })
             }
             NodeBehavior::ReceiveOnly => Some(IngestAck { received: range, ..ack }),
@@ -189,6 +194,9 @@ impl AgentService for Service {
                         if peer.behavior() == NodeBehavior::DuplicateMachineId && is_first_key {
                             let code = if hellos == 1 { Code::Aborted } else { Code::AlreadyExists };
                             return drop(replies.send(Err(Status::new(code, "the key is in use"))).await);
+                        }
+                        if let NodeBehavior::Busy(delay) = peer.behavior() {
+                            tokio::time::sleep(delay).await;
                         }
                         let chosen = sync_response::Body::Sources(Sources { sources: hello.sources });
                         bodies.push(sync_response::Body::Welcome(peer.welcome()));

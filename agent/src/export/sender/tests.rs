@@ -42,6 +42,11 @@ impl Fixture {
     }
 
     fn start_with_sources(servers: Vec<String>, idle_timeout: Duration, sources: DiscoveryProviders) -> Self {
+        let config = Config { idle_timeout, connect_timeout: TEST_TIMEOUT, ..Config::new(servers) };
+        Self::start_with_config(config, sources)
+    }
+
+    fn start_with_config(timeouts: Config, sources: DiscoveryProviders) -> Self {
         let directory = TempDir::new().unwrap();
         let config = spool::Config::new(directory.path().to_owned(), 1 << 30);
         let spool = SharedSpool::new(Spool::open(config, 1).unwrap().0);
@@ -51,12 +56,10 @@ impl Fixture {
         let settings = control.running();
         let config = Config {
             heartbeat: Duration::from_millis(20),
-            idle_timeout,
-            connect_timeout: TEST_TIMEOUT,
             backoff_min: Duration::from_millis(5),
             backoff_max: Duration::from_millis(20),
             move_jitter: Duration::from_millis(20),
-            ..Config::new(servers)
+            ..timeouts
         };
         let sender =
             Sender::new(config, Hello::default(), spool.clone(), inventory_receiver, control, Arc::default());
@@ -97,6 +100,19 @@ async fn batches_go_in_order_and_leave_the_spool_when_they_are_committed() {
         peer.see(|seen| seen.batches.iter().map(|batch| (batch.agent_id, batch.resent)).collect());
     assert!(stamps.iter().all(|stamp| *stamp == (5, false)), "{stamps:?}");
     assert_eq!(fixture.spool.lock().stats().committed_batches, 21);
+    fixture.end().await;
+}
+
+#[tokio::test]
+async fn an_agent_waits_for_a_node_that_responds_but_is_slow_to_register_it() {
+    let connect_timeout = Duration::from_millis(50);
+    // Longer than repeated timeouts can make the agent wait for the first response.
+    let peer = TestNode::new(NodeBehavior::Busy(connect_timeout * 20));
+    let (server, _task) = peer.serve().await;
+    let config = Config { connect_timeout, idle_timeout: TEST_TIMEOUT, ..Config::new(vec![server]) };
+    let fixture = Fixture::start_with_config(config, DiscoveryProviders::none());
+    fixture.append(1);
+    until("empty spool", || fixture.spool.lock().is_empty()).await;
     fixture.end().await;
 }
 
