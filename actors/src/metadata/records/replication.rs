@@ -1,7 +1,8 @@
 //! What a node pushes to others: its own new records, cache invalidations, and records of partitions that it
 //! does not hold.
 //!
-//! Pushes are not retried. Anti-entropy delivers a lost record, and the lease limits the effect of a lost
+//! Records stay queued for a node that is alive but slow to respond, because lookups would miss them until
+//! anti-entropy has caught up, which takes minutes on a busy cluster. The lease limits the effect of a lost
 //! invalidation.
 
 use std::{
@@ -22,6 +23,8 @@ pub(super) const PAGE_BYTES: usize = 1 << 20;
 /// Maximum size of the queued records, and maximum queued invalidations per node (2 MB).
 const QUEUED_BYTES_MAX: usize = 64 << 20;
 const INVALIDATIONS_MAX: usize = 100_000;
+/// Maximum size of the records waiting for one node: about 40,000 small hosts.
+const BACKLOG_BYTES_MAX: usize = 16 << 20;
 
 #[derive(Default)]
 pub(super) struct Outbox {
@@ -33,17 +36,32 @@ pub(super) struct Outbox {
 
 #[derive(Default)]
 struct Queue {
+    new: RecordQueue,
+    /// Records that could not be pushed to a node yet.
+    backlogs: BTreeMap<NodeId, RecordQueue>,
+    invalidated: BTreeMap<NodeId, BTreeSet<Vec<u8>>>,
+}
+
+#[derive(Default)]
+struct RecordQueue {
     records: Vec<Record>,
     bytes: usize,
-    invalidated: BTreeMap<NodeId, BTreeSet<Vec<u8>>>,
+}
+
+impl RecordQueue {
+    /// Drops the records if the queue is full, which leaves them to anti-entropy.
+    fn extend(&mut self, records: Vec<Record>, bytes_max: usize) {
+        if self.bytes < bytes_max {
+            self.bytes += records.iter().map(Record::encoded_len).sum::<usize>();
+            self.records.extend(records);
+        }
+    }
 }
 
 impl Outbox {
     pub(super) fn push(&self, records: Vec<Record>) {
-        let mut queue = lock(&self.queue);
-        if queue.bytes < QUEUED_BYTES_MAX && !records.is_empty() {
-            queue.bytes += records.iter().map(Record::encoded_len).sum::<usize>();
-            queue.records.extend(records);
+        if !records.is_empty() {
+            lock(&self.queue).new.extend(records, QUEUED_BYTES_MAX);
             self.is_ready.notify_one();
         }
     }
@@ -77,34 +95,57 @@ impl Records {
     }
 
     /// Takes the queued messages for `nodes`, the other reachable nodes in this region. Invalidations for all
-    /// other nodes stay queued.
+    /// other nodes stay queued, and so do records for holders that are alive.
     pub fn take_updates(
         &self,
         nodes: &[NodeId],
         owners: impl Fn(PartitionId) -> Owners,
     ) -> Vec<(NodeId, LearnRequest)> {
         let mut queue = lock(&self.inner.outbox.queue);
-        let records = std::mem::take(&mut queue.records);
-        queue.bytes = 0;
+        let records = std::mem::take(&mut queue.new).records;
         let invalidations = nodes.iter().filter_map(|node| {
             let invalidated = queue.invalidated.remove(node)?.into_iter().collect();
             Some((*node, LearnRequest { invalidated, ..LearnRequest::default() }))
         });
         let mut requests: Vec<_> = invalidations.collect();
+        let backlogs = nodes.iter().filter_map(|node| Some((*node, queue.backlogs.remove(node)?.records)));
+        let mut by_node: BTreeMap<NodeId, Vec<Record>> = backlogs.collect();
+        let cluster = self.inner.cluster.get();
+        queue.backlogs.retain(|node, _| cluster.is_some_and(|cluster| cluster.is_live(*node)));
+        if !queue.backlogs.is_empty() {
+            self.inner.outbox.is_ready.notify_one();
+        }
         drop(queue);
-        let mut by_node: BTreeMap<NodeId, Vec<Record>> = BTreeMap::new();
         for record in records {
-            let Some((reach, partition)) = locate(&record.topic) else { continue };
-            for node in
-                nodes.iter().filter(|node| reach != Reach::Partition || owners(partition).holds(**node))
-            {
-                by_node.entry(*node).or_default().push(record.clone());
+            let holders: Vec<NodeId> = match locate(&record.topic) {
+                Some((Reach::Partition, partition)) => owners(partition).iter().collect(),
+                Some(_) => nodes.to_vec(),
+                None => continue,
+            };
+            for node in holders.into_iter().filter(|node| *node != self.inner.own) {
+                by_node.entry(node).or_default().push(record.clone());
             }
         }
         for (node, records) in by_node {
-            requests.extend(paginate(records).into_iter().map(|request| (node, request)));
+            if nodes.contains(&node) {
+                requests.extend(paginate(records).into_iter().map(|request| (node, request)));
+            } else {
+                self.requeue(node, records);
+            }
         }
         requests
+    }
+
+    /// Queues records again that could not be pushed to a node.
+    pub fn requeue(&self, node: NodeId, records: Vec<Record>) {
+        if !records.is_empty() {
+            lock(&self.inner.outbox.queue)
+                .backlogs
+                .entry(node)
+                .or_default()
+                .extend(records, BACKLOG_BYTES_MAX);
+            self.inner.outbox.is_ready.notify_one();
+        }
     }
 
     /// Reads the leading partitions that fit in one message, and returns them with their records. A partition

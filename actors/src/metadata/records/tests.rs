@@ -119,6 +119,23 @@ fn set(node: &Records, key: &str, body: Option<&str>) -> Vec<Record> {
 }
 
 #[test]
+fn a_busy_holder_gets_its_records_later_but_a_dead_one_is_forgotten() {
+    let (region, topic) = (Region::of(5), Topic::Host.named(b"1"));
+    let (holders, author) = region.roles(&topic);
+    let take = |nodes: &[NodeId]| author.take_updates(nodes, |partition| region.owners(partition));
+    publish(author, &topic, "web");
+    // The push to the first holder fails, and the others are backing off.
+    let [(failed, request)] = take(&holders[..1]).try_into().unwrap();
+    author.requeue(failed, request.records);
+    lock(&region.down).insert(holders[2]);
+    assert_eq!(take(&[]), []);
+    region.deliver();
+    let counts: Vec<_> = holders.iter().map(|node| region.node(*node).len(Reach::Partition)).collect();
+    assert_eq!(counts, [1, 1, 0]);
+    assert_eq!(take(&holders), []);
+}
+
+#[test]
 fn results_are_cached_until_their_content_changes() {
     let (region, topic) = (Region::of(5), Topic::Host.named(b"1"));
     let (holders, reader) = region.roles(&topic);

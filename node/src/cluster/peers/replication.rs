@@ -53,7 +53,7 @@ impl Peers {
     pub(crate) async fn broadcast(&self, records: Vec<Record>) -> Vec<MissingNode> {
         let requests = paginate(records);
         let pushes = self.others().into_iter().map(async |(node, address)| {
-            let reason = self.push(address, requests.clone()).await.err()?.message().to_owned();
+            let reason = self.push(address, &mut requests.clone()).await.err()?.message().to_owned();
             Some(MissingNode { node_id: node.get(), address, reason })
         });
         futures::future::join_all(pushes).await.into_iter().flatten().collect()
@@ -75,15 +75,17 @@ impl Peers {
         }
     }
 
-    /// Pushes the queued updates. A node that does not respond gets them through anti-entropy.
+    /// Pushes the queued updates. A node that does not respond gets the records later, and the dictionary
+    /// entries through anti-entropy.
     async fn push_updates(&self, dictionary: &Dictionary) {
         let (placement, now) = (self.placement(), Instant::now());
         let mut nodes: Vec<NodeId> = self.others().into_iter().map(|(node, _)| node).collect();
         nodes.retain(|node| placement.is_in_region(*node) && !self.backoffs().is_backing_off(*node, now));
         let updates = dictionary.take_pushes(&nodes, |partition| placement.owners(partition));
-        let pushes = updates.into_iter().map(async |(node, requests)| {
+        let pushes = updates.into_iter().map(async |(node, mut requests)| {
             let Some(address) = placement.address(node) else { return };
-            if let Err(status) = self.push(address, requests).await {
+            if let Err(status) = self.push(address, &mut requests).await {
+                requests.into_iter().for_each(|request| dictionary.records().requeue(node, request.records));
                 tracing::debug!(%address, %status, "failed to push metadata");
                 self.backoffs().record(node, false, Instant::now());
             }
@@ -91,9 +93,11 @@ impl Peers {
         futures::future::join_all(pushes).await;
     }
 
-    async fn push(&self, address: SocketAddr, requests: Vec<LearnRequest>) -> Result<(), Status> {
-        for request in requests {
-            within(PUSH_TIMEOUT, self.node(address)?.learn(request)).await?;
+    /// After an error, `requests` are those that were not acknowledged.
+    async fn push(&self, address: SocketAddr, requests: &mut Vec<LearnRequest>) -> Result<(), Status> {
+        while let Some(request) = requests.first() {
+            within(PUSH_TIMEOUT, self.node(address)?.learn(request.clone())).await?;
+            requests.remove(0);
         }
         Ok(())
     }
