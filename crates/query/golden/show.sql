@@ -151,7 +151,7 @@ SELECT min(id) AS c0, name AS c1 FROM flow_tag.ids WHERE (kind = 1) GROUP BY c1 
 -- value | display_name | description
 -- 0 | packet | network packets
 -- 3 | ebpf | system calls and functions traced with eBPF
--- 4 | otel | OpenTelemetry spans
+-- 4 | otel | spans from OpenTelemetry, SkyWalking or Sentry
 
 --> SHOW TAG host_ip VALUES FROM network
 -- Tag value []

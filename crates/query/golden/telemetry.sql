@@ -5,7 +5,7 @@
 SELECT metric AS c0, transform(replaceAll(toJSONString(labels), '\\/', '/'), ['{}'], ['']) AS c1 FROM (SELECT * FROM telemetry.`series` WHERE ((metric = 'up') AND match(arrayElement(labels, 'Job'), '^api$') AND (time >= toDateTime(1699920000, 'UTC'))) ORDER BY time DESC LIMIT 1 BY series_id) WHERE 1 LIMIT 10000;
 
 --> SELECT end_time, value FROM samples WHERE metric = 'up' AND time BETWEEN 1699990000 AND 1699999999 AND value > 0
--- Tag end_time []
+-- Tag end_time [unix_us]
 -- Metric value []
 -- at most 10000 rows
 SELECT toUnixTimestamp64Micro(time) AS c0, value AS c1 FROM (SELECT * FROM (SELECT *, toDate(time) AS day FROM telemetry.`samples` FINAL WHERE ((reinterpretAsUInt64(value)) != 9218868437227405314) AND ((time >= toDateTime(1699990000, 'UTC')) AND (time < toDateTime(1700000000, 'UTC'))) AND (metric_key, series_id) IN (SELECT metric_key, series_id FROM telemetry.`series` WHERE ((metric = 'up') AND (time >= toDateTime(1699920000, 'UTC')) AND (time < toDateTime(1700006400, 'UTC'))))) AS g INNER JOIN (SELECT * EXCEPT (time, metric_key), toDate(time) AS day FROM telemetry.`series` WHERE ((metric = 'up') AND (time >= toDateTime(1699920000, 'UTC')) AND (time < toDateTime(1700006400, 'UTC'))) ORDER BY time DESC LIMIT 1 BY series_id, day) AS n USING (series_id, day)) WHERE (value > 0) LIMIT 10000;
@@ -22,7 +22,7 @@ SELECT n0 AS c0, k1 AS c1, avgOrNullIfMerge(a0) AS c2, max(a1) AS c3, sum(a2) AS
 
 --> SELECT series_id, end_time, value_bits FROM samples WHERE metric = 'up' AND time > now() - 300 ORDER BY series_id, end_time
 -- Tag series_id []
--- Tag end_time []
+-- Tag end_time [unix_us]
 -- Metric value_bits []
 -- at most 10000 rows
 SELECT series_id AS c0, toUnixTimestamp64Micro(time) AS c1, (reinterpretAsUInt64(value)) AS c2 FROM (SELECT * FROM (SELECT *, toDate(time) AS day FROM telemetry.`samples` WHERE (time >= toDateTime(1699999701, 'UTC')) AND (metric_key, series_id) IN (SELECT metric_key, series_id FROM telemetry.`series` WHERE ((metric = 'up') AND (time >= toDateTime(1699920000, 'UTC'))))) AS g) WHERE 1 ORDER BY c0, c1 LIMIT 10000;

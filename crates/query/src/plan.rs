@@ -23,7 +23,7 @@ mod row;
 mod tag;
 mod value;
 
-use metaflow_schema::{Table, catalog::LogicalTable};
+use metaflow_schema::{Table, catalog::LogicalTable, metrics::Metric};
 
 use budget::Budget;
 use filter::Subjects as _;
@@ -141,6 +141,12 @@ fn plan(
     Ok((plan, notes))
 }
 
+/// The metrics that `*` and `DESCRIBE` list. A query that selects `value_bits` also gets stale markers and
+/// resent samples, so it has to ask for that by name.
+pub(crate) fn star_metrics(family: &LogicalTable) -> impl Iterator<Item = &'static Metric> {
+    family.metrics.iter().filter(|metric| metric.name != "value_bits")
+}
+
 impl<'a> Planner<'a> {
     fn plan(mut self, filters: &[&Predicate]) -> Result<Plan, Error> {
         let Selection { distinct, series_limit, limit, offset, .. } = *self.selection;
@@ -159,7 +165,8 @@ impl<'a> Planner<'a> {
         let fill = self.fill()?;
         // These run at a stage where only the result columns remain.
         let must_be_selected = fill.is_some() || series_limit.is_some() || distinct;
-        let order = (self.selection.order_by.iter())
+        // ClickHouse would take a constant for the position of a column.
+        let order = (self.selection.order_by.iter().filter(|order| !order.value.is_literal()))
             .map(|order| self.ordering(order, group.as_deref(), must_be_selected))
             .collect::<Result<_, _>>()?;
         let filter = self.name_peers(filter);

@@ -39,3 +39,10 @@ FROM values(
     'at String, requests UInt32, slowest UInt32',
     ('2039-10-28 21:30:00', 86400, 20), ('2039-10-29 22:30:00', 80000, 90), ('2039-10-30 22:30:00', 100000, 30))
 ARRAY JOIN [3, 4] AS point;
+
+-- A target that is up, then down, then gone. The second sample was sent twice, and the last is a stale marker.
+INSERT INTO telemetry.series (time, metric_key, series_id, metric) VALUES ('2039-12-31 23:00:00', 1, 1, 'up');
+
+INSERT INTO telemetry.samples (metric_key, series_id, time, value) SETTINGS optimize_on_insert = 0
+SELECT 1, 1, toDateTime(2208988800 - age), reinterpretAsFloat64(bits)
+FROM values('age UInt8, bits UInt64', (30, 0x3ff0000000000000), (20, 0), (20, 0), (10, 0x7ff0000000000002));

@@ -129,7 +129,8 @@ pub(super) fn find(store: Store<'_>, search: &Search<'_>) -> Result<Vec<(Labels,
 
 fn candidates(store: Store<'_>, search: &Search<'_>) -> Result<Vec<Candidate>, Error> {
     let named = || search.named_labels.iter().map(String::as_str).filter(|name| *name != NAME);
-    let tagged = named().filter_map(|name| Some((name, field(tags::of(name)?))));
+    // The side is explicit, because the name of a custom tag may itself end in `_0` or `_1`.
+    let tagged = named().filter_map(|name| Some((name, field(format!("{}_1", tags::of(name)?)))));
     let tagged: Vec<_> = tagged.chain([(SENDER, field(SENDER))]).collect();
     let own = named().filter(|_| search.wanted != Wanted::Series).chain([NAME]);
     let own: Vec<_> = own.map(|name| (name, column(name))).collect();

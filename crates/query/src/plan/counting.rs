@@ -4,9 +4,9 @@
 //! the client's rows; any other is about services and prefers the server's. `render::counting` has the rule
 //! for when another side fills in.
 
-use metaflow_schema::{Table, enums::SignalSource, metrics::Source};
+use metaflow_schema::{Table, catalog::TagValue, enums::SignalSource, metrics::Source};
 
-use super::{Planner, filter::Subjects as _, metric::TableMetric, range::Range};
+use super::{Planner, filter::Subjects as _, metric::TableMetric, range::Range, tag};
 use crate::{
     Error,
     render::{
@@ -36,7 +36,10 @@ const BUCKETS_MAX: i64 = 120;
 /// outer query aggregates its rows.
 pub(super) fn preferred_side(plan: &Plan, is_aggregated: bool) -> Option<Side> {
     let mut used = vec![];
+    // A row ID contains the observation point, but `argMax(_id, rrt)` only asks for an example.
+    let row_id = tag::parts(&TagValue::RowId);
     let arguments = plan.registry.aggregates.iter().flat_map(|aggregate| &aggregate.arguments);
+    let arguments = arguments.filter(|argument| !row_id.contains(argument));
     for sql in plan.registry.keys.iter().chain(arguments).chain(&plan.filter).chain(&plan.having) {
         used.extend(columns(sql));
     }

@@ -126,7 +126,14 @@ impl Subjects for Scope<'_> {
             Subject::Attribute(Attribute::OfResource(OfResource { name, owners })) => {
                 Ok(Sql::any(owners.iter().map(|owner| owner.has(&name)).collect()))
             }
-            Subject::Metric(value) => Ok(value.not_equals(Sql::Integer(0))),
+            Subject::Metric(value) => {
+                let metric = subject.as_field().and_then(|name| self.family.metric(&name.text));
+                // Every row is a sample of a gauge, even if it is 0.
+                Ok(match metric.and_then(|metric| metric.source.gauge()) {
+                    Some(_) => Sql::Call("isFinite", vec![value]),
+                    None => value.not_equals(Sql::Integer(0)),
+                })
+            }
         }
     }
 }

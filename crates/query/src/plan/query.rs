@@ -17,7 +17,7 @@ use super::{
 use crate::{
     ColumnKind, Error, Request, ResultColumn, Statement,
     clock::Clock,
-    relation::{Derived, Query},
+    relation::{Derived, Join, Query},
     render::{
         Sql,
         derived::{COLUMNS_MAX, alias, set_operation},
@@ -119,9 +119,14 @@ impl<'a> Composer<'a> {
             });
         }
         let used = used_columns(&mut query);
+        let is_aggregated = is_grouped
+            || usage.is_aggregated
+            || query.results().iter().any(|result| result.contains(&Expr::is_window_aggregate));
         let (mut sources, mut joins) = (vec![], vec![]);
         for (source, used) in std::mem::take(&mut query.sources).into_iter().zip(&used) {
-            let usage = Usage { columns: Some(used), is_aggregated: is_grouped || usage.is_aggregated };
+            // These joins only test whether there is a match, which any observation may be.
+            let is_aggregated = is_aggregated && !matches!(source.join, Join::Semi | Join::Anti);
+            let usage = Usage { columns: Some(used), is_aggregated };
             sources.push(self.plan(source.query, usage)?);
             joins.push((source.join, source.on));
         }

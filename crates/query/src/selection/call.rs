@@ -169,6 +169,14 @@ impl Expr {
         matches!(self.callee(), Some(Callee::Aggregate(Aggregation { window: Some(_), .. })))
     }
 
+    /// Whether this is an aggregate function over a window, unlike `row_number` or `lag`.
+    pub(crate) fn is_window_aggregate(&self) -> bool {
+        let Some(Callee::Aggregate(Aggregation { function, window, .. })) = self.callee() else {
+            return false;
+        };
+        window.is_some() && Function::find(crate::functions::AGGREGATES, function.name).is_some()
+    }
+
     /// The step, if this is a time bucket of the table's own `time`.
     pub(crate) fn step(&self) -> Option<Step> {
         let ExprKind::Call(call) = &self.kind else { return None };

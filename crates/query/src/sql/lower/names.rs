@@ -12,7 +12,7 @@ use super::{Clause, Lowerer, expr::Term};
 use crate::{
     Error, Position,
     error::{clip, nearest},
-    plan::has_field,
+    plan::{has_field, star_metrics},
     relation::Query,
     selection::{Expr, ExprKind, call::Callee},
     sql::{
@@ -118,7 +118,7 @@ impl Input {
     pub(super) fn all(&self) -> Vec<String> {
         let Some(family) = self.family else { return self.columns.borrow().clone() };
         let tags = family.tags.iter().map(|tag| tag.name.clone());
-        tags.chain(family.metrics.iter().map(|metric| metric.name.to_owned())).collect()
+        tags.chain(star_metrics(family).map(|metric| metric.name.to_owned())).collect()
     }
 }
 
