@@ -68,7 +68,7 @@ def batches():
 
 
 def capture_files():
-    """The start of each capture, and its first packet as pcapng."""
+    """The start of each capture, its first packet as pcapng, and each tunneled packet."""
 
     def block(kind, body):
         body += bytes(-len(body) % 4)
@@ -81,6 +81,11 @@ def capture_files():
         (length,) = struct.unpack_from("<I", data, 32)
         yield data[:1000]
         yield section + interface + block(6, bytes(4) + data[24 : 40 + length])
+    data, offset = (CRATES.parent / "agent/testdata/tunnels.pcap").read_bytes(), 24
+    while offset < len(data):
+        end = offset + 16 + struct.unpack_from("<I", data, offset + 8)[0]
+        yield data[:24] + data[offset:end]
+        offset = end
 
 
 def rocketmq():

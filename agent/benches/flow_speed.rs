@@ -98,7 +98,7 @@ fn replay(bencher: Bencher, workload: &str, mut each: impl FnMut(&Frame<'_>)) {
     let mut round = || {
         for &OwnedFrame { timestamp, link, ref data, wire_length } in &frames {
             let timestamp = timestamp + u64::from(interface_index) * round_us;
-            each(&Frame { timestamp, interface_index, link, vlan: 0, data, wire_length });
+            each(&Frame { timestamp, interface_index, link, is_outgoing: false, vlan: 0, data, wire_length });
         }
         interface_index += 1;
     };
@@ -110,7 +110,8 @@ fn load(path: &Path) -> anyhow::Result<Vec<OwnedFrame>> {
     let mut frames = Vec::new();
     let mut source = FileSource::open(path, Replay::default())?;
     let mut each = |frame: &Frame<'_>| {
-        let Frame { timestamp, interface_index: _, link, vlan: _, data, wire_length } = *frame;
+        let Frame { timestamp, interface_index: _, link, is_outgoing: _, vlan: _, data, wire_length } =
+            *frame;
         frames.push(OwnedFrame { timestamp, link, data: data.to_vec(), wire_length });
     };
     while source.poll(Duration::ZERO, &mut each)? != Progress::End {}

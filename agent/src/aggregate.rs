@@ -32,7 +32,11 @@ mod tests;
 
 use std::sync::Arc;
 
-use metaflow_schema::{Table, enums::L7Type, tables};
+use metaflow_schema::{
+    Table,
+    enums::{L7Type, ObservationPoint},
+    tables,
+};
 use metaflow_wire::{Columns, set_row};
 
 pub use config::Config;
@@ -210,6 +214,9 @@ impl Emitter {
 
     /// Rewrites a flow to its real endpoints if this host applies NAT.
     fn translate<'a>(&mut self, flow: &mut FlowInfo, now: u64, host: &'a dyn HostInfo) -> FlowHost<'a> {
+        if row_peers::tunnels::classify(flow, self.config.count_tunnels, host) {
+            return FlowHost::FOREIGN;
+        }
         let host = self.translations.apply(flow, now, host);
         if let Some((server, real)) = host.published() {
             self.seen_servers.publish(server, real, now);
@@ -263,11 +270,9 @@ impl Emitter {
     /// Counts a request that is still waiting for its response.
     fn pending(&mut self, (peers, flow, session, _): &HeldRequest, now: u64) {
         self.seen_servers.record(peers, now);
-        let decision = if self.deduplicator.is_first_pending(peers.point, &flow.endpoints, session, now) {
-            Decision::Count
-        } else {
-            Decision::Duplicate
-        };
+        let is_first = !flow.is_tunnel_copy
+            && self.deduplicator.is_first_pending(peers.point, &flow.endpoints, session, now);
+        let decision = if is_first { Decision::Count } else { Decision::Duplicate };
         self.count(peers, session, ApplicationValue::pending(), decision);
     }
 
@@ -375,6 +380,10 @@ impl Emitter {
         self.seen_servers.record(peers, now);
         if !peers.is_process_observation() && !self.interfaces.counts(flow, is_complete, now) {
             return Decision::Duplicate;
+        }
+        if flow.tunnel.is_some() && peers.point == ObservationPoint::Rest {
+            // No process here can report it, and a local connection may have the same addresses.
+            return Decision::Count;
         }
         self.deduplicator.observe(peers.point, &flow.endpoints, now, part)
     }

@@ -2,4 +2,5 @@
 
 pub mod capture;
 pub mod flow;
+pub mod guests;
 pub mod packet;

@@ -58,7 +58,7 @@ use crate::runtime::limiter::{
 };
 use crate::runtime::pipeline::{BatchEncoder, CHUNK_QUEUE_CAPACITY, OutputChunk, Settings};
 use crate::{aggregate, clock, observed, watchdog};
-use metaflow_discovery::DiscoveryProviders;
+use metaflow_discovery::{DiscoveryProviders, VirtualMachine};
 use metaflow_protocols::{UnparsedTraffic, unread};
 
 /// A running agent, excluding its packet source.
@@ -88,6 +88,9 @@ struct StartOptions {
     host: watch::Receiver<Arc<Host>>,
     /// Channel for publishing the servers whose traffic is observed.
     seen_servers: watch::Sender<SeenServers>,
+    /// The host's virtual machines. `None` for a replay, which runs no discovery providers, because its
+    /// traffic is from other hosts.
+    machines: Option<watch::Receiver<Vec<VirtualMachine>>>,
     /// Whether the resource limiter is enforced. A replay runs as fast as it can.
     enforce_limits: bool,
 }
@@ -102,15 +105,18 @@ impl Process {
         let metrics = Arc::new(Metrics::default());
         let settings = control.running();
         let running = start.enforce_limits.then(|| settings.clone());
-        let sender = Sender::new(
-            sender_config,
-            hello(&config, &start.machine_id),
-            spool.clone(),
-            start.inventory,
-            control,
-            Arc::clone(&metrics),
-        );
-        let sender = sender.with_sources(sources(start.enforce_limits, &config, &metrics));
+        let hello = hello(&config, &start.machine_id);
+        let sources = start.machines.map_or_else(DiscoveryProviders::none, |machines| {
+            DiscoveryProviders::find_on_host(
+                &config.discovery,
+                Arc::clone(&metrics.discovery),
+                &hello,
+                machines,
+            )
+        });
+        let sender =
+            Sender::new(sender_config, hello, spool.clone(), start.inventory, control, Arc::clone(&metrics));
+        let sender = sender.with_sources(sources);
         let state = sender.state();
         let (stop, stop_sender) = (CancellationToken::new(), CancellationToken::new());
         let stopping = stop_sender.clone();
@@ -275,15 +281,6 @@ fn sender_config(config: &Config) -> anyhow::Result<sender::Config> {
         region_failover: config.region_failover,
         ..sender::Config::new(config.servers.clone())
     })
-}
-
-/// A replay runs no discovery providers, because its traffic is from other hosts.
-fn sources(is_host: bool, config: &Config, metrics: &Arc<Metrics>) -> DiscoveryProviders {
-    if is_host {
-        DiscoveryProviders::find(&config.discovery, Arc::clone(&metrics.discovery))
-    } else {
-        DiscoveryProviders::none()
-    }
 }
 
 fn hello(config: &Config, machine_id: &str) -> Hello {

@@ -143,6 +143,17 @@ check_case() (
     diff "$DEMO/results/$1.expected" "$DEMO/results/$1" >"$DEMO/results/$1.diff"
 )
 
+# skip_case REASON: for a case's `prepare`.
+skip_case() { say "skipped: $1" && exit 77; }
+
+# prepare_case NAME: lets a case install what it needs. Fails if the case is skipped.
+prepare_case() {
+    # shellcheck source=/dev/null
+    (prepare() { :; } && . "$FIELD/$1.sh" && prepare) && return
+    [ $? = 77 ] || exit 1
+    return 1
+}
+
 verb_field() {
     local name names=("$@") remaining=() ended failed
     FIELD=$ROOT/cluster-tests/field
@@ -152,6 +163,8 @@ verb_field() {
     done
     setup_to_run
     setup_packages "${PEER_PACKAGES[@]}" "${TRACES_PACKAGES[@]}" "${FIELD_PACKAGES[@]}"
+    for name in "${!names[@]}"; do prepare_case "${names[name]}" || unset 'names[name]'; done
+    names=("${names[@]}")
     field_start
     mkdir "$DEMO/results"
     for name in "${names[@]}"; do

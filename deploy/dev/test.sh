@@ -113,6 +113,10 @@ test_filter() {
         say "no socket tracepoints in this kernel: skipping the 'sampled' and 'socket_layer' tests" >&2
         filter="($filter) and not (binary(ebpf_capture) & (test(/^sampled::/) | test(socket_layer)))"
     fi
+    if ! have qemu-system-x86_64; then
+        say "QEMU is not installed: skipping the 'qemu_guest' test" >&2
+        filter="($filter) and not test(qemu_guest)"
+    fi
     if ! has_memory_cgroup; then
         say "no writable memory cgroup: skipping the 'oom_kill' test" >&2
         filter="($filter) and not (binary(host_events) & test(oom_kill))"

@@ -249,6 +249,13 @@ fn outside_of_clusters(holders: &Holders, vpc_id: u32, second: u32) -> Vec<&Reso
         resource.cluster_id() == 0 && [0, vpc_id].contains(&resource.id_of(Kind::Vpc))
     };
     let all = holders.iter().rev().map(AsRef::as_ref);
-    let there: Vec<_> = all.filter(|one| is_one(one) && one.was_live(second)).collect();
-    if there.is_empty() { latest(holders, second, is_one).into_iter().collect() } else { there }
+    let mut there: Vec<_> = all.filter(|one| is_one(one) && one.was_live(second)).collect();
+    if there.is_empty() {
+        return latest(holders, second, is_one).into_iter().collect();
+    }
+    // Hypervisors that put their guests behind NAT all use the same addresses.
+    if unique_id(there.iter().map(|one| one.id_of(Kind::Hypervisor))) == 0 {
+        there.retain(|one| one.id_of(Kind::Hypervisor) == 0);
+    }
+    there
 }

@@ -324,6 +324,7 @@ fn with_resource(mut tags: Tags, resource: &ResourceTags) -> Tags {
             Kind::Region => &mut tags.region_id,
             Kind::Az => &mut tags.az_id,
             Kind::Chost => &mut tags.chost_id,
+            Kind::Hypervisor => &mut tags.hypervisor_id,
             Kind::Vpc => &mut tags.vpc_id,
             Kind::Subnet => &mut tags.subnet_id,
             Kind::PodCluster => &mut tags.pod_cluster_id,

@@ -2,6 +2,8 @@
 
 use std::time::Duration;
 
+use crate::config::CountTunnels;
+
 /// Buffering and batching limits.
 #[derive(Debug, Clone)]
 pub struct Config {
@@ -20,6 +22,7 @@ pub struct Config {
     pub sees_processes: bool,
     /// Maximum request log rows per second, beyond which the log is sampled. 0 means unlimited.
     pub request_rows_max: u32,
+    pub count_tunnels: CountTunnels,
 }
 
 impl Default for Config {
@@ -34,6 +37,7 @@ impl Default for Config {
             flows_cached_max: 100_000,
             sees_processes: false,
             request_rows_max: 0,
+            count_tunnels: CountTunnels::default(),
         }
     }
 }

@@ -363,6 +363,7 @@ mod tests {
             point,
             interface_index: 0,
             links: Default::default(),
+            tunnel: None,
         };
         let (domain, endpoint) = (Arc::default(), Arc::default());
         let key = ApplicationKey { peers, protocol: L7Protocol::Http1, domain, endpoint };

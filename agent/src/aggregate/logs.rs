@@ -7,7 +7,7 @@ use metaflow_schema::{
     attributes,
     enums::{SignalSource, SyscallTraceSource},
 };
-use metaflow_wire::{Map, set_row};
+use metaflow_wire::{BatchBuilder, Layout, Map, set_row};
 
 use super::{
     columns::{Builder, Flows, Requests, set_activity},
@@ -15,6 +15,7 @@ use super::{
     row_peers::RowPeers,
 };
 use crate::network::flow::{FlowInfo, FlowReport};
+use crate::network::packet::Tunnel;
 
 /// Maximum length of a statement, request target or error message.
 const LONG_TEXT_MAX: usize = 4_096;
@@ -45,7 +46,10 @@ pub(super) fn push_flow(builder: &mut Builder<Flows>, peers: &RowPeers, report: 
         vlan,
         first_seen,
         is_post_nat: _,
+        tunnel,
+        is_tunnel_copy: _,
     } = info;
+    set_tunnel(&mut builder.columns, tunnel.as_ref());
     set_activity(&mut builder.columns, activity);
     set_row!(builder.columns, {
         client_port: endpoints.client_port,
@@ -77,6 +81,12 @@ pub(super) fn push_flow(builder: &mut Builder<Flows>, peers: &RowPeers, report: 
         rrt_count: activity.l7_rrt.count,
         rrt_max: activity.l7_rrt.max,
     });
+}
+
+fn set_tunnel<L: Layout>(columns: &mut BatchBuilder<L>, tunnel: Option<&Tunnel>) {
+    if let Some(tunnel) = tunnel {
+        set_row!(columns, { tunnel_ip_0: tunnel.source, tunnel_ip_1: tunnel.destination });
+    }
 }
 
 /// How a request was observed.
@@ -114,6 +124,7 @@ pub(super) fn push_session(
 ) {
     let (signal_source, threads, routines, traces, trace_source) = origin.columns();
     builder.begin_row_at(peers, now);
+    set_tunnel(&mut builder.columns, flow.tunnel.as_ref());
     let RequestRecord {
         protocol,
         l7_type,

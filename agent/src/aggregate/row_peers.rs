@@ -5,11 +5,12 @@
 pub(super) mod link;
 pub(super) mod nat;
 pub(super) mod seen_servers;
+pub(super) mod tunnels;
 
 use std::net::{IpAddr, Ipv4Addr};
 
 use metaflow_protocols::Transport;
-use metaflow_schema::enums::ObservationPoint;
+use metaflow_schema::enums::{ObservationPoint, TunnelType};
 use rustc_hash::FxHashMap;
 
 use crate::endpoints::FlowEndpoints;
@@ -31,6 +32,8 @@ pub(super) struct RowPeers {
     pub interface_index: u32,
     /// The row's own link, and the one that this host forwards it to, or else the default.
     pub links: [Link; 2],
+    /// The type and ID of the tunnel in which the packets were captured.
+    pub tunnel: Option<(TunnelType, u32)>,
 }
 
 const UNSPECIFIED_IP: IpAddr = IpAddr::V4(Ipv4Addr::UNSPECIFIED);
@@ -56,6 +59,7 @@ impl RowPeers {
             point,
             interface_index: flow.interface_index,
             links: host.links(ends),
+            tunnel: None,
         };
         if ends.ip_protocol == Transport::Unix.ip_protocol() {
             (peers.client_ip, peers.server_ip) = (UNIX_SOCKET_IP, UNIX_SOCKET_IP);
@@ -92,6 +96,7 @@ impl RowPeers {
             server_pid: 0,
             interface_index: 0,
             links: Default::default(),
+            tunnel: None,
             ..self.server_only()
         }
     }
@@ -155,6 +160,7 @@ impl PeerCache {
             point: host.observation_point(ends),
             interface_index: flow.interface_index,
             links: host.links(ends),
+            tunnel: flow.tunnel.map(|tunnel| (tunnel.kind, tunnel.id)),
         };
         resolve(&mut peers, flow, host);
         if self.entries.len() < self.limit || self.entries.contains_key(&flow.flow_id) {

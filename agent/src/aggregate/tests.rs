@@ -2,6 +2,7 @@
 
 mod dns;
 mod overload;
+mod tunnels;
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -36,6 +37,8 @@ fn flow(flow_id: u64, client: u8, port: u16) -> FlowInfo {
         vlan: 0,
         first_seen: BEGIN,
         is_post_nat: false,
+        tunnel: None,
+        is_tunnel_copy: false,
     }
 }
 

@@ -8,6 +8,7 @@
 mod collect;
 mod containers;
 mod ended;
+mod guests;
 mod host;
 mod identity;
 mod netlink;
@@ -18,6 +19,7 @@ mod sockets;
 pub use collect::Collector;
 pub(crate) use collect::OWN_PROGRAMS;
 pub use ended::RecentlyEnded;
+pub use guests::{Guest, GuestScanner};
 pub use host::{Host, Socket};
 pub use identity::{Identity, machine_id};
 pub use netlink::conntrack::Conntrack;

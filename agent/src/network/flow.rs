@@ -37,7 +37,7 @@ use self::key::{Key, KeyedHash, PortSet};
 use self::payload::SharedParseState;
 use self::stream::ReorderBudget;
 use self::timers::Timers;
-use crate::network::packet::{Packet, TIMESTAMP_MAX, Transport, flags};
+use crate::network::packet::{Packet, TIMESTAMP_MAX, Transport, Tunnel, flags};
 
 pub use self::kernel_counters::{Served, SocketTraffic};
 pub use self::report::{Activity, FlowInfo, FlowReport, LatencyStats, Output, Traffic};
@@ -160,6 +160,7 @@ impl FlowTable {
         self.counters.packets += 1;
         self.sync_clock(packet.timestamp, output);
         let (key, from_low) = Key::of(packet);
+        let key = packet.tunnel.as_ref().map_or(key, |tunnel| self.tunnel_key(key, from_low, tunnel));
         let (key, found) = self.find(key, from_low, packet.vlan);
         let at = match found {
             Some(at) if !self.is_port_reuse(at, packet) => at,
@@ -233,11 +234,15 @@ impl FlowTable {
         self.open_second(at, packet.timestamp, output);
         let Some(flow) = &mut self.slots[at as usize].flow else { return };
         flow.record_vlan(packet.vlan, from_low);
+        if let Some(tunnel) = &packet.tunnel {
+            flow.record_tunnel(tunnel, from_low);
+        }
         let state = flow.state;
         let conversation_began = match &packet.transport {
             Transport::Tcp(tcp) => {
                 flow.tcp(packet, tcp, from_low);
-                if tcp.flags & (flags::SYN | flags::ACK) == flags::SYN | flags::ACK {
+                if tcp.flags & (flags::SYN | flags::ACK) == flags::SYN | flags::ACK && packet.tunnel.is_none()
+                {
                     self.servers.insert(flow.info.endpoints.server_port);
                 }
                 (self.config.sessions || flow.reader.is_some())
@@ -292,6 +297,16 @@ impl FlowTable {
             None if found.is_none() => (key, None),
             None => (other, None),
         }
+    }
+
+    /// The key of a tunneled packet. Like a VLAN tag, the tunnel's identity is used only to distinguish flows
+    /// with the same endpoints.
+    fn tunnel_key(&self, key: Key, from_low: bool, tunnel: &Tunnel) -> Key {
+        let other = key.in_tunnel(tunnel);
+        let first = self.index.get(&key).and_then(|at| self.slots[*at as usize].flow.as_ref());
+        let is_other = self.index.contains_key(&other)
+            || first.is_some_and(|flow| !flow.matches_tunnel(tunnel, from_low));
+        if is_other { other } else { key }
     }
 
     /// Whether this packet starts a new connection on the endpoints of an existing flow.

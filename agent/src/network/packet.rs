@@ -4,14 +4,15 @@
 //! both lengths. A frame that is not a TCP or UDP packet yields a [`Skip`] with the reason; [`Skips`] counts
 //! these.
 //!
-//! Tunnels are not decoded and fragmented datagrams are not reassembled. [`Fragments`] gives later fragments
-//! the ports of the first.
+//! A packet in a [`Tunnel`] is decapsulated. Fragmented datagrams are not reassembled: [`Fragments`] gives
+//! later fragments the ports of the first.
 
 mod fragments;
 mod link;
 mod network;
 mod skip;
 mod transport;
+pub(super) mod tunnel;
 
 #[cfg(test)]
 mod tests;
@@ -26,6 +27,7 @@ pub use fragments::Fragments;
 pub use link::LinkType;
 pub use skip::{Skip, Skips};
 pub use transport::{Tcp, TcpOptions, Transport, flags};
+pub use tunnel::Tunnel;
 
 /// Maximum packet timestamp: the year 2200 in microseconds. Later timestamps are clamped to it so that time
 /// arithmetic cannot overflow.
@@ -38,6 +40,8 @@ pub struct Frame<'a> {
     pub timestamp: u64,
     pub interface_index: u32,
     pub link: LinkType,
+    /// Whether the host sent the frame on this interface; false if that is unknown.
+    pub is_outgoing: bool,
     /// VLAN ID that the kernel stripped from the frame, or 0 if none.
     pub vlan: u16,
     /// Captured bytes.
@@ -52,6 +56,8 @@ pub struct Packet<'a> {
     /// Unix time in microseconds.
     pub timestamp: u64,
     pub interface_index: u32,
+    /// If set, all other fields but `wire_length` describe the packet inside the tunnel.
+    pub tunnel: Option<Tunnel>,
     /// Outermost VLAN ID, or 0 if none.
     pub vlan: u16,
     /// 0 if the link layer has no addresses.
@@ -71,16 +77,30 @@ pub struct Packet<'a> {
 /// Decodes one frame. Non-initial fragments are rejected because they have no ports.
 #[inline]
 pub fn decode<'a>(frame: &Frame<'a>) -> Result<Packet<'a>, Skip> {
-    let (link, network) = headers(frame)?;
+    let (link, network, tunnel) = headers(frame)?;
     if network.fragment.is_some_and(|fragment| fragment.offset > 0) {
         return Err(Skip::LaterFragment);
     }
     let transport = transport::decode(&network)?;
-    Ok(packet(frame, &link, &network, &transport))
+    Ok(packet(frame, &link, &network, tunnel, &transport))
+}
+
+/// The source and destination of a frame's outermost IP header, and its hop limit.
+pub fn addresses(frame: &Frame<'_>) -> Option<(IpAddr, IpAddr, u8)> {
+    let (link, Datagram { source, destination, .. }) = outer_headers(frame).ok()?;
+    Some((source, destination, *link.payload.get(if source.is_ipv4() { 8 } else { 7 })?))
+}
+
+/// The innermost headers, and the tunnel that they are in.
+#[inline]
+fn headers<'a>(frame: &Frame<'a>) -> Result<(Link<'a>, Datagram<'a>, Option<Tunnel>), Skip> {
+    let (mut link, mut network) = outer_headers(frame)?;
+    let tunnel = tunnel::decapsulate(&mut link, &mut network);
+    Ok((link, network, tunnel))
 }
 
 #[inline]
-fn headers<'a>(frame: &Frame<'a>) -> Result<(Link<'a>, Datagram<'a>), Skip> {
+fn outer_headers<'a>(frame: &Frame<'a>) -> Result<(Link<'a>, Datagram<'a>), Skip> {
     let link = link::decode(frame.link, frame.data)?;
     let network_wire = frame.wire_length.max(captured(frame.data)).saturating_sub(link.header_length);
     let network = network::decode(link.network, link.payload, network_wire)?;
@@ -92,12 +112,14 @@ fn packet<'a>(
     frame: &Frame<'a>,
     link: &Link<'a>,
     network: &Datagram<'a>,
+    tunnel: Option<Tunnel>,
     transport: &Decoded<'a>,
 ) -> Packet<'a> {
     Packet {
         timestamp: frame.timestamp.min(TIMESTAMP_MAX),
         interface_index: frame.interface_index,
-        vlan: if frame.vlan == 0 { link.vlan } else { frame.vlan },
+        tunnel,
+        vlan: if frame.vlan == 0 || tunnel.is_some() { link.vlan } else { frame.vlan },
         source_mac: link.source_mac,
         destination_mac: link.destination_mac,
         source: network.source,
@@ -105,7 +127,10 @@ fn packet<'a>(
         transport: transport.header,
         payload: transport.payload,
         payload_length: transport.payload_length,
-        wire_length: frame.wire_length.max(captured(frame.data)).max(link.header_length + network.length),
+        wire_length: frame
+            .wire_length
+            .max(captured(frame.data))
+            .max(link.header_length.saturating_add(network.length)),
     }
 }
 

@@ -61,6 +61,7 @@ pub async fn replay(
         spool_bytes_wait: Some(config.spool.bytes_max.0 / 4 * 3),
         inventory,
         host,
+        machines: None,
         enforce_limits: false,
     };
     // Settings from nodes apply to hosts. A replay uses only the configuration file.

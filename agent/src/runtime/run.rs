@@ -21,11 +21,13 @@ use crate::config::{Config, Enabled};
 use crate::ebpf::loader::Loopback;
 use crate::export::sender::State;
 use crate::host::inventory::{
-    self, Collector, Host, RecentlyEnded, SeenServers, ShortLivedProcesses, Snapshot, machine_id,
+    self, Collector, Guest, GuestScanner, Host, RecentlyEnded, SeenServers, ShortLivedProcesses, Snapshot,
+    machine_id,
 };
 use crate::metrics::RecentLosses;
 use crate::network::capture::{LiveConfig, LiveSource};
 use crate::network::flow;
+use crate::network::guests::GuestAddresses;
 use crate::remote_config::Control;
 use crate::runtime::limiter::{Shedding, SheddingLevel};
 use crate::runtime::pipeline::{Feed, Overflow, capture};
@@ -57,6 +59,7 @@ pub async fn run(file: Config, stop: CancellationToken) -> anyhow::Result<Status
     let (inventory, updates) = watch::channel(Arc::new(snapshot));
     let (host, host_changes) = watch::channel(Arc::new(first_host));
     let (seen_servers, seen_changes) = watch::channel(SeenServers::default());
+    let (guests, machines) = (watch::Sender::default(), watch::Sender::default());
     let start = StartOptions {
         machine_id: machine_id(&config.machine_id),
         emit: emit_config(&config, ebpf.is_some()),
@@ -64,6 +67,7 @@ pub async fn run(file: Config, stop: CancellationToken) -> anyhow::Result<Status
         inventory: updates.clone(),
         host: host_changes,
         seen_servers: seen_servers.clone(),
+        machines: Some(machines.subscribe()),
         enforce_limits: true,
     };
     let process = Process::start(config, control, start)?;
@@ -80,13 +84,12 @@ pub async fn run(file: Config, stop: CancellationToken) -> anyhow::Result<Status
         short_lived: Arc::clone(&short_lived),
         seen_servers: seen_changes,
         ended: RecentlyEnded::default(),
+        guests: process.config.discovery.virtual_machines.then(|| (GuestScanner::default(), guests.clone())),
         sender: Arc::clone(&process.state),
         published_at: Instant::now(),
         sampled_out: ExcludedServers::new(process.config.excluded_ports(), Arc::clone(&process.metrics)),
     };
     let inventory_thread = look.spawn(Arc::clone(&process.shedding), stop_inventory.clone())?;
-    let flows = flow_config(&process.config, server_ports);
-    let (metrics, shedding) = (Arc::clone(&process.metrics), Arc::clone(&process.shedding));
     let halt = Arc::new(AtomicBool::new(false));
     let watching =
         profile_thread::spawn(&process, sees_host, updates.clone(), &short_lived, settings.clone(), &halt)?;
@@ -95,8 +98,9 @@ pub async fn run(file: Config, stop: CancellationToken) -> anyhow::Result<Status
     let ebpf_thread = ebpf
         .map(|ebpf| ebpf.spawn(&process, updates, short_lived, settings.clone(), within_host, &halt))
         .transpose()?;
-    let mut feed = Feed::new(flows, process.queue()?, Overflow::Drop, metrics, shedding);
+    let mut feed = feed(&process, server_ports)?;
     feed.watch_settings(settings);
+    feed.learn_addresses(GuestAddresses::new(guests.subscribe(), machines));
     if sees_processes {
         feed.mute_unparsed();
     }
@@ -112,6 +116,17 @@ pub async fn run(file: Config, stop: CancellationToken) -> anyhow::Result<Status
     let status = finish(process, inventory_thread, stop_inventory).await?;
     captured.inspect_err(|error| watchdog::fail(format!("{error:#}")))?;
     watched.map(|()| status)
+}
+
+fn feed(process: &Process, server_ports: Vec<u16>) -> anyhow::Result<Feed> {
+    let (metrics, shedding) = (Arc::clone(&process.metrics), Arc::clone(&process.shedding));
+    Ok(Feed::new(
+        flow_config(&process.config, server_ports),
+        process.queue()?,
+        Overflow::Drop,
+        metrics,
+        shedding,
+    ))
 }
 
 fn spawn_capture(
@@ -158,6 +173,7 @@ fn emit_config(config: &Config, sees_processes: bool) -> aggregate::Config {
     aggregate::Config {
         sees_processes,
         request_rows_max: config.limits.request_rows_max,
+        count_tunnels: config.capture.count_tunnels,
         ..aggregate::Config::default()
     }
 }
@@ -234,6 +250,7 @@ struct InventoryScanner {
     short_lived: Arc<ShortLivedProcesses>,
     seen_servers: watch::Receiver<SeenServers>,
     ended: RecentlyEnded,
+    guests: Option<(GuestScanner, watch::Sender<Vec<Guest>>)>,
     sender: Arc<State>,
     /// When the last update between scans was published.
     published_at: Instant,
@@ -273,6 +290,11 @@ impl InventoryScanner {
 
     fn look(&mut self) {
         let (mut snapshot, seen) = self.collector.scan();
+        if let Some((scanner, guests)) = &mut self.guests
+            && let Some(found) = scanner.scan(&snapshot)
+        {
+            guests.send_replace(found);
+        }
         self.short_lived.add_to(&mut snapshot, inventory::process);
         let seen_servers = Arc::clone(&self.seen_servers.borrow_and_update());
         snapshot.set_seen_servers(seen_servers);

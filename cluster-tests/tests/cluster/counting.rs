@@ -12,8 +12,8 @@ use metaflow_cluster_tests::{
     wait_for,
 };
 
-const SERVERS: &str = "servers";
-const HOSTS: [&str; 3] = ["ha", "hb", "hc"];
+pub(crate) const SERVERS: &str = "servers";
+pub(crate) const HOSTS: [&str; 3] = ["ha", "hb", "hc"];
 pub(crate) const CURL: &str = "curl -fsS --retry 10 --retry-connrefused";
 const TEST_TIMEOUT: Duration = Duration::from_secs(60);
 
@@ -69,6 +69,14 @@ pub(crate) fn run_with_host_names(
     names: [&str; 3],
     test: impl AsyncFnOnce(Fleet) -> Result<()>,
 ) -> Result<()> {
+    run_with_nodes(3, names, test)
+}
+
+pub(crate) fn run_with_nodes(
+    nodes: u16,
+    names: [&str; 3],
+    test: impl AsyncFnOnce(Fleet) -> Result<()>,
+) -> Result<()> {
     let dir = tempfile::tempdir()?;
     let namespaces: Vec<String> =
         [SERVERS].iter().chain(&HOSTS).map(|namespace| (*namespace).to_owned()).collect();
@@ -76,7 +84,7 @@ pub(crate) fn run_with_host_names(
     network.enter(SERVERS)?;
     let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build()?;
     runtime.block_on(async {
-        let cluster = Cluster::start_at(&network.namespace(SERVERS), dir.path(), 3, "").await?;
+        let cluster = Cluster::start_at(&network.namespace(SERVERS), dir.path(), nodes, "").await?;
         let mut hosts = Vec::new();
         for (name, called) in HOSTS.into_iter().zip(names) {
             let mut host = Host::start(&network, name, dir.path())?;

@@ -14,4 +14,5 @@ mod simulation;
 mod store_encrypted;
 mod trace_quality;
 mod traces;
+mod tunnels;
 mod unix_trace;

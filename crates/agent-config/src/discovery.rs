@@ -19,6 +19,8 @@ const ENV_ALLOWLIST: [&str; 8] =
 pub struct Sources {
     /// On a cloud instance, query the metadata service for the region, zone, instance ID and instance type.
     pub metadata_service: bool,
+    /// On a KVM host, report the virtual machines and their addresses.
+    pub virtual_machines: bool,
     /// Watch the Kubernetes cluster that the agent runs in, or the one given by `kubeconfig`.
     pub kubernetes: bool,
     /// Kubeconfig file for an agent that does not run as a pod.
@@ -89,6 +91,7 @@ impl Default for Sources {
     fn default() -> Self {
         Self {
             metadata_service: true,
+            virtual_machines: true,
             kubernetes: true,
             env_allowlist: ENV_ALLOWLIST.map(str::to_owned).into(),
             kubeconfig: None,

@@ -54,6 +54,7 @@ const RULES: &[(&str, Rule)] = &[
     ("capture.snaplen", Rule::AtMost),
     ("capture.ring", Rule::AtMost),
     ("capture.flows_max", Rule::AtMost),
+    ("capture.count_tunnels", Rule::OnlyTo("\"none\"")),
     ("ebpf.enabled", Rule::OnlyTo("\"off\"")),
     ("ebpf.tls", Rule::OnlyTo("false")),
     ("ebpf.payload_max", Rule::AtMost),

@@ -91,6 +91,19 @@ pub struct Capture {
     pub ring: Size,
     /// Maximum number of flows tracked at a time. Each takes about 1.2 KB.
     pub flows_max: usize,
+    /// The tunnels whose inner traffic counts in metrics.
+    pub count_tunnels: CountTunnels,
+}
+
+/// The tunnels whose inner traffic counts. That of other tunnels is logged as a duplicate.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "lowercase")]
+pub enum CountTunnels {
+    None,
+    /// Tunnels between other machines. Packets of the host's own tunnels count after decapsulation.
+    #[default]
+    Transit,
+    All,
 }
 
 /// Protocols are named as in `l7_protocol`, ignoring case. The agent checks the names when it starts.
@@ -181,6 +194,7 @@ impl Default for Capture {
             snaplen: Size(2 << 10),
             ring: Size(16 << 20),
             flows_max: 65_536,
+            count_tunnels: CountTunnels::default(),
         }
     }
 }

@@ -195,7 +195,8 @@ impl Aws {
         let zone = [text(node, "placement/availabilityZone"), text(node, "availabilityZone")].concat();
         let mut resource = JsonResource::new(kind, text(node, key), "")
             .with_parent("region", &self.region)
-            .with_parent("az", &zone);
+            .with_parent("az", &zone)
+            .with_parent("hypervisor", text(node, "placement/hostId"));
         for (parent, id) in [("vpc", "vpcId"), ("subnet", "subnetId")] {
             if parent != kind {
                 resource = resource.with_parent(parent, text(node, id));

@@ -15,6 +15,7 @@ mod consul;
 mod etcd;
 mod file;
 mod http;
+mod hypervisor;
 mod json;
 mod kubernetes;
 mod metrics;
@@ -34,12 +35,14 @@ use metaflow_schema::enums::Kind;
 use metaflow_wire::{Hello, Resource};
 use tokio::{sync::watch, task::JoinSet};
 
+pub use hypervisor::VirtualMachine;
 pub use metrics::{DiscoveryProviderStatus, Metrics};
 pub use print::print;
 pub(crate) use report::Report;
 pub use watchers::ProviderWatchers;
 
 use backon::{BackoffBuilder as _, ExponentialBuilder};
+use hypervisor::Hypervisor;
 use metaflow_agent_config as config;
 
 /// How long the first connection to a node waits for providers to respond, so that its Hello can list them.
@@ -97,6 +100,21 @@ impl DiscoveryProviders {
 
     /// Starts looking for the providers indicated by the agent's configuration and environment.
     pub fn find(config: &config::Sources, metrics: Arc<Metrics>) -> Self {
+        Self::find_with(config, metrics, None)
+    }
+
+    /// Like [`Self::find`]. The host with this identity also becomes a provider once it has virtual machines.
+    pub fn find_on_host(
+        config: &config::Sources,
+        metrics: Arc<Metrics>,
+        host: &Hello,
+        machines: watch::Receiver<Vec<VirtualMachine>>,
+    ) -> Self {
+        let (name, hostname) = (format!("kvm/{}", host.machine_id), host.hostname.clone());
+        Self::find_with(config, metrics, Some(Hypervisor { name, hostname, machines }))
+    }
+
+    fn find_with(config: &config::Sources, metrics: Arc<Metrics>, hypervisor: Option<Hypervisor>) -> Self {
         let (sender, found) = watch::channel(Discovered::default());
         let search = Search { sender, metrics: Arc::clone(&metrics) };
         let mut searches = JoinSet::new();
@@ -117,6 +135,9 @@ impl DiscoveryProviders {
             searches.spawn(search.clone().run(what, async move || aws::find(&region).await));
         }
         let mut later = JoinSet::new();
+        if let Some(hypervisor) = hypervisor {
+            later.spawn(search.clone().wait_for_machines(hypervisor));
+        }
         search.find_registries(config, &mut searches, &mut later);
         Self { found, metrics, searches, _later: later }
     }
@@ -197,7 +218,16 @@ impl Search {
     }
 
     async fn run(self, what: String, find: impl AsyncFn() -> anyhow::Result<Arc<dyn DiscoveryProvider>>) {
-        let source = self.until_found(&what, find).await;
+        self.add(self.until_found(&what, find).await);
+    }
+
+    async fn wait_for_machines(self, mut hypervisor: Hypervisor) {
+        if hypervisor.machines.wait_for(|machines| !machines.is_empty()).await.is_ok() {
+            self.add(Arc::new(hypervisor));
+        }
+    }
+
+    fn add(&self, source: Arc<dyn DiscoveryProvider>) {
         tracing::info!(source = source.name(), "found discovery provider");
         self.sender.send_modify(|found| {
             found.sources.insert(source.name().to_owned(), source);

@@ -15,6 +15,7 @@ CREATE TABLE IF NOT EXISTS profile.`in_process`
     `az_id` UInt32 COMMENT 'availability zone' CODEC(ZSTD(1)),
     `host_id` UInt32 COMMENT 'machine that runs the agent' CODEC(ZSTD(1)),
     `chost_id` UInt32 COMMENT 'cloud or virtual machine' CODEC(ZSTD(1)),
+    `hypervisor_id` UInt32 COMMENT 'machine that runs the virtual machine' CODEC(ZSTD(1)),
     `l3_epc_id` UInt32 COMMENT 'VPC of the address; 4294967294 is the internet' CODEC(ZSTD(1)),
     `vpc_id` UInt32 COMMENT 'virtual private cloud' CODEC(ZSTD(1)),
     `subnet_id` UInt32 COMMENT 'subnet' CODEC(ZSTD(1)),

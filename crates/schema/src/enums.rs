@@ -148,6 +148,24 @@ enumeration! {
 }
 
 enumeration! {
+    /// The encapsulation in which packets were captured.
+    TunnelType {
+        /// not in a tunnel
+        None = 0 "none",
+        /// VXLAN (RFC 7348) on UDP port 4789 or 8472
+        Vxlan = 1 "VXLAN",
+        /// IPv4 or IPv6 directly in IPv4 or IPv6
+        IpInIp = 2 "IPIP",
+        /// GRE (RFC 2784) that carries IP or Ethernet
+        Gre = 3 "GRE",
+        /// Geneve (RFC 8926) on UDP port 6081
+        Geneve = 4 "Geneve",
+        /// traffic mirrored with ERSPAN type I, II or III
+        Erspan = 5 "ERSPAN",
+    }
+}
+
+enumeration! {
     /// How a row was captured.
     SignalSource {
         /// network packets
@@ -258,6 +276,8 @@ enumeration! {
         NatGateway = 20 "natgw",
         /// service named by its own telemetry
         AppService = 21 "app_service",
+        /// machine that runs virtual machines
+        Hypervisor = 24 "hypervisor",
         /// HTTP method, SQL verb, Redis command
         RequestType = 40 "request_type",
         /// host name, database

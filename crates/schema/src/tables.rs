@@ -279,6 +279,8 @@ const fn is_same(left: &str, right: &str) -> bool {
 
 const CLIENT_AND_SERVER: &[(RowSide, &str)] = &[(RowSide::Client, "_0"), (RowSide::Server, "_1")];
 const LINK: (&[Declared], Field) = (sides::LINK, SIDES);
+const TUNNEL: (&[Declared], Field) = (sides::TUNNEL, SIDES);
+const TUNNEL_ENDPOINTS: (&[Declared], Field) = (sides::TUNNEL_ENDPOINTS, SIDES);
 const PROCESS: &[(RowSide, &str)] = &[(RowSide::Process, "")];
 
 const fn map_order(period: &'static str) -> [&'static str; 10] {
@@ -315,7 +317,14 @@ pub static L4_FLOW_LOG: Table = Table {
     partition: Partition::Hour,
     ttl_days: Some(3),
     order_by: LOG_ORDER,
-    parts: &[(network::FLOW, 0), (network::TRAFFIC, 17), (network::PERFORMANCE, 27 << 8), LINK],
+    parts: &[
+        (network::FLOW, 0),
+        (network::TRAFFIC, 17),
+        (network::PERFORMANCE, 27 << 8),
+        LINK,
+        TUNNEL,
+        TUNNEL_ENDPOINTS,
+    ],
     ends: CLIENT_AND_SERVER,
     indexes: &[TIME_INDEX, RELAY_INDEX],
     projections: &[],
@@ -336,7 +345,7 @@ pub static L7_FLOW_LOG: Table = Table {
     partition: Partition::Hour,
     ttl_days: Some(3),
     order_by: LOG_ORDER,
-    parts: &[(application::REQUEST, 0), LINK],
+    parts: &[(application::REQUEST, 0), LINK, TUNNEL, TUNNEL_ENDPOINTS],
     ends: CLIENT_AND_SERVER,
     indexes: TRACE_INDEXES,
     projections: TRACE_PROJECTIONS,
@@ -463,7 +472,7 @@ const NETWORK_MAP: Table = Table {
     partition: Partition::Hour,
     ttl_days: Some(1),
     order_by: &map_order(MINUTE),
-    parts: &[(network::INTERVAL, 0), (network::TRAFFIC, 3), (network::PERFORMANCE, 12 << 8), LINK],
+    parts: &[(network::INTERVAL, 0), (network::TRAFFIC, 3), (network::PERFORMANCE, 12 << 8), LINK, TUNNEL],
     ends: CLIENT_AND_SERVER,
     indexes: &[TIME_INDEX, RELAY_INDEX, SERVER_INDEX],
     projections: &[],
@@ -475,7 +484,7 @@ const APPLICATION_MAP: Table = Table {
     server_only_view: Some(("application", "Request metrics by service")),
     doc: "Request metrics by client and service, per second.",
     number: 9,
-    parts: &[(application::INTERVAL, 0), LINK],
+    parts: &[(application::INTERVAL, 0), LINK, TUNNEL],
     metrics: metrics::APPLICATION,
     ..NETWORK_MAP
 };

@@ -54,6 +54,8 @@ tags! {
     host_id: U32 Dictionary(Kind::Host);
     /// cloud or virtual machine
     chost_id: U32 Dictionary(Kind::Chost);
+    /// machine that runs the virtual machine
+    hypervisor_id: U32 Dictionary(Kind::Hypervisor);
     /// VPC of the address; 4294967294 is the internet
     l3_epc_id: U32 Plain;
     /// virtual private cloud

@@ -18,7 +18,8 @@ mod network {
         let mut fragments = Fragments::default();
         while let Ok(Some(Record { timestamp, interface_index, link, wire_length })) = reader.next() {
             let (timestamp, data) = (timestamp.min(TIMESTAMP_MAX), reader.data());
-            let frame = Frame { timestamp, interface_index, link, vlan: 0, data, wire_length };
+            let frame =
+                Frame { timestamp, interface_index, link, is_outgoing: false, vlan: 0, data, wire_length };
             if let Ok(packet) = fragments.decode(&frame) {
                 assert!(packet.payload.len() <= packet.payload_length as usize);
             }

@@ -78,10 +78,11 @@ const KINDS: Record<number, Kind> = { 0: "network", 3: "system", 4: "application
 export function hop(row: Row): Observation {
   const kind = KINDS[number(row, "signal_source")] ?? "system";
   const place = OBSERVATION_POINTS[text(row, "tap_side")] ?? text(row, "tap_side");
+  const tunnel = number(row, "tunnel_type") ? ` (tunnel ${number(row, "tunnel_id")})` : "";
   return {
     row,
     kind,
-    place: kind === "application" ? "application" : place,
+    place: kind === "application" ? "application" : place + tunnel,
     start: number(row, "start_time_us"),
     end: number(row, "end_time_us"),
   };

@@ -392,3 +392,26 @@ fn vpcs_may_have_the_same_addresses() {
         assert_eq!(found, expected, "{agent_id} {address}");
     }
 }
+
+#[test]
+fn a_virtual_machine_has_its_hypervisor_unless_another_has_a_guest_at_its_address() {
+    let numbers = FakeDictionary::default();
+    let host = HostTags { host_id: numbers.id(Kind::Host, "db"), ..HostTags::default() };
+    let guest = AgentView::new(host, [], [], vec![cell("10.0.0.1")], vec![]);
+    let guest = Arc::new(guest.with_display_address(Some(cell("10.0.0.1"))));
+    let snapshot = Snapshot::default().with([(1, guest)]).with_resources([
+        resource(&numbers, "chost:db", &["hypervisor:a"], &["10.0.0.1"]),
+        resource(&numbers, "chost:web", &["hypervisor:b"], &["10.0.0.2", "192.168.122.2"]),
+        resource(&numbers, "chost:cache", &["hypervisor:a"], &["192.168.122.2"]),
+    ]);
+    // Profiles and events have the loopback address.
+    for (ip, hypervisor) in [("127.0.0.1", "a"), ("10.0.0.1", "a"), ("10.0.0.2", "b"), ("192.168.122.2", "")]
+    {
+        let end = Peer { ip: cell(ip), pid: 0, is_server: false, server: Default::default() };
+        assert_eq!(
+            find(&snapshot, 1, NOW, &end).hypervisor_id,
+            numbers.id(Kind::Hypervisor, hypervisor),
+            "{ip}"
+        );
+    }
+}

@@ -128,7 +128,7 @@ fn requests(rows: &[Row]) -> Vec<Request> {
     }
     requests.retain(|request| !request.rows.is_empty());
     for request in &mut requests {
-        request.rows.sort_by_key(|at| (rows[*at].position(), rows[*at].start_time, *at));
+        request.rows.sort_by_key(|at| (rows[*at].hop(), *at));
     }
     requests.sort_by_key(|request| request.rows.iter().copied().min());
     requests

@@ -1,5 +1,7 @@
 //! The request log row used for trace assembly. One list defines both the selected columns and the struct.
 
+use std::cmp::Reverse;
+
 use metaflow_query::selection::{Expr, Predicate, field};
 use metaflow_schema::enums::{ObservationPoint, SignalSource, SyscallTraceSource};
 use serde::{Deserialize, Deserializer, Serialize};
@@ -106,6 +108,12 @@ row! {
     auto_instance_type_1: u8 = field("auto_instance_type_1"),
     #[serde(default, skip_serializing)]
     auto_instance_id_1: u32 = field("auto_instance_id_1"),
+    #[serde(default)]
+    interface_index: u32 = field("interface_index"),
+    #[serde(default)]
+    tunnel_type: u8 = field("tunnel_type"),
+    #[serde(default)]
+    tunnel_id: u32 = field("tunnel_id"),
     // Resolved tag values; see `names`.
     ;
     request_type,
@@ -232,6 +240,14 @@ impl Row {
             Some(ObservationPoint::Server) => 3,
             Some(ObservationPoint::ServerProcess | ObservationPoint::ServerApp) => 4,
         }
+    }
+
+    /// Orders the observations of one request from client to server. Gateways have different clocks, but the
+    /// one closer to the client waits longer for the response.
+    pub(super) fn hop(&self) -> (u8, Reverse<u64>, u64) {
+        let is_gateway = self.observation_point == ObservationPoint::Rest as u8;
+        let duration = if is_gateway { self.end_time.saturating_sub(self.start_time) } else { 0 };
+        (self.position(), Reverse(duration), self.start_time)
     }
 
     pub fn observed_at(&self) -> &'static str {

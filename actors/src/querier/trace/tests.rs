@@ -74,6 +74,12 @@ fn a_request_is_ordered_from_its_client_to_its_server() {
 }
 
 #[test]
+fn gateways_are_ordered_whatever_their_clocks() {
+    let gateways = [row("far", At::Rest, 3, (2, 6), (7, 9)), row("near", At::Rest, 2, (11, 19), (7, 9))];
+    check(&gateways, &["near rest", "  far rest tcp_seq"]);
+}
+
+#[test]
 fn a_row_without_a_response_belongs_to_its_connection_only() {
     let of = |name: &str, at, seq, port| Row {
         client_port: port,

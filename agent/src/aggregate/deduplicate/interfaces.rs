@@ -1,11 +1,12 @@
 //! Counts each connection once in a host's metrics, although its packets may cross several interfaces: a
 //! container's, a bridge and the host's own. A host that forwards a connection may also see it twice on one
-//! interface, with different addresses.
+//! interface, with different addresses. Connections in different tunnels are distinct.
 
 use rustc_hash::FxHashMap;
 
 use super::Connection;
 use crate::network::flow::FlowInfo;
+use crate::network::packet::Tunnel;
 
 /// How long an idle connection's interface is remembered.
 const IDLE_TTL_US: u64 = 60_000_000;
@@ -19,7 +20,8 @@ type CapturePoint = (u32, bool);
 /// Tracks the capture point at which each connection's packets count.
 #[derive(Debug, Default)]
 pub(in crate::aggregate) struct Interfaces {
-    first: FxHashMap<Connection, (CapturePoint, u64)>,
+    /// By connection and tunnel fingerprint, which is 0 outside of tunnels.
+    first: FxHashMap<(Connection, u32), (CapturePoint, u64)>,
     purged: u64,
 }
 
@@ -27,7 +29,11 @@ impl Interfaces {
     /// Whether a flow's packets count. The first capture point to see both directions of the connection wins;
     /// a bridge may see only one, because the other bypasses it.
     pub(in crate::aggregate) fn counts(&mut self, flow: &FlowInfo, is_bidirectional: bool, now: u64) -> bool {
-        let connection = Connection::new(&flow.endpoints);
+        if flow.is_tunnel_copy {
+            return false;
+        }
+        let connection =
+            (Connection::new(&flow.endpoints), flow.tunnel.as_ref().map_or(0, Tunnel::fingerprint));
         let point = (flow.interface_index, flow.is_post_nat);
         if let Some((first, used)) = self.first.get_mut(&connection) {
             let is_first = *first == point;
@@ -72,6 +78,8 @@ mod tests {
             vlan: 0,
             first_seen: 0,
             is_post_nat: false,
+            tunnel: None,
+            is_tunnel_copy: false,
         };
         let mut interfaces = Interfaces::default();
         let mut counts = |interface, port, now| {

@@ -34,8 +34,8 @@ const ROWS_PER_GROUP: u32 = 10;
 /// A set of requests that one row can represent.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]
 struct Group {
-    /// Includes the observation point.
-    server: (IpAddr, u16, ObservationPoint),
+    /// Includes the observation point, and whether that is in a tunnel.
+    server: (IpAddr, u16, ObservationPoint, bool),
     outcome: (L7Type, ResponseStatus),
     /// Address and PID; `None` matches any client.
     client: Option<(IpAddr, u32)>,
@@ -44,7 +44,7 @@ struct Group {
 impl Group {
     /// A request's per-client group and its any-client group.
     fn both(peers: &RowPeers, session: &RequestRecord) -> [Self; 2] {
-        let server = (peers.server_ip, peers.server_port, peers.point);
+        let server = (peers.server_ip, peers.server_port, peers.point, peers.tunnel.is_some());
         let outcome = (session.l7_type, session.status);
         [Some((peers.client_ip, peers.client_pid)), None].map(|client| Self { server, outcome, client })
     }

@@ -18,7 +18,7 @@ use rustc_hash::FxHashMap;
 
 use super::link::Link;
 use crate::endpoints::FlowEndpoints;
-use crate::host::lookup::{HostInfo, Translation};
+use crate::host::lookup::{HostInfo, Translation, UnknownHost};
 use crate::host::servers::Server;
 use crate::network::flow::FlowInfo;
 
@@ -151,6 +151,9 @@ impl Translated {
 }
 
 impl FlowHost<'_> {
+    /// The view for a flow that has nothing to do with this host's addresses.
+    pub(in crate::aggregate) const FOREIGN: Self = Self { host: &UnknownHost, translated: None };
+
     /// The link as other hosts see it, and the link that this host forwards it to if both peers are remote.
     pub(super) fn links(&self, ends: &FlowEndpoints) -> [Link; 2] {
         let Some(Translated { translation, is_client_here, is_server_here, .. }) = self.translated else {
@@ -245,6 +248,8 @@ mod tests {
             vlan: 0,
             first_seen: 0,
             is_post_nat: false,
+            tunnel: None,
+            is_tunnel_copy: false,
         }
     }
 

@@ -45,6 +45,8 @@ impl SeenServers {
     pub(in crate::aggregate) fn record(&mut self, peers: &RowPeers, now: u64) {
         use ObservationPoint::{Client, ClientProcess, Server as AtServer, ServerProcess};
         let client_pid = match peers.point {
+            // The host may never have accepted these packets.
+            _ if peers.tunnel.is_some() => return,
             Client | ClientProcess => peers.client_pid,
             AtServer | ServerProcess => 0,
             _ => return,
@@ -147,6 +149,7 @@ mod tests {
             point,
             interface_index: 2,
             links: Default::default(),
+            tunnel: None,
         }
     }
 

@@ -134,6 +134,7 @@ fn frame(record: &[u8], offset_us: i64) -> Option<packet::Frame<'_>> {
         timestamp: (time_ns / 1_000).saturating_add_signed(offset_us),
         interface_index: 1,
         link: packet::LinkType::Ethernet,
+        is_outgoing: false,
         vlan: 0,
         data: record.get(size_of::<Frame<0>>()..)?.get(..captured)?,
         wire_length: number(offset_of!(Frame<0>, length))?,

@@ -341,6 +341,8 @@ impl Socket {
             vlan: 0,
             first_seen: self.first_seen,
             is_post_nat: false,
+            tunnel: None,
+            is_tunnel_copy: false,
         };
         let (point, client_pid, server_pid) = if is_client {
             (ObservationPoint::ClientProcess, self.pid, peer_pid)

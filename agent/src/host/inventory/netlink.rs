@@ -47,6 +47,9 @@ pub(super) const FAMILY_V4: u8 = 2;
 pub(super) const FAMILY_V6: u8 = 10;
 const LINK_ADDRESS: u16 = 1;
 const LINK_NAME: u16 = 3;
+/// IFLA_LINKINFO, and IFLA_INFO_KIND within it.
+const LINK_INFO: u16 = 18;
+const INFO_KIND: u16 = 1;
 const ADDRESS_PEER: u16 = 1;
 const ADDRESS_LOCAL: u16 = 2;
 /// IFF_UP
@@ -87,6 +90,23 @@ pub(crate) fn links_up() -> io::Result<Vec<(u32, String)>> {
             && flags & IS_UP != 0
         {
             found.push((index, String::from_utf8_lossy(name).trim_end_matches('\0').to_owned()));
+        }
+    })?;
+    Ok(found)
+}
+
+/// The indexes of the tap and tun devices, by name.
+pub(super) fn taps() -> io::Result<BTreeMap<String, u32>> {
+    let mut found = BTreeMap::new();
+    dump(None, &message(GET_LINK, &[0; 16]), |_, body| {
+        let all = || attributes(body.get(16..).unwrap_or_default());
+        let mut info = all().filter(|(kind, _)| *kind == LINK_INFO).flat_map(|(_, info)| attributes(info));
+        if info.any(|(kind, value)| kind == INFO_KIND && value == b"tun\0")
+            && let Some((_, name)) = all().find(|(kind, _)| *kind == LINK_NAME)
+            && let Some(index) = body.get(4..).and_then(|rest| rest.first_chunk())
+        {
+            let name = String::from_utf8_lossy(name).trim_end_matches('\0').to_owned();
+            found.insert(name, u32::from_ne_bytes(*index));
         }
     })?;
     Ok(found)

@@ -67,6 +67,7 @@ fn frame(data: &[u8]) -> Option<(Option<Frame<'_>>, usize)> {
         timestamp: u64::from(seconds) * 1_000_000 + u64::from(nanoseconds) / 1_000,
         interface_index,
         link: LinkType::from_interface(hardware),
+        is_outgoing: packet_type == OUTGOING,
         vlan: if status & VLAN_VALID == 0 { 0 } else { tag as u16 & 0x0fff },
         data: frame,
         wire_length,

@@ -3,6 +3,8 @@
 mod reader;
 #[cfg(test)]
 mod tests;
+#[cfg(test)]
+mod tunnel_tests;
 
 use std::fs::File;
 use std::io::{BufRead, BufReader};
@@ -133,6 +135,7 @@ impl Source for FileSource {
                 timestamp,
                 interface_index: record.interface_index,
                 link: record.link,
+                is_outgoing: false,
                 vlan: 0,
                 data: self.reader.data(),
                 wire_length: record.wire_length,

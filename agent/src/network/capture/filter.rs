@@ -2,9 +2,10 @@
 //!
 //! It drops the second copy of each loopback packet, and TCP and UDP packets to or from the given ports. It
 //! reads from the network header, so it works on any link type. IPv6 packets with extension headers pass; the
-//! flow table drops those on excluded ports.
+//! flow table drops those on excluded ports, and those with excluded ports inside a tunnel.
 
 use super::full_capture::FullCapturePorts;
+use crate::network::packet::tunnel::{GENEVE_PORT, GRE, IP_IN_IP, VXLAN_PORTS};
 
 /// Maximum excluded ports, since jumps only reach 255 instructions. The flow table drops packets on any
 /// further ports.
@@ -24,6 +25,9 @@ const LOAD_WORD: u16 = 0x20;
 const LOAD_HALF: u16 = 0x28;
 const LOAD_BYTE: u16 = 0x30;
 const LOAD_HALF_INDEXED: u16 = 0x48;
+const LOAD_BYTE_INDEXED: u16 = 0x50;
+const LOAD_IMMEDIATE: u16 = 0x00;
+const LOAD_LENGTH: u16 = 0x80;
 const INDEX_IMMEDIATE: u16 = 0x01;
 /// Index register = 4 * (low nibble of a byte): the IPv4 header length.
 const INDEX_HEADER: u16 = 0xb1;
@@ -31,6 +35,10 @@ const INDEX_HEADER: u16 = 0xb1;
 const TO_INDEX: u16 = 0x07;
 const FROM_INDEX: u16 = 0x87;
 const MASK: u16 = 0x54;
+const SHIFT_LEFT: u16 = 0x64;
+const ADD: u16 = 0x04;
+const ADD_INDEX: u16 = 0x0c;
+const JUMP_GREATER: u16 = 0x25;
 const JUMP_EQUAL: u16 = 0x15;
 const JUMP_EQUAL_INDEX: u16 = 0x1d;
 const JUMP_SET: u16 = 0x45;
@@ -38,6 +46,11 @@ const RETURN: u16 = 0x06;
 
 /// Maximum packet length.
 const PACKET_BYTES_MAX: u32 = 65_535;
+
+/// Added to the snap length for a tunnel's outer headers.
+const TUNNEL_BYTES: u32 = 128;
+/// A load beyond the end drops the packet. This is further than any tunnel's inner ports.
+const INNER_PORTS_END: u32 = 512;
 
 /// A program that drops everything.
 pub(super) const DROP_ALL: [Instruction; 1] =
@@ -72,6 +85,16 @@ enum Label {
     Ports,
     Kept,
     Accept,
+    OtherIpv4,
+    OtherIpv6,
+    OtherProtocol,
+    Geneve,
+    Vxlan,
+    InnerIp,
+    InnerIpv6,
+    InnerPorts,
+    Tunnel,
+    Truncated,
     Whole,
     Drop,
 }
@@ -99,7 +122,7 @@ impl Assembler {
     fn finish(self) -> Vec<Instruction> {
         let distance = |from: usize, label: Label| {
             let at = self.labels.iter().find(|(named, _)| *named == label).map_or(from + 1, |(_, at)| *at);
-            u8::try_from(at - from - 1).expect("the longest program has 215 instructions up to this point")
+            u8::try_from(at - from - 1).expect("the longest program has no jump over 220 instructions")
         };
         let instruction = |(from, &(code, k, yes, no)): (usize, &(u16, u32, Label, Label))| Instruction {
             code,
@@ -138,12 +161,67 @@ pub(super) fn program(
     draft.step(RETURN, snap_length);
     draft.label(Label::Drop);
     draft.step(RETURN, 0);
+    draft.label(Label::OtherIpv4);
+    draft.step(INDEX_HEADER, NETWORK);
+    draft.branch(JUMP_EQUAL, 0, Label::OtherProtocol, Label::OtherProtocol);
+    draft.label(Label::OtherIpv6);
+    draft.step(INDEX_IMMEDIATE, 40);
+    draft.branch(JUMP_EQUAL, 0, Label::OtherProtocol, Label::OtherProtocol);
     draft.label(Label::Kept);
     compare_ports(&mut draft, [&whole.from, &whole.to], NETWORK, Label::Whole);
+    inner_ports(&mut draft);
+    compare_ports(&mut draft, [&whole.from, &whole.to], NETWORK, Label::Whole);
+    draft.label(Label::Tunnel);
+    draft.step(RETURN, (snap_length + TUNNEL_BYTES).min(PACKET_BYTES_MAX));
+    draft.label(Label::Truncated);
     draft.step(RETURN, snap_length);
     draft.label(Label::Whole);
     draft.step(RETURN, PACKET_BYTES_MAX);
     draft.finish()
+}
+
+/// Falls through for a long VXLAN, Geneve or IP-in-IP packet, with the index register at its inner ports. It
+/// assumes the usual layout: a wrong guess only changes how much is captured.
+fn inner_ports(draft: &mut Assembler) {
+    let if_long = |draft: &mut Assembler| {
+        draft.step(LOAD_LENGTH, 0);
+        draft.branch(JUMP_GREATER, INNER_PORTS_END, Label::Next, Label::Tunnel);
+    };
+    draft.step(LOAD_HALF_INDEXED, NETWORK + 2);
+    for port in VXLAN_PORTS {
+        draft.branch(JUMP_EQUAL, port.into(), Label::Vxlan, Label::Next);
+    }
+    draft.branch(JUMP_EQUAL, GENEVE_PORT.into(), Label::Geneve, Label::Truncated);
+    draft.label(Label::OtherProtocol);
+    for protocol in IP_IN_IP {
+        draft.branch(JUMP_EQUAL, protocol.into(), Label::InnerIp, Label::Next);
+    }
+    draft.branch(JUMP_EQUAL, GRE.into(), Label::Tunnel, Label::Truncated);
+    draft.label(Label::Geneve);
+    if_long(draft);
+    // Skip the options.
+    draft.step(LOAD_BYTE_INDEXED, NETWORK + 8);
+    draft.step(MASK, 0x3f);
+    draft.step(SHIFT_LEFT, 2);
+    draft.step(ADD_INDEX, 0);
+    draft.step(TO_INDEX, 0);
+    draft.label(Label::Vxlan);
+    draft.step(FROM_INDEX, 0);
+    draft.step(ADD, 8 + 8 + ETHERNET);
+    draft.step(TO_INDEX, 0);
+    draft.label(Label::InnerIp);
+    if_long(draft);
+    draft.step(LOAD_BYTE_INDEXED, NETWORK);
+    // This bit is set in version 6, but not in 4.
+    draft.branch(JUMP_SET, 0x20, Label::InnerIpv6, Label::Next);
+    draft.step(MASK, 0x0f);
+    draft.step(SHIFT_LEFT, 2);
+    draft.branch(JUMP_EQUAL, 0, Label::InnerPorts, Label::InnerPorts);
+    draft.label(Label::InnerIpv6);
+    draft.step(LOAD_IMMEDIATE, 40);
+    draft.label(Label::InnerPorts);
+    draft.step(ADD_INDEX, 0);
+    draft.step(TO_INDEX, 0);
 }
 
 /// Jumps to the label if the source or destination port matches. The index register must hold the transport
@@ -192,8 +270,8 @@ fn tcp_within_host(draft: &mut Assembler) {
     draft.label(Label::WithinPorts);
 }
 
-/// Loads the transport header's offset from the network header into the index register. Accepts packets
-/// without ports.
+/// Loads the transport header's offset from the network header into the index register. Jumps away for
+/// packets without ports.
 fn ports_of_packet(draft: &mut Assembler) {
     draft.step(LOAD_WORD, PROTOCOL);
     draft.branch(JUMP_EQUAL, 0x0800, Label::Ipv4, Label::Next);
@@ -201,7 +279,7 @@ fn ports_of_packet(draft: &mut Assembler) {
     draft.label(Label::Ipv4);
     draft.step(LOAD_BYTE, NETWORK + 9);
     draft.branch(JUMP_EQUAL, 6, Label::Ipv4Header, Label::Next);
-    draft.branch(JUMP_EQUAL, 17, Label::Next, Label::Accept);
+    draft.branch(JUMP_EQUAL, 17, Label::Next, Label::OtherIpv4);
     draft.label(Label::Ipv4Header);
     draft.step(LOAD_HALF, NETWORK + 6);
     draft.branch(JUMP_SET, 0x1fff, Label::Accept, Label::Next);
@@ -210,7 +288,7 @@ fn ports_of_packet(draft: &mut Assembler) {
     draft.label(Label::Ipv6);
     draft.step(LOAD_BYTE, NETWORK + 6);
     draft.branch(JUMP_EQUAL, 6, Label::Ipv6Header, Label::Next);
-    draft.branch(JUMP_EQUAL, 17, Label::Next, Label::Accept);
+    draft.branch(JUMP_EQUAL, 17, Label::Next, Label::OtherIpv6);
     draft.label(Label::Ipv6Header);
     draft.step(INDEX_IMMEDIATE, 40);
     draft.label(Label::Ports);
@@ -258,6 +336,13 @@ mod tests {
                 LOAD_HALF => value = load(k, 2),
                 LOAD_BYTE => value = load(k, 1),
                 LOAD_HALF_INDEXED => value = load(k.wrapping_add(index), 2),
+                LOAD_BYTE_INDEXED => value = load(k.wrapping_add(index), 1),
+                LOAD_IMMEDIATE => value = k,
+                LOAD_LENGTH => value = ETHERNET + packet.network.len() as u32,
+                SHIFT_LEFT => value <<= k,
+                ADD => value += k,
+                ADD_INDEX => value += index,
+                JUMP_GREATER => at += jump(value > k),
                 INDEX_IMMEDIATE => index = k,
                 INDEX_HEADER => index = (load(k, 1) & 0xf) * 4,
                 TO_INDEX => index = value,
@@ -329,6 +414,35 @@ mod tests {
         check([1, 0x2f, 9, 9], PACKET_BYTES_MAX);
         check([9, 9, 1, 0x2f], 96);
         check([0x13, 0x88, 1, 0], 0);
+    }
+
+    #[test]
+    fn tunnels_are_captured_as_far_as_their_inner_packets() {
+        let many = |first: u16| (first..).take(32).collect();
+        let whole = FullCapturePorts { to: many(0x100), from: many(0x110) };
+        let excluded: Vec<u16> = (5_000..).take(PORTS_MAX).collect();
+        let busy: Vec<u16> = (6_000..).take(LocalConnections::PORTS_MAX).collect();
+        let program = program(&excluded, 96, &whole, &busy);
+        let in_udp = |port: u16, header: &[u8]| [&[9, 9][..], &port.to_be_bytes(), &[0; 4], header].concat();
+        let (vxlan, geneve) = (in_udp(8_472, &[8; 8 + 14]), in_udp(6_081, &[63; 8 + 252 + 14]));
+        for (protocol, header) in [(17, &vxlan[..]), (17, &geneve), (4, &[]), (41, &[]), (GRE, &[0; 4])] {
+            for (ports, is_whole) in [([9, 9, 1, 0], protocol != GRE), ([1, 0, 9, 9], false)] {
+                let mut inner_v6 = ipv6(6, ports);
+                inner_v6.network[0] = 0x60;
+                let outers = [ipv4(40, protocol, 0, [0; 4]), ipv6(protocol, [0; 4])];
+                for (mut outer, inner) in outers.into_iter().zip([inner_v6, ipv4(40, 6, 0, ports)]) {
+                    let start = outer.network.len() - 4;
+                    outer.network.splice(start.., [header, &inner.network, &[0; 500]].concat());
+                    let expected = if is_whole { PACKET_BYTES_MAX } else { 96 + TUNNEL_BYTES };
+                    assert_eq!(run(&program, &outer), expected, "{protocol} {ports:?}");
+                    // The interpreter panics where the kernel would drop the packet.
+                    while outer.network.len() > start + 4 {
+                        outer.network.pop();
+                        assert_ne!(run(&program, &outer), 0);
+                    }
+                }
+            }
+        }
     }
 
     #[test]

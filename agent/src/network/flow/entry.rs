@@ -12,7 +12,7 @@ use super::report::{Activity, FlowInfo, FlowReport, Output, Traffic};
 use super::sequence::Sequence;
 use super::state::{State, Timeouts};
 use crate::endpoints::FlowEndpoints;
-use crate::network::packet::{Packet, Transport, flags};
+use crate::network::packet::{Packet, Transport, Tunnel, flags};
 
 /// Only privileged programs can listen below this port.
 const WELL_KNOWN_END: u16 = 1024;
@@ -30,6 +30,8 @@ pub(super) struct Flow {
     client_is_low: bool,
     /// VLAN seen in each direction, if any. Index 1 is for packets from the lower endpoint.
     vlans: [Option<u16>; 2],
+    /// Likewise, the fingerprint of the tunnel, or 0.
+    tunnels: [u32; 2],
     /// Whether the client was identified from a handshake rather than guessed.
     pub(super) roles_certain: bool,
     pub(super) info: FlowInfo,
@@ -113,6 +115,8 @@ impl Flow {
             vlan: packet.vlan,
             first_seen: packet.timestamp,
             is_post_nat: false,
+            tunnel: packet.tunnel,
+            is_tunnel_copy: false,
         };
         let (_, from_low) = Key::of(packet);
         let from_client = from_low == client_is_low;
@@ -125,6 +129,7 @@ impl Flow {
             key,
             client_is_low,
             vlans: [None; 2],
+            tunnels: [0; 2],
             roles_certain,
             info: if from_client { info } else { swapped(&info) },
             state,
@@ -176,6 +181,26 @@ impl Flow {
         self.vlans[usize::from(from_low)].get_or_insert(vlan);
         if self.info.vlan == 0 {
             self.info.vlan = vlan;
+        }
+    }
+
+    /// Whether packets in this tunnel can belong to the flow. Each direction has one tunnel, and the two may
+    /// differ in their IDs, as with Cilium, or in their endpoints, as with anycast gateways.
+    pub(super) fn matches_tunnel(&self, tunnel: &Tunnel, from_low: bool) -> bool {
+        match self.tunnels[usize::from(from_low)] {
+            0 => self.info.tunnel.is_some_and(|known| {
+                let ends = (tunnel.source, tunnel.destination);
+                known.id == tunnel.id
+                    || [(known.source, known.destination), (known.destination, known.source)].contains(&ends)
+            }),
+            known => known == tunnel.fingerprint(),
+        }
+    }
+
+    pub(super) fn record_tunnel(&mut self, tunnel: &Tunnel, from_low: bool) {
+        let known = &mut self.tunnels[usize::from(from_low)];
+        if *known == 0 {
+            *known = tunnel.fingerprint();
         }
     }
 
@@ -324,6 +349,7 @@ fn swapped(info: &FlowInfo) -> FlowInfo {
         },
         client_mac: info.server_mac,
         server_mac: info.client_mac,
+        tunnel: info.tunnel.map(Tunnel::reversed),
         ..*info
     }
 }

@@ -39,6 +39,7 @@ impl SocketTraffic {
             timestamp,
             interface_index: LOOPBACK,
             vlan: 0,
+            tunnel: None,
             source_mac: 0,
             destination_mac: 0,
             source: self.source.ip(),

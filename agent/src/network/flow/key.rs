@@ -3,7 +3,7 @@
 use std::hash::{BuildHasher, Hash, Hasher};
 use std::net::IpAddr;
 
-use crate::network::packet::Packet;
+use crate::network::packet::{Packet, Tunnel};
 
 /// A packet's two endpoints, ordered independently of its direction.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -15,6 +15,9 @@ pub(super) struct Key {
     interface_index: u32,
     /// 0 unless a flow in another VLAN has the same endpoints (see `FlowTable::find`).
     vlan: u16,
+    /// The tunnel type, or a fingerprint if a flow in another tunnel has the same endpoints. Never 0 in a
+    /// tunnel, so tunneled packets cannot affect the host's own flows.
+    tunnel: u32,
     ip_protocol: u8,
     v6: bool,
 }
@@ -38,6 +41,7 @@ impl Key {
             ports: u32::from(first) << 16 | u32::from(second),
             interface_index: packet.interface_index,
             vlan: 0,
+            tunnel: packet.tunnel.map_or(0, |tunnel| tunnel.kind as u32),
             ip_protocol: packet.transport.number(),
             v6: packet.source.is_ipv6(),
         };
@@ -51,6 +55,11 @@ impl Key {
         /// VLAN IDs have 12 bits. This bit distinguishes ID 0 from "no other flow".
         const IS_SET: u16 = 0x8000;
         Self { vlan: IS_SET | vlan, ..self }
+    }
+
+    /// The key for a flow that shares its endpoints with a flow in another tunnel.
+    pub(super) fn in_tunnel(self, tunnel: &Tunnel) -> Self {
+        Self { tunnel: tunnel.fingerprint(), ..self }
     }
 }
 
@@ -69,6 +78,9 @@ impl Hash for Key {
         state.write_u64(
             u64::from(self.ports) << 32 ^ link.rotate_left(40) ^ link ^ u64::from(self.ip_protocol),
         );
+        if self.tunnel != 0 {
+            state.write_u64(self.tunnel.into());
+        }
     }
 }
 

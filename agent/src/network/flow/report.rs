@@ -6,6 +6,7 @@ use metaflow_protocols::BoxedRequestRecord;
 use metaflow_schema::enums::{CloseType, L7Protocol};
 
 use crate::endpoints::FlowEndpoints;
+use crate::network::packet::Tunnel;
 
 /// Flow metadata that does not change.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -22,6 +23,10 @@ pub struct FlowInfo {
     pub first_seen: u64,
     /// Whether the packets have passed through the host's NAT. The same packets are also captured before NAT.
     pub is_post_nat: bool,
+    /// The tunnel that the packets were in, oriented from client to server.
+    pub tunnel: Option<Tunnel>,
+    /// Whether the traffic in that tunnel does not count, normally because it is also captured without it.
+    pub is_tunnel_copy: bool,
 }
 
 /// Sum, count and maximum of latency samples, in microseconds.

@@ -1,6 +1,7 @@
 //! Flow table tests with short packet sequences.
 
 mod refusals;
+mod tunnels;
 mod unanswered;
 mod vlans;
 
@@ -36,6 +37,7 @@ fn packet(
         timestamp: START + at,
         interface_index: 2,
         vlan: 0,
+        tunnel: None,
         source_mac: if from_client { 0xc } else { 0x5 },
         destination_mac: if from_client { 0x5 } else { 0xc },
         source,

@@ -5,8 +5,8 @@ use super::{Skip, read_u16};
 /// More VLAN tags than any real network uses. Frames that exceed this are not decoded.
 const VLAN_TAGS_MAX: usize = 4;
 
-const ETHERTYPE_IPV4: u16 = 0x0800;
-const ETHERTYPE_IPV6: u16 = 0x86dd;
+pub(super) const ETHERTYPE_IPV4: u16 = 0x0800;
+pub(super) const ETHERTYPE_IPV6: u16 = 0x86dd;
 
 /// Type of the link header at the beginning of a frame.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]
@@ -42,8 +42,8 @@ impl LinkType {
         match number {
             // Ethernet and loopback.
             1 | 772 => Self::Ethernet,
-            // Headerless PPP, IP-in-IP, IPv6 tunnels, SIT, no header, and modems' "raw IP".
-            512 | 519 | 768 | 769 | 776 | 0xfffe => Self::Raw,
+            // Headerless PPP, IP-in-IP, IPv6 tunnels, SIT, GRE, no header, and modems' "raw IP".
+            512 | 519 | 768 | 769 | 776 | 778 | 823 | 0xfffe => Self::Raw,
             other => Self::Unknown(other),
         }
     }

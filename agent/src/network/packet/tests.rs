@@ -1,11 +1,21 @@
 //! Decoding tests with valid and malformed frames.
 
+mod tunnels;
+
 use std::net::IpAddr;
 
 use super::*;
 
 fn frame(link: LinkType, data: &[u8]) -> Frame<'_> {
-    Frame { timestamp: 7, interface_index: 3, link, vlan: 0, data, wire_length: data.len() as u32 }
+    Frame {
+        timestamp: 7,
+        interface_index: 3,
+        link,
+        is_outgoing: false,
+        vlan: 0,
+        data,
+        wire_length: data.len() as u32,
+    }
 }
 
 fn ipv4(protocol: u8, options: usize, rest: &[u8]) -> Vec<u8> {

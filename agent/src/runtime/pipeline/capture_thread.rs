@@ -15,6 +15,7 @@ use super::{OUTPUT_CHUNK_ROWS, OutputChunk};
 use crate::metrics::{Metrics, reason};
 use crate::network::capture::{self, Progress, Source, Statistics};
 use crate::network::flow::{self, FlowTable, Output, SocketTraffic, Traffic};
+use crate::network::guests::GuestAddresses;
 use crate::network::packet::{Fragments, Frame, Packet, Skips};
 use crate::remote_config::ConfigWatch;
 use crate::runtime::limiter::{Shedding, SheddingLevel};
@@ -41,6 +42,7 @@ pub struct Feed {
     fragments: Fragments,
     skips: Skips,
     table: FlowTable,
+    guests: Option<GuestAddresses>,
     /// Whether eBPF also observes requests. If so, unparsed traffic on captured connections is not reported.
     has_ebpf: bool,
     output: Output,
@@ -72,6 +74,7 @@ impl Feed {
         Self {
             fragments: Fragments::default(),
             skips: Skips::default(),
+            guests: None,
             has_ebpf: false,
             table: FlowTable::new(config),
             output: Output::default(),
@@ -94,6 +97,11 @@ impl Feed {
         self.has_ebpf = true;
     }
 
+    /// Also passes frames to the learner of virtual machines' addresses.
+    pub fn learn_addresses(&mut self, guests: GuestAddresses) {
+        self.guests = Some(guests);
+    }
+
     /// Subscribes to settings updates, which control request parsing for new flows.
     pub fn watch_settings(&mut self, settings: ConfigWatch) {
         self.is_disabled = !settings.borrow().enabled;
@@ -112,6 +120,9 @@ impl Feed {
     fn frame(&mut self, frame: &Frame<'_>, level: SheddingLevel) {
         Metrics::add(&self.metrics.packets, 1);
         Metrics::add(&self.metrics.bytes, frame.wire_length.into());
+        if let Some(guests) = &mut self.guests {
+            guests.frame(frame);
+        }
         let packet = match self.fragments.decode(frame) {
             Ok(packet) => packet,
             Err(skip) => {
@@ -193,6 +204,9 @@ impl Feed {
     fn tick(&mut self, now: u64) {
         self.traffic_now = self.traffic_now.max(now);
         self.table.tick(now, &mut self.output);
+        if let Some(guests) = &mut self.guests {
+            guests.tick(now);
+        }
         if now.abs_diff(self.flushed_at) >= FLUSH_INTERVAL_US {
             self.flush(false);
         }

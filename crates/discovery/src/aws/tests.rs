@@ -19,7 +19,7 @@ const RESPONSES: &[(&str, &str)] = &[
             <item>
                 <instanceId>i-1</instanceId><instanceState><name>running</name></instanceState>
                 <instanceType>t3.medium</instanceType><subnetId>subnet-a</subnetId><vpcId>vpc-1</vpcId>
-                <placement><availabilityZone>eu-central-1a</availabilityZone></placement>
+                <placement><availabilityZone>eu-central-1a</availabilityZone><hostId>h-1</hostId></placement>
                 <networkInterfaceSet><item>
                     <privateIpAddress>10.1.0.4</privateIpAddress>
                     <association><publicIp>203.0.113.7</publicIp></association>
@@ -139,6 +139,7 @@ fn instance_matches_the_file_provider_format() {
             "kind": "chost", "key": "i-1", "name": "shop", "detail": "i-1",
             "parents": {
                 "region": "eu-central-1", "az": "eu-central-1a", "vpc": "vpc-1", "subnet": "subnet-a",
+                "hypervisor": "h-1",
             },
             "attributes": { "tag.team": "a & b" },
         })

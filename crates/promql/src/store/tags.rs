@@ -5,12 +5,13 @@ use metaflow_query::selection::{Expr, Operator, Predicate};
 use crate::{Error, Matcher, labels::Pattern};
 
 /// Tags that are labels of the same name.
-const TAGS: [&str; 15] = [
+const TAGS: [&str; 16] = [
     "auto_instance",
     "az",
     "chost",
     "container",
     "host",
+    "hypervisor",
     "pod",
     "pod_cluster",
     "pod_group",

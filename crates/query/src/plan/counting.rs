@@ -18,8 +18,18 @@ use crate::{
 };
 
 /// Columns that identify the observation point. A query that refers to one gets all observations.
-const OBSERVATION_COLUMNS: [&str; 6] =
-    ["duplicate", "observation_point", "agent_id", "interface_index", "batch_seq", "app_service_id"];
+const OBSERVATION_COLUMNS: [&str; 10] = [
+    "duplicate",
+    "observation_point",
+    "agent_id",
+    "interface_index",
+    "batch_seq",
+    "app_service_id",
+    "tunnel_type",
+    "tunnel_id",
+    "tunnel_ip_0",
+    "tunnel_ip_1",
+];
 /// Columns that select whole servers. Conditions on them also limit the rows that sides are compared by, so
 /// that the primary key applies. Other conditions must not: sides disagree about clients, status and latency.
 const SERVER_COLUMNS: [&str; 5] =

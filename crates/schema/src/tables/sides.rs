@@ -2,6 +2,7 @@
 
 use crate::{
     column::{BatchField, Declared, Encoding, Field, SIDES, columns},
+    enums::TunnelType,
     tags::RowSide,
 };
 
@@ -41,6 +42,22 @@ pub(super) const LINK: &[Declared] = columns! {
     12 => relay_server_key: U64 Plain, "ZSTD(1)";
     /// client_key after NAT, if the observing host forwards the connection to another host
     13 => relay_client_key: U32 Plain, "ZSTD(1)";
+};
+
+/// The outermost tunnel in which a row's packets were captured.
+pub(super) const TUNNEL: &[Declared] = columns! {
+    /// tunnel in which the packets were captured
+    30 => tunnel_type: U8 Enum(TunnelType::VALUES);
+    /// VNI, GRE key or ERSPAN session ID
+    31 => tunnel_id: U32 Plain, "ZSTD(1)";
+};
+
+/// That tunnel's outer addresses, which only logs have.
+pub(super) const TUNNEL_ENDPOINTS: &[Declared] = columns! {
+    /// tunnel endpoint on the client's side; for ERSPAN, the mirroring device
+    32 => tunnel_ip_0: Ip Plain;
+    /// tunnel endpoint on the server's side; for ERSPAN, the collector
+    33 => tunnel_ip_1: Ip Plain;
 };
 
 /// The named fields that describe one side.

@@ -51,7 +51,7 @@ const LAYERS: &[(&str, &[&str])] = &[
             "loader",
         ],
     ),
-    ("agent/src/network", &["packet", "flow", "capture"]),
+    ("agent/src/network", &["packet", "guests", "flow", "capture"]),
     (
         "actors/src",
         &[

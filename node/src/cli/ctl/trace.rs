@@ -6,6 +6,7 @@ use std::time::Duration;
 use clap::Args;
 use metaflow_api::endpoints as v1;
 use metaflow_api::query::{SpanRow, TraceRequest, TraceSpan, TraceTree};
+use metaflow_schema::enums::TunnelType;
 
 use super::{
     Client, Failure,
@@ -100,7 +101,7 @@ fn cells(span: &TraceSpan<SpanRow>, start: u64, wide: bool) -> Vec<String> {
         time(span.self_time),
         time(span.gap),
         format!("{}{name}", "  ".repeat(span.level)),
-        span.tap_side.clone(),
+        point(span, wide),
         span.service_uname.clone(),
         span.reason.clone().unwrap_or_default(),
         if *code == 0 { status.to_owned() } else { format!("{status} {code}") },
@@ -109,6 +110,22 @@ fn cells(span: &TraceSpan<SpanRow>, start: u64, wide: bool) -> Vec<String> {
         cells.push(span.row_id.clone());
     }
     cells
+}
+
+/// The observation point and its tunnel, and in wide output also the interface index and the agent.
+fn point(span: &TraceSpan<SpanRow>, wide: bool) -> String {
+    let column = |name: &str| span.row.other_columns.get(name);
+    let number = |name: &str| column(name).and_then(|value| value.as_u64()).unwrap_or(0);
+    let mut parts = vec![span.tap_side.clone()];
+    let tunnel = u8::try_from(number("tunnel_type")).ok().and_then(TunnelType::from_number);
+    if let Some(tunnel) = tunnel.filter(|tunnel| *tunnel != TunnelType::None) {
+        parts.push(format!("{} {}", tunnel.name(), number("tunnel_id")));
+    }
+    if wide {
+        parts.extend((number("interface_index") != 0).then(|| format!("if{}", number("interface_index"))));
+        parts.extend(column("agent").and_then(|agent| agent.as_str()).map(str::to_owned));
+    }
+    parts.join(" ")
 }
 
 /// Formats microseconds with a suitable unit.

@@ -1,0 +1,6 @@
+# shellcheck shell=bash
+# Memcached's requests and errors equal those of concurrent pymemcache clients.
+
+PEER=memcached PROTOCOL=Memcached PACKAGES=(memcached python3-pymemcache)
+# shellcheck source=/dev/null
+. "$FIELD/peers/common.sh"
