@@ -99,6 +99,22 @@ def rocketmq():
     yield b"\0@@\0" + frame(0, request) + b"@@\1" + frame(1, response)
 
 
+def plugin_outputs():
+    """Every kind of field from an enricher, and in each kind of message of a protocol."""
+
+    def record(tag, a=b"", b=b""):
+        return struct.pack("<BHH", tag, len(a), len(b)) + a + b
+
+    fields = b"".join(record(tag, b"a.b", b"c/12345") for tag in (32, 33, 34, 35, 36, 39))
+    fields += record(37, b"n", bytes(8)) + record(38, b"b3", b"aa-bb") + record(40, b"\2", bytes(4))
+    fields += record(41, b"Name", b"no 'x'") + record(42) + record(43, bytes(4))
+    yield b"\x08" + fields
+    for options in b"\x09", b"\x03":
+        messages = (record(16, bytes(8)), record(17, bytes(8)), record(18))
+        yield options + fields.join(messages) + fields + record(4, bytes(4))
+    yield b"\x05" + record(3, b"\4\0\0\0")
+
+
 def requests(sender):
     """Removes gzip, whose checksum would fail almost every mutation."""
     for recording in sorted(CRATES.glob(f"receivers/testdata/requests/{sender}*")):
@@ -119,6 +135,8 @@ def seeds(target):
         return promql_queries()
     if target == "batch":
         return batches()
+    if target == "plugin":
+        return plugin_outputs()
     if target == "rocketmq":
         return rocketmq()
     captures = sorted(CRATES.glob(f"protocols/testdata/**/{target}*.pcap"))

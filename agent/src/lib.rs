@@ -20,6 +20,7 @@ pub mod host;
 pub mod metrics;
 pub mod network;
 mod observed;
+pub mod plugins;
 pub mod profiling;
 pub mod remote_config;
 pub mod runtime;

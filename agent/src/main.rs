@@ -74,6 +74,12 @@ struct ReplayOptions {
     /// Fail if nothing is stored for this many seconds
     #[arg(long, value_name = "SECONDS", default_value_t = 60)]
     timeout: u64,
+    /// WebAssembly plugin to load; can be repeated
+    #[arg(long, value_name = "FILE")]
+    plugin: Vec<PathBuf>,
+    /// Print the requests as JSON lines instead of sending them to a node
+    #[arg(long)]
+    print: bool,
 }
 
 #[derive(Debug, Clone, Copy, ValueEnum)]
@@ -144,7 +150,8 @@ async fn serve(
     });
     let (status, result) = match command {
         Some(Command::Replay(replay)) => {
-            let ReplayOptions { files, times, pace, at, timeout } = replay;
+            let ReplayOptions { files, times, pace, at, timeout, plugin, print } = replay;
+            config.plugins.files.extend(plugin);
             let replay = Replay {
                 files,
                 times,
@@ -154,6 +161,9 @@ async fn serve(
                 data_dir: options.data_dir,
                 machine_id: options.machine_id,
             };
+            if print {
+                return runtime::print_requests(&config, &replay, &mut terminal::Stdout);
+            }
             runtime::replay(config, replay, stop).await?
         }
         Some(Command::Discovery { follow }) => {

@@ -42,7 +42,7 @@ use metaflow_wire::Hello;
 use tokio::{sync::watch, task::JoinHandle as Task};
 use tokio_util::sync::CancellationToken;
 
-pub use replay::{Replay, replay};
+pub use replay::{Replay, print_requests, replay};
 pub use run::run;
 pub use status::Status;
 
@@ -52,6 +52,7 @@ use crate::export::spool::{self, Spool, generation_at};
 use crate::host::inventory::{Host, Identity, SeenServers, Snapshot};
 use crate::metrics::usage::UsageMeter;
 use crate::metrics::{Metrics, reason};
+use crate::plugins::Plugins;
 use crate::remote_config::{ConfigWatch, Control};
 use crate::runtime::limiter::{
     ResourceLimiter, ResourceLimits, Shedding, SheddingLevel, USAGE_CHECK_INTERVAL, has_disk_space,
@@ -93,6 +94,7 @@ struct StartOptions {
     machines: Option<watch::Receiver<Vec<VirtualMachine>>>,
     /// Whether the resource limiter is enforced. A replay runs as fast as it can.
     enforce_limits: bool,
+    plugins: Plugins,
 }
 
 impl Process {
@@ -116,7 +118,7 @@ impl Process {
         });
         let sender =
             Sender::new(sender_config, hello, spool.clone(), start.inventory, control, Arc::clone(&metrics));
-        let sender = sender.with_sources(sources);
+        let sender = sender.with_sources(sources).with_plugins(start.plugins);
         let state = sender.state();
         let (stop, stop_sender) = (CancellationToken::new(), CancellationToken::new());
         let stopping = stop_sender.clone();
@@ -377,6 +379,7 @@ fn count_contained_faults(metrics: &Metrics, counted: &mut u64) {
     metrics.record_loss(reason::PARSER_PANICS, watchdog::take_caught_panics());
     let (mut blocked, skipped) = (UnparsedTraffic::default(), observed::skipped_calls());
     blocked.add("", unread::BLOCKED_READS, "", skipped - std::mem::replace(counted, skipped));
+    blocked.add("", unread::NOT_ENRICHED, "", metaflow_protocols::plugin::take_unenriched());
     metrics.record_unparsed(blocked);
 }
 

@@ -27,9 +27,8 @@ install_bpf_linker() {
         --root "$1" bpf-linker) && rm -rf "$1/build"
 }
 
-# Sets BPF_TOOLS. Succeeds if the eBPF programs can be built on this host.
-setup_bpf() {
-    BPF_TOOLS=$CACHE/bpf/$RUST_VERSION-$BPF_LINKER_VERSION
+# Succeeds if `core` can be built for other targets.
+setup_rust_src() {
     local sysroot
     sysroot=$(cd "$ROOT" && rustc --print sysroot)
     if [ ! -e "$sysroot/lib/rustlib/src/rust/library/core/src/lib.rs" ]; then
@@ -40,6 +39,12 @@ setup_bpf() {
             return 1
         fi
     fi
+}
+
+# Sets BPF_TOOLS. Succeeds if the eBPF programs can be built on this host.
+setup_bpf() {
+    BPF_TOOLS=$CACHE/bpf/$RUST_VERSION-$BPF_LINKER_VERSION
+    setup_rust_src || return 1
     # An installed linker fails to run if the toolchain that provided its LLVM has been removed.
     if ! "$BPF_TOOLS/bin/bpf-linker" --version >/dev/null 2>&1; then
         say "build bpf-linker $BPF_LINKER_VERSION (once; a minute or two)"

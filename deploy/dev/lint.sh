@@ -39,6 +39,7 @@ verb_lint() {
     FAILED_CHECKS=()
     check rustfmt "format" cargo fmt --all --check
     check rustfmt "format of the eBPF programs" cargo fmt --manifest-path bpf/probes/Cargo.toml --check
+    check rustfmt "format of the plugins" cargo fmt --manifest-path plugins/Cargo.toml --check
     check rustfmt "format of the fuzz targets" cargo fmt --manifest-path fuzz/Cargo.toml --check
     check cargo-deny "licenses, sources, layering" \
         cargo deny --locked --log-level error check bans licenses sources

@@ -180,6 +180,7 @@ verb_test() {
     timed "UI" check_ui
     timed "lint" verb_lint
     check_ebpf_hash
+    check_plugins_hash
     timed "build binaries and tests" build_tests
     if [ "$profile" = all ]; then
         # These are first because they depend on downloads, whose failures should show early.

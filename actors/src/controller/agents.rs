@@ -179,6 +179,8 @@ pub struct AgentSummary {
     /// Configuration keys that take effect after a restart.
     pub config_pending: Vec<String>,
     pub config_error: String,
+    /// Why plugins are not running, by name.
+    pub plugin_problems: BTreeMap<String, String>,
     /// The host does not allow some settings of this version.
     pub config_is_limited: bool,
     /// The resource limiter's load shedding level, 0 to 3.
@@ -323,6 +325,14 @@ impl Agents {
             shorten(text, TEXT_BYTES_MAX);
         }
         shorten(&mut heartbeat.fault, TEXT_BYTES_MAX);
+        heartbeat.missing_plugin = String::new();
+        let problems = std::mem::take(&mut heartbeat.plugin_problems).into_iter();
+        // An agent also reports those that it has no room for.
+        for (mut name, mut problem) in problems.take(2 * metaflow_plugins::PLUGINS_MAX) {
+            shorten(&mut name, TEXT_BYTES_MAX);
+            shorten(&mut problem, TEXT_BYTES_MAX);
+            heartbeat.plugin_problems.insert(name, problem);
+        }
         match &mut heartbeat.failing_sources {
             Some(failing) => shorten_errors(failing),
             None => heartbeat.failing_sources = agent.heartbeat.failing_sources.take(),
@@ -490,6 +500,7 @@ fn summary(agent_id: u32, agent: &Agent, now: Instant) -> AgentSummary {
         config_version: heartbeat.config_version,
         config_pending: heartbeat.config_pending.clone(),
         config_error: heartbeat.config_error.clone(),
+        plugin_problems: heartbeat.plugin_problems.clone().into_iter().collect(),
         config_is_limited: heartbeat.config_is_limited,
         shedding: heartbeat.shedding,
         last_error: heartbeat.last_error.clone(),

@@ -12,6 +12,7 @@
 
 mod change;
 mod model;
+mod plugins;
 mod registry;
 mod rollout;
 #[cfg(test)]
@@ -28,6 +29,7 @@ use metaflow_wire as wire;
 pub use change::{GroupError, Plan, plan};
 pub use metaflow_api::groups::{Change, MatchRules, Rollout, Scope, Share, Version};
 pub use model::{AgentIdentity, Assignment, Group, ROOT};
+pub use plugins::Plugin;
 pub use registry::Registry;
 pub use rollout::{RolloutMonitor, Sample, Verdict};
 
@@ -60,6 +62,8 @@ pub struct Groups {
     /// Rule evaluation order: deepest first, then by name.
     order: Vec<String>,
     assigned: HashMap<String, Assignment>,
+    /// By group.
+    plugins: BTreeMap<String, plugins::GroupPlugins>,
     /// Cache of merged configurations; few combinations are in use at a time.
     config_cache: Mutex<HashMap<ConfigKey, Arc<wire::Config>>>,
 }
@@ -82,6 +86,7 @@ impl Groups {
     pub fn new(kept: &SettingsMap) -> Self {
         let mut groups = BTreeMap::from([(ROOT.to_owned(), Arc::<Group>::default())]);
         let mut assigned = HashMap::new();
+        let mut plugins = BTreeMap::<_, plugins::GroupPlugins>::new();
         for (key, body) in kept {
             if let Some(name) = key.strip_prefix(model::GROUP_KEY)
                 && let Some(group) = model::read::<Group>(key, body)
@@ -91,13 +96,17 @@ impl Groups {
                 && let Some(agent) = model::read::<Assignment>(key, body)
             {
                 assigned.insert(machine_id.to_owned(), agent);
+            } else if let Some(key) = key.strip_prefix(plugins::KEY)
+                && let Some((group, name, plugin)) = plugins::read(key, body)
+            {
+                plugins.entry(group).or_default().insert(name, plugin);
             }
         }
         let chains: HashMap<String, Chain> =
             groups.keys().map(|name| (name.clone(), chain(&groups, name))).collect();
         let mut order: Vec<String> = groups.keys().filter(|name| *name != ROOT).cloned().collect();
         order.sort_by_key(|name| std::cmp::Reverse(chains[name].len()));
-        Self { groups, chains, order, assigned, config_cache: Mutex::default() }
+        Self { groups, chains, order, assigned, plugins, config_cache: Mutex::default() }
     }
 
     pub fn group(&self, name: &str) -> Option<&Arc<Group>> {
@@ -168,8 +177,9 @@ impl Groups {
         let group = chain.last().map_or_else(|| ROOT.into(), |link| Arc::clone(&link.name));
         let recipe = (Arc::clone(&group), mask, is_off);
         let mut config_cache = self.config_cache.lock().unwrap_or_else(PoisonError::into_inner);
-        let config =
-            config_cache.entry(recipe).or_insert_with(|| Arc::new(configuration(chain, mask, is_off)));
+        let config = config_cache
+            .entry(recipe)
+            .or_insert_with(|| Arc::new(configuration(chain, mask, is_off, &self.plugins_of(name))));
         let is_off = RemoteConfig::is_off(&config.toml);
         DesiredConfig { group, config: Arc::clone(config), version, rollouts, is_off }
     }
@@ -238,8 +248,17 @@ fn merge_settings(chain: &Chain, mask: u64) -> RemoteConfig {
 }
 
 /// The merged configuration. Empty settings yield version 0, which agents start with.
-fn configuration(chain: &Chain, mask: u64, is_off: bool) -> wire::Config {
+fn configuration(
+    chain: &Chain,
+    mask: u64,
+    is_off: bool,
+    plugins: &BTreeMap<&str, (&str, &Plugin)>,
+) -> wire::Config {
     let mut remote = merge_settings(chain, mask);
+    if !plugins.is_empty() {
+        let modules = plugins.iter().map(|(name, (_, plugin))| (*name, plugin.checksum.as_str()));
+        remote = remote.with(&RemoteConfig::plugins(modules));
+    }
     if is_off {
         remote = remote.with(&RemoteConfig::off());
     }

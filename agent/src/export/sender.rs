@@ -42,6 +42,7 @@ pub use session::{LinkTimeout, Session};
 use crate::export::spool::Spool;
 use crate::host::inventory::Snapshot;
 use crate::metrics::Metrics;
+use crate::plugins::Plugins;
 use crate::remote_config::Control;
 use metaflow_discovery::DiscoveryProviders;
 
@@ -156,6 +157,7 @@ pub struct Sender {
     control: Control,
     metrics: Arc<Metrics>,
     state: Arc<State>,
+    plugins: Plugins,
     inventory_version: u64,
     sources: DiscoveryProviders,
     /// When the agent was last connected, or when it started.
@@ -183,11 +185,17 @@ impl Sender {
             control,
             metrics,
             state: Arc::new(state),
+            plugins: Plugins::default(),
             inventory_version: 0,
             sources,
             disconnected_since: Instant::now(),
             hold_batches_until: Instant::now(),
         }
+    }
+
+    /// Reports on these plugins, and updates them as nodes request.
+    pub fn with_plugins(self, plugins: Plugins) -> Self {
+        Self { plugins, ..self }
     }
 
     /// Advertises these discovery providers to nodes and runs the ones assigned to this agent.

@@ -1,16 +1,20 @@
 //! Replays capture files through the same pipeline as live traffic and waits until everything is committed.
 
 use std::{
+    io::Write,
     path::PathBuf,
     sync::{
         Arc,
         atomic::{AtomicBool, Ordering},
+        mpsc::sync_channel,
     },
     time::Duration,
 };
 
 use anyhow::{Context as _, bail};
 use indicatif::{ProgressBar, ProgressStyle};
+use metaflow_protocols::RequestRecord;
+use metaflow_schema::attributes;
 use tokio::sync::watch;
 use tokio_util::sync::CancellationToken;
 
@@ -19,8 +23,9 @@ use crate::config::Config;
 use crate::host::inventory::{Host, SeenServers, Snapshot, machine_id};
 use crate::network::capture::{FileSource, Replay as FileReplay, ReplayAt};
 use crate::network::flow;
+use crate::plugins::Plugins;
 use crate::remote_config::Control;
-use crate::runtime::pipeline::{Feed, Overflow, capture};
+use crate::runtime::pipeline::{CHUNK_QUEUE_CAPACITY, Feed, Overflow, capture};
 use crate::{aggregate, clock};
 
 /// Keeps the progress bar moving while the replay waits.
@@ -54,6 +59,8 @@ pub async fn replay(
     config.data_dir = replay.data_dir.clone().unwrap_or_else(|| replay_dir(&config));
     let (_inventory, inventory) = watch::channel(Arc::new(Snapshot::default()));
     let (_host, host) = watch::channel(Arc::new(Host::default()));
+    let plugins = Plugins::local(&config.plugins)?;
+    let check_plugins = plugins.checker();
     let start = StartOptions {
         seen_servers: watch::channel(SeenServers::default()).0,
         machine_id: machine,
@@ -63,6 +70,7 @@ pub async fn replay(
         host,
         machines: None,
         enforce_limits: false,
+        plugins,
     };
     // Settings from nodes apply to hosts. A replay uses only the configuration file.
     let control = Control::open(config.clone());
@@ -84,9 +92,61 @@ pub async fn replay(
         if status.losses.total() > 0 {
             bail!("rows were lost: {}", serde_json::to_string(&status.losses)?);
         }
-        Ok(())
+        check_plugins()
     });
     Ok((status, result))
+}
+
+/// Prints the requests in the files instead of sending them, one per line.
+pub fn print_requests(config: &Config, replay: &Replay, out: &mut impl Write) -> anyhow::Result<()> {
+    let check_plugins = Plugins::local(&config.plugins)?.checker();
+    let (queue, chunks) = sync_channel(CHUNK_QUEUE_CAPACITY);
+    let mut feed = Feed::new(flow_config(config), queue, Overflow::Wait, Arc::default(), Arc::default());
+    let halt = &AtomicBool::new(false);
+    std::thread::scope(|scope| {
+        let reader = scope.spawn(move || replay_all(replay, &mut feed, &ProgressBar::hidden(), halt));
+        let mut requests = chunks.into_iter().flat_map(|chunk| chunk.output.sessions);
+        let printed = requests.try_for_each(|(_, record)| match record.is_pending {
+            true => Ok(()),
+            false => writeln!(out, "{}", describe(&record)),
+        });
+        halt.store(true, Ordering::Relaxed);
+        drop(requests);
+        let read = reader.join().map_err(|_| anyhow::anyhow!("the capture thread panicked"))?;
+        printed.context("failed to print the requests").and(read)
+    })?;
+    check_plugins()
+}
+
+/// A request's main columns as JSON, without those that are empty.
+fn describe(record: &RequestRecord) -> serde_json::Value {
+    let texts = &record.texts;
+    let mut row = serde_json::json!({
+        "l7_protocol": record.protocol.name(),
+        "request_type": texts.request_type(),
+        "request_domain": texts.request_domain(),
+        "endpoint": texts.endpoint(),
+        "response_status": record.status.name(),
+        "response_code": record.response_code,
+        "response_exception": texts.response_exception(),
+        "response_duration": record.response_duration,
+        "trace_id": texts.trace_id(),
+    });
+    for (key, value) in attributes::pairs(texts.attributes()) {
+        row[format!("attribute.{key}")] = value.into();
+    }
+    if let Some(columns) = row.as_object_mut() {
+        columns.retain(|_, value| !value.is_null() && *value != "");
+    }
+    row
+}
+
+fn flow_config(config: &Config) -> flow::Config {
+    flow::Config {
+        flows_max: config.capture.flows_max,
+        session: Arc::new(config.session.clone()),
+        ..flow::Config::default()
+    }
 }
 
 /// Counts the files replayed. It is drawn on standard error, only if that is a terminal.
@@ -107,13 +167,8 @@ async fn read_files(
     progress: &ProgressBar,
     stop: &CancellationToken,
 ) -> anyhow::Result<anyhow::Result<()>> {
-    let config = flow::Config {
-        flows_max: process.config.capture.flows_max,
-        session: Arc::new(process.config.session.clone()),
-        ..flow::Config::default()
-    };
     let mut feed = Feed::new(
-        config,
+        flow_config(&process.config),
         process.queue()?,
         Overflow::Wait,
         Arc::clone(&process.metrics),

@@ -28,6 +28,7 @@ use crate::metrics::RecentLosses;
 use crate::network::capture::{LiveConfig, LiveSource};
 use crate::network::flow;
 use crate::network::guests::GuestAddresses;
+use crate::plugins::Plugins;
 use crate::remote_config::Control;
 use crate::runtime::limiter::{Shedding, SheddingLevel};
 use crate::runtime::pipeline::{Feed, Overflow, capture};
@@ -51,6 +52,7 @@ pub async fn run(file: Config, stop: CancellationToken) -> anyhow::Result<Status
     let settings = control.running();
     let source = open_first_source(&mut control)?;
     let config = Config::clone(&settings.borrow());
+    let plugins = Plugins::local(&config.plugins)?.with_remote(&config);
     let ebpf = EbpfThread::open(&config)?;
     let sees_host = profile_thread::is_only_agent();
     let mut collector = Collector::default();
@@ -69,6 +71,7 @@ pub async fn run(file: Config, stop: CancellationToken) -> anyhow::Result<Status
         seen_servers: seen_servers.clone(),
         machines: Some(machines.subscribe()),
         enforce_limits: true,
+        plugins,
     };
     let process = Process::start(config, control, start)?;
     process.shedding.set(initial_level(&process.config));

@@ -270,7 +270,12 @@ impl Session {
                 link.policy.set_heartbeat_interval(received.next_ms, &self.shared.config.sender);
                 self.shared.replies.fetch_add(1, Ordering::Relaxed);
             }
-            Some(sync_response::Body::ResendInventory(_) | sync_response::Body::Sources(_)) | None => {}
+            Some(
+                sync_response::Body::ResendInventory(_)
+                | sync_response::Body::Sources(_)
+                | sync_response::Body::PluginModule(_),
+            )
+            | None => {}
         }
         Ok(())
     }

@@ -29,6 +29,8 @@ enum Rule {
     /// Only headers that the host lists in the same setting or in `session.remote_headers`. Any other header
     /// might carry credentials, regardless of its name.
     Headers,
+    /// Only if the host sets `plugins.allow_remote`. This is the one way for a node to see more.
+    Plugins,
 }
 
 /// The rule for each key. A section name covers all of its keys.
@@ -46,6 +48,9 @@ const RULES: &[(&str, Rule)] = &[
     ("discovery", Rule::Local),
     // The protocol registry cannot change while the process runs.
     ("protocols", Rule::Local),
+    ("plugins.files", Rule::Local),
+    ("plugins.allow_remote", Rule::Local),
+    ("plugins.modules", Rule::Plugins),
     // The log is the host's record of what nodes changed.
     ("log", Rule::Local),
     ("enabled", Rule::OnlyTo("false")),
@@ -147,6 +152,7 @@ fn limit(rule: Rule, host: &Config, own: &Value, wanted: &Value) -> (Value, bool
     match rule {
         Rule::Local => either(false),
         Rule::Free => either(true),
+        Rule::Plugins => either(host.plugins.allow_remote),
         Rule::OnlyTo(value) => either(wanted.to_string() == value),
         Rule::AtMost => either(amounts.is_some_and(|(own, wanted)| wanted <= own)),
         Rule::AtMostOrUnlimited => {

@@ -7,6 +7,7 @@ mod discovery;
 mod ebpf;
 mod floor;
 mod patterns;
+mod plugins;
 mod profile_and_events;
 mod remote;
 mod session;
@@ -29,6 +30,7 @@ pub use discovery::{LOCAL_CONSUL, Registry, Sources};
 pub use ebpf::{Ebpf, Enabled};
 pub use floor::Refused;
 pub use patterns::Patterns;
+pub use plugins::Plugins;
 pub use profile_and_events::{Events, Profile};
 pub use remote::{Change, HOT, RemoteConfig, RemoteConfigError, TOML_BYTES_MAX, apply_hot, changes};
 pub use session::{Session, is_credential_name};
@@ -71,6 +73,7 @@ pub struct Config {
     pub events: Events,
     pub session: Session,
     pub protocols: Protocols,
+    pub plugins: Plugins,
     pub discovery: Sources,
     pub spool: Spool,
     pub limits: ResourceLimits,
@@ -176,6 +179,7 @@ impl Default for Config {
             events: Events::default(),
             session: Session::default(),
             protocols: Protocols::default(),
+            plugins: Plugins::default(),
             discovery: Sources::default(),
             spool: Spool::default(),
             limits: ResourceLimits::default(),
@@ -270,6 +274,7 @@ impl Config {
         ensure!(self.capture.flows_max > 0, "capture.flows_max must be greater than 0");
         self.ebpf.check()?;
         self.session.check()?;
+        self.plugins.check()?;
         self.profile.check()?;
         self.events.check()?;
         self.discovery.check()?;

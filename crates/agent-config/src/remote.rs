@@ -11,10 +11,11 @@ use toml::{Table, Value};
 use crate::{Config, Refused, floor};
 
 /// Keys and sections that are hot-reloaded. All others require a restart.
-pub const HOT: [&str; 8] = [
+pub const HOT: [&str; 9] = [
     "enabled",
     "limits",
     "session",
+    "plugins.modules",
     "profile",
     "events",
     "ebpf.only_ports",
@@ -79,6 +80,17 @@ impl RemoteConfig {
     /// Settings that disable an agent.
     pub fn off() -> Self {
         Self { table: Table::from_iter([("enabled".to_owned(), Value::Boolean(false))]) }
+    }
+
+    /// Settings that list plugins, given by name and checksum.
+    pub fn plugins<'a>(modules: impl Iterator<Item = (&'a str, &'a str)>) -> Self {
+        let modules = modules.map(|(name, checksum)| Value::String(format!("{name}@{checksum}"))).collect();
+        let section = Table::from_iter([("modules".to_owned(), Value::Array(modules))]);
+        Self { table: Table::from_iter([("plugins".to_owned(), Value::Table(section))]) }
+    }
+
+    pub fn has_plugins(&self) -> bool {
+        self.table.contains_key("plugins")
     }
 
     /// Whether the output of [`RemoteConfig::to_toml`] disables agents. Only reads the first lines, since

@@ -54,6 +54,8 @@ pub struct Agent {
     pub config_state: String,
     pub config_pending: Vec<String>,
     pub config_error: String,
+    /// Why plugins are not running, by name.
+    pub plugin_problems: BTreeMap<String, String>,
     /// `None` if no node has had contact with the agent since it started.
     pub silent_seconds: Option<u64>,
     /// Percent of one core.

@@ -12,7 +12,7 @@ use crate::diagnostics::{DoctorReport, EventFilter, EventPage, LogFilter, LogLin
 use crate::dictionary::{
     DictionaryStats, Lookup, LookupParams, Resolution, ResolveParams, Verification, VerifyParams,
 };
-use crate::groups::{ChangeRequest, ChangeResult, GroupDetail, GroupsResponse};
+use crate::groups::{ChangeRequest, ChangeResult, GroupDetail, GroupsResponse, PluginsResponse};
 use crate::ingest::{BatchParams, BatchTrace, WalStatus};
 use crate::live::{LiveFilter, LiveLine};
 use crate::openapi::Document;
@@ -64,6 +64,8 @@ endpoints! {
     GROUP: Get "/v1/agent-groups/{group}", NoParams => GroupDetail;
     /// Changes agent groups. Responds with 409 if the change is unsafe.
     CHANGE_GROUPS: Post "/v1/agent-groups", Body<ChangeRequest> => ChangeResult;
+    /// The plugins of all agent groups, and their state on the agents.
+    PLUGINS: Get "/v1/plugins", NoParams => PluginsResponse;
     /// Static host tags and services.
     TAGS: Get "/v1/tags", NoParams => Overrides;
     /// Changes a host's tags or a service.

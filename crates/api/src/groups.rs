@@ -127,6 +127,15 @@ pub enum Change {
         group: String,
         to: Option<u64>,
     },
+    /// Adds a WebAssembly module, in Base64, or replaces the group's plugin with the same name.
+    AddPlugin {
+        group: String,
+        module: String,
+    },
+    RemovePlugin {
+        group: String,
+        name: String,
+    },
     /// The kill switch.
     Switch {
         on: bool,
@@ -162,6 +171,31 @@ pub struct ChangeResult {
     pub is_done: bool,
     /// Nodes that could not be reached. They and their agents receive the change later.
     pub missing: Vec<MissingNode>,
+}
+
+#[derive(Debug, Clone, Default, PartialEq, Serialize, Deserialize, ToSchema)]
+#[serde(default)]
+pub struct PluginsResponse {
+    pub plugins: Vec<PluginSummary>,
+    pub missing: Vec<MissingNode>,
+}
+
+/// A group's plugin, and its state on the agents.
+#[derive(Debug, Clone, Default, PartialEq, Serialize, Deserialize, ToSchema)]
+#[serde(default)]
+pub struct PluginSummary {
+    pub name: String,
+    /// protocol or enricher.
+    pub kind: String,
+    pub group: String,
+    pub bytes: usize,
+    /// The module's SHA-256 checksum.
+    pub checksum: String,
+    /// Number of agents that should run it, excluding silent ones.
+    pub agents: usize,
+    pub running: usize,
+    /// Why one of the others does not.
+    pub problem: String,
 }
 
 impl Share {

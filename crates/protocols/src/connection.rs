@@ -8,13 +8,13 @@ use std::sync::Arc;
 
 use metaflow_schema::enums::{L7Protocol, L7Type};
 
-use self::detect::{DetectionResult, Detector};
+use self::detect::{Detected, DetectionResult, Detector};
 pub use self::detect::{DetectionRetry, proxy_header};
 pub use self::open_request::ConnectionClose;
 use self::pending::PendingRequests;
 use super::{BoxedRequestRecord, Config, Direction, Segment, Transport, catch_panic, redact};
-use crate::parser::{Context, Message, Parser, Progress, Protocol};
-use crate::{HeaderField, Registry, UnparsedTraffic, unread};
+use crate::parser::{Context, Message, Parser, Progress};
+use crate::{HeaderField, Registry, UnparsedTraffic, plugin, unread};
 
 /// Parsing losses since the last call to [`ConnectionParser::take_losses`].
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
@@ -253,14 +253,15 @@ impl ConnectionParser {
         self.isolate(|this| {
             let ctx =
                 Context { config: &this.config, transport: this.transport, server_port: this.server_port };
-            if let State::Parsing(parsing) = &mut this.state
-                && let Some(protocol) = Registry::installed().get(this.protocol)
-            {
+            if let State::Parsing(parsing) = &mut this.state {
                 parsing.parser.finish(&ctx, &mut parsing.messages);
                 parsing.pair(&this.config, out);
                 parsing.pending.flush(out);
-                if !parsing.parser.resume_after_gap() {
-                    parsing.parser = (protocol.parser)(&ctx);
+                match Registry::installed().get(this.protocol) {
+                    _ if parsing.parser.resume_after_gap() => {}
+                    Some(protocol) => parsing.parser = (protocol.parser)(&ctx),
+                    // A plugin resynchronizes by itself.
+                    None => {}
                 }
             }
         });
@@ -297,20 +298,26 @@ impl ConnectionParser {
 
     fn start(
         &mut self,
-        protocol: &'static Protocol,
+        detected: Detected,
         from_client: bool,
         segment: &Segment<'_>,
         out: &mut Vec<BoxedRequestRecord>,
     ) {
         let ctx = Context { config: &self.config, transport: self.transport, server_port: self.server_port };
+        let (number, (parser, pairing, timeout_us)) = match detected {
+            Detected::Builtin(protocol) => {
+                (protocol.number, ((protocol.parser)(&ctx), protocol.pairing, protocol.timeout_us))
+            }
+            Detected::Plugin(plugin) => (plugin.protocol(), plugin::parser(&plugin, self.transport)),
+        };
         let parsing = ActiveParser {
-            parser: (protocol.parser)(&ctx),
-            pending: PendingRequests::new(protocol.number, protocol.pairing, protocol.timeout_us),
+            parser,
+            pending: PendingRequests::new(number, pairing, timeout_us),
             messages: Vec::new(),
             is_confirmed: false,
             suspect_segments: 0,
         };
-        self.protocol = protocol.number;
+        self.protocol = number;
         self.losses.unrecognized = 0;
         self.reversed = from_client != (segment.direction == Direction::ToServer);
         let before = std::mem::replace(&mut self.state, State::Parsing(Box::new(parsing)));
@@ -354,6 +361,13 @@ impl ConnectionParser {
                 self.state = State::Detecting(Box::new(Detector::for_retry()));
             }
             Progress::Continue => {}
+            Progress::DetectAgain => {
+                parsing.pending.flush(out);
+                parsing.count(&mut self.losses);
+                (self.protocol, self.reversed) = (L7Protocol::Unknown, false);
+                self.state = State::Detecting(Box::default());
+                self.read(segment, out);
+            }
             Progress::Done => {
                 parsing.pending.flush(out);
                 parsing.count(&mut self.losses);
@@ -397,7 +411,7 @@ impl ActiveParser {
         }
     }
 
-    fn pair(&mut self, config: &Config, out: &mut Vec<BoxedRequestRecord>) {
+    fn pair(&mut self, config: &Arc<Config>, out: &mut Vec<BoxedRequestRecord>) {
         let before = out.len();
         self.suspect_segments = self.suspect_segments.saturating_add(u8::from(self.suspect_segments > 0));
         for message in &mut self.messages {
@@ -405,7 +419,7 @@ impl ActiveParser {
                 self.suspect_segments = self.suspect_segments.max(1);
             }
             redact::message(config, message);
-            self.pending.message(message, out);
+            self.pending.message(config, message, out);
         }
         let has_pair = || out[before..].iter().any(|session| session.l7_type == L7Type::Session);
         if !self.is_confirmed && (has_pair() || self.parser.is_confirmed()) {

@@ -5,7 +5,7 @@
 //! connections and supplies their bytes and timestamps.
 //!
 //! The parsers are in `http`, `rpc`, `database`, `messaging` and `network`; `parser` defines the interface
-//! that they implement, and the [`Registry`] lists them.
+//! that they implement, and the [`Registry`] lists them. A [`plugin`] adds to them at run time.
 
 mod connection;
 mod database;
@@ -14,6 +14,7 @@ mod messaging;
 mod network;
 mod panics;
 mod parser;
+pub mod plugin;
 pub mod redact;
 mod registry;
 mod rpc;

@@ -17,6 +17,7 @@ use std::borrow::Cow;
 
 use metaflow_schema::enums::{L7Protocol, ResponseStatus};
 
+use crate::plugin::Content;
 use crate::{Config, Direction, Rule, Segment, Texts, Transport};
 
 /// An entry in the [`Registry`](crate::Registry): how to detect a protocol, parse it and match its messages.
@@ -157,6 +158,8 @@ pub(crate) enum Progress {
     Continue,
     /// The rest of the flow cannot be parsed, for example because it is encrypted.
     Done,
+    /// The parser's plugin has stopped. It did not read this segment, which goes to protocol detection.
+    DetectAgain,
     /// The flow switches to another protocol, starting with the last `rest` bytes of the segment. The pending
     /// request becomes that protocol's first request.
     SwitchProtocol {
@@ -254,6 +257,8 @@ pub(crate) enum Message {
     Lost,
     /// Like `Lost`, for bytes from the server. With [`Pairing::ReusedId`], this ends the pending requests.
     LostResponses,
+    /// Headers or body bytes for plugins.
+    Content(Content),
 }
 
 /// Timing, position and size of a message or of its continuation.

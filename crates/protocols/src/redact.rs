@@ -51,14 +51,21 @@ pub(crate) fn message(config: &Config, message: &mut Message) {
         Message::ResponseMore(more) => (None, more.failure.as_mut(), Some(&mut more.result)),
         Message::Failed { outcome, .. } => (None, Some(outcome), None),
         Message::RequestMore { .. } | Message::Withdrawn | Message::Lost | Message::LostResponses => return,
+        // Only plugins see it, and their output is redacted.
+        Message::Content(_) => return,
     };
     if let Some(texts) = texts {
         fields(config, texts);
     }
     for value in outcome.map(|Outcome { exception, .. }| exception).into_iter().chain(result) {
-        if let Some(masked) = patterns(config, value.as_bytes()) {
-            *value = text(&masked, TEXT_MAX);
-        }
+        error_text(config, value);
+    }
+}
+
+/// Masks matches of the operator's patterns in an error message or result.
+pub(crate) fn error_text(config: &Config, value: &mut String) {
+    if let Some(masked) = patterns(config, value.as_bytes()) {
+        *value = text(&masked, TEXT_MAX);
     }
 }
 

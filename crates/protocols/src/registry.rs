@@ -219,6 +219,10 @@ impl Registry {
         })
     }
 
+    pub(crate) fn is_pinned(&self, port: u16) -> bool {
+        self.pinned_ports.iter().any(|(_, pinned)| *pinned == port)
+    }
+
     fn signatures(&self, number: L7Protocol) -> Signatures {
         self.owners.iter().find(|(protocol, _)| protocol.number == number).map_or(0, |(_, own)| *own)
     }

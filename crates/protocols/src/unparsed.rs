@@ -30,6 +30,8 @@ pub mod unread {
     pub const NO_COUNTERS: &str = "second of a busy local server without tcp_diag";
     /// A process blocked a read of its files, or its user had exhausted their time budget.
     pub const BLOCKED_READS: &str = "read from a process that blocks the agent";
+    /// The bodies of too many pending requests were already held for plugins.
+    pub const NOT_ENRICHED: &str = "request that plugins had no memory for";
 }
 
 impl UnparsedTraffic {

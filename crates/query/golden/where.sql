@@ -16,7 +16,7 @@ SELECT count() AS c0 FROM flow_log.`l7_flow_log` WHERE ((((ip_0 >= toIPv6('::fff
 --> SELECT Count(row) FROM l7_flow_log WHERE Enum(tap_side) = 'c' AND l7_protocol IN ('HTTP', 'gRPC') AND response_status >= 3 AND Enum(l7_protocol) LIKE 'H*'
 -- Metric Count(row) []
 -- at most 10000 rows
-SELECT count() AS c0 FROM flow_log.`l7_flow_log` WHERE ((observation_point = 1) AND l7_protocol IN (20, 41) AND (response_status >= 3) AND like(transform(l7_protocol, [0, 20, 21, 40, 41, 44, 49, 59, 60, 61, 63, 80, 81, 82, 99, 100, 101, 102, 104, 105, 107, 120, 121, 139], ['N/A', 'HTTP', 'HTTP2', 'Dubbo', 'gRPC', 'FastCGI', 'Triple', 'Thrift', 'MySQL', 'PostgreSQL', 'SQLServer', 'Redis', 'MongoDB', 'Memcached', 'CQL', 'Kafka', 'MQTT', 'AMQP', 'NATS', 'Pulsar', 'RocketMQ', 'DNS', 'TLS', 'ZooKeeper'], toString(l7_protocol)), 'H%')) LIMIT 10000;
+SELECT count() AS c0 FROM flow_log.`l7_flow_log` WHERE ((observation_point = 1) AND l7_protocol IN (20, 41) AND (response_status >= 3) AND like(transform(l7_protocol, [0, 20, 21, 40, 41, 43, 44, 45, 46, 47, 49, 59, 60, 61, 63, 80, 81, 82, 99, 100, 101, 102, 103, 104, 105, 106, 107, 120, 121, 127, 139], ['N/A', 'HTTP', 'HTTP2', 'Dubbo', 'gRPC', 'SofaRPC', 'FastCGI', 'bRPC', 'Tars', 'SOME/IP', 'Triple', 'Thrift', 'MySQL', 'PostgreSQL', 'SQLServer', 'Redis', 'MongoDB', 'Memcached', 'CQL', 'Kafka', 'MQTT', 'AMQP', 'OpenWire', 'NATS', 'Pulsar', 'ZMTP', 'RocketMQ', 'DNS', 'TLS', 'Custom', 'ZooKeeper'], toString(l7_protocol)), 'H%')) LIMIT 10000;
 
 --> SELECT Count(row) FROM l7_flow_log WHERE response_code BETWEEN 400 AND 499 AND request_resource LIKE '%a''b%' AND trace_id != '' AND rrt > 1000
 -- Metric Count(row) []

@@ -54,8 +54,16 @@ enumeration! {
         Dubbo = 40 "Dubbo",
         /// gRPC over HTTP/2
         Grpc = 41 "gRPC",
+        /// SOFARPC over Bolt (plugin)
+        SofaRpc = 43 "SofaRPC",
         /// FastCGI 1
         FastCgi = 44 "FastCGI",
+        /// Apache bRPC's baidu_std protocol (plugin)
+        Brpc = 45 "bRPC",
+        /// Tars (plugin)
+        Tars = 46 "Tars",
+        /// AUTOSAR SOME/IP (plugin)
+        SomeIp = 47 "SOME/IP",
         /// Dubbo's gRPC-compatible protocol
         Triple = 49 "Triple",
         /// Apache Thrift, binary and compact
@@ -80,16 +88,22 @@ enumeration! {
         Mqtt = 101 "MQTT",
         /// AMQP 0-9-1
         Amqp = 102 "AMQP",
+        /// Apache ActiveMQ's OpenWire (plugin)
+        OpenWire = 103 "OpenWire",
         /// NATS client protocol
         Nats = 104 "NATS",
         /// Apache Pulsar binary protocol
         Pulsar = 105 "Pulsar",
+        /// ZeroMQ Message Transport Protocol 3 (plugin)
+        Zmtp = 106 "ZMTP",
         /// Apache RocketMQ remoting protocol
         RocketMq = 107 "RocketMQ",
         /// DNS (RFC 1035)
         Dns = 120 "DNS",
         /// encrypted (TLS or SSL) and not decoded from packets; flows only
         Tls = 121 "TLS",
+        /// any other plugin; `request_domain` has its name
+        Custom = 127 "Custom",
         /// ZooKeeper client protocol
         ZooKeeper = 139 "ZooKeeper",
     }

@@ -31,6 +31,7 @@ const IMPORTS: &[(&str, &[&str], bool)] = &[
     ("libloading", &["node/src/"], true),
     ("consistent_hash", &["actors/src/metadata/placement/"], true),
     ("sqlparser", &["crates/query/src/sql"], false),
+    ("wasmi", &["crates/plugins/src/"], true),
     ("rustls", &["crates/tls/"], false),
     (
         "rcgen",
@@ -63,6 +64,8 @@ const IMPORTS: &[(&str, &[&str], bool)] = &[
 /// Code without I/O, which takes time, bytes and names as arguments.
 const PURE: &[&str] = &[
     "crates/intake/src/",
+    "crates/plugin-sdk/src/",
+    "crates/plugins/src/",
     "crates/promql/src/",
     "crates/query/src/",
     "crates/schema/src/",
@@ -101,6 +104,7 @@ const UNSAFE: &[&str] = &[
     "agent/src/network/capture/ring.rs",
     "agent/src/runtime/heap.rs",
     "agent/src/runtime/scheduling.rs",
+    "crates/plugin-sdk/src/export.rs",
     "node/src/server/engine/front.rs",
     "node/src/server/engine/library.rs",
     "node/src/cluster/membership/loopback.rs",
@@ -127,8 +131,8 @@ const OPENS_OWN_FILES: &[&str] = &[
     "agent/src/runtime/status.rs",
 ];
 
-/// Workspace manifests. The eBPF programs and the fuzz targets have their own workspaces.
-const ROOTS: &[&str] = &["Cargo.toml", "bpf/probes/Cargo.toml", "fuzz/Cargo.toml"];
+/// Workspace manifests. The eBPF programs, the fuzz targets and the bundled plugins have their own.
+const ROOTS: &[&str] = &["Cargo.toml", "bpf/probes/Cargo.toml", "fuzz/Cargo.toml", "plugins/Cargo.toml"];
 
 struct Source {
     /// Path relative to the workspace root, with forward slashes.

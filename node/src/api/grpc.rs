@@ -12,6 +12,7 @@ pub(crate) mod fleet;
 mod ingest;
 mod message_memory;
 pub(crate) mod nodes;
+mod plugins;
 mod proofs;
 mod receivers;
 mod stalled;
@@ -46,6 +47,7 @@ use crate::telemetry::metrics::Ingest;
 use caller::Caller;
 pub(crate) use ingest::Streams;
 use message_memory::{Gated, MessagePermit};
+pub(crate) use plugins::PluginPacer;
 pub(crate) use proofs::Proofs;
 
 /// State shared by all agent streams.
@@ -61,6 +63,7 @@ pub(crate) struct AgentContext {
     pub(crate) guides: PlacementWatch,
     pub(crate) registry: Registry,
     pub(crate) proofs: Proofs,
+    pub(crate) plugin_pacer: PluginPacer,
     pub(crate) receivers: Arc<Receivers>,
     /// Agents must present a token with the `ingest` scope. If `None`, any client that can connect is
     /// accepted.

@@ -105,6 +105,11 @@ enum CtlCommand {
         #[command(subcommand)]
         action: agent::AgentCommand,
     },
+    /// Distribute WebAssembly plugins to agents.
+    Plugin {
+        #[command(subcommand)]
+        action: agent::plugin::PluginCommand,
+    },
     /// Explain which node serves an agent.
     Shard {
         #[command(subcommand)]
@@ -158,6 +163,7 @@ pub(crate) async fn run(Arguments { access, action }: Arguments) -> Result<(), F
         CtlCommand::Status(arguments) => status::run(&client()?, arguments).await,
         CtlCommand::Member { action } => member::run(&client()?, action).await,
         CtlCommand::Agent { action } => agent::run(&client()?, action).await,
+        CtlCommand::Plugin { action } => agent::plugin::run(&client()?, action).await,
         CtlCommand::Shard { action } => shard::run(&client()?, action).await,
         CtlCommand::Balance(arguments) => balance::run(&client()?, arguments).await,
         CtlCommand::Tag { action } => tag::run(&client()?, action).await,

@@ -92,6 +92,7 @@ pub(super) async fn start(
     let replication = tokio::spawn(peers.clone().replicate(pipeline.dictionary.clone()));
     let rollouts = tokio::spawn(fleet.clone().watch_rollouts());
     let agents = grpc::AgentContext {
+        plugin_pacer: grpc::PluginPacer::default(),
         controller: pipeline.controller.clone(),
         dictionary: pipeline.dictionary.clone(),
         ingester: pipeline.ingester.clone(),

@@ -14,7 +14,7 @@ use crate::test_node::{Node, TEST_TIMEOUT, acks_until, covers, program, requests
 /// Exit code, stdout and stderr of a `metaflow` command.
 type CommandOutput = (i32, String, String);
 
-async fn metaflow(node: &Node, arguments: &[&str]) -> CommandOutput {
+pub(crate) async fn metaflow(node: &Node, arguments: &[&str]) -> CommandOutput {
     let output = Command::new(program()).args(arguments).env("METAFLOW_URL", &node.url).output();
     let output = tokio::time::timeout(TEST_TIMEOUT, output).await.expect("it ends").unwrap();
     let text = |bytes: Vec<u8>| String::from_utf8(bytes).unwrap();

@@ -15,6 +15,7 @@ mod identity;
 mod inspect;
 mod lifecycle;
 mod limits;
+mod plugins;
 mod profile;
 mod prometheus;
 mod queries;

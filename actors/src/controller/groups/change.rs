@@ -7,6 +7,7 @@ use metaflow_api::groups::{Change, MatchRules, Rollout, Scope, Share, Version};
 use super::{
     GROUPS_MAX, Groups, ROOT,
     model::{AGENT_KEY, Assignment, GROUP_KEY, Group, VERSIONS_MAX},
+    plugins,
 };
 use crate::metadata::records::settings::{self, Write};
 
@@ -40,7 +41,7 @@ pub enum GroupError {
     Documents(#[from] settings::Error),
 }
 
-fn invalid<T>(text: impl Into<String>) -> Result<T, GroupError> {
+pub(super) fn invalid<T>(text: impl Into<String>) -> Result<T, GroupError> {
     Err(GroupError::Invalid(text.into()))
 }
 
@@ -53,12 +54,14 @@ pub fn plan(groups: &Groups, change: &Change, now: u32) -> Result<Plan, GroupErr
         Change::Set { group, settings, share, note } => set(groups, group, settings, *share, note, now),
         Change::Promote { group, share } => promote(groups, group, *share, now),
         Change::Rollback { group, to } => rollback(groups, group, *to),
+        Change::AddPlugin { group, module } => plugins::add(groups, group, module),
+        Change::RemovePlugin { group, name } => plugins::remove(groups, group, name),
         Change::Switch { on, scope } => switch(groups, *on, scope),
         Change::Stop { group, version, reason } => stop(groups, group, *version, reason),
     }
 }
 
-fn find(groups: &Groups, name: &str) -> Result<Group, GroupError> {
+pub(super) fn find(groups: &Groups, name: &str) -> Result<Group, GroupError> {
     groups.group(name).map(|group| Group::clone(group)).ok_or_else(|| {
         let known: Vec<&str> = groups.iter().map(|(name, _)| name.as_str()).take(20).collect();
         GroupError::Unknown(format!("no group {name:?}; existing groups: {}", known.join(", ")))
@@ -134,7 +137,13 @@ fn delete(groups: &Groups, name: &str) -> Result<Plan, GroupError> {
         return Err(GroupError::Unsafe(text));
     }
     let writes = vec![(format!("{GROUP_KEY}{name}"), None)];
-    Ok(Plan { writes, ..Plan::default() }.with_summary([format!("delete group {name}")]))
+    let mut plan = Plan { writes, ..Plan::default() }.with_summary([format!("delete group {name}")]);
+    for (_, plugin, _) in groups.all_plugins().filter(|(group, ..)| *group == name) {
+        let Plan { writes, summary, group: _ } = plugins::remove(groups, name, plugin)?;
+        plan.writes.extend(writes);
+        plan.summary.extend(summary);
+    }
+    Ok(plan)
 }
 
 fn assign(groups: &Groups, agents: &[String], group: Option<&str>) -> Result<Plan, GroupError> {
@@ -169,6 +178,9 @@ fn set(
 ) -> Result<Plan, GroupError> {
     let mut group = find(groups, name)?;
     let remote = RemoteConfig::parse(settings)?;
+    if remote.has_plugins() {
+        return invalid("plugins are not settings: use `metaflow ctl plugin add`");
+    }
     if note.len() > NOTE_BYTES_MAX {
         return invalid(format!("the note is longer than {NOTE_BYTES_MAX} bytes"));
     }

@@ -228,3 +228,34 @@ fn concurrent_changes_converge_and_cycles_attach_to_root() {
     assert_eq!(one.settings(), other.settings());
     assert_eq!(one.wanted(&who("a-1")), other.wanted(&who("a-1")));
 }
+
+#[test]
+fn plugins_are_inherited_replaced_and_deleted_with_their_group() {
+    use base64::Engine as _;
+    let rig = Fixture::new();
+    rig.group("web", ROOT, hosts(&["web-*"]));
+    let old = include_bytes!("../../../../plugins/modules/tars.wasm").to_vec();
+    // An empty custom section changes only the checksum.
+    let new = [&old[..], &[0, 1, 0]].concat();
+    let add = |group: &str, module: &[u8]| Change::AddPlugin {
+        group: group.to_owned(),
+        module: base64::engine::general_purpose::STANDARD.encode(module),
+    };
+    let runs = |host, module| {
+        rig.wanted(&who(host)).config.toml.contains(&format!("Tars@{}", metaflow_plugins::checksum(module)))
+    };
+    rig.change(&add(ROOT, &old));
+    assert!(runs("web-1", &old) && runs("db-1", &old));
+    rig.change(&add("web", &new));
+    assert!(runs("web-1", &new) && !runs("web-1", &old) && runs("db-1", &old));
+
+    assert!(rig.refused(&add("gone", &old)).contains("no group"));
+    assert!(rig.refused(&add(ROOT, &old[..100])).contains("not a valid WebAssembly module"));
+    assert!(rig.refused(&set(ROOT, "plugins.modules = []", None)).contains("ctl plugin add"));
+
+    rig.change(&Change::DeleteGroup { name: "web".to_owned() });
+    let remove = Change::RemovePlugin { group: ROOT.to_owned(), name: "Tars".to_owned() };
+    rig.change(&remove);
+    assert!(rig.refused(&remove).ends_with("existing plugins: none"));
+    assert_eq!(rig.wanted(&who("web-1")).config.version, 0);
+}

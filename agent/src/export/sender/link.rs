@@ -297,10 +297,13 @@ impl Sender {
         match reply.body {
             Some(sync_response::Body::Config(config)) => {
                 self.control.apply(config.version, &config.toml);
+                let running = Arc::clone(&self.control.running().borrow());
+                self.plugins.configure(&running.plugins);
                 // The next heartbeat reports the result. When all agents get a new configuration, an
                 // immediate response from each would double the node's work.
                 self.state.config_version.store(self.control.status().version, Ordering::Relaxed);
             }
+            Some(sync_response::Body::PluginModule(message)) => self.plugins.receive(&message.module),
             Some(sync_response::Body::ResendInventory(_)) => {
                 link.inventory_sent = None;
                 self.send_inventory(link)?;
@@ -319,7 +322,7 @@ impl Sender {
         Ok(())
     }
 
-    fn send_heartbeat(&self, link: &mut Link) -> anyhow::Result<()> {
+    fn send_heartbeat(&mut self, link: &mut Link) -> anyhow::Result<()> {
         let mut losses = self.metrics.losses();
         let spool = self.spool.lock();
         losses.merge(spool.losses());
@@ -355,6 +358,8 @@ impl Sender {
             failing_sources,
             fault: link.affinity.problem.clone().unwrap_or_else(crate::watchdog::problem),
             gap: self.metrics.gap.get().copied(),
+            plugin_problems: self.plugins.problems(),
+            missing_plugin: self.plugins.missing().unwrap_or_default().to_owned(),
         };
         send_control(link, sync_request::Body::Heartbeat(heartbeat)).map(|_| ())
     }

@@ -14,7 +14,7 @@ use super::pending;
 
 const SPOOL_DIRECTORIES: [&str; 2] = ["spool", pending::DIRECTORY];
 /// Other directories that a dedicated data directory can have.
-const OTHER_DIRECTORIES: [&str; 2] = ["replay", "lost+found"];
+const OTHER_DIRECTORIES: [&str; 3] = ["replay", "lost+found", crate::plugins::DIRECTORY];
 
 /// Creates the directories, and removes all access of group and others from them and their files. Nothing in
 /// the data directory can be trusted before this has succeeded.

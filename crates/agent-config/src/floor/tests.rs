@@ -6,6 +6,7 @@ use crate::{RemoteConfig, changes};
 const HOST: &str = r#"
 capture = { interfaces = ["eth0", "eth1"] }
 ebpf = { enabled = "off", tls = false, only_ports = [80], excluded_processes = ["vault"] }
+plugins = { allow_remote = false }
 profile = { on_cpu = false, excluded_processes = ["vault"] }
 session = { redact_patterns = ["acct-\\d+"], attribute_headers = ["x-plan"] }
 "#;
@@ -63,6 +64,7 @@ fn a_node_cannot_go_beyond_the_host() {
         "ebpf.excluded_processes = []",
         "profile.on_cpu = true",
         "profile.excluded_processes = []",
+        &format!(r#"plugins.modules = ["a@{}"]"#, "0".repeat(64)),
     ] {
         let key = remote.split(' ').next().unwrap().to_owned();
         assert_eq!(apply(remote), (vec![], vec![key]), "{remote}");

@@ -5,7 +5,10 @@
 //! is retried on connections after a while ([`Detector::for_retry`]), because the first attempt may have
 //! landed in a long transfer.
 
+use std::sync::Arc;
+
 use crate::parser::{DetectionInput, Protocol, Recognition};
+use crate::plugin::{self, Plugin};
 use crate::{Direction, Registry, Segment, Transport};
 
 /// Maximum number of payload bytes to check, and to buffer while they are inconclusive.
@@ -23,9 +26,14 @@ pub(super) enum DetectionResult {
     /// The protocol is unknown and detection has given up. Returned only once.
     GaveUp,
     Protocol {
-        protocol: &'static Protocol,
+        protocol: Detected,
         from_client: bool,
     },
+}
+
+pub(super) enum Detected {
+    Builtin(&'static Protocol),
+    Plugin(Arc<Plugin>),
 }
 
 #[derive(Debug, Default)]
@@ -208,19 +216,25 @@ impl Detector {
     }
 }
 
-/// Tries the candidates for this payload in order. A definite match wins over a request for more bytes.
-/// `trusts_port` is whether weak evidence is enough on a well-known port.
+/// Tries the candidates for this payload in order, and then the plugins. A definite match wins over a request
+/// for more bytes. `trusts_port` is whether weak evidence is enough on a well-known port.
 fn recognize(
     probe: DetectionInput<'_>,
     server_port: u16,
     trusts_port: bool,
-) -> (Recognition, Option<&'static Protocol>) {
+) -> (Recognition, Option<Detected>) {
     let mut result = (Recognition::No, None);
     for (protocol, well_known_port) in Registry::installed().candidates(&probe, server_port, trusts_port) {
         match (protocol.recognize)(&DetectionInput { well_known_port, ..probe }) {
             Recognition::No => {}
             Recognition::More => result = (Recognition::More, None),
-            found => return (found, Some(protocol)),
+            found => return (found, Some(Detected::Builtin(protocol))),
+        }
+    }
+    if plugin::has_protocols() && !Registry::installed().is_pinned(server_port) {
+        match plugin::recognize(probe, server_port, trusts_port) {
+            (Recognition::No, _) => {}
+            (found, plugin) => return (found, plugin.map(Detected::Plugin)),
         }
     }
     result

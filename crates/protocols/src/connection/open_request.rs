@@ -10,6 +10,7 @@ use std::sync::Arc;
 use metaflow_schema::enums::{L7Type, ResponseStatus};
 
 use crate::parser::{NO_TIME_LIMIT, Outcome};
+use crate::plugin::Exchange;
 use crate::{BoxedRequestRecord, Direction, RequestRecord, Text, Texts};
 
 /// A request that has waited this long for its response is reported as pending.
@@ -40,6 +41,8 @@ pub(super) struct OpenRequest {
     /// Whether bytes that may have included the response have since been lost.
     pub(super) is_uncertain: bool,
     pub(super) request: StoredRequest,
+    /// What enrichers will see, if there are any.
+    pub(super) exchange: Option<Box<Exchange>>,
 }
 
 /// How much of the response has arrived.
@@ -135,10 +138,14 @@ impl OpenRequest {
     }
 
     pub(super) fn into_session(self) -> BoxedRequestRecord {
-        match self.request {
+        let mut session = match self.request {
             StoredRequest::Full(session) => session,
             StoredRequest::CompactRequest(compact) => compact.session(),
+        };
+        if let Some(exchange) = self.exchange {
+            exchange.enrich(&mut session);
         }
+        session
     }
 
     /// Records when the response arrived.

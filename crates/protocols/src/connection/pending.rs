@@ -2,6 +2,7 @@
 
 use std::collections::VecDeque;
 use std::mem::{replace, take};
+use std::sync::Arc;
 
 use metaflow_schema::enums::{L7Protocol, L7Type, ResponseStatus};
 
@@ -10,7 +11,8 @@ use crate::parser::{
     Envelope, Message, Outcome, PIPELINE_MAX, PIPELINE_RETAINED_CAPACITY, Pairing, Protocol, Request,
     Response, ResponseMore,
 };
-use crate::{BoxedRequestRecord, RequestRecord, Text, Texts};
+use crate::plugin::{Content, Exchange};
+use crate::{BoxedRequestRecord, Config, RequestRecord, Text, Texts};
 
 /// Maximum number of pending requests per flow that are stored in full. This is the overall limit for
 /// protocols that match by ID; in-order protocols allow up to [`PIPELINE_MAX`].
@@ -64,9 +66,14 @@ impl PendingRequests {
 
     /// Processes a message and appends the request records that it completes. Only the strings are moved out,
     /// because moving the whole message of a few hundred bytes would cost more.
-    pub(super) fn message(&mut self, message: &mut Message, out: &mut Vec<BoxedRequestRecord>) {
+    pub(super) fn message(
+        &mut self,
+        config: &Arc<Config>,
+        message: &mut Message,
+        out: &mut Vec<BoxedRequestRecord>,
+    ) {
         match message {
-            Message::Request(request) => self.request(request, out),
+            Message::Request(request) => self.request(config, request, out),
             Message::Response(response) => self.response(response, out),
             Message::RequestMore { envelope, has_more } => self.request_more(envelope, *has_more),
             Message::ResponseMore(more) => self.response_more(more, out),
@@ -76,6 +83,7 @@ impl PendingRequests {
             }
             Message::Lost => self.lost(self.pairing == Pairing::Order, out),
             Message::LostResponses => self.lost(self.pairing != Pairing::Id, out),
+            Message::Content(content) => self.content(content),
         }
     }
 
@@ -172,7 +180,7 @@ impl PendingRequests {
         self.mark_uncertain();
     }
 
-    fn request(&mut self, request: &mut Request, out: &mut Vec<BoxedRequestRecord>) {
+    fn request(&mut self, config: &Arc<Config>, request: &mut Request, out: &mut Vec<BoxedRequestRecord>) {
         let Request { one_way, long_poll, has_more, time_limit_s, .. } = *request;
         let id = request.envelope.id;
         let limit = if long_poll { u64::MAX } else { self.timeout_us };
@@ -211,6 +219,7 @@ impl PendingRequests {
             return;
         }
         self.due = self.due.min(due);
+        let exchange = Exchange::new(self.protocol, config);
         let request = if self.entries.len() < FULL_REQUESTS_MAX {
             StoredRequest::Full(session)
         } else {
@@ -226,6 +235,7 @@ impl PendingRequests {
             time_limit_s,
             is_uncertain: false,
             request,
+            exchange,
         };
         self.entries.push_back(Entry::Open(open));
     }
@@ -287,18 +297,32 @@ impl PendingRequests {
         }
     }
 
-    fn request_more(&mut self, more: &Envelope, has_more: bool) {
-        let open = match self.pairing {
+    fn content(&mut self, content: &mut Content) {
+        let open = match content.from_client {
+            true => self.continued_request(content.id),
+            false => self.find(content.id, content.head.is_none()).map(|(_, open)| open),
+        };
+        if let Some(exchange) = open.and_then(|open| open.exchange.as_mut()) {
+            exchange.add(content);
+        }
+    }
+
+    /// Finds the request that more bytes from the client belong to.
+    fn continued_request(&mut self, id: u64) -> Option<&mut OpenRequest> {
+        match self.pairing {
             Pairing::Order => match self.entries.back_mut() {
                 Some(Entry::Open(open)) => Some(open),
                 _ => None,
             },
             Pairing::Id | Pairing::ReusedId => {
-                let is_answered = self.find(more.id, false).is_none();
-                self.find(more.id, is_answered).map(|(_, open)| open)
+                let is_answered = self.find(id, false).is_none();
+                self.find(id, is_answered).map(|(_, open)| open)
             }
-        };
-        if let Some(open) = open {
+        }
+    }
+
+    fn request_more(&mut self, more: &Envelope, has_more: bool) {
+        if let Some(open) = self.continued_request(more.id) {
             open.has_more = has_more;
             let session = open.session();
             session.request_length = session.request_length.saturating_add(more.length);
@@ -401,7 +425,7 @@ impl RequestRecord {
         record_from_request(protocol, &mut Request::default())
     }
 
-    pub(super) fn set_outcome(&mut self, outcome: &Outcome) {
+    pub(crate) fn set_outcome(&mut self, outcome: &Outcome) {
         self.status = outcome.status;
         self.response_code = outcome.code;
         self.texts.set(Text::Exception, &outcome.exception);

@@ -16,6 +16,7 @@ use crate::parser::{
     Context, Counting, DetectionInput, Envelope, Message, PIPELINE_MAX, PIPELINE_RETAINED_CAPACITY, Pairing,
     Parser, Progress, Protocol, Recognition, ResponseMore,
 };
+use crate::plugin::{BodyTap, Content};
 use crate::{Direction, Rule, Segment};
 
 pub(crate) static PROTOCOL: Protocol = Protocol {
@@ -77,6 +78,7 @@ struct Side {
     has_declared_length: bool,
     /// Whether the rest of the stream is another protocol.
     opaque: bool,
+    tap: BodyTap,
 }
 
 /// A direction's position within a message.
@@ -122,9 +124,10 @@ impl Parser for Http1 {
             outstanding.clear();
             out.push(Message::Lost);
         }
-        let Side { stream, body, reported, has_declared_length, opaque, .. } = side;
+        side.tap_body(segment, out);
+        let Side { stream, body, reported, has_declared_length, opaque, tap, .. } = side;
         let mut state =
-            State { body, reported, has_declared_length, opaque, outstanding, awaits_body, upgraded };
+            State { body, reported, has_declared_length, opaque, tap, outstanding, awaits_body, upgraded };
         let mut has_unmatched_response = false;
         let lost = stream.feed(segment, HEAD_MAX, |view| match segment.direction {
             Direction::ToServer => state.request(ctx, view, out),
@@ -166,6 +169,7 @@ impl Parser for Http1 {
         };
         // The end of a body without a declared length must be found in its bytes, so they cannot be skipped.
         match side.body {
+            _ if side.tap.is_open() => 0,
             Body::Skipped | Body::ChunkSize => side.stream.skippable_bytes(),
             Body::None | Body::Trailer | Body::UntilClose => 0,
         }
@@ -178,9 +182,17 @@ impl Parser for Http1 {
     fn finish(&mut self, ctx: &Context<'_>, out: &mut Vec<Message>) {
         let Http1 { requests, responses, outstanding, awaits_body, upgraded } = self;
         for (side, is_request) in [(requests, true), (responses, false)] {
-            let Side { stream, body, reported, has_declared_length, opaque, .. } = side;
-            let mut state =
-                State { body, reported, has_declared_length, opaque, outstanding, awaits_body, upgraded };
+            let Side { stream, body, reported, has_declared_length, opaque, tap, .. } = side;
+            let mut state = State {
+                body,
+                reported,
+                has_declared_length,
+                opaque,
+                tap,
+                outstanding,
+                awaits_body,
+                upgraded,
+            };
             match stream.carry() {
                 Some(view) if *state.body == Body::None && is_request => state.request(ctx, view, out),
                 Some(view) if *state.body == Body::None => state.response(ctx, view, out),
@@ -207,9 +219,9 @@ impl Http1 {
     /// Reports a GraphQL request whose head is complete, and skips the rest of its body like any other.
     fn stop_waiting_for_body(&mut self, ctx: &Context<'_>, out: &mut Vec<Message>) {
         let Http1 { requests, outstanding, awaits_body, upgraded, .. } = self;
-        let Side { stream, body, reported, has_declared_length, opaque, .. } = requests;
+        let Side { stream, body, reported, has_declared_length, opaque, tap, .. } = requests;
         let mut state =
-            State { body, reported, has_declared_length, opaque, outstanding, awaits_body, upgraded };
+            State { body, reported, has_declared_length, opaque, tap, outstanding, awaits_body, upgraded };
         if *state.body == Body::None
             && let Some(view) = stream.carry()
             && let Some(line) = head::request_line(view.bytes)
@@ -226,12 +238,12 @@ impl Http1 {
             self.stop_waiting_for_body(ctx, out);
         }
         let Http1 { requests, outstanding, awaits_body, upgraded, .. } = self;
-        let Side { stream, body, reported, has_declared_length, opaque, .. } = requests;
+        let Side { stream, body, reported, has_declared_length, opaque, tap, .. } = requests;
         if !outstanding.is_empty() || *body != Body::None {
             return;
         }
         if let Some(view) = stream.carry() {
-            State { body, reported, has_declared_length, opaque, outstanding, awaits_body, upgraded }
+            State { body, reported, has_declared_length, opaque, tap, outstanding, awaits_body, upgraded }
                 .request(ctx, view, out);
             requests.stream.abandon();
             requests.body = Body::None;
@@ -248,6 +260,12 @@ impl Http1 {
 }
 
 impl Side {
+    fn tap_body(&mut self, segment: &Segment<'_>, out: &mut Vec<Message>) {
+        if self.tap.is_open() && self.body != Body::None {
+            Content::body(0, segment.direction == Direction::ToServer, self.tap.resume(segment), out);
+        }
+    }
+
     /// Ends the body here because its real end is unknown.
     fn end_body(&mut self, is_request: bool, out: &mut Vec<Message>) {
         if self.body == Body::None {
@@ -271,6 +289,7 @@ struct State<'a> {
     reported: &'a mut (u64, u64),
     has_declared_length: &'a mut bool,
     opaque: &'a mut bool,
+    tap: &'a mut BodyTap,
     outstanding: &'a mut VecDeque<Kind>,
     awaits_body: &'a mut bool,
     upgraded: &'a mut Option<u64>,
@@ -307,6 +326,8 @@ impl State<'_> {
         }
         let (envelope, step) = self.begin(view, line.size + size, framing);
         out.push(head::request(ctx, &line, &headers, envelope, *self.body != Body::None, graphql_body));
+        let body = self.tap_body(view, line.size + size, framing);
+        Content::head(true, &bytes[line.size..][..size], body, out);
         step
     }
 
@@ -355,6 +376,8 @@ impl State<'_> {
         let (envelope, step) = self.begin(view, size, framing);
         let complete = *self.body == Body::None;
         *self.awaits_body = !complete && size == view.bytes.len() && !view.last && !headers.streams;
+        let body = self.tap_body(view, size, framing);
+        Content::head(false, &view.bytes[line.size.unwrap_or(size)..size], body, out);
         out.push(head::response(ctx.config, &line, &headers, envelope, complete, *self.awaits_body));
         step
     }
@@ -378,6 +401,17 @@ impl State<'_> {
         (view.envelope(length, captured), step)
     }
 
+    /// The bytes for plugins that follow a head.
+    fn tap_body<'v>(&mut self, view: View<'v>, head: usize, framing: Framing) -> &'v [u8] {
+        let length = match framing {
+            Framing::Length(length) => length,
+            Framing::Chunked => 0,
+            Framing::UntilClose => u64::MAX,
+        };
+        *self.tap = BodyTap::new();
+        self.tap.begin(view, head, length)
+    }
+
     fn body_step(&mut self, view: View<'_>, is_request: bool, out: &mut Vec<Message>) -> Step {
         match *self.body {
             Body::None => Step::More,
@@ -389,7 +423,10 @@ impl State<'_> {
                         *self.body = Body::Trailer;
                         Step::Take(size as u64)
                     }
-                    Some(chunk) => Step::Take((size as u64).saturating_add(chunk).saturating_add(2)),
+                    Some(chunk) => {
+                        Content::body(0, is_request, self.tap.begin(view, size, chunk), out);
+                        Step::Take((size as u64).saturating_add(chunk).saturating_add(2))
+                    }
                     None => self.abort_body(view, is_request, out),
                 },
                 None if view.bytes.len() >= LINE_MAX || view.last => self.abort_body(view, is_request, out),

@@ -20,10 +20,19 @@ const CONFIRMING_FRAMES: u8 = 8;
 const OUTSTANDING_MAX: usize = 4_096;
 
 /// The protocol-specific part of a [`Framed`] parser.
-pub(crate) trait Codec: Default + Send + 'static {
+pub(crate) trait Codec: Send + 'static {
     /// Maximum number of bytes examined per frame.
     const HEAD_MAX: usize = 4 * 1024;
     const PAIRING: Pairing = Pairing::Id;
+
+    /// Plugins override this and [`Self::pairing`], because theirs are known only at run time.
+    fn head_max(&self) -> usize {
+        Self::HEAD_MAX
+    }
+
+    fn pairing(&self) -> Pairing {
+        Self::PAIRING
+    }
 
     /// Returns [`Step::Take`] with the size of the frame at the start of the bytes, [`Step::Lost`] if there
     /// is no frame, or `None` if more bytes are needed.
@@ -40,6 +49,11 @@ pub(crate) trait Codec: Default + Send + 'static {
 
     /// Whether the rest of the connection is encrypted.
     fn is_opaque(&self) -> bool {
+        false
+    }
+
+    /// Whether the codec is a plugin that has stopped.
+    fn is_withdrawn(&self) -> bool {
         false
     }
 }
@@ -118,7 +132,7 @@ impl<T> Outstanding<T> {
 
 impl Protocol {
     /// The registry entry of a TCP protocol with this codec.
-    pub(crate) const fn framed<C: Codec>(number: L7Protocol, ports: &'static [u16]) -> Self {
+    pub(crate) const fn framed<C: Codec + Default>(number: L7Protocol, ports: &'static [u16]) -> Self {
         Self {
             number,
             ports,
@@ -136,8 +150,11 @@ pub(crate) fn frame_if(is_valid: bool, size: impl Into<u64>) -> Option<Step> {
 }
 
 /// Recognizes a frame from either side. If more bytes follow it, they must start another frame.
-pub(crate) fn recognize<C: Codec>(input: &DetectionInput<'_>) -> Recognition {
-    let codec = C::default();
+pub(crate) fn recognize<C: Codec + Default>(input: &DetectionInput<'_>) -> Recognition {
+    recognize_with(&C::default(), input)
+}
+
+pub(crate) fn recognize_with(codec: &impl Codec, input: &DetectionInput<'_>) -> Recognition {
     let scrutiny = if input.well_known_port { Scrutiny::KnownPort } else { Scrutiny::AnyPort };
     let is_sender = |from_client| {
         let probe = Probe { bytes: input.bytes, from_client, scrutiny };
@@ -154,12 +171,11 @@ pub(crate) fn recognize<C: Codec>(input: &DetectionInput<'_>) -> Recognition {
     }
 }
 
-fn parser<C: Codec>(_: &Context<'_>) -> Box<dyn Parser> {
-    Box::new(Framed::<C>::default())
+fn parser<C: Codec + Default>(_: &Context<'_>) -> Box<dyn Parser> {
+    Box::new(Framed::new(C::default()))
 }
 
-#[derive(Default)]
-struct Framed<C> {
+pub(crate) struct Framed<C> {
     codec: C,
     /// The streams to the server and to the client.
     sides: [(Stream, Position); 2],
@@ -184,6 +200,9 @@ struct Tail {
 
 impl<C: Codec> Parser for Framed<C> {
     fn parse(&mut self, ctx: &Context<'_>, segment: &Segment<'_>, out: &mut Vec<Message>) -> Progress {
+        if self.codec.is_withdrawn() {
+            return Progress::DetectAgain;
+        }
         let from_client = segment.direction == Direction::ToServer;
         let side = segment.direction as usize;
         let is_gap = self.sides[side].0.any_gap(segment);
@@ -196,13 +215,13 @@ impl<C: Codec> Parser for Framed<C> {
             return Progress::Done;
         }
         // Without IDs, only the peer's turn shows where the next exchange starts.
-        if C::PAIRING != Pairing::Order {
+        if codec.pairing() != Pairing::Order {
             stream.resume();
         }
         // The rest of a long frame is one loss, not one per segment. Requests since then may be affected too.
         let may_be_new = !stream.is_lost() || segment.is_turn || stream.is_mid_message();
         let mut is_new_loss = may_be_new && !is_gap && !stream.is_desynchronized();
-        stream.feed(segment, C::HEAD_MAX, |view| {
+        stream.feed(segment, codec.head_max(), |view| {
             let step = position.step(codec, ctx.config, from_client, view, out);
             if matches!(step, Step::Take(_)) {
                 (is_new_loss, *frames) = (true, CONFIRMING_FRAMES.min(*frames + 1));
@@ -236,6 +255,10 @@ impl<C: Codec> Parser for Framed<C> {
 }
 
 impl<C: Codec> Framed<C> {
+    pub(crate) fn new(codec: C) -> Self {
+        Self { codec, sides: Default::default(), frames: 0 }
+    }
+
     fn lose_sync(&mut self, segment: &Segment<'_>, out: &mut Vec<Message>) {
         let from_client = segment.direction == Direction::ToServer;
         let (stream, position) = &mut self.sides[segment.direction as usize];

@@ -69,7 +69,7 @@ def server(*command, **variables):
 @contextlib.contextmanager
 def capture(name, port=PORT):
     ledger.clear()
-    command = ["tcpdump", "--immediate-mode", "-U", "-B", "32768", "-i", "lo", "-w", "-", f"tcp port {port}"]
+    command = ["tcpdump", "--immediate-mode", "-U", "-B", "32768", "-i", "lo", "-w", "-", f"port {port}"]
     with open(OUT / f"{name}.pcap", "wb") as file:
         tcpdump = subprocess.Popen(command, stdout=file, stderr=subprocess.PIPE, text=True)
         try:

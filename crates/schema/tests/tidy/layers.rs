@@ -26,6 +26,7 @@ const LAYERS: &[(&str, &[&str])] = &[
             "endpoints",
             "metrics",
             "remote_config",
+            "plugins",
             "watchdog",
             "observed",
             "host",

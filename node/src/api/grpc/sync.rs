@@ -9,8 +9,8 @@ use futures::Stream;
 use metaflow_actors::controller::groups::{AgentIdentity, Groups};
 use metaflow_actors::controller::{self, Admission, Controller, InventoryReply, ProviderAssignments};
 use metaflow_wire::{
-    Config, Heartbeat, HeartbeatReply, Hello, ResendInventory, Servers, Sources, SyncRequest, SyncResponse,
-    sync_request, sync_response::Body,
+    Config, Heartbeat, HeartbeatReply, Hello, PluginModule, ResendInventory, Servers, Sources, SyncRequest,
+    SyncResponse, sync_request, sync_response::Body,
 };
 use tokio::{
     sync::watch,
@@ -73,6 +73,8 @@ struct Control {
     /// The configuration version that the agent has or was last sent, so that a rejected one is not sent
     /// twice.
     config_version: u64,
+    /// The checksum of the last module sent for this version. Heartbeats request it until it has arrived.
+    sent_plugin: String,
     agent_id: u32,
     identity: Box<AgentIdentity>,
     /// The region whose nodes serve the agent, if it has one yet.
@@ -177,6 +179,7 @@ async fn open(
         sources: Vec::new(),
         groups,
         config_version,
+        sent_plugin: String::new(),
         agent_id,
         identity,
         region,
@@ -316,7 +319,23 @@ impl Control {
         let config = self.groups.borrow_and_update().desired_config(&self.identity).config;
         if config.version != self.config_version {
             self.config_version = config.version;
+            self.sent_plugin.clear();
             self.ready.push_back(Body::Config(Config::clone(&config)));
+        }
+    }
+
+    /// Sends a module that the agent lacks, if it is one of its group's.
+    fn send_plugin(&mut self, checksum: &str) {
+        if checksum.is_empty() || checksum == self.sent_plugin {
+            return;
+        }
+        let groups = Arc::clone(&self.groups.borrow());
+        let plugins = groups.plugins_of(groups.group_of(&self.identity));
+        if let Some((_, plugin)) = plugins.values().find(|(_, plugin)| plugin.checksum == checksum)
+            && self.agents.plugin_pacer.admit(plugin.module.len(), self.last_seen)
+        {
+            checksum.clone_into(&mut self.sent_plugin);
+            self.ready.push_back(Body::PluginModule(PluginModule { module: plugin.module.clone() }));
         }
     }
 
@@ -332,6 +351,7 @@ impl Control {
             HeartbeatOutcome::WasCloned => self.ready.push_back(Body::ResendInventory(ResendInventory {})),
         }
         self.totals.update(&heartbeat);
+        self.send_plugin(&heartbeat.missing_plugin);
         let should_forward = self.forwarded.as_ref().is_none_or(|(forwarded, at)| {
             self.last_seen.duration_since(*at) >= FORWARD_INTERVAL
                 || !equal_except_load(forwarded, &heartbeat)

@@ -31,6 +31,7 @@ const ENDPOINTS: &[(&str, &str)] = &[
     ("/v1/agents", "agents known to this node"),
     ("/v1/cluster/agents", "all agents in the cluster"),
     ("/v1/agent-groups", "agent groups and their settings"),
+    ("/v1/plugins", "the plugins of agent groups"),
     ("/v1/tags", "static host tags and services"),
     ("/v1/observe", "live requests from the whole cluster, one JSON object per line"),
     ("/v1/cluster/members", "the cluster's nodes, as seen by this node"),

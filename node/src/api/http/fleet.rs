@@ -1,16 +1,20 @@
 //! Endpoints for the cluster's agents and agent groups.
 
+use std::collections::BTreeMap;
+
 use axum::{
     Router,
-    extract::{Path, Query, State, rejection::JsonRejection},
+    extract::{DefaultBodyLimit, Path, Query, State, rejection::JsonRejection},
     http::StatusCode,
     response::Response,
     routing::{get, post},
 };
-use metaflow_actors::controller::groups::{Group, GroupError};
+use metaflow_actors::controller::groups::{Group, GroupError, Groups};
 use metaflow_api::agents::{Agent, AgentFilter, AgentWithNode, AgentsResponse};
 use metaflow_api::endpoints as v1;
-use metaflow_api::groups::{ChangeRequest, GroupDetail, GroupSummary, GroupsResponse};
+use metaflow_api::groups::{
+    ChangeRequest, GroupDetail, GroupSummary, GroupsResponse, PluginSummary, PluginsResponse,
+};
 
 use super::{
     Services,
@@ -19,13 +23,17 @@ use super::{
 use crate::cluster::client::ClusterClient;
 use crate::cluster::fleet::{CLONES_ADVICE, Fleet, clones, matches_name};
 
+/// A change can include a plugin in Base64.
+const CHANGE_BYTES_MAX: usize = 2 * metaflow_plugins::MODULE_BYTES_MAX;
+
 pub(super) fn routes() -> Router<Services> {
     Router::new()
         .route(v1::CLUSTER_AGENTS.path, get(agents))
         .route(v1::CLUSTER_AGENT.path, get(agent))
         .route(v1::GROUPS.path, get(groups))
-        .route(v1::CHANGE_GROUPS.path, post(change))
+        .route(v1::CHANGE_GROUPS.path, post(change).layer(DefaultBodyLimit::max(CHANGE_BYTES_MAX)))
         .route(v1::GROUP.path, get(group))
+        .route(v1::PLUGINS.path, get(plugins))
 }
 
 fn with_node_names(cluster: &ClusterClient, agents: impl Iterator<Item = Agent>) -> Vec<AgentWithNode> {
@@ -140,6 +148,48 @@ async fn group(fleet: Fleet, Path(name): Path<String>) -> Response {
         }
         Err(refused) => refused,
     }
+}
+
+async fn plugins(fleet: Fleet) -> Response {
+    match gather(&fleet).await {
+        Ok(gathered) => {
+            let plugins = summarize_plugins(&fleet.registry.groups(), &gathered.agents);
+            json(StatusCode::OK, &PluginsResponse { plugins, missing: gathered.missing })
+        }
+        Err(refused) => refused,
+    }
+}
+
+fn summarize_plugins(groups: &Groups, agents: &[Agent]) -> Vec<PluginSummary> {
+    let mut summaries = BTreeMap::new();
+    for (group, name, plugin) in groups.all_plugins() {
+        let summary = PluginSummary {
+            name: name.to_owned(),
+            kind: plugin.kind.clone(),
+            group: group.to_owned(),
+            bytes: plugin.module.len(),
+            checksum: plugin.checksum.clone(),
+            ..PluginSummary::default()
+        };
+        summaries.insert((name, group), summary);
+    }
+    for agent in agents.iter().filter(|agent| agent.status != "silent") {
+        for (name, (group, _)) in groups.plugins_of(&agent.group) {
+            let Some(summary) = summaries.get_mut(&(name, group)) else { continue };
+            summary.agents += 1;
+            let problem = match agent.plugin_problems.get(name) {
+                _ if agent.config_state == "waiting" => "waiting for the configuration",
+                _ if agent.config_error.contains("plugins.modules") => "plugins.allow_remote is false",
+                Some(problem) => problem,
+                None => {
+                    summary.running += 1;
+                    continue;
+                }
+            };
+            summary.problem = format!("{}: {problem}", agent.host);
+        }
+    }
+    summaries.into_values().collect()
 }
 
 async fn change(fleet: Fleet, request: Result<axum::Json<ChangeRequest>, JsonRejection>) -> Response {

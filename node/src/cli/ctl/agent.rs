@@ -2,6 +2,7 @@
 
 mod change;
 mod groups;
+pub(super) mod plugin;
 
 use clap::Subcommand;
 use metaflow_api::agents::{AgentFilter, AgentsResponse, MissingNode};

@@ -55,6 +55,7 @@ fn from_wire(node: NodeId, state: AgentState, groups: &Groups) -> Agent {
         config_state: config_state.to_owned(),
         config_pending: heartbeat.config_pending,
         config_error: heartbeat.config_error,
+        plugin_problems: heartbeat.plugin_problems.into_iter().collect(),
         silent_seconds: state.silent_ms.map(|silent| silent / 1_000),
         cpu_percent: heartbeat.cpu_percent,
         memory_bytes: heartbeat.memory_bytes,
@@ -144,6 +145,8 @@ pub(super) fn to_wire(summary: AgentSummary) -> AgentState {
             losing: summary.recent_loss,
             fault: summary.fault,
             gap: summary.gap,
+            plugin_problems: summary.plugin_problems.into_iter().collect(),
+            missing_plugin: String::new(),
             unread: summary
                 .unparsed
                 .into_iter()

@@ -13,11 +13,33 @@ use crate::diagnostics::AGENT_LIST_TIMEOUT;
 /// Checks for silent agents, shared machine IDs and gaps, which need the agents of all nodes.
 pub(super) async fn fleet(fleet: &Fleet, has_dead_nodes: bool) -> Vec<Check> {
     let Ok(gathered) = fleet.agents_with_timeout(AGENT_LIST_TIMEOUT).await else { return vec![] };
-    vec![
+    let mut checks = vec![
         rules::silent_agents(gathered.describe_silent(&fleet.registry.groups(), has_dead_nodes)),
         rules::machine_ids(&clones(&gathered.agents)),
         gaps(&gathered.agents, clock::seconds()),
-    ]
+    ];
+    checks.extend(plugins(&gathered.agents));
+    checks
+}
+
+/// One warning for each plugin that is not running on all of its agents.
+fn plugins(agents: &[Agent]) -> impl Iterator<Item = Check> {
+    /// Agents choose the names, so there could be any number.
+    const WARNINGS_MAX: usize = 32;
+    let mut failing: BTreeMap<&str, (Vec<String>, &str)> = BTreeMap::new();
+    for agent in agents.iter().filter(|agent| agent.status != "silent") {
+        for (name, problem) in &agent.plugin_problems {
+            failing.entry(name).or_insert((Vec::new(), problem)).0.push(agent.host.clone());
+        }
+    }
+    failing.into_iter().take(WARNINGS_MAX).map(|(name, (hosts, problem))| {
+        Check::warn(
+            "plugins",
+            format!("{name} on {}: {problem}", format_hosts(&hosts)),
+            "try the module on a capture with `metaflow-agent replay --plugin`, then replace or remove it; a \
+             disabled module also starts again when its agent restarts",
+        )
+    })
 }
 
 /// Gaps that ended in the last hour. Orderly restarts are routine, so only crashes are a warning.

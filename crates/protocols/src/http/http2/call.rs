@@ -9,6 +9,7 @@ use std::collections::{BTreeMap, VecDeque};
 use metaflow_schema::enums::L7Protocol;
 
 use crate::parser::{Envelope, Message, Request, Response};
+use crate::plugin::BodyTap;
 use crate::{Text, Texts};
 
 /// Maximum number of tracked streams; the oldest is evicted first. Servers commonly allow 100 to 250, but
@@ -52,6 +53,7 @@ pub(super) struct MessageCursor {
     pub(super) in_sync: bool,
     /// Remaining bytes of the current message.
     pub(super) left: u64,
+    pub(super) tap: BodyTap,
     /// The prefix being read.
     prefix: [u8; PREFIX],
     have: usize,
@@ -75,7 +77,7 @@ impl OpenStreams {
             has_response: false,
             has_content: false,
             ended: [false; 2],
-            sides: [MessageCursor { in_sync: grpc, ..MessageCursor::default() }; 2],
+            sides: [MessageCursor { in_sync: grpc, tap: BodyTap::new(), ..MessageCursor::default() }; 2],
             is_stream: false,
             held: [None; 2],
         };
@@ -111,7 +113,8 @@ impl OpenStreams {
     /// Marks a direction's message boundaries as unknown after lost bytes.
     pub(super) fn lose_sync(&mut self, from_client: bool) {
         for call in self.calls.values_mut() {
-            call.side(from_client).in_sync = false;
+            let side = call.side(from_client);
+            (side.in_sync, side.tap) = (false, BodyTap::default());
         }
     }
 

@@ -9,6 +9,7 @@ use super::frame::{self, Frame, HEADER, PREFACE};
 use super::hpack::Decoder;
 use crate::parser::stream::{Step, Stream, View};
 use crate::parser::{Context, Envelope, Message, Outcome, Response, ResponseMore};
+use crate::plugin::{self, Content};
 use crate::{Config, HeaderField, Segment};
 
 /// Maximum number of bytes examined at once: a HEADERS frame of the default maximum size.
@@ -103,6 +104,13 @@ impl Side {
         let mut work = StepContext { ctx, from_client, shared, out };
         if stream.gap(segment) {
             state.lose_sync(&mut work);
+        }
+        if plugin::has_enrichers()
+            && let Some(data) = &state.data
+            && let Some(call) = work.shared.calls.find(data.stream)
+            && call.side(from_client).tap.is_open()
+        {
+            Content::body(data.stream, from_client, call.side(from_client).tap.resume(segment), work.out);
         }
         // A server may keep sending for a long time before the client sends anything.
         let is_open = |stream| work.shared.calls.find(stream).is_some();
@@ -284,6 +292,8 @@ impl State {
         }
         if let Some(call) = work.shared.calls.find(frame.stream) {
             call.resync(work.from_client, &view.bytes[used..], left);
+            let body = call.side(work.from_client).tap.begin(view, used, left);
+            Content::body(frame.stream, work.from_client, body, work.out);
         }
         self.data = Some(DataFrame {
             stream: frame.stream,

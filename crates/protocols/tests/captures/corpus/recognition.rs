@@ -8,7 +8,7 @@ use metaflow_schema::enums::L7Protocol;
 
 use crate::replay::{Payload, captures, payloads};
 
-/// Corpus directories of protocols that the agent does not support.
+/// Corpus directories of protocols that only plugins support.
 const UNSUPPORTED_PROTOCOLS: [&str; 5] = ["brpc", "openwire", "sofarpc", "tars", "zmtp"];
 /// The directories of protocols that may stay unknown if their first messages are missing.
 const FRAMED_PROTOCOLS: [(&str, L7Protocol); 9] = [

@@ -202,7 +202,12 @@ pub(super) async fn switch(client: &Client, arguments: Switch, on: bool) -> Resu
     }
 }
 
-async fn wait_for_group(client: &Client, group: &str, dry_run: &DryRun, wait: &Wait) -> Result<(), Failure> {
+pub(super) async fn wait_for_group(
+    client: &Client,
+    group: &str,
+    dry_run: &DryRun,
+    wait: &Wait,
+) -> Result<(), Failure> {
     if dry_run.dry_run {
         return Ok(());
     }
@@ -214,7 +219,7 @@ async fn wait_for_group(client: &Client, group: &str, dry_run: &DryRun, wait: &W
 
 /// Sends a change and prints the result. Unresponsive nodes are not an error, because they receive the change
 /// later.
-async fn apply(client: &Client, change: &Change, dry_run: &DryRun) -> Result<(), Failure> {
+pub(super) async fn apply(client: &Client, change: &Change, dry_run: &DryRun) -> Result<(), Failure> {
     let request = ChangeRequest { change: change.clone(), dry_run: dry_run.dry_run };
     let ChangeResult { summary, agents, missing, .. } = client.post(&v1::CHANGE_GROUPS, &request).await?;
     let mut text = summary.join("\n");
