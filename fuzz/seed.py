@@ -19,6 +19,22 @@ SENDERS = {
     "sentry": ["sentry"],
     "skywalking": ["skywalking"],
 }
+# Records of a host's logs.
+HOST_LOGS = {
+    "journal": [
+        b'{"__CURSOR":"s=1","__REALTIME_TIMESTAMP":"5","PRIORITY":"4","_PID":"7","_UID":"0",'
+        b'"_SYSTEMD_UNIT":"a@1.service","CONTAINER_NAME":"db","MESSAGE":["a",[104,105]]}',
+    ],
+    "log_lines": [
+        b"ERROR failed\r\n at main\nlevel=info [warn]\n",
+        b"2026-10-02T14:03:07.5Z stdout P a\n2026-10-02T14:03:08+02:00 stdout F b\n",
+        b'{"log":"a\\n","stream":"stderr","time":"2026-10-02T14:03:07.5Z"}\n',
+    ],
+    "syslog": [
+        b'<11>1 2026-10-02T16:03:07.5+02:00 web-1 shop 77 ID [order@1 id="a"] failed\n',
+        b"35 <30>Oct  2 14:03:07 gw dhcpd[7]: up<30>Oct  2 2026 14:03:07 gw a: b\n",
+    ],
+}
 
 
 def connections(capture):
@@ -127,6 +143,8 @@ def requests(sender):
 def seeds(target):
     if target in SENDERS:
         return [seed for sender in SENDERS[target] for seed in requests(sender)]
+    if target in HOST_LOGS:
+        return HOST_LOGS[target]
     if target == "capture":
         return capture_files()
     if target == "sql":

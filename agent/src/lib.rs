@@ -5,7 +5,8 @@
 //! ```text
 //! network (packets) --.
 //! ebpf (sockets) -----+--> aggregate --> export (spool, sender)
-//! profiling, host ----'
+//! profiling, host ----'                    ^
+//! telemetry (receivers, logs) -------------'
 //! ```
 //!
 //! `runtime` runs these stages on their threads and limits their resources. Modules import each other in one
@@ -24,6 +25,7 @@ pub mod plugins;
 pub mod profiling;
 pub mod remote_config;
 pub mod runtime;
+mod telemetry;
 pub mod watchdog;
 
 pub use metaflow_agent_config as config;

@@ -1,5 +1,6 @@
 //! The agent's own counters, reported in heartbeats and in the status file.
 
+mod received;
 mod recent_losses;
 pub mod usage;
 
@@ -15,6 +16,7 @@ use metaflow_protocols::UnparsedTraffic;
 use metaflow_wire::{Gap, Loss, Unread};
 use serde::Serialize;
 
+pub(crate) use self::received::ReceiverCounter;
 pub(crate) use self::recent_losses::RecentLosses;
 
 /// Cardinality limit for loss reasons, needed because nodes can send their own.
@@ -66,6 +68,12 @@ pub mod reason {
     pub const EXCESS_SOCKETS: &str = "excess_sockets";
     /// Connections and files that were abandoned because their parser panicked.
     pub const PARSER_PANICS: &str = "parser_panics";
+    /// Samples of usage metrics beyond the limit on their series.
+    pub const USAGE_SAMPLES: &str = "usage_samples";
+    /// Samples, log records and spans that were invalid, too old, or beyond a limit.
+    pub const TELEMETRY_REJECTED: &str = "telemetry_rejected";
+    /// Syslog messages that arrived too fast, and journal entries or syslog messages that were too large.
+    pub const LOG_RECORDS: &str = "log_records";
 }
 
 /// Losses by reason.
@@ -140,6 +148,7 @@ pub struct Metrics {
     pub discovery: Arc<metaflow_discovery::Metrics>,
     rows: Mutex<BTreeMap<&'static str, u64>>,
     losses: Mutex<Losses>,
+    received: Mutex<BTreeMap<received::Key, u64>>,
     unread: Mutex<UnparsedTraffic>,
     /// Describes data lost in the last minute and the remedy; empty if nothing was lost.
     recent_loss: Mutex<&'static str>,
@@ -211,6 +220,14 @@ impl Metrics {
 
     pub fn add_rows(&self, table: &'static str, rows: u64) {
         *self.rows.lock().unwrap_or_else(PoisonError::into_inner).entry(table).or_default() += rows;
+    }
+
+    /// Counts a batch that was encoded outside the encoder thread.
+    pub(crate) fn add_batch(&self, batch: &metaflow_wire::Batch) {
+        if let Some(table) = metaflow_schema::Table::from_number(batch.table) {
+            self.add_rows(table.name, batch.rows.into());
+        }
+        Self::add(&self.batches_encoded, 1);
     }
 
     pub fn losses(&self) -> Losses {

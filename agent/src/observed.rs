@@ -7,15 +7,18 @@
 //!   opens regular files only. Files are read and never mapped, so truncating one is just a read error.
 //! * [`Budget`] limits the total bytes and CPU time that parsing one file takes.
 //! * [`elf`] parses executables and libraries within a budget.
-//! * [`proc`] reads `/proc/PID`.
+//! * [`proc`] reads `/proc/PID`, and [`cgroup`] the cgroup of a container.
+//! * [`logs`] finds log files in directories that other users can write to.
 //! * Calls that a process can block run on a helper thread, with a timeout (`timeout`).
 //!
 //! `crates/schema/tests/tidy.rs` keeps other code from opening such paths.
 
 mod access;
 mod budget;
+pub(crate) mod cgroup;
 pub(crate) mod elf;
 mod file;
+pub(crate) mod logs;
 pub(crate) mod proc;
 mod resolve;
 #[cfg(test)]

@@ -6,6 +6,8 @@
 //! profile thread ---chunks--> encoder thread
 //! eBPF thread ------host-local requests--> capture thread
 //! inventory thread -snapshots--> encoder thread, sender
+//! inventory thread -usage metrics--> spool
+//! receivers (tokio), log threads -batches--> spool
 //! resource limiter (tokio) --level, once a second--> capture thread
 //! ```
 //!
@@ -18,6 +20,7 @@ mod corpus_tests;
 mod ebpf_thread;
 mod excluded_ports;
 pub mod heap;
+mod inputs;
 pub mod limiter;
 pub mod pipeline;
 mod profile_thread;
@@ -25,6 +28,7 @@ mod replay;
 mod run;
 pub mod scheduling;
 mod status;
+mod usage_reporter;
 
 use std::{
     path::PathBuf,
@@ -50,6 +54,7 @@ use crate::config::Config;
 use crate::export::sender::{self, Sender, SharedSpool, State};
 use crate::export::spool::{self, Spool, generation_at};
 use crate::host::inventory::{Host, Identity, SeenServers, Snapshot};
+use crate::host::usage::OomKills;
 use crate::metrics::usage::UsageMeter;
 use crate::metrics::{Metrics, reason};
 use crate::plugins::Plugins;
@@ -77,6 +82,7 @@ struct Process {
     encoder: Option<JoinHandle<()>>,
     queue: Option<SyncSender<OutputChunk>>,
     hurry: Arc<AtomicBool>,
+    oom_kills: Arc<OomKills>,
 }
 
 /// Options that differ between live capture and replay.
@@ -164,6 +170,7 @@ impl Process {
             encoder: Some(encoder),
             queue: Some(queue),
             hurry,
+            oom_kills: Arc::default(),
         })
     }
 

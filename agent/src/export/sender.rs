@@ -31,7 +31,7 @@ use std::{
     time::{Duration, Instant},
 };
 
-use metaflow_wire::Hello;
+use metaflow_wire::{Batch, Hello};
 use tokio::sync::{Notify, watch};
 use tokio_util::sync::CancellationToken;
 
@@ -41,7 +41,7 @@ pub use session::{LinkTimeout, Session};
 
 use crate::export::spool::Spool;
 use crate::host::inventory::Snapshot;
-use crate::metrics::Metrics;
+use crate::metrics::{Metrics, reason};
 use crate::plugins::Plugins;
 use crate::remote_config::Control;
 use metaflow_discovery::DiscoveryProviders;
@@ -102,11 +102,17 @@ impl Config {
 pub struct SharedSpool {
     spool: Arc<Mutex<Spool>>,
     durable: Arc<Notify>,
+    /// Held during a flush. Tells whether the last one failed.
+    has_failed: Arc<Mutex<bool>>,
 }
 
 impl SharedSpool {
     pub fn new(spool: Spool) -> Self {
-        Self { spool: Arc::new(Mutex::new(spool)), durable: Arc::new(Notify::new()) }
+        Self {
+            spool: Arc::new(Mutex::new(spool)),
+            durable: Arc::new(Notify::new()),
+            has_failed: Arc::default(),
+        }
     }
 
     pub fn lock(&self) -> MutexGuard<'_, Spool> {
@@ -115,12 +121,42 @@ impl SharedSpool {
 
     /// Makes buffered batches durable and wakes the sender. The lock is not held during the disk sync.
     pub fn flush(&self) -> std::io::Result<()> {
+        let mut has_failed = self.has_failed.lock().unwrap_or_else(PoisonError::into_inner);
+        *has_failed = true;
         loop {
-            let Some(flush) = self.lock().begin_flush()? else { return Ok(()) };
+            let Some(flush) = self.lock().begin_flush()? else { break };
             let synced = flush.sync();
             self.lock().end_flush(flush, synced)?;
             self.durable.notify_one();
         }
+        *has_failed = false;
+        Ok(())
+    }
+
+    /// Appends batches, and returns once all are synced. After an error, some may still be sent.
+    pub(crate) fn append_durably(
+        &self,
+        batches: impl IntoIterator<Item = Batch>,
+        generation_now: u32,
+    ) -> std::io::Result<()> {
+        /// Far below the spool's memory limit, at which it drops batches.
+        const UNFLUSHED_BYTES_MAX: usize = 4 << 20;
+        // Otherwise, each retry would add a copy to the batches that wait for the disk.
+        if *self.has_failed.lock().unwrap_or_else(PoisonError::into_inner) {
+            self.flush()?;
+        }
+        let dropped = || self.lock().losses().get(reason::DISK_FULL);
+        let (before, mut bytes) = (dropped(), 0);
+        for batch in batches {
+            if bytes > UNFLUSHED_BYTES_MAX {
+                self.flush()?;
+                bytes = 0;
+            }
+            bytes += batch.payload.len();
+            self.lock().append(batch, generation_now);
+        }
+        self.flush()?;
+        if dropped() == before { Ok(()) } else { Err(std::io::Error::other("the spool dropped batches")) }
     }
 }
 

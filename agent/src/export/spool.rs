@@ -300,6 +300,11 @@ impl Spool {
         self.bytes_max = if may_grow { self.config.bytes_max } else { present };
     }
 
+    /// Whether the spool is far from dropping batches.
+    pub(crate) fn is_half_empty(&self) -> bool {
+        self.stats().pending_bytes < self.bytes_max / 2 && self.index.len() < self.config.batches_max / 2
+    }
+
     /// The ID that the nodes assigned to this agent, or 0 if it has none yet.
     pub fn agent_id(&self) -> u32 {
         self.agent_id

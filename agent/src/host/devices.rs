@@ -84,7 +84,7 @@ impl Counters {
 
 /// Parses a line of `/proc/diskstats` (Documentation/admin-guide/iostats.rst): two numbers, the name, then
 /// the counters.
-fn disk(line: &str) -> Option<(&str, Counters)> {
+pub(super) fn disk(line: &str) -> Option<(&str, Counters)> {
     let mut fields = line.split_ascii_whitespace().skip(2);
     let name = fields.next()?;
     let counters: Vec<u64> = fields.map_while(|field| field.parse().ok()).collect();
@@ -104,7 +104,7 @@ fn disk(line: &str) -> Option<(&str, Counters)> {
 
 /// Parses a line of `/proc/net/dev`: the name and a colon, eight receive counters, then eight transmit
 /// counters.
-fn interface(line: &str) -> Option<(&str, Counters)> {
+pub(super) fn interface(line: &str) -> Option<(&str, Counters)> {
     let (name, counters) = line.rsplit_once(':')?;
     let counters: Vec<u64> =
         counters.split_ascii_whitespace().map_while(|field| field.parse().ok()).collect();

@@ -28,6 +28,7 @@ pub(crate) use netlink::{Subscription, TcpSocketStats, all_tcp_stats, links_up, 
 pub(crate) use process::details::process;
 pub use process::short_lived::ShortLivedProcesses;
 pub use snapshot::{Listener, SeenServers, Snapshot};
+pub(crate) use sockets::owner::socket_owner;
 
 /// Whether a configured process list includes this name. `app.py` matches every `app.py`, and `shop/app.py`
 /// only that one.

@@ -9,7 +9,15 @@ const RECENT_LOSS_WINDOW: Duration = Duration::from_secs(60);
 
 /// Description and remedy for each loss reason. The other reasons are not losses: unparsed traffic and load
 /// shedding are reported elsewhere.
-const LOSS_MESSAGES: [(&str, &str); 10] = [
+const LOSS_MESSAGES: [(&str, &str); 12] = [
+    (
+        reason::LOG_RECORDS,
+        "log records were lost because they were too large or arrived too fast: send syslog over TCP",
+    ),
+    (
+        reason::TELEMETRY_REJECTED,
+        "samples, log records or spans were rejected: the agent's log names the sender and the reason",
+    ),
     (
         reason::SHORTENED_TRANSFERS,
         "long transfers were truncated because the agent could not keep up: increase ebpf.ring",

@@ -52,6 +52,11 @@ impl Node {
         Self::open(rustix::fs::CWD, path.as_ref(), OFlags::empty())
     }
 
+    /// An entry of this directory. A link is not followed.
+    pub(super) fn child(&self, name: &OsStr) -> io::Result<Self> {
+        Self::open(&self.descriptor, name, OFlags::NOFOLLOW)
+    }
+
     fn open(directory: impl AsFd, name: &OsStr, flags: OFlags) -> io::Result<Self> {
         let descriptor = openat(directory, name, OFlags::PATH | OFlags::CLOEXEC | flags, Mode::empty())?;
         let cached = AtFlags::EMPTY_PATH | AtFlags::STATX_DONT_SYNC;

@@ -30,6 +30,7 @@ use crate::ebpf::loader::host::{self as probes, EventSettings, HostProbes, Profi
 use crate::ebpf::loader::{Capability, Verdict};
 use crate::host::devices::Devices;
 use crate::host::inventory::{ShortLivedProcesses, Snapshot, is_listed};
+use crate::host::usage::OomKills;
 use crate::metrics::{Metrics, reason};
 use crate::observed::proc;
 use crate::profiling::{self, Profile, Symbols};
@@ -69,6 +70,7 @@ pub(super) fn spawn(
         settings,
         inventory,
         short_lived: Arc::clone(short_lived),
+        oom_kills: Arc::clone(&process.oom_kills),
         is_only_agent,
         stacks: None,
         host_events: None,
@@ -127,6 +129,7 @@ struct ProfileWorker {
     settings: ConfigWatch,
     inventory: watch::Receiver<Arc<Snapshot>>,
     short_lived: Arc<ShortLivedProcesses>,
+    oom_kills: Arc<OomKills>,
     /// Whether no other agent observes this host.
     is_only_agent: bool,
     stacks: Option<StackSampler>,
@@ -266,7 +269,7 @@ impl ProfileWorker {
 
     fn read(&mut self) {
         let now_ms = u64::try_from(self.started.elapsed().as_millis()).unwrap_or(u64::MAX);
-        let Self { stacks, host_events, output, metrics, inventory, short_lived, .. } = self;
+        let Self { stacks, host_events, output, metrics, inventory, short_lived, oom_kills, .. } = self;
         let mut taken = 0;
         if let Some(StackSampler { probes, profile, symbols, waits, names, .. }) = stacks {
             let inventory = Arc::clone(&inventory.borrow());
@@ -292,6 +295,9 @@ impl ProfileWorker {
                     // Until it calls exec, a process has its parent's name.
                     if matches!(event.transition, Transition::Exec { .. }) {
                         short_lived.record_exec(event.pid, event.parent, &event.name);
+                    }
+                    if matches!(event.transition, Transition::OutOfMemory) {
+                        oom_kills.push(event.pid);
                     }
                     output.lifecycle_events.extend(host_events.lifecycle_event(event));
                 }

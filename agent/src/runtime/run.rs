@@ -15,8 +15,9 @@ use tokio_util::sync::CancellationToken;
 
 use super::ebpf_thread::EbpfThread;
 use super::excluded_ports::ExcludedServers;
-use super::profile_thread;
-use super::{Process, StartOptions, Status, initial_level, join};
+use super::inputs::Inputs;
+use super::usage_reporter::UsageReporter;
+use super::{Process, StartOptions, Status, initial_level, join, profile_thread};
 use crate::config::{Config, Enabled};
 use crate::ebpf::loader::Loopback;
 use crate::export::sender::State;
@@ -80,6 +81,7 @@ pub async fn run(file: Config, stop: CancellationToken) -> anyhow::Result<Status
     let stop_inventory = CancellationToken::new();
     let short_lived = Arc::<ShortLivedProcesses>::default();
     tokio::spawn(wake_on_updates(seen_changes.clone(), Arc::clone(&short_lived)));
+    let inputs = Inputs::start(&process, &settings, &inventory, &host, &short_lived)?;
     let look = InventoryScanner {
         collector,
         inventory,
@@ -91,13 +93,13 @@ pub async fn run(file: Config, stop: CancellationToken) -> anyhow::Result<Status
         sender: Arc::clone(&process.state),
         published_at: Instant::now(),
         sampled_out: ExcludedServers::new(process.config.excluded_ports(), Arc::clone(&process.metrics)),
+        usage: UsageReporter::new(&process, settings.clone()),
     };
     let inventory_thread = look.spawn(Arc::clone(&process.shedding), stop_inventory.clone())?;
     let halt = Arc::new(AtomicBool::new(false));
     let watching =
         profile_thread::spawn(&process, sees_host, updates.clone(), &short_lived, settings.clone(), &halt)?;
-    let within_host = source.local_connections();
-    let sees_processes = ebpf.is_some();
+    let (within_host, sees_processes) = (source.local_connections(), ebpf.is_some());
     let ebpf_thread = ebpf
         .map(|ebpf| ebpf.spawn(&process, updates, short_lived, settings.clone(), within_host, &halt))
         .transpose()?;
@@ -116,6 +118,7 @@ pub async fn run(file: Config, stop: CancellationToken) -> anyhow::Result<Status
         join(thread, "eBPF").await?;
     }
     join(watching, "profile").await?;
+    inputs.finish().await;
     let status = finish(process, inventory_thread, stop_inventory).await?;
     captured.inspect_err(|error| watchdog::fail(format!("{error:#}")))?;
     watched.map(|()| status)
@@ -258,6 +261,7 @@ struct InventoryScanner {
     /// When the last update between scans was published.
     published_at: Instant,
     sampled_out: ExcludedServers,
+    usage: UsageReporter,
 }
 
 impl InventoryScanner {
@@ -298,6 +302,7 @@ impl InventoryScanner {
         {
             guests.send_replace(found);
         }
+        self.usage.observe(&snapshot);
         self.short_lived.add_to(&mut snapshot, inventory::process);
         let seen_servers = Arc::clone(&self.seen_servers.borrow_and_update());
         snapshot.set_seen_servers(seen_servers);

@@ -5,6 +5,7 @@ mod agents;
 mod corpus;
 mod counting;
 mod encrypted;
+mod host_data;
 mod hosts;
 mod names;
 mod outages;

@@ -46,6 +46,9 @@ const RULES: &[(&str, Rule)] = &[
     ("token_file", Rule::Local),
     ("tls", Rule::Local),
     ("discovery", Rule::Local),
+    // A node must not open ports or read files.
+    ("receivers", Rule::Local),
+    ("logs", Rule::Local),
     // The protocol registry cannot change while the process runs.
     ("protocols", Rule::Local),
     ("plugins.files", Rule::Local),
@@ -78,6 +81,8 @@ const RULES: &[(&str, Rule)] = &[
     ("events.processes", Rule::OnlyTo("false")),
     ("events.files", Rule::Free),
     ("events.file_latency_min", Rule::Free),
+    ("metrics.enabled", Rule::OnlyTo("false")),
+    ("metrics.interval", Rule::AtLeast),
     ("session.redact", Rule::OnlyTo("true")),
     ("session.query_allowlist", Rule::Subset),
     ("session.redact_patterns", Rule::Extend),

@@ -12,6 +12,7 @@ mod profile_and_events;
 mod remote;
 mod session;
 mod size;
+mod telemetry;
 #[cfg(test)]
 mod tests;
 mod tls;
@@ -35,6 +36,7 @@ pub use profile_and_events::{Events, Profile};
 pub use remote::{Change, HOT, RemoteConfig, RemoteConfigError, TOML_BYTES_MAX, apply_hot, changes};
 pub use session::{Session, is_credential_name};
 pub use size::Size;
+pub use telemetry::{FileFormat, LogFiles, Logs, Metrics, Receivers};
 pub use tls::Tls;
 
 /// Labels, region and zone are limited because nodes keep them in memory for every agent.
@@ -61,7 +63,8 @@ pub struct Config {
     pub data_dir: PathBuf,
     /// If `false`, the agent captures nothing but still sends its buffered rows.
     pub enabled: bool,
-    /// Allow unencrypted connections to nodes on other hosts when `tls.ca` is not set.
+    /// Allow unencrypted connections to nodes on other hosts when `tls.ca` is not set, and receivers on
+    /// addresses other than loopback.
     pub insecure: bool,
     /// File with the token to present to nodes that use token authentication and do not require client
     /// certificates.
@@ -71,6 +74,9 @@ pub struct Config {
     pub ebpf: Ebpf,
     pub profile: Profile,
     pub events: Events,
+    pub metrics: Metrics,
+    pub receivers: Receivers,
+    pub logs: Logs,
     pub session: Session,
     pub protocols: Protocols,
     pub plugins: Plugins,
@@ -177,6 +183,9 @@ impl Default for Config {
             ebpf: Ebpf::default(),
             profile: Profile::default(),
             events: Events::default(),
+            metrics: Metrics::default(),
+            receivers: Receivers::default(),
+            logs: Logs::default(),
             session: Session::default(),
             protocols: Protocols::default(),
             plugins: Plugins::default(),
@@ -277,6 +286,9 @@ impl Config {
         self.plugins.check()?;
         self.profile.check()?;
         self.events.check()?;
+        self.metrics.check()?;
+        self.receivers.check(self.insecure)?;
+        self.logs.check(self.insecure)?;
         self.discovery.check()?;
         ensure!(
             self.spool.bytes_max.0 >= 8 << 20,

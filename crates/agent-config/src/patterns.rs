@@ -1,4 +1,4 @@
-//! The operator's own redaction patterns: regular expressions with bounded size and linear matching time.
+//! The operator's own patterns: regular expressions with bounded size and linear matching time.
 
 use std::ops::Range;
 
@@ -25,6 +25,10 @@ impl Patterns {
 
     pub fn is_empty(&self) -> bool {
         self.0.is_empty()
+    }
+
+    pub fn is_match(&self, text: &[u8]) -> bool {
+        self.0.iter().any(|pattern| pattern.is_match(text))
     }
 
     /// The matches of all patterns, ordered by start; they may overlap. Every pattern sees the original

@@ -18,6 +18,7 @@ pub const HOT: [&str; 9] = [
     "plugins.modules",
     "profile",
     "events",
+    "metrics",
     "ebpf.only_ports",
     "ebpf.only_processes",
     "ebpf.excluded_processes",

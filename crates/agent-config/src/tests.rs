@@ -67,6 +67,9 @@ fn invalid_values_are_rejected_with_their_key() {
     check("servers = [\"node.example:1\"]\ninsecure = false", "insecure = true");
     check("[tls]\ncertificate = \"/a\"\nca = \"/b\"", "tls.key");
     check("[tls]\ncertificate = \"/a\"\nkey = \"/b\"", "tls.ca");
+    check("[receivers]\nlisten = [\"0.0.0.0:4317\"]", "insecure = true");
+    check("[logs]\nsyslog = [\"[::]:514\"]", "insecure = true");
+    check("[[logs.files]]\npath = \"*.log\"", "absolute");
     check("[spool]\nbytes_max = \"1 MiB\"", "spool.bytes_max");
     check("[capture]\nsnaplen = \"20 B\"", "capture.snaplen");
     check("[capture]\nsnaplen = \"65537 B\"", "capture.snaplen");

@@ -25,6 +25,7 @@ use metaflow_receivers::{Batch, Counts, Error, Labels, Protocol, Reason, Rejecte
 use metaflow_schema::Table;
 
 pub use series::SenderUsage;
+pub use source::SenderProcess;
 
 /// Limit on the attributes that one request copies from its resources to its rows.
 const COPIED_BYTES_MAX: usize = 128 << 20;
@@ -88,6 +89,7 @@ pub struct Receipt {
 struct Conversion<'a> {
     intake: &'a Intake,
     arrival: Arrival,
+    process: Option<&'a SenderProcess>,
     result: Converted,
 }
 
@@ -99,6 +101,16 @@ impl Intake {
 
     /// Converts one request. This is CPU-bound.
     pub fn convert(&self, batch: Batch, arrival: Arrival) -> Result<Converted, Error> {
+        self.convert_from(batch, arrival, None)
+    }
+
+    /// Like [`Self::convert`], for a request that a known process on this host may have sent.
+    pub fn convert_from(
+        &self,
+        batch: Batch,
+        arrival: Arrival,
+        process: Option<&SenderProcess>,
+    ) -> Result<Converted, Error> {
         let Batch { groups, metadata, rejected } = batch;
         let copied = groups.iter().map(|it| {
             (it.resource.bytes() + it.stream.bytes()).saturating_mul(it.logs.len() + it.spans.len())
@@ -108,7 +120,7 @@ impl Intake {
         }
         let arrival = Arrival { sender: arrival.sender.to_canonical(), ..arrival };
         let result = Converted { rejected, ..Converted::default() };
-        let mut conversion = Conversion { intake: self, arrival, result };
+        let mut conversion = Conversion { intake: self, arrival, process, result };
         lock(&self.metadata).extend(metadata);
         metrics::convert(&mut conversion, &groups);
         logs::convert(&mut conversion, &groups);

@@ -8,27 +8,75 @@ use crate::Conversion;
 /// What identifies the source of a series, log stream or span.
 pub(crate) struct Source<'a> {
     origin: Origin<'a>,
+    /// Replaces `origin` for tags. It is not part of a series' identity, because it is not always found.
+    subject: Option<Origin<'a>>,
     /// The service name that it gave.
     pub(crate) service: &'a str,
     /// Whether the labels tell it from other sources.
     is_labeled: bool,
 }
 
-/// The value of [`Origin::sender`] for a request.
-pub(crate) fn sender(conversion: &Conversion<'_>) -> String {
-    let address = conversion.arrival.sender;
-    if address.is_loopback() { conversion.intake.config.host_name.clone() } else { address.to_string() }
+/// A process on the producer's host that sent a request.
+#[derive(Debug, Clone, Default, PartialEq, Eq)]
+pub struct SenderProcess {
+    /// In the host's namespace.
+    pub pid: u32,
+    /// Empty if it is in none.
+    pub container_id: String,
+    pub pod_name: String,
+}
+
+/// The sender of a request.
+pub(crate) struct Sender<'a> {
+    /// The value of [`Origin::sender`].
+    name: String,
+    /// The name of the producer's host.
+    host_name: &'a str,
+    process: Option<&'a SenderProcess>,
+}
+
+pub(crate) fn sender<'a>(conversion: &Conversion<'a>) -> Sender<'a> {
+    let (address, host_name) = (conversion.arrival.sender, conversion.intake.config.host_name.as_str());
+    let name = if address.is_loopback() { host_name.to_owned() } else { address.to_string() };
+    Sender { name, host_name, process: conversion.process }
+}
+
+impl<'a> Sender<'a> {
+    /// The sending process, if the data is about it rather than about something else that it names.
+    fn subject(&self, origin: &Origin<'_>) -> Option<Origin<'a>> {
+        /// The host name of a container is the start of its ID.
+        const SHORT_ID_BYTES: usize = 12;
+        let SenderProcess { pid, container_id, pod_name } = self.process?;
+        let Origin { sender, host, port, .. } = *origin;
+        let is_here = origin.is_sender()
+            || [self.host_name, &self.name, pod_name].iter().any(|name| name.eq_ignore_ascii_case(host))
+            || (host.len() >= SHORT_ID_BYTES && container_id.starts_with(host));
+        let names_other = sender.is_empty()
+            || port != 0
+            || !origin.pod_uid.is_empty()
+            || !container_id.starts_with(origin.container_id)
+            // A container has its own PIDs, which mean nothing here.
+            || (container_id.is_empty() && ![0, *pid].contains(&origin.pid));
+        (is_here && !names_other).then(|| Origin { sender: self.host_name, pid: *pid, ..Origin::default() })
+    }
 }
 
 impl<'a> Source<'a> {
-    pub(crate) fn new(protocol: Protocol, sender: &'a str, resource: &'a Labels, labels: &'a Labels) -> Self {
-        match protocol {
+    pub(crate) fn new(
+        protocol: Protocol,
+        from: &'a Sender<'_>,
+        resource: &'a Labels,
+        labels: &'a Labels,
+    ) -> Self {
+        let sender = from.name.as_str();
+        let source = match protocol {
             Protocol::RemoteWrite => Self::scraped(sender, labels),
             Protocol::Influx | Protocol::Loki => Self::from_labels(sender, labels),
             Protocol::Otlp(_) | Protocol::Sentry | Protocol::SkyWalking(_) => {
                 Self::from_resource(sender, resource)
             }
-        }
+        };
+        Self { subject: from.subject(&source.origin), ..source }
     }
 
     /// Only `instance` names the target; a label such as `host` may mean anything. A series without it, such
@@ -38,7 +86,7 @@ impl<'a> Source<'a> {
         let origin = Origin { host, port, ..Origin::default() };
         let is_local = !host.is_empty() && origin.is_sender();
         let origin = Origin { sender: if is_local { sender } else { "" }, ..origin };
-        Self { origin, service: first(labels, &["job"]), is_labeled: !is_local }
+        Self { origin, subject: None, service: first(labels, &["job"]), is_labeled: !is_local }
     }
 
     fn from_labels(sender: &'a str, labels: &'a Labels) -> Self {
@@ -52,7 +100,7 @@ impl<'a> Source<'a> {
             pod_uid: first(labels, &["k8s_pod_uid", "pod_uid"]),
         };
         let service = first(labels, &["service_name", "service", "job"]);
-        Self { origin, service: named(service), is_labeled: !origin.is_sender() }
+        Self { origin, subject: None, service: named(service), is_labeled: !origin.is_sender() }
     }
 
     fn from_resource(sender: &'a str, resource: &'a Labels) -> Self {
@@ -75,12 +123,12 @@ impl<'a> Source<'a> {
             pod_uid: first(resource, &["k8s.pod.uid"]),
         };
         let service = named(first(resource, &["service.name"]));
-        Self { origin, service, is_labeled: !instance.is_empty() && !is_local }
+        Self { origin, subject: None, service, is_labeled: !instance.is_empty() && !is_local }
     }
 
     /// The value of the batch field `origin`.
     pub(crate) fn origin(&self) -> String {
-        self.origin.encode()
+        self.subject.unwrap_or(self.origin).encode()
     }
 
     /// What a series needs in addition to its labels, so that the samples of two sources are never mixed.
@@ -114,4 +162,38 @@ fn split_port(address: &str) -> (&str, u16) {
 /// SDKs and Loki use a placeholder for a service without a name.
 fn named(service: &str) -> &str {
     if service == "unknown_service" { "" } else { service }
+}
+
+#[cfg(test)]
+mod tests {
+    use metaflow_receivers::Signal;
+
+    use super::*;
+
+    #[test]
+    fn data_is_about_the_sending_process_unless_it_names_something_else() {
+        let id = "0123456789abcdef";
+        for (container_id, resource, expected) in [
+            ("", &[][..], true),
+            ("", &[("host.name", "web-1"), ("process.pid", "7")], true),
+            ("", &[("process.pid", "8")], false),
+            ("", &[("host.name", "db-1")], false),
+            ("", &[("container.id", id)], false),
+            ("", &[("service.instance.id", "localhost:9100")], false),
+            (id, &[("host.name", &id[..12]), ("process.pid", "1"), ("container.id", id)], true),
+            (id, &[("host.name", "shop-0")], true),
+            (id, &[("k8s.pod.uid", "other")], false),
+        ] {
+            let (container_id, pod_name) = (container_id.to_owned(), "shop-0".to_owned());
+            let process = SenderProcess { pid: 7, container_id, pod_name };
+            let sender = |process| Sender { name: "web-1".to_owned(), host_name: "web-1", process };
+            let (known, unknown, none) = (sender(Some(&process)), sender(None), Labels::default());
+            let resource: Labels = resource.iter().copied().collect();
+            let [source, carried] =
+                [&known, &unknown].map(|it| Source::new(Protocol::Otlp(Signal::Logs), it, &resource, &none));
+            let own = Origin { sender: "web-1", pid: 7, ..Origin::default() }.encode();
+            assert_eq!(source.origin(), if expected { own } else { carried.origin() }, "{resource:?}");
+            assert_eq!(source.discriminator(), carried.discriminator());
+        }
+    }
 }

@@ -5,6 +5,7 @@
 //! which is a heuristic. SQL literals are removed by `database::sql`. Authorization headers, cookies and
 //! bodies are never kept at all.
 
+mod logs;
 mod shape;
 #[cfg(test)]
 mod tests;
@@ -18,6 +19,7 @@ use crate::parser::{
     Message, Outcome,
     text::{ELLIPSIS, MARK, NAME_MAX, TEXT_MAX, mark_truncated, shorten, text, truncated_text},
 };
+pub use logs::{log_attribute, log_text};
 pub use shape::{Ids, is_secret};
 
 /// Replaces a removed value. In paths it is [`MARK`], because `?` would start the query.

@@ -2,7 +2,8 @@
 //! SkyWalking) into one model, and encodes each protocol's responses.
 //!
 //! For HTTP, find the [`Protocol`] by path, [`Protocol::decode`] the [`Request`], store the [`Batch`], and
-//! send [`Protocol::respond`] or [`Protocol::refuse`]. For gRPC, use a [`Call`].
+//! send [`Protocol::respond`] or [`Protocol::refuse`]. For gRPC, use a [`Call`]. A [`host`]'s own logs have
+//! neither.
 //!
 //! The crate does no I/O and reads no clock. Authentication, tagging, retention, cardinality limits and the
 //! accumulation of delta metrics need state, so they are left to the caller.
@@ -11,6 +12,7 @@ mod decode;
 mod error;
 mod formats;
 mod grpc;
+pub mod host;
 mod http;
 mod limits;
 mod model;

@@ -119,6 +119,7 @@ const SEES_PROCESSES: &[&str] = &[
     "agent/src/ebpf/loader",
     "agent/src/profiling",
     "agent/src/runtime/",
+    "agent/src/telemetry/logs/",
     "agent/src/ebpf/host_events",
 ];
 

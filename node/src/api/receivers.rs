@@ -1,4 +1,4 @@
-//! Receives third-party telemetry: the part that HTTP and gRPC share.
+//! Stores the third-party telemetry that the node receives by HTTP and gRPC.
 //!
 //! The node is the producer of these batches, under an agent ID of its own, and submits them to its ingester
 //! like any other. A request succeeds once all its batches are in the WAL. Limits: bodies share one memory
@@ -21,6 +21,7 @@ use metaflow_actors::metadata::dictionary::Dictionary;
 use metaflow_actors::runtime::memory::{Budget, Permit};
 use metaflow_actors::runtime::rows::BatchId;
 use metaflow_intake::{Arrival, Converted, Intake, Output};
+use metaflow_intake_server::{Backend, Buffer, Refusal};
 use metaflow_receivers::{Batch, Counts, Error, Limits, Protocol, Rejected};
 use metaflow_schema::enums::Kind;
 use tokio::{
@@ -34,8 +35,6 @@ use crate::clock;
 use crate::config::Config;
 use crate::telemetry::receivers::ReceiverMetrics;
 
-/// Time for a sender to complete a body or message that it has begun.
-pub(super) const BODY_TIMEOUT: Duration = Duration::from_secs(30);
 /// Time from a complete request to its response. Most senders give up after 10 to 30 seconds.
 const STORE_TIMEOUT: Duration = Duration::from_secs(20);
 /// Memory for request bodies: four of the largest.
@@ -50,7 +49,7 @@ pub(crate) struct SenderAddress(pub(crate) IpAddr);
 
 pub(crate) struct Receivers {
     pub(crate) intake: Arc<Intake>,
-    pub(super) limits: Limits,
+    limits: Limits,
     pub(super) metrics: ReceiverMetrics,
     bodies: Budget,
     decoders: Arc<Semaphore>,
@@ -71,35 +70,8 @@ pub(crate) struct Pipeline {
     pub(crate) stop: CancellationToken,
 }
 
-/// Why a request was refused as a whole.
-#[derive(Debug, thiserror::Error)]
-pub(super) enum Refusal {
-    #[error(transparent)]
-    Invalid(#[from] Error),
-    /// The sender should retry. Some of its items may have been stored.
-    #[error("{0}; retry later")]
-    Unavailable(&'static str),
-}
-
-/// Received bytes with their memory permit.
-#[derive(Debug, Default)]
-pub(super) struct Buffer {
-    pub(super) bytes: Vec<u8>,
-    pub(super) permit: Permit,
-}
-
 const OVERLOADED: Refusal = Refusal::Unavailable("the node is overloaded");
 const FAILED: Refusal = Refusal::Unavailable("the node failed to process the request");
-
-impl Refusal {
-    /// The reason as a metric label.
-    pub(super) fn name(&self) -> &'static str {
-        match self {
-            Self::Invalid(error) => error.reason(),
-            Self::Unavailable(_) => "unavailable",
-        }
-    }
-}
 
 impl Receivers {
     pub(crate) fn new(config: &Config, pipeline: Pipeline, metrics: ReceiverMetrics) -> Self {
@@ -123,18 +95,32 @@ impl Receivers {
             next_seq: AtomicU64::new(clock::milliseconds() << SEQ_SHIFT),
         }
     }
+}
 
-    /// Appends to a buffer. Does not wait for memory, because two partial bodies could wait for each other.
-    pub(super) fn append(&self, buffer: &mut Buffer, chunk: &[u8]) -> Result<(), Refusal> {
+impl Backend for Receivers {
+    type Sender = IpAddr;
+    type Permit = Permit;
+
+    fn limits(&self) -> &Limits {
+        &self.limits
+    }
+
+    fn split(permit: &mut Permit, bytes: usize) -> Permit {
+        permit.split(bytes)
+    }
+
+    fn refused(&self, protocol: Protocol, reason: &'static str) {
+        self.metrics.refused(protocol, reason);
+    }
+
+    fn append(&self, buffer: &mut Buffer<Permit>, chunk: &[u8]) -> Result<(), Refusal> {
         let missing = (buffer.bytes.len() + chunk.len()).saturating_sub(buffer.permit.bytes());
         buffer.permit.merge(self.bodies.try_acquire(missing).ok_or(OVERLOADED)?);
         buffer.bytes.extend_from_slice(chunk);
         Ok(())
     }
 
-    /// Runs `decode` with the current time in nanoseconds, and makes its result durable. Returns what was
-    /// stored and what was not.
-    pub(super) async fn store(
+    async fn store(
         self: &Arc<Self>,
         protocol: Protocol,
         sender: IpAddr,
@@ -178,7 +164,9 @@ impl Receivers {
         });
         timeout_at(deadline, work).await.map_err(|_| OVERLOADED)?.map_err(|_| FAILED)?
     }
+}
 
+impl Receivers {
     /// Hands a batch to the ingester. Returns its acknowledgments, or `None` if it is durable already.
     async fn submit(&self, batch: metaflow_wire::Batch) -> Result<Option<AckReceiver>, Refusal> {
         let Pipeline { ingester, memory, .. } = &self.pipeline;

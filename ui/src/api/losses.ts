@@ -20,6 +20,9 @@ const LOSSES: Record<string, string> = {
   host_event_drops:
     "Stack samples and process events dropped for lack of buffer space. Profiles have fewer samples.",
   request_rows: "Requests not logged because of limits.request_rows_max. Metrics still count them.",
+  usage_samples: "Samples of host metrics dropped because processes or containers had too many names.",
+  telemetry_rejected: "Invalid or excess samples, log records and spans. The agent's log names the sender.",
+  log_records: "Syslog messages or journal entries that were too large or arrived too fast. Prefer TCP.",
   excess_sockets: "Traffic on sockets beyond the ebpf.sockets_max limit.",
 };
 

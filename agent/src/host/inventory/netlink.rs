@@ -209,6 +209,18 @@ pub(crate) fn tcp_stats_for(
     Ok(())
 }
 
+/// The inode of a connected TCP socket in this network namespace.
+pub(super) fn tcp_inode(local: SocketAddr, remote: SocketAddr) -> Option<u64> {
+    let netlink = open(Some(netlink::SOCK_DIAG)).ok()?;
+    let mut request = message(GET_SOCKETS, &tcp_request(local, remote));
+    request[6..8].copy_from_slice(&REQUEST.to_ne_bytes());
+    sendto(&netlink, &request, SendFlags::empty(), &SocketAddrNetlink::new(0, 0)).ok()?;
+    let mut buffer = [0; 8 << 10];
+    let (_, length) = recv(&netlink, &mut buffer, RecvFlags::empty()).ok()?;
+    let (_, body) = messages(&buffer[..length.min(buffer.len())]).find(|(kind, _)| *kind == GET_SOCKETS)?;
+    parse_socket(body).filter(|entry| !entry.is_listener).map(|entry| entry.inode)
+}
+
 /// An `inet_diag_req_v2` for one connection.
 fn tcp_request(local: SocketAddr, remote: SocketAddr) -> [u8; 56] {
     let mut body = [0; 56];

@@ -2,6 +2,7 @@
 
 pub(super) mod inherited_ports;
 pub(super) mod namespaces;
+pub(super) mod owner;
 
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr};
 

@@ -63,6 +63,7 @@ fn a_node_cannot_go_beyond_the_host() {
         "ebpf.only_ports = [80, 443]",
         "ebpf.excluded_processes = []",
         "profile.on_cpu = true",
+        r#"metrics.interval = "1s""#,
         "profile.excluded_processes = []",
         &format!(r#"plugins.modules = ["a@{}"]"#, "0".repeat(64)),
     ] {
@@ -113,4 +114,12 @@ fn a_node_cannot_stop_delivery_with_the_flush_interval() {
     let remote = RemoteConfig::parse(r#"spool.flush_interval = "500years""#);
     let error = remote.and_then(|remote| remote.over(&Config::default())).unwrap_err();
     assert!(format!("{error:#}").contains("at most 1m"), "{error:#}");
+}
+
+#[test]
+fn a_node_cannot_open_ports_or_read_files() {
+    for remote in ["receivers.enabled = true", "logs.journal = true", r#"logs.files = [{ path = "/etc/*" }]"#]
+    {
+        assert!(RemoteConfig::parse(remote).unwrap_err().to_string().contains("only be set locally"));
+    }
 }

@@ -35,6 +35,7 @@ const LAYERS: &[(&str, &[&str])] = &[
             "profiling",
             "aggregate",
             "export",
+            "telemetry",
             "runtime",
         ],
     ),

@@ -1,0 +1,259 @@
+//! Resource usage of the host, its containers and its processes, as Prometheus series.
+//!
+//! Names follow OpenTelemetry's semantic conventions. Series describe groups rather than instances, so that
+//! process churn and restarts add none: all processes with one name in one unit or container, or all runs of
+//! one container. Their counters start at zero with the agent, and keep what exited members used.
+
+mod cgroup;
+mod groups;
+mod series;
+mod system;
+#[cfg(test)]
+mod tests;
+
+use std::sync::{Mutex, PoisonError};
+
+use metaflow_receivers::{Batch, Labels};
+use metaflow_wire::Process;
+use rustc_hash::FxHashMap;
+
+use super::inventory::Snapshot;
+use crate::observed::{self, cgroup::Cgroup, proc};
+use groups::{Counters, Groups, Key, Reading};
+pub(crate) use series::Writer;
+
+/// Maximum OOM kills that wait for the next scan.
+const OOM_KILLS_MAX: usize = 1_024;
+/// Scans for which the groups of an exited process are remembered, because its OOM kill is reported later.
+const EXITED_SCANS: u64 = 5;
+const FILE_BYTES_MAX: u64 = 4_096;
+/// Clock ticks per second in /proc, which is the same on every supported architecture.
+const TICKS_PER_SECOND: f64 = 100.0;
+const SHORT_ID_BYTES: usize = 12;
+
+/// The PIDs that the OOM killer chose, on their way from the eBPF programs to [`Usage`].
+#[derive(Debug, Default)]
+pub(crate) struct OomKills(Mutex<Vec<u32>>);
+
+/// Follows the host's processes, and samples their usage.
+#[derive(Default)]
+pub(crate) struct Usage {
+    scans: u64,
+    has_sampled: bool,
+    members: FxHashMap<u32, Member>,
+    /// With the scan that missed them.
+    exited: FxHashMap<u32, (u64, Member)>,
+    processes: Groups,
+    containers: Groups,
+    /// By container ID.
+    runs: FxHashMap<String, Run>,
+}
+
+/// A running process.
+struct Member {
+    process: Process,
+    joined_at: u64,
+    group: Key,
+    container: Option<Key>,
+    /// `None` before the first sample, which only sets the baseline.
+    counters: Option<Counters>,
+}
+
+/// One run of a container.
+struct Run {
+    cgroup: Option<Cgroup>,
+    /// As in [`Member`].
+    counters: Option<Counters>,
+    /// OOM kills as its cgroup and eBPF count them. The cgroup is often gone before it can be read, and eBPF
+    /// may be off, so the higher count applies.
+    oom_kills: [u64; 2],
+    /// The cgroup's count at the last sample.
+    cgroup_oom_kills: Option<u64>,
+}
+
+impl OomKills {
+    pub(crate) fn push(&self, pid: u32) {
+        let mut pids = self.0.lock().unwrap_or_else(PoisonError::into_inner);
+        if pids.len() < OOM_KILLS_MAX {
+            pids.push(pid);
+        }
+    }
+
+    pub(crate) fn take(&self) -> Vec<u32> {
+        std::mem::take(&mut self.0.lock().unwrap_or_else(PoisonError::into_inner))
+    }
+}
+
+impl Usage {
+    /// Notes which processes have started, exited or were killed. `scan` must have only running processes.
+    pub(crate) fn observe(&mut self, scan: &Snapshot, oom_kills: &[u32]) {
+        self.scans += 1;
+        let now = self.scans;
+        let has_exited = |pid: &u32, member: &mut Member| {
+            scan.processes.get(pid).is_none_or(|process| process.start_ticks != member.process.start_ticks)
+        };
+        let exited: Vec<_> = self.members.extract_if(has_exited).collect();
+        for (pid, member) in exited {
+            self.leave(&member);
+            self.exited.insert(pid, (now, member));
+        }
+        oom_kills.iter().for_each(|pid| self.count_oom_kill(*pid));
+        self.exited.retain(|_, (at, _)| now - *at < EXITED_SCANS);
+        for process in scan.processes.values() {
+            let is_same = |Member { process: known, .. }: &Member| {
+                (&known.name, &known.unit, &known.container_id)
+                    == (&process.name, &process.unit, &process.container_id)
+            };
+            if !self.members.get(&process.pid).is_some_and(is_same) {
+                self.join(process, scan);
+            }
+        }
+    }
+
+    /// Reads all counters. `host` has the labels that every series gets.
+    pub(crate) fn sample(&mut self, host: &Labels, time_ms: i64, more: impl FnOnce(&mut Writer)) -> Batch {
+        let mut writer = Writer::new(host, time_ms);
+        system::write(&mut writer);
+        more(&mut writer);
+        self.read_processes();
+        self.read_containers();
+        self.has_sampled = true;
+        let now = time_ms / 1_000;
+        self.processes.report(now, |labels, group| writer.process(labels, group));
+        self.containers.report(now, |labels, group| writer.container(labels, group));
+        writer.finish()
+    }
+
+    fn join(&mut self, process: &Process, scan: &Snapshot) {
+        let baseline = self.has_sampled.then(Counters::default);
+        let container = container_labels(process, scan);
+        let own = [("process_executable_name", &*process.name), ("systemd_unit", &*process.unit)];
+        let labels = container.iter().chain(own).filter(|(_, value)| !value.is_empty()).collect();
+        let group = self.processes.join(labels, "process_executable_name").0;
+        let container = (!container.is_empty()).then(|| {
+            let (key, is_first) = self.containers.join(container, "container_name");
+            // A restarted container may keep its ID, but it gets a new cgroup.
+            if is_first || !self.runs.contains_key(&process.container_id) {
+                let cgroup_oom_kills = self.has_sampled.then_some(0);
+                let run = Run { cgroup: None, counters: baseline, oom_kills: [0; 2], cgroup_oom_kills };
+                self.runs.insert(process.container_id.clone(), run);
+            }
+            key
+        });
+        // After an `exec`, the old groups are left last, so that the container does not seem to restart.
+        let before = self.members.remove(&process.pid).inspect(|before| self.leave(before));
+        let counters = before.map_or(baseline, |before| before.counters);
+        let member = Member { process: process.clone(), joined_at: self.scans, group, container, counters };
+        self.members.insert(process.pid, member);
+    }
+
+    fn leave(&mut self, member: &Member) {
+        self.processes.update(&member.group, |group| group.members -= 1);
+        if let Some(key) = &member.container {
+            self.containers.update(key, |group| group.members -= 1);
+        }
+    }
+
+    fn count_oom_kill(&mut self, pid: u32) {
+        let exited = self.exited.get(&pid).map(|(_, member)| member);
+        let Some(member) = exited.or_else(|| self.members.get(&pid)) else { return };
+        self.processes.update(&member.group, |group| group.oom_kills += 1);
+        if let Some(key) = &member.container {
+            let run = self.runs.get_mut(&member.process.container_id);
+            let added = run.map_or(1, |run| run.add_oom_kills([0, 1]));
+            self.containers.update(key, |group| group.oom_kills += added);
+        }
+    }
+
+    fn read_processes(&mut self) {
+        let pids: Vec<u32> = self.members.keys().copied().collect();
+        for (pid, read) in observed::run_each(&pids, read_process) {
+            let (Some(member), Some((start_ticks, reading))) = (self.members.get_mut(&pid), read) else {
+                continue;
+            };
+            if start_ticks == member.process.start_ticks {
+                let age = self.scans - member.joined_at;
+                self.processes.update(&member.group, |group| {
+                    group.add(&member.process, age, &reading, &mut member.counters);
+                });
+            }
+        }
+    }
+
+    fn read_containers(&mut self) {
+        let mut oldest: FxHashMap<&str, &Member> = FxHashMap::default();
+        for member in self.members.values().filter(|member| member.container.is_some()) {
+            let known = oldest.entry(&member.process.container_id).or_insert(member);
+            if member.process.start_ticks < known.process.start_ticks {
+                *known = member;
+            }
+        }
+        self.runs.retain(|id, _| oldest.contains_key(id.as_str()));
+        for (id, Member { process, container, joined_at, .. }) in oldest {
+            let (Some(run), Some(key)) = (self.runs.get_mut(id), container) else { continue };
+            run.cgroup = run.cgroup.take().or_else(|| Cgroup::of(process.pid, id));
+            let read = run.cgroup.as_ref().and_then(|found| cgroup::read(&|file| found.read(file)));
+            let Some((reading, oom_kills)) = read else {
+                run.cgroup = None;
+                continue;
+            };
+            let before = run.cgroup_oom_kills.replace(oom_kills).unwrap_or(oom_kills);
+            let added = run.add_oom_kills([oom_kills.saturating_sub(before), 0]);
+            self.containers.update(key, |group| {
+                group.oom_kills += added;
+                group.add(process, self.scans - joined_at, &reading, &mut run.counters);
+            });
+        }
+    }
+}
+
+impl Run {
+    /// Returns how many of these kills are new.
+    fn add_oom_kills(&mut self, [by_cgroup, by_ebpf]: [u64; 2]) -> u64 {
+        let [cgroup, ebpf] = self.oom_kills;
+        self.oom_kills = [cgroup + by_cgroup, ebpf + by_ebpf];
+        self.oom_kills[0].max(self.oom_kills[1]) - cgroup.max(ebpf)
+    }
+}
+
+/// What identifies a process's container across restarts. Empty if it is in none.
+pub(crate) fn container_labels(process: &Process, scan: &Snapshot) -> Labels {
+    let id = process.container_id.as_str();
+    let container = scan.containers.get(id);
+    let label = |name: &str| container.and_then(|it| it.labels.get(name)).map_or("", String::as_str);
+    let name = container.map_or("", |it| &it.name);
+    let names = [label("io.kubernetes.container.name"), name, id.get(..SHORT_ID_BYTES).unwrap_or(id)];
+    let labels = [
+        ("container_name", names.into_iter().find(|name| !name.is_empty()).unwrap_or("")),
+        ("k8s_namespace_name", label("io.kubernetes.pod.namespace")),
+        ("k8s_pod_name", label("io.kubernetes.pod.name")),
+        ("k8s_pod_uid", &process.pod_uid),
+    ];
+    labels.into_iter().filter(|(_, value)| !id.is_empty() && !value.is_empty()).collect()
+}
+
+/// A process's start time in ticks, and its usage.
+fn read_process(pid: u32) -> Option<(u64, Reading)> {
+    let stat = proc::text(pid, "stat", FILE_BYTES_MAX)?;
+    // The name may contain anything, so fields are counted from its end. The first one is number 3.
+    let fields: Vec<&str> = stat.rsplit_once(')')?.1.split_ascii_whitespace().collect();
+    let field = |number: usize| fields.get(number - 3)?.parse::<u64>().ok();
+    let io = proc::text(pid, "io", FILE_BYTES_MAX).unwrap_or_default();
+    let [read, written] = ["read_bytes:", "write_bytes:"].map(|name| number(&io, name).unwrap_or(0.0));
+    let [user, system] = [field(14)?, field(15)?].map(|ticks| ticks as f64 / TICKS_PER_SECOND);
+    let reading = Reading {
+        counters: Counters { user, system, throttled: 0.0, read, written },
+        memory: field(24)? as f64 * rustix::param::page_size() as f64,
+        threads: field(20)? as f64,
+        ..Reading::default()
+    };
+    Some((field(22)?, reading))
+}
+
+/// The number after `name` in a file with one name and value per line.
+fn number(text: &str, name: &str) -> Option<f64> {
+    text.lines().find_map(|line| {
+        let mut words = line.split_ascii_whitespace();
+        (words.next()? == name).then(|| words.next()?.parse().ok())?
+    })
+}

@@ -1,0 +1,125 @@
+//! A bounded table of process groups or containers, with their totals. No I/O.
+
+use std::{collections::HashMap, sync::Arc};
+
+use metaflow_receivers::Labels;
+use metaflow_wire::Process;
+
+/// Maximum groups. The members of any others are added up in one group called [`OTHER`].
+pub(super) const GROUPS_MAX: usize = 1_000;
+pub(super) const OTHER: &str = "(other)";
+/// Scans that a member must have run for before its group gets series. This leaves out shell commands.
+pub(super) const AGE_SCANS_MIN: u64 = 3;
+/// How long a group outlives its last member: twice the longest backoff of Kubernetes between restarts.
+const RETENTION_SECONDS: i64 = 600;
+
+pub(super) type Key = Arc<Labels>;
+
+/// CPU time in seconds, and disk I/O in bytes.
+#[derive(Debug, Clone, Copy, Default, PartialEq)]
+pub(super) struct Counters {
+    pub(super) user: f64,
+    pub(super) system: f64,
+    pub(super) throttled: f64,
+    pub(super) read: f64,
+    pub(super) written: f64,
+}
+
+/// The usage of a process, a container or a group. Memory is in bytes.
+#[derive(Debug, Clone, Copy, Default, PartialEq)]
+pub(super) struct Reading {
+    pub(super) counters: Counters,
+    pub(super) memory: f64,
+    pub(super) working_set: f64,
+    /// 0 if there is none.
+    pub(super) memory_limit: f64,
+    pub(super) threads: f64,
+}
+
+#[derive(Debug, Default)]
+pub(super) struct Group {
+    /// Running processes.
+    pub(super) members: u32,
+    /// How often a member started while there was none.
+    pub(super) restarts: u64,
+    pub(super) oom_kills: u64,
+    pub(super) total: Reading,
+    /// The oldest member at the last sample that had one, whose tags the series get.
+    pub(super) leader: Option<Process>,
+    /// Whether `leader` was chosen in this sample.
+    has_leader: bool,
+    is_reported: bool,
+    /// Whether a member has joined since the last sample.
+    has_joined: bool,
+    /// The Unix time of the last sample that it was active at.
+    active_at: i64,
+}
+
+#[derive(Debug, Default)]
+pub(super) struct Groups(HashMap<Key, Group>);
+
+impl Groups {
+    /// Adds a member. Returns its group, and whether it is the only one. `name` is the label that is set to
+    /// [`OTHER`] if the table is full.
+    pub(super) fn join(&mut self, labels: Labels, name: &str) -> (Key, bool) {
+        let has_room = self.0.len() < GROUPS_MAX || self.0.contains_key(&labels);
+        let labels = if has_room { labels } else { [(name, OTHER)].into_iter().collect() };
+        let entry = self.0.entry(Arc::new(labels));
+        let key = Arc::clone(entry.key());
+        let group = entry.and_modify(|group| group.restarts += u64::from(has_room && group.members == 0));
+        let group = group.or_default();
+        (group.members, group.has_joined) = (group.members + 1, true);
+        (key, group.members == 1)
+    }
+
+    pub(super) fn update(&mut self, key: &Key, update: impl FnOnce(&mut Group)) {
+        if let Some(group) = self.0.get_mut(key) {
+            update(group);
+        }
+    }
+
+    /// Ends a sample: passes on the groups that have series, and forgets those that are over.
+    pub(super) fn report(&mut self, now: i64, mut each: impl FnMut(&Labels, &Group)) {
+        self.0.retain(|labels, group| {
+            group.is_reported |= group.oom_kills > 0;
+            if std::mem::take(&mut group.has_joined) || group.members > 0 {
+                group.active_at = now;
+            }
+            if group.is_reported {
+                each(labels, group);
+            }
+            group.total = Reading { counters: group.total.counters, ..Reading::default() };
+            group.has_leader = false;
+            group.members > 0 || (group.is_reported && (now - group.active_at).abs() < RETENTION_SECONDS)
+        });
+    }
+}
+
+impl Group {
+    /// Adds a member's reading to this sample. `age` is in scans, and `last` has its previous counters.
+    pub(super) fn add(&mut self, process: &Process, age: u64, now: &Reading, last: &mut Option<Counters>) {
+        let before = last.unwrap_or(now.counters);
+        let last = last.insert(before);
+        let Reading { counters: sums, memory, working_set, memory_limit, threads } = &mut self.total;
+        for (sum, last, now) in [
+            (&mut sums.user, &mut last.user, now.counters.user),
+            (&mut sums.system, &mut last.system, now.counters.system),
+            (&mut sums.throttled, &mut last.throttled, now.counters.throttled),
+            (&mut sums.read, &mut last.read, now.counters.read),
+            (&mut sums.written, &mut last.written, now.counters.written),
+        ] {
+            // A counter that could not be read is 0.
+            *sum += (now - *last).max(0.0);
+            *last = now.max(*last);
+        }
+        *memory += now.memory;
+        *working_set += now.working_set;
+        *memory_limit += now.memory_limit;
+        *threads += now.threads;
+        self.is_reported |= age >= AGE_SCANS_MIN;
+        let leader = self.leader.as_ref().filter(|_| self.has_leader);
+        if leader.is_none_or(|leader| process.start_ticks < leader.start_ticks) {
+            (self.leader, self.has_leader) = (Some(process.clone()), true);
+        }
+    }
+}

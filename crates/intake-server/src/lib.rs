@@ -1,0 +1,71 @@
+//! Serves third-party telemetry over HTTP and gRPC, in the same way on nodes and agents.
+//!
+//! [`http`] and [`grpc`] read a request within its limits, pass it to a [`Backend`], and respond as the
+//! sender's protocol expects. Listening, authorization and storage are left to the caller.
+
+pub mod grpc;
+pub mod http;
+
+use std::{sync::Arc, time::Duration};
+
+use metaflow_receivers::{Batch, Counts, Error, Limits, Protocol, Rejected};
+
+/// Time for a sender to complete a body or message that it has begun.
+const BODY_TIMEOUT: Duration = Duration::from_secs(30);
+
+pub type Response = ::http::Response<tonic::body::Body>;
+
+/// Provides memory for requests, and makes them durable.
+pub trait Backend: Send + Sync + 'static {
+    /// Who sent a request.
+    type Sender: Clone + Send + Sync;
+    /// Memory that is released on drop.
+    type Permit: Default + Send + 'static;
+
+    fn limits(&self) -> &Limits;
+
+    /// Appends to a buffer. Does not wait for memory, because two partial bodies could wait for each other.
+    fn append(&self, buffer: &mut Buffer<Self::Permit>, chunk: &[u8]) -> Result<(), Refusal>;
+
+    /// Moves up to `bytes` to a new permit.
+    fn split(permit: &mut Self::Permit, bytes: usize) -> Self::Permit;
+
+    /// Runs `decode` with the current time in nanoseconds, and makes its result durable. Returns what was
+    /// stored and what was not.
+    fn store(
+        self: &Arc<Self>,
+        protocol: Protocol,
+        sender: Self::Sender,
+        decode: impl FnOnce(i64, &Limits) -> Result<Batch, Error> + Send + 'static,
+    ) -> impl Future<Output = Result<(Counts, Rejected), Refusal>> + Send;
+
+    /// Counts a refused request.
+    fn refused(&self, protocol: Protocol, reason: &'static str);
+}
+
+/// Why a request was refused as a whole.
+#[derive(Debug, thiserror::Error)]
+pub enum Refusal {
+    #[error(transparent)]
+    Invalid(#[from] Error),
+    /// The sender should retry. Some of its items may have been stored.
+    #[error("{0}; retry later")]
+    Unavailable(&'static str),
+}
+
+/// Received bytes with their memory permit.
+#[derive(Debug, Default)]
+pub struct Buffer<Permit> {
+    pub bytes: Vec<u8>,
+    pub permit: Permit,
+}
+
+impl Refusal {
+    /// The reason as a metric label.
+    pub fn name(&self) -> &'static str {
+        match self {
+            Self::Invalid(error) => error.reason(),
+            Self::Unavailable(_) => "unavailable",
+        }
+    }
+}

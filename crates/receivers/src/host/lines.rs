@@ -1,0 +1,202 @@
+//! Splits a part of a log file into records.
+//!
+//! This keeps no state. A record that may be incomplete is not consumed, and the caller passes it again, so a
+//! file offset is all that it needs to resume.
+
+use std::borrow::Cow;
+
+use serde::Deserialize;
+
+use crate::LogRecord;
+use crate::decode::names;
+
+/// How much of a file to pass at a time. A longer line or record is split.
+pub const WINDOW_BYTES: usize = 256 << 10;
+/// Records per call, since short lines take a hundred times their size.
+const RECORDS_MAX: usize = 4_096;
+/// How far into a record its level is searched for.
+const LEVEL_BYTES_MAX: usize = 160;
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum LineFormat {
+    Plain,
+    /// `TIME STREAM FLAG TEXT`, as containerd and CRI-O write it.
+    Cri,
+    /// Docker's `json-file`.
+    Docker,
+}
+
+/// What may follow the given bytes.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum End {
+    /// More lines of the last record.
+    Growing,
+    /// The rest of the last line.
+    Quiet,
+    /// Nothing.
+    Final,
+}
+
+/// Tells whether a line starts a record.
+type IsStart<'a> = &'a dyn Fn(&[u8]) -> bool;
+
+#[derive(Clone, Copy)]
+pub struct Lines<'a> {
+    pub format: LineFormat,
+    /// With `None`, every line starts a record.
+    pub is_start: Option<IsStart<'a>>,
+    /// The time since the Unix epoch, for lines that have none.
+    pub now_ns: i64,
+}
+
+#[derive(Default)]
+struct Line<'a> {
+    time_ns: Option<i64>,
+    stream: &'static str,
+    text: Cow<'a, [u8]>,
+    /// The runtime has split the line, and the next one continues it.
+    is_partial: bool,
+}
+
+impl Lines<'_> {
+    /// Returns the complete records and the number of bytes that they took. A full window always advances.
+    pub fn decode(&self, bytes: &[u8], end: End) -> (Vec<LogRecord>, usize) {
+        if bytes.len() < WINDOW_BYTES {
+            return self.records(bytes, end);
+        }
+        match self.records(bytes, End::Growing) {
+            (_, 0) => {
+                let complete = bytes.iter().rposition(|byte| *byte == b'\n').map_or(bytes.len(), |at| at + 1);
+                self.records(&bytes[..complete], End::Final)
+            }
+            decoded => decoded,
+        }
+    }
+
+    fn records(&self, bytes: &[u8], end: End) -> (Vec<LogRecord>, usize) {
+        let (mut records, mut open, mut at, mut consumed) = (Vec::new(), None::<Line<'_>>, 0, 0);
+        while let Some((line, length)) = self.joined(&bytes[at..], end) {
+            let is_start = self.is_start.is_none_or(|is_start| is_start(&line.text));
+            match &mut open {
+                Some(open) if !is_start && open.stream == line.stream => {
+                    open.text.to_mut().push(b'\n');
+                    open.text.to_mut().extend_from_slice(&line.text);
+                }
+                _ => {
+                    self.push(&mut records, open.replace(line));
+                    consumed = at;
+                    if records.len() >= RECORDS_MAX {
+                        return (records, consumed);
+                    }
+                }
+            }
+            at += length;
+        }
+        if self.is_start.is_none() || end != End::Growing {
+            self.push(&mut records, open);
+            consumed = at;
+        }
+        (records, consumed)
+    }
+
+    /// The first line as the program wrote it, and its length in the file.
+    fn joined<'b>(&self, bytes: &'b [u8], end: End) -> Option<(Line<'b>, usize)> {
+        let (mut line, mut length) = self.physical(bytes, end)?;
+        while line.is_partial {
+            match self.physical(&bytes[length..], end) {
+                Some((next, more)) if next.stream == line.stream => {
+                    line.text.to_mut().extend_from_slice(&next.text);
+                    (line.is_partial, length) = (next.is_partial, length + more);
+                }
+                None if end != End::Final => return None,
+                _ => break,
+            }
+        }
+        Some((line, length))
+    }
+
+    fn physical<'b>(&self, bytes: &'b [u8], end: End) -> Option<(Line<'b>, usize)> {
+        let length = match bytes.iter().position(|byte| *byte == b'\n') {
+            Some(at) => at + 1,
+            None => Some(bytes.len()).filter(|length| *length > 0 && end == End::Final)?,
+        };
+        // A writer that keeps its offset after a truncation leaves a hole.
+        let text = trim_end(&bytes[bytes[..length].iter().take_while(|byte| **byte == 0).count()..length]);
+        let parsed = match self.format {
+            LineFormat::Plain => None,
+            LineFormat::Cri => cri(text),
+            LineFormat::Docker => docker(text),
+        };
+        Some((parsed.unwrap_or_else(|| Line { text: text.into(), ..Line::default() }), length))
+    }
+
+    fn push(&self, records: &mut Vec<LogRecord>, line: Option<Line<'_>>) {
+        let Some(Line { time_ns, stream, text, is_partial: _ }) = line else { return };
+        let body = String::from_utf8_lossy(&text);
+        let template = LogRecord {
+            time_ns: time_ns.unwrap_or(self.now_ns),
+            severity: level(&body),
+            attributes: super::non_empty(&[("log.iostream", stream)]),
+            ..LogRecord::default()
+        };
+        super::push(records, &template, body.trim_end_matches('\n'));
+    }
+}
+
+fn trim_end(line: &[u8]) -> &[u8] {
+    line.strip_suffix(b"\n").map_or(line, |line| line.strip_suffix(b"\r").unwrap_or(line))
+}
+
+fn cri(line: &[u8]) -> Option<Line<'_>> {
+    let mut fields = line.splitn(4, |byte| *byte == b' ');
+    let time_ns = Some(time(str::from_utf8(fields.next()?).ok()?)?);
+    let (stream, is_partial) = (stream(fields.next()?)?, fields.next()?.starts_with(b"P"));
+    Some(Line { time_ns, stream, text: fields.next().unwrap_or_default().into(), is_partial })
+}
+
+fn docker(line: &[u8]) -> Option<Line<'static>> {
+    #[derive(Deserialize)]
+    struct Entry<'a> {
+        log: String,
+        stream: &'a str,
+        time: &'a str,
+    }
+    let entry: Entry<'_> = serde_json::from_slice(line).ok()?;
+    Some(Line {
+        time_ns: time(entry.time),
+        stream: stream(entry.stream.as_bytes())?,
+        text: trim_end(entry.log.as_bytes()).to_vec().into(),
+        is_partial: !entry.log.ends_with('\n'),
+    })
+}
+
+fn stream(name: &[u8]) -> Option<&'static str> {
+    ["stdout", "stderr"].into_iter().find(|known| known.as_bytes() == name)
+}
+
+fn time(text: &str) -> Option<i64> {
+    text.parse::<jiff::Timestamp>().ok()?.as_nanosecond().try_into().ok()
+}
+
+/// The severity of the first level name that is in capitals, in brackets or after a word such as `level`.
+fn level(body: &str) -> u8 {
+    let head = &body[..body.floor_char_boundary(LEVEL_BYTES_MAX)];
+    let (mut is_announced, mut is_bracketed) = (false, false);
+    for part in head.split_inclusive(|c: char| !c.is_ascii_alphanumeric() && c != '_') {
+        let word = part.trim_end_matches(|c: char| !c.is_ascii_alphanumeric());
+        let is_marked = is_announced || (is_bracketed && part.ends_with(']'));
+        is_bracketed = part.ends_with('[');
+        if word.len() < 3 {
+            is_announced &= word.is_empty();
+            continue;
+        }
+        if is_marked || word.bytes().all(|byte| byte.is_ascii_uppercase()) {
+            let severity = names::severity(word);
+            if severity != 0 {
+                return severity;
+            }
+        }
+        is_announced = ["level", "lvl", "severity"].contains(&word);
+    }
+    0
+}

@@ -1,0 +1,117 @@
+//! Tests of log lines, journal entries and syslog messages.
+
+use super::*;
+
+const NOW: i64 = 1_800_000_000_000_000_000;
+const HOST: Host<'static> = Host { name: "web-1.example", now_ns: NOW, had_pid: &|pid, _| pid == 77 };
+
+fn decode(format: LineFormat, is_multiline: bool, text: &str, end: End) -> (Vec<LogRecord>, usize) {
+    let is_start: &dyn Fn(&[u8]) -> bool = &|line| !line.starts_with(b" ");
+    Lines { format, is_start: is_multiline.then_some(is_start), now_ns: NOW }.decode(text.as_bytes(), end)
+}
+
+#[test]
+fn only_complete_records_are_consumed() {
+    use {End::*, LineFormat::*};
+    let cri = "2026-10-02T14:03:07.5Z stdout P a\n2026-10-02T14:03:08Z stdout F b\n";
+    let docker = "{\"log\":\"a\",\"stream\":\"stderr\",\"time\":\"2026-10-02T14:03:07.5Z\"}\n\
+                  {\"log\":\"b\\r\\n\",\"stream\":\"stderr\",\"time\":\"2026-10-02T14:03:08Z\"}\n";
+    let other_stream = "2026-10-02T14:03:07Z stdout F a\n2026-10-02T14:03:07Z stderr F  b\n";
+    for (format, is_multiline, text, end, bodies, rest) in [
+        (Plain, false, "a\r\n\n\0\0b\nc", Quiet, &["a", "b"][..], "c"),
+        (Plain, false, "a\nc", Final, &["a", "c"], ""),
+        (Plain, true, "a\n b\nc\n d\n", Growing, &["a\n b"], "c\n d\n"),
+        (Plain, true, "a\n b\nc\n d\n e", Quiet, &["a\n b", "c\n d"], " e"),
+        (Cri, false, cri, Growing, &["ab"], ""),
+        (Cri, false, &cri[..34], Quiet, &[], &cri[..34]),
+        (Cri, false, &cri[..34], Final, &["a"], ""),
+        (Cri, true, other_stream, Quiet, &["a", " b"], ""),
+        (Cri, false, "not a CRI line\n", Growing, &["not a CRI line"], ""),
+        (Docker, false, docker, Growing, &["ab"], ""),
+        (Docker, false, "{\"log\":\n", Growing, &["{\"log\":"], ""),
+    ] {
+        let (records, consumed) = decode(format, is_multiline, text, end);
+        let found: Vec<_> = records.iter().map(|record| record.body.as_str()).collect();
+        assert_eq!((&found[..], &text[consumed..]), (bodies, rest), "{text:?} {end:?}");
+    }
+    let record = &decode(Docker, false, docker, Growing).0[0];
+    let expected = (1_790_949_787_500_000_000, Some("stderr"));
+    assert_eq!((record.time_ns, record.attributes.get("log.iostream")), expected);
+}
+
+#[test]
+fn a_huge_line_is_split_without_loss() {
+    let (records, consumed) = decode(LineFormat::Plain, true, &"é".repeat(WINDOW_BYTES / 2), End::Growing);
+    assert_eq!((records.len(), consumed), (4, WINDOW_BYTES));
+    assert!(records.iter().all(|record| record.body.len() == BODY_BYTES_MAX));
+    let (records, consumed) = decode(LineFormat::Plain, false, &"a\n".repeat(WINDOW_BYTES / 2), End::Growing);
+    assert_eq!((records.len(), consumed), (4_096, 8_192));
+}
+
+#[test]
+fn levels_are_recognized_only_where_they_are_marked() {
+    for (line, severity) in [
+        ("2026-10-02 14:03:07 WARN disk almost full", 13),
+        (r#"{"msg":"error page","level": "info"}"#, 9),
+        ("time=1 level=error", 17),
+        ("2026/10/02 14:03:07 [error] 7#7: open() failed", 17),
+        ("GET /error 200", 0),
+        ("HTTP_ERROR_PAGE is not set", 0),
+    ] {
+        assert_eq!(decode(LineFormat::Plain, false, line, End::Final).0[0].severity, severity, "{line}");
+    }
+}
+
+#[test]
+fn syslog_messages_name_their_host_service_and_process() {
+    let check = |message: &str, peer: &str, expected: [&str; 4], time_ns: i64| {
+        let Group { resource, logs, .. } = syslog(message.as_bytes(), peer.parse().unwrap(), HOST);
+        let [host, service, pid] =
+            ["host.name", "service.name", "process.pid"].map(|name| resource.get(name).unwrap_or(""));
+        assert_eq!(([host, service, pid, &logs[0].body], logs[0].time_ns), (expected, time_ns), "{message}");
+        logs[0].clone()
+    };
+    let modern = r#"<11>1 2026-10-02T16:03:07.5+02:00 web-1 shop 77 - [order@1 id="a\"b"] failed"#;
+    let record = check(modern, "::1", [HOST.name, "shop", "77", "failed"], 1_790_949_787_500_000_000);
+    assert_eq!((record.severity, record.attributes.get("order@1.id")), (17, Some("a\"b")));
+    check(
+        "<30>Feb 29 14:03:07 router dhcpd[77]: [eth0] up",
+        "10.0.0.9",
+        ["router", "dhcpd", "", "[eth0] up"],
+        NOW,
+    );
+    check("no header", "10.0.0.9", ["10.0.0.9", "", "", "no header"], NOW);
+}
+
+#[test]
+fn a_syslog_stream_is_split_by_length_or_at_line_ends() {
+    for (stream, expected) in [
+        ("6 <1>a\nb5 <1>", Some(("<1>a\nb", 8))),
+        ("6 <1>a\n", None),
+        ("<1>a\n<1>b", Some(("<1>a", 5))),
+        ("2026 was fine\0", Some(("2026 was fine", 14))),
+        ("12", None),
+    ] {
+        let expected = expected.map(|(message, length)| (message.as_bytes(), length));
+        assert_eq!(syslog_frame(stream.as_bytes()), Ok(expected), "{stream:?}");
+    }
+    assert!(syslog_frame(b"999999999 <1>").is_err());
+    assert_eq!(syslog_frame(&[b'a'; SYSLOG_BYTES_MAX + 1]).unwrap().unwrap().1, SYSLOG_BYTES_MAX);
+}
+
+#[test]
+fn journal_entries_are_trusted_only_as_far_as_journald_vouches_for_them() {
+    let check = |fields: &str, expected: [&str; 4]| {
+        let line = format!(r#"{{"__CURSOR":"s=1","__REALTIME_TIMESTAMP":"5","PRIORITY":"4",{fields}}}"#);
+        let (Group { resource, logs, .. }, cursor) = journal(line.as_bytes(), HOST).unwrap();
+        let [service, pid, container] =
+            ["service.name", "process.pid", "container.id"].map(|name| resource.get(name).unwrap_or(""));
+        assert_eq!([service, pid, container, &logs[0].body], expected);
+        assert_eq!((&*cursor, logs[0].time_ns, logs[0].severity), ("s=1", 5_000, 13));
+    };
+    check(r#""_PID":"77","_SYSTEMD_UNIT":"shop@2.service","MESSAGE":[104,105]"#, ["shop", "77", "", "hi"]);
+    check(r#""_PID":"78","_COMM":"sh","CONTAINER_ID_FULL":"c","MESSAGE":["a","b"]"#, ["sh", "", "", "a\nb"]);
+    let of_docker = r#""_PID":"77","_UID":"0","CONTAINER_ID_FULL":"c","CONTAINER_NAME":"db","MESSAGE":"m""#;
+    check(of_docker, ["db", "", "c", "m"]);
+    assert!(journal(b"-- No entries --", HOST).is_none());
+}
