@@ -39,6 +39,7 @@ use std::{
 };
 
 use arc_swap::ArcSwap;
+use metaflow_schema::retention::Retention;
 use ractor::{Actor, ActorProcessingErr, ActorRef};
 use tokio::{
     sync::Semaphore,
@@ -86,11 +87,14 @@ pub struct Config {
     pub clock: fn() -> u32,
     /// Rows further ahead of the clock are refused.
     pub future_max: Duration,
+    /// Older rows are refused.
+    pub retention: Retention,
 }
 
 impl Config {
     pub fn new(clock: fn() -> u32, future_max: Duration) -> Self {
-        Self { workers: std::thread::available_parallelism().map_or(2, usize::from), clock, future_max }
+        let workers = std::thread::available_parallelism().map_or(2, usize::from);
+        Self { workers, clock, future_max, retention: Retention::default() }
     }
 }
 
@@ -275,7 +279,8 @@ impl Labeler {
             Some(hosts) => RemoteHosts::find(&**hosts, &snapshot, id.agent_id, addresses),
             None => Ok(RemoteHosts::default()),
         })?;
-        let (rows, refused) = timestamps::in_range(rows, (self.config.clock)(), self.config.future_max);
+        let Config { clock, retention, future_max, workers: _ } = &self.config;
+        let (rows, refused) = timestamps::in_range(rows, clock(), retention, *future_max);
         if self.tap.is_open() {
             self.tap.publish(id.agent_id, &rows);
         }

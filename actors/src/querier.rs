@@ -29,6 +29,7 @@ use std::{
 use bytes::Bytes;
 use futures::{Stream, TryStreamExt as _};
 use metaflow_query::{Compiled, IdSet, Ids, Limits, Regexes, Request, Selection, Statement};
+use metaflow_schema::retention::Retention;
 use ractor::{Actor, ActorProcessingErr, ActorRef};
 use serde::de::DeserializeOwned;
 use tokio::{
@@ -141,6 +142,8 @@ pub struct Config {
     pub waiting_max: usize,
     pub timeout: Duration,
     pub memory_bytes: u64,
+    /// Decides which resolution serves an old time range.
+    pub retention: Retention,
 }
 
 /// Why a query failed.
@@ -224,6 +227,11 @@ impl<S: QueryBackend> Querier<S> {
         &self.mailbox
     }
 
+    /// How far back this node takes the tables to reach.
+    pub fn retention(&self) -> Retention {
+        self.config.retention
+    }
+
     /// Number of running queries.
     pub fn running(&self) -> usize {
         self.load.running.load(Relaxed)
@@ -241,12 +249,13 @@ impl<S: QueryBackend> Querier<S> {
         request: &Request<'_>,
     ) -> Result<Rows<R>, Error> {
         let Request { database, now_seconds, timezone, is_multi_region: _ } = *request;
-        let is_multi_region = self.source.is_multi_region();
+        let (is_multi_region, retention) = (self.source.is_multi_region(), self.config.retention);
         let (sql, database, timezone) =
             (sql.to_owned(), database.map(str::to_owned), timezone.map(str::to_owned));
         let compiled = self.compile(move || {
             let (database, timezone) = (database.as_deref(), timezone.as_deref());
-            metaflow_query::compile(&sql, &Request { database, now_seconds, timezone, is_multi_region })
+            let request = Request { database, now_seconds, timezone, is_multi_region };
+            metaflow_query::compile_with(&sql, &request, retention)
         });
         match compiled.await? {
             Compiled::Select(statement) => self.run(statement).await,
@@ -270,7 +279,8 @@ impl<S: QueryBackend> Querier<S> {
         now_seconds: u32,
     ) -> Result<Rows<R>, Error> {
         let request = Request { is_multi_region: self.source.is_multi_region(), ..request_at(now_seconds) };
-        self.run(self.compile(move || selection.compile(&request)).await?).await
+        let retention = self.config.retention;
+        self.run(self.compile(move || selection.compile_with(&request, retention)).await?).await
     }
 
     /// Runs a selection and collects its rows.

@@ -8,10 +8,14 @@ mod client;
 mod damage;
 pub mod embedded;
 mod fence;
+mod lookup;
 mod migrate;
 mod ranges;
 pub mod regions;
 mod resources;
+mod retention;
+mod rollup;
+mod space;
 
 use std::{
     collections::HashSet,
@@ -32,8 +36,12 @@ use client::Client;
 
 pub use damage::BrokenParts;
 pub use fence::{FenceCondition, FencingToken};
+pub use lookup::{StoredSeries, TagValue};
 pub use migrate::Migration;
 pub use ranges::IdRanges;
+pub use retention::{AppliedRetention, SETTING_DAYS};
+pub use rollup::RollupProgress;
+pub use space::{Shortage, StoredPartition};
 
 /// How long [`Store::ping`] waits.
 pub const PING_TIMEOUT: Duration = Duration::from_secs(2);
@@ -309,6 +317,15 @@ fn stored_batches_sql(table: &Table, partition: u32, ids: &[BatchId]) -> String 
         );
     }
     sql
+}
+
+/// The cells of a row that an internal statement returned.
+fn row<const CELLS: usize>(cells: Vec<String>) -> Result<[String; CELLS], Error> {
+    cells.try_into().map_err(|_| Error::Unknown(format!("a result does not have {CELLS} columns")))
+}
+
+fn number<T: std::str::FromStr>(cell: &str) -> Result<T, Error> {
+    cell.parse().map_err(|_| Error::Unknown(format!("a result has {cell:?} instead of a number")))
 }
 
 /// Quotes a string as a SQL literal.

@@ -5,12 +5,13 @@
 //! its memory permit until then, and the queues fit as many batches as the budget admits. On failure: a block
 //! is retried indefinitely with backoff; if the outcome is unknown, the writer looks up which batches were
 //! stored. Only a block that ClickHouse rejects for its content is given up, after bisecting it down to the
-//! offending batch.
+//! offending batch. Some signals can also, or only, go to other [`sinks`].
 
 mod batcher;
 mod block;
 mod insert;
 pub mod metrics;
+pub mod sinks;
 mod store_access;
 
 use std::{future::Future, panic::AssertUnwindSafe, pin::Pin, sync::Arc, time::Duration};
@@ -79,6 +80,8 @@ pub struct Writer {
 pub struct Handle {
     /// In the order of [`TABLES`].
     tables: Arc<[mpsc::Sender<Labeled>]>,
+    /// A signal without a route goes to ClickHouse only.
+    routes: Arc<[sinks::Route]>,
     metrics: Arc<Metrics>,
 }
 
@@ -115,7 +118,7 @@ impl Writer {
                 after_failure.clone(),
             )));
         }
-        Self { handle: Some(Handle { tables: tables.into(), metrics }), batchers }
+        Self { handle: Some(Handle { tables: tables.into(), routes: Arc::default(), metrics }), batchers }
     }
 
     pub fn handle(&self) -> Handle {
@@ -169,8 +172,14 @@ impl Drop for Writer {
 }
 
 impl Handle {
+    /// Sends the signals of these routes to their sinks.
+    pub fn with_routes(self, routes: Vec<sinks::Route>) -> Self {
+        Self { routes: routes.into(), ..self }
+    }
+
     /// Submits a batch. Waits only if the table's queue is full.
     pub async fn write(&self, labeled: Labeled) -> Result<(), Labeled> {
+        let labeled = Labeled { rows: sinks::distribute(&self.routes, labeled.rows), ..labeled };
         let table = labeled.rows.table();
         let queue = TABLES
             .iter()
@@ -185,7 +194,7 @@ impl Handle {
     /// A handle that sends the batches for all tables to one queue.
     #[cfg(test)]
     pub(crate) fn to(queue: &mpsc::Sender<Labeled>) -> Self {
-        Self { tables: TABLES.map(|_| queue.clone()).into(), metrics: Arc::default() }
+        Self { tables: TABLES.map(|_| queue.clone()).into(), routes: Arc::default(), metrics: Arc::default() }
     }
 
     /// The metrics, for callers that must not keep the handle alive.

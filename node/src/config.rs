@@ -4,12 +4,15 @@
 //! at startup with an error that names the key.
 
 mod cluster;
+mod export;
 mod memory;
+mod retention;
 #[cfg(test)]
 mod tests;
 mod tls;
 
 use std::{
+    collections::BTreeMap,
     fs,
     net::{Ipv4Addr, SocketAddr},
     num::NonZeroUsize,
@@ -24,8 +27,11 @@ pub use cluster::Cluster;
 #[cfg(test)]
 pub(crate) use cluster::LABEL_BYTES_MAX;
 pub(crate) use cluster::{WEIGHTS, is_label};
+pub(crate) use export::STORE_SINK;
+pub use export::{ExportProtocol, Exporter, Sinks};
 pub use memory::Memory;
 pub use metaflow_agent_config::Size;
+pub use retention::Retention;
 pub use tls::Tls;
 pub(crate) use tls::{is_local, store as store_tls};
 
@@ -56,6 +62,10 @@ pub struct Config {
     pub memory: Memory,
     pub ingest: Ingest,
     pub receivers: Receivers,
+    pub retention: Retention,
+    pub sinks: Sinks,
+    /// By name.
+    pub exporters: BTreeMap<String, Exporter>,
     pub wal: Wal,
     pub store: Store,
 }
@@ -233,6 +243,9 @@ impl Default for Config {
             memory: Memory::default(),
             ingest: Ingest::default(),
             receivers: Receivers::default(),
+            retention: Retention::default(),
+            sinks: Sinks::default(),
+            exporters: BTreeMap::new(),
             wal: Wal::default(),
             store: Store::Embedded { library: None },
         }
@@ -350,6 +363,9 @@ fn check(config: &Config) -> anyhow::Result<()> {
         memory,
         ingest,
         receivers,
+        retention: _,
+        sinks,
+        exporters,
         wal,
         store,
     } = config;
@@ -381,6 +397,7 @@ fn check(config: &Config) -> anyhow::Result<()> {
         "ingest.future_max is below 1m: current rows could be refused"
     );
     ensure!(receivers.decoders.get() <= 1_024, "receivers.decoders must be 1 to 1024");
+    sinks.check(exporters, *insecure)?;
     ensure!(wal.size_max.0 >= 64 * MIB, "wal.size_max must be at least 64MiB");
     ensure!(
         !cluster.is_multi_node() || matches!(store, Store::Server { .. }),

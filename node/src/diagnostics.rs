@@ -37,9 +37,12 @@ use crate::cluster::drain::LocalStatus;
 use crate::cluster::fleet::Fleet;
 use crate::cluster::membership::Member;
 use crate::config::Config;
+use crate::export;
 use crate::lifecycle::{Deferred, Lifecycle};
+use crate::maintenance::Maintenance;
 use crate::telemetry::events::Events;
 use crate::telemetry::metrics::Metrics;
+use crate::telemetry::receivers::ReceiverMetrics;
 
 pub(crate) use balance::balance;
 pub(crate) use batch::trace;
@@ -77,6 +80,7 @@ pub(crate) struct Components {
     pub(crate) pipeline: Pipeline,
     pub(crate) fleet: Fleet,
     pub(crate) intake: Arc<metaflow_intake::Intake>,
+    pub(crate) receivers: ReceiverMetrics,
     pub(crate) sessions: Sessions,
     /// Returns the number of open ingest streams.
     pub(crate) open_streams: Box<dyn Fn() -> u64 + Send + Sync>,
@@ -88,6 +92,8 @@ pub(crate) struct Pipeline {
     pub(crate) labeler: Arc<labeler::Counters>,
     pub(crate) writer: Arc<writer::Metrics>,
     pub(crate) memory: Memory,
+    pub(crate) maintenance: Maintenance,
+    pub(crate) exporters: Vec<Arc<export::Status>>,
 }
 
 /// What a node can report about itself. The names are part of the node-to-node protocol.

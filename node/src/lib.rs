@@ -8,6 +8,8 @@
 //! - `api` has the gRPC and HTTP servers.
 //! - `diagnostics` inspects this node and gathers the results of the others.
 //! - `cluster` has membership, placement and the calls between nodes.
+//! - `export` sends rows on to other back ends.
+//! - `maintenance` applies the retention and computes rollups.
 //! - `auth`, `telemetry`, `config`, `lifecycle` and `clock` are the foundation.
 
 mod api;
@@ -17,7 +19,9 @@ mod clock;
 pub mod cluster;
 pub mod config;
 mod diagnostics;
+mod export;
 mod lifecycle;
+mod maintenance;
 mod server;
 mod telemetry;
 

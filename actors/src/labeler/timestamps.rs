@@ -13,11 +13,12 @@ use std::{
     time::Duration,
 };
 
+use metaflow_schema::retention::Retention;
+
 use crate::runtime::rows::Rows;
 
 /// Agents whose counts are kept. Beyond this, the one with the oldest refusal is forgotten.
 const AGENTS_MAX: usize = 4_096;
-const DAY_SECONDS: i64 = 86_400;
 
 /// Rows that were refused for their timestamps.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, serde::Serialize)]
@@ -78,9 +79,14 @@ impl Counts {
 }
 
 /// Returns the rows that are in range at `now_seconds`, and the count of the others.
-pub(super) fn in_range(rows: Rows, now_seconds: u32, future_max: Duration) -> (Rows, OutOfRange) {
+pub(super) fn in_range(
+    rows: Rows,
+    now_seconds: u32,
+    retention: &Retention,
+    future_max: Duration,
+) -> (Rows, OutOfRange) {
     let now = i64::from(now_seconds);
-    let first = rows.table().ttl_days.map_or(0, |days| now - i64::from(days) * DAY_SECONDS);
+    let first = retention.first_second(rows.table(), now);
     let last = now.saturating_add_unsigned(future_max.as_secs());
     let mut refused = OutOfRange { last_seconds: now_seconds, ..OutOfRange::default() };
     for second in rows.seconds() {
@@ -110,7 +116,8 @@ mod tests {
         let times = [0, NOW - 86_401, NOW - 86_400, NOW, NOW + 600, NOW + 601, u32::MAX];
         for (table, expired) in [(&NETWORK_MAP_1S, 2), (&NETWORK_MAP_1M, 1)] {
             let rows = Rows::with_columns(table, times.len(), [("time", ColumnData::U32(times.to_vec()))]);
-            let (kept, refused) = in_range(rows.unwrap(), NOW, Duration::from_secs(600));
+            let (kept, refused) =
+                in_range(rows.unwrap(), NOW, &Retention::default(), Duration::from_secs(600));
             assert_eq!(kept.column("time"), Some(&ColumnData::U32(times[expired..5].to_vec())));
             assert_eq!((refused.expired, refused.future), (expired as u64, 2));
         }

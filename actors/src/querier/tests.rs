@@ -49,8 +49,13 @@ const BODY: &[u8] = b"[\"c0\", \"c1\"]\n[\"String\", \"UInt64\"]\n\
     [\"caf\xc3\xa9\", 18446744073709551615]\n[\"\xff\", 0]\n[null, 0]\n";
 
 async fn querier(response: Option<Result<&'static [u8], u32>>) -> Querier<FakeBackend> {
-    let config =
-        Config { running_max: 1, waiting_max: 1, timeout: Duration::from_secs(5), memory_bytes: 1 << 30 };
+    let config = Config {
+        running_max: 1,
+        waiting_max: 1,
+        timeout: Duration::from_secs(5),
+        memory_bytes: 1 << 30,
+        retention: Retention::default(),
+    };
     let supervisor = Supervisor::start().await.unwrap();
     Querier::start(&supervisor, FakeBackend { response, queries: Mutex::default() }, config).await.unwrap()
 }

@@ -125,12 +125,21 @@ impl Client {
     }
 
     pub(super) async fn execute(&self, sql: &str, settings: &[(&'static str, String)]) -> Result<(), Error> {
-        self.body(sql, settings, super::INTERNAL_RESPONSE_BYTES_MAX).await.map(drop)
+        self.execute_within(sql, settings, QUERY_TIMEOUT).await
+    }
+
+    pub(super) async fn execute_within(
+        &self,
+        sql: &str,
+        settings: &[(&'static str, String)],
+        timeout: Duration,
+    ) -> Result<(), Error> {
+        self.body(sql, settings, super::INTERNAL_RESPONSE_BYTES_MAX, timeout).await.map(drop)
     }
 
     /// Runs a statement and returns its rows as strings.
     pub(super) async fn rows(&self, sql: &str, bytes_max: usize) -> Result<Vec<Vec<String>>, Error> {
-        let body = self.body(sql, &[], bytes_max).await?;
+        let body = self.body(sql, &[], bytes_max, QUERY_TIMEOUT).await?;
         let text = String::from_utf8(body)
             .map_err(|_| Error::Unknown("the ClickHouse response is not valid UTF-8".to_owned()))?;
         Ok(text.lines().map(|line| line.split('\t').map(unescaped).collect()).collect())
@@ -141,10 +150,11 @@ impl Client {
         sql: &str,
         settings: &[(&'static str, String)],
         bytes_max: usize,
+        timeout: Duration,
     ) -> Result<Vec<u8>, Error> {
-        tokio::time::timeout(QUERY_TIMEOUT, concat(self.fetch(&self.http(), sql, settings), bytes_max))
+        tokio::time::timeout(timeout, concat(self.fetch(&self.http(), sql, settings), bytes_max))
             .await
-            .unwrap_or_else(|_| Err(Error::Unknown(format!("timed out after {QUERY_TIMEOUT:?}"))))
+            .unwrap_or_else(|_| Err(Error::Unknown(format!("timed out after {timeout:?}"))))
     }
 
     pub(super) fn query(

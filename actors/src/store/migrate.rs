@@ -47,7 +47,7 @@ pub(super) async fn migrate(client: &Client) -> Result<Migration, Error> {
 
 /// Limits how long a statement waits for all servers of a cluster, so that one that is down does not keep
 /// nodes from starting.
-fn ddl_timeout_settings(cluster: Option<&str>) -> Vec<(&'static str, String)> {
+pub(super) fn ddl_timeout_settings(cluster: Option<&str>) -> Vec<(&'static str, String)> {
     if cluster.is_none() {
         return vec![];
     }

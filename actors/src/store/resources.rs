@@ -107,7 +107,8 @@ impl Store {
     /// Deletes unreferenced dictionary entries, their resource metadata older than `version`, and discovered
     /// resources that ended long ago. `epoch` is the current epoch.
     pub async fn delete_expired(&self, epoch: u32, version: u64) -> Result<(), Error> {
-        let (dictionary, over) = ("flow_tag.dictionary", epochs::expired_condition(epoch));
+        let row_days = self.row_days_max().await?;
+        let (dictionary, over) = ("flow_tag.dictionary", epochs::expired_condition(epoch, row_days));
         let count = self.rows(&format!("SELECT count() FROM {dictionary} WHERE {over}")).await?;
         if count.first().and_then(|row| row.first()).is_some_and(|count| count != "0") {
             self.delete(dictionary, &over).await?;
@@ -117,7 +118,7 @@ impl Store {
             "SELECT kind, hex(key) FROM {RESOURCES} FINAL WHERE kind IN ({passing}) AND version < {version} \
              AND (kind, key) NOT IN (SELECT kind, name FROM {dictionary} WHERE kind IN ({passing})) \
              OR until > 0 AND until < now() - INTERVAL {} DAY LIMIT {DELETE_BATCH_SIZE}",
-            epochs::DELETED_RETENTION_DAYS
+            epochs::deleted_days(row_days)
         );
         for _ in 0..DELETE_STATEMENTS_MAX {
             let keys = self.rows(&ended).await?;

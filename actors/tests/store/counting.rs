@@ -2,7 +2,7 @@
 
 use std::collections::BTreeSet;
 
-use metaflow_actors::store::Store;
+use metaflow_actors::store::{RollupProgress, Store};
 use metaflow_schema::enums::L7Protocol;
 use metaflow_schema::enums::ObservationPoint::{self, Client, ClientProcess, Rest, Server, ServerProcess};
 use proptest::{
@@ -263,6 +263,18 @@ async fn every_table_counts_each_request_once() {
         }
     }
     assert!(wrong.is_empty(), "{wrong:#?}");
+
+    // Over a long range, the rollups count exactly as the minutes do.
+    store.roll_up(&mut RollupProgress::default()).await.unwrap();
+    for (table, sum) in [("application_map", "Sum(request), Avg(rrt)"), ("network_map", "Sum(l4_byte)")] {
+        for condition in ["1 = 1".to_owned(), "pid_0 >= 0".to_owned(), format!("time < {}", START + 3_600)] {
+            let query =
+                |of| format!("SELECT server_port, {sum} FROM {table}.{of} WHERE {condition} GROUP BY 1");
+            let hours = query_result(&store, &query("1h")).await;
+            assert!(hours.len() > 20, "{}", query("1h"));
+            assert_eq!(hours, query_result(&store, &query("1m")).await, "{}", query("1h"));
+        }
+    }
     engine.stop().await;
 }
 
@@ -367,6 +379,31 @@ async fn services_use_the_servers_figures_and_edges_the_clients() {
             let query = format!("SELECT {columns} FROM {table} WHERE {filter}");
             assert_eq!(query_result(&store, &query).await.concat().join(" "), expected, "{query}");
         }
+    }
+    engine.stop().await;
+}
+
+#[tokio::test]
+async fn a_span_that_two_nodes_stored_counts_once() {
+    let dir = tempfile::tempdir().unwrap();
+    let (engine, store) = kit::engine(dir.path()).await;
+    // Two spans, one of them resent, and two observed requests on one flow.
+    let rows = ["4, 1, 1, 7", "4, 1, 2, 7", "4, 1, 1, 8", "3, 0, 5, 9", "3, 0, 5, 9"];
+    let rows = rows.map(|row| format!("(toDateTime({START}), {row})")).join(", ");
+    let columns = "time, signal_source, app_service_id, agent_id, flow_id";
+    store.rows(&format!("INSERT INTO flow_log.l7_flow_log ({columns}) VALUES {rows}")).await.unwrap();
+    for (query, expected) in [
+        ("Count(row) FROM l7_flow_log WHERE signal_source = 'otel'", "2"),
+        ("app_service_id, Count(row) FROM l7_flow_log GROUP BY 1", "0 2 1 2"),
+        ("Count(row) FROM l7_flow_log WHERE signal_source = 'otel' GROUP BY auto_service_0", "2"),
+        ("count() FROM (SELECT flow_id FROM l7_flow_log WHERE app_service_id = 1)", "2"),
+        ("agent_id, Count(row) FROM l7_flow_log WHERE app_service_id = 1 GROUP BY 1", "1 2 2 1"),
+    ] {
+        assert_eq!(
+            query_result(&store, &format!("SELECT {query}")).await.concat().join(" "),
+            expected,
+            "{query}"
+        );
     }
     engine.stop().await;
 }

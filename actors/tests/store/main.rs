@@ -20,5 +20,6 @@ mod proxy;
 mod ranges;
 mod refusals;
 mod resources;
+mod retention;
 mod sql;
 mod types;

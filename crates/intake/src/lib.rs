@@ -22,7 +22,7 @@ use std::{
 };
 
 use metaflow_receivers::{Batch, Counts, Error, Labels, Protocol, Reason, Rejected};
-use metaflow_schema::Table;
+use metaflow_schema::{Table, retention::Retention};
 
 pub use series::SenderUsage;
 pub use source::SenderProcess;
@@ -57,6 +57,7 @@ pub struct Arrival {
 #[derive(Debug)]
 pub struct Intake {
     config: Config,
+    retention: Retention,
     series: Mutex<series::ActiveSeries>,
     metadata: Mutex<metrics::MetadataCache>,
     spans: Mutex<spans::RecentSpans>,
@@ -96,7 +97,13 @@ struct Conversion<'a> {
 impl Intake {
     pub fn new(config: Config) -> Self {
         let series = Mutex::new(series::ActiveSeries::new(config.series_max, config.sender_series_max));
-        Self { config, series, metadata: Mutex::default(), spans: Mutex::default() }
+        let retention = Retention::default();
+        Self { config, retention, series, metadata: Mutex::default(), spans: Mutex::default() }
+    }
+
+    /// Rejects items that are older than this, instead of the default retention.
+    pub fn with_retention(self, retention: Retention) -> Self {
+        Self { retention, ..self }
     }
 
     /// Converts one request. This is CPU-bound.
@@ -157,7 +164,7 @@ impl Conversion<'_> {
     /// The Unix times that the table takes.
     fn time_range(&self, table: &Table) -> RangeInclusive<i64> {
         let (now, future_max) = (i64::from(self.now_seconds()), self.intake.config.future_seconds_max);
-        let first = table.ttl_days.map_or(0, |days| now - i64::from(days) * 86_400);
+        let first = self.intake.retention.first_second(table, now);
         first.max(1)..=now.saturating_add_unsigned(future_max).min(u32::MAX.into())
     }
 

@@ -11,6 +11,7 @@ mod tags;
 use std::collections::{BTreeMap, BTreeSet};
 
 use metaflow_query::{Selection, selection::TimeRange};
+use metaflow_schema::retention::Retention;
 use serde::Serialize;
 use serde_json::Value;
 
@@ -31,6 +32,11 @@ pub trait Backend {
 
     /// See [`Source::check_canceled`].
     fn check_canceled(&self) -> Result<(), Error>;
+
+    /// How far back the tables reach.
+    fn retention(&self) -> Retention {
+        Retention::default()
+    }
 }
 
 /// Both kinds of series.

@@ -11,10 +11,10 @@
 -- name | database | datasources | description
 -- l4_flow_log | flow_log | l4_flow_log | Flows: one row per flow per minute, and one when it closes
 -- l7_flow_log | flow_log | l7_flow_log | Requests: one row per request and its response
--- network | flow_metrics | network.1s,network.1m | Network metrics by service
--- network_map | flow_metrics | network_map.1s,network_map.1m | Network metrics by client and service
--- application | flow_metrics | application.1s,application.1m | Request metrics by service
--- application_map | flow_metrics | application_map.1s,application_map.1m | Request metrics by client and service
+-- network | flow_metrics | network.1s,network.1m,network.1h | Network metrics by service
+-- network_map | flow_metrics | network_map.1s,network_map.1m,network_map.1h | Network metrics by client and service
+-- application | flow_metrics | application.1s,application.1m,application.1h | Request metrics by service
+-- application_map | flow_metrics | application_map.1s,application_map.1m,application_map.1h | Request metrics by client and service
 -- in_process | profile | in_process | Profiles: time that a process spent in each call stack, reported every few seconds
 -- file_event | event | file_event | File events: one row per slow read, write or sync
 -- process_event | event | process_event | Process events: one row per start, exec, fatal signal, out-of-memory event and exit

@@ -41,10 +41,10 @@ SELECT body AS c0 FROM telemetry.`logs` WHERE ((level = 5) AND like(body, '%refu
 --> SELECT Count(row) FROM l7_flow_log WHERE signal_source = 'otel'
 -- Metric Count(row) []
 -- at most 10000 rows
-SELECT count() AS c0 FROM flow_log.`l7_flow_log` WHERE (signal_source = 4) LIMIT 10000;
+SELECT count() AS c0 FROM (SELECT * FROM flow_log.`l7_flow_log` WHERE ((signal_source = 4) AND (signal_source != 4)) UNION ALL SELECT * FROM flow_log.`l7_flow_log` WHERE ((signal_source = 4) AND (signal_source = 4)) LIMIT 1 BY flow_id, start_time, span_id) LIMIT 10000;
 
 --> SELECT app_service, Sum(request) FROM l7_flow_log WHERE app_service = 'cart' GROUP BY app_service
 -- Tag app_service []
 -- Metric Sum(request) [requests]
 -- at most 10000 rows
-WITH (SELECT groupArray(id) FROM flow_tag.dictionary WHERE ((kind = 21) AND (name = 'cart'))) AS s0 SELECT n0 AS c0, sum(a0) AS c1 FROM (SELECT g.*, n.name AS n0 FROM (SELECT kind, id, name FROM flow_tag.dictionary WHERE kind = 21) AS n RIGHT ANY JOIN (SELECT app_service_id AS k0, sum(((l7_type IN (0, 2)) * (1 + toUInt64(sampled_out)))) AS a0 FROM flow_log.`l7_flow_log` WHERE (app_service_id IN arrayDistinct(s0)) GROUP BY k0) AS g ON n.id = g.k0) GROUP BY c0 LIMIT 10000;
+WITH (SELECT groupArray(id) FROM flow_tag.dictionary WHERE ((kind = 21) AND (name = 'cart'))) AS s0 SELECT n0 AS c0, sum(a0) AS c1 FROM (SELECT g.*, n.name AS n0 FROM (SELECT kind, id, name FROM flow_tag.dictionary WHERE kind = 21) AS n RIGHT ANY JOIN (SELECT app_service_id AS k0, sum(((l7_type IN (0, 2)) * (1 + toUInt64(sampled_out)))) AS a0 FROM (SELECT * FROM flow_log.`l7_flow_log` WHERE ((app_service_id IN arrayDistinct(s0)) AND (signal_source != 4)) UNION ALL SELECT * FROM flow_log.`l7_flow_log` WHERE ((app_service_id IN arrayDistinct(s0)) AND (signal_source = 4)) LIMIT 1 BY flow_id, start_time, span_id) GROUP BY k0) AS g ON n.id = g.k0) GROUP BY c0 LIMIT 10000;

@@ -9,6 +9,7 @@ use jiff::{
     civil::{DateTime, date},
     tz::{TimeZone, TimeZoneDatabase},
 };
+use metaflow_schema::retention::Retention;
 
 use crate::{Error, Request, error::clip, selection::Literal};
 
@@ -19,6 +20,8 @@ const SECONDS_END: u128 = 100_000_000_000;
 /// The current time and time zone of a query.
 pub(crate) struct Clock {
     pub(crate) now_seconds: u32,
+    /// How far back the tables reach.
+    pub(crate) retention: Retention,
     /// Applies to strings without an explicit offset.
     zone: TimeZone,
     /// Whether any timestamp depended on `zone`. If so, the zone is reported to the client.
@@ -34,7 +37,12 @@ impl Clock {
                     .hint("the timezone parameter must be an IANA name, e.g. Europe/Berlin")
             })?,
         };
-        Ok(Self { now_seconds: request.now_seconds, zone, zone_used: Cell::new(false) })
+        let (now_seconds, retention) = (request.now_seconds, Retention::default());
+        Ok(Self { now_seconds, retention, zone, zone_used: Cell::new(false) })
+    }
+
+    pub(crate) fn with_retention(self, retention: Retention) -> Self {
+        Self { retention, ..self }
     }
 
     /// The time zone, if any timestamp in the query depended on it.

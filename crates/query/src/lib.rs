@@ -28,7 +28,7 @@ pub use id_set::{IdSet, Ids};
 pub use render::Regexes;
 pub use render::distributed::{DISTRIBUTED_SETTINGS, distributed};
 pub use selection::Selection;
-pub use sql::compile;
+pub use sql::{compile, compile_with};
 
 /// Maximum query length. The longest query in a real dashboard is a tenth of this.
 pub const QUERY_BYTES_MAX: usize = 64 * 1024;

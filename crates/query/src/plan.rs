@@ -23,7 +23,7 @@ mod row;
 mod tag;
 mod value;
 
-use metaflow_schema::{Table, catalog::LogicalTable, metrics::Metric};
+use metaflow_schema::{Table, catalog::LogicalTable, metrics::Metric, retention::Retention};
 
 use budget::Budget;
 use filter::Subjects as _;
@@ -63,7 +63,12 @@ struct Planner<'a> {
 impl Selection {
     /// Checks the selection against the catalog and renders it as a ClickHouse statement.
     pub fn compile(&self, request: &Request<'_>) -> Result<Statement, Error> {
-        let clock = Clock::new(request)?;
+        self.compile_with(request, Retention::default())
+    }
+
+    /// Like [`Self::compile`], for tables with this retention instead of the default.
+    pub fn compile_with(&self, request: &Request<'_>, retention: Retention) -> Result<Statement, Error> {
+        let clock = Clock::new(request)?.with_retention(retention);
         compile(self, request, &clock).map(|statement| statement.with_zone_note(&clock))
     }
 }
@@ -111,7 +116,7 @@ fn plan(
     let filters: Vec<&Predicate> = in_range.iter().chain(&selection.filter).collect();
     let range = range::bounds(filters.iter().copied(), clock);
     let width = selection.step.map(bucket::width_micros).transpose()?;
-    let table = source.table(range, width, clock.now_seconds);
+    let table = source.table(range, width, clock);
     let (bucket_micros, widened) = width.map(|width| bucket::align_to_rows(width, table)).unzip();
     let plan_for = |preferred| {
         let budget = statement_budget.clone();
@@ -136,6 +141,7 @@ fn plan(
     if let Some(side) = counting::preferred_side(&plan, is_aggregated) {
         (plan, budget) = plan_for(Some(side))?;
     }
+    plan.registry.merges_spans = counting::counts_spans(&plan, is_aggregated);
     *statement_budget = budget;
     let notes = widened.flatten().into_iter().chain(source.note(range, width.is_some(), table)).collect();
     Ok((plan, notes))

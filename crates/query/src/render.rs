@@ -105,6 +105,8 @@ pub(crate) struct Registry {
     pub(crate) aggregates: Vec<Aggregate>,
     lookups: Vec<Lookup>,
     pub(crate) peers: Option<peers::Peers>,
+    /// Whether a span that was stored several times is read once.
+    pub(crate) merges_spans: bool,
     /// A row filter applied to aggregates registered from now on. `None` means all rows.
     pub(crate) condition: Option<Sql>,
 }

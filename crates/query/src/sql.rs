@@ -13,6 +13,7 @@ mod statement;
 mod syntax;
 mod tokens;
 
+use metaflow_schema::retention::Retention;
 use sqlparser::tokenizer::{Location, Span};
 
 use crate::{
@@ -25,9 +26,14 @@ use crate::{
 use lower::Context;
 use statement::{Explain, Statement};
 
-/// Compiles one SQL statement.
+/// Compiles one SQL statement, for tables with the default retention.
 pub fn compile(sql: &str, request: &Request<'_>) -> Result<Compiled, Error> {
-    compile_statement(sql, request).map_err(|error| suggest_quoting(sql, error))
+    compile_with(sql, request, Retention::default())
+}
+
+/// Like [`compile`], for tables with this retention.
+pub fn compile_with(sql: &str, request: &Request<'_>, retention: Retention) -> Result<Compiled, Error> {
+    compile_statement(sql, request, retention).map_err(|error| suggest_quoting(sql, error))
 }
 
 impl Selection {
@@ -40,8 +46,8 @@ impl Selection {
     }
 }
 
-fn compile_statement(sql: &str, request: &Request<'_>) -> Result<Compiled, Error> {
-    let clock = Clock::new(request)?;
+fn compile_statement(sql: &str, request: &Request<'_>, retention: Retention) -> Result<Compiled, Error> {
+    let clock = Clock::new(request)?.with_retention(retention);
     let compiled = match statement::parse(sql)? {
         Statement::Query { query, explain, series_limits } => {
             let composer = Composer::new(request, &clock);

@@ -110,6 +110,13 @@ const ID_RANGES_COLUMNS: &str = "\n(\n    `node` UInt16,\n    `number` UInt32,\n
 const ID_RANGES_ORDER: &str =
     "\nORDER BY (node, number)\nCOMMENT 'ID ranges reserved by each incarnation of a node'";
 
+/// Each node's retention settings. `version` is when it recorded them, in Unix milliseconds, and 0 days mean
+/// that the node is gone.
+pub const RETENTION: &str = "flow_tag.retention";
+const RETENTION_COLUMNS: &str =
+    "\n(\n    `node` UInt16,\n    `signal` String,\n    `days` UInt32,\n    `version` UInt64\n)\n";
+const RETENTION_ORDER: &str = "\nORDER BY (node, signal)\nCOMMENT 'Retention settings of each node'";
+
 /// All DDL statements in execution order, for a single server or the named ClickHouse cluster.
 pub fn statements(cluster: Option<&str>) -> Vec<String> {
     let on = on_cluster(cluster);
@@ -132,6 +139,10 @@ pub fn statements(cluster: Option<&str>) -> Vec<String> {
     let shared = engine(Engine::ReplacingMergeTree, SHARED_NAMES, cluster, Replication::Everywhere);
     statements.push(format!(
         "CREATE TABLE IF NOT EXISTS {SHARED_NAMES}{on}{SHARED_NAMES_COLUMNS}{shared}{SHARED_NAMES_ORDER}"
+    ));
+    let retention = engine(Engine::VersionedReplacingMergeTree, RETENTION, cluster, Replication::Everywhere);
+    statements.push(format!(
+        "CREATE TABLE IF NOT EXISTS {RETENTION}{on}{RETENTION_COLUMNS}{retention}{RETENTION_ORDER}"
     ));
     statements.push(format!("CREATE VIEW IF NOT EXISTS {IDS}{on}{IDS_QUERY}"));
     statements.push(format!("CREATE DICTIONARY IF NOT EXISTS flow_tag.names{on}{NAMES_DICTIONARY}"));
@@ -204,6 +215,11 @@ pub fn declare_projection(Projection { name, columns, order_by }: &Projection) -
     format!("PROJECTION {name} (SELECT {} ORDER BY {order_by})", columns.join(", "))
 }
 
+/// The TTL clause for `CREATE TABLE` and `ALTER TABLE ... MODIFY`.
+pub fn ttl(days: u32) -> String {
+    format!("TTL toDateTime(time) + INTERVAL {days} DAY")
+}
+
 /// Table settings that make acknowledged inserts survive a power loss. Inserts take about a third longer.
 const FSYNC_SETTINGS: &str = "fsync_after_insert = 1, fsync_part_directory = 1";
 
@@ -222,10 +238,7 @@ pub fn create_table(table: &Table, cluster: Option<&str>) -> String {
         Partition::Day => "\nPARTITION BY toStartOfDay(time)",
         Partition::None => "",
     };
-    let ttl = table
-        .ttl_days
-        .map(|days| format!("\nTTL toDateTime(time) + INTERVAL {days} DAY"))
-        .unwrap_or_default();
+    let ttl = table.ttl_days.map(|days| format!("\n{}", ttl(days))).unwrap_or_default();
     format!(
         "CREATE TABLE IF NOT EXISTS {}.`{}`{}\n(\n{}\n)\n{engine}{partition}\nORDER BY ({}){ttl}\n\
          SETTINGS {window}_deduplication_window = {DEDUPLICATION_WINDOW}, ttl_only_drop_parts = 1, \

@@ -9,26 +9,35 @@ use crate::enums::Kind;
 
 /// Length of an epoch in days.
 const EPOCH_DAYS: u32 = 10;
-/// Epochs until an unused ID is dropped. Rows are retained for three, and a node may keep using an ID for one
-/// more if its clock is wrong or nothing triggers a check.
-const RETENTION_EPOCHS: u32 = 5;
+/// Epochs that an ID is kept beyond the row retention: it is used until the end of the epoch in which it was
+/// reported, and for one more if a node's clock is wrong or nothing triggers a check.
+const MARGIN_EPOCHS: u32 = 2;
+/// An unused ID is kept for at least this many epochs, however short the retention.
+const KEPT_EPOCHS_MIN: u32 = 5;
+
+/// Epochs until an unused ID is dropped, if rows exist for up to `row_days`.
+fn kept_epochs(row_days: u32) -> u32 {
+    (row_days.div_ceil(EPOCH_DAYS) + MARGIN_EPOCHS).max(KEPT_EPOCHS_MIN)
+}
 
 /// Days after a resource is deleted until no row can reference its ID.
-pub const DELETED_RETENTION_DAYS: u32 = RETENTION_EPOCHS * EPOCH_DAYS;
+pub fn deleted_days(row_days: u32) -> u32 {
+    kept_epochs(row_days) * EPOCH_DAYS
+}
 
 /// The epoch that contains a Unix second.
 pub const fn epoch_of(seconds: u32) -> u32 {
     seconds / (EPOCH_DAYS * 86_400)
 }
 
-/// Whether an ID last reported in epoch `last_used` has expired.
-pub const fn is_expired(last_used: u32, now: u32) -> bool {
-    last_used + RETENTION_EPOCHS < now
+/// Whether an ID last reported in epoch `last_used` has expired under the shortest retention.
+pub const fn may_be_expired(last_used: u32, now: u32) -> bool {
+    last_used + KEPT_EPOCHS_MIN < now
 }
 
 /// A SQL condition that matches expired dictionary rows. Epoch 0 never expires.
-pub fn expired_condition(now: u32) -> String {
-    format!("term > 0 AND term + {RETENTION_EPOCHS} < {now}")
+pub fn expired_condition(now: u32, row_days: u32) -> String {
+    format!("term > 0 AND term + {} < {now}", kept_epochs(row_days))
 }
 
 /// The garbage-collected kinds as a SQL list of numbers.
@@ -40,12 +49,12 @@ pub fn collectable_kinds() -> String {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::TABLES;
 
     #[test]
     fn ids_outlive_the_rows_that_reference_them() {
-        let rows = TABLES.iter().filter_map(|table| table.ttl_days).max().unwrap();
-        // An ID may be used for one epoch after it was reported, and is kept for the epochs in between.
-        assert!(rows <= (RETENTION_EPOCHS - 2) * EPOCH_DAYS, "rows are kept for {rows} days");
+        for rows in 0..=crate::retention::DAYS_MAX {
+            // An ID may be used for one epoch after it was reported, and is kept for the epochs in between.
+            assert!(rows <= (kept_epochs(rows) - 2) * EPOCH_DAYS, "rows are kept for {rows} days");
+        }
     }
 }

@@ -15,6 +15,8 @@ pub mod histogram;
 pub mod metrics;
 pub mod origin;
 pub mod reference;
+pub mod retention;
+pub mod rollup;
 pub mod rows;
 pub mod tables;
 pub mod tags;

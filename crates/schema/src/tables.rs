@@ -133,6 +133,7 @@ pub struct Table {
     pub engine: Engine,
     pub replication: Replication,
     pub partition: Partition,
+    /// The default retention; see [`crate::retention`].
     pub ttl_days: Option<u32>,
     /// Sort key. It starts with the service, which most queries filter by. Sorting by instance (`server_key`,
     /// `client_key`) makes all tags compress well, and a short period before that keeps time ranges cheap.
@@ -258,7 +259,7 @@ impl Table {
 
     /// Whether rows carry their batch's idempotency key. If not, the table itself replaces repeated rows.
     pub fn has_ledger(&self) -> bool {
-        self.columns().iter().any(|column| column.role == Role::Ledger)
+        self.number != 0 && self.columns().iter().any(|column| column.role == Role::Ledger)
     }
 
     /// Finds a table by its number in batches.
@@ -299,6 +300,7 @@ const fn map_order(period: &'static str) -> [&'static str; 10] {
 }
 const MINUTE: &str = "toStartOfMinute(time)";
 const MAP_ORDER_1M: &[&str] = &map_order("toStartOfFifteenMinutes(time)");
+const MAP_ORDER_1H: &[&str] = &map_order("toStartOfDay(time)");
 const LOG_ORDER: &[&str] =
     &["auto_service_type_1", "auto_service_id_1", "l7_protocol", MINUTE, "server_key", "client_key", "time"];
 const EVENT_ORDER: &[&str] = &["auto_service_type", "auto_service_id", "time"];
@@ -517,8 +519,25 @@ pub static APPLICATION_MAP_1M: Table = per_minute(
     "Request metrics by client and service, per minute.",
 );
 
+/// The hourly variant of a metric table, retained for a year. Nodes compute its rows ([`crate::rollup`]).
+const fn per_hour(table: Table, name: &'static str, doc: &'static str) -> Table {
+    let (interval, ttl_days) = (Some(3_600), Some(365));
+    let (partition, order_by) = (Partition::Day, MAP_ORDER_1H);
+    Table { name, doc, number: 0, interval, partition, ttl_days, order_by, ..table }
+}
+
+/// Hourly rollups of the metric tables.
+pub static NETWORK_MAP_1H: Table = Table {
+    parts: &[NETWORK_MAP.parts[0], NETWORK_MAP.parts[1], NETWORK_MAP.parts[2], LINK, (sides::ROLLUP, 0)],
+    ..per_hour(NETWORK_MAP, "network_map.1h", "Network metrics by client and service, per hour.")
+};
+pub static APPLICATION_MAP_1H: Table = Table {
+    parts: &[APPLICATION_MAP.parts[0], LINK, (sides::ROLLUP, 0)],
+    ..per_hour(APPLICATION_MAP, "application_map.1h", "Request metrics by client and service, per hour.")
+};
+
 /// All tables.
-pub static TABLES: [&Table; 15] = [
+pub static TABLES: [&Table; 17] = [
     &L4_FLOW_LOG,
     &L7_FLOW_LOG,
     &NETWORK_MAP_1S,
@@ -534,4 +553,6 @@ pub static TABLES: [&Table; 15] = [
     &EXEMPLARS,
     &LOGS,
     &DICTIONARY,
+    &NETWORK_MAP_1H,
+    &APPLICATION_MAP_1H,
 ];

@@ -37,8 +37,6 @@ use crate::telemetry::receivers::ReceiverMetrics;
 
 /// Time from a complete request to its response. Most senders give up after 10 to 30 seconds.
 const STORE_TIMEOUT: Duration = Duration::from_secs(20);
-/// Memory for request bodies: four of the largest.
-const BODIES_BYTES: usize = 64 << 20;
 /// Sequence numbers start at the Unix time in milliseconds, shifted by this. No incarnation of a node can
 /// reach those of the next one, even if the data directory is lost.
 const SEQ_SHIFT: u32 = 20;
@@ -83,11 +81,12 @@ impl Receivers {
             sender_series_max: config.receivers.sender_series_max,
             future_seconds_max: config.ingest.future_max.as_secs(),
         });
+        let memory = config.memory_split().receivers;
         Self {
-            intake: Arc::new(intake),
-            limits: Limits::default(),
+            intake: Arc::new(intake.with_retention(config.retention.days)),
+            limits: memory.limits,
             metrics,
-            bodies: Budget::new(BODIES_BYTES),
+            bodies: Budget::new(memory.bodies),
             decoders: Arc::new(Semaphore::new(config.receivers.decoders.get())),
             pipeline,
             name,
@@ -140,8 +139,10 @@ impl Backend for Receivers {
                 let now_ns = clock::nanoseconds();
                 intake.convert(decode(now_ns, &limits)?, Arrival { protocol, sender, now_ns })
             };
+            let converted = spawn_blocking(convert).await.map_err(|_| FAILED)?;
             let Converted { outputs, accepted, rejected } =
-                spawn_blocking(convert).await.map_err(|_| FAILED)??;
+                converted.inspect_err(|error| this.metrics.blame(sender, error.reason()))?;
+            rejected.iter().for_each(|(reason, _)| this.metrics.blame(sender, reason.name()));
             let mut pending = Vec::with_capacity(outputs.len());
             let submitting = async {
                 for Output { batch, receipt } in outputs {

@@ -4,9 +4,10 @@
 //! take at most 64 MiB per running query.
 
 use anyhow::ensure;
+use metaflow_receivers::Limits;
 use serde::Deserialize;
 
-use super::{GIB, MIB, Size};
+use super::{Config, GIB, MIB, Size};
 
 /// Baseline for the program itself: code, runtime, connections, a small cluster's tag values and inventory,
 /// and allocator overhead. Measured: 50 MiB resident after startup, all included.
@@ -20,6 +21,13 @@ const DATABASE_MIN: u64 = 32 * MIB;
 /// others.
 const ROWS_MIN: u64 = 64 * MIB;
 const BUDGET_MIN: u64 = PROGRAM + DATABASE_MIN + ROWS_MIN;
+/// Memory for request bodies with the receivers' full limits: four of the largest.
+const BODIES: u64 = 64 * MIB;
+/// Memory to decode the largest request and convert it to batches.
+const DECODER: u64 = 150 * MIB;
+/// The receivers get at most this fraction of what rows would get, and leave them at least [`ROWS_KEPT`].
+const RECEIVERS_DIVISOR: u64 = 3;
+const ROWS_KEPT: u64 = 128 * MIB;
 
 /// Memory settings for the node process.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Deserialize)]
@@ -31,13 +39,22 @@ pub struct Memory {
 }
 
 /// The parts of the budget, in bytes.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+#[derive(Debug, Clone, PartialEq, Eq)]
 pub(crate) struct Split {
     pub(crate) total: usize,
     /// For rows in flight between the socket and ClickHouse.
     pub(crate) rows: usize,
     /// For the local database's buffers and cache.
     pub(crate) database: usize,
+    pub(crate) receivers: ReceiverMemory,
+}
+
+/// The limits that keep the receivers within their part of the budget.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub(crate) struct ReceiverMemory {
+    /// For all bodies that are being received.
+    pub(crate) bodies: usize,
+    pub(crate) limits: Limits,
 }
 
 impl Memory {
@@ -49,18 +66,32 @@ impl Memory {
         );
         Ok(())
     }
+}
 
+impl Config {
     /// Divides the configured budget, or this machine's default.
-    pub(crate) fn split(&self) -> Split {
-        split(self.budget.map_or_else(default_budget, |size| size.0))
+    pub(crate) fn memory_split(&self) -> Split {
+        let total = self.memory.budget.map_or_else(default_budget, |size| size.0);
+        split(total, self.receivers.decoders.get() as u64)
     }
 }
 
-fn split(total: u64) -> Split {
+fn split(total: u64, decoders: u64) -> Split {
     let database = (total / 8).clamp(DATABASE_MIN, DATABASE_MAX);
-    let rows = total.saturating_sub(PROGRAM + database).max(ROWS_MIN);
+    let rest = total.saturating_sub(PROGRAM + database).max(ROWS_MIN);
+    let eighth = (BODIES + decoders * DECODER) / 8;
+    let eighths = ((rest / RECEIVERS_DIVISOR).min(rest.saturating_sub(ROWS_KEPT)) / eighth).min(8);
     let bytes = |size| usize::try_from(size).unwrap_or(usize::MAX);
-    Split { total: bytes(total), rows: bytes(rows), database: bytes(database) }
+    // The smallest budgets have no room for receivers, which then get the lowest limits on top of it.
+    let (scaled, full) = (|size: usize| size / 8 * bytes(eighths.max(1)), Limits::default());
+    let limits = Limits {
+        body_bytes_max: scaled(full.body_bytes_max),
+        decompressed_bytes_max: scaled(full.decompressed_bytes_max),
+        decoded_bytes_max: scaled(full.decoded_bytes_max),
+        ..full
+    };
+    let receivers = ReceiverMemory { bodies: scaled(bytes(BODIES)), limits };
+    Split { total: bytes(total), rows: bytes(rest - eighths * eighth), database: bytes(database), receivers }
 }
 
 fn default_budget() -> u64 {
@@ -76,10 +107,17 @@ mod tests {
     #[test]
     fn budget_is_split_with_most_going_to_rows() {
         let mib = |size: u64| usize::try_from(size * MIB).unwrap();
-        for (total, rows, database) in [(160, 64, 32), (192, 96, 32), (1024, 832, 128), (65_536, 65_344, 128)]
-        {
-            let expected = Split { total: mib(total), rows: mib(rows), database: mib(database) };
-            assert_eq!(split(total * MIB), expected);
+        for (total, decoders, rows, database, body) in [
+            (160, 2, 64, 32, 2),
+            (192, 2, 96, 32, 2),
+            (1_024, 2, 559, 128, 12),
+            (1_024, 1, 618, 128, 16),
+            (65_536, 2, 64_980, 128, 16),
+        ] {
+            let split = split(total * MIB, decoders);
+            assert_eq!([split.total, split.rows, split.database], [total, rows, database].map(mib));
+            let ReceiverMemory { bodies, limits } = split.receivers;
+            assert_eq!([limits.body_bytes_max, bodies], [body, 4 * body].map(mib));
         }
     }
 }

@@ -19,6 +19,24 @@ fn the_sample_file_shows_exactly_the_defaults() {
 }
 
 #[test]
+fn mistakes_in_sinks_and_exporters_are_named() {
+    for (sinks, exporter, expected) in [
+        ("logs = []", "protocol = 'otlp', url = 'http://localhost'", "sinks.logs is empty"),
+        ("logs = ['b']", "protocol = 'otlp', url = 'http://localhost'", "no exporters.b"),
+        ("logs = ['store']", "protocol = 'otlp', url = 'http://localhost'", "gets no data"),
+        ("logs = ['a']", "protocol = 'remote_write', url = 'http://localhost'", "only metrics"),
+        ("logs = ['a']", "protocol = 'otlp', url = 'http://far'", "unencrypted"),
+        ("logs = ['a']", "protocol = 'otlp', url = 'https://far'", "exporters.a.ca"),
+        ("logs = ['a']", "protocol = 'otlp', url = 'http://u:p@localhost'", "token_file"),
+        ("logs = ['a']", "protocol = 'otlp', url = 'http://localhost/v1/logs'", "base URL"),
+    ] {
+        let config = parse(&format!("sinks.{sinks}\nexporters.a = {{ {exporter} }}")).unwrap();
+        let error = format!("{:#}", check(&config).unwrap_err());
+        assert!(error.contains(expected), "{error}");
+    }
+}
+
+#[test]
 fn errors_name_the_unknown_or_unsafe_key() {
     let cases = [
         ("node_id = 0", "node_id"),
@@ -61,6 +79,10 @@ fn errors_name_the_unknown_or_unsafe_key() {
         ("query.memory = '1MiB'", "query.memory"),
         ("memory.budget = '1MiB'", "memory.budget"),
         ("wal.size_max = '1 banana'", "size_max"),
+        ("retention.log = '1d'", "retention.log,"),
+        ("retention.logs = '12h'", "retention.logs"),
+        ("retention.logs = '11y'", "retention.logs"),
+        ("retention.minute_metrics = '2y'", "retention.hour_metrics"),
         ("log.level = 'loud'", "loud"),
         ("store.mode = 'paper'", "paper"),
         ("store.mode = 'embedded'\nstore.urls = []", "urls"),

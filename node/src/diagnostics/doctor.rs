@@ -6,9 +6,12 @@
 
 mod agents;
 mod cardinality;
+mod exporters;
 mod host;
 mod network;
+mod retention;
 mod rules;
+mod senders;
 mod series;
 mod store;
 mod timestamps;
@@ -43,13 +46,17 @@ pub(super) async fn run_checks(
     checks.extend(
         store::store(&config.store, has_sandbox, running.clone().map(|running| &running.store)).await,
     );
-    if let Ok(Components { controller, dictionary, pipeline, fleet, store, intake, .. }) = running {
+    if let Ok(Components { controller, dictionary, pipeline, fleet, store, intake, receivers, .. }) = running
+    {
         checks.extend(store::regions(&membership.view().borrow(), &store.topology()));
         checks.extend(store::state(&pipeline.ingester, dictionary));
         checks.push(store::lag(&pipeline.ingester, config.ingest.lag_max).await);
+        checks.extend(retention::checks(&pipeline.maintenance.status(), clock::seconds()));
+        checks.extend(pipeline.exporters.iter().map(|status| exporters::check(status, clock::seconds())));
         checks.push(cardinality::limits(dictionary, controller).await);
         checks.push(timestamps::refused_rows(&pipeline.labeler, controller).await);
         checks.extend(series::limits(intake.senders(clock::seconds())));
+        checks.extend(senders::refused(receivers.offenses(), clock::seconds()));
         let has_dead_nodes = membership.view().borrow().dead().next().is_some();
         checks.extend(agents::fleet(fleet, has_dead_nodes).await);
         checks.extend(agents::faults(controller).await);

@@ -13,6 +13,8 @@ use metaflow_schema::TABLES;
 
 use crate::api::grpc::Streams;
 use crate::cluster::agent_sessions::Sessions;
+use crate::export;
+use crate::maintenance::Maintenance;
 use crate::telemetry::metrics::Reading;
 
 /// The components whose counters are exported.
@@ -27,6 +29,8 @@ pub(super) struct ActorMetrics {
     pub(super) ingester: ingester::Ingester,
     pub(super) labeler: Arc<labeler::Counters>,
     pub(super) writer: Arc<writer::Metrics>,
+    pub(super) maintenance: Maintenance,
+    pub(super) exporters: Vec<Arc<export::Status>>,
     pub(super) streams: Arc<Streams>,
     pub(super) sessions: Sessions,
     pub(super) intake: Arc<metaflow_intake::Intake>,
@@ -83,6 +87,8 @@ impl ActorMetrics {
         self.read_wal(out);
         self.read_labeler(out);
         self.read_writer(out);
+        self.maintenance.readings(out);
+        export::readings(&self.exporters, out);
         self.read_dictionary(out);
     }
 

@@ -25,6 +25,8 @@ use super::resources;
 use crate::{
     clock,
     config::{self, Config},
+    export::Exporters,
+    maintenance::Maintenance,
 };
 
 /// Retry interval for claiming an ID range.
@@ -53,6 +55,8 @@ pub(super) struct Pipeline {
     pub(super) registry: Registry,
     pub(super) writer: Arc<writer::Metrics>,
     pub(super) ingester: Ingester,
+    pub(super) maintenance: Maintenance,
+    pub(super) exporters: Exporters,
     to_labeler: Mailbox<Accepted>,
     writer_tasks: Writer,
     /// Claims new ID ranges before the current ones run out.
@@ -60,6 +64,8 @@ pub(super) struct Pipeline {
     /// Background tasks: write resource metadata, load changed records, send overrides to the controller,
     /// and garbage-collect the dictionary.
     _background_tasks: [AbortOnDropHandle<()>; 4],
+    /// Starts after the writer, which kills this node's running statements.
+    _maintaining: AbortOnDropHandle<()>,
 }
 
 impl Pipeline {
@@ -71,24 +77,22 @@ impl Pipeline {
         memory: Memory,
     ) -> anyhow::Result<Self> {
         let node_id = NodeId::new(config.node_id).context("node_id is out of range")?;
+        let maintenance = Maintenance::new(store.clone(), config.node_id, config.retention.clone()).await;
         let dictionary = open_dictionary(node_id, disk.clone(), &store, config).await?;
         let registry = Registry::new(dictionary.records().clone());
         let is_shared = config.cluster.is_multi_node();
         let supervisor = Supervisor::start().await?;
-        let controller = controller::Config {
-            clock: clock::seconds,
-            publishes_hosts: is_shared,
-            ..controller::Config::default()
-        };
-        let controller = Controller::start(&supervisor, controller, disk.clone(), dictionary.clone())
-            .await
-            .context("failed to start the controller")?;
+        let controller =
+            Controller::start(&supervisor, controller_config(is_shared), disk.clone(), dictionary.clone())
+                .await
+                .context("failed to start the controller")?;
         let to_labeler = Mailbox::default();
         let log =
             ingester::Config { wal_bytes_max: config.wal.size_max.0, keep_free: config.wal.keep_free.0 };
         let ingester = Ingester::new(disk, &log, memory, to_labeler.clone());
         let again = ingester.replay_callback();
         let before_insert = before_insert(dictionary.clone(), store.clone());
+        let (exporters, routes) = Exporters::start(config, &store, &before_insert)?;
         let writer = writer::Config { is_shared, ..writer::Config::default() };
         let id_ranges = store.id_ranges(node_id);
         let resources = resources::copy_to_store(controller.resources().clone(), store.clone());
@@ -97,21 +101,19 @@ impl Pipeline {
         let mut settings = dictionary.records().settings();
         let overrides = overrides::from_settings(&settings.borrow_and_update());
         controller.set_overrides(overrides.clone()).await.context("failed to apply service overrides")?;
-        let overridden = watch_overrides(controller.clone(), settings, overrides);
-        let forgetting = run_gc_loop(dictionary.clone(), store.clone());
         let background_tasks = [
             tokio::spawn(resources),
             tokio::spawn(resources::follow(controller.clone(), store.clone())),
-            tokio::spawn(overridden),
-            tokio::spawn(forgetting),
+            tokio::spawn(watch_overrides(controller.clone(), settings, overrides)),
+            tokio::spawn(run_gc_loop(dictionary.clone(), store.clone())),
         ];
         let writer_tasks =
             Writer::start(store, writer, before_insert, ingester.report(), again.clone()).await;
         let mut labeler = Labeler::new(
-            labeler::Config::new(clock::seconds, config.ingest.future_max),
+            labeler_config(config),
             dictionary.clone(),
             controller.snapshot(),
-            writer_tasks.handle(),
+            writer_tasks.handle().with_routes(routes),
             ingester.report(),
         );
         if is_shared {
@@ -122,6 +124,7 @@ impl Pipeline {
         ingester.start(&supervisor).await.context("failed to open the WAL")?;
         let ranges = AbortOnDropHandle::new(tokio::spawn(replenish_id_ranges(dictionary.clone(), id_ranges)));
         Ok(Self {
+            _maintaining: AbortOnDropHandle::new(tokio::spawn(maintenance.clone().run())),
             supervisor,
             controller,
             dictionary,
@@ -130,6 +133,8 @@ impl Pipeline {
             registry,
             writer: Arc::clone(writer_tasks.handle().metrics()),
             ingester,
+            maintenance,
+            exporters,
             to_labeler,
             writer_tasks,
             _ranges: ranges,
@@ -149,7 +154,7 @@ impl Pipeline {
 
     /// Stops all actors in pipeline order.
     pub(super) async fn stop(self, timeout: Duration) {
-        let Self { supervisor, controller, ingester, to_labeler, writer_tasks, .. } = self;
+        let Self { supervisor, controller, ingester, to_labeler, writer_tasks, exporters, .. } = self;
         let ended = async {
             controller.mailbox().close().await;
             ingester.stop().await;
@@ -160,7 +165,17 @@ impl Pipeline {
             tracing::warn!("the pipeline did not stop in time, aborting: its batches stay in the WAL");
         }
         supervisor.stop().await;
+        exporters.stop(timeout).await;
     }
+}
+
+fn controller_config(is_shared: bool) -> controller::Config {
+    controller::Config { clock: clock::seconds, publishes_hosts: is_shared, ..controller::Config::default() }
+}
+
+fn labeler_config(config: &Config) -> labeler::Config {
+    let defaults = labeler::Config::new(clock::seconds, config.ingest.future_max);
+    labeler::Config { retention: config.retention.days, ..defaults }
 }
 
 /// Whether ClickHouse is an external server, which may be temporarily unavailable.

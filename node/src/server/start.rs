@@ -71,7 +71,7 @@ pub(super) async fn start(
     let lifecycle = &wiring.http.lifecycle;
     lifecycle.set_stage("opening the local database");
     let database = dir.database();
-    let memory = config.memory.split();
+    let memory = config.memory_split();
     let disk = tokio::task::spawn_blocking(move || Disk::open_with_memory_limit(&database, memory.database))
         .await??;
     lifecycle.set_stage("starting the store");
@@ -107,7 +107,7 @@ pub(super) async fn start(
         proofs: grpc::Proofs::new(secret.clone()),
         tokens,
     };
-    let querier = Querier::start(&pipeline.supervisor, store.clone(), querier_config(&config.query));
+    let querier = Querier::start(&pipeline.supervisor, store.clone(), querier_config(config));
     let querier = querier.await.context("failed to start the querier")?;
     wiring.connect(&pipeline, &agents, &fleet, querier, store, memory.total);
     let (sessions, streams) = (agents.sessions.clone(), Arc::clone(&agents.streams));
@@ -149,13 +149,14 @@ fn build_fleet(own: NodeId, pipeline: &Pipeline, peers: &Peers, events: &Events)
     }
 }
 
-fn querier_config(query: &config::Query) -> querier::Config {
-    let config::Query { running_max, waiting_max, timeout, memory } = query;
+fn querier_config(config: &Config) -> querier::Config {
+    let config::Query { running_max, waiting_max, timeout, memory } = &config.query;
     querier::Config {
         running_max: running_max.get(),
         waiting_max: *waiting_max,
         timeout: *timeout,
         memory_bytes: memory.0,
+        retention: config.retention.days,
     }
 }
 

@@ -109,6 +109,8 @@ impl Wiring {
             ingester: ingester.clone(),
             labeler: Arc::clone(&pipeline.labeler),
             writer: Arc::clone(&pipeline.writer),
+            maintenance: pipeline.maintenance.clone(),
+            exporters: pipeline.exporters.statuses.clone(),
             streams: Arc::clone(streams),
             sessions: sessions.clone(),
         });
@@ -123,9 +125,12 @@ impl Wiring {
                 labeler: Arc::clone(&pipeline.labeler),
                 writer: Arc::clone(&pipeline.writer),
                 memory: memory.clone(),
+                maintenance: pipeline.maintenance.clone(),
+                exporters: pipeline.exporters.statuses.clone(),
             },
             fleet: fleet.clone(),
             intake: Arc::clone(&receivers.intake),
+            receivers: self.http.metrics.receivers().clone(),
             sessions: sessions.clone(),
             open_streams: Box::new(move || streams.open()),
         });

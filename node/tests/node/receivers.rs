@@ -290,6 +290,9 @@ async fn what_is_not_stored_is_reported_and_what_is_acknowledged_survives_a_cras
     assert_eq!(node.push("/write", "n a=1,b=2,c=3").await.0, 400);
     let check = node.check("active series").await;
     assert!(check.contains("rejected from 127.0.0.1"), "{check}");
+    assert_eq!(node.push("/v1/traces", json!({ "resourceSpans": 7 })).await.0, 400);
+    let check = node.check("senders").await;
+    assert!(check.contains("127.0.0.1 (malformed, too_many_series)"), "{check}");
 }
 
 #[tokio::test]
@@ -315,4 +318,8 @@ async fn senders_need_the_ingest_scope_and_retry_while_the_node_starts() {
     assert_eq!(write(&ingest).await.status(), 204);
     let own_logs = node.http.get(format!("{}/v1/logs", node.url)).bearer_auth(&ingest).send().await.unwrap();
     assert_eq!(own_logs.status(), 403);
+    let metrics = node.http.get(format!("{}/metrics", node.url)).bearer_auth(&read).send().await.unwrap();
+    let metrics = metrics.text().await.unwrap();
+    let counted = "metaflow_receiver_refused_requests_total{protocol=\"influx\",reason=\"scope\"} 1";
+    assert!(metrics.contains(counted), "{metrics}");
 }

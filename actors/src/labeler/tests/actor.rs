@@ -31,7 +31,7 @@ async fn valid_batches_are_labeled_and_malformed_ones_rejected() {
     let (output, mut labeled) = mpsc::channel(8);
     let (outcomes, mut refused) = mpsc::channel(8);
     let labeler = Labeler::new(
-        super::super::Config { workers: 2, clock: || 0, future_max: std::time::Duration::ZERO },
+        super::super::Config { workers: 2, ..super::super::Config::new(|| 0, std::time::Duration::ZERO) },
         dictionary.clone(),
         SharedSnapshot::default(),
         writer::Handle::to(&output),

@@ -125,7 +125,7 @@ impl super::Inner {
             return false;
         };
         let marked = known.epoch.load(Ordering::Acquire);
-        let is_in_use = marked != 0 && !epochs::is_expired(marked, self.epoch.load(Ordering::Acquire));
+        let is_in_use = marked != 0 && !epochs::may_be_expired(marked, self.epoch.load(Ordering::Acquire));
         if is_in_use {
             self.pending.add(vec![(kind, id, Arc::clone(name))]);
         }

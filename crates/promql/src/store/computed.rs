@@ -1,4 +1,4 @@
-//! Counters that are computed from the agents' per-second and per-minute rows when a query reads them.
+//! Counters that are computed from the agents' metric tables when a query reads them.
 //!
 //! Rows hold the events of their interval, so a counter is their running total from the earliest time that
 //! the query reads. A sample at time T covers the intervals that end by T.
@@ -9,7 +9,10 @@ use metaflow_query::{
     Selection,
     selection::{Expr, ExprKind, Step, TimeRange},
 };
-use metaflow_schema::tables::APPLICATION_MAP_1S;
+use metaflow_schema::{
+    retention::Retention,
+    tables::{APPLICATION_MAP_1M, APPLICATION_MAP_1S},
+};
 
 use super::{
     Each, Search, Store, Wanted,
@@ -19,12 +22,14 @@ use super::{
 use crate::{Error, Fetch, Labels, Matcher, NAME, Series};
 
 const MINUTE: i64 = 60;
+const HOUR: i64 = 3_600;
 const DAY: i64 = 86_400;
 /// The possible distances between samples, in seconds.
 const WIDTHS: [i64; 12] = [DAY, 21_600, 3_600, 1_800, 600, 300, 120, MINUTE, 30, 15, 5, 1];
 /// How long rows may take to arrive. Counting an incomplete interval would show as a drop in every rate.
 const SECOND_ROWS_DELAY: i64 = 10;
 const MINUTE_ROWS_DELAY: i64 = 30;
+const HOUR_ROWS_DELAY: i64 = 600;
 /// Longer spans read per-minute rows if their samples are whole minutes apart.
 const SECOND_ROWS_SPAN_MAX: i64 = 7_200;
 /// Maximum samples per series.
@@ -53,7 +58,7 @@ struct Grid {
 type Buckets = Vec<(i64, Vec<f64>)>;
 
 pub(super) fn select(store: Store<'_>, fetch: &Fetch<'_>, each: Each<'_, Series>) -> Result<(), Error> {
-    let Some(grid) = Grid::new(fetch, store.now_ms / 1_000) else { return Ok(()) };
+    let Some(grid) = Grid::new(fetch, store.now_ms / 1_000, store.backend.retention()) else { return Ok(()) };
     for family in &FAMILIES {
         let Some(scan) = Scan::new(family, fetch.matchers, fetch.named_labels, true)? else { continue };
         if (grid.to - grid.from) / grid.width > SAMPLES_MAX {
@@ -191,7 +196,7 @@ impl<'a> Scan<'a> {
 
 impl Grid {
     /// The coarsest grid that serves the fetch. `None` if it covers no complete interval.
-    fn new(fetch: &Fetch<'_>, now: i64) -> Option<Self> {
+    fn new(fetch: &Fetch<'_>, now: i64, retention: Retention) -> Option<Self> {
         let [start, end, range] =
             [fetch.start_ms, fetch.end_ms, fetch.range_ms].map(|ms| ms.div_euclid(1_000));
         let step = fetch.step_ms.map(|ms| ms / 1_000);
@@ -208,10 +213,15 @@ impl Grid {
         let fits = |width: &i64| *width <= if is_aligned(*width) { width_max } else { width_max / 4 };
         let width = WIDTHS.into_iter().find(fits).unwrap_or(1);
         // The margin is for partitions that expire while the query runs.
-        let retention = i64::from(APPLICATION_MAP_1S.ttl_days.unwrap_or(1)) * DAY - MINUTE;
+        let has_seconds = from >= retention.first_second(&APPLICATION_MAP_1S, now) + MINUTE;
+        // A partition is kept until its last row expires.
+        let has_minutes = from >= floor(retention.first_second(&APPLICATION_MAP_1M, now), DAY);
         let needs_seconds = width < MINUTE || end - from <= SECOND_ROWS_SPAN_MAX;
-        let (interval, unit, delay) = if needs_seconds && from >= now - retention {
+        let (interval, unit, delay) = if needs_seconds && has_seconds {
             ("1s", 1, SECOND_ROWS_DELAY)
+        } else if !has_minutes && (width >= HOUR || range >= 2 * HOUR) {
+            // A shorter range would contain too few hourly samples.
+            ("1h", HOUR, HOUR_ROWS_DELAY)
         } else {
             ("1m", MINUTE, MINUTE_ROWS_DELAY)
         };
@@ -242,7 +252,11 @@ mod tests {
             range_ms: range * 1_000,
             origin_ms: (!is_increase).then_some(start_ms),
         };
-        Grid::new(&fetch, NOW).map(|grid| Grid { from: NOW - grid.from, to: NOW - grid.to, ..grid })
+        Grid::new(&fetch, NOW, Retention::default()).map(|grid| Grid {
+            from: NOW - grid.from,
+            to: NOW - grid.to,
+            ..grid
+        })
     }
 
     #[test]
@@ -256,6 +270,9 @@ mod tests {
         assert_eq!(grid(3_607, 7, Some(60), 60, true), expected(3_667, 10, 15, "1s"));
         // The per-second rows have expired.
         assert_eq!(grid(9 * DAY, 8 * DAY, Some(15), 60, true), expected(9 * DAY + 60, 8 * DAY, 60, "1m"));
+        // So have the per-minute rows.
+        assert_eq!(grid(60 * DAY, 0, Some(DAY), DAY, true), expected(61 * DAY, HOUR, DAY, "1h"));
+        assert_eq!(grid(60 * DAY, 0, Some(DAY), 300, true), expected(60 * DAY + 300, 60, 300, "1m"));
         assert_eq!(grid(20, 20, None, 300, false), expected(360, 20, 60, "1s"));
         assert_eq!(grid(-600, -600, None, 300, true), None);
         assert_eq!(grid(NOW - 4, NOW - 4, None, 300, false), None);

@@ -45,24 +45,45 @@ const BUCKETS_MAX: i64 = 120;
 /// The side that a plan prefers, or `None` if it is about all observations. `is_aggregated` means that an
 /// outer query aggregates its rows.
 pub(super) fn preferred_side(plan: &Plan, is_aggregated: bool) -> Option<Side> {
-    let mut used = vec![];
-    // A row ID contains the observation point, but `argMax(_id, rrt)` only asks for an example.
-    let row_id = tag::parts(&TagValue::RowId);
-    let arguments = plan.registry.aggregates.iter().flat_map(|aggregate| &aggregate.arguments);
-    let arguments = arguments.filter(|argument| !row_id.contains(argument));
-    for sql in plan.registry.keys.iter().chain(arguments).chain(&plan.filter).chain(&plan.having) {
-        used.extend(columns(sql));
-    }
+    let used = used_columns(plan);
     let is_client_tag =
         |name: &&str| plan.table.columns().iter().any(|it| it.side == "_0" && it.name == *name);
     // Spans never count as requests, so a filter for them would otherwise leave nothing.
-    let is_span = Sql::Column("signal_source").equals(Sql::Integer(SignalSource::Otel as i128));
-    let terms = plan.filter.as_ref().map(Sql::terms).unwrap_or_default();
     let counts_once = (plan.group.is_some() || is_aggregated)
-        && !terms.contains(&&is_span)
+        && !selects_spans(plan)
         && is_observed_twice(plan.table)
         && !used.iter().any(|name| OBSERVATION_COLUMNS.contains(name));
     counts_once.then(|| if used.iter().any(is_client_tag) { Side::Client } else { Side::Server })
+}
+
+/// Whether a plan aggregates spans, which senders may have resent to another node. One that refers to the
+/// producer of a row is about what is stored.
+pub(super) fn counts_spans(plan: &Plan, is_aggregated: bool) -> bool {
+    let used = used_columns(plan);
+    (plan.group.is_some() || is_aggregated)
+        && plan.table.field("parent_span_id").is_some()
+        && (selects_spans(plan) || used.contains(&"app_service_id"))
+        && !used.iter().any(|name| ["agent_id", "batch_seq"].contains(name))
+}
+
+fn used_columns(plan: &Plan) -> Vec<&'static str> {
+    let arguments = plan.registry.aggregates.iter().flat_map(|aggregate| &aggregate.arguments);
+    // A row ID contains the observation point, but `argMax(_id, rrt)` only asks for an example.
+    let row_id = tag::parts(&TagValue::RowId);
+    let arguments = arguments.filter(|argument| !row_id.contains(argument));
+    plan.registry
+        .keys
+        .iter()
+        .chain(arguments)
+        .chain(&plan.filter)
+        .chain(&plan.having)
+        .flat_map(columns)
+        .collect()
+}
+
+fn selects_spans(plan: &Plan) -> bool {
+    let is_span = Sql::Column("signal_source").equals(Sql::Integer(SignalSource::Otel as i128));
+    plan.filter.as_ref().map(Sql::terms).unwrap_or_default().contains(&&is_span)
 }
 
 fn is_observed_twice(table: &Table) -> bool {
@@ -101,7 +122,10 @@ impl Planner<'_> {
         filter.iter().for_each(|filter| server_conditions(filter, &mut servers));
         let (Range { lower, upper }, now) = (self.range, self.clock.now_seconds);
         let end = upper.unwrap_or_else(|| now.into());
-        let width_min = if self.table.interval == Some(60) { MINUTE_PART_SECONDS } else { 0 };
+        let width_min = match self.table.interval {
+            Some(60) => MINUTE_PART_SECONDS,
+            interval => interval.unwrap_or(0).into(),
+        };
         let fits = |width: &i64| *width >= width_min && end - lower.unwrap_or(0) <= width * BUCKETS_MAX;
         let bucket_seconds = BUCKET_SECONDS.into_iter().find(fits).unwrap_or(3_600);
         let counting =

@@ -123,7 +123,7 @@ impl TagValues<'_> {
         let mut scope = Scope { family: self.source.family, columns: &[], clock: self.clock, budget };
         let condition = self.filter.map(|filter| scope.condition(filter)).transpose()?;
         let range = range::bounds(self.filter, self.clock);
-        Ok((self.source.table(range, None, self.clock.now_seconds), condition))
+        Ok((self.source.table(range, None, self.clock), condition))
     }
 
     /// The filter as a condition on `value`, combined with `of_kind`. Returns `None` if the filter references

@@ -35,10 +35,11 @@ impl Planner<'_> {
         let Some(table) = self.evidence_table().filter(|_| is_needed) else { return filter };
         let now = i64::from(self.clock.now_seconds);
         // Rows expire with their partition, up to a day late.
-        let oldest = self.table.ttl_days.map_or(0, |days| now - (i64::from(days) + 1) * DAY);
+        let oldest = self.clock.retention.first_second(self.table, now - DAY);
         let (lower, upper) = (self.range.lower.unwrap_or(oldest), self.range.upper);
         let evidence = Evidence { table, lower, upper, servers: self.servers(filter.as_ref(), &columns) };
-        let is_hourly = upper.unwrap_or(now) - lower > MINUTES_RANGE_MAX;
+        // An hourly row counts as its first minute, which already makes one entry per hour.
+        let is_hourly = upper.unwrap_or(now) - lower > MINUTES_RANGE_MAX && table.interval != Some(3_600);
         let mut peers = Peers { arrays: vec![], columns, is_hourly };
         peers.define(&evidence, self.is_multi_region, |subquery| self.budget.constant(subquery));
         self.registry.peers = Some(peers);
@@ -54,7 +55,7 @@ impl Planner<'_> {
             "l4_flow_log" => "network_map",
             _ => return self.table.field("server_key").map(|_| self.table),
         };
-        range::resolve(metrics).map(|source| source.table(self.range, None, self.clock.now_seconds))
+        range::resolve(metrics).map(|source| source.written_table(self.range, None, self.clock))
     }
 
     /// Selects the servers whose links matter, by primary key where possible. A row can only be named as a

@@ -3,6 +3,7 @@
 use metaflow_schema::{
     Table,
     catalog::{self, LogicalTable},
+    retention::DAYS_MAX,
 };
 
 use crate::{
@@ -15,6 +16,7 @@ use crate::{
 /// Unless the bucket width requires seconds, queries that start longer ago than this read the much smaller
 /// per-minute table.
 const SECONDS_TABLE_AGE_MAX: i64 = 3_600;
+const DAY: i64 = 86_400;
 
 /// An inclusive range of whole seconds.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
@@ -141,16 +143,39 @@ pub(super) fn resolve(text: &str) -> Option<Source> {
 impl Source {
     /// A note for queries without a time range: per-minute rows are written in parts of up to 20 seconds.
     pub(crate) fn note(&self, range: Range, has_buckets: bool, table: &Table) -> Option<String> {
+        if self.table.is_none() && table.interval == Some(3_600) {
+            return Some(format!(
+                "the range starts before the retention of per-minute rows, so {} is used: rows cover whole \
+                 hours, and the last hour may be missing",
+                table.name
+            ));
+        }
         let is_chosen = self.table.is_none() && table.interval == Some(60);
         (is_chosen && !has_buckets && range == Range::default()).then(|| {
             "the last 20 seconds may be missing; add time > now() - 3600 to get the latest data".to_owned()
         })
     }
 
-    /// Picks the table to read: the one named explicitly, otherwise the per-minute table unless seconds are
-    /// needed. A bucket that is not a whole number of minutes needs the per-second table for as long as its
-    /// retention allows. Without a bucket, that table is used for recent ranges.
-    pub(crate) fn table(&self, range: Range, bucket_micros: Option<u64>, now: u32) -> &'static Table {
+    /// Picks the table to read: the [`Self::written_table`], or its hourly rollup if it has lost the start of
+    /// the range. A start beyond any retention, as in `time > 0`, counts as none.
+    pub(crate) fn table(&self, range: Range, bucket_micros: Option<u64>, clock: &Clock) -> &'static Table {
+        let (table, now) = (self.written_table(range, bucket_micros, clock), i64::from(clock.now_seconds));
+        // A partition is kept until its last row expires.
+        let first = clock.retention.first_second(table, now).div_euclid(DAY) * DAY;
+        let is_lost = range.lower.is_some_and(|it| (now - i64::from(DAYS_MAX) * DAY..first).contains(&it));
+        let hours = self.family.tables.iter().copied().find(|table| table.interval == Some(3_600));
+        hours.filter(|_| is_lost && self.table.is_none()).unwrap_or(table)
+    }
+
+    /// The table named explicitly, otherwise the per-minute table unless seconds are needed. A bucket that is
+    /// not a whole number of minutes needs the per-second table for as long as its retention allows. Without
+    /// a bucket, that table is used for recent ranges.
+    pub(crate) fn written_table(
+        &self,
+        range: Range,
+        bucket_micros: Option<u64>,
+        clock: &Clock,
+    ) -> &'static Table {
         if let Some(table) = self.table {
             return table;
         }
@@ -158,10 +183,10 @@ impl Source {
         let (Some(seconds), Some(minutes)) = (of(1), of(60)) else { return self.family.tables[0] };
         let age_max = match bucket_micros {
             Some(micros) if micros % 60_000_000 == 0 => return minutes,
-            Some(_) => i64::from(seconds.ttl_days.unwrap_or(u32::MAX)) * 86_400,
+            Some(_) => i64::from(clock.retention.table_days(seconds).unwrap_or(u32::MAX)) * DAY,
             None => SECONDS_TABLE_AGE_MAX,
         };
-        let has_all = range.lower.is_some_and(|lower| lower >= i64::from(now) - age_max);
+        let has_all = range.lower.is_some_and(|lower| lower >= i64::from(clock.now_seconds) - age_max);
         if has_all { seconds } else { minutes }
     }
 }
@@ -177,16 +202,11 @@ mod tests {
         bucket_seconds: Option<u64>,
     ) -> String {
         let name = Name::from(text);
-        match source(
-            &name,
-            &Request { database, now_seconds: 100_000, timezone: None, is_multi_region: false },
-        ) {
+        let request = Request { database, now_seconds: 100_000, timezone: None, is_multi_region: false };
+        match source(&name, &request) {
             Ok(source) => {
-                let range = Range { lower, upper: None };
-                source
-                    .table(range, bucket_seconds.map(|seconds| seconds * 1_000_000), 100_000)
-                    .name
-                    .to_owned()
+                let (range, clock) = (Range { lower, upper: None }, Clock::new(&request).unwrap());
+                source.table(range, bucket_seconds.map(|seconds| seconds * 1_000_000), &clock).name.to_owned()
             }
             Err(error) => error.to_string(),
         }
@@ -211,6 +231,13 @@ mod tests {
             ("vtap_app_edge_port.1s", None, None, "application_map.1s"),
             ("vtap_flow_port", Some(99_999), None, "network_map.1s"),
             ("l7_flow_log", None, Some(60), "l7_flow_log"),
+            // Beyond the retention of minutes.
+            ("application", Some(100_000 - 30 * DAY), Some(3_600), "application_map.1m"),
+            ("application", Some(100_000 - 31 * DAY), Some(60), "application_map.1h"),
+            ("application", Some(100_000 - 4_000 * DAY), None, "application_map.1m"),
+            ("application.1m", Some(100_000 - 31 * DAY), None, "application_map.1m"),
+            ("network.1h", Some(99_999), None, "network_map.1h"),
+            ("l7_flow_log", Some(100_000 - 31 * DAY), None, "l7_flow_log"),
         ] {
             assert_eq!(table_of(text, None, lower, bucket), expected, "{text} {lower:?} {bucket:?}");
         }

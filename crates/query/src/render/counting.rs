@@ -263,7 +263,7 @@ impl Query<'_> {
         // A per-minute row is written after the last second that it covers.
         let in_flight = IN_FLIGHT_SECONDS + if self.table.interval == Some(60) { 20 } else { 0 };
         // Earlier rows are read only for their failures.
-        let first = start.unwrap_or(0) - i64::from(BOUNDARY_SECONDS);
+        let first = start.unwrap_or(0) - self.edge();
         let amount = format!("if({second} < {first}, {failures}, {amount})");
         format!(
             "SELECT {} AS server, {prefix}client_key AS client, \
@@ -290,14 +290,19 @@ impl Query<'_> {
 
     /// Conditions for the query's buckets, the seconds next to them, and earlier failures.
     fn range(&self) -> String {
-        let ((start, end), second, edge) = (self.bounds(), self.second(), i64::from(BOUNDARY_SECONDS));
+        let ((start, end), second, edge) = (self.bounds(), self.second(), self.edge());
         let time = |second: i64| format!("toDateTime({}, 'UTC')", second.clamp(0, u32::MAX.into()));
         let from = start.map(|start| {
-            let (late, failures) = (time(start - LATE_SECONDS), self.measures.failures);
+            let (late, failures) = (time(start - LATE_SECONDS.max(edge)), self.measures.failures);
             format!("time >= {late} AND ({second} >= {} OR {failures} > 0) AND ", start - edge)
         });
         let to = end.map(|end| format!("time < {} AND {second} < {} AND ", time(end + edge), end + edge));
         from.into_iter().chain(to).collect()
+    }
+
+    /// The seconds next to the query's buckets that are read too. Hourly rows are not split at their ends.
+    fn edge(&self) -> i64 {
+        if self.table.interval == Some(3_600) { 3_600 } else { BOUNDARY_SECONDS.into() }
     }
 
     /// Separates servers with the same key: loopback addresses of different hosts, and failed TLS handshakes,

@@ -85,9 +85,9 @@ impl Peers {
         let mut table = Writer::new(&registry, Layer::Rows);
         table.table(evidence.table);
         // Two hosts may stamp one request on different sides of a minute boundary.
-        let minutes = ["-", "+"].map(|sign| {
-            format!("toUInt32(intDiv(toUnixTimestamp(time) + start_second {sign} {BOUNDARY_SECONDS}, 60))")
-        });
+        let skew = if evidence.table.interval == Some(3_600) { 0 } else { BOUNDARY_SECONDS };
+        let minutes = ["-", "+"]
+            .map(|sign| format!("toUInt32(intDiv(toUnixTimestamp(time) + start_second {sign} {skew}, 60))"));
         format!(
             "SELECT ({}) FROM (SELECT {} AS link, {} FROM {table} ARRAY JOIN arrayDistinct([{}]) AS minute \
              WHERE {range} AND client_key > {ANY_CLIENT_KEY} \

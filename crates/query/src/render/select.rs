@@ -1,6 +1,6 @@
 //! Renders a plan as SQL.
 
-use metaflow_schema::{Table, catalog::TagValue};
+use metaflow_schema::{Table, catalog::TagValue, enums::SignalSource};
 
 use super::{Layer, Registry, Sql, Writer, derived};
 use crate::{ColumnKind, relation::UNLIMITED};
@@ -313,12 +313,32 @@ impl Writer<'_> {
         if self.series_rows(table, filter) {
             return;
         }
+        if self.registry.merges_spans {
+            return self.rows_with_distinct_spans(table, filter);
+        }
+        self.filtered_table(table, filter);
+    }
+
+    fn filtered_table(&mut self, table: &'static Table, filter: Option<&Sql>) {
         self.raw(" FROM ");
         self.table(table);
         if let Some(filter) = filter {
             self.raw(" WHERE ");
             self.sql(filter);
         }
+    }
+
+    /// A span's `flow_id` is a hash of its trace ID, span ID and kind.
+    fn rows_with_distinct_spans(&mut self, table: &'static Table, filter: Option<&Sql>) {
+        let source = |operator| {
+            let operands = vec![Sql::Column("signal_source"), Sql::Integer(SignalSource::Otel as i128)];
+            Sql::all(filter.cloned().into_iter().chain([Sql::Infix(operator, operands)]).collect())
+        };
+        self.raw(" FROM (SELECT *");
+        self.filtered_table(table, Some(&source("!=")));
+        self.raw(" UNION ALL SELECT *");
+        self.filtered_table(table, Some(&source("=")));
+        self.raw(" LIMIT 1 BY flow_id, start_time, span_id)");
     }
 
     fn having(&mut self, plan: &Plan) {

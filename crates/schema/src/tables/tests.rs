@@ -48,10 +48,11 @@ fn request_log_rows_carry_more_than_a_hundred_columns() {
 
 #[test]
 fn table_numbers_and_fields_are_unique() {
-    let mut numbers: Vec<_> = TABLES.iter().map(|table| table.number).collect();
+    let mut numbers: Vec<_> = TABLES.iter().map(|table| table.number).filter(|it| *it != 0).collect();
+    let sent = numbers.len();
     numbers.sort_unstable();
     numbers.dedup();
-    assert_eq!(numbers.len(), TABLES.len(), "two tables have one number");
+    assert_eq!(numbers.len(), sent, "two tables have one number");
     for table in TABLES {
         let mut fields: Vec<_> = table.columns().iter().filter_map(|column| column.field).collect();
         let columns = fields.len();

@@ -12,6 +12,8 @@ const LAYERS: &[(&str, &[&str])] = &[
             "lifecycle",
             "telemetry",
             "auth",
+            "maintenance",
+            "export",
             "cluster",
             "diagnostics",
             "api",

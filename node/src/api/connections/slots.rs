@@ -20,7 +20,7 @@ use tokio_util::sync::CancellationToken;
 const RETRY_INTERVAL: Duration = Duration::from_millis(10);
 
 /// Why a connection should be kept, in ascending order.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub(crate) enum Rank {
     /// No complete, accepted request is in progress.
     Idle,
@@ -133,6 +133,14 @@ impl Slot {
             table.insert(self.id, Entry { rank, ..entry });
         }
     }
+
+    /// Like [`Self::set`], but keeps a higher rank.
+    pub(crate) fn raise(&self, rank: Rank) {
+        let mut table = lock(&self.table);
+        if let Some(entry) = table.remove(self.id) {
+            table.insert(self.id, Entry { rank: rank.max(entry.rank), ..entry });
+        }
+    }
 }
 
 impl Drop for Lease {
@@ -179,6 +187,7 @@ mod tests {
             for rank in &ranks {
                 let lease = slots.acquire().await;
                 lease.slot.set(*rank);
+                lease.slot.raise(Idle);
                 leases.push(lease);
             }
             assert_eq!(slots.evict(), expected.is_some(), "{ranks:?}");

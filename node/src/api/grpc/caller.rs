@@ -58,6 +58,12 @@ impl Caller {
         self.slot.set(if is_authorized { Rank::Peer } else { Rank::Idle });
     }
 
+    /// Records an authorized call to a receiver. Its connection is evicted only after all idle ones, and
+    /// after those of senders that called less recently.
+    pub(super) fn mark_sender(&self) {
+        self.slot.raise(Rank::Authorized);
+    }
+
     /// Records that the host inventory has arrived.
     pub(super) fn mark_inventory_received(&self) {
         self.has_inventory.send_if_modified(|received| !std::mem::replace(received, true));

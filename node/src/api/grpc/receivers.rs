@@ -13,7 +13,7 @@ use metaflow_intake_server::grpc;
 use metaflow_receivers::Call;
 use tonic::Status;
 
-use super::AgentContext;
+use super::{AgentContext, caller::Caller};
 use crate::api::receivers::{SenderAddress, credentials};
 use crate::auth::tokens::Scope;
 
@@ -26,6 +26,7 @@ pub(super) async fn serve(context: Arc<AgentContext>, request: Request) -> Respo
     };
     match authorize(&context, &call, &head.headers, body) {
         Ok(chunks) => {
+            head.extensions.get().into_iter().for_each(Caller::mark_sender);
             let stop = &context.stop.accepting;
             grpc::serve(&context.receivers, call, sender, &head.headers, chunks, stop).await.map(Body::new)
         }

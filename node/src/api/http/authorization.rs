@@ -18,7 +18,7 @@ use super::{
     cross_site::{self, AllowedHosts},
     receivers,
 };
-use crate::api::receivers::credentials;
+use crate::api::receivers::{SenderAddress, credentials};
 use crate::auth::tokens::{AuthError, Grant, Scope, SharedTokens};
 
 /// The state used to authorize requests.
@@ -81,14 +81,25 @@ pub(super) fn required_scope(method: &Method, path: &str) -> Option<Scope> {
 
 /// Middleware that passes a request on or denies it.
 pub(super) async fn check(State(services): State<Services>, request: Request, next: Next) -> Response {
-    match services.guard.check(&request) {
+    let protocol = receivers::protocol(request.method(), request.uri().path());
+    let sender = protocol.zip(request.extensions().get::<SenderAddress>().copied());
+    let response = match services.guard.check(&request) {
         Ok(None) => next.run(request).await,
         Ok(Some(grant)) => next.run(request).await.map(|body| until_revoked(body, grant)),
         Err(refused) => {
             services.metrics.unauthorized(refused.name());
+            if let Some((protocol, SenderAddress(sender))) = sender {
+                services.metrics.receivers().refused(protocol, refused.name());
+                services.metrics.receivers().blame(sender, refused.name());
+            }
             refused.to_response()
         }
+    };
+    // A body that is too large never reaches the decoder, which reports all other offenses.
+    if let (Some((_, SenderAddress(sender))), StatusCode::PAYLOAD_TOO_LARGE) = (sender, response.status()) {
+        services.metrics.receivers().blame(sender, "too_large");
     }
+    response
 }
 
 /// Aborts a streamed response when its token is revoked. A body of known length is complete already.

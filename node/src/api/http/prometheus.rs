@@ -171,4 +171,8 @@ impl Backend for Blocking {
     fn check_canceled(&self) -> Result<(), Error> {
         if self.canceled.is_cancelled() { Err(Error::Interrupted) } else { Ok(()) }
     }
+
+    fn retention(&self) -> metaflow_schema::retention::Retention {
+        self.querier.retention()
+    }
 }

@@ -1,0 +1,135 @@
+//! Applies the nodes' retention settings to the tables.
+//!
+//! Nodes that share a store may be configured differently, at least during a rollout. Each one records its
+//! settings in the store, and for each signal the longest applies. All nodes therefore set the same TTLs, and
+//! a node that joins with the defaults deletes nothing.
+
+use metaflow_schema::{
+    TABLES, Table,
+    ddl::{self, RETENTION},
+    retention::{DAYS_MAX, Retention, Signal},
+};
+
+use super::{Error, Store, migrate::ddl_timeout_settings, number, row};
+
+/// A node's settings are forgotten when it has not recorded them for this long.
+pub const SETTING_DAYS: u32 = 7;
+const NOW_MS: &str = "toUnixTimestamp64Milli(now64(3))";
+/// How ClickHouse formats the TTL of [`ddl::ttl`], up to the number of days.
+const TTL_PREFIX: &str = " TTL toDateTime(time) + toIntervalDay(";
+
+/// The retention that is in effect.
+#[derive(Debug, Clone, Default, PartialEq, Eq)]
+pub struct AppliedRetention {
+    /// The signals for which another node has a longer setting, with its days and that node's ID.
+    pub overridden: Vec<(Signal, u32, u16)>,
+    /// Tables with a TTL expression that an operator wrote, which is left as it is.
+    pub custom: Vec<&'static str>,
+}
+
+impl Store {
+    /// Records a node's settings, and changes the TTLs that differ from the longest settings of all nodes.
+    pub async fn apply_retention(&self, node_id: u16, own: Retention) -> Result<AppliedRetention, Error> {
+        let values =
+            Signal::ALL.map(|it| format!("({node_id}, '{}', {}, {NOW_MS})", it.name(), own.days(it)));
+        self.record_settings(&format!("VALUES {}", values.join(", "))).await?;
+        let (mut applied, mut retention) = (AppliedRetention::default(), own);
+        let sql = format!("SELECT signal, max(days), argMax(node, days) FROM {RETENTION} FINAL GROUP BY 1");
+        for longest in self.rows(&sql).await? {
+            let [name, days, node] = row(longest)?;
+            let days = number::<u32>(&days)?.min(DAYS_MAX);
+            if let Some(signal) = Signal::ALL.into_iter().find(|it| it.name() == name && days > own.days(*it))
+            {
+                retention = retention.with(signal, days);
+                applied.overridden.push((signal, days, number(&node)?));
+            }
+        }
+        let definitions = self.definitions().await?;
+        for table in TABLES {
+            let (Some(days), name) = (retention.table_days(table), self.local_name(table)) else { continue };
+            let Some((_, definition)) = definitions.iter().find(|(known, _)| *known == name) else {
+                continue;
+            };
+            match ttl_days(definition) {
+                None if definition.contains(" TTL ") => applied.custom.push(table.name),
+                Some(current) if current == days => {}
+                before => {
+                    self.set_ttl(&name, days).await?;
+                    tracing::info!(table = table.name, before, days, "changed the retention");
+                }
+            }
+        }
+        Ok(applied)
+    }
+
+    /// Forgets the settings of nodes that have been gone for [`SETTING_DAYS`]. After an outage of the whole
+    /// cluster, that is true of all nodes, so the caller must give the others time to start.
+    pub async fn forget_absent_nodes(&self) -> Result<(), Error> {
+        self.record_settings(&format!(
+            "SELECT node, signal, 0, version + 1 FROM {RETENTION} FINAL \
+             WHERE days > 0 AND version < {NOW_MS} - {SETTING_DAYS} * 86400000"
+        ))
+        .await
+    }
+
+    /// For how many days rows may exist: the longest setting, or the age of the oldest partition. Rows
+    /// outlive their setting until ClickHouse has applied a shorter one, and under a custom TTL.
+    pub(super) async fn row_days_max(&self) -> Result<u32, Error> {
+        let names: Vec<_> = self.expiring_tables().map(|(name, _)| super::quoted(&name)).collect();
+        let sql = format!(
+            "SELECT max(days) FROM (SELECT toInt64(days) AS days FROM {RETENTION} FINAL UNION ALL \
+             SELECT intDiv(toInt64(toUnixTimestamp(now())) - toInt64OrZero(partition_id), 86400) \
+             FROM system.parts WHERE active AND rows > 0 AND {SYSTEM_NAME} IN ({}))",
+            names.join(", ")
+        );
+        let [days] = row(self.rows(&sql).await?.pop().unwrap_or_default())?;
+        Ok(u32::try_from(number::<i64>(&days)?).unwrap_or(0))
+    }
+
+    /// The tables whose rows expire, each with its [`Self::local_name`].
+    pub(super) fn expiring_tables(&self) -> impl Iterator<Item = (String, &'static Table)> {
+        TABLES.into_iter().filter(|it| it.ttl_days.is_some()).map(|table| (self.local_name(table), table))
+    }
+
+    /// The quoted name, with its database, of the table that holds this shard's rows.
+    pub(super) fn local_name(&self, table: &Table) -> String {
+        let cluster = self.shared.client.cluster();
+        format!("{}.`{}`", table.database, ddl::insert_target(table, cluster.as_deref()))
+    }
+
+    /// The [`Self::local_name`] and the engine definition of each table whose rows expire.
+    pub(super) async fn definitions(&self) -> Result<Vec<(String, String)>, Error> {
+        let names: Vec<_> = self.expiring_tables().map(|(name, _)| super::quoted(&name)).collect();
+        let sql = format!(
+            "SELECT {SYSTEM_NAME} AS full_name, engine_full FROM system.tables WHERE full_name IN ({})",
+            names.join(", ")
+        );
+        self.rows(&sql).await?.into_iter().map(|it| row(it).map(|[name, engine]| (name, engine))).collect()
+    }
+
+    async fn record_settings(&self, rows: &str) -> Result<(), Error> {
+        let sql = format!("INSERT INTO {RETENTION} (node, signal, days, version) {rows}");
+        self.shared.client.execute(&sql, &[("async_insert", "0".to_owned())]).await
+    }
+
+    async fn set_ttl(&self, name: &str, days: u32) -> Result<(), Error> {
+        let cluster = self.shared.client.cluster();
+        let mut settings = ddl_timeout_settings(cluster.as_deref());
+        // Each part records when it expires. That must be recalculated, but without rewriting the part.
+        settings.push(("materialize_ttl_after_modify", "1".to_owned()));
+        for change in ["SETTING materialize_ttl_recalculate_only = 1".to_owned(), ddl::ttl(days)] {
+            let sql = format!("ALTER TABLE {name}{} MODIFY {change}", ddl::on_cluster(cluster.as_deref()));
+            self.shared.client.execute(&sql, &settings).await?;
+        }
+        Ok(())
+    }
+}
+
+/// [`Store::local_name`] as an expression on `system.parts` or `system.tables`.
+pub(super) const SYSTEM_NAME: &str = "concat(database, '.`', table, '`')";
+
+/// The days in an engine definition's TTL, if it has the form that nodes write.
+fn ttl_days(definition: &str) -> Option<u32> {
+    let (days, rest) = definition.split_once(TTL_PREFIX)?.1.split_once(')')?;
+    days.parse().ok().filter(|_| rest.starts_with(" SETTINGS "))
+}

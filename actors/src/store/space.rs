@@ -1,0 +1,139 @@
+//! Frees disk space in ClickHouse by dropping partitions before they expire.
+//!
+//! Partitions go in the order of their age relative to their retention, so all signals get shorter by the
+//! same factor. By age alone, a year of small hourly rollups would go before the first hour of large logs.
+//! Nodes that share a store choose the same partitions, so they need no coordination.
+
+use metaflow_schema::{Partition, Table, retention::Retention};
+
+use super::{Error, Store, number, retention::SYSTEM_NAME, row};
+
+/// The reserve is at most this fraction of a disk. The WAL stops at half of that.
+const RESERVE_DIVISOR: u64 = 8;
+/// A partition is kept for this long after its end, so that there is always recent data.
+const KEPT_SECONDS: u32 = 3_600;
+
+/// A partition of a table.
+#[derive(Debug, Clone)]
+pub struct StoredPartition {
+    pub table: &'static Table,
+    /// Its first Unix second.
+    pub start: u32,
+    pub rows: u64,
+    pub bytes: u64,
+}
+
+/// What to do about a disk that is short of space.
+#[derive(Debug, Default)]
+pub struct Shortage {
+    /// The partitions to drop, in order.
+    pub partitions: Vec<StoredPartition>,
+    /// The bytes that are still missing without them.
+    pub missing_bytes: u64,
+}
+
+impl Store {
+    /// Finds out what it takes to have `keep_free` bytes free on every disk of the server that responds.
+    pub async fn shortage(&self, keep_free: u64, retention: Retention) -> Result<Shortage, Error> {
+        let disks = format!(
+            "SELECT name, least({keep_free}, intDiv(total_space, {RESERVE_DIVISOR})) AS reserve, free_space, \
+             toUnixTimestamp(now()) FROM system.disks WHERE free_space < reserve"
+        );
+        if self.rows(&disks).await?.is_empty() {
+            return Ok(Shortage::default());
+        }
+        // Listed before the space is measured again: if another node drops one in between, it is chosen here
+        // too, instead of a further one.
+        let partitions = self.partitions().await?;
+        let mut all = Shortage::default();
+        for disk in self.rows(&disks).await? {
+            let [name, reserve, free, now] = row(disk)?;
+            let on_disk: Vec<_> =
+                partitions.iter().filter(|(disk, _)| *disk == name).map(|(_, it)| it.clone()).collect();
+            // Other users of the server may have disks of their own.
+            if !on_disk.is_empty() {
+                let needed = number::<u64>(&reserve)?.saturating_sub(number(&free)?);
+                let Shortage { partitions, missing_bytes } =
+                    choose(on_disk, needed, number(&now)?, retention);
+                all.partitions.extend(partitions);
+                all.missing_bytes += missing_bytes;
+            }
+        }
+        Ok(all)
+    }
+
+    /// Deletes a partition from this shard.
+    pub async fn drop_partition(&self, partition: &StoredPartition) -> Result<(), Error> {
+        let name = self.local_name(partition.table);
+        let sql = format!("ALTER TABLE {name} DROP PARTITION ID '{}'", partition.start);
+        self.shared.client.execute(&sql, &[("max_partition_size_to_drop", "0".to_owned())]).await
+    }
+
+    /// All partitions with their disks. One without rows has been dropped, but its files still exist.
+    pub(super) async fn partitions(&self) -> Result<Vec<(String, StoredPartition)>, Error> {
+        let tables: Vec<_> = self.expiring_tables().collect();
+        let names: Vec<_> = tables.iter().map(|(name, _)| super::quoted(name)).collect();
+        // The ID of a time partition is its first second.
+        let sql = format!(
+            "SELECT disk_name, {SYSTEM_NAME} AS full_name, partition_id, sumIf(rows, active), \
+             sum(bytes_on_disk) FROM system.parts WHERE full_name IN ({}) GROUP BY 1, 2, 3",
+            names.join(", ")
+        );
+        let mut partitions = Vec::new();
+        for found in self.rows(&sql).await? {
+            let [disk, name, start, rows, bytes] = row(found)?;
+            let Some(&(_, table)) = tables.iter().find(|(known, _)| *known == name) else { continue };
+            let (start, rows, bytes) = (number(&start)?, number(&rows)?, number(&bytes)?);
+            partitions.push((disk, StoredPartition { table, start, rows, bytes }));
+        }
+        Ok(partitions)
+    }
+}
+
+fn choose(mut partitions: Vec<StoredPartition>, needed: u64, now: u32, retention: Retention) -> Shortage {
+    let age = |it: &StoredPartition| {
+        let length = if it.table.partition == Partition::Hour { 3_600 } else { 86_400 };
+        now.saturating_sub(it.start.saturating_add(length))
+    };
+    let deleting: u64 = partitions.iter().filter(|it| it.rows == 0).map(|it| it.bytes).sum();
+    partitions.retain(|it| it.rows > 0 && age(it) >= KEPT_SECONDS);
+    partitions.sort_by_key(|it| {
+        let days = retention.table_days(it.table).unwrap_or(1).max(1);
+        (std::cmp::Reverse((u64::from(age(it)) << 16) / u64::from(days)), it.table.name)
+    });
+    let mut missing_bytes = needed.saturating_sub(deleting);
+    partitions.retain(|it| {
+        let is_needed = missing_bytes > 0;
+        missing_bytes = missing_bytes.saturating_sub(it.bytes);
+        is_needed
+    });
+    Shortage { partitions, missing_bytes }
+}
+
+#[cfg(test)]
+mod tests {
+    use metaflow_schema::tables::{APPLICATION_MAP_1H, L7_FLOW_LOG, LOGS, SAMPLES, SERIES};
+
+    use super::*;
+
+    #[test]
+    fn partitions_closest_to_expiry_go_first_and_recent_ones_never() {
+        const NOW: u32 = 1_000 * 86_400;
+        let partition =
+            |table, hours: u32, rows| StoredPartition { table, start: NOW - hours * 3_600, rows, bytes: 10 };
+        let all = vec![
+            partition(&APPLICATION_MAP_1H, 100 * 24, 1),
+            partition(&SERIES, 7 * 24, 1),
+            partition(&SAMPLES, 7 * 24, 1),
+            partition(&L7_FLOW_LOG, 48, 1),
+            partition(&L7_FLOW_LOG, 49, 0),
+            partition(&LOGS, 1, 1),
+        ];
+        let order = ["l7_flow_log", "samples", "series", "application_map.1h"];
+        for (needed, dropped, missing) in [(10, 0, 0), (11, 1, 0), (40, 3, 0), (70, 4, 20)] {
+            let shortage = choose(all.clone(), needed, NOW, Retention::default());
+            let names: Vec<_> = shortage.partitions.iter().map(|it| it.table.name).collect();
+            assert_eq!((&names[..], shortage.missing_bytes), (&order[..dropped], missing), "{needed}");
+        }
+    }
+}

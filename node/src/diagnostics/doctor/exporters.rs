@@ -1,0 +1,30 @@
+//! Reports exporters that cannot deliver or have dropped rows.
+
+use super::Check;
+use crate::export::{Loss, Status};
+
+const NAME: &str = "exporter";
+/// A loss is reported for this long.
+const RECENT_SECONDS: u32 = 3_600;
+
+pub(super) fn check(status: &Status, now_seconds: u32) -> Check {
+    let (name, state) = (&status.name, status.state());
+    let found = format!("{name} has sent {} rows and dropped {}", state.sent, state.lost.iter().sum::<u64>());
+    let loss = state.last_loss.filter(|(_, seconds, _)| now_seconds.abs_diff(*seconds) < RECENT_SECONDS);
+    let unreachable = format!("check that the back end at exporters.{name}.url and ClickHouse are running");
+    match (state.failure, loss) {
+        (None, None) => Check::ok(NAME, found),
+        (Some(cause), Some((Loss::QueueFull, ..))) => {
+            Check::fail(NAME, format!("{found}; its queue is full while it retries: {cause}"), unreachable)
+        }
+        (Some(cause), _) => Check::warn(NAME, format!("{found}; it is retrying: {cause}"), unreachable),
+        (None, Some((loss, _, cause))) => {
+            let advice = match loss {
+                Loss::QueueFull => format!("make the back end faster, or raise exporters.{name}.queue_size"),
+                Loss::Rejected => "check the exporter's URL and token, and the back end's log".to_owned(),
+                Loss::UnknownSeries => "check this node's log for failed inserts into series".to_owned(),
+            };
+            Check::warn(NAME, format!("{found}, most recently because: {cause}"), advice)
+        }
+    }
+}

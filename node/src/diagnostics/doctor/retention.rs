@@ -1,0 +1,58 @@
+//! Reports where the store keeps rows for longer or shorter than this node is configured to.
+
+use metaflow_actors::store::SETTING_DAYS;
+
+use super::Check;
+use crate::config::Size;
+use crate::maintenance::{Status, Step};
+
+const NAME: &str = "retention";
+/// Dropped partitions are reported for this long.
+const RECENT_SECONDS: u32 = 86_400;
+
+pub(super) fn checks(status: &Status, now_seconds: u32) -> Vec<Check> {
+    let mut checks = Vec::new();
+    for (step, error) in &status.errors {
+        let what = match step {
+            Step::Retention => "apply the retention",
+            Step::Rollup => "compute the hourly rollups",
+            Step::Space => "check or free the disk space of ClickHouse",
+        };
+        let advice = "check that store.user owns MetaFlow's databases and may read system.*";
+        checks.push(Check::warn(NAME, format!("failed to {what}: {error}"), advice));
+    }
+    for (signal, days, node_id) in &status.retention.overridden {
+        let found =
+            format!("retention.{} is {days}d, because node {node_id} has that setting", signal.name());
+        let advice = format!(
+            "the longest setting applies: give all nodes the same one; that of a removed node is forgotten \
+             after {SETTING_DAYS} days"
+        );
+        checks.push(Check::warn(NAME, found, advice));
+    }
+    let recent =
+        status.dropped.iter().filter(|(_, it)| now_seconds.abs_diff(it.last_seconds) < RECENT_SECONDS);
+    let dropped: Vec<_> = recent
+        .map(|(table, it)| format!("{} partition(s) of {table} with {} rows", it.partitions, it.rows))
+        .collect();
+    if !dropped.is_empty() {
+        let found = format!("the disk of ClickHouse was nearly full: dropped {}", dropped.join(", "));
+        checks.push(Check::warn(NAME, found, "add disk space, or shorten the retention"));
+    }
+    if status.missing_bytes > 0 {
+        let found = format!(
+            "the disk of ClickHouse is {} short of retention.keep_free, and no old partition is left to drop",
+            Size(status.missing_bytes).rounded()
+        );
+        checks.push(Check::warn(NAME, found, "add disk space, or find out what else fills the disk"));
+    }
+    if checks.is_empty() {
+        checks.push(match status.retention.custom.as_slice() {
+            [] => Check::ok(NAME, "all tables keep their rows as configured"),
+            tables => {
+                Check::ok(NAME, format!("as configured, except for the custom TTL of {}", tables.join(", ")))
+            }
+        });
+    }
+    checks
+}

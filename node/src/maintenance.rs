@@ -1,0 +1,167 @@
+//! Background work on the store: applies the retention, computes the hourly rollups, and drops partitions
+//! when the disk is nearly full.
+//!
+//! Every node does all of it. The steps are idempotent (see `metaflow_actors::store`), so there is no leader.
+
+use std::{
+    collections::BTreeMap,
+    sync::{Arc, Mutex, MutexGuard, PoisonError},
+    time::Duration,
+};
+
+use metaflow_actors::store::{AppliedRetention, Error, RollupProgress, Store, StoredPartition};
+use tokio::time::{Instant, sleep};
+
+use crate::telemetry::metrics::Reading;
+use crate::{clock, config};
+
+/// Interval between checks of the free space. The default reserve lasts that long at 200 MB/s.
+const SPACE_INTERVAL: Duration = Duration::from_secs(5);
+/// Interval between rollups, and between checks of the other nodes' retention.
+const TABLES_INTERVAL: Duration = Duration::from_secs(300);
+const TABLES_RETRY_INTERVAL: Duration = Duration::from_secs(60);
+/// Uptime after which a node that has not started is taken to be absent, rather than late.
+const ABSENCE_UPTIME: Duration = Duration::from_secs(3_600);
+
+/// Clones share the status.
+#[derive(Debug, Clone)]
+pub(crate) struct Maintenance {
+    store: Store,
+    node_id: u16,
+    config: config::Retention,
+    status: Arc<Mutex<Status>>,
+}
+
+/// What this node has done since it started.
+#[derive(Debug, Clone, Default)]
+pub(crate) struct Status {
+    pub(crate) retention: AppliedRetention,
+    /// By table.
+    pub(crate) dropped: BTreeMap<&'static str, Dropped>,
+    /// The space that dropping partitions cannot free.
+    pub(crate) missing_bytes: u64,
+    hours_computed: u64,
+    /// The steps whose last attempt failed.
+    pub(crate) errors: BTreeMap<Step, String>,
+}
+
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+pub(crate) enum Step {
+    Retention,
+    Rollup,
+    Space,
+}
+
+/// The partitions of a table that were dropped before they expired.
+#[derive(Debug, Clone, Copy, Default)]
+pub(crate) struct Dropped {
+    pub(crate) partitions: u64,
+    pub(crate) rows: u64,
+    /// When the last one was dropped, in Unix seconds.
+    pub(crate) last_seconds: u32,
+}
+
+impl Maintenance {
+    /// Applies the retention, so that it is in effect before rows arrive. A failure is retried by `run`.
+    pub(crate) async fn new(store: Store, node_id: u16, config: config::Retention) -> Self {
+        let this = Self { store, node_id, config, status: Arc::default() };
+        this.apply_retention(false).await;
+        this
+    }
+
+    /// Runs until aborted.
+    pub(crate) async fn run(self) {
+        let space = async {
+            if self.config.keep_free.0 == 0 {
+                return;
+            }
+            loop {
+                self.record(Step::Space, self.free_space().await);
+                sleep(SPACE_INTERVAL).await;
+            }
+        };
+        let tables = async {
+            let (started, mut progress) = (Instant::now(), RollupProgress::default());
+            loop {
+                let hours = self.store.roll_up(&mut progress).await;
+                self.record(Step::Rollup, hours.map(|hours| self.lock().hours_computed += hours as u64));
+                let has_failed = !self.lock().errors.is_empty();
+                sleep(if has_failed { TABLES_RETRY_INTERVAL } else { TABLES_INTERVAL }).await;
+                self.apply_retention(started.elapsed() >= ABSENCE_UPTIME).await;
+            }
+        };
+        tokio::join!(space, tables);
+    }
+
+    pub(crate) fn status(&self) -> Status {
+        self.lock().clone()
+    }
+
+    pub(crate) fn readings(&self, out: &mut Vec<Reading>) {
+        let status = self.status();
+        for (table, dropped) in &status.dropped {
+            let help = "Partitions dropped before they expired, because the disk was nearly full";
+            let reading = Reading::counter("retention_dropped_partitions", help, dropped.partitions);
+            out.push(reading.label("table", *table));
+        }
+        for (table, dropped) in &status.dropped {
+            let help = "Rows dropped before they expired, because the disk was nearly full";
+            out.push(Reading::counter("retention_dropped_rows", help, dropped.rows).label("table", *table));
+        }
+        out.push(Reading::counter("rollup_hours", "Hours of metrics rolled up", status.hours_computed));
+    }
+
+    async fn apply_retention(&self, forgets_absent: bool) {
+        let applied = async {
+            if forgets_absent {
+                self.store.forget_absent_nodes().await?;
+            }
+            let applied = self.store.apply_retention(self.node_id, self.config.days).await?;
+            self.lock().retention = applied;
+            Ok(())
+        };
+        self.record(Step::Retention, applied.await);
+    }
+
+    async fn free_space(&self) -> Result<(), Error> {
+        let overridden = self.lock().retention.overridden.clone();
+        let days =
+            overridden.iter().fold(self.config.days, |all, (signal, days, _)| all.with(*signal, *days));
+        let shortage = self.store.shortage(self.config.keep_free.0, days).await?;
+        self.lock().missing_bytes = shortage.missing_bytes;
+        for partition in &shortage.partitions {
+            self.store.drop_partition(partition).await?;
+            let &StoredPartition { table, start, rows, bytes } = partition;
+            tracing::warn!(
+                table = table.name,
+                start,
+                rows,
+                bytes,
+                "rows lost: dropped a partition because the disk is nearly full"
+            );
+            let mut status = self.lock();
+            let dropped = status.dropped.entry(table.name).or_default();
+            dropped.partitions += 1;
+            dropped.rows += rows;
+            dropped.last_seconds = clock::seconds();
+        }
+        Ok(())
+    }
+
+    /// Logs only the first of a step's consecutive failures.
+    fn record(&self, step: Step, result: Result<(), Error>) {
+        let mut status = self.lock();
+        match result {
+            Ok(()) => drop(status.errors.remove(&step)),
+            Err(error) => {
+                if status.errors.insert(step, error.to_string()).is_none() {
+                    tracing::warn!(?step, %error, "maintenance of the store failed, retrying");
+                }
+            }
+        }
+    }
+
+    fn lock(&self) -> MutexGuard<'_, Status> {
+        self.status.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+}

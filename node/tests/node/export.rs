@@ -1,0 +1,110 @@
+//! Exporters, with a second node as the back end.
+
+use serde_json::json;
+
+use crate::agents::now;
+use crate::receivers::{local_agent, remote_write};
+use crate::test_node::{Node, TEST_TIMEOUT, acks_until, configure, covers, free_port, requests};
+
+const TRACE_ID: &str = "0af7651916cd43dd8448eb211c80319c";
+
+async fn wait_for_metric(node: &Node, name: &str, is_reached: impl Fn(f64) -> bool) {
+    let polling = async {
+        let mut interval = tokio::time::interval(std::time::Duration::from_millis(100));
+        while !is_reached(node.metric(name).await) {
+            interval.tick().await;
+        }
+    };
+    tokio::time::timeout(TEST_TIMEOUT, polling).await.unwrap_or_else(|_| panic!("{name}"));
+}
+
+/// Sends a span and a log record that name only a process on this host, and an observed request.
+async fn send_rows(node: &Node, second: u64) {
+    let resource = json!({ "attributes": [{ "key": "process.pid", "value": { "intValue": 77 } }] });
+    let time = format!("{second}000000000");
+    let span = json!({
+        "traceId": TRACE_ID, "spanId": "00f067aa0ba902b7", "name": "evict", "kind": 2,
+        "startTimeUnixNano": time, "endTimeUnixNano": format!("{second}002000000"),
+        "status": { "code": 2, "message": "full" }, "events": [{ "timeUnixNano": "5", "name": "retry" }],
+    });
+    let spans = json!({ "resourceSpans": [{ "resource": resource, "scopeSpans": [{ "spans": [span] }] }] });
+    assert_eq!(node.push("/v1/traces", spans).await.0, 200);
+    let body = json!({ "stringValue": "oom" });
+    let record = json!({ "timeUnixNano": time, "severityNumber": 17, "body": body, "traceId": TRACE_ID });
+    let logs =
+        json!({ "resourceLogs": [{ "resource": resource, "scopeLogs": [{ "logRecords": [record] }] }] });
+    assert_eq!(node.push("/v1/logs", logs).await.0, 200);
+    let (agent_id, batches, mut acks) = node.ingest("shop").await;
+    batches.send(requests(agent_id, 1, 1, second)).await.unwrap();
+    acks_until(&mut acks, |ack| covers(&ack.committed, 1)).await;
+}
+
+#[tokio::test]
+async fn rows_reach_a_back_end_with_their_tags_while_another_one_is_dead() {
+    let (dir, other_dir) = (tempfile::tempdir().unwrap(), tempfile::tempdir().unwrap());
+    let configured = configure(other_dir.path());
+    let (url, dead) = (&configured.1, free_port());
+    let settings = format!(
+        r#"[sinks]
+        metrics = ["store", "otlp", "prometheus"]
+        logs = ["store", "otlp", "dead"]
+        spans = ["otlp"]
+        requests = ["store", "otlp"]
+        [exporters]
+        otlp = {{ protocol = "otlp", url = "{url}" }}
+        prometheus = {{ protocol = "remote_write", url = "{url}/api/v1/write" }}
+        dead = {{ protocol = "otlp", url = "http://127.0.0.1:{dead}", queue_size = "1MiB" }}"#
+    );
+    let node = Node::start_with(dir.path(), "", &settings).await;
+    let host = rustix::system::uname().nodename().to_string_lossy().into_owned();
+    let (_agent, second) = (local_agent(&node, &host).await, now());
+    let labels = [("__name__", "keys"), ("instance", "localhost:6379"), ("region", "carried")];
+    let samples = [(second, 2.5_f64.to_bits()), (second - 1, 1.5_f64.to_bits())];
+    assert_eq!(remote_write(&node, &labels, &samples).await, 204);
+    send_rows(&node, second).await;
+
+    // The back end starts late, and gets everything.
+    wait_for_metric(&node, "metaflow_exporter_retries_total{exporter=\"prometheus\"}", |it| it > 0.0).await;
+    let other = Node::start_configured(other_dir.path(), configured, "/health/ready").await;
+    let sql = "SELECT label.host, label.process, label.host_name, label.job, label.region, Sum(value) \
+               FROM samples WHERE metric = 'keys' GROUP BY 1, 2, 3, 4, 5 ORDER BY 1";
+    let expected =
+        json!([["", "", host, "redis-server", "carried", 4], [host, "redis-server", "", "", "carried", 4]]);
+    other.expect_rows(sql, expected).await;
+    let sql = "SELECT app_service, attribute.host.name, severity, trace_id FROM logs WHERE body = 'oom'";
+    other.expect_rows(sql, json!([["redis-server", host, 17, TRACE_ID]])).await;
+    let sql = format!(
+        "SELECT app_service, span_id, endpoint, response_duration, response_exception, attribute.span.events \
+         FROM l7_flow_log WHERE trace_id = '{TRACE_ID}'"
+    );
+    let events = json!([{ "name": "retry", "time_ns": 5, "attributes": {} }]).to_string();
+    other
+        .expect_rows(&sql, json!([["redis-server", "00f067aa0ba902b7", "evict", 2_000, "full", events]]))
+        .await;
+    let sql = "SELECT attribute.span.name, attribute.span.kind, response_duration FROM l7_flow_log \
+               WHERE response_code = 200";
+    other.expect_rows(sql, json!([["GET /cart", "server", 500]])).await;
+    // Spans have only the exporter as their sink.
+    node.expect_rows("SELECT endpoint FROM l7_flow_log", json!([["/cart"]])).await;
+
+    let values = vec![json!([format!("{second}000000000"), "x".repeat(100_000)]); 7];
+    for _ in 0..3 {
+        let push = json!({ "streams": [{ "stream": { "job": "bulk" }, "values": values }] });
+        assert_eq!(node.push("/loki/api/v1/push", push).await.0, 204);
+    }
+    for node in [&node, &other] {
+        node.expect_rows("SELECT Count(row) FROM logs WHERE app_service = 'bulk'", json!([[21]])).await;
+    }
+    let dropped = "metaflow_exporter_dropped_rows_total{reason=\"queue_full\",exporter=\"dead\"}";
+    let dropped = node.metric(dropped).await;
+    assert!(
+        (11.0..21.0).contains(&dropped),
+        "1 MiB holds at most ten of the lines, but {dropped} were dropped"
+    );
+    let check = node.check("exporter").await;
+    assert!(
+        check.contains(&format!("dead has sent 0 rows and dropped {dropped}; its queue is full")),
+        "{check}"
+    );
+    assert!(check.contains("prometheus has sent 2 rows and dropped 0"), "{check}");
+}
