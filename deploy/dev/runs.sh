@@ -32,6 +32,7 @@ verb_bench() {
             "${run[@]}" "$@"
         } | tee "bench/${result:-$name.txt}" || fail "$name" "see the output above"
     done
+    if [[ intake = *"$part"* ]]; then bench_intake "$@"; fi
     say "results are in bench/"
 }
 

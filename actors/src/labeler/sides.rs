@@ -7,7 +7,7 @@ use foldhash::{HashMap, HashMapExt as _};
 use metaflow_schema::{
     ColumnData, Role, Table,
     address::ip_cell,
-    enums::ObservationPoint,
+    enums::{Kind, ObservationPoint},
     tables::sides::{
         CLIENT_IP, CLIENT_PID, OBSERVATION_POINT, PID, PROTOCOL, SERVER_IP, SERVER_PID, SERVER_PORT,
     },
@@ -109,10 +109,11 @@ pub(super) fn resolve_origins(
 ) -> Result<(), Malformed> {
     let (origins, addresses) = (batch.origin_indexes()?, batch.ips()?);
     let address = |at: u64| addresses.get(at as usize).copied().unwrap_or_default();
-    let services = match table.columns().iter().position(|column| column.name == "app_service_id") {
-        Some(at) => out[at].clone(),
-        None => ColumnData::U32(vec![0; batch.rows]),
-    };
+    let services =
+        match table.columns().iter().position(|column| column.role == Role::Dictionary(Kind::AppService)) {
+            Some(at) => out[at].clone(),
+            None => ColumnData::U32(vec![0; batch.rows]),
+        };
     let points = batch.numbers("observation_point", OBSERVATION_POINT, u8::MAX.into())?;
     let clients = batch.indexes("client_ip", CLIENT_IP, addresses.len())?;
     let servers = batch.indexes("server_ip", SERVER_IP, addresses.len())?;

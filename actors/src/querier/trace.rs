@@ -4,6 +4,7 @@
 //! assembly, which does no I/O. Rounds, rows and the time window are bounded. Rows that turn out to be
 //! unconnected to the seed are dropped.
 
+mod application;
 mod assemble;
 mod clock;
 mod keys;
@@ -33,6 +34,10 @@ use keys::{Keys, ROWS_MAX};
 const ROUNDS_MAX: usize = 5;
 /// How long after its start a row is searched for, since rows are indexed by end time.
 const ROW_SECONDS_MAX: u64 = 600;
+
+/// Maximum steps between an application's spans and observed requests that share no ID. Each is a service
+/// that starts a new trace.
+const BRIDGES_MAX: usize = 4;
 
 /// Maximum IDs resolved per statement, which keeps it about as long as the others.
 const NAMES_MAX: usize = 4_000;
@@ -84,7 +89,35 @@ impl<S: QueryBackend> Querier<S> {
             }
         };
         self.look_up(first, now_seconds, &mut found, |_| true).await?;
-        let mut known = Keys::default();
+        let (mut known, mut rounds, mut bridges) = (Keys::default(), 0, 0);
+        let mut rows = loop {
+            rounds += self.follow_keys(&mut found, &mut known, now_seconds).await?;
+            let mut whole = RowSet::default();
+            let is_found = |row: &Row| found.seen.contains(&(row.lookup_key(), 0));
+            self.look_up(keys::full_rows(&found.rows), now_seconds, &mut whole, is_found).await?;
+            // The other requests on these connections stay, because they can make a link ambiguous.
+            let (count, selections) = (whole.rows.len(), application::counterparts(&whole.rows));
+            self.look_up(selections, now_seconds, &mut whole, |_| true).await?;
+            // Like the results of lookups, these have no flow ID.
+            let new = application::partners(&whole.rows, count).map(|row| Row { flow_id: 0, ..row.clone() });
+            let new: Vec<Row> = new.collect();
+            found.truncated |= !new.is_empty() && bridges == BRIDGES_MAX;
+            if new.is_empty() || found.truncated {
+                break whole.rows;
+            }
+            found.add(new, |_| true);
+            bridges += 1;
+        };
+        self.resolve_names(&mut rows).await?;
+        let spans = trees_with(assemble(rows), |row| match seed {
+            Seed::TraceId(id) => row.trace_id == *id,
+            Seed::Row(id) => row.id() == *id,
+        });
+        Ok(Trace { spans, rounds, truncated: found.truncated })
+    }
+
+    /// Adds the rows that share keys with those found, and returns the number of rounds that found any.
+    async fn follow_keys(&self, found: &mut RowSet, known: &mut Keys, now: u32) -> Result<usize, Error> {
         let (mut rounds, mut grew) = (0, !found.rows.is_empty());
         while grew && rounds < ROUNDS_MAX && !found.truncated {
             let before = found.rows.len();
@@ -93,39 +126,28 @@ impl<S: QueryBackend> Querier<S> {
             for part in [Keys::network_keys, Keys::syscall_keys] {
                 let mut keys = Keys::default();
                 found.rows.iter().for_each(|row| keys.add(row));
-                let keys = part(keys).without(&known);
+                let keys = part(keys).without(known);
                 let selections = keys.selections(TimeSpan::around(&found.rows));
-                self.look_up(selections, now_seconds, &mut found, |row| keys.matches(row)).await?;
+                self.look_up(selections, now, found, |row| keys.matches(row)).await?;
                 known.merge(keys);
             }
             grew = found.rows.len() > before;
             rounds += usize::from(grew);
         }
         found.truncated |= grew;
-        let rows = self.fetch_full_rows(&found, now_seconds).await?;
-        let spans = trees_with(assemble(rows), |row| match seed {
-            Seed::TraceId(id) => row.trace_id == *id,
-            Seed::Row(id) => row.id() == *id,
-        });
-        Ok(Trace { spans, rounds, truncated: found.truncated })
+        Ok(rounds)
     }
 
-    /// Fetches all columns of the rows found, and resolves their tag values.
-    async fn fetch_full_rows(&self, known: &RowSet, now: u32) -> Result<Vec<Row>, Error> {
-        let mut whole = RowSet::default();
-        self.look_up(keys::full_rows(&known.rows), now, &mut whole, |row| {
-            known.seen.contains(&(row.lookup_key(), 0))
-        })
-        .await?;
+    async fn resolve_names(&self, rows: &mut [Row]) -> Result<(), Error> {
         let mut found = HashMap::new();
-        for ids in names::ids(&whole.rows).chunks(NAMES_MAX) {
+        for ids in names::ids(rows).chunks(NAMES_MAX) {
             let mut names = self.run::<(u8, u64, String)>(metaflow_query::compile_names(ids)).await?;
             while let Some((kind, id, name)) = names.next().await? {
                 found.insert((kind, id), name);
             }
         }
-        names::fill(&mut whole.rows, &found);
-        Ok(whole.rows)
+        names::fill(rows, &found);
+        Ok(())
     }
 
     async fn look_up(

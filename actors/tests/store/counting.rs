@@ -3,8 +3,8 @@
 use std::collections::BTreeSet;
 
 use metaflow_actors::store::{RollupProgress, Store};
-use metaflow_schema::enums::L7Protocol;
 use metaflow_schema::enums::ObservationPoint::{self, Client, ClientProcess, Rest, Server, ServerProcess};
+use metaflow_schema::enums::{Kind, L7Protocol};
 use proptest::{
     collection::vec,
     sample::select,
@@ -420,6 +420,54 @@ async fn rows_that_arrive_after_a_partition_replace_the_other_sides() {
     ] {
         insert(&store, &[(1, rows)]).await;
         assert_eq!(query_result(&store, &query).await.concat().join(" "), expected);
+    }
+    engine.stop().await;
+}
+
+#[tokio::test]
+async fn server_spans_count_only_where_no_agent_observes_the_service() {
+    let dir = tempfile::tempdir().unwrap();
+    let (engine, store) = kit::engine(dir.path()).await;
+    let (span, process, named) = (ObservationPoint::ServerApp, Kind::Process, Kind::AppService);
+    // The service and its host, an observation, and whether that counts.
+    let cases = [
+        (named, 1, 0, span, 10, true),
+        (named, 2, 9, span, 10, false),
+        (process, 3, 9, span, 10, true),
+        // The agent stamps the request in the minute before the span's, and is gone later.
+        (process, 4, 9, ServerProcess, 59, true),
+        (process, 4, 9, span, 60, false),
+        (process, 4, 9, span, 400, true),
+        (process, 5, 9, ClientProcess, 10, true),
+        (process, 5, 9, span, 10, false),
+    ];
+    for (table, amount) in
+        [("flow_metrics.`application_map.1s`", "request"), ("flow_log.l7_flow_log", "duplicate")]
+    {
+        let row = |(port, (kind, service, host, point, second, _)): (
+            usize,
+            &(Kind, u32, u32, ObservationPoint, u32, bool),
+        )| {
+            let amount = u8::from(amount == "request" || *point == span);
+            let (time, kind, point) = (START + second, *kind as u8, *point as u8);
+            format!("(toDateTime({time}), {port}, {port}, {kind}, {service}, {host}, {point}, {amount})")
+        };
+        let rows = cases.iter().enumerate().map(row).collect::<Vec<_>>().join(",");
+        let columns = "time, server_port, server_key, auto_service_type_1, auto_service_id_1, host_id_1, \
+                       observation_point";
+        store.rows(&format!("INSERT INTO {table} ({columns}, {amount}) VALUES {rows}")).await.unwrap();
+    }
+    let expected = cases.iter().enumerate().filter(|(_, case)| case.5).map(|(port, _)| port.to_string());
+    for table in ["application_map.1s", "l7_flow_log"] {
+        let range = format!("time >= {START} AND time < {}", START + 600);
+        let query = format!(
+            "SELECT server_port FROM {table} WHERE {range} GROUP BY 1 HAVING Sum(request) = 1 ORDER BY 1"
+        );
+        assert_eq!(
+            query_result(&store, &query).await.concat(),
+            expected.clone().collect::<Vec<_>>(),
+            "{query}"
+        );
     }
     engine.stop().await;
 }

@@ -94,7 +94,7 @@ async fn distributed_queries_return_the_same_rows() {
 
 #[tokio::test]
 async fn service_filters_use_the_primary_key_at_any_depth() {
-    /// A quarter of the table. Counting reads the service's rows twice, in granules of 8,192.
+    /// A quarter of the table. Counting reads the service's rows three times, in granules of 8,192.
     const ROWS_READ_MAX: &str = "100000";
     let dir = tempfile::tempdir().unwrap();
     let (engine, store) = kit::engine(dir.path()).await;

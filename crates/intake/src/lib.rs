@@ -7,10 +7,13 @@
 //! does no I/O and reads no clock.
 
 mod batches;
+mod histograms;
+mod instances;
 mod logs;
 mod metrics;
 mod series;
 mod source;
+mod span_metrics;
 mod spans;
 #[cfg(test)]
 mod tests;
@@ -61,6 +64,8 @@ pub struct Intake {
     series: Mutex<series::ActiveSeries>,
     metadata: Mutex<metrics::MetadataCache>,
     spans: Mutex<spans::RecentSpans>,
+    instances: Mutex<instances::Instances>,
+    histograms: Mutex<histograms::DeltaTotals>,
 }
 
 /// The result of a conversion.
@@ -97,8 +102,8 @@ struct Conversion<'a> {
 impl Intake {
     pub fn new(config: Config) -> Self {
         let series = Mutex::new(series::ActiveSeries::new(config.series_max, config.sender_series_max));
-        let retention = Retention::default();
-        Self { config, retention, series, metadata: Mutex::default(), spans: Mutex::default() }
+        let (retention, metadata, spans, instances, histograms) = Default::default();
+        Self { config, retention, series, metadata, spans, instances, histograms }
     }
 
     /// Rejects items that are older than this, instead of the default retention.
@@ -118,7 +123,10 @@ impl Intake {
         arrival: Arrival,
         process: Option<&SenderProcess>,
     ) -> Result<Converted, Error> {
-        let Batch { groups, metadata, rejected } = batch;
+        let Batch { mut groups, metadata, rejected } = batch;
+        if matches!(arrival.protocol, Protocol::SkyWalking(_)) {
+            lock(&self.instances).complete(arrival.sender, &mut groups);
+        }
         let copied = groups.iter().map(|it| {
             (it.resource.bytes() + it.stream.bytes()).saturating_mul(it.logs.len() + it.spans.len())
         });

@@ -5,9 +5,9 @@ use std::{
     ops::RangeInclusive,
 };
 
-use metaflow_receivers::{Group, Metadata, MetricType, Reason, Sample, Series};
+use metaflow_receivers::{Group, Metadata, MetricType, Reason, STALE_NAN_BITS, Sample, Series};
 use metaflow_schema::{
-    tables::{EXEMPLARS, SAMPLES, SERIES},
+    tables::{EXEMPLARS, SAMPLES, SERIES, telemetry::HISTOGRAM_MARKER_BITS},
     texts::shorten,
 };
 use metaflow_wire::{Map, layout, set_row};
@@ -15,7 +15,7 @@ use metaflow_wire::{Map, layout, set_row};
 use crate::{
     Conversion,
     batches::Batches,
-    fingerprint, lock, names_and_values,
+    fingerprint, histograms, lock, names_and_values,
     series::{Exceeded, State, Written},
     source::{self, Source},
 };
@@ -95,6 +95,7 @@ pub(crate) fn convert(conversion: &mut Conversion<'_>, groups: &[Group]) {
             let source = Source::new(conversion.arrival.protocol, &sender, &group.resource, &series.labels);
             if let Some(admitted) = admit(conversion, series, source, &range) {
                 rows.add_samples(conversion, &admitted, &range);
+                rows.add_histograms(conversion, &admitted, &range);
                 rows.add_exemplars(conversion, &admitted);
             }
         }
@@ -110,11 +111,9 @@ fn admit<'a>(
     range: &RangeInclusive<i64>,
 ) -> Option<Admitted<'a>> {
     let Series { name, labels, is_delta, samples, histograms, exemplars } = series;
-    conversion.result.rejected.add(Reason::Unsupported, histograms.len() as u64, || {
-        format!("{name} is a native or exponential histogram; send it with explicit buckets")
-    });
     let times = samples.iter().map(|it| it.time_ms).chain(exemplars.iter().map(|it| it.time_ms));
-    let seconds = times.map(|time_ms| time_ms.div_euclid(1_000));
+    let seconds =
+        times.chain(histograms.iter().map(|it| it.time_ms)).map(|time_ms| time_ms.div_euclid(1_000));
     // A series with nothing to store does not become active.
     if !seconds.clone().any(|second| range.contains(&second)) {
         for second in seconds {
@@ -123,7 +122,8 @@ fn admit<'a>(
         return None;
     }
     let (sender, now) = (conversion.arrival.sender, conversion.now_seconds());
-    let (rejected, items) = (&mut conversion.result.rejected, (samples.len() + exemplars.len()) as u64);
+    let rejected = &mut conversion.result.rejected;
+    let items = (samples.len() + histograms.len() + exemplars.len()) as u64;
     let mut discriminator = source.discriminator();
     if *is_delta {
         // Each producer has a sum of its own, and one series must not jump between them.
@@ -185,6 +185,45 @@ impl Rows {
                 value: value,
             });
             conversion.result.accepted.samples += 1;
+        }
+    }
+
+    fn add_histograms(
+        &mut self,
+        conversion: &mut Conversion<'_>,
+        admitted: &Admitted<'_>,
+        range: &RangeInclusive<i64>,
+    ) {
+        let &Admitted { series, metric_key, series_id, .. } = admitted;
+        for histogram in &series.histograms {
+            let (time_ms, name) = (histogram.time_ms, &series.name);
+            let second = time_ms.div_euclid(1_000);
+            if !conversion.is_within(range, second, name) {
+                continue;
+            }
+            let stored = if histogram.sum.to_bits() == STALE_NAN_BITS {
+                Ok((STALE_NAN_BITS, String::new()))
+            } else {
+                let delta_of = series.is_delta.then_some(series_id);
+                histograms::text(conversion, histogram, delta_of).map(|text| (HISTOGRAM_MARKER_BITS, text))
+            };
+            let (bits, text) = match stored {
+                Ok(stored) => stored,
+                Err(problem) => {
+                    conversion.reject(Reason::Invalid, || format!("a histogram of {name} {problem}"));
+                    continue;
+                }
+            };
+            self.describe(conversion, admitted, (second / 86_400) as u16, time_ms);
+            let open = self.samples.begin_row(second, text.len());
+            set_row!(open.builder, {
+                metric_key: metric_key,
+                series_id: series_id,
+                time: time_ms.cast_unsigned(),
+                value: f64::from_bits(bits),
+                native_histogram: text.as_str(),
+            });
+            conversion.result.accepted.histograms += 1;
         }
     }
 

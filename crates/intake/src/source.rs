@@ -72,8 +72,10 @@ impl<'a> Source<'a> {
         let source = match protocol {
             Protocol::RemoteWrite => Self::scraped(sender, labels),
             Protocol::Influx | Protocol::Loki => Self::from_labels(sender, labels),
-            Protocol::Otlp(_) | Protocol::Sentry | Protocol::SkyWalking(_) => {
-                Self::from_resource(sender, resource)
+            Protocol::Otlp(_) | Protocol::Sentry => Self::from_resource(sender, resource),
+            Protocol::SkyWalking(_) => {
+                let source = Self::from_resource(sender, resource);
+                Self { origin: Origin { is_direct: true, ..source.origin }, ..source }
             }
         };
         Self { subject: from.subject(&source.origin), ..source }
@@ -98,6 +100,7 @@ impl<'a> Source<'a> {
             pid: 0,
             container_id: first(labels, &["container_id"]),
             pod_uid: first(labels, &["k8s_pod_uid", "pod_uid"]),
+            is_direct: false,
         };
         let service = first(labels, &["service_name", "service", "job"]);
         Self { origin, subject: None, service: named(service), is_labeled: !origin.is_sender() }
@@ -121,6 +124,7 @@ impl<'a> Source<'a> {
             pid: if is_pod { 0 } else { first(resource, &["process.pid"]).parse().unwrap_or(0) },
             container_id: first(resource, &["container.id"]),
             pod_uid: first(resource, &["k8s.pod.uid"]),
+            is_direct: false,
         };
         let service = named(first(resource, &["service.name"]));
         Self { origin, subject: None, service, is_labeled: !instance.is_empty() && !is_local }
@@ -136,7 +140,7 @@ impl<'a> Source<'a> {
         if self.is_labeled {
             return String::new();
         }
-        let Origin { sender, host, port: _, pid, container_id, pod_uid } = self.origin;
+        let Origin { sender, host, port: _, pid, container_id, pod_uid, is_direct: _ } = self.origin;
         let host = if self.origin.is_sender() { sender } else { host };
         let place = [container_id, pod_uid].into_iter().find(|id| !id.is_empty()).unwrap_or(host);
         if pid == 0 { place.to_owned() } else { format!("{place}/{pid}") }

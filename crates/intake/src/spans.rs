@@ -2,6 +2,7 @@
 //!
 //! Well-known attributes, in OpenTelemetry's current and previous spelling, fill the columns that agents
 //! fill. All rows are marked as `duplicate`, because an agent may have observed the same request.
+//! Server spans also become request metrics (`span_metrics`).
 
 use std::{borrow::Cow, collections::HashSet, net::IpAddr};
 
@@ -19,6 +20,7 @@ use crate::{
     batches::Batches,
     fingerprint, lock,
     source::{self, Source, first},
+    span_metrics::SpanMetrics,
     with_resource,
 };
 
@@ -30,7 +32,7 @@ const COLUMN_BYTES_MAX: usize = 1_024;
 const COLUMNS_BYTES_MAX: usize = 8 * COLUMN_BYTES_MAX;
 /// The size of an empty event or link as JSON.
 const NESTED_BYTES_MIN: usize = 39;
-const TCP: u8 = 6;
+pub(crate) const TCP: u8 = 6;
 
 layout!(SpanRows = L7_FLOW_LOG);
 
@@ -39,6 +41,21 @@ layout!(SpanRows = L7_FLOW_LOG);
 pub(crate) struct RecentSpans {
     current: HashSet<u64>,
     previous: HashSet<u64>,
+}
+
+/// The request that a span describes.
+pub(crate) struct Request<'a> {
+    pub(crate) protocol: L7Protocol,
+    pub(crate) status: ResponseStatus,
+    code: i32,
+    operation: &'a str,
+    pub(crate) domain: Cow<'a, str>,
+    pub(crate) endpoint: Cow<'a, str>,
+    /// The address of the side that did not report the span.
+    pub(crate) peer: Option<IpAddr>,
+    /// Ties a server span to the request that an agent observed.
+    client_port: u16,
+    pub(crate) server_port: u16,
 }
 
 impl RecentSpans {
@@ -51,13 +68,14 @@ impl RecentSpans {
         }
     }
 
-    fn contains(&self, key: u64) -> bool {
+    pub(crate) fn contains(&self, key: u64) -> bool {
         self.current.contains(&key) || self.previous.contains(&key)
     }
 }
 
 pub(crate) fn convert(conversion: &mut Conversion<'_>, groups: &[Group]) {
     let mut rows = Batches::<SpanRows>::new();
+    let mut metrics = SpanMetrics::new();
     let (sender, no_labels) = (source::sender(conversion), Labels::default());
     for Group { resource, spans, .. } in groups.iter().filter(|group| !group.spans.is_empty()) {
         let source = Source::new(conversion.arrival.protocol, &sender, resource, &no_labels);
@@ -82,6 +100,10 @@ pub(crate) fn convert(conversion: &mut Conversion<'_>, groups: &[Group]) {
             conversion.result.accepted.spans += 1;
             // With B3 propagation, a client and its server share a span ID.
             let key = fingerprint([span.trace_id.as_str(), &span.span_id, kind(span).1]);
+            let request = Request::of(span);
+            if kind(span).0 == ObservationPoint::ServerApp {
+                metrics.add(conversion, key, span, &request);
+            }
             if lock(&conversion.intake.spans).contains(key) {
                 continue;
             }
@@ -92,16 +114,18 @@ pub(crate) fn convert(conversion: &mut Conversion<'_>, groups: &[Group]) {
             let extras = extras.iter().filter(|(_, value)| !value.is_empty());
             set_row!(open.builder, {
                 flow_id: key,
+                // Tells apart the requests on one connection, as sequence numbers do for agents.
+                request_id: key as u32,
                 app_service_id: column(source.service),
                 origin: origin.as_str(),
                 attributes: Map(attributes.chain(extras.map(|(name, value)| (Cow::from(*name), &**value)))),
             });
             set_span(&mut open.builder, span);
-            set_request(&mut open.builder, span);
-            set_peer(&mut open.builder, span);
+            set_request(&mut open.builder, span, &request);
         }
+        metrics.end_source(&column(source.service), &origin);
     }
-    conversion.result.outputs.extend(rows.finish());
+    conversion.result.outputs.extend(rows.finish().chain(metrics.finish()));
 }
 
 fn set_span(builder: &mut BatchBuilder<SpanRows>, span: &Span) {
@@ -120,63 +144,83 @@ fn set_span(builder: &mut BatchBuilder<SpanRows>, span: &Span) {
     });
 }
 
-fn set_request(builder: &mut BatchBuilder<SpanRows>, span: &Span) {
-    let get = |names: &[&str]| first(&span.attributes, names);
-    let or_name = |names: &[&str]| column(Some(get(names)).filter(|it| !it.is_empty()).unwrap_or(&span.name));
-    let method = get(&["http.request.method", "http.method"]);
-    let protocol = match get(&["rpc.system.name", "rpc.system", "db.system.name", "db.system"]) {
-        "grpc" => L7Protocol::Grpc,
-        "mysql" | "mariadb" => L7Protocol::MySql,
-        "postgresql" => L7Protocol::PostgreSql,
-        "redis" => L7Protocol::Redis,
-        _ if method.is_empty() => L7Protocol::Unknown,
-        _ if get(&["network.protocol.version", "http.flavor"]).starts_with('2') => L7Protocol::Http2,
-        _ => L7Protocol::Http1,
-    };
-    let http_code = get(&["http.response.status_code", "http.status_code"]).parse::<i32>().ok();
-    let status = match (span.status, http_code) {
-        (Status::Ok, _) => ResponseStatus::Normal,
-        (_, Some(400..500)) => ResponseStatus::ClientError,
-        (Status::Error, _) | (_, Some(500..)) => ResponseStatus::ServerError,
-        (Status::Unset, _) => ResponseStatus::Normal,
-    };
-    let operation = if method.is_empty() { get(&["db.operation.name", "db.operation"]) } else { method };
+fn set_request(builder: &mut BatchBuilder<SpanRows>, span: &Span, request: &Request<'_>) {
+    let Request { protocol, status, code, operation, domain, endpoint, peer, client_port, server_port } =
+        request;
     let target = ["url.path", "http.target", "url.full", "http.url", "db.query.text", "db.statement"];
     set_row!(builder, {
-        l7_protocol: protocol as u8,
-        response_status: status as u8,
-        response_code: http_code.or_else(|| get(&["rpc.grpc.status_code"]).parse().ok()).unwrap_or(0),
+        l7_protocol: *protocol as u8,
+        response_status: *status as u8,
+        response_code: *code,
         response_exception: column(&span.status_message),
         request_type_id: column(operation),
-        request_domain_id: column(get(&["db.namespace", "db.name", "server.address", "net.peer.name"])),
-        endpoint_id: or_name(&["http.route"]),
-        request_resource: or_name(&target),
+        request_domain_id: &**domain,
+        endpoint_id: &**endpoint,
+        request_resource: attribute_or_name(span, &target),
+        client_port: *client_port,
+        server_port: *server_port,
+        protocol: if *server_port == 0 { 0 } else { TCP },
     });
+    let Some(ip) = *peer else { return };
+    if kind(span).0 == ObservationPoint::ClientApp {
+        set_row!(builder, { server_ip: ip });
+    } else {
+        set_row!(builder, { client_ip: ip });
+    }
 }
 
-/// Sets the address of the side that did not report the span.
-fn set_peer(builder: &mut BatchBuilder<SpanRows>, span: &Span) {
-    let address =
-        |names: &[&str]| names.iter().find_map(|name| span.attributes.get(name)?.parse::<IpAddr>().ok());
-    let port = |names: &[&str]| first(&span.attributes, names).parse::<u16>().unwrap_or(0);
-    let server_port = match kind(span).0 {
-        ObservationPoint::ClientApp => {
-            if let Some(ip) =
-                address(&["network.peer.address", "net.peer.ip", "server.address", "net.peer.name"])
-            {
-                set_row!(builder, { server_ip: ip });
-            }
-            port(&["network.peer.port", "server.port", "net.peer.port"])
+impl<'a> Request<'a> {
+    fn of(span: &'a Span) -> Self {
+        let get = |names: &[&str]| first(&span.attributes, names);
+        let method = get(&["http.request.method", "http.method"]);
+        let protocol = match get(&["rpc.system.name", "rpc.system", "db.system.name", "db.system"]) {
+            "grpc" => L7Protocol::Grpc,
+            "mysql" | "mariadb" => L7Protocol::MySql,
+            "postgresql" => L7Protocol::PostgreSql,
+            "redis" => L7Protocol::Redis,
+            _ if method.is_empty() => L7Protocol::Unknown,
+            _ if get(&["network.protocol.version", "http.flavor"]).starts_with('2') => L7Protocol::Http2,
+            _ => L7Protocol::Http1,
+        };
+        let http_code = get(&["http.response.status_code", "http.status_code"]).parse::<i32>().ok();
+        let status = match (span.status, http_code) {
+            (Status::Ok, _) => ResponseStatus::Normal,
+            (_, Some(400..500)) => ResponseStatus::ClientError,
+            (Status::Error, _) | (_, Some(500..)) => ResponseStatus::ServerError,
+            (Status::Unset, _) => ResponseStatus::Normal,
+        };
+        let address =
+            |names: &[&str]| names.iter().find_map(|name| span.attributes.get(name)?.parse::<IpAddr>().ok());
+        let port = |names: &[&str]| get(names).parse::<u16>().unwrap_or(0);
+        let (peer, client_port, server_port) = match kind(span).0 {
+            ObservationPoint::ClientApp => (
+                address(&["network.peer.address", "net.peer.ip", "server.address", "net.peer.name"]),
+                0,
+                port(&["network.peer.port", "server.port", "net.peer.port"]),
+            ),
+            ObservationPoint::ServerApp => (
+                address(&["network.peer.address", "net.peer.ip", "client.address"]),
+                port(&["network.peer.port", "net.sock.peer.port", "net.peer.port", "client.port"]),
+                port(&["server.port", "net.host.port"]),
+            ),
+            _ => (None, 0, 0),
+        };
+        Self {
+            protocol,
+            status,
+            code: http_code.or_else(|| get(&["rpc.grpc.status_code"]).parse().ok()).unwrap_or(0),
+            operation: if method.is_empty() { get(&["db.operation.name", "db.operation"]) } else { method },
+            domain: column(get(&["db.namespace", "db.name", "server.address", "net.peer.name"])),
+            endpoint: attribute_or_name(span, &["http.route"]),
+            peer,
+            client_port,
+            server_port,
         }
-        ObservationPoint::ServerApp => {
-            if let Some(ip) = address(&["network.peer.address", "net.peer.ip", "client.address"]) {
-                set_row!(builder, { client_ip: ip });
-            }
-            port(&["server.port", "net.host.port"])
-        }
-        _ => 0,
-    };
-    set_row!(builder, { server_port: server_port, protocol: if server_port == 0 { 0 } else { TCP } });
+    }
+}
+
+fn attribute_or_name<'a>(span: &'a Span, names: &[&str]) -> Cow<'a, str> {
+    column(Some(first(&span.attributes, names)).filter(|it| !it.is_empty()).unwrap_or(&span.name))
 }
 
 fn kind(span: &Span) -> (ObservationPoint, &'static str) {

@@ -1,7 +1,9 @@
 //! Tests of what is stored once, what is limited, and that batches stay within a node's limits.
 
-use metaflow_receivers::{Group, Histogram, LogRecord, Metadata, Sample, Series, Signal, Span};
-use metaflow_schema::tables::{LOGS, SAMPLES};
+use metaflow_receivers::{
+    Bucket, Group, Histogram, LogRecord, Metadata, Sample, Series, Signal, SkyWalkingMethod, Span, SpanKind,
+};
+use metaflow_schema::tables::{L7_FLOW_LOG, LOGS, SAMPLES};
 use metaflow_wire::{BATCH_BYTES_MAX, decode_batch, text_bytes_max};
 
 use super::*;
@@ -46,6 +48,15 @@ fn sample_cells(converted: &Converted, column: &str) -> Vec<u64> {
     let outputs = converted.outputs.iter().filter(|output| output.batch.table == SAMPLES.number);
     let columns = outputs.map(|output| decode_batch(&output.batch, &SAMPLES).unwrap());
     columns.flat_map(|columns| columns.cells_of(SAMPLES.field(column).unwrap()).to_vec()).collect()
+}
+
+fn texts(converted: &Converted, table: &'static Table, column: &str) -> Vec<String> {
+    let output = converted.outputs.iter().find(|output| output.batch.table == table.number);
+    let Some(columns) = output.map(|output| decode_batch(&output.batch, table).unwrap()) else {
+        return vec![];
+    };
+    let cells = columns.cells_of(table.field(column).unwrap());
+    cells.iter().map(|at| columns.strings[*at as usize].to_string()).collect()
 }
 
 fn rejected(converted: &Converted) -> Vec<(Reason, u64)> {
@@ -138,15 +149,81 @@ fn deltas_are_summed_once() {
 }
 
 #[test]
+fn delta_histograms_are_summed_once_at_the_lower_resolution() {
+    let intake = intake();
+    let send = |second: i64, schema, index| {
+        let positive = vec![Bucket { index, count: 1.0 }];
+        let delta = Histogram {
+            time_ms: second * 1_000,
+            count: 1.0,
+            sum: 3.0,
+            schema,
+            positive,
+            ..Histogram::default()
+        };
+        let batch = metrics([Series { is_delta: true, histograms: vec![delta], ..series("size", &[], &[]) }]);
+        texts(&convert(&intake, OTLP, "10.0.0.1", NOW, batch), &SAMPLES, "native_histogram").concat()
+    };
+    assert_eq!(send(NOW - 20, 1, 4), "1;1.0;3.0;0.0;0.0;4:1.0;;;");
+    for _ in 0..2 {
+        assert_eq!(send(NOW - 10, 0, 2), "0;2.0;6.0;0.0;0.0;2:2.0;;;");
+    }
+    assert_eq!(send(NOW - 15, 0, 2), "");
+}
+
+#[test]
+fn a_retried_server_span_is_added_only_to_the_tables_that_lack_it() {
+    let intake = intake();
+    let send = || {
+        let span = |kind| Span { kind, end_ns: NOW * 1_000_000_000, ..Span::default() };
+        let spans = [SpanKind::Server, SpanKind::Client].map(span).into();
+        convert(
+            &intake,
+            Protocol::Otlp(Signal::Traces),
+            "::1",
+            NOW,
+            one_group(Group { spans, ..Group::default() }),
+        )
+    };
+    let mut first = send();
+    first.outputs.pop();
+    assert_eq!(store(&intake, first), [("l7_flow_log", 2), ("application_map.1s", 1)]);
+    assert_eq!(store(&intake, send()), [("application_map.1m", 1)]);
+    assert_eq!(store(&intake, send()), []);
+}
+
+#[test]
+fn skywalking_spans_get_the_process_that_their_instance_reported() {
+    let intake = intake();
+    let send = |sender, more: &[(&str, &str)]| {
+        let resource = [("service.name", "shop"), ("service.instance.id", "one")].iter().chain(more);
+        let spans = vec![Span { end_ns: NOW * 1_000_000_000, ..Span::default() }];
+        let batch = one_group(Group { resource: resource.copied().collect(), spans, ..Group::default() });
+        let converted = convert(&intake, Protocol::SkyWalking(SkyWalkingMethod::Segment), sender, NOW, batch);
+        metaflow_schema::origin::Origin::decode(&texts(&converted, &L7_FLOW_LOG, "origin")[0]).pid
+    };
+    assert_eq!(send("10.0.0.1", &[]), 0);
+    assert_eq!(send("10.0.0.1", &[("host.name", "web"), ("process.pid", "7")]), 7);
+    assert_eq!([send("10.0.0.1", &[]), send("10.0.0.2", &[])], [7, 0]);
+}
+
+#[test]
 fn items_that_cannot_be_stored_are_reported() {
     let times = [(-5, 1.0), (NOW - 16 * 86_400, 1.0), (NOW, 1.0), (NOW + 601, 1.0)];
-    let series = vec![Series { histograms: vec![Histogram::default()], ..series("m", &[], &times) }];
+    let series = vec![Series {
+        histograms: vec![Histogram {
+            time_ms: NOW * 1_000,
+            zero_threshold: f64::NAN,
+            ..Histogram::default()
+        }],
+        ..series("m", &[], &times)
+    }];
     let logs =
         vec![LogRecord { time_ns: NOW * 1_000_000_000, body: "x".repeat(1 << 20), ..LogRecord::default() }];
     let converted =
         convert(&intake(), OTLP, "::1", NOW, one_group(Group { series, logs, ..Group::default() }));
     assert_eq!(converted.accepted, Counts { samples: 1, ..Counts::default() });
-    let expected = [(Reason::Invalid, 1), (Reason::Unsupported, 1), (Reason::TooOld, 2), (Reason::TooNew, 1)];
+    let expected = [(Reason::Invalid, 2), (Reason::TooOld, 2), (Reason::TooNew, 1)];
     assert_eq!(rejected(&converted), expected);
 }
 

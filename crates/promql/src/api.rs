@@ -61,7 +61,7 @@ fn query(store: Store<'_>, parameters: &Parameters, steps: Steps) -> Result<Repl
     let Evaluation { mut value, mut notes } = query.evaluate(&store, QUERY_BYTES_MAX)?;
     notes.warnings.extend(match &mut value {
         Value::Vector(samples) => truncate(samples, limit),
-        Value::Matrix(series) => truncate(series, limit),
+        Value::MixedVector(series) | Value::Matrix(series) => truncate(series, limit),
         Value::Scalar(_) | Value::Text(_) => None,
     });
     Ok(Reply { notes, ..Reply::new(&json::QueryData { value: &value, time_ms: steps.start_ms })? })

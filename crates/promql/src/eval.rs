@@ -6,8 +6,10 @@
 mod aggregate;
 mod binary;
 mod call;
+pub(crate) mod distribution;
 mod histogram;
 pub(crate) mod math;
+mod native;
 mod relabel;
 mod select;
 mod vector;
@@ -41,6 +43,8 @@ pub enum Value {
     Scalar(f64),
     Text(String),
     Vector(Vec<(Labels, f64)>),
+    /// An instant vector with native histograms, as series of one sample.
+    MixedVector(Vec<Series>),
     /// Sorted by labels.
     Matrix(Vec<Series>),
 }
@@ -96,6 +100,9 @@ impl Context<'_> {
         if !steps.is_instant() {
             return self.to_matrix(tracks, steps).map(Value::Matrix);
         }
+        if tracks.iter().any(|track| track.values.histogram(0).is_some()) {
+            return self.to_matrix(tracks, steps).map(Value::MixedVector);
+        }
         let mut samples = tracks.into_iter().filter_map(|track| Some((track.labels, track.values.get(0)?)));
         Ok(match root.kind {
             Kind::Scalar => Value::Scalar(samples.next().map_or(f64::NAN, |(_, value)| value)),
@@ -108,8 +115,8 @@ impl Context<'_> {
         let before = self.bytes.get();
         let mut tracks = match &expr.node {
             Node::Number(number) => self.generate(steps, |_| Some(*number)),
-            Node::Selector(matchers, shift) => select::instant(self, matchers, *shift, steps, |_, it| it),
-            Node::Negate(inner) => self.map(self.vector(inner, steps)?, |_, value| Some(-value)),
+            Node::Selector(matchers, shift) => select::instant(self, matchers, *shift, steps, native::point),
+            Node::Negate(inner) => self.negate(self.vector(inner, steps)?),
             Node::Binary(binary) => binary::evaluate(self, binary, steps),
             Node::Aggregation(aggregation) => aggregate::evaluate(self, aggregation, steps),
             Node::Call(function, arguments) => call::evaluate(self, *function, arguments, steps),
@@ -144,6 +151,17 @@ impl Context<'_> {
             self.work(track.values.len())?;
             track.values.update(&apply);
             track.drops_name = true;
+        }
+        Ok(tracks)
+    }
+
+    fn negate(&self, mut tracks: Vec<Track>) -> Result<Vec<Track>, Error> {
+        let histograms: Vec<_> = tracks.iter_mut().map(|track| track.values.take_histograms()).collect();
+        let mut tracks = self.map(tracks, |_, value| Some(-value))?;
+        for (track, histograms) in tracks.iter_mut().zip(histograms) {
+            for (step, histogram) in histograms {
+                track.values.put(self, step, Some(native::scaled(&histogram, true, |count| -count)))?;
+            }
         }
         Ok(tracks)
     }

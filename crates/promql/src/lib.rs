@@ -1,4 +1,4 @@
-//! PromQL with the semantics of Prometheus 3, for float samples.
+//! PromQL with the semantics of Prometheus 3, for floats and native histograms.
 //!
 //! ```text
 //! request --api--> text --syntax--> Query --eval--> Evaluation --api--> JSON
@@ -7,7 +7,7 @@
 //! ```
 //!
 //! The crate is pure: no clock and no I/O. Evaluation blocks on its [`Source`], which also decides when a
-//! query is canceled. Native histograms and Prometheus' experimental features are left out.
+//! query is canceled. Prometheus' experimental features are left out.
 
 pub mod api;
 mod eval;

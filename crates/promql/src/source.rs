@@ -1,6 +1,8 @@
 //! The interface through which the evaluator reads series.
 
-use std::collections::BTreeSet;
+use std::{collections::BTreeSet, sync::Arc};
+
+use metaflow_schema::native_histogram::NativeHistogram;
 
 use crate::{Error, Labels, Matcher};
 
@@ -45,8 +47,10 @@ pub struct Series {
     pub labels: Labels,
     /// Strictly ascending Unix milliseconds.
     pub times_ms: Vec<i64>,
-    /// One value per time.
+    /// One value per time, which is NaN for a histogram.
     pub values: Vec<f64>,
+    /// The samples that are native histograms. It ends with the last of them.
+    pub histograms: Vec<Option<Arc<NativeHistogram>>>,
     /// Whether this is a counter that was computed from complete event counts, and has a sample at or before
     /// the start of the fetch. Its increase is then measured instead of extrapolated.
     pub is_exact: bool,
@@ -58,8 +62,20 @@ impl Series {
         self.values.push(value);
     }
 
+    /// Makes a sample a native histogram.
+    pub fn set_histogram(&mut self, at: usize, histogram: Arc<NativeHistogram>) {
+        self.histograms.resize(self.histograms.len().max(at + 1), None);
+        (self.values[at], self.histograms[at]) = (f64::NAN, Some(histogram));
+    }
+
+    pub fn histogram(&self, at: usize) -> Option<&Arc<NativeHistogram>> {
+        self.histograms.get(at)?.as_ref()
+    }
+
     /// Keeps the samples whose time and value satisfy `keep`.
     pub(crate) fn retain(&mut self, keep: impl Fn(i64, f64) -> bool) {
+        let mut samples = self.times_ms.iter().zip(&self.values);
+        self.histograms.retain(|_| samples.next().is_some_and(|(time_ms, value)| keep(*time_ms, *value)));
         let mut kept = 0;
         for at in 0..self.values.len() {
             if keep(self.times_ms[at], self.values[at]) {
@@ -73,6 +89,15 @@ impl Series {
 
     /// The approximate memory use.
     pub(crate) fn bytes(&self) -> usize {
-        size_of::<Self>() + self.labels.bytes() + 16 * self.values.capacity()
+        size_of::<Self>()
+            + self.labels.bytes()
+            + 16 * self.values.capacity()
+            + histogram_bytes(&self.histograms)
     }
+}
+
+/// The approximate memory use of a list of histograms.
+pub(crate) fn histogram_bytes(all: &[Option<Arc<NativeHistogram>>]) -> usize {
+    size_of_val(all)
+        + all.iter().flatten().map(|it| 2 * size_of::<NativeHistogram>() + 16 * it.size()).sum::<usize>()
 }

@@ -115,11 +115,23 @@ pub(crate) enum Side {
 
 #[derive(Debug, Clone, Copy)]
 pub(crate) enum Operator {
-    Arithmetic(fn(f64, f64) -> f64),
-    Comparison(fn(f64, f64) -> bool),
+    Arithmetic(fn(f64, f64) -> f64, OnHistograms),
+    Comparison(fn(f64, f64) -> bool, OnHistograms),
     And,
     Or,
     Unless,
+}
+
+/// What an operator does with native histograms.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(crate) enum OnHistograms {
+    Add,
+    Subtract,
+    Multiply,
+    Divide,
+    Equal,
+    NotEqual,
+    Nothing,
 }
 
 #[derive(Debug)]

@@ -33,8 +33,8 @@ impl Call {
                     "MeterReportService/collect" => SkyWalkingMethod::Meter,
                     "MeterReportService/collectBatch" => SkyWalkingMethod::Meters,
                     "JVMMetricReportService/collect" => SkyWalkingMethod::JvmMetrics,
-                    "ManagementService/reportInstanceProperties"
-                    | "ManagementService/keepAlive"
+                    "ManagementService/reportInstanceProperties" => SkyWalkingMethod::Properties,
+                    "ManagementService/keepAlive"
                     | "ProfileTask/getProfileTaskCommands"
                     // The Python agent opens this stream on exit. It is empty, because no task was given.
                     | "ProfileTask/collectSnapshot"

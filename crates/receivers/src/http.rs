@@ -38,6 +38,8 @@ pub enum SkyWalkingMethod {
     Meter,
     Meters,
     JvmMetrics,
+    /// An instance's host name and PID.
+    Properties,
     /// Keep-alives and polls for commands, which carry no telemetry.
     Management,
 }
@@ -76,9 +78,8 @@ impl Protocol {
             "/v3/segment" => Self::SkyWalking(SkyWalkingMethod::Segment),
             "/v3/segments" => Self::SkyWalking(SkyWalkingMethod::Segments),
             "/v3/logs" => Self::SkyWalking(SkyWalkingMethod::Logs),
-            "/v3/management/reportProperties" | "/v3/management/keepAlive" => {
-                Self::SkyWalking(SkyWalkingMethod::Management)
-            }
+            "/v3/management/reportProperties" => Self::SkyWalking(SkyWalkingMethod::Properties),
+            "/v3/management/keepAlive" => Self::SkyWalking(SkyWalkingMethod::Management),
             _ => {
                 let project = path.strip_prefix("/api/")?.strip_suffix("/envelope/")?;
                 return (!project.is_empty() && !project.contains('/')).then_some(Self::Sentry);

@@ -7,7 +7,7 @@ CREATE TABLE IF NOT EXISTS flow_log.`l7_flow_log`
     `flow_id` UInt64 COMMENT 'flow ID, unique per agent' CODEC(T64, ZSTD(1)),
     `agent_id` UInt32 COMMENT 'agent that sent the row' CODEC(T64, ZSTD(1)),
     `batch_seq` UInt64 COMMENT 'sequence number of the row\'s batch' CODEC(DoubleDelta, LZ4),
-    `duplicate` UInt8 COMMENT '1 for spans, and if the agent has a better row for the request and side; aggregations exclude them' CODEC(T64, LZ4),
+    `duplicate` UInt8 COMMENT '1 if the agent has a better row for the request and side, and for spans, which only fill in for agents' CODEC(T64, LZ4),
     `sampled_out` UInt32 COMMENT 'number of additional requests to the same server that this row represents when sampling' CODEC(T64, ZSTD(1)),
     `observation_point` UInt8 COMMENT 'where the row was observed: at the client, at the server or in between' CODEC(T64, LZ4),
     `signal_source` UInt8 COMMENT 'how the request was captured: from packets or in a process' CODEC(T64, LZ4),

@@ -21,6 +21,7 @@ CREATE TABLE IF NOT EXISTS flow_metrics.`application_map.1s`
     `rrt_histogram` String COMMENT 'response latency histogram: 9835 means 98 in bucket 35, which starts at 4 us * 2^(35/4)' CODEC(ZSTD(1)),
     `pending` UInt32 COMMENT 'requests in flight for 10 s or more at the minute boundary' CODEC(T64, ZSTD(1)),
     `request_checksum` UInt32 COMMENT 'wrapping sum of the requests\' hashes, which is equal on both sides if they observed the same requests' CODEC(T64, ZSTD(1)),
+    `reported_service_id` UInt32 COMMENT 'on rows that are computed from application spans, the service name that those were reported under' CODEC(T64, ZSTD(1)),
     `server_key` UInt64 COMMENT 'hash of the server\'s address, port and protocol on the wire' CODEC(ZSTD(1)),
     `client_key` UInt32 COMMENT 'hash of the client\'s address on the wire' CODEC(ZSTD(1)),
     `relay_server_key` UInt64 COMMENT 'server_key after NAT, if the observing host forwards the connection to another host' CODEC(ZSTD(1)),

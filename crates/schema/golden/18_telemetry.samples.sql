@@ -4,6 +4,7 @@ CREATE TABLE IF NOT EXISTS telemetry.`samples`
     `series_id` UInt64 COMMENT 'hash of the metric name, the labels and the sender' CODEC(ZSTD(1)),
     `time` DateTime64(3, 'UTC') COMMENT 'time of the sample' CODEC(Delta, ZSTD(1)),
     `value` Float64 COMMENT 'value of the sample' CODEC(Delta(8), ZSTD(1)),
+    `native_histogram` String COMMENT 'a native or exponential histogram, in which case the value is NaN; otherwise empty' CODEC(ZSTD(1)),
     INDEX by_time `time` TYPE minmax GRANULARITY 1
 )
 ENGINE = ReplacingMergeTree

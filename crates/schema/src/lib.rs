@@ -13,6 +13,7 @@ pub mod enums;
 pub mod epochs;
 pub mod histogram;
 pub mod metrics;
+pub mod native_histogram;
 pub mod origin;
 pub mod reference;
 pub mod retention;

@@ -19,24 +19,27 @@ pub struct Origin<'a> {
     pub pid: u32,
     pub container_id: &'a str,
     pub pod_uid: &'a str,
+    /// Whether the source sent the data itself, so that `sender` applies if `host` is unknown.
+    pub is_direct: bool,
 }
 
 impl<'a> Origin<'a> {
     /// The value of the batch field `origin`. It is never empty.
     pub fn encode(&self) -> String {
-        let Self { sender, host, port, pid, container_id, pod_uid } = *self;
+        let Self { sender, host, port, pid, container_id, pod_uid, is_direct } = *self;
         let valid = |text: &str| text.len() <= VALUE_BYTES_MAX && !text.contains(SEPARATOR);
         let [sender, host, container_id, pod_uid] =
             [sender, host, container_id, pod_uid].map(|text| if valid(text) { text } else { "" });
-        format!("{sender}\n{host}\n{port}\n{pid}\n{container_id}\n{pod_uid}")
+        format!("{sender}\n{host}\n{port}\n{pid}\n{container_id}\n{pod_uid}\n{}", u8::from(is_direct))
     }
 
     /// The inverse of [`Self::encode`]. Later releases may append fields.
     pub fn decode(text: &'a str) -> Self {
         let mut fields = text.split(SEPARATOR);
-        let [sender, host, port, pid, container_id, pod_uid] = [(); 6].map(|()| fields.next().unwrap_or(""));
+        let [sender, host, port, pid, container_id, pod_uid, direct] =
+            [(); 7].map(|()| fields.next().unwrap_or(""));
         let (port, pid) = (port.parse().unwrap_or(0), pid.parse().unwrap_or(0));
-        Self { sender, host, port, pid, container_id, pod_uid }
+        Self { sender, host, port, pid, container_id, pod_uid, is_direct: direct == "1" }
     }
 
     /// Whether the source is on the sender's host: it names either loopback, or no host or pod at all.
@@ -55,7 +58,15 @@ mod tests {
 
     #[test]
     fn a_value_cannot_shift_the_other_fields() {
-        let origin = Origin { sender: "::1", host: "web", port: 80, pid: 7, container_id: "c", pod_uid: "p" };
+        let origin = Origin {
+            sender: "::1",
+            host: "web",
+            port: 80,
+            pid: 7,
+            container_id: "c",
+            pod_uid: "p",
+            is_direct: true,
+        };
         assert_eq!(Origin::decode(&origin.encode()), origin);
         let hostile = Origin { host: "a\n1\n2", ..origin };
         assert_eq!(Origin::decode(&hostile.encode()), Origin { host: "", ..origin });

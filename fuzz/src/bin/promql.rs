@@ -5,6 +5,14 @@
 use std::cell::Cell;
 
 use metaflow_promql::{Error, Fetch, NAME, Query, STALE_BITS, Series, Source, Steps};
+use metaflow_schema::native_histogram::NativeHistogram;
+
+const HISTOGRAMS: [&str; 4] = [
+    "8;3;5;0.001;1;-2147483648:1 2147483647:1;;;",
+    "-4;9;NaN;1e300;0;1:2;3:7;;",
+    "-53;2;1;0;0;0:1 2:1;;1 2;gauge",
+    "0;0;0;0;0;;;;",
+];
 
 /// Cancels the query after a fixed number of checks.
 struct Fixture(Cell<u32>);
@@ -13,9 +21,14 @@ impl Source for Fixture {
     fn select(&self, _: &Fetch<'_>, each: &mut dyn FnMut(Series) -> Result<(), Error>) -> Result<(), Error> {
         let values = vec![1.0, 5.0, 0.0, f64::INFINITY, f64::NAN, f64::from_bits(STALE_BITS), -f64::MAX];
         let times_ms: Vec<i64> = (0..7).map(|at| at * 20_000).collect();
-        ["0.5", "+Inf", "x"].into_iter().try_for_each(|le| {
+        ["0.5", "+Inf", "x", "native"].into_iter().try_for_each(|le| {
             let labels = [(NAME, "m"), ("job", "ä"), ("le", le)].into_iter().collect();
-            each(Series { labels, times_ms: times_ms.clone(), values: values.clone(), is_exact: le == "x" })
+            let (times_ms, values) = (times_ms.clone(), values.clone());
+            let mut series = Series { labels, times_ms, values, is_exact: le == "x", histograms: vec![] };
+            for (at, text) in HISTOGRAMS.into_iter().enumerate().filter(|_| le == "native") {
+                series.set_histogram(at, NativeHistogram::parse(text).expect("the text is valid").into());
+            }
+            each(series)
         })
     }
 

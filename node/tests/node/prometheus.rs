@@ -39,8 +39,25 @@ async fn promql_covers_ingested_samples_and_the_agents_metrics() {
     check_ingested(&node, &host, start).await;
     check_searches(&node, &host).await;
     check_computed(&node, start).await;
+    check_histograms(&node, start).await;
     check_failures(&node).await;
     assert_eq!(node.terminate().await, Some(0));
+}
+
+async fn check_histograms(node: &Node, start: u64) {
+    let point = |at: u64| {
+        let (time, buckets) =
+            (format!("{}000000000", start + at * 30), json!({ "bucketCounts": [at, 3 * at] }));
+        json!({ "timeUnixNano": time, "count": 4 * at, "sum": 11 * at, "positive": buckets })
+    };
+    let histogram = json!({ "aggregationTemporality": 2, "dataPoints": [point(1), point(2)] });
+    let metrics = json!([{ "name": "size", "exponentialHistogram": histogram }]);
+    let request = json!({ "resourceMetrics": [{ "scopeMetrics": [{ "metrics": metrics }] }] });
+    assert_eq!(node.push("/v1/metrics", request).await, (200, "{}".to_owned()));
+    node.expect_rows("SELECT Count(row) FROM samples WHERE exist(native_histogram)", json!([[2]])).await;
+    let form = [("query", "sum(increase(size[1m]))"), ("time", &(start + 60).to_string())];
+    let expected = json!({ "count": "8", "sum": "22", "buckets": [[0, "1", "2", "2"], [0, "2", "4", "6"]] });
+    assert_eq!(data(node, "query", &form).await["result"][0]["histogram"], json!([start + 60, expected]));
 }
 
 async fn check_ingested(node: &Node, host: &str, start: u64) {

@@ -196,7 +196,15 @@ async fn check_spans(node: &Node, host: &str) {
                GROUP BY auto_service, attribute.cartId";
     node.expect_rows(sql, json!([["redis-server", "7", 3]])).await;
     node.expect_rows("SELECT Count(row) FROM l7_flow_log WHERE signal_source = 'otel'", json!([[3]])).await;
-    node.expect_rows("SELECT Sum(request) FROM l7_flow_log", json!([[1]])).await;
+    // The agent's request is to another service, so the server span counts, once.
+    node.expect_rows("SELECT Sum(request) FROM l7_flow_log", json!([[2]])).await;
+    for table in ["application.1s", "application.1m"] {
+        let sql = format!(
+            "SELECT endpoint, Sum(request), Avg(rrt) FROM {table} WHERE auto_service = 'redis-server' \
+             GROUP BY 1"
+        );
+        node.expect_rows(&sql, json!([["serve", 1, 1000]])).await;
+    }
     let (_, trace) = node.push("/v1/stats/querier/L7FlowTracing", json!({ "trace_id": TRACE_ID })).await;
     let trace: Value = serde_json::from_str(&trace).unwrap();
     let spans = trace["DATA"]["tracing"].as_array().unwrap_or_else(|| panic!("{trace}"));

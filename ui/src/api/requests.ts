@@ -116,8 +116,8 @@ export const ORDERS: Record<string, string> = {
   size: "response_length",
 };
 
-/** Application spans belong to traces, and would repeat the requests that agents observed. */
-const NOT_SPAN = "signal_source != 'otel'";
+/** Application spans would repeat observed requests, except server spans from hosts without an agent. */
+const NOT_SPAN = "(signal_source != 'otel' OR (observation_point = 's-app' AND host_id_1 = 0))";
 
 export function listStatement(time: Time, filter: string, box: Box | undefined, order: string): string {
   const column = ORDERS[order.replace("-", "")] ?? "start_time";

@@ -71,6 +71,9 @@ const OBSERVATION_POINTS: Record<string, string> = {
   s: "server NIC",
   local: "host-local network",
   rest: "intermediate network",
+  "c-app": "application, as a client",
+  "s-app": "application, as a server",
+  app: "application",
 };
 
 const KINDS: Record<number, Kind> = { 0: "network", 3: "system", 4: "application" };
@@ -82,7 +85,7 @@ export function hop(row: Row): Observation {
   return {
     row,
     kind,
-    place: kind === "application" ? "application" : place + tunnel,
+    place: place + tunnel,
     start: number(row, "start_time_us"),
     end: number(row, "end_time_us"),
   };
@@ -122,7 +125,8 @@ function single(hop: Observation, parent: Span | undefined, reason: string): Spa
     service: text(row, "service_uname"),
     start: hop.start,
     end: hop.end,
-    protocol: text(row, "l7_protocol"),
+    // An application's internal spans have no protocol.
+    protocol: text(row, "l7_protocol").replace("N/A", ""),
     type: text(row, "request_type"),
     resource: text(row, "request_resource") || text(row, "endpoint"),
     endpoint: text(row, "endpoint"),
@@ -184,6 +188,7 @@ export const REASONS: Record<string, { why: string; isHeuristic?: boolean }> = {
   },
   parent_span_id: { why: "Linked by the parent span ID in its trace headers." },
   span_id: { why: "Has the same span ID as its parent." },
+  connection: { why: "The application began this span during the parent request, on the same connection." },
   x_request_id: { why: "Has the same X-Request-ID as its parent, set by a proxy." },
   trace_id: {
     why: "Has the same trace ID as its parent and falls within the parent's time range.",

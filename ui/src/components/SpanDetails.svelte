@@ -54,7 +54,8 @@
     const tags: Fields = EXTRAS.map(([tag, name]) => [name, text(extra, `${tag}_${side}`)]);
     return filled([
       ["Instance", text(first, `auto_instance_${side}`)],
-      ["Address", ip.includes(":") ? `[${ip}]:${port}` : `${ip}:${port}`],
+      // An application's span may have no address.
+      ["Address", ip === "::" ? "" : ip.includes(":") ? `[${ip}]:${port}` : `${ip}:${port}`],
       ["PID", pid],
       ...tags,
     ]);
@@ -62,7 +63,7 @@
 
   const request = $derived(
     filled([
-      ["Protocol", `${span.protocol} ${text(extra, "version")}`],
+      ["Protocol", `${span.protocol} ${text(extra, "version")}`.trim()],
       ["Host or database", text(best, "request_domain")],
       ["Endpoint", span.endpoint],
       ["User agent", text(extra, "user_agent")],

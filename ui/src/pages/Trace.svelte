@@ -85,6 +85,7 @@
   const VIEWS = ["Waterfall", "Flame", "Summary"];
   const shown = $derived(VIEWS.find((name) => name.toLowerCase() === view.get("view")) ?? "Waterfall");
   const title = $derived(all[0] ? requestTitle(all[0]) || all[0].protocol : "Trace");
+  const hasApplication = $derived(spans.some(({ hops }) => hops[0]?.kind === "application"));
   const isFresh = $derived(range.to / 1e6 > clock.now() - FRESH_SECONDS);
 
   const about = ({ span }: SpanBox) => [
@@ -99,7 +100,7 @@
   {#if all[0]}
     <span class="quiet">
       {duration(range.to - range.from)}, {spans.length}
-      {isEach ? "hops" : spans.length === 1 ? "request" : "requests"},
+      {isEach ? "hop" : hasApplication ? "span" : "request"}{spans.length === 1 ? "" : "s"},
       {dateTime(range.from / 1e6, preferences.zone)}
     </span>
   {/if}

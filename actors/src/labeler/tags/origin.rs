@@ -47,7 +47,7 @@ pub(in crate::labeler) fn host_keys(origin: &Origin<'_>) -> impl Iterator<Item =
 impl<'a> OriginResolver<'a> {
     /// The tags of the source itself. `app_service_id` is the service name that it gave, or 0.
     pub(in crate::labeler) fn source(&self, origin: &Origin<'_>, app_service_id: u32) -> Tags {
-        let tags = self.find(origin);
+        let tags = self.find(&self.located(origin));
         let observed =
             [tags.process_id, tags.unit_id, tags.pod_group_id, tags.pod_service_id, tags.service_id];
         if app_service_id == 0 || observed.iter().any(|id| *id != 0) {
@@ -58,9 +58,16 @@ impl<'a> OriginResolver<'a> {
 
     /// The tags of a span's other side, as seen from the source's host.
     pub(in crate::labeler) fn peer(&self, origin: &Origin<'_>, peer: &Peer) -> Tags {
+        let origin = &self.located(origin);
         // Loopback in a container is not the host's.
         let is_contained = !origin.container_id.is_empty() || !origin.pod_uid.is_empty();
         self.at(self.host(own_host(origin)).filter(|_| !is_contained), peer)
+    }
+
+    /// A source that sends its own data from a container has a host name and a PID that mean nothing here.
+    fn located<'o>(&self, origin: &Origin<'o>) -> Origin<'o> {
+        let is_unknown = origin.is_direct && !origin.host.is_empty() && self.host(origin.host).is_none();
+        if is_unknown { Origin { host: "", pid: 0, ..*origin } } else { *origin }
     }
 
     fn find(&self, origin: &Origin<'_>) -> Tags {

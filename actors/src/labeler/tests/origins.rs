@@ -51,6 +51,8 @@ fn carried_attributes_win_over_the_sender() {
         (Origin { pid: 11, ..from("10.1.0.5", "") }, "cart", "app_service:cart | web-1 | "),
         (Origin { pid: 11, container_id: "new", ..from("", "web-1") }, "", "host:web-1 | web-1 | "),
         (Origin { container_id: "abcdef", ..from("10.1.0.5", "abc") }, "", "process:java | web-1 | abcdef"),
+        (Origin { pid: 11, is_direct: true, ..from("10.1.0.5", "abc") }, "a", "app_service:a | web-1 | "),
+        (Origin { pid: 10, is_direct: true, ..from("10.1.0.5", "db-1") }, "a", "unit:mariadb | db-1 | "),
         // Scrape targets.
         (Origin { port: 6379, ..from("10.1.0.5", "localhost") }, "job", "process:redis-server | web-1 | "),
         (Origin { port: 3306, ..from("", "10.1.0.9") }, "job", "unit:mariadb | db-1 | "),

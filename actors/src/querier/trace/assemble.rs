@@ -6,7 +6,7 @@
 
 use std::collections::{HashMap, HashSet};
 
-use super::{clock::ClockOffsets, link::Links, row::Row};
+use super::{application, clock::ClockOffsets, link::Links, row::Row};
 
 /// Why a span is the child of another.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
@@ -22,6 +22,8 @@ pub enum LinkReason {
     ParentSpanId,
     /// Both have the same span ID.
     SpanId,
+    /// An application's server span began during this request, on the same connection.
+    Connection,
     /// A proxy put the same X-Request-ID in both.
     XRequestId,
     /// Same trace ID, the parent's server is the child's client, and the parent contains the child in time.
@@ -36,6 +38,7 @@ impl LinkReason {
             Self::EventLoop => "event_loop",
             Self::ParentSpanId => "parent_span_id",
             Self::SpanId => "span_id",
+            Self::Connection => "connection",
             Self::XRequestId => "x_request_id",
             Self::TraceId => "trace_id",
         }
@@ -81,8 +84,11 @@ pub fn assemble(mut rows: Vec<Row>) -> Vec<Span> {
     rows.retain(|row| row.span_key() == 0 || spans.insert(row.span_key()));
     let requests = requests(&rows);
     let clocks = ClockOffsets::estimate(&rows, &requests);
-    let parents = Links::new(&rows, &requests, &clocks).parents();
-    order(rows, &requests, &clocks, &parents)
+    let mut parents = Links::new(&rows, &requests, &clocks).parents();
+    application::nest_calls(&rows, &requests, &mut parents);
+    let mut spans = order(rows, &requests, &clocks, &parents);
+    application::share_names(&mut spans);
+    spans
 }
 
 /// Groups rows by request.

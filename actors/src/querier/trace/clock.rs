@@ -12,6 +12,8 @@ use super::{assemble::Request, row::Row};
 #[derive(Debug, Default)]
 pub(super) struct ClockOffsets {
     ahead: BTreeMap<u32, i64>,
+    /// The agent on each host, whose clock the applications there share.
+    agents: BTreeMap<u32, u32>,
 }
 
 impl ClockOffsets {
@@ -49,7 +51,9 @@ impl ClockOffsets {
                 }
             }
         }
-        Self { ahead }
+        let of_processes = rows.iter().filter(|row| row.is_client_process() || row.is_server_process());
+        let agents = of_processes.map(|row| (row.own_host(), row.agent_id)).filter(|(host, _)| *host != 0);
+        Self { ahead, agents: agents.collect() }
     }
 
     pub(super) fn start(&self, row: &Row) -> u64 {
@@ -61,8 +65,9 @@ impl ClockOffsets {
     }
 
     fn corrected(&self, row: &Row, time: u64) -> u64 {
-        let ahead = self.ahead.get(&row.agent_id).copied().unwrap_or(0);
-        if row.is_app_span() { time } else { time.saturating_add_signed(ahead.saturating_neg()) }
+        let agent = if row.is_app_span() { self.agents.get(&row.own_host()) } else { Some(&row.agent_id) };
+        let ahead = agent.and_then(|agent| self.ahead.get(agent)).copied().unwrap_or(0);
+        time.saturating_add_signed(ahead.saturating_neg())
     }
 }
 

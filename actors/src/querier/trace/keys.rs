@@ -163,7 +163,7 @@ pub(super) fn full_rows(rows: &[Row]) -> Vec<Selection> {
 }
 
 /// Selects up to `count` leading columns of [`Row`].
-fn select(count: usize, predicate: Predicate, Span { from, to }: Span) -> Selection {
+pub(super) fn select(count: usize, predicate: Predicate, Span { from, to }: Span) -> Selection {
     Selection::new("l7_flow_log")
         .range(TimeRange::between(from, to))
         .filter(predicate)

@@ -5,6 +5,7 @@ use std::collections::HashMap;
 use metaflow_schema::enums::L7Type;
 
 use super::{
+    application,
     assemble::{LinkReason, Request},
     clock::ClockOffsets,
     row::Row,
@@ -13,7 +14,7 @@ use super::{
 /// Maximum candidates for a weak link. With more concurrent siblings, timing cannot tell them apart.
 const CANDIDATES_MAX: usize = 4_096;
 /// Tolerance for separate clock reads and rounding.
-const TOLERANCE_US: u64 = 50;
+pub(super) const TOLERANCE_US: u64 = 50;
 
 pub(super) struct Links<'a> {
     rows: &'a [Row],
@@ -26,6 +27,8 @@ pub(super) struct Links<'a> {
     by_span: HashMap<(&'a str, &'a str), Vec<usize>>,
     by_x_request: HashMap<&'a str, Vec<usize>>,
     by_trace: HashMap<&'a str, Vec<usize>>,
+    /// The requests that a server process was observed handling, by client port.
+    by_client_port: HashMap<u16, Vec<usize>>,
 }
 
 impl<'a> Links<'a> {
@@ -39,6 +42,7 @@ impl<'a> Links<'a> {
             by_span: HashMap::new(),
             by_x_request: HashMap::new(),
             by_trace: HashMap::new(),
+            by_client_port: HashMap::new(),
         };
         links.join();
         for (at, request) in requests.iter().enumerate() {
@@ -54,7 +58,32 @@ impl<'a> Links<'a> {
             let found = self.parent(child).filter(|(parent, _)| !reaches(&parents, *parent, child));
             parents[child] = found;
         }
+        for call in 0..self.requests.len() {
+            if let Some((root, parent)) = self.by_call(&parents, call) {
+                parents[root] = Some((parent, LinkReason::SystemCall));
+            }
+        }
         parents
+    }
+
+    /// Returns an application's root span, and the request for which it sent this call.
+    fn by_call(&self, parents: &[Option<(usize, LinkReason)>], call: usize) -> Option<(usize, usize)> {
+        let (mut root, _) = parents[call].filter(|(above, _)| self.first(*above).is_client_span())?;
+        let (served, _) =
+            self.by_syscall(call, self.first(call)).filter(|(_, it)| *it == LinkReason::SystemCall)?;
+        while let Some((above, _)) = parents[root] {
+            if self.first(root).is_server_span() || !self.first(above).is_app_span() {
+                return None;
+            }
+            root = above;
+        }
+        let last = &self.rows[self.requests[served].last()];
+        (application::began_during(self.first(root), last) && !reaches(parents, served, root))
+            .then_some((root, served))
+    }
+
+    fn first(&self, request: usize) -> &'a Row {
+        &self.rows[self.requests[request].first()]
     }
 
     /// Unites the two correlation IDs of each row, since a response and the next request sent share an ID.
@@ -81,6 +110,7 @@ impl<'a> Links<'a> {
         for place in &request.rows {
             let row = &self.rows[*place];
             if row.is_server_process() {
+                push(self.by_client_port.entry(row.client_port).or_default(), at);
                 for id in row.syscalls() {
                     push(self.served.entry((row.agent_id, self.root(row.agent_id, id))).or_default(), at);
                 }
@@ -101,10 +131,10 @@ impl<'a> Links<'a> {
         let of_app = |at: &usize| self.rows[self.requests[*at].last()].is_app_span();
         let first = &self.rows[self.requests[child].first()];
         if let Some(parent) = self.by_span_id(child, of_app) {
-            return Some(parent);
+            return self.forwarded_from(child).or(Some(parent));
         }
         if first.is_app_span() {
-            return self.by_parent_span(child);
+            return self.parent_of_span(child, first);
         }
         let by_syscall = || self.by_syscall(child, first);
         let by_headers = || {
@@ -112,6 +142,34 @@ impl<'a> Links<'a> {
         };
         // Trace headers rank above the event loop heuristic, but below exact syscall correlation.
         if first.is_heuristic() { by_headers().or_else(by_syscall) } else { by_syscall().or_else(by_headers) }
+    }
+
+    /// Headers name the parent, but the connection tells apart the attempts of a proxy that retries.
+    fn parent_of_span(&self, child: usize, span: &Row) -> Option<(usize, LinkReason)> {
+        let named = self.by_parent_span(child);
+        let served = self.by_client_port.get(&span.client_port).into_iter().flatten().copied();
+        let is_served = |at: &usize| application::describes(span, &self.rows[self.requests[*at].last()]);
+        let mut served = served.filter(is_served);
+        let Some(request) = served.next().filter(|_| served.next().is_none()) else { return named };
+        let has_header =
+            self.row_with(request, |row| &row.span_id).is_some_and(|it| it.span_id == span.parent_span_id);
+        match named {
+            Some(_) if has_header => Some((request, LinkReason::ParentSpanId)),
+            Some(_) => named,
+            None => Some((request, LinkReason::Connection)),
+        }
+    }
+
+    /// The request whose headers a proxy without instrumentation copied into this one.
+    fn forwarded_from(&self, child: usize) -> Option<(usize, LinkReason)> {
+        let row = self.row_with(child, |row| &row.span_id)?;
+        let same_ids = self.by_span.get(&(row.trace_id.as_str(), row.span_id.as_str()))?;
+        let by_syscall = self.by_syscall(child, self.first(child)).filter(|(at, _)| same_ids.contains(at));
+        by_syscall.or_else(|| {
+            let observed = same_ids.iter().copied().filter(|at| !self.first(*at).is_app_span());
+            let observed: Vec<usize> = observed.take(CANDIDATES_MAX + 1).collect();
+            self.unambiguous_parent(&observed, child, LinkReason::SpanId)
+        })
     }
 
     /// The application span with the same span ID as this request.

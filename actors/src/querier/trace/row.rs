@@ -114,6 +114,10 @@ row! {
     tunnel_type: u8 = field("tunnel_type"),
     #[serde(default)]
     tunnel_id: u32 = field("tunnel_id"),
+    #[serde(default, skip_serializing)]
+    host_id_0: u32 = field("host_id_0"),
+    #[serde(default, skip_serializing)]
+    host_id_1: u32 = field("host_id_1"),
     // Resolved tag values; see `names`.
     ;
     request_type,
@@ -257,6 +261,19 @@ impl Row {
     /// Whether the application reported this span itself.
     pub(super) fn is_app_span(&self) -> bool {
         self.signal_source == SignalSource::Otel as u8
+    }
+
+    pub(super) fn is_client_span(&self) -> bool {
+        self.observation_point == ObservationPoint::ClientApp as u8
+    }
+
+    pub(super) fn is_server_span(&self) -> bool {
+        self.observation_point == ObservationPoint::ServerApp as u8
+    }
+
+    /// The host of the process that this row is from, or 0 if it is unknown.
+    pub(super) fn own_host(&self) -> u32 {
+        if self.is_client_process() || self.is_client_span() { self.host_id_0 } else { self.host_id_1 }
     }
 
     pub(super) fn is_client_process(&self) -> bool {

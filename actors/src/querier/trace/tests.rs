@@ -1,5 +1,6 @@
 //! Tests of trace assembly: small cases, and many concurrent traces against ground truth.
 
+mod application;
 mod concurrent;
 
 use metaflow_schema::enums::{L7Type, ObservationPoint as At, SignalSource, SyscallTraceSource};

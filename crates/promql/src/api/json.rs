@@ -2,9 +2,13 @@
 
 use std::io;
 
-use serde::{Serialize, Serializer, ser::SerializeMap as _};
+use metaflow_schema::native_histogram::NativeHistogram;
+use serde::{Serialize, Serializer, ser::SerializeMap};
 
-use crate::{Error, Labels, Notes, Series, Value, eval::math};
+use crate::{
+    Error, Labels, Notes, Series, Value,
+    eval::{distribution, math},
+};
 
 /// Maximum size of a result, as for SQL.
 const BYTES_MAX: usize = 64 << 20;
@@ -29,10 +33,19 @@ struct Sample<'a> {
     value: (Time, Number),
 }
 
-#[derive(Serialize)]
+/// A series of a matrix or, with `is_instant`, its only sample.
 struct Samples<'a> {
-    metric: &'a Labels,
-    values: Points<'a>,
+    series: &'a Series,
+    is_instant: bool,
+}
+
+#[derive(Serialize)]
+struct Histogram {
+    count: Number,
+    sum: Number,
+    /// Which bounds are inclusive, the bounds, and the count.
+    #[serde(skip_serializing_if = "Vec::is_empty")]
+    buckets: Vec<(u8, Number, Number, Number)>,
 }
 
 #[derive(Serialize)]
@@ -43,7 +56,8 @@ struct Failure<'a> {
     error: &'a str,
 }
 
-struct Points<'a>(&'a Series);
+/// A list that is serialized without being collected.
+struct List<I>(I);
 
 /// Unix milliseconds, written as seconds.
 struct Time(i64);
@@ -100,10 +114,16 @@ impl Serialize for QueryData<'_> {
                 let samples = all.iter().map(|(metric, it)| Sample { metric, value: (time(), Number(*it)) });
                 data(serializer, "vector", &samples.collect::<Vec<_>>())
             }
-            Value::Matrix(all) => {
-                let series = all.iter().map(|it| Samples { metric: &it.labels, values: Points(it) });
-                data(serializer, "matrix", &series.collect::<Vec<_>>())
-            }
+            Value::MixedVector(all) => data(
+                serializer,
+                "vector",
+                &List(all.iter().map(|series| Samples { series, is_instant: true })),
+            ),
+            Value::Matrix(all) => data(
+                serializer,
+                "matrix",
+                &List(all.iter().map(|series| Samples { series, is_instant: false })),
+            ),
         }
     }
 }
@@ -114,10 +134,54 @@ impl Serialize for Labels {
     }
 }
 
-impl Serialize for Points<'_> {
+impl Serialize for Samples<'_> {
     fn serialize<S: Serializer>(&self, serializer: S) -> Result<S::Ok, S::Error> {
-        let Series { times_ms, values, .. } = self.0;
-        serializer.collect_seq(times_ms.iter().zip(values).map(|(ms, value)| (Time(*ms), Number(*value))))
+        fn entry<M: SerializeMap>(
+            map: &mut M,
+            key: &str,
+            is_instant: bool,
+            points: impl Iterator<Item: Serialize> + Clone,
+        ) -> Result<(), M::Error> {
+            match points.clone().next() {
+                None => Ok(()),
+                Some(only) if is_instant => map.serialize_entry(key, &only),
+                Some(_) => map.serialize_entry(&format!("{key}s"), &List(points)),
+            }
+        }
+        let Self { series, is_instant } = *self;
+        let all = series.times_ms.iter().enumerate().map(|(at, time_ms)| (at, Time(*time_ms)));
+        let floats = all.clone().filter(|(at, _)| series.histogram(*at).is_none());
+        let histograms = all.filter_map(|(at, time)| Some((time, Histogram::new(series.histogram(at)?))));
+        let mut map = serializer.serialize_map(None)?;
+        map.serialize_entry("metric", &series.labels)?;
+        entry(&mut map, "value", is_instant, floats.map(|(at, time)| (time, Number(series.values[at]))))?;
+        entry(&mut map, "histogram", is_instant, histograms)?;
+        map.end()
+    }
+}
+
+impl<I: Iterator<Item: Serialize> + Clone> Serialize for List<I> {
+    fn serialize<S: Serializer>(&self, serializer: S) -> Result<S::Ok, S::Error> {
+        serializer.collect_seq(self.0.clone())
+    }
+}
+
+impl Histogram {
+    fn new(histogram: &NativeHistogram) -> Self {
+        let bucket = |distribution::Bucket { lower, upper, count }| {
+            const UPPER: u8 = 0;
+            const LOWER: u8 = 1;
+            const BOTH: u8 = 3;
+            let inclusive = match histogram.is_custom() {
+                true if lower == f64::NEG_INFINITY => BOTH,
+                false if upper < 0.0 => LOWER,
+                false if lower <= 0.0 => BOTH,
+                _ => UPPER,
+            };
+            (inclusive, Number(lower), Number(upper), Number(count))
+        };
+        let buckets = distribution::buckets(histogram).map(bucket).collect();
+        Self { count: Number(histogram.count), sum: Number(histogram.sum), buckets }
     }
 }
 

@@ -3,7 +3,7 @@
 use std::collections::{HashMap, hash_map::Entry};
 
 use super::{
-    Context, math,
+    Context, math, native,
     vector::{self, Track},
 };
 use crate::{
@@ -14,7 +14,12 @@ use crate::{
 pub(super) fn evaluate(ctx: &Context<'_>, all: &Aggregation, steps: Steps) -> Result<Vec<Track>, Error> {
     let Aggregation { aggregator, grouping, parameter, input } = all;
     let numbers = || parameter.as_ref().map_or_else(|| Ok(vec![]), |it| ctx.scalar(it, steps));
-    let tracks = ctx.vector(input, steps)?;
+    let mut tracks = ctx.vector(input, steps)?;
+    let takes_histograms =
+        matches!(aggregator, Aggregator::Reduce(Reducer::Sum | Reducer::Avg | Reducer::Count | Reducer::One));
+    if !takes_histograms && vector::keep_floats(&mut tracks) {
+        ctx.inform(native::IGNORED);
+    }
     match *aggregator {
         Aggregator::Reduce(reducer) => reduce(ctx, tracks, grouping, reducer, &numbers()?, steps),
         Aggregator::Top { is_descending } => top(ctx, tracks, grouping, is_descending, &numbers()?),
@@ -36,10 +41,20 @@ fn reduce(
     let (mut results, mut values) = (vec![], vec![]);
     for (labels, members) in vector::group(ctx, tracks, |track| grouping.key(&track.labels))? {
         let mut result = ctx.track(labels, members.iter().any(|track| track.drops_name), steps)?;
+        let adds_histograms = matches!(reducer, Reducer::Sum | Reducer::Avg)
+            && members.iter().any(|track| track.values.may_have_histograms());
         for step in 0..steps.count() {
             ctx.work(members.len())?;
             values.clear();
             values.extend(members.iter().filter_map(|track| track.values.get(step)));
+            if adds_histograms {
+                let all: Vec<_> =
+                    members.iter().filter_map(|it| Some(&**it.values.histogram(step)?)).collect();
+                if !all.is_empty() {
+                    result.values.put(ctx, step, native::reduce(ctx, reducer, &all, values.len())?)?;
+                    continue;
+                }
+            }
             let level = levels.get(step).copied().unwrap_or_default();
             result.values.set(step, (!values.is_empty()).then(|| math::reduce(reducer, &values, level)));
         }

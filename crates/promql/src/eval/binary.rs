@@ -3,8 +3,8 @@
 use std::collections::{BTreeMap, btree_map::Entry};
 
 use super::{
-    Context,
-    vector::{self, Track},
+    Context, native,
+    vector::{self, Point, Track},
 };
 use crate::{
     Error, Labels, NAME, Steps,
@@ -31,7 +31,7 @@ pub(super) fn evaluate(ctx: &Context<'_>, binary: &Binary, steps: Steps) -> Resu
             let others = filter(ctx, binary, right, &left, false, steps)?;
             left.into_iter().chain(others).collect()
         }
-        Operator::Arithmetic(_) | Operator::Comparison(_) => join(ctx, binary, left, right, steps)?,
+        Operator::Arithmetic(..) | Operator::Comparison(..) => join(ctx, binary, left, right, steps)?,
     };
     vector::merge(ctx, tracks)
 }
@@ -39,15 +39,38 @@ pub(super) fn evaluate(ctx: &Context<'_>, binary: &Binary, steps: Steps) -> Resu
 /// Applies the operator to two numbers. A comparison that filters returns `kept` if it holds.
 fn apply(binary: &Binary, left: f64, right: f64, kept: f64) -> Option<f64> {
     match binary.operator {
-        Operator::Arithmetic(apply) => Some(apply(left, right)),
-        Operator::Comparison(holds) if binary.modifiers.returns_bool => Some(holds(left, right).into()),
-        Operator::Comparison(holds) => holds(left, right).then_some(kept),
+        Operator::Arithmetic(apply, _) => Some(apply(left, right)),
+        Operator::Comparison(holds, _) if binary.modifiers.returns_bool => Some(holds(left, right).into()),
+        Operator::Comparison(holds, _) => holds(left, right).then_some(kept),
         Operator::And | Operator::Or | Operator::Unless => None,
     }
 }
 
+/// Like [`apply`], for values of any type.
+fn apply_to_points(
+    ctx: &Context<'_>,
+    binary: &Binary,
+    left: &Point,
+    right: &Point,
+    kept: &Point,
+) -> Option<Point> {
+    match (binary.operator, left, right, kept) {
+        (_, Point::Float(left), Point::Float(right), Point::Float(kept)) => {
+            apply(binary, *left, *right, *kept).map(Point::Float)
+        }
+        (Operator::Comparison(_, operator), ..) if !binary.modifiers.returns_bool => {
+            matches!(native::combine(ctx, operator, left, right), Some(Point::Float(1.0)))
+                .then(|| kept.clone())
+        }
+        (Operator::Arithmetic(_, operator) | Operator::Comparison(_, operator), ..) => {
+            native::combine(ctx, operator, left, right)
+        }
+        (Operator::And | Operator::Or | Operator::Unless, ..) => None,
+    }
+}
+
 fn changes_values(binary: &Binary) -> bool {
-    binary.modifiers.returns_bool || matches!(binary.operator, Operator::Arithmetic(_))
+    binary.modifiers.returns_bool || matches!(binary.operator, Operator::Arithmetic(..))
 }
 
 fn key(binary: &Binary, track: &Track) -> Labels {
@@ -65,10 +88,16 @@ fn with_scalar(ctx: &Context<'_>, binary: &Binary, steps: Steps) -> Result<Vec<T
     for track in &mut tracks {
         ctx.work(steps.count())?;
         track.drops_name |= changes_values(binary);
+        let histograms = track.values.take_histograms();
         track.values.update(|step, value| {
             let (left, right) = if is_right { (value, numbers[step]) } else { (numbers[step], value) };
             apply(binary, left, right, value)
         });
+        for (step, histogram) in histograms {
+            let (value, number) = (&Point::Histogram(histogram), &Point::Float(numbers[step]));
+            let (left, right) = if is_right { (value, number) } else { (number, value) };
+            track.values.put(ctx, step, apply_to_points(ctx, binary, left, right, value))?;
+        }
     }
     Ok(tracks)
 }
@@ -88,7 +117,8 @@ fn filter(
         let matches = vector::counts(ctx, others.get(&key).into_iter().flatten().copied(), steps)?;
         for track in members {
             ctx.work(steps.count())?;
-            track.values.update(|step, value| ((matches[step] > 0) == if_matched).then_some(value));
+            let removed = (0..steps.count()).filter(|step| (matches[*step] > 0) != if_matched);
+            removed.for_each(|step| track.values.set(step, None));
         }
     }
     Ok(tracks)
@@ -172,9 +202,9 @@ fn pair(
     ctx.work(steps.count())?;
     let is_swapped = matches!(binary.modifiers.many, Some((Side::Right, _)));
     let mut results = BTreeMap::new();
-    for (step, value) in track.values.iter() {
-        let Some(at) = partners[step] else { continue };
-        let other = others[at].values.get(step).unwrap_or(f64::NAN);
+    for (step, partner) in partners.iter().enumerate() {
+        let (Some(at), Some(value)) = (*partner, track.values.point(step)) else { continue };
+        let other = others[at].values.point(step).unwrap_or(Point::Float(f64::NAN));
         let (left, right) = if is_swapped { (other, value) } else { (value, other) };
         let result = match results.entry(at) {
             Entry::Occupied(entry) => entry.into_mut(),
@@ -183,13 +213,13 @@ fn pair(
                 entry.insert(ctx.track(labels, track.drops_name || binary.modifiers.returns_bool, steps)?)
             }
         };
-        result.values.set(step, apply(binary, left, right, left));
+        result.values.put(ctx, step, apply_to_points(ctx, binary, &left, &right, &left))?;
     }
     Ok(results.into_values())
 }
 
 fn result_labels(binary: &Binary, many: &Labels, one: &Labels) -> Labels {
-    let is_arithmetic = matches!(binary.operator, Operator::Arithmetic(_));
+    let is_arithmetic = matches!(binary.operator, Operator::Arithmetic(..));
     let is_kept = |name: &str| match (&binary.modifiers.many, &binary.modifiers.matching) {
         _ if is_arithmetic && name == NAME => false,
         (Some((_, copied)), _) => !copied.contains(name),

@@ -3,14 +3,15 @@
 use std::collections::BTreeSet;
 
 use jiff::{Timestamp, civil::DateTime, tz::Offset};
+use metaflow_schema::native_histogram::NativeHistogram;
 
 use super::{
-    Context, aggregate, histogram, relabel, select,
-    vector::{self, Track},
+    Context, aggregate, distribution, histogram, relabel, select,
+    vector::{self, Point, Track},
     window::seconds,
 };
 use crate::{
-    Error, Labels, NAME, Steps,
+    Error, Labels, NAME, Series, Steps,
     labels::Pattern,
     syntax::{
         Expr, Kind, Node, RangeInput,
@@ -30,11 +31,12 @@ pub(super) fn evaluate(
     }
     let now = |step| Some(seconds(steps.time_ms(step)));
     let input = arguments.iter().find(|argument| matches!(argument.kind, Kind::Vector | Kind::Matrix));
-    let tracks = match (function, input.map(|input| &input.node)) {
+    let mut tracks = match (function, input.map(|input| &input.node)) {
         (Function::Pi, _) => return ctx.generate(steps, |_| Some(std::f64::consts::PI)),
         (Function::Vector, _) => return ctx.generate(steps, |step| Some(numbers[0][step])),
         (Function::Timestamp, Some(Node::Selector(matchers, shift))) => {
-            let tracks = select::instant(ctx, matchers, *shift, steps, |time_ms, _| seconds(time_ms))?;
+            let time = |series: &Series, at: usize| Point::Float(seconds(series.times_ms[at]));
+            let tracks = select::instant(ctx, matchers, *shift, steps, time)?;
             return ctx.map(tracks, |_, time| Some(time));
         }
         (Function::Window(window), Some(Node::Range(range))) => {
@@ -43,7 +45,74 @@ pub(super) fn evaluate(
         (_, Some(Node::Range(range))) => select::windows(ctx, range, Window::Last, &[], steps)?,
         _ => input.map_or_else(|| ctx.generate(steps, now), |input| ctx.vector(input, steps))?,
     };
-    transform(ctx, function, arguments, &numbers, tracks, steps)
+    let mut results = match function {
+        Function::NativeHistogram(statistic) => {
+            return of_histograms(ctx, &mut tracks, steps, |_, it| distribution::statistic(it, statistic));
+        }
+        Function::HistogramQuantile => of_histograms(ctx, &mut tracks, steps, |step, it| {
+            distribution::quantile(checked(ctx, it), numbers[0][step])
+        })?,
+        Function::HistogramFraction => of_histograms(ctx, &mut tracks, steps, |step, histogram| {
+            distribution::fraction(checked(ctx, histogram), numbers[0][step], numbers[1][step])
+        })?,
+        Function::Map(_)
+        | Function::Date(_)
+        | Function::Clamp
+        | Function::ClampMax
+        | Function::ClampMin
+        | Function::Round
+        | Function::Scalar
+        | Function::Sort { .. } => {
+            vector::keep_floats(&mut tracks);
+            vec![]
+        }
+        _ => vec![],
+    };
+    if results.is_empty() {
+        return transform(ctx, function, arguments, &numbers, tracks, steps);
+    }
+    tracks.retain(|track| track.values.iter().next().is_some());
+    results.extend(transform(ctx, function, arguments, &numbers, tracks, steps)?);
+    for (labels, mut pair) in vector::group(ctx, &mut results, |track| track.labels.clone())? {
+        let [native, classic] = &mut pair[..] else { continue };
+        for step in 0..steps.count() {
+            if native.values.get(step).is_some() && classic.values.get(step).is_some() {
+                ctx.warn(&format!("{labels} is both a classic and a native histogram, and is ignored"));
+                native.values.set(step, None);
+                classic.values.set(step, None);
+            }
+        }
+    }
+    Ok(results)
+}
+
+/// Reports observations that are in no bucket.
+fn checked<'a>(ctx: &Context<'_>, histogram: &'a NativeHistogram) -> &'a NativeHistogram {
+    if histogram.sum.is_nan()
+        && distribution::buckets(histogram).map(|it| it.count).sum::<f64>() < histogram.count
+    {
+        ctx.inform("a native histogram has observations of NaN, which rank above all others");
+    }
+    histogram
+}
+
+/// Removes the native histograms from `tracks`, and returns a function of each, given its step.
+fn of_histograms(
+    ctx: &Context<'_>,
+    tracks: &mut [Track],
+    steps: Steps,
+    apply: impl Fn(usize, &NativeHistogram) -> f64,
+) -> Result<Vec<Track>, Error> {
+    let mut results = vec![];
+    for track in tracks.iter_mut().filter(|track| track.values.may_have_histograms()) {
+        let mut result = ctx.track(track.labels.clone(), true, steps)?;
+        for (step, histogram) in track.values.take_histograms() {
+            ctx.work(histogram.size())?;
+            result.values.set(step, Some(apply(step, &histogram)));
+        }
+        results.push(result);
+    }
+    Ok(results)
 }
 
 /// Applies a function to its vector argument, which defaults to the evaluation time. `numbers` holds the
@@ -102,7 +171,7 @@ fn transform(
         Function::HistogramFraction => histogram::evaluate(ctx, tracks, steps, |step, buckets| {
             histogram::fraction(buckets, numbers[0][step], numbers[1][step])
         }),
-        Function::NativeHistogram => Ok(vec![]),
+        Function::NativeHistogram(_) => Ok(vec![]),
         Function::LabelJoin => relabel::join(ctx, tracks, &arguments[1..]),
         Function::LabelReplace => relabel::replace(ctx, tracks, &arguments[1..]),
     }

@@ -1,6 +1,11 @@
 //! Selectors and subqueries: fetches series and finds the samples that each step sees.
 
-use super::{Context, vector::Track, window::Samples};
+use super::{
+    Context,
+    native::Mixed,
+    vector::{Point, Track},
+    window::Samples,
+};
 use crate::{
     Error, Fetch, Matcher, STALE_BITS, Series, Steps,
     syntax::{
@@ -14,26 +19,26 @@ const LOOKBACK_MS: i64 = 300_000;
 /// Maximum steps of a subquery, which allows a year at one per minute.
 const SUBQUERY_STEPS_MAX: usize = 1_000_000;
 
-/// Evaluates an instant selector. `pick` maps a sample's time and value to the result.
+/// Evaluates an instant selector. `pick` maps the index of a sample to the result.
 pub(super) fn instant(
     ctx: &Context<'_>,
     matchers: &[Matcher],
     shift: Shift,
     steps: Steps,
-    pick: fn(i64, f64) -> f64,
+    pick: impl Fn(&Series, usize) -> Point,
 ) -> Result<Vec<Track>, Error> {
     let mut tracks = vec![];
-    ctx.source.select(&fetch(ctx, matchers, shift, LOOKBACK_MS, steps), &mut |series| {
-        let Series { labels, times_ms, values, is_exact: _ } = series;
-        let (mut track, mut end) = (ctx.track(labels, false, steps)?, 0);
+    ctx.source.select(&fetch(ctx, matchers, shift, LOOKBACK_MS, steps), &mut |mut series| {
+        let (mut track, mut end) = (ctx.track(std::mem::take(&mut series.labels), false, steps)?, 0);
+        let Series { times_ms, values, .. } = &series;
         for step in 0..steps.count() {
             let time_ms = shift.apply(steps.time_ms(step));
-            end = advance(&times_ms, end, time_ms);
+            end = advance(times_ms, end, time_ms);
             if let Some(last) = end.checked_sub(1)
                 && times_ms[last] > time_ms - LOOKBACK_MS
                 && values[last].to_bits() != STALE_BITS
             {
-                track.values.set(step, Some(pick(times_ms[last], values[last])));
+                track.values.put(ctx, step, Some(pick(&series, last)))?;
             }
         }
         tracks.push(track);
@@ -55,6 +60,8 @@ pub(super) fn windows(
     let mut each = |mut series: Series, drops_name: bool| {
         series.retain(|_, value| value.to_bits() != STALE_BITS);
         let mut track = ctx.track(std::mem::take(&mut series.labels), drops_name || !keeps_name, steps)?;
+        let mixed =
+            (!series.histograms.is_empty()).then(|| Mixed::new(ctx, &series, function)).transpose()?;
         let (mut first, mut end) = (0, 0);
         for step in 0..steps.count() {
             let end_ms = range.shift.apply(steps.time_ms(step));
@@ -73,7 +80,11 @@ pub(super) fn windows(
                 range_ms: range.range_ms,
             };
             let parameter = parameters.get(step).copied().unwrap_or_default();
-            track.values.set(step, samples.apply(function, parameter, steps.time_ms(step)));
+            let on_floats = |samples: &Samples<'_>| samples.apply(function, parameter, steps.time_ms(step));
+            match &mixed {
+                None => track.values.set(step, on_floats(&samples)),
+                Some(mixed) => track.values.put(ctx, step, mixed.apply(ctx, first, &samples, on_floats)?)?,
+            }
         }
         tracks.push(track);
         Ok(())

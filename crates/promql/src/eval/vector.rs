@@ -1,9 +1,11 @@
 //! The representation of an instant vector across all steps.
 
-use std::collections::HashMap;
+use std::{collections::HashMap, sync::Arc};
+
+use metaflow_schema::native_histogram::NativeHistogram;
 
 use super::Context;
-use crate::{Error, Labels, STALE_BITS, Series, Steps};
+use crate::{Error, Labels, STALE_BITS, Series, Steps, source::histogram_bytes};
 
 /// One series of an instant vector.
 #[derive(Debug)]
@@ -16,11 +18,29 @@ pub(super) struct Track {
 
 /// An optional value per step. Absent ones are stale markers, which halves the size.
 #[derive(Debug)]
-pub(super) struct Values(Vec<f64>);
+pub(super) struct Values {
+    /// NaN where the value is a histogram, so that presence is handled alike for both.
+    numbers: Vec<f64>,
+    /// Empty, or as long as `numbers`.
+    histograms: Vec<Option<Arc<NativeHistogram>>>,
+}
+
+/// A value of either type.
+#[derive(Debug, Clone)]
+pub(super) enum Point {
+    Float(f64),
+    Histogram(Arc<NativeHistogram>),
+}
+
+impl From<NativeHistogram> for Point {
+    fn from(histogram: NativeHistogram) -> Self {
+        Self::Histogram(Arc::new(histogram))
+    }
+}
 
 impl Track {
     pub(super) fn bytes(&self) -> usize {
-        Self::bytes_for(&self.labels, self.values.len())
+        Self::bytes_for(&self.labels, self.values.len()) + histogram_bytes(&self.values.histograms)
     }
 
     /// Labels count twice, because most operations build a key from them.
@@ -31,27 +51,35 @@ impl Track {
     pub(super) fn into_series(self, steps: Steps) -> Series {
         let count = self.values.iter().count();
         let (times_ms, values) = (Vec::with_capacity(count), Vec::with_capacity(count));
-        let mut series = Series { labels: self.labels, times_ms, values, is_exact: false };
-        self.values.iter().for_each(|(step, value)| series.push(steps.time_ms(step), value));
+        let mut series = Series { labels: self.labels, times_ms, values, ..Series::default() };
+        for (at, (step, value)) in self.values.iter().enumerate() {
+            series.push(steps.time_ms(step), value);
+            if let Some(histogram) = self.values.histogram(step) {
+                series.set_histogram(at, Arc::clone(histogram));
+            }
+        }
         series
     }
 }
 
 impl Values {
     pub(super) fn absent(steps: usize) -> Self {
-        Self(vec![f64::from_bits(STALE_BITS); steps])
+        Self { numbers: vec![f64::from_bits(STALE_BITS); steps], histograms: vec![] }
     }
 
     pub(super) fn len(&self) -> usize {
-        self.0.len()
+        self.numbers.len()
     }
 
     pub(super) fn get(&self, step: usize) -> Option<f64> {
-        Some(self.0[step]).filter(|value| value.to_bits() != STALE_BITS)
+        Some(self.numbers[step]).filter(|value| value.to_bits() != STALE_BITS)
     }
 
     pub(super) fn set(&mut self, step: usize, value: Option<f64>) {
-        self.0[step] = match value {
+        if let Some(histogram) = self.histograms.get_mut(step) {
+            *histogram = None;
+        }
+        self.numbers[step] = match value {
             None => f64::from_bits(STALE_BITS),
             // An ingested NaN may differ from the marker only in its sign.
             Some(value) if value.is_nan() => f64::NAN,
@@ -59,9 +87,43 @@ impl Values {
         };
     }
 
+    /// False if all values are floats.
+    pub(super) fn may_have_histograms(&self) -> bool {
+        !self.histograms.is_empty()
+    }
+
+    pub(super) fn histogram(&self, step: usize) -> Option<&Arc<NativeHistogram>> {
+        self.histograms.get(step)?.as_ref()
+    }
+
+    pub(super) fn point(&self, step: usize) -> Option<Point> {
+        self.histogram(step).cloned().map(Point::Histogram).or_else(|| self.get(step).map(Point::Float))
+    }
+
+    /// Like `set`, but accounts for the memory of a histogram.
+    pub(super) fn put(&mut self, ctx: &Context<'_>, step: usize, point: Option<Point>) -> Result<(), Error> {
+        match point {
+            None => self.set(step, None),
+            Some(Point::Float(value)) => self.set(step, Some(value)),
+            Some(Point::Histogram(histogram)) => {
+                ctx.work(histogram.size())?;
+                self.histograms.resize(self.numbers.len(), None);
+                (self.numbers[step], self.histograms[step]) = (f64::NAN, Some(histogram));
+                ctx.reserve(histogram_bytes(&self.histograms[step..=step]))?;
+            }
+        }
+        Ok(())
+    }
+
+    /// Removes the histograms, and returns them with their steps.
+    pub(super) fn take_histograms(&mut self) -> Vec<(usize, Arc<NativeHistogram>)> {
+        let all = std::mem::take(&mut self.histograms).into_iter().enumerate();
+        all.filter_map(|(step, it)| Some((step, it?))).inspect(|(step, _)| self.set(*step, None)).collect()
+    }
+
     /// The steps that have a value.
     pub(super) fn iter(&self) -> impl Iterator<Item = (usize, f64)> {
-        self.0.iter().copied().enumerate().filter(|(_, value)| value.to_bits() != STALE_BITS)
+        self.numbers.iter().copied().enumerate().filter(|(_, value)| value.to_bits() != STALE_BITS)
     }
 
     /// Replaces or removes the values that are present.
@@ -73,8 +135,13 @@ impl Values {
 
     /// All values, with NaN for absent ones.
     pub(super) fn into_dense(self) -> Vec<f64> {
-        self.0
+        self.numbers
     }
+}
+
+/// Removes all histograms, and returns whether there were any.
+pub(super) fn keep_floats(tracks: &mut [Track]) -> bool {
+    tracks.iter_mut().map(|track| track.values.take_histograms().len()).sum::<usize>() > 0
 }
 
 /// Groups items by key, in the order of their first appearance.
@@ -105,12 +172,12 @@ pub(super) fn merge(ctx: &Context<'_>, tracks: Vec<Track>) -> Result<Vec<Track>,
                 continue;
             };
             ctx.work(track.values.len())?;
-            for (step, value) in track.values.iter() {
+            for (step, _) in track.values.iter() {
                 if same.values.get(step).is_some() {
                     let labels = &track.labels;
                     return Err(Error::Execution(format!("several series have the same labels {labels}")));
                 }
-                same.values.set(step, Some(value));
+                same.values.put(ctx, step, track.values.point(step))?;
             }
         }
     }

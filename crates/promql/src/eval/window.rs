@@ -48,9 +48,8 @@ impl Samples<'_> {
     fn change(&self, is_counter: bool, divisor: f64) -> Option<f64> {
         let intervals = self.values.len() - 1;
         let (first, last) = (self.values[0], self.values[intervals]);
-        let (first_ms, last_ms) = (self.times_ms[0], self.times_ms[intervals]);
         if let Some((baseline_ms, baseline)) = self.baseline {
-            let coverage = self.range_ms as f64 / (last_ms - baseline_ms) as f64;
+            let coverage = self.range_ms as f64 / (self.times_ms[intervals] - baseline_ms) as f64;
             return Some((last - baseline) * coverage / divisor);
         }
         if intervals == 0 {
@@ -61,6 +60,13 @@ impl Samples<'_> {
             let resets = self.values.windows(2).filter(|pair| pair[1] < pair[0]);
             change = resets.fold(change, |change, pair| change + pair[0]);
         }
+        Some(change * (self.coverage(is_counter, first, change) / divisor))
+    }
+
+    /// The factor that extrapolates a change between two or more samples to the whole range.
+    pub(super) fn coverage(&self, is_counter: bool, first: f64, change: f64) -> f64 {
+        let intervals = self.times_ms.len() - 1;
+        let (first_ms, last_ms) = (self.times_ms[0], self.times_ms[intervals]);
         let sampled = seconds(last_ms - first_ms);
         let interval = sampled / intervals as f64;
         let extension = |gap: f64| if gap >= interval * GAP_FACTOR { interval / 2.0 } else { gap };
@@ -70,7 +76,7 @@ impl Samples<'_> {
             before = before.min(sampled * (first / change));
         }
         let after = extension(seconds(self.end_ms - last_ms));
-        Some(change * ((sampled + before + after) / sampled / divisor))
+        (sampled + before + after) / sampled
     }
 
     /// The slope per second of the least-squares line, and its value at `origin_ms`.

@@ -3,12 +3,16 @@
 //! A tag becomes a label only if the query names it and no candidate series of the metric has a label of that
 //! name. Otherwise `container!=""` would select series whose exporter happens to run in a container.
 
-use std::collections::{BTreeMap, BTreeSet, HashSet};
+use std::{
+    collections::{BTreeMap, BTreeSet, HashSet},
+    sync::Arc,
+};
 
 use metaflow_query::{
     Selection,
     selection::{Aggregate, Expr, field},
 };
+use metaflow_schema::{native_histogram::NativeHistogram, tables::telemetry::HISTOGRAM_MARKER_BITS};
 use serde_json::Value;
 
 use super::{Each, Metadata, Search, Store, Wanted, seconds, tags, text, unexpected_row};
@@ -20,6 +24,9 @@ const SENDER: &str = "sender";
 const CANDIDATE_BYTES_MAX: usize = 64 << 20;
 /// Maximum samples per statement, which keeps its result below the querier's limit of 64 MiB.
 const PAGE_SAMPLES: usize = 800_000;
+/// Samples after which a statement for native histograms takes no more series. They have up to 3 KB each with
+/// the usual 160 buckets.
+const PAGE_HISTOGRAMS: usize = 10_000;
 /// Maximum series and metrics per statement, whose IDs and names must fit into its text.
 const BATCH_SERIES_MAX: usize = 4_000;
 const BATCH_METRICS_MAX: usize = 100;
@@ -69,16 +76,17 @@ fn read_page(
     batch: &mut BTreeMap<u64, Labels>,
     each: Each<'_, Series>,
 ) -> Result<(), Error> {
-    let selection = Selection::new("samples")
-        .range(seconds(fetch.start_ms, fetch.end_ms))
-        .filter(field("metric").is_in(metrics))
-        .filter(field("series_id").is_in(batch.keys().copied()))
-        .select(["series_id", "end_time", "value_bits"].map(field))
+    let selection = samples(fetch, metrics, batch.keys().copied())
         .order_by(field("series_id"))
         .order_by(field("end_time"))
         .limit(PAGE_SAMPLES as u64);
     let (mut current, mut series, mut count, before) = (0, Series::default(), 0, batch.len());
+    let mut with_histograms = vec![];
     let mut finish = |id, series: Series| match batch.get(&id).filter(|_| !series.values.is_empty()) {
+        Some(labels) if series.values.iter().any(|value| value.to_bits() == HISTOGRAM_MARKER_BITS) => {
+            with_histograms.push((id, Series { labels: labels.clone(), ..series }));
+            Ok(())
+        }
         Some(labels) => each(Series { labels: labels.clone(), ..series }),
         None => Ok(()),
     };
@@ -97,14 +105,56 @@ fn read_page(
     if count < PAGE_SAMPLES {
         finish(current, series)?;
         batch.clear();
-        return Ok(());
+        return read_histograms(store, fetch, metrics, with_histograms, each);
     }
     // The last series may be incomplete, so the next page starts with it.
     *batch = batch.split_off(&current);
     if batch.len() == before {
         return Err(Error::TooLarge(format!("a series has {PAGE_SAMPLES} samples or more in the range")));
     }
+    read_histograms(store, fetch, metrics, with_histograms, each)
+}
+
+/// Replaces the markers in these series by their native histograms, and passes the series on.
+fn read_histograms(
+    store: Store<'_>,
+    fetch: &Fetch<'_>,
+    metrics: &BTreeSet<String>,
+    mut all: Vec<(u64, Series)>,
+    each: Each<'_, Series>,
+) -> Result<(), Error> {
+    while !all.is_empty() {
+        let (mut page, mut count) = (BTreeMap::new(), 0);
+        while count < PAGE_HISTOGRAMS
+            && let Some((id, series)) = all.pop()
+        {
+            count += series.values.len();
+            page.insert(id, series);
+        }
+        let selection = samples(fetch, metrics, page.keys().copied()).select([field("native_histogram")]);
+        store.rows(selection, &mut |row| {
+            let [id, time_us, _, cell] = <[Value; 4]>::try_from(row).map_err(|_| unexpected_row())?;
+            let (id, time_us) = id.as_u64().zip(time_us.as_i64()).ok_or_else(unexpected_row)?;
+            let (series, text) = (page.get_mut(&id).ok_or_else(unexpected_row)?, text(cell));
+            if let Ok(at) = series.times_ms.binary_search(&(time_us / 1_000))
+                && !text.is_empty()
+            {
+                series.set_histogram(at, Arc::new(NativeHistogram::parse(&text).ok_or_else(unexpected_row)?));
+            }
+            Ok(())
+        })?;
+        page.into_values().try_for_each(&mut *each)?;
+    }
     Ok(())
+}
+
+/// Selects the columns of a [`SampleRow`](super::SampleRow) for these series.
+fn samples(fetch: &Fetch<'_>, metrics: &BTreeSet<String>, ids: impl Iterator<Item = u64>) -> Selection {
+    Selection::new("samples")
+        .range(seconds(fetch.start_ms, fetch.end_ms))
+        .filter(field("metric").is_in(metrics))
+        .filter(field("series_id").is_in(ids))
+        .select(["series_id", "end_time", "value_bits"].map(field))
 }
 
 /// The labels of the matching series, with their IDs if whole series are wanted.

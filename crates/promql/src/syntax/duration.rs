@@ -54,7 +54,7 @@ fn expression(scanner: &mut Scanner<'_>, steps: Steps, precedence_min: u8) -> Re
         None => operand(scanner, steps)?,
     };
     while let Some((operator, right_precedence)) = operator::eat(scanner, precedence_min) {
-        let Operator::Arithmetic(apply) = operator else {
+        let Operator::Arithmetic(apply, _) = operator else {
             return Err(scanner.error("only arithmetic operators are allowed in a duration"));
         };
         value = apply(value, expression(scanner, steps, right_precedence)?);

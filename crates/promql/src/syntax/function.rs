@@ -26,7 +26,7 @@ pub(crate) enum Function {
     LabelJoin,
     LabelReplace,
     /// A function that ignores everything but native histograms.
-    NativeHistogram,
+    NativeHistogram(Statistic),
     Pi,
     Round,
     Scalar,
@@ -36,6 +36,16 @@ pub(crate) enum Function {
     Time,
     Timestamp,
     Vector,
+}
+
+/// A function of one native histogram.
+#[derive(Debug, Clone, Copy)]
+pub(crate) enum Statistic {
+    Avg,
+    Count,
+    Stddev,
+    Stdvar,
+    Sum,
 }
 
 /// A function of the samples in a range.
@@ -84,8 +94,11 @@ pub(super) fn find(name: &str) -> Option<Function> {
             "clamp" => Function::Clamp,
             "clamp_max" => Function::ClampMax,
             "clamp_min" => Function::ClampMin,
-            "histogram_avg" | "histogram_count" | "histogram_stddev" | "histogram_stdvar"
-            | "histogram_sum" => Function::NativeHistogram,
+            "histogram_avg" => Function::NativeHistogram(Statistic::Avg),
+            "histogram_count" => Function::NativeHistogram(Statistic::Count),
+            "histogram_stddev" => Function::NativeHistogram(Statistic::Stddev),
+            "histogram_stdvar" => Function::NativeHistogram(Statistic::Stdvar),
+            "histogram_sum" => Function::NativeHistogram(Statistic::Sum),
             "histogram_fraction" => Function::HistogramFraction,
             "histogram_quantile" => Function::HistogramQuantile,
             "label_join" => Function::LabelJoin,
@@ -132,7 +145,7 @@ impl Function {
             Self::HistogramQuantile => &[Scalar, Vector],
             Self::LabelJoin | Self::LabelReplace => &[Vector, Text, Text, Text, Text],
             Self::Vector => &[Scalar],
-            Self::Map(_) | Self::Date(_) | Self::Absent | Self::NativeHistogram => &[Vector],
+            Self::Map(_) | Self::Date(_) | Self::Absent | Self::NativeHistogram(_) => &[Vector],
             Self::Scalar | Self::Sort { .. } | Self::Timestamp => &[Vector],
         };
         let count = match self {

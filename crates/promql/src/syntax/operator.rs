@@ -1,6 +1,7 @@
 //! Binary operators: their symbols, precedence and meaning for two numbers.
 
 use super::{
+    OnHistograms::{Add, Divide, Equal, Multiply, NotEqual, Nothing, Subtract},
     Operator::{self, And, Arithmetic, Comparison, Or, Unless},
     scanner::Scanner,
 };
@@ -13,19 +14,19 @@ const OPERATORS: [(&str, u8, Operator); 16] = [
     ("or", 1, Or),
     ("and", 2, And),
     ("unless", 2, Unless),
-    ("==", 3, Comparison(|left, right| left == right)),
-    ("!=", 3, Comparison(|left, right| left != right)),
-    ("<=", 3, Comparison(|left, right| left <= right)),
-    (">=", 3, Comparison(|left, right| left >= right)),
-    ("<", 3, Comparison(|left, right| left < right)),
-    (">", 3, Comparison(|left, right| left > right)),
-    ("+", 4, Arithmetic(|left, right| left + right)),
-    ("-", 4, Arithmetic(|left, right| left - right)),
-    ("*", 5, Arithmetic(|left, right| left * right)),
-    ("/", 5, Arithmetic(|left, right| left / right)),
-    ("%", 5, Arithmetic(|left, right| left % right)),
-    ("atan2", 5, Arithmetic(f64::atan2)),
-    ("^", POWER, Arithmetic(f64::powf)),
+    ("==", 3, Comparison(|left, right| left == right, Equal)),
+    ("!=", 3, Comparison(|left, right| left != right, NotEqual)),
+    ("<=", 3, Comparison(|left, right| left <= right, Nothing)),
+    (">=", 3, Comparison(|left, right| left >= right, Nothing)),
+    ("<", 3, Comparison(|left, right| left < right, Nothing)),
+    (">", 3, Comparison(|left, right| left > right, Nothing)),
+    ("+", 4, Arithmetic(|left, right| left + right, Add)),
+    ("-", 4, Arithmetic(|left, right| left - right, Subtract)),
+    ("*", 5, Arithmetic(|left, right| left * right, Multiply)),
+    ("/", 5, Arithmetic(|left, right| left / right, Divide)),
+    ("%", 5, Arithmetic(|left, right| left % right, Nothing)),
+    ("atan2", 5, Arithmetic(f64::atan2, Nothing)),
+    ("^", POWER, Arithmetic(f64::powf, Nothing)),
 ];
 
 /// Consumes an operator of at least this precedence. Also returns the minimum for its right operand.

@@ -224,7 +224,7 @@ fn check(Binary { left, right, operator, modifiers }: &Binary) -> Result<Kind, &
     let Modifiers { returns_bool, matching, many } = modifiers;
     let count = |kind| usize::from(left.kind == kind) + usize::from(right.kind == kind);
     let (scalars, vectors) = (count(Kind::Scalar), count(Kind::Vector));
-    let is_comparison = matches!(operator, Operator::Comparison(_));
+    let is_comparison = matches!(operator, Operator::Comparison(..));
     let is_set = matches!(operator, Operator::And | Operator::Or | Operator::Unless);
     let has_labels =
         matches!(matching, Some(Grouping::Only(labels) | Grouping::Except(labels)) if !labels.is_empty());

@@ -2,14 +2,15 @@
 
 use metaflow_promql::{Error, NAME, Query, Steps};
 
-use crate::memory::Memory;
+use crate::memory::{Memory, Point};
 
 const BYTES_MAX: usize = 1 << 20;
 
 /// A hundred series of `m`, with a sample at time 0.
 fn memory() -> Memory {
-    let series =
-        |id: u32| ([(NAME, "m"), ("id", &id.to_string())].into_iter().collect(), [(0, Some(1.0))].into());
+    let series = |id: u32| {
+        ([(NAME, "m"), ("id", &id.to_string())].into_iter().collect(), [(0, Point::Float(1.0))].into())
+    };
     Memory { series: (0..100).map(series).collect(), ..Memory::default() }
 }
 

@@ -2,6 +2,7 @@
 
 #![allow(clippy::unwrap_used, reason = "a test fails by panicking")]
 
+mod histograms;
 mod limits;
 mod memory;
 mod script;
@@ -22,7 +23,7 @@ fn queries_return_the_expected_results() {
 
 /// Needs a checkout of Prometheus 3.14 in `METAFLOW_TEST_PROMETHEUS`.
 #[test]
-fn stable_float_cases_of_promqltest_pass() {
+fn stable_cases_of_promqltest_pass() {
     let checkout = std::env::var("METAFLOW_TEST_PROMETHEUS").expect("METAFLOW_TEST_PROMETHEUS is set");
     let (mut all_passed, mut all_failures) = (0, vec![]);
     for entry in fs::read_dir(Path::new(&checkout).join("promql/promqltest/testdata")).unwrap() {
@@ -36,5 +37,5 @@ fn stable_float_cases_of_promqltest_pass() {
         }
     }
     assert!(all_failures.is_empty(), "{}", all_failures.join("\n"));
-    assert!(all_passed >= 921, "only {all_passed} cases ran");
+    assert!(all_passed >= 1_505, "only {all_passed} cases ran");
 }

@@ -6,14 +6,21 @@ use std::{
 };
 
 use metaflow_promql::{Error, Fetch, Labels, Series, Source};
+use metaflow_schema::native_histogram::NativeHistogram;
+
+#[derive(Debug, Clone)]
+pub(crate) enum Point {
+    Float(f64),
+    Histogram(NativeHistogram),
+}
 
 #[derive(Default)]
 pub(crate) struct Memory {
-    /// `None` is a native histogram.
-    pub(crate) series: BTreeMap<Labels, BTreeMap<i64, Option<f64>>>,
-    /// Series that Prometheus would derive as native histograms from classic ones.
-    pub(crate) converted: BTreeSet<Labels>,
-    /// Whether a query has selected a native histogram.
+    pub(crate) series: BTreeMap<Labels, BTreeMap<i64, Point>>,
+    /// Series that Prometheus would derive from classic histograms, or that have counter reset hints.
+    pub(crate) unsupported: BTreeSet<Labels>,
+    /// Whether a query has selected one of them.
+    pub(crate) has_read_unsupported: Cell<bool>,
     pub(crate) has_read_histogram: Cell<bool>,
     pub(crate) is_canceled: bool,
 }
@@ -25,15 +32,19 @@ impl Source for Memory {
         each: &mut dyn FnMut(Series) -> Result<(), Error>,
     ) -> Result<(), Error> {
         let is_selected = |labels: &Labels| fetch.matchers.iter().all(|matcher| matcher.matches(labels));
-        if self.converted.iter().any(is_selected) {
-            self.has_read_histogram.set(true);
+        if self.unsupported.iter().any(is_selected) {
+            self.has_read_unsupported.set(true);
         }
         for (labels, samples) in self.series.iter().filter(|(labels, _)| is_selected(labels)) {
             let mut series = Series { labels: labels.clone(), ..Series::default() };
             for (time_ms, value) in samples.range(fetch.start_ms + 1..=fetch.end_ms) {
                 match value {
-                    Some(value) => series.push(*time_ms, *value),
-                    None => self.has_read_histogram.set(true),
+                    Point::Float(value) => series.push(*time_ms, *value),
+                    Point::Histogram(histogram) => {
+                        self.has_read_histogram.set(true);
+                        series.push(*time_ms, f64::NAN);
+                        series.set_histogram(series.values.len() - 1, histogram.clone().into());
+                    }
                 }
             }
             each(series)?;

@@ -18,7 +18,7 @@ use crate::{
 };
 
 /// Columns that identify the observation point. A query that refers to one gets all observations.
-const OBSERVATION_COLUMNS: [&str; 10] = [
+const OBSERVATION_COLUMNS: [&str; 11] = [
     "duplicate",
     "observation_point",
     "agent_id",
@@ -29,6 +29,7 @@ const OBSERVATION_COLUMNS: [&str; 10] = [
     "tunnel_id",
     "tunnel_ip_0",
     "tunnel_ip_1",
+    "reported_service_id",
 ];
 /// Columns that select whole servers. Conditions on them also limit the rows that sides are compared by, so
 /// that the primary key applies. Other conditions must not: sides disagree about clients, status and latency.
@@ -48,7 +49,7 @@ pub(super) fn preferred_side(plan: &Plan, is_aggregated: bool) -> Option<Side> {
     let used = used_columns(plan);
     let is_client_tag =
         |name: &&str| plan.table.columns().iter().any(|it| it.side == "_0" && it.name == *name);
-    // Spans never count as requests, so a filter for them would otherwise leave nothing.
+    // Most spans do not count as requests, so a filter for them would otherwise leave nothing.
     let counts_once = (plan.group.is_some() || is_aggregated)
         && !selects_spans(plan)
         && is_observed_twice(plan.table)

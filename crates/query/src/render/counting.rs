@@ -20,10 +20,14 @@
 //!   therefore compared as one pool, as are all its clients if a row merges several.
 //! * A host that forwards a connection is between its client and server. It also acts as the preferred client
 //!   of the link that it forwards to (`relay_server_key`), so that the rows of that link do not count again.
+//!
+//! Server spans from applications have no link. They count only for a service that no agent has rows about in
+//! the same period or the adjacent ones. A service that is known only by the name in its spans never counts
+//! on a host with an agent, because that agent has the same requests under the name of a process.
 
 use metaflow_schema::{
     TABLES, Table,
-    enums::{L7Protocol, ObservationPoint},
+    enums::{Kind, L7Protocol, ObservationPoint},
     tables::sides::{ANY_CLIENT_KEY, BOUNDARY_SECONDS, LOOPBACK_CLIENT_KEY},
 };
 
@@ -35,6 +39,9 @@ const LATE_SECONDS: i64 = 600;
 const IN_FLIGHT_SECONDS: i64 = 8;
 /// How far apart two sides may otherwise stamp one request, due to clock skew and delayed or lost responses.
 const APART_SECONDS: i64 = 120;
+/// The shortest period in which a service's spans either all count or do not.
+const SPAN_PERIOD_SECONDS: i64 = 60;
+const SERVER_SPAN: u8 = ObservationPoint::ServerApp as u8;
 
 /// Where a row was observed. The number is an index into the statement's per-side arrays.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -156,12 +163,35 @@ impl Query<'_> {
     fn condition(&self) -> String {
         let Counting { preferred, bucket_seconds: width, .. } = *self.counting;
         let (side, bucket) = (side(), format!("intDiv({}, {width})", self.second()));
-        format!(
+        let observed = format!(
             "({}({side} = {}) != ({} + {side} IN ({})))",
-            self.not_duplicate(),
+            self.eligible(),
             preferred as u8,
             key(&self.server(""), "client_key", &bucket),
             self.exceptions(),
+        );
+        if self.has_requests() { format!("({observed} OR {})", self.unobserved_spans()) } else { observed }
+    }
+
+    /// The condition that a row is from a server span that stands in for an agent's observation.
+    fn unobserved_spans(&self) -> String {
+        let width = self.counting.bucket_seconds.max(SPAN_PERIOD_SECONDS);
+        let (period, (start, end)) = (format!("intDiv({}, {width})", self.second()), self.bounds());
+        let (Table { database, name, .. }, servers) = (self.table, &self.servers);
+        let from = start.map(|start| format!("time >= {} AND ", time((start / width - 1) * width)));
+        let to = end.map(|end| format!("time < {} AND ", time((end / width + 2) * width)));
+        let range: String = from.into_iter().chain(to).collect();
+        let service = "auto_service_type_1, auto_service_id_1";
+        format!(
+            "observation_point = {SERVER_SPAN} AND (auto_service_type_1 != {} OR host_id_1 = 0) AND \
+             ({service}, toInt64({period})) IN (SELECT {service}, \
+             arrayJoin(arrayFilter(it -> NOT hasAny(observed, [it - 1, it, it + 1]), reported)) \
+             FROM (SELECT {service}, \
+             groupUniqArrayIf(toInt64({period}), observation_point = {SERVER_SPAN}) AS reported, \
+             groupUniqArrayIf(toInt64({period}), {}) AS observed \
+             FROM {database}.`{name}` WHERE {range}{servers} GROUP BY {service}))",
+            Kind::AppService as u8,
+            is_from_agent(),
         )
     }
 
@@ -277,7 +307,7 @@ impl Query<'_> {
             end.unwrap_or(1 << 32) - 1,
             i64::from(now) - in_flight,
             self.range(),
-            self.not_duplicate(),
+            self.eligible(),
         )
     }
 
@@ -291,7 +321,6 @@ impl Query<'_> {
     /// Conditions for the query's buckets, the seconds next to them, and earlier failures.
     fn range(&self) -> String {
         let ((start, end), second, edge) = (self.bounds(), self.second(), self.edge());
-        let time = |second: i64| format!("toDateTime({}, 'UTC')", second.clamp(0, u32::MAX.into()));
         let from = start.map(|start| {
             let (late, failures) = (time(start - LATE_SECONDS.max(edge)), self.measures.failures);
             format!("time >= {late} AND ({second} >= {} OR {failures} > 0) AND ", start - edge)
@@ -308,9 +337,8 @@ impl Query<'_> {
     /// Separates servers with the same key: loopback addresses of different hosts, and failed TLS handshakes,
     /// which are only seen in packets, from the requests on other connections.
     fn server(&self, prefix: &str) -> String {
-        let has_requests = self.table.field("endpoint_id").is_some();
         let tls = format!(" + (l7_protocol = {}) * 4", L7Protocol::Tls as u8);
-        let tls = if has_requests { tls.as_str() } else { "" };
+        let tls = if self.has_requests() { tls.as_str() } else { "" };
         format!("{prefix}server_key + ({prefix}client_key = {LOOPBACK_CLIENT_KEY}) * 8 * agent_id{tls}")
     }
 
@@ -321,8 +349,24 @@ impl Query<'_> {
         }
     }
 
-    /// Logs also keep the observations that the agent replaced by a better one of the same side.
-    fn not_duplicate(&self) -> &'static str {
-        if self.table.field("duplicate").is_some() { "duplicate = 0 AND " } else { "" }
+    fn has_requests(&self) -> bool {
+        self.table.field("endpoint_id").is_some()
     }
+
+    /// Leaves out spans, and the rows of a log that the agent replaced by a better one of the same side.
+    fn eligible(&self) -> String {
+        match self.table.field("duplicate") {
+            Some(_) => "duplicate = 0 AND ".to_owned(),
+            None if self.has_requests() => format!("{} AND ", is_from_agent()),
+            None => String::new(),
+        }
+    }
+}
+
+fn is_from_agent() -> String {
+    format!("observation_point < {}", ObservationPoint::ClientApp as u8)
+}
+
+fn time(second: i64) -> String {
+    format!("toDateTime({}, 'UTC')", second.clamp(0, u32::MAX.into()))
 }

@@ -33,8 +33,7 @@ impl Terms {
             if let Some(days) = whole_days(term) {
                 terms.series.push(days);
                 terms.range.push(term.clone());
-            } else if contains(term, |part| matches!(part, Sql::Column("time" | "value") | Sql::Computed(_)))
-            {
+            } else if contains(term, is_about_sample) {
                 terms.rest.push(term.clone());
             } else {
                 terms.series.push(term.clone());
@@ -108,6 +107,10 @@ fn whole_days(term: &Sql) -> Option<Sql> {
     let midnight = if *operator == "<" { second + DAY - 1 } else { *second } / DAY * DAY;
     let bound = Sql::Call("toDateTime", vec![Sql::Integer(midnight.min(u32::MAX.into())), zone.clone()]);
     Some(Sql::Infix(operator, vec![Sql::Column("time"), bound]))
+}
+
+fn is_about_sample(part: &Sql) -> bool {
+    matches!(part, Sql::Column("time" | "value" | "native_histogram") | Sql::Computed(_))
 }
 
 fn is_series_column(part: &Sql) -> bool {

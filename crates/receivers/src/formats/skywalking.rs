@@ -1,12 +1,12 @@
-//! SkyWalking's data collection protocol, version 3, as protobuf or JSON. This file decodes segments and
-//! logs. Component IDs are kept as numbers, and instance properties are not read.
+//! SkyWalking's data collection protocol, version 3, as protobuf or JSON. This file decodes segments, logs
+//! and instance properties. Component IDs are kept as numbers.
 
 mod metrics;
 
 use crate::decode::builder::{Builder, Pairs};
 use crate::decode::field::Field;
 use crate::decode::{Fault, Result, names};
-use crate::{Event, Labels, Link, LogRecord, SkyWalkingMethod, Span, SpanKind, Status};
+use crate::{Event, Labels, Link, LogRecord, Sample, SkyWalkingMethod, Span, SpanKind, Status};
 
 /// What a message may leave out if an earlier one of its stream had it.
 #[derive(Clone, Debug, Default)]
@@ -34,6 +34,7 @@ impl Stream {
             SkyWalkingMethod::Meter => (metrics::meter, None),
             SkyWalkingMethod::Meters => (metrics::meter, Some("meterData")),
             SkyWalkingMethod::JvmMetrics => (metrics::jvm, None),
+            SkyWalkingMethod::Properties => (Self::properties, None),
             SkyWalkingMethod::Management => return Ok(()),
         };
         let list = match list {
@@ -63,6 +64,27 @@ impl Stream {
         pairs.retain(|(_, value)| !value.is_empty());
         let resource = builder.attributes(pairs)?;
         builder.select_group(resource)
+    }
+
+    /// Adds the series `target_info`, as for OTLP, in a group whose resource names the host and the process.
+    fn properties(&mut self, builder: &mut Builder<'_>, message: Field<'_>) -> Result<()> {
+        let [service, instance, list] =
+            message.fields([(1, "service"), (2, "serviceInstance"), (3, "properties")])?;
+        self.select(builder, service, instance)?;
+        let properties = builder.pairs(list, "key")?;
+        let get = |key: &str| properties.iter().find(|(name, _)| name == key).map_or("", |(_, it)| &**it);
+        let all = [
+            ("service.name", "job", self.service.as_str()),
+            ("service.instance.id", "instance", self.instance.as_str()),
+            ("host.name", "host_name", get("hostname")),
+            ("process.pid", "process_pid", get("Process No.")),
+            ("telemetry.sdk.language", "telemetry_sdk_language", get("language")),
+        ];
+        let resource = builder.labels("target_info", all.iter().map(|(name, _, value)| (*name, *value)))?;
+        builder.select_group(resource)?;
+        let sample = Sample { time_ms: builder.now_ms(), value: 1.0 };
+        builder.add_sample("target_info", all.iter().map(|(_, label, value)| (*label, *value)), sample)?;
+        Ok(())
     }
 
     fn segment(&mut self, builder: &mut Builder<'_>, segment: Field<'_>) -> Result<()> {

@@ -247,7 +247,11 @@ fn skywalking_spans_and_logs() {
     for sender in ["skywalking_python", "skywalking_python_http"] {
         let batch = sent_by(sender);
         let resource = Labels::from_iter([("service.name", "shop"), ("service.instance.id", "one")]);
-        assert!(batch.groups.iter().all(|group| group.resource == resource));
+        let (described, others): (Vec<_>, Vec<_>) =
+            batch.groups.iter().partition(|group| group.resource.get("process.pid").is_some());
+        assert!(others.iter().all(|group| group.resource == resource));
+        assert_eq!(described[0].resource.get("host.name"), Some("vm"));
+        assert_eq!(described[0].series[0].labels.get("instance"), Some("one"));
         let (entry, exit) = (span(&batch, "/cart"), span(&batch, "SELECT"));
         assert_eq!((&*entry.trace_id, &*entry.parent_span_id), ("trace1", "segment1-3"));
         assert_eq!((entry.kind, entry.status), (SpanKind::Server, Status::Error));
@@ -273,8 +277,7 @@ fn skywalking_meters() {
         "latency_bucket{le=+Inf} 4",
         "latency_count{} 4",
     ];
-    assert_eq!(
-        samples(&sent_by("skywalking_python"), &[("job", "shop"), ("instance", "one")])[..5],
-        expected
-    );
+    let mut found = samples(&sent_by("skywalking_python"), &[("job", "shop"), ("instance", "one")]);
+    found.retain(|line| !line.starts_with("target_info"));
+    assert_eq!(found[..5], expected);
 }

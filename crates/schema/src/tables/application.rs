@@ -22,7 +22,7 @@ pub(super) const REQUEST: &[Declared] = columns! {
     _ => agent_id: U32 Dictionary(Kind::Agent);
     /// sequence number of the row's batch
     _ => batch_seq: U64 Ledger, "DoubleDelta, LZ4";
-    /// 1 for spans, and if the agent has a better row for the request and side; aggregations exclude them
+    /// 1 if the agent has a better row for the request and side, and for spans, which only fill in for agents
     42 => duplicate: U8 Plain;
     /// number of additional requests to the same server that this row represents when sampling
     43 => sampled_out: U32 Plain;
@@ -156,4 +156,6 @@ pub(super) const INTERVAL: &[Declared] = columns! {
     15 => pending: U32 Amount;
     /// wrapping sum of the requests' hashes, which is equal on both sides if they observed the same requests
     16 => request_checksum: U32 Plain;
+    /// on rows that are computed from application spans, the service name that those were reported under
+    60 => reported_service_id: U32 Dictionary(Kind::AppService);
 };

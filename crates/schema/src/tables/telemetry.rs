@@ -9,6 +9,8 @@ use crate::{
 
 /// The NaN with which Prometheus marks the end of a series.
 pub const STALE_MARKER_BITS: u64 = 0x7ff0_0000_0000_0002;
+/// The NaN that is the value of a native histogram, so that readers of floats know to fetch it.
+pub const HISTOGRAM_MARKER_BITS: u64 = 0x7ff8_0000_0000_0003;
 
 const SERIES_COLUMNS: &[Declared] = columns! {
     /// time of a sample; a series has a row for each day (UTC) on which it has samples
@@ -43,6 +45,8 @@ const SAMPLE_COLUMNS: &[Declared] = columns! {
     2 => time: Millis Time;
     /// value of the sample
     5 => value: F64 Amount, "Delta(8), ZSTD(1)";
+    /// a native or exponential histogram, in which case the value is NaN; otherwise empty
+    6 => native_histogram: Text Plain;
 };
 
 const EXEMPLAR_COLUMNS: &[Declared] = columns! {

@@ -90,6 +90,8 @@ fn cells(span: &TraceSpan<SpanRow>, start: u64, wide: bool) -> Vec<String> {
     } = &span.row;
     // Some resources, such as SQL statements, already start with the request type.
     let kind = if resource.starts_with(kind) { "" } else { kind };
+    // An application's internal spans have no protocol.
+    let protocol = if protocol == "N/A" { "" } else { protocol };
     let name =
         [protocol, kind, resource].into_iter().filter(|part| !part.is_empty()).collect::<Vec<_>>().join(" ");
     let name: String = name.chars().take(80).collect();
