@@ -62,6 +62,18 @@ def queries():
         yield from (line[4:] for line in golden.read_bytes().splitlines() if line.startswith(b"--> "))
 
 
+def manual_queries(language):
+    for block in (CRATES / f"../docs/{language}.md").read_text().split(f"```{language}\n")[1:]:
+        yield from (line.encode() for line in block.split("```")[0].splitlines())
+
+
+def logql_queries():
+    yield from manual_queries("logql")
+    for case in (CRATES / "logql/testdata/pipelines.txt").read_bytes().split(b"\n\n")[1:]:
+        pipeline, line = case.splitlines()[:2]
+        yield b"{} " + pipeline + b"\0" + line[2:]
+
+
 def promql_queries():
     for line in (CRATES / "promql/testdata/language.test").read_bytes().splitlines():
         if line.startswith(b"eval instant"):
@@ -149,6 +161,10 @@ def seeds(target):
         return capture_files()
     if target == "sql":
         return queries()
+    if target == "logql":
+        return logql_queries()
+    if target == "traceql":
+        return manual_queries("traceql")
     if target == "promql":
         return promql_queries()
     if target == "batch":

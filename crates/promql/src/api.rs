@@ -64,7 +64,7 @@ fn query(store: Store<'_>, parameters: &Parameters, steps: Steps) -> Result<Repl
         Value::MixedVector(series) | Value::Matrix(series) => truncate(series, limit),
         Value::Scalar(_) | Value::Text(_) => None,
     });
-    Ok(Reply { notes, ..Reply::new(&json::QueryData { value: &value, time_ms: steps.start_ms })? })
+    Reply::of_query(Evaluation { value, notes }, steps.start_ms)
 }
 
 fn series(store: Store<'_>, parameters: &Parameters) -> Result<Reply, Error> {

@@ -69,7 +69,7 @@ impl Labels {
     }
 
     /// The approximate heap size, including the allocator's overhead.
-    pub(crate) fn bytes(&self) -> usize {
+    pub fn bytes(&self) -> usize {
         32 + self.text.len() + size_of_val(&*self.lengths)
     }
 
@@ -112,6 +112,22 @@ impl fmt::Display for Labels {
 }
 
 impl Matcher {
+    /// `operator` is one of `=`, `!=`, `=~` and `!~`. Fails on an invalid regular expression.
+    pub fn new(name: String, operator: &str, text: String) -> Result<Self, String> {
+        let matcher =
+            if operator.ends_with('~') { Self::regex(name, text)? } else { Self::equal(name, text) };
+        Ok(Self { is_negated: operator.starts_with('!'), ..matcher })
+    }
+
+    pub fn name(&self) -> &str {
+        &self.name
+    }
+
+    /// The only value that it accepts, if it is an equality.
+    pub fn value(&self) -> Option<&str> {
+        (matches!(self.pattern, Pattern::Equal) && !self.is_negated).then_some(&self.text)
+    }
+
     pub fn matches(&self, labels: &Labels) -> bool {
         self.accepts(labels.get(&self.name))
     }
@@ -128,7 +144,7 @@ impl Matcher {
         Ok(Self { name, text, pattern, is_negated: false })
     }
 
-    pub(crate) fn accepts(&self, value: &str) -> bool {
+    pub fn accepts(&self, value: &str) -> bool {
         let is_match = match &self.pattern {
             Pattern::Equal => self.text == value,
             Pattern::OneOf(values) => values.contains(value),

@@ -8,6 +8,8 @@
 //!
 //! The crate is pure: no clock and no I/O. Evaluation blocks on its [`Source`], which also decides when a
 //! query is canceled. Prometheus' experimental features are left out.
+//!
+//! LogQL and TraceQL build on the scanner, the matchers and the backend; LogQL also on the evaluator.
 
 pub mod api;
 mod eval;
@@ -19,7 +21,7 @@ mod syntax;
 pub use eval::{Evaluation, Notes, Value};
 pub use labels::{Labels, Matcher, NAME};
 pub use source::{Fetch, STALE_BITS, Series, Source};
-pub use syntax::{Query, Steps};
+pub use syntax::{Dialect, Query, Scanner, Steps};
 
 /// Why a query failed.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]

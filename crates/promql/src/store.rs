@@ -6,7 +6,7 @@
 mod computed;
 mod families;
 mod ingested;
-mod tags;
+pub mod tags;
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -126,7 +126,7 @@ fn seconds(start_ms: i64, end_ms: i64) -> TimeRange {
 }
 
 /// A cell as a label value.
-fn text(cell: Value) -> String {
+pub fn text(cell: Value) -> String {
     match cell {
         Value::String(text) => text,
         Value::Null => String::new(),
@@ -134,6 +134,7 @@ fn text(cell: Value) -> String {
     }
 }
 
-fn unexpected_row() -> Error {
+/// The error for a row that lacks the selected columns.
+pub fn unexpected_row() -> Error {
     Error::Execution("the store returned a row in an unexpected format".to_owned())
 }

@@ -14,6 +14,7 @@ use crate::{
     labels::{Labels, NAME},
 };
 use function::{Function, Reducer};
+pub use scanner::Scanner;
 
 /// Maximum query length. Dashboard variables can expand to thousands of values.
 const QUERY_BYTES_MAX: usize = 64 << 10;
@@ -21,6 +22,10 @@ const QUERY_BYTES_MAX: usize = 64 << 10;
 const STEPS_MAX: i64 = 11_000;
 /// Times are limited to three million years around 1970, so that adding durations cannot overflow.
 pub(crate) const TIME_MS_MAX: i64 = 100_000_000_000_000_000;
+
+/// Adds another language's operands to PromQL. It is called wherever an operand may start, and either
+/// consumes one and returns its meaning as PromQL, or returns `None`.
+pub type Dialect<'a> = &'a mut dyn FnMut(&mut Scanner<'_>) -> Result<Option<String>, Error>;
 
 /// A parsed query.
 #[derive(Debug)]
@@ -160,10 +165,15 @@ pub(crate) enum Grouping {
 impl Query {
     /// Parses a query. `steps` resolves `@ start()`, `step()` and the like.
     pub fn parse(text: &str, steps: Steps) -> Result<Self, Error> {
+        Self::parse_dialect(text, steps, &mut |_| Ok(None))
+    }
+
+    /// Parses a query in a language that has PromQL's operators and its own operands.
+    pub fn parse_dialect(text: &str, steps: Steps, dialect: Dialect<'_>) -> Result<Self, Error> {
         if text.len() > QUERY_BYTES_MAX {
             return Err(Error::Invalid(format!("the query is longer than {QUERY_BYTES_MAX} bytes")));
         }
-        let query = parser::parse(text, steps)?;
+        let query = parser::parse(text, steps, dialect)?;
         if !steps.is_instant() && matches!(query.root.kind, Kind::Text | Kind::Matrix) {
             let kind = query.root.kind.name();
             return Err(Error::Invalid(format!(

@@ -64,6 +64,7 @@ const IMPORTS: &[(&str, &[&str], bool)] = &[
 /// Code without I/O, which takes time, bytes and names as arguments.
 const PURE: &[&str] = &[
     "crates/intake/src/",
+    "crates/logql/src/",
     "crates/plugin-sdk/src/",
     "crates/plugins/src/",
     "crates/promql/src/",
@@ -71,6 +72,7 @@ const PURE: &[&str] = &[
     "crates/schema/src/",
     "crates/protocols/src/",
     "crates/receivers/src/",
+    "crates/traceql/src/",
     "agent/src/network/flow",
     "agent/src/network/packet",
     "agent/src/ebpf/correlation",

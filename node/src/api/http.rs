@@ -14,6 +14,7 @@ mod fleet;
 mod forward;
 mod in_progress;
 mod inspect;
+mod loki;
 mod member;
 mod observe;
 mod overview;
@@ -47,6 +48,7 @@ pub(crate) use authorization::Authorizer;
 pub(crate) use connection::serve;
 pub(crate) use cross_site::AllowedHosts;
 pub(crate) use forward::{HEADER as MEMBER_HEADER, handle_forwarded};
+pub(crate) use loki::Tails;
 pub(crate) use prometheus::Evaluators;
 pub(crate) use state::Services;
 
@@ -98,6 +100,7 @@ fn routes() -> Router<Services> {
         .merge(profile::routes())
         .merge(top::routes())
         .merge(prometheus::routes())
+        .merge(loki::routes())
         .route("/metrics", get(metrics))
         .route("/health/live", get(|| async { "alive\n" }))
         .route(receivers::INFLUX_PING, get(|| async { StatusCode::NO_CONTENT }))

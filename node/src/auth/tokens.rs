@@ -78,7 +78,7 @@ impl SharedTokens {
 }
 
 /// A token that was accepted for a scope.
-#[derive(Debug)]
+#[derive(Debug, Clone)]
 pub(crate) struct Grant {
     tokens: SharedTokens,
     digest: Digest,
@@ -103,7 +103,7 @@ impl Grant {
     }
 
     /// Resolves when the token is deleted or loses the scope.
-    async fn revoked(mut self) {
+    pub(crate) async fn revoked(mut self) {
         // The watcher only ends with the runtime, and then no token is valid either.
         self.tokens.0.wait_for(|tokens| tokens.allows(&self.digest, self.scope).is_err()).await.ok();
     }

@@ -57,6 +57,7 @@ impl Wiring {
             querier,
             receivers,
             evaluators,
+            tails: http::Tails::default(),
             lifecycle,
             metrics,
             guard,

@@ -262,6 +262,8 @@ async fn revoking_a_token_ends_its_streams_and_no_others() {
     let mut acks = acks.unwrap().into_inner();
     let observe = node.http.get(format!("{}/v1/observe", node.url)).bearer_auth(&read).send();
     let observed = observe.await.unwrap().error_for_status().unwrap();
+    let tail = node.http.get(format!("{}/loki/api/v1/tail?query={{}}", node.url)).bearer_auth(&read);
+    let mut tail = crate::loki::tail(tail).await;
     batches.send(requests(agent.welcome.agent_id, seq(1, 1), 1, now())).await.unwrap();
     acks_until(&mut acks, |ack| covers(&ack.committed, seq(1, 1))).await;
 
@@ -272,6 +274,7 @@ async fn revoking_a_token_ends_its_streams_and_no_others() {
         assert!(status.code() == Code::Unauthenticated && status.message().contains("revoked"), "{status}");
     }
     assert!(!observed.unwrap_err().is_timeout());
+    assert_eq!(crate::loki::next(&mut tail).await.to_text().unwrap(), "the token was revoked");
     // The revoked agent keeps its socket open, but no longer keeps a valid agent out.
     timeout(TEST_TIMEOUT, Agent::connect(&node, hello("web-3", 3, 3), &kept)).await.unwrap().unwrap();
     assert!(!bystander.control.is_finished());

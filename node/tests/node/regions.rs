@@ -221,6 +221,11 @@ async fn check_telemetry(nodes: [&Node; 2], second: u64) {
         .expect_rows("SELECT metric FROM series WHERE app_service = 'cart'", json!([["shop_sold"]]))
         .await;
     nodes[1].expect_rows("SELECT Count(row) FROM logs", json!([[2]])).await;
+    let counted =
+        nodes[1].page("/loki/api/v1/query?query=sum(count_over_time({service=\"cart\"}[1h]))").await;
+    assert_eq!(counted.body["data"]["result"][0]["value"][1], "2", "{counted:?}");
+    let found = nodes[1].page("/tempo/api/search?q={name=\"/cart\"}").await.body;
+    assert!(found["traces"].as_array().unwrap().iter().any(|trace| trace["traceID"] == TRACE_ID), "{found}");
 }
 
 async fn post(node: &Node, path: &str, body: Value) -> Value {
@@ -363,6 +368,12 @@ async fn check_partial(node: &Node) {
         assert_eq!(response.status(), 206, "{path}");
         assert_eq!(response.headers()["metaflow-missing-regions"], "us");
     }
+    let lines = node.page("/loki/api/v1/query_range?query={}").await.body;
+    let trace = node.page(&format!("/tempo/api/v2/traces/{TRACE_ID}")).await.body;
+    for message in [&lines["warnings"][0], &trace["message"]] {
+        assert!(message.to_string().contains("region us"), "{lines} {trace}");
+    }
+    assert_eq!(node.page("/tempo/api/search").await.body["metrics"]["totalJobs"], 2);
     for command in [&["query", COUNT][..], &["trace", TRACE_ID], &["profile"], &["top", "--once"]] {
         let output = Command::new(program()).args(command).env("METAFLOW_URL", &node.url).output().await;
         let errors = String::from_utf8(output.unwrap().stderr).unwrap();

@@ -6,7 +6,7 @@ use metaflow_schema::native_histogram::NativeHistogram;
 use serde::{Serialize, Serializer, ser::SerializeMap};
 
 use crate::{
-    Error, Labels, Notes, Series, Value,
+    Error, Evaluation, Labels, Notes, Series, Value,
     eval::{distribution, math},
 };
 
@@ -74,7 +74,12 @@ pub fn error_body(kind: &str, message: &str) -> Vec<u8> {
 }
 
 impl Reply {
-    pub(super) fn new(data: &impl Serialize) -> Result<Self, Error> {
+    /// The result of a query. `time_ms` is the time of an instant query.
+    pub fn of_query(Evaluation { value, notes }: Evaluation, time_ms: i64) -> Result<Self, Error> {
+        Ok(Self { notes, ..Self::new(&QueryData { value: &value, time_ms })? })
+    }
+
+    pub fn new(data: &impl Serialize) -> Result<Self, Error> {
         let mut body = Bounded(br#"{"status":"success","data":"#.to_vec());
         serde_json::to_writer(&mut body, data)
             .map_err(|_| Error::TooLarge(format!("the response exceeds {} MiB", BYTES_MAX >> 20)))?;

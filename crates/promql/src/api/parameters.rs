@@ -27,15 +27,15 @@ impl Parameters {
         Ok(self.duration("timeout")?.map(|ms| Duration::from_millis(ms.unsigned_abs())))
     }
 
-    pub(super) fn all(&self, name: &str) -> impl Iterator<Item = &str> {
+    pub fn all(&self, name: &str) -> impl Iterator<Item = &str> {
         self.0.iter().filter(move |(own, _)| own == name).map(|(_, value)| value.as_str())
     }
 
-    pub(super) fn get(&self, name: &str) -> Option<&str> {
+    pub fn get(&self, name: &str) -> Option<&str> {
         self.all(name).next()
     }
 
-    pub(super) fn required(&self, name: &str) -> Result<&str, Error> {
+    pub fn required(&self, name: &str) -> Result<&str, Error> {
         self.get(name).ok_or_else(|| missing(name))
     }
 
@@ -54,14 +54,16 @@ impl Parameters {
         Steps::range(time("start")?, time("end")?, self.duration("step")?.ok_or_else(|| missing("step"))?)
     }
 
-    fn duration(&self, name: &str) -> Result<Option<i64>, Error> {
+    /// A duration in milliseconds.
+    pub fn duration(&self, name: &str) -> Result<Option<i64>, Error> {
         self.parsed(name, "a positive number of seconds or a duration such as 30s", |text| {
             let seconds = text.parse().ok().or_else(|| duration::seconds(text))?;
             duration::milliseconds(seconds).filter(|ms| *ms > 0)
         })
     }
 
-    fn parsed<T>(
+    /// Parses a parameter. `format` describes what `parse` accepts.
+    pub fn parsed<T>(
         &self,
         name: &str,
         format: &str,

@@ -32,12 +32,12 @@ const PREFIXES: [&str; 4] = ["tag.", "cloud.tag.", "k8s.label.", "k8s.annotation
 const COLUMNS_MAX: usize = 32;
 
 /// The labels of all tags that are not custom.
-pub(super) fn labels() -> impl Iterator<Item = &'static str> {
+pub fn labels() -> impl Iterator<Item = &'static str> {
     TAGS.into_iter().chain([SERVICE])
 }
 
 /// The tag that provides a label.
-pub(super) fn of(label: &str) -> Option<&str> {
+pub fn of(label: &str) -> Option<&str> {
     let is_custom = PREFIXES.iter().any(|prefix| label.strip_prefix(prefix).is_some_and(|it| !it.is_empty()));
     if label == SERVICE {
         Some("auto_service")
@@ -46,7 +46,8 @@ pub(super) fn of(label: &str) -> Option<&str> {
     }
 }
 
-pub(super) fn check_count(columns: usize) -> Result<(), Error> {
+/// Fails if a query needs too many columns for its labels.
+pub fn check_count(columns: usize) -> Result<(), Error> {
     if columns > COLUMNS_MAX {
         return Err(Error::Invalid(format!("the query names more than {COLUMNS_MAX} tags or labels")));
     }
@@ -57,7 +58,7 @@ pub(super) fn check_count(columns: usize) -> Result<(), Error> {
 ///
 /// Regular expressions stay out of ClickHouse, whose dialect differs. Negations do too, because comparisons
 /// of tags are looser than those of labels: a resource also equals its name without a disambiguating suffix.
-pub(super) fn narrow(matcher: &Matcher, value: Expr) -> Option<Predicate> {
+pub fn narrow(matcher: &Matcher, value: Expr) -> Option<Predicate> {
     match &matcher.pattern {
         _ if matcher.accepts("") => None,
         _ if matcher.is_negated => Some(Predicate::Exists(value)),

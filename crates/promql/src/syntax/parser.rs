@@ -3,8 +3,8 @@
 use std::collections::BTreeSet;
 
 use super::{
-    Aggregation, Aggregator, Binary, Expr, Grouping, Kind, Modifiers, Node, Operator, Query, Shift, Side,
-    Steps, duration,
+    Aggregation, Aggregator, Binary, Dialect, Expr, Grouping, Kind, Modifiers, Node, Operator, Query, Shift,
+    Side, Steps, duration,
     function::{self, Function},
     operator,
     scanner::{DEPTH_MAX, Scanner},
@@ -18,12 +18,14 @@ const REGEXES_MAX: usize = 128;
 struct Parser<'a> {
     scanner: Scanner<'a>,
     steps: Steps,
+    dialect: Dialect<'a>,
     named_labels: BTreeSet<String>,
     regexes: usize,
 }
 
-pub(super) fn parse(text: &str, steps: Steps) -> Result<Query, Error> {
-    let mut parser = Parser { scanner: Scanner::new(text), steps, named_labels: BTreeSet::new(), regexes: 0 };
+pub(super) fn parse(text: &str, steps: Steps, dialect: Dialect<'_>) -> Result<Query, Error> {
+    let mut parser =
+        Parser { scanner: Scanner::new(text), steps, dialect, named_labels: BTreeSet::new(), regexes: 0 };
     let root = parser.expression(0)?;
     if parser.scanner.peek().is_some() {
         return Err(parser.scanner.expected("an operator or the end of the query"));
@@ -81,6 +83,9 @@ impl Parser<'_> {
     }
 
     fn primary(&mut self) -> Result<Expr, Error> {
+        if let Some(meaning) = (self.dialect)(&mut self.scanner)? {
+            return Ok(Query::parse(&meaning, self.steps)?.root);
+        }
         let at = self.scanner;
         let special = [("inf", f64::INFINITY), ("nan", f64::NAN)];
         let special = special.into_iter().find(|(name, _)| self.scanner.eat(name));

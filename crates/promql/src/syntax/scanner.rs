@@ -9,32 +9,32 @@ pub(super) const DEPTH_MAX: usize = 128;
 
 /// A position in a query. It never rests on whitespace or a comment.
 #[derive(Clone, Copy)]
-pub(super) struct Scanner<'a> {
+pub struct Scanner<'a> {
     text: &'a str,
     rest: &'a str,
     nesting: usize,
 }
 
 impl<'a> Scanner<'a> {
-    pub(super) fn new(text: &'a str) -> Self {
+    pub fn new(text: &'a str) -> Self {
         let mut scanner = Self { text, rest: text, nesting: 0 };
         scanner.advance(0);
         scanner
     }
 
-    pub(super) fn peek(&self) -> Option<char> {
+    pub fn peek(&self) -> Option<char> {
         self.rest.chars().next()
     }
 
     /// An error at this position.
-    pub(super) fn error(&self, message: impl std::fmt::Display) -> Error {
+    pub fn error(&self, message: impl std::fmt::Display) -> Error {
         let before = &self.text[..self.text.len() - self.rest.len()];
         let line = before.matches('\n').count() + 1;
         let column = before.chars().rev().take_while(|letter| *letter != '\n').count() + 1;
         Error::Invalid(format!("{line}:{column}: parse error: {message}"))
     }
 
-    pub(super) fn expected(&self, what: &str) -> Error {
+    pub fn expected(&self, what: &str) -> Error {
         let found: String = self.rest.chars().take_while(|letter| !letter.is_whitespace()).take(20).collect();
         match found.as_str() {
             "" => self.error(format!("expected {what}, found the end of the query")),
@@ -43,12 +43,12 @@ impl<'a> Scanner<'a> {
     }
 
     /// Counts a level of recursion, until [`Self::leave`].
-    pub(super) fn enter(&mut self) -> Result<(), Error> {
+    pub fn enter(&mut self) -> Result<(), Error> {
         self.nesting += 1;
         if self.nesting > DEPTH_MAX { Err(self.too_deep()) } else { Ok(()) }
     }
 
-    pub(super) fn leave(&mut self) {
+    pub fn leave(&mut self) {
         self.nesting -= 1;
     }
 
@@ -57,7 +57,7 @@ impl<'a> Scanner<'a> {
     }
 
     /// Consumes a symbol or a case-insensitive keyword, if it is next.
-    pub(super) fn eat(&mut self, token: &str) -> bool {
+    pub fn eat(&mut self, token: &str) -> bool {
         let is_next = if token.starts_with(is_word_start) {
             self.run(|letter| is_word(letter) || letter == ':').eq_ignore_ascii_case(token)
         } else {
@@ -69,18 +69,18 @@ impl<'a> Scanner<'a> {
         is_next
     }
 
-    pub(super) fn expect(&mut self, token: &str) -> Result<(), Error> {
+    pub fn expect(&mut self, token: &str) -> Result<(), Error> {
         if self.eat(token) { Ok(()) } else { Err(self.expected(&format!("{token:?}"))) }
     }
 
     /// Consumes a metric or function name.
-    pub(super) fn identifier(&mut self) -> Option<&'a str> {
+    pub fn identifier(&mut self) -> Option<&'a str> {
         let is_next = self.rest.starts_with(|letter| is_word_start(letter) || letter == ':');
         is_next.then(|| self.advance(self.run(|letter| is_word(letter) || letter == ':').len()))
     }
 
     /// Consumes a plain or quoted label name.
-    pub(super) fn label(&mut self) -> Result<String, Error> {
+    pub fn label(&mut self) -> Result<String, Error> {
         if self.rest.starts_with(is_word_start) {
             return Ok(self.advance(self.run(is_word).len()).to_owned());
         }
@@ -115,7 +115,7 @@ impl<'a> Scanner<'a> {
     }
 
     /// Consumes a string literal with Go's escapes.
-    pub(super) fn string(&mut self) -> Result<Option<String>, Error> {
+    pub fn string(&mut self) -> Result<Option<String>, Error> {
         let mut letters = self.rest.chars();
         let Some(quote @ ('"' | '\'' | '`')) = letters.next() else { return Ok(None) };
         let mut bytes = vec![];
@@ -132,6 +132,11 @@ impl<'a> Scanner<'a> {
         let text = String::from_utf8(bytes).map_err(|_| self.error("the string is not valid UTF-8"))?;
         self.advance(self.rest.len() - letters.as_str().len());
         Ok(Some(text))
+    }
+
+    /// Consumes the next characters that satisfy `accept`.
+    pub fn take_while(&mut self, accept: impl Fn(char) -> bool) -> &'a str {
+        self.advance(self.run(accept).len())
     }
 
     /// The next characters that satisfy `accept`.

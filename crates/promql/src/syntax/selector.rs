@@ -43,11 +43,7 @@ fn matcher(scanner: &mut Scanner<'_>) -> Result<Matcher, Error> {
     };
     let at = *scanner;
     let text = scanner.string()?.ok_or_else(|| at.expected("a quoted label value"))?;
-    let matcher = match operator {
-        "=" | "!=" => Matcher::equal(name, text),
-        _ => Matcher::regex(name, text).map_err(|message| at.error(message))?,
-    };
-    Ok(Matcher { is_negated: operator.starts_with('!'), ..matcher })
+    Matcher::new(name, operator, text).map_err(|message| at.error(message))
 }
 
 /// Consumes `[range]` or `[range:step]` after its opening bracket.

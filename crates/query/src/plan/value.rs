@@ -45,6 +45,10 @@ impl Planner<'_> {
                 Ok(output.clone())
             }
             ExprKind::Bucket => self.bucket(at),
+            ExprKind::Nanos => {
+                let nanos = Sql::Call("toUnixTimestamp64Nano", vec![Sql::Column("time")]);
+                Ok(Output::tag(self.registry.key(nanos)))
+            }
             ExprKind::Seconds => Ok(Output::metric(self.seconds(), "s")),
             ExprKind::EnumName(tag) => self.enum_name(tag),
             ExprKind::NodeType(tag) => self.node_type(tag),

@@ -1,9 +1,13 @@
-//! The expressions that only SQL produces: calls of ClickHouse functions, windows and subqueries.
+//! Calls of ClickHouse functions, windows and subqueries. Only SQL produces the last two.
 
 use std::sync::Arc;
 
 use super::{Expr, ExprKind, Literal, Predicate, Step};
-use crate::{Position, functions::Function, render::select::Output};
+use crate::{
+    Position,
+    functions::{AGGREGATES, Function, SCALARS},
+    render::select::Output,
+};
 
 /// An operation that only this crate can construct, which keeps its names within the allowlist.
 #[derive(Debug, Clone, PartialEq)]
@@ -142,7 +146,31 @@ macro_rules! traversal {
 traversal!(children, operands, iter);
 traversal!(children_mut, operands_mut, iter_mut, mut);
 
+impl From<Predicate> for Expr {
+    /// 1 if the predicate holds, otherwise 0.
+    fn from(predicate: Predicate) -> Self {
+        Callee::Condition(predicate).with(vec![], Position::NONE)
+    }
+}
+
 impl Expr {
+    /// A call of a scalar ClickHouse function.
+    ///
+    /// # Panics
+    ///
+    /// If the function is not in the allowlist.
+    pub fn call(function: &'static str, arguments: impl IntoIterator<Item = Self>) -> Self {
+        let function = Function::find(SCALARS, function).expect("the function is in the allowlist");
+        Callee::Scalar(function).with(arguments.into_iter().collect(), Position::NONE)
+    }
+
+    /// The sum of this value over a group's rows.
+    pub fn sum(self) -> Self {
+        let function = Function::find(AGGREGATES, "sum").expect("the function is in the allowlist");
+        let aggregation = Aggregation { function, parameters: vec![], is_conditional: false, window: None };
+        Callee::Aggregate(aggregation).with(vec![self], Position::NONE)
+    }
+
     pub(crate) fn callee(&self) -> Option<&Callee> {
         match &self.kind {
             ExprKind::Call(call) => Some(&call.callee),

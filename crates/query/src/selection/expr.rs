@@ -21,6 +21,8 @@ pub enum ExprKind {
     Column(usize),
     /// The start of the row's time bucket, in Unix seconds.
     Bucket,
+    /// The row's time in Unix nanoseconds, in a table with sub-second times.
+    Nanos,
     /// The seconds that a group covers.
     Seconds,
     /// The name of an enum tag's value, instead of its number.

@@ -137,11 +137,16 @@ pub(super) async fn with_querier_or<T, E, F: Future<Output = Result<T, E>>>(
 
 /// Marks a response whose format has no field for it as partial: with status 206, as Tempo does.
 pub(super) fn mark_partial(mut response: Response, partial: Option<Partial>) -> Response {
-    if let Some(Partial { missing_regions, message: _ }) = partial {
+    if partial.is_some() {
         *response.status_mut() = StatusCode::PARTIAL_CONTENT;
-        if let Ok(regions) = HeaderValue::try_from(missing_regions.join(",")) {
-            response.headers_mut().insert("metaflow-missing-regions", regions);
-        }
+    }
+    name_missing_regions(response, partial)
+}
+
+/// Adds the header that lists the regions that a result lacks.
+pub(super) fn name_missing_regions(mut response: Response, partial: Option<Partial>) -> Response {
+    if let Some(Ok(regions)) = partial.map(|it| HeaderValue::try_from(it.missing_regions.join(","))) {
+        response.headers_mut().insert("metaflow-missing-regions", regions);
     }
     response
 }

@@ -72,7 +72,8 @@ pub(super) fn required_scope(method: &Method, path: &str) -> Option<Scope> {
     if receivers::protocol(method, path).is_some() {
         return Some(Scope::Ingest);
     }
-    let is_query = READ_ONLY_POSTS.contains(&path) || path.starts_with(super::prometheus::PREFIX);
+    let mut prefixes = [super::prometheus::PREFIX].into_iter().chain(super::loki::PREFIXES);
+    let is_query = READ_ONLY_POSTS.contains(&path) || prefixes.any(|prefix| path.starts_with(prefix));
     if is_get || (*method == Method::POST && is_query) {
         return Some(Scope::Read);
     }
@@ -80,12 +81,16 @@ pub(super) fn required_scope(method: &Method, path: &str) -> Option<Scope> {
 }
 
 /// Middleware that passes a request on or denies it.
-pub(super) async fn check(State(services): State<Services>, request: Request, next: Next) -> Response {
+pub(super) async fn check(State(services): State<Services>, mut request: Request, next: Next) -> Response {
     let protocol = receivers::protocol(request.method(), request.uri().path());
     let sender = protocol.zip(request.extensions().get::<SenderAddress>().copied());
     let response = match services.guard.check(&request) {
         Ok(None) => next.run(request).await,
-        Ok(Some(grant)) => next.run(request).await.map(|body| until_revoked(body, grant)),
+        Ok(Some(grant)) => {
+            // For handlers that upgrade the connection, and so have no body to abort.
+            request.extensions_mut().insert(grant.clone());
+            next.run(request).await.map(|body| until_revoked(body, grant))
+        }
         Err(refused) => {
             services.metrics.unauthorized(refused.name());
             if let Some((protocol, SenderAddress(sender))) = sender {
@@ -178,6 +183,8 @@ mod tests {
             (Method::POST, "/v1/profile/ProfileTracing", Some(Scope::Read)),
             (Method::POST, "/prometheus/api/v1/query_range", Some(Scope::Read)),
             (Method::DELETE, "/prometheus/api/v1/series", Some(Scope::Admin)),
+            (Method::POST, "/loki/api/v1/query_range", Some(Scope::Read)),
+            (Method::POST, "/loki/api/v1/push", Some(Scope::Ingest)),
             (Method::HEAD, "/v1/status", Some(Scope::Read)),
             (Method::GET, "/healthy", Some(Scope::Read)),
             (Method::GET, "//health/live", Some(Scope::Read)),

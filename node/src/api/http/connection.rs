@@ -3,19 +3,25 @@
 use std::time::Duration;
 
 use axum::Router;
+use futures::future::BoxFuture;
 use hyper::{server::conn::http1, service::service_fn};
 use hyper_util::rt::{TokioIo, TokioTimer};
-use tokio::net::TcpListener;
+use tokio::{net::TcpListener, sync::mpsc};
 use tokio_util::sync::CancellationToken;
 use tower_service::Service as _;
 
-use crate::api::connections::{self, ListenerSettings, Slot, Stream};
+use crate::api::connections::{self, ListenerSettings, Rank, Slot, Stream};
 
 /// Time from opening a connection, or from its last response, until the next request's headers are complete.
 /// Doubles as the idle timeout.
 const HEADER_TIMEOUT: Duration = Duration::from_secs(30);
 /// Buffer limit for request headers and for response data waiting for the socket.
 const BUFFER_BYTES_MAX: usize = 64 << 10;
+
+/// Takes what runs on a connection once it has left HTTP. That keeps the connection's slot, and ends with the
+/// listener.
+#[derive(Clone)]
+pub(super) struct AfterUpgrade(pub(super) mpsc::Sender<BoxFuture<'static, ()>>);
 
 /// Serves until `stop` is canceled, then lets in-flight requests finish.
 pub(crate) async fn serve(
@@ -31,7 +37,9 @@ pub(crate) async fn serve(
 
 async fn serve_one(stream: Stream, slot: Slot, router: Router, stop: CancellationToken) {
     let Some(sender) = connections::sender_address(&stream) else { return };
+    let (after_upgrade, mut sessions) = mpsc::channel(1);
     let service = service_fn(|mut request| {
+        request.extensions_mut().insert(AfterUpgrade(after_upgrade.clone()));
         request.extensions_mut().insert(sender);
         request.extensions_mut().insert(slot.clone());
         router.clone().call(request)
@@ -40,7 +48,8 @@ async fn serve_one(stream: Stream, slot: Slot, router: Router, stop: Cancellatio
         .timer(TokioTimer::new())
         .header_read_timeout(HEADER_TIMEOUT)
         .max_buf_size(BUFFER_BYTES_MAX)
-        .serve_connection(TokioIo::new(stream), service);
+        .serve_connection(TokioIo::new(stream), service)
+        .with_upgrades();
     tokio::pin!(connection);
     let ended = tokio::select! {
         ended = connection.as_mut() => ended,
@@ -51,5 +60,8 @@ async fn serve_one(stream: Stream, slot: Slot, router: Router, stop: Cancellatio
     };
     if let Err(error) = ended {
         tracing::debug!(%error, "HTTP connection closed");
+    } else if let Ok(session) = sessions.try_recv() {
+        slot.set(Rank::Authorized);
+        stop.run_until_cancelled(session).await;
     }
 }

@@ -26,6 +26,8 @@ const ENDPOINTS: &[(&str, &str)] = &[
         "a profile as folded stacks for flame graph tools; <code>profile_event_type</code>, \
          <code>start</code>, <code>end</code>",
     ),
+    ("/loki/api/v1/labels", "logs by LogQL, compatible with Loki"),
+    ("/tempo/api/search", "traces by TraceQL (<code>q</code>), compatible with Tempo"),
     ("/v1/top?seconds=60", "request rates, errors and latencies of the active services"),
     ("/v1/openapi.json", "the OpenAPI description of this API"),
     ("/v1/agents", "agents known to this node"),

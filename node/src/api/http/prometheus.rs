@@ -1,5 +1,6 @@
 //! The Prometheus HTTP API under `/prometheus`. `metaflow_promql` implements it; this module runs that on a
-//! blocking thread, connects it to the querier, and stops it on a timeout or disconnect.
+//! blocking thread, connects it to the querier, and stops it on a timeout or disconnect. LogQL and
+//! TraceQL, which build on that crate, run the same way.
 
 use std::{cell::Cell, sync::Arc, time::Duration};
 
@@ -17,7 +18,7 @@ use metaflow_actors::{
 };
 use metaflow_promql::{
     Error,
-    api::{Parameters, Reply, error_body, handle},
+    api::{Parameters, error_body, handle},
     store::{Backend, Each, SampleRow},
 };
 use metaflow_query::Selection;
@@ -40,14 +41,14 @@ const EVALUATING_MAX: usize = 4;
 pub(crate) struct Evaluators(Arc<Semaphore>);
 
 /// Why a request failed.
-enum Failure {
+pub(super) enum Failure {
     Language(Error),
     Querier(querier::Error),
     UnknownEndpoint,
 }
 
 /// The querier as a blocking backend.
-struct Blocking {
+pub(super) struct Blocking {
     querier: Querier<Store>,
     runtime: Handle,
     canceled: CancellationToken,
@@ -66,17 +67,18 @@ pub(super) fn routes() -> Router<Services> {
 }
 
 async fn serve(State(services): State<Services>, Path(endpoint): Path<String>, request: Request) -> Response {
-    let query = request.uri().query().unwrap_or_default().to_owned();
-    let refuse = |status, message| {
-        services.metrics.refused_request();
-        json(status, error_body("bad_data", message))
+    let parameters = match read_parameters(&services, request).await {
+        Ok(parameters) => parameters,
+        Err((status, message)) => return json(status, error_body("bad_data", message)),
     };
-    let parameters = match timeout(RECEIVE_TIMEOUT, Bytes::from_request(request, &())).await {
-        Ok(Ok(body)) => Parameters::parse(&body, &query),
-        Ok(Err(rejection)) => return refuse(rejection.status(), "the body is too large or was truncated"),
-        Err(_) => return refuse(StatusCode::REQUEST_TIMEOUT, "timed out reading the request body"),
+    let run = async |querier| {
+        let requested = parameters.timeout().map_err(Failure::Language)?;
+        let work = move |backend: &Blocking| {
+            let now_ms = i64::try_from(clock::milliseconds()).unwrap_or(i64::MAX);
+            handle(&endpoint, &parameters, backend, now_ms)
+        };
+        evaluate(&services, querier, requested, work).await
     };
-    let run = |querier| evaluate(&services, querier, endpoint, parameters);
     match api::with_querier_or(&services, refused, run).await {
         Ok((mut reply, partial)) => {
             reply.notes.warnings.extend(partial.map(|partial| partial.message));
@@ -86,13 +88,29 @@ async fn serve(State(services): State<Services>, Path(endpoint): Path<String>, r
     }
 }
 
-async fn evaluate(
+/// Reads the query string and the form body.
+pub(super) async fn read_parameters(
+    services: &Services,
+    request: Request,
+) -> Result<Parameters, (StatusCode, &'static str)> {
+    let query = request.uri().query().unwrap_or_default().to_owned();
+    let refusal = match timeout(RECEIVE_TIMEOUT, Bytes::from_request(request, &())).await {
+        Ok(Ok(body)) => return Ok(Parameters::parse(&body, &query)),
+        Ok(Err(rejection)) => (rejection.status(), "the body is too large or was truncated"),
+        Err(_) => (StatusCode::REQUEST_TIMEOUT, "timed out reading the request body"),
+    };
+    services.metrics.refused_request();
+    Err(refusal)
+}
+
+/// Runs `serve` on a blocking thread, for at most the `requested` time. It returns `None` for an unknown
+/// endpoint.
+pub(super) async fn evaluate<T: Send + 'static>(
     services: &Services,
     querier: Querier<Store>,
-    endpoint: String,
-    parameters: Parameters,
-) -> Result<Reply, Failure> {
-    let requested = parameters.timeout().map_err(Failure::Language)?;
+    requested: Option<Duration>,
+    serve: impl FnOnce(&Blocking) -> Option<Result<T, Error>> + Send + 'static,
+) -> Result<T, Failure> {
     let limit = requested.unwrap_or(Duration::MAX).min(services.diagnostics.config.query.timeout);
     let (runtime, canceled) = (Handle::current(), CancellationToken::new());
     // A disconnect drops this future.
@@ -103,8 +121,7 @@ async fn evaluate(
             // Held here, because the thread outlives a canceled request until it notices.
             let _permit = permit;
             let backend = Blocking { querier, runtime, canceled, error: Cell::new(None) };
-            let now_ms = i64::try_from(clock::milliseconds()).unwrap_or(i64::MAX);
-            let result = handle(&endpoint, &parameters, &backend, now_ms).ok_or(Failure::UnknownEndpoint)?;
+            let result = serve(&backend).ok_or(Failure::UnknownEndpoint)?;
             result.map_err(|error| backend.error.take().map_or(Failure::Language(error), Failure::Querier))
         });
         thread.await
@@ -118,8 +135,20 @@ async fn evaluate(
     }
 }
 
-/// Uses Prometheus' statuses where it has one, because Grafana shows the message only for those.
 fn refused(failure: &Failure) -> (QueryOutcome, Response) {
+    let (outcome, status, kind, message) = classify(failure);
+    (outcome, json(status, error_body(kind, &message)))
+}
+
+/// Like [`refused`], for Loki's and Tempo's APIs, whose errors are plain text.
+pub(super) fn refused_as_text(failure: &Failure) -> (QueryOutcome, Response) {
+    let (outcome, status, _, message) = classify(failure);
+    (outcome, (status, message).into_response())
+}
+
+/// A failure's outcome, status, error type and message. Uses Prometheus' statuses where it has one, because
+/// Grafana shows the message only for those.
+pub(super) fn classify(failure: &Failure) -> (QueryOutcome, StatusCode, &'static str, String) {
     let (outcome, message) = match failure {
         Failure::Language(error @ Error::TooLarge(_)) => (QueryOutcome::TooLarge, error.to_string()),
         Failure::Language(error) => (QueryOutcome::Refused, error.to_string()),
@@ -135,14 +164,26 @@ fn refused(failure: &Failure) -> (QueryOutcome, Response) {
         (_, QueryOutcome::TimedOut) => (StatusCode::SERVICE_UNAVAILABLE, "timeout"),
         _ => (StatusCode::SERVICE_UNAVAILABLE, "unavailable"),
     };
-    (outcome, json(status, error_body(kind, &message)))
+    (outcome, status, kind, message)
 }
 
-fn json(status: StatusCode, body: Vec<u8>) -> Response {
+pub(super) fn json(status: StatusCode, body: Vec<u8>) -> Response {
     (status, [(header::CONTENT_TYPE, "application/json")], body).into_response()
 }
 
 impl Blocking {
+    /// Blocks on a call of the querier.
+    pub(super) fn call<T>(
+        &self,
+        call: impl AsyncFnOnce(&Querier<Store>) -> Result<T, querier::Error>,
+    ) -> Result<T, Error> {
+        let result = self.runtime.block_on(self.canceled.run_until_cancelled(call(&self.querier)));
+        result.ok_or(Error::Interrupted)?.map_err(|error| {
+            self.error.set(Some(error));
+            Error::Interrupted
+        })
+    }
+
     fn select<R: DeserializeOwned>(&self, selection: Selection, each: Each<'_, R>) -> Result<(), Error> {
         let interrupt = |error| {
             self.error.set(Some(error));

@@ -9,7 +9,7 @@ use axum::{
 };
 use metaflow_actors::{querier::Querier, store::Store};
 
-use super::{Authorizer, Evaluators, api::failure};
+use super::{Authorizer, Evaluators, Tails, api::failure};
 use crate::api::receivers::Receivers;
 use crate::cluster::client::ClusterClient;
 use crate::cluster::fleet::Fleet;
@@ -25,6 +25,7 @@ pub(crate) struct Services {
     pub(crate) querier: Deferred<Querier<Store>>,
     pub(crate) receivers: Deferred<Arc<Receivers>>,
     pub(crate) evaluators: Evaluators,
+    pub(crate) tails: Tails,
     pub(crate) lifecycle: Arc<Lifecycle>,
     pub(crate) metrics: Arc<Metrics>,
     pub(crate) guard: Authorizer,

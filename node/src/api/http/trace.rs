@@ -1,5 +1,6 @@
 //! Trace endpoints: a DeepFlow-compatible span tree, and Tempo's format for Grafana.
 
+mod search;
 mod tempo;
 
 use std::collections::BTreeMap;
@@ -14,7 +15,7 @@ use axum::{
 use metaflow_actors::querier::trace::{Row, Seed, Span, TimeSpan, Timing, Trace, timings};
 use metaflow_api::endpoints as v1;
 use metaflow_api::query::{Partial, ServiceTime, Success, TraceRequest, TraceSpan, TraceTree};
-use serde::Deserialize;
+use serde::{Deserialize, Serialize};
 
 use super::{Services, api};
 use crate::clock;
@@ -23,7 +24,7 @@ use crate::clock;
 const LOOK_BACK_SECONDS: u64 = 3_600;
 
 pub(super) fn routes() -> Router<Services> {
-    Router::new().route(v1::TRACE.path, post(flow_tracing)).route("/api/traces/{id}", get(by_trace_id))
+    search::routes().route(v1::TRACE.path, post(flow_tracing)).route("/api/traces/{id}", get(by_trace_id))
 }
 
 #[derive(Debug, Deserialize)]
@@ -71,12 +72,16 @@ async fn by_trace_id(
         let text = format!("no trace {id} found in that time range; {advice}");
         return api::failure(StatusCode::NOT_FOUND, "NOT_FOUND", &text);
     }
-    let traces = tempo::Traces::new(&seed, &trace);
-    let response = match accepts_protobuf(&headers) {
-        true => ([(header::CONTENT_TYPE, tempo::PROTOBUF)], traces.protobuf()).into_response(),
-        false => api::json(StatusCode::OK, &traces),
-    };
-    api::mark_partial(response, partial)
+    let traces = tempo::Traces::new(tempo::trace_id(&seed), &trace);
+    api::mark_partial(encode(&headers, &traces), partial)
+}
+
+/// Responds with protobuf or JSON.
+fn encode(headers: &HeaderMap, message: &(impl prost::Message + Serialize)) -> Response {
+    match accepts_protobuf(headers) {
+        true => ([(header::CONTENT_TYPE, tempo::PROTOBUF)], message.encode_to_vec()).into_response(),
+        false => api::json(StatusCode::OK, message),
+    }
 }
 
 /// Whether `Accept` lists protobuf, and not after JSON.

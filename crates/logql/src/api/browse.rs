@@ -1,0 +1,241 @@
+//! The endpoints with which clients explore what there is: labels, series, volumes and fields.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use metaflow_promql::{
+    Error, Labels, Steps,
+    api::Reply,
+    store::{tags, unexpected_row},
+};
+use metaflow_query::selection::{Aggregate, Expr, field};
+use serde::Serialize;
+use serde_json::Value;
+
+use super::{Request, Response, count, plain, read_lines, to_json};
+use crate::{
+    Memory,
+    pipeline::{
+        entry::{ERROR, ERROR_DETAILS, Entry, Origin},
+        parsers::Parser,
+    },
+    store::{Columns, Reader, total_bytes},
+    syntax::{LogQuery, metric::MetricQuery},
+    units::Unit,
+};
+
+/// Fields are detected in this many of the latest lines.
+const SAMPLE_LINES: usize = 1_000;
+/// The default number of volumes, and of fields or their values.
+const VOLUMES_DEFAULT: usize = 100;
+const FIELDS_DEFAULT: usize = 1_000;
+
+#[derive(Default, Serialize)]
+struct Stats {
+    streams: usize,
+    /// There are none, but Grafana expects the field.
+    chunks: u64,
+    bytes: u64,
+    entries: u64,
+}
+
+#[derive(Serialize)]
+struct DetectedLabel<'a> {
+    label: &'a str,
+    cardinality: usize,
+}
+
+#[derive(Serialize)]
+struct DetectedField {
+    label: String,
+    r#type: &'static str,
+    cardinality: usize,
+    /// `None` for structured metadata.
+    parsers: Option<BTreeSet<&'static str>>,
+}
+
+#[derive(Default)]
+struct Field {
+    values: BTreeSet<String>,
+    parsers: BTreeSet<&'static str>,
+}
+
+impl Request<'_> {
+    pub(super) fn label_names(&self) -> Result<Reply, Error> {
+        let (query, mut names) = (selector(self.parameters.get("query"))?, Strings::default());
+        let (columns, keys) = (Columns::of_streams(&query, &[], false)?, Aggregate::Keys("label".into()));
+        self.groups(&query, &columns, vec![], vec![keys.into()], |_, cells| {
+            let (keys,): (Vec<String>,) =
+                serde_json::from_value(cells.into()).map_err(|_| unexpected_row())?;
+            keys.iter().try_for_each(|name| names.insert(name))
+        })?;
+        if !names.all.is_empty() {
+            // Query editors offer only the labels that are listed.
+            tags::labels().try_for_each(|name| names.insert(name))?;
+        }
+        Reply::new(&names.all)
+    }
+
+    pub(super) fn label_values(&self, name: &str) -> Result<Reply, Error> {
+        let (query, mut values) = (selector(self.parameters.get("query"))?, Strings::default());
+        let columns = Columns::of_streams(&query, &[name], false)?;
+        self.groups(&query, &columns, vec![], vec![], |entry, _| values.insert(entry.get(name)))?;
+        Reply::new(&values.all)
+    }
+
+    pub(super) fn series(&self) -> Result<Reply, Error> {
+        Reply::new(
+            &self.streams(self.parameters.all("match[]").chain(self.parameters.all("match")).collect())?,
+        )
+    }
+
+    pub(super) fn detected_labels(&self) -> Result<Response, Error> {
+        let streams = self.streams(self.parameters.get("query").into_iter().collect())?;
+        let mut values = BTreeMap::<_, BTreeSet<_>>::new();
+        for (name, value) in streams.iter().flat_map(Labels::iter) {
+            values.entry(name).or_default().insert(value);
+        }
+        let labels =
+            values.into_iter().map(|(label, values)| DetectedLabel { label, cardinality: values.len() });
+        Ok(plain(&BTreeMap::from([("detectedLabels", labels.collect::<Vec<_>>())])))
+    }
+
+    pub(super) fn stats(&self) -> Result<Response, Error> {
+        let query = selector(Some(self.parameters.required("query")?))?;
+        let (mut stats, mut streams) = (Stats::default(), BTreeSet::new());
+        let (columns, totals) =
+            (Columns::of_streams(&query, &[], false)?, [Aggregate::Count.into(), total_bytes()]);
+        self.groups(&query, &columns, vec![field("stream_id")], totals.into(), |_, cells| {
+            let [id, lines, bytes]: [u64; 3] =
+                serde_json::from_value(cells.into()).map_err(|_| unexpected_row())?;
+            streams.insert(id);
+            (stats.entries, stats.bytes) = (stats.entries + lines, stats.bytes + bytes);
+            Ok(())
+        })?;
+        Ok(plain(&Stats { streams: streams.len(), ..stats }))
+    }
+
+    /// The bytes by `targetLabels` or by the selector's labels, in total or for each step.
+    pub(super) fn volume(&self, is_range: bool) -> Result<Reply, Error> {
+        if self.parameters.get("aggregateBy").is_some_and(|mode| mode != "series") {
+            return Err(Error::Invalid("only aggregateBy=series is supported".to_owned()));
+        }
+        let text = self.parameters.required("query")?;
+        let query = LogQuery::parse(text)?;
+        let labels: Vec<String> = match self.parameters.get("targetLabels") {
+            Some(labels) => labels.split(',').map(|label| to_json(&label)).collect(),
+            None => query.matchers.iter().map(|matcher| to_json(&matcher.name())).collect(),
+        };
+        let (labels, limit) = (labels.join(","), count(self.parameters, "limit", VOLUMES_DEFAULT)?);
+        let [start_ms, end_ms, step_ms] = self.steps_ms()?;
+        let (steps, range_ms) = match is_range {
+            true => (self.steps()?, step_ms),
+            false => (Steps::instant(end_ms), (end_ms - start_ms).max(1)),
+        };
+        let text = format!("topk({limit}, sum by ({labels}) (bytes_over_time({text}\n[{range_ms}ms])))");
+        Reply::of_query(MetricQuery::parse(&text, steps)?.evaluate(self.backend)?, end_ms)
+    }
+
+    pub(super) fn detected_fields(&self) -> Result<Response, Error> {
+        let fields = self.fields()?.into_iter().take(count(self.parameters, "limit", FIELDS_DEFAULT)?);
+        let fields = fields.map(|(label, Field { values, parsers })| DetectedField {
+            label,
+            r#type: common_type(&values),
+            cardinality: values.len(),
+            parsers: Some(parsers).filter(|parsers| !parsers.is_empty()),
+        });
+        Ok(plain(&BTreeMap::from([("fields", fields.collect::<Vec<_>>())])))
+    }
+
+    pub(super) fn detected_values(&self, name: &str) -> Result<Response, Error> {
+        let values = self.fields()?.remove(name).unwrap_or_default().values;
+        let values: Vec<_> =
+            values.into_iter().take(count(self.parameters, "limit", FIELDS_DEFAULT)?).collect();
+        Ok(plain(&BTreeMap::from([("values", values)])))
+    }
+
+    /// The structured metadata of the latest lines, and the labels that `json` or else `logfmt` finds.
+    fn fields(&self) -> Result<BTreeMap<String, Field>, Error> {
+        let query = LogQuery::parse(self.parameters.required("query")?)?;
+        let reader = Reader::new(self.backend, &query, self.range_ns()?)?;
+        let (mut fields, mut memory) = (BTreeMap::<String, Field>::new(), Memory::default());
+        for mut entry in
+            read_lines(&reader, true, count(self.parameters, "line_limit", SAMPLE_LINES)?, |_| true)?
+        {
+            self.backend.check_canceled()?;
+            let (name, parser) = match entry.line.trim_start().starts_with('{') {
+                true => ("json", Parser::Json(vec![])),
+                false => ("logfmt", Parser::Logfmt { keys: vec![], is_strict: false }),
+            };
+            parser.apply(&mut entry);
+            memory.charge(entry.bytes())?;
+            for (label, value, origin) in entry.iter() {
+                if matches!(origin, Origin::Metadata | Origin::Parsed)
+                    && ![ERROR, ERROR_DETAILS].contains(&label)
+                {
+                    let field = fields.entry(label.to_owned()).or_default();
+                    field.values.insert(value.to_owned());
+                    field.parsers.extend((origin == Origin::Parsed).then_some(name));
+                }
+            }
+        }
+        Ok(fields)
+    }
+
+    /// The streams that match any of the selectors, or all if there is none.
+    fn streams(&self, selectors: Vec<&str>) -> Result<BTreeSet<Labels>, Error> {
+        let (mut streams, mut memory) = (BTreeSet::new(), Memory::default());
+        let everything = selectors.is_empty().then_some(None);
+        for text in selectors.into_iter().map(Some).chain(everything) {
+            let query = selector(text)?;
+            self.groups(&query, &Columns::of_streams(&query, &[], true)?, vec![], vec![], |entry, _| {
+                let labels = entry.labels(|_, _| true);
+                let bytes = size_of::<Labels>() + labels.bytes();
+                memory.charge(usize::from(streams.insert(labels)) * bytes)
+            })?;
+        }
+        Ok(streams)
+    }
+
+    fn groups(
+        &self,
+        query: &LogQuery,
+        columns: &Columns,
+        keys: Vec<Expr>,
+        aggregates: Vec<Expr>,
+        each: impl FnMut(Entry, Vec<Value>) -> Result<(), Error>,
+    ) -> Result<(), Error> {
+        Reader::new(self.backend, query, self.range_ns()?)?.groups(columns, keys, aggregates, each)
+    }
+}
+
+/// A bounded set of strings that are not empty.
+#[derive(Default)]
+struct Strings {
+    all: BTreeSet<String>,
+    memory: Memory,
+}
+
+impl Strings {
+    fn insert(&mut self, text: &str) -> Result<(), Error> {
+        let is_new = !text.is_empty() && self.all.insert(text.to_owned());
+        self.memory.charge(usize::from(is_new) * (2 * size_of::<String>() + text.len()))
+    }
+}
+
+/// The selector of a log query, without its pipeline. `None` selects everything.
+fn selector(text: Option<&str>) -> Result<LogQuery, Error> {
+    let matchers = text.map(LogQuery::parse).transpose()?.unwrap_or_default().matchers;
+    Ok(LogQuery { matchers, stages: vec![] })
+}
+
+fn common_type(values: &BTreeSet<String>) -> &'static str {
+    let all = |test: fn(&str) -> bool| values.iter().all(|value| test(value));
+    let types = [
+        ("int", all(|value| value.parse::<i64>().is_ok())),
+        ("float", all(|value| Unit::Number.parse(value).is_some())),
+        ("boolean", all(|value| value.parse::<bool>().is_ok())),
+        ("duration", all(|value| Unit::Seconds.parse(value).is_some())),
+        ("bytes", all(|value| Unit::Bytes.parse(value).is_some())),
+    ];
+    types.into_iter().find(|(_, applies)| *applies).map_or("string", |(name, _)| name)
+}

@@ -1,0 +1,213 @@
+//! The stages of a log query, and what they do to an entry.
+//!
+//! A stage that cannot process a line keeps it and sets the label `__error__`, as in Loki.
+
+pub(crate) mod entry;
+pub(crate) mod parsers;
+pub(crate) mod pattern;
+pub(crate) mod template;
+
+use metaflow_promql::Matcher;
+use regex_lite::{Regex, RegexBuilder};
+
+use crate::units::Unit;
+use entry::{ERROR, ERROR_DETAILS, Entry, Origin};
+use parsers::Parser;
+use pattern::Pattern;
+use template::Template;
+
+/// Maximum size of a compiled regular expression. Matching takes time in proportion to it.
+const REGEX_BYTES_MAX: usize = 64 << 10;
+
+#[derive(Debug)]
+pub(crate) enum Stage {
+    Line(LineFilter),
+    Parse(Parser),
+    Filter(LabelFilter),
+    LineFormat(Template),
+    LabelFormat(Vec<(String, Format)>),
+    Drop(Vec<Target>),
+    Keep(Vec<Target>),
+    Decolorize,
+    /// Takes the entry's value from a label.
+    Unwrap(String, Unit),
+}
+
+/// Keeps the lines that contain any of the needles, or if negated, none.
+#[derive(Debug)]
+pub(crate) struct LineFilter {
+    pub(crate) needles: Vec<Needle>,
+    pub(crate) is_negated: bool,
+}
+
+#[derive(Debug)]
+pub(crate) enum Needle {
+    Text(String),
+    Regex(Regex),
+    Pattern(Pattern),
+}
+
+#[derive(Debug)]
+pub(crate) enum LabelFilter {
+    All(Vec<Self>),
+    Any(Vec<Self>),
+    Text(Matcher),
+    Number { name: String, operator: &'static str, unit: Unit, value: f64 },
+}
+
+/// The source of a label in `label_format`.
+#[derive(Debug)]
+pub(crate) enum Format {
+    Rename(String),
+    Template(Template),
+}
+
+/// A label in `drop` or `keep`, with an optional condition on its value.
+#[derive(Debug)]
+pub(crate) struct Target {
+    pub(crate) name: String,
+    pub(crate) matcher: Option<Matcher>,
+}
+
+pub(crate) fn compile_regex(pattern: &str) -> Result<Regex, String> {
+    let regex = RegexBuilder::new(pattern).size_limit(REGEX_BYTES_MAX).build();
+    regex.map_err(|error| format!("invalid regular expression: {error}"))
+}
+
+impl Stage {
+    /// Returns whether the entry passes.
+    pub(crate) fn apply(&self, entry: &mut Entry) -> bool {
+        match self {
+            Self::Line(filter) => return filter.accepts(&entry.line),
+            Self::Filter(filter) => return filter.accepts(entry),
+            Self::Unwrap(name, _) if entry.get(name).is_empty() => return false,
+            Self::Unwrap(name, unit) => match unit.parse(entry.get(name)) {
+                Some(value) => entry.value = value,
+                None => entry.fail("SampleExtractionErr", &not_a(*unit, entry.get(name))),
+            },
+            Self::Parse(parser) => parser.apply(entry),
+            Self::LineFormat(template) => match template.render(entry) {
+                Ok(line) => entry.line = line,
+                Err(problem) => entry.fail("TemplateFormatErr", &problem),
+            },
+            Self::LabelFormat(formats) => formats.iter().for_each(|(name, format)| format.apply(name, entry)),
+            Self::Drop(targets) => {
+                entry.retain(|name, value| !targets.iter().any(|target| target.matches(name, value)));
+                if entry.get(ERROR).is_empty() {
+                    entry.remove(ERROR_DETAILS);
+                }
+            }
+            Self::Keep(targets) => entry.retain(|name, value| {
+                [ERROR, ERROR_DETAILS].contains(&name) || targets.iter().any(|it| it.matches(name, value))
+            }),
+            Self::Decolorize => entry.line = decolorize(&entry.line),
+        }
+        true
+    }
+
+    /// The labels that the stage reads.
+    pub(crate) fn inputs(&self) -> Vec<&str> {
+        match self {
+            Self::Line(_) | Self::Parse(_) | Self::Decolorize | Self::Drop(_) => vec![],
+            Self::Filter(filter) => filter.inputs(),
+            Self::LineFormat(template) => template.inputs().collect(),
+            Self::LabelFormat(formats) => formats.iter().flat_map(|(_, format)| format.inputs()).collect(),
+            Self::Keep(targets) => targets.iter().map(|target| target.name.as_str()).collect(),
+            Self::Unwrap(name, _) => vec![name],
+        }
+    }
+
+    pub(crate) fn changes_line(&self) -> bool {
+        matches!(self, Self::LineFormat(_) | Self::Decolorize | Self::Parse(Parser::Unpack))
+    }
+
+    pub(crate) fn is_filter(&self) -> bool {
+        matches!(self, Self::Line(_) | Self::Filter(_) | Self::Unwrap(..))
+    }
+}
+
+impl LineFilter {
+    fn accepts(&self, line: &str) -> bool {
+        let is_found = self.needles.iter().any(|needle| match needle {
+            Needle::Text(text) => line.contains(text),
+            Needle::Regex(regex) => regex.is_match(line),
+            Needle::Pattern(pattern) => pattern.is_match(line),
+        });
+        is_found != self.is_negated
+    }
+}
+
+impl LabelFilter {
+    fn accepts(&self, entry: &mut Entry) -> bool {
+        match self {
+            Self::All(terms) => terms.iter().all(|term| term.accepts(entry)),
+            Self::Any(terms) => terms.iter().any(|term| term.accepts(entry)),
+            Self::Text(matcher) => matcher.accepts(entry.get(matcher.name())),
+            Self::Number { name, .. } if entry.get(name).is_empty() => false,
+            Self::Number { name, operator, unit, value } => {
+                let Some(own) = unit.parse(entry.get(name)) else {
+                    entry.fail("LabelFilterErr", &not_a(*unit, entry.get(name)));
+                    return true;
+                };
+                match *operator {
+                    "<" => own < *value,
+                    "<=" => own <= *value,
+                    ">" => own > *value,
+                    ">=" => own >= *value,
+                    "!=" => own != *value,
+                    _ => own == *value,
+                }
+            }
+        }
+    }
+
+    pub(crate) fn inputs(&self) -> Vec<&str> {
+        match self {
+            Self::All(terms) | Self::Any(terms) => terms.iter().flat_map(Self::inputs).collect(),
+            Self::Text(matcher) => vec![matcher.name()],
+            Self::Number { name, .. } => vec![name],
+        }
+    }
+}
+
+impl Format {
+    fn apply(&self, name: &str, entry: &mut Entry) {
+        let value = match self {
+            Self::Rename(source) => entry.remove(source),
+            Self::Template(template) => {
+                template.render(entry).inspect_err(|problem| entry.fail("TemplateFormatErr", problem)).ok()
+            }
+        };
+        if let Some(value) = value {
+            entry.set(name, value, Origin::Parsed);
+        }
+    }
+
+    fn inputs(&self) -> Vec<&str> {
+        match self {
+            Self::Rename(source) => vec![source],
+            Self::Template(template) => template.inputs().collect(),
+        }
+    }
+}
+
+impl Target {
+    fn matches(&self, name: &str, value: &str) -> bool {
+        self.name == name && self.matcher.as_ref().is_none_or(|matcher| matcher.accepts(value))
+    }
+}
+
+fn not_a(unit: Unit, text: &str) -> String {
+    format!("{text:.40} is not a {}", unit.name())
+}
+
+/// Removes a terminal's control sequences.
+fn decolorize(line: &str) -> String {
+    let mut parts = line.split("\x1b[");
+    let first = parts.next().unwrap_or_default();
+    let rest = parts.map(|part| {
+        let command = part.trim_start_matches(|letter| (' '..='?').contains(&letter));
+        command.strip_prefix(|letter| ('@'..='~').contains(&letter)).unwrap_or(part)
+    });
+    [first].into_iter().chain(rest).collect()
+}

@@ -1,0 +1,172 @@
+//! Which columns provide an entry's labels.
+//!
+//! Stream labels are those that were sent. Attributes, the level and the trace context are structured
+//! metadata. A tag is a label only if the query names it and the line has no label of that name.
+
+use std::{
+    borrow::Cow,
+    collections::{BTreeMap, BTreeSet},
+};
+
+use metaflow_promql::{
+    Error,
+    store::{tags, text, unexpected_row},
+};
+use metaflow_query::selection::{Expr, field};
+use serde_json::Value;
+
+use crate::{
+    pipeline::entry::{EXTRACTED, Entry, Origin, escape},
+    syntax::LogQuery,
+};
+
+/// The structured metadata that has its own columns.
+const DEDICATED: [(&str, &str); 3] =
+    [("detected_level", "level_str"), ("trace_id", "trace_id"), ("span_id", "span_id")];
+/// The stream label that every line has.
+const SERVICE_NAME: &str = "service_name";
+
+/// Columns in the order in which they are applied: first those that the selector sees.
+pub(crate) struct Columns {
+    stream: Vec<(Role, Expr)>,
+    others: Vec<(Role, Expr)>,
+}
+
+enum Role {
+    Labels,
+    Label(String),
+    Attributes,
+    Attribute(String),
+    /// A label that is used if the entry has none of that name.
+    Fallback(String, Origin),
+}
+
+/// The tag behind a label. Custom tags are also spelled with underscores, as in `k8s_label_team`.
+pub(super) fn tag(label: &str) -> Option<Expr> {
+    let custom = ["tag.", "cloud.tag.", "k8s.label.", "k8s.annotation."].into_iter().find_map(|prefix| {
+        let key = label.strip_prefix(&prefix.replace('.', "_")).filter(|key| !key.is_empty())?;
+        Some(format!("{prefix}{key}"))
+    });
+    custom.or_else(|| tags::of(label).map(str::to_owned)).map(field)
+}
+
+pub(super) fn stream_label(name: &str) -> Expr {
+    field(format!("label.{name}"))
+}
+
+/// The label that an attribute becomes, unless the name is taken.
+pub(super) fn label_of(key: &str) -> Cow<'_, str> {
+    escape(key.trim())
+}
+
+/// Whether to search for other spellings of the label among the attributes. That scan is not worth it for the
+/// labels that Grafana adds to queries.
+pub(super) fn may_be_escaped(name: &str) -> bool {
+    name.contains('_') && name != SERVICE_NAME && dedicated(name).is_none() && !name.starts_with("__")
+}
+
+/// Whether the label's value depends only on the columns of its name.
+pub(super) fn is_addressable(name: &str) -> bool {
+    !name.ends_with(EXTRACTED)
+}
+
+/// Every column that may provide a label before any stage runs. `keys` are attribute keys.
+pub(super) fn sources(name: &str, keys: &BTreeSet<String>) -> Vec<Expr> {
+    let attributes = keys.iter().filter(|key| label_of(key) == name).map(|key| attribute(key));
+    [stream_label(name)].into_iter().chain(attributes).chain(dedicated(name)).chain(tag(name)).collect()
+}
+
+fn attribute(key: &str) -> Expr {
+    field(format!("attribute.{key}"))
+}
+
+fn dedicated(name: &str) -> Option<Expr> {
+    DEDICATED.into_iter().find(|(label, _)| *label == name).map(|(_, column)| field(column))
+}
+
+impl Columns {
+    /// The stream labels that the selector or `names` mention, or all that are stored.
+    pub(crate) fn of_streams(query: &LogQuery, names: &[&str], wants_all: bool) -> Result<Self, Error> {
+        let names: BTreeSet<&str> = query.matchers.iter().map(|it| it.name()).chain(names.to_vec()).collect();
+        let labels = match wants_all {
+            true => vec![(Role::Labels, field("label"))],
+            false => names.iter().map(|name| (Role::Label((*name).to_owned()), stream_label(name))).collect(),
+        };
+        tags::check_count(names.len())?;
+        let stream = labels.into_iter().chain(fallbacks(&names, tag, Origin::Stream)).collect();
+        Ok(Self { stream, others: vec![] })
+    }
+
+    pub(super) fn all(query: &LogQuery, names: &BTreeSet<&str>) -> Result<Self, Error> {
+        let tagged = fallbacks(names, tag, Origin::Tag);
+        tags::check_count(tagged.len())?;
+        let mut others = vec![(Role::Attributes, field("attribute"))];
+        others.extend(fallbacks(&DEDICATED.map(|(name, _)| name).into(), dedicated, Origin::Metadata));
+        others.extend(tagged);
+        Ok(Self { others, ..Self::of_streams(query, &[], true)? })
+    }
+
+    pub(super) fn named(
+        query: &LogQuery,
+        names: &BTreeSet<&str>,
+        keys: &BTreeSet<String>,
+    ) -> Result<Self, Error> {
+        tags::check_count(names.len())?;
+        let labels = names.iter().map(|name| (Role::Label((*name).to_owned()), stream_label(name)));
+        let others = labels
+            .chain(keys.iter().map(|key| (Role::Attribute(key.clone()), attribute(key))))
+            .chain(fallbacks(names, dedicated, Origin::Metadata))
+            .chain(fallbacks(names, tag, Origin::Tag));
+        let mut columns = Self { others: others.collect(), ..Self::of_streams(query, &[], false)? };
+        if columns.values().next().is_none() {
+            // Without a group key, an empty table would also have a group.
+            columns.stream.push((Role::Label(SERVICE_NAME.to_owned()), stream_label(SERVICE_NAME)));
+        }
+        Ok(columns)
+    }
+
+    pub(super) fn values(&self) -> impl Iterator<Item = Expr> {
+        self.stream.iter().chain(&self.others).map(|(_, value)| value.clone())
+    }
+
+    /// Consumes the cells of these columns. `None` if the selector does not match.
+    pub(super) fn decode(
+        &self,
+        query: &LogQuery,
+        cells: &mut impl Iterator<Item = Value>,
+    ) -> Result<Option<Entry>, Error> {
+        let mut entry = Entry::default();
+        let mut read = |columns: &[(Role, Expr)], entry: &mut Entry| {
+            let mut roles = columns.iter().map(|(role, _)| role);
+            roles.try_for_each(|role| role.apply(text(cells.next()?), entry)).ok_or_else(unexpected_row)
+        };
+        read(&self.stream, &mut entry)?;
+        if !query.matchers.iter().all(|matcher| matcher.accepts(entry.get(matcher.name()))) {
+            return Ok(None);
+        }
+        read(&self.others, &mut entry).map(|()| Some(entry))
+    }
+}
+
+fn fallbacks(names: &BTreeSet<&str>, column: fn(&str) -> Option<Expr>, origin: Origin) -> Vec<(Role, Expr)> {
+    names
+        .iter()
+        .filter_map(|name| Some((Role::Fallback((*name).to_owned(), origin), column(name)?)))
+        .collect()
+}
+
+impl Role {
+    fn apply(&self, cell: String, entry: &mut Entry) -> Option<()> {
+        let map = || serde_json::from_str::<BTreeMap<String, String>>(&cell).ok();
+        match self {
+            _ if cell.is_empty() => {}
+            Self::Labels => map()?.into_iter().for_each(|(name, it)| entry.set(&name, it, Origin::Stream)),
+            Self::Label(name) => entry.set(name, cell, Origin::Stream),
+            Self::Attributes => map()?.iter().for_each(|(key, it)| entry.add(key, it, Origin::Metadata)),
+            Self::Attribute(key) => entry.add(key, &cell, Origin::Metadata),
+            Self::Fallback(name, origin) if entry.get(name).is_empty() => entry.set(name, cell, *origin),
+            Self::Fallback(..) => {}
+        }
+        Some(())
+    }
+}

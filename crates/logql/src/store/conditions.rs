@@ -1,0 +1,58 @@
+//! Lowers matchers and filters to conditions that ClickHouse evaluates.
+
+use std::collections::BTreeSet;
+
+use metaflow_promql::{Matcher, store::tags};
+use metaflow_query::selection::{Expr, Operator, Predicate, field};
+
+use super::columns;
+use crate::pipeline::{LabelFilter, LineFilter, Needle};
+
+/// The longest pattern that a selection accepts.
+const PATTERN_BYTES_MAX: usize = 1_024;
+
+/// A condition that holds for every stream that the matcher accepts, if there is a useful one.
+pub(super) fn on_stream(matcher: &Matcher) -> Option<Predicate> {
+    let name = matcher.name();
+    on_any(matcher, [columns::stream_label(name)].into_iter().chain(columns::tag(name)))
+}
+
+/// A condition that holds for every line that the filter accepts. `keys` are attribute keys.
+pub(super) fn on_labels(filter: &LabelFilter, keys: &BTreeSet<String>) -> Predicate {
+    let each = |terms: &[LabelFilter]| terms.iter().map(|term| on_labels(term, keys)).collect();
+    match filter {
+        LabelFilter::All(terms) => Predicate::All(each(terms)),
+        LabelFilter::Any(terms) => Predicate::Any(each(terms)),
+        // An earlier filter may have set `__error__`.
+        LabelFilter::Text(it) if columns::is_addressable(it.name()) && !it.name().starts_with("__") => {
+            on_any(it, columns::sources(it.name(), keys).into_iter())
+                .unwrap_or_else(|| Predicate::constant(true))
+        }
+        LabelFilter::Text(_) | LabelFilter::Number { .. } => Predicate::constant(true),
+    }
+}
+
+/// The equivalent of a line filter, if there is one. Both `LIKE` and regular expressions use the text index.
+pub(super) fn on_line(filter: &LineFilter) -> Option<Predicate> {
+    let condition = |needle: &Needle| {
+        let (operator, pattern) = match needle {
+            Needle::Text(text) => {
+                let text = text.replace('\\', r"\\").replace('%', r"\%").replace('_', r"\_");
+                (Operator::Like, format!("%{text}%"))
+            }
+            // In ClickHouse, a dot matches a line break by default.
+            Needle::Regex(regex) if regex.as_str().contains('.') => {
+                (Operator::Match, format!("(?-s){regex}"))
+            }
+            Needle::Regex(regex) => (Operator::Match, regex.to_string()),
+            Needle::Pattern(_) => return None,
+        };
+        (pattern.len() <= PATTERN_BYTES_MAX).then(|| field("body").compare(operator, pattern))
+    };
+    let found = Predicate::Any(filter.needles.iter().map(condition).collect::<Option<_>>()?);
+    Some(if filter.is_negated { found.negated() } else { found })
+}
+
+fn on_any(matcher: &Matcher, sources: impl Iterator<Item = Expr>) -> Option<Predicate> {
+    sources.map(|source| tags::narrow(matcher, source)).collect::<Option<_>>().map(Predicate::Any)
+}

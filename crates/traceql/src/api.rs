@@ -1,0 +1,236 @@
+//! Tempo's search and tag endpoints, without HTTP: from an endpoint and its parameters to a JSON body.
+
+mod tags;
+
+use metaflow_promql::{Error, api::Parameters};
+use metaflow_query::selection::TimeRange;
+use serde::Serialize;
+
+use crate::{
+    Backend,
+    fields::{Field, Kind},
+    ids,
+    search::{Outcome, Search},
+    spanset::{Span, Trace},
+    syntax::Query,
+};
+
+/// The default and maximum number of traces in a result, and of spans for each.
+const TRACES: (usize, usize) = (20, 1_000);
+const SPANS: (usize, usize) = (3, 100);
+/// Maximum size of the attributes in a result, as for any response.
+const BYTES_MAX: usize = 64 << 20;
+/// How far back a request without `start` looks.
+const SINCE_SECONDS: u64 = 3_600;
+/// The release of Tempo whose API is followed. Clients enable features by it.
+const TEMPO_VERSION: &str = "2.8.0";
+
+pub struct Request<'a> {
+    pub parameters: &'a Parameters,
+    pub backend: &'a dyn Backend,
+    pub now_seconds: u32,
+}
+
+pub enum Response {
+    Search(SearchResult),
+    Json(Vec<u8>),
+}
+
+/// Grafana rejects a search result with any field that Tempo does not have.
+#[derive(Serialize)]
+pub struct SearchResult {
+    traces: Vec<TraceSummary>,
+    metrics: Progress,
+}
+
+/// A search counts as one job, so that clients can tell whether it is complete.
+#[derive(Serialize)]
+#[serde(rename_all = "camelCase")]
+struct Progress {
+    inspected_traces: usize,
+    completed_jobs: u8,
+    total_jobs: u8,
+}
+
+#[derive(Serialize)]
+#[serde(rename_all = "camelCase")]
+struct TraceSummary {
+    #[serde(rename = "traceID")]
+    trace_id: String,
+    root_service_name: String,
+    root_trace_name: String,
+    start_time_unix_nano: String,
+    duration_ms: u32,
+    span_sets: [SpanSet; 1],
+}
+
+#[derive(Serialize)]
+struct SpanSet {
+    spans: Vec<SpanSummary>,
+    matched: usize,
+}
+
+#[derive(Serialize)]
+#[serde(rename_all = "camelCase")]
+struct SpanSummary {
+    #[serde(rename = "spanID")]
+    span_id: String,
+    name: String,
+    start_time_unix_nano: String,
+    duration_nanos: String,
+    attributes: Vec<Attribute>,
+}
+
+#[derive(Serialize)]
+struct Attribute {
+    key: String,
+    value: Text,
+}
+
+/// Always a string, because Grafana needs the same type for a key in all spans.
+#[derive(Serialize)]
+#[serde(rename_all = "camelCase")]
+enum Text {
+    StringValue(String),
+}
+
+#[derive(Serialize)]
+struct BuildInfo {
+    version: &'static str,
+    revision: &'static str,
+}
+
+/// The parameters `start` and `end`.
+pub fn time_range(parameters: &Parameters) -> Result<TimeRange, Error> {
+    let time = |name| parameters.parsed(name, "Unix seconds", |text| text.parse::<u32>().ok().map(u64::from));
+    match (time("start")?, time("end")?.filter(|end| *end != 0)) {
+        (Some(start), Some(end)) if end < start => {
+            Err(Error::Invalid("end must not be before start".to_owned()))
+        }
+        (from, to) => Ok(TimeRange { from, to }),
+    }
+}
+
+impl Request<'_> {
+    /// Serves an endpoint, given as its decoded path after `/api/`. `None` if there is no such endpoint.
+    pub fn handle(&self, endpoint: &str) -> Option<Result<Response, Error>> {
+        let unversioned = endpoint.strip_prefix("v2/");
+        Some(match unversioned.unwrap_or(endpoint) {
+            "search" => self.search().map(Response::Search),
+            "search/tags" => self.tag_names(unversioned.is_some()),
+            "status/buildinfo" => {
+                let revision = concat!("metaflow-", env!("CARGO_PKG_VERSION"));
+                Ok(json(&BuildInfo { version: TEMPO_VERSION, revision }))
+            }
+            "metrics/query" | "metrics/query_range" => Err(Error::Invalid(
+                "TraceQL metrics are not supported; query traces_spanmetrics_* with PromQL".to_owned(),
+            )),
+            other => self.tag_values(
+                other.strip_prefix("search/tag/")?.strip_suffix("/values")?,
+                unversioned.is_some(),
+            ),
+        })
+    }
+
+    fn search(&self) -> Result<SearchResult, Error> {
+        if let Some(name) =
+            ["tags", "minDuration", "maxDuration"].iter().find(|it| self.parameters.get(it).is_some())
+        {
+            return Err(Error::Invalid(format!("the parameter {name} is not supported; use TraceQL in q")));
+        }
+        let query = Query::parse(self.parameters.get("q").unwrap_or("{}"))?;
+        let (limit, spans_max) = (self.count("limit", TRACES)?, self.count("spss", SPANS)?);
+        let (first, last) = self.seconds()?;
+        let (mut traces, mut bytes) = (vec![], 0);
+        let mut each = |trace: &Trace, mut spans: Vec<&Span>| {
+            let matched = spans.len();
+            spans.truncate(spans_max);
+            let texts = spans.iter().flat_map(|span| span.values.iter().chain([&span.name]));
+            bytes += texts.map(|text| size_of::<Attribute>() + text.len()).sum::<usize>();
+            bytes += spans.len() * query.fields.iter().map(|field| field.key.len()).sum::<usize>();
+            if bytes > BYTES_MAX {
+                return Err(Error::TooLarge(format!("the result exceeds {} MiB", BYTES_MAX >> 20)));
+            }
+            let spans = spans.into_iter().map(|span| SpanSummary::new(span, &query.fields)).collect();
+            traces.push(TraceSummary::new(trace, SpanSet { spans, matched }));
+            Ok(())
+        };
+        let search = Search::new(self.backend, &query, limit, &mut each);
+        let Outcome { inspected, is_cut_short } =
+            search.run(first * 1_000_000, last * 1_000_000 + 999_999)?;
+        let metrics =
+            Progress { inspected_traces: inspected, completed_jobs: (!is_cut_short).into(), total_jobs: 1 };
+        Ok(SearchResult { traces, metrics })
+    }
+
+    /// The first and last second of the time range.
+    fn seconds(&self) -> Result<(u64, u64), Error> {
+        let TimeRange { from, to } = time_range(self.parameters)?;
+        let last = to.unwrap_or_else(|| self.now_seconds.into());
+        Ok((from.unwrap_or_else(|| last.saturating_sub(SINCE_SECONDS)), last))
+    }
+
+    /// A number of results. 0 means the default.
+    fn count(&self, name: &str, (default, max): (usize, usize)) -> Result<usize, Error> {
+        let parse = |text: &str| text.parse().ok().filter(|count| *count <= max);
+        let count = self.parameters.parsed(name, &format!("a number up to {max}"), parse)?;
+        Ok(count.filter(|count| *count != 0).unwrap_or(default))
+    }
+}
+
+impl Response {
+    /// `is_partial` means that regions are missing.
+    pub fn into_body(self, is_partial: bool) -> Vec<u8> {
+        match self {
+            Self::Search(mut result) => {
+                result.metrics.total_jobs += u8::from(is_partial);
+                json(&result).into_body(is_partial)
+            }
+            Self::Json(body) => body,
+        }
+    }
+}
+
+impl TraceSummary {
+    fn new(trace: &Trace, spans: SpanSet) -> Self {
+        let root = trace.root();
+        Self {
+            trace_id: match ids::parse(&root.trace_id) {
+                Some(_) => root.trace_id.clone(),
+                None => format!("{:032x}", ids::of_row(&root.row_id)),
+            },
+            root_service_name: root.service.clone(),
+            root_trace_name: root.name.clone(),
+            start_time_unix_nano: nanoseconds(trace.start_us),
+            duration_ms: u32::try_from(trace.duration_us / 1_000).unwrap_or(u32::MAX),
+            span_sets: [spans],
+        }
+    }
+}
+
+impl SpanSummary {
+    fn new(span: &Span, fields: &[Field]) -> Self {
+        let shown = fields.iter().zip(&span.values);
+        let shown = shown
+            .filter(|(field, value)| !value.is_empty() && !matches!(field.kind, Kind::Name | Kind::Duration));
+        let attribute = |(field, value): (&Field, &String)| Attribute {
+            key: field.key.clone(),
+            value: Text::StringValue(value.clone()),
+        };
+        Self {
+            span_id: format!("{:016x}", ids::span(span.is_reported.then_some(&span.span_id), &span.row_id)),
+            name: span.name.clone(),
+            start_time_unix_nano: nanoseconds(span.start_us),
+            duration_nanos: nanoseconds(span.end_us.saturating_sub(span.start_us)),
+            attributes: shown.map(attribute).collect(),
+        }
+    }
+}
+
+fn nanoseconds(micros: u64) -> String {
+    micros.saturating_mul(1_000).to_string()
+}
+
+fn json(value: &impl Serialize) -> Response {
+    Response::Json(serde_json::to_vec(value).expect("all keys are strings"))
+}

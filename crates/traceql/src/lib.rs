@@ -1,0 +1,32 @@
+//! TraceQL and the Tempo HTTP API, over the request log.
+//!
+//! ```text
+//! request --api--> text --syntax--> Query --search--> Selection --> Backend
+//!                                                        |
+//!                               JSON <--api-- spanset <--'
+//! ```
+//!
+//! ClickHouse finds candidate spans and evaluates each comparison; how spans relate is decided here.
+//! TraceQL's metrics are left out. The crate is pure: no clock and no I/O. It blocks on its backend, which
+//! decides when a query is canceled.
+
+pub mod api;
+mod fields;
+pub mod ids;
+mod search;
+mod spanset;
+mod syntax;
+#[cfg(test)]
+mod tests;
+
+use metaflow_promql::{Error, store};
+
+pub use fields::{is_resource_attribute, packed};
+
+const TABLE: &str = "l7_flow_log";
+
+/// Runs selections and assembles traces.
+pub trait Backend: store::Backend {
+    /// The row IDs of the trace that contains a row, each with the index of its parent, which precedes it.
+    fn assemble(&self, row_id: &str) -> Result<Vec<(String, Option<usize>)>, Error>;
+}

@@ -1,0 +1,212 @@
+//! Finds the latest traces that match a query: lists candidate rows, loads their traces and evaluates those.
+//!
+//! Rows with a trace ID are loaded many traces at a time, and linked by their span IDs. Observed requests
+//! lack those, and assembling one trace takes several statements. That is done only if the query relates
+//! spans; otherwise each request is its own result.
+
+mod rows;
+
+use std::collections::{BTreeSet, HashMap, HashSet};
+
+use metaflow_promql::Error;
+use metaflow_query::selection::{Operator, Predicate, field};
+
+use crate::{
+    Backend, ids,
+    spanset::{Span, Trace},
+    syntax::Query,
+};
+use rows::Rows;
+
+/// The first statement covers this time. Most searches end there, and need not sort the whole range.
+const WINDOW_US_FIRST: u64 = 900_000_000;
+const PAGE_ROWS: usize = 2_000;
+/// Limits on the work of one search, which then returns what it has found.
+const CANDIDATES_MAX: usize = 50_000;
+const ASSEMBLED_MAX: usize = 50;
+/// Traces and their rows per statement.
+const BATCH_TRACES: usize = 100;
+const BATCH_ROWS_MAX: usize = 50_000;
+/// How far from its candidates the rest of a trace is searched for.
+const MARGIN_US: u64 = 600_000_000;
+
+/// Receives a trace and its matching spans.
+type Each<'a> = &'a mut dyn FnMut(&Trace, Vec<&Span>) -> Result<(), Error>;
+
+/// A search in progress.
+pub(crate) struct Search<'a> {
+    backend: &'a dyn Backend,
+    query: &'a Query,
+    rows: Rows<'a>,
+    limit: usize,
+    each: Each<'a>,
+    /// The trace IDs, row IDs and requests that have been inspected.
+    seen: HashSet<String>,
+    assembled: usize,
+    found: usize,
+    outcome: Outcome,
+}
+
+#[derive(Default)]
+pub(crate) struct Outcome {
+    pub(crate) inspected: usize,
+    /// Whether a limit on the work was reached, so that traces or spans may be missing.
+    pub(crate) is_cut_short: bool,
+}
+
+impl<'a> Search<'a> {
+    pub(crate) fn new(backend: &'a dyn Backend, query: &'a Query, limit: usize, each: Each<'a>) -> Self {
+        let (rows, seen, outcome) = (Rows::new(backend, query), HashSet::new(), Outcome::default());
+        Self { backend, query, rows, limit, each, seen, assembled: 0, found: 0, outcome }
+    }
+
+    /// Searches the spans that ended between these Unix microseconds.
+    pub(crate) fn run(mut self, first_us: u64, mut last_us: u64) -> Result<Outcome, Error> {
+        let filter = self.query.root.candidates(&self.query.tests);
+        let (mut window_us, mut candidates) = (WINDOW_US_FIRST, 0);
+        while !self.is_over() && first_us <= last_us {
+            if candidates >= CANDIDATES_MAX {
+                self.outcome.is_cut_short = true;
+                break;
+            }
+            let from_us = first_us.max(last_us.saturating_sub(window_us));
+            let bounds = [(Operator::GreaterEqual, from_us), (Operator::LessEqual, last_us)];
+            let bounds = bounds.map(|(operator, time)| field("end_time").compare(operator, time));
+            let filter = Predicate::All(bounds.into_iter().chain([filter.clone()]).collect());
+            let page = self.rows.latest(filter, from_us, last_us, PAGE_ROWS)?;
+            candidates += page.len();
+            self.inspect_page(&page)?;
+            let next_us = match page.get(PAGE_ROWS - 1) {
+                Some(last) if last.end_us < last_us => Some(last.end_us),
+                // A whole page has the same time, and the rest of that time is skipped.
+                Some(_) => {
+                    self.outcome.is_cut_short |= !self.is_over();
+                    last_us.checked_sub(1)
+                }
+                None => {
+                    window_us = window_us.saturating_mul(8);
+                    from_us.checked_sub(1)
+                }
+            };
+            let Some(next_us) = next_us else { break };
+            last_us = next_us;
+        }
+        Ok(self.outcome)
+    }
+
+    fn is_over(&self) -> bool {
+        self.found >= self.limit || self.assembled > ASSEMBLED_MAX
+    }
+
+    fn inspect_page(&mut self, page: &[Span]) -> Result<(), Error> {
+        let (mut groups, mut keys) = (HashMap::<_, Vec<_>>::new(), vec![]);
+        for (key, span) in page.iter().map(|span| (key(span), span)).filter(|it| !self.seen.contains(&it.0)) {
+            keys.extend((!groups.contains_key(&key)).then(|| key.clone()));
+            groups.entry(key).or_default().push(span);
+        }
+        let mut keys = keys.as_slice();
+        while !keys.is_empty() && !self.is_over() {
+            // Every candidate matches unless the query relates spans.
+            let wanted = if self.query.root.needs_trace() { BATCH_TRACES } else { self.limit - self.found };
+            let (batch, rest) = keys.split_at(wanted.min(BATCH_TRACES).min(keys.len()));
+            let mut traces = self.load(batch.iter().map(|key| groups[key][0]).collect())?;
+            for key in batch {
+                if !self.is_over() && self.seen.insert(key.clone()) {
+                    let candidates = || groups[key].iter().copied().cloned().collect();
+                    self.inspect(traces.remove(key).unwrap_or_else(candidates))?;
+                }
+            }
+            keys = rest;
+        }
+        Ok(())
+    }
+
+    /// The rows of the candidates' traces, by trace ID.
+    fn load(&mut self, mut candidates: Vec<&Span>) -> Result<HashMap<String, Vec<Span>>, Error> {
+        candidates.retain(|span| !span.trace_id.is_empty());
+        let mut traces = HashMap::<_, Vec<_>>::new();
+        let ends = || candidates.iter().map(|span| span.end_us);
+        let Some((first_us, last_us)) = ends().min().zip(ends().max()) else { return Ok(traces) };
+        let filter = field("trace_id").is_in(candidates.iter().map(|span| &span.trace_id));
+        let spans = self.rows.latest(
+            filter,
+            first_us.saturating_sub(MARGIN_US),
+            last_us + MARGIN_US,
+            BATCH_ROWS_MAX,
+        )?;
+        self.outcome.is_cut_short |= spans.len() == BATCH_ROWS_MAX;
+        spans.into_iter().for_each(|span| traces.entry(span.trace_id.clone()).or_default().push(span));
+        Ok(traces)
+    }
+
+    fn inspect(&mut self, spans: Vec<Span>) -> Result<(), Error> {
+        let trace = match spans.first() {
+            Some(first) if self.query.root.needs_trace() && !spans.iter().any(|span| span.is_reported) => {
+                self.assemble(&first.row_id)?
+            }
+            _ => link(spans),
+        };
+        let Some(trace) = trace else { return Ok(()) };
+        self.backend.check_canceled()?;
+        self.outcome.inspected += 1;
+        let members = self.query.root.evaluate(&trace);
+        if members.contains(&true) {
+            self.found += 1;
+            (self.each)(&trace, trace.select(&members).collect())?;
+        }
+        Ok(())
+    }
+
+    fn assemble(&mut self, row_id: &str) -> Result<Option<Trace>, Error> {
+        self.assembled += 1;
+        if self.assembled > ASSEMBLED_MAX {
+            self.outcome.is_cut_short = true;
+            return Ok(None);
+        }
+        let tree = self.backend.assemble(row_id)?;
+        let starts =
+            Vec::from_iter(tree.iter().filter_map(|(id, _)| ids::start_us(id)).collect::<BTreeSet<_>>());
+        let mut loaded = HashMap::new();
+        for starts in starts.chunks(PAGE_ROWS) {
+            let filter = field("start_time").is_in(starts.iter().copied());
+            let spans =
+                self.rows.latest(filter, starts[0], starts[starts.len() - 1] + MARGIN_US, BATCH_ROWS_MAX)?;
+            loaded.extend(spans.into_iter().map(|span| (span.row_id.clone(), span)));
+        }
+        // For each row of the tree, the index of its span, or of its nearest ancestor that is searched.
+        let (mut places, mut spans, mut parents) = (Vec::<Option<usize>>::new(), vec![], vec![]);
+        for (id, parent) in tree {
+            let parent = parent.and_then(|parent| *places.get(parent)?);
+            let span = loaded.remove(&id);
+            places.push(span.as_ref().map_or(parent, |_| Some(spans.len())));
+            if let Some(span) = span {
+                self.seen.insert(key(&span));
+                spans.push(span);
+                parents.push(parent);
+            }
+        }
+        Ok(Trace::new(spans, parents))
+    }
+}
+
+/// What the rows of one result have in common.
+fn key(span: &Span) -> String {
+    match span.request {
+        _ if !span.trace_id.is_empty() => span.trace_id.clone(),
+        (0, 0) => span.row_id.clone(),
+        (request, response) => format!("{request} {response}"),
+    }
+}
+
+/// Links rows by their span IDs. An observed request has the ID of the span that sent it.
+fn link(mut spans: Vec<Span>) -> Option<Trace> {
+    spans.sort_by_key(|span| span.start_us);
+    let reported = spans.iter().enumerate().filter(|(_, span)| span.is_reported);
+    let by_id: HashMap<&str, usize> = reported.map(|(at, span)| (span.span_id.as_str(), at)).collect();
+    let parent = |span: &Span| {
+        let sender = by_id.get(span.span_id.as_str()).filter(|_| !span.is_reported);
+        sender.or_else(|| by_id.get(span.parent_span_id.as_str())).copied()
+    };
+    let parents = spans.iter().map(parent).collect();
+    Trace::new(spans, parents)
+}

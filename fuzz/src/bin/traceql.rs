@@ -1,0 +1,58 @@
+//! Fuzzes TraceQL over a few spans whose parents form a cycle. Nothing may panic, including the compilation
+//! of the selections.
+
+#![no_main]
+
+use metaflow_promql::{
+    Error,
+    api::Parameters,
+    store::{self, Each, SampleRow},
+};
+use metaflow_query::Selection;
+use metaflow_traceql::{Backend, api::Request};
+use serde_json::Value;
+
+const NOW: u32 = 1_700_000_000;
+
+struct Fixture;
+
+impl store::Backend for Fixture {
+    fn rows(&self, selection: Selection, each: Each<'_, Vec<Value>>) -> Result<(), Error> {
+        let request = metaflow_query::Request {
+            database: None,
+            now_seconds: NOW,
+            timezone: None,
+            is_multi_region: false,
+        };
+        selection.compile(&request).map_err(|_| Error::Interrupted)?;
+        [("1", "2", 1), ("2", "1", 0), ("3", "1", 1)].into_iter().try_for_each(|(id, parent, number)| {
+            let mut row = vec![id.into(), "a".into(), id.into(), parent.into()];
+            row.resize(selection.columns.len(), Value::from(number));
+            each(row)
+        })
+    }
+
+    fn samples(&self, _: Selection, _: Each<'_, SampleRow>) -> Result<(), Error> {
+        Ok(())
+    }
+
+    fn check_canceled(&self) -> Result<(), Error> {
+        Ok(())
+    }
+}
+
+impl Backend for Fixture {
+    fn assemble(&self, _: &str) -> Result<Vec<(String, Option<usize>)>, Error> {
+        Ok(vec![])
+    }
+}
+
+libfuzzer_sys::fuzz_target!(|input: &[u8]| {
+    let query: String = input.iter().map(|byte| format!("%{byte:02x}")).collect();
+    let parameters = Parameters::parse(b"limit=1", &format!("q={query}"));
+    let request = Request { parameters: &parameters, backend: &Fixture, now_seconds: NOW };
+    for endpoint in ["search".to_owned(), format!("v2/search/tag/{}/values", String::from_utf8_lossy(input))]
+    {
+        assert!(request.handle(&endpoint).is_some());
+    }
+});

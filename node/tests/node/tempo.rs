@@ -1,0 +1,229 @@
+//! The Tempo HTTP API, over application spans and observed requests. The language has its own tests.
+
+use metaflow_schema::tables::L7_FLOW_LOG;
+use prost::Message;
+use serde_json::{Value, json};
+
+use crate::agents::now;
+use crate::profile::batch;
+use crate::receivers::local_agent;
+use crate::test_node::{Node, acks_until, covers};
+
+const TRACE_ID: &str = "0af7651916cd43dd8448eb211c80319c";
+const CLIENT_SPAN: &str = "00000000000000b2";
+
+/// A time range two days ago.
+struct Client<'a> {
+    node: &'a Node,
+    second: u64,
+}
+
+/// What Grafana needs of `TraceByIDResponse`.
+#[derive(Clone, PartialEq, Message)]
+struct Found {
+    #[prost(bytes = "vec", tag = "1")]
+    trace: Vec<u8>,
+    #[prost(int32, tag = "3")]
+    status: i32,
+}
+
+impl Client<'_> {
+    async fn get(&self, endpoint: &str, parameters: &[(&str, &str)]) -> Value {
+        let request = self.node.http.get(format!("{}/tempo/api/{endpoint}", self.node.url)).query(parameters);
+        let request = request.query(&[("start", self.second - 10), ("end", self.second + 3_600)]);
+        let text = request.send().await.unwrap().text().await.unwrap();
+        serde_json::from_str(&text).unwrap_or_else(|_| panic!("{endpoint} {parameters:?}: {text}"))
+    }
+
+    /// Each trace as its root's name and the names of its matching spans.
+    async fn search(&self, query: &str) -> Vec<String> {
+        let body = self.get("search", &[("q", query), ("spss", "10")]).await;
+        let describe = |trace: &Value| {
+            let names: Vec<_> =
+                items(&trace["spanSets"][0]["spans"]).map(|span| text(&span["name"])).collect();
+            format!("{}: {}", text(&trace["rootTraceName"]), names.join(", "))
+        };
+        items(&body["traces"]).map(describe).collect()
+    }
+
+    /// The spans of a trace in time order, found without a time range.
+    async fn trace(&self, id: &str) -> Vec<Value> {
+        let response = self.node.page(&format!("/tempo/api/v2/traces/{id}")).await;
+        let batches = items(&response.body["trace"]["resourceSpans"]);
+        let mut spans: Vec<_> =
+            batches.flat_map(|batch| items(&batch["scopeSpans"][0]["spans"])).cloned().collect();
+        spans.sort_by_key(|span| text(&span["startTimeUnixNano"]).to_owned());
+        spans
+    }
+}
+
+fn items(array: &Value) -> impl Iterator<Item = &Value> {
+    array.as_array().unwrap_or_else(|| panic!("{array} is not an array")).iter()
+}
+
+fn text(value: &Value) -> &str {
+    value.as_str().unwrap()
+}
+
+fn attributes(pairs: &[(&str, &str)]) -> Value {
+    pairs.iter().map(|(key, value)| json!({ "key": key, "value": { "stringValue": value } })).collect()
+}
+
+#[tokio::test]
+async fn traceql_finds_application_spans_and_observed_requests() {
+    let dir = tempfile::tempdir().unwrap();
+    let node = Node::start(dir.path()).await;
+    let host = rustix::system::uname().nodename().to_string_lossy().into_owned();
+    let _agent = local_agent(&node, &host).await;
+    let client = Client { node: &node, second: now() - 2 * 86_400 };
+    send_spans(&client, &host).await;
+    send_requests(&client).await;
+    node.expect_rows("SELECT Count(row) FROM l7_flow_log WHERE duplicate >= 0", json!([[7]])).await;
+    check_search(&client, &host).await;
+    check_traces(&client).await;
+    check_tags(&client).await;
+    assert_eq!(node.terminate().await, Some(0));
+}
+
+/// `checkout` calls `charge`, which fails.
+async fn send_spans(&Client { node, second }: &Client<'_>, host: &str) {
+    let time = |ms: u64| (second * 1_000_000_000 + ms * 1_000_000).to_string();
+    let spans = json!([
+        {
+            "traceId": TRACE_ID, "spanId": "00000000000000a1", "name": "checkout", "kind": 2,
+            "startTimeUnixNano": time(0), "endTimeUnixNano": time(300),
+            "attributes": attributes(&[("items", "12")]),
+        },
+        {
+            "traceId": TRACE_ID, "spanId": CLIENT_SPAN, "parentSpanId": "00000000000000a1", "name": "charge",
+            "kind": 3, "startTimeUnixNano": time(10), "endTimeUnixNano": time(200), "status": { "code": 2 },
+            "events": [{ "name": "retry", "timeUnixNano": time(50) }],
+        },
+    ]);
+    let resource = attributes(&[("service.name", "cart"), ("host.name", host), ("process.pid", "77")]);
+    let spans = json!([{ "resource": { "attributes": resource }, "scopeSpans": [{ "spans": spans }] }]);
+    assert_eq!(node.push("/v1/traces", json!({ "resourceSpans": spans })).await.0, 200);
+}
+
+/// The request of `charge`; then, without a trace ID, `/home`, which calls `/stock`; then `/idle`.
+async fn send_requests(&Client { node, second }: &Client<'_>) {
+    let (agent_id, sender, mut acks) = node.ingest("observer").await;
+    let times = |ms: [u64; 5]| ms.map(|ms| second * 1_000_000 + ms * 1_000).to_vec();
+    let cells = [
+        ("start_time", times([20, 1_000, 1_010, 1_011, 2_000])),
+        ("time", times([190, 1_100, 1_050, 1_049, 2_001])),
+        ("observation_point", vec![3, 4, 3, 4, 4]),
+        ("signal_source", vec![3; 5]),
+        ("l7_protocol", vec![20; 5]),
+        ("l7_type", vec![2; 5]),
+        ("request_type_id", vec![1; 5]),
+        ("endpoint_id", vec![2, 3, 4, 4, 5]),
+        ("response_code", [200, 200, 503, 503, 200].map(|code| 2 * code).into()),
+        ("response_status", vec![0, 0, 3, 3, 0]),
+        ("req_tcp_seq", vec![10, 20, 30, 30, 40]),
+        ("resp_tcp_seq", vec![11, 21, 31, 31, 41]),
+        ("syscall_trace_id_request", vec![0, 7, 7, 0, 0]),
+        ("trace_id", vec![6, 0, 0, 0, 0]),
+        ("span_id", vec![7, 0, 0, 0, 0]),
+    ];
+    let texts = ["GET", "/pay", "/home", "/stock", "/idle", TRACE_ID, CLIENT_SPAN];
+    let batch = batch(agent_id, 1, &L7_FLOW_LOG, &texts, cells);
+    let seq = batch.seq;
+    sender.send(batch).await.unwrap();
+    acks_until(&mut acks, |ack| covers(&ack.committed, seq)).await;
+}
+
+async fn check_search(client: &Client<'_>, host: &str) {
+    let by_tags =
+        format!(r#"{{ resource.service = "redis-server" && .host = "{host}" && .tag.team = nil }}"#);
+    let stock = "GET /stock: GET /stock, GET /stock";
+    for (query, expected) in [
+        (
+            "{}",
+            &["GET /idle: GET /idle", "GET /home: GET /home", stock, "checkout: checkout, charge, GET /pay"]
+                [..],
+        ),
+        (r#"{resource.service.name="cart" && name=~"ch.*e"}"#, &["checkout: charge"]),
+        (&by_tags, &["checkout: checkout, charge"]),
+        (
+            "{ span.items > 9 && span.items != 13 && duration >= 300ms && kind = server }",
+            &["checkout: checkout"],
+        ),
+        ("{ status = error && kind = client }", &["GET /stock: GET /stock", "checkout: charge"]),
+        (r#"{ .http.response.status_code >= 500 && .network.protocol.name = "HTTP" }"#, &[stock]),
+        (r#"{ name = "/idle" || name = "GET /pay" }"#, &["GET /idle: GET /idle", "checkout: GET /pay"]),
+        (r#"{ name = "checkout" } >> { status = ok }"#, &["checkout: GET /pay"]),
+        (r#"{ name = "GET /home" } >> { status = error && kind = server }"#, &["GET /home: GET /stock"]),
+        ("{ nestedSetParent < 0 && traceDuration > 50ms }", &["GET /home: GET /home", "checkout: checkout"]),
+        ("{} | count() < 2", &["GET /idle: GET /idle"]),
+    ] {
+        assert_eq!(client.search(query).await, expected, "{query}");
+    }
+    // Grafana rejects any other field.
+    let start = format!("{}000000000", client.second);
+    let span = json!({
+        "spanID": "00000000000000a1", "name": "checkout", "startTimeUnixNano": start,
+        "durationNanos": "300000000", "attributes": attributes(&[("service.name", "cart"), ("items", "12")]),
+    });
+    let trace = json!({
+        "traceID": TRACE_ID, "rootServiceName": "cart", "rootTraceName": "checkout",
+        "startTimeUnixNano": start, "durationMs": 300, "spanSets": [{ "spans": [span], "matched": 2 }],
+    });
+    let metrics = json!({ "inspectedTraces": 1, "completedJobs": 1, "totalJobs": 1 });
+    let query = [("q", r#"{ .service.name = "cart" } | select(.items)"#), ("spss", "1"), ("limit", "1")];
+    assert_eq!(client.get("search", &query).await, json!({ "traces": [trace], "metrics": metrics }));
+}
+
+async fn check_traces(client: &Client<'_>) {
+    let is_chain =
+        |spans: &[Value]| spans.windows(2).all(|pair| pair[1]["parentSpanId"] == pair[0]["spanId"]);
+    let spans = client.trace(TRACE_ID.trim_start_matches('0')).await;
+    assert_eq!(Vec::from_iter(spans.iter().map(|span| &span["name"])), ["checkout", "charge", "GET /pay"]);
+    assert!(
+        is_chain(&spans) && spans[1]["spanId"] == CLIENT_SPAN && spans[0]["traceId"] == TRACE_ID,
+        "{spans:?}"
+    );
+    assert_eq!((&spans[1]["events"][0]["name"], &spans[1]["status"]["code"]), (&json!("retry"), &json!(2)));
+
+    let found = client.get("search", &[("q", r#"{ name = "GET /stock" && kind = server }"#)]).await["traces"]
+        [0]
+    .take();
+    let spans = client.trace(text(&found["traceID"])).await;
+    assert_eq!(
+        Vec::from_iter(spans.iter().map(|span| &span["name"])),
+        ["GET /home", "GET /stock", "GET /stock"]
+    );
+    assert!(is_chain(&spans) && spans[0]["traceId"] == found["traceID"], "{spans:?}");
+    assert_eq!(spans[2]["spanId"], found["spanSets"][0]["spans"][0]["spanID"]);
+
+    let get = async |path: &str| {
+        let request = client.node.http.get(format!("{}/tempo/api/{path}", client.node.url));
+        request.header("accept", "application/protobuf").send().await.unwrap()
+    };
+    let found = Found::decode(get(&format!("v2/traces/{TRACE_ID}")).await.bytes().await.unwrap()).unwrap();
+    let trace = get(&format!("traces/{TRACE_ID}")).await.bytes().await.unwrap();
+    assert_eq!(found, Found { trace: trace.into(), status: 0 });
+    for (path, status) in [("echo", 200), ("v2/traces/abc", 404), ("traces/x", 400), ("search?q={", 400)] {
+        assert_eq!(get(path).await.status(), status, "{path}");
+    }
+}
+
+async fn check_tags(client: &Client<'_>) {
+    let scopes = client.get("v2/search/tags", &[("limit", "5000")]).await["scopes"].take();
+    for (at, name, tag) in [(0, "resource", "process.pid"), (1, "span", "items"), (2, "intrinsic", "status")]
+    {
+        assert!(scopes[at]["name"] == name && items(&scopes[at]["tags"]).any(|it| it == tag), "{scopes}");
+    }
+    for (tag, query, kind, expected) in [
+        ("name", "{ status = error }", "string", &["GET /stock", "charge"][..]),
+        ("resource.service.name", "{ .items = 12 }", "string", &["cart"]),
+        ("span.http.response.status_code", "{ name = ", "int", &["200", "503"]),
+        ("status", "{}", "keyword", &["error", "ok", "unset"]),
+    ] {
+        let values: Vec<_> = expected.iter().map(|value| json!({ "type": kind, "value": value })).collect();
+        let body = client.get(&format!("v2/search/tag/{tag}/values"), &[("q", query)]).await;
+        assert_eq!(body, json!({ "tagValues": values }), "{tag}");
+    }
+    let query = "{} | select(.pod_ns, .k8s.pod.name, .client.address, statusMessage, span:id, trace:id)";
+    assert_eq!(client.search(query).await.len(), 4);
+}
