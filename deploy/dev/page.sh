@@ -19,23 +19,25 @@ setup_node() {
     [ -x "$NODE_BIN/node" ] || logged "fetch Node $NODE_VERSION" install_node
 }
 
-# in_ui COMMAND...: runs a command in ui/ with the pinned Node.js and the locked packages.
-in_ui() {
+# in_npm_package DIRECTORY COMMAND...: runs a command there with the pinned Node.js and the locked packages.
+in_npm_package() {
     setup_node
-    local installed=$ROOT/ui/node_modules/installed.json
-    if ! cmp -s "$ROOT/ui/package-lock.json" "$installed"; then
-        logged "install the UI's npm packages" env PATH="$NODE_BIN:$PATH" \
-            npm --prefix "$ROOT/ui" ci --ignore-scripts
-        cp "$ROOT/ui/package-lock.json" "$installed"
+    local dir=$ROOT/$1
+    if ! cmp -s "$dir/package-lock.json" "$dir/node_modules/installed.json"; then
+        logged "install the npm packages of $1" env PATH="$NODE_BIN:$PATH" \
+            npm --prefix "$dir" ci --ignore-scripts
+        cp "$dir/package-lock.json" "$dir/node_modules/installed.json"
     fi
-    (cd "$ROOT/ui" && PATH="$ROOT/ui/node_modules/.bin:$NODE_BIN:$PATH" "$@")
+    (cd "$dir" && PATH="$dir/node_modules/.bin:$NODE_BIN:$PATH" "${@:2}")
 }
+
+in_ui() { in_npm_package ui "$@"; }
 
 # Builds the UI unless a build of the same sources is cached, and exports its location for cargo.
 setup_ui() {
     local state dir
-    state=$(cd "$ROOT" && find ui deploy/dev/npm.txt -name node_modules -prune -o -type f -print0 |
-        sort -z | xargs -0 sha256sum | sha256sum | cut -c1-16)
+    state=$(cd "$ROOT" && find ui deploy/dev/npm.txt \( -name node_modules -o -path ui/grafana \) -prune \
+        -o -type f -print0 | sort -z | xargs -0 sha256sum | sha256sum | cut -c1-16)
     dir=$CACHE/page/$state
     if [ ! -r "$dir/index.html.gz" ]; then
         rm -rf "$dir.new"

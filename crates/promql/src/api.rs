@@ -1,5 +1,6 @@
 //! The Prometheus HTTP API, without HTTP: from an endpoint and its parameters to a JSON body.
 
+mod exemplars;
 mod json;
 mod parameters;
 
@@ -37,12 +38,12 @@ pub fn handle(
             .time("time")
             .and_then(|time| query(store, parameters, Steps::instant(time.unwrap_or(now_ms)))),
         "query_range" => parameters.steps().and_then(|steps| query(store, parameters, steps)),
+        "query_exemplars" => exemplars::query(store, parameters),
         "series" => series(store, parameters),
         "labels" => strings(store, parameters, Wanted::Names),
         "metadata" => metadata(store, parameters),
         "status/buildinfo" => Reply::new(&build_info()),
         // Grafana requests these on its own, and shows an error if they fail.
-        "query_exemplars" => Reply::new(&[(); 0]),
         "rules" => Reply::new(&BTreeMap::from([("groups", [(); 0])])),
         "alerts" => Reply::new(&BTreeMap::from([("alerts", [(); 0])])),
         _ => {

@@ -4,6 +4,7 @@
 //! are pushed down only narrow the candidates; the matchers always have the last word.
 
 mod computed;
+mod exemplars;
 mod families;
 mod ingested;
 pub mod tags;
@@ -16,6 +17,7 @@ use serde::Serialize;
 use serde_json::Value;
 
 use crate::{Error, Fetch, Labels, Matcher, Series, Source};
+pub(crate) use exemplars::Exemplar;
 
 /// Receives the rows of a result, one at a time.
 pub type Each<'a, Row> = &'a mut dyn FnMut(Row) -> Result<(), Error>;

@@ -93,7 +93,12 @@ fn bodies_have_the_format_of_prometheus() {
         &[("match[]", "traces_spanmetrics_latency_bucket"), ("limit", "1")],
         r#"["+Inf"],"warnings":["the result is truncated to the limit, 1 of 19"]"#,
     );
-    check("query_exemplars", &[("start", "1700000000000")], "[]");
+    // Grafana probes for exemplars with milliseconds.
+    check(
+        "query_exemplars",
+        &[("query", "test"), ("start", "1700000000000"), ("end", "1700001800000")],
+        "[]",
+    );
     check("rules", &[], r#"{"groups":[]}"#);
 }
 

@@ -2,7 +2,9 @@
 
 use std::time::Duration;
 
-use metaflow_schema::tables::{APPLICATION_MAP_1M, APPLICATION_MAP_1S, telemetry::STALE_MARKER_BITS};
+use metaflow_schema::tables::{
+    APPLICATION_MAP_1M, APPLICATION_MAP_1S, L7_FLOW_LOG, NETWORK_MAP_1S, telemetry::STALE_MARKER_BITS,
+};
 use serde_json::{Value, json};
 
 use crate::agents::now;
@@ -40,6 +42,8 @@ async fn promql_covers_ingested_samples_and_the_agents_metrics() {
     check_searches(&node, &host).await;
     check_computed(&node, start).await;
     check_histograms(&node, start).await;
+    check_handshakes(&node, start).await;
+    check_exemplars(&node, start).await;
     check_failures(&node).await;
     assert_eq!(node.terminate().await, Some(0));
 }
@@ -161,9 +165,78 @@ async fn check_computed(node: &Node, start: u64) {
     assert_eq!(range["result"][0]["values"], expected);
     assert_eq!(data(node, "label/endpoint/values", &[]).await, json!(["/cart", "/pay"]));
     // ClickHouse accepts the statement of every family.
-    let all = r#"{__name__=~"(metaflow|traces)_.+", "k8s.label.a"="", client_host!="x"}"#;
-    let names = instant(node, &format!("count(count by (__name__) ({all}))"), start + 120).await;
-    assert_eq!(names, json!([[{}, "14"]]));
+    let mut names = 0;
+    for family in data(node, "metadata", &[]).await.as_object().unwrap().keys() {
+        let all = format!(r#"{{__name__=~"{family}.*", "k8s.label.a"="", client_host!="x"}}"#);
+        let found = instant(node, &format!("count by (__name__) ({all})"), start + 120).await;
+        names += found.as_array().unwrap().len();
+    }
+    assert_eq!(names, 14);
+}
+
+async fn check_handshakes(node: &Node, start: u64) {
+    let (agent_id, sender, mut acks) = node.ingest("machine-2").await;
+    let cells = [("time", vec![start, start + 60]), ("rtt_sum", vec![1_000, 0]), ("rtt_count", vec![3, 0])];
+    let batch = batch(agent_id, 1, &NETWORK_MAP_1S, &[], cells);
+    let seq = batch.seq;
+    sender.send(batch).await.unwrap();
+    acks_until(&mut acks, |ack| covers(&ack.committed, seq)).await;
+    for (part, range, expected) in [("count", "5m", "3"), ("sum", "5m", "0.001"), ("count", "1m", "0")] {
+        let query = format!("sum(increase(metaflow_network_handshake_seconds_{part}[{range}]))");
+        assert_eq!(instant(node, &query, start + 120).await, json!([[{}, expected]]), "{query}");
+    }
+}
+
+async fn check_exemplars(node: &Node, start: u64) {
+    const TRACE_ID: &str = "0af7651916cd43dd8448eb211c80319c";
+    let (from, to) = (start.to_string(), (start + 590).to_string());
+    let exemplars = async |query: &str| {
+        data(node, "query_exemplars", &[("query", query), ("start", &from), ("end", &to)]).await
+    };
+
+    let time = format!("{start}500000000");
+    let exemplar = json!({ "timeUnixNano": time, "asDouble": 0.5, "traceId": TRACE_ID });
+    let point = json!({ "timeUnixNano": time, "asInt": "3", "exemplars": [exemplar] });
+    let metrics = json!([{ "name": "queued", "gauge": { "dataPoints": [point] } }]);
+    let request = json!({ "resourceMetrics": [{ "scopeMetrics": [{ "metrics": metrics }] }] });
+    assert_eq!(node.push("/v1/metrics", request).await.0, 200);
+    node.expect_rows("SELECT Count(row) FROM exemplars", json!([[1]])).await;
+    node.expect_rows("SELECT Count(row) FROM series WHERE metric = 'queued'", json!([[1]])).await;
+    let found = exemplars("hits_total or queued / queued").await;
+    let expected =
+        json!({ "labels": { "trace_id": TRACE_ID }, "value": "0.5", "timestamp": start as f64 + 0.5 });
+    assert_eq!((&found[0]["seriesLabels"]["__name__"], &found[1]), (&json!("queued"), &Value::Null));
+    assert_eq!(found[0]["exemplars"], json!([expected]));
+    assert_eq!(exemplars(r#"queued{job="other"}"#).await, json!([]));
+
+    // Three requests in one interval, of which the slowest is to /pay, and one a minute later.
+    let (agent_id, sender, mut acks) = node.ingest("machine-3").await;
+    let (ends, latencies) = ([1, 2, 3, 61].map(|it| (start + it) * 1_000_000), [700, 2_000, 900_000, 300]);
+    let cells = [
+        ("start_time", ends.iter().zip(latencies).map(|(end, latency)| end - latency).collect()),
+        ("time", ends.into()),
+        ("response_duration", latencies.into()),
+        ("l7_protocol", vec![20; 4]),
+        ("l7_type", vec![2; 4]),
+        ("endpoint_id", vec![1, 1, 2, 1]),
+    ];
+    let batch = batch(agent_id, 1, &L7_FLOW_LOG, &["/cart", "/pay"], cells);
+    let seq = batch.seq;
+    sender.send(batch).await.unwrap();
+    acks_until(&mut acks, |ack| covers(&ack.committed, seq)).await;
+    for (matcher, expected) in [
+        ("", json!([["0.0005", "0.0003", start + 61], ["1.0", "0.9", start + 3]])),
+        (r#"endpoint!~"/p.*""#, json!([["0.0005", "0.0003", start + 61], ["0.0025", "0.002", start + 2]])),
+    ] {
+        let found =
+            exemplars(&format!("rate(metaflow_request_duration_seconds_bucket{{{matcher}}}[1m])")).await;
+        let summary = found.as_array().unwrap().iter().map(|it| {
+            json!([it["seriesLabels"]["le"], it["exemplars"][0]["value"], it["exemplars"][0]["timestamp"]])
+        });
+        assert_eq!(summary.collect::<Value>(), expected, "{found}");
+        let row_id = found[0]["exemplars"][0]["labels"]["row_id"].as_str().unwrap();
+        assert_eq!(node.page(&format!("/api/traces/{row_id}")).await.status, 200);
+    }
 }
 
 async fn check_failures(node: &Node) {

@@ -60,9 +60,9 @@ struct Failure<'a> {
 struct List<I>(I);
 
 /// Unix milliseconds, written as seconds.
-struct Time(i64);
+pub(super) struct Time(pub(super) i64);
 
-struct Number(f64);
+pub(super) struct Number(pub(super) f64);
 
 /// A buffer that refuses to exceed [`BYTES_MAX`].
 struct Bounded(Vec<u8>);

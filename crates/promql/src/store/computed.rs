@@ -36,7 +36,7 @@ const SECOND_ROWS_SPAN_MAX: i64 = 7_200;
 const SAMPLES_MAX: i64 = 200_000;
 
 /// The part of a family that a selector covers.
-struct Scan<'a> {
+pub(super) struct Scan<'a> {
     table: &'static str,
     matchers: &'a [Matcher],
     /// The labels that come from rows.
@@ -73,7 +73,9 @@ pub(super) fn select(store: Store<'_>, fetch: &Fetch<'_>, each: Each<'_, Series>
                 scan.emit(&values, &std::mem::take(&mut buckets), grid, each)?;
             }
             let start = cells.next().and_then(|cell| cell.as_i64());
-            let amounts: Option<Vec<f64>> = cells.map(|cell| cell.as_f64()).collect();
+            // A latency is null in a bucket without measurements.
+            let amounts = cells.map(|cell| if cell.is_null() { Some(0.0) } else { cell.as_f64() });
+            let amounts: Option<Vec<f64>> = amounts.collect();
             let amounts = amounts.filter(|amounts| amounts.len() == scan.outputs.len());
             buckets.push(start.zip(amounts).ok_or_else(unexpected_row)?);
             Ok(())
@@ -117,7 +119,7 @@ pub(super) fn search(store: Store<'_>, search: &Search<'_>, each: Each<'_, Label
 
 impl<'a> Scan<'a> {
     /// `None` if no series of the family can match.
-    fn new(
+    pub(super) fn new(
         family: &Family,
         matchers: &'a [Matcher],
         named_labels: &'a BTreeSet<String>,
@@ -140,16 +142,20 @@ impl<'a> Scan<'a> {
         Ok((!outputs.is_empty()).then_some(Self { table: family.shape.table, matchers, columns, outputs }))
     }
 
-    fn keys(&self) -> impl Iterator<Item = Expr> {
+    pub(super) fn keys(&self) -> impl Iterator<Item = Expr> {
         self.columns.iter().map(|(_, column)| column.clone())
     }
 
     fn selection(&self, interval: &str, range: TimeRange) -> Selection {
+        self.filter(Selection::new(format!("{}.{interval}", self.table).as_str()).range(range))
+    }
+
+    /// Pushes the matchers down.
+    pub(super) fn filter(&self, selection: Selection) -> Selection {
         let narrow = |matcher: &Matcher| {
             let (_, column) = self.columns.iter().find(|(label, _)| *label == matcher.name)?;
             tags::narrow(matcher, column.clone())
         };
-        let selection = Selection::new(format!("{}.{interval}", self.table).as_str()).range(range);
         self.matchers.iter().filter_map(narrow).fold(selection, Selection::filter)
     }
 
@@ -164,7 +170,7 @@ impl<'a> Scan<'a> {
     }
 
     /// The matching series for one row's label values, with the index of their output.
-    fn series(&self, values: &[String]) -> Vec<(usize, Labels)> {
+    pub(super) fn series(&self, values: &[String]) -> Vec<(usize, Labels)> {
         let pairs = || self.columns.iter().zip(values).map(|((label, _), value)| (*label, value.as_str()));
         let all = self.outputs.iter().map(move |output| pairs().chain(output.labels.iter()).collect());
         all.enumerate().filter(|(_, labels)| self.matchers.iter().all(|it| it.matches(labels))).collect()

@@ -1,6 +1,6 @@
 //! The metrics that are computed from the agents' tables, and their labels.
 
-use metaflow_query::selection::{Aggregate, Arithmetic, Expr, ExprKind, field};
+use metaflow_query::selection::{Aggregate, Arithmetic, Expr, ExprKind, Scalar, field};
 
 use super::{Metadata, tags};
 use crate::{Labels, NAME};
@@ -38,6 +38,8 @@ enum Values {
     /// Counters that differ in the value of one label.
     Counters(&'static str, &'static [(&'static str, &'static [&'static str])]),
     Latency,
+    /// The sum and count of a latency that has no histogram.
+    Summary(&'static str),
 }
 
 /// One of the counters that a family has for each group of rows.
@@ -83,7 +85,7 @@ const FLOWS: Shape = Shape {
 
 const FAILED: &[&str] = &["server_error", "timeout"];
 
-pub(super) const FAMILIES: [Family; 11] = [
+pub(super) const FAMILIES: [Family; 16] = [
     Family {
         name: "metaflow_requests_total",
         help: "Requests that a service received.",
@@ -128,6 +130,36 @@ pub(super) const FAMILIES: [Family; 11] = [
         values: Values::Counter(&["retrans"]),
     },
     Family {
+        name: "metaflow_network_packets_total",
+        help: "Packets that a service received from its clients and sent to them.",
+        shape: &FLOWS,
+        values: Values::Counters("direction", &[("received", &["packet_tx"]), ("sent", &["packet_rx"])]),
+    },
+    Family {
+        name: "metaflow_network_resets_total",
+        help: "Connections that the client or the server reset.",
+        shape: &FLOWS,
+        values: Values::Counters("side", &[("client", &["client_reset"]), ("server", &["server_reset"])]),
+    },
+    Family {
+        name: "metaflow_network_zero_windows_total",
+        help: "TCP zero windows that the client or the server advertised.",
+        shape: &FLOWS,
+        values: Values::Counters("side", &[("client", &["zero_win_tx"]), ("server", &["zero_win_rx"])]),
+    },
+    Family {
+        name: "metaflow_network_handshake_timeouts_total",
+        help: "Connections that were never established.",
+        shape: &FLOWS,
+        values: Values::Counter(&["syn_timeout"]),
+    },
+    Family {
+        name: "metaflow_network_handshake_seconds",
+        help: "Duration of TCP handshakes.",
+        shape: &FLOWS,
+        values: Values::Summary("rtt"),
+    },
+    Family {
         name: "traces_service_graph_request_total",
         help: "Requests between two services.",
         shape: &EDGES,
@@ -166,6 +198,7 @@ pub(super) fn metadata() -> impl Iterator<Item = (String, Metadata)> {
     FAMILIES.iter().map(|family| {
         let (kind, unit) = match family.values {
             Values::Latency => ("histogram", "seconds"),
+            Values::Summary(_) => ("summary", "seconds"),
             Values::Counter(_) | Values::Counters(..) => ("counter", ""),
         };
         (family.name.into(), Metadata { r#type: kind.into(), help: family.help.into(), unit: unit.into() })
@@ -176,6 +209,10 @@ impl Family {
     /// Whether a metric name that `accepts` allows may belong to this family.
     pub(super) fn has_name(&self, accepts: impl Fn(&str) -> bool) -> bool {
         ["", "_bucket", "_count", "_sum"].iter().any(|suffix| accepts(&format!("{}{suffix}", self.name)))
+    }
+
+    pub(super) fn is_request_latency(&self) -> bool {
+        matches!(self.values, Values::Latency)
     }
 
     pub(super) fn outputs(&self) -> Vec<Output> {
@@ -196,6 +233,13 @@ impl Family {
             Values::Latency => (BOUNDS.iter().map(|le| output("_bucket", Some(("le", le)), up_to(le))))
                 .chain([output("_count", None, up_to("+Inf")), output("_sum", None, sum(&["rrt"]))])
                 .collect(),
+            Values::Summary(metric) => {
+                // The number of measurements is not a metric of its own.
+                let mean = Box::new(Aggregate::Avg(metric.into()).into());
+                let count = ExprKind::Arithmetic(Box::new(sum(&[metric])), Arithmetic::Divide, mean);
+                let count = ExprKind::Scalar(Scalar::Round { digits: None }, Box::new(count.into()));
+                vec![output("_count", None, count.into()), output("_sum", None, sum(&[metric]))]
+            }
         }
     }
 }
