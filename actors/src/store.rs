@@ -312,7 +312,7 @@ fn stored_batches_sql(table: &Table, partition: u32, ids: &[BatchId]) -> String 
         // Writing to a `String` cannot fail.
         let _infallible = write!(
             sql,
-            " AND time >= toDateTime({from}, 'UTC') AND time < toDateTime({}, 'UTC')",
+            " AND time >= toDateTime({from}, 'UTC') AND time < toDateTime64({}, 0, 'UTC')",
             from + seconds
         );
     }
@@ -370,8 +370,10 @@ mod tests {
             stored_batches_sql(&L7_FLOW_LOG, 2, &ids),
             "SELECT DISTINCT agent_id, batch_seq FROM flow_log.`l7_flow_log` WHERE (agent_id, batch_seq) IN \
              ((1,2),(3,4)) \
-             AND time >= toDateTime(7200, 'UTC') AND time < toDateTime(10800, 'UTC')"
+             AND time >= toDateTime(7200, 'UTC') AND time < toDateTime64(10800, 0, 'UTC')"
         );
-        assert!(stored_batches_sql(&NETWORK_MAP_1M, 1, &ids).contains("time < toDateTime(172800, 'UTC')"));
+        assert!(
+            stored_batches_sql(&NETWORK_MAP_1M, 1, &ids).contains("time < toDateTime64(172800, 0, 'UTC')")
+        );
     }
 }

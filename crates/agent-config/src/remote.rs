@@ -11,7 +11,7 @@ use toml::{Table, Value};
 use crate::{Config, Refused, floor};
 
 /// Keys and sections that are hot-reloaded. All others require a restart.
-pub const HOT: [&str; 9] = [
+pub const HOT: [&str; 10] = [
     "enabled",
     "limits",
     "session",

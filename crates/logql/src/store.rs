@@ -236,9 +236,8 @@ impl<'a> Reader<'a> {
 
     fn selection(&self, (first_us, last_us): (i64, i64)) -> Selection {
         let [first_us, last_us] = [first_us, last_us].map(|time| time.max(0).unsigned_abs());
-        // Round up, or ClickHouse's index skips rows partway through the last second.
         let selection = Selection::new("logs")
-            .range(TimeRange::between(first_us / 1_000_000, last_us / 1_000_000 + 1))
+            .range(TimeRange::between(first_us / 1_000_000, last_us / 1_000_000))
             .filter(field("end_time").compare(Operator::GreaterEqual, first_us))
             .filter(field("end_time").compare(Operator::LessEqual, last_us));
         self.filters.iter().cloned().fold(selection, Selection::filter)

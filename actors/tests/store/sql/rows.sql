@@ -46,3 +46,6 @@ INSERT INTO telemetry.series (time, metric_key, series_id, metric) VALUES ('2039
 INSERT INTO telemetry.samples (metric_key, series_id, time, value) SETTINGS optimize_on_insert = 0
 SELECT 1, 1, toDateTime(2208988800 - age), reinterpretAsFloat64(bits)
 FROM values('age UInt8, bits UInt64', (30, 0x3ff0000000000000), (20, 0), (20, 0), (10, 0x7ff0000000000002));
+
+-- The only row of its part, in the middle of a second.
+INSERT INTO telemetry.logs (time, body) VALUES ('2039-12-31 23:00:00.5', 'late');

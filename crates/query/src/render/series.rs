@@ -102,10 +102,14 @@ impl Writer<'_> {
 /// If the term is a bound on `time`, that bound moved outward to midnight.
 fn whole_days(term: &Sql) -> Option<Sql> {
     let Sql::Infix(operator @ (">=" | "<"), operands) = term else { return None };
-    let [Sql::Column("time"), Sql::Call("toDateTime", arguments)] = operands.as_slice() else { return None };
-    let [Sql::Integer(second), zone] = arguments.as_slice() else { return None };
+    let [Sql::Column("time"), Sql::Call(function @ ("toDateTime" | "toDateTime64"), arguments)] =
+        operands.as_slice()
+    else {
+        return None;
+    };
+    let [Sql::Integer(second), rest @ ..] = arguments.as_slice() else { return None };
     let midnight = if *operator == "<" { second + DAY - 1 } else { *second } / DAY * DAY;
-    let bound = Sql::Call("toDateTime", vec![Sql::Integer(midnight.min(u32::MAX.into())), zone.clone()]);
+    let bound = Sql::Call(function, [&[Sql::Integer(midnight.min(u32::MAX.into()))], rest].concat());
     Some(Sql::Infix(operator, vec![Sql::Column("time"), bound]))
 }
 

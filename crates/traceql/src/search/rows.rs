@@ -47,8 +47,7 @@ impl<'a> Rows<'a> {
         last_us: u64,
         limit: usize,
     ) -> Result<Vec<Span>, Error> {
-        // Round up, or ClickHouse's index skips rows partway through the last second.
-        let range = TimeRange::between(first_us / 1_000_000, last_us / 1_000_000 + 1);
+        let range = TimeRange::between(first_us / 1_000_000, last_us / 1_000_000);
         let mut spans = vec![];
         self.backend.rows(
             self.selection.clone().range(range).filter(filter).limit(limit as u64),

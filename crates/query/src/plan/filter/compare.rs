@@ -160,12 +160,14 @@ impl<'a> Comparison<'a> {
         let condition = |micros: i64| {
             let (ceil, floor) = seconds(micros);
             let time = |operator, second: i64| {
-                // The column has one-second resolution, so `<= n` is `< n + 1`.
+                // The tag has one-second resolution, so `<= n` is `< n + 1`.
                 let second = Sql::Integer(i128::from(second.clamp(0, i64::from(u32::MAX))));
-                Sql::Infix(
-                    operator,
-                    vec![Sql::Column("time"), Sql::Call("toDateTime", vec![second, Sql::text("UTC")])],
-                )
+                let bound = match operator {
+                    // ClickHouse's index would read `< toDateTime(n + 1)` as `<= n`, and skip the fractions.
+                    "<" => Sql::Call("toDateTime64", vec![second, Sql::Integer(0), Sql::text("UTC")]),
+                    _ => Sql::Call("toDateTime", vec![second, Sql::text("UTC")]),
+                };
+                Sql::Infix(operator, vec![Sql::Column("time"), bound])
             };
             match self.operator {
                 Operator::Greater => time(">=", floor + 1),
