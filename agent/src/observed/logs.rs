@@ -47,8 +47,9 @@ impl Candidate {
         // Without O_NONBLOCK, a write lease on the file would block this call for 45 s.
         let flags = OFlags::RDONLY | OFlags::NONBLOCK | OFlags::CLOEXEC;
         let file = File::from(rustix::fs::open(self.node.path(), flags, Mode::empty())?);
-        // With none, it may have been a hard link that was removed after it was found.
-        if file.metadata()?.nlink() != 1 {
+        // The name that it was found under may have been a hard link that has been removed since.
+        let is_removed = |name: PathBuf| name.as_os_str().as_encoded_bytes().ends_with(b" (deleted)");
+        if file.metadata()?.nlink() != 1 || is_removed(fs::read_link(self.node.path())?) {
             return Err(io::Error::other("it has several hard links"));
         }
         Ok(file)

@@ -21,9 +21,11 @@ pub(crate) enum Loss {
     Rejected,
     /// They are samples whose series was not found.
     UnknownSeries,
+    /// They are native histograms.
+    Unsupported,
 }
 
-const LOSS_NAMES: [&str; 3] = ["queue_full", "rejected", "unknown_series"];
+const LOSS_NAMES: [&str; 4] = ["queue_full", "rejected", "unknown_series", "unsupported"];
 
 #[derive(Debug)]
 pub(crate) struct Status {
@@ -37,7 +39,7 @@ pub(crate) struct Status {
 pub(crate) struct State {
     pub(crate) sent: u64,
     /// By [`Loss`].
-    pub(crate) lost: [u64; 3],
+    pub(crate) lost: [u64; LOSS_NAMES.len()],
     /// The last loss, with its Unix time and its cause.
     pub(crate) last_loss: Option<(Loss, u32, String)>,
     /// Why the current attempt is a retry.

@@ -3,7 +3,7 @@
 use std::{collections::HashMap, sync::Arc, time::Duration};
 
 use metaflow_actors::writer::sinks::Signal;
-use metaflow_schema::{ColumnData, Rows};
+use metaflow_schema::{ColumnData, Rows, tables::telemetry::HISTOGRAM_MARKER_BITS};
 use tokio::{sync::mpsc, time::Instant};
 
 use super::client::Client;
@@ -74,6 +74,14 @@ impl Worker {
         };
         let sample = |at: usize| Sample { time_ms: times[at], series_id: ids[at], value: values[at] };
         let mut samples: Vec<Sample> = (0..rows.len()).map(sample).collect();
+        samples.retain(|sample| sample.value.to_bits() != HISTOGRAM_MARKER_BITS);
+        if samples.len() < rows.len() {
+            self.status.lose(
+                Loss::Unsupported,
+                rows.len() - samples.len(),
+                "native histograms are not exported",
+            );
+        }
         samples.sort_by_key(|sample| (sample.series_id, sample.time_ms));
         let by_series: Vec<&[Sample]> =
             samples.chunk_by(|one, other| one.series_id == other.series_id).collect();

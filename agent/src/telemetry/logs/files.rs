@@ -122,7 +122,11 @@ impl Files {
                     Err(error) => report(format!("skipped {}: {error}", file.path.display())),
                 }
             });
-            found.unwrap_or_else(|error| report(format!("failed to search {}: {error}", rule.path)));
+            if let Err(error) = found {
+                report(format!("failed to search {}: {error}", rule.path));
+                // Closing them would forget their positions, and they would be sent again.
+                matched.extend(tails.iter().filter(|tail| tail.rule == number).map(|tail| tail.id));
+            }
         }
         tails.iter_mut().for_each(|tail| tail.set_matched(matched.contains(&tail.id), Instant::now()));
     }
@@ -147,7 +151,9 @@ impl Files {
         }
         if let Some(tail) = best {
             self.tails.retain(|known| known.id != tail.id);
-            self.tails.insert(0, tail);
+            if self.tails.len() < FILES_MAX {
+                self.tails.insert(0, tail);
+            }
         }
     }
 

@@ -29,6 +29,8 @@ pub(super) struct Position {
     pub(super) path: String,
     /// Device numbers can change with a reboot.
     inode: u64,
+    /// A checksum of a few bytes is easy to forge, so only the owner's files can continue this one.
+    owner: u32,
     pub(super) offset: u64,
     /// Checksum of the bytes before the offset, up to [`HEAD_BYTES`].
     head: u32,
@@ -64,8 +66,8 @@ impl Tail {
         let stamp = stamp(&file)?;
         let offset = if is_at_end { stamp.0 } else { 0 };
         let head = crc32fast::hash(&read_at(&file, 0, offset.min(HEAD_BYTES))?);
-        let position =
-            Position { path: found.path.to_string_lossy().into_owned(), inode: id.1, offset, head };
+        let (path, owner) = (found.path.to_string_lossy().into_owned(), file.metadata()?.uid());
+        let position = Position { path, inode: id.1, owner, offset, head };
         let (source, exhausted) = (None, None);
         Ok(Self {
             id,
@@ -83,7 +85,8 @@ impl Tail {
 
     /// Opens a file at `position`, if it has the content that was read up to there.
     pub(super) fn resume(found: &Candidate, rule: usize, position: &Position) -> Option<Self> {
-        let mut tail = Self::open(found, rule, false).ok()?;
+        let mut tail =
+            Self::open(found, rule, false).ok().filter(|it| it.position.owner == position.owner)?;
         let is_same = tail.position.inode == position.inode;
         tail.position = Position { inode: tail.position.inode, ..position.clone() };
         ((is_same || position.offset > 0) && tail.is_intact(&tail.head().ok()?)).then_some(tail)
