@@ -53,7 +53,6 @@ pub async fn run(file: Config, stop: CancellationToken) -> anyhow::Result<Status
     let settings = control.running();
     let source = open_first_source(&mut control)?;
     let config = Config::clone(&settings.borrow());
-    let plugins = Plugins::local(&config.plugins)?.with_remote(&config);
     let ebpf = EbpfThread::open(&config)?;
     let sees_host = profile_thread::is_only_agent();
     let mut collector = Collector::default();
@@ -72,7 +71,7 @@ pub async fn run(file: Config, stop: CancellationToken) -> anyhow::Result<Status
         seen_servers: seen_servers.clone(),
         machines: Some(machines.subscribe()),
         enforce_limits: true,
-        plugins,
+        plugins: Plugins::local(&config.plugins)?.with_remote(&config),
     };
     let process = Process::start(config, control, start)?;
     process.shedding.set(initial_level(&process.config));
@@ -103,12 +102,9 @@ pub async fn run(file: Config, stop: CancellationToken) -> anyhow::Result<Status
     let ebpf_thread = ebpf
         .map(|ebpf| ebpf.spawn(&process, updates, short_lived, settings.clone(), within_host, &halt))
         .transpose()?;
-    let mut feed = feed(&process, server_ports)?;
+    let mut feed = feed(&process, server_ports, sees_processes)?;
     feed.watch_settings(settings);
     feed.learn_addresses(GuestAddresses::new(guests.subscribe(), machines));
-    if sees_processes {
-        feed.mute_unparsed();
-    }
     let thread = spawn_capture(source, feed, Arc::clone(&halt))?;
     tracing::info!("capturing");
     let watched = watch_until(&process, &thread, &stop).await;
@@ -124,15 +120,14 @@ pub async fn run(file: Config, stop: CancellationToken) -> anyhow::Result<Status
     watched.map(|()| status)
 }
 
-fn feed(process: &Process, server_ports: Vec<u16>) -> anyhow::Result<Feed> {
+fn feed(process: &Process, server_ports: Vec<u16>, sees_processes: bool) -> anyhow::Result<Feed> {
     let (metrics, shedding) = (Arc::clone(&process.metrics), Arc::clone(&process.shedding));
-    Ok(Feed::new(
-        flow_config(&process.config, server_ports),
-        process.queue()?,
-        Overflow::Drop,
-        metrics,
-        shedding,
-    ))
+    let flows = flow_config(&process.config, server_ports);
+    let mut feed = Feed::new(flows, process.queue()?, Overflow::Drop, metrics, shedding);
+    if sees_processes {
+        feed.mute_unparsed();
+    }
+    Ok(feed)
 }
 
 fn spawn_capture(
