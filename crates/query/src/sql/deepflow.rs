@@ -65,7 +65,7 @@ pub(super) fn listed_as(family: &'static LogicalTable, tag: &Name) -> Option<(Na
     }
 }
 
-/// The per-minute table that serves an hourly or daily one.
-pub(super) fn minutes_table(name: &str) -> Option<String> {
-    name.strip_suffix(".1h").or_else(|| name.strip_suffix(".1d")).map(|family| format!("{family}.1m"))
+/// The hourly table that serves a daily one.
+pub(super) fn hours_table(name: &str) -> Option<String> {
+    name.strip_suffix(".1d").map(|family| format!("{family}.1h"))
 }

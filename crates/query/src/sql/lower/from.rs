@@ -86,9 +86,9 @@ impl Lowerer<'_> {
                     let input = Input::query(&query, alias.or(Some(name.text)));
                     return Ok((query, input, at));
                 }
-                if let Some(minutes) = deepflow::minutes_table(&name.text) {
-                    self.context.note("hourly and daily tables are computed from the per-minute table");
-                    name.text = minutes;
+                if let Some(hours) = deepflow::hours_table(&name.text) {
+                    self.context.note("daily tables are computed from the hourly table");
+                    name.text = hours;
                 }
                 let family = range::source(&name, self.context.request)?.family;
                 let input = Input::table(family, alias.or_else(|| Some(family.name.to_owned())));
