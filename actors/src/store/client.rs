@@ -19,6 +19,8 @@ const SEND_TIMEOUT: Duration = Duration::from_secs(30);
 /// An insert takes under a second, or somewhat more under heavy load. After this timeout its outcome is
 /// looked up.
 const INSERT_TIMEOUT: Duration = Duration::from_secs(120);
+/// Inserts fail, and are retried, while the disk has less free space.
+const INSERT_FREE_BYTES_MIN: u64 = 16 << 20;
 /// ClickHouse closes connections after 3 s of idle time.
 const IDLE_TIMEOUT: Duration = Duration::from_secs(2);
 /// Timeout for internal queries, which are small.
@@ -114,6 +116,9 @@ impl Client {
             .with_setting("min_insert_block_size_bytes", "0")
             .with_setting("max_insert_threads", "1")
             .with_setting("max_partitions_per_insert_block", "1")
+            // The engine can commit a part with empty files if the disk runs out while it is written. Without
+            // new parts, no merges start either.
+            .with_setting("min_free_disk_bytes_to_perform_insert", INSERT_FREE_BYTES_MIN.to_string())
             // An error after the response has started would be mistaken for success.
             .with_setting("wait_end_of_query", "1")
             .with_timeouts(Some(SEND_TIMEOUT), Some(INSERT_TIMEOUT));
