@@ -62,6 +62,8 @@ pub struct Sandbox {
     buffer: usize,
     name: String,
     is_protocol: bool,
+    /// The size of a connection's state, which is part of each input but earns no fuel.
+    state_bytes: usize,
 }
 
 impl Sandbox {
@@ -100,11 +102,13 @@ impl Sandbox {
             store,
             name: String::new(),
             is_protocol: false,
+            state_bytes: 0,
         };
         let mut output = Vec::new();
         sandbox.call(Call::Describe, &[], &mut output)?;
         let Manifest { name, framing } = Manifest::decode(&output).map_err(Error::Manifest)?;
-        Ok(Self { name: name.to_owned(), is_protocol: framing.is_some(), ..sandbox })
+        let state_bytes = framing.as_ref().map_or(0, |framing| framing.state_bytes);
+        Ok(Self { name: name.to_owned(), is_protocol: framing.is_some(), state_bytes, ..sandbox })
     }
 
     pub fn name(&self) -> &str {
@@ -120,8 +124,8 @@ impl Sandbox {
     pub fn call(&mut self, call: Call, input: &[u8], output: &mut Vec<u8>) -> Result<(), Error> {
         let buffer = self.buffer()?;
         buffer[..INPUT_BYTES_MAX].get_mut(..input.len()).ok_or(Error::Bounds)?.copy_from_slice(input);
-        let earned =
-            FUEL_PER_CALL + if call == Call::Measure { 0 } else { FUEL_PER_BYTE * input.len() as u64 };
+        let parsed = if call == Call::Measure { 0 } else { input.len().saturating_sub(self.state_bytes) };
+        let earned = FUEL_PER_CALL + FUEL_PER_BYTE * parsed as u64;
         let fuel = self.store.get_fuel().map_err(failure)?;
         self.store.set_fuel(FUEL_MAX.min(fuel + earned)).map_err(failure)?;
         let length =

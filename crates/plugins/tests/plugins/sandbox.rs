@@ -153,6 +153,16 @@ fn protocols_are_named_and_can_be_replaced_on_open_connections() {
 }
 
 #[test]
+fn tiny_frames_cannot_multiply_the_fuel_of_a_plugin() {
+    let installed = Installed::new(vec![load(&protocol("a", ""))]);
+    let mut connection = Connection::tcp();
+    assert_eq!(connection.client([0xfe; 4 * 64]).rows().len(), 64);
+    assert_eq!(connection.client([0xfe; 1600]).rows().len(), 64 + 100, "of 400 frames");
+    assert_eq!(connection.client([0xfe; 4]).rows().len(), 1, "the next segment is parsed");
+    installed.check_running();
+}
+
+#[test]
 fn a_failing_protocol_leaves_its_connections_to_the_others() {
     let too_many = module(&source(PROTOCOL, &records(&[(tag::ONE_WAY, &[][..], &[][..]); 17]), ""));
     for (module, reason) in [(protocol("a", "(loop (br 0))"), "out of fuel"), (too_many, "too many messages")]

@@ -38,6 +38,9 @@ pub(crate) trait Codec: Send + 'static {
     /// is no frame, or `None` if more bytes are needed.
     fn measure(&self, probe: Probe<'_>) -> Option<Step>;
 
+    /// Announces a segment, before any of its frames.
+    fn start_segment(&mut self, _segment: &Segment<'_>) {}
+
     /// Parses a frame. Returns `None` if it ends too early, in which case nothing more is read from it.
     fn frame(&mut self, config: &Config, frame: &Frame<'_>, out: &mut Vec<Message>) -> Option<()>;
 
@@ -203,6 +206,7 @@ impl<C: Codec> Parser for Framed<C> {
         if self.codec.is_withdrawn() {
             return Progress::DetectAgain;
         }
+        self.codec.start_segment(segment);
         let from_client = segment.direction == Direction::ToServer;
         let side = segment.direction as usize;
         let is_gap = self.sides[side].0.any_gap(segment);

@@ -17,6 +17,11 @@ use crate::{Config, Direction, Segment, Text, Transport};
 /// A timeout is the only sign that a datagram was lost. This is as long as for DNS.
 const DATAGRAM_TIMEOUT_US: u64 = 15_000_000;
 
+/// Each call earns a plugin fuel, so the number of frames must be bounded by the traffic. A segment may have
+/// this many, and one more for each [`BYTES_PER_FRAME_MIN`]. The rest of it is reported as lost.
+const FRAMES_PER_SEGMENT: usize = 64;
+const BYTES_PER_FRAME_MIN: usize = 16;
+
 /// Tries the protocol plugins in order. A definite match wins over a request for more bytes.
 pub(crate) fn recognize(
     input: DetectionInput<'_>,
@@ -58,6 +63,8 @@ struct PluginCodec {
     state: Box<[u8]>,
     /// Whether bytes were lost since the last frame, from the server and from the client.
     is_after_loss: [bool; 2],
+    /// How many more frames the current segment may have.
+    frames_left: usize,
 }
 
 impl PluginCodec {
@@ -68,7 +75,8 @@ impl PluginCodec {
             metaflow_plugin_sdk::Pairing::Order => Pairing::Order,
         };
         let (head_max, state) = (framing.head_bytes, vec![0; framing.state_bytes].into());
-        Self { plugin: Arc::clone(plugin), pairing, head_max, state, is_after_loss: [false; 2] }
+        let (plugin, frames_left) = (Arc::clone(plugin), FRAMES_PER_SEGMENT);
+        Self { plugin, pairing, head_max, state, is_after_loss: [false; 2], frames_left }
     }
 
     fn head<'a>(&self, bytes: &'a [u8]) -> &'a [u8] {
@@ -89,6 +97,9 @@ impl Codec for PluginCodec {
         if bytes.is_empty() {
             return None;
         }
+        if self.frames_left == 0 {
+            return Some(Step::Lost);
+        }
         let flags = bit(flag::FROM_CLIENT, from_client) | (scrutiny as u8) << flag::SCRUTINY_SHIFT;
         let bytes = self.head(bytes);
         let step =
@@ -96,7 +107,12 @@ impl Codec for PluginCodec {
         step.unwrap_or(Some(Step::Lost))
     }
 
+    fn start_segment(&mut self, segment: &Segment<'_>) {
+        self.frames_left = FRAMES_PER_SEGMENT + segment.payload.len() / BYTES_PER_FRAME_MIN;
+    }
+
     fn frame(&mut self, config: &Config, frame: &Frame<'_>, out: &mut Vec<Message>) -> Option<()> {
+        self.frames_left = self.frames_left.saturating_sub(1);
         let is_after_loss = std::mem::take(&mut self.is_after_loss[usize::from(frame.from_client)]);
         let flags = bit(flag::FROM_CLIENT, frame.from_client)
             | bit(flag::WHOLE, frame.is_whole())
@@ -142,6 +158,7 @@ impl Parser for Datagrams {
         if self.0.is_withdrawn() {
             return Progress::DetectAgain;
         }
+        self.0.start_segment(segment);
         let from_client = segment.direction == Direction::ToServer;
         let (mut bytes, time) = (segment.payload, segment.timestamp);
         while !bytes.is_empty() {
