@@ -15,12 +15,16 @@ unpack_packages() (
     for package in *.deb; do dpkg --extract "$package" ../root && rm "$package" || return; done
 )
 
-unpack_peer() {
+install_peer_clients() {
     local list=$FIELD/peers/requirements.txt
     if ! cmp -s "$list" "$PEERS/python/installed.txt"; then
         PATH=/usr/bin:$PATH logged "fetch the protocol clients" pip_install "$PEERS/python" "$list"
         cp "$list" "$PEERS/python/installed.txt"
     fi
+}
+
+unpack_peer() {
+    install_peer_clients
     if [ "$(cat "$PEERS/$PEER.unpacked" 2>/dev/null)" != "${PACKAGES[*]}" ]; then
         logged "unpack ${PACKAGES[*]}" unpack_packages "${PACKAGES[@]}"
         echo "${PACKAGES[*]}" >"$PEERS/$PEER.unpacked"

@@ -205,6 +205,18 @@ def thrift_server(port):
     TThreadedServer(Shop.Processor(Handler()), listener, *factories).serve()
 
 
+def dubbo(port=28209):
+    program = ["node", Path(__file__).with_name("dubbo.js")]
+
+    def client(_):
+        lines = subprocess.check_output([*program, "consumer", str(port)], text=True).splitlines()
+        calls = (line.split() for line in lines if line.startswith("call "))
+        outcomes.extend((method, is_error == "1") for _, method, is_error in calls)
+
+    with server(port, *program, "provider", port):
+        concurrently(client)
+
+
 def kafka():
     from confluent_kafka import Consumer, Producer, TopicPartition
 

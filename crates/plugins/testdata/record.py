@@ -5,6 +5,7 @@ Run as root, with tcpdump and these installed:
 
     pip install pyzmq someip
     npm install @tars/rpc @tars/stream sofa-rpc-node    # and set NODE_PATH
+    apt install libactivemq-java                        # and set CLASSPATH
 """
 
 import http.client
@@ -82,11 +83,15 @@ def someip():
         exchange(client, server, SMALL)
 
 
-def with_node(name):
-    """Runs peers.js, which prints the method and outcome of each call."""
+def with_program(name, *command):
+    """Runs a program that prints the method and outcome of each call."""
     with peers.capture(name, PORT):
-        output = subprocess.check_output(["node", HERE / "peers.js", name, str(PORT)], text=True, timeout=120)
+        output = subprocess.check_output([*command, str(PORT)], text=True, timeout=120)
         ledger.update(tuple(line.split()[1:]) for line in output.splitlines() if line.startswith("call "))
+
+
+def openwire():
+    with_program("openwire", "java", HERE / "OpenWire.java")
 
 
 def orders():
@@ -112,4 +117,7 @@ def orders():
 
 if __name__ == "__main__":
     for name in sys.argv[1:]:
-        with_node(name) if name in ("sofarpc", "tars") else globals()[name]()
+        if name in ("sofarpc", "tars"):
+            with_program(name, "node", HERE / "peers.js", name)
+        else:
+            globals()[name]()

@@ -1,0 +1,8 @@
+# shellcheck shell=bash
+# The calls and errors of a dubbo-js provider equal those of its concurrent consumers.
+
+PEER=dubbo PROTOCOL=Dubbo
+# shellcheck source=/dev/null
+. "$FIELD/peers/common.sh"
+
+prepare() { install_peer_clients && in_npm_package cluster-tests/field/peers true; }
