@@ -4,6 +4,7 @@
 use std::collections::BTreeMap;
 
 use metaflow_actors::store::StoredSeries;
+use metaflow_schema::native_histogram::{Bucket, NativeHistogram};
 use metaflow_schema::{ColumnData, Rows, enums::LogLevel, tables::telemetry::STALE_MARKER_BITS};
 use ring::digest::{SHA256, digest};
 
@@ -15,6 +16,8 @@ pub(super) const TRACE_ID_BYTES: usize = 16;
 pub(super) const SPAN_ID_BYTES: usize = 8;
 const CUMULATIVE: i64 = 2;
 const NO_RECORDED_VALUE: i64 = 1;
+/// OTLP also lists the empty buckets between others. SDKs use 160 by default.
+const BUCKETS_MAX: u32 = 16_384;
 
 pub(super) type Attributes<'a> = BTreeMap<&'a str, &'a str>;
 
@@ -74,6 +77,7 @@ pub(super) fn series(series: &StoredSeries, tags: &[Tag<'_>]) -> EncodedSeries {
     let mut labels: Attributes<'_> = sender.into_iter().chain(own).collect();
     EncodedSeries {
         resource: resource(tags, &mut labels),
+        histogram_labels: Message::build(|out| attributes(out, 1, labels.clone())),
         labels: Message::build(|out| attributes(out, 7, labels)),
         metric: Message::build(|out| {
             out.bytes(1, &series.metric);
@@ -101,6 +105,49 @@ pub(super) fn sample(series: &EncodedSeries, time_ms: i64, value: f64) -> Messag
             data.varint(2, CUMULATIVE);
             data.varint(3, true.into());
         }
+    });
+    metric
+}
+
+/// Whether an `ExponentialHistogram` can represent it.
+pub(super) fn is_exponential(it: &NativeHistogram) -> bool {
+    let fits = |buckets: &[Bucket]| {
+        let range = buckets.first().zip(buckets.last());
+        range.is_none_or(|(first, last)| last.0.abs_diff(first.0) < BUCKETS_MAX)
+            && buckets.iter().all(|(_, count)| count.fract() == 0.0)
+    };
+    !it.is_custom() && !it.is_gauge && fits(&it.positive) && fits(&it.negative)
+}
+
+/// A `Metric` with one data point, for a histogram that [`is_exponential`].
+pub(super) fn histogram(series: &EncodedSeries, time_ms: i64, it: &NativeHistogram) -> Message {
+    let point = |out: &mut Message| {
+        out.extend(&series.histogram_labels);
+        out.fixed(3, time_ms.cast_unsigned().saturating_mul(1_000_000));
+        out.fixed(4, it.count as u64);
+        out.fixed(5, it.sum.to_bits());
+        out.zigzag(6, it.schema.into());
+        out.fixed(7, it.zero_count as u64);
+        for (field, buckets) in [(8, &it.positive), (9, &it.negative)] {
+            let Some(&(first, _)) = buckets.first() else { continue };
+            let (mut counts, mut previous) = (Vec::new(), first);
+            for &(index, count) in buckets {
+                counts.extend((1..index.abs_diff(previous)).map(|_| 0));
+                prost::encoding::encode_varint(count as u64, &mut counts);
+                previous = index;
+            }
+            out.nested(field, |side| {
+                // An index names the upper bound in Prometheus, and the lower one in OTLP.
+                side.zigzag(1, i64::from(first) - 1);
+                side.bytes(2, counts);
+            });
+        }
+        out.fixed(14, it.zero_threshold.to_bits());
+    };
+    let mut metric = series.metric.clone();
+    metric.nested(10, |data| {
+        data.nested(1, point);
+        data.varint(2, CUMULATIVE);
     });
     metric
 }

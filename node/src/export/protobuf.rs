@@ -29,6 +29,11 @@ impl Message {
         encode_varint(value.cast_unsigned(), &mut self.0);
     }
 
+    /// An `sint32` or `sint64`.
+    pub(super) fn zigzag(&mut self, field: u32, value: i64) {
+        self.varint(field, (value << 1) ^ (value >> 63));
+    }
+
     /// A `fixed64`, or the bits of a `double`.
     pub(super) fn fixed(&mut self, field: u32, value: u64) {
         encode_key(field, WireType::SixtyFourBit, &mut self.0);

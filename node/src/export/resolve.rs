@@ -38,6 +38,8 @@ pub(super) struct EncodedSeries {
     /// Only for OTLP, like the fields below.
     pub(super) resource: Message,
     pub(super) metric: Message,
+    /// The labels again, under the field number that they have in an exponential histogram.
+    pub(super) histogram_labels: Message,
     pub(super) is_counter: bool,
 }
 
@@ -120,7 +122,8 @@ impl Resolver {
 
     fn cache(&mut self, id: u64, encoded: EncodedSeries) {
         let bytes = |it: &EncodedSeries| {
-            let parts = [&it.labels, &it.resource, &it.metric].map(|part| part.0.capacity());
+            let parts =
+                [&it.labels, &it.resource, &it.metric, &it.histogram_labels].map(|part| part.0.capacity());
             size_of::<CachedSeries>() + parts.iter().sum::<usize>()
         };
         let before = self.series.remove(&id);

@@ -21,7 +21,7 @@ pub(crate) enum Loss {
     Rejected,
     /// They are samples whose series was not found.
     UnknownSeries,
-    /// They are native histograms.
+    /// They are native histograms that OTLP cannot represent.
     Unsupported,
 }
 

@@ -3,6 +3,7 @@
 use std::{collections::HashMap, sync::Arc, time::Duration};
 
 use metaflow_actors::writer::sinks::Signal;
+use metaflow_schema::native_histogram::NativeHistogram;
 use metaflow_schema::{ColumnData, Rows, tables::telemetry::HISTOGRAM_MARKER_BITS};
 use tokio::{sync::mpsc, time::Instant};
 
@@ -33,10 +34,12 @@ pub(super) struct Worker {
 }
 
 #[derive(Clone, Copy)]
-struct Sample {
+struct Sample<'a> {
     time_ms: i64,
     series_id: u64,
     value: f64,
+    /// If there is one, `value` is only a marker.
+    histogram: Option<&'a NativeHistogram>,
 }
 
 impl Worker {
@@ -72,18 +75,24 @@ impl Worker {
         else {
             return self.status.lose(Loss::UnknownSeries, rows.len(), "the samples have unexpected columns");
         };
-        let sample = |at: usize| Sample { time_ms: times[at], series_id: ids[at], value: values[at] };
-        let mut samples: Vec<Sample> = (0..rows.len()).map(sample).collect();
-        samples.retain(|sample| sample.value.to_bits() != HISTOGRAM_MARKER_BITS);
-        if samples.len() < rows.len() {
-            self.status.lose(
-                Loss::Unsupported,
-                rows.len() - samples.len(),
-                "native histograms are not exported",
-            );
-        }
+        let is_histogram = |at: &usize| values[*at].to_bits() == HISTOGRAM_MARKER_BITS;
+        let parse = |at| Some((at, NativeHistogram::parse(Row(rows, at).text("native_histogram"))?));
+        let histograms: HashMap<_, _> = (0..rows.len())
+            .filter(is_histogram)
+            .filter_map(parse)
+            .filter(|(_, it)| self.protocol == ExportProtocol::RemoteWrite || otlp::is_exponential(it))
+            .collect();
+        let sample = |at: usize| {
+            let histogram = histograms.get(&at);
+            let sample = Sample { time_ms: times[at], series_id: ids[at], value: values[at], histogram };
+            (histogram.is_some() || !is_histogram(&at)).then_some(sample)
+        };
+        let mut samples: Vec<Sample<'_>> = (0..rows.len()).filter_map(sample).collect();
+        let cause =
+            "OTLP has no native histograms that are gauges, or have custom bounds or fractional counts";
+        self.status.lose(Loss::Unsupported, rows.len() - samples.len(), cause);
         samples.sort_by_key(|sample| (sample.series_id, sample.time_ms));
-        let by_series: Vec<&[Sample]> =
+        let by_series: Vec<&[Sample<'_>]> =
             samples.chunk_by(|one, other| one.series_id == other.series_id).collect();
         for some in by_series.chunks(SERIES_MAX) {
             self.export_series(some, since).await;
@@ -91,7 +100,7 @@ impl Worker {
     }
 
     /// Exports the samples of some series, each in the order of their times.
-    async fn export_series(&mut self, by_series: &[&[Sample]], since: Instant) {
+    async fn export_series(&mut self, by_series: &[&[Sample<'_>]], since: Instant) {
         let (ids, samples): (Vec<u64>, _) =
             (by_series.iter().map(|it| it[0].series_id).collect(), by_series.concat());
         let first = samples.iter().filter_map(|it| u32::try_from(it.time_ms / 1_000).ok()).min().unwrap_or(0);
@@ -122,15 +131,23 @@ impl Worker {
         }
     }
 
-    async fn send_samples(&self, samples: &[Sample]) {
+    async fn send_samples(&self, samples: &[Sample<'_>]) {
         let (mut plain, mut by_resource, mut count) = (Message::default(), otlp::Request::default(), 0);
-        for (at, &Sample { time_ms, series_id, value }) in samples.iter().enumerate() {
+        for (at, &Sample { time_ms, series_id, value, histogram }) in samples.iter().enumerate() {
             let series = &self.resolver.series[&series_id].encoded;
-            match self.protocol {
-                ExportProtocol::Otlp => {
-                    by_resource.add(&series.resource, &otlp::sample(series, time_ms, value))
+            match (self.protocol, histogram) {
+                (ExportProtocol::Otlp, None) => {
+                    by_resource.add(&series.resource, &otlp::sample(series, time_ms, value));
                 }
-                ExportProtocol::RemoteWrite => remote_write::sample(&mut plain, series, time_ms, value),
+                (ExportProtocol::Otlp, Some(it)) => {
+                    by_resource.add(&series.resource, &otlp::histogram(series, time_ms, it));
+                }
+                (ExportProtocol::RemoteWrite, None) => {
+                    remote_write::sample(&mut plain, series, time_ms, value)
+                }
+                (ExportProtocol::RemoteWrite, Some(it)) => {
+                    remote_write::histogram(&mut plain, series, time_ms, it)
+                }
             }
             count += 1;
             if plain.0.len() + by_resource.bytes >= REQUEST_BYTES || at + 1 == samples.len() {

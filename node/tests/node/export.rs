@@ -39,6 +39,19 @@ async fn send_rows(node: &Node, second: u64) {
     acks_until(&mut acks, |ack| covers(&ack.committed, 1)).await;
 }
 
+/// Its buckets have gaps, and lie on both sides of zero.
+async fn send_histogram(node: &Node, second: u64) {
+    let point = json!({
+        "timeUnixNano": format!("{second}000000000"), "count": 310, "sum": 11.5, "scale": -1, "zeroCount": 1,
+        "positive": { "offset": -2, "bucketCounts": [2, 0, 0, 300, 4] }, "negative": { "bucketCounts": [3] },
+        "attributes": [{ "key": "path", "value": { "stringValue": "/a" } }],
+    });
+    let histogram = json!({ "aggregationTemporality": 2, "dataPoints": [point] });
+    let metrics = json!([{ "name": "size", "exponentialHistogram": histogram }]);
+    let request = json!({ "resourceMetrics": [{ "scopeMetrics": [{ "metrics": metrics }] }] });
+    assert_eq!(node.push("/v1/metrics", request).await.0, 200);
+}
+
 #[tokio::test]
 async fn rows_reach_a_back_end_with_their_tags_while_another_one_is_dead() {
     let (dir, other_dir) = (tempfile::tempdir().unwrap(), tempfile::tempdir().unwrap());
@@ -62,6 +75,7 @@ async fn rows_reach_a_back_end_with_their_tags_while_another_one_is_dead() {
     let samples = [(second, 2.5_f64.to_bits()), (second - 1, 1.5_f64.to_bits())];
     assert_eq!(remote_write(&node, &labels, &samples).await, 204);
     send_rows(&node, second).await;
+    send_histogram(&node, second).await;
 
     // The back end starts late, and gets everything.
     wait_for_metric(&node, "metaflow_exporter_retries_total{exporter=\"prometheus\"}", |it| it > 0.0).await;
@@ -71,6 +85,9 @@ async fn rows_reach_a_back_end_with_their_tags_while_another_one_is_dead() {
     let expected =
         json!([["", "", host, "redis-server", "carried", 4], [host, "redis-server", "", "", "carried", 4]]);
     other.expect_rows(sql, expected).await;
+    let sql = "SELECT label.path, native_histogram FROM samples WHERE metric = 'size'";
+    let histogram = json!(["/a", "-1;310.0;11.5;0.0;1.0;-1:2.0 2:300.0 3:4.0;1:3.0;;"]);
+    other.expect_rows(sql, json!([histogram, histogram])).await;
     let sql = "SELECT app_service, attribute.host.name, severity, trace_id FROM logs WHERE body = 'oom'";
     other.expect_rows(sql, json!([["redis-server", host, 17, TRACE_ID]])).await;
     let sql = format!(
@@ -106,5 +123,5 @@ async fn rows_reach_a_back_end_with_their_tags_while_another_one_is_dead() {
         check.contains(&format!("dead has sent 0 rows and dropped {dropped}; its queue is full")),
         "{check}"
     );
-    assert!(check.contains("prometheus has sent 2 rows and dropped 0"), "{check}");
+    assert!(check.contains("prometheus has sent 3 rows and dropped 0"), "{check}");
 }

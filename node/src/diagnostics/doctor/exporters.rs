@@ -23,7 +23,7 @@ pub(super) fn check(status: &Status, now_seconds: u32) -> Check {
                 Loss::QueueFull => format!("make the back end faster, or raise exporters.{name}.queue_size"),
                 Loss::Rejected => "check the exporter's URL and token, and the back end's log".to_owned(),
                 Loss::UnknownSeries => "check this node's log for failed inserts into series".to_owned(),
-                Loss::Unsupported => "send histograms with explicit buckets".to_owned(),
+                Loss::Unsupported => "export metrics by remote write".to_owned(),
             };
             Check::warn(NAME, format!("{found}, most recently because: {cause}"), advice)
         }
