@@ -116,5 +116,15 @@ async fn telemetry_is_tagged_and_survives_an_absent_node_and_a_killed_agent_as_r
     expect_rows(&node, dir, sql, json!([[host, "curl", 3]])).await?;
     let sql = "SELECT Max(value) FROM samples WHERE metric = 'metaflow_agent_receiver_items_total' \
                AND label.protocol = 'syslog'";
-    expect_rows(&node, dir, sql, json!([[2]])).await
+    expect_rows(&node, dir, sql, json!([[2]])).await?;
+
+    wait_for("doctor to name the sender of a rejected line", TEST_TIMEOUT, async || {
+        curl(port, "/write", "accept: */*", "queue depth=5\nqueue depth=").await?;
+        let mut doctor = Command::new(binary("metaflow"));
+        let report =
+            String::from_utf8(doctor.args(["doctor", "--url", &node.http_url()]).output().await?.stdout)?;
+        ensure!(report.contains(&format!("on {host}: influx from curl")), "{report}");
+        Ok(())
+    })
+    .await
 }

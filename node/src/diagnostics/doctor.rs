@@ -61,6 +61,7 @@ pub(super) async fn run_checks(
         checks.extend(agents::fleet(fleet, has_dead_nodes).await);
         checks.extend(agents::faults(controller).await);
         checks.extend(agents::spools(controller).await);
+        checks.extend(agents::receivers(controller).await);
         checks.extend(agents::sources(controller).await.unwrap_or_default());
     }
     findings(checks)

@@ -97,6 +97,22 @@ pub(super) async fn spools(controller: &Controller) -> Option<Check> {
     })
 }
 
+/// Agents whose receivers are rejecting items. Their latest error names the sender.
+pub(super) async fn receivers(controller: &Controller) -> Option<Check> {
+    let mut agents = controller.agents().await.ok()?;
+    agents.retain(|agent| {
+        !agent.recent_loss.is_empty()
+            && agent.losses.iter().any(|loss| loss.0 == "telemetry_rejected" && loss.1 > 0)
+    });
+    let hosts: Vec<String> = agents.iter().map(|agent| agent.host.clone()).collect();
+    let AgentSummary { host, last_error, .. } = agents.first()?;
+    Some(Check::warn(
+        "agent receivers",
+        format!("{} rejected telemetry; on {host}: {last_error}", format_hosts(&hosts)),
+        "read the responses in the senders' logs; `metaflow ctl agent show HOST` names each agent's sender",
+    ))
+}
+
 /// Checks the discovery providers that this node is responsible for.
 pub(super) async fn sources(controller: &Controller) -> Option<Vec<Check>> {
     let sources = controller.sources().await.ok()?;
