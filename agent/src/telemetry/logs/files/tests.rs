@@ -106,6 +106,18 @@ fn no_line_is_lost_or_repeated_by_a_rotation_or_a_restart() {
 }
 
 #[test]
+fn a_truncated_file_is_not_continued_in_that_of_another_owner_as_root() {
+    let mut it = Fixture::new("*.log", "");
+    let mut files = it.start();
+    it.append("app.log", "guessed\n");
+    assert_eq!(it.read(&mut files, 5), ["guessed"]);
+    it.append("app.log.1", "guessed\nsecret\n");
+    std::os::unix::fs::chown(it.path("app.log.1"), Some(12_345), None).unwrap();
+    fs::write(it.path("app.log"), "new\n").unwrap();
+    assert_eq!(it.read(&mut files, 5), ["new"]);
+}
+
+#[test]
 fn a_position_stays_until_its_records_are_durable() {
     let mut it = Fixture::new("*.log", "record_start = ['^\\S']");
     let mut files = it.start();
