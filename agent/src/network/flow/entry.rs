@@ -44,6 +44,8 @@ pub(super) struct Flow {
     pub(super) server_sequence: Sequence,
     pub(super) latencies: LatencyTracker,
     pub(super) syn_seq: Option<u32>,
+    /// Bytes of data in the SYN (TCP Fast Open), which may be acknowledged with it.
+    pub(super) syn_data: u16,
     pub(super) synack_seq: Option<u32>,
     /// The current second (Unix time) and its activity.
     pub(super) second: u64,
@@ -139,6 +141,7 @@ impl Flow {
             server_sequence: Sequence::default(),
             latencies: LatencyTracker::default(),
             syn_seq: None,
+            syn_data: 0,
             synack_seq: None,
             second: 0,
             second_open: false,

@@ -25,6 +25,9 @@ impl Flow {
             }
             self.roles_certain = true;
         }
+        if tcp.flags & (SYN | ACK) == SYN {
+            self.syn_data = self.syn_data.max(u16::try_from(packet.payload_length).unwrap_or(u16::MAX));
+        }
         self.last_seen = self.last_seen.max(packet.timestamp);
         let verdict = self.observe(packet, tcp, direction);
         let traffic = self.count(packet, direction);
@@ -80,10 +83,8 @@ impl Flow {
     }
 
     fn acknowledges_syn(&self, tcp: &Tcp) -> bool {
-        /// A SYN can carry data (TCP Fast Open), which is acknowledged with it.
-        const DATA_MAX: i32 = 1 << 16;
         let Some(seq) = self.syn_seq else { return true };
-        tcp.flags & ACK != 0 && (1..DATA_MAX).contains(&ahead(tcp.ack, seq))
+        tcp.flags & ACK != 0 && (1..=1 + i32::from(self.syn_data)).contains(&ahead(tcp.ack, seq))
     }
 
     pub(super) fn udp(&mut self, packet: &Packet<'_>, from_low: bool) {

@@ -127,7 +127,12 @@ pub(crate) fn endpoint(target: &[u8]) -> Cow<'_, [u8]> {
             out.extend_from_slice(MARK.as_bytes());
             return Cow::Owned(out);
         }
-        let kind = Kind::of(&path[start..end], digits);
+        let kind = match Kind::of(&path[start..end], digits) {
+            Kind::Plain | Kind::Numbered if digits > 0 && has_delimited_number(&path[start..end]) => {
+                Kind::Delimited
+            }
+            kind => kind,
+        };
         if kind != Kind::Plain {
             if out.is_empty() {
                 out = Vec::with_capacity(path.len());
@@ -193,6 +198,8 @@ enum Kind {
     Plain,
     /// A name that contains a long number.
     Numbered,
+    /// A name in a path that contains a number between delimiters, such as `order-17`.
+    Delimited,
     /// Varies from request to request.
     Id,
 }
@@ -216,7 +223,7 @@ impl Kind {
     fn push(self, out: &mut String, segment: &str) {
         match self {
             Kind::Plain => out.push_str(segment),
-            Kind::Numbered => push_without_numbers(out, segment),
+            Kind::Numbered | Kind::Delimited => push_without_numbers(out, segment, self == Kind::Delimited),
             Kind::Id => out.push_str(MARK),
         }
     }
@@ -224,7 +231,7 @@ impl Kind {
     fn push_bytes(self, out: &mut Vec<u8>, segment: &[u8]) {
         match self {
             Kind::Id => out.extend_from_slice(MARK.as_bytes()),
-            Kind::Plain | Kind::Numbered => {
+            Kind::Plain | Kind::Numbered | Kind::Delimited => {
                 let mut name = String::new();
                 self.push(&mut name, &String::from_utf8_lossy(segment));
                 out.extend_from_slice(name.as_bytes());
@@ -245,14 +252,32 @@ fn is_id(bytes: &[u8], digits: usize) -> bool {
     }
 }
 
-/// Appends a name with its long numbers replaced.
-fn push_without_numbers(out: &mut String, segment: &str) {
+/// Whether a number starts here that stands alone, as in `order-17` and `17.json`. Numbers that are part of a
+/// word (`oauth2`, `2fa`) or of a version (`2.0`) do not.
+fn is_delimited_number(bytes: &[u8], at: usize) -> bool {
+    if !matches!(bytes[..at], [] | [.., b'-' | b'_']) {
+        return false;
+    }
+    let digits = bytes[at..].iter().take_while(|byte| byte.is_ascii_digit()).count();
+    match bytes[at + digits..] {
+        [] | [b'-' | b'_', ..] => digits > 0,
+        [b'.', next, ..] => digits > 0 && !next.is_ascii_digit(),
+        _ => false,
+    }
+}
+
+fn has_delimited_number(bytes: &[u8]) -> bool {
+    (0..bytes.len()).any(|at| is_delimited_number(bytes, at))
+}
+
+/// Appends a name with its long numbers replaced, and optionally also the delimited ones.
+fn push_without_numbers(out: &mut String, segment: &str, also_delimited: bool) {
     let bytes = segment.as_bytes();
     let mut plain = 0;
     let mut at = 0;
     while at < bytes.len() {
         let digits = bytes[at..].iter().take_while(|byte| byte.is_ascii_digit()).count();
-        if digits >= DIGITS_MIN {
+        if digits >= DIGITS_MIN || (also_delimited && is_delimited_number(bytes, at)) {
             out.push_str(&segment[plain..at]);
             out.push_str(MARK);
             plain = at + digits;
@@ -297,6 +322,8 @@ mod tests {
         check("/blob/feedfacedeadbeefcafe", "/blob/*");
         check("/facade/decade", "/facade/decade");
         check("/item-20231201.json", "/item-*.json");
+        check("/order-17/user_4_avatar/9.json/7-red-shoes", "/order-*/user_*_avatar/*.json/*-red-shoes");
+        check("/oauth2/2fa/2.0/jquery-3.7.js/v1-beta2", "/oauth2/2fa/2.0/jquery-3.7.js/v1-beta2");
         check("http://host:80/a/1?x", "/a/*");
         check("http://host", "/");
         check("/a/b/c/d/e/f/g/h/i/j/k", "/a/b/c/d/e/f/g/h/*");

@@ -14,6 +14,10 @@ fn reply_for_earlier_connection_indicates_port_reuse() {
     assert_close_type(&refused[..2], CloseType::ClientPortReuse);
     assert_close_type(&refused, CloseType::ClientPortReuse);
     assert_close_type(&[up(0, SYN, 100, 0, 0), down(300, RST, 90_000_777, 0, 0)], CloseType::ClientPortReuse);
+    // The earlier connection ended just beyond the new sequence number. Only data in the SYN explains that.
+    let near = down(300, RST | ACK, 0, 601, 0);
+    assert_close_type(&[up(0, SYN, 100, 0, 0), near], CloseType::ClientPortReuse);
+    assert_close_type(&[up(0, SYN, 100, 0, 500), near], CloseType::ServerReset);
     // This RST acknowledges the SYN.
     assert_close_type(&[up(0, SYN, 100, 0, 0), down(300, RST | ACK, 0, 101, 0)], CloseType::ServerReset);
     // The client retries and is accepted.

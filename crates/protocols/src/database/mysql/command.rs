@@ -34,7 +34,8 @@ pub(super) struct Commands {
     /// The database that the client last requested, until the server responds.
     pending_database: Option<String>,
     awaited: ExpectedReply,
-    /// SQL and endpoint of a statement being prepared, whose ID the server has not sent yet.
+    /// SQL and endpoint of the statement that was prepared last. It outlives the response, because a server
+    /// may respond before it reads an execution that was sent along.
     preparing: Option<(String, String)>,
     statements: Statements<u32>,
 }
@@ -74,8 +75,8 @@ impl Commands {
 
     /// Records the server's ID for the most recently prepared statement.
     pub(super) fn prepared(&mut self, number: u32, parameters: u16) {
-        if let Some((text, endpoint)) = self.preparing.take() {
-            self.statements.insert(number, Statement::new(&text, &endpoint, parameters).as_ref());
+        if let Some((text, endpoint)) = &self.preparing {
+            self.statements.insert(number, Statement::new(text, endpoint, parameters).as_ref());
         }
     }
 

@@ -4,6 +4,7 @@ use miniz_oxide::inflate::core::inflate_flags::{
     TINFL_FLAG_HAS_MORE_INPUT, TINFL_FLAG_PARSE_ZLIB_HEADER, TINFL_FLAG_USING_NON_WRAPPING_OUTPUT_BUF,
 };
 use miniz_oxide::inflate::core::{DecompressorOxide, decompress};
+use zstd::stream::raw::{DParameter, Decoder, Operation as _};
 
 use crate::database::sql::STATEMENT_MAX;
 use crate::parser::Recognition;
@@ -15,6 +16,9 @@ const HEADER: usize = 4;
 const COMPRESSED_HEADER: usize = 7;
 /// Maximum number of bytes to decompress from a body; enough for a statement or an error message.
 const DECOMPRESSED_MAX: usize = STATEMENT_MAX;
+const ZSTD_MAGIC: [u8; 4] = [0x28, 0xb5, 0x2f, 0xfd];
+/// A frame holds at most 16 MiB, so it needs no larger window.
+const ZSTD_WINDOW_BITS: u32 = 24;
 
 /// A packet, possibly only partially captured.
 #[derive(Debug, Clone, Copy)]
@@ -35,9 +39,18 @@ impl Frame<'_> {
     }
 }
 
-/// Decompresses the start of a frame's body. Returns nothing if it is not valid zlib data.
+/// Decompresses the start of a frame's body. Returns nothing if it is not valid zlib or Zstandard data.
 pub(super) fn decompress_prefix(body: &[u8]) -> Vec<u8> {
     let mut start = vec![0; DECOMPRESSED_MAX];
+    if body.starts_with(&ZSTD_MAGIC) {
+        // Only complete blocks yield output.
+        let status = Decoder::new().and_then(|mut decoder| {
+            decoder.set_parameter(DParameter::WindowLogMax(ZSTD_WINDOW_BITS))?;
+            decoder.run_on_buffers(body, &mut start)
+        });
+        start.truncate(status.map_or(0, |status| status.bytes_written));
+        return start;
+    }
     let mut state = Box::<DecompressorOxide>::default();
     let flags =
         TINFL_FLAG_PARSE_ZLIB_HEADER | TINFL_FLAG_HAS_MORE_INPUT | TINFL_FLAG_USING_NON_WRAPPING_OUTPUT_BUF;

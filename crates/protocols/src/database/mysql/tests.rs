@@ -240,6 +240,35 @@ fn compressed_statements_and_errors_are_read() {
 }
 
 #[test]
+fn zstandard_statements_are_read() {
+    let statement = query(&format!("select a from t where b in ({}'x')", "?,".repeat(60)));
+    let body = zstd::bulk::compress(&statement, 3).unwrap();
+    let request = [&[body.len() as u8, 0, 0, 0, statement.len() as u8, 0, 0][..], &body].concat();
+    let mut connection = connection();
+    connection.client(1, framed(0, &query("select 1"))).server(2, framed(1, &reply(&[OK])));
+    connection.client(3, request).server(4, framed(1, &reply(&[OK]))).finish();
+    assert_eq!(connection.sessions[1].texts.endpoint(), "SELECT t");
+}
+
+#[test]
+fn execution_sent_with_its_preparation_is_named_in_either_order() {
+    let prepare = (ToServer, packet(0, b"\x16delete from t"));
+    let execute = (ToServer, packet(0, b"\x17\xff\xff\xff\xff\0\x01\0\0\0"));
+    let prepared = (ToClient, reply(&[&[0, 7, 0, 0, 0, 0, 0, 0, 0, 0, 0, 0]]));
+    let done = (ToClient, reply(&[OK]));
+    // The client's order, and that of a server that reads one command at a time.
+    for turns in [[&prepare, &execute, &prepared, &done], [&prepare, &prepared, &execute, &done]] {
+        let mut connection = connection();
+        for (time, (direction, payload)) in turns.into_iter().enumerate() {
+            connection.send(*direction, time as u64, payload, payload.len());
+        }
+        connection.finish();
+        let endpoints: Vec<_> = connection.sessions.iter().map(|session| session.texts.endpoint()).collect();
+        assert_eq!(endpoints, ["DELETE t"; 2]);
+    }
+}
+
+#[test]
 fn truncated_statement_keeps_its_captured_part() {
     let statement = query(&format!("select a from t where b in ({}1)", "1,".repeat(5000)));
     let mut connection = connection();
