@@ -160,16 +160,20 @@ pub(super) struct ApplicationValue {
     checksum: u32,
     rrt: LatencyStats,
     rrt_histogram: Histogram,
+    ttlb: LatencyStats,
 }
 
 impl ApplicationValue {
     pub(super) fn from_session(session: &RequestRecord) -> Self {
         let is = |status: ResponseStatus| u32::from(session.status == status);
-        let rrt = session.response_duration.map_or_else(LatencyStats::default, |duration| LatencyStats {
-            sum: duration,
-            count: 1,
-            max: u32::try_from(duration).unwrap_or(u32::MAX),
-        });
+        let single = |duration: Option<u64>| {
+            duration.map_or_else(LatencyStats::default, |duration| LatencyStats {
+                sum: duration,
+                count: 1,
+                max: u32::try_from(duration).unwrap_or(u32::MAX),
+            })
+        };
+        let rrt = single(session.response_duration);
         Self {
             request: (session.l7_type != L7Type::Response).into(),
             response: (session.l7_type != L7Type::Request).into(),
@@ -180,6 +184,7 @@ impl ApplicationValue {
             checksum: hash(session.sequence().wrapping_add(session.request_id as u32)),
             rrt_histogram: histogram(&rrt),
             rrt,
+            ttlb: single(session.time_to_last_byte()),
         }
     }
 
@@ -214,6 +219,8 @@ impl ApplicationValue {
             checksum: hash(duration_sum_ns as u32),
             rrt_histogram: histogram(&rrt),
             rrt,
+            // The kernel does not know where a response ends.
+            ttlb: LatencyStats::default(),
         }
     }
 }
@@ -249,9 +256,11 @@ impl Value for ApplicationValue {
             checksum,
             rrt,
             rrt_histogram,
+            ttlb,
         } = other;
         self.checksum = self.checksum.wrapping_add(*checksum);
         self.rrt.merge(rrt);
+        self.ttlb.merge(ttlb);
         self.rrt_histogram.merge(rrt_histogram);
         let counts = [
             (&mut self.request, request),
@@ -289,6 +298,7 @@ pub(super) fn push_application(
         checksum,
         rrt,
         rrt_histogram,
+        ttlb,
     } = value;
     set_row!(builder.columns, {
         time: time,
@@ -306,6 +316,9 @@ pub(super) fn push_application(
         rrt_count: rrt.count,
         rrt_max: rrt.max,
         rrt_histogram: rrt_histogram.to_string(),
+        ttlb_sum: ttlb.sum,
+        ttlb_count: ttlb.count,
+        ttlb_max: ttlb.max,
         request_domain_id: &*key.domain,
     });
 }

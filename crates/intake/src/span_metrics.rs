@@ -136,6 +136,9 @@ impl<L: Layout> Aggregation<L> {
                 rrt_count: requests,
                 rrt_max: u32::try_from(duration_max_us).unwrap_or(u32::MAX),
                 rrt_histogram: histogram.to_string(),
+                ttlb_sum: duration_sum_us,
+                ttlb_count: requests,
+                ttlb_max: u32::try_from(duration_max_us).unwrap_or(u32::MAX),
             });
             if let Some(ip) = client {
                 set_row!(open.builder, { client_ip: ip });

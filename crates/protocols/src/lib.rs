@@ -171,6 +171,13 @@ impl RequestRecord {
         !matches!(self.status, ResponseStatus::Normal | ResponseStatus::Unknown)
     }
 
+    /// Microseconds from the start of the request to the end of the response. `None` if either is missing, or
+    /// for a long poll.
+    pub fn time_to_last_byte(&self) -> Option<u64> {
+        let is_timed = self.l7_type == L7Type::Session && self.response_duration.is_some();
+        is_timed.then(|| self.end_time.saturating_sub(self.start_time))
+    }
+
     /// The TCP sequence number that identifies the request within its connection. It is the same at every
     /// observation point.
     pub fn sequence(&self) -> u32 {

@@ -200,7 +200,7 @@ enumeration! {
         Thread = 1 "thread",
         /// by coroutine
         Coroutine = 2 "coroutine",
-        /// heuristic: the thread multiplexes requests, so the one it read last was chosen
+        /// heuristic: inferred from the order of events in an event loop or a thread pool
         EventLoop = 3 "event loop",
     }
 }

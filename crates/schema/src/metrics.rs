@@ -69,6 +69,8 @@ const fn quotient(
     Metric { name, unit, doc, source: Source::Ratio { numerator, denominator, percentage: false } }
 }
 
+const TTLB_DOC: &str = "time to last byte: from the start of a request to the end of its response";
+
 const LOG_COUNT: Metric = Metric { name: "log_count", unit: "rows", doc: "rows", source: Source::Rows };
 
 /// The metrics shared by the network tables and the flow log.
@@ -211,6 +213,7 @@ pub(crate) const APPLICATION: &[Metric] = &[
         doc: "highest response latency in a row's interval",
         source: Source::SingleLatency { column: "rrt_max" },
     },
+    delay("ttlb", TTLB_DOC),
     LOG_COUNT,
 ];
 
@@ -254,6 +257,7 @@ pub(crate) const L7_FLOW_LOG: &[Metric] = &[
         doc: "response latency",
         source: Source::SingleLatency { column: "response_duration" },
     },
+    Metric { name: "ttlb", unit: "us", doc: TTLB_DOC, source: Source::SingleLatency { column: "ttlb" } },
     Metric {
         name: "waiting_duration",
         unit: "us",
@@ -337,6 +341,12 @@ pub const COMPUTED: &[(&str, &str, &str)] = &[
     ("server_error", "l7_flow_log", "(response_status = 3) * (1 + toUInt64(sampled_out))"),
     ("timeout", "l7_flow_log", "(response_status = 2) * (1 + toUInt64(sampled_out))"),
     ("success", "l7_flow_log", "(response_status = 0) * (1 + toUInt64(sampled_out))"),
+    (
+        "ttlb",
+        "l7_flow_log",
+        "toUInt64((l7_type = 2 AND response_duration > 0) * \
+         greatest(toUnixTimestamp64Micro(time) - toUnixTimestamp64Micro(start_time), 0))",
+    ),
     ("success", "application", "toUInt64(greatest(toInt64(response) - client_error - server_error, 0))"),
     ("success", "application_map", "toUInt64(greatest(toInt64(response) - client_error - server_error, 0))"),
     ("value_bits", "samples", VALUE_BITS),

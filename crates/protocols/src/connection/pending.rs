@@ -18,8 +18,11 @@ use crate::{BoxedRequestRecord, Config, RequestRecord, Text, Texts};
 /// protocols that match by ID; in-order protocols allow up to [`PIPELINE_MAX`].
 const FULL_REQUESTS_MAX: usize = 4_096;
 const MINUTE_US: u64 = 60_000_000;
-/// Responses that take longer (downloads, event streams) are reported with what has been seen so far.
-const RESPONSE_AGE_MAX_US: u64 = 10_000_000;
+/// A response that pauses for longer is reported with what has been seen so far. So is a long poll's response
+/// (an event stream) this long after it has begun.
+const RESPONSE_PAUSE_MAX_US: u64 = 10_000_000;
+/// A response that keeps flowing is reported this long after its request, because it may never end.
+const RESPONSE_AGE_MAX_US: u64 = 5 * MINUTE_US;
 
 #[derive(Debug)]
 pub(super) struct PendingRequests {
@@ -279,7 +282,7 @@ impl PendingRequests {
                     if response.is_headers_only { ResponseProgress::Head } else { ResponseProgress::Begun };
                 // A server that hangs after the headers should be reported, unless it is allowed to wait.
                 if !open.is_owed() {
-                    open.due = arrived.saturating_add(RESPONSE_AGE_MAX_US);
+                    open.due = arrived.saturating_add(RESPONSE_PAUSE_MAX_US);
                 }
                 let due = open.due;
                 respond(open.session(), response);
@@ -339,9 +342,13 @@ impl PendingRequests {
             open.arrived(*arrived);
             if open.progress == ResponseProgress::Head {
                 open.progress = ResponseProgress::Begun;
-                due = arrived.saturating_add(RESPONSE_AGE_MAX_US);
+                due = arrived.saturating_add(RESPONSE_PAUSE_MAX_US);
                 open.due = due;
             }
+        }
+        if !open.long_poll {
+            let last = open.session().start_time.saturating_add(RESPONSE_AGE_MAX_US);
+            open.due = open.due.max(envelope.end_time.saturating_add(RESPONSE_PAUSE_MAX_US).min(last));
         }
         let session = open.session();
         session.response_length = session.response_length.saturating_add(envelope.length);

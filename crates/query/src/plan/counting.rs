@@ -170,7 +170,7 @@ impl Planner<'_> {
         let bound = TableMetric { metric, family: self.family, table: self.table };
         match metric.source {
             Source::Latency { prefix } => Some(bound.part(prefix, "_count")),
-            Source::SingleLatency { column } => Some(Sql::Column(column)),
+            Source::SingleLatency { column } => Some(bound.column(column)),
             Source::Counter(_) | Source::Ratio { .. } | Source::Rows => None,
         }
         .map(super::metric::positive)

@@ -168,7 +168,7 @@ impl TableMetric {
         stored(self.family, &format!("{prefix}{suffix}"))
     }
 
-    fn column(self, column: &str) -> Sql {
+    pub(crate) fn column(self, column: &str) -> Sql {
         stored(self.family, column)
     }
 

@@ -156,6 +156,12 @@ pub(super) const INTERVAL: &[Declared] = columns! {
     15 => pending: U32 Amount;
     /// wrapping sum of the requests' hashes, which is equal on both sides if they observed the same requests
     16 => request_checksum: U32 Plain;
+    /// time to last byte, sum
+    17 => ttlb_sum: U64 Amount;
+    /// time to last byte, count
+    18 => ttlb_count: U32 Amount;
+    /// time to last byte, maximum
+    19 => ttlb_max: U32 Amount;
     /// on rows that are computed from application spans, the service name that those were reported under
     60 => reported_service_id: U32 Dictionary(Kind::AppService);
 };

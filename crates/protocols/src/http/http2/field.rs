@@ -312,8 +312,8 @@ fn classify_grpc_status(code: i32) -> ResponseStatus {
     }
 }
 
-/// Whether a gRPC method appears to return an event stream, whose first message may arrive at any time. Until
-/// a second message arrives, its name is the only hint.
+/// Whether a gRPC method appears to return an event stream, whose first message may arrive at any time. Its
+/// name is the only hint.
 fn looks_like_streaming_method(method: &str) -> bool {
     const VERBS: [&str; 7] = ["Follow", "Listen", "Observe", "Stream", "Subscribe", "Tail", "Watch"];
     let is_verb = |verb: &&str| {

@@ -53,8 +53,8 @@ struct Block {
 /// A DATA frame being skipped.
 struct DataFrame {
     stream: u32,
+    /// Bytes that have not been skipped yet, including padding.
     left: u64,
-    pad: u64,
     ends_stream: bool,
     length: u64,
     /// Number of captured bytes before it.
@@ -108,9 +108,9 @@ impl Side {
         if plugin::has_enrichers()
             && let Some(data) = &state.data
             && let Some(call) = work.shared.calls.find(data.stream)
-            && call.side(from_client).tap.is_open()
+            && call.tap(from_client).is_open()
         {
-            Content::body(data.stream, from_client, call.side(from_client).tap.resume(segment), work.out);
+            Content::body(data.stream, from_client, call.tap(from_client).resume(segment), work.out);
         }
         // A server may keep sending for a long time before the client sends anything.
         let is_open = |stream| work.shared.calls.find(stream).is_some();
@@ -291,14 +291,12 @@ impl State {
             left = rest;
         }
         if let Some(call) = work.shared.calls.find(frame.stream) {
-            call.resync(work.from_client, &view.bytes[used..], left);
-            let body = call.side(work.from_client).tap.begin(view, used, left);
+            let body = call.tap(work.from_client).begin(view, used, left);
             Content::body(frame.stream, work.from_client, body, work.out);
         }
         self.data = Some(DataFrame {
             stream: frame.stream,
-            left,
-            pad,
+            left: left + pad,
             ends_stream: frame.ends_stream(),
             length: frame.size(),
             captured: view.captured,
@@ -310,51 +308,11 @@ impl State {
     /// Continues a DATA frame, given that `used` bytes of the view have been handled.
     fn data(&mut self, view: View<'_>, used: usize, work: &mut StepContext<'_, '_>) -> Step {
         let Some(mut data) = self.data.take() else { return Step::Take(used as u64) };
-        let mut used = used as u64;
-        let there = view.bytes.len() as u64;
-        while used <= there {
-            if data.left == 0 && data.pad == 0 {
-                let captured = (view.captured + used).saturating_sub(data.captured);
-                work.end_data(&data, captured, view);
-                return Step::Take(used);
-            }
-            if data.left == 0 {
-                used += std::mem::take(&mut data.pad);
-                continue;
-            }
-            let from_client = work.from_client;
-            let call = work.shared.calls.find(data.stream);
-            let Some(call) = call.filter(|call| call.is_in_sync(from_client)) else {
-                used += std::mem::take(&mut data.left);
-                continue;
-            };
-            let inside = call.side(work.from_client).left.min(data.left);
-            if inside > 0 {
-                call.side(work.from_client).left -= inside;
-                data.left -= inside;
-                used += inside;
-                continue;
-            }
-            let wanted = (call.prefix_left(work.from_client) as u64).min(data.left);
-            if there - used < wanted {
-                if view.last {
-                    // Message boundaries are unknown from here on.
-                    call.side(from_client).in_sync = false;
-                    continue;
-                }
-                let step = if used == 0 { Step::More } else { Step::Take(used) };
-                self.data = Some(data);
-                return step;
-            }
-            let here = here(view, used, data.stream);
-            call.prefix(
-                work.from_client,
-                &view.bytes[used as usize..(used + wanted) as usize],
-                here,
-                work.out,
-            );
-            data.left -= wanted;
-            used += wanted;
+        let used = used as u64 + std::mem::take(&mut data.left);
+        if used <= view.bytes.len() as u64 {
+            let captured = (view.captured + used).saturating_sub(data.captured);
+            work.end_data(&data, captured, view);
+            return Step::Take(used);
         }
         self.data = Some(data);
         Step::Take(used)
@@ -407,9 +365,6 @@ impl StepContext<'_, '_> {
         let request = fields.request(grpc, envelope, !ends_stream);
         let call = self.shared.calls.begin(stream, grpc);
         call.ended[0] = ends_stream;
-        if grpc {
-            call.set_name(&request);
-        }
         self.out.push(Message::Request(request));
     }
 
@@ -429,7 +384,7 @@ impl StepContext<'_, '_> {
         let grpc = fields.is_grpc(habit);
         self.shared.grpc |= answered && grpc;
         if answered {
-            let arrived = call.and_then(|call| call.content(envelope.start_time, envelope.start_time));
+            let arrived = call.and_then(|call| call.content(envelope.start_time));
             let failure = (grpc || fields.grpc_status.is_some()).then(|| fields.outcome(grpc, ends_stream));
             let attributes = fields.attributes(grpc, false);
             let more = ResponseMore {
@@ -470,7 +425,7 @@ impl StepContext<'_, '_> {
             self.out.push(Message::RequestMore { envelope, has_more: !ends_stream });
             return;
         }
-        let arrived = self.shared.calls.find(stream).and_then(|call| call.content(begin, view.now));
+        let arrived = self.shared.calls.find(stream).and_then(|call| call.content(begin));
         let more = ResponseMore { envelope, complete: ends_stream, arrived, ..Default::default() };
         self.out.push(Message::ResponseMore(more));
         if ends_stream {

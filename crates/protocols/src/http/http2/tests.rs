@@ -213,7 +213,7 @@ fn calls_end_with_the_status_in_their_trailer() {
 }
 
 #[test]
-fn each_streamed_message_except_the_last_is_a_row() {
+fn streaming_call_is_one_request() {
     let path = "/shop.Feed/Watch";
     let turns = [
         (ToServer, [start(), call(1, path), messages(1, true, &[30])].concat()),
@@ -223,25 +223,14 @@ fn each_streamed_message_except_the_last_is_a_row() {
         (ToClient, [data(1, false, &[1, 1, 0, 0, 0, 0, 1, 9, 0, 0]), data(1, false, &[0, 0, 0])].concat()),
         (ToClient, trailers(1, "0", "")),
     ];
-    let connection = check(
-        &turns,
-        &[
-            "Watch /shop.Feed/Watch Request Normal 0 -",
-            "Watch /shop.Feed/Watch Response Normal 0 -",
-            "Watch /shop.Feed/Watch Response Normal 0 -",
-            "Watch /shop.Feed/Watch Response Normal 0 -",
-            "Watch /shop.Feed/Watch Session Normal 0 4",
-        ],
-    );
-    let times: Vec<_> = connection.sessions.iter().map(|session| session.start_time).collect();
-    assert_eq!(times, [0, 1, 2, 3, 0]);
+    let connection = check(&turns, &["Watch /shop.Feed/Watch Session Normal 0 1"]);
+    assert_eq!(connection.sessions[0].time_to_last_byte(), Some(4));
     let upload = [
         (ToServer, [start(), call(1, path), messages(1, false, &[1, 2])].concat()),
         (ToServer, messages(1, true, &[3])),
         (ToClient, [frame(4, 0, 0, &[]), opens(1), messages(1, false, &[7]), trailers(1, "0", "")].concat()),
     ];
-    let row = "Watch /shop.Feed/Watch Request Normal 0 -";
-    check(&upload, &[row, row, row, "Watch /shop.Feed/Watch Session Normal 0 2"]);
+    check(&upload, &["Watch /shop.Feed/Watch Session Normal 0 2"]);
 }
 
 #[test]

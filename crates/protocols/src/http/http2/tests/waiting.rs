@@ -73,3 +73,20 @@ fn idle_stream_is_not_a_timeout() {
         }
     }
 }
+
+#[test]
+fn flowing_stream_is_reported_when_it_ends_or_after_five_minutes() {
+    for (seconds, expected) in [(60, (15, 60)), (600, (0, 300))] {
+        let mut connection = begun([call(1, "/shop.Cart/List"), messages(1, true, &[30])].concat());
+        connection.server(2, opens(1));
+        for time in (0..=seconds).step_by(5).map(|second| (second * SECOND).max(3)) {
+            connection.server(time, messages(1, false, &[7]));
+            connection.parser.expire(time, &mut connection.sessions);
+        }
+        connection.server(seconds * SECOND, trailers(1, "15", ""));
+        let call = &connection.sessions[0];
+        assert_eq!((call.response_code, call.time_to_last_byte().unwrap() / SECOND), expected);
+        let requests = connection.sessions.iter().filter(|call| !call.texts.endpoint().is_empty());
+        assert_eq!(requests.count(), 1);
+    }
+}
