@@ -1,9 +1,10 @@
-"""HTTP server for the field tests: python3 server.py PORT.
+"""HTTP server for the field tests: python3 server.py PORT [CERTIFICATE KEY].
 
 Accepts any method and path. Path segments control the response: wait=SECONDS, status=CODE, size=BYTES,
 body=SECONDS (delay between headers and body), sent=FRACTION (close after sending this much of the body)."""
 
 import re
+import ssl
 import sys
 import time
 from http.server import BaseHTTPRequestHandler, ThreadingHTTPServer
@@ -43,4 +44,9 @@ class Handler(BaseHTTPRequestHandler):
 
 
 ThreadingHTTPServer.request_queue_size = 128
-ThreadingHTTPServer(("127.0.0.1", int(sys.argv[1])), Handler).serve_forever()
+server = ThreadingHTTPServer(("127.0.0.1", int(sys.argv[1])), Handler)
+if sys.argv[2:]:
+    context = ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER)
+    context.load_cert_chain(*sys.argv[2:])
+    server.socket = context.wrap_socket(server.socket, server_side=True, do_handshake_on_connect=False)
+server.serve_forever()

@@ -67,6 +67,19 @@ background() {
     echo "$!" >>"$DEMO/pids"
 }
 
+# gateway ARGUMENT...: runs gateway.py in the background. The case's `prepare` must call `prepare_gateway`.
+gateway() {
+    background env PYTHONPATH="$(echo "$CACHE"/uvloop/lib/python3*/site-packages)" \
+        python3 "$FIELD/gateway.py" "$@"
+}
+
+prepare_gateway() {
+    setup_packages python3-aiohttp python3-fastapi python3-httpx python3-uvicorn
+    cmp -s "$FIELD/uvloop.txt" "$CACHE/uvloop/installed.txt" && return
+    PATH=/usr/bin:$PATH logged "fetch uvloop" pip_install "$CACHE/uvloop" "$FIELD/uvloop.txt"
+    cp "$FIELD/uvloop.txt" "$CACHE/uvloop/installed.txt"
+}
+
 # work_for_pool PORT: sends 50 requests for /work/N to a server with four workers, first four at a time, then
 # eight. The first request lets the agent detect the pool.
 work_for_pool() {
@@ -81,12 +94,12 @@ is_seen() {
     [[ "$(ask "SELECT Sum(request) FROM application.1s WHERE server_port = $1")" == [1-9]* ]]
 }
 
-# links PORT: each request for /.../N on this port should have /work/N as its parent. Counts the traces with
-# the right parent, with none, and with a wrong one.
+# links PORT [COUNT]: each request for /.../N on this port should have /work/N as its parent. Counts the
+# traces with the right parent, with none, and with a wrong one, among 50 or COUNT.
 links() {
     local id path works
     ask "SELECT _id, request_resource FROM l7_flow_log WHERE server_port = $1
-        AND Enum(observation_point) = 's-p' LIMIT 50" |
+        AND Enum(observation_point) = 's-p' LIMIT ${2:-50}" |
         while IFS=, read -r id path; do
             works=$(metaflow trace "$id" -o csv | grep -o '/work/[0-9]*' | sort -u | xargs)
             case $works in
@@ -95,6 +108,13 @@ links() {
                 *) echo wrong ;;
             esac
         done | sort | uniq -c | awk '{ print $2 "," $1 }'
+}
+
+# mostly_linked PORT [COUNT]: prints "linked" if 90 % of the requests have the right parent and none a wrong
+# one, and otherwise the counts.
+mostly_linked() {
+    links "$@" | awk -F, -v all="${2:-50}" '{ count[$1] = $2; counts = counts " " $0 }
+        END { print (count["right"] >= 0.9 * all && !count["wrong"] ? "linked" : counts) }'
 }
 
 # --- test runner ---

@@ -10,12 +10,14 @@
 //! This happens here rather than in the kernel because only the parsers know when a response is complete,
 //! which is what separates consecutive requests on a thread. Where coroutines are visible (goroutines, tokio
 //! tasks), they take the place of threads, and a new one inherits its creator's ID. Tokio tasks also pass
-//! requests on through queues (`tokio_tasks`), and threads hand them to pools (`thread_pools`).
+//! requests on through queues (`tokio_tasks`), and threads hand them to pools (`thread_pools`) or to
+//! workers and asyncio tasks that respond themselves (`responders`).
 //!
 //! The [`Correlator`] knows nothing about parsing or the socket table. It sees one [`Connection`] at a time.
 
 mod event_loops;
 mod links;
+mod responders;
 mod thread_pools;
 mod threads;
 mod tokio_tasks;
@@ -27,11 +29,12 @@ use rustc_hash::FxHashMap;
 use self::event_loops::EventLoops;
 pub(super) use self::event_loops::Evidence;
 pub(super) use self::links::{Connection, Link, RequestLinks, SocketLinks};
+use self::responders::Responders;
 use self::thread_pools::ThreadPools;
 pub(super) use self::thread_pools::Wakeup;
 use self::threads::{DEFERRED_STREAMS_MAX, Threads};
 use self::tokio_tasks::Tasks;
-use crate::ebpf::events::{IoDirection, Task, TaskAction};
+use crate::ebpf::events::{ContextAction, IoDirection, Task, TaskAction};
 use crate::ebpf::request::ProcessRequest;
 
 /// Maximum number of tracked connection attempts.
@@ -68,6 +71,7 @@ pub(super) struct Correlator {
     last_id: u64,
     threads: Threads,
     thread_pools: ThreadPools,
+    responders: Responders,
     tasks: Tasks,
     event_loops: EventLoops,
     /// Connections that are not established yet, by socket.
@@ -118,6 +122,7 @@ impl Correlator {
         }
         let correlation_id = socket.links.link.correlation_id;
         self.tasks.on_request_done(correlation_id);
+        self.responders.on_request_done(correlation_id);
         if let Some(event_loop) = self.event_loops.of_process(socket.pid) {
             event_loop.on_request_done(correlation_id);
         }
@@ -160,6 +165,8 @@ impl Correlator {
         let (correlation_id, is_new_request) = (link.correlation_id, begins.unwrap_or(is_turn));
         if task.coroutine != 0 {
             self.tasks.on_receive(thread, socket, is_new_request, begins.is_some());
+        } else if is_new_request {
+            self.responders.on_request(task, &mut thread.responder, socket);
         }
         thread.correlation_id = correlation_id;
         if is_new_request {
@@ -177,6 +184,9 @@ impl Correlator {
             thread.next.remove(at);
             thread.correlation_id = correlation_id;
         }
+        if is_turn && task.coroutine == 0 {
+            self.responders.on_response(task, &mut thread.responder, socket);
+        }
         // With several streams, which one a response belongs to is known only after parsing.
         if is_turn
             && let Some(event_loop) = self.event_loops.of_task(task)
@@ -191,22 +201,37 @@ impl Correlator {
         let thread = self.threads.at(task);
         thread.has_written = true;
         let begins = begins.unwrap_or_else(|| is_turn || !is_sequential(socket.protocol));
+        if begins && task.coroutine == 0 {
+            thread.responder.on_call(task, socket);
+        }
         if let Some(event_loop) = self.event_loops.of_task(task) {
-            event_loop.choose(thread, socket.links, begins);
+            let (responder, is_moving) = (&mut thread.responder, event_loop.is_moving());
+            let chosen =
+                begins.then(|| self.responders.choose(task, responder, is_moving, &mut self.last_id));
+            match chosen.flatten() {
+                Some(correlation_id) => {
+                    socket.links.link = Link { correlation_id, is_heuristic: true, is_low_confidence: false };
+                }
+                None => event_loop.choose(thread, socket.links, begins),
+            }
         } else if task.coroutine != 0 {
             self.tasks.on_send(task, thread, socket, begins);
         } else {
             if begins {
                 self.thread_pools.on_outgoing_request(task.pid, thread, time, &mut self.last_id);
             }
-            socket.links.link.correlation_id = thread.correlation_id;
-            socket.links.link.is_low_confidence = false;
+            // Threads wake each other for many reasons, so a job's link is never certain.
+            let (correlation_id, is_heuristic) = (thread.correlation_id, thread.pool.has_jobs);
+            socket.links.link = Link { correlation_id, is_heuristic, is_low_confidence: false };
         }
     }
 
-    fn on_client_read(&mut self, socket: &Connection<'_>, Transfer { time, task, .. }: Transfer) {
+    fn on_client_read(&mut self, socket: &Connection<'_>, Transfer { time, task, is_turn, .. }: Transfer) {
         let thread = self.threads.at(task);
         thread.on_read();
+        if is_turn {
+            self.responders.on_call_returned(task, &thread.responder, socket);
+        }
         self.thread_pools.on_response(&mut thread.pool, time);
         // A server that sends first (a greeting) is not responding to a request. A thread that serves a
         // request keeps its ID until it responds, and a task that takes work from queues gets its ID from
@@ -289,9 +314,10 @@ impl Correlator {
             .then_some(Evidence::Overlap { pid: socket.pid })
     }
 
-    /// Links a completed request to the job that a thread pool did for it, if any.
+    /// Links a completed request to the job that a thread pool or its responder did for it, if any.
     pub(super) fn link_job(&mut self, request: &mut ProcessRequest, now_ns: u64) {
         self.thread_pools.link(request, now_ns);
+        self.responders.link(request);
     }
 
     /// Updates a thread's correlation ID after its transfer has completed these requests. A thread that has
@@ -338,6 +364,11 @@ impl Correlator {
 
     pub(super) fn on_task_action(&mut self, task: Task, action: TaskAction, other: u64) {
         self.tasks.on_action(&mut self.threads, task, action, other);
+    }
+
+    pub(super) fn on_context(&mut self, task: Task, action: ContextAction, context: u64) {
+        let thread = &mut self.threads.at(task).responder;
+        self.responders.on_context(task, thread, action, context, &mut self.last_id);
     }
 
     pub(super) fn on_wakeup(&mut self, wakeup: Wakeup) {
@@ -393,6 +424,7 @@ impl Correlator {
         self.threads.remove(task);
         if task.thread == task.pid {
             self.thread_pools.remove(task.pid);
+            self.responders.remove(task.pid);
             self.event_loops.remove(task.pid);
         }
     }

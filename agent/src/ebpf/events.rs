@@ -125,6 +125,18 @@ pub enum Event<'a> {
         session: u64,
         data: Data<'a>,
     },
+    /// Ciphertext that a TLS session produced in the call that began at `entered`. Only its start is copied.
+    Ciphertext {
+        entered: u64,
+        session: u64,
+        data: Data<'a>,
+    },
+    /// A Python thread acts on the `contextvars` context at this address.
+    Context {
+        task: Task,
+        act: ContextAction,
+        context: u64,
+    },
     /// A thread woke another thread in its process.
     Woke {
         time: u64,
@@ -227,6 +239,8 @@ impl Event<'_> {
             | Self::Counted { time, .. }
             | Self::Sending { time, .. } => Some(time),
             Self::UnixPath { .. }
+            | Self::Ciphertext { .. }
+            | Self::Context { .. }
             | Self::Cut { .. }
             | Self::Spawn { .. }
             | Self::HandOver { .. }
@@ -250,6 +264,16 @@ pub enum TaskAction {
     Sends,
     /// Waits on a queue that a different task waited on last.
     Waits,
+}
+
+/// What a thread does with a context in [`Event::Context`].
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum ContextAction {
+    Enters,
+    /// Not always reported: entering another context also leaves this one.
+    Leaves,
+    Creates,
+    Frees,
 }
 
 /// Parses the fields of [`Event::Fields`].
@@ -301,17 +325,20 @@ pub fn read(record: &[u8]) -> Result<Event<'_>, RecordError> {
             Transport::Tcp | Transport::Udp => Event::Transfer { time, socket, ends, tcp_seq, data },
         })
     };
+    let plaintext = |way| Ok(Event::Plaintext { time, entered, session: socket, data: data(way)? });
+    let context = |act| Ok(Event::Context { task, act, context: socket });
     match header.kind {
         kind::SEND => transfer(IoDirection::Out),
         kind::RECEIVE => transfer(IoDirection::In),
-        kind::TLS_SEND => {
-            Ok(Event::Plaintext { time, entered, session: socket, data: data(IoDirection::Out)? })
-        }
-        kind::TLS_RECEIVE => {
-            Ok(Event::Plaintext { time, entered, session: socket, data: data(IoDirection::In)? })
-        }
+        kind::TLS_SEND => plaintext(IoDirection::Out),
+        kind::TLS_RECEIVE => plaintext(IoDirection::In),
         kind::BUFFERED_SEND => Ok(Event::Buffered { time, session: socket, data: data(IoDirection::Out)? }),
         kind::BUFFERED_RECEIVE => Ok(Event::Buffered { time, session: socket, data: data(IoDirection::In)? }),
+        kind::CIPHERTEXT => Ok(Event::Ciphertext { entered, session: socket, data: data(IoDirection::Out)? }),
+        kind::CONTEXT_ENTER => context(ContextAction::Enters),
+        kind::CONTEXT_EXIT => context(ContextAction::Leaves),
+        kind::CONTEXT_CREATE => context(ContextAction::Creates),
+        kind::CONTEXT_FREE => context(ContextAction::Frees),
         kind::OPENED => {
             let is_client = header.flags & flag::CLIENT != 0;
             Ok(Event::Opened { time, socket, ends: ends(&header)?, is_client })

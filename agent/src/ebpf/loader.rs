@@ -33,8 +33,8 @@ pub use self::costs::{ProgramCost, RunTimeMeter, VerifierStats, program_costs};
 
 use self::btf::Types;
 use self::capability::{
-    ALL_LOST, GO, GO_FIRST, GO_FIRST_LOST, GO_LOST, IO_URING, IO_URING_LOST, RUST, RUST_LOST, TLS, TLS_LOST,
-    TOKIO, TOKIO_LOST, explain,
+    ALL_LOST, GO, GO_FIRST, GO_FIRST_LOST, GO_LOST, IO_URING, IO_URING_LOST, PYTHON, PYTHON_LOST, RUST,
+    RUST_LOST, TLS, TLS_LOST, TOKIO, TOKIO_LOST, explain,
 };
 pub use self::loopback::Loopback;
 use self::maps::{sum, take_map};
@@ -249,7 +249,8 @@ impl Probes {
         report.push(Capability { name: IO_URING, problem, lost: IO_URING_LOST });
         probes.attach_threads(&btf.library, &mut report);
         probes.load_wakes(&btf.library, &mut report);
-        let inside = [(TLS, TLS_LOST), (GO, GO_LOST), (TOKIO, TOKIO_LOST), (RUST, RUST_LOST)];
+        let inside =
+            [(TLS, TLS_LOST), (GO, GO_LOST), (TOKIO, TOKIO_LOST), (RUST, RUST_LOST), (PYTHON, PYTHON_LOST)];
         for ((name, lost), problem) in inside.into_iter().zip(problems) {
             report.push(Capability { name, problem, lost });
         }
@@ -258,12 +259,12 @@ impl Probes {
         (Some(probes), report)
     }
 
-    /// The second value holds the reasons why uprobes do not work for TLS libraries, Go, tokio and rustls.
+    /// The second value holds the reasons why uprobes fail for TLS libraries, Go, tokio, rustls and Python.
     fn load(
         settings: &Settings,
         step: HookMode,
         btf: &KernelTypes,
-    ) -> Result<(Self, [Option<String>; 4]), String> {
+    ) -> Result<(Self, [Option<String>; 5]), String> {
         let by_address = step != HookMode::SocketLayer;
         let constants = Types::parse(&btf.bytes)
             .and_then(|types| constants::constants(&types, settings, std::process::id(), by_address))
@@ -282,8 +283,8 @@ impl Probes {
             .map_err(|error| explain(&error))?;
         tracepoints::load(&mut ebpf, step, &btf.library)?;
         let (uprobes, problems) = match Uprobes::load(&mut ebpf, settings) {
-            Ok((uprobes, [go, tokio, rust])) => (Some(uprobes), [None, go, tokio, rust]),
-            Err(problem) => (None, [(); 4].map(|()| Some(problem.clone()))),
+            Ok((uprobes, [go, tokio, rust, python])) => (Some(uprobes), [None, go, tokio, rust, python]),
+            Err(problem) => (None, [(); 5].map(|()| Some(problem.clone()))),
         };
         let transfers = tracepoints::transfers(&mut ebpf, step)?;
         set_rules(&mut ebpf)?;

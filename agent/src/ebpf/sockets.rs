@@ -8,8 +8,8 @@
 //! `datagrams`, `unix` and `tls` supply what the kernel does not report for these kinds of traffic.
 //!
 //! For TLS, the library probe reports plaintext and the address of the TLS session. The plaintext belongs to
-//! the socket that the same thread used during that call. If the thread used none because the data was
-//! already buffered, it belongs to the session's last socket (`tls`).
+//! the socket that the same thread used during that call. If the thread used none, the socket is found by
+//! the session's ciphertext (`tls`).
 
 mod datagrams;
 mod http2_frames;
@@ -34,8 +34,9 @@ use rustc_hash::{FxHashMap, FxHashSet};
 use self::datagrams::Datagrams;
 use self::lifecycle::Lifecycle;
 use self::pipeline::Pipeline;
+use self::table::Table;
 use self::tls::{SocketTransfer, TlsSessions};
-use crate::ebpf::correlation::Wakeup;
+use crate::ebpf::correlation::{Connection, Wakeup};
 use crate::ebpf::events::{self, Data, Event, IoDirection, LOST_MAX, SocketEndpoints, Task, UnixSocketInfo};
 use crate::ebpf::overload::{Evaluation, Overload};
 use crate::ebpf::request::ProcessRequest;
@@ -154,6 +155,10 @@ impl Sockets {
             Event::Plaintext { time, entered, session, data } => {
                 self.tls.on_plaintext(pipeline, time, entered, session, &data, out)
             }
+            Event::Ciphertext { entered, session, data } => {
+                self.tls.on_ciphertext(pipeline, entered, session, &data)
+            }
+            Event::Context { task, act, context } => pipeline.correlator.on_context(task, act, context),
             Event::Buffered { time, session, data } => self.tls.buffered(pipeline, time, session, &data, out),
             Event::Opened { time, socket, ends, is_client } => {
                 self.lifecycle.on_opened(pipeline, time, socket, ends, is_client, out)
@@ -178,13 +183,11 @@ impl Sockets {
             Event::Spawn { task, child } => pipeline.correlator.on_spawn(task, child),
             Event::TaskAction { task, act, other } => pipeline.correlator.on_task_action(task, act, other),
             Event::HandOver { task, place, stream } => {
-                let socket =
-                    last_socket(&mut self.tls, task).and_then(|key| pipeline.sockets.connection(key));
+                let socket = last_connection(&mut self.tls, &mut pipeline.sockets, task);
                 pipeline.correlator.on_hand_over(task, place, stream, socket);
             }
             Event::TakeOver { task, place, stream } => {
-                let socket =
-                    last_socket(&mut self.tls, task).and_then(|key| pipeline.sockets.connection(key));
+                let socket = last_connection(&mut self.tls, &mut pipeline.sockets, task);
                 pipeline.correlator.on_take_over(task, place, stream, socket);
             }
             Event::Fields { task, way, stream, fields } => {
@@ -277,7 +280,7 @@ impl Sockets {
     pub fn counters(&self) -> Counters {
         Counters {
             excess: self.lifecycle.excess,
-            unattributed: self.unattributed + self.tls.unattributed,
+            unattributed: self.unattributed + self.tls.unattributed.total,
             gaps: self.gaps,
             unseen_tls: self.lifecycle.unseen_tls.total,
             shed: self.lifecycle.shed,
@@ -300,6 +303,12 @@ impl Sockets {
     /// Returns the processes found to have unobserved TLS since the last call, with their connection counts.
     pub fn take_unseen_tls(&mut self) -> FxHashMap<u32, u64> {
         std::mem::take(&mut self.lifecycle.unseen_tls.by_process)
+    }
+
+    /// Returns the processes with plaintext of unknown connections since the last call, with its number of
+    /// reads and writes.
+    pub fn take_unattributed_tls(&mut self) -> FxHashMap<u32, u64> {
+        std::mem::take(&mut self.tls.unattributed.by_process)
     }
 
     /// Resends all verdicts after the kernel has lost them.
@@ -418,19 +427,23 @@ impl Sockets {
             return;
         }
         let header = if socket.last_way.is_none() { proxy_header(data.payload) } else { 0 };
-        let begins_tls = !socket.is_tls
-            && socket.last_way.is_none()
-            && metaflow_protocols::is_tls(data.payload.get(header..).unwrap_or_default());
-        if begins_tls {
+        let records = data.payload.get(header..).unwrap_or_default();
+        if !socket.is_tls && socket.last_way.is_none() && metaflow_protocols::is_tls(records) {
             socket.begin_tls();
+            socket.set_verdict(key.socket, self.tls_verdict, &mut self.pipeline.verdicts);
         }
+        // This also finds connections that switch to TLS later.
+        if is_out && key.peer.is_none() && metaflow_protocols::is_tls(records) {
+            self.tls.on_record_sent(&mut self.pipeline, key, data.task.pid, tcp_seq, records, out);
+        }
+        let Some(socket) = self.pipeline.sockets.get_mut(&key) else { return };
         if socket.is_tls {
             socket.unseen_tls.transfer(data.way);
-            if begins_tls {
-                socket.set_verdict(key.socket, self.tls_verdict, &mut self.pipeline.verdicts);
-            }
+            socket.records.on_transfer(tcp_seq, data);
             if is_out {
                 self.tls.send_buffered(&mut self.pipeline, key, data.task, tcp_seq, out);
+            } else if !socket.has_tls_session {
+                self.tls.readers(data.task).record_unclaimed(key.socket);
             }
             return;
         }
@@ -474,4 +487,8 @@ impl Sockets {
 /// The connection that a task used last.
 fn last_socket(tls: &mut TlsSessions, task: Task) -> Option<Key> {
     Some(Key { socket: tls.thread(task).last_socket()?, peer: None })
+}
+
+fn last_connection<'a>(tls: &mut TlsSessions, sockets: &'a mut Table, task: Task) -> Option<Connection<'a>> {
+    sockets.connection(last_socket(tls, task)?)
 }

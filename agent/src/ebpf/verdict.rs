@@ -33,7 +33,7 @@ impl VerdictTarget {
 /// How the kernel handles a socket's data from now on.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum SocketVerdict {
-    /// Do not copy payload.
+    /// Copy only the first bytes of each transfer, which identify a TLS record.
     NoPayload,
     /// Do not copy payload before these TCP sequence numbers. Used to skip the rest of a long body.
     Skip { sent: Option<u32>, received: Option<u32> },

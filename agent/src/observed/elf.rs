@@ -369,6 +369,17 @@ impl<'file> Elf<'file> {
         Ok(found)
     }
 
+    /// The address of a variable that the file defines and exports.
+    pub(crate) fn object(&self, name: &str) -> Result<Option<u64>, Error> {
+        let Some((table, names)) = self.symbol_table(elf::SHT_DYNSYM) else { return Ok(None) };
+        let names = self.bytes(names)?;
+        let symbols: Vec<Sym64<LE>> = self.table(table.offset, table.size / size_of::<Sym64<LE>>() as u64)?;
+        let is_it = |symbol: &&Sym64<LE>| {
+            !symbol.is_undefined(LE) && string_at(&names, symbol.st_name(LE).into()) == name
+        };
+        Ok(symbols.iter().find(is_it).map(|symbol| symbol.st_value(LE)))
+    }
+
     /// Calls `each` with every function and its mangled name, if any name contains `part`.
     pub(crate) fn each_function(&self, part: &str, each: impl FnMut(&str, Function)) -> Result<(), Error> {
         let finder = memchr::memmem::Finder::new(part);

@@ -467,6 +467,10 @@ impl EbpfWorker {
             let name = inventory.processes.get(&pid).map_or("", |process| process.name.as_str());
             unread.add("", unread::INDIRECT, name, transfers);
         }
+        for (pid, chunks) in self.sockets.take_unattributed_tls() {
+            let name = inventory.processes.get(&pid).map_or("", |process| process.name.as_str());
+            unread.add(L7Protocol::Tls.name(), unread::UNATTRIBUTED_TLS, name, chunks);
+        }
         for (pid, connections) in self.sockets.take_unseen_tls() {
             let name = inventory.processes.get(&pid).map_or("", |process| process.name.as_str());
             unread.add(L7Protocol::Tls.name(), unread::UNREADABLE_TLS, name, connections);

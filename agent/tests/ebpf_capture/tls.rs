@@ -114,9 +114,10 @@ fn static_binary_in_chroot_is_probed_and_cleaned_up_as_root() {
     let mut client = TestProcess::start(command.args([&port.to_string(), &REQUESTS.to_string()]));
     assert_eq!(client.line(), "ready");
     watch.wait_for_libraries(&client);
-    // Two pairs of functions, each probed at entry and return. The entry probes share one program.
-    let descriptors = if has_uprobe_multi() { 5 } else { 8 };
-    assert_eq!(watch.probes_below(&host_root), [8, descriptors]);
+    // Two pairs of functions and the handshake, each probed at entry and return, and the output of
+    // ciphertext. The entry probes of the pairs share one program.
+    let descriptors = if has_uprobe_multi() { 8 } else { 11 };
+    assert_eq!(watch.probes_below(&host_root), [11, descriptors]);
     let others = watch.other_descriptors();
     // Remove the binary while it is running, as an upgrade would.
     std::fs::remove_file(root.path().join("client")).unwrap();
@@ -149,8 +150,8 @@ fn boringssl_requests_are_captured_as_root() {
     let mut client = TestProcess::start(command.args([&port.to_string(), &REQUESTS.to_string()]));
     assert_eq!(client.line(), "ready");
     watch.wait_for_libraries(&client);
-    // One pair of functions, each probed at entry and return.
-    assert_eq!(watch.probes_below(Path::new(DIRECTORY))[0], 4);
+    // One pair of functions and the handshake, each probed at entry and return, and the output of ciphertext.
+    assert_eq!(watch.probes_below(Path::new(DIRECTORY))[0], 7);
     client.send_line("go");
     let calls = watch.calls_until(port, 2 * REQUESTS);
     let client_calls = calls.iter().filter(|call| {

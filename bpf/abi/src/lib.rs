@@ -98,6 +98,14 @@ pub mod kind {
     /// follows. The `length` field holds the stream ID.
     pub const FIELDS_READ: u8 = 26;
     pub const FIELDS_WRITTEN: u8 = 27;
+    /// A TLS library call has produced ciphertext, whose first [`super::HEAD`] bytes follow.
+    pub const CIPHERTEXT: u8 = 28;
+    /// A Python thread enters or leaves a `contextvars` context, or creates or frees one. Its address is in
+    /// the `socket` field.
+    pub const CONTEXT_ENTER: u8 = 34;
+    pub const CONTEXT_EXIT: u8 = 35;
+    pub const CONTEXT_CREATE: u8 = 36;
+    pub const CONTEXT_FREE: u8 = 37;
 }
 
 pub mod flag {
@@ -137,6 +145,9 @@ pub const BRIEF_MAX: u32 = 2_047;
 /// Number of trailing bytes copied from a transfer that is truncated because it is long or the ring buffer is
 /// filling up. The outcome of a response, such as a row count or an error, is at its end.
 pub const TAIL: u32 = 256;
+
+/// Number of leading bytes that identify a TLS record.
+pub const HEAD: usize = 32;
 
 /// Data sources, the keys of the `BRIEF` map. The agent adds sources whose long transfers hold a single
 /// message, such as a web server's pages, because only their beginning is needed.
@@ -461,7 +472,7 @@ pub mod skips {
 
 /// Capture policy for a socket or process, used in the `PROCESSES` map and in [`SocketPolicy`].
 pub mod verdict {
-    /// Report lengths only.
+    /// Report only lengths and the first [`super::HEAD`] bytes, by which TLS records are recognized.
     pub const NO_PAYLOAD: u32 = 1;
     /// Report nothing.
     pub const IGNORE: u32 = 2;

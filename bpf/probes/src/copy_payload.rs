@@ -15,7 +15,9 @@ use aya_ebpf::helpers::generated::bpf_probe_read_user;
 use aya_ebpf::macros::{btf_tracepoint, map, raw_tracepoint};
 use aya_ebpf::maps::{PerCpuArray, ProgramArray};
 use aya_ebpf::programs::{BtfTracePointContext, RawTracePointContext};
-use bpf_abi::{BRIEF_MAX, Header, PART, Record, TAIL, constant, counter, flag, kind, skips, source, verdict};
+use bpf_abi::{
+    BRIEF_MAX, HEAD, Header, PART, Record, TAIL, constant, counter, flag, kind, skips, source, verdict,
+};
 
 use crate::call::{self, Buffers};
 use crate::kernel::{self, Probed, Typed, masked, read_user, recall};
@@ -264,12 +266,16 @@ impl Draft {
         header.flags = recall!((*self.0).flags);
         self.address();
         let has_buffers = recall!((*self.0).buffers.buffer) != 0 || recall!((*self.0).buffers.vectors) != 0;
-        let is_wanted =
-            recall!((*self.0).transfer.policy.verdict) != verdict::NO_PAYLOAD && !self.is_skipped();
+        let is_head_only = recall!((*self.0).transfer.policy.verdict) == verdict::NO_PAYLOAD;
+        let is_wanted = !is_head_only && !self.is_skipped();
         if is_wanted && !has_buffers {
             count(counter::UNSEEN, 1);
         }
-        let [wanted, tail] = if is_wanted && has_buffers { self.ends(length) } else { [0; 2] };
+        let [wanted, tail] = match has_buffers {
+            true if is_wanted => self.ends(length),
+            true if is_head_only => [length.min(HEAD as u32), 0],
+            _ => [0; 2],
+        };
         let sequence = recall!(header.tcp_seq);
         // SAFETY: the memory is per-CPU.
         unsafe {

@@ -13,6 +13,7 @@
 
 mod begun;
 mod call;
+mod contexts;
 mod copy_payload;
 mod descriptor;
 mod file;

@@ -46,7 +46,7 @@ pub(crate) static CALLS: LruHashMap<u32, crate::begun::Call> = LruHashMap::with_
 
 /// TLS library calls in progress. Entries are reused by the thread's next call.
 #[map]
-pub(crate) static TLS_CALLS: LruHashMap<u32, crate::tls::Call> = LruHashMap::with_max_entries(16_384, 0);
+pub(crate) static TLS_CALLS: LruHashMap<u32, crate::tls::Calls> = LruHashMap::with_max_entries(16_384, 0);
 
 /// Go processes and their runtime offsets.
 #[map]

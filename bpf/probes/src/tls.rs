@@ -1,15 +1,16 @@
 //! Captures plaintext by probing TLS libraries: OpenSSL's `SSL_read`, `SSL_write` and their `_ex` variants.
 //!
 //! A call's arguments are saved until it returns and the length is known. The agent infers the socket from
-//! what the same thread sends and receives during the call.
+//! what the same thread sends and receives during the call. Many programs have the library encrypt into
+//! memory instead, so the start of the ciphertext is reported too, for the agent to recognize on a socket.
 
 use aya_ebpf::EbpfContext as _;
 use aya_ebpf::helpers::generated::{bpf_ktime_get_ns, bpf_probe_read_user};
 use aya_ebpf::macros::{uprobe, uretprobe};
 use aya_ebpf::programs::{ProbeContext, RetProbeContext};
-use bpf_abi::{HUGE, Header, LARGE, MEDIUM, Record, SMALL, constant, flag, kind, source};
+use bpf_abi::{HEAD, HUGE, Header, LARGE, MEDIUM, Record, SMALL, constant, flag, kind, source};
 
-use crate::kernel::{masked, read, read_user};
+use crate::kernel::{masked, read, read_user, registers};
 use crate::maps::{TLS_CALLS, constant};
 use crate::record::{self, Task};
 use crate::{copy_payload, turn};
@@ -25,26 +26,94 @@ pub(crate) struct Call {
     pub(crate) entered_ns: u64,
 }
 
+/// A thread's calls in progress. A library may call back into the program, which then makes another call.
+#[derive(Clone, Copy)]
+#[repr(C)]
+pub(crate) struct Calls {
+    current: Call,
+    outer: Call,
+}
+
+/// An older call does not count as the outer one. Its return was most likely not probed yet.
+const OUTER_AGE_MAX_NS: u64 = 1_000_000_000;
+
+#[inline(always)]
+fn argument(ctx: &ProbeContext, index: usize) -> u64 {
+    read(registers(ctx), constant(constant::FUNCTION_ARGUMENTS + index)).unwrap_or(0)
+}
+
 #[uprobe]
 pub(crate) fn tls_enter(ctx: ProbeContext) -> u32 {
-    let Some(task) = Task::of_interest() else { return 0 };
-    let registers = ctx.as_ptr().cast_const().cast::<u8>();
-    let argument =
-        |index: usize| read(registers, constant(constant::FUNCTION_ARGUMENTS + index)).unwrap_or(0);
-    let call = Call {
-        session: argument(0),
-        buffer: argument(1),
-        result: argument(3),
-        // SAFETY: no arguments.
-        entered_ns: unsafe { bpf_ktime_get_ns() },
+    enter(argument(&ctx, 0), argument(&ctx, 1), argument(&ctx, 3));
+    0
+}
+
+/// `SSL_do_handshake`, which transfers no plaintext.
+#[uprobe]
+pub(crate) fn tls_handshake(ctx: ProbeContext) -> u32 {
+    enter(argument(&ctx, 0), 0, 0);
+    0
+}
+
+#[uretprobe]
+pub(crate) fn tls_handshake_end(_: RetProbeContext) -> u32 {
+    finish(Task::current());
+    0
+}
+
+#[inline(always)]
+fn enter(session: u64, buffer: u64, result: u64) {
+    let Some(task) = Task::of_interest() else { return };
+    // SAFETY: no arguments.
+    let call = Call { session, buffer, result, entered_ns: unsafe { bpf_ktime_get_ns() } };
+    let Some(entry) = TLS_CALLS.get_ptr_mut(task.thread) else {
+        let _ = TLS_CALLS.insert(task.thread, Calls { current: call, outer: Call { session: 0, ..call } }, 0);
+        return;
     };
-    match TLS_CALLS.get_ptr_mut(task.thread) {
-        // SAFETY: only this thread uses its entry.
-        Some(entry) => unsafe { *entry = call },
-        None => {
-            let _ = TLS_CALLS.insert(task.thread, call, 0);
+    // SAFETY: only this thread uses its entry.
+    unsafe {
+        let outer = (*entry).current;
+        *entry = Calls { current: call, outer };
+        // A function that passes its buffer on to another must not report the data again.
+        if outer.buffer == buffer || call.entered_ns.wrapping_sub(outer.entered_ns) > OUTER_AGE_MAX_NS {
+            (*entry).outer.session = 0;
         }
     }
+}
+
+/// Ends the thread's current call and returns it, unless its entry was not observed.
+#[inline(always)]
+fn finish(task: Task) -> Option<Call> {
+    let entry = TLS_CALLS.get_ptr_mut(task.thread)?;
+    // SAFETY: only this thread uses its entry.
+    let call = unsafe {
+        let call = (*entry).current;
+        (*entry).current = (*entry).outer;
+        (*entry).outer.session = 0;
+        call
+    };
+    (call.session != 0).then_some(call)
+}
+
+/// `BIO_write`, through which the library passes its records to a socket or to memory.
+#[uprobe]
+pub(crate) fn tls_ciphertext(ctx: ProbeContext) -> u32 {
+    let task = Task::current();
+    // SAFETY: the value is copied immediately.
+    let Some(call) = unsafe { TLS_CALLS.get(task.thread) }.map(|calls| calls.current) else { return 0 };
+    let length = argument(&ctx, 2) as i32;
+    if call.session == 0 || length <= 0 {
+        return 0;
+    }
+    let describe = |header: &mut Header| {
+        header.kind = kind::CIPHERTEXT;
+        header.socket = call.session;
+        header.entered_ns = call.entered_ns;
+        header.length = length as u32;
+        header.pid = task.pid;
+        header.thread = task.thread;
+    };
+    submit::<HEAD>(describe, argument(&ctx, 1), (length as u32).min(HEAD as u32));
     0
 }
 
@@ -75,17 +144,7 @@ pub(crate) fn tls_write_ex(ctx: RetProbeContext) -> u32 {
 #[inline(always)]
 fn leave(ctx: &RetProbeContext, kind: u8, is_extended: bool) {
     let Some(task) = Task::of_interest() else { return };
-    let Some(entry) = TLS_CALLS.get_ptr_mut(task.thread) else { return };
-    // SAFETY: only this thread uses its entry. The session is cleared so that a return without an entry is
-    // ignored.
-    let call = unsafe {
-        let call = *entry;
-        (*entry).session = 0;
-        call
-    };
-    if call.session == 0 {
-        return;
-    }
+    let Some(call) = finish(task) else { return };
     let registers = ctx.as_ptr().cast_const().cast::<u8>();
     let result: u64 = read(registers, constant(constant::FUNCTION_RESULT)).unwrap_or(0);
     let length = match (is_extended, result as i32) {

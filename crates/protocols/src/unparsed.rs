@@ -23,6 +23,8 @@ pub mod unread {
     /// A connection or port pair with an unrecognized protocol.
     pub const UNKNOWN_PROTOCOL: &str = "connection with an unknown protocol";
     pub const UNREADABLE_TLS: &str = "connection of a program whose TLS cannot be read";
+    /// A TLS library's read or write for which there is no evidence of the connection.
+    pub const UNATTRIBUTED_TLS: &str = "TLS plaintext whose connection is unknown";
     pub const INDIRECT: &str = "transfer through io_uring or splice";
     pub const EXCLUDED_PORTS: &str = "server at a port of capture.excluded_ports";
     pub const EXCLUDED_PROCESSES: &str = "process left out by ebpf.excluded_processes";

@@ -4,6 +4,7 @@
 //! There are three signs: a thread receives a request on a second connection before responding to the first,
 //! the response is sent by a different thread than the one that read the request, or responses on one
 //! connection overlap. From then on, until the process exits or calls exec, its links are heuristic.
+//! Where `responders` finds a link, the rest of this module does not apply.
 //!
 //! Heuristic links are reported only above a confidence threshold. While only one request is pending, it must
 //! be the cause. While several are, the process must have shown that it acts immediately on what it reads:
@@ -119,6 +120,10 @@ impl EventLoop {
     /// Records that the process moves work between threads.
     pub(super) fn on_thread_change(&mut self) {
         self.moving.get_or_insert_default();
+    }
+
+    pub(super) fn is_moving(&self) -> bool {
+        self.moving.is_some()
     }
 
     /// Records that a request got its response or never will.

@@ -42,6 +42,8 @@ pub(crate) struct SocketLinks {
     pub(super) opened_for: u64,
     /// The thread that sent or read the last request.
     pub(super) request_thread: u32,
+    /// The thread that began the last outgoing request, and its turn at that time (see `responders`).
+    pub(super) caller: Option<(u32, u32)>,
     /// When the last response ended (Unix time in microseconds).
     pub(super) served_until: u64,
     pub(super) has_sent: bool,

@@ -94,7 +94,7 @@ pub(super) struct PoolThread {
     call_at: u64,
     is_waiting: bool,
     /// Whether it sends requests for jobs rather than for a request that it read itself.
-    has_jobs: bool,
+    pub(super) has_jobs: bool,
     /// Whether it has delivered a result to the handler that woke it, which shows that it has no work of its
     /// own.
     is_worker: bool,

@@ -2,6 +2,7 @@
 
 use std::collections::VecDeque;
 
+use super::responders::Responder;
 use super::thread_pools::PoolThread;
 use crate::ebpf::events::Task;
 use crate::ebpf::recent_map::{RecentMap, Worker};
@@ -24,6 +25,7 @@ pub(super) struct Thread {
     /// The socket with an incoming request whose response has not started, or 0 if none.
     pub(super) request_socket: u64,
     pub(super) pool: PoolThread,
+    pub(super) responder: Responder,
     /// Streams whose connection is not known yet, with their correlation IDs.
     pub(super) deferred_streams: Vec<(u32, u64)>,
     /// For a coroutine, the socket of its last incoming request; 0 if it serves none.

@@ -115,10 +115,15 @@ pub(super) struct Uprobes {
 
 impl Uprobes {
     /// Loads the programs. Call before taking maps out of `ebpf`. The second value holds the reasons why the
-    /// Go, tokio and rustls probes do not work.
-    pub(super) fn load(ebpf: &mut Ebpf, settings: &Settings) -> Result<(Self, [Option<String>; 3]), String> {
+    /// Go, tokio, rustls and Python probes do not work.
+    pub(super) fn load(ebpf: &mut Ebpf, settings: &Settings) -> Result<(Self, [Option<String>; 4]), String> {
         let mut programs = Programs::open(ebpf, &binary::PROGRAMS)?;
-        let parts = [&binary::GO_PROGRAMS[..], &binary::TOKIO_PROGRAMS[..], &binary::RUST_PROGRAMS[..]];
+        let parts = [
+            &binary::GO_PROGRAMS[..],
+            &binary::TOKIO_PROGRAMS[..],
+            &binary::RUST_PROGRAMS[..],
+            &binary::PYTHON_PROGRAMS[..],
+        ];
         let problems = parts.map(|part| programs.load(ebpf, part).err());
         programs.finish_loading();
         let map = ebpf.take_map("GO_PROCESSES").ok_or("map GO_PROCESSES not found in the eBPF object")?;
@@ -142,9 +147,12 @@ impl Uprobes {
 
     pub(super) fn has_uprobes(&self, pid: u32) -> bool {
         let files = self.processes.get(&pid).map_or(&[][..], |process| &process.files);
-        files
-            .iter()
-            .any(|key| matches!(self.files.get(key), Some(FileState::Probed(file)) if file.is_probed_in(pid)))
+        let states = || files.iter().filter_map(|key| self.files.get(key));
+        let is_probed = |state: &FileState| match state {
+            FileState::Probed(file) => file.is_probed_in(pid) && !file.analysis.is_auxiliary(),
+            FileState::Analyzing | FileState::Skipped => false,
+        };
+        states().any(is_probed) && !states().any(|state| matches!(state, FileState::Analyzing))
     }
 
     /// The probed files, each with its number of probes and of file descriptors holding them.

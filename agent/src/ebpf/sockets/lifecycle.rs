@@ -7,7 +7,7 @@ use rustc_hash::FxHashSet;
 
 use super::pipeline::Pipeline;
 use super::socket::{ClosedBy, Socket};
-use super::tls::UnseenTlsCounts;
+use super::tls::ProcessCounts;
 use super::{Config, Key, Moment, unix};
 use crate::ebpf::events::{Data, IoDirection, SocketEndpoints, UnixSocketInfo};
 use crate::ebpf::request::ProcessRequest;
@@ -37,7 +37,7 @@ pub(super) struct Lifecycle {
     flows: u64,
     /// Processes with a new socket, not yet collected.
     pub(super) new_socket_pids: Vec<u32>,
-    pub(super) unseen_tls: UnseenTlsCounts,
+    pub(super) unseen_tls: ProcessCounts,
     /// Events from sockets beyond the tracking limit.
     pub(super) excess: u64,
     /// Sockets shed because the agent exceeded its limits.
@@ -268,7 +268,7 @@ impl Lifecycle {
         if self.has_tls_probes
             && let Some(socket) = pipeline.sockets.get_mut(&key)
         {
-            self.unseen_tls.count(socket);
+            self.unseen_tls.count_unseen(socket);
         }
     }
 

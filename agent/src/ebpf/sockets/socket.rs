@@ -9,7 +9,7 @@ use metaflow_schema::enums::{L7Protocol, L7Type, ObservationPoint};
 
 use super::Moment;
 use super::stream::{Origin, Stream};
-use super::tls::UnseenTls;
+use super::tls::{RecordPositions, TlsSessionId, UnseenTls};
 use crate::ebpf::correlation::{Connection, RequestLinks, SocketLinks};
 use crate::ebpf::events::{IoDirection, SocketEndpoints, Task};
 use crate::ebpf::overload::{SocketLoad, SocketSampling};
@@ -44,6 +44,10 @@ pub(super) struct Socket {
     /// Whether it was shed because it was opened while the agent exceeded its limits.
     pub(super) is_shed: bool,
     pub(super) unseen_tls: UnseenTls,
+    /// Whether a TLS session has been attributed to it, and the session whose ciphertext it has carried.
+    pub(super) has_tls_session: bool,
+    pub(super) proven_session: Option<TlsSessionId>,
+    pub(super) records: RecordPositions,
     pub(super) sampling: SocketSampling,
     /// Whether the next bytes are a request without its header.
     is_header_missing: bool,
@@ -88,6 +92,9 @@ impl Socket {
             is_tls: false,
             is_shed: false,
             unseen_tls: UnseenTls::default(),
+            has_tls_session: false,
+            proven_session: None,
+            records: RecordPositions::default(),
             sampling: SocketSampling::default(),
             is_header_missing: false,
             has_verdict: false,

@@ -2,6 +2,7 @@
 
 mod http2_streams;
 mod plaintext;
+mod responders;
 mod sampling;
 mod thread_pools;
 mod tokio_tasks;

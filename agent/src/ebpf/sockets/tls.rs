@@ -1,5 +1,15 @@
 //! Finds the socket that a TLS session's plaintext belongs to, and puts the plaintext in order.
 //!
+//! The evidence is, from strongest to weakest:
+//!
+//! 1. The library call used the socket.
+//! 2. The socket carried the session's ciphertext. This finds the sockets of programs that encrypt into
+//!    memory and do their own I/O (asyncio, Node.js), normally with the session's hello.
+//! 3. Of the TLS sockets that the process has read, only one has no session yet. This applies only to
+//!    received plaintext of a session that has shown no ciphertext.
+//!
+//! Without evidence, plaintext is held for a moment and then counted as unattributed.
+//!
 //! A TLS library call is reported when it returns. If one coroutine sends and another receives, the response
 //! may be reported before the call that sent the request has returned, so data received in the meantime is
 //! held until then. A session's first plaintext may have arrived with the handshake, which another coroutine
@@ -8,6 +18,7 @@
 //! Some libraries (rustls) do no I/O themselves: their callers read from the socket before the call and write
 //! to it afterward.
 
+mod records;
 #[cfg(test)]
 mod tests;
 mod thread_io;
@@ -15,9 +26,10 @@ mod unseen;
 
 use rustc_hash::FxHashMap;
 
+pub(super) use self::records::RecordPositions;
 pub(super) use self::thread_io::SocketTransfer;
 use self::thread_io::ThreadIo;
-pub(super) use self::unseen::{UnseenTls, UnseenTlsCounts};
+pub(super) use self::unseen::{ProcessCounts, UnseenTls};
 use super::pipeline::Pipeline;
 use super::{Key, Moment};
 use crate::ebpf::events::{Data, IoDirection, Task};
@@ -38,6 +50,9 @@ const SESSION_SOCKETS_MAX: usize = 65_536;
 /// Maximum number of TLS sessions in which one thread may have unsent plaintext.
 const SENDING_MAX: usize = 4;
 
+/// Stands in for the socket of a session whose ciphertext has not appeared on any yet.
+const AWAITED: u64 = 0;
+
 /// Identifies a TLS session by its process and its address in that process.
 pub(super) type TlsSessionId = (u32, u64);
 
@@ -46,8 +61,10 @@ pub(super) struct TlsSessions {
     sockets: FxHashMap<TlsSessionId, u64>,
     held: FxHashMap<TlsSessionId, HeldPlaintext>,
     threads: RecentMap<Worker, ThreadIo>,
+    /// The sessions that produced records, by process and fingerprint, until a socket carries them.
+    unsent: RecentMap<(u32, u64), u64>,
     /// Chunks of plaintext whose socket was not found.
-    pub(super) unattributed: u64,
+    pub(super) unattributed: ProcessCounts,
 }
 
 #[derive(Debug)]
@@ -88,6 +105,12 @@ impl PlaintextChunk {
 impl TlsSessions {
     pub(super) fn thread(&mut self, task: Task) -> &mut ThreadIo {
         self.threads.at(Worker::of(task))
+    }
+
+    /// The I/O of all tasks that may have read the ciphertext that this one decrypts. Threads may do that for
+    /// each other, so their process's main thread stands for all of them.
+    pub(super) fn readers(&mut self, task: Task) -> &mut ThreadIo {
+        self.thread(Task { thread: task.pid, ..task })
     }
 
     pub(super) fn remove_thread(&mut self, thread: u32) {
@@ -133,6 +156,106 @@ impl TlsSessions {
         }
     }
 
+    /// Handles ciphertext that a session produced in the call that began at `entered`.
+    pub(super) fn on_ciphertext(
+        &mut self,
+        pipeline: &mut Pipeline,
+        entered: u64,
+        session: u64,
+        data: &Data<'_>,
+    ) {
+        if !metaflow_protocols::is_tls(data.payload) {
+            return;
+        }
+        let session_id = (data.task.pid, session);
+        if records::is_hello(data.payload) {
+            // An earlier session may have had the same address.
+            let waiting = self.take(session_id);
+            waiting.iter().for_each(|_| self.unattributed.add(data.task.pid));
+            self.set_socket(session_id, AWAITED);
+        }
+        match self.socket(session_id).and_then(|socket| pipeline.sockets.get_mut(&Key { socket, peer: None }))
+        {
+            Some(socket) => {
+                socket.records.on_encrypted(entered, data.length);
+                if socket.proven_session == Some(session_id) {
+                    return;
+                }
+            }
+            None => self.set_socket(session_id, AWAITED),
+        }
+        if let Some(fingerprint) = records::fingerprint(data.payload) {
+            *self.unsent.at((data.task.pid, fingerprint)) = session;
+        }
+    }
+
+    /// Handles a socket write that starts with a TLS record, which proves the socket of its session.
+    pub(super) fn on_record_sent(
+        &mut self,
+        pipeline: &mut Pipeline,
+        key: Key,
+        pid: u32,
+        tcp_seq: u32,
+        record: &[u8],
+        out: &mut Vec<ProcessRequest>,
+    ) {
+        let session = records::fingerprint(record).and_then(|found| self.unsent.remove(&(pid, found)));
+        let Some((session, socket)) = session.zip(pipeline.sockets.get_mut(&key)) else { return };
+        let session_id = (pid, session);
+        socket.proven_session = Some(session_id);
+        let received = socket.records.of_call(0, IoDirection::In);
+        mark_tls(pipeline, key);
+        self.set_socket(session_id, key.socket);
+        let mut waiting = self.take(session_id);
+        for chunk in &mut waiting {
+            chunk.key = Some(key);
+            chunk.tcp_seq = if chunk.way == IoDirection::Out { tcp_seq } else { received };
+        }
+        self.flush_plaintext(pipeline, waiting, out);
+    }
+
+    /// Returns the socket and the sequence number for the plaintext of a call with this start and end.
+    fn find_socket(
+        &mut self,
+        pipeline: &Pipeline,
+        session_id: TlsSessionId,
+        [entered, time]: [u64; 2],
+        data: &Data<'_>,
+    ) -> Option<(Key, u32)> {
+        let get = |socket: u64| pipeline.sockets.get(&Key { socket, peer: None });
+        let known = self.socket(session_id);
+        let is_proven = known.and_then(get).is_some_and(|socket| socket.proven_session == Some(session_id));
+        let thread = self.thread(data.task);
+        let last_read = thread.last_read().map(|transfer| transfer.socket);
+        // A library may call back into the program, which may then use any socket.
+        let is_plausible = |transfer: &SocketTransfer| {
+            let is_same_way = transfer.is_out == (data.way == IoDirection::Out);
+            match is_proven {
+                true => is_same_way && get(transfer.socket).is_some_and(|socket| socket.is_tls),
+                false => is_same_way || known != Some(AWAITED),
+            }
+        };
+        if let Some(carrier) = thread.carrier(entered, time, data.way).filter(is_plausible) {
+            return get(carrier.socket)
+                .map(|_| (Key { socket: carrier.socket, peer: None }, carrier.tcp_seq));
+        }
+        // Without a hello, a new session at the address of an old one shows only by that one's closed socket.
+        let is_open = |socket: u64| get(socket).is_some_and(|socket| socket.closed_until.is_none());
+        let socket = match known {
+            Some(socket) if is_proven || is_open(socket) => socket,
+            _ if known == Some(AWAITED) || data.way == IoDirection::Out => return None,
+            _ => {
+                let is_free = |socket: &u64| {
+                    let is_usable = is_open(*socket) || last_read == Some(*socket);
+                    is_usable && get(*socket).is_some_and(|socket| !socket.has_tls_session)
+                };
+                let mut free = self.readers(data.task).unclaimed.into_iter().filter(is_free);
+                free.next().filter(|socket| last_read == Some(*socket) && free.next().is_none())?
+            }
+        };
+        Some((Key { socket, peer: None }, get(socket)?.records.of_call(entered, data.way)))
+    }
+
     pub(super) fn on_plaintext(
         &mut self,
         pipeline: &mut Pipeline,
@@ -144,30 +267,14 @@ impl TlsSessions {
     ) {
         // Timestamp sent data at the start of the call, because the peer may respond before the call returns.
         let now = pipeline.moment(if data.way == IoDirection::Out { entered } else { time });
-        let thread = self.thread(data.task);
-        let carrier = thread.carrier(entered, time, data.way);
-        let last = thread.last().copied();
         let session_id = (data.task.pid, session);
-        // A later session with a different socket may reuse the same memory address.
-        let is_open = |socket: &u64| {
-            let known = pipeline.sockets.get(&Key { socket: *socket, peer: None });
-            known.is_some_and(|socket| socket.closed_until.is_none())
-        };
-        let known = self.socket(session_id).filter(is_open);
-        let socket = carrier
-            .map(|transfer| transfer.socket)
-            .or(known)
-            .or_else(|| last.map(|transfer| transfer.socket));
-        let tcp_seq = carrier.or(last).map_or(0, |transfer| transfer.tcp_seq);
-        let key = socket.map(|socket| Key { socket, peer: None });
-        let key = key.filter(|key| pipeline.sockets.contains_key(key));
+        let found = self.find_socket(pipeline, session_id, [entered, time], data);
+        let (key, tcp_seq) = (found.map(|(key, _)| key), found.map_or(0, |(_, tcp_seq)| tcp_seq));
         // Record the socket even if the plaintext is held. This coroutine may act on the requests in it next,
         // and anything that another coroutine reads in the meantime is later in the stream.
         if let Some(key) = key {
             self.thread(data.task).plaintext_socket = key.socket;
-            if known != Some(key.socket) {
-                self.set_socket(session_id, key.socket);
-            }
+            self.set_socket(session_id, key.socket);
         }
         let is_early = data.way == IoDirection::In && self.is_sending(session_id);
         if key.is_none() || is_early {
@@ -182,7 +289,7 @@ impl TlsSessions {
                     length,
                     payload: payload.into(),
                 }),
-                None => self.unattributed += 1,
+                None => self.unattributed.add(task.pid),
             }
             return;
         }
@@ -237,7 +344,7 @@ impl TlsSessions {
                     mark_tls(pipeline, key);
                     pipeline.handle_payload(key, waiting.now, waiting.tcp_seq, false, &waiting.data(), out);
                 }
-                None => self.unattributed += 1,
+                None => self.unattributed.add(waiting.task.pid),
             }
         }
     }
@@ -272,7 +379,7 @@ impl TlsSessions {
         let key = known.or_else(|| last.map(|transfer| Key { socket: transfer.socket, peer: None }));
         let key = key.filter(|key| pipeline.sockets.get(key).is_some_and(|socket| socket.is_tls));
         let Some(key) = key else {
-            self.unattributed += 1;
+            self.unattributed.add(data.task.pid);
             return;
         };
         self.set_socket(session_id, key.socket);
@@ -313,7 +420,7 @@ impl TlsSessions {
                     payload: payload.into(),
                 });
             }
-            None => self.unattributed += 1,
+            None => self.unattributed.add(task.pid),
         }
     }
 
@@ -346,8 +453,12 @@ impl TlsSessions {
     }
 }
 
+/// Records that a socket has a session.
 fn mark_tls(pipeline: &mut Pipeline, key: Key) {
-    let Some(socket) = pipeline.sockets.get_mut(&key).filter(|socket| !socket.is_tls) else { return };
-    socket.begin_tls();
-    socket.set_verdict(key.socket, SocketVerdict::NoPayload, &mut pipeline.verdicts);
+    let Some(socket) = pipeline.sockets.get_mut(&key) else { return };
+    socket.has_tls_session = true;
+    if !socket.is_tls {
+        socket.begin_tls();
+        socket.set_verdict(key.socket, SocketVerdict::NoPayload, &mut pipeline.verdicts);
+    }
 }

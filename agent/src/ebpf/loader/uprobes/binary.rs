@@ -1,5 +1,5 @@
 //! Finds probe points in an executable or library: TLS libraries (OpenSSL and compatible ones, Go's, rustls)
-//! and the Go and tokio runtimes.
+//! and the Go, tokio and Python runtimes.
 //!
 //! Only the file is read, never process memory. A misplaced probe would break the program, so anything
 //! uncertain is skipped. `mapped_files` finds the files that processes run, and `uprobes` attaches the
@@ -7,6 +7,7 @@
 
 mod dwarf;
 mod go;
+mod python;
 mod returns;
 mod rust;
 #[cfg(test)]
@@ -54,6 +55,13 @@ impl BinaryAnalysis {
         Ok(())
     }
 
+    /// Whether its probes only add detail to what others report.
+    pub(super) fn is_auxiliary(&self) -> bool {
+        self.points
+            .iter()
+            .all(|point| point.program == CIPHERTEXT.1 || PYTHON_PROGRAMS.contains(&point.program))
+    }
+
     /// Whether the file contains functions of a C TLS library.
     pub(super) fn has_c_library(&self) -> bool {
         self.points.iter().any(|point| point.program == ENTRY)
@@ -77,9 +85,24 @@ pub(super) const ENTRY: &str = "tls_enter";
 /// The return probe programs for the read and the write function.
 const AT_RETURN: [&str; 2] = ["tls_read", "tls_write"];
 
+/// OpenSSL's handshake function, and its programs for entry and return.
+const HANDSHAKE: (&str, [&str; 2]) = ("SSL_do_handshake", ["tls_handshake", "tls_handshake_end"]);
+/// The function through which OpenSSL outputs ciphertext, and its program. It is in `libcrypto`.
+const CIPHERTEXT: (&str, &str) = ("BIO_write", "tls_ciphertext");
+
 /// eBPF programs for C libraries.
-pub(super) const PROGRAMS: [&str; 5] = [ENTRY, AT_RETURN[0], AT_RETURN[1], EXTENDED[0].1, EXTENDED[1].1];
+pub(super) const PROGRAMS: [&str; 8] = [
+    ENTRY,
+    AT_RETURN[0],
+    AT_RETURN[1],
+    EXTENDED[0].1,
+    EXTENDED[1].1,
+    HANDSHAKE.1[0],
+    HANDSHAKE.1[1],
+    CIPHERTEXT.1,
+];
 pub(super) use go::PROGRAMS as GO_PROGRAMS;
+pub(super) use python::PROGRAMS as PYTHON_PROGRAMS;
 pub(super) use rust::PROGRAMS as RUST_PROGRAMS;
 pub(super) use tokio::PROGRAMS as TOKIO_PROGRAMS;
 
@@ -100,8 +123,8 @@ fn find(elf: &Elf, tls: bool) -> Result<BinaryAnalysis, Error> {
         }
     }
     let [[first, _], [second, _], [third, _], [fourth, _], [fifth, _]] = LIBRARIES;
-    let [has_rustls, has_tokio, in_c @ ..] =
-        elf.symbol_names_contain([rust::LIBRARY, tokio::POLL, first, second, third, fourth, fifth])?;
+    let parts = [rust::LIBRARY, tokio::POLL, python::TYPE, CIPHERTEXT.0, first, second, third, fourth, fifth];
+    let [has_rustls, has_tokio, has_python, in_c @ ..] = elf.symbol_names_contain(parts)?;
     if tls && in_c.contains(&true) {
         c_libraries(elf, &mut findings)?;
     }
@@ -111,11 +134,15 @@ fn find(elf: &Elf, tls: bool) -> Result<BinaryAnalysis, Error> {
     if has_tokio {
         tokio::find(elf, &mut findings)?;
     }
+    if has_python {
+        python::find(elf, &mut findings)?;
+    }
     Ok(findings)
 }
 
 fn c_libraries(elf: &Elf, findings: &mut BinaryAnalysis) -> Result<(), Error> {
-    let names: Vec<&str> = LIBRARIES.into_iter().flatten().chain(EXTENDED.map(|(name, _)| name)).collect();
+    let of_openssl = [EXTENDED[0].0, EXTENDED[1].0, HANDSHAKE.0, CIPHERTEXT.0];
+    let names: Vec<&str> = LIBRARIES.into_iter().flatten().chain(of_openssl).collect();
     let found = elf.functions(&names)?;
     for names in LIBRARIES.iter().filter(|names| names.iter().all(|name| found.contains_key(name))) {
         let extended = EXTENDED.into_iter().filter(|_| *names == LIBRARIES[0]);
@@ -127,6 +154,12 @@ fn c_libraries(elf: &Elf, findings: &mut BinaryAnalysis) -> Result<(), Error> {
             }
         }
         findings.has_tls = true;
+    }
+    if let Some(function) = found.get(HANDSHAKE.0) {
+        findings.add(HANDSHAKE.1.map(|program| ProbePoint { program, offset: function.offset }))?;
+    }
+    if let Some(function) = found.get(CIPHERTEXT.0) {
+        findings.add([ProbePoint { program: CIPHERTEXT.1, offset: function.offset }])?;
     }
     Ok(())
 }

@@ -111,3 +111,109 @@ fn session_at_a_reused_address_gets_its_own_socket() {
     }
     assert_eq!(host.sockets.counters(), Counters::default());
 }
+
+fn hello(kind: u8, random: u8) -> Vec<u8> {
+    [&[0x16, 3, 3, 0, 27, kind, 0, 0, 23, 3, 3][..], &[random; 21]].concat()
+}
+
+fn encrypted(content: u8) -> Vec<u8> {
+    [&[0x17, 3, 3, 0, 27][..], &[content; 27]].concat()
+}
+
+/// Thread 20 encrypts a record into memory, in a call that began at `entered`.
+fn encrypt(host: &mut Host, session: u64, entered: u64, payload: &[u8]) {
+    let task = Task { pid: 2, thread: 20, coroutine: 0 };
+    let data = Data { way: IoDirection::Out, task, length: payload.len() as u32, payload };
+    host.event(Event::Ciphertext { entered, session, data });
+}
+
+fn send_in_memory(host: &mut Host, session: u64, plaintext: &[u8], record: &[u8]) {
+    let entered = host.now;
+    encrypt(host, session, entered, record);
+    host.plain(session, 20, IoDirection::Out, entered, plaintext);
+}
+
+/// With `has_handshake` unset, the connections are older than the probes.
+#[test]
+fn sessions_in_memory_belong_to_the_sockets_that_carry_their_ciphertext() {
+    for has_handshake in [true, false] {
+        let mut host = Host::new();
+        for socket in [1, 2, 103] {
+            host.open(socket);
+        }
+        if has_handshake {
+            for session in [1, 2] {
+                let now = host.now;
+                encrypt(&mut host, session, now, &hello(1, session as u8));
+            }
+            host.transfer(2, 20, IoDirection::Out, &hello(1, 2));
+            host.transfer(1, 20, IoDirection::Out, &hello(1, 1));
+        }
+        // The thread last used the connection of its own client, which is not encrypted.
+        host.transfer(103, 20, IoDirection::In, GET);
+        send_in_memory(&mut host, 1, GET, &encrypted(11));
+        send_in_memory(&mut host, 2, PING, &encrypted(12));
+        host.transfer(2, 20, IoDirection::Out, &encrypted(12));
+        host.transfer(1, 20, IoDirection::Out, &encrypted(11));
+        host.transfer(1, 20, IoDirection::In, &encrypted(21));
+        host.transfer(2, 20, IoDirection::In, &encrypted(22));
+        host.plain(1, 20, IoDirection::In, host.now, OK);
+        host.plain(2, 20, IoDirection::In, host.now, PONG);
+        host.transfer(103, 20, IoDirection::Out, OK);
+        let sent = if has_handshake { 7_032 } else { 7_000 };
+        let calls = [(); 3].map(|()| host.call());
+        assert_eq!(
+            calls.map(|call| (
+                call.info.endpoints.server_port,
+                call.session.protocol,
+                call.session.req_tcp_seq
+            )),
+            [(801, L7Protocol::Http1, sent), (802, L7Protocol::Redis, sent), (803, L7Protocol::Http1, 7_000)]
+        );
+        assert_eq!(host.sockets.counters(), Counters::default());
+    }
+}
+
+#[test]
+fn plaintext_without_evidence_of_its_socket_is_unattributed() {
+    let mut host = Host::new();
+    for socket in [101, 102] {
+        host.open(socket);
+        host.transfer(socket, 20, IoDirection::In, RECORD);
+    }
+    // Either socket may have delivered this.
+    host.plain(0xa, 20, IoDirection::In, host.now, GET);
+    host.close(101);
+    // This session's socket is not observed, so the only one left is not its own.
+    send_in_memory(&mut host, 0xb, GET, &encrypted(1));
+    host.plain(0xb, 20, IoDirection::In, host.now, OK);
+    host.tick(1_000);
+    host.sockets.finish(&mut host.calls);
+    assert!(host.calls.is_empty());
+    assert_eq!(host.sockets.take_unattributed_tls(), FxHashMap::from_iter([(2, 3)]));
+}
+
+#[test]
+fn request_sent_with_the_end_of_the_handshake_has_one_sequence_number() {
+    let mut host = Host::new();
+    for (socket, kind) in [(1, 1), (101, 2)] {
+        host.open(socket);
+        let now = host.now;
+        encrypt(&mut host, socket, now, &hello(kind, kind));
+        host.transfer(socket, 20, IoDirection::Out, &hello(kind, kind));
+    }
+    host.transfer(101, 20, IoDirection::In, &hello(1, 1));
+    let (change, finished) = (vec![0x14, 3, 3, 0, 1, 1], encrypted(3));
+    let (flight, entered) = ([&change[..], &finished].concat(), host.now);
+    for output in [&change, &finished, &flight] {
+        encrypt(&mut host, 1, entered, output);
+    }
+    send_in_memory(&mut host, 1, GET, &encrypted(4));
+    let bytes = [flight, encrypted(4)].concat();
+    host.transfer(1, 20, IoDirection::Out, &bytes);
+    host.transfer(101, 20, IoDirection::In, &bytes);
+    host.plain(101, 20, IoDirection::In, host.now, GET);
+    send_in_memory(&mut host, 101, OK, &encrypted(5));
+    host.plain(1, 20, IoDirection::In, host.now, OK);
+    assert_eq!([(); 2].map(|()| host.call().session.req_tcp_seq), [7_070; 2]);
+}

@@ -26,6 +26,8 @@ pub(crate) struct ThreadIo {
     pub(super) plaintext_socket: u64,
     /// Sessions of libraries such as rustls whose plaintext is held until the thread writes to a socket.
     pub(super) sending: Vec<TlsSessionId>,
+    /// The TLS sockets that had no session when they were read, most recent first, or 0.
+    pub(super) unclaimed: [u64; RECENT_TRANSFERS],
     transfers: [SocketTransfer; RECENT_TRANSFERS],
     count: usize,
 }
@@ -34,6 +36,12 @@ impl ThreadIo {
     pub(crate) fn record(&mut self, transfer: SocketTransfer) {
         self.transfers[self.count % RECENT_TRANSFERS] = transfer;
         self.count += 1;
+    }
+
+    pub(crate) fn record_unclaimed(&mut self, socket: u64) {
+        let at = self.unclaimed.iter().position(|known| *known == socket).unwrap_or(RECENT_TRANSFERS - 1);
+        self.unclaimed[..=at].rotate_right(1);
+        self.unclaimed[0] = socket;
     }
 
     /// The socket that it used last.

@@ -41,26 +41,30 @@ impl UnseenTls {
     }
 }
 
-/// Connections with unobserved plaintext.
+/// A count in total and by process.
 #[derive(Debug, Default)]
-pub(crate) struct UnseenTlsCounts {
+pub(crate) struct ProcessCounts {
     pub(crate) total: u64,
     /// Not yet collected.
     pub(crate) by_process: FxHashMap<u32, u64>,
 }
 
-impl UnseenTlsCounts {
+impl ProcessCounts {
+    pub(super) fn add(&mut self, pid: u32) {
+        self.total += 1;
+        if self.by_process.len() < PROCESSES_MAX || self.by_process.contains_key(&pid) {
+            *self.by_process.entry(pid).or_default() += 1;
+        }
+    }
+
     /// Counts a connection once if its plaintext was not observed.
-    pub(in crate::ebpf::sockets) fn count(&mut self, socket: &mut Socket) {
+    pub(in crate::ebpf::sockets) fn count_unseen(&mut self, socket: &mut Socket) {
         let unseen = &mut socket.unseen_tls;
         if !socket.is_tls || socket.parser.is_some() || unseen.is_counted || unseen.turns < TURNS {
             return;
         }
         unseen.is_counted = true;
-        self.total += 1;
-        if self.by_process.len() < PROCESSES_MAX || self.by_process.contains_key(&socket.pid) {
-            *self.by_process.entry(socket.pid).or_default() += 1;
-        }
+        self.add(socket.pid);
     }
 }
 

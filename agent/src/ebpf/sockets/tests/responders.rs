@@ -1,0 +1,78 @@
+//! Tests for linking requests by the thread or task that responds.
+
+use super::*;
+use crate::ebpf::events::ContextAction;
+
+/// Runs `steps` in a server. A digit switches to that thread. `A<` reads request `A` and `A>` responds to it.
+/// `x?` sends a request on connection `x` and `x!` reads its response. `@c` enters context `c`, `+c` creates
+/// it and `-c` leaves it. Returns the parent of each outgoing request in response order, or `-` if none.
+fn links(host: &mut Host, steps: &str) -> String {
+    let (mut thread, incoming) = (20, |name: u8| 101 + u64::from(name - b'A'));
+    let outgoing = |name: u8| 11 + u64::from(name - b'x');
+    for step in steps.split(' ') {
+        let task = Task { pid: 2, thread, coroutine: 0 };
+        let event = |act, name: u8| Event::Context { task, act, context: name.into() };
+        match *step.as_bytes() {
+            [digit] => thread = 20 + u32::from(digit - b'0'),
+            [b'@', name] => host.event(event(ContextAction::Enters, name)),
+            [b'+', name] => host.event(event(ContextAction::Creates, name)),
+            [b'-', name] => host.event(event(ContextAction::Leaves, name)),
+            [name, b'<'] => host.transfer(incoming(name), thread, IoDirection::In, GET),
+            [name, b'>'] => host.transfer(incoming(name), thread, IoDirection::Out, OK),
+            [name, b'?'] => host.transfer(outgoing(name), thread, IoDirection::Out, GET),
+            [name, b'!'] => host.transfer(outgoing(name), thread, IoDirection::In, OK),
+            _ => panic!("{step}"),
+        }
+    }
+    let (served, calls): (Vec<_>, Vec<_>) =
+        host.calls.drain(..).partition(|call| call.point == ObservationPoint::ServerProcess);
+    let parent = |call: &ProcessRequest| {
+        let parent = served.iter().find(|served| served.correlation_ids.contains(&call.correlation_ids[0]));
+        parent.map_or("-", |parent| ["A", "B"][usize::from(parent.info.endpoints.server_port) - 801])
+    };
+    calls.iter().map(parent).collect::<Vec<_>>().join(" ")
+}
+
+fn server() -> Host {
+    let mut host = Host::new();
+    for socket in [101, 102, 11, 12, 13] {
+        host.open(socket);
+    }
+    host
+}
+
+#[test]
+fn calls_of_a_worker_belong_to_the_request_that_it_responds_to() {
+    let mut host = server();
+    links(&mut host, "0 A< 1 x? x! A>");
+    // The workers take the requests in the opposite order, and a timer thread makes a call of its own.
+    assert_eq!(links(&mut host, "0 A< B< 1 x? 2 y? y! y? 3 z? z! 1 x! B> 2 y! A>"), "A - B A");
+    assert_eq!(links(&mut host, "0 A< B< 1 x? x! A> x? x! B>"), "A B");
+}
+
+#[test]
+fn threads_that_do_not_wait_for_their_calls_are_not_workers() {
+    let mut host = server();
+    links(&mut host, "0 A< 1 x? x! A>");
+    links(&mut host, "0 A< B< 1 x? A> x! B>");
+    assert_eq!(links(&mut host, "0 A< B< 1 x? x! B> A>"), "-");
+}
+
+#[test]
+fn tasks_inherit_the_request_that_their_creator_has_read() {
+    // Tasks `a` and `b` handle the requests, and `a` spawns `c`. The first loop reads inside a callback.
+    for reads in ["@r A< +a @s B< +b", "@r -r A< @r +a -r B< @r +b -r"] {
+        let steps = format!("{reads} @b y? @a +c @c x? @t z? @u z! y! x! @a A> @b B>");
+        assert_eq!(links(&mut server(), &steps), "- B A", "{reads}");
+    }
+}
+
+#[test]
+fn task_of_a_connection_is_linked_by_its_response() {
+    let mut host = server();
+    // The listener creates a task and a reader for each connection.
+    links(&mut host, "@l +a +r +b +s");
+    for _ in 0..2 {
+        assert_eq!(links(&mut host, "@r A< @s B< @b +c @a x? @c y? @u x! y! @b B> @a A>"), "A B");
+    }
+}
