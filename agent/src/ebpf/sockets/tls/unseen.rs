@@ -92,7 +92,9 @@ mod tests {
         // This peer disconnects before responding.
         talk(&mut host, 2, 3);
         talk(&mut host, 3, 4);
-        host.plain(0xa, 70, IoDirection::Out, host.now(), GET);
+        let entered = host.now();
+        host.transfer(3, 70, IoDirection::Out, RECORD);
+        host.plain(0xa, 70, IoDirection::Out, entered, GET);
         let count = |host: &Host| host.sockets.counters().unseen_tls;
         host.tick(1_000);
         assert_eq!(count(&host), 0, "its library may be found yet");
