@@ -143,6 +143,15 @@ def plugin_outputs():
     yield b"\x05" + record(3, b"\4\0\0\0")
 
 
+def python_memory():
+    """A code object of Python 3.12 at address 256, with its type and its names."""
+    memory = bytearray(b"xdebugpycode".ljust(1024, b"\0"))
+    for address, word in {88: 8, 264: 64, 368: 512, 376: 512, 384: 512, 528: 7, 544: 0b1100100}.items():
+        struct.pack_into("<Q", memory, address, word)
+    memory[552:559] = b"shop.py"
+    yield bytes(memory)
+
+
 def requests(sender):
     """Removes gzip, whose checksum would fail almost every mutation."""
     for recording in sorted(CRATES.glob(f"receivers/testdata/requests/{sender}*")):
@@ -171,6 +180,8 @@ def seeds(target):
         return batches()
     if target == "plugin":
         return plugin_outputs()
+    if target == "python":
+        return python_memory()
     if target == "rocketmq":
         return rocketmq()
     captures = sorted(CRATES.glob(f"protocols/testdata/**/{target}*.pcap"))

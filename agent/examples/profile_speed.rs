@@ -75,6 +75,9 @@ fn measure(name: &str, profile: Option<ProfileSettings>, events: Option<EventSet
                 Event::File(call) => rows += usize::from(host_events.file(call).is_some()),
                 Event::Lifecycle(event) => rows += usize::from(host_events.lifecycle_event(event).is_some()),
             });
+            for (pid, interpreter) in symbols.take_interpreters() {
+                probes.set_interpreter(pid, interpreter);
+            }
         }
         if started.elapsed().as_secs() % 5 == 4 {
             rows += sums.take(clock::monotonic_ns(), [0, 1], |_, _| true, |_| "it".into()).len();

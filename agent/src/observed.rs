@@ -6,8 +6,9 @@
 //! * [`Root`] resolves a path inside the root directory of the process, with the permissions of its user, and
 //!   opens regular files only. Files are read and never mapped, so truncating one is just a read error.
 //! * [`Budget`] limits the total bytes and CPU time that parsing one file takes.
-//! * [`elf`] parses executables and libraries within a budget.
+//! * [`elf`] parses executables and libraries within a budget, and [`go_functions`] Go's function table.
 //! * [`proc`] reads `/proc/PID`, and [`cgroup`] the cgroup of a container.
+//! * [`jvm`] requests a perf map from a JVM.
 //! * [`logs`] finds log files in directories that other users can write to.
 //! * Calls that a process can block run on a helper thread, with a timeout (`timeout`).
 //!
@@ -18,6 +19,8 @@ mod budget;
 pub(crate) mod cgroup;
 pub(crate) mod elf;
 mod file;
+pub(crate) mod go_functions;
+pub(crate) mod jvm;
 pub(crate) mod logs;
 pub(crate) mod proc;
 mod resolve;

@@ -6,14 +6,18 @@
 //! [`Symbolizer`]. The numbers of stacks and waits are bounded, and the excess is counted.
 
 mod elf;
+mod jit;
 mod kernel;
 mod maps;
+mod names;
+mod python;
 mod symbols;
 #[cfg(test)]
 mod tests;
 
-use std::sync::Arc;
+use std::{ops::Range, sync::Arc};
 
+use bpf_abi::host::PYTHON_FRAMES;
 use rustc_hash::FxHashMap;
 
 pub use symbols::Symbols;
@@ -31,6 +35,8 @@ const OWN_FRAMES: [&str; 4] =
     ["[k] bpf_prog_", "[k] bpf_trace_run", "[k] __bpf_trace_", "[k] bpf_trampoline_"];
 /// Placeholder for an unmapped address.
 const UNKNOWN: &str = "[unknown]";
+/// Placeholder for the outermost frames of a stack that is too deep.
+const OMITTED: &str = "[...]";
 /// Maximum size of a folded stack in bytes. Longer stacks lose their outermost frames.
 pub const FOLDED_MAX: usize = 16 << 10;
 
@@ -39,6 +45,19 @@ pub trait Symbolizer {
     /// Resolves a user-space address. `is_call` is true for a return address.
     fn user(&mut self, pid: u32, space: u64, address: u64, is_call: bool) -> Arc<str>;
     fn kernel(&mut self, address: u64, is_call: bool) -> Arc<str>;
+    /// Resolves a sample's Python frames. Also called if there are none, to detect new interpreters.
+    fn python(&mut self, _pid: u32, _space: u64, _frames: &[u64]) -> Option<PythonStack> {
+        None
+    }
+}
+
+/// The Python functions of a sample.
+#[derive(Debug)]
+pub struct PythonStack {
+    /// Innermost first.
+    functions: Vec<Arc<str>>,
+    /// The addresses of the interpreter's machine code.
+    interpreter: Range<u64>,
 }
 
 /// Time that a process spent in one stack.
@@ -63,6 +82,7 @@ struct RawStack {
     thread_name: String,
     kernel: Vec<u64>,
     user: Vec<u64>,
+    python: Vec<u64>,
 }
 
 #[derive(Debug, Clone, PartialEq, Eq, Hash)]
@@ -107,8 +127,8 @@ impl Profile {
     }
 
     pub fn stack(&mut self, stack: Stack, names: &mut dyn Symbolizer) {
-        let Stack { time, state, pid, thread, thread_name, space, weight, kernel, user } = stack;
-        let raw = RawStack { space, thread_name, kernel, user };
+        let Stack { time, state, pid, thread, thread_name, space, weight, kernel, user, python } = stack;
+        let raw = RawStack { space, thread_name, kernel, user, python };
         let folded = match self.folded.get(&raw) {
             Some(folded) => Arc::clone(folded),
             None if self.folded.len() >= STACKS_MAX || self.folded_bytes >= STACKS_BYTES_MAX => {
@@ -190,6 +210,7 @@ fn fold(pid: u32, raw: &RawStack, names: &mut dyn Symbolizer) -> String {
     // Only the innermost address is the instruction pointer. All others are return addresses.
     let kernel = raw.kernel.iter().enumerate().map(|(at, address)| names.kernel(*address, at > 0));
     frames.extend(kernel.skip_while(|name| OWN_FRAMES.iter().any(|own| name.starts_with(own))));
+    let kernel_frames = frames.len();
     for (at, address) in raw.user.iter().enumerate() {
         let name = names.user(pid, raw.space, *address, at > 0);
         // A function without a frame pointer used that register for something else, so all further addresses
@@ -198,6 +219,13 @@ fn fold(pid: u32, raw: &RawStack, names: &mut dyn Symbolizer) -> String {
             break;
         }
         frames.push(name);
+    }
+    if let Some(PythonStack { functions, interpreter }) = names.python(pid, raw.space, &raw.python) {
+        // The interpreter's own time belongs to the Python function. Only the libraries that it calls remain.
+        let called = raw.user.iter().take_while(|address| !interpreter.contains(address)).count();
+        frames.truncate(kernel_frames + called);
+        frames.extend(functions);
+        frames.extend((raw.python.len() == PYTHON_FRAMES).then(|| OMITTED.into()));
     }
     let mut folded = format!("[t] {}", raw.thread_name.replace(';', ":"));
     let mut remaining = FOLDED_MAX - folded.len();
@@ -208,7 +236,8 @@ fn fold(pid: u32, raw: &RawStack, names: &mut dyn Symbolizer) -> String {
     });
     let fit = fit.count();
     if fit < frames.len() {
-        folded.push_str(";[...]");
+        folded.push(';');
+        folded.push_str(OMITTED);
     }
     for frame in frames[..fit].iter().rev() {
         folded.push(';');

@@ -2,6 +2,8 @@
 //! machine's kernel. They need root and BPF, so their names contain `as_root`.
 #![expect(clippy::unwrap_used, reason = "a test fails by panicking")]
 
+#[path = "host_events/languages.rs"]
+mod languages;
 #[path = "ebpf_capture/roots.rs"]
 mod roots;
 #[path = "host_events/watch.rs"]

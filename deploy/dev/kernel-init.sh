@@ -146,7 +146,8 @@ export METAFLOW_TEST_PROGRAMS=/usr/bin
 # shellcheck disable=SC2046,SC2086 # one argument per word
 ebpf-capture --test-threads=1 $SKIP $(cat /etc/tests)
 check "request capture tests" test $? = 0
-host-events --test-threads=1
+# The image has neither Java nor the tools to start a container.
+host-events --test-threads=1 --skip jvm --skip in_a_container
 check "profiling, file I/O and process tests" test $? = 0
 
 if [ $FAILED = 0 ]; then echo "verdict: good"; else

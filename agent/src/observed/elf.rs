@@ -22,6 +22,8 @@ const HEADERS_MAX: usize = 4_096;
 pub(crate) const TABLE_MAX: u64 = 64 << 20;
 /// Bytes of symbol names to search per read.
 const NAMES_READ: u64 = 256 << 10;
+/// Maximum size of the tables that [`Elf::exports`] searches. Those of an interpreter take about 50 KiB.
+const EXPORTS_BYTES_MAX: u64 = 2 << 20;
 /// Symbols per read.
 const SYMBOLS_READ: u64 = 16_384;
 
@@ -366,6 +368,33 @@ impl<'file> Elf<'file> {
                 found.entry(*name).or_insert(function);
             }
         })?;
+        Ok(found)
+    }
+
+    /// Looks up the addresses of functions and variables that a 64-bit file exports. Finds none unless the
+    /// first name occurs in the file.
+    pub(crate) fn exports<const NAMES: usize>(
+        &self,
+        wanted: [&str; NAMES],
+    ) -> Result<[Option<u64>; NAMES], Error> {
+        let mut found = [None; NAMES];
+        let Some((table, names)) = self.symbol_table(elf::SHT_DYNSYM).filter(|_| self.is_64) else {
+            return Ok(found);
+        };
+        let names = self.bytes_up_to(names, EXPORTS_BYTES_MAX)?;
+        if wanted.first().is_none_or(|first| memchr::memmem::find(&names, first.as_bytes()).is_none()) {
+            return Ok(found);
+        }
+        let table = self.bytes_up_to(table, EXPORTS_BYTES_MAX)?;
+        let symbols = slice_from_all_bytes::<Sym64<LE>>(&table)
+            .map_err(|()| Error::Format("a table has an invalid size"))?;
+        for symbol in symbols.iter().filter(|symbol| !symbol.is_undefined(LE)) {
+            self.step()?;
+            let name = string_at(&names, symbol.st_name(LE).into());
+            if let Some(at) = wanted.iter().position(|wanted| *wanted == name) {
+                found[at] = Some(symbol.st_value(LE));
+            }
+        }
         Ok(found)
     }
 

@@ -33,9 +33,9 @@ const CLOSE_QUEUE_MAX: usize = 1_024;
 /// The file system as a process sees it: its root directory and its user's permissions.
 #[derive(Debug, Clone)]
 pub(crate) struct Root {
-    pid: u32,
+    pub(super) pid: u32,
     directory: Arc<Node>,
-    user: Arc<User>,
+    pub(super) user: Arc<User>,
 }
 
 /// A file in `/proc/PID/maps`.
@@ -77,7 +77,7 @@ impl Root {
     pub(crate) fn open(&self, path: impl AsRef<Path>) -> io::Result<ObservedFile> {
         let (root, path) = (self.clone(), path.as_ref().to_owned());
         run(self.pid, move || {
-            let Resolved { node, is_reachable } = resolve(&root.directory, &root.user, &path, true)?;
+            let Resolved { node, is_reachable } = root.resolve(&path)?;
             root.reopen(&node, is_reachable && root.user.may(READ, &node))
         })?
     }
@@ -91,8 +91,7 @@ impl Root {
             let (node, is_mapped, is_reachable) = if let Ok(node) = Node::at(&link) {
                 (node, true, true)
             } else {
-                let Resolved { node, is_reachable } =
-                    resolve(&root.directory, &root.user, path.as_ref(), true)?;
+                let Resolved { node, is_reachable } = root.resolve(path.as_ref())?;
                 let is_mapped = (node.device, node.inode) == (device, inode);
                 (node, is_mapped, is_reachable)
             };
@@ -128,6 +127,11 @@ impl Root {
     /// Whether the user of the process or root owns the file.
     pub(crate) fn owns(&self, file: &ObservedFile) -> bool {
         file.owner == 0 || Some(file.owner) == self.user.uid()
+    }
+
+    /// Can block, so it must be called inside [`run`].
+    pub(super) fn resolve(&self, path: &Path) -> io::Result<Resolved> {
+        resolve(&self.directory, &self.user, path, true)
     }
 
     fn reopen(&self, node: &Node, is_allowed: bool) -> io::Result<ObservedFile> {

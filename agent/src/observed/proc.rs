@@ -8,7 +8,7 @@ use std::{
     ffi::OsStr,
     fs::{self, File},
     io::{self, Read as _},
-    os::unix::fs::MetadataExt as _,
+    os::unix::fs::{FileExt as _, MetadataExt as _},
     path::PathBuf,
 };
 
@@ -38,6 +38,18 @@ pub(crate) fn bytes(pid: u32, name: &'static str, bytes_max: u64) -> Option<Vec<
 
 pub(crate) fn text(pid: u32, name: &'static str, bytes_max: u64) -> Option<String> {
     bytes(pid, name, bytes_max).map(super::text)
+}
+
+/// Runs `inspect` with a function that fills a buffer from an address of the process, which keeps running.
+pub(crate) fn memory<T: Send + 'static>(
+    pid: u32,
+    inspect: impl FnOnce(&dyn Fn(u64, &mut [u8]) -> Option<()>) -> T + Send + 'static,
+) -> Option<T> {
+    let read = move || {
+        let file = File::open(format!("/proc/{pid}/mem")).ok()?;
+        Some(inspect(&|address, buffer| file.read_exact_at(buffer, address).ok()))
+    };
+    run(pid, read).ok()?
 }
 
 /// The target of a link such as `exe`. Only [`super::Root`] may open it.

@@ -8,9 +8,11 @@ use std::path::{Path, PathBuf};
 
 use object::elf::{SHT_DYNSYM, SHT_SYMTAB};
 
+use super::python;
 use crate::observed::{
     Budget, ObservedFile, Root,
     elf::{Elf, Segment},
+    go_functions::{self, FunctionTable},
 };
 
 /// Maximum bytes read from a file and its separate debug symbols combined.
@@ -19,6 +21,7 @@ pub(super) const BUDGET_BYTES: u64 = 64 << 20;
 const SEGMENTS_MAX: usize = 64;
 /// Maximum symbol table size; enough for two million functions.
 const TABLE_BYTES_MAX: u64 = 48 << 20;
+const GO_FUNCTIONS_MAX: u64 = 2 << 20;
 /// Maximum length of a symbol name.
 const NAME_MAX: u64 = 1_024;
 /// Where distributions install the symbols that they strip from executables.
@@ -31,6 +34,7 @@ pub(super) struct Functions {
     symbols: Vec<Symbol>,
     /// The file containing the string table, and the table's offset.
     names: Option<(ObservedFile, u64)>,
+    pub(super) python: Option<python::Build>,
 }
 
 #[derive(Debug, Clone, Copy)]
@@ -49,12 +53,14 @@ struct ParsedElf {
     /// Whether the file has a full symbol table rather than only dynamic symbols.
     is_full: bool,
     build_id: Vec<u8>,
+    python: Option<python::Build>,
 }
 
 impl Functions {
     /// `root` is the root directory of the process that runs the file.
     pub(super) fn open(file: ObservedFile, root: &Root, budget: &Budget) -> Option<Self> {
-        let ParsedElf { segments, mut symbols, mut names_at, is_full, build_id } = read(&file, budget)?;
+        let ParsedElf { segments, mut symbols, mut names_at, is_full, build_id, python } =
+            read(&file, budget)?;
         let mut names = file;
         if !is_full
             && let Some(path) = debug_file(&build_id)
@@ -73,16 +79,13 @@ impl Functions {
         symbols.dedup_by_key(|symbol| symbol.address);
         symbols.shrink_to_fit();
         let names = (!symbols.is_empty()).then_some((names, names_at));
-        Some(Self { segments, symbols, names })
+        Some(Self { segments, symbols, names, python })
     }
 
     /// Returns the mangled name of the function at this file offset.
     pub(super) fn name(&self, offset: u64) -> Option<String> {
         let (names, names_at) = self.names.as_ref()?;
-        let address = self.segments.iter().find_map(|segment| {
-            let within = offset.checked_sub(segment.offset).filter(|within| *within < segment.size)?;
-            Some(segment.address.wrapping_add(within))
-        })?;
+        let address = self.address(offset)?;
         let after = self.symbols.partition_point(|symbol| symbol.address <= address);
         let symbol = self.symbols.get(after.checked_sub(1)?)?;
         // Assembly functions may have no size, in which case they extend to the next symbol.
@@ -96,6 +99,14 @@ impl Functions {
         String::from_utf8(name).ok().filter(|name| !name.is_empty())
     }
 
+    /// Converts a file offset to the address that the linker gave it.
+    pub(super) fn address(&self, offset: u64) -> Option<u64> {
+        self.segments.iter().find_map(|segment| {
+            let within = offset.checked_sub(segment.offset).filter(|within| *within < segment.size)?;
+            Some(segment.address.wrapping_add(within))
+        })
+    }
+
     /// Memory usage in bytes.
     pub(super) fn bytes(&self) -> usize {
         size_of_val(self.symbols.as_slice()) + size_of_val(self.segments.as_slice()) + size_of::<Self>()
@@ -106,9 +117,27 @@ fn read(file: &ObservedFile, budget: &Budget) -> Option<ParsedElf> {
     let elf = Elf::open_any(file, budget).ok()?;
     let segments = elf.segments().iter().take(SEGMENTS_MAX).copied().collect();
     let full = symbols(&elf, budget, SHT_SYMTAB).filter(|(symbols, _)| !symbols.is_empty());
+    let full = full.or_else(|| go_symbols(&elf));
     let is_full = full.is_some();
     let (symbols, names_at) = full.or_else(|| symbols(&elf, budget, SHT_DYNSYM)).unwrap_or_default();
-    Some(ParsedElf { segments, symbols, names_at, is_full, build_id: elf.build_id().unwrap_or_default() })
+    let (build_id, python) = (elf.build_id().unwrap_or_default(), python::Build::find(&elf));
+    Some(ParsedElf { segments, symbols, names_at, is_full, build_id, python })
+}
+
+/// Like [`symbols`], from the table that even a stripped Go program has.
+fn go_symbols(elf: &Elf) -> Option<(Vec<Symbol>, u64)> {
+    elf.section(go_functions::BUILD)?;
+    let bytes = go_functions::bytes(elf).ok()?;
+    let table = FunctionTable::read(elf, &bytes).ok()?;
+    let mut symbols = Vec::new();
+    for index in 0..table.count().min(GO_FUNCTIONS_MAX) {
+        elf.step().ok()?;
+        if let Some((name, address, end)) = table.function(index) {
+            let size = u32::try_from(end.saturating_sub(address)).unwrap_or(u32::MAX);
+            symbols.push(Symbol { address, size, name });
+        }
+    }
+    Some((symbols, table.names_offset))
 }
 
 /// Returns a symbol table's functions and the file offset of its string table.

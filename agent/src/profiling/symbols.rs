@@ -5,19 +5,22 @@
 //! name in brackets.
 
 use std::{
-    fmt::{self, Write as _},
     fs::File,
     io::{BufReader, Read as _},
     sync::Arc,
 };
 
+use bpf_abi::host::python as python_abi;
 use rustc_hash::FxHashMap;
 
 use super::{
-    Symbolizer, UNKNOWN,
+    PythonStack, Symbolizer, UNKNOWN,
     elf::{self, Functions},
+    jit::{Compiler, JvmAttach, PerfMap},
     kernel::KernelSymbols,
     maps::{self, Mapping},
+    names::{NAME_OVERHEAD_BYTES, NAMES_MAX, demangled, sanitize},
+    python::Interpreter,
 };
 use crate::{
     observed::{Budget, MappedFile, Root, proc},
@@ -27,16 +30,12 @@ use crate::{
 /// Maximum number of cached address spaces, and their TTL since last use.
 const SPACES_MAX: usize = 4_096;
 const SPACE_TTL_MS: u64 = 60_000;
-/// Maximum number of cached names per address space.
-const NAMES_MAX: usize = 16_384;
 /// Memory limit for the mappings and names of all address spaces. When it is exceeded, the largest one is
 /// cleared and temporarily not symbolized.
 const SPACES_BYTES_MAX: usize = 64 << 20;
 const EMPTIED_MS: u64 = 60_000;
 /// The total is rechecked after this much growth.
 const GROWTH_BYTES_MAX: usize = 1 << 20;
-/// Estimated memory of a cached name besides its text.
-const NAME_OVERHEAD_BYTES: usize = 64;
 /// Maximum file bytes read per tick, which bounds how far the cache can exceed its limits.
 const LOADED_BYTES_MAX: u64 = 64 << 20;
 const FILE_BYTES_MIN: u64 = 128 << 10;
@@ -50,10 +49,11 @@ const REREAD_AFTER_MS: u64 = 1_000;
 /// addresses, each of which would otherwise trigger a read.
 const REREAD_UNCHANGED_MS: u64 = 10_000;
 const MAPS_BYTES_MAX: u64 = 4 << 20;
-const PERF_MAP_BYTES_MAX: u64 = 16 << 20;
 const KERNEL_BYTES_MAX: u64 = 64 << 20;
-/// Maximum length of a displayed name.
-const DISPLAY_NAME_MAX: usize = 256;
+/// Maximum number of Python code objects read per second, each with about 15 system calls.
+const CODE_READS_MAX: usize = 2_048;
+/// Maximum number of files per process that are searched for an interpreter because of their name.
+const INTERPRETER_CANDIDATES_MAX: usize = 4;
 
 /// Identifies a file, wherever it is mounted.
 type FileKey = (String, u64);
@@ -67,13 +67,15 @@ struct AddressSpace {
     backoff_ms: u64,
     used_ms: u64,
     names: FxHashMap<u64, Arc<str>>,
-    /// JIT symbols as `(address, size, name)`. Empty if the process has no perf map.
-    compiled: Vec<(u64, u64, Arc<str>)>,
-    compiled_bytes: u64,
-    /// When the perf map was last checked.
-    compiled_ms: Option<u64>,
-    /// Memory of `mappings`, `names` and `compiled`.
-    bytes: [usize; 3],
+    /// Memory of `mappings` and `names`.
+    mappings_bytes: usize,
+    names_bytes: usize,
+    compiler: Compiler,
+    perf_map: PerfMap,
+    attach: JvmAttach,
+    interpreter: Option<Interpreter>,
+    /// Whether the current mappings were searched for an interpreter.
+    is_searched: bool,
     /// Symbolization is suspended until this time, after the address space was cleared to free memory.
     emptied_until_ms: u64,
 }
@@ -82,7 +84,16 @@ struct AddressSpace {
 struct CachedFile {
     /// None if the file cannot be read or has no functions.
     functions: Option<Functions>,
+    /// The process for which the file could not be opened.
+    unopened_for: Option<u32>,
     used_ms: u64,
+}
+
+#[derive(Debug, Default)]
+struct Files {
+    cached: FxHashMap<FileKey, CachedFile>,
+    /// Bytes of files that were read since the last tick.
+    loaded_bytes: u64,
 }
 
 /// Symbol caches for processes, files and the kernel.
@@ -91,9 +102,13 @@ pub struct Symbols {
     now_ms: u64,
     /// Keyed by process and address space, because the kernel reuses address space IDs.
     spaces: FxHashMap<(u32, u64), AddressSpace>,
-    files: FxHashMap<FileKey, CachedFile>,
-    /// Bytes of files that were read since the last tick.
-    loaded_bytes: u64,
+    files: Files,
+    /// Python code objects read since `code_reads_ms`.
+    code_reads: usize,
+    code_reads_ms: u64,
+    /// Interpreters that the kernel has yet to learn about, by process.
+    interpreters: Vec<(u32, python_abi::Interpreter)>,
+    may_attach: bool,
     /// Memory added to address spaces since their total was last checked.
     growth_bytes: usize,
     kernel: Option<KernelSymbols>,
@@ -101,15 +116,25 @@ pub struct Symbols {
 }
 
 impl Symbols {
+    /// With `may_attach`, JVMs are made to write their perf maps.
+    pub fn new(may_attach: bool) -> Self {
+        Self { may_attach, ..Self::default() }
+    }
+
+    /// Returns the Python interpreters that were found since the last call. Samples have Python frames only
+    /// after these were passed to the eBPF programs.
+    pub fn take_interpreters(&mut self) -> Vec<(u32, python_abi::Interpreter)> {
+        std::mem::take(&mut self.interpreters)
+    }
+
     /// Advances the monotonic clock and evicts stale cache entries.
     pub fn tick(&mut self, now_ms: u64) {
         self.now_ms = now_ms;
-        self.loaded_bytes = 0;
+        self.files.loaded_bytes = 0;
         self.spaces.retain(|_, space| now_ms < space.used_ms + SPACE_TTL_MS);
-        while self.files.len() > FILES_MAX || self.file_bytes() > FILES_BYTES_MAX {
-            let oldest = self.files.iter().min_by_key(|(_, cached)| cached.used_ms);
-            let Some(key) = oldest.map(|(key, _)| key.clone()) else { break };
-            self.files.remove(&key);
+        self.files.evict();
+        if now_ms >= self.code_reads_ms + 1_000 {
+            (self.code_reads_ms, self.code_reads) = (now_ms, 0);
         }
         if self.kernel_names.len() > NAMES_MAX {
             self.kernel_names.clear();
@@ -146,10 +171,6 @@ impl Symbols {
             *largest = AddressSpace { emptied_until_ms, ..AddressSpace::new(largest.pid, self.now_ms) };
         }
     }
-
-    fn file_bytes(&self) -> usize {
-        self.files.values().filter_map(|cached| Some(cached.functions.as_ref()?.bytes())).sum()
-    }
 }
 
 impl Symbolizer for Symbols {
@@ -158,7 +179,7 @@ impl Symbolizer for Symbols {
         // so look up the preceding address.
         let address = address.wrapping_sub(u64::from(is_call));
         self.load_mappings(pid, space);
-        let Self { spaces, files, now_ms, loaded_bytes, .. } = self;
+        let Self { spaces, files, now_ms, may_attach, .. } = self;
         let Some(space) = spaces.get_mut(&(pid, space)) else { return UNKNOWN.into() };
         space.used_ms = *now_ms;
         if let Some(name) = space.names.get(&address) {
@@ -174,11 +195,11 @@ impl Symbolizer for Symbols {
             let most = if space.read() { REREAD_AFTER_MS } else { REREAD_UNCHANGED_MS };
             space.backoff_ms = (2 * space.backoff_ms).min(most);
         }
-        let (name, is_final) = space.name(address, files, loaded_bytes, *now_ms);
+        let (name, is_final) = space.name(address, files, *now_ms, *may_attach);
         let name: Arc<str> = name.into();
         if is_final && space.names.len() < NAMES_MAX {
             space.names.insert(address, Arc::clone(&name));
-            space.bytes[1] += NAME_OVERHEAD_BYTES + name.len();
+            space.names_bytes += NAME_OVERHEAD_BYTES + name.len();
         }
         let growth = space.bytes().saturating_sub(bytes_before);
         self.grow(growth);
@@ -204,6 +225,24 @@ impl Symbolizer for Symbols {
         self.kernel_names.insert(address, Arc::clone(&name));
         name
     }
+
+    fn python(&mut self, pid: u32, space_id: u64, frames: &[u64]) -> Option<PythonStack> {
+        let space = self.spaces.get_mut(&(pid, space_id))?;
+        if !space.is_searched {
+            space.is_searched = space.find_interpreter(&mut self.files, self.now_ms).is_some();
+        }
+        let interpreter = space.interpreter.as_mut()?;
+        if frames.is_empty() {
+            self.interpreters.extend(interpreter.registration(space_id, self.now_ms).map(|new| (pid, new)));
+            return None;
+        }
+        let (bytes_before, mut reads_left) = (interpreter.bytes(), CODE_READS_MAX - self.code_reads);
+        let functions = interpreter.names(pid, frames, &mut reads_left);
+        self.code_reads = CODE_READS_MAX - reads_left;
+        let (growth, code) = (interpreter.bytes().saturating_sub(bytes_before), interpreter.code.clone());
+        self.grow(growth);
+        Some(PythonStack { functions: functions?, interpreter: code })
+    }
 }
 
 impl AddressSpace {
@@ -215,16 +254,20 @@ impl AddressSpace {
             backoff_ms: REREAD_FIRST_MS,
             used_ms: now_ms,
             names: FxHashMap::default(),
-            compiled: Vec::new(),
-            compiled_bytes: 0,
-            compiled_ms: None,
-            bytes: [0; 3],
+            mappings_bytes: 0,
+            names_bytes: 0,
+            compiler: Compiler::default(),
+            perf_map: PerfMap::default(),
+            attach: JvmAttach::default(),
+            interpreter: None,
+            is_searched: false,
             emptied_until_ms: 0,
         }
     }
 
     fn bytes(&self) -> usize {
-        self.bytes.iter().sum()
+        let python_bytes = self.interpreter.as_ref().map_or(0, Interpreter::bytes);
+        self.mappings_bytes + self.names_bytes + self.perf_map.bytes + python_bytes
     }
 
     /// Rereads the mappings and returns whether they changed.
@@ -234,21 +277,17 @@ impl AddressSpace {
         let mappings = maps::parse(&text);
         let is_new = !mappings.is_empty() && mappings != self.mappings;
         if is_new {
-            self.bytes[0] =
+            self.mappings_bytes =
                 mappings.iter().map(|mapping| 2 * size_of::<Mapping>() + mapping.path.len()).sum();
+            self.compiler = Compiler::of(&mappings);
+            self.is_searched = false;
             self.mappings = mappings;
         }
         is_new
     }
 
     /// Resolves an address. Also returns whether the result is final and can be cached.
-    fn name(
-        &mut self,
-        address: u64,
-        files: &mut FxHashMap<FileKey, CachedFile>,
-        loaded_bytes: &mut u64,
-        now_ms: u64,
-    ) -> (String, bool) {
+    fn name(&mut self, address: u64, files: &mut Files, now_ms: u64, may_attach: bool) -> (String, bool) {
         let Some(mapping) = maps::find(&self.mappings, address) else {
             return (UNKNOWN.to_owned(), false);
         };
@@ -258,140 +297,99 @@ impl AddressSpace {
             if mapping.path.starts_with("[v") {
                 return (mapping.path.clone(), true);
             }
-            return (self.compiled(address, loaded_bytes, now_ms), false);
+            if may_attach && self.compiler == Compiler::Jvm {
+                self.attach.step(self.pid, now_ms);
+            }
+            if files.loaded_bytes < LOADED_BYTES_MAX {
+                files.loaded_bytes += self.perf_map.refresh(self.pid, address, now_ms);
+            }
+            let name = self.perf_map.name(address);
+            return (name.unwrap_or_else(|| self.compiler.placeholder().to_owned()), false);
         }
-        let mapping = mapping.clone();
-        let key = (mapping.device.clone(), mapping.inode);
         let unnamed = || format!("[{}]", sanitize(mapping.file_name()));
-        if *loaded_bytes >= LOADED_BYTES_MAX && !files.contains_key(&key) {
-            return (unnamed(), false);
-        }
-        let cached = files.entry(key).or_insert_with(|| CachedFile {
-            functions: open_file(self.pid, &mapping, loaded_bytes),
-            used_ms: now_ms,
-        });
-        cached.used_ms = now_ms;
+        let Some(file) = files.get(self.pid, mapping, now_ms) else { return (unnamed(), false) };
         let offset = (address - mapping.start).wrapping_add(mapping.offset);
-        let name = cached.functions.as_ref().and_then(|functions| functions.name(offset));
+        let name = file.functions.as_ref().and_then(|functions| functions.name(offset));
         (name.map_or_else(unnamed, |name| demangled(&name)), true)
     }
 
-    /// Resolves a JIT-compiled function, if the compiler lists it in `/tmp/perf-PID.map`.
-    fn compiled(&mut self, address: u64, loaded_bytes: &mut u64, now_ms: u64) -> String {
-        let find = |entries: &[(u64, u64, Arc<str>)]| {
-            let after = entries.partition_point(|(start, _, _)| *start <= address);
-            let (start, size, name) = entries.get(after.checked_sub(1)?)?;
-            (address - start < *size).then(|| demangled(name))
-        };
-        if let Some(name) = find(&self.compiled) {
-            return name;
+    /// Looks for CPython in the program and in `libpython`. Returns `None` if that must be tried again.
+    fn find_interpreter(&mut self, files: &mut Files, now_ms: u64) -> Option<()> {
+        let is_python = |name: &str| name.starts_with("python") || name.starts_with("libpython");
+        let named = self.mappings.iter().filter(|mapping| is_python(mapping.file_name()));
+        // The program is mapped first, and may embed the interpreter under any name.
+        let program = self.mappings.iter().find(|mapping| mapping.inode != 0);
+        for mapping in named.take(INTERPRETER_CANDIDATES_MAX).chain(program) {
+            let Some(functions) = &files.get(self.pid, mapping, now_ms)?.functions else { continue };
+            let Some(build) = functions.python else { continue };
+            // A mapping's first page may begin with another segment.
+            let middle = mapping.end.saturating_sub(mapping.start) / 2;
+            let Some(linked) = functions.address(mapping.offset.wrapping_add(middle)) else { continue };
+            let same_file = self.mappings.iter().filter(|other| other.path == mapping.path);
+            let code = same_file.fold(mapping.start..mapping.end, |all, other| {
+                all.start.min(other.start)..all.end.max(other.end)
+            });
+            if self.interpreter.as_ref().is_none_or(|known| known.code != code) {
+                let bias = (mapping.start + middle).wrapping_sub(linked);
+                self.interpreter = Some(Interpreter::new(build, bias, code));
+            }
+            return Some(());
         }
-        if *loaded_bytes < LOADED_BYTES_MAX
-            && self.compiled_ms.is_none_or(|looked| now_ms >= looked + REREAD_AFTER_MS)
-        {
-            self.compiled_ms = Some(now_ms);
-            *loaded_bytes += self.read_compiled().unwrap_or(0);
-        }
-        find(&self.compiled).unwrap_or_else(|| "[anonymous memory]".to_owned())
-    }
-
-    /// Returns the number of bytes read.
-    fn read_compiled(&mut self) -> Option<u64> {
-        // The compiler uses the PID from its own namespace.
-        let status = proc::text(self.pid, "status", 64 << 10);
-        let own = status.as_deref().and_then(innermost_pid).unwrap_or(self.pid);
-        let root = Root::of(self.pid).ok()?;
-        // Any user can create this file for another user's process.
-        let file = root.open(format!("/tmp/perf-{own}.map")).ok().filter(|file| root.owns(file))?;
-        if file.size() == self.compiled_bytes {
-            return None;
-        }
-        let text = file.text(PERF_MAP_BYTES_MAX)?;
-        self.compiled_bytes = file.size();
-        let entries = maps::perf_map(&text).into_iter();
-        let kept = |name: &str| name[..name.floor_char_boundary(4 * DISPLAY_NAME_MAX)].into();
-        self.compiled = entries.map(|(start, size, name)| (start, size, kept(name))).collect();
-        self.bytes[2] = self.compiled.iter().map(|(_, _, name)| NAME_OVERHEAD_BYTES + name.len()).sum();
-        Some(text.len() as u64)
+        self.interpreter = None;
+        Some(())
     }
 }
 
-/// A process's PID in its innermost namespace.
-fn innermost_pid(status: &str) -> Option<u32> {
-    let line = status.lines().find_map(|line| line.strip_prefix("NSpid:"))?;
-    line.split_ascii_whitespace().last()?.parse().ok()
-}
-
-/// Opens the file that is actually mapped, even if it has since been replaced.
-fn open_file(pid: u32, mapping: &Mapping, loaded_bytes: &mut u64) -> Option<Functions> {
-    let Mapping { start, end, offset: _, device, inode, path } = mapping.clone();
-    let mapped =
-        MappedFile { addresses: start..end, device: MappedFile::parse_device(&device)?, inode, path };
-    *loaded_bytes += FILE_BYTES_MIN;
-    let root = Root::of(pid).ok()?;
-    let file = root.open_mapped(&mapped).ok()?;
-    let budget = Budget::new(elf::BUDGET_BYTES);
-    let functions = watchdog::catch_panic(|| Functions::open(file, &root, &budget));
-    *loaded_bytes += budget.spent();
-    functions?
-}
-
-/// Demangles a symbol name.
-fn demangled(name: &str) -> String {
-    let mut plain = Demangled(String::new());
-    let result = watchdog::catch_panic(|| {
-        if let Ok(rust) = rustc_demangle::try_demangle(name) {
-            write!(plain, "{rust:#}")
-        } else if name.starts_with("_Z") {
-            let options = cpp_demangle::DemangleOptions::new().no_params().no_return_type();
-            cpp_demangle::Symbol::new(name).map_err(|_| fmt::Error)?.structured_demangle(&mut plain, &options)
-        } else {
-            // Strip the version suffix of a C library symbol.
-            plain.write_str(name.split('@').next().unwrap_or(name))
+impl Files {
+    /// Returns the file that is actually mapped, even if it has since been replaced. Returns `None` if too
+    /// much was read since the last tick.
+    fn get(&mut self, pid: u32, mapping: &Mapping, now_ms: u64) -> Option<&CachedFile> {
+        let key = (mapping.device.clone(), mapping.inode);
+        // One process may have exited or lack access, while another can open the file.
+        if self.cached.get(&key).is_none_or(|file| file.unopened_for.is_some_and(|other| other != pid)) {
+            if self.loaded_bytes >= LOADED_BYTES_MAX {
+                return None;
+            }
+            let opened = self.open(pid, mapping);
+            let unopened_for = opened.is_none().then_some(pid);
+            let file = CachedFile { functions: opened.flatten(), unopened_for, used_ms: now_ms };
+            self.cached.insert(key.clone(), file);
         }
-    });
-    sanitize(if result == Some(Ok(())) || plain.is_full() { &plain.0 } else { name })
-}
-
-/// A size-limited output buffer for demanglers, whose output can grow exponentially through back references.
-struct Demangled(String);
-
-impl Demangled {
-    fn is_full(&self) -> bool {
-        self.0.len() >= 4 * DISPLAY_NAME_MAX
+        let file = self.cached.get_mut(&key)?;
+        file.used_ms = now_ms;
+        Some(file)
     }
-}
 
-impl fmt::Write for Demangled {
-    fn write_str(&mut self, text: &str) -> fmt::Result {
-        self.0.push_str(text);
-        if self.is_full() { Err(fmt::Error) } else { Ok(()) }
+    /// Returns `None` if the file cannot be opened, and `Some(None)` if it cannot be parsed.
+    fn open(&mut self, pid: u32, mapping: &Mapping) -> Option<Option<Functions>> {
+        let Mapping { start, end, offset: _, device, inode, path } = mapping.clone();
+        let mapped =
+            MappedFile { addresses: start..end, device: MappedFile::parse_device(&device)?, inode, path };
+        self.loaded_bytes += FILE_BYTES_MIN;
+        let root = Root::of(pid).ok()?;
+        let file = root.open_mapped(&mapped).ok()?;
+        let budget = Budget::new(elf::BUDGET_BYTES);
+        let functions = watchdog::catch_panic(|| Functions::open(file, &root, &budget));
+        self.loaded_bytes += budget.spent();
+        Some(functions.flatten())
     }
-}
 
-/// Replaces characters that separate frames or lines.
-fn sanitize(name: &str) -> String {
-    name.chars().map(|c| if c == ';' || c.is_control() { ':' } else { c }).take(DISPLAY_NAME_MAX).collect()
+    fn evict(&mut self) {
+        while self.cached.len() > FILES_MAX || self.bytes() > FILES_BYTES_MAX {
+            let oldest = self.cached.iter().min_by_key(|(_, cached)| cached.used_ms);
+            let Some(key) = oldest.map(|(key, _)| key.clone()) else { break };
+            self.cached.remove(&key);
+        }
+    }
+
+    fn bytes(&self) -> usize {
+        self.cached.values().filter_map(|cached| Some(cached.functions.as_ref()?.bytes())).sum()
+    }
 }
 
 #[cfg(test)]
 mod tests {
-    use super::*;
-
-    #[test]
-    fn names_are_demangled() {
-        for (name, expected) in [
-            ("_ZN4core3fmt5write17h0123456789abcdefE", "core::fmt::write"),
-            ("_RNvC6_123foo3bar", "123foo::bar"),
-            ("_ZN5Shape4areaEid", "Shape::area"),
-            ("main", "main"),
-            ("memcpy@@GLIBC_2.14", "memcpy"),
-            ("lambda;1\n", "lambda:1:"),
-            ("_Znonsense", "_Znonsense"),
-        ] {
-            assert_eq!(demangled(name), expected);
-        }
-    }
+    use super::{super::jit::own_pid, *};
 
     #[test]
     fn functions_of_this_process_have_names() {
@@ -408,7 +406,7 @@ mod tests {
     #[test]
     fn jit_code_is_resolved_from_perf_map() {
         let pid = std::process::id();
-        let own = innermost_pid(&std::fs::read_to_string("/proc/self/status").unwrap()).unwrap();
+        let own = own_pid(pid);
         let path = format!("/tmp/perf-{own}.map");
         let mapping = Mapping {
             start: 0x1000,
@@ -431,33 +429,18 @@ mod tests {
     }
 
     #[test]
-    fn a_name_that_doubles_with_each_back_reference_is_cut_off() {
-        let levels = "0123456789ABCDEFGHIJKLMNOPQRSTUVWXYZ".chars().skip(1);
-        let doubling: String = levels.map(|level| format!("S0_IS{level}_S{level}_E")).collect();
-        let name = demangled(&format!("_Z1fI1aIiiE{doubling}Evv"));
-        assert!(name.starts_with("f<a<int, int>, a<a<int, int>") && name.len() == DISPLAY_NAME_MAX, "{name}");
-    }
-
-    #[test]
     fn the_largest_address_space_is_emptied_when_all_together_exceed_the_limit() {
         let (pid, mut symbols) = (std::process::id(), Symbols::default());
-        let address = innermost_pid as fn(&str) -> Option<u32> as usize as u64;
+        let address = own_pid as fn(u32) -> u32 as usize as u64;
         for (space, bytes) in [(1, SPACES_BYTES_MAX / 3), (2, SPACES_BYTES_MAX / 4 * 3)] {
             symbols.load_mappings(pid, space);
-            symbols.spaces.get_mut(&(pid, space)).unwrap().bytes[2] = bytes;
+            symbols.spaces.get_mut(&(pid, space)).unwrap().perf_map.bytes = bytes;
             symbols.grow(bytes);
         }
-        let is_named = |symbols: &mut Symbols, space| {
-            symbols.user(pid, space, address, false).ends_with("innermost_pid")
-        };
+        let is_named =
+            |symbols: &mut Symbols, space| symbols.user(pid, space, address, false).ends_with("own_pid");
         assert!(is_named(&mut symbols, 1) && !is_named(&mut symbols, 2));
         symbols.tick(EMPTIED_MS);
         assert!(is_named(&mut symbols, 2));
-    }
-
-    #[test]
-    fn innermost_namespace_pid_is_used() {
-        assert_eq!(innermost_pid("Name:\tx\nNSpid:\t4711\t12\t1\n"), Some(1));
-        assert_eq!(innermost_pid("Name:\tx\n"), None);
     }
 }

@@ -18,6 +18,10 @@ impl Symbolizer for EchoSymbolizer {
         }
         format!("[k] {address}{}", if is_call { "c" } else { "" }).into()
     }
+    fn python(&mut self, _: u32, _: u64, frames: &[u64]) -> Option<PythonStack> {
+        let functions = frames.iter().map(|frame| format!("p{frame}").into()).collect();
+        (!frames.is_empty()).then_some(PythonStack { functions, interpreter: 100..200 })
+    }
 }
 
 fn stack(state: ThreadState, thread: u32, time: u64, user: &[u64]) -> Stack {
@@ -31,6 +35,7 @@ fn stack(state: ThreadState, thread: u32, time: u64, user: &[u64]) -> Stack {
         weight: 1.0,
         kernel: vec![],
         user: user.to_vec(),
+        python: vec![],
     }
 }
 
@@ -65,6 +70,20 @@ fn frames_after_an_unmapped_address_are_dropped() {
     profile.stack(stack(ThreadState::OnCpu, 1, 0, &[13, 20]), &mut EchoSymbolizer);
     let folded: Vec<String> = take(&mut profile, 0).into_iter().map(|(_, folded, _)| folded).collect();
     assert_eq!(folded, ["[t] main;u7.1.10", "[t] main;u7.1.20c;[unknown]"]);
+}
+
+#[test]
+fn python_functions_replace_the_interpreter_and_its_callers() {
+    let check = |user: &[u64], python: Vec<u64>| {
+        let mut profile = Profile::new(100);
+        let sample = Stack { kernel: vec![5], python, ..stack(ThreadState::OnCpu, 1, 0, user) };
+        profile.stack(sample, &mut EchoSymbolizer);
+        take(&mut profile, 0).remove(0).1
+    };
+    assert_eq!(check(&[150, 20], vec![1, 2]), "[t] main;p2;p1;[k] 5");
+    assert_eq!(check(&[10, 150, 20], vec![1, 2]), "[t] main;p2;p1;u7.1.10;[k] 5");
+    assert_eq!(check(&[10, 13, 20], vec![1]), "[t] main;p1;u7.1.10;[k] 5");
+    assert!(check(&[150], vec![1; PYTHON_FRAMES]).starts_with("[t] main;[...];p1;"));
 }
 
 #[test]

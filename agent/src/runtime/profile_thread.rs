@@ -284,6 +284,9 @@ impl ProfileWorker {
                 Ok(Event::File(_) | Event::Lifecycle(_)) => {}
                 Err(error) => tracing::trace!(%error, "failed to decode record"),
             });
+            for (pid, interpreter) in symbols.take_interpreters() {
+                probes.set_interpreter(pid, interpreter);
+            }
         }
         if let Some(HostEventMonitor { probes, host_events, began, .. }) = host_events {
             taken += probes.poll(&mut |record| match records::read(record) {
@@ -396,7 +399,7 @@ impl ProfileWorker {
 }
 
 fn open_stacks(config: &ProfileConfig) -> Option<StackSampler> {
-    let ProfileConfig { on_cpu, off_cpu, frequency, only_processes, .. } = config;
+    let ProfileConfig { on_cpu, off_cpu, frequency, only_processes, jvm_attach, .. } = config;
     let settings = ProfileSettings {
         on_cpu: *on_cpu,
         off_cpu: *off_cpu,
@@ -411,7 +414,7 @@ fn open_stacks(config: &ProfileConfig) -> Option<StackSampler> {
         probes,
         is_paused: false,
         profile: Profile::new(*frequency),
-        symbols: Symbols::default(),
+        symbols: Symbols::new(*jvm_attach),
         verdicts: SentVerdicts::default(),
         dropped: 0,
         odds: u32::MAX,

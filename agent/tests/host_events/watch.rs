@@ -21,6 +21,8 @@ pub(crate) struct StackCollector {
     probes: HostProbes,
     profile: Profile,
     symbols: Symbols,
+    only_pid: Option<u32>,
+    started: Instant,
 }
 
 impl StackCollector {
@@ -30,7 +32,13 @@ impl StackCollector {
         let mut probes = probes.unwrap_or_else(|| panic!("{report:#?}"));
         assert!(report.iter().all(|ability| ability.problem.is_none()), "{report:#?}");
         probes.set_off_cpu_rate(u32::MAX);
-        Self { probes, profile: Profile::new(FREQUENCY), symbols: Symbols::default() }
+        Self {
+            probes,
+            profile: Profile::new(FREQUENCY),
+            symbols: Symbols::default(),
+            only_pid: None,
+            started: Instant::now(),
+        }
     }
 
     /// Collects the rows of a process until the condition holds.
@@ -39,18 +47,27 @@ impl StackCollector {
         let mut rows: Vec<Row> = Vec::new();
         while !condition(&rows) {
             assert!(started.elapsed() < TEST_TIMEOUT, "{rows:#?}");
-            let Self { probes, profile, symbols } = self;
-            symbols.tick(started.elapsed().as_millis() as u64);
+            let Self { probes, profile, symbols, only_pid, .. } = self;
+            symbols.tick(self.started.elapsed().as_millis() as u64);
             probes.poll(&mut |record| match host::read(record).unwrap() {
+                Event::Stack(stack) if only_pid.is_some_and(|only| only != stack.pid) => {}
                 Event::Stack(stack) => profile.stack(stack, symbols),
                 Event::Wake { time, thread } => profile.wake(thread, time),
                 other => panic!("{other:?}"),
             });
+            for (pid, interpreter) in symbols.take_interpreters() {
+                probes.set_interpreter(pid, interpreter);
+            }
             let taken = profile.take(clock::monotonic_ns(), [1, 2], |_, _| true, |_| "it".into());
             rows.extend(taken.into_iter().filter(|row| row.pid == pid));
             std::thread::park_timeout(POLL_INTERVAL);
         }
         rows
+    }
+
+    /// Ignores other processes from now on, so that no other JVM on this machine is attached.
+    pub(crate) fn attach_to_jvms(&mut self, pid: u32) {
+        (self.symbols, self.only_pid) = (Symbols::new(true), Some(pid));
     }
 
     /// Number of samples since the last call.

@@ -4,6 +4,7 @@
 /// Maximum number of frames copied per stack, innermost first.
 pub const USER_FRAMES: usize = 127;
 pub const KERNEL_FRAMES: usize = 64;
+pub const PYTHON_FRAMES: usize = 128;
 /// Size of a thread name (`comm`) in bytes.
 pub const NAME: usize = 16;
 /// Maximum size of a path, whose components are NUL-terminated, and of one component. The buffer has space
@@ -65,9 +66,45 @@ pub struct Sample {
     pub name: [u8; NAME],
     pub kernel: [u64; KERNEL_FRAMES],
     pub user: [u64; USER_FRAMES],
+    /// See [`python::frame`]. A zero ends them.
+    pub python: [u64; PYTHON_FRAMES],
 }
 
-const _: () = assert!(size_of::<Sample>() == 56 + 8 * (KERNEL_FRAMES + USER_FRAMES));
+const _: () = assert!(size_of::<Sample>() == 56 + 8 * (KERNEL_FRAMES + USER_FRAMES + PYTHON_FRAMES));
+
+/// Where a Python process keeps its stacks, and how their frames are reported.
+pub mod python {
+    /// The values at the indices below.
+    pub type Interpreter = [u64; COUNT];
+
+    /// The address space for which the other values hold.
+    pub const SPACE: usize = 0;
+    /// The address of the pointer to the main interpreter's state.
+    pub const MAIN_INTERPRETER: usize = 1;
+    /// The rest are offsets of fields.
+    pub const THREADS: usize = 2;
+    pub const THREAD_NEXT: usize = 3;
+    pub const THREAD_ID: usize = 4;
+    pub const THREAD_FRAME: usize = 5;
+    /// [`ABSENT`] if a thread points to its frame directly.
+    pub const CFRAME_FRAME: usize = 6;
+    pub const FRAME_PREVIOUS: usize = 7;
+    pub const FRAME_CODE: usize = 8;
+    pub const CODE_NAME: usize = 9;
+    pub const STRING_HASH: usize = 10;
+    pub const COUNT: usize = 11;
+
+    pub const ABSENT: u64 = u64::MAX;
+    /// The bits of an object's address. Since 3.14, references have tags in the lowest bits.
+    pub const ADDRESS_MASK: u64 = (1 << 48) - 8;
+
+    /// A frame, which is never 0: the address of its code object, and part of the hash of the function's name
+    /// to detect that the address was reused.
+    #[inline(always)]
+    pub const fn frame(code: u64, name_hash: u64) -> u64 {
+        name_hash << 48 | code | 1
+    }
+}
 
 #[derive(Clone, Copy)]
 #[repr(C)]
@@ -143,5 +180,6 @@ pub mod constant {
     pub const NR_FDATASYNC: usize = 26;
     /// Minimum latency in microseconds for a file call to be reported.
     pub const FILE_LATENCY_US: usize = 27;
-    pub const COUNT: usize = 28;
+    pub const TASK_THREAD_POINTER: usize = 28;
+    pub const COUNT: usize = 29;
 }

@@ -22,6 +22,7 @@ mod kernel;
 mod loopback;
 mod maps;
 mod process;
+mod python;
 mod record;
 mod rust;
 mod sample;

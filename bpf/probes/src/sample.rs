@@ -17,6 +17,7 @@ use bpf_abi::host::{KERNEL_FRAMES, NAME, Sample, USER_FRAMES, Wake, constant, ki
 
 use crate::host::host_constant;
 use crate::kernel::read;
+use crate::python;
 use crate::record::{self, Task};
 
 /// Threads whose wait was reported and that have not resumed yet.
@@ -89,13 +90,15 @@ fn sample(ctx: *mut c_void, task: Task, kind: u32, odds: u32) -> bool {
         (*sample).time_ns = bpf_ktime_get_ns();
         (*sample).kind = kind;
         (*sample).thread = task.thread;
-        (*sample).space = read(current, host_constant(constant::TASK_MM)).unwrap_or(0);
+        let space = read(current, host_constant(constant::TASK_MM)).unwrap_or(0);
+        (*sample).space = space;
         (*sample).pid = task.pid;
         (*sample).odds = odds;
         bpf_get_current_comm((&raw mut (*sample).name).cast(), NAME as u32);
         (*sample).kernel_bytes = stack(ctx, (&raw mut (*sample).kernel).cast(), KERNEL_FRAMES, 0);
         (*sample).user_bytes =
             stack(ctx, (&raw mut (*sample).user).cast(), USER_FRAMES, u64::from(BPF_F_USER_STACK));
+        python::stack(current, task.pid, space, &mut (*sample).python);
     }
     entry.submit(record::wakeup(0));
     true

@@ -76,6 +76,7 @@ const RULES: &[(&str, Rule)] = &[
     ("profile.frequency", Rule::Free),
     ("profile.off_cpu_budget", Rule::AtMost),
     ("profile.interval", Rule::Free),
+    ("profile.jvm_attach", Rule::OnlyTo("false")),
     ("profile.only_processes", Rule::Filter),
     ("profile.excluded_processes", Rule::Extend),
     ("events.processes", Rule::OnlyTo("false")),

@@ -20,6 +20,8 @@ pub struct Profile {
     /// Aggregation interval of a profile row.
     #[serde(with = "humantime_serde")]
     pub interval: Duration,
+    /// Attach to JVMs to make them write the names of their compiled methods.
+    pub jvm_attach: bool,
     /// Only profile processes with these names. If empty, all processes.
     pub only_processes: Vec<String>,
     /// Ignore processes with these names.
@@ -49,6 +51,7 @@ impl Default for Profile {
             frequency: 99,
             off_cpu_budget: 1_000,
             interval: Duration::from_secs(5),
+            jvm_attach: false,
             only_processes: Vec::new(),
             excluded_processes: Vec::new(),
         }

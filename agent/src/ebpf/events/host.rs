@@ -30,6 +30,8 @@ pub struct Stack {
     /// Innermost first.
     pub kernel: Vec<u64>,
     pub user: Vec<u64>,
+    /// Empty unless the agent has registered the process's interpreter.
+    pub python: Vec<u64>,
 }
 
 /// A file operation.
@@ -140,6 +142,7 @@ fn stack(record: &[u8], state: ThreadState) -> Result<Event, RecordError> {
         weight: 4_294_967_296.0 / (f64::from(sample.odds) + 1.0),
         kernel: frames(&sample.kernel, sample.kernel_bytes),
         user: frames(&sample.user, sample.user_bytes),
+        python: sample.python.into_iter().take_while(|frame| *frame != 0).collect(),
     }))
 }
 
@@ -243,11 +246,13 @@ mod tests {
             name: name("worker"),
             kernel: [9; host::KERNEL_FRAMES],
             user: [8; host::USER_FRAMES],
+            python: [7; host::PYTHON_FRAMES],
         };
         sample.user[1] = 0;
+        sample.python[2] = 0;
         let Ok(Event::Stack(stack)) = read(&bytes(&sample)) else { panic!() };
         assert_eq!((stack.state, stack.pid, stack.thread, stack.space), (ThreadState::OffCpu, 1, 2, 77));
-        assert_eq!((stack.kernel, stack.user), (vec![9], vec![8]));
+        assert_eq!((stack.kernel, stack.user, stack.python), (vec![9], vec![8], vec![7, 7]));
         assert_eq!((stack.thread_name.as_str(), stack.weight.round()), ("worker", 4.0));
     }
 

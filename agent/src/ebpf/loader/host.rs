@@ -18,7 +18,7 @@ use aya::{
 };
 use bpf_abi::{
     counter,
-    host::{Sample, constant},
+    host::{Sample, constant, python},
 };
 
 use super::btf::{Error, Types};
@@ -65,6 +65,7 @@ pub struct HostProbes {
     clock: Vec<Link>,
     ring: Ring,
     processes: HashMap<MapData, u32, u32>,
+    interpreters: HashMap<MapData, u32, python::Interpreter>,
     off_cpu_rate: Array<MapData, u32>,
     counters: PerCpuArray<MapData, u64>,
 }
@@ -79,7 +80,8 @@ impl HostProbes {
             cpus * u64::from(frequency) * RING_CAPACITY_MS / 1_000 + if off_cpu { 1_024 } else { 0 };
         let bytes = (samples * size_of::<Sample>() as u64).clamp(256 << 10, 16 << 20).next_power_of_two();
         let wanted = Settings { only_listed, ..Settings::default() };
-        let loaded = Self::load(&wanted, u32::try_from(bytes).unwrap_or(1 << 20), 0, "WAITING");
+        let maps = ["PROCESSES", "WAITING", "INTERPRETERS"];
+        let loaded = Self::load(&wanted, u32::try_from(bytes).unwrap_or(1 << 20), 0, &maps);
         let parts: [(bool, &'static str, &'static str, Attach); 2] = [
             (
                 on_cpu,
@@ -100,8 +102,8 @@ impl HostProbes {
     /// Loads the programs for slow file operations and process lifecycle events.
     pub fn events(settings: &EventSettings) -> (Option<Self>, Vec<Capability>) {
         let EventSettings { processes, files_from_us } = *settings;
-        let loaded =
-            Self::load(&Settings::default(), 512 << 10, files_from_us.unwrap_or(u32::MAX), "FILE_CALLS");
+        let maps = ["PROCESSES", "FILE_CALLS"];
+        let loaded = Self::load(&Settings::default(), 512 << 10, files_from_us.unwrap_or(u32::MAX), &maps);
         let parts: [(bool, &'static str, &'static str, Attach); 3] = [
             (
                 processes,
@@ -134,12 +136,12 @@ impl HostProbes {
         attach_all(loaded, parts, 0)
     }
 
-    /// `waits` names the map that stores when each thread started waiting.
+    /// `maps` names the large maps that the group uses.
     fn load(
         settings: &Settings,
         ring_bytes: u32,
         file_latency_us: u32,
-        waits: &str,
+        maps: &[&str],
     ) -> Result<(Self, Btf), String> {
         let KernelTypes { bytes, library } = kernel_types()?;
         let (constants, own) = Types::parse(&bytes)
@@ -156,11 +158,12 @@ impl HostProbes {
             .override_global("CONSTANTS", &constants[..], true)
             .override_global("HOST_CONSTANTS", &own[..], true)
             .map_max_entries("EVENTS", ring_bytes);
-        shrink(&mut loader, &["PROCESSES", waits]);
+        shrink(&mut loader, maps);
         let mut ebpf = loader.load(OBJECT).map_err(|error| explain(&error))?;
         let probes = Self {
             ring: Ring::open(&mut ebpf)?,
             processes: take_map(&mut ebpf, "PROCESSES")?,
+            interpreters: take_map(&mut ebpf, "INTERPRETERS")?,
             off_cpu_rate: take_map(&mut ebpf, "ODDS")?,
             counters: take_map(&mut ebpf, "COUNTERS")?,
             clock: Vec::new(),
@@ -220,6 +223,13 @@ impl HostProbes {
         };
         if let Err(error) = result {
             tracing::debug!(%error, pid, "failed to set process verdict");
+        }
+    }
+
+    /// Makes the samples of a process include its Python frames.
+    pub fn set_interpreter(&mut self, pid: u32, interpreter: python::Interpreter) {
+        if let Err(error) = self.interpreters.insert(pid, interpreter, 0) {
+            tracing::debug!(%error, pid, "failed to register a Python interpreter");
         }
     }
 
@@ -302,7 +312,7 @@ fn host_constants(types: &Types<'_>, file_latency_us: u32) -> Result<[u32; const
 }
 
 /// The kernel field for each constant. If a field was renamed, the first name that exists is used.
-const FIELDS: [(usize, &[(&str, &str)]); 19] = [
+const FIELDS: [(usize, &[(&str, &str)]); 20] = [
     (constant::TASK_PID, &[("task_struct", "pid")]),
     (constant::TASK_TGID, &[("task_struct", "tgid")]),
     (constant::TASK_COMM, &[("task_struct", "comm")]),
@@ -312,6 +322,10 @@ const FIELDS: [(usize, &[(&str, &str)]); 19] = [
     (constant::TASK_MM, &[("task_struct", "mm")]),
     (constant::TASK_STATE, &[("task_struct", "__state"), ("task_struct", "state")]),
     (constant::TASK_SIGNAL, &[("task_struct", "signal")]),
+    (
+        constant::TASK_THREAD_POINTER,
+        &[("task_struct", "thread.fsbase"), ("task_struct", "thread.uw.tp_value")],
+    ),
     (constant::SIGNAL_LIVE, &[("signal_struct", "live")]),
     (constant::BPRM_FILENAME, &[("linux_binprm", "filename")]),
     (constant::FILE_DENTRY, &[("file", "f_path.dentry")]),

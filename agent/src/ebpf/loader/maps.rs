@@ -9,13 +9,14 @@ use super::explain;
 
 /// Shrinks the maps that a group does not use to the minimum size.
 pub(super) fn shrink(loader: &mut EbpfLoader<'_>, used: &[&str]) {
-    const LARGE: [&str; 21] = [
+    const LARGE: [&str; 22] = [
         "BRIEF",
         "CALLS",
         "FILE_CALLS",
         "GO_CALLS",
         "GO_PROCESSES",
         "GO_REPORTED",
+        "INTERPRETERS",
         "LOST",
         "MESSAGES",
         "NAMED",

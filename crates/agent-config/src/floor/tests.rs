@@ -63,6 +63,7 @@ fn a_node_cannot_go_beyond_the_host() {
         "ebpf.only_ports = [80, 443]",
         "ebpf.excluded_processes = []",
         "profile.on_cpu = true",
+        "profile.jvm_attach = true",
         r#"metrics.interval = "1s""#,
         "profile.excluded_processes = []",
         &format!(r#"plugins.modules = ["a@{}"]"#, "0".repeat(64)),

@@ -1,24 +1,20 @@
 //! Analyzes Go programs: finds their version, their functions, and where the runtime stores the goroutine ID.
 //!
 //! Functions are looked up in the symbol table or, if that was stripped, in the table that Go itself needs
-//! for stack traces (`function_table`).
+//! for stack traces (`observed::go_functions`).
 //!
 //! Programs built with Go before 1.17 are skipped because they use a different calling convention. So are
 //! programs without debug information built with a newer Go than is known here: wrong offsets would link
 //! unrelated requests.
 
-mod function_table;
-
 use std::collections::HashMap;
 
 use bpf_abi::go_offset;
 
-use self::function_table::FunctionTable;
 use super::{BinaryAnalysis, Error, ProbePoint, dwarf, returns};
 use crate::observed::elf::{Elf, Function};
+use crate::observed::go_functions::{self, BUILD, FunctionTable, number};
 
-/// The section in which a Go program stores its version.
-const BUILD: &str = ".go.buildinfo";
 const BUILD_MAGIC: &[u8] = b"\xff Go buildinf:";
 
 /// Where in a function the eBPF program runs.
@@ -180,12 +176,13 @@ fn functions<'a>(elf: &Elf, wanted: &[&'a str]) -> Result<HashMap<&'a str, Funct
     if found.contains_key(REQUIRED_FUNCTION) {
         return Ok(found);
     }
-    let bytes = function_table::bytes(elf)?;
+    let bytes = go_functions::bytes(elf)?;
     let table = FunctionTable::read(elf, &bytes)?;
     let mut found = HashMap::new();
     for index in 0..table.count() {
         elf.step()?;
         let Some((name, address, end)) = table.function(index) else { continue };
+        let name = table.name(name);
         if let Some(name) = wanted.iter().find(|wanted| **wanted == name)
             && let Some(function) = elf.function(address, end.saturating_sub(address))
         {
@@ -193,9 +190,4 @@ fn functions<'a>(elf: &Elf, wanted: &[&'a str]) -> Result<HashMap<&'a str, Funct
         }
     }
     Ok(found)
-}
-
-fn number(bytes: &[u8], at: usize) -> Result<u64, Error> {
-    let number = bytes.get(at..).and_then(|rest| rest.first_chunk());
-    number.map(|number| u64::from_le_bytes(*number)).ok_or(Error::Format("a table is too short"))
 }

@@ -3,10 +3,10 @@
 //! It exists even in stripped executables. The C linker, however, merges it into a section with other data,
 //! where it must be searched for.
 
-use super::super::Error;
-use super::number;
-use crate::observed::elf::{Elf, string_at};
+use super::elf::{Elf, Error, string_at};
 
+/// The section in which a Go program stores its version.
+pub(crate) const BUILD: &str = ".go.buildinfo";
 /// The second name was used for position-independent executables until 1.25.
 const SECTIONS: [&str; 2] = [".gopclntab", ".data.rel.ro.gopclntab"];
 /// The section into which the C linker puts the table.
@@ -25,15 +25,16 @@ const HEAD: [u8; 4] = [0, 0, 1, 8];
 #[cfg(target_arch = "aarch64")]
 const HEAD: [u8; 4] = [0, 0, 4, 8];
 
-/// The table's bytes, and its address in memory.
-pub(super) struct Table {
+/// The table's bytes, its address in memory, and its offset in the file.
+pub(crate) struct Table {
     bytes: Vec<u8>,
     address: u64,
+    offset: u64,
 }
 
-pub(super) fn bytes(elf: &Elf) -> Result<Table, Error> {
+pub(crate) fn bytes(elf: &Elf) -> Result<Table, Error> {
     if let Some(section) = SECTIONS.iter().find_map(|name| elf.section(name)) {
-        return Ok(Table { bytes: elf.bytes(section)?, address: section.address });
+        return Ok(Table { bytes: elf.bytes(section)?, address: section.address, offset: section.offset });
     }
     let none = Error::Format("no function table found");
     let Some(section) = elf.section(MIXED) else { return Err(none) };
@@ -41,7 +42,7 @@ pub(super) fn bytes(elf: &Elf) -> Result<Table, Error> {
     let at =
         [MAGIC_20, MAGIC_18, MAGIC_16].into_iter().find_map(|magic| search(&bytes, magic)).ok_or(none)?;
     bytes.drain(..at);
-    Ok(Table { bytes, address: section.address + at as u64 })
+    Ok(Table { bytes, address: section.address.wrapping_add(at as u64), offset: section.offset + at as u64 })
 }
 
 /// Searches for the table: its header at a multiple of 8, followed by ascending subtable offsets.
@@ -56,17 +57,19 @@ fn search(bytes: &[u8], magic: u32) -> Option<usize> {
 
 /// The base address for the table's offsets.
 fn code_start(elf: &Elf, table: &Table) -> Result<u64, Error> {
-    let place =
-        elf.section(MODULE).map_or(table.address + TABLE_TEXT, |section| section.address + MODULE_TEXT);
-    match elf.pointer(place)? {
+    let (start, offset) =
+        elf.section(MODULE).map_or((table.address, TABLE_TEXT), |section| (section.address, MODULE_TEXT));
+    match elf.pointer(start.wrapping_add(offset))? {
         0 => Err(Error::Format("unknown code start address")),
         start => Ok(start),
     }
 }
 
 /// A function table in the Go 1.16, 1.18 or 1.20 format. The last two are identical in the fields read here.
-pub(super) struct FunctionTable<'a> {
+pub(crate) struct FunctionTable<'a> {
     names: &'a [u8],
+    /// The offset of the names in the file.
+    pub(crate) names_offset: u64,
     /// For each function, its address and the offset within this subtable at which to find its name.
     functions: &'a [u8],
     count: u64,
@@ -82,7 +85,7 @@ enum AddressFormat {
 }
 
 impl<'a> FunctionTable<'a> {
-    pub(super) fn read(elf: &Elf, table: &'a Table) -> Result<Self, Error> {
+    pub(crate) fn read(elf: &Elf, table: &'a Table) -> Result<Self, Error> {
         let bytes = &table.bytes[..];
         let magic = bytes.first_chunk().map(|magic| u32::from_le_bytes(*magic));
         let (form, first) = match magic {
@@ -96,30 +99,41 @@ impl<'a> FunctionTable<'a> {
                 .and_then(|offset| bytes.get(offset..))
                 .ok_or(Error::Format("the function table is truncated"))
         };
-        Ok(Self { names: part(first)?, functions: part(first + 32)?, count: number(bytes, 8)?, form })
+        let names = part(first)?;
+        let names_offset = table.offset + (bytes.len() - names.len()) as u64;
+        Ok(Self { names, names_offset, functions: part(first + 32)?, count: number(bytes, 8)?, form })
     }
 
-    pub(super) fn count(&self) -> u64 {
+    pub(crate) fn count(&self) -> u64 {
         // An entry has at least 8 bytes, whatever the header claims.
         self.count.min(self.functions.len() as u64 / 8)
     }
 
-    /// Name, start address and end address of a function.
-    pub(super) fn function(&self, index: u64) -> Option<(&'a str, u64, u64)> {
+    pub(crate) fn name(&self, offset: u32) -> &'a str {
+        string_at(self.names, offset.into())
+    }
+
+    /// The offset of a function's name, its start address and its end address.
+    pub(crate) fn function(&self, index: u64) -> Option<(u32, u64, u64)> {
         let index = usize::try_from(index).ok()?;
         let address = |index: usize| match self.form {
             AddressFormat::Absolute => number(self.functions, index * 16).ok(),
-            AddressFormat::Relative { start } => Some(start + u64::from(word(self.functions, index * 8)?)),
+            AddressFormat::Relative { start } => start.checked_add(word(self.functions, index * 8)?.into()),
         };
         let (place, name) = match self.form {
             AddressFormat::Absolute => (number(self.functions, index * 16 + 8).ok()?, 8),
             AddressFormat::Relative { .. } => (u64::from(word(self.functions, index * 8 + 4)?), 4),
         };
         let name = word(self.functions, usize::try_from(place).ok()?.checked_add(name)?)?;
-        Some((string_at(self.names, u64::from(name)), address(index)?, address(index + 1)?))
+        Some((name, address(index)?, address(index + 1)?))
     }
 }
 
 fn word(bytes: &[u8], at: usize) -> Option<u32> {
     bytes.get(at..)?.first_chunk().map(|word| u32::from_le_bytes(*word))
+}
+
+pub(crate) fn number(bytes: &[u8], at: usize) -> Result<u64, Error> {
+    let number = bytes.get(at..).and_then(|rest| rest.first_chunk());
+    number.map(|number| u64::from_le_bytes(*number)).ok_or(Error::Format("a table is too short"))
 }
