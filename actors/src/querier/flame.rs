@@ -5,7 +5,7 @@
 
 use std::collections::HashMap;
 
-use metaflow_query::selection::{Aggregate, Selection, TimeRange, field};
+use metaflow_query::selection::{Aggregate, Predicate, Selection, TimeRange, field};
 
 use super::{Error, Querier, QueryBackend, request_at};
 
@@ -15,7 +15,7 @@ const STACKS_MAX: usize = 20_000;
 /// Selects the process, event type and time range. The strings are untrusted user input.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct FlameQuery {
-    /// Process name; empty for all.
+    /// Process or service name; empty for all.
     pub process: String,
     /// `on-cpu` or `off-cpu`.
     pub event_type: String,
@@ -149,7 +149,8 @@ fn selection(query: &FlameQuery, now_seconds: u32) -> Result<Selection, metaflow
         .order_by_descending(time)
         .limit(STACKS_MAX as u64);
     if !process.is_empty() {
-        selection = selection.filter(field("app_service").equals(process));
+        let names = ["app_service", "auto_service"].map(|tag| field(tag).equals(process));
+        selection = selection.filter(Predicate::Any(names.into()));
     }
     if filter.trim().is_empty() {
         Ok(selection)

@@ -160,7 +160,7 @@ pub struct SpanRow {
 #[derive(Debug, Default, Serialize, Deserialize, IntoParams, ToSchema)]
 #[serde(default)]
 pub struct ProfileRequest {
-    /// The process name, or empty for all processes.
+    /// The name of a process or service, or empty for all processes.
     pub app_service: String,
     pub profile_event_type: String,
     /// An additional SQL condition on tags.
@@ -172,7 +172,7 @@ pub struct ProfileRequest {
     pub time_end: Option<u64>,
 }
 
-/// A call tree. Times are in microseconds. `truncated` is our extension.
+/// A call tree. Times are in microseconds. `truncated` and `hints` are our extensions.
 #[derive(Debug, Default, Serialize, Deserialize, ToSchema)]
 pub struct Profile {
     pub functions: Vec<String>,
@@ -185,6 +185,9 @@ pub struct Profile {
     pub node_values: Table<(usize, i64, u64, u64)>,
     /// Whether stacks were dropped because of the limit.
     pub truncated: bool,
+    /// How to get names for code that has none. Backticks enclose commands and settings.
+    #[serde(default)]
+    pub hints: Vec<String>,
 }
 
 #[derive(Debug, Default, Serialize, Deserialize)]

@@ -163,6 +163,8 @@ async fn check_commands(node: &Node) {
         (&["profile", "shop", "--folded"], 0, "shop;[t] shop;main;work;[k] read 3000000"),
         (&["profile", "shop", "--event", "off-cpu", "-o", "csv"], 0, "5000000,5000000,poll"),
         (&["profile", "--where", "pid = 8", "--folded"], 0, "Total;[t] shop;main 1000000"),
+        // These processes are not in the inventory, so their service is named after the host.
+        (&["profile", "machine-1-host", "--folded"], 0, "machine-1-host;[t] shop;main 2000000"),
         (&["profile", "nobody"], 3, "no on-cpu samples for nobody"),
     ] {
         let (status, text) = node.ctl(arguments).await;

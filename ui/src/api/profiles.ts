@@ -61,6 +61,7 @@ interface ProfileResponse {
     function_values: { values: [number, number][] };
     node_values: { values: [number, number, number, number][] };
     truncated: boolean;
+    hints: string[];
   };
 }
 
@@ -68,7 +69,7 @@ export async function tree(
   selector: ProfileSelector,
   { from, to }: Range,
   signal: AbortSignal,
-): Promise<Tree> {
+): Promise<Tree & { hints: string[] }> {
   const body = {
     tag_filter: conditions(selector).join(" AND "),
     profile_event_type: selector.event,
@@ -82,5 +83,6 @@ export async function tree(
     nodes: data.node_values.values,
     times: data.function_values.values,
     isTruncated: data.truncated,
+    hints: data.hints,
   };
 }

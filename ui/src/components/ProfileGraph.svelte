@@ -159,6 +159,11 @@
           {/if}
         </p>
       {/if}
+      {#each now.hints as hint (hint)}
+        <p class="note">
+          {#each hint.split("`") as part, at (at)}{#if at % 2}<code>{part}</code>{:else}{part}{/if}{/each}
+        </p>
+      {/each}
       <div class="beside">
         <Panel title="Flame graph" about="callers above callees">
           <Flame
@@ -199,7 +204,8 @@
   .asked {
     margin-left: auto;
   }
-  .compared {
+  .compared,
+  .note {
     margin-bottom: 12px;
   }
   .beside {

@@ -1,5 +1,7 @@
 //! Flame graph endpoints: a DeepFlow-compatible tree, and folded stacks.
 
+mod hints;
+
 use axum::{
     Json, Router,
     extract::{Query, State, rejection::JsonRejection},
@@ -75,7 +77,10 @@ async fn find(
 
 /// Converts to DeepFlow's ProfileTracing response format.
 fn deepflow(flame: FlameGraph) -> Profile {
-    let times = flame.times().into_iter().map(|FunctionTime { self_time, total }| (self_time, total));
+    let times = flame.times();
+    let hints =
+        hints::hints(flame.functions.iter().zip(&times).map(|(name, time)| (&**name, time.self_time)));
+    let times = times.into_iter().map(|FunctionTime { self_time, total }| (self_time, total));
     let FlameGraph { functions, nodes, truncated } = flame;
     let nodes = nodes
         .iter()
@@ -90,6 +95,7 @@ fn deepflow(flame: FlameGraph) -> Profile {
         function_values: Table::new(&["self_value", "total_value"], times),
         node_values: Table::new(&["function_id", "parent_node_id", "self_value", "total_value"], nodes),
         truncated,
+        hints,
     }
 }
 

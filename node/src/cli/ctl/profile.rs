@@ -17,7 +17,7 @@ use crate::clock;
 
 #[derive(Debug, Args)]
 pub(crate) struct Arguments {
-    /// Process name. Default: all processes combined.
+    /// Process name, or service name as shown by `top`. Default: all processes combined.
     process: Option<String>,
     /// Whether to show on-CPU or off-CPU time.
     #[arg(long, value_enum, default_value = "on-cpu")]
@@ -80,17 +80,19 @@ pub(super) async fn run(client: &Client, arguments: Arguments) -> Result<(), Fai
             humantime::format_duration(since)
         )));
     }
-    if folded {
-        return print(&lines(data));
-    }
     let functions = functions(data, top);
     print(&match format {
+        _ if folded => lines(data),
         Format::Json | Format::Yaml => {
             document(&Marked { data, partial: response.partial.as_ref() }, format)?
         }
         Format::Csv => csv(functions),
         Format::Table | Format::Wide => table::aligned(&HEADER, &rows(functions, total)),
-    })
+    })?;
+    for hint in &data.hints {
+        metaflow_terminal::eprintln(&format_args!("hint: {hint}"));
+    }
+    Ok(())
 }
 
 /// Self time and total time in microseconds, and the function name.
