@@ -42,6 +42,18 @@ const FIXED_SETTINGS: &[&str] = &[
     "output_format_schema",
 ];
 
+/// By default, each table polls for work and the memory usage is read many times per second, which takes 1%
+/// of a core. Inserts start merges without waiting for a poll, and streaming queries are not used.
+const IDLE_POLLING: &str = "<memory_worker_period_ms>500</memory_worker_period_ms>
+<background_processing_pool_thread_sleep_seconds_if_nothing_to_do>1\
+</background_processing_pool_thread_sleep_seconds_if_nothing_to_do>
+<background_streaming_processing_pool_thread_sleep_seconds_if_nothing_to_do>600\
+</background_streaming_processing_pool_thread_sleep_seconds_if_nothing_to_do>
+<background_streaming_processing_pool_task_sleep_seconds_when_no_work_min>600\
+</background_streaming_processing_pool_task_sleep_seconds_when_no_work_min>
+<background_streaming_processing_pool_task_sleep_seconds_when_no_work_max>600\
+</background_streaming_processing_pool_task_sleep_seconds_when_no_work_max>";
+
 /// The engine's resource limits.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Limits {
@@ -158,6 +170,7 @@ fn server(dir: &Path, limits: &Limits, clusters: &str) -> String {
 <uncompressed_cache_size>0</uncompressed_cache_size>
 <background_pool_size>{merges}</background_pool_size>
 <background_schedule_pool_size>4</background_schedule_pool_size>
+{IDLE_POLLING}
 <max_thread_pool_size>1000</max_thread_pool_size>
 <max_concurrent_queries>100</max_concurrent_queries>
 <shutdown_wait_unfinished>1</shutdown_wait_unfinished>
