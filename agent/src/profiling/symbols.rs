@@ -30,6 +30,9 @@ use crate::{
 /// Maximum number of cached address spaces, and their TTL since last use.
 const SPACES_MAX: usize = 4_096;
 const SPACE_TTL_MS: u64 = 60_000;
+/// How often the names of addresses are forgotten. A large program keeps reaching new addresses, so the names
+/// of a few busy processes would otherwise grow to the limit below.
+const NAMES_TTL_MS: u64 = 60_000;
 /// Memory limit for the mappings and names of all address spaces. When it is exceeded, the largest one is
 /// cleared and temporarily not symbolized.
 const SPACES_BYTES_MAX: usize = 64 << 20;
@@ -111,6 +114,7 @@ pub struct Symbols {
     may_attach: bool,
     /// Memory added to address spaces since their total was last checked.
     growth_bytes: usize,
+    names_cleared_ms: u64,
     kernel: Option<KernelSymbols>,
     kernel_names: FxHashMap<u64, Arc<str>>,
 }
@@ -133,6 +137,12 @@ impl Symbols {
         self.files.loaded_bytes = 0;
         self.spaces.retain(|_, space| now_ms < space.used_ms + SPACE_TTL_MS);
         self.files.evict();
+        if now_ms >= self.names_cleared_ms + NAMES_TTL_MS {
+            self.names_cleared_ms = now_ms;
+            for space in self.spaces.values_mut() {
+                (space.names, space.names_bytes) = (FxHashMap::default(), 0);
+            }
+        }
         if now_ms >= self.code_reads_ms + 1_000 {
             (self.code_reads_ms, self.code_reads) = (now_ms, 0);
         }
@@ -401,6 +411,17 @@ mod tests {
         assert_eq!(&*symbols.user(u32::MAX, 2, address, false), "[unknown]");
         let reused = symbols.user(std::process::id(), 2, address, false);
         assert_eq!(reused, name, "another process had this number before");
+    }
+
+    #[test]
+    fn names_of_a_busy_process_do_not_accumulate() {
+        let (pid, mut symbols) = (std::process::id(), Symbols::default());
+        let start = own_pid as fn(u32) -> u32 as usize as u64;
+        for second in 0..600 {
+            symbols.tick(second * 1_000);
+            symbols.user(pid, 1, start + second, false);
+        }
+        assert!((1..=60).contains(&symbols.spaces[&(pid, 1)].names.len()));
     }
 
     #[test]
