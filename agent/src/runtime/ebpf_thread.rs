@@ -340,6 +340,10 @@ impl EbpfWorker {
             if !self.is_full() {
                 break;
             }
+            // A backlog of pipelines holds over 100,000 requests, and grows until sampling starts.
+            if self.sockets.reported_percent(self.rows_max()) >= 100 {
+                self.sample();
+            }
         }
     }
 
@@ -407,11 +411,19 @@ impl EbpfWorker {
         taken.records
     }
 
+    /// The request rate above which the kernel samples, or 0 if it does not.
+    fn rows_max(&self) -> u32 {
+        if self.can_sample() { self.running.borrow().limits.request_rows_max } else { 0 }
+    }
+
+    /// The other hook modes report every request.
+    fn can_sample(&self) -> bool {
+        self.probes.as_ref().is_some_and(|probes| probes.step() == HookMode::SocketLayer)
+    }
+
     /// Decides which connections to sample and which busy host-local servers the packet capture can skip.
     fn sample(&mut self) {
-        // The other hook modes report every request.
-        let is_possible = self.probes.as_ref().is_some_and(|probes| probes.step() == HookMode::SocketLayer);
-        let rows_max = if is_possible { self.running.borrow().limits.request_rows_max } else { 0 };
+        let (is_possible, rows_max) = (self.can_sample(), self.rows_max());
         let Some(time) = self.pace.due(Instant::now(), self.sockets.reported_percent(rows_max)) else {
             return;
         };

@@ -42,6 +42,9 @@ const SAMPLE_DIVISOR: u64 = 8;
 /// The row limit divisor for CPU-bound servers, overloaded or not: every reported request takes time away
 /// from the next ones.
 const CPU_BOUND_SAMPLE_DIVISOR: u64 = 128;
+/// That sample is raised until each connection reports this many client turns per second. Otherwise, busy
+/// connections would often reach [`IDLE_TIMEOUT`], and report everything until the next evaluation.
+const TURNS_PER_S_MIN: u64 = 2;
 
 #[derive(Debug, Default)]
 pub(super) struct Sampling {
@@ -232,6 +235,11 @@ impl Pipeline {
         self.turns += 1;
     }
 
+    /// The average number of requests in a client turn.
+    fn length(&self) -> u64 {
+        if self.is_seen { (self.requests / self.turns.max(1)).max(1).into() } else { 1 }
+    }
+
     /// Converts a connection's pipeline counts into request counts.
     fn to_requests(&self, turns: RequestSums) -> RequestSums {
         if !self.is_seen || self.requests <= self.turns {
@@ -283,8 +291,15 @@ impl Sampling {
             let roles = Roles::new(sockets, cpu_bound, now_ns);
             self.share = if let Some(sampled) = self.choose(roles, time, sockets, verdicts) {
                 let others = reported.saturating_sub(sampled);
-                let is_calm = cpu_bound.is_empty();
-                let part = rows / if is_calm { SAMPLE_DIVISOR } else { CPU_BOUND_SAMPLE_DIVISOR };
+                let part = if cpu_bound.is_empty() {
+                    rows / SAMPLE_DIVISOR
+                } else {
+                    let on = sockets.loads().filter(|socket| socket.sampling.is_on());
+                    let turn: u64 = on.map(|socket| socket.sampling.pipeline.length()).sum();
+                    let needed = (turn * TURNS_PER_S_MIN).saturating_mul(milliseconds);
+                    let needed = needed.saturating_mul((1 << 32) / 1_000);
+                    needed.clamp(rows / CPU_BOUND_SAMPLE_DIVISOR, rows / SAMPLE_DIVISOR)
+                };
                 // Sampled connections get at least half of the budget, however much the others use.
                 let share = part.saturating_sub(others << 32).max(part / 2);
                 u32::try_from(share / (all - others).max(1)).unwrap_or(ALL).max(1)

@@ -138,6 +138,25 @@ fn overload_does_not_raise_the_rate_for_a_cpu_bound_server() {
 }
 
 #[test]
+fn every_pipelining_client_of_a_cpu_bound_server_stays_in_the_sample() {
+    let (mut host, mut used) = (Host::new(), Duration::ZERO);
+    (101..117).for_each(|socket| host.open(socket));
+    let mut share = 0;
+    for _ in 0..2 {
+        for socket in (101..117).cycle().take(16 * 20) {
+            host.transfer(socket, 20, IoDirection::In, &PING.repeat(16));
+            host.transfer(socket, 20, IoDirection::Out, &PONG.repeat(16));
+        }
+        used += SECOND;
+        host.sockets.overload().update_cpu_bound_servers(SECOND, |_| Some(used));
+        share = host.sockets.sample(10_000, SECOND);
+    }
+    assert_eq!(verdicts(&mut host).len(), 16);
+    let turns_per_s = f64::from(share) / f64::from(u32::MAX) * 20.0;
+    assert!((1.8..2.2).contains(&turns_per_s), "{turns_per_s}");
+}
+
+#[test]
 fn overload_with_lost_records_is_sampled_but_pipelines_are_not() {
     let mut host = Host::new();
     [1, 105].into_iter().for_each(|socket| host.open(socket));
