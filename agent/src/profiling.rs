@@ -17,12 +17,11 @@ mod tests;
 
 use std::{ops::Range, sync::Arc};
 
-use bpf_abi::host::PYTHON_FRAMES;
 use rustc_hash::FxHashMap;
 
 pub use symbols::Symbols;
 
-use crate::ebpf::events::host::{Stack, ThreadState};
+use crate::ebpf::events::host::{PYTHON_FRAMES, Stack, ThreadState};
 
 /// Maximum number of distinct stacks per period.
 const STACKS_MAX: usize = 16_384;

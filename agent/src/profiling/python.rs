@@ -10,11 +10,11 @@ mod tests;
 
 use std::{ops::Range, sync::Arc};
 
-use bpf_abi::host::python as abi;
 use rustc_hash::FxHashMap;
 
 use self::layout::{DEBUG_OFFSETS_BYTES, Layout};
 use super::names::{NAME_OVERHEAD_BYTES, NAMES_MAX, sanitize};
+use crate::ebpf::events::host::python as abi;
 use crate::observed::{elf::Elf, proc};
 
 /// Placeholder for a function whose code object could not be read.

@@ -10,7 +10,6 @@ use std::{
     sync::Arc,
 };
 
-use bpf_abi::host::python as python_abi;
 use rustc_hash::FxHashMap;
 
 use super::{
@@ -23,6 +22,7 @@ use super::{
     python::Interpreter,
 };
 use crate::{
+    ebpf::events::host::python as python_abi,
     observed::{Budget, MappedFile, Root, proc},
     watchdog,
 };

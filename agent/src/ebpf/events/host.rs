@@ -8,6 +8,8 @@ use metaflow_schema::texts::ELLIPSIS;
 
 use super::RecordError;
 
+pub use bpf_abi::host::{PYTHON_FRAMES, python};
+
 /// A thread's state when its stack was sampled.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash, PartialOrd, Ord)]
 pub enum ThreadState {
