@@ -23,6 +23,7 @@ mod kernel;
 mod loopback;
 mod maps;
 mod process;
+mod python;
 mod record;
 mod rust;
 mod sample;
