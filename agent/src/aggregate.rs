@@ -11,6 +11,7 @@
 //!   the metrics (`deduplicate`, `interfaces`). The other rows are marked as duplicates, so that sums over
 //!   the log match.
 //! * If this host applies NAT, all rows of a connection have the same real endpoints (`nat`).
+//! * Health probes and scrapes (`probes`) and most hops inside a pod (`sidecars`) are only logged.
 //! * An interval is flushed `Config::interval_delay` after it ends. Late data is sent as additional rows for
 //!   the same interval, so sums stay correct.
 //! * Per-minute rows are built from per-second rows, so both tables agree by construction.
@@ -26,6 +27,7 @@ mod input;
 mod interner;
 mod logs;
 mod metrics;
+mod probes;
 mod row_peers;
 #[cfg(test)]
 mod tests;
@@ -34,7 +36,7 @@ use std::sync::Arc;
 
 use metaflow_schema::{
     Table,
-    enums::{L7Type, ObservationPoint},
+    enums::{L7Type, ObservationPoint, SidecarHop},
     tables,
 };
 use metaflow_wire::{Columns, set_row};
@@ -62,6 +64,7 @@ use metrics::rollup::{Rollup, minute_part};
 use metrics::{ApplicationKey, ApplicationValue, NetworkKey, NetworkValue};
 use row_peers::nat::{FlowHost, NatCache};
 use row_peers::seen_servers::SeenServers;
+use row_peers::sidecars::{Hop, Sidecars};
 use row_peers::{PeerCache, RowPeers};
 
 /// The columns of one batch, before it gets a sequence number.
@@ -93,6 +96,7 @@ pub struct Emitter {
     config: Config,
     peer_cache: PeerCache,
     translations: NatCache,
+    sidecars: Sidecars,
     interfaces: Interfaces,
     symbols: Interner,
     flow_log: Builder<columns::Flows>,
@@ -120,6 +124,7 @@ impl Emitter {
         Self {
             peer_cache: PeerCache::new(config.flows_cached_max),
             translations: NatCache::new(config.flows_cached_max),
+            sidecars: Sidecars::default(),
             interfaces: Interfaces::default(),
             symbols: Interner::default(),
             flow_log: Builder::new(&tables::L4_FLOW_LOG),
@@ -147,8 +152,13 @@ impl Emitter {
         self.limit.set(rows);
     }
 
+    pub fn set_requests(&mut self, requests: crate::config::Requests) {
+        self.config.requests = requests;
+    }
+
     /// Processes and drains one input. `now` is this process's clock, in microseconds.
     pub fn accept(&mut self, input: &mut Input, now: u64, host: &dyn HostInfo) {
+        let hops = self.sidecars.classify(input, now, host);
         // Handle requests and logs first, because a flow's final report evicts its cached state.
         for (mut info, mut session) in input.sessions.drain(..) {
             let host = self.translate(&mut info, now, host);
@@ -160,33 +170,8 @@ impl Emitter {
             host.add_dialed_address(&mut session.texts);
             self.request((peers, info, session, Origin::Packets), now);
         }
-        for call in input.calls.drain(..) {
-            let ProcessRequest {
-                mut info,
-                point,
-                client_pid,
-                server_pid,
-                threads,
-                coroutines,
-                correlation_ids,
-                inferred_correlation_id: _,
-                source,
-                mut session,
-                counted,
-            } = call;
-            row_peers::nat::translate_docker_resolver(&mut info.endpoints, session.protocol);
-            let host = self.translate(&mut info, now, host);
-            let peers = RowPeers::of_process(&info, point, [client_pid, server_pid], &host);
-            let origin = Origin::Process { threads, coroutines, traces: correlation_ids, source };
-            if peers.is_own(&host) {
-                self.counters.own += 1;
-                continue;
-            }
-            host.add_dialed_address(&mut session.texts);
-            match counted {
-                None => self.request((peers, info, session, origin), now),
-                Some(exchanges) => self.counted(&peers, &info, session, origin, &exchanges, now),
-            }
+        for (call, hop) in input.calls.drain(..).map(|call| (call, Hop::NONE)).chain(hops) {
+            self.accept_call(call, hop, now, host);
         }
         // Reports that see both directions go first, so that they are the ones counted.
         input.logs.sort_by_key(|report| !is_bidirectional(report));
@@ -210,6 +195,31 @@ impl Emitter {
         }
         self.accept_processes(input, now, host);
         self.counters.collapsed = self.network.collapsed + self.application.collapsed;
+    }
+
+    /// Processes the requests that wait for other hops through a sidecar. Call it before the last `finish`.
+    pub fn release_held(&mut self, now: u64, host: &dyn HostInfo) {
+        for (call, hop) in self.sidecars.classify(&mut Input::default(), u64::MAX, host) {
+            self.accept_call(call, hop, now, host);
+        }
+    }
+
+    fn accept_call(&mut self, call: ProcessRequest, hop: Hop, now: u64, host: &dyn HostInfo) {
+        let ProcessRequest { threads, coroutines, correlation_ids: traces, source, .. } = call;
+        let ProcessRequest { mut info, point, client_pid, server_pid, mut session, counted, .. } = call;
+        row_peers::nat::translate_docker_resolver(&mut info.endpoints, session.protocol);
+        let host = self.translate(&mut info, now, host);
+        let peers = hop.apply(RowPeers::of_process(&info, point, [client_pid, server_pid], &host));
+        let origin = Origin::Process { threads, coroutines, traces, source };
+        if peers.is_own(&host) {
+            self.counters.own += 1;
+            return;
+        }
+        host.add_dialed_address(&mut session.texts);
+        match counted {
+            None => self.request((peers, info, session, origin), now),
+            Some(exchanges) => self.counted(&peers, &info, session, origin, &exchanges, now),
+        }
     }
 
     /// Rewrites a flow to its real endpoints if this host applies NAT.
@@ -271,6 +281,7 @@ impl Emitter {
     fn pending(&mut self, (peers, flow, session, _): &HeldRequest, now: u64) {
         self.seen_servers.record(peers, now);
         let is_first = !flow.is_tunnel_copy
+            && peers.hop != SidecarHop::Internal
             && self.deduplicator.is_first_pending(peers.point, &flow.endpoints, session, now);
         let decision = if is_first { Decision::Count } else { Decision::Duplicate };
         self.count(peers, session, ApplicationValue::pending(), decision);
@@ -360,7 +371,11 @@ impl Emitter {
     ) -> Row {
         let Self { request_log: log, config, counters, .. } = self;
         logs::push_session(&mut log.open, peers, flow, session, origin, now, &mut counters.truncated);
-        set_row!(log.open.columns, { sampled_out: sampled_out, duplicate: is_duplicate });
+        set_row!(log.open.columns, {
+            sampled_out: sampled_out,
+            duplicate: is_duplicate || peers.hop == SidecarHop::Internal,
+            request_class: probes::classify(&config.requests, session, 1) as u32,
+        });
         let row = log.last_row();
         if log.open.is_full(config) {
             log.cut(now);
@@ -377,6 +392,9 @@ impl Emitter {
         part: Part,
         now: u64,
     ) -> Decision {
+        if peers.hop == SidecarHop::Internal {
+            return Decision::Duplicate;
+        }
         self.seen_servers.record(peers, now);
         if !peers.is_process_observation() && !self.interfaces.counts(flow, is_complete, now) {
             return Decision::Duplicate;
@@ -399,8 +417,10 @@ impl Emitter {
         if decision == Decision::Duplicate {
             return;
         }
+        let class = probes::classify(&self.config.requests, session, value.request);
         let key = ApplicationKey {
             peers: *peers,
+            class,
             protocol: session.protocol,
             domain: self.intern(session.texts.request_domain()),
             endpoint: self.intern(session.texts.endpoint()),
@@ -408,9 +428,7 @@ impl Emitter {
         let count = Count { second: second_of(session.end_time), key, value };
         match decision {
             Decision::Defer(deferred) => self.deduplicator.defer(deferred, count),
-            Decision::Count | Decision::Duplicate => {
-                self.application.add(count.second, count.key, &count.value)
-            }
+            Decision::Count | Decision::Duplicate => count.add_to(&mut self.application, &self.config),
         }
     }
 
@@ -454,9 +472,9 @@ impl Emitter {
     /// Counts the requests for which no better observation arrived, and marks the rows of the rest as
     /// duplicates. Also writes rows for overdue sampled-out requests.
     fn resolve_pending(&mut self, now: u64) {
-        let Self { deduplicator, application, request_log, .. } = self;
+        let Self { deduplicator, application, request_log, config, .. } = self;
         deduplicator.resolve_due(now, |resolved| match resolved {
-            Resolved::Count(count) => application.add(count.second, count.key, &count.value),
+            Resolved::Count(count) => count.add_to(application, config),
             Resolved::Duplicate(row) => row.into_iter().for_each(|row| request_log.mark_duplicate(row)),
         });
         for sampled_out in self.limit.overdue(now) {
@@ -501,6 +519,7 @@ impl Emitter {
     pub fn is_empty(&self) -> bool {
         self.network.is_empty()
             && self.application.is_empty()
+            && self.sidecars.is_empty()
             && self.lookups.is_empty()
             && self.deduplicator.is_empty()
             && self.flow_log.rows() == 0

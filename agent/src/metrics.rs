@@ -8,7 +8,7 @@ use std::{
     collections::BTreeMap,
     sync::{
         Arc, Mutex, OnceLock, PoisonError,
-        atomic::{AtomicU32, AtomicU64, Ordering},
+        atomic::{AtomicBool, AtomicU32, AtomicU64, Ordering},
     },
 };
 
@@ -143,6 +143,8 @@ pub struct Metrics {
     pub ebpf_percent: AtomicU32,
     /// Load shedding level, 0 to 3.
     pub shedding: AtomicU32,
+    /// Whether another agent on this host keeps this one from using eBPF.
+    pub is_displaced: AtomicBool,
     /// The gap since the previous run.
     pub gap: OnceLock<Gap>,
     pub discovery: Arc<metaflow_discovery::Metrics>,
@@ -160,6 +162,14 @@ pub struct Metrics {
 const ERROR_BYTES_MAX: usize = 200;
 
 impl Metrics {
+    /// The fault to report: `problem`, or else that another agent holds eBPF.
+    pub fn fault(&self, problem: String) -> String {
+        if problem.is_empty() && self.is_displaced.load(Ordering::Relaxed) {
+            return "another agent on this host uses eBPF, so this one captures only packets".to_owned();
+        }
+        problem
+    }
+
     /// Records the last error, so that operators can see it from a node.
     pub fn record_error(&self, error: &str) {
         // This error supersedes an earlier one from a discovery provider.

@@ -2,6 +2,8 @@
 # ./dev kubernetes: node and agent as deploy/kubernetes runs them, in a real Kubernetes with a small shop. The
 # map has to say what kubectl says. Read by ./dev; cluster.sh starts the Kubernetes.
 
+kubernetes_usage="usage: ./dev kubernetes [shop] [pods]  parts to run; see cluster-tests/kubernetes"
+
 # How long the map may take to become right.
 MAP_SECONDS_MAX=60
 # How much more memory the node may take for 10,000 pods.
@@ -26,8 +28,6 @@ tell_addresses_of_stock() {
 
 start_shop() {
     mkdir "$DEMO/addresses"
-    printf '#!/bin/sh\nexec httpd -f -p 8080 -h /www\n' >"$DEMO/run"
-    cluster_image shop "$DEMO/run=/run" "$SHOP/ask.sh=/www/cgi-bin/ask"
     sed "s|ADDRESSES|$DEMO/addresses|" "$SHOP/shop.yaml" | kubectl apply -f - >/dev/null
     wait_for_shop
 }
@@ -42,7 +42,7 @@ wait_for_shop() {
     tell_addresses_of_stock
 }
 
-# An image as deploy/kubernetes/Dockerfile makes it.
+# An image as deploy/kubernetes/Dockerfile makes it, and one with a web server.
 make_image() {
     local name files=()
     for name in metaflow metaflow-agent; do
@@ -53,6 +53,8 @@ make_image() {
         grep -oP '\s\K/lib\S+' | sort -u | sed 's/.*/&=&/')
     cluster_image metaflow "${files[@]}" "$METAFLOW_ENGINE=/bin/libchdb.so"
     rm "$DEMO"/metaflow{,-agent}
+    printf '#!/bin/sh\nexec httpd -f -p 8080 -h /www\n' >"$DEMO/run"
+    cluster_image shop "$DEMO/run=/run" "$SHOP/ask.sh=/www/cgi-bin/ask"
 }
 
 # apply_example FILE [SED'S ARGUMENTS...]: a file of deploy/kubernetes, with the image of this test.
@@ -100,18 +102,26 @@ start_agent_as_pod() {
     # There is no DNS here.
     local node
     node=$(kubectl get service -n metaflow metaflow -o jsonpath='{.spec.clusterIP}')
+    # Logs are enabled as docs/receivers/host.md describes. An excluded proxy is one with unreadable TLS.
     apply_example agent.yaml -e "s|metaflow.metaflow:|$node:|" \
+        -e '/^    insecure = true/a\    logs.containers = true\n    ebpf.excluded_processes = ["envoy"]' \
+        -e '/^ *volumeMounts:/a\            - {name: logs, mountPath: /var/log, readOnly: true}' \
+        -e '/^ *volumes:/a\        - {name: logs, hostPath: {path: /var/log}}' \
         -e "s|path: /var/lib/metaflow-agent|path: $DEMO/agent|"
     kubectl rollout status -n metaflow --timeout=60s daemonset/metaflow-agent >/dev/null ||
         fail "the agent does not run as a pod"
     say "agent: runs as a pod"
 }
 
-# A new pod of the agent finds the key of the old one, so the node still knows only one agent.
-check_agent_restart() {
+restart_agent() {
     kubectl rollout restart -n metaflow daemonset/metaflow-agent >/dev/null
     kubectl rollout status -n metaflow --timeout=90s daemonset/metaflow-agent >/dev/null ||
         fail "the agent does not run after a restart"
+}
+
+# A new pod of the agent finds the key of the old one, so the node still knows only one agent.
+check_agent_restart() {
+    restart_agent
     check_map "after a restart of the agent"
     (($(ask "SELECT agent FROM l7_flow_log GROUP BY agent" | wc -l) == 1)) ||
         fail "the agent has another identity after a restart"
@@ -200,8 +210,25 @@ check_crowd() {
     say "right: 10,000 pods, $rate replaced a second; the node takes $more MB more"
 }
 
+check_shop() {
+    check_map "of a running shop"
+    kubectl rollout restart -n shop deployment/{front,catalog,pay} >/dev/null
+    kubectl delete pod -n shop stock-0 >/dev/null
+    wait_for_shop
+    check_map "after new versions and a restart"
+    check_tags "$MAP_SINCE"
+    check_agent_restart
+    check_crowd
+    kubectl rollout restart -n shop deployment/pay >/dev/null
+    wait_for_shop
+    check_map "beside 10,000 pods"
+}
+
 verb_kubernetes() {
-    local problem
+    local problem part parts=${*:-shop pods}
+    for part in "$@"; do
+        [[ $part =~ ^(shop|pods)$ ]] || fail "unknown part '$part'" "$kubernetes_usage"
+    done
     problem=$(cluster_problem)
     if [ -n "$problem" ]; then
         say "kubernetes: left out, because $problem"
@@ -219,17 +246,10 @@ verb_kubernetes() {
     cluster_start
     make_image
     start_node_as_pod
-    start_shop
+    [[ $parts != *shop* ]] || start_shop
     start_agent_as_pod
-    check_map "of a running shop"
-    kubectl rollout restart -n shop deployment/{front,catalog,pay} >/dev/null
-    kubectl delete pod -n shop stock-0 >/dev/null
-    wait_for_shop
-    check_map "after new versions and a restart"
-    check_tags "$MAP_SINCE"
-    check_agent_restart
-    check_crowd
-    kubectl rollout restart -n shop deployment/pay >/dev/null
-    wait_for_shop
-    check_map "beside 10,000 pods"
+    # shellcheck source=/dev/null
+    . "$SHOP/pods.sh"
+    [[ $parts != *pods* ]] || check_pods
+    [[ $parts != *shop* ]] || check_shop
 }

@@ -97,7 +97,7 @@ spec:
             capabilities:
               drop: [ALL]
               # deploy/systemd/metaflow-agent.service explains each capability.
-              add: [NET_RAW, NET_ADMIN, SYS_PTRACE, DAC_READ_SEARCH, BPF, PERFMON, LEASE]
+              add: [NET_RAW, NET_ADMIN, SYS_PTRACE, DAC_READ_SEARCH, BPF, PERFMON, LEASE, CHECKPOINT_RESTORE]
           resources:
             requests: {cpu: 100m, memory: 128Mi}
             # A backstop: by default, the agent sheds load from 410 MiB and exits above 512 MiB.

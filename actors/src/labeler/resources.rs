@@ -49,7 +49,7 @@ impl ResourceTags {
     }
 
     /// The ID of the resource or parent of this kind; 0 if there is none.
-    fn id_of(&self, kind: Kind) -> u32 {
+    pub(super) fn id_of(&self, kind: Kind) -> u32 {
         self.ids.iter().find(|(known, _)| *known == kind).map_or(0, |(_, id)| *id)
     }
 

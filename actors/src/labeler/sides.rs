@@ -9,7 +9,8 @@ use metaflow_schema::{
     address::ip_cell,
     enums::{Kind, ObservationPoint},
     tables::sides::{
-        CLIENT_IP, CLIENT_PID, OBSERVATION_POINT, PID, PROTOCOL, SERVER_IP, SERVER_PID, SERVER_PORT,
+        CLIENT_IP, CLIENT_PID, DIALED_IP, DIALED_PORT, OBSERVATION_POINT, PID, PROTOCOL, SERVER_IP,
+        SERVER_PID, SERVER_PORT,
     },
     tags::{self, Tags},
 };
@@ -30,6 +31,8 @@ struct Key {
     server: u32,
     port: u16,
     ip_protocol: u8,
+    /// The address index and port that the client connected to; only for servers.
+    dialed: (u32, u16),
 }
 
 /// The last second that a batch's rows cover. Agents cut a batch every few seconds, so all its rows refer to
@@ -56,10 +59,11 @@ pub(super) fn resolve(
     let addresses = batch.ips()?;
     let address = |at: u32| addresses.get(at as usize).copied().unwrap_or_default();
     let find_end = |key: &Key| {
-        let Key { address: own, pid, server, port, ip_protocol } = *key;
+        let Key { address: own, pid, server, port, ip_protocol, dialed } = *key;
         let server = ServerAddress { ip: address(server), port, ip_protocol };
         let is_server = end == tags::RowSide::Server;
-        finder.find(&Peer { ip: address(own), pid, is_server, server })
+        let dialed = ServerAddress { ip: address(dialed.0), port: dialed.1, ip_protocol };
+        finder.find_dialed(&Peer { ip: address(own), pid, is_server, server }, &dialed)
     };
     // The casts below are lossless: all values are within their limits.
     match end {
@@ -73,7 +77,11 @@ pub(super) fn resolve(
             let pids = batch.numbers(pids.0, pids.1, u32::MAX.into())?;
             let ports = batch.numbers("server_port", SERVER_PORT, u16::MAX.into())?;
             let protocols = batch.numbers("protocol", PROTOCOL, u8::MAX.into())?;
+            let dialed_ips = batch.indexes("dialed_ip", DIALED_IP, addresses.len())?;
+            let dialed_ports = batch.numbers("dialed_port", DIALED_PORT, u16::MAX.into())?;
+            let dialed = |row| (dialed_ips.at(row) as u32, dialed_ports.at(row) as u16);
             let key = |row| Key {
+                dialed: if end == tags::RowSide::Server { dialed(row) } else { (0, 0) },
                 address: ips.at(row) as u32,
                 pid: pids.at(row) as u32,
                 server: servers.at(row) as u32,

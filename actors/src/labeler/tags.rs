@@ -112,8 +112,22 @@ impl<'a> TagResolver<'a> {
 
     /// Resolves the tags for one side of a row.
     pub(super) fn find(&mut self, end: &Peer) -> Tags {
-        let tags = choose_auto_tags(self.resolve_base_tags(end));
-        self.snapshot.services().apply(end, tags)
+        self.find_dialed(end, &ServerAddress::default())
+    }
+
+    /// Like [`Self::find`], for a server whose client connected to `dialed`, unless that has port 0. Several
+    /// Kubernetes services may select a pod, so the one that was addressed replaces the pod's default.
+    pub(super) fn find_dialed(&mut self, end: &Peer, dialed: &ServerAddress) -> Tags {
+        let mut tags = self.resolve_base_tags(end);
+        if end.is_server && tags.pod_id != 0 {
+            let server = if dialed.port == 0 { end.server } else { *dialed };
+            let addressed = self.match_address(&Peer { ip: server.ip, server, ..*end });
+            if let Some(service) = addressed.resources.first().filter(|it| it.own().0 == Kind::PodService) {
+                tags.pod_service_id = service.id_of(Kind::PodService);
+                tags.pod_ingress_id = service.id_of(Kind::PodIngress);
+            }
+        }
+        self.snapshot.services().apply(end, choose_auto_tags(tags))
     }
 
     fn resolve_base_tags(&mut self, end: &Peer) -> Tags {
@@ -355,8 +369,7 @@ fn choose_auto_tags(tags: Tags) -> Tags {
     let address = if tags.l3_epc_id == INTERNET_EPC { Kind::Internet } else { Kind::Ip };
     let pod = (Kind::Pod as u8, if tags.pod_cluster_id == 0 { 0 } else { tags.pod_id });
     // For a Kubernetes node without an agent, the cluster is about all that is known.
-    let is_host = tags.l3_device_type == Kind::Host as u8;
-    let cluster = (Kind::PodCluster as u8, if is_host { 0 } else { tags.pod_cluster_id });
+    let cluster = (Kind::PodCluster as u8, if tags.host_id != 0 { 0 } else { tags.pod_cluster_id });
     let process = (Kind::Process as u8, tags.process_id);
     let device = (tags.l3_device_type, tags.l3_device_id);
     let first = |known: &[(u8, u32)]| {

@@ -471,3 +471,49 @@ async fn server_spans_count_only_where_no_agent_observes_the_service() {
     }
     engine.stop().await;
 }
+
+#[tokio::test]
+async fn hops_inside_pods_count_only_for_what_the_hop_between_them_lacks() {
+    use metaflow_schema::enums::SidecarHop::{self, Inbound, Outbound, Passthrough};
+    let dir = tempfile::tempdir().unwrap();
+    let (engine, store) = kit::engine(dir.path()).await;
+    // Server 1 is a pod, 2 its Kubernetes service, and 3 is outside the cluster.
+    let (outbound, inbound) = ((ClientProcess, Outbound, 2, 5, 20), (ServerProcess, Inbound, 1, 1, 20));
+    let plain = |point, requests| (point, SidecarHop::None, 1, 6, requests);
+    // Each has rows of point, hop, server, client and requests, and the counts for services and for edges.
+    let cases = [
+        (vec![outbound, inbound], [20, 20]),
+        (vec![inbound, plain(ClientProcess, 20)], [20, 20]),
+        (vec![inbound, plain(Server, 20), plain(Client, 20)], [20, 20]),
+        (vec![(ClientProcess, Outbound, 2, 5, 15), inbound, plain(Server, 5)], [20, 20]),
+        (vec![(ClientProcess, Passthrough, 2, 6, 20), plain(ServerProcess, 20)], [20, 20]),
+        (vec![(ClientProcess, Passthrough, 3, 5, 7), (ClientProcess, Outbound, 3, 5, 2)], [9, 9]),
+    ];
+    let mut values = vec![];
+    for (port, (rows, _)) in (1_u64..).zip(&cases) {
+        for (point, hop, server, client, requests) in rows.iter().copied() {
+            let (point, hop, key, cluster) = (point as u8, hop as u8, (port * 4 + server) << 32, server != 3);
+            let cluster = u8::from(cluster);
+            values.push(format!(
+                "({START},{port},{point},{hop},{key},{client},{cluster},{requests},{requests})"
+            ));
+        }
+    }
+    let columns = "time, server_port, observation_point, sidecar_hop, server_key, client_key, \
+                   pod_cluster_id_1, request, response";
+    let insert =
+        format!("INSERT INTO flow_metrics.`application_map.1s` ({columns}) VALUES {}", values.join(","));
+    store.rows(&insert).await.unwrap();
+    for (at, condition) in ["time > 0", "pid_0 >= 0"].into_iter().enumerate() {
+        let query = format!(
+            "SELECT server_port, Sum(request) FROM application_map.1s WHERE {condition} GROUP BY 1 ORDER BY 1"
+        );
+        let counted: Vec<_> = query_result(&store, &query).await.iter().map(|row| row[1].clone()).collect();
+        assert_eq!(
+            counted,
+            cases.iter().map(|(_, sent)| sent[at].to_string()).collect::<Vec<_>>(),
+            "{query}"
+        );
+    }
+    engine.stop().await;
+}

@@ -60,6 +60,9 @@ impl<L: Layout> Builder<L> {
             protocol: peers.ip_protocol,
             observation_point: peers.point as u32,
         });
+        if let Some((ip, port)) = peers.dialed {
+            set_row!(self.columns, { dialed_ip: ip, dialed_port: port });
+        }
         if let Some((kind, id)) = peers.tunnel {
             set_row!(self.columns, { tunnel_type: kind as u32, tunnel_id: id });
         }

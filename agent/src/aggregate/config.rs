@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use crate::config::CountTunnels;
+use crate::config::{CountTunnels, Requests};
 
 /// Buffering and batching limits.
 #[derive(Debug, Clone)]
@@ -22,6 +22,7 @@ pub struct Config {
     pub sees_processes: bool,
     /// Maximum request log rows per second, beyond which the log is sampled. 0 means unlimited.
     pub request_rows_max: u32,
+    pub requests: Requests,
     pub count_tunnels: CountTunnels,
 }
 
@@ -37,6 +38,7 @@ impl Default for Config {
             flows_cached_max: 100_000,
             sees_processes: false,
             request_rows_max: 0,
+            requests: Requests::default(),
             count_tunnels: CountTunnels::default(),
         }
     }

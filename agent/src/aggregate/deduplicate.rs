@@ -20,10 +20,11 @@ use std::collections::VecDeque;
 use std::net::SocketAddr;
 
 use metaflow_protocols::RequestRecord;
-use metaflow_schema::enums::ObservationPoint;
+use metaflow_schema::enums::{ObservationPoint, RequestClass};
 use rustc_hash::{FxHashMap, FxHashSet};
 
-use super::metrics::{ApplicationKey, ApplicationValue};
+use super::Config;
+use super::metrics::{ApplicationKey, ApplicationValue, rollup::Rollup};
 use crate::endpoints::FlowEndpoints;
 use held_batches::Row;
 
@@ -149,6 +150,15 @@ pub(super) struct Count {
     pub second: u32,
     pub key: ApplicationKey,
     pub value: ApplicationValue,
+}
+
+impl Count {
+    /// Probes are left out only here, because their log rows need the same decisions as any others.
+    pub(super) fn add_to(self, metrics: &mut Rollup<ApplicationKey, ApplicationValue>, config: &Config) {
+        if self.key.class == RequestClass::Regular || config.requests.count_probes {
+            metrics.add(self.second, self.key, &self.value);
+        }
+    }
 }
 
 /// The outcome of a deferred decision.
@@ -364,9 +374,17 @@ mod tests {
             interface_index: 0,
             links: Default::default(),
             tunnel: None,
+            dialed: None,
+            hop: metaflow_schema::enums::SidecarHop::None,
         };
         let (domain, endpoint) = (Arc::default(), Arc::default());
-        let key = ApplicationKey { peers, protocol: L7Protocol::Http1, domain, endpoint };
+        let key = ApplicationKey {
+            peers,
+            protocol: L7Protocol::Http1,
+            class: RequestClass::Regular,
+            domain,
+            endpoint,
+        };
         let mut value = ApplicationValue::default();
         value.request = 1;
         Count { second: 1, key, value }

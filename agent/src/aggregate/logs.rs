@@ -156,6 +156,7 @@ pub(super) fn push_session(
         l7_protocol: *protocol as u32,
         l7_type: *l7_type as u32,
         response_status: *status as u32,
+        sidecar_hop: peers.hop as u32,
         signal_source: signal_source as u32,
         version_id: text(version, KEY_TEXT_MAX),
         request_type_id: text(texts.request_type(), KEY_TEXT_MAX),

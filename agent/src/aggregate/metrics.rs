@@ -6,7 +6,7 @@ use std::sync::Arc;
 
 use metaflow_protocols::RequestRecord;
 use metaflow_schema::{
-    enums::{CloseType, L7Protocol, L7Type, ResponseStatus},
+    enums::{CloseType, L7Protocol, L7Type, RequestClass, ResponseStatus},
     histogram::Histogram,
 };
 use metaflow_wire::set_row;
@@ -130,6 +130,7 @@ pub(super) fn push_network(
 pub(super) struct ApplicationKey {
     pub peers: RowPeers,
     pub protocol: L7Protocol,
+    pub class: RequestClass,
     pub domain: Arc<str>,
     pub endpoint: Arc<str>,
 }
@@ -145,7 +146,7 @@ impl Key for ApplicationKey {
             2 => self.peers.server_only(),
             _ => self.peers.anonymous(),
         };
-        Self { peers, protocol: self.protocol, domain: Arc::default(), endpoint: Arc::default() }
+        Self { peers, domain: Arc::default(), endpoint: Arc::default(), ..*self }
     }
 }
 
@@ -304,6 +305,8 @@ pub(super) fn push_application(
         time: time,
         start_second: start_second,
         l7_protocol: key.protocol as u32,
+        request_class: key.class as u32,
+        sidecar_hop: key.peers.hop as u32,
         endpoint_id: &*key.endpoint,
         request: *request,
         response: *response,

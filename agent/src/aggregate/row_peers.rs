@@ -5,12 +5,13 @@
 pub(super) mod link;
 pub(super) mod nat;
 pub(super) mod seen_servers;
+pub(super) mod sidecars;
 pub(super) mod tunnels;
 
 use std::net::{IpAddr, Ipv4Addr};
 
 use metaflow_protocols::Transport;
-use metaflow_schema::enums::{ObservationPoint, TunnelType};
+use metaflow_schema::enums::{ObservationPoint, SidecarHop, TunnelType};
 use rustc_hash::FxHashMap;
 
 use crate::endpoints::FlowEndpoints;
@@ -34,6 +35,9 @@ pub(super) struct RowPeers {
     pub links: [Link; 2],
     /// The type and ID of the tunnel in which the packets were captured.
     pub tunnel: Option<(TunnelType, u32)>,
+    /// The address and port that the client connected to, if they differ from the server's.
+    pub dialed: Option<(IpAddr, u16)>,
+    pub hop: SidecarHop,
 }
 
 const UNSPECIFIED_IP: IpAddr = IpAddr::V4(Ipv4Addr::UNSPECIFIED);
@@ -60,6 +64,8 @@ impl RowPeers {
             interface_index: flow.interface_index,
             links: host.links(ends),
             tunnel: None,
+            dialed: host.dialed(),
+            hop: SidecarHop::None,
         };
         if ends.ip_protocol == Transport::Unix.ip_protocol() {
             (peers.client_ip, peers.server_ip) = (UNIX_SOCKET_IP, UNIX_SOCKET_IP);
@@ -97,6 +103,7 @@ impl RowPeers {
             interface_index: 0,
             links: Default::default(),
             tunnel: None,
+            dialed: None,
             ..self.server_only()
         }
     }
@@ -161,6 +168,8 @@ impl PeerCache {
             interface_index: flow.interface_index,
             links: host.links(ends),
             tunnel: flow.tunnel.map(|tunnel| (tunnel.kind, tunnel.id)),
+            dialed: host.dialed(),
+            hop: SidecarHop::None,
         };
         resolve(&mut peers, flow, host);
         if self.entries.len() < self.limit || self.entries.contains_key(&flow.flow_id) {

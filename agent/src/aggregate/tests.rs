@@ -2,6 +2,8 @@
 
 mod dns;
 mod overload;
+mod probes;
+mod sidecars;
 mod tunnels;
 
 use std::collections::BTreeMap;
@@ -88,6 +90,7 @@ fn call_of(
         correlation_ids: [0; 2],
         inferred_correlation_id: 0,
         source: SyscallTraceSource::None,
+        is_encrypted: false,
         session,
         counted,
     }

@@ -23,6 +23,8 @@ pub struct ProcessRequest {
     /// only above the confidence threshold.
     pub inferred_correlation_id: u64,
     pub source: SyscallTraceSource,
+    /// Whether the process used TLS for it.
+    pub is_encrypted: bool,
     pub session: BoxedRequestRecord,
     /// Set if this represents many similar requests that the kernel only counted.
     pub counted: Option<RequestSums>,

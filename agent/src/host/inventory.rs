@@ -26,14 +26,25 @@ pub use netlink::conntrack::Conntrack;
 pub(crate) use netlink::conntrack::check as check_translations;
 pub(crate) use netlink::{Subscription, TcpSocketStats, all_tcp_stats, links_up, tcp_stats_for};
 pub(crate) use process::details::process;
-pub use process::short_lived::ShortLivedProcesses;
+pub use process::short_lived::{ProcessChange, ShortLivedProcesses};
 pub use snapshot::{Listener, SeenServers, Snapshot};
 pub(crate) use sockets::owner::socket_owner;
 
-/// Whether a configured process list includes this name. `app.py` matches every `app.py`, and `shop/app.py`
-/// only that one.
-pub(crate) fn is_listed(names: &[String], name: &str) -> bool {
-    names.iter().any(|listed| listed == name || name.rsplit('/').next() == Some(listed))
+/// The kernel truncates a process's `comm` to this length.
+const COMMAND_BYTES_MAX: usize = 15;
+
+/// Whether a configured process list includes a process. `app.py` matches every `app.py`, and `shop/app.py`
+/// only that one. `command` is its name in `ps`, which may be the start of a title: `gunicorn: worke`.
+pub(crate) fn is_listed(names: &[String], name: &str, command: &str) -> bool {
+    let is_command = |listed: &str| {
+        command.split(':').next() == Some(listed)
+            || (command.len() == COMMAND_BYTES_MAX && listed.starts_with(command))
+    };
+    names.iter().any(|listed| {
+        listed == name
+            || name.rsplit('/').next() == Some(listed)
+            || (!listed.is_empty() && is_command(listed))
+    })
 }
 
 #[cfg(test)]
@@ -46,7 +57,17 @@ mod tests {
         for (name, expected) in
             [("app.py", true), ("shop/app.py", true), ("billing/server", true), ("server", false)]
         {
-            assert_eq!(is_listed(&names, name), expected, "{name}");
+            assert_eq!(is_listed(&names, name, ""), expected, "{name}");
+        }
+    }
+
+    #[test]
+    fn process_matches_by_its_name_in_ps() {
+        let names = ["gunicorn".to_owned(), "inventory-service".to_owned()];
+        for (command, expected) in
+            [("gunicorn", true), ("gunicorn: worke", true), ("inventory-servi", true), ("inventory", false)]
+        {
+            assert_eq!(is_listed(&names, "shop.wsgi", command), expected, "{command}");
         }
     }
 }

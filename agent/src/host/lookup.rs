@@ -1,6 +1,9 @@
 //! The interface through which aggregation attributes a flow to processes and resolves NAT.
 
+use std::net::IpAddr;
+
 use metaflow_schema::enums::ObservationPoint;
+use rustc_hash::FxHashMap;
 
 use crate::endpoints::FlowEndpoints;
 
@@ -21,6 +24,17 @@ pub trait HostInfo {
     fn translation(&self, _ends: &FlowEndpoints) -> Option<Translation> {
         None
     }
+    /// The pods that have a sidecar proxy; `None` if there are none.
+    fn sidecar_pods(&self) -> Option<&SidecarPods> {
+        None
+    }
+}
+
+/// The pods that have a sidecar proxy, each identified by its network namespace.
+#[derive(Debug, Default)]
+pub struct SidecarPods {
+    pub by_proxy_pid: FxHashMap<u32, u64>,
+    pub by_address: FxHashMap<IpAddr, u64>,
 }
 
 /// For captures from another host, where nothing is known about the endpoints.

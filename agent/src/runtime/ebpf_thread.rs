@@ -33,7 +33,7 @@ use crate::ebpf::loader::{
 use crate::ebpf::overload::{SamplingTimer, merge_calls};
 use crate::ebpf::request::ProcessRequest;
 use crate::ebpf::sockets::{self, Sockets};
-use crate::host::inventory::{OWN_PROGRAMS, ShortLivedProcesses, Snapshot, is_listed};
+use crate::host::inventory::{OWN_PROGRAMS, ShortLivedProcesses, Snapshot};
 use crate::metrics::{Metrics, reason};
 use crate::network::capture::LocalConnections;
 use crate::remote_config::ConfigWatch;
@@ -308,7 +308,9 @@ impl EbpfWorker {
 
     /// Loads the programs unless another agent has its own loaded.
     fn load(&mut self) {
-        if OtherAgent::exists() {
+        let is_displaced = OtherAgent::exists();
+        self.metrics.is_displaced.store(is_displaced, Ordering::Relaxed);
+        if is_displaced {
             return;
         }
         self.counted = Losses::default();
@@ -502,11 +504,12 @@ impl EbpfWorker {
         let Self { probes: Some(probes), verdicts, config, metrics, .. } = self else { return };
         for (pid, process) in &inventory.processes {
             let name = process.name.as_str();
-            let verdict = if OWN_PROGRAMS.contains(&name) || is_listed(&config.excluded_processes, name) {
-                Some(Verdict::Ignore)
-            } else {
-                is_listed(&config.only_processes, name).then_some(Verdict::Listed)
-            };
+            let verdict =
+                if OWN_PROGRAMS.contains(&name) || inventory.is_listed(&config.excluded_processes, process) {
+                    Some(Verdict::Ignore)
+                } else {
+                    inventory.is_listed(&config.only_processes, process).then_some(Verdict::Listed)
+                };
             if verdicts.get(pid).copied() != verdict {
                 if verdict == Some(Verdict::Ignore) && !OWN_PROGRAMS.contains(&name) {
                     let mut unread = UnparsedTraffic::default();
@@ -529,19 +532,13 @@ impl EbpfWorker {
         });
     }
 
-    /// Records processes that sent or received requests but are not in the inventory yet, because they may
-    /// exit before the next host scan. `from` is the index of the first new request.
+    /// Records processes that sent or received requests. They may exit before the next host scan, and the
+    /// inventory may still have an earlier process with their PID. `from` is the first new request.
     fn track_short_lived(&self, from: usize) {
-        let inventory = Arc::clone(&self.inventory.borrow());
-        let mut last = 0;
-        for call in self.requests.iter().skip(from) {
-            let is_client = call.point == ObservationPoint::ClientProcess;
-            let pid = if is_client { call.client_pid } else { call.server_pid };
-            if pid != last && pid != 0 && !inventory.processes.contains_key(&pid) {
-                self.short_lived.record_traffic(pid);
-            }
-            last = pid;
-        }
+        let pids = self.requests.iter().skip(from).map(|call| {
+            if call.point == ObservationPoint::ClientProcess { call.client_pid } else { call.server_pid }
+        });
+        self.short_lived.record_traffic(pids);
     }
 
     /// Sends all buffered requests, or keeps them if the queue is full.

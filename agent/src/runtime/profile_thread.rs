@@ -29,7 +29,7 @@ use crate::ebpf::host_events::HostEventRows;
 use crate::ebpf::loader::host::{self as probes, EventSettings, HostProbes, ProfileSettings};
 use crate::ebpf::loader::{Capability, Verdict};
 use crate::host::devices::Devices;
-use crate::host::inventory::{ShortLivedProcesses, Snapshot, is_listed};
+use crate::host::inventory::{self as host_inventory, ProcessChange, ShortLivedProcesses, Snapshot};
 use crate::host::usage::OomKills;
 use crate::metrics::{Metrics, reason};
 use crate::observed::proc;
@@ -294,10 +294,7 @@ impl ProfileWorker {
                 Ok(Event::Lifecycle(event)) => {
                     if matches!(event.transition, Transition::Start | Transition::Exec { .. }) {
                         *began = Instant::now();
-                    }
-                    // Until it calls exec, a process has its parent's name.
-                    if matches!(event.transition, Transition::Exec { .. }) {
-                        short_lived.record_exec(event.pid, event.parent, &event.name);
+                        short_lived.record(&process_change(&event), host_inventory::process);
                     }
                     if matches!(event.transition, Transition::OutOfMemory) {
                         oom_kills.push(event.pid);
@@ -398,6 +395,16 @@ impl ProfileWorker {
     }
 }
 
+fn process_change(event: &records::Lifecycle) -> ProcessChange<'_> {
+    ProcessChange {
+        pid: event.pid,
+        parent: event.parent,
+        command: &event.name,
+        is_exec: event.transition != Transition::Start,
+        second: (event.time / 1_000).saturating_add_signed(clock::wall_minus_monotonic_us()) / 1_000_000,
+    }
+}
+
 fn open_stacks(config: &ProfileConfig) -> Option<StackSampler> {
     let ProfileConfig { on_cpu, off_cpu, frequency, only_processes, jvm_attach, .. } = config;
     let settings = ProfileSettings {
@@ -474,10 +481,10 @@ impl SentVerdicts {
     ) {
         for (pid, process) in &inventory.processes {
             let name = process.name.as_str();
-            let verdict = if OWN_PROGRAMS.contains(&name) || is_listed(excluded, name) {
+            let verdict = if OWN_PROGRAMS.contains(&name) || inventory.is_listed(excluded, process) {
                 Some(Verdict::Ignore)
             } else {
-                is_listed(only, name).then_some(Verdict::Listed)
+                inventory.is_listed(only, process).then_some(Verdict::Listed)
             };
             if self.0.get(pid).copied() != verdict {
                 probes.set_process_verdict(*pid, verdict);

@@ -55,7 +55,7 @@ pub async fn run(file: Config, stop: CancellationToken) -> anyhow::Result<Status
     let config = Config::clone(&settings.borrow());
     let ebpf = EbpfThread::open(&config)?;
     let sees_host = profile_thread::is_only_agent();
-    let mut collector = Collector::default();
+    let mut collector = Collector::new(config.requests.sidecars.clone());
     let (snapshot, first_host) = collector.scan();
     let server_ports = snapshot.listeners.iter().map(|listener| listener.port).collect();
     let (inventory, updates) = watch::channel(Arc::new(snapshot));
@@ -174,6 +174,7 @@ fn emit_config(config: &Config, sees_processes: bool) -> aggregate::Config {
     aggregate::Config {
         sees_processes,
         request_rows_max: config.limits.request_rows_max,
+        requests: config.requests.clone(),
         count_tunnels: config.capture.count_tunnels,
         ..aggregate::Config::default()
     }

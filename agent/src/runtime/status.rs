@@ -74,7 +74,7 @@ impl Status {
             rows: metrics.rows(),
             losses,
             losing: metrics.recent_loss(),
-            fault: crate::watchdog::problem(),
+            fault: metrics.fault(crate::watchdog::problem()),
             unread: metrics.unread().iter().map(|entry| (describe_unparsed(entry), entry.count)).collect(),
             sources: metrics.discovery.sources(),
             batches_encoded: metrics.batches_encoded.load(Ordering::Relaxed),

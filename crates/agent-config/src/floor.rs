@@ -92,6 +92,8 @@ const RULES: &[(&str, Rule)] = &[
     ("session.request_id_headers", Rule::Headers),
     ("session.attribute_headers", Rule::Headers),
     ("session.remote_headers", Rule::Local),
+    // These decide how requests count, not what is seen of them.
+    ("requests", Rule::Free),
     ("spool.bytes_max", Rule::AtMost),
     ("spool.flush_interval", Rule::AtLeast),
     ("limits.cpu_percent_max", Rule::AtMost),

@@ -10,6 +10,7 @@ mod patterns;
 mod plugins;
 mod profile_and_events;
 mod remote;
+mod requests;
 mod session;
 mod size;
 mod telemetry;
@@ -34,6 +35,7 @@ pub use patterns::Patterns;
 pub use plugins::Plugins;
 pub use profile_and_events::{Events, Profile};
 pub use remote::{Change, HOT, RemoteConfig, RemoteConfigError, TOML_BYTES_MAX, apply_hot, changes};
+pub use requests::Requests;
 pub use session::{Session, is_credential_name};
 pub use size::Size;
 pub use telemetry::{FileFormat, LogFiles, Logs, Metrics, Receivers};
@@ -78,6 +80,7 @@ pub struct Config {
     pub receivers: Receivers,
     pub logs: Logs,
     pub session: Session,
+    pub requests: Requests,
     pub protocols: Protocols,
     pub plugins: Plugins,
     pub discovery: Sources,
@@ -187,6 +190,7 @@ impl Default for Config {
             receivers: Receivers::default(),
             logs: Logs::default(),
             session: Session::default(),
+            requests: Requests::default(),
             protocols: Protocols::default(),
             plugins: Plugins::default(),
             discovery: Sources::default(),
@@ -201,9 +205,8 @@ impl Default for Capture {
     fn default() -> Self {
         Self {
             interfaces: Vec::new(),
-            // The nodes' gRPC, HTTP and gossip ports, and ClickHouse's HTTP port. Its native port, 9000, is
-            // also FastCGI's.
-            excluded_ports: vec![20037, 20035, 20416, 8123],
+            // The nodes' gossip, gRPC and HTTP ports. Their ClickHouse traffic is recognized by its process.
+            excluded_ports: vec![20037, 20035, 20416],
             snaplen: Size(2 << 10),
             ring: Size(16 << 20),
             flows_max: 65_536,
@@ -283,6 +286,7 @@ impl Config {
         ensure!(self.capture.flows_max > 0, "capture.flows_max must be greater than 0");
         self.ebpf.check()?;
         self.session.check()?;
+        self.requests.check()?;
         self.plugins.check()?;
         self.profile.check()?;
         self.events.check()?;

@@ -11,10 +11,13 @@ use toml::{Table, Value};
 use crate::{Config, Refused, floor};
 
 /// Keys and sections that are hot-reloaded. All others require a restart.
-pub const HOT: [&str; 10] = [
+pub const HOT: [&str; 13] = [
     "enabled",
     "limits",
     "session",
+    "requests.count_probes",
+    "requests.probe_paths",
+    "requests.probe_user_agents",
     "plugins.modules",
     "profile",
     "events",

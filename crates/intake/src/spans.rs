@@ -8,7 +8,8 @@ use std::{borrow::Cow, collections::HashSet, net::IpAddr};
 
 use metaflow_receivers::{Group, Labels, Span, SpanKind, Status};
 use metaflow_schema::{
-    enums::{L7Protocol, L7Type, ObservationPoint, ResponseStatus, SignalSource},
+    enums::{L7Protocol, L7Type, ObservationPoint, RequestClass, ResponseStatus, SignalSource},
+    probes,
     tables::L7_FLOW_LOG,
     texts::shortened,
 };
@@ -47,6 +48,7 @@ pub(crate) struct RecentSpans {
 pub(crate) struct Request<'a> {
     pub(crate) protocol: L7Protocol,
     pub(crate) status: ResponseStatus,
+    class: RequestClass,
     code: i32,
     operation: &'a str,
     pub(crate) domain: Cow<'a, str>,
@@ -101,7 +103,7 @@ pub(crate) fn convert(conversion: &mut Conversion<'_>, groups: &[Group]) {
             // With B3 propagation, a client and its server share a span ID.
             let key = fingerprint([span.trace_id.as_str(), &span.span_id, kind(span).1]);
             let request = Request::of(span);
-            if kind(span).0 == ObservationPoint::ServerApp {
+            if kind(span).0 == ObservationPoint::ServerApp && request.class == RequestClass::Regular {
                 metrics.add(conversion, key, span, &request);
             }
             if lock(&conversion.intake.spans).contains(key) {
@@ -145,12 +147,23 @@ fn set_span(builder: &mut BatchBuilder<SpanRows>, span: &Span) {
 }
 
 fn set_request(builder: &mut BatchBuilder<SpanRows>, span: &Span, request: &Request<'_>) {
-    let Request { protocol, status, code, operation, domain, endpoint, peer, client_port, server_port } =
-        request;
+    let Request {
+        protocol,
+        status,
+        class,
+        code,
+        operation,
+        domain,
+        endpoint,
+        peer,
+        client_port,
+        server_port,
+    } = request;
     let target = ["url.path", "http.target", "url.full", "http.url", "db.query.text", "db.statement"];
     set_row!(builder, {
         l7_protocol: *protocol as u8,
         response_status: *status as u8,
+        request_class: *class as u8,
         response_code: *code,
         response_exception: column(&span.status_message),
         request_type_id: column(operation),
@@ -208,6 +221,11 @@ impl<'a> Request<'a> {
         Self {
             protocol,
             status,
+            class: probes::classify(
+                get(&["user_agent.original", "http.user_agent"]),
+                method,
+                get(&["url.path", "http.target"]),
+            ),
             code: http_code.or_else(|| get(&["rpc.grpc.status_code"]).parse().ok()).unwrap_or(0),
             operation: if method.is_empty() { get(&["db.operation.name", "db.operation"]) } else { method },
             domain: column(get(&["db.namespace", "db.name", "server.address", "net.peer.name"])),

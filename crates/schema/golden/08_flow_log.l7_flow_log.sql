@@ -18,6 +18,8 @@ CREATE TABLE IF NOT EXISTS flow_log.`l7_flow_log`
     `l7_protocol` UInt8 COMMENT 'application protocol' CODEC(T64, LZ4),
     `l7_type` UInt8 COMMENT 'request, response or both' CODEC(T64, LZ4),
     `response_status` UInt8 COMMENT 'response status' CODEC(T64, LZ4),
+    `request_class` UInt8 COMMENT 'regular request, health probe or metrics scrape' CODEC(T64, LZ4),
+    `sidecar_hop` UInt8 COMMENT 'role of a hop between an application and its sidecar proxy' CODEC(T64, LZ4),
     `version_id` UInt32 COMMENT 'protocol version' CODEC(T64, ZSTD(1)),
     `request_type_id` UInt32 COMMENT 'method, verb or command' CODEC(T64, ZSTD(1)),
     `request_domain_id` UInt32 COMMENT 'host or database' CODEC(T64, ZSTD(1)),

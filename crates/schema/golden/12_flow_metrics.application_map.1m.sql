@@ -10,6 +10,8 @@ CREATE TABLE IF NOT EXISTS flow_metrics.`application_map.1m`
     `server_port` UInt16 COMMENT 'server port' CODEC(T64, ZSTD(1)),
     `request_domain_id` UInt32 COMMENT 'host or database' CODEC(T64, ZSTD(1)),
     `endpoint_id` UInt32 COMMENT 'normalized path, RPC method or statement pattern' CODEC(T64, ZSTD(1)),
+    `request_class` UInt8 COMMENT 'regular request, or health probe or metrics scrape if agents are set to count those' CODEC(T64, LZ4),
+    `sidecar_hop` UInt8 COMMENT 'role of a hop between an application and its sidecar proxy' CODEC(T64, LZ4),
     `request` UInt32 COMMENT 'requests' CODEC(T64, ZSTD(1)),
     `response` UInt32 COMMENT 'responses' CODEC(T64, ZSTD(1)),
     `client_error` UInt32 COMMENT 'client errors' CODEC(T64, ZSTD(1)),

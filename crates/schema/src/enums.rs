@@ -242,6 +242,34 @@ enumeration! {
 }
 
 enumeration! {
+    /// The purpose of a request, as claimed by its client.
+    RequestClass {
+        /// any other request
+        Regular = 0 "regular",
+        /// a health check
+        Probe = 1 "probe",
+        /// a scrape of metrics
+        Scrape = 2 "scrape",
+    }
+}
+
+enumeration! {
+    /// The role of a hop between an application and the sidecar proxy in its pod.
+    SidecarHop {
+        /// not such a hop
+        None = 0 "none",
+        /// does not count, because another hop of the request does
+        Internal = 1 "internal",
+        /// from the sidecar, whose own traffic is unreadable; counts for the service
+        Inbound = 2 "inbound",
+        /// to the sidecar, which was not seen forwarding it; counts for the edge
+        Outbound = 3 "outbound",
+        /// encrypted by the application; counts if its server is outside Kubernetes
+        Passthrough = 4 "passthrough",
+    }
+}
+
+enumeration! {
     /// The kind of a dictionary entry. IDs are unique within a kind.
     Kind {
         /// an address without a resource; its name is the address

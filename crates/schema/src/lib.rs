@@ -15,6 +15,7 @@ pub mod histogram;
 pub mod metrics;
 pub mod native_histogram;
 pub mod origin;
+pub mod probes;
 pub mod reference;
 pub mod retention;
 pub mod rollup;

@@ -137,10 +137,34 @@ fn kubernetes_peers_get_service_and_pod_tags() {
         // A host-network pod.
         ("10.0.0.3:9100", "pod_group:exporter | pod:exporter-1 | listener"),
         ("10.0.0.2:9100", "pod_cluster:c1 | pod_node:n2 | resource"),
+        ("10.0.0.1:9100", "pod_node:n1 | pod_node:n1 | resource"),
         ("10.0.0.9:5432", "process:postgres | process:postgres | listener"),
         ("8.8.8.8:53", "internet: | internet: | none"),
     ] {
         assert_eq!(server(&snapshot, &numbers, 71, address, NOW), expected, "{address}");
+    }
+}
+
+#[test]
+fn request_keeps_the_service_that_it_was_addressed_to() {
+    let numbers = FakeDictionary::default();
+    let places = ["10.96.0.11:80/6", ":30081/6"];
+    let admin = resource(&numbers, "pod_service:admin", &["pod_ns:shop", "pod_cluster:c1"], &places);
+    let snapshot = cluster(&numbers).with_resources([admin]);
+    let address = |text| {
+        let AddressMatcher { ip, port, .. } = AddressMatcher::parse(text).unwrap();
+        ServerAddress { ip, port, ip_protocol: 6 }
+    };
+    for (server, pid, dialed, expected) in [
+        ("10.42.0.7:80", 7, "10.96.0.11:80", "pod_service:admin | pod:web-1 | process"),
+        ("10.42.1.7:80", 0, "10.0.0.1:30081", "pod_service:admin | pod:web-2 | resource"),
+        // A remote client's row keeps the NodePort as its server.
+        ("10.0.0.1:30081", 7, "0.0.0.0", "pod_service:admin | pod:web-1 | process"),
+        ("10.42.0.7:80", 7, "10.0.0.1:8080", "pod_service:web | pod:web-1 | process"),
+    ] {
+        let end = Peer { ip: address(server).ip, pid, is_server: true, server: address(server) };
+        let tags = TagResolver::new(&snapshot, 71, NOW).find_dialed(&end, &address(dialed));
+        assert_eq!(named(&numbers, tags), expected, "{dialed}");
     }
 }
 

@@ -27,6 +27,11 @@ impl Link {
         Self { server: hash(ends.server_ip, port), client }
     }
 
+    /// The link of a server's rows that have no known client, even if they were observed on loopback.
+    pub(super) fn of_unknown_client(server: &FlowEndpoints) -> Self {
+        Self { client: ANY_CLIENT_KEY, ..Self::new(server) }
+    }
+
     /// The link of a row that merges several clients.
     pub(super) fn of_any_client(self) -> Self {
         if self.client == LOOPBACK_CLIENT_KEY { self } else { Self { client: ANY_CLIENT_KEY, ..self } }

@@ -186,17 +186,20 @@ impl FlowHost<'_> {
         (real != SocketAddr::new(dialed.ip, dialed.port)).then_some((dialed, real))
     }
 
+    /// The address and port that the client dialed, if the row has different ones.
+    pub(super) fn dialed(&self) -> Option<(IpAddr, u16)> {
+        let Translated { translation: Translation { at_client, .. }, ends, .. } = self.translated?;
+        Some((at_client.server_ip, at_client.server_port))
+            .filter(|it| *it != (ends.server_ip, ends.server_port))
+    }
+
     /// Adds the address that the client dialed, such as a service's, as attributes if the row has a different
     /// one.
     pub(in crate::aggregate) fn add_dialed_address(&self, texts: &mut Texts) {
-        let Some(Translated { translation: Translation { at_client, .. }, ends, .. }) = self.translated
-        else {
-            return;
-        };
-        if (at_client.server_ip, at_client.server_port) != (ends.server_ip, ends.server_port) {
+        if let Some((ip, port)) = self.dialed() {
             let mut dialed = String::new();
-            attributes::add(&mut dialed, "server.address", &at_client.server_ip.to_string());
-            attributes::add(&mut dialed, "server.port", &at_client.server_port.to_string());
+            attributes::add(&mut dialed, "server.address", &ip.to_string());
+            attributes::add(&mut dialed, "server.port", &port.to_string());
             texts.add_attributes(&dialed);
         }
     }

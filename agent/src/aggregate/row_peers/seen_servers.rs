@@ -150,6 +150,8 @@ mod tests {
             interface_index: 2,
             links: Default::default(),
             tunnel: None,
+            dialed: None,
+            hop: metaflow_schema::enums::SidecarHop::None,
         }
     }
 

@@ -287,7 +287,7 @@ fn attach_all<const PARTS: usize>(
 /// wins.
 pub fn is_in_use(own: &[u32]) -> bool {
     let first = own.iter().min().copied().unwrap_or(u32::MAX);
-    other_agents::matching_programs(&[PROFILER, PROCESS_EXIT_PROGRAM], own, first).next().is_some()
+    other_agents::matching_program(&[PROFILER, PROCESS_EXIT_PROGRAM], own, first).is_some()
 }
 
 /// System call numbers of pread64, pwrite64, preadv, pwritev, preadv2, pwritev2, fsync, fdatasync.

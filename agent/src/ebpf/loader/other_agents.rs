@@ -1,14 +1,19 @@
 //! Detects another agent on this host from its loaded eBPF programs.
+//!
+//! Listing the kernel's programs takes CAP_SYS_ADMIN. Without it, the open files of the processes that are
+//! named like an agent are searched for tracing programs, which no unprivileged process can load.
 
 use std::fmt;
 
 use aya::Ebpf;
-use aya::programs::{ProgramInfo, loaded_programs};
+use aya::programs::loaded_programs;
 
 use crate::observed::proc;
 
 /// Name prefix of a program that every agent loads.
 const MARKER_PROGRAM_PREFIX: &str = "set_state";
+/// The lines in `fdinfo` of BPF_PROG_TYPE_RAW_TRACEPOINT and BPF_PROG_TYPE_TRACING programs.
+const TRACING_TYPES: [&str; 2] = ["prog_type:\t17", "prog_type:\t26"];
 
 /// Another agent running on this host.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -29,34 +34,45 @@ impl fmt::Display for OtherAgent {
 }
 
 impl OtherAgent {
-    /// Looks for another agent. Without permission to list programs, this agent cannot load any either.
+    /// Looks for another agent.
     pub fn find() -> Option<Self> {
         find(&[], u32::MAX)
     }
 
     /// Whether another agent is running. Skips the much slower lookup of its process.
     pub fn exists() -> bool {
-        matching_programs(&[MARKER_PROGRAM_PREFIX], &[], u32::MAX).next().is_some()
+        matching_program(&[MARKER_PROGRAM_PREFIX], &[], u32::MAX).is_some()
     }
 }
 
 /// Looks for another agent while this one has programs loaded: only program IDs below `before` count.
 pub(super) fn find(own: &[u32], before: u32) -> Option<OtherAgent> {
-    let theirs = matching_programs(&[MARKER_PROGRAM_PREFIX], own, before).next()?;
-    Some(OtherAgent { pid: holder(theirs.id()) })
+    let theirs = matching_program(&[MARKER_PROGRAM_PREFIX], own, before)?;
+    Some(OtherAgent { pid: holder(theirs) })
 }
 
-/// Returns the programs whose names start with one of `marks` and whose IDs are below `before` and not in
-/// `own`.
-pub(super) fn matching_programs(
-    marks: &[&str],
-    own: &[u32],
-    before: u32,
-) -> impl Iterator<Item = ProgramInfo> {
-    loaded_programs().filter_map(Result::ok).filter(move |program| {
-        let is_agents =
-            program.name_as_str().is_some_and(|name| marks.iter().any(|mark| name.starts_with(mark)));
-        is_agents && program.id() < before && !own.contains(&program.id())
+/// Returns the ID of a program whose name starts with one of `marks` and whose ID is below `before` and not
+/// in `own`. Where names cannot be read, any tracing program of another agent matches.
+pub(super) fn matching_program(marks: &[&str], own: &[u32], before: u32) -> Option<u32> {
+    let is_theirs = |id: &u32| *id < before && !own.contains(id);
+    let mut programs = loaded_programs().peekable();
+    if programs.peek().is_some_and(Result::is_err) {
+        return tracing_programs_of_agents().find(is_theirs);
+    }
+    let is_marked = |name: &str| marks.iter().any(|mark| name.starts_with(mark));
+    let marked = programs.filter_map(Result::ok).filter(|it| it.name_as_str().is_some_and(is_marked));
+    marked.map(|program| program.id()).find(is_theirs)
+}
+
+fn tracing_programs_of_agents() -> impl Iterator<Item = u32> {
+    let is_agent = |pid: &u32| proc::text(*pid, "comm", 64).is_some_and(|name| name == "metaflow-agent\n");
+    let id = |info: String| {
+        let id = info.lines().find_map(|line| line.strip_prefix("prog_id:\t"))?.parse::<u32>().ok();
+        id.filter(|_| info.lines().any(|line| TRACING_TYPES.contains(&line)))
+    };
+    let agents = proc::pids().filter(|pid| *pid != std::process::id()).filter(is_agent);
+    agents.filter_map(move |pid| {
+        proc::descriptors(pid, move |open| open.filter_map(|it| it.info()).filter_map(id).min()).ok()?
     })
 }
 

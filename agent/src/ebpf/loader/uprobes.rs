@@ -91,8 +91,9 @@ impl ProcessFilter {
             return true;
         }
         let Some(process) = inventory::process(pid) else { return false };
-        !is_listed(&self.excluded, &process.name)
-            && (self.only.is_empty() || is_listed(&self.only, &process.name))
+        let command = crate::observed::proc::text(pid, "comm", 64).unwrap_or_default();
+        let is_in = |names| is_listed(names, &process.name, command.trim_end());
+        !is_in(&self.excluded) && (self.only.is_empty() || is_in(&self.only))
     }
 }
 

@@ -68,6 +68,7 @@ fn same_metrics_row(one: &ProcessRequest, other: &ProcessRequest) -> bool {
     let [texts, others] = [&one.session.texts, &other.session.texts];
     key(one) == key(other)
         && texts.endpoint() == others.endpoint()
+        && texts.user_agent() == others.user_agent()
         && texts.request_domain() == others.request_domain()
 }
 

@@ -368,6 +368,7 @@ impl Socket {
             correlation_ids,
             inferred_correlation_id,
             source,
+            is_encrypted: self.is_tls,
             session,
             counted: None,
         }

@@ -356,7 +356,7 @@ impl Sender {
             cpu_percent: self.metrics.cpu_percent.load(Ordering::Relaxed),
             unread,
             failing_sources,
-            fault: link.affinity.problem.clone().unwrap_or_else(crate::watchdog::problem),
+            fault: self.metrics.fault(link.affinity.problem.clone().unwrap_or_else(crate::watchdog::problem)),
             gap: self.metrics.gap.get().copied(),
             plugin_problems: self.plugins.problems(),
             missing_plugin: self.plugins.missing().unwrap_or_default().to_owned(),

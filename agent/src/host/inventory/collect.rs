@@ -15,7 +15,7 @@ use std::{
 use metaflow_wire::{Interface, Process};
 use rustc_hash::{FxHashMap, FxHashSet};
 
-use super::containers::Containers;
+use super::containers::{Containers, sidecars};
 use super::process::{Stat, details};
 use super::sockets::inherited_ports::{self, InheritedPorts};
 use super::sockets::{self, Entry, namespaces};
@@ -33,8 +33,8 @@ const LISTENERS_MAX: usize = 20_000;
 const LINKS_MAX: usize = 20_000;
 /// Maximum /proc/PID/fd links read per process.
 const PROCESS_LINKS_MAX: usize = 1 << 20;
-/// Maximum network namespaces whose sockets are read.
-const NAMESPACES_MAX: usize = 64;
+/// Maximum network namespaces whose sockets are read. By default, a Kubernetes node runs up to 110 pods.
+const NAMESPACES_MAX: usize = 128;
 /// Sockets in other network namespaces are read every Nth scan.
 const OTHER_NAMESPACES_EVERY: u32 = 5;
 /// Maximum size of one socket table: about 100,000 sockets.
@@ -126,10 +126,16 @@ pub struct Collector {
     /// Sockets of other network namespaces, by namespace inode.
     others: FxHashMap<u64, NamespaceSockets>,
     containers: Containers,
+    /// The names of sidecar proxies.
+    sidecars: Vec<String>,
     text: Vec<u8>,
 }
 
 impl Collector {
+    pub fn new(sidecars: Vec<String>) -> Self {
+        Self { sidecars, ..Self::default() }
+    }
+
     pub fn scan(&mut self) -> (Snapshot, Host) {
         if self.scans.is_multiple_of(INTERFACES_EVERY) {
             match netlink::interfaces() {
@@ -186,15 +192,30 @@ impl Collector {
         )
         .with_own(own)
         .with_container_addresses(contained.iter().copied());
+        self.finish_scan(host, listeners, &contained)
+    }
+
+    /// `contained` has the addresses in other network namespaces.
+    fn finish_scan(
+        &mut self,
+        host: Host,
+        listeners: Vec<Listener>,
+        contained: &[IpAddr],
+    ) -> (Snapshot, Host) {
         let processes = self.known.iter().map(|(pid, known)| (*pid, known.process.clone())).collect();
+        let renamed = self.known.iter().filter(|(_, known)| known.stat.comm != known.process.name);
+        let commands = renamed.map(|(pid, known)| (*pid, known.stat.comm.clone())).collect();
         let containers = self
             .containers
             .scan(self.known.iter().map(|(pid, known)| (*pid, known.process.container_id.as_str())));
         let mut interfaces = self.interfaces.clone();
         if !contained.is_empty() {
-            interfaces.push(namespaces::interface(&contained));
+            interfaces.push(namespaces::interface(contained));
         }
-        (Snapshot { processes, containers, listeners, interfaces, ..Snapshot::default() }, host)
+        let members = self.known.values().map(|known| (&known.process, known.namespace));
+        let addresses = |namespace| self.others.get(&namespace).map(|other| other.addresses.as_slice());
+        let host = host.with_sidecar_pods(sidecars::find(&self.sidecars, members, &containers, addresses));
+        (Snapshot { processes, commands, containers, listeners, interfaces, ..Snapshot::default() }, host)
     }
 
     fn scan_processes(&mut self) {

@@ -14,6 +14,7 @@ mod docker;
 pub(super) mod lxc;
 mod owner;
 mod podman;
+pub(super) mod sidecars;
 mod sqlite;
 
 use std::{
@@ -26,7 +27,7 @@ use metaflow_schema::texts::shorten;
 use metaflow_wire::Container;
 use serde::Deserialize;
 
-pub(super) use owner::{Owner, owner};
+pub(super) use owner::{Owner, owner, remembered};
 
 use super::process;
 use super::process::details;
@@ -41,6 +42,8 @@ const LABEL_BYTES_MAX: usize = 512;
 const NAME_BYTES_MAX: usize = 512;
 /// Maximum ancestors of a process that are inspected.
 const PARENTS_MAX: usize = 32;
+
+const POD_UID_LABEL: &str = "io.kubernetes.pod.uid";
 
 /// Container metadata, by ID.
 pub(super) type ContainerMap = Arc<BTreeMap<String, Container>>;

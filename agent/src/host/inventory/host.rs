@@ -6,7 +6,7 @@ use metaflow_schema::enums::ObservationPoint;
 use rustc_hash::{FxHashMap, FxHashSet};
 
 use crate::endpoints::FlowEndpoints;
-use crate::host::lookup::HostInfo;
+use crate::host::lookup::{HostInfo, SidecarPods};
 
 /// A socket of a process on this host.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -29,6 +29,7 @@ pub struct Host {
     container_addresses: FxHashSet<IpAddr>,
     /// MetaFlow's own processes.
     own: FxHashSet<u32>,
+    sidecar_pods: SidecarPods,
 }
 
 impl Host {
@@ -60,6 +61,11 @@ impl Host {
     pub fn with_container_addresses(mut self, addresses: impl IntoIterator<Item = IpAddr>) -> Self {
         self.container_addresses = addresses.into_iter().collect();
         self
+    }
+
+    #[must_use]
+    pub fn with_sidecar_pods(self, sidecar_pods: SidecarPods) -> Self {
+        Self { sidecar_pods, ..self }
     }
 
     pub fn is_local(&self, address: IpAddr) -> bool {
@@ -106,6 +112,10 @@ impl HostInfo for Host {
 
     fn is_own(&self, pid: u32) -> bool {
         self.own.contains(&pid)
+    }
+
+    fn sidecar_pods(&self) -> Option<&SidecarPods> {
+        Some(&self.sidecar_pods).filter(|pods| !pods.by_proxy_pid.is_empty())
     }
 }
 

@@ -42,6 +42,8 @@ pub(super) fn octets(ip: IpAddr) -> Vec<u8> {
 #[derive(Debug, Clone, Default, PartialEq)]
 pub struct Snapshot {
     pub processes: BTreeMap<u32, wire::Process>,
+    /// The kernel's names of the processes whose own name differs. They are not sent to nodes.
+    pub commands: BTreeMap<u32, String>,
     pub containers: ContainerMap,
     /// Sorted and deduplicated.
     pub listeners: Vec<Listener>,
@@ -73,6 +75,11 @@ impl Snapshot {
         self.seen_servers = seen_servers;
     }
 
+    /// Whether a configured process list includes a process.
+    pub fn is_listed(&self, names: &[String], process: &wire::Process) -> bool {
+        super::is_listed(names, &process.name, self.commands.get(&process.pid).map_or("", String::as_str))
+    }
+
     /// The full snapshot as a message.
     pub fn full(&self, version: u64) -> wire::InventoryUpdate {
         wire::InventoryUpdate {
@@ -93,7 +100,7 @@ impl Snapshot {
         if self == earlier {
             return None;
         }
-        let Self { processes, containers, listeners, interfaces, seen_servers } = self;
+        let Self { processes, commands: _, containers, listeners, interfaces, seen_servers } = self;
         let new_of = |these: &[Listener], those: &[Listener]| -> Vec<wire::Listener> {
             these
                 .iter()

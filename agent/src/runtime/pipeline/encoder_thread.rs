@@ -116,6 +116,8 @@ impl BatchEncoder {
                 self.wait_for_spool_space(hurry);
             }
         }
+        let host = Arc::clone(&self.host.borrow());
+        self.emitter.release_held((self.settings.clock)(), &*host);
         self.emitter.finish((self.settings.clock)());
         self.store();
         self.flush();
@@ -165,7 +167,9 @@ impl BatchEncoder {
         if let Some(running) = &mut self.settings.running
             && running.has_changed().unwrap_or(false)
         {
-            self.emitter.set_request_rows_max(running.borrow_and_update().limits.request_rows_max);
+            let config = running.borrow_and_update();
+            self.emitter.set_request_rows_max(config.limits.request_rows_max);
+            self.emitter.set_requests(config.requests.clone());
         }
         drop_node_traffic(&mut output, &self.settings.nodes.borrow());
         // The host inventory is held for one chunk, a fraction of a millisecond.

@@ -18,6 +18,9 @@ use super::objects::{Details, Object, ObjectKind, Port};
 const ADDRESSES_MAX: usize = 256;
 /// How many report intervals a pod waits for its owner, which arrives on a different watch.
 const OWNER_WAITS_MAX: u8 = 50;
+/// How many report intervals a pod keeps its addresses after it has terminated, for the rows in flight. A
+/// short job shows them only then. A newer pod with the same address takes precedence.
+const TERMINATED_INTERVALS: u8 = 150;
 /// Node labels that every cloud provider sets.
 const REGION_LABEL: &str = "label.topology.kubernetes.io/region";
 const ZONE_LABEL: &str = "label.topology.kubernetes.io/zone";
@@ -34,6 +37,8 @@ pub(super) struct Cluster {
     /// Objects that changed since the last report, and how many times each has been deferred.
     changed: BTreeMap<(ObjectKind, String), u8>,
     gone: Vec<ResourceKey>,
+    /// The pods that have just terminated, and for how many more intervals they keep their addresses.
+    terminated: HashMap<String, u8>,
     /// Whether the initial lists are complete. Until then, changes are not tracked, because a full snapshot
     /// follows.
     is_complete: bool,
@@ -57,6 +62,7 @@ impl Cluster {
             workloads: HashMap::new(),
             changed: BTreeMap::new(),
             gone: Vec::new(),
+            terminated: HashMap::new(),
             is_complete: false,
         }
     }
@@ -66,6 +72,9 @@ impl Cluster {
         let before = self.objects.get(&object.uid);
         if before == Some(&object) {
             return;
+        }
+        if has_terminated(&object) && before.is_some_and(|before| !has_terminated(before)) {
+            self.terminated.insert(object.uid.clone(), TERMINATED_INTERVALS);
         }
         if object.sort != ObjectKind::Pod {
             if let Some(before) = before.cloned() {
@@ -83,6 +92,7 @@ impl Cluster {
     pub(super) fn remove(&mut self, uid: &str) {
         let Some(object) = self.objects.remove(uid) else { return };
         self.changed.remove(&(object.sort, object.uid.clone()));
+        self.terminated.remove(uid);
         self.gone.push(key(kind(object.sort), uid));
         if let Some(workload) = self.workloads.remove(uid)
             && workload.synthetic_name.is_some()
@@ -126,6 +136,11 @@ impl Cluster {
 
     /// Returns the resources added or changed since the last call, and the keys of those removed.
     pub(super) fn changes(&mut self) -> (Vec<Resource>, Vec<ResourceKey>) {
+        let expired = self.terminated.extract_if(|_, intervals| {
+            *intervals -= 1;
+            *intervals == 0
+        });
+        self.changed.extend(expired.map(|(uid, _)| ((ObjectKind::Pod, uid), 0)));
         let mut resources = Vec::new();
         for ((sort, uid), waits) in std::mem::take(&mut self.changed) {
             match self.describe(&uid, waits >= OWNER_WAITS_MAX) {
@@ -248,9 +263,16 @@ impl Cluster {
         namespace.into_iter().chain([key(Kind::PodCluster, &self.uid)]).collect()
     }
 
-    /// The service that selects a pod. If there are several, the first by name.
+    /// The service that selects a pod. Among several, one that the pod is named after is preferred, then one
+    /// that is not headless, and then the first by name.
     fn service(&self, pod: &Object) -> Option<&Object> {
-        self.list_in_namespace(ObjectKind::Service, &pod.namespace).find(|service| selects(service, pod))
+        let all = self.list_in_namespace(ObjectKind::Service, &pod.namespace);
+        all.filter(|service| selects(service, pod)).min_by_key(|service| {
+            let is_namesake = pod.name.strip_prefix(&service.name).is_some_and(|rest| rest.starts_with('-'));
+            let is_headless =
+                matches!(&service.details, Details::Service { addresses, .. } if addresses.is_empty());
+            (!is_namesake, is_headless)
+        })
     }
 
     /// The ingress that routes to a service. If there are several, the first by name.
@@ -274,6 +296,7 @@ impl Cluster {
     /// The addresses at which an object is reachable.
     fn places(&self, object: &Object) -> Vec<Place> {
         match &object.details {
+            _ if has_terminated(object) && !self.terminated.contains_key(&object.uid) => Vec::new(),
             Details::Node { addresses } | Details::Pod { addresses, .. } => {
                 addresses.iter().map(|address| place(*address, 0, "")).collect()
             }
@@ -328,6 +351,10 @@ fn selects(service: &Object, pod: &Object) -> bool {
     let Details::Service { selector, .. } = &service.details else { return false };
     let has = |(name, value): (&String, &String)| pod.attributes.get(name) == Some(value);
     service.namespace == pod.namespace && !selector.is_empty() && selector.iter().all(has)
+}
+
+fn has_terminated(object: &Object) -> bool {
+    matches!(object.details, Details::Pod { has_terminated: true, .. })
 }
 
 fn routes_to(ingress: &Object, service: &Object) -> bool {

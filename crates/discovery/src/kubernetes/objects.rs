@@ -102,10 +102,11 @@ pub(super) enum Details {
     Node {
         addresses: Vec<IpAddr>,
     },
-    /// Only the pod's own addresses. A terminated pod has none.
+    /// Only the pod's own addresses. Once it has terminated, they may be reused by another one.
     Pod {
         node: String,
         addresses: Vec<IpAddr>,
+        has_terminated: bool,
     },
     /// A service selects pods by label. It is reachable at `port` on its addresses and at `node_port` on
     /// every node.
@@ -315,14 +316,12 @@ struct Ip {
 impl ExtractFields for Pod {
     fn details(&self) -> Details {
         let status = self.status.as_ref();
-        // The addresses of a terminated pod may be reused by another one.
-        let has_own = |status: &&PodStatus| {
-            !self.spec.host_network && !matches!(status.phase.as_str(), "Succeeded" | "Failed")
-        };
-        let addresses = status.filter(has_own).map_or(&[][..], |status| &status.addresses);
+        let addresses =
+            status.filter(|_| !self.spec.host_network).map_or(&[][..], |status| &status.addresses);
         Details::Pod {
             node: self.spec.node_name.clone(),
             addresses: addresses.iter().filter_map(|address| address.ip).collect(),
+            has_terminated: status.is_some_and(|it| matches!(it.phase.as_str(), "Succeeded" | "Failed")),
         }
     }
 

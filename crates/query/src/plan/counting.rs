@@ -18,8 +18,9 @@ use crate::{
 };
 
 /// Columns that identify the observation point. A query that refers to one gets all observations.
-const OBSERVATION_COLUMNS: [&str; 11] = [
+const OBSERVATION_COLUMNS: [&str; 12] = [
     "duplicate",
+    "sidecar_hop",
     "observation_point",
     "agent_id",
     "interface_index",

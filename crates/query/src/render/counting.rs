@@ -20,6 +20,9 @@
 //!   therefore compared as one pool, as are all its clients if a row merges several.
 //! * A host that forwards a connection is between its client and server. It also acts as the preferred client
 //!   of the link that it forwards to (`relay_server_key`), so that the rows of that link do not count again.
+//! * Where a sidecar's traffic is unreadable, the hops inside its pod stand in. The one from the client has
+//!   the link of a Kubernetes service, which no other row has, so it counts only for edges. The one to the
+//!   server has no client, so it counts only for services, as a third side of the server's pool.
 //!
 //! Server spans from applications have no link. They count only for a service that no agent has rows about in
 //! the same period or the adjacent ones. A service that is known only by the name in its spans never counts
@@ -27,7 +30,7 @@
 
 use metaflow_schema::{
     TABLES, Table,
-    enums::{Kind, L7Protocol, ObservationPoint},
+    enums::{Kind, L7Protocol, ObservationPoint, SidecarHop},
     tables::sides::{ANY_CLIENT_KEY, BOUNDARY_SECONDS, LOOPBACK_CLIENT_KEY},
 };
 
@@ -162,7 +165,7 @@ struct Query<'a> {
 impl Query<'_> {
     fn condition(&self) -> String {
         let Counting { preferred, bucket_seconds: width, .. } = *self.counting;
-        let (side, bucket) = (side(), format!("intDiv({}, {width})", self.second()));
+        let (side, bucket) = (self.side(), format!("intDiv({}, {width})", self.second()));
         let observed = format!(
             "({}({side} = {}) != ({} + {side} IN ({})))",
             self.eligible(),
@@ -275,7 +278,7 @@ impl Query<'_> {
              GROUP BY server, pool, bucket",
             key("server", "client", "bucket"),
             self.counting.preferred as u8,
-            self.links("", &side(), &self.servers),
+            self.links("", &self.side(), &self.servers),
             self.links("relay_", "1", "relay_server_key != 0"),
         )
     }
@@ -353,12 +356,36 @@ impl Query<'_> {
         self.table.field("endpoint_id").is_some()
     }
 
-    /// Leaves out spans, and the rows of a log that the agent replaced by a better one of the same side.
+    /// Like [`side`], but a hop from a sidecar competes with its server's rows instead of adding to them.
+    fn side(&self) -> String {
+        let (inbound, between) = (SidecarHop::Inbound as u8, Side::Between as u8);
+        if self.has_requests() {
+            format!("if(sidecar_hop = {inbound}, {between}, {})", side())
+        } else {
+            side()
+        }
+    }
+
+    /// Leaves out spans, the rows of a log that the agent replaced by a better one of the same side, and the
+    /// hops inside pods that do not count for this kind of query.
     fn eligible(&self) -> String {
+        use SidecarHop::{Inbound, Outbound, Passthrough};
+        let [inbound, outbound, passthrough] = [Inbound, Outbound, Passthrough].map(|hop| hop as u8);
+        let hops = match self.counting.preferred {
+            _ if !self.has_requests() => String::new(),
+            Side::Client => {
+                format!(
+                    "sidecar_hop != {inbound} AND (sidecar_hop != {passthrough} OR pod_cluster_id_1 = 0) AND "
+                )
+            }
+            Side::Server | Side::Between => {
+                format!("(sidecar_hop < {outbound} OR pod_cluster_id_1 = 0) AND ")
+            }
+        };
         match self.table.field("duplicate") {
-            Some(_) => "duplicate = 0 AND ".to_owned(),
-            None if self.has_requests() => format!("{} AND ", is_from_agent()),
-            None => String::new(),
+            Some(_) => format!("duplicate = 0 AND {hops}"),
+            None if self.has_requests() => format!("{} AND {hops}", is_from_agent()),
+            None => hops,
         }
     }
 }

@@ -3,7 +3,10 @@
 use super::sides::{INTERFACE, OBSERVATION_POINT, PROTOCOL, SERVER_PORT, START_SECOND};
 use crate::{
     column::{Declared, columns},
-    enums::{Kind, L7Protocol, L7Type, ObservationPoint, ResponseStatus, SignalSource, SyscallTraceSource},
+    enums::{
+        Kind, L7Protocol, L7Type, ObservationPoint, RequestClass, ResponseStatus, SidecarHop, SignalSource,
+        SyscallTraceSource,
+    },
 };
 
 /// One request and its response.
@@ -44,6 +47,10 @@ pub(super) const REQUEST: &[Declared] = columns! {
     8 => l7_type: U8 Enum(L7Type::VALUES);
     /// response status
     9 => response_status: U8 Enum(ResponseStatus::VALUES);
+    /// regular request, health probe or metrics scrape
+    70 => request_class: U8 Enum(RequestClass::VALUES);
+    /// role of a hop between an application and its sidecar proxy
+    71 => sidecar_hop: U8 Enum(SidecarHop::VALUES);
     /// protocol version
     11 => version_id: U32 Dictionary(Kind::Version);
     /// method, verb or command
@@ -134,6 +141,10 @@ pub(super) const INTERVAL: &[Declared] = columns! {
     13 => request_domain_id: U32 Dictionary(Kind::RequestDomain);
     /// normalized path, RPC method or statement pattern
     4 => endpoint_id: U32 Dictionary(Kind::Endpoint);
+    /// regular request, or health probe or metrics scrape if agents are set to count those
+    70 => request_class: U8 Enum(RequestClass::VALUES);
+    /// role of a hop between an application and its sidecar proxy
+    71 => sidecar_hop: U8 Enum(SidecarHop::VALUES);
     /// requests
     5 => request: U32 Amount;
     /// responses

@@ -21,6 +21,9 @@ pub const INTERFACE: Field = SIDES + 8;
 pub(super) const START_SECOND: Field = SIDES + 9;
 /// An [`Origin`](crate::origin::Origin), on rows from third-party telemetry.
 pub const ORIGIN: Field = SIDES + 14;
+/// The address that the client connected to, if the agent's host translated it. Otherwise the port is 0.
+pub const DIALED_IP: Field = SIDES + 15;
+pub const DIALED_PORT: Field = SIDES + 16;
 /// The process that a [`RowSide::Process`] row describes.
 pub const PID: Field = 1;
 
@@ -82,6 +85,8 @@ pub(super) const fn of(end: RowSide) -> &'static [BatchField] {
         number("server_port", SERVER_PORT),
         number("protocol", PROTOCOL),
         SOURCE,
+        address("dialed_ip", DIALED_IP),
+        number("dialed_port", DIALED_PORT),
     ];
     const PROCESS: &[BatchField] = &[number("pid", PID), SOURCE];
     match end {

@@ -8,7 +8,7 @@ use std::path::PathBuf;
 
 use metaflow_wire::Container;
 
-use super::{BYTES_MAX, OciConfig, bolt, boot_id, helper, labels, option_value, pod};
+use super::{BYTES_MAX, OciConfig, POD_UID_LABEL, bolt, boot_id, helper, labels, option_value, pod};
 use crate::host::inventory::process::is_container_id;
 use crate::observed::{ObservedFile, Root, proc};
 
@@ -67,7 +67,11 @@ fn of_pod(container_id: &str, settings: &str) -> Option<Container> {
     let annotation =
         |name: &str| annotations.get(&format!("io.kubernetes.cri.{name}")).map_or("", String::as_str);
     let (name, namespace) = (annotation("sandbox-name"), annotation("sandbox-namespace"));
-    pod(container_id, name, namespace, annotation("container-name"), annotation("image-name"))
+    let mut container =
+        pod(container_id, name, namespace, annotation("container-name"), annotation("image-name"))?;
+    let uid = Some(annotation("sandbox-uid")).filter(|uid| !uid.is_empty());
+    container.labels.extend(uid.map(|uid| (POD_UID_LABEL.to_owned(), uid.to_owned())));
+    Some(container)
 }
 
 /// A container that was named by nerdctl or created with a name, as by `ctr run`.

@@ -2,13 +2,13 @@
 //! containers.
 
 use std::{
-    collections::BTreeMap,
+    collections::{BTreeMap, VecDeque},
     sync::{Mutex, PoisonError},
 };
 
 use metaflow_wire::Container;
 
-use super::{describe, lxc};
+use super::{POD_UID_LABEL, describe, lxc};
 use crate::host::inventory::process::program_name::project_name;
 
 /// Official language and OS images, which reveal nothing about what runs in them.
@@ -19,6 +19,8 @@ const BASE_IMAGES: [&str; 16] = [
 ];
 /// Maximum cached owners. A host has a few hundred containers.
 const OWNERS_MAX: usize = 4_096;
+/// Maximum remembered containers: those that start within a few seconds.
+const RECENT_MAX: usize = 64;
 /// Number of ID digits that nerdctl puts in the generated name of an unnamed container.
 const ID_IN_NAME: usize = 5;
 
@@ -31,11 +33,28 @@ pub(crate) struct Owner {
     pub name: Option<String>,
     /// Its Compose or Swarm service, such as `shop/cart`.
     pub service: Option<String>,
+    /// Its pod according to the runtime. Cgroups name it only if the kubelet has `cgroupsPerQOS` enabled.
+    pub pod_uid: Option<String>,
 }
+
+/// The containers whose owners were looked up last, newest first.
+static RECENT: Mutex<VecDeque<Container>> = Mutex::new(VecDeque::new());
 
 pub(crate) fn owner(container_id: &str, pid: u32) -> Owner {
     static KNOWN: OwnerCache = OwnerCache(Mutex::new(BTreeMap::new()));
-    KNOWN.find(container_id, || describe(container_id, pid))
+    KNOWN.find(container_id, || {
+        let container = describe(container_id, pid)?;
+        let mut recent = RECENT.lock().unwrap_or_else(PoisonError::into_inner);
+        recent.truncate(RECENT_MAX - 1);
+        recent.push_front(container.clone());
+        Some(container)
+    })
+}
+
+/// A container that has started recently. It may have ended before any scan found it.
+pub(crate) fn remembered(container_id: &str) -> Option<Container> {
+    let recent = RECENT.lock().unwrap_or_else(PoisonError::into_inner);
+    recent.iter().find(|container| container.id == container_id).cloned()
 }
 
 /// A cache of owners by container ID, so that the configuration is only read for a container's first process.
@@ -51,9 +70,10 @@ impl OwnerCache {
         let Some(container) = describe() else { return Owner::default() };
         let owner = if lxc::is_guest(container_id) {
             // A guest's image only identifies its OS.
-            Owner { name: Some(container.name), service: None }
+            Owner { name: Some(container.name), service: None, pod_uid: None }
         } else {
-            Owner { name: owner_of(&container), service: service_of(&container) }
+            let pod_uid = container.labels.get(POD_UID_LABEL).cloned();
+            Owner { name: owner_of(&container), service: service_of(&container), pod_uid }
         };
         let mut known = known();
         if known.len() >= OWNERS_MAX {

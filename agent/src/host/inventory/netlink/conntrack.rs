@@ -26,7 +26,7 @@ use super::ipvs::LoadBalancer;
 use super::{ERROR, FAMILY_V4, FAMILY_V6, REQUEST, attributes, message, messages, open, to_ip};
 use crate::endpoints::FlowEndpoints;
 use crate::host::inventory::Host;
-use crate::host::lookup::{HostInfo, Translation};
+use crate::host::lookup::{HostInfo, SidecarPods, Translation};
 
 /// IPCTNL_MSG_CT_GET and IPCTNL_MSG_CT_NEW of NFNL_SUBSYS_CTNETLINK
 const CT_GET: u16 = 0x101;
@@ -119,6 +119,10 @@ impl HostInfo for NatAwareHost<'_> {
 
     fn is_own(&self, pid: u32) -> bool {
         self.host.is_own(pid)
+    }
+
+    fn sidecar_pods(&self) -> Option<&SidecarPods> {
+        self.host.sidecar_pods()
     }
 
     fn translates(&self) -> bool {

@@ -67,7 +67,7 @@ fn read_with_parents(pid: u32, stat: &Stat, parents: u32) -> Process {
         unit: if unit.is_empty() { owner.service.unwrap_or_default() } else { unit },
         container_id,
         user_id: process::parse_user_id(&status).unwrap_or(0),
-        pod_uid,
+        pod_uid: if pod_uid.is_empty() { owner.pod_uid.unwrap_or_default() } else { pod_uid },
     }
 }
 

@@ -1,12 +1,12 @@
 //! Processes that start and exit between two scans of the host, such as a `curl` or a health check.
 //!
-//! The eBPF probes report which programs start and which processes send or receive data. Processes that do
-//! both are reported to the nodes like scanned ones, so that their requests are tagged. The numbers of cached
-//! names and reported processes are bounded.
+//! The eBPF probes report which processes start and which send or receive data. Those that do both are
+//! reported to the nodes like scanned ones, so that their requests are tagged. Their details are read when
+//! they start, and otherwise inherited from their ancestors. Everything here is bounded.
 
 use std::{
     collections::{BTreeMap, VecDeque},
-    sync::{Mutex, MutexGuard, OnceLock, PoisonError},
+    sync::{Arc, Mutex, MutexGuard, OnceLock, PoisonError},
     thread::Thread,
     time::{Duration, Instant},
 };
@@ -14,17 +14,22 @@ use std::{
 use metaflow_wire::Process;
 use rustc_hash::FxHashMap;
 
-use crate::clock;
-use crate::host::inventory::Snapshot;
+use crate::host::inventory::{Snapshot, containers};
 
-/// Maximum cached process names; the most recent are kept.
-const NAMES_MAX: usize = 4_096;
+/// Maximum remembered processes; the most recent are kept.
+const STARTED_MAX: usize = 4_096;
 /// Maximum short-lived processes reported at a time; any others stay unnamed.
-const REPORTED_MAX: usize = 256;
+const REPORTED_MAX: usize = 1_024;
 /// How long a short-lived process is reported. Nodes then remember it for rows in flight.
 const REPORT_DURATION: Duration = Duration::from_secs(5);
-/// Upper bound, in seconds, on the time from a process's start until it is noticed.
-const DETECTION_DELAY_SECONDS: u64 = 10;
+/// How long after a start or exec the inventory may still show what had the PID before. Traffic may also be
+/// reported this much earlier than its process, because another thread reads it.
+const SETTLE_DURATION: Duration = Duration::from_secs(2);
+/// Maximum processes per second whose details are read when they start. Each takes about 0.2 ms.
+const INSPECTIONS_MAX: u32 = 50;
+/// Container runtimes fork a container's first process long before they let it run. So it can be inspected
+/// even if the container then lasts only milliseconds.
+const RUNTIMES: [&str; 3] = ["runc", "crun", "youki"];
 /// Maximum ancestors inspected: a shell, a script, and whatever it runs.
 const PARENTS_MAX: usize = 8;
 
@@ -36,24 +41,42 @@ pub struct ShortLivedProcesses {
     reporter: OnceLock<Thread>,
 }
 
+/// The start of a process, or an exec.
+#[derive(Debug, Clone, Copy)]
+pub struct ProcessChange<'a> {
+    pub pid: u32,
+    pub parent: u32,
+    /// The kernel's name for the process.
+    pub command: &'a str,
+    pub is_exec: bool,
+    /// Unix time.
+    pub second: u64,
+}
+
 #[derive(Debug, Default)]
 struct Tracker {
-    /// Each process's program name and parent.
-    names: FxHashMap<u32, (String, u32)>,
+    started: FxHashMap<u32, Started>,
     order: VecDeque<u32>,
-    /// Processes that sent or received data but have no name yet, with the deadline for one to arrive.
-    nameless: FxHashMap<u32, Instant>,
-    guests: FxHashMap<u32, ReportedProcess>,
+    /// When processes last sent or received data.
+    active: FxHashMap<u32, Instant>,
+    /// The processes to report, each with the time until which.
+    reported: FxHashMap<u32, Instant>,
+    /// A Unix second, and the number of inspections in it.
+    inspections: (u64, u32),
     has_updates: bool,
 }
 
 #[derive(Debug)]
-struct ReportedProcess {
-    /// The name reported by the probes.
-    name: String,
-    until: Instant,
+struct Started {
     /// Its last known details; it may have exited since.
     process: Process,
+    parent: u32,
+    /// Until it calls exec, a process has its parent's name.
+    has_own_name: bool,
+    /// Whether its details were read since the last change.
+    is_inspected: bool,
+    is_reported: bool,
+    changed_at: Instant,
 }
 
 impl ShortLivedProcesses {
@@ -63,52 +86,54 @@ impl ShortLivedProcesses {
         self.reporter.set(thread).ok();
     }
 
-    /// Records that a process started this program.
-    pub fn record_exec(&self, pid: u32, parent: u32, name: &str) {
+    /// Records a start or exec. `look` reads the details of a process that is still running.
+    pub fn record(&self, change: &ProcessChange<'_>, look: impl Fn(u32) -> Option<Process>) {
+        let ProcessChange { pid, parent, command, is_exec, second } = *change;
+        let is_runtime = !is_exec && RUNTIMES.iter().any(|runtime| command.starts_with(runtime));
+        let may_look = (is_runtime || is_exec) && self.known().may_inspect(second, is_runtime);
+        let details = may_look.then(|| look(pid)).flatten();
         let mut known = self.known();
-        if known.names.insert(pid, (name.to_owned(), parent)).is_none() {
+        let before = known.started.remove(&pid);
+        if before.is_none() {
             known.order.push_back(pid);
         }
-        if known.order.len() > NAMES_MAX
+        // After an exec it is still the same process. A start means that the PID was reused.
+        let process = before.filter(|_| is_exec).map(|before| before.process);
+        let process = process.unwrap_or_else(|| Process { pid, started: second, ..Process::default() });
+        let mut started = Started {
+            process: Process { name: command.to_owned(), ..process },
+            parent,
+            has_own_name: is_exec,
+            is_inspected: false,
+            is_reported: false,
+            changed_at: Instant::now(),
+        };
+        started.update(details);
+        known.started.insert(pid, started);
+        if known.order.len() > STARTED_MAX
             && let Some(oldest) = known.order.pop_front()
         {
-            known.names.remove(&oldest);
+            known.started.remove(&oldest);
         }
-        if known.nameless.remove(&pid).is_some() || known.guests.contains_key(&pid) {
-            self.start_reporting(known, pid);
-        }
-    }
-
-    /// Records that a process that the last scan did not find sent or received data.
-    pub fn record_traffic(&self, pid: u32) {
-        let mut known = self.known();
-        if known.names.contains_key(&pid) {
-            self.start_reporting(known, pid);
-        } else if known.nameless.len() < REPORTED_MAX {
-            known.nameless.insert(pid, Instant::now() + REPORT_DURATION);
+        // A container's log lines need its name even if it has no traffic.
+        if is_runtime || known.active.get(&pid).is_some_and(|time| time.elapsed() < SETTLE_DURATION) {
+            known.report(pid);
+            self.wake_reporter();
         }
     }
 
-    fn start_reporting(&self, mut known: MutexGuard<'_, Tracker>, pid: u32) {
-        let Some((name, _)) = known.names.get(&pid).cloned() else { return };
-        let is_known = known.guests.get(&pid).is_some_and(|before| before.name == name);
-        if is_known || known.guests.len() >= REPORTED_MAX {
-            return;
+    /// Records that these processes sent or received data.
+    pub fn record_traffic(&self, pids: impl Iterator<Item = u32>) {
+        let (mut known, now, mut last) = (self.known(), Instant::now(), 0);
+        for pid in pids.filter(|pid| std::mem::replace(&mut last, *pid) != *pid) {
+            if known.active.len() < STARTED_MAX {
+                known.active.insert(pid, now);
+            }
+            known.report(pid);
         }
-        // After an exec it is still the same process.
-        let process = known.guests.remove(&pid).map_or_else(
-            || Process {
-                pid,
-                started: (clock::now() / 1_000_000).saturating_sub(DETECTION_DELAY_SECONDS),
-                ..Process::default()
-            },
-            |before| before.process,
-        );
-        let process = Process { name: name.clone(), ..process };
-        known.guests.insert(pid, ReportedProcess { name, until: Instant::now() + REPORT_DURATION, process });
-        known.has_updates = true;
-        drop(known);
-        self.wake_reporter();
+        if known.has_updates {
+            self.wake_reporter();
+        }
     }
 
     /// Wakes the thread that reports inventory, so that nodes get an update soon.
@@ -127,26 +152,30 @@ impl ShortLivedProcesses {
     pub fn add_to(&self, snapshot: &mut Snapshot, look: impl Fn(u32) -> Option<Process>) {
         let mut known = self.known();
         let now = Instant::now();
-        known.guests.retain(|_, guest| now < guest.until);
-        known.nameless.retain(|_, until| now < *until);
+        known.reported.retain(|_, until| now < *until);
+        known.active.retain(|_, time| now < *time + SETTLE_DURATION);
         known.has_updates = false;
-        let Tracker { names, guests, .. } = &mut *known;
-        for (pid, guest) in guests {
-            if snapshot.processes.contains_key(pid) {
+        let Tracker { started, reported, .. } = &mut *known;
+        for pid in reported.keys() {
+            let inherited = inherit(*pid, started, &snapshot.processes);
+            let Some(own) = started.get_mut(pid) else { continue };
+            // Start times are rounded in different ways.
+            let is_same = |scanned: &Process| scanned.started + 2 >= own.process.started;
+            if now >= own.changed_at + SETTLE_DURATION && snapshot.processes.get(pid).is_some_and(is_same) {
                 continue;
             }
-            if let Some(process) = look(*pid) {
-                guest.process = process;
-            } else if guest.process.container_id.is_empty()
-                && let Some(parent) = parent(*pid, names, &snapshot.processes)
-            {
-                // It has exited, so assume its parent's container, pod and unit. But keep a known container:
-                // if that has stopped too, the nearest ancestor is its runtime, which is less informative.
-                guest.process.unit.clone_from(&parent.unit);
-                guest.process.container_id.clone_from(&parent.container_id);
-                guest.process.pod_uid.clone_from(&parent.pod_uid);
+            own.process = inherited.unwrap_or_default();
+            if !own.is_inspected {
+                own.update(look(*pid));
+                own.is_inspected = true;
             }
-            snapshot.processes.insert(*pid, guest.process.clone());
+            snapshot.processes.insert(*pid, own.process.clone());
+            let id = &own.process.container_id;
+            if !snapshot.containers.contains_key(id)
+                && let Some(container) = containers::remembered(id)
+            {
+                Arc::make_mut(&mut snapshot.containers).insert(id.clone(), container);
+            }
         }
     }
 
@@ -155,81 +184,154 @@ impl ShortLivedProcesses {
     }
 }
 
-/// The nearest ancestor that a scan has found.
-fn parent<'a>(
-    pid: u32,
-    names: &FxHashMap<u32, (String, u32)>,
-    found: &'a BTreeMap<u32, Process>,
-) -> Option<&'a Process> {
-    let parents = std::iter::successors(Some(pid), |pid| names.get(pid).map(|(_, parent)| *parent));
-    parents.skip(1).take(PARENTS_MAX).find_map(|parent| found.get(&parent))
+impl Tracker {
+    /// Container runtimes get a share of the budget that other programs cannot use up.
+    fn may_inspect(&mut self, second: u64, is_runtime: bool) -> bool {
+        if self.inspections.0 != second {
+            self.inspections = (second, 0);
+        }
+        let is_allowed = self.inspections.1 < if is_runtime { INSPECTIONS_MAX } else { INSPECTIONS_MAX / 2 };
+        self.inspections.1 += u32::from(is_allowed);
+        is_allowed
+    }
+
+    fn report(&mut self, pid: u32) {
+        if self.reported.len() < REPORTED_MAX
+            && let Some(started) = self.started.get_mut(&pid).filter(|started| !started.is_reported)
+        {
+            started.is_reported = true;
+            self.reported.insert(pid, Instant::now() + REPORT_DURATION);
+            self.has_updates = true;
+        }
+    }
+}
+
+impl Started {
+    fn update(&mut self, details: Option<Process>) {
+        let Some(details) = details else { return };
+        let before = std::mem::replace(&mut self.process, details);
+        // An exiting process has already lost its cgroup.
+        if self.process.container_id.is_empty() && self.process.unit.is_empty() {
+            let Process { unit, container_id, pod_uid, .. } = before;
+            self.process = Process { unit, container_id, pod_uid, ..std::mem::take(&mut self.process) };
+        }
+        (self.has_own_name, self.is_inspected) = (true, true);
+    }
+}
+
+/// A process's details, completed from its ancestors: the name from the nearest one that has its own, and
+/// the container, pod and unit from the nearest one that has any.
+fn inherit(pid: u32, started: &FxHashMap<u32, Started>, found: &BTreeMap<u32, Process>) -> Option<Process> {
+    let own = started.get(&pid)?;
+    let parents = std::iter::successors(Some(own.parent), |pid| started.get(pid).map(|it| it.parent));
+    let parents = parents.take(PARENTS_MAX);
+    let mut process = own.process.clone();
+    let named =
+        |pid| found.get(&pid).or_else(|| Some(&started.get(&pid).filter(|it| it.has_own_name)?.process));
+    if let Some(parent) = parents.clone().find_map(named).filter(|_| !own.has_own_name) {
+        process.name.clone_from(&parent.name);
+    }
+    let is_placed = |it: &&Process| !it.container_id.is_empty() || !it.unit.is_empty();
+    let placed = |pid| {
+        let remembered = started.get(&pid).map(|it| &it.process);
+        found.get(&pid).filter(is_placed).or_else(|| remembered.filter(is_placed))
+    };
+    if let Some(parent) = parents.clone().find_map(placed).filter(|_| !is_placed(&&own.process)) {
+        process.unit.clone_from(&parent.unit);
+        process.container_id.clone_from(&parent.container_id);
+        process.pod_uid.clone_from(&parent.pod_uid);
+    }
+    Some(process)
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
 
-    fn reported_names(guests: &ShortLivedProcesses) -> Vec<(u32, String)> {
-        let mut snapshot = Snapshot::default();
-        snapshot.processes.insert(1, Process { pid: 1, name: "init".to_owned(), ..Process::default() });
-        guests.add_to(&mut snapshot, |_| None);
-        snapshot.processes.into_iter().map(|(pid, process)| (pid, process.name)).collect()
+    fn change(pid: u32, parent: u32, command: &str, is_exec: bool) -> ProcessChange<'_> {
+        ProcessChange { pid, parent, command, is_exec, second: 1_000 }
+    }
+
+    /// Records a fork by `sh` and an exec, of a process that has exited by now.
+    fn run(processes: &ShortLivedProcesses, pid: u32, parent: u32, command: &str) {
+        processes.record(&change(pid, parent, "sh", false), |_| None);
+        processes.record(&change(pid, parent, command, true), |_| None);
+    }
+
+    fn process(pid: u32, name: &str, container: &str) -> Process {
+        Process { pid, name: name.to_owned(), container_id: container.to_owned(), ..Process::default() }
+    }
+
+    /// The inventory that results from these scanned processes, as `PID name container`.
+    fn reported(processes: &ShortLivedProcesses, scanned: &[Process]) -> Vec<String> {
+        let scanned = scanned.iter().map(|it| (it.pid, it.clone())).collect();
+        let mut snapshot = Snapshot { processes: scanned, ..Snapshot::default() };
+        processes.add_to(&mut snapshot, |_| None);
+        let line = |it: &Process| format!("{} {} {}", it.pid, it.name, it.container_id).trim_end().to_owned();
+        snapshot.processes.values().map(line).collect()
     }
 
     #[test]
     fn process_with_traffic_is_named_in_either_event_order() {
-        let guests = ShortLivedProcesses::default();
-        guests.set_reporter(std::thread::current());
-        for (pid, name) in [(1, "other"), (7, "sh"), (7, "curl"), (8, "silent")] {
-            guests.record_exec(pid, 1, name);
-        }
-        assert!(!guests.has_updates());
-        guests.record_traffic(1);
-        guests.record_traffic(7);
-        guests.record_traffic(9);
-        assert!(guests.has_updates());
-        let init = (1, "init".to_owned());
-        assert_eq!(
-            reported_names(&guests),
-            [init.clone(), (7, "curl".to_owned())],
-            "scanned processes take precedence"
-        );
-        assert!(!guests.has_updates());
-        guests.record_exec(9, 1, "sh");
-        guests.record_exec(9, 1, "dig");
-        assert!(guests.has_updates());
-        assert_eq!(reported_names(&guests), [init, (7, "curl".to_owned()), (9, "dig".to_owned())]);
+        let processes = ShortLivedProcesses::default();
+        run(&processes, 7, 1, "curl");
+        run(&processes, 8, 1, "silent");
+        assert!(!processes.has_updates());
+        processes.record_traffic([1, 7, 9].into_iter());
+        assert!(processes.has_updates());
+        assert_eq!(reported(&processes, &[process(1, "init", "")]), ["1 init", "7 curl"]);
+        processes.record_traffic([1, 7].into_iter());
+        assert!(!processes.has_updates());
+        run(&processes, 9, 1, "dig");
+        assert!(processes.has_updates());
+        assert_eq!(reported(&processes, &[]), ["7 curl", "9 dig"]);
     }
 
     #[test]
-    fn exited_process_inherits_its_parents_container() {
-        let guests = ShortLivedProcesses::default();
-        // A script in a container runs curl in a subshell.
-        guests.record_exec(21, 20, "sh");
-        guests.record_exec(22, 21, "curl");
-        guests.record_traffic(22);
-        let mut snapshot = Snapshot::default();
-        let script = Process { pid: 20, container_id: "web".to_owned(), ..Process::default() };
-        snapshot.processes.insert(20, script);
-        guests.add_to(&mut snapshot, |_| None);
-        assert_eq!(snapshot.processes[&22].container_id, "web");
-        // The container stops.
-        guests.record_exec(20, 1, "sh");
-        snapshot.processes = [(1, Process::default())].into();
-        guests.add_to(&mut snapshot, |_| None);
-        assert_eq!(snapshot.processes[&22].container_id, "web");
+    fn new_process_replaces_what_had_its_pid() {
+        let processes = ShortLivedProcesses::default();
+        processes.record(&change(7, 1, "java", true), |pid| Some(process(pid, "java", "billing")));
+        run(&processes, 7, 1, "curl");
+        processes.record_traffic([7].into_iter());
+        assert_eq!(reported(&processes, &[process(7, "java", "billing")]), ["7 curl"]);
     }
 
     #[test]
-    fn memory_is_bounded_under_process_churn() {
-        let guests = ShortLivedProcesses::default();
-        for pid in 0..3 * NAMES_MAX as u32 {
-            guests.record_exec(pid, 1, "cc");
-            guests.record_traffic(pid);
-            guests.record_traffic(u32::MAX - pid);
+    fn exited_process_inherits_from_its_ancestors() {
+        let processes = ShortLivedProcesses::default();
+        // A script in a container runs curl in a subshell, and forks a worker.
+        processes.record(&change(21, 20, "sh", false), |_| None);
+        run(&processes, 22, 21, "curl");
+        processes.record(&change(23, 20, "sh", false), |_| None);
+        processes.record_traffic([22, 23].into_iter());
+        let script = process(20, "sync.sh", "web");
+        assert_eq!(reported(&processes, &[script])[1..], ["22 curl web", "23 sync.sh web"]);
+        assert_eq!(reported(&processes, &[]), ["22 curl web", "23 sync.sh web"], "the container has stopped");
+    }
+
+    #[test]
+    fn container_that_no_scan_finds_is_known_from_its_start() {
+        let processes = ShortLivedProcesses::default();
+        processes.record(&change(20, 2, "runc:[1:CHILD]", false), |pid| Some(process(pid, "runc", "job")));
+        processes.record(&change(20, 2, "sh", true), |_| None);
+        run(&processes, 21, 20, "wget");
+        processes.record_traffic([20, 21].into_iter());
+        assert_eq!(reported(&processes, &[]), ["20 sh job", "21 wget job"]);
+    }
+
+    #[test]
+    fn memory_and_work_are_bounded_under_process_churn() {
+        let (processes, looks) = (ShortLivedProcesses::default(), std::cell::Cell::new(0));
+        for pid in 1..3 * STARTED_MAX as u32 {
+            processes.record(&change(pid, 1, "runc", false), |_| {
+                looks.set(looks.get() + 1);
+                None
+            });
+            processes.record_traffic([pid].into_iter());
         }
-        let known = guests.known();
-        let sizes = [known.names.len(), known.order.len(), known.nameless.len(), known.guests.len()];
-        assert_eq!(sizes, [NAMES_MAX, NAMES_MAX, REPORTED_MAX, REPORTED_MAX]);
+        let known = processes.known();
+        let sizes = [known.started.len(), known.order.len(), known.active.len(), known.reported.len()];
+        assert_eq!(sizes, [STARTED_MAX, STARTED_MAX, STARTED_MAX, REPORTED_MAX]);
+        assert_eq!(looks.get(), INSPECTIONS_MAX);
     }
 }

@@ -176,14 +176,14 @@ fn change_reports_all_dependents() {
         &|cluster| cluster.put(service("a-web")),
         &[
             ("Service-a-web", "a-web in Namespace-shop c1"),
-            ("Pod-web-0", "web-0 in Namespace-shop Service-a-web StatefulSet-web c1"),
+            ("Pod-web-0", "web-0 in Namespace-shop Service-web StatefulSet-web c1"),
         ],
         &[],
     );
     check(
-        &|cluster| cluster.remove("Service-a-web"),
-        &[("Pod-web-0", "web-0 in Namespace-shop Service-web StatefulSet-web c1")],
-        &["Service-a-web"],
+        &|cluster| cluster.remove("Service-web"),
+        &[("Pod-web-0", "web-0 in Namespace-shop Service-a-web StatefulSet-web c1")],
+        &["Service-web"],
     );
     check(&|cluster| cluster.retain_listed(ObjectKind::Pod, &HashSet::new()), &[], &["Pod-web-0"]);
 }
@@ -202,6 +202,9 @@ fn new_pod_waits_for_its_owner_and_keeps_its_workload() {
     let ended = pod("web-1-x", Some(("ReplicaSet", "web-1")), json!({ "/status/phase/": "Succeeded" }));
     cluster.put(ended);
     let (resources, _) = cluster.changes();
+    assert_eq!(summary(&resources, "Pod-web-1-x"), expected);
+    assert!(!places(&resources, "Pod-web-1-x").is_empty(), "its last rows are still in flight");
+    let resources: Vec<_> = (0..TERMINATED_INTERVALS).flat_map(|_| cluster.changes().0).collect();
     assert_eq!(summary(&resources, "Pod-web-1-x"), expected);
     assert!(places(&resources, "Pod-web-1-x").is_empty(), "another pod may have its address now");
 }

@@ -1,0 +1,312 @@
+//! Counts a request once although sidecar proxies forward it in up to three hops:
+//!
+//! ```text
+//! client ──1──▶ its sidecar ──2──▶ the server's sidecar ──3──▶ server
+//! ```
+//!
+//! Hop 2 has the addresses of both pods, so it counts and the others are only logged. If a sidecar's side of
+//! it was not observed, as with TLS that cannot be read, hop 1 or 3 is marked for queries to use instead. A
+//! sidecar's requests are matched with the application's by their endpoint or domain, and their time.
+//!
+//! Pods redirect connections to their sidecar with NAT rules of their own, which the agent cannot query.
+//! Packets reveal them: hop 1 never reaches the pod's interface, and hop 2 crosses it with another port than
+//! the sidecar's socket has. A request is held until that evidence has arrived.
+
+use std::{
+    hash::BuildHasher as _,
+    net::{IpAddr, SocketAddr},
+};
+
+use metaflow_protocols::{RequestRecord, Transport};
+use metaflow_schema::enums::{L7Protocol, ObservationPoint, SidecarHop};
+use rustc_hash::{FxBuildHasher, FxHashMap};
+
+use super::{RowPeers, link::Link};
+use crate::aggregate::Input;
+use crate::ebpf::request::ProcessRequest;
+use crate::endpoints::FlowEndpoints;
+use crate::host::lookup::{HostInfo, SidecarPods};
+
+/// How long a request waits for evidence. Flows are reported after each second.
+const HOLD_US: u64 = 3_000_000;
+/// Maximum held requests. Further ones are decided by the evidence so far.
+const HELD_MAX: usize = 10_000;
+/// Evidence is kept for one to two of these periods.
+const PERIOD_US: u64 = 15_000_000;
+/// Maximum entries of one kind per period. A full period ends early.
+const ENTRIES_MAX: usize = 50_000;
+/// Maximum unreadable server ports per pod.
+const OPAQUE_MAX: usize = 8;
+
+/// How a request's row counts.
+#[derive(Debug, Clone, Copy)]
+pub(in crate::aggregate) struct Hop {
+    kind: SidecarHop,
+    /// For an inbound hop, the connection on the wire that it stands in for.
+    outer: Option<FlowEndpoints>,
+}
+
+#[derive(Debug, Default)]
+pub(in crate::aggregate) struct Sidecars {
+    /// The server port and the latest time in the packets of a client and a server address.
+    packets: Recent<(SocketAddr, IpAddr), (u16, u64)>,
+    /// Pods' addresses that packets were sent to.
+    direct: Recent<SocketAddr, ()>,
+    /// Sidecars' addresses that connections were redirected to.
+    redirected: Recent<SocketAddr, ()>,
+    /// For each pod, one connection to each of its ports whose packets are unreadable.
+    opaque: Recent<u64, Vec<FlowEndpoints>>,
+    /// The latest end of a request that entered or left a pod, by [`request_keys`].
+    crossed: Recent<u64, u64>,
+    /// Each with its deadline.
+    held: Vec<(u64, ProcessRequest)>,
+    rotated_at: u64,
+}
+
+/// A bounded map that forgets entries which are not written again.
+#[derive(Debug)]
+struct Recent<K, V>([FxHashMap<K, V>; 2]);
+
+/// The outcome for one request.
+enum Verdict {
+    Final(Hop),
+    /// Applies if no more evidence arrives.
+    Provisional(Hop),
+}
+
+impl Hop {
+    pub(in crate::aggregate) const NONE: Self = Self::of(SidecarHop::None);
+    const INTERNAL: Self = Self::of(SidecarHop::Internal);
+
+    const fn of(kind: SidecarHop) -> Self {
+        Self { kind, outer: None }
+    }
+
+    pub(in crate::aggregate) fn apply(self, mut peers: RowPeers) -> RowPeers {
+        peers.hop = self.kind;
+        if let Some(outer) = self.outer {
+            peers.links[0] = Link::of_unknown_client(&outer);
+        }
+        peers
+    }
+}
+
+impl Sidecars {
+    /// Takes the requests of pods with sidecars out of `input`, and returns those that are decided by now.
+    /// The input must have its observed addresses, before NAT is resolved.
+    pub(in crate::aggregate) fn classify(
+        &mut self,
+        input: &mut Input,
+        now: u64,
+        host: &dyn HostInfo,
+    ) -> Vec<(ProcessRequest, Hop)> {
+        let Some(pods) = host.sidecar_pods() else {
+            // The last such pod has ended.
+            let held = std::mem::take(self).held;
+            return held.into_iter().map(|(_, call)| (call, Hop::INTERNAL)).collect();
+        };
+        self.record(input, pods);
+        let new = input.calls.extract_if(.., |call| pod_of(call, pods).is_some());
+        let new = new.map(|call| (now.saturating_add(HOLD_US), call));
+        let mut decided = Vec::new();
+        for (deadline, mut call) in std::mem::take(&mut self.held).into_iter().chain(new) {
+            match self.judge(&mut call, pods) {
+                Verdict::Provisional(_) if now < deadline && self.held.len() < HELD_MAX => {
+                    self.held.push((deadline, call));
+                }
+                Verdict::Final(hop) | Verdict::Provisional(hop) => decided.push((call, hop)),
+            }
+        }
+        if now.abs_diff(self.rotated_at) >= PERIOD_US {
+            self.rotated_at = now;
+            self.packets.rotate();
+            self.direct.rotate();
+            self.redirected.rotate();
+            self.opaque.rotate();
+            self.crossed.rotate();
+        }
+        decided
+    }
+
+    pub(in crate::aggregate) fn is_empty(&self) -> bool {
+        self.held.is_empty()
+    }
+
+    fn record(&mut self, input: &Input, pods: &SidecarPods) {
+        for (flow, session) in &input.sessions {
+            self.record_packets(&flow.endpoints, session.end_time, pods);
+            if let Some(pod) = pods.by_address.get(&flow.endpoints.server_ip) {
+                self.record_crossing(*pod, true, session);
+            }
+        }
+        for report in &input.seconds {
+            let ends = report.info.endpoints;
+            self.record_packets(&ends, report.end_time, pods);
+            if matches!(report.l7_protocol, L7Protocol::Tls | L7Protocol::Unknown)
+                && report.activity.tx.l4_bytes > 0
+                && let Some(pod) = pods.by_address.get(&ends.server_ip)
+            {
+                let known = self.opaque.entry(*pod);
+                if known.len() < OPAQUE_MAX && !known.iter().any(|it| server(it) == server(&ends)) {
+                    known.push(ends);
+                }
+            }
+        }
+        for call in input.calls.iter().filter(|call| !is_inside(&call.info.endpoints)) {
+            if let Some(pod) = pods.by_proxy_pid.get(&pids(call)[0]) {
+                self.record_crossing(*pod, call.point == ObservationPoint::ServerProcess, &call.session);
+            }
+        }
+    }
+
+    fn record_packets(&mut self, ends: &FlowEndpoints, time: u64, pods: &SidecarPods) {
+        let is_inbound = pods.by_address.contains_key(&ends.server_ip);
+        if is_inbound {
+            self.direct.entry(server(ends));
+        }
+        if is_inbound || pods.by_address.contains_key(&ends.client_ip) {
+            let latest = self.packets.entry(connection(ends));
+            *latest = (ends.server_port, time.max(latest.1));
+        }
+    }
+
+    fn record_crossing(&mut self, pod: u64, is_inbound: bool, session: &RequestRecord) {
+        for key in request_keys(pod, is_inbound, session) {
+            let latest = self.crossed.entry(key);
+            *latest = session.end_time.max(*latest);
+        }
+    }
+
+    fn has_crossed(&self, pod: u64, is_inbound: bool, call: &ProcessRequest) -> bool {
+        let is_later = |key| self.crossed.get(&key).is_some_and(|end| *end >= start(call));
+        request_keys(pod, is_inbound, &call.session).any(is_later)
+    }
+
+    fn judge(&mut self, call: &mut ProcessRequest, pods: &SidecarPods) -> Verdict {
+        let Some(pod) = pod_of(call, pods) else { return Verdict::Final(Hop::INTERNAL) };
+        let ends = call.info.endpoints;
+        let [is_proxy, is_peer_proxy] = pids(call).map(|pid| pods.by_proxy_pid.contains_key(&pid));
+        let is_client = call.point == ObservationPoint::ClientProcess;
+        // A proxy's socket may be gone by now, and its address is all that is left.
+        let is_from_proxy = is_peer_proxy || (ends.client_ip.is_loopback() && !ends.server_ip.is_loopback());
+        let is_forwarded = is_client && !is_proxy && self.has_crossed(pod, false, call);
+        match (is_proxy, is_client, is_inside(&ends)) {
+            (true, _, true) => Verdict::Final(Hop::INTERNAL),
+            (true, false, false) => self.restore_port(call),
+            (false, false, true) if is_from_proxy => self.inbound(pod, call),
+            (false, true, true) if is_peer_proxy && is_forwarded => Verdict::Final(Hop::INTERNAL),
+            (false, true, true) if is_peer_proxy => Verdict::Provisional(Hop::NONE),
+            (false, true, false) if is_forwarded => Verdict::Final(Hop::INTERNAL),
+            (false, true, false) if !self.was_captured(call) => {
+                let kind = if call.is_encrypted { SidecarHop::Passthrough } else { SidecarHop::Outbound };
+                Verdict::Provisional(Hop::of(kind))
+            }
+            _ => Verdict::Final(Hop::NONE),
+        }
+    }
+
+    /// Whether the request crossed the pod's interface. Older packets may belong to an earlier connection.
+    fn was_captured(&self, call: &ProcessRequest) -> bool {
+        let ends = &call.info.endpoints;
+        let packets = self.packets.get(&connection(ends));
+        packets.is_some_and(|(port, time)| *port == ends.server_port && *time >= start(call))
+    }
+
+    /// Gives a request that a sidecar accepted the port that it was sent to.
+    fn restore_port(&mut self, call: &mut ProcessRequest) -> Verdict {
+        let (start, ends) = (start(call), &mut call.info.endpoints);
+        let accepted = server(ends);
+        let is_redirected = self.redirected.get(&accepted).is_some();
+        if !is_redirected && self.direct.get(&accepted).is_some() {
+            return Verdict::Final(Hop::NONE);
+        }
+        match self.packets.get(&connection(ends)) {
+            Some(&(port, time)) if is_redirected || time >= start => {
+                if std::mem::replace(&mut ends.server_port, port) != port {
+                    self.redirected.entry(accepted);
+                }
+                Verdict::Final(Hop::NONE)
+            }
+            _ => Verdict::Provisional(if is_redirected { Hop::INTERNAL } else { Hop::NONE }),
+        }
+    }
+
+    /// Decides about hop 3 at the server. It stands in for the unreadable traffic to its own address, or
+    /// else to the pod's only such port.
+    fn inbound(&self, pod: u64, call: &ProcessRequest) -> Verdict {
+        if self.has_crossed(pod, true, call) {
+            return Verdict::Final(Hop::INTERNAL);
+        }
+        let opaque = self.opaque.get(&pod).map_or(&[][..], Vec::as_slice);
+        let own = opaque.iter().find(|outer| server(outer) == server(&call.info.endpoints));
+        let outer = own.or_else(|| opaque.first().filter(|_| opaque.len() == 1)).copied();
+        Verdict::Provisional(outer.map_or(Hop::INTERNAL, |_| Hop { kind: SidecarHop::Inbound, outer }))
+    }
+}
+
+/// Requests that the kernel only counted have the time at which it reported them.
+fn start(call: &ProcessRequest) -> u64 {
+    call.session.start_time.saturating_sub(if call.counted.is_some() { HOLD_US } else { 0 })
+}
+
+/// The observing process and its peer.
+fn pids(call: &ProcessRequest) -> [u32; 2] {
+    let ProcessRequest { client_pid, server_pid, point, .. } = *call;
+    if point == ObservationPoint::ClientProcess { [client_pid, server_pid] } else { [server_pid, client_pid] }
+}
+
+/// The pod of the observing process, if it has a sidecar. Addresses also cover short-lived processes.
+fn pod_of(call: &ProcessRequest, pods: &SidecarPods) -> Option<u64> {
+    let (ends, [own, peer]) = (&call.info.endpoints, pids(call));
+    let address = if call.point == ObservationPoint::ClientProcess { ends.client_ip } else { ends.server_ip };
+    let of_peer = || pods.by_proxy_pid.get(&peer).filter(|_| is_inside(ends));
+    pods.by_proxy_pid.get(&own).or_else(|| pods.by_address.get(&address)).or_else(of_peer).copied()
+}
+
+/// Whether a connection stays within its pod.
+fn is_inside(ends: &FlowEndpoints) -> bool {
+    ends.ip_protocol == Transport::Unix.ip_protocol()
+        || ends.client_ip.is_loopback()
+        || ends.server_ip.is_loopback()
+        || ends.client_ip == ends.server_ip
+}
+
+fn server(ends: &FlowEndpoints) -> SocketAddr {
+    SocketAddr::new(ends.server_ip, ends.server_port)
+}
+
+/// What a redirect to another port leaves of a connection.
+fn connection(ends: &FlowEndpoints) -> (SocketAddr, IpAddr) {
+    (SocketAddr::new(ends.client_ip, ends.client_port), ends.server_ip)
+}
+
+/// Hashes of a request's endpoint and domain. A proxy may rewrite one of them.
+fn request_keys(pod: u64, is_inbound: bool, session: &RequestRecord) -> impl Iterator<Item = u64> {
+    let domain = Some(session.texts.request_domain()).filter(|domain| !domain.is_empty());
+    let texts = domain.into_iter().chain([session.texts.endpoint()]);
+    texts.map(move |text| FxBuildHasher.hash_one((pod, is_inbound, text)))
+}
+
+impl<K, V> Default for Recent<K, V> {
+    fn default() -> Self {
+        Self([FxHashMap::default(), FxHashMap::default()])
+    }
+}
+
+impl<K: Eq + std::hash::Hash, V: Default> Recent<K, V> {
+    fn get(&self, key: &K) -> Option<&V> {
+        self.0.iter().find_map(|period| period.get(key))
+    }
+
+    /// The value in the current period.
+    fn entry(&mut self, key: K) -> &mut V {
+        if self.0[0].len() >= ENTRIES_MAX {
+            self.rotate();
+        }
+        self.0[0].entry(key).or_default()
+    }
+
+    fn rotate(&mut self) {
+        self.0[1] = std::mem::take(&mut self.0[0]);
+    }
+}
