@@ -42,7 +42,7 @@ verb_env() {
 verb_clean() {
     rm -rf "$CARGO_TARGET_DIR" "$CACHE"/demo.* "$CACHE"/bare-* "$CACHE/log" "$CACHE/page"
     if [ "${1:-}" = --all ]; then
-        rm -rf "$CACHE"/{engine,rocksdb,kernels,go,node,passed,senders} "$TOOLS"
+        rm -rf "$CACHE"/{engine,rocksdb,kernels,go,node,passed,senders,shop} "$TOOLS"
     fi
     say "removed the build output${1:+, the engine, RocksDB, kernels, Go, Node and the tools}"
 }

@@ -1,12 +1,20 @@
 # shellcheck shell=bash
-# ./dev demo: runs a node, an agent and sample traffic on loopback, and shows what the agent observes. Sourced
-# by ./dev. Each child leads its own process group and is stopped by its ID. Data, sockets and logs go to a
-# temporary directory that is deleted on exit.
+# ./dev demo: runs a node, an agent and the shop in deploy/demo on loopback, and shows what the agent
+# observes. Sourced by ./dev. Each child leads its own process group and is stopped by its ID. Data, sockets
+# and logs go to temporary directories that are deleted on exit.
 
-demo_usage="usage: ./dev demo [--once] [--seconds N]"
+INCIDENTS=(lock bad-instance cpu crash oom packet-loss bad-deployment)
+demo_usage="usage: ./dev demo [--once] [--seconds N] [--incident NAME]
+  --incident  switches on one of: ${INCIDENTS[*]} none"
+
+SHOP_PACKAGES=(nftables postgresql prometheus python3-prometheus-client python3-psycopg)
+SHOP_PYTHON=$CACHE/shop
+# Names the current incident. A running demo holds a lock on it.
+INCIDENT_FILE=$CACHE/incident
+HEALTHY_SECONDS=120
 
 # Protocols in the demo traffic. With --once, the demo succeeds when each has a named service with requests.
-DEMO_EXPECTED=()
+DEMO_EXPECTED=(HTTP Redis PostgreSQL)
 DEMO_NAMES=()
 DEMO_PIDS=()
 
@@ -27,7 +35,16 @@ start() {
     DEMO_PIDS+=("$!")
 }
 
-# The agent needs root. Under sudo it is a child of the sudo process, which forwards the signal.
+start_as_root() {
+    if [ "$(id -u)" = 0 ]; then
+        start "$@"
+    else
+        sudo -v || fail "sudo failed for the $1" "run ./dev as root or as a user who may use sudo"
+        start "$1" sudo "${@:2}"
+    fi
+}
+
+# Under sudo, a program is a child of the sudo process, which forwards the signal.
 demo_kill() { kill "$@" 2>/dev/null || { [ "$(id -u)" = 0 ] || sudo -n kill "$@" 2>/dev/null; } || true; }
 
 # Stops the children in reverse order: the agent flushes to the node, then the node flushes to ClickHouse.
@@ -46,7 +63,8 @@ demo_stop() {
         wait "$pid" 2>/dev/null || true
     done
     # Under sudo, the agent's files are owned by root.
-    rm -rf "$DEMO" 2>/dev/null || as_root rm -rf --one-file-system "$DEMO"
+    local directories=("$DEMO" ${SHOP_DIR:+"$SHOP_DIR"})
+    rm -rf "${directories[@]}" 2>/dev/null || as_root rm -rf --one-file-system "${directories[@]}"
 }
 
 # demo_fail WHAT NAME: fails after printing the tail of that child's log.
@@ -68,89 +86,44 @@ have() {
     for tool in "$@"; do command -v "$tool" >/dev/null || return 1; done
 }
 
-# --- traffic ---
+# --- the shop ---
 
-# One nginx runs both a front end and the back end that it proxies to, so that a service has a caller.
-traffic_http() {
-    have nginx curl || { say "traffic: nginx not found, skipping HTTP"; return; }
-    local front back user=""
-    front=$(free_port 18080)
-    back=$(free_port $((front + 1)))
-    [ "$(id -u)" != 0 ] || user="user root;"
-    mkdir -p "$DEMO/nginx"
-    cat >"$DEMO/nginx/nginx.conf" <<END
-daemon off; worker_processes 1; pid $DEMO/nginx/pid; error_log $DEMO/log/nginx-error; $user
-events { worker_connections 64; }
-http {
-    access_log off;
-    client_body_temp_path $DEMO/nginx/body; proxy_temp_path $DEMO/nginx/proxy;
-    fastcgi_temp_path $DEMO/nginx/fastcgi;
-    uwsgi_temp_path $DEMO/nginx/uwsgi; scgi_temp_path $DEMO/nginx/scgi;
-    server {
-        listen 127.0.0.1:$front;
-        location /orders { proxy_pass http://127.0.0.1:$back; }
-        location /missing { return 404 "no such page\n"; }
-        location /broken { return 500 "out of order\n"; }
-        location / { return 200 "welcome\n"; }
-    }
-    server { listen 127.0.0.1:$back; location / { return 200 "42 orders\n"; } }
-}
-END
-    # Sends 30 requests per second, with a new connection every two seconds.
-    local number path
-    for ((number = 0; number < 60; number++)); do
-        case $((number % 20)) in
-            7) path=missing ;;
-            13) path=broken ;;
-            1 | 4 | 9 | 15) path=orders/$number ;;
-            *) path=items/$number ;;
-        esac
-        printf 'url = "http://127.0.0.1:%s/%s"\noutput = "/dev/null"\n' "$front" "$path"
-    done >"$DEMO/nginx/requests"
-    start nginx nginx -p "$DEMO/nginx" -c "$DEMO/nginx/nginx.conf" -e "$DEMO/log/nginx-error"
-    start http-client bash -c "while :; do curl -sS --rate 30/s -K '$DEMO/nginx/requests'; sleep 0.1; done"
-    DEMO_EXPECTED+=(HTTP)
-    say "traffic: HTTP, nginx on 127.0.0.1:$front and :$back, 30 requests/s"
+# The versions are those that the field tests use.
+install_shop() {
+    /usr/bin/python3 -m venv --clear --system-site-packages "$SHOP_PYTHON" &&
+        "$SHOP_PYTHON/bin/python" -m pip install --quiet --disable-pip-version-check --only-binary :all: \
+            --constraint "$SENDER_SOURCES/requirements.txt" flask opentelemetry-distro \
+            opentelemetry-exporter-otlp-proto-http opentelemetry-instrumentation-{flask,requests} &&
+        cp "$SENDER_SOURCES/requirements.txt" "$SHOP_PYTHON/installed.txt"
 }
 
-traffic_redis() {
-    have redis-server redis-cli || { say "traffic: redis-server not found, skipping Redis"; return; }
-    local port
-    port=$(free_port 16379)
-    mkdir -p "$DEMO/redis"
-    start redis redis-server --bind 127.0.0.1 --port "$port" --save "" --appendonly no --dir "$DEMO/redis"
-    start redis-client bash -c "until redis-cli -p $port SET visits 0; do sleep 0.1; done
-        redis-cli -p $port -r -1 -i 0.05 INCR visits &
-        redis-cli -p $port -r -1 -i 1 LPUSH visits wrong-type & wait"
-    DEMO_EXPECTED+=(Redis)
-    say "traffic: Redis, redis-server on 127.0.0.1:$port, 20 requests/s"
+setup_shop() {
+    setup_packages "${SHOP_PACKAGES[@]}"
+    setup_node
+    cmp -s "$SENDER_SOURCES/requirements.txt" "$SHOP_PYTHON/installed.txt" ||
+        logged "fetch the shop's Python packages" install_shop
 }
 
-# Queries an existing and a nonexistent name, ten times per second.
-traffic_dns() {
-    have dnsmasq || { say "traffic: dnsmasq not found, skipping DNS"; return; }
-    local port
-    port=$(free_port 15353)
-    start dnsmasq dnsmasq --keep-in-foreground --conf-file=/dev/null --pid-file --port="$port" \
-        --listen-address=127.0.0.1 --bind-interfaces --no-resolv --no-hosts \
-        --local=/demo/ --address=/shop.demo/127.0.0.1 --log-facility=-
-    start dns-client python3 -c "
-import socket, time
-client = socket.socket(socket.AF_INET, socket.SOCK_DGRAM)
-client.settimeout(0.2)
-client.connect(('127.0.0.1', $port))
-for number in range(1 << 60):
-    name = b'\\x04lost' if number % 3 == 2 else b'\\x04shop'
-    head = (number & 0xffff).to_bytes(2, 'big') + b'\\x01\\x00\\x00\\x01' + bytes(6)
-    client.send(head + name + b'\\x04demo\\x00\\x00\\x01\\x00\\x01')
-    try:
-        client.recv(512)
-    except OSError:
-        pass
-    time.sleep(0.1)
-"
-    DEMO_EXPECTED+=(DNS)
-    say "traffic: DNS, dnsmasq on 127.0.0.1:$port, 10 requests/s"
+# set_incident NAME: the running shop applies it within a second.
+set_incident() { echo "$1" >"$INCIDENT_FILE"; }
+
+start_demo_shop() {
+    start_as_root shop env "PATH=$SHOP_PYTHON/bin:$NODE_BIN:$PATH" python3 "$ROOT/deploy/demo/supervisor.py" \
+        "$SHOP_DIR" "http://127.0.0.1:$HTTP_PORT" "$INCIDENT_FILE"
+    until grep -qs '^ready: ' "$DEMO/log/shop"; do
+        alive
+        sleep 0.2
+    done
+    say "shop: $(grep '^ready: ' "$DEMO/log/shop"), 10 requests/s"
+}
+
+# Prints the agent's settings for the shop's log files. checkout sends its own logs.
+shop_log_rules() {
+    local name
+    for name in nginx catalog cart payments stock-sync postgres; do
+        printf '[[logs.files]]\npath = "%s"\nservice = "%s"\n' "$SHOP_DIR/log/$name.log" "$name"
+        [ "$name" = nginx ] || echo "record_start = ['^\[?\d{4}[-/]']"
+    done
 }
 
 # --- node and agent ---
@@ -179,8 +152,8 @@ END
     say "node: ready, HTTP API on http://127.0.0.1:$HTTP_PORT"
 }
 
+# AGENT_SETTINGS holds further sections for agent.toml.
 start_agent() {
-    local command=("$CARGO_TARGET_DIR/debug/metaflow-agent" --config "$DEMO/agent.toml")
     cat >"$DEMO/agent.toml" <<END
 data_dir = "$DEMO/agent"
 servers = ["127.0.0.1:$GRPC_PORT"]
@@ -188,13 +161,10 @@ servers = ["127.0.0.1:$GRPC_PORT"]
 [capture]
 # The demo node's HTTP API; its gRPC port is excluded automatically.
 excluded_ports = [$HTTP_PORT]
+
+${AGENT_SETTINGS:-}
 END
-    if [ "$(id -u)" != 0 ]; then
-        say "the agent needs root for packet sockets"
-        sudo -v || fail "sudo failed for the agent" "run ./dev demo as root or as a user who may use sudo"
-        command=(sudo "${command[@]}")
-    fi
-    start agent "${command[@]}"
+    start_as_root agent "$CARGO_TARGET_DIR/debug/metaflow-agent" --config "$DEMO/agent.toml"
     say "agent: started"
 }
 
@@ -254,34 +224,66 @@ show_once() {
 
 metaflow() { "$CARGO_TARGET_DIR/debug/metaflow" "$@" --url "http://127.0.0.1:$HTTP_PORT"; }
 
-# Starts all processes and stops them when this shell exits.
-demo_start() {
+# Creates the demo's directory. Everything started afterwards is stopped when this shell exits.
+demo_open() {
     build_quickly
     DEMO=$(mktemp -d "$CACHE/demo.XXXXXX")
     mkdir -p "$DEMO/log"
     trap demo_stop EXIT
     trap 'echo; say "stopping"; exit 0' INT
     trap 'exit 143' TERM HUP
-    traffic_http
-    traffic_redis
-    traffic_dns
+}
+
+is_demo_running() { [ -e "$INCIDENT_FILE" ] && ! flock -n "$INCIDENT_FILE" true; }
+
+# Starts the node, the agent and the shop.
+demo_start() {
+    setup_shop
+    demo_open
+    exec {INCIDENT_LOCK}>>"$INCIDENT_FILE"
+    flock -n "$INCIDENT_LOCK" || fail "another demo is running" "stop it first"
+    set_incident none
+    # The user postgres cannot access the cache directory.
+    SHOP_DIR=$(mktemp -d "${TMPDIR:-/tmp}/metaflow-shop.XXXXXX")
+    install -d -m 755 "$SHOP_DIR" "$SHOP_DIR/log"
     start_node
-    start_agent
+    AGENT_SETTINGS=$(shop_log_rules) start_agent
+    start_demo_shop
+}
+
+# Diagnosis compares each service with its past, so the shop runs without the incident at first.
+start_incident_later() {
+    say "the incident $1 starts in $HEALTHY_SECONDS s"
+    # shellcheck disable=SC2016 # expanded by the child
+    start incident bash -c 'sleep "$0"; echo "$1" >"$2"; sleep infinity' \
+        "$HEALTHY_SECONDS" "$1" "$INCIDENT_FILE"
 }
 
 verb_demo() {
-    local once=0 seconds=0
+    local once=0 seconds=0 incident=""
     while [ $# -gt 0 ]; do
         case $1 in
             --once) once=1 ;;
             --seconds) shift; seconds=${1:-} ;;
+            --incident)
+                shift
+                incident=${1:-}
+                [[ " ${INCIDENTS[*]} none " == *" $incident "* && $incident =~ ^[a-z-]+$ ]] ||
+                    fail "unknown incident '$incident'" "$demo_usage"
+                ;;
             *) fail "unknown option $1" "$demo_usage" ;;
         esac
         shift
     done
     [[ "$seconds" =~ ^[0-9]+$ ]] || fail "--seconds requires a number" "$demo_usage"
+    if [ -n "$incident" ] && is_demo_running; then
+        set_incident "$incident"
+        say "the running demo now has the incident: $incident"
+        return
+    fi
     setup_to_run
     demo_start
+    [ "${incident:-none}" = none ] || start_incident_later "$incident"
     if [ $once = 1 ]; then
         print_query_hints
         show_once

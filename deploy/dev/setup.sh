@@ -8,7 +8,7 @@ FIRST_BUILD_GB=15
 NEXT_BUILD_GB=3
 
 BUILD_PACKAGES=(ca-certificates curl git g++ libclang-dev python3-venv)
-DEMO_PACKAGES=(nginx-light redis-server dnsmasq-base)
+DEMO_PACKAGES=(nginx-light redis-server)
 # For tests that partition the network and skew clocks, and for their HTTP traffic.
 CHAOS_PACKAGES=(curl faketime iproute2 nftables nginx-light python3)
 # Programs used by the tracing benchmark.
@@ -18,6 +18,7 @@ TEST_GO_VERSIONS=(1.23.9 1.27.3)
 # Programs that the tests instrument, and their build dependencies.
 PEER_PACKAGES=(
     android-libboringssl-dev golang-go golang-github-lib-pq-dev golang-google-grpc-dev libssl-dev postgresql
+    dnsmasq-base
 )
 
 # Clones share one target directory, and cargo detects changes by mtime only. If another clone was built last,
@@ -79,7 +80,7 @@ setup_packages() {
     fi
     logged "install ${missing[*]}" as_root env DEBIAN_FRONTEND=noninteractive \
         apt-get install -y --no-install-recommends -o DPkg::Lock::Timeout=120 "${missing[@]}"
-    for name in nginx-light:nginx redis-server:redis-server; do
+    for name in nginx-light:nginx redis-server:redis-server postgresql:postgresql prometheus:prometheus; do
         if [[ " ${missing[*]} " == *" ${name%:*} "* ]]; then
             as_root update-rc.d "${name#*:}" disable >/dev/null 2>&1 ||
                 say "${name#*:} could not be disabled at boot"
