@@ -70,7 +70,7 @@ async fn a_trace_is_found_by_its_id_and_by_any_of_its_rows() -> Result<()> {
     ensure!(nonsense.status() == 400, "{}", nonsense.status());
 
     let shown = tokio::process::Command::new(binary("metaflow"))
-        .args(["trace", "--url", &node.http_url(), TRACE])
+        .args(["trace", "--hops", "--url", &node.http_url(), TRACE])
         .output()
         .await?;
     let text = String::from_utf8_lossy(&shown.stdout);

@@ -119,7 +119,7 @@ async fn a_trace_through_unix_sockets_is_shown_as_a_tree_as_root() -> Result<()>
     ];
     wait_for("the whole trace", TEST_TIMEOUT, async || {
         let shown = tokio::process::Command::new(binary("metaflow"))
-            .args(["trace", "--url", &node.http_url(), TRACE])
+            .args(["trace", "--hops", "--url", &node.http_url(), TRACE])
             .output()
             .await?;
         let text = String::from_utf8_lossy(&shown.stdout).into_owned();

@@ -14,6 +14,7 @@ mod debug;
 mod dict;
 mod doctor;
 mod events;
+mod filter;
 mod ingest;
 mod logs;
 mod member;
@@ -23,6 +24,7 @@ mod output;
 mod profile;
 mod progress;
 mod query;
+mod requests;
 mod shard;
 mod status;
 mod table;
@@ -47,6 +49,8 @@ pub(crate) enum ClientCommand {
     Top(WithConnection<top::Arguments>),
     /// Run a SQL query.
     Query(WithConnection<query::Arguments>),
+    /// List the latest or slowest requests, with the IDs of their traces.
+    Requests(WithConnection<requests::Arguments>),
     /// Show a trace as a tree, with each span's duration and how it was linked to its parent.
     Trace(WithConnection<trace::Arguments>),
     /// Show or follow log records.
@@ -73,6 +77,7 @@ impl ClientCommand {
         match self {
             Self::Top(command) => top::run(&Client::new(&command.access)?, command.arguments).await,
             Self::Query(command) => query::run(&Client::new(&command.access)?, command.arguments).await,
+            Self::Requests(command) => requests::run(&Client::new(&command.access)?, command.arguments).await,
             Self::Trace(command) => trace::run(&Client::new(&command.access)?, command.arguments).await,
             Self::Logs(command) => logs::run(&Client::new(&command.access)?, command.arguments).await,
             Self::Profile(command) => profile::run(&Client::new(&command.access)?, command.arguments).await,

@@ -50,8 +50,8 @@ pub(crate) enum LiveUpdate {
 fn tap_filter(filter: &LiveFilter) -> Result<tap::TapFilter, String> {
     let protocols = filter.protocol.as_deref().map(|wanted| {
         let is_selected = |protocol: &&L7Protocol| {
-            let name = protocol.name().to_lowercase();
-            name == wanted.to_lowercase() || (wanted.eq_ignore_ascii_case("http") && name.starts_with("http"))
+            // As in filters, `http` includes HTTP2, and `postgres` is enough.
+            protocol.name().to_lowercase().starts_with(&wanted.to_lowercase())
         };
         let found: Vec<u8> =
             L7Protocol::ALL.iter().filter(is_selected).map(|protocol| *protocol as u8).collect();

@@ -14,7 +14,11 @@ use metaflow_terminal::escape_line;
 use serde::{Deserialize, Serialize};
 use serde_json::Value;
 
-use super::{Client, Failure, print};
+use super::{
+    Client, Failure,
+    filter::{Filter, Scope, quoted},
+    print,
+};
 use crate::cli::print_error;
 
 const POLL_INTERVAL: Duration = Duration::from_secs(1);
@@ -45,9 +49,12 @@ pub(crate) struct Arguments {
     /// Only records that contain this text.
     #[arg(long, value_name = "TEXT")]
     grep: Option<String>,
+    /// Only matching records, e.g. "host=web-1,web-2 level>=warn -health". See docs/filters.md.
+    #[arg(long, default_value = "", hide_default_value = true, allow_hyphen_values = true)]
+    filter: String,
     /// An additional SQL condition, e.g. "pod_ns = 'shop' AND attribute.user = '7'".
     #[arg(long = "where", value_name = "CONDITION")]
-    filter: Option<String>,
+    sql: Option<String>,
     /// Output format. json prints one object per line, with labels and attributes.
     #[arg(short = 'o', long = "output", value_enum, default_value = "text", value_name = "FORMAT")]
     format: Format,
@@ -92,7 +99,7 @@ struct Cursor {
 }
 
 pub(super) async fn run(client: &Client, arguments: Arguments) -> Result<(), Failure> {
-    let (condition, format) = (condition(&arguments), arguments.format);
+    let (condition, format) = (condition(&arguments)?, arguments.format);
     let mut cursor = Cursor::default();
     let mut first = condition.clone();
     if arguments.follow {
@@ -145,7 +152,9 @@ impl Cursor {
     }
 }
 
-fn condition(Arguments { service, since, level, grep, filter, .. }: &Arguments) -> String {
+fn condition(
+    Arguments { service, since, level, grep, filter, sql, .. }: &Arguments,
+) -> Result<String, Failure> {
     let mut terms = vec![format!("time >= now() - {}", since.as_secs().min(u32::MAX.into()))];
     terms.extend(
         service.as_deref().map(quoted).map(|name| format!("(auto_service = {name} OR app_service = {name})")),
@@ -155,12 +164,9 @@ fn condition(Arguments { service, since, level, grep, filter, .. }: &Arguments) 
         let text = text.replace('\\', "\\\\").replace('%', "\\%").replace('_', "\\_");
         format!("body LIKE {}", quoted(&format!("%{text}%")))
     }));
-    terms.extend(filter.as_ref().map(|filter| format!("({filter})")));
-    terms.join(" AND ")
-}
-
-fn quoted(text: &str) -> String {
-    format!("'{}'", text.replace('\\', "\\\\").replace('\'', "''"))
+    terms.extend(Filter::parse(filter, Scope::Logs)?.sql());
+    terms.extend(sql.as_ref().map(|sql| format!("({sql})")));
+    Ok(terms.join(" AND "))
 }
 
 /// The last records by `order` and then by arrival, oldest first.

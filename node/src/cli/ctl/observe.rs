@@ -10,7 +10,13 @@ use clap::{Args, ValueEnum};
 use metaflow_api::endpoints as v1;
 use metaflow_api::live::{LiveFilter, Notice, ObservedRequest};
 
-use super::{Client, ConnectionOptions, Failure, client::query_string, print, table::sanitize};
+use super::{
+    Client, ConnectionOptions, Failure,
+    client::query_string,
+    filter::{Filter, Scope, term},
+    print,
+    table::sanitize,
+};
 
 /// Without `--follow`, the command exits after this many requests or this much time.
 const DEFAULT_COUNT: usize = 20;
@@ -18,7 +24,7 @@ const DEFAULT_DURATION: Duration = Duration::from_secs(10);
 /// How many printed requests are remembered for deduplication. This covers a few seconds.
 const SEEN_MAX: usize = 10_000;
 
-/// Stream live requests from the whole cluster.
+/// Stream live requests from the whole cluster. `metaflow requests` lists earlier ones.
 #[derive(Debug, Args)]
 pub(crate) struct Arguments {
     #[command(flatten)]
@@ -26,6 +32,9 @@ pub(crate) struct Arguments {
     /// Keep streaming until interrupted. By default, the command exits after 20 requests or 10 seconds.
     #[arg(short, long)]
     follow: bool,
+    /// Only matching requests, e.g. "server=cart code=5xx duration>1s". See docs/filters.md.
+    #[arg(long, default_value = "", hide_default_value = true, allow_hyphen_values = true)]
+    filter: String,
     /// Only requests to this server (name or address).
     #[arg(long, value_name = "SERVICE")]
     to: Option<String>,
@@ -35,7 +44,7 @@ pub(crate) struct Arguments {
     /// Only this protocol: http, dns, redis, mysql and so on.
     #[arg(long)]
     protocol: Option<String>,
-    /// Only requests with this status: ok, error, timeout, "server error" or "client error".
+    /// Only requests with this status: ok, error, timeout, "server error", "client error", 404 or 5xx.
     #[arg(long)]
     status: Option<String>,
     /// Only requests observed by this agent ID.
@@ -84,7 +93,15 @@ impl SeenRequests {
 }
 
 pub(crate) async fn run(arguments: Arguments) -> Result<(), Failure> {
-    let Arguments { access, follow, to, from, protocol, status, agent, output } = arguments;
+    let Arguments { access, follow, mut filter, to, from, protocol, mut status, agent, output } = arguments;
+    // The node filters by status, but not by code.
+    if let Some(code) = status.take_if(|status| status.starts_with(|letter: char| letter.is_ascii_digit())) {
+        filter = format!("{} {filter}", term("code", &code));
+    }
+    let filter = Filter::parse(&filter, Scope::Requests)?;
+    if let Some(term) = filter.unsupported_live_term() {
+        return Err(Failure::Usage(format!("{term}: live requests lack this tag; use `metaflow requests`")));
+    }
     let client = Client::new(&access)?;
     let path = v1::OBSERVE.path.to_owned() + &query_string(&LiveFilter { to, from, protocol, status, agent });
     let mut left = if follow { usize::MAX } else { DEFAULT_COUNT };
@@ -95,11 +112,14 @@ pub(crate) async fn run(arguments: Arguments) -> Result<(), Failure> {
             return Ok(ControlFlow::Continue(()));
         }
         let is_call = note.is_err();
+        let call = serde_json::from_str(line).unwrap_or_default();
+        if is_call && !filter.matches(&call) {
+            return Ok(ControlFlow::Continue(()));
+        }
         let text = match (output, note) {
             (Output::Json, _) => format!("{line}\n"),
             (Output::Text, Ok(note)) => format_notice(&note),
             (Output::Text, Err(_)) => {
-                let call = serde_json::from_str(line).unwrap_or_default();
                 if !seen.is_new(&call) {
                     return Ok(ControlFlow::Continue(()));
                 }
@@ -113,7 +133,15 @@ pub(crate) async fn run(arguments: Arguments) -> Result<(), Failure> {
     if follow {
         return reading.await;
     }
-    tokio::time::timeout(DEFAULT_DURATION, reading).await.unwrap_or(Ok(()))
+    tokio::time::timeout(DEFAULT_DURATION, reading).await.unwrap_or(Ok(()))?;
+    if left == DEFAULT_COUNT {
+        metaflow_terminal::eprintln(&format_args!(
+            "no matching requests in {} s; `metaflow top` lists the services, and `metaflow requests` earlier \
+             requests",
+            DEFAULT_DURATION.as_secs()
+        ));
+    }
+    Ok(())
 }
 
 fn format_notice(note: &Notice) -> String {

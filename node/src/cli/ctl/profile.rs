@@ -10,6 +10,7 @@ use super::{
     Client, Failure,
     arguments::Output,
     client::{Marked, warn_if_partial},
+    filter::quoted,
     output::{Format, csv_line, document},
     print, table,
 };
@@ -17,7 +18,7 @@ use crate::clock;
 
 #[derive(Debug, Args)]
 pub(crate) struct Arguments {
-    /// Process name. Default: all processes combined.
+    /// Process or service name. Default: all processes combined.
     process: Option<String>,
     /// Whether to show on-CPU or off-CPU time.
     #[arg(long, value_enum, default_value = "on-cpu")]
@@ -59,14 +60,21 @@ const CSV_FIELDS: [&str; 3] = ["self_us", "total_us", "function"];
 pub(super) async fn run(client: &Client, arguments: Arguments) -> Result<(), Failure> {
     let Arguments { process, event, since, filter, folded, top, output: Output { format } } = arguments;
     let now = u64::from(clock::seconds());
+    let name = process.as_deref().map(quoted);
+    let named = name.map(|name| format!("(app_service = {name} OR auto_service = {name})"));
+    let terms: Vec<_> =
+        named.into_iter().chain((!filter.is_empty()).then(|| format!("({filter})"))).collect();
     let request = ProfileRequest {
-        app_service: process.clone().unwrap_or_default(),
+        app_service: String::new(),
         profile_event_type: event.name().to_owned(),
-        tag_filter: filter,
+        tag_filter: terms.join(" AND "),
         time_start: Some(now.saturating_sub(since.as_secs())),
         time_end: Some(now + 1),
     };
-    let response = client.post(&v1::PROFILE, &request).await?;
+    let mut response = client.post(&v1::PROFILE, &request).await?;
+    if let (Some(name), Some(root)) = (&process, response.data.functions.first_mut()) {
+        root.clone_from(name);
+    }
     warn_if_partial(response.partial.as_ref());
     let data = &response.data;
     let total = data.node_values.values.first().map_or(0, |(.., total)| *total);

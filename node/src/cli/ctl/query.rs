@@ -20,16 +20,16 @@ use super::{
 #[derive(Debug, Args)]
 pub(crate) struct Arguments {
     /// The SQL query, in quotes. See docs/sql.md for the syntax.
-    sql: String,
+    pub(super) sql: String,
     /// Database: flow_metrics, flow_log, profile, event, telemetry or flow_tag. Default: the one that
     /// contains the table.
     #[arg(long)]
-    db: Option<String>,
+    pub(super) db: Option<String>,
     /// Time zone for dates in the query and in tables, e.g. Europe/Berlin. Default: this machine's time zone.
     #[arg(long, value_name = "ZONE")]
-    timezone: Option<String>,
+    pub(super) timezone: Option<String>,
     #[command(flatten)]
-    view: View,
+    pub(super) view: View,
 }
 
 pub(super) async fn run(

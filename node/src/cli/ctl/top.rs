@@ -4,6 +4,7 @@ use std::{collections::BTreeSet, time::Duration};
 
 use clap::Args;
 use metaflow_actors::querier::top::is_name;
+use metaflow_api::cluster::Members;
 use metaflow_api::endpoints as v1;
 use metaflow_api::query::{ServiceStats, TopRequest, TopResponse};
 
@@ -26,6 +27,8 @@ pub(crate) struct Arguments {
 const HEADER: [&str; 8] = ["SERVICE", "PROTOCOL", "REQ/S", "ERRORS", "PENDING", "P50", "P95", "CALLERS"];
 /// Number of rows that fit on a typical terminal.
 const ROWS_MAX: usize = 40;
+/// Nodes normally store rows within this time.
+const LAG_SECONDS_MAX: u64 = 5;
 /// Number of callers listed by name. The rest are only counted.
 const CALLERS_NAMED: usize = 3;
 
@@ -34,15 +37,30 @@ pub(super) async fn run(client: &Client, arguments: Arguments) -> Result<(), Fai
     let Arguments { once, interval, seconds } = arguments;
     let request = TopRequest { seconds };
     if !once {
-        return repeat(interval, async || Ok(render(&client.call(&v1::TOP, &request).await?, true))).await;
+        let screen = async || {
+            let table = render(&client.call(&v1::TOP, &request).await?, true);
+            Ok(table + &lag_warning(client).await.map_or_else(String::new, |text| format!("\n{text}\n")))
+        };
+        return repeat(interval, screen).await;
     }
     let top = client.call(&v1::TOP, &request).await?;
     warn_if_partial(top.partial.as_ref());
+    if let Some(text) = lag_warning(client).await {
+        metaflow_terminal::eprintln(&text);
+    }
     print(&render(&top, false))?;
     if top.services.iter().any(|service| is_name(&service.service) && service.requests > 0) {
         return Ok(());
     }
     Err(Failure::Degraded(format!("no named service had requests in the last {seconds} s")))
+}
+
+/// Rows that are not stored yet make the rates too low. The table is useful even if the lag is unknown.
+async fn lag_warning(client: &Client) -> Option<String> {
+    let cluster: Members = client.get(v1::MEMBERS.path).await.ok()?;
+    let seconds = cluster.members.iter().map(|node| node.load.store_lag_ms / 1_000).max()?;
+    (seconds > LAG_SECONDS_MAX)
+        .then(|| format!("warning: storage is {seconds} s behind, so rates are too low"))
 }
 
 fn render(TopResponse { seconds, services, partial }: &TopResponse, with_title: bool) -> String {

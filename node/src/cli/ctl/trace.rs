@@ -19,11 +19,14 @@ use crate::clock;
 
 #[derive(Debug, Args)]
 pub(crate) struct Arguments {
-    /// A trace ID, or the ID of one of its rows as shown by -o wide.
+    /// A trace ID, or the ID of one of its rows as shown by `metaflow requests` and by -o wide.
     id: String,
     /// How far back to search for the end of the trace.
     #[arg(long, default_value = "1h", value_name = "DURATION", value_parser = humantime::parse_duration)]
     since: Duration,
+    /// Show every observation of each request: in applications, processes and the network.
+    #[arg(long)]
+    hops: bool,
     #[command(flatten)]
     output: Output,
 }
@@ -31,7 +34,7 @@ pub(crate) struct Arguments {
 const HEADER: [&str; 9] = ["start", "duration", "self", "gap", "span", "point", "service", "link", "status"];
 
 pub(super) async fn run(client: &Client, arguments: Arguments) -> Result<(), Failure> {
-    let Arguments { id, since, output: Output { format } } = arguments;
+    let Arguments { id, since, hops, output: Output { format } } = arguments;
     let now = u64::from(clock::seconds());
     let request = TraceRequest {
         id: id.clone(),
@@ -57,9 +60,45 @@ pub(super) async fn run(client: &Client, arguments: Arguments) -> Result<(), Fai
             let rows = trace.tracing.iter().map(|span| csv_line(cells(span, start, false).into_iter()));
             print(&(csv_line(HEADER.iter().map(ToString::to_string)) + &rows.collect::<String>()))
         }
-        Format::Table => print(&tree(trace, start, false)),
+        Format::Table if hops => print(&tree(trace, start, false)),
+        Format::Table => print(&requests(trace, start)),
         Format::Wide => print(&tree(trace, start, true)),
     }
+}
+
+/// One line per request, for which its observations are merged.
+fn requests(trace: &TraceTree<SpanRow>, start: u64) -> String {
+    // The level, outermost and innermost observation of each request, and the request of each observation.
+    let mut requests: Vec<(usize, &TraceSpan<SpanRow>, &TraceSpan<SpanRow>)> = Vec::new();
+    let mut places: Vec<usize> = Vec::new();
+    for span in &trace.tracing {
+        let parent = usize::try_from(span.parent_id).ok().and_then(|parent| places.get(parent).copied());
+        if let (Some(place), Some("tcp_seq")) = (parent, span.reason.as_deref()) {
+            requests[place].2 = span;
+            places.push(place);
+        } else {
+            places.push(requests.len());
+            requests.push((parent.map_or(0, |place| requests[place].0 + 1), span, span));
+        }
+    }
+    let row = |(level, outer, inner): &(usize, &TraceSpan<SpanRow>, &TraceSpan<SpanRow>)| {
+        let server = inner.row.other_columns.get("auto_service_1").and_then(|name| name.as_str());
+        // An application's span belongs to the service that reported it, even if that is the client.
+        let service = server.filter(|_| !inner.tap_side.ends_with("app")).unwrap_or(&inner.service_uname);
+        let is_inferred = matches!(outer.reason.as_deref(), Some("event_loop" | "trace_id"));
+        vec![
+            time(outer.start_time_us.saturating_sub(start)),
+            time(outer.duration),
+            time(inner.self_time),
+            format!("{}{service}{}", "  ".repeat(*level), if is_inferred { " (inferred)" } else { "" }),
+            status(&outer.row),
+            name(&inner.row),
+        ]
+    };
+    let rows: Vec<_> = requests.iter().map(row).collect();
+    let truncated = if trace.truncated { "There may be more requests. " } else { "" };
+    let table = table::aligned(&["start", "duration", "self", "service", "status", "request"], &rows);
+    format!("{table}\n{truncated}--hops shows all {} observations and their links.\n", trace.tracing.len())
 }
 
 /// `start` is when the first span started.
@@ -80,33 +119,35 @@ fn tree(trace: &TraceTree<SpanRow>, start: u64, wide: bool) -> String {
     )
 }
 
-fn cells(span: &TraceSpan<SpanRow>, start: u64, wide: bool) -> Vec<String> {
-    let SpanRow {
-        l7_protocol: protocol,
-        request_type: kind,
-        request_resource: resource,
-        response_code: code,
-        ..
-    } = &span.row;
+fn name(
+    SpanRow { l7_protocol: protocol, request_type: kind, request_resource: resource, .. }: &SpanRow,
+) -> String {
     // Some resources, such as SQL statements, already start with the request type.
     let kind = if resource.starts_with(kind) { "" } else { kind };
     // An application's internal spans have no protocol.
     let protocol = if protocol == "N/A" { "" } else { protocol };
     let name =
         [protocol, kind, resource].into_iter().filter(|part| !part.is_empty()).collect::<Vec<_>>().join(" ");
-    let name: String = name.chars().take(80).collect();
-    let status = ["normal", "", "timeout", "server error", "client error", "unknown"];
-    let status = status.get(span.row.response_status).copied().unwrap_or_default();
+    name.chars().take(80).collect()
+}
+
+fn status(SpanRow { response_status, response_code: code, .. }: &SpanRow) -> String {
+    let names = ["normal", "", "timeout", "server error", "client error", "unknown"];
+    let status = names.get(*response_status).copied().unwrap_or_default();
+    if *code == 0 { status.to_owned() } else { format!("{status} {code}") }
+}
+
+fn cells(span: &TraceSpan<SpanRow>, start: u64, wide: bool) -> Vec<String> {
     let mut cells = vec![
         time(span.start_time_us.saturating_sub(start)),
         time(span.duration),
         time(span.self_time),
         time(span.gap),
-        format!("{}{name}", "  ".repeat(span.level)),
+        format!("{}{}", "  ".repeat(span.level), name(&span.row)),
         point(span, wide),
         span.service_uname.clone(),
         span.reason.clone().unwrap_or_default(),
-        if *code == 0 { status.to_owned() } else { format!("{status} {code}") },
+        status(&span.row),
     ];
     if wide {
         cells.push(span.row_id.clone());
@@ -142,6 +183,38 @@ fn time(us: u64) -> String {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn observations_of_a_request_share_a_line() {
+        let span = |parent_id, reason: &str, service: &str, duration| TraceSpan {
+            parent_id,
+            duration,
+            reason: Some(reason.to_owned()),
+            row: SpanRow {
+                request_resource: "/a".into(),
+                other_columns: [("auto_service_1".to_owned(), service.into())].into(),
+                ..SpanRow::default()
+            },
+            ..TraceSpan::default()
+        };
+        let tracing = vec![
+            span(-1, "", "web", 900),
+            span(0, "tcp_seq", "web", 800),
+            span(1, "event_loop", "cart", 500),
+            span(2, "tcp_seq", "cart", 400),
+        ];
+        let expected = "\
+start  duration  self  service            status  request
+0us    900us     0us   web                normal  /a
+0us    500us     0us     cart (inferred)  normal  /a
+
+--hops shows all 4 observations and their links.
+";
+        assert_eq!(
+            requests(&TraceTree { services: vec![], tracing, rounds: 1, truncated: false }, 0),
+            expected
+        );
+    }
 
     #[test]
     fn tree_shows_durations_and_links() {

@@ -1,0 +1,51 @@
+//! `metaflow requests`: lists stored requests, with the IDs that `metaflow trace` takes.
+
+use std::time::Duration;
+
+use clap::Args;
+
+use super::{
+    Client, Failure,
+    arguments::View,
+    filter::{Filter, Scope},
+    query,
+};
+
+const COLUMNS: &str = "start_time, auto_service_0 AS client, auto_service_1 AS server, request_type AS method, \
+                       endpoint, response_status_str AS status, response_code AS code, \
+                       response_duration AS duration, _id AS id";
+/// The columns that all observations of a request share.
+const REQUEST: &str = "client_port, server_port, req_tcp_seq, request_id";
+/// Application spans would repeat observed requests, except server spans from hosts without an agent.
+const NOT_SPAN: &str = "(signal_source != 'otel' OR (observation_point = 's-app' AND host_id_1 = 0))";
+
+#[derive(Debug, Args)]
+pub(crate) struct Arguments {
+    /// Only matching requests, e.g. "server=cart code=5xx duration>1s". See docs/filters.md.
+    #[arg(long, default_value = "", hide_default_value = true, allow_hyphen_values = true)]
+    filter: String,
+    /// How far back to look.
+    #[arg(long, default_value = "15m", value_name = "DURATION", value_parser = humantime::parse_duration)]
+    since: Duration,
+    /// Number of requests to list.
+    #[arg(short = 'n', long, default_value_t = 20, value_name = "N")]
+    limit: usize,
+    /// List the slowest requests instead of the latest.
+    #[arg(long)]
+    slowest: bool,
+    #[command(flatten)]
+    view: View,
+}
+
+pub(super) async fn run(client: &Client, arguments: Arguments) -> Result<(), Failure> {
+    let Arguments { filter, since, limit, slowest, view } = arguments;
+    let mut terms = vec![format!("time >= now() - {}", since.as_secs().min(u32::MAX.into()))];
+    terms.extend(Filter::parse(&filter, Scope::Requests)?.sql());
+    let order = if slowest { "duration" } else { "start_time" };
+    let sql = format!(
+        "SELECT {COLUMNS} FROM l7_flow_log WHERE {} AND {NOT_SPAN} ORDER BY {order} DESC LIMIT 1 BY {REQUEST} \
+         LIMIT {limit}",
+        terms.join(" AND ")
+    );
+    query::run(client, query::Arguments { sql, db: None, timezone: None, view }).await
+}
