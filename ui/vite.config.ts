@@ -36,7 +36,10 @@ export default defineConfig({
   server: {
     // The node rejects cross-origin requests, so preserve the browser's Host header.
     proxy: Object.fromEntries(
-      ["/v1", "/api", "/metrics", "/health"].map((path) => [path, { target: node, changeOrigin: false }]),
+      ["/v1", "/api", "/prometheus", "/metrics", "/health"].map((path) => [
+        path,
+        { target: node, changeOrigin: false },
+      ]),
     ),
   },
   test: { include: ["src/**/*.test.ts"] },

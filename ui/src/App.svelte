@@ -5,6 +5,7 @@
   import TokenDialog from "./components/TokenDialog.svelte";
   import Help from "./components/Help.svelte";
   import PartialBanner from "./components/PartialBanner.svelte";
+  import StaleBanner from "./components/StaleBanner.svelte";
   import { PAGES, pageAt } from "./pages";
   import { followLink } from "./state/links";
   import { pressed } from "./state/keys";
@@ -67,6 +68,7 @@
 </header>
 
 <main id="content">
+  <StaleBanner />
   <PartialBanner />
   {#if page}
     {#await page.load() then { default: Content }}
@@ -191,7 +193,7 @@
       font-size: 13px;
     }
     nav a {
-      padding: 2px 4px 0;
+      padding: 2px 7px 0;
     }
     main {
       padding: 12px 12px 32px;

@@ -125,6 +125,10 @@ function dated(seconds: number, zone: Zone, options: Intl.DateTimeFormatOptions)
 export const clockTime = (seconds: number, zone: Zone) =>
   dated(seconds, zone, { hour: "2-digit", minute: "2-digit", second: "2-digit" });
 
+/** Formats Unix microseconds as "14:03:07.250". */
+export const preciseTime = (micros: number, zone: Zone) =>
+  `${clockTime(Math.floor(micros / 1e6), zone)}.${`${Math.floor(micros / 1e3) % 1000}`.padStart(3, "0")}`;
+
 /** Formats Unix seconds as "2026-12-24 14:03:07". */
 export const dateTime = (seconds: number, zone: Zone) =>
   dated(seconds, zone, { dateStyle: "short", timeStyle: "medium" });

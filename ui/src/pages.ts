@@ -5,6 +5,7 @@
 
 import type { Component } from "svelte";
 
+import type { Scope } from "./api/filter";
 import Services from "./pages/Services.svelte";
 
 export interface Page {
@@ -17,6 +18,8 @@ export interface Page {
   under?: string;
   /** The shared controls that the page uses. */
   uses: ("time" | "filter")[];
+  /** What the filter applies to; by default, request metrics. */
+  scope?: Scope;
   load: () => Promise<{ default: Component }>;
 }
 
@@ -42,6 +45,7 @@ export const PAGES: Page[] = [
     name: "Requests",
     key: "r",
     uses: ["time", "filter"],
+    scope: "requests",
     load: () => import("./pages/Requests.svelte"),
   },
   {
@@ -52,6 +56,31 @@ export const PAGES: Page[] = [
     load: () => import("./pages/Trace.svelte"),
   },
   {
+    path: "errors",
+    name: "Errors",
+    key: "e",
+    uses: ["time", "filter"],
+    scope: "requests",
+    load: () => import("./pages/Errors.svelte"),
+  },
+  {
+    path: "logs",
+    name: "Logs",
+    key: "l",
+    uses: ["time", "filter"],
+    scope: "logs",
+    load: () => import("./pages/Logs.svelte"),
+  },
+  // The node serves its own metrics at /metrics.
+  {
+    path: "explore",
+    name: "Metrics",
+    key: "x",
+    uses: ["time"],
+    load: () => import("./pages/Metrics.svelte"),
+  },
+  { path: "hosts", name: "Hosts", key: "h", uses: ["time"], load: () => import("./pages/Hosts.svelte") },
+  {
     path: "profiles",
     name: "Profiles",
     key: "p",
@@ -60,7 +89,7 @@ export const PAGES: Page[] = [
   },
   {
     path: "console",
-    name: "Console",
+    name: "SQL",
     key: "q",
     uses: [],
     load: () => import("./pages/Console.svelte"),

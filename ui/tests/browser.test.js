@@ -1,5 +1,5 @@
 /**
- * End-to-end tests in a real browser, against a real node with the demo's traffic. One test starts its own
+ * End-to-end tests in a real browser, against a real node with the demo shop. One test starts its own
  * node (METAFLOW_PROGRAM) in order to kill it.
  *
  *     METAFLOW_URL=http://127.0.0.1:20416 node --test tests/browser.test.js
@@ -24,8 +24,13 @@ const PAGES = [
   "map",
   "service/nginx",
   "requests",
+  "errors",
+  "logs",
+  "logs?view=patterns",
+  "explore?query=process_memory_usage_bytes",
+  "hosts",
   "profiles",
-  "profiles/nginx",
+  "profiles/checkout",
   "console",
   "cluster",
   "cluster/agents",
@@ -56,11 +61,26 @@ afterEach(async () => {
   assert.deepEqual(browserErrors, []);
 });
 
-/** Returns the path of an arbitrary trace. */
-async function trace(service = "nginx") {
-  const sql = `SELECT _id FROM l7_flow_log WHERE time > now() - 900 AND auto_service_1 = '${service}' LIMIT 1`;
-  const answer = await fetch(`${url}/v1/query/`, { method: "POST", body: new URLSearchParams({ sql }) });
-  return `trace/${(await answer.json()).result.values[0][0]}`;
+/** Waits until a query returns a row, and returns its first value. */
+async function firstValue(sql) {
+  let value;
+  await waitFor(async () => {
+    const answer = await fetch(`${url}/v1/query/`, { method: "POST", body: new URLSearchParams({ sql }) });
+    return (value = (await answer.json()).result.values[0]?.[0]);
+  }, 120);
+  return value;
+}
+
+/** Returns the path of the trace of an order that is old enough for its logs and profile to be stored. */
+async function trace() {
+  return `trace/${await firstValue(`SELECT _id FROM l7_flow_log WHERE time > now() - 900 AND time < now() - 15
+    AND auto_service_1 = 'checkout' AND observation_point = 's-p' AND response_code = 201
+    ORDER BY start_time DESC LIMIT 1`)}`;
+}
+
+async function allPages() {
+  const host = await firstValue("SELECT host FROM samples WHERE metric = 'system_uptime_seconds' LIMIT 1");
+  return [...PAGES, `hosts/${encodeURIComponent(host)}?process=nginx`, await trace()];
 }
 
 async function freePorts(count) {
@@ -102,9 +122,9 @@ test("navigates from the service list to a service and back, keeping the filter"
 
 test("opens a process's profile and zooms into the flame graph", async () => {
   await page.goto(`${url}/profiles`);
-  await link("nginx").click();
-  await heading("nginx").waitFor();
-  const flame = page.getByRole("application", { name: /Flame graph of nginx/ });
+  await link("checkout").click();
+  await heading("checkout").waitFor();
+  const flame = page.getByRole("application", { name: /Flame graph of checkout/ });
   await flame.focus();
   for (const key of ["ArrowDown", "ArrowDown", "Enter"]) await page.keyboard.press(key);
   await page.waitForURL(/at=/);
@@ -207,11 +227,145 @@ test("navigates from a request to its trace and span details, and back", async (
   await heading("Requests").waitFor();
 });
 
-test("navigates from a span to its service's profile", async () => {
-  await page.goto(`${url}/${await trace("nginx")}`);
-  const details = page.getByRole("complementary", { name: "Details" });
-  await details.getByRole("link", { name: "Profile" }).click();
-  await page.getByRole("application", { name: /Flame graph of nginx/ }).waitFor();
+test("one click leads from a span to its logs, metrics and profile, and one leads back", async () => {
+  await page.goto(`${url}/${await trace()}`, { waitUntil: "networkidle" });
+  const links = page.getByRole("navigation", { name: "At the time of this span" });
+  for (const [name, evidence] of [
+    ["Logs", page.getByRole("button", { name: /ordered product/ })],
+    ["Metrics", page.getByRole("group", { name: "Process checkout" }).getByRole("img", { name: /^Memory/ })],
+    ["Profile", page.getByRole("application", { name: /Flame graph of checkout/ })],
+  ]) {
+    await links.getByRole("link", { name }).click();
+    await evidence.first().waitFor();
+    assert.match(page.url(), /from=.*&to=/);
+    await page.getByRole("link", { name: "Back to the span" }).click();
+    await page.getByRole("heading", { level: 2, name: "checkout" }).waitFor();
+  }
+  await page
+    .getByRole("list", { name: "Critical path time by service" })
+    .getByText("network and client")
+    .waitFor();
+});
+
+test("a service's instances are told apart", async () => {
+  await page.goto(`${url}/service/catalog`);
+  const instances = page.getByRole("table", { name: "Instances" }).getByRole("rowheader").getByRole("link");
+  await instances.nth(1).waitFor();
+  const [, port] = (await instances.first().innerText()).split(":");
+  await page.getByRole("img", { name: /^Latency.*p99/ }).waitFor();
+  await page.getByRole("list", { name: "Log records" }).waitFor();
+  await page
+    .getByRole("table", { name: "Instances" })
+    .getByRole("link", { name: `:${port}` })
+    .click();
+  await page.getByRole("link", { name: `Remove port=${port} from the filter` }).waitFor();
+  await page.getByRole("table", { name: "Requests" }).waitFor();
+});
+
+test("the filter completes tags and values, takes a clicked value, and carries over", async () => {
+  await page.goto(`${url}/requests?filter=code%3D4xx`);
+  await page.getByRole("searchbox").click();
+  await page.keyboard.type(" serve");
+  await page.getByRole("option", { name: "server called service" }).click();
+  await page.getByRole("option", { name: "catalog" }).waitFor();
+  await page.keyboard.type("cata");
+  await page.getByRole("option", { name: "nginx" }).waitFor({ state: "detached" });
+  await page.getByRole("option", { name: "catalog" }).waitFor();
+  for (const key of ["ArrowDown", "Enter"]) await page.keyboard.press(key);
+  await page
+    .getByRole("table", { name: "Requests" })
+    .getByRole("link", { name: "404", exact: true })
+    .first()
+    .click();
+  assert.equal(new URL(page.url()).searchParams.get("filter"), "code=4xx server=catalog code=404");
+  await link("Services").click();
+  await page.getByRole("row", { name: /catalog.*100 %/ }).waitFor();
+  await link("Logs").click();
+  await page.getByText("Ignoring code=4xx: does not apply to logs.").waitFor();
+});
+
+test("logs are searched, grouped into patterns and followed", async () => {
+  await page.goto(`${url}/logs?filter=ordered`);
+  await page.getByRole("img", { name: /^Log volume.*others: total [1-9]/ }).waitFor();
+  await link("Patterns").click();
+  await link("customer * ordered product * for *").click();
+  await page.getByRole("link", { name: "Clear the pattern" }).waitFor();
+  await link("Live tail").click();
+  const lines = page.getByRole("list", { name: "Log records" });
+  await lines.getByRole("button").first().click();
+  await page.getByRole("button", { name: /\d+ new/ }).waitFor();
+  await lines.getByRole("link", { name: "Trace", exact: true }).last().click();
+  await page.getByRole("treegrid").waitFor();
+});
+
+test("exceptions are grouped, with their stack trace", async () => {
+  const frames = [{ filename: "prices.js", function: "convert", lineno: 7, in_app: true }];
+  const type = `Currency${Date.now()}Error`;
+  for (const value of ["no rate for CHF", "no rate for NOK"]) {
+    const exception = { values: [{ type, value, stacktrace: { frames } }] };
+    const event = { timestamp: Date.now() / 1000, release: "web@1", exception };
+    const body = [{}, { type: "event" }, event].map((line) => JSON.stringify(line)).join("\n");
+    assert.ok((await fetch(`${url}/api/1/envelope/`, { method: "POST", body })).ok);
+  }
+  await firstValue(`SELECT Count(row) AS n FROM logs WHERE body LIKE '${type}%' HAVING n = 2`);
+  await page.goto(`${url}/errors`);
+  await page
+    .getByRole("table", { name: "Failed requests" })
+    .getByRole("link", { name: "404" })
+    .first()
+    .waitFor();
+  const group = page.getByRole("row", { name: type });
+  await group.getByRole("cell", { name: "2", exact: true }).waitFor();
+  await group.getByRole("link", { name: type }).click();
+  await page
+    .getByRole("region", { name: type })
+    .getByText(/convert/)
+    .waitFor();
+});
+
+test("metrics are browsed, and PromQL is completed and run", async () => {
+  await page.goto(`${url}/explore?find=views`);
+  await link("catalog_product_views_total").click();
+  await page.getByRole("table", { name: "Series" }).getByTitle("Filter by this value").first().click();
+  await page.waitForURL(/category/);
+  await page.getByRole("textbox", { name: "PromQL" }).fill("");
+  await page.keyboard.type("system_cpu_logi");
+  await page.getByRole("option", { name: /system_cpu_logical_count/ }).click();
+  await page.getByRole("button", { name: "Run" }).click();
+  await page.getByRole("heading", { name: "1 series" }).waitFor();
+  await page.goto(`${url}/explore?query=sum(`);
+  await page.getByRole("alert").waitFor();
+  browserErrors = browserErrors.filter((text) => !text.includes("400"));
+});
+
+test("a host leads to its processes", async () => {
+  await page.goto(`${url}/hosts`);
+  await page.getByRole("table", { name: "Hosts" }).getByRole("rowheader").getByRole("link").click();
+  await page.getByRole("img", { name: /^Memory.*used/ }).waitFor();
+  await page
+    .getByRole("table", { name: "Processes" })
+    .getByRole("rowheader")
+    .getByRole("link")
+    .first()
+    .click();
+  await page.getByRole("heading", { name: /^Process / }).waitFor();
+});
+
+test("a silent agent is reported on pages with recent data", async () => {
+  const agents = [{ host: "db-1", machine_id: "1", status: "silent", silent_seconds: 480 }];
+  await page.route("**/agents?status=silent", (route) => route.fulfill({ json: { agents } }));
+  await page.goto(`${url}/map`);
+  await page.getByText("No data from db-1 for 8 min.").waitFor();
+  await page.getByRole("button", { name: "Stale" }).waitFor();
+});
+
+test("copying works without the clipboard API, as on plain HTTP", async () => {
+  await context.grantPermissions(["clipboard-read"]);
+  await page.goto(`${url}/console?sql=SHOW+TABLES`);
+  await page.evaluate(() => (navigator.clipboard.writeText = undefined));
+  await page.getByRole("button", { name: "Copy link" }).click();
+  await page.getByRole("button", { name: "Copied" }).waitFor();
+  assert.equal(await page.evaluate(() => navigator.clipboard.readText()), page.url());
 });
 
 test("Back restores the scroll position in a long list", async () => {
@@ -244,14 +398,14 @@ test("a permalink works in another time zone and with a skewed clock", async () 
   });
   const theirs = await other.newPage();
   // A three-hour range reads the minute table and refreshes once a minute, so wait until that table has data.
-  const sql = "SELECT Sum(request) FROM `application_map.1m` WHERE auto_service_0 = 'curl'";
+  const sql = "SELECT Sum(request) FROM `application_map.1m` WHERE auto_service_0 = 'shopper'";
   await waitFor(async () => {
     const answer = await fetch(`${url}/v1/query/`, { method: "POST", body: new URLSearchParams({ sql }) });
     return (await answer.json()).result.values[0][0] > 0;
   }, 120);
   for (const address of [copied, `${url}/service/nginx?last=3h`]) {
     await theirs.goto(address);
-    await theirs.getByRole("table", { name: "Callers" }).getByRole("link", { name: "curl" }).waitFor();
+    await theirs.getByRole("table", { name: "Callers" }).getByRole("link", { name: "shopper" }).waitFor();
     await theirs.getByRole("img", { name: /Requests per second.*latest [1-9]/ }).waitFor();
   }
   await other.close();
@@ -435,7 +589,7 @@ test("reports a node outage and recovers afterward", async () => {
 
 test("no page is wider than a phone", async () => {
   await page.setViewportSize({ width: 390, height: 844 });
-  for (const path of [...PAGES, await trace()]) {
+  for (const path of await allPages()) {
     await page.goto(`${url}/${path}`, { waitUntil: "networkidle" });
     const width = await page.evaluate(() => document.documentElement.scrollWidth);
     assert.ok(width <= 390, `${path} is ${width} pixels wide`);
@@ -445,7 +599,7 @@ test("no page is wider than a phone", async () => {
 for (const colorScheme of ["light", "dark"]) {
   test(`all pages pass accessibility checks in the ${colorScheme} theme`, async () => {
     await page.emulateMedia({ colorScheme, reducedMotion: "reduce" });
-    for (const path of [...PAGES, await trace()]) {
+    for (const path of await allPages()) {
       await page.goto(`${url}/${path}`, { waitUntil: "networkidle" });
       const rules = new AxeBuilder({ page });
       // The dark theme differs only in its colors.

@@ -99,12 +99,13 @@ const ADVICE: Record<number, string> = {
   403: "Ask the cluster administrator for access.",
   422: "Shorten the time range or narrow the filter.",
   503: "Retrying automatically.",
-  504: "Shorten the time range or narrow the filter.",
+  504: "The store may be overloaded; see Cluster. If the time range is long, shorten it.",
 };
 
 function errorMessage(text: string): string {
   try {
-    return (JSON.parse(text) as { DESCRIPTION?: string }).DESCRIPTION ?? "";
+    const { DESCRIPTION, error } = JSON.parse(text) as { DESCRIPTION?: string; error?: string };
+    return DESCRIPTION ?? error ?? "";
   } catch {
     return text.length < 300 ? text.trim() : "";
   }

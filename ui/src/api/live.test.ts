@@ -1,37 +1,11 @@
 import { expect, test } from "vitest";
 
+import cases from "./filter.cases.json";
 import { liveFilter, liveRequest, liveStatement, type Call } from "./live";
 
-const call: Call = {
-  time: 7_000_300,
-  from: "nginx",
-  to: "shop.py",
-  client: "[::1]:4000",
-  server: "127.0.0.1:80",
-  protocol: "HTTP",
-  request_type: "GET",
-  request_domain: "shop",
-  endpoint: "/cart",
-  resource: "/cart?a=1",
-  status: "server error",
-  code: 500,
-  exception: "",
-  duration_us: 300,
-  trace_id: "",
-  req_tcp_seq: 9,
-  request_id: 0,
-};
+const call: Call = cases.request;
 
-test.each([
-  ["", true],
-  ["SHOP", true],
-  ["nginx endpoint=/cart code>=500", true],
-  ["client=shop.py", false],
-  ["-nginx", false],
-  ["server!~shop", false],
-  ["ip=::1 port=80", true],
-  ["duration<100", false],
-])("a live request passes the filter %o: %s", (filter, expected) =>
+test.each(cases.live as [string, boolean][])("a live request passes the filter %o: %s", (filter, expected) =>
   expect(liveFilter(filter).fits(call)).toBe(expected),
 );
 

@@ -1,6 +1,6 @@
 /** Parsing and client-side filtering of the live request stream. */
 
-import { column, parseFilter, type Term } from "./filter";
+import { compile, holds, type Condition } from "./filter";
 import type { Request } from "./requests";
 
 /** A request line from /v1/observe. */
@@ -60,28 +60,14 @@ const VALUES: Record<string, (call: Call) => (string | number)[]> = {
 
 /** Compiles a filter to a predicate, and lists the terms that cannot be applied to live requests. */
 export function liveFilter(text: string): { fits: (call: Call) => boolean; ignored: string[] } {
-  const terms = parseFilter(text);
-  const known = terms.filter((term) => column(term) in VALUES);
+  const { conditions } = compile(text, "requests");
+  const known = conditions.filter(({ any }) => any.every(({ column }) => Object.hasOwn(VALUES, column)));
+  const fits = ({ any, isNegated }: Condition, call: Call) =>
+    any.some((one) => VALUES[one.column]!(call).some((found) => holds(one, `${found}`))) !== isNegated;
   return {
-    fits: (call) => known.every((term) => fits(term, VALUES[column(term)]!(call))),
-    ignored: terms.filter((term) => !known.includes(term)).map((term) => term.text),
+    fits: (call) => known.every((condition) => fits(condition, call)),
+    ignored: conditions.filter((condition) => !known.includes(condition)).map(({ text }) => text),
   };
-}
-
-function fits({ operator, value, isNegated }: Term, found: (string | number)[]): boolean {
-  const contains = found.some((one) => `${one}`.toLowerCase().includes(value.toLowerCase()));
-  const equals = found.some((one) => `${one}` === value);
-  const results: Record<string, boolean> = {
-    "~": contains,
-    "!~": !contains,
-    "=": equals,
-    "!=": !equals,
-    "<": found.some((one) => Number(one) < Number(value)),
-    ">": found.some((one) => Number(one) > Number(value)),
-    "<=": found.some((one) => Number(one) <= Number(value)),
-    ">=": found.some((one) => Number(one) >= Number(value)),
-  };
-  return Boolean(results[operator]) !== isNegated;
 }
 
 /** Key shared by all observations of a request; undefined if they cannot be correlated. */

@@ -70,3 +70,17 @@ test("a box takes the worst state of its significant callers", () => {
   expect(state(50)).toBe("failing");
   expect(state(1)).toBe("fine");
 });
+
+test("a box's kind follows from its protocol", () => {
+  const rows = [
+    call("cron", "web", { protocols: "HTTP" }),
+    call("web", "db", { protocols: "MySQL" }),
+    call("web", "10.0.0.1", { protocols: "DNS" }),
+  ];
+  expect(draw(rows).boxes.map(({ role }) => role)).toEqual([
+    "client",
+    "HTTP service",
+    "MySQL database",
+    "external DNS",
+  ]);
+});

@@ -3,7 +3,7 @@
 import type { Time } from "../state/url";
 import type { QueryResult, Row } from "./client";
 import { known, number, stateOf, text, type State } from "./services";
-import { REQUESTS, where } from "./statement";
+import { REQUESTS, source, where } from "./statement";
 
 /** Available groupings, finest first. Groupings without data are not offered. */
 export const GROUPS: Group[] = [
@@ -37,8 +37,19 @@ export const BOXES_MAX = 150;
 const UNGROUPED_MAX = 100;
 const CALLS_MAX = 3_000;
 
+export type Kind = "service" | "client" | "database" | "cache" | "queue" | "external";
+
+const PROTOCOLS: [Kind, string[]][] = [
+  ["database", ["MySQL", "PostgreSQL", "SQLServer", "MongoDB", "CQL", "ZooKeeper"]],
+  ["cache", ["Redis", "Memcached"]],
+  ["queue", ["Kafka", "MQTT", "AMQP", "OpenWire", "NATS", "Pulsar", "ZMTP", "RocketMQ"]],
+];
+
 export interface Box {
   name: string;
+  kind: Kind;
+  /** The kind in words, such as "Redis cache". */
+  role: string;
   /** Inbound requests per second, or outbound if there are none. */
   rate: number;
   errors: number;
@@ -51,7 +62,8 @@ export interface Call {
   rate: number;
   errors: number;
   state: State;
-  /** Mean latency in microseconds. */
+  protocol: string;
+  /** 95th percentile of the latency as the client measured it, in microseconds. */
   delay: number | null;
 }
 
@@ -65,7 +77,7 @@ export interface Graph {
 
 export const countStatement = (time: Time, filter: string) =>
   `SELECT ${GROUPS.map(({ key, tag }) => `Uniq(${tag}) AS ${key}`).join(", ")}
-FROM application ${where(time, filter)}`;
+FROM ${source("application", filter)} ${where(time, filter)}`;
 
 /** The finest grouping that yields several boxes and still fits on a screen. */
 export function defaultGroup(counts: Row | undefined): Group {
@@ -84,8 +96,9 @@ export const attributes = (rows: Row[]) =>
 
 export const callsStatement = ({ tag }: Group, time: Time, filter: string) =>
   `SELECT \`${tag}_0\` AS client, \`${tag}_1\` AS server, ${REQUESTS},
-  Sum(error) AS errors, Sum(server_error) AS server_errors, Sum(timeout) AS timeouts, Avg(rrt) AS delay
-FROM application_map ${where(time, filter)}
+  Sum(error) AS errors, Sum(server_error) AS server_errors, Sum(timeout) AS timeouts,
+  Percentile(rrt, 0.95) AS delay, TopK(l7_protocol_str, 1) AS protocols
+FROM ${source("application_map", filter)} ${where(time, filter)}
 GROUP BY client, server ORDER BY requests DESC LIMIT ${CALLS_MAX}`;
 
 /**
@@ -113,6 +126,7 @@ function call(row: Row): Call {
     rate: number(row, "rate"),
     errors,
     state: stateOf(errors, serverErrors),
+    protocol: text(row, "protocols"),
     delay: known(row, "delay"),
   };
 }
@@ -126,5 +140,14 @@ function box(name: string, calls: Call[]): Box {
   const errors = served.reduce((sum, call) => sum + call.errors * call.rate, 0) / (rate || 1);
   // Use the worst state among significant callers, so that one minor caller does not color the service.
   const worst = served.filter((call) => call.rate >= rate / 20).map(({ state }) => RANKS.indexOf(state));
-  return { name, rate, errors, state: RANKS[Math.max(0, ...worst)]! };
+  return { name, ...kindOf(name, served[0]?.protocol), rate, errors, state: RANKS[Math.max(0, ...worst)]! };
+}
+
+/** Classifies a box by the protocol of its busiest caller, if it has one. */
+function kindOf(name: string, protocol: string | undefined): Pick<Box, "kind" | "role"> {
+  if (protocol === undefined) return { kind: "client", role: "client" };
+  const isAddress = /^(internet|[\d.]+|[\da-f]*:[\da-f:.]*)$/i.test(name);
+  const kind =
+    PROTOCOLS.find(([, names]) => names.includes(protocol))?.[0] ?? (isAddress ? "external" : "service");
+  return { kind, role: kind === "external" ? `external ${protocol}` : `${protocol} ${kind}`.trim() };
 }

@@ -2,8 +2,9 @@
 
 import type { Time } from "../state/url";
 import type { Row } from "./client";
+import { ERROR_STATUSES, quoted } from "./filter";
 import { number, text } from "./services";
-import { bucketSeconds, where } from "./statement";
+import { bucketSeconds, whereIn } from "./statement";
 
 /** A heat map selection. Every bound is optional. */
 export interface Box {
@@ -23,7 +24,7 @@ const VALUES_MAX = 200;
 
 /** Columns shared by all observations of a request. */
 const REQUEST = "client_port, req_tcp_seq, request_id";
-const ERRORS = "response_status_str IN ('client error', 'server error', 'timeout')";
+export const ERRORS = `response_status_str IN (${ERROR_STATUSES.map(quoted).join(", ")})`;
 
 /** Heat map bucket bounds in microseconds: four per decade, from 10 µs to three minutes. */
 export const EDGES = Array.from({ length: 30 }, (_, at) => Math.round(10 ** (1 + at / 4)));
@@ -63,7 +64,7 @@ export function heatStatement(time: Time, filter: string): string {
   return `SELECT time(time, ${bucketSeconds(time, TIME_BUCKETS)}, 1, 0) AS t,
 ${rows.join(",\n")},
   uniqIf(${REQUEST}, ${ERRORS}) AS errors
-FROM l7_flow_log ${where(time, filter)} GROUP BY t ORDER BY t`;
+FROM l7_flow_log ${whereIn("requests", time, filter)} GROUP BY t ORDER BY t`;
 }
 
 export interface Heat {
@@ -126,7 +127,7 @@ export function listStatement(time: Time, filter: string, box: Box | undefined, 
   response_status_str AS status, response_code AS code, response_duration AS duration,
   response_length AS size, response_exception AS exception, response_result AS result,
   client_port, req_tcp_seq, request_id, observation_point
-FROM l7_flow_log ${where(time, filter, NOT_SPAN, ...(box ? boxConditions(box) : []))}
+FROM l7_flow_log ${whereIn("requests", time, filter, NOT_SPAN, ...(box ? boxConditions(box) : []))}
 ORDER BY ${column} ${order.startsWith("-") || !order ? "DESC" : "ASC"} LIMIT ${ROWS_MAX}`;
 }
 
@@ -201,7 +202,8 @@ export function requests(rows: Row[]): Request[] {
 /** Display title of a request. SQL statements already start with their verb. */
 export function requestTitle({ type, resource }: Pick<Request, "type" | "resource">): string {
   const hasPrefix = `${resource} `.toUpperCase().startsWith(`${type} `.toUpperCase());
-  return hasPrefix ? resource : `${type} ${resource}`.trim();
+  // These types only say how a statement was sent.
+  return hasPrefix || (/^(QUERY|EXECUTE)$/.test(type) && resource) ? resource : `${type} ${resource}`.trim();
 }
 
 /** Dimensions for comparing a selection with the baseline: filter tag, label and SQL column. */
@@ -212,6 +214,9 @@ const DIMENSIONS = [
   { tag: "status", name: "Status", column: "response_status_str" },
   { tag: "code", name: "Code", column: "response_code" },
   { tag: "host_1", name: "Host", column: "host_1" },
+  { tag: "pod_1", name: "Pod", column: "pod_1" },
+  { tag: "ip_1", name: "Address", column: "ip_1" },
+  { tag: "port", name: "Port", column: "server_port" },
   { tag: "protocol", name: "Protocol", column: "l7_protocol_str" },
 ] as const;
 
@@ -224,7 +229,7 @@ export const dimensions = ({ onlyErrors }: Box) =>
 export const dimensionStatement = ({ column }: Dimension, time: Time, filter: string, box: Box) =>
   `SELECT ${column} AS value, uniqIf(${REQUEST}, ${boxConditions(box).join(" AND ")}) AS selected,
   uniq(${REQUEST}) AS every
-FROM l7_flow_log ${where(time, filter)}
+FROM l7_flow_log ${whereIn("requests", time, filter)}
 GROUP BY value ORDER BY selected DESC LIMIT ${VALUES_MAX}`;
 
 export interface Difference {

@@ -2,7 +2,16 @@
 
 import type { Time } from "../state/url";
 import type { QueryResult, Row } from "./client";
-import { bucketSeconds, REQUESTS, seconds, where, withRates, withRatesByTime } from "./statement";
+import {
+  bucketSeconds,
+  pendingIn,
+  REQUESTS,
+  seconds,
+  source,
+  where,
+  withRates,
+  withRatesByTime,
+} from "./statement";
 
 export type State = "failing" | "errors" | "fine";
 
@@ -51,18 +60,18 @@ export function statements(time: Time, filter: string): [string, string, string,
   return [
     `SELECT auto_service, Enum(auto_service_type) AS kind, TopK(l7_protocol_str, 3) AS protocols,
   Uniq(auto_instance) AS instances, ${REQUESTS}, Sum(error) AS errors,
-  Sum(server_error) AS server_errors, Sum(timeout) AS timeouts, Sum(pending) AS waiting
-FROM application ${where(time, filter)}
+  Sum(server_error) AS server_errors, Sum(timeout) AS timeouts, ${pendingIn(filter)} AS waiting
+FROM ${source("application", filter)} ${where(time, filter)}
 GROUP BY auto_service, kind HAVING requests > 0 OR waiting > 0 ORDER BY requests DESC LIMIT ${SERVICES_MAX}`,
     `SELECT auto_service_1, ${PERCENTILES}
-FROM ${latencyTable(time)} ${where(time, filter)}
+FROM ${source(latencyTable(time), filter)} ${where(time, filter)}
 GROUP BY auto_service_1 LIMIT ${SERVICES_MAX}`,
     `SELECT time(time, ${bucketSeconds(time, BUCKETS)}, 1, 0) AS t, auto_service, Sum(request) AS requests
-FROM application ${where(time, filter)}
+FROM ${source("application", filter)} ${where(time, filter)}
 GROUP BY t, auto_service ORDER BY t SLIMIT ${SPARKLINES_MAX}`,
     // A separate query, because one with client tags reports the clients' latencies.
     `SELECT auto_service_1, TopK(auto_service_0, 3) AS callers, Uniq(auto_service_0) AS callers_count
-FROM application_map ${where(time, filter)}
+FROM ${source("application_map", filter)} ${where(time, filter)}
 GROUP BY auto_service_1 LIMIT ${SERVICES_MAX}`,
   ];
 }

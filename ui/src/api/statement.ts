@@ -2,16 +2,43 @@
 
 import type { Time } from "../state/url";
 import type { QueryResult } from "./client";
-import { conditions } from "./filter";
+import { compile, conditions, type Scope } from "./filter";
 
 /** Builds a `WHERE` clause from the time range, the user's filter and extra conditions. */
-export function where(time: Time, filter = "", ...more: string[]): string {
+export const where = (time: Time, filter = "", ...more: string[]) =>
+  whereIn("services", time, filter, ...more);
+
+/** Like `where`, for lists of requests or log records, in which free text searches more. */
+export function whereIn(scope: Scope, time: Time, filter: string, ...more: string[]): string {
   const range =
     "last" in time
       ? [`time > now() - ${time.last}`]
       : [`time >= ${Math.floor(time.from)}`, `time <= ${Math.ceil(time.to)}`];
-  return `WHERE ${[...range, ...conditions(filter), ...more].join(" AND ")}`;
+  return `WHERE ${[...range, ...conditions(filter, scope), ...more].join(" AND ")}`;
 }
+
+/** Columns that the metrics tables lack. */
+const PER_REQUEST =
+  /^`?(response_|request_(?!domain)|attribute|trace_id|span_id|x_request_id|client_port|user_agent|version)/;
+
+const columns = (filter: string) =>
+  compile(filter, "services").conditions.flatMap(({ any }) => any.map(({ column }) => column));
+
+const needsRequestLog = (filter: string) => columns(filter).some((column) => PER_REQUEST.test(column));
+
+/** The given table of request metrics, or a more detailed one if the filter needs it. */
+export function source(table: string, filter: string): string {
+  if (needsRequestLog(filter)) return "l7_flow_log";
+  const hasClient = columns(filter).some((column) => /_0`?$/.test(column));
+  return hasClient ? table.replace(/\bapplication\b/, "application_map") : table;
+}
+
+/** Peak number of pending requests in a `source`. The request log has only requests that ended. */
+export const pendingIn = (filter: string) => (needsRequestLog(filter) ? "0 * Sum(request)" : "Max(pending)");
+
+/** Requests that failed for any reason. Every page that shows "Errors" means these. */
+export const ERRORS =
+  "Sum(error) + Sum(timeout) AS failed, Sum(server_error) + Sum(timeout) AS server_failed";
 
 const WIDTHS = [1, 2, 5, 10, 15, 30, 60, 120, 300, 600, 900, 1_800, 3_600, 7_200, 21_600, 43_200, 86_400];
 

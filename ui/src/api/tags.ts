@@ -4,7 +4,7 @@ import type { Time } from "../state/url";
 import type { Row } from "./client";
 import { quoted, term } from "./filter";
 import { text } from "./services";
-import { where } from "./statement";
+import { source, where } from "./statement";
 
 const TAGS = [
   { tag: "pod_cluster", name: "Cluster" },
@@ -40,7 +40,7 @@ export interface Tag {
 export function tagsStatement(name: string, end: "_0" | "_1", time: Time, filter: string): string {
   const columns = [...TAGS, ...LABELS].map(({ tag }) => `\`${tag}${end}\` AS \`${tag}\``);
   return `SELECT ${columns.join(", ")}, Sum(request) AS requests
-FROM application_map ${where(time, filter, `auto_service${end} = ${quoted(name)}`)}
+FROM ${source("application_map", filter)} ${where(time, filter, `auto_service${end} = ${quoted(name)}`)}
 GROUP BY ALL ORDER BY requests DESC LIMIT ${ROWS_MAX}`;
 }
 

@@ -68,11 +68,23 @@ test("the critical path covers each moment once and excludes spans that were not
   const all = spans(SHOP, false);
   const segments = criticalPath(all[0]!);
   expect(segments.reduce((sum, { from, to }) => sum + to - from, 0)).toBe(100);
-  expect(operations(all, segments).map(({ service, count, spent }) => [service, count, spent])).toEqual([
-    ["pay", 1, 50],
-    ["shop", 1, 30],
-    ["stock", 2, 20],
+  expect(
+    operations(all, segments).map(({ service, count, spent, transit }) => [service, count, spent, transit]),
+  ).toEqual([
+    ["pay", 1, 50, 0],
+    ["shop", 1, 26, 4],
+    ["stock", 2, 16, 4],
   ]);
+});
+
+test("a slow client is not charged to the server, but the server's socket queue is", () => {
+  const seen = hops(
+    [-1, "", "c-p", "db", 0, 1_000],
+    [0, "tcp_seq", "local", "db", 5, 61],
+    [1, "tcp_seq", "s-p", "db", 45, 60],
+  );
+  const all = spans(seen, false);
+  expect(operations(all, criticalPath(all[0]!))).toMatchObject([{ spent: 55, transit: 945 }]);
 });
 
 test("clock skew does not lengthen the critical path", () => {

@@ -170,6 +170,19 @@ export function serverObservation({ hops }: Span): Observation | undefined {
   return hops.find(({ row }) => text(row, "tap_side") === "s-p");
 }
 
+/**
+ * When the request was at its server: from its arrival, which includes time in the socket's queue, until the
+ * response left. The rest of the span was spent in the network or the client. If only the client observed the
+ * request, that cannot be told apart, and the whole span counts.
+ */
+export function serverTime(span: Span): { from: number; to: number } {
+  const hops = span.hops.filter(({ row }) => ["local", "s", "s-p"].includes(text(row, "tap_side")));
+  const [outer, inner] = [hops[0], hops.at(-1)];
+  return { from: Math.min(outer?.start ?? span.start, inner?.start ?? Infinity), to: inner?.end ?? span.end };
+}
+
+export const isFailed = ({ status }: Span) => status === "server error" || status === "timeout";
+
 /** Attributes merged from all observations, named by OpenTelemetry conventions. */
 export function attributes({ hops }: Span): [key: string, value: string][] {
   const all = hops.map(({ row }) => JSON.parse(text(row, "attribute") || "{}") as Record<string, string>);
@@ -199,6 +212,7 @@ export const REASONS: Record<string, { why: string; isHeuristic?: boolean }> = {
 /** Additional tags, fetched when a span is selected. */
 export const EXTRAS = [
   ["host", "Host"],
+  ["process", "Process"],
   ["unit", "Unit"],
   ["container", "Container"],
   ["pod", "Pod"],
@@ -206,11 +220,22 @@ export const EXTRAS = [
   ["region", "Region"],
 ] as const;
 
-export function extrasStatement({ row }: Observation): string {
+export function extrasStatement(observation: Observation): string {
   const ends = EXTRAS.flatMap(([tag]) => [`${tag}_0`, `${tag}_1`]);
+  return rowStatement(observation, [
+    ...ends,
+    "version",
+    "user_agent",
+    "request_length",
+    "response_length",
+    "response_result",
+  ]);
+}
+
+/** Query for columns of an observation that the trace does not include. */
+export function rowStatement({ row }: Observation, columns: string[]): string {
   const seconds = Math.floor(number(row, "start_time") / 1e6);
-  return `SELECT ${ends.join(", ")},
-  version, user_agent, request_length, response_length, response_result
+  return `SELECT ${columns.join(", ")}
 FROM l7_flow_log WHERE time >= ${seconds} AND time <= ${Math.ceil(number(row, "end_time") / 1e6)}
   AND _id = '${text(row, "_id")}' LIMIT 1`;
 }

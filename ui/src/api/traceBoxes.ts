@@ -1,7 +1,8 @@
 /** Geometry for the trace flame graph and waterfall. */
 
 import type { Box, Rows } from "../charts/flame";
-import type { Span } from "./trace";
+import { requestTitle } from "./requests";
+import { isFailed, type Span } from "./trace";
 
 export interface SpanBox extends Box {
   span: Span;
@@ -15,8 +16,8 @@ export function boxes(spans: Span[], colors: Map<string, string>): Rows<SpanBox>
     let at = span.parent ? (rowOf.get(span.parent) ?? -1) + 1 : 0;
     while ((rows[at]?.at(-1)?.to ?? 0) > span.start) at += 1;
     rowOf.set(span, at);
-    const name = [span.service, span.type, span.resource].filter(Boolean).join(" ");
-    const color = colors.get(span.service) ?? "--raised";
+    const name = `${span.service} ${requestTitle(span)}`;
+    const color = isFailed(span) ? "--failed" : (colors.get(span.service) ?? "--raised");
     (rows[at] ??= []).push({ id: span.id, name, from: span.start, to: span.end, color, span });
   }
   return Array.from(rows, (row) => row ?? []);

@@ -25,8 +25,19 @@
     height?: number;
     /** Overrides the page's time range and disables drag-to-zoom. */
     within?: { from: number; to: number };
+    /** Draws counts per bucket as stacked bars. The legend then shows totals. */
+    bars?: boolean;
   }
-  let { label, times, series, format, height = 150, within }: Props = $props();
+  let {
+    label,
+    times,
+    series,
+    format,
+    height = 150,
+    within,
+    bars = false,
+    hasLegend = true,
+  }: Props = $props();
 
   let box: HTMLDivElement;
   let width = $state(0);
@@ -36,7 +47,13 @@
 
   const lineColor = (index: number) => series[index]?.color ?? `--series-${(index % 5) + 1}`;
   const names = $derived(series.map(({ name }) => name).join("\n"));
-  const data = $derived([times, ...series.map(({ values }) => values)] as uPlot.AlignedData);
+  /** The tops of a series' bars, which stand on those of the series after it. */
+  const stacked = (index: number) =>
+    times.map((_, at) => series.slice(index).reduce((sum, { values }) => sum + (values[at] ?? 0), 0));
+  const data = $derived([
+    times,
+    ...series.map(({ values }, index) => (bars ? stacked(index) : values)),
+  ] as uPlot.AlignedData);
   const range = $derived((void times, within ?? clock.range(view.time)));
 
   function axis(): uPlot.Axis {
@@ -69,10 +86,10 @@
       height,
       padding: [8, 4, 0, 0],
       legend: { show: false },
-      cursor: { sync: { key: "time" }, y: false, points: { size: 7 }, drag: { setScale: false } },
+      cursor: { sync: { key: "time" }, y: false, points: { size: bars ? 0 : 7 }, drag: { setScale: false } },
       scales: {
         x: { range: () => [range.from, range.to] },
-        y: { range: (_, __, most) => [0, (most || 1) * 1.08] },
+        y: { range: (_, least, most) => [Math.min(least, 0) * 1.08, Math.max(most || 1, 0) * 1.08] },
       },
       axes: [
         { ...axis(), size: 24, values: timeLabels },
@@ -82,7 +99,13 @@
         {},
         ...series.map((_, index) => {
           const stroke = color(box, lineColor(index));
-          const fill = index === 0 ? faded(stroke, 0.1) : undefined;
+          if (bars) {
+            const edge = (index: number) => ({ unit: 1 as const, values: () => stacked(index) });
+            const disp = { y0: edge(index + 1), y1: edge(index) };
+            const paths = uPlot.paths.bars!({ size: [0.8], align: 1, disp });
+            return { fill: stroke, width: 0, paths, points: { show: false } };
+          }
+          const fill = series.length === 1 ? faded(stroke, 0.1) : undefined;
           // Draw point markers only when the data is sparse.
           return { stroke, width: 1.6, fill, points: { size: 6, space: 30 } };
         }),
@@ -129,26 +152,50 @@
     if (width > 0) chart?.setSize({ width, height });
   });
 
-  const shownAt = $derived(at ?? times.length - 1);
+  /** What the legend shows unless a point is hovered. */
+  const kind = $derived(bars ? "total" : "latest");
+  const overall = (values: Series["values"]) =>
+    bars
+      ? values.reduce((sum, value) => sum! + (value ?? 0), 0)
+      : (values.findLast((value) => value !== null) ?? null);
   const summary = $derived(
-    series.map(({ name, values }) => `${name}: latest ${format(values.at(-1) ?? null)}`).join(", "),
+    series.map(({ name, values }) => `${name}: ${kind} ${format(overall(values))}`).join(", "),
   );
+  /** The position of the span that the user came from, as a share of the range. */
+  const moment = $derived((Number(view.get("moment")) / 1e6 - range.from) / (range.to - range.from));
 </script>
 
 <div class="chart" role="img" aria-label="{label}. {summary}" ondblclick={widen} bind:clientWidth={width}>
   <div bind:this={box}></div>
+  {#if moment > 0 && moment < 1}
+    <span class="moment" style:left="{SCALE + moment * (width - SCALE - 14)}px"></span>
+  {/if}
 </div>
 <div class="legend" aria-hidden="true">
-  {#each series as { name, values }, index (name)}
+  {#each series as { name, values }, index (index)}
     <span>
-      <i style:background="var({lineColor(index)})"></i>{name} <b>{format(values[shownAt] ?? null)}</b>
+      <i style:background="var({lineColor(index)})"></i>{name}
+      <b>{format(at === null ? overall(values) : (values[at] ?? null))}</b>
     </span>
   {/each}
-  {#if at !== null && times[at]}<span class="quiet">{clockTime(times[at]!, preferences.zone)}</span>{/if}
+  <span class="quiet when">
+    {at !== null && times[at] ? clockTime(times[at]!, preferences.zone) : kind}
+  </span>
 </div>
 
 <style>
+  .moment {
+    position: absolute;
+    top: 8px;
+    bottom: 24px;
+    border-left: 1.5px dashed var(--text);
+    pointer-events: none;
+  }
+  .when {
+    margin-left: auto;
+  }
   .chart {
+    position: relative;
     min-width: 0;
     overflow: hidden;
     padding-right: 10px;
@@ -159,6 +206,7 @@
     gap: 2px 16px;
     padding: 2px 14px 12px;
     font-size: 12.5px;
+    overflow-wrap: anywhere;
   }
   i {
     display: inline-block;

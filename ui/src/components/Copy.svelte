@@ -1,17 +1,13 @@
 <!-- Buttons that copy a panel's data in various formats. -->
 <script lang="ts">
+  import { copyText } from "../state/clipboard";
+
   let { forms }: { forms: { name: string; text: () => string }[] } = $props();
 
   let copied = $state("");
 
   async function copy(name: string, text: string) {
-    try {
-      await navigator.clipboard.writeText(text);
-      copied = `${name} copied`;
-    } catch {
-      // The clipboard API is only available on HTTPS and localhost.
-      copied = "Clipboard access denied";
-    }
+    copied = (await copyText(text)) ? `${name} copied` : "Clipboard access denied";
     setTimeout(() => (copied = ""), 2_000);
   }
 </script>

@@ -3,7 +3,7 @@
   import { percent } from "../format";
   import { query } from "../api/client";
   import { createResource } from "../api/resource.svelte";
-  import { term } from "../api/filter";
+  import { term, withTerm } from "../api/filter";
   import { differences, dimensions, dimensionStatement, type Box } from "../api/requests";
   import { view } from "../state/view.svelte";
   import ResourceView from "./ResourceView.svelte";
@@ -26,12 +26,13 @@
     { live: false },
   );
   const narrowed = (tag: string, value: string) =>
-    view.linkHere({ filter: `${view.filter} ${term(tag, value)}`.trim() });
+    view.linkHere({ filter: withTerm(view.filter, term(tag, value)) });
 </script>
 
 <ResourceView of={found}>
   {#snippet children(all)}
     {#if all.length}
+      <p class="legend quiet"><span>Value</span><span>Selected</span><span>Others</span></p>
       <ul>
         {#each all as { dimension, value, selected, rest } (dimension.tag + value)}
           <li>
@@ -58,6 +59,16 @@
     margin: 0;
     padding: 0 6px 8px;
     list-style: none;
+  }
+  .legend {
+    display: grid;
+    grid-template-columns: 1fr 56px 56px;
+    gap: 8px;
+    padding: 0 14px;
+    font-size: 12px;
+  }
+  .legend span + span {
+    text-align: right;
   }
   a {
     display: grid;

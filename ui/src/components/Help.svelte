@@ -23,13 +23,15 @@
   <h2>Filters</h2>
   <dl>
     <dt><code>shop</code></dt>
-    <dd>service name contains “shop”</dd>
-    <dt><code>host=web-1</code></dt>
-    <dd>
-      also <code>namespace</code>, <code>unit</code>, <code>protocol</code>, <code>endpoint</code>, any tag
-    </dd>
+    <dd>text in a service's name, a request or a log line</dd>
+    <dt><code>host=web-1,web-2</code></dt>
+    <dd>any of these; works with every tag</dd>
     <dt><code>endpoint~orders</code></dt>
-    <dd>contains; also <code>!=</code>, <code>!~</code>, <code>&lt;</code>, <code>&gt;=</code></dd>
+    <dd>contains; also <code>!=</code>, <code>!~</code></dd>
+    <dt><code>code=5xx</code></dt>
+    <dd>also <code>status=error</code>, <code>level&gt;=warn</code></dd>
+    <dt><code>duration&gt;250ms</code></dt>
+    <dd>also <code>size&gt;1MB</code></dd>
     <dt><code>-curl</code></dt>
     <dd>exclude</dd>
   </dl>

@@ -6,9 +6,9 @@
   import { createResource } from "../api/resource.svelte";
   import { quoted, term } from "../api/filter";
   import { UNNAMED, type Call, type Group } from "../api/map";
-  import { serverErrors } from "../api/service";
+  import { errorShare } from "../api/service";
   import { known, number } from "../api/services";
-  import { bucketSeconds, where, withRatesByTime } from "../api/statement";
+  import { bucketSeconds, ERRORS, source, where, withRatesByTime } from "../api/statement";
   import { clock } from "../state/clock.svelte";
   import { serviceLink, view } from "../state/view.svelte";
   import ResourceView from "./ResourceView.svelte";
@@ -22,10 +22,10 @@
   }
   let { group, name, calls, close }: Props = $props();
 
-  const own = $derived(`\`${group.tag}\` = ${quoted(name === UNNAMED ? "" : name)}`);
+  const own = $derived(`\`${group.tag}_1\` = ${quoted(name === UNNAMED ? "" : name)}`);
   const sql = $derived(`SELECT time(time, ${bucketSeconds(view.time, 60)}, 1, 0) AS t,
-  Sum(request) AS requests, Sum(server_error) AS server_errors, Sum(timeout) AS timeouts, Avg(rrt) AS delay
-FROM application ${where(view.time, view.filter, own)} GROUP BY t ORDER BY t`);
+  Sum(request) AS requests, ${ERRORS}, Percentile(rrt, 0.95) AS delay
+FROM ${source("application", view.filter)} ${where(view.time, view.filter, own)} GROUP BY t ORDER BY t`);
   const timeSeries = createResource(async (signal) => {
     const range = clock.settled(view.time);
     return withRatesByTime(await query(sql, signal), range);
@@ -67,17 +67,17 @@ FROM application ${where(view.time, view.filter, own)} GROUP BY t ORDER BY t`);
           format={amount}
         />
         <Chart
-          label="Failed requests"
+          label="Errors"
           height={96}
           times={rows.map((row) => number(row, "t"))}
-          series={[{ name: "failed", values: rows.map(serverErrors), color: "--bad" }]}
+          series={[{ name: "errors", values: rows.map(errorShare), color: "--bad" }]}
           format={percent}
         />
         <Chart
-          label="Mean latency"
+          label="Latency"
           height={96}
           times={rows.map((row) => number(row, "t"))}
-          series={[{ name: "mean latency", values: rows.map((row) => known(row, "delay")) }]}
+          series={[{ name: "p95 latency", values: rows.map((row) => known(row, "delay") || null) }]}
           format={duration}
         />
       {/snippet}
@@ -90,7 +90,9 @@ FROM application ${where(view.time, view.filter, own)} GROUP BY t ORDER BY t`);
             <li>
               <a href={view.linkHere({ selected: call[other] })}>{call[other]}</a>
               <span class={{ failing: "bad", errors: "warn", fine: "quiet" }[call.state]}>
-                {amount(call.rate)}/s{call.errors >= 0.0001 ? ` · ${percent(call.errors)}` : ""}
+                {amount(call.rate)}/s · {duration(call.delay)}{call.errors >= 0.0001
+                  ? ` · ${percent(call.errors)}`
+                  : ""}
               </span>
             </li>
           {/each}

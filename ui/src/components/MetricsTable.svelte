@@ -2,13 +2,14 @@
 <script lang="ts">
   import { amount, duration, percent } from "../format";
   import type { Row } from "../api/client";
-  import { known, number, text } from "../api/services";
+  import { errorShare as errors } from "../api/service";
+  import { known, number, stateOf, text } from "../api/services";
   import Table from "./Table.svelte";
   import type { Column } from "./table";
 
   interface Props {
     label: string;
-    /** Must have the columns rate, requests, errors, waiting and delay. */
+    /** Must have the columns rate, requests, failed, server_failed, waiting, p50, p95 and p99. */
     rows: Row[];
     /** The name column. */
     by: string;
@@ -20,11 +21,14 @@
   }
   let { label, rows, by, beside, link, nothing = "None in this time range" }: Props = $props();
 
-  const errors = (row: Row) => number(row, "errors") / Math.max(number(row, "requests"), 1);
+  const TONES: Record<string, string> = { failing: "bad", errors: "warn" };
+  const tone = (row: Row) =>
+    TONES[stateOf(errors(row), number(row, "server_failed") / Math.max(number(row, "requests"), 1))];
+  const PERCENTILES = { p50: "number roomy", p95: "number", p99: "number roomy" };
   const pendingColumn: Column<Row> = {
     key: "pending",
     name: "Pending",
-    class: "number",
+    class: "number roomy",
     title: "Peak number of requests waiting 10 s or more for a response",
     by: (row) => number(row, "waiting"),
   };
@@ -32,16 +36,21 @@
   const hasPending = $derived(rows.some((row) => pending(row) > 0));
   const columns: Column<Row>[] = $derived([
     { key: "name", name: "Name", by: (row) => text(row, by) },
-    { key: "rate", name: "Requests/s", class: "number", by: (row) => number(row, "rate") },
-    { key: "errors", name: "Errors", class: "number", by: errors },
-    ...(hasPending ? [pendingColumn] : []),
+    { key: "rate", name: "Req/s", class: "number", by: (row) => number(row, "rate") },
     {
-      key: "delay",
-      name: "Mean",
+      key: "errors",
+      name: "Errors",
       class: "number",
-      title: "Mean latency",
-      by: (row) => known(row, "delay"),
+      title: "Client errors, server errors and timeouts",
+      by: errors,
     },
+    ...(hasPending ? [pendingColumn] : []),
+    ...Object.entries(PERCENTILES).map(([key, kind]) => ({
+      key,
+      name: key,
+      class: kind,
+      by: (row: Row) => known(row, key),
+    })),
   ]);
 </script>
 
@@ -61,9 +70,13 @@
         {#if beside}<span class="quiet">{text(row, beside)}</span>{/if}
       </th>
       <td class="number">{amount(number(row, "rate"))}</td>
-      <td class={["number", { warn: errors(row) >= 0.01 }]}>{errors(row) ? percent(errors(row)) : "0"}</td>
-      {#if hasPending}<td class={["number", { warn: pending(row) > 0 }]}>{amount(pending(row))}</td>{/if}
-      <td class="number">{duration(known(row, "delay"))}</td>
+      <td class={["number", tone(row)]}>{errors(row) ? percent(errors(row)) : "0"}</td>
+      {#if hasPending}<td class={["number roomy", { warn: pending(row) > 0 }]}>
+          {amount(pending(row))}
+        </td>{/if}
+      {#each Object.entries(PERCENTILES) as [key, kind] (key)}
+        <td class={[kind, { warn: number(row, key) >= 1e6 }]}>{duration(known(row, key) || null)}</td>
+      {/each}
     {/snippet}
   </Table>
 {:else}
@@ -76,9 +89,6 @@
     max-width: 0;
     overflow: hidden;
     text-overflow: ellipsis;
-  }
-  th a {
-    color: var(--text);
   }
   p {
     padding: 4px 14px 14px;

@@ -1,4 +1,4 @@
-<!-- Framed page section. With `sql`, it links to its query in the console. -->
+<!-- Framed page section. With `sql` or `promql`, it links to its query. -->
 <script lang="ts">
   import type { Snippet } from "svelte";
 
@@ -9,9 +9,10 @@
     /** Subtitle. */
     about?: string;
     sql?: string;
+    promql?: string;
     children: Snippet;
   }
-  let { title, about, sql, children }: Props = $props();
+  let { title, about, sql, promql, children }: Props = $props();
 </script>
 
 <section class="panel" aria-label={title}>
@@ -21,6 +22,14 @@
       {#if about}<span class="quiet">{about}</span>{/if}
       {#if sql}
         <a class="sql" href={view.link("/console", { sql })} aria-label="Show the SQL for {title}">SQL</a>
+      {:else if promql}
+        <a
+          class="sql"
+          href={view.link("/explore", { query: promql })}
+          aria-label="Show the PromQL for {title}"
+        >
+          PromQL
+        </a>
       {/if}
     </div>
   {/if}

@@ -4,10 +4,10 @@
 -->
 <script lang="ts">
   import { bytes, clockTime, duration } from "../format";
-  import { term } from "../api/filter";
   import { requestTitle, type Request } from "../api/requests";
   import { preferences } from "../state/preferences.svelte";
-  import { serviceLink, view } from "../state/view.svelte";
+  import { view } from "../state/view.svelte";
+  import Value from "./Value.svelte";
   import VirtualList from "./VirtualList.svelte";
   import { nextOrder } from "./table";
 
@@ -70,7 +70,7 @@
   const hasResults = $derived(protocol === "DNS" && shown.some(({ result }) => result));
   const hasSizes = $derived(protocol?.startsWith("HTTP") && shown.some(({ size }) => size));
 
-  const domainName = $derived(protocol?.startsWith("HTTP") ? "Host" : "Database");
+  const domainName = $derived(protocol?.startsWith("HTTP") ? "Domain" : "Database");
   const widths = $derived(
     [
       "104px",
@@ -88,8 +88,6 @@
   const direction = (key: string) =>
     order === key ? "ascending" : order === `-${key}` ? "descending" : undefined;
   const milliseconds = (micros: number) => `${Math.floor(micros / 1000) % 1000}`.padStart(3, "0");
-  const withStatus = ({ status }: Request) =>
-    view.linkHere({ filter: `${view.filter} ${term("status", status)}`.trim() });
   const isBad = ({ status }: Request) => status === "server error" || status === "timeout";
 </script>
 
@@ -132,7 +130,7 @@
       <span role="columnheader" class="roomy">Service</span>
       {#if hasDomains}<span role="columnheader" class="roomy">{domainName}</span>{/if}
       <span role="columnheader">Request</span>
-      {#if hasResults}<span role="columnheader" class="roomy">Answer</span>{/if}
+      {#if hasResults}<span role="columnheader" class="roomy">Result</span>{/if}
       <span role="columnheader" class="roomy">Status</span>
       {#if hasSizes}{@render column("size", "Size", "number roomy")}{/if}
       {@render column("duration", "Duration", "number")}
@@ -141,13 +139,15 @@
       <span role="cell" class="quiet">
         {clockTime(one.start / 1e6, preferences.zone)}<small class="roomy">.{milliseconds(one.start)}</small>
       </span>
-      <span role="cell" class="roomy" title={one.client}>
-        <a class="quiet" href={serviceLink(one.client)}>{one.client}</a>
+      <span role="cell" class="roomy quiet">
+        <Value tag="client" value={one.client} />
       </span>
-      <span role="cell" class="roomy" title={one.server}>
-        <a href={serviceLink(one.server)}>{one.server}</a>
+      <span role="cell" class="roomy">
+        <Value tag="server" value={one.server} />
       </span>
-      {#if hasDomains}<span role="cell" class="roomy quiet">{one.domain}</span>{/if}
+      {#if hasDomains}<span role="cell" class="roomy quiet">
+          <Value tag="domain" value={one.domain} />
+        </span>{/if}
       <span role="cell" class="request" title={requestTitle(one)}>
         <a href={view.link(`/trace/${one.id}`)}>
           <small class="narrow">{one.server}</small>
@@ -156,15 +156,19 @@
         </a>
       </span>
       {#if hasResults}<span role="cell" class="roomy quiet" title={one.result}>{one.result}</span>{/if}
-      <span role="cell" class={["roomy", { bad: isBad(one), warn: one.status === "client error" }]}>
-        {#if one.status === "normal"}
-          <span class="quiet">{one.code || "ok"}</span>
-        {:else}
-          <a title={one.exception || one.status} href={withStatus(one)}>
-            {one.code || ""}
-            {one.status}
-          </a>
-        {/if}
+      <span
+        role="cell"
+        title={one.exception}
+        class={[
+          "roomy",
+          { quiet: one.status === "normal", bad: isBad(one), warn: one.status === "client error" },
+        ]}
+      >
+        {#if one.code}<Value tag="code" value={`${one.code}`} />{/if}
+        {#if !one.code || one.status !== "normal"}<Value
+            tag="status"
+            value={one.status.replace("normal", "ok")}
+          />{/if}
       </span>
       {#if hasSizes}<span role="cell" class="number roomy quiet">{bytes(one.size)}</span>{/if}
       <span role="cell" class={["number", { bad: isBad(one) }]}>{duration(one.duration)}</span>
@@ -195,16 +199,11 @@
     color: var(--quiet);
     font-size: 12px;
   }
-  .request a,
-  [role="cell"] > a:not(.quiet) {
+  .request a {
     color: var(--text);
   }
   .request small {
     margin-right: 7px;
-  }
-  .bad a,
-  .warn a {
-    color: inherit !important;
   }
   [role="columnheader"] a {
     color: inherit;

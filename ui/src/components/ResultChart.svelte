@@ -20,9 +20,7 @@
   <div class="chart">
     <Panel
       title={chosen.name}
-      about={drawn.all > drawn.series.length
-        ? `top ${drawn.series.length} of ${drawn.all} series; use SLIMIT to fetch fewer`
-        : ""}
+      about={drawn.all > drawn.series.length ? `top ${drawn.series.length} of ${drawn.all} series` : ""}
     >
       {#if all.length > 1}
         <div class="choices">

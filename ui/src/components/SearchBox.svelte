@@ -36,5 +36,11 @@
 <style>
   input {
     flex: 0 1 260px;
+    min-width: 0;
+  }
+  @media (max-width: 700px) {
+    input {
+      flex: 1 1 140px;
+    }
   }
 </style>

@@ -6,10 +6,20 @@
   import { term } from "../api/filter";
   import { requestTitle } from "../api/requests";
   import { known, text } from "../api/services";
-  import { attributes, EXTRAS, extrasStatement, REASONS, serverObservation, type Span } from "../api/trace";
+  import {
+    attributes,
+    EXTRAS,
+    extrasStatement,
+    REASONS,
+    serverObservation,
+    serverTime,
+    type Span,
+  } from "../api/trace";
   import { preferences } from "../state/preferences.svelte";
   import { serviceLink, view } from "../state/view.svelte";
   import Copy from "./Copy.svelte";
+  import SpanLinks from "./SpanLinks.svelte";
+  import Value from "./Value.svelte";
 
   interface Props {
     span: Span;
@@ -32,31 +42,28 @@
   );
   const extra = $derived(more.data?.rows[0]);
 
-  const networkTime = $derived.by(() => {
-    const server = serverObservation(span);
-    return server && span.hops.length > 1 ? span.end - span.start - (server.end - server.start) : undefined;
-  });
+  const server = $derived(serverTime(span));
+  const transit = $derived(span.end - span.start - (server.to - server.from));
 
   const times = $derived([
     ["Start", offset(span.start - start)],
     ["Duration", duration(span.end - span.start)],
     ["Self time", duration(own)],
-    ...(networkTime && networkTime > 0 ? [["Network", duration(networkTime)]] : []),
+    ...(transit > 0 ? [["Network and client", duration(transit)]] : []),
   ]);
 
-  type Fields = [name: string, value: string][];
+  type Fields = [name: string, value: string, tag?: string][];
   const filled = (fields: Fields) => fields.filter(([, value]) => value && value !== "0" && value !== "–");
 
   /** Fields for the client or server side of the connection. */
   function end(side: 0 | 1, port: string): Fields {
     const ip = text(first, `ip_${side}`);
     const pid = text(side ? best : first, `pid_${side}`);
-    const tags: Fields = EXTRAS.map(([tag, name]) => [name, text(extra, `${tag}_${side}`)]);
+    const tags: Fields = EXTRAS.map(([tag, name]) => [name, text(extra, `${tag}_${side}`), `${tag}_${side}`]);
     return filled([
-      ["Instance", text(first, `auto_instance_${side}`)],
       // An application's span may have no address.
       ["Address", ip === "::" ? "" : ip.includes(":") ? `[${ip}]:${port}` : `${ip}:${port}`],
-      ["PID", pid],
+      ["PID", pid, `pid_${side}`],
       ...tags,
     ]);
   }
@@ -64,15 +71,15 @@
   const request = $derived(
     filled([
       ["Protocol", `${span.protocol} ${text(extra, "version")}`.trim()],
-      ["Host or database", text(best, "request_domain")],
-      ["Endpoint", span.endpoint],
-      ["User agent", text(extra, "user_agent")],
+      ["Domain", text(best, "request_domain"), "domain"],
+      ["Endpoint", span.endpoint, "endpoint"],
+      ["User agent", text(extra, "user_agent"), "user_agent"],
       ["Request size", bytes(known(extra, "request_length"))],
       ["Status", `${span.code || ""} ${span.status}`.trim()],
-      ["Error", text(best, "response_exception")],
+      ["Error", text(best, "response_exception"), "exception"],
       ["Result", text(extra, "response_result")],
       ["Response size", bytes(known(extra, "response_length"))],
-      ["Trace ID", text(best, "trace_id")],
+      ["Trace ID", text(best, "trace_id"), "trace"],
       ["Span ID", text(best, "span_id")],
       ["Parent span ID", text(best, "parent_span_id")],
       ["X-Request-ID", text(best, "x_request_id_0") || text(best, "x_request_id_1")],
@@ -85,15 +92,25 @@
       .filter(Boolean)
       .join(" "),
   );
-  const facts = $derived(attributes(span));
+  const facts = $derived<Fields>(
+    attributes(span).map(([key, value]) => [
+      key,
+      value,
+      /^[\w./-]+$/.test(key) && value.length <= 200 ? `attribute.${key}` : undefined,
+    ]),
+  );
   const rows = (): Row[] => span.hops.map(({ row }) => row);
 </script>
 
 {#snippet list(fields: Fields)}
   <dl>
-    {#each fields as [name, value] (name)}
-      <dt>{name}</dt>
-      <dd>{value}</dd>
+    {#each fields as [name, value, tag] (name)}
+      <dt>
+        {#each name.split(/(?<=\.)/) as part, at (at)}{part}<wbr />{/each}
+      </dt>
+      <dd>
+        {#if tag}<Value {tag} {value} page="/requests" />{:else}{value}{/if}
+      </dd>
     {/each}
   </dl>
 {/snippet}
@@ -108,9 +125,9 @@
       </div>
     {/each}
   </dl>
+  <SpanLinks {span} />
   <p class="links">
     <a href={view.link("/requests", { filter: alike })}>Similar requests</a>
-    <a href={view.link(`/profiles/${encodeURIComponent(text(best, "auto_service_1"))}`)}>Profile</a>
     {#if span.children.length}
       <a href={view.linkHere({ below: span.id })}>Focus on subtree</a>
     {/if}
@@ -185,13 +202,14 @@
   }
   dl {
     display: grid;
-    grid-template-columns: 118px minmax(0, 1fr);
+    grid-template-columns: 128px minmax(0, 1fr);
     gap: 3px 10px;
     margin: 0;
     font-size: 13px;
   }
   dt {
     color: var(--quiet);
+    overflow-wrap: anywhere;
   }
   dd {
     margin: 0;
@@ -200,7 +218,7 @@
   .times {
     display: flex;
     flex-wrap: wrap;
-    gap: 4px 22px;
+    gap: 4px 18px;
   }
   .times dd {
     font-size: 16px;

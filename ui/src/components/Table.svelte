@@ -101,6 +101,13 @@
   .scroll :global(th[scope="row"]) {
     font-weight: 550;
   }
+  /* A table is mostly links, so they look like its text until hovered. */
+  :where(.scroll) :global(tbody a) {
+    color: inherit;
+  }
+  .scroll :global(tbody a:hover) {
+    color: var(--accent);
+  }
   .scroll :global(.number) {
     text-align: right;
   }

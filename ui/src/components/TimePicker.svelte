@@ -1,7 +1,9 @@
 <!-- Controls for the time range, time zone and auto-refresh. -->
 <script lang="ts">
   import { dateTime } from "../format";
+  import { freshness } from "../api/freshness.svelte";
   import { DEFAULT_TIME, parseDuration, formatDuration, timeParameters } from "../state/url";
+  import { copyText } from "../state/clipboard";
   import { clock } from "../state/clock.svelte";
   import { preferences } from "../state/preferences.svelte";
   import { view } from "../state/view.svelte";
@@ -49,8 +51,7 @@
   /** Copies a permalink with an absolute time range. */
   async function copyLink() {
     const href = view.linkHere(timeParameters(clock.range(view.time)));
-    await navigator.clipboard.writeText(new URL(href, location.href).href);
-    isCopied = true;
+    isCopied = await copyText(new URL(href, location.href).href);
   }
 
   function leave(event: Event) {
@@ -98,7 +99,8 @@
       title="{clock.isPaused ? 'Resume auto-refresh' : 'Pause auto-refresh'} (p)"
       onclick={() => (clock.isPaused = !clock.isPaused)}
     >
-      <i class={{ paused: clock.isPaused }}></i>{clock.isPaused ? "Paused" : "Live"}
+      <i class={{ paused: clock.isPaused, stale: freshness.isStale }}></i>
+      {clock.isPaused ? "Paused" : freshness.isStale ? "Stale" : "Live"}
     </button>
   {:else}
     <a class="button" href={view.linkHere(timeParameters(DEFAULT_TIME))}>Now</a>
@@ -175,6 +177,9 @@
     height: 7px;
     border-radius: 50%;
     background: var(--good);
+  }
+  .live i.stale {
+    background: var(--warn);
   }
   .live i.paused {
     border-radius: 1px;

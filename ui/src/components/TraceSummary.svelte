@@ -32,9 +32,10 @@
       by: ({ spent }) => spent,
     },
     { key: "share", name: "Share", class: "number roomy", by: ({ spent }) => spent },
+    { key: "transit", name: "Network and client", class: "number roomy", by: ({ transit }) => transit },
   ]}
 >
-  {#snippet row({ service, name, protocol, count, errors, spent })}
+  {#snippet row({ service, name, protocol, count, errors, spent, transit })}
     <th scope="row">
       <i style:background="var({colors.get(service)})"></i><a href={serviceLink(service)}>{service}</a>
     </th>
@@ -43,6 +44,7 @@
     <td class={["number roomy", { bad: errors }]}>{errors}</td>
     <td class="number">{duration(spent)}</td>
     <td class="number roomy">{percent(spent / totalTime)}</td>
+    <td class="number roomy">{duration(transit || null)}</td>
   {/snippet}
 </Table>
 
@@ -53,9 +55,6 @@
     height: 9px;
     margin-right: 8px;
     border-radius: 3px;
-  }
-  a {
-    color: var(--text);
   }
   .name {
     overflow: hidden;

@@ -9,7 +9,7 @@
   import { duration, roundStep } from "../format";
   import type { PathSegment } from "../api/criticalPath";
   import { requestTitle } from "../api/requests";
-  import { similarRuns, REASONS, serverObservation, type Span } from "../api/trace";
+  import { isFailed, similarRuns, REASONS, serverTime, type Span } from "../api/trace";
   import { marks } from "../api/traceBoxes";
   import { view } from "../state/view.svelte";
   import VirtualList from "./VirtualList.svelte";
@@ -62,7 +62,7 @@
   const percent = (value: number) => `${(value * 100).toFixed(3)}%`;
   const criticalSegments = (span: Span) => inRow(span).flatMap((one) => segmentsOf.get(one) ?? []);
   const totalDuration = (spans: Span[]) => spans.reduce((sum, { start, end }) => sum + end - start, 0);
-  const isFailed = ({ status }: Span) => status === "server error" || status === "timeout";
+  const color = (span: Span) => `var(${isFailed(span) ? "--failed" : colors.get(span.service)})`;
 
   function toggle(set: SvelteSet<string>, { id }: Span) {
     if (!set.delete(id)) set.add(id);
@@ -122,6 +122,7 @@
       <span role="columnheader" class="number">Duration</span>
     {/snippet}
     {#snippet row(span)}
+      {const server = $derived(serverTime(span))}
       <span role="gridcell" class="name" style:--level={Math.min(span.level - least, LEVELS_MAX)}>
         {#if span.children.length}
           <button
@@ -163,32 +164,25 @@
         {#if isEach}<small class="roomy" title={span.hops[0]?.place}>{span.hops[0]?.kind}</small>{/if}
       </span>
       <span role="gridcell" class="bars">
-        <i
-          class={[
-            "bar",
-            {
-              outer: !isEach && serverObservation(span),
-              network: isEach && span.hops[0]?.kind === "network",
-            },
-          ]}
-          style:left={percent(share(span.start))}
-          style:width={percent((span.end - span.start) / whole)}
-          style:background="var({colors.get(span.service)})"
-        ></i>
-        {#if !isEach && serverObservation(span)}
+        {#if server.from > span.start || server.to < span.end}
           <i
-            class="bar"
-            style:left={percent(share(serverObservation(span)!.start))}
-            style:width={percent((serverObservation(span)!.end - serverObservation(span)!.start) / whole)}
-            style:background="var({colors.get(span.service)})"
+            class="bar transit"
+            style:left={percent(share(span.start))}
+            style:width={percent((span.end - span.start) / whole)}
           ></i>
         {/if}
+        <i
+          class={["bar", { network: isEach && span.hops[0]?.kind === "network" }]}
+          style:left={percent(share(server.from))}
+          style:width={percent((server.to - server.from) / whole)}
+          style:background={color(span)}
+        ></i>
         {#each marks(inRow(span).slice(1), range) as { left, width } (left)}
           <i
             class="bar outer"
             style:left={percent(left)}
             style:width={percent(width)}
-            style:background="var({colors.get(span.service)})"
+            style:background={color(span)}
           ></i>
         {/each}
         {#each marks(criticalSegments(span), range) as { left, width } (left)}
@@ -204,8 +198,8 @@
 
 <style>
   .waterfall {
-    --indent: 14px;
-    --columns-now: minmax(240px, 2.2fr) minmax(0, 3fr) 72px;
+    --indent: 11px;
+    --columns-now: minmax(240px, 1fr) minmax(0, 1fr) 72px;
   }
   .waterfall :global([aria-selected="true"]) {
     background: var(--accent-ground) !important;
@@ -294,6 +288,9 @@
     min-width: 2px;
     height: 13px;
     border-radius: 3px;
+  }
+  .transit {
+    background: var(--transit);
   }
   .outer {
     opacity: 0.45;

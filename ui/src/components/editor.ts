@@ -1,18 +1,12 @@
 /**
- * CodeMirror-based SQL editor. It lives in a shadow root because it injects styles, which the node's Content
- * Security Policy forbids in the document.
+ * CodeMirror-based query editor. It lives in a shadow root because it injects styles, which the node's
+ * Content Security Policy forbids in the document.
  */
 
-import {
-  acceptCompletion,
-  autocompletion,
-  closeBrackets,
-  type CompletionContext,
-} from "@codemirror/autocomplete";
+import { acceptCompletion, closeBrackets } from "@codemirror/autocomplete";
 import { defaultKeymap, history, historyKeymap } from "@codemirror/commands";
-import { SQLDialect } from "@codemirror/lang-sql";
-import { HighlightStyle, LanguageSupport, syntaxHighlighting } from "@codemirror/language";
-import { EditorState, StateEffect, StateField } from "@codemirror/state";
+import { HighlightStyle, syntaxHighlighting } from "@codemirror/language";
+import { EditorState, StateEffect, StateField, type Extension } from "@codemirror/state";
 import {
   Decoration,
   drawSelection,
@@ -23,8 +17,13 @@ import {
 } from "@codemirror/view";
 import { tags } from "@lezer/highlight";
 
-import { names } from "../api/catalog";
-import { completionSite, quoteIdentifier } from "../api/completion";
+export interface Language {
+  name: string;
+  example: string;
+  /** The keys that run the query. */
+  runKeys: string[];
+  extensions: Extension[];
+}
 
 export interface Editor {
   readonly text: string;
@@ -35,16 +34,8 @@ export interface Editor {
   destroy(): void;
 }
 
-const dialect = SQLDialect.define({
-  keywords:
-    "select distinct from where group by having order limit slimit offset and or not in like ilike regexp " +
-    "between as asc desc show tables tags tag metrics functions values interval all is null exist",
-  backslashEscapes: true,
-  identifierQuotes: '`"',
-});
-
 const colors = HighlightStyle.define([
-  { tag: tags.keyword, color: "var(--accent)" },
+  { tag: [tags.keyword, tags.modifier, tags.function(tags.variableName)], color: "var(--accent)" },
   { tag: tags.string, color: "var(--good)" },
   { tag: tags.number, color: "var(--series-2)" },
   { tag: tags.comment, color: "var(--quiet)" },
@@ -54,7 +45,7 @@ const theme = EditorView.theme({
   "&": { color: "var(--text)", backgroundColor: "transparent", fontSize: "13px" },
   "&.cm-focused": { outline: "none" },
   ".cm-scroller": { fontFamily: 'ui-monospace, "SF Mono", Menlo, Consolas, "DejaVu Sans Mono", monospace' },
-  ".cm-content": { padding: "12px 0", minHeight: "92px", caretColor: "var(--text)" },
+  ".cm-content": { padding: "12px 0", minHeight: "var(--editor-height, 92px)", caretColor: "var(--text)" },
   ".cm-line": { padding: "0 14px" },
   ".cm-cursor": { borderLeftColor: "var(--text)" },
   "&.cm-focused > .cm-scroller > .cm-selectionLayer .cm-selectionBackground, .cm-selectionBackground": {
@@ -67,8 +58,9 @@ const theme = EditorView.theme({
     borderRadius: "7px",
     background: "var(--surface)",
     boxShadow: "0 4px 16px #0002",
-    overflow: "hidden",
   },
+  ".cm-tooltip.cm-completionInfo": { padding: "6px 10px", fontSize: "12.5px" },
+  ".cm-tooltip.cm-tooltip-autocomplete > ul": { borderRadius: "7px" },
   ".cm-tooltip.cm-tooltip-autocomplete > ul > li": { padding: "3px 10px" },
   ".cm-tooltip.cm-tooltip-autocomplete > ul > li[aria-selected]": {
     background: "var(--accent-ground)",
@@ -96,31 +88,7 @@ const errorMark = StateField.define<DecorationSet>({
   provide: (field) => EditorView.decorations.from(field),
 });
 
-async function complete(context: CompletionContext) {
-  const found = completionSite(context.state.doc.toString(), context.pos);
-  if (!found) return null;
-  const { from, target } = found;
-  // With no prefix typed, show long lists only on explicit request.
-  const isShort = target.kind !== "columns" && target.kind !== "tags";
-  if (from === context.pos && !isShort && !context.explicit) return null;
-  const listed = await names(target).catch(() => []);
-  const options = listed.map(({ name, kind, about }) => ({
-    label: name,
-    // The leading space separates the detail from the label for screen readers.
-    detail: ` ${about.length > 70 ? `${about.slice(0, 69)}…` : about}`,
-    apply:
-      kind === "function"
-        ? `${name}(`
-        : kind === "value"
-          ? name.replace(/[\\']/g, "\\$&")
-          : quoteIdentifier(name),
-    boost: kind === "keyword" ? -1 : 0,
-  }));
-  return { from, options, validFor: target.kind === "values" ? undefined : /^[\w.]*$/ };
-}
-
-/** Creates an editor. Ctrl+Enter calls `run`. */
-export function createEditor(host: HTMLElement, text: string, run: () => void): Editor {
+export function createEditor(host: HTMLElement, language: Language, text: string, run: () => void): Editor {
   const root = host.shadowRoot ?? host.attachShadow({ mode: "open" });
   const start = () => (run(), true);
   const view = new EditorView({
@@ -130,7 +98,7 @@ export function createEditor(host: HTMLElement, text: string, run: () => void): 
       doc: text,
       extensions: [
         keymap.of([
-          { key: "Mod-Enter", run: start },
+          ...language.runKeys.map((key) => ({ key, run: start })),
           { key: "Tab", run: acceptCompletion },
           ...defaultKeymap,
           ...historyKeymap,
@@ -138,12 +106,11 @@ export function createEditor(host: HTMLElement, text: string, run: () => void): 
         history(),
         drawSelection(),
         closeBrackets(),
-        autocompletion({ override: [complete], icons: false }),
-        new LanguageSupport(dialect.language),
+        language.extensions,
         syntaxHighlighting(colors),
         EditorView.lineWrapping,
-        EditorView.contentAttributes.of({ "aria-label": "SQL", spellcheck: "false" }),
-        placeholder("SELECT …"),
+        EditorView.contentAttributes.of({ "aria-label": language.name, spellcheck: "false" }),
+        placeholder(language.example),
         theme,
         errorMark,
       ],

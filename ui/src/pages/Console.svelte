@@ -14,6 +14,8 @@
   import Panel from "../components/Panel.svelte";
   import ResultChart from "../components/ResultChart.svelte";
   import ResultTable from "../components/ResultTable.svelte";
+  import { SQL } from "../components/sqlEditor";
+  import { copyText } from "../state/clipboard";
   import { clock } from "../state/clock.svelte";
   import { statements } from "../state/history.svelte";
   import { view } from "../state/view.svelte";
@@ -30,7 +32,7 @@
   let copied = $state("");
 
   onMount(() => {
-    editor = createEditor(host, sql, start);
+    editor = createEditor(host, SQL, sql, start);
     editor.focus();
     return () => editor?.destroy();
   });
@@ -53,8 +55,7 @@
   }
 
   async function copy(what: string, text: string) {
-    await navigator.clipboard.writeText(text);
-    copied = what;
+    if (await copyText(text)) copied = what;
     setTimeout(() => (copied = ""), 1_500);
   }
 
@@ -68,7 +69,7 @@
   }
 </script>
 
-<Heading title="Console" />
+<Heading title="SQL" />
 <div class="beside">
   <div class="main">
     <Panel>

@@ -82,7 +82,7 @@
         {#if boxes.length < all}
           Showing the top {boxes.length} of {all} {group.name.toLowerCase()}. Filter or group to see the rest.
         {:else}
-          <span class="roomy">Line width shows the request rate; color shows errors.</span>
+          <span class="roomy">Edges show the request rate (width), errors (color) and p95 latency.</span>
         {/if}
       </span>
     </div>
@@ -145,6 +145,7 @@
   }
   .beside > :global(:first-child) {
     flex: 1;
+    min-width: 0;
   }
   @media (max-width: 900px) {
     .beside {

@@ -16,7 +16,6 @@
   import Copy from "../components/Copy.svelte";
   import Differences from "../components/Differences.svelte";
   import Empty from "../components/Empty.svelte";
-  import FilterChips from "../components/FilterChips.svelte";
   import Heading from "../components/Heading.svelte";
   import Panel from "../components/Panel.svelte";
   import RequestList from "../components/RequestList.svelte";
@@ -80,7 +79,6 @@
 </script>
 
 <Heading title="Requests" />
-{#if view.filter}<p class="chips"><FilterChips /></p>{/if}
 
 <div class={["top", { beside: box }]}>
   <Panel title="Latency" about="drag to select" sql={heatSql}>
@@ -172,15 +170,11 @@
 </Panel>
 
 <style>
-  .chips,
   .choices {
     display: flex;
     flex-wrap: wrap;
     align-items: center;
     gap: 8px;
-  }
-  .chips {
-    margin: -6px 0 12px;
   }
   .top {
     display: grid;

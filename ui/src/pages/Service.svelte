@@ -1,21 +1,27 @@
-<!-- Service page: request rate, errors and latency over time, with callers and callees. -->
+<!-- Service page: requests, CPU and memory over time, callers, callees, endpoints, instances and logs. -->
 <script lang="ts">
   import Chart from "../charts/Chart.svelte";
   import { amount, duration, percent } from "../format";
   import { query } from "../api/client";
   import { createResource } from "../api/resource.svelte";
-  import { term } from "../api/filter";
+  import { term, withTerm } from "../api/filter";
+  import * as logs from "../api/logs";
   import * as service from "../api/service";
   import { latencyAccuracy, known, number, text } from "../api/services";
   import { withRates, withRatesByTime } from "../api/statement";
+  import { processCharts } from "../api/usage";
   import ResourceView from "../components/ResourceView.svelte";
   import Empty from "../components/Empty.svelte";
   import Heading from "../components/Heading.svelte";
+  import LogList from "../components/LogList.svelte";
   import Panel from "../components/Panel.svelte";
   import MetricsTable from "../components/MetricsTable.svelte";
   import ServiceTags from "../components/ServiceTags.svelte";
+  import UsagePanel from "../components/UsagePanel.svelte";
   import { clock } from "../state/clock.svelte";
   import { serviceLink, view } from "../state/view.svelte";
+
+  const LOG_LINES = 10;
 
   const name = view.subject;
   const sql = $derived(service.statements(name, view.time, view.filter));
@@ -48,20 +54,28 @@
   const instances = figures(() => sql.instances);
   const network = createResource((signal) => query(sql.network, signal));
 
+  const logFilter = $derived(withTerm(view.filter, term("service", name)));
+  const logsSql = $derived(logs.listStatement({ time: view.time, filter: logFilter }, LOG_LINES));
+  const latest = createResource(async (signal) => logs.records((await query(logsSql, signal)).rows));
+  const usage = $derived(
+    processCharts({ service: name }, "host, pod, process, systemd_unit", clock.range(view.time)),
+  );
+
   const hasPending = $derived(pending.data?.rows.some((row) => number(row, "waiting") > 0));
   /** The service neither received nor sent any requests. */
   const isSilent = $derived(
     !hasPending && timeSeries.data?.rows.every((row) => number(row, "requests") === 0),
   );
 
+  const own = $derived(withTerm(view.filter, term("server", name)));
   const requestsOf = (filter: string) => view.link("/requests", { filter });
-  const own = term("server", name);
 </script>
 
 <Heading title={name}>
   <nav aria-label="More about {name}">
     <a href={requestsOf(own)}>Requests</a>
-    <a href={requestsOf(`${own} status!=normal`)}>Errors</a>
+    <a href={view.link("/errors", { filter: own })}>Errors</a>
+    <a href={view.link("/logs", { filter: logFilter })}>Logs</a>
     <a href={view.link("/map", { filter: term("service", name), selected: name })}>Map</a>
     <a href={view.link(`/profiles/${encodeURIComponent(name)}`)}>Profile</a>
   </nav>
@@ -101,7 +115,7 @@
             label="Error rate"
             times={rows.map((row) => number(row, "t"))}
             series={[
-              { name: "server and timeout", values: rows.map(service.serverErrors), color: "--bad" },
+              { name: "server, timeout", values: rows.map(service.serverErrors), color: "--bad" },
               { name: "client", values: rows.map(service.clientErrors), color: "--warn" },
             ]}
             format={percent}
@@ -120,7 +134,8 @@
             label="Latency"
             times={rows.map((row) => number(row, "t"))}
             series={[
-              { name: "p95", values: rows.map((row) => known(row, "p95")) },
+              { name: "p99", values: rows.map((row) => known(row, "p99")), color: "--series-4" },
+              { name: "p95", color: "--series-1", values: rows.map((row) => known(row, "p95")) },
               { name: "p50", values: rows.map((row) => known(row, "p50")), color: "--series-3" },
             ]}
             format={duration}
@@ -128,6 +143,9 @@
         {/snippet}
       </ResourceView>
     </Panel>
+  </div>
+  <div class="charts">
+    {#each usage as chart (chart.title)}<UsagePanel {...chart} />{/each}
     {#if hasPending}
       <Panel title="Pending" about="requests waiting 10 s or more" sql={sql.pending}>
         <ResourceView of={pending}>
@@ -147,6 +165,31 @@
   </div>
 
   <div class="pairs">
+    <Panel title="Endpoints" sql={sql.endpoints}>
+      <ResourceView of={endpoints}>
+        {#snippet children({ rows })}
+          <MetricsTable
+            label="Endpoints"
+            {rows}
+            by="endpoint"
+            link={(row) => requestsOf(`${own} ${term("endpoint", text(row, "endpoint"))}`)}
+          />
+        {/snippet}
+      </ResourceView>
+    </Panel>
+    <Panel title="Instances" sql={sql.instances}>
+      <ResourceView of={instances}>
+        {#snippet children({ rows })}
+          <MetricsTable
+            label="Instances"
+            rows={rows.map((row) => ({ ...row, ...service.instance(row) }))}
+            by="instance"
+            beside="host"
+            link={(row) => requestsOf(`${own} ${text(row, "filter")}`)}
+          />
+        {/snippet}
+      </ResourceView>
+    </Panel>
     <Panel title="Callers" sql={sql.callers}>
       <ResourceView of={callers}>
         {#snippet children({ rows })}
@@ -173,33 +216,22 @@
         {/snippet}
       </ResourceView>
     </Panel>
-    <Panel title="Endpoints" sql={sql.endpoints}>
-      <ResourceView of={endpoints}>
-        {#snippet children({ rows })}
-          <MetricsTable
-            label="Endpoints"
-            {rows}
-            by="endpoint"
-            link={(row) => requestsOf(`${own} ${term("endpoint", text(row, "endpoint"))}`)}
-          />
-        {/snippet}
-      </ResourceView>
-    </Panel>
-    <Panel title="Instances" sql={sql.instances}>
-      <ResourceView of={instances}>
-        {#snippet children({ rows })}
-          <MetricsTable
-            label="Instances"
-            {rows}
-            by="instance"
-            beside="host"
-            link={(row) => requestsOf(`${own} ${term("host_1", text(row, "host"))}`)}
-          />
-        {/snippet}
-      </ResourceView>
-    </Panel>
   </div>
 {/if}
+
+<div class="logs">
+  <Panel title="Logs" about="the latest lines" sql={logsSql}>
+    <ResourceView of={latest}>
+      {#snippet children(records)}
+        {#if records.length}
+          {#key logsSql}<LogList {records} page="/logs" />{/key}
+        {:else}
+          <p class="quiet">None in this time range</p>
+        {/if}
+      {/snippet}
+    </ResourceView>
+  </Panel>
+</div>
 
 <Panel title="Network" about="TCP connections to this service" sql={sql.network}>
   <ResourceView of={network}>
@@ -219,8 +251,13 @@
 <style>
   nav {
     display: flex;
-    gap: 14px;
+    flex-wrap: wrap;
+    gap: 0 14px;
   }
+  .logs p {
+    padding: 4px 14px 14px;
+  }
+  .logs,
   .silent {
     margin-bottom: 12px;
   }

@@ -5,7 +5,7 @@
   import { dateTime, duration, offset, percent } from "../format";
   import { ApiError, post, query } from "../api/client";
   import { createResource } from "../api/resource.svelte";
-  import { criticalPath, operations } from "../api/criticalPath";
+  import { criticalPath, operations, total, TRANSIT } from "../api/criticalPath";
   import { liveStatement } from "../api/live";
   import { requestTitle } from "../api/requests";
   import { text } from "../api/services";
@@ -65,12 +65,14 @@
   const roots = $derived(top ? [top] : spans.filter(({ parent }) => !parent));
   const segments = $derived(roots.flatMap(criticalPath));
   const kinds = $derived(operations(spans, segments));
-  const colors = $derived(serviceColors([...requests, ...all].map(({ service }) => service)));
-  const totalTime = $derived(segments.reduce((sum, { from, to }) => sum + to - from, 0));
+  const colors = $derived(
+    serviceColors([...requests, ...all].map(({ service }) => service)).set(TRANSIT, "--transit"),
+  );
+  const totalTime = $derived(total(segments));
 
   const services = $derived(
-    [...Map.groupBy(kinds, ({ service }) => service)]
-      .map(([name, kinds]) => ({ name, spent: kinds.reduce((sum, { spent }) => sum + spent, 0) }))
+    [...Map.groupBy(segments, ({ span, isTransit }) => (isTransit ? TRANSIT : span.service))]
+      .map(([name, parts]) => ({ name, spent: total(parts) }))
       .toSorted((a, b) => b.spent - a.spent),
   );
 
@@ -78,9 +80,7 @@
   const has = (id: string) => (span: api.Span) => span.hops.some(({ row }) => text(row, "_id") === id);
   const chosen = $derived(all.find(has(view.get("span"))));
   const selected = $derived(chosen ?? all.find(has(found.data?.id ?? "")) ?? all[0]);
-  const own = $derived(
-    segments.filter(({ span }) => span === selected).reduce((sum, { from, to }) => sum + to - from, 0),
-  );
+  const own = $derived(total(segments.filter(({ span, isTransit }) => span === selected && !isTransit)));
 
   const VIEWS = ["Waterfall", "Flame", "Summary"];
   const shown = $derived(VIEWS.find((name) => name.toLowerCase() === view.get("view")) ?? "Waterfall");
@@ -174,7 +174,9 @@
           <a class="button" href={view.linkHere({ below: undefined })}>Show full trace</a>
         {/if}
         {#if shown === "Waterfall"}
-          <span class="hint roomy"> The line under a bar marks the critical path. </span>
+          <span class="hint roomy">
+            Gray is time in the network or the client. The line under a bar marks the critical path.
+          </span>
         {/if}
       </div>
 

@@ -57,3 +57,7 @@ export function changed(
   }
   return result;
 }
+
+/** URL parameters for the time range that extends `seconds` to either side of a time in Unix microseconds. */
+export const around = (micros: number, seconds: number, until = micros) =>
+  timeParameters({ from: Math.floor(micros / 1e6 - seconds), to: Math.ceil(until / 1e6 + seconds) });

@@ -83,3 +83,7 @@ export const view = new View();
 
 /** URL of a service's page. */
 export const serviceLink = (name: string) => view.link(`/service/${encodeURIComponent(name)}`);
+
+/** URL of a host's page. */
+export const hostLink = (name: string, parameters: Changes = {}) =>
+  view.link(`/hosts/${encodeURIComponent(name)}`, parameters);

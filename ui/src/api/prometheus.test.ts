@@ -1,0 +1,38 @@
+import { expect, test, vi } from "vitest";
+
+import { firstQuery, formatOf, narrowed } from "./prometheus";
+
+vi.mock("./client", () => ({}));
+
+test.each([
+  ["up", "", "up"],
+  ["a_total", "", "rate(a_total[5m])"],
+  ["process_count", "gauge", "process_count"],
+  ["a_bucket", "histogram", "histogram_quantile(0.95, sum by (le, service) (rate(a_bucket[5m])))"],
+  ["a.b", "gauge", '{"a.b"}'],
+])("%s of type %o is charted as %s", (name, type, query) =>
+  expect(firstQuery({ name, type, help: "" })).toBe(query),
+);
+
+test.each([
+  ['a_bytes{path="/"}', "2 B"],
+  ["rate(a_bytes_total[5m])", "2 B/s"],
+  ["a_bytes / b_bytes", "2"],
+  ["count(a_bytes)", "2"],
+  ["rate(a_seconds_count[5m])", "2"],
+  ["process_start_time_seconds", "2"],
+  ["rate(process_cpu_time_seconds_total[5m])", "200 %"],
+  ["histogram_quantile(0.9, rate(a_seconds_bucket[5m]))", "2 s"],
+])("%s is shown as %s", (query, text) => expect(formatOf(query)(2)).toBe(text));
+
+test.each([
+  ["up", 'up{job="x"}'],
+  [
+    'sum by (up) (rate(up{a="} up"}[5m])) / up',
+    'sum by (up) (rate(up{a="} up", job="x"}[5m])) / up{job="x"}',
+  ],
+  ['up{job="x"}', undefined],
+  ["vector(1)", undefined],
+])("a clicked label narrows %s", (query, expected) =>
+  expect(narrowed(query, new Set(["up"]), "job", "x")).toBe(expected),
+);
