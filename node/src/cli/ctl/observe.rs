@@ -136,8 +136,8 @@ pub(crate) async fn run(arguments: Arguments) -> Result<(), Failure> {
     tokio::time::timeout(DEFAULT_DURATION, reading).await.unwrap_or(Ok(()))?;
     if left == DEFAULT_COUNT {
         metaflow_terminal::eprintln(&format_args!(
-            "no matching requests in {} s; `metaflow top` lists the services, and `metaflow requests` earlier \
-             requests",
+            "no matching requests in {} s; `metaflow top` lists the services, and `metaflow requests` \
+             earlier requests",
             DEFAULT_DURATION.as_secs()
         ));
     }

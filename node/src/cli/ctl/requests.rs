@@ -11,9 +11,9 @@ use super::{
     query,
 };
 
-const COLUMNS: &str = "start_time, auto_service_0 AS client, auto_service_1 AS server, request_type AS method, \
-                       endpoint, response_status_str AS status, response_code AS code, \
-                       response_duration AS duration, _id AS id";
+const COLUMNS: &str = "start_time, auto_service_0 AS client, auto_service_1 AS server, \
+                       request_type AS method, endpoint, response_status_str AS status, \
+                       response_code AS code, response_duration AS duration, _id AS id";
 /// The columns that all observations of a request share.
 const REQUEST: &str = "client_port, server_port, req_tcp_seq, request_id";
 /// Application spans would repeat observed requests, except server spans from hosts without an agent.
@@ -43,8 +43,8 @@ pub(super) async fn run(client: &Client, arguments: Arguments) -> Result<(), Fai
     terms.extend(Filter::parse(&filter, Scope::Requests)?.sql());
     let order = if slowest { "duration" } else { "start_time" };
     let sql = format!(
-        "SELECT {COLUMNS} FROM l7_flow_log WHERE {} AND {NOT_SPAN} ORDER BY {order} DESC LIMIT 1 BY {REQUEST} \
-         LIMIT {limit}",
+        "SELECT {COLUMNS} FROM l7_flow_log WHERE {} AND {NOT_SPAN} ORDER BY {order} DESC \
+         LIMIT 1 BY {REQUEST} LIMIT {limit}",
         terms.join(" AND ")
     );
     query::run(client, query::Arguments { sql, db: None, timezone: None, view }).await
