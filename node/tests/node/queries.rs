@@ -31,10 +31,11 @@ async fn top_and_traces_show_ingested_requests() {
     let (_, table) = node.ctl(&["top", "--once", "--seconds", "600"]).await;
     assert!(table.contains("10.0% (5)"), "{table}");
 
-    let (code, list) = node.ctl(&["requests", "--filter", "status=error protocol=http", "-o", "csv"]).await;
-    assert!(code == Some(0) && list.contains(" error,") && !list.contains("normal"), "{list}");
-
     let row_id = format!("{}-{agent_id}-0-2-0-0-0", second * 1_000_000);
+    for (filter, is_listed) in [("code=2xx protocol=http /cart", true), ("status=error", false)] {
+        let (code, list) = node.ctl(&["requests", "--filter", filter]).await;
+        assert!(code == Some(0) && list.contains(&row_id) == is_listed, "{filter}: {list}");
+    }
     let (code, tree) = node.ctl(&["trace", &row_id]).await;
     assert!(code == Some(0) && tree.contains("HTTP GET") && tree.contains("normal 200"), "{tree}");
     let (_, json) = node.ctl(&["trace", &row_id, "-o", "json"]).await;

@@ -28,16 +28,7 @@
     /** Draws counts per bucket as stacked bars. The legend then shows totals. */
     bars?: boolean;
   }
-  let {
-    label,
-    times,
-    series,
-    format,
-    height = 150,
-    within,
-    bars = false,
-    hasLegend = true,
-  }: Props = $props();
+  let { label, times, series, format, height = 150, within, bars = false }: Props = $props();
 
   let box: HTMLDivElement;
   let width = $state(0);
